@@ -7,8 +7,8 @@ import tempfile
 from pathlib import Path
 from typing import cast
 
-from bench.figures import at_least, geometric_mean, lower_bound, wall_ms
-from bench.scan import LEAST_RATIO, written_by_bullmq
+from bench.figures import check_at_least, geometric_mean, lower_bound, wall_ms
+from bench.scan import MIN_SPEED_RATIO, generate_aof
 from sturdis.data.repair import regions, units
 
 PAIRS = 10
@@ -22,28 +22,30 @@ def run() -> bool:
         print("aof_scan: no redis-check-aof on PATH, nothing to compare with")
         return True
     with tempfile.TemporaryDirectory() as folder:
-        path = written_by_bullmq(Path(folder))
+        path = generate_aof(Path(folder))
         checked = [checker, str(path)]
         ratios = [
             wall_ms(lambda: subprocess.run(checked, stdout=subprocess.DEVNULL, check=True))
-            / wall_ms(lambda: parted(path))
+            / wall_ms(lambda: scan_regions(path))
             for _ in range(PAIRS)
         ]
         size = path.stat().st_size
     print(f"aof_scan: {PAIRS} interleaved pairs on {size} bytes that BullMQ wrote")
-    at_least(
-        "repair's scan over redis-check-aof, mean of ratios", geometric_mean(ratios), LEAST_RATIO
+    check_at_least(
+        "repair's scan over redis-check-aof, mean of ratios",
+        geometric_mean(ratios),
+        MIN_SPEED_RATIO,
     )
-    return at_least("its lower 95 % bound", lower_bound(ratios), LEAST_RATIO)
+    return check_at_least("its lower 95 % bound", lower_bound(ratios), MIN_SPEED_RATIO)
 
 
-def parted(path: Path) -> None:
+def scan_regions(path: Path) -> None:
     """Split an intact AOF into regions, as `repair` does.
 
     Raises:
         ValueError: It is not whole.
     """
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as text:
-        result = regions.part(cast("regions.Text", text), units.KNOWN)
+        result = regions.split_regions(cast("regions.FileBuffer", text), units.KNOWN_COMMANDS)
     if result.gaps:
         raise ValueError(result.gaps[0])

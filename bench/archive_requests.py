@@ -20,9 +20,9 @@ from threading import Event, Thread
 
 from tests.support import buckets
 from tests.support.servers import LOOPBACK, start_server, wait_until
-from tests.support.watching import waiting
+from tests.support.watching import build_waiting_queue
 
-from bench.figures import at_most
+from bench.figures import check_at_most
 from bench.startup import STURDIS
 from bench.throughput import EXAMPLES, has_bullmq
 
@@ -102,7 +102,7 @@ def print_month(title: str, requests: Sequence[Request], seconds: float) -> floa
 
 def run(seconds: float = SECONDS, other_programs: Sequence[str] = ()) -> bool:
     """Run the benchmark and return whether it passed."""
-    if buckets.missing() or not has_bullmq():
+    if buckets.check_minio() or not has_bullmq():
         print("did not run: counting storage requests needs MinIO, and BullMQ under Node")
         return True
     programs = {"this version": STURDIS} | {path: (path,) for path in other_programs}
@@ -118,7 +118,7 @@ def run(seconds: float = SECONDS, other_programs: Sequence[str] = ()) -> bool:
                 node = ["node", *map(str, load)]
                 stack.enter_context(subprocess.Popen(node, stdin=subprocess.PIPE))
             else:
-                server.call_all(waiting("mails", 3))
+                server.call_all(build_waiting_queue("mails", 3))
             args = ("archive", "run", "--no-snapshots", f"redis://{LOOPBACK}:{server.port}")
             for mode, options in modes.items():
                 for name, program in programs.items():
@@ -132,7 +132,7 @@ def run(seconds: float = SECONDS, other_programs: Sequence[str] = ()) -> bool:
     kept = []
     for (mode, rate, name), requests in results.items():
         dollars = print_month(f"{mode} mode, {rate} jobs a second, {name}", requests, seconds)
-        kept.append(at_most("a month on S3", dollars, MAX_DOLLARS[mode], "$"))
+        kept.append(check_at_most("a month on S3", dollars, MAX_DOLLARS[mode], "$"))
     return all(kept)
 
 

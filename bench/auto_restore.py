@@ -26,7 +26,7 @@ from pathlib import Path
 from tests.support.running import STURDIS
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 
-from bench.figures import at_most
+from bench.figures import check_at_most
 from sturdis.access.local import clock
 
 MODES = {"replication": (), "export": ("--exports",)}
@@ -118,7 +118,7 @@ def report_downtimes(mode: str) -> bool:
         durations = ", ".join(f"{seconds:.1f}" for seconds in times)
         setup = " ".join(settings) or "default settings"
         name = f"{mode}, {setup}: {DOWNTIME_JOBS:,} jobs, from PONG ({durations})"
-        results.append(at_most(name, max(times), MAX_SECONDS, "s"))
+        results.append(check_at_most(name, max(times), MAX_SECONDS, "s"))
     return all(results)
 
 
@@ -131,10 +131,10 @@ def report_bulk(mode: str, jobs: int) -> bool:
     for origin, start in timing.origins.items():
         total = timing.all_back - start
         name = f"{mode}: {2 * jobs:,} jobs / addBulk, {origin} ({total:.1f}s / {baseline:.1f}s)"
-        results.append(at_most(name, total / baseline, MAX_ADD_BULK_RATIO, "x"))
+        results.append(check_at_most(name, total / baseline, MAX_ADD_BULK_RATIO, "x"))
         first = timing.first_waiting - start
         name = f"{mode}: first waiting job / all jobs, {origin} ({first:.1f}s / {total:.1f}s)"
-        results.append(at_most(name, 100 * first / total, MAX_FIRST_JOB_PERCENT, "%"))
+        results.append(check_at_most(name, 100 * first / total, MAX_FIRST_JOB_PERCENT, "%"))
     return all(results)
 
 
@@ -148,7 +148,7 @@ def report_history(mode: str, history: int) -> bool:
         total = long.all_back - long.origins[origin]
         subject = f"{HISTORY_JOBS} jobs after {10 * history:,} / after {history:,}"
         name = f"{mode}: {subject}, {origin} ({total:.1f}s / {baseline:.1f}s)"
-        results.append(at_most(name, total / baseline, MAX_HISTORY_RATIO, "x"))
+        results.append(check_at_most(name, total / baseline, MAX_HISTORY_RATIO, "x"))
     return all(results)
 
 

@@ -11,15 +11,15 @@ from tests.support.servers import wait_until
 
 from sturdis.access.local import ports
 from sturdis.model.address import Address
-from sturdis.model.render.redis_conf import ServerSetup, redis_conf
+from sturdis.model.render.redis_conf import ServerSetup, render_redis_conf
 from sturdis.model.spec import Spec
 
-RESOLUTION = 0.001
+POLL_SECONDS = 0.001
 """The polling interval in seconds while waiting for the first PONG."""
 
 
 @dataclass(frozen=True)
-class Bare:
+class BareServer:
     """An unsupervised server with its own data directory."""
 
     port: int
@@ -33,25 +33,27 @@ class Bare:
 
 
 @contextlib.contextmanager
-def serving(path: str, spec: Spec | None = None) -> Iterator[Bare]:
+def run_server(path: str, spec: Spec | None = None) -> Iterator[BareServer]:
     """Start the server binary at `path`, and yield once it responds to PING."""
     with tempfile.TemporaryDirectory() as folder:
-        port = ports.claim(0, option="")
+        port = ports.ensure_available(0, option="")
         conf = Path(folder) / "redis.conf"
-        conf.write_text(redis_conf(spec or Spec(), ServerSetup(folder, ports.LOOPBACK, port)))
+        conf.write_text(
+            render_redis_conf(spec or Spec(), ServerSetup(folder, ports.LOOPBACK, port))
+        )
         command = [path, str(conf)]
         # Use a new session like `sturdis up` does, because the kernel divides CPU time by session.
         with subprocess.Popen(
             command, stdout=subprocess.DEVNULL, start_new_session=True
         ) as server:  # fmt: skip
             try:
-                wait_until(lambda: answers(port), "PONG", seconds=60, every=RESOLUTION)
-                yield Bare(port, server.pid, Path(folder))
+                wait_until(lambda: responds_to_ping(port), "PONG", seconds=60, every=POLL_SECONDS)
+                yield BareServer(port, server.pid, Path(folder))
             finally:
                 server.terminate()
 
 
-def answers(port: int) -> bool:
+def responds_to_ping(port: int) -> bool:
     """Return whether a server on this machine answers PONG."""
     try:
         return ports.ping_port(ports.LOOPBACK, port) == "+PONG"

@@ -15,16 +15,16 @@ from bench.figures import PAIRS, wall_ms
 
 HERE = Path(__file__).parent.parent
 
-ALONE = (("--help",), ("up", "--ephemeral", "--server", "embedded", "--", "true"))
-AT_A_SERVER = (("verify",), ("doctor",))
+STANDALONE_COMMANDS = (("--help",), ("up", "--ephemeral", "--server", "embedded", "--", "true"))
+SERVER_COMMANDS = (("verify",), ("doctor",))
 
 
 def main(other: Path) -> None:
     """Print the median run time of each command, starting a server where needed."""
     if "STURDIS_TARGET" in os.environ:
-        compare(AT_A_SERVER, other)
+        compare(SERVER_COMMANDS, other)
         return
-    compare(ALONE, other)
+    compare(STANDALONE_COMMANDS, other)
     rerun_command = (sys.executable, "-m", "bench.beside", str(other))
     up = (*sturdis(HERE), "up", "--ephemeral", "--server", "embedded", "--", *rerun_command)
     subprocess.run(up, stderr=subprocess.DEVNULL, check=True)
@@ -33,12 +33,12 @@ def main(other: Path) -> None:
 def compare(commands: Sequence[Sequence[str]], other: Path) -> None:
     """Run each command alternately in both checkouts and print the median times."""
     for args in commands:
-        pairs = [(_ms(HERE, args), _ms(other, args)) for _ in range(PAIRS)]
+        pairs = [(_time_command(HERE, args), _time_command(other, args)) for _ in range(PAIRS)]
         here, there = (statistics.median(column) for column in zip(*pairs, strict=True))
         print(f"{' '.join(args):<50}{here:6.0f} ms here{there:8.0f} ms there", flush=True)
 
 
-def _ms(checkout: Path, verb: Sequence[str]) -> float:
+def _time_command(checkout: Path, verb: Sequence[str]) -> float:
     command = [*sturdis(checkout), *verb]
     return wall_ms(lambda: subprocess.run(command, capture_output=True, check=False))
 

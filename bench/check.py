@@ -18,25 +18,25 @@ from tests.support import healthy
 from tests.support.servers import Server, start_server
 
 from bench import queues
-from bench.figures import at_most
+from bench.figures import check_at_most
 from bench.queue_export import client_cost
 from sturdis.queues.check import run as check
 from sturdis.queues.repair import plan as repair_plan
 from sturdis.queues.repair.run import repair
-from sturdis.queues.undo_file import Export
+from sturdis.queues.undo_file import UndoFile
 
-GROWTH = 1.2
+MAX_GROWTH_RATIO = 1.2
 """The maximum cost per job in the large queue, relative to the small queue."""
 
 
-def fill(conn: queues.Measured, size: int) -> None:
+def fill(conn: queues.TimedConnection, size: int) -> None:
     """Write a damaged queue."""
     key, half = queues.QUEUE.key, size // 2
     conn.call("FLUSHALL", "SYNC")
     for state, start in (("completed", 0), ("wait", half)):
-        for first in range(start + 1, start + half + 1, queues.FILLED_AT_ONCE):
-            last = min(start + half, first + queues.FILLED_AT_ONCE - 1)
-            conn.call("EVAL", queues.FILL, 0, key(""), state, first, last)
+        for first in range(start + 1, start + half + 1, queues.FILL_BATCH_SIZE):
+            last = min(start + half, first + queues.FILL_BATCH_SIZE - 1)
+            conn.call("EVAL", queues.FILL_SCRIPT, 0, key(""), state, first, last)
     conn.call("SET", key("id"), size)
     conn.call("ZREM", key("completed"), *range(100, half + 1, 100))
     conn.call("DEL", *(key(str(job)) for job in range(half + 100, size + 1, 100)))
@@ -44,19 +44,19 @@ def fill(conn: queues.Measured, size: int) -> None:
 
 def measure(server: Server, folder: Path, size: int) -> tuple[bool, float, float]:
     """Return whether no step is too long, the CPU time of a check in ms, and its memory in MB."""
-    with contextlib.closing(queues.Measured(server)) as conn:
+    with contextlib.closing(queues.TimedConnection(server)) as conn:
         fill(conn, size)
         conn.steps, before = [], time.process_time()
-        with check.checking(conn, measure=True) as checked:
+        with check.open_check_session(conn, measure=True) as checked:
             cost = 1000 * (time.process_time() - before) + sum(conn.steps)
-            passed = queues.longest_step(f"check of {size:,}", conn)
+            passed = queues.check_longest_step(f"check of {size:,}", conn)
             conn.steps = []
-            plan = repair_plan.plan(checked.report.problems, repair_plan.Choices())
-            with Export(folder / f"repair-{size}") as export:
+            plan = repair_plan.plan_repair(checked.report.problems, repair_plan.RepairChoices())
+            with UndoFile(folder / f"repair-{size}") as export:
                 assert (
                     sum(outcome.fixed for outcome in repair(checked, plan, export)) == size // 100
                 )
-            passed &= queues.longest_step(f"repair of {size:,}", conn)
+            passed &= queues.check_longest_step(f"repair of {size:,}", conn)
         command = (Path(sys.executable).with_name("sturdis"), "queues", "check")
         _ms, memory = client_cost(server, *command, f"--target={conn.address}")
     return passed, cost, memory
@@ -67,19 +67,21 @@ def run(sizes: Sequence[int] = queues.SIZES) -> bool:
     with _server() as (server, folder):
         small, large = (measure(server, folder, size) for size in sizes)
     name = f"check: CPU, {sizes[1]:,} over {sizes[0]:,} jobs ({large[1]:,.0f} / {small[1]:,.0f} ms)"
-    passed = at_most(name, large[1] / small[1], GROWTH * sizes[1] / sizes[0], "x")
+    passed = check_at_most(name, large[1] / small[1], MAX_GROWTH_RATIO * sizes[1] / sizes[0], "x")
     name = f"check: peak memory, large over small ({large[2]:.0f} MB / {small[2]:.0f} MB)"
-    return at_most(name, large[2] / small[2], 1.5, "x") and passed and small[0] and large[0]
+    return check_at_most(name, large[2] / small[2], 1.5, "x") and passed and small[0] and large[0]
 
 
-def alarms(runs: int, packages: Sequence[str]) -> bool:
+def check_false_alarms(runs: int, packages: Sequence[str]) -> bool:
     """Check healthy queues `runs` times, and return True if there are no false alarms."""
     packages = (*healthy.PACKAGES, *packages)
-    with _server() as (server, folder), contextlib.closing(queues.Measured(server)) as conn:
-        problems = healthy.false_alarms(conn, runs, folder, packages)
+    with _server() as (server, folder), contextlib.closing(queues.TimedConnection(server)) as conn:
+        problems = healthy.collect_false_alarms(conn, runs, folder, packages)
     for problem in problems:
         print(problem.summary, problem.examples, problem.evidence)
-    return at_most(f"false alarms in {runs} runs on {', '.join(packages)}", len(problems), 0, "")
+    return check_at_most(
+        f"false alarms in {runs} runs on {', '.join(packages)}", len(problems), 0, ""
+    )
 
 
 @contextlib.contextmanager
@@ -94,6 +96,6 @@ def _server() -> Iterator[tuple[Server, Path]]:
 if __name__ == "__main__":
     match sys.argv[1:]:
         case ["alarms", runs, *packages]:
-            sys.exit(not alarms(int(runs), packages))
+            sys.exit(not check_false_alarms(int(runs), packages))
         case sizes:
             sys.exit(not run([*map(int, sizes)] or queues.SIZES))

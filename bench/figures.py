@@ -10,24 +10,28 @@ PAIRS = 20
 RESAMPLES = 10_000
 
 
-def at_most(name: str, value: float, limit: float, unit: str) -> bool:
+def check_at_most(name: str, value: float, limit: float, unit: str) -> bool:
     """Print a measurement and return whether it is within its upper limit."""
-    return _shown(name, f"{value:8.1f} {unit}", f"at most {limit:g} {unit}", kept=value <= limit)
+    return _print_result(
+        name, f"{value:8.1f} {unit}", f"at most {limit:g} {unit}", kept=value <= limit
+    )
 
 
-def times_baseline(name: str, pairs: Sequence[tuple[float, float]], limit: float) -> bool:
+def check_baseline_ratio(name: str, pairs: Sequence[tuple[float, float]], limit: float) -> bool:
     """Print the median ratio of (baseline, measured) times and check it against `limit`."""
     baseline, ours = (statistics.median(column) for column in zip(*pairs, strict=True))
     ratio = statistics.median(measured / base for base, measured in pairs)
-    return at_most(f"{name} ({ours:.1f} ms / {baseline:.1f} ms)", ratio, limit, "x")
+    return check_at_most(f"{name} ({ours:.1f} ms / {baseline:.1f} ms)", ratio, limit, "x")
 
 
-def at_least(name: str, value: float, limit: float, unit: str = "") -> bool:
+def check_at_least(name: str, value: float, limit: float, unit: str = "") -> bool:
     """Print a measurement and return whether it reaches its lower limit."""
-    return _shown(name, f"{value:8.3f} {unit}", f"at least {limit:g} {unit}", kept=value >= limit)
+    return _print_result(
+        name, f"{value:8.3f} {unit}", f"at least {limit:g} {unit}", kept=value >= limit
+    )
 
 
-def _shown(name: str, value: str, limit: str, *, kept: bool) -> bool:
+def _print_result(name: str, value: str, limit: str, *, kept: bool) -> bool:
     print(f"{name:<84}{value:<12} {limit:<16} {'kept' if kept else 'NOT KEPT'}", flush=True)
     return kept
 

@@ -16,19 +16,19 @@ from pathlib import Path
 
 from tests.support.servers import LOOPBACK, Server, start_server
 
-from bench.figures import PAIRS, times_baseline
+from bench.figures import PAIRS, check_baseline_ratio
 from sturdis.access.local import binaries
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
-from sturdis.model.bullmq.queues import named
+from sturdis.model.bullmq.queues import parse_queue_name
 from sturdis.model.replies import Command, Reply
-from sturdis.queues.find import Search, find
-from sturdis.queues.where import condition
+from sturdis.queues.find import JobSearch, find_jobs
+from sturdis.queues.where import compile_condition
 
-RATIO = 2
-FILLED_AT_ONCE = 1_000
+MAX_RATIO = 2
+FILL_BATCH_SIZE = 1_000
 
-FILL = """
+FILL_SCRIPT = """
 local base, first, last, every = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), tonumber(ARGV[4])
 redis.call("HSET", base .. "meta", "version", "bullmq:6.7.0")
 for job = first, last do
@@ -42,7 +42,7 @@ end
 """Adds failed jobs, giving every nth job a 1 MB payload."""
 
 
-class Measured(Link):
+class PeakTimeConnection(RedisConnection):
     """A connection that records the server's peak CPU time per pipeline, in ms."""
 
     heaviest = 0.0
@@ -63,10 +63,10 @@ class Measured(Link):
 
 def baseline_ms(server: Server) -> float:
     """Return the server's processor time for a pipeline that reads a thousand small jobs."""
-    reads: list[Command] = [("HGETALL", f"bull:base:{job + 1}") for job in range(FILLED_AT_ONCE)]
+    reads: list[Command] = [("HGETALL", f"bull:base:{job + 1}") for job in range(FILL_BATCH_SIZE)]
     times = []
-    with contextlib.closing(Measured(server)) as conn:
-        conn.call("EVAL", FILL, 0, "bull:base:", 1, FILLED_AT_ONCE, FILLED_AT_ONCE + 1)
+    with contextlib.closing(PeakTimeConnection(server)) as conn:
+        conn.call("EVAL", FILL_SCRIPT, 0, "bull:base:", 1, FILL_BATCH_SIZE, FILL_BATCH_SIZE + 1)
         for _ in range(PAIRS):
             conn.heaviest = 0.0
             conn.call_all(reads)
@@ -76,19 +76,21 @@ def baseline_ms(server: Server) -> float:
 
 def search(server: Server, queue: str, jobs: int, every: int) -> bool:
     """Fill and search a queue, and return whether the cost is within the limit."""
-    with Link(Address(LOOPBACK, server.port), reply_seconds=None) as conn:
-        for first in range(1, jobs + 1, FILLED_AT_ONCE):
-            last = min(jobs, first + FILLED_AT_ONCE - 1)
-            conn.call("EVAL", FILL, 0, f"bull:{queue}:", first, last, every)
-    with contextlib.closing(Measured(server)) as conn:
+    with RedisConnection(Address(LOOPBACK, server.port), reply_seconds=None) as conn:
+        for first in range(1, jobs + 1, FILL_BATCH_SIZE):
+            last = min(jobs, first + FILL_BATCH_SIZE - 1)
+            conn.call("EVAL", FILL_SCRIPT, 0, f"bull:{queue}:", first, last, every)
+    with contextlib.closing(PeakTimeConnection(server)) as conn:
         started_at = time.process_time()
-        query = Search(["failed"], condition("data.customer == 7"))
-        matches = list(find(conn, named(queue), query, lambda _searched: None))
+        query = JobSearch(["failed"], compile_condition("data.customer == 7"))
+        matches = list(find_jobs(conn, parse_queue_name(queue), query, lambda _searched: None))
         seconds = time.process_time() - started_at
     assert [match.job.id for match in matches] == [b"7"]
     print(f"{jobs:,} jobs searched with {seconds:.1f} s of the processor")
     pair = (baseline_ms(server), conn.heaviest)
-    return times_baseline("the server's CPU for the heaviest step over the baseline", [pair], RATIO)
+    return check_baseline_ratio(
+        "the server's CPU for the heaviest step over the baseline", [pair], MAX_RATIO
+    )
 
 
 def run(*servers: str) -> bool:

@@ -1,6 +1,6 @@
 """Benchmark the loss window and overhead of the `archive run --exports` journal.
 
-`python -m bench.journal ROW…` runs some of `ROWS`. Only `accidents`, `distance` and `follower`
+`python -m bench.journal ROW…` runs some of `ROWS`. Only `measure_losses`, `measure_remote_loss` and `measure_follower`
 depend on the time that the machine gives the archiver; the others are counts and CPU time.
 """
 
@@ -13,39 +13,39 @@ from contextlib import ExitStack
 
 from tests.support import traffic
 from tests.support.servers import LOOPBACK, TcpProxy, wait_until
-from tests.support.traffic import Ledger, Site
+from tests.support.traffic import Ledger, TrafficEnv
 
-from bench.archive import peak_megabytes, timed
-from bench.figures import at_most, geometric_mean
-from bench.throughput import bullmq, has_bullmq
+from bench.archive import measure_call, peak_megabytes
+from bench.figures import check_at_most, geometric_mean
+from bench.throughput import has_bullmq, start_bullmq_load
 from sturdis.access.local import clock
-from sturdis.data.archive.exports.run import JOURNALED_EVERY
+from sturdis.data.archive.exports.run import JOURNALED_INTERVAL_SECONDS
 
-SLOW, FAST = 30, 1_000
+SLOW_RATE, FAST_RATE = 30, 1_000
 """Job rates, per second."""
 
-MOST_MS = 1_000
+MAX_LOSS_WINDOW_MS = 1_000
 """The maximum time from adding a lost job, or finishing a repeated job, to the data loss. The
 target is 250 ms."""
 
-MOST_FOR_A_JOB, MOST_IN_A_FLOW, COUNTED_SECONDS = 3, 8, 8
+MAX_COMMANDS_PER_JOB, MAX_COMMANDS_PER_FLOW_JOB, COUNTED_SECONDS = 3, 8, 8
 
-DISTANT_QUEUES, ROUND_TRIP_SECONDS, MOST_DISTANT_MS = (40, 400), 0.03, 500
+DISTANT_QUEUES, ROUND_TRIP_SECONDS, MAX_REMOTE_LOSS_MS = (40, 400), 0.03, 500
 
 BULL_JOBS, BULL_SECONDS = 2_000, 125
 
-MOST_IDLE_FOR_SERVER, MOST_IDLE_FOR_QUEUE = 30, 0.7
+MAX_IDLE_PER_SERVER, MAX_IDLE_PER_QUEUE = 30, 0.7
 """Limits on commands per minute while the queues are idle."""
 
 IDLE_QUEUES = (1, 3, 50)
 
-MOST_CPU, PAIRS, PAIR_SECONDS = 110, 4, 5
+MAX_CPU_PERCENT, PAIRS, PAIR_SECONDS = 110, 4, 5
 
-MOST_MEGABYTES, FLOOD_SECONDS = 100, 15
+MAX_MEMORY_MB, FLOOD_SECONDS = 100, 15
 
 BURST, BULK = 50_000, 1_000
 
-HISTORIES, MOST_LISTING, LISTINGS = (2_000, 20_000), 1.5, 3
+HISTORIES, MAX_LISTING_RATIO, LISTINGS = (2_000, 20_000), 1.5, 3
 
 WORKLOADS = {"mails": "jobs that end at once", "reminders": "jobs that wait 2 s"}
 
@@ -59,27 +59,27 @@ def run(*rows: str) -> bool:
     return all(results)
 
 
-def accidents() -> bool:
+def measure_losses() -> bool:
     """Trigger each kind of data loss, run the suggested restore, and check every job."""
     results = []
-    for rate in (SLOW, FAST):
+    for rate in (SLOW_RATE, FAST_RATE):
         print(f"journal: {rate:,} jobs a second; the time before the accident of the oldest job")
         with traffic.site() as backup_env:
             backup_env.open_queues()
             backup_env.start_archiver()
             ledger = Ledger()
-            results += [accident(backup_env, ledger, kind, rate) for kind in traffic.ACCIDENTS]
+            results += [measure_loss(backup_env, ledger, kind, rate) for kind in traffic.LOSS_KINDS]
     return all(results)
 
 
-def accident(backup_env: Site, ledger: Ledger, kind: str, rate: int) -> bool:
+def measure_loss(backup_env: TrafficEnv, ledger: Ledger, kind: str, rate: int) -> bool:
     backup_env.app("produce", rate, traffic.MIX)
     clock.sleep(1)
     backup_env.save()
     clock.sleep(2.5)
     caused = backup_env.cause(kind)
     clock.sleep(0.5)
-    backup_env.app("produce", SLOW, traffic.MIX)
+    backup_env.app("produce", SLOW_RATE, traffic.MIX)
     restored = sum(result["jobs"] for result in backup_env.restore())
     backup_env.app("stop")
     lost, repeated = ledger.account(backup_env.app("settle"), caused)
@@ -87,7 +87,7 @@ def accident(backup_env: Site, ledger: Ledger, kind: str, rate: int) -> bool:
     for outcome, jobs in (("lost", lost), ("run again", repeated)):
         oldest = max((job.seconds_from(caused) for job in jobs), default=0)
         name = f"{kind}, {restored:,} jobs restored: {len(jobs):,} {outcome}"
-        results.append(at_most(name, 1000 * oldest, MOST_MS, "ms"))
+        results.append(check_at_most(name, 1000 * oldest, MAX_LOSS_WINDOW_MS, "ms"))
     return all(results)
 
 
@@ -106,9 +106,9 @@ class CountingProxy(TcpProxy):
         return sum(len(re.findall(rb"\*\d+\r\n\$", stream)) for stream in streams)
 
 
-def commands() -> bool:
+def measure_commands() -> bool:
     """Estimate the backup's commands per job by comparing two job rates."""
-    print(f"journal: commands of the archiver at {SLOW} and at {FAST:,} jobs a second")
+    print(f"journal: commands of the archiver at {SLOW_RATE} and at {FAST_RATE:,} jobs a second")
     results = []
     with traffic.site() as backup_env, CountingProxy(backup_env.server.port) as proxy:
         backup_env.open_queues()
@@ -124,18 +124,20 @@ def commands() -> bool:
 
         for queue, workload in (WORKLOADS | {"flows": "jobs in flows of three"}).items():
             fast, limit = (
-                (FAST // 3, MOST_IN_A_FLOW) if queue == "flows" else (FAST, MOST_FOR_A_JOB)
+                (FAST_RATE // 3, MAX_COMMANDS_PER_FLOW_JOB)
+                if queue == "flows"
+                else (FAST_RATE, MAX_COMMANDS_PER_JOB)
             )
-            (few_jobs, few), (many_jobs, many) = count(queue, SLOW), count(queue, fast)
+            (few_jobs, few), (many_jobs, many) = count(queue, SLOW_RATE), count(queue, fast)
             for_a_job = (many - few) / (many_jobs - few_jobs)
             constant = (few - for_a_job * few_jobs) / COUNTED_SECONDS
             name = f"for 100 {workload}, besides {constant:.0f} a second"
-            results.append(at_most(name, 100 * for_a_job, 100 * limit, ""))
+            results.append(check_at_most(name, 100 * for_a_job, 100 * limit, ""))
         backup_env.kill_archiver()
     return all(results)
 
 
-class DistantProxy(TcpProxy):
+class LatencyProxy(TcpProxy):
     """Delays each request, once `seconds` is set."""
 
     seconds = 0.0
@@ -145,24 +147,24 @@ class DistantProxy(TcpProxy):
             clock.sleep(self.seconds)
 
 
-def distance() -> bool:
+def measure_remote_loss() -> bool:
     """Measure the age of the oldest job lost when a high-latency server is flushed."""
-    print(f"journal: {SLOW} jobs a second, {1000 * ROUND_TRIP_SECONDS:.0f} ms from the server")
+    print(f"journal: {SLOW_RATE} jobs a second, {1000 * ROUND_TRIP_SECONDS:.0f} ms from the server")
     results = []
     for queues in DISTANT_QUEUES:
-        oldest = max(oldest_lost_at_a_distance(queues, seconds) for seconds in (6, 7, 8))
+        oldest = max(measure_oldest_lost_job(queues, seconds) for seconds in (6, 7, 8))
         results.append(
-            at_most(f"oldest lost job with {queues} queues", oldest, MOST_DISTANT_MS, "ms")
+            check_at_most(f"oldest lost job with {queues} queues", oldest, MAX_REMOTE_LOSS_MS, "ms")
         )
     return all(results)
 
 
-def oldest_lost_at_a_distance(queues: int, seconds: float) -> float:
-    with traffic.site() as backup_env, DistantProxy(backup_env.server.port) as proxy:
+def measure_oldest_lost_job(queues: int, seconds: float) -> float:
+    with traffic.site() as backup_env, LatencyProxy(backup_env.server.port) as proxy:
         backup_env.app("openQueues", queues)
         backup_env.start_archiver("--no-snapshots", url=f"redis://{LOOPBACK}:{proxy.port}")
         proxy.seconds = ROUND_TRIP_SECONDS
-        backup_env.app("produce", SLOW, [f"idle-{number}" for number in range(queues)])
+        backup_env.app("produce", SLOW_RATE, [f"idle-{number}" for number in range(queues)])
         clock.sleep(seconds)
         caused = backup_env.cause("flush")
         backup_env.app("stop")
@@ -175,22 +177,24 @@ def oldest_lost_at_a_distance(queues: int, seconds: float) -> float:
     return 1000 * max((job.seconds_from(caused) for job in lost), default=0)
 
 
-def bull() -> bool:
+def measure_idle_bull() -> bool:
     """Compare the command count for an idle Bull queue with the backup's own estimate."""
     print(f"journal: commands a day for {BULL_JOBS:,} jobs of Bull at rest")
     with traffic.site("bull") as backup_env:
         backup_env.app("add", "renewals", BULL_JOBS)
         backup_env.start_archiver("--no-snapshots")
         (first,) = backup_env.exports()
-        before = processed(backup_env)
+        before = count_commands(backup_env)
         clock.sleep(BULL_SECONDS)
-        daily = (processed(backup_env) - before) * 86_400 / BULL_SECONDS + 24 * first["commands"]
+        daily = (count_commands(backup_env) - before) * 86_400 / BULL_SECONDS + 24 * first[
+            "commands"
+        ]
     announced = first["commands_a_day"]["idle"]
     name = f"with the full exports, over the {announced:,} that are announced"
-    return at_most(name, 100 * daily / announced, 110, "%")
+    return check_at_most(name, 100 * daily / announced, 110, "%")
 
 
-def idle() -> bool:
+def measure_idle() -> bool:
     """Count the commands per idle minute, including the amortized cost of exports."""
     print("journal: commands a minute while nothing happens")
     results = []
@@ -200,25 +204,27 @@ def idle() -> bool:
             backup_env.app("openQueues", queues)
             backup_env.start_archiver("--no-snapshots")
         clock.sleep(7)  # the first polls count every queue
-        before = [processed(backup_env) for backup_env in sites]
+        before = [count_commands(backup_env) for backup_env in sites]
         clock.sleep(60)
         counts = [
-            processed(backup_env) - start - 1
+            count_commands(backup_env) - start - 1
             for backup_env, start in zip(sites, before, strict=True)
         ]
         for backup_env, queues, count in zip(sites, IDLE_QUEUES, counts, strict=True):
-            export = idle_export(backup_env)
+            export = count_idle_export_commands(backup_env)
             name = f"idle queues: {queues} ({count} between exports, {export} for an export)"
-            limit = MOST_IDLE_FOR_SERVER + MOST_IDLE_FOR_QUEUE * queues
-            results.append(at_most(name, count + export * 60 / JOURNALED_EVERY, limit, ""))
+            limit = MAX_IDLE_PER_SERVER + MAX_IDLE_PER_QUEUE * queues
+            results.append(
+                check_at_most(name, count + export * 60 / JOURNALED_INTERVAL_SECONDS, limit, "")
+            )
     return all(results)
 
 
-def processed(backup_env: Site) -> int:
+def count_commands(backup_env: TrafficEnv) -> int:
     return int(backup_env.server.info("stats")["total_commands_processed"])
 
 
-def idle_export(backup_env: Site) -> int:
+def count_idle_export_commands(backup_env: TrafficEnv) -> int:
     """Return the number of commands that an export sends when nothing has changed."""
     backup_env.kill_archiver()
     before = len(backup_env.exports())
@@ -227,9 +233,11 @@ def idle_export(backup_env: Site) -> int:
     return int(backup_env.exports()[-1]["commands"])
 
 
-def server() -> bool:
+def measure_server_cpu() -> bool:
     """Compare server CPU time with and without a backup under the same traffic."""
-    print(f"journal: CPU time of the server at {FAST:,} jobs a second, over that of one beside it")
+    print(
+        f"journal: CPU time of the server at {FAST_RATE:,} jobs a second, over that of one beside it"
+    )
     results = []
     with traffic.site() as first, traffic.site() as second:
         first.open_queues()
@@ -238,16 +246,16 @@ def server() -> bool:
             turns = [(first, second), (second, first)] * (PAIRS // 2)
             ratios = [cpu_ratio(followed, alone, queue) for followed, alone in turns]
             name = f"{workload} (pairs: {', '.join(f'{100 * ratio:.0f}' for ratio in ratios)})"
-            results.append(at_most(name, 100 * geometric_mean(ratios), MOST_CPU, "%"))
+            results.append(check_at_most(name, 100 * geometric_mean(ratios), MAX_CPU_PERCENT, "%"))
     return all(results)
 
 
-def cpu_ratio(followed: Site, alone: Site, queue: str) -> float:
+def cpu_ratio(followed: TrafficEnv, alone: TrafficEnv, queue: str) -> float:
     sites = (followed, alone)
     followed.start_archiver("--no-snapshots")
     before = [cpu_seconds(backup_env) for backup_env in sites]
     for backup_env in sites:
-        backup_env.app("produce", FAST, [queue])
+        backup_env.app("produce", FAST_RATE, [queue])
     clock.sleep(PAIR_SECONDS)
     for backup_env in sites:
         backup_env.app("stop")
@@ -259,16 +267,16 @@ def cpu_ratio(followed: Site, alone: Site, queue: str) -> float:
     return (used[0] / jobs[0]) / (used[1] / jobs[1])
 
 
-def cpu_seconds(backup_env: Site) -> float:
+def cpu_seconds(backup_env: TrafficEnv) -> float:
     cpu = backup_env.server.info("cpu")
     return float(cpu["used_cpu_user"]) + float(cpu["used_cpu_sys"])
 
 
-def follower() -> bool:
+def measure_follower() -> bool:
     """Run BullMQ as fast as it can; the follower has kept up if it records no gap."""
     print("journal: BullMQ at full speed")
     results = []
-    with traffic.site() as backup_env, bullmq((backup_env.server.port,), 1) as load:
+    with traffic.site() as backup_env, start_bullmq_load((backup_env.server.port,), 1) as load:
         load(backup_env.server.port)
         backup_env.start_archiver()
         turns = [load(backup_env.server.port) for _second in range(FLOOD_SECONDS)]
@@ -282,25 +290,25 @@ def follower() -> bool:
             backup_env.app("burst", "mails", BURST, BULK)
             backup_env.app("stop")
 
-        rate = BURST / timed(burst).wall
+        rate = BURST / measure_call(burst).wall
         results.append(has_kept_up(backup_env, f"{BURST:,} jobs are added, {rate:,.0f} a second"))
     return all(results)
 
 
-def has_kept_up(backup_env: Site, traffic_name: str) -> bool:
+def has_kept_up(backup_env: TrafficEnv, traffic_name: str) -> bool:
     backup_env.status()  # waits for the journal
     peak = peak_megabytes(backup_env.archiver.pid)
     return all([
-        at_most(f"{traffic_name}: gaps", len(backup_env.gaps), 0, ""),
-        at_most(f"{traffic_name}: memory of the archiver", peak, MOST_MEGABYTES, "MB"),
+        check_at_most(f"{traffic_name}: gaps", len(backup_env.gaps), 0, ""),
+        check_at_most(f"{traffic_name}: memory of the archiver", peak, MAX_MEMORY_MB, "MB"),
     ])  # fmt: skip
 
 
-def listing() -> bool:
+def measure_listing() -> bool:
     """Compare the CPU time of listing a loss after some jobs, and after ten times as many."""
     print("journal: CPU time of `restore STORE --into`, which lists the losses")
     costs, jobs = [], 0
-    with traffic.site() as backup_env, bullmq((backup_env.server.port,), 0.1) as load:
+    with traffic.site() as backup_env, start_bullmq_load((backup_env.server.port,), 0.1) as load:
         backup_env.app("add", "renewals", 171)
         backup_env.start_archiver()
         backup_env.cause("drain", "renewals")
@@ -308,26 +316,28 @@ def listing() -> bool:
         for history in HISTORIES:
             while jobs < history:
                 jobs += load(backup_env.server.port).jobs
-            costs.append(min(timed(lambda: list_losses(backup_env)).cpu for _ in range(LISTINGS)))
+            costs.append(
+                min(measure_call(lambda: list_losses(backup_env)).cpu for _ in range(LISTINGS))
+            )
     short, long = costs
     name = f"after {HISTORIES[1]:,} jobs over {HISTORIES[0]:,} ({long:.2f} s / {short:.2f} s)"
-    return at_most(name, long / short, MOST_LISTING, "x")
+    return check_at_most(name, long / short, MAX_LISTING_RATIO, "x")
 
 
-def list_losses(backup_env: Site) -> None:
+def list_losses(backup_env: TrafficEnv) -> None:
     losses = traffic.sturdis_json("restore", backup_env.store, "--into", backup_env.url)["losses"]
     assert [loss["jobs"] for loss in losses] == [171], losses
 
 
 ROWS: Mapping[str, Callable[[], bool]] = {
-    "accidents": accidents,
-    "commands": commands,
-    "distance": distance,
-    "bull": bull,
-    "idle": idle,
-    "server": server,
-    "follower": follower,
-    "listing": listing,
+    "accidents": measure_losses,
+    "commands": measure_commands,
+    "distance": measure_remote_loss,
+    "bull": measure_idle_bull,
+    "idle": measure_idle,
+    "server": measure_server_cpu,
+    "follower": measure_follower,
+    "listing": measure_listing,
 }
 
 if __name__ == "__main__":

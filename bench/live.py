@@ -25,7 +25,7 @@ from bench.throughput import has_bullmq
 ROW = "{:<8} {:<7} {:<18} {:>6} {:>6} {:>8} {:>9} {:>7} {:>6} {:>7}"
 COLUMNS = ("passed", "jobs", "restored", "left open", "excused", "faults", "longest")
 
-SHOWN_NAMES = 5
+MAX_NAMES_SHOWN = 5
 
 
 @dataclass
@@ -78,11 +78,11 @@ def run(*arguments: str) -> bool:
     ]
     print(ROW.format("mode", "library", "loss", *COLUMNS))
     results: list[Result] = []
-    with preloaded.serving():
+    with preloaded.fork_server():
         pool = ThreadPoolExecutor(options.parallel)
         try:
             runs = {
-                scenario: [pool.submit(play, scenario, n, options) for n in options.seeds]
+                scenario: [pool.submit(run_scenario, scenario, n, options) for n in options.seeds]
                 for scenario in scenarios
             }
             for scenario, futures in runs.items():
@@ -100,7 +100,7 @@ def run(*arguments: str) -> bool:
     return not any(result.verdict.faults for result in results)
 
 
-def play(scenario: Scenario, seed: int, options: argparse.Namespace) -> Result:
+def run_scenario(scenario: Scenario, seed: int, options: argparse.Namespace) -> Result:
     result, began = Result(seed), time.monotonic()
     with tempfile.TemporaryDirectory(prefix=f"{scenario}-{seed}-") as name:
         directory = Path(name)
@@ -131,7 +131,9 @@ def print_row(scenario: Scenario, results: Sequence[Result]) -> None:
     print(ROW.format(scenario.mode, scenario.library, loss_name(scenario), *cells))
     for result in results:
         for fault, names in result.verdict.faults.items():
-            print(f"  seed {result.seed}: {fault} ({len(names)}): {', '.join(names[:SHOWN_NAMES])}")
+            print(
+                f"  seed {result.seed}: {fault} ({len(names)}): {', '.join(names[:MAX_NAMES_SHOWN])}"
+            )
         if result.kept_in:
             print(f"  seed {result.seed}: kept in {result.kept_in}")
     sys.stdout.flush()

@@ -9,20 +9,20 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench.figures import at_most, times_baseline
+from bench.figures import check_at_most, check_baseline_ratio
 from sturdis.health.doctor.logs import kinds
 
 MEGABYTES = 100
 PAIRS = 3
 
-ERROR = (
+ERROR_TEMPLATE = (
     "worker-1  | {time} Error: connect ECONNREFUSED 10.0.0.{n}:6379\n"
     "worker-1  |     at TCPConnectWrap.afterConnect [as oncomplete] (node:net:1611:16) {{\n"
     "worker-1  |   errno: -111,\nworker-1  |   code: 'ECONNREFUSED',\n"
     "worker-1  |   syscall: 'connect',\nworker-1  |   address: '10.0.0.{n}',\n"
     "worker-1  |   port: 6379\nworker-1  | }}\n"
 )
-ORDINARY = (
+NORMAL_TEMPLATES = (
     'worker-1  | {{"level":30,"time":"{time}","jobId":"{id}","msg":"job completed","ms":{n}}}\n',
     "api-1     | {time} \x1b[32mINFO\x1b[39m GET /{name}/{id} 200 {n} ms, connection is reused\n",
     "worker-1  | {time} DEBUG job {id} is active, lock for job renewed in Redis after {n} ms\n",
@@ -30,11 +30,11 @@ ORDINARY = (
 )
 
 
-def lines(size: int, share_of_errors: float) -> Iterator[str]:
+def generate_log_entries(size: int, share_of_errors: float) -> Iterator[str]:
     """Yield the entries of a Compose project's log; no two are alike."""
     rng = random.Random(1)  # noqa: S311  no secret
     while size > 0:
-        form = ERROR if rng.random() < share_of_errors else rng.choice(ORDINARY)
+        form = ERROR_TEMPLATE if rng.random() < share_of_errors else rng.choice(NORMAL_TEMPLATES)
         time = f"2026-03-01T12:{rng.randrange(60):02}:{rng.randrange(60):02}.000Z"
         name, job = "".join(rng.choices(string.ascii_letters, k=8)), rng.getrandbits(96)
         entry = form.format(time=time, name=name, id=f"{job:024x}", n=rng.randrange(1, 9))
@@ -42,13 +42,13 @@ def lines(size: int, share_of_errors: float) -> Iterator[str]:
         yield entry
 
 
-def extended(message: kinds.Message) -> str:
+def to_grep_pattern(message: kinds.MessageTemplate) -> str:
     """Return a message as a pattern for grep."""
-    parts = (".*" if token in kinds.FIELDS else token for token in message.tokens)
+    parts = (".*" if token in kinds.PLACEHOLDER_PATTERNS else token for token in message.tokens)
     return "[^a-z0-9]+".join(parts).removesuffix("[^a-z0-9]+.*")
 
 
-def cost(*command: str | Path) -> tuple[float, float]:
+def measure_command(*command: str | Path) -> tuple[float, float]:
     """Return the CPU time of a command in ms and its peak memory in MB."""
     # grep stops at the first match if it writes to /dev/null, and is slower in other locales.
     environ = {**os.environ, "LC_ALL": "C", "REDIS_URL": "", "REDIS_HOST": ""}
@@ -63,20 +63,27 @@ def run() -> bool:
     results = []
     with tempfile.TemporaryDirectory() as folder:
         patterns, log = Path(folder, "patterns"), Path(folder, "log")
-        patterns.write_text("".join(f"{extended(message)}\n" for message in kinds.messages()))
+        patterns.write_text(
+            "".join(f"{to_grep_pattern(message)}\n" for message in kinds.load_messages())
+        )
         ours = (Path(sys.executable).with_name("sturdis"), "doctor", "--logs", log)
-        log.write_text(ERROR.format(time="", n=1))
-        _, baseline_mb = cost(*ours)
+        log.write_text(ERROR_TEMPLATE.format(time="", n=1))
+        _, baseline_mb = measure_command(*ours)
         # grep only counts a matching line, where doctor also finds out whose error it is.
         for name, share, limit in (("few errors", 0.001, 5), ("only errors", 1, 10)):
             with log.open("w") as file:
-                file.writelines(lines(MEGABYTES * 10**6, share))
+                file.writelines(generate_log_entries(MEGABYTES * 10**6, share))
             runs = [
-                (cost("grep", "-c", "-i", "-E", "-f", patterns, log), cost(*ours))
+                (
+                    measure_command("grep", "-c", "-i", "-E", "-f", patterns, log),
+                    measure_command(*ours),
+                )
                 for _ in range(PAIRS)
             ]
             pairs = [(grep[0], doctor[0]) for grep, doctor in runs]
-            results.append(times_baseline(f"doctor --logs / grep, {name}", pairs, limit))
+            results.append(check_baseline_ratio(f"doctor --logs / grep, {name}", pairs, limit))
             growth = max(doctor[1] for _grep, doctor in runs) - baseline_mb
-            results.append(at_most(f"memory for {MEGABYTES} MB, above one error", growth, 10, "MB"))
+            results.append(
+                check_at_most(f"memory for {MEGABYTES} MB, above one error", growth, 10, "MB")
+            )
     return all(results)

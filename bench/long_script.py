@@ -22,11 +22,11 @@ from tests.support.sentinels import sentinel
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
 from sturdis.access.redis import sentinels
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model import replies
 from sturdis.model.address import Address, Sentinels
 from sturdis.model.bullmq import connection
-from sturdis.model.bullmq.connection import Login
+from sturdis.model.bullmq.connection import AppConnectionInfo
 
 NODE_MODULES = Path(__file__).parents[1] / "tests/bullmq/node_modules"
 
@@ -40,10 +40,10 @@ redis.call('INCR', KEYS[1])
 while now() < stop do end
 """
 
-SECONDS = ("4", "8")
+SCRIPT_DURATIONS = ("4", "8")
 """How long the scripts run."""
 
-SETTLE = 25
+SETTLE_SECONDS = 25
 """How long to wait for the old master to be demoted and lose its last writes."""
 
 CLIENT = """
@@ -55,7 +55,7 @@ client.eval(script, 1, 'runs', seconds).then(() => process.exit(0));
 
 
 @contextlib.contextmanager
-def plain(folder: Path, down_after: int) -> Iterator[tuple[Sentinels, str | None]]:
+def start_plain_sentinel(folder: Path, down_after: int) -> Iterator[tuple[Sentinels, str | None]]:
     """Run Sentinel without Sturdis."""
     with contextlib.ExitStack() as stack:
         master = stack.enter_context(start_server(folder / "master", server=SERVER))
@@ -78,7 +78,7 @@ def plain(folder: Path, down_after: int) -> Iterator[tuple[Sentinels, str | None
 
 
 @contextlib.contextmanager
-def ours(folder: Path) -> Iterator[tuple[Sentinels, str | None]]:
+def start_with_sturdis(folder: Path) -> Iterator[tuple[Sentinels, str | None]]:
     """Run `up` with the default spec."""
     (folder / "sturdis.yaml").write_text("topology: sentinel\n")
     options = ("--data", "data", "--server", SERVER, "--port", "0", "--metrics-port", "0")
@@ -100,17 +100,21 @@ def ours(folder: Path) -> Iterator[tuple[Sentinels, str | None]]:
 
 def measure(group: Sentinels, password: str | None, seconds: str) -> str:
     """Run a script for the given number of seconds and describe the outcome."""
-    login = Login(group.addresses[0], needs_password=password is not None, sentinels=group)
-    printed = re.findall(r"(?s)const connection = \{.*?\n\};", connection.javascript(login))[0]
+    login = AppConnectionInfo(
+        group.addresses[0], needs_password=password is not None, sentinels=group
+    )
+    printed = re.findall(r"(?s)const connection = \{.*?\n\};", connection.render_javascript(login))[
+        0
+    ]
     environ = os.environ | {"NODE_PATH": str(NODE_MODULES), "REDIS_PASSWORD": password or ""}
     command = ["node", "-e", printed + CLIENT, seconds, SCRIPT]
     result = subprocess.run(command, env=environ, capture_output=True, check=False)
-    time.sleep(SETTLE)
+    time.sleep(SETTLE_SECONDS)
     first = replace(group.addresses[0], password=password)
-    with Link(first) as conn:
-        master_info = sentinels.ask_master(conn.call, group.master_name)
-    with Link(replace(first, port=int(master_info["port"])), reply_seconds=None) as conn:
-        runs = int(replies.text(conn.call("GET", "runs") or b"0"))
+    with RedisConnection(first) as conn:
+        master_info = sentinels.query_master(conn.call, group.master_name)
+    with RedisConnection(replace(first, port=int(master_info["port"])), reply_seconds=None) as conn:
+        runs = int(replies.as_text(conn.call("GET", "runs") or b"0"))
     effect = f"took effect {runs} times"
     return f"{'failed' if result.returncode else 'succeeded'}, {effect}, epoch {master_info['config-epoch']}"
 
@@ -118,12 +122,12 @@ def measure(group: Sentinels, password: str | None, seconds: str) -> str:
 def main() -> None:
     """Print a line for each deployment and each script."""
     setups = {
-        "up": ours,
-        "plain, down after 2 s": lambda folder: plain(folder, 2000),
-        "plain, down after 30 s": lambda folder: plain(folder, 30_000),
+        "up": start_with_sturdis,
+        "plain, down after 2 s": lambda folder: start_plain_sentinel(folder, 2000),
+        "plain, down after 30 s": lambda folder: start_plain_sentinel(folder, 30_000),
     }
     for name, setup in setups.items():
-        for seconds in SECONDS:
+        for seconds in SCRIPT_DURATIONS:
             with tempfile.TemporaryDirectory() as folder, setup(Path(folder)) as (group, password):
                 print(f"{name}: {seconds} s: {measure(group, password, seconds)}", flush=True)
 

@@ -4,17 +4,17 @@ import os
 import subprocess
 import sys
 
-from bench.figures import PAIRS, times_baseline, wall_ms
+from bench.figures import PAIRS, check_baseline_ratio, wall_ms
 from sturdis.access.local import binaries
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model import address
 
-RATIO = 2.5
+MAX_RATIO = 2.5
 KEYS = 500_000
 STURDIS = (sys.executable, "-m", "sturdis")
 INFO = (sys.executable, "-c", "import redis, sys; redis.from_url(sys.argv[1]).info()")
 
-FILL = """
+FILL_SCRIPT = """
 redis.call('SET', 'bull:mails:id', ARGV[1]) redis.call('HSET', 'bull:mails:meta', 'version', 'x')
 for i = 1, ARGV[1] do redis.call('HSET', 'bull:mails:' .. i, 'name', 'mail', 'data', '{}') end
 """
@@ -34,14 +34,16 @@ def run() -> bool:
 
 def _measure(target: str) -> bool:
     print(f"look: medians of {PAIRS} pairs")
-    empty = times_baseline("verify of an empty server over INFO by redis-py", _pairs(target), RATIO)
-    with Link(address.parse(target), reply_seconds=None) as conn:
-        conn.call("EVAL", FILL, 0, KEYS)
-    full = times_baseline(f"the same with {KEYS:,} jobs", _pairs(target), RATIO)
+    empty = check_baseline_ratio(
+        "verify of an empty server over INFO by redis-py", _measure_pairs(target), MAX_RATIO
+    )
+    with RedisConnection(address.parse(target), reply_seconds=None) as conn:
+        conn.call("EVAL", FILL_SCRIPT, 0, KEYS)
+    full = check_baseline_ratio(f"the same with {KEYS:,} jobs", _measure_pairs(target), MAX_RATIO)
     return empty and full
 
 
-def _pairs(target: str) -> list[tuple[float, float]]:
+def _measure_pairs(target: str) -> list[tuple[float, float]]:
     def timed(*command: str) -> float:
         return wall_ms(lambda: subprocess.run(command, check=True, stdout=subprocess.DEVNULL))
 

@@ -12,12 +12,12 @@ from itertools import pairwise
 from pathlib import Path
 
 from tests import matrix
-from tests.support.loads import account, drain, events_in, load, wait_for_events
+from tests.support.loads import account, count_events, drain, load, wait_for_events
 from tests.support.moves import two_servers, url
 from tests.support.running import STURDIS
-from tests.support.servers import LOOPBACK, PATIENCE, wait_until
+from tests.support.servers import LOOPBACK, WAIT_TIMEOUT_SECONDS, wait_until
 
-from sturdis.drill.events import Acknowledged, Done
+from sturdis.drill.events import AddAcknowledged, JobProcessed
 from sturdis.drill.load import log as load_log
 from sturdis.model.address import Address
 
@@ -28,7 +28,7 @@ RATE = 100.0
 """Jobs added per second."""
 
 
-def move(language: str, folder: Path) -> str:
+def run_migration(language: str, folder: Path) -> str:
     """Migrate from the oldest to the newest server version and summarize the result."""
     log, printed = folder / "log", folder / "printed"
     source, target = matrix.ROWS[0].server, matrix.ROWS[-1].server
@@ -37,18 +37,20 @@ def move(language: str, folder: Path) -> str:
         load(old, log, language, rate=RATE) as jobs,
         printed.open("w") as output,
     ):
-        wait_for_events(log, Done, JOBS)
+        wait_for_events(log, JobProcessed, JOBS)
         command = (*STURDIS, "migrate", "--from", url(old), "--to", url(new), "--forward", "--yes")
         with subprocess.Popen(command, stdout=output, stderr=subprocess.DEVNULL) as moving:
             wait_until(lambda: "Migrated" in printed.read_text(), "the server has moved")
-            wait_for_events(log, Done, events_in(log, Done) + JOBS)
+            wait_for_events(log, JobProcessed, count_events(log, JobProcessed) + JOBS)
             jobs.stop_adding()
-            jobs.wait_until_added(PATIENCE)
+            jobs.wait_until_added(WAIT_TIMEOUT_SECONDS)
             drain(Address(LOOPBACK, old.port))
             jobs.end()
             job_account = account(Address(LOOPBACK, old.port), log)
             moving.send_signal(signal.SIGINT)
-        added = sorted(event.at for event in load_log.read(log) if isinstance(event, Acknowledged))
+        added = sorted(
+            event.at for event in load_log.read_events(log) if isinstance(event, AddAcknowledged)
+        )
     longest = max(later - earlier for earlier, later in pairwise(added))
     fates = ", ".join(f"{count} {fate.value}" for fate, count in job_account.outcome_counts.items())
     doubts = job_account.unpromised.in_doubt
@@ -60,7 +62,7 @@ def main(moves: int) -> None:
     for number in range(moves):
         language = ("node", "python")[number % 2]
         with tempfile.TemporaryDirectory() as folder:
-            print(f"{language:<7}{move(language, Path(folder))}", flush=True)
+            print(f"{language:<7}{run_migration(language, Path(folder))}", flush=True)
 
 
 if __name__ == "__main__":

@@ -30,15 +30,15 @@ from tests.support.servers import LOOPBACK, Server, start_server
 from sturdis.access.local import ports
 from sturdis.drill.load.python_bullmq import connect_bullmq
 from sturdis.health.probe import run
-from sturdis.health.probe.evaluation import State
+from sturdis.health.probe.evaluation import ProbeStatus
 from sturdis.model.address import Address
 from sturdis.model.bullmq import connection
-from sturdis.model.bullmq.connection import Login
+from sturdis.model.bullmq.connection import AppConnectionInfo
 
-RELEASES = {"bullmq-5": "5.81.6", "bullmq-6-3-0": "6.3.0", "bullmq-6": "6.7.12"}
+BULLMQ_VERSIONS = {"bullmq-5": "5.81.6", "bullmq-6-3-0": "6.3.0", "bullmq-6": "6.7.12"}
 """Releases in Node, by the alias they are installed under. 6.0.7 to 6.3.2 have a known defect."""
 
-HANGING = "bullmq-6-3-0"
+HANGING_VERSION = "bullmq-6-3-0"
 """The version whose workers can hang after an outage."""
 
 OUTAGES = (3, 12, 19, 30, 120)
@@ -47,15 +47,15 @@ OUTAGES = (3, 12, 19, 30, 120)
 WORKERS = 4
 """Workers of each kind, each on a queue of its own, in different phases of their blocking read."""
 
-PHASES = 6.0
+STAGGER_SECONDS = 6.0
 """The period over which workers are staggered. Each read blocks for 5 seconds."""
 
-PATIENCE = 60.0
+TIMEOUT_SECONDS = 60.0
 """How long to wait before a worker is considered stuck."""
 
 SETTINGS = ("--appendonly", "yes")
 
-IN_PYTHON = """
+PYTHON_WORKER_SCRIPT = """
 import asyncio, sys, time
 from bullmq import Worker
 
@@ -72,12 +72,12 @@ asyncio.run(main())
 """
 
 
-def installed() -> Path:
+def install_versions() -> Path:
     """Install the BullMQ versions if needed, and return their directory."""
-    folder = CACHE / "sturdis" / f"bullmq-{'-'.join(RELEASES.values())}"
+    folder = CACHE / "sturdis" / f"bullmq-{'-'.join(BULLMQ_VERSIONS.values())}"
     if not (folder / "node_modules/ioredis").is_dir():
         folder.mkdir(parents=True, exist_ok=True)
-        packages = {alias: f"npm:bullmq@{release}" for alias, release in RELEASES.items()}
+        packages = {alias: f"npm:bullmq@{release}" for alias, release in BULLMQ_VERSIONS.items()}
         described = {"private": True, "dependencies": packages | {"ioredis": "^5.11.1"}}
         (folder / "package.json").write_text(json.dumps(described))
         quiet = ("--no-audit", "--no-fund", "--ignore-scripts", "--loglevel=error")
@@ -86,7 +86,7 @@ def installed() -> Path:
 
 
 @dataclass
-class Takers:
+class WorkerPool:
     """Worker processes, and the Unix time at which each job was picked up."""
 
     processes: Sequence[subprocess.Popen[str]]
@@ -117,27 +117,33 @@ class Takers:
                 self.news.notify_all()
 
 
-def start_workers(folder: Path, port: int) -> tuple[Takers, list[str]]:
+def start_workers(folder: Path, port: int) -> tuple[WorkerPool, list[str]]:
     """Start all workers at a server; return them, and the names of their queues."""
-    login = Login(Address(LOOPBACK, port))
+    login = AppConnectionInfo(Address(LOOPBACK, port))
     printed = folder / "connection.mjs"
-    code = connection.javascript(login).partition("const connection")[2].partition("const queue")[0]
+    code = (
+        connection.render_javascript(login)
+        .partition("const connection")[2]
+        .partition("const queue")[0]
+    )
     printed.write_text(f"export const connection{code}")
     in_python = folder / "workers.py"
-    in_python.write_text(connection.python(login).partition("async def process")[0] + IN_PYTHON)
+    in_python.write_text(
+        connection.render_python(login).partition("async def process")[0] + PYTHON_WORKER_SCRIPT
+    )
     python_queues = [f"python-printed-{number}" for number in range(WORKERS)]
-    node = ["node", str(Path(__file__).with_suffix(".mjs")), str(installed()), str(printed)]
+    node = ["node", str(Path(__file__).with_suffix(".mjs")), str(install_versions()), str(printed)]
     commands = (
-        [*node, str(port), str(WORKERS), *RELEASES],
+        [*node, str(port), str(WORKERS), *BULLMQ_VERSIONS],
         [sys.executable, str(in_python), *python_queues],
     )
     processes = [
         subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
         for command in commands
     ]
-    takers = Takers(processes)
+    takers = WorkerPool(processes)
     takers.listen()
-    kinds = [f"{alias}-{settings}" for alias in RELEASES for settings in ("printed", "own")]
+    kinds = [f"{alias}-{settings}" for alias in BULLMQ_VERSIONS for settings in ("printed", "own")]
     return takers, [*python_queues, *(f"{kind}-{n}" for kind in kinds for n in range(WORKERS))]
 
 
@@ -154,42 +160,44 @@ async def add(port: int, job: str, names: Sequence[str], *, spread: float = 0) -
     await client.aclose()
 
 
-def outage(seconds: float) -> Mapping[str, float | None]:
+def simulate_outage(seconds: float) -> Mapping[str, float | None]:
     """Return each queue's recovery time after an outage, or None if it never recovers."""
     with tempfile.TemporaryDirectory() as name:
-        folder, port = Path(name), ports.claim(0, option="")
+        folder, port = Path(name), ports.ensure_available(0, option="")
         with start_server(folder / "data", *SETTINGS, port=port) as server:
             takers, names = start_workers(folder, port)
             asyncio.run(add(port, "first", names))
             assert not takers.wait("first", names, seconds=300)
-            asyncio.run(add(port, "before", names, spread=PHASES))
+            asyncio.run(add(port, "before", names, spread=STAGGER_SECONDS))
             assert not takers.wait("before", names, seconds=300)
             server.kill()
         time.sleep(seconds)  # the outage
         try:
             with start_server(folder / "data", *SETTINGS, port=port) as restarted_server:
                 served = time.time()
-                return _after(restarted_server, served, takers, names)
+                return _measure_recovery(restarted_server, served, takers, names)
         finally:
             for process in takers.processes:
                 process.kill()
 
 
-def _after(
-    server: Server, served: float, takers: Takers, names: Sequence[str]
+def _measure_recovery(
+    server: Server, served: float, takers: WorkerPool, names: Sequence[str]
 ) -> Mapping[str, float | None]:
     asyncio.run(add(server.port, "after", names))
     address = f"redis://{LOOPBACK}:{server.port}"
     healthy_queues = run.probe(
-        [name for name in names if not name.startswith(HANGING)], address
+        [name for name in names if not name.startswith(HANGING_VERSION)], address
     ).queues
-    assert all(verdict.state is State.TAKEN for verdict in healthy_queues), (
+    assert all(verdict.state is ProbeStatus.TAKEN for verdict in healthy_queues), (
         f"they would be restarted: {healthy_queues}"
     )
-    never = takers.wait("after", names, PATIENCE)
+    never = takers.wait("after", names, TIMEOUT_SECONDS)
     verdicts = run.probe(names, address, seconds=5).queues
     stuck_queues = {
-        verdict.queue.partition(":")[2] for verdict in verdicts if verdict.state is State.STUCK
+        verdict.queue.partition(":")[2]
+        for verdict in verdicts
+        if verdict.state is ProbeStatus.STUCK
     }
     assert stuck_queues == never, (
         f"sturdis probe finds {stuck_queues}, and none was taken in {never}"
@@ -200,17 +208,17 @@ def _after(
 def main(outages: Sequence[float]) -> None:
     """Print for each kind of worker and each outage the median and the longest time."""
     os.environ.pop("STURDIS_TARGET", None)
-    installed()
+    install_versions()
     with ThreadPoolExecutor(len(outages)) as pool:
-        results = list(pool.map(outage, outages))
+        results = list(pool.map(simulate_outage, outages))
     print(f"{'seconds without Redis':<28}" + "".join(f"{seconds:>20g}" for seconds in outages))
     kinds = dict.fromkeys(name.rpartition("-")[0] for name in results[0])
     for kind in kinds:
-        row = "".join(f"{_shown(kind, result):>20}" for result in results)
+        row = "".join(f"{_format_cell(kind, result):>20}" for result in results)
         print(f"{kind:<28}{row}")
 
 
-def _shown(kind: str, result: Mapping[str, float | None]) -> str:
+def _format_cell(kind: str, result: Mapping[str, float | None]) -> str:
     times = [time for name, time in result.items() if name.rpartition("-")[0] == kind]
     taken = [time for time in times if time is not None]
     never = f"{len(times) - len(taken)} never" if len(taken) < len(times) else ""

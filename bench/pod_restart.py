@@ -11,12 +11,12 @@ from typing import Any
 from tests.cluster import clusters
 from tests.cluster.clusters import Cluster
 
-from bench.figures import times_baseline, wall_ms
+from bench.figures import check_baseline_ratio, wall_ms
 from sturdis.model.render import objects, workload
 from sturdis.model.spec import Spec, file
 
 PAIRS = 10
-RATIO = 1.5
+MAX_RATIO = 1.5
 KEYS = 20_000
 
 SPEC = """\
@@ -37,13 +37,13 @@ def run() -> bool:
         ours = file.parse(f"namespace: bench-ours\n{SPEC}", source="bench")
         bare = file.parse(f"namespace: bench-bare\n{SPEC}", source="bench")
         _deploy(cluster, list(objects.deployment(ours).values()))
-        _deploy(cluster, _bare(bare))
+        _deploy(cluster, _build_baseline_manifests(bare))
         for namespace in ("bench-bare", "bench-ours"):
             _fill(cluster, namespace)
         pairs = [(_restart(cluster, "bench-bare"), _restart(cluster, "bench-ours"))
                  for _ in range(PAIRS)]  # fmt: skip
     print(f"pod delete to serving: medians of {PAIRS} pairs, {KEYS} keys")
-    return times_baseline("our deployment over the bare manifest", pairs, RATIO)
+    return check_baseline_ratio("our deployment over the bare manifest", pairs, MAX_RATIO)
 
 
 def _deploy(cluster: Cluster, manifests: list[dict[str, Any]]) -> None:
@@ -57,7 +57,7 @@ def _deploy(cluster: Cluster, manifests: list[dict[str, Any]]) -> None:
     cluster.wait_ready(namespace, "redis-0")
 
 
-def _bare(spec: Spec) -> list[dict[str, Any]]:
+def _build_baseline_manifests(spec: Spec) -> list[dict[str, Any]]:
     """Return our manifests, modified to run redis-server directly."""
     manifests = copy.deepcopy(objects.deployment(spec))
     server = manifests["statefulset.yaml"]["spec"]["template"]["spec"]["containers"][0]
@@ -67,7 +67,7 @@ def _bare(spec: Spec) -> list[dict[str, Any]]:
         "--protected-mode", "no", "--dir", "/data",
     ]  # fmt: skip
     del server["startupProbe"], server["livenessProbe"]
-    assert workload.PROBE in server["readinessProbe"]["exec"]["command"][1]
+    assert workload.PROBE_SCRIPT_FILENAME in server["readinessProbe"]["exec"]["command"][1]
     return list(manifests.values())
 
 

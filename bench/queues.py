@@ -18,14 +18,14 @@ from pathlib import Path
 
 from tests.support.servers import LOOPBACK, Server, start_server
 
-from bench.figures import at_most
-from sturdis.access.redis.client import Link
+from bench.figures import check_at_most
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import Command, Reply
 from sturdis.queues import change_rules, clean
-from sturdis.queues.find import Search
-from sturdis.queues.undo_file import Export
+from sturdis.queues.find import JobSearch
+from sturdis.queues.undo_file import UndoFile
 
 SIZES = (20_000, 200_000)
 QUEUE = Queue("bull", "bench")
@@ -33,7 +33,7 @@ STEP_MS, VALKEY_STEP_MS = 10, 20
 CLEAN_LIMIT, SAVED_CLEAN_LIMIT = 1.15, 1.05
 """Set just above the measured values to catch regressions; see docs/benchmarks.md."""
 
-FILLED_AT_ONCE = 5_000
+FILL_BATCH_SIZE = 5_000
 
 ROUNDS = 2
 """The number of `clean` runs. The fastest is used, since noise only adds time."""
@@ -45,10 +45,10 @@ On a shared core, the CPU time of the same work doubles for seconds at a time.
 The run on the short queue takes less than a second, so a single pair is not reliable.
 """
 
-SAMPLED = 100
+SAMPLE_SIZE = 100
 """Jobs that BullMQ removes: it searches the list for each, so all would take minutes."""
 
-FILL = """
+FILL_SCRIPT = """
 local base, state, first, last = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
 redis.call("HSET", base .. "meta", "version", "bullmq:6.3.2", "opts.maxLenEvents", 10000)
 for job = first, last do
@@ -73,7 +73,7 @@ def server_ms(server: Server) -> float:
     return int(Path(f"/proc/{server.process.pid}/schedstat").read_text().split()[0]) / 1e6
 
 
-class Measured(Link):
+class TimedConnection(RedisConnection):
     """A connection that records the server's CPU time for each round trip, in ms."""
 
     def __init__(self, server: Server) -> None:
@@ -91,54 +91,56 @@ class Measured(Link):
 
 def cost_ms(server: Server, state: str, size: int, work: Callable[[], object]) -> float:
     """Refill the queue and return the server CPU time used by `work`."""
-    with Link(Address(LOOPBACK, server.port), reply_seconds=None) as conn:
+    with RedisConnection(Address(LOOPBACK, server.port), reply_seconds=None) as conn:
         conn.call("FLUSHALL", "SYNC")
-        for first in range(1, size + 1, FILLED_AT_ONCE):
-            last = min(size, first + FILLED_AT_ONCE - 1)
-            conn.call("EVAL", FILL, 0, QUEUE.key(""), state, first, last)
+        for first in range(1, size + 1, FILL_BATCH_SIZE):
+            last = min(size, first + FILL_BATCH_SIZE - 1)
+            conn.call("EVAL", FILL_SCRIPT, 0, QUEUE.key(""), state, first, last)
     before = server_ms(server)
     work()
     return server_ms(server) - before
 
 
-def bullmq(server: Server, *arguments: object) -> None:
+def run_bullmq(server: Server, *arguments: object) -> None:
     """Run a BullMQ task from queues.mjs."""
     script = Path(__file__).with_suffix(".mjs")
     subprocess.run(["node", script, *map(str, (server.port, *arguments))], check=True)
 
 
 @contextlib.contextmanager
-def export(*, saves: bool) -> Iterator[Export]:
+def export(*, saves: bool) -> Iterator[UndoFile]:
     """Yield an export to a temporary file, or one that saves nothing."""
     with (
         tempfile.TemporaryDirectory() as folder,
-        Export(Path(folder, "jobs") if saves else None) as opened,
+        UndoFile(Path(folder, "jobs") if saves else None) as opened,
     ):
         yield opened
 
 
-def remove_tenth(conn: Link) -> None:
+def remove_tenth(conn: RedisConnection) -> None:
     """Do what `queues remove --state waiting --name tenth` does."""
-    plan = change_rules.plan(conn, QUEUE, "remove", Search(["waiting"], name="tenth"))
+    plan = change_rules.plan_change(conn, QUEUE, "remove", JobSearch(["waiting"], name="tenth"))
     with export(saves=True) as file:
-        list(change_rules.carry_out(conn, plan, file))
+        list(change_rules.apply_plan(conn, plan, file))
 
 
-def clean_all(conn: Link, *, saves: bool) -> None:
+def clean_all(conn: RedisConnection, *, saves: bool) -> None:
     """Do what `queues clean QUEUE --keep 0s` does."""
     with export(saves=saves) as file:
-        clean.clean(conn, clean.plan(conn, [QUEUE], clean.Retention(0)), file, done=lambda _: None)
+        clean.clean(
+            conn, clean.plan_cleanup(conn, [QUEUE], clean.Retention(0)), file, done=lambda _: None
+        )
 
 
-def longest_step(name: str, conn: Measured) -> bool:
+def check_longest_step(name: str, conn: TimedConnection) -> bool:
     """Print the longest step since the last call and check it against the limit."""
     steps, conn.steps = conn.steps, []
     usual = statistics.quantiles(steps, n=100, method="inclusive")[-1]
     label = f"{name}: longest step (99 %: {usual:.1f} ms)"
-    return at_most(label, max(steps), conn.step_limit, "ms")
+    return check_at_most(label, max(steps), conn.step_limit, "ms")
 
 
-def removal_cost(server: Server, conn: Measured, size: int) -> float:
+def removal_cost(server: Server, conn: TimedConnection, size: int) -> float:
     """Remove every tenth job of a new queue, and return the server's µs for each removed job."""
     total_ms = cost_ms(server, "wait", size, partial(remove_tenth, conn))
     left = server.call("LRANGE", QUEUE.key("wait"), 0, -1)
@@ -146,17 +148,17 @@ def removal_cost(server: Server, conn: Measured, size: int) -> float:
     return 1000 * total_ms / (size // 10)
 
 
-def removing(server: Server, conn: Measured, sizes: Sequence[int]) -> Iterator[bool]:
+def measure_remove(server: Server, conn: TimedConnection, sizes: Sequence[int]) -> Iterator[bool]:
     """Benchmark `remove`, and yield whether each measurement is within its limit."""
     costs = []
     for size in sizes:
         name = f"remove every tenth of {size:,} waiting jobs"
         ours = removal_cost(server, conn, size)
-        sample = range(10, size + 1, size // SAMPLED)
-        work = partial(bullmq, server, "remove", *sample)
+        sample = range(10, size + 1, size // SAMPLE_SIZE)
+        work = partial(run_bullmq, server, "remove", *sample)
         theirs = 1000 * cost_ms(server, "wait", size, work) / len(sample)
-        yield at_most(f"{name} ({ours:.0f} / {theirs:.0f} µs a job)", ours / theirs, 1, "x")
-        yield longest_step(name, conn)
+        yield check_at_most(f"{name} ({ours:.0f} / {theirs:.0f} µs a job)", ours / theirs, 1, "x")
+        yield check_longest_step(name, conn)
         costs.append(ours)
     ratios = [costs[-1] / costs[0]]
     for _pair in range(GROWTH_PAIRS - 1):
@@ -165,10 +167,10 @@ def removing(server: Server, conn: Measured, sizes: Sequence[int]) -> Iterator[b
     conn.steps = []
     listed = ", ".join(f"{ratio:.2f}" for ratio in ratios)
     growth = f"remove: CPU a job at {sizes[-1]:,} over {sizes[0]:,} ({listed})"
-    yield at_most(growth, statistics.median(ratios), 1.5, "x")
+    yield check_at_most(growth, statistics.median(ratios), 1.5, "x")
 
 
-def cleaning(server: Server, conn: Measured, size: int) -> Iterator[bool]:
+def measure_clean(server: Server, conn: TimedConnection, size: int) -> Iterator[bool]:
     """Benchmark `clean`, and yield whether each measurement is within its limit."""
     for saves, task, name, limit in (
         (False, "clean", f"clean {size:,} --no-export over clean()", CLEAN_LIMIT),
@@ -176,16 +178,16 @@ def cleaning(server: Server, conn: Measured, size: int) -> Iterator[bool]:
     ):
         theirs, ours, steps = [], [], []
         for _round in range(ROUNDS):
-            theirs.append(cost_ms(server, "completed", size, partial(bullmq, server, task)))
+            theirs.append(cost_ms(server, "completed", size, partial(run_bullmq, server, task)))
             assert server.call("EXISTS", QUEUE.key("completed")) == 0
             conn.steps = []
             ours.append(cost_ms(server, "completed", size, partial(clean_all, conn, saves=saves)))
             assert server.call("EXISTS", QUEUE.key("completed"), QUEUE.key(str(size))) == 0
             steps.append(conn.steps)
         figures = f"{min(ours):.0f} / {min(theirs):.0f} ms of CPU"
-        yield at_most(f"{name} ({figures})", min(ours) / min(theirs), limit, "x")
+        yield check_at_most(f"{name} ({figures})", min(ours) / min(theirs), limit, "x")
         conn.steps = min(steps, key=max)
-        yield longest_step(name, conn)
+        yield check_longest_step(name, conn)
 
 
 def run_changes(sizes: Sequence[int] = SIZES) -> bool:
@@ -197,14 +199,14 @@ def run_changes(sizes: Sequence[int] = SIZES) -> bool:
         with (
             tempfile.TemporaryDirectory() as folder,
             start_server(Path(folder), server=program) as server,
-            contextlib.closing(Measured(server)) as conn,
+            contextlib.closing(TimedConnection(server)) as conn,
         ):
             info = server.info("server")
             name = "valkey" if "valkey_version" in info else "redis"
             print(f"on {name} {info[f'{name}_version']}:", flush=True)
-            results += removing(server, conn, sizes)
-            results.append(queue_export.restoring(server, Path(folder), sizes))
-            results += cleaning(server, conn, sizes[-1])
+            results += measure_remove(server, conn, sizes)
+            results.append(queue_export.measure_restore(server, Path(folder), sizes))
+            results += measure_clean(server, conn, sizes[-1])
     return all(results)
 
 
@@ -213,9 +215,9 @@ def run_remove() -> bool:
     with (
         tempfile.TemporaryDirectory() as folder,
         start_server(Path(folder)) as server,
-        contextlib.closing(Measured(server)) as conn,
+        contextlib.closing(TimedConnection(server)) as conn,
     ):
-        results = list(removing(server, conn, SIZES))
+        results = list(measure_remove(server, conn, SIZES))
     return all(results)
 
 

@@ -18,7 +18,7 @@ from tests.model.rdb import bases
 from sturdis.access.local import binaries
 from sturdis.model.rdb import checksum, correction, databases, records, salvage, writer
 
-PAGE = 4096
+PAGE_SIZE = 4096
 Result = TypeVar("Result")
 
 
@@ -28,7 +28,7 @@ def build(size: int) -> Iterator[bytes]:
     values = [
         (bytes((record.kind,)), record.key, source[record.value : record.end])
         for run in salvage.salvage(source).runs
-        for record in databases.keys(source, run)
+        for record in databases.iter_key_records(source, run)
         if run.database == 0 and not record.expires and record.key is not None
     ]
     copies = size // sum(len(key) + len(value) + 10 for _kind, key, value in values) + 1
@@ -65,8 +65,8 @@ def run(size: int) -> None:
         data[len(data) // 3] ^= 4
         assert timed("correct a wrong bit", lambda: correction.correct(data))
         for fifth in range(5):
-            offset = (len(data) * (2 * fifth + 1) // 10) // PAGE * PAGE
-            data[offset : offset + PAGE] = os.urandom(PAGE)
+            offset = (len(data) * (2 * fifth + 1) // 10) // PAGE_SIZE * PAGE_SIZE
+            data[offset : offset + PAGE_SIZE] = os.urandom(PAGE_SIZE)
         assert not timed(
             "find that five pages are not three bytes", lambda: correction.correct(data)
         )

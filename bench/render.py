@@ -4,10 +4,10 @@ import sys
 import tempfile
 from pathlib import Path
 
-from bench.figures import PAIRS, times_baseline
+from bench.figures import PAIRS, check_baseline_ratio
 from bench.startup import cpu_ms
 
-RATIO = 2.5
+MAX_RATIO = 2.5
 LIBRARIES = (sys.executable, "-c", "import click, msgspec, yaml")
 
 SPEC = "gitops: {repoURL: 'ssh://git.local/app.git'}\n"
@@ -21,4 +21,4 @@ def run() -> bool:
         render = (sys.executable, "-m", "sturdis", "render", "--spec", str(spec), "-o")
         pairs = [(cpu_ms(*LIBRARIES), cpu_ms(*render, f"{folder}/{n}")) for n in range(PAIRS)]
     print(f"render: median of {PAIRS} pairs")
-    return times_baseline("CPU of render over importing its libraries", pairs, RATIO)
+    return check_baseline_ratio("CPU of render over importing its libraries", pairs, MAX_RATIO)

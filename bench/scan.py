@@ -6,12 +6,12 @@ import sys
 import tempfile
 from pathlib import Path
 
-from bench.figures import PAIRS, at_least, geometric_mean, lower_bound, wall_ms
+from bench.figures import PAIRS, check_at_least, geometric_mean, lower_bound, wall_ms
 from bench.startup import STURDIS
-from sturdis.access.local.aof_guard import CHUNK
+from sturdis.access.local.aof_guard import CHUNK_BYTES
 from sturdis.model.aof.scan import scan
 
-LEAST_RATIO = 0.5
+MIN_SPEED_RATIO = 0.5
 FILE_BYTES = 32 << 20
 ROUNDTRIP = Path(__file__).parent.parent / "examples/bullmq/roundtrip.py"
 
@@ -23,14 +23,14 @@ def run() -> bool:
         print("scan: no redis-check-aof on PATH, nothing to compare with")
         return True
     with tempfile.TemporaryDirectory() as folder:
-        path = written_by_bullmq(Path(folder))
+        path = generate_aof(Path(folder))
         size = path.stat().st_size
         pairs = [
             (
                 wall_ms(
                     lambda: subprocess.run([checker, path], stdout=subprocess.DEVNULL, check=True)
                 ),
-                wall_ms(lambda: scanned(path)),
+                wall_ms(lambda: scan_file(path)),
             )
             for _ in range(PAIRS)
         ]
@@ -40,11 +40,11 @@ def run() -> bool:
     ]
     print(f"scan: {PAIRS} interleaved pairs on {size} bytes that BullMQ wrote")
     name = f"scan ({rates[1]:.0f} MB/s) over redis-check-aof ({rates[0]:.0f} MB/s), mean of ratios"
-    at_least(name, geometric_mean(ratios), LEAST_RATIO)
-    return at_least("its lower 95 % bound", lower_bound(ratios), LEAST_RATIO)
+    check_at_least(name, geometric_mean(ratios), MIN_SPEED_RATIO)
+    return check_at_least("its lower 95 % bound", lower_bound(ratios), MIN_SPEED_RATIO)
 
 
-def written_by_bullmq(folder: Path) -> Path:
+def generate_aof(folder: Path) -> Path:
     """Create an AOF of at least `FILE_BYTES` by repeating the writes of ten jobs."""
     data = folder / "data"
     command = (*STURDIS, "up", "--data", str(data), "--port", "0", "--metrics-port", "0", "--")
@@ -55,13 +55,13 @@ def written_by_bullmq(folder: Path) -> Path:
     return increment
 
 
-def scanned(path: Path) -> None:
+def scan_file(path: Path) -> None:
     """Scan a file the same way as the startup AOF check.
 
     Raises:
         ValueError: The file is not whole.
     """
     with path.open("rb", buffering=0) as file:
-        seen = scan(iter(lambda: file.read(CHUNK), b""))
+        seen = scan(iter(lambda: file.read(CHUNK_BYTES), b""))
     if seen.tail_size:
         raise ValueError(seen)

@@ -12,23 +12,23 @@ from contextlib import closing
 from tests.support.servers import wait_until
 
 from bench import bare
-from bench.figures import times_baseline
+from bench.figures import check_baseline_ratio
 from sturdis.access.local import binaries
-from sturdis.access.metrics.samples import exposition
+from sturdis.access.metrics.samples import format_exposition
 from sturdis.access.metrics.source import MetricsSource
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model import replies
 from sturdis.model.address import Address
-from sturdis.model.replies import Command, text
+from sturdis.model.replies import Command, as_text
 
 QUEUES = 1_000
 JOBS = 25
 SCRAPES = 30
-RATIO = 8
-NEVER_AGAIN = 3600.0
+MAX_RATIO = 8
+DISCOVERY_INTERVAL_SECONDS = 3600.0
 
 
-def queue(number: int) -> list[Command]:
+def build_queue_commands(number: int) -> list[Command]:
     """Return the commands that create a BullMQ queue with jobs in several states."""
     key = f"bull:queue-{number:04}:"
     return [
@@ -44,7 +44,7 @@ def queue(number: int) -> list[Command]:
     ]
 
 
-def counts(number: int) -> list[Command]:
+def build_count_commands(number: int) -> list[Command]:
     """Return the commands that count one queue's jobs by state: the least that a scrape needs."""
     key = f"bull:queue-{number:04}:"
     sorted_sets = ("delayed", "prioritized", "waiting-children", "completed", "failed")
@@ -54,39 +54,41 @@ def counts(number: int) -> list[Command]:
     ]
 
 
-def queues_in(source: MetricsSource) -> int:
+def count_scraped_queues(source: MetricsSource) -> int:
     """Count the queues in a scrape. New queues are discovered in the background."""
-    return exposition(source.read()).count(b"\nbullmq_queue_paused{")
+    return format_exposition(source.read()).count(b"\nbullmq_queue_paused{")
 
 
-def spent(conn: Link) -> float:
+def read_cpu_ms(conn: RedisConnection) -> float:
     """Return the processor time that the server has used so far, in ms."""
     (reply,) = conn.call_all([("INFO", "cpu")])
-    cpu = replies.parse(text(reply))
+    cpu = replies.parse(as_text(reply))
     return 1000 * (float(cpu["used_cpu_sys"]) + float(cpu["used_cpu_user"]))
 
 
 def measure(path: str) -> tuple[list[tuple[float, float]], float]:
     """Scrape a server with 1,000 queues; return the pairs of costs and the median length in ms."""
-    with bare.serving(path) as server:
+    with bare.run_server(path) as server:
         return _measure(server.address)
 
 
 def _measure(address: Address) -> tuple[list[tuple[float, float]], float]:
     costs, lengths = [], []
-    counting = [command for number in range(QUEUES) for command in counts(number)]
-    source = MetricsSource(address, search_seconds=NEVER_AGAIN)
-    with Link(address) as conn, closing(source):
+    counting = [command for number in range(QUEUES) for command in build_count_commands(number)]
+    source = MetricsSource(address, search_seconds=DISCOVERY_INTERVAL_SECONDS)
+    with RedisConnection(address) as conn, closing(source):
         for number in range(QUEUES):
-            conn.call_all(queue(number))
-        wait_until(lambda: queues_in(source) == QUEUES, "every queue was found", seconds=60)
+            conn.call_all(build_queue_commands(number))
+        wait_until(
+            lambda: count_scraped_queues(source) == QUEUES, "every queue was found", seconds=60
+        )
         for _ in range(SCRAPES):
-            idle = spent(conn)
+            idle = read_cpu_ms(conn)
             conn.call_all(counting)
-            before, began = spent(conn), time.perf_counter()
+            before, began = read_cpu_ms(conn), time.perf_counter()
             source.read()
             lengths.append(1000 * (time.perf_counter() - began))
-            costs.append((before - idle, spent(conn) - before))
+            costs.append((before - idle, read_cpu_ms(conn) - before))
     return costs, statistics.median(lengths)
 
 
@@ -102,7 +104,9 @@ def run(*servers: str) -> bool:
         print(
             f"scrape of {QUEUES} queues: medians of {SCRAPES}, on {binary}; it took {length:.0f} ms"
         )
-        passed &= times_baseline("the server's CPU over only counting the jobs", costs, RATIO)
+        passed &= check_baseline_ratio(
+            "the server's CPU over only counting the jobs", costs, MAX_RATIO
+        )
     return passed
 
 

@@ -19,12 +19,12 @@ from sturdis.text import units
 
 def measure(path: str) -> str:
     """Measure the memory usage of a server and return a summary line."""
-    with bare.serving(path) as server:
+    with bare.run_server(path) as server:
         target = str(server.address)
         subprocess.run([*STURDIS, "verify", target], stdout=subprocess.DEVNULL, check=False)
-        said(target, "bgrewriteaof")
-        wait_until(lambda: not rewrites(target), "the rewrite is over", seconds=60)
-        used = int(re.findall(r"used_memory:(\d+)", said(target, "info", "memory"))[0])
+        run_command(target, "bgrewriteaof")
+        wait_until(lambda: not is_rewriting(target), "the rewrite is over", seconds=60)
+        used = int(re.findall(r"used_memory:(\d+)", run_command(target, "info", "memory"))[0])
         status = Path(f"/proc/{server.pid}/status").read_text()
         peak_bytes = int(re.findall(r"VmHWM:\s+(\d+) kB", status)[0]) << 10
     label = f"{binaries.inspect(path)}"
@@ -33,12 +33,12 @@ def measure(path: str) -> str:
     )
 
 
-def rewrites(target: str) -> bool:
+def is_rewriting(target: str) -> bool:
     """Return whether an AOF rewrite is in progress."""
-    return "aof_rewrite_in_progress:1" in said(target, "info", "persistence")
+    return "aof_rewrite_in_progress:1" in run_command(target, "info", "persistence")
 
 
-def said(target: str, *args: str) -> str:
+def run_command(target: str, *args: str) -> str:
     """Return the reply to one command."""
     return subprocess.run(
         [*STURDIS, "cli", "--target", target, *args], capture_output=True, text=True, check=True

@@ -5,11 +5,11 @@ import subprocess
 import sys
 
 from bench import bare
-from bench.figures import PAIRS, times_baseline, wall_ms
+from bench.figures import PAIRS, check_baseline_ratio, wall_ms
 from sturdis.access.local import binaries
 
-HELP_RATIO = 1.7
-UP_RATIO = 2.5
+MAX_HELP_RATIO = 1.7
+MAX_UP_RATIO = 2.5
 
 STURDIS = (sys.executable, "-m", "sturdis")
 CLICK = (sys.executable, "-c", "import click")
@@ -29,8 +29,10 @@ def run() -> bool:
     ]
     print(f"start-up: medians of {PAIRS} pairs, on {binaries.inspect(embedded)}")
     kept = (
-        times_baseline("CPU of --help over importing click", helps, HELP_RATIO),
-        times_baseline("up -- true over the bare server and importing click", starts, UP_RATIO),
+        check_baseline_ratio("CPU of --help over importing click", helps, MAX_HELP_RATIO),
+        check_baseline_ratio(
+            "up -- true over the bare server and importing click", starts, MAX_UP_RATIO
+        ),
     )
     return all(kept)
 
@@ -45,5 +47,5 @@ def cpu_ms(*argv: str) -> float:
 
 def bare_server(path: str) -> None:
     """Start the server with our redis.conf, wait for PONG, start Python with click, stop it."""
-    with bare.serving(path):
+    with bare.run_server(path):
         subprocess.run(CLICK, check=True)

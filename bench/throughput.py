@@ -22,13 +22,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench import bare
-from bench.figures import at_least, geometric_mean, lower_bound
+from bench.figures import check_at_least, geometric_mean, lower_bound
 from bench.startup import STURDIS
 from sturdis.access.local import binaries, ports
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
 
-LEAST_RATIO = 0.95
+MIN_THROUGHPUT_RATIO = 0.95
 PAIRS = 30
 SHORT_PAIRS = 600
 SCRAPE_SECONDS = 1.0
@@ -49,22 +49,22 @@ def run() -> bool:
         return True
     print(f"throughput: interleaved pairs on {binaries.inspect(server)}, under `up` and scraped")
     print("every second, over the bare server with the same redis.conf")
-    with bare.serving(server) as alone, under_up(server) as supervised:
+    with bare.run_server(server) as alone, start_supervised_server(server) as supervised:
         results = [
-            compared(name, load, pairs, alone=alone.port, supervised=supervised)
-            for name, load, pairs in loads(alone.port, supervised.port)
+            compare_throughput(name, load, pairs, alone=alone.port, supervised=supervised)
+            for name, load, pairs in iter_workloads(alone.port, supervised.port)
         ]
     return all(results)
 
 
-def loads(*servers: int) -> Iterator[tuple[str, Load, int]]:
+def iter_workloads(*servers: int) -> Iterator[tuple[str, Load, int]]:
     """Yield the name, function and pair count of each available workload."""
     if shutil.which("redis-benchmark"):
         yield "redis-benchmark, SET and LPUSH", redis_benchmark, PAIRS
     else:
         print("did not run: redis-benchmark is not on PATH")
     if has_bullmq():
-        with bullmq(servers, SHORT_SECONDS) as load:
+        with start_bullmq_load(servers, SHORT_SECONDS) as load:
             yield (
                 "BullMQ, jobs added and processed",
                 lambda port: load(port).per_second,
@@ -74,7 +74,9 @@ def loads(*servers: int) -> Iterator[tuple[str, Load, int]]:
         print("did not run: BullMQ under Node is not there")
 
 
-def compared(name: str, load: Load, pairs: int, alone: int, supervised: "Supervised") -> bool:
+def compare_throughput(
+    name: str, load: Load, pairs: int, alone: int, supervised: "SupervisedServer"
+) -> bool:
     """Run a workload on both servers alternately, and print the throughput ratio."""
 
     def beside_up() -> float:
@@ -90,7 +92,7 @@ def compared(name: str, load: Load, pairs: int, alone: int, supervised: "Supervi
             ratios.append(rate / base)
             best = max(best, rate, base)
     label = f"{name} (up to {best:,.0f}/s): mean {geometric_mean(ratios):.3f}, lower 95 % bound"
-    return at_least(label, lower_bound(ratios), LEAST_RATIO)
+    return check_at_least(label, lower_bound(ratios), MIN_THROUGHPUT_RATIO)
 
 
 def redis_benchmark(port: int) -> float:
@@ -99,7 +101,7 @@ def redis_benchmark(port: int) -> float:
     command = ["redis-benchmark", "-p", str(port), *options]
     output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     rates = [float(rate) for rate in re.findall(r'^"[A-Z]+","([0-9.]+)"', output, re.MULTILINE)]
-    with Link(Address(ports.LOOPBACK, port)) as conn:
+    with RedisConnection(Address(ports.LOOPBACK, port)) as conn:
         conn.call("FLUSHALL")
     return len(rates) / sum(1 / rate for rate in rates)
 
@@ -109,7 +111,7 @@ def has_bullmq() -> bool:
     return shutil.which("node") is not None and (EXAMPLES / "node_modules/bullmq").is_dir()
 
 
-class Done(NamedTuple):
+class LoadResult(NamedTuple):
     """The result of one BullMQ load run."""
 
     jobs: int
@@ -122,7 +124,9 @@ class Done(NamedTuple):
 
 
 @contextlib.contextmanager
-def bullmq(servers: Sequence[int], seconds: float) -> Iterator[Callable[[int], Done]]:
+def start_bullmq_load(
+    servers: Sequence[int], seconds: float
+) -> Iterator[Callable[[int], LoadResult]]:
     """Yield a function that adds and processes jobs on a given port for `seconds`."""
     command = ["node", str(NODE_LOAD), str(EXAMPLES), *map(str, servers)]
     with subprocess.Popen(
@@ -132,16 +136,16 @@ def bullmq(servers: Sequence[int], seconds: float) -> Iterator[Callable[[int], D
         assert process.stdout is not None
         stdin, stdout = process.stdin, process.stdout
 
-        def load(port: int) -> Done:
+        def load(port: int) -> LoadResult:
             print(port, 1000 * seconds, file=stdin, flush=True)
             jobs, ms = stdout.readline().split()
-            return Done(int(jobs), float(ms) / 1000)
+            return LoadResult(int(jobs), float(ms) / 1000)
 
         yield load
         stdin.close()
 
 
-class Supervised:
+class SupervisedServer:
     """A server whose `sturdis up` supervisor is suspended between measurements."""
 
     def __init__(self, up: int, port: int, metrics: str) -> None:
@@ -175,14 +179,14 @@ class Supervised:
 
 
 @contextlib.contextmanager
-def under_up(server: str) -> Iterator[Supervised]:
+def start_supervised_server(server: str) -> Iterator[SupervisedServer]:
     """Run the server under `up` until the block ends."""
     command = [*STURDIS, "up", "--json", "--ephemeral", "--server", server]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         ready = json.loads(process.stdout.readline())
         try:
-            yield Supervised(process.pid, int(ready["port"]), ready["metrics"])
+            yield SupervisedServer(process.pid, int(ready["port"]), ready["metrics"])
         finally:
             process.terminate()
             process.send_signal(signal.SIGCONT)

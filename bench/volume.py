@@ -16,33 +16,33 @@ from sturdis.access.local import binaries
 from sturdis.model.spec import Memory, Spec
 
 MAXMEMORY = 256 << 20
-FULL = 0.9
+FILL_RATIO = 0.9
 VALUE_BYTES = 1000
-BATCH = 200
+BATCH_SIZE = 200
 REWRITES = 3
 
 
 def measure(path: str) -> str:
     """Measure the peak disk usage of a server and return a summary line."""
     spec = Spec(memory=Memory(limit=2 * MAXMEMORY, maxmemory=MAXMEMORY))
-    with bare.serving(path, spec) as server:
-        most = most_disk(redis.Redis(port=server.port), server.folder)
+    with bare.run_server(path, spec) as server:
+        most = measure_peak_disk(redis.Redis(port=server.port), server.folder)
     return f"{binaries.inspect(path)!s:<16}{most / MAXMEMORY:.2f} times maxmemory"
 
 
-def most_disk(client: redis.Redis, folder: Path) -> int:
+def measure_peak_disk(client: redis.Redis, folder: Path) -> int:
     """Fill the server, overwrite its keys, and return the peak directory size in bytes."""
     most, keys, rewrites, rewriting = 0, 0, 0, False
     full = False
     while rewrites < REWRITES:
         batch = client.pipeline(transaction=False)
-        for number in range(BATCH):
+        for number in range(BATCH_SIZE):
             key = random.randrange(keys) if full else keys + number  # noqa: S311  no secret
             batch.set(f"key:{key}", os.urandom(VALUE_BYTES))
         batch.execute()
         if not full:
-            keys += BATCH
-            full = client.info("memory")["used_memory"] > FULL * MAXMEMORY
+            keys += BATCH_SIZE
+            full = client.info("memory")["used_memory"] > FILL_RATIO * MAXMEMORY
         now = bool(client.info("persistence")["aof_rewrite_in_progress"])
         rewrites += full and rewriting and not now
         rewriting = now

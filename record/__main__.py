@@ -13,8 +13,8 @@ from tests import matrix
 from tests.matrix import Row
 
 from record import batches, page, plan, results
-from record.plan import Wanted
-from sturdis.drill.configurations import CONFIGURATIONS, DEPLOYMENT
+from record.plan import BatchRequest
+from sturdis.drill.configurations import CONFIGURATIONS, DEFAULT_CONFIGURATION
 
 NICE = 10
 """A full run takes an hour, so it runs at low priority."""
@@ -24,11 +24,11 @@ def main(words: Sequence[str]) -> int:
     """Run the requested batches. Return 1 if a batch on our configuration does not pass."""
     args = parse(words)
     rows = [row for row in matrix.ROWS if not args.server or str(row) in args.server]
-    planned = list(wanted_of(args, rows))
+    planned = list(select_batches(args, rows))
     if args.worker:
-        return work(planned)
+        return run_pending_batches(planned)
     if args.is_fresh:
-        results.forget({batches.key(request) for request in planned})
+        results.remove_batches({batches.key(request) for request in planned})
     exit_code = 0 if args.page else run_all(words, rows, planned)
     page.write()
     return exit_code
@@ -48,18 +48,18 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
     return parser.parse_args(words)
 
 
-def wanted_of(asked: argparse.Namespace, rows: Sequence[Row]) -> Sequence[Wanted]:
+def select_batches(asked: argparse.Namespace, rows: Sequence[Row]) -> Sequence[BatchRequest]:
     """Return the batches selected on the command line."""
     if asked.compare:
         names = asked.configuration or list(CONFIGURATIONS)
-        requests = plan.comparison(asked.drills, names)
+        requests = plan.iter_comparison_batches(asked.drills, names)
         return [request for request in requests if request.row in rows]
     if asked.others:
-        return list(plan.others(asked.drills, rows, batches.local()))
-    return list(plan.record(asked.drills, rows))
+        return list(plan.iter_other_batches(asked.drills, rows, batches.list_local_scenarios()))
+    return list(plan.iter_main_batches(asked.drills, rows))
 
 
-def run_all(words: Sequence[str], rows: Sequence[Row], wanted: Sequence[Wanted]) -> int:
+def run_all(words: Sequence[str], rows: Sequence[Row], wanted: Sequence[BatchRequest]) -> int:
     """Run each server's batches in a separate process, since rigs are thread-bound."""
     for row in rows:
         if missing := row.missing():
@@ -77,18 +77,18 @@ def run_all(words: Sequence[str], rows: Sequence[Row], wanted: Sequence[Wanted])
             process.wait()  # after Ctrl-C, let each worker undo its faults
 
 
-def work(wanted: Sequence[Wanted]) -> int:
+def run_pending_batches(wanted: Sequence[BatchRequest]) -> int:
     """Run the unrecorded batches in order. Return 1 if any on our config does not pass."""
     exit_code = 0
     for request in wanted:
         if batches.key(request) in {recorded.key for recorded in results.read()}:
             continue
         batch = batches.run(request)
-        if batches.is_a_trial(request, batch):
+        if batches.should_record(request, batch):
             results.append(batch)
-        sys.stdout.write(f"{batches.line(batch)}\n")
+        sys.stdout.write(f"{batches.format_summary(batch)}\n")
         sys.stdout.flush()
-        bad = bool(batch.reasons) and batch.configuration == DEPLOYMENT
+        bad = bool(batch.reasons) and batch.configuration == DEFAULT_CONFIGURATION
         exit_code = max(exit_code, int(bad))
     return exit_code
 

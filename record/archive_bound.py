@@ -14,13 +14,13 @@ from pathlib import Path
 from tests.support.archives import BOUNDED, MAX_LOSS, archiving, wait_until_stored
 from tests.support.servers import LOOPBACK, start_server
 
-from sturdis.access.redis.client import Link
-from sturdis.data.archive.notices import Followed
+from sturdis.access.redis.client import RedisConnection
+from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stream.writer.archiver import EVERY
+from sturdis.data.archive.stream.writer.archiver import SEGMENT_INTERVAL_SECONDS
 from sturdis.model.address import Address
 
-LONGEST = 2.0
+MAX_DELAY_SECONDS = 2.0
 """The maximum delay before the storage outage starts."""
 
 
@@ -37,14 +37,17 @@ def main(words: list[str]) -> int:
         store_path, away = Path(folder, "archive"), Path(folder, "away")
         with (
             archiving(
-                server, open_store(store_path.as_uri()), every=EVERY, max_loss=MAX_LOSS
+                server,
+                open_store(store_path.as_uri()),
+                every=SEGMENT_INTERVAL_SECONDS,
+                max_loss=MAX_LOSS,
             ) as archiver,
-            Link(Address(LOOPBACK, server.port)) as conn,
+            RedisConnection(Address(LOOPBACK, server.port)) as conn,
         ):
-            archiver.next(Followed)
+            archiver.next(InSync)
             write(conn, while_accepted=False)
             for _trial in range(trials):
-                time.sleep(random.uniform(0, LONGEST))  # noqa: S311  any moment will do
+                time.sleep(random.uniform(0, MAX_DELAY_SECONDS))  # noqa: S311  any moment will do
                 wait_until_stored(server)
                 store_path.rename(away)
                 store_path.touch()
@@ -62,7 +65,7 @@ def main(words: list[str]) -> int:
     return 0
 
 
-def write(conn: Link, *, while_accepted: bool) -> float:
+def write(conn: RedisConnection, *, while_accepted: bool) -> float:
     """Write until the server starts or stops rejecting writes. Return the elapsed seconds."""
     begin = time.monotonic()
     while (conn.call("SET", "key", "value") == b"OK") == while_accepted:

@@ -22,10 +22,10 @@ from tests.support.servers import LOOPBACK, start_server
 
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.drill import ledger
-from sturdis.drill.events import Acknowledged
+from sturdis.drill.events import AddAcknowledged
 from sturdis.model.address import Address
 
-LONGEST = 5.0
+MAX_LOAD_SECONDS = 5.0
 """The maximum duration of the workload after its first jobs."""
 
 
@@ -47,7 +47,7 @@ def main(words: list[str]) -> int:
     trials = []
     for number in range(args.trials):
         with tempfile.TemporaryDirectory() as folder:
-            trials.append(trial(Path(folder), args.every, "node" if number % 2 else "python"))
+            trials.append(run_trial(Path(folder), args.every, "node" if number % 2 else "python"))
         if sys.stderr.isatty():
             sys.stderr.write(f"{number + 1}: {trials[-1]}\n")
     windows = sorted(result.window for result in trials)
@@ -60,7 +60,7 @@ def main(words: list[str]) -> int:
     return 0
 
 
-def trial(folder: Path, every: str, language: str) -> Trial:
+def run_trial(folder: Path, every: str, language: str) -> Trial:
     """Kill the server and the backup process, restore, and count the lost jobs."""
     log, store = folder / "log", open_store((folder / "archive").as_uri())
     with start_server(folder / "live", *SETTINGS) as server:
@@ -72,14 +72,14 @@ def trial(folder: Path, every: str, language: str) -> Trial:
         ):
             if archiver.stdout is not None:
                 next(line for line in archiver.stdout if b"archive-following" in line)
-            loads.wait_for_events(log, Acknowledged, 20)
-            time.sleep(random.uniform(0, LONGEST))  # noqa: S311  any moment will do
+            loads.wait_for_events(log, AddAcknowledged, 20)
+            time.sleep(random.uniform(0, MAX_LOAD_SECONDS))  # noqa: S311  any moment will do
             archiver.kill()
             server.kill()
             killed = time.time_ns() // 1_000_000
     with restored(store, "latest", folder / "back") as restored_server:
         account = loads.account(Address(LOOPBACK, restored_server.port), log)
-    lost = [loss.entry.acknowledged_at for loss in ledger.losses(account)]
+    lost = [loss.entry.acknowledged_at for loss in ledger.find_lost_jobs(account)]
     return Trial(len(account.entries), len(lost), (killed - min(lost, default=killed)) / 1000)
 
 

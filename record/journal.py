@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 from tests.support import traffic
-from tests.support.traffic import Accident, Casualty, Ledger, Site
+from tests.support.traffic import AffectedJob, Ledger, LossEvent, TrafficEnv
 
 from sturdis.access.local import clock
 
@@ -26,7 +26,7 @@ BURST, BULKS = 50_000, (1_000, 10_000)
 
 KILLS = 3
 
-LAST_SECONDS = 1.0
+LOSS_WINDOW_SECONDS = 1.0
 
 
 class Round(Struct, frozen=True):
@@ -54,14 +54,14 @@ def main(words: list[str]) -> int:
     parser.add_argument("seeds", type=int, nargs="+", metavar="SEED")
     parser.add_argument("--package", choices=("bullmq", "bull"), default="bullmq")
     options = parser.parse_args(words)
-    faults = sum(trial(seed, options.package) for seed in options.seeds)
+    faults = sum(run_trial(seed, options.package) for seed in options.seeds)
     return 1 if faults else 0
 
 
 def plan(seed: int) -> Iterator[Round]:
     """Yield the rounds of a seed."""
     rng = random.Random(seed)  # noqa: S311  no secret
-    kinds = [*traffic.ACCIDENTS, HEALTHY, HEALTHY]
+    kinds = [*traffic.LOSS_KINDS, HEALTHY, HEALTHY]
     rng.shuffle(kinds)
     with_burst, with_kill = rng.randrange(len(kinds)), rng.sample(range(len(kinds)), KILLS)
     for number, kind in enumerate(kinds):
@@ -86,7 +86,7 @@ def plan(seed: int) -> Iterator[Round]:
         )
 
 
-def trial(seed: int, package: str) -> int:
+def run_trial(seed: int, package: str) -> int:
     """Play the rounds of a seed on one server and one store; return the number of faults."""
     ledger, faults = Ledger(), 0
     with traffic.site(package) as backup_env:
@@ -94,14 +94,14 @@ def trial(seed: int, package: str) -> int:
         backup_env.start_archiver()
         for planned in plan(seed):
             _print(f"{package} {seed}: {planned}")
-            for fault in judge(backup_env, ledger, play(backup_env, planned)):
+            for fault in evaluate_round(backup_env, ledger, run_round(backup_env, planned)):
                 _print(f"  FAULT: {fault}")
                 faults += 1
     _print(f"{package} {seed}: {len(ledger.entries):,} jobs, {faults} faults")
     return faults
 
 
-def play(backup_env: Site, planned: Round) -> Accident | None:
+def run_round(backup_env: TrafficEnv, planned: Round) -> LossEvent | None:
     """Start the traffic of a round, and take its steps."""
     backup_env.app("produce", planned.rate, traffic.MIX)
     accident, elapsed = None, 0.0
@@ -122,7 +122,9 @@ def play(backup_env: Site, planned: Round) -> Accident | None:
     return accident
 
 
-def judge(backup_env: Site, ledger: Ledger, accident: Accident | None) -> Iterator[str]:
+def evaluate_round(
+    backup_env: TrafficEnv, ledger: Ledger, accident: LossEvent | None
+) -> Iterator[str]:
     """Restore under light traffic, account for every job, and yield the faults."""
     backup_env.app("produce", min(RATES), traffic.MIX)
     restores = backup_env.restore()
@@ -144,8 +146,8 @@ def judge(backup_env: Site, ledger: Ledger, accident: Accident | None) -> Iterat
             yield f"{len(outside):,} other jobs are {outcome}, such as {entry}; {accident}"
 
 
-def _is_recent(job: Casualty, accident: Accident | None) -> bool:
-    return accident is not None and job.seconds_from(accident) <= LAST_SECONDS
+def _is_recent(job: AffectedJob, accident: LossEvent | None) -> bool:
+    return accident is not None and job.seconds_from(accident) <= LOSS_WINDOW_SECONDS
 
 
 def _print(line: str) -> None:

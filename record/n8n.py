@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.running import STURDIS, type_line
+from tests.support.running import STURDIS, run_printed_command
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 
 WEB_PORT = 5678
@@ -124,7 +124,7 @@ class N8n:
             seconds=TIMEOUT_SECONDS,
             every=1,
         )
-        say(f"n8n's executions: {dict(Counter(self.statuses()[-count:]))}")
+        print_line(f"n8n's executions: {dict(Counter(self.statuses()[-count:]))}")
 
     def doctor(self) -> None:
         """Run doctor on the server alone, and then with n8n's logs."""
@@ -147,7 +147,7 @@ def main(words: list[str]) -> int:
     loopback_up = ("ip", "link", "set", "lo", "up")
     subprocess.run(loopback_up, check=True)
     folder = Path(tempfile.mkdtemp(prefix="n8n-"))
-    say(f"n8n's logs and database stay in {folder}")
+    print_line(f"n8n's logs and database stay in {folder}")
     with start_server(folder / "redis", *SERVER_SETTINGS) as server:
         n8n = N8n(options.program.resolve(), folder, server)
         n8n.publish_workflow()
@@ -157,24 +157,24 @@ def main(words: list[str]) -> int:
                 "the start of n8n",
                 seconds=TIMEOUT_SECONDS,
             )
-            healthy(n8n)
-            killed_worker(n8n)
+            run_healthy_scenario(n8n)
+            run_killed_worker_scenario(n8n)
             flush_and_undo(n8n)
     return 0
 
 
-def healthy(n8n: N8n) -> None:
+def run_healthy_scenario(n8n: N8n) -> None:
     """Let a worker run short jobs."""
-    say("\n# Healthy")
+    print_line("\n# Healthy")
     with n8n.process("worker.log", "worker"):
         add_jobs(JOBS, seconds=1)
         n8n.report_outcomes(JOBS)
         n8n.doctor()
 
 
-def killed_worker(n8n: N8n) -> None:
+def run_killed_worker_scenario(n8n: N8n) -> None:
     """Kill a worker in the middle of its jobs, and start another."""
-    say("\n# A killed worker")
+    print_line("\n# A killed worker")
     with n8n.process("worker.log", "worker"):
         add_jobs(INTERRUPTED_JOBS, seconds=50)
         wait_until(
@@ -198,7 +198,7 @@ def killed_worker(n8n: N8n) -> None:
 
 def flush_and_undo(n8n: N8n) -> None:
     """Flush waiting jobs while no worker runs, then run the suggested restore command."""
-    say("\n# A flush and its undo")
+    print_line("\n# A flush and its undo")
     store = str(n8n.folder / "archive")
     command = (*STURDIS, "archive", "run", n8n.target, store, "--json")
     with subprocess.Popen(command, stdout=subprocess.PIPE) as archiver:
@@ -210,7 +210,11 @@ def flush_and_undo(n8n: N8n) -> None:
             n8n.server.call_all([("FLUSHALL",), ("WAIT", 1, 0)])
             sturdis("doctor", n8n.target)
             losses = sturdis("restore", store, "--into", n8n.target, "--yes")
-            say(type_line(next(line for line in losses.splitlines() if " --loss " in line).strip()))
+            print_line(
+                run_printed_command(
+                    next(line for line in losses.splitlines() if " --loss " in line).strip()
+                )
+            )
             with n8n.process("worker.log", "worker"):
                 n8n.report_outcomes(JOBS)
                 sturdis("doctor", n8n.target, "--archive", store)
@@ -229,12 +233,12 @@ def add_jobs(count: int, *, seconds: int) -> None:
 def sturdis(*arguments: str) -> str:
     """Run a command, print it with all its output, and return its standard output."""
     result = subprocess.run((*STURDIS, *arguments), capture_output=True, text=True, check=False)
-    say(f"$ sturdis {' '.join(arguments)}")
-    say(f"{result.stdout}{result.stderr}status {result.returncode}")
+    print_line(f"$ sturdis {' '.join(arguments)}")
+    print_line(f"{result.stdout}{result.stderr}status {result.returncode}")
     return result.stdout
 
 
-def say(text: str) -> None:
+def print_line(text: str) -> None:
     """Print a line and flush it, because a scenario takes minutes."""
     sys.stdout.write(f"{text}\n")
     sys.stdout.flush()

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from record import plan, results, tables
 from record.results import ROOT, Batch
-from sturdis.drill.configurations import CONFIGURATIONS, DEPLOYMENT
+from sturdis.drill.configurations import CONFIGURATIONS, DEFAULT_CONFIGURATION
 from sturdis.model.report import Verdict
 
 PAGE = ROOT / "docs/drill-record.md"
@@ -17,33 +17,39 @@ def render(page: str, batches: Sequence[Batch]) -> str:
     Raises:
         ValueError: It lacks a pair of markers.
     """
-    ours = [batch for batch in batches if batch.configuration == DEPLOYMENT and batch.guarded]
+    ours = [
+        batch for batch in batches if batch.configuration == DEFAULT_CONFIGURATION and batch.guarded
+    ]
     names = {many.drill for many in plan.RECORD}
-    many = [batch for batch in ours if batch.drill in names and is_of_the_record(batch)]
+    many = [batch for batch in ours if batch.drill in names and is_main_batch(batch)]
     failovers = [batch for batch in ours if batch.drill.startswith("failover")]
     others = [batch for batch in ours if batch.drill not in names and batch not in failovers]
     compared = [batch for batch in batches if is_compared(batch)]
-    page = between(page, "record", tables.summary_rows(many, tables.RECORD_COLUMNS))
-    page = between(page, "failovers", tables.summary_rows(failovers, tables.FAILOVER_COLUMNS))
-    page = between(page, "others", tables.summary_rows(others, tables.OTHER_COLUMNS))
-    page = between(page, "comparison", tables.comparison_rows(compared, list(CONFIGURATIONS)))
-    page = between(page, "host", [host_line(ours)])
-    return between(page, "reasons", reasons(batches))
+    page = replace_section(page, "record", tables.summary_rows(many, tables.RECORD_COLUMNS))
+    page = replace_section(
+        page, "failovers", tables.summary_rows(failovers, tables.FAILOVER_COLUMNS)
+    )
+    page = replace_section(page, "others", tables.summary_rows(others, tables.OTHER_COLUMNS))
+    page = replace_section(
+        page, "comparison", tables.comparison_rows(compared, list(CONFIGURATIONS))
+    )
+    page = replace_section(page, "host", [host_line(ours)])
+    return replace_section(page, "reasons", format_failures(batches))
 
 
-def is_of_the_record(batch: Batch) -> bool:
+def is_main_batch(batch: Batch) -> bool:
     """Return whether a batch belongs to the main series rather than the comparison."""
     return any(many.drill == batch.drill and many.rounds == batch.rounds for many in plan.RECORD)
 
 
 def is_compared(batch: Batch) -> bool:
     """Return whether a batch belongs to the configuration comparison."""
-    known = {(many.drill, many.rounds) for many in plan.COMPARED}
-    where = tables.release_of(batch.server)
-    return where == plan.COMPARED_ON and (batch.drill, batch.rounds) in known
+    known = {(many.drill, many.rounds) for many in plan.COMPARISON_DRILLS}
+    where = tables.to_server_id(batch.server)
+    return where == plan.COMPARISON_SERVER and (batch.drill, batch.rounds) in known
 
 
-def between(page: str, name: str, lines: Sequence[str]) -> str:
+def replace_section(page: str, name: str, lines: Sequence[str]) -> str:
     """Put lines between the markers of `name`.
 
     Raises:
@@ -57,11 +63,11 @@ def between(page: str, name: str, lines: Sequence[str]) -> str:
     return before + begin + "".join(f"{line}\n" for line in lines) + end + after
 
 
-def reasons(batches: Sequence[Batch]) -> list[str]:
+def format_failures(batches: Sequence[Batch]) -> list[str]:
     """List our own batches that did not pass: a failure with its seed and its reason."""
     lines = []
     for batch in sorted(batches, key=lambda batch: batch.key):
-        if batch.configuration != DEPLOYMENT or not batch.reasons:
+        if batch.configuration != DEFAULT_CONFIGURATION or not batch.reasons:
             continue
         line = f"- {batch.verdict.value}: {batch.drill} on {batch.server}"
         if batch.verdict is Verdict.FAIL:

@@ -14,10 +14,10 @@ from pathlib import Path
 from tests import matrix
 
 from record import tables
-from sturdis.drill.configurations import CONFIGURATIONS, DEPLOYMENT
+from sturdis.drill.configurations import CONFIGURATIONS, DEFAULT_CONFIGURATION
 from sturdis.drill.faults import rig_fault
 from sturdis.drill.journal import Journal
-from sturdis.drill.local.rig import Rig, RigPlan
+from sturdis.drill.local.rig import RigConfig, ServerRig
 from sturdis.model.replies import ErrorReply
 
 
@@ -31,14 +31,14 @@ class Probe(Enum):
 
 
 PROBES = {
-    DEPLOYMENT: Probe.REPLY,
+    DEFAULT_CONFIGURATION: Probe.REPLY,
     "seed": Probe.NONE,
     "valkey-helm": Probe.EXIT_STATUS,
     "redis-ha": Probe.PONG_OR_LOADING,  # replaces the server after five failures, 75 s
     "groundhog2k": Probe.EXIT_STATUS,
 }
 
-WITHIN = 30.0
+TIMEOUT_SECONDS = 30.0
 """How long to wait for the server to reject writes."""
 
 COLUMNS = ("configuration", "what failed", "reply to PING", "`redis-cli ping` exits", "its probe")
@@ -47,30 +47,36 @@ COLUMNS = ("configuration", "what failed", "reply to PING", "`redis-cli ping` ex
 def main(release: str) -> None:
     """Print the table."""
     (row,) = (row for row in matrix.ROWS if str(row) == release)
-    rows = [probed(name, row.server) for name in CONFIGURATIONS]
-    sys.stdout.write("".join(f"{line}\n" for line in tables.table(COLUMNS, rows)))
+    rows = [run_probe(name, row.server) for name in CONFIGURATIONS]
+    sys.stdout.write("".join(f"{line}\n" for line in tables.format_table(COLUMNS, rows)))
 
 
-def probed(name: str, server: str) -> tuple[str, ...]:
+def run_probe(name: str, server: str) -> tuple[str, ...]:
     """Make the server of a configuration refuse writes; return what its probe sees."""
     with tempfile.TemporaryDirectory() as temp_dir:
         folder = Path(temp_dir)
-        guarded = name == DEPLOYMENT
-        plan = RigPlan(server, guarded=guarded, settings=CONFIGURATIONS[name], preload=True)
-        with Journal(folder) as journal, Rig(plan, folder / "rig", journal) as rig:
+        guarded = name == DEFAULT_CONFIGURATION
+        plan = RigConfig(server, guarded=guarded, settings=CONFIGURATIONS[name], preload=True)
+        with Journal(folder) as journal, ServerRig(plan, folder / "rig", journal) as rig:
             rig.start()
-            failed = fail(rig)
+            failed = inject_disk_failure(rig)
             reply = rig.call("PING")
             reply_code = reply.text.split()[0] if isinstance(reply, ErrorReply) else "PONG"
             exit_code = ping_status(rig.address.port)
-    return name, failed, reply_code, str(exit_code), told(PROBES[name], reply_code, exit_code)
+    return (
+        name,
+        failed,
+        reply_code,
+        str(exit_code),
+        describe_probe_result(PROBES[name], reply_code, exit_code),
+    )
 
 
-def fail(rig: Rig) -> str:
+def inject_disk_failure(rig: ServerRig) -> str:
     """Inject a disk failure and wait until the server rejects writes.
 
     Raises:
-        TimeoutError: It did not, in `WITHIN` seconds.
+        TimeoutError: It did not, in `TIMEOUT_SECONDS` seconds.
     """
     if rig.info().get("aof_enabled") == "1":
         if rig.shim is None:
@@ -81,7 +87,9 @@ def fail(rig: Rig) -> str:
         shutil.rmtree(rig.data)
         rig.call("BGSAVE")
         failed = "a snapshot"
-    if not rig_fault.wait_for(lambda: isinstance(rig.call("SET", "a", "b"), ErrorReply), WITHIN):
+    if not rig_fault.wait_for(
+        lambda: isinstance(rig.call("SET", "a", "b"), ErrorReply), TIMEOUT_SECONDS
+    ):
         raise TimeoutError("the server still takes writes")
     return failed
 
@@ -92,7 +100,7 @@ def ping_status(port: int) -> int:
     return subprocess.run(command, capture_output=True, check=False).returncode
 
 
-def told(probe: Probe, words: str, exit_code: int) -> str:
+def describe_probe_result(probe: Probe, words: str, exit_code: int) -> str:
     """Describe how the probe interprets the reply and exit code."""
     match probe:
         case Probe.REPLY:

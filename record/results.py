@@ -107,7 +107,7 @@ def append(batch: Batch, path: Path = RESULTS) -> None:
         os.fsync(file.fileno())
 
 
-def forget(keys: "set[tuple[object, ...]]", path: Path = RESULTS) -> None:
+def remove_batches(keys: "set[tuple[object, ...]]", path: Path = RESULTS) -> None:
     """Atomically remove the batches with these keys, so that they run again."""
     kept = [batch for batch in read(path) if batch.key not in keys]
     new = path.with_suffix(".new")

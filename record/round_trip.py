@@ -10,7 +10,7 @@ import sys
 from tests.support import round_trip
 from tests.support.round_trip import Program, Trial
 
-AT_ONCE = 50
+BATCH_SIZE = 50
 
 
 def main() -> int:
@@ -33,15 +33,15 @@ def main() -> int:
     )
     seeds = range(options.first_seed, options.first_seed + options.count)
     failures, jobs = [], 0
-    for start in range(0, len(seeds), AT_ONCE):
-        failed, compared = round_trip.run(trial, [*map(Program, seeds[start : start + AT_ONCE])])
+    for start in range(0, len(seeds), BATCH_SIZE):
+        failed, compared = round_trip.run(trial, [*map(Program, seeds[start : start + BATCH_SIZE])])
         failures += failed
         jobs += compared
     right = len(seeds) - len(failures)
     lines = [f"{trial}: {right} of {len(seeds)} programs came back as they were ({jobs:,} jobs)"]
     if failures:
         lines.append(f"failed seeds: {[failure.program.seed for failure in failures]}")
-        lines.append(str(round_trip.shortest(trial, failures[0])))
+        lines.append(str(round_trip.shrink_failure(trial, failures[0])))
     sys.stdout.write("\n".join(lines) + "\n")
     return bool(failures)
 

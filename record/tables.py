@@ -4,12 +4,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import exp, lgamma, log, log1p
 
 from record.results import Batch
-from sturdis.model.report import Verdict, tally
+from sturdis.model.report import Verdict, format_verdict_counts
 
 CONFIDENCE = 0.95
 """The one-sided confidence level of the upper bound."""
 
-HALVINGS = 60
+BISECTION_STEPS = 60
 """Gives the bound a precision of 2^-60."""
 
 
@@ -26,16 +26,16 @@ def upper_bound(seen: int, trials: int, confidence: float = CONFIDENCE) -> float
     if seen == trials:
         return 1.0
     low, high = seen / trials, 1.0
-    for _ in range(HALVINGS):
+    for _ in range(BISECTION_STEPS):
         middle = (low + high) / 2
-        if chance_of_at_most(seen, trials, middle) > 1 - confidence:
+        if binomial_cdf(seen, trials, middle) > 1 - confidence:
             low = middle
         else:
             high = middle
     return high
 
 
-def chance_of_at_most(seen: int, trials: int, share: float) -> float:
+def binomial_cdf(seen: int, trials: int, share: float) -> float:
     """Return the probability of at most `seen` events in `trials` trials at rate `share`."""
     if share <= 0:
         return 1.0
@@ -50,7 +50,7 @@ def chance_of_at_most(seen: int, trials: int, share: float) -> float:
     return min(1.0, sum(map(exp, logarithms)))
 
 
-def percent(share: float) -> str:
+def format_percent(share: float) -> str:
     """Return a bound as text with two significant digits, rounded up: `0.30%`."""
     digits = 2 if share < 0.1 else 1  # noqa: PLR2004  below 10 %
     step = 10**-digits
@@ -59,7 +59,7 @@ def percent(share: float) -> str:
     return f"{rounded_steps * step:.{digits}f}%"
 
 
-def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
+def format_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
     """Return the lines of a Markdown table."""
     lines = (columns, ["---"] * len(columns), *rows)
     return [f"| {' | '.join(line)} |" for line in lines]
@@ -81,47 +81,47 @@ def summary_rows(batches: Sequence[Batch], columns: Sequence[str]) -> list[str]:
         [drill, *(CELLS[column](group) for column in columns)]
         for drill, group in sorted(groups.items())
     )
-    return table(["drill", *columns], rows)
+    return format_table(["drill", *columns], rows)
 
 
-def release_of(server: str) -> str:
+def to_server_id(server: str) -> str:
     """Return the command-line name of a server, such as `redis-7.0`."""
     product, _space, version = server.partition(" ")
     return f"{product}-{'.'.join(version.split('.')[:2])}"
 
 
-def _bound(group: Sequence[Batch]) -> str:
+def _format_bound(group: Sequence[Batch]) -> str:
     lost, rounds = sum(batch.rounds_lost for batch in group), sum(batch.met for batch in group)
-    return percent(upper_bound(lost, rounds))
+    return format_percent(upper_bound(lost, rounds))
 
 
-def _downtime(group: Sequence[Batch]) -> str:
+def _format_downtime(group: Sequence[Batch]) -> str:
     seconds = [value for batch in group if (value := batch.figures.get("downtime")) is not None]
     return f"{max(seconds):.1f}s" if seconds else "unknown"
 
 
-def _oldest(group: Sequence[Batch]) -> str:
+def _format_oldest_age(group: Sequence[Batch]) -> str:
     ages = [batch.oldest for batch in group if batch.oldest is not None]
     return f"{max(ages) / 1000:.2f}s" if ages else ""
 
 
-def _verdicts(group: Sequence[Batch]) -> str:
-    return tally(batch.verdict for batch in group)
+def _format_verdicts(group: Sequence[Batch]) -> str:
+    return format_verdict_counts(batch.verdict for batch in group)
 
 
 Cell = Callable[[Sequence[Batch]], str]
 
 CELLS: Mapping[str, Cell] = {
-    "servers": lambda group: ", ".join(sorted({release_of(batch.server) for batch in group})),
+    "servers": lambda group: ", ".join(sorted({to_server_id(batch.server) for batch in group})),
     "rounds": lambda group: f"{sum(batch.met for batch in group):,}",
     "acknowledged": lambda group: f"{sum(batch.acknowledged for batch in group):,}",
     "LOST": lambda group: f"{sum(batch.lost for batch in group):,}",
-    "95% bound": _bound,
+    "95% bound": _format_bound,
     "excused": lambda group: f"{sum(batch.excused for batch in group):,}",
-    "oldest": _oldest,
+    "oldest": _format_oldest_age,
     "duplicates": lambda group: f"{sum(sum(batch.duplicates.values()) for batch in group):,}",
-    "downtime": _downtime,
-    "verdicts": _verdicts,
+    "downtime": _format_downtime,
+    "verdicts": _format_verdicts,
 }
 """Each column's title, and how it sums up the batches of one drill."""
 
@@ -135,7 +135,7 @@ def comparison_rows(batches: Sequence[Batch], columns: Sequence[str]) -> list[st
         [drill, *(_comparison_cell(row[name]) if name in row else "not run" for name in columns)]
         for drill, row in sorted(cells.items())
     )
-    return table(["drill", *columns], rows)
+    return format_table(["drill", *columns], rows)
 
 
 def _comparison_cell(group: Sequence[Batch]) -> str:

@@ -1,6 +1,6 @@
 """`python -m record.watch TASK [NUMBER...]`: test `watch` on real BullMQ workloads.
 
-`departures` lets queues run well, breaks them, and mends them. `healthy [MINUTES [SECONDS]]`
+`check_incidents` lets queues run well, breaks them, and mends them. `healthy [MINUTES [SECONDS]]`
 watches a healthy application with a round every SECONDS.
 """
 
@@ -16,14 +16,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support import SUPPORT
-from tests.support.examining import OF_THE_MACHINE, SETTINGS
+from tests.support.examining import HOST_FINDING_IDS, SETTINGS
 from tests.support.faults import url_of
 from tests.support.servers import start_server
 
-from sturdis.health.watch.run import Settings, View, Watcher
+from sturdis.health.watch.run import Watcher, WatchSettings, WatchView
 from sturdis.model.target import TargetRequest
 
-DEPARTURES = {
+EXPECTED_ALERTS = {
     "one-name": ("jobs.name_failing", "job password-reset"),
     "one-name-removed": ("jobs.name_failing", "job password-reset"),
     "one-name-bull": ("jobs.name_failing", "job password-reset"),
@@ -38,14 +38,14 @@ DEPARTURES = {
 }
 """The expected alert ID and evidence text for each queue, or None for no alert."""
 
-WELL_SECONDS, BROKEN_SECONDS, MENDED_SECONDS = 70, 110, 160
+HEALTHY_SECONDS, BROKEN_SECONDS, RECOVERY_SECONDS = 70, 110, 160
 
 EXPECTED = ("dead-letters:workers=none", "thumbnails:workers=on-demand")
 """The only expectations configured for the healthy application."""
 
 
 @contextmanager
-def watching(
+def start_watched_app(
     script: Path, every: float | None = None, expect: Sequence[str] = ()
 ) -> Iterator[tuple[Watcher, subprocess.Popen[str]]]:
     """Run a server, a script that says when it is ready, and a watcher."""
@@ -54,8 +54,8 @@ def watching(
         start_server(Path(folder), *SETTINGS) as server,
         subprocess.Popen(["node", script, str(server.port)], stdin=-1, stdout=-1, text=True) as app,
     ):
-        settings = Settings(
-            every, state=Path(folder) / "state", ignore=tuple(OF_THE_MACHINE), expect=expect
+        settings = WatchSettings(
+            every, state=Path(folder) / "state", ignore=tuple(HOST_FINDING_IDS), expect=expect
         )
         try:
             app.stdout.readline()
@@ -65,11 +65,11 @@ def watching(
             app.kill()
 
 
-def watch_for(watcher: Watcher, seconds: float) -> list[View]:
+def watch_for(watcher: Watcher, seconds: float) -> list[WatchView]:
     """Run the watcher for `seconds`, print its notifications, and return the results."""
     stop, views, end = threading.Event(), [], time.monotonic() + seconds
 
-    def show(view: View) -> None:
+    def show(view: WatchView) -> None:
         views.append(view)
         for notice in view.told:
             finding = notice.finding
@@ -82,19 +82,19 @@ def watch_for(watcher: Watcher, seconds: float) -> list[View]:
     return views
 
 
-def departures() -> bool:
+def check_incidents() -> bool:
     """Return whether each incident is reported once with its cause, and then resolved."""
-    with watching(SUPPORT / "departures.mjs", every=5) as (watcher, app):
-        early = [notice for view in watch_for(watcher, WELL_SECONDS) for notice in view.told]
+    with start_watched_app(SUPPORT / "departures.mjs", every=5) as (watcher, app):
+        early = [notice for view in watch_for(watcher, HEALTHY_SECONDS) for notice in view.told]
         phases = []
-        for verb, seconds in (("break", BROKEN_SECONDS), ("mend", MENDED_SECONDS)):
-            for queue in DEPARTURES:
+        for verb, seconds in (("break", BROKEN_SECONDS), ("mend", RECOVERY_SECONDS)):
+            for queue in EXPECTED_ALERTS:
                 print(verb, queue, file=app.stdin, flush=True)
                 app.stdout.readline()
             print(time.strftime("%X"), verb)
             phases.append([notice for view in watch_for(watcher, seconds) for notice in view.told])
     right = 0
-    for queue, alarm in DEPARTURES.items():
+    for queue, alarm in EXPECTED_ALERTS.items():
         name, evidence = alarm or ("", "")
         begun, ended = (
             [notice for notice in notices if notice.finding.queue == queue] for notices in phases
@@ -105,13 +105,13 @@ def departures() -> bool:
             right += 1
         else:
             print(f"wrong: {queue}: {kinds}")
-    print(f"of {len(DEPARTURES)}: {right} are right")
-    return right == len(DEPARTURES) and not early
+    print(f"of {len(EXPECTED_ALERTS)}: {right} are right")
+    return right == len(EXPECTED_ALERTS) and not early
 
 
-def healthy(minutes: int = 60, every: int = 60) -> bool:
+def check_healthy_app(minutes: int = 60, every: int = 60) -> bool:
     """Watch a healthy application, and return whether it caused no notifications."""
-    with watching(SUPPORT / "application.mjs", every, EXPECTED) as (watcher, _app):
+    with start_watched_app(SUPPORT / "application.mjs", every, EXPECTED) as (watcher, _app):
         views = watch_for(watcher, 60 * minutes)
     notice_count = sum(len(view.told) for view in views)
     totals = [activity.total for activity in views[-1].activity.values()]
@@ -122,5 +122,5 @@ def healthy(minutes: int = 60, every: int = 60) -> bool:
 
 
 if __name__ == "__main__":
-    task = {"departures": departures, "healthy": healthy}[sys.argv[1]]
+    task = {"departures": check_incidents, "healthy": check_healthy_app}[sys.argv[1]]
     sys.exit(0 if task(*map(int, sys.argv[2:])) else 1)

@@ -99,7 +99,7 @@ def convert(markdown: str, source: Path) -> tuple[str, set[Path]]:
     return "".join(parts) + "\n", linked
 
 
-def page_for(source: Path) -> tuple[str, set[Path]]:
+def render_page(source: Path) -> tuple[str, set[Path]]:
     """Return the page that shows a file or directory, and the files that the page links to."""
     title = f"# {source.relative_to(ROOT)}\n\n"
     if source.is_dir():
@@ -118,7 +118,7 @@ def write_sources(directory: Path) -> None:
     seen = set(DOCS.rglob("*"))
     while pending:
         source = pending.pop()
-        page, linked = page_for(source)
+        page, linked = render_page(source)
         pending += linked - seen
         seen |= linked
         if source.parent != DOCS:  # See docs/decisions/tests.md#documentation-site.

@@ -16,13 +16,13 @@ from rich.console import Console
 from rich.text import Text
 
 from sturdis.access.local import binaries, ports
-from sturdis.health.doctor.rules.workers import RECONNECT_SECONDS
+from sturdis.health.doctor.rules.workers import MAX_RECONNECT_SECONDS
 
 WIDTH = 80
 README_WIDTH = 88
 
 
-def seen_on_a_terminal(*arguments: str, width: int = WIDTH) -> str:
+def capture_terminal_output(*arguments: str, width: int = WIDTH) -> str:
     """Run a Sturdis command in a pseudo-terminal and return its colored output."""
     leader, follower = pty.openpty()
     command = [sys.executable, "-m", "sturdis", *arguments]
@@ -42,7 +42,7 @@ def seen_on_a_terminal(*arguments: str, width: int = WIDTH) -> str:
     return output.decode().replace("\r\n", "\n")
 
 
-def verify_a_stock_server() -> str:
+def capture_verify_output() -> str:
     """Return the output of `sturdis verify` for a server with default settings."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
@@ -59,16 +59,16 @@ def verify_a_stock_server() -> str:
         assert process.stdout is not None  # noqa: S101  it is a pipe
         next(line for line in process.stdout if "Ready to accept connections" in line)
         try:
-            output = seen_on_a_terminal("verify", f"redis://127.0.0.1:{port}")
+            output = capture_terminal_output("verify", f"redis://127.0.0.1:{port}")
         finally:
             process.terminate()
     return output.replace(f":{port}", ":6379")
 
 
-async def diagnose_an_application(url: str) -> str:
+async def capture_doctor_output(url: str) -> str:
     """Run two queues, only one of which has a worker, and return what `doctor` prints."""
     # Workers that connect right after a start make doctor suspect a restart with data loss.
-    await asyncio.sleep(RECONNECT_SECONDS + 10)
+    await asyncio.sleep(MAX_RECONNECT_SECONDS + 10)
     options = {"connection": url}
     mails, invoices = Queue("mails", options), Queue("invoices", options)
     worker = Worker("mails", lambda _job, _token: asyncio.sleep(0), options)
@@ -77,7 +77,7 @@ async def diagnose_an_application(url: str) -> str:
             await mails.add("welcome", {"user": number})
             await invoices.add("send", {"order": number})
         await asyncio.sleep(15)  # doctor gives workers a few seconds to start.
-        return await asyncio.to_thread(seen_on_a_terminal, "doctor", url, width=README_WIDTH)
+        return await asyncio.to_thread(capture_terminal_output, "doctor", url, width=README_WIDTH)
     finally:
         await worker.close(force=True)
         await mails.close()
@@ -92,21 +92,21 @@ def draw_doctor() -> str:
         assert server.stdout is not None  # noqa: S101  it is a pipe
         try:
             next(line for line in server.stdout if "Redis is running" in line)
-            output = asyncio.run(diagnose_an_application(f"redis://127.0.0.1:{port}"))
+            output = asyncio.run(capture_doctor_output(f"redis://127.0.0.1:{port}"))
         finally:
             server.terminate()
             server.communicate()
     # The picture ends with the fix, so that it fits on the README's first screen.
     end = output.index("\n", output.index("Fix:"))
-    return as_svg("doctor", f"{output[:end]}\n  …", README_WIDTH)
+    return render_svg("doctor", f"{output[:end]}\n  …", README_WIDTH)
 
 
 def draw() -> str:
     """Return an SVG of what `sturdis verify` prints about a stock server."""
-    return as_svg("verify", verify_a_stock_server(), WIDTH)
+    return render_svg("verify", capture_verify_output(), WIDTH)
 
 
-def as_svg(command: str, output: str, width: int) -> str:
+def render_svg(command: str, output: str, width: int) -> str:
     """Return an SVG of a terminal with a command and its output."""
     console = Console(record=True, width=width + 4, file=io.StringIO(), force_terminal=True)
     console.print(

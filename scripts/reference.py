@@ -18,11 +18,11 @@ from sturdis import errors
 from sturdis.access.metrics import archive, samples, server
 from sturdis.cli import main
 from sturdis.cli.shared import debug, targets
-from sturdis.cli.shared.help import SharedOption, description, help_row
+from sturdis.cli.shared.help import SharedOption, format_description, get_help_row
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
-from sturdis.cli.shared.usage import usage_of
+from sturdis.cli.shared.usage import get_command_usage
 from sturdis.deploy.gitops import tree
-from sturdis.model.render.objects import Source
+from sturdis.model.render.objects import GitSource
 from sturdis.model.spec import Spec
 from sturdis.model.spec.load import load_spec_file
 
@@ -41,7 +41,7 @@ def _wrap(text: str, indent: str = "") -> str:
     )
 
 
-def _paragraph(text: str) -> str:
+def _format_paragraph(text: str) -> str:
     """Convert a help paragraph to Markdown. A leading backspace disables wrapping."""
     if not text.startswith("\b"):
         return _wrap(" ".join(text.split()))
@@ -50,63 +50,65 @@ def _paragraph(text: str) -> str:
     return "\n".join(f"  {line}" if is_table else line for line in lines)
 
 
-def _rows(options: Iterable[click.Parameter], ctx: click.Context) -> list[Row]:
-    rows = (help_row(param, ctx) for param in options if isinstance(param, click.Option))
+def _list_option_rows(options: Iterable[click.Parameter], ctx: click.Context) -> list[Row]:
+    rows = (get_help_row(param, ctx) for param in options if isinstance(param, click.Option))
     return [row for row in rows if row]
 
 
-def _item(row: Row) -> str:
+def _format_option(row: Row) -> str:
     return _wrap(f"- `{row[0]}` {row[1].replace('  [required]', ' Required.')}", "  ")
 
 
-def commands() -> Iterator[str]:
+def render_commands() -> Iterator[str]:
     """Yield the blocks of commands.md: an index, the shared options, then every command."""
     root = click.Context(main.group, info_name="sturdis")
     yield "\n".join(
         f"- **{task}:** {', '.join(f'[{subcommand}](#{subcommand})' for subcommand in subcommands)}"
-        for task, subcommands in main.GROUPS.items()
+        for task, subcommands in main.COMMAND_GROUPS.items()
     )
     common = click.command(dry_run_option(yes_option(json_option(lambda: None)))).params
-    common.append(debug.option())
+    common.append(debug.debug_option())
     yield "## Shared options"
-    yield "\n".join(map(_item, _rows(common, root)))
-    yield from map(_wrap, targets.ABOUT_TARGETS.split("\n\n"))
-    yield "\n".join(map(_item, _rows(targets.shared_options(), root)))
-    described = dict.fromkeys(_rows([*common, *targets.shared_options()], root), "")
-    for subcommand in main.VERBS:
+    yield "\n".join(map(_format_option, _list_option_rows(common, root)))
+    yield from map(_wrap, targets.TARGETS_HELP.split("\n\n"))
+    yield "\n".join(map(_format_option, _list_option_rows(targets.shared_options(), root)))
+    described = dict.fromkeys(_list_option_rows([*common, *targets.shared_options()], root), "")
+    for subcommand in main.SUBCOMMANDS:
         command = main.group.get_command(root, subcommand)
         yield f"## {subcommand}"
-        yield from _command(click.Context(command, root, info_name=subcommand), described)
+        yield from _render_command(click.Context(command, root, info_name=subcommand), described)
 
 
-def _command(ctx: click.Context, described: dict[Row, str]) -> Iterator[str]:
+def _render_command(ctx: click.Context, described: dict[Row, str]) -> Iterator[str]:
     """Yield the blocks of a command and its subcommands.
 
     `described` maps each option that the page already has to the command that describes it, and
     a shared one to the empty string.
     """
     command = ctx.command
-    text = [*map(_paragraph, description(command, usage_of(ctx)).split("\n\n"))]
+    text = [
+        *map(_format_paragraph, format_description(command, get_command_usage(ctx)).split("\n\n"))
+    ]
     if isinstance(command, click.Group):
         yield from text
         for name in command.list_commands(ctx):
             child_ctx = click.Context(command.get_command(ctx, name), ctx, info_name=name)
             yield f"### {ctx.info_name} {name}"
-            yield from _command(child_ctx, described)
+            yield from _render_command(child_ctx, described)
         return
     path = ctx.command_path.removeprefix("sturdis ")
-    yield f"    {_synopsis(ctx, described)}"
+    yield f"    {_format_synopsis(ctx, described)}"
     yield from text
     items, repeated = [], {}
-    for row in _rows(command.params, ctx):
+    for row in _list_option_rows(command.params, ctx):
         if row not in described:
-            items.append(_item(row))
+            items.append(_format_option(row))
             if ctx.parent.parent:  # only subcommands in the same group refer to each other
                 described[row] = path
         elif described[row].split()[:1] == [ctx.parent.info_name]:
             repeated.setdefault(described[row], []).append(f"`{row[0].split()[0].rstrip(',')}`")
         elif described[row]:
-            items.append(_item(row))
+            items.append(_format_option(row))
     items += [
         _wrap(f"- {', '.join(names)}: as for `{command_path}`.", "  ")
         for command_path, names in repeated.items()
@@ -115,7 +117,7 @@ def _command(ctx: click.Context, described: dict[Row, str]) -> Iterator[str]:
         yield "\n".join(items)
 
 
-def _synopsis(ctx: click.Context, described: dict[Row, str]) -> str:
+def _format_synopsis(ctx: click.Context, described: dict[Row, str]) -> str:
     """Return the usage line, with those shared options that not every command takes."""
     implied = {"--json", "--target", "--namespace", "--env"}
     if any(
@@ -126,13 +128,13 @@ def _synopsis(ctx: click.Context, described: dict[Row, str]) -> str:
     shared = [
         f"[{param.opts[0]}]"
         for param in ctx.command.params
-        if described.get(help_row(param, ctx)) == "" and not implied & set(param.opts)
+        if described.get(get_help_row(param, ctx)) == "" and not implied & set(param.opts)
     ]
     _options, *arguments = ctx.command.collect_usage_pieces(ctx)
     return " ".join((ctx.command_path, *shared, *arguments))
 
 
-def exit_codes() -> Iterator[str]:
+def render_exit_codes() -> Iterator[str]:
     """Yield the blocks of exit-codes.md: the error codes, by exit status."""
     for family in sorted(errors.FAMILIES, key=lambda name: errors.FAMILIES[name].exit_status):
         kind = errors.FAMILIES[family]
@@ -144,29 +146,31 @@ def exit_codes() -> Iterator[str]:
         )
 
 
-def _metric(metric: samples.Metric) -> str:
+def _format_metric(metric: samples.Metric) -> str:
     labels = f"{{{','.join(metric.labels)}}}" if metric.labels else ""
     return f"`{metric.name}{labels}`"
 
 
-def metrics() -> Iterator[str]:
+def render_metrics() -> Iterator[str]:
     """Yield the blocks of metrics.md: our metrics in full, and redis_exporter's by name."""
     for title, group in (("Queues", samples.QUEUE_METRICS), ("Backup", archive.METRICS)):
         yield f"### {title}"
-        rows = (f"| {_metric(metric)} | {metric.kind} | {metric.help} |" for metric in group)
+        rows = (f"| {_format_metric(metric)} | {metric.kind} | {metric.help} |" for metric in group)
         yield "\n".join(("| metric | type | meaning |", "| --- | --- | --- |", *rows))
     yield "### Server"
     for kind in ("gauge", "counter"):
-        names = ", ".join(_metric(metric) for metric in server.METRICS if metric.kind == kind)
+        names = ", ".join(
+            _format_metric(metric) for metric in server.METRICS if metric.kind == kind
+        )
         yield _wrap(f"**{kind.title()}s:** {names}.")
 
 
-def _keys(section: msgspec.Struct, path: str = "") -> Iterator[str]:
+def _render_key_rows(section: msgspec.Struct, path: str = "") -> Iterator[str]:
     """Yield a table row for each key: its default, and its description up to "Default"."""
     for field in msgspec.structs.fields(section):
         key, value = path + field.encode_name, getattr(section, field.name)
         if isinstance(value, msgspec.Struct):
-            yield from _keys(value, f"{key}.")
+            yield from _render_key_rows(value, f"{key}.")
             continue
         description = re.sub(r" \(docs/.*?\)", "", field.type.__metadata__[-1].description)
         meaning, _, about_default = description.partition(". Default")
@@ -177,34 +181,36 @@ def _keys(section: msgspec.Struct, path: str = "") -> Iterator[str]:
         yield f"| `{key}` | {default} | {meaning.rstrip('.')} |"
 
 
-def spec_keys() -> Iterator[str]:
+def render_spec_keys() -> Iterator[str]:
     """Yield the table of spec.md."""
-    yield "\n".join(("| key | default | meaning |", "| --- | --- | --- |", *_keys(Spec())))
+    yield "\n".join(
+        ("| key | default | meaning |", "| --- | --- | --- |", *_render_key_rows(Spec()))
+    )
 
 
 PAGES: dict[str, Callable[[], Iterator[str]]] = {
-    "commands.md": commands,
-    "exit-codes.md": exit_codes,
-    "metrics.md": metrics,
-    "spec.md": spec_keys,
+    "commands.md": render_commands,
+    "exit-codes.md": render_exit_codes,
+    "metrics.md": render_metrics,
+    "spec.md": render_spec_keys,
 }
 
 
-def current(name: str) -> str:
+def regenerate_page(name: str) -> str:
     """Return the text of a page, with its generated section up to date."""
     before, rest = (DOCS / name).read_text().split(BEGIN)
     _old, after = rest.split(END)
     return "".join((before, BEGIN, "\n", "\n\n".join(PAGES[name]()), "\n\n", END, after))
 
 
-def deployment(origin: str = "https://git.example/run-make-render.git") -> dict[str, str]:
+def render_deployment(origin: str = "https://git.example/run-make-render.git") -> dict[str, str]:
     """Return the files of apps/infrastructure. `make render` puts a clone's origin into them."""
     spec = "apps/sturdis.yaml"
     file = load_spec_file(DOCS.parent / spec)
-    plan = tree.plan(
+    plan = tree.plan_changes(
         folder=".",
-        rendered=tree.tree(file, Source(origin)),
-        sums_path=tree.sums_path(file),
+        rendered=tree.render_tree(file, GitSource(origin)),
+        sums_path=tree.checksum_file_path(file),
         found={},
         origin=spec,
     )
@@ -212,10 +218,10 @@ def deployment(origin: str = "https://git.example/run-make-render.git") -> dict[
 
 
 if __name__ == "__main__":
-    for path, text in deployment().items():
+    for path, text in render_deployment().items():
         (DOCS.parent / path).parent.mkdir(parents=True, exist_ok=True)
         (DOCS.parent / path).write_text(text)
     for page in PAGES:
-        if (text := current(page)) != (DOCS / page).read_text():
+        if (text := regenerate_page(page)) != (DOCS / page).read_text():
             (DOCS / page).write_text(text)
             sys.stdout.write(f"updated docs/{page}\n")

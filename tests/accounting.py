@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-MOST_FILES = 8
+MAX_FAILED_FILES = 8
 """Failures in more files than this are not treated as flaky."""
 
-LEFT_OUT = "left out"
+SKIPPED_PROPERTY = "left out"
 """The report property naming the missing dependency of a skipped test or example."""
 
 
@@ -25,27 +25,29 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     runs_none = config.getoption("collectonly") or config.getoption("setuponly")
     if not hasattr(config, "workerinput") and not runs_none:
-        config.pluginmanager.register(Account())
+        config.pluginmanager.register(OutcomeTracker())
 
 
 @pytest.hookimpl(trylast=True)  # servers must be assigned before any tests are deselected
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if noted := config.getoption("without_passed"):
         passed = set(noted.read_text().splitlines())
-        config.hook.pytest_deselected(items=[item for item in items if name_of(item) in passed])
-        items[:] = [item for item in items if name_of(item) not in passed]
+        config.hook.pytest_deselected(
+            items=[item for item in items if get_test_name(item) in passed]
+        )
+        items[:] = [item for item in items if get_test_name(item) not in passed]
 
 
-def name_of(test: pytest.Item | pytest.TestReport) -> str:
+def get_test_name(test: pytest.Item | pytest.TestReport) -> str:
     """Return a test's name, without the group that xdist adds to its id."""
-    return f"{file_of(test.nodeid)}::{test.location[2]}"
+    return f"{get_test_file(test.nodeid)}::{test.location[2]}"
 
 
-def file_of(nodeid: str) -> str:
+def get_test_file(nodeid: str) -> str:
     return nodeid.partition("::")[0]
 
 
-class Account:
+class OutcomeTracker:
     """Tracks the outcome of each collected test in the controller process."""
 
     def __init__(self) -> None:
@@ -79,21 +81,25 @@ class Account:
             self.failed.add(report.nodeid)
         # pytest reports an expected failure as a skip, but it has run and need not run again.
         if not report.passed and not hasattr(report, "wasxfail"):
-            self.passed.discard(name_of(report))
+            self.passed.discard(get_test_name(report))
         elif report.when == "call":
-            self.passed.add(name_of(report))
-            if LEFT_OUT in dict(report.user_properties):  # perhaps from a fixture of the whole file
-                self.partial_files.add(file_of(report.nodeid))
+            self.passed.add(get_test_name(report))
+            if SKIPPED_PROPERTY in dict(
+                report.user_properties
+            ):  # perhaps from a fixture of the whole file
+                self.partial_files.add(get_test_file(report.nodeid))
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         if left := sorted(self.collected - self.ended):
             self.inexcusable.append(f"{len(left)} tests were neither run nor skipped: {left[0]}, …")
         if note := session.config.getoption("note_passed"):
-            in_full = (name for name in self.passed if file_of(name) not in self.partial_files)
+            in_full = (
+                name for name in self.passed if get_test_file(name) not in self.partial_files
+            )
             with note.open("a") as file:
                 file.writelines(f"{name}\n" for name in sorted(in_full))
-        files = sorted({*map(file_of, self.failed)})
-        if len(files) > MOST_FILES:
+        files = sorted({*map(get_test_file, self.failed)})
+        if len(files) > MAX_FAILED_FILES:
             self.inexcusable.append(f"tests failed in {len(files)} files")
         if self.inexcusable:
             session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED

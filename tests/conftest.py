@@ -14,9 +14,9 @@ import pytest
 import trustme
 from hypothesis.internal.conjecture import providers
 
-from sturdis.__main__ import FEW_COLLECTIONS
+from sturdis.__main__ import GC_THRESHOLD
 from tests import tiers
-from tests.cluster.machine.processes import THRIFTY_GO
+from tests.cluster.machine.processes import LOW_CPU_GO_ENV
 from tests.support import preloaded
 
 pytest_plugins = ["tests.selection", "tests.summary"]
@@ -37,7 +37,7 @@ hypothesis.settings.load_profile("sturdis")
 # depend on which tests ran before, and parsing those modules takes seconds. There is no setting.
 providers.is_local_module_file = lambda _path: False
 
-LONG = tuple(
+SLOW_FILES = tuple(
     f"tests/{path}"
     for path in (
         "drill/test_process_faults.py", "health/doctor/test_advice.py",
@@ -55,7 +55,9 @@ LONG = tuple(
 )  # fmt: skip
 """Test files that take a minute or more, mostly spent waiting."""
 
-LONGEST = tuple(f"tests/cluster/test_{name}.py" for name in ("gitops", "monitoring", "topology"))
+SLOWEST_FILES = tuple(
+    f"tests/cluster/test_{name}.py" for name in ("gitops", "monitoring", "topology")
+)
 """The files that dominate the run time of the cluster tests."""
 
 
@@ -71,7 +73,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if "PYTEST_XDIST_WORKER" not in os.environ and not config.getoption("collectonly"):
         ending = contextlib.ExitStack()
         config.add_cleanup(ending.close)
-        ending.enter_context(preloaded.serving())
+        ending.enter_context(preloaded.fork_server())
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -82,27 +84,27 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.get_closest_marker("xdist_group") is None:
             item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
-    items.sort(key=place)
+    items.sort(key=compute_sort_key)
 
 
 def pytest_collection_finish() -> None:
     """Re-enable garbage collection, excluding objects created during test collection."""
     gc.freeze()
-    gc.set_threshold(FEW_COLLECTIONS)
+    gc.set_threshold(GC_THRESHOLD)
     gc.enable()
 
 
-def place(item: pytest.Item) -> float:
+def compute_sort_key(item: pytest.Item) -> float:
     """Return a sort key that starts slow tests early, so that workers finish together."""
     if item.get_closest_marker("alone"):  # later it would wait for long ones to end
         return -1
     group = repr(item.get_closest_marker("xdist_group")).encode()
-    if item.nodeid.startswith(LONGEST):
+    if item.nodeid.startswith(SLOWEST_FILES):
         return 0
     share = zlib.crc32(group) / 2**32
     if item.get_closest_marker("pure"):  # short, and never waits
         return share
-    return share * (0.15 if item.nodeid.startswith(LONG) else 0.75)
+    return share * (0.15 if item.nodeid.startswith(SLOW_FILES) else 0.75)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -115,21 +117,21 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_report_to_serializable():
     """Escape output that is not UTF-8, which xdist cannot send between processes."""
-    return encodable((yield))
+    return escape_surrogates((yield))
 
 
-def encodable(value: Any) -> Any:
+def escape_surrogates(value: Any) -> Any:
     match value:
         case str():
             return value.encode(errors="backslashreplace").decode()
         case dict():
-            return {encodable(key): encodable(item) for key, item in value.items()}
+            return {escape_surrogates(key): escape_surrogates(item) for key, item in value.items()}
         case list() | tuple():
-            return type(value)(map(encodable, value))
+            return type(value)(map(escape_surrogates, value))
     return value
 
 
-USERS_OWN = (
+CLEARED_ENV_VARS = (
     "ARGS",
     "MAKEFLAGS",
     "MAKELEVEL",
@@ -156,8 +158,8 @@ USERS_OWN = (
 @pytest.fixture(autouse=True, scope="session")
 def common_home(tmp_path_factory: pytest.TempPathFactory):
     """Provide a temporary home directory for fixtures that outlive a single test."""
-    with environment_at(tmp_path_factory.mktemp("common-home")):
-        os.environ.update(THRIFTY_GO)
+    with isolated_environment(tmp_path_factory.mktemp("common-home")):
+        os.environ.update(LOW_CPU_GO_ENV)
         # No test calls a public server, and each TLS client would parse all public authorities.
         trusted = tmp_path_factory.mktemp("trusted")
         trustme.CA().cert_pem.write_to_path(trusted / "ca.pem")
@@ -175,14 +177,14 @@ def homes(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def home(common_home: None, homes: Path):
     """Give each test an isolated home directory."""
     home = Path(tempfile.mkdtemp(dir=homes))
-    with environment_at(home):
+    with isolated_environment(home):
         yield home
 
 
 @contextlib.contextmanager
-def environment_at(home: Path):
+def isolated_environment(home: Path):
     before = dict(os.environ)
-    for name in USERS_OWN:
+    for name in CLEARED_ENV_VARS:
         os.environ.pop(name, None)
     os.environ["HOME"] = str(home)
     os.environ["STURDIS_COMMAND"] = "sturdis"  # advice is the same, whether or not that is on PATH

@@ -67,7 +67,7 @@ _BLOCK = re.compile(
 )
 _CHANGES_SHELL = re.compile(r"(export|unset|source|cd) (?!.*(;|&&))")
 _PRINT_SHELL = "import json, os; print(json.dumps([os.getcwd(), dict(os.environ)]))"
-SECONDS = 300
+TIMEOUT_SECONDS = 300
 
 
 @dataclass(frozen=True)
@@ -149,13 +149,13 @@ def run(example: Example, folder: Path, environ: dict[str, str]) -> str:
 
 def _bash(command: str, folder: Path, environ: dict[str, str]) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        ["bash", "-c", command], cwd=folder, env=environ, text=True, timeout=SECONDS,
+        ["bash", "-c", command], cwd=folder, env=environ, text=True, timeout=TIMEOUT_SECONDS,
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
     )  # fmt: skip
 
 
 @contextlib.contextmanager
-def run_on(example: Example, folder: Path, environ: dict[str, str]) -> Iterator[str]:
+def run_in_background(example: Example, folder: Path, environ: dict[str, str]) -> Iterator[str]:
     """Run one example until the block ends; give what it printed up to its last expected line."""
     last = example.printed.splitlines()[-1]
     with subprocess.Popen(
@@ -163,7 +163,7 @@ def run_on(example: Example, folder: Path, environ: dict[str, str]) -> Iterator[
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         start_new_session=True,
     ) as process:  # fmt: skip
-        watchdog = threading.Timer(SECONDS, process.kill)
+        watchdog = threading.Timer(TIMEOUT_SECONDS, process.kill)
         watchdog.start()
         assert process.stdout is not None
         printed = ""
@@ -176,7 +176,7 @@ def run_on(example: Example, folder: Path, environ: dict[str, str]) -> Iterator[
             yield printed
         finally:
             os.killpg(process.pid, signal.SIGINT)
-            process.communicate(timeout=SECONDS)
+            process.communicate(timeout=TIMEOUT_SECONDS)
 
 
 @dataclass
@@ -195,7 +195,9 @@ class Shell:
         if "background" in example.words:
             expected = _replace_ports(example.printed, self.ports)
             real = replace(example, command=command, printed=expected)
-            printed = self.background.enter_context(run_on(real, self.folder, self.environ))
+            printed = self.background.enter_context(
+                run_in_background(real, self.folder, self.environ)
+            )
         elif _CHANGES_SHELL.match(command):
             report = shlex.join([sys.executable, "-Ic", _PRINT_SHELL])
             printed, _, state = self._succeed(f"{command} && {report}").rstrip().rpartition("\n")

@@ -68,4 +68,4 @@ def _waiting_for_their_turn(items: list[pytest.Item]) -> set[str]:
         if item.get_closest_marker("in_turns") and not item.get_closest_marker("thorough"):
             needed = [name for mark in item.iter_markers("tier") for name in mark.args]
             can_run[item.nodeid] = not any(map(tiers.missing, needed))
-    return turns.waiting(can_run)
+    return turns.find_redundant_tests(can_run)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import pytest
 
-from sturdis.text.units import counted
+from sturdis.text.units import pluralize
 from tests import matrix, selection, tiers
 
 FIGURES = "figures"
@@ -47,9 +47,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     lines = [*_servers(terminalreporter.stats.get("passed", [])), *_missing_tiers(reports)]
     left_out = config.stash.get(selection.LEFT_OUT, {})
     if count := left_out.get("slow"):
-        lines.append(f"not run: {counted(count, 'slow test')}; make test-all runs them")
+        lines.append(f"not run: {pluralize(count, 'slow test')}; make test-all runs them")
     if count := left_out.get("thorough"):
-        lines.append(f"not run: {counted(count, 'exhaustive test')}; they need THOROUGH=1")
+        lines.append(f"not run: {pluralize(count, 'exhaustive test')}; they need THOROUGH=1")
     for line in lines:
         terminalreporter.line(textwrap.fill(line, 100, subsequent_indent=" " * 9))
 
@@ -66,10 +66,10 @@ def _servers(passed: Iterable[pytest.TestReport]) -> Iterator[str]:
 
 
 def _missing_tiers(reports: Iterable[pytest.TestReport]) -> Iterator[str]:
-    lacks = [lacked for report in reports if (lacked := _values(report, tiers.LEFT_OUT))]
+    lacks = [lacked for report in reports if (lacked := _values(report, tiers.SKIPPED_PROPERTY))]
     if lacks:
         commonest = Counter(tier for lacked in lacks for tier in lacked).most_common()
         yield (
-            f"not run: all or part of {counted(len(lacks), 'test')}, for lack of "
+            f"not run: all or part of {pluralize(len(lacks), 'test')}, for lack of "
             f"{', '.join(tier for tier, _count in commonest)}; make tiers says how to get them"
         )

@@ -1,7 +1,7 @@
 """Runs every subcommand against every kind of server listed in docs/targets.md.
 
 Each site has the queues `{a}` and `{b}`; in a Cluster they are on different masters. A function of
-`VERBS` runs its verb there, and asserts that it covered both.
+`SUBCOMMAND_CHECKS` runs its verb there, and asserts that it covered both.
 """
 
 import contextlib
@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
-from sturdis.model.replies import text
+from sturdis.model.replies import as_text
 from tests.support import preloaded
-from tests.support.http_servers import asked
+from tests.support.http_servers import http_request
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 from tests.tiers import ROOT
@@ -29,7 +29,7 @@ QUEUES = ("{a}", "{b}")
 WORKS = "yes"
 
 
-def table() -> dict[tuple[str, str], str]:
+def read_support_table() -> dict[tuple[str, str], str]:
     """Return `yes` or the expected error code for each subcommand and kind of server."""
     section = (ROOT / "docs/targets.md").read_text().partition("## Supported servers by command")[2]
     lines = re.findall(r"(?m)^\| (.*) \|$", section.partition("\n## ")[0])
@@ -46,7 +46,7 @@ class RefusedError(Exception):
     """A command failed. The arguments are the error code and the error details."""
 
 
-def parsed(line):
+def parse_output(line):
     output = json.loads(line)
     if isinstance(output, dict) and isinstance(output.get("error"), dict):
         raise RefusedError(output["error"]["code"], output["error"])
@@ -54,7 +54,7 @@ def parsed(line):
 
 
 @dataclass
-class Site:
+class TargetEnv:
     """A target of one kind."""
 
     words: Sequence[str]
@@ -65,7 +65,7 @@ class Site:
     folder: Path
 
     def call(self, queue, *args):
-        with Link(self.homes[queue]) as conn:
+        with RedisConnection(self.homes[queue]) as conn:
             return conn.call(*args)
 
     def fill(self):
@@ -98,7 +98,7 @@ class Site:
         target_args = self.words if place is None else place
         result = sturdis(*verb.split(), *target_args, "--json", *map(str, args), env=self.environ)
         assert result.stdout, result.stderr
-        return parsed(result.stdout.splitlines()[-1]), result.stderr
+        return parse_output(result.stdout.splitlines()[-1]), result.stderr
 
     @contextlib.contextmanager
     def started(self, verb, *args):
@@ -109,7 +109,7 @@ class Site:
             process = preloaded.Process(arguments, stdout=writing, stderr=errors, env=self.environ)
             os.close(writing)
             try:
-                yield map(parsed, output)
+                yield map(parse_output, output)
             finally:
                 process.send_signal(signal.SIGINT)
                 process.wait()
@@ -120,7 +120,7 @@ class Site:
         assert re.search(r"\(from (the command line|--context)\)", stderr), stderr
 
 
-def names_both(verb, *args):
+def expect_both_queues(verb, *args):
     def check(target_env):
         output, _stderr = target_env.ask(verb, *args)
         assert all(queue in json.dumps(output) for queue in QUEUES), output
@@ -139,7 +139,7 @@ def verify(target_env):
     }
 
 
-def mends(flag):
+def make_fix_check(flag):
     return lambda target_env: target_env.ask("doctor", flag, "--yes")
 
 
@@ -159,7 +159,7 @@ def export(target_env):
     assert saved["coverage"]["complete"]
 
 
-def empties(task, state, *args):
+def expect_empty_state(task, state, *args):
     def check(target_env):
         for queue in QUEUES:
             target_env.change(f"queues {task}", queue, *args, "--yes")
@@ -216,7 +216,7 @@ def watch(target_env):
 def cli(target_env):
     for queue in QUEUES:
         assert target_env.ask("cli", "incr", f"bull:{queue}:id")[0] == 5
-        assert text(target_env.call(queue, "GET", f"bull:{queue}:id")) == "5"
+        assert as_text(target_env.call(queue, "GET", f"bull:{queue}:id")) == "5"
 
 
 def copy(target_env):
@@ -230,7 +230,7 @@ def board(target_env):
         "queues board", "--port", 0, "--modules", ROOT / "tests/bullmq"
     ) as lines:
         url = f"{next(lines)['url']}api/queues"
-        wait_until(lambda: all(queue in asked(url)[1] for queue in QUEUES), "both queues")
+        wait_until(lambda: all(queue in http_request(url)[1] for queue in QUEUES), "both queues")
 
 
 STORED = ("archive-following", "archive-exported")
@@ -268,12 +268,12 @@ def with_archive(verb, check):
 
 
 @contextlib.contextmanager
-def elsewhere(target_env):
+def second_server(target_env):
     """Yield a site on a server of its own, with the same queues."""
     settings = ("--appendonly", "yes", "--repl-diskless-sync-delay", "0")
     with start_server(target_env.folder / "elsewhere", *settings) as server:
         homes = dict.fromkeys(QUEUES, Address(LOOPBACK, server.port))
-        other = Site([str(homes["{a}"])], homes, target_env.environ, target_env.folder)
+        other = TargetEnv([str(homes["{a}"])], homes, target_env.environ, target_env.folder)
         other.fill()
         yield other
 
@@ -281,54 +281,54 @@ def elsewhere(target_env):
 def restore(target_env):
     with contextlib.ExitStack() as stack:
         is_cluster = len(set(target_env.homes.values())) > 1  # it takes only exports
-        source = target_env if is_cluster else stack.enter_context(elsewhere(target_env))
+        source = target_env if is_cluster else stack.enter_context(second_server(target_env))
         store = stack.enter_context(archived(source))
         for queue in QUEUES:
             target_env.call(queue, "FLUSHALL")
         target_env.change("restore", store, "--yes", *(["--all-queues"] if is_cluster else []))
     for queue in QUEUES:
         home = Address(LOOPBACK, target_env.homes[queue].port)  # an archive has its own databases
-        with Link(home) as conn:
+        with RedisConnection(home) as conn:
             assert conn.call("LLEN", f"bull:{queue}:wait") == 1
 
 
 def migrate(target_env):
-    with elsewhere(target_env) as other:
+    with second_server(target_env) as other:
         other.call("{a}", "FLUSHALL")
         both = ("--from", *target_env.words, "--to", *other.words)
         output, _stderr = target_env.ask("migrate", "--dry-run", place=both)
     assert output["jobs"] == 4 * len(QUEUES)
 
 
-def is_empty(found):
+def assert_empty(found):
     assert not found
 
 
-def has_no_problem(found):
+def assert_no_problems(found):
     assert (found["behind"], found["problems"]) == (0 if found["chain"] else None, [])
 
 
-def is_proven(found):
+def assert_restore_test_passed(found):
     assert (found["queues"], found["differences"]) == (len(QUEUES), [])
 
 
-VERBS = {
+SUBCOMMAND_CHECKS = {
     "verify": verify,
-    "doctor": names_both("doctor"),
-    "doctor --heal": mends("--heal"),
-    "doctor --free-memory": mends("--free-memory"),
-    "doctor --append-only": mends("--append-only"),
+    "doctor": expect_both_queues("doctor"),
+    "doctor --heal": make_fix_check("--heal"),
+    "doctor --free-memory": make_fix_check("--free-memory"),
+    "doctor --append-only": make_fix_check("--append-only"),
     "advise": lambda target_env: target_env.ask("advise", "--seconds", "1s"),
-    "queues list": names_both("queues list"),
-    "queues memory": names_both("queues memory"),
+    "queues list": expect_both_queues("queues list"),
+    "queues memory": expect_both_queues("queues memory"),
     "queues check": check_and_repair,
     "queues repair": check_and_repair,
     "queues show": show,
     "queues find": find,
     "queues export": export,
-    "queues retry": empties("retry", "failed"),
-    "queues promote": empties("promote", "delayed"),
-    "queues remove": empties("remove", "wait", "--state", "waiting", "--no-export"),
+    "queues retry": expect_empty_state("retry", "failed"),
+    "queues promote": expect_empty_state("promote", "delayed"),
+    "queues remove": expect_empty_state("remove", "wait", "--state", "waiting", "--no-export"),
     "queues clean": clean_and_restore,
     "queues restore": clean_and_restore,
     "queues pause": pause_and_resume,
@@ -340,23 +340,23 @@ VERBS = {
     "queues board": board,
     "connect": lambda target_env: target_env.ask("connect"),
     "archive run": archive_run,
-    "archive status": with_archive("archive status", has_no_problem),
-    "archive prove": with_archive("archive prove", is_proven),
-    "archive missing": with_archive("archive missing", is_empty),
+    "archive status": with_archive("archive status", assert_no_problems),
+    "archive prove": with_archive("archive prove", assert_restore_test_passed),
+    "archive missing": with_archive("archive missing", assert_empty),
     "restore": restore,
     "migrate": migrate,
 }
 
 
-def cross(target_env, verb, kind):
+def assert_documented_support(target_env, verb, kind):
     """Run a subcommand and compare the outcome with the documented support table."""
     target_env.fill()
-    expected = table()[verb, kind]
+    expected = read_support_table()[verb, kind]
     if expected == WORKS:
-        VERBS[verb](target_env)
+        SUBCOMMAND_CHECKS[verb](target_env)
         return
     with pytest.raises(RefusedError) as exc_info:
-        VERBS[verb](target_env)
+        SUBCOMMAND_CHECKS[verb](target_env)
     assert exc_info.value.args[0] == expected, exc_info.value.args[1]
 
 
@@ -365,5 +365,5 @@ def parameters():
     page = [pytest.mark.tier("node"), pytest.mark.tier("older-bullmq")]
     return [
         pytest.param(subcommand, marks=page if subcommand == "queues board" else [])
-        for subcommand in VERBS
+        for subcommand in SUBCOMMAND_CHECKS
     ]

@@ -23,7 +23,7 @@ def is_first_run():
 """
 
 
-def step(folder, command=CLUSTER_TESTS, **files):
+def run_step(folder, command=CLUSTER_TESTS, **files):
     """Return the status of the step, its output, and the tests in the order that they ran."""
     for name, tests in files.items():
         (folder / f"test_{name}.py").write_text(HELPERS + tests)
@@ -48,7 +48,7 @@ def test_z(): note("z")
 def test_noisy(): note("noisy"); assert not is_first_run()
 def test_a(): note("a")
 """
-    status, _output, executed_tests = step(
+    status, _output, executed_tests = run_step(
         tmp_path, noisy=noisy, other='def test_other(): note("other")'
     )
     assert status == 0
@@ -64,8 +64,8 @@ def test_skipped(): note("skipped"); pytest.skip()
 """
     partly = 'def test_partly(record_property): note("partly"); record_property("left out", "node")'
     noting = ("make", "test", "ARGS=--note-passed=passed")
-    assert step(tmp_path, noting, it=tests, partly=partly)[0] == 0
-    status, _output, executed_tests = step(
+    assert run_step(tmp_path, noting, it=tests, partly=partly)[0] == 0
+    status, _output, executed_tests = run_step(
         tmp_path, ("make", "test", "ARGS=--without-passed=passed")
     )
     assert (status, sorted(executed_tests[3:])) == (0, ["partly", "skipped"])
@@ -94,7 +94,7 @@ def test_skipped(): note("skipped"); pytest.skip()
     ],
 )
 def test_nothing_else_is_excused(tmp_path, tests, reason):
-    status, output, _executed_tests = step(tmp_path, it=tests, other="def test_other(): pass")
+    status, output, _executed_tests = run_step(tmp_path, it=tests, other="def test_other(): pass")
     assert status != 0
     assert reason in output
 
@@ -104,6 +104,8 @@ def test_a_run_that_leaves_a_test_out_fails(tmp_path):
     (tmp_path / "conftest.py").write_text(
         "def pytest_runtest_protocol(item):\n    return item.name == 'test_b' or None\n"
     )
-    status, output, _executed_tests = step(tmp_path, it="def test_a(): pass\ndef test_b(): pass")
+    status, output, _executed_tests = run_step(
+        tmp_path, it="def test_a(): pass\ndef test_b(): pass"
+    )
     assert status != 0
     assert "neither run nor skipped: test_it.py::test_b" in output

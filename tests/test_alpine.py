@@ -58,7 +58,7 @@ def test_the_dependencies_are_those_that_have_wheels(host, left_out, tmp_path):
     assert "version" in project["dynamic"]  # or uv reads the dependencies from pyproject.toml
 
 
-def without_both(folder, *args):
+def run_without_optional_deps(folder, *args):
     command = [sys.executable, "-c", WITHOUT_BOTH, *args]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
 
@@ -67,12 +67,14 @@ def without_both(folder, *args):
 @pytest.mark.tier("redis-server")
 def test_a_server_from_path_is_used(tmp_path):
     command = (sys.executable, "-m", "sturdis", "cli", "INFO", "server")
-    result = without_both(tmp_path, "up", "--ephemeral", "--", *command)
+    result = run_without_optional_deps(tmp_path, "up", "--ephemeral", "--", *command)
     assert f"executable:{shutil.which('redis-server')}" in result.stdout, result.stderr
 
 
 def test_encryption_says_what_it_needs(tmp_path):
     (tmp_path / "key").write_text("AGE-SECRET-KEY-1\n")
-    result = without_both(tmp_path, "archive", "log", "store", "--key-file", "key", "--json")
+    result = run_without_optional_deps(
+        tmp_path, "archive", "log", "store", "--key-file", "key", "--json"
+    )
     error = json.loads(result.stdout)["error"]
     assert (error["code"], "pyrage" in error["do"]) == ("machine.unsupported", True)

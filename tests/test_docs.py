@@ -19,7 +19,7 @@ QUICK_PAGES = (ROOT / "README.md", documents.TUTORIAL, ROOT / "docs/migrate.md")
 """The pages that `make test` runs. The other tests of a whole migration need optional servers."""
 
 
-def with_marks(path: Path):
+def make_page_param(path: Path):
     """Let each document run in a process of its own; those on the usual ports follow each other."""
     name = str(path.relative_to(ROOT))
     marks = [pytest.mark.xdist_group(name)]
@@ -30,12 +30,12 @@ def with_marks(path: Path):
     return pytest.param(path, id=name, marks=marks)
 
 
-@pytest.mark.parametrize("path", [*map(with_marks, documents.DOCUMENTS)])
+@pytest.mark.parametrize("path", [*map(make_page_param, documents.DOCUMENTS)])
 def test_the_examples_print_what_the_document_says(path, tmp_path, request):
     with documents.shell_for(path, tmp_path) as shell:
         before = set(tmp_path.iterdir())
         for example in documents.examples(path):
-            if not any(tiers.left_out(name, request.node) for name in example.tiers):
+            if not any(tiers.get_skip_reason(name, request.node) for name in example.tiers):
                 shell.check(example)
     if path == documents.TUTORIAL:
         assert set(tmp_path.iterdir()) == before, "the tutorial leaves untracked files in a clone"
@@ -97,7 +97,7 @@ def test_a_hidden_server_appears_to_use_the_default_port(options, tmp_path):
 DECISIONS = sorted((ROOT / "docs/decisions").glob("*.md"))
 
 
-def text(name: str) -> str:
+def read_text(name: str) -> str:
     return (ROOT / name).read_text()
 
 
@@ -133,12 +133,12 @@ def test_every_exit_status_is_documented():
     statuses = {family.exit_status for family in errors.FAMILIES.values()} | {
         errors.OK, errors.CHECK_FAILED, errors.UNDETERMINED, errors.BUG, errors.INTERRUPTED,
     }  # fmt: skip
-    documented = re.findall(r"(?m)^(?:\||###) (\d+)(?::| \|)", text("docs/exit-codes.md"))
+    documented = re.findall(r"(?m)^(?:\||###) (\d+)(?::| \|)", read_text("docs/exit-codes.md"))
     assert {int(status) for status in documented} == statuses
 
 
 def test_every_check_is_documented():
-    table = text("docs/checks.md").partition("\n## ")[0]
+    table = read_text("docs/checks.md").partition("\n## ")[0]
     rows = re.findall(r"(?m)^\| `([a-z._]+)` \| (.*) \|$", table)
     assert rows == [(check.id, check.promise) for check in checks.CHECKS]
 
@@ -184,7 +184,7 @@ def test_cited_tests_and_modules_exist(path):
             assert importlib.util.find_spec(command["module"]), command[0]
 
 
-def anchors(path: Path, level: str = "#+") -> list[str]:
+def list_anchors(path: Path, level: str = "#+") -> list[str]:
     """Return the anchors of a document's headings, as GitHub makes them."""
     headings = re.findall(rf"(?m)^{level} (.*)$", path.read_text())
     return [re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings]
@@ -196,7 +196,7 @@ def test_links_lead_to_a_file_and_a_heading(path):
         if "://" not in link:
             target = path.parent / link if link else path
             assert target.exists(), link
-            assert not anchor or anchor in anchors(target), f"{link}#{anchor}"
+            assert not anchor or anchor in list_anchors(target), f"{link}#{anchor}"
 
 
 def test_documents_cited_in_code_exist():
@@ -207,26 +207,26 @@ def test_documents_cited_in_code_exist():
         source = path.read_text(errors="ignore") if is_ours else ""
         for cited, anchor in re.findall(r"\b(docs/[\w./-]*\w)(?:#([\w-]+))?", source):
             assert (ROOT / cited).exists(), f"{path}: {cited}"
-            assert not anchor or anchor in anchors(ROOT / cited), f"{path}: {cited}#{anchor}"
+            assert not anchor or anchor in list_anchors(ROOT / cited), f"{path}: {cited}#{anchor}"
 
 
 def test_the_index_of_the_manual_has_every_page():
-    linked = set(re.findall(r"\]\(([\w-]+\.md)", text("docs/README.md")))
+    linked = set(re.findall(r"\]\(([\w-]+\.md)", read_text("docs/README.md")))
     assert linked == {path.name for path in (ROOT / "docs").glob("*.md")} - {"README.md"}
 
 
-def navigation(entry=None) -> list[str]:
+def list_nav_pages(entry=None) -> list[str]:
     """Return the pages in the site's navigation, or in one entry of it."""
-    entry = entry or yaml.safe_load(text("mkdocs.yml"))["nav"]
+    entry = entry or yaml.safe_load(read_text("mkdocs.yml"))["nav"]
     if isinstance(entry, str):
         return [entry]
     children = entry.values() if isinstance(entry, dict) else entry
-    return [page for child in children for page in navigation(child)]
+    return [page for child in children for page in list_nav_pages(child)]
 
 
 def test_the_navigation_has_every_page_once():
     pages = [str(path.relative_to(ROOT / "docs")) for path in (ROOT / "docs").rglob("*.md")]
-    listed = [page for page in navigation() if not page.startswith("repository/")]
+    listed = [page for page in list_nav_pages() if not page.startswith("repository/")]
     assert sorted(listed) == sorted(pages)
 
 
@@ -241,32 +241,32 @@ def test_pages_that_messages_and_help_refer_to_are_in_the_navigation():
         )
     }
     guides = re.findall(
-        r'(?m)^guide = "(?:docs/)?([^"#]+)#?(.*)"', text("src/sturdis/cli/shared/usage.toml")
+        r'(?m)^guide = "(?:docs/)?([^"#]+)#?(.*)"', read_text("src/sturdis/cli/shared/usage.toml")
     )
     assert cited
     assert guides
-    pages = navigation()
+    pages = list_nav_pages()
     for page, anchor in cited | set(guides):
         assert page in pages
-        assert not anchor or anchor in anchors(ROOT / "docs" / page), f"{page}#{anchor}"
+        assert not anchor or anchor in list_anchors(ROOT / "docs" / page), f"{page}#{anchor}"
 
 
 def test_index_lists_every_decision():
-    index = text("docs/decisions/README.md")
+    index = read_text("docs/decisions/README.md")
     for path in DECISIONS:
-        for anchor in anchors(path, level="##"):
+        for anchor in list_anchors(path, level="##"):
             assert f"({path.name}#{anchor})" in index
 
 
 def test_the_architecture_page_draws_the_layers_of_the_import_contract():
-    contracts = tomllib.loads(text("pyproject.toml"))["tool"]["importlinter"]["contracts"]
+    contracts = tomllib.loads(read_text("pyproject.toml"))["tool"]["importlinter"]["contracts"]
     layers = [contract["layers"] for contract in contracts if contract["type"] == "layers"]
-    drawing = text("docs/architecture.md").split("```")[1].strip().split("\n   ↓\n")
+    drawing = read_text("docs/architecture.md").split("```")[1].strip().split("\n   ↓\n")
     assert [line.split("  ")[0] for line in drawing] == layers[0]
 
 
 def test_make_help_lists_every_target():
-    makefile = text("Makefile")
+    makefile = read_text("Makefile")
     targets = re.findall(r"^\.PHONY: (.*)$", makefile, re.MULTILINE)[0].split()
     result = subprocess.run(
         ["make", "-s", "help"], cwd=ROOT, capture_output=True, text=True, check=True

@@ -18,8 +18,8 @@ def test_page_matches_the_record():
 
 
 def test_repair_table_matches_the_record():
-    lines = table.decode(repair_record.LINES.read_bytes())
-    assert "\n".join(table.for_page(lines)) in page.PAGE.read_text()
+    lines = table.decode(repair_record.RESULTS_FILE.read_bytes())
+    assert "\n".join(table.format_page_summary(lines)) in page.PAGE.read_text()
 
 
 def test_a_page_without_its_markers_is_refused():
@@ -60,7 +60,7 @@ def test_only_removed_batches_are_rerun(tmp_path):
     later = msgspec.structs.replace(KILLS, seed=2)
     results.append(KILLS, path)
     results.append(later, path)
-    results.forget({KILLS.key}, path)
+    results.remove_batches({KILLS.key}, path)
     assert results.read(path) == [later]
 
 

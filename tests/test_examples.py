@@ -24,7 +24,7 @@ examples = pytest.mark.parametrize(
 )
 
 
-def up(*command: str) -> subprocess.CompletedProcess[str]:
+def run_with_server(*command: str) -> subprocess.CompletedProcess[str]:
     return sturdis("up", "--ephemeral", "--server", "embedded", "--", *command)
 
 
@@ -32,7 +32,7 @@ def up(*command: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.tier("embedded")
 @examples
 def test_an_example_says_in_one_line_what_it_did(example):
-    run = up(*example)
+    run = run_with_server(*example)
     assert (run.returncode, bool(re.fullmatch(LINE, run.stdout))) == (0, True), run
 
 
@@ -40,7 +40,7 @@ def test_an_example_says_in_one_line_what_it_did(example):
 @pytest.mark.tier("embedded")
 @examples
 def test_an_example_leaves_no_keys_behind(example):
-    run = up("sh", "-c", f"{shlex.join(example)} && {shlex.join(STURDIS)} cli dbsize")
+    run = run_with_server("sh", "-c", f"{shlex.join(example)} && {shlex.join(STURDIS)} cli dbsize")
     assert (run.returncode, bool(re.fullmatch(LINE + r"0\n", run.stdout))) == (0, True), run
 
 

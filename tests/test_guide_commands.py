@@ -11,14 +11,14 @@ from contextlib import ExitStack
 import pytest
 import yaml
 
-from sturdis.data.archive.stores.bucket_store import PART
+from sturdis.data.archive.stores.bucket_store import PART_SIZE
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.errors import ArchiveError
 from tests import documents
 from tests.documents import ROOT, Example
 from tests.support import buckets
 from tests.support.servers import LOOPBACK, start_server
-from tests.support.terminals import on_a_terminal
+from tests.support.terminals import run_in_terminal
 from tests.support.tls_servers import Authority, start_tls_server
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("node"), pytest.mark.tier("redis-server")]
@@ -28,12 +28,12 @@ START_BACKUP = f"sturdis archive run {URL} ./backup"
 OBLITERATE = "node examples/bullmq/mails.mjs obliterate"
 
 
-def blocks(page, language):
+def read_code_blocks(page, language):
     return re.findall(rf"(?ms)^```{language}\n(.*?)^```", (ROOT / "docs" / page).read_text())
 
 
-def commands(page):
-    return re.findall(r"(?m)^[^#\n].*", "".join(blocks(page, "sh")))
+def read_commands(page):
+    return re.findall(r"(?m)^[^#\n].*", "".join(read_code_blocks(page, "sh")))
 
 
 class Reader:
@@ -60,7 +60,7 @@ class Reader:
 
     def run(self, command, exit_code=0):
         """Run a command on a terminal, confirm its plan, and return its output."""
-        code, output = on_a_terminal(
+        code, output = run_in_terminal(
             ["bash", "-c", self.fill_in(command)], columns=200, answers=[(r"\[y/N\]", "y\n")],
             cwd=self.folder, **{**self.environ, "NO_COLOR": "1"},
         )  # fmt: skip
@@ -69,7 +69,9 @@ class Reader:
 
     def start_backup(self, command):
         example = Example(self.fill_in(command), "…\n…every write is now backed up", frozenset())
-        output = self.stack.enter_context(documents.run_on(example, self.folder, self.environ))
+        output = self.stack.enter_context(
+            documents.run_in_background(example, self.folder, self.environ)
+        )
         assert documents.matches(output, example.printed), output
 
     def waiting(self):
@@ -99,7 +101,7 @@ def reader(tmp_path):
 )  # fmt: skip
 def test_the_commands_of_a_guide_work_in_order(reader, page, outputs):
     reader.server.call("CONFIG", "SET", "maxmemory", "100mb")
-    for command, output in zip(commands(page), outputs, strict=True):
+    for command, output in zip(read_commands(page), outputs, strict=True):
         assert output in reader.run(command), command
 
 
@@ -107,29 +109,29 @@ def test_the_commands_of_a_guide_work_in_order(reader, page, outputs):
     ("number", "waiting", "failed"), [(0, 4, 3), (1, 5, 2), (2, 7, 0), (3, 2, 3)]
 )
 def test_each_command_for_failed_jobs_selects_the_jobs_it_says(reader, number, waiting, failed):
-    reader.run(commands("failed-jobs.md")[number])
+    reader.run(read_commands("failed-jobs.md")[number])
     assert (reader.waiting(), reader.server.call("ZCARD", "bull:mails:failed")) == (waiting, failed)
 
 
 def test_the_doctor_options_work(reader):
     (reader.folder / "worker.log").write_text("Error: Missing lock for job 1. moveToFinished\n")
-    for command in commands("stuck-jobs.md"):
+    for command in read_commands("stuck-jobs.md"):
         assert "mails" in reader.run(command, exit_code=1)
     assert "mails" in (reader.folder / "report.html").read_text()
 
 
 def test_the_probe_passes_for_a_paused_queue(reader):
-    (probe,) = commands("workers.md")
+    (probe,) = read_commands("workers.md")
     reader.run(f"sturdis queues pause {URL} mails")
     assert "paused" in reader.run(probe)
 
 
 def test_the_ci_step_fails_for_unsafe_settings_but_the_smoke_test_does_not(reader):
-    step = yaml.safe_load(blocks("ci.md", "yaml")[0])[-1]
+    step = yaml.safe_load(read_code_blocks("ci.md", "yaml")[0])[-1]
     assert set(step["env"]) == {"REDIS_URL", "REDISCLI_AUTH"}
     reader.run(step["run"].removeprefix("./node_modules/.bin/"), exit_code=1)
     assert "<failure" in (reader.folder / "verify.xml").read_text()
-    smoke_test, as_json = commands("ci.md")
+    smoke_test, as_json = read_commands("ci.md")
     assert '"mails"' in reader.run(as_json)
     reader.run(OBLITERATE)
     reader.run("node examples/bullmq/mails.mjs add && node examples/bullmq/mails.mjs work")
@@ -144,7 +146,7 @@ def test_the_acl_example_has_the_rules_that_the_security_page_documents():
 
 
 def test_the_managed_guide_works_on_local_servers(reader):
-    login, direct, tunnel, ignore, restore = commands("managed.md")
+    login, direct, tunnel, ignore, restore = read_commands("managed.md")
     host = tunnel.split()[-1]
     authority = Authority(reader.folder / "ca")
     files = authority.certificate("server", LOOPBACK, host.lower())
@@ -162,7 +164,9 @@ def test_the_managed_guide_works_on_local_servers(reader):
 
 
 def test_each_way_to_restore_returns_the_jobs(reader):
-    table, find, doctor, restore, resume, removed, to_new, export = commands("jobs-are-gone.md")
+    table, find, doctor, restore, resume, removed, to_new, export = read_commands(
+        "jobs-are-gone.md"
+    )
     reader.start_backup(START_BACKUP)
     reader.run(f"{table} && {find}")
     reader.run(doctor, exit_code=1)
@@ -184,7 +188,7 @@ def test_each_way_to_restore_returns_the_jobs(reader):
 
 
 def test_a_backup_with_automatic_restores_passes_both_checks(reader):
-    prove, verify, *_, start = commands("backup.md")
+    prove, verify, *_, start = read_commands("backup.md")
     reader.start_backup(start)
     assert "Restore test passed" in reader.run(prove)
     assert "No damage found" in reader.run(verify)
@@ -193,11 +197,11 @@ def test_a_backup_with_automatic_restores_passes_both_checks(reader):
 @pytest.mark.tier("age")
 def test_the_encrypted_backup_starts(reader):
     reader.run("age-keygen -o key")
-    reader.start_backup(commands("encryption.md")[0])
+    reader.start_backup(read_commands("encryption.md")[0])
     assert "encrypted for" in reader.run(f"sturdis archive status {URL} ./backup --key-file key")
 
 
-def credentials_limited_to(policy, s3):
+def get_restricted_credentials(policy, s3):
     """Return temporary credentials that MinIO restricts to a policy."""
     s3.request("curl", "GET", buckets.BUCKET)  # waits until the server is ready
     command = [
@@ -220,9 +224,11 @@ def credentials_limited_to(policy, s3):
 def test_the_s3_policy_allows_a_backup_and_a_restore_only_under_its_prefix(reader):
     s3 = reader.stack.enter_context(buckets.s3_server(reader.folder / "s3"))
     reader.placeholders |= {"BUCKET": buckets.BUCKET, "PREFIX": "production"}
-    (policy,) = blocks("backup.md", "json")
-    credentials = credentials_limited_to(reader.fill_in(policy), s3)
-    assert set(re.findall(r"export (\w+)", "".join(blocks("backup.md", "sh")))) < set(credentials)
+    (policy,) = read_code_blocks("backup.md", "json")
+    credentials = get_restricted_credentials(reader.fill_in(policy), s3)
+    assert set(re.findall(r"export (\w+)", "".join(read_code_blocks("backup.md", "sh")))) < set(
+        credentials
+    )
     os.environ.update(credentials)
     reader.environ.update(credentials)
 
@@ -230,12 +236,12 @@ def test_the_s3_policy_allows_a_backup_and_a_restore_only_under_its_prefix(reade
         open_store(f"s3://{buckets.BUCKET}/staging").upload("object", [b"x"])
     assert "AccessDenied" in exc_info.value.why
     store = open_store(reader.fill_in("s3://BUCKET/PREFIX"))
-    store.upload("multipart", [bytes(PART), b"x"])
-    assert store.objects() == [("multipart", PART + 1)]
+    store.upload("multipart", [bytes(PART_SIZE), b"x"])
+    assert store.objects() == [("multipart", PART_SIZE + 1)]
     store.remove("multipart")
     assert store.objects() == []
 
-    (start,) = (command for command in commands("backup.md") if "s3://" in command)
+    (start,) = (command for command in read_commands("backup.md") if "s3://" in command)
     reader.start_backup(start)
     reader.run(f"sturdis archive prove {URL} s3://BUCKET/PREFIX")
     reader.run(OBLITERATE)

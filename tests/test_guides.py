@@ -29,13 +29,13 @@ def test_the_library_examples_print_what_their_comments_say(tmp_path):
     assert documents.matches(printed, "\n".join(expected)), printed + messages
 
 
-def text_of(svg: str) -> str:
+def extract_text(svg: str) -> str:
     return html.unescape("".join(re.findall(r"(?s)<text [^>]*clip-path[^>]*>(.*?)</text>", svg)))
 
 
-def findings(svg: str) -> list[str]:
+def extract_findings(svg: str) -> list[str]:
     """Return the words of the picture's failed checks, without what depends on the machine."""
-    text = text_of(svg)
+    text = extract_text(svg)
     failed = " ".join(re.findall(r"(?ms)^fail\[.*?(?=^\s*$|\Z)", text))
     return re.sub(
         r"\b\d+[kmg]b\b|[\d.]+\s+[KM]iB(?=\s+in\s+use)|127\.0\.0\.1:\d+", "…", failed
@@ -44,15 +44,15 @@ def findings(svg: str) -> list[str]:
 
 @pytest.mark.tier("proc")
 def test_the_picture_shows_what_verify_prints():
-    documented = findings((ROOT / "docs/picture.svg").read_text())
+    documented = extract_findings((ROOT / "docs/picture.svg").read_text())
     assert "Fix:" in documented
-    assert documented == findings(PICTURE["draw"]()), "run `make picture`"
+    assert documented == extract_findings(PICTURE["draw"]()), "run `make picture`"
 
 
 @pytest.mark.slow
 def test_the_picture_in_the_readme_shows_what_doctor_prints():
     def extract_words(svg: str) -> list[str]:
-        return re.sub(r"[\d.]+(s\b|(?=\s+other))", "…", text_of(svg)).split()
+        return re.sub(r"[\d.]+(s\b|(?=\s+other))", "…", extract_text(svg)).split()
 
     documented = extract_words((ROOT / "docs/doctor.svg").read_text())
     assert "Fix:" in documented

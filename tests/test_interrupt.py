@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.pure
 
@@ -28,5 +28,7 @@ except KeyboardInterrupt:
 
 
 def test_an_interrupt_in_a_finalizer_is_not_lost():
-    output = subprocess.check_output([sys.executable, "-c", PROGRAM], text=True, timeout=PATIENCE)
+    output = subprocess.check_output(
+        [sys.executable, "-c", PROGRAM], text=True, timeout=WAIT_TIMEOUT_SECONDS
+    )
     assert output == "interrupted\n"

@@ -96,7 +96,7 @@ def project(tmp_path):
             registry.shutdown()
 
 
-def advice(done):
+def extract_advice(done):
     """Return the command that an error of the launcher, or of Sturdis itself, suggests."""
     return re.search(r"(?m)^(?:do: +|  Fix:.*\n    )(.*)", done.stderr)[1]
 
@@ -141,7 +141,7 @@ def test_the_documented_commands_ask_no_registry_where_sturdis_is_missing(projec
 def test_advice_runs_as_printed_and_never_asks_a_registry(project, folder, line, command):
     project.install(REAL)
     options = "-- --wings" if "npm run" in line else "up --wings"
-    printed = advice(project.run(f"cd {folder}; {line} {options}"))
+    printed = extract_advice(project.run(f"cd {folder}; {line} {options}"))
     assert printed == f"{command} up --help"
     assert "--ephemeral" in project.run(f"cd {folder}; {printed}").stdout
     shutil.rmtree(project.folder / "node_modules")
@@ -179,7 +179,7 @@ def test_refuses_when_yarn_drops_options_and_prints_a_command_that_keeps_them(
     assert result.returncode != 0
     assert f"error[usage]: Yarn 1 has dropped {dropped}\n" in result.stderr
     assert "started as" not in result.stdout
-    retyped = project.run(advice(result))
+    retyped = project.run(extract_advice(result))
     assert re.search(rf"started as .* {re.escape(' '.join(shlex.split(words)))}\n", retyped.stdout)
 
 
@@ -205,7 +205,7 @@ def test_starts_when_yarn_drops_no_option_of_sturdis(project, line, words):
 def test_the_refusal_repeats_no_password(project):
     project.install()
     result = project.run("yarn -s sturdis cli --target redis://:s3cret@host -- ping")
-    assert advice(result) == "yarn -s sturdis -- cli --target URL -- ping"
+    assert extract_advice(result) == "yarn -s sturdis -- cli --target URL -- ping"
 
 
 @pytest.mark.slow
@@ -215,4 +215,4 @@ def test_refuses_when_npm_drops_ephemeral(project, start):
     project.install()
     result = project.run(f"{start} --ephemeral -- jest")
     assert "started as" not in result.stdout
-    assert " with up --ephemeral -- COMMAND\n" in project.run(advice(result)).stdout
+    assert " with up --ephemeral -- COMMAND\n" in project.run(extract_advice(result)).stdout

@@ -6,11 +6,11 @@ import re
 
 import pytest
 
-from sturdis.model.replies import texts
+from sturdis.model.replies import decode_strings
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server
-from tests.support.watching import waiting
-from tests.targets import STORED, Site
+from tests.support.watching import build_waiting_queue
+from tests.targets import STORED, TargetEnv
 from tests.tiers import ROOT
 
 pytestmark = pytest.mark.tier("embedded")
@@ -29,41 +29,44 @@ def server(tmp_path):
             "x" * 10**6,
         )
         of_bull = [
-            *waiting("legacy", 3),
+            *build_waiting_queue("legacy", 3),
             ("DEL", "bull:legacy:meta", "bull:legacy:events", "bull:legacy:marker"),
         ]
-        started.call_all([*waiting("mails", 3), *[result] * 10, ("SELECT", 1), *of_bull])
+        started.call_all(
+            [*build_waiting_queue("mails", 3), *[result] * 10, ("SELECT", 1), *of_bull]
+        )
         yield started
 
 
-def url_with(server, *rules):
+def create_user_url(server, *rules):
     assert server.call("ACL", "SETUSER", "reader", "reset", "on", ">secret", *rules) == b"OK"
     return f"redis://reader:secret@{LOOPBACK}:{server.port}"
 
 
-def documented(purpose):
+def read_documented_rules(purpose):
     row = re.search(rf"\| {purpose} \| `(.*)` \|", (ROOT / "docs/security.md").read_text())
     return row[1].replace("\\|", "|").split()
 
 
-def refused(server):
+def list_acl_denials(server):
     return [
-        texts(entry)[texts(entry).index("object") + 1] for entry in server.call("ACL", "LOG", 99)
+        decode_strings(entry)[decode_strings(entry).index("object") + 1]
+        for entry in server.call("ACL", "LOG", 99)
     ]
 
 
-def diagnosed(url):
+def run_doctor(url):
     result = json.loads(sturdis("doctor", url, "--json").stdout)
     return {(finding["id"], finding["queue"]) for finding in result["findings"]}, result["unseen"]
 
 
 @pytest.mark.slow
 def test_doctor_and_watch_see_all_with_the_documented_rights(server):
-    with_all_rights = diagnosed(url_with(server, "~*", "&*", "+@all"))
-    url = url_with(server, *documented("`doctor` and `watch`"))
-    assert diagnosed(url) == with_all_rights
+    with_all_rights = run_doctor(create_user_url(server, "~*", "&*", "+@all"))
+    url = create_user_url(server, *read_documented_rules("`doctor` and `watch`"))
+    assert run_doctor(url) == with_all_rights
     assert sturdis("watch", url, "--once").returncode == 0
-    assert refused(server) == []
+    assert list_acl_denials(server) == []
 
 
 @pytest.mark.parametrize(
@@ -71,12 +74,14 @@ def test_doctor_and_watch_see_all_with_the_documented_rights(server):
     [("Backup in export mode", ["--exports"]), ("Backup in replication mode", [])],
 )
 def test_a_backup_with_the_documented_rights_undoes_a_flush(server, purpose, words, home):
-    target_env = Site([url_with(server, *documented(purpose))], {}, os.environ, home)
+    target_env = TargetEnv(
+        [create_user_url(server, *read_documented_rules(purpose))], {}, os.environ, home
+    )
     with target_env.started("archive run", "store", *words) as notices:
         outcome = next(notice for notice in notices if notice["event"] in STORED)
         assert (outcome["event"] == "archive-exported") == bool(words)
         assert sturdis("archive", "prove", *target_env.words, "store").returncode == 0
-        assert refused(server) == []
+        assert list_acl_denials(server) == []
         server.call("FLUSHALL")
         into = f"redis://{LOOPBACK}:{server.port}"
         result = sturdis("restore", "store", "--all-queues", "--into", into, "--yes", "--no-pause")
@@ -88,8 +93,8 @@ def test_a_backup_with_the_documented_rights_undoes_a_flush(server, purpose, wor
 
 @pytest.mark.slow
 def test_what_sturdis_was_refused_is_no_finding(server):
-    url = url_with(server, "~*", "+@all", "-@scripting", "-xread", "-bzpopmin", "-client")
+    url = create_user_url(server, "~*", "+@all", "-@scripting", "-xread", "-bzpopmin", "-client")
     for args in (("watch", "--once"), ("verify", "--write"), ("queues", "pause", "mails")):
         sturdis(*args, "--target", url)
-    assert {"xread", "evalsha"} <= {*refused(server)}
-    assert ("clients.denied", None) not in diagnosed(f"redis://{LOOPBACK}:{server.port}")[0]
+    assert {"xread", "evalsha"} <= {*list_acl_denials(server)}
+    assert ("clients.denied", None) not in run_doctor(f"redis://{LOOPBACK}:{server.port}")[0]

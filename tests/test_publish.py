@@ -85,7 +85,7 @@ def registry(tmp_path):
         server.shutdown()
 
 
-def npm_package(name, **fields):
+def write_npm_package(name, **fields):
     """Write a package, and return its relative path."""
     Path("manifest").write_text(json.dumps({"name": name, "version": VERSION, **fields}))
     Path("packages").mkdir(exist_ok=True)
@@ -97,8 +97,8 @@ def npm_package(name, **fields):
 
 @pytest.mark.thorough
 def test_npm_rerun_completes_a_partial_release_only_with_the_same_packages(registry):
-    launcher = npm_package("launcher", optionalDependencies={"platform": VERSION})
-    platform = npm_package("platform")
+    launcher = write_npm_package("launcher", optionalDependencies={"platform": VERSION})
+    platform = write_npm_package("platform")
     registry.forbidden.add("launcher")
     with pytest.raises(SystemExit, match=r"npm publish .*launcher\.tgz` failed"):
         publish.main(["npm", launcher, platform])
@@ -106,7 +106,7 @@ def test_npm_rerun_completes_a_partial_release_only_with_the_same_packages(regis
 
     registry.forbidden.clear()
     original = Path(platform).rename("original.tgz")
-    rebuilt = npm_package("platform", description="rebuilt")
+    rebuilt = write_npm_package("platform", description="rebuilt")
     with pytest.raises(SystemExit, match=r"platform@1\.2\.3 .* different contents"):
         publish.main(["npm", launcher, rebuilt])
     assert registry.uploads == ["platform"]
@@ -115,7 +115,7 @@ def test_npm_rerun_completes_a_partial_release_only_with_the_same_packages(regis
     assert registry.uploads == ["platform", "launcher"]
 
 
-def stand_in_command(name, *, reply=None, error="", failing_argument="none"):
+def install_fake_command(name, *, reply=None, error="", failing_argument="none"):
     """Install a command that answers lookups with `reply` or `error`, and logs all other calls."""
     lookup = f"echo {shlex.quote(json.dumps(reply))}"
     if error:
@@ -135,18 +135,18 @@ def logged_calls():
     return Path("calls").read_text().splitlines()
 
 
-def image_of(commit):
+def make_image(commit):
     platform = {"config": {"Labels": {"org.opencontainers.image.revision": commit}}}
     return {"linux/amd64": platform, "linux/arm64": platform}
 
 
-def asset(name, content):
+def make_asset(name, content):
     digest = hashlib.sha256(content).hexdigest()
     return {"name": name, "state": "uploaded", "digest": f"sha256:{digest}"}
 
 
 def test_a_new_image_is_tagged():
-    stand_in_command("docker", error=f"ERROR: {IMAGE}:{VERSION}: not found")
+    install_fake_command("docker", error=f"ERROR: {IMAGE}:{VERSION}: not found")
     publish.main(TAG_IMAGE)
     assert logged_calls() == [
         f"buildx imagetools create --tag {IMAGE}:{VERSION} {IMAGE}@sha256:new"
@@ -154,20 +154,20 @@ def test_a_new_image_is_tagged():
 
 
 def test_an_image_of_the_same_commit_keeps_its_tag():
-    stand_in_command("docker", reply=image_of("this-commit"))
+    install_fake_command("docker", reply=make_image("this-commit"))
     publish.main(TAG_IMAGE)
     assert logged_calls() == []
 
 
 def test_an_image_of_another_commit_is_a_conflict():
-    stand_in_command("docker", reply=image_of("other-commit"))
+    install_fake_command("docker", reply=make_image("other-commit"))
     with pytest.raises(SystemExit, match="different contents"):
         publish.main(TAG_IMAGE)
     assert logged_calls() == []
 
 
 def test_a_release_stays_a_draft_if_an_upload_fails():
-    stand_in_command("gh", error="release not found", failing_argument="second.tgz")
+    install_fake_command("gh", error="release not found", failing_argument="second.tgz")
     with pytest.raises(SystemExit, match=r"second\.tgz` failed"):
         publish.main(PUBLISH_RELEASE)
     assert logged_calls() == [
@@ -177,8 +177,8 @@ def test_a_release_stays_a_draft_if_an_upload_fails():
 
 
 def test_a_draft_with_an_interrupted_upload_is_completed():
-    assets = [asset("first.whl", b"first"), {"name": "second.tgz", "state": "starter"}]
-    stand_in_command("gh", reply={"isDraft": True, "assets": assets})
+    assets = [make_asset("first.whl", b"first"), {"name": "second.tgz", "state": "starter"}]
+    install_fake_command("gh", reply={"isDraft": True, "assets": assets})
     publish.main(PUBLISH_RELEASE)
     assert logged_calls() == [
         "release delete-asset v1 second.tgz --yes",
@@ -188,14 +188,16 @@ def test_a_draft_with_an_interrupted_upload_is_completed():
 
 
 def test_a_complete_release_is_not_changed():
-    assets = [asset("first.whl", b"first"), asset("second.tgz", b"second")]
-    stand_in_command("gh", reply={"isDraft": False, "assets": assets})
+    assets = [make_asset("first.whl", b"first"), make_asset("second.tgz", b"second")]
+    install_fake_command("gh", reply={"isDraft": False, "assets": assets})
     publish.main(PUBLISH_RELEASE)
     assert logged_calls() == []
 
 
 def test_a_different_release_file_prevents_all_uploads():
-    stand_in_command("gh", reply={"isDraft": True, "assets": [asset("second.tgz", b"other")]})
+    install_fake_command(
+        "gh", reply={"isDraft": True, "assets": [make_asset("second.tgz", b"other")]}
+    )
     with pytest.raises(SystemExit, match=r"second\.tgz .* different contents"):
         publish.main(PUBLISH_RELEASE)
     assert logged_calls() == []
@@ -203,7 +205,7 @@ def test_a_different_release_file_prevents_all_uploads():
 
 @pytest.mark.parametrize(("command", "argv"), [("docker", TAG_IMAGE), ("gh", PUBLISH_RELEASE)])
 def test_a_failed_lookup_does_not_count_as_unpublished(command, argv):
-    stand_in_command(command, error="503 Service Unavailable")
+    install_fake_command(command, error="503 Service Unavailable")
     with pytest.raises(SystemExit, match="503"):
         publish.main(argv)
     assert logged_calls() == []

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import click
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.model.address import Address
 from sturdis.model.replies import ErrorReply
@@ -23,7 +23,7 @@ from tests.support import SUPPORT
 from tests.support.cli_commands import COMMANDS
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, TcpProxy, leave_free, start_server
-from tests.targets import STORED, RefusedError, Site
+from tests.targets import STORED, RefusedError, TargetEnv
 
 pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
 
@@ -95,12 +95,12 @@ class Meter(TcpProxy):
 
 
 @contextlib.contextmanager
-def writing(server):
+def write_continuously(server):
     """Write as an application does, since the server checks its memory at each command."""
     refusals, stop = [], threading.Event()
 
     def write():
-        with Link(Address(LOOPBACK, server.port), reply_seconds=60) as conn:
+        with RedisConnection(Address(LOOPBACK, server.port), reply_seconds=60) as conn:
             while not stop.wait(0.002):
                 if isinstance(reply := conn.call("SET", "written", "1"), ErrorReply):
                     refusals.append(reply)
@@ -116,7 +116,7 @@ def writing(server):
 
 
 @contextlib.contextmanager
-def filled(folder, row, seed):
+def start_filled_server(folder, row, seed):
     """Yield a server that has loaded the generated queues, and so holds nothing else."""
     debug = ("--enable-debug-command", "yes") if row.release >= (7, 0) else ()
     with start_server(folder, server=row.server) as server:
@@ -129,13 +129,13 @@ def filled(folder, row, seed):
 
 
 def archive_once(url, store, folder):
-    with Site([url], {}, os.environ, folder).started(
+    with TargetEnv([url], {}, os.environ, folder).started(
         "archive run", store, "--exports", "--no-snapshots"
     ) as notices:
         assert any(notice["event"] == "archive-exported" for notice in notices)
 
 
-def seeds():
+def iter_seed_params():
     for seed in SEEDS:
         row = SERVERS[seed % len(SERVERS)]
         marks = [pytest.mark.tier(row.tier), pytest.mark.xdist_group(f"reading-{seed}")]
@@ -143,10 +143,10 @@ def seeds():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "row"), [*seeds()])
+@pytest.mark.parametrize(("seed", "row"), [*iter_seed_params()])
 def test_no_reading_command_harms_a_nearly_full_server(seed, row, home):
     free = random.Random(seed).randrange(1_500_000, 4_500_000)  # noqa: S311
-    with filled(home / "data", row, seed) as server, Meter(server.port) as meter:
+    with start_filled_server(home / "data", row, seed) as server, Meter(server.port) as meter:
         rules = [*USERS.values()][seed % len(USERS)]
         server.call(
             "ACL", "SETUSER", "reader", "on", ">secret", "~*", "allchannels", "+@all", *rules
@@ -156,7 +156,7 @@ def test_no_reading_command_harms_a_nearly_full_server(seed, row, home):
         assert 0 < meter.largest < 10_000_000 or has_larger_job(server, meter.largest)
         server.call("DEL", *server.call("KEYS", "bull:mails:*"))  # so that there is a loss to read
         server.call("CONFIG", "SET", "maxmemory-policy", POLICIES[seed % 2])
-        with writing(server) as refusals:
+        with write_continuously(server) as refusals:
             digest, meter.largest = server.call("DEBUG", "DIGEST"), 0
             leave_free(server, free)
 
@@ -179,7 +179,7 @@ def test_no_reading_command_harms_a_nearly_full_server(seed, row, home):
 
 
 @contextlib.contextmanager
-def application(server):
+def run_application(server):
     """Run workers and a producer, and yield their process."""
     script = [tiers.program("node"), SUPPORT / "steady.mjs", str(server.port)]
     with subprocess.Popen(script, stdout=subprocess.PIPE) as process:
@@ -196,7 +196,7 @@ BACKLOGS = {"replication": "256kb", "export": "10mb"}
 """A backlog that fits and one that does not, by the mode in which a new backup must start."""
 
 
-def live_seeds():
+def iter_live_seed_params():
     for seed in range(int(os.environ.get("SEEDS", "2"))):
         row = LIVE_SERVERS[seed % len(LIVE_SERVERS)]
         marks = [pytest.mark.tier(row.tier), pytest.mark.xdist_group(f"reading-live-{seed}")]
@@ -204,12 +204,15 @@ def live_seeds():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "row"), [*live_seeds()])
+@pytest.mark.parametrize(("seed", "row"), [*iter_live_seed_params()])
 def test_a_backup_and_two_commands_at_once_harm_no_running_application(seed, row, home):
     rng = random.Random(seed)  # noqa: S311
     free = rng.randrange(3_000_000, 9_000_000)
     mode = [*BACKLOGS][seed % len(BACKLOGS)]
-    with filled(home / "data", row, seed) as server, application(server) as workers:
+    with (
+        start_filled_server(home / "data", row, seed) as server,
+        run_application(server) as workers,
+    ):
         url = f"redis://{LOOPBACK}:{server.port}"
         archive_once(url, "store", home)
         settings = {
@@ -231,7 +234,7 @@ def test_a_backup_and_two_commands_at_once_harm_no_running_application(seed, row
             return *(stats[counter] for counter in counters), locks, workers.poll()
 
         unharmed = ("0", "0", "count=1", 10, None)
-        target_env = Site([url], {}, os.environ, home)
+        target_env = TargetEnv([url], {}, os.environ, home)
         with target_env.started("archive run", "live", "--no-snapshots") as notices:
             first = next(n for n in notices if n["event"] in ("archive-kind", *STORED))
             assert (first["event"] == "archive-kind") == (mode == "export")

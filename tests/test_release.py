@@ -34,7 +34,7 @@ def build_step(name):
     return script
 
 
-def description_of(clone):
+def build_description(clone):
     return pypi_description((clone / "README.md").read_text(), REPOSITORY_URL, TAG)
 
 
@@ -46,7 +46,7 @@ def rendered_urls(markdown, attribute):
 @pytest.mark.pure
 @pytest.mark.parametrize(("attribute", "view"), [("href", "blob"), ("src", "raw")])
 def test_pypi_links_and_images_point_to_tagged_files(attribute, view):
-    urls = rendered_urls(description_of(ROOT), attribute)
+    urls = rendered_urls(build_description(ROOT), attribute)
     assert [url for url in urls if not url.startswith("https://")] == []
     file_urls = [url for url in urls if url.startswith(f"{REPOSITORY_URL}/")]
     assert file_urls
@@ -70,7 +70,7 @@ def test_pypi_page_handles_external_links_anchors_and_markdown_images(markdown, 
 
 @pytest.mark.pure
 def test_pypi_page_installs_from_pypi():
-    description = description_of(ROOT)
+    description = build_description(ROOT)
     assert "uv tool install sturdis\n" in description
     assert not REGISTRY_WARNING.search(description)
 
@@ -113,7 +113,7 @@ def test_release_build_is_reproducible(clone, tmp_path):
 def test_wheel_has_the_pypi_description_and_the_type_stubs(clone):
     with zipfile.ZipFile(*clone.glob("dist/*.whl")) as wheel:
         (metadata,) = (name for name in wheel.namelist() if name.endswith("/METADATA"))
-        assert description_of(clone) in wheel.read(metadata).decode()
+        assert build_description(clone) in wheel.read(metadata).decode()
         assert "sturdis-stubs/py.typed" in wheel.namelist()
 
 
@@ -122,5 +122,7 @@ def test_source_archive_has_the_pypi_description_and_the_build_backend(clone):
     (path,) = clone.glob("dist/*.tar.gz")
     directory = path.name.removesuffix(".tar.gz")
     with tarfile.open(path) as archive:
-        assert description_of(clone) in archive.extractfile(f"{directory}/PKG-INFO").read().decode()
+        assert (
+            build_description(clone) in archive.extractfile(f"{directory}/PKG-INFO").read().decode()
+        )
         assert f"{directory}/scripts/build_backend.py" in archive.getnames()

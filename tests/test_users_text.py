@@ -14,7 +14,7 @@ from tests.support import SUPPORT
 from tests.support.debug import debug_log
 from tests.support.examining import SETTINGS
 from tests.support.incidents import wait_for_incidents
-from tests.support.running import commands_in, sturdis
+from tests.support.running import extract_commands, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 from tests.support.watching import hook
 
@@ -71,22 +71,22 @@ def url(tmp_path_factory):
                 process.kill()
 
 
-def printed_advice(output):
+def extract_advice(output):
     """Return the lines from each "Fix:" to the end of its paragraph, and all other commands."""
     fixes = re.findall(r"(?m)^ *Fix:.*(?:\n.+)*", output)
-    return "\n".join((*fixes, *commands_in(output)))
+    return "\n".join((*fixes, *extract_commands(output)))
 
 
-def exposed(advice):
+def find_unquoted_markers(advice):
     """Return the lines of advice that have the marker's command outside of quotes."""
     quoted = r"""(?<!\w)(?:'[^']*'|"(?:[^"\\]|\\.)*")"""
     return [line for line in advice.split("\n") if "touch" in re.sub(quoted, "", line)]
 
 
 def assert_marker_is_no_command(output):
-    advice = printed_advice(output)
+    advice = extract_advice(output)
     assert "touch" in advice
-    assert exposed(advice) == []
+    assert find_unquoted_markers(advice) == []
     assert not re.findall(r"(?m)^\s*(?:touch|npm x).*", output)
 
 
@@ -142,7 +142,7 @@ def test_watch_neither_sends_nor_stores_private_text(url, home):
     assert {"flows.stuck", "jobs.failed"} <= {notice["id"] for notice in notices}
     stored = [path.read_text("latin-1") for path in (home / "state").iterdir()]
     assert not [text for text in (*printed, *receiver.bodies, *stored) if "PRIVATE" in text]
-    assert [line for notice in notices for line in exposed(notice["do"])] == []
+    assert [line for notice in notices for line in find_unquoted_markers(notice["do"])] == []
     assert_marker_is_no_command("\n".join(printed))
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from bullmq import Queue
 
-from sturdis.cli.main import POSIX_ONLY, VERBS
+from sturdis.cli.main import POSIX_ONLY_COMMANDS, SUBCOMMANDS
 from sturdis.model.commands import powershell_command
 from tests import tiers
 from tests.support.running import sturdis
@@ -27,7 +27,7 @@ COMMAND = (*PYTHON, "-m", "sturdis") if PYTHON else STAND_IN
 QUEUE = "письма"
 
 
-def on_windows(folder, *args, status=(0,)):
+def run_on_windows(folder, *args, status=(0,)):
     result = subprocess.run(
         [*COMMAND, *args], cwd=folder, input="", capture_output=True, encoding="utf-8",
         env=os.environ | {"PYTHONIOENCODING": "cp1252", "KUBECONFIG": "missing"}, check=False,
@@ -57,18 +57,18 @@ def url(server):
 
 @pytest.mark.slow
 def test_a_server_is_checked(server, tmp_path):
-    on_windows(tmp_path, "verify", url(server), "--junit", "report.xml", status=(0, 1))
+    run_on_windows(tmp_path, "verify", url(server), "--junit", "report.xml", status=(0, 1))
     assert "<testcase" in (tmp_path / "report.xml").read_text()
-    assert "workers.none" in on_windows(tmp_path, "doctor", url(server), "--json", status=(1,))
-    assert str(server.port) in on_windows(tmp_path, "connect", url(server))
-    assert QUEUE in on_windows(tmp_path, "probe", url(server), QUEUE, "--json", status=(0, 1))
-    assert on_windows(tmp_path, "cli", url(server), "LLEN", f"bull:{QUEUE}:wait").strip() == "3"
+    assert "workers.none" in run_on_windows(tmp_path, "doctor", url(server), "--json", status=(1,))
+    assert str(server.port) in run_on_windows(tmp_path, "connect", url(server))
+    assert QUEUE in run_on_windows(tmp_path, "probe", url(server), QUEUE, "--json", status=(0, 1))
+    assert run_on_windows(tmp_path, "cli", url(server), "LLEN", f"bull:{QUEUE}:wait").strip() == "3"
 
 
 @pytest.mark.slow
 def test_restores_from_undo_file_and_export(server, tmp_path):
     def queues(task, *args):
-        on_windows(tmp_path, "queues", task, "--target", url(server), *args)
+        run_on_windows(tmp_path, "queues", task, "--target", url(server), *args)
         return server.call("LLEN", f"bull:{QUEUE}:wait")
 
     assert queues("remove", QUEUE, "2", "--yes") == 2
@@ -87,7 +87,7 @@ def test_one_watcher_holds_the_state(server, tmp_path):
     with subprocess.Popen([*COMMAND, *args], cwd=tmp_path, **pipes) as first:
         try:
             assert any(b"workers.none" in line for line in first.stdout)
-            report = json.loads(on_windows(tmp_path, *args, status=range(1, 64)))
+            report = json.loads(run_on_windows(tmp_path, *args, status=range(1, 64)))
         finally:
             first.terminate()
     assert report["error"]["code"] == "data.locked"
@@ -97,18 +97,18 @@ def test_one_watcher_holds_the_state(server, tmp_path):
 def test_rendered_files_match_linux(tmp_path):
     (tmp_path / "sturdis.yaml").write_bytes(b"name: jobs\r\n")
     args = ("render", "--helm", "-o", "chart")
-    on_windows(tmp_path, *args)
+    run_on_windows(tmp_path, *args)
     assert sturdis(*args, "--check", cwd=tmp_path).returncode == 0
 
 
 @pytest.mark.slow
 def test_every_other_verb_loads_or_says_what_it_needs(tmp_path):
     used = ("apply", "cli", "connect", "doctor", "probe", "queues", "render", "verify", "watch")
-    for verb in VERBS.keys() - {*POSIX_ONLY, *used}:
-        assert "Usage:" in on_windows(tmp_path, verb, "--help")
-    error = json.loads(on_windows(tmp_path, "up", "--json", status=(17,)))["error"]
+    for verb in SUBCOMMANDS.keys() - {*POSIX_ONLY_COMMANDS, *used}:
+        assert "Usage:" in run_on_windows(tmp_path, verb, "--help")
+    error = json.loads(run_on_windows(tmp_path, "up", "--json", status=(17,)))["error"]
     assert (error["code"], "WSL" in error["do"]) == ("machine.unsupported", True)
-    assert "cluster.none" in on_windows(tmp_path, "apply", "--json", status=range(1, 64))
+    assert "cluster.none" in run_on_windows(tmp_path, "apply", "--json", status=range(1, 64))
 
 
 @pytest.mark.pure

@@ -22,19 +22,19 @@ import pytest
 from sturdis.drill.faults import network
 from sturdis.drill.local import rig
 from tests import matrix
-from tests.accounting import LEFT_OUT
+from tests.accounting import SKIPPED_PROPERTY
 from tests.cluster import clusters
 from tests.cluster.machine import binaries
 from tests.support import buckets
 
 ROOT = Path(__file__).parent.parent
-OLDEST_NODE = 20  # ioredis 6 asks for it
+MIN_NODE_VERSION = 20  # ioredis 6 asks for it
 
 USUAL_PORTS = (6379, 9121, 16390)
 """Ports used by commands in the docs. `make up` listens on the first two."""
 
 
-def _exporter() -> str:
+def _check_exporter() -> str:
     release = matrix.EXPORTER_RELEASE
     path = shutil.which(matrix.EXPORTER)
     if path is None:
@@ -44,7 +44,7 @@ def _exporter() -> str:
     return "" if is_right else f"{path} is not redis_exporter {release}"
 
 
-def _new_exporter() -> str:
+def _check_new_exporter() -> str:
     return "" if shutil.which(matrix.NEW_EXPORTER) else "no new redis_exporter (scripts/exporter)"
 
 
@@ -53,7 +53,7 @@ def promtool() -> str | None:
     return shutil.which(matrix.TRIXIE / "promtool") or shutil.which("promtool")
 
 
-def _promtool() -> str:
+def _check_promtool() -> str:
     return "" if promtool() else "no promtool (amd64 Debian: scripts/trixie-packages)"
 
 
@@ -62,19 +62,19 @@ def prometheus() -> str | None:
     return shutil.which(matrix.TRIXIE / "prometheus")
 
 
-def _monitoring() -> str:
+def _check_monitoring() -> str:
     if not prometheus():
         return "no Prometheus 2.53 (amd64 Debian: scripts/trixie-packages)"
-    return _controllers("prometheus-operator")
+    return _check_controllers("prometheus-operator")
 
 
-def _gitops() -> str:
-    return _controllers("argocd-repo-server")
+def _check_gitops() -> str:
+    return _check_controllers("argocd-repo-server")
 
 
-def _controllers(*names: str) -> str:
+def _check_controllers(*names: str) -> str:
     """Return why controllers are unavailable: not built, or the cluster is external."""
-    if missing := binaries.missing(binaries.GITOPS, *names, "crds"):
+    if missing := binaries.find_missing(binaries.GITOPS, *names, "crds"):
         return f"not built: {', '.join(missing)} (make cluster GITOPS=1)"
     cluster = clusters.find()
     if isinstance(cluster, str):
@@ -82,58 +82,58 @@ def _controllers(*names: str) -> str:
     return "" if cluster.node_faults else f"no controllers of ours run on {cluster.context}"
 
 
-def _node() -> str:
+def _check_node() -> str:
     node = shutil.which("node")
     if node is None:
         return "no node on PATH (Node 20 or newer, with npm)"
     version = subprocess.run([node, "--version"], capture_output=True, text=True, check=False)
-    if int(version.stdout.strip().removeprefix("v").split(".")[0] or 0) < OLDEST_NODE:
-        return f"node is {version.stdout.strip()}, and ioredis 6 needs {OLDEST_NODE} or newer"
+    if int(version.stdout.strip().removeprefix("v").split(".")[0] or 0) < MIN_NODE_VERSION:
+        return f"node is {version.stdout.strip()}, and ioredis 6 needs {MIN_NODE_VERSION} or newer"
     if not (ROOT / "examples/bullmq/node_modules/bullmq").is_dir():
         return "the packages of examples/bullmq are not installed (cd examples/bullmq && npm ci)"
     return ""
 
 
-def _older_bullmq() -> str:
+def _check_older_bullmq() -> str:
     if not (ROOT / "tests/bullmq/node_modules/bullmq").is_dir():
         return "the packages of tests/bullmq are not installed (cd tests/bullmq && npm ci)"
     return ""
 
 
-def _yarn() -> str:
+def _check_yarn() -> str:
     if not (ROOT / "tests/bullmq/node_modules/yarn").is_dir():
         return "the packages of tests/bullmq are not installed (cd tests/bullmq && npm ci)"
-    return _node()
+    return _check_node()
 
 
-def _test_runners() -> str:
+def _check_test_runners() -> str:
     if not (ROOT / "examples/testing/node_modules/vitest").is_dir():
         return "the packages of examples/testing are not installed (cd examples/testing && npm ci)"
-    return _node()
+    return _check_node()
 
 
-def _cel() -> str:
+def _check_cel() -> str:
     is_there = importlib.util.find_spec("cel_expr_python") is not None
     return "" if is_there else "cel-expr-python has no wheel for this machine and Python"
 
 
-def _curl() -> str:
+def _check_curl() -> str:
     return "" if shutil.which("curl") else "no curl on PATH"
 
 
-def _haproxy() -> str:
+def _check_haproxy() -> str:
     return "" if shutil.which("haproxy") else "no haproxy on PATH (Debian: apt install haproxy)"
 
 
-def _age() -> str:
+def _check_age() -> str:
     return "" if shutil.which("age") else "no age on PATH (Debian: apt install age)"
 
 
-def _zstd() -> str:
+def _check_zstd() -> str:
     return "" if shutil.which("zstd") else "no zstd on PATH"
 
 
-def _openssl() -> str:
+def _check_openssl() -> str:
     return "" if shutil.which("openssl") else "no openssl on PATH, which makes certificates"
 
 
@@ -142,8 +142,8 @@ def kubectl() -> str | None:
     return shutil.which("kubectl") or shutil.which(matrix.TRIXIE / "kubectl")
 
 
-def _kube_score() -> str:
-    built = not binaries.missing(binaries.SCORES, "kube-score")
+def _check_kube_score() -> str:
+    built = not binaries.find_missing(binaries.KUBE_SCORE, "kube-score")
     return "" if built else "kube-score is not built (make cluster-build GITOPS=1)"
 
 
@@ -152,7 +152,7 @@ def helm() -> str | None:
     return shutil.which(binaries.folder(binaries.HELM) / "helm") or shutil.which("helm")
 
 
-def _helm() -> str:
+def _check_helm() -> str:
     return "" if helm() else "no helm (.venv/bin/python -m tests.cluster.machine build helm)"
 
 
@@ -161,27 +161,27 @@ def compose() -> str | None:
     return shutil.which(matrix.CACHE / "sturdis/compose/bin/docker-compose")
 
 
-def _compose() -> str:
+def _check_compose() -> str:
     return "" if compose() else "no Docker Compose (scripts/compose)"
 
 
-def _sandbox() -> str:
+def _check_sandbox() -> str:
     if os.geteuid() != 0 or not shutil.which("bwrap"):
         return "it needs root and bwrap (Debian: apt install bubblewrap)"
-    return _exporter() or _busybox()
+    return _check_exporter() or _check_busybox()
 
 
-def _podman() -> str:
+def _check_podman() -> str:
     if os.geteuid() == 0 and all(map(shutil.which, ("podman", "runc", "catatonit"))):
         return ""
     return "it needs root, podman, runc and catatonit (Debian: apt install them)"
 
 
-def _checkov() -> str:
+def _check_checkov() -> str:
     return "" if shutil.which(matrix.CHECKOV) else "no checkov (scripts/checkov)"
 
 
-def _kubectl() -> str:
+def _check_kubectl() -> str:
     return "" if kubectl() else "no kubectl on PATH (amd64 Debian: scripts/trixie-packages)"
 
 
@@ -189,12 +189,12 @@ def _on_path(name: str) -> Callable[[], str]:
     return lambda: "" if shutil.which(name) else f"no {name} on PATH (Debian: apt install {name})"
 
 
-def _busybox() -> str:
+def _check_busybox() -> str:
     busybox = shutil.which("busybox")
     return "" if busybox else "no busybox on PATH (Debian: apt install busybox-static)"
 
 
-def _shellcheck() -> str:
+def _check_shellcheck() -> str:
     return "" if shutil.which("shellcheck") else "no shellcheck on PATH (apt install shellcheck)"
 
 
@@ -204,44 +204,44 @@ def browser() -> str | None:
     return next(filter(None, map(shutil.which, names)), None)
 
 
-def _browser() -> str:
+def _check_browser() -> str:
     if importlib.util.find_spec("playwright") is None:
         return "Playwright is not installed (make test-all installs it, up to Python 3.14)"
     return "" if browser() else "no Chromium on PATH (apt install chromium-headless-shell)"
 
 
-def _compiler() -> str:
+def _check_compiler() -> str:
     if not shutil.which("cc"):
         return "no cc on PATH (Debian: apt install gcc libc6-dev)"
-    return _proc()  # The library that drills preload reads /proc/self/fd.
+    return _check_proc()  # The library that drills preload reads /proc/self/fd.
 
 
-def _proc() -> str:
+def _check_proc() -> str:
     return "" if Path("/proc/self/stat").exists() else "no /proc (Linux only)"
 
 
-def _dev_full() -> str:
+def _check_dev_full() -> str:
     return "" if Path("/dev/full").is_char_device() else "no /dev/full (Linux only)"
 
 
-def _prlimit() -> str:
+def _check_prlimit() -> str:
     if hasattr(resource, "prlimit") and shutil.which("prlimit"):
         return ""
     return "no prlimit (Linux only: util-linux)"
 
 
-def _setpriv() -> str:
+def _check_setpriv() -> str:
     return "" if shutil.which("setpriv") else "no setpriv on PATH (Linux only: util-linux)"
 
 
-def _address_limit() -> str:
+def _check_address_limit() -> str:
     map_two_gib = (sys.executable, "-S", "-c", "import mmap; mmap.mmap(-1, 2 << 30)")
     command = ["sh", "-c", 'ulimit -v 1048576 && ! "$@"', "sh", *map_two_gib]
     result = subprocess.run(command, capture_output=True, check=False)
     return "" if result.returncode == 0 else "this system does not enforce `ulimit -v`"
 
 
-def _loopback_range() -> str:
+def _check_loopback_range() -> str:
     with socket.socket() as listener:
         try:
             listener.bind(("127.0.0.22", 0))
@@ -250,26 +250,26 @@ def _loopback_range() -> str:
     return ""
 
 
-def _pod_tools() -> str:
+def _check_pod_tools() -> str:
     """Return why the host's tools cannot stand in for the tools of a container image."""
     command = ["sh", "-c", "timeout 60 stat -c %s / && sha256sum /dev/null"]
     if subprocess.run(command, capture_output=True, check=False).returncode:
         return "no GNU timeout, stat and sha256sum on PATH (Linux only)"
-    return _proc()
+    return _check_proc()
 
 
-def _bash_completion() -> str:
+def _check_bash_completion() -> str:
     command = ["bash", "-c", "complete -o nosort sturdis"]
     result = subprocess.run(command, capture_output=True, check=False)
     return "" if result.returncode == 0 else "bash is older than 4.4 (macOS: brew install bash)"
 
 
-def _dash() -> str:
+def _check_dash() -> str:
     # macOS has dash too, but with the BSD tools.
     return _on_path("dash")() or missing("pod-tools")
 
 
-def _mounts() -> str:
+def _check_mounts() -> str:
     try:
         unshare = ["unshare", "--map-root-user", "--mount", "true"]
         subprocess.run(unshare, check=True, capture_output=True)
@@ -278,13 +278,13 @@ def _mounts() -> str:
     return ""
 
 
-def _memory_limit() -> str:
-    groups, _setting = rig.memory_controller()
+def _check_memory_limit() -> str:
+    groups, _setting = rig.find_memory_controller()
     writable = os.access(groups, os.W_OK)
     return "" if writable else f"{groups} cannot be written: root, and control groups of memory"
 
 
-def _usual_ports() -> str:
+def _check_usual_ports() -> str:
     for port in USUAL_PORTS:
         with socket.socket() as listener:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -298,51 +298,57 @@ def _usual_ports() -> str:
 TIERS: dict[str, tuple[str, Callable[[], str]]] = {
     **{row.tier: (f"{row.name} of the test matrix", row.missing) for row in matrix.ALL_ROWS},
     matrix.REDIS_60.tier: ("Redis 6.0, which Azure Cache runs", matrix.REDIS_60.missing),
-    "exporter": (f"redis_exporter {matrix.EXPORTER_RELEASE}", _exporter),
-    "new-exporter": ("a redis_exporter as new as the default image", _new_exporter),
-    "promtool": ("Prometheus' promtool, for the alerts", _promtool),
-    "node": ("Node with BullMQ and ioredis", _node),
-    "older-bullmq": ("older releases of BullMQ and Bull", _older_bullmq),
-    "yarn": ("Yarn 1, which drops options", _yarn),
-    "test-runners": ("Jest and Vitest, for the testing guide", _test_runners),
-    "cel": ("CEL, for --where", _cel),
-    "curl": ("curl, for the commands as documented", _curl),
-    "haproxy": ("HAProxy, which leads to the master", _haproxy),
-    "age": ("age, which decrypts an archive by hand", _age),
-    "zstd": ("zstd, which reads an archive by hand", _zstd),
-    "openssl": ("openssl, for the commands as documented", _openssl),
-    "kubectl": ("kubectl, which composes what is rendered", _kubectl),
-    "kube-score": ("kube-score, which scans what is rendered", _kube_score),
-    "helm": ("Helm, which renders the chart", _helm),
-    "compose": ("Docker Compose, which reads the Compose file", _compose),
-    "sandbox": ("bubblewrap, which runs the images of Compose services", _sandbox),
-    "podman": ("podman, which runs the Compose file", _podman),
-    "checkov": ("checkov, which scans what is rendered", _checkov),
-    "dash": ("dash and the GNU tools, as in Debian's images", _dash),
-    "pod-tools": ("Linux tools, for the scripts that run in a pod", _pod_tools),
-    "new-bash": ("bash 4.4 or newer, for Tab completion", _bash_completion),
+    "exporter": (f"redis_exporter {matrix.EXPORTER_RELEASE}", _check_exporter),
+    "new-exporter": ("a redis_exporter as new as the default image", _check_new_exporter),
+    "promtool": ("Prometheus' promtool, for the alerts", _check_promtool),
+    "node": ("Node with BullMQ and ioredis", _check_node),
+    "older-bullmq": ("older releases of BullMQ and Bull", _check_older_bullmq),
+    "yarn": ("Yarn 1, which drops options", _check_yarn),
+    "test-runners": ("Jest and Vitest, for the testing guide", _check_test_runners),
+    "cel": ("CEL, for --where", _check_cel),
+    "curl": ("curl, for the commands as documented", _check_curl),
+    "haproxy": ("HAProxy, which leads to the master", _check_haproxy),
+    "age": ("age, which decrypts an archive by hand", _check_age),
+    "zstd": ("zstd, which reads an archive by hand", _check_zstd),
+    "openssl": ("openssl, for the commands as documented", _check_openssl),
+    "kubectl": ("kubectl, which composes what is rendered", _check_kubectl),
+    "kube-score": ("kube-score, which scans what is rendered", _check_kube_score),
+    "helm": ("Helm, which renders the chart", _check_helm),
+    "compose": ("Docker Compose, which reads the Compose file", _check_compose),
+    "sandbox": ("bubblewrap, which runs the images of Compose services", _check_sandbox),
+    "podman": ("podman, which runs the Compose file", _check_podman),
+    "checkov": ("checkov, which scans what is rendered", _check_checkov),
+    "dash": ("dash and the GNU tools, as in Debian's images", _check_dash),
+    "pod-tools": ("Linux tools, for the scripts that run in a pod", _check_pod_tools),
+    "new-bash": ("bash 4.4 or newer, for Tab completion", _check_bash_completion),
     "zsh": ("zsh, for Tab completion", _on_path("zsh")),
     "fish": ("fish, for Tab completion", _on_path("fish")),
-    "busybox": ("busybox, the shell and tools of Alpine's images", _busybox),
-    "shellcheck": ("shellcheck, for the scripts that run in a pod", _shellcheck),
-    "browser": ("Chromium, for the pages of reports", _browser),
-    "compiler": ("a C compiler on Linux, for preloaded faults such as a slow disk", _compiler),
-    "proc": ("/proc, for facts about a server's process and host", _proc),
-    "dev-full": ("/dev/full, for output to a full disk", _dev_full),
-    "prlimit": ("prlimit, which limits the size and number of a server's files", _prlimit),
-    "setpriv": ("setpriv, which stops a server when its parent is killed", _setpriv),
-    "address-limit": ("a limit on the address space of a process", _address_limit),
-    "loopback-range": ("loopback addresses other than 127.0.0.1", _loopback_range),
+    "busybox": ("busybox, the shell and tools of Alpine's images", _check_busybox),
+    "shellcheck": ("shellcheck, for the scripts that run in a pod", _check_shellcheck),
+    "browser": ("Chromium, for the pages of reports", _check_browser),
+    "compiler": (
+        "a C compiler on Linux, for preloaded faults such as a slow disk",
+        _check_compiler,
+    ),
+    "proc": ("/proc, for facts about a server's process and host", _check_proc),
+    "dev-full": ("/dev/full, for output to a full disk", _check_dev_full),
+    "prlimit": ("prlimit, which limits the size and number of a server's files", _check_prlimit),
+    "setpriv": ("setpriv, which stops a server when its parent is killed", _check_setpriv),
+    "address-limit": ("a limit on the address space of a process", _check_address_limit),
+    "loopback-range": ("loopback addresses other than 127.0.0.1", _check_loopback_range),
     "strace": ("strace, for an fsync that fails in a pod", _on_path("strace")),
-    "mounts": ("mounts of our own, for a disk that is small", _mounts),
-    "firewall": ("nftables, for packets that are dropped", network.firewall_missing),
-    "memory-limit": ("a limit of the kernel's for memory", _memory_limit),
-    "cluster": ("a Kubernetes that answers: docs/cluster-tier.md", clusters.missing),
-    "gitops": ("Argo CD, on the cluster of this machine", _gitops),
-    "monitoring": ("Prometheus and its operator, beside the cluster of this machine", _monitoring),
-    "s3": ("an S3 server, for archives in a bucket", buckets.missing),
-    "azurite": ("Azurite, for archives in Azure", buckets.azurite_missing),
-    "usual-ports": ("ports that documents name are free", _usual_ports),
+    "mounts": ("mounts of our own, for a disk that is small", _check_mounts),
+    "firewall": ("nftables, for packets that are dropped", network.check_firewall_support),
+    "memory-limit": ("a limit of the kernel's for memory", _check_memory_limit),
+    "cluster": ("a Kubernetes that answers: docs/cluster-tier.md", clusters.get_skip_reason),
+    "gitops": ("Argo CD, on the cluster of this machine", _check_gitops),
+    "monitoring": (
+        "Prometheus and its operator, beside the cluster of this machine",
+        _check_monitoring,
+    ),
+    "s3": ("an S3 server, for archives in a bucket", buckets.check_minio),
+    "azurite": ("Azurite, for archives in Azure", buckets.check_azurite),
+    "usual-ports": ("ports that documents name are free", _check_usual_ports),
 }
 """Maps each tier to its description and a function that returns why it is missing."""
 
@@ -372,14 +378,14 @@ class TierRequiredError(Exception):
     """A required tier is missing."""
 
 
-def left_out(name: str, test: pytest.Item) -> str:
+def get_skip_reason(name: str, test: pytest.Item) -> str:
     """Return why `test` cannot use a tier, or an empty string if it can.
 
     Raises:
         TierRequiredError: The part is missing, and all are required.
     """
     if reason := missing(name):
-        test.user_properties.append((LEFT_OUT, name))
+        test.user_properties.append((SKIPPED_PROPERTY, name))
         if REQUIRED and name not in OPTIONAL:
             raise TierRequiredError(f"the tier {name} is required here: {reason}")
     else:
@@ -390,7 +396,7 @@ def left_out(name: str, test: pytest.Item) -> str:
 def need(*names: str) -> None:
     """Skip the running test, or all that share the running fixture, if a part is missing."""
     for name in names:
-        if running_test and (reason := left_out(name, running_test)):
+        if running_test and (reason := get_skip_reason(name, running_test)):
             pytest.skip(f"{name}: {reason}")
 
 
@@ -402,7 +408,7 @@ def program(name: str) -> str:
 
 def lacks(name: str) -> bool:
     """Return whether a tier is missing, and record that on the running test."""
-    return bool(left_out(name, running_test) if running_test else missing(name))
+    return bool(get_skip_reason(name, running_test) if running_test else missing(name))
 
 
 @cache

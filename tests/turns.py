@@ -14,7 +14,7 @@ SERVER = re.compile(f"({'|'.join(map(str, matrix.ROWS))})(?:-busybox|-dash)?")
 """A server or its image, in the name of a test."""
 
 
-def waiting(can_run: Mapping[str, bool]) -> set[str]:
+def find_redundant_tests(can_run: Mapping[str, bool]) -> set[str]:
     """Return the tests whose case runs on another server, given which tests this machine can run.
 
     The server differs from case to case. The extra releases of the matrix take no turns: they run

@@ -4,7 +4,7 @@ import gc
 
 from sturdis.access import system
 
-FEW_COLLECTIONS = 50_000
+GC_THRESHOLD = 50_000
 """Garbage collector threshold. Imports take 10% longer with Python's default of 700."""
 
 
@@ -14,7 +14,7 @@ def main() -> None:
     SIGINT is blocked while modules load, about 70 ms; `cli.main.run` then handles it.
     """
     system.hold_interrupts(held=True)
-    gc.set_threshold(FEW_COLLECTIONS)
+    gc.set_threshold(GC_THRESHOLD)
     from sturdis.cli.main import main as command_line
 
     command_line()

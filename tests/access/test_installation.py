@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.running import program
+from tests.support.running import write_executable
 
 pytestmark = pytest.mark.pure
 
 SCRIPTS = Path(sys.executable).parent
 
 
-def on_path(folder=SCRIPTS, **variables):
+def make_environ(folder=SCRIPTS, **variables):
     """Return a user's environment, with only this folder and the system's on PATH."""
     return {"HOME": os.environ["HOME"], "PATH": f"{folder}:/usr/bin:/bin", **variables}
 
@@ -47,7 +47,7 @@ def test_each_installer_is_recognised_by_its_folder(place, mark, command, instal
     )
     script += "; print(install_beside('cel', '3.14'))"
     output = subprocess.check_output(
-        [prefix / "bin/python", "-c", script], text=True, env=on_path()
+        [prefix / "bin/python", "-c", script], text=True, env=make_environ()
     )
     started, installing, changing = output.replace("git+https://a.test/b@v1", "SOURCE").splitlines()
     assert started == command
@@ -64,13 +64,13 @@ def test_a_suggested_command_runs_in_a_new_terminal(way, tmp_path):
         "activated": ["sturdis"],
         "linked": ["sturdis"],
     }.get(way, [SCRIPTS / "sturdis"])
-    environ = new_terminal = on_path(tmp_path)
+    environ = new_terminal = make_environ(tmp_path)
     if way == "activated":
-        environ = on_path(VIRTUAL_ENV=str(SCRIPTS.parent))
+        environ = make_environ(VIRTUAL_ENV=str(SCRIPTS.parent))
     elif way == "linked":
         (tmp_path / "sturdis").symlink_to(SCRIPTS / "sturdis")
     elif way == "shadowed":  # a stand-in for another version
-        program(tmp_path / "sturdis", "exit 99")
+        write_executable(tmp_path / "sturdis", "exit 99")
     result = subprocess.run(
         [*started, "docter"], env=environ, cwd=SCRIPTS.parent, capture_output=True, text=True,
         check=False,

@@ -10,9 +10,9 @@ import pytest
 
 from tests import tiers
 from tests.support import SUPPORT
-from tests.support.backup_sites import Stream
+from tests.support.backup_sites import StreamEnv
 from tests.support.running import STURDIS
-from tests.support.snapshots import normalized
+from tests.support.snapshots import normalize_output
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node"), pytest.mark.slow]
 
@@ -30,7 +30,7 @@ SCREENS = {
 def test_screens_match_their_snapshots(tmp_path):
     screens = {}
     with ExitStack() as stack:
-        backup_env = Stream(tmp_path, stack)
+        backup_env = StreamEnv(tmp_path, stack)
         stack.enter_context(backup_env.backed_up())
         script = [tiers.program("node"), SUPPORT / "screens.mjs", str(backup_env.server.port)]
         subprocess.run(script, check=True)
@@ -46,7 +46,9 @@ def test_screens_match_their_snapshots(tmp_path):
                 stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
                 check=False,
             )  # fmt: skip
-            text = re.sub(r"\b[0-9a-f]{8}\b(:\d+)?", "ID", normalized(result.stdout, tmp_path))
+            text = re.sub(
+                r"\b[0-9a-f]{8}\b(:\d+)?", "ID", normalize_output(result.stdout, tmp_path)
+            )
             screens[SNAPSHOTS / f"{name}.txt"] = f"$ sturdis {line}\n{text}"
     for path, text in screens.items():
         if os.environ.get("UPDATE_SCREENS"):

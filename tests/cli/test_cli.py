@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.support.running import STURDIS, error_code, running, sturdis
+from tests.support.running import STURDIS, error_code, run_local_server, sturdis
 from tests.support.servers import start_server, wait_until
 from tests.support.terminals import read_until_closed
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.tier("embedded")
 
 @pytest.fixture(scope="module")
 def up():
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         yield up
 
 
@@ -180,7 +180,7 @@ def test_empty_target_does_not_fall_back_to_up(up, words):
 @pytest.mark.slow
 def test_ambiguous_up_suggests_the_same_verb_with_a_target():
     ephemeral = ("--ephemeral", "--server", "embedded")
-    with running(*ephemeral), running(*ephemeral):
+    with run_local_server(*ephemeral), run_local_server(*ephemeral):
         result = sturdis("cli", "ping")
         assert error_code(result) == "target.ambiguous"
         command = result.stderr.rpartition("\n    sturdis ")[2]

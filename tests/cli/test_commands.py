@@ -11,13 +11,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.cli.main import VERBS
+from sturdis.cli.main import SUBCOMMANDS
 from sturdis.cli.shared.output import Output
-from sturdis.health.doctor.rules.advice import queue_task
+from sturdis.health.doctor.rules.advice import queue_command
 from sturdis.model.address import Tls, has_scheme
-from sturdis.model.bullmq.problems import Kind, Problem
-from sturdis.model.bullmq.queues import Queue, named
-from sturdis.model.commands import PLAIN, Commands, shell_command
+from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
+from sturdis.model.bullmq.queues import Queue, parse_queue_name
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands, shell_command
 
 pytestmark = pytest.mark.pure
 
@@ -50,11 +50,11 @@ IN_A_CLUSTER = Commands(
 SPEC_WORDS = "--context 'my ctx' --spec 'a b.yaml' --env stage"
 
 
-def parsed(command: str) -> dict[str, object]:
+def parse_command(command: str) -> dict[str, object]:
     """Parse a command of ours as the command line does; what it does not take is an error."""
     program, verb, *args = shlex.split(command)
     assert program == "sturdis"
-    group = importlib.import_module(VERBS[verb][0]).command
+    group = importlib.import_module(SUBCOMMANDS[verb][0]).command
     params: dict[str, object] = group.make_context(verb, args, obj=Output()).params
     return params
 
@@ -65,7 +65,7 @@ def parsed(command: str) -> dict[str, object]:
 )
 @given(commands=SERVERS)
 def test_verbs_accept_suggested_server_options(verb, commands):
-    params = parsed(commands.sturdis(verb, *REST.get(verb, ())))
+    params = parse_command(commands.sturdis(verb, *REST.get(verb, ())))
     if verb in {"cli", "copy", "doctor", "probe", "verify"}:
         assert params["target"] == commands.address
         assert params["password_file"] == commands.password_file
@@ -76,7 +76,7 @@ def test_verbs_accept_suggested_server_options(verb, commands):
 @pytest.mark.parametrize("verb", ["apply", "cli", "connect", "doctor", "grow", "render", "verify"])
 @given(commands=CLUSTERS)
 def test_verbs_accept_suggested_deployment_options(verb, commands):
-    params = parsed(commands.sturdis(verb, *REST.get(verb, ())))
+    params = parse_command(commands.sturdis(verb, *REST.get(verb, ())))
     assert params["environment"] == commands.environment
     if verb != "render":
         assert params["context"] == commands.context
@@ -96,15 +96,15 @@ def test_kubectl_command_targets_the_deployment():
     assert IN_A_CLUSTER.kubectl("get", "pods") == "kubectl --context 'my ctx' -n redis get pods"
     nodes = IN_A_CLUSTER.kubectl("get", "nodes", namespace="")
     assert nodes == "kubectl --context 'my ctx' get nodes"
-    assert PLAIN.kubectl("get", "pods") == "kubectl get pods"
+    assert DEFAULT_COMMANDS.kubectl("get", "pods") == "kubectl get pods"
 
 
 @pytest.mark.slow
 @given(words=st.lists(WORD, min_size=1))
 def test_quoted_names_round_trip_through_a_shell(words):
     assert shlex.split(shell_command(*words)) == words
-    assert shlex.split(PLAIN.redis(*words))[2:] == words
-    assert shlex.split(PLAIN.kubectl(*words))[1:] == words
+    assert shlex.split(DEFAULT_COMMANDS.redis(*words))[2:] == words
+    assert shlex.split(DEFAULT_COMMANDS.kubectl(*words))[1:] == words
 
 
 def test_hostile_name_is_quoted_as_one_visible_word():
@@ -126,14 +126,14 @@ ODD = (
 HERE = Commands(address="redis://here")
 
 
-def as_typed(commands: list[str]) -> list[dict[str, object]]:
+def parse_via_shell(commands: list[str]) -> list[dict[str, object]]:
     """Let a shell split each command, and return the parameters that the command line reads."""
     script = 'sturdis() { printf "%s\\0" "$@"; printf "\\1"; }\n' + "\n".join(commands)
     printed = subprocess.run(["bash"], input=script.encode(), capture_output=True, check=True)
     all_params = []
     for line in printed.stdout.decode(errors="surrogateescape").split("\0\1")[:-1]:
         verb, *args = line.split("\0")
-        command = importlib.import_module(VERBS[verb][0]).command
+        command = importlib.import_module(SUBCOMMANDS[verb][0]).command
         if isinstance(command, click.Group):
             verb, *args = args
             command = command.commands[verb]
@@ -150,12 +150,14 @@ def test_each_fix_names_only_its_queue_and_job(name):
     for queue in (Queue("bull", plain), Queue(name, "mails")):
         if has_scheme(queue.base):
             continue  # no queue may be named so on the command line
-        problems = (Problem(kind, queue, 1, children=(name, "7"), first=name) for kind in Kind)
+        problems = (
+            QueueProblem(kind, queue, 1, children=(name, "7"), first=name) for kind in ProblemKind
+        )
         fixes = [fix for problem in problems for fix in problem.fixes if fix.words]
         lines = [HERE.sturdis(" ".join(fix.words[:2]), *fix.words[2:]) for fix in fixes]
-        for fix, params in zip(fixes, as_typed(lines), strict=True):
+        for fix, params in zip(fixes, parse_via_shell(lines), strict=True):
             (typed,) = params.get("queues") or (params["queue"],)
-            assert (named(typed), params["target"]) == (queue, HERE.address)
+            assert (parse_queue_name(typed), params["target"]) == (queue, HERE.address)
             ids = {"retry": (name, "7"), "remove": (name,)}.get(fix.words[1], ())
             assert params.get("ids", ()) == ids
 
@@ -163,10 +165,10 @@ def test_each_fix_names_only_its_queue_and_job(name):
 @pytest.mark.parametrize("name", ODD)
 def test_a_suggested_name_stays_a_name(name):
     queue = Queue("-p", "mails")
-    show, promote, find, resume, clean, probe, delete = as_typed([
-        queue_task(HERE, "show", queue, name),
-        queue_task(HERE, "promote", queue, name),
-        queue_task(HERE, "find", queue, "--state", "failed"),
+    show, promote, find, resume, clean, probe, delete = parse_via_shell([
+        queue_command(HERE, "show", queue, name),
+        queue_command(HERE, "promote", queue, name),
+        queue_command(HERE, "find", queue, "--state", "failed"),
         HERE.sturdis("queues resume", name),
         HERE.format_rerun("queues clean", "mails", name),
         HERE.format_rerun("probe", name),
@@ -183,11 +185,11 @@ def test_a_suggested_name_stays_a_name(name):
 
 @pytest.mark.parametrize("path", ODD)
 def test_a_suggested_path_stays_a_path(path):
-    restore, repair, undo, up = as_typed([
+    restore, repair, undo, up = parse_via_shell([
         HERE.sturdis("queues restore", path) + " --new-ids",
-        PLAIN.sturdis("repair", path, "--dry-run"),
-        PLAIN.sturdis("repair", "--undo", path),
-        PLAIN.sturdis("up", "--data", path),
+        DEFAULT_COMMANDS.sturdis("repair", path, "--dry-run"),
+        DEFAULT_COMMANDS.sturdis("repair", "--undo", path),
+        DEFAULT_COMMANDS.sturdis("up", "--data", path),
     ])  # fmt: skip
     assert (restore["new_ids"], repair["dry_run"], undo["undo"]) == (True, True, True)
     assert {*map(Path, (restore["file"], repair["data"], undo["data"], up["data"]))} == {Path(path)}

@@ -11,15 +11,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis import __version__
-from sturdis.access.redis.reconnecting import ReconnectingLink
+from sturdis.access.redis.reconnecting import ReconnectingConnection
 from sturdis.model.address import Address
 from sturdis.text.logs import Logger
 from tests.support import buckets, preloaded
 from tests.support.debug import LINE, captured_log, debug_log
 from tests.support.journals import node_application
 from tests.support.running import sturdis
-from tests.support.servers import LOOPBACK, PATIENCE, start_server, wait_until
-from tests.support.watching import hook, waiting
+from tests.support.servers import LOOPBACK, WAIT_TIMEOUT_SECONDS, start_server, wait_until
+from tests.support.watching import build_waiting_queue, hook
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -50,7 +50,7 @@ def safe_log(stderr):
     return log
 
 
-def logged(*args, **environ):
+def capture_debug_log(*args, **environ):
     return safe_log(sturdis("--debug", *args, env=os.environ | environ).stderr)
 
 
@@ -76,10 +76,10 @@ def test_the_log_is_the_only_difference(url, line, variable):
 
 def test_doctor_logs_its_inputs_its_requests_and_its_decisions(server, url, home):
     for queue in ("mails", "reports"):
-        server.call_all(waiting(queue, 5))
+        server.call_all(build_waiting_queue(queue, 5))
     (home / ".env").write_text(f"REDIS_URL={url}\n")
     (home / "sturdis.yaml").write_text("ignore: ['workers.none:reports']\n")
-    log = logged("doctor")
+    log = capture_debug_log("doctor")
     assert f"address: redis://{LOOPBACK}:{server.port}, from REDIS_URL in .env" in log
     assert "config: sturdis.yaml, from the current directory" in log
     assert "valkey_version" in log
@@ -90,8 +90,8 @@ def test_doctor_logs_its_inputs_its_requests_and_its_decisions(server, url, home
 
 
 def test_every_command_that_the_server_counts_is_logged(server, url):
-    server.call_all([*waiting("mails", 50), ("CONFIG", "RESETSTAT")])
-    log = logged("queues", "export", url, "-o", "jobs.jsonl")
+    server.call_all([*build_waiting_queue("mails", 50), ("CONFIG", "RESETSTAT")])
+    log = capture_debug_log("queues", "export", url, "-o", "jobs.jsonl")
     batches = re.findall(rf"(?m)^redis://\S+ (.*) {DURATION}$", log)
     commands = [part for batch in batches for part in batch.split(", ")]
     count = sum(int(part.split()[0]) if " x " in part else 1 for part in commands)
@@ -112,23 +112,25 @@ def test_every_command_that_the_server_counts_is_logged(server, url):
     ],
 )
 def test_typed_commands_and_their_replies_are_not_logged(url, words):
-    assert re.search(rf"AUTH {DURATION}", logged("cli", url, *words))
+    assert re.search(rf"AUTH {DURATION}", capture_debug_log("cli", url, *words))
 
 
 @pytest.mark.parametrize("login", [f"{MARKER}@", f":{MARKER}@", f"app:{MARKER} x/@y@", "app@"])
 def test_a_failed_login_is_logged_without_the_password(server, login):
     server.call("CONFIG", "SET", "requirepass", "other")
-    log = logged("queues", f"redis://{login}{LOOPBACK}:{server.port}", REDISCLI_AUTH=f"{MARKER}2")
+    log = capture_debug_log(
+        "queues", f"redis://{login}{LOOPBACK}:{server.port}", REDISCLI_AUTH=f"{MARKER}2"
+    )
     assert " raised at sturdis." in log
 
 
 @pytest.mark.slow
 def test_watch_logs_why_an_alert_is_held_back_and_then_sent(server, url):
-    server.call_all(waiting("mails", 5))
+    server.call_all(build_waiting_queue("mails", 5))
     with hook() as receiver:
         secret_url = f"{receiver.url}/{MARKER}"
         args = ("watch", url, "--once", "--state", "state", "--notify", secret_url)
-        log = "\n".join(logged(*args, "--heartbeat", secret_url) for _round in range(2))
+        log = "\n".join(capture_debug_log(*args, "--heartbeat", secret_url) for _round in range(2))
     assert "workers.none" in "".join(receiver.bodies)
     decisions = r"(?s)workers.none on bull:mails: not sent.*workers.none on bull:mails: to be sent"
     assert re.search(decisions, log)
@@ -163,12 +165,13 @@ def test_a_loss_and_its_restore_are_explained(server, url, mode, reason, tmp_pat
             wait_until(lambda: sturdis("archive", "status", url, store).returncode == 0, "a backup")
             application("await queue('mails').drain();")
             wait_until(
-                lambda: re.search(reason, logged("archive", "status", url, store)), "the loss"
+                lambda: re.search(reason, capture_debug_log("archive", "status", url, store)),
+                "the loss",
             )
-            log = logged("restore", store, "--into", url, "--queue", "mails", "--yes")
+            log = capture_debug_log("restore", store, "--into", url, "--queue", "mails", "--yes")
         finally:
             backup.send_signal(signal.SIGTERM)
-            backup.wait(PATIENCE)
+            backup.wait(WAIT_TIMEOUT_SECONDS)
     assert server.call("LLEN", "bull:mails:wait") == 20
     assert "bull:mails: state=waiting verdict=back jobs=20" in log
     assert re.search(rf"(?m)^read \S+: ok {DURATION}", log)
@@ -177,17 +180,20 @@ def test_a_loss_and_its_restore_are_explained(server, url, mode, reason, tmp_pat
 
 @pytest.mark.slow
 def test_ignore_rules_and_a_loss_are_logged_by_watch_and_verify(server, url):
-    server.call_all(waiting("mails", 20))
+    server.call_all(build_waiting_queue("mails", 20))
     args = ("watch", url, "--once", "--state", "state", "--ignore", "workers.none")
-    assert "workers.none on bull:mails: not sent, because an ignore rule matches" in logged(*args)
+    assert (
+        "workers.none on bull:mails: not sent, because an ignore rule matches"
+        in capture_debug_log(*args)
+    )
     server.call("DEL", *server.call("KEYS", "bull:mails:*"))
-    assert "jobs.lost on bull:mails: to be sent, lost_jobs=20" in logged(*args)
-    log = logged("verify", url, "--ignore", "persistence.appendonly")
+    assert "jobs.lost on bull:mails: to be sent, lost_jobs=20" in capture_debug_log(*args)
+    log = capture_debug_log("verify", url, "--ignore", "persistence.appendonly")
     assert "persistence.appendonly on the server: not counted, because an ignore rule" in log
 
 
 def test_a_retry_is_logged(server):
-    conn = ReconnectingLink(Address(LOOPBACK, server.port))
+    conn = ReconnectingConnection(Address(LOOPBACK, server.port))
     with captured_log() as lines:
         conn.call_all([("DBSIZE",)])
         server.call("CLIENT", "KILL", "TYPE", "normal")

@@ -26,7 +26,7 @@ def test_the_local_file_wins(tmp_path, shared, local, source, url):
     if shared:
         (tmp_path / ".env").write_text(shared)
     assert dotenv.find(tmp_path) == tmp_path / source
-    assert dotenv.server_variables(tmp_path / source)["REDIS_URL"] == url
+    assert dotenv.read_server_variables(tmp_path / source)["REDIS_URL"] == url
 
 
 @pytest.mark.pure

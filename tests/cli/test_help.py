@@ -10,29 +10,29 @@ import pytest
 from sturdis.cli import main
 from sturdis.cli.shared import help as layout
 from sturdis.cli.shared import suggestions
-from sturdis.cli.shared.usage import usages
+from sturdis.cli.shared.usage import load_usage_entries
 from tests.documents import ROOT
 
 pytestmark = pytest.mark.pure
 
-USAGE = usages()
+USAGE = load_usage_entries()
 
 REFERENCE = runpy.run_path(str(ROOT / "scripts/reference.py"))
 
 
-def contexts(command=main.group, parent=None, name="sturdis"):
+def iter_contexts(command=main.group, parent=None, name="sturdis"):
     ctx = click.Context(command, parent, info_name=name)
     yield ctx
     if isinstance(command, click.Group):
         for below in command.list_commands(ctx):
-            yield from contexts(command.get_command(ctx, below), ctx, below)
+            yield from iter_contexts(command.get_command(ctx, below), ctx, below)
 
 
-COMMANDS = {ctx.command_path: ctx for ctx in contexts()}
+COMMANDS = {ctx.command_path: ctx for ctx in iter_contexts()}
 LEAVES = {path: ctx for path, ctx in COMMANDS.items() if not isinstance(ctx.command, click.Group)}
 
 
-def options(ctx):
+def get_options(ctx):
     return [
         param
         for param in ctx.command.params
@@ -40,20 +40,20 @@ def options(ctx):
     ]
 
 
-def names(ctx):
-    return {name for param in options(ctx) for name in param.opts}
+def get_option_names(ctx):
+    return {name for param in get_options(ctx) for name in param.opts}
 
 
-def printed(capsys, *args):
+def run_cli(capsys, *args):
     status = main.run(list(args))
     return status, *capsys.readouterr()
 
 
 def test_the_overview_gives_every_command_one_line(capsys):
-    status, out, _err = printed(capsys, "--help")
+    status, out, _err = run_cli(capsys, "--help")
     assert status == 0
     assert max(map(len, out.splitlines())) < 80
-    for verb, (_module, summary) in main.VERBS.items():
+    for verb, (_module, summary) in main.SUBCOMMANDS.items():
         assert re.search(rf"(?m)^  {verb}\b.* {re.escape(summary)}$", out), verb
 
 
@@ -82,11 +82,11 @@ def test_usual_options_come_first():
 def test_usual_and_changing_options_exist():
     for path, usage in USAGE.items():
         listed = {*usage.usual.split(), *usage.changing.split()}
-        assert listed <= names(COMMANDS[f"sturdis {path}"]), path
+        assert listed <= get_option_names(COMMANDS[f"sturdis {path}"]), path
 
 
 def test_a_command_that_asks_for_confirmation_is_marked():
-    asking = {path for path, ctx in LEAVES.items() if "--yes" in names(ctx)}
+    asking = {path for path, ctx in LEAVES.items() if "--yes" in get_option_names(ctx)}
     for path in asking - {"sturdis render"}:  # it only overwrites its own files
         assert re.search(r"[Cc]hanges?\s+data", LEAVES[path].get_help()), path
 
@@ -107,7 +107,7 @@ def test_a_command_that_asks_for_confirmation_is_marked():
     ],
 )
 def test_an_alias_prints_the_same(capsys, word, flag):
-    assert printed(capsys, *word.split()) == printed(capsys, *flag.split())
+    assert run_cli(capsys, *word.split()) == run_cli(capsys, *flag.split())
 
 
 @pytest.mark.parametrize(
@@ -124,31 +124,31 @@ def test_an_alias_prints_the_same(capsys, word, flag):
     ],
 )
 def test_synonym_suggests_the_command_and_runs_nothing(capsys, word, hint):
-    status, out, err = printed(capsys, *word.split())
+    status, out, err = run_cli(capsys, *word.split())
     assert (status, out) == (2, "")
     assert hint in err
 
 
 def test_every_hint_names_a_command_and_options_that_exist():
     assert not {word for synonyms in suggestions.HINTS for word in synonyms} & {
-        *main.VERBS,
+        *main.SUBCOMMANDS,
         *main.ALIASES,
     }
-    tasks = [f"sturdis queues {task}" for task in suggestions.QUEUE_TASKS]
+    tasks = [f"sturdis queues {task}" for task in suggestions.QUEUE_SUBCOMMANDS]
     for hint in (*suggestions.HINTS.values(), *tasks):
         for line in re.findall(r"sturdis(?: [^ ,\n]+)+", hint):
             args = shlex.split(line)
             path = " ".join(word for word in args if re.fullmatch("[a-z]+", word))
             flags = {word for word in args if word.startswith("-")} - {"--help"}
-            assert flags <= names(COMMANDS[path]), line
+            assert flags <= get_option_names(COMMANDS[path]), line
 
 
 def test_shared_options_are_listed_and_described_in_their_topic(capsys):
-    topic = printed(capsys, "help", "targets")[1]
+    topic = run_cli(capsys, "help", "targets")[1]
     for ctx in LEAVES.values():
         documented = re.findall(r"-[\w-]+", ctx.get_help())
-        assert names(ctx) <= set(documented), ctx.command_path
-        for param in options(ctx):
+        assert get_option_names(ctx) <= set(documented), ctx.command_path
+        for param in get_options(ctx):
             assert not isinstance(param, layout.SharedOption) or param.opts[-1] in topic
 
 
@@ -167,8 +167,8 @@ def test_related_options_are_offered_together():
         (path, name)
         for path, ctx in LEAVES.items()
         for option, companions in COMPANIONS.items()
-        if option in names(ctx)
-        for name in {"--json", *companions} - names(ctx)
+        if option in get_option_names(ctx)
+        for name in {"--json", *companions} - get_option_names(ctx)
     ]
     assert not missing
 
@@ -196,7 +196,7 @@ def test_every_option_has_a_sentence_with_its_default_in_parentheses():
     odd = [
         (path, param.opts[-1], param.help)
         for path, ctx in LEAVES.items()
-        for param in options(ctx)
+        for param in get_options(ctx)
         if not (param.help or "").endswith(".") or re.search(r"(?i)(?<!\()default:", param.help)
     ]
     assert not odd

@@ -8,7 +8,7 @@ import pytest
 
 from sturdis.cli import main
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.usage import usages
+from sturdis.cli.shared.usage import load_usage_entries
 from sturdis.data.archive.stores.opening import open_store
 from tests.support import archives
 from tests.support.examining import SETTINGS, add
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.tier("embedded")
 
 EXAMPLES = [
     f"{path} {arguments}".partition(" >")[0].strip()
-    for path, usage in usages().items()
+    for path, usage in load_usage_entries().items()
     for _purpose, arguments in usage.examples
 ] + [arguments for _purpose, arguments in main.EXAMPLES if not arguments.startswith("help")]
 

@@ -20,7 +20,7 @@ NO_THREADS = "ulimit -s 4000000; ulimit -v 2000000"
 def test_simultaneous_signals_count_once():
     events: list[StopRequested] = []
     moments = iter([10.0, 10.001, 12.0, 12.05])
-    with host.emitted(events.append, lambda: next(moments)):
+    with host.handle_stop_signals(events.append, lambda: next(moments)):
         for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGTERM, signal.SIGINT):
             signal.raise_signal(number)
     terminate, interrupt = StopRequested(signal.SIGTERM), StopRequested(signal.SIGINT)
@@ -30,7 +30,7 @@ def test_simultaneous_signals_count_once():
 def test_second_hangup_does_not_kill_the_server():
     events: list[StopRequested] = []
     moments = iter([10.0, 11.0])
-    with host.emitted(events.append, lambda: next(moments)):
+    with host.handle_stop_signals(events.append, lambda: next(moments)):
         signal.raise_signal(signal.SIGHUP)
         signal.raise_signal(signal.SIGHUP)
     assert events == [StopRequested(signal.SIGHUP)]

@@ -9,7 +9,7 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from sturdis.access.local import files
-from tests.support.running import error_code, running, sturdis, sturdis_of_an_ordinary_user
+from tests.support.running import error_code, run_local_server, run_unprivileged, sturdis
 from tests.support.servers import start_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.tier("embedded")
 NOWHERE = "redis://127.0.0.1:1"
 
 
-def cases(path) -> dict[str, list[str]]:
+def read_cases(path) -> dict[str, list[str]]:
     root = ET.parse(path).getroot()  # noqa: S314  our own
     return {case.attrib["name"]: [child.tag for child in case] for case in root.iter("testcase")}
 
@@ -29,7 +29,7 @@ def test_the_file_holds_every_check_beside_the_json(tmp_path):
     report = json.loads(result.stdout)
     assert (result.returncode, result.stderr) == (1, "")
     tag = {"fail": ["failure"], "unknown": ["skipped"], "n/a": ["skipped"]}
-    assert cases(path) == {
+    assert read_cases(path) == {
         check["id"]: [*tag.get(check["verdict"], []), "system-out"] for check in report["checks"]
     }
     umask = os.umask(0)
@@ -45,7 +45,7 @@ def test_an_older_file_is_replaced_when_nothing_could_be_checked(tmp_path):
     link.symlink_to(path)
     result = sturdis("verify", NOWHERE, "--junit", link)
     assert (result.returncode, error_code(result)) == (13, "target.unreachable")
-    assert cases(path) == {"target": ["error"]}
+    assert read_cases(path) == {"target": ["error"]}
     assert link.is_symlink()
 
 
@@ -53,14 +53,14 @@ def test_does_not_write_through_a_planted_symlink(tmp_path):
     precious = tmp_path / "precious"
     precious.write_text("mine")
     (tmp_path / f".v.xml.{os.getpid()}.new").symlink_to(precious)
-    files.write_whole(str(tmp_path / "v.xml"), "<report/>")
+    files.write_atomically(str(tmp_path / "v.xml"), "<report/>")
     assert (precious.read_text(), (tmp_path / "v.xml").read_text()) == ("mine", "<report/>")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["missing/v.xml", "", ".", "x\n" + "y" * 300])
 def test_unwritable_file_keeps_the_verdict(tmp_path, name):
-    with running("--ephemeral", "--server", "embedded"):
+    with run_local_server("--ephemeral", "--server", "embedded"):
         result = sturdis("verify", "--junit", name, cwd=tmp_path)
         assert (result.returncode, error_code(result)) == (15, "output.file")
         assert result.stdout.startswith("No problems found\n")
@@ -73,7 +73,7 @@ def test_unwritable_file_keeps_the_verdict(tmp_path, name):
 @pytest.mark.slow
 def test_reports_unwritable_folder(tmp_path):
     tmp_path.chmod(0o500)
-    result = sturdis_of_an_ordinary_user("verify", NOWHERE, "--junit", str(tmp_path / "v.xml"))
+    result = run_unprivileged("verify", NOWHERE, "--junit", str(tmp_path / "v.xml"))
     assert result.returncode == 13
     assert "Permission denied" in result.stderr
 

@@ -29,7 +29,7 @@ CASE_CHILDREN = ("skipped", "error", "failure", "system-out")
 """In the order of the schema."""
 
 
-def suite_of(text: str) -> ET.Element:
+def parse_suite(text: str) -> ET.Element:
     """Read a file as CI does, held against what the schema allows of it."""
     root = ET.fromstring(text.encode())  # noqa: S314  our own
     assert (root.tag, len(root)) == ("testsuites", 1)
@@ -55,7 +55,7 @@ def suite_of(text: str) -> ET.Element:
 @pytest.mark.slow
 @given(FINDINGS)
 def test_any_report_is_well_formed_and_every_check_has_its_case(findings):
-    suite = suite_of(junit.of_report(Report("redis://h:1", findings)))
+    suite = parse_suite(junit.render_report(Report("redis://h:1", findings)))
     expected_tags = {
         Verdict.FAIL: ["failure"],
         Verdict.UNKNOWN: ["skipped"],
@@ -78,8 +78,8 @@ def finding(verdict: Verdict) -> Finding:
 
 
 def test_each_verdict_appears_in_its_case():
-    suite = suite_of(
-        junit.of_report(Report("unix:///r?db=1", [finding(verdict) for verdict in Verdict]))
+    suite = parse_suite(
+        junit.render_report(Report("unix:///r?db=1", [finding(verdict) for verdict in Verdict]))
     )
     cases = {case.findtext("system-out", "").partition(":")[0]: case for case in suite[1:]}
     assert set(cases) == {"pass", "warn", "unknown", "fail", "n/a"}
@@ -102,7 +102,7 @@ def test_replaces_characters_invalid_in_xml():
         why="w",
         do="d",
     )
-    suite = suite_of(junit.of_report(Report("redis://h", [seen])))
+    suite = parse_suite(junit.render_report(Report("redis://h", [seen])))
     failure = suite.find("testcase/failure")
     assert failure is not None
     assert failure.attrib["message"] == "a\ufffdb\ufffd[31m\ufffd\ufffd\tc\nd"
@@ -111,7 +111,7 @@ def test_replaces_characters_invalid_in_xml():
 @pytest.mark.slow
 @given(TEXT, TEXT, TEXT)
 def test_an_error_is_a_case_of_its_own(what, why, do):
-    suite = suite_of(junit.of_error(TargetError("target.silent", what, why=why, do=do)))
+    suite = parse_suite(junit.render_error(TargetError("target.silent", what, why=why, do=do)))
     error = suite.find("testcase/error")
     assert error is not None
     assert error.attrib["type"] == "target.silent"

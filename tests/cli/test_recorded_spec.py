@@ -7,11 +7,11 @@ import shutil
 import pytest
 
 from sturdis.access.kubernetes.owners import TRACKING_ID
-from sturdis.deploy.gitops.recorded import recorded_specs
+from sturdis.deploy.gitops.recorded import find_recorded_specs
 from sturdis.model.render import objects
 from sturdis.model.spec.load import load_spec
 from tests.documents import ROOT
-from tests.support.api_server import holding
+from tests.support.api_server import serve_objects
 from tests.support.running import error_code, sturdis, with_sturdis
 
 NOTICE = (
@@ -43,7 +43,7 @@ def test_advice_repeats_the_recorded_spec_and_the_deployed_environment(clone):
     prod = load_spec(clone / "apps/sturdis.yaml", "prod")
     stateful_set = objects.deployment(prod)["statefulset.yaml"]
     stateful_set["metadata"]["annotations"] = {TRACKING_ID: "redis:apps/StatefulSet:redis/redis"}
-    with holding([stateful_set], clone) as kubeconfig:
+    with serve_objects([stateful_set], clone) as kubeconfig:
         result = run(clone, "doctor", "--context", "there", "--json", KUBECONFIG=str(kubeconfig))
     assert result.stderr.startswith(NOTICE)
     (missing_pod,) = json.loads(result.stdout)["findings"]
@@ -121,6 +121,6 @@ def test_commands_without_a_cluster_ignore_the_recorded_spec(clone):
     "content", [b"", b"\xff\xfe", b"# spec: gone.yaml\n", b"# spec: a\0b\n", b"# spec: apps\n"]
 )
 def test_a_record_that_leads_to_no_file_is_ignored(content, clone):
-    assert recorded_specs(clone) == [clone / "apps/sturdis.yaml"]
+    assert find_recorded_specs(clone) == [clone / "apps/sturdis.yaml"]
     (clone / "apps/infrastructure/redis/rendered.sha256").write_bytes(content)
-    assert recorded_specs(clone) == []
+    assert find_recorded_specs(clone) == []

@@ -7,20 +7,20 @@ from contextlib import ExitStack
 
 import pytest
 
-from sturdis.access.bullmq.restore.plan import Plan
-from sturdis.access.bullmq.restore_file import Saved
-from sturdis.cli.restore.counts import Counts
+from sturdis.access.bullmq.restore.plan import JobRestorePlan
+from sturdis.access.bullmq.restore_file import ExportSummary
+from sturdis.cli.restore.counts import RestoreJobCounts
 from sturdis.data.archive import restores
-from sturdis.data.archive.restores import Stuck
-from sturdis.data.restore.queues.outcomes import Outcome
+from sturdis.data.archive.restores import StuckItem
+from sturdis.data.restore.queues.outcomes import QueueRestoreOutcome
 from sturdis.model.bullmq.queues import Queue
-from tests.support.backup_sites import Exports, Stream
+from tests.support.backup_sites import ExportsEnv, StreamEnv
 from tests.support.running import error_code, sturdis
 
 embedded = pytest.mark.tier("embedded")
 
 
-@pytest.fixture(params=[Stream, Exports])
+@pytest.fixture(params=[StreamEnv, ExportsEnv])
 def backup_env(request, tmp_path):
     with ExitStack() as stack:
         backup_env = request.param(tmp_path, stack)
@@ -37,20 +37,24 @@ def restore(backup_env, *options):
     return sturdis("restore", backup_env.address, "--into", backup_env.url, *options)
 
 
-def ids(backup_env):
+def get_loss_ids(backup_env):
     return [loss["loss"] for loss in backup_env.status()["open_losses"]]
 
 
 @pytest.mark.slow
 @embedded
 def test_restores_one_loss_and_acknowledges_the_other(backup_env):
-    orders, mails = ids(backup_env)
+    orders, mails = get_loss_ids(backup_env)
     with backup_env.backed_up():
         process = restore(backup_env, "--loss", orders, "--yes")
     assert process.returncode == 0, process.stderr
     assert re.search(r"^30 jobs will be restored\n(.*\n)*orders +30$", process.stderr, re.MULTILINE)
     assert process.stdout.startswith("Restored 30 jobs\n")
-    assert (backup_env.unfinished("orders"), backup_env.unfinished("mails"), ids(backup_env)) == (
+    assert (
+        backup_env.unfinished("orders"),
+        backup_env.unfinished("mails"),
+        get_loss_ids(backup_env),
+    ) == (
         30,
         0,
         [mails],
@@ -68,7 +72,7 @@ def test_restores_one_loss_and_acknowledges_the_other(backup_env):
 @pytest.mark.slow
 @embedded
 def test_restores_all_losses_with_one_json_document(backup_env):
-    orders, mails = ids(backup_env)
+    orders, mails = get_loss_ids(backup_env)
     with backup_env.backed_up():
         assert "error[usage.not_agreed]" in restore(backup_env, "--loss", "all").stderr
         process = restore(backup_env, "--loss", "all", "--yes", "--json")
@@ -90,7 +94,9 @@ def test_reports_a_parent_that_can_never_run_until_it_is_acknowledged(backup_env
         process = restore(backup_env, "--loss", "all", "--yes")
     assert process.returncode == 0, process.stderr
     assert "1 parent job (orders parent) can never run" in process.stdout
-    assert restores.stuck(backup_env.store) == (Stuck("parent", Queue("bull", "orders"), "parent"),)
+    assert restores.load_stuck(backup_env.store) == (
+        StuckItem("parent", Queue("bull", "orders"), "parent"),
+    )
     assert [job["id"] for job in backup_env.status()["stuck"]] == ["parent"]
     status = sturdis("archive", "status", backup_env.url, backup_env.address)
     assert (status.returncode, "can never run" in status.stdout) == (1, True)
@@ -117,8 +123,8 @@ def test_loss_excludes_other_selections(tmp_path, options):
 def test_counts_unfinished_jobs_as_the_list_does():
     queue = Queue("bull", "mails")
     jobs = Counter({(queue, "waiting"): 5, (queue, "failed"): 3, (queue, "completed"): 7})
-    outcome = Outcome(queue, jobs=Counter(interrupted=2), held_back=1)
-    counts = Counts.from_plan(Plan(Saved(), jobs), [outcome])
+    outcome = QueueRestoreOutcome(queue, jobs=Counter(interrupted=2), held_back=1)
+    counts = RestoreJobCounts.from_plan(JobRestorePlan(ExportSummary(), jobs), [outcome])
     assert (counts.headline_count, counts.extra_count) == (6, 9)
     assert counts.format_table(5).split() == [
         "QUEUE",

@@ -22,8 +22,8 @@ from tests.support import SUPPORT, preloaded
 from tests.support.faults import url_of
 from tests.support.running import STURDIS, sturdis
 from tests.support.servers import start_server
-from tests.support.snapshots import normalized
-from tests.support.terminals import on_a_terminal, remaining, widths
+from tests.support.snapshots import normalize_output
+from tests.support.terminals import measure_lines, run_in_terminal, strip_erased_lines
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node"), pytest.mark.slow]
 
@@ -67,7 +67,7 @@ INCREMENT = b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\n1\r\n"
 
 
 @contextmanager
-def scene(folder):
+def prepare_screens(folder):
     """Yield a function that returns a screen's arguments, after preparing what it shows."""
     settings = ("--appendonly", "yes", "--maxmemory", "100mb", "--bind", "127.0.0.1")
     aof = folder / "damaged/appendonlydir"
@@ -90,7 +90,7 @@ def scene(folder):
         yield arguments
 
 
-def comparable(text):
+def normalize_screen(text):
     """Return the lines of a screen. Sizes vary, and with them the padding and order of theirs."""
     lines = text.split("\n")
     sized = sorted(" ".join(line.split()) for line in lines if "SIZE" in line)
@@ -99,7 +99,7 @@ def comparable(text):
 
 def test_screens_match_their_snapshots(tmp_path):
     screens = {}
-    with scene(tmp_path) as arguments:
+    with prepare_screens(tmp_path) as arguments:
         for name, line in SCREENS.items():
             result = subprocess.run(
                 [preloaded.get_script_directory() / "sturdis", *arguments(name)],
@@ -107,29 +107,33 @@ def test_screens_match_their_snapshots(tmp_path):
                 stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
                 env=os.environ | {"COLUMNS": "80"},
             )  # fmt: skip
-            screens[f"{name}.txt"] = f"$ sturdis {line}\n{normalized(result.stdout, tmp_path)}"
+            screens[f"{name}.txt"] = (
+                f"$ sturdis {line}\n{normalize_output(result.stdout, tmp_path)}"
+            )
     if os.environ.get("UPDATE_SCREENS"):
         for name, text in screens.items():
             (SNAPSHOTS / name).write_text(text)
     assert sorted(path.name for path in SNAPSHOTS.glob("*.txt")) == sorted(screens)
     for name, text in screens.items():
-        assert comparable(text) == comparable((SNAPSHOTS / name).read_text()), name
+        assert normalize_screen(text) == normalize_screen((SNAPSHOTS / name).read_text()), name
 
 
 @pytest.mark.parametrize("columns", [80, pytest.param(120, marks=pytest.mark.thorough)])
 def test_screens_fit_the_terminal(tmp_path, columns):
     too_wide = {}
-    with scene(tmp_path) as arguments:
+    with prepare_screens(tmp_path) as arguments:
         for name, line in SCREENS.items():
-            _status, written = on_a_terminal(
+            _status, written = run_in_terminal(
                 [*STURDIS, *arguments(name)], columns=columns, cwd=tmp_path
             )
             if pictures := os.environ.get("SCREEN_PICTURES"):
-                save_pictures(f"$ sturdis {line}\n{remaining(written)}", columns, pictures, name)
+                save_pictures(
+                    f"$ sturdis {line}\n{strip_erased_lines(written)}", columns, pictures, name
+                )
             # Commands, code and paths are never broken, because they are copied.
             too_wide[name] = [
                 text
-                for text, width in widths(written).items()
+                for text, width in measure_lines(written).items()
                 if width > columns
                 and name != "connect"
                 and not re.search(r"^ +sturdis |/\S{30}", text)

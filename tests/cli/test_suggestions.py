@@ -8,7 +8,7 @@ import shlex
 import pytest
 
 from sturdis.cli import main
-from sturdis.cli.shared.usage import usages
+from sturdis.cli.shared.usage import load_usage_entries
 from tests.support.cli_commands import COMMANDS
 from tests.support.faults import url_of
 from tests.support.running import sturdis
@@ -18,14 +18,14 @@ TASKS = [path.split()[1] for path in COMMANDS if path.startswith("queues ")]
 URL = "redis://127.0.0.1:1"
 
 
-def refusal(capsys, line):
+def get_error(capsys, line):
     status = main.run([*shlex.split(line), "--json"])
     error = json.loads(capsys.readouterr().out)["error"]
     assert status == error["exit"]
     return error
 
 
-def typos(word, seed):
+def generate_typos(word, seed):
     """Yield the word with two letters swapped, one missing, and one doubled."""
     index = random.Random(seed).randrange(1, len(word) - 1)  # noqa: S311
     yield word[:index] + word[index + 1] + word[index] + word[index + 2 :]
@@ -38,25 +38,25 @@ def typos(word, seed):
 @pytest.mark.parametrize("task", TASKS)
 @pytest.mark.parametrize("line", ["{} mails", f"{{}} --target {URL}", f"{URL} {{}}", f"{{}} {URL}"])
 def test_a_typo_after_queues_suggests_the_subcommand(capsys, task, line):
-    for typo in {typo for seed in range(3) for typo in typos(task, seed)} - set(TASKS):
-        error = refusal(capsys, f"queues {line.format(typo)}")
+    for typo in {typo for seed in range(3) for typo in generate_typos(task, seed)} - set(TASKS):
+        error = get_error(capsys, f"queues {line.format(typo)}")
         assert error["code"] == "usage"
         assert f"\n  sturdis queues {task} --help" in error["do"], typo
 
 
 @pytest.mark.pure
 def test_a_queue_after_queues_suggests_show_without_the_password(capsys):
-    error = refusal(capsys, "queues mails --target redis://app:secret@db:6380")
+    error = get_error(capsys, "queues mails --target redis://app:secret@db:6380")
     assert error["do"].endswith("  sturdis queues show redis://app@db:6380 --password-file - mails")
     assert "secret" not in str(error)
-    assert refusal(capsys, "queues mails --context prod")["do"].endswith("--context prod mails")
-    assert "secret" not in str(refusal(capsys, "queues db:secret"))
+    assert get_error(capsys, "queues mails --context prod")["do"].endswith("--context prod mails")
+    assert "secret" not in str(get_error(capsys, "queues db:secret"))
 
 
 @pytest.mark.pure
 def test_a_lone_word_that_is_no_host_keeps_its_code_and_gets_a_suggestion(capsys):
     # Names under .invalid are reserved, and never resolve.
-    error = refusal(capsys, "queues mails.invalid")
+    error = get_error(capsys, "queues mails.invalid")
     assert error["code"] == "target.unreachable"
     assert "\n  sturdis queues show mails.invalid\n" in error["do"]
 
@@ -64,7 +64,7 @@ def test_a_lone_word_that_is_no_host_keeps_its_code_and_gets_a_suggestion(capsys
 @pytest.mark.pure
 @pytest.mark.parametrize("word", ["localhost:1", "1"])
 def test_a_word_with_a_port_is_still_an_address(capsys, word):
-    error = refusal(capsys, f"queues {word}")
+    error = get_error(capsys, f"queues {word}")
     assert error["code"] == "target.unreachable"
     assert error["what"].endswith(" redis://localhost:1")
 
@@ -102,9 +102,9 @@ def test_connection_options_get_the_equivalent_url(capsys, line, suggested):
 @pytest.mark.pure
 @pytest.mark.parametrize("path", [path for path in COMMANDS if path != "cli"])
 def test_an_option_that_changes_data_is_never_suggested(capsys, path):
-    unsafe = {*usages()[path].changing.split(), "--yes", "--no-export"}
+    unsafe = {*load_usage_entries()[path].changing.split(), "--yes", "--no-export"}
     for option in ("--host", "--hostname", *(f"{name}x" for name in unsafe)):
-        error = refusal(capsys, f"{path} {option}")
+        error = get_error(capsys, f"{path} {option}")
         mentioned = re.findall(r"--[\w-]+", " ".join((error["what"], error["why"], error["do"])))
         assert not unsafe & set(mentioned), option
 
@@ -114,7 +114,7 @@ def test_an_option_that_changes_data_is_never_suggested(capsys, path):
     "line", ["doctor", "verify", "queues", "queues retry mails", "probe mails"]
 )
 def test_without_an_address_the_error_says_how_to_pass_one(capsys, line):
-    error = refusal(capsys, line)
+    error = get_error(capsys, line)
     assert error["code"] == "target.none"
     assert "redis://localhost:6379" in error["do"]
     assert "REDIS_URL" in error["why"]

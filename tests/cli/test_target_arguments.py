@@ -23,7 +23,7 @@ WITH_TARGET = [
 ]
 
 
-def parsed(verb, line):
+def parse_args(verb, line):
     parent = click.Context(group, obj=Output(), help_option_names=["-h", "--help"])
     return COMMANDS[verb].make_context(verb, shlex.split(line), parent).params
 
@@ -36,14 +36,14 @@ def test_every_verb_takes_its_target_as_an_argument_and_as_an_option(verb):
     )
     if verb == "queues export":
         rest = f"--output file {rest}"
-    expected = parsed(verb, f"--target {AT} {rest}")
+    expected = parse_args(verb, f"--target {AT} {rest}")
     assert expected["target"] == AT
-    assert parsed(verb, f"{AT} {rest}").keys() == expected.keys()
-    assert parsed(verb, f"{AT} {rest}")["target"] == AT
-    assert parsed(verb, f"{rest} {AT}")["target"] == (None if verb == "cli" else AT)
+    assert parse_args(verb, f"{AT} {rest}").keys() == expected.keys()
+    assert parse_args(verb, f"{AT} {rest}")["target"] == AT
+    assert parse_args(verb, f"{rest} {AT}")["target"] == (None if verb == "cli" else AT)
     for line in (f"{AT} --target redis://other {rest}", f"--target {AT} --target=other {rest}"):
         with pytest.raises(UsageError, match="more than one address"):
-            parsed(verb, line)
+            parse_args(verb, line)
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_every_verb_takes_its_target_as_an_argument_and_as_an_option(verb):
     ],
 )
 def test_only_an_unambiguous_argument_is_the_target(verb, line, target, others):
-    assert parsed(verb, line).items() >= {"target": target, **others}.items()
+    assert parse_args(verb, line).items() >= {"target": target, **others}.items()
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_only_an_unambiguous_argument_is_the_target(verb, line, target, others):
 )  # fmt: skip
 def test_options_that_name_a_server_are_refused_after_a_redis_command(option):
     with pytest.raises(UsageError, match="must come before the Redis command"):
-        parsed("cli", f"del key {option}")
+        parse_args("cli", f"del key {option}")
 
 
 @pytest.mark.parametrize(
@@ -86,11 +86,11 @@ def test_options_that_name_a_server_are_refused_after_a_redis_command(option):
 @pytest.mark.parametrize(("verb", "rest"), [("probe", "mails"), ("copy", ""), ("cli", "ping")])
 def test_mistyped_address_does_not_select_the_default_server(verb, rest, word):
     with pytest.raises(UsageError, match="looks like an address") as exc_info:
-        parsed(verb, f"{word} {rest}")
+        parse_args(verb, f"{word} {rest}")
     assert "s3cr3t" not in str(vars(exc_info.value))
-    assert parsed(verb, f"-- {word} {rest}")["target"] is None
+    assert parse_args(verb, f"-- {word} {rest}")["target"] is None
 
 
 def test_address_is_not_treated_as_a_key_to_delete():
     with pytest.raises(UsageError, match="must come before the Redis command"):
-        parsed("cli", f"del key {AT}")
+        parse_args("cli", f"del key {AT}")

@@ -9,7 +9,7 @@ import pytest
 from sturdis.cli.shared import screen, tables, terminal
 from tests.support.running import STURDIS
 from tests.support.servers import start_server
-from tests.support.terminals import COLOR, on_a_terminal, remaining, widths
+from tests.support.terminals import COLOR, measure_lines, run_in_terminal, strip_erased_lines
 
 PRELUDE = """
 import itertools, sys, threading
@@ -36,7 +36,7 @@ HOSTILE = (
 
 
 def run(script, **options):
-    status, written = on_a_terminal([sys.executable, "-c", PRELUDE + script], **options)
+    status, written = run_in_terminal([sys.executable, "-c", PRELUDE + script], **options)
     assert status == 0, written
     return written
 
@@ -46,11 +46,13 @@ def run(script, **options):
 def test_doctor_shows_progress_and_wraps_its_report(tmp_path):
     with start_server(tmp_path) as server:
         url = f"redis://127.0.0.1:{server.port}"
-        status, written = on_a_terminal([*STURDIS, "doctor", "-v", url], columns=60)
+        status, written = run_in_terminal([*STURDIS, "doctor", "-v", url], columns=60)
     assert status in {0, 1, 3}
-    assert "persistence.appendonly" in remaining(written)
-    assert "\r" not in remaining(written)
-    assert all(width <= 60 for line, width in widths(written).items() if "sturdis" not in line)
+    assert "persistence.appendonly" in strip_erased_lines(written)
+    assert "\r" not in strip_erased_lines(written)
+    assert all(
+        width <= 60 for line, width in measure_lines(written).items() if "sturdis" not in line
+    )
 
 
 @pytest.mark.slow
@@ -81,7 +83,7 @@ with progress.spinner("Working"):
     for number in itertools.takewhile(lambda _: not typed.wait(0.01), itertools.count()):
         output.text(f"line {number}", err=bool(number % 2))
 """
-    lines = remaining(run(script, answers=[("(?s)(Working.*){5}", "\n")])).splitlines()
+    lines = strip_erased_lines(run(script, answers=[("(?s)(Working.*){5}", "\n")])).splitlines()
     assert lines == [f"line {number}" for number in range(len(lines))]
 
 
@@ -96,7 +98,7 @@ with progress.spinner("Working"):
         output.error(error)
 """
     written = run(script, answers=[(r"\[y/N\]: ", "n\n")])
-    assert remaining(written) == "Continue? [y/N]: n\nCancelled. Nothing was changed.\n"
+    assert strip_erased_lines(written) == "Continue? [y/N]: n\nCancelled. Nothing was changed.\n"
 
 
 @pytest.mark.slow
@@ -115,13 +117,13 @@ for text in {HOSTILE!r}:
     plain = COLOR.sub("", written)
     assert not re.search("[\x1b\x07\r\u202e]", plain)
     assert all(f"Name  {text}\n" in plain for text in (r"\x1b[31m", "[red]", "[/]", ":smile:"))
-    assert max(widths(written).values()) <= 80
+    assert max(measure_lines(written).values()) <= 80
 
 
 @pytest.mark.slow
 def test_help_has_colored_headings_only_on_a_terminal():
-    _status, colored = on_a_terminal([*STURDIS, "queues", "retry", "--help"])
-    _status, plain = on_a_terminal([*STURDIS, "queues", "retry", "--help"], NO_COLOR="1")
+    _status, colored = run_in_terminal([*STURDIS, "queues", "retry", "--help"])
+    _status, plain = run_in_terminal([*STURDIS, "queues", "retry", "--help"], NO_COLOR="1")
     assert "\x1b[1;32mExamples:\x1b[0m" in colored
     assert COLOR.sub("", colored) == plain
 
@@ -137,14 +139,16 @@ def test_a_table_fits_the_width_and_loses_no_character(seed):
 
     rows = [[text(60), str(rng.randrange(10**6)), text(200)] for _ in range(4)]
     width = rng.randrange(40, 120)
-    lines = "\n".join(tables.render(rows, is_right, width, screen.GAP))
-    assert max(widths(lines).values()) <= width
+    lines = "\n".join(tables.render(rows, is_right, width, screen.COLUMN_GAP))
+    assert max(measure_lines(lines).values()) <= width
     assert sorted("".join(lines.split())) == sorted("".join("".join(map("".join, rows)).split()))
 
 
 @pytest.mark.pure
 def test_a_cell_cannot_add_a_row():
-    table = terminal.unpainted(screen.table(["queue", "jobs"], [["a\nb", "7"]], right=["jobs"]))
+    table = terminal.strip_styles(
+        screen.format_table(["queue", "jobs"], [["a\nb", "7"]], right=["jobs"])
+    )
     assert table == "QUEUE  JOBS\na\\nb      7"
 
 
@@ -161,4 +165,4 @@ def test_a_cell_cannot_add_a_row():
     ],
 )
 def test_a_command_in_advice_stands_alone(fix, expected):
-    assert terminal.unpainted(screen.advice(fix, "Fix:")) == expected
+    assert terminal.strip_styles(screen.format_advice(fix, "Fix:")) == expected

@@ -1,4 +1,4 @@
-"""`monitoring.watch.name` can be in any script, but cannot control how a message is shown."""
+"""`monitoring.watch.deployment_name` can be in any script, but cannot control how a message is shown."""
 
 import json
 
@@ -11,7 +11,7 @@ from tests.support.running import sturdis
 pytestmark = pytest.mark.pure
 
 
-def rendered(folder, name):
+def render_with_name(folder, name):
     spec = {
         "profile": "full",
         "tools": {"image": "example.com/sturdis:1"},
@@ -27,7 +27,7 @@ def rendered(folder, name):
     "name", ["Shop (EU)", "Büro", "本番・注文", "магазин", "नया", "می‌خانه", "🛒 shop"]
 )
 def test_accepts_any_script(tmp_path, name):
-    result, fits_schema = rendered(tmp_path, name)
+    result, fits_schema = render_with_name(tmp_path, name)
     assert (result.returncode, fits_schema) == (0, True), result.stderr
     (watcher,) = (
         manifest
@@ -42,6 +42,6 @@ def test_accepts_any_script(tmp_path, name):
     "name", ["-x", "a\nb", "a\u202eb", "a\u2028b", "a\x85b", "$HOME", "<!here>"]
 )
 def test_refuses_controls_and_markup(tmp_path, name):
-    result, fits_schema = rendered(tmp_path, name)
+    result, fits_schema = render_with_name(tmp_path, name)
     assert (result.returncode, fits_schema) == (2, False)
     assert result.stderr.startswith("error[spec.invalid]")

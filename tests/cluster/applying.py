@@ -17,16 +17,16 @@ from tests.support.running import STURDIS, sturdis
 from tests.support.servers import wait_until
 
 REDIS = "redis:8.0.2"
-PATIENCE = "120"
+READY_WAIT_SECONDS = "120"
 """How long to wait for a healthy deployment to become ready."""
-BEFORE_THE_WAIT = 300
+APPLY_TIMEOUT_SECONDS = 300
 """Seconds that planning and the steps may take on a busy machine."""
-GIVE_UP = "15"
+FAILURE_WAIT_SECONDS = "15"
 """How long to wait for a broken deployment, so that the cluster can report the cause."""
 
 
 @dataclass(frozen=True)
-class Applying:
+class ApplyRunner:
     """A spec, and the namespace that it is applied to."""
 
     cluster: Cluster
@@ -50,7 +50,7 @@ class Applying:
         """Load the current config file."""
         return load.load_spec(self.folder / "sturdis.yaml")
 
-    def command(self, *args: str, wait: str = PATIENCE, context: str = "") -> list[str]:
+    def command(self, *args: str, wait: str = READY_WAIT_SECONDS, context: str = "") -> list[str]:
         where = ("--context", context or self.cluster.context, "--wait", wait)
         return ["apply", "--spec", str(self.folder / "sturdis.yaml"), *where, *args]
 
@@ -59,7 +59,7 @@ class Applying:
     ) -> subprocess.CompletedProcess[str]:
         """Apply the current config and return the completed process."""
         file = str(kubeconfig or self.cluster.kubeconfig)
-        seconds = float(kwargs.get("wait", PATIENCE)) + BEFORE_THE_WAIT
+        seconds = float(kwargs.get("wait", READY_WAIT_SECONDS)) + APPLY_TIMEOUT_SECONDS
         env = {**os.environ, "KUBECONFIG": file}
         return sturdis(*self.command(*args, **kwargs), env=env, timeout=seconds)
 
@@ -109,7 +109,7 @@ class Applying:
         return self.kubectl("exec", "redis-0", "-c", "redis", "--", "redis-cli", *args).strip()
 
 
-def changed(report: dict[str, Any]) -> dict[str, str]:
+def get_changes(report: dict[str, Any]) -> dict[str, str]:
     """Return the action taken for each changed object."""
     same = {"unchanged", "keep", "skip"}
     return {
@@ -117,7 +117,7 @@ def changed(report: dict[str, Any]) -> dict[str, str]:
     }
 
 
-def commands_in(advice: str) -> list[str]:
+def extract_commands(advice: str) -> list[str]:
     """Return the commands in the advice of an error: each is indented, on a line of its own."""
     return [line.strip() for line in advice.splitlines() if line.startswith("  ")]
 
@@ -127,7 +127,7 @@ def plan_rows(printed: str) -> list[str]:
     return [" ".join(line.split()) for line in printed.splitlines()]
 
 
-def typed(command: str, folder: Path) -> subprocess.CompletedProcess[str]:
+def run_in_shell(command: str, folder: Path) -> subprocess.CompletedProcess[str]:
     """Run a command line in a shell, as if a user had pasted it."""
     cluster = clusters.find()
     assert isinstance(cluster, Cluster), cluster

@@ -8,13 +8,13 @@ import socketserver
 import ssl
 import threading
 
-from sturdis.access.connect.server import reach
+from sturdis.access.connect.server import open_server
 from sturdis.data.archive import run as archive
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model.replies import ErrorReply
 from sturdis.model.target import ClusterRequest
 from tests.cluster import deployments
-from tests.cluster.deployments import Deployed
+from tests.cluster.deployments import RunningDeployment
 from tests.cluster.machine.images import STURDIS
 from tests.support.buckets import BUCKET
 from tests.support.servers import wait_until
@@ -28,14 +28,14 @@ tools: {{image: "{STURDIS}"}}
 PODS = ("redis-0", "redis-1", "redis-2")
 
 
-def prove_now(archived: Deployed) -> None:
+def run_restore_test(archived: RunningDeployment) -> None:
     """Trigger the nightly restore test and wait for it to complete."""
     archived.kubectl("create", "job", "now", "--from=cronjob/redis-proof")
     archived.kubectl("wait", "job/now", "--for=condition=Complete", "--timeout=180s")
 
 
 @contextlib.contextmanager
-def behind_tls(bucket, authority):
+def start_tls_proxy(bucket, authority):
     """Yield the URL of a proxy that serves the bucket with a certificate of a private CA."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*authority.certificate("s3", bucket.host))
@@ -61,15 +61,15 @@ def behind_tls(bucket, authority):
 
 
 @contextlib.contextmanager
-def archived(cluster, bucket, folder, more, pods):
+def deploy_with_backup(cluster, bucket, folder, more, pods):
     """Yield a deployment with a service account, whose pods reach the bucket over TLS."""
     authority = Authority(folder / "authority")
     with contextlib.ExitStack() as stack:
-        endpoint = stack.enter_context(behind_tls(bucket, authority))
+        endpoint = stack.enter_context(start_tls_proxy(bucket, authority))
         keys = f"serviceAccount: backup, caSecret: ca, endpoint: '{endpoint}', secret:"
         lines = (SPEC % f"of-{len(pods)}").replace("secret:", keys) + more
         how = {"lines": lines, "password": True, "ready": False}
-        deployment = stack.enter_context(deployments.deployed(cluster, folder, **how))
+        deployment = stack.enter_context(deployments.temporary_deployment(cluster, folder, **how))
         args = [f"--from-literal={name}={value}" for name, value in bucket.environ().items()]
         deployment.kubectl("create", "secret", "generic", "bucket", *args)
         deployment.kubectl(
@@ -85,7 +85,7 @@ def call(deployed, *commands):
     request, replies = ClusterRequest(deployed.cluster.context, None), []
 
     def is_answered():
-        with contextlib.suppress(SturdisError), reach(request, deployed.spec) as server:
+        with contextlib.suppress(SturdisError), open_server(request, deployed.spec) as server:
             with server.link() as conn:
                 replies[:] = conn.call_all(commands)
             return not any(isinstance(reply, ErrorReply) for reply in replies)

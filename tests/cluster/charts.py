@@ -16,7 +16,7 @@ NO_VOLUME = [{"name": "data", "emptyDir": {}}]
 Manifest = dict[str, Any]
 
 
-def _named(name: str, component: str = "") -> Manifest:
+def _build_labels(name: str, component: str = "") -> Manifest:
     """Return the labels that charts select by."""
     labels = {"app.kubernetes.io/name": name, "app.kubernetes.io/instance": RELEASE}
     return labels | ({"app.kubernetes.io/component": component} if component else {})
@@ -46,7 +46,7 @@ def valkey_helm() -> list[Manifest]:
 
     Its configuration is written at each start, to a file that the server can change.
     """
-    name, labels = f"{RELEASE}-valkey", _named("valkey")
+    name, labels = f"{RELEASE}-valkey", _build_labels("valkey")
     write = "mkdir -p /data/conf && echo 'protected-mode no\ndir /data' > /data/conf/valkey.conf"
     ready = {"exec": {"command": ["sh", "-c", "valkey-cli ping"]}, "periodSeconds": 1}
     server = pods.container(
@@ -69,9 +69,9 @@ def bitnami(password: str, certificate: str) -> list[Manifest]:
     name, secret = f"{RELEASE}-redis", {"redis-password": password}
     headless = f"{name}-headless"
     manifests = [
-        _object("Secret", name, _named("redis"), stringData=secret),
-        _service(f"{name}-master", _named("redis", "master"), "tcp-redis", "redis"),
-        _service(headless, _named("redis"), "tcp-redis", "redis", clusterIP="None"),
+        _object("Secret", name, _build_labels("redis"), stringData=secret),
+        _service(f"{name}-master", _build_labels("redis", "master"), "tcp-redis", "redis"),
+        _service(headless, _build_labels("redis"), "tcp-redis", "redis", clusterIP="None"),
     ]
     for component, copies in (("master", ""), ("replica", f"--replicaof {name}-master 6379")):
         key = {"secretKeyRef": {"name": name, "key": "redis-password"}}
@@ -90,27 +90,27 @@ def bitnami(password: str, certificate: str) -> list[Manifest]:
             volumeMounts=[DATA, {"name": "certs", "mountPath": "/certs"}],
         )  # fmt: skip
         volumes = [*NO_VOLUME, {"name": "certs", "secret": {"secretName": certificate}}]
-        labels = _named("redis", component)
+        labels = _build_labels("redis", component)
         of = f"{name}-{'master' if component == 'master' else 'replicas'}"
         pod = pods.spec(server, volumes=volumes)
         manifests.append(_workload("StatefulSet", of, labels, pod, serviceName=headless))
     return manifests
 
 
-IN_HA = """\
+HA_SCRIPT_PREFIX = """\
 index=${HOSTNAME##*-}
 address() { eval "echo \\$QUEUE_REDIS_HA_ANNOUNCE_${1}_SERVICE_HOST"; }
 mine=$(address "$index")
 """
 """The shared preamble of the redis-ha container scripts."""
 
-SERVER_IN_HA = """\
+HA_SERVER_SCRIPT = """\
 set -- --replica-announce-ip "$mine" --min-replicas-to-write 1 --min-replicas-max-lag 5
 [ "$index" = 0 ] || set -- "$@" --replicaof "$(address 0)" 6379
 exec redis-server --protected-mode no --dir /data --maxmemory-policy volatile-lru "$@"
 """
 
-SENTINEL_IN_HA = """\
+HA_SENTINEL_SCRIPT = """\
 for number in 0 1 2; do
   until redis-cli -h "$(address "$number")" ping > /dev/null; do sleep 1; done
 done
@@ -125,7 +125,7 @@ exec redis-sentinel /data/sentinel.conf
 """
 """Waits for all servers, because a refused connection can make Sentinel spin forever."""
 
-FIX_IN_HA = """\
+HA_SPLIT_BRAIN_SCRIPT = """\
 while sleep 2; do
   master=$(redis-cli -p 26379 sentinel get-master-addr-by-name mymaster | head -n 1)
   [ "$master" != "$mine" ] || redis-cli role | grep -q master || redis-cli shutdown
@@ -152,13 +152,13 @@ def redis_ha() -> list[Manifest]:
         manifests.append(_object("Service", f"{name}-announce-{number}", labels, spec=own))
     containers = [
         pods.container(
-            part, REDIS, "sh", "-c", IN_HA + script,
+            part, REDIS, "sh", "-c", HA_SCRIPT_PREFIX + script,
             ports=[{"name": part, "containerPort": port}] if port else [], volumeMounts=[DATA],
         )
         for part, script, port in (
-            ("redis", SERVER_IN_HA, 6379),
-            ("sentinel", SENTINEL_IN_HA, 26379),
-            ("split-brain-fix", FIX_IN_HA, 0),
+            ("redis", HA_SERVER_SCRIPT, 6379),
+            ("sentinel", HA_SENTINEL_SCRIPT, 26379),
+            ("split-brain-fix", HA_SPLIT_BRAIN_SCRIPT, 0),
         )
     ]  # fmt: skip
     pod = pods.spec(*containers, volumes=NO_VOLUME)

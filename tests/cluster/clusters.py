@@ -19,16 +19,18 @@ from lightkube.models.meta_v1 import ObjectMeta
 from lightkube.resources.apps_v1 import StatefulSet
 from lightkube.resources.core_v1 import Namespace, PersistentVolume
 
-from sturdis.access.kubernetes.kubeconfig import choose
+from sturdis.access.kubernetes.kubeconfig import load_lightkube_config
 from tests.cluster.machine import places
 
-ASKED_FOR = "STURDIS_TEST_CLUSTER"
+OPT_IN_ENV_VAR = "STURDIS_TEST_CLUSTER"
 """Set to 1 by `make test-cluster` to allow tests to use the user's cluster."""
-OWN_LABEL = "sturdis-test"
+TEST_NAMESPACE_LABEL = "sturdis-test"
 """Marks test namespaces. Unlabeled namespaces are never deleted from a user's cluster."""
 NODE_SELECTOR = "scheduler.alpha.kubernetes.io/node-selector"
-WAIT = "90s"
-TURN, GATE = (Path(tempfile.gettempdir(), f"sturdis-cluster.{name}") for name in ("turn", "gate"))
+WAIT_TIMEOUT = "90s"
+CLUSTER_LOCK_FILE, GATE_LOCK_FILE = (
+    Path(tempfile.gettempdir(), f"sturdis-cluster.{name}") for name in ("turn", "gate")
+)
 
 
 @dataclass(frozen=True)
@@ -75,7 +77,7 @@ class Cluster:
         listed = {"apiVersion": "v1", "kind": "List", "items": list(objects)}
         self.kubectl("apply", "-n", namespace, "-f", "-", given=json.dumps(listed))
 
-    def wait_ready(self, namespace: str, *pods: str, timeout: str = WAIT) -> None:
+    def wait_ready(self, namespace: str, *pods: str, timeout: str = WAIT_TIMEOUT) -> None:
         """Wait until the pods exist and are ready."""
         names = [f"pod/{pod}" for pod in pods]
         self.kubectl("wait", "-n", namespace, *names, "--for=create", f"--timeout={timeout}")
@@ -96,8 +98,8 @@ class Cluster:
         """
         self._wait_until_free(name)
         if create:
-            pool = {NODE_SELECTOR: f"{places.POOL}={self.pool}"} if self.pool else None
-            meta = ObjectMeta(name=name, labels={OWN_LABEL: "1"}, annotations=pool)
+            pool = {NODE_SELECTOR: f"{places.POOL_LABEL}={self.pool}"} if self.pool else None
+            meta = ObjectMeta(name=name, labels={TEST_NAMESPACE_LABEL: "1"}, annotations=pool)
             with self.api() as api:
                 api.create(Namespace(metadata=meta))
         try:
@@ -107,7 +109,7 @@ class Cluster:
 
     def api(self) -> Client:
         """Return an API client, which avoids kubectl's 70 ms startup time."""
-        return Client(choose(self.context))
+        return Client(load_lightkube_config(self.context))
 
     def _wait_until_free(self, name: str) -> None:
         with self.api() as api:
@@ -115,7 +117,7 @@ class Cluster:
         if not namespaces:
             return
         meta = namespaces[0].to_dict()["metadata"]
-        is_ours = self.node_faults or OWN_LABEL in meta.get("labels", {})
+        is_ours = self.node_faults or TEST_NAMESPACE_LABEL in meta.get("labels", {})
         is_ours = is_ours or "deletionTimestamp" in meta
         assert is_ours, f"the namespace {name} is there already, and no test made it"
         self._remove(name)
@@ -127,16 +129,16 @@ class Cluster:
         with self.api() as api:
             for volume in (resource.to_dict() for resource in api.list(PersistentVolume)):
                 if volume["spec"].get("claimRef", {}).get("namespace") == name:
-                    with _unless_gone():
+                    with _ignore_not_found():
                         api.patch(PersistentVolume, volume["metadata"]["name"], policy)
             # Otherwise the controller keeps trying to recreate the deleted pods.
             api.deletecollection(StatefulSet, namespace=name)
-            with _unless_gone():
+            with _ignore_not_found():
                 api.delete(Namespace, name)
 
 
 @contextlib.contextmanager
-def _unless_gone() -> Iterator[None]:
+def _ignore_not_found() -> Iterator[None]:
     try:
         yield
     except ApiError as error:
@@ -145,9 +147,9 @@ def _unless_gone() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def turn(*, alone: bool) -> Iterator[None]:
+def acquire_cluster_lock(*, alone: bool) -> Iterator[None]:
     """Hold a shared lock, or an exclusive lock for tests that change the whole cluster."""
-    with TURN.open("w") as held, GATE.open("w") as gate:
+    with CLUSTER_LOCK_FILE.open("w") as held, GATE_LOCK_FILE.open("w") as gate:
         fcntl.flock(gate, fcntl.LOCK_EX)  # keeps shared locks from starving an exclusive one
         fcntl.flock(held, fcntl.LOCK_EX if alone else fcntl.LOCK_SH)
         fcntl.flock(gate, fcntl.LOCK_UN)
@@ -159,21 +161,21 @@ def find() -> Cluster | str:
     """Return the test cluster, or the reason why it is unavailable."""
     named = os.environ.get("KUBECONFIG", "")
     if named and Path(named) != places.KUBECONFIG:
-        return _of_the_user(Path(named))
-    return _own()
+        return _find_user_cluster(Path(named))
+    return _find_local_cluster()
 
 
-def _own() -> Cluster | str:
-    if not places.UP.exists():
+def _find_local_cluster() -> Cluster | str:
+    if not places.READY_MARKER.exists():
         return "no cluster runs here (make cluster)"
     if not os.access(places.KUBECONFIG, os.R_OK):
         return f"{places.KUBECONFIG} is for its owner alone (run as root)"
     kubectl = str(places.COMMANDS / "kubectl")
-    return _answering(Cluster(places.KUBECONFIG, places.CONTEXT, kubectl, node_faults=True))
+    return _check_reachable(Cluster(places.KUBECONFIG, places.CONTEXT, kubectl, node_faults=True))
 
 
-def _of_the_user(kubeconfig: Path) -> Cluster | str:
-    if os.environ.get(ASKED_FOR) != "1":
+def _find_user_cluster(kubeconfig: Path) -> Cluster | str:
+    if os.environ.get(OPT_IN_ENV_VAR) != "1":
         return "KUBECONFIG names a cluster of yours (make test-cluster runs on it)"
     kubectl = shutil.which("kubectl")
     if kubectl is None:
@@ -182,17 +184,17 @@ def _of_the_user(kubeconfig: Path) -> Cluster | str:
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     if result.returncode:
         return f"{kubeconfig} names no current context"
-    return _answering(Cluster(kubeconfig, result.stdout.strip(), kubectl, node_faults=False))
+    return _check_reachable(Cluster(kubeconfig, result.stdout.strip(), kubectl, node_faults=False))
 
 
-def _answering(cluster: Cluster) -> Cluster | str:
+def _check_reachable(cluster: Cluster) -> Cluster | str:
     result = cluster.try_kubectl("get", "--raw", "/readyz", "--request-timeout=5s")
     if result.returncode:
         return f"the context {cluster.context} does not answer: {result.stderr.strip()[-200:]}"
     return cluster
 
 
-def missing() -> str:
+def get_skip_reason() -> str:
     """Return why no cluster is available, or an empty string if there is one."""
     cluster = find()
     return cluster if isinstance(cluster, str) else ""

@@ -20,7 +20,7 @@ TEST_SECONDS = 600
 
 def pytest_sessionstart() -> None:
     # If cluster tests were requested explicitly, fail instead of skipping them all.
-    if os.environ.get(clusters.ASKED_FOR) == "1" and (reason := clusters.missing()):
+    if os.environ.get(clusters.OPT_IN_ENV_VAR) == "1" and (reason := clusters.get_skip_reason()):
         pytest.exit(f"no cluster to test on: {reason}", returncode=2)
 
 
@@ -47,7 +47,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
-    with clusters.turn(alone=item.get_closest_marker("alone") is not None):
+    with clusters.acquire_cluster_lock(alone=item.get_closest_marker("alone") is not None):
         return (yield)
 
 

@@ -31,7 +31,7 @@ alternating lines."""
 
 
 @dataclass(frozen=True)
-class Deployed:
+class RunningDeployment:
     """A running test deployment."""
 
     cluster: Cluster
@@ -110,16 +110,16 @@ class Deployed:
         not_passed = self.verify().not_passed
         assert not_passed == expected, not_passed
 
-    def verify(self, *args: str, **kwargs: Any) -> "Verified":
+    def verify(self, *args: str, **kwargs: Any) -> "VerifyResult":
         """Run `verify` on the deployment and return its result."""
         result = self.sturdis("verify", "--json", *args, **kwargs)
         assert result.returncode in {0, 1, 3}, result.stdout + result.stderr
         checks = {entry["id"]: entry for entry in json.loads(result.stdout)["checks"]}
-        return Verified(result.returncode, checks, result.stderr)
+        return VerifyResult(result.returncode, checks, result.stderr)
 
 
 @dataclass(frozen=True)
-class Verified:
+class VerifyResult:
     """The result of a `verify` run."""
 
     status: int
@@ -145,20 +145,22 @@ class Verified:
 
 
 @contextlib.contextmanager
-def deployed(
+def temporary_deployment(
     cluster: Cluster, folder: Path, *, lines: str = "", password: bool = False, ready: bool = True
-) -> Iterator[Deployed]:
+) -> Iterator[RunningDeployment]:
     """Deploy a minimal config plus `lines`, and remove the deployment on exit."""
     name = f"sturdis-{secrets.token_hex(4)}"
     with cluster.namespace(name):
-        deployment = _written(cluster, name, folder, lines, password=password)
+        deployment = _write_config(cluster, name, folder, lines, password=password)
         deployment.apply()
         if ready:
             cluster.wait_ready(name, POD)
         yield deployment
 
 
-def _written(cluster: Cluster, name: str, folder: Path, lines: str, *, password: bool) -> Deployed:
+def _write_config(
+    cluster: Cluster, name: str, folder: Path, lines: str, *, password: bool
+) -> RunningDeployment:
     file = folder / f"{name}.yaml"
     text = f"namespace: {name}\n{lines}memory: {{limit: 128Mi}}\nstorage: {{size: 1Gi}}\n"
     if "engine:" not in lines:
@@ -168,7 +170,7 @@ def _written(cluster: Cluster, name: str, folder: Path, lines: str, *, password:
         text += f"access: {{passwordSecret: {SECRET}, networkPolicy: true}}\n"
         passwords = _make_secret(cluster, name, folder)
     file.write_text(text)
-    return Deployed(cluster, name, file, passwords)
+    return RunningDeployment(cluster, name, file, passwords)
 
 
 def _make_secret(cluster: Cluster, namespace: str, folder: Path) -> tuple[str, ...]:

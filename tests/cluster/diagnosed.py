@@ -9,20 +9,20 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.deployments import POD, Deployed
+from tests.cluster.deployments import POD, RunningDeployment
 from tests.cluster.machine import processes
-from tests.cluster.machine.places import NODES, STEADY, VOLUMES
+from tests.cluster.machine.places import NODES, STABLE_POOL, VOLUMES
 
-SLOW_DISK = {"persistence.fsync", "disk.slow"}
+SLOW_DISK_FINDINGS = {"persistence.fsync", "disk.slow"}
 """Findings that can appear in any test on a busy machine."""
 
 
-OF_OTHERS = {"node.returned"}
+UNRELATED_FINDINGS = {"node.returned"}
 """Findings caused by node tests that run concurrently."""
 
 
 @dataclass(frozen=True)
-class Diagnosed:
+class DoctorResult:
     """The result of a `doctor` run."""
 
     status: int
@@ -33,7 +33,9 @@ class Diagnosed:
 
     @property
     def ids(self) -> set[str]:
-        return {finding["id"] for finding in self.findings} - SLOW_DISK - OF_OTHERS
+        return (
+            {finding["id"] for finding in self.findings} - SLOW_DISK_FINDINGS - UNRELATED_FINDINGS
+        )
 
     def find(self, name: str) -> dict[str, str]:
         """Return the finding with the given ID, asserting that it exists."""
@@ -42,12 +44,12 @@ class Diagnosed:
         return matches[0]
 
 
-def doctor(deployed: Deployed, *args: str, **kwargs: Any) -> Diagnosed:
+def doctor(deployed: RunningDeployment, *args: str, **kwargs: Any) -> DoctorResult:
     """Run `doctor` on the deployment and return its findings."""
     result = deployed.sturdis("doctor", "--json", *args, **kwargs)
     assert result.returncode in {0, 1, 3}, result.stdout + result.stderr
     report = json.loads(result.stdout)
-    return Diagnosed(
+    return DoctorResult(
         result.returncode,
         tuple(report["findings"]),
         tuple(report["unseen"]),
@@ -55,19 +57,19 @@ def doctor(deployed: Deployed, *args: str, **kwargs: Any) -> Diagnosed:
     )
 
 
-def redis(deployed: Deployed, *args: str) -> str:
+def redis(deployed: RunningDeployment, *args: str) -> str:
     """Send a command from the server's own container."""
     command = ("exec", POD, "-c", "redis", "--", "redis-cli", "--no-auth-warning", *args)
     return deployed.kubectl(*command).strip()
 
 
-def restarted(deployed: Deployed, times: int) -> None:
+def wait_for_restarts(deployed: RunningDeployment, times: int) -> None:
     """Wait until the Redis container has restarted the given number of times."""
     count = "{.status.containerStatuses[?(@.name=='redis')].restartCount}"
     deployed.kubectl("wait", f"pod/{POD}", f"--for=jsonpath={count}={times}", "--timeout=120s")
 
 
-def scale(deployed: Deployed, replicas: int) -> None:
+def scale(deployed: RunningDeployment, replicas: int) -> None:
     """Scale the StatefulSet and wait until its pod is deleted or ready."""
     deployed.kubectl("scale", "statefulset", "redis", f"--replicas={replicas}")
     if replicas:
@@ -76,20 +78,20 @@ def scale(deployed: Deployed, replicas: int) -> None:
         deployed.kubectl("wait", f"pod/{POD}", "--for=delete", "--timeout=60s")
 
 
-def volume(deployed: Deployed) -> Path:
+def get_volume_path(deployed: RunningDeployment) -> Path:
     """Return the host path of the pod's volume on the local cluster."""
     name = deployed.get("pvc", f"data-{POD}")["spec"]["volumeName"]
     return VOLUMES / str(name)
 
 
-def server(deployed: Deployed) -> int:
+def find_server_pid(deployed: RunningDeployment) -> int:
     """Return the PID of the Redis server on the local cluster."""
     uid = deployed.get("pod", POD)["metadata"]["uid"]
-    (pid,) = [pid for pid in _servers() if uid in Path(f"/proc/{pid}/cgroup").read_text()]
+    (pid,) = [pid for pid in _iter_server_pids() if uid in Path(f"/proc/{pid}/cgroup").read_text()]
     return pid
 
 
-def _servers() -> Iterator[int]:
+def _iter_server_pids() -> Iterator[int]:
     for folder in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # the process has exited
             if (folder / "comm").read_text().strip() == "redis-server":
@@ -99,8 +101,8 @@ def _servers() -> Iterator[int]:
 @contextmanager
 def small_disk(folder: Path, size: str) -> Iterator[None]:
     """Mount a tmpfs of the given size on every stable node."""
-    steady = (node.name for node in NODES if node.pool == STEADY)
-    entered = [("nsenter", "--mount", "--target", str(kubelet(name))) for name in steady]
+    steady = (node.name for node in NODES if node.pool == STABLE_POOL)
+    entered = [("nsenter", "--mount", "--target", str(find_kubelet_pid(name))) for name in steady]
     try:
         for enter in entered:
             mount = ("mount", "-t", "tmpfs", "-o", f"size={size}", "test", str(folder))
@@ -113,13 +115,15 @@ def small_disk(folder: Path, size: str) -> Iterator[None]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def kubelet(node: str) -> int:
+def find_kubelet_pid(node: str) -> int:
     """Return the PID of a local node's kubelet."""
-    (pid,) = [pid for pid in processes.members(node) if _name(pid) == "kubelet"]
+    (pid,) = [
+        pid for pid in processes.iter_member_pids(node) if _read_process_name(pid) == "kubelet"
+    ]
     return pid
 
 
-def _name(pid: int) -> str:
+def _read_process_name(pid: int) -> str:
     """Return the name of a process, or an empty string if it has exited."""
     with suppress(OSError):
         return Path(f"/proc/{pid}/comm").read_text().strip()

@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.cluster import pods
 from tests.cluster.clusters import Cluster
-from tests.cluster.deployments import IMAGE, Deployed
+from tests.cluster.deployments import IMAGE, RunningDeployment
 from tests.cluster.machine import argocd
 from tests.support.running import sturdis
 
@@ -51,7 +51,7 @@ class Repository:
         return self.git("rev-parse", "HEAD")
 
 
-def repository(folder: Path) -> Repository:
+def create_repository(folder: Path) -> Repository:
     """Create an empty repository with a bare origin."""
     origin, work = folder / "origin.git", folder / "work"
     work.mkdir()
@@ -128,7 +128,7 @@ def is_settled(status: Status, commit: str) -> bool:
     )
 
 
-def compared(statuses: Iterator[Status], times: int) -> list[Status]:
+def wait_for_reconciliations(statuses: Iterator[Status], times: int) -> list[Status]:
     """Collect statuses until the given number of further reconciliations have run."""
     seen: list[Status] = []
     for status in statuses:
@@ -151,7 +151,7 @@ def state(status: Status) -> tuple[str, str]:
 
 
 @contextlib.contextmanager
-def applied(cluster: Cluster, repository: Repository, name: str) -> Iterator[Application]:
+def apply_application(cluster: Cluster, repository: Repository, name: str) -> Iterator[Application]:
     """Apply the rendered Application. On exit, delete it but keep its resources."""
     file = repository.folder / f"apps/infrastructure/{name}.yaml"
     cluster.kubectl("apply", "--filename", str(file))
@@ -165,7 +165,7 @@ def applied(cluster: Cluster, repository: Repository, name: str) -> Iterator[App
 
 
 @dataclass(frozen=True)
-class Kept:
+class ArgoDeployment:
     """A deployment managed by Argo CD."""
 
     environment: str
@@ -180,8 +180,8 @@ class Kept:
         return f"{self.name}-0"
 
     @property
-    def deployed(self) -> Deployed:
-        return Deployed(self.application.cluster, self.namespace, self.repository.spec)
+    def deployed(self) -> RunningDeployment:
+        return RunningDeployment(self.application.cluster, self.namespace, self.repository.spec)
 
     @property
     def chosen(self) -> tuple[str, ...]:
@@ -222,23 +222,23 @@ class Kept:
 
 
 @contextlib.contextmanager
-def kept(
+def deploy_with_argocd(
     cluster: Cluster, folder: Path, environment: str, name: str = "redis", more: str = ""
-) -> Iterator[Kept]:
+) -> Iterator[ArgoDeployment]:
     """Deploy an environment by committing its manifests and applying its Application."""
     namespace = f"sturdis-argocd-{name}"
     below = folder / name
     below.mkdir()
-    deployment = Kept(
+    deployment = ArgoDeployment(
         environment=environment,
         namespace=namespace,
         name=name,
-        repository=repository(below),
+        repository=create_repository(below),
         application=Application(cluster, name),
     )
     deployment.repository.commit(deployment.text(more), *deployment.chosen)
     with (
         cluster.namespace(namespace, create=False),
-        applied(cluster, deployment.repository, name),
+        apply_application(cluster, deployment.repository, name),
     ):
         yield deployment

@@ -8,15 +8,15 @@ from dataclasses import dataclass
 from typing import Any
 
 from tests.cluster import pods
-from tests.cluster.applying import Applying
+from tests.cluster.applying import ApplyRunner
 from tests.support.running import sturdis
 
-WRITING = "while n=$(redis-cli -h redis incr written); do echo $n; sleep 0.05; done"
+WRITER_SCRIPT = "while n=$(redis-cli -h redis incr written); do echo $n; sleep 0.05; done"
 """Increments a counter from another pod until the first error."""
 
 
 @dataclass(frozen=True)
-class Growing(Applying):
+class GrowRunner(ApplyRunner):
     """A deployment whose volume grows."""
 
     def sized(self, size: str, **keys: Any) -> None:
@@ -75,7 +75,7 @@ class Growing(Applying):
         self.cluster.wait_ready(self.namespace, "client")
         command = [
             self.cluster.program, f"--context={self.cluster.context}", "-n", self.namespace,
-            "exec", "client", "--", "sh", "-c", WRITING,
+            "exec", "client", "--", "sh", "-c", WRITER_SCRIPT,
         ]  # fmt: skip
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
             writer = Writer(process)

@@ -16,7 +16,7 @@ REDIS_7, REDIS_8, VALKEY = "redis:7.0.15", "redis:8.0.2", "valkey/valkey:9.1.2"
 
 
 @dataclass(frozen=True)
-class Handwritten:
+class HandwrittenDeployment:
     user: int = 999
     fs_group: int | None = 999
     volume: str = "data"

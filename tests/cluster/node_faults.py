@@ -9,9 +9,9 @@ from dataclasses import replace
 import pytest
 
 from tests.cluster.clusters import NODE_SELECTOR, Cluster
-from tests.cluster.deployments import POD, Deployed
+from tests.cluster.deployments import POD, RunningDeployment
 from tests.cluster.machine import cluster as machines
-from tests.cluster.machine.places import CRASHED, NODES, Node
+from tests.cluster.machine.places import CRASH_POOL, NODES, Node
 
 UNKNOWN = "--for=condition=Ready=Unknown"
 
@@ -20,17 +20,17 @@ def allow_all_nodes(cluster, namespace):
     cluster.kubectl("annotate", "--overwrite", "namespace", namespace, f"{NODE_SELECTOR}=")
 
 
-def node_of(deployed: Deployed) -> str:
+def get_node_name(deployed: RunningDeployment) -> str:
     return str(deployed.get("pod", POD)["spec"]["nodeName"])
 
 
-def lost(cluster: Cluster, node: str) -> None:
+def wait_until_unreachable(cluster: Cluster, node: str) -> None:
     """Wait until the API server marks the node as unreachable."""
     cluster.kubectl("wait", f"node/{node}", UNKNOWN, "--timeout=90s")
 
 
 @contextlib.contextmanager
-def stopped(pid: int) -> Iterator[None]:
+def suspend_process(pid: int) -> Iterator[None]:
     os.kill(pid, signal.SIGSTOP)
     try:
         yield
@@ -38,11 +38,11 @@ def stopped(pid: int) -> Iterator[None]:
         os.kill(pid, signal.SIGCONT)
 
 
-def on_nodes_to_crash(cluster: Cluster) -> Cluster:
+def use_crash_pool(cluster: Cluster) -> Cluster:
     """Return the cluster with new namespaces on nodes that no other test uses meanwhile."""
     if not cluster.node_faults:
         pytest.skip(f"the nodes of {cluster.context} are not ours to crash")
-    return replace(cluster, pool=CRASHED)
+    return replace(cluster, pool=CRASH_POOL)
 
 
 class Machine:
@@ -57,11 +57,11 @@ class Machine:
 
     def crash(self, name: str) -> None:
         """Power off."""
-        machines.fail(self._disturb(name))
+        machines.crash_node(self._disturb(name))
 
     def cut(self, name: str) -> None:
         """Disconnect the node, leaving its processes running."""
-        machines.cut(self._disturb(name))
+        machines.disconnect_node(self._disturb(name))
 
     def power_on(self, name: str) -> None:
         """Restart or reconnect the node, keeping its out-of-service taint."""
@@ -70,7 +70,7 @@ class Machine:
     def bring_back(self, name: str) -> None:
         """Restart or reconnect the node, and wait until it is ready."""
         node = self._disturb(name)
-        machines.bring_back(node)
+        machines.recover_node(node)
         self.disturbed = [other for other in self.disturbed if other != node]
 
     def _disturb(self, name: str) -> Node:

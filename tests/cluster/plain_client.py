@@ -98,14 +98,22 @@ class PlainClient:
     def lost(self, pod: str) -> set[int]:
         """Return the acknowledged jobs that the server of `pod` does not have."""
         added = set(self.events("added"))
-        scan = ("redis-cli", "--json", "eval_ro", _MISSING, "0", str(max(added)), self.queue)
+        scan = (
+            "redis-cli",
+            "--json",
+            "eval_ro",
+            _FIND_MISSING_SCRIPT,
+            "0",
+            str(max(added)),
+            self.queue,
+        )
         missing = self.cluster.kubectl(
             "exec", "-n", self.namespace, pod, "-c", "redis", "--", *scan
         )
         return added & set(json.loads(missing))
 
 
-_MISSING = """
+_FIND_MISSING_SCRIPT = """
 local missing = {}
 for n = 0, tonumber(ARGV[1]) do
   local key = 'bull:' .. ARGV[2] .. ':job-' .. n

@@ -45,7 +45,7 @@ def spec(*containers: dict[str, Any], **rest: Any) -> dict[str, Any]:
     }
 
 
-def fair_share() -> dict[str, Any]:
+def build_limit_range() -> dict[str, Any]:
     """Return a LimitRange with a default CPU request, so that pods are not starved."""
     return {
         "apiVersion": "v1",

@@ -55,7 +55,9 @@ class Prometheus:
 
 
 @contextlib.contextmanager
-def running(cluster: Cluster, namespace: str, folder: Path, waits: str) -> Iterator[Prometheus]:
+def run_prometheus(
+    cluster: Cluster, namespace: str, folder: Path, waits: str
+) -> Iterator[Prometheus]:
     """Run a Prometheus server that monitors one namespace and the kubelets.
 
     Args:
@@ -65,12 +67,14 @@ def running(cluster: Cluster, namespace: str, folder: Path, waits: str) -> Itera
         waits: How long a condition must hold until its alert fires, in the copy of our rules that
             this server reads. Ours are minutes; that they are is told by promtool's tests.
     """
-    with _reader(cluster, namespace, folder / "token") as token:
-        cluster.apply(_resource(namespace, token), _kubelets(), namespace=namespace)
+    with _create_reader_account(cluster, namespace, folder / "token") as token:
+        cluster.apply(_resource(namespace, token), _build_kubelet_monitor(), namespace=namespace)
         cluster.kubectl("wait", "-n", namespace, f"secret/prometheus-{NAME}", "--for=create")
-        processes.wait("the operator has both monitors", lambda: _has_both(cluster, namespace))
+        processes.wait(
+            "the operator has both monitors", lambda: _has_both_monitors(cluster, namespace)
+        )
         _write_configuration(cluster, namespace, folder, waits)
-        with _served(folder) as server:
+        with _start_server(folder) as server:
             yield server
 
 
@@ -89,7 +93,7 @@ def rules(cluster: Cluster, namespace: str) -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def _reader(cluster: Cluster, namespace: str, token: Path) -> Iterator[Path]:
+def _create_reader_account(cluster: Cluster, namespace: str, token: Path) -> Iterator[Path]:
     """Create a service account for target discovery, and yield its token file."""
     kubelets = monitoring.KUBELETS[0]
     cluster.kubectl("create", "serviceaccount", "-n", namespace, "prometheus")
@@ -130,7 +134,7 @@ def _resource(namespace: str, token: Path) -> dict[str, Any]:
     }
 
 
-def _kubelets() -> dict[str, Any]:
+def _build_kubelet_monitor() -> dict[str, Any]:
     """Return a kubelet ServiceMonitor like the one in the Prometheus stack."""
     where, name = monitoring.KUBELETS
     return {
@@ -152,7 +156,7 @@ def _kubelets() -> dict[str, Any]:
     }
 
 
-def _has_both(cluster: Cluster, namespace: str) -> bool:
+def _has_both_monitors(cluster: Cluster, namespace: str) -> bool:
     config = configuration(cluster, namespace)
     return all(f"serviceMonitor/{namespace}/{name}/0" in config for name in ("redis", "kubelet"))
 
@@ -170,7 +174,7 @@ def _write_configuration(cluster: Cluster, namespace: str, folder: Path, waits: 
 
 
 @contextlib.contextmanager
-def _served(folder: Path) -> Iterator[Prometheus]:
+def _start_server(folder: Path) -> Iterator[Prometheus]:
     program = tiers.prometheus()
     assert program is not None
     with socket.socket() as free:

@@ -10,25 +10,30 @@ from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import connect
 from sturdis.deploy.connect.run import find_login
 from sturdis.drill import ledger
-from sturdis.drill.cluster.load_pods import LoadPods, PodLoad
-from sturdis.drill.events import Acknowledged, Done
+from sturdis.drill.cluster.load_pods import LoadPods, PodLoadGenerator
+from sturdis.drill.events import AddAcknowledged, JobProcessed
 from sturdis.drill.journal import Journal
 from sturdis.health.verify.cluster_target import ClusterTarget
 from sturdis.model.render import metadata
 from sturdis.model.target import ClusterRequest
-from tests.cluster.deployments import Deployed
+from tests.cluster.deployments import RunningDeployment
 from tests.support import loads
 
 PODS = ("redis-0", "redis-1", "redis-2")
-SHORT = {"lock_duration": 5000, "stalled_interval": 1000, "most_stalls": 100, "settle": 60_000}
+FAST_LOAD_OPTIONS = {
+    "lock_duration": 5000,
+    "stalled_interval": 1000,
+    "most_stalls": 100,
+    "settle": 60_000,
+}
 RATE = 20.0
 
 
 @dataclass(frozen=True)
-class Replicated:
+class LoadedSentinelDeployment:
     """A Sentinel deployment and the log of its workload."""
 
-    deployed: Deployed
+    deployed: RunningDeployment
     log: Path
     tell: Callable[[str], None]
 
@@ -77,18 +82,18 @@ class Replicated:
         """Inject a fault and wait until jobs are added and processed again."""
         began = time.monotonic()
         happen()
-        for kind in (Acknowledged, Done):
-            loads.wait_for_events(self.log, kind, loads.events_in(self.log, kind) + 100)
+        for kind in (AddAcknowledged, JobProcessed):
+            loads.wait_for_events(self.log, kind, loads.count_events(self.log, kind) + 100)
         self.tell(f"sentinel, {what}: jobs flow {time.monotonic() - began:.0f}s later")
 
 
 @contextlib.contextmanager
-def under_load(
-    deployed: Deployed,
+def run_sentinel_load(
+    deployed: RunningDeployment,
     folder: Path,
     tell: Callable[[str], None],
     at_rest: Callable[[], object] = lambda: None,
-) -> Iterator[Replicated]:
+) -> Iterator[LoadedSentinelDeployment]:
     """Run a workload with the printed connection settings, and assert that no job is lost.
 
     `at_rest` is called after the queue has drained and before the final check.
@@ -96,18 +101,20 @@ def under_load(
     request, log = ClusterRequest(deployed.cluster.context), folder / "log"
     login = find_login(request, deployed.spec)
     with connect(request, deployed.spec) as (cluster, spec), Journal(folder / "undo") as journal:
-        password = kubernetes_pod.secret_password(
+        password = kubernetes_pod.read_secret_password(
             cluster, login.secret, spec.namespace, metadata.PASSWORD_KEY
         )
         address = replace(login.address, password=password)
-        plan = loads.plan(address, log, "node", sentinels=login.sentinels, rate=RATE, **SHORT)
+        plan = loads.plan(
+            address, log, "node", sentinels=login.sentinels, rate=RATE, **FAST_LOAD_OPTIONS
+        )
         images = {"node": "cluster.test/bullmq-node:1"}
         pods = LoadPods(
             cluster=cluster, spec=spec, images=images, journal=journal, name="test", away_from=None
         )
-        with pods, PodLoad(cluster, pods, plan) as load:
-            loads.wait_for_events(log, Done, 100)
-            yield Replicated(deployed, log, tell)
+        with pods, PodLoadGenerator(cluster, pods, plan) as load:
+            loads.wait_for_events(log, JobProcessed, 100)
+            yield LoadedSentinelDeployment(deployed, log, tell)
             load.stop_adding()
             load.wait_until_added(300)
             with ClusterTarget(cluster, spec, read_only=True) as server:
@@ -116,5 +123,5 @@ def under_load(
         at_rest()
         with ClusterTarget(cluster, spec, read_only=True) as server:
             account = loads.account(server.address, log)
-        tell(f"sentinel: {len(account.entries)} jobs, {len(ledger.losses(account))} lost")
-        assert not ledger.losses(account)
+        tell(f"sentinel: {len(account.entries)} jobs, {len(ledger.find_lost_jobs(account))} lost")
+        assert not ledger.find_lost_jobs(account)

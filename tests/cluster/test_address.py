@@ -13,11 +13,16 @@ import pytest
 
 from sturdis.model.render.metadata import CONFIG_FOLDER
 from tests.cluster import deployments, gitops
-from tests.cluster.applying import Applying
-from tests.cluster.deployments import Deployed
-from tests.cluster.diagnosed import doctor, kubelet, redis
+from tests.cluster.applying import ApplyRunner
+from tests.cluster.deployments import RunningDeployment
+from tests.cluster.diagnosed import doctor, find_kubelet_pid, redis
 from tests.cluster.machine import argocd, places, processes
-from tests.cluster.node_faults import allow_all_nodes, lost, on_nodes_to_crash, stopped
+from tests.cluster.node_faults import (
+    allow_all_nodes,
+    suspend_process,
+    use_crash_pool,
+    wait_until_unreachable,
+)
 from tests.cluster.plain_client import PlainClient
 from tests.support.running import sturdis
 from tests.support.servers import wait_until
@@ -27,13 +32,13 @@ SECRET = "redis-passwords"
 
 
 def deploy(cluster, namespace, folder, **keys):
-    applying = Applying(cluster, namespace, folder)
+    applying = ApplyRunner(cluster, namespace, folder)
     file = applying.spec(topology="sentinel", **({"access": {}} | keys))
     assert applying.apply()["serves"]
-    return Deployed(cluster, namespace, file)
+    return RunningDeployment(cluster, namespace, file)
 
 
-def master(deployed, asking=PODS[0]):
+def get_master(deployed, asking=PODS[0]):
     """Return the master's pod as a sentinel names it, reached at the address of the Service."""
     command = ("redis-cli", "-h", "redis", "-p", "26379", "sentinel", "get-master-addr-by-name")
     name = f"{deployed.namespace}.redis"
@@ -46,7 +51,7 @@ def master(deployed, asking=PODS[0]):
     )
 
 
-def server(deployed, pod):
+def get_server_pid(deployed, pod):
     """Return the process ID of a pod's server, on our own cluster."""
     statuses = deployed.get("pod", pod)["status"]["containerStatuses"]
     (container,) = (
@@ -110,24 +115,24 @@ def test_the_address_follows_the_master_and_no_job_is_lost(deployed, report_metr
         deployed.kubectl("delete", "pod", pod)
 
     def freeze(pod, witness):
-        pid = server(deployed, pod)
+        pid = get_server_pid(deployed, pod)
         os.kill(pid, signal.SIGSTOP)
         try:
-            wait_until(lambda: master(deployed, witness) != pod, "a failover")
+            wait_until(lambda: get_master(deployed, witness) != pod, "a failover")
         finally:
             os.kill(pid, signal.SIGCONT)
 
     for fault in (freeze, delete) if deployed.cluster.node_faults else (delete,):
         wait_steady(deployed)
-        former, started_at = master(deployed), time.time()
+        former, started_at = get_master(deployed), time.time()
         witness = next(pod for pod in PODS if pod != former)
         fault(former, witness)
         client.wait_flowing(time.time())
         report_metrics(
             f"plain client, {fault.__name__} the master: {client.longest_pause(started_at):.1f}s"
         )
-        assert master(deployed, witness) != former
-        assert not client.lost(master(deployed, witness))
+        assert get_master(deployed, witness) != former
+        assert not client.lost(get_master(deployed, witness))
         if fault is delete:  # it has handed over
             assert not [
                 timestamp
@@ -138,7 +143,7 @@ def test_the_address_follows_the_master_and_no_job_is_lost(deployed, report_metr
     assert "6380" in deployed.sturdis("connect").stdout
 
 
-def typed(advice, option):
+def run_advised_command(advice, option):
     """Run the command with that option, as doctor printed it."""
     (command,) = re.findall(rf"(?m)^  sturdis (doctor .*{option} .*)$", advice)
     result = sturdis(*shlex.split(command), "--yes", timeout=300)
@@ -153,26 +158,26 @@ def test_plain_client_survives_lost_node_and_advice_recovers_the_pod(
     cluster, machine, namespace, tmp_path, report_metrics
 ):
     allow_all_nodes(cluster, namespace)
-    pod = {"nodeSelector": {places.POOL: places.CRASHED}}
+    pod = {"nodeSelector": {places.POOL_LABEL: places.CRASH_POOL}}
     keys = {"access": {"networkPolicy": True}, "proxy": {"everyNode": True}, "pod": pod}
     deployed = deploy(cluster, namespace, tmp_path, **keys)
-    nodes = nodes_of(deployed)
+    nodes = get_pod_nodes(deployed)
     (lone,) = (pod for pod in PODS if list(nodes.values()).count(nodes[pod]) == 1)
     witness = next(pod for pod in PODS if pod != lone)
     make_master(deployed, lone)
     client = PlainClient(cluster, namespace)
-    client.start(SECRET, nodeSelector={places.POOL: places.STEADY})
+    client.start(SECRET, nodeSelector={places.POOL_LABEL: places.STABLE_POOL})
 
     gap = crash(machine, client, nodes[lone])
     report_metrics(f"the seed's client, the master's node crashes: longest gap {gap:.1f}s")
-    assert not client.lost(master(deployed, witness))
+    assert not client.lost(get_master(deployed, witness))
 
     seen = follow_advice(deployed, machine, lone, nodes[lone])
     assert "could not check" not in seen.lower(), "a pod that the policy admits has asked"
-    assert not client.lost(master(deployed, witness))
+    assert not client.lost(get_master(deployed, witness))
 
 
-def nodes_of(deployed):
+def get_pod_nodes(deployed):
     return {pod: deployed.get("pod", pod)["spec"]["nodeName"] for pod in PODS}
 
 
@@ -189,15 +194,15 @@ def crash(machine, client, node):
 def test_each_node_crashes_in_turn(cluster, machine, namespace, tmp_path, report_metrics):
     allow_all_nodes(cluster, namespace)
     deployed = deploy(cluster, namespace, tmp_path)
-    nodes = nodes_of(deployed)
+    nodes = get_pod_nodes(deployed)
     (client_node,) = {node.name for node in places.NODES} - set(nodes.values())
     client = PlainClient(cluster, namespace)
     client.start(SECRET, nodeName=client_node)
     change(deployed, client, report_metrics, "to a proxy on every node", proxy={"everyNode": True})
     for pod, node in nodes.items():
-        role = "master" if master(deployed) == pod else "replica"
+        role = "master" if get_master(deployed) == pod else "replica"
         gap = crash(machine, client, node)
-        missing = client.lost(master(deployed, next(other for other in PODS if other != pod)))
+        missing = client.lost(get_master(deployed, next(other for other in PODS if other != pod)))
         report_metrics(
             f"the seed's client, {node} ({role}) crashes: {len(missing)} lost, gap {gap:.1f}s"
         )
@@ -213,11 +218,11 @@ def test_each_node_crashes_in_turn(cluster, machine, namespace, tmp_path, report
 def test_a_drained_node_hands_over(cluster, namespace, tmp_path, report_metrics):
     allow_all_nodes(cluster, namespace)
     deployed = deploy(cluster, namespace, tmp_path)
-    nodes = nodes_of(deployed)
+    nodes = get_pod_nodes(deployed)
     (client_node,) = {node.name for node in places.NODES} - set(nodes.values())
     client = PlainClient(cluster, namespace)
     client.start(SECRET, nodeName=client_node)
-    pod, started_at = master(deployed), time.time()
+    pod, started_at = get_master(deployed), time.time()
     ours = "--pod-selector=app.kubernetes.io/managed-by=sturdis"
     try:
         cluster.kubectl("drain", nodes[pod], ours, "--delete-emptydir-data", "--timeout=120s")
@@ -227,7 +232,7 @@ def test_a_drained_node_hands_over(cluster, namespace, tmp_path, report_metrics)
     report_metrics(
         f"the seed's client, a drain: writes waited {client.longest_pause(started_at):.1f}s"
     )
-    successor = master(deployed, next(other for other in PODS if other != pod))
+    successor = get_master(deployed, next(other for other in PODS if other != pod))
     assert successor != pod
     assert not client.events("refused")
     assert not client.lost(successor)
@@ -241,11 +246,11 @@ def test_a_rollout_changes_the_master_once(cluster, namespace, tmp_path, report_
     client.start(SECRET)
     for number, pod in enumerate(reversed(PODS)):
         make_master(deployed, pod)
-        epoch = epoch_of(deployed)
+        epoch = get_epoch(deployed)
         change(
             deployed, client, report_metrics, f"rollout from {pod}", pod={"cpu": f"{101 + number}m"}
         )
-        after = epoch_of(deployed)
+        after = get_epoch(deployed)
         assert after == epoch + 1, "the master changed once"
 
 
@@ -254,8 +259,10 @@ def test_a_rollout_changes_the_master_once(cluster, namespace, tmp_path, report_
 def test_argo_cd_changes_the_proxies(cluster, tmp_path, report_metrics):
     lines = "topology: sentinel\nstorage: {size: 1Gi}\n"
     with (
-        argocd.running(),
-        gitops.kept(cluster, folder=tmp_path, environment="base", name="redis", more=lines) as kept,
+        argocd.run_argocd(),
+        gitops.deploy_with_argocd(
+            cluster, folder=tmp_path, environment="base", name="redis", more=lines
+        ) as kept,
     ):
         kept.application.until(lambda status: gitops.state(status)[0] == "Synced")
         allow_all_nodes(cluster, kept.namespace)
@@ -275,12 +282,12 @@ def test_argo_cd_changes_the_proxies(cluster, tmp_path, report_metrics):
             left = kept.kubectl("get", "daemonsets,deployments", "--output=name")
             assert left.split() == [f"{kind}.apps/redis-proxy"]
         assert not client.events("refused")
-        assert not client.lost(master(kept.deployed))
+        assert not client.lost(get_master(kept.deployed))
 
 
 def change(deployed, client, tell, what, **keys):
     """Apply another spec under load; no job is refused or lost."""
-    applying = Applying(deployed.cluster, deployed.namespace, deployed.file.parent)
+    applying = ApplyRunner(deployed.cluster, deployed.namespace, deployed.file.parent)
     applying.spec(topology="sentinel", access={}, **keys)
     started_at = time.time()
     result = applying.run("--yes", wait="600")
@@ -290,21 +297,23 @@ def change(deployed, client, tell, what, **keys):
     assert not [
         timestamp for timestamp in client.events("refused").values() if timestamp > started_at
     ]
-    assert not client.lost(master(deployed))
+    assert not client.lost(get_master(deployed))
 
 
 @pytest.mark.xdist_group("crashes")
 @pytest.mark.thorough
 def test_server_behind_a_policy_is_probed_from_inside_before_moving(cluster, machine, tmp_path):
-    with deployments.deployed(on_nodes_to_crash(cluster), tmp_path, password=True) as deployed:
+    with deployments.temporary_deployment(
+        use_crash_pool(cluster), tmp_path, password=True
+    ) as deployed:
         assert redis(deployed, "set", "job", "1") == "OK"
         pod = deployed.get("pod", PODS[0])
         node = pod["spec"]["nodeName"]
         # This cluster enforces no policy. A port on which no exporter listens stands in for one.
         shut_out = deployed.file.with_name("shut-out.yaml")
         shut_out.write_text(f"{deployed.file.read_text()}monitoring: {{exporter: {{port: 9}}}}\n")
-        with stopped(kubelet(node)):
-            lost(cluster, node)
+        with suspend_process(find_kubelet_pid(node)):
+            wait_until_unreachable(cluster, node)
             silent = doctor(deployed, spec=shut_out).find("node.silent")
             assert "Could not check whether the pod still responds" in silent["seen"]
             refused = deployed.sturdis("doctor", "--node-is-off", node, "--yes", spec=shut_out)
@@ -316,20 +325,20 @@ def test_server_behind_a_policy_is_probed_from_inside_before_moving(cluster, mac
 
 def follow_advice(deployed, machine, pod, node):
     """Move a pod off a crashed node and take the node back, as advised; return the evidence."""
-    lost(deployed.cluster, node)
+    wait_until_unreachable(deployed.cluster, node)
     finding = doctor(deployed).find("node.silent")
     assert pod in finding["what"]
-    printed = typed(finding["do"], "--node-is-off")
+    printed = run_advised_command(finding["do"], "--node-is-off")
     moved_to = deployed.get("pod", pod)["spec"]["nodeName"]
     assert moved_to != node
     assert f"is ready on node {moved_to} " in printed
     machine.power_on(node)
     deployed.cluster.kubectl("wait", f"node/{node}", "--for=condition=Ready", "--timeout=90s")
-    typed(doctor(deployed).find("node.returned")["do"], "--node-returned")
+    run_advised_command(doctor(deployed).find("node.returned")["do"], "--node-returned")
     return finding["seen"]
 
 
-def epoch_of(deployed):
+def get_epoch(deployed):
     """Return the sentinels' count of failovers."""
     command = "REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli --user sturdis -p 26379 sentinel masters"
     fields = deployed.kubectl("exec", PODS[0], "-c", "redis", "--", "sh", "-c", command).split()
@@ -338,6 +347,6 @@ def epoch_of(deployed):
 
 def make_master(deployed, pod):
     """Have each master hand over to the next pod, as before it stops, until that one is master."""
-    while (now := master(deployed)) != pod:
+    while (now := get_master(deployed)) != pod:
         deployed.kubectl("exec", now, "-c", "redis", "--", "sh", f"{CONFIG_FOLDER}/stop.sh")
-        wait_until(lambda now=now: master(deployed) != now, f"{now} to hand over")
+        wait_until(lambda now=now: get_master(deployed) != now, f"{now} to hand over")

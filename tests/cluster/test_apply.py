@@ -6,17 +6,23 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.applying import Applying, changed, commands_in, plan_rows, typed
+from tests.cluster.applying import (
+    ApplyRunner,
+    extract_commands,
+    get_changes,
+    plan_rows,
+    run_in_shell,
+)
 
 LIMIT = "spec.template.spec.containers[redis].resources.limits.memory"
 KEYS = ("password", "exporter-password", "sturdis-password")
 
 
 @pytest.fixture
-def applying(cluster, tmp_path) -> Iterator[Applying]:
+def applying(cluster, tmp_path) -> Iterator[ApplyRunner]:
     """Give a spec whose namespace is not there yet."""
     with cluster.namespace(f"sturdis-{uuid.uuid4().hex[:8]}", create=False) as name:
-        runner = Applying(cluster, name, tmp_path)
+        runner = ApplyRunner(cluster, name, tmp_path)
         runner.spec()
         yield runner
 
@@ -24,10 +30,10 @@ def applying(cluster, tmp_path) -> Iterator[Applying]:
 def test_apply_deploys_and_is_idempotent(applying):
     first = applying.apply()
     assert first["serves"]
-    assert set(changed(first).values()) == {"create"}
+    assert set(get_changes(first).values()) == {"create"}
     assert applying.redis("ping") == "PONG"
     second = applying.apply()
-    assert (changed(second), second["serves"]) == ({}, True)
+    assert (get_changes(second), second["serves"]) == ({}, True)
     assert "Nothing to change" in applying.run().stderr  # and so nobody is asked
 
 
@@ -41,8 +47,8 @@ def test_a_change_is_shown_rolls_the_pod_and_keeps_the_data(applying):
     assert f"{LIMIT}: 128Mi → 192Mi" in dry_run.stdout
     assert applying.get("pod", "redis-0")["metadata"]["uid"] == pod
     report = applying.apply()
-    assert changed(report)["statefulset/redis"] == "change"
-    assert "service/redis" not in changed(report)
+    assert get_changes(report)["statefulset/redis"] == "change"
+    assert "service/redis" not in get_changes(report)
     assert applying.get("pod", "redis-0")["metadata"]["uid"] != pod
     assert applying.redis("get", "kept") == "yes"
 
@@ -85,8 +91,8 @@ def test_a_deployment_with_passwords_serves_and_shows_none(applying):
     applying.kubectl("create", "secret", "generic", "redis-access", *files[:2])
     incomplete, before = applying.refused(), applying.get("secret", "redis-access")["data"]
     assert "is missing the key sturdis-password" in incomplete["what"]
-    (command,) = commands_in(incomplete["do"])
-    assert typed(command, applying.folder).returncode == 0
+    (command,) = extract_commands(incomplete["do"])
+    assert run_in_shell(command, applying.folder).returncode == 0
     assert applying.get("secret", "redis-access")["data"].items() > before.items()
     result = applying.run("--yes")
     assert result.returncode == 0, result.stderr
@@ -102,7 +108,7 @@ def test_interrupted_wait_keeps_the_change_and_gives_a_next_step(applying):
     assert status == 130
     assert "All changes were applied" in output
     assert "get pods,pvc,events" in output
-    assert changed(applying.apply()) == {}
+    assert get_changes(applying.apply()) == {}
 
 
 @pytest.mark.thorough
@@ -116,11 +122,11 @@ def test_next_apply_fixes_a_broken_change(applying):
     assert error["code"] == "cluster.not_serving"
     applying.spec()
     report = applying.apply()
-    assert changed(report) == {"statefulset/redis": "change", "pod/redis-0": "replace"}
+    assert get_changes(report) == {"statefulset/redis": "change", "pod/redis-0": "replace"}
     assert applying.redis("get", "kept") == "yes"
 
 
 def test_waiting_can_be_skipped(applying):
     report = applying.apply(wait="0")
     assert not report["serves"]
-    assert changed(report)["statefulset/redis"] == "create"
+    assert get_changes(report)["statefulset/redis"] == "create"

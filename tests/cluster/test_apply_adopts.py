@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from sturdis.deploy.apply import run
-from sturdis.deploy.apply.plan import Step
+from sturdis.deploy.apply.plan import ApplyStep
 from sturdis.model.target import ClusterRequest
 from tests.cluster import pods
-from tests.cluster.applying import REDIS, Applying, changed, plan_rows
+from tests.cluster.applying import REDIS, ApplyRunner, get_changes, plan_rows
 from tests.support.servers import wait_until
 
 ARGUMENTS = ("--appendonly", "yes", "--appendfsync", "everysec", "--maxmemory-policy", "noeviction")
@@ -17,24 +17,24 @@ OPEN = ("--protected-mode", "no", "--dir", "/data")
 
 
 @pytest.fixture
-def applying(cluster, namespace, tmp_path) -> Applying:
-    runner = Applying(cluster, namespace, tmp_path)
+def applying(cluster, namespace, tmp_path) -> ApplyRunner:
+    runner = ApplyRunner(cluster, namespace, tmp_path)
     runner.spec(storage={"size": "2Gi"})
     return runner
 
 
-def server_of(*arguments: str, volume: str = "data") -> dict[str, Any]:
+def make_container(*arguments: str, volume: str = "data") -> dict[str, Any]:
     server = pods.container("redis", REDIS, "redis-server", *arguments, *OPEN)
     server |= {"volumeMounts": [{"name": volume, "mountPath": "/data"}]}
     server["securityContext"] = {"allowPrivilegeEscalation": False}
     return server
 
 
-def by_hand(
-    applying: Applying, *arguments: str, volume: str = "data", size: str = "1Gi", **service: Any
+def deploy_manually(
+    applying: ApplyRunner, *arguments: str, volume: str = "data", size: str = "1Gi", **service: Any
 ) -> None:
     """Deploy a Redis as it is usually written, with a key in it."""
-    server = server_of(*(arguments or ARGUMENTS), volume=volume)
+    server = make_container(*(arguments or ARGUMENTS), volume=volume)
     claim = pods.claim(volume, size)
     stateful_set = {
         "apiVersion": "apps/v1",
@@ -48,12 +48,12 @@ def by_hand(
             "volumeClaimTemplates": [{"metadata": claim["metadata"], "spec": claim["spec"]}],
         },
     }
-    applying.cluster.apply(stateful_set, served(**service), namespace=applying.namespace)
+    applying.cluster.apply(stateful_set, make_service(**service), namespace=applying.namespace)
     applying.cluster.wait_ready(applying.namespace, "redis-0")
     applying.redis("set", "kept", "yes")
 
 
-def served(**more: Any) -> dict[str, Any]:
+def make_service(**more: Any) -> dict[str, Any]:
     """Give the Service of a Redis that was made by hand."""
     return {
         "apiVersion": "v1",
@@ -63,14 +63,14 @@ def served(**more: Any) -> dict[str, Any]:
     }
 
 
-def grow(applying: Applying) -> None:
+def grow(applying: ApplyRunner) -> None:
     """Grow the claim as the refusal says, by hand."""
     patch = {"spec": {"resources": {"requests": {"storage": "2Gi"}}}}
     applying.kubectl("patch", "pvc", "data-redis-0", "--type=merge", f"--patch={json.dumps(patch)}")
 
 
 def test_adopts_statefulset_with_claim_and_data(applying):
-    by_hand(applying)
+    deploy_manually(applying)
     assert applying.refused()["code"] == "cluster.foreign"
     small = applying.refused("--adopt")
     assert (small["code"], "patch pvc data-redis-0" in small["do"]) == ("cluster.claim", True)
@@ -81,35 +81,35 @@ def test_adopts_statefulset_with_claim_and_data(applying):
     assert any(row.startswith(recreated) for row in plan_rows(output))
     assert "the pod keeps running" in output
     assert "--appendonly" not in output  # what others wrote may hold a password
-    actions = changed(applying.apply("--adopt"))
+    actions = get_changes(applying.apply("--adopt"))
     assert (actions["pod/redis-0"], actions["statefulset/redis"]) == ("label", "re-create")
     assert applying.redis("get", "kept") == "yes"
     assert applying.get("pvc", "data-redis-0")["metadata"]["uid"] == claim
-    assert changed(applying.apply()) == {}
+    assert get_changes(applying.apply()) == {}
 
 
 @pytest.mark.thorough
 def test_adoption_resumes_after_the_deletion(applying):
-    by_hand(applying)
+    deploy_manually(applying)
     grow(applying)
     label = ("app.kubernetes.io/name=redis", "app.kubernetes.io/managed-by=sturdis")
     applying.kubectl("label", "pod", "redis-0", *label)
     applying.kubectl("delete", "statefulset", "redis", "--cascade=orphan")
     pod = applying.get("pod", "redis-0")["metadata"]
     assert "ownerReferences" not in pod
-    actions = changed(applying.apply("--adopt"))
+    actions = get_changes(applying.apply("--adopt"))
     assert actions["statefulset/redis"] == "create"
     assert applying.redis("get", "kept") == "yes"
-    assert changed(applying.apply()) == {}
+    assert get_changes(applying.apply()) == {}
 
 
 @pytest.mark.thorough
 def test_adoption_resumes_after_any_step(applying):
-    by_hand(applying)
+    deploy_manually(applying)
     grow(applying)
     completed: list[str] = []
 
-    def stop(step: Step) -> None:
+    def stop(step: ApplyStep) -> None:
         completed.append(str(step.ref))
         raise KeyboardInterrupt
 
@@ -129,14 +129,14 @@ def test_adoption_resumes_after_any_step(applying):
 
 
 def test_headless_service_gets_a_cluster_ip(applying):
-    by_hand(applying, clusterIP="None")
+    deploy_manually(applying, clusterIP="None")
     grow(applying)
-    assert changed(applying.apply("--adopt"))["service/redis"] == "re-create"
+    assert get_changes(applying.apply("--adopt"))["service/redis"] == "re-create"
     assert applying.get("service", "redis")["spec"]["clusterIP"] != "None"
 
 
 def test_ctrl_c_names_the_step_and_how_to_resume(applying):
-    by_hand(applying, size="2Gi", clusterIP="None")
+    deploy_manually(applying, size="2Gi", clusterIP="None")
     finalizers = json.dumps({"metadata": {"finalizers": ["example.com/kept"]}})
     applying.kubectl("patch", "service", "redis", f"--patch={finalizers}")
 
@@ -155,7 +155,7 @@ def test_ctrl_c_names_the_step_and_how_to_resume(applying):
 
 
 def test_claim_of_another_name_must_be_in_the_spec(applying):
-    by_hand(applying, volume="redis-data")
+    deploy_manually(applying, volume="redis-data")
     error = applying.refused("--adopt")
     assert error["code"] == "cluster.claim"
     assert "redis-data-redis-0, but the new server uses data-redis-0" in error["why"]
@@ -168,7 +168,7 @@ def test_claim_of_another_name_must_be_in_the_spec(applying):
 )
 @pytest.mark.thorough
 def test_adoption_requires_aof(applying, arguments):
-    by_hand(applying, *arguments, size="2Gi")
+    deploy_manually(applying, *arguments, size="2Gi")
     before = applying.get("statefulset", "redis")["metadata"]["uid"]
     error = applying.refused("--adopt")
     assert error["code"] == "cluster.claim"
@@ -176,19 +176,19 @@ def test_adoption_requires_aof(applying, arguments):
     assert f"-n {applying.namespace} exec redis-0 -c redis -- redis-cli config set" in error["do"]
     assert applying.get("statefulset", "redis")["metadata"]["uid"] == before
     assert applying.redis("config", "set", "appendonly", "yes") == "OK"
-    until_rewritten(applying)
+    wait_for_rewrite(applying)
     applying.apply("--adopt")
     assert applying.redis("get", "kept") == "yes"
 
 
-def until_rewritten(applying: Applying) -> None:
+def wait_for_rewrite(applying: ApplyRunner) -> None:
     """Ask until the append-only file is whole, as the refusal says; the server does the work."""
     marker = "aof_rewrite_in_progress:0"
     wait_until(lambda: marker in applying.redis("info", "persistence"), "the rewrite's end")
 
 
 def test_password_protected_server_is_not_adopted_unchecked(applying):
-    by_hand(applying, "--save", "", size="2Gi")
+    deploy_manually(applying, "--save", "", size="2Gi")
     applying.redis("config", "set", "requirepass", "hunter2")
     error = applying.refused("--adopt")
     assert (error["code"], "NOAUTH" in error["why"]) == ("cluster.claim", True)
@@ -197,7 +197,7 @@ def test_password_protected_server_is_not_adopted_unchecked(applying):
 
 
 def test_foreign_service_is_not_redirected_to_an_empty_server(applying):
-    server = server_of("--save", "")
+    server = make_container("--save", "")
     spec = pods.spec(server) | {"volumes": [{"name": "data", "emptyDir": {}}]}
     deployment = {
         "apiVersion": "apps/v1",
@@ -208,7 +208,7 @@ def test_foreign_service_is_not_redirected_to_an_empty_server(applying):
             "template": {"metadata": {"labels": {"app": "redis"}}, "spec": spec},
         },
     }
-    applying.cluster.apply(deployment, served(), namespace=applying.namespace)
+    applying.cluster.apply(deployment, make_service(), namespace=applying.namespace)
     applying.kubectl("rollout", "status", "deployment/redis", "--timeout=120s")
     name = applying.kubectl("get", "pods", "-l", "app=redis", "-o", "name").strip()
     error = applying.refused("--adopt")
@@ -220,7 +220,7 @@ def test_foreign_service_is_not_redirected_to_an_empty_server(applying):
 
 @pytest.mark.parametrize("words", [(), ("--adopt",)])
 def test_bare_pod_without_a_claim_is_not_offered_for_adoption(applying, words):
-    server = server_of("--save", "")
+    server = make_container("--save", "")
     spec = pods.spec(server) | {"volumes": [{"name": "data", "emptyDir": {}}]}
     bare = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "redis-0"}, "spec": spec}
     applying.cluster.apply(bare, namespace=applying.namespace)
@@ -239,7 +239,7 @@ def test_manually_grown_claim_recreates_statefulset_and_keeps_the_pod(applying):
     pod = applying.get("pod", "redis-0")["metadata"]["uid"]
     grow(applying)
     applying.spec(storage={"size": "2Gi"})
-    assert changed(applying.apply())["statefulset/redis"] == "re-create"
+    assert get_changes(applying.apply())["statefulset/redis"] == "re-create"
     template = applying.get("statefulset", "redis")["spec"]["volumeClaimTemplates"][0]
     assert template["spec"]["resources"]["requests"]["storage"] == "2Gi"
     assert applying.redis("get", "kept") == "yes"

@@ -6,19 +6,19 @@ import uuid
 import pytest
 
 from sturdis.access.kubernetes.pod_problems import is_restoring
-from tests.cluster.applying import GIVE_UP, Applying
+from tests.cluster.applying import FAILURE_WAIT_SECONDS, ApplyRunner
 from tests.cluster.deployments import grant
 from tests.cluster.machine.places import LIMITED
 from tests.support.servers import wait_until
 
 
 @pytest.fixture
-def applying(cluster, namespace, tmp_path) -> Applying:
-    return Applying(cluster, namespace, tmp_path)
+def applying(cluster, namespace, tmp_path) -> ApplyRunner:
+    return ApplyRunner(cluster, namespace, tmp_path)
 
 
-def explained(applying: Applying) -> dict[str, str]:
-    error = applying.refused(wait=GIVE_UP)
+def get_not_serving_error(applying: ApplyRunner) -> dict[str, str]:
+    error = applying.refused(wait=FAILURE_WAIT_SECONDS)
     assert error["code"] == "cluster.not_serving"
     return error
 
@@ -34,7 +34,7 @@ def test_unprovisioned_claim_names_the_provisioner(applying):
     applying.cluster.apply(silent)
     try:
         applying.spec(storage={"size": "1Gi", "class": name})
-        error = explained(applying)
+        error = get_not_serving_error(applying)
     finally:
         applying.cluster.kubectl("delete", "storageclass", name)
     assert "PVC data-redis-0 is waiting for a volume" in error["why"]
@@ -44,14 +44,14 @@ def test_unprovisioned_claim_names_the_provisioner(applying):
 
 def test_pull_failure_quotes_the_registry(applying):
     applying.spec(engine={"image": "registry.invalid/redis:8.0.99"})
-    error = explained(applying)
+    error = get_not_serving_error(applying)
     assert "cannot pull the image registry.invalid/redis:8.0.99 for container redis" in error["why"]
     assert "registry.invalid" in error["why"]
 
 
 def test_pod_that_fits_no_node_names_the_resource(applying):
     applying.spec(memory={"limit": "900Gi"}, storage={"size": "2Ti"})
-    error = explained(applying)
+    error = get_not_serving_error(applying)
     assert "Insufficient memory" in error["why"]
     assert "memory.limit" in error["do"]
 
@@ -65,7 +65,7 @@ def test_quotes_quota_error(applying):
     }
     applying.cluster.apply(quota, namespace=applying.namespace)
     applying.spec()
-    error = explained(applying)
+    error = get_not_serving_error(applying)
     assert "the StatefulSet cannot create its pod" in error["why"]
     assert "exceeded quota" in error["why"]
 
@@ -79,7 +79,7 @@ def test_reports_missing_secret_without_permission_to_read_secrets(applying):
         access={"passwordSecret": "redis-access"},
         monitoring={"serviceMonitor": False, "rules": False},
     )
-    error = applying.refused(wait=GIVE_UP, context=LIMITED)
+    error = applying.refused(wait=FAILURE_WAIT_SECONDS, context=LIMITED)
     assert error["code"] == "cluster.not_serving"
     assert 'secret "redis-access" not found' in error["why"]
     assert "access.passwordSecret" in error["do"]
@@ -120,6 +120,6 @@ def test_reports_tools_image_pull_failure_early(applying):
 
     assert applying.run("--yes", wait="0").returncode == 0  # as Argo CD or Helm would
     wait_until(is_waiting, "the server asks for its archive", seconds=180, every=1)
-    error = explained(applying)
+    error = get_not_serving_error(applying)
     assert "pod redis-0 is waiting for the backup pod" in error["why"]
     assert not_pulled in error["why"]

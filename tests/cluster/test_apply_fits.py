@@ -3,13 +3,13 @@
 import pytest
 import yaml
 
-from tests.cluster.applying import Applying
+from tests.cluster.applying import ApplyRunner
 from tests.support.servers import wait_until
 
 
 @pytest.fixture
 def applying(cluster, namespace, tmp_path):
-    return Applying(cluster, namespace, tmp_path)
+    return ApplyRunner(cluster, namespace, tmp_path)
 
 
 def test_memory_is_not_lowered_below_the_data(applying):

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.applying import Applying, changed, commands_in, plan_rows
+from tests.cluster.applying import ApplyRunner, extract_commands, get_changes, plan_rows
 from tests.cluster.deployments import grant
 from tests.cluster.machine.places import LIMITED
 from tests.support.servers import wait_until
@@ -16,9 +16,9 @@ PLAIN = {"monitoring": {"serviceMonitor": False, "rules": False}}
 
 
 @pytest.fixture
-def applying(cluster, namespace, tmp_path) -> Iterator[Applying]:
+def applying(cluster, namespace, tmp_path) -> Iterator[ApplyRunner]:
     """Give a spec whose namespace is not there yet."""
-    runner = Applying(cluster, f"{namespace}-own", tmp_path)
+    runner = ApplyRunner(cluster, f"{namespace}-own", tmp_path)
     runner.spec(**PLAIN)
     yield runner
     cluster.kubectl("delete", "namespace", runner.namespace, "--ignore-not-found", "--wait=false")
@@ -30,13 +30,13 @@ def test_applies_without_permission_to_change_the_namespace(applying):
     applying.apply()
     rights = dict.fromkeys(KINDS, EVERYTHING) | {"namespaces": ["get"]}
     grant(applying.cluster, applying.namespace, LIMITED, rights)
-    assert changed(applying.apply(context=LIMITED)) == {}
+    assert get_changes(applying.apply(context=LIMITED)) == {}
     applying.cluster.kubectl(
         "label", "namespace", applying.namespace,
         "pod-security.kubernetes.io/enforce=baseline", "--overwrite",
     )  # fmt: skip
     report = applying.apply(context=LIMITED)
-    assert changed(report) == {}
+    assert get_changes(report) == {}
     (kept,) = (step for step in report["steps"] if step["action"] == "keep")
     assert kept["object"] == f"namespace/{applying.namespace}"
     assert "enforce" in kept["note"]
@@ -87,7 +87,7 @@ def test_policy_of_another_namespace_does_not_block_apply(applying, strict):
     assert any(row.startswith(f"create statefulset/{name} not validated") for row in rows)
     report = applying.apply()
     assert report["serves"]
-    assert changed(applying.apply()) == {}
+    assert get_changes(applying.apply()) == {}
 
 
 @pytest.fixture
@@ -112,5 +112,5 @@ def test_reports_missing_namespace_without_permission_to_read_it(applying):
     error = applying.refused(context=LIMITED)
     assert error["code"] == "cluster.not_found"
     assert error["what"].startswith(f"namespace {applying.namespace} does not exist")
-    (command,) = commands_in(error["do"])
+    (command,) = extract_commands(error["do"])
     assert command.startswith(f"kubectl --context {LIMITED} create namespace {applying.namespace}")

@@ -8,17 +8,17 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.applying import Applying, changed
+from tests.cluster.applying import ApplyRunner, get_changes
 from tests.cluster.clusters import Cluster
 
 SECRET = "redis-passwords"
 
 
 @pytest.fixture(scope="module")
-def applying(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Applying]:
+def applying(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApplyRunner]:
     """Give a deployment whose spec says nothing of access, applied once."""
     with cluster.namespace(f"sturdis-{uuid.uuid4().hex[:8]}", create=False) as name:
-        runner = Applying(cluster, name, tmp_path_factory.mktemp("passwords"))
+        runner = ApplyRunner(cluster, name, tmp_path_factory.mktemp("passwords"))
         runner.spec(access={})
         result = runner.run()
         assert result.returncode == 0, result.stderr
@@ -27,13 +27,13 @@ def applying(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iter
         yield runner
 
 
-def password(applying: Applying, key: str = "password") -> str:
+def password(applying: ApplyRunner, key: str = "password") -> str:
     """Read a password of the Secret."""
     data = applying.get("secret", SECRET)["data"]
     return base64.b64decode(data[key]).decode()
 
 
-def as_client(applying: Applying, word: str) -> str:
+def ping_with_password(applying: ApplyRunner, word: str) -> str:
     """Ask as a client does that gives this password, or none."""
     login = f"REDISCLI_AUTH={word}" if word else "-u REDISCLI_AUTH"
     command = f"env {login} redis-cli ping 2>&1"
@@ -42,14 +42,14 @@ def as_client(applying: Applying, word: str) -> str:
 
 def test_password_is_enforced_and_the_containers_client_has_it(applying):
     assert applying.redis("ping") == "PONG"
-    assert "NOAUTH" in as_client(applying, "")
-    assert "PONG" in as_client(applying, password(applying))
+    assert "NOAUTH" in ping_with_password(applying, "")
+    assert "PONG" in ping_with_password(applying, password(applying))
 
 
 def test_second_apply_reuses_the_secret(applying):
     before = password(applying)
     report = applying.apply()
-    assert (changed(report), report["warnings"]) == ({}, [])
+    assert (get_changes(report), report["warnings"]) == ({}, [])
     assert password(applying) == before
 
 
@@ -67,22 +67,22 @@ def test_both_passwords_work_without_a_restart(applying):
     pod = applying.get("pod", "redis-0")["metadata"]["uid"]
     patch = {"stringData": {"password": new, "previous-password": old}}
     applying.kubectl("patch", "secret", SECRET, f"--patch={json.dumps(patch)}")
-    assert "WRONGPASS" in as_client(applying, new)
-    assert changed(applying.apply()) == {"pod/redis-0": "admit"}
-    assert [as_client(applying, word).strip() for word in (old, new)] == ["PONG", "PONG"]
+    assert "WRONGPASS" in ping_with_password(applying, new)
+    assert get_changes(applying.apply()) == {"pod/redis-0": "admit"}
+    assert [ping_with_password(applying, word).strip() for word in (old, new)] == ["PONG", "PONG"]
     assert applying.get("pod", "redis-0")["metadata"]["uid"] == pod
-    assert changed(applying.apply()) == {}
+    assert get_changes(applying.apply()) == {}
     applying.kubectl("delete", "pod", "redis-0")
     applying.cluster.wait_ready(applying.namespace, "redis-0")
-    assert [as_client(applying, word).strip() for word in (old, new)] == ["PONG", "PONG"]
+    assert [ping_with_password(applying, word).strip() for word in (old, new)] == ["PONG", "PONG"]
 
 
 def test_open_deployment_gets_no_password_unless_requested(cluster, tmp_path):
     with cluster.namespace(f"sturdis-{uuid.uuid4().hex[:8]}", create=False) as name:
-        runner = Applying(cluster, name, tmp_path)
+        runner = ApplyRunner(cluster, name, tmp_path)
         runner.spec()
         assert any("has no password" in warning for warning in runner.apply()["warnings"])
         runner.spec(access={})
         report = runner.apply()
-        assert changed(report) == {}
+        assert get_changes(report) == {}
         assert any("has no password" in warning for warning in report["warnings"])

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.applying import Applying, changed
+from tests.cluster.applying import ApplyRunner, get_changes
 from tests.support.tls_servers import Authority
 
 POD = {
@@ -45,7 +45,7 @@ def applying(cluster, tmp_path):
             },
             namespace=name,
         )
-        yield Applying(cluster, name, tmp_path)
+        yield ApplyRunner(cluster, name, tmp_path)
 
 
 @pytest.mark.thorough
@@ -54,9 +54,9 @@ def test_a_placed_pod_serves_tls_and_takes_an_existing_claim(applying):
     same = {"access": access, "pod": POD, "labels": {"a": "b"}, "annotations": {"c": "d"}}
     applying.spec(**same)
     assert applying.apply()["serves"]
-    assert changed(applying.apply()) == {}
+    assert get_changes(applying.apply()) == {}
     assert applying.redis("--tls", "--insecure", "-p", "6380", "set", "kept", "yes") == "OK"
     applying.spec(**same, storage={"size": "1Gi", "existingClaim": "data-redis-0"})
-    assert changed(applying.apply()) == {"statefulset/redis": "re-create"}
+    assert get_changes(applying.apply()) == {"statefulset/redis": "re-create"}
     assert applying.redis("get", "kept") == "yes"
-    assert changed(applying.apply()) == {}
+    assert get_changes(applying.apply()) == {}

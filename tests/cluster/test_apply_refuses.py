@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from sturdis.model.render import objects, yamltext
-from tests.cluster.applying import Applying, changed, commands_in
+from tests.cluster.applying import ApplyRunner, extract_commands, get_changes
 from tests.cluster.deployments import grant
 from tests.cluster.machine.places import LIMITED
 from tests.support.servers import wait_until
@@ -16,14 +16,14 @@ MONITORS = "servicemonitors.monitoring.coreos.com"
 
 
 @pytest.fixture
-def applying(cluster, namespace, tmp_path) -> Applying:
+def applying(cluster, namespace, tmp_path) -> ApplyRunner:
     """Give a spec whose namespace is there and empty; it still is where something was refused."""
-    runner = Applying(cluster, namespace, tmp_path)
+    runner = ApplyRunner(cluster, namespace, tmp_path)
     runner.spec()
     return runner
 
 
-def is_empty(applying: Applying) -> bool:
+def is_empty(applying: ApplyRunner) -> bool:
     return applying.kubectl("get", "all,pvc,networkpolicy", "-o", "name") == ""
 
 
@@ -97,7 +97,7 @@ def test_names_missing_permission(applying):
     assert any("without permission to watch events" in warning for warning in report["warnings"])
 
 
-def foreign_service(applying: Applying, **meta: object) -> None:
+def foreign_service(applying: ApplyRunner, **meta: object) -> None:
     applying.cluster.apply(
         {
             "apiVersion": "v1",
@@ -116,7 +116,7 @@ def test_foreign_service_is_untouched(applying):
     assert "service/redis (managed by kubectl-client-side-apply)" in error["why"]
     spec = applying.folder / "sturdis.yaml"
     named = f"--context {applying.cluster.context} --spec {spec}"
-    assert commands_in(error["do"]) == [f"sturdis apply {named} --adopt"]
+    assert extract_commands(error["do"]) == [f"sturdis apply {named} --adopt"]
     assert applying.get("service", "redis")["spec"]["selector"] == {"app": "redis"}
     assert "statefulset" not in applying.kubectl("get", "all", "-o", "name")
 
@@ -147,7 +147,7 @@ def test_rejects_objects_labelled_by_an_argo_cd_application(applying):
     assert applying.refused("--adopt")["code"] == "cluster.gitops"
 
 
-def claim(applying: Applying, size: str, storage_class: str = "longhorn-replicated") -> None:
+def claim(applying: ApplyRunner, size: str, storage_class: str = "longhorn-replicated") -> None:
     applying.cluster.apply(
         {
             "apiVersion": "v1",
@@ -222,7 +222,7 @@ def policy(applying) -> Iterator[str]:
         head | {"kind": "ValidatingAdmissionPolicy", "spec": checked},
         head | {"kind": "ValidatingAdmissionPolicyBinding", "spec": bound},
     )
-    manifest = yamltext.stream(
+    manifest = yamltext.dump_documents(
         obj for obj in objects.deployment(applying.read()).values() if obj["kind"] == "StatefulSet"
     )
     for _attempt in range(100):  # until the API server has read it
@@ -259,7 +259,7 @@ def test_invalid_spec_never_reaches_the_cluster(applying, words, keys):
     assert is_empty(applying)
 
 
-def serve(applying: Applying, *, is_served: bool) -> None:
+def serve(applying: ApplyRunner, *, is_served: bool) -> None:
     """Let the API server know ServiceMonitors, or not; those that are there stay in its store."""
     change = [{"op": "replace", "path": "/spec/versions/0/served", "value": is_served}]
     applying.cluster.kubectl(
@@ -287,4 +287,4 @@ def test_missing_crds_are_skipped_with_a_note(applying):
     assert skipped["object"] == "servicemonitor/redis"
     assert "CRD is not installed" in skipped["note"]
     assert report["serves"]
-    assert changed(applying.apply()) == {"servicemonitor/redis": "create"}
+    assert get_changes(applying.apply()) == {"servicemonitor/redis": "create"}

@@ -13,9 +13,9 @@ from sturdis.data.archive.stores.opening import open_store
 from sturdis.errors import ArchiveError
 from sturdis.model.render import metadata
 from tests.cluster import deployments
-from tests.cluster.archiving import SPEC, prove_now
+from tests.cluster.archiving import SPEC, run_restore_test
 from tests.cluster.clusters import Cluster
-from tests.cluster.deployments import POD, Deployed
+from tests.cluster.deployments import POD, RunningDeployment
 from tests.support.buckets import S3Server
 from tests.support.keys import Key
 from tests.support.running import sturdis
@@ -29,7 +29,7 @@ REDIS_CLI = ("exec", POD, "-c", "redis", "--", "redis-cli")
 @pytest.fixture(params=[False, True], ids=["open", "password-and-key"])
 def archived(
     cluster: Cluster, bucket: S3Server, request: pytest.FixtureRequest, tmp_path: Path
-) -> Iterator[Deployed]:
+) -> Iterator[RunningDeployment]:
     """Give a deployment that is archived; the one with a password has an encrypted archive."""
     prefix = f"redis-{request.param}"
     lines, keys = SPEC % prefix, [Key(tmp_path / "key")] if request.param else []
@@ -37,7 +37,7 @@ def archived(
         lines = lines.replace("secret:", "keySecret: archive-key, secret:")
     how = {"lines": lines, "password": request.param}
     with (
-        deployments.deployed(cluster, tmp_path, **how, ready=False) as deployment,
+        deployments.temporary_deployment(cluster, tmp_path, **how, ready=False) as deployment,
         using_keys(*keys),
     ):
         for key in keys:
@@ -50,7 +50,7 @@ def archived(
         yield deployment
 
 
-def test_restores_jobs_after_the_claim_is_deleted(archived: Deployed):
+def test_restores_jobs_after_the_claim_is_deleted(archived: RunningDeployment):
     store = archived.spec.archive.store
     assert store
 
@@ -84,12 +84,12 @@ def test_restores_jobs_after_the_claim_is_deleted(archived: Deployed):
         assert "encrypted for age1" in _archive(archived, "status").stdout
 
 
-def _archive(archived: Deployed, task: str):
+def _archive(archived: RunningDeployment, task: str):
     target_args = ("--context", archived.cluster.context, "--spec", str(archived.file))
     return sturdis("archive", task, *target_args, timeout=300)
 
 
-def _replace_damaged_claim(archived: Deployed, claim: str) -> None:
+def _replace_damaged_claim(archived: RunningDeployment, claim: str) -> None:
     """Take the steps of docs/failures.md, which check the backup while the server is stopped."""
     archived.kubectl("scale", "statefulset", "redis", "--replicas", "0")
     archived.kubectl("wait", "--for=delete", f"pod/{POD}", "--timeout", "120s")
@@ -99,10 +99,10 @@ def _replace_damaged_claim(archived: Deployed, claim: str) -> None:
     archived.kubectl("scale", "statefulset", "redis", "--replicas", "1")
 
 
-def _prove(archived: Deployed, store: str) -> None:
-    prove_now(archived)
-    proof = segments.last_proof(open_store(store))
+def _prove(archived: RunningDeployment, store: str) -> None:
+    run_restore_test(archived)
+    proof = segments.last_restore_test(open_store(store))
     assert proof is not None
     assert (proof.keys, proof.differences) == (1, ())
-    newest = segments.chains(open_store(store))[-1]
+    newest = segments.load_chains(open_store(store))[-1]
     assert newest.snapshots[-1].number > 1, "the proven server gave a new snapshot"

@@ -9,10 +9,18 @@ import pytest
 
 from tests.cluster import deployments
 from tests.cluster.clusters import Cluster
-from tests.cluster.deployments import POD, SECRET, Deployed
-from tests.cluster.diagnosed import Diagnosed, doctor, redis, restarted, scale, small_disk, volume
+from tests.cluster.deployments import POD, SECRET, RunningDeployment
+from tests.cluster.diagnosed import (
+    DoctorResult,
+    doctor,
+    get_volume_path,
+    redis,
+    scale,
+    small_disk,
+    wait_for_restarts,
+)
 from tests.cluster.machine.places import LIMITED
-from tests.support.running import commands_in, error_code, sturdis
+from tests.support.running import error_code, extract_commands, sturdis
 
 pytestmark = pytest.mark.xdist_group("doctor")
 
@@ -32,14 +40,18 @@ done
 
 
 @pytest.fixture(scope="module")
-def running(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
+def running(
+    cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[RunningDeployment]:
     """Give one deployment without a password for all; who changes it puts it right again."""
-    with deployments.deployed(cluster, tmp_path_factory.mktemp("running")) as deployment:
+    with deployments.temporary_deployment(
+        cluster, tmp_path_factory.mktemp("running")
+    ) as deployment:
         yield deployment
 
 
 @pytest.fixture
-def changed(running: Deployed) -> Iterator[Deployed]:
+def changed(running: RunningDeployment) -> Iterator[RunningDeployment]:
     """Give the same, to change: a new pod of it is there afterwards."""
     yield running
     running.kubectl("delete", "pod", POD)
@@ -48,7 +60,7 @@ def changed(running: Deployed) -> Iterator[Deployed]:
     redis(running, "flushall")
 
 
-def filled(deployed: Deployed, count: int, size: int) -> None:
+def fill_keys(deployed: RunningDeployment, count: int, size: int) -> None:
     redis(deployed, "eval", FILL, "0", str(count), str(size))
 
 
@@ -76,7 +88,7 @@ def test_manual_setting_is_reported_with_an_undo_command(changed):
     # What is told to be typed mends it.
     for finding in report.findings:
         if finding["id"] != "persistence.fsync":
-            (command,) = commands_in(finding["do"])
+            (command,) = extract_commands(finding["do"])
             result = sturdis(*command.split()[1:])
             assert result.returncode == 0, finding["do"] + result.stderr
     assert doctor(changed).ids == set()
@@ -84,7 +96,7 @@ def test_manual_setting_is_reported_with_an_undo_command(changed):
 
 def test_counts_evictions_after_the_policy_is_fixed(changed):
     redis(changed, "config", "set", "maxmemory-policy", "allkeys-lru", "maxmemory", "5mb")
-    filled(changed, 200, 100_000)
+    fill_keys(changed, 200, 100_000)
     redis(changed, "config", "set", "maxmemory-policy", "noeviction", "maxmemory", "80530636")
     finding = doctor(changed).find("keys.evicted")
     assert (finding["severity"], finding["wrong_now"]) == ("serious", False)
@@ -123,7 +135,7 @@ def test_manual_edit_is_drift_and_broken_routing_is_worse(changed):
 
 @pytest.mark.thorough
 def test_reports_changed_password_without_showing_it(cluster, tmp_path):
-    with deployments.deployed(cluster, tmp_path, password=True) as deployment:
+    with deployments.temporary_deployment(cluster, tmp_path, password=True) as deployment:
         assert doctor(deployment).ids == set()
         word = secrets.token_hex(12)
         change = {"stringData": {"sturdis-password": word, "password": word}}
@@ -148,12 +160,12 @@ def test_reports_changed_password_without_showing_it(cluster, tmp_path):
 @pytest.mark.usefixtures("machine")
 @pytest.mark.thorough
 def test_reports_filling_and_full_volumes(cluster, tmp_path):
-    with deployments.deployed(cluster, tmp_path) as deployment:
+    with deployments.temporary_deployment(cluster, tmp_path) as deployment:
         scale(deployment, 0)
         assert doctor(deployment).ids == {"set.scaled_down"}
-        with small_disk(volume(deployment), "40m"):
+        with small_disk(get_volume_path(deployment), "40m"):
             scale(deployment, 1)
-            filled(deployment, 340, 100_000)
+            fill_keys(deployment, 340, 100_000)
             assert doctor(deployment).find("volume.filling")["severity"] == "serious"
             deployment.kubectl("exec", POD, "-c", "redis", "--", "sh", "-c", UNTIL_REFUSED)
             full = doctor(deployment)
@@ -164,14 +176,14 @@ def test_reports_filling_and_full_volumes(cluster, tmp_path):
 
 @pytest.mark.thorough
 def test_reports_oom_kill_after_recovery(cluster, tmp_path):
-    with deployments.deployed(cluster, tmp_path) as deployment:
+    with deployments.temporary_deployment(cluster, tmp_path) as deployment:
         redis(deployment, "config", "set", "maxmemory", "0", "appendonly", "no")
         args = ("redis-cli", "eval", FILL, "0", "2000", "100000")
         killed = deployment.cluster.try_kubectl(
             "exec", "-n", deployment.namespace, POD, "-c", "redis", "--", *args
         )
         assert killed.returncode != 0
-        restarted(deployment, 1)
+        wait_for_restarts(deployment, 1)
         cluster.wait_ready(deployment.namespace, POD)
         finding = doctor(deployment).find("memory.killed")
         assert finding["severity"] == "serious"
@@ -188,7 +200,7 @@ def test_user_with_only_pod_access_sees_what_was_skipped(running):
     assert_unseen(report, "statefulset/redis", "list event", "pods/exec", "list node")
 
 
-def assert_unseen(found: Diagnosed, *phrases: str) -> None:
+def assert_unseen(found: DoctorResult, *phrases: str) -> None:
     output = "\n".join(found.unseen)
     assert not [phrase for phrase in phrases if phrase not in output], output
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.cluster import deployments
 from tests.cluster.deployments import POD
-from tests.cluster.diagnosed import doctor, redis, restarted, server
+from tests.cluster.diagnosed import doctor, find_server_pid, redis, wait_for_restarts
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier("strace"), pytest.mark.usefixtures("machine")]
@@ -45,9 +45,9 @@ def is_traced(pid: int) -> bool:
 @pytest.mark.thorough
 def test_failed_fsync_in_a_pod_is_reported_and_healed(cluster, tmp_path, release):
     engine = f'engine: {{image: "redis:{release}"}}\n'
-    with deployments.deployed(cluster, tmp_path, lines=engine) as deployment:
+    with deployments.temporary_deployment(cluster, tmp_path, lines=engine) as deployment:
         assert redis(deployment, "set", "kept", "value") == "OK"
-        with disk_that_fails(server(deployment)):
+        with disk_that_fails(find_server_pid(deployment)):
             redis(deployment, "set", "acknowledged", "value")
             wait_until(lambda: "MISCONF" in redis(deployment, "del", "nothing"), "MISCONF")
         assert "MISCONF" in redis(deployment, "del", "nothing"), "it stays so by itself"
@@ -60,8 +60,8 @@ def test_failed_fsync_in_a_pod_is_reported_and_healed(cluster, tmp_path, release
 
         assert redis(deployment, "set", "later", "value") == "OK"
         assert "persistence.write" not in doctor(deployment).ids
-        os.kill(server(deployment), signal.SIGKILL)
-        restarted(deployment, 1)
+        os.kill(find_server_pid(deployment), signal.SIGKILL)
+        wait_for_restarts(deployment, 1)
         cluster.wait_ready(deployment.namespace, POD)
         for key in ("kept", "acknowledged", "later"):
             assert redis(deployment, "get", key) == "value"

@@ -8,8 +8,15 @@ import uuid
 import pytest
 
 from tests.cluster import deployments
-from tests.cluster.deployments import POD, Deployed
-from tests.cluster.diagnosed import doctor, redis, restarted, scale, server, volume
+from tests.cluster.deployments import POD, RunningDeployment
+from tests.cluster.diagnosed import (
+    doctor,
+    find_server_pid,
+    get_volume_path,
+    redis,
+    scale,
+    wait_for_restarts,
+)
 
 WAITING = "{.status.containerStatuses[?(@.name=='redis')].state.waiting.reason}"
 DAMAGE = (
@@ -19,7 +26,7 @@ DAMAGE = (
 """Longer than a command and its value together: it meets more than a value, wherever it begins."""
 
 
-def waits(deployed: Deployed, *reasons: str) -> None:
+def wait_for_reasons(deployed: RunningDeployment, *reasons: str) -> None:
     """Return when the server's container waits for one of these reasons."""
     deployed.kubectl("wait", f"pod/{POD}", "--for=create", "--timeout=60s")
     for reason in reasons:
@@ -38,7 +45,7 @@ def test_unprovisioned_claim_names_its_class(cluster, tmp_path):
         }
     )
     try:
-        with deployments.deployed(cluster, tmp_path, ready=False) as deployment:
+        with deployments.temporary_deployment(cluster, tmp_path, ready=False) as deployment:
             deployment.kubectl("delete", "statefulset", "redis")
             deployment.kubectl("delete", "pvc", "--all", "--wait=false")
             deployment.kubectl("wait", "pvc", "--all", "--for=delete", "--timeout=60s")
@@ -57,8 +64,10 @@ def test_unprovisioned_claim_names_its_class(cluster, tmp_path):
 
 def test_quotes_image_pull_error(cluster, tmp_path):
     engine = 'engine: {image: "redis:8.0.99"}\n'
-    with deployments.deployed(cluster, tmp_path, lines=engine, ready=False) as deployment:
-        waits(deployment, "ErrImagePull")
+    with deployments.temporary_deployment(
+        cluster, tmp_path, lines=engine, ready=False
+    ) as deployment:
+        wait_for_reasons(deployment, "ErrImagePull")
         report = doctor(deployment)
         assert "redis:8.0.99" in report.find("pod.image")["what"]
         assert report.findings[0]["id"] == "pod.image"
@@ -66,12 +75,12 @@ def test_quotes_image_pull_error(cluster, tmp_path):
 
 @pytest.mark.thorough
 def test_damaged_file_quotes_the_start_script(cluster, tmp_path):
-    with deployments.deployed(cluster, tmp_path) as deployment:
+    with deployments.temporary_deployment(cluster, tmp_path) as deployment:
         for number in range(50):
             redis(deployment, "set", f"key:{number}", "x" * 100)
         deployment.kubectl("exec", POD, "-c", "redis", "--", "sh", "-c", DAMAGE)
         deployment.kubectl("delete", "pod", POD, "--grace-period=0", "--force")
-        waits(deployment, "CrashLoopBackOff")
+        wait_for_reasons(deployment, "CrashLoopBackOff")
         finding = doctor(deployment).find("pod.crash")
         assert "appendonly.aof.1.incr.aof is whole up to byte" in finding["seen"]
         assert "exited with code 11" in finding["what"]
@@ -80,18 +89,18 @@ def test_damaged_file_quotes_the_start_script(cluster, tmp_path):
 
 @pytest.mark.usefixtures("machine")
 def test_reports_unreadable_files(cluster, tmp_path):
-    with deployments.deployed(cluster, tmp_path) as deployment:
+    with deployments.temporary_deployment(cluster, tmp_path) as deployment:
         redis(deployment, "set", "key", "value")
         for path in (
-            volume(deployment) / "appendonlydir",
-            *(volume(deployment) / "appendonlydir").iterdir(),
+            get_volume_path(deployment) / "appendonlydir",
+            *(get_volume_path(deployment) / "appendonlydir").iterdir(),
         ):
             os.chown(path, 0, 0)
             path.chmod(0o700)
         os.kill(
-            server(deployment), signal.SIGKILL
+            find_server_pid(deployment), signal.SIGKILL
         )  # a new pod would get the files back through fsGroup
-        waits(deployment, "CrashLoopBackOff")
+        wait_for_reasons(deployment, "CrashLoopBackOff")
         finding = doctor(deployment).find("pod.crash")
         assert "ermission denied" in finding["seen"] or "cannot be" in finding["seen"], finding
 
@@ -99,10 +108,10 @@ def test_reports_unreadable_files(cluster, tmp_path):
 @pytest.mark.usefixtures("machine")
 @pytest.mark.thorough
 def test_reports_liveness_kill_after_recovery(cluster, tmp_path):
-    with deployments.deployed(cluster, tmp_path) as deployment:
-        patched(deployment, ("livenessProbe/failureThreshold", 1))
-        os.kill(server(deployment), signal.SIGSTOP)
-        restarted(deployment, 1)
+    with deployments.temporary_deployment(cluster, tmp_path) as deployment:
+        patch_container(deployment, ("livenessProbe/failureThreshold", 1))
+        os.kill(find_server_pid(deployment), signal.SIGSTOP)
+        wait_for_restarts(deployment, 1)
         cluster.wait_ready(deployment.namespace, POD)
         finding = doctor(deployment).find("probe.liveness")
         assert finding["severity"] == "serious"
@@ -111,7 +120,7 @@ def test_reports_liveness_kill_after_recovery(cluster, tmp_path):
 
 @pytest.mark.thorough
 def test_reports_exceeded_startup_timeout(cluster, tmp_path):
-    with deployments.deployed(cluster, tmp_path) as deployment:
+    with deployments.temporary_deployment(cluster, tmp_path) as deployment:
         redis(deployment, "eval", "for i = 1, 1000 do redis.call('set', i, i) end", "0")
         redis(deployment, "bgrewriteaof")
         config = deployment.get("configmap", "redis-config")["data"]["redis.conf"]
@@ -119,8 +128,8 @@ def test_reports_exceeded_startup_timeout(cluster, tmp_path):
         deployment.kubectl(
             "patch", "configmap", "redis-config", "--type=merge", "-p", json.dumps(slow)
         )
-        patched(deployment, ("startupProbe/failureThreshold", 3), ready=False)
-        restarted(deployment, 1)
+        patch_container(deployment, ("startupProbe/failureThreshold", 3), ready=False)
+        wait_for_restarts(deployment, 1)
         report = doctor(deployment)
         finding = report.find("probe.startup")
         assert finding["severity"] == "critical"
@@ -129,8 +138,8 @@ def test_reports_exceeded_startup_timeout(cluster, tmp_path):
 
 
 def test_pod_that_fits_no_node_names_the_resource(cluster, tmp_path):
-    with deployments.deployed(cluster, tmp_path) as deployment:
-        patched(
+    with deployments.temporary_deployment(cluster, tmp_path) as deployment:
+        patch_container(
             deployment, ("resources/limits/memory", "900Gi"), ("resources/requests/memory", "900Gi"),
             ready=False,
         )  # fmt: skip
@@ -140,7 +149,9 @@ def test_pod_that_fits_no_node_names_the_resource(cluster, tmp_path):
         assert "Insufficient memory" in finding["seen"]
 
 
-def patched(deployed: Deployed, *changes: tuple[str, object], ready: bool = True) -> None:
+def patch_container(
+    deployed: RunningDeployment, *changes: tuple[str, object], ready: bool = True
+) -> None:
     """Change the server's container in the set by hand, and have a new pod of it."""
     scale(deployed, 0)
     patch = [

@@ -10,7 +10,7 @@ import pytest
 from tests.cluster import gitops
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import IMAGE
-from tests.cluster.gitops import Kept, kept
+from tests.cluster.gitops import ArgoDeployment, deploy_with_argocd
 from tests.cluster.machine import argocd, processes
 
 pytestmark = [pytest.mark.tier("gitops"), pytest.mark.xdist_group("namespace redis or Argo CD")]
@@ -36,19 +36,19 @@ WAIT = "--timeout=120s"
 @pytest.fixture(scope="module")
 def controllers(cluster: Cluster) -> Iterator[None]:
     """Have Argo CD run."""
-    with argocd.running():
+    with argocd.run_argocd():
         yield
 
 
 @pytest.fixture(scope="module")
 def environments(
     controllers: None, cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[dict[str, Kept]]:
+) -> Iterator[dict[str, ArgoDeployment]]:
     """Give a deployment for each environment, when all of them are well."""
     folder = tmp_path_factory.mktemp("gitops")
     with contextlib.ExitStack() as stack:
         by_environment = {
-            environment: stack.enter_context(kept(cluster, folder, environment, name))
+            environment: stack.enter_context(deploy_with_argocd(cluster, folder, environment, name))
             for environment, name in NAMES.items()
         }
         for deployment in by_environment.values():
@@ -57,7 +57,7 @@ def environments(
 
 
 @pytest.fixture
-def base(environments: dict[str, Kept]) -> Kept:
+def base(environments: dict[str, ArgoDeployment]) -> ArgoDeployment:
     """Give that of the base, which the tests below change; each begins with the spec as it was."""
     deployment = environments["base"]
     if deployment.repository.spec.read_text() != deployment.text():
@@ -84,7 +84,7 @@ def test_nothing_drifts_over_a_minute_of_comparisons(environments):
     for statuses in watched.values():
         next(statuses)  # begins to watch: the same minute serves for all
     for name, statuses in watched.items():
-        seen = gitops.compared(statuses, COMPARISONS)
+        seen = gitops.wait_for_reconciliations(statuses, COMPARISONS)
         assert {gitops.state(status) for status in seen} == {("Synced", "Healthy")}, name
         # Self-healing that runs in a loop would be Synced most of the time, too.
         assert len({status["operationState"]["finishedAt"] for status in seen}) == 1, name
@@ -92,12 +92,12 @@ def test_nothing_drifts_over_a_minute_of_comparisons(environments):
 
 @pytest.mark.thorough
 def test_optional_features_cause_no_drift(controllers, cluster, tmp_path):
-    with kept(
+    with deploy_with_argocd(
         cluster, folder=tmp_path, environment="base", name="redis-everything", more=EVERYTHING
     ) as deployment:
         deployment.application.until(lambda status: gitops.last_synced(status) != "")
         deployment.application.until(lambda status: gitops.state(status)[0] == "Synced")
-        seen = gitops.compared(deployment.application.statuses(), 2)
+        seen = gitops.wait_for_reconciliations(deployment.application.statuses(), 2)
         # It has no Secret and does not start; what it is made of is as in Git.
         assert {gitops.state(status)[0] for status in seen} == {"Synced"}
 
@@ -219,7 +219,7 @@ def test_a_deletion_that_cascades_leaves_namespace_and_data(base):
     assert base.redis("get", "cascaded") == "value"
 
 
-def apply_again(kept: Kept) -> None:
+def apply_again(kept: ArgoDeployment) -> None:
     """Apply the Application anew, and return when all of it is well."""
     file = kept.repository.folder / f"apps/infrastructure/{kept.name}.yaml"
     kept.application.cluster.kubectl("apply", "--filename", str(file))

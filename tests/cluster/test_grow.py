@@ -9,15 +9,15 @@ import pytest
 
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.access.kubernetes.pod_problems import DeploymentState
-from sturdis.access.kubernetes.rbac import Right
-from sturdis.deploy.apply.deployment import Deployment
-from sturdis.deploy.apply.facts import Facts
+from sturdis.access.kubernetes.rbac import Permission
+from sturdis.deploy.apply.deployment import LiveDeployment
+from sturdis.deploy.apply.facts import ApplyFacts
 from sturdis.deploy.grow import run
-from sturdis.model.facts import Login, Unseen
+from sturdis.model.facts import AclCredential, Unavailable
 from sturdis.model.manifests import Manifest, Ref
 from sturdis.model.render import objects
-from tests.cluster.applying import changed, plan_rows
-from tests.cluster.growing import Growing
+from tests.cluster.applying import get_changes, plan_rows
+from tests.cluster.growing import GrowRunner
 
 RESTARTED = "kubectl.kubernetes.io/restartedAt"
 
@@ -25,10 +25,10 @@ NOTHING_TO_EXPAND = "Nothing to expand: the size of PVC data-redis-0 is already 
 
 
 @pytest.fixture
-def growing(cluster, tmp_path) -> Iterator[Growing]:
+def growing(cluster, tmp_path) -> Iterator[GrowRunner]:
     """Give a deployment of 1Gi that serves."""
     with cluster.namespace(f"sturdis-{uuid.uuid4().hex[:8]}", create=False) as name:
-        runner = Growing(cluster, name, tmp_path)
+        runner = GrowRunner(cluster, name, tmp_path)
         runner.sized("1Gi")
         runner.apply()
         yield runner
@@ -62,7 +62,7 @@ def test_grow_and_apply_leave_a_grown_volume_alone(growing):
     original_uid = growing.stateful_set()["metadata"]["uid"]
     rerun = growing.try_grow()
     assert (rerun.returncode, rerun.stdout.strip()) == (0, NOTHING_TO_EXPAND)
-    assert changed(growing.apply()) == {}
+    assert get_changes(growing.apply()) == {}
     assert growing.stateful_set()["metadata"]["uid"] == original_uid
 
 
@@ -84,7 +84,7 @@ def test_other_spec_changes_wait_for_apply(growing):
         "apply the other changes afterwards:\n  sturdis apply" in warning
         for warning in report["warnings"]
     )
-    assert changed(growing.apply())["statefulset/redis"] == "change"
+    assert get_changes(growing.apply())["statefulset/redis"] == "change"
     assert growing.pod() != pod
     assert growing.sizes() == ("2Gi", "2Gi", "2Gi")
 
@@ -111,19 +111,19 @@ class CutOffError(Exception):
 class Cut:
     """A deployment in a cluster, and the write behind which the run ends."""
 
-    place: Deployment
+    place: LiveDeployment
     behind: str
 
     def version(self) -> tuple[int, int]:
         return self.place.version()
 
-    def look(self) -> Facts:
+    def look(self) -> ApplyFacts:
         return self.place.look()
 
-    def template_of(self, pod: Manifest) -> Manifest | Unseen | None:
+    def template_of(self, pod: Manifest) -> Manifest | Unavailable | None:
         return self.place.template_of(pod)
 
-    def missing(self, rights: Sequence[Right]) -> Sequence[Right]:
+    def missing(self, rights: Sequence[Permission]) -> Sequence[Permission]:
         return self.place.missing(rights)
 
     def scenes(self, seconds: float) -> Iterator[DeploymentState]:
@@ -133,7 +133,7 @@ class Cut:
         self.place.merge(ref, changes)
         self._end("the claim is asked")
 
-    def admit(self, new: Sequence[Login]) -> None:
+    def admit(self, new: Sequence[AclCredential]) -> None:
         self.place.admit(new)
 
     def delete(self, ref: Ref, uid: str, *, orphan: bool) -> None:
@@ -152,11 +152,11 @@ class Cut:
             raise CutOffError
 
 
-def cut_off(growing: Growing, behind: str) -> None:
+def cut_off(growing: GrowRunner, behind: str) -> None:
     """Grow, and end behind one write."""
     spec = growing.read()
     with Cluster(growing.cluster.context) as cluster:
-        deployment = Cut(Deployment(cluster, spec), behind)
+        deployment = Cut(LiveDeployment(cluster, spec), behind)
         with pytest.raises(CutOffError):
             run.grow_deployment(spec, deployment, agree=lambda _growth: True, seconds=60.0)
 
@@ -185,7 +185,7 @@ def test_interrupted_run_resumes_without_a_restart(growing, behind, rest):
 # Kept in Git
 
 
-def kept_by_argo_cd(growing: Growing) -> None:
+def mark_as_argo_managed(growing: GrowRunner) -> None:
     """Have the set as Argo CD would leave it."""
     # Not the application `redis`: the real Argo CD of other tests would prune the set.
     tracking = f"argocd.argoproj.io/tracking-id=kept:apps/StatefulSet:{growing.namespace}/redis"
@@ -193,7 +193,7 @@ def kept_by_argo_cd(growing: Growing) -> None:
 
 
 def test_argo_cd_objects_are_untouched_and_the_commit_is_described(growing):
-    kept_by_argo_cd(growing)
+    mark_as_argo_managed(growing)
     pod, before = growing.pod(), growing.stateful_set()["metadata"]
     growing.sized("2Gi")
     result = growing.try_grow("--yes")

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.clusters import Cluster
-from tests.cluster.gitops import Kept, Status, kept
+from tests.cluster.gitops import ArgoDeployment, Status, deploy_with_argocd
 from tests.cluster.machine import argocd
 
 pytestmark = [pytest.mark.tier("gitops"), pytest.mark.xdist_group("namespace redis or Argo CD")]
@@ -15,9 +15,9 @@ NAME = "redis-grow"
 
 
 @pytest.fixture
-def deployed(cluster: Cluster, tmp_path: Path) -> Iterator[Kept]:
+def deployed(cluster: Cluster, tmp_path: Path) -> Iterator[ArgoDeployment]:
     """Give a deployment of the base, by Argo CD."""
-    with argocd.running(), kept(cluster, tmp_path, "base", NAME) as deployment:
+    with argocd.run_argocd(), deploy_with_argocd(cluster, tmp_path, "base", NAME) as deployment:
         deployment.application.settled(deployment.repository.git("rev-parse", "HEAD"))
         yield deployment
 

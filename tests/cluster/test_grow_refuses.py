@@ -7,14 +7,14 @@ from collections.abc import Iterator
 import pytest
 
 from tests.cluster.deployments import grant
-from tests.cluster.growing import Growing
+from tests.cluster.growing import GrowRunner
 from tests.cluster.machine.places import LIMITED
 
 
 @pytest.fixture
-def growing(cluster, namespace, tmp_path) -> Growing:
+def growing(cluster, namespace, tmp_path) -> GrowRunner:
     """Give a namespace of its own with nothing in it yet."""
-    runner = Growing(cluster, namespace, tmp_path)
+    runner = GrowRunner(cluster, namespace, tmp_path)
     runner.sized("1Gi")
     return runner
 

@@ -6,9 +6,9 @@ import pytest
 
 from sturdis.data.archive import segments
 from sturdis.data.archive.stores.opening import open_store
-from tests.cluster.applying import Applying
-from tests.cluster.deployments import Deployed
-from tests.cluster.diagnosed import SLOW_DISK, doctor
+from tests.cluster.applying import ApplyRunner
+from tests.cluster.deployments import RunningDeployment
+from tests.cluster.diagnosed import SLOW_DISK_FINDINGS, doctor
 from tests.cluster.machine.images import STURDIS
 from tests.cluster.node_faults import allow_all_nodes
 from tests.support.buckets import BUCKET
@@ -33,11 +33,11 @@ def create_secret(applying, name, values):
 @pytest.mark.xdist_group("archive")  # these need the image of Sturdis
 @pytest.mark.parametrize("keys", DEPLOYMENTS)
 def test_doctor_finds_nothing_from_outside_or_inside(cluster, namespace, tmp_path, keys):
-    applying = Applying(cluster, namespace, tmp_path)
+    applying = ApplyRunner(cluster, namespace, tmp_path)
     if "topology" in keys:  # three servers need three nodes
         allow_all_nodes(cluster, namespace)
     create_secret(applying, "urls", {"STURDIS_NOTIFY": "http://127.0.0.1:8099/"})
-    deployed = Deployed(cluster, namespace, applying.spec(**WATCHED | keys))
+    deployed = RunningDeployment(cluster, namespace, applying.spec(**WATCHED | keys))
     applying.apply()
     deployed.kubectl("rollout", "status", WATCH, "--timeout=180s")
 
@@ -50,20 +50,22 @@ def test_doctor_finds_nothing_from_outside_or_inside(cluster, namespace, tmp_pat
         "-n", namespace, "exec", WATCH, "--", "sturdis", "doctor", "--json", target
     )
     ids = {finding["id"] for finding in json.loads(inside.stdout)["findings"]}
-    assert ids <= SLOW_DISK, inside.stdout
+    assert ids <= SLOW_DISK_FINDINGS, inside.stdout
 
 
 @pytest.mark.tier("s3")
 @pytest.mark.xdist_group("archive")
 @pytest.mark.thorough
 def test_apply_proves_a_new_archive_once(cluster, bucket, namespace, tmp_path):
-    applying, store = Applying(cluster, namespace, tmp_path), f"s3://{BUCKET}/{namespace}"
+    applying, store = ApplyRunner(cluster, namespace, tmp_path), f"s3://{BUCKET}/{namespace}"
     create_secret(applying, "bucket", bucket.environ())
     file = applying.spec(archive={"store": store, "secret": "bucket"}, tools={"image": STURDIS})
     assert "first restore test" in applying.run("--yes").stdout
     assert "first restore test" not in applying.run("--yes").stdout
-    assert doctor(Deployed(cluster, namespace, file)).ids == set()
-    wait_until(lambda: segments.last_proof(open_store(store)), "a proof", seconds=90, every=1)
+    assert doctor(RunningDeployment(cluster, namespace, file)).ids == set()
+    wait_until(
+        lambda: segments.last_restore_test(open_store(store)), "a proof", seconds=90, every=1
+    )
     status = applying.sturdis(
         "archive", "status", "--context", cluster.context, "--spec", str(file)
     )

@@ -8,7 +8,7 @@ import pytest
 from tests import tiers
 from tests.cluster import pods
 from tests.cluster.applying import REDIS
-from tests.cluster.growing import Growing
+from tests.cluster.growing import GrowRunner
 from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.tier("helm")
@@ -18,7 +18,7 @@ KEYS = ("password", "exporter-password", "sturdis-password")
 
 @pytest.mark.parametrize("profile", ["full", "plain"])
 def test_release_passes_verify_and_grows_as_advised(cluster, namespace, tmp_path, profile):
-    release, spec = Growing(cluster, namespace, tmp_path), tmp_path / "sturdis.yaml"
+    release, spec = GrowRunner(cluster, namespace, tmp_path), tmp_path / "sturdis.yaml"
     environments = {"prod": {"profile": profile, "persistence": {"fsync": "always"}}}
     spec.write_text(json.dumps({"namespace": namespace, "environments": environments}))
     rendered = release.sturdis("render", "--helm", "--spec", str(spec), "-o", str(tmp_path))

@@ -13,7 +13,7 @@ USER = {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
 
 
 def test_image_verifies_from_inside_the_cluster(cluster: Cluster, tmp_path: Path):
-    with deployments.deployed(cluster, tmp_path) as deployment:
+    with deployments.temporary_deployment(cluster, tmp_path) as deployment:
         host = f"redis.{deployment.namespace}.svc"
         cluster.wait_routed(deployment.namespace, deployments.POD, host)
         address = f"redis://{host}:6379"

@@ -32,7 +32,7 @@ def parts(cluster: clusters.Cluster) -> dict[str, Any]:
     return {"apiVersion": "v1", "kind": "Config"} | content
 
 
-def asked(*files: Path, context: str | None = None) -> str:
+def query_cluster(*files: Path, context: str | None = None) -> str:
     """Give what was answered to who goes by these files."""
     joined = os.pathsep.join(map(str, files))
     result = subprocess.run(
@@ -58,9 +58,11 @@ def test_merges_files_and_first_definition_wins(cluster, parts, tmp_path):
         write(tmp_path / "b", {"clusters": parts["clusters"], "users": parts["users"]}),
         write(tmp_path / "c", {"users": [wrong], "current-context": "elsewhere"}),
     )
-    assert asked(*files) == "there"
-    assert asked(tmp_path / "none", *files) == "there"  # kubectl passes over those not there
-    assert "cluster.denied" in asked(files[2], *files, context=cluster.context)
+    assert query_cluster(*files) == "there"
+    assert (
+        query_cluster(tmp_path / "none", *files) == "there"
+    )  # kubectl passes over those not there
+    assert "cluster.denied" in query_cluster(files[2], *files, context=cluster.context)
 
 
 @pytest.mark.parametrize("version", ["v1", "v1beta1"])
@@ -83,9 +85,9 @@ def test_a_login_helper_is_run_for_a_token(cluster, parts, tmp_path, version):
         "interactiveMode": "Never",
     }
     user["user"] = {"exec": called}
-    assert asked(write(tmp_path / "config", parts), context=cluster.context) == "there"
+    assert query_cluster(write(tmp_path / "config", parts), context=cluster.context) == "there"
     user["user"]["exec"]["command"] = str(tmp_path / "not-there")
-    output = asked(write(tmp_path / "config", parts), context=cluster.context)
+    output = query_cluster(write(tmp_path / "config", parts), context=cluster.context)
     assert output.startswith("cluster.kubeconfig")
 
 
@@ -93,7 +95,7 @@ def test_a_login_helper_is_run_for_a_token(cluster, parts, tmp_path, version):
 def test_reports_invalid_kubeconfig_without_its_contents(tmp_path, text):
     file = tmp_path / "config"
     file.write_text(f"users: [{{name: a, user: {{token: a-secret}}}}]\n{text}")
-    output = asked(file)
+    output = query_cluster(file)
     assert output.startswith(("cluster.kubeconfig", "cluster.none"))
     assert "a-secret" not in output
 
@@ -101,8 +103,8 @@ def test_reports_invalid_kubeconfig_without_its_contents(tmp_path, text):
 def test_without_a_current_context_none_is_guessed(cluster, parts, tmp_path):
     parts.pop("current-context", None)
     file = write(tmp_path / "config", parts)
-    assert asked(file).startswith("cluster.none")
-    assert asked(file, context=cluster.context) == "there"
+    assert query_cluster(file).startswith("cluster.none")
+    assert query_cluster(file, context=cluster.context) == "there"
 
 
 def test_an_impersonated_user_has_only_their_own_rights(cluster, parts, tmp_path):
@@ -111,7 +113,7 @@ def test_an_impersonated_user_has_only_their_own_rights(cluster, parts, tmp_path
     )
     (user,) = (entry["user"] for entry in parts["users"] if entry["name"] == context["user"])
     user["as"] = "sturdis-test-nobody"
-    output = asked(write(tmp_path / "config", parts), context=cluster.context)
+    output = query_cluster(write(tmp_path / "config", parts), context=cluster.context)
     assert output.startswith("cluster.forbidden")
     user["as-groups"] = ["system:masters"]
-    assert asked(write(tmp_path / "config", parts), context=cluster.context) == "there"
+    assert query_cluster(write(tmp_path / "config", parts), context=cluster.context) == "there"

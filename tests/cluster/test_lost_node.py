@@ -6,14 +6,14 @@ import time
 
 import pytest
 
-from sturdis.health.doctor.rules.workers import RECONNECT_SECONDS
-from tests.cluster.applying import Applying, commands_in, typed
-from tests.cluster.deployments import POD, Deployed
+from sturdis.health.doctor.rules.workers import MAX_RECONNECT_SECONDS
+from tests.cluster.applying import ApplyRunner, extract_commands, run_in_shell
+from tests.cluster.deployments import POD, RunningDeployment
 from tests.cluster.diagnosed import doctor, redis
 from tests.cluster.machine import cluster as machines
 from tests.cluster.machine import places
 from tests.cluster.machine.images import STURDIS
-from tests.cluster.node_faults import allow_all_nodes, lost, node_of
+from tests.cluster.node_faults import allow_all_nodes, get_node_name, wait_until_unreachable
 from tests.cluster.plain_client import PlainClient
 from tests.support.buckets import BUCKET
 from tests.support.servers import wait_until
@@ -21,17 +21,17 @@ from tests.support.servers import wait_until
 pytestmark = [pytest.mark.usefixtures("machine"), pytest.mark.xdist_group("crashes")]
 
 CHECK = "cluster.lost_node"
-CRASHED, STEADY = ({places.POOL: pool} for pool in (places.CRASHED, places.STEADY))
+CRASHED, STEADY = ({places.POOL_LABEL: pool} for pool in (places.CRASH_POOL, places.STABLE_POOL))
 UNATTENDED = {"pod": {"nodeSelector": CRASHED, "lostNodeSeconds": 5}, "proxy": {"everyNode": True}}
 GOAL_SECONDS = 120
 
 
 def deploy(cluster, namespace, folder, **keys):
     allow_all_nodes(cluster, namespace)
-    applying = Applying(cluster, namespace, folder)
+    applying = ApplyRunner(cluster, namespace, folder)
     file = applying.spec(**keys)
     assert applying.apply()["serves"]
-    return Deployed(cluster, namespace, file)
+    return RunningDeployment(cluster, namespace, file)
 
 
 @contextlib.contextmanager
@@ -39,10 +39,10 @@ def moved_by_longhorn(deployed):
     """Change the policy as `verify` advises; the other tests of nodes need its default."""
     check = deployed.verify("--read-only").checks[CHECK]
     assert (check["verdict"], check["seen"].split()[-1]) == ("fail", "do-nothing")
-    (command,) = commands_in(check["do"])
+    (command,) = extract_commands(check["do"])
     assert "whole cluster" in check["do"].partition(command)[0]
     try:
-        result = typed(command, deployed.file.parent)
+        result = run_in_shell(command, deployed.file.parent)
         assert result.returncode == 0, result.stderr
         yield
     finally:
@@ -57,14 +57,14 @@ def test_plain_client_resumes_within_two_minutes_without_loss(
     client = PlainClient(cluster, namespace)
     client.start(nodeSelector=STEADY)
     with moved_by_longhorn(deployed):
-        node, started_at = node_of(deployed), time.time()
+        node, started_at = get_node_name(deployed), time.time()
         machine.crash(node)
         client.wait_flowing(time.time(), seconds=2 * GOAL_SECONDS)
     gap, missing = client.longest_gap(started_at), client.lost(POD)
     report_metrics(
         f"one server, its node crashes, nobody acts: gap {gap:.0f}s, {len(missing)} jobs lost"
     )
-    assert node_of(deployed) != node
+    assert get_node_name(deployed) != node
     assert gap < GOAL_SECONDS
     assert not missing
 
@@ -75,7 +75,7 @@ def test_a_node_that_is_cut_off_loses_the_jobs_of_its_own_clients(
 ):
     """A client beside the old server goes on adding jobs, which the new server never reads."""
     deployed = deploy(cluster, namespace, tmp_path, **UNATTENDED)
-    node = node_of(deployed)
+    node = get_node_name(deployed)
     outside, beside = PlainClient(cluster, namespace), PlainClient(cluster, namespace, "beside")
     outside.start(nodeSelector=STEADY)
     beside.start(nodeName=node, tolerations=[{"operator": "Exists"}])
@@ -114,16 +114,16 @@ def test_a_node_that_is_cut_off_loses_the_jobs_of_its_own_clients(
 def test_doctor_reports_clients_that_hang_on_a_lost_node(cluster, machine, namespace, tmp_path):
     deployed = deploy(cluster, namespace, tmp_path, pod={"nodeSelector": CRASHED})
     PlainClient(cluster, namespace).start(nodeSelector=STEADY)
-    node = node_of(deployed)
+    node = get_node_name(deployed)
     machine.crash(node)
-    lost(cluster, node)
+    wait_until_unreachable(cluster, node)
     moved = deployed.sturdis("doctor", "--node-is-off", node, "--yes")
     assert "Restart the workers and producers" in moved.stdout, moved.stdout + moved.stderr
     for _run in range(2):  # while workers might still reconnect, and afterwards
         diagnosed = doctor(deployed)
         assert "minor" not in {finding["severity"] for finding in diagnosed.findings}
         assert "restart" in diagnosed.find("clients.hung")["do"]
-        wait_until(lambda: uptime(deployed) > RECONNECT_SECONDS, "time to reconnect", every=1)
+        wait_until(lambda: uptime(deployed) > MAX_RECONNECT_SECONDS, "time to reconnect", every=1)
     assert doctor(deployed).find("clients.hung")["severity"] == "critical"
 
 
@@ -144,7 +144,7 @@ def test_the_archiver_leaves_a_lost_node(
     deployed = deploy(cluster, namespace, tmp_path, **keys)
     (archiver,) = deployed.get("pods", "-l", "app.kubernetes.io/name=redis-archive")["items"]
     node = archiver["spec"]["nodeName"]
-    assert node != node_of(deployed)
+    assert node != get_node_name(deployed)
 
     def accepts_writes():
         return redis(deployed, "set", "job", "1") == "OK"

@@ -16,17 +16,17 @@ import pytest
 from lightkube.resources.core_v1 import Service
 
 from sturdis.access.kubernetes import api
-from sturdis.data.migrate.services import CLOSED
-from sturdis.drill.cluster.load_pods import LOGS, LoadPods, PodLoad
-from sturdis.drill.events import Acknowledged, Done
+from sturdis.data.migrate.services import CLOSED_PORT
+from sturdis.drill.cluster.load_pods import LOG_MOUNT_PATH, LoadPods, PodLoadGenerator
+from sturdis.drill.events import AddAcknowledged, JobProcessed
 from sturdis.drill.journal import Journal
-from sturdis.drill.ledger import Fate
+from sturdis.drill.ledger import JobOutcome
 from sturdis.drill.load import log as load_log
 from sturdis.health.verify.cluster_target import ClusterTarget
 from sturdis.model.address import Address, Sentinels, Tls
 from sturdis.model.target import ClusterRequest
 from tests.cluster import charts, pods
-from tests.cluster.applying import REDIS, Applying
+from tests.cluster.applying import REDIS, ApplyRunner
 from tests.support import loads
 from tests.support.running import STURDIS
 from tests.support.servers import wait_until
@@ -37,10 +37,10 @@ pytestmark = pytest.mark.xdist_group("migrate")
 
 
 @dataclass(frozen=True)
-class Moving:
+class Migration:
     """A deployment of ours, and the address of the server that is moved there."""
 
-    applying: Applying
+    applying: ApplyRunner
     old: Address
     options: tuple[str, ...] = field(default=())
 
@@ -71,7 +71,7 @@ class Moving:
 
             def leads_nowhere() -> bool:
                 service = client.get(Service, name, namespace=self.applying.namespace)
-                return bool(service.to_dict()["spec"]["ports"][0]["targetPort"] == CLOSED)
+                return bool(service.to_dict()["spec"]["ports"][0]["targetPort"] == CLOSED_PORT)
 
             wait_until(lambda: process.poll() is not None or leads_nowhere(), "the cut", every=0.1)
             process.send_signal(number)
@@ -84,8 +84,8 @@ class Moving:
         log = folder / "log"
         with self.pods(folder, language) as (api, load_pods), self.accounted(log):
             plan = loads.plan(self._from_pod(load_pods, language), log, language, rate=25.0)
-            with PodLoad(api, load_pods, plan) as load:
-                loads.wait_for_events(log, Done, 50)
+            with PodLoadGenerator(api, load_pods, plan) as load:
+                loads.wait_for_events(log, JobProcessed, 50)
                 yield log
                 self.finish(load)
 
@@ -118,7 +118,7 @@ class Moving:
         ):
             yield server.address
 
-    def finish(self, load: PodLoad) -> None:
+    def finish(self, load: PodLoadGenerator) -> None:
         """End a load when all its jobs are done on our server."""
         load.stop_adding()
         load.wait_until_added(120)
@@ -134,7 +134,7 @@ class Moving:
             account = loads.account(address, log)
         # ioredis does not resend a transaction, such as a flow, whose connection closes.
         assert account.outcome_counts == {
-            Fate.PROCESSED: account.asked - account.unpromised.in_doubt
+            JobOutcome.PROCESSED: account.asked - account.unpromised.in_doubt
         }
         assert (account.duplicates, account.done_twice) == ({}, 0)
 
@@ -144,25 +144,27 @@ class Moving:
             return self.old
         text = Path(str(self.old.tls.ca)).read_text()
         write = "require('fs').writeFileSync(process.argv[1], process.argv[2])"
-        load_pods.run(language, ("node", "-e", write, f"{LOGS}/ca.pem", text))
-        return replace(self.old, tls=Tls(f"{LOGS}/ca.pem"))
+        load_pods.run(language, ("node", "-e", write, f"{LOG_MOUNT_PATH}/ca.pem", text))
+        return replace(self.old, tls=Tls(f"{LOG_MOUNT_PATH}/ca.pem"))
 
 
-def more(log: Path) -> None:
+def wait_for_more_jobs(log: Path) -> None:
     """Return when more jobs are done."""
-    loads.wait_for_events(log, Done, loads.events_in(log, Done) + 50)
+    loads.wait_for_events(log, JobProcessed, loads.count_events(log, JobProcessed) + 50)
 
 
 def longest_wait(log: Path) -> float:
     """Give the longest time without an acknowledged add, in seconds."""
-    times = sorted(event.at for event in load_log.read(log) if isinstance(event, Acknowledged))
+    times = sorted(
+        event.at for event in load_log.read_events(log) if isinstance(event, AddAcknowledged)
+    )
     return max(after - before for before, after in pairwise(times)) / 1000
 
 
 @pytest.fixture
 def applying(cluster, namespace, tmp_path):
-    cluster.apply(pods.fair_share(), namespace=namespace)
-    return Applying(cluster, namespace, tmp_path)
+    cluster.apply(pods.build_limit_range(), namespace=namespace)
+    return ApplyRunner(cluster, namespace, tmp_path)
 
 
 @pytest.fixture
@@ -176,7 +178,7 @@ def hand_written(applying):
     applying.spec()
     applying.apply()
     applying.cluster.wait_ready(applying.namespace, "queue-0")
-    return Moving(applying, Address(f"queue.{applying.namespace}.svc"))
+    return Migration(applying, Address(f"queue.{applying.namespace}.svc"))
 
 
 def test_clients_are_redirected_and_back(hand_written, tmp_path, report_metrics):
@@ -185,7 +187,7 @@ def test_clients_are_redirected_and_back(hand_written, tmp_path, report_metrics)
         for args in (("--forward",), ("--abort",), ("--forward",)):
             report = hand_written.migrate(*args)
             assert (report["done"], report["left_behind"]) == (True, 0)
-            more(log)
+            wait_for_more_jobs(log)
             if "--abort" in args:  # which leaves a copy there
                 assert applying.redis("replicaof", "no", "one") == "OK"
                 assert applying.redis("flushall") == "OK"
@@ -223,10 +225,10 @@ def test_resumes_run_killed_during_cutover(hand_written, tmp_path):
     with hand_written.under_load(tmp_path) as log:
         stderr = hand_written.signal_during_cutover(signal.SIGINT, tmp_path / "interrupted")
         assert "To resume:" in stderr
-        more(log)  # where clients were
+        wait_for_more_jobs(log)  # where clients were
         hand_written.signal_during_cutover(signal.SIGKILL, tmp_path / "killed")
         assert hand_written.migrate("--forward")["done"]
-        more(log)
+        wait_for_more_jobs(log)
 
 
 @pytest.mark.sentinels
@@ -247,10 +249,10 @@ def test_clients_are_redirected_to_a_sentinel_deployment(applying, tmp_path, rep
     setting = ("config", "set", "requirepass", password.decode())
     applying.kubectl("exec", "queue-0", "--", "redis-cli", *setting)
     old = Address(f"queue.{applying.namespace}.svc", password=password.decode())
-    moving = Moving(applying, old, ("--password-file", str(password_file)))
+    moving = Migration(applying, old, ("--password-file", str(password_file)))
     with moving.under_load(tmp_path) as log:
         report = moving.migrate("--forward")
-        more(log)
+        wait_for_more_jobs(log)
     assert (report["copies"], report["replicas"], report["left_behind"]) == (False, 2, 0)
     assert moving.migrate("--confirm")["done"]
     report_metrics(f"migrate, to three servers: no add for {longest_wait(log):.2f}s")
@@ -262,10 +264,10 @@ def test_the_default_of_valkey_helm_is_taken_over(applying, tmp_path, report_met
     applying.spec(engine={"kind": "valkey", "image": charts.VALKEY})
     applying.apply()
     applying.kubectl("rollout", "status", "deployment/queue-valkey", "--timeout=90s")
-    moving = Moving(applying, Address(f"queue-valkey.{applying.namespace}.svc"))
+    moving = Migration(applying, Address(f"queue-valkey.{applying.namespace}.svc"))
     with moving.under_load(tmp_path, "python") as log:
         report = moving.migrate("--forward")
-        more(log)
+        wait_for_more_jobs(log)
     assert any("Helm release queue" in warning for warning in report["warnings"])
     report_metrics(f"migrate, valkey-helm: no add for {longest_wait(log):.2f}s")
 
@@ -288,7 +290,7 @@ def test_bitnamis_chart_with_password_and_tls_is_taken_over(applying, tmp_path, 
     password_file = tmp_path / "password"
     password_file.write_text("secret of old")
     password_file.chmod(0o600)
-    moving = Moving(
+    moving = Migration(
         applying,
         Address(host, password="secret of old", tls=Tls(authority.ca)),
         ("--password-file", str(password_file), "--tls-ca", authority.ca),
@@ -301,7 +303,7 @@ def test_bitnamis_chart_with_password_and_tls_is_taken_over(applying, tmp_path, 
     applying.kubectl("label", "pod", "queue-redis-master-0", "redis-client=true")
     with moving.under_load(tmp_path) as log:
         moving.migrate("--forward")
-        more(log)
+        wait_for_more_jobs(log)
     report_metrics(f"migrate, bitnami with TLS: no add for {longest_wait(log):.2f}s")
 
 
@@ -315,7 +317,7 @@ def test_copies_default_redis_ha_once_clients_stop(applying, tmp_path):
     # The chart's master refuses writes until a replica has its data.
     replication = ("exec", servers[0], "-c", "redis", "--", "redis-cli", "info", "replication")
     wait_until(lambda: applying.kubectl(*replication).count("state=online") == 2, "two replicas")
-    moving = Moving(applying, Address(f"queue-redis-ha.{applying.namespace}.svc"))
+    moving = Migration(applying, Address(f"queue-redis-ha.{applying.namespace}.svc"))
     hosts = (f"queue-redis-ha-announce-{number}.{applying.namespace}.svc" for number in range(3))
     sentinels = Sentinels("mymaster", tuple(Address(host, 26379) for host in hosts))
     log, new = tmp_path / "log", Address(f"redis.{applying.namespace}.svc")
@@ -327,17 +329,17 @@ def test_copies_default_redis_ha_once_clients_stop(applying, tmp_path):
     ):
         # Python's workers, when they are closed, can leave jobs active that then run twice.
         plan = loads.plan(moving.old, log, "node", sentinels=sentinels, rate=20.0)
-        with PodLoad(cluster, load_pods, plan) as load:
-            loads.wait_for_events(log, Done, 50)
+        with PodLoadGenerator(cluster, load_pods, plan) as load:
+            loads.wait_for_events(log, JobProcessed, 50)
             move = background.submit(moving.migrate, "--copy")
             noted = "sturdis:migrate"
             wait_until(lambda: applying.redis("exists", noted) == "1", "the move has begun")
-            more(log)
+            wait_for_more_jobs(log)
             assert not move.done()
             load.stop_adding()
             load.wait_until_added(120)
             load.end()
         assert move.result()["done"]
-        with PodLoad(cluster, load_pods, loads.plan(new, log, "python")) as load:
-            more(log)
+        with PodLoadGenerator(cluster, load_pods, loads.plan(new, log, "python")) as load:
+            wait_for_more_jobs(log)
             moving.finish(load)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.cluster import deployments, pods, prometheus
 from tests.cluster.clusters import Cluster
-from tests.cluster.deployments import POD, Deployed
+from tests.cluster.deployments import POD, RunningDeployment
 from tests.cluster.machine import images, monitoring, processes
 from tests.cluster.prometheus import Prometheus
 from tests.support import promtool
@@ -38,11 +38,13 @@ for job = 1, 10 do redis.call('ZADD', 'bull:ill:failed', now * 1000, job) end"""
 
 
 @pytest.fixture(scope="module")
-def deployed(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
+def deployed(
+    cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[RunningDeployment]:
     """Give a deployment that is used: a queue with a job, an error, a key that expires."""
     lines = f"monitoring: {{queues: [{QUEUE}]}}\n"
     folder = tmp_path_factory.mktemp("monitored")
-    with deployments.deployed(cluster, folder, lines=lines) as deployment:
+    with deployments.temporary_deployment(cluster, folder, lines=lines) as deployment:
         worker = pods.container("node", images.NODE, "sleep", "infinity")
         cluster.apply(pods.pod("node", worker), namespace=deployment.namespace)
         cluster.wait_ready(deployment.namespace, "node")
@@ -55,12 +57,16 @@ def deployed(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iter
 
 
 @pytest.fixture(scope="module")
-def server(deployed: Deployed, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
+def server(
+    deployed: RunningDeployment, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Prometheus]:
     """Give a Prometheus on what the operator makes of that deployment."""
     folder = tmp_path_factory.mktemp("prometheus")
     monitoring.start()
     try:
-        with prometheus.running(deployed.cluster, deployed.namespace, folder, WAITS) as instance:
+        with prometheus.run_prometheus(
+            deployed.cluster, deployed.namespace, folder, WAITS
+        ) as instance:
             processes.wait(
                 "the first scrape", lambda: bool(instance.query("redis_up == 1")),
                 seconds=SCRAPES_SECONDS,

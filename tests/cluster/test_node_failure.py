@@ -9,11 +9,17 @@ import pytest
 
 from tests.cluster import deployments
 from tests.cluster.clusters import Cluster
-from tests.cluster.deployments import POD, Deployed
-from tests.cluster.diagnosed import doctor, kubelet, redis, server
+from tests.cluster.deployments import POD, RunningDeployment
+from tests.cluster.diagnosed import doctor, find_kubelet_pid, find_server_pid, redis
 from tests.cluster.machine import processes
 from tests.cluster.machine.places import LIMITED
-from tests.cluster.node_faults import Machine, lost, node_of, on_nodes_to_crash, stopped
+from tests.cluster.node_faults import (
+    Machine,
+    get_node_name,
+    suspend_process,
+    use_crash_pool,
+    wait_until_unreachable,
+)
 from tests.support.running import error_code
 
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
@@ -24,16 +30,16 @@ pytestmark = [pytest.mark.usefixtures("machine"), pytest.mark.xdist_group("crash
 
 @pytest.fixture(scope="module")
 def cluster(cluster: Cluster) -> Cluster:
-    return on_nodes_to_crash(cluster)
+    return use_crash_pool(cluster)
 
 
 @pytest.fixture
-def deployed(cluster: Cluster, tmp_path: Path) -> Iterator[Deployed]:
-    with deployments.deployed(cluster, tmp_path) as deployment:
+def deployed(cluster: Cluster, tmp_path: Path) -> Iterator[RunningDeployment]:
+    with deployments.temporary_deployment(cluster, tmp_path) as deployment:
         yield deployment
 
 
-def uid_of(deployed: Deployed) -> str:
+def get_pod_uid(deployed: RunningDeployment) -> str:
     return str(deployed.get("pod", POD)["metadata"]["uid"])
 
 
@@ -43,7 +49,7 @@ def taints(cluster: Cluster, node: str) -> set[str]:
 
 @pytest.mark.thorough
 def test_healthy_missing_or_unrelated_node_cannot_be_declared_off(cluster, deployed):
-    here = node_of(deployed)
+    here = get_node_name(deployed)
     for node, message in ((here, "is not powered off"), ("node9", "no node named node9")):
         result = deployed.sturdis("doctor", "--node-is-off", node, "--yes")
         assert (result.returncode, error_code(result)) == (18, "cluster.node")
@@ -55,46 +61,49 @@ def test_healthy_missing_or_unrelated_node_cannot_be_declared_off(cluster, deplo
 
 
 def test_node_with_a_dead_kubelet_is_not_considered_off(cluster, deployed):
-    node, before = node_of(deployed), uid_of(deployed)
-    with stopped(kubelet(node)):
-        lost(cluster, node)
+    node, before = get_node_name(deployed), get_pod_uid(deployed)
+    with suspend_process(find_kubelet_pid(node)):
+        wait_until_unreachable(cluster, node)
         finding = doctor(deployed).find("node.kubelet")
         assert "still responds" in finding["what"]
         result = deployed.sturdis("doctor", "--node-is-off", node, "--yes")
         assert (result.returncode, error_code(result)) == (18, "cluster.node")
         assert "responds through the API server" in result.stderr
     cluster.kubectl("wait", f"node/{node}", "--for=condition=Ready", "--timeout=90s")
-    assert uid_of(deployed) == before
+    assert get_pod_uid(deployed) == before
     assert OUT_OF_SERVICE not in taints(cluster, node)
 
 
 @pytest.mark.thorough
 def test_two_servers_on_one_volume_lose_acknowledged_writes(
-    cluster: Cluster, deployed: Deployed, machine: Machine, report_metrics: Callable[[str], None]
+    cluster: Cluster,
+    deployed: RunningDeployment,
+    machine: Machine,
+    report_metrics: Callable[[str], None],
 ) -> None:
     """The danger that the word of a person is there for, made on purpose."""
-    node, before, old = node_of(deployed), uid_of(deployed), server(deployed)
+    node, before, old = get_node_name(deployed), get_pod_uid(deployed), find_server_pid(deployed)
     machine.cut(node)
-    lost(cluster, node)
-    refuses_to_guess(deployed, node)
-    assert uid_of(deployed) == before
+    wait_until_unreachable(cluster, node)
+    assert_needs_confirmation(deployed, node)
+    assert get_pod_uid(deployed) == before
     assert OUT_OF_SERVICE not in taints(cluster, node)
 
     result = deployed.sturdis("doctor", "--node-is-off", node, "--yes")  # which is not true
     assert result.returncode == 0, result.stdout + result.stderr
-    assert node_of(deployed) != node
+    assert get_node_name(deployed) != node
     assert Path(f"/proc/{old}").exists(), "the server on the node that was cut off runs on"
-    two_writers(deployed, old, report_metrics)
+    assert_split_brain_loss(deployed, old, report_metrics)
 
     machine.power_on(node)
     processes.wait("the old server ends", lambda: not Path(f"/proc/{old}").exists())
     assert doctor(deployed).find("node.returned")["do"].endswith(f"--node-returned {node}")
     back = deployed.sturdis("doctor", "--node-returned", node)
     assert (back.returncode, OUT_OF_SERVICE in taints(cluster, node)) == (0, False), back.stderr
-    assert Path(f"/proc/{server(deployed)}").exists(), "and it is the only one"
+    assert Path(f"/proc/{find_server_pid(deployed)}").exists(), "and it is the only one"
 
 
-def refuses_to_guess(deployed: Deployed, node: str) -> None:
+def assert_needs_confirmation(deployed: RunningDeployment, node: str) -> None:
     """What is told of a node that may be off or cut off, and what is not done about it."""
     finding = doctor(deployed).find("node.silent")
     assert finding["what"] == f"node {node} has stopped reporting, and pod {POD} is stuck on it"
@@ -112,22 +121,24 @@ def refuses_to_guess(deployed: Deployed, node: str) -> None:
     assert (few.returncode, error_code(few)) == (18, "cluster.forbidden")
 
 
-def two_writers(deployed: Deployed, old: int, tell: Callable[[str], None]) -> None:
+def assert_split_brain_loss(
+    deployed: RunningDeployment, old: int, tell: Callable[[str], None]
+) -> None:
     """Have both servers acknowledge and fsync writes, and tell what a restart finds of them."""
-    by_old = written("old:1", on_node, old)
-    by_new = written("new:1", in_pod, deployed)
-    rewrite(in_pod, deployed)
-    by_old |= written("old:2", on_node, old)
-    left = restarted(deployed)
+    by_old = write_keys("old:1", run_on_node, old)
+    by_new = write_keys("new:1", run_in_pod, deployed)
+    rewrite(run_in_pod, deployed)
+    by_old |= write_keys("old:2", run_on_node, old)
+    left = restart_and_list_keys(deployed)
     tell(
         f"two writers, the new one rewrites: of {len(by_old)} writes that the old one "
         f"acknowledged and fsynced {len(by_old - left)} are lost, and {len(by_new - left)} of "
         f"{len(by_new)} of the new one's"
     )
     assert not by_old & left
-    by_new |= written("new:2", in_pod, deployed)
-    rewrite(on_node, old)
-    left = restarted(deployed)
+    by_new |= write_keys("new:2", run_in_pod, deployed)
+    rewrite(run_on_node, old)
+    left = restart_and_list_keys(deployed)
     tell(
         f"two writers, then the old one rewrites: {len(by_new - left)} of {len(by_new)} of the new "
         f"one's are lost, and {len(by_old & left)} of the old one's are back"
@@ -135,17 +146,17 @@ def two_writers(deployed: Deployed, old: int, tell: Callable[[str], None]) -> No
     assert by_new - left
 
 
-def in_pod(deployed: Deployed, *args: str) -> str:
+def run_in_pod(deployed: RunningDeployment, *args: str) -> str:
     return deployed.kubectl("exec", POD, "-c", "redis", "--", *args)
 
 
-def on_node(pid: int, *args: str) -> str:
+def run_on_node(pid: int, *args: str) -> str:
     """Run a program in the container of a process that the API server does not reach."""
     enter = ("nsenter", "--target", str(pid), "--net", "--mount")
     return subprocess.run([*enter, *args], capture_output=True, text=True, check=True).stdout
 
 
-def written(prefix: str, run: Callable[..., str], where: object) -> set[str]:
+def write_keys(prefix: str, run: Callable[..., str], where: object) -> set[str]:
     """Give the keys that were written one by one, each acknowledged, all on the disk."""
     names = [f"{prefix}:{number}" for number in range(WRITES)]
     sets = f"for i in $(seq 0 {WRITES - 1}); do echo set {prefix}:$i x; done"
@@ -160,7 +171,7 @@ def rewrite(run: Callable[..., str], where: object) -> None:
     assert "aof_last_bgrewrite_status:ok" in run(where, "redis-cli", "info", "persistence")
 
 
-def restarted(deployed: Deployed) -> set[str]:
+def restart_and_list_keys(deployed: RunningDeployment) -> set[str]:
     """Restart the server that clients reach, and give the keys that it has."""
     deployed.kubectl("delete", "pod", POD)
     deployed.cluster.wait_ready(deployed.namespace, POD)

@@ -7,8 +7,8 @@ import time
 import pytest
 
 from sturdis.model.render import objects
-from tests.cluster.applying import Applying, changed
-from tests.cluster.deployments import POD, Deployed
+from tests.cluster.applying import ApplyRunner, get_changes
+from tests.cluster.deployments import POD, RunningDeployment
 from tests.cluster.diagnosed import doctor
 from tests.cluster.plain_client import PlainClient
 from tests.support.servers import wait_until
@@ -30,25 +30,25 @@ def tear_and_go_on(applying):
 
 
 def test_a_torn_write_does_no_harm_with_a_password_and_tls(cluster, namespace, tmp_path):
-    applying = Applying(cluster, namespace, tmp_path)
+    applying = ApplyRunner(cluster, namespace, tmp_path)
     certificate, key = Authority(tmp_path / "authority").certificate("server", "localhost")
     applying.kubectl("create", "secret", "tls", "tls", f"--cert={certificate}", f"--key={key}")
     file = applying.spec(profile="plain", access={"tlsSecret": "tls"})
     applying.apply()
     tear_and_go_on(applying)
-    verified = Deployed(cluster, namespace, file).verify("--read-only")
+    verified = RunningDeployment(cluster, namespace, file).verify("--read-only")
     assert verified.verdict("persistence.loaded") != "fail"
     assert "the Compose file or the manifests" not in (
         verified.checks["server.defects"]["do"] or ""
     )
 
     applying.spec(profile="plain", access={"tlsSecret": "tls"}, memory={"limit": "160Mi"})
-    steps = changed(applying.apply())
+    steps = get_changes(applying.apply())
     assert (steps["statefulset/redis"], steps.get(f"pod/{POD}")) == ("change", None)
     assert applying.redis("--tls", "--insecure", "-p", "6380", "mget", "half", "later") == "1\n1"
 
 
-def as_released(applying):
+def deploy_as_old_version(applying):
     """Deploy the spec as 0.3.0 did: no first load, and a Service that needs a ready pod."""
     manifests = copy.deepcopy(objects.deployment(applying.read()))
     del manifests["service.yaml"]["spec"]["publishNotReadyAddresses"], manifests["namespace.yaml"]
@@ -62,9 +62,9 @@ def as_released(applying):
 
 @pytest.mark.parametrize("profile", [pytest.param("plain", marks=pytest.mark.thorough), "full"])
 def test_apply_rewrites_what_an_earlier_release_left_open(cluster, namespace, tmp_path, profile):
-    applying = Applying(cluster, namespace, tmp_path)
-    deployed = Deployed(cluster, namespace, applying.spec(profile="plain"))
-    as_released(applying)
+    applying = ApplyRunner(cluster, namespace, tmp_path)
+    deployed = RunningDeployment(cluster, namespace, applying.spec(profile="plain"))
+    deploy_as_old_version(applying)
     tear_and_go_on(applying)
     assert deployed.verify("--read-only").verdict("persistence.loaded") == "fail"
 
@@ -79,9 +79,9 @@ def test_apply_rewrites_what_an_earlier_release_left_open(cluster, namespace, tm
 
 @pytest.mark.thorough
 def test_apply_restarts_nothing_if_the_rewrite_fails(cluster, namespace, tmp_path):
-    applying = Applying(cluster, namespace, tmp_path)
+    applying = ApplyRunner(cluster, namespace, tmp_path)
     applying.spec(profile="plain")
-    as_released(applying)
+    deploy_as_old_version(applying)
     tear_and_go_on(applying)
     uid = applying.get("pod", POD)["metadata"]["uid"]
     applying.redis("acl", "setuser", "default", "-bgrewriteaof")
@@ -90,9 +90,11 @@ def test_apply_restarts_nothing_if_the_rewrite_fails(cluster, namespace, tmp_pat
 
 
 def test_an_exporter_that_does_not_start_stops_no_job(cluster, namespace, tmp_path):
-    applying = Applying(cluster, namespace, tmp_path)
+    applying = ApplyRunner(cluster, namespace, tmp_path)
     absent = {"exporter": {"image": "cluster.test/absent:1"}}
-    deployed = Deployed(cluster, namespace, applying.spec(profile="plain", monitoring=absent))
+    deployed = RunningDeployment(
+        cluster, namespace, applying.spec(profile="plain", monitoring=absent)
+    )
     applying.apply(wait="0")
     client = PlainClient(cluster, namespace)
     client.start()

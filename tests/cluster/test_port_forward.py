@@ -13,11 +13,11 @@ import pytest
 from sturdis.access.kubernetes import streams
 from sturdis.access.kubernetes.api import Cluster as Api
 from sturdis.access.kubernetes.port_forward import PortForward
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import ClusterError
 from sturdis.model.address import Address
 from sturdis.model.manifests import POD, Ref
-from sturdis.model.replies import text
+from sturdis.model.replies import as_text
 from tests.cluster import pods
 from tests.cluster.clusters import Cluster
 
@@ -56,13 +56,13 @@ def forward(api: Api, server: Ref) -> Iterator[PortForward]:
         yield tunnel
 
 
-def at(forward: PortForward) -> Address:
+def get_address(forward: PortForward) -> Address:
     return Address("", path=forward.path)
 
 
 def test_a_forwarded_port_carries_every_byte_both_ways(forward):
     payload = os.urandom(16 * MEBI)
-    with Link(at(forward), reply_seconds=SECONDS) as conn:
+    with RedisConnection(get_address(forward), reply_seconds=SECONDS) as conn:
         assert conn.call("SET", "large", payload) == b"OK"
         held = conn.call("GET", "large")
     assert isinstance(held, bytes)
@@ -73,8 +73,8 @@ def test_many_connections_are_carried_at_once(forward):
     replies: list[str] = []
 
     def ask(number: int) -> None:
-        with Link(at(forward), reply_seconds=SECONDS) as conn:
-            replies.extend(text(conn.call("ECHO", f"{number}.{turn}")) for turn in range(20))
+        with RedisConnection(get_address(forward), reply_seconds=SECONDS) as conn:
+            replies.extend(as_text(conn.call("ECHO", f"{number}.{turn}")) for turn in range(20))
 
     threads = [threading.Thread(target=ask, args=(number,)) for number in range(12)]
     for thread in threads:
@@ -85,7 +85,7 @@ def test_many_connections_are_carried_at_once(forward):
 
 
 def test_slow_reader_gets_all_data_without_blocking_others(forward):
-    with Link(at(forward), reply_seconds=SECONDS) as conn:
+    with RedisConnection(get_address(forward), reply_seconds=SECONDS) as conn:
         conn.call("SET", "large", b"x" * (8 * MEBI))
         with socket.socket(socket.AF_UNIX) as slow:
             slow.connect(forward.path)
@@ -98,7 +98,7 @@ def test_slow_reader_gets_all_data_without_blocking_others(forward):
 
 
 def test_delivers_data_sent_before_the_server_closed(forward):
-    with Link(at(forward), reply_seconds=SECONDS) as conn:
+    with RedisConnection(get_address(forward), reply_seconds=SECONDS) as conn:
         conn.call("SET", "large", b"x" * (4 * MEBI))
     with socket.socket(socket.AF_UNIX) as leaving:
         leaving.connect(forward.path)
@@ -114,7 +114,7 @@ def test_no_other_user_reaches_the_forwarded_port(forward):
 def test_close_ends_connections_and_cleans_up(api, server):
     before = set(threading.enumerate())
     with PortForward(api, server, 6379) as forward:
-        conn = Link(at(forward), reply_seconds=SECONDS)
+        conn = RedisConnection(get_address(forward), reply_seconds=SECONDS)
         idle = socket.socket(socket.AF_UNIX)
         idle.connect(forward.path)
         # Wait until it is forwarded: the kernel resets a connection that was never accepted.
@@ -129,7 +129,7 @@ def test_close_ends_connections_and_cleans_up(api, server):
 
 
 def test_a_pod_that_is_replaced_is_found_again(cluster, api, server, forward):
-    with Link(at(forward), reply_seconds=SECONDS) as conn:
+    with RedisConnection(get_address(forward), reply_seconds=SECONDS) as conn:
         conn.call("SET", "mine", "1")
     cluster.kubectl("delete", "pod", "server", "-n", server.namespace)
     with socket.socket(socket.AF_UNIX) as gone:
@@ -138,7 +138,7 @@ def test_a_pod_that_is_replaced_is_found_again(cluster, api, server, forward):
     assert forward.refusal is not None
     assert forward.refusal.code == "cluster.not_found"
     start(cluster, server.namespace)
-    with Link(at(forward), reply_seconds=SECONDS) as conn:
+    with RedisConnection(get_address(forward), reply_seconds=SECONDS) as conn:
         assert (conn.call("PING"), conn.call("GET", "mine")) == (b"PONG", None)
 
 
@@ -153,37 +153,37 @@ def test_closed_port_is_refused_with_a_reason(api, server):
 
 def test_exec_returns_status_stdout_and_stderr(api, server):
     script = "printf out; printf err >&2; exit 7"
-    result = streams.run_program(api, server, "redis", ["sh", "-c", script], seconds=SECONDS)
-    assert result == streams.ProgramResult(7, b"out", b"err")
+    result = streams.exec_in_pod(api, server, "redis", ["sh", "-c", script], seconds=SECONDS)
+    assert result == streams.ExecResult(7, b"out", b"err")
 
 
 def test_exec_uses_no_shell(api, server):
     args = ["printf", "%s|", "a b", "$HOME", "'", "ü&x=1", ""]
-    result = streams.run_program(api, server, "redis", args, seconds=SECONDS)
-    assert result == streams.ProgramResult(0, "a b|$HOME|'|ü&x=1||".encode(), b"")
+    result = streams.exec_in_pod(api, server, "redis", args, seconds=SECONDS)
+    assert result == streams.ExecResult(0, "a b|$HOME|'|ü&x=1||".encode(), b"")
 
 
 def test_long_output_is_complete(api, server):
     command = ["head", "-c", str(5 * MEBI), "/dev/zero"]
-    result = streams.run_program(api, server, "redis", command, seconds=SECONDS)
+    result = streams.exec_in_pod(api, server, "redis", command, seconds=SECONDS)
     assert (result.status, len(result.out)) == (0, 5 * MEBI)
 
 
 def test_hanging_program_times_out(api, server):
     with pytest.raises(ClusterError) as exc_info:
-        streams.run_program(api, server, "redis", ["sleep", "1000"], seconds=0.5)
+        streams.exec_in_pod(api, server, "redis", ["sleep", "1000"], seconds=0.5)
     assert exc_info.value.code == "cluster.lost"
 
 
 def test_endless_output_is_cut_off(api, server):
     with pytest.raises(ClusterError) as exc_info:
-        streams.run_program(api, server, "redis", ["cat", "/dev/zero"], seconds=SECONDS)
+        streams.exec_in_pod(api, server, "redis", ["cat", "/dev/zero"], seconds=SECONDS)
     assert "16 MiB" in exc_info.value.why
 
 
 @pytest.mark.parametrize("container", ["redis", "other"])
 def test_reports_missing_program_or_container(api, server, container):
     with pytest.raises(ClusterError) as exc_info:
-        streams.run_program(api, server, container, ["no-such-program"], seconds=SECONDS)
+        streams.exec_in_pod(api, server, container, ["no-such-program"], seconds=SECONDS)
     assert exc_info.value.code == "cluster.refused"
     assert ("no-such-program" if container == "redis" else "other") in exc_info.value.why

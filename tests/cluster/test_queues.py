@@ -15,14 +15,14 @@ import pytest
 
 from sturdis.access.kubernetes.api import Cluster as Api
 from sturdis.access.kubernetes.port_forward import PortForward
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
 from sturdis.model.manifests import POD, Ref
 from sturdis.model.render import board
 from sturdis.model.servers import REDIS_PORT
 from tests.cluster import deployments
 from tests.cluster.clusters import Cluster
-from tests.cluster.deployments import Deployed
+from tests.cluster.deployments import RunningDeployment
 from tests.cluster.machine import images
 from tests.support.running import sturdis
 from tests.support.servers import wait_until
@@ -34,19 +34,21 @@ DAY_MS = 86_400_000
 
 
 @pytest.fixture(scope="module")
-def deployed(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
+def deployed(
+    cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[RunningDeployment]:
     folder = tmp_path_factory.mktemp("queues")
-    with deployments.deployed(cluster, folder, lines=PAGE, password=True) as deployment:
+    with deployments.temporary_deployment(cluster, folder, lines=PAGE, password=True) as deployment:
         fill(deployment)
         yield deployment
 
 
-def fill(deployed: Deployed) -> None:
+def fill(deployed: RunningDeployment) -> None:
     """Write a queue with jobs in several states, as BullMQ 6 leaves them."""
     pod = Ref(POD, deployments.POD, deployed.namespace)
     with Api(deployed.cluster.context) as api, PortForward(api, pod, REDIS_PORT) as forward:
         address = Address("", path=forward.path, password=deployed.passwords[0])
-        with Link(address) as conn:
+        with RedisConnection(address) as conn:
             meta = ("version", "bullmq:6.3.2", "opts.maxLenEvents", 100)
             conn.call("HSET", "bull:mails:meta", *meta)
             states = {"failed": 2, "completed": 2, "delayed": (1 << 42) * 4096}
@@ -58,12 +60,12 @@ def fill(deployed: Deployed) -> None:
                 conn.call("ZADD", f"bull:mails:{state}", score, job)
 
 
-def place(deployed: Deployed) -> tuple[str, ...]:
+def get_target_args(deployed: RunningDeployment) -> tuple[str, ...]:
     return ("--context", deployed.cluster.context, "--spec", str(deployed.file))
 
 
-def run(deployed: Deployed, *args: str, cwd: Path) -> dict[str, Any]:
-    result = sturdis("queues", *args, *place(deployed), "--json", cwd=cwd, timeout=300)
+def run(deployed: RunningDeployment, *args: str, cwd: Path) -> dict[str, Any]:
+    result = sturdis("queues", *args, *get_target_args(deployed), "--json", cwd=cwd, timeout=300)
     assert result.returncode == 0, result.stdout + result.stderr
     output: dict[str, Any] = json.loads(result.stdout)
     return output
@@ -83,7 +85,14 @@ def test_every_task_works_on_a_deployment(deployed, tmp_path):
     where = f"data.of == {json.loads(first)['of']}"
     assert queues("retry", "mails", "--where", where, "--yes")["jobs"] == 1
     removed = sturdis(
-        "queues", "remove", "mails", "--state", "failed", "--yes", *place(deployed), cwd=tmp_path
+        "queues",
+        "remove",
+        "mails",
+        "--state",
+        "failed",
+        "--yes",
+        *get_target_args(deployed),
+        cwd=tmp_path,
     )
     (undoing,) = re.findall(r"(?m)^To restore the jobs, run:\n  sturdis (.*)$", removed.stdout)
     assert sturdis(*shlex.split(undoing), "--yes").stdout == "Restored 9 jobs\n"
@@ -108,12 +117,15 @@ class ThroughSocket(http.client.HTTPConnection):
 
 
 def test_board_shows_queues_with_the_password(deployed):
-    name = board.name(deployed.spec)
+    name = board.resource_name(deployed.spec)
     deployed.kubectl("rollout", "status", f"deployment/{name}", "--timeout=300s")
     selector = f"app.kubernetes.io/name={name}"
     (pod,) = deployed.get("pods", "-l", selector)["items"]
     ref = Ref(POD, pod["metadata"]["name"], deployed.namespace)
-    with Api(deployed.cluster.context) as api, PortForward(api, ref, board.PAGE_PORT) as forward:
+    with (
+        Api(deployed.cluster.context) as api,
+        PortForward(api, ref, board.CONTAINER_PORT) as forward,
+    ):
 
         def fetch(path: str, password: str, method: str = "GET") -> tuple[int, str]:
             login = b64encode(f"anyone:{password}".encode()).decode()

@@ -12,7 +12,7 @@ import yaml
 from sturdis.deploy.gitops import tree
 from sturdis.model import manifests
 from sturdis.model.render import objects, operators
-from sturdis.model.render.objects import Source
+from sturdis.model.render.objects import GitSource
 from sturdis.model.spec import Spec
 from sturdis.model.spec import file as specfile
 from tests.cluster.clusters import Cluster
@@ -36,7 +36,7 @@ monitoring:
 QUANTITIES = ["10Gi", "1.5Gi", "1e9", "1073741824", "1000Mi", "2000000000", "1500000123"]
 
 
-def tried(cluster: Cluster, namespace: str, manifest: dict[str, Any]) -> Any:
+def dry_run_apply(cluster: Cluster, namespace: str, manifest: dict[str, Any]) -> Any:
     """Give what the API server would keep of an object; unknown fields are refused."""
     meta = manifest["metadata"]
     where = {"namespace": namespace} if "namespace" in meta else {}
@@ -48,11 +48,11 @@ def tried(cluster: Cluster, namespace: str, manifest: dict[str, Any]) -> Any:
     return json.loads(output)
 
 
-def unlike(manifest: dict[str, Any], kept: Any) -> list[str]:
+def find_drift(manifest: dict[str, Any], kept: Any) -> list[str]:
     """Name the fields that came back otherwise; where it was tried is not one."""
     meta = {key: value for key, value in manifest["metadata"].items() if key != "namespace"}
     payload = {**manifest, "metadata": meta}
-    return [str(difference) for difference in manifests.drift(payload, kept)]
+    return [str(difference) for difference in manifests.find_drift(payload, kept)]
 
 
 SENTINEL = """\
@@ -70,7 +70,7 @@ def test_objects_pass_strict_validation_unchanged(text, cluster, namespace):
     file = specfile.read(text, source="sturdis.yaml")
     for deployment in (file.base, *file.environments.values()):
         for path, manifest in objects.deployment(deployment.spec).items():
-            assert unlike(manifest, tried(cluster, namespace, manifest)) == [], path
+            assert find_drift(manifest, dry_run_apply(cluster, namespace, manifest)) == [], path
 
 
 @pytest.mark.parametrize("size", QUANTITIES)
@@ -78,7 +78,7 @@ def test_quantities_round_trip(size, cluster, namespace):
     text = f"{{storage: {{size: '{size}'}}, memory: {{limit: 64Mi}}, environments: {{}}}}"
     spec = specfile.parse(text, source="sturdis.yaml")
     manifest = objects.deployment(spec)["statefulset.yaml"]
-    assert unlike(manifest, tried(cluster, namespace, manifest)) == []
+    assert find_drift(manifest, dry_run_apply(cluster, namespace, manifest)) == []
 
 
 @pytest.mark.parametrize(
@@ -87,9 +87,9 @@ def test_quantities_round_trip(size, cluster, namespace):
 )
 def test_extra_objects_pass_strict_validation(path, cluster, namespace):
     file = specfile.read("", source="sturdis.yaml")
-    manifest = yaml.safe_load(tree.tree(file, Source("ssh://git.local/app.git"))[path])
+    manifest = yaml.safe_load(tree.render_tree(file, GitSource("ssh://git.local/app.git"))[path])
     manifest["metadata"]["name"] = f"tried-in-{namespace}"  # a class cannot be changed
-    assert unlike(manifest, tried(cluster, namespace, manifest)) == []
+    assert find_drift(manifest, dry_run_apply(cluster, namespace, manifest)) == []
 
 
 def test_namespace_enforces_pod_security(cluster, namespace):
@@ -102,7 +102,7 @@ def test_namespace_enforces_pod_security(cluster, namespace):
     inside = {**template["spec"], "volumes": [*template["spec"]["volumes"], data]}
     meta = {"name": "confined", "namespace": namespace}
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": meta, "spec": inside}
-    tried(cluster, namespace, pod)
+    dry_run_apply(cluster, namespace, pod)
     on_the_host = json.dumps(pod | {"spec": inside | {"hostNetwork": True}})
     result = cluster.try_kubectl("create", "--dry-run=server", "-f", "-", given=on_the_host)
     assert "violates PodSecurity" in result.stderr
@@ -120,7 +120,7 @@ def wait_established(cluster: Cluster, definition: str) -> None:
 
 
 @contextlib.contextmanager
-def defined(cluster: Cluster) -> Iterator[None]:
+def install_crds(cluster: Cluster) -> Iterator[None]:
     """Let the API server know the resources of operators, where it does not."""
     created = []
     for path in DEFINITIONS.glob("*.xz"):
@@ -139,7 +139,7 @@ def defined(cluster: Cluster) -> Iterator[None]:
 
 @pytest.mark.thorough
 def test_operator_resources_pass_strict_validation(cluster, namespace):
-    with defined(cluster):
-        for form in operators.FORMS.values():
+    with install_crds(cluster):
+        for form in operators.RENDERERS.values():
             for manifest in form(Spec()).objects:
-                assert tried(cluster, namespace, manifest)["kind"] == manifest["kind"]
+                assert dry_run_apply(cluster, namespace, manifest)["kind"] == manifest["kind"]

@@ -10,7 +10,7 @@ import pytest
 
 from tests import matrix
 from tests.cluster.diagnosed import doctor
-from tests.cluster.drills.faulty import NAME, Faulty, faulty
+from tests.cluster.drills.faulty import NAME, FaultyDeployment, deploy_for_faults
 from tests.cluster.machine.places import ROOT
 from tests.support.servers import wait_until
 
@@ -26,7 +26,7 @@ DAMAGE = f"""
 """Over the frame of the command that sets the key, which stands in the middle of the file."""
 
 
-def blocks() -> list[str]:
+def read_doc_blocks() -> list[str]:
     """Give what docs/repair.md has typed on Kubernetes, in its order."""
     _before, _head, section = (ROOT / "docs/repair.md").read_text().partition("\n## On Kubernetes")
     code_blocks = re.findall(r"(?ms)^```sh\n(.*?)^```", section.partition("\n## ")[0])
@@ -34,19 +34,19 @@ def blocks() -> list[str]:
     return code_blocks
 
 
-def fitted(block: str) -> str:
+def adapt_block(block: str) -> str:
     """Put this machine's server in, and agree to the plan."""
     (row,) = (row for row in matrix.ROWS if str(row) == "redis-8.0")
     typed = f"sturdis repair data --server {row.server} --yes"
     return block.replace("sturdis repair data --server /usr/bin/redis-server", typed)
 
 
-def typed(block: str, folder: Path, redis: Faulty) -> None:
+def run_block(block: str, folder: Path, redis: FaultyDeployment) -> None:
     """Type a block in `folder`."""
     cluster = redis.deployed.cluster
     places = (Path(cluster.program).parent, Path(sys.executable).parent, os.environ["PATH"])
     environ = os.environ | {"PATH": ":".join(map(str, places))}
-    script = f"set -e\n{fitted(block)}".replace("-n redis ", f"-n {redis.deployed.namespace} ")
+    script = f"set -e\n{adapt_block(block)}".replace("-n redis ", f"-n {redis.deployed.namespace} ")
     result = subprocess.run(
         ["bash", "-c", script], cwd=folder, env=environ, capture_output=True, text=True, check=False
     )
@@ -63,7 +63,9 @@ def test_documented_repair_of_a_claim_works(cluster, tmp_path, report_metrics, p
     examples.mkdir()
     pod = (ROOT / "examples/repair-pod.yaml").read_text()
     namespace = "redis" if profile == "full" else ""  # empty: any name
-    with faulty(cluster, tmp_path, f"profile: {profile}\n", namespace=namespace) as redis:
+    with deploy_for_faults(
+        cluster, tmp_path, f"profile: {profile}\n", namespace=namespace
+    ) as redis:
         image = redis.deployed.get("pod", NAME)["spec"]["containers"][0]["image"]
         named = re.sub(r"image: redis:\S+", f"image: {image}", pod)
         named = named.replace("namespace: redis", f"namespace: {redis.deployed.namespace}")
@@ -72,11 +74,11 @@ def test_documented_repair_of_a_claim_works(cluster, tmp_path, report_metrics, p
         redis.deployed.kubectl("exec", NAME, "-c", "redis", "--", "sh", "-c", sets)
         redis.deployed.kubectl("exec", NAME, "-c", "redis", "--", "sh", "-c", DAMAGE)
         redis.deployed.kubectl("delete", "pod", NAME)
-        wait_until(lambda: logged in refusal(redis), "the start is refused", seconds=90)
+        wait_until(lambda: logged in get_server_log(redis), "the start is refused", seconds=90)
         wait_until(lambda: has_exited(redis), "the exit to appear in the pod's status")
         assert "sturdis repair" in doctor(redis.deployed).told
-        for block in blocks():
-            typed(block, tmp_path, redis)
+        for block in read_doc_blocks():
+            run_block(block, tmp_path, redis)
         cluster.wait_ready(redis.deployed.namespace, NAME)
         left = set(redis.says("--scan", "--pattern", "key:*").split())
     lost = {f"key:{number}" for number in range(1, KEYS + 1)} - left
@@ -84,7 +86,7 @@ def test_documented_repair_of_a_claim_works(cluster, tmp_path, report_metrics, p
     assert lost == {f"key:{HIT}"}
 
 
-def has_exited(redis: Faulty) -> bool:
+def has_exited(redis: FaultyDeployment) -> bool:
     """Return whether the kubelet has reported an exit of the server's container."""
     statuses = redis.deployed.get("pod", NAME)["status"].get("containerStatuses", ())
     return any(
@@ -94,7 +96,7 @@ def has_exited(redis: Faulty) -> bool:
     )
 
 
-def refusal(redis: Faulty) -> str:
+def get_server_log(redis: FaultyDeployment) -> str:
     """Give what the server's container said when it refused to start; empty: not yet."""
     logs = ("logs", NAME, "-c", "redis")
     result = redis.deployed.cluster.try_kubectl("-n", redis.deployed.namespace, *logs)

@@ -14,14 +14,14 @@ import pytest
 
 from sturdis.data.archive import segments
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.model.replies import parse, text
+from sturdis.model.replies import as_text, parse
 from tests.cluster.archiving import (
     PODS,
     add_jobs,
-    archived,
     await_archiver,
     call,
-    prove_now,
+    deploy_with_backup,
+    run_restore_test,
     write,
 )
 from tests.support.running import STURDIS, sturdis
@@ -44,7 +44,7 @@ def obliterate(queue, *ids):
     yield ("EXEC",)
 
 
-def waiting(deployed):
+def count_waiting(deployed):
     return [call(deployed, ("LLEN", f"bull:{queue}:wait")) for queue in ("mails", "other")]
 
 
@@ -56,7 +56,7 @@ def runbook(deployed):
         yield shlex.split(line.replace("--context prod", target_args), comments=True)[1:]
 
 
-def typed(words, reply=b""):
+def run_interactive(words, reply=b""):
     """Run a command on a terminal, answer its question, and return what it showed."""
     leader, follower = pty.openpty()
     output, ends = b"", dict.fromkeys(("stdin", "stdout", "stderr"), follower)
@@ -73,7 +73,7 @@ def typed(words, reply=b""):
     return output.decode()
 
 
-def piped(words):
+def run_piped(words):
     result = sturdis(*words, timeout=300)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
@@ -81,16 +81,16 @@ def piped(words):
 
 def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bucket, tmp_path):
     # The image of Sturdis has no server that reads the data of the deployment's Redis 8.0.
-    with archived(cluster, bucket, folder=tmp_path, more="", pods=PODS[:1]) as deployed:
+    with deploy_with_backup(cluster, bucket, folder=tmp_path, more="", pods=PODS[:1]) as deployed:
         status, log, one_queue, timed, plan, full_restore, resume = runbook(deployed)
         await_archiver(deployed)
         write(deployed, *add_jobs("mails", 1, 2, 3), *add_jobs("other", 1))
         write(deployed, *obliterate("mails", 1, 2, 3), *add_jobs("other", 2))
         assert "  obliterate  " in sturdis(*status, timeout=300).stdout
-        assert "obliterate" in piped(log)
-        piped([*one_queue, "--yes"])
-        assert "Last write" in piped(status)
-        assert waiting(deployed) == [3, 2]
+        assert "obliterate" in run_piped(log)
+        run_piped([*one_queue, "--yes"])
+        assert "Last write" in run_piped(status)
+        assert count_waiting(deployed) == [3, 2]
 
         write(deployed)
         now = datetime.now(ZoneInfo("Asia/Kolkata"))  # the pod's own zone is UTC
@@ -100,20 +100,20 @@ def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bu
         assert f"({now:%Y-%m-%d %H:%M:%S} IST)" in output
 
         write(deployed, ("FLUSHALL",), *add_jobs("other", 9))
-        assert re.search(r"WAITING\n(.*\n)*bull:mails +3\n", piped(plan))
-        assert waiting(deployed) == [0, 1]
-        output = typed(full_restore, b"y\r")
-        assert waiting(deployed) == [3, 2]
+        assert re.search(r"WAITING\n(.*\n)*bull:mails +3\n", run_piped(plan))
+        assert count_waiting(deployed) == [0, 1]
+        output = run_interactive(full_restore, b"y\r")
+        assert count_waiting(deployed) == [3, 2]
         assert call(deployed, ("HEXISTS", "bull:mails:meta", "paused")) == 1
-        piped(resume)
+        run_piped(resume)
         assert call(deployed, ("HEXISTS", "bull:mails:meta", "paused")) == 0
 
         undo = re.findall(r"To undo this, run:\s+sturdis (restore .*)", COLOR.sub("", output))[-1]
-        piped([*shlex.split(undo), "--yes"])
-        assert waiting(deployed) == [0, 1]
-        assert "db15" not in text(call(deployed, ("INFO", "keyspace")))
-        assert "Restore test passed" in piped(["archive", "prove", *status[2:]])
-        assert not json.loads(piped(["archive", "missing", "--json", *status[2:]]))
+        run_piped([*shlex.split(undo), "--yes"])
+        assert count_waiting(deployed) == [0, 1]
+        assert "db15" not in as_text(call(deployed, ("INFO", "keyspace")))
+        assert "Restore test passed" in run_piped(["archive", "prove", *status[2:]])
+        assert not json.loads(run_piped(["archive", "missing", "--json", *status[2:]]))
         tasks = ("get", "pods", "-l", "app.kubernetes.io/name=redis-archive-task", "-o", "name")
         wait_until(lambda: not deployed.kubectl(*tasks), "no pod is left", every=1)
 
@@ -122,11 +122,11 @@ def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bu
 @pytest.mark.thorough
 def test_a_group_is_archived_across_a_failover_and_restores_all_volumes(cluster, bucket, tmp_path):
     lines = "topology: sentinel\nproxy: {image: null}\n"
-    with archived(cluster, bucket, folder=tmp_path, more=lines, pods=PODS) as deployed:
+    with deploy_with_backup(cluster, bucket, folder=tmp_path, more=lines, pods=PODS) as deployed:
         store = open_store(deployed.spec.archive.store)
         await_archiver(deployed)
         write(deployed, *add_jobs("mails", 1, 2))
-        before = parse(text(call(deployed, ("INFO", "replication"))))
+        before = parse(as_text(call(deployed, ("INFO", "replication"))))
         assert before["connected_slaves"] == "2", "the archiver is not among them"
         sentinel = ("exec", "redis-1", "-c", "sentinel", "--", "sh", "-c")
         cli = "REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli -p 26379 --user sturdis sentinel"
@@ -138,7 +138,7 @@ def test_a_group_is_archived_across_a_failover_and_restores_all_volumes(cluster,
         cluster.wait_ready(deployed.namespace, *PODS)
 
         def has_new_master():
-            now = parse(text(call(deployed, ("INFO", "replication"))))
+            now = parse(as_text(call(deployed, ("INFO", "replication"))))
             return now["master_replid2"] == before["master_replid"] and now["role"] == "master"
 
         wait_until(has_new_master, "another server is master", every=1)
@@ -147,12 +147,12 @@ def test_a_group_is_archived_across_a_failover_and_restores_all_volumes(cluster,
         result = deployed.sturdis("restore", "--to", "before:flushall", "--yes", "--json")
         assert json.loads(result.stdout)["jobs"] == {"bull:mails": {"waiting": 3}}, result.stderr
         write(deployed, *add_jobs("other", 1))
-        prove_now(deployed)
-        assert segments.last_proof(store).differences == ()
+        run_restore_test(deployed)
+        assert segments.last_restore_test(store).differences == ()
 
         deployed.kubectl("scale", "statefulset", "redis", "--replicas=0")
         deployed.kubectl("delete", "pvc", "--all")
         deployed.kubectl("scale", "statefulset", "redis", "--replicas=3")
         cluster.wait_ready(deployed.namespace, *PODS)
-        assert waiting(deployed) == [3, 1]
+        assert count_waiting(deployed) == [3, 1]
         write(deployed, *add_jobs("other", 2))

@@ -13,7 +13,7 @@ import yaml
 from tests import tiers
 from tests.cluster import deployments, pods
 from tests.cluster.clusters import Cluster
-from tests.cluster.deployments import POD, Deployed
+from tests.cluster.deployments import POD, RunningDeployment
 from tests.cluster.machine.places import HOOKS
 from tests.support.running import sturdis
 
@@ -24,13 +24,15 @@ ACCOUNT = "limited"
 
 
 @pytest.fixture(scope="module")
-def guarded(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
+def guarded(
+    cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[RunningDeployment]:
     folder = tmp_path_factory.mktemp("guarded")
-    with deployments.deployed(cluster, folder, password=True) as deployment:
+    with deployments.temporary_deployment(cluster, folder, password=True) as deployment:
         yield deployment
 
 
-def user_of(cluster: Cluster, namespace: str, role: str, file: Path) -> Path:
+def create_user(cluster: Cluster, namespace: str, role: str, file: Path) -> Path:
     """Make a service account with a role of ours, and return its kubeconfig."""
 
     def kubectl(*args: str) -> str:
@@ -58,7 +60,7 @@ def user_of(cluster: Cluster, namespace: str, role: str, file: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def as_user(
-    guarded: Deployed, tmp_path_factory: pytest.TempPathFactory
+    guarded: RunningDeployment, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Callable[..., subprocess.CompletedProcess[str]]]:
     """Give a function that runs a verb on the deployment as the user of a role."""
     folder = tmp_path_factory.mktemp("users")
@@ -66,7 +68,7 @@ def as_user(
 
     def run(role: str, verb: str, *args: str, **how: Any) -> subprocess.CompletedProcess[str]:
         if role not in files:
-            files[role] = user_of(guarded.cluster, guarded.namespace, role, folder / role)
+            files[role] = create_user(guarded.cluster, guarded.namespace, role, folder / role)
         env = {**os.environ, "KUBECONFIG": str(files[role])}
         if verb == "drill":  # its options follow the second word
             where = ("--context", guarded.cluster.context, "--spec", str(guarded.file))

@@ -33,7 +33,7 @@ def shell(cluster: Cluster) -> Iterator["Shell"]:
         lines = "".join(f"{key}={secrets.token_hex(16)}\n" for key in KEYS)
         make = ("create", "secret", "generic", "redis-auth", "-n", "redis")
         cluster.kubectl(*make, "--from-env-file=/dev/stdin", given=lines)
-        text = yamltext.stream(objects.deployment(spec).values())
+        text = yamltext.dump_documents(objects.deployment(spec).values())
         server_side = ("--server-side", "--field-manager=sturdis", "--force-conflicts")
         cluster.kubectl("apply", *server_side, "-f", "-", given=text)
         cluster.wait_ready("redis", "redis-0")

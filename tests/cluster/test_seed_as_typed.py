@@ -167,11 +167,11 @@ def assert_sturdis_finds_the_spec(folder: Path, cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("profile", ["plain", "full"])
 def test_every_command_and_the_connection_work_as_typed(cluster, tmp_path, profile):
-    repository, shell = gitops.repository(tmp_path), Shell(cluster)
+    repository, shell = gitops.create_repository(tmp_path), Shell(cluster)
     commit = push_fork(repository, profile)
     application = gitops.Application(cluster, "redis")
     connections = {plain_client.POD: CONNECTION}
-    with argocd.running(), cluster.namespace("redis", create=False):
+    with argocd.run_argocd(), cluster.namespace("redis", create=False):
         try:
             if profile == "plain":
                 follow_the_readme(repository.folder, application, commit)

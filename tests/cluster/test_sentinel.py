@@ -5,20 +5,20 @@ import secrets
 
 import pytest
 
-from sturdis.model.render.pod_scripts import STARTING
-from tests.cluster.applying import Applying
-from tests.cluster.deployments import Deployed
+from sturdis.model.render.pod_scripts import STARTING_MARKER_PATH
+from tests.cluster.applying import ApplyRunner
+from tests.cluster.deployments import RunningDeployment
 from tests.cluster.diagnosed import doctor
-from tests.cluster.sentinel_load import PODS, Replicated, under_load
+from tests.cluster.sentinel_load import PODS, LoadedSentinelDeployment, run_sentinel_load
 from tests.support.servers import wait_until
 
 
 @pytest.fixture
 def deployed(cluster, namespace, tmp_path):
-    applying = Applying(cluster, namespace, tmp_path)
+    applying = ApplyRunner(cluster, namespace, tmp_path)
     file = applying.spec(topology="sentinel", access={"networkPolicy": True})
     assert applying.apply()["serves"]
-    return Deployed(cluster, namespace, file)
+    return RunningDeployment(cluster, namespace, file)
 
 
 @pytest.mark.sentinels
@@ -31,7 +31,7 @@ def test_losing_pods_or_a_volume_loses_no_job(deployed, tmp_path, report_metrics
         deployed.kubectl("delete", "pod", *PODS)
         deployed.cluster.wait_ready(deployed.namespace, *PODS)
 
-    with under_load(
+    with run_sentinel_load(
         deployed, tmp_path, report_metrics, lose_all_pods_and_the_masters_volume
     ) as redis:
         master = redis.master()
@@ -78,7 +78,7 @@ def test_rolling_restart_and_truncated_master_lose_no_job(deployed, tmp_path, re
         deployed.kubectl("delete", "pod", *PODS, "--grace-period=1")
         deployed.cluster.wait_ready(deployed.namespace, *PODS, timeout="300s")
 
-    with under_load(
+    with run_sentinel_load(
         deployed, tmp_path, report_metrics, cut_the_masters_file_and_lose_all_pods
     ) as redis:
         redis.fails("a rolling restart", redis.restart)
@@ -90,7 +90,7 @@ for file in /data/appendonlydir/*.rdb /data/appendonlydir/*.aof; do echo garbage
 """
 
 HAS_READ_ITS_FILES = f"""
-test -s {STARTING} ||
+test -s {STARTING_MARKER_PATH} ||
   REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli --user sturdis info persistence | grep -q ^loading:0
 """
 """Succeeds once the start script is waiting for a master, or the server has loaded its data."""
@@ -99,7 +99,7 @@ test -s {STARTING} ||
 @pytest.mark.sentinels
 @pytest.mark.thorough
 def test_promotes_advised_pod_without_an_intact_majority(deployed, tmp_path, report_metrics):
-    redis = Replicated(deployed, tmp_path, report_metrics)
+    redis = LoadedSentinelDeployment(deployed, tmp_path, report_metrics)
     redis.wait_served()
     deployed.sturdis("cli", "set", "job", "kept")
     master = redis.master()

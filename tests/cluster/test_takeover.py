@@ -13,8 +13,8 @@ from dataclasses import dataclass
 import pytest
 import yaml
 
-from tests.cluster.applying import Applying, commands_in, typed
-from tests.cluster.handwritten import PASSWORD, REDIS_7, SECRET, VALKEY, Handwritten
+from tests.cluster.applying import ApplyRunner, extract_commands, run_in_shell
+from tests.cluster.handwritten import PASSWORD, REDIS_7, SECRET, VALKEY, HandwrittenDeployment
 from tests.cluster.plain_client import PlainClient
 from tests.support.servers import wait_until
 
@@ -24,34 +24,34 @@ MOMENTS = ("never", "after prepare", "after the push", "after the StatefulSet is
 
 @dataclass(frozen=True)
 class Case:
-    old: Handwritten
+    old: HandwrittenDeployment
     profile: str
     route: str
     replaced: str
     """When the old pod is deleted, as by a drain."""
 
 
-def generated(seed):
+def generate_case(seed):
     rng = random.Random(seed)  # noqa: S311
     route = "adopt" if seed % 3 == 0 else "git"
     moments = MOMENTS[:2] if route == "adopt" else MOMENTS
     profile = rng.choice(("plain", "full"))
-    return Case(Handwritten.generated(rng), profile, route, moments[seed % len(moments)])
+    return Case(HandwrittenDeployment.generated(rng), profile, route, moments[seed % len(moments)])
 
 
 CASES = [
     pytest.param(
-        Case(Handwritten(user=0, volume="redis-data"), "plain", "git", "after prepare"),
+        Case(HandwrittenDeployment(user=0, volume="redis-data"), "plain", "git", "after prepare"),
         id="root-with-fsgroup",
     ),
     pytest.param(
         Case(
-            Handwritten(user=1000, data_megabytes=90, image=REDIS_7, password="argument"),
+            HandwrittenDeployment(user=1000, data_megabytes=90, image=REDIS_7, password="argument"),
             "full", "adopt", "never",
         ),
         id="too-large-with-password",
     ),
-    *(pytest.param(generated(n), id=f"seed-{n}", marks=pytest.mark.thorough) for n in range(12)),
+    *(pytest.param(generate_case(n), id=f"seed-{n}", marks=pytest.mark.thorough) for n in range(12)),
 ]  # fmt: skip
 
 
@@ -71,7 +71,7 @@ def true_reasons(old):
 
 
 class Takeover:
-    def __init__(self, applying: Applying, case: Case):
+    def __init__(self, applying: ApplyRunner, case: Case):
         self.applying, self.case = applying, case
         self.sections = {"profile": case.profile, "access": {}}
         self.refusals = []
@@ -106,13 +106,13 @@ class Takeover:
                 self.sections[section] = current[section] | keys
             self.applying.spec(**self.sections)
         elif advice.startswith("set REDISCLI_AUTH"):
-            command = commands_in(advice)[0]
+            command = extract_commands(advice)[0]
             # A wrong password first: that is refused too, and its advice corrects the Secret.
             password = "wrong" if " create " in command else PASSWORD
-            result = typed(f"REDISCLI_AUTH={password}; {command}", folder)
+            result = run_in_shell(f"REDISCLI_AUTH={password}; {command}", folder)
             assert result.returncode == 0, result.stderr
         else:
-            result = typed(commands_in(advice)[0], folder)
+            result = run_in_shell(extract_commands(advice)[0], folder)
             assert result.returncode == 0, result.stderr
 
     def replace_pod(self, moment):
@@ -177,7 +177,7 @@ def test_it_is_taken_over_or_refused_with_advice_that_works(
     with case.old.volume_in(cluster, namespace):
         cluster.apply(*case.old.objects(namespace), namespace=namespace)
         cluster.wait_ready(namespace, POD)
-        takeover = Takeover(Applying(cluster, namespace, home), case)
+        takeover = Takeover(ApplyRunner(cluster, namespace, home), case)
         client = PlainClient(cluster, namespace)
         client.start(SECRET if case.old.password else None)
         for number in range(case.old.data_megabytes // 10):

@@ -7,8 +7,8 @@ import time
 import pytest
 
 from tests.cluster import gitops, pods
-from tests.cluster.applying import typed
-from tests.cluster.deployments import IMAGE, POD, Deployed
+from tests.cluster.applying import run_in_shell
+from tests.cluster.deployments import IMAGE, POD, RunningDeployment
 from tests.cluster.diagnosed import doctor
 from tests.cluster.machine import argocd
 from tests.cluster.plain_client import PlainClient
@@ -77,19 +77,19 @@ def has_failed(status):
 
 
 def test_the_printed_steps_restart_it_once_and_lose_no_job(cluster, tmp_path, report_metrics):
-    repository = gitops.repository(tmp_path)
-    folder, deployed = repository.folder, Deployed(cluster, NAMESPACE, repository.spec)
+    repository = gitops.create_repository(tmp_path)
+    folder, deployed = repository.folder, RunningDeployment(cluster, NAMESPACE, repository.spec)
     push_handwritten(repository)
 
     def type_step(pattern):
         (command,) = re.findall(pattern, render_result.stderr)
-        result = typed(command + " --yes" * command.startswith("sturdis"), folder)
+        result = run_in_shell(command + " --yes" * command.startswith("sturdis"), folder)
         assert result.returncode == 0, result.stdout + result.stderr
 
     with (
-        argocd.running(),
+        argocd.run_argocd(),
         cluster.namespace(NAMESPACE),
-        gitops.applied(cluster, repository, "redis") as application,
+        gitops.apply_application(cluster, repository, "redis") as application,
     ):
         application.settled(repository.git("rev-parse", "HEAD"))
         first, second = PlainClient(cluster, NAMESPACE), PlainClient(cluster, NAMESPACE, "second")

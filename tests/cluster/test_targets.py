@@ -8,7 +8,7 @@ from sturdis.access.kubernetes.api import Cluster as Api
 from sturdis.access.kubernetes.port_forward import PortForward
 from sturdis.model.address import Address
 from sturdis.model.manifests import POD, Ref
-from sturdis.model.render.redis_conf import STURDIS
+from sturdis.model.render.redis_conf import STURDIS_USER
 from sturdis.model.servers import REDIS_PORT
 from tests import targets
 from tests.cluster import deployments
@@ -18,12 +18,12 @@ pytestmark = pytest.mark.xdist_group("targets")
 
 @pytest.fixture(scope="module")
 def pod(cluster, tmp_path_factory):
-    with deployments.deployed(
+    with deployments.temporary_deployment(
         cluster, tmp_path_factory.mktemp("targets"), password=True
     ) as deployment:
         ref = Ref(POD, deployments.POD, deployment.namespace)
         with Api(cluster.context) as api, PortForward(api, ref, REDIS_PORT) as forward:
-            login = {"username": STURDIS.name, "password": deployment.passwords[-1]}
+            login = {"username": STURDIS_USER.name, "password": deployment.passwords[-1]}
             yield deployment, Address("", path=forward.path, **login)
 
 
@@ -38,5 +38,7 @@ ELSEWHERE = {"migrate", "restore", "archive status", "archive prove", "archive m
 def test_a_verb_covers_the_pod_or_refuses_it(pod, verb, tmp_path):
     deployed, address = pod
     args = ("--context", deployed.cluster.context, "--spec", str(deployed.file))
-    target_env = targets.Site(args, dict.fromkeys(targets.QUEUES, address), os.environ, tmp_path)
-    targets.cross(target_env, verb, "pod")
+    target_env = targets.TargetEnv(
+        args, dict.fromkeys(targets.QUEUES, address), os.environ, tmp_path
+    )
+    targets.assert_documented_support(target_env, verb, "pod")

@@ -12,16 +12,16 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.kubernetes.api import connect
-from sturdis.deploy.apply.hand_over import Group
-from sturdis.deploy.apply.members import Member
-from sturdis.drill.events import Acknowledged, Done
+from sturdis.deploy.apply.hand_over import SentinelPodGroup
+from sturdis.deploy.apply.members import SentinelPodState
+from sturdis.drill.events import AddAcknowledged, JobProcessed
 from sturdis.drill.load import log as load_log
 from sturdis.model.target import ClusterRequest
 from tests.cluster import gitops
-from tests.cluster.applying import Applying, changed, typed
-from tests.cluster.deployments import Deployed
+from tests.cluster.applying import ApplyRunner, get_changes, run_in_shell
+from tests.cluster.deployments import RunningDeployment
 from tests.cluster.machine import argocd
-from tests.cluster.sentinel_load import under_load
+from tests.cluster.sentinel_load import run_sentinel_load
 from tests.documents import ROOT
 from tests.support import loads
 from tests.support.servers import wait_until
@@ -32,18 +32,18 @@ CLOSED = {"networkPolicy": True}
 WAIT = "600"
 
 
-def members(deployed: Deployed) -> tuple[Member, ...]:
+def members(deployed: RunningDeployment) -> tuple[SentinelPodState, ...]:
     with connect(ClusterRequest(deployed.cluster.context), deployed.spec) as (cluster, spec):
-        return Group(cluster, spec).inspect_members()
+        return SentinelPodGroup(cluster, spec).inspect_members()
 
 
-def await_failover_armed(deployed: Deployed) -> None:
+def await_failover_armed(deployed: RunningDeployment) -> None:
     """Wait until all three sentinels answer; then no trace of a hand-over may be left.
 
     A sentinel can spin when another pod is replaced, until its liveness probe restarts it:
     docs/decisions/sentinel.md#addresses.
     """
-    group: list[Member] = []
+    group: list[SentinelPodState] = []
 
     def all_answer() -> bool:
         group[:] = members(deployed)
@@ -53,14 +53,16 @@ def await_failover_armed(deployed: Deployed) -> None:
     assert not [member for member in group if member.is_suspended or member.is_marked]
 
 
-def flowing(log: Path, tell: Callable[[str], None]) -> Callable[[str], None]:
+def make_progress_check(log: Path, tell: Callable[[str], None]) -> Callable[[str], None]:
     """Give a function that waits for more jobs, and tells the longest wait since its last call."""
     since = [0, time.monotonic()]
 
     def flows(what: str) -> None:
-        for kind in (Acknowledged, Done):
-            loads.wait_for_events(log, kind, loads.events_in(log, kind) + 20)
-        times = sorted(event.at for event in load_log.read(log) if isinstance(event, Acknowledged))
+        for kind in (AddAcknowledged, JobProcessed):
+            loads.wait_for_events(log, kind, loads.count_events(log, kind) + 20)
+        times = sorted(
+            event.at for event in load_log.read_events(log) if isinstance(event, AddAcknowledged)
+        )
         recent = times[int(since[0]) :]
         longest = max(later - sooner for sooner, later in itertools.pairwise(recent))
         took = time.monotonic() - since[1]
@@ -70,12 +72,12 @@ def flowing(log: Path, tell: Callable[[str], None]) -> Callable[[str], None]:
     return flows
 
 
-def follow_advice(applying: Applying, printed: str) -> None:
+def follow_advice(applying: ApplyRunner, printed: str) -> None:
     """Type each command with which apply ends."""
     advised = re.findall(r"(?m)^  ((?:sturdis .*|kubectl .* get secret .*))$", printed)
     assert len(advised) >= 2, printed
     for command in advised:
-        result = typed(command, applying.folder)
+        result = run_in_shell(command, applying.folder)
         assert result.returncode in {0, 1, 3}, (
             command + result.stdout + result.stderr
         )  # verify may warn
@@ -84,8 +86,8 @@ def follow_advice(applying: Applying, printed: str) -> None:
 
 @pytest.mark.thorough
 def test_one_server_becomes_three_and_one_again(cluster, namespace, tmp_path, report_metrics):
-    applying = Applying(cluster, namespace, tmp_path)
-    deployed = Deployed(cluster, namespace, applying.spec(access=CLOSED))
+    applying = ApplyRunner(cluster, namespace, tmp_path)
+    deployed = RunningDeployment(cluster, namespace, applying.spec(access=CLOSED))
 
     def apply(topology: str, *args: str) -> subprocess.CompletedProcess[str]:
         applying.spec(topology=topology, access=CLOSED)
@@ -94,8 +96,10 @@ def test_one_server_becomes_three_and_one_again(cluster, namespace, tmp_path, re
         return result
 
     follow_advice(applying, apply("single").stdout)
-    with under_load(deployed, tmp_path, lambda line: report_metrics(f"topology, {line}")) as redis:
-        flows = flowing(redis.log, report_metrics)
+    with run_sentinel_load(
+        deployed, tmp_path, lambda line: report_metrics(f"topology, {line}")
+    ) as redis:
+        flows = make_progress_check(redis.log, report_metrics)
         result = apply("sentinel")
         assert "Downtime: writes pause once for about" in result.stderr
         flows("one to three")
@@ -107,7 +111,9 @@ def test_one_server_becomes_three_and_one_again(cluster, namespace, tmp_path, re
         assert "becomes master" in apply("single", "--prepare").stderr
         flows("hand-over")
         assert members(deployed)[0].role == "master"
-        assert changed(json.loads(apply("sentinel", "--json").stdout)) == {"pod/redis-0": "resume"}
+        assert get_changes(json.loads(apply("sentinel", "--json").stdout)) == {
+            "pod/redis-0": "resume"
+        }
         await_failover_armed(deployed)
 
         # It is interrupted again, and repeated.
@@ -148,7 +154,7 @@ def test_gitops_runbook_changes_topology_both_ways(cluster, tmp_path, report_met
         kept.repository.spec.write_text(kept.text(f"{closed}topology: {topology}\n"))
         printed = ""
         for command in runbook()[part]:
-            result = typed(command, kept.repository.folder)
+            result = run_in_shell(command, kept.repository.folder)
             assert result.returncode == 0, command + result.stdout + result.stderr
             printed += result.stderr
         kept.application.settled(kept.repository.git("rev-parse", "HEAD"))
@@ -156,8 +162,8 @@ def test_gitops_runbook_changes_topology_both_ways(cluster, tmp_path, report_met
 
     closed = "access: {passwordSecret: redis-auth}\nstorage: {size: 1Gi}\n"
     with (
-        argocd.running(),
-        gitops.kept(
+        argocd.run_argocd(),
+        gitops.deploy_with_argocd(
             cluster, folder=tmp_path, environment="base", name="queue", more=closed
         ) as kept,
     ):
@@ -166,10 +172,10 @@ def test_gitops_runbook_changes_topology_both_ways(cluster, tmp_path, report_met
         values = (f"--from-literal={key}={secrets.token_hex(12)}" for key in keys)
         kept.kubectl("create", "secret", "generic", "redis-auth", *values)
         kept.application.settled(kept.repository.git("rev-parse", "HEAD"))
-        with under_load(
+        with run_sentinel_load(
             kept.deployed, tmp_path, lambda line: report_metrics(f"Git, {line}")
         ) as redis:
-            flows = flowing(redis.log, report_metrics)
+            flows = make_progress_check(redis.log, report_metrics)
             assert "replaces one server with three" in follow("sentinel", "change the topology")
             flows("one to three by Git")
             await_failover_armed(kept.deployed)

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 import pytest
 
 from sturdis.access.kubernetes.api import Cluster
-from sturdis.deploy.apply.deployment import Deployment
+from sturdis.deploy.apply.deployment import LiveDeployment
 from sturdis.errors import DataError
-from sturdis.model.servers import Server
-from tests.cluster.applying import Applying, changed
+from sturdis.model.servers import ServerBinary
+from tests.cluster.applying import ApplyRunner, get_changes
 
 REDIS_7, REDIS_8, VALKEY = "redis:7.0.15", "redis:8.0.2", "valkey/valkey:9.1.2"
 KEYS = 200
@@ -20,18 +20,18 @@ LOOKS = 1000
 
 
 @pytest.fixture
-def applying(cluster, tmp_path) -> Iterator[Applying]:
+def applying(cluster, tmp_path) -> Iterator[ApplyRunner]:
     """Give a spec whose namespace is not there yet."""
     with cluster.namespace(f"sturdis-{uuid.uuid4().hex[:8]}", create=False) as name:
-        yield Applying(cluster, name, tmp_path)
+        yield ApplyRunner(cluster, name, tmp_path)
 
 
-def on(applying: Applying, image: str) -> None:
+def set_image(applying: ApplyRunner, image: str) -> None:
     """Write the spec with this server."""
     applying.spec(engine={"kind": "valkey" if "valkey" in image else "redis", "image": image})
 
 
-def says(applying: Applying) -> str:
+def get_running_image(applying: ApplyRunner) -> str:
     """Give what the server that runs says that it is."""
     info = applying.redis("info", "server")
     match = re.search(r"^valkey_version:(\S+)", info, re.MULTILINE)
@@ -41,7 +41,7 @@ def says(applying: Applying) -> str:
     return f"redis:{match[1]}" if match else info
 
 
-def fill(applying: Applying) -> str:
+def fill(applying: ApplyRunner) -> str:
     """Write into base and increment, and give what tells whether all is there."""
     for where in ("base", "increment"):
         script = f"for i = 1, {KEYS} do redis.call('set', '{where}:' .. i, i) end"
@@ -57,7 +57,7 @@ def fill(applying: Applying) -> str:
     return digest(applying)
 
 
-def digest(applying: Applying) -> str:
+def digest(applying: ApplyRunner) -> str:
     """Give keys and values in one word, the same on every server."""
     return applying.redis(
         "eval",
@@ -73,31 +73,31 @@ def digest(applying: Applying) -> str:
 
 @pytest.mark.parametrize("new", [REDIS_8, VALKEY])
 def test_irreversible_upgrade_keeps_data_and_warns(applying, new):
-    on(applying, REDIS_7)
+    set_image(applying, REDIS_7)
     applying.apply()
-    assert says(applying) == REDIS_7
+    assert get_running_image(applying) == REDIS_7
     expected_digest = fill(applying)
     assert expected_digest.split()[0] == str(2 * KEYS + 4)
-    on(applying, new)
+    set_image(applying, new)
     report = applying.apply()
-    assert changed(report)["statefulset/redis"] == "change"
+    assert get_changes(report)["statefulset/redis"] == "change"
     assert any("cannot be rolled back: redis 7.0.15" in warning for warning in report["warnings"])
-    assert says(applying) == new
+    assert get_running_image(applying) == new
     assert digest(applying) == expected_digest
     applying.redis("bgrewriteaof")
-    on(applying, REDIS_7)
+    set_image(applying, REDIS_7)
     error = applying.refused()
     assert (error["code"], error["exit"]) == ("data.newer_server", 11)
-    assert says(applying) == new
+    assert get_running_image(applying) == new
 
 
 @pytest.mark.parametrize(("old", "new"), [(REDIS_8, REDIS_7), (REDIS_8, VALKEY), (VALKEY, REDIS_8)])
 @pytest.mark.thorough
 def test_apply_and_start_script_both_reject_a_forbidden_upgrade(applying, old, new):
-    on(applying, old)
+    set_image(applying, old)
     applying.apply()
     expected_digest, pod = fill(applying), applying.get("pod", "redis-0")["metadata"]["uid"]
-    on(applying, new)
+    set_image(applying, new)
     error = applying.refused()
     assert error["code"] == "data.newer_server"
     assert "cannot read data written by" in error["what"]
@@ -105,15 +105,15 @@ def test_apply_and_start_script_both_reject_a_forbidden_upgrade(applying, old, n
     dry_run = applying.run("--dry-run")
     assert (dry_run.returncode, "data.newer_server" in dry_run.stderr) == (11, True)
     assert applying.get("pod", "redis-0")["metadata"]["uid"] == pod
-    assert "error[data.newer_server]" in past_it(applying, new)
-    on(applying, old)
+    assert "error[data.newer_server]" in force_image(applying, new)
+    set_image(applying, old)
     back = applying.apply("--adopt")  # kubectl has written the image
-    assert changed(back)["pod/redis-0"] == "replace"
-    assert says(applying) == old
+    assert get_changes(back)["pod/redis-0"] == "replace"
+    assert get_running_image(applying) == old
     assert digest(applying) == expected_digest
 
 
-def past_it(applying: Applying, image: str) -> str:
+def force_image(applying: ApplyRunner, image: str) -> str:
     """Give the set another image by hand, and give why the server of that ended."""
     applying.kubectl("set", "image", "statefulset/redis", f"redis={image}")
     for _look in range(LOOKS):  # between the two pods there is none, which ends kubectl wait
@@ -133,15 +133,15 @@ def past_it(applying: Applying, image: str) -> str:
 
 def test_running_server_overrides_the_statefulset_image(applying):
     """The set says another release than the one that serves, as after a change that waits."""
-    on(applying, REDIS_8)
+    set_image(applying, REDIS_8)
     applying.apply()
     strategy = {"spec": {"updateStrategy": {"type": "OnDelete"}}}
     applying.kubectl("patch", "statefulset", "redis", "--type=merge", "-p", json.dumps(strategy))
     applying.kubectl("set", "image", "statefulset/redis", f"redis={REDIS_7}")
-    on(applying, REDIS_7)
+    set_image(applying, REDIS_7)
     error = applying.refused("--adopt")
     assert error["what"] == "redis 7.0.15 cannot read data written by redis 8.0.2"
     spec = applying.read()
     with Cluster(applying.cluster.context) as cluster:
-        facts = Deployment(cluster, spec).look()
-    assert facts.server == Server("redis", (8, 0, 2), REDIS_8)
+        facts = LiveDeployment(cluster, spec).look()
+    assert facts.server == ServerBinary("redis", (8, 0, 2), REDIS_8)

@@ -7,10 +7,10 @@ import pytest
 
 from sturdis.access.kubernetes.api import Cluster as Api
 from sturdis.health.verify import checks, cluster_target
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from tests.cluster import deployments
 from tests.cluster.clusters import Cluster
-from tests.cluster.deployments import IMAGE, POD, Deployed
+from tests.cluster.deployments import IMAGE, POD, RunningDeployment
 from tests.support.running import error_code, sturdis
 
 pytestmark = pytest.mark.xdist_group("verify")
@@ -28,17 +28,19 @@ OBJECTS = (
 
 
 @pytest.fixture(scope="module")
-def running(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
+def running(
+    cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[RunningDeployment]:
     """Yield a shared deployment without a password. Tests must undo their changes."""
     folder = tmp_path_factory.mktemp("running")
-    with deployments.deployed(
+    with deployments.temporary_deployment(
         cluster, folder, lines="monitoring: {queues: [mails]}\n"
     ) as deployment:
         yield deployment
 
 
 @pytest.fixture
-def changed(running: Deployed) -> Iterator[Deployed]:
+def changed(running: RunningDeployment) -> Iterator[RunningDeployment]:
     """Yield the shared deployment, and reapply its config after the test."""
     yield running
     running.kubectl("delete", "--ignore-not-found", *OBJECTS)  # lists are merged, not replaced
@@ -46,9 +48,11 @@ def changed(running: Deployed) -> Iterator[Deployed]:
 
 
 @pytest.fixture(scope="module")
-def guarded(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
+def guarded(
+    cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[RunningDeployment]:
     """Yield a shared, password-protected deployment."""
-    with deployments.deployed(
+    with deployments.temporary_deployment(
         cluster, tmp_path_factory.mktemp("guarded"), password=True
     ) as deployment:
         yield deployment
@@ -57,7 +61,12 @@ def guarded(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Itera
 def test_a_healthy_deployment_passes_every_check(running):
     report = running.verify()
     assert (report.status, report.not_passed) == (0, OPEN), report.checks
-    others = {checks.ON_REQUEST, *checks.WITH_SLOTS, *checks.OF_SENTINELS, "cluster.placement"}
+    others = {
+        checks.RESTART_CHECK_ID,
+        *checks.SLOT_CHECK_IDS,
+        *checks.SENTINEL_CHECK_IDS,
+        "cluster.placement",
+    }
     assert set(report.checks) == {check.id for check in checks.CHECKS} - others - {
         "quota",
         "cluster.lost_node",
@@ -75,7 +84,9 @@ def test_a_healthy_deployment_passes_every_check(running):
 )
 @pytest.mark.thorough
 def test_other_servers_of_the_matrix_pass_as_well(cluster, tmp_path, engine):
-    with deployments.deployed(cluster, tmp_path, lines=f"engine: {engine}\n") as deployment:
+    with deployments.temporary_deployment(
+        cluster, tmp_path, lines=f"engine: {engine}\n"
+    ) as deployment:
         report = deployment.verify("--restart", "--yes")
         assert (report.status, report.not_passed) == (0, OPEN), report.checks
 
@@ -159,7 +170,7 @@ def test_detects_drift_from_the_spec(running, line, verdicts):
 
 @pytest.mark.thorough
 def test_shows_new_size_of_a_grown_claim(cluster, tmp_path):
-    with deployments.deployed(cluster, tmp_path) as deployment:
+    with deployments.temporary_deployment(cluster, tmp_path) as deployment:
         claim = "persistentvolumeclaim/data-redis-0"
         patch = '{"spec": {"resources": {"requests": {"storage": "2Gi"}}}}'
         deployment.kubectl("patch", claim, "--type=merge", "-p", patch)
@@ -172,7 +183,9 @@ def test_shows_new_size_of_a_grown_claim(cluster, tmp_path):
 
 def test_pod_that_cannot_start_is_a_verdict_and_not_an_error(cluster, tmp_path):
     engine = 'engine: {image: "redis:8.0.99"}\n'
-    with deployments.deployed(cluster, tmp_path, lines=engine, ready=False) as deployment:
+    with deployments.temporary_deployment(
+        cluster, tmp_path, lines=engine, ready=False
+    ) as deployment:
         reason = "{.status.containerStatuses[?(@.name=='redis')].state.waiting.reason}"
         deployment.kubectl("wait", f"pod/{POD}", "--for=create", "--timeout=60s")
         pulled = f"--for=jsonpath={reason}=ErrImagePull"
@@ -206,7 +219,9 @@ def test_removes_probe_pod_of_a_killed_run(running):
             "name": "left",
             "labels": dict(label.split("=") for label in labels.split(",")),
         },
-        "spec": cluster_target.confined([{"name": "client", "image": IMAGE, "command": ["true"]}]),
+        "spec": cluster_target.build_restricted_pod_spec(
+            [{"name": "client", "image": IMAGE, "command": ["true"]}]
+        ),
     }
     running.cluster.apply(left, namespace=running.namespace)
     host = f"redis.{running.namespace}.svc.cluster.local"
@@ -231,7 +246,7 @@ def test_pod_quota_leaves_the_address_unknown(running):
         running.kubectl("wait", "resourcequota/full", used, "--timeout=60s")
         seen = cluster_target.ping_from_new_pod(api, running.spec, IMAGE, "redis")
     running.kubectl("delete", "resourcequota", "full")
-    assert isinstance(seen, Unseen)
+    assert isinstance(seen, Unavailable)
     assert "exceeded quota" in seen.reason
 
 
@@ -268,7 +283,9 @@ def test_missing_cluster_is_an_error_with_advice(cluster, tmp_path):
 
 def test_reports_server_that_is_not_listening(cluster, tmp_path):
     engine = 'engine: {image: "redis:8.0.99"}\n'
-    with deployments.deployed(cluster, tmp_path, lines=engine, ready=False) as deployment:
+    with deployments.temporary_deployment(
+        cluster, tmp_path, lines=engine, ready=False
+    ) as deployment:
         running = "--for=jsonpath={.status.containerStatuses[?(@.name=='redis-exporter')].ready}"
         deployment.kubectl("wait", f"pod/{POD}", "--for=create", "--timeout=60s")
         deployment.kubectl("wait", f"pod/{POD}", f"{running}=true", "--timeout=120s")

@@ -12,19 +12,21 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import deployments
-from tests.cluster.applying import Applying, commands_in
+from tests.cluster.applying import ApplyRunner, extract_commands
 from tests.cluster.clusters import Cluster
-from tests.cluster.deployments import POD, SECRET, Deployed
+from tests.cluster.deployments import POD, SECRET, RunningDeployment
 from tests.support.running import error_code, sturdis
 
 pytestmark = pytest.mark.xdist_group("verify explains")
 
 
 @pytest.fixture(scope="module")
-def guarded(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
+def guarded(
+    cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[RunningDeployment]:
     """Yield a shared deployment whose Secret no longer matches the server's password."""
     folder = tmp_path_factory.mktemp("guarded")
-    with deployments.deployed(cluster, folder, password=True) as deployment:
+    with deployments.temporary_deployment(cluster, folder, password=True) as deployment:
         other = base64.b64encode(secrets.token_hex(12).encode()).decode()
         patch = json.dumps({"data": {"sturdis-password": other}})
         file = folder / "patch"
@@ -78,7 +80,7 @@ def test_never_suggests_apply_for_another_namespace(guarded, tmp_path):
     report = guarded.verify("-n", guarded.namespace, spec=elsewhere)
     context = guarded.cluster.context
     apply = f"sturdis apply --context {context} -n {guarded.namespace} --spec {elsewhere}"
-    assert commands_in(report.checks["cluster.drift"]["do"]) == [apply]
+    assert extract_commands(report.checks["cluster.drift"]["do"]) == [apply]
     result = guarded.sturdis("verify", "-n", guarded.namespace, "--restart", spec=elsewhere)
     command = f"sturdis verify --context {context} -n {guarded.namespace} --spec {elsewhere}"
     assert f"{command} --restart --yes" in result.stderr
@@ -99,7 +101,7 @@ def test_works_with_a_long_tmpdir(guarded, tmp_path):
 DOCUMENT = Path(__file__).parents[2] / "docs" / "kubernetes.md"
 
 
-def documented(namespace: str, kubectl: str) -> str:
+def read_secret_commands(namespace: str, kubectl: str) -> str:
     """Return the documented commands that create the Secret, adapted to `namespace`."""
     match = re.search(r"```sh\n(kubectl apply .*?)```", DOCUMENT.read_text(), re.DOTALL)
     assert match, "docs/kubernetes.md does not say how the Secret is made"
@@ -109,12 +111,12 @@ def documented(namespace: str, kubectl: str) -> str:
 def test_documented_password_setup_passes(cluster, tmp_path):
     name = f"sturdis-{secrets.token_hex(4)}"
     with cluster.namespace(name, create=False):
-        applying = Applying(cluster, name, tmp_path)
+        applying = ApplyRunner(cluster, name, tmp_path)
         gitops = {"repoURL": "ssh://git.test/app.git"}
         spec = applying.spec(access={"passwordSecret": SECRET}, gitops=gitops)
         assert sturdis("render", "--spec", str(spec), "-o", str(tmp_path)).returncode == 0
         kubectl = f"{cluster.program} --context {cluster.context}"
-        subprocess.run(["sh", "-ec", documented(name, kubectl)], cwd=tmp_path, check=True)
+        subprocess.run(["sh", "-ec", read_secret_commands(name, kubectl)], cwd=tmp_path, check=True)
         applying.apply()
         target_args = ("--context", cluster.context, "--spec", str(spec))
         result = sturdis("verify", *target_args, "--json", timeout=300)
@@ -124,7 +126,7 @@ def test_documented_password_setup_passes(cluster, tmp_path):
 
 
 def test_foreign_namespace_causes_no_drift(cluster, namespace, tmp_path):
-    applying = Applying(cluster, namespace, tmp_path)
+    applying = ApplyRunner(cluster, namespace, tmp_path)
     spec = applying.spec()
     applying.apply()
     result = sturdis(

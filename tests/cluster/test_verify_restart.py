@@ -7,7 +7,7 @@ import pytest
 
 from tests.cluster import deployments
 from tests.cluster.clusters import Cluster
-from tests.cluster.deployments import POD, Deployed
+from tests.cluster.deployments import POD, RunningDeployment
 from tests.support.running import error_code
 
 pytestmark = pytest.mark.xdist_group("verify restart")
@@ -18,44 +18,44 @@ CHECK = "persistence.restart"
 @pytest.fixture(scope="module", params=[False, True], ids=["open", "password"])
 def running(
     request: pytest.FixtureRequest, cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Deployed]:
+) -> Iterator[RunningDeployment]:
     folder = tmp_path_factory.mktemp("running")
-    with deployments.deployed(cluster, folder, password=request.param) as deployment:
+    with deployments.temporary_deployment(cluster, folder, password=request.param) as deployment:
         yield deployment
 
 
-def uid(running: Deployed) -> str:
+def get_pod_uid(running: RunningDeployment) -> str:
     return str(running.get("pod", POD)["metadata"]["uid"])
 
 
 @pytest.mark.thorough
 def test_deleted_pod_keeps_data_and_downtime_is_reported(running):
-    before = uid(running)
+    before = get_pod_uid(running)
     assert running.sturdis("cli", "set", "mine", "1").stdout == "OK\n"
     report = running.verify("--restart", "--yes")
     assert report.verdict(CHECK) == "pass"
     assert "survived. The server was down for" in report.seen(CHECK)
     assert "Delete the pod" in report.aside, "the plan"
-    assert uid(running) != before
+    assert get_pod_uid(running) != before
     assert running.sturdis("cli", "get", "mine").stdout == "1\n"
     assert running.sturdis("cli", "keys", "sturdis:verify*").stdout.strip() == ""
 
 
 def test_deleting_the_pod_requires_confirmation(running):
-    before = uid(running)
+    before = get_pod_uid(running)
     result = running.sturdis("verify", "--restart")
     assert result.returncode == 2
     error_text = result.stderr[result.stderr.index("error[") :]
     assert error_code(subprocess.CompletedProcess([], 2, "", error_text)) == "usage.not_agreed"
     assert f"--context {running.cluster.context}" in error_text
-    assert uid(running) == before
+    assert get_pod_uid(running) == before
 
 
 def test_with_read_only_no_pod_is_deleted(running):
-    before = uid(running)
+    before = get_pod_uid(running)
     report = running.verify("--restart", "--yes", "--read-only")
     assert report.verdict(CHECK) == "unknown"
-    assert uid(running) == before
+    assert get_pod_uid(running) == before
 
 
 def test_warns_of_an_earlier_exit_with_its_reason(running):

@@ -6,7 +6,7 @@ import pytest
 
 from tests.cluster import deployments
 from tests.cluster.clusters import Cluster
-from tests.cluster.deployments import POD, SECRET, Deployed
+from tests.cluster.deployments import POD, SECRET, RunningDeployment
 from tests.cluster.machine.places import LIMITED
 from tests.support.running import error_code
 
@@ -23,9 +23,11 @@ LOOKING = {
 
 
 @pytest.fixture(scope="module")
-def guarded(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
+def guarded(
+    cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[RunningDeployment]:
     folder = tmp_path_factory.mktemp("guarded")
-    with deployments.deployed(cluster, folder, password=True) as deployment:
+    with deployments.temporary_deployment(cluster, folder, password=True) as deployment:
         yield deployment
 
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import deployments
-from tests.cluster.archiving import PODS, add_jobs, archived, await_archiver, call, write
+from tests.cluster.archiving import PODS, add_jobs, await_archiver, call, deploy_with_backup, write
 from tests.cluster.machine.images import STURDIS
 from tests.support.running import with_sturdis
 from tests.support.servers import wait_until
-from tests.support.watching import waiting
+from tests.support.watching import build_waiting_queue
 
 SPEC = f"""\
 monitoring: {{watch: {{secret: urls, every: 3s}}}}
@@ -34,11 +34,11 @@ PAGE = "import urllib.request as r; print(r.urlopen('http://localhost:9180/').re
 
 @pytest.mark.xdist_group("archive")  # these need the image of Sturdis
 def test_reports_queue_without_workers_with_a_pod_command(cluster, tmp_path):
-    with deployments.deployed(cluster, tmp_path, lines=SPEC, password=True) as deployed:
+    with deployments.temporary_deployment(cluster, tmp_path, lines=SPEC, password=True) as deployed:
         notify = "--from-literal=STURDIS_NOTIFY=http://127.0.0.1:8099/s3cret"
         deployed.kubectl("create", "secret", "generic", "urls", notify)
         deployed.kubectl("rollout", "status", WATCH, "--timeout=180s")
-        for command in waiting("mails", 1):
+        for command in build_waiting_queue("mails", 1):
             args = ("--target", "redis://sturdis@redis", *map(str, command))
             deployed.kubectl("exec", WATCH, "--", "sturdis", "cli", *args)
         wait_until(
@@ -56,7 +56,9 @@ def test_reports_queue_without_workers_with_a_pod_command(cluster, tmp_path):
 @pytest.mark.thorough
 def test_printed_undo_works_and_keeps_new_ids(cluster, bucket, tmp_path):
     watch_config = "monitoring: {watch: {secret: urls, every: 3s}}\n"
-    with archived(cluster, bucket, folder=tmp_path, more=watch_config, pods=PODS[:1]) as deployed:
+    with deploy_with_backup(
+        cluster, bucket, folder=tmp_path, more=watch_config, pods=PODS[:1]
+    ) as deployed:
         notify = "--from-literal=STURDIS_NOTIFY=http://127.0.0.1:8099/"
         deployed.kubectl("create", "secret", "generic", "urls", notify)
         deployed.kubectl("rollout", "status", WATCH, "--timeout=180s")
@@ -65,7 +67,7 @@ def test_printed_undo_works_and_keeps_new_ids(cluster, bucket, tmp_path):
         def search_logs(pattern):
             return re.search(pattern, deployed.kubectl("logs", WATCH))
 
-        write(deployed, *waiting("mails", 20))
+        write(deployed, *build_waiting_queue("mails", 20))
         wait_until(lambda: search_logs("workers.none"), "the watcher has seen the jobs", every=1)
         write(deployed, ("FLUSHALL",))
         wait_until(lambda: search_logs("sturdis restore .*"), "the message", every=1)

@@ -8,15 +8,15 @@ from random import Random
 
 from sturdis.drill.fault_options import Fault
 from sturdis.drill.faults import FAULTS
-from sturdis.drill.faults.rig_fault import RigFault
+from sturdis.drill.faults.rig_fault import LocalServerFault
 from sturdis.drill.journal import Journal
-from sturdis.drill.local.rig import Rig, RigPlan
+from sturdis.drill.local.rig import RigConfig, ServerRig
 
 
 @contextlib.contextmanager
-def rigged(folder: Path, plan: RigPlan) -> Iterator[Rig]:
+def start_rig(folder: Path, plan: RigConfig) -> Iterator[ServerRig]:
     """Yield a running rig, and clean it up afterwards."""
-    with Journal(folder) as journal, Rig(plan, folder / "rig", journal) as rig:
+    with Journal(folder) as journal, ServerRig(plan, folder / "rig", journal) as rig:
         rig.start()
         yield rig
 
@@ -30,12 +30,12 @@ def faulty(
     seed: int = 1,
     guarded: bool = True,
     settings: Mapping[str, str] | None = None,
-) -> Iterator[RigFault]:
+) -> Iterator[LocalServerFault]:
     """Yield a prepared fault on a running rig."""
     kind = FAULTS[type(options)]
-    plan = kind.plan(options, RigPlan(server, guarded))
+    plan = kind.plan(options, RigConfig(server, guarded))
     plan = dataclasses.replace(plan, settings={**plan.settings, **(settings or {})})
-    with Journal(folder) as journal, Rig(plan, folder / "rig", journal) as rig:
+    with Journal(folder) as journal, ServerRig(plan, folder / "rig", journal) as rig:
         rig.start()
         fault = kind(options, rig, Random(seed), folder)  # noqa: S311  not secret
         with contextlib.closing(fault):
@@ -43,7 +43,7 @@ def faulty(
             yield fault
 
 
-def figure(fault: RigFault, name: str) -> float:
+def figure(fault: LocalServerFault, name: str) -> float:
     """Return a fault's measurement, asserting that it was recorded."""
     seen = fault.figures()[name]
     assert seen is not None, name

@@ -11,7 +11,7 @@ from record import tables
 pytestmark = pytest.mark.pure
 
 
-def counted(seen: int, trials: int, share: Fraction) -> Fraction:
+def binomial_cdf(seen: int, trials: int, share: Fraction) -> Fraction:
     """Give the chance of at most `seen` hits, exactly."""
     return sum(
         (comb(trials, n) * share**n * (1 - share) ** (trials - n) for n in range(seen + 1)),
@@ -32,7 +32,7 @@ def test_bounds_match_known_values(seen, trials, bound):
 
 def test_zero_in_1000_bounds_the_rate_below_3_in_1000():
     assert tables.upper_bound(0, 1000) < 0.003
-    assert tables.percent(tables.upper_bound(0, 1000)) == "0.30%"
+    assert tables.format_percent(tables.upper_bound(0, 1000)) == "0.30%"
 
 
 @pytest.mark.slow
@@ -40,7 +40,7 @@ def test_zero_in_1000_bounds_the_rate_below_3_in_1000():
 def test_bound_has_95_percent_confidence(trials, data):
     seen = data.draw(st.integers(0, trials - 1))
     bound = Fraction(tables.upper_bound(seen, trials))
-    assert float(counted(seen, trials, bound)) == pytest.approx(0.05, rel=1e-6)
+    assert float(binomial_cdf(seen, trials, bound)) == pytest.approx(0.05, rel=1e-6)
 
 
 @given(st.integers(1, 2000))
@@ -68,4 +68,4 @@ def test_invalid_counts_have_no_bound(seen, trials):
 
 @given(st.floats(0, 1))
 def test_printed_bound_is_rounded_up(share):
-    assert float(tables.percent(share).removesuffix("%")) >= share * 100 - 1e-9
+    assert float(tables.format_percent(share).removesuffix("%")) >= share * 100 - 1e-9

@@ -10,16 +10,16 @@ import pytest
 
 from sturdis.drill import ledger, scenario_files, verdict
 from sturdis.drill.cluster import faults as cluster_faults
-from sturdis.drill.events import Destroyed
+from sturdis.drill.events import DataDestroyed
 from sturdis.drill.fault_options import MemoryFull
 from sturdis.drill.faults import FAULTS, files, memory
-from sturdis.drill.ledger import account
-from sturdis.drill.scenario import AllowedLoss, Expectation, Scenario
+from sturdis.drill.ledger import build_ledger
+from sturdis.drill.scenario import AllowedLoss, MetricExpectation, Scenario
 from sturdis.drill.verdict import RunResult
 from sturdis.model.report import Verdict
 from tests.support import drills
 
-DRILLS = scenario_files.shipped()
+DRILLS = scenario_files.load_builtin_scenarios()
 FIGURES = [
     pytest.param(scenario, name, id=f"{scenario.name}-{name}")
     for scenario in DRILLS
@@ -27,54 +27,56 @@ FIGURES = [
 ]
 
 
-def met(expectation: Expectation) -> float:
+def pick_passing_value(expectation: MetricExpectation) -> float:
     """Give a figure that is as expected."""
     limits = (expectation.equals, expectation.at_least, expectation.at_most)
     return next(limit for limit in limits if limit is not None)
 
 
-def missed(expectation: Expectation) -> float:
+def pick_failing_value(expectation: MetricExpectation) -> float:
     """Give a count or a time, so not less than 0, that is not as expected."""
-    tried = (met(expectation) + 1, met(expectation) / 2)
+    tried = (pick_passing_value(expectation) + 1, pick_passing_value(expectation) / 2)
     return next(value for value in tried if not expectation.is_satisfied_by(value))
 
 
-def concluded(scenario: Scenario, result: RunResult, left: drills.Drill | None = None) -> Verdict:
-    return verdict.conclude(scenario, left.events if left else (), result).verdict
+def get_verdict(scenario: Scenario, result: RunResult, left: drills.Drill | None = None) -> Verdict:
+    return verdict.evaluate_run(scenario, left.events if left else (), result).verdict
 
 
 @pytest.mark.parametrize(("scenario", "name"), FIGURES)
 def test_unexpected_figure_fails_the_drill(scenario, name):
     expected = scenario.expect.figures
-    fine: dict[str, float | None] = {metric: met(what) for metric, what in expected.items()}
-    assert concluded(scenario, RunResult(None, fine)) is Verdict.PASS
-    broken = fine | {name: missed(expected[name])}
+    fine: dict[str, float | None] = {
+        metric: pick_passing_value(what) for metric, what in expected.items()
+    }
+    assert get_verdict(scenario, RunResult(None, fine)) is Verdict.PASS
+    broken = fine | {name: pick_failing_value(expected[name])}
     # Where the fault had no effect, nothing is known of what it would have cost.
     wrong = Verdict.UNKNOWN if name == "unmet" else Verdict.FAIL
-    assert concluded(scenario, RunResult(None, broken)) is wrong
-    assert concluded(scenario, RunResult(None, fine | {name: None})) is Verdict.UNKNOWN
+    assert get_verdict(scenario, RunResult(None, broken)) is wrong
+    assert get_verdict(scenario, RunResult(None, fine | {name: None})) is Verdict.UNKNOWN
 
 
-def unexcused() -> drills.Drill:
+def make_unexplained_loss() -> drills.Drill:
     """An acknowledged job that is lost without a kill."""
     lost = drills.acknowledged("lost", 50)
-    return drills.drill(*drills.acknowledged("fine", 5), drills.done("fine"), *lost)
+    return drills.make_drill(*drills.acknowledged("fine", 5), drills.done("fine"), *lost)
 
 
-def taken(*, everything: bool) -> drills.Drill:
+def make_destroyed_loss(*, everything: bool) -> drills.Drill:
     """One that went with destroyed bytes, or with all of the data."""
-    gone = Destroyed(
+    gone = DataDestroyed(
         at=9_800, round=1, size=100, uuids=() if everything else ("lost",), everything=everything
     )
     lost = (*drills.acknowledged("lost", 9_500), *drills.killed(1, 9_700), gone)
-    return drills.drill(*drills.acknowledged("fine", 5), drills.done("fine"), *lost)
+    return drills.make_drill(*drills.acknowledged("fine", 5), drills.done("fine"), *lost)
 
 
 WORSE: Mapping[AllowedLoss, drills.Drill] = {
-    AllowedLoss.NONE: taken(everything=False),
-    AllowedLoss.WINDOW: taken(everything=False),
-    AllowedLoss.DAMAGE: taken(everything=True),
-    AllowedLoss.ALL: unexcused(),
+    AllowedLoss.NONE: make_destroyed_loss(everything=False),
+    AllowedLoss.WINDOW: make_destroyed_loss(everything=False),
+    AllowedLoss.DAMAGE: make_destroyed_loss(everything=True),
+    AllowedLoss.ALL: make_unexplained_loss(),
 }
 """What a drill may lose to the run that lost more than that."""
 
@@ -84,24 +86,24 @@ WORSE: Mapping[AllowedLoss, drills.Drill] = {
 )
 def test_disallowed_loss_fails_the_drill(scenario):
     fine: dict[str, float | None] = {
-        metric: met(what) for metric, what in scenario.expect.figures.items()
+        metric: pick_passing_value(what) for metric, what in scenario.expect.figures.items()
     }
-    for left in (unexcused(), WORSE[scenario.expect.lost]):
-        assert concluded(scenario, RunResult(left.survey, fine), left) is Verdict.FAIL
+    for left in (make_unexplained_loss(), WORSE[scenario.expect.lost]):
+        assert get_verdict(scenario, RunResult(left.survey, fine), left) is Verdict.FAIL
 
 
 @functools.cache
-def tree_of(kind: type) -> ast.Module:
+def parse_class(kind: type) -> ast.Module:
     return ast.parse(textwrap.dedent(inspect.getsource(kind)))
 
 
-def counted(of: type) -> Iterator[str]:
+def find_counted_metrics(of: type) -> Iterator[str]:
     """Name the figures that a class counts: what it only sets at the beginning is none.
 
     Read are `x[name] += …`, where `name` may be chosen among words of the same method, and what
     `figures` gives that is no constant.
     """
-    for method in (node for node in ast.walk(tree_of(of)) if isinstance(node, ast.FunctionDef)):
+    for method in (node for node in ast.walk(parse_class(of)) if isinstance(node, ast.FunctionDef)):
         literals = [str(node.value) for node in ast.walk(method) if isinstance(node, ast.Constant)]
         for node in ast.walk(method):
             if isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Subscript):
@@ -119,7 +121,7 @@ def counted(of: type) -> Iterator[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize(("scenario", "name"), FIGURES)
 def test_every_expected_figure_is_counted(scenario, name):
-    assert name in of_the_fault(scenario) | of_the_ledger()
+    assert name in get_fault_metrics(scenario) | get_ledger_metrics()
 
 
 @pytest.mark.slow
@@ -127,23 +129,27 @@ def test_every_expected_figure_is_counted(scenario, name):
     "scenario", [metric for metric in DRILLS if metric.load], ids=lambda metric: metric.name
 )
 def test_fault_and_ledger_figures_have_distinct_names(scenario):
-    assert not of_the_fault(scenario) & of_the_ledger(), "the ledger's would be judged instead"
+    assert not get_fault_metrics(scenario) & get_ledger_metrics(), (
+        "the ledger's would be judged instead"
+    )
 
 
-def of_the_fault(scenario: Scenario) -> set[str]:
+def get_fault_metrics(scenario: Scenario) -> set[str]:
     options = type(scenario.fault)
     kind = FAULTS.get(options) or cluster_faults.FAULTS[options]
     makers = [base for base in kind.__mro__ if base is not object]
     if isinstance(scenario.fault, MemoryFull):
-        makers.append(memory.FullMemory)
-    return {figure for maker in makers for figure in counted(maker)}
+        makers.append(memory.MemoryLimiter)
+    return {figure for maker in makers for figure in find_counted_metrics(maker)}
 
 
-def of_the_ledger() -> set[str]:
-    left = unexcused()
-    return set(ledger.figures(account(left.events, left.survey), left.events))
+def get_ledger_metrics() -> set[str]:
+    left = make_unexplained_loss()
+    return set(ledger.compute_metrics(build_ledger(left.events, left.survey), left.events))
 
 
 def test_figure_that_is_only_initialised_is_not_counted():
-    assert {"untold", "unmet"} <= {*counted(files.BitFlipFault)}
-    assert "unmet" not in {*counted(files.NulTailFault)} | {*counted(files.TornFault)}
+    assert {"untold", "unmet"} <= {*find_counted_metrics(files.BitFlipFault)}
+    assert "unmet" not in {*find_counted_metrics(files.NulTailFault)} | {
+        *find_counted_metrics(files.TornWriteFault)
+    }

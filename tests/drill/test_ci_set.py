@@ -42,12 +42,14 @@ ENDS_WITHIN = 300
 
 EXIT_STATUS = {"pass": 0, "fail": 1, "unknown": 3}
 
-DRILLS = [scenario.name for scenario in batches.local() if scenario.name not in ELSEWHERE]
+DRILLS = [
+    scenario.name for scenario in batches.list_local_scenarios() if scenario.name not in ELSEWHERE
+]
 
 IN_CI = ("bit-flip", "disk-full", "failover", "partition", "power-cut", "spotahome-297")
 
 
-def rows(drill: str) -> Sequence[Row]:
+def select_rows(drill: str) -> Sequence[Row]:
     """Return the servers that a drill runs on: every other one that it can run on."""
     able = [row for row in matrix.ROWS if (drill, str(row)) not in NO_OTHER_SERVER]
     return able[DRILLS.index(drill) % 2 :: 2]
@@ -77,7 +79,7 @@ def run_once(drill: str, row: Row, state: Path, seed: int) -> Mapping[str, Any]:
     ended = sturdis(
         "drill",
         "run",
-        with_less_load(drill, state),
+        write_lighter_drill(drill, state),
         *options,
         env=environ,
         cwd=state,
@@ -91,9 +93,9 @@ def run_once(drill: str, row: Row, state: Path, seed: int) -> Mapping[str, Any]:
     return dict(result)
 
 
-def with_less_load(drill: str, folder: Path) -> str:
+def write_lighter_drill(drill: str, folder: Path) -> str:
     """Write the drill's file with fewer adds a second; return its path."""
-    written = yaml.safe_load((scenario_files.FOLDER / f"{drill}.yaml").read_text())
+    written = yaml.safe_load((scenario_files.SCENARIOS_DIR / f"{drill}.yaml").read_text())
     load = written.setdefault("load", {})
     if load is not None:  # the fault makes its own
         load["rate"] = min(load.get("rate", MOST_ADDS), MOST_ADDS)
@@ -109,7 +111,7 @@ def has_node_load(drill: str, row: Row) -> bool:
     return (DRILLS.index(drill) // 2 + matrix.ROWS.index(row) // 2) % 2 == 0
 
 
-def running_in(folder: Path) -> bool:
+def has_process_in(folder: Path) -> bool:
     """Return whether a process works in a folder or below, as every server does in its own."""
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
@@ -119,10 +121,10 @@ def running_in(folder: Path) -> bool:
 
 
 def test_each_server_has_ten_drills_or_more_and_each_drill_a_server():
-    cases = Counter(row for drill in DRILLS for row in rows(drill))
+    cases = Counter(row for drill in DRILLS for row in select_rows(drill))
     assert {*cases} == {*matrix.ROWS}
     assert min(cases.values()) >= 10
-    assert all(map(rows, DRILLS))
+    assert all(map(select_rows, DRILLS))
     assert {*IN_CI} <= {*DRILLS}
 
 
@@ -138,13 +140,13 @@ def test_each_server_has_ten_drills_or_more_and_each_drill_a_server():
             + ([] if drill in IN_CI else [pytest.mark.thorough]),
         )
         for drill in DRILLS
-        for row in rows(drill)
+        for row in select_rows(drill)
     ],
 )  # fmt: skip
 def test_each_fault_stays_within_its_allowed_loss(drill, row, tmp_path, report_metrics):
     result = run(drill, row, tmp_path)
     if not tiers.lacks("proc"):
-        wait_until(lambda: not running_in(tmp_path), "all that the drill started has ended")
+        wait_until(lambda: not has_process_in(tmp_path), "all that the drill started has ended")
     why = [f"{reason['verdict']}: {reason['what']}" for reason in result["reasons"]]
     report_metrics([f"seed {result['seed']}: {reason}" for reason in why[:2]])
     if result["verdict"] == "unknown" and not tiers.REQUIRED:

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from sturdis.drill.cluster import target
-from sturdis.drill.fault_options import Kill, NodeCrash, PodDelete
+from sturdis.drill.fault_options import KillOptions, NodeCrash, PodDelete
 from sturdis.drill.scenario import LoadSpec, Scenario
 from sturdis.model.spec import Access, Spec
 
@@ -16,8 +16,8 @@ VERBS = ("create", "patch", "delete")
 LOADS = {"get pods/exec", *(f"{verb} {kind}" for verb in VERBS for kind in ("pods", "configmaps"))}
 
 
-def needed(scenario: Scenario, spec: Spec) -> set[str]:
-    rights = target.needed_rights(scenario, spec)
+def get_required_permissions(scenario: Scenario, spec: Spec) -> set[str]:
+    rights = target.required_permissions(scenario, spec)
     assert len(rights) == len(set(rights))
     return {f"{right.verb} {right.kind.plural}" for right in rights}
 
@@ -25,8 +25,8 @@ def needed(scenario: Scenario, spec: Spec) -> set[str]:
 @pytest.mark.parametrize(
     ("fault", "load", "more"),
     [
-        (Kill(), None, set()),
-        (Kill(), LoadSpec(), LOADS),
+        (KillOptions(), None, set()),
+        (KillOptions(), LoadSpec(), LOADS),
         (PodDelete(), None, {"delete pods"}),
         (
             NodeCrash(),
@@ -37,10 +37,10 @@ def needed(scenario: Scenario, spec: Spec) -> set[str]:
 )
 def test_each_drill_requests_only_needed_permissions(fault, load, more):
     scenario = msgspec.structs.replace(SCENARIO, fault=fault, load=load)
-    assert needed(scenario, Spec()) == LOOK | more
+    assert get_required_permissions(scenario, Spec()) == LOOK | more
 
 
 def test_a_password_is_read_only_where_there_is_one():
     spec = Spec(access=Access(password_secret="a-secret"))
-    scenario = msgspec.structs.replace(SCENARIO, load=None, fault=Kill())
-    assert needed(scenario, spec) == LOOK | {"get secrets"}
+    scenario = msgspec.structs.replace(SCENARIO, load=None, fault=KillOptions())
+    assert get_required_permissions(scenario, spec) == LOOK | {"get secrets"}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from sturdis.drill.configurations import CONFIGURATIONS, DEPLOYMENT, SERVER_DEFAULTS
+from sturdis.drill.configurations import CONFIGURATIONS, DEFAULT_CONFIGURATION, SERVER_DEFAULTS
 from sturdis.model.render import redis_conf
 from sturdis.model.spec import Spec
 from tests.support.running import SERVERS
@@ -12,7 +12,7 @@ OF_THE_PLACE = {"bind", "port", "dir", "protected-mode", "rename-command"}
 """Where a server runs, and who may do what: not what a drill compares."""
 
 
-def setting(server: Server, name: str) -> str:
+def read_setting(server: Server, name: str) -> str:
     reply = server.call("CONFIG", "GET", name)
     assert isinstance(reply, tuple)
     assert isinstance(reply[1], bytes)
@@ -24,11 +24,11 @@ def test_default_table_covers_every_deployment_setting(server, tmp_path):
     setup = redis_conf.ServerSetup("/data", LOOPBACK, 6379)
     ours = {
         directive.name: " ".join(directive.arguments)
-        for directive in redis_conf.directives(Spec(), setup)
+        for directive in redis_conf.iter_directives(Spec(), setup)
     }
     with start_server(tmp_path, server=server) as bare:
         for name in ours.keys() - OF_THE_PLACE - {"save", "appendonly"}:  # which the tests set
-            assert SERVER_DEFAULTS.get(name, ours[name]) == setting(bare, name), name
+            assert SERVER_DEFAULTS.get(name, ours[name]) == read_setting(bare, name), name
 
 
 @pytest.mark.parametrize("server", SERVERS)
@@ -37,10 +37,10 @@ def test_default_table_matches_an_unconfigured_server(server, tmp_path):
     args = [word for name, value in requested.items() for word in (f"--{name}", value)]
     with start_server(tmp_path, *args, server=server) as bare:
         for name, value in SERVER_DEFAULTS.items():
-            assert setting(bare, name) == value
+            assert read_setting(bare, name) == value
 
 
-@pytest.mark.parametrize("name", sorted(CONFIGURATIONS.keys() - {DEPLOYMENT}))
+@pytest.mark.parametrize("name", sorted(CONFIGURATIONS.keys() - {DEFAULT_CONFIGURATION}))
 def test_other_configurations_override_all_our_settings(name):
     assert CONFIGURATIONS[name].keys() >= SERVER_DEFAULTS.keys()
 

@@ -16,15 +16,15 @@ OTHER = "11234567-89ab-4def-8123-456789abcdef"
 
 def test_finds_jobs_in_data_of_both_languages():
     content = f'$9\r\n{{"uuid":"{UUID}","failures":0}}\r\n{{"uuid": "{OTHER}"}}'.encode()
-    assert rig_fault.jobs_in(content + content) == (UUID, OTHER)
+    assert rig_fault.extract_job_uuids(content + content) == (UUID, OTHER)
 
 
 def test_a_workers_token_is_no_job():
-    assert rig_fault.jobs_in(f"bull:q:1:lock {UUID}:3".encode()) == ()
+    assert rig_fault.extract_job_uuids(f"bull:q:1:lock {UUID}:3".encode()) == ()
 
 
 def test_destroyed_event_has_size_and_jobs():
-    gone = rig_fault.destroyed(2, f'{{"uuid":"{UUID}"}}'.encode())
+    gone = rig_fault.make_data_loss_event(2, f'{{"uuid":"{UUID}"}}'.encode())
     assert (gone.round, gone.size, gone.uuids) == (2, 47, (UUID,))
     assert not gone.everything
 
@@ -37,10 +37,10 @@ UNITS = (INCR, MULTI + INCR + EXEC)
 def test_the_last_whole_unit_ends_where_the_guard_would_cut(units, data):
     content = b"".join(units)
     left = content[: data.draw(st.integers(0, len(content)))]
-    assert rig_fault.last_unit_end(left) == scan([left]).safe_end
+    assert rig_fault.find_last_complete_offset(left) == scan([left]).safe_end
 
 
 def test_finds_last_complete_unit_after_unrepaired_damage():
     torn = MULTI + INCR  # and no EXEC: later writes follow
     content = torn + MULTI + INCR + EXEC + INCR
-    assert rig_fault.last_unit_end(content + INCR[:9]) == len(content)
+    assert rig_fault.find_last_complete_offset(content + INCR[:9]) == len(content)

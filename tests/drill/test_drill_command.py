@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 
 from sturdis.drill import journal, store, undo
-from sturdis.drill.events import Phase, PhaseName
+from sturdis.drill.events import PhaseEvent, PhaseName
 from sturdis.drill.load import log as load_log
-from sturdis.drill.undo import EndProcess, ResumeProcess
+from sturdis.drill.undo import KillProcess, ResumeProcess
 from tests import tiers
-from tests.support.drill_runs import QUICK, drill, runs, written
+from tests.support.drill_runs import QUICK, drill, list_runs, write_scenario
 from tests.support.running import (
     STURDIS,
     error_code,
-    running,
-    sturdis_of_an_ordinary_user,
+    run_local_server,
+    run_unprivileged,
 )
 from tests.support.servers import wait_until
 
@@ -48,28 +48,28 @@ def test_passing_drill_is_stored_and_reported_in_every_format(tmp_path):
     assert result.returncode == 0, result.stdout + result.stderr
     head = r"pass: kill-9 \(valkey 9\.1\.2, (BullMQ \d+\.\d+\.\d+, )?seed 1, 1 round, "
     assert re.match(head, result.stdout)
-    (folder,) = runs()
+    (folder,) = list_runs()
     assert folder.name.endswith("Z-kill-9-1")
-    assert not (folder / store.RIG).exists()  # what passed needs no data
+    assert not (folder / store.RIG_DIRNAME).exists()  # what passed needs no data
 
     text = drill("report").stdout
     assert text.startswith("Drill kill-9 passed\n  - pass: ")
     assert "\n  sturdis drill run kill-9 --server embedded" in text
     report = json.loads(drill("report", folder.name[:15], "--json").stdout)
-    events = load_log.read(folder)
+    events = load_log.read_events(folder)
     assert report["verdict"] == "pass"
     assert (
         sum(bucket["acknowledged"] for bucket in report["buckets"])
         == report["figures"]["acknowledged"]
     )
-    parts = [event.part.value for event in events if isinstance(event, Phase)]
+    parts = [event.part.value for event in events if isinstance(event, PhaseEvent)]
     assert parts == ["steady", "load", "fault", "undo", "recovery", "settle", "survey"]
     page = tmp_path / "report.html"
     assert (
         drill("report", str(folder), "--html", str(page)).stdout == f"Wrote the report to {page}.\n"
     )
     assert page.read_text().startswith("<!DOCTYPE html>")
-    for log in folder.glob(f"*{load_log.SUFFIX}"):
+    for log in folder.glob(f"*{load_log.EVENT_LOG_SUFFIX}"):
         log.unlink()
     assert error_code(drill("report")) == "drill.log_damaged"  # a pass beside an empty time line
 
@@ -80,7 +80,7 @@ def test_several_drills_print_a_table_and_exit_with_the_worst_status(tmp_path):
     lacks = QUICK.replace("[kill, restart]", "[node]").replace("name: quick", "name: lacks")
     (tmp_path / "lacks.yaml").write_text(lacks)
     files = [
-        written(tmp_path, QUICK),
+        write_scenario(tmp_path, QUICK),
         *(str(tmp_path / f"{name}.yaml") for name in ("fails", "lacks")),
     ]
     result = drill("run", *files, *SHORT)
@@ -88,13 +88,15 @@ def test_several_drills_print_a_table_and_exit_with_the_worst_status(tmp_path):
     assert "kills 1, but expected at least 99" in result.stdout
     assert "node: not supported on this kind of server" in result.stdout
     assert result.stdout.endswith("3 drills: 1 pass, 1 unknown, 1 fail\n")
-    rigs = [path.name for path in runs() if (path / store.RIG).exists()]
+    rigs = [path.name for path in list_runs() if (path / store.RIG_DIRNAME).exists()]
     assert len(rigs) == 1  # of the one that failed: nothing was made for the one that lacks
     assert "fails" in rigs[0]
 
 
 def test_unknown_alone_gives_its_own_exit_status_also_as_json(tmp_path):
-    result = drill("run", written(tmp_path, QUICK.replace("[kill, restart]", "[node]")), "--json")
+    result = drill(
+        "run", write_scenario(tmp_path, QUICK.replace("[kill, restart]", "[node]")), "--json"
+    )
     assert result.returncode == 3
     (report,) = json.loads(result.stdout)["runs"]
     assert report["verdict"] == "unknown"
@@ -105,11 +107,11 @@ def test_unknown_alone_gives_its_own_exit_status_also_as_json(tmp_path):
 def test_injects_no_fault_without_a_steady_state(tmp_path):
     never = "load: {rate: 1}\nsteady: {acknowledged: 1000000, within: 0.1}\n"
     text = QUICK.replace("load: null\n", never)
-    result = drill("run", written(tmp_path, text), "--seed", "1", "--server", "embedded")
+    result = drill("run", write_scenario(tmp_path, text), "--seed", "1", "--server", "embedded")
     assert result.returncode == 3, result.stdout + result.stderr
     assert "did not reach a steady state within 0.1s: " in result.stdout
-    (folder,) = runs()
-    parts = [event.part for event in load_log.read(folder) if isinstance(event, Phase)]
+    (folder,) = list_runs()
+    parts = [event.part for event in load_log.read_events(folder) if isinstance(event, PhaseEvent)]
     assert parts == [PhaseName.STEADY]
 
 
@@ -117,37 +119,38 @@ def test_injects_no_fault_without_a_steady_state(tmp_path):
 def test_fails_with_too_few_adds_after_the_fault(tmp_path):
     rare = "load: {rate: 20}\nsteady: {again: 1000}\nserves_again_within: 1\n"
     text = QUICK.replace("load: null\n", rare)
-    result = drill("run", written(tmp_path, text), *SHORT)
+    result = drill("run", write_scenario(tmp_path, text), *SHORT)
     assert result.returncode == 1, result.stdout + result.stderr
     assert "of 1000 new jobs were acknowledged within 1s after fault 1 was undone" in result.stdout
 
 
-def begun(folder: Path) -> tuple[subprocess.Popen[str], Path]:
+def start_hanging_drill(folder: Path) -> tuple[subprocess.Popen[str], Path]:
     """Start a drill that leaves its server hanging, and wait until it hangs."""
-    command = [*STURDIS, "drill", "run", written(folder, HANGS), *SHORT]
+    command = [*STURDIS, "drill", "run", write_scenario(folder, HANGS), *SHORT]
     process = subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True
     )
 
     def hangs() -> bool:
         assert process.poll() is None, process.communicate()
-        logged_events = [event for run in runs() for event in load_log.read(run)]
+        logged_events = [event for run in list_runs() for event in load_log.read_events(run)]
         return any(
-            isinstance(event, Phase) and event.part is PhaseName.FAULT for event in logged_events
+            isinstance(event, PhaseEvent) and event.part is PhaseName.FAULT
+            for event in logged_events
         )
 
     wait_until(hangs, "the drill's server hangs", seconds=60)
-    return process, runs()[-1]
+    return process, list_runs()[-1]
 
 
-def servers(run: Path) -> list[EndProcess | ResumeProcess]:
+def list_process_steps(run: Path) -> list[KillProcess | ResumeProcess]:
     """Give what the journal says is still running, or stopped."""
-    left = undo.still_open((run / journal.NAME).read_bytes())
-    return [entry.step for entry in left if isinstance(entry.step, EndProcess | ResumeProcess)]
+    left = undo.find_pending_steps((run / journal.JOURNAL_FILENAME).read_bytes())
+    return [entry.step for entry in left if isinstance(entry.step, KillProcess | ResumeProcess)]
 
 
-def lives(step: EndProcess | ResumeProcess) -> bool:
-    return journal.started(step.pid) == step.started
+def is_alive(step: KillProcess | ResumeProcess) -> bool:
+    return journal.get_process_start_time(step.pid) == step.started
 
 
 @pytest.mark.slow
@@ -162,31 +165,31 @@ def lives(step: EndProcess | ResumeProcess) -> bool:
     ids=["ctrl-c", "sigterm", "ctrl-c until it ends"],
 )
 def test_terminated_drill_undoes_its_fault(numbers, statuses, tmp_path):
-    process, run = begun(tmp_path)
-    left = servers(run)
+    process, run = start_hanging_drill(tmp_path)
+    left = list_process_steps(run)
     assert left
-    assert all(map(lives, left))
+    assert all(map(is_alive, left))
     for number in numbers:
         process.send_signal(number)
         if process.poll() is not None:
             break
     printed = process.communicate(timeout=60)
     assert process.returncode in statuses, printed
-    assert not any(map(lives, left))
-    assert servers(run) == []
+    assert not any(map(is_alive, left))
+    assert list_process_steps(run) == []
     assert "the drill was interrupted" in drill("report").stdout
     assert drill("undo").stdout == "Nothing to undo.\n"
 
 
 def test_undo_command_cleans_up_a_killed_drill(tmp_path):
-    process, run = begun(tmp_path)
-    left = servers(run)
+    process, run = start_hanging_drill(tmp_path)
+    left = list_process_steps(run)
     second = drill("run", "kill-9", *SHORT)
     assert (error_code(second), second.returncode) == ("drill.running", 16)
     assert error_code(drill("undo")) == "drill.running"
     os.killpg(process.pid, signal.SIGKILL)
     process.communicate()
-    assert any(map(lives, left))  # it is stopped, and heard nothing of our end
+    assert any(map(is_alive, left))  # it is stopped, and heard nothing of our end
     result = drill("run", "kill-9", *SHORT)
     assert (error_code(result), result.returncode) == ("drill.left_behind", 16)
     undone = drill("undo", "--json")
@@ -194,7 +197,7 @@ def test_undo_command_cleans_up_a_killed_drill(tmp_path):
     assert {"end process", "resume process"} <= {
         entry["step"] for entry in json.loads(undone.stdout)["undone"]
     }
-    assert not any(map(lives, left))
+    assert not any(map(is_alive, left))
     assert drill("undo").stdout == "Nothing to undo.\n"
 
 
@@ -230,17 +233,17 @@ def test_rejects_unrunnable_drill_without_changes(arguments, code, says):
     result = drill("run", *arguments)
     assert error_code(result) == code, result.stderr
     assert says in result.stderr
-    assert runs() == []
+    assert list_runs() == []
 
 
 def test_reports_line_of_an_error_in_the_drill_file(tmp_path):
-    result = drill("run", written(tmp_path, QUICK.replace("rounds", "ronds")))
+    result = drill("run", write_scenario(tmp_path, QUICK.replace("rounds", "ronds")))
     assert error_code(result) == "drill.invalid"
     assert 'line 8: unknown key "ronds"; did you mean "rounds"?' in result.stderr
 
 
 def test_unmarked_up_is_refused_and_keeps_running(tmp_path):
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         before = up.server_pid
         result = drill("run", "kill-9", "--target", up.url)
         assert error_code(result) == "drill.not_marked"
@@ -261,7 +264,7 @@ def test_list_shows_missing_capabilities(tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier("mounts")
 def test_non_root_user_lacks_the_disk_capability():
-    result = sturdis_of_an_ordinary_user("drill", "list", "--json", "--server", "embedded")
+    result = run_unprivileged("drill", "list", "--json", "--server", "embedded")
     by_name = {entry["name"]: entry["lacking"] for entry in json.loads(result.stdout)["drills"]}
     assert by_name["disk-full"] == ["small disk: mounting a disk requires root"]
     assert by_name["kill-9"] == []
@@ -272,7 +275,7 @@ def test_node_load_requires_node(tmp_path):
     result = drill("run", "kill-9", "--modules", str(tiers.ROOT / "examples/bullmq"), env=bare)
     assert error_code(result) == "drill.load_failed"
     assert "node is not on the PATH" in result.stderr
-    assert runs() == []
+    assert list_runs() == []
 
 
 def test_without_a_compiler_a_drill_that_needs_one_is_unknown(tmp_path):

@@ -8,12 +8,12 @@ import pytest
 
 from sturdis.drill import run as drill_run
 from sturdis.drill import scenario as drill_scenario
-from sturdis.drill.fault_options import Kill
+from sturdis.drill.fault_options import KillOptions
 from sturdis.drill.local.target import LocalTarget
-from sturdis.drill.report import Choices
-from sturdis.drill.run import Notice, PhaseBegun
+from sturdis.drill.report import DrillOptions
+from sturdis.drill.run import DrillProgressEvent, PhaseStarted
 from sturdis.drill.scenario import Scenario
-from sturdis.drill.stage import DrillRun, Stage
+from sturdis.drill.stage import DrillEnvironment, DrillRun
 from sturdis.errors import DrillError
 from sturdis.model.report import Verdict
 from tests.drill.rigs import faulty
@@ -43,7 +43,7 @@ class LeftBadly:
         return self._local.lacking(scenario)
 
     @contextlib.contextmanager
-    def stage(self, run: DrillRun) -> Iterator[Stage]:
+    def stage(self, run: DrillRun) -> Iterator[DrillEnvironment]:
         with self._local.stage(run) as stage:
             yield stage
         raise DrillError("drill.load_failed", "a load did not end", why="it hung", do="look")
@@ -52,16 +52,16 @@ class LeftBadly:
 @pytest.mark.slow
 @pytest.mark.parametrize(("kills", "verdict"), [(1, Verdict.UNKNOWN), (99, Verdict.FAIL)])
 def test_teardown_error_hides_no_failure(kills, verdict, tmp_path):
-    scenario = drill_scenario.read(KILLS % kills, source="kills.yaml")
+    scenario = drill_scenario.parse_scenario(KILLS % kills, source="kills.yaml")
     run = DrillRun(scenario=scenario, seed=1, rounds=1, folder=tmp_path, name="kills")
-    outcome, _survey = drill_run.run_on(LeftBadly(), run)
+    outcome, _survey = drill_run.run_on_target(LeftBadly(), run)
     assert outcome.verdict is verdict
     assert "a load did not end: it hung" in outcome.reasons
     assert outcome.figures["kills"] == 1
 
 
 def test_repair_timeout_is_not_a_finding(tmp_path):
-    with faulty(tmp_path, Kill(), "embedded") as fault:
+    with faulty(tmp_path, KillOptions(), "embedded") as fault:
         fault.rig.kill_process_group()
         with pytest.raises(DrillError) as slow:
             fault.repair(1, seconds=0.01)
@@ -70,9 +70,9 @@ def test_repair_timeout_is_not_a_finding(tmp_path):
         fault.rig.start()
 
 
-def break_down(notice: Notice) -> None:
+def break_down(notice: DrillProgressEvent) -> None:
     """Fail as a program with a defect does, once a phase begins."""
-    if isinstance(notice, PhaseBegun):
+    if isinstance(notice, PhaseStarted):
         raise ZeroDivisionError
 
 
@@ -80,7 +80,9 @@ def test_bug_is_not_recorded_as_an_interruption(tmp_path):
     path = tmp_path / "kills.yaml"
     path.write_text(KILLS % 1)
     with pytest.raises(ZeroDivisionError):
-        drill_run.run_drills([str(path)], Choices(server="embedded"), seed=1, notify=break_down)
+        drill_run.run_drills(
+            [str(path)], DrillOptions(server="embedded"), seed=1, notify=break_down
+        )
     report = drill_run.report_drill()
     assert [reason.what for reason in report.run.reasons] == [
         "the drill stopped because of a bug in Sturdis"

@@ -3,9 +3,9 @@
 import pytest
 
 from sturdis.drill import journal, store, undo
-from sturdis.drill.undo import RemoveFolder, RunCommand
-from tests.support.drill_runs import QUICK, drill, runs, written
-from tests.support.running import error_code, running
+from sturdis.drill.undo import RemoveFolder, RunHookCommand
+from tests.support.drill_runs import QUICK, drill, list_runs, write_scenario
+from tests.support.running import error_code, run_local_server
 
 SECRET = "geheim123"
 
@@ -14,13 +14,13 @@ SECRET = "geheim123"
 def test_password_is_never_stored_or_printed(tmp_path):
     (tmp_path / "password").write_text(SECRET)
     options = ("--drills", "--password-file", str(tmp_path / "password"))
-    with running("--ephemeral", "--server", "embedded", *options) as up:
+    with run_local_server("--ephemeral", "--server", "embedded", *options) as up:
         typed = up.url.replace("redis://", f"redis://default:{SECRET}@")
-        quick = written(tmp_path, QUICK)
+        quick = write_scenario(tmp_path, QUICK)
         result = drill("run", quick, typed, "--seed", "1")
     assert result.returncode == 0, result.stdout + result.stderr
     assert f"Server: {up.url.replace('//', '//default@')} (from the command line)" in result.stderr
-    (folder,) = runs()
+    (folder,) = list_runs()
     page = tmp_path / "report.html"
     results = [
         result,
@@ -34,7 +34,7 @@ def test_password_is_never_stored_or_printed(tmp_path):
         not in "".join(process.stdout + process.stderr for process in results) + page.read_text()
     )
     files = [path for path in folder.rglob("*") if path.is_file()]
-    assert folder / store.RESULT in files
+    assert folder / store.RESULT_FILENAME in files
     for path in files:
         assert SECRET.encode() not in path.read_bytes(), path
         assert path.stat().st_mode & 0o077 == 0, path
@@ -42,13 +42,13 @@ def test_password_is_never_stored_or_printed(tmp_path):
 
 def test_failed_undo_does_not_block_other_undos(tmp_path):
     paths = [tmp_path / name for name in "ab"]
-    steps: list[undo.Step] = [
-        RemoveFolder(str(paths[0])), RunCommand(("false",)), RemoveFolder(str(paths[1])),
+    steps: list[undo.UndoStep] = [
+        RemoveFolder(str(paths[0])), RunHookCommand(("false",)), RemoveFolder(str(paths[1])),
     ]  # fmt: skip
-    lefts = [store.new_folder("left", seed) for seed in range(4)]
+    lefts = [store.create_run_dir("left", seed) for seed in range(4)]
     for folder, step in zip(lefts, steps, strict=False):
-        (folder / journal.NAME).write_bytes(undo.encode(undo.StepNoted(1, step)))
-    (lefts[3] / journal.NAME).write_bytes(b"garbage\n")
+        (folder / journal.JOURNAL_FILENAME).write_bytes(undo.encode(undo.StepRecorded(1, step)))
+    (lefts[3] / journal.JOURNAL_FILENAME).write_bytes(b"garbage\n")
     for folder in paths:
         folder.mkdir()
     result = drill("undo")
@@ -56,4 +56,4 @@ def test_failed_undo_does_not_block_other_undos(tmp_path):
     assert result.stdout.count("  - remove folder ") == len(paths)
     assert "line 1 of the undo journal" in result.stderr
     assert not any(folder.exists() for folder in paths)
-    assert journal.left_behind(store.home()) == (lefts[1], lefts[3])
+    assert journal.find_abandoned_runs(store.get_runs_dir()) == (lefts[1], lefts[3])

@@ -7,31 +7,38 @@ import msgspec
 import pytest
 
 from sturdis.drill import fault_options, ledger, scenario_files
-from sturdis.drill.ledger import account
-from sturdis.drill.scenario import Ability, AllowedLoss, Expected, LoadSpec, Scenario, SteadyState
+from sturdis.drill.ledger import build_ledger
+from sturdis.drill.scenario import (
+    AllowedLoss,
+    Capability,
+    LoadSpec,
+    PassCriteria,
+    Scenario,
+    SteadyState,
+)
 from tests.support import drills
 from tests.tiers import ROOT
 
 pytestmark = pytest.mark.pure
 
 TEXT = (ROOT / "docs/drills.md").read_text()
-DRILLS = scenario_files.shipped()
+DRILLS = scenario_files.load_builtin_scenarios()
 
 
-def named(title: str) -> str:
+def get_section(title: str) -> str:
     """Give the part of the document below a heading."""
     return re.split(r"(?m)^#+ ", TEXT.partition(f"# {title}\n")[2])[0]
 
 
 def test_drill_name_matches_its_file_name():
     assert [scenario.name for scenario in DRILLS] == [
-        path.stem for path in sorted(scenario_files.FOLDER.iterdir())
+        path.stem for path in sorted(scenario_files.SCENARIOS_DIR.iterdir())
     ]
 
 
 def test_each_field_is_documented():
-    section = named("A drill of your own")
-    for kind in (Scenario, Expected, LoadSpec, SteadyState):
+    section = get_section("A drill of your own")
+    for kind in (Scenario, PassCriteria, LoadSpec, SteadyState):
         for field in msgspec.structs.fields(kind):
             assert re.search(rf"`(expect\.)?{field.name}[`.]", section), field.name
     for loss in AllowedLoss:
@@ -39,7 +46,7 @@ def test_each_field_is_documented():
 
 
 def test_each_fault_is_listed_with_its_options():
-    listed = re.findall(r"`([a-z-]+)`(?: \((.*?)\))?", named("Faults"))
+    listed = re.findall(r"`([a-z-]+)`(?: \((.*?)\))?", get_section("Faults"))
     assert {kind: re.findall(r"\w+", options) for kind, options in listed} == {
         kind.__struct_config__.tag: list(kind.__struct_fields__)
         for kind in get_args(fault_options.Fault)
@@ -47,16 +54,16 @@ def test_each_fault_is_listed_with_its_options():
 
 
 def test_each_ledger_figure_is_documented():
-    left = drills.drill(*drills.acknowledged("a"), drills.done("a"))
-    for name in ledger.figures(account(left.events, left.survey), left.events):
-        assert f"`{name}`" in named("Figures")
+    left = drills.make_drill(*drills.acknowledged("a"), drills.done("a"))
+    for name in ledger.compute_metrics(build_ledger(left.events, left.survey), left.events):
+        assert f"`{name}`" in get_section("Figures")
 
 
 def test_each_ability_is_listed():
     (row,) = re.findall(r"(?m)^\| `needs` \| (.*)$", TEXT)
-    assert sorted(re.findall(r"`(.*?)`", row)) == sorted(ability.value for ability in Ability)
+    assert sorted(re.findall(r"`(.*?)`", row)) == sorted(ability.value for ability in Capability)
 
 
 def test_documented_example_matches_the_real_file():
-    (section,) = re.findall(r"(?s)```yaml\n(.*?)```", named("A drill of your own"))
+    (section,) = re.findall(r"(?s)```yaml\n(.*?)```", get_section("A drill of your own"))
     assert section == (ROOT / "examples/drills/loading.yaml").read_text()

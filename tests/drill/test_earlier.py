@@ -9,10 +9,10 @@ from typing import get_args
 import pytest
 from msgspec.structs import replace
 
-from sturdis.cli.drill import run_text
+from sturdis.cli.drill import format_run
 from sturdis.drill import events, run, undo
 from sturdis.drill.report import StoredReason
-from sturdis.drill.scenario import Expectation, judge_figures
+from sturdis.drill.scenario import MetricExpectation, evaluate_metrics
 from sturdis.model.report import Verdict
 from tests.support.drill_runs import EARLIER
 
@@ -41,15 +41,17 @@ def test_each_event_of_an_earlier_log_is_read():
 
 def test_each_step_of_an_earlier_journal_can_be_undone():
     journal = (EARLIER / "undo.jsonl").read_bytes()
-    assert undo.damaged(journal) == []
-    assert {type(entry.step) for entry in undo.still_open(journal)} == {*get_args(undo.Step)}
+    assert undo.find_damaged_lines(journal) == []
+    assert {type(entry.step) for entry in undo.find_pending_steps(journal)} == {
+        *get_args(undo.UndoStep)
+    }
 
 
 def test_pass_shows_its_loss_and_omits_expected_figures():
     stored = run.report_drill(str(EARLIER / "run")).run
-    (met,) = judge_figures({"kills": 1}, {"kills": Expectation(at_least=1)})
+    (met,) = evaluate_metrics({"kills": 1}, {"kills": MetricExpectation(at_least=1)})
     stored = replace(stored, reasons=(*stored.reasons, StoredReason(*met)))
-    _head, *reasons = (line.strip() for line in run_text(stored).splitlines())
+    _head, *reasons = (line.strip() for line in format_run(stored).splitlines())
     assert reasons == [
         "Lost 1 of 27 jobs, which is within what this drill allows:",
         "- 1 acknowledged job LOST within 2 s of power cut 1, not fsynced",

@@ -2,9 +2,9 @@
 
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill import fault_options, scenario_files
-from sturdis.drill.events import Intent, Killed, Served
+from sturdis.drill.events import AddAttempted, ServerKilled, ServerRecovered
 from sturdis.drill.faults.failover import FailoverFault
 from sturdis.drill.load.log import LedgerLog
 from sturdis.drill.local.server import CLOCK
@@ -22,13 +22,13 @@ NOWHERE = ("REPLICAOF", "127.0.0.1", 1)
 
 @pytest.mark.slow
 def test_unreplicated_job_is_reported_lost_with_its_master(tmp_path):
-    with faulty(tmp_path, fault_options.Failover(), "embedded") as fault:
+    with faulty(tmp_path, fault_options.FailoverOptions(), "embedded") as fault:
         assert isinstance(fault, FailoverFault)
         first, *replicas = fault.deployed.servers
-        with LedgerLog(tmp_path, "producer") as log, Link(first) as master:
+        with LedgerLog(tmp_path, "producer") as log, RedisConnection(first) as master:
 
             def add(uuid: str) -> None:
-                log.append(Intent(CLOCK.now(), uuid, "q", "plain")).result()
+                log.append(AddAttempted(CLOCK.now(), uuid, "q", "plain")).result()
                 assert master.call("HSET", f"bull:q:{uuid}", "data", f'{{"uuid":"{uuid}"}}') == 1
 
             # With a stamp after the last job, `up` would elect the former master, and lose none.
@@ -41,8 +41,8 @@ def test_unreplicated_job_is_reported_lost_with_its_master(tmp_path):
             add(LOST)
         assert fault.inject(1) == ()
         killed, served = fault.undo(1, PATIENCE)
-        assert isinstance(killed, Killed)
-        assert isinstance(served, Served)
+        assert isinstance(killed, ServerKilled)
+        assert isinstance(served, ServerRecovered)
         assert (killed.unwritten, killed.files_read) == ((LOST,), True)
         assert fault.address.port != first.port
         assert fault.undo(1, PATIENCE) == ()  # nothing is broken any more
@@ -50,7 +50,7 @@ def test_unreplicated_job_is_reported_lost_with_its_master(tmp_path):
 
 @pytest.mark.slow
 def test_does_not_pass_when_servers_lack_the_drills_settings():
-    drill = scenario_files.find("failover")
+    drill = scenario_files.load_scenario("failover")
     assert not LocalTarget("embedded").lacking(drill)
     assert LocalTarget("embedded", guarded=False).lacking(drill)
     assert LocalTarget("embedded", settings={"appendfsync": "no"}).lacking(drill)

@@ -5,11 +5,11 @@ import uuid
 
 import pytest
 
-from sturdis.drill.events import Destroyed, Killed, Served
+from sturdis.drill.events import DataDestroyed, ServerKilled, ServerRecovered
 from sturdis.drill.fault_options import BitFlip, BitFlips, NulTail, TornTail, VolumeLost
 from sturdis.drill.faults import files
 from sturdis.errors import DataError, DrillError
-from sturdis.model.aof.resp import Layout, Span
+from sturdis.model.aof.resp import AofLayout, Span
 from tests import matrix
 from tests.drill.rigs import faulty, figure
 from tests.support.running import SERVERS, sturdis
@@ -29,11 +29,11 @@ def add(rig, count=30):
     return job_ids
 
 
-def there(rig, job_ids):
+def find_existing(rig, job_ids):
     return {job_id for job_id in job_ids if rig.call("EXISTS", f"job:{job_id}")}
 
 
-def broken(fault, number=1):
+def inject_and_undo(fault, number=1):
     """Inject and undo, and give the events of each."""
     return fault.inject(number), fault.undo(number, 20)
 
@@ -45,15 +45,19 @@ def broken(fault, number=1):
 def test_only_jobs_in_the_missing_bytes_are_lost(options, server, tmp_path):
     with faulty(tmp_path, options, server, seed=4) as fault:
         job_ids = add(fault.rig)
-        (killed, gone), (served,) = broken(fault)
-        assert [type(event) for event in (killed, gone, served)] == [Killed, Destroyed, Served]
+        (killed, gone), (served,) = inject_and_undo(fault)
+        assert [type(event) for event in (killed, gone, served)] == [
+            ServerKilled,
+            DataDestroyed,
+            ServerRecovered,
+        ]
         lost = set(gone.uuids)
         assert set() < lost < set(job_ids)
-        assert there(fault.rig, job_ids) == set(job_ids) - lost
+        assert find_existing(fault.rig, job_ids) == set(job_ids) - lost
         later = add(fault.rig)
         fault.rig.kill(2)
         fault.rig.start()
-        assert there(fault.rig, later) == set(later)
+        assert find_existing(fault.rig, later) == set(later)
         figures = fault.figures()
     assert (figures.get("unmet", 0), figures["left_torn"]) == (0, 0)
     assert figure(fault, "bytes_behind_the_last_unit") > 0
@@ -64,7 +68,7 @@ def test_fault_on_an_empty_file_is_unmet(tmp_path):
     for name, options in (("torn", TornTail()), ("flip", BitFlip())):
         with faulty(tmp_path / name, options, "embedded") as fault:
             fault.rig.find_last_incremental_aof().write_bytes(b"")
-            broken(fault)
+            inject_and_undo(fault)
             assert figure(fault, "unmet") == 1
 
 
@@ -72,7 +76,7 @@ def test_fault_on_an_empty_file_is_unmet(tmp_path):
 def test_without_the_guard_a_torn_tail_stays_in_the_file(tmp_path):
     with faulty(tmp_path, TornTail(most=60), REDIS_7, guarded=False) as fault:
         add(fault.rig)
-        broken(fault)
+        inject_and_undo(fault)
         assert fault.figures()["left_torn"] == 1
 
 
@@ -92,11 +96,11 @@ def test_without_the_guard_no_server_starts_on_zero_bytes(tmp_path):
 def test_flipped_frame_bit_is_corrected(server, tmp_path):
     with faulty(tmp_path, BitFlip(), server, seed=5) as fault:
         job_ids = add(fault.rig)
-        (_killed, hit), (*_cut, served) = broken(fault)
-        assert isinstance(hit, Destroyed)
-        assert isinstance(served, Served)
+        (_killed, hit), (*_cut, served) = inject_and_undo(fault)
+        assert isinstance(hit, DataDestroyed)
+        assert isinstance(served, ServerRecovered)
         assert len(hit.uuids) == 1
-        assert there(fault.rig, job_ids) == set(job_ids)
+        assert find_existing(fault.rig, job_ids) == set(job_ids)
         figures = fault.figures()
     counts = [figures[name] for name in ("untold", "repaired", "cut_whole_units", "unmet")]
     assert counts == [0, 1, 0, 0]
@@ -104,9 +108,13 @@ def test_flipped_frame_bit_is_corrected(server, tmp_path):
 
 def test_counts_undamaged_units_lost_to_truncation():
     first, hit, last = (Span(offset, offset + 10) for offset in (0, 10, 20))
-    file_layout = Layout((first, hit, last), ())
-    assert [files.others_cut(file_layout, hit, cut) for cut in (25, 10, 0)] == [1, 1, 2]
-    assert files.others_cut(file_layout, last, 22) == 0
+    file_layout = AofLayout((first, hit, last), ())
+    assert [files.count_discarded_commands(file_layout, hit, cut) for cut in (25, 10, 0)] == [
+        1,
+        1,
+        2,
+    ]
+    assert files.count_discarded_commands(file_layout, last, 22) == 0
 
 
 @pytest.mark.parametrize(
@@ -120,14 +128,14 @@ def test_counts_undamaged_units_lost_to_truncation():
 )
 def test_only_errors_about_damage_count_as_reported(code, why, speaks):
     kind = DataError if code.startswith("data") else DrillError
-    assert files.is_about_damage(kind(code, "x", why=why, do="x")) is speaks
+    assert files.is_corruption_error(kind(code, "x", why=why, do="x")) is speaks
 
 
 @pytest.mark.slow
 @pytest.mark.tier("redis-server")
 def test_flipped_frame_bit_is_reported_or_harmless(tmp_path):
     with faulty(tmp_path, BitFlips(trials=60), REDIS_7) as fault:
-        broken(fault)
+        inject_and_undo(fault)
         assert figure(fault, "untold_in_frame") == 0
         assert figure(fault, "frame_flips") > 0
         assert figure(fault, "unflipped_alike") == 1
@@ -139,10 +147,10 @@ def test_flipped_frame_bit_is_reported_or_harmless(tmp_path):
 def test_on_an_empty_volume_a_server_starts_empty(tmp_path):
     with faulty(tmp_path, VolumeLost(), "embedded") as fault:
         job_ids = add(fault.rig)
-        (_killed, gone), (served,) = broken(fault)
+        (_killed, gone), (served,) = inject_and_undo(fault)
         assert (gone.everything, gone.size > 1000) == (True, True)
-        assert isinstance(served, Served)
-        assert there(fault.rig, job_ids) == set()
+        assert isinstance(served, ServerRecovered)
+        assert find_existing(fault.rig, job_ids) == set()
         assert fault.rig.call("GET", "id") is None
 
 

@@ -19,22 +19,22 @@ def increment(tmp_path):
 
 @pytest.mark.parametrize("left", [WHOLE, WHOLE + TORN[:5], WHOLE + TORN + WHOLE])
 def test_guard_may_remove_torn_data(increment, left):
-    before = rig.whole_units(increment.parent)
+    before = rig.read_intact_aof_data(increment.parent)
     increment.write_bytes(left)
-    rig.require_whole_units(before)
+    rig.require_aof_preserved(before)
 
 
 def test_guard_may_remove_a_useless_file(increment):
-    before = rig.whole_units(increment.parent)
+    before = rig.read_intact_aof_data(increment.parent)
     increment.unlink()
-    rig.require_whole_units(before)
+    rig.require_aof_preserved(before)
 
 
 @pytest.mark.parametrize("left", [WHOLE[:-1], WHOLE[: -len(EXEC)], b"", b"+" + WHOLE[1:]])
 def test_guard_may_not_remove_intact_data(increment, left):
-    before = rig.whole_units(increment.parent)
+    before = rig.read_intact_aof_data(increment.parent)
     increment.write_bytes(left)
     with pytest.raises(DrillError) as exc_info:
-        rig.require_whole_units(before)
+        rig.require_aof_preserved(before)
     assert exc_info.value.code == "drill.cut_too_far"
     assert f"intact up to byte {len(WHOLE)}, but its size is now {len(left)}" in exc_info.value.why

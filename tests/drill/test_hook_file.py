@@ -9,13 +9,13 @@ from sturdis.errors import DrillError
 def test_program_path_is_relative_to_the_hook_file(tmp_path):
     file = tmp_path / "hooks.yaml"
     file.write_text("kill: [./hand, kill]\nnode-crash: [ssh, a/b]\nnode-return: [/bin/true]\n")
-    parsed = hooks.read(file)
+    parsed = hooks.load_hooks(file)
     assert parsed.kill == (str(tmp_path / "hand"), "kill")
     assert (parsed.node_crash, parsed.node_return) == (("ssh", "a/b"), ("/bin/true",))
 
 
 def test_no_file_means_no_hooks():
-    assert hooks.read(None) == hooks.NONE
+    assert hooks.load_hooks(None) == hooks.NO_HOOKS
 
 
 @pytest.mark.parametrize("content", [None, b"\xc3\x28"], ids=["missing", "not text"])
@@ -24,5 +24,5 @@ def test_reports_unreadable_file(content, tmp_path):
     if content is not None:
         file.write_bytes(content)
     with pytest.raises(DrillError) as refusal:
-        hooks.read(file)
+        hooks.load_hooks(file)
     assert refusal.value.code == "drill.unreadable"

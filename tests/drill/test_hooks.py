@@ -4,38 +4,43 @@ import pytest
 
 from sturdis.drill import scenario
 from sturdis.drill.cluster import hooks, target
-from sturdis.drill.cluster.hooks import Hooks, NodeServer
-from sturdis.drill.fault_options import Fault, Kill, NodeCrash, Partition, PodDelete
-from sturdis.drill.scenario import Ability, Scenario
+from sturdis.drill.cluster.hooks import HookContext, Hooks
+from sturdis.drill.fault_options import Fault, KillOptions, NodeCrash, Partition, PodDelete
+from sturdis.drill.scenario import Capability, Scenario
 from sturdis.errors import DrillError
 from tests.cluster.machine.places import HOOKS
 
 pytestmark = pytest.mark.pure
 
-SERVER = NodeServer("node1", "redis", "redis-0", "a-uid", "an-id")
+SERVER = HookContext("node1", "redis", "redis-0", "a-uid", "an-id")
 
 
 def test_test_cluster_hooks_provide_all_node_abilities():
     parsed = hooks.parse_hooks(HOOKS.read_text(), str(HOOKS))
-    needed = (Ability.KILL, Ability.NODE, Ability.FIREWALL, Ability.DELETE_POD)
-    assert scenario.missing_abilities(needed, hooks.abilities(parsed)) == []
+    needed = (Capability.KILL, Capability.NODE, Capability.FIREWALL, Capability.DELETE_POD)
+    assert scenario.find_missing_capabilities(needed, hooks.get_capabilities(parsed)) == []
     assert parsed.images.node
 
 
 def test_without_hooks_only_pod_faults_are_possible():
-    has = hooks.abilities(hooks.NONE)
-    assert scenario.missing_abilities([Ability.DELETE_POD, Ability.RESTART], has) == []
-    missing = scenario.missing_abilities([Ability.KILL, Ability.NODE], has)
+    has = hooks.get_capabilities(hooks.NO_HOOKS)
+    assert (
+        scenario.find_missing_capabilities([Capability.DELETE_POD, Capability.RESTART], has) == []
+    )
+    missing = scenario.find_missing_capabilities([Capability.KILL, Capability.NODE], has)
     assert missing == [
         "kill: requires a `kill` command in the --hooks file",
         "node: requires a `node-crash` command in the --hooks file",
     ]
-    assert scenario.NEVER in scenario.missing_abilities([Ability.PRELOAD], has)[0]
+    assert (
+        scenario.UNSUPPORTED_REASON
+        in scenario.find_missing_capabilities([Capability.PRELOAD], has)[0]
+    )
 
 
 def test_placeholders_are_filled_without_a_shell():
     command = ("ssh", "{node}", "kill {container-id} of {namespace}/{pod}", "{pod-uid}{pod-uid}")
-    assert hooks.about(command, SERVER) == (
+    assert hooks.expand_placeholders(command, SERVER) == (
         "ssh",
         "node1",
         "kill an-id of redis/redis-0",
@@ -44,10 +49,10 @@ def test_placeholders_are_filled_without_a_shell():
 
 
 def test_placeholders_are_not_expanded_twice():
-    named = NodeServer(
+    named = HookContext(
         node="{pod}", namespace="redis", pod="redis-0", pod_uid="a-uid", container_id="an-id"
     )
-    assert hooks.about(("{node}",), named) == ("{pod}",)
+    assert hooks.expand_placeholders(("{node}",), named) == ("{pod}",)
 
 
 @pytest.mark.parametrize(
@@ -75,7 +80,7 @@ def test_rejects_invalid_hooks_with_a_reason(text, told):
 
 
 def test_empty_file_provides_no_abilities():
-    assert hooks.parse_hooks("", "hooks.yaml") == hooks.NONE
+    assert hooks.parse_hooks("", "hooks.yaml") == hooks.NO_HOOKS
 
 
 @pytest.mark.parametrize(
@@ -90,13 +95,13 @@ def test_empty_file_provides_no_abilities():
 )
 def test_command_without_a_pod_targets_the_node(command, is_of_node):
     kill, cut = Hooks(kill=command), Hooks(partition=command, partition_end=("heal", "{pod-uid}"))
-    for fault, expected in ((Kill(), kill), (Partition(), cut)):
-        assert target.affects_node(drill(fault), expected) is is_of_node
-    assert target.affects_node(drill(NodeCrash()), kill)
-    assert not target.affects_node(drill(PodDelete()), kill)
+    for fault, expected in ((KillOptions(), kill), (Partition(), cut)):
+        assert target.affects_node(make_scenario(fault), expected) is is_of_node
+    assert target.affects_node(make_scenario(NodeCrash()), kill)
+    assert not target.affects_node(make_scenario(PodDelete()), kill)
 
 
-def drill(fault: Fault) -> Scenario:
+def make_scenario(fault: Fault) -> Scenario:
     return Scenario(
         name="a-drill", hypothesis="It holds.", fault=fault, undo="It is undone.", needs=()
     )

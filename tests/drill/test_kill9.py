@@ -7,17 +7,17 @@ import pytest
 from msgspec import structs
 
 from sturdis.drill import ledger, run, scenario_files
-from sturdis.drill.events import Acknowledged, Done, Killed
-from sturdis.drill.ledger import Cause, Fate
+from sturdis.drill.events import AddAcknowledged, JobProcessed, ServerKilled
+from sturdis.drill.ledger import DuplicateCause, JobOutcome
 from sturdis.drill.load import log
 from sturdis.drill.load.plan import JobKind
-from sturdis.drill.report import Choices, outcome_lines
+from sturdis.drill.report import DrillOptions, format_outcome
 from sturdis.drill.scenario import Scenario
-from sturdis.drill.verdict import Outcome
+from sturdis.drill.verdict import DrillOutcome
 from sturdis.errors import DrillError
 from sturdis.model.report import Verdict
 from tests import slow_disk, tiers
-from tests.support.running import SERVERS, program, running
+from tests.support.running import SERVERS, run_local_server, write_executable
 from tests.support.servers import LOOPBACK, start_server
 
 LEAST_LOAD = 1.2
@@ -33,13 +33,13 @@ ROUNDS = tuple(
 """More on the oldest and the newest server; the drill record has a thousand of each."""
 
 
-def modules() -> str | None:
+def find_node_modules() -> str | None:
     """Where the Node BullMQ is; None where it is missing: Python then makes all of the load."""
     return None if tiers.lacks("node") else str(tiers.ROOT / "examples/bullmq")
 
 
-def kills(**load) -> Scenario:
-    shipped = scenario_files.find("kill-9")
+def make_kill_scenario(**load) -> Scenario:
+    shipped = scenario_files.load_scenario("kill-9")
     assert shipped.load
     changed = {"rate": RATE, "lock_duration": 2000, "stalled_interval": 1000, **load}
     return structs.replace(
@@ -49,10 +49,10 @@ def kills(**load) -> Scenario:
     )
 
 
-def drilled(url: str, rounds: int, folder: Path | None = None, **load) -> Outcome:
+def run_kill_drill(url: str, rounds: int, folder: Path | None = None, **load) -> DrillOutcome:
     """Kill the server of an `up` so often under load."""
-    choices = Choices(target=url, modules=modules())
-    return run.drill(kills(**load), choices, seed=9, rounds=rounds, folder=folder)
+    choices = DrillOptions(target=url, modules=find_node_modules())
+    return run.run_drill(make_kill_scenario(**load), choices, seed=9, rounds=rounds, folder=folder)
 
 
 @pytest.mark.slow
@@ -60,16 +60,16 @@ def drilled(url: str, rounds: int, folder: Path | None = None, **load) -> Outcom
 @pytest.mark.parametrize(("server", "rounds"), ROUNDS)
 @pytest.mark.in_turns
 def test_kills_under_load_lose_no_acknowledged_job(server, rounds, tmp_path, report_metrics):
-    with running("--server", server, "--drills", "--data", str(tmp_path / "data")) as up:
-        outcome = drilled(up.url, rounds, tmp_path / "log")
-    report_metrics(outcome_lines(outcome))
+    with run_local_server("--server", server, "--drills", "--data", str(tmp_path / "data")) as up:
+        outcome = run_kill_drill(up.url, rounds, tmp_path / "log")
+    report_metrics(format_outcome(outcome))
     account = outcome.account
-    assert outcome.verdict is Verdict.PASS, outcome_lines(outcome)
+    assert outcome.verdict is Verdict.PASS, format_outcome(outcome)
     assert account
     assert len({fault.pid for fault in account.faults}) == rounds
     seen = [fault for fault in account.faults if fault.fsync_pending is not None]
     assert len(seen) > rounds / 2  # a machine with much else to do may answer too late
-    assert account.outcome_counts[Fate.PROCESSED] > rounds * LEAST_LOAD * RATE / 2
+    assert account.outcome_counts[JobOutcome.PROCESSED] > rounds * LEAST_LOAD * RATE / 2
 
 
 SLOW_FSYNC = 700
@@ -84,46 +84,48 @@ def test_kill_on_slow_disk_loses_at_most_the_window(tmp_path, report_metrics):
     redis = shutil.which("redis-server")
     assert redis is not None
     slow = slow_disk.library(tmp_path, "fdatasync", SLOW_FSYNC)
-    server = program(tmp_path / "slow-server", f'LD_PRELOAD="{slow}" exec "{redis}" "$@"')
-    with running("--server", server, "--drills", "--data", str(tmp_path / "data")) as up:
+    server = write_executable(tmp_path / "slow-server", f'LD_PRELOAD="{slow}" exec "{redis}" "$@"')
+    with run_local_server("--server", server, "--drills", "--data", str(tmp_path / "data")) as up:
         # A job that is retried can be lost after its start. If a stalled worker logs that start
         # late, the ledger can only guess the kill, and so the age of the loss.
         mix = tuple(kind for kind in JobKind if kind is not JobKind.RETRIED)
-        outcome = drilled(up.url, 6, tmp_path / "log", rate=50.0, mix=mix)
-    report_metrics(outcome_lines(outcome))
+        outcome = run_kill_drill(up.url, 6, tmp_path / "log", rate=50.0, mix=mix)
+    report_metrics(format_outcome(outcome))
     # An fsync may begin between the last look at them and the kill, and a busy machine may stop the
     # server for a while; both are unknown.
-    assert outcome.verdict is not Verdict.FAIL, outcome_lines(outcome)
+    assert outcome.verdict is not Verdict.FAIL, format_outcome(outcome)
     assert outcome.account
-    lost = ledger.losses(outcome.account)
+    lost = ledger.find_lost_jobs(outcome.account)
     assert any(loss.kill and loss.kill.fsync_pending for loss in lost)
     assert max(loss.buffered_ms for loss in lost) <= outcome.timing.loss_window_ms == 2000
-    assert outcome.account.duplicates[Cause.REPLAY] > 0
+    assert outcome.account.duplicates[DuplicateCause.REPLAY] > 0
 
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_kill_without_aof_loses_jobs_and_the_ledger_lists_them(tmp_path, report_metrics):
     data = str(tmp_path / "data")
-    with running("--server", "embedded", "--drills", "--data", data) as up:
+    with run_local_server("--server", "embedded", "--drills", "--data", data) as up:
         up.cli("config", "set", "appendonly", "no")
-        outcome = drilled(up.url, 1, tmp_path / "log")
-    report_metrics(outcome_lines(outcome))
+        outcome = run_kill_drill(up.url, 1, tmp_path / "log")
+    report_metrics(format_outcome(outcome))
     assert outcome.account
-    lost = outcome.account.filter_by_outcome(Fate.LOST)
+    lost = outcome.account.filter_by_outcome(JobOutcome.LOST)
     assert outcome.verdict is Verdict.FAIL
     # a client on a busy machine may read its reply when the next server serves: a reason of its own
     reported_counts = [int(reason.split()[0]) for reason in outcome.reasons if " lost " in reason]
     assert sum(reported_counts) == len(lost)
     assert all(
-        f"Lost          {loss.uuid}" in "\n".join(outcome_lines(outcome)) for loss in lost[:10]
+        f"Lost          {loss.uuid}" in "\n".join(format_outcome(outcome)) for loss in lost[:10]
     )
-    logged_events = log.read(tmp_path / "log")
-    (kill,) = (event.at for event in logged_events if isinstance(event, Killed))
+    logged_events = log.read_events(tmp_path / "log")
+    (kill,) = (event.at for event in logged_events if isinstance(event, ServerKilled))
     promised = {
-        event.uuid for event in logged_events if isinstance(event, Acknowledged) and event.at < kill
+        event.uuid
+        for event in logged_events
+        if isinstance(event, AddAcknowledged) and event.at < kill
     }
-    done_ids = {event.uuid for event in logged_events if isinstance(event, Done)}
+    done_ids = {event.uuid for event in logged_events if isinstance(event, JobProcessed)}
     names = {loss.uuid for loss in lost}
     assert set() < promised - done_ids <= names
     assert not names & done_ids
@@ -133,16 +135,16 @@ def test_kill_without_aof_loses_jobs_and_the_ledger_lists_them(tmp_path, report_
 @pytest.mark.tier("embedded")
 def test_second_drill_counts_only_its_own_jobs(tmp_path):
     data = str(tmp_path / "data")
-    with running("--server", "embedded", "--drills", "--data", data) as up:
-        outcomes = [drilled(up.url, 1) for _time in range(2)]
+    with run_local_server("--server", "embedded", "--drills", "--data", data) as up:
+        outcomes = [run_kill_drill(up.url, 1) for _time in range(2)]
     assert [outcome.verdict for outcome in outcomes] == [Verdict.PASS, Verdict.PASS]
 
 
 @pytest.mark.tier("embedded")
 def test_unmarked_up_is_not_killed(tmp_path):
-    with running("--server", "embedded", "--data", str(tmp_path / "data")) as up:
+    with run_local_server("--server", "embedded", "--data", str(tmp_path / "data")) as up:
         with pytest.raises(DrillError) as exc_info:
-            drilled(up.url, 1)
+            run_kill_drill(up.url, 1)
         assert up.cli("ping").strip() == "PONG"
     assert exc_info.value.code == "drill.not_marked"
 
@@ -151,6 +153,6 @@ def test_unmarked_up_is_not_killed(tmp_path):
 def test_server_outside_up_is_not_killed(tmp_path):
     with start_server(tmp_path / "data") as server:
         with pytest.raises(DrillError) as exc_info:
-            drilled(f"redis://{LOOPBACK}:{server.port}", 1)
+            run_kill_drill(f"redis://{LOOPBACK}:{server.port}", 1)
         assert server.call("PING") == b"PONG"
     assert exc_info.value.code == "drill.not_ours"

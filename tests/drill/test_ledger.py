@@ -9,28 +9,37 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.drill import events, ledger
-from sturdis.drill.events import Acknowledged, Done, InDoubt, Intent, JobState, Rejected
-from sturdis.drill.events import SurveyedJob as Found
-from sturdis.drill.ledger import STALLED_REASON, Account, Fate, Unpromised
+from sturdis.drill.events import (
+    AddAcknowledged,
+    AddAttempted,
+    AddOutcomeUnknown,
+    AddRejected,
+    JobProcessed,
+    JobState,
+    ScannedJob,
+)
+from sturdis.drill.ledger import STALLED_REASON, JobLedger, JobOutcome, UnacknowledgedCounts
 from tests.support.drills import (
     Drill,
     acknowledged,
     any_event,
     done,
-    drill,
     drills,
     killed,
+    make_drill,
     started,
 )
 
 pytestmark = pytest.mark.pure
 
 
-def account(left: Drill) -> Account:
-    return ledger.account(left.events, left.survey)
+def account(left: Drill) -> JobLedger:
+    return ledger.build_ledger(left.events, left.survey)
 
 
-def uuids(left: Drill, kind: type[Acknowledged | Done | Intent]) -> set[str]:
+def collect_uuids(
+    left: Drill, kind: type[AddAcknowledged | JobProcessed | AddAttempted]
+) -> set[str]:
     return {event.uuid for event in left.events if isinstance(event, kind)}
 
 
@@ -38,7 +47,7 @@ def uuids(left: Drill, kind: type[Acknowledged | Done | Intent]) -> set[str]:
 @given(drills)
 def test_every_acknowledged_job_has_exactly_one_fate(left):
     entries = account(left).entries
-    assert Counter(entry.uuid for entry in entries) == Counter(uuids(left, Acknowledged))
+    assert Counter(entry.uuid for entry in entries) == Counter(collect_uuids(left, AddAcknowledged))
     assert {entry.fate for entry in entries} == account(left).outcome_counts.keys()
     assert sum(account(left).outcome_counts.values()) == len(entries)
 
@@ -47,7 +56,7 @@ def test_every_acknowledged_job_has_exactly_one_fate(left):
 @given(drills)
 def test_every_add_is_acknowledged_refused_or_in_doubt(left):
     accounting = account(left)
-    assert accounting.asked == len(uuids(left, Intent))
+    assert accounting.asked == len(collect_uuids(left, AddAttempted))
     assert (
         accounting.asked
         == len(accounting.entries) + accounting.unpromised.in_doubt + accounting.unpromised.rejected
@@ -57,9 +66,9 @@ def test_every_add_is_acknowledged_refused_or_in_doubt(left):
 @pytest.mark.slow
 @given(drills)
 def test_job_is_lost_if_neither_done_nor_in_redis(left):
-    there = uuids(left, Done) | {job.uuid for job in left.survey.jobs}
-    lost = {entry.uuid for entry in account(left).filter_by_outcome(Fate.LOST)}
-    assert lost == uuids(left, Acknowledged) - there
+    there = collect_uuids(left, JobProcessed) | {job.uuid for job in left.survey.jobs}
+    lost = {entry.uuid for entry in account(left).filter_by_outcome(JobOutcome.LOST)}
+    assert lost == collect_uuids(left, AddAcknowledged) - there
 
 
 @pytest.mark.slow
@@ -67,7 +76,7 @@ def test_job_is_lost_if_neither_done_nor_in_redis(left):
 def test_ledger_ignores_event_order_and_repeats(left, random):
     duplicated = [*left.events, *left.events]
     random.shuffle(duplicated)
-    assert ledger.account(duplicated, left.survey) == account(left)
+    assert ledger.build_ledger(duplicated, left.survey) == account(left)
 
 
 @pytest.mark.slow
@@ -77,65 +86,67 @@ def test_job_without_any_trace_is_lost(left):
         events_left = [
             event
             for event in left.events
-            if not (isinstance(event, Done) and event.uuid == entry.uuid)
+            if not (isinstance(event, JobProcessed) and event.uuid == entry.uuid)
         ]
         jobs_left = tuple(job for job in left.survey.jobs if job.uuid != entry.uuid)
-        now = ledger.account(events_left, msgspec.structs.replace(left.survey, jobs=jobs_left))
+        now = ledger.build_ledger(events_left, msgspec.structs.replace(left.survey, jobs=jobs_left))
         others = [(job.uuid, job.fate) for job in account(left).entries if job.uuid != entry.uuid]
         assert [(job.uuid, job.fate) for job in now.entries if job.uuid != entry.uuid] == others
-        assert entry.uuid in {job.uuid for job in now.filter_by_outcome(Fate.LOST)}
+        assert entry.uuid in {job.uuid for job in now.filter_by_outcome(JobOutcome.LOST)}
 
 
 @pytest.mark.slow
 @given(drills)
 def test_done_event_marks_a_job_processed(left):
     for entry in account(left).entries:
-        now = ledger.account([*left.events, done(entry.uuid)], left.survey)
-        assert entry.uuid in {job.uuid for job in now.filter_by_outcome(Fate.PROCESSED)}
+        now = ledger.build_ledger([*left.events, done(entry.uuid)], left.survey)
+        assert entry.uuid in {job.uuid for job in now.filter_by_outcome(JobOutcome.PROCESSED)}
 
 
 @pytest.mark.parametrize(
     ("state", "reason", "fate", "detail"),
     [
-        (JobState.WAIT, "", Fate.PENDING, "wait"),
-        (JobState.PAUSED, "", Fate.PENDING, "paused"),
-        (JobState.ACTIVE, "", Fate.PENDING, "active"),
-        (JobState.DELAYED, "", Fate.PENDING, "delayed"),
-        (JobState.PRIORITIZED, "", Fate.PENDING, "prioritized"),
-        (JobState.WAITING_CHILDREN, "", Fate.PENDING, "waiting-children"),
-        (JobState.COMPLETED, "", Fate.UNLOGGED, ""),
-        (JobState.FAILED, "no such file", Fate.FAILED, "no such file"),
-        (JobState.FAILED, STALLED_REASON, Fate.STALLED, STALLED_REASON),
-        (JobState.ORPHAN, "", Fate.ORPHAN, ""),
+        (JobState.WAIT, "", JobOutcome.PENDING, "wait"),
+        (JobState.PAUSED, "", JobOutcome.PENDING, "paused"),
+        (JobState.ACTIVE, "", JobOutcome.PENDING, "active"),
+        (JobState.DELAYED, "", JobOutcome.PENDING, "delayed"),
+        (JobState.PRIORITIZED, "", JobOutcome.PENDING, "prioritized"),
+        (JobState.WAITING_CHILDREN, "", JobOutcome.PENDING, "waiting-children"),
+        (JobState.COMPLETED, "", JobOutcome.UNLOGGED, ""),
+        (JobState.FAILED, "no such file", JobOutcome.FAILED, "no such file"),
+        (JobState.FAILED, STALLED_REASON, JobOutcome.STALLED, STALLED_REASON),
+        (JobState.ORPHAN, "", JobOutcome.ORPHAN, ""),
     ],
 )
 def test_redis_state_decides_the_fate_of_an_unprocessed_job(state, reason, fate, detail):
-    left = drill(*acknowledged("a"), Found("a", "1", state, reason))
+    left = make_drill(*acknowledged("a"), ScannedJob("a", "1", state, reason))
     (entry,) = account(left).entries
     assert (entry.fate, entry.detail) == (fate, detail)
 
 
 def test_runnable_copy_of_a_job_wins():
-    copies = Found("a", "1", JobState.ORPHAN), Found("a", "2", JobState.WAIT)
-    assert account(drill(*acknowledged("a"), *copies)).outcome_counts == {Fate.PENDING: 1}
+    copies = ScannedJob("a", "1", JobState.ORPHAN), ScannedJob("a", "2", JobState.WAIT)
+    assert account(make_drill(*acknowledged("a"), *copies)).outcome_counts == {
+        JobOutcome.PENDING: 1
+    }
 
 
 def test_jobs_are_identified_by_uuid():
-    taken_over = drill(*acknowledged("a", 10), *acknowledged("b", 20), done("b"))
-    assert [entry.uuid for entry in account(taken_over).filter_by_outcome(Fate.LOST)] == ["a"]
+    taken_over = make_drill(*acknowledged("a", 10), *acknowledged("b", 20), done("b"))
+    assert [entry.uuid for entry in account(taken_over).filter_by_outcome(JobOutcome.LOST)] == ["a"]
 
 
 def test_unacknowledged_jobs_are_never_counted_as_lost():
-    left = drill(
-        Intent(1, "doubt", "queue", "plain"), InDoubt(2, "doubt", "Connection closed"),
-        Intent(1, "doubt-there", "queue", "plain"), InDoubt(2, "doubt-there", "timeout"),
-        Intent(1, "no-answer", "queue", "plain"),
-        Intent(1, "refused", "queue", "plain"), Rejected(2, "refused", "OOM command not allowed"),
-        Intent(1, "refused-there", "queue", "plain"), Rejected(2, "refused-there", "OOM command"),
-        started("doubt-there"), Found("refused-there", "2", JobState.WAIT),
+    left = make_drill(
+        AddAttempted(1, "doubt", "queue", "plain"), AddOutcomeUnknown(2, "doubt", "Connection closed"),
+        AddAttempted(1, "doubt-there", "queue", "plain"), AddOutcomeUnknown(2, "doubt-there", "timeout"),
+        AddAttempted(1, "no-answer", "queue", "plain"),
+        AddAttempted(1, "refused", "queue", "plain"), AddRejected(2, "refused", "OOM command not allowed"),
+        AddAttempted(1, "refused-there", "queue", "plain"), AddRejected(2, "refused-there", "OOM command"),
+        started("doubt-there"), ScannedJob("refused-there", "2", JobState.WAIT),
     )  # fmt: skip
     accounting = account(left)
-    assert accounting.unpromised == Unpromised(
+    assert accounting.unpromised == UnacknowledgedCounts(
         in_doubt=3, in_doubt_there=1, rejected=2, rejected_there=1
     )
     assert (accounting.entries, accounting.asked) == ((), 5)
@@ -144,28 +155,28 @@ def test_unacknowledged_jobs_are_never_counted_as_lost():
 def test_reports_parent_started_before_its_children():
     family = (
         *acknowledged("parent"),
-        Intent(9, "child", "queue", "child", parent="parent"), Acknowledged(10, "child", "2"),
+        AddAttempted(9, "child", "queue", "child", parent="parent"), AddAcknowledged(10, "child", "2"),
         started("parent", 50),
     )  # fmt: skip
-    assert account(drill(*family, done("child", 50))).parents_early == ()
-    assert account(drill(*family, done("child", 51))).parents_early == ("parent",)
-    assert account(drill(*family)).parents_early == ("parent",)
+    assert account(make_drill(*family, done("child", 50))).parents_early == ()
+    assert account(make_drill(*family, done("child", 51))).parents_early == ("parent",)
+    assert account(make_drill(*family)).parents_early == ("parent",)
 
 
 def test_reports_delayed_job_started_early():
     add_events = (
-        Intent(at=1000, uuid="a", queue="queue", kind="delayed", delay=500),
-        Acknowledged(1001, "a", "1"),
+        AddAttempted(at=1000, uuid="a", queue="queue", kind="delayed", delay=500),
+        AddAcknowledged(1001, "a", "1"),
     )
-    assert account(drill(*add_events, started("a", 1499))).delayed_early == ()  # clients round
-    assert account(drill(*add_events, started("a", 1498))).delayed_early == ("a",)
-    assert account(drill(*add_events)).last_due == 1500
+    assert account(make_drill(*add_events, started("a", 1499))).delayed_early == ()  # clients round
+    assert account(make_drill(*add_events, started("a", 1498))).delayed_early == ("a",)
+    assert account(make_drill(*add_events)).last_due == 1500
 
 
 def test_reports_unexpected_job():
-    assert account(drill(done("ghost"), Found("ghost", "1", JobState.COMPLETED))).strangers == (
-        "ghost",
-    )
+    assert account(
+        make_drill(done("ghost"), ScannedJob("ghost", "1", JobState.COMPLETED))
+    ).strangers == ("ghost",)
 
 
 @given(any_event)
@@ -180,24 +191,24 @@ def test_partial_line_is_not_an_event(event, data):
 
 
 @pytest.mark.parametrize(
-    ("state", "fate"), [(JobState.FAILED, Fate.HELD), (JobState.ACTIVE, Fate.PENDING)]
+    ("state", "fate"), [(JobState.FAILED, JobOutcome.HELD), (JobState.ACTIVE, JobOutcome.PENDING)]
 )
 def test_only_a_failed_child_blocks_its_parent(state, fate):
-    child = Intent(9, "child", "queue", "child", parent="parent")
-    left = drill(
-        *acknowledged("parent"), child, Acknowledged(10, "child", "2"), done("child", job_id="2"),
-        Found("parent", "1", JobState.WAITING_CHILDREN), Found("child", "2", state, "Missing lock"),
+    child = AddAttempted(9, "child", "queue", "child", parent="parent")
+    left = make_drill(
+        *acknowledged("parent"), child, AddAcknowledged(10, "child", "2"), done("child", job_id="2"),
+        ScannedJob("parent", "1", JobState.WAITING_CHILDREN), ScannedJob("child", "2", state, "Missing lock"),
     )  # fmt: skip
     assert {job.uuid: job.fate for job in account(left).entries} == {
-        "parent": fate, "child": Fate.PROCESSED,
+        "parent": fate, "child": JobOutcome.PROCESSED,
     }  # fmt: skip
 
 
 def test_records_older_job_confused_by_id_reuse_after_a_kill():
-    left = drill(
+    left = make_drill(
         *acknowledged("old", 10), *killed(1, 50), *acknowledged("new", 200), started("old", 220)
     )
-    account = ledger.account(left.events, left.survey)
+    account = ledger.build_ledger(left.events, left.survey)
     assert {entry.uuid: entry.taken_for for entry in account.entries} == {"old": "", "new": "old"}
 
 
@@ -212,16 +223,18 @@ def test_counts_workers_stuck_after_a_kill(hanging, seconds, idle):
         *((who, 1000) for who in workers),  # one that hangs still works off what had gathered
         *((who, 1000 * seconds) for who in workers - {*hanging}),
     )
-    left = drill(
+    left = make_drill(
         *killed(1, 50),
         *(
             event
             for number, ((worker, queue), time_ms) in enumerate(served)
             for event in (
-                Intent(time_ms, str(number), queue, "plain"),
-                Acknowledged(time_ms, str(number), str(number)),
-                Done(at=time_ms, uuid=str(number), job_id=str(number), worker=worker, starts=1),
+                AddAttempted(time_ms, str(number), queue, "plain"),
+                AddAcknowledged(time_ms, str(number), str(number)),
+                JobProcessed(
+                    at=time_ms, uuid=str(number), job_id=str(number), worker=worker, starts=1
+                ),
             )
         ),
     )
-    assert ledger.figures(account(left), left.events)["idle_workers"] == idle
+    assert ledger.compute_metrics(account(left), left.events)["idle_workers"] == idle

@@ -6,28 +6,46 @@ import pytest
 from hypothesis import given
 
 from sturdis.drill import ledger, report, verdict
-from sturdis.drill.events import Destroyed, Event, Intent, JobState, Killed
-from sturdis.drill.events import SurveyedJob as Found
-from sturdis.drill.ledger import STALLED_REASON, Account, Fate
-from sturdis.drill.verdict import Outcome, Timing
+from sturdis.drill.events import (
+    AddAttempted,
+    DataDestroyed,
+    Event,
+    JobState,
+    ScannedJob,
+    ServerKilled,
+)
+from sturdis.drill.ledger import STALLED_REASON, JobLedger, JobOutcome
+from sturdis.drill.verdict import DrillOutcome, DrillTiming
 from sturdis.model.report import Verdict
-from tests.support.drills import SURVEYED_AT, acknowledged, done, drill, drills, killed, started
+from tests.support.drills import (
+    SURVEYED_AT,
+    acknowledged,
+    done,
+    drills,
+    killed,
+    make_drill,
+    started,
+)
 
 pytestmark = pytest.mark.pure
 
-SHORT = Timing(lock_duration=2000, stalled_interval=1000)
+SHORT = DrillTiming(lock_duration=2000, stalled_interval=1000)
 
 
-def judge(*parts: Event | Found, timing: Timing = SHORT, at: int = SURVEYED_AT) -> Outcome:
-    left = drill(*acknowledged("fine", 5), done("fine"), *parts)
-    return judged(ledger.account(left.events, left.survey), at, timing)
+def judge(
+    *parts: Event | ScannedJob, timing: DrillTiming = SHORT, at: int = SURVEYED_AT
+) -> DrillOutcome:
+    left = make_drill(*acknowledged("fine", 5), done("fine"), *parts)
+    return evaluate_account(ledger.build_ledger(left.events, left.survey), at, timing)
 
 
-def judged(accounting: Account, at: int = SURVEYED_AT, timing: Timing = SHORT) -> Outcome:
-    return Outcome(tuple(verdict.judge_account(accounting, at, timing)))
+def evaluate_account(
+    accounting: JobLedger, at: int = SURVEYED_AT, timing: DrillTiming = SHORT
+) -> DrillOutcome:
+    return DrillOutcome(tuple(verdict.evaluate_ledger(accounting, at, timing)))
 
 
-def lost(at: int):
+def make_lost_job(at: int):
     return acknowledged("lost", at, "2")
 
 
@@ -64,86 +82,94 @@ def test_passes_with_a_count_when_all_jobs_are_processed():
 )
 def test_loss_is_judged_by_age_and_fsyncs(age, delayed, pending, longest_fsync, expected):
     kill = killed(1, 10_000, delayed=delayed, pending=pending)
-    timing = Timing(2000, 1000, longest_fsync)
-    judgement = judge(*lost(10_000 - age), *kill, timing=timing)
+    timing = DrillTiming(2000, 1000, longest_fsync)
+    judgement = judge(*make_lost_job(10_000 - age), *kill, timing=timing)
     assert judgement.verdict is expected
     assert "1 acknowledged job was lost" in judgement.reasons[0]
 
 
 def test_a_loss_belongs_to_the_first_kill_after_it():
     fine, slow = killed(1, 10_000), killed(2, 12_000, pending=True)
-    assert judge(*lost(9_900), *fine, *slow).verdict is Verdict.FAIL
-    assert judge(*lost(11_900), *fine, *slow).verdict is Verdict.PASS
+    assert judge(*make_lost_job(9_900), *fine, *slow).verdict is Verdict.FAIL
+    assert judge(*make_lost_job(11_900), *fine, *slow).verdict is Verdict.PASS
 
 
 def test_a_loss_belongs_to_the_first_kill_after_the_job_was_last_seen():
     slow, fine = killed(1, 10_000, pending=True), killed(2, 12_000)
-    assert judge(*lost(9_900), *slow, *fine).verdict is Verdict.PASS
+    assert judge(*make_lost_job(9_900), *slow, *fine).verdict is Verdict.PASS
     begun_late = started("lost", 10_300)  # which a worker had fetched before the first kill
-    assert judge(*lost(9_900), begun_late, *slow, *fine).verdict is Verdict.PASS
-    assert judge(*lost(9_900), started("lost", 11_000), *slow, *fine).verdict is Verdict.FAIL
+    assert judge(*make_lost_job(9_900), begun_late, *slow, *fine).verdict is Verdict.PASS
+    assert (
+        judge(*make_lost_job(9_900), started("lost", 11_000), *slow, *fine).verdict is Verdict.FAIL
+    )
 
 
 def test_reply_during_downtime_belongs_to_the_previous_kill():
     slow, fine = killed(1, 10_000, pending=True), killed(2, 90_000)
-    assert judge(*lost(10_050), *slow, *fine).verdict is Verdict.PASS
-    assert judge(*lost(10_150), *slow, *fine).verdict is Verdict.FAIL
+    assert judge(*make_lost_job(10_050), *slow, *fine).verdict is Verdict.PASS
+    assert judge(*make_lost_job(10_150), *slow, *fine).verdict is Verdict.FAIL
 
 
 def test_a_loss_without_a_kill_after_it_is_never_excused():
-    assert judge(*killed(1, 1000, delayed=9), *lost(5000)).verdict is Verdict.FAIL
-    assert judge(*lost(5000)).verdict is Verdict.FAIL
+    assert judge(*killed(1, 1000, delayed=9), *make_lost_job(5000)).verdict is Verdict.FAIL
+    assert judge(*make_lost_job(5000)).verdict is Verdict.FAIL
 
 
 def test_excuses_loss_of_jobs_in_the_destroyed_bytes():
     kill = killed(1, 10_000)
-    named, others = Destroyed(10_010, 1, 99, ("lost",)), Destroyed(10_010, 1, 99, ("other",))
-    assert judge(*lost(5000), *kill, named).found == (
+    named, others = (
+        DataDestroyed(10_010, 1, 99, ("lost",)),
+        DataDestroyed(10_010, 1, 99, ("other",)),
+    )
+    assert judge(*make_lost_job(5000), *kill, named).found == (
         (
             Verdict.PASS,
             "1 acknowledged job was lost when part of the file was destroyed in round 1",
         ),
     )
-    assert judge(*lost(5000), *kill, others).verdict is Verdict.FAIL
+    assert judge(*make_lost_job(5000), *kill, others).verdict is Verdict.FAIL
     # a client may read its reply when the bytes are gone already
-    assert judge(*lost(10_500), *kill, named).verdict is Verdict.PASS
+    assert judge(*make_lost_job(10_500), *kill, named).verdict is Verdict.PASS
 
 
 def test_total_data_loss_excuses_jobs_before_the_next_start():
-    kill, all_of_it = killed(1, 10_000), Destroyed(10_010, 1, 99, everything=True)
-    assert judge(*lost(10_050), *kill, all_of_it).verdict is Verdict.PASS
-    assert judge(*lost(10_150), *kill, all_of_it).verdict is Verdict.FAIL
+    kill, all_of_it = killed(1, 10_000), DataDestroyed(10_010, 1, 99, everything=True)
+    assert judge(*make_lost_job(10_050), *kill, all_of_it).verdict is Verdict.PASS
+    assert judge(*make_lost_job(10_150), *kill, all_of_it).verdict is Verdict.FAIL
     # a worker that had it before may fail it later
-    assert judge(*lost(9_000), started("lost", 10_200), *kill, all_of_it).verdict is Verdict.PASS
+    assert (
+        judge(*make_lost_job(9_000), started("lost", 10_200), *kill, all_of_it).verdict
+        is Verdict.PASS
+    )
 
 
 def test_verdict_waits_for_stalled_jobs():
     kill = killed(1, 10_000)  # serves at 10 100; 2000 of the lock, 2 times 1000 of the checks
     assert judge(*kill, at=14_099).verdict is Verdict.UNKNOWN
     assert judge(*kill, at=14_100).verdict is Verdict.PASS
-    assert judge(*kill, at=14_100, timing=Timing()).verdict is Verdict.UNKNOWN
-    assert judge(*kill, at=100_100, timing=Timing()).verdict is Verdict.PASS
+    assert judge(*kill, at=14_100, timing=DrillTiming()).verdict is Verdict.UNKNOWN
+    assert judge(*kill, at=100_100, timing=DrillTiming()).verdict is Verdict.PASS
 
 
 def test_verdict_waits_for_delayed_jobs():
-    late = Intent(at=10_000, uuid="in-doubt", queue="queue", kind="delayed", delay=5000)
+    late = AddAttempted(at=10_000, uuid="in-doubt", queue="queue", kind="delayed", delay=5000)
     assert judge(late, at=14_999).verdict is Verdict.UNKNOWN
     assert judge(late, at=15_000).verdict is Verdict.PASS
 
 
 def test_verdict_is_unknown_if_the_server_never_recovers():
-    assert judge(Killed(10, 1, 7, 0, fsync_pending=False)).verdict is Verdict.UNKNOWN
+    assert judge(ServerKilled(10, 1, 7, 0, fsync_pending=False)).verdict is Verdict.UNKNOWN
 
 
 @pytest.mark.parametrize(
     ("found", "expected"),
     [
-        (Found("a", "1", JobState.WAIT), Verdict.UNKNOWN),
-        (Found("a", "1", JobState.COMPLETED), Verdict.UNKNOWN),
-        (Found("a", "1", JobState.FAILED, STALLED_REASON), Verdict.PASS),
-        (Found("a", "1", JobState.FAILED, "Missing lock"), Verdict.FAIL),
-        (Found("a", "1", JobState.ORPHAN), Verdict.FAIL),
-        (Found("ghost", "1", JobState.WAIT), Verdict.UNKNOWN),
+        (ScannedJob("a", "1", JobState.WAIT), Verdict.UNKNOWN),
+        (ScannedJob("a", "1", JobState.COMPLETED), Verdict.UNKNOWN),
+        (ScannedJob("a", "1", JobState.FAILED, STALLED_REASON), Verdict.PASS),
+        (ScannedJob("a", "1", JobState.FAILED, "Missing lock"), Verdict.FAIL),
+        (ScannedJob("a", "1", JobState.ORPHAN), Verdict.FAIL),
+        (ScannedJob("ghost", "1", JobState.WAIT), Verdict.UNKNOWN),
     ],
 )
 def test_final_redis_state_is_reported_and_judged(found, expected):
@@ -154,36 +180,36 @@ def test_final_redis_state_is_reported_and_judged(found, expected):
 
 
 def test_jobs_out_of_order_fail():
-    parent = Intent(9, "child", "queue", "child", parent="fine")
+    parent = AddAttempted(9, "child", "queue", "child", parent="fine")
     assert judge(parent, started("fine", 20)).verdict is Verdict.FAIL
-    early = Intent(at=10, uuid="early", queue="queue", kind="delayed", delay=500)
+    early = AddAttempted(at=10, uuid="early", queue="queue", kind="delayed", delay=500)
     assert judge(early, started("early", 20)).verdict is Verdict.FAIL
 
 
 def test_a_drill_without_acknowledged_jobs_proves_nothing():
-    left = drill(*killed(1, 10))
-    accounting = ledger.account(left.events, left.survey)
-    assert judged(accounting).verdict is Verdict.UNKNOWN
+    left = make_drill(*killed(1, 10))
+    accounting = ledger.build_ledger(left.events, left.survey)
+    assert evaluate_account(accounting).verdict is Verdict.UNKNOWN
 
 
 @pytest.mark.slow
 @given(drills)
 def test_pass_requires_every_loss_to_be_excused(left):
-    accounting = ledger.account(left.events, left.survey)
-    judgement = judged(accounting, 2**50)
-    if any(not entry.taken_for for entry in accounting.filter_by_outcome(Fate.LOST)):
+    accounting = ledger.build_ledger(left.events, left.survey)
+    judgement = evaluate_account(accounting, 2**50)
+    if any(not entry.taken_for for entry in accounting.filter_by_outcome(JobOutcome.LOST)):
         assert judgement.verdict is not Verdict.PASS  # no kill of these met a slow fsync
     if judgement.verdict is Verdict.PASS:
         others = [entry.fate for entry in accounting.entries if not entry.taken_for]
-        assert set(others) <= {Fate.PROCESSED, Fate.STALLED, Fate.HELD}
+        assert set(others) <= {JobOutcome.PROCESSED, JobOutcome.STALLED, JobOutcome.HELD}
 
 
 def test_record_lists_lost_jobs_and_notes_truncation():
     parts = [part for number in range(12) for part in acknowledged(f"uuid-{number}", 500 + number)]
-    left = drill(*parts, *killed(1, 1000))
-    accounting = ledger.account(left.events, left.survey)
-    lines = report.outcome_lines(
-        dataclasses.replace(judged(accounting), account=accounting, timing=SHORT)
+    left = make_drill(*parts, *killed(1, 1000))
+    accounting = ledger.build_ledger(left.events, left.survey)
+    lines = report.format_outcome(
+        dataclasses.replace(evaluate_account(accounting), account=accounting, timing=SHORT)
     )
     assert "Acknowledged  0 processed, 12 lost" in lines
     lost = "uuid-3 acknowledged 1970-01-01 00:00:00.503Z, 497ms before kill 1"
@@ -192,5 +218,5 @@ def test_record_lists_lost_jobs_and_notes_truncation():
     assert any(
         "lock duration 2000ms, stalled interval 1000ms (shortened)" in line for line in lines
     )
-    (reason, *_more) = judged(accounting).reasons
+    (reason, *_more) = evaluate_account(accounting).reasons
     assert reason.startswith("12 acknowledged jobs were lost before kill 1")

@@ -20,9 +20,9 @@ print(json.dumps([path.partition("library.zip/sturdis/")[2] for path in loaded])
 
 @pytest.mark.slow
 def test_pod_library_has_all_imports_of_the_python_load(tmp_path):
-    packed = load_pods.programs_config_map("name", "namespace", {})["binaryData"]
-    library = tmp_path / load_pods.LIBRARY
-    library.write_bytes(b64decode(packed[load_pods.LIBRARY]))
+    packed = load_pods.build_programs_config_map("name", "namespace", {})["binaryData"]
+    library = tmp_path / load_pods.LIBRARY_ZIP_NAME
+    library.write_bytes(b64decode(packed[load_pods.LIBRARY_ZIP_NAME]))
     result = subprocess.run(
         [sys.executable, "-c", LIST], env=os.environ | {"PYTHONPATH": str(library)},
         cwd=tmp_path, capture_output=True, text=True, check=False,

@@ -14,25 +14,25 @@ pytestmark = pytest.mark.pure
 PLAN = LoadPlan("python", "/log", Address("127.0.0.1", 1, password="secret"), ("one", "two"))
 
 
-def orders(plan: LoadPlan) -> list[load_plan.JobOrder]:
-    return [load_plan.order(plan, number) for number in range(500)]
+def generate_orders(plan: LoadPlan) -> list[load_plan.PlannedJob]:
+    return [load_plan.generate_job(plan, number) for number in range(500)]
 
 
 def test_seed_determines_the_order():
-    assert orders(PLAN) == orders(PLAN)
-    assert orders(PLAN) != orders(msgspec.structs.replace(PLAN, seed=1))
+    assert generate_orders(PLAN) == generate_orders(PLAN)
+    assert generate_orders(PLAN) != generate_orders(msgspec.structs.replace(PLAN, seed=1))
 
 
 def test_kinds_and_queues_are_evenly_distributed():
-    kinds = Counter(order.kind for order in orders(PLAN))
+    kinds = Counter(order.kind for order in generate_orders(PLAN))
     assert set(kinds) == set(JobKind)
     assert min(kinds.values()) > 70  # of 100 expected
-    assert min(Counter(order.queue for order in orders(PLAN)).values()) > 200
+    assert min(Counter(order.queue for order in generate_orders(PLAN)).values()) > 200
 
 
 def test_excluded_kind_is_never_generated():
     plan = msgspec.structs.replace(PLAN, mix=(JobKind.PLAIN, JobKind.PLAIN, JobKind.FLOW))
-    kinds = Counter(order.kind for order in orders(plan))
+    kinds = Counter(order.kind for order in generate_orders(plan))
     assert set(kinds) == {JobKind.PLAIN, JobKind.FLOW}
     assert kinds[JobKind.PLAIN] > kinds[JobKind.FLOW]
 
@@ -44,7 +44,7 @@ def test_plan_round_trips_and_hides_its_password():
 
 
 def test_each_job_kind_has_its_options():
-    for order in orders(PLAN):
+    for order in generate_orders(PLAN):
         assert (order.delay > 0) == (order.kind is JobKind.DELAYED)
         assert (order.priority > 0) == (order.kind is JobKind.PRIORITISED)
         assert (order.failures > 0) == (order.kind is JobKind.RETRIED)
@@ -66,4 +66,4 @@ def test_each_job_kind_has_its_options():
     ],
 )
 def test_only_a_refusal_at_the_first_write_is_definite(reason, definite):
-    assert load_plan.definite(reason) is definite
+    assert load_plan.is_definite_rejection(reason) is definite

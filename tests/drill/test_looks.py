@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from sturdis.drill.local.server import FsyncSample, FsyncWatch
+from sturdis.drill.local.server import FsyncMonitor, FsyncSample
 from sturdis.model.address import Address
 from tests.support.servers import LOOPBACK, start_server
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.tier("embedded")
 def test_reports_last_sample_before_a_kill(tmp_path, appendonly):
     with start_server(tmp_path, "--appendonly", appendonly) as server:
         began = time.time_ns() // 1_000_000
-        looks = FsyncWatch(Address(LOOPBACK, server.port))
+        looks = FsyncMonitor(Address(LOOPBACK, server.port))
         os.kill(server.process.pid, signal.SIGKILL)
         last = looks.read_last_sample()
     assert replace(last, at=None) == FsyncSample(0, pending=False, late=0)
@@ -34,4 +34,4 @@ def test_unresponsive_server_gives_no_sample(tmp_path):
         port = server.port
         server.process.kill()
         server.process.wait()
-        assert FsyncWatch(Address(LOOPBACK, port)).read_last_sample() == FsyncSample()
+        assert FsyncMonitor(Address(LOOPBACK, port)).read_last_sample() == FsyncSample()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from sturdis.drill.fault_options import MemoryKernel
+from sturdis.drill.fault_options import KernelOomOptions
 from tests.drill.rigs import faulty, figure
 
 pytestmark = pytest.mark.tier("embedded")
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.tier("embedded")
 @pytest.mark.parametrize("maxmemory", [None, "0"], ids=["ours", "none"])
 def test_maxmemory_prevents_the_oom_kill(maxmemory, tmp_path):
     settings = {} if maxmemory is None else {"maxmemory": maxmemory}
-    with faulty(tmp_path, MemoryKernel(), "embedded", settings=settings) as fault:
+    with faulty(tmp_path, KernelOomOptions(), "embedded", settings=settings) as fault:
         fault.inject(1)
         fault.undo(1, 20)
         assert fault.rig.call("PING") == b"PONG"

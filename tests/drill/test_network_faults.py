@@ -7,20 +7,20 @@ import time
 
 import pytest
 
-from sturdis.access.redis.client import Link
-from sturdis.drill.events import Acknowledged
+from sturdis.access.redis.client import RedisConnection
+from sturdis.drill.events import AddAcknowledged
 from sturdis.drill.fault_options import ClientStorm, CutConnections, Partition, SlowLink
 from sturdis.drill.faults import network
-from sturdis.drill.faults.network import Answer, Firewall, ProxyFault, answer
-from sturdis.drill.faults.proxy import Proxy
+from sturdis.drill.faults.network import ConnectionOutcome, Firewall, ProxyFault, probe_connection
+from sturdis.drill.faults.proxy import FaultInjectingProxy
 from sturdis.drill.faults.rig_fault import wait_for
 from sturdis.drill.journal import Journal
 from sturdis.drill.load.log import LedgerLog
-from sturdis.drill.local.rig import RigPlan
+from sturdis.drill.local.rig import RigConfig
 from sturdis.drill.local.server import CLOCK
 from sturdis.errors import DrillError, TargetError
 from sturdis.model.address import Address
-from tests.drill.rigs import faulty, figure, rigged
+from tests.drill.rigs import faulty, figure, start_rig
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -29,29 +29,29 @@ DELAY = 0.05
 
 @pytest.fixture
 def rig(tmp_path):
-    with rigged(tmp_path, RigPlan(server="embedded")) as test_rig:
+    with start_rig(tmp_path, RigConfig(server="embedded")) as test_rig:
         yield test_rig
 
 
 @pytest.fixture
 def proxy(rig):
-    with Proxy(rig.address.port) as test_proxy:
+    with FaultInjectingProxy(rig.address.port) as test_proxy:
         yield test_proxy
 
 
-def through(proxy, **options):
-    return Link(Address("127.0.0.1", proxy.port), **options)
+def connect_via(proxy, **options):
+    return RedisConnection(Address("127.0.0.1", proxy.port), **options)
 
 
 def test_proxy_forwards_bytes_unchanged(proxy):
     value = bytes(range(256)) * 40_000  # more than a socket holds
-    with through(proxy) as conn, through(proxy) as other:
+    with connect_via(proxy) as conn, connect_via(proxy) as other:
         assert conn.call("SET", "large", value) == b"OK"
         assert other.call("GET", "large") == value
 
 
 def test_latency_applies_in_both_directions(proxy):
-    with through(proxy) as conn:
+    with connect_via(proxy) as conn:
         proxy.delay = DELAY
         began = time.monotonic()
         conn.call("PING")
@@ -59,7 +59,7 @@ def test_latency_applies_in_both_directions(proxy):
 
 
 def test_command_runs_although_its_reply_is_dropped(rig, proxy):
-    conn = through(proxy)
+    conn = connect_via(proxy)
     proxy.drop_replies()
     conn.send(("INCR", "n"))
     assert wait_for(lambda: rig.call("GET", "n") == b"1", 5)
@@ -68,27 +68,27 @@ def test_command_runs_although_its_reply_is_dropped(rig, proxy):
     with pytest.raises(TargetError):
         conn.receive()
     assert proxy.cut_off == 1
-    with through(proxy) as new_conn:
+    with connect_via(proxy) as new_conn:
         assert new_conn.call("GET", "n") == b"1"
 
 
 def test_closing_one_side_closes_the_other(rig, proxy):
-    with through(proxy) as conn:
+    with connect_via(proxy) as conn:
         named = conn.call("CLIENT", "ID")
         assert rig.call("CLIENT", "KILL", "ID", str(named)) == 1
         with pytest.raises(TargetError):
             conn.call("PING")
     before = int(rig.info()["connected_clients"])
-    through(proxy).close()
+    connect_via(proxy).close()
     assert wait_for(lambda: int(rig.info()["connected_clients"]) <= before, 5)
 
 
 def test_proxy_works_again_after_a_server_restart(rig, proxy):
     rig.kill(1)
     with pytest.raises(TargetError):
-        through(proxy)
+        connect_via(proxy)
     rig.start()
-    with through(proxy) as conn:
+    with connect_via(proxy) as conn:
         assert conn.call("PING") == b"PONG"
 
 
@@ -109,7 +109,7 @@ def test_injects_latency_and_disconnects(tmp_path):
 def ask(address, stop):
     while not stop.is_set():
         try:
-            with Link(address) as conn:
+            with RedisConnection(address) as conn:
                 conn.call("INCR", "n")
         except TargetError:
             continue
@@ -117,16 +117,16 @@ def ask(address, stop):
 
 @pytest.mark.tier("firewall")
 def test_journal_alone_undoes_packet_dropping(tmp_path):
-    with rigged(tmp_path / "one", RigPlan(server="embedded")) as rig:
+    with start_rig(tmp_path / "one", RigConfig(server="embedded")) as rig:
         journal = Journal(tmp_path)
         wall = Firewall(rig.address.port, journal)
         wall.block()
         with pytest.raises(TargetError):
-            Link(rig.address, reply_seconds=0.2)
+            RedisConnection(rig.address, reply_seconds=0.2)
         assert wall.count_dropped_packets() > 0
-        assert wall.name in tables()
+        assert wall.name in list_nft_tables()
         journal.close()  # as `sturdis drill undo` does it
-        assert wall.name not in tables()
+        assert wall.name not in list_nft_tables()
         assert rig.call("PING") == b"PONG"
 
 
@@ -140,7 +140,7 @@ def test_reports_kernel_error_for_a_rejected_rule(tmp_path):
 
 @pytest.mark.tier("firewall")
 def test_partition_is_injected_and_cleaned_up(tmp_path):
-    before = tables()
+    before = list_nft_tables()
     with faulty(tmp_path, Partition(seconds=0.3), "embedded") as fault:
         asking = threading.Thread(target=fault.rig.info)
         asking.start()
@@ -148,17 +148,17 @@ def test_partition_is_injected_and_cleaned_up(tmp_path):
         asking.join()
         fault.undo(1, 10)
         assert fault.rig.call("PING") == b"PONG"
-    assert tables() == before
-    assert not network.firewall_missing()
+    assert list_nft_tables() == before
+    assert not network.check_firewall_support()
 
 
 @pytest.mark.parametrize(
     ("sent", "ends", "told"),
     [
-        (b"+PONG\r\n", False, Answer.ACCEPTED),
-        (b"-ERR max number of clients reached\r\n", True, Answer.REFUSED),
-        (b"", True, Answer.RESET),
-        (b"", False, Answer.SILENT),
+        (b"+PONG\r\n", False, ConnectionOutcome.ACCEPTED),
+        (b"-ERR max number of clients reached\r\n", True, ConnectionOutcome.REFUSED),
+        (b"", True, ConnectionOutcome.RESET),
+        (b"", False, ConnectionOutcome.SILENT),
     ],
 )
 def test_timeout_is_not_counted_as_a_refusal(sent, ends, told):
@@ -168,10 +168,10 @@ def test_timeout_is_not_counted_as_a_refusal(sent, ends, told):
         server.sendall(sent)
         if ends:
             server.shutdown(socket.SHUT_WR)
-        assert answer(client) is told
+        assert probe_connection(client) is told
 
 
-def tables():
+def list_nft_tables():
     result = subprocess.run(["nft", "list", "tables"], capture_output=True, text=True, check=True)
     return result.stdout
 
@@ -179,7 +179,7 @@ def tables():
 @pytest.mark.tier("prlimit")
 def test_connection_storm_is_rejected_and_existing_clients_continue(tmp_path):
     storm = ClientStorm(files=64, more=5, seconds=0)
-    with faulty(tmp_path, storm, "embedded") as fault, Link(fault.rig.address) as before:
+    with faulty(tmp_path, storm, "embedded") as fault, RedisConnection(fault.rig.address) as before:
         fault.inject(1)
         assert before.call("INCR", "n") == 1
         with pytest.raises(TargetError):
@@ -199,7 +199,7 @@ def test_counts_storm_that_starves_existing_clients(tmp_path, in_storm, unserved
     storm = ClientStorm(files=64, more=5, seconds=0.2)
     with faulty(tmp_path, storm, "embedded") as fault:
         with LedgerLog(tmp_path, "load") as log:
-            log.append(Acknowledged(CLOCK.now() + in_storm * 60_000, "uuid", "1"))
+            log.append(AddAcknowledged(CLOCK.now() + in_storm * 60_000, "uuid", "1"))
         fault.inject(1)
         fault.undo(1, 10)
         assert figure(fault, "unserved") == unserved

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.drill.faults.power_cut import ZEROS_SHARE, remains
+from sturdis.drill.faults.power_cut import ZERO_FILL_PROBABILITY, compute_surviving_data
 
 pytestmark = pytest.mark.pure
 
@@ -14,16 +14,16 @@ rolls = st.tuples(*[st.floats(0, 1, exclude_max=True)] * 3)
 
 @given(sizes, sizes, rolls)
 def test_keeps_synced_bytes_and_adds_none(synced, size, rolled):
-    left = remains(synced, size, rolled)
+    left = compute_surviving_data(synced, size, rolled)
     assert min(synced, size) <= left.kept <= left.kept + left.zeros <= size
 
 
 @given(sizes, rolls)
 def test_fully_synced_file_loses_nothing(size, rolled):
-    assert remains(size, size, rolled).kept == size
+    assert compute_surviving_data(size, size, rolled).kept == size
 
 
 @given(sizes, st.integers(1, 5000), rolls)
 def test_only_some_cuts_leave_trailing_zeros(synced, more, rolled):
-    left = remains(synced, synced + more, rolled)
-    assert not left.zeros or rolled[1] < ZEROS_SHARE
+    left = compute_surviving_data(synced, synced + more, rolled)
+    assert not left.zeros or rolled[1] < ZERO_FILL_PROBABILITY

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill import fault_options
-from sturdis.drill.events import Destroyed, Killed, PowerCut, Served
-from sturdis.drill.fault_options import Moment
-from sturdis.drill.local.rig import Rig
+from sturdis.drill.events import DataDestroyed, PowerCutEvent, ServerKilled, ServerRecovered
+from sturdis.drill.fault_options import KillTiming
+from sturdis.drill.local.rig import ServerRig
 from sturdis.errors import SturdisError
 from tests.drill.rigs import faulty
 from tests.support.servers import wait_until
@@ -31,7 +31,7 @@ PAUSE = 0.001
 class Writer:
     """Increments a counter on a server and records the time of each acknowledgement."""
 
-    def __init__(self, rig: Rig) -> None:
+    def __init__(self, rig: ServerRig) -> None:
         self._rig = rig
         self._end = threading.Event()
         self.acknowledged = [(0.0, 0)]
@@ -47,7 +47,7 @@ class Writer:
 
     def _write(self) -> None:
         while not self._end.wait(PAUSE):
-            with contextlib.suppress(SturdisError), Link(self._rig.address) as conn:
+            with contextlib.suppress(SturdisError), RedisConnection(self._rig.address) as conn:
                 while not self._end.wait(PAUSE):
                     number = conn.call("INCR", "n")
                     if isinstance(number, int):
@@ -65,7 +65,7 @@ class Writer:
             writing.join()
 
 
-def kept(rig: Rig) -> int:
+def read_counter(rig: ServerRig) -> int:
     """Give the number that a server has."""
     value = rig.call("GET", "n")
     return int(value) if isinstance(value, bytes) else 0
@@ -75,7 +75,7 @@ HELD_BACK = 2.0
 """Seconds for which a server holds writes back while an fsync is under way, and acknowledges."""
 
 
-def due(writer: Writer, killed: Killed) -> int:
+def get_required_count(writer: Writer, killed: ServerKilled) -> int:
     """Return the last number that a server has to have after a kill.
 
     That is the last one acknowledged, unless the disk was so busy that an fsync was under way.
@@ -86,26 +86,28 @@ def due(writer: Writer, killed: Killed) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("moment", Moment)
+@pytest.mark.parametrize("moment", KillTiming)
 def test_kill_on_a_fast_disk_loses_nothing(moment, tmp_path):
-    with faulty(tmp_path, fault_options.Kill(moment=moment), "embedded") as fault:
-        with Link(fault.rig.address) as conn:
+    with faulty(tmp_path, fault_options.KillOptions(moment=moment), "embedded") as fault:
+        with RedisConnection(fault.rig.address) as conn:
             conn.call_all([("SET", f"key:{number}", "x" * 100) for number in range(500)])
         with Writer(fault.rig).running() as writer:
             killed, *_more = fault.inject(1)
-            assert isinstance(killed, Killed)
-            minimum = due(writer, killed)
+            assert isinstance(killed, ServerKilled)
+            minimum = get_required_count(writer, killed)
             (served,) = fault.undo(1, PATIENCE)
-        assert isinstance(served, Served)
+        assert isinstance(served, ServerRecovered)
         assert served.at >= killed.at
-        assert kept(fault.rig) >= minimum
+        assert read_counter(fault.rig) >= minimum
         assert fault.figures().get("unmet", 0) == 0  # a kill at any moment misses nothing
         assert fault.undo(1, PATIENCE) == ()  # nothing is broken any more
 
 
 def test_guard_removes_rewrite_leftovers_and_keeps_the_chain(tmp_path):
-    with faulty(tmp_path, fault_options.Kill(moment=Moment.REWRITE), "embedded") as fault:
-        with Link(fault.rig.address) as conn:
+    with faulty(
+        tmp_path, fault_options.KillOptions(moment=KillTiming.REWRITE), "embedded"
+    ) as fault:
+        with RedisConnection(fault.rig.address) as conn:
             conn.call_all([("SET", f"key:{number}", "x" * 100) for number in range(500)])
         fault.inject(1)
         fault.undo(1, PATIENCE)
@@ -115,9 +117,9 @@ def test_guard_removes_rewrite_leftovers_and_keeps_the_chain(tmp_path):
 
 
 def test_rewrite_leftovers_stay_without_the_guard(tmp_path):
-    options = fault_options.Kill(moment=Moment.REWRITE)
+    options = fault_options.KillOptions(moment=KillTiming.REWRITE)
     with faulty(tmp_path, options, "embedded", guarded=False) as fault:
-        with Link(fault.rig.address) as conn:
+        with RedisConnection(fault.rig.address) as conn:
             conn.call_all([("SET", f"key:{number}", "x" * 100) for number in range(500)])
         fault.inject(1)
         fault.undo(1, PATIENCE)
@@ -126,7 +128,7 @@ def test_rewrite_leftovers_stay_without_the_guard(tmp_path):
 
 
 def test_frozen_server_resumes(tmp_path):
-    with faulty(tmp_path, fault_options.Stop(), "embedded") as fault:
+    with faulty(tmp_path, fault_options.FreezeOptions(), "embedded") as fault:
         before = fault.rig.pid
         with Writer(fault.rig).running() as writer:
             assert fault.inject(1) == ()
@@ -135,21 +137,21 @@ def test_frozen_server_resumes(tmp_path):
             assert fault.undo(1, PATIENCE) == ()
             wait_until(lambda: writer.last > stopped_at + 1, "writes to go on")
         assert fault.rig.pid == before
-        assert kept(fault.rig) == writer.last
+        assert read_counter(fault.rig) == writer.last
 
 
 @pytest.mark.slow
 @preloaded
 def test_power_cut_loses_at_most_the_window_and_reports_it(tmp_path):
     lost = []
-    with faulty(tmp_path, fault_options.PowerCut(), "embedded") as fault:
+    with faulty(tmp_path, fault_options.PowerCutOptions(), "embedded") as fault:
         for number in range(1, 5):
             with Writer(fault.rig).running() as writer:
                 threading.Event().wait(0.4 * number)  # each phase of the second between fsyncs
                 killed, cut = fault.inject(number)
-            assert isinstance(cut, PowerCut)
+            assert isinstance(cut, PowerCutEvent)
             fault.undo(number, PATIENCE)
-            counter = kept(fault.rig)
+            counter = read_counter(fault.rig)
             lost.append(writer.last - counter)
             synced_at = (cut.synced_at or 0) / 1000  # 0: the first fsync is still to come
             assert counter >= writer.older_than(min(synced_at, killed.at / 1000 - 2))
@@ -165,26 +167,28 @@ def test_power_cut_loses_at_most_the_window_and_reports_it(tmp_path):
 def test_power_cut_without_fsync_loses_more_than_the_window(tmp_path):
     never = {"appendfsync": "no"}
     # the seed keeps a fifteenth; of all writes two thirds are older than the window
-    with faulty(tmp_path, fault_options.PowerCut(), "embedded", seed=3, settings=never) as fault:
+    with faulty(
+        tmp_path, fault_options.PowerCutOptions(), "embedded", seed=3, settings=never
+    ) as fault:
         with Writer(fault.rig).running() as writer:
             threading.Event().wait(2.5)
             killed, cut = fault.inject(1)
-        assert isinstance(cut, PowerCut)
+        assert isinstance(cut, PowerCutEvent)
         fault.undo(1, PATIENCE)
-        assert kept(fault.rig) < writer.older_than(killed.at / 1000 - 2)
+        assert read_counter(fault.rig) < writer.older_than(killed.at / 1000 - 2)
 
 
 @pytest.mark.slow
 @preloaded
 def test_unloadable_files_after_a_power_cut_in_a_rewrite_are_repaired(tmp_path):
-    options = fault_options.PowerCut(moment=Moment.REWRITE)
+    options = fault_options.PowerCutOptions(moment=KillTiming.REWRITE)
     with faulty(tmp_path, options, "embedded", seed=3) as fault:
         for number in range(1, 13):
             with Writer(fault.rig).running() as writer:
                 killed, cut = fault.inject(number)
-            assert isinstance(cut, PowerCut)
+            assert isinstance(cut, PowerCutEvent)
             fault.undo(number, PATIENCE)
-            assert kept(fault.rig) >= writer.older_than(killed.at / 1000 - 2)
+            assert read_counter(fault.rig) >= writer.older_than(killed.at / 1000 - 2)
             if fault.figures()["repaired"]:
                 break
         figures = fault.figures()
@@ -202,11 +206,11 @@ def test_kill_during_slow_fsync_loses_buffered_writes(tmp_path):
         for number in (1, 2):
             with Writer(fault.rig).running() as writer:
                 (killed,) = fault.inject(number)
-            assert isinstance(killed, Killed)
+            assert isinstance(killed, ServerKilled)
             assert killed.fsync_pending
             assert killed.delayed_fsyncs
             fault.undo(number, PATIENCE)
-            counter = kept(fault.rig)
+            counter = read_counter(fault.rig)
             assert counter >= writer.older_than(killed.at / 1000 - 3.5)
             lost.append(writer.last - counter)
         longest = fault.figures()["longest_fsync"]
@@ -225,8 +229,8 @@ def test_writes_resume_after_failed_fsyncs_and_survive_a_kill(number, tmp_path):
             assert fault.figures()["unmet"] == 0
             refused_at = writer.last
             events = fault.undo(number, PATIENCE)
-        assert [type(event) for event in events] == [Killed, Served]
-        assert kept(fault.rig) >= refused_at
+        assert [type(event) for event in events] == [ServerKilled, ServerRecovered]
+        assert read_counter(fault.rig) >= refused_at
         figures = fault.figures()
         assert sum(value or 0 for name, value in figures.items() if name.startswith("healed")) == 1
         assert figures["reads_refused"] == 0
@@ -246,12 +250,12 @@ def test_full_disk_loses_only_unwritten_jobs_and_lists_them(tmp_path):
             killed, destroyed = fault.inject(1)
             acknowledged = writer.last
             (served,) = fault.undo(1, PATIENCE)
-        assert isinstance(killed, Killed)
-        assert isinstance(served, Served)
-        assert isinstance(destroyed, Destroyed)
+        assert isinstance(killed, ServerKilled)
+        assert isinstance(served, ServerRecovered)
+        assert isinstance(destroyed, DataDestroyed)
         assert destroyed.uuids == ()  # its bytes are in the file
         # one write, and on a busy disk those that were held back as it filled
-        assert kept(fault.rig) >= acknowledged - 1 - destroyed.size // INCR
+        assert read_counter(fault.rig) >= acknowledged - 1 - destroyed.size // INCR
         assert fault.rig.call("HGET", "bull:q:1", "data")
 
 
@@ -260,7 +264,7 @@ def test_full_disk_loses_only_unwritten_jobs_and_lists_them(tmp_path):
 def test_repair_removes_zeros_of_a_short_write_after_a_rewrite(tmp_path):
     with (
         faulty(tmp_path, fault_options.DiskFull(), "embedded") as fault,
-        Link(fault.rig.address) as conn,
+        RedisConnection(fault.rig.address) as conn,
     ):
         large = "redis.call('set', 'large', ARGV[1]); return redis.call('incr', 'n')"
         conn.call("SET", "a", "b")  # the rest of its page has room
@@ -288,10 +292,10 @@ def test_rewrite_on_a_full_disk_keeps_old_files_valid(tmp_path):
     with faulty(tmp_path, fault_options.DiskFullRewrite(), "embedded") as fault:
         with Writer(fault.rig).running() as writer:
             (killed,) = fault.inject(1)
-            assert isinstance(killed, Killed)
-            minimum = due(writer, killed)
+            assert isinstance(killed, ServerKilled)
+            minimum = get_required_count(writer, killed)
             fault.undo(1, PATIENCE)
-        assert kept(fault.rig) >= minimum
+        assert read_counter(fault.rig) >= minimum
         figures = fault.figures()
         names = ("unmet", "reads_refused", "temporary_files_left", "rewrites_refused")
         assert [figures[name] for name in names] == [0, 0, 0, 0]

@@ -16,15 +16,15 @@ pytestmark = pytest.mark.pure
 KILLS = Batch("kill-9", "redis 7.0.15", 1, 50, Verdict.PASS, 1000, 0, 0, 0, 0)
 
 
-def cells(row: str) -> list[str]:
+def split_cells(row: str) -> list[str]:
     return [cell.strip() for cell in row.strip("|").split("|")]
 
 
 def test_the_batches_of_a_drill_are_one_row():
     batches = [msgspec.structs.replace(KILLS, seed=seed) for seed in range(20)]
     head, line, row = tables.summary_rows(batches, tables.RECORD_COLUMNS)
-    by_column = dict(zip(cells(head), cells(row), strict=True))
-    assert set(cells(line)) == {"---"}
+    by_column = dict(zip(split_cells(head), split_cells(row), strict=True))
+    assert set(split_cells(line)) == {"---"}
     assert (by_column["rounds"], by_column["acknowledged"], by_column["LOST"]) == (
         "1,000",
         "20,000",
@@ -40,7 +40,7 @@ def test_lossy_round_widens_the_bound_and_excused_loss_is_shown():
         oldest=1200, duplicates={"redelivery": 4, "replay": 1, "double add": 2},
     )  # fmt: skip
     head, _line, row = tables.summary_rows([KILLS, bad], tables.RECORD_COLUMNS)
-    by_column = dict(zip(cells(head), cells(row), strict=True))
+    by_column = dict(zip(split_cells(head), split_cells(row), strict=True))
     assert (by_column["LOST"], by_column["excused"], by_column["oldest"]) == ("3", "2", "1.20s")
     assert by_column["95% bound"] == "4.66%"
     assert by_column["duplicates"] == "7"
@@ -56,7 +56,7 @@ def test_each_drill_has_one_row_for_all_servers_in_a_fixed_order():
     ]
     rows = tables.summary_rows(batches, tables.RECORD_COLUMNS)[2:]
     assert rows == tables.summary_rows(batches[::-1], tables.RECORD_COLUMNS)[2:]
-    assert [cells(row)[:2] for row in rows] == [["kill-9", "100"], ["power-cut", "100"]]
+    assert [split_cells(row)[:2] for row in rows] == [["kill-9", "100"], ["power-cut", "100"]]
 
 
 def test_compares_configurations_and_marks_those_not_run():
@@ -122,7 +122,7 @@ def test_ignores_invalid_batches():
 
 @pytest.mark.parametrize("server", ["redis 7.0.15", "redis 8.0.2", "valkey 8.1.8", "valkey 9.1.2"])
 def test_a_server_is_known_by_its_release(server):
-    assert re.fullmatch(r"(redis|valkey)-\d\.\d", tables.release_of(server))
+    assert re.fullmatch(r"(redis|valkey)-\d\.\d", tables.to_server_id(server))
 
 
 def test_downtime_is_the_maximum_or_unknown():

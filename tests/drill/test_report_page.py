@@ -80,13 +80,13 @@ def page(tmp_path_factory):
     return path, result.stdout.partition(":")[0]
 
 
-def seen(page, tmp_path, width: int, *, dark: bool) -> Any:
+def measure_page(page, tmp_path, width: int, *, dark: bool) -> Any:
     """Render the page and return its layout measurements."""
     framed = html.escape(page.read_text().replace("</body>", f"{LOOK}</body>"))
     looked_at = tmp_path / "looked_at.html"
     looked_at.write_text(FRAME.format(width=width, page=framed))
     scheme = f"--blink-settings=preferredColorScheme={0 if dark else 1}"
-    dom = browser.draw(looked_at.as_uri(), tmp_path / "picture.png", tmp_path, scheme)
+    dom = browser.take_screenshot(looked_at.as_uri(), tmp_path / "picture.png", tmp_path, scheme)
     (encoded,) = re.findall(r'<pre id="told">([A-Za-z0-9+/=]+)</pre>', dom)
     return json.loads(base64.b64decode(encoded))
 
@@ -95,7 +95,7 @@ def seen(page, tmp_path, width: int, *, dark: bool) -> Any:
 @pytest.mark.parametrize(("width", "dark"), [(NARROW, False), (WIDE, True)])
 def test_page_fits_any_screen(page, tmp_path, width, dark):
     path, verdict = page
-    layout = seen(path, tmp_path, width, dark=dark)
+    layout = measure_page(path, tmp_path, width, dark=dark)
     assert layout["title"] == f"power-cut: {verdict}"
     assert layout["dark"] is dark
     assert (layout["scripts"], layout["fetched"]) == (1, 0)  # the script that looks

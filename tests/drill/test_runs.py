@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.health.verify import own_keys
-from sturdis.health.verify.own_keys import RUN_SECONDS, VerifyRun
+from sturdis.health.verify.own_keys import MAX_RUN_SECONDS, VerifyRun
 
 pytestmark = pytest.mark.pure
 
@@ -18,7 +18,7 @@ ONE = VerifyRun(str(UUID(int=1)), client=7, began=1000)
 
 @given(RUNS)
 def test_register_entries_round_trip(run):
-    assert own_keys.read_runs([(run.uuid, run.entry)]) == (run,)
+    assert own_keys.parse_runs([(run.uuid, run.entry)]) == (run,)
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def test_register_entries_round_trip(run):
     ],
 )
 def test_ignores_foreign_entries(uuid, entry):
-    assert own_keys.read_runs([(uuid, entry)]) == ()
+    assert own_keys.parse_runs([(uuid, entry)]) == ()
 
 
 @pytest.mark.parametrize(
@@ -47,15 +47,15 @@ def test_ignores_foreign_entries(uuid, entry):
         (0, {8}, True),
         (0, set(), True),
         (0, None, False),
-        (RUN_SECONDS, {7}, False),
-        (RUN_SECONDS + 1, {7}, True),
-        (RUN_SECONDS + 1, None, True),
-        (-RUN_SECONDS - 1, {7}, True),
+        (MAX_RUN_SECONDS, {7}, False),
+        (MAX_RUN_SECONDS + 1, {7}, True),
+        (MAX_RUN_SECONDS + 1, None, True),
+        (-MAX_RUN_SECONDS - 1, {7}, True),
         (-5, None, False),
     ],
 )
 def test_run_is_over_when_disconnected_or_too_old(age, connected, is_over):
-    finished_runs = own_keys.finished_runs([ONE], now=ONE.began + age, connected=connected)
+    finished_runs = own_keys.find_finished_runs([ONE], now=ONE.began + age, connected=connected)
     assert finished_runs == ((ONE,) if is_over else ())
 
 
@@ -63,4 +63,4 @@ def test_run_is_over_when_disconnected_or_too_old(age, connected, is_over):
 def test_recent_connected_run_is_never_over(others, now, connected):
     young = VerifyRun(ONE.uuid, client=21, began=now)
     standing = None if connected is None else connected | {21}
-    assert young not in own_keys.finished_runs([*others, young], now=now, connected=standing)
+    assert young not in own_keys.find_finished_runs([*others, young], now=now, connected=standing)

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from sturdis.drill import fault_options, scenario
-from sturdis.drill.fault_options import Kill, Moment
-from sturdis.drill.scenario import Ability, AllowedLoss, LoadSpec, SteadyState
+from sturdis.drill.fault_options import KillOptions, KillTiming
+from sturdis.drill.scenario import AllowedLoss, Capability, LoadSpec, SteadyState
 from sturdis.errors import DrillError
 
 pytestmark = pytest.mark.pure
@@ -21,27 +21,29 @@ needs: [kill, small disk]
 """
 
 
-def problems(text: str) -> str:
+def get_parse_errors(text: str) -> str:
     with pytest.raises(DrillError) as exc_info:
-        scenario.read(text, source="mine.yaml")
+        scenario.parse_scenario(text, source="mine.yaml")
     assert exc_info.value.code == "drill.invalid"
     assert "mine.yaml" in exc_info.value.what
     return exc_info.value.why
 
 
 def test_file_overrides_defaults():
-    drill = scenario.read(KILL, source="mine.yaml")
+    drill = scenario.parse_scenario(KILL, source="mine.yaml")
     assert (drill.name, drill.rounds) == ("mine", 3)
-    assert drill.fault == Kill(Moment.REWRITE)
-    assert drill.needs == (Ability.KILL, Ability.SMALL_DISK)
+    assert drill.fault == KillOptions(KillTiming.REWRITE)
+    assert drill.needs == (Capability.KILL, Capability.SMALL_DISK)
     assert drill.load == LoadSpec()
     assert drill.expect.lost is AllowedLoss.NONE
 
 
 def test_a_drill_without_load_expects_figures():
     text = f"{KILL}load: null\n"
-    assert "must list the expected figures" in problems(text)
-    drill = scenario.read(f"{text}expect: {{figures: {{kills: {{equals: 3}}}}}}", source="f")
+    assert "must list the expected figures" in get_parse_errors(text)
+    drill = scenario.parse_scenario(
+        f"{text}expect: {{figures: {{kills: {{equals: 3}}}}}}", source="f"
+    )
     assert drill.load is None
 
 
@@ -88,7 +90,7 @@ def test_a_drill_without_load_expects_figures():
     ],
 )
 def test_reports_errors_with_line_numbers(text, expected):
-    assert expected in problems(text)
+    assert expected in get_parse_errors(text)
 
 
 NUMBERS = [
@@ -117,7 +119,7 @@ NUMBERS = [
 @pytest.mark.parametrize(("before", "behind"), NUMBERS, ids=[prefix for prefix, _rest in NUMBERS])
 def test_each_number_has_its_bounds(before, number, behind):
     other = "\n".join(line for line in KILL.splitlines() if not before.startswith(line[:6]))
-    assert "line " in problems(f"{other}\n{before}{number}{behind}\n")
+    assert "line " in get_parse_errors(f"{other}\n{before}{number}{behind}\n")
 
 
 @pytest.mark.parametrize(
@@ -136,8 +138,8 @@ def test_each_number_has_its_bounds(before, number, behind):
 )
 def test_rejects_zero_for_required_counts(nothing):
     other = "\n".join(line for line in KILL.splitlines() if line[:5] != nothing[:5])
-    assert "line " in problems(f"{other}\n{nothing}\n")
+    assert "line " in get_parse_errors(f"{other}\n{nothing}\n")
 
 
 def test_reports_all_errors_at_once():
-    assert problems(f"{KILL}rounds: 0\nobserve: -1\n").count("line ") == 2
+    assert get_parse_errors(f"{KILL}rounds: 0\nobserve: -1\n").count("line ") == 2

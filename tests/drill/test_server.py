@@ -11,7 +11,7 @@ from sturdis.drill.local.server import LocalServer
 from sturdis.errors import DrillError
 from sturdis.model import address as addresses
 from sturdis.model.address import Address
-from tests.support.running import running
+from tests.support.running import run_local_server
 from tests.support.servers import LOOPBACK, start_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -105,16 +105,16 @@ def test_pid_reported_by_the_server_is_not_trusted(tmp_path):
         subprocess.Popen(["sleep", "600"]) as victim,
         start_server(tmp_path / "data") as server,
     ):
-        assert folder_scan.listens(server.process.pid, server.port)
-        assert not folder_scan.listens(victim.pid, server.port)
-        assert not folder_scan.listens(server.process.pid, server.port + 1)
+        assert folder_scan.is_listening(server.process.pid, server.port)
+        assert not folder_scan.is_listening(victim.pid, server.port)
+        assert not folder_scan.is_listening(server.process.pid, server.port + 1)
         victim.kill()
 
 
 def test_up_server_is_owned_only_while_it_allows_drills():
     for options, allowed in (((), False), (("--drills",), True)):
-        with running("--ephemeral", "--server", "embedded", *options) as up:
-            pid = local_server.server_of_up(addresses.parse(up.url))
+        with run_local_server("--ephemeral", "--server", "embedded", *options) as up:
+            pid = local_server.find_drill_server_pid(addresses.parse(up.url))
             assert pid == (up.server_pid if allowed else None)
             url = up.url
-    assert local_server.server_of_up(addresses.parse(url)) is None
+    assert local_server.find_drill_server_pid(addresses.parse(url)) is None

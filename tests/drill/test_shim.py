@@ -13,9 +13,9 @@ import pytest
 
 from sturdis.drill.faults import power_cut
 from sturdis.drill.local import shim
-from sturdis.drill.local.rig import RigPlan
-from sturdis.drill.local.shim import NameChangeKind, Shim, SwitchWord
-from tests.drill.rigs import rigged
+from sturdis.drill.local.rig import RigConfig
+from sturdis.drill.local.shim import ControlField, DirectoryChangeKind, Shim
+from tests.drill.rigs import start_rig
 from tests.support.running import SERVERS
 from tests.support.servers import wait_until
 
@@ -48,7 +48,7 @@ class Program:
         return self.shim.read_fsync_records()[stat.st_dev, stat.st_ino].synced
 
 
-def dice(seed: int) -> Random:
+def make_rng(seed: int) -> Random:
     return Random(seed)  # noqa: S311  nothing is kept secret by it
 
 
@@ -73,7 +73,7 @@ def test_tracks_synced_bytes(preloaded):
     assert file_state.increment
     assert file_state.under_way is None
     assert before <= file_state.began <= time.time()
-    assert preloaded.shim.count(SwitchWord.COMPLETED) == 1
+    assert preloaded.shim.count(ControlField.COMPLETED) == 1
 
 
 def test_truncation_lowers_the_synced_length(preloaded):
@@ -90,7 +90,7 @@ def test_ignores_files_in_other_folders(preloaded, tmp_path):
     preloaded.shim.fail_next_fsyncs(1)
     preloaded.run(f"name = {str(tmp_path / 'x.incr.aof')!r}" + WRITE)
     assert not preloaded.shim.read_fsync_records()
-    assert preloaded.shim.count(SwitchWord.FAILURES) == 1
+    assert preloaded.shim.count(ControlField.FAILURES) == 1
 
 
 def test_fails_the_requested_number_of_fsyncs(preloaded):
@@ -105,7 +105,10 @@ for name in ("appendonlydir/appendonly.aof.1.base.rdb", name, name, name):
         print(error.errno)
 """)
     assert [int(code) for code in output.split()] == [0, errno.EIO, errno.EIO, 0]
-    assert (preloaded.shim.count(SwitchWord.FAILED), preloaded.shim.count(SwitchWord.FAILURES)) == (
+    assert (
+        preloaded.shim.count(ControlField.FAILED),
+        preloaded.shim.count(ControlField.FAILURES),
+    ) == (
         2,
         0,
     )
@@ -179,10 +182,10 @@ def test_renames_are_revertible_until_the_folder_is_synced(preloaded):
     preloaded.run(RENAME)
     changes = preloaded.shim.read_unsynced_changes()
     kinds = [
-        NameChangeKind.RENAMED,
-        NameChangeKind.MADE,
-        NameChangeKind.RENAMED,
-        NameChangeKind.REMOVED,
+        DirectoryChangeKind.RENAMED,
+        DirectoryChangeKind.MADE,
+        DirectoryChangeKind.RENAMED,
+        DirectoryChangeKind.REMOVED,
     ]
     assert [change.kind for change in changes] == kinds
     assert [change.kept is not None for change in changes] == [False, False, True, True]
@@ -199,7 +202,7 @@ def test_power_cut_reverts_renames_in_order(tmp_path):
         increment = program.data / INCREMENT
         increment.write_text("first")
         program.run(RENAME)
-        power_cut.cut(program.data, program.shim, dice(seed))
+        power_cut.simulate_power_cut(program.data, program.shim, make_rng(seed))
         names = sorted(path.name.rpartition(".aof")[2] for path in increment.parent.iterdir())
         new = increment.with_name(increment.name + ".new")
         first = [path for path in (increment, new) if path.exists() and path.read_text() == "first"]
@@ -222,7 +225,7 @@ def test_power_cut_keeps_synced_bytes_and_part_of_the_rest(tmp_path):
         program = Program(tmp_path / str(seed))
         increment = program.data / INCREMENT
         program.run(WRITE.replace("bytes(", "b'x' * (") + "\nos.fsync(os.open('.', 0))")
-        took = power_cut.cut(program.data, program.shim, dice(seed))
+        took = power_cut.simulate_power_cut(program.data, program.shim, make_rng(seed))
         left = increment.read_bytes()
         kept = left.rstrip(b"\0")
         assert kept == b"x" * len(kept)
@@ -238,7 +241,7 @@ def test_power_cut_keeps_synced_bytes_and_part_of_the_rest(tmp_path):
 
 def test_counts_never_synced_files(preloaded):
     preloaded.run("open(name, 'w').write('x' * 5000); os.fsync(os.open('.', 0))")
-    took = power_cut.cut(preloaded.data, preloaded.shim, dice(1))
+    took = power_cut.simulate_power_cut(preloaded.data, preloaded.shim, make_rng(1))
     assert took.unsynced == 5000
     assert took.lost == 5000 - len((preloaded.data / INCREMENT).read_bytes().rstrip(b"\0"))
 
@@ -250,7 +253,7 @@ def test_unsynced_jobs_are_at_risk_and_lost_with_their_bytes(tmp_path):
     for seed in range(8):
         program = Program(tmp_path / str(seed))
         program.run(f"""open(name, 'w').write('{{"uuid":"{uuid}"}}'); os.fsync(os.open('.', 0))""")
-        took = power_cut.cut(program.data, program.shim, dice(seed))
+        took = power_cut.simulate_power_cut(program.data, program.shim, make_rng(seed))
         assert took.at_stake == 1
         assert took.jobs == ((uuid,) if took.lost else took.jobs)
         seen.update(took.jobs)
@@ -260,20 +263,20 @@ def test_unsynced_jobs_are_at_risk_and_lost_with_their_bytes(tmp_path):
 
 def test_second_power_cut_loses_nothing_more(preloaded):
     preloaded.run(WRITE)
-    power_cut.cut(preloaded.data, preloaded.shim, dice(1))
+    power_cut.simulate_power_cut(preloaded.data, preloaded.shim, make_rng(1))
     left = [path.read_bytes() for path in (preloaded.data / PARTS).iterdir()]
-    assert power_cut.cut(preloaded.data, preloaded.shim, dice(2)) == power_cut.PowerCutLoss(
-        0, 0, (), 0
-    )
+    assert power_cut.simulate_power_cut(
+        preloaded.data, preloaded.shim, make_rng(2)
+    ) == power_cut.PowerCutLoss(0, 0, (), 0)
     assert [path.read_bytes() for path in (preloaded.data / PARTS).iterdir()] == left
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_shim_loads_in_every_server(server, tmp_path):
-    with rigged(tmp_path, RigPlan(server=server, preload=True)) as rig:
+    with start_rig(tmp_path, RigConfig(server=server, preload=True)) as rig:
         assert rig.shim
-        assert not shim.missing(rig.server.path)
+        assert not shim.check_preload_support(rig.server.path)
         rig.call("SET", "a", "b")
         size = rig.find_last_incremental_aof().stat()
         covered = lambda: rig.shim.read_fsync_records()[size.st_dev, size.st_ino].synced  # noqa: E731
@@ -284,12 +287,12 @@ def test_shim_loads_in_every_server(server, tmp_path):
 
 
 def test_missing_program_cannot_use_the_shim(tmp_path):
-    assert not shim.missing(sys.executable)
-    assert "No such file" in shim.missing(str(tmp_path / "nothing"))
+    assert not shim.check_preload_support(sys.executable)
+    assert "No such file" in shim.check_preload_support(str(tmp_path / "nothing"))
 
 
 @pytest.mark.tier("busybox")
 def test_static_program_cannot_use_the_shim():
     busybox = shutil.which("busybox")
     assert busybox
-    assert "statically linked" in shim.missing(busybox)
+    assert "statically linked" in shim.check_preload_support(busybox)

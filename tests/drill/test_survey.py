@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from sturdis.access.redis.client import Link
-from sturdis.drill.events import JobState, SurveyedJob
+from sturdis.access.redis.client import RedisConnection
+from sturdis.drill.events import JobState, ScannedJob
 from sturdis.drill.load import final_scan
 from sturdis.errors import TargetError
 from sturdis.model.address import Address
@@ -43,7 +43,7 @@ def put(server, job_id: str, uuid: str, state: JobState, *fields: str) -> None:
 def test_finds_all_states_and_orphans(server, address):
     for number, state in enumerate(JobState):
         put(server, str(number), f"uuid-{state.value}", state)
-    jobs = final_scan.take(address, PREFIX, [QUEUE]).jobs
+    jobs = final_scan.scan_jobs(address, PREFIX, [QUEUE]).jobs
     assert {(job.uuid, job.state) for job in jobs} == {
         (f"uuid-{state.value}", state) for state in JobState
     }
@@ -51,15 +51,15 @@ def test_finds_all_states_and_orphans(server, address):
 
 def test_a_job_is_read_with_its_reason_and_its_counters(server, address):
     put(server, "7", "a", JobState.FAILED, "failedReason", "no such file", "ats", "3", "stc", "2")
-    assert final_scan.take(address, PREFIX, [QUEUE]).jobs == (
-        SurveyedJob("a", "7", JobState.FAILED, "no such file", starts=3, stalls=2),
+    assert final_scan.scan_jobs(address, PREFIX, [QUEUE]).jobs == (
+        ScannedJob("a", "7", JobState.FAILED, "no such file", starts=3, stalls=2),
     )
 
 
 def test_a_uuid_added_twice_is_found_under_both_job_ids(server, address):
     put(server, "1", "a", JobState.COMPLETED)
     put(server, "2", "a", JobState.WAIT)
-    jobs = final_scan.take(address, PREFIX, [QUEUE]).jobs
+    jobs = final_scan.scan_jobs(address, PREFIX, [QUEUE]).jobs
     assert [(job.job_id, job.state) for job in jobs] == [
         ("1", JobState.COMPLETED), ("2", JobState.WAIT),
     ]  # fmt: skip
@@ -72,14 +72,14 @@ def test_other_hashes_and_other_jobs_are_left_out(server, address):
     server.call("HSET", f"{KEY}:3", "data", "[1]")
     server.call("HSET", f"{KEY}:4", "data", "no JSON")
     server.call("HSET", f"drill-a:{QUEUE}:5", "data", '{"uuid":"of another prefix"}')
-    assert final_scan.take(address, PREFIX, [QUEUE]).jobs == ()
+    assert final_scan.scan_jobs(address, PREFIX, [QUEUE]).jobs == ()
 
 
 def test_counts_unfinished_jobs(server, address):
     for number, state in enumerate(JobState):
         put(server, str(number), state.value, state)
-    with Link(address) as conn:
-        assert final_scan.pending(conn, PREFIX, [QUEUE, "empty"]) == 6
+    with RedisConnection(address) as conn:
+        assert final_scan.count_pending_jobs(conn, PREFIX, [QUEUE, "empty"]) == 6
 
 
 MOVE_ON = """
@@ -94,13 +94,13 @@ def test_counts_job_that_moves_during_the_survey(server, address):
     done = threading.Event()
 
     def move_it() -> None:
-        with Link(address) as conn:
+        with RedisConnection(address) as conn:
             while not done.is_set():
                 conn.call("EVAL", MOVE_ON, 2, f"{KEY}:delayed", f"{KEY}:wait")
 
-    with ThreadPoolExecutor(1) as executor, Link(address) as conn:
+    with ThreadPoolExecutor(1) as executor, RedisConnection(address) as conn:
         moving = executor.submit(move_it)
-        counts = {final_scan.pending(conn, PREFIX, [QUEUE]) for _look in range(2000)}
+        counts = {final_scan.count_pending_jobs(conn, PREFIX, [QUEUE]) for _look in range(2000)}
         done.set()
         moving.result()
     assert counts == {1}
@@ -109,7 +109,7 @@ def test_counts_job_that_moves_during_the_survey(server, address):
 def test_refused_read_is_not_an_empty_server(server):
     server.call("ACL", "SETUSER", "blind", "on", ">word", "~*", "+@all", "-scan")
     with pytest.raises(TargetError) as exc_info:
-        final_scan.take(
+        final_scan.scan_jobs(
             Address(host=LOOPBACK, port=server.port, db=0, username="blind", password="word"),
             PREFIX,
             [QUEUE],

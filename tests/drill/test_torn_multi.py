@@ -8,14 +8,14 @@ import pytest
 
 from sturdis.access.local import aof_guard, data_folder
 from sturdis.drill.faults import trials
-from sturdis.drill.faults.files import inside, keeps_later_writes
-from sturdis.drill.faults.trials import Trial
+from sturdis.drill.faults.files import check_writes_survive, last_transaction_offsets
+from sturdis.drill.faults.trials import AofTrial
 from sturdis.model.aof import guard
-from sturdis.model.aof.guard import CutTail
-from sturdis.model.aof.scan import Tail, scan
+from sturdis.model.aof.guard import TruncatedTail
+from sturdis.model.aof.scan import TailKind, scan
 from sturdis.model.servers import Product
 from tests.drill import torn
-from tests.drill.torn import ByScript
+from tests.drill.torn import StartScriptTrial
 from tests.support import shells
 from tests.support.running import SERVERS
 
@@ -54,32 +54,34 @@ def written(tmp_path_factory):
         yield write
 
 
-def cuts_of(recording):
+def make_truncations(recording):
     """Return each cut inside the last transaction, and every eighth with zero bytes behind it."""
-    cuts = [recording.increment[:cut] for cut in inside(recording)]
+    cuts = [recording.increment[:cut] for cut in last_transaction_offsets(recording)]
     return [*cuts, *(cut + bytes(NULS) for cut in cuts[::8])]
 
 
 @pytest.mark.slow
 def test_torn_multi_with_the_guard_no_later_write_is_lost(server, written, report_metrics):
     recording, home = written(server)
-    intact = recording.increment[: inside(recording).start - 1]
-    cuts = cuts_of(recording)
+    intact = recording.increment[: last_transaction_offsets(recording).start - 1]
+    cuts = make_truncations(recording)
     assert len(cuts) == 88 + 11
     for truncated in cuts:
-        with Trial(recording, truncated, home, guarded=False) as trial:
+        with AofTrial(recording, truncated, home, guarded=False) as trial:
             with closing(data_folder.open_folder(trial.data)) as folder:
-                aof_guard.make_safe(folder, recording.server)
+                aof_guard.check_and_repair(folder, recording.server)
             assert trial.increment.read_bytes() == intact, len(truncated)
     # what a server starts on is the same each time
-    lost = lost_of(cuts[::30], lambda truncated: Trial(recording, truncated, home, guarded=True))
+    lost = find_lossy_cuts(
+        cuts[::30], lambda truncated: AofTrial(recording, truncated, home, guarded=True)
+    )
     report_metrics([f"{recording.server}, guarded: {lost} lost later writes"])
     assert not lost
 
 
-def lost_of(cuts, trial):
+def find_lossy_cuts(cuts, trial):
     """Return the sizes of those files on which servers lost later writes."""
-    return [len(truncated) for truncated in cuts if not keeps_later_writes(trial(truncated))]
+    return [len(truncated) for truncated in cuts if not check_writes_survive(trial(truncated))]
 
 
 @pytest.mark.slow
@@ -90,15 +92,17 @@ def test_torn_multi_with_the_start_script_no_later_write_is_lost(
 ):
     recording, home = written(server)
     shell = shells.shell("dash", server, tmp_path)
-    intact = recording.increment[: inside(recording).start - 1]
-    for truncated in cuts_of(recording)[::5]:
-        trial = ByScript(recording, truncated, home, shell)
+    intact = recording.increment[: last_transaction_offsets(recording).start - 1]
+    for truncated in make_truncations(recording)[::5]:
+        trial = StartScriptTrial(recording, truncated, home, shell)
         with trial:
             trial.run_script_alone()
             assert trial.increment.read_bytes() == intact, len(truncated)
     sample = random.Random(SEED).sample(range(len(recording.increment)), 2)  # noqa: S311  not secret
-    tried = [*cuts_of(recording)[::60], *(recording.increment[:cut] for cut in sample)]
-    lost = lost_of(tried, lambda truncated: ByScript(recording, truncated, home, shell))
+    tried = [*make_truncations(recording)[::60], *(recording.increment[:cut] for cut in sample)]
+    lost = find_lossy_cuts(
+        tried, lambda truncated: StartScriptTrial(recording, truncated, home, shell)
+    )
     report_metrics([f"{recording.server}, by the script: {lost} lost later writes"])
     assert not lost
 
@@ -106,8 +110,10 @@ def test_torn_multi_with_the_start_script_no_later_write_is_lost(
 @pytest.mark.slow
 def test_torn_multi_without_the_guard_later_writes_are_lost(server, written, report_metrics):
     recording, home = written(server)
-    cuts = cuts_of(recording)[:88:11]
-    lost = lost_of(cuts, lambda truncated: Trial(recording, truncated, home, guarded=False))
+    cuts = make_truncations(recording)[:88:11]
+    lost = find_lossy_cuts(
+        cuts, lambda truncated: AofTrial(recording, truncated, home, guarded=False)
+    )
     report_metrics(
         [f"{recording.server}, bare: {len(lost)} of {len(cuts)} cuts lost a later write"]
     )
@@ -119,28 +125,28 @@ def test_torn_multi_without_the_guard_later_writes_are_lost(server, written, rep
 @pytest.mark.in_turns
 def test_torn_multi_every_cut_of_the_file_ends_at_a_whole_unit(server, written, report_metrics):
     recording, home = written(server)
-    intact, ends = recording.increment, unit_ends(recording.increment)
-    assert ends[-1] == len(intact) > trials.ENOUGH
+    intact, ends = recording.increment, find_unit_ends(recording.increment)
+    assert ends[-1] == len(intact) > trials.MIN_AOF_BYTES
     for before, end, following in zip((0, *ends), ends, (*ends[1:], len(intact) + 1), strict=False):
         for cut in range(end, following):
             seen = scan([intact[before:cut]])  # from the start of a unit on, for speed
-            assert (before + seen.safe_end, seen.tail is Tail.NONE) == (end, end == cut), cut
-            planned = guard.decide("incr", seen, last=True)
-            truncated = CutTail("incr", end - before, cut - end, seen.tail)
+            assert (before + seen.safe_end, seen.tail is TailKind.NONE) == (end, end == cut), cut
+            planned = guard.plan_truncation("incr", seen, last=True)
+            truncated = TruncatedTail("incr", end - before, cut - end, seen.tail)
             assert planned == (None if end == cut else truncated)
     sample = random.Random(SEED).sample(range(len(intact)), 3)  # noqa: S311  nothing secret
     for cut in sample:
         seen = scan([intact[:cut]])
         assert seen.safe_end == max(end for end in ends if end <= cut)
-    lost = lost_of(
+    lost = find_lossy_cuts(
         [intact[:cut] for cut in sample],
-        lambda truncated: Trial(recording, truncated, home, guarded=True),
+        lambda truncated: AofTrial(recording, truncated, home, guarded=True),
     )
     report_metrics([f"{recording.server}: {len(intact)} offsets, each cut at a whole unit"])
     assert not lost
 
 
-def unit_ends(intact: bytes) -> list[int]:
+def find_unit_ends(intact: bytes) -> list[int]:
     """Give where each unit ends in a file that is whole, read in the simplest way."""
     ends, offset, open_ = [0], 0, False
     while offset < len(intact):

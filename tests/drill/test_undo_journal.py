@@ -9,7 +9,13 @@ import pytest
 from sturdis.drill import journal as drill_journal
 from sturdis.drill import store, undo
 from sturdis.drill.journal import Journal
-from sturdis.drill.undo import EndProcess, RemoveFolder, ResumeProcess, RunCommand, SetConfiguration
+from sturdis.drill.undo import (
+    KillProcess,
+    RemoveFolder,
+    ResumeProcess,
+    RunHookCommand,
+    SetConfiguration,
+)
 from sturdis.errors import DrillError
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
@@ -21,19 +27,19 @@ def sleeper():
         process.kill()
 
 
-def open_steps(folder: Path) -> list[undo.Step]:
-    left = undo.still_open((folder / drill_journal.NAME).read_bytes())
+def read_open_steps(folder: Path) -> list[undo.UndoStep]:
+    left = undo.find_pending_steps((folder / drill_journal.JOURNAL_FILENAME).read_bytes())
     return [entry.step for entry in left]
 
 
 def test_step_is_journaled_first_and_undone_at_the_end(tmp_path, sleeper):
-    step = EndProcess(sleeper.pid, drill_journal.started(sleeper.pid))
+    step = KillProcess(sleeper.pid, drill_journal.get_process_start_time(sleeper.pid))
     with Journal(tmp_path) as journal:
         journal.note(step)
-        assert open_steps(tmp_path) == [step]
+        assert read_open_steps(tmp_path) == [step]
         assert sleeper.poll() is None
     assert sleeper.wait(10) == -9
-    assert open_steps(tmp_path) == []
+    assert read_open_steps(tmp_path) == []
 
 
 def test_child_processes_are_killed_with_the_server(tmp_path):
@@ -42,28 +48,28 @@ def test_child_processes_are_killed_with_the_server(tmp_path):
         assert server.stdout is not None
         child = int(server.stdout.readline())
         with Journal(tmp_path) as journal:
-            journal.note(EndProcess(server.pid, drill_journal.started(server.pid)))
+            journal.note(KillProcess(server.pid, drill_journal.get_process_start_time(server.pid)))
         assert server.wait(10) == -9
-    wait_until(lambda: drill_journal.started(child) == "", "its child has ended")
+    wait_until(lambda: drill_journal.get_process_start_time(child) == "", "its child has ended")
 
 
 def test_reused_pid_is_not_killed(tmp_path, sleeper):
     with Journal(tmp_path) as journal:
-        journal.note(EndProcess(sleeper.pid, "another time"))
+        journal.note(KillProcess(sleeper.pid, "another time"))
         journal.note(ResumeProcess(sleeper.pid, ""))
     assert sleeper.poll() is None
 
 
 def test_zombie_counts_as_gone(sleeper):
-    assert drill_journal.started(sleeper.pid)
+    assert drill_journal.get_process_start_time(sleeper.pid)
     os.kill(sleeper.pid, 9)
-    wait_until(lambda: drill_journal.started(sleeper.pid) == "", "it has ended")
+    wait_until(lambda: drill_journal.get_process_start_time(sleeper.pid) == "", "it has ended")
 
 
 def test_failed_step_stays_open_and_others_are_undone(tmp_path):
     created_dir = tmp_path / "made"
     created_dir.mkdir()
-    failing = RunCommand(("false",))
+    failing = RunHookCommand(("false",))
     run = tmp_path / "runs/one"
     journal = Journal(run)
     journal.note(RemoveFolder(str(created_dir)))
@@ -72,8 +78,8 @@ def test_failed_step_stays_open_and_others_are_undone(tmp_path):
         journal.close()
     assert exc_info.value.code == "drill.not_undone"
     assert not created_dir.exists()
-    assert open_steps(run) == [failing]
-    assert drill_journal.left_behind(run.parent) == (run,)
+    assert read_open_steps(run) == [failing]
+    assert drill_journal.find_abandoned_runs(run.parent) == (run,)
 
 
 def test_reports_invalid_line_and_undoes_the_rest(tmp_path):
@@ -81,10 +87,10 @@ def test_reports_invalid_line_and_undoes_the_rest(tmp_path):
     for folder in directories:
         folder.mkdir()
     run.mkdir(parents=True)
-    path = run / drill_journal.NAME
-    steps = [undo.encode(undo.StepNoted(n, RemoveFolder(str(directories[n])))) for n in range(2)]
+    path = run / drill_journal.JOURNAL_FILENAME
+    steps = [undo.encode(undo.StepRecorded(n, RemoveFolder(str(directories[n])))) for n in range(2)]
     path.write_bytes(b"garbage\n".join(steps))
-    assert drill_journal.left_behind(run.parent) == (run,)
+    assert drill_journal.find_abandoned_runs(run.parent) == (run,)
     with pytest.raises(DrillError) as exc_info:
         Journal(run).close()
     assert exc_info.value.code == "drill.log_damaged"
@@ -92,7 +98,7 @@ def test_reports_invalid_line_and_undoes_the_rest(tmp_path):
     assert f"delete {path}" in exc_info.value.do
     assert not any(folder.exists() for folder in directories)
     path.unlink()
-    assert drill_journal.left_behind(run.parent) == ()
+    assert drill_journal.find_abandoned_runs(run.parent) == ()
 
 
 def test_undoing_twice_is_harmless(tmp_path):
@@ -100,18 +106,18 @@ def test_undoing_twice_is_harmless(tmp_path):
     for _time in range(2):
         with Journal(run) as journal:
             journal.note(RemoveFolder(str(tmp_path / "never made")))
-    assert drill_journal.left_behind(run.parent) == ()
+    assert drill_journal.find_abandoned_runs(run.parent) == ()
 
 
 def test_torn_line_is_ignored_and_does_not_corrupt_the_next(tmp_path):
     with Journal(tmp_path) as journal:
         journal.note(RemoveFolder(str(tmp_path / "a")))
-    path = tmp_path / drill_journal.NAME
+    path = tmp_path / drill_journal.JOURNAL_FILENAME
     path.write_bytes(path.read_bytes() + b'{"entry":"noted","numb')
     with Journal(tmp_path) as journal:
         step = RemoveFolder(str(tmp_path / "b"))
         journal.note(step)
-        assert open_steps(tmp_path) == [step]
+        assert read_open_steps(tmp_path) == [step]
 
 
 def test_journal_is_locked_by_one_process(tmp_path):
@@ -132,12 +138,14 @@ def test_undo_restores_a_setting(tmp_path):
 
 
 def test_keeps_recent_runs_and_those_with_pending_undo():
-    left = store.new_folder("left", 0)
+    left = store.create_run_dir("left", 0)
     with pytest.raises(DrillError), Journal(left) as journal:
-        journal.note(RunCommand(("false",)))
-    directories = [store.new_folder("drill", number) for number in range(store.KEPT + 3)]
-    kept = sorted(path for path in store.home().iterdir() if path.is_dir())
-    assert kept == [left, *directories[-store.KEPT :]]
+        journal.note(RunHookCommand(("false",)))
+    directories = [
+        store.create_run_dir("drill", number) for number in range(store.MAX_STORED_RUNS + 3)
+    ]
+    kept = sorted(path for path in store.get_runs_dir().iterdir() if path.is_dir())
+    assert kept == [left, *directories[-store.MAX_STORED_RUNS :]]
     with pytest.raises(DrillError) as exc_info:
-        store.refuse_left_behind()
+        store.require_no_abandoned_runs()
     assert exc_info.value.code == "drill.left_behind"

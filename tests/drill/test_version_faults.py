@@ -9,11 +9,11 @@ from sturdis.access.local import binaries
 from sturdis.drill.fault_options import ServerDowngrade, ServerUpgrade
 from sturdis.drill.faults import trials
 from sturdis.drill.faults.rig_fault import wait_for
-from sturdis.drill.faults.trials import Trial, WrittenFiles
-from sturdis.drill.local.rig import RigPlan
+from sturdis.drill.faults.trials import AofTrial, GeneratedAof
+from sturdis.drill.local.rig import RigConfig
 from sturdis.errors import DrillError
 from tests import matrix
-from tests.drill.rigs import faulty, figure, rigged
+from tests.drill.rigs import faulty, figure, start_rig
 
 REDIS_7, REDIS_8, VALKEY_8, VALKEY_9 = (str(row.server) for row in matrix.ROWS)
 
@@ -101,9 +101,9 @@ def test_downgrade_works_with_no_rdb_base(new, old, preamble, tmp_path):
     settings = {"aof-use-rdb-preamble": preamble}
     with (
         tempfile.TemporaryDirectory(dir="/tmp") as home,
-        rigged(tmp_path, RigPlan(server=new, settings=settings)) as rig,
+        start_rig(tmp_path, RigConfig(server=new, settings=settings)) as rig,
     ):
-        trials.write(rig, tmp_path / "load")
+        trials.generate_aof(rig, tmp_path / "load")
         first = rig.find_last_incremental_aof()
         rig.call("BGREWRITEAOF")
         assert wait_for(lambda: rig.find_last_incremental_aof() != first, 20)
@@ -111,8 +111,8 @@ def test_downgrade_works_with_no_rdb_base(new, old, preamble, tmp_path):
         keys = rig.call("DBSIZE")
         rig.stop()
         last = rig.find_last_incremental_aof()
-        left = WrittenFiles(binaries.inspect(old), last.parent, last.name, last.read_bytes())
-        with Trial(left, left.increment, Path(home), guarded=False) as trial:
+        left = GeneratedAof(binaries.inspect(old), last.parent, last.name, last.read_bytes())
+        with AofTrial(left, left.increment, Path(home), guarded=False) as trial:
             if preamble == "no":
                 with trial.run_server() as life:
                     loaded = life.call("DBSIZE")

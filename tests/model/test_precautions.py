@@ -9,23 +9,29 @@ from contextlib import chdir
 import pytest
 from msgspec.structs import replace
 
-from sturdis.cli.shared.options import typed_spec
+from sturdis.cli.shared.options import make_command_builder
 from sturdis.health.doctor.logs import findings, kinds
-from sturdis.health.doctor.logs.scan import scan
+from sturdis.health.doctor.logs.scan import scan_log
 from sturdis.health.doctor.rules import server as doctor_server
 from sturdis.health.verify import checks
 from sturdis.model import precautions, providers
 from sturdis.model.commands import Commands
-from sturdis.model.facts import NotVisible, Unseen
-from sturdis.model.precautions import BRING_BACK, MAY_EMPTY, RESTORE_FIRST, SAVE, SO_SAVE
+from sturdis.model.facts import NotVisible, Unavailable
+from sturdis.model.precautions import (
+    DATA_LOSS_MARKER,
+    EXPORT_FIRST_MESSAGE,
+    EXPORT_WARNING_MESSAGE,
+    RESTORE_AFTER_MESSAGE,
+    RESTORE_FIRST_MESSAGE,
+)
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Spec
 from tests.support import healthy_facts
 from tests.support.faults import url_of
-from tests.support.providers import standing_in
+from tests.support.providers import fake_provider
 from tests.support.running import sturdis, with_sturdis
 from tests.support.servers import start_server
-from tests.support.watching import waiting
+from tests.support.watching import build_waiting_queue
 
 COMMANDS = Commands(address="redis://app@jobs:6379/2", password_file="secret")
 TARGET = "redis://app@jobs:6379 --password-file secret"
@@ -61,7 +67,7 @@ PLACES = {
 }
 
 
-def troubled_servers(provider):
+def iter_unhealthy_servers(provider):
     """Yield servers without an append-only file, with each trouble in each place."""
     for problem, location, hides in itertools.product(TROUBLES.values(), PLACES.values(), (0, 1)):
         changes = TROUBLES["no file"] | problem | location
@@ -79,27 +85,33 @@ def troubled_servers(provider):
 
 def assert_saves_first(do, export, restore, safe=None):
     lines = do.split("\n")
-    if lines[0].endswith(SO_SAVE):  # the step is named on top, together with the precaution
-        assert lines[1:] == [export, BRING_BACK, restore], do
+    if lines[0].endswith(
+        EXPORT_WARNING_MESSAGE
+    ):  # the step is named on top, together with the precaution
+        assert lines[1:] == [export, RESTORE_AFTER_MESSAGE, restore], do
         return
     for number, line in enumerate(lines):
         if DISRUPTIVE.search(line.replace(safe, "") if safe else line):
             assert export in lines[:number], do
             assert restore in lines[number:], do
-    assert lines.count(SAVE) == lines.count(BRING_BACK) == (MAY_EMPTY in do), do
+    assert (
+        lines.count(EXPORT_FIRST_MESSAGE)
+        == lines.count(RESTORE_AFTER_MESSAGE)
+        == (DATA_LOSS_MARKER in do)
+    ), do
 
 
 @pytest.mark.slow
 @pytest.mark.pure
-@pytest.mark.parametrize("key", ["", *providers.BY_KEY])
+@pytest.mark.parametrize("key", ["", *providers.PROVIDERS_BY_KEY])
 def test_checks_and_findings_save_the_jobs_first(key):
-    provider = providers.BY_KEY.get(key)
+    provider = providers.PROVIDERS_BY_KEY.get(key)
     safe = provider.upgrade_advice if provider and provider.resizing_keeps_data else None
     advice = set()
-    for facts in troubled_servers(provider):
+    for facts in iter_unhealthy_servers(provider):
         results = checks.check(Spec(), facts).findings
         advice |= {it.do for it in results if it.verdict in (Verdict.WARN, Verdict.FAIL)}
-        advice |= {it.do for it in doctor_server.diagnose_running(Spec(), facts, Unseen("no"))}
+        advice |= {it.do for it in doctor_server.diagnose_running(Spec(), facts, Unavailable("no"))}
     for do in advice:
         assert_saves_first(do, EXPORT, RESTORE, safe)
     assert any(EXPORT in do for do in advice)
@@ -108,14 +120,14 @@ def test_checks_and_findings_save_the_jobs_first(key):
 @pytest.mark.pure
 def test_server_that_reloads_its_file_needs_no_precaution():
     facts = replace(
-        healthy_facts.configured(bind=""), info=healthy_facts.INFO | {"aof_rewrites": "0"}
+        healthy_facts.with_config(bind=""), info=healthy_facts.INFO | {"aof_rewrites": "0"}
     )
-    assert healthy_facts.finding(facts, "access").do.endswith("Then restart the server")
+    assert healthy_facts.get_check_finding(facts, "access").do.endswith("Then restart the server")
 
 
 @pytest.mark.pure
 def test_advice_on_logs_marks_steps_that_may_empty_the_server():
-    for kind in kinds.load().values():
+    for kind in kinds.load_kinds().values():
         for remedy in (kind, *kind.causes):
             if DISRUPTIVE.search(remedy.do):
                 assert "{may_empty}" in remedy.do, kind.id
@@ -123,8 +135,8 @@ def test_advice_on_logs_marks_steps_that_may_empty_the_server():
 
 @pytest.mark.pure
 def test_advice_on_a_log_alone_does_not_guess_the_server():
-    log = scan([b"ReplyError: OOM command not allowed when used memory > 'maxmemory'.\n"], None)
-    (finding,) = findings.judge("app.log", log).found
+    log = scan_log([b"ReplyError: OOM command not allowed when used memory > 'maxmemory'.\n"], None)
+    (finding,) = findings.diagnose_logs("app.log", log).found
     assert "\n  sturdis queues export --target ADDRESS --output saved-jobs.jsonl\n" in finding.do
 
 
@@ -133,41 +145,58 @@ def test_advice_on_a_log_alone_does_not_guess_the_server():
     "error", ["NOSCRIPT No matching script", "READONLY You can't write against a read only replica"]
 )
 def test_restore_precedes_client_restarts_on_a_new_server(error):
-    (finding,) = findings.judge("app.log", scan([f"ReplyError: {error}.\n".encode()], None)).found
+    (finding,) = findings.diagnose_logs(
+        "app.log", scan_log([f"ReplyError: {error}.\n".encode()], None)
+    ).found
     before, _line_end, rest = finding.do.partition("\n")
-    assert before == RESTORE_FIRST
+    assert before == RESTORE_FIRST_MESSAGE
     assert re.search(r"(?i)\brestart (the producers|them)\b", rest)
 
 
 @pytest.mark.pure
 def test_added_steps_get_precautions_too():
-    first = precautions.saving_first(f"look\nresize {MAY_EMPTY}", COMMANDS)
-    both = precautions.saving_first(f"{first}\nrestart {MAY_EMPTY}\nverify", COMMANDS)
-    steps = [f"Resize {MAY_EMPTY}", f"restart {MAY_EMPTY}"]
-    assert both.split("\n") == ["look", SAVE, EXPORT, *steps, BRING_BACK, RESTORE, "verify"]
+    first = precautions.add_backup_steps(f"look\nresize {DATA_LOSS_MARKER}", COMMANDS)
+    both = precautions.add_backup_steps(f"{first}\nrestart {DATA_LOSS_MARKER}\nverify", COMMANDS)
+    steps = [f"Resize {DATA_LOSS_MARKER}", f"restart {DATA_LOSS_MARKER}"]
+    assert both.split("\n") == [
+        "look",
+        EXPORT_FIRST_MESSAGE,
+        EXPORT,
+        *steps,
+        RESTORE_AFTER_MESSAGE,
+        RESTORE,
+        "verify",
+    ]
 
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_restore_precedes_client_restarts_after_a_flush(tmp_path):
     with start_server(tmp_path) as server:
-        server.call_all([("FLUSHALL",), *waiting("mails", 3)])
+        server.call_all([("FLUSHALL",), *build_waiting_queue("mails", 3)])
         doctor = sturdis("doctor", url_of(server), "--json")
     advice = {finding["id"]: finding["do"] for finding in json.loads(doctor.stdout)["findings"]}
-    assert advice["keys.flushed"].startswith(RESTORE_FIRST)
-    assert advice["workers.none"].startswith(RESTORE_FIRST)
+    assert advice["keys.flushed"].startswith(RESTORE_FIRST_MESSAGE)
+    assert advice["workers.none"].startswith(RESTORE_FIRST_MESSAGE)
 
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_jobs_of_all_databases_outlive_a_plan_that_empties_the_server(tmp_path):
-    environ = with_sturdis() | {providers.VARIABLE: "render"}
+    environ = with_sturdis() | {providers.PROVIDER_ENV_VAR: "render"}
 
     def type_in(command):
         subprocess.run(["sh", "-c", command], check=True, cwd=tmp_path, env=environ)
 
-    with start_server(tmp_path / "free") as free, standing_in("render", free.port) as render:
-        free.call_all([*waiting("mails", 20), ("SELECT", 3), *waiting("bills", 5), ("SELECT", 0)])
+    with start_server(tmp_path / "free") as free, fake_provider("render", free.port) as render:
+        free.call_all(
+            [
+                *build_waiting_queue("mails", 20),
+                ("SELECT", 3),
+                *build_waiting_queue("bills", 5),
+                ("SELECT", 0),
+            ]
+        )
         doctor = sturdis("doctor", f"{render.url}/3", "--json", env=environ)
         advice = {it["id"]: it["do"] for it in json.loads(doctor.stdout)["findings"]}
         steps = advice["persistence.appendonly"].split("\n")
@@ -189,6 +218,6 @@ def test_saves_jobs_to_a_new_file(tmp_path):
     (tmp_path / "saved-jobs.jsonl").touch()
     (tmp_path / "saved-jobs-2.jsonl").symlink_to("nowhere")
     with chdir(tmp_path):
-        commands = typed_spec(None, None)
-    advice = precautions.saving_first(f"resize {MAY_EMPTY}", commands)
+        commands = make_command_builder(None, None)
+    advice = precautions.add_backup_steps(f"resize {DATA_LOSS_MARKER}", commands)
     assert re.findall(r"saved-jobs\S*", advice) == ["saved-jobs-3.jsonl"] * 2

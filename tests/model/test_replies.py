@@ -33,18 +33,19 @@ pytestmark = pytest.mark.pure
     ],
 )
 def test_a_terminal_shows_replies_as_redis_cli_does(reply, shown):
-    assert replies.for_people(reply) == shown
+    assert replies.format_for_terminal(reply) == shown
 
 
 def test_text_replies_are_shown_verbatim():
     info = b"# Server\r\nredis_version:7.0.15\r\n"
-    assert replies.for_people(info, prose=True) == "# Server\nredis_version:7.0.15"
-    assert replies.for_people(b"one line", prose=True) == '"one line"'
+    assert replies.format_for_terminal(info, prose=True) == "# Server\nredis_version:7.0.15"
+    assert replies.format_for_terminal(b"one line", prose=True) == '"one line"'
 
 
 def test_pipe_gets_raw_bytes():
     assert (
-        replies.bare((b"a\xff", 1, None, (b"b",), ErrorReply("ERR no"))) == b"a\xff\n1\n\nb\nERR no"
+        replies.format_raw((b"a\xff", 1, None, (b"b",), ErrorReply("ERR no")))
+        == b"a\xff\n1\n\nb\nERR no"
     )
 
 
@@ -58,6 +59,6 @@ REPLIES = st.recursive(
 @pytest.mark.slow
 @given(REPLIES)
 def test_every_reply_can_be_shown_in_every_form(reply):
-    assert isinstance(replies.for_people(reply), str)
-    assert isinstance(replies.bare(reply), bytes)
-    assert json.dumps(replies.jsonable(reply))
+    assert isinstance(replies.format_for_terminal(reply), str)
+    assert isinstance(replies.format_raw(reply), bytes)
+    assert json.dumps(replies.to_jsonable(reply))

@@ -2,17 +2,25 @@ import pytest
 
 from sturdis.errors import DataError, ServerError
 from sturdis.model import servers
-from sturdis.model.servers import Format, Offer, OfferOrigin, Release, Server, ServerRecord, Version
+from sturdis.model.servers import (
+    CandidateOrigin,
+    RdbFormat,
+    ServerBinary,
+    ServerCandidate,
+    ServerRecord,
+    ServerVersion,
+    Version,
+)
 
 pytestmark = pytest.mark.pure
 
 
-def redis(*version: int) -> Server:
-    return Server("redis", as_version(version), "/usr/bin/redis-server")
+def redis(*version: int) -> ServerBinary:
+    return ServerBinary("redis", as_version(version), "/usr/bin/redis-server")
 
 
-def valkey(*version: int) -> Server:
-    return Server("valkey", as_version(version), "/usr/bin/valkey-server")
+def valkey(*version: int) -> ServerBinary:
+    return ServerBinary("valkey", as_version(version), "/usr/bin/valkey-server")
 
 
 def as_version(parts: tuple[int, ...]) -> Version:
@@ -35,36 +43,42 @@ def test_parses_product_and_version(line, server):
 
 
 def test_requested_server_runs_even_if_untested():
-    offer = Offer(OfferOrigin.ASKED, redis(8, 4, 4))
-    assert servers.choose([offer]) is offer
+    offer = ServerCandidate(CandidateOrigin.ASKED, redis(8, 4, 4))
+    assert servers.choose_server([offer]) is offer
     assert not offer.server.is_tested
 
 
 @pytest.mark.parametrize("on_path", [redis(8, 4, 4), redis(6, 2, 6)])
 def test_untested_or_old_server_on_path_falls_back_to_embedded(on_path):
-    embedded = Offer(OfferOrigin.EMBEDDED, valkey(9, 1, 2))
-    assert servers.choose([Offer(OfferOrigin.ON_PATH, on_path), embedded]) is embedded
+    embedded = ServerCandidate(CandidateOrigin.EMBEDDED, valkey(9, 1, 2))
+    assert (
+        servers.choose_server([ServerCandidate(CandidateOrigin.ON_PATH, on_path), embedded])
+        is embedded
+    )
 
 
 def test_first_tested_server_on_path_wins():
     def offers():
-        yield Offer(OfferOrigin.ON_PATH, redis(7, 0, 15))
+        yield ServerCandidate(CandidateOrigin.ON_PATH, redis(7, 0, 15))
         raise AssertionError("looked further than needed")
 
-    assert servers.choose(offers()).server == redis(7, 0, 15)
+    assert servers.choose_server(offers()).server == redis(7, 0, 15)
 
 
-@pytest.mark.parametrize("origin", [OfferOrigin.ASKED, OfferOrigin.RECORDED])
+@pytest.mark.parametrize("origin", [CandidateOrigin.ASKED, CandidateOrigin.RECORDED])
 def test_a_server_before_seven_is_refused(origin):
     with pytest.raises(ServerError) as exc_info:
-        servers.choose([Offer(origin, redis(6, 2, 14))])
+        servers.choose_server([ServerCandidate(origin, redis(6, 2, 14))])
     assert exc_info.value.code == "server.too_old"
 
 
 def test_lists_skipped_servers_when_none_is_usable():
     with pytest.raises(ServerError) as exc_info:
-        servers.choose(
-            [Offer(OfferOrigin.ON_PATH, redis(6, 0)), Offer(OfferOrigin.ON_PATH, valkey(8, 0))]
+        servers.choose_server(
+            [
+                ServerCandidate(CandidateOrigin.ON_PATH, redis(6, 0)),
+                ServerCandidate(CandidateOrigin.ON_PATH, valkey(8, 0)),
+            ]
         )
     assert exc_info.value.code == "server.missing"
     assert "redis 6.0.0 at /usr/bin/redis-server is too old" in exc_info.value.why
@@ -94,11 +108,11 @@ def test_data_goes_to_the_same_or_a_newer_server_of_its_format(reader, writer, r
 def test_unreadable_data_is_refused_with_a_remedy():
     record = ServerRecord(valkey(9, 1), embedded=True)
     with pytest.raises(DataError) as exc_info:
-        servers.refuse_unreadable(redis(7, 0), record)
+        servers.require_readable_data(redis(7, 0), record)
     assert exc_info.value.code == "data.newer_server"
     assert "valkey 9.1.0 or a newer version of valkey" in exc_info.value.do
-    servers.refuse_unreadable(valkey(9, 1), record)
-    servers.refuse_unreadable(redis(7, 0), None)
+    servers.require_readable_data(valkey(9, 1), record)
+    servers.require_readable_data(redis(7, 0), None)
 
 
 @pytest.mark.parametrize(
@@ -117,26 +131,30 @@ def test_unreadable_data_is_refused_with_a_remedy():
     ],
 )
 def test_a_server_reads_bases_up_to_its_own_format(product, version, magic, newest):
-    server = Server(product, version, "/server")
-    assert servers.reads(server, Format(magic, newest))
-    assert not servers.reads(server, Format(magic, newest + 1))
+    server = ServerBinary(product, version, "/server")
+    assert servers.can_read_rdb(server, RdbFormat(magic, newest))
+    assert not servers.can_read_rdb(server, RdbFormat(magic, newest + 1))
 
 
 def test_unknown_release_is_allowed_to_load():
-    assert servers.reads(Server("redis", (9, 0, 0), "/server"), Format("REDIS", 16))
-    assert servers.reads(Server("valkey", (10, 0, 0), "/server"), Format("VALKEY", 81))
+    assert servers.can_read_rdb(ServerBinary("redis", (9, 0, 0), "/server"), RdbFormat("REDIS", 16))
+    assert servers.can_read_rdb(
+        ServerBinary("valkey", (10, 0, 0), "/server"), RdbFormat("VALKEY", 81)
+    )
 
 
 @pytest.mark.parametrize(("product", "version"), [("redis", (9, 0, 0)), ("valkey", (8, 1, 8))])
 def test_valkey_9_base_requires_valkey_9(product, version):
-    assert not servers.reads(Server(product, version, "/server"), Format("VALKEY", 80))
+    assert not servers.can_read_rdb(
+        ServerBinary(product, version, "/server"), RdbFormat("VALKEY", 80)
+    )
 
 
 RELEASES = (
-    Release("redis", (7, 0, 15)),
-    Release("redis", (8, 0, 2)),
-    Release("valkey", (8, 1, 8)),
-    Release("valkey", (9, 1, 2)),
+    ServerVersion("redis", (7, 0, 15)),
+    ServerVersion("redis", (8, 0, 2)),
+    ServerVersion("valkey", (8, 1, 8)),
+    ServerVersion("valkey", (9, 1, 2)),
 )
 
 
@@ -150,7 +168,9 @@ RELEASES = (
     ],
 )
 def test_replication_compatibility_matches_measurements(leader, followers):
-    actual = tuple(release for release in RELEASES if servers.can_follow(release, leader))
+    actual = tuple(release for release in RELEASES if servers.can_replicate(release, leader))
     assert actual == followers
-    relaxed = {release for release in RELEASES if servers.can_follow(release, leader, relaxed=True)}
+    relaxed = {
+        release for release in RELEASES if servers.can_replicate(release, leader, relaxed=True)
+    }
     assert relaxed == {*followers, RELEASES[3]}

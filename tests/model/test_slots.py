@@ -3,7 +3,7 @@
 import pytest
 
 from sturdis.health.verify import own_keys
-from sturdis.model.slots import parse, slot_of, tag_of
+from sturdis.model.slots import extract_hash_tag, get_key_slot, parse
 
 pytestmark = pytest.mark.pure
 
@@ -20,7 +20,7 @@ e7d1 127.0.0.1:30001@31001 myself,master - 0 0 1 connected 0-5460 [93-<-292f]
     [("123456789", 12739), ("foo", 12182), ("{user1000}.following", 3443), ("bar{foo}{x}", 12182)],
 )
 def test_slots_match_the_specification(key, slot):
-    assert slot_of(key) == slot
+    assert get_key_slot(key) == slot
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,7 @@ def test_slots_match_the_specification(key, slot):
     [("bull:{mails}:wait", "mails"), ("{b}:mails:1", "b"), ("a{}{b}", ""), ("a{b", ""), ("a", "")],
 )
 def test_the_first_braces_make_the_tag(key, tag):
-    assert tag_of(key) == tag
+    assert extract_hash_tag(key) == tag
 
 
 def test_parses_cluster_nodes():
@@ -41,8 +41,8 @@ def test_parses_cluster_nodes():
 def test_run_writes_only_to_the_nodes_slots():
     cluster = parse(NODES)
     for _ in range(10):
-        assert cluster.is_local_key(own_keys.mark(own_keys.new_uuid(cluster)))
-    assert cluster.is_local_key(own_keys.register(cluster))
+        assert cluster.is_local_key(own_keys.build_key_prefix(own_keys.new_uuid(cluster)))
+    assert cluster.is_local_key(own_keys.get_registry_key(cluster))
     replica = parse(NODES.replace("myself,", "").replace("slave", "myself,slave"))
-    assert own_keys.register(replica) == own_keys.REGISTER
+    assert own_keys.get_registry_key(replica) == own_keys.REGISTRY_KEY
     assert own_keys.new_uuid(replica)

@@ -79,7 +79,7 @@ def test_script_can_leave_the_server_in_the_background(project):
     assert run(project, f"{command}; {SERVES}").endswith("PONG\n")
 
 
-def at_a_terminal(project, typed, then):
+def run_in_terminal(project, typed, then):
     """Type a line into a shell, close its terminal once the server is ready, and run a script."""
     ours, theirs = pty.openpty()
     script = f"busybox setsid -c bash --norc -i <&0 >&0 2>&0 & {READY}; echo ready; wait; {then}"
@@ -93,7 +93,7 @@ def at_a_terminal(project, typed, then):
 
 
 def test_a_closed_terminal_stops_the_server_cleanly(project):
-    output = at_a_terminal(project, f"npx {UP}", STOPPED)
+    output = run_in_terminal(project, f"npx {UP}", STOPPED)
     assert output.endswith("bye bye...\n"), output
 
 
@@ -106,4 +106,4 @@ def test_a_closed_terminal_stops_the_server_cleanly(project):
     ],
 )
 def test_background_server_outlives_the_terminal(project, typed):
-    assert at_a_terminal(project, typed, SERVES).endswith("PONG\n")
+    assert run_in_terminal(project, typed, SERVES).endswith("PONG\n")

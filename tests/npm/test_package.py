@@ -10,7 +10,7 @@ import pytest
 from sturdis import __version__
 from tests import documents
 from tests.support.npm_project import FILES, NONE_LEFT, STURDIS, Project, registry
-from tests.support.running import commands_in
+from tests.support.running import extract_commands
 from tests.support.tls_servers import Authority, start_tls_server
 
 pytestmark = [pytest.mark.tier("node"), pytest.mark.tier("sandbox")]
@@ -45,13 +45,13 @@ def test_files_install_as_the_manual_says_and_need_no_registry(tmp_path):
     result = project.run(f"{STURDIS} up --ephemeral -- {STURDIS} verify")
     assert result.returncode == 0, result.stdout
     arm = "Object.defineProperty(process, 'arch', {value: 'arm64'})"
-    assert f"./vendor/sturdis-linux-arm64-{__version__}.tgz" in launched(project, arm).stdout
+    assert f"./vendor/sturdis-linux-arm64-{__version__}.tgz" in run_launcher(project, arm).stdout
     manifest = "node_modules/sturdis-linux-x64/package.json"
     result = project.run(f"sed -i 's/{__version__}/0.0.1/' {manifest}; {STURDIS} --version")
     assert "sturdis-linux-x64 has version 0.0.1" in result.stdout
 
 
-def launched(project, before):
+def run_launcher(project, before):
     """Run the launcher in a Node that a line of JavaScript has changed."""
     return project.run(f"node -e \"{before}; require('sturdis/sturdis.js')\"")
 
@@ -71,7 +71,7 @@ def test_each_part_has_its_licence(project):
         assert named or list(wheel.rglob("LICEN*")), wheel.name
 
 
-def in_a_script(example):
+def to_script_line(example):
     """Return an example's command; one that runs on does so until the script ends it."""
     if "background" not in example.words:
         return example.command
@@ -82,7 +82,7 @@ def in_a_script(example):
 
 def test_the_tutorial_runs(project):
     examples = documents.examples(documents.TUTORIAL)
-    script = "".join(f"{in_a_script(example)}\necho ===\n" for example in examples)
+    script = "".join(f"{to_script_line(example)}\necho ===\n" for example in examples)
     path = "PATH=$PATH:/project/node_modules/.bin"
     result = project.run(f"{path}\n{script}kill $(jobs -p)\n{NONE_LEFT}")
     *outputs, last = result.stdout.replace("./node_modules/.bin/sturdis", "sturdis").split("===\n")
@@ -114,7 +114,7 @@ def test_advice_runs_as_printed_and_users_text_stays(project):
     )
     _ok, report, *rest = result.stdout.splitlines()
     advice = "./node_modules/.bin/sturdis cli config set maxmemory-policy noeviction"
-    assert [advice] in [commands_in(finding["do"]) for finding in json.loads(report)["checks"]]
+    assert [advice] in [extract_commands(finding["do"]) for finding in json.loads(report)["checks"]]
     assert rest == ["run sturdis doctor", "OK", "maxmemory-policy", "noeviction"]
 
 
@@ -152,7 +152,7 @@ def test_tls_trusts_only_system_cas(project, tmp_path):
 )
 def test_unsupported_platform_gets_alternatives(project, processor, said):
     other = f"Object.defineProperty(process, 'arch', {{value: '{processor}'}})"
-    result = launched(project, other)
+    result = run_launcher(project, other)
     assert result.returncode == 2
     assert said in result.stdout
 

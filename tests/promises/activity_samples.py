@@ -67,8 +67,8 @@ FAIL_RETRY_AND_STALL = """
 
 def write(build):
     """Add the samples to the folder of `build`."""
-    _journal_of_flows(build)
-    _journal_of_losses(build)
+    _write_flow_journal(build)
+    _write_loss_journal(build)
     _watch_with_retries(build)
     _removal_record(build)
     _local_server_record(build)
@@ -89,7 +89,7 @@ def journal_fields(store):
     return {name for line in lines for name, value in line.items() if value}
 
 
-def _journal_of_flows(build):
+def _write_flow_journal(build):
     """Store one export, and then a flow, a job order and schedulers that only the journal has."""
     store = build.folder / "journaled-flows"
     expected_fields = {"children", "front", "keys", "schedulers", "superseded", "unscheduled"}
@@ -108,7 +108,7 @@ def _journal_of_flows(build):
     assert len([*store.glob("exports/*.json")]) == 1
 
 
-def _journal_of_losses(build):
+def _write_loss_journal(build):
     """Journal the obliterate of a busy queue and an eviction, with a rule for drained queues."""
     store = build.folder / "journaled-losses"
     rule = ("--expect", "nightly:drained=on-purpose")

@@ -24,7 +24,7 @@ def entries(command=group, path="sturdis", *, check=True):
     else:
         for args in _usages(command):
             entry = " ".join(("parses", path, *args))
-            if not check or not _refusal(entry):
+            if not check or not _get_parse_error(entry):
                 yield entry
 
 
@@ -40,18 +40,18 @@ def _usages(command):
         yield [*options, "TARGET", *args]
 
 
-def lost(promised):
+def find_broken_entries(promised):
     """Yield the promised entries that this build lacks."""
     present = set(entries(check=False))
     for entry in promised:
         if entry.startswith("parses "):
-            if refusal := _refusal(entry):
+            if refusal := _get_parse_error(entry):
                 yield f"{entry}: {refusal}"
         elif entry not in present:
             yield f"{entry}: gone"
 
 
-def _refusal(entry):
+def _get_parse_error(entry):
     """Return why a command line does not parse; empty if it does. No command is run."""
     from sturdis import errors  # noqa: PLC0415  71b5e86 had it elsewhere
 

@@ -8,7 +8,7 @@ import sys
 
 from tests.documents import ROOT
 from tests.promises import jobs
-from tests.support.compose_services import engine, project
+from tests.support.compose_services import engine, load_project
 
 SPEC = "access: {passwordSecret: env}\nengine: {image: 'redis:8.0.2'}\n"
 
@@ -27,7 +27,7 @@ def prepare(folder):
 @contextlib.contextmanager
 def running(build):
     """Run the stack on the volumes in `compose-volumes`; yield a caller of functions in `jobs`."""
-    model, engine_dir = project(build.folder / "compose"), build.folder / "engine"
+    model, engine_dir = load_project(build.folder / "compose"), build.folder / "engine"
     volumes = build.folder / "compose-volumes"
     with engine(engine_dir) as docker:
         if volumes.exists():

@@ -26,7 +26,7 @@ AN_HOUR_BEHIND = "import time\nreal = time.time_ns\ntime.time_ns = lambda: real(
 
 def write(build):
     """Add the samples to the folder of `build`."""
-    _export_of_bull(build)
+    _write_bull_export(build)
     _journal(build)
     _marked_exports(build)
     _archive_with_obliterate(build)
@@ -46,7 +46,7 @@ def _add(url, package, queue, *steps):
     )  # fmt: skip
 
 
-def _export_of_bull(build):
+def _write_bull_export(build):
     kinds = ("completed", "failed", "delayed", "waiting", "scheduler")
     with build.up("--ephemeral", *EMBEDDED) as variables:
         url = variables["REDIS_URL"]

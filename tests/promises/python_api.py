@@ -24,7 +24,7 @@ def entries(docs):
         yield _entry(name)
         if inspect.isclass(value := _resolve(name)):
             (node,) = ast.parse(inspect.getsource(value)).body
-            members = (f"{name}.{member}" for member in _defined(node.body))
+            members = (f"{name}.{member}" for member in _iter_public_names(node.body))
             yield from (_entry(member) for member in members if not _is_field(member))
     yield "sturdis:__version__"
 
@@ -37,7 +37,7 @@ def documented(page):
     return sorted(documented_names)
 
 
-def _defined(body):
+def _iter_public_names(body):
     for node in body:
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
@@ -96,10 +96,10 @@ def _signature(value):
 
 def _entry(name):
     parameters = _parameters(_resolve(name))
-    return name if parameters is None else f"{name}({', '.join(_words(parameters))})"
+    return name if parameters is None else f"{name}({', '.join(_format_parameters(parameters))})"
 
 
-def _words(parameters):
+def _format_parameters(parameters):
     tokens = []
     for param in parameters:
         if param.kind is Parameter.KEYWORD_ONLY and not any(word[0] == "*" for word in tokens):
@@ -109,7 +109,7 @@ def _words(parameters):
     return tokens
 
 
-def lost(promised):
+def find_broken_entries(promised):
     """Yield the promised entries that this build lacks, or that cannot be called as before."""
     for entry in promised:
         name, is_callable, listed = entry.removesuffix(")").partition("(")
@@ -123,7 +123,7 @@ def lost(promised):
         if not callable(value):
             yield f"{entry}: no longer callable"
             continue
-        now = _words(_signature(value))
+        now = _format_parameters(_signature(value))
         if problem := incompatibility(listed.split(", ") if listed else [], now):
             yield f"{entry}: {problem}"
 

@@ -25,7 +25,7 @@ def write(release, name, about, entries):
     (FOLDER / release / f"{name}.txt").write_text("".join(f"{line}\n" for line in lines))
 
 
-def broken(promise, release, problems):
+def format_failure(promise, release, problems):
     """Return the message of a failed test."""
     listed = "".join(f"\n  {problem}" for problem in problems)
     return f"{promise.format(release)} (docs/upgrading.md#two-promises):{listed}"

@@ -63,36 +63,36 @@ class Change(NamedTuple):
         return f"{self.format} {self.path}: was {before}; is {now}"
 
 
-def of_type(annotation, path=""):
+def describe_type(annotation, path=""):
     """Yield `PATH FACT` for everything that a value of this type can hold as JSON."""
-    return _of_type(inspect.type_info(annotation), path, ())
+    return _describe_type(inspect.type_info(annotation), path, ())
 
 
-def _of_type(info, path, enclosing):
+def _describe_type(info, path, enclosing):
     label = path or "."
     if isinstance(info, inspect.Metadata):
-        yield from _of_type(info.type, path, enclosing)
+        yield from _describe_type(info.type, path, enclosing)
     elif isinstance(info, inspect.UnionType):
         for member in info.types:
-            yield from _of_type(member, path, enclosing)
+            yield from _describe_type(member, path, enclosing)
     elif isinstance(info, _RECORDS):
-        yield from _of_record(info, path, enclosing)
+        yield from _describe_record(info, path, enclosing)
     elif isinstance(info, _ARRAYS):
         yield f"{label} array"
-        yield from _of_type(info.item_type, f"{path}[]", enclosing)
+        yield from _describe_type(info.item_type, f"{path}[]", enclosing)
     elif isinstance(info, inspect.TupleType):
         yield f"{label} array"
         for index, item in enumerate(info.item_types):
-            yield from _of_type(item, f"{path}[{index}]", enclosing)
+            yield from _describe_type(item, f"{path}[{index}]", enclosing)
     elif isinstance(info, inspect.DictType):
         yield f"{label} map"
-        yield from _of_type(info.key_type, f"{path}{{key}}", enclosing)
-        yield from _of_type(info.value_type, f"{path}{{}}", enclosing)
+        yield from _describe_type(info.key_type, f"{path}{{key}}", enclosing)
+        yield from _describe_type(info.value_type, f"{path}{{}}", enclosing)
     else:
-        yield from (f"{label} {fact}" for fact in _of_scalar(info))
+        yield from (f"{label} {fact}" for fact in _describe_scalar(info))
 
 
-def _of_scalar(info):
+def _describe_scalar(info):
     if isinstance(info, inspect.LiteralType):
         return [f"value {json.dumps(value)}" for value in info.values]
     if isinstance(info, inspect.EnumType):
@@ -102,7 +102,7 @@ def _of_scalar(info):
     return [_SCALARS[type(info)]]
 
 
-def _of_record(info, path, enclosing):
+def _describe_record(info, path, enclosing):
     if tag := getattr(info, "tag", None):
         path = f"{path}<{info.tag_field}={tag}>".replace(" ", "_")
     label = path or "."
@@ -124,7 +124,7 @@ def _of_record(info, path, enclosing):
         elif omits_defaults and _is_scalar(field.default):
             # The value is left out of the data, so a new default changes what that data means.
             yield f"{inner} default {msgspec.json.encode(field.default).decode()}"
-        yield from _of_type(field.type, inner, (*enclosing, info.cls))
+        yield from _describe_type(field.type, inner, (*enclosing, info.cls))
 
 
 def _is_scalar(default):

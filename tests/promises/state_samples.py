@@ -9,7 +9,7 @@ import shutil
 import pytest
 
 from sturdis.access.local import binary_records
-from sturdis.data.copy.server import hold_note
+from sturdis.data.copy.server import lock_state_file
 from sturdis.data.migrate import services
 from sturdis.model.manifests import SERVICE, Ref
 
@@ -17,7 +17,7 @@ RUN_ID = "0123456789" * 4
 
 SERVER_BINARY = "/opt/zoë's tools/redis-server"
 
-ROUTING = services.Former({"app": "redis"}, [{"name": "redis", "port": 6379}])
+ROUTING = services.ServiceRouting({"app": "redis"}, [{"name": "redis", "port": 6379}])
 
 
 def write(build):
@@ -25,13 +25,13 @@ def write(build):
     state = build.folder / "temporary-state"
     with pytest.MonkeyPatch.context() as environment:
         environment.setenv("XDG_STATE_HOME", str(state))
-        with hold_note(RUN_ID, "yes", name="the server") as note:
+        with lock_state_file(RUN_ID, "yes", name="the server") as note:
             shutil.copy(note.path, build.folder / "copy-note.json")
-        binary_records.remember(build.folder, SERVER_BINARY)
+        binary_records.save_last_binary(build.folder, SERVER_BINARY)
     (entry,) = state.glob("sturdis/servers/*")
     shutil.copy(entry, build.folder / "server-binary.json")
     shutil.rmtree(state)
 
     pod = {"metadata": {"name": "redis-0"}}
-    service = services.keeper(Ref(SERVICE, "redis", "jobs"), ROUTING, pod, 6379)
+    service = services.build_temp_service(Ref(SERVICE, "redis", "jobs"), ROUTING, pod, 6379)
     (build.folder / "migration-service.json").write_text(json.dumps(service))

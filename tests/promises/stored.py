@@ -7,19 +7,19 @@ from contextlib import closing
 import pytest
 
 from sturdis.data.archive.exports.journal import segments
-from sturdis.data.archive.exports.records import Record
+from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.lease import ArchiverRecord
 from sturdis.data.archive.stores.folder_store import FolderStore
-from sturdis.health.watch.history import History
-from sturdis.health.watch.observe.observer import Stored
-from sturdis.health.watch.state import State
+from sturdis.health.watch.history import HistoryDatabase
+from sturdis.health.watch.observe.observer import ActivityFile
+from sturdis.health.watch.state import WatchState
 from sturdis.model import formats
 from tests.promises import frozen, jobs, releases
 from tests.promises.journal_samples import json_lines
-from tests.promises.today import Today
+from tests.promises.today import CurrentBuild
 
 
-class Samples(Today):
+class Samples(CurrentBuild):
     """Today's build, in a copy of the samples of a release."""
 
     def __init__(self, release, folder):
@@ -37,12 +37,16 @@ class Samples(Today):
             self.fail(*problems)
 
     def fail(self, *problems):
-        pytest.fail(releases.broken(releases.STORED_DATA, self.release, problems), pytrace=False)
+        pytest.fail(
+            releases.format_failure(releases.STORED_DATA, self.release, problems), pytrace=False
+        )
 
     def hold_fields(self, written, decoded, name):
         """Compare the JSON that the release wrote with what this build has decoded from it."""
         texts = json.dumps(written), formats.encode(decoded)
-        self.hold(missing(*(json.loads(text, object_hook=_sort_sets) for text in texts), name))
+        self.hold(
+            find_differences(*(json.loads(text, object_hook=_sort_sets) for text in texts), name)
+        )
 
     def hold_file(self, path, record_type):
         """Check that every field of a JSON file is read."""
@@ -53,32 +57,34 @@ class Samples(Today):
         """Check that every field of a backup in export mode is read."""
         folder = self.folder / name
         store = FolderStore(folder)
-        segment_names = segments.stored_since(store, 0)
+        segment_names = segments.list_since(store, 0)
         assert len(segment_names) == len([*folder.glob("journal/*")]) > 0
         for segment in segments.read(store, segment_names):
             written = json_lines(folder / segment.name)
             self.hold_fields(written, [segment.header, *segment.blocks], segment.name)
         for path in folder.glob("exports/*.json"):
-            self.hold_file(path, Record)
+            self.hold_file(path, ExportRecord)
         (lease,) = json_lines(folder / "archiver.json.zst")
         self.hold_fields(lease, formats.decode(formats.encode(lease), ArchiverRecord), "archiver")
 
     def hold_watch_state(self, name):
         """Check that every field in a state directory of `watch` is read. Return its notices."""
         folder = self.folder / name
-        self.hold_file(folder / "state.json", State)
-        self.hold_file(folder / "activity.json", Stored)
+        self.hold_file(folder / "state.json", WatchState)
+        self.hold_file(folder / "activity.json", ActivityFile)
         with closing(sqlite3.connect(folder / "history.db")) as history:
             rows = history.execute("SELECT notice FROM notices ORDER BY rowid").fetchall()
         written = [json.loads(notice) for (notice,) in rows]
-        self.hold_fields(written, History(folder / "history.db", 60).notices(), "history.db")
+        self.hold_fields(
+            written, HistoryDatabase(folder / "history.db", 60).notices(), "history.db"
+        )
         return written
 
     def hold_contents(self, name, *options):
         """Start a server, and compare all that it holds with `expected/NAME.json`."""
         with self.up(*options) as variables:
             actual = jobs.contents(jobs.master_url(variables))
-        self.hold(missing(self.expected(name), actual, name))
+        self.hold(find_differences(self.expected(name), actual, name))
         self.hold(f"{name} has gained {key}" for key in actual.keys() - self.expected(name).keys())
 
 
@@ -90,22 +96,22 @@ def _sort_sets(fields):
     return fields
 
 
-def missing(expected, found, path):
+def find_differences(expected, found, path):
     """Yield the values that differ; an object may have gained fields."""
     if isinstance(expected, dict) and isinstance(found, dict):
         for key, value in expected.items():
             if key in found:
-                yield from missing(value, found[key], f"{path}.{key}")
+                yield from find_differences(value, found[key], f"{path}.{key}")
             else:
                 yield f"{path}.{key} is gone"
     elif isinstance(expected, list) and isinstance(found, list) and len(expected) == len(found):
         for index, pair in enumerate(zip(expected, found, strict=True)):
-            yield from missing(*pair, f"{path}[{index}]")
+            yield from find_differences(*pair, f"{path}[{index}]")
     elif expected != found:
         yield f"{path} was {expected!r}, and is {found!r}"
 
 
-def having(path):
+def for_releases_with(path):
     """Run a test for each release whose list of samples has `path`.
 
     `make test` checks the newest release, and `make test-all` checks the others too.
@@ -119,7 +125,7 @@ def having(path):
     return pytest.mark.parametrize("stored", cases, indirect=True)
 
 
-def of_jobs(contents, name=jobs.QUEUE):
+def filter_job_keys(contents, name=jobs.QUEUE):
     """Return the keys of the queue that hold jobs, without its bookkeeping."""
     queue = f"bull:{name}:"
     bookkeeping = tuple(

@@ -29,24 +29,29 @@ class Format(NamedTuple):
         return {f".{part}": resolve(name) for part, name in self.types.items()}
 
 
-FIRST = "model.formats:FIRST"
+FIRST = "model.formats:FIRST_VERSION"
 
 FORMATS = {
     # Backups in both modes
     "backup-marker": Format(
         "data.archive.segments data.archive.stores.key_periods data.archive.stream.writer.archiver",
-        {"marker": "data.archive.layout:Marker", "keys": "data.archive.stores.key_periods:_Marker"},
-        version="data.archive.stores.key_periods:ENCRYPTED",
+        {
+            "marker": "data.archive.layout:ArchiveMarker",
+            "keys": "data.archive.stores.key_periods:_Marker",
+        },
+        version="data.archive.stores.key_periods:ENCRYPTED_FORMAT",
     ),
     "backup-lease": Format("data.archive.lease", "data.archive.lease:ArchiverRecord"),
     "backup-proof": Format(
-        "data.archive.segments", "data.archive.layout:Proof", "data.archive.layout:VERSION"
+        "data.archive.segments",
+        "data.archive.layout:RestoreTestResult",
+        "data.archive.layout:VERSION",
     ),
     "backup-restores": Format(
         "data.archive.restores model.auto_restore",
         {
             "auto": "model.auto_restore:AutoRestore",
-            "blocked": "data.archive.restores:_Blocked",
+            "blocked": "data.archive.restores:_StuckItemsRecord",
             "timeline": "data.archive.restores:Timeline",
         },
         FIRST,
@@ -57,33 +62,36 @@ FORMATS = {
         " data.archive.stream.writer.session data.archive.stream.writer.stamps"
         " data.archive.stream.writer.succession data.restore.snapshot",
         {
-            "segment": "data.archive.layout:SegmentHead",
+            "segment": "data.archive.layout:StreamSegmentHeader",
             "snapshot": "data.archive.layout:SnapshotRecord",
         },
         version="data.archive.layout:VERSION",
         written=written_shapes.stream_object_names,
     ),
-    "backup-damage": Format("data.archive.stream.damage", "data.archive.stream.damage:Damage"),
+    "backup-damage": Format(
+        "data.archive.stream.damage", "data.archive.stream.damage:DamageRecord"
+    ),
     "backup-lost-jobs": Format(
         "data.archive.stream.loss.review",
-        "data.archive.stream.loss.review:Review",
-        version="data.archive.stream.loss.review:WITH_DELETIONS",
+        "data.archive.stream.loss.review:LossReview",
+        version="data.archive.stream.loss.review:DELETIONS_FORMAT_VERSION",
     ),
     "backup-accident-index": Format(
-        "data.archive.stream.loss.deletion_index", "data.archive.stream.loss.deletion_index:Part"
+        "data.archive.stream.loss.deletion_index",
+        "data.archive.stream.loss.deletion_index:IndexPart",
     ),
     # Backups in export mode
     "backup-exports": Format(
         "data.archive.exports.inventory data.archive.exports.ledger.bulk_deletions"
         " data.archive.exports.records data.archive.exports.storage",
-        "data.archive.exports.records:Record",
+        "data.archive.exports.records:ExportRecord",
         written=written_shapes.export_object_names,
     ),
     "journal": Format(
         "data.archive.exports.journal.segments",
         {
-            "header": "data.archive.exports.journal.segments:Header",
-            "block": "data.archive.exports.journal.segments:Block",
+            "header": "data.archive.exports.journal.segments:SegmentHeader",
+            "block": "data.archive.exports.journal.segments:JournalBlock",
         },
         version="data.archive.exports.journal.segments:VERSION",
         written=written_shapes.journal_object_names,
@@ -92,29 +100,29 @@ FORMATS = {
     "export-file": Format(
         "access.bullmq.export_format queues.undo_file",
         {
-            "header": "access.bullmq.export_format:Header",
-            "end": "access.bullmq.export_format:End",
+            "header": "access.bullmq.export_format:ExportHeader",
+            "end": "access.bullmq.export_format:ExportFooter",
             "queue": "access.bullmq.export_format:QueueLine",
             "scheduler": "access.bullmq.export_format:SchedulerLine",
             "key": "access.bullmq.export_format:KeyLine",
             "job": "access.bullmq.export_format:JobLine",
-            "kept": "access.bullmq.export_format:KeptLine",
+            "kept": "access.bullmq.export_format:UnchangedJobsLine",
             "fix": "access.bullmq.export_format:FixLine",
         },
-        version="access.bullmq.export_format:WHOLE_FORMAT",
+        version="access.bullmq.export_format:FULL_EXPORT_FORMAT",
         written=written_shapes.export_lines,
     ),
     "pause-note": Format(
-        "model.bullmq.queues access.bullmq.pausing", "model.bullmq.queues:Pause", FIRST
+        "model.bullmq.queues access.bullmq.pausing", "model.bullmq.queues:PauseRecord", FIRST
     ),
     "removal-record": Format("access.bullmq.history", written=written_shapes.removal_record),
     "queues.log": Format("queues.log", written=written_shapes.queue_log),
     "new-ids": Format("queues.restore", written=written_shapes.new_ids),
     # watch
     "activity.json": Format(
-        "health.watch.observe.observer", "health.watch.observe.observer:Stored"
+        "health.watch.observe.observer", "health.watch.observe.observer:ActivityFile"
     ),
-    "state.json": Format("health.watch.state", "health.watch.state:State"),
+    "state.json": Format("health.watch.state", "health.watch.state:WatchState"),
     "silence.json": Format("health.watch.notify.silence", "health.watch.notify.silence:_Silence"),
     "history.db": Format(
         "health.watch.history",
@@ -126,29 +134,37 @@ FORMATS = {
         "data.shared.copy_folder access.local.data_folder model.servers",
         "model.servers:ServerRecord",
     ),
-    "sturdis.lock": Format("access.local.data_folder", "access.local.data_folder:Holder"),
-    "sentinel.json": Format("deploy.up.sentinel.layout", "deploy.up.sentinel.layout:Parts"),
+    "sturdis.lock": Format("access.local.data_folder", "access.local.data_folder:LockHolder"),
+    "sentinel.json": Format("deploy.up.sentinel.layout", "deploy.up.sentinel.layout:GroupLayout"),
     "replication-stamp": Format("model.aof.stamp", written=written_shapes.replication_stamp),
-    "repair-marker": Format("data.repair.folder data.repair.markers", "data.repair.markers:Marker"),
-    "copy-note": Format("data.copy.server", "data.copy.server:_StoredNote"),
-    "local-server": Format("access.local.server_registry model.target", "model.target:RunningUp"),
+    "repair-marker": Format(
+        "data.repair.folder data.repair.markers", "data.repair.markers:RepairMarker"
+    ),
+    "copy-note": Format("data.copy.server", "data.copy.server:_StoredCopyState"),
+    "local-server": Format(
+        "access.local.server_registry model.target", "model.target:RunningLocalServer"
+    ),
     "known-backup": Format("access.local.archives", "access.local.archives:KnownArchive"),
     "server-binary": Format("access.local.binary_records", "access.local.binary_records:_Entry"),
     # Drills
     "drill-scenario": Format("model.spec.document", "drill.scenario:Scenario", FIRST),
     "drill-run": Format("drill.report drill.store", "drill.report:StoredRun"),
-    "drill-survey": Format("drill.store", "drill.events:Survey"),
+    "drill-survey": Format("drill.store", "drill.events:JobScan"),
     "drill-events": Format("drill.events drill.load.log", "drill.events:Event", FIRST),
-    "drill-undo": Format("drill.journal drill.undo", "drill.undo:Entry", FIRST),
+    "drill-undo": Format("drill.journal drill.undo", "drill.undo:UndoJournalEntry", FIRST),
     # Deployments and migrations
     "sturdis.yaml": Format("model.spec.document model.spec.environments", "model.spec:Spec", FIRST),
     "rendered.sha256": Format(
         "deploy.gitops.run deploy.gitops.tree", written=written_shapes.tree_checksums
     ),
     "helm-record": Format(
-        "deploy.gitops.chart access.kubernetes.helm", "access.kubernetes.helm:Installed", FIRST
+        "deploy.gitops.chart access.kubernetes.helm",
+        "access.kubernetes.helm:ReleaseOverrides",
+        FIRST,
     ),
-    "migration-marker": Format("data.migrate.plan data.migrate.server", "data.migrate.plan:Note"),
+    "migration-marker": Format(
+        "data.migrate.plan data.migrate.server", "data.migrate.plan:MigrationMarker"
+    ),
     "migration-service": Format("data.migrate.services", written=written_shapes.former_service),
 }
 
@@ -194,7 +210,7 @@ def entries(build):
 def _shape(stored, written):
     types = stored.types_by_path()
     for path, annotation in types.items():
-        yield from shapes.of_type(annotation, path)
+        yield from shapes.describe_type(annotation, path)
     if stored.written:
         yield from stored.written(written)
     if stored.version:

@@ -18,13 +18,17 @@ import pytest
 
 from sturdis import api, former
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stream.writer.maintenance import Outcome, Policy, Round
+from sturdis.data.archive.stream.writer.maintenance import (
+    MaintenancePolicy,
+    MaintenanceRequest,
+    MaintenanceResult,
+)
 from sturdis.model.address import Address
 from tests.documents import ROOT
 from tests.promises import python_api, releases
 from tests.support.archives import archiving, wait_until_stored
 from tests.support.servers import LOOPBACK, start_server
-from tests.support.watching import waiting
+from tests.support.watching import build_waiting_queue
 
 DOCUMENTED = sorted({
     match.groups()
@@ -39,7 +43,7 @@ def api_name(name):
     return "parse_address" if name == "parse" else name
 
 
-def python(*arguments, **options):
+def run_python(*arguments, **options):
     command = [sys.executable, "-W", "error", *arguments]
     return subprocess.run(command, capture_output=True, check=False, **options)
 
@@ -67,7 +71,7 @@ def test_former_documented_paths_give_the_same_objects_without_a_warning():
     ],
 )
 def test_every_form_of_import_works_without_a_warning(program):
-    assert python("-c", program).stderr == b""
+    assert run_python("-c", program).stderr == b""
 
 
 def test_every_moved_module_leads_to_a_file():
@@ -88,7 +92,7 @@ def test_a_directory_that_git_pull_left_behind_hides_nothing(tmp_path):
     shutil.copytree(ROOT / "src/sturdis", tmp_path / "sturdis", ignore=without_caches)
     (tmp_path / "sturdis/spec/__pycache__").mkdir(parents=True)
     program = "import inspect; from sturdis.spec import Spec; print(inspect.getfile(Spec))"
-    result = python("-W", "ignore", "-c", program, cwd=tmp_path, text=True)
+    result = run_python("-W", "ignore", "-c", program, cwd=tmp_path, text=True)
     assert result.stdout == f"{tmp_path}/sturdis/model/spec/__init__.py\n", result.stderr
 
 
@@ -101,13 +105,15 @@ def test_a_backup_process_of_0_4_0_can_start_its_maintenance(tmp_path):
         start_server(tmp_path / "data", "--repl-diskless-sync-delay", "0") as server,
         archiving(server, store),
     ):
-        server.call_all(waiting("mails", 5))
+        server.call_all(build_waiting_queue("mails", 5))
         wait_until_stored(server)
-        request = Round(str(store), Address(LOOPBACK, server.port), Policy(), is_proof_only=True)
+        request = MaintenanceRequest(
+            str(store), Address(LOOPBACK, server.port), MaintenancePolicy(), is_proof_only=True
+        )
         sent = re.sub(rb"sturdis\.(data|model)\.", b"sturdis.", pickle.dumps(request, protocol=3))
-        result = python("-P", "-m", "sturdis.restore.maintenance", input=sent)
+        result = run_python("-P", "-m", "sturdis.restore.maintenance", input=sent)
     assert result.stderr == b""
-    outcome = msgspec.json.decode(result.stdout, type=Outcome)
+    outcome = msgspec.json.decode(result.stdout, type=MaintenanceResult)
     assert outcome.failed is None
     assert not outcome.proven.proof.differences
 
@@ -115,7 +121,7 @@ def test_a_backup_process_of_0_4_0_can_start_its_maintenance(tmp_path):
 @pytest.mark.slow
 def test_old_and_new_paths_have_the_same_types_in_the_wheel(tmp_path):
     build = "import sys, build_backend; build_backend.build_wheel(sys.argv[1])"
-    python("-B", "-c", build, tmp_path, cwd=ROOT, env=os.environ | {"PYTHONPATH": "scripts"})
+    run_python("-B", "-c", build, tmp_path, cwd=ROOT, env=os.environ | {"PYTHONPATH": "scripts"})
     venv.create(tmp_path / "venv", symlinks=True)
     (backup_env,) = tmp_path.glob("venv/lib/*/site-packages")
     with zipfile.ZipFile(*tmp_path.glob("*.whl")) as wheel:
@@ -130,7 +136,7 @@ def test_old_and_new_paths_have_the_same_types_in_the_wheel(tmp_path):
         lines += [f"reveal_type({name})", f"reveal_type(api.{api_name(name)})"]
     (tmp_path / "program.py").write_text("\n".join(lines))
     mypy = ("-W", "ignore", "-m", "mypy", "--strict", "--python-executable", "venv/bin/python")
-    printed = python(*mypy, "program.py", cwd=tmp_path, text=True).stdout
+    printed = run_python(*mypy, "program.py", cwd=tmp_path, text=True).stdout
 
     assert re.findall(r"error: (.*?)  \[", printed) == ['Module has no attribute "fly"']
     types = re.findall(r'Revealed type is "(.*)"', printed)

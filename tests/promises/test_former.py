@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from sturdis import former, wiring
-from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.errors import UsageError
 from sturdis.model import address
 from sturdis.model.bullmq import events
@@ -20,20 +20,20 @@ from sturdis.model.report import Verdict
 from sturdis.model.spec import Spec
 from tests.promises import python_api, releases
 from tests.promises.build import EMBEDDED
-from tests.promises.today import Today
+from tests.promises.today import CurrentBuild
 from tests.support.journals import node_application
 
 quiet = pytest.mark.filterwarnings(r"ignore:sturdis\.\S+ is deprecated:DeprecationWarning")
 
 
-def old(name):
+def resolve_old_name(name):
     return pkgutil.resolve_name(f"sturdis.{name}")
 
 
 @pytest.mark.slow
 def test_the_example_of_71b5e86_runs_unchanged(tmp_path):
     example = releases.FOLDER / "71b5e86/programs/kill9.py"
-    result = Today(tmp_path).run(
+    result = CurrentBuild(tmp_path).run(
         "up", "--ephemeral", *EMBEDDED, "--drills", "--", sys.executable, example
     )
     assert " processed, 0 lost\n" in result.stdout
@@ -65,7 +65,7 @@ def test_moved_names_resolve_and_warn():
 
 
 def test_functions_and_classes_of_0_2_0_are_kept_or_listed():
-    lost = python_api.lost(releases.read("0.2.0", "python-internal"))
+    lost = python_api.find_broken_entries(releases.read("0.2.0", "python-internal"))
     listed = releases.read("0.2.0", "python-not-kept")
     assert sorted(re.sub(r"\(.*\)", "", line) for line in lost) == sorted(listed)
 
@@ -78,23 +78,23 @@ def test_former_modules_support_star_import():
 
 def test_the_warning_names_the_new_place():
     with pytest.warns(DeprecationWarning, match=r"use sturdis\.errors\.SturdisError$"):
-        old("core.errors:SturdisError")
+        resolve_old_name("core.errors:SturdisError")
 
 
 def test_unknown_names_are_not_found():
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module("sturdis.core.wings")
     with pytest.raises(AttributeError, match="has no attribute 'fly'"):
-        old("core.errors:fly")
+        resolve_old_name("core.errors:fly")
 
 
 @quiet
 def test_a_server_is_reached_with_the_former_request(tmp_path):
     Path(tmp_path, "password").write_text("sample-password")
     options = ("--ephemeral", *EMBEDDED, "--password-file", "password")
-    with Today(tmp_path).up(*options) as variables:
+    with CurrentBuild(tmp_path).up(*options) as variables:
         address = f"redis://{variables['REDIS_URL'].rpartition('@')[2]}"
-        request = old("core.aim:TargetRequest")(address, "sample-password", "password")
+        request = resolve_old_name("core.aim:TargetRequest")(address, "sample-password", "password")
         assert request.commands.password_file == "password"
         wiring.call(["set", "key", "value"], request)
         assert wiring.call(["strlen", "key"], request) == 5
@@ -106,7 +106,7 @@ def test_a_server_is_reached_with_the_former_request(tmp_path):
 def test_a_spec_is_read_rendered_and_sized(tmp_path):
     file = tmp_path / "app.yaml"
     file.write_text("name: jobs\ngitops: {repoURL: 'https://git.example/app.git'}\n")
-    assert isinstance(wiring.load_spec(file), old("core.spec:Spec"))
+    assert isinstance(wiring.load_spec(file), resolve_old_name("core.spec:Spec"))
     wiring.render(tmp_path, spec_file=file, agree=lambda _plan: None)
     sized = wiring.sized(file)
     assert (sized.name, sized.claim) == ("jobs", "data-jobs-0")
@@ -117,8 +117,8 @@ def test_a_spec_is_read_rendered_and_sized(tmp_path):
 @quiet
 def test_the_hashes_of_0_3_0_are_the_same():
     """A pager resolves an incident only under the key with which it was opened."""
-    assert old("watch.notices:digest")("abc") == "ba7816bf8f01cfea414140de5dae2223"
-    key = old("watch.incidents:key")("redis://cache:6379", "jobs", "bull:mails 5")
+    assert resolve_old_name("watch.notices:digest")("abc") == "ba7816bf8f01cfea414140de5dae2223"
+    key = resolve_old_name("watch.incidents:key")("redis://cache:6379", "jobs", "bull:mails 5")
     assert key == "b6178d4403c35b59c3c2c2c3ea8dbccb"
 
 
@@ -127,7 +127,7 @@ def test_the_hashes_of_0_3_0_are_the_same():
 @pytest.mark.tier("node")
 def test_new_jobs_and_the_newest_events_are_read_as_in_0_3_0(tmp_path):
     queue = Queue("bull", "mails")
-    with Today(tmp_path).up("--ephemeral", *EMBEDDED) as variables:
+    with CurrentBuild(tmp_path).up("--ephemeral", *EMBEDDED) as variables:
         server = address.parse(variables["REDIS_URL"])
         with node_application(server.port) as application:
             application(
@@ -135,10 +135,12 @@ def test_new_jobs_and_the_newest_events_are_read_as_in_0_3_0(tmp_path):
                 " children: [{ name: 'child', queueName: 'mails', opts: { jobId: 'child' } }] });"
                 "await add('mails', { jobId: 'single', deduplication: { id: 'once' } });"
             )
-        with Link(server) as conn:
+        with RedisConnection(server) as conn:
             ids = [b"parent", b"child", b"single", b"missing"]
-            jobs = old("jobs.reader:read_new")(conn, queue, ids, {b"parent"})
-            (reply,) = ask(conn, [old("redis.events:ask_newest")(queue, 2)])
+            jobs = resolve_old_name("jobs.reader:read_new")(conn, queue, ids, {b"parent"})
+            (reply,) = execute_pipeline(
+                conn, [resolve_old_name("redis.events:ask_newest")(queue, 2)]
+            )
     assert {job_id: (job.fields["name"], job.parts) for job_id, job in jobs.items()} == {
         b"parent": ("parent", {"dependencies": ["bull:mails:child"]}),
         b"child": ("child", {}),
@@ -166,9 +168,9 @@ class Listener:
 
 @quiet
 def test_drills_are_listed_run_and_reported_with_the_former_request():
-    choices = old("core.drill.stored:Choices")(server="embedded")
+    choices = resolve_old_name("core.drill.stored:Choices")(server="embedded")
     drill = str(Path(__file__).with_name("drill.yaml"))
-    request = old("core.drill.asking:DrillRequest")(choices, (drill,), seed=7)
+    request = resolve_old_name("core.drill.asking:DrillRequest")(choices, (drill,), seed=7)
     assert [(entry.scenario.name, entry.lacking) for entry in wiring.list_drills(request)] == [
         ("sample", ())
     ]
@@ -182,7 +184,9 @@ def test_drills_are_listed_run_and_reported_with_the_former_request():
 
 @quiet
 def test_drill_targets_only_the_requested_deployment():
-    cluster = old("core.cluster_aim:ClusterRequest")("some-context")
-    request = old("core.drill.asking:DrillRequest")(cluster=cluster, spec=Spec(name="other"))
+    cluster = resolve_old_name("core.cluster_aim:ClusterRequest")("some-context")
+    request = resolve_old_name("core.drill.asking:DrillRequest")(
+        cluster=cluster, spec=Spec(name="other")
+    )
     with pytest.raises(UsageError, match="the file of its spec"):
         wiring.list_drills(request)

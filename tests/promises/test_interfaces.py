@@ -7,19 +7,19 @@ import pytest
 from sturdis.health.doctor.diagnosis import FORMER_IDS
 from tests.documents import ROOT
 from tests.promises import command_line, names, python_api, releases, tour
-from tests.promises.today import Today
+from tests.promises.today import CurrentBuild
 
 each_release = pytest.mark.parametrize("release", releases.RELEASES)
 
 
-def hold(release, lost):
+def assert_nothing_lost(release, lost):
     if lost := list(lost):
-        pytest.fail(releases.broken(releases.INTERFACES, release, lost), pytrace=False)
+        pytest.fail(releases.format_failure(releases.INTERFACES, release, lost), pytrace=False)
 
 
 @pytest.fixture(scope="module")
 def present_names(tmp_path_factory):
-    present = set(names.entries(Today(tmp_path_factory.mktemp("names")), ROOT / "docs"))
+    present = set(names.entries(CurrentBuild(tmp_path_factory.mktemp("names")), ROOT / "docs"))
     renamed = (
         old for new, olds in FORMER_IDS.items() if f"doctor {new}" in present for old in olds
     )
@@ -28,7 +28,7 @@ def present_names(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def present_fields(tmp_path_factory):
-    return set(tour.entries(Today(tmp_path_factory.mktemp("tour"))))
+    return set(tour.entries(CurrentBuild(tmp_path_factory.mktemp("tour"))))
 
 
 def test_the_early_releases_are_recorded():
@@ -38,18 +38,24 @@ def test_the_early_releases_are_recorded():
 
 @each_release
 def test_every_command_line_still_parses(release):
-    hold(release, command_line.lost(releases.read(release, "commands")))
+    assert_nothing_lost(
+        release, command_line.find_broken_entries(releases.read(release, "commands"))
+    )
 
 
 @each_release
 def test_every_name_is_still_there(release, present_names):
     promised = releases.read(release, "names")
-    hold(release, (f"{entry}: gone" for entry in promised if entry not in present_names))
+    assert_nothing_lost(
+        release, (f"{entry}: gone" for entry in promised if entry not in present_names)
+    )
 
 
 @each_release
 def test_every_json_field_is_still_there(release, present_fields):
-    hold(release, tour.lost(releases.read(release, "json"), present_fields))
+    assert_nothing_lost(
+        release, tour.find_broken_entries(releases.read(release, "json"), present_fields)
+    )
 
 
 def test_json_has_standard_keys_for_server_and_queue(present_fields):
@@ -69,7 +75,7 @@ def test_doctor_names_the_former_ids_of_a_finding(present_fields):
 
 @each_release
 def test_every_python_name_can_be_used_as_before(release):
-    hold(release, python_api.lost(releases.read(release, "python")))
+    assert_nothing_lost(release, python_api.find_broken_entries(releases.read(release, "python")))
 
 
 def test_new_record_has_only_documented_names():
@@ -80,7 +86,7 @@ def test_new_record_has_only_documented_names():
         "sturdis.api:Verdict.FAIL",
     }  # fmt: skip
     assert {name.partition(":")[0] for name in names} == {"sturdis", "sturdis.api"}
-    assert not [*python_api.lost(recorded)]
+    assert not [*python_api.find_broken_entries(recorded)]
 
 
 def test_a_lost_verb_option_or_argument_is_noticed():
@@ -92,14 +98,16 @@ def test_a_lost_verb_option_or_argument_is_noticed():
         "parses sturdis status TARGET",
         "parses sturdis repair",
     ]
-    lost = command_line.lost([*gone, "option sturdis up --ephemeral", "parses sturdis repair DATA"])
+    lost = command_line.find_broken_entries(
+        [*gone, "option sturdis up --ephemeral", "parses sturdis repair DATA"]
+    )
     assert [line.partition(":")[0] for line in lost] == gone
 
 
 def test_a_lost_json_field_is_noticed():
     before = tour.fields("verb", {"a": 1, "b": [{"c": 1}], "d": None, "e": [1], "f": 1})
     now = tour.fields("verb", {"a": "1", "b": [{}], "d": 1, "e": [], "f": None, "g": 1})
-    assert list(tour.lost(before, now)) == [
+    assert list(tour.find_broken_entries(before, now)) == [
         "verb .a number: now string",
         "verb .b[].c number: gone",
     ]
@@ -107,7 +115,7 @@ def test_a_lost_json_field_is_noticed():
 
 def test_a_lost_python_name_is_noticed():
     gone = ["sturdis.wings:fly", "sturdis.errors:FLY", "sturdis.report:Verdict.FLY"]
-    assert list(python_api.lost(gone)) == [f"{entry}: gone" for entry in gone]
+    assert list(python_api.find_broken_entries(gone)) == [f"{entry}: gone" for entry in gone]
 
 
 @pytest.mark.parametrize(

@@ -9,12 +9,12 @@ import yaml
 from sturdis.deploy.apply import plan
 from sturdis.deploy.gitops import tree
 from sturdis.errors import FormatError
-from sturdis.model.manifests import ref_of
-from sturdis.model.render.narrowing import narrowing_warnings
+from sturdis.model.manifests import get_ref
+from sturdis.model.render.narrowing import get_stricter_policy_warnings
 from sturdis.model.spec import Access, Spec
 from tests.promises import releases
-from tests.promises.today import Today
-from tests.support.cluster_objects import running
+from tests.promises.today import CurrentBuild
+from tests.support.cluster_objects import make_running_facts
 
 ROOT = "apps/infrastructure/jobs"
 OLD = releases.FOLDER / "71b5e86/samples"
@@ -26,10 +26,10 @@ SPEC = Spec(name="jobs", namespace="queues", access=Access(network_policy=True))
 def build(tmp_path):
     shutil.copytree(OLD / "tree", tmp_path / "tree")
     shutil.copy(OLD / "spec.yaml", tmp_path)
-    return Today(tmp_path)
+    return CurrentBuild(tmp_path)
 
 
-def old_policy():
+def load_old_policy():
     return yaml.safe_load((OLD / "tree" / ROOT / "base/networkpolicy.yaml").read_text())
 
 
@@ -63,17 +63,17 @@ def test_a_policy_of_one_environment_is_noticed(build):
 
 
 def test_apply_warns_of_an_old_policy_only():
-    facts, policy = running(SPEC), old_policy()
+    facts, policy = make_running_facts(SPEC), load_old_policy()
     assert list(plan.policy_warnings(SPEC, facts)) == []
     clients, metrics = plan.policy_warnings(
-        SPEC, replace(facts, live={**facts.live, ref_of(policy): policy})
+        SPEC, replace(facts, live={**facts.live, get_ref(policy): policy})
     )
     assert "access.clientNamespaces" in clients
     assert "metrics" in metrics
 
 
 def test_removed_policy_blocks_no_client():
-    assert list(narrowing_warnings(Spec(), old_policy())) == []
+    assert list(get_stricter_policy_warnings(Spec(), load_old_policy())) == []
 
 
 @pytest.mark.parametrize(
@@ -81,14 +81,19 @@ def test_removed_policy_blocks_no_client():
     ["", "[]", "spec: 1", "spec: {ingress: [1, {ports: [1]}, {from: 1, ports: [{port: redis}]}]}"],
 )
 def test_a_file_that_is_no_policy_gives_no_warning(text):
-    assert list(narrowing_warnings(SPEC, yaml.safe_load(text))) == []
+    assert list(get_stricter_policy_warnings(SPEC, yaml.safe_load(text))) == []
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [("--yes",), ("--check",), ("--helm", "--yes")])
 def test_a_newer_tree_is_refused_and_left_alone(build, options):
     build.run(*RENDER, *(["--helm"] if "--helm" in options else []))
-    sums = build.folder / "tree" / ("charts/jobs" if "--helm" in options else ROOT) / tree.SUMS
+    sums = (
+        build.folder
+        / "tree"
+        / ("charts/jobs" if "--helm" in options else ROOT)
+        / tree.CHECKSUM_FILENAME
+    )
     assert sums.read_text().startswith("# format: 1\n")
     sums.write_text(sums.read_text().replace("format: 1", "format: 2"))
     append(build.folder / "spec.yaml", "labels: {team: mail}\n")
@@ -108,7 +113,7 @@ def test_a_newer_tree_is_refused_and_left_alone(build, options):
 
 def test_unversioned_tree_is_current_and_gets_a_version_on_change(build):
     build.run(*RENDER)
-    sums = build.folder / "tree" / ROOT / tree.SUMS
+    sums = build.folder / "tree" / ROOT / tree.CHECKSUM_FILENAME
     sums.write_text(sums.read_text().removeprefix(tree.FORMAT_LINE))
     assert build.json(*RENDER, "--check")["changes"] == []
     append(build.folder / "spec.yaml", "labels: {team: mail}\n")

@@ -7,10 +7,10 @@ import msgspec
 import pytest
 import redis
 
-from sturdis.data.migrate.plan import Note
+from sturdis.data.migrate.plan import MigrationMarker
 from tests.promises import compose, frozen, jobs, releases, samples
 from tests.promises.build import EMBEDDED
-from tests.promises.stored import having, missing, of_jobs
+from tests.promises.stored import filter_job_keys, find_differences, for_releases_with
 from tests.support.servers import LOOPBACK, wait_until
 
 
@@ -22,7 +22,7 @@ def is_free(port):
     return True
 
 
-def files(folder):
+def read_files(folder):
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
@@ -30,10 +30,10 @@ def files(folder):
 def test_the_samples_are_what_the_release_wrote(release):
     listed = releases.read(release, "samples")
     if changed := list(frozen.differences(releases.FOLDER / release / "samples", listed)):
-        pytest.fail(releases.broken(releases.STORED_DATA, release, changed), pytrace=False)
+        pytest.fail(releases.format_failure(releases.STORED_DATA, release, changed), pytrace=False)
 
 
-@having("migrate-marker.json")
+@for_releases_with("migrate-marker.json")
 def test_a_sample_that_lost_a_field_is_noticed(stored):
     (stored.folder / "migrate-marker.json").write_text("{}")
     (stored.folder / "single/server.json").unlink()
@@ -43,13 +43,13 @@ def test_a_sample_that_lost_a_field_is_noticed(stored):
     ]
 
 
-@having("single")
+@for_releases_with("single")
 def test_a_data_folder_is_healthy_and_serves_all_its_keys(stored):
     stored.run("doctor", "--data", "single")
     stored.hold_contents("single", "--data", "single")
 
 
-@having("sentinel")
+@for_releases_with("sentinel")
 def test_a_sentinel_folder_serves_all_its_keys(stored):
     parts = json.loads((stored.folder / "sentinel/sentinel.json").read_text())
     ports = [*parts["servers"], *(sentinel["port"] for sentinel in parts["sentinels"])]
@@ -57,12 +57,12 @@ def test_a_sentinel_folder_serves_all_its_keys(stored):
     stored.hold_contents("sentinel", "--data", "sentinel", *samples.SENTINEL)
 
 
-@having("copy")
+@for_releases_with("copy")
 def test_a_copy_serves_all_its_keys(stored):
     stored.hold_contents("copy", "--data", "copy")
 
 
-@having("state/sturdis/queues.log")
+@for_releases_with("state/sturdis/queues.log")
 def test_a_paused_queue_keeps_its_note(stored):
     with stored.up("--data", "single", *EMBEDDED):
         details = stored.json("queues", "show", jobs.QUEUE)
@@ -70,57 +70,61 @@ def test_a_paused_queue_keeps_its_note(stored):
         stored.fail(f"the note of the pause is lost: {details}")
 
 
-@having("repaired")
+@for_releases_with("repaired")
 def test_a_repaired_folder_serves_all_its_keys(stored):
     stored.hold_contents("repaired", "--data", "repaired", *EMBEDDED)
 
 
-@having("repaired")
+@for_releases_with("repaired")
 def test_a_repair_is_undone(stored):
     (copy,) = stored.folder.glob("repaired.before-repair-*")
-    damaged = files(copy / "appendonlydir")
+    damaged = read_files(copy / "appendonlydir")
     undone = stored.json("repair", "repaired", "--undo", "--yes")
-    stored.hold(missing({"done": True}, undone, "undo"))
-    stored.hold(missing(damaged, files(stored.folder / "repaired/appendonlydir"), "appendonlydir"))
+    stored.hold(find_differences({"done": True}, undone, "undo"))
+    stored.hold(
+        find_differences(
+            damaged, read_files(stored.folder / "repaired/appendonlydir"), "appendonlydir"
+        )
+    )
 
 
-@having("state/sturdis/drills")
+@for_releases_with("state/sturdis/drills")
 def test_a_drill_run_is_reported_as_before(stored):
     expected = stored.expected("drill")
     del expected["folder"]
-    stored.hold(missing(expected, stored.json("drill", "report"), "report"))
+    stored.hold(find_differences(expected, stored.json("drill", "report"), "report"))
     stored.run("drill", "report", "--html", "report.html")
     assert "A killed server comes back" in (stored.folder / "report.html").read_text()
     assert stored.json("drill", "undo")["undone"] == []
 
 
-@having("export-failed.jsonl")
+@for_releases_with("export-failed.jsonl")
 def test_exported_jobs_are_restored_field_for_field(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         for export in sorted(stored.folder.glob("export-*.jsonl")):
             stored.run("queues", "restore", export, "--yes", "--release", "6")
         actual = jobs.contents(variables["REDIS_URL"])
-    stored.hold(missing(of_jobs(stored.expected("export")), actual, "export"))
+    stored.hold(find_differences(filter_job_keys(stored.expected("export")), actual, "export"))
 
 
-@having("whole.jsonl")
+@for_releases_with("whole.jsonl")
 def test_an_export_of_whole_queues_is_restored_field_for_field(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         stored.run("queues", "restore", "whole.jsonl", "--yes")
         actual = jobs.contents(variables["REDIS_URL"])
-    stored.hold(missing(of_jobs(stored.expected("whole")), actual, "whole"))
+    stored.hold(find_differences(filter_job_keys(stored.expected("whole")), actual, "whole"))
 
 
-@having("changed")
+@for_releases_with("changed")
 def test_a_repair_of_a_queue_is_undone(stored):
     with stored.up("--data", "changed", *EMBEDDED) as variables:
         stored.run("queues", "restore", "undo-repair.jsonl", "--yes", "--release", "6")
         actual = jobs.contents(variables["REDIS_URL"])
     dropped = f"bull:{jobs.QUEUE}:5"
-    stored.hold(missing({dropped: stored.expected("changed")[dropped]}, actual, "changed"))
+    stored.hold(find_differences({dropped: stored.expected("changed")[dropped]}, actual, "changed"))
 
 
-@having("undo-retry.jsonl")
+@for_releases_with("undo-retry.jsonl")
 def test_restores_undo_files_of_retry_and_promote(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         for task in ("retry", "promote"):
@@ -129,10 +133,12 @@ def test_restores_undo_files_of_retry_and_promote(stored):
             )
         actual = jobs.contents(variables["REDIS_URL"])
     keys = [f"bull:{jobs.QUEUE}:{name}" for name in ("2", "own-id", "4", "failed", "delayed")]
-    stored.hold(missing({key: stored.expected("changed")[key] for key in keys}, actual, "changed"))
+    stored.hold(
+        find_differences({key: stored.expected("changed")[key] for key in keys}, actual, "changed")
+    )
 
 
-@having("exports")
+@for_releases_with("exports")
 def test_a_store_of_periodic_exports_restores_its_queue(stored):
     stored.run("archive", "verify", "exports")
     with stored.up("--ephemeral", *EMBEDDED) as variables:
@@ -141,24 +147,24 @@ def test_a_store_of_periodic_exports_restores_its_queue(stored):
             "restore", "exports", "--queue", jobs.QUEUE, "--into", url, "--yes", "--no-pause"
         )
         actual = jobs.contents(url)
-    stored.hold(missing(of_jobs(stored.expected("exports")), actual, "exports"))
+    stored.hold(find_differences(filter_job_keys(stored.expected("exports")), actual, "exports"))
 
 
-@having("kept")
+@for_releases_with("kept")
 def test_a_kept_copy_serves_all_its_keys(stored):
     stored.hold_contents("kept", "--data", "kept", *EMBEDDED)
 
 
 @pytest.mark.tier("compose")
 @pytest.mark.tier("sandbox")
-@having("compose")
+@for_releases_with("compose")
 def test_a_compose_volume_serves_all_its_keys_under_the_new_file(stored):
     stored.run(*compose.RENDER)
     with compose.running(stored) as call:
-        stored.hold(missing(stored.expected("compose"), call("contents"), "compose"))
+        stored.hold(find_differences(stored.expected("compose"), call("contents"), "compose"))
 
 
-@having("archive")
+@for_releases_with("archive")
 def test_an_archive_restores_all_its_keys(stored):
     store = (stored.folder / "archive").as_uri()
     stored.run("archive", "verify", store)
@@ -167,14 +173,14 @@ def test_an_archive_restores_all_its_keys(stored):
         actual = jobs.contents(variables["REDIS_URL"])
     expected, counter = stored.expected("archive"), f"bull:{jobs.QUEUE}:id"
     assert int(actual[counter]) >= int(expected.pop(counter))  # raised, so that no id is reused
-    stored.hold(missing(expected, actual, "archive"))
+    stored.hold(find_differences(expected, actual, "archive"))
 
 
-@having("migrate-marker.json")
+@for_releases_with("migrate-marker.json")
 def test_the_marker_of_a_migration_is_respected(stored):
     marker = (stored.folder / "migrate-marker.json").read_text()
-    decoded = msgspec.to_builtins(msgspec.json.decode(marker, type=Note))
-    stored.hold(missing(json.loads(marker), decoded, "marker"))
+    decoded = msgspec.to_builtins(msgspec.json.decode(marker, type=MigrationMarker))
+    stored.hold(find_differences(json.loads(marker), decoded, "marker"))
     with stored.up("--ephemeral", *EMBEDDED) as old, stored.up("--ephemeral", *EMBEDDED) as new:
         with redis.Redis.from_url(old["REDIS_URL"]) as client:
             client.set("sturdis:migrate", marker)
@@ -184,12 +190,16 @@ def test_the_marker_of_a_migration_is_respected(stored):
         stored.fail(f"migrate overlooks the unfinished migration: {refusal}")
 
 
-@having("spec.yaml")
+@for_releases_with("spec.yaml")
 def test_old_spec_keeps_its_meaning(stored):
     expected = stored.expected("spec")
-    stored.hold(missing(expected, stored.json("spec", "show", "--spec", "shown.yaml"), "shown"))
+    stored.hold(
+        find_differences(expected, stored.json("spec", "show", "--spec", "shown.yaml"), "shown")
+    )
     del expected["monitoring"]["exporter"]["image"]  # a default that follows security fixes
-    stored.hold(missing(expected, stored.json("spec", "show", "--spec", "spec.yaml"), "spec"))
+    stored.hold(
+        find_differences(expected, stored.json("spec", "show", "--spec", "spec.yaml"), "spec")
+    )
 
 
 def render_over(stored, *options, spec="spec.yaml"):
@@ -202,19 +212,21 @@ def render_over(stored, *options, spec="spec.yaml"):
     stored.run(*command, "--check")
 
 
-@having("tree")
+@for_releases_with("tree")
 def test_old_tree_can_be_rendered_again(stored):
     render_over(stored, "-o", "tree")
 
 
-@having("chart")
+@for_releases_with("chart")
 def test_old_helm_chart_can_be_rendered_again(stored):
     render_over(stored, "-o", "chart", "--helm")
 
 
-@having("plain-tree")
+@for_releases_with("plain-tree")
 def test_old_plain_tree_can_be_rendered_again(stored):
     expected = stored.expected("plain")
     del expected["monitoring"]["exporter"]["image"]  # a default that follows security fixes
-    stored.hold(missing(expected, stored.json("spec", "show", "--spec", "plain.yaml"), "plain"))
+    stored.hold(
+        find_differences(expected, stored.json("spec", "show", "--spec", "plain.yaml"), "plain")
+    )
     render_over(stored, "-o", "plain-tree", spec="plain.yaml")

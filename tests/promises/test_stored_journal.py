@@ -5,25 +5,27 @@ import json
 import pytest
 
 from sturdis.data.archive.exports.journal import segments
-from sturdis.data.archive.exports.records import Record
+from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stream.loss import review
 from sturdis.model import formats
 from tests.promises import jobs
 from tests.promises.build import EMBEDDED
 from tests.promises.journal_samples import BULL_QUEUE, json_lines
-from tests.promises.stored import having, missing, of_jobs
+from tests.promises.stored import filter_job_keys, find_differences, for_releases_with
 
 
-@having("bull.jsonl")
+@for_releases_with("bull.jsonl")
 def test_an_export_of_bull_is_restored_field_for_field(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         stored.run("queues", "restore", "bull.jsonl", "--yes")
         actual = jobs.contents(variables["REDIS_URL"])
-    stored.hold(missing(of_jobs(stored.expected("bull"), BULL_QUEUE), actual, "bull"))
+    stored.hold(
+        find_differences(filter_job_keys(stored.expected("bull"), BULL_QUEUE), actual, "bull")
+    )
 
 
-@having("journaled")
+@for_releases_with("journaled")
 def test_jobs_that_only_the_journal_has_are_restored(stored):
     stored.run("archive", "verify", "journaled")
     with stored.up("--ephemeral", *EMBEDDED) as variables:
@@ -38,15 +40,19 @@ def test_jobs_that_only_the_journal_has_are_restored(stored):
         del expected["bull:mails:bad"][field]
     failed = expected["bull:mails:failed"]
     failed["bad"] = pytest.approx(failed["bad"], abs=1000)
-    stored.hold(missing(of_jobs(expected) | of_jobs(expected, BULL_QUEUE), actual, "journaled"))
+    stored.hold(
+        find_differences(
+            filter_job_keys(expected) | filter_job_keys(expected, BULL_QUEUE), actual, "journaled"
+        )
+    )
     assert f"bull:{jobs.QUEUE}:unwanted" not in actual
 
 
-@having("journaled")
+@for_releases_with("journaled")
 def test_every_field_of_journals_and_records_is_read(stored):
     for folder in (stored.folder / "journaled", stored.folder / "flushed-exports"):
         store = FolderStore(folder)
-        names = segments.stored_since(store, 0)
+        names = segments.list_since(store, 0)
         assert len(names) == len([*folder.glob("journal/*")]) > 0
         for segment in segments.read(store, names):
             written = json_lines(folder / segment.name)
@@ -56,17 +62,19 @@ def test_every_field_of_journals_and_records_is_read(stored):
             stored.hold_fields(written, [segment.header, *segment.blocks], segment.name)
         for path in folder.glob("exports/*.json"):
             content = path.read_bytes()
-            stored.hold_fields(json.loads(content), formats.decode(content, Record), path.name)
+            stored.hold_fields(
+                json.loads(content), formats.decode(content, ExportRecord), path.name
+            )
 
 
-@having("marked-exports")
+@for_releases_with("marked-exports")
 def test_the_markers_of_damage_and_of_an_accepted_queue_are_read(stored):
     status = stored.json("archive", "status", "marked-exports", statuses=(1,))
     assert any("was found damaged" in problem for problem in status["problems"]), status
-    stored.hold(missing([], status["losses"], "losses"))
+    stored.hold(find_differences([], status["losses"], "losses"))
 
 
-@having("obliterated")
+@for_releases_with("obliterated")
 def test_an_obliterate_is_listed_and_undone(stored):
     """An unreadable list would go unnoticed by the commands, which make it again."""
     (written,) = json_lines(stored.folder / "obliterated/lost-jobs.json.zst")
@@ -78,10 +86,12 @@ def test_an_obliterate_is_listed_and_undone(stored):
         undo = ("--queue", jobs.QUEUE, "--to", "before:obliterate", "--into", url, *EMBEDDED)
         stored.run("restore", "obliterated", *undo, "--yes", "--no-pause")
         actual = jobs.contents(url)
-    stored.hold(missing(of_jobs(stored.expected("obliterated")), actual, "obliterated"))
+    stored.hold(
+        find_differences(filter_job_keys(stored.expected("obliterated")), actual, "obliterated")
+    )
 
 
-@having("set-back")
+@for_releases_with("set-back")
 def test_a_time_after_a_step_of_the_clock_is_restored(stored):
     expected = stored.expected("set-back")
     point = ("--to", str(expected["time_ms"]))
@@ -90,4 +100,6 @@ def test_a_time_after_a_step_of_the_clock_is_restored(stored):
     with stored.up("--data", "restored", *EMBEDDED) as variables:
         stored.run("queues", "resume", "--restored")
         actual = jobs.contents(variables["REDIS_URL"])
-    stored.hold(missing(of_jobs(expected["contents"]) | {"first": "0"}, actual, "set-back"))
+    stored.hold(
+        find_differences(filter_job_keys(expected["contents"]) | {"first": "0"}, actual, "set-back")
+    )

@@ -10,10 +10,10 @@ from tests.promises.activity_samples import FLOW_QUEUE, journal_fields
 from tests.promises.build import EMBEDDED
 from tests.promises.journal_samples import json_lines
 from tests.promises.restore_samples import AUTO_RESTORED, empty_server, url_of
-from tests.promises.stored import having, missing, of_jobs
+from tests.promises.stored import filter_job_keys, find_differences, for_releases_with
 
 
-@having("auto-restored")
+@for_releases_with("auto-restored")
 def test_every_field_of_automatic_restores_and_their_losses_is_read(stored):
     """The commands would silently skip a record that they cannot read."""
     for name in AUTO_RESTORED:
@@ -21,11 +21,11 @@ def test_every_field_of_automatic_restores_and_their_losses_is_read(stored):
         records = [json_lines(path)[0] for path in backup.glob("restores/auto-*")]
         records.sort(key=lambda record: record["time_ms"])
         assert [record["state"] for record in records] == ["restored", "skipped"]
-        stored.hold_fields(records, restores.automatic(FolderStore(backup)), name)
+        stored.hold_fields(records, restores.list_auto_restores(FolderStore(backup)), name)
 
         (blocked,) = json_lines(backup / "restores/blocked.json.zst")
         assert [job["id"] for job in blocked["stuck"]] == ["parent"]
-        stored.hold_fields(blocked["stuck"], restores.stuck(FolderStore(backup)), name)
+        stored.hold_fields(blocked["stuck"], restores.load_stuck(FolderStore(backup)), name)
 
     (lost_jobs,) = json_lines(stored.folder / "auto-restored/lost-jobs.json.zst")
     assert lost_jobs["losses"][-1]["came_back"] == "empty"
@@ -37,12 +37,12 @@ def test_every_field_of_automatic_restores_and_their_losses_is_read(stored):
     stored.hold_export_backup("auto-restored-exports")
 
 
-@having("auto-restored")
+@for_releases_with("auto-restored")
 @pytest.mark.parametrize("name", AUTO_RESTORED)
 def test_a_skipped_loss_is_restored_by_its_recorded_id(stored, name):
     records = stored.expected(f"{name}-status")["auto_restores"]
     status = stored.json("archive", "status", name, statuses=(1,))
-    stored.hold(missing(records, status["auto_restores"], "auto_restores"))
+    stored.hold(find_differences(records, status["auto_restores"], "auto_restores"))
 
     (loss_id,) = records[-1]["losses"]
     options = ["--loss", loss_id]
@@ -51,10 +51,10 @@ def test_a_skipped_loss_is_restored_by_its_recorded_id(stored, name):
     with empty_server() as server:
         stored.run("restore", name, *options, "--into", url_of(server), "--yes", "--no-pause")
         contents = jobs.contents(url_of(server))
-    stored.hold(missing(of_jobs(stored.expected(name)), contents, name))
+    stored.hold(find_differences(filter_job_keys(stored.expected(name)), contents, name))
 
 
-@having("journaled-held")
+@for_releases_with("journaled-held")
 def test_a_held_back_job_is_restored_from_the_journal(stored):
     name = "journaled-held"
     assert "held" in journal_fields(stored.folder / name)
@@ -65,4 +65,4 @@ def test_a_held_back_job_is_restored_from_the_journal(stored):
         )
         contents = jobs.contents(url_of(server))
     key = f"bull:{FLOW_QUEUE}:dn:latest"
-    stored.hold(missing({key: stored.expected(name)[key]}, contents, name))
+    stored.hold(find_differences({key: stored.expected(name)[key]}, contents, name))

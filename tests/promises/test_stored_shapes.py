@@ -14,7 +14,7 @@ from tests.documents import ROOT
 from tests.promises import releases, shapes, stored_formats
 from tests.promises.releases import LATEST_RELEASE, RELEASES_WITH_SHAPES
 from tests.promises.stored_formats import FORMATS, NOT_STORED, PARTIAL_TYPES
-from tests.promises.today import Today
+from tests.promises.today import CurrentBuild
 
 SOURCE = ROOT / "src/sturdis"
 
@@ -27,13 +27,13 @@ STORES_DATA = re.compile(
 DECODING_FUNCTIONS = ("decode", "Decoder", "read_value")
 
 
-def recorded(release):
+def read_recorded_shapes(release):
     return releases.read(release, "shapes")
 
 
 def require_declared(release, later_entries):
     """Fail unless the declarations after a release list exactly the changes since then."""
-    changes = [*shapes.unversioned_changes(recorded(release), later_entries)]
+    changes = [*shapes.unversioned_changes(read_recorded_shapes(release), later_entries)]
     declared = [entry for entry in shapes.declarations() if entry.after == release]
     if undeclared := shapes.undeclared(changes, declared):
         pytest.fail(shapes.advice(undeclared, release), pytrace=False)
@@ -44,7 +44,7 @@ def require_declared(release, later_entries):
 
 @pytest.mark.tier("embedded")
 def test_this_build_changes_no_format_without_a_version_or_a_declaration(tmp_path):
-    entries = {*stored_formats.entries(Today(tmp_path))}
+    entries = {*stored_formats.entries(CurrentBuild(tmp_path))}
     versions = [entry.split()[0] for entry in entries if entry.split()[1] == shapes.VERSION]
     assert sorted(versions) == sorted(FORMATS), "each format needs exactly one version"
     require_declared(LATEST_RELEASE, entries)
@@ -52,7 +52,7 @@ def test_this_build_changes_no_format_without_a_version_or_a_declaration(tmp_pat
 
 @pytest.mark.parametrize(("release", "following"), [*itertools.pairwise(RELEASES_WITH_SHAPES)])
 def test_changes_between_releases_are_declared(release, following):
-    require_declared(release, recorded(following))
+    require_declared(release, read_recorded_shapes(following))
 
 
 def test_each_declaration_has_a_release_and_a_reason():
@@ -62,7 +62,9 @@ def test_each_declaration_has_a_release_and_a_reason():
 
 
 def test_the_changes_of_0_4_0_fail_without_their_declarations():
-    changes = shapes.unversioned_changes(recorded("0.3.0"), recorded("0.4.0"))
+    changes = shapes.unversioned_changes(
+        read_recorded_shapes("0.3.0"), read_recorded_shapes("0.4.0")
+    )
     message = shapes.advice(shapes.undeclared(changes, []), "0.3.0")
     assert "activity.json .queues{}.lives: was object, required; is absent" in message
     assert "activity.json .queues{}.stalls: was absent; is array" in message
@@ -89,15 +91,15 @@ def test_every_module_that_may_store_data_is_listed():
     assert not removed, f"stored_formats.py lists {removed}, which do not exist"
 
 
-def classes_in(info, found):
+def collect_classes(info, found):
     """Add the classes that a type consists of to the given set."""
     if isinstance(info, tuple):
         for item in info:
-            classes_in(item, found)
+            collect_classes(item, found)
     elif isinstance(info, inspect.Type | inspect.Field) and getattr(info, "cls", None) not in found:
         if hasattr(info, "cls"):
             found.add(info.cls)
-        classes_in(msgspec.structs.astuple(info), found)
+        collect_classes(msgspec.structs.astuple(info), found)
 
 
 def has_version_field(class_node):
@@ -117,7 +119,7 @@ def test_every_versioned_or_decoded_class_is_part_of_a_format():
     """A module that is listed already can gain a second format."""
     covered = {*map(stored_formats.resolve, PARTIAL_TYPES)}
     for stored in FORMATS.values():
-        classes_in(inspect.multi_type_info(stored.types_by_path().values()), covered)
+        collect_classes(inspect.multi_type_info(stored.types_by_path().values()), covered)
     covered = {base for cls in covered for base in cls.__mro__}
     storing, stored_classes = modules_with_formats(), set()
     for module, source in source_by_module().items():
@@ -130,18 +132,18 @@ def test_every_versioned_or_decoded_class_is_part_of_a_format():
             names.update(decoded_names(tree))
         members = vars(importlib.import_module(f"sturdis.{module}"))
         stored_classes |= {members[name] for name in names if isinstance(members.get(name), type)}
-    assert stored_formats.resolve("health.watch.observe.observer:Stored") in stored_classes
+    assert stored_formats.resolve("health.watch.observe.observer:ActivityFile") in stored_classes
     unlisted = sorted(f"{cls.__module__}:{cls.__name__}" for cls in stored_classes - covered)
     assert not unlisted, f"add {unlisted} to FORMATS in stored_formats.py"
 
 
 def changed_paths(before, now, version=1):
-    entries_before = [f"file {fact}" for fact in ("version 1", *shapes.of_type(before))]
-    entries_now = [f"file {fact}" for fact in (f"version {version}", *shapes.of_type(now))]
+    entries_before = [f"file {fact}" for fact in ("version 1", *shapes.describe_type(before))]
+    entries_now = [f"file {fact}" for fact in (f"version {version}", *shapes.describe_type(now))]
     return [change.path for change in shapes.unversioned_changes(entries_before, entries_now)]
 
 
-def record(*fields, **options):
+def make_record_type(*fields, **options):
     return defstruct("Record", fields, **options)
 
 
@@ -162,20 +164,20 @@ class Named(Struct):
 @pytest.mark.parametrize(
     ("before", "now", "paths"),
     [
-        (record(), record(("a", int, 0)), [".a"]),
-        (record(), record(("a", list[Named], [])), [".a"]),
-        (record(("a", int), ("ab", int)), record(), [".a", ".ab"]),
-        (record(("a", int)), record(("a", str)), [".a"]),
-        (record(("a", int)), record(("a", int | None)), [".a"]),
-        (record(("a", int, 0)), record(("a", int)), [".a"]),
-        (record(("a", int)), record(("a", int), rename="upper"), [".A", ".a"]),
-        (record(("a", Literal["x"])), record(("a", Literal["x", "y"])), [".a"]),
-        (dict[str, list[Named]], dict[str, list[record()]], ["{}[].name"]),
+        (make_record_type(), make_record_type(("a", int, 0)), [".a"]),
+        (make_record_type(), make_record_type(("a", list[Named], [])), [".a"]),
+        (make_record_type(("a", int), ("ab", int)), make_record_type(), [".a", ".ab"]),
+        (make_record_type(("a", int)), make_record_type(("a", str)), [".a"]),
+        (make_record_type(("a", int)), make_record_type(("a", int | None)), [".a"]),
+        (make_record_type(("a", int, 0)), make_record_type(("a", int)), [".a"]),
+        (make_record_type(("a", int)), make_record_type(("a", int), rename="upper"), [".A", ".a"]),
+        (make_record_type(("a", Literal["x"])), make_record_type(("a", Literal["x", "y"])), [".a"]),
+        (dict[str, list[Named]], dict[str, list[make_record_type()]], ["{}[].name"]),
         (Size, SwappedSize, ["[0:height]", "[0:width]", "[1:height]", "[1:width]"]),
-        (record(), record(forbid_unknown_fields=True), ["."]),
+        (make_record_type(), make_record_type(forbid_unknown_fields=True), ["."]),
         (
-            record(("a", int, 0), omit_defaults=True),
-            record(("a", int, 1), omit_defaults=True),
+            make_record_type(("a", int, 0), omit_defaults=True),
+            make_record_type(("a", int, 1), omit_defaults=True),
             [".a"],
         ),
     ],
@@ -186,8 +188,13 @@ def test_a_changed_shape_is_noticed_unless_the_version_rises(before, now, paths)
 
 
 def test_class_names_and_the_order_of_fields_are_no_change():
-    assert changed_paths(Named, record(("name", str))) == []
-    assert changed_paths(record(("a", int), ("b", str)), record(("b", str), ("a", int))) == []
+    assert changed_paths(Named, make_record_type(("name", str))) == []
+    assert (
+        changed_paths(
+            make_record_type(("a", int), ("b", str)), make_record_type(("b", str), ("a", int))
+        )
+        == []
+    )
 
 
 def test_a_removed_format_or_a_lower_version_is_noticed():

@@ -5,11 +5,11 @@ import os
 import shutil
 
 from sturdis.access.local import binary_records
-from sturdis.data.copy.server import hold_note
+from sturdis.data.copy.server import lock_state_file
 from sturdis.data.migrate import services
 from tests.promises.alert_samples import values_at
 from tests.promises.state_samples import ROUTING, RUN_ID, SERVER_BINARY
-from tests.promises.stored import having
+from tests.promises.stored import for_releases_with
 
 SAMPLED_FIELDS = {
     "open-alerts/activity.json": (
@@ -36,7 +36,7 @@ SAMPLED_FIELDS = {
 """Optional fields that must have a value in a sample. Otherwise reading it would prove nothing."""
 
 
-@having("open-alerts")
+@for_releases_with("open-alerts")
 def test_every_field_of_incidents_and_baselines_is_read(stored):
     for file, paths in SAMPLED_FIELDS.items():
         content = json.loads((stored.folder / file).read_text())
@@ -45,20 +45,20 @@ def test_every_field_of_incidents_and_baselines_is_read(stored):
         stored.hold_watch_state(directory)
 
 
-@having("copy-note.json")
+@for_releases_with("copy-note.json")
 def test_the_records_of_a_copy_a_server_binary_and_a_migration_are_read(stored):
     state = stored.folder / "state"
     os.environ["XDG_STATE_HOME"] = str(state)
 
     shutil.copy(stored.folder / "copy-note.json", state / "sturdis/copying" / RUN_ID)
-    with hold_note(RUN_ID, "no", name="the server") as note:
+    with lock_state_file(RUN_ID, "no", name="the server") as note:
         assert note.before == "yes"
 
     # The entry's name depends on the data directory, so this build has to choose it.
-    binary_records.remember(stored.folder, "/another/binary")
+    binary_records.save_last_binary(stored.folder, "/another/binary")
     (entry,) = state.glob("sturdis/servers/*")
     shutil.copy(stored.folder / "server-binary.json", entry)
-    assert binary_records.recall(stored.folder) == SERVER_BINARY
+    assert binary_records.load_last_binary(stored.folder) == SERVER_BINARY
 
     service = json.loads((stored.folder / "migration-service.json").read_text())
-    assert services.former({"spec": {}}, service) == ROUTING
+    assert services.read_original_routing({"spec": {}}, service) == ROUTING

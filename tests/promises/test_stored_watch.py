@@ -5,16 +5,16 @@ import json
 import msgspec
 import redis
 
-from sturdis.health.watch.history import History
+from sturdis.health.watch.history import HistoryDatabase
 from sturdis.health.watch.notify import silence
-from sturdis.health.watch.notify.delivery import Destination
-from sturdis.health.watch.observe.observer import Stored
-from sturdis.health.watch.state import State
+from sturdis.health.watch.notify.delivery import AlertDestination
+from sturdis.health.watch.observe.observer import ActivityFile
+from sturdis.health.watch.state import WatchState
 from sturdis.model import formats
 from tests.promises.build import EMBEDDED
-from tests.promises.stored import having, missing
+from tests.promises.stored import find_differences, for_releases_with
 from tests.support.servers import wait_until
-from tests.support.watching import hook, waiting
+from tests.support.watching import build_waiting_queue, hook
 
 WORKING_VALUES = {
     "burst", "first", "first_untold_failure", "is_new", "lives", "rounds_with_arrivals",
@@ -23,7 +23,7 @@ WORKING_VALUES = {
 """What rules of 0.3.0 that are gone kept from round to round. No count or baseline is among it."""
 
 
-def without_working_values(fields):
+def strip_working_values(fields):
     return {name: value for name, value in fields.items() if name not in WORKING_VALUES}
 
 
@@ -32,15 +32,15 @@ def readdress(stored, url, webhook_url):
     state_file = stored.folder / "watch/state.json"
     text = state_file.read_text().replace(stored.expected("watch")["target"], url)
     (digest,) = json.loads(text)["outbox"]
-    state_file.write_text(text.replace(digest, Destination(webhook_url, "webhook").key))
+    state_file.write_text(text.replace(digest, AlertDestination(webhook_url, "webhook").key))
 
 
-@having("watch")
+@for_releases_with("watch")
 def test_watch_sends_pending_messages_without_repeats(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables, hook() as webhook:
         url = variables["REDIS_URL"]
         with redis.Redis.from_url(url) as client:
-            for command in waiting("mails", 20):
+            for command in build_waiting_queue("mails", 20):
                 client.execute_command(*command)
         readdress(stored, url, webhook.url)
         urls = ("--notify", webhook.url, "--heartbeat", webhook.url)
@@ -55,28 +55,28 @@ def test_watch_sends_pending_messages_without_repeats(stored):
     assert not [*stored.folder.glob("watch/*.damaged")]
 
 
-@having("watch")
+@for_releases_with("watch")
 def test_the_history_of_watch_keeps_every_point_and_notice(stored):
     expected = stored.expected("watch")
-    history = History(stored.folder / "watch/history.db", 60)
+    history = HistoryDatabase(stored.folder / "watch/history.db", 60)
     for span, timestamp, queue, *stats in expected["queues"]:
         point = dict(history.queue(queue, span, timestamp))[timestamp]
-        stored.hold(missing(stats, list(point)[: len(stats)], f"{queue} at {timestamp}"))
+        stored.hold(find_differences(stats, list(point)[: len(stats)], f"{queue} at {timestamp}"))
     for span, timestamp, *memory in expected["memory"]:
         point = dict(history.get_memory_series(span, timestamp))[timestamp]
-        stored.hold(missing(memory, list(point)[: len(memory)], f"memory at {timestamp}"))
+        stored.hold(find_differences(memory, list(point)[: len(memory)], f"memory at {timestamp}"))
     notices = json.loads(msgspec.json.encode(history.notices()))
-    stored.hold(missing(expected["notices"], notices, "notices"))
+    stored.hold(find_differences(expected["notices"], notices, "notices"))
 
 
-@having("silenced")
+@for_releases_with("silenced")
 def test_a_silence_its_messages_and_the_counts_of_jobs_are_read(stored):
     """`watch` itself takes an unreadable file for none."""
     folder = stored.folder / "silenced"
     state = (folder / "state.json").read_bytes()
-    stored.hold_fields(json.loads(state), formats.decode(state, State), "state.json")
+    stored.hold_fields(json.loads(state), formats.decode(state, WatchState), "state.json")
     activity = (folder / "activity.json").read_bytes()
-    counts = json.loads(activity, object_hook=without_working_values)
-    stored.hold_fields(counts, formats.decode(activity, Stored), "activity.json")
+    counts = json.loads(activity, object_hook=strip_working_values)
+    stored.hold_fields(counts, formats.decode(activity, ActivityFile), "activity.json")
     until = json.loads((folder / "silence.json").read_text())["until"]
-    stored.hold(missing(until, silence.requested(folder, until - 1), "silence"))
+    stored.hold(find_differences(until, silence.read_silence_end(folder, until - 1), "silence"))

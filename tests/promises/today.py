@@ -2,12 +2,12 @@
 
 from tests.promises.build import Build
 from tests.support import preloaded
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT_SECONDS
 
 
-class Today(Build):
+class CurrentBuild(Build):
     def _start(self, words, **streams):
         return preloaded.Process(words, **streams, env=self.environ, cwd=self.folder)
 
     def attempt(self, *args):
-        return preloaded.run(args, seconds=PATIENCE, env=self.environ, cwd=self.folder)
+        return preloaded.run(args, seconds=WAIT_TIMEOUT_SECONDS, env=self.environ, cwd=self.folder)

@@ -131,7 +131,7 @@ def fields(label, value, path=""):
             yield from fields(label, inner, f"{path or '.'}[]")
 
 
-def lost(promised, present):
+def find_broken_entries(promised, present):
     """Yield the promised fields that are gone or have another type.
 
     Null fits every type, and an empty array says nothing about its items.

@@ -9,7 +9,7 @@ import redis
 from tests.promises import jobs
 from tests.promises.build import EMBEDDED
 from tests.support.servers import wait_until
-from tests.support.watching import hook, waiting
+from tests.support.watching import build_waiting_queue, hook
 
 
 def write(build):
@@ -23,7 +23,10 @@ def write(build):
     with build.up("--ephemeral", *EMBEDDED) as variables, hook() as webhook:
         url, webhook.status = variables["REDIS_URL"], 503
         with redis.Redis.from_url(url) as client:
-            for command in (*waiting("mails", 20), *waiting("reports", 200)):
+            for command in (
+                *build_waiting_queue("mails", 20),
+                *build_waiting_queue("reports", 200),
+            ):
                 client.execute_command(*command)
             options = ("--state", "watch", "--every", "1s", "--notify", webhook.url)
             with build.started("watch", url, *options):

@@ -12,7 +12,7 @@ from sturdis.data.archive.exports import records
 from sturdis.data.archive.exports.journal import segments
 from sturdis.data.migrate import services
 from sturdis.deploy.gitops import tree
-from sturdis.health.watch.history import History
+from sturdis.health.watch.history import HistoryDatabase
 from sturdis.model.aof import stamp
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.manifests import SERVICE, Ref
@@ -65,13 +65,13 @@ class Written:
         return lines
 
 
-def _of_value(value, path=""):
+def _describe_value(value, path=""):
     return (line.strip() for line in tour.fields("", value, path))
 
 
-def _of_versioned(values):
+def _describe_versioned(values):
     for value in values:
-        yield from _of_value(value)
+        yield from _describe_value(value)
     yield f"{VERSION} {max(value['format'] for value in values)}"
 
 
@@ -89,12 +89,12 @@ def export_lines(written):
 def queue_log(written):
     lines = written.lines("state/sturdis/queues.log")
     for line in lines:
-        yield from _of_value(line, f".{line['task']}")
+        yield from _describe_value(line, f".{line['task']}")
     yield f"{VERSION} {max(line['format'] for line in lines)}"
 
 
 def new_ids(written):
-    return _of_versioned(written.lines("state/sturdis/new-ids-*.jsonl"))
+    return _describe_versioned(written.lines("state/sturdis/new-ids-*.jsonl"))
 
 
 def removal_record(written):
@@ -107,7 +107,7 @@ def removal_record(written):
 
 def watch_history(written):
     path = written.folder / "history.db"
-    History(path, 60)
+    HistoryDatabase(path, 60)
     query = """
         SELECT tables.name, cid, columns.name, pk
         FROM sqlite_master AS tables, pragma_table_info(tables.name) AS columns
@@ -124,50 +124,63 @@ def watch_history(written):
 
 
 def stream_object_names(_written):
-    chain, position = layout.chain_name(REPLICATION_ID, TIME_MS), layout.Place(1, 2, TIME_MS)
+    chain, position = (
+        layout.chain_name(REPLICATION_ID, TIME_MS),
+        layout.StreamPosition(1, 2, TIME_MS),
+    )
     return _examples(
-        marker_name=layout.MARKER,
+        marker_name=layout.MARKER_FILENAME,
         chain_name=chain,
         segment_name=str(layout.SegmentObject(position, count=3)),
-        segment_prefix=layout.HEAD.decode(),
+        segment_prefix=layout.HEADER_PREFIX.decode(),
         index_name=layout.index_name(chain, 2),
-        snapshot_suffixes=[layout.SNAPSHOT, layout.RECORD],
-        chain_objects=[layout.BEGUN, layout.ACCEPTED, layout.DAMAGED],
-        other_objects=[layout.ARCHIVER, layout.REVIEW, layout.PROOFS, layout.CLOCK_STEPS],
+        snapshot_suffixes=[layout.SNAPSHOT_SUFFIX, layout.RECORD_SUFFIX],
+        chain_objects=[layout.CHAIN_START_MARKER, layout.ACCEPTED_MARKER, layout.DAMAGE_FILENAME],
+        other_objects=[
+            layout.LEASE_FILENAME,
+            layout.LOST_JOBS_FILENAME,
+            layout.RESTORE_TESTS_PREFIX,
+            layout.CLOCK_STEPS_PREFIX,
+        ],
     )
 
 
 def export_object_names(_written):
     return _examples(
         marker_name=layout.EXPORTS_MARKER,
-        export_name=records.object_name(TIME_MS, records.DATA),
-        suffixes=[records.RECORD, records.GONE, records.DAMAGED, records.ACCEPTED],
-        accepted_queue_suffix=records.acceptance(Queue("bull", jobs.QUEUE, 3)),
+        export_name=records.object_name(TIME_MS, records.DATA_SUFFIX),
+        suffixes=[
+            records.RECORD_SUFFIX,
+            records.DELETION_SUFFIX,
+            records.DAMAGED_SUFFIX,
+            records.ACCEPTED_SUFFIX,
+        ],
+        accepted_queue_suffix=records.get_accepted_suffix(Queue("bull", jobs.QUEUE, 3)),
     )
 
 
 def journal_object_names(_written):
-    return _examples(segment_name=segments.name_of(TIME_MS, "writer"))
+    return _examples(segment_name=segments.build_name(TIME_MS, "writer"))
 
 
 def replication_stamp(_written):
-    *_library, line = stamp.Stamp(
+    *_library, line = stamp.PositionStamp(
         term=1, sequence=2, history="a.b", parent="a.c", branch=3
     ).code.splitlines()
-    yield f"{VERSION} {stamp.PREFIX.split()[-1]}"
-    yield from _examples(library=stamp.LIBRARY, line=line)
+    yield f"{VERSION} {stamp.STAMP_PREFIX.split()[-1]}"
+    yield from _examples(library=stamp.LIBRARY_NAME, line=line)
 
 
 def tree_checksums(_written):
-    text = tree.sums_text({"base/service.yaml": "kind: Service\n"})
-    yield f"{VERSION} {tree.format_version(text)}"
+    text = tree.format_checksums({"base/service.yaml": "kind: Service\n"})
+    yield f"{VERSION} {tree.parse_format_version(text)}"
     yield from _examples(text=text)
 
 
 def former_service(_written):
-    routing = services.Former({"app": "redis"}, [{"port": 6379}])
+    routing = services.ServiceRouting({"app": "redis"}, [{"port": 6379}])
     pod = {"metadata": {"name": "redis-0"}}
-    keeper = services.keeper(Ref(SERVICE, "redis", "jobs"), routing, pod, 6379)
+    keeper = services.build_temp_service(Ref(SERVICE, "redis", "jobs"), routing, pod, 6379)
     ((name, annotation),) = keeper["metadata"]["annotations"].items()
-    yield from _of_versioned([json.loads(annotation)])
+    yield from _describe_versioned([json.loads(annotation)])
     yield from _examples(annotation_name=name)

@@ -18,10 +18,10 @@ import pytest
 from sturdis.access.local import binaries
 from sturdis.queues import board
 from tests.support import browser, preloaded
-from tests.support.clusters import clustered, owner
-from tests.support.failovers import watched
-from tests.support.http_servers import asked
-from tests.support.running import error_code, running, sturdis
+from tests.support.clusters import find_key_owner, running_cluster
+from tests.support.failovers import sentinel_group
+from tests.support.http_servers import http_request
+from tests.support.running import error_code, run_local_server, sturdis
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("older-bullmq")]
@@ -30,7 +30,7 @@ MODULES = Path(__file__).parents[1] / "bullmq"
 
 
 @contextlib.contextmanager
-def page_of(address: str, *options: str) -> Iterator[str]:
+def serve_board(address: str, *options: str) -> Iterator[str]:
     """Serve the page of a server, and give its address."""
     arguments = ("queues", "board", "--json", "--modules", str(MODULES), "--target", address)
     reading, writing = os.pipe()
@@ -39,11 +39,11 @@ def page_of(address: str, *options: str) -> Iterator[str]:
         os.close(writing)
         try:
             line = output.readline()
-            assert line, preloaded.text_of(errors)
+            assert line, preloaded.read_output(errors)
             yield json.loads(line)["url"]
         finally:
             process.send_signal(signal.SIGINT)
-            assert process.wait() == 0, preloaded.text_of(errors)
+            assert process.wait() == 0, preloaded.read_output(errors)
 
 
 @pytest.fixture(scope="module")
@@ -56,47 +56,53 @@ def server(tmp_path_factory):
 
 @pytest.mark.slow
 def test_follows_sentinel_failover(tmp_path):
-    with watched(tmp_path) as group:
+    with sentinel_group(tmp_path) as group:
         group.master.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
-        with page_of(group.url) as url:
-            wait_until(lambda: "mails" in asked(f"{url}api/queues")[1], "the queue")
+        with serve_board(group.url) as url:
+            wait_until(lambda: "mails" in http_request(f"{url}api/queues")[1], "the queue")
             group.fail_over(slow_ms=4000)  # the page hears of it while it waits for an answer
             group.replica.call("LPUSH", "bull:mails:wait", *range(1, 8))
-            wait_until(lambda: '"waiting":7' in asked(f"{url}api/queues")[1], "the new master")
+            wait_until(
+                lambda: '"waiting":7' in http_request(f"{url}api/queues")[1], "the new master"
+            )
 
 
 @pytest.mark.slow
 def test_shows_queues_of_all_cluster_masters_or_refuses(tmp_path):
-    with clustered(tmp_path, binaries.find_embedded()) as servers:
+    with running_cluster(tmp_path, binaries.find_embedded()) as servers:
         target, names = f"redis://{LOOPBACK}:{servers[0].port}", ("{a}", "{b}")
         for name in names:
-            owner(servers, name).call("HSET", f"bull:{name}:meta", "version", "bullmq:6.7.0")
-        with page_of(target) as url:
-            wait_until(lambda: all(name in asked(f"{url}api/queues")[1] for name in names), "both")
+            find_key_owner(servers, name).call(
+                "HSET", f"bull:{name}:meta", "version", "bullmq:6.7.0"
+            )
+        with serve_board(target) as url:
+            wait_until(
+                lambda: all(name in http_request(f"{url}api/queues")[1] for name in names), "both"
+            )
         servers[1].kill()
         result = sturdis("queues", "board", "--modules", str(MODULES), target)
         assert error_code(result) == "target.cluster"
 
 
 def test_shows_queues_read_only(server):
-    with page_of(f"redis://{LOOPBACK}:{server.port}") as url:
-        wait_until(lambda: "reports" in asked(f"{url}api/queues")[1], "the queues")
-        assert asked(f"{url}api/queues/bull%3Amails/pause", "PUT")[0] == 405
-        assert asked(re.sub(r"/[^/]+/$", "/", url))[0] == 404
-        assert asked(re.sub(r"/[^/]+/$", "/api/queues", url))[0] == 404
+    with serve_board(f"redis://{LOOPBACK}:{server.port}") as url:
+        wait_until(lambda: "reports" in http_request(f"{url}api/queues")[1], "the queues")
+        assert http_request(f"{url}api/queues/bull%3Amails/pause", "PUT")[0] == 405
+        assert http_request(re.sub(r"/[^/]+/$", "/", url))[0] == 404
+        assert http_request(re.sub(r"/[^/]+/$", "/api/queues", url))[0] == 404
     meta = server.call("HGETALL", "bull:mails:meta")
     assert meta == (b"version", b"bullmq:5.1.0"), "what the application wrote"
 
 
 @pytest.mark.slow
 def test_write_mode_can_pause_a_queue(server):
-    with page_of(f"redis://{LOOPBACK}:{server.port}", "--write") as url:
-        wait_until(lambda: "reports" in asked(f"{url}api/queues")[1], "the queues")
-        assert asked(f"{url}api/queues/%7Bb%7D%3Areports/pause", "PUT")[0] == 200
+    with serve_board(f"redis://{LOOPBACK}:{server.port}", "--write") as url:
+        wait_until(lambda: "reports" in http_request(f"{url}api/queues")[1], "the queues")
+        assert http_request(f"{url}api/queues/%7Bb%7D%3Areports/pause", "PUT")[0] == 200
     assert server.call("HEXISTS", "{b}:reports:meta", "paused") == 1
 
 
-def in_a_pod(redis: dict[str, Any], passwords: Path) -> dict[str, str]:
+def make_pod_environment(redis: dict[str, Any], passwords: Path) -> dict[str, str]:
     """Return the environment of the page as `render` writes it."""
     settings = {"redis": redis, "port": 0, "path": "/jobs", "passwords": str(passwords)}
     return {**os.environ, "STURDIS_BOARD": json.dumps(settings)}
@@ -107,17 +113,21 @@ def test_pod_requires_password_and_serves_under_its_path(server, tmp_path):
     (tmp_path / "page").write_text("right\n")
     redis = {"host": LOOPBACK, "port": server.port}
     process = subprocess.Popen(
-        board.command(MODULES), env=in_a_pod(redis, tmp_path),
+        board.build_command(MODULES), env=make_pod_environment(redis, tmp_path),
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True,
     )  # fmt: skip
     with process:
         assert process.stdout is not None
         url = f"http://{LOOPBACK}:{int(process.stdout.readline())}"
-        assert asked(f"{url}/healthz")[0] == 200
-        assert asked(f"{url}/jobs/")[0] == asked(f"{url}/jobs/", password="wrong")[0] == 401
-        assert '<base href="/jobs/"' in asked(url, password="right")[1]
+        assert http_request(f"{url}/healthz")[0] == 200
+        assert (
+            http_request(f"{url}/jobs/")[0]
+            == http_request(f"{url}/jobs/", password="wrong")[0]
+            == 401
+        )
+        assert '<base href="/jobs/"' in http_request(url, password="right")[1]
         (tmp_path / "page").write_text("new")
-        assert asked(url, password="right")[0] == 401
+        assert http_request(url, password="right")[0] == 401
         process.terminate()
     assert process.returncode == 0
 
@@ -128,7 +138,7 @@ def test_exits_on_a_stale_server_password(tmp_path):
         (tmp_path / "redis").write_text("outdated")
         redis = {"host": LOOPBACK, "port": server.port, "hasPassword": True}
         result = subprocess.run(
-            board.command(MODULES), env=in_a_pod(redis, tmp_path), stdin=subprocess.DEVNULL,
+            board.build_command(MODULES), env=make_pod_environment(redis, tmp_path), stdin=subprocess.DEVNULL,
             capture_output=True, text=True, check=False,
         )  # fmt: skip
     assert result.returncode == 1
@@ -163,10 +173,10 @@ def test_browser_draws_the_docs_picture(tmp_path):
     picture = os.environ.get("BOARD_PICTURE") or tmp_path / "board.png"
     with start_server(tmp_path / "data") as server:
         fill(server)
-        with page_of(f"redis://{LOOPBACK}:{server.port}") as url:
-            wait_until(lambda: "thumbnails" in asked(f"{url}api/queues")[1], "the queues")
+        with serve_board(f"redis://{LOOPBACK}:{server.port}") as url:
+            wait_until(lambda: "thumbnails" in http_request(f"{url}api/queues")[1], "the queues")
             options = ("--virtual-time-budget=20000", "--window-size=1000,400")
-            drawn = browser.draw(url, picture, tmp_path, *options)
+            drawn = browser.take_screenshot(url, picture, tmp_path, *options)
     texts = re.findall(r">([^<>]+)<", drawn[drawn.index("<main") :])
     read = " ".join(texts)
     assert re.search(r"\bmails No workers Failed 3 255 Jobs\b", read), read
@@ -181,10 +191,10 @@ def test_up_serves_the_board_or_says_what_is_missing(tmp_path):
     assert error_code(missing) == "machine.no_board"
     os.chdir(MODULES)
     try:
-        with running("--ephemeral", "--board") as up:
+        with run_local_server("--ephemeral", "--board") as up:
             url = up.next_event("board")["url"]
-            assert asked(url)[0] == 200
+            assert http_request(url)[0] == 200
     finally:
         os.chdir(folder)
     with pytest.raises(urllib.error.URLError):
-        asked(url)
+        http_request(url)

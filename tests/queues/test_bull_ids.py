@@ -20,7 +20,7 @@ from tests.support import SUPPORT, empty_server
 from tests.support.queue_exports import queues
 from tests.support.queue_repairs import QUICK, undo
 from tests.support.running import sturdis
-from tests.support.scrapes import scraped
+from tests.support.scrapes import scrape_source
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("older-bullmq")]
@@ -41,21 +41,21 @@ def add(link, ids):
     )  # fmt: skip
 
 
-def waiting(link):
+def list_waiting(link):
     return [*reversed(link.call("LRANGE", PAGES.key("wait"), 0, -1))]
 
 
 @pytest.mark.slow
 def test_jobs_named_like_markers_are_counted_and_listed(link):
     add(link, LIKE_MARKERS)
-    (snapshot,) = server_queues.look(link, [PAGES])
+    (snapshot,) = server_queues.snapshot_queues(link, [PAGES])
     assert (snapshot.waiting, snapshot.next_jobs) == (4, ("0:0",))
-    assert {job for page in lists.places(link, PAGES, "waiting", 100) for job in page} == {
-        *LIKE_MARKERS
-    }
+    assert {
+        job for page in lists.iter_job_positions(link, PAGES, "waiting", 100) for job in page
+    } == {*LIKE_MARKERS}
     with closing(MetricsSource(link.address)) as source:
-        wait_until(lambda: "bullmq_queue_paused" in scraped(source).kinds, "a queue")
-        assert scraped(source).states(prefix="bull", queue="pages")["waiting"] == 4
+        wait_until(lambda: "bullmq_queue_paused" in scrape_source(source).kinds, "a queue")
+        assert scrape_source(source).states(prefix="bull", queue="pages")["waiting"] == 4
 
 
 @pytest.mark.slow
@@ -64,7 +64,7 @@ def test_jobs_named_like_markers_are_restored_in_order(link, tmp_path):
     export(link, tmp_path / "export")
     link.call("FLUSHALL")
     undo(link, tmp_path / "export")
-    assert waiting(link) == LIKE_MARKERS
+    assert list_waiting(link) == LIKE_MARKERS
 
 
 @pytest.mark.slow
@@ -72,16 +72,16 @@ def test_removing_a_job_named_like_a_marker_is_undone(link, tmp_path):
     add(link, LIKE_MARKERS)
     removal = ("--state", "waiting", "--yes", "--export", tmp_path / "removed")
     assert queues(link, "remove", "pages", *removal).returncode == 0
-    assert waiting(link) == []
+    assert list_waiting(link) == []
     undo(link, tmp_path / "removed")
-    assert waiting(link) == LIKE_MARKERS
+    assert list_waiting(link) == LIKE_MARKERS
 
 
 @pytest.mark.slow
 def test_a_backup_with_jobs_named_like_markers_is_proven(link, tmp_path):
     add(link, LIKE_MARKERS)
     store = open_store(str(tmp_path / "store"))
-    export_creation.take(at_address(str(link.address)), store, 3_600_000)
+    export_creation.create_export(at_address(str(link.address)), store, 3_600_000)
     result = sturdis("archive", "prove", str(link.address), str(tmp_path / "store"), "--json")
     assert (result.returncode, json.loads(result.stdout)["jobs"]) == (0, 4)
 
@@ -101,4 +101,4 @@ def test_export_reports_the_jobs_that_are_named_like_keys_of_bullmq(link, tmp_pa
     assert "skipped 2 jobs" in result.stderr
     link.call("FLUSHALL")
     undo(link, tmp_path / "export")
-    assert waiting(link) == [b"first", b"last"]
+    assert list_waiting(link) == [b"first", b"last"]

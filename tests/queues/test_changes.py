@@ -10,17 +10,17 @@ from typing import Any
 import pytest
 
 from sturdis.access.bullmq import lists, pausing, reader, version_detection
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address, parse
-from sturdis.model.bullmq.queues import Pause, Queue
-from sturdis.model.replies import count, texts
+from sturdis.model.bullmq.queues import PauseRecord, Queue
+from sturdis.model.replies import as_int, decode_strings
 from sturdis.queues import changes, clean, find, restore
 from sturdis.queues.changes import Action
-from sturdis.queues.find import Search
-from sturdis.queues.undo_file import Export
+from sturdis.queues.find import JobSearch
+from sturdis.queues.undo_file import UndoFile
 from tests import tiers
 from tests.support import SUPPORT
-from tests.support.queue_changes import put_back, state
+from tests.support.queue_changes import dump_queue, put_back
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server
 
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 PACKAGES = {
     "bullmq": 6,
     **{f"bullmq-{release}": release for release in (5, 4, 3)},
-    "bull": version_detection.BULL,
+    "bull": version_detection.LEGACY_BULL_VERSION,
 }
 
 
@@ -42,17 +42,23 @@ def changed(request, tmp_path_factory):
         command = [tiers.program("node"), str(script), str(server.port), request.param]
         result = subprocess.run(command, capture_output=True, text=True, check=False)
         assert result.returncode == 0, result.stderr
-        with Link(Address(LOOPBACK, server.port)) as link:
+        with RedisConnection(Address(LOOPBACK, server.port)) as link:
             yield link, PACKAGES[request.param]
 
 
-def carry_out(
-    link: Link, action: Action, queue: Queue, state: str, ids: Sequence[bytes], *, release: int = 0
+def apply_change(
+    link: RedisConnection,
+    action: Action,
+    queue: Queue,
+    state: str,
+    ids: Sequence[bytes],
+    *,
+    release: int = 0,
 ) -> int:
     """Change jobs without saving them, and give how many were changed."""
     places = dict.fromkeys(ids, b"")
-    steps = changes.change(
-        link, action, queue, state=state, places=places, export=Export(None), release=release
+    steps = changes.change_jobs(
+        link, action, queue, state=state, places=places, export=UndoFile(None), release=release
     )
     return sum(len(step.changed) for step in steps)
 
@@ -70,7 +76,7 @@ CHANGED: dict[str, tuple[Action, str, list[str]]] = {
 """By the names in changes.mjs: what to do, in which state, to which jobs."""
 
 
-def pair(task: str, found: str) -> tuple[Queue, Queue]:
+def make_queue_pair(task: str, found: str) -> tuple[Queue, Queue]:
     return Queue("bull", f"{task}-{found}-ours"), Queue("bull", f"{task}-{found}-theirs")
 
 
@@ -81,9 +87,9 @@ CASES = [(change, initial_state) for change in CHANGED for initial_state in ("op
 @pytest.mark.parametrize(("change", "found"), [*CASES, ("pause", "open"), ("resume", "paused")])
 def test_changes_match_bullmq(changed, change, found):
     link, release = changed
-    ours, theirs = pair(change, found)
+    ours, theirs = make_queue_pair(change, found)
     if change == "pause":
-        assert pausing.pause(link, ours, release, Pause("me", "why", "now"))
+        assert pausing.pause(link, ours, release, PauseRecord("me", "why", "now"))
     elif change == "resume":
         assert pausing.resume(link, ours, release)
     else:
@@ -91,21 +97,23 @@ def test_changes_match_bullmq(changed, change, found):
         if part == "waiting" and found == "paused" and release < 6:
             part = "paused"
         job_ids = [job.encode() for job in ids]
-        assert carry_out(link, action, queue=ours, state=part, ids=job_ids, release=release) == len(
-            ids
-        )
-        assert carry_out(link, action, queue=ours, state=part, ids=job_ids, release=release) == 0, (
-            "once"
-        )
+        assert apply_change(
+            link, action, queue=ours, state=part, ids=job_ids, release=release
+        ) == len(ids)
+        assert (
+            apply_change(link, action, queue=ours, state=part, ids=job_ids, release=release) == 0
+        ), "once"
     if (release, change, found) == (
-        version_detection.BULL,
+        version_detection.LEGACY_BULL_VERSION,
         "retry",
         "paused",
     ):  # it loses them when resumed
         assert pausing.resume(link, ours, release)
-        assert {*FAILED, "waits"} < set(texts(link.call("LRANGE", ours.key("wait"), 0, -1)))
+        assert {*FAILED, "waits"} < set(
+            decode_strings(link.call("LRANGE", ours.key("wait"), 0, -1))
+        )
     else:
-        assert state(link, ours) == state(link, theirs)
+        assert dump_queue(link, ours) == dump_queue(link, theirs)
 
 
 @pytest.mark.slow
@@ -114,28 +122,34 @@ def test_changes_match_bullmq(changed, change, found):
 def test_removed_jobs_are_restored_unchanged(changed, found, is_lost, tmp_path):
     """Also on a server that has lost the queue, and whose application has not opened it again."""
     link, release = changed
-    _ours, queue = pair("pause", "paused") if found == "paused" else pair("resume", "open")
-    before = state(link, queue)
+    _ours, queue = (
+        make_queue_pair("pause", "paused")
+        if found == "paused"
+        else make_queue_pair("resume", "open")
+    )
+    before = dump_queue(link, queue)
     file = tmp_path / "jobs.jsonl"
-    search = Search(["completed", "failed", "delayed", "waiting", "prioritized"])
-    with Export(file) as export:
-        selected = find.select(find.find(link, queue, search, lambda _total: None))
-        *_, removed = find.change(
+    search = JobSearch(["completed", "failed", "delayed", "waiting", "prioritized"])
+    with UndoFile(file) as export:
+        selected = find.build_selection(find.find_jobs(link, queue, search, lambda _total: None))
+        *_, removed = find.change_selected_jobs(
             link, queue, action="remove", selected=selected, export=export, release=release
         )
-    assert standing(state(link, queue)) == {"failed": [], "waiting": []}
+    assert extract_job_state(dump_queue(link, queue)) == {"failed": [], "waiting": []}
     if is_lost:
-        for key in texts(link.call("KEYS", queue.key("*"))):
+        for key in decode_strings(link.call("KEYS", queue.key("*"))):
             link.call("DEL", key)
     assert put_back(link, file) == removed
     assert put_back(link, file) == 0, "once"
-    assert standing(state(link, queue)) == standing(before)
-    scores = texts(link.call("ZRANGE", queue.key("prioritized"), 0, -1, "WITHSCORES"))[1::2]
+    assert extract_job_state(dump_queue(link, queue)) == extract_job_state(before)
+    scores = decode_strings(link.call("ZRANGE", queue.key("prioritized"), 0, -1, "WITHSCORES"))[
+        1::2
+    ]
     given = max((int(score) % 2**32 for score in scores), default=0)
-    assert count(link.call("GET", queue.key("pc"))) >= given, "later jobs come after them"
+    assert as_int(link.call("GET", queue.key("pc"))) >= given, "later jobs come after them"
 
 
-def standing(found: dict[str, Any]) -> dict[str, Any]:
+def extract_job_state(found: dict[str, Any]) -> dict[str, Any]:
     """Give the jobs of a queue in their places, but for a flow that has not ended."""
     own = ("events", "id", "marker", "meta", "meta-paused", "pc", "sturdis:removed")
     flow = ("child", "parent", "parent:dependencies", "waiting-children")
@@ -150,24 +164,24 @@ def standing(found: dict[str, Any]) -> dict[str, Any]:
 @pytest.mark.slow
 def test_a_queue_is_not_paused_or_resumed_twice(changed):
     link, release = changed
-    paused, _theirs = pair("pause", "paused")
-    before = state(link, paused)
-    assert not pausing.pause(link, paused, release, Pause("me", "why", "now"))
-    assert state(link, paused) == before
-    resumed, _theirs = pair("resume", "open")
-    before = state(link, resumed)
+    paused, _theirs = make_queue_pair("pause", "paused")
+    before = dump_queue(link, paused)
+    assert not pausing.pause(link, paused, release, PauseRecord("me", "why", "now"))
+    assert dump_queue(link, paused) == before
+    resumed, _theirs = make_queue_pair("resume", "open")
+    before = dump_queue(link, resumed)
     assert not pausing.resume(link, resumed, release)
-    assert state(link, resumed) == before
+    assert dump_queue(link, resumed) == before
 
 
 @pytest.mark.slow
 def test_keeps_child_of_a_waiting_parent(changed):
     link, release = changed
-    if release == version_detection.BULL:
+    if release == version_detection.LEGACY_BULL_VERSION:
         pytest.skip("Bull 3 has no flows")
     queue = Queue("bull", "clean-open-ours")
-    assert carry_out(link, action="remove", queue=queue, state="failed", ids=[b"child"]) == 0
-    assert count(link.call("EXISTS", queue.key("child"))) == 1
+    assert apply_change(link, action="remove", queue=queue, state="failed", ids=[b"child"]) == 0
+    assert as_int(link.call("EXISTS", queue.key("child"))) == 1
 
 
 @pytest.fixture
@@ -178,11 +192,11 @@ def server(tmp_path):
 
 @pytest.fixture
 def link(server):
-    with Link(Address(LOOPBACK, server.port)) as link:
+    with RedisConnection(Address(LOOPBACK, server.port)) as link:
         yield link
 
 
-def fail(link: Link, queue: Queue, *ids: str) -> None:
+def fail(link: RedisConnection, queue: Queue, *ids: str) -> None:
     """Give a queue some jobs that have failed."""
     link.call("SET", queue.key("id"), 100)
     for job in ids:
@@ -190,9 +204,9 @@ def fail(link: Link, queue: Queue, *ids: str) -> None:
         link.call("ZADD", queue.key("failed"), 2, job)
 
 
-def line(link: Link, queue: Queue) -> list[str]:
+def list_waiting(link: RedisConnection, queue: Queue) -> list[str]:
     """Return the waiting jobs, the next one last."""
-    return [*texts(link.call("LRANGE", queue.key("wait"), 0, -1))]
+    return [*decode_strings(link.call("LRANGE", queue.key("wait"), 0, -1))]
 
 
 def test_keeps_queue_keys_named_like_job_keys(link):
@@ -200,32 +214,32 @@ def test_keeps_queue_keys_named_like_job_keys(link):
     queue, other = Queue("bull", "a"), Queue("bull:a", "b")
     fail(link, queue, "b")
     fail(link, other, "1", "processed", "logs")
-    before = state(link, other)
+    before = dump_queue(link, other)
     link.call("ZADD", queue.key("b:unsuccessful"), 3, "bull:children:7")
-    assert carry_out(link, action="remove", queue=queue, state="failed", ids=[b"b"]) == 1
-    assert state(link, other) == before
+    assert apply_change(link, action="remove", queue=queue, state="failed", ids=[b"b"]) == 1
+    assert dump_queue(link, other) == before
 
 
 def test_failed_children_are_restored_with_their_parent(link, tmp_path):
     queue = Queue("bull", "parents")
     fail(link, queue, "1")
     link.call("ZADD", queue.key("1:unsuccessful"), 3, "bull:children:7", 4, "bull:children:8")
-    before = state(link, queue)
-    with Export(tmp_path / "jobs") as export:
-        for jobs in reader.read(link, queue, {b"1": b"2"}):
+    before = dump_queue(link, queue)
+    with UndoFile(tmp_path / "jobs") as export:
+        for jobs in reader.read_raw_jobs(link, queue, {b"1": b"2"}):
             export.save(queue, "failed", jobs, release=6)
         export.sync()
-    assert carry_out(link, action="remove", queue=queue, state="failed", ids=[b"1"]) == 1
+    assert apply_change(link, action="remove", queue=queue, state="failed", ids=[b"1"]) == 1
     assert put_back(link, tmp_path / "jobs") == 1
-    assert state(link, queue) == before
+    assert dump_queue(link, queue) == before
     assert link.call("ZSCORE", queue.key("1:unsuccessful"), "bull:children:8") == b"4"
 
 
 def test_new_jobs_never_reuse_restored_ids(link, tmp_path):
     queue = Queue("bull", "anew")
     fail(link, queue, "7", "b-9")
-    with Export(tmp_path / "jobs") as export:
-        for jobs in reader.read(link, queue, {b"7": b"2", b"b-9": b"2"}):
+    with UndoFile(tmp_path / "jobs") as export:
+        for jobs in reader.read_raw_jobs(link, queue, {b"7": b"2", b"b-9": b"2"}):
             export.save(queue, "failed", jobs, release=6)
         export.sync()
     link.call("FLUSHALL")
@@ -273,12 +287,14 @@ def test_many_jobs_are_retried_in_their_order(link):
     fail(link, queue, *names)
     for name in names:
         link.call("ZADD", queue.key("failed"), 1000 - int(name), name)
-    selection = find.select(find.find(link, queue, Search(["failed"]), lambda _total: None))
-    *_, retried = find.change(
-        link, queue, action="retry", selected=selection, export=Export(None), release=6
+    selection = find.build_selection(
+        find.find_jobs(link, queue, JobSearch(["failed"]), lambda _total: None)
+    )
+    *_, retried = find.change_selected_jobs(
+        link, queue, action="retry", selected=selection, export=UndoFile(None), release=6
     )
     assert retried == len(names)
-    assert line(link, queue) == names
+    assert list_waiting(link, queue) == names
 
 
 @pytest.mark.parametrize("waiting", [1, 5])
@@ -290,7 +306,7 @@ def test_jobs_that_waited_before_a_pause_are_next_after_it(link, waiting):
     link.call("LPUSH", queue.key("paused"), "1", "2", "3")
     link.call("LPUSH", queue.key("wait"), *added)
     assert pausing.resume(link, queue, 6)
-    assert line(link, queue)[::-1] == ["1", "2", "3", *added]
+    assert list_waiting(link, queue)[::-1] == ["1", "2", "3", *added]
     assert link.call("EXISTS", queue.key("paused")) == 0
 
 
@@ -300,28 +316,30 @@ def test_keeps_bull_job_with_marker_like_id(link):
     link.call("ZADD", queue.key("delayed"), 4_000_000_000_000 * 0x1000, "later")
     link.call("LPUSH", queue.key("wait"), "0:orders:41")
     assert (
-        carry_out(
+        apply_change(
             link,
             action="promote",
             queue=queue,
             state="delayed",
             ids=[b"later"],
-            release=version_detection.BULL,
+            release=version_detection.LEGACY_BULL_VERSION,
         )
         == 1
     )
-    assert line(link, queue) == ["later", "0:orders:41"]
+    assert list_waiting(link, queue) == ["later", "0:orders:41"]
 
 
 def test_cleans_only_the_addressed_database(tmp_path):
     with start_server(tmp_path / "data") as server:
         for db in (0, 1, 2):
-            with Link(Address(LOOPBACK, server.port, db=db)) as link:
+            with RedisConnection(Address(LOOPBACK, server.port, db=db)) as link:
                 fail(link, Queue("bull", "mails"), "1")
         retention = clean.Retention(0, failed=0)
         for path, cleaned in (("", {None, 1, 2}), ("/0", {None}), ("/1", {None})):
-            with Link(parse(f"redis://{LOOPBACK}:{server.port}{path}")) as link:
-                assert {part.queue.db for part in clean.plan(link, (), retention).parts} == cleaned
+            with RedisConnection(parse(f"redis://{LOOPBACK}:{server.port}{path}")) as link:
+                assert {
+                    part.queue.db for part in clean.plan_cleanup(link, (), retention).parts
+                } == cleaned
 
 
 def test_the_next_job_of_a_scheduler_waits_for_its_time(link):
@@ -333,7 +351,8 @@ def test_the_next_job_of_a_scheduler_waits_for_its_time(link):
     link.call("ZADD", queue.key("repeat"), 4000000000000, "report")
     job_ids = [job.encode(), b"once"]
     assert (
-        carry_out(link, action="promote", queue=queue, state="delayed", ids=job_ids, release=6) == 1
+        apply_change(link, action="promote", queue=queue, state="delayed", ids=job_ids, release=6)
+        == 1
     )
     assert link.call("ZRANGE", queue.key("delayed"), 0, -1) == (job.encode(),)
 
@@ -357,7 +376,7 @@ def test_the_next_job_of_an_older_repeatable_stays(link, package):
     queue = Queue("bull", "nightly")
     (job,) = link.call("ZRANGE", queue.key("delayed"), 0, -1)
     assert (
-        carry_out(
+        apply_change(
             link,
             action="remove",
             queue=queue,
@@ -370,30 +389,36 @@ def test_the_next_job_of_an_older_repeatable_stays(link, package):
     assert link.call("ZRANGE", queue.key("delayed"), 0, -1) == (job,)
 
 
-def saved_jobs(link: Link, file: Path) -> list[bytes]:
+def export_and_remove_jobs(link: RedisConnection, file: Path) -> list[bytes]:
     """Give the lines of a file with three jobs, which were then lost."""
     queue = Queue("bull", "mails")
     fail(link, queue, "1", "2", "3")
-    with Export(file) as export:
-        selected = find.select(find.find(link, queue, Search(["failed"]), lambda _total: None))
-        list(find.change(link, queue, action="remove", selected=selected, export=export, release=6))
+    with UndoFile(file) as export:
+        selected = find.build_selection(
+            find.find_jobs(link, queue, JobSearch(["failed"]), lambda _total: None)
+        )
+        list(
+            find.change_selected_jobs(
+                link, queue, action="remove", selected=selected, export=export, release=6
+            )
+        )
     return file.read_bytes().splitlines(keepends=True)
 
 
 def test_truncated_file_restores_its_complete_jobs(server, tmp_path):
-    with Link(Address(LOOPBACK, server.port)) as link:
-        lines = saved_jobs(link, tmp_path / "jobs")
+    with RedisConnection(Address(LOOPBACK, server.port)) as link:
+        lines = export_and_remove_jobs(link, tmp_path / "jobs")
         (tmp_path / "jobs").write_bytes(b"".join(lines)[:-9])
         target = f"redis://{LOOPBACK}:{server.port}"
         result = sturdis("queues", "restore", "jobs", "--yes", "--target", target, cwd=tmp_path)
         assert "The file is truncated" in result.stderr
         assert "Restored 2 jobs" in result.stdout
-        assert count(link.call("ZCARD", "bull:mails:failed")) == 2
+        assert as_int(link.call("ZCARD", "bull:mails:failed")) == 2
 
 
 def test_damaged_line_is_reported_and_skipped_only_on_request(server, tmp_path):
-    with Link(Address(LOOPBACK, server.port)) as link:
-        first, second, third = saved_jobs(link, tmp_path / "jobs")
+    with RedisConnection(Address(LOOPBACK, server.port)) as link:
+        first, second, third = export_and_remove_jobs(link, tmp_path / "jobs")
         (tmp_path / "jobs").write_bytes(first + second[9:] + third)
         target = f"redis://{LOOPBACK}:{server.port}"
         result = sturdis("queues", "restore", "jobs", "--yes", "--target", target, cwd=tmp_path)
@@ -408,33 +433,37 @@ def test_saved_but_unremoved_job_is_never_restored(link, tmp_path):
     """A worker took it before it could be removed, and it is done by now."""
     queue = Queue("bull", "mails")
     fail(link, queue, "1", "2", "3")
-    selected = find.select(find.find(link, queue, Search(["failed"]), lambda _total: None))
+    selected = find.build_selection(
+        find.find_jobs(link, queue, JobSearch(["failed"]), lambda _total: None)
+    )
     link.call("ZREM", queue.key("failed"), "2")
-    with Export(tmp_path / "jobs") as export:
+    with UndoFile(tmp_path / "jobs") as export:
         assert [
-            *find.change(link, queue, action="remove", selected=selected, export=export, release=6)
+            *find.change_selected_jobs(
+                link, queue, action="remove", selected=selected, export=export, release=6
+            )
         ] == [2]
     link.call("DEL", queue.key("2"))
     assert put_back(link, tmp_path / "jobs") == 2
     assert link.call("ZRANGE", queue.key("failed"), 0, -1) == (b"1", b"3")
 
 
-def wait(link: Link, queue: Queue, count: int) -> dict[bytes, bytes]:
+def add_waiting_jobs(link: RedisConnection, queue: Queue, count: int) -> dict[bytes, bytes]:
     """Give a queue some jobs that wait; return them with their places."""
     for job in range(1, count + 1):
         link.call("HSET", queue.key(str(job)), "name", "x", "opts", "{}", "timestamp", job)
         link.call("LPUSH", queue.key("wait"), job)
-    ((places),) = lists.places(link, queue, "waiting", count)
+    ((places),) = lists.iter_job_positions(link, queue, "waiting", count)
     return dict(places)
 
 
 def test_interrupted_restore_adds_a_waiting_job_once(link, tmp_path):
     """Those that are back may be done before it is repeated."""
     queue, file = Queue("bull", "mails"), tmp_path / "jobs"
-    with Export(file) as export:
-        places = wait(link, queue, 3)
+    with UndoFile(file) as export:
+        places = add_waiting_jobs(link, queue, 3)
         list(
-            changes.change(
+            changes.change_jobs(
                 link,
                 action="remove",
                 queue=queue,
@@ -450,12 +479,12 @@ def test_interrupted_restore_adds_a_waiting_job_once(link, tmp_path):
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        restore.restore(link, file, restore.read(file), stop, batch=2)
+        restore.restore(link, file, restore.read_summary(file), stop, batch=2)
     link.call("DEL", queue.key("wait"), *(queue.key(str(job)) for job in range(1, 4)))
-    once = restore.restore(link, file, restore.read(file), lambda _back: None)
+    once = restore.restore(link, file, restore.read_summary(file), lambda _back: None)
     assert (once.back, once.before) == (1, 2)
     repeated_result = restore.restore(
-        link, file, restore.read(file), lambda _back: None, again=True
+        link, file, restore.read_summary(file), lambda _back: None, again=True
     )
     assert (repeated_result.back, repeated_result.in_use) == (2, 1)
     link.call("FLUSHALL")
@@ -465,9 +494,9 @@ def test_interrupted_restore_adds_a_waiting_job_once(link, tmp_path):
 def test_job_only_saved_by_a_killed_remove_is_not_restored(link, tmp_path):
     """A worker has done it by then."""
     queue, file = Queue("bull", "mails"), tmp_path / "jobs"
-    with Export(file) as export:
-        places = wait(link, queue, 150)
-        steps = changes.change(
+    with UndoFile(file) as export:
+        places = add_waiting_jobs(link, queue, 150)
+        steps = changes.change_jobs(
             link,
             action="remove",
             queue=queue,
@@ -482,7 +511,7 @@ def test_job_only_saved_by_a_killed_remove_is_not_restored(link, tmp_path):
     left = link.call("LRANGE", queue.key("wait"), 0, -1)
     assert isinstance(left, tuple)
     assert len(left) == 150 - removed > 0
-    link.call("DEL", queue.key("wait"), *(queue.key(job) for job in texts(left)))
+    link.call("DEL", queue.key("wait"), *(queue.key(job) for job in decode_strings(left)))
     assert put_back(link, file.with_name("killed")) == removed
 
 
@@ -492,9 +521,9 @@ def test_restored_parent_gets_result_of_a_finished_child(link, tmp_path):
     for child in ("7", "8"):
         link.call("SADD", queue.key("1:dependencies"), f"bull:children:{child}")
         link.call("HSET", f"bull:children:{child}", "timestamp", 1)
-    with Export(file) as export:
+    with UndoFile(file) as export:
         list(
-            changes.change(
+            changes.change_jobs(
                 link,
                 action="remove",
                 queue=queue,

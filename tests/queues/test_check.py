@@ -6,17 +6,17 @@ import pytest
 
 from sturdis.access.bullmq import flows, schedulers
 from sturdis.access.local.clock import now_ms
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
-from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue
 from sturdis.queues import restore
 from sturdis.queues.check import run as check
-from sturdis.queues.repair.plan import Choices
+from sturdis.queues.repair.plan import RepairChoices
 from tests.support import empty_server
-from tests.support.healthy import false_alarms
-from tests.support.queue_exports import contents
-from tests.support.queue_repairs import QUICK, add, fix, found, node, queues, undo
+from tests.support.healthy import collect_false_alarms
+from tests.support.queue_exports import dump_exported_keys
+from tests.support.queue_repairs import QUICK, add, count_problems, fix, node, queues, undo
 from tests.support.running import error_code
 from tests.support.servers import LOOPBACK
 
@@ -48,25 +48,33 @@ def damage(link):
 @pytest.mark.parametrize("package", ["bullmq", "bullmq-5", "bullmq-4", "bull"])
 def test_damage_is_found_fixed_and_undone_and_then_each_job_runs_once(link, package, tmp_path):
     node(link, package, "fill")
-    assert found(link) == {}
+    assert count_problems(link) == {}
     damage(link)
     is_new = package in ("bullmq", "bullmq-5")
-    kinds = [Kind.JOB_MISSING, Kind.JOB_LOST, Kind.JOB_TWICE, Kind.SCHEDULER_DEAD, Kind.DANGLING]
-    kinds += [Kind.FINISHED_ORPHAN]
-    kinds += [] if package == "bull" else [Kind.REMNANT, Kind.JOB_PARTS]
-    kinds += [Kind.DEDUPLICATION_STALE] if is_new else []
-    unknown = {(Kind.UNKNOWN_KEYS, "mails"): 2}
+    kinds = [
+        ProblemKind.JOB_MISSING,
+        ProblemKind.JOB_LOST,
+        ProblemKind.JOB_TWICE,
+        ProblemKind.SCHEDULER_DEAD,
+        ProblemKind.DANGLING,
+    ]
+    kinds += [ProblemKind.FINISHED_ORPHAN]
+    kinds += [] if package == "bull" else [ProblemKind.REMNANT, ProblemKind.JOB_PARTS]
+    kinds += [ProblemKind.DEDUPLICATION_STALE] if is_new else []
+    unknown = {(ProblemKind.UNKNOWN_KEYS, "mails"): 2}
     if package == "bull":  # it has no events, which would show that these were jobs
-        unknown[Kind.UNPROVEN, "mails"] = 2
-    assert found(link) == {(kind, "mails"): 1 for kind in kinds} | unknown
-    before = contents(link)
+        unknown[ProblemKind.UNPROVEN, "mails"] = 2
+    assert count_problems(link) == {(kind, "mails"): 1 for kind in kinds} | unknown
+    before = dump_exported_keys(link)
 
     fixed = fix(link, tmp_path / "first")
-    assert fixed == dict.fromkeys(kinds, 1) | {Kind.SCHEDULER_DEAD: int(is_new)}
-    assert found(link) == unknown | ({} if is_new else {(Kind.SCHEDULER_DEAD, "mails"): 1})
+    assert fixed == dict.fromkeys(kinds, 1) | {ProblemKind.SCHEDULER_DEAD: int(is_new)}
+    assert count_problems(link) == unknown | (
+        {} if is_new else {(ProblemKind.SCHEDULER_DEAD, "mails"): 1}
+    )
 
     undo(link, tmp_path / "first")
-    after = contents(link)
+    after = dump_exported_keys(link)
     for keys in (before, after):
         keys[b"bull:mails:wait"] = sorted(keys[b"bull:mails:wait"])
     assert after == before
@@ -90,7 +98,7 @@ def test_a_repeatable_is_restarted_from_its_last_job(link, package, tmp_path):
     link.call("DEL", "bull:mails:delayed", "bull:mails:wait")
     link.call("ZADD", "bull:mails:failed", now_ms(), job)
     link.call("HSET", b"bull:mails:" + job, "finishedOn", now_ms(), "failedReason", "stalled")
-    assert fix(link, tmp_path / "file") == {Kind.SCHEDULER_DEAD: 1}
+    assert fix(link, tmp_path / "file") == {ProblemKind.SCHEDULER_DEAD: 1}
     assert node(link, package, "ticks").split()[:3] == ["7"] * 3
 
 
@@ -105,20 +113,25 @@ def test_stuck_parents_are_released_or_failed(link, package, tmp_path):
     link.call("LREM", "bull:reports:wait", 0, "completed-parent")
     link.call("ZADD", "bull:reports:waiting-children", 1, "completed-parent")
     link.call("DEL", "bull:reports:empty-parent:dependencies")
-    kinds = (Kind.CHILD_FAILED, Kind.CHILD_GONE, Kind.CHILD_COMPLETED, Kind.NO_CHILDREN)
-    assert found(link) == {(kind, "reports"): 1 for kind in kinds}
+    kinds = (
+        ProblemKind.CHILD_FAILED,
+        ProblemKind.CHILD_GONE,
+        ProblemKind.CHILD_COMPLETED,
+        ProblemKind.NO_CHILDREN,
+    )
+    assert count_problems(link) == {(kind, "reports"): 1 for kind in kinds}
     retry = check.check(link, QUICK).problems[0].fixes[0]
     assert retry.words == ("queues", "retry", "other:parts", "failed-child")
     assert flows.count_stuck_parents(link, Queue("bull", "reports")) == 4
-    before = contents(link)
+    before = dump_exported_keys(link)
     for choice in ("fail", "release"):
-        assert fix(link, tmp_path / choice, Choices(stuck_parents=choice)) == dict.fromkeys(
+        assert fix(link, tmp_path / choice, RepairChoices(stuck_parents=choice)) == dict.fromkeys(
             kinds, 1
         )
         assert link.call("ZCARD", "bull:reports:failed") == (3 if choice == "fail" else 0)
         assert link.call("ZRANGE", "bull:reports:waiting-children", 0, -1) == (b"sound-parent",)
         undo(link, tmp_path / choice)
-        assert contents(link) == before
+        assert dump_exported_keys(link) == before
     fix(link, tmp_path / "last")
     processed_jobs = dict(line.split() for line in node(link, package, "parents").splitlines())
     assert processed_jobs == {"failed": "0", "gone": "0", "completed": "1", "empty": "0"}
@@ -128,21 +141,27 @@ def test_stuck_parents_are_released_or_failed(link, package, tmp_path):
 def test_jobs_under_a_key_prefix_are_intact_and_only_moved_on_request(link, tmp_path):
     node(link, "bullmq-5", "prefixed")
     add(link, "own", base="bull:mails")  # a queue of the unprefixed name must not claim them
-    assert found(link) == {(Kind.JOB_DISPLACED, "mails"): 3}
-    before = contents(link)
-    assert fix(link, tmp_path / "none", Choices("drop")) == {}
-    assert contents(link) == before
-    assert fix(link, tmp_path / "moved") == {Kind.JOB_DISPLACED: 3}
-    assert (found(link), link.call("HGET", "shop:bull:mails:2", "data")) == ({}, b'{"n":1}')
+    assert count_problems(link) == {(ProblemKind.JOB_DISPLACED, "mails"): 3}
+    before = dump_exported_keys(link)
+    assert fix(link, tmp_path / "none", RepairChoices("drop")) == {}
+    assert dump_exported_keys(link) == before
+    assert fix(link, tmp_path / "moved") == {ProblemKind.JOB_DISPLACED: 3}
+    assert (count_problems(link), link.call("HGET", "shop:bull:mails:2", "data")) == (
+        {},
+        b'{"n":1}',
+    )
     undo(link, tmp_path / "moved")
-    assert contents(link) == before
+    assert dump_exported_keys(link) == before
 
 
 def test_jobs_of_a_shorter_named_queue_are_not_displaced(link):
     add(link, 1, base="shop:bull:q")
     add(link, 1)
     link.call("DEL", "shop:bull:q:1")
-    assert found(link) == {(Kind.JOB_CONFLICT, "q"): 1, (Kind.JOB_SHARED, "q"): 1}
+    assert count_problems(link) == {
+        (ProblemKind.JOB_CONFLICT, "q"): 1,
+        (ProblemKind.JOB_SHARED, "q"): 1,
+    }
 
 
 def test_possibly_foreign_keys_are_not_leaks(link, tmp_path):
@@ -155,19 +174,24 @@ def test_possibly_foreign_keys_are_not_leaks(link, tmp_path):
     add(link, 5, state="", base="bull:pro", gid="logs")
     link.call("LPUSH", "bull:pro:groups:logs", 5)
     link.call("HSET", "bull:cache:7", "timestamp", 1)
-    assert found(link) == {(Kind.JOB_GROUPED, "pro"): 1, (Kind.UNKNOWN_KEYS, "pro"): 1}
-    assert fix(link, tmp_path / "none", Choices("drop")) == {}
+    assert count_problems(link) == {
+        (ProblemKind.JOB_GROUPED, "pro"): 1,
+        (ProblemKind.UNKNOWN_KEYS, "pro"): 1,
+    }
+    assert fix(link, tmp_path / "none", RepairChoices("drop")) == {}
 
 
 def test_unreadable_child_is_unknown(link):
     add(link, "parent", "waiting-children")
     link.call("SADD", "bull:q:parent:dependencies", "secret:parts:1")
-    assert found(link) == {(Kind.CHILD_GONE, "q"): 1}
+    assert count_problems(link) == {(ProblemKind.CHILD_GONE, "q"): 1}
     link.call(
         "ACL", "SETUSER", "reader", "on", ">word", "~bull:*", "+@read", "+@connection", "+info"
     )
-    with Link(Address(LOOPBACK, link.address.port, username="reader", password="word")) as reader:
-        assert found(reader) == {}
+    with RedisConnection(
+        Address(LOOPBACK, link.address.port, username="reader", password="word")
+    ) as reader:
+        assert count_problems(reader) == {}
         add(link, 1, base="secret:parts")
         report = check.check(reader, QUICK)
         assert (report.problems, report.gaps) == ((), ("1 possible queue was not read",))
@@ -188,7 +212,7 @@ def test_a_damaged_fix_is_not_undone(link, tmp_path, damage):
     fix(link, path := tmp_path / "file")
     line = path.read_text()
     path.write_text(line + json.dumps(json.loads(line) | damage) + "\n")
-    assert (restore.read(path).damaged, restore.read(path).fixes) == ([2], 1)
+    assert (restore.read_summary(path).damaged, restore.read_summary(path).fixes) == ([2], 1)
 
 
 def test_a_job_that_moves_after_the_check_is_left_alone(link, tmp_path):
@@ -204,10 +228,10 @@ def test_a_job_that_moves_after_the_check_is_left_alone(link, tmp_path):
         link.call("LPUSH", "bull:q:wait", "found")
         add(link, "added", state="")
         add(link, 7, deid="x")
-        states.append(contents(link))
+        states.append(dump_exported_keys(link))
 
     assert set(fix(link, tmp_path / "file", meanwhile=move).values()) == {0}
-    assert [contents(link)] == states
+    assert [dump_exported_keys(link)] == states
     link.call("FLUSHALL")
     result = undo(link, tmp_path / "file")
     assert (result.back, result.undone) == (0, 0)
@@ -222,7 +246,7 @@ def test_long_lists_are_walked_and_repaired_on_a_full_server(link, tmp_path):
     )
     link.call("LPUSH", "bull:q:wait", *(n for n in ids if n != 3_333))
     link.call("SET", "bull:q:id", 5_990)
-    expected = {Kind.JOB_MISSING: 60, Kind.JOB_LOST: 1, Kind.COUNTER_BEHIND: 9}
+    expected = {ProblemKind.JOB_MISSING: 60, ProblemKind.JOB_LOST: 1, ProblemKind.COUNTER_BEHIND: 9}
     link.call("CONFIG", "SET", "maxmemory", 1)
     try:
         assert fix(link, tmp_path / "file") == expected
@@ -230,8 +254,8 @@ def test_long_lists_are_walked_and_repaired_on_a_full_server(link, tmp_path):
         link.call("CONFIG", "SET", "maxmemory", 0)
     order = [b"first", *(b"%d" % n for n in ids if n % 100 and n != 3_333), b"3333"]
     assert [*reversed(link.call("LRANGE", "bull:q:wait", 0, -1))] == order
-    assert found(link) == {}
-    sample = check.check(link, check.Budget(seconds=0, settle_seconds=0))
+    assert count_problems(link) == {}
+    sample = check.check(link, check.CheckBudget(seconds=0, settle_seconds=0))
     assert (sample.problems, sample.is_complete, len(sample.gaps) >= 2) == ((), False, True)
 
 
@@ -253,13 +277,13 @@ def test_finished_schedulers_are_not_dead_and_duplicates_are_reported(link):
             add(link, f"repeat:{name}:{due}", "delayed", rjk=name, timestamp=1)
     add(link, f"repeat:removed:{soon}", "delayed", rjk="removed")
     assert {problem.kind: problem.examples for problem in check.check(link, QUICK).problems} == {
-        Kind.SCHEDULER_DEAD: ("dead: sync (every 1s)",),
-        Kind.SCHEDULER_OVERDUE: ("late: sync (every 5s)",),
-        Kind.SCHEDULER_DUPLICATE: (
+        ProblemKind.SCHEDULER_DEAD: ("dead: sync (every 1s)",),
+        ProblemKind.SCHEDULER_OVERDUE: ("late: sync (every 5s)",),
+        ProblemKind.SCHEDULER_DUPLICATE: (
             "v-1790000000001: sync (0 3 * * *)",
             "v-1790000000002: sync (0 3 * * *)",
         ),
-        Kind.SCHEDULER_STRAY: (f"repeat:removed:{soon}",),
+        ProblemKind.SCHEDULER_STRAY: (f"repeat:removed:{soon}",),
     }
     assert schedulers.count_dead(link, Queue("bull", "q"), soon) == 1
     assert "the next job is missing" in queues(link, "show", "q").stdout
@@ -269,8 +293,8 @@ def test_faults_of_a_whole_queue_are_found(link):
     add(link, "stranded", "paused")
     add(link, "child", parentKey="bull:q:gone")
     link.call("SET", "bull:q:delayed", "a string")
-    kinds = (Kind.JOB_STRANDED, Kind.PARENT_GONE, Kind.KEY_TYPE)
-    assert found(link) == {(kind, "q"): 1 for kind in kinds}
+    kinds = (ProblemKind.JOB_STRANDED, ProblemKind.PARENT_GONE, ProblemKind.KEY_TYPE)
+    assert count_problems(link) == {(kind, "q"): 1 for kind in kinds}
 
 
 def test_abandoned_queues_and_remains_are_deleted_only_when_named(link, tmp_path):
@@ -279,16 +303,19 @@ def test_abandoned_queues_and_remains_are_deleted_only_when_named(link, tmp_path
     link.call("HSET", "bull:removed:7", "timestamp", 1, "opts", "{}", "finishedOn", 2)
     link.call("RPUSH", "bull:removed:7:logs", "line")
     link.call("HSET", "bull:old:stats:failed", "2026-01-01", 3)
-    assert found(link).keys() >= {(Kind.QUEUE_ABANDONED, "old"), (Kind.QUEUE_REMAINS, "removed")}
-    before = contents(link)
+    assert count_problems(link).keys() >= {
+        (ProblemKind.QUEUE_ABANDONED, "old"),
+        (ProblemKind.QUEUE_REMAINS, "removed"),
+    }
+    before = dump_exported_keys(link)
     assert error_code(queues(link, "repair", "--abandoned", "--yes")) == "usage"
     assert fix(link, tmp_path / "none") == {}
     names = [Queue("bull", "old"), Queue("bull", "removed")]
-    fix(link, tmp_path / "file", Choices(abandoned=True), names=names)
+    fix(link, tmp_path / "file", RepairChoices(abandoned=True), names=names)
     assert sorted(link.call("KEYS", "*")) == [b"bull:old:of:another", b"bull:old:stats:failed"]
     for path in tmp_path.iterdir():
         undo(link, path)
-    assert contents(link) == before | {b"bull:removed:id": b"7"}
+    assert dump_exported_keys(link) == before | {b"bull:removed:id": b"7"}
 
 
 def test_the_commands_show_a_plan_attribute_leaks_and_print_a_working_undo(link, tmp_path):
@@ -321,4 +348,4 @@ def test_table_shows_age_of_the_oldest_active_job(link):
 
 @pytest.mark.slow
 def test_busy_healthy_queues_raise_no_alarm(link, tmp_path):
-    assert false_alarms(link, runs=4, folder=tmp_path) == []
+    assert collect_false_alarms(link, runs=4, folder=tmp_path) == []

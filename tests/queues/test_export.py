@@ -7,9 +7,9 @@ from collections import Counter
 
 import pytest
 
-from sturdis.access.bullmq.lists import ListWalk
+from sturdis.access.bullmq.lists import ListScanner
 from sturdis.access.connect.server import at_address
-from sturdis.access.redis.client import Link, RefusedError
+from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.data.archive.exports import export_creation
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.errors import OutputError
@@ -18,7 +18,7 @@ from sturdis.model.bullmq.queues import Queue
 from sturdis.queues.export_run import export
 from tests import tiers
 from tests.support import SUPPORT, empty_server
-from tests.support.queue_exports import add, contents, put_back, queues
+from tests.support.queue_exports import add, dump_exported_keys, queues, restore_file
 from tests.support.running import error_code, sturdis
 from tests.support.servers import LOOPBACK, wait_until
 
@@ -30,7 +30,7 @@ started, link = empty_server.started, empty_server.link
 
 
 @contextlib.contextmanager
-def node(link, package, task):
+def run_node(link, package, task):
     script = SUPPORT / "exporting.mjs"
     command = [tiers.program("node"), str(script), str(link.address.port), package, task]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
@@ -40,13 +40,13 @@ def node(link, package, task):
             process.kill()
 
 
-def lines_of(file, kind="job"):
+def read_records(file, kind="job"):
     lines = map(json.loads, file.read_text().splitlines())
     return [line for line in lines if line.get("kind", "job") == kind]
 
 
 def work_until(link, package, wanted):
-    with node(link, package, "work") as workers:
+    with run_node(link, package, "work") as workers:
         seen = Counter()
         while wanted - seen:
             line = workers.stdout.readline()
@@ -59,14 +59,14 @@ def work_until(link, package, wanted):
 @pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("package", PACKAGES)
 def test_restored_queues_are_identical_and_work(link, package, tmp_path):
-    with node(link, package, "fill") as filling:
+    with run_node(link, package, "fill") as filling:
         assert filling.wait() == 0
-    before = contents(link)
+    before = dump_exported_keys(link)
     assert export(link, tmp_path / "all").tally.idle_schedulers == 0
     link.call("FLUSHALL")
-    put_back(link, tmp_path / "all")
-    assert contents(link) == before
-    assert put_back(link, tmp_path / "all").back == 0
+    restore_file(link, tmp_path / "all")
+    assert dump_exported_keys(link) == before
+    assert restore_file(link, tmp_path / "all").back == 0
     flows = {} if package == "bull" else {"leaf 0": 3, "middle 2": 1, "root 2": 1}
     work_until(link, package, Counter({"plain 0": 3, "tick 0": 3, **flows}))
 
@@ -76,7 +76,7 @@ def test_restored_queues_are_identical_and_work(link, package, tmp_path):
 @pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("package", PACKAGES)
 def test_every_job_is_exported_once_while_workers_move_it(link, package, tmp_path):
-    with node(link, package, "churn") as churning:
+    with run_node(link, package, "churn") as churning:
         assert churning.stdout.readline() == "ready\n"
         states = set()
         if package != "bull":  # a queue that first appears during an export is not in it
@@ -93,8 +93,10 @@ def test_every_job_is_exported_once_while_workers_move_it(link, package, tmp_pat
                 break
             file = tmp_path / str(attempt)
             assert export(link, file, progress=let_jobs_move).tally.idle_schedulers == 0
-            jobs = {f"{job['prefix']}:{job['queue']}:{job['id']}": job for job in lines_of(file)}
-            assert len(jobs) == len(lines_of(file))
+            jobs = {
+                f"{job['prefix']}:{job['queue']}:{job['id']}": job for job in read_records(file)
+            }
+            assert len(jobs) == len(read_records(file))
             assert sum(job["id"].startswith("stays") for job in jobs.values()) == 600
             for job in jobs.values():
                 states.add(job["state"])
@@ -106,10 +108,10 @@ def test_every_job_is_exported_once_while_workers_move_it(link, package, tmp_pat
     assert "orphaned" not in states
     assert len(states) >= 3
     link.call("FLUSHALL")
-    assert put_back(link, file).back == len(jobs)
+    assert restore_file(link, file).back == len(jobs)
     if link.call("HGET", "bull:mails:meta", "paused") or link.call("GET", "bull:mails:meta-paused"):
         assert queues(link, "resume", "mails").returncode == 0
-    with node(link, package, "work") as workers:
+    with run_node(link, package, "work") as workers:
         ticks = 0
         while ticks < 5 or link.call("EXISTS", "other:parts:waiting-children"):
             line = workers.stdout.readline()
@@ -119,7 +121,7 @@ def test_every_job_is_exported_once_while_workers_move_it(link, package, tmp_pat
 
 def test_paging_skips_nothing_while_the_list_shifts(link):
     link.call("RPUSH", "list", *range(1000))
-    walk, seen = ListWalk(link, "list", page=50), []
+    walk, seen = ListScanner(link, "list", page=50), []
     for step, page in enumerate(walk):
         seen += map(int, page)
         if step == 1:
@@ -135,7 +137,7 @@ def test_orphans_and_binary_data_round_trip(link, tmp_path):
     add(link, 2, listed=False)
     link.call("RPUSH", "bull:mails:1:logs", *range(1200))
     link.call("SET", "bull:mails:id", 9)
-    before = contents(link)
+    before = dump_exported_keys(link)
     link.call("SET", "bull:mails:de:leak", "gone")
     link.call("ZADD", "bull:mails:groups:a", 1, "b")
     result = queues(link, "export", "--output", tmp_path / "all")
@@ -143,7 +145,7 @@ def test_orphans_and_binary_data_round_trip(link, tmp_path):
     assert "skipped 1 unrecognized key" in result.stderr
     link.call("FLUSHALL")
     assert "will run again" in queues(link, "restore", tmp_path / "all", "--yes").stderr
-    assert contents(link) == before
+    assert dump_exported_keys(link) == before
 
 
 def add_to(link, base, *ids):
@@ -159,23 +161,23 @@ def test_names_that_are_not_utf8_are_listed_exported_removed_and_restored(link, 
     link.call("FLUSHALL")
     for base in (b"bull:caf\xe9", b"bull:caf\xe8", b"\xff:mails"):
         add_to(link, base, b"1", b"\xfe")
-    before = contents(link)
+    before = dump_exported_keys(link)
     listed = json.loads(queues(link, "list", "--json").stdout.encode())["queues"]
     assert [row["queue"] for row in listed] == ["caf\udce8", "caf\udce9", "mails"]
     assert "6 jobs from 3 queues" in queues(link, "export", "--output", tmp_path / "all").stdout
     link.call("FLUSHALL")
     queues(link, "restore", tmp_path / "all", "--yes")
-    assert contents(link) == before
+    assert dump_exported_keys(link) == before
     queues(link, "remove", "caf\udce9", "\udcfe", "--export", tmp_path / "one", "--yes")
     assert link.call("LRANGE", b"bull:caf\xe9:wait", 0, -1) == (b"1",)
     queues(link, "restore", tmp_path / "one", "--yes")
-    assert contents(link) == before
+    assert dump_exported_keys(link) == before
 
 
 def test_a_periodic_export_has_a_queue_whose_name_is_not_utf8(link, tmp_path):
     add_to(link, b"bull:caf\xe9", b"1", b"2")
     url, store = f"redis://{LOOPBACK}:{link.address.port}", str(tmp_path / "store")
-    export_creation.take(at_address(url), open_store(store), 3_600_000)
+    export_creation.create_export(at_address(url), open_store(store), 3_600_000)
     link.call("FLUSHALL")
     result = sturdis("restore", store, "--queue", "caf\udce9", "--into", url, "--yes")
     assert result.returncode == 0, result.stderr
@@ -188,18 +190,18 @@ def test_reserved_words_as_ids_are_jobs_and_not_queues(link, tmp_path):
     add_to(link, b"bull:mails", b"limiter", b"delay", b"priority", b"meta-paused")
     for name in ("id", "stalled-check", "meta-paused"):
         link.call("SET", f"bull:mails:de:{name}", 1, "EX", 3600)
-    before = contents(link)
+    before = dump_exported_keys(link)
     assert "4 jobs from bull:mails" in queues(link, "export", "--output", tmp_path / "all").stdout
     link.call("FLUSHALL")
     queues(link, "restore", tmp_path / "all", "--yes")
-    assert contents(link) == before
+    assert dump_exported_keys(link) == before
 
 
 def test_unreadable_keys_stop_an_export_only_if_they_name_a_queue(link, tmp_path):
     add(link, 1)
     link.call("SET", "cache:user:1", "x")
     link.call("ACL", "SETUSER", "app", "on", ">x", "~bull:*", "+@read", "+info", "+ping")
-    with Link(Address(LOOPBACK, link.address.port, username="app", password="x")) as app:
+    with RedisConnection(Address(LOOPBACK, link.address.port, username="app", password="x")) as app:
         assert export(app, tmp_path / "all").coverage.is_complete
         add_to(link, b"other:mails", b"1")
         with pytest.raises(RefusedError):
@@ -212,7 +214,9 @@ def test_read_only_user_exports_from_a_full_replica(link, tmp_path):
     link.call("CONFIG", "SET", "maxmemory", 1)
     link.call("REPLICAOF", LOOPBACK, 1)
     try:
-        with Link(Address(LOOPBACK, link.address.port, username="reader", password="x")) as reader:
+        with RedisConnection(
+            Address(LOOPBACK, link.address.port, username="reader", password="x")
+        ) as reader:
             assert export(reader, tmp_path / "all").tally.jobs.total() == 2
     finally:
         link.call("REPLICAOF", "NO", "ONE")
@@ -256,12 +260,12 @@ def test_restores_to_the_original_or_named_database(link, tmp_path):
     link.call("SELECT", 0)
     assert "2 databases" in queues(link, "export", "-o", tmp_path / "all").stdout
     queues(link, "export", "-o", tmp_path / "two", db="/2")
-    assert [job["id"] for job in lines_of(tmp_path / "two")] == ["2"]
+    assert [job["id"] for job in read_records(tmp_path / "two")] == ["2"]
     link.call("FLUSHALL")
     assert error_code(queues(link, "restore", tmp_path / "all", "--yes", db="/3")) == "usage"
     moved = queues(link, "restore", tmp_path / "all", "--yes", "--source-db", 2, db="/3")
     assert "from database 2, and will be restored into database 3" in moved.stderr
-    put_back(link, tmp_path / "all")
+    restore_file(link, tmp_path / "all")
     for db, job in ((3, b"2"), (2, b"2"), (0, b"1")):
         link.call("SELECT", db)
         assert link.call("LRANGE", "bull:mails:wait", 0, -1) == (job,)
@@ -282,8 +286,8 @@ def test_flow_with_conflicting_ids_is_restored_under_new_ids(link, tmp_path):
     result = queues(link, "restore", tmp_path / "all", "--yes")
     assert "now has the same ID.\nSkipped 1 more job in the same flows" in result.stdout
     assert "--new-ids" in result.stdout
-    assert [put_back(link, tmp_path / "all", new_ids=True).back for _ in range(2)] == [3, 0]
-    actual = contents(link)
+    assert [restore_file(link, tmp_path / "all", new_ids=True).back for _ in range(2)] == [3, 0]
+    actual = dump_exported_keys(link)
     assert actual[b"bull:mails:1-1:dependencies"] == {b"bull:mails:2-1", b"bull:mails:3"}
     assert actual[b"bull:mails:3"][b"parentKey"] == b"bull:mails:1-1"
     assert json.loads(actual[b"bull:mails:2-1"][b"parent"])["id"] == "1-1"
@@ -297,5 +301,5 @@ def test_a_resumed_queue_is_not_paused_again(link, tmp_path):
     link.call("HSET", "bull:mails:meta", "paused", 1)
     export(link, tmp_path / "all")
     link.call("HDEL", "bull:mails:meta", "paused")
-    assert put_back(link, tmp_path / "all").not_paused == [Queue("bull", "mails")]
+    assert restore_file(link, tmp_path / "all").not_paused == [Queue("bull", "mails")]
     assert link.call("HEXISTS", "bull:mails:meta", "paused") == 0

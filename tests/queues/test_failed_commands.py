@@ -5,15 +5,15 @@ from itertools import count
 
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import TargetError
 from sturdis.model.address import Address, parse
 from sturdis.model.bullmq.keys import is_marker
-from sturdis.model.replies import texts
+from sturdis.model.replies import decode_strings
 from sturdis.queues import changes
-from sturdis.queues.undo_file import Export
+from sturdis.queues.undo_file import UndoFile
 from tests.support import dragonfly
-from tests.support.failing_link import FailingLink
+from tests.support.failing_link import FailingConnection
 from tests.support.queue_changes import QUEUE, change, put_back
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.tier("embedded")
 def link(tmp_path_factory):
     with (
         start_server(tmp_path_factory.mktemp("server") / "data") as server,
-        Link(Address(LOOPBACK, server.port)) as link,
+        RedisConnection(Address(LOOPBACK, server.port)) as link,
     ):
         yield link
 
@@ -49,16 +49,16 @@ def fill(link, part):
     link.call_all(commands)
 
 
-def states(link):
-    by_state = {"wait": texts(link.call("LRANGE", QUEUE.key("wait"), 0, -1))}
+def read_states(link):
+    by_state = {"wait": decode_strings(link.call("LRANGE", QUEUE.key("wait"), 0, -1))}
     for part in ("failed", "delayed", "prioritized"):
-        by_state[part] = texts(link.call("ZRANGE", QUEUE.key(part), 0, -1, "WITHSCORES"))
+        by_state[part] = decode_strings(link.call("ZRANGE", QUEUE.key(part), 0, -1, "WITHSCORES"))
     return by_state
 
 
-def whole_jobs(link):
+def check_intact_jobs(link):
     """Assert that each job is intact and in one state, and return the job IDs."""
-    by_state = states(link)
+    by_state = read_states(link)
     entries = Counter(job for job in by_state.pop("wait") if not is_marker(job))
     entries.update(job for scored in by_state.values() for job in scored[::2])
     assert entries == Counter(job for job in "123" if link.call("EXISTS", QUEUE.key(job)))
@@ -70,18 +70,18 @@ def whole_jobs(link):
     return sorted(entries)
 
 
-def each_failure(link, fault, part):
+def iter_failing_connections(link, fault, part):
     """Fill the queue anew and give a failing link, for each command that a script runs."""
     for command_number in count(1):
         fill(link, part)
-        with FailingLink(link.address.port, fault, command_number) as failing:
+        with FailingConnection(link.address.port, fault, command_number) as failing:
             yield failing
         if not link.call("EXISTS", "reached"):
             assert command_number > 10
             return
 
 
-def error_of(link, action, state, release, export):
+def try_change(link, action, state, release, export):
     try:
         change(conn=link, action=action, searched=state, release=release, export=export)
     except TargetError as error:
@@ -94,13 +94,13 @@ def error_of(link, action, state, release, export):
 @pytest.mark.parametrize("release", [3, 4, 6])
 @pytest.mark.parametrize(("action", "part"), [("retry", "failed"), ("promote", "delayed")])
 def test_job_moves_atomically(link, action, part, release, fault):
-    for failing in each_failure(link, fault, part):
-        error = error_of(
-            link=failing, action=action, state=part, release=release, export=Export(None)
+    for failing in iter_failing_connections(link, fault, part):
+        error = try_change(
+            link=failing, action=action, state=part, release=release, export=UndoFile(None)
         )
-        assert whole_jobs(link) == ["1", "2", "3"]
-        assert error or not states(link)[part]
-        if "3" in states(link)[part]:
+        assert check_intact_jobs(link) == ["1", "2", "3"]
+        assert error or not read_states(link)[part]
+        if "3" in read_states(link)[part]:
             assert not link.call("EXISTS", "bull:orders:1:dependencies")
         if error and fault == "full":
             assert "queues clean" in error.do
@@ -111,55 +111,58 @@ def test_job_moves_atomically(link, action, part, release, fault):
 @pytest.mark.parametrize("state", ["waiting", "delayed", "failed"])
 def test_undo_restores_jobs_of_a_failed_removal(link, state, fault, tmp_path):
     part = state.removesuffix("ing")
-    for number, failing in enumerate(each_failure(link, fault, part)):
-        file, before = tmp_path / str(number), states(link)
-        with Export(file) as export:
-            error = error_of(link=failing, action="remove", state=state, release=6, export=export)
+    for number, failing in enumerate(iter_failing_connections(link, fault, part)):
+        file, before = tmp_path / str(number), read_states(link)
+        with UndoFile(file) as export:
+            error = try_change(link=failing, action="remove", state=state, release=6, export=export)
         if fault == "full":
-            assert (error, whole_jobs(link)) == (None, [])
+            assert (error, check_intact_jobs(link)) == (None, [])
         if fault == "refused":
-            assert whole_jobs(link) == [] or (error and states(link) == before)
+            assert check_intact_jobs(link) == [] or (error and read_states(link) == before)
         if not link.call("EXISTS", QUEUE.key("1")):
             assert put_back(link, file) == 3
-            assert (states(link), whole_jobs(link)) == (before, ["1", "2", "3"])
+            assert (read_states(link), check_intact_jobs(link)) == (before, ["1", "2", "3"])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["refused", "full"])
 def test_cleaning_by_rank_says_what_it_has_deleted(link, fault):
-    for failing in each_failure(link, fault, "failed"):
-        before = states(link)
+    for failing in iter_failing_connections(link, fault, "failed"):
+        before = read_states(link)
         try:
             deleted = changes.clean_oldest(
                 link=failing, queue=QUEUE, state="failed", before_ms=9, skipped=0
             ).changed
         except TargetError:
-            assert (fault, states(link)) == ("refused", before)
+            assert (fault, read_states(link)) == ("refused", before)
             deleted = ()
-        assert len(whole_jobs(link)) == 3 - len(deleted)
+        assert len(check_intact_jobs(link)) == 3 - len(deleted)
 
 
 @pytest.mark.slow
 def test_full_dragonfly_stand_in_refuses_retry_but_allows_removal(tmp_path):
     with (
         dragonfly.with_backend(tmp_path / "data", dragonfly.UNDECLARED) as (url, backend),
-        Link(Address(LOOPBACK, backend.port)) as link,
-        Link(parse(url)) as front,
+        RedisConnection(Address(LOOPBACK, backend.port)) as link,
+        RedisConnection(parse(url)) as front,
     ):
 
         def run(*args):
             return sturdis("queues", *args, "--yes", "--target", url, cwd=tmp_path)
 
         fill(link, "failed")
-        before = states(link)
+        before = read_states(link)
         front.call("CONFIG", "SET", "maxmemory", 1)
         assert "queues clean" in run("retry", "mails").stderr
-        assert (states(link), whole_jobs(link)) == (before, ["1", "2", "3"])
+        assert (read_states(link), check_intact_jobs(link)) == (before, ["1", "2", "3"])
         assert run("clean", "mails", "--keep-failed", "0s").returncode == 0
-        assert whole_jobs(link) == []
+        assert check_intact_jobs(link) == []
         fill(link, "wait")
         assert run("remove", "mails", "--state", "waiting", "--export", "saved").returncode == 0
-        assert whole_jobs(link) == []
+        assert check_intact_jobs(link) == []
         front.call("CONFIG", "SET", "maxmemory", "256mb")
         assert run("restore", "saved").returncode == 0
-        assert (states(link)["wait"], whole_jobs(link)) == (("3", "2", "1"), ["1", "2", "3"])
+        assert (read_states(link)["wait"], check_intact_jobs(link)) == (
+            ("3", "2", "1"),
+            ["1", "2", "3"],
+        )

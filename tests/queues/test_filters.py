@@ -7,14 +7,14 @@ import subprocess
 import click
 import pytest
 
-from sturdis.access.bullmq.reader import Job
-from sturdis.cli.shared.durations import unix_time
+from sturdis.access.bullmq.reader import RawJob
+from sturdis.cli.shared.durations import parse_timestamp
 from sturdis.errors import UsageError
 from sturdis.model.bullmq import dialects
-from sturdis.model.bullmq.dialects import Traces
+from sturdis.model.bullmq.dialects import VersionHints
 from sturdis.queues import table, where
-from sturdis.queues.data_filter import UnevaluableError, data_filter
-from sturdis.queues.find import Search
+from sturdis.queues.data_filter import FilterEvaluationError, parse_data_filter
+from sturdis.queues.find import JobSearch
 from tests import tiers
 
 pytestmark = pytest.mark.pure
@@ -23,25 +23,25 @@ PIECES = ("4", "2", "\0", "\x01", "\ud83d", "\ude00", "😀", "é", '"', "\\", "
 NUMBERS = (0, 42, -1, 0.1, 1e20, 1e21, -1e19, 2**53, 5e-324, 1e308, float("nan"), float("inf"))
 
 
-def some_text(rng):
+def random_text(rng):
     written = "".join(rng.choices(PIECES, k=rng.randrange(3)))
     return json.loads(json.dumps(written))  # joins two halves that make a pair
 
 
-def some_value(rng, depth=2):
+def random_value(rng, depth=2):
     kind = rng.randrange(5 if depth else 3)
     if kind == 3:
-        return [some_value(rng, depth - 1) for _ in range(3)]
+        return [random_value(rng, depth - 1) for _ in range(3)]
     if kind == 4:
-        return {some_text(rng): some_value(rng, depth - 1) for _ in range(3)}
-    return (some_text(rng), rng.choice(NUMBERS), rng.choice((None, True, 10**30)))[kind]
+        return {random_text(rng): random_value(rng, depth - 1) for _ in range(3)}
+    return (random_text(rng), rng.choice(NUMBERS), rng.choice((None, True, 10**30)))[kind]
 
 
-def by_python(values):
+def encode_with_python(values):
     return [json.dumps(value).encode() for value in values]
 
 
-def by_node(values):
+def encode_with_node(values):
     script = "for (const one of eval(require('fs').readFileSync(0, 'utf8'))) console.log(JSON.stringify(one))"  # noqa: E501
     written = json.dumps(values).encode()
     result = subprocess.run(
@@ -51,31 +51,32 @@ def by_node(values):
 
 
 @pytest.fixture(
-    scope="module", params=[by_python, pytest.param(by_node, marks=pytest.mark.tier("node"))]
+    scope="module",
+    params=[encode_with_python, pytest.param(encode_with_node, marks=pytest.mark.tier("node"))],
 )
 def samples(request):
     """Give the data of jobs, each with the job that stores it."""
     rng = random.Random(33)  # noqa: S311
     values = [
-        {"c": some_text(rng), "n": rng.choice(NUMBERS[:-2]), "noise": some_value(rng)}
+        {"c": random_text(rng), "n": rng.choice(NUMBERS[:-2]), "noise": random_value(rng)}
         for _ in range(150)
     ]
-    return [*zip(values, map(job_with, request.param(values)), strict=True)]
+    return [*zip(values, map(make_job, request.param(values)), strict=True)]
 
 
-def job_with(data):
-    return Job(b"1", {b"data": data, b"timestamp": b"1"})
+def make_job(data):
+    return RawJob(b"1", {b"data": data, b"timestamp": b"1"})
 
 
-def passes(job, **filters):
-    return Search(["failed"], **filters).evaluate(job, "failed", 0)
+def matches_filters(job, **filters):
+    return JobSearch(["failed"], **filters).evaluate(job, "failed", 0)
 
 
-def texts_in(value):
+def collect_strings(value):
     if isinstance(value, dict):
-        return [*value, *texts_in([*value.values()])]
+        return [*value, *collect_strings([*value.values()])]
     if isinstance(value, list):
-        return [text for item in value for text in texts_in(item)]
+        return [text for item in value for text in collect_strings(item)]
     return [value] if isinstance(value, str) else []
 
 
@@ -83,15 +84,17 @@ def texts_in(value):
 def test_data_selects_exactly_the_jobs_with_the_value(samples):
     for expected, _job in samples[:15]:
         for key in "cn":
-            condition = data_filter(f"{key}={json.dumps(expected[key])}")
+            condition = parse_data_filter(f"{key}={json.dumps(expected[key])}")
             for value, job in samples:
-                assert passes(job, data=[condition]) is (value[key] == expected[key])
+                assert matches_filters(job, data=[condition]) is (value[key] == expected[key])
 
 
 @pytest.mark.parametrize("text", ["\0", "\ud83d", "😀", "é", "\\", "\n", "u0000"])
 def test_contains_matches_escaped_text(samples, text):
     for value, job in samples:
-        assert passes(job, contains=[text]) is any(text in item for item in texts_in(value))
+        assert matches_filters(job, contains=[text]) is any(
+            text in item for item in collect_strings(value)
+        )
 
 
 @pytest.mark.slow
@@ -99,12 +102,14 @@ def test_contains_matches_escaped_text(samples, text):
 def test_where_selects_exactly_the_jobs_with_the_value(samples):
     for expected, _job in samples[:12]:
         literal = json.dumps(expected["c"])
-        equal = where.condition(f"data.c == {literal} || data.n == {float(expected['n'])!r}")
-        inside = where.condition(f"data.c.contains({literal}) && size(data.c) == 2")
+        equal = where.compile_condition(
+            f"data.c == {literal} || data.n == {float(expected['n'])!r}"
+        )
+        inside = where.compile_condition(f"data.c.contains({literal}) && size(data.c) == 2")
         for value, job in samples:
             is_equal = value["c"] == expected["c"] or value["n"] == expected["n"]
-            assert passes(job, where=equal) is is_equal
-            assert passes(job, where=inside) is (
+            assert matches_filters(job, where=equal) is is_equal
+            assert matches_filters(job, where=inside) is (
                 expected["c"] in value["c"] and len(value["c"]) == 2
             )
 
@@ -123,10 +128,10 @@ def test_where_selects_exactly_the_jobs_with_the_value(samples):
     ids=["no JSON", "type", "order", "pattern", "stand-in", "depth"],
 )
 def test_where_does_not_guess(expression, data):
-    condition = where.condition(expression)
-    with pytest.raises(UnevaluableError):
-        passes(job_with(data), where=condition)
-    assert not condition(job_with(data), "failed")
+    condition = where.compile_condition(expression)
+    with pytest.raises(FilterEvaluationError):
+        matches_filters(make_job(data), where=condition)
+    assert not condition(make_job(data), "failed")
 
 
 @pytest.mark.parametrize(
@@ -143,38 +148,41 @@ def test_where_does_not_guess(expression, data):
     ],
 )
 def test_value_matches_as_number_or_text(typed, data, holds):
-    assert passes(job_with(data.encode()), data=[data_filter(typed)]) is holds
+    assert matches_filters(make_job(data.encode()), data=[parse_data_filter(typed)]) is holds
 
 
 @pytest.mark.parametrize("typed", ["a", "a=", "=1", "a..b=1", "a==1", "a!=1", "a>=1", "a = 1"])
 def test_rejects_malformed_data_filter(typed):
     with pytest.raises(UsageError):
-        data_filter(typed)
+        parse_data_filter(typed)
 
 
 @pytest.mark.parametrize(
     ("version", "traces", "for_jobs", "for_pausing"),
     [
-        ("5.81.5", Traces(has_short_fields=True), 5, 5),
-        ("1.1.0", Traces(has_short_fields=True), 6, 0),
-        ("2.3.0", Traces(has_marker=True, has_paused_list=True), 5, 5),
-        ("3.4.4", Traces(waits_while_paused=True), 6, 6),
-        ("3.16.2", Traces(has_short_fields=True), 6, 0),
-        ("", Traces(has_long_fields=True), 0, 3),
-        ("", Traces(has_long_fields=True, has_marker=True), 0, 0),
-        ("1.1.0", Traces(), 0, 0),
+        ("5.81.5", VersionHints(has_short_fields=True), 5, 5),
+        ("1.1.0", VersionHints(has_short_fields=True), 6, 0),
+        ("2.3.0", VersionHints(has_marker=True, has_paused_list=True), 5, 5),
+        ("3.4.4", VersionHints(waits_while_paused=True), 6, 6),
+        ("3.16.2", VersionHints(has_short_fields=True), 6, 0),
+        ("", VersionHints(has_long_fields=True), 0, 3),
+        ("", VersionHints(has_long_fields=True, has_marker=True), 0, 0),
+        ("1.1.0", VersionHints(), 0, 0),
     ],
 )
 def test_the_release_follows_from_version_and_keys(version, traces, for_jobs, for_pausing):
-    possible = dialects.possible_releases(version, traces)
-    assert dialects.for_jobs(possible, is_paused=False) == for_jobs
-    assert dialects.for_pausing(possible) == for_pausing
+    possible = dialects.infer_major_versions(version, traces)
+    assert dialects.select_job_layout_version(possible, is_paused=False) == for_jobs
+    assert dialects.select_pause_version(possible) == for_pausing
 
 
 def test_truncated_names_stay_distinct():
-    assert table.abbreviated(["notify-email", "notify-sms"], 10) == ["noti…email", "notify-sms"]
+    assert table.abbreviate_names(["notify-email", "notify-sms"], 10) == [
+        "noti…email",
+        "notify-sms",
+    ]
     alike = ["notify-eu-email", "notify-us-email"]
-    assert table.abbreviated(alike, 10) == alike
+    assert table.abbreviate_names(alike, 10) == alike
 
 
 @pytest.mark.parametrize(
@@ -190,8 +198,8 @@ def test_truncated_names_stay_distinct():
     ],
 )
 def test_a_period_matches_only_jobs_whose_last_attempt_failed_in_it(state, fields, matches):
-    search = Search([state], failed_after=5, failed_before=9)
-    assert search.matches(Job(b"1", fields), state, 0) is matches
+    search = JobSearch([state], failed_after=5, failed_before=9)
+    assert search.matches(RawJob(b"1", fields), state, 0) is matches
 
 
 @pytest.mark.parametrize(
@@ -199,4 +207,4 @@ def test_a_period_matches_only_jobs_whose_last_attempt_failed_in_it(state, field
 )
 def test_a_time_needs_a_date_and_a_zone(text):
     with pytest.raises(click.BadParameter, match="such as 2026"):
-        unix_time(text)
+        parse_timestamp(text)

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from sturdis.model.bullmq.queues import PAUSE_FIELD, paused_by
+from sturdis.model.bullmq.queues import PAUSE_FIELD, describe_pause
 from sturdis.queues import log
 from tests.support.running import error_code, sturdis
 from tests.support.servers import LOOPBACK, start_server
@@ -33,13 +33,13 @@ def server(started):
     return started
 
 
-def queues(server, *args):
+def run_queues(server, *args):
     return sturdis("queues", *args, "--target", f"redis://{LOOPBACK}:{server.port}")
 
 
 def remove(server, path):
     options = ("--state", "waiting", "--name", "x", "--yes", "--export", str(path))
-    return queues(server, "remove", "mails", *options)
+    return run_queues(server, "remove", "mails", *options)
 
 
 @pytest.fixture
@@ -59,20 +59,20 @@ def test_jobs_are_restored_with_version_1_and_without(has_version, server, expor
     if not has_version:
         export.write_text("".join(json.dumps(line) + "\n" for line in lines))
         server.call("HDEL", HISTORY, "format")
-    assert queues(server, "restore", str(export), "--yes").returncode == 0
+    assert run_queues(server, "restore", str(export), "--yes").returncode == 0
     assert server.call("LRANGE", WAIT, 0, -1) == (b"2", b"1")
 
 
 def test_nothing_is_restored_from_an_export_with_a_newer_line(server, export):
     export.write_text(f"{export.read_text()}{NEWER}\n")
-    result = queues(server, "restore", str(export), "--yes", "--skip-damaged")
+    result = run_queues(server, "restore", str(export), "--yes", "--skip-damaged")
     assert error_code(result) == "format.newer"
     assert server.call("EXISTS", WAIT) == 0
 
 
 def test_nothing_is_restored_beside_a_newer_record_of_removed_jobs(server, export):
     server.call("HSET", HISTORY, "format", 2)
-    assert "error[format.newer]" in queues(server, "restore", str(export), "--yes").stderr
+    assert "error[format.newer]" in run_queues(server, "restore", str(export), "--yes").stderr
     assert (server.call("EXISTS", WAIT), server.call("HGET", HISTORY, "format")) == (0, b"2")
 
 
@@ -83,31 +83,31 @@ def test_nothing_is_removed_beside_a_newer_record_of_removed_jobs(server, tmp_pa
 
 
 def test_the_pause_note_has_a_version_and_is_read_without_one(server):
-    assert queues(server, "pause", "mails", "--why", "deploy").returncode == 0
+    assert run_queues(server, "pause", "mails", "--why", "deploy").returncode == 0
     stored = server.call("HGET", META, PAUSE_FIELD)
     note = json.loads(stored)
     assert note.pop("format") == 1
-    assert paused_by(stored).endswith(": deploy")
-    assert paused_by(json.dumps(note).encode()) == paused_by(stored)
+    assert describe_pause(stored).endswith(": deploy")
+    assert describe_pause(json.dumps(note).encode()) == describe_pause(stored)
 
 
 @pytest.mark.parametrize(("verb", "paused"), [("pause", ()), ("resume", ("paused", 1))])
 def test_a_newer_pause_note_is_neither_replaced_nor_deleted(verb, paused, server):
     server.call("HSET", META, PAUSE_FIELD, NEWER, *paused)
     before = server.call("HGETALL", META)
-    assert error_code(queues(server, verb, "mails")) == "format.newer"
+    assert error_code(run_queues(server, verb, "mails")) == "format.newer"
     assert server.call("HGETALL", META) == before
 
 
 def test_a_newer_pause_note_is_shown_as_newer():
-    assert "newer version of Sturdis" in paused_by(NEWER.encode())
+    assert "newer version of Sturdis" in describe_pause(NEWER.encode())
 
 
 def test_releases_share_the_log_of_changes():
     earlier = ['{"task": "clean"}', NEWER]
-    log.path().parent.mkdir(parents=True, exist_ok=True)
-    log.path().write_text("\n".join(earlier) + "\n")
+    log.get_log_path().parent.mkdir(parents=True, exist_ok=True)
+    log.get_log_path().write_text("\n".join(earlier) + "\n")
     log.write("pause", "redis://cache")
-    *kept, added = log.path().read_text().splitlines()
+    *kept, added = log.get_log_path().read_text().splitlines()
     assert kept == earlier
     assert json.loads(added)["format"] == 1

@@ -5,10 +5,10 @@ import json
 
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import parse
 from tests.support.faults import url_of
-from tests.support.queue_exports import add, contents, queues
+from tests.support.queue_exports import add, dump_exported_keys, queues
 from tests.support.servers import start_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -17,9 +17,9 @@ pytestmark = pytest.mark.tier("embedded")
 @pytest.fixture
 def exported(tmp_path):
     """Yield a link to an emptied server, what it had, and the export of that."""
-    with start_server(tmp_path / "data") as server, Link(parse(url_of(server))) as conn:
+    with start_server(tmp_path / "data") as server, RedisConnection(parse(url_of(server))) as conn:
         add(conn, *range(1, 300))
-        before = contents(conn)
+        before = dump_exported_keys(conn)
         assert queues(conn, "export", "-o", tmp_path / "jobs.jsonl").returncode == 0
         conn.call("FLUSHALL")
         yield conn, before, (tmp_path / "jobs.jsonl").read_bytes()
@@ -33,7 +33,8 @@ def test_restores_the_same_jobs(exported, tmp_path, name):
     (tmp_path / name).write_bytes(gzip.compress(plain[:1000]) + gzip.compress(plain[1000:]))
     assert queues(conn, "restore", tmp_path / name, "--yes").returncode == 0
     assert (
-        contents(conn).items() >= {key: before[key] for key in before if b":id" not in key}.items()
+        dump_exported_keys(conn).items()
+        >= {key: before[key] for key in before if b":id" not in key}.items()
     )
 
 

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.bullmq import discovery, lists, queues
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.health.doctor.observe import history as observe_history
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue
 from sturdis.queues import change_rules, changes
-from sturdis.queues.find import Search
-from sturdis.queues.undo_file import Export
+from sturdis.queues.find import JobSearch
+from sturdis.queues.undo_file import UndoFile
 from tests import tiers
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server
@@ -34,7 +34,7 @@ def server(tmp_path_factory):
 
 @pytest.fixture
 def link(server):
-    with Link(Address(LOOPBACK, server.port)) as link:
+    with RedisConnection(Address(LOOPBACK, server.port)) as link:
         link.call("FLUSHALL")
         link.call("HSET", QUEUE.key("meta"), "version", "bullmq:6.7.0", "opts.maxLenEvents", 100)
         yield link
@@ -122,10 +122,10 @@ def test_the_plan_and_the_result_say_which_jobs_stay_and_why(link, run):
 def test_jobs_that_change_after_the_plan_are_named(link):
     for job in "123":
         add(link, job, "wait", "{}", "parentKey", "bull:orders:1")
-    plan, stayed = change_rules.plan(link, QUEUE, "remove", Search(["waiting"])), {}
+    plan, stayed = change_rules.plan_change(link, QUEUE, "remove", JobSearch(["waiting"])), {}
     link.call("RPOPLPUSH", QUEUE.key("wait"), QUEUE.key("active"))
     link.call("SADD", "bull:orders:1:dependencies", QUEUE.key("2"))
-    assert [*change_rules.carry_out(link, plan, Export(None), stayed)][-1] == 1
+    assert [*change_rules.apply_plan(link, plan, UndoFile(None), stayed)][-1] == 1
     assert stayed == {b"1": "no longer waiting", b"2": "awaited by a parent"}
 
 
@@ -178,13 +178,13 @@ def test_table_shows_parents_column_only_when_needed(link, run):
 
 def test_a_note_is_one_line_and_ends_with_its_pause(link):
     assert change_rules.pause(link, QUEUE, FORGED)
-    assert discovery.existing(link, QUEUE).paused_by.endswith(r"deploy\nsturdis cli flushall")
+    assert discovery.require_queue(link, QUEUE).paused_by.endswith(r"deploy\nsturdis cli flushall")
     link.call("HDEL", QUEUE.key("meta"), "paused")  # as BullMQ resumes, and pauses again
-    assert not discovery.existing(link, QUEUE).paused_by
+    assert not discovery.require_queue(link, QUEUE).paused_by
     events = ["added"] * 600 + ["resumed", "paused"]
     link.call_all([("XADD", QUEUE.key("events"), "*", "event", event) for event in events])
     link.call("HSET", QUEUE.key("meta"), "paused", 1)
-    assert not discovery.existing(link, QUEUE).paused_by
+    assert not discovery.require_queue(link, QUEUE).paused_by
 
 
 def test_idle_queues_of_bull_are_listed_with_whole_names(link, run):
@@ -196,7 +196,7 @@ def test_idle_queues_of_bull_are_listed_with_whole_names(link, run):
     table = run("list").stdout.split("\n\n")[1]
     names = {line.split()[0] for line in table.splitlines()[1:]}
     assert names == {"mails", f"{long}a", f"{long}b", "jobs:held", "jobs:watched"}
-    assert len(queues.look(link, [Queue("jobs", "watched"), Queue("cart", "42")])) == 1
+    assert len(queues.snapshot_queues(link, [Queue("jobs", "watched"), Queue("cart", "42")])) == 1
     assert change_rules.resume(link, Queue("jobs", "held"))
 
 
@@ -208,7 +208,7 @@ end
 """
 
 
-def waiting(link):
+def list_waiting(link):
     return [*reversed(link.call("LRANGE", QUEUE.key("wait"), 0, -1))]
 
 
@@ -218,21 +218,21 @@ def test_the_list_is_whole_and_in_order_after_every_step(link, share):
     """Between steps, jobs leave at the tail and come at both ends."""
     rng = random.Random(share)  # noqa: S311
     link.call("EVAL", FILL, 0, 12_000 if share < 0.1 else 3_000)
-    model = waiting(link)
+    model = list_waiting(link)
     to_remove = {job: b"" for job in model if rng.random() < share}
-    steps = changes.change(
+    steps = changes.change_jobs(
         link,
         action="remove",
         queue=QUEUE,
         state="waiting",
         places=to_remove,
-        export=Export(None),
+        export=UndoFile(None),
         release=6,
     )
     for number, step in enumerate(steps):
         gone = set(step.changed)
         model = [job for job in model if job not in gone]
-        assert waiting(link) == model
+        assert list_waiting(link) == model
         taken, new = rng.choice((0, 5, 500)), [b"%d-%d" % (number, index) for index in range(100)]
         link.call("LTRIM", QUEUE.key("wait"), 0, -taken - 1)
         del model[:taken]
@@ -242,7 +242,7 @@ def test_the_list_is_whole_and_in_order_after_every_step(link, share):
         else:
             link.call("RPUSH", QUEUE.key("wait"), *new)
             model[:0] = reversed(new)
-    assert waiting(link) == model
+    assert list_waiting(link) == model
     assert to_remove.keys().isdisjoint(model)
 
 
@@ -253,7 +253,7 @@ def test_concurrent_changes_skip_no_job(link, leaving):
     rng = random.Random(leaving)  # noqa: S311
     link.call("RPUSH", QUEUE.key("wait"), *range(1, 14_001))
     seen, gone = {}, set()
-    for number, places in enumerate(lists.places(link, QUEUE, "waiting", 1_000)):
+    for number, places in enumerate(lists.iter_job_positions(link, QUEUE, "waiting", 1_000)):
         seen |= places
         if number in {1, 3, 5}:
             entries = [*link.call("LRANGE", QUEUE.key("wait"), 0, -1)]
@@ -279,7 +279,7 @@ new Worker('mails', async (job) => console.log(job.id), { connection });
 @pytest.mark.tier("older-bullmq")
 def test_with_a_worker_each_job_is_removed_or_runs_once_in_order(server, link, tmp_path):
     link.call("EVAL", FILL, 0, 1_501)
-    all_jobs = waiting(link)
+    all_jobs = list_waiting(link)
     to_remove = dict.fromkeys(all_jobs[1::2], b"")
     command, folder = (
         [tiers.program("node"), "-e", WORKER, str(server.port)],
@@ -288,8 +288,8 @@ def test_with_a_worker_each_job_is_removed_or_runs_once_in_order(server, link, t
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE) as worker:
         try:
             processed_jobs = [worker.stdout.readline().strip()]
-            with Export(tmp_path / "jobs") as export:
-                steps = changes.change(
+            with UndoFile(tmp_path / "jobs") as export:
+                steps = changes.change_jobs(
                     link,
                     action="remove",
                     queue=QUEUE,
@@ -328,7 +328,7 @@ def test_failure_age_falls_back_to_its_score(link, run):
     link.call("ZADD", QUEUE.key("failed"), int(1000 * (time.time() - 7200)), "7")
     (failure,) = json.loads(run("show", "mails", "--json").stdout)["failures"]
     assert 7100 < failure["seconds"] < 9000
-    history = observe_history.read(link, [discovery.existing(link, QUEUE)])[QUEUE]
+    history = observe_history.read_histories(link, [discovery.require_queue(link, QUEUE)])[QUEUE]
     assert 7100 < history.failed[0].finished < 9000
     for since, jobs in (("3h", 1), ("1h", 0)):
         report = json.loads(run("find", "mails", "--since", since, "--json").stdout)

@@ -10,10 +10,10 @@ import subprocess
 
 import pytest
 
-from sturdis.model.bullmq.keys import PART_TYPES, QUEUE_PARTS, RESERVED
+from sturdis.model.bullmq.keys import PART_TYPES, QUEUE_KEY_SUFFIXES, RESERVED_SUFFIXES
 from sturdis.queues.check import run as check
 from sturdis.queues.export_run import export
-from sturdis.queues.repair.plan import Choices
+from sturdis.queues.repair.plan import RepairChoices
 from tests import tiers
 from tests.support import SUPPORT, empty_server
 from tests.support.queue_exports import READS
@@ -24,11 +24,13 @@ pytestmark = [pytest.mark.tier("node"), pytest.mark.tier("older-bullmq")]
 started, link = empty_server.started, empty_server.link
 
 SEEDS = range(4)
-EVERY_FIX = Choices("drop", "fail", "remove", "move", failed_jobs="drop", unproven_keys="drop")
+EVERY_FIX = RepairChoices(
+    "drop", "fail", "remove", "move", failed_jobs="drop", unproven_keys="drop"
+)
 
 ENDINGS = [*PART_TYPES, "lock", "id", "meta", "wait", "events", "1700000000000"]
 BEGINNINGS = ["repeat", "de", "dn", "groups", "limiter", "metrics", "sturdis", "0"]
-WORDS = [*QUEUE_PARTS, *ENDINGS, *BEGINNINGS, "7", "007", "bull", "--yes"]
+WORDS = [*QUEUE_KEY_SUFFIXES, *ENDINGS, *BEGINNINGS, "7", "007", "bull", "--yes"]
 ODD_IDS = [
     "0:0", "0:1700000000000", "0:7", "0:", ":", ":0", "a::b", " ", "a b\n", "\x00", "名", "😀",
     '"\\', "*", "[a]?", "{slot}", "%s", "1.5", "null", "x" * 300,
@@ -51,7 +53,7 @@ def draw_name(rng):
 
 def draw_queue(rng, name):
     """Return a queue with steps of which no two would use the same key."""
-    taken = {suffix.decode() for suffix in RESERVED}
+    taken = {suffix.decode() for suffix in RESERVED_SUFFIXES}
     steps = []
     for _step in range(25):
         action, drawn = rng.choice([*OF_JOBS, *FAMILIES]), draw_name(rng)
@@ -81,7 +83,7 @@ def draw(seed, package):
     return queues
 
 
-def keys_of(link, without=()):
+def dump_keys(link, without=()):
     """Return each key with its content, and whether it expires."""
     keys = {}
     for key in set(link.call("KEYS", "*")) - set(without):
@@ -122,15 +124,15 @@ def test_odd_names_cause_no_false_damage_or_lost_keys(link, package, tmp_path):
             rebuilt = [f"{base}:{suffix}".encode() for base in bases for suffix in REBUILT]
             if package == "bull":  # it leaves the locks of jobs that were finished by hand
                 rebuilt += [key for key in link.call("KEYS", "*") if link.call("PTTL", key) > 0]
-            before = keys_of(link, rebuilt)
+            before = dump_keys(link, rebuilt)
 
             report = check.check(link, QUICK)
             assert (report.problems, report.is_complete) == ((), True), seed
             assert sorted(queue.base for queue in report.queues) == sorted(bases), seed
             assert fix(link, tmp_path / f"repair-{seed}", EVERY_FIX) == {}, seed
-            assert keys_of(link, rebuilt) == before, seed
+            assert dump_keys(link, rebuilt) == before, seed
 
             export(link, tmp_path / f"export-{seed}")
             link.call("FLUSHALL")
             undo(link, tmp_path / f"export-{seed}")
-            assert keys_of(link, rebuilt) == before, seed
+            assert dump_keys(link, rebuilt) == before, seed

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from sturdis.data.restore.jobs import readied
-from sturdis.data.restore.run import every_snapshot
+from sturdis.data.restore.jobs import prepare_queue
+from sturdis.data.restore.run import iter_queue_snapshots
 from sturdis.model.bullmq.queues import Queue
 from sturdis.queues import change_rules
 from tests.support import empty_server
@@ -26,8 +26,8 @@ def test_the_queues_that_a_restore_paused_are_resumed_together(link):
     link.call("SET", "bull:flows:id", 2)
     link.call("LPUSH", "bull:flows:paused", 1)
     change_rules.pause(link, Queue("bull", "held"), "the printer is broken")
-    for snapshot, db in [*every_snapshot(link)]:
-        link.call_all([command.words for command in readied(snapshot, db, pause=True)])
+    for snapshot, db in [*iter_queue_snapshots(link)]:
+        link.call_all([command.words for command in prepare_queue(snapshot, db, pause=True)])
 
     assert link.call("HGET", "bull:flows:meta", "paused") == b"1"
     assert link.call("KEYS", "*meta-paused") == ()

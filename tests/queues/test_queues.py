@@ -6,10 +6,10 @@ import pytest
 
 from sturdis.access.bullmq.search import search_queues
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.health.verify.redis_target import RedisTarget
 from sturdis.model.address import Address
-from sturdis.model.facts import KeySample, Unseen
+from sturdis.model.facts import KeySample, Unavailable
 from tests.support.queue_samples import COUNTS, RECORDED
 from tests.support.servers import LOOPBACK, Server, start_server
 
@@ -22,11 +22,13 @@ def server(tmp_path):
         yield server
 
 
-def link(server: Server) -> Link:
-    return Link(Address(LOOPBACK, server.port))
+def link(server: Server) -> RedisConnection:
+    return RedisConnection(Address(LOOPBACK, server.port))
 
 
-def found(conn: Link, *, sample: int = 500, seconds: float = 60) -> dict[str, dict[str, int]]:
+def count_jobs_by_queue(
+    conn: RedisConnection, *, sample: int = 500, seconds: float = 60
+) -> dict[str, dict[str, int]]:
     """Find the queues, and give their jobs by state, without the states that have none."""
     result = search_queues(conn, sample=sample, seconds=seconds)
     return {
@@ -39,7 +41,9 @@ def test_counts_match_every_library_release(server):
     for line in RECORDED:
         server.call(*shlex.split(line))
     with link(server) as connection:
-        assert found(connection) == {f"bull:{name}": jobs for name, jobs in COUNTS.items()}
+        assert count_jobs_by_queue(connection) == {
+            f"bull:{name}": jobs for name, jobs in COUNTS.items()
+        }
 
 
 def test_similar_foreign_keys_are_not_queues(server):
@@ -52,7 +56,7 @@ def test_similar_foreign_keys_are_not_queues(server):
         server.call("SET", b"\xff\xfe:\x80:" + part.encode(), "x")
     server.call("ZADD", "session:1:completed", "1", "1")
     with link(server) as connection:
-        assert found(connection) == {}
+        assert count_jobs_by_queue(connection) == {}
 
 
 @pytest.mark.slow
@@ -66,18 +70,18 @@ def test_a_queue_with_many_jobs_is_found_without_a_search(server):
             )
         for _ in range(40_000):
             connection.receive()
-        assert found(connection, seconds=0) == {"bull:mails": {"waiting": 20_000}}
+        assert count_jobs_by_queue(connection, seconds=0) == {"bull:mails": {"waiting": 20_000}}
 
 
 def test_same_name_in_two_databases_is_two_queues(server):
     with link(server) as connection:
         for db, jobs in ((0, "1"), (2, "1 2 3")):
-            with keyspace.selected(connection, db):
+            with keyspace.using_database(connection, db):
                 connection.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
                 connection.call("RPUSH", "bull:mails:wait", *jobs.split())
         facts = RedisTarget(Address(LOOPBACK, server.port), metrics_url=None).observe()
         assert connection.call("LLEN", "bull:mails:wait") == 1, "the connection is back"
-    assert not isinstance(facts.queues, Unseen)
+    assert not isinstance(facts.queues, Unavailable)
     assert {str(snapshot.queue): snapshot.counts["waiting"] for snapshot in facts.queues} == {
         "bull:mails": 1,
         "bull:mails (database 2)": 3,

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.bullmq import pausing, scripts
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import TargetError
 from sturdis.model.address import Address
 from sturdis.model.bullmq.keys import is_marker
-from sturdis.model.bullmq.queues import Pause
-from sturdis.model.replies import texts
-from sturdis.queues.undo_file import Export
-from tests.support.queue_changes import QUEUE, change, put_back, state
+from sturdis.model.bullmq.queues import PauseRecord
+from sturdis.model.replies import decode_strings
+from sturdis.queues.undo_file import UndoFile
+from tests.support.queue_changes import QUEUE, change, dump_queue, put_back
 from tests.support.running import SERVERS, sturdis
 from tests.support.servers import LOOPBACK, Server, start_server
 
@@ -46,7 +46,7 @@ def server(request, tmp_path_factory) -> Iterator[tuple[Server, int]]:
         yield server, release
 
 
-def fill(conn: Link) -> None:
+def fill(conn: RedisConnection) -> None:
     """Give a queue a job in each state: plain, with a priority, and the child of a flow."""
     conn.call("FLUSHALL")
     conn.call("HSET", QUEUE.key("meta"), "version", "bullmq:6.7.0", "opts.maxLenEvents", 100)
@@ -61,30 +61,32 @@ def fill(conn: Link) -> None:
     conn.call("HSET", "bull:orders:1:failed", QUEUE.key("2"), "no route")
 
 
-def work(conn: Link, task: str, release: int, file: Path) -> None:
+def work(conn: RedisConnection, task: str, release: int, file: Path) -> None:
     action, searched = TASKS[task]
     if task == "pause":
-        pausing.pause(conn, QUEUE, release, Pause("me", "", "now"))
+        pausing.pause(conn, QUEUE, release, PauseRecord("me", "", "now"))
     elif task == "restore":
         put_back(conn, file)
     else:
-        change(conn, action, searched, release=release, export=Export(None))
+        change(conn, action, searched, release=release, export=UndoFile(None))
 
 
-def places(conn: Link) -> list[str]:
+def list_state_entries(conn: RedisConnection) -> list[str]:
     """Give the jobs that are in a state, as often as they are."""
     return sorted(
         job
         for part in ("failed", "delayed", "prioritized", "wait", "paused")
-        for job in texts(
+        for job in decode_strings(
             conn.call("LRANGE" if part in ("wait", "paused") else "ZRANGE", QUEUE.key(part), 0, -1)
         )
         if not is_marker(job)
     )
 
 
-def jobs(conn: Link) -> list[str]:
-    keys = (key.removeprefix(QUEUE.key("")) for key in texts(conn.call("KEYS", QUEUE.key("*"))))
+def list_job_ids(conn: RedisConnection) -> list[str]:
+    keys = (
+        key.removeprefix(QUEUE.key("")) for key in decode_strings(conn.call("KEYS", QUEUE.key("*")))
+    )
     return sorted(key for key in keys if key.isdigit())
 
 
@@ -108,40 +110,40 @@ def test_missing_permission_is_named_and_loses_no_job(server, task, tmp_path):
 def try_without(lacking: str, task: str, server: Server, release: int, file: Path) -> str | None:
     """Give the advice of the refusal; None: the command was not needed."""
     refusal = None
-    with Link(Address(LOOPBACK, server.port)) as admin:
+    with RedisConnection(Address(LOOPBACK, server.port)) as admin:
         admin.call("ACL", "SETUSER", "app", "reset", "on", ">x", "~bull:*", "&*", "+@all")
         fill(admin)
         if task == "restore":
-            with Export(file) as export:
+            with UndoFile(file) as export:
                 change(
                     conn=admin, action="remove", searched="failed", release=release, export=export
                 )
-        before = state(admin, QUEUE)
+        before = dump_queue(admin, QUEUE)
         admin.call("ACL", "SETUSER", "app", f"-{lacking}")
-        with Link(Address(LOOPBACK, server.port, username="app", password="x")) as conn:
+        with RedisConnection(Address(LOOPBACK, server.port, username="app", password="x")) as conn:
             try:
                 work(conn, task, release, file)
             except TargetError as error:
                 refusal = error.do
-                assert places(admin) == jobs(admin)
-                assert task != "clean" or state(admin, QUEUE) == before
+                assert list_state_entries(admin) == list_job_ids(admin)
+                assert task != "clean" or dump_queue(admin, QUEUE) == before
                 assert admin.call(*refusal[refusal.index("ACL") :].split()) == b"OK"
                 work(conn, task, release, file)
-        assert places(admin) == jobs(admin)
-        assert state(admin, QUEUE) != before
+        assert list_state_entries(admin) == list_job_ids(admin)
+        assert dump_queue(admin, QUEUE) != before
     return refusal
 
 
 def test_restricted_user_is_informed_of_a_parent_in_another_queue(server, tmp_path):
     running, _release = server
-    with Link(Address(LOOPBACK, running.port)) as admin:
+    with RedisConnection(Address(LOOPBACK, running.port)) as admin:
         fill(admin)
         admin.call("ACL", "SETUSER", "app", "reset", "on", ">x", "~bull:mails:*", "+@all")
-        with Link(Address(LOOPBACK, running.port, username="app", password="x")) as conn:
+        with RedisConnection(Address(LOOPBACK, running.port, username="app", password="x")) as conn:
             with pytest.raises(TargetError) as exc_info:
                 work(conn, "retry", 6, tmp_path)
             assert exc_info.value.do.endswith("ACL SETUSER app ~bull:orders:*")
-            assert places(admin) == jobs(admin)
+            assert list_state_entries(admin) == list_job_ids(admin)
             admin.call(*exc_info.value.do.split()[-4:])
             work(conn, "retry", 6, tmp_path)
         assert not admin.call("EXISTS", QUEUE.key("failed"))
@@ -151,35 +153,35 @@ def test_restricted_user_is_informed_of_a_parent_in_another_queue(server, tmp_pa
 @pytest.mark.parametrize("part", ["marker", "prioritized", "events", "failed", "wait"])
 def test_foreign_key_aborts_a_change_before_it_starts(server, part, tmp_path):
     running, _release = server
-    with Link(Address(LOOPBACK, running.port)) as conn:
+    with RedisConnection(Address(LOOPBACK, running.port)) as conn:
         fill(conn)
-        with Export(tmp_path / "jobs") as export:
+        with UndoFile(tmp_path / "jobs") as export:
             change(conn, action="remove", searched="failed", release=6, export=export)
         conn.call("SET", QUEUE.key(part), "x")
-        before = state(conn, QUEUE)
+        before = dump_queue(conn, QUEUE)
         for task in ("promote", "restore"):
             if (task, part) != ("promote", "failed"):  # which it does not need
                 with pytest.raises(TargetError) as exc_info:
                     work(conn, task, 6, tmp_path / "jobs")
                 assert "WRONGTYPE" in exc_info.value.why
-                assert state(conn, QUEUE) == before
+                assert dump_queue(conn, QUEUE) == before
 
 
 def test_full_server_allows_pause_and_retry_but_not_restore(server, tmp_path):
     running, release = server
-    with Link(Address(LOOPBACK, running.port)) as conn:
+    with RedisConnection(Address(LOOPBACK, running.port)) as conn:
         fill(conn)
-        with Export(tmp_path / "jobs") as export:
+        with UndoFile(tmp_path / "jobs") as export:
             change(conn, action="remove", searched="delayed", release=release, export=export)
         conn.call("CONFIG", "SET", "maxmemory", 1)
-        before = state(conn, QUEUE)
+        before = dump_queue(conn, QUEUE)
         with pytest.raises(TargetError) as exc_info:
             work(conn, "restore", release, tmp_path / "jobs")
         assert exc_info.value.do.startswith("increase maxmemory")
-        assert state(conn, QUEUE) == before
+        assert dump_queue(conn, QUEUE) == before
         for task in ("pause", "retry", "remove"):
             work(conn, task, release, tmp_path)
-        assert places(conn) == jobs(conn)
+        assert list_state_entries(conn) == list_job_ids(conn)
         assert not conn.call("EXISTS", QUEUE.key("failed"))
         assert conn.call("HEXISTS", QUEUE.key("meta"), "paused")
         conn.call("CONFIG", "SET", "maxmemory", 0)
@@ -187,22 +189,22 @@ def test_full_server_allows_pause_and_retry_but_not_restore(server, tmp_path):
 
 def test_replica_is_detected_and_not_changed(server, tmp_path):
     running, release = server
-    with Link(Address(LOOPBACK, running.port)) as conn:
+    with RedisConnection(Address(LOOPBACK, running.port)) as conn:
         fill(conn)
-        before = state(conn, QUEUE)
+        before = dump_queue(conn, QUEUE)
         conn.call("REPLICAOF", LOOPBACK, 1)
         for task in ("retry", "promote", "remove", "drop", "clean", "pause"):
             with pytest.raises(TargetError) as exc_info:
                 work(conn, task, release, tmp_path)
             assert exc_info.value.do.startswith("connect to the master")
         conn.call("REPLICAOF", "NO", "ONE")
-        assert state(conn, QUEUE) == before
+        assert dump_queue(conn, QUEUE) == before
 
 
 @pytest.mark.slow
 def test_non_job_entries_are_reported_and_skipped(server, tmp_path):
     running, _release = server
-    with Link(Address(LOOPBACK, running.port)) as conn:
+    with RedisConnection(Address(LOOPBACK, running.port)) as conn:
         fill(conn)
         conn.call("RPUSH", QUEUE.key("list"), 1)
         conn.call("HSET", QUEUE.key("cart"), "item", 1)
@@ -222,9 +224,13 @@ def test_non_job_entries_are_reported_and_skipped(server, tmp_path):
 
 def test_advised_permission_works_for_an_allkeys_user(server):
     running, _release = server
-    with Link(Address(LOOPBACK, running.port)) as admin:
+    with RedisConnection(Address(LOOPBACK, running.port)) as admin:
         admin.call("ACL", "SETUSER", "backup", "reset", "on", ">x", "~*", "+@read", "+ping")
-        with Link(Address(LOOPBACK, running.port, username="backup", password="x")) as conn:
-            advice = scripts.refused(conn, "restore", QUEUE, conn.call("EVAL", "return 1", 0)).do
+        with RedisConnection(
+            Address(LOOPBACK, running.port, username="backup", password="x")
+        ) as conn:
+            advice = scripts.script_rejected_error(
+                conn, "restore", QUEUE, conn.call("EVAL", "return 1", 0)
+            ).do
             assert admin.call(*advice[advice.index("ACL") :].split()) == b"OK"
             assert conn.call("EVAL", "return 1", 0) == 1

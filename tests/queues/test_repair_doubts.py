@@ -6,14 +6,14 @@ import pytest
 
 from sturdis.access.bullmq import schedulers
 from sturdis.access.local.clock import now_ms
-from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue
 from sturdis.queues import detail
 from sturdis.queues.check import run as check
-from sturdis.queues.repair.plan import Choices
+from sturdis.queues.repair.plan import RepairChoices
 from tests.support import empty_server
-from tests.support.queue_exports import contents
-from tests.support.queue_repairs import QUICK, add, fix, found, node, queues, undo
+from tests.support.queue_exports import dump_exported_keys
+from tests.support.queue_repairs import QUICK, add, count_problems, fix, node, queues, undo
 from tests.support.running import error_code
 
 pytestmark = pytest.mark.tier("embedded")
@@ -28,24 +28,24 @@ STAGING = Queue("staging:bull", "mails")
 @pytest.mark.parametrize(
     ("task", "production", "kind"),
     [
-        ("environments", Queue("prod:bull", "mails"), Kind.JOB_CONFLICT),
-        ("unprefixed", Queue("bull", "mails"), Kind.JOB_SHARED),
+        ("environments", Queue("prod:bull", "mails"), ProblemKind.JOB_CONFLICT),
+        ("unprefixed", Queue("bull", "mails"), ProblemKind.JOB_SHARED),
     ],
 )
 def test_a_hash_that_two_queues_claim_is_never_moved(link, tmp_path, task, production, kind):
     node(link, "bullmq-5", task)
-    assert found(link, STAGING) == {(Kind.JOB_CONFLICT, "mails"): 2}
-    assert found(link, production) == {(kind, "mails"): 2}
-    before = contents(link)
+    assert count_problems(link, STAGING) == {(ProblemKind.JOB_CONFLICT, "mails"): 2}
+    assert count_problems(link, production) == {(kind, "mails"): 2}
+    before = dump_exported_keys(link)
     for number, names in enumerate([(), [STAGING], [production]]):
         assert fix(link, tmp_path / str(number), names=names) == {}
     assert error_code(queues(link, "repair", "--conflicts", "unlist", "--yes")) == "usage"
-    assert contents(link) == before
+    assert dump_exported_keys(link) == before
 
-    fixed = fix(link, tmp_path / "ids", Choices(conflicts="unlist"), names=[STAGING])
-    assert fixed == {Kind.JOB_CONFLICT: 2}
+    fixed = fix(link, tmp_path / "ids", RepairChoices(conflicts="unlist"), names=[STAGING])
+    assert fixed == {ProblemKind.JOB_CONFLICT: 2}
     fix(link, tmp_path / "move")
-    assert found(link) == {}
+    assert count_problems(link) == {}
     assert link.call("HGET", production.key("2"), "data") == b'{"env":"prod"}'
     assert link.call("LLEN", production.key("wait")) == 2
 
@@ -54,14 +54,14 @@ def test_a_hash_that_two_queues_claim_is_never_moved(link, tmp_path, task, produ
 def test_a_displaced_hash_that_is_overwritten_after_the_check_stays(link, tmp_path):
     node(link, "bullmq-5", "prefixed")
     fixed = fix(link, tmp_path / "file", meanwhile=lambda: add(link, 1, base="bull:mails"))
-    assert (fixed, link.call("EXISTS", "bull:mails:1")) == ({Kind.JOB_DISPLACED: 2}, 1)
+    assert (fixed, link.call("EXISTS", "bull:mails:1")) == ({ProblemKind.JOB_DISPLACED: 2}, 1)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("package", ["bullmq-5", "bullmq-4", "bull"])
 def test_a_repeatable_that_reached_its_limit_is_not_dead(link, package, tmp_path):
     node(link, package, "limited")
-    assert found(link) == {(Kind.SCHEDULER_STOPPED, "mails"): 1}
+    assert count_problems(link) == {(ProblemKind.SCHEDULER_STOPPED, "mails"): 1}
     assert fix(link, tmp_path / "file") == {}
     assert schedulers.count_dead(link, Queue("bull", "mails"), now_ms() + 60_000) == 0
 
@@ -70,9 +70,9 @@ def test_a_repeatable_that_reached_its_limit_is_not_dead(link, package, tmp_path
 @pytest.mark.parametrize(
     ("events", "kind", "said"),
     [
-        ((), Kind.SCHEDULER_STOPPED, "would lose the limit"),
-        (("delayed", "active", "completed"), Kind.SCHEDULER_STOPPED, "would lose the limit"),
-        (("delayed",), Kind.SCHEDULER_DEAD, "`limit` is lost"),
+        ((), ProblemKind.SCHEDULER_STOPPED, "would lose the limit"),
+        (("delayed", "active", "completed"), ProblemKind.SCHEDULER_STOPPED, "would lose the limit"),
+        (("delayed",), ProblemKind.SCHEDULER_DEAD, "`limit` is lost"),
     ],
 )
 def test_events_tell_whether_a_scheduler_without_a_stored_limit_died(link, events, kind, said):
@@ -83,21 +83,23 @@ def test_events_tell_whether_a_scheduler_without_a_stored_limit_died(link, event
     for event in events:
         link.call("XADD", "bull:q:events", "*", "event", event, "jobId", "repeat:tick:1000")
     link.call_all([("XADD", "bull:q:events", "*", "event", "drained")] * 600)
-    assert found(link) == {(kind, "q"): 1}
+    assert count_problems(link) == {(kind, "q"): 1}
     assert said in queues(link, "repair", "--dead-schedulers", "restart", "--dry-run").stdout
 
 
 def test_failed_jobs_in_no_state_are_the_users_choice(link, tmp_path):
     add(link, "broken", state="", finishedOn=5, failedReason="down")
     add(link, "recovered", state="", finishedOn=5, failedReason="down", returnvalue="null")
-    assert fix(link, tmp_path / "default") == {Kind.FINISHED_ORPHAN: 1}
-    before = contents(link)
+    assert fix(link, tmp_path / "default") == {ProblemKind.FINISHED_ORPHAN: 1}
+    before = dump_exported_keys(link)
     for choice, score, exists in (("relist", b"5", 1), ("drop", None, 0)):
-        assert fix(link, tmp_path / choice, Choices(failed_jobs=choice)) == {Kind.FAILED_ORPHAN: 1}
+        assert fix(link, tmp_path / choice, RepairChoices(failed_jobs=choice)) == {
+            ProblemKind.FAILED_ORPHAN: 1
+        }
         assert link.call("ZSCORE", "bull:q:failed", "broken") == score
         assert link.call("EXISTS", "bull:q:broken") == exists
         undo(link, tmp_path / choice)
-        assert contents(link) == before
+        assert dump_exported_keys(link) == before
 
 
 def test_failing_a_parent_reports_the_grandparent_that_is_stuck_now(link, tmp_path):
@@ -121,7 +123,7 @@ def test_lost_job_that_moved_deep_into_a_list_is_left_alone(link, tmp_path, choi
     def bury():
         link.call("LPUSH", "bull:q:wait", *range(others), "lost", *range(others, 2 * others))
 
-    assert fix(link, tmp_path / "file", Choices(choice), bury) == {Kind.JOB_LOST: 0}
+    assert fix(link, tmp_path / "file", RepairChoices(choice), bury) == {ProblemKind.JOB_LOST: 0}
     assert link.call("LLEN", "bull:q:wait") == 2 * others + 1
     assert link.call("EXISTS", "bull:q:lost") == 1
 
@@ -135,5 +137,7 @@ def test_names_legacy_duplicate_by_key_and_promises_no_lost_next_job(link):
     problem = check.check(link, QUICK).problems[0]
     assert f"digest (0 5 * * *) with legacy key `{legacy}`" in problem.examples
     link.call("ZREM", "bull:q:delayed", f"repeat:{legacy}:{due}")
-    statuses = {scheduler.id: scheduler.status for scheduler in detail.look(link, QUEUE).schedulers}
+    statuses = {
+        scheduler.id: scheduler.status for scheduler in detail.inspect_queue(link, QUEUE).schedulers
+    }
     assert statuses == {"digest": "scheduled", legacy: "dead"}

@@ -7,15 +7,15 @@ import pytest
 
 from sturdis.access.bullmq import schedulers
 from sturdis.access.bullmq.export_format import FixLine, decode
-from sturdis.access.bullmq.restore.destination import Destination
+from sturdis.access.bullmq.restore.destination import DestinationQueue
 from sturdis.access.local.clock import now_ms
-from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue
 from sturdis.queues.repair import undo as repair_undo
-from sturdis.queues.repair.plan import Choices
+from sturdis.queues.repair.plan import RepairChoices
 from tests.support import empty_server
-from tests.support.queue_exports import contents
-from tests.support.queue_repairs import add, fix, found, queues, undo
+from tests.support.queue_exports import dump_exported_keys
+from tests.support.queue_repairs import add, count_problems, fix, queues, undo
 from tests.support.running import error_code, sturdis
 
 pytestmark = pytest.mark.tier("embedded")
@@ -26,16 +26,16 @@ QUEUE = Queue("bull", "q")
 HOUR_MS = 3_600_000
 
 
-def event(link, name, job):
+def add_event(link, name, job):
     link.call("XADD", "bull:q:events", "*", "event", name, "jobId", job)
 
 
-def not_undone(link, path):
+def collect_undo_failures(link, path):
     """Undo the fixes in a file, and return the lines about those that could not be."""
     lines = (decode(line, "file") for line in reversed(path.read_bytes().splitlines()))
     failed = []
     fixes = [line for line in lines if isinstance(line, FixLine)]
-    repair_undo.undo(fixes, {QUEUE: Destination(link, QUEUE, 6, again=False)}, failed)
+    repair_undo.undo(fixes, {QUEUE: DestinationQueue(link, QUEUE, 6, again=False)}, failed)
     return failed
 
 
@@ -58,36 +58,36 @@ def test_application_keys_are_noted_and_kept(link, tmp_path):
         ("RPUSH", "bull:q:9:logs", "line"), ("PEXPIRE", "bull:q:9:logs", HOUR_MS),
         ("HSET", "bull:q:10", *finished, "{}"), ("PEXPIRE", "bull:q:10", HOUR_MS),
     ])  # fmt: skip
-    before = contents(link)
-    assert found(link) == {
-        (Kind.UNPROVEN, "q"): 6,
-        (Kind.UNPROVEN, "orders"): 1,
-        (Kind.DEDUPLICATION_UNPROVEN, "q"): 2,
-        (Kind.UNKNOWN_KEYS, "q"): 4,
+    before = dump_exported_keys(link)
+    assert count_problems(link) == {
+        (ProblemKind.UNPROVEN, "q"): 6,
+        (ProblemKind.UNPROVEN, "orders"): 1,
+        (ProblemKind.DEDUPLICATION_UNPROVEN, "q"): 2,
+        (ProblemKind.UNKNOWN_KEYS, "q"): 4,
     }
     assert fix(link, tmp_path / "none") == {}
     shares = json.loads(queues(link, "memory", "--json").stdout)["shares"]
     assert not [share for share in shares if share["kind"].startswith("leak.")]
     assert error_code(queues(link, "repair", "--unproven-keys", "drop", "--yes")) == "usage"
-    assert contents(link) == before
+    assert dump_exported_keys(link) == before
 
-    fixed = fix(link, tmp_path / "file", Choices(unproven_keys="drop"), names=[QUEUE])
-    assert fixed == {Kind.UNPROVEN: 6, Kind.DEDUPLICATION_UNPROVEN: 2}
+    fixed = fix(link, tmp_path / "file", RepairChoices(unproven_keys="drop"), names=[QUEUE])
+    assert fixed == {ProblemKind.UNPROVEN: 6, ProblemKind.DEDUPLICATION_UNPROVEN: 2}
     assert link.call("EXISTS", "bull:q:2026:failed", "bull:q:8", "bull:q:9:logs", "bull:q:10") == 4
     undo(link, tmp_path / "file")
-    assert contents(link) == before
+    assert dump_exported_keys(link) == before
 
 
 def test_events_the_counter_and_schedulers_prove_a_leak(link, tmp_path):
     add(link, 1)
     link.call("SET", "bull:q:id", 3)
-    event(link, "added", "order-1")  # it raised the counter to 3, which so was never an id
+    add_event(link, "added", "order-1")  # it raised the counter to 3, which so was never an id
     link.call("ZADD", "bull:q:repeat", due := now_ms() + HOUR_MS, "tick")
     add(link, f"repeat:tick:{due}", "delayed")
     link.call("SET", "bull:q:id", 3)
     for job in ("2", "3", "order-1", "order-2", "repeat:tick:1700000000000"):
         link.call("RPUSH", f"bull:q:{job}:logs", "line")
-    assert fix(link, tmp_path / "file") == {Kind.JOB_PARTS: 3}
+    assert fix(link, tmp_path / "file") == {ProblemKind.JOB_PARTS: 3}
     assert sorted(link.call("KEYS", "*:logs")) == [b"bull:q:3:logs", b"bull:q:order-2:logs"]
 
 
@@ -96,7 +96,7 @@ def test_removing_a_dangling_id_keeps_foreign_keys(link, tmp_path):
     link.call("ZADD", "bull:q:completed", 5, "metrics", 5, "stats")
     link.call("HSET", "bull:q:metrics:failed", "count", 3)
     link.call("HSET", "bull:q:stats:failed", "January", 3)
-    assert fix(link, tmp_path / "file") == {Kind.DANGLING: 2}
+    assert fix(link, tmp_path / "file") == {ProblemKind.DANGLING: 2}
     assert link.call("EXISTS", "bull:q:metrics:failed", "bull:q:stats:failed") == 2
 
 
@@ -106,12 +106,12 @@ def test_a_scheduler_whose_finished_job_was_added_again_is_alive(link, tmp_path,
     link.call("ZADD", "bull:q:repeat", due := now_ms() - 20_000, "tick")
     link.call("HSET", "bull:q:repeat:tick", "name", "tick", "pattern", "0 3 * * *", "ic", 2)
     add(link, job := f"repeat:tick:{due}", "completed", finishedOn=5, processedOn=4)
-    assert found(link) == {(Kind.SCHEDULER_DEAD, "q"): 1}
+    assert count_problems(link) == {(ProblemKind.SCHEDULER_DEAD, "q"): 1}
     assert fix(link, tmp_path / "late", meanwhile=lambda: add(link, job, state)) == {
-        Kind.SCHEDULER_DEAD: 0
+        ProblemKind.SCHEDULER_DEAD: 0
     }
-    assert fix(link, tmp_path / "file") == {Kind.JOB_TWICE: 1}
-    assert (found(link), schedulers.count_dead(link, QUEUE, now_ms())) == ({}, 0)
+    assert fix(link, tmp_path / "file") == {ProblemKind.JOB_TWICE: 1}
+    assert (count_problems(link), schedulers.count_dead(link, QUEUE, now_ms())) == ({}, 0)
 
 
 def test_an_undo_restores_expiries(link, tmp_path):
@@ -122,11 +122,11 @@ def test_an_undo_restores_expiries(link, tmp_path):
     link.call("HSET", "bull:q:repeat:tick", "name", "tick", "every", 1_000, "ic", 2)
     keys = ("bull:q:lost", "bull:q:gone:logs", "bull:q:repeat:tick")
     link.call_all([("PEXPIRE", key, HOUR_MS) for key in keys])
-    before = contents(link)
-    fix(link, tmp_path / "file", Choices("drop", dead_schedulers="remove"))
+    before = dump_exported_keys(link)
+    fix(link, tmp_path / "file", RepairChoices("drop", dead_schedulers="remove"))
     assert link.call("EXISTS", *keys) == 0
     undo(link, tmp_path / "file")
-    assert contents(link) == before
+    assert dump_exported_keys(link) == before
     assert all(HOUR_MS / 2 < link.call("PTTL", key) < HOUR_MS * 1.1 for key in keys)
 
 
@@ -142,7 +142,7 @@ def test_partial_undo_lists_what_it_could_not_restore(link, tmp_path):
     for _again in range(2):
         failed = [
             line.partition(" in ")[0].removeprefix("cannot undo ")
-            for line in not_undone(link, path)
+            for line in collect_undo_failures(link, path)
         ]
         assert failed == ["drop of 8", "requeue of lost", "forget of user"]
         assert link.call("LRANGE", "bull:q:7:logs", 0, -1) == (b"old", b"older", b"new")
@@ -179,8 +179,8 @@ def test_the_error_of_a_worker_proves_the_remnant_that_it_names(link, tmp_path):
     add(link, 1)
     for job, named in (("order-1", "order-1 finished"), ("order", "order-1 finished")):
         link.call("HSET", f"bull:q:{job}", "failedReason", f"Missing key for job {named}")
-    assert found(link) == {(Kind.REMNANT, "q"): 1, (Kind.UNPROVEN, "q"): 1}
-    assert fix(link, tmp_path / "file") == {Kind.REMNANT: 1}
+    assert count_problems(link) == {(ProblemKind.REMNANT, "q"): 1, (ProblemKind.UNPROVEN, "q"): 1}
+    assert fix(link, tmp_path / "file") == {ProblemKind.REMNANT: 1}
     assert link.call("KEYS", "bull:q:order*") == (b"bull:q:order",)
 
 

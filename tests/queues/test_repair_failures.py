@@ -11,12 +11,12 @@ from sturdis.access.redis.masters import Masters
 from sturdis.errors import TargetError
 from sturdis.queues.check import run as check
 from sturdis.queues.repair import plan as repair_plan
-from sturdis.queues.repair.plan import Choices
+from sturdis.queues.repair.plan import RepairChoices
 from sturdis.queues.repair.run import repair
-from sturdis.queues.undo_file import Export
+from sturdis.queues.undo_file import UndoFile
 from tests.support import empty_server
-from tests.support.failing_link import FailingLink
-from tests.support.queue_exports import contents
+from tests.support.failing_link import FailingConnection
+from tests.support.queue_exports import dump_exported_keys
 from tests.support.queue_repairs import QUICK, add, undo
 
 pytestmark = pytest.mark.tier("embedded")
@@ -26,7 +26,7 @@ started, link = empty_server.started, empty_server.link
 DUE = 1_700_000_000_000
 
 
-def stuck_parent(link):
+def add_stuck_parent(link):
     add(
         link, "child", "failed", timestamp=1, finishedOn=2, failedReason="x", parentKey="bull:q:job"
     )
@@ -35,30 +35,30 @@ def stuck_parent(link):
     link.call("SET", "bull:q:de:user", "job")
 
 
-def lost_job(link):
+def add_lost_job(link):
     add(link, "job", state="", timestamp=1, priority=3)
     link.call("RPUSH", "bull:q:job:logs", "line")
 
 
-def dead_scheduler(link):
+def add_dead_scheduler(link):
     add(link, 1, timestamp=1)
     link.call("ZADD", "bull:q:repeat", DUE, "tick")
     link.call("HSET", "bull:q:repeat:tick", "name", "tick", "every", 1_000, "ic", 2)
 
 
 SCENES = {
-    "release": (stuck_parent, Choices(stuck_parents="release")),
-    "fail": (stuck_parent, Choices(stuck_parents="fail")),
-    "requeue": (lost_job, Choices("requeue")),
-    "drop": (lost_job, Choices("drop")),
-    "restart": (dead_scheduler, Choices(dead_schedulers="restart")),
-    "unschedule": (dead_scheduler, Choices(dead_schedulers="remove")),
+    "release": (add_stuck_parent, RepairChoices(stuck_parents="release")),
+    "fail": (add_stuck_parent, RepairChoices(stuck_parents="fail")),
+    "requeue": (add_lost_job, RepairChoices("requeue")),
+    "drop": (add_lost_job, RepairChoices("drop")),
+    "restart": (add_dead_scheduler, RepairChoices(dead_schedulers="restart")),
+    "unschedule": (add_dead_scheduler, RepairChoices(dead_schedulers="remove")),
 }
 
 
 def outline(link):
     """Return which keys exist, the entries of each state, and which jobs have finished."""
-    keys = contents(link)
+    keys = dump_exported_keys(link)
     keys.pop(b"bull:q:de:user", None)  # it goes last; a check finds one that is left
     entries = Counter()
     for key, value in keys.items():
@@ -71,11 +71,11 @@ def outline(link):
     return entries
 
 
-def each_failure(link, fault):
+def iter_failing_connections(link, fault):
     """Yield a link that fails at the first command of a script, then at the second, and so on."""
     for command_number in count(1):
         link.call("DEL", "reached")
-        with FailingLink(link.address.port, fault, command_number) as failing:
+        with FailingConnection(link.address.port, fault, command_number) as failing:
             yield failing
         if not link.call("DEL", "reached"):
             assert command_number > 5
@@ -94,7 +94,7 @@ def snapshot(link):
 def test_fix_and_undo_are_atomic(link, tmp_path, scene, fault):
     fill, choices = SCENES[scene]
     fill(link)
-    reset, before, outlines = snapshot(link), contents(link), [outline(link)]
+    reset, before, outlines = snapshot(link), dump_exported_keys(link), [outline(link)]
 
     def require_whole():
         # A script that is broken off cannot take anything back; only the undo helps then.
@@ -103,25 +103,29 @@ def test_fix_and_undo_are_atomic(link, tmp_path, scene, fault):
     def require_undone(file):
         if file.exists():
             undo(link, file)
-        assert {key: value for key, value in contents(link).items() if key != b"reached"} == before
+        assert {
+            key: value for key, value in dump_exported_keys(link).items() if key != b"reached"
+        } == before
 
-    with check.checking(link, QUICK) as checked:
-        plan = repair_plan.plan(checked.report.problems, choices)
-        with Export(complete_export := tmp_path / "whole", db=0, reason="repair") as export:
+    with check.open_check_session(link, QUICK) as checked:
+        plan = repair_plan.plan_repair(checked.report.problems, choices)
+        with UndoFile(complete_export := tmp_path / "whole", db=0, reason="repair") as export:
             assert [outcome.fixed for outcome in repair(checked, plan, export)] == [1]
         outlines.append(outline(link))
         reset_repaired = snapshot(link)
-        for number, failing in enumerate(each_failure(link, fault)):
+        for number, failing in enumerate(iter_failing_connections(link, fault)):
             reset()
             with (
                 Masters(failing) as masters,
-                Export(file := tmp_path / str(number), db=0, reason="repair") as export,
+                UndoFile(file := tmp_path / str(number), db=0, reason="repair") as export,
                 contextlib.suppress(TargetError),
             ):
                 repair(replace(checked, masters=masters), plan, export)
             require_whole()
             require_undone(file)
-    for failing in each_failure(link, fault) if scene != "drop" else ():  # that is a restore
+    for failing in (
+        iter_failing_connections(link, fault) if scene != "drop" else ()
+    ):  # that is a restore
         reset_repaired()
         with contextlib.suppress(TargetError):
             undo(failing, complete_export)

@@ -4,22 +4,22 @@ import json
 
 import pytest
 
-from sturdis.access.bullmq.reader import Job
-from sturdis.access.redis.client import Link
+from sturdis.access.bullmq.reader import RawJob
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
 from sturdis.queues import restore
-from sturdis.queues.undo_file import Export
+from sturdis.queues.undo_file import UndoFile
 from tests.support.queue_exports import (
     FIELDS,
     QUEUE,
     SIZE,
     WAIT,
     add,
-    put_back,
+    get_waiting_ids,
     queues,
+    restore_file,
     restore_watched,
     save,
-    waiting,
 )
 from tests.support.servers import LOOPBACK, start_server
 
@@ -42,11 +42,11 @@ def started(tmp_path_factory):
 @pytest.fixture
 def link(started):
     started.call("FLUSHALL")
-    with Link(Address(LOOPBACK, started.port)) as link:
+    with RedisConnection(Address(LOOPBACK, started.port)) as link:
         yield link
 
 
-def without(link, file, ids):
+def simulate_removal(link, file, ids):
     """Leave a wait list and a file as if these jobs had been removed."""
     add(link, *sorted({*range(1, SIZE + 1)} - {*ids}))
     return save(file, ids)
@@ -55,17 +55,17 @@ def without(link, file, ids):
 @pytest.mark.slow
 @pytest.mark.parametrize("removed", REMOVED)
 def test_the_list_is_whole_and_in_order_after_every_step(link, tmp_path, removed):
-    file = without(link, tmp_path / "jobs", REMOVED[removed])
+    file = simulate_removal(link, tmp_path / "jobs", REMOVED[removed])
     lengths = [SIZE - len(REMOVED[removed])]
 
     def check(_command):
-        now = waiting(link)
+        now = get_waiting_ids(link)
         assert now == sorted({*now})
         assert len(now) >= lengths[-1]
         lengths.append(len(now))
 
     assert restore_watched(link, file, check).back == len(REMOVED[removed])
-    assert waiting(link) == [*range(1, SIZE + 1)]
+    assert get_waiting_ids(link) == [*range(1, SIZE + 1)]
     assert len(lengths) < 30 + len(REMOVED[removed]) / 20, "round trips"
     assert link.call("TTL", WAIT) == -1
     assert link.call("KEYS", "*:merge:*") == ()
@@ -74,28 +74,28 @@ def test_the_list_is_whole_and_in_order_after_every_step(link, tmp_path, removed
 @pytest.mark.slow
 @pytest.mark.parametrize("removes", [False, True], ids=["at the ends", "in the middle too"])
 def test_no_job_is_lost_or_doubled_while_others_change_the_list(link, tmp_path, removes):
-    file = without(link, tmp_path / "jobs", range(50, SIZE + 1, 50))
+    file = simulate_removal(link, tmp_path / "jobs", range(50, SIZE + 1, 50))
     taken, added = [], []
 
     def change(command):
         if "append" in command or ("replace" in command and len(added) < 12):
             taken.extend(map(int, link.call("RPOP", WAIT, 40)))
             if removes:
-                link.call("LREM", WAIT, 1, job := waiting(link)[-500])
+                link.call("LREM", WAIT, 1, job := get_waiting_ids(link)[-500])
                 taken.append(job)
             added.append(SIZE + 1 + len(added))
             link.call("LPUSH", WAIT, added[-1])
 
     assert restore_watched(link, file, change).back == SIZE // 50
     assert added
-    assert sorted(taken + waiting(link)) == [*range(1, SIZE + 1), *added]
-    assert removes or waiting(link) == sorted(waiting(link))
+    assert sorted(taken + get_waiting_ids(link)) == [*range(1, SIZE + 1), *added]
+    assert removes or get_waiting_ids(link) == sorted(get_waiting_ids(link))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", ["stage", "append"])
 def test_an_interrupted_merge_is_completed_by_the_next_restore(link, tmp_path, step):
-    file = without(link, tmp_path / "jobs", REMOVED["every tenth"])
+    file = simulate_removal(link, tmp_path / "jobs", REMOVED["every tenth"])
     steps = []
 
     def interrupt(command):
@@ -105,25 +105,25 @@ def test_an_interrupted_merge_is_completed_by_the_next_restore(link, tmp_path, s
 
     with pytest.raises(KeyboardInterrupt):
         restore_watched(link, file, interrupt)
-    assert put_back(link, file).back == SIZE // 10
-    assert waiting(link) == [*range(1, SIZE + 1)]
+    assert restore_file(link, file).back == SIZE // 10
+    assert get_waiting_ids(link) == [*range(1, SIZE + 1)]
     link.call("DEL", WAIT, *(f"bull:mails:{job}" for job in range(1, SIZE + 1)))
-    assert put_back(link, file).before == SIZE // 10, "they have run by now"
+    assert restore_file(link, file).before == SIZE // 10, "they have run by now"
 
 
 @pytest.mark.parametrize("reason", ["promote", "retry"])
 def test_jobs_that_stayed_in_their_queue_do_not_run_twice(link, tmp_path, reason):
     file = save(tmp_path / "jobs", [1], db=0, reason=reason)
     assert "release" not in json.loads(file.read_text()), "so that 109b777 refuses the line"
-    assert (put_back(link, file).before, waiting(link)) == (1, [])
-    assert put_back(link, file, again=True).back == 1
+    assert (restore_file(link, file).before, get_waiting_ids(link)) == (1, [])
+    assert restore_file(link, file, again=True).back == 1
 
 
 def test_removed_jobs_return_to_their_database(link, tmp_path):
-    put_back(link, save(tmp_path / "jobs", [1], db=2, reason="remove"))
+    restore_file(link, save(tmp_path / "jobs", [1], db=2, reason="remove"))
     assert link.call("DBSIZE") == 0
     link.call("SELECT", 2)
-    assert waiting(link) == [1]
+    assert get_waiting_ids(link) == [1]
 
 
 def test_reports_bad_lines_before_writing(link, tmp_path):
@@ -140,7 +140,7 @@ def test_reports_bad_lines_before_writing(link, tmp_path):
         "missing `major`": json.dumps(good | {"format": 2}),
     }
     (tmp_path / "jobs").write_text("\r\n".join([json.dumps(good), "", *bad.values(), ""]))
-    causes = restore.read(tmp_path / "jobs").causes
+    causes = restore.read_summary(tmp_path / "jobs").causes
     assert [*causes] == [*range(3, 3 + len(bad))]
     for expected, cause in zip(bad, causes.values(), strict=True):
         assert expected in cause
@@ -151,10 +151,10 @@ def test_reports_bad_lines_before_writing(link, tmp_path):
 
 @pytest.mark.slow
 def test_a_line_of_many_megabytes_is_restored(link, tmp_path):
-    with Export(tmp_path / "jobs") as export:
-        export.save(QUEUE, "waiting", [Job(b"1", FIELDS | {b"data": b"\0" * 3_000_000})], 6)
+    with UndoFile(tmp_path / "jobs") as export:
+        export.save(QUEUE, "waiting", [RawJob(b"1", FIELDS | {b"data": b"\0" * 3_000_000})], 6)
         export.sync()
-    assert put_back(link, tmp_path / "jobs").back == 1
+    assert restore_file(link, tmp_path / "jobs").back == 1
     assert link.call("HSTRLEN", "bull:mails:1", "data") == 3_000_000
 
 
@@ -169,7 +169,7 @@ def test_a_scheduler_that_was_registered_again_keeps_one_next_job(link, tmp_path
     assert queues(link, "export", "--output", tmp_path / "all").returncode == 0
     link.call("FLUSHALL")
     schedule(link, 2000)
-    assert put_back(link, tmp_path / "all").back == 0
+    assert restore_file(link, tmp_path / "all").back == 0
     assert link.call("ZRANGE", "bull:mails:delayed", 0, -1) == (b"repeat:tick:2000",)
 
 
@@ -180,15 +180,15 @@ def test_second_restore_adds_no_parent_without_its_child(link, tmp_path):
     link.call("ZADD", "bull:mails:waiting-children", 1, "parent")
     assert queues(link, "export", "--output", tmp_path / "all").returncode == 0
     link.call("DEL", WAIT, "bull:mails:child")
-    assert put_back(link, tmp_path / "all").back == 1
+    assert restore_file(link, tmp_path / "all").back == 1
     flow = ("wait", "child", "parent", "parent:dependencies", "waiting-children")
     link.call("DEL", *(f"bull:mails:{key}" for key in flow))
-    assert put_back(link, tmp_path / "all").back == 0
+    assert restore_file(link, tmp_path / "all").back == 0
 
 
 @pytest.mark.parametrize("option", ["--where", "--name", "--reason"])
 def test_a_repeated_filter_is_refused_instead_of_widening_a_removal(link, option):
     add(link, 1)
     result = queues(link, "remove", "mails", option, "true", option, "x", "--yes")
-    assert (result.returncode, waiting(link)) == (2, [1])
+    assert (result.returncode, get_waiting_ids(link)) == (2, [1])
     assert "given 2 times" in result.stderr

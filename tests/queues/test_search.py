@@ -6,10 +6,10 @@ import pytest
 
 from sturdis.access.bullmq.search import search_queues
 from sturdis.access.local import binaries
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
-from tests.support.clusters import clustered, owner
-from tests.support.queue_samples import CACHE, add_cache, add_queue
+from tests.support.clusters import find_key_owner, running_cluster
+from tests.support.queue_samples import CACHE_KEY_COUNT, add_cache, add_queue
 from tests.support.servers import LOOPBACK, Server, start_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -22,7 +22,7 @@ def server(tmp_path):
 
 
 def search(server: Server, user: str | None = None, **options):
-    with Link(Address(LOOPBACK, server.port, username=user)) as conn:
+    with RedisConnection(Address(LOOPBACK, server.port, username=user)) as conn:
         result = search_queues(conn, **options)
     return sorted(str(snapshot.queue) for snapshot in result.queues), result.coverage
 
@@ -48,19 +48,19 @@ def test_small_queues_beside_a_cache_are_found_in_every_database(server):
 def test_timed_out_search_says_so_and_finds_queues_with_workers(server, name):
     add_cache(server)
     add_queue(server, "mails")
-    with Link(Address(LOOPBACK, server.port)) as worker:
+    with RedisConnection(Address(LOOPBACK, server.port)) as worker:
         worker.call("CLIENT", "SETNAME", name)
         names, coverage = search(server, seconds=0)
     assert names == ["bull:mails"]
     assert not coverage.is_complete
-    assert (coverage.keys, coverage.databases_searched) == (CACHE + 3, 0)
+    assert (coverage.keys, coverage.databases_searched) == (CACHE_KEY_COUNT + 3, 0)
     assert str(coverage).endswith(" of 100,003 keys were searched")
 
 
 def test_foreign_connection_name_needs_no_permissions(server):
     add_cache(server, 30_000)
     server.call("ACL", "SETUSER", "app", "on", "nopass", "+@all", "~bull:*")
-    with Link(Address(LOOPBACK, server.port)) as other:
+    with RedisConnection(Address(LOOPBACK, server.port)) as other:
         other.call("CLIENT", "SETNAME", "shop:web")
         names, coverage = search(server, "app", seconds=0)
     assert (names, coverage.unread) == ([], 0)
@@ -91,14 +91,14 @@ def test_names_unread_at_timeout_are_a_gap(server):
 
 @pytest.mark.slow
 def test_any_cluster_node_finds_all_queues_and_a_dead_master_is_a_gap(tmp_path):
-    with clustered(tmp_path, binaries.find_embedded(), replicas=1) as servers:
+    with running_cluster(tmp_path, binaries.find_embedded(), replicas=1) as servers:
         for name in ("{a}", "{b}"):
-            add_queue(owner(servers, name), name)
+            add_queue(find_key_owner(servers, name), name)
         for node in servers:
             names, coverage = search(node)
             assert names == ["bull:{a}", "bull:{b}"]
             assert str(coverage) == "all 6 keys on 2 masters were searched"
-        assert owner(servers, "{a}") is servers[1]
+        assert find_key_owner(servers, "{a}") is servers[1]
         servers[0].call("CONFIG", "SET", "cluster-require-full-coverage", "no")
         servers[1].kill()
         names, coverage = search(servers[0])

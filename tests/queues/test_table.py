@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 from bullmq import Queue, Worker
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model import address
-from tests.support.clusters import clustered
+from tests.support.clusters import running_cluster
 from tests.support.queue_samples import COUNTS, RECORDED
 from tests.support.running import SERVERS, STURDIS, error_code, sturdis
 from tests.support.servers import LOOPBACK, Server, start_server
-from tests.support.terminals import on_a_terminal, widths
+from tests.support.terminals import measure_lines, run_in_terminal
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -34,14 +34,14 @@ def url(server: Server, user: str = "", db: int = 0) -> str:
     return f"redis://{user}{LOOPBACK}:{server.port}/{db}"
 
 
-def listed(*arguments: str) -> dict[str, dict[str, Any]]:
+def list_queues(*arguments: str) -> dict[str, dict[str, Any]]:
     result = sturdis("queues", *arguments, "--json")
     assert result.returncode == 0, result.stdout + result.stderr
     return {row["queue"]: row for row in json.loads(result.stdout)["queues"]}
 
 
 def test_table_lists_exactly_the_queues_of_every_release(server):
-    report = listed(url(server))
+    report = list_queues(url(server))
     assert report.keys() == COUNTS.keys()
     for name, counts in COUNTS.items():
         waiting = sum(counts.get(state, 0) for state in ("waiting", "paused", "prioritized"))
@@ -94,8 +94,8 @@ def test_table_fits_the_terminal_with_all_its_columns(tmp_path, columns):
         server.call("HSET", f"{base}:1", "timestamp", 1000, "processedOn", 1000)
         server.call("LPUSH", f"{base}:active", 1)
         server.call("ZADD", f"{base}:waiting-children", 1, 2)
-        status, written = on_a_terminal([*STURDIS, "queues", url(server)], columns=columns)
-    lines = widths(written)
+        status, written = run_in_terminal([*STURDIS, "queues", url(server)], columns=columns)
+    lines = measure_lines(written)
     head, row = [*lines][2:4]
     assert (status, head.split()[6], head.split()[-1]) == (0, "RUNNING", "PARENTS")
     assert len(row.split()) == len(head.split())
@@ -145,9 +145,9 @@ def test_one_queue_is_shown_with_the_reasons_of_its_failures(server, prefix, nam
 def test_all_queues_of_a_cluster_node_are_in_the_table(program, tmp_path):
     """A script may read keys of one slot alone there."""
     with (
-        clustered(tmp_path, program, masters=1) as (server,),
-        Link(address.parse(url(server))) as conn,
+        running_cluster(tmp_path, program, masters=1) as (server,),
+        RedisConnection(address.parse(url(server))) as conn,
     ):
         for name in ("orders", "reports", "mails"):
             conn.call("HSET", f"{{{name}}}:{name}:meta", "opts.maxLenEvents", 10_000)
-        assert listed(url(server)).keys() == {"orders", "reports", "mails"}
+        assert list_queues(url(server)).keys() == {"orders", "reports", "mails"}

@@ -4,41 +4,41 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.model.bullmq.queues import Queue, QueueFigures
+from sturdis.model.bullmq.queues import Queue, QueueStats
 from sturdis.queues import detail, table
-from sturdis.queues.table import Sight
+from sturdis.queues.table import QueueStatsSnapshot
 
 pytestmark = pytest.mark.pure
 
 MAILS = Queue("bull", "mails")
 
 
-def figures(queue: Queue = MAILS, **overrides) -> QueueFigures:
+def make_stats(queue: Queue = MAILS, **overrides) -> QueueStats:
     counts = {"waiting": overrides.pop("waiting", 0), "active": overrides.pop("active", 0)}
     defaults = {
         "is_paused": False, "events": 0, "due": 0, "added_ms": 0, "failed": 0, "completed": 0,
         "counter": 0,
     }  # fmt: skip
-    return QueueFigures(queue, **{**defaults, **overrides}, counts=counts)
+    return QueueStats(queue, **{**defaults, **overrides}, counts=counts)
 
 
-def sight(*queue_stats: QueueFigures, at: float = 0, workers=None) -> Sight:
-    return Sight(at, 1_000_000, {stats.queue: stats for stats in queue_stats}, workers)
+def make_sample(*queue_stats: QueueStats, at: float = 0, workers=None) -> QueueStatsSnapshot:
+    return QueueStatsSnapshot(at, 1_000_000, {stats.queue: stats for stats in queue_stats}, workers)
 
 
 def test_rates_come_from_two_samples():
-    before = sight(figures(counter=100, waiting=50))
-    after = sight(figures(counter=120, waiting=30), at=10)
-    (row,) = table.rows(after, before)
+    before = make_sample(make_stats(counter=100, waiting=50))
+    after = make_sample(make_stats(counter=120, waiting=30), at=10)
+    (row,) = table.build_rows(after, before)
     assert (row.added, row.finished) == (2.0, 4.0)
-    (first,) = table.rows(after)
+    (first,) = table.build_rows(after)
     assert (first.added, first.finished) == (None, None)
 
 
 @given(st.integers(0, 9), st.integers(0, 9), st.integers(0, 9), st.integers(0, 9))
 def test_rates_are_never_negative(one, two, three, four):
-    before = sight(figures(counter=one, waiting=two))
-    (row,) = table.rows(sight(figures(counter=three, waiting=four), at=1), before)
+    before = make_sample(make_stats(counter=one, waiting=two))
+    (row,) = table.build_rows(make_sample(make_stats(counter=three, waiting=four), at=1), before)
     assert row.added is not None
     assert row.finished is not None
     assert min(row.added, row.finished) >= 0
@@ -46,14 +46,14 @@ def test_rates_are_never_negative(one, two, three, four):
 
 def test_queues_with_problems_come_first():
     names = {
-        "idle": figures,
-        "late": lambda queue: figures(queue, waiting=1, added_ms=1, active=1),
-        "held": lambda queue: figures(queue, waiting=9, is_paused=True),
-        "ill": lambda queue: figures(queue, failed=3),
-        "alone": lambda queue: figures(queue, waiting=1),
+        "idle": make_stats,
+        "late": lambda queue: make_stats(queue, waiting=1, added_ms=1, active=1),
+        "held": lambda queue: make_stats(queue, waiting=9, is_paused=True),
+        "ill": lambda queue: make_stats(queue, failed=3),
+        "alone": lambda queue: make_stats(queue, waiting=1),
     }
     queue_stats = [make(Queue("bull", name)) for name, make in names.items()]
-    rows = table.rows(sight(*queue_stats, workers={}))
+    rows = table.build_rows(make_sample(*queue_stats, workers={}))
     assert [(row.queue.name, row.state) for row in rows] == [
         ("alone", "no workers"), ("ill", "failing"), ("held", "paused"), ("late", "behind"),
         ("idle", ""),
@@ -61,11 +61,13 @@ def test_queues_with_problems_come_first():
 
 
 def test_workers_that_cannot_be_seen_are_not_missing():
-    waiting = figures(waiting=1)
+    waiting = make_stats(waiting=1)
     for workers in (None, {("", 0): 1}):  # refused, or some have no name, as those of Bull 3
-        (row,) = table.rows(sight(waiting, workers=workers))
+        (row,) = table.build_rows(make_sample(waiting, workers=workers))
         assert (row.workers, row.state) == (None, "")
-    (row,) = table.rows(sight(waiting, workers={("bull:bWFpbHM=", 0): 2, ("bull:mails", 1): 1}))
+    (row,) = table.build_rows(
+        make_sample(waiting, workers={("bull:bWFpbHM=", 0): 2, ("bull:mails", 1): 1})
+    )
     assert row.workers == 2, "that of another database does not count"
 
 
@@ -75,7 +77,7 @@ def test_failures_that_differ_in_numbers_have_one_cause():
         "8": (b"connect 10.0.0.12:80\nless", b"800000"),
         "7": (None, None),
     }
-    grouped_failure, single_failure = detail.failures(jobs, 1_000_000)
+    grouped_failure, single_failure = detail.group_failed_jobs(jobs, 1_000_000)
     assert (grouped_failure.jobs, grouped_failure.newest, grouped_failure.seconds) == (
         2,
         "9",

@@ -9,14 +9,14 @@ import pytest
 
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import binaries
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.replies import text
-from sturdis.model.slots import slot_of
+from sturdis.model.replies import as_text
+from sturdis.model.slots import get_key_slot
 from sturdis.queues import clean, run
-from tests.support.clusters import clustered, owner
-from tests.support.failovers import replicated, watched
+from tests.support.clusters import find_key_owner, running_cluster
+from tests.support.failovers import master_with_replica, sentinel_group
 from tests.support.queue_samples import add_cache, add_queue
 from tests.support.running import error_code, sturdis
 from tests.support.servers import LOOPBACK, Server, TcpProxy, start_server, wait_until
@@ -31,7 +31,7 @@ def url(server: Server) -> str:
     return f"redis://{LOOPBACK}:{server.port}"
 
 
-def told(*args: str, status: int = 0) -> dict:
+def run_json(*args: str, status: int = 0) -> dict:
     result = sturdis(*args, "--json")
     assert result.returncode == status, result.stdout + result.stderr
     return json.loads(result.stdout)
@@ -50,7 +50,7 @@ def fill(servers: list[Server]) -> None:
         for number in range(20):  # other programs' keys, which look like those of queues
             master.call("SET", f"cart:{number}:id", 1)
     for name in NAMES:
-        master = owner(servers, name)
+        master = find_key_owner(servers, name)
         add_queue(master, name)
         add_finished(master, name, "completed", 2)
         add_finished(master, name, "failed", 3)
@@ -59,7 +59,7 @@ def fill(servers: list[Server]) -> None:
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory) -> Iterator[list[Server]]:
     folder = tmp_path_factory.mktemp("cluster")
-    with clustered(folder, binaries.find_embedded(), replicas=1) as servers:
+    with running_cluster(folder, binaries.find_embedded(), replicas=1) as servers:
         yield servers
 
 
@@ -73,41 +73,41 @@ def cluster(nodes):
 @pytest.mark.parametrize("node", [0, 2], ids=["master", "replica"])
 def test_reading_tasks_cover_all_masters(cluster, node):
     target_url = url(cluster[node])
-    with Link(Address(LOOPBACK, cluster[1].port)) as worker:
+    with RedisConnection(Address(LOOPBACK, cluster[1].port)) as worker:
         worker.call("CLIENT", "SETNAME", "bull:{a}")
-        table = told("queues", target_url)
-        assert len(told("queues", "show", "{a}", target_url)["workers"]) == 1
+        table = run_json("queues", target_url)
+        assert len(run_json("queues", "show", "{a}", target_url)["workers"]) == 1
     rows = {row["queue"]: (row["waiting"], row["workers"]) for row in table["queues"]}
     assert rows == {"{a}": (1, 1), "{b}": (1, 0)}
     assert (table["coverage"]["complete"], table["coverage"]["nodes"]) == (True, 2)
-    memory = told("queues", "memory", target_url)
+    memory = run_json("queues", "memory", target_url)
     assert {share["queue"] for share in memory["shares"]} == {"bull:{a}", "bull:{b}", None}
     assert memory["maxmemory"] == 2 * 64 << 20
-    assert len(told("queues", "find", "{a}", target_url)["jobs"]) == 3
+    assert len(run_json("queues", "find", "{a}", target_url)["jobs"]) == 3
 
 
 @pytest.mark.slow
 def test_changing_tasks_reach_the_master_of_each_queue(cluster, tmp_path):
     target_url, other, saved = url(cluster[2]), cluster[1], str(tmp_path / "saved.jsonl")
-    assert told("queues", "clean", target_url, "--yes", "--export", saved)["jobs"] == 2
+    assert run_json("queues", "clean", target_url, "--yes", "--export", saved)["jobs"] == 2
     assert other.call("EXISTS", "bull:{a}:2") == 0
-    assert told("queues", "restore", saved, target_url, "--yes")["jobs"] == 2
+    assert run_json("queues", "restore", saved, target_url, "--yes")["jobs"] == 2
     assert other.call("ZSCORE", "bull:{a}:completed", 2) == b"9"
-    assert told("queues", "pause", "{a}", target_url)["changed"]
-    assert told("queues", "resume", "{a}", target_url)["changed"]
-    assert told("queues", "retry", "{a}", target_url, "--yes")["jobs"] == 1
+    assert run_json("queues", "pause", "{a}", target_url)["changed"]
+    assert run_json("queues", "resume", "{a}", target_url)["changed"]
+    assert run_json("queues", "retry", "{a}", target_url, "--yes")["jobs"] == 1
     removing = ("--state", "waiting", "--yes", "--export", str(tmp_path / "removed.jsonl"))
-    assert told("queues", "remove", "{a}", target_url, *removing)["jobs"] == 2
+    assert run_json("queues", "remove", "{a}", target_url, *removing)["jobs"] == 2
     assert other.call("LLEN", "bull:{a}:wait") == 0
 
 
 @pytest.mark.slow
 def test_probe_and_advise_cover_all_masters(cluster):
     target_url = url(cluster[0])
-    probed = told("probe", target_url, *NAMES, "a", "--seconds", "1s", status=1)["queues"]
+    probed = run_json("probe", target_url, *NAMES, "a", "--seconds", "1s", status=1)["queues"]
     assert [row["state"] for row in probed] == ["stuck", "stuck", "unknown"]
     assert probed[2]["why"] == "queue not found. Did you mean {a}?"
-    advice = told("advise", target_url, "--seconds", "1")
+    advice = run_json("advise", target_url, "--seconds", "1")
     assert (advice["load"]["queues"], advice["load"]["waiting"]) == (2, 2)
     assert (advice["complete"], advice["coverage"]["nodes_searched"]) == (True, 2)
 
@@ -115,7 +115,7 @@ def test_probe_and_advise_cover_all_masters(cluster):
 def test_reports_partial_result_when_nodes_cannot_be_listed(cluster):
     for node in cluster:
         node.call("ACL", "SETUSER", "app", "on", "nopass", "+@all", "-cluster", "~*")
-    table = told("queues", url(cluster[0]).replace("//", "//app@"), status=3)
+    table = run_json("queues", url(cluster[0]).replace("//", "//app@"), status=3)
     assert ([row["queue"] for row in table["queues"]], table["unreadable"]) == (["{b}"], 0)
     (gap,) = table["coverage"]["gaps"]
     assert gap.startswith("the other masters: the server rejected CLUSTER NODES")
@@ -123,12 +123,12 @@ def test_reports_partial_result_when_nodes_cannot_be_listed(cluster):
 
 def test_a_queue_whose_slot_migrates_is_read_but_not_changed(cluster):
     target, source = cluster[:2]
-    slot, ids = slot_of("{a}"), [text(node.call("CLUSTER", "MYID")) for node in cluster[:2]]
+    slot, ids = get_key_slot("{a}"), [as_text(node.call("CLUSTER", "MYID")) for node in cluster[:2]]
     target.call("CLUSTER", "SETSLOT", slot, "IMPORTING", ids[1])
     source.call("CLUSTER", "SETSLOT", slot, "MIGRATING", ids[0])
     try:
         assert source.call("MIGRATE", LOOPBACK, target.port, "bull:{a}:wait", 0, 60_000) == b"OK"
-        table = told("queues", url(source))
+        table = run_json("queues", url(source))
         assert {row["queue"]: row["waiting"] for row in table["queues"]} == {"{a}": 1, "{b}": 1}
         result = sturdis("queues", "retry", "{a}", url(source), "--yes")
         assert "TRYAGAIN" in result.stderr
@@ -141,7 +141,7 @@ def test_a_queue_whose_slot_migrates_is_read_but_not_changed(cluster):
 
 @pytest.mark.slow
 def test_a_dead_master_makes_every_result_partial(tmp_path):
-    with clustered(tmp_path, binaries.find_embedded()) as servers:
+    with running_cluster(tmp_path, binaries.find_embedded()) as servers:
         fill(servers)
         target_url, dead = url(servers[0]), f"{LOOPBACK}:{servers[1].port}"
         servers[0].call("CONFIG", "SET", "cluster-require-full-coverage", "no")
@@ -157,7 +157,7 @@ def test_a_dead_master_makes_every_result_partial(tmp_path):
             result = sturdis(*args, target_url)
             assert (result.returncode, dead in result.stdout) == (3, True), result
         assert servers[0].call("ZCARD", "bull:{b}:completed") == 0
-        assert told("queues", "clean", "{b}", target_url, "--dry-run")["coverage"]["complete"]
+        assert run_json("queues", "clean", "{b}", target_url, "--dry-run")["coverage"]["complete"]
         assert error_code(sturdis("queues", "show", "{a}", target_url)) == "target.unreachable"
         servers[0].call("FLUSHALL")
         assert "but the search was incomplete" in sturdis("queues", target_url).stdout
@@ -180,8 +180,8 @@ def test_clean_finds_all_queues_beside_a_cache_in_few_round_trips(tmp_path):
         for name in ("a", "b", "c"):
             add_queue(server, name)
             add_finished(server, name, "completed", 2)
-        with Link(Address(LOOPBACK, proxy.port)) as conn:
-            plan = clean.plan(conn, (), clean.Retention(0))
+        with RedisConnection(Address(LOOPBACK, proxy.port)) as conn:
+            plan = clean.plan_cleanup(conn, (), clean.Retention(0))
     assert {part.queue.name for part in plan.parts} == {"a", "b", "c"}
     assert plan.coverage.keys_searched == 200_015
     assert proxy.requests < 70
@@ -189,7 +189,7 @@ def test_clean_finds_all_queues_beside_a_cache_in_few_round_trips(tmp_path):
 
 @pytest.mark.slow
 def test_replica_is_reported_and_not_changed(tmp_path):
-    with replicated(tmp_path) as (master, replica):
+    with master_with_replica(tmp_path) as (master, replica):
         add_queue(master, "mails")
         wait_until(lambda: replica.call("LLEN", "bull:mails:wait") == 1, "the job")
         result = sturdis("queues", url(replica), "--json")
@@ -198,13 +198,13 @@ def test_replica_is_reported_and_not_changed(tmp_path):
         assert (row["waiting"], row["workers"]) == (1, None)
         assert error_code(sturdis("queues", "pause", "mails", url(replica))) == "target.replica"
         master.kill()
-        (probed,) = told("probe", "mails", url(replica), "--seconds", "1")["queues"]
+        (probed,) = run_json("probe", "mails", url(replica), "--seconds", "1")["queues"]
         assert (probed["state"], "lost its master" in probed["why"]) == ("unknown", True)
 
 
 @pytest.mark.slow
 def test_the_table_follows_a_failover(tmp_path):
-    with watched(tmp_path) as group:
+    with sentinel_group(tmp_path) as group:
         add_queue(group.master, "mails")
         failures = []
         tables = run.watch_server(at_address(group.url), every=0.1, interrupted=failures.append)
@@ -230,7 +230,7 @@ def test_probe_reports_missing_queue_with_a_hint(tmp_path):
         lenient = sturdis("probe", url(server), "mails")
         assert lenient.returncode == 0
         assert "queue not found. Did you mean mails in database 2" in lenient.stdout
-        (probed,) = told("probe", url(server), "mails", "--strict", status=3)["queues"]
+        (probed,) = run_json("probe", url(server), "mails", "--strict", status=3)["queues"]
         assert (probed["exists"], probed["nearest"]) == (False, {"queue": "bull:mails", "db": 2})
-        assert told("probe", url(server), "drained", "--strict")["queues"][0]["state"] == "ok"
+        assert run_json("probe", url(server), "drained", "--strict")["queues"][0]["state"] == "ok"
         assert "did you mean mails in" in sturdis("queues", "show", "mail", url(server)).stderr

@@ -13,10 +13,10 @@ import pytest
 from bullmq import Queue, Worker
 from redis.exceptions import OutOfMemoryError
 
-from sturdis.access.bullmq.reader import READ_BYTES, read_fields
-from sturdis.access.redis.client import Link
+from sturdis.access.bullmq.reader import MAX_READ_BYTES, read_fields
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
-from sturdis.model.bullmq.queues import named
+from sturdis.model.bullmq.queues import parse_queue_name
 from sturdis.queues import restore
 from tests.support import preloaded
 from tests.support.running import SERVERS, sturdis
@@ -42,13 +42,13 @@ def run(folder: Path, *arguments: str) -> dict[str, Any]:
     return report
 
 
-def refusal(folder: Path, *arguments: str) -> str:
+def get_error_code(folder: Path, *arguments: str) -> str:
     """Return the code of the error that a task ends with, behind its plan."""
     result = json.loads(sturdis("queues", *arguments, "--json", cwd=folder).stdout)
     return str(result["error"]["code"])
 
 
-def saved(file: str | Path, folder: Path) -> list[dict[str, Any]]:
+def read_saved_jobs(file: str | Path, folder: Path) -> list[dict[str, Any]]:
     """Give the jobs of a file that it would put back."""
     lines = [json.loads(line) for line in (folder / file).read_text().splitlines()]
     kept = {job for line in lines for job in line.get("kept", ())}
@@ -68,7 +68,7 @@ def finish(server: Server, queue: str, jobs: int, size: int = 10, state: str = "
     server.call_all(commands)
 
 
-def all_there(server: Server, jobs: Iterable[bytes]) -> bool:
+def has_all_jobs(server: Server, jobs: Iterable[bytes]) -> bool:
     return all(server.call_all(("EXISTS", b"bull:mails:" + job) for job in jobs))
 
 
@@ -100,7 +100,7 @@ def clean_full(server: Server, tmp_path: Path) -> None:
     assert 5_000_000 < part["bytes"] < 8_000_000
     cleaned = run(tmp_path, "clean", "--yes", "--target", url(server))
     assert cleaned["jobs"] == 300
-    jobs = saved(cleaned["export"], tmp_path)
+    jobs = read_saved_jobs(cleaned["export"], tmp_path)
     assert {job["id"] for job in jobs} == {str(job) for job in range(300)}
     assert json.loads(jobs[0]["fields"]["data"])["text"] == "x" * 20_000
     asyncio.run(add(server, "mails"))
@@ -119,9 +119,9 @@ def test_interrupted_clean_has_saved_all_deleted_jobs(server, tmp_path):
         process.wait()
     left = server.call("ZRANGE", "bull:mails:completed", 0, -1)
     assert isinstance(left, tuple)
-    jobs = {job["id"].encode() for job in saved(export, tmp_path)}
+    jobs = {job["id"].encode() for job in read_saved_jobs(export, tmp_path)}
     assert jobs | set(left) == {str(job).encode() for job in range(3000)}
-    assert all_there(server, left)
+    assert has_all_jobs(server, left)
 
 
 @pytest.mark.slow
@@ -135,7 +135,7 @@ def test_concurrent_cleans_remove_all_and_save_each_job_once(server, tmp_path):
     assert [result.returncode for result in results] == [0, 0], results
     assert server.call("ZCARD", "bull:mails:completed") == 0
     files = [tmp_path / name for name in "ab" if (tmp_path / name).exists()]
-    assert sum(restore.read(file).jobs.total() for file in files) == 3000
+    assert sum(restore.read_summary(file).jobs.total() for file in files) == 3000
 
 
 @pytest.mark.slow
@@ -151,12 +151,12 @@ def test_server_crash_leaves_each_job_in_one_place(tmp_path):
             wait_until(lambda: server.call("ZCARD", "bull:mails:completed") != 3000, "a step")
             server.kill()
             process.wait()
-            assert '"code": "target.' in preloaded.text_of(output)
+            assert '"code": "target.' in preloaded.read_output(output)
     with start_server(tmp_path / "data", *settings) as server:
         left = server.call("ZRANGE", "bull:mails:completed", 0, -1)
         assert isinstance(left, tuple)
-        assert all_there(server, left)
-        jobs = {job["id"].encode() for job in saved(export, tmp_path)}
+        assert has_all_jobs(server, left)
+        jobs = {job["id"].encode() for job in read_saved_jobs(export, tmp_path)}
         assert jobs | set(left) == {str(job).encode() for job in range(3000)}
 
 
@@ -165,7 +165,7 @@ def test_nothing_is_deleted_that_cannot_be_saved(server, tmp_path):
     (tmp_path / "there").touch()
     for file in ("there", "missing/folder/jobs"):
         command = ("clean", "--yes", "--export", file, "--target", url(server))
-        assert refusal(tmp_path, *command) == "output.file"
+        assert get_error_code(tmp_path, *command) == "output.file"
     assert server.call("ZCARD", "bull:mails:completed") == 10
 
 
@@ -178,23 +178,23 @@ def test_jobs_are_found_by_their_data_and_retried_or_removed(server, tmp_path):
     ids = [str(job) for job in range(4, 100, 10)]
     assert sorted(job["id"] for job in report["jobs"]) == sorted(ids)
     assert report["searched"] == 100
-    code = refusal(tmp_path, "retry", "mails", *where, "--target", url(server))
+    code = get_error_code(tmp_path, "retry", "mails", *where, "--target", url(server))
     assert code == "usage.not_agreed"
     assert server.call("LLEN", "bull:mails:wait") == 0
     retried = run(tmp_path, "retry", "mails", *where, "--yes", "--target", url(server))
     assert retried["jobs"] == server.call("LLEN", "bull:mails:wait") == 10
-    assert refusal(tmp_path, "remove", "mails", "--yes", "--target", url(server)) == "usage"
+    assert get_error_code(tmp_path, "remove", "mails", "--yes", "--target", url(server)) == "usage"
     reason = ("--reason", "NO 1")
     removed = run(tmp_path, "remove", "mails", *reason, "--yes", "--target", url(server))
     assert removed["jobs"] == 50
-    assert len(saved(removed["export"], tmp_path)) == 50
+    assert len(read_saved_jobs(removed["export"], tmp_path)) == 50
     assert server.call("ZCARD", "bull:mails:failed") == 40
     for back in (50, 0):
         restored = run(tmp_path, "restore", removed["export"], "--yes", "--target", url(server))
         assert (restored["jobs"], restored["left_out"]) == (back, 50 - back)
     assert server.call("ZCARD", "bull:mails:failed") == 90
     (tmp_path / "other").write_text('{"a": 1}\n')
-    assert refusal(tmp_path, "restore", "other", "--yes", "--target", url(server)) == "usage"
+    assert get_error_code(tmp_path, "restore", "other", "--yes", "--target", url(server)) == "usage"
 
 
 @pytest.mark.slow
@@ -208,21 +208,21 @@ def test_jobs_are_restored_to_their_database(server, tmp_path):
     assert cleaned["jobs"] == 22
     run(tmp_path, "restore", cleaned["export"], "--yes", "--target", url(server))
     for db, jobs in ((0, 10), (2, 12)):
-        with Link(Address(LOOPBACK, server.port, db=db)) as conn:
+        with RedisConnection(Address(LOOPBACK, server.port, db=db)) as conn:
             assert conn.call("ZCARD", "bull:mails:completed") == jobs
 
 
 def test_large_jobs_after_small_ones_are_read_in_batches(server):
     """The server would hold up its other clients, and need memory that it may not have."""
     finish(server, "mails", 20)
-    large = "x" * (READ_BYTES * 2 // 5)
+    large = "x" * (MAX_READ_BYTES * 2 // 5)
     for job in range(20, 30):
         server.call("HSET", f"bull:mails:{job}", "timestamp", 1, "data", large, "progress", "7")
     server.call("SET", "bull:mails:counter", "no job")
     ids = [str(job).encode() for job in range(30)]
-    with Link(Address(LOOPBACK, server.port)) as conn:
+    with RedisConnection(Address(LOOPBACK, server.port)) as conn:
         for names, at_once in (((), 2), ((b"data",), 2), ((b"progress", b"timestamp"), 30)):
-            read = [*read_fields(conn, named("mails"), [b"counter", *ids], names)]
+            read = [*read_fields(conn, parse_queue_name("mails"), [b"counter", *ids], names)]
             assert [job.id for batch in read for job in batch] == ids
             assert len(read[-1]) == at_once, names
 

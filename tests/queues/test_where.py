@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.access.bullmq.reader import Job
+from sturdis.access.bullmq.reader import RawJob
 from sturdis.errors import UsageError
 from sturdis.queues import where
 
 pytestmark = [pytest.mark.pure, pytest.mark.tier("cel")]
 
-JOB = Job(
+JOB = RawJob(
     b"7",
     {
         b"name": b"mail",
@@ -43,7 +43,7 @@ JOB = Job(
     ],
 )
 def test_condition_can_use_job_fields(expression, holds):
-    assert where.condition(expression)(JOB, "failed") is holds
+    assert where.compile_condition(expression)(JOB, "failed") is holds
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_condition_can_use_job_fields(expression, holds):
 )
 def test_rejects_invalid_condition_with_a_reason(expression):
     with pytest.raises(UsageError) as exc_info:
-        where.condition(expression)(JOB, "failed")
+        where.compile_condition(expression)(JOB, "failed")
     assert exc_info.value.why
 
 
@@ -74,8 +74,10 @@ JSON = st.recursive(
 @pytest.mark.slow
 @given(data=st.binary() | JSON.map(lambda value: repr(value).replace("'", '"').encode()))
 def test_evaluates_any_job_content(data):
-    job = Job(b"\xff", {b"data": data, b"timestamp": data, b"failedReason": data})
-    assert where.condition('data.x == "y" || timestamp != timestamp')(job, "failed") is False
+    job = RawJob(b"\xff", {b"data": data, b"timestamp": data, b"failedReason": data})
+    assert (
+        where.compile_condition('data.x == "y" || timestamp != timestamp')(job, "failed") is False
+    )
 
 
 HOSTILE = (
@@ -94,12 +96,14 @@ def test_quoted_text_is_not_translated():
     contained = (
         """data.title.contains("this ~ \\"or\\" that") || data.or.contains('rock and roll')"""
     )
-    assert where.in_cel(written) == contained
+    assert where.translate_aliases(written) == contained
 
 
 @given(st.text(st.sampled_from("aor nd~.\\'\"=&|"), max_size=40))
 def test_translation_to_cel_is_idempotent(written):
-    assert where.in_cel(where.in_cel(written)) == where.in_cel(written)
+    assert where.translate_aliases(where.translate_aliases(written)) == where.translate_aliases(
+        written
+    )
 
 
 @pytest.mark.tier("address-limit")

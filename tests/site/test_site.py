@@ -47,7 +47,7 @@ def hosted():
         server.shutdown()
 
 
-def article(source: Path) -> str:
+def read_article(source: Path) -> str:
     name = str(PAGES[source].with_suffix(".html")).replace("README", "index")
     return re.search(r"(?s)<article.*</article>", read(SITE / name))[0]
 
@@ -58,13 +58,13 @@ def test_a_page_has_the_same_structure_as_on_github(source):
         return Counter(re.findall(r"<(h\d|ol|ul|li|tr|td|pre|code|strong|em)[ >]", page))
 
     on_github = MarkdownIt("commonmark").enable("table").render(source.read_text())
-    assert structure(article(source)) == structure(on_github)
-    assert "<!--" not in article(source)
+    assert structure(read_article(source)) == structure(on_github)
+    assert "<!--" not in read_article(source)
 
 
 def test_copy_buttons_have_exactly_the_visible_commands():
     for source in (ROOT / "docs").glob("*.md"):
-        copied = "\n".join(re.findall(r'data-copy="([^"]*)"', article(source)))
+        copied = "\n".join(re.findall(r'data-copy="([^"]*)"', read_article(source)))
         visible = [example.command for example in documents.examples(source) if not example.hidden]
         assert html.unescape(copied).splitlines() == visible, source
 

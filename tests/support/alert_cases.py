@@ -51,7 +51,7 @@ class Case:
         return self.name.replace(" ", "-")
 
 
-def at(minute: int, name: str, *alerts: str, **series: str) -> Case:
+def make_case(minute: int, name: str, *alerts: str, **series: str) -> Case:
     """Return a case of metrics without labels of their own."""
     return Case(name, series, minute, alerts)
 
@@ -75,55 +75,59 @@ def waiting(jobs: str) -> dict[str, str]:
 
 
 SERVING = (
-    at(6, "the server does not answer", "RedisDown", redis_up="0x200"),
-    at(4, "the server does not answer for 4 minutes", redis_up="0x200"),
-    at(10, "the server answers again after 4 minutes", redis_up="0x8 1x200"),
-    at(8, "the exporter is gone", "RedisDown", redis_up="1x3 stale"),
-    at(6, "the exporter was never there", "RedisDown", redis_up="_x200"),
-    at(5, "the exporter is gone for 3 minutes", redis_up="1x3 stale _x4 1x200"),
-    at(6, "the server loads", "RedisDown", redis_loading_dump_file="1x200"),
-    at(10, "the server loaded for 4 minutes", redis_loading_dump_file="1x8 0x200"),
-    at(
+    make_case(6, "the server does not answer", "RedisDown", redis_up="0x200"),
+    make_case(4, "the server does not answer for 4 minutes", redis_up="0x200"),
+    make_case(10, "the server answers again after 4 minutes", redis_up="0x8 1x200"),
+    make_case(8, "the exporter is gone", "RedisDown", redis_up="1x3 stale"),
+    make_case(6, "the exporter was never there", "RedisDown", redis_up="_x200"),
+    make_case(5, "the exporter is gone for 3 minutes", redis_up="1x3 stale _x4 1x200"),
+    make_case(6, "the server loads", "RedisDown", redis_loading_dump_file="1x200"),
+    make_case(10, "the server loaded for 4 minutes", redis_loading_dump_file="1x8 0x200"),
+    make_case(
         6,
         "a silent server loads",
         "RedisDown",
         redis_up="0x5 1x200",
         redis_loading_dump_file="_x6 1x200",
     ),
-    at(6, "a silent server's pod goes", "RedisDown", redis_up="0x5 stale"),
+    make_case(6, "a silent server's pod goes", "RedisDown", redis_up="0x5 stale"),
     Case("five runs in half an hour", runs(5, 10), 27, ("RedisRestartLoop",)),
     Case("four runs in half an hour", runs(4, 10), 27),
     Case("five runs in an hour and a half", runs(5, 40), 90),
 )
 
 CONNECTIONS = (
-    at(6, "101 connections", "RedisConnectionsHigh", redis_connected_clients="101x200"),
-    at(6, "100 connections", redis_connected_clients="100x200"),
-    at(4, "101 connections for 4 minutes", redis_connected_clients="101x200"),
+    make_case(6, "101 connections", "RedisConnectionsHigh", redis_connected_clients="101x200"),
+    make_case(6, "100 connections", redis_connected_clients="100x200"),
+    make_case(4, "101 connections for 4 minutes", redis_connected_clients="101x200"),
 )
 
 APPEND_ONLY_FILE = (
-    at(2, "appendonly is off", "RedisAofDisabled", redis_aof_enabled="0x200"),
-    at(5, "appendonly is off at one scrape", redis_aof_enabled="1x8 0x200"),
-    at(2, "MISCONF", "RedisAofWriteFailing", redis_aof_last_write_status="0x200"),
-    at(5, "MISCONF at one scrape", redis_aof_last_write_status="1x8 0x200"),
-    at(6, "no rewrite succeeds", "RedisAofRewriteFailing", redis_aof_last_bgrewrite_status="0x200"),
-    at(4, "no rewrite succeeds for 4 minutes", redis_aof_last_bgrewrite_status="0x200"),
-    at(6, "a rewrite failed and the next did not", redis_aof_last_bgrewrite_status="0x8 1x200"),
+    make_case(2, "appendonly is off", "RedisAofDisabled", redis_aof_enabled="0x200"),
+    make_case(5, "appendonly is off at one scrape", redis_aof_enabled="1x8 0x200"),
+    make_case(2, "MISCONF", "RedisAofWriteFailing", redis_aof_last_write_status="0x200"),
+    make_case(5, "MISCONF at one scrape", redis_aof_last_write_status="1x8 0x200"),
+    make_case(
+        6, "no rewrite succeeds", "RedisAofRewriteFailing", redis_aof_last_bgrewrite_status="0x200"
+    ),
+    make_case(4, "no rewrite succeeds for 4 minutes", redis_aof_last_bgrewrite_status="0x200"),
+    make_case(
+        6, "a rewrite failed and the next did not", redis_aof_last_bgrewrite_status="0x8 1x200"
+    ),
 )
 
 MEMORY = (
-    at(6, "81 % of maxmemory", "RedisMemoryHigh", redis_memory_used_bytes="810x200"),
-    at(6, "80 % of maxmemory", redis_memory_used_bytes="800x200"),
-    at(4, "81 % of maxmemory for 4 minutes", redis_memory_used_bytes="810x200"),
-    at(6, "no maxmemory", "RedisMaxmemoryUnset", redis_memory_max_bytes="0x200"),
-    at(4, "no maxmemory for 4 minutes", redis_memory_max_bytes="0x200"),
+    make_case(6, "81 % of maxmemory", "RedisMemoryHigh", redis_memory_used_bytes="810x200"),
+    make_case(6, "80 % of maxmemory", redis_memory_used_bytes="800x200"),
+    make_case(4, "81 % of maxmemory for 4 minutes", redis_memory_used_bytes="810x200"),
+    make_case(6, "no maxmemory", "RedisMaxmemoryUnset", redis_memory_max_bytes="0x200"),
+    make_case(4, "no maxmemory for 4 minutes", redis_memory_max_bytes="0x200"),
 )
 
 VOLUME = (
-    at(6, "19 % free", "RedisVolumeFilling", kubelet_volume_stats_available_bytes="19x200"),
-    at(6, "20 % free", kubelet_volume_stats_available_bytes="20x200"),
-    at(4, "19 % free for 4 minutes", kubelet_volume_stats_available_bytes="19x200"),
+    make_case(6, "19 % free", "RedisVolumeFilling", kubelet_volume_stats_available_bytes="19x200"),
+    make_case(6, "20 % free", kubelet_volume_stats_available_bytes="20x200"),
+    make_case(4, "19 % free for 4 minutes", kubelet_volume_stats_available_bytes="19x200"),
     Case(
         "another claim is full",
         {
@@ -134,7 +138,7 @@ VOLUME = (
     ),
 )
 
-OF_EVERY_QUEUE = (
+DISCOVERED_QUEUE_ALERTS = (
     "RedisQueueNotServed", "RedisQueueBehind", "RedisQueueFailing", "RedisDelayedJobsOverdue",
     "RedisFlowParentsStuck", "RedisSchedulerDead",
 )  # fmt: skip
@@ -176,8 +180,8 @@ QUEUE = (
         waiting("600x200") | {'redis_script_values{key="mails"}': "600x200"},
         6,
     ),
-    at(6, "jobs cannot be counted", "RedisQueueDepthUnknown", redis_script_result="0x200"),
-    at(4, "jobs cannot be counted for 4 minutes", redis_script_result="0x200"),
+    make_case(6, "jobs cannot be counted", "RedisQueueDepthUnknown", redis_script_result="0x200"),
+    make_case(4, "jobs cannot be counted for 4 minutes", redis_script_result="0x200"),
 )
 
 

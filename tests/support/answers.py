@@ -7,15 +7,15 @@ from functools import cache, lru_cache
 from msgspec.structs import replace
 
 from sturdis.cli.doctor import diagnoses, folding
-from sturdis.cli.shared.terminal import unpainted
-from sturdis.data.archive.advice import Advice
-from sturdis.data.archive.interface import Loss, Status
+from sturdis.cli.shared.terminal import strip_styles
+from sturdis.data.archive.advice import BackupCommandBuilder
+from sturdis.data.archive.interface import BackupStatus, OpenLoss
 from sturdis.health.doctor import archive, problems
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.logs import findings, kinds, merging
-from sturdis.health.doctor.logs.scan import scan
-from sturdis.model.precautions import RESTORE_FIRST
-from sturdis.text.pasteable import advice_lines
+from sturdis.health.doctor.logs.scan import scan_log
+from sturdis.model.precautions import RESTORE_FIRST_MESSAGE
+from sturdis.text.pasteable import format_advice_lines
 
 LOG_VALUES = {
     "{}": "x", "{n}": "12", "{address}": "10.0.0.1:6379", "{host}": "cache", "{command}": "eval",
@@ -27,8 +27,8 @@ GOOD_NEWS = ("Jobs are being processed", "No jobs are stuck")
 RESTORE = "sturdis restore backup --into redis://h:1"
 
 
-def screen_of(result: Diagnoses, *, verbose: bool = False) -> str:
-    return unpainted(diagnoses.text(result, verbose=verbose))
+def render_output(result: Diagnoses, *, verbose: bool = False) -> str:
+    return strip_styles(diagnoses.format_report(result, verbose=verbose))
 
 
 def require_properties(result: Diagnoses) -> None:
@@ -39,7 +39,7 @@ def require_properties(result: Diagnoses) -> None:
 
 
 def require_nothing_hidden(result: Diagnoses) -> None:
-    screen = screen_of(result)
+    screen = render_output(result)
     for finding in result.found:
         assert f"[{finding.id}]" in screen, (finding.id, screen)
     for finding in _described(result):
@@ -48,7 +48,7 @@ def require_nothing_hidden(result: Diagnoses) -> None:
         _require_steps(screen, finding)
     notes = (*result.notes, *(f"{location}: {fact}" for location, fact in result.facts))
     places = {"", *map(str, result.queues)}
-    for note in notes if len(places) <= folding.QUEUES_SHOWN else ():
+    for note in notes if len(places) <= folding.MAX_DETAILED_QUEUES else ():
         location, _colon, rest = note.partition(": ")
         _require_text(screen, rest if location in places else note)
     _require_text(screen, *(gap.reason for gap in result.unseen))
@@ -57,32 +57,34 @@ def require_nothing_hidden(result: Diagnoses) -> None:
 
 def _described(result: Diagnoses) -> list[Diagnosis]:
     """Return the findings apart from repeats in further queues."""
-    folds = problems.folded(result.found)
-    return [finding for fold in folds for finding in fold[: folding.QUEUES_SHOWN]]
+    folds = problems.group_by_headline(result.found)
+    return [finding for fold in folds for finding in fold[: folding.MAX_DETAILED_QUEUES]]
 
 
 def _require_text(screen: str, *texts: str) -> None:
-    normalized = _words(screen)
+    normalized = _normalize_text(screen)
     for line in (line for text in texts for line in text.split("\n")):
-        assert _words(line) in normalized, (line, screen)
+        assert _normalize_text(line) in normalized, (line, screen)
 
 
 @lru_cache(maxsize=64)  # each screen is searched for hundreds of texts
-def _words(text: str) -> str:
+def _normalize_text(text: str) -> str:
     return " ".join(re.findall(r"\w+", text.lower()))
 
 
 def _require_steps(screen: str, finding: Diagnosis) -> None:
     lines = {line.strip() for line in screen.split("\n")}
-    for step, is_command in advice_lines(finding.summarize().do):
+    for step, is_command in format_advice_lines(finding.summarize().do):
         if is_command:
             assert step.strip() in lines, (step, screen)
-        elif _words(step) != _words(RESTORE_FIRST):  # a restore command takes its place
+        elif _normalize_text(step) != _normalize_text(
+            RESTORE_FIRST_MESSAGE
+        ):  # a restore command takes its place
             _require_text(screen, step)
 
 
 def require_true_first_line(result: Diagnoses) -> None:
-    first, *_middle, last = screen_of(result).split("\n")
+    first, *_middle, last = render_output(result).split("\n")
     has_problem = re.search(r": [\d,]+ problems?\b", last) is not None
     assert has_problem == result.has_active_problem, last
     if first.startswith(GOOD_NEWS):
@@ -100,7 +102,7 @@ def require_true_first_line(result: Diagnoses) -> None:
         if len({queue.name for queue in result.queues}) == len(result.queues)
         else ()
     ):
-        assert not re.search(rf"(?m)^(\S+:)?{re.escape(name)} +ok ", screen_of(result)), name
+        assert not re.search(rf"(?m)^(\S+:)?{re.escape(name)} +ok ", render_output(result)), name
 
 
 def require_no_loss_from_evidence(result: Diagnoses) -> None:
@@ -108,16 +110,16 @@ def require_no_loss_from_evidence(result: Diagnoses) -> None:
     logs = _findings_of_logs()
     rng = random.Random(len(result.found))  # noqa: S311
     with_more = [with_flush_in_backup(result)] + [
-        replace(result, found=merging.merged(of_log, result.found), has_logs=True)
+        replace(result, found=merging.merge_findings(of_log, result.found), has_logs=True)
         for of_log in ([finding for log in logs for finding in log], *rng.sample(logs, 2))
     ]
-    for screen in map(screen_of, with_more):
+    for screen in map(render_output, with_more):
         for finding in _described(result):
             assert f"[{finding.id}]" in screen, (finding.id, screen)
             _require_steps(screen, finding)
 
 
-def logged(message: kinds.Message) -> bytes:
+def build_log_entry(message: kinds.MessageTemplate) -> bytes:
     line = re.sub(r"\{[a-z]*\}", lambda field: LOG_VALUES[field[0]], message.text)
     return f"failed: {line}\n    at Job.asJSON (/bullmq/ioredis/x.js:1:1)\n".encode()
 
@@ -125,18 +127,21 @@ def logged(message: kinds.Message) -> bytes:
 @cache
 def _findings_of_logs() -> list[tuple[Diagnosis, ...]]:
     """Return the findings of a log of each known kind of error."""
-    messages = {message.kind.id: message for message in kinds.messages()}.values()
-    return [tuple(findings.judge("log", scan([logged(message)])).found) for message in messages]
+    messages = {message.kind.id: message for message in kinds.load_messages()}.values()
+    return [
+        tuple(findings.diagnose_logs("log", scan_log([build_log_entry(message)])).found)
+        for message in messages
+    ]
 
 
 def with_flush_in_backup(result: Diagnoses, kind: str = "flush") -> Diagnoses:
-    loss = Loss(
+    loss = OpenLoss(
         time_ms=int(1000 * (result.examined_at or 1e9)) - 14_000, point="1:2", kind=kind,
         queues=tuple(result.queues[:1]), jobs=18, is_certain=True, is_of_all_queues=True,
         description="a flush deleted 18 jobs", advice=f"{RESTORE} --all-queues",
     )  # fmt: skip
-    advice = Advice("backup", "redis://h:1")
-    status = Status(
+    advice = BackupCommandBuilder("backup", "redis://h:1")
+    status = BackupStatus(
         summary=(), proof=None, faults=(), losses=[loss], notes=(), advice=advice, values={}
     )
-    return archive.with_status(result, status)
+    return archive.add_status_findings(result, status)

@@ -24,7 +24,7 @@ def _plural(kind: str) -> str:
     return f"{kind.lower()}s"
 
 
-def _answer(url: str, held: Sequence[Manifest]) -> Manifest:
+def _build_response(url: str, held: Sequence[Manifest]) -> Manifest:
     path, query = urlsplit(url).path, parse_qs(urlsplit(url).query)
     if path == "/version":
         return {"major": "1", "minor": "31", "gitVersion": "v1.31.0"}
@@ -53,12 +53,12 @@ def _answer(url: str, held: Sequence[Manifest]) -> Manifest:
 
 
 @contextlib.contextmanager
-def holding(held: Sequence[Manifest], folder: Path) -> Iterator[Path]:
+def serve_objects(held: Sequence[Manifest], folder: Path) -> Iterator[Path]:
     """Serve these objects in every namespace; give a kubeconfig with the context `there`."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            response = _answer(self.path, held)
+            response = _build_response(self.path, held)
             body = json.dumps(response).encode()
             if "watch=" in self.path:  # nothing ever changes
                 body = b""

@@ -24,7 +24,7 @@ MULTI, EXEC = command(b"MULTI"), command(b"EXEC")
 COMMANDS = st.builds(
     lambda name, payloads: command(name, *payloads),
     NAMES,
-    st.lists(PAYLOADS, max_size=resp.SHORT_COMMAND + 3),
+    st.lists(PAYLOADS, max_size=resp.MAX_SHORT_COMMAND_ARGS + 3),
 )
 ANNOTATIONS = st.sampled_from([b"#TS:1795458415\r\n", b"#\n", b"# " + b"x" * 1020 + b"\n"])
 TRANSACTIONS = st.lists(COMMANDS, max_size=5).map(
@@ -33,7 +33,7 @@ TRANSACTIONS = st.lists(COMMANDS, max_size=5).map(
 UNITS = st.lists(st.one_of(COMMANDS, ANNOTATIONS, TRANSACTIONS), max_size=8)
 
 
-def pieces(text: bytes, cuts: list[int]) -> list[bytes]:
+def split_at(text: bytes, cuts: list[int]) -> list[bytes]:
     """Split `text` at the offsets in `cuts`."""
     edges = [0, *sorted(min(cut, len(text)) for cut in cuts), len(text)]
     return [text[start:end] for start, end in itertools.pairwise(edges)]

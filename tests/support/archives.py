@@ -8,18 +8,18 @@ from pathlib import Path
 from typing import Any
 
 from sturdis.access.local import clock
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import run as archive
 from sturdis.data.archive import segments
-from sturdis.data.archive.layout import Place, SegmentHead, SegmentObject
-from sturdis.data.archive.notices import MaintenanceFailed, Notice, Stored
+from sturdis.data.archive.layout import SegmentObject, StreamPosition, StreamSegmentHeader
+from sturdis.data.archive.notices import MaintenanceFailed, Notice, SegmentStored
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import wire
 from sturdis.data.archive.stream.writer import succession
 from sturdis.data.archive.stream.writer.archiver import Archiver
-from sturdis.data.archive.stream.writer.merging import Merging
+from sturdis.data.archive.stream.writer.merging import SegmentMerger
 from sturdis.data.restore import plan, run
-from sturdis.data.restore.run import Restored, RestoreRequest
+from sturdis.data.restore.run import RestoreRequest, RestoreResult
 from sturdis.errors import SturdisError
 from sturdis.model import liveness
 from sturdis.model.address import Address
@@ -28,16 +28,16 @@ from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 SETTINGS = ("--enable-debug-command", "yes", "--repl-diskless-sync-delay", "0")
 
 
-LOOK_SECONDS = 0.5
+POLL_SECONDS = 0.5
 
 MAX_LOSS = 5
 BOUNDED = (
     *SETTINGS, "--min-replicas-to-write", "1",
-    "--min-replicas-max-lag", str(liveness.most_lag(MAX_LOSS)), "--repl-timeout", "5",
+    "--min-replicas-max-lag", str(liveness.compute_max_replica_lag(MAX_LOSS)), "--repl-timeout", "5",
 )  # fmt: skip
 
 
-class Archiving:
+class RunningArchiver:
     """An archiver that runs, its notices, and the error that it ended with."""
 
     def __init__(self, port: int, store: Store, kept_seconds: float, **options: Any) -> None:
@@ -45,13 +45,13 @@ class Archiving:
         self.stop = threading.Event()
         self.error: SturdisError | None = None
         self.stored = -1
-        merging = Merging(store, at_once=4, kept_seconds=kept_seconds)
+        merging = SegmentMerger(store, at_once=4, kept_seconds=kept_seconds)
         address = Address(LOOPBACK, port)
         self._archiver = Archiver(address, store, self._on_notice, merging=merging, **options)
         self.thread = threading.Thread(target=self._run)
 
     def _on_notice(self, notice: Notice) -> None:
-        if isinstance(notice, Stored):
+        if isinstance(notice, SegmentStored):
             self.stored = notice.position.offset
         self.notices.put(notice)
 
@@ -70,7 +70,7 @@ class Archiving:
         """Return the next notice of these kinds."""
         while True:
             try:
-                notice = self.notices.get(timeout=LOOK_SECONDS)
+                notice = self.notices.get(timeout=POLL_SECONDS)
             except queue.Empty:
                 assert self.thread.is_alive(), self.error
                 continue
@@ -92,18 +92,18 @@ def archiving(
     known: bool = False,
     claimed: bool = False,
     **others: Any,
-) -> Iterator[Archiving]:
+) -> Iterator[RunningArchiver]:
     """Archive a server until the block ends; four segments become one.
 
     What was archived before is known to be of this server, or claimed to be. `others` are
     options of the archiver.
     """
-    complete_chains = [chain.name for chain in segments.begin_archive(store) if chain.snapshots]
+    complete_chains = [chain.name for chain in segments.open_for_writing(store) if chain.snapshots]
     last = complete_chains[-1] if complete_chains else ""
     port = server if isinstance(server, int) else server.port
     others.setdefault("watch", 600)  # tests remove objects, and look before it is repaired
     names = {"known": last * known, "claimed": last * claimed}
-    archiver = Archiving(port, store, kept_seconds, every=every, **names, **others)
+    archiver = RunningArchiver(port, store, kept_seconds, every=every, **names, **others)
     archiver.thread.start()
     try:
         yield archiver
@@ -134,11 +134,11 @@ def maintained(url, store, policy):
 def end_with_clock_ahead(store: Store) -> int:
     """Store the last segment that an idle archiver writes with its clock two hours ahead."""
     position, time_ms = (
-        succession.position_at_end(store, segments.chains(store)),
+        succession.find_resume_position(store, segments.load_chains(store)),
         clock.now_ms() + 7_200_000,
     )
-    body = wire.select(position.db)
-    head = SegmentHead(
+    body = wire.encode_select(position.db)
+    head = StreamSegmentHeader(
         number=position.number,
         history=position.history,
         start=position.offset,
@@ -148,8 +148,8 @@ def end_with_clock_ahead(store: Store) -> int:
         previous=position.previous,
         size=len(body),
     )
-    name = f"{position.chain}/{SegmentObject(Place(position.number, position.offset, position.time_ms))}"
-    store.create(name, segments.packed_segment(head, body)[0])
+    name = f"{position.chain}/{SegmentObject(StreamPosition(position.number, position.offset, position.time_ms))}"
+    store.create(name, segments.pack_segment(head, body)[0])
     return time_ms
 
 
@@ -171,7 +171,7 @@ def digest(server: Server) -> object:
     return server.call("DEBUG", "DIGEST")
 
 
-def restore(store: Store, to: str, folder: Path, **options: Any) -> Restored:
+def restore(store: Store, to: str, folder: Path, **options: Any) -> RestoreResult:
     return run.restore(RestoreRequest(str(store), plan.parse_moment(to), **options), folder)
 
 
@@ -185,9 +185,9 @@ def restored(
         yield server
 
 
-def counters_of(server: Server) -> dict[bytes, int]:
+def read_id_counters(server: Server) -> dict[bytes, int]:
     """Return the job ID counters, which a restore increases."""
-    with Link(Address(LOOPBACK, server.port)) as conn:
+    with RedisConnection(Address(LOOPBACK, server.port)) as conn:
         keys = conn.call("KEYS", "*:id")
         assert isinstance(keys, tuple)
         return {key: int(conn.call("GET", key)) for key in keys}  # type: ignore[arg-type]

@@ -10,22 +10,22 @@ from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
 from sturdis.data.archive import run, segments
 from sturdis.data.archive.exports import export_creation, inventory, storage
-from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.loss import loss_detection
-from sturdis.model.bullmq.events import order
+from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.queues import Queue
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.archives import SETTINGS, archiving, wait_until_stored
-from tests.support.journals import Journaled
-from tests.support.running import sturdis, type_line
+from tests.support.journals import JournalBackup
+from tests.support.running import run_printed_command, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
 HOUR_MS = 3_600_000
 
 
-class Site:
+class BackupEnv:
     """A server that can be restarted, its application, and its backup."""
 
     expect = ()
@@ -85,21 +85,21 @@ class Site:
         return report
 
     def follow_advice(self, text):
-        type_line(re.search(r"sturdis restore .*", text)[0] + " --yes")
+        run_printed_command(re.search(r"sturdis restore .*", text)[0] + " --yes")
 
     def accept(self, *options):
         result = sturdis("archive", "accept", self.address, *options)
         assert result.returncode == 0, result.stderr
 
 
-class Stream(Site):
+class StreamEnv(BackupEnv):
     """A replication-mode backup. Each `with` block restarts the backup process."""
 
     @contextmanager
     def backed_up(self):
         options = {"known": True, "watch": 0.05, "expect": self.expect}
         with archiving(self.server, self.store, **options) as self.archiver:
-            self.archiver.next(Followed)
+            self.archiver.next(InSync)
             yield
             self.catch_up()
 
@@ -107,8 +107,10 @@ class Stream(Site):
         wait_until_stored(self.server)
 
     def losses(self):
-        losses = loss_detection.listed(
-            self.store, segments.chains(self.store), loss_detection.reviewed(self.store)
+        losses = loss_detection.list_open_losses(
+            self.store,
+            segments.load_chains(self.store),
+            loss_detection.load_updated_review(self.store),
         )
         return [({q.queue: q.jobs for q in loss.queues}, bool(loss.unknown)) for loss in losses]
 
@@ -118,10 +120,10 @@ class Stream(Site):
         with self.backed_up():
             pass
         run.remove_expired(self.store, clock.now_ms() + HOUR_MS, print)
-        return len(segments.chains(self.store)) - 1
+        return len(segments.load_chains(self.store)) - 1
 
 
-class Exports(Site):
+class ExportsEnv(BackupEnv):
     """An export-mode backup. Each `with` block uses a new exporter."""
 
     @contextmanager
@@ -131,10 +133,12 @@ class Exports(Site):
         self.export(first)
 
     def export(self, previous=None):
-        return export_creation.take(at_address(self.url), self.store, HOUR_MS, previous=previous)
+        return export_creation.create_export(
+            at_address(self.url), self.store, HOUR_MS, previous=previous
+        )
 
     def held(self):
-        return inventory.status(self.store).held
+        return inventory.check_status(self.store).held
 
     def losses(self):
         losses = self.held()
@@ -148,15 +152,15 @@ class Exports(Site):
     def prune(self):
         self.export()
         inventory.prune(self.store, clock.now_ms() + HOUR_MS)
-        return len(storage.listing(self.store).times) - 1
+        return len(storage.list_objects(self.store).times) - 1
 
 
-class Journal(Exports):
+class JournalEnv(ExportsEnv):
     """An export-mode backup with a change log, restarted for each `with` block."""
 
     @contextmanager
     def backed_up(self):
-        self.journaled = Journaled(self.server.port, self.address)
+        self.journaled = JournalBackup(self.server.port, self.address)
         with self.journaled.running(expect=self.expect):
             yield
             self.catch_up()
@@ -167,11 +171,15 @@ class Journal(Exports):
                 queue.name: queue.before.last_event for queue in self.journaled.newest().queues
             }
             for block in self.journaled.blocks():
-                cursors[block.name] = max(cursors.get(block.name, ""), block.cursor, key=order)
+                cursors[block.name] = max(
+                    cursors.get(block.name, ""), block.cursor, key=event_sort_key
+                )
             for key in self.server.call("KEYS", "bull:*:events"):
                 newest = self.server.call("XREVRANGE", key, "+", "-", "COUNT", 1)
                 last = newest[0][0].decode() if newest else ""
-                if order(cursors.get(Queue("bull", key.decode().split(":")[1]), "")) < order(last):
+                if event_sort_key(
+                    cursors.get(Queue("bull", key.decode().split(":")[1]), "")
+                ) < event_sort_key(last):
                     return False
             return True
 
@@ -186,11 +194,11 @@ class Journal(Exports):
         return super().prune()
 
 
-def add(name, number, options="{ removeOnComplete: true }"):
+def build_add_script(name, number, options="{ removeOnComplete: true }"):
     return f"for (let n = 0; n < {number}; n++) await add('{name}', {options});"
 
 
-def finish(name, number):
+def build_finish_script(name, number):
     """Return code that completes waiting jobs, in Bull or BullMQ."""
     return (
         f"{{ const q = queue('{name}');"

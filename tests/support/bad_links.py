@@ -11,7 +11,7 @@ from tests.support.servers import LOOPBACK, TcpProxy
 FAULTS = ("slow", "dropping", "silent")
 
 
-class BadLink(TcpProxy):
+class FaultyProxy(TcpProxy):
     """Forwards to a loopback port, with a fault in both directions.
 
     `slow` passes `rate` bytes a second. The others hit the next `times` connections that carry

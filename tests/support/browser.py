@@ -95,7 +95,7 @@ def _run_with_timeout(command: list[str]) -> subprocess.CompletedProcess[str]:
     return subprocess.CompletedProcess(command, process.returncode, stdout, stderr)
 
 
-def draw(url: str, picture: Path | str, folder: Path, *options: str) -> str:
+def take_screenshot(url: str, picture: Path | str, folder: Path, *options: str) -> str:
     """Save a screenshot of a page, and return its DOM and console output."""
     files = (f"--user-data-dir={folder / 'profile'}", f"--screenshot={picture}")
     command = [

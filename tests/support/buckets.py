@@ -27,7 +27,7 @@ AZURITE = CACHE / "sturdis/azurite/node_modules/.bin/azurite-blob"
 KEY, SECRET, BUCKET = "tests", "of-the-tests", "jobs"
 
 
-def missing() -> str:
+def check_minio() -> str:
     """Return why MinIO is unavailable, or an empty string if it is installed."""
     return "" if shutil.which(MINIO) else "no MinIO (scripts/minio)"
 
@@ -107,7 +107,7 @@ def s3_server(folder: Path, host: str = LOOPBACK) -> Iterator[S3Server]:
         server.stop()
 
 
-def azurite_missing() -> str:
+def check_azurite() -> str:
     """Return why Azurite is unavailable, or an empty string if it is installed."""
     return "" if shutil.which(AZURITE) and shutil.which("node") else "no Azurite (scripts/azurite)"
 

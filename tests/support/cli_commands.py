@@ -5,13 +5,13 @@ import click
 from sturdis.cli.main import group
 
 
-def commands(command=group, path=()):
+def iter_commands(command=group, path=()):
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in command.list_commands(context):
-            yield from commands(command.get_command(context, name), (*path, name))
+            yield from iter_commands(command.get_command(context, name), (*path, name))
     else:
         yield " ".join(path), command
 
 
-COMMANDS = dict(commands())
+COMMANDS = dict(iter_commands())

@@ -4,10 +4,10 @@ import copy
 from typing import Any
 
 from sturdis.deploy.apply import plan
-from sturdis.deploy.apply.facts import Facts
-from sturdis.deploy.apply.plan import Step
+from sturdis.deploy.apply.facts import ApplyFacts
+from sturdis.deploy.apply.plan import ApplyStep
 from sturdis.model.commands import Commands
-from sturdis.model.manifests import NAMESPACE, Manifest, ref_of
+from sturdis.model.manifests import NAMESPACE, Manifest, get_ref
 from sturdis.model.render import metadata, objects
 from sturdis.model.spec import Spec
 
@@ -15,11 +15,13 @@ COMMANDS = Commands(context="test", namespace="redis", spec_namespace="redis")
 KUBECTL = COMMANDS.kubectl()
 
 
-def rendered(spec: Spec) -> list[Manifest]:
+def render_objects(spec: Spec) -> list[Manifest]:
     return list(objects.deployment(spec).values())
 
 
-def alive(manifest: Manifest, *, by: str = "sturdis", operation: str = "Apply") -> Manifest:
+def make_live_object(
+    manifest: Manifest, *, by: str = "sturdis", operation: str = "Apply"
+) -> Manifest:
     """Return a manifest as it looks after the field manager `by` has applied it."""
     live = copy.deepcopy(manifest)
     live["metadata"] |= {
@@ -30,7 +32,7 @@ def alive(manifest: Manifest, *, by: str = "sturdis", operation: str = "Apply") 
     return live
 
 
-def claim(size: str = "10Gi", storage_class: str = "longhorn-replicated") -> Manifest:
+def make_claim(size: str = "10Gi", storage_class: str = "longhorn-replicated") -> Manifest:
     return {
         "metadata": {"name": "data-redis-0", "uid": "uid-of-claim"},
         "spec": {
@@ -41,7 +43,9 @@ def claim(size: str = "10Gi", storage_class: str = "longhorn-replicated") -> Man
     }
 
 
-def pod(spec: Spec, *, ready: bool = True, revision: str = "redis-1", **labels: str) -> Manifest:
+def make_pod(
+    spec: Spec, *, ready: bool = True, revision: str = "redis-1", **labels: str
+) -> Manifest:
     all_labels = {**metadata.pod_selector(spec), "controller-revision-hash": revision, **labels}
     return {
         "metadata": {"name": f"{spec.name}-0", "uid": "uid-of-pod", "labels": all_labels},
@@ -53,17 +57,21 @@ def pod(spec: Spec, *, ready: bool = True, revision: str = "redis-1", **labels: 
 
 
 def _pod_spec(spec: Spec) -> Manifest:
-    (stateful_set,) = (manifest for manifest in rendered(spec) if manifest["kind"] == "StatefulSet")
+    (stateful_set,) = (
+        manifest for manifest in render_objects(spec) if manifest["kind"] == "StatefulSet"
+    )
     pod_spec: Manifest = copy.deepcopy(stateful_set["spec"]["template"]["spec"])
     claims = {"claimName": metadata.claim_name(spec)}
     volume = {"name": "data", "persistentVolumeClaim": claims}
     return pod_spec | {"nodeName": "node1", "volumes": [*pod_spec.get("volumes", ()), volume]}
 
 
-def nothing(spec: Spec, **overrides: Any) -> Facts:
+def make_empty_facts(spec: Spec, **overrides: Any) -> ApplyFacts:
     """Return the facts of a cluster where nothing is deployed."""
     live = {
-        ref_of(manifest): None for manifest in rendered(spec) if manifest["kind"] != NAMESPACE.kind
+        get_ref(manifest): None
+        for manifest in render_objects(spec)
+        if manifest["kind"] != NAMESPACE.kind
     }
     defaults: dict[str, Any] = {
         "commands": COMMANDS,
@@ -75,39 +83,41 @@ def nothing(spec: Spec, **overrides: Any) -> Facts:
         "storage_class": {"metadata": {"name": spec.storage.storage_class}},
         "secret_keys": None,
     }
-    return Facts(**defaults | overrides)
+    return ApplyFacts(**defaults | overrides)
 
 
-def running(
+def make_running_facts(
     spec: Spec, *, by: str = "sturdis", operation: str = "Apply", **overrides: Any
-) -> Facts:
+) -> ApplyFacts:
     """Return the facts of a cluster where the deployment is running."""
     live = {
-        ref_of(manifest): alive(manifest, by=by, operation=operation)
-        for manifest in rendered(spec)
+        get_ref(manifest): make_live_object(manifest, by=by, operation=operation)
+        for manifest in render_objects(spec)
         if manifest["kind"] != NAMESPACE.kind
     }
     for manifest in live.values():
         if manifest["kind"] == "StatefulSet":
             manifest["status"] = {"updateRevision": "redis-1", "observedGeneration": 1}
-    namespace = alive({"metadata": {"name": spec.namespace}}, by=by, operation=operation)
-    defaults = {"namespace": namespace, "live": live, "pod": pod(spec), "claim": claim()}
-    return nothing(spec, **defaults | overrides)
+    namespace = make_live_object({"metadata": {"name": spec.namespace}}, by=by, operation=operation)
+    defaults = {"namespace": namespace, "live": live, "pod": make_pod(spec), "claim": make_claim()}
+    return make_empty_facts(spec, **defaults | overrides)
 
 
-def planned(spec: Spec, facts: Facts, *, adopt: bool = False) -> tuple[Step, ...]:
+def plan_steps(spec: Spec, facts: ApplyFacts, *, adopt: bool = False) -> tuple[ApplyStep, ...]:
     """Build an apply plan, using a simulated dry run."""
-    intended = plan.intend(spec, rendered(spec), facts, adopt=adopt)
+    intended = plan.plan_initial_steps(spec, render_objects(spec), facts, adopt=adopt)
     steps = []
     for step in intended:
-        if step.action in plan.TRIED and step.manifest is not None:
+        if step.action in plan.DRY_RUN_ACTIONS and step.manifest is not None:
             live = facts.find(step.ref)
-            steps.append(plan.tried(step, live, _result(step.manifest, live)))
+            steps.append(
+                plan.merge_dry_run_result(step, live, _simulate_dry_run(step.manifest, live))
+            )
         else:
             steps.append(step)
-    return plan.complete(spec, facts, steps)
+    return plan.append_pod_steps(spec, facts, steps)
 
 
-def _result(manifest: Manifest, live: Manifest | None) -> Manifest:
+def _simulate_dry_run(manifest: Manifest, live: Manifest | None) -> Manifest:
     """Return the object that an API server would store, without filling in defaults."""
-    return copy.deepcopy(manifest) if live is None else alive(manifest)
+    return copy.deepcopy(manifest) if live is None else make_live_object(manifest)

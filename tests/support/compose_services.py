@@ -32,7 +32,7 @@ def compose_config(folder: Path, *args: str) -> subprocess.CompletedProcess[str]
     )
 
 
-def project(folder: Path, *args: str) -> Any:
+def load_project(folder: Path, *args: str) -> Any:
     """Return the project as Compose would run it."""
     result = compose_config(folder, *args)
     assert (result.returncode, result.stderr) == (0, "")
@@ -101,7 +101,7 @@ class Engine:
         service = model["services"][name]
         (image,) = (
             candidate
-            for candidate in images.of_the_tests()
+            for candidate in images.list_test_images()
             if candidate.name.endswith(service["image"])
         )
         root = self.folder / "images" / image.name.replace("/", "-")

@@ -1,7 +1,7 @@
 """Reads a server's data in a form that can be compared across versions."""
 
-from sturdis.access.redis.client import Link
-from sturdis.data.shared.key_copy import fields_of
+from sturdis.access.redis.client import RedisConnection
+from sturdis.data.shared.key_copy import reply_to_dict
 from sturdis.model.address import Address
 from tests.support.servers import LOOPBACK, Server
 
@@ -9,18 +9,18 @@ DATABASES = range(3)
 READS = {b"string": ("GET",), b"list": ("LRANGE", 0, -1), b"zset": ("ZRANGE", 0, -1, "WITHSCORES")}
 
 
-def contents(server: Server) -> dict[tuple[int, bytes], tuple[object, object]]:
+def dump_keys(server: Server) -> dict[tuple[int, bytes], tuple[object, object]]:
     """Return the value and the expiry of each key, by database and name."""
     keys = {}
-    with Link(Address(LOOPBACK, server.port)) as conn:
+    with RedisConnection(Address(LOOPBACK, server.port)) as conn:
         for db in DATABASES:
             conn.call("SELECT", db)
             for key in conn.call("KEYS", "*"):
-                keys[db, key] = value_of(conn, key), conn.call("PEXPIRETIME", key)
+                keys[db, key] = read_value(conn, key), conn.call("PEXPIRETIME", key)
     return keys
 
 
-def value_of(conn: Link, key: bytes) -> object:
+def read_value(conn: RedisConnection, key: bytes) -> object:
     """Return a value, with the expiries of its fields or the state of its consumer groups."""
     match conn.call("TYPE", key):
         case b"set":
@@ -28,10 +28,10 @@ def value_of(conn: Link, key: bytes) -> object:
         case b"hash":
             return {
                 name: (value, conn.call("HPEXPIRETIME", key, "FIELDS", 1, name))
-                for name, value in fields_of(conn.call("HGETALL", key)).items()
+                for name, value in reply_to_dict(conn.call("HGETALL", key)).items()
             }
         case b"stream":
-            return _stream(conn, key)
+            return _read_stream(conn, key)
         case kind if kind in READS:
             command, *options = READS[kind]
             return conn.call(command, key, *options)
@@ -39,11 +39,11 @@ def value_of(conn: Link, key: bytes) -> object:
             return other
 
 
-def _stream(conn: Link, key: bytes) -> tuple[object, object]:
+def _read_stream(conn: RedisConnection, key: bytes) -> tuple[object, object]:
     """Return the entries and groups, without pending entries whose message was deleted."""
     entries, groups = conn.call("XRANGE", key, "-", "+"), []
     ids = {entry_id for entry_id, _fields in entries}
-    for group in map(fields_of, conn.call("XINFO", "GROUPS", key)):
+    for group in map(reply_to_dict, conn.call("XINFO", "GROUPS", key)):
         pending = conn.call("XPENDING", key, group["name"], "-", "+", 1000)
         owners = [(entry, owner, count) for entry, owner, _idle, count in pending if entry in ids]
         groups.append((group["name"], group["last-delivered-id"], owners))

@@ -17,7 +17,7 @@ def url(server: Server) -> str:
     return f"redis://127.0.0.1:{server.port}"
 
 
-def keeps_history(server: Server) -> str:
+def get_disable_auto_gc(server: Server) -> str:
     reply = server.call("CONFIG", "GET", "aof-disable-auto-gc")
     assert isinstance(reply, tuple)
     return str(reply[1], "ascii")

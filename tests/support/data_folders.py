@@ -5,7 +5,7 @@ from pathlib import Path
 INCREMENT = "appendonlydir/appendonly.aof.1.incr.aof"
 
 
-def contents(folder: Path) -> dict[str, bytes]:
+def read_files(folder: Path) -> dict[str, bytes]:
     return {
         str(path.relative_to(folder)): path.read_bytes()
         for path in sorted(folder.rglob("*"))

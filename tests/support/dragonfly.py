@@ -23,7 +23,7 @@ from pathlib import Path
 
 import hiredis
 
-from sturdis.access.redis.client import packed
+from sturdis.access.redis.client import encode_command
 from sturdis.model import replies
 from tests.support.servers import LOOPBACK, Server, start_server
 
@@ -36,9 +36,17 @@ CRON = "* * * * *"
 
 MAXMEMORY = 256 << 20
 
-LACKING = {b"BGREWRITEAOF", b"WAITAOF", b"PSYNC", b"SYNC", b"HPEXPIREAT", b"HPEXPIRE", b"FT._LIST"}
+UNSUPPORTED_COMMANDS = {
+    b"BGREWRITEAOF",
+    b"WAITAOF",
+    b"PSYNC",
+    b"SYNC",
+    b"HPEXPIREAT",
+    b"HPEXPIRE",
+    b"FT._LIST",
+}
 
-GROWING = {
+DENYOOM_COMMANDS = {
     b"APPEND", b"GETEX", b"GETSET", b"HEXPIRE", b"HINCRBY", b"HINCRBYFLOAT", b"HMSET", b"HSET",
     b"HSETNX", b"LINSERT", b"LPUSH", b"LPUSHX", b"LSET", b"MSET", b"PSETEX", b"RPUSH", b"RPUSHX",
     b"SADD", b"SDIFFSTORE", b"SET", b"SETEX", b"SETNX", b"SETRANGE", b"SINTERSTORE", b"SUNIONSTORE",
@@ -47,10 +55,10 @@ GROWING = {
 }  # fmt: skip
 """Commands rejected when out of memory: DENYOOM ones, RPOPLPUSH (recorded) and LMOVE."""
 
-ON_REQUEST = {"tiered", "persistence", "transaction", "commandstats", "errorstats", "acl"}
+OPTIONAL_SECTIONS = {"tiered", "persistence", "transaction", "commandstats", "errorstats", "acl"}
 """Sections that a bare INFO leaves out."""
 
-LIVE = {
+LIVE_INFO_FIELDS = {
     "process_id", "tcp_port", "uptime_in_seconds", "connected_clients", "blocked_clients",
     "used_memory", "used_memory_rss", "total_commands_processed", "loading", "role",
     "connected_slaves", "master_replid", "master_host", "master_port", "master_link_status",
@@ -60,7 +68,7 @@ LIVE = {
 
 CLIENT_FIELDS = ("id", "addr", "laddr", "fd", "name", "age", "idle", "db", "lib-name", "lib-ver")
 
-JUDGED = """
+SCRIPT_PRELUDE = """
 local redis = (function(real)
     local mode, refused = '%s', {%s}
     local function tag(key) return key:match('{(.-)}') or key end
@@ -93,26 +101,26 @@ end)(redis);
 """
 """Lua code prepended to each script to validate every command that it calls."""
 
-Words = Sequence[bytes]
-Answer = Callable[[bytes], bytes]
+CommandArgs = Sequence[bytes]
+ReplyRewriter = Callable[[bytes], bytes]
 """Turns the real server's reply into Dragonfly's; both are in RESP."""
 
 
-def recorded(name: str) -> str:
+def read_recording(name: str) -> str:
     """Read a file of recorded Dragonfly replies."""
     return (Path(__file__).parent / "dragonfly_replies" / f"{name}.txt").read_text()
 
 
-def sections(text: str) -> dict[str, dict[str, str]]:
+def parse_sections(text: str) -> dict[str, dict[str, str]]:
     """Return the INFO fields, grouped by section title."""
     parts = (part.partition("\n") for part in re.split(r"(?m)^# ", text)[1:])
     return {title.strip(): replies.parse(fields) for title, _end, fields in parts}
 
 
-def _refusal(words: Words) -> str:
+def _get_command_error(words: CommandArgs) -> str:
     """Return Dragonfly's error for a command that Redis accepts, or an empty string."""
     match words:
-        case [name, *_] if name in LACKING:
+        case [name, *_] if name in UNSUPPORTED_COMMANDS:
             return f"ERR unknown command `{name.decode()}`"
         case [b"XSETID", _key, _id, _more, *_]:
             return "ERR wrong number of arguments for 'xsetid' command"
@@ -128,39 +136,42 @@ def _refusal(words: Words) -> str:
     return ""
 
 
-def _script_refusal(script: bytes) -> str:
+def _get_script_error(script: bytes) -> str:
     if script.startswith(b"#!"):
         return "ERR user_script:2: unexpected symbol near '#'"
     return "ERR Invalid flag: allow-oom" if script.startswith(b"--!df flags=allow-oom") else ""
 
 
-def _bulk(text: str) -> bytes:
+def _encode_bulk(text: str) -> bytes:
     return b"$%d\r\n%s\r\n" % (len(text.encode()), text.encode())
 
 
-def _always(reply: bytes) -> tuple[Words, Answer]:
+def _reply_with(reply: bytes) -> tuple[CommandArgs, ReplyRewriter]:
     return [b"PING"], lambda _reply: reply
 
 
-def _error(text: str) -> tuple[Words, Answer]:
-    return _always(f"-{text}\r\n".encode())
+def _error(text: str) -> tuple[CommandArgs, ReplyRewriter]:
+    return _reply_with(f"-{text}\r\n".encode())
 
 
-def _rewritten(rewrite: Callable[[str], str]) -> Answer:
+def _make_rewriter(rewrite: Callable[[str], str]) -> ReplyRewriter:
     """Return a function that rewrites text replies but not errors or QUEUED."""
 
     def rewrite_reply(reply: bytes) -> bytes:
         if not reply.startswith((b"$", b"=")):
             return reply
-        return _bulk(rewrite(reply.partition(b"\r\n")[2][:-2].decode().removeprefix("txt:")))
+        return _encode_bulk(rewrite(reply.partition(b"\r\n")[2][:-2].decode().removeprefix("txt:")))
 
     return rewrite_reply
 
 
-def _client_list(text: str) -> str:
-    template, lines = replies.parts(recorded("client-list").splitlines()[-1], between=" "), []
+def _rewrite_client_list(text: str) -> str:
+    template, lines = (
+        replies.parse_subfields(read_recording("client-list").splitlines()[-1], between=" "),
+        [],
+    )
     for line in text.splitlines():
-        real = replies.parts(line, between=" ")
+        real = replies.parse_subfields(line, between=" ")
         fields = template | {name: real.get(name, "") for name in CLIENT_FIELDS}
         fields["name"] = fields["name"] or fields["id"]
         lines.append(" ".join(f"{name}={value}" for name, value in fields.items()) + "\n")
@@ -175,57 +186,63 @@ class _Dragonfly(socketserver.ThreadingTCPServer):
         self.server, self.mode = server, mode
         self.scripts: dict[bytes, bytes] = {}
         self.settings = dict(
-            line.partition("\t")[::2] for line in recorded("config-get-all").splitlines()
+            line.partition("\t")[::2] for line in read_recording("config-get-all").splitlines()
         )
         self.settings |= {"maxmemory": str(MAXMEMORY), "dbfilename": "dump", "snapshot_cron": CRON}
         self.settings["dir"] = str(folder)
         self.changed = {"last_success_save": str(int(time.time()))}
         """Fields of INFO that only Dragonfly has."""
 
-    def translate(self, words: Words) -> tuple[Words, Answer]:
+    def translate(self, words: CommandArgs) -> tuple[CommandArgs, ReplyRewriter]:
         """Return the command to send to the real server, and a rewriter for its reply."""
         upper = [word.upper() for word in words[:5]]
-        if error := _refusal(upper):
+        if error := _get_command_error(upper):
             return _error(error)
-        if upper[0] in GROWING and self._is_full():
-            self.changed["oom_rejections"] = str(replies.number(self.changed, "oom_rejections") + 1)
+        if upper[0] in DENYOOM_COMMANDS and self._is_full():
+            self.changed["oom_rejections"] = str(
+                replies.get_int_field(self.changed, "oom_rejections") + 1
+            )
             return _error("ERR Out of memory")
         if upper[0].startswith(b"EVAL"):
             return self._translate_script(upper[0], *words[1:])
         return self._translate_server_command(upper, words) or (words, bytes)
 
-    def _translate_server_command(self, upper: Words, words: Words) -> tuple[Words, Answer] | None:
-        translation: tuple[Words, Answer] | None = None
+    def _translate_server_command(
+        self, upper: CommandArgs, words: CommandArgs
+    ) -> tuple[CommandArgs, ReplyRewriter] | None:
+        translation: tuple[CommandArgs, ReplyRewriter] | None = None
         match upper:
             case [b"INFO", *_]:
                 requested = {word.decode().lower() for word in words[1:]}
                 translation = (
                     [b"INFO", b"all"],
-                    _rewritten(lambda text: self._rewrite_info(text, requested)),
+                    _make_rewriter(lambda text: self._rewrite_info(text, requested)),
                 )
             case [b"HELLO", *_]:  # Dragonfly allows spaces in client names
                 translation = words[:2], bytes
             case [b"CLIENT", b"LIST", *_]:
-                translation = words, _rewritten(_client_list)
+                translation = words, _make_rewriter(_rewrite_client_list)
             case [b"CONFIG", b"GET", *_]:
                 names = fnmatch.filter(self.settings, words[2].decode().replace("-", "_"))
-                translation = _always(
-                    packed([w for name in names for w in (name, self.settings[name])])
+                translation = _reply_with(
+                    encode_command([w for name in names for w in (name, self.settings[name])])
                 )
             case [b"CONFIG", b"SET", *_]:
                 translation = self._set(words)
             case [b"SCRIPT", b"LOAD", _script]:
-                error = _script_refusal(words[2])
-                translation = _error(error) if error else _always(_bulk(self._load(words[2])))
+                error = _get_script_error(words[2])
+                translation = (
+                    _error(error) if error else _reply_with(_encode_bulk(self._load(words[2])))
+                )
             case [b"SCRIPT", b"EXISTS", *_]:
                 flags = (b":%d\r\n" % (digest in self.scripts) for digest in words[2:])
-                translation = _always(b"*%d\r\n%s" % (len(words) - 2, b"".join(flags)))
+                translation = _reply_with(b"*%d\r\n%s" % (len(words) - 2, b"".join(flags)))
             case [b"SAVE"]:
                 translation = words, self._record_save
             case [b"CLUSTER", b"NODES"] if self.mode == EMULATED:
                 address = f"{LOOPBACK}:{self.server_address[1]}@{self.server_address[1]}"
-                translation = _always(
-                    _bulk(f"{40 * 'a'} {address} myself,master - 0 0 0 connected 0-16383\n")
+                translation = _reply_with(
+                    _encode_bulk(f"{40 * 'a'} {address} myself,master - 0 0 0 connected 0-16383\n")
                 )
         return translation
 
@@ -233,31 +250,36 @@ class _Dragonfly(socketserver.ThreadingTCPServer):
         limit = int(self.settings["maxmemory"])
         return limit < MAXMEMORY and int(self.server.info("memory")["used_memory"]) > limit
 
-    def _set(self, words: Words) -> tuple[Words, Answer]:
+    def _set(self, words: CommandArgs) -> tuple[CommandArgs, ReplyRewriter]:
         name, value = words[2].decode().replace("-", "_"), words[3].decode()
         if name not in self.settings:
             return _error(f"ERR Unknown option or number of arguments for CONFIG SET - '{name}'")
         if name == "maxmemory" and value.endswith("mb"):
             value = str(int(value.removesuffix("mb")) << 20)
         self.settings[name] = value
-        return (words, bytes) if name.startswith("master") else _always(b"+OK\r\n")
+        return (words, bytes) if name.startswith("master") else _reply_with(b"+OK\r\n")
 
     def _load(self, script: bytes) -> str:
         digest = hashlib.sha1(script, usedforsecurity=False).hexdigest()
         self.scripts[digest.encode()] = script
         return digest
 
-    def _translate_script(self, name: bytes, script: bytes, *rest: bytes) -> tuple[Words, Answer]:
+    def _translate_script(
+        self, name: bytes, script: bytes, *rest: bytes
+    ) -> tuple[CommandArgs, ReplyRewriter]:
         if name.startswith(b"EVALSHA"):
             if script not in self.scripts:
                 return _error("NOSCRIPT No matching script. Please use EVAL.")
             script = self.scripts[script]
-        if error := _script_refusal(script):
+        if error := _get_script_error(script):
             return _error(error)
         self._load(script)
         keys = {PLAIN: "declared", EMULATED: "tags", UNDECLARED: "any"}[self.mode]
-        growing = sorted(GROWING) if self._is_full() else ()
-        prelude = JUDGED % (keys, ", ".join(f"{command.decode()} = true" for command in growing))
+        growing = sorted(DENYOOM_COMMANDS) if self._is_full() else ()
+        prelude = SCRIPT_PRELUDE % (
+            keys,
+            ", ".join(f"{command.decode()} = true" for command in growing),
+        )
         return [
             name.replace(b"SHA", b""),
             " ".join(prelude.split()).encode() + script,
@@ -269,15 +291,17 @@ class _Dragonfly(socketserver.ThreadingTCPServer):
         if reply.startswith(b"+"):
             self.changed["last_success_save"] = now
         else:  # a later successful save does not clear this error
-            error = replies.parse(recorded("info-persistence-failed"))["last_error"]
+            error = replies.parse(read_recording("info-persistence-failed"))["last_error"]
             self.changed |= {"last_failed_save": now, "last_error": error}
         return reply
 
     def _rewrite_info(self, text: str, wanted: set[str]) -> str:
         real = replies.parse(text)
-        template = sections(recorded("info-emulated" if self.mode == EMULATED else "info-render"))
+        template = parse_sections(
+            read_recording("info-emulated" if self.mode == EMULATED else "info-render")
+        )
         if real["role"] != "master":
-            template |= sections(recorded("info-replica"))
+            template |= parse_sections(read_recording("info-replica"))
         keyspace = {name: value for name, value in real.items() if re.fullmatch(r"db\d+", name)}
         template["Keyspace"] = {"db0": "keys=0,expires=0"} | {
             name: ",".join(value.split(",")[:2]) for name, value in keyspace.items()
@@ -290,11 +314,13 @@ class _Dragonfly(socketserver.ThreadingTCPServer):
         for name in template["Cpu"].keys() & real.keys():  # microseconds lack their leading zeros
             seconds, _point, microseconds = real[name].partition(".")
             template["Cpu"][name] = f"{seconds}.{int(microseconds)}"
-        values = {name: real[name] for name in LIVE & real.keys()} | self.changed
+        values = {name: real[name] for name in LIVE_INFO_FIELDS & real.keys()} | self.changed
         values["maxmemory"] = self.settings["maxmemory"]
         blocks = []
         for title, fields in template.items():
-            if {"all", title.lower()} & wanted or not (wanted or title.lower() in ON_REQUEST):
+            if {"all", title.lower()} & wanted or not (
+                wanted or title.lower() in OPTIONAL_SECTIONS
+            ):
                 lines = (f"{name}:{values.get(name, value)}\r\n" for name, value in fields.items())
                 blocks.append(f"# {title}\r\n{''.join(lines)}")
         return "\r\n".join(blocks)
@@ -316,7 +342,7 @@ class _Forwarder(socketserver.BaseRequestHandler):
     server: _Dragonfly
 
     def handle(self) -> None:
-        reader, rewriters = hiredis.Reader(), deque[Answer]()
+        reader, rewriters = hiredis.Reader(), deque[ReplyRewriter]()
         with (
             contextlib.suppress(OSError),
             socket.create_connection((LOOPBACK, self.server.server.port)) as backend,
@@ -333,11 +359,11 @@ class _Forwarder(socketserver.BaseRequestHandler):
                     while (args := reader.gets()) is not False:
                         sent, rewrite_reply = self.server.translate(args)
                         rewriters.append(rewrite_reply)
-                        backend.sendall(packed(sent))
+                        backend.sendall(encode_command(sent))
             backend.shutdown(socket.SHUT_WR)
             back.join()
 
-    def _forward_replies(self, backend: socket.socket, answers: deque[Answer]) -> None:
+    def _forward_replies(self, backend: socket.socket, answers: deque[ReplyRewriter]) -> None:
         with contextlib.suppress(OSError), backend.makefile("rb") as stream:
             while reply := _read_reply(stream):
                 self.request.sendall(answers.popleft()(reply) if answers else reply)
@@ -346,7 +372,7 @@ class _Forwarder(socketserver.BaseRequestHandler):
 
 
 @contextlib.contextmanager
-def standing_in(folder: Path, mode: str = EMULATED) -> Iterator[str]:
+def fake_dragonfly(folder: Path, mode: str = EMULATED) -> Iterator[str]:
     """Yield the URL of a simulated Dragonfly server in the given mode."""
     with with_backend(folder, mode) as (address, _server):
         yield address

@@ -24,11 +24,11 @@ def drill(*arguments: str, **options) -> subprocess.CompletedProcess[str]:
     return sturdis("drill", *arguments, **options)
 
 
-def written(folder: Path, text: str) -> str:
+def write_scenario(folder: Path, text: str) -> str:
     path = folder / "mine.yaml"
     path.write_text(text)
     return str(path)
 
 
-def runs() -> list[Path]:
-    return sorted(store.home().glob("*Z-*"))
+def list_runs() -> list[Path]:
+    return sorted(store.get_runs_dir().glob("*Z-*"))

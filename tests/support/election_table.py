@@ -1,14 +1,14 @@
 """Test cases on which the Python election and the pod scripts must agree."""
 
-from sturdis.model.aof.election import Holding
-from sturdis.model.aof.stamp import Stamp
+from sturdis.model.aof.election import MemberDataState
+from sturdis.model.aof.stamp import PositionStamp
 
 
 def line(state="whole", term=5, sequence=9, after=0, exact=1, written=0):  # noqa: PLR0917  the fields
     return f"{state} {term} {sequence} {after} {exact} {written} aa"
 
 
-def of(lineage, text):
+def set_lineage(lineage, text):
     return f"{text.rpartition(' ')[0]} {lineage}.aa"
 
 
@@ -19,7 +19,7 @@ def unstamped(after, exact=1, written=0):
 WHOLE, BEHIND = line(), line(sequence=3, after=9000)
 EMPTY, UNSEEN = line("empty", 0, 0), line("unseen", 0, 0, exact=0)
 DAMAGED_AHEAD = line("damaged", sequence=10)
-FOREIGN = of("ff", line(term=9))
+FOREIGN = set_lineage("ff", line(term=9))
 
 ELECTIONS = {
     "a new deployment": ((EMPTY, EMPTY, EMPTY), None, 0),
@@ -44,30 +44,38 @@ ELECTIONS = {
     "no stamps and no master": ((EMPTY, unstamped(9, 0, 1), unstamped(1, 0, 2)), 0, 2),
     "an unstamped backup beside one whole": ((unstamped(0, exact=0), WHOLE, EMPTY), 0, None),
     "an unstamped backup beside two": ((unstamped(0, exact=0), WHOLE, BEHIND), 0, 1),
-    "a later term of another deployment": ((FOREIGN, of("1e3", BEHIND), of("1e3", WHOLE)), 0, 2),
-    "another deployment beside one whole": ((FOREIGN, of("1e3", WHOLE), EMPTY), 0, None),
-    "three deployments": ((FOREIGN, of("1e3", WHOLE), of("1000", WHOLE)), 0, None),
+    "a later term of another deployment": (
+        (FOREIGN, set_lineage("1e3", BEHIND), set_lineage("1e3", WHOLE)),
+        0,
+        2,
+    ),
+    "another deployment beside one whole": ((FOREIGN, set_lineage("1e3", WHOLE), EMPTY), 0, None),
+    "three deployments": (
+        (FOREIGN, set_lineage("1e3", WHOLE), set_lineage("1000", WHOLE)),
+        0,
+        None,
+    ),
 }
 """Each member's replication position, the last master, and the expected winner."""
 
-OLD = Stamp(5, 9, "aa")
-LATER, NEXT_TERM = Stamp(5, 10, "aa"), Stamp(6, 20, "bb", "aa", 9)
+OLD = PositionStamp(5, 9, "aa")
+LATER, NEXT_TERM = PositionStamp(5, 10, "aa"), PositionStamp(6, 20, "bb", "aa", 9)
 
-PROOFS = {
-    "nothing to lose": (None, Holding("empty"), True),
-    "the same stamp, and nothing after it": (OLD, Holding("whole", OLD), True),
-    "writes after the same stamp": (OLD, Holding("whole", OLD, 1), False),
-    "a base that may hide writes": (OLD, Holding("whole", OLD, is_exact=False), False),
-    "the source has the next stamp": (LATER, Holding("whole", OLD, 1), True),
-    "a master's own writes": (LATER, Holding("whole", OLD, 1, was_master=True), False),
-    "ahead of the source": (OLD, Holding("whole", LATER), False),
-    "at the branch": (NEXT_TERM, Holding("whole", OLD, was_master=True), True),
-    "writes after the branch": (NEXT_TERM, Holding("whole", OLD, 1), False),
-    "a stamp after the branch": (NEXT_TERM, Holding("whole", LATER), False),
-    "another history": (Stamp(7, 30, "cc", "bb", 20), Holding("whole", OLD), False),
-    "damaged": (LATER, Holding("damaged", OLD), False),
-    "no stamp in the member": (LATER, Holding("whole", after=1), False),
-    "no stamp in the source": (None, Holding("whole", OLD), False),
+CONTAINMENT_CASES = {
+    "nothing to lose": (None, MemberDataState("empty"), True),
+    "the same stamp, and nothing after it": (OLD, MemberDataState("whole", OLD), True),
+    "writes after the same stamp": (OLD, MemberDataState("whole", OLD, 1), False),
+    "a base that may hide writes": (OLD, MemberDataState("whole", OLD, is_exact=False), False),
+    "the source has the next stamp": (LATER, MemberDataState("whole", OLD, 1), True),
+    "a master's own writes": (LATER, MemberDataState("whole", OLD, 1, was_master=True), False),
+    "ahead of the source": (OLD, MemberDataState("whole", LATER), False),
+    "at the branch": (NEXT_TERM, MemberDataState("whole", OLD, was_master=True), True),
+    "writes after the branch": (NEXT_TERM, MemberDataState("whole", OLD, 1), False),
+    "a stamp after the branch": (NEXT_TERM, MemberDataState("whole", LATER), False),
+    "another history": (PositionStamp(7, 30, "cc", "bb", 20), MemberDataState("whole", OLD), False),
+    "damaged": (LATER, MemberDataState("damaged", OLD), False),
+    "no stamp in the member": (LATER, MemberDataState("whole", after=1), False),
+    "no stamp in the source": (None, MemberDataState("whole", OLD), False),
 }
 """The source's stamp, a member, and whether the source is known to have all of it."""
 

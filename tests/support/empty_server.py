@@ -2,7 +2,7 @@
 
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
 from tests.support.servers import LOOPBACK, start_server
 
@@ -16,5 +16,5 @@ def started(tmp_path_factory):
 @pytest.fixture
 def link(started):
     started.call("FLUSHALL")
-    with Link(Address(LOOPBACK, started.port)) as conn:
+    with RedisConnection(Address(LOOPBACK, started.port)) as conn:
         yield conn

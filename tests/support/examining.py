@@ -10,13 +10,13 @@ from bullmq import Queue
 
 from sturdis.health.doctor import run
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
-from sturdis.text.pasteable import advice_lines
+from sturdis.text.pasteable import format_advice_lines
 from tests.support import preloaded
 from tests.support.answers import require_properties
 from tests.support.faults import url_of
 from tests.support.servers import Server
 
-OF_THE_MACHINE = {
+HOST_FINDING_IDS = {
     "persistence.fsync",
     "disk.slow",
     "persistence.disk",
@@ -29,27 +29,27 @@ SETTINGS = ("--maxmemory", "200mb", "--appendonly", "yes", "--timeout", "0")
 """Settings of a correctly configured server."""
 
 
-def examined(target: Server | str) -> Diagnoses:
+def diagnose_target(target: Server | str) -> Diagnoses:
     """Run doctor. Whatever the incident, its output must have the properties in `answers`."""
     result = run.doctor(target if isinstance(target, str) else url_of(target))
     require_properties(result)
     return result
 
 
-def ids(found: Diagnoses) -> set[str]:
-    return {finding.id for finding in found.found} - OF_THE_MACHINE - {"configuration"}
+def list_finding_ids(found: Diagnoses) -> set[str]:
+    return {finding.id for finding in found.found} - HOST_FINDING_IDS - {"configuration"}
 
 
-def told(found: Diagnoses, name: str) -> Diagnosis:
+def get_finding(found: Diagnoses, name: str) -> Diagnosis:
     return next(finding for finding in found.found if finding.id == name)
 
 
 def advised_commands(advice: str) -> list[str]:
     """Return the lines of advice that are shown as commands to copy."""
-    return [line for line, is_command in advice_lines(advice) if is_command]
+    return [line for line, is_command in format_advice_lines(advice) if is_command]
 
 
-def type_commands(advice: str, folder: Path) -> None:
+def run_advised_commands(advice: str, folder: Path) -> None:
     """Run each Sturdis command in the advice in a shell, confirming any prompts."""
     path = f"{preloaded.get_script_directory()}{os.pathsep}{os.environ['PATH']}"
     for command in (line for line in advised_commands(advice) if line.startswith("sturdis ")):

@@ -19,7 +19,7 @@ MANAGED = [
 ]
 
 
-class Site:
+class ExportBackupEnv:
     """A server, and the store of its exports."""
 
     def __init__(self, server, store):
@@ -27,7 +27,7 @@ class Site:
         self.url = f"redis://{LOOPBACK}:{server.port}"
 
     def export(self, every_ms=HOUR_MS):
-        return export_creation.take(at_address(self.url), self.store, every_ms)
+        return export_creation.create_export(at_address(self.url), self.store, every_ms)
 
     def archive(self, verb, *options, status=0):
         target = [self.url] if verb in ("status", "prove") else []
@@ -44,7 +44,7 @@ class Site:
         return json.loads(result.stdout)
 
     def times(self):
-        return storage.listing(self.store).times
+        return storage.list_objects(self.store).times
 
 
 @contextmanager
@@ -61,7 +61,7 @@ def application(backup_env, package="bullmq"):
         yield run
 
 
-def finish(number, queue="mails", how="moveToCompleted('done', 'token', false)"):
+def build_finish_script(number, queue="mails", how="moveToCompleted('done', 'token', false)"):
     return (
         f"const w = new library.Worker('{queue}', null, {{ connection }});"
         f"for (let n = 0; n < {number}; n++) await (await w.getNextJob('token')).{how};"
@@ -69,17 +69,17 @@ def finish(number, queue="mails", how="moveToCompleted('done', 'token', false)")
     )
 
 
-def add(number, options="{ removeOnComplete: true }"):
+def build_add_script(number, options="{ removeOnComplete: true }"):
     return f"for (let n = 0; n < {number}; n++) await add('mails', {options});"
 
 
-def waiting(server, base="bull:mails"):
+def get_waiting_ids(server, base="bull:mails"):
     """Return the ids of the waiting jobs, the next one first."""
     lists = (server.call("LRANGE", f"{base}:{part}", 0, -1) for part in ("wait", "paused"))
     return [job.decode() for job_ids in lists for job in reversed(job_ids)]
 
 
-def plant(server, name, jobs):
+def seed_jobs(server, name, jobs):
     """Write waiting jobs of an unknown release, for tests that need no worker."""
     base = f"bull:{name}"
     server.call("HSET", f"{base}:meta", "opts.maxLenEvents", 10_000)

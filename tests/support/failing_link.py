@@ -1,6 +1,6 @@
 """A connection on which one command of a Lua script fails."""
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
 from sturdis.model.replies import ErrorReply
 from tests.support.servers import LOOPBACK
@@ -27,7 +27,7 @@ local redis = setmetatable({call = call_, pcall = pcall_}, {__index = server})
 """
 
 
-class FailingLink(Link):
+class FailingConnection(RedisConnection):
     """A stand-in for a server that fails at one command of each script with jobs.
 
     `fault` selects the failure: "refused" rejects the command, "broken" aborts the script, and

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from sturdis.access.local import binaries
-from sturdis.model.replies import texts
-from tests.support.running import program
+from sturdis.model.replies import decode_strings
+from tests.support.running import write_executable
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 
 
@@ -37,11 +37,11 @@ class Group:
             self.sentinel.call("CLIENT", "PAUSE", slow_ms)
         command = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "main")
         port = str(self.replica.port)
-        wait_until(lambda: port in texts(self.sentinel.call(*command)), "the promotion")
+        wait_until(lambda: port in decode_strings(self.sentinel.call(*command)), "the promotion")
 
 
 @contextlib.contextmanager
-def replicated(folder: Path) -> Iterator[tuple[Server, Server]]:
+def master_with_replica(folder: Path) -> Iterator[tuple[Server, Server]]:
     """Run a master and its replica."""
     with (
         start_server(folder / "master", "--repl-diskless-sync-delay", "0") as master,
@@ -52,16 +52,18 @@ def replicated(folder: Path) -> Iterator[tuple[Server, Server]]:
 
 
 @contextlib.contextmanager
-def watched(folder: Path) -> Iterator[Group]:
+def sentinel_group(folder: Path) -> Iterator[Group]:
     """Run a master, its replica and a sentinel."""
-    with replicated(folder) as (master, replica):
+    with master_with_replica(folder) as (master, replica):
         conf = folder / "sentinel.conf"
         conf.write_text(
             f"sentinel monitor main {LOOPBACK} {master.port} 1\n"
             "sentinel failover-timeout main 3000\n"
         )
         line = f'exec {binaries.find_embedded()} {conf} --sentinel "$@"'
-        with start_server(folder / "sentinel", server=program(folder / "run", line)) as sentinel:
+        with start_server(
+            folder / "sentinel", server=write_executable(folder / "run", line)
+        ) as sentinel:
             wait_until(
                 lambda: (
                     "'master-link-status', b'ok'"

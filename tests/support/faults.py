@@ -13,8 +13,8 @@ from threading import Event
 
 from bullmq import Queue
 
-from sturdis.access.redis.client import Link
-from sturdis.data.archive.stream.primary import Primary
+from sturdis.access.redis.client import RedisConnection
+from sturdis.data.archive.stream.primary import ReplicationConnection
 from sturdis.model.address import Address
 from sturdis.model.replies import ErrorReply
 from tests import tiers
@@ -65,7 +65,7 @@ def fill_the_memory(server: Server) -> None:
     assert all("OutOfMemory" in repr(error) or "OOM" in repr(error) for error in errors), errors
 
 
-def have_no_limit(server: Server) -> None:
+def unset_maxmemory(server: Server) -> None:
     server.call("CONFIG", "SET", "maxmemory", 0)
 
 
@@ -75,13 +75,13 @@ def use_most_of_the_memory(server: Server) -> None:
     server.call("CONFIG", "SET", "maxmemory", used * 100 // 85)
 
 
-def follow_another(server: Server) -> None:
+def become_replica(server: Server) -> None:
     server.call("REPLICAOF", LOOPBACK, 1)
     assert isinstance(server.call("SET", "a", "b"), ErrorReply)
 
 
 def evict(server: Server) -> None:
-    with Link(Address(LOOPBACK, server.port)) as conn:
+    with RedisConnection(Address(LOOPBACK, server.port)) as conn:
         conn.call_all([("SET", f"key:{number}", "x" * 1000) for number in range(1000)])
         conn.call("CONFIG", "SET", "maxmemory-policy", "allkeys-random")
 
@@ -96,14 +96,16 @@ def evict(server: Server) -> None:
 
 
 def reject(server: Server) -> None:
-    with Link(Address(LOOPBACK, server.port)) as conn:
+    with RedisConnection(Address(LOOPBACK, server.port)) as conn:
         conn.call("CONFIG", "SET", "maxclients", int(server.info("clients")["connected_clients"]))
         with contextlib.ExitStack() as stack:
-            wait_until(lambda: turned_away(server, stack), "a connection to be turned away")
+            wait_until(
+                lambda: is_connection_rejected(server, stack), "a connection to be turned away"
+            )
         conn.call("CONFIG", "SET", "maxclients", 5000)
 
 
-def turned_away(server: Server, connected: contextlib.ExitStack) -> bool:
+def is_connection_rejected(server: Server, connected: contextlib.ExitStack) -> bool:
     client = connected.enter_context(socket.create_connection((LOOPBACK, server.port)))
     client.sendall(b"PING\r\n")
     return client.recv(100).startswith(b"-ERR max number")
@@ -120,25 +122,27 @@ def kill_a_rewrite(server: Server) -> None:
     wait_until(lambda: bool(child_pids(server.process.pid)), "the rewrite")
     for child in child_pids(server.process.pid):
         os.kill(child, signal.SIGKILL)
-    wait_until(lambda: persistence(server, "aof_last_bgrewrite_status") == "err", "its end")
+    wait_until(
+        lambda: get_persistence_field(server, "aof_last_bgrewrite_status") == "err", "its end"
+    )
 
 
 def fill_the_disk(server: Server) -> None:
     tiers.need("prlimit")
     resource.prlimit(server.process.pid, resource.RLIMIT_FSIZE, (1, 1))
     server.call("SET", "a", "b")
-    wait_until(lambda: persistence(server, "aof_last_write_status") == "err", "MISCONF")
+    wait_until(lambda: get_persistence_field(server, "aof_last_write_status") == "err", "MISCONF")
 
 
 def wait_for_the_disk(server: Server) -> None:
     def delayed() -> bool:
         server.call("INCR", "a")
-        return persistence(server, "aof_delayed_fsync") != "0"
+        return get_persistence_field(server, "aof_delayed_fsync") != "0"
 
     wait_until(delayed, "a write that is held up")
 
 
-def persistence(server: Server, field: str) -> str:
+def get_persistence_field(server: Server, field: str) -> str:
     return server.info("persistence")[field]
 
 
@@ -148,7 +152,7 @@ def refuse_scripts(server: Server) -> None:
 
 def archive_nothing(server: Server) -> None:
     """Follow the server as an archiver does, and acknowledge nothing."""
-    primary = Primary(Address(LOOPBACK, server.port), Event())
+    primary = ReplicationConnection(Address(LOOPBACK, server.port), Event())
     primary.send_psync("?", -1)
     for _chunk in primary.read_snapshot():
         pass
@@ -158,7 +162,7 @@ def archive_nothing(server: Server) -> None:
     wait_until(lambda: "port=0" in str(server.info("replication")), "it follows")
 
 
-def die(server: Server) -> None:
+def kill_server(server: Server) -> None:
     server.kill()
 
 
@@ -175,8 +179,8 @@ FAULTS: dict[str, tuple[Callable[[Server], None], tuple[str, ...]]] = {
     ),
     "the-memory-is-full": (fill_the_memory, ("RedisOutOfMemoryErrors", "RedisMemoryHigh")),
     "the-memory-fills": (use_most_of_the_memory, ("RedisMemoryHigh",)),
-    "no-limit": (have_no_limit, ("RedisMaxmemoryUnset",)),
-    "a-replica": (follow_another, ("RedisReadOnlyErrors",)),
+    "no-limit": (unset_maxmemory, ("RedisMaxmemoryUnset",)),
+    "a-replica": (become_replica, ("RedisReadOnlyErrors",)),
     "keys-are-evicted": (evict, ("RedisKeysEvicted",)),
     "connections-are-rejected": (reject, ("RedisConnectionsRejected",)),
     "appendonly-off": (switch_appendonly_off, ("RedisAofDisabled",)),
@@ -184,5 +188,5 @@ FAULTS: dict[str, tuple[Callable[[Server], None], tuple[str, ...]]] = {
     "the-disk-is-full": (fill_the_disk, ("RedisAofWriteFailing",)),
     "jobs-are-not-counted": (refuse_scripts, ("RedisQueueDepthUnknown", "RedisDown")),
     "nothing-is-archived": (archive_nothing, ("RedisArchiveBehind",)),
-    "the-server-dies": (die, ("RedisDown",)),
+    "the-server-dies": (kill_server, ("RedisDown",)),
 }

@@ -26,7 +26,7 @@ def helm(*args: str | Path) -> subprocess.CompletedProcess[str]:
     )
 
 
-def composed(folder: Path) -> list[Any]:
+def run_kustomize(folder: Path) -> list[Any]:
     """Return the objects that kustomize builds from a directory."""
     result = subprocess.run(
         [tiers.kubectl() or "kubectl", "kustomize", folder], capture_output=True, check=False
@@ -35,11 +35,11 @@ def composed(folder: Path) -> list[Any]:
     return list(yaml.load_all(result.stdout, yaml.CSafeLoader))
 
 
-def by_name(manifests) -> dict[tuple[str, str], Any]:
+def index_by_name(manifests) -> dict[tuple[str, str], Any]:
     return {(manifest["kind"], manifest["metadata"]["name"]): manifest for manifest in manifests}
 
 
-def write(files: tree.Tree, root: Path) -> None:
+def write(files: tree.FileTree, root: Path) -> None:
     for path, text in files.items():
         (root / path).parent.mkdir(parents=True, exist_ok=True)
         (root / path).write_text(text)

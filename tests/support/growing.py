@@ -7,16 +7,16 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from sturdis.access.kubernetes.pod_problems import DeploymentState
-from sturdis.access.kubernetes.rbac import Right
-from sturdis.deploy.apply.facts import Facts
+from sturdis.access.kubernetes.rbac import Permission
+from sturdis.deploy.apply.facts import ApplyFacts
 from sturdis.deploy.apply.plan import Action
 from sturdis.deploy.grow import plan
 from sturdis.deploy.grow.plan import GrowPlan
-from sturdis.model.facts import Login, Unseen
+from sturdis.model.facts import AclCredential, Unavailable
 from sturdis.model.manifests import STATEFUL_SET, Manifest, Ref
 from sturdis.model.render import metadata
 from sturdis.model.spec import Spec, Storage
-from tests.support.cluster_objects import pod, rendered, running
+from tests.support.cluster_objects import make_pod, make_running_facts, render_objects
 
 NEVER = 1_000_000
 
@@ -26,18 +26,20 @@ class CutOffError(Exception):
 
 
 SMALL = Spec(storage=Storage(size="10Gi"))
-WANTED = Spec(storage=Storage(size="20Gi"))
+DESIRED_SPEC = Spec(storage=Storage(size="20Gi"))
 GI = 1 << 30
 SET = Ref(STATEFUL_SET, "redis", "redis")
 
 
-def set_of(spec: Spec) -> Manifest:
-    (stateful_set,) = (manifest for manifest in rendered(spec) if manifest["kind"] == "StatefulSet")
+def render_stateful_set(spec: Spec) -> Manifest:
+    (stateful_set,) = (
+        manifest for manifest in render_objects(spec) if manifest["kind"] == "StatefulSet"
+    )
     return stateful_set
 
 
 @dataclass
-class World:
+class SimulatedCluster:
     """A claim, its StatefulSet and its pod. The controller runs after every request."""
 
     spec: Spec
@@ -51,21 +53,21 @@ class World:
     requests_left: int = NEVER
     """Each request counts twice, so a run can be interrupted before or after it is sent."""
     uids: Iterator[int] = field(default_factory=itertools.count)
-    facts: Facts = field(init=False)
+    facts: ApplyFacts = field(init=False)
     made_from: Manifest = field(init=False)
     """Template of the pod, as its revision keeps it."""
 
     def __post_init__(self) -> None:
-        self.facts = running(self.spec)
+        self.facts = make_running_facts(self.spec)
         claim = copy.deepcopy(self.facts.claim)
         assert claim is not None
         claim["spec"]["resources"]["requests"]["storage"] = self.spec.storage.size
         claim["status"]["capacity"] = {"storage": self.capacity}
-        live = self._fill_defaults(set_of(self.spec))
+        live = self._fill_defaults(render_stateful_set(self.spec))
         if self.restarted:
             notes = live["spec"]["template"]["metadata"]["annotations"]
             notes["kubectl.kubernetes.io/restartedAt"] = "2026-11-25T12:00:00Z"
-        live_pod = pod(self.spec)
+        live_pod = make_pod(self.spec)
         self._adopt_pod(live_pod, live)
         allowed = {"metadata": {"name": "longhorn-replicated"}, "allowVolumeExpansion": True}
         self.facts = replace(self.facts, claim=claim, pod=live_pod, storage_class=allowed)
@@ -89,20 +91,20 @@ class World:
     def version(self) -> tuple[int, int]:
         return (1, 34)
 
-    def look(self) -> Facts:
+    def look(self) -> ApplyFacts:
         return copy.deepcopy(self.facts)
 
     def template_of(self, _pod: Manifest) -> Manifest:
         return copy.deepcopy(self.made_from) | {"$patch": "replace"}
 
-    def missing(self, _rights: Sequence[Right]) -> list[Right]:
+    def missing(self, _rights: Sequence[Permission]) -> list[Permission]:
         return []
 
     def merge(self, _ref: Ref, changes: Manifest) -> None:
         assert changes["metadata"]["uid"] == self.claim["metadata"]["uid"]
         self._request(lambda: self.claim["spec"].update(changes["spec"]))
 
-    def admit(self, _logins: Sequence[Login]) -> None:
+    def admit(self, _logins: Sequence[AclCredential]) -> None:
         raise AssertionError("no password changes here")
 
     def delete(self, _ref: Ref, uid: str, *, orphan: bool) -> None:
@@ -169,31 +171,36 @@ class World:
             return
         assert metadata.selector(self.spec).items() <= live_pod["metadata"]["labels"].items()
         self._adopt_pod(live_pod, live)
-        if live["spec"]["replicas"] == 1 and _told(live["spec"]["template"]) != self.pod_template:
+        if (
+            live["spec"]["replicas"] == 1
+            and _normalize_template(live["spec"]["template"]) != self.pod_template
+        ):
             live_pod["metadata"]["uid"] = f"pod-{next(self.uids)}"
             self.made_from = copy.deepcopy(live["spec"]["template"])
 
     @property
     def pod_template(self) -> Manifest:
-        return _told(self.made_from)
+        return _normalize_template(self.made_from)
 
     def _adopt_pod(self, one: Manifest, live: Manifest) -> None:
         owner = {"kind": "StatefulSet", "uid": live["metadata"]["uid"], "controller": True}
         one["metadata"]["ownerReferences"] = [owner]
 
 
-def _told(template: Manifest) -> Manifest:
+def _normalize_template(template: Manifest) -> Manifest:
     """Drop null metadata from a template, as the revision hash does."""
     meta = {key: value for key, value in template["metadata"].items() if value is not None}
     return {"metadata": meta, "spec": template["spec"]}
 
 
-def decided(spec: Spec, facts: Facts, former: Manifest | Unseen | None = None) -> GrowPlan:
+def plan_growth(
+    spec: Spec, facts: ApplyFacts, former: Manifest | Unavailable | None = None
+) -> GrowPlan:
     """Return the plan that expands a deployment to the size in `spec`."""
-    return plan.decide(spec, set_of(spec), facts, former)
+    return plan.plan_expansion(spec, render_stateful_set(spec), facts, former)
 
 
-def actions(growth: GrowPlan) -> list[Action]:
+def get_actions(growth: GrowPlan) -> list[Action]:
     return [step.action for step in growth.mutating_steps]
 
 

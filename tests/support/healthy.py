@@ -7,15 +7,15 @@ from pathlib import Path
 from sturdis.queues.check import run as check
 from sturdis.queues.repair import plan as repair_plan
 from sturdis.queues.repair.run import repair
-from sturdis.queues.undo_file import Export
+from sturdis.queues.undo_file import UndoFile
 from tests import tiers
 
 PACKAGES = ("bull", "bullmq-4", "bullmq-5", "bullmq")
-EVERY_FIX = repair_plan.Choices("drop", "fail", "remove", "move", abandoned=True)
-QUEUES_OF_A_LOAD = 3
+EVERY_FIX = repair_plan.RepairChoices("drop", "fail", "remove", "move", abandoned=True)
+QUEUES_PER_LOAD = 3
 
 
-def false_alarms(link, runs, folder, packages=PACKAGES):
+def collect_false_alarms(link, runs, folder, packages=PACKAGES):
     """Check and repair `runs` times under the healthy.mjs load; return the problems found."""
     script, alarms = Path(__file__).with_suffix(".mjs"), []
     with contextlib.ExitStack() as stack:
@@ -26,10 +26,13 @@ def false_alarms(link, runs, folder, packages=PACKAGES):
             stack.callback(loads[-1].kill)
         assert [load.stdout.readline() for load in loads] == [b"busy\n"] * len(loads)
         for run in range(runs):
-            with check.checking(link) as checked, Export(folder / f"repair-{run}") as export:
+            with (
+                check.open_check_session(link) as checked,
+                UndoFile(folder / f"repair-{run}") as export,
+            ):
                 report = checked.report
-                repair(checked, repair_plan.plan(report.problems, EVERY_FIX), export)
-            assert len(report.queues) == QUEUES_OF_A_LOAD * len(loads), report.queues
+                repair(checked, repair_plan.plan_repair(report.problems, EVERY_FIX), export)
+            assert len(report.queues) == QUEUES_PER_LOAD * len(loads), report.queues
             alarms += report.problems
         assert all(load.poll() is None for load in loads)
     assert not [*folder.glob("repair-*")] or alarms

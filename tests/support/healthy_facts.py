@@ -6,15 +6,15 @@ from msgspec.structs import replace
 
 from sturdis.health.verify import checks
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import (
-    Features,
+    FeatureSupport,
+    HostFacts,
     JobRun,
     KeySample,
-    Machine,
-    Pinged,
+    PingResult,
     RoundTrip,
-    Scrape,
+    ScrapeResult,
     ServerFacts,
 )
 from sturdis.model.report import Finding, Verdict
@@ -23,7 +23,13 @@ from sturdis.model.spec import Spec
 GIB = 2**30
 
 USUAL_CHECKS = len(checks.CHECKS) - len(
-    {checks.ON_REQUEST, "quota", *checks.IN_CLUSTER, *checks.OF_SENTINELS, *checks.WITH_SLOTS}
+    {
+        checks.RESTART_CHECK_ID,
+        "quota",
+        *checks.KUBERNETES_CHECK_IDS,
+        *checks.SENTINEL_CHECK_IDS,
+        *checks.SLOT_CHECK_IDS,
+    }
     | {"cluster.placement", "cluster.lost_node"}
 )
 """How many checks run on any server."""
@@ -68,7 +74,7 @@ INFO = {
     "valkey_version": "9.1.2",
 }
 
-MACHINE = Machine(
+MACHINE = HostFacts(
     memory_limit=8 * GIB,
     limited_by="all memory of its machine",
     available=6 * GIB,
@@ -80,32 +86,32 @@ MACHINE = Machine(
 
 HEALTHY = ServerFacts(
     address="redis://127.0.0.1:6379",
-    commands=PLAIN,
-    ping=Pinged("PONG", 0.2),
+    commands=DEFAULT_COMMANDS,
+    ping=PingResult("PONG", 0.2),
     config=CONFIG,
     info=INFO,
     guarded=True,
     machine=MACHINE,
     password_required=False,
     round_trip=RoundTrip("sturdis:verify:1:roundtrip", "x", "x", 1),
-    scrape=Scrape("http://127.0.0.1:9121/metrics", {"redis_up": 1}),
+    scrape=ScrapeResult("http://127.0.0.1:9121/metrics", {"redis_up": 1}),
     job=JobRun("sturdis:verify:1:probe", "1", "completed", "x", "x", 12.0),
-    features=Features({}, 15),
+    features=FeatureSupport({}, 15),
     sample=KeySample(0, 0, 0, 0, ()),
     queues=(),
 )
 
 
-def configured(**settings: str) -> ServerFacts:
+def with_config(**settings: str) -> ServerFacts:
     changed = {name.replace("_", "-"): value for name, value in settings.items()}
     return replace(HEALTHY, config=CONFIG | changed)
 
 
-def informed(**fields: str | int) -> ServerFacts:
+def with_info(**fields: str | int) -> ServerFacts:
     return replace(HEALTHY, info=INFO | {name: str(value) for name, value in fields.items()})
 
 
-def on_machine(**changes: Any) -> ServerFacts:
+def with_machine(**changes: Any) -> ServerFacts:
     return replace(HEALTHY, machine=replace(MACHINE, **changes))
 
 
@@ -115,7 +121,7 @@ def with_queue(completed: int = 0, failed: int = 0, **seen: Any) -> ServerFacts:
     return replace(HEALTHY, queues=(QueueSnapshot(Queue("bull", "mails"), counts, **seen),))
 
 
-def not_passed(facts: ServerFacts, spec: Spec | None = None) -> dict[str, Verdict]:
+def get_non_passing(facts: ServerFacts, spec: Spec | None = None) -> dict[str, Verdict]:
     report = checks.check(spec or Spec(), facts)
     return {
         result.check: result.verdict
@@ -124,7 +130,7 @@ def not_passed(facts: ServerFacts, spec: Spec | None = None) -> dict[str, Verdic
     }
 
 
-def finding(facts: ServerFacts, check: str, spec: Spec | None = None) -> Finding:
+def get_check_finding(facts: ServerFacts, check: str, spec: Spec | None = None) -> Finding:
     (match,) = (
         result for result in checks.check(spec or Spec(), facts).findings if result.check == check
     )

@@ -11,7 +11,9 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def answering(kind: str, body: bytes, status: int = 200, *, busy: str = "") -> Iterator[str]:
+def fixed_response_server(
+    kind: str, body: bytes, status: int = 200, *, busy: str = ""
+) -> Iterator[str]:
     """Serve the same response to every request, and yield the server's URL.
 
     If `busy` is set, the first response is a 504 with `busy` as its Retry-After header.
@@ -55,7 +57,7 @@ def serving(server):
             thread.join()
 
 
-def asked(url: str, method: str = "GET", *, password: str = "") -> tuple[int, str]:
+def http_request(url: str, method: str = "GET", *, password: str = "") -> tuple[int, str]:
     login = b64encode(f"anyone:{password}".encode()).decode()
     request = urllib.request.Request(
         url, method=method, headers={"Authorization": f"Basic {login}"}

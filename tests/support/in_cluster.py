@@ -7,18 +7,18 @@ from typing import Any
 from msgspec.structs import replace
 
 from sturdis.model.facts import ClusterFacts, PingFromPod, ServerFacts
-from sturdis.model.manifests import Kind, Manifest, Ref, ref_of
-from sturdis.model.render.objects import ClusterDeployment, place
+from sturdis.model.manifests import Manifest, Ref, ResourceKind, get_ref
+from sturdis.model.render.objects import ClusterDeployment, build_cluster_deployment
 from sturdis.model.spec import Spec
 from tests.support.cluster_objects import COMMANDS
 from tests.support.healthy_facts import CONFIG, HEALTHY
 
 SPEC = Spec()
-PLACE: ClusterDeployment = place(SPEC)
-LIVE = {ref_of(manifest): manifest for manifest in PLACE.wanted}
-STATEFUL_SET = next(manifest for manifest in PLACE.wanted if manifest["kind"] == "StatefulSet")
+DEPLOYMENT: ClusterDeployment = build_cluster_deployment(SPEC)
+LIVE = {get_ref(manifest): manifest for manifest in DEPLOYMENT.wanted}
+STATEFUL_SET = next(manifest for manifest in DEPLOYMENT.wanted if manifest["kind"] == "StatefulSet")
 
-POD_SEEN: Manifest = {
+LIVE_POD: Manifest = {
     "metadata": {
         "name": "redis-0",
         "namespace": "redis",
@@ -36,7 +36,7 @@ POD_SEEN: Manifest = {
     },
 }
 
-CLAIM_SEEN: Manifest = {
+LIVE_CLAIM: Manifest = {
     "metadata": {"name": "data-redis-0"},
     "spec": {
         "storageClassName": "longhorn-replicated",
@@ -53,12 +53,12 @@ PROMETHEUS: Manifest = {
 
 CLUSTER = ClusterFacts(
     commands=COMMANDS,
-    host=PLACE.host,
-    wanted=PLACE.wanted,
-    pod=POD_SEEN,
-    claim=CLAIM_SEEN,
+    host=DEPLOYMENT.host,
+    wanted=DEPLOYMENT.wanted,
+    pod=LIVE_POD,
+    claim=LIVE_CLAIM,
     live=LIVE,
-    services=tuple(manifest for manifest in PLACE.wanted if manifest["kind"] == "Service"),
+    services=tuple(manifest for manifest in DEPLOYMENT.wanted if manifest["kind"] == "Service"),
     events=(),
     logs={},
     from_another_pod=PingFromPod("PONG", "10.0.0.1"),
@@ -70,11 +70,11 @@ CLUSTER = ClusterFacts(
 IN_CLUSTER = replace(HEALTHY, cluster=CLUSTER, config=CONFIG | {"bind": "* -::*"})
 
 
-def seen(**changes: Any) -> ServerFacts:
+def with_cluster(**changes: Any) -> ServerFacts:
     return replace(IN_CLUSTER, cluster=replace(CLUSTER, **changes))
 
 
-def changed(manifest: Manifest, change: Callable[[Manifest], object]) -> Manifest:
+def copy_and_modify(manifest: Manifest, change: Callable[[Manifest], object]) -> Manifest:
     other = copy.deepcopy(manifest)
     change(other)
     return other
@@ -93,13 +93,15 @@ def put(*path: str | int, value: Any) -> Callable[[Manifest], None]:
 
 
 def with_pod(change: Callable[[Manifest], object]) -> ServerFacts:
-    return seen(pod=changed(POD_SEEN, change))
+    return with_cluster(pod=copy_and_modify(LIVE_POD, change))
 
 
 def with_claim(change: Callable[[Manifest], object]) -> ServerFacts:
-    return seen(claim=changed(CLAIM_SEEN, change))
+    return with_cluster(claim=copy_and_modify(LIVE_CLAIM, change))
 
 
-def with_live(kind: Kind, change: Callable[[Manifest], object], name: str = "redis") -> ServerFacts:
+def with_live(
+    kind: ResourceKind, change: Callable[[Manifest], object], name: str = "redis"
+) -> ServerFacts:
     ref = Ref(kind, name, "redis")
-    return seen(live=LIVE | {ref: changed(LIVE[ref], change)})
+    return with_cluster(live=LIVE | {ref: copy_and_modify(LIVE[ref], change)})

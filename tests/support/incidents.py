@@ -39,7 +39,14 @@ INCIDENTS = {
 }
 """Maps each queue to its only expected diagnosis and a phrase in the evidence or cause."""
 
-TYPED_FIRST = {"manual-limit", "same-id", "long-lock", "expiring", "deduplicated", "displaced"}
+COMMAND_FIRST_QUEUES = {
+    "manual-limit",
+    "same-id",
+    "long-lock",
+    "expiring",
+    "deduplicated",
+    "displaced",
+}
 """Queues whose advice has the command before the change to the application."""
 
 CHOICES = {"flows.stuck", "schedulers.dead"}

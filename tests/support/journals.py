@@ -9,7 +9,7 @@ from queue import SimpleQueue
 from sturdis.access.connect.server import at_address
 from sturdis.data.archive.exports import inventory, storage
 from sturdis.data.archive.exports.journal import segments
-from sturdis.data.archive.exports.run import Exported, Exporter
+from sturdis.data.archive.exports.run import ContinuousExporter, ExportStoredNotice
 from sturdis.data.archive.stores.opening import open_store
 from tests import tiers
 from tests.support import SUPPORT
@@ -31,7 +31,7 @@ def node_application(port, package="bullmq"):
         yield run
 
 
-class Journaled:
+class JournalBackup:
     """A server's address, and the store of its exports."""
 
     def __init__(self, port, address, url=""):
@@ -43,11 +43,13 @@ class Journaled:
     def running(self, store=None, **options):
         """Run the archiver during the block, which begins once its first export is stored."""
         stop, self._notices = threading.Event(), SimpleQueue()
-        exporter = Exporter(at_address(self.url), store or self.store, self._notices.put, **options)
+        exporter = ContinuousExporter(
+            at_address(self.url), store or self.store, self._notices.put, **options
+        )
         thread = threading.Thread(target=exporter.run, args=(stop,))
         thread.start()
         try:
-            self.next(Exported)
+            self.next(ExportStoredNotice)
             yield exporter
         finally:
             stop.set()
@@ -60,7 +62,7 @@ class Journaled:
         return notice
 
     def blocks(self):
-        stored = segments.read(self.store, segments.stored_since(self.store, 0))
+        stored = segments.read(self.store, segments.list_since(self.store, 0))
         return [block for segment in stored for block in segment.blocks]
 
     def changes(self):
@@ -77,10 +79,10 @@ class Journaled:
         wait_until(is_stored, f"the journal has job {job}")
 
     def newest(self):
-        return storage.read_record(self.store, storage.listing(self.store).times[-1])
+        return storage.read_record(self.store, storage.list_objects(self.store).times[-1])
 
     def status(self):
-        return inventory.status(self.store, at_address(self.url))
+        return inventory.check_status(self.store, at_address(self.url))
 
     def losses(self):
         """Return kind and number of the jobs that are certainly lost."""

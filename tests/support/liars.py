@@ -6,7 +6,7 @@ import socketserver
 import threading
 from collections.abc import Callable, Iterator
 
-Answer = Callable[[socket.socket], None]
+Responder = Callable[[socket.socket], None]
 """Answers one command that is not PING or HELLO."""
 
 LINE = b"x" * (1 << 16)
@@ -26,7 +26,7 @@ def nested_arrays(client: socket.socket) -> None:
     client.sendall(b"*1\r\n" * 100_000)
 
 
-def saying(reply: bytes) -> Answer:
+def reply_with(reply: bytes) -> Responder:
     """Give the same reply to every command."""
     return lambda client: client.sendall(reply)
 
@@ -35,7 +35,7 @@ def escapes(client: socket.socket) -> None:
     client.sendall(b"-ERR \x1b]0;owned\x07\x1b[2J\xc2\x9b31m \xe2\x80\xae nothing here\r\n")
 
 
-class _Liar(socketserver.StreamRequestHandler):
+class _MisbehavingHandler(socketserver.StreamRequestHandler):
     server: "_Server"
 
     def handle(self) -> None:
@@ -54,13 +54,13 @@ class _Liar(socketserver.StreamRequestHandler):
 
 class _Server(socketserver.ThreadingTCPServer):
     daemon_threads = True
-    answer: Answer
+    answer: Responder
 
 
 @contextlib.contextmanager
-def lying(responder: Answer) -> Iterator[str]:
+def misbehaving_server(responder: Responder) -> Iterator[str]:
     """Run a server that replies with the given function, and yield its URL."""
-    with _Server(("127.0.0.1", 0), _Liar) as server:
+    with _Server(("127.0.0.1", 0), _MisbehavingHandler) as server:
         server.answer = responder
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         try:

@@ -7,15 +7,15 @@ from msgspec.structs import replace
 from sturdis.health.doctor import run
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import (
-    Client,
+    ClientConnection,
     DiskSample,
     QueueSample,
     QueueSamples,
     ServerActivity,
 )
-from sturdis.health.doctor.rules.server import RunningServer
+from sturdis.health.doctor.rules.server import InspectedServer
 from sturdis.model.bullmq.queues import MemoryShare, Queue
-from sturdis.model.facts import NOT_TRIED, NotVisible
+from sturdis.model.facts import SKIPPED_WRITE_CHECK, NotVisible
 from sturdis.model.spec import Spec
 from tests.support import healthy_facts as healthy
 from tests.support.answers import require_nothing_hidden, require_true_first_line
@@ -23,13 +23,13 @@ from tests.support.answers import require_nothing_hidden, require_true_first_lin
 MAILS = Queue("bull", "mails")
 NAME = "bull:bWFpbHM="
 ELSEWHERE = NotVisible("elsewhere")
-CALM = QueueSample(
+HEALTHY_SAMPLE = QueueSample(
     MAILS, {"waiting": 3, "active": 1, "completed": 5},
     next_jobs=("7",), counter=9, highest=9, active=frozenset({"6"}),
 )  # fmt: skip
 
-IDLE = replace(CALM, active=frozenset())
-HELD = (
+IDLE = replace(HEALTHY_SAMPLE, active=frozenset())
+MEMORY_SHARES = (
     MemoryShare("completed of bull:mails", MAILS, "completed", 90_000, 40 << 20, 1 << 20),
     MemoryShare("failed of bull:mails", MAILS, "failed", 900, 4 << 20, 0, children=2),
     MemoryShare("waiting of bull:mails", MAILS, "waiting", 90_000, 50 << 20),
@@ -38,12 +38,12 @@ HELD = (
 )
 
 
-def client(name: str = "", **overrides: Any) -> Client:
+def client(name: str = "", **overrides: Any) -> ClientConnection:
     defaults: dict[str, Any] = {
         "address": "10.0.0.7:4000", "idle": 1, "command": "get", "flags": "N", "library": "",
         "pending": 0,
     }  # fmt: skip
-    return Client(name=name, **(defaults | overrides))
+    return ClientConnection(name=name, **(defaults | overrides))
 
 
 WORKER = client(NAME, command="bzpopmin", flags="b", library="ioredis")
@@ -53,7 +53,7 @@ def disk_samples(syncing: int, count: int) -> list[DiskSample]:
     return [DiskSample(number / 10, None, 0, number < syncing) for number in range(count)]
 
 
-def sight(**live: Any) -> RunningServer:
+def make_running_server(**live: Any) -> InspectedServer:
     info = dict(healthy.INFO)
     defaults: dict[str, Any] = {
         "seconds": 2.0,
@@ -61,23 +61,28 @@ def sight(**live: Any) -> RunningServer:
         "after": info,
         "disk_samples": disk_samples(1, 20),
     }
-    facts = replace(healthy.HEALTHY, round_trip=NOT_TRIED, features=NOT_TRIED, job=NOT_TRIED)
-    return RunningServer("x", facts, ServerActivity(**(defaults | live)), ELSEWHERE)
+    facts = replace(
+        healthy.HEALTHY,
+        round_trip=SKIPPED_WRITE_CHECK,
+        features=SKIPPED_WRITE_CHECK,
+        job=SKIPPED_WRITE_CHECK,
+    )
+    return InspectedServer("x", facts, ServerActivity(**(defaults | live)), ELSEWHERE)
 
 
-def found(seen: RunningServer) -> list[Diagnosis]:
-    result = run.judge_server(Spec(), seen)
+def get_diagnoses(seen: InspectedServer) -> list[Diagnosis]:
+    result = run.diagnose_server(Spec(), seen)
     require_nothing_hidden(result)
     require_true_first_line(result)
     return list(result.found)
 
 
-def ids(seen: RunningServer) -> list[str]:
-    return [diagnosis.id for diagnosis in found(seen)]
+def get_diagnosis_ids(seen: InspectedServer) -> list[str]:
+    return [diagnosis.id for diagnosis in get_diagnoses(seen)]
 
 
-def only(seen: RunningServer) -> Diagnosis:
-    (diagnosis,) = found(seen)
+def get_only_diagnosis(seen: InspectedServer) -> Diagnosis:
+    (diagnosis,) = get_diagnoses(seen)
     return diagnosis
 
 
@@ -87,16 +92,16 @@ def queue(
     return (QueueSamples(before, after or before, **overrides),)
 
 
-def risen(**fields: str) -> dict[str, object]:
+def make_info_change(**fields: str) -> dict[str, object]:
     return {"before": dict(healthy.INFO), "after": healthy.INFO | fields}
 
 
-def notes(seen: RunningServer) -> tuple[str, ...]:
-    return tuple(run.judge_server(Spec(), seen).notes)
+def get_notes(seen: InspectedServer) -> tuple[str, ...]:
+    return tuple(run.diagnose_server(Spec(), seen).notes)
 
 
-def full(**live: Any) -> Diagnosis:
-    server = sight(memory=HELD, **live)
+def diagnose_full_memory(**live: Any) -> Diagnosis:
+    server = make_running_server(memory=MEMORY_SHARES, **live)
     info = healthy.INFO | {"used_memory": "640000000"}
-    (diagnosis,) = found(replace(server, server=replace(server.server, info=info)))
+    (diagnosis,) = get_diagnoses(replace(server, server=replace(server.server, info=info)))
     return diagnosis

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill import ledger
-from sturdis.drill.events import Event, InDoubt, JobState, Rejected
-from sturdis.drill.ledger import Account
+from sturdis.drill.events import AddOutcomeUnknown, AddRejected, Event, JobState
+from sturdis.drill.ledger import JobLedger
 from sturdis.drill.load import final_scan, log
 from sturdis.drill.load import process as load_process
 from sturdis.drill.load.plan import LoadPlan
@@ -32,8 +32,12 @@ SHORT_LOCKS = {"lock_duration": 2000, "stalled_interval": 1000, "most_stalls": 1
 PACKAGES = Path(__file__).parents[2] / "examples/bullmq/node_modules"
 
 
-def command_of(language: str) -> Sequence[str]:
-    return load_process.PYTHON if language == "python" else load_process.node(MODULES)
+def get_load_command(language: str) -> Sequence[str]:
+    return (
+        load_process.PYTHON_LOAD_COMMAND
+        if language == "python"
+        else load_process.build_node_command(MODULES)
+    )
 
 
 def plan(server: Server | Address, folder: Path, language: str, **rest: Any) -> LoadPlan:
@@ -47,17 +51,21 @@ def load(
     server: Server | Address, folder: Path, language: str, **rest: Any
 ) -> Iterator[LoadProcess]:
     """Run a load with this plan until the block ends."""
-    with LoadProcess(command_of(language), plan(server, folder, language, **rest)) as process:
+    with LoadProcess(get_load_command(language), plan(server, folder, language, **rest)) as process:
         yield process
 
 
-def events_in(folder: Path, kind: type[Event]) -> int:
+def count_events(folder: Path, kind: type[Event]) -> int:
     return log.LogFollower(folder).count(kind)
 
 
-def unpromised(folder: Path) -> list[Event]:
+def get_unacknowledged_adds(folder: Path) -> list[Event]:
     """Return the events for job adds that were rejected or got no reply."""
-    return [event for event in log.read(folder) if isinstance(event, InDoubt | Rejected)]
+    return [
+        event
+        for event in log.read_events(folder)
+        if isinstance(event, AddOutcomeUnknown | AddRejected)
+    ]
 
 
 def wait_for_events(folder: Path, kind: type[Event], count: int) -> None:
@@ -67,18 +75,21 @@ def wait_for_events(folder: Path, kind: type[Event], count: int) -> None:
 
 def drain(address: Address) -> None:
     """Wait until the load has no pending jobs."""
-    with Link(address) as conn:
+    with RedisConnection(address) as conn:
         try:
             wait_until(
-                lambda: final_scan.pending(conn, "bull", QUEUES) == 0, "the queues are empty"
+                lambda: final_scan.count_pending_jobs(conn, "bull", QUEUES) == 0,
+                "the queues are empty",
             )
         except AssertionError as error:
-            jobs = final_scan.take(address, "bull", QUEUES).jobs
+            jobs = final_scan.scan_jobs(address, "bull", QUEUES).jobs
             left = [job for job in jobs if job.state is not JobState.COMPLETED]
             error.add_note(f"{len(left)} jobs are not completed. The first are: {left[:10]}")
             raise
 
 
-def account(address: Address, folder: Path) -> Account:
+def account(address: Address, folder: Path) -> JobLedger:
     """Account for all jobs, as they are now."""
-    return ledger.account(log.read(folder), final_scan.take(address, "bull", QUEUES))
+    return ledger.build_ledger(
+        log.read_events(folder), final_scan.scan_jobs(address, "bull", QUEUES)
+    )

@@ -7,16 +7,16 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.migrate import run
-from sturdis.data.migrate.plan import Goal
-from sturdis.data.migrate.run import Moved
-from sturdis.data.migrate.server import MovingServer
+from sturdis.data.migrate.plan import MigrationGoal
+from sturdis.data.migrate.run import MigrationResult
+from sturdis.data.migrate.server import MigrationServer
 from sturdis.model.address import Address
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, Server, TcpProxy, start_server
 
-AT_ONCE = ("--repl-diskless-sync-delay", "0")
+NO_SYNC_DELAY = ("--repl-diskless-sync-delay", "0")
 """The source does not wait for more replicas."""
 
 
@@ -35,17 +35,17 @@ class Service(TcpProxy):
     def address(self) -> Address:
         return Address(LOOPBACK, self.port)
 
-    def prepare(self, _leader: MovingServer) -> None:
+    def prepare(self, _leader: MigrationServer) -> None:
         pass
 
-    def hold(self, _leader: MovingServer) -> None:
+    def hold(self, _leader: MigrationServer) -> None:
         self.target = 1  # where nothing listens
         self.at_hold()
 
-    def send_to(self, server: MovingServer) -> None:
+    def send_to(self, server: MigrationServer) -> None:
         self.target = server.address.port
 
-    def see_off(self, _server: MovingServer) -> tuple[str, ...]:
+    def see_off(self, _server: MigrationServer) -> tuple[str, ...]:
         return ()
 
 
@@ -54,8 +54,8 @@ def two_servers(
     folder: Path, source: str | None = None, target: str | None = None
 ) -> Iterator[tuple[Server, Server]]:
     with (
-        start_server(folder / "source", *AT_ONCE, server=source) as old,
-        start_server(folder / "target", *AT_ONCE, server=target) as new,
+        start_server(folder / "source", *NO_SYNC_DELAY, server=source) as old,
+        start_server(folder / "target", *NO_SYNC_DELAY, server=target) as new,
     ):
         yield old, new
 
@@ -72,19 +72,21 @@ def migrate(
     return sturdis("migrate", "--from", source, "--to", url(new), "--yes", *GRACE, *options)
 
 
-def moved(old: Server, new: Server, service: Service, goal: Goal = Goal.MOVE) -> Moved:
+def run_migration(
+    old: Server, new: Server, service: Service, goal: MigrationGoal = MigrationGoal.MOVE
+) -> MigrationResult:
     return run.migrate(
         url(old), url(new), goal, agree=lambda _plan: True, clients_of=service, grace=3
     )
 
 
 @contextlib.contextmanager
-def writing(server: Server) -> Iterator[None]:
+def background_writes(server: Server) -> Iterator[None]:
     """Write all the time until the block ends."""
     ended = threading.Event()
 
     def write() -> None:
-        with Link(Address(LOOPBACK, server.port)) as conn:
+        with RedisConnection(Address(LOOPBACK, server.port)) as conn:
             while not ended.wait(0.001):
                 conn.call("SET", "busy", "x" * 1000)
 

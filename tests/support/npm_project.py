@@ -31,7 +31,7 @@ TOOLS = ("cat", "env", "grep", "head", "kill", "ls", "mkdir", "ps", "rm", "sed",
 """The commands that busybox provides in the sandbox."""
 
 
-def description(name, url):
+def build_package_metadata(name, url):
     """Return a package's registry metadata. Packages that were not built have no tarball."""
     archive = PUBLISHED / f"{name}-{__version__}.tgz"
     dist = {"tarball": f"{url}/archives/{archive.name}"}
@@ -57,7 +57,7 @@ class StandInRegistry(BaseHTTPRequestHandler):
         if folder:
             body = (PUBLISHED / name).read_bytes()
         else:
-            body = json.dumps(description(name, self.server.url)).encode()
+            body = json.dumps(build_package_metadata(name, self.server.url)).encode()
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()

@@ -4,7 +4,7 @@ from typing import Any
 
 from sturdis.access.kubernetes.pod_problems import DeploymentState
 from sturdis.model.spec import Spec
-from tests.support.cluster_objects import claim, pod
+from tests.support.cluster_objects import make_claim, make_pod
 
 SPEC = Spec()
 
@@ -14,13 +14,17 @@ def container(name: str = "redis", **status: Any) -> dict[str, Any]:
     return head | status
 
 
-def scene(*containers: dict[str, Any], **overrides: Any) -> DeploymentState:
+def make_deployment_state(*containers: dict[str, Any], **overrides: Any) -> DeploymentState:
     """Return a deployment state whose scheduled pod has the given container statuses."""
-    live_pod = pod(SPEC, ready=False)
+    live_pod = make_pod(SPEC, ready=False)
     live_pod["status"]["containerStatuses"] = list(containers)
     stateful_set = {
         "metadata": {"name": "redis", "uid": "uid-of-set", "generation": 2},
         "status": {"observedGeneration": 2, "updateRevision": "redis-1"},
     }
-    defaults: dict[str, Any] = {"stateful_set": stateful_set, "pod": live_pod, "claim": claim()}
+    defaults: dict[str, Any] = {
+        "stateful_set": stateful_set,
+        "pod": live_pod,
+        "claim": make_claim(),
+    }
     return DeploymentState(**defaults | overrides)

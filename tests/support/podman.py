@@ -70,10 +70,10 @@ class Host:
         wait_until(is_healthy, f"{container} is healthy", every=0.5)
 
 
-def _archive(image: images.Image) -> Path:
+def _ensure_image_archive(image: images.Image) -> Path:
     """Return the archive of an image, which is made if the cluster's tests have not made it."""
     if image.base:
-        _archive(image.base)
+        _ensure_image_archive(image.base)
     if not (path := image.archive).exists():
         path.parent.mkdir(parents=True, exist_ok=True)
         images._write(image, path)  # noqa: SLF001
@@ -99,9 +99,9 @@ def engine(project: Path, names: Collection[str]) -> Iterator[Host]:
         )
         host = Host(project, Path(folder), ["nsenter", *spaces])
         Path(folder, "containers.conf").write_text(SETTINGS.format(folder=folder))
-        for image in images.of_the_tests():
+        for image in images.list_test_images():
             if image.name.endswith(tuple(names)):
-                host.output(*host.podman, "load", "--input", str(_archive(image)))
+                host.output(*host.podman, "load", "--input", str(_ensure_image_archive(image)))
         serve = f"{' '.join(host.podman)} system service --time 0 $DOCKER_HOST"
         host.output("sh", "-c", f"{serve} > {folder}/log 2>&1 &")
         wait_until(Path(folder, "socket").exists, "podman listens")

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from sturdis.access.local import ports
 from sturdis.access.redis import sentinels
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import SturdisError
 from sturdis.model import replies
 from sturdis.model.address import Address
@@ -27,10 +27,10 @@ from tests.support.servers import wait_until
 HOSTS = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
 PASSWORD = "of sturdis"
 
-LONGEST = 600
+FAILOVER_SECONDS = 600
 """Longer than a test waits: no failover comes unless the probes lower the sentinels' setting."""
 
-SPEC = Spec(topology="sentinel", failover=Failover(LONGEST))
+SPEC = Spec(topology="sentinel", failover=Failover(FAILOVER_SECONDS))
 
 
 class Pod:
@@ -55,7 +55,7 @@ class Pod:
 
     def _image(self, shell_name: str) -> shells.Shell:
         shell = shells.shell(shell_name, shutil.which("redis-server"), self.folder, client=True)
-        shells.add_tools(shell, shells.TOOLS_OF_SEVERAL)
+        shells.add_tools(shell, shells.SENTINEL_TOOLS)
         server, once = self.folder / "programs/redis-server", self.before_server
         hook = f'case "$*" in *--aclfile*) [ ! -e {once} ] || {{ . {once}; rm {once}; }} ;; esac'
         server.write_text(server.read_text().replace("\n", f"\n{hook}\n", 1))
@@ -97,15 +97,15 @@ class Pod:
     def call(self, *args: str | int, port: int = 0) -> replies.Reply:
         """Return the server's reply, or None if it does not respond."""
         address = Address(self.host, port or self.port, username="sturdis", password=PASSWORD)
-        with contextlib.suppress(SturdisError), Link(address, reply_seconds=60) as link:
+        with contextlib.suppress(SturdisError), RedisConnection(address, reply_seconds=60) as link:
             return link.call(*args)
         return None
 
     def info(self) -> dict[str, str]:
-        return replies.parse(replies.text(self.call("INFO") or b""))
+        return replies.parse(replies.as_text(self.call("INFO") or b""))
 
     def sentinel_view(self) -> dict[str, str]:
-        return sentinels.fields(
+        return sentinels.parse_fields(
             self.call("SENTINEL", "MASTER", self._name, port=self.sentinel_port)
         )
 
@@ -121,7 +121,7 @@ def running_pods(spec: Spec, folder: Path) -> Iterator[list[Pod]]:
         yield pods
 
 
-def settled(pods):
+def wait_until_settled(pods):
     """Return the master once both replicas are promotable and sentinel timeouts are reset."""
     masters = []
 
@@ -129,7 +129,7 @@ def settled(pods):
         infos, views = [pod.info() for pod in pods], [pod.sentinel_view() for pod in pods]
         masters[:] = [pod for pod in pods if {pod.host} == {view.get("ip") for view in views}]
         replicas = [(info.get("master_link_status"), info.get("slave_priority")) for info in infos]
-        full_timeout = {str(sentinel_conf.down_after(LONGEST))}
+        full_timeout = {str(sentinel_conf.compute_down_after_ms(FAILOVER_SECONDS))}
         return (
             masters
             and replicas.count(("up", "100")) == 2

@@ -31,9 +31,9 @@ LIBRARIES = ("bullmq", "jsonschema_rs", "prometheus_client.parser", "redis.excep
 """Libraries that `sturdis` imports lazily."""
 
 CACHED = (
-    "sturdis.drill.scenario_files:shipped",
+    "sturdis.drill.scenario_files:load_builtin_scenarios",
     "sturdis.access.local.process:_parent_death_prefix",
-    "sturdis.model.spec.environments:whole",
+    "sturdis.model.spec.environments:build_config_file_type",
 )
 """Cached functions to call once before forking."""
 
@@ -120,18 +120,18 @@ def run(
         finally:
             process.kill()
         return subprocess.CompletedProcess(
-            [program, *arguments], status, text_of(stdout), text_of(stderr)
+            [program, *arguments], status, read_output(stdout), read_output(stderr)
         )
 
 
-def text_of(file: IO[bytes]) -> str:
+def read_output(file: IO[bytes]) -> str:
     """Return all that was written into a file."""
     file.seek(0)
     return file.read().decode(errors="surrogateescape")
 
 
 @contextlib.contextmanager
-def serving() -> Iterator[None]:
+def fork_server() -> Iterator[None]:
     """Run the fork server for this process and its subprocesses."""
     with (
         tempfile.TemporaryDirectory(dir="/tmp") as folder,  # the path of a socket must be short
@@ -191,7 +191,7 @@ def _serve(listener: socket.socket) -> str:
             sys.exit()
         if woken in ready:
             woken.recv(1)
-            _report_ends(links)
+            _report_exit_codes(links)
             continue
         link = listener.accept()[0]
         files = socket.recv_fds(link, 1, 3)[1]
@@ -206,27 +206,27 @@ def _serve(listener: socket.socket) -> str:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             for other in (listener, woken, waking, link, *links.values()):
                 other.close()
-            return _become(json.loads(call), files)
+            return _set_up_child(json.loads(call), files)
         for number in files:  # so that pipe readers get EOF when the child exits
             os.close(number)
         links[pid] = link
-        _answer(link, pid)
+        _send_number(link, pid)
 
 
-def _report_ends(links: dict[int, socket.socket]) -> None:
+def _report_exit_codes(links: dict[int, socket.socket]) -> None:
     """Answer each call that has ended with its exit status."""
     with contextlib.suppress(ChildProcessError):  # none is left
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
             with links.pop(ended[0]) as link:
-                _answer(link, os.waitstatus_to_exitcode(ended[1]))
+                _send_number(link, os.waitstatus_to_exitcode(ended[1]))
 
 
-def _answer(link: socket.socket, number: int) -> None:
+def _send_number(link: socket.socket, number: int) -> None:
     with contextlib.suppress(BrokenPipeError):  # the caller has exited
         link.sendall(number.to_bytes(NUMBER_BYTES, signed=True))
 
 
-def _become(call: dict[str, Any], files: list[int]) -> str:
+def _set_up_child(call: dict[str, Any], files: list[int]) -> str:
     for stream, number in enumerate(files):
         os.dup2(number, stream)
         os.close(number)

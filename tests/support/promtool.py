@@ -32,7 +32,7 @@ def check(rules: Sequence[Mapping[str, Any]], folder: Path) -> str:
 
 
 @dataclass(frozen=True)
-class Trial:
+class AlertTestCase:
     """Input series, and the exact alerts and labels expected at a given minute."""
 
     series: Mapping[str, str]
@@ -43,7 +43,7 @@ class Trial:
     def as_test(self) -> dict[str, Any]:
         """Return the test case in promtool's format."""
         expected = [
-            {"labels": labelled("", {"alertname": name, **labels}), "value": 1}
+            {"labels": add_labels("", {"alertname": name, **labels}), "value": 1}
             for name, labels in self.alerts.items()
         ]
         expr_test = {"expr": FIRING, "eval_time": f"{self.minute}m", "exp_samples": expected}
@@ -54,16 +54,16 @@ class Trial:
 
 
 def assert_fires(
-    groups: Sequence[Mapping[str, Any]], trials: Sequence[Trial], folder: Path
+    groups: Sequence[Mapping[str, Any]], trials: Sequence[AlertTestCase], folder: Path
 ) -> None:
     """Run rules on each trial's series."""
     write(folder / "rules.json", {"groups": groups})
-    if _problem(trials, folder):  # promtool does not say which
-        problems = {trial.name: _problem([trial], folder) for trial in trials}
+    if _run_rule_tests(trials, folder):  # promtool does not say which
+        problems = {trial.name: _run_rule_tests([trial], folder) for trial in trials}
         raise AssertionError({name: problem for name, problem in problems.items() if problem})
 
 
-def _problem(trials: Sequence[Trial], folder: Path) -> str:
+def _run_rule_tests(trials: Sequence[AlertTestCase], folder: Path) -> str:
     test = {
         "rule_files": ["rules.json"], "evaluation_interval": "30s",
         "tests": [trial.as_test() for trial in trials],
@@ -73,7 +73,7 @@ def _problem(trials: Sequence[Trial], folder: Path) -> str:
     return result.stdout + result.stderr if result.returncode else ""
 
 
-def of_deployment(spec: Spec, series: Mapping[str, str]) -> dict[str, str]:
+def add_deployment_labels(spec: Spec, series: Mapping[str, str]) -> dict[str, str]:
     """Add the labels of the deployment's or the kubelet's scrape target to each series."""
     target = {"namespace": spec.namespace, "job": spec.name, "instance": metadata.pod_name(spec)}
     claim = {
@@ -82,12 +82,12 @@ def of_deployment(spec: Spec, series: Mapping[str, str]) -> dict[str, str]:
         "job": "kubelet",
     }
     return {
-        labelled(name, claim if name.startswith("kubelet_") else target): values
+        add_labels(name, claim if name.startswith("kubelet_") else target): values
         for name, values in series.items()
     }
 
 
-def labelled(series: str, labels: Mapping[str, str]) -> str:
+def add_labels(series: str, labels: Mapping[str, str]) -> str:
     """Add labels to a series without overwriting existing ones."""
     name, _brace, own_labels = series.partition("{")
     own_labels = own_labels.removesuffix("}")

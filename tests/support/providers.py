@@ -13,7 +13,7 @@ from io import BufferedReader
 
 import hiredis
 
-from sturdis.access.redis.client import packed
+from sturdis.access.redis.client import encode_command
 from sturdis.model import providers, replies
 from tests.support.servers import LOOPBACK
 
@@ -55,7 +55,7 @@ ONLY_SETTINGS: Mapping[str, tuple[str, ...]] = {
 """Settings that CONFIG GET shows, of providers that refuse the others. Redis Cloud has more."""
 
 
-class StandIn(socketserver.ThreadingTCPServer):
+class ProviderProxy(socketserver.ThreadingTCPServer):
     """The proxy. A test may change its attributes at any time."""
 
     daemon_threads = True
@@ -118,7 +118,7 @@ class StandIn(socketserver.ThreadingTCPServer):
 
 
 class _Relay(socketserver.BaseRequestHandler):
-    server: StandIn
+    server: ProviderProxy
 
     def handle(self) -> None:
         reader = hiredis.Reader()
@@ -137,8 +137,8 @@ class _Relay(socketserver.BaseRequestHandler):
                     if self.server.hides_setting(args):
                         self.request.sendall(b"*0\r\n")
                         continue
-                    real.sendall(packed(args))
-                    reply = _reply(stream)
+                    real.sendall(encode_command(args))
+                    reply = _read_reply(stream)
                     is_info = args[0].upper() == b"INFO" and reply[:1] in b"$="
                     self.request.sendall(self.server.rewrite_info(reply) if is_info else reply)
 
@@ -147,7 +147,7 @@ def _is_config_get(words: Sequence[bytes]) -> bool:
     return len(words) > 2 and [word.lower() for word in words[:2]] == [b"config", b"get"]
 
 
-def _reply(stream: BufferedReader) -> bytes:
+def _read_reply(stream: BufferedReader) -> bytes:
     line = stream.readline()
     if not line:
         raise ConnectionError
@@ -156,15 +156,17 @@ def _reply(stream: BufferedReader) -> bytes:
     size = int(line[1:])
     if line[:1] in b"$=":
         return line + stream.read(size + 2)
-    return line + b"".join(_reply(stream) for _ in range(size * (2 if line[:1] == b"%" else 1)))
+    return line + b"".join(
+        _read_reply(stream) for _ in range(size * (2 if line[:1] == b"%" else 1))
+    )
 
 
 @contextlib.contextmanager
-def refusing(
+def rejecting_proxy(
     port: int, *commands: str, info: Mapping[str, str | None] | None = None
-) -> Iterator[StandIn]:
+) -> Iterator[ProviderProxy]:
     """Run a proxy that refuses some commands, in front of the server at `port`."""
-    with StandIn(port, commands, info or {}) as proxy:
+    with ProviderProxy(port, commands, info or {}) as proxy:
         threading.Thread(target=proxy.serve_forever, args=(0.01,)).start()
         try:
             yield proxy
@@ -173,11 +175,11 @@ def refusing(
 
 
 @contextlib.contextmanager
-def standing_in(key: str, port: int) -> Iterator[StandIn]:
+def fake_provider(key: str, port: int) -> Iterator[ProviderProxy]:
     """Run the stand-in for a well configured server of a provider."""
-    provider = providers.BY_KEY[key]
+    provider = providers.PROVIDERS_BY_KEY[key]
     info = {} if provider.is_container else {**HIDDEN, **INFO.get(key, {})}
-    with refusing(port, *provider.refuses, info=info) as proxy:
+    with rejecting_proxy(port, *provider.refuses, info=info) as proxy:
         proxy.wants_keys = key == "elasticache-serverless"
         proxy.only_fields = ONLY_FIELDS.get(key)
         proxy.only_settings = ONLY_SETTINGS.get(key, ())

@@ -5,15 +5,15 @@ import re
 from pathlib import Path
 from typing import Any
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.bullmq.keys import is_marker
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.replies import texts
+from sturdis.model.replies import decode_strings
 from sturdis.queues import find, restore
-from sturdis.queues.find import Search
-from sturdis.queues.undo_file import Export
+from sturdis.queues.find import JobSearch
+from sturdis.queues.undo_file import UndoFile
 
-OF_THE_MOMENT = (
+VOLATILE_FIELDS = (
     "timestamp", "processedOn", "finishedOn", "retriedOn", "stacktrace", "sturdis:paused",
 )  # fmt: skip
 """Fields that differ between two queues, or are ours."""
@@ -21,48 +21,54 @@ OF_THE_MOMENT = (
 QUEUE = Queue("bull", "mails")
 
 
-def state(conn: Link, queue: Queue) -> dict[str, Any]:
+def dump_queue(conn: RedisConnection, queue: Queue) -> dict[str, Any]:
     """Return all keys of a queue, without time-dependent values."""
     values = {}
-    for key in texts(conn.call("KEYS", queue.key("*"))):
+    for key in decode_strings(conn.call("KEYS", queue.key("*"))):
         kind = conn.call("TYPE", key)
         part = key.removeprefix(queue.key(""))
         value: Any
         if kind == b"list":
-            ids = texts(conn.call("LRANGE", key, 0, -1))
+            ids = decode_strings(conn.call("LRANGE", key, 0, -1))
             value = ["marker" if is_marker(job) else job for job in ids]
         elif kind == b"hash":
-            flat = texts(conn.call("HGETALL", key))
+            flat = decode_strings(conn.call("HGETALL", key))
             pairs = zip(flat[::2], flat[1::2], strict=True)
-            value = {name: value for name, value in pairs if name not in OF_THE_MOMENT}
+            value = {name: value for name, value in pairs if name not in VOLATILE_FIELDS}
         elif kind == b"zset":
-            flat = texts(conn.call("ZRANGE", key, 0, -1, "WITHSCORES"))
+            flat = decode_strings(conn.call("ZRANGE", key, 0, -1, "WITHSCORES"))
             value = flat if part == "prioritized" else flat[::2]
         elif kind == b"stream":
             entries = conn.call("XRANGE", key, "-", "+")
             assert isinstance(entries, tuple)
-            events = [texts(fields) for _id, fields in entries]
+            events = [decode_strings(fields) for _id, fields in entries]
             value = [event for event in events if "delay" not in event]  # these contain a timestamp
         else:
-            value = texts((conn.call("GET", key),)) or sorted(texts(conn.call("SMEMBERS", key)))
+            value = decode_strings((conn.call("GET", key),)) or sorted(
+                decode_strings(conn.call("SMEMBERS", key))
+            )
         values[part] = value
-    return {part: _alike(value, queue) for part, value in values.items()}
+    return {part: _normalize(value, queue) for part, value in values.items()}
 
 
-def _alike(value: Any, queue: Queue) -> Any:
+def _normalize(value: Any, queue: Queue) -> Any:
     """Replace the queue name and the timestamp in Bull's options with placeholders."""
     text = repr(value).replace(queue.name, "QUEUE")
     return ast.literal_eval(re.sub(r'"timestamp":\d+', '"timestamp":0', text))
 
 
-def put_back(conn: Link, file: Path) -> int:
-    return restore.restore(conn, file, restore.read(file), lambda _back: None).back
+def put_back(conn: RedisConnection, file: Path) -> int:
+    return restore.restore(conn, file, restore.read_summary(file), lambda _back: None).back
 
 
-def change(conn: Link, action: Any, searched: str, release: int, export: Export) -> None:
-    selection = find.select(find.find(conn, QUEUE, Search([searched]), lambda _total: None))
+def change(
+    conn: RedisConnection, action: Any, searched: str, release: int, export: UndoFile
+) -> None:
+    selection = find.build_selection(
+        find.find_jobs(conn, QUEUE, JobSearch([searched]), lambda _total: None)
+    )
     list(
-        find.change(
+        find.change_selected_jobs(
             link=conn,
             queue=QUEUE,
             action=action,

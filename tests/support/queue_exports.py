@@ -1,10 +1,10 @@
 """Adds, exports and restores jobs on a real server."""
 
-from sturdis.access.bullmq.reader import Job
-from sturdis.access.redis.client import Link
+from sturdis.access.bullmq.reader import RawJob
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.bullmq.queues import Queue
 from sturdis.queues import restore
-from sturdis.queues.undo_file import Export
+from sturdis.queues.undo_file import UndoFile
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK
 
@@ -36,7 +36,7 @@ def queues(conn, *args, db=""):
     )
 
 
-def contents(conn):
+def dump_exported_keys(conn):
     """Return all keys that an export is meant to keep, without BullMQ 4's markers."""
     values = {}
     for key in conn.call("KEYS", "*"):
@@ -62,11 +62,11 @@ def add(conn, *ids, queue="mails", timestamp=1, listed=True, **fields):
         conn.call("LPUSH", base + "wait", *ids)
 
 
-def put_back(conn, file, **options):
-    return restore.restore(conn, file, restore.read(file), lambda _back: None, **options)
+def restore_file(conn, file, **options):
+    return restore.restore(conn, file, restore.read_summary(file), lambda _back: None, **options)
 
 
-class Watched(Link):
+class HookedConnection(RedisConnection):
     """A connection that calls `after` once each script has run."""
 
     def call_all(self, commands):
@@ -77,18 +77,18 @@ class Watched(Link):
 
 
 def save(file, ids, **origin):
-    jobs = [Job(b"%d" % job, FIELDS, place=b"%d" % (job - 1) if job > 1 else b"") for job in ids]
-    with Export(file, **origin) as export:
+    jobs = [RawJob(b"%d" % job, FIELDS, place=b"%d" % (job - 1) if job > 1 else b"") for job in ids]
+    with UndoFile(file, **origin) as export:
         export.save(QUEUE, "waiting", jobs, 6)
         export.sync()
     return file
 
 
-def waiting(conn):
+def get_waiting_ids(conn):
     return [*map(int, reversed(conn.call("LRANGE", WAIT, 0, -1)))]
 
 
 def restore_watched(conn, file, after):
-    with Watched(conn.address) as watched:
+    with HookedConnection(conn.address) as watched:
         watched.after = after
-        return put_back(watched, file)
+        return restore_file(watched, file)

@@ -7,18 +7,18 @@ from sturdis.access.local.clock import now_ms
 from sturdis.queues import restore
 from sturdis.queues.check import run as check
 from sturdis.queues.repair import plan as repair_plan
-from sturdis.queues.repair.plan import Choices
+from sturdis.queues.repair.plan import RepairChoices
 from sturdis.queues.repair.run import repair
-from sturdis.queues.undo_file import Export
+from sturdis.queues.undo_file import UndoFile
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK
 
-QUICK = check.Budget(settle_seconds=0)
+QUICK = check.CheckBudget(settle_seconds=0)
 """No settling time is needed, because the queues are idle in most of these tests."""
 
-EVERYTHING = Choices("requeue", "release", "restart", "move")
+EVERYTHING = RepairChoices("requeue", "release", "restart", "move")
 
 
 def node(conn, package, task):
@@ -31,7 +31,7 @@ def queues(conn, *args):
     return sturdis("queues", *map(str, args), "--target", f"{LOOPBACK}:{conn.address.port}")
 
 
-def found(conn, *names):
+def count_problems(conn, *names):
     report = check.check(conn, QUICK, names)
     assert report.is_complete
     return {(problem.kind, problem.queue.name): problem.count for problem in report.problems}
@@ -39,14 +39,17 @@ def found(conn, *names):
 
 def fix(conn, path, choices=EVERYTHING, meanwhile=lambda: None, names=()):
     """Repair, and return how many cases of each kind were fixed."""
-    with check.checking(conn, QUICK, names) as checked, Export(path, db=0, reason="repair") as file:
+    with (
+        check.open_check_session(conn, QUICK, names) as checked,
+        UndoFile(path, db=0, reason="repair") as file,
+    ):
         meanwhile()
-        outcomes = repair(checked, repair_plan.plan(checked.report.problems, choices), file)
+        outcomes = repair(checked, repair_plan.plan_repair(checked.report.problems, choices), file)
     return {outcome.step.problem.kind: outcome.fixed for outcome in outcomes}
 
 
 def undo(conn, path):
-    return restore.restore(conn, path, restore.read(path), lambda _jobs: None)
+    return restore.restore(conn, path, restore.read_summary(path), lambda _jobs: None)
 
 
 def add(conn, job, state="wait", base="bull:q", **fields):

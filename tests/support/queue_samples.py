@@ -31,7 +31,7 @@ COUNTS = {
 }
 """Job counts by queue name, as reported by the library version that wrote the queue."""
 
-CACHE = 100_000
+CACHE_KEY_COUNT = 100_000
 
 
 def add_queue(server: Server, name: str, db: int = 0) -> None:
@@ -43,5 +43,5 @@ def add_queue(server: Server, name: str, db: int = 0) -> None:
     ])  # fmt: skip
 
 
-def add_cache(server: Server, keys: int = CACHE) -> None:
+def add_cache(server: Server, keys: int = CACHE_KEY_COUNT) -> None:
     server.call("EVAL", f"for i = 1, {keys} do redis.call('SET', 'cache:' .. i, 1) end", 0)

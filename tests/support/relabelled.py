@@ -21,7 +21,7 @@ _HEADER_PATTERNS = {"redis": (b"REDIS%04d", b"REDIS0079"), "valkey": (b"%s%03d",
 def newer_server(product: servers.Product, folder: Path) -> str:
     """Return the path of a Redis 8.8 or embedded Valkey that calls itself 9.9.x."""
     original = Path(REDIS_88.server if product == "redis" else binaries.find_embedded()).resolve()
-    version = servers.dotted(binaries.inspect(str(original)).version)
+    version = servers.format_version(binaries.inspect(str(original)).version)
     newer_version = "9.9." + version.rpartition(".")[2]
     content = original.read_bytes()
     for old, new in ((version.encode(), newer_version.encode()), _HEADER_PATTERNS[product]):

@@ -10,19 +10,19 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from sturdis.access.local import ports
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive.notices import Notice
 from sturdis.data.restore import serving
 from sturdis.model.address import Address
 from sturdis.model.render import pod_scripts
-from sturdis.model.render.pod_scripts import ArchivePlace, ScriptPaths
+from sturdis.model.render.pod_scripts import ArchiverEndpoint, ScriptPaths
 from sturdis.model.spec import Spec
 from sturdis.model.target import TargetRequest
 from tests.support.servers import LOOPBACK
 from tests.support.shells import Shell
-from tests.support.started import PASSWORDS, started, write_script
+from tests.support.started import PASSWORDS, start_pod_server, write_script
 
-Told = TypeVar("Told", bound=Notice)
+NoticeT = TypeVar("NoticeT", bound=Notice)
 PASSWORD = 'of "Sturdis" \\ $(id)'
 
 
@@ -72,9 +72,9 @@ class Pod:
             str(self.folder / "data"), str(self.folder / "redis.conf"),
             str(self.folder / "run/users.acl"),
         )  # fmt: skip
-        endpoint = ArchivePlace(LOOPBACK, self.archive_port, ports.free_port())
+        endpoint = ArchiverEndpoint(LOOPBACK, self.archive_port, ports.free_port())
         script = self.folder / "restore.sh"
-        script.write_text(pod_scripts.restore_script(self.spec, endpoint, paths))
+        script.write_text(pod_scripts.render_restore_script(self.spec, endpoint, paths))
         return self.shell.start(script, *args, environ=self.environ)
 
     def restore(self, *args: str) -> str:
@@ -85,16 +85,16 @@ class Pod:
             return out
 
     @contextlib.contextmanager
-    def running(self) -> Iterator[Link]:
-        with started(
+    def running(self) -> Iterator[RedisConnection]:
+        with start_pod_server(
             self.shell, self.folder, self.spec, environ=self.environ, port=self.port
         ) as server:
             password = self.environ.get("REDISCLI_AUTH")
-            with Link(Address(LOOPBACK, server.port, password=password)) as conn:
+            with RedisConnection(Address(LOOPBACK, server.port, password=password)) as conn:
                 yield conn
 
 
-def next_of(kind: type[Told], notices: queue.SimpleQueue[Notice]) -> Told:
+def wait_for_notice(kind: type[NoticeT], notices: queue.SimpleQueue[Notice]) -> NoticeT:
     while not isinstance(notice := notices.get(timeout=300), kind):
         pass
     return notice

@@ -13,20 +13,20 @@ from pathlib import Path
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import binaries
 from sturdis.data.archive.exports import export_creation
-from sturdis.data.archive.exports.changes import Baseline
-from sturdis.data.archive.exports.journal.recorder import USUAL, Recorder
-from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.exports.changes import ExportBaseline
+from sturdis.data.archive.exports.journal.recorder import DEFAULT_INTERVALS, JournalRecorder
+from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
 from tests import tiers
 from tests.support import SUPPORT, preloaded
 from tests.support.archives import archiving, wait_until_stored
-from tests.support.clusters import clustered
+from tests.support.clusters import running_cluster
 from tests.support.servers import LOOPBACK, TcpProxy, start_server, wait_until
 
-BEFORE_BACKUP, STEPS, ACT = 10, 40, 10
-"""The backup catches up after every `ACT` steps."""
+BEFORE_BACKUP, STEPS, STEPS_PER_BATCH = 10, 40, 10
+"""The backup catches up after every `STEPS_PER_BATCH` steps."""
 
-OF_SOME_JOBS = ("obliterate", "drain", "eviction")
+PARTIAL_DELETIONS = ("obliterate", "drain", "eviction")
 """Deletions caused by the application. A parent job can survive them."""
 
 NEW_IN_6_2 = ("COPY", "GETDEL", "HRANDFIELD", "LMOVE", "SMISMEMBER", "ZMSCORE", "ZRANDMEMBER")
@@ -86,7 +86,7 @@ def documented_limits(trial):
             limits += re.findall(r"`(\w+)`", item.partition(". ")[0])
             limits += ["attempts without a backoff"] * ("without a backoff" in item)
             limits += ["completion between two reads"] * ("completed between two reads" in item)
-        if trial.accident in OF_SOME_JOBS:
+        if trial.accident in PARTIAL_DELETIONS:
             limits += ["retry after a release"] * ("retried after it had released" in item)
     return limits
 
@@ -105,7 +105,7 @@ class ShardingProxy(TcpProxy):
         return single.replace(b"_mode:cluster", b"_kind:proxied")
 
 
-class Site:
+class RoundTripEnv:
     """The server of a trial. Without a backup, it is the control."""
 
     def __init__(self, trial, folder, stack):
@@ -113,7 +113,9 @@ class Site:
         self.store = open_store(str(folder / "store"))
         if trial.twist in ("cluster", "proxy"):
             masters = 1 if trial.twist == "proxy" else 2
-            self.servers = stack.enter_context(clustered(folder, binaries.find_embedded(), masters))
+            self.servers = stack.enter_context(
+                running_cluster(folder, binaries.find_embedded(), masters)
+            )
         else:
             self.servers = [self._start()]
         self.port = self.servers[0].port
@@ -154,7 +156,7 @@ class Site:
         """Restore all lost jobs."""
 
 
-class Export(Site):
+class Export(RoundTripEnv):
     def catch_up(self):
         (self.folder / "jobs.jsonl").unlink(missing_ok=True)
         sturdis("queues", "export", "--output", self.folder / "jobs.jsonl", "--target", self.url)
@@ -163,7 +165,7 @@ class Export(Site):
         sturdis("queues", "restore", self.folder / "jobs.jsonl", "--yes", "--target", self.url)
 
 
-class Archive(Site):
+class Archive(RoundTripEnv):
     def undo(self):
         sturdis(
             "restore", self.store, "--all-queues", "--to", "1h ago", "--into", self.url, "--yes"
@@ -174,7 +176,7 @@ class Stream(Archive):
     @contextmanager
     def backed_up(self):
         with archiving(self.port, self.store, known=True) as archiver:
-            archiver.next(Followed)
+            archiver.next(InSync)
             yield
 
     def catch_up(self):
@@ -192,14 +194,16 @@ class Journal(Archive):
 
     @contextmanager
     def backed_up(self):
-        self.recorder = Recorder(at_address(self.url), self.store, lambda _notice: None, USUAL)
-        self.baseline = Baseline(HOUR_MS)
+        self.recorder = JournalRecorder(
+            at_address(self.url), self.store, lambda _notice: None, DEFAULT_INTERVALS
+        )
+        self.baseline = ExportBaseline(HOUR_MS)
         with closing(self.recorder), closing(self.baseline):
             self.export()
             yield
 
     def export(self):
-        self.newest = export_creation.take(
+        self.newest = export_creation.create_export(
             at_address(self.url), self.store, HOUR_MS, previous=self.newest,
             baseline=self.baseline, journal=self.recorder,
         )  # fmt: skip
@@ -217,7 +221,7 @@ class Journal(Archive):
         self.export()  # as the archiver does when it sees a restore
 
 
-SITES = {"control": Site, "export": Export, "stream": Stream, "journal": Journal}
+SITES = {"control": RoundTripEnv, "export": Export, "stream": Stream, "journal": Journal}
 
 
 @contextmanager
@@ -241,9 +245,9 @@ def application(trial, port):
         yield call
 
 
-def cause_accident(backup_env, app):
+def cause_data_loss(backup_env, app):
     accident = backup_env.trial.accident
-    if accident in OF_SOME_JOBS:
+    if accident in PARTIAL_DELETIONS:
         app(accident)
     elif accident in ("restart", "rollback"):
         backup_env.restart(from_saved=accident == "rollback")
@@ -259,7 +263,7 @@ def play(backup_env, app):
 
     def round_trip():
         before = app("observe")
-        cause_accident(backup_env, app)
+        cause_data_loss(backup_env, app)
         backup_env.notice()
         backup_env.undo()
         return before, app("observe")
@@ -270,9 +274,9 @@ def play(backup_env, app):
     app("play", 0, BEFORE_BACKUP, [limit for limit in limits if not limit.isidentifier()])
     with ExitStack() as archiver:
         archiver.enter_context(backup_env.backed_up())
-        for first in range(BEFORE_BACKUP, STEPS, ACT):
-            app("play", first, first + ACT, limits)
-            if trial.twist == "wide flow" and first + ACT == STEPS:
+        for first in range(BEFORE_BACKUP, STEPS, STEPS_PER_BATCH):
+            app("play", first, first + STEPS_PER_BATCH, limits)
+            if trial.twist == "wide flow" and first + STEPS_PER_BATCH == STEPS:
                 app("wideFlow", STEPS, limits)
             backup_env.catch_up()
             if first == BEFORE_BACKUP and trial.twist == "twice":
@@ -283,7 +287,7 @@ def play(backup_env, app):
         yield round_trip()
 
 
-def differences(trial, before, after):
+def iter_differences(trial, before, after):
     """Yield what differs between two observations of a program's queues."""
     for queue, was, now in zip("ab", before, after, strict=True):
         for name in sorted({*was, *now}):
@@ -314,14 +318,14 @@ def run(trial, programs):
     for number, program in enumerate(programs):
         mismatches = []
         for before, after in trips:
-            mismatches += differences(trial, before[number], after[number])
+            mismatches += iter_differences(trial, before[number], after[number])
             jobs += sum(name.startswith("job ") for queue in before[number] for name in queue)
         if mismatches:
             failures.append(Failure(program, calls[number], mismatches))
     return failures, jobs
 
 
-def shortest(trial, failure):
+def shrink_failure(trial, failure):
     """Return a failure from which no further step can be left out."""
 
     def failing(step_sets):

@@ -15,12 +15,12 @@ from typing import IO, Any
 
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model import address
-from sturdis.model.replies import ErrorReply, bare
+from sturdis.model.replies import ErrorReply, format_raw
 from tests import matrix
 from tests.support import preloaded
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT_SECONDS
 
 STURDIS = (sys.executable, "-m", "sturdis")
 
@@ -34,7 +34,7 @@ def sturdis(
     *arguments: str,
     env: Mapping[str, str] | None = None,
     cwd: Path | None = None,
-    timeout: float = PATIENCE,
+    timeout: float = WAIT_TIMEOUT_SECONDS,
 ) -> subprocess.CompletedProcess[str]:
     """Run one command to its end, without input."""
     return preloaded.run(arguments, env=env, cwd=cwd, seconds=timeout)
@@ -56,7 +56,7 @@ def with_preloaded_sturdis() -> dict[str, str]:
     return environ | {"PATH": f"{preloaded.get_script_directory()}:{environ['PATH']}"}
 
 
-def type_line(line: str) -> str:
+def run_printed_command(line: str) -> str:
     """Run a printed command without its trailing explanation, and return the output."""
     command = ["sh", "-c", line.strip().partition("    ")[0]]
     return subprocess.run(
@@ -64,7 +64,7 @@ def type_line(line: str) -> str:
     ).stdout
 
 
-def sturdis_of_an_ordinary_user(*arguments: str) -> subprocess.CompletedProcess[str]:
+def run_unprivileged(*arguments: str) -> subprocess.CompletedProcess[str]:
     """Run a command without root capabilities, even if the tests run as root."""
     drop = ("setpriv", "--bounding-set=-all", "--inh-caps=-all") if os.geteuid() == 0 else ()
     command = [*drop, *STURDIS, *arguments]
@@ -72,7 +72,7 @@ def sturdis_of_an_ordinary_user(*arguments: str) -> subprocess.CompletedProcess[
 
 
 @dataclass(frozen=True)
-class Up:
+class UpProcess:
     """A running `sturdis up` process and its ready event."""
 
     process: preloaded.Process
@@ -100,7 +100,7 @@ class Up:
             event: dict[str, Any] = json.loads(line)
             if not kinds or event["event"] in kinds:
                 return event
-        raise AssertionError(preloaded.text_of(self.errors))
+        raise AssertionError(preloaded.read_output(self.errors))
 
     def stop(self, number: signal.Signals = signal.SIGINT) -> int:
         """Send a stop signal (SIGINT by default) and return the exit code."""
@@ -112,14 +112,14 @@ class Up:
 
         The command is sent from this process to avoid starting Python each time.
         """
-        with Link(address.parse(self.url)) as conn:
+        with RedisConnection(address.parse(self.url)) as conn:
             reply = conn.call(*args)
         assert not isinstance(reply, ErrorReply), reply
-        return bare(reply).decode(errors="surrogateescape").replace("\r\n", "\n")
+        return format_raw(reply).decode(errors="surrogateescape").replace("\r\n", "\n")
 
 
 @contextlib.contextmanager
-def running(*arguments: str, **environ: str) -> Iterator[Up]:
+def run_local_server(*arguments: str, **environ: str) -> Iterator[UpProcess]:
     """Run `sturdis up --json` on free ports until the block ends."""
     command = ("up", "--json", "--port", "0", "--metrics-port", "0", *arguments)
     reading, writing = os.pipe()
@@ -130,7 +130,7 @@ def running(*arguments: str, **environ: str) -> Iterator[Up]:
             )
         finally:
             os.close(writing)
-        up = Up(process, output, errors)
+        up = UpProcess(process, output, errors)
         try:
             while (event := up.next_event())["event"] != "ready":
                 up.before.append(event)
@@ -141,13 +141,13 @@ def running(*arguments: str, **environ: str) -> Iterator[Up]:
             process.wait()
 
 
-def program(path: Path, script: str) -> str:
+def write_executable(path: Path, script: str) -> str:
     path.write_text(f"#!/bin/sh\n{script}\n")
     path.chmod(0o755)
     return str(path)
 
 
-def commands_in(advice: str) -> list[str]:
+def extract_commands(advice: str) -> list[str]:
     """Return the shell commands in advice or on a screen: each is indented, on its own line."""
     return re.findall(r"(?m)^ +((?:\S*sturdis|mkdir|cp|mv|test|cd) .*)$", advice)
 

@@ -11,9 +11,9 @@ from pathlib import Path
 from prometheus_client.parser import text_string_to_metric_families
 
 from sturdis.access.local import ports
-from sturdis.access.metrics.samples import exposition
+from sturdis.access.metrics.samples import format_exposition
 from sturdis.access.metrics.source import MetricsSource
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from tests import matrix
 from tests.support.servers import LOOPBACK, wait_until
 
@@ -21,7 +21,7 @@ Labels = frozenset[tuple[str, str]]
 
 
 @dataclass(frozen=True)
-class Scraped:
+class ScrapeResult:
     """One scrape: the kind of each name, and each value by its name and labels."""
 
     kinds: Mapping[str, str]
@@ -44,17 +44,17 @@ class Scraped:
         }
 
 
-def read(text: str) -> Scraped:
+def read(text: str) -> ScrapeResult:
     """Read a text as Prometheus does."""
     kinds, values = {}, {}
     for family in text_string_to_metric_families(text):
         for sample in family.samples:
             kinds[sample.name] = family.type
             values[sample.name, frozenset(sample.labels.items())] = float(sample.value)
-    return Scraped(kinds, values)
+    return ScrapeResult(kinds, values)
 
 
-def scrape(url: str) -> Scraped:
+def scrape(url: str) -> ScrapeResult:
     """Scrape once."""
     with urllib.request.urlopen(url) as reply:
         return read(reply.read().decode())
@@ -75,13 +75,13 @@ def exporter(redis_url: str, binary: Path = matrix.EXPORTER, **environ: str) -> 
     ) as process:
         url = f"http://{LOOPBACK}:{port}/metrics"
         try:
-            wait_until(lambda: _serves(url), "the exporter")
+            wait_until(lambda: _is_serving(url), "the exporter")
             yield url
         finally:
             process.kill()
 
 
-def assert_new_exporter_is_never_refused(admin: Link, port: int, **environ: str) -> None:
+def assert_new_exporter_is_never_refused(admin: RedisConnection, port: int, **environ: str) -> None:
     """Scrape a new server with the newest exporter, and assert that no command was refused."""
     admin.call("CONFIG", "RESETSTAT")
     admin.call("ACL", "LOG", "RESET")
@@ -97,7 +97,7 @@ def assert_new_exporter_is_never_refused(admin: Link, port: int, **environ: str)
     assert bool(scraped.get_label_sets("redis_commandlog_slow_length")) == has_commandlog
 
 
-def _serves(url: str) -> bool:
+def _is_serving(url: str) -> bool:
     try:
         scrape(url)
     except OSError:
@@ -105,5 +105,5 @@ def _serves(url: str) -> bool:
     return True
 
 
-def scraped(reader: MetricsSource) -> Scraped:
-    return read(exposition(reader.read()).decode())
+def scrape_source(reader: MetricsSource) -> ScrapeResult:
+    return read(format_exposition(reader.read()).decode())

@@ -9,17 +9,17 @@ from dataclasses import replace
 from pathlib import Path
 
 from sturdis.access.local import binaries, ports
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model import replies
 from sturdis.model.address import Address, Sentinels, parse
-from tests.support.running import Up, running
-from tests.support.servers import LOOPBACK, Server, answers, wait_until
+from tests.support.running import UpProcess, run_local_server
+from tests.support.servers import LOOPBACK, Server, is_responding, wait_until
 
 
 class Deployment:
     """A running deployment. `master` is the most recently reported master address."""
 
-    def __init__(self, up: Up, data: Path) -> None:
+    def __init__(self, up: UpProcess, data: Path) -> None:
         self.up = up
         self.data = data
         self.environ = {**os.environ}
@@ -37,15 +37,15 @@ class Deployment:
         return Sentinels(details["master_name"], tuple(Address(LOOPBACK, port) for port in ports))
 
     def call(self, *args: str | int, at: Address | None = None) -> str:
-        with Link(at or self.master) as conn:
-            return replies.text(conn.call(*args))
+        with RedisConnection(at or self.master) as conn:
+            return replies.as_text(conn.call(*args))
 
     def info(self, section: str, at: Address | None = None) -> dict[str, str]:
         return replies.parse(self.call("INFO", section, at=at))
 
     def wait_for_replicas(self, count: int) -> None:
         """Return when that many replicas have all that the master has."""
-        with Link(self.master, reply_seconds=None) as conn:
+        with RedisConnection(self.master, reply_seconds=None) as conn:
             # WAIT covers the stream up to the last write of its own connection.
             conn.call("PUBLISH", "replicated", "")
             assert conn.call("WAIT", count, 0) >= count
@@ -64,7 +64,7 @@ def deployment(data: Path, *arguments: str, more_spec: str = "") -> Iterator[Dep
     """Run a deployment on `data` until the block ends."""
     spec = data.with_suffix(".yaml")
     spec.write_text(f"topology: sentinel\n{more_spec}")
-    with running("--spec", str(spec), "--data", str(data), *arguments) as up:
+    with run_local_server("--spec", str(spec), "--data", str(data), *arguments) as up:
         yield Deployment(up, data)
 
 
@@ -85,7 +85,7 @@ def sentinel(folder: Path, *lines: str, **masters: int) -> Iterator[Server]:
     command = [binaries.find_embedded(), conf, "--sentinel"]
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL) as process:
         try:
-            wait_until(lambda: answers(port, process, ""), "the sentinel answers")
+            wait_until(lambda: is_responding(port, process, ""), "the sentinel answers")
             yield Server(port, process)
         finally:
             process.kill()

@@ -12,19 +12,19 @@ from pathlib import Path
 from typing import Any, Self
 
 from sturdis.access.local import binaries, ports
-from sturdis.access.redis.client import Link, info
+from sturdis.access.redis.client import RedisConnection, info
 from sturdis.errors import SturdisError
 from sturdis.model.address import Address
-from sturdis.model.facts import Unseen
-from sturdis.model.replies import Command, Reply, counted_memory
+from sturdis.model.facts import Unavailable
+from sturdis.model.replies import Command, Reply, get_effective_memory_usage
 
 LOOPBACK = "127.0.0.1"
 POLL_SECONDS = 0.01
-LONGEST_POLL_SECONDS = 0.2
-LONGEST_REST_SECONDS = 1.0
+MAX_POLL_SECONDS = 0.2
+MAX_BACKOFF_SECONDS = 1.0
 FROZEN_SECONDS = 5.0
 
-PATIENCE = 300.0
+WAIT_TIMEOUT_SECONDS = 300.0
 """How long to wait before assuming a hang. Generous, because the machine may be busy."""
 
 
@@ -32,7 +32,7 @@ def wait_until(
     holds: Callable[[], bool],
     what: str,
     *,
-    seconds: float = PATIENCE,
+    seconds: float = WAIT_TIMEOUT_SECONDS,
     every: float | None = None,
 ) -> None:
     """Poll a condition until it is true.
@@ -49,9 +49,9 @@ def wait_until(
         now = time.monotonic()
         assert now < deadline, f"not within {seconds:.0f}s: {what}"
         # Poll expensive conditions less often, to avoid overloading a busy machine.
-        time.sleep(max(pause, min(2 * (now - polled_at), LONGEST_REST_SECONDS)))
+        time.sleep(max(pause, min(2 * (now - polled_at), MAX_BACKOFF_SECONDS)))
         if every is None:
-            pause = min(pause * 1.1, LONGEST_POLL_SECONDS)
+            pause = min(pause * 1.1, MAX_POLL_SECONDS)
 
 
 @dataclass(frozen=True)
@@ -69,7 +69,9 @@ class Server:
 
     def call_all(self, commands: Iterable[Command]) -> tuple[Reply, ...]:
         """Pipeline commands and return their replies, which must be small."""
-        with Link(Address(LOOPBACK, self.port), reply_seconds=PATIENCE) as conn:
+        with RedisConnection(
+            Address(LOOPBACK, self.port), reply_seconds=WAIT_TIMEOUT_SECONDS
+        ) as conn:
             return conn.call_all([*commands])
 
     def info(self, section: str) -> dict[str, str]:
@@ -92,7 +94,7 @@ class Server:
         # The test may have frozen the server, or be shutting it down.
         with (
             contextlib.suppress(SturdisError),
-            Link(Address(LOOPBACK, self.port), reply_seconds=FROZEN_SECONDS) as conn,
+            RedisConnection(Address(LOOPBACK, self.port), reply_seconds=FROZEN_SECONDS) as conn,
         ):
             wait_until_written(conn)
 
@@ -127,7 +129,7 @@ def start_server(
         subprocess.Popen(command, stdout=log) as process,
     ):
         try:
-            wait_until(lambda: answers(port, process, ready), f"{ready} on port {port}")
+            wait_until(lambda: is_responding(port, process, ready), f"{ready} on port {port}")
             started = Server(port, process, "--appendonly yes" in " ".join(settings))
             yield started
             started.finish_writing()
@@ -135,7 +137,7 @@ def start_server(
             process.kill()
 
 
-def wait_until_written(conn: Link) -> None:
+def wait_until_written(conn: RedisConnection) -> None:
     """Return once the append-only file has every acknowledged write, so that a kill loses none.
 
     With `everysec`, a server holds writes in memory for up to 2 seconds while an fsync runs.
@@ -144,7 +146,7 @@ def wait_until_written(conn: Link) -> None:
 
     def has_pending_writes() -> bool:
         fields = info(conn, "persistence")
-        if isinstance(fields, Unseen) or fields.get("aof_last_write_status") == "err":
+        if isinstance(fields, Unavailable) or fields.get("aof_last_write_status") == "err":
             return False
         return fields.get("aof_buffer_length", "0") != "0"
 
@@ -153,11 +155,11 @@ def wait_until_written(conn: Link) -> None:
 
 def leave_free(server: Server, free: int) -> None:
     """Set maxmemory so that this many bytes are free."""
-    limit = counted_memory(server.info("memory")) + free
+    limit = get_effective_memory_usage(server.info("memory")) + free
     assert server.call("CONFIG", "SET", "maxmemory", limit) == b"OK"
 
 
-def answers(port: int, process: subprocess.Popen[Any], ready: str) -> bool:
+def is_responding(port: int, process: subprocess.Popen[Any], ready: str) -> bool:
     assert process.poll() is None, "the server ended; see server.log"
     try:
         return ports.ping_port(LOOPBACK, port).startswith(ready)

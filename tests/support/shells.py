@@ -19,7 +19,7 @@ TOOLS = (
 """All that the scripts may use beside the server's own programs;
 docs/decisions/persistence.md#start-script."""
 
-TOOLS_OF_SEVERAL = ("cat", "cp", "cut", "date", "ln", "sort")
+SENTINEL_TOOLS = ("cat", "cp", "cut", "date", "ln", "sort")
 """Additional tools used by the scripts of a Sentinel deployment."""
 
 SHELLS = (

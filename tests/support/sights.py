@@ -12,7 +12,7 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import ContainerFacts, DeploymentFacts, Filesystem
 from sturdis.model.manifests import Manifest
 from sturdis.model.spec import Spec
-from tests.support.cluster_objects import COMMANDS, claim, pod
+from tests.support.cluster_objects import COMMANDS, make_claim, make_pod
 from tests.support.in_cluster import IN_CLUSTER
 
 SPEC = Spec()
@@ -46,8 +46,8 @@ def container(name: str = "redis", **status: Any) -> Manifest:
     return {**head, "restartCount": 0, "state": state, **status}
 
 
-def running(*containers: Manifest) -> Manifest:
-    live_pod = pod(SPEC)
+def make_running_pod(*containers: Manifest) -> Manifest:
+    live_pod = make_pod(SPEC)
     live_pod["spec"]["containers"] = [
         {"name": "redis", "resources": {"limits": {"memory": "1Gi"}}},
         {"name": "redis-exporter"},
@@ -58,15 +58,19 @@ def running(*containers: Manifest) -> Manifest:
     return live_pod
 
 
-def scene(**changes: Any) -> DeploymentState:
-    bound = copy.deepcopy(claim())
+def make_state(**changes: Any) -> DeploymentState:
+    bound = copy.deepcopy(make_claim())
     bound["spec"]["volumeName"] = VOLUME
     stateful_set = {
         "metadata": {"name": "redis", "uid": "uid-of-set", "generation": 2},
         "spec": {"replicas": 1},
         "status": {"observedGeneration": 2, "updateRevision": "redis-1"},
     }
-    defaults: dict[str, Any] = {"stateful_set": stateful_set, "pod": running(), "claim": bound}
+    defaults: dict[str, Any] = {
+        "stateful_set": stateful_set,
+        "pod": make_running_pod(),
+        "claim": bound,
+    }
     return DeploymentState(**defaults | changes)
 
 
@@ -74,7 +78,7 @@ HEALTHY = DeploymentFacts(
     target="pod/redis-0 in namespace redis of test",
     commands=COMMANDS,
     now=NOW,
-    state=scene(),
+    state=make_state(),
     node=node(),
     attached=[{"spec": {"nodeName": "node1", "source": {"persistentVolumeName": VOLUME}}}],
     server=IN_CLUSTER,
@@ -82,18 +86,18 @@ HEALTHY = DeploymentFacts(
 )
 
 
-def seen(**changes: Any) -> DeploymentFacts:
+def make_facts(**changes: Any) -> DeploymentFacts:
     return replace(HEALTHY, **changes)
 
 
-def with_scene(**changes: Any) -> DeploymentFacts:
-    return seen(state=scene(**changes))
+def with_state(**changes: Any) -> DeploymentFacts:
+    return make_facts(state=make_state(**changes))
 
 
-def ids(facts: DeploymentFacts) -> list[str]:
-    return [diagnosis.id for diagnosis in run.judge(SPEC, facts).found]
+def get_diagnosis_ids(facts: DeploymentFacts) -> list[str]:
+    return [diagnosis.id for diagnosis in run.diagnose_deployment(SPEC, facts).found]
 
 
-def only(facts: DeploymentFacts) -> Diagnosis:
-    (diagnosis,) = run.judge(SPEC, facts).found
+def get_only_diagnosis(facts: DeploymentFacts) -> Diagnosis:
+    (diagnosis,) = run.diagnose_deployment(SPEC, facts).found
     return diagnosis

@@ -15,7 +15,7 @@ VARYING = {
 """What differs between two runs, and its placeholder."""
 
 
-def normalized(text, folder):
+def normalize_output(text, folder):
     text = text.replace(str(folder), "DIR")
     for pattern, placeholder in VARYING.items():
         text = re.sub(pattern, placeholder, text, flags=re.MULTILINE)

@@ -6,7 +6,7 @@ from sturdis.errors import SpecError
 from sturdis.model.spec import file
 
 
-def problems(text: str) -> str:
+def get_validation_errors(text: str) -> str:
     """Return the validation errors for `text`, one per line."""
     with pytest.raises(SpecError) as exc_info:
         file.parse(text, source="x.yaml")

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from sturdis.model.aof.guard import MAX_CUT
+from sturdis.model.aof.guard import MAX_TRUNCATE_BYTES
 from sturdis.model.rdb.checksum import crc64
 from tests.support.append_only import EXEC, MULTI, command
 
@@ -24,18 +24,18 @@ ABSENT = LINE.replace(b"1.incr", b"7.incr")
 ABSENT_BASE = BASE_LINE.replace(b"1.base", b"7.base")
 OTHER_BASE = BASE_LINE.replace(b".rdb", b".aof")
 
-READ_BY_ALL = b"REDIS0010\xfe\x00\x00\x01k\x01v\xff" + bytes(8)
+PORTABLE_RDB = b"REDIS0010\xfe\x00\x00\x01k\x01v\xff" + bytes(8)
 WITH_TEXT = b"REDIS0010\xfe\x00\x00\x01k\x19*2\r\n$6\r\nconfig\r\n$3\r\nget\r\n\xff" + bytes(8)
 EMPTY_BASE = (
     b"REDIS0010\xfa\x05ctime\xc2\x01\x02\x03\x04\xfa\x01a\xc0\x01\xfa\x01b\x01c\xff" + bytes(8)
 )
-OF_FORMAT_4 = b"REDIS0004\xfe\x00\x00\x03key\x05value\xff"
-OF_2038 = EMPTY_BASE.replace(b"\x01\x02\x03\x04", b"\xff\xff\xff\x7f")
+RDB_VERSION_4 = b"REDIS0004\xfe\x00\x00\x03key\x05value\xff"
+RDB_FROM_2038 = EMPTY_BASE.replace(b"\x01\x02\x03\x04", b"\xff\xff\xff\x7f")
 SET = command(b"SET", b"k", b"v")
 STAMP = b"#TS:1795458415\r\n"
 BINARY = command(b"SET", b"binary", bytes(range(256)) + b"\r\n*1\r\n" + bytes(9))
 TRANSACTION = MULTI + SET + BINARY + EXEC
-LONG = command(b"SET", b"k" * MAX_CUT)
+LONG = command(b"SET", b"k" * MAX_TRUNCATE_BYTES)
 WHOLE = STAMP + SET + BINARY + TRANSACTION + command(b"multi") + SET + command(b"exec") + SET
 
 
@@ -54,39 +54,39 @@ class Case:
         return self.name
 
 
-def folder(increment: bytes = WHOLE, **parts: bytes) -> dict[str, bytes]:
+def make_files(increment: bytes = WHOLE, **parts: bytes) -> dict[str, bytes]:
     """Give a folder with a base and one increment."""
-    return {MANIFEST: BASE_LINE + LINE, BASE: READ_BY_ALL, INCREMENT: increment} | parts
+    return {MANIFEST: BASE_LINE + LINE, BASE: PORTABLE_RDB, INCREMENT: increment} | parts
 
 
-def fine(name: str, files: Files) -> Case:
+def valid_case(name: str, files: Files) -> Case:
     return Case(name, files, files)
 
 
-def refused(name: str, code: str, files: Files) -> Case:
+def rejected_case(name: str, code: str, files: Files) -> Case:
     return Case(name, files, code=code)
 
 
 def cut(name: str, tail: bytes, before: bytes = WHOLE) -> Case:
     kept = {f"{CUT}.{len(before)}": tail}
-    return Case(name, folder(before + tail), folder(before) | kept)
+    return Case(name, make_files(before + tail), make_files(before) | kept)
 
 
-def damaged(name: str, increment: bytes) -> Case:
-    return refused(name, "data.corrupt", folder(increment))
+def corrupt_case(name: str, increment: bytes) -> Case:
+    return rejected_case(name, "data.corrupt", make_files(increment))
 
 
 def with_manifest(text: bytes) -> dict[str, bytes]:
     """Give a folder with that manifest; a second increment is there where it is named."""
     second = {SECOND: SET} if b"2.incr.aof" in text else {}
-    return folder() | {MANIFEST: text} | second
+    return make_files() | {MANIFEST: text} | second
 
 
-def unreadable(name: str, text: bytes) -> Case:
-    return refused(name, "data.manifest", with_manifest(text))
+def bad_manifest_case(name: str, text: bytes) -> Case:
+    return rejected_case(name, "data.manifest", with_manifest(text))
 
 
-def of(*entries: str) -> bytes:
+def build_manifest(*entries: str) -> bytes:
     """Give a manifest: `b2` is the second base, `i3` the third increment, and `h` before a name
     marks it as history; `=` before a last number gives another one than the name has."""
     return b"".join(map(_entry, entries))
@@ -105,11 +105,13 @@ PATHS = {
 }
 
 
-def standing(names: str, *entries: str, empty: str = "") -> dict[str, bytes]:
+def make_aof_files(names: str, *entries: str, empty: str = "") -> dict[str, bytes]:
     """Return a directory with the named files and a manifest of `entries`."""
-    contents = {"b": READ_BY_ALL, "i": SET}
+    contents = {"b": PORTABLE_RDB, "i": SET}
     files = {PATHS[name]: contents[name[0]] for name in names.split()}
-    return {MANIFEST: of(*entries)} | files | {PATHS[name]: b"" for name in empty.split()}
+    return (
+        {MANIFEST: build_manifest(*entries)} | files | {PATHS[name]: b"" for name in empty.split()}
+    )
 
 
 TORN = [
@@ -128,33 +130,33 @@ NULS = [
     for number, tail in enumerate((
         bytes(1), bytes(512), SET[:-4] + bytes(512), SET[:-1] + bytes(3),
         MULTI + SET + bytes(4096), STAMP[:7] + bytes(9), STAMP[:7] + bytes(4096),
-        MULTI + STAMP[:7] + bytes(4096), b"*3\r\n$5" + bytes(20), bytes(MAX_CUT),
+        MULTI + STAMP[:7] + bytes(4096), b"*3\r\n$5" + bytes(20), bytes(MAX_TRUNCATE_BYTES),
         command(b"SET", b"k", bytes(90))[:-30],
     ))
 ]  # fmt: skip
 
 DAMAGED = [
-    damaged("byte-lost", WHOLE + SET[1:] + SET),
-    damaged("length-too-short", WHOLE + SET.replace(b"$1", b"$0") + SET),
-    damaged("length-swallows-commands", WHOLE + SET.replace(b"$1\r\nv", b"$999\r\nv") + SET + SET),
-    damaged("length-is-no-number", WHOLE + SET.replace(b"$3", b"$x") + SET),
-    damaged("count-too-large", WHOLE + SET.replace(b"*3", b"*4") + SET),
-    damaged("line-feed-alone", WHOLE + SET.replace(b"k\r\n", b"k\n") + SET),
-    damaged("blank-line", WHOLE + b"\n" + SET),
-    damaged("exec-alone", WHOLE + EXEC + SET),
-    damaged("multi-in-multi", WHOLE + MULTI + SET + TRANSACTION),
-    damaged("stamp-in-an-open-transaction", WHOLE + MULTI + SET + STAMP + SET),
-    damaged("stamp-then-nuls-in-it", WHOLE + MULTI + SET + STAMP + bytes(9)),
-    damaged("nuls-in-the-middle", WHOLE + bytes(512) + SET),
-    damaged("one-behind-the-nuls", WHOLE + bytes(9) + b"\x01"),
-    damaged("ones-are-no-nuls", WHOLE + b"\x01" * 9),
-    damaged("a-base-as-increment", READ_BY_ALL),
-    damaged("a-manifest-as-increment", LINE),
-    damaged("stamp-longer-than-servers-read", WHOLE + b"#" + b"x" * 1500 + b"\n"),
-    damaged("nothing-known", b"\n" + WHOLE),
-    damaged("far-from-the-end", WHOLE + SET[1:] + SET * 50_000),
-    refused("nuls-for-long", "data.long_tail", folder(WHOLE + bytes(MAX_CUT + 1))),
-    refused("open-for-long", "data.long_tail", folder(WHOLE + MULTI + SET * 40_000)),
+    corrupt_case("byte-lost", WHOLE + SET[1:] + SET),
+    corrupt_case("length-too-short", WHOLE + SET.replace(b"$1", b"$0") + SET),
+    corrupt_case("length-swallows-commands", WHOLE + SET.replace(b"$1\r\nv", b"$999\r\nv") + SET + SET),
+    corrupt_case("length-is-no-number", WHOLE + SET.replace(b"$3", b"$x") + SET),
+    corrupt_case("count-too-large", WHOLE + SET.replace(b"*3", b"*4") + SET),
+    corrupt_case("line-feed-alone", WHOLE + SET.replace(b"k\r\n", b"k\n") + SET),
+    corrupt_case("blank-line", WHOLE + b"\n" + SET),
+    corrupt_case("exec-alone", WHOLE + EXEC + SET),
+    corrupt_case("multi-in-multi", WHOLE + MULTI + SET + TRANSACTION),
+    corrupt_case("stamp-in-an-open-transaction", WHOLE + MULTI + SET + STAMP + SET),
+    corrupt_case("stamp-then-nuls-in-it", WHOLE + MULTI + SET + STAMP + bytes(9)),
+    corrupt_case("nuls-in-the-middle", WHOLE + bytes(512) + SET),
+    corrupt_case("one-behind-the-nuls", WHOLE + bytes(9) + b"\x01"),
+    corrupt_case("ones-are-no-nuls", WHOLE + b"\x01" * 9),
+    corrupt_case("a-base-as-increment", PORTABLE_RDB),
+    corrupt_case("a-manifest-as-increment", LINE),
+    corrupt_case("stamp-longer-than-servers-read", WHOLE + b"#" + b"x" * 1500 + b"\n"),
+    corrupt_case("nothing-known", b"\n" + WHOLE),
+    corrupt_case("far-from-the-end", WHOLE + SET[1:] + SET * 50_000),
+    rejected_case("nuls-for-long", "data.long_tail", make_files(WHOLE + bytes(MAX_TRUNCATE_BYTES + 1))),
+    rejected_case("open-for-long", "data.long_tail", make_files(WHOLE + MULTI + SET * 40_000)),
 ]  # fmt: skip
 
 CONFIG = command(b"config", b"set", b"requirepass", b"")
@@ -162,126 +164,126 @@ RESP = command(b"SET", b"k", SET + CONFIG + b"\r\nacl\r\n")
 LIBRARY = b"#!lua name=l\r\n--[[\r\nconfig\r\n]]\r\nredis.register_function('f', f)"
 
 FOREIGN = [
-    damaged("settings", WHOLE + CONFIG + SET),
-    damaged("settings-at-the-end", WHOLE + CONFIG),
-    damaged("settings-behind-text-that-looks-the-same", WHOLE + RESP + CONFIG + SET),
-    damaged("a-user", command(b"ACL", b"SETUSER", b"x", b"on", b"nopass", b"+@all") + WHOLE),
-    damaged("a-library-to-load", WHOLE + MULTI + command(b"Module", b"LOAD", b"/x.so") + EXEC),
-    damaged("another-master", WHOLE + command(b"REPLICAOF", b"host", b"6379") + WHOLE),
-    damaged("keys-sent-away", WHOLE + command(b"migrate", b"host", b"6379", b"k", b"0", b"9")),
-    damaged("a-zero-byte-behind-a-name", WHOLE + command(b"CONFIG\0x", b"set", b"a", b"b") + SET),
-    fine("jobs-of-these-names", folder(WHOLE + command(b"HSET", b"config", b"name", b"config"))),
-    fine("text-that-looks-like-commands", folder(WHOLE + RESP + SET)),
-    fine("a-function-with-such-lines", folder(command(b"FUNCTION", b"LOAD", LIBRARY) + SET)),
-    fine("a-script-of-redis-6", folder(WHOLE + command(b"EVAL", b"return {'\r\nacl\r\n'}", b"0"))),
+    corrupt_case("settings", WHOLE + CONFIG + SET),
+    corrupt_case("settings-at-the-end", WHOLE + CONFIG),
+    corrupt_case("settings-behind-text-that-looks-the-same", WHOLE + RESP + CONFIG + SET),
+    corrupt_case("a-user", command(b"ACL", b"SETUSER", b"x", b"on", b"nopass", b"+@all") + WHOLE),
+    corrupt_case("a-library-to-load", WHOLE + MULTI + command(b"Module", b"LOAD", b"/x.so") + EXEC),
+    corrupt_case("another-master", WHOLE + command(b"REPLICAOF", b"host", b"6379") + WHOLE),
+    corrupt_case("keys-sent-away", WHOLE + command(b"migrate", b"host", b"6379", b"k", b"0", b"9")),
+    corrupt_case("a-zero-byte-behind-a-name", WHOLE + command(b"CONFIG\0x", b"set", b"a", b"b") + SET),
+    valid_case("jobs-of-these-names", make_files(WHOLE + command(b"HSET", b"config", b"name", b"config"))),
+    valid_case("text-that-looks-like-commands", make_files(WHOLE + RESP + SET)),
+    valid_case("a-function-with-such-lines", make_files(command(b"FUNCTION", b"LOAD", LIBRARY) + SET)),
+    valid_case("a-script-of-redis-6", make_files(WHOLE + command(b"EVAL", b"return {'\r\nacl\r\n'}", b"0"))),
 ]  # fmt: skip
 """Commands that no server writes, and what only looks like them."""
 
 SEVERAL = [
-    fine("two-increments", with_manifest(BASE_LINE + LINE + SECOND_LINE)),
-    refused(
+    valid_case("two-increments", with_manifest(BASE_LINE + LINE + SECOND_LINE)),
+    rejected_case(
         "earlier-torn", "data.torn_earlier",
-        folder(WHOLE + SET[:-4]) | {MANIFEST: BASE_LINE + LINE + SECOND_LINE, SECOND: SET},
+        make_files(WHOLE + SET[:-4]) | {MANIFEST: BASE_LINE + LINE + SECOND_LINE, SECOND: SET},
     ),
-    refused(
+    rejected_case(
         "earlier-open", "data.torn_earlier",
-        folder(WHOLE + MULTI) | {MANIFEST: BASE_LINE + LINE + SECOND_LINE, SECOND: b""},
+        make_files(WHOLE + MULTI) | {MANIFEST: BASE_LINE + LINE + SECOND_LINE, SECOND: b""},
     ),
-    refused(
+    rejected_case(
         "earlier-damaged", "data.corrupt",
-        folder(SET[1:] + WHOLE) | {MANIFEST: BASE_LINE + LINE + SECOND_LINE, SECOND: SET[:-4]},
+        make_files(SET[1:] + WHOLE) | {MANIFEST: BASE_LINE + LINE + SECOND_LINE, SECOND: SET[:-4]},
     ),
     Case(
         "last-torn",
-        folder() | {MANIFEST: BASE_LINE + LINE + SECOND_LINE, SECOND: SET + MULTI},
-        folder() | {MANIFEST: BASE_LINE + LINE + SECOND_LINE, SECOND: SET}
+        make_files() | {MANIFEST: BASE_LINE + LINE + SECOND_LINE, SECOND: SET + MULTI},
+        make_files() | {MANIFEST: BASE_LINE + LINE + SECOND_LINE, SECOND: SET}
         | {f"cut/appendonly.aof.2.incr.aof.{len(SET)}": MULTI},
     ),
 ]  # fmt: skip
 
 MANIFESTS = [
-    fine("history", with_manifest(BASE_LINE + b"file gone seq 1 type h\n" + LINE)),
-    fine("other-keys", with_manifest(BASE_LINE + LINE[:-1] + b" startoffset 0 endoffset 7\n")),
-    fine("comment", with_manifest(b"# by hand\n" + BASE_LINE + LINE)),
-    fine("tabs", with_manifest(b"\t" + BASE_LINE + LINE.replace(b" ", b"\t "))),
-    fine("returns", with_manifest(BASE_LINE[:-1] + b"\r\n" + LINE)),
-    fine("keys-in-capitals", with_manifest(BASE_LINE + LINE.replace(b"seq", b"SEQ"))),
-    fine("no-base", standing("i1", "i1")),
-    fine("base-alone", standing("b1", "b1")),
-    fine("number-with-rest", with_manifest(BASE_LINE + LINE.replace(b"seq 1", b"seq +1x"))),
-    unreadable("empty", b""),
-    unreadable("blank", BASE_LINE + b"\n" + LINE),
-    unreadable("no-line-end", BASE_LINE + LINE[:-1]),
-    unreadable("zero-byte", BASE_LINE + LINE.replace(b"type", b"\0type")),
-    unreadable("long-line", b"#\n" + LINE[:-1] + b" x " + b"y" * 1000 + b"\n"),
-    unreadable("odd-words", BASE_LINE + LINE[:-1] + b" x\n"),
-    unreadable("few-words", BASE_LINE + b"file x seq 1\n"),
-    unreadable("no-sequence", BASE_LINE + LINE.replace(b"seq 1", b"seq 0")),
-    unreadable("sequence-in-words", BASE_LINE + LINE.replace(b"seq 1", b"seq one")),
-    unreadable("no-kind", BASE_LINE + LINE.replace(b"type i", b"type x")),
-    unreadable("key-missing", BASE_LINE + LINE.replace(b"type", b"kind")),
-    unreadable("path", LINE.replace(b"file ", b"file ../appendonlydir/")),
-    unreadable("two-bases", BASE_LINE + BASE_LINE + LINE),
-    unreadable("sequence-falls", BASE_LINE + SECOND_LINE + LINE),
+    valid_case("history", with_manifest(BASE_LINE + b"file gone seq 1 type h\n" + LINE)),
+    valid_case("other-keys", with_manifest(BASE_LINE + LINE[:-1] + b" startoffset 0 endoffset 7\n")),
+    valid_case("comment", with_manifest(b"# by hand\n" + BASE_LINE + LINE)),
+    valid_case("tabs", with_manifest(b"\t" + BASE_LINE + LINE.replace(b" ", b"\t "))),
+    valid_case("returns", with_manifest(BASE_LINE[:-1] + b"\r\n" + LINE)),
+    valid_case("keys-in-capitals", with_manifest(BASE_LINE + LINE.replace(b"seq", b"SEQ"))),
+    valid_case("no-base", make_aof_files("i1", "i1")),
+    valid_case("base-alone", make_aof_files("b1", "b1")),
+    valid_case("number-with-rest", with_manifest(BASE_LINE + LINE.replace(b"seq 1", b"seq +1x"))),
+    bad_manifest_case("empty", b""),
+    bad_manifest_case("blank", BASE_LINE + b"\n" + LINE),
+    bad_manifest_case("no-line-end", BASE_LINE + LINE[:-1]),
+    bad_manifest_case("zero-byte", BASE_LINE + LINE.replace(b"type", b"\0type")),
+    bad_manifest_case("long-line", b"#\n" + LINE[:-1] + b" x " + b"y" * 1000 + b"\n"),
+    bad_manifest_case("odd-words", BASE_LINE + LINE[:-1] + b" x\n"),
+    bad_manifest_case("few-words", BASE_LINE + b"file x seq 1\n"),
+    bad_manifest_case("no-sequence", BASE_LINE + LINE.replace(b"seq 1", b"seq 0")),
+    bad_manifest_case("sequence-in-words", BASE_LINE + LINE.replace(b"seq 1", b"seq one")),
+    bad_manifest_case("no-kind", BASE_LINE + LINE.replace(b"type i", b"type x")),
+    bad_manifest_case("key-missing", BASE_LINE + LINE.replace(b"type", b"kind")),
+    bad_manifest_case("path", LINE.replace(b"file ", b"file ../appendonlydir/")),
+    bad_manifest_case("two-bases", BASE_LINE + BASE_LINE + LINE),
+    bad_manifest_case("sequence-falls", BASE_LINE + SECOND_LINE + LINE),
     # The files fit these manifests, so nothing but the rule itself refuses them.
-    refused("two-bases-there", "data.manifest", standing("b1 b2 i2", "b1", "b2", "i2")),
-    refused("falling-and-there", "data.manifest", standing("b1 i1 i2 i3", "b1", "i2", "i1", "i3")),
-    unreadable("path-in-history", BASE_LINE + b"file ../x seq 1 type h\n" + LINE),
-    unreadable("no-kind-twice", BASE_LINE + LINE + LINE.replace(b"type i", b"type x")),
-    refused("no-increment", "data.missing_file", with_manifest(ABSENT)),
-    refused("no-base-file", "data.missing_file", with_manifest(ABSENT_BASE + LINE)),
+    rejected_case("two-bases-there", "data.manifest", make_aof_files("b1 b2 i2", "b1", "b2", "i2")),
+    rejected_case("falling-and-there", "data.manifest", make_aof_files("b1 i1 i2 i3", "b1", "i2", "i1", "i3")),
+    bad_manifest_case("path-in-history", BASE_LINE + b"file ../x seq 1 type h\n" + LINE),
+    bad_manifest_case("no-kind-twice", BASE_LINE + LINE + LINE.replace(b"type i", b"type x")),
+    rejected_case("no-increment", "data.missing_file", with_manifest(ABSENT)),
+    rejected_case("no-base-file", "data.missing_file", with_manifest(ABSENT_BASE + LINE)),
 ]  # fmt: skip
 
 INCONSISTENT = [
-    refused(name, "data.manifest", files)
+    rejected_case(name, "data.manifest", files)
     for name, files in (
-        ("increment-given-up", standing("b1 i1", "b1", "hi1")),
-        ("increment-given-up-before-the-last", standing("b1 i1 i2", "b1", "hi1", "i2")),
-        ("last-increment-given-up", standing("b2 i2 i3", "b2", "i2", "hi3")),
-        ("base-given-up", standing("b1 i1", "hb1", "i1")),
-        ("base-line-lost", standing("b2 i2", "i2")),
-        ("base-line-lost-of-redis-6", standing("i1", "i1")
+        ("increment-given-up", make_aof_files("b1 i1", "b1", "hi1")),
+        ("increment-given-up-before-the-last", make_aof_files("b1 i1 i2", "b1", "hi1", "i2")),
+        ("last-increment-given-up", make_aof_files("b2 i2 i3", "b2", "i2", "hi3")),
+        ("base-given-up", make_aof_files("b1 i1", "hb1", "i1")),
+        ("base-line-lost", make_aof_files("b2 i2", "i2")),
+        ("base-line-lost-of-redis-6", make_aof_files("i1", "i1")
             | {"appendonlydir/appendonly.aof": SET}),
-        ("last-line-lost", standing("b1 i1", "b1")),
-        ("last-line-of-three-lost", standing("b1 i1 i2", "b1", "i1")),
-        ("middle-line-lost", standing("b1 i1 i2 i3", "b1", "i1", "i3")),
-        ("first-increment-lost", standing("b1 i1 i2", "b1", "i2")),
-        ("older-manifest", standing("b1 i1 b2 i2", "b1", "i1")),
-        ("older-manifest-nothing-written-since", standing("b1 i1 b2", "b1", "i1", empty="i2")),
-        ("number-of-the-base-too-low", standing("b2 i2", "b2=1", "i2")),
-        ("number-of-the-increment-too-low", standing("b2 i2", "b2", "i2=1")),
-        ("base-of-before", standing("b1 b2 i2", "b1=2", "i2")),
-        ("increment-of-before", standing("b2 i1", "b2", "i1=2", empty="i2")),
-        ("increment-twice", standing("b1 i1", "b1", "i1", "i1=2", empty="i2")),
+        ("last-line-lost", make_aof_files("b1 i1", "b1")),
+        ("last-line-of-three-lost", make_aof_files("b1 i1 i2", "b1", "i1")),
+        ("middle-line-lost", make_aof_files("b1 i1 i2 i3", "b1", "i1", "i3")),
+        ("first-increment-lost", make_aof_files("b1 i1 i2", "b1", "i2")),
+        ("older-manifest", make_aof_files("b1 i1 b2 i2", "b1", "i1")),
+        ("older-manifest-nothing-written-since", make_aof_files("b1 i1 b2", "b1", "i1", empty="i2")),
+        ("number-of-the-base-too-low", make_aof_files("b2 i2", "b2=1", "i2")),
+        ("number-of-the-increment-too-low", make_aof_files("b2 i2", "b2", "i2=1")),
+        ("base-of-before", make_aof_files("b1 b2 i2", "b1=2", "i2")),
+        ("increment-of-before", make_aof_files("b2 i1", "b2", "i1=2", empty="i2")),
+        ("increment-twice", make_aof_files("b1 i1", "b1", "i1", "i1=2", empty="i2")),
     )
 ]  # fmt: skip
 """Manifests that a server accepts, but that cause data loss."""
 
 CONSISTENT = [
-    fine(name, files)
+    valid_case(name, files)
     for name, files in (
-        ("rewritten", standing("b2 i2", "b2", "i2")),
-        ("history-not-removed-yet", standing("b1 b2 i1 i2", "b2", "hb1", "hi1", "i2")),
-        ("history-not-named-any-more", standing("b1 b2 i1 i2", "b2", "i2")),
-        ("rewrite-failed", standing("b1 i1 i2", "b1", "i1", "i2")),
+        ("rewritten", make_aof_files("b2 i2", "b2", "i2")),
+        ("history-not-removed-yet", make_aof_files("b1 b2 i1 i2", "b2", "hb1", "hi1", "i2")),
+        ("history-not-named-any-more", make_aof_files("b1 b2 i1 i2", "b2", "i2")),
+        ("rewrite-failed", make_aof_files("b1 i1 i2", "b1", "i1", "i2")),
         ("rewrite-failed-and-the-next-did-not",
-            standing("b1 i1 i2 b2 i3", "b2", "hb1", "hi1", "hi2", "i3")),
-        ("killed-before-the-new-increment-is-named", standing("b1 i1", "b1", "i1", empty="i2")),
-        ("killed-before-the-new-base-is-named", standing("b1 i1 b2 i2", "b1", "i1", "i2")),
-        ("number-higher-than-the-name", standing("b1 i1", "b1=4", "i1=3")),
-        ("line-of-an-empty-base-lost", standing("i1", "i1") | {PATHS["b1"]: EMPTY_BASE}),
-        ("line-of-an-empty-increment-lost", standing("b1", "b1", empty="i1")),
-        ("others-beside", standing("b1 i1", "b1", "i1") | {"appendonlydir/notes 1.txt": b"x"}),
+            make_aof_files("b1 i1 i2 b2 i3", "b2", "hb1", "hi1", "hi2", "i3")),
+        ("killed-before-the-new-increment-is-named", make_aof_files("b1 i1", "b1", "i1", empty="i2")),
+        ("killed-before-the-new-base-is-named", make_aof_files("b1 i1 b2 i2", "b1", "i1", "i2")),
+        ("number-higher-than-the-name", make_aof_files("b1 i1", "b1=4", "i1=3")),
+        ("line-of-an-empty-base-lost", make_aof_files("i1", "i1") | {PATHS["b1"]: EMPTY_BASE}),
+        ("line-of-an-empty-increment-lost", make_aof_files("b1", "b1", empty="i1")),
+        ("others-beside", make_aof_files("b1 i1", "b1", "i1") | {"appendonlydir/notes 1.txt": b"x"}),
     )
 ]  # fmt: skip
 
-OF_REDIS_6 = f"{BASE[:-4]}.aof"
+REDIS_6_BASE = f"{BASE[:-4]}.aof"
 SELECT = command(b"SELECT", b"0")
 
 
-def of_redis_6(tail: bytes = b"") -> dict[str, bytes]:
+def make_redis_6_files(tail: bytes = b"") -> dict[str, bytes]:
     """Return a directory upgraded from a Redis 6 AOF: an RDB followed by commands."""
-    return {MANIFEST: OTHER_BASE, OF_REDIS_6: READ_BY_ALL + SELECT + SET + tail}
+    return {MANIFEST: OTHER_BASE, REDIS_6_BASE: PORTABLE_RDB + SELECT + SET + tail}
 
 
 LAX = b"*4\n$ +06" + b"x" * 1018 + CONFIG[8:]
@@ -294,78 +296,78 @@ def with_base(content: bytes, name: str = BASE) -> dict[str, bytes]:
     return {MANIFEST: entry + LINE, name: content, INCREMENT: SET}
 
 
-def forged(content: bytes) -> bytes:
+def forge_rdb_trailer(content: bytes) -> bytes:
     """Append a fake RDB end marker and a valid checksum."""
     body = content + b"#\xff"
     return body + crc64(body).to_bytes(8, "little")
 
 
 BASES = [
-    refused("settings-behind-a-base", "data.corrupt", with_base(READ_BY_ALL + SELECT + CONFIG)),
-    refused("settings-in-a-forged-base", "data.corrupt", with_base(forged(READ_BY_ALL + CONFIG))),
-    refused("settings-behind-a-long-line", "data.corrupt", with_base(forged(READ_BY_ALL + LAX))),
-    refused("settings-in-a-base", "data.corrupt", with_base(SET + CONFIG, OF_REDIS_6)),
-    refused(
+    rejected_case("settings-behind-a-base", "data.corrupt", with_base(PORTABLE_RDB + SELECT + CONFIG)),
+    rejected_case("settings-in-a-forged-base", "data.corrupt", with_base(forge_rdb_trailer(PORTABLE_RDB + CONFIG))),
+    rejected_case("settings-behind-a-long-line", "data.corrupt", with_base(forge_rdb_trailer(PORTABLE_RDB + LAX))),
+    rejected_case("settings-in-a-base", "data.corrupt", with_base(SET + CONFIG, REDIS_6_BASE)),
+    rejected_case(
         "settings-in-a-base-of-redis-6", "data.corrupt",
-        with_base(READ_BY_ALL + SELECT + RESP + CONFIG, OF_REDIS_6),
+        with_base(PORTABLE_RDB + SELECT + RESP + CONFIG, REDIS_6_BASE),
     ),
-    fine("text-in-a-base-of-redis-6", with_base(READ_BY_ALL + SELECT + RESP, OF_REDIS_6)),
-    fine("text-in-a-base", with_base(WITH_TEXT)),
-    fine(
+    valid_case("text-in-a-base-of-redis-6", with_base(PORTABLE_RDB + SELECT + RESP, REDIS_6_BASE)),
+    valid_case("text-in-a-base", with_base(WITH_TEXT)),
+    valid_case(
         "base-no-rdb",
         {MANIFEST: OTHER_BASE + LINE, f"{BASE[:-4]}.aof": SET, INCREMENT: SET},
     ),
-    fine("base-of-redis-6", of_redis_6()),
-    Case("base-of-redis-6-torn", of_redis_6(MULTI + SET), of_redis_6() | {
-        f"cut/{OF_REDIS_6[14:]}.{len(READ_BY_ALL + SELECT + SET)}": MULTI + SET
+    valid_case("base-of-redis-6", make_redis_6_files()),
+    Case("base-of-redis-6-torn", make_redis_6_files(MULTI + SET), make_redis_6_files() | {
+        f"cut/{REDIS_6_BASE[14:]}.{len(PORTABLE_RDB + SELECT + SET)}": MULTI + SET
     }),
-    Case("base-of-commands-torn", {MANIFEST: OTHER_BASE, OF_REDIS_6: SET + SET[:-4]}, {
-        MANIFEST: OTHER_BASE, OF_REDIS_6: SET, f"cut/{OF_REDIS_6[14:]}.{len(SET)}": SET[:-4]
+    Case("base-of-commands-torn", {MANIFEST: OTHER_BASE, REDIS_6_BASE: SET + SET[:-4]}, {
+        MANIFEST: OTHER_BASE, REDIS_6_BASE: SET, f"cut/{REDIS_6_BASE[14:]}.{len(SET)}": SET[:-4]
     }),
-    refused(
+    rejected_case(
         "base-of-commands-damaged", "data.corrupt",
-        {MANIFEST: OTHER_BASE, OF_REDIS_6: SET[1:] + SET},
+        {MANIFEST: OTHER_BASE, REDIS_6_BASE: SET[1:] + SET},
     ),
-    fine("base-without-a-checksum", with_base(OF_FORMAT_4)),
-    fine("text-in-a-base-without-a-checksum", with_base(b"REDIS0003" + WITH_TEXT[9:-8])),
-    fine("commands-behind-format-4", with_base(OF_FORMAT_4 + SELECT + SET, OF_REDIS_6)),
-    refused("settings-behind-format-4", "data.corrupt", with_base(OF_FORMAT_4 + SELECT + CONFIG)),
-    refused("commands-named-as-an-rdb", "data.corrupt", with_base(SET)),
-    refused("base-emptied", "data.corrupt", folder() | {BASE: b""}),
-    refused("base-of-nuls", "data.corrupt", folder() | {BASE: bytes(99)}),
-    refused("base-of-the-future", "data.newer_server", folder() | {BASE: b"REDIS0099\xff"}),
+    valid_case("base-without-a-checksum", with_base(RDB_VERSION_4)),
+    valid_case("text-in-a-base-without-a-checksum", with_base(b"REDIS0003" + WITH_TEXT[9:-8])),
+    valid_case("commands-behind-format-4", with_base(RDB_VERSION_4 + SELECT + SET, REDIS_6_BASE)),
+    rejected_case("settings-behind-format-4", "data.corrupt", with_base(RDB_VERSION_4 + SELECT + CONFIG)),
+    rejected_case("commands-named-as-an-rdb", "data.corrupt", with_base(SET)),
+    rejected_case("base-emptied", "data.corrupt", make_files() | {BASE: b""}),
+    rejected_case("base-of-nuls", "data.corrupt", make_files() | {BASE: bytes(99)}),
+    rejected_case("base-of-the-future", "data.newer_server", make_files() | {BASE: b"REDIS0099\xff"}),
 ]  # fmt: skip
 
 FORMS = [
-    fine("nothing", {}),
-    fine("nothing-of-redis", {"lost+found/x": b""}),
-    fine("first-start-ended", {INCREMENT: b"", BASE: EMPTY_BASE}),
-    fine("first-start-ended-early", {BASE: b""}),
-    fine("temporary-files-alone", {"appendonlydir/temp-appendonly.aof.incr": SET}),
-    fine("snapshot-beside", folder() | {"dump.rdb": READ_BY_ALL, "appendonly.aof": SET}),
-    refused("snapshot-alone", "data.rdb_only", {"dump.rdb": READ_BY_ALL}),
-    refused("single-file", "data.single_file", {"appendonly.aof": SET, "dump.rdb": READ_BY_ALL}),
-    refused("newer-snapshot", "data.single_file", {"appendonly.aof": SET, "dump.rdb": OF_2038}),
-    refused(
+    valid_case("nothing", {}),
+    valid_case("nothing-of-redis", {"lost+found/x": b""}),
+    valid_case("first-start-ended", {INCREMENT: b"", BASE: EMPTY_BASE}),
+    valid_case("first-start-ended-early", {BASE: b""}),
+    valid_case("temporary-files-alone", {"appendonlydir/temp-appendonly.aof.incr": SET}),
+    valid_case("snapshot-beside", make_files() | {"dump.rdb": PORTABLE_RDB, "appendonly.aof": SET}),
+    rejected_case("snapshot-alone", "data.rdb_only", {"dump.rdb": PORTABLE_RDB}),
+    rejected_case("single-file", "data.single_file", {"appendonly.aof": SET, "dump.rdb": PORTABLE_RDB}),
+    rejected_case("newer-snapshot", "data.single_file", {"appendonly.aof": SET, "dump.rdb": RDB_FROM_2038}),
+    rejected_case(
         "other-names-beside-a-snapshot", "data.manifest",
-        {path.replace("appendonlydir", "aof"): text for path, text in folder().items()}
+        {path.replace("appendonlydir", "aof"): text for path, text in make_files().items()}
         | {"dump.rdb": EMPTY_BASE},
     ),
-    refused(
-        "no-manifest-and-a-snapshot", "data.manifest", {BASE: READ_BY_ALL, "dump.rdb": READ_BY_ALL}
+    rejected_case(
+        "no-manifest-and-a-snapshot", "data.manifest", {BASE: PORTABLE_RDB, "dump.rdb": PORTABLE_RDB}
     ),
-    refused("no-manifest", "data.manifest", {BASE: EMPTY_BASE, INCREMENT: SET}),
-    refused("no-manifest-and-keys", "data.manifest", {BASE: READ_BY_ALL}),
-    refused("no-manifest-torn-base", "data.manifest", {BASE: EMPTY_BASE[:20]}),
+    rejected_case("no-manifest", "data.manifest", {BASE: EMPTY_BASE, INCREMENT: SET}),
+    rejected_case("no-manifest-and-keys", "data.manifest", {BASE: PORTABLE_RDB}),
+    rejected_case("no-manifest-torn-base", "data.manifest", {BASE: EMPTY_BASE[:20]}),
     Case(
         "left-behind",
-        folder(WHOLE + SET[:5])
+        make_files(WHOLE + SET[:5])
         | {
             "temp-rewriteaof-7.aof": SET, "temp-rewriteaof-bg-7.aof": SET, "temp-7.rdb": SET,
             "appendonlydir/temp-appendonly.aof.manifest": LINE,
             "appendonlydir/temp-appendonly.aof.incr": SET, "temporary": SET,
         },
-        folder()
+        make_files()
         | {
             f"{CUT}.{len(WHOLE)}": SET[:5],
             "appendonlydir/temp-appendonly.aof.incr": SET, "temporary": SET,
@@ -375,7 +377,7 @@ FORMS = [
 
 KEPT = f"{CUT}.{len(WHOLE)}"
 INTERRUPTED = [
-    Case(name, folder(WHOLE + SET[:5]) | before, folder() | before | after)
+    Case(name, make_files(WHOLE + SET[:5]) | before, make_files() | before | after)
     for name, before, after in (
         ("kept-already", {KEPT: SET[:5]}, {}),
         ("another-kept", {KEPT: SET[:4]}, {f"{KEPT}-2": SET[:5]}),
@@ -384,20 +386,22 @@ INTERRUPTED = [
     )
 ] + [
     Case(
-        "half-kept", folder(WHOLE + SET[:5]) | {f"{KEPT}.new": SET[:2]}, folder() | {KEPT: SET[:5]}
+        "half-kept",
+        make_files(WHOLE + SET[:5]) | {f"{KEPT}.new": SET[:2]},
+        make_files() | {KEPT: SET[:5]},
     )
 ]
 
 INCREMENTS = [
-    fine("whole", folder()),
-    fine("empty-increment", folder(b"")),
-    fine("commands-of-newer-servers", folder(WHOLE + command(b"XNACK", b"s", b"g") + TRANSACTION)),
-    fine("wrong-cr", folder(WHOLE + SET.replace(b"\r", b"X") + TRANSACTION)),
-    fine("lost-cr-of-a-length", folder(WHOLE + SET.replace(b"$1\r", b"$1") + TRANSACTION)),
-    fine("wrong-lf", folder(WHOLE + SET.replace(b"k\r\n", b"k\rX") + SET)),
-    fine("wrong-lf-behind-a-command", folder(WHOLE + SET.replace(b"v\r\n", b"v\r\r") + SET)),
+    valid_case("whole", make_files()),
+    valid_case("empty-increment", make_files(b"")),
+    valid_case("commands-of-newer-servers", make_files(WHOLE + command(b"XNACK", b"s", b"g") + TRANSACTION)),
+    valid_case("wrong-cr", make_files(WHOLE + SET.replace(b"\r", b"X") + TRANSACTION)),
+    valid_case("lost-cr-of-a-length", make_files(WHOLE + SET.replace(b"$1\r", b"$1") + TRANSACTION)),
+    valid_case("wrong-lf", make_files(WHOLE + SET.replace(b"k\r\n", b"k\rX") + SET)),
+    valid_case("wrong-lf-behind-a-command", make_files(WHOLE + SET.replace(b"v\r\n", b"v\r\r") + SET)),
     cut("torn-behind-a-wrong-lf", SET[:-4], before=WHOLE + SET.replace(b"v\r\n", b"v\rX")),
-    fine("whole-with-a-long-stamp", folder(WHOLE + b"#" + b"x" * 1021 + b"\n")),
+    valid_case("whole-with-a-long-stamp", make_files(WHOLE + b"#" + b"x" * 1021 + b"\n")),
     cut("torn-from-the-first-byte", b"*3\r\n$3\r\nSE", before=b""),
     cut("stamp-torn-at-the-first-byte", b"#TS:1", before=b""),
     cut("nuls-alone", bytes(4096), before=b""),
@@ -410,11 +414,11 @@ FOLDERS = [*MANIFESTS, *INCONSISTENT, *CONSISTENT, *BASES, *FORMS, *INTERRUPTED]
 
 DIFFERENT = [
     (
-        fine("count-with-a-zero-before-it", folder(WHOLE + SET.replace(b"*3", b"*03"))),
+        valid_case("count-with-a-zero-before-it", make_files(WHOLE + SET.replace(b"*3", b"*03"))),
         "data.corrupt",
     ),
     (
-        refused("quoted-name", "data.manifest", with_manifest(b'"file" x seq 1 type i\n')),
+        rejected_case("quoted-name", "data.manifest", with_manifest(b'"file" x seq 1 type i\n')),
         "data.missing_file",
     ),
 ]

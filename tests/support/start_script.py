@@ -4,7 +4,7 @@ import re
 import subprocess
 from pathlib import Path
 
-from sturdis.access.local.data_folder import LOCK
+from sturdis.access.local.data_folder import LOCK_FILENAME
 from sturdis.errors import FAMILIES
 from sturdis.model.render import pod_scripts
 from sturdis.model.render.pod_scripts import ScriptPaths
@@ -23,8 +23,8 @@ def write(folder: Path, files: Files) -> None:
         path.write_bytes(content)
 
 
-def contents(folder: Path) -> Files:
-    paths = (path for path in folder.rglob("*") if path.is_file() and path.name != LOCK)
+def read_files(folder: Path) -> Files:
+    paths = (path for path in folder.rglob("*") if path.is_file() and path.name != LOCK_FILENAME)
     return {str(path.relative_to(folder)): path.read_bytes() for path in paths}
 
 
@@ -32,12 +32,12 @@ def run(shell: Shell, data: Path) -> subprocess.CompletedProcess[str]:
     """Run the script with a missing config, so that the server exits as soon as it starts."""
     script = data.with_name("start.sh")
     script.write_text(
-        pod_scripts.start_script(Spec(), ScriptPaths(str(data), "/missing/redis.conf"))
+        pod_scripts.render_start_script(Spec(), ScriptPaths(str(data), "/missing/redis.conf"))
     )
     return shell.run(script)
 
 
-def code(result: subprocess.CompletedProcess[str]) -> str:
+def get_error_code(result: subprocess.CompletedProcess[str]) -> str:
     """Return the script's error code, or an empty string if the server started."""
     if result.returncode == SERVER_REFUSED_CONF:
         assert "error[" not in result.stderr

@@ -15,7 +15,7 @@ from rich.cells import cell_len
 COLOR = re.compile(r"\x1b\[[0-9;]*m")
 
 
-def on_a_terminal(command, *, columns=80, answers=(), cwd=None, **variables):
+def run_in_terminal(command, *, columns=80, answers=(), cwd=None, **variables):
     """Return a program's exit code and all that it wrote.
 
     `answers` are pairs of a pattern to wait for, and the text to type then.
@@ -61,11 +61,11 @@ def read_until_closed(leader):
     return output
 
 
-def remaining(written):
+def strip_erased_lines(written):
     """Return the output without the progress lines that were erased, still with its colors."""
     return re.sub(r"\r[^\r\n]*\x1b\[K(?=\r)|\r\x1b\[K", "", written)
 
 
-def widths(written):
+def measure_lines(written):
     """Return the columns that each remaining line takes."""
-    return {line: cell_len(line) for line in COLOR.sub("", remaining(written)).split("\n")}
+    return {line: cell_len(line) for line in COLOR.sub("", strip_erased_lines(written)).split("\n")}

@@ -10,7 +10,7 @@ from pathlib import Path
 import trustme
 
 from sturdis.access.local import ports
-from tests.support.servers import LOOPBACK, answers, wait_until
+from tests.support.servers import LOOPBACK, is_responding, wait_until
 
 LONG_AGO = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)
 
@@ -69,7 +69,7 @@ def start_tls_server(
         subprocess.Popen(command, stdout=log) as process,
     ):
         try:
-            wait_until(lambda: answers(plain, process, ""), f"an answer on port {plain}")
+            wait_until(lambda: is_responding(plain, process, ""), f"an answer on port {plain}")
             yield TlsServer(port, plain)
         finally:
             process.kill()

@@ -20,9 +20,9 @@ from sturdis.access.local import clock
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.running import STURDIS
-from tests.support.servers import LOOPBACK, PATIENCE, start_server, wait_until
+from tests.support.servers import LOOPBACK, WAIT_TIMEOUT_SECONDS, start_server, wait_until
 
-ACCIDENTS = ("flush", "obliterate", "drain", "rollback", "empty restart")
+LOSS_KINDS = ("flush", "obliterate", "drain", "rollback", "empty restart")
 
 QUEUES = ("mails", "reminders", "renewals")
 """Their jobs are due at once, in two seconds, and tomorrow."""
@@ -32,7 +32,7 @@ MIX = (*QUEUES[:2] * 10, "renewals")
 MAX_RESTORES = 4
 
 
-class Accident(NamedTuple):
+class LossEvent(NamedTuple):
     kind: str
     began: int
     ended: int
@@ -46,7 +46,7 @@ class Gap(NamedTuple):
     until: int
 
 
-class Casualty(NamedTuple):
+class AffectedJob(NamedTuple):
     """A job that is lost, or that a restore has repeated."""
 
     uuid: str
@@ -96,10 +96,10 @@ class Ledger:
             # A job that was active returns as failed, where its owner finds it.
             copies = len(entry.ends) + delayed[uuid] or int(entry.has_started or uuid in failed)
             if entry.acknowledged and entry.copies and not copies:
-                lost.append(Casualty(uuid, entry.queue, entry.acknowledged))
+                lost.append(AffectedJob(uuid, entry.queue, entry.acknowledged))
             elif copies > max(1, entry.copies) + _is_rerun_by_server(entry, accident):
                 time = entry.ends[0] if entry.ends else entry.sent
-                repeated.append(Casualty(uuid, entry.queue, time))
+                repeated.append(AffectedJob(uuid, entry.queue, time))
             entry.copies = copies
         return lost, repeated
 
@@ -112,7 +112,7 @@ def _is_rerun_by_server(entry, accident):
     return entry.sent <= finished and started_at <= entry.ends[0] <= accident.ended
 
 
-class Site:
+class TrafficEnv:
     """A server without replication, an application, and a store; see `site`."""
 
     def __init__(self, stack, folder, package):
@@ -181,7 +181,7 @@ class Site:
         self._snapshot = (started_at, clock.now_ms())
 
     def cause(self, kind, queue="reminders"):
-        """Cause one of `ACCIDENTS`; an obliterate and a drain hit only `queue`."""
+        """Cause one of `LOSS_KINDS`; an obliterate and a drain hit only `queue`."""
         if kind in ("rollback", "empty restart"):
             self.server.process.kill()
             started_at = clock.now_ms()
@@ -190,13 +190,13 @@ class Site:
                 (self._folder / "live/dump.rdb").unlink(missing_ok=True)
             self.server = self._serve(self.server.port)
             snapshot = self._snapshot if kind == "rollback" else None
-            return Accident(kind, started_at, clock.now_ms(), snapshot)
+            return LossEvent(kind, started_at, clock.now_ms(), snapshot)
         started_at = clock.now_ms()
         if kind == "flush":
             self.server.call("FLUSHALL")
         else:
             self.app(kind, queue)
-        return Accident(kind, started_at, clock.now_ms())
+        return LossEvent(kind, started_at, clock.now_ms())
 
     def status(self):
         """Return what `archive status` prints."""
@@ -220,14 +220,16 @@ class Site:
 
 @contextmanager
 def backup_env(package="bullmq"):
-    """Yield a `Site` whose archiver is not started yet."""
+    """Yield a `TrafficEnv` whose archiver is not started yet."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        yield Site(stack, Path(folder), package)
+        yield TrafficEnv(stack, Path(folder), package)
 
 
 def sturdis_json(*arguments):
     command = [*STURDIS, *arguments, "--json"]
-    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=PATIENCE)
+    result = subprocess.run(
+        command, capture_output=True, text=True, check=False, timeout=WAIT_TIMEOUT_SECONDS
+    )
     assert result.stdout, result.stderr
     return json.loads(result.stdout)
 

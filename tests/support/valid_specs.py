@@ -44,7 +44,7 @@ PODS = st.fixed_dictionaries(
     },
 )
 
-DIFFERING = st.fixed_dictionaries(
+OVERRIDABLE_SETTINGS = st.fixed_dictionaries(
     {},
     optional={
         "pod": PODS,
@@ -79,11 +79,13 @@ DIFFERING = st.fixed_dictionaries(
 @st.composite
 def files(draw: st.DrawFn) -> SpecFile:
     """Draw a whole sturdis.yaml, as it is read."""
-    config: dict[str, Any] = draw(DIFFERING)
+    config: dict[str, Any] = draw(OVERRIDABLE_SETTINGS)
     config |= draw(st.fixed_dictionaries({}, optional={"name": NAMES, "namespace": LABELS}))
     config.setdefault("storage", {"size": "20Gi"})
     config["gitops"] = {"repoURL": "ssh://git.local/app.git"}
     if draw(st.booleans()):
-        config["environments"] = draw(st.dictionaries(LABELS, DIFFERING, min_size=1, max_size=3))
+        config["environments"] = draw(
+            st.dictionaries(LABELS, OVERRIDABLE_SETTINGS, min_size=1, max_size=3)
+        )
         config["gitops"]["environment"] = next(iter(config["environments"]))
     return file.read(json.dumps(config, ensure_ascii=False), source="sturdis.yaml")

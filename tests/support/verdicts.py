@@ -30,36 +30,38 @@ def _unavailable_checks() -> set[str]:
     return set() if Path("/sys/kernel").exists() else {"memory.hugepages"}
 
 
-NOT_SHOWN_HERE = _unavailable_checks()
+UNAVAILABLE_CHECKS = _unavailable_checks()
 """Checks that are n/a on this machine, as on macOS or in a chroot without /sys."""
 
 
 def without_unavailable(expected: dict[str, str]) -> dict[str, str]:
     """Return the expected verdicts of the checks that can run on this machine."""
-    return {check: verdict for check, verdict in expected.items() if check not in NOT_SHOWN_HERE}
+    return {
+        check: verdict for check, verdict in expected.items() if check not in UNAVAILABLE_CHECKS
+    }
 
 
-def verdicts(*arguments: str, **options: Any) -> tuple[int, dict[str, str]]:
+def get_verdicts(*arguments: str, **options: Any) -> tuple[int, dict[str, str]]:
     result = sturdis("verify", "--json", *arguments, **options)
     assert result.stderr == ""
     report = json.loads(result.stdout)
     return result.returncode, {finding["id"]: finding["verdict"] for finding in report["checks"]}
 
 
-def not_passed(*arguments: str, **options: Any) -> tuple[int, dict[str, str]]:
-    status, by_check = verdicts(*arguments, **options)
+def get_non_passing(*arguments: str, **options: Any) -> tuple[int, dict[str, str]]:
+    status, by_check = get_verdicts(*arguments, **options)
     return status, {
         check: verdict
         for check, verdict in by_check.items()
-        if verdict != "pass" and check not in NOT_SHOWN_HERE
+        if verdict != "pass" and check not in UNAVAILABLE_CHECKS
     }
 
 
-MADE_HERE = {"metrics", "settings.lasting"}
+IGNORED_CHECKS = {"metrics", "settings.lasting"}
 """Not passed by any server without metrics whose settings a test has changed."""
 
 
-def troubles(port: int, *, spec: Spec, user: str | None = None) -> dict[str, str]:
+def find_problems(port: int, *, spec: Spec, user: str | None = None) -> dict[str, str]:
     """Verify a standalone server without metrics, and return the checks that did not pass."""
     address = Address(LOOPBACK, port, username=user, password="any" if user else None)
     target = RedisTarget(address)
@@ -67,5 +69,6 @@ def troubles(port: int, *, spec: Spec, user: str | None = None) -> dict[str, str
     return {
         finding.check: finding.verdict.value
         for finding in report.findings
-        if finding.verdict.value != "pass" and finding.check not in MADE_HERE | NOT_SHOWN_HERE
+        if finding.verdict.value != "pass"
+        and finding.check not in IGNORED_CHECKS | UNAVAILABLE_CHECKS
     }

@@ -8,12 +8,12 @@ from collections.abc import Iterator, Mapping
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from sturdis.access.local import clock
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.replies import Command
 from tests.support.servers import LOOPBACK
 
 
-class Hook(ThreadingHTTPServer):
+class WebhookServer(ThreadingHTTPServer):
     """Records the requests that it accepts; `status` answers a POST, and `answer` is every body."""
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class Hook(ThreadingHTTPServer):
 
 
 class _Handler(BaseHTTPRequestHandler):
-    server: Hook
+    server: WebhookServer
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"])).decode()
@@ -61,8 +61,8 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextlib.contextmanager
-def hook(tls: ssl.SSLContext | None = None) -> Iterator[Hook]:
-    with Hook() as server:
+def hook(tls: ssl.SSLContext | None = None) -> Iterator[WebhookServer]:
+    with WebhookServer() as server:
         if tls:
             server.socket = tls.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
@@ -72,7 +72,7 @@ def hook(tls: ssl.SSLContext | None = None) -> Iterator[Hook]:
             server.shutdown()
 
 
-def waiting(queue: str, jobs: int, age: int = 3600) -> list[Command]:
+def build_waiting_queue(queue: str, jobs: int, age: int = 3600) -> list[Command]:
     """Return the commands that leave a queue as BullMQ 6 does, with jobs of an age in seconds."""
     key, added = f"bull:{queue}:", clock.now_ms() - 1000 * age
     fields = ("name", "mail", "data", "{}", "opts", "{}", "timestamp", added)
@@ -98,13 +98,13 @@ end
 """
 
 
-def fill(conn: Link, queue: str, jobs: int) -> None:
+def fill(conn: RedisConnection, queue: str, jobs: int) -> None:
     """Make a queue without workers, in which half of the jobs wait and half have completed."""
-    conn.call_all(waiting(queue, 1))
+    conn.call_all(build_waiting_queue(queue, 1))
     conn.call("EVAL", FILL, 1, f"bull:{queue}:", jobs, clock.now_ms() - 3_600_000)
 
 
-def idle(conn: Link, queue: str, jobs: int) -> None:
+def make_idle_queue(conn: RedisConnection, queue: str, jobs: int) -> None:
     """Create a queue with `jobs` completed jobs and no waiting jobs."""
     fill(conn, queue, 2 * jobs)
     conn.call("EVAL", DROP_WAITING, 1, f"bull:{queue}:")
@@ -130,6 +130,8 @@ end
 """
 
 
-def run_jobs(conn: Link, queue: str, jobs: int, name: str = "mail", end: str = "completed") -> None:
+def run_jobs(
+    conn: RedisConnection, queue: str, jobs: int, name: str = "mail", end: str = "completed"
+) -> None:
     """Write the events of jobs that end at once and are removed: a stand-in for BullMQ."""
     conn.call("EVAL", RUN, 1, f"bull:{queue}:", jobs, name, end)

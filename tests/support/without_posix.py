@@ -21,7 +21,7 @@ NAMES = {
 }
 
 
-def is_asked_by_sturdis():
+def is_called_by_sturdis():
     package = sys._getframe(2).f_globals.get("__package__") or ""  # noqa: SLF001
     return package.partition(".")[0] == "sturdis"
 
@@ -30,7 +30,7 @@ def hide(module, names):
     hidden = {name: vars(module).pop(name) for name in names if hasattr(module, name)}
 
     def find(name):
-        if name not in hidden or is_asked_by_sturdis():
+        if name not in hidden or is_called_by_sturdis():
             raise AttributeError(name)
         return hidden[name]
 
@@ -38,13 +38,13 @@ def hide(module, names):
 
 
 def guarded_import(name, *args, real=builtins.__import__, **kwargs):
-    if name in MODULES and is_asked_by_sturdis():
+    if name in MODULES and is_called_by_sturdis():
         raise ModuleNotFoundError(name)
     return real(name, *args, **kwargs)
 
 
 if __name__ == "__main__":
-    for one, words in NAMES.items():
-        hide(one, words.split())
+    for posix_module, posix_names in NAMES.items():
+        hide(posix_module, posix_names.split())
     builtins.__import__ = guarded_import
     runpy.run_module("sturdis", run_name="__main__")

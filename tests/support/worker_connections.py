@@ -1,13 +1,15 @@
 """Reads the connections of BullMQ workers from CLIENT LIST."""
 
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.replies import parts, text
+from sturdis.model.replies import as_text, parse_subfields
 from tests.support.servers import Server, wait_until
 
 
 def worker_connections(server: Server, queue: str) -> list[dict[str, str]]:
     """Return the fields of the named connection of each of a queue's workers."""
-    clients = (parts(line, " ") for line in text(server.call("CLIENT", "LIST")).splitlines())
+    clients = (
+        parse_subfields(line, " ") for line in as_text(server.call("CLIENT", "LIST")).splitlines()
+    )
     return [client for client in clients if client["name"] in Queue("bull", queue).worker_names]
 
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from sturdis.text.invocation import COMMAND
+from sturdis.text.invocation import COMMAND_ENV_VAR
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.running import STURDIS
@@ -28,7 +28,7 @@ TEXT = "run sturdis doctor now"
 
 
 def run(*args: str, typed: str = IN_PROJECT, cwd=None, **variables: str) -> str:
-    environ = os.environ | {COMMAND: typed} | variables
+    environ = os.environ | {COMMAND_ENV_VAR: typed} | variables
     result = subprocess.run(
         [*STURDIS, *args], env=environ, cwd=cwd, capture_output=True, text=True, check=False
     )
@@ -77,7 +77,7 @@ class TestJobsThatSaySturdisDoctor:
     def test_watch_and_its_page(self, url, form, tmp_path):
         args = ("watch", url, "--every", "1s", "--error-texts", "--state", str(tmp_path), *form)
         with hook() as team:
-            printed, page = watched([*args, "--notify", team.url], IN_PROJECT)
+            printed, page = run_watch([*args, "--notify", team.url], IN_PROJECT)
         for text in (printed, page, *team.bodies):
             assert_only_advice_is_typed(text)
         assert f"{IN_PROJECT} queues" in printed
@@ -85,11 +85,11 @@ class TestJobsThatSaySturdisDoctor:
         assert f"<code>{IN_PROJECT} queues" in page
 
 
-def watched(words: list[str], typed: str) -> tuple[str, str]:
+def run_watch(words: list[str], typed: str) -> tuple[str, str]:
     """Return what `watch` prints until it advises about the queue, and its page then."""
     with subprocess.Popen(
         [*STURDIS, *words, "--listen", f"{LOOPBACK}:0"],
-        env=os.environ | {COMMAND: typed},
+        env=os.environ | {COMMAND_ENV_VAR: typed},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -140,7 +140,7 @@ def test_a_command_is_not_wrapped_after_its_first_word():
 @pytest.mark.pure
 def test_a_program_that_imports_sturdis_gets_the_plain_name():
     script = "from sturdis.model.commands import PLAIN; print(PLAIN.sturdis('doctor'))"
-    environ = os.environ | {COMMAND: IN_PROJECT}
+    environ = os.environ | {COMMAND_ENV_VAR: IN_PROJECT}
     output = subprocess.check_output([sys.executable, "-c", script], env=environ, text=True)
     assert output == "sturdis doctor\n"
 

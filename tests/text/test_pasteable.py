@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sturdis.model.commands import PLAIN
-from sturdis.text.pasteable import as_text, commands_last, split_commands, wrapped
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.text.pasteable import commands_last, neutralize_commands, split_commands, wrap_line
 
 pytestmark = pytest.mark.pure
 
@@ -57,7 +57,7 @@ def test_prose_and_commands_get_separate_lines(advice, lines):
     )
 )
 def test_no_name_splits_a_command(pieces):
-    command = PLAIN.sturdis("queues retry", "".join(pieces), "7")
+    command = DEFAULT_COMMANDS.sturdis("queues retry", "".join(pieces), "7")
     assert commands_last(f"{command}    retries them") == f"{command}\n  retries them"
 
 
@@ -80,16 +80,16 @@ USERS_TEXT = st.lists(st.sampled_from(PIECES)).map("".join)
 @settings(max_examples=1000)
 @given(USERS_TEXT, USERS_TEXT)
 def test_marked_text_neither_adds_nor_hides_a_command(name, error):
-    advice = f"jobs of {as_text(name)} failed: {as_text(error)} today; sturdis doctor    shows it"
+    advice = f"jobs of {neutralize_commands(name)} failed: {neutralize_commands(error)} today; sturdis doctor    shows it"
     assert [command for _prose, command in split_commands(advice)] == ["sturdis doctor", ""]
 
 
 @given(USERS_TEXT)
 def test_marked_text_with_a_second_command_is_one_word_of_a_shell(error):
-    assert len(shlex.split(as_text(f"{error}; touch x"))) == 1
+    assert len(shlex.split(neutralize_commands(f"{error}; touch x"))) == 1
 
 
 @given(USERS_TEXT, st.integers(10, 80))
 def test_marked_text_is_not_wrapped(error, width):
-    marked = as_text(f"{error} rm -r x")
-    assert any(marked in line for line in wrapped(f"3 jobs failed: {marked}", width))
+    marked = neutralize_commands(f"{error} rm -r x")
+    assert any(marked in line for line in wrap_line(f"3 jobs failed: {marked}", width))

@@ -110,12 +110,12 @@ def test_the_schema_pattern_and_the_parser_agree(text):
         accepted = True
     except ValueError as error:
         accepted = "more bytes" in str(error)  # the pattern knows the form, not the size
-    assert accepted == bool(re.match(units.QUANTITY, text) and not text.endswith("\n"))
+    assert accepted == bool(re.match(units.QUANTITY_PATTERN, text) and not text.endswith("\n"))
 
 
 @given(st.integers(min_value=0, max_value=2**62))
 def test_the_human_form_is_within_a_tenth_of_its_unit(count):
-    formatted = units.rounded_quantity(count)
+    formatted = units.format_quantity(count)
     unit = re.sub(r"[\d.]", "", formatted)
     step = {"B": 1, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40, "Pi": 2**50}[unit]
     assert abs(float(formatted.removesuffix(unit)) * step - count) <= 0.05 * step + 1
@@ -125,7 +125,7 @@ def test_the_human_form_is_within_a_tenth_of_its_unit(count):
     ("count", "shown"), [(0, "0B"), (1023, "1023B"), (1024, "1Ki"), (1536, "1.5Ki"), (2**30, "1Gi")]
 )
 def test_the_human_form_takes_the_largest_unit_that_fits(count, shown):
-    assert units.rounded_quantity(count) == shown
+    assert units.format_quantity(count) == shown
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ def test_the_human_form_takes_the_largest_unit_that_fits(count, shown):
     ],
 )
 def test_formats_durations(seconds, told):
-    assert units.lasting(seconds) == told
+    assert units.format_duration(seconds) == told
 
 
 @pytest.mark.parametrize(
@@ -183,9 +183,9 @@ def test_bare_number_uses_the_default_unit():
 @seed(1)
 @given(st.floats(0, 1e9))
 def test_durations_round_trip(seconds):
-    printed = units.lasting(seconds)
+    printed = units.format_duration(seconds)
     assert units.parse_duration(printed) == pytest.approx(seconds, rel=0.25, abs=0.5)
-    assert units.parse_duration(units.lasting(units.parse_duration(printed))) == (
+    assert units.parse_duration(units.format_duration(units.parse_duration(printed))) == (
         units.parse_duration(printed)
     )
     for text in (str(timedelta(seconds=seconds)), f"{seconds:.3f} s", f"{seconds * 1e3:,.0f} ms"):
@@ -205,7 +205,7 @@ def test_the_terms_of_a_duration_add_up(counts, separator):
 @given(st.text("0123456789.,:+- eEhmsdwPTM\u0663"))
 def test_any_text_is_a_duration_in_range_or_a_value_error(text):
     try:
-        outcome = 0 <= units.parse_duration(text, bare_unit=1) <= units.LONGEST_DURATION
+        outcome = 0 <= units.parse_duration(text, bare_unit=1) <= units.MAX_DURATION_SECONDS
     except ValueError as error:
         outcome = "as a duration: " in str(error)
     assert outcome

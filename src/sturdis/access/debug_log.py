@@ -3,30 +3,30 @@
 import os
 from contextlib import ExitStack
 
-VARIABLE = "STURDIS_DEBUG"
+DEBUG_ENV_VAR = "STURDIS_DEBUG"
 
-FORMAT = "%(asctime)s.%(msecs)03dZ DEBUG %(name)s: %(message)s"
+LOG_FORMAT = "%(asctime)s.%(msecs)03dZ DEBUG %(name)s: %(message)s"
 
-_undo: list[ExitStack] = []
+_cleanup_stacks: list[ExitStack] = []
 """Cleanup callbacks that disable debug logging. Empty while it is disabled."""
 
 
 def is_requested() -> bool:
     """Return whether debug logging is requested through the environment."""
-    return os.environ.get(VARIABLE, "").strip().lower() not in ("", "0", "false", "no", "off")
+    return os.environ.get(DEBUG_ENV_VAR, "").strip().lower() not in ("", "0", "false", "no", "off")
 
 
-def is_on() -> bool:
+def is_enabled() -> bool:
     """Return whether this process writes the log to stderr."""
-    return bool(_undo)
+    return bool(_cleanup_stacks)
 
 
-def switch_on() -> None:
+def enable() -> None:
     """Enable debug logging to stderr for this process and its children."""
     import logging
     import time
 
-    formatter = logging.Formatter(FORMAT, "%Y-%m-%dT%H:%M:%S")
+    formatter = logging.Formatter(LOG_FORMAT, "%Y-%m-%dT%H:%M:%S")
     formatter.converter = time.gmtime
     handler = logging.StreamHandler()
     handler.setFormatter(formatter)
@@ -40,12 +40,12 @@ def switch_on() -> None:
     logger.addHandler(handler)
 
     if not is_requested():
-        undo.callback(os.environ.pop, VARIABLE, None)
-        os.environ[VARIABLE] = "1"
-    _undo.append(undo)
+        undo.callback(os.environ.pop, DEBUG_ENV_VAR, None)
+        os.environ[DEBUG_ENV_VAR] = "1"
+    _cleanup_stacks.append(undo)
 
 
-def switch_off() -> None:
-    """Undo `switch_on`, since a program may run several command lines in one process."""
-    if _undo:
-        _undo.pop().close()
+def disable() -> None:
+    """Undo `enable`, since a program may run several command lines in one process."""
+    if _cleanup_stacks:
+        _cleanup_stacks.pop().close()

@@ -8,24 +8,24 @@ from pathlib import Path
 from typing import Any
 
 from sturdis.model.commands import shell_command
-from sturdis.text.invocation import COMMAND
+from sturdis.text.invocation import COMMAND_ENV_VAR
 
 
-def command() -> str:
+def get_launch_command() -> str:
     """Return the shell command that starts Sturdis."""
-    if configured := os.environ.get(COMMAND):
+    if configured := os.environ.get(COMMAND_ENV_VAR):
         return configured
-    if runner := _runner(sys.prefix):
-        return shell_command(*runner, _source(), "sturdis")
-    on_path = shutil.which("sturdis", path=_path_of_new_terminal())
-    script = _own_script()
+    if runner := _detect_runner(sys.prefix):
+        return shell_command(*runner, _get_package_specifier(), "sturdis")
+    on_path = shutil.which("sturdis", path=_get_path_without_venv())
+    script = _find_entry_script()
     if script is None:
         return "sturdis" if on_path else shell_command(sys.executable, "-m", "sturdis")
     # Another version may be on PATH. The user chose this one by starting it with its path.
     return "sturdis" if on_path and Path(on_path).samefile(script) else shell_command(script)
 
 
-def _path_of_new_terminal() -> str:
+def _get_path_without_venv() -> str:
     """Return PATH without an activated virtual environment, which a new terminal does not have."""
     folders = os.environ.get("PATH", "").split(os.pathsep)
     if activated := os.environ.get("VIRTUAL_ENV"):
@@ -33,7 +33,7 @@ def _path_of_new_terminal() -> str:
     return os.pathsep.join(folders)
 
 
-def _own_script() -> str | None:
+def _find_entry_script() -> str | None:
     """Return the absolute path of the `sturdis` that is running; None under `python -m`."""
     script_path = Path(sys.argv[0])
     if script_path.stem not in {"sturdis", "kubectl-sturdis"}:
@@ -44,14 +44,14 @@ def _own_script() -> str | None:
         return None
 
 
-def install_beside(package: str, python: str = "") -> str:
+def build_install_command(package: str, python: str = "") -> str:
     """Return the command that installs an extra package, optionally for a given Python."""
-    prefix, runner = Path(sys.prefix), _runner(sys.prefix)
+    prefix, runner = Path(sys.prefix), _detect_runner(sys.prefix)
     options = ("--python", python, "--with", package) if python else ("--with", package)
     if (prefix / "uv-receipt.toml").exists():
-        return shell_command("uv", "tool", "install", *options, _source())
+        return shell_command("uv", "tool", "install", *options, _get_package_specifier())
     if runner or python:  # uv fetches a Python that the machine lacks
-        return shell_command("uvx", *options, "--from", _source(), "sturdis")
+        return shell_command("uvx", *options, "--from", _get_package_specifier(), "sturdis")
     if (prefix / "pipx_metadata.json").exists():
         return shell_command("pipx", "inject", prefix.name, package)
     if any(prefix.glob("[Ll]ib/**/site-packages/pip")) or sys.prefix == sys.base_prefix:
@@ -59,7 +59,7 @@ def install_beside(package: str, python: str = "") -> str:
     return shell_command("uv", "pip", "install", "--python", sys.executable, package)
 
 
-def origin() -> dict[str, Any]:
+def read_direct_url() -> dict[str, Any]:
     """Return the PEP 610 origin metadata, or an empty dict if installed from an index."""
     import json
     from importlib import metadata
@@ -72,7 +72,7 @@ def origin() -> dict[str, Any]:
     return direct_url if isinstance(direct_url, dict) else {}
 
 
-def _runner(prefix: str) -> tuple[str, ...]:
+def _detect_runner(prefix: str) -> tuple[str, ...]:
     """Return the `uvx` or `pipx run` prefix if Sturdis runs from their cache; else empty."""
     folder = Path(prefix).parent
     if re.fullmatch(r"(archive|environments)-v\d+", folder.name):
@@ -82,9 +82,9 @@ def _runner(prefix: str) -> tuple[str, ...]:
     return ()
 
 
-def _source() -> str:
+def _get_package_specifier() -> str:
     """Return the package specifier (name, URL or VCS URL) that reinstalls this Sturdis."""
-    direct_url = origin()
+    direct_url = read_direct_url()
     if vcs := direct_url.get("vcs_info"):
         revision = vcs.get("requested_revision")
         return f"{vcs['vcs']}+{direct_url['url']}" + (f"@{revision}" if revision else "")

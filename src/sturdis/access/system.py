@@ -35,7 +35,7 @@ STOP_SIGNALS: tuple[signal.Signals, ...] = tuple(
 
 LOOPBACK = "127.0.0.1"
 
-_WAIT_STEP = 0.2
+_INTERRUPT_POLL_SECONDS = 0.2
 """How often a wait on Windows checks for Ctrl-C."""
 
 
@@ -94,12 +94,16 @@ def start_without_signals(thread: "threading.Thread") -> None:
 
 def wait(event: "threading.Event", seconds: float) -> bool:
     """Wait like `Event.wait`, but let signal handlers run on Windows too."""
-    while not IS_POSIX and seconds > _WAIT_STEP and not event.wait(_WAIT_STEP):
-        seconds -= _WAIT_STEP
+    while (
+        not IS_POSIX
+        and seconds > _INTERRUPT_POLL_SECONDS
+        and not event.wait(_INTERRUPT_POLL_SECONDS)
+    ):
+        seconds -= _INTERRUPT_POLL_SECONDS
     return event.wait(seconds)
 
 
-def repeat_lost_interrupt(unraisable: "sys.UnraisableHookArgs") -> None:
+def reraise_lost_interrupt(unraisable: "sys.UnraisableHookArgs") -> None:
     """Raise Ctrl-C again if it hit a finalizer, where Python discards exceptions.
 
     This is a `sys.unraisablehook`.
@@ -165,7 +169,7 @@ def listen_at(path: str) -> "tuple[socket.socket, str]":
     return socket.create_server(path, family=socket.AF_UNIX), path
 
 
-def port_of(path: str) -> int | None:
+def parse_loopback_port(path: str) -> int | None:
     """Return the TCP port in a path that `listen_at` made on Windows; None for a real path."""
     host, _colon, port = path.partition(":")
     return int(port) if not IS_POSIX and host == LOOPBACK and port.isdecimal() else None
@@ -179,7 +183,7 @@ def connect_to(path: str, timeout: float | None) -> "socket.socket":
     """
     import socket
 
-    if port := port_of(path):
+    if port := parse_loopback_port(path):
         return socket.create_connection((LOOPBACK, port), timeout)
     if not IS_POSIX:
         raise OSError(errno.EAFNOSUPPORT, "Python on Windows does not support Unix sockets")

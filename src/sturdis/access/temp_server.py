@@ -12,27 +12,27 @@ from typing import NamedTuple
 
 from sturdis.access.local import process as local_process
 from sturdis.access.local.process import ServerProcess
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import TargetError
 from sturdis.model.address import Address
 
-SOCKET = "s"
+SOCKET_FILENAME = "s"
 
-LONGEST = 90
+MAX_SOCKET_DIR_BYTES = 90
 """Longest directory path, in bytes, that can hold the socket; its path is limited to about 100."""
 
-SHORT = "/tmp"  # noqa: S108  a private folder is created in it
+FALLBACK_SOCKET_DIR = "/tmp"  # noqa: S108  a private folder is created in it
 
-LOG = "log"
-INTERVAL = 0.01
-LONGEST_INTERVAL = 0.05
+LOG_FILENAME = "log"
+INITIAL_POLL_SECONDS = 0.01
+MAX_POLL_SECONDS = 0.05
 """Maximum polling interval while waiting for the server to load its data."""
 
 LOG_BYTES = 1 << 16
 
 
 USER = "scratch"
-NO_DEFAULT_USER = (
+DISABLE_DEFAULT_USER_ARGS = (
     "--user", "default", "off", "resetkeys", "resetchannels", "-@all",
     "--user", USER, "on", "nopass", "~*", "&*", "+@all",
 )  # fmt: skip
@@ -42,25 +42,25 @@ Files that load under this ACL will load under any other. See
 docs/decisions/persistence.md#transactions-at-a-restart."""
 
 
-class EndedError(Exception):
+class ServerExitedError(Exception):
     """The server exited instead of serving. The message is the end of its log."""
 
 
-class Serving(NamedTuple):
+class TemporaryServer(NamedTuple):
     """A server that has loaded its data."""
 
-    link: Link
+    link: RedisConnection
     address: Address
     """The address of its Unix socket."""
 
 
 @contextlib.contextmanager
-def serving(
+def run_temporary_server(
     program: str,
     folder: Path,
     settings: Sequence[str],
     meanwhile: Callable[[], None] = lambda: None,
-) -> Iterator[Serving]:
+) -> Iterator[TemporaryServer]:
     """Start a server on a data directory, wait for it to load, and kill it on exit.
 
     Args:
@@ -74,70 +74,72 @@ def serving(
         OSError: The log or the socket cannot be made, or the program not started.
     """
     arguments = ("--dir", str(folder), "--port", "0", "--daemonize", "no")
-    with _socket(folder) as socket, (folder / LOG).open("wb") as file:
+    with _temporary_socket_path(folder) as socket, (folder / LOG_FILENAME).open("wb") as file:
         command = [program, *arguments, "--unixsocket", str(socket), *settings]
         process = local_process.start(command, folder, file, ())
         try:
             meanwhile()
-            address = _address(socket, settings)
-            with _connected(process, folder, address) as conn:
-                yield Serving(conn, address)
+            address = _build_address(socket, settings)
+            with _connect_when_ready(process, folder, address) as conn:
+                yield TemporaryServer(conn, address)
         except TargetError as error:  # It may load its data, and crash later.
-            raise EndedError(last_words(folder).strip() or error.why) from error
+            raise ServerExitedError(read_log_tail(folder).strip() or error.why) from error
         finally:
             process.kill()
             process.wait()
 
 
 @contextlib.contextmanager
-def _socket(folder: Path) -> Iterator[Path]:
+def _temporary_socket_path(folder: Path) -> Iterator[Path]:
     """Yield a socket path: in `folder`, or in a private directory if that path is too long."""
-    short = folder if len(os.fsencode(folder)) <= LONGEST else None
-    directory = short or Path(tempfile.mkdtemp(prefix="sturdis-", dir=SHORT))
+    short = folder if len(os.fsencode(folder)) <= MAX_SOCKET_DIR_BYTES else None
+    directory = short or Path(tempfile.mkdtemp(prefix="sturdis-", dir=FALLBACK_SOCKET_DIR))
     try:
-        yield directory / SOCKET
+        yield directory / SOCKET_FILENAME
     finally:
-        (directory / SOCKET).unlink(missing_ok=True)
+        (directory / SOCKET_FILENAME).unlink(missing_ok=True)
         if short is None:
             directory.rmdir()
 
 
-def _address(socket: Path, settings: Sequence[str]) -> Address:
+def _build_address(socket: Path, settings: Sequence[str]) -> Address:
     if ("--user", USER) in pairwise(settings):  # the socket's folder is private; any password fits
         return Address("", path=str(socket), username=USER, password=USER)
     return Address("", path=str(socket))
 
 
 @contextlib.contextmanager
-def _connected(process: ServerProcess, folder: Path, address: Address) -> Iterator[Link]:
-    pause, waiting = INTERVAL, threading.Event()
+def _connect_when_ready(
+    process: ServerProcess, folder: Path, address: Address
+) -> Iterator[RedisConnection]:
+    pause, waiting = INITIAL_POLL_SECONDS, threading.Event()
     while True:
-        if (conn := _link(address)) is not None:
+        if (conn := _try_connect(address)) is not None:
             reply = conn.call("PING")
             if reply == b"PONG":
                 break
             conn.close()
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(0)
-            raise EndedError(last_words(folder).strip())
+            raise ServerExitedError(read_log_tail(folder).strip())
         waiting.wait(pause)
-        pause = min(LONGEST_INTERVAL, pause * 1.5)
+        pause = min(MAX_POLL_SECONDS, pause * 1.5)
     with conn:
         yield conn
 
 
-def _link(address: Address) -> Link | None:
+def _try_connect(address: Address) -> RedisConnection | None:
     if not Path(address.path).exists():
         return None
     try:
-        return Link(address, reply_seconds=None)
+        return RedisConnection(address, reply_seconds=None)
     except TargetError:
         return None
 
 
-def last_words(folder: Path) -> str:
+def read_log_tail(folder: Path) -> str:
     """Return the end of the log of the temporary server that ran in `folder`."""
-    log = folder / LOG
+    log = folder / LOG_FILENAME
     with log.open("rb") as file:
         file.seek(max(0, log.stat().st_size - LOG_BYTES))
         return file.read().decode(errors="replace")

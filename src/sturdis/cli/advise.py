@@ -4,21 +4,21 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.queues.coverage import gap_list, reading_status
-from sturdis.cli.queues.options import Place, place_options
+from sturdis.cli.queues.coverage import exit_code_for_read, format_gaps
+from sturdis.cli.queues.options import ServerOptions, server_options
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.durations import Seconds
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.text.units import counted
+from sturdis.text.units import pluralize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from sturdis.health.advise.run import Advice
-    from sturdis.health.advise.scaling import Move
+    from sturdis.health.advise.run import CapacityReport
+    from sturdis.health.advise.scaling import ScalingOption
 
 
 @click.command(cls=TargetCommand)
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     is_flag=True,
     help="List all scaling options with their benefits, risks and effort.",
 )
-@place_options
+@server_options
 @json_option
 @click.pass_obj
 def command(
@@ -59,7 +59,7 @@ def command(
     server: str | None,
     verbose: bool,
     target: str | None,
-    place: Place,
+    place: ServerOptions,
 ) -> int:
     """Estimate spare capacity and suggest how to scale.
 
@@ -84,46 +84,49 @@ def command(
 
         output.print_json(msgspec.to_builtins(advice) | {"coverage": advice.coverage.to_dict()})
     else:
-        output.text(_text(advice, verbose=verbose))
-    return reading_status(advice.coverage)
+        output.text(_format_advice(advice, verbose=verbose))
+    return exit_code_for_read(advice.coverage)
 
 
-def _text(advice: "Advice", *, verbose: bool) -> str:
+def _format_advice(advice: "CapacityReport", *, verbose: bool) -> str:
     from sturdis.health.advise import scaling
 
     is_cluster = advice.coverage.nodes > 1
     scaling_options = (
-        scaling.helping(advice.rooms, is_cluster=is_cluster) if advice.verdict.stay is False else ()
+        scaling.find_scaling_options(advice.rooms, is_cluster=is_cluster)
+        if advice.verdict.stay is False
+        else ()
     )
     headline, _period, next_step = advice.verdict.text.partition(". ")
     color = {True: "green", False: "red", None: "yellow"}[advice.verdict.stay]
     capacity_rows = (
         (
             resource.name,
-            "unknown" if resource.times is None else scaling.shown(resource.times),
+            "unknown" if resource.times is None else scaling.format_headroom(resource.times),
             resource.seen,
         )
         for resource in advice.rooms
     )
-    return screen.sections(
-        screen.lines(
-            screen.headline(headline.removesuffix("."), color), screen.paragraph(next_step)
+    return screen.join_sections(
+        screen.join_lines(
+            screen.format_headline(headline.removesuffix("."), color),
+            screen.wrap_paragraph(next_step),
         ),
-        screen.fields(_measured(advice)),
-        screen.table(("resource", "capacity", "details"), capacity_rows, right={"capacity"}),
-        *(screen.problem("tune", tip.about, tip.seen, fix=tip.do) for tip in advice.tips),
-        *map(_move, scaling.MOVES if verbose else scaling_options),
-        gap_list("There may be more queues and jobs:", advice.coverage.gaps),
+        screen.format_fields(_iter_load_fields(advice)),
+        screen.format_table(("resource", "capacity", "details"), capacity_rows, right={"capacity"}),
+        *(screen.format_problem("tune", tip.about, tip.seen, fix=tip.do) for tip in advice.tips),
+        *map(_format_scaling_option, scaling.SCALING_OPTIONS if verbose else scaling_options),
+        format_gaps("There may be more queues and jobs:", advice.coverage.gaps),
     )
 
 
-def _measured(advice: "Advice") -> "Iterator[tuple[str, str]]":
+def _iter_load_fields(advice: "CapacityReport") -> "Iterator[tuple[str, str]]":
     load = advice.load
     yield "Server", advice.target
     if advice.coverage.nodes > 1:
-        masters = counted(advice.coverage.nodes_searched, "master")
+        masters = pluralize(advice.coverage.nodes_searched, "master")
         yield "Cluster", f"total load of {masters}, and the lowest capacity among them"
-    yield "Measured", f"{counted(load.queues, 'queue')} for {load.seconds:.0f}s"
+    yield "Measured", f"{pluralize(load.queues, 'queue')} for {load.seconds:.0f}s"
     yield "Jobs", f"{load.added:.1f}/s added, {load.finished:.1f}/s finished"
     yield "Commands", f"{load.commands:.0f}/s"
     if load.mix and not load.counts_waiting:
@@ -133,8 +136,8 @@ def _measured(advice: "Advice") -> "Iterator[tuple[str, str]]":
         yield "CPU by command", ", ".join(f"{name} {share:.1f}%" for name, share in shares)
 
 
-def _move(move: "Move") -> str:
+def _format_scaling_option(move: "ScalingOption") -> str:
     details = (("Benefit", move.gain), ("Risk to jobs", move.jobs), ("Effort", move.work))
-    return screen.lines(
-        screen.headline(f"Option: {move.to}"), screen.fields(details, screen.INDENT)
+    return screen.join_lines(
+        screen.format_headline(f"Option: {move.to}"), screen.format_fields(details, screen.INDENT)
     )

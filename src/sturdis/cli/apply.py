@@ -12,34 +12,34 @@ import click
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import plan_screen, screen
 from sturdis.cli.shared.durations import Seconds
-from sturdis.cli.shared.help import FoldingCommand
+from sturdis.cli.shared.help import SturdisCommand
 from sturdis.cli.shared.options import (
     current_context_option,
     dry_run_option,
     json_option,
+    make_command_builder,
     namespace_option,
     spec_option,
-    typed_spec,
     yes_option,
 )
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import WaitingLine
-from sturdis.cli.shared.terminal import is_terminal, paint
+from sturdis.cli.shared.progress import KubernetesProgress
+from sturdis.cli.shared.terminal import colorize, is_terminal
 from sturdis.errors import CHECK_FAILED, OK, UsageError
-from sturdis.text.units import counted
+from sturdis.text.units import pluralize
 
 if TYPE_CHECKING:
-    from sturdis.deploy.apply.plan import Plan, Step
-    from sturdis.deploy.apply.run import Applied
+    from sturdis.deploy.apply.plan import ApplyPlan, ApplyStep
+    from sturdis.deploy.apply.run import ApplyResult
     from sturdis.model.spec import Spec
 
 
-COLOURS = {"create": "green"} | dict.fromkeys(
+ACTION_COLORS = {"create": "green"} | dict.fromkeys(
     ("change", "re-create", "replace", "hand over", "remove"), "yellow"
 )
 
 
-@click.command(cls=FoldingCommand)
+@click.command(cls=SturdisCommand)
 @spec_option()
 @current_context_option
 @namespace_option
@@ -88,17 +88,19 @@ def command(
     from sturdis.model.target import ClusterRequest
 
     loaded_spec = load.load_spec(spec_file, environment)
-    spec = _in_namespace(loaded_spec, namespace)
-    target = ClusterRequest(context, namespace, commands=typed_spec(spec_file, environment))
+    spec = _override_namespace(loaded_spec, namespace)
+    target = ClusterRequest(
+        context, namespace, commands=make_command_builder(spec_file, environment)
+    )
     progress, line = (
         _ApplyProgress(
             output=output, spec=spec, adopt=adopt, dry_run=dry_run, yes=yes, prepare=prepare
         ),
-        WaitingLine(output),
+        KubernetesProgress(output),
     )
     run_apply = functools.partial(run.apply, adopt=adopt, seconds=seconds, waiting=line.show)
 
-    def on_step_done(step: "Step") -> None:
+    def on_step_done(step: "ApplyStep") -> None:
         line.end()
         progress.on_step_done(step)
 
@@ -113,13 +115,15 @@ def command(
     finally:
         line.end()
     if output.json:
-        output.print_json(_values(spec, result))
+        output.print_json(_result_to_dict(spec, result))
     elif not dry_run:
-        output.text(_prepared_text(result.plan) if prepare else _text(spec, result))
+        output.text(
+            _format_prepare_result(result.plan) if prepare else _format_result(spec, result)
+        )
     return CHECK_FAILED if result.not_archived else OK
 
 
-def _in_namespace(spec: "Spec", namespace: str | None) -> "Spec":
+def _override_namespace(spec: "Spec", namespace: str | None) -> "Spec":
     """Validate the `-n` option and return the config with that namespace.
 
     Raises:
@@ -127,9 +131,9 @@ def _in_namespace(spec: "Spec", namespace: str | None) -> "Spec":
     """
     from msgspec import structs
 
-    from sturdis.model.spec.rules import KUBERNETES_OWN
+    from sturdis.model.spec.rules import SYSTEM_NAMESPACES
 
-    if namespace in KUBERNETES_OWN:
+    if namespace in SYSTEM_NAMESPACES:
         raise UsageError(
             "usage",
             f"{namespace} is a system namespace",
@@ -150,11 +154,11 @@ class _ApplyProgress:
     dry_run: bool
     yes: bool
     prepare: bool = False
-    plan: "Plan | None" = None
+    plan: "ApplyPlan | None" = None
     agreed: bool = False
-    applied: "list[Step]" = field(default_factory=list)
+    applied: "list[ApplyStep]" = field(default_factory=list)
 
-    def confirm(self, plan: "Plan") -> bool:
+    def confirm(self, plan: "ApplyPlan") -> bool:
         """Show the plan; return whether to carry it out.
 
         Raises:
@@ -163,8 +167,8 @@ class _ApplyProgress:
         for warning in plan.warnings:
             plan_screen.warn(self.output, warning)
         if not self.output.json or not self.dry_run:
-            ending = screen.DRY_RUN if self.dry_run else ""
-            text = screen.sections(_plan_text(self.spec, plan), ending)
+            ending = screen.DRY_RUN_MESSAGE if self.dry_run else ""
+            text = screen.join_sections(_format_plan(self.spec, plan), ending)
             self.output.text(text, err=not self.dry_run)
         self.plan = plan
         if self.dry_run:
@@ -173,21 +177,21 @@ class _ApplyProgress:
         yes = (
             self.yes
             or not plan.mutating_steps
-            or (plan.is_create_only and not cli_output.can_ask())
+            or (plan.is_create_only and not cli_output.can_prompt())
         )
         advice = f"apply the plan without being asked:\n  {self._rerun_command(plan, '--yes')}"
-        cli_output.ask("Apply this plan?", yes=yes, refused="nothing was applied", do=advice)
+        cli_output.confirm("Apply this plan?", yes=yes, refused="nothing was applied", do=advice)
         self.agreed = True
         return True
 
-    def _rerun_command(self, plan: "Plan", *extra_args: str) -> str:
+    def _rerun_command(self, plan: "ApplyPlan", *extra_args: str) -> str:
         flags = {"--adopt": self.adopt, "--prepare": self.prepare}
         return plan.commands.sturdis("apply", *(flag for flag in flags if flags[flag]), *extra_args)
 
-    def on_step_done(self, step: "Step") -> None:
+    def on_step_done(self, step: "ApplyStep") -> None:
         """Record and print a completed step."""
         self.applied.append(step)
-        self.output.info(plan_screen.step_done(step))
+        self.output.info(plan_screen.format_completed_step(step))
 
     def on_interrupt(self) -> None:
         """Print how far the deployment got and how to resume it."""
@@ -200,106 +204,112 @@ class _ApplyProgress:
                 f'Interrupted during the step "{step.action.value} {step.ref}", which may be '
                 "incomplete. The steps listed above are done. Continue from there:"
             )
-            self.output.info(screen.suggestion(purpose, rerun_command))
+            self.output.info(screen.format_suggestion(purpose, rerun_command))
             return
         purpose = "All changes were applied, and the rollout continues in the cluster. Follow it:"
         watch = self.plan.commands.kubectl("get", "pods,pvc,events")
-        self.output.info(screen.suggestion(purpose, watch, rerun_command))
+        self.output.info(screen.format_suggestion(purpose, watch, rerun_command))
 
 
-def _plan_text(spec: "Spec", plan: "Plan") -> str:
+def _format_plan(spec: "Spec", plan: "ApplyPlan") -> str:
     if not plan.steps:
-        return screen.headline("Nothing to prepare")
+        return screen.format_headline("Nothing to prepare")
     if not plan.mutating_steps:
-        current = counted(len(plan.steps), "object is", "objects are")
+        current = pluralize(len(plan.steps), "object is", "objects are")
         steps_with_notes = [step for step in plan.steps if step.note]
-        headline = screen.headline(f"Nothing to change: {current} up to date")
-        return screen.sections(headline, _steps_table(steps_with_notes))
-    return screen.sections(
-        plan_screen.title(spec.namespace, plan.commands),
-        _steps_table(plan.steps),
-        *(_changes_text(step) for step in plan.steps if step.changes),
-        plan.downtime and screen.paragraph(f"Downtime: {plan.downtime}."),
+        headline = screen.format_headline(f"Nothing to change: {current} up to date")
+        return screen.join_sections(headline, _format_steps_table(steps_with_notes))
+    return screen.join_sections(
+        plan_screen.format_title(spec.namespace, plan.commands),
+        _format_steps_table(plan.steps),
+        *(_format_changes(step) for step in plan.steps if step.changes),
+        plan.downtime and screen.wrap_paragraph(f"Downtime: {plan.downtime}."),
     )
 
 
-def _steps_table(steps: "Sequence[Step]") -> str:
+def _format_steps_table(steps: "Sequence[ApplyStep]") -> str:
     headers = ["Action", "Object", *(["Note"] if any(step.note for step in steps) else [])]
     rows = (
-        (paint(step.action.value, COLOURS.get(step.action.value, "")), str(step.ref), step.note)
+        (
+            colorize(step.action.value, ACTION_COLORS.get(step.action.value, "")),
+            str(step.ref),
+            step.note,
+        )
         for step in steps
     )
-    return screen.table(headers, (row[: len(headers)] for row in rows))
+    return screen.format_table(headers, (row[: len(headers)] for row in rows))
 
 
-def _changes_text(step: "Step") -> str:
+def _format_changes(step: "ApplyStep") -> str:
     # Not wrapped, since these are values and diffs.
     lines = (line for change in step.changes for line in str(change).splitlines())
-    return screen.lines(f"Changes to {step.ref}:", *(screen.INDENT + line for line in lines))
+    return screen.join_lines(f"Changes to {step.ref}:", *(screen.INDENT + line for line in lines))
 
 
-def _prepared_text(plan: "Plan") -> str:
+def _format_prepare_result(plan: "ApplyPlan") -> str:
     from sturdis.deploy.apply.plan import Action
 
-    headline = screen.headline("The deployment is prepared for the change", "green")
+    headline = screen.format_headline("The deployment is prepared for the change", "green")
     if plan.unchecked:
         warning = "Could not confirm that the new pod will start and work. See the warnings above."
-        headline = screen.headline(warning, "yellow")
+        headline = screen.format_headline(warning, "yellow")
     steps = "Next, render the manifests if you have not done so yet, then commit and push them."
     if any(step.action is Action.HAND_OVER for step in plan.steps):
         steps += " To keep three servers instead, run this command again with topology: sentinel."
-    return screen.sections(headline, screen.paragraph(steps))
+    return screen.join_sections(headline, screen.wrap_paragraph(steps))
 
 
-def _text(spec: "Spec", applied: "Applied") -> str:
+def _format_result(spec: "Spec", applied: "ApplyResult") -> str:
     from sturdis.model.render import objects
 
     commands, count = applied.plan.commands, len(applied.plan.mutating_steps)
-    changed = f"{counted(count, 'object') if count else 'Nothing'} changed"
+    changed = f"{pluralize(count, 'object') if count else 'Nothing'} changed"
     if not applied.serves:
-        return screen.sections(
-            screen.headline(f"Applied without waiting for the pods. {changed}."),
-            _login(spec, applied),
-            screen.suggestion("Check whether they are ready:", commands.kubectl("get", "pods")),
+        return screen.join_sections(
+            screen.format_headline(f"Applied without waiting for the pods. {changed}."),
+            _format_credentials(spec, applied),
+            screen.format_suggestion(
+                "Check whether they are ready:", commands.kubectl("get", "pods")
+            ),
         )
-    address = f"{spec.name}.{spec.namespace}.svc:{objects.served_port(spec)}"
+    address = f"{spec.name}.{spec.namespace}.svc:{objects.get_service_port(spec)}"
     color = "yellow" if applied.not_archived else "green"
-    return screen.sections(
-        screen.lines(
-            screen.headline(f"Redis is ready at {address}", color),
+    return screen.join_sections(
+        screen.join_lines(
+            screen.format_headline(f"Redis is ready at {address}", color),
             f"{changed}. The deployment was ready after {applied.seconds:.1f}s.",
         ),
-        _login(spec, applied),
-        *_problems_and_notes(spec, applied),
-        screen.lines(
-            screen.suggestion(
+        _format_credentials(spec, applied),
+        *_format_problems_and_notes(spec, applied),
+        screen.join_lines(
+            screen.format_suggestion(
                 "Print the connection code for your workers:", commands.sturdis("connect")
             ),
-            screen.suggestion(
+            screen.format_suggestion(
                 "Check that the deployment is safe for BullMQ:", commands.sturdis("verify")
             ),
         ),
     )
 
 
-def _problems_and_notes(spec: "Spec", applied: "Applied") -> Iterator[str]:
+def _format_problems_and_notes(spec: "Spec", applied: "ApplyResult") -> Iterator[str]:
     from sturdis.model.render import network
 
     if applied.not_archived:
-        why, fix = _why_not_archived(applied), applied.not_archived.do
-        yield screen.problem("error", "", "nothing is being backed up", why=why, fix=fix)
+        why, fix = _describe_backup_problem(applied), applied.not_archived.do
+        yield screen.format_problem("error", "", "nothing is being backed up", why=why, fix=fix)
     if applied.crowded:
-        yield screen.problem("warning", "", applied.crowded[0], fix=applied.crowded[1])
-    notes = (network.lost_node_notice(spec), applied.first_proof)
-    yield screen.lines(*(screen.advice(note, "Note:") for note in notes if note))
+        yield screen.format_problem("warning", "", applied.crowded[0], fix=applied.crowded[1])
+    notes = (network.get_node_failure_advice(spec), applied.first_proof)
+    yield screen.join_lines(*(screen.format_advice(note, "Note:") for note in notes if note))
 
 
-def _why_not_archived(applied: "Applied") -> str:
+def _describe_backup_problem(applied: "ApplyResult") -> str:
     problem = applied.not_archived
     return f"{problem.what}: {problem.why}" if problem else ""
 
 
-def _login(spec: "Spec", applied: "Applied") -> str:
+def _format_credentials(spec: "Spec", applied: "ApplyResult") -> str:
     """Describe a newly created password; empty if there is none.
 
     It is printed only on a terminal. Otherwise the kubectl command that reads it is shown.
@@ -314,18 +324,18 @@ def _login(spec: "Spec", applied: "Applied") -> str:
         if metadata.is_replicated(spec) and not metadata.has_proxy(spec):
             login = "Password", password
         shown_once = "A password was generated. It is shown only this once:"
-        return screen.lines(shown_once, screen.fields([login], screen.INDENT))
+        return screen.join_lines(shown_once, screen.format_fields([login], screen.INDENT))
     path = f"jsonpath={{.data.{metadata.PASSWORD_KEY}}}"
     show = applied.plan.commands.kubectl("get", "secret", applied.secret.name, "-o", path)
-    return screen.suggestion("A password was generated. Print it:", f"{show} | base64 -d")
+    return screen.format_suggestion("A password was generated. Print it:", f"{show} | base64 -d")
 
 
-def _values(spec: "Spec", applied: "Applied") -> dict[str, object]:
+def _result_to_dict(spec: "Spec", applied: "ApplyResult") -> dict[str, object]:
     return {
         "name": spec.name,
         "namespace": spec.namespace,
         "serves": applied.serves,
-        "not_archived": _why_not_archived(applied) or None,
+        "not_archived": _describe_backup_problem(applied) or None,
         "seconds": round(applied.seconds, 3),
         "changed": len(applied.plan.mutating_steps) if applied.done else 0,
         "steps": [

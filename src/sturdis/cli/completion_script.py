@@ -3,14 +3,14 @@
 import click
 from click.shell_completion import get_completion_class
 
-from sturdis.cli.shared.completion import VARIABLE
-from sturdis.cli.shared.help import FoldingCommand
+from sturdis.cli.shared.completion import COMPLETE_ENV_VAR
+from sturdis.cli.shared.help import SturdisCommand
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
-from sturdis.text.invocation import PLAIN_NAME
+from sturdis.text.invocation import DEFAULT_COMMAND
 
 
-@click.command(cls=FoldingCommand)
+@click.command(cls=SturdisCommand)
 @json_option
 @click.argument("shell", type=click.Choice(("bash", "zsh", "fish")))
 @click.pass_context
@@ -27,5 +27,7 @@ def command(ctx: click.Context, shell: str) -> None:
     """  # noqa: D301  click needs the real backspace character
     completion_class = get_completion_class(shell)
     assert completion_class is not None  # noqa: S101  click supports all three shells
-    script = completion_class(ctx.find_root().command, {}, PLAIN_NAME, VARIABLE).source()
+    script = completion_class(
+        ctx.find_root().command, {}, DEFAULT_COMMAND, COMPLETE_ENV_VAR
+    ).source()
     ctx.ensure_object(Output).print_result({"shell": shell, "script": script}, script.rstrip("\n"))

@@ -2,8 +2,8 @@
 
 import click
 
-from sturdis.cli.queues.options import Place, as_place
-from sturdis.cli.shared.options import cluster_options, json_option, reach_options, spec_option
+from sturdis.cli.queues.options import ServerOptions, pass_server_options
+from sturdis.cli.shared.options import cluster_options, connection_options, json_option, spec_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
 
@@ -27,13 +27,13 @@ from sturdis.cli.shared.targets import TargetCommand
     help="Print environment variables. With --context, print an env block for a Kubernetes "
     "container.",
 )
-@reach_options
+@connection_options
 @cluster_options
 @spec_option()
-@as_place
+@pass_server_options
 @json_option
 @click.pass_obj
-def command(output: Output, form: str, target: str | None, place: Place) -> None:
+def command(output: Output, form: str, target: str | None, place: ServerOptions) -> None:
     """Print BullMQ connection code for your application.
 
     The code includes the retry and timeout settings that keep workers running through a restart or
@@ -46,10 +46,10 @@ def command(output: Output, form: str, target: str | None, place: Place) -> None
     spec = place.spec
     login = run.find_login(place.resolve_target(output, target, "connect"), spec)
     renderers = {
-        "node": connection.typescript,
-        "commonjs": connection.commonjs,
-        "python": connection.python,
-        "variables": connection.variables,
+        "node": connection.render_typescript,
+        "commonjs": connection.render_commonjs,
+        "python": connection.render_python,
+        "variables": connection.render_env_vars,
     }
     text = renderers[form](login)
     if output.json:

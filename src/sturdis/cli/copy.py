@@ -5,24 +5,24 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.queues.options import Place, place_options
+from sturdis.cli.queues.options import ServerOptions, server_options
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import show_copying
+from sturdis.cli.shared.progress import show_copy_progress
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 
 if TYPE_CHECKING:
-    from sturdis.model.aof.copying import Copied
+    from sturdis.model.aof.copying import AofCopyResult
 
 
 @click.command(cls=TargetCommand)
-@place_options
+@server_options
 @json_option
 @click.argument("folder", type=click.Path(path_type=Path), metavar="DIR")
 @click.pass_obj
-def command(output: Output, target: str | None, folder: Path, place: Place) -> None:
+def command(output: Output, target: str | None, folder: Path, place: ServerOptions) -> None:
     """Make a one-time copy of a running server's data.
 
     Rewrites the append-only file and copies it to DIR, which must be empty or new. The server keeps
@@ -36,14 +36,14 @@ def command(output: Output, target: str | None, folder: Path, place: Place) -> N
     from sturdis.data.copy import run
 
     request, spec = place.resolve_target_and_spec(output, target, "copy", str(folder))
-    result = run.copy(folder, request, show_copying, spec)
+    result = run.copy(folder, request, show_copy_progress, spec)
     if output.json:
-        output.print_json(_values(result))
+        output.print_json(_result_to_dict(result))
     else:
-        output.text(_text(result))
+        output.text(_format_result(result))
 
 
-def _values(result: "Copied") -> dict[str, object]:
+def _result_to_dict(result: "AofCopyResult") -> dict[str, object]:
     return {
         "source": result.address,
         "target": result.address,
@@ -55,17 +55,19 @@ def _values(result: "Copied") -> dict[str, object]:
     }
 
 
-def _text(result: "Copied") -> str:
-    from sturdis.data.shared.copy_folder import installed_server
+def _format_result(result: "AofCopyResult") -> str:
+    from sturdis.data.shared.copy_folder import find_installed_server
     from sturdis.text import units
 
     size = units.human_bytes(result.size)
-    server_args = () if installed_server(Path(result.folder)) else ("--server", "PATH")
-    files = units.counted(len(result.files), "file")
-    return screen.sections(
-        screen.headline(f"Copied {result.address} to {result.folder} ({files}, {size}).", "green"),
-        screen.suggestion(
+    server_args = () if find_installed_server(Path(result.folder)) else ("--server", "PATH")
+    files = units.pluralize(len(result.files), "file")
+    return screen.join_sections(
+        screen.format_headline(
+            f"Copied {result.address} to {result.folder} ({files}, {size}).", "green"
+        ),
+        screen.format_suggestion(
             "To start a server from the copy:",
-            PLAIN.sturdis("up", "--data", result.folder, *server_args),
+            DEFAULT_COMMANDS.sturdis("up", "--data", result.folder, *server_args),
         ),
     )

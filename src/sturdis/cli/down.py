@@ -26,11 +26,13 @@ def command(output: Output, target: str | None) -> None:
         url = server and server.url
         output.print_json({"ended": url, "target": url, "data": server and server.data})
     elif server is None:
-        output.text(screen.headline("No local server is running"))
+        output.text(screen.format_headline("No local server is running"))
     else:
         data = (
             "Its temporary data was deleted."
             if server.ephemeral
             else f"Its data is in {server.data}"
         )
-        output.text(screen.lines(screen.headline(f"Stopped Redis at {server.url}"), data))
+        output.text(
+            screen.join_lines(screen.format_headline(f"Stopped Redis at {server.url}"), data)
+        )

@@ -12,7 +12,7 @@ from click.core import ParameterSource
 from msgspec import structs
 
 from sturdis.cli.shared import completion, progress, screen
-from sturdis.cli.shared.help import FoldingGroup
+from sturdis.cli.shared.help import SturdisGroup
 from sturdis.cli.shared.options import (
     ClusterOptions,
     Command,
@@ -21,28 +21,28 @@ from sturdis.cli.shared.options import (
     spec_option,
 )
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.targets import OPTION, TargetCommand
-from sturdis.cli.shared.terminal import columns, is_terminal, paint
+from sturdis.cli.shared.targets import TARGET_FLAG, TargetCommand
+from sturdis.cli.shared.terminal import colorize, get_text_width, is_terminal
 from sturdis.errors import SturdisError, UsageError
-from sturdis.model.report import Verdict, exit_status, tally
+from sturdis.model.report import Verdict, exit_status, format_verdict_counts
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import counted
+from sturdis.text.units import pluralize
 
 if TYPE_CHECKING:
-    from sturdis.drill.report import Choices, StoredRun
-    from sturdis.drill.run import ListedDrill, Notice
-    from sturdis.drill.undo import Step
+    from sturdis.drill.report import DrillOptions, StoredRun
+    from sturdis.drill.run import DrillAvailability, DrillProgressEvent
+    from sturdis.drill.undo import UndoStep
 
-COLOURS = {Verdict.PASS: "green", Verdict.UNKNOWN: "yellow", Verdict.FAIL: "red"}
+VERDICT_COLORS = {Verdict.PASS: "green", Verdict.UNKNOWN: "yellow", Verdict.FAIL: "red"}
 
-SHOWN = 6
+MAX_REASONS_SHOWN = 6
 """Maximum number of reasons printed per run. `drill report` prints all of them."""
 
-NAME = 20
+NAME_COLUMN_WIDTH = 20
 """Width of the name column in `drill list`."""
 
 
-@click.group(cls=FoldingGroup)
+@click.group(cls=SturdisGroup)
 def command() -> None:
     """Inject faults into a test server and count lost jobs.
 
@@ -58,7 +58,7 @@ class DrillCommand(TargetCommand):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.params[0] = click.Option(
-            [OPTION],
+            [TARGET_FLAG],
             metavar="TARGET",
             help="Server to run the drill on: `local` for a temporary server, or `up` or a Redis "
             "URL for a local server started with `up --drills` (default: local).",
@@ -97,10 +97,10 @@ def target_options(command: Command) -> Command:
         server: str | None,
         **options: Any,
     ) -> Any:
-        from sturdis.drill.report import LOCAL, Choices
+        from sturdis.drill.report import LOCAL_TARGET, DrillOptions
 
         if where.is_cluster_selected(target):
-            choices = Choices(
+            choices = DrillOptions(
                 target=where.context or "",
                 server=server,
                 hooks=hooks,
@@ -110,14 +110,14 @@ def target_options(command: Command) -> Command:
                 environment=environment,
             )
         else:
-            _refuse_hooks_without_cluster()
-            choices = Choices(target or LOCAL, server=server)
+            _reject_hooks_without_cluster()
+            choices = DrillOptions(target or LOCAL_TARGET, server=server)
         return command(*arguments, choices=choices, **options)
 
     return functools.reduce(lambda inner, option: option(inner), reversed(_TARGET_OPTIONS), wrapper)
 
 
-def _refuse_hooks_without_cluster() -> None:
+def _reject_hooks_without_cluster() -> None:
     source = click.get_current_context().get_parameter_source("hooks")
     if source is ParameterSource.COMMANDLINE:
         raise UsageError(
@@ -135,7 +135,7 @@ def _refuse_hooks_without_cluster() -> None:
 )
 @json_option
 @click.pass_obj
-def list_drills(output: Output, choices: "Choices", *, verbose: bool = False) -> None:
+def list_drills(output: Output, choices: "DrillOptions", *, verbose: bool = False) -> None:
     """List the available drills.
 
     Shows what each built-in drill does, and whether it can run on this machine or cluster.
@@ -144,41 +144,46 @@ def list_drills(output: Output, choices: "Choices", *, verbose: bool = False) ->
 
     drills = drill_run.list_drills(choices)
     if output.json:
-        output.print_json({"drills": [listed_values(drill) for drill in drills]})
+        output.print_json({"drills": [drill_to_dict(drill) for drill in drills]})
     elif verbose:
-        output.text("\n\n".join(map(listed_text, drills)))
+        output.text("\n\n".join(map(format_drill_details, drills)))
     else:
-        rows = ((paint(drill.scenario.name, "cyan"), _summary(drill)) for drill in drills)
+        rows = (
+            (colorize(drill.scenario.name, "cyan"), _format_drill_summary(drill))
+            for drill in drills
+        )
         hint = "Add --verbose for full descriptions."
-        output.text(screen.sections(screen.table(("drill", "description"), rows), hint))
+        output.text(screen.join_sections(screen.format_table(("drill", "description"), rows), hint))
 
 
-def _summary(drill: "ListedDrill") -> str:
+def _format_drill_summary(drill: "DrillAvailability") -> str:
     """Return a one-line summary of a drill, or the reason it cannot run."""
     unsupported_note = drill.lacking and f"Cannot run here: {'; '.join(drill.lacking)}"
     first_sentence = " ".join(drill.scenario.hypothesis.split()).partition(". ")[0]
     description = textwrap.shorten(
         unsupported_note or first_sentence.removesuffix("."),
-        columns(sys.stdout) - NAME,
+        get_text_width(sys.stdout) - NAME_COLUMN_WIDTH,
         placeholder=" …",
     )
-    return paint(description, "yellow") if unsupported_note else description
+    return colorize(description, "yellow") if unsupported_note else description
 
 
-def listed_text(listed: "ListedDrill") -> str:
+def format_drill_details(listed: "DrillAvailability") -> str:
     """Format a drill's hypothesis, its requirements, and any unmet requirements."""
     scenario = listed.scenario
     needs = ", ".join(need.value for need in scenario.needs) or "nothing"
-    unsupported_note = f"{paint('Cannot run here:', 'yellow')} {'; '.join(listed.lacking)}"
-    description = screen.lines(
+    unsupported_note = f"{colorize('Cannot run here:', 'yellow')} {'; '.join(listed.lacking)}"
+    description = screen.join_lines(
         " ".join(scenario.hypothesis.split()),
         f"Requires: {needs}",
         unsupported_note if listed.lacking else "",
     )
-    return screen.lines(paint(scenario.name, "cyan"), screen.paragraph(description, screen.INDENT))
+    return screen.join_lines(
+        colorize(scenario.name, "cyan"), screen.wrap_paragraph(description, screen.INDENT)
+    )
 
 
-def listed_values(listed: "ListedDrill") -> Mapping[str, object]:
+def drill_to_dict(listed: "DrillAvailability") -> Mapping[str, object]:
     """Convert a drill to a JSON-serializable dict."""
     scenario = listed.scenario
     return {
@@ -223,11 +228,13 @@ def listed_values(listed: "ListedDrill") -> Mapping[str, object]:
 )
 @click.option("--keep", is_flag=True, help="Keep the server's data even if the drill passes.")
 @json_option
-@click.argument("drills", nargs=-1, metavar="[NAME|FILE]…", shell_complete=completion.drills)
+@click.argument(
+    "drills", nargs=-1, metavar="[NAME|FILE]…", shell_complete=completion.complete_drills
+)
 @click.pass_obj
 def run(
     output: Output,
-    choices: "Choices",
+    choices: "DrillOptions",
     every: bool,
     seed: int | None,
     rounds: int | None,
@@ -258,77 +265,77 @@ def run(
         choices, guarded=not no_guard, configuration=configuration, modules=modules
     )
     runs = drill_run.run_drills(
-        drills, choices, seed=seed, rounds=rounds, keep=keep, notify=_progress(output),
+        drills, choices, seed=seed, rounds=rounds, keep=keep, notify=_make_progress_callback(output),
         announce=lambda server: output.info(f"Server: {server}"),
     )  # fmt: skip
     if output.json:
-        output.print_json({"runs": [run_values(run) for run in runs]})
+        output.print_json({"runs": [run_to_dict(run) for run in runs]})
     elif len(runs) > 1:
-        output.text(table(runs))
+        output.text(format_runs_table(runs))
     return exit_status(run.verdict for run in runs)
 
 
-def _progress(output: Output) -> "Callable[[Notice], None]":
+def _make_progress_callback(output: Output) -> "Callable[[DrillProgressEvent], None]":
     """Return a function that shows progress on a terminal, and each result as it comes."""
-    from sturdis.drill.run import Begun, Ended, PhaseBegun
+    from sturdis.drill.run import DrillFinished, DrillStarted, PhaseStarted
 
     is_live = is_terminal(sys.stderr)
-    current_drill = Begun("", 0, 0)
+    current_drill = DrillStarted("", 0, 0)
 
-    def show(notice: "Notice") -> None:
+    def show(notice: "DrillProgressEvent") -> None:
         nonlocal current_drill
         match notice:
-            case Begun():
+            case DrillStarted():
                 current_drill = notice
                 if not is_live:
-                    rounds = counted(current_drill.rounds, "round")
+                    rounds = pluralize(current_drill.rounds, "round")
                     output.info(
                         f"Running {current_drill.drill} (seed {current_drill.seed}, {rounds})"
                     )
-            case PhaseBegun(phase=phase, round=number):
+            case PhaseStarted(phase=phase, round=number):
                 where = f", round {number} of {current_drill.rounds}" if number else ""
                 progress.show(f"Running {current_drill.drill}{where}: {phase.value}")
-            case Ended(run=finished_run, folder=folder):
+            case DrillFinished(run=finished_run, folder=folder):
                 progress.clear()
-                output.text(run_text(finished_run))
+                output.text(format_run(finished_run))
                 if finished_run.verdict is not Verdict.PASS:
                     hint = f"The run's files are in {folder}. To see its report:"
-                    output.info(screen.suggestion(hint, f"{sturdis()} drill report"))
+                    output.info(screen.format_suggestion(hint, f"{sturdis()} drill report"))
 
     return (lambda _notice: None) if output.json else show
 
 
-def run_text(run: "StoredRun") -> str:
+def format_run(run: "StoredRun") -> str:
     """Format a run's verdict and the first few reasons for it."""
-    from sturdis.drill.scenario import AS_EXPECTED
+    from sturdis.drill.scenario import AS_EXPECTED_MARKER
 
-    verdict = paint(run.verdict.value, COLOURS[run.verdict])
+    verdict = colorize(run.verdict.value, VERDICT_COLORS[run.verdict])
     seconds = (run.ended - run.began) / 1000
     facts = (
         *run.version_labels,
         f"seed {run.seed}",
-        counted(run.rounds, "round"),
+        pluralize(run.rounds, "round"),
         f"{seconds:.1f}s",
     )
     reasons = [
         reason.what if reason.verdict is run.verdict else f"{reason.verdict.value}: {reason.what}"
         for reason in run.reasons
-        if AS_EXPECTED not in reason.what  # `drill report` lists those
+        if AS_EXPECTED_MARKER not in reason.what  # `drill report` lists those
     ] or [reason.what for reason in run.reasons]
     summary = ""
     if run.verdict is Verdict.PASS and (lost := run.figures.get("lost")):
-        total = counted(int(run.figures.get("acknowledged") or lost), "job")
+        total = pluralize(int(run.figures.get("acknowledged") or lost), "job")
         summary = f"Lost {lost:,.0f} of {total}, which is within what this drill allows:"
-    hidden_count = len(reasons) - SHOWN
-    items = reasons[:SHOWN] + ([f"and {hidden_count} more"] if hidden_count > 0 else [])
-    return screen.lines(
+    hidden_count = len(reasons) - MAX_REASONS_SHOWN
+    items = reasons[:MAX_REASONS_SHOWN] + ([f"and {hidden_count} more"] if hidden_count > 0 else [])
+    return screen.join_lines(
         f"{verdict}: {run.drill} ({', '.join(facts)})",
-        screen.paragraph(summary, screen.INDENT),
-        screen.bullets(items),
+        screen.wrap_paragraph(summary, screen.INDENT),
+        screen.format_bullets(items),
     )
 
 
-def run_values(run: "StoredRun") -> Mapping[str, object]:
+def run_to_dict(run: "StoredRun") -> Mapping[str, object]:
     """Convert a run to a JSON-serializable dict, with Unix timestamps in milliseconds."""
     return {
         "drill": run.drill,
@@ -348,22 +355,24 @@ def run_values(run: "StoredRun") -> Mapping[str, object]:
     }
 
 
-def table(runs: "Sequence[StoredRun]") -> str:
+def format_runs_table(runs: "Sequence[StoredRun]") -> str:
     """Return a table of the runs, followed by the count of each verdict."""
     headers = ("result", "drill", "acknowledged", "lost", "duplicates", "downtime")
-    counts = f"Ran {counted(len(runs), 'drill')}: {tally(run.verdict for run in runs)}"
-    rows = screen.table(headers, map(_row, runs), right=headers[2:])
-    return "\n" + screen.sections(rows, screen.headline(counts))
+    counts = (
+        f"Ran {pluralize(len(runs), 'drill')}: {format_verdict_counts(run.verdict for run in runs)}"
+    )
+    rows = screen.format_table(headers, map(_format_row, runs), right=headers[2:])
+    return "\n" + screen.join_sections(rows, screen.format_headline(counts))
 
 
-def _row(run: "StoredRun") -> tuple[str, ...]:
+def _format_row(run: "StoredRun") -> tuple[str, ...]:
     def total(*names: str) -> str:
         values = [value for name in names if (value := run.figures.get(name)) is not None]
         return f"{sum(values):.0f}" if values else "-"
 
     downtime = run.figures.get("downtime")
     return (
-        paint(run.verdict.value, COLOURS[run.verdict]),
+        colorize(run.verdict.value, VERDICT_COLORS[run.verdict]),
         run.drill,
         total("acknowledged"),
         total("lost"),
@@ -393,11 +402,11 @@ def report(output: Output, html: str | None, run: str | None) -> None:
 
     result = report_drill(run)
     if html is not None:
-        files.write_whole(html, report_html.page(result))
+        files.write_atomically(html, report_html.render_page(result))
     if output.json:
-        output.print_json({**run_values(result.run), **reports.values(result)})
+        output.print_json({**run_to_dict(result.run), **reports.report_to_dict(result)})
     elif html is None:
-        output.text("\n".join(drill_report.lines(result)))
+        output.text("\n".join(drill_report.format_report_lines(result)))
     else:
         output.text(f"Wrote the report to {html}.")
 
@@ -413,22 +422,22 @@ def undo(output: Output) -> None:
     """
     from sturdis.drill.run import undo_drills
 
-    steps: list[Step] = []
+    steps: list[UndoStep] = []
     try:
         undo_drills(steps.append)
     except SturdisError:
         if steps:
-            output.text(_undone_text(steps), err=output.json)
+            output.text(_format_undo_steps(steps), err=output.json)
         raise
-    text = _undone_text(steps) if steps else "Nothing to undo."
-    output.print_result({"undone": [step_values(step) for step in steps]}, text)
+    text = _format_undo_steps(steps) if steps else "Nothing to undo."
+    output.print_result({"undone": [step_to_dict(step) for step in steps]}, text)
 
 
-def _undone_text(steps: "Sequence[Step]") -> str:
-    head = screen.headline(f"Completed {counted(len(steps), 'cleanup step')}:")
-    return screen.lines(head, screen.bullets(map(str, steps)))
+def _format_undo_steps(steps: "Sequence[UndoStep]") -> str:
+    head = screen.format_headline(f"Completed {pluralize(len(steps), 'cleanup step')}:")
+    return screen.join_lines(head, screen.format_bullets(map(str, steps)))
 
 
-def step_values(step: "Step") -> Mapping[str, object]:
+def step_to_dict(step: "UndoStep") -> Mapping[str, object]:
     """Convert an undo step to a JSON-serializable dict."""
     return {"step": step.__struct_config__.tag, **structs.asdict(step)}

@@ -10,28 +10,28 @@ import click
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import plan_screen, screen
 from sturdis.cli.shared.durations import Seconds
-from sturdis.cli.shared.help import FoldingCommand
+from sturdis.cli.shared.help import SturdisCommand
 from sturdis.cli.shared.options import (
     current_context_option,
     dry_run_option,
     json_option,
+    make_command_builder,
     namespace_option,
     spec_option,
-    typed_spec,
     yes_option,
 )
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import WaitingLine
-from sturdis.cli.shared.terminal import paint
+from sturdis.cli.shared.progress import KubernetesProgress
+from sturdis.cli.shared.terminal import colorize
 
 if TYPE_CHECKING:
-    from sturdis.deploy.apply.plan import Step
+    from sturdis.deploy.apply.plan import ApplyStep
     from sturdis.deploy.grow.plan import GrowPlan
-    from sturdis.deploy.grow.run import Grown
+    from sturdis.deploy.grow.run import GrowResult
     from sturdis.model.spec import Spec
 
 
-@click.command(cls=FoldingCommand)
+@click.command(cls=SturdisCommand)
 @spec_option()
 @current_context_option
 @namespace_option
@@ -76,13 +76,15 @@ def command(
     spec = file.get_deployment(environment).spec
     claims = [metadata.claim_name(spec, number) for number in metadata.pod_numbers(spec)]
     display_spec = structs.replace(spec, namespace=namespace or spec.namespace)
-    deployment = _Deployment(display_spec, claims, plan.files(file, environment))
-    progress, line = _GrowProgress(output, deployment, dry_run, yes), WaitingLine(output)
+    deployment = _GrowTarget(display_spec, claims, plan.list_affected_files(file, environment))
+    progress, line = _GrowProgress(output, deployment, dry_run, yes), KubernetesProgress(output)
     try:
         grow_result = run.grow(
-            ClusterRequest(context, namespace, commands=typed_spec(spec_file, environment)),
+            ClusterRequest(
+                context, namespace, commands=make_command_builder(spec_file, environment)
+            ),
             spec,
-            seconds=run.GROW_SECONDS if seconds is None else seconds,
+            seconds=run.RESIZE_TIMEOUT_SECONDS if seconds is None else seconds,
             agree=progress.confirm,
             done=progress.on_step_done,
             waiting=line.show,
@@ -94,13 +96,13 @@ def command(
     finally:
         line.end()
     if output.json:
-        output.print_json(_values(deployment, grow_result))
+        output.print_json(_result_to_dict(deployment, grow_result))
     elif not dry_run:
-        output.text(_text(deployment, grow_result))
+        output.text(_format_result(deployment, grow_result))
 
 
 @dataclass(frozen=True)
-class _Deployment:
+class _GrowTarget:
     """The deployment whose volumes are expanded."""
 
     spec: "Spec"
@@ -119,7 +121,7 @@ class _GrowProgress:
     """Asks for confirmation of the plan, and prints each step when it is done."""
 
     output: Output
-    about: _Deployment
+    about: _GrowTarget
     dry_run: bool
     yes: bool
     agreed: "GrowPlan | None" = None
@@ -133,46 +135,48 @@ class _GrowProgress:
         for warning in growth.warnings:
             plan_screen.warn(self.output, warning)
         if self.dry_run and not self.output.json:
-            self.output.text(screen.sections(_plan_text(self.about, growth), screen.DRY_RUN))
+            self.output.text(
+                screen.join_sections(_format_plan(self.about, growth), screen.DRY_RUN_MESSAGE)
+            )
         elif not self.dry_run and not growth.is_done:
-            self.output.text(_plan_text(self.about, growth), err=True)
+            self.output.text(_format_plan(self.about, growth), err=True)
         if self.dry_run:
             return False
         yes = self.yes or not growth.mutating_steps
         advice = (
             f"expand the volume without being asked:\n  {growth.commands.sturdis('grow', '--yes')}"
         )
-        cli_output.ask("Expand the volume?", yes=yes, refused="nothing was expanded", do=advice)
+        cli_output.confirm("Expand the volume?", yes=yes, refused="nothing was expanded", do=advice)
         self.agreed = growth
         return True
 
-    def on_step_done(self, step: "Step") -> None:
+    def on_step_done(self, step: "ApplyStep") -> None:
         """Print a completed step."""
-        self.output.info(plan_screen.step_done(step))
+        self.output.info(plan_screen.format_completed_step(step))
 
     def on_interrupt(self) -> None:
         """Print how to continue, if anything was started."""
         if self.agreed is not None:
             rerun_command = self.agreed.commands.sturdis("grow")
             purpose = "Interrupted. The pod is still running. Continue the expansion:"
-            self.output.info(screen.suggestion(purpose, rerun_command))
+            self.output.info(screen.format_suggestion(purpose, rerun_command))
 
 
-def _plan_text(deployment: _Deployment, growth: "GrowPlan") -> str:
-    remaining = screen.lines(*_gitops_steps(deployment, growth))
+def _format_plan(deployment: _GrowTarget, growth: "GrowPlan") -> str:
+    remaining = screen.join_lines(*_format_gitops_steps(deployment, growth))
     if growth.is_done:
         size = f"the size of {deployment.claim_names} is already {growth.size}"
-        return screen.sections(screen.headline(f"Nothing to expand: {size}"), remaining)
-    rows = ((paint(action, "yellow"), *rest) for action, *rest in _rows(growth))
-    return screen.sections(
-        plan_screen.title(deployment.spec.namespace, growth.commands),
-        screen.table(("Action", "Object", "Note"), rows),
-        growth.downtime and screen.paragraph(f"Downtime: {growth.downtime}."),
+        return screen.join_sections(screen.format_headline(f"Nothing to expand: {size}"), remaining)
+    rows = ((colorize(action, "yellow"), *rest) for action, *rest in _iter_plan_rows(growth))
+    return screen.join_sections(
+        plan_screen.format_title(deployment.spec.namespace, growth.commands),
+        screen.format_table(("Action", "Object", "Note"), rows),
+        growth.downtime and screen.wrap_paragraph(f"Downtime: {growth.downtime}."),
         remaining,
     )
 
 
-def _rows(growth: "GrowPlan") -> Iterator[tuple[str, str, str]]:
+def _iter_plan_rows(growth: "GrowPlan") -> Iterator[tuple[str, str, str]]:
     for claim in growth.resize_steps:
         change = claim.changes[0]
         yield "grow", str(claim.ref), f"{change.before} → {change.after}"
@@ -183,7 +187,7 @@ def _rows(growth: "GrowPlan") -> Iterator[tuple[str, str, str]]:
         yield step.action.value, str(step.ref), step.note
 
 
-def _gitops_steps(deployment: _Deployment, growth: "GrowPlan") -> Iterator[str]:
+def _format_gitops_steps(deployment: _GrowTarget, growth: "GrowPlan") -> Iterator[str]:
     """Yield the manual steps required when GitOps or Helm manages the StatefulSet."""
     if not growth.keeper:
         return
@@ -191,24 +195,24 @@ def _gitops_steps(deployment: _Deployment, growth: "GrowPlan") -> Iterator[str]:
         "delete", "statefulset", deployment.spec.name, "--cascade=orphan"
     )
     if growth.helm_release:
-        yield screen.suggestion(
+        yield screen.format_suggestion(
             "Helm cannot change a volume claim template, so it has to re-create the StatefulSet. "
             "Once the volume is expanded, delete the StatefulSet. The pod keeps running:",
             delete_command,
         )
-        yield screen.paragraph(
+        yield screen.wrap_paragraph(
             f"Then upgrade the release {growth.helm_release} with the value "
             f"storage.size={growth.size}."
         )
         return
-    yield screen.suggestion(
+    yield screen.format_suggestion(
         f"The StatefulSet is managed by {growth.keeper}, so its size must also change in Git. "
         "Render the manifests:",
         growth.commands.sturdis("render", "-o", "DIR"),
     )
     yield "Commit the files that changed:"
-    yield screen.bullets(deployment.files)
-    yield screen.suggestion(
+    yield screen.format_bullets(deployment.files)
+    yield screen.format_suggestion(
         "The sync will fail, because a volume claim template cannot be changed. When it does, "
         "delete the StatefulSet. The pod keeps running:",
         delete_command,
@@ -216,22 +220,26 @@ def _gitops_steps(deployment: _Deployment, growth: "GrowPlan") -> Iterator[str]:
     yield "Then sync again. The new StatefulSet adopts the pod."
 
 
-def _text(deployment: _Deployment, grow_result: "Grown") -> str:
+def _format_result(deployment: _GrowTarget, grow_result: "GrowResult") -> str:
     growth = grow_result.growth
     if growth.is_done:
-        return _plan_text(deployment, growth)
+        return _format_plan(deployment, growth)
     headline = f"Expanded {deployment.claim_names} to {growth.size} in {grow_result.seconds:.1f}s"
     if growth.keeper and growth.helm_release:
         next_step = "Next, upgrade the Helm release as described above."
     elif growth.keeper:
         next_step = "Next, commit the new size as described above."
     else:
-        next_step = screen.suggestion("Check the deployment:", growth.commands.sturdis("verify"))
-    result = screen.lines(screen.headline(headline, "green"), _pod_note(deployment, grow_result))
-    return screen.sections(result, next_step)
+        next_step = screen.format_suggestion(
+            "Check the deployment:", growth.commands.sturdis("verify")
+        )
+    result = screen.join_lines(
+        screen.format_headline(headline, "green"), _format_pod_note(deployment, grow_result)
+    )
+    return screen.join_sections(result, next_step)
 
 
-def _pod_note(deployment: _Deployment, grow_result: "Grown") -> str:
+def _format_pod_note(deployment: _GrowTarget, grow_result: "GrowResult") -> str:
     if grow_result.ran_on is None:
         return ""
     if deployment.claims[1:]:
@@ -244,7 +252,7 @@ def _pod_note(deployment: _Deployment, grow_result: "Grown") -> str:
     return f"Pod {deployment.spec.name}-0 {outcome}."
 
 
-def _values(deployment: _Deployment, grow_result: "Grown") -> dict[str, object]:
+def _result_to_dict(deployment: _GrowTarget, grow_result: "GrowResult") -> dict[str, object]:
     growth = grow_result.growth
     return {
         "name": deployment.spec.name,

@@ -15,9 +15,9 @@ from sturdis import errors
 from sturdis.access import debug_log, installation, system
 from sturdis.cli.shared import completion, debug, live, suggestions
 from sturdis.cli.shared.help import (
-    PrintedHelp,
-    help_text,
-    with_aliases,
+    StyledHelpCommand,
+    format_with_aliases,
+    get_help_text,
     write_examples,
     write_heading,
     write_options,
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 logger = Logger(__name__)
 
-GROUPS = {
+COMMAND_GROUPS = {
     "Diagnose and monitor": {
         "verify": "Check whether a Redis server can lose jobs.",
         "doctor": "Find out why jobs are stuck, failing or missing.",
@@ -77,7 +77,7 @@ EXAMPLES = (
     ("Show the options of a command", "help queues retry"),
 )
 
-_MODULES = {
+_MODULE_OVERRIDES = {
     "archive": "archive.main",
     "cli": "redis_cli.main",
     "completion": "completion_script",
@@ -88,43 +88,53 @@ _MODULES = {
 }
 """Subcommands whose module in `cli/` differs from the command name."""
 
-VERBS = {
-    subcommand: (f"sturdis.cli.{_MODULES.get(subcommand, subcommand)}", summary)
-    for subcommands in GROUPS.values()
+SUBCOMMANDS = {
+    subcommand: (f"sturdis.cli.{_MODULE_OVERRIDES.get(subcommand, subcommand)}", summary)
+    for subcommands in COMMAND_GROUPS.values()
     for subcommand, summary in subcommands.items()
 }
 """Maps each subcommand to its summary and the module that defines its `command`."""
 
-POSIX_ONLY = ("archive", "copy", "down", "drill", "migrate", "repair", "restore", "status", "up")
+POSIX_ONLY_COMMANDS = (
+    "archive",
+    "copy",
+    "down",
+    "drill",
+    "migrate",
+    "repair",
+    "restore",
+    "status",
+    "up",
+)
 """Subcommands that run servers or manage their files, and so do not work on Windows."""
 
 
-class LazyGroup(PrintedHelp, click.Group):
+class LazyGroup(StyledHelpCommand, click.Group):
     """A command group that imports each subcommand only when it is invoked."""
 
     def list_commands(self, _ctx: click.Context) -> list[str]:
-        """Return the subcommand names in the order of `GROUPS`."""
-        return list(VERBS)
+        """Return the subcommand names in the order of `COMMAND_GROUPS`."""
+        return list(SUBCOMMANDS)
 
     def get_command(self, _ctx: click.Context, name: str) -> click.Command | None:
         """Import and return the named subcommand, or None if it does not exist."""
         name = ALIASES.get(name, name)
-        if name not in VERBS:
+        if name not in SUBCOMMANDS:
             return None
-        if name in POSIX_ONLY:
+        if name in POSIX_ONLY_COMMANDS:
             system.require_posix(f"`{name}`")
-        command = importlib.import_module(VERBS[name][0]).command
+        command = importlib.import_module(SUBCOMMANDS[name][0]).command
         if not isinstance(command, click.Command):
-            raise TypeError(f"{VERBS[name][0]}.command is no command")
+            raise TypeError(f"{SUBCOMMANDS[name][0]}.command is no command")
         return command
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
         """Complete subcommand names and options without importing any subcommand."""
         from click.shell_completion import CompletionItem
 
-        names = {name: name for name in VERBS} | ALIASES
+        names = {name: name for name in SUBCOMMANDS} | ALIASES
         subcommands = (
-            CompletionItem(name, help=VERBS[canonical_name][1])
+            CompletionItem(name, help=SUBCOMMANDS[canonical_name][1])
             for name, canonical_name in names.items()
         )
         options = click.Command.shell_complete(self, ctx, incomplete)
@@ -137,7 +147,7 @@ class LazyGroup(PrintedHelp, click.Group):
         """Accept `help [COMMAND]` and `version`."""
         ctx.info_name = invocation.sturdis()  # for usage lines; completion keeps `prog_name`
         # `help` and `version` are not real commands, so nothing else parses their options.
-        filtered_args = [arg for arg in args if arg != debug.OPTION]
+        filtered_args = [arg for arg in args if arg != debug.DEBUG_FLAG]
         if (
             filtered_args[:1] in (["help"], ["version"])
             and filtered_args != args
@@ -146,7 +156,7 @@ class LazyGroup(PrintedHelp, click.Group):
             debug.start()
             args = filtered_args
         if args[:1] == ["help"] and not ctx.resilient_parsing:
-            Output().text(help_text(ctx, [arg for arg in args[1:] if not arg.startswith("-")]))
+            Output().text(get_help_text(ctx, [arg for arg in args[1:] if not arg.startswith("-")]))
             ctx.exit()
         return super().parse_args(ctx, ["--version"] if args[:1] == ["version"] else args)
 
@@ -160,11 +170,15 @@ class LazyGroup(PrintedHelp, click.Group):
             MachineError: `machine.unsupported`.
         """
         name = ALIASES.get(args[0], args[0])
-        is_unknown = name not in VERBS and not ctx.resilient_parsing and not name.startswith("-")
+        is_unknown = (
+            name not in SUBCOMMANDS and not ctx.resilient_parsing and not name.startswith("-")
+        )
         try:
             if is_unknown:
-                error = suggestions.unknown_command(name, [*VERBS, *ALIASES])
-                raise error or suggestions.no_such_command(ctx.command_path, name, VERBS)
+                error = suggestions.mistyped_command_error(name, [*SUBCOMMANDS, *ALIASES])
+                raise error or suggestions.unknown_command_error(
+                    ctx.command_path, name, SUBCOMMANDS
+                )
             return super().resolve_command(ctx, [name, *args[1:]])
         except SturdisError:
             ctx.ensure_object(Output).json |= "--json" in args
@@ -182,10 +196,10 @@ class LazyGroup(PrintedHelp, click.Group):
 
     def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List every command with its summary."""
-        width = max(len(with_aliases(subcommand, ALIASES)) for subcommand in VERBS)
-        for task, subcommands in GROUPS.items():
+        width = max(len(format_with_aliases(subcommand, ALIASES)) for subcommand in SUBCOMMANDS)
+        for task, subcommands in COMMAND_GROUPS.items():
             rows = [
-                (with_aliases(subcommand, ALIASES).ljust(width), text)
+                (format_with_aliases(subcommand, ALIASES).ljust(width), text)
                 for subcommand, text in subcommands.items()
             ]
             write_rows(formatter, task, rows)
@@ -193,14 +207,16 @@ class LazyGroup(PrintedHelp, click.Group):
 
 def _show_version(ctx: click.Context, _option: click.Parameter, is_asked: bool) -> None:
     if is_asked and not ctx.resilient_parsing:
-        from sturdis.cli.shared.version import version
+        from sturdis.cli.shared.version import get_version
 
-        Output().text(f"sturdis {version()}")
+        Output().text(f"sturdis {get_version()}")
         ctx.exit()
 
 
 @click.group(
-    cls=LazyGroup, params=[debug.option()], context_settings={"help_option_names": ["-h", "--help"]}
+    cls=LazyGroup,
+    params=[debug.debug_option()],
+    context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.option(
     "-V",
@@ -223,14 +239,14 @@ def run(arguments: list[str]) -> int:
         return status
     finally:
         live.clear()
-        debug_log.switch_off()
+        debug_log.disable()
 
 
 def _run(arguments: list[str]) -> int:
     output = Output()
     try:
         system.hold_interrupts(held=False)  # see sturdis.__main__
-        if os.environ.get(completion.VARIABLE):
+        if os.environ.get(completion.COMPLETE_ENV_VAR):
             return _complete(output)
         if debug_log.is_requested():
             debug.start()
@@ -278,15 +294,15 @@ def _report_unexpected(output: Output, error: Exception) -> int:
         return errors.INTERRUPTED
     import traceback
 
-    if why := _exhausted_resource(error):
-        output.error(_exhausted(why))
+    if why := _describe_exhaustion(error):
+        output.error(_out_of_resources_error(why))
         return MachineError.exit_status
     output.info("".join(traceback.format_exception(error)).rstrip())
     output.info("error: this is a bug in sturdis. Please report it, and include the lines above.")
     return errors.BUG
 
 
-def _exhausted_resource(error: Exception) -> str:
+def _describe_exhaustion(error: Exception) -> str:
     """Describe the system resource that ran out, or return an empty string if none did."""
     if isinstance(error, MemoryError):
         return "no memory is left"
@@ -298,7 +314,7 @@ def _exhausted_resource(error: Exception) -> str:
     return error.strerror or "" if error.errno in resource_errnos else ""
 
 
-def _exhausted(why: str) -> MachineError:
+def _out_of_resources_error(why: str) -> MachineError:
     return MachineError(
         "machine.exhausted",
         "the system is out of resources",
@@ -313,9 +329,11 @@ def main() -> NoReturn:
     for number in system.STOP_SIGNALS:  # unwind as Ctrl-C does, so that everything is cleaned up
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)
-    sys.unraisablehook = system.repeat_lost_interrupt
+    sys.unraisablehook = system.reraise_lost_interrupt
     system.prepare_streams()
-    invocation.started_as(installation.command(), os.environ.get(invocation.POD_NAMESPACE, ""))
+    invocation.set_invocation(
+        installation.get_launch_command(), os.environ.get(invocation.POD_NAMESPACE_ENV_VAR, "")
+    )
     status = run(sys.argv[1:])
     gc.freeze()  # skips the garbage collection at exit, which takes up to 100 ms
     sys.exit(status)

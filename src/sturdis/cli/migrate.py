@@ -7,31 +7,31 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.queues.options import Place, place_options
+from sturdis.cli.queues.options import ServerOptions, server_options
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.durations import Seconds
-from sturdis.cli.shared.help import FoldingCommand
+from sturdis.cli.shared.help import SturdisCommand
 from sturdis.cli.shared.options import (
-    ReachOptions,
+    ConnectionOptions,
     dry_run_option,
     json_option,
-    typed_spec,
+    make_command_builder,
     yes_option,
 )
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import StageLine
+from sturdis.cli.shared.progress import StageProgress
 from sturdis.errors import TargetError
-from sturdis.model.address import NO_FILES
-from sturdis.text.units import capitalized, counted, human_bytes, listed
+from sturdis.model.address import DEFAULT_TLS
+from sturdis.text.units import capitalize, format_list, human_bytes, pluralize
 
 if TYPE_CHECKING:
-    from sturdis.data.migrate.plan import Goal
-    from sturdis.data.migrate.run import Moved, MovePlan
+    from sturdis.data.migrate.plan import MigrationGoal
+    from sturdis.data.migrate.run import MigrationPlan, MigrationResult
     from sturdis.model.target import ClusterRequest, TargetRequest
 
 
-@click.command(cls=FoldingCommand)
+@click.command(cls=SturdisCommand)
 @click.option(
     "--from",
     "source",
@@ -92,7 +92,7 @@ if TYPE_CHECKING:
     metavar="FILE",
     help="Read the new server's password from this file, if it differs from the old one.",
 )
-@place_options
+@server_options
 @json_option
 @click.pass_obj
 def command(
@@ -108,7 +108,7 @@ def command(
     seconds: float,
     grace: float,
     to_password_file: str | None,
-    place: Place,
+    place: ServerOptions,
 ) -> int:
     """Move all data to another server without losing jobs.
 
@@ -125,16 +125,18 @@ def command(
     from sturdis.data.migrate import run
     from sturdis.model.target import TargetRequest
 
-    goal = _goal(confirm=confirm, abort=abort, forward=forward, copies=copies)
+    goal = _parse_goal(confirm=confirm, abort=abort, forward=forward, copies=copies)
     subcommand = ("migrate", "--from", source, "--to", target or "ADDRESS")
     old, spec = place.reach.server(output, source, *subcommand), place.spec
-    new = _new_server(output, target, place, password_file=to_password_file, subcommand=subcommand)
-    with _Progress(
-        output=output, forward=forward, dry_run=dry_run, yes=yes, line=StageLine(output)
+    new = _resolve_new_server(
+        output, target, place, password_file=to_password_file, subcommand=subcommand
+    )
+    with _MigrationProgress(
+        output=output, forward=forward, dry_run=dry_run, yes=yes, line=StageProgress(output)
     ) as progress:
         confirm_plan, show_stage = progress.confirm, progress.line.show
         if forward and isinstance(new, TargetRequest):
-            run.forward(
+            run.migrate_and_forward(
                 old,
                 new,
                 agree=confirm_plan,
@@ -151,10 +153,10 @@ def command(
     return 1 if result.strays or result.astray else 0
 
 
-def _new_server(
+def _resolve_new_server(
     output: Output,
     target: str | None,
-    place: Place,
+    place: ServerOptions,
     password_file: str | None,
     subcommand: tuple[str, ...],
 ) -> "TargetRequest | ClusterRequest":
@@ -165,8 +167,8 @@ def _new_server(
     """
     where, reach = place.where, place.reach
     if where.is_cluster_selected(target):
-        commands = typed_spec(place.spec_file, place.environment)
-        return ReachOptions(password_file, NO_FILES).build_cluster_request(
+        commands = make_command_builder(place.spec_file, place.environment)
+        return ConnectionOptions(password_file, DEFAULT_TLS).build_cluster_request(
             output, where, typed=commands
         )
     if target is None:
@@ -175,29 +177,31 @@ def _new_server(
     return target_options.server(output, target, *subcommand)
 
 
-def _goal(*, confirm: bool, abort: bool, forward: bool, copies: bool) -> "Goal":
-    from sturdis.data.migrate.plan import Goal
+def _parse_goal(*, confirm: bool, abort: bool, forward: bool, copies: bool) -> "MigrationGoal":
+    from sturdis.data.migrate.plan import MigrationGoal
 
     if confirm + abort + forward > 1 or (forward and copies):
         raise click.UsageError(
             "pass only one of --confirm, --abort and --forward, and do not combine --forward "
             "with --copy"
         )
-    return Goal.CONFIRM if confirm else Goal.ABORT if abort else Goal.MOVE
+    return (
+        MigrationGoal.CONFIRM if confirm else MigrationGoal.ABORT if abort else MigrationGoal.MOVE
+    )
 
 
 @dataclass
-class _Progress(AbstractContextManager["_Progress"]):
+class _MigrationProgress(AbstractContextManager["_MigrationProgress"]):
     """Asks for confirmation of the plan, and prints what was done."""
 
     output: Output
     forward: bool
     dry_run: bool
     yes: bool
-    line: StageLine
-    agreed: "MovePlan | None" = None
+    line: StageProgress
+    agreed: "MigrationPlan | None" = None
 
-    def confirm(self, planned: "MovePlan") -> bool:
+    def confirm(self, planned: "MigrationPlan") -> bool:
         """Show the plan; return whether to carry it out.
 
         Raises:
@@ -206,15 +210,15 @@ class _Progress(AbstractContextManager["_Progress"]):
         for warning in planned.warnings:
             self.output.warning(warning)
         if not (self.dry_run and self.output.json):
-            text = _plan_text(planned, forward=self.forward)
-            note = screen.DRY_RUN if self.dry_run else ""
-            self.output.text(screen.sections(text, note), err=not self.dry_run)
+            text = _format_plan(planned, forward=self.forward)
+            note = screen.DRY_RUN_MESSAGE if self.dry_run else ""
+            self.output.text(screen.join_sections(text, note), err=not self.dry_run)
         if self.dry_run:
             return False
-        rerun_command = _rerun_command(planned, *self._get_rerun_flags(planned), "--yes")
+        rerun_command = _build_rerun_command(planned, *self._get_rerun_flags(planned), "--yes")
         advice = f"to continue without a prompt, add --yes:\n  {rerun_command}"
-        question = _QUESTIONS[planned.goal.value]
-        cli_output.ask(question, yes=self.yes, refused="nothing was changed", do=advice)
+        question = _CONFIRM_PROMPTS[planned.goal.value]
+        cli_output.confirm(question, yes=self.yes, refused="nothing was changed", do=advice)
         self.agreed = planned
         return True
 
@@ -235,63 +239,65 @@ class _Progress(AbstractContextManager["_Progress"]):
         if is_move and plan.survey.uses_copy:
             resume = f"If keys were already copied, empty {plan.target} first. To resume:"
         self.output.info(
-            screen.lines(
-                screen.paragraph(" ".join(("The command did not finish.", *parts))),
-                screen.suggestion(resume, _rerun_command(plan, *self._get_rerun_flags(plan))),
+            screen.join_lines(
+                screen.wrap_paragraph(" ".join(("The command did not finish.", *parts))),
+                screen.format_suggestion(
+                    resume, _build_rerun_command(plan, *self._get_rerun_flags(plan))
+                ),
                 _rollback_suggestion(plan) if is_move else "",
             )
         )
 
-    def _get_rerun_flags(self, plan: "MovePlan") -> tuple[str, ...]:
+    def _get_rerun_flags(self, plan: "MigrationPlan") -> tuple[str, ...]:
         flags = {"--forward": self.forward, "--copy": plan.survey.asked_to_copy}
         return tuple(option for option, enabled in flags.items() if enabled)
 
-    def print_result(self, moved: "Moved") -> None:
+    def print_result(self, moved: "MigrationResult") -> None:
         """Print the result of the migration."""
         self.line.end()
         if self.output.json:
-            self.output.print_json(_values(moved))
+            self.output.print_json(_result_to_dict(moved))
         elif moved.done or moved.plan.is_done:
-            self.output.text(_text(moved))
+            self.output.text(_format_result(moved))
 
 
-_QUESTIONS = {
+_CONFIRM_PROMPTS = {
     "move": "Start the migration?",
     "abort": "Roll back?",
     "confirm": "Make the migration final?",
 }
 
 
-def _rerun_command(plan: "MovePlan", *options: str) -> str:
+def _build_rerun_command(plan: "MigrationPlan", *options: str) -> str:
     target_args = () if plan.commands.context else plan.to or ("--to", plan.target)
     goal = () if plan.goal.value == "move" else (f"--{plan.goal.value}",)
     return plan.commands.sturdis("migrate", "--from", plan.source, *target_args, *goal, *options)
 
 
-def _rollback_suggestion(plan: "MovePlan") -> str:
-    return screen.suggestion("To roll back:", _rerun_command(plan, "--abort"))
+def _rollback_suggestion(plan: "MigrationPlan") -> str:
+    return screen.format_suggestion("To roll back:", _build_rerun_command(plan, "--abort"))
 
 
-TRYING = ("Run a BullMQ test job on the new server. If it fails, nothing is changed.",)
-WAITING = (
+TEST_JOB_STEPS = ("Run a BullMQ test job on the new server. If it fails, nothing is changed.",)
+WAIT_FOR_CLIENTS_STEPS = (
     (
         "Wait for you to stop the old server's clients, workers first. No jobs are processed until "
         "you restart them with the new address."
     ),
 )
-FORWARDING = (
+FORWARDING_STEPS = (
     (
         "Proxy the old address to the new server. Clients reconnect after about a second. When "
         "this command exits, the old address stops working."
     ),
 )
-LEADING = ("Disconnect clients. They reconnect to the same address after about a second.",)
-LEADING_BY_PROXY = ("Disconnect clients. They reconnect to the same address after about 5s.",)
+RECONNECT_STEPS = ("Disconnect clients. They reconnect to the same address after about a second.",)
+PROXY_RECONNECT_STEPS = ("Disconnect clients. They reconnect to the same address after about 5s.",)
 
-_TITLES = {"move": "Migration plan", "abort": "Rollback plan", "confirm": "Confirmation plan"}
+_PLAN_TITLES = {"move": "Migration plan", "abort": "Rollback plan", "confirm": "Confirmation plan"}
 
 
-def _plan_text(plan: "MovePlan", *, forward: bool) -> str:
+def _format_plan(plan: "MigrationPlan", *, forward: bool) -> str:
     survey, goal = plan.survey, plan.goal.value
     old, new = plan.source, plan.target
     if plan.master_name:
@@ -300,7 +306,7 @@ def _plan_text(plan: "MovePlan", *, forward: bool) -> str:
         f"{name} (from {origin})" if origin else name
         for name, origin in zip((old, new), plan.origins, strict=True)
     )
-    jobs = f"{counted(survey.jobs, 'job')} in {counted(len(survey.queues), 'queue')}"
+    jobs = f"{pluralize(survey.jobs, 'job')} in {pluralize(len(survey.queues), 'queue')}"
     facts = (
         ("Old server", f"{old}, {survey.source.product}"),
         ("New server", f"{new}, {survey.target.product}"),
@@ -308,11 +314,11 @@ def _plan_text(plan: "MovePlan", *, forward: bool) -> str:
         ("Clients", f"{len(survey.clients):,} connected"),
     )
     steps = (
-        *(TRYING if plan.begins else ()),
-        *(f"{capitalized(action)} {what}." for action, what in plan.changes),
+        *(TEST_JOB_STEPS if plan.begins else ()),
+        *(f"{capitalize(action)} {what}." for action, what in plan.changes),
         *{
-            "move": _move_steps(plan, forward=forward),
-            "abort": _abort_steps(plan),
+            "move": _describe_migration_steps(plan, forward=forward),
+            "abort": _describe_rollback_steps(plan),
             "confirm": (
                 (
                     "Delete the rollback state from the new server. After this, you can no longer "
@@ -325,25 +331,31 @@ def _plan_text(plan: "MovePlan", *, forward: bool) -> str:
     exclusions_note = (
         "ACL users, passwords and settings are not migrated. The new server keeps its own."
     )
-    return screen.sections(
-        screen.headline(_TITLES[goal]),
-        screen.fields(facts),
-        screen.fields(numbered, screen.INDENT),
-        screen.paragraph(exclusions_note) if goal == "move" else "",
+    return screen.join_sections(
+        screen.format_headline(_PLAN_TITLES[goal]),
+        screen.format_fields(facts),
+        screen.format_fields(numbered, screen.INDENT),
+        screen.wrap_paragraph(exclusions_note) if goal == "move" else "",
     )
 
 
-def _move_steps(plan: "MovePlan", *, forward: bool) -> list[str]:
-    from sturdis.data.migrate.compatibility import why_copied
+def _describe_migration_steps(plan: "MigrationPlan", *, forward: bool) -> list[str]:
+    from sturdis.data.migrate.compatibility import get_copy_reason
 
     survey = plan.survey
-    client_steps = LEADING if plan.forwards else FORWARDING if forward else WAITING
+    client_steps = (
+        RECONNECT_STEPS
+        if plan.forwards
+        else FORWARDING_STEPS
+        if forward
+        else WAIT_FOR_CLIENTS_STEPS
+    )
     if plan.forwards and plan.master_name:
-        client_steps = LEADING_BY_PROXY
+        client_steps = PROXY_RECONNECT_STEPS
     steps: list[str] = []
     if survey.uses_copy:
         route = " through this machine" if plan.commands.context else ""
-        why = why_copied(survey.source, survey.target)
+        why = get_copy_reason(survey.source, survey.target)
         steps += [*client_steps, f"Copy all keys and functions{route}{why and f', because {why}'}."]
     else:
         if plan.master_name:
@@ -354,11 +366,11 @@ def _move_steps(plan: "MovePlan", *, forward: bool) -> list[str]:
         "old server keeps its data and becomes read-only."
     )
     if replicas := survey.replicas[0]:
-        steps.append(f"Wait for {counted(replicas, 'replica')} of the new server to sync.")
+        steps.append(f"Wait for {pluralize(replicas, 'replica')} of the new server to sync.")
     return steps
 
 
-def _abort_steps(plan: "MovePlan") -> list[str]:
+def _describe_rollback_steps(plan: "MigrationPlan") -> list[str]:
     old = plan.seen.source
     steps = ["Replicate any missing writes back to the old server."]
     if plan.seen.writer.value == "target" and not (old.can_load or old.can_resume):
@@ -370,59 +382,62 @@ def _abort_steps(plan: "MovePlan") -> list[str]:
     return [*steps, "Switch writes back to the old server. The new server keeps its data."]
 
 
-_RESULTS = {"move": "Migrated", "abort": "Rolled back", "confirm": "Migration confirmed"}
+_RESULT_LABELS = {"move": "Migrated", "abort": "Rolled back", "confirm": "Migration confirmed"}
 
 
-def _text(result: "Moved") -> str:
+def _format_result(result: "MigrationResult") -> str:
     plan, goal = result.plan, result.plan.goal.value
     current, previous = plan.target, plan.source
     if goal == "abort":
         current, previous = previous, current
     name = plan.pod if plan.pod and previous == plan.source else previous
     if not result.done:
-        return screen.headline(f"Nothing to do: {current} already accepts writes.")
+        return screen.format_headline(f"Nothing to do: {current} already accepts writes.")
     server_label = (
         f"The old server, now on port {result.spare_port}," if result.spare_port else name
     )
-    details = screen.lines(
-        screen.paragraph(
+    details = screen.join_lines(
+        screen.wrap_paragraph(
             f"{server_label} keeps its data{'' if result.still_open else ' and is read-only'}."
         ),
         f"Writes were paused for {result.paused:.2f}s." if result.paused else "",
     )
     color = "yellow" if result.strays or result.astray else "green"
-    return screen.sections(
-        screen.lines(
-            screen.headline(f"{_RESULTS[goal]}: {current} accepts writes.", color), details
+    return screen.join_sections(
+        screen.join_lines(
+            screen.format_headline(f"{_RESULT_LABELS[goal]}: {current} accepts writes.", color),
+            details,
         ),
-        screen.lines(*_warnings(result, name, is_forgetful=previous in result.forgetful)),
-        _next_steps(result) if goal == "move" else "",
+        screen.join_lines(
+            *_format_warnings(result, name, is_forgetful=previous in result.forgetful)
+        ),
+        _format_next_steps(result) if goal == "move" else "",
     )
 
 
-def _warnings(result: "Moved", name: str, *, is_forgetful: bool) -> Iterator[str]:
+def _format_warnings(result: "MigrationResult", name: str, *, is_forgetful: bool) -> Iterator[str]:
     """Yield warnings about the remaining risks on the previous server, `name`."""
     if result.strays:
-        yield screen.problem(
+        yield screen.format_problem(
             "warning",
             "",
-            f"{counted(result.strays, 'job was', 'jobs were')} added to {name} after the switch "
+            f"{pluralize(result.strays, 'job was', 'jobs were')} added to {name} after the switch "
             "and not migrated",
         )
     if result.still_open:
-        yield screen.problem(
+        yield screen.format_problem(
             "warning", "", f"cannot make {name} read-only", fix="make sure that no client uses it"
         )
     if result.astray:
-        yield screen.problem(
+        yield screen.format_problem(
             "warning",
             "",
-            f"clients are still connected to {name}: {listed(result.astray, 5)}",
+            f"clients are still connected to {name}: {format_list(result.astray, 5)}",
             fix="check that they use the redirected Service, then restart them. They may use "
             "another address, or their node may be slow to apply changes to Services",
         )
     if is_forgetful:
-        yield screen.problem(
+        yield screen.format_problem(
             "warning",
             "",
             f"if {name} restarts, it will accept writes, and its old jobs could run again",
@@ -430,24 +445,27 @@ def _warnings(result: "Moved", name: str, *, is_forgetful: bool) -> Iterator[str
         )
 
 
-def _next_steps(result: "Moved") -> str:
+def _format_next_steps(result: "MigrationResult") -> str:
     plan = result.plan
-    return screen.lines(
-        screen.suggestion("Get the new connection settings for your clients:", _connect(plan)),
-        screen.suggestion(
-            "When everything works, make the migration final:", _rerun_command(plan, "--confirm")
+    return screen.join_lines(
+        screen.format_suggestion(
+            "Get the new connection settings for your clients:", _build_connect_command(plan)
+        ),
+        screen.format_suggestion(
+            "When everything works, make the migration final:",
+            _build_rerun_command(plan, "--confirm"),
         ),
         # There is no rollback to an old server that may have taken writes.
         "" if result.still_open else _rollback_suggestion(plan),
     )
 
 
-def _connect(plan: "MovePlan") -> str:
+def _build_connect_command(plan: "MigrationPlan") -> str:
     target_args = () if plan.commands.context else plan.to[1:] or (plan.target,)
     return plan.commands.sturdis("connect", *target_args)
 
 
-def _values(result: "Moved") -> dict[str, object]:
+def _result_to_dict(result: "MigrationResult") -> dict[str, object]:
     plan = result.plan
     return {
         "goal": plan.goal.value,

@@ -4,18 +4,18 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.queues.options import Place, place_options
+from sturdis.cli.queues.options import ServerOptions, server_options
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.durations import Seconds
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.cli.shared.terminal import paint
+from sturdis.cli.shared.terminal import colorize
 
 if TYPE_CHECKING:
-    from sturdis.health.probe.evaluation import Verdict
+    from sturdis.health.probe.evaluation import QueueProbeResult
 
-COLOURS = {"ok": "green", "stuck": "red", "unknown": "yellow"}
+STATE_COLORS = {"ok": "green", "stuck": "red", "unknown": "yellow"}
 
 
 @click.command(cls=TargetCommand)
@@ -31,7 +31,7 @@ COLOURS = {"ok": "green", "stuck": "red", "unknown": "yellow"}
     is_flag=True,
     help="Exit with code 3 if a queue does not exist or cannot be checked.",
 )
-@place_options
+@server_options
 @json_option
 @click.argument("queues", nargs=-1, required=True, metavar="QUEUE…")
 @click.pass_obj
@@ -41,7 +41,7 @@ def command(
     seconds: float,
     strict: bool,
     queues: tuple[str, ...],
-    place: Place,
+    place: ServerOptions,
 ) -> int:
     """Check that workers are processing a queue.
 
@@ -60,14 +60,14 @@ def command(
             f"{result.target} is a replica of {result.replica_of}, so its data may be out of date"
         )
     if output.json:
-        verdicts = [_values(verdict) for verdict in result.queues]
+        verdicts = [_verdict_to_dict(verdict) for verdict in result.queues]
         coverage = result.coverage.to_dict()
         output.print_json({"target": result.target, "queues": verdicts, "coverage": coverage})
     else:
         output.text(
-            screen.fields(
+            screen.format_fields(
                 (
-                    paint(verdict.state.value, COLOURS[verdict.state.value]),
+                    colorize(verdict.state.value, STATE_COLORS[verdict.state.value]),
                     f"{verdict.queue}: {verdict.why}",
                 )
                 for verdict in result.queues
@@ -78,14 +78,14 @@ def command(
         )
         if lacks_hint and not result.coverage.is_complete:
             gaps = f"The search for a similar queue name was incomplete: {result.coverage}"
-            output.text(screen.paragraph(gaps))
+            output.text(screen.wrap_paragraph(gaps))
     return result.exit_status(strict=strict)
 
 
-def _values(verdict: "Verdict") -> dict[str, object]:
-    from sturdis.model.bullmq.queues import named
+def _verdict_to_dict(verdict: "QueueProbeResult") -> dict[str, object]:
+    from sturdis.model.bullmq.queues import parse_queue_name
 
-    queue, nearest = named(verdict.queue), verdict.nearest
+    queue, nearest = parse_queue_name(verdict.queue), verdict.nearest
     return {
         "queue": verdict.queue,  # for compatibility this may include the prefix; `name` does not
         "prefix": queue.prefix,

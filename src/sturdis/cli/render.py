@@ -10,13 +10,13 @@ import click
 from sturdis import errors
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import plan_screen, screen
-from sturdis.cli.shared.help import FoldingCommand
-from sturdis.cli.shared.options import json_option, spec_option, typed_spec
+from sturdis.cli.shared.help import SturdisCommand
+from sturdis.cli.shared.options import json_option, make_command_builder, spec_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.terminal import is_terminal
 from sturdis.errors import UsageError
-from sturdis.text.pasteable import wrapped
-from sturdis.text.units import counted
+from sturdis.text.pasteable import wrap_line
+from sturdis.text.units import pluralize
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -30,7 +30,7 @@ COMMENT_WIDTH = 98
 """Maximum width of a comment line, excluding the `#` prefix."""
 
 
-@click.command(cls=FoldingCommand)
+@click.command(cls=SturdisCommand)
 @spec_option()
 @click.option(
     "-o",
@@ -92,10 +92,10 @@ def command(
         directory_options = {"--check": check, "--output": folder is not None}
         is_writing = form == "compose" and not stdout
         output_option = "--stdout" if form in {None, "compose"} and stdout else "--as"
-        _refuse_together(
+        _reject_conflicting_options(
             output_option, {"--helm": helm} | ({} if is_writing else directory_options)
         )
-    confirm = None if check else functools.partial(_agree, output, yes)
+    confirm = None if check else functools.partial(_confirm_write, output, yes)
     if form == "compose":
         from sturdis.model.spec.load import load_spec
 
@@ -104,7 +104,7 @@ def command(
             plan = run.render_compose(
                 folder or Path(), spec, environment=environment, agree=confirm
             )
-            return _report(output, plan, check)
+            return _report_changes(output, plan, check)
         _print_compose(output, spec, environment)
     elif form:
         _print_resources(output, run.operator_resources(form, spec_file, environment))
@@ -113,34 +113,34 @@ def command(
     else:
         plan = run.render(
             folder or Path(), spec_file=spec_file, environment=environment, agree=confirm, helm=helm,
-            commands=typed_spec(spec_file, None),
+            commands=make_command_builder(spec_file, None),
         )  # fmt: skip
-        return _report(output, plan, check)
+        return _report_changes(output, plan, check)
     return errors.OK
 
 
-def _report(output: Output, plan: "RenderPlan", check: bool) -> int:
+def _report_changes(output: Output, plan: "RenderPlan", check: bool) -> int:
     """Print the changes, or a diff if `check` is set, and return the exit code."""
     from sturdis.deploy.gitops import tree
 
     if output.json:
-        output.print_json(_values(plan))
+        output.print_json(_plan_to_dict(plan))
         return errors.CHECK_FAILED if check and plan.changes else errors.OK
     for warning in plan.warnings:
         plan_screen.warn(output, warning)
     if check:
         for warning in (*plan.problems, *plan.notes):
             plan_screen.warn(output, warning)
-    text = "\n".join(tree.difference(plan)) if check else _written_text(plan)
+    text = "\n".join(tree.format_diff(plan)) if check else _format_written_files(plan)
     location = "The current directory" if plan.folder == "." else plan.folder
-    output.text(text or screen.headline(f"{location} is up to date", "green"))
+    output.text(text or screen.format_headline(f"{location} is up to date", "green"))
     if check and plan.changes:
-        output.info(screen.DRY_RUN)
+        output.info(screen.DRY_RUN_MESSAGE)
         return errors.CHECK_FAILED
     return errors.OK
 
 
-def _written_text(plan: "RenderPlan") -> str:
+def _format_written_files(plan: "RenderPlan") -> str:
     """Format the files written and any accepted problems, or return an empty string."""
     rows = [
         (change.change.value + (" (edits lost)" if change.edited else ""), change.path)
@@ -148,16 +148,16 @@ def _written_text(plan: "RenderPlan") -> str:
         if change.path != plan.sums_path
     ]
     location = "the current directory" if plan.folder == "." else plan.folder
-    headline = f"Updated {counted(len(rows), 'file')} in {location}"
-    return screen.sections(
-        screen.headline(headline, "green") if rows else "",
-        screen.table(("Change", "File"), rows),
-        *(plan_screen.message("problem", problem) for problem in plan.problems),
-        screen.lines(*(screen.advice(note, "Note:") for note in plan.notes)),
+    headline = f"Updated {pluralize(len(rows), 'file')} in {location}"
+    return screen.join_sections(
+        screen.format_headline(headline, "green") if rows else "",
+        screen.format_table(("Change", "File"), rows),
+        *(plan_screen.format_message("problem", problem) for problem in plan.problems),
+        screen.join_lines(*(screen.format_advice(note, "Note:") for note in plan.notes)),
     )
 
 
-def _refuse_together(output_option: str, flags: "Mapping[str, bool]") -> None:
+def _reject_conflicting_options(output_option: str, flags: "Mapping[str, bool]") -> None:
     if other := next((option for option, is_given in flags.items() if is_given), None):
         raise UsageError(
             "usage",
@@ -172,26 +172,30 @@ def _print_deployment(output: Output, spec_file: Path | None, environment: str |
     from sturdis.model.spec.load import load_spec
 
     spec = load_spec(spec_file, environment)
-    _print(output, list(objects.deployment(spec).values()), compact=metadata.is_plain(spec))
+    _print_manifests(
+        output, list(objects.deployment(spec).values()), compact=metadata.is_plain(spec)
+    )
 
 
-def _print(output: Output, manifests: "Sequence[Manifest]", *, compact: bool = False) -> None:
+def _print_manifests(
+    output: Output, manifests: "Sequence[Manifest]", *, compact: bool = False
+) -> None:
     if output.json:
         output.print_json(list(manifests))
         return
     from sturdis.model.render import yamltext
 
-    output.text(yamltext.stream(manifests, compact=compact).removesuffix("\n"))
+    output.text(yamltext.dump_documents(manifests, compact=compact).removesuffix("\n"))
 
 
 def _print_compose(output: Output, spec: "Spec", environment: str | None) -> None:
     from sturdis.deploy.gitops import compose
 
     if output.json:
-        output.print_json(compose.model(spec))
+        output.print_json(compose.build_document(spec))
     else:
-        output.text(compose.text(spec, environment).removesuffix("\n"))
-    for warning in compose.warnings(spec):
+        output.text(compose.render_yaml(spec, environment).removesuffix("\n"))
+    for warning in compose.iter_warnings(spec):
         plan_screen.warn(output, warning)
 
 
@@ -205,24 +209,27 @@ def _print_resources(output: Output, resources: "OperatorResources") -> None:
         for cost in resources.costs:
             output.warning(cost)
     if not output.json:
-        lines = (line for cost in resources.costs for line in wrapped(cost, COMMENT_WIDTH, "  "))
+        lines = (line for cost in resources.costs for line in wrap_line(cost, COMMENT_WIDTH, "  "))
         output.text("\n".join(f"# {line}" for line in lines))
-    _print(output, resources.objects)
+    _print_manifests(output, resources.objects)
 
 
-def _agree(output: Output, yes: bool, plan: "RenderPlan") -> None:
+def _confirm_write(output: Output, yes: bool, plan: "RenderPlan") -> None:
     """Show any problems and edits that would be lost, and ask for confirmation.
 
     Raises:
         UsageError: `usage.not_agreed`.
     """
-    edited = screen.lines(
-        "These files were edited by hand, and the edits would be lost:", screen.bullets(plan.edited)
+    edited = screen.join_lines(
+        "These files were edited by hand, and the edits would be lost:",
+        screen.format_bullets(plan.edited),
     )
-    problems = (plan_screen.message("problem", problem, sys.stderr) for problem in plan.problems)
-    output.text(screen.sections(edited if plan.edited else "", *problems), err=True)
+    problems = (
+        plan_screen.format_message("problem", problem, sys.stderr) for problem in plan.problems
+    )
+    output.text(screen.join_sections(edited if plan.edited else "", *problems), err=True)
     if plan.problems:
-        cli_output.ask(
+        cli_output.confirm(
             "Write the files anyway?",
             yes=yes,
             refused="nothing was written, because a deployed server could lose its data or clients",
@@ -231,8 +238,8 @@ def _agree(output: Output, yes: bool, plan: "RenderPlan") -> None:
             "intended, run the command again with --yes",
         )
         return
-    count = counted(len(plan.edited), "file was", "files were")
-    cli_output.ask(
+    count = pluralize(len(plan.edited), "file was", "files were")
+    cli_output.confirm(
         "Overwrite the edited files?",
         yes=yes,
         refused=f"nothing was written, because {count} edited by hand",
@@ -241,7 +248,7 @@ def _agree(output: Output, yes: bool, plan: "RenderPlan") -> None:
     )
 
 
-def _values(plan: "RenderPlan") -> dict[str, object]:
+def _plan_to_dict(plan: "RenderPlan") -> dict[str, object]:
     return {
         "folder": plan.folder,
         "changes": [

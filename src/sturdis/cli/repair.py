@@ -11,64 +11,64 @@ import click
 
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import screen
-from sturdis.cli.shared.help import FoldingCommand
+from sturdis.cli.shared.help import SturdisCommand
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import show_copying
+from sturdis.cli.shared.progress import show_copy_progress
 from sturdis.errors import UsageError
-from sturdis.model.commands import PLAIN, option_words
-from sturdis.text.units import counted, human_bytes, listed
+from sturdis.model.commands import DEFAULT_COMMANDS, options_to_args
+from sturdis.text.units import format_list, human_bytes, pluralize
 
 if TYPE_CHECKING:
-    from sturdis.data.repair.plan import FilePlan, Plan, Repaired
-    from sturdis.data.repair.undo import Undone
-    from sturdis.data.shared.job_states import Resolution
+    from sturdis.data.repair.plan import FilePlan, RepairPlan, RepairResult
+    from sturdis.data.repair.undo import UndoResult
+    from sturdis.data.shared.job_states import CorrectiveCommand
 
 
-SHOWN = 3
+MAX_ITEMS_SHOWN = 3
 """Maximum number of items per section in text mode, so that the plan fits on a screen."""
 
 
-def result_text(repaired: "Repaired", *, dry_run: bool, server: str | None = None) -> str:
+def format_result(repaired: "RepairResult", *, dry_run: bool, server: str | None = None) -> str:
     """Return the result as text, or the plan of a dry run; `server` is the value of --server."""
     plan = repaired.plan
     if not plan.is_needed:
         head = f"Nothing to repair in {plan.folder}."
         if repaired.finished:
             head = f"Finished an interrupted repair of {plan.folder}."
-        return screen.lines(
-            screen.headline(head, "green"),
-            screen.paragraph(f"{plan.server} loads {_jobs_in_all(plan)} from it."),
-            *map(screen.paragraph, _notes(plan)),
+        return screen.join_lines(
+            screen.format_headline(head, "green"),
+            screen.wrap_paragraph(f"{plan.server} loads {_format_totals(plan)} from it."),
+            *map(screen.wrap_paragraph, _iter_notes(plan)),
         )
     if dry_run or not repaired.done:
-        return screen.sections(plan_text(plan), screen.DRY_RUN if dry_run else "")
+        return screen.join_sections(format_plan(plan), screen.DRY_RUN_MESSAGE if dry_run else "")
     skipped = ""
     if keys := plan.losses.unplaced_keys:
-        skipped = screen.problem(
+        skipped = screen.format_problem(
             "warning",
             "",
-            f"skipped {counted(keys, 'readable key')} whose database is unknown",
+            f"skipped {pluralize(keys, 'readable key')} whose database is unknown",
             fix="to keep these keys, undo the repair and run it again with --assume-database",
         )
-    return screen.sections(
-        screen.lines(
-            screen.headline(f"Repaired {plan.folder}.", "green"),
-            screen.paragraph(
+    return screen.join_sections(
+        screen.join_lines(
+            screen.format_headline(f"Repaired {plan.folder}.", "green"),
+            screen.wrap_paragraph(
                 f"The original files are in {plan.keep}. Delete this backup once everything works."
             ),
         ),
         skipped,
-        screen.lines(
-            _next(plan, server),
-            screen.suggestion(
-                "To undo the repair:", PLAIN.sturdis("repair", "--undo", plan.folder)
+        screen.join_lines(
+            _format_next_step(plan, server),
+            screen.format_suggestion(
+                "To undo the repair:", DEFAULT_COMMANDS.sturdis("repair", "--undo", plan.folder)
             ),
         ),
     )
 
 
-def _next(plan: "Plan", server: str | None) -> str:
+def _format_next_step(plan: "RepairPlan", server: str | None) -> str:
     """Format the step to take after a repair.
 
     `sturdis up` is suggested only if the current user owns the directory.
@@ -77,68 +77,74 @@ def _next(plan: "Plan", server: str | None) -> str:
 
     folder = Path(plan.folder)
     if plan.repairs_original:
-        return screen.paragraph(f"Start your server as usual. {plan.original} was also repaired.")
+        return screen.wrap_paragraph(
+            f"Start your server as usual. {plan.original} was also repaired."
+        )
     if plan.original:
-        return screen.paragraph(
+        return screen.wrap_paragraph(
             "Start your server on Redis 7 or later with --appendonly yes, because "
             f"{plan.original} is still damaged."
         )
     if folder.stat().st_uid != os.geteuid():
         return "Start your server as usual."
-    group = data_folder.group_of(folder)
+    group = data_folder.find_sentinel_dir(folder)
     if group is None:
-        start = PLAIN.sturdis("up", "--data", plan.folder, *option_words({"--server": server}))
-        return screen.suggestion("Start the server:", start)
-    return screen.suggestion(
+        start = DEFAULT_COMMANDS.sturdis(
+            "up", "--data", plan.folder, *options_to_args({"--server": server})
+        )
+        return screen.format_suggestion("Start the server:", start)
+    return screen.format_suggestion(
         "If another server has intact data, it becomes master and these files are set aside. "
         "Start the deployment, where FILE sets topology: sentinel:",
-        data_folder.group_command(group),
+        data_folder.sentinel_start_command(group),
     )
 
 
-def undone_text(undone: "Undone") -> str:
+def format_undo_result(undone: "UndoResult") -> str:
     """Return the plan or result of an undo as text."""
     if not undone.source:
-        return screen.headline(
+        return screen.format_headline(
             f"Nothing to undo: {undone.folder} was never repaired, or the repair was already "
             f"undone."
         )
     if not undone.done:
-        return screen.lines(
-            screen.headline(f"This restores the damaged files from {undone.source}."),
-            screen.paragraph(
+        return screen.join_lines(
+            screen.format_headline(f"This restores the damaged files from {undone.source}."),
+            screen.wrap_paragraph(
                 f"Writes made since the repair will be removed from {undone.folder}, and kept only "
                 f"in {undone.keep}."
             ),
         )
-    return screen.lines(
-        screen.headline(f"Restored {undone.folder} to its state before the repair.", "green"),
-        screen.paragraph(f"All writes made since the repair are backed up in {undone.keep}."),
+    return screen.join_lines(
+        screen.format_headline(
+            f"Restored {undone.folder} to its state before the repair.", "green"
+        ),
+        screen.wrap_paragraph(f"All writes made since the repair are backed up in {undone.keep}."),
     )
 
 
-def _jobs_in_all(plan: "Plan") -> str:
+def _format_totals(plan: "RepairPlan") -> str:
     jobs = sum(sum(states.values()) for states in plan.after.values())
-    return f"{counted(sum(plan.keys_after.values()), 'key')} and {counted(jobs, 'job')}"
+    return f"{pluralize(sum(plan.keys_after.values()), 'key')} and {pluralize(jobs, 'job')}"
 
 
-def plan_text(plan: "Plan") -> str:
+def format_plan(plan: "RepairPlan") -> str:
     """Return the plan as text."""
     original_note = f"{plan.original} will get the same data in its own format."
-    return screen.sections(
-        screen.lines(
-            screen.headline(f"Repair plan for {plan.folder}"),
-            screen.paragraph(
-                f"In a test, {plan.server} loaded {_jobs_in_all(plan)} from the repaired files."
+    return screen.join_sections(
+        screen.join_lines(
+            screen.format_headline(f"Repair plan for {plan.folder}"),
+            screen.wrap_paragraph(
+                f"In a test, {plan.server} loaded {_format_totals(plan)} from the repaired files."
             ),
         ),
-        _section("Lost or skipped", _losses(plan)),
-        _section("Damage", _damage(plan)),
-        _section("Changes", _changes(plan)),
-        _section("Check after the repair", _summarized(plan.undecided)),
-        _comparison(plan),
-        screen.paragraph(
-            screen.lines(
+        _format_section("Lost or skipped", _describe_losses(plan)),
+        _format_section("Damage", _describe_damage(plan)),
+        _format_section("Changes", _describe_changes(plan)),
+        _format_section("Check after the repair", _summarize_messages(plan.undecided)),
+        _format_comparison(plan),
+        screen.wrap_paragraph(
+            screen.join_lines(
                 "Incremental files have no checksum, so bit flips inside values cannot be "
                 "detected.",
                 original_note if plan.repairs_original else "",
@@ -148,13 +154,13 @@ def plan_text(plan: "Plan") -> str:
     )
 
 
-def _section(title: str, items: Iterable[str]) -> str:
+def _format_section(title: str, items: Iterable[str]) -> str:
     # Newlines are escaped, so that a key name cannot fake a line of output.
-    body = screen.bullets(item.replace("\n", r"\n") for item in items)
-    return body and screen.lines(screen.headline(title), body)
+    body = screen.format_bullets(item.replace("\n", r"\n") for item in items)
+    return body and screen.join_lines(screen.format_headline(title), body)
 
 
-def _notes(plan: "Plan") -> Iterator[str]:
+def _iter_notes(plan: "RepairPlan") -> Iterator[str]:
     if plan.unread:
         yield (
             "The base file was written by a newer server and is left unchanged, because Sturdis "
@@ -164,7 +170,7 @@ def _notes(plan: "Plan") -> Iterator[str]:
         yield f"{plan.newer}."
 
 
-def _losses(plan: "Plan") -> Iterator[str]:
+def _describe_losses(plan: "RepairPlan") -> Iterator[str]:
     """Yield descriptions of the lost data, by queue."""
     from sturdis.data.repair.snapshots import BaseState
 
@@ -172,24 +178,24 @@ def _losses(plan: "Plan") -> Iterator[str]:
     if plan.base in (BaseState.LOST, BaseState.DAMAGED):
         yield "All data that was only in the base file is lost."
     by_count = sorted(losses.jobs.items(), key=lambda item: -item[1])
-    for queue, count in by_count[:SHOWN]:
-        yield f"{queue}: at least {counted(count, 'job is', 'jobs are')} lost in the damaged bytes."
-    if hidden := by_count[SHOWN:]:
-        jobs = counted(sum(count for _queue, count in hidden), "job is", "jobs are")
-        yield f"At least {jobs} lost in {counted(len(hidden), 'more queue')}."
+    for queue, count in by_count[:MAX_ITEMS_SHOWN]:
+        yield f"{queue}: at least {pluralize(count, 'job is', 'jobs are')} lost in the damaged bytes."
+    if hidden := by_count[MAX_ITEMS_SHOWN:]:
+        jobs = pluralize(sum(count for _queue, count in hidden), "job is", "jobs are")
+        yield f"At least {jobs} lost in {pluralize(len(hidden), 'more queue')}."
     if keys := sum(losses.keys.values()):
-        names = f", including {', '.join(losses.names[:SHOWN])}" if losses.names else ""
-        yield f"{counted(keys, 'key is', 'keys are')} lost from the base file{names}."
+        names = f", including {', '.join(losses.names[:MAX_ITEMS_SHOWN])}" if losses.names else ""
+        yield f"{pluralize(keys, 'key is', 'keys are')} lost from the base file{names}."
     if losses.possible_fields:
-        records = counted(losses.possible_fields, "record")
+        records = pluralize(losses.possible_fields, "record")
         yield f"Skipping {records} in the base file that may be part of a damaged hash."
     for part in losses.unplaced:
         prefixes = [f"{prefix} ({count:,})" for prefix, count in part.by_prefix.items()]
         highest = "or higher" if part.highest is None else f"to {part.highest}"
         yield (
-            f"Skipping {counted(part.keys, 'readable key')} in the base file, because the database "
+            f"Skipping {pluralize(part.keys, 'readable key')} in the base file, because the database "
             f"number is damaged. They were in database {part.lowest} {highest}. "
-            f"Queues and other key prefixes: {listed(prefixes, SHOWN)}"
+            f"Queues and other key prefixes: {format_list(prefixes, MAX_ITEMS_SHOWN)}"
         )
     if losses.unplaced:
         yield (
@@ -203,7 +209,7 @@ def _losses(plan: "Plan") -> Iterator[str]:
         )
 
 
-def _require_database(plan: "Plan", command: Sequence[str]) -> None:
+def _require_database(plan: "RepairPlan", command: Sequence[str]) -> None:
     """Abort if most keys would be skipped and `--assume-database` could keep them.
 
     Raises:
@@ -217,85 +223,85 @@ def _require_database(plan: "Plan", command: Sequence[str]) -> None:
         "nothing was changed",
         why="most of the readable keys would be skipped, because their database is unknown",
         do=f"if they were in database {lowest}, keep them:\n"
-        f"  {PLAIN.sturdis(*command, '--assume-database', lowest, '--yes')}\n"
+        f"  {DEFAULT_COMMANDS.sturdis(*command, '--assume-database', lowest, '--yes')}\n"
         "To skip them, run the command in a terminal without --yes",
     )
 
 
-def _damage(plan: "Plan") -> Iterator[str]:
+def _describe_damage(plan: "RepairPlan") -> Iterator[str]:
     if plan.manifest:
         yield f"{plan.manifest}. The manifest will be rebuilt from the files."
     if not plan.base.is_whole:
         yield f"The base file is {plan.base.value}."
-    yield from _notes(plan)
+    yield from _iter_notes(plan)
     changed = [file for file in plan.files if file.gaps or file.units or file.corrected]
-    yield from map(_file_damage, changed[:SHOWN])
-    if hidden := changed[SHOWN:]:
-        yield f"{counted(len(hidden), 'more file is', 'more files are')} affected."
-    yield from _summarized(plan.signs)
+    yield from map(_describe_file_damage, changed[:MAX_ITEMS_SHOWN])
+    if hidden := changed[MAX_ITEMS_SHOWN:]:
+        yield f"{pluralize(len(hidden), 'more file is', 'more files are')} affected."
+    yield from _summarize_messages(plan.signs)
 
 
-def _file_damage(file: "FilePlan") -> str:
+def _describe_file_damage(file: "FilePlan") -> str:
     parts = [f"{file.name}: {human_bytes(file.kept)} will be kept as {file.becomes}."]
     parts += (
-        f"Removing {counted(gap.size, 'byte')} at offset {gap.start} ({gap.kind.value})."
-        for gap in file.gaps[:SHOWN]
+        f"Removing {pluralize(gap.size, 'byte')} at offset {gap.start} ({gap.kind.value})."
+        for gap in file.gaps[:MAX_ITEMS_SHOWN]
     )
-    if hidden := file.gaps[SHOWN:]:
-        size = counted(sum(gap.size for gap in hidden), "byte")
-        parts.append(f"Removing {size} in {counted(len(hidden), 'more place')}.")
+    if hidden := file.gaps[MAX_ITEMS_SHOWN:]:
+        size = pluralize(sum(gap.size for gap in hidden), "byte")
+        parts.append(f"Removing {size} in {pluralize(len(hidden), 'more place')}.")
     if file.corrected:
-        parts.append(f"Correcting {counted(file.corrected, 'byte')} in the command framing.")
+        parts.append(f"Correcting {pluralize(file.corrected, 'byte')} in the command framing.")
     if file.units:
-        intact = counted(file.units, "command or transaction", "commands or transactions")
+        intact = pluralize(file.units, "command or transaction", "commands or transactions")
         parts.append(f"Keeping {intact} found after the damage.")
     return " ".join(parts)
 
 
-def _changes(plan: "Plan") -> Iterator[str]:
+def _describe_changes(plan: "RepairPlan") -> Iterator[str]:
     if plan.duplicates:
-        duplicates = counted(
+        duplicates = pluralize(
             plan.duplicates,
             "duplicate command or transaction",
             "duplicate commands or transactions",
         )
         yield f"Drop {duplicates}."
     if plan.explicit:
-        commands = counted(plan.explicit, "command")
+        commands = pluralize(plan.explicit, "command")
         yield f"Rewrite {commands} that popped a job by position to use the job's ID instead."
-    for note in plan.notes[:SHOWN]:
+    for note in plan.notes[:MAX_ITEMS_SHOWN]:
         yield f"Skip {note.command} at offset {note.offset} of {note.file}: {note.why}."
-    if hidden := len(plan.notes[SHOWN:]) + plan.unnoted:
-        yield f"Skip {counted(hidden, 'more command')}."
-    yield from _appended(plan)
+    if hidden := len(plan.notes[MAX_ITEMS_SHOWN:]) + plan.unnoted:
+        yield f"Skip {pluralize(hidden, 'more command')}."
+    yield from _describe_appended_commands(plan)
 
 
-def _appended(plan: "Plan") -> Iterator[str]:
+def _describe_appended_commands(plan: "RepairPlan") -> Iterator[str]:
     """Yield the commands that the repair appends: one example of each kind, with a count."""
-    kinds: dict[tuple[bytes, bytes], list[Resolution]] = {}
+    kinds: dict[tuple[bytes, bytes], list[CorrectiveCommand]] = {}
     for resolution in plan.resolutions:
         name, key = resolution.words[0], resolution.words[1]
         kinds.setdefault((name, key.rpartition(b":")[2]), []).append(resolution)
-    for first, *others in list(kinds.values())[: 2 * SHOWN]:
-        suffix = f" and {counted(len(others), 'similar command')}" if others else ""
+    for first, *others in list(kinds.values())[: 2 * MAX_ITEMS_SHOWN]:
+        suffix = f" and {pluralize(len(others), 'similar command')}" if others else ""
         yield f"Append {first}{suffix} ({first.why})."
-    if hidden := sum(map(len, list(kinds.values())[2 * SHOWN :])):
-        yield f"Append {counted(hidden, 'more command')}. Use --json to see them all."
+    if hidden := sum(map(len, list(kinds.values())[2 * MAX_ITEMS_SHOWN :])):
+        yield f"Append {pluralize(hidden, 'more command')}. Use --json to see them all."
 
 
-def _summarized(messages: Sequence[str]) -> Iterator[str]:
+def _summarize_messages(messages: Sequence[str]) -> Iterator[str]:
     counts = Counter(messages)
-    for message, count in islice(counts.items(), SHOWN):
+    for message, count in islice(counts.items(), MAX_ITEMS_SHOWN):
         yield message if count == 1 else f"{message} ({count} times)"
-    if (hidden := len(counts) - SHOWN) > 0:
+    if (hidden := len(counts) - MAX_ITEMS_SHOWN) > 0:
         yield f"and {hidden} more"
 
 
-def _comparison(plan: "Plan") -> str:
+def _format_comparison(plan: "RepairPlan") -> str:
     """Format a table comparing key and job counts after a repair and after truncation."""
     rows = [("all keys", sum(plan.keys_before.values()), sum(plan.keys_after.values()))]
     queues = sorted({*plan.before, *plan.after})
-    if len(queues) > SHOWN:
+    if len(queues) > MAX_ITEMS_SHOWN:
         old = sum(sum(counts.values()) for counts in plan.before.values())
         new = sum(sum(counts.values()) for counts in plan.after.values())
         rows.append((f"jobs in {len(queues)} queues", old, new))
@@ -309,10 +315,10 @@ def _comparison(plan: "Plan") -> str:
             )
     headers = ("data", "if truncated", "if repaired")
     cells = ((name, f"{old:,}", f"{new:,}") for name, old, new in rows)
-    return screen.table(headers, cells, right=headers[1:])
+    return screen.format_table(headers, cells, right=headers[1:])
 
 
-def result_values(repaired: "Repaired") -> dict[str, object]:
+def result_to_dict(repaired: "RepairResult") -> dict[str, object]:
     """Return the plan and the result of a repair as a JSON object."""
     plan = repaired.plan
     return {
@@ -327,7 +333,7 @@ def result_values(repaired: "Repaired") -> dict[str, object]:
         "base_unread": plan.unread,
         "original": plan.original,
         "repairs_original": plan.repairs_original,
-        "files": [_file_values(file) for file in plan.files],
+        "files": [_file_plan_to_dict(file) for file in plan.files],
         "appended": [
             {"db": resolution.db, "command": str(resolution), "why": resolution.why}
             for resolution in plan.resolutions
@@ -363,7 +369,7 @@ def result_values(repaired: "Repaired") -> dict[str, object]:
     }
 
 
-def _file_values(file: "FilePlan") -> dict[str, object]:
+def _file_plan_to_dict(file: "FilePlan") -> dict[str, object]:
     return {
         "name": file.name,
         "becomes": file.becomes,
@@ -378,7 +384,7 @@ def _file_values(file: "FilePlan") -> dict[str, object]:
     }
 
 
-@click.command(cls=FoldingCommand)
+@click.command(cls=SturdisCommand)
 @dry_run_option
 @yes_option
 @click.option("--undo", is_flag=True, help="Undo the last repair by restoring the original files.")
@@ -423,23 +429,23 @@ def command(
     nothing is changed.
     """
     if undo:
-        _undo(output, data, dry_run=dry_run, yes=yes, keep=keep)
+        _undo_repair(output, data, dry_run=dry_run, yes=yes, keep=keep)
         return
     from sturdis.data.repair import run
 
     rerun_args = (
         "repair",
         str(data),
-        *option_words({"--server": server, "--keep": str(keep or "")}),
+        *options_to_args({"--server": server, "--keep": str(keep or "")}),
     )
     database_args = () if assume_database is None else ("--assume-database", str(assume_database))
 
-    def confirm(plan: "Plan") -> bool:
-        output.text(plan_text(plan), err=True)
+    def confirm(plan: "RepairPlan") -> bool:
+        output.text(format_plan(plan), err=True)
         if yes:
             _require_database(plan, rerun_args)
-        advice = _without_prompt(*rerun_args, *database_args)
-        cli_output.ask("Apply this repair?", yes=yes, refused="nothing was changed", do=advice)
+        advice = _format_yes_hint(*rerun_args, *database_args)
+        cli_output.confirm("Apply this repair?", yes=yes, refused="nothing was changed", do=advice)
         return True
 
     result = run.repair(
@@ -448,38 +454,40 @@ def command(
         dry_run=dry_run,
         server=server,
         keep=keep,
-        tell=show_copying,
+        tell=show_copy_progress,
         assume_database=assume_database,
     )
     if output.json:
-        output.print_json(result_values(result))
+        output.print_json(result_to_dict(result))
     else:
-        output.text(result_text(result, dry_run=dry_run, server=server))
+        output.text(format_result(result, dry_run=dry_run, server=server))
 
 
-def _without_prompt(*args: str) -> str:
-    return f"to continue without a prompt, add --yes:\n  {PLAIN.sturdis(*args, '--yes')}"
+def _format_yes_hint(*args: str) -> str:
+    return f"to continue without a prompt, add --yes:\n  {DEFAULT_COMMANDS.sturdis(*args, '--yes')}"
 
 
-def _undo(output: Output, data: Path, *, dry_run: bool, yes: bool, keep: Path | None) -> None:
+def _undo_repair(
+    output: Output, data: Path, *, dry_run: bool, yes: bool, keep: Path | None
+) -> None:
     """Restore the backup of the last repair."""
     from sturdis.data.repair import undo
 
-    def confirm(plan: "Undone") -> bool:
+    def confirm(plan: "UndoResult") -> bool:
         if dry_run:
             return False
-        output.text(undone_text(plan), err=True)
-        rerun_args = option_words({"--keep": str(keep or "")})
-        advice = _without_prompt("repair", "--undo", str(data), *rerun_args)
-        cli_output.ask("Undo the repair?", yes=yes, refused="nothing was changed", do=advice)
+        output.text(format_undo_result(plan), err=True)
+        rerun_args = options_to_args({"--keep": str(keep or "")})
+        advice = _format_yes_hint("repair", "--undo", str(data), *rerun_args)
+        cli_output.confirm("Undo the repair?", yes=yes, refused="nothing was changed", do=advice)
         return True
 
-    result = undo.undo(data, agree=confirm, keep=keep, tell=show_copying)
+    result = undo.undo(data, agree=confirm, keep=keep, tell=show_copy_progress)
     values = {
         "folder": result.folder,
         "done": result.done,
         "from": result.source,
         "copy": result.keep,
     }
-    note = screen.DRY_RUN if dry_run and result.source else ""
-    output.print_result(values, screen.sections(undone_text(result), note))
+    note = screen.DRY_RUN_MESSAGE if dry_run and result.source else ""
+    output.print_result(values, screen.join_sections(format_undo_result(result), note))

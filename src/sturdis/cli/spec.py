@@ -4,12 +4,12 @@ from pathlib import Path
 
 import click
 
-from sturdis.cli.shared.help import FoldingGroup
+from sturdis.cli.shared.help import SturdisGroup
 from sturdis.cli.shared.options import json_option, spec_option
 from sturdis.cli.shared.output import Output
 
 
-@click.group(cls=FoldingGroup)
+@click.group(cls=SturdisGroup)
 def command() -> None:
     """Show the settings in sturdis.yaml, or print its schema."""
 
@@ -33,9 +33,9 @@ def show(output: Output, spec_file: Path | None, environment: str | None) -> Non
     if output.json:
         values = msgspec.to_builtins(file.get_deployment(environment).spec)
         overlays = file.overlays if environment is None else {}
-        output.print_json(values | {environments.KEY: overlays})
+        output.print_json(values | {environments.ENVIRONMENTS_KEY: overlays})
     else:
-        output.text(specshow.annotated(file, environment))
+        output.text(specshow.render_annotated_yaml(file, environment))
 
 
 @command.command
@@ -49,8 +49,8 @@ def schema(output: Output) -> None:
     from sturdis.model.spec import schema as specschema
 
     if output.json:
-        output.print_json(specschema.schema())
+        output.print_json(specschema.build_schema())
     else:
         import json
 
-        output.text(json.dumps(specschema.schema(), indent=2, ensure_ascii=False))
+        output.text(json.dumps(specschema.build_schema(), indent=2, ensure_ascii=False))

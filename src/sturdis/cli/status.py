@@ -5,18 +5,18 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.shared import screen
-from sturdis.cli.shared.help import FoldingCommand
+from sturdis.cli.shared.help import SturdisCommand
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.terminal import paint
+from sturdis.cli.shared.terminal import colorize
 from sturdis.errors import CHECK_FAILED, OK
 from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
-    from sturdis.deploy.up.background import Status
+    from sturdis.deploy.up.background import LocalServerStatus
 
 
-@click.command(cls=FoldingCommand)
+@click.command(cls=SturdisCommand)
 @json_option
 @click.pass_obj
 def command(output: Output) -> int:
@@ -29,31 +29,35 @@ def command(output: Output) -> int:
     """
     from sturdis.deploy.up import background
 
-    statuses = background.look()
+    statuses = background.list_statuses()
     if output.json:
-        output.print_json([_values(status) for status in statuses])
+        output.print_json([_status_to_dict(status) for status in statuses])
     elif statuses:
-        output.text(screen.sections(*map(_text, statuses)))
+        output.text(screen.join_sections(*map(_format_status, statuses)))
     else:
-        start = screen.suggestion("Start one in the background:", f"{sturdis()} up -d")
-        output.text(screen.sections(screen.headline("No local server is running"), start))
-    is_healthy = not any(status.trouble or _members(status)["stopped"] for status in statuses)
+        start = screen.format_suggestion("Start one in the background:", f"{sturdis()} up -d")
+        output.text(
+            screen.join_sections(screen.format_headline("No local server is running"), start)
+        )
+    is_healthy = not any(
+        status.trouble or _read_member_status(status)["stopped"] for status in statuses
+    )
     return OK if statuses and is_healthy else CHECK_FAILED
 
 
-def _members(status: "Status") -> dict[str, list[str]]:
+def _read_member_status(status: "LocalServerStatus") -> dict[str, list[str]]:
     """Return a Sentinel deployment's stopped members, and the backups of its servers' data."""
     from pathlib import Path
 
     from sturdis.access.local import data_folder, members
 
-    group = data_folder.group_of(Path(status.at.data))
+    group = data_folder.find_sentinel_dir(Path(status.at.data))
     if group is None:
         return {"stopped": [], "kept": []}
-    return {"stopped": members.stopped(group), "kept": members.copies(group)}
+    return {"stopped": members.list_stopped(group), "kept": members.list_backups(group)}
 
 
-def _values(status: "Status") -> dict[str, object]:
+def _status_to_dict(status: "LocalServerStatus") -> dict[str, object]:
     return {
         "url": status.at.url,
         "target": status.at.url,
@@ -64,23 +68,23 @@ def _values(status: "Status") -> dict[str, object]:
         "seconds": status.seconds,
         "used_memory": status.memory,
         "maxmemory": status.limit,
-        **_members(status),
+        **_read_member_status(status),
     }
 
 
-def _text(status: "Status") -> str:
-    from sturdis.text.units import human_bytes, lasting
+def _format_status(status: "LocalServerStatus") -> str:
+    from sturdis.text.units import format_duration, human_bytes
 
-    server, members = status.at, _members(status)
+    server, members = status.at, _read_member_status(status)
     if status.trouble:
-        headline = screen.headline(f"Redis at {server.url} is not responding", "red")
+        headline = screen.format_headline(f"Redis at {server.url} is not responding", "red")
         health = [("Problem", status.trouble)]
     else:
         color = "yellow" if members["stopped"] else "green"
-        headline = screen.headline(f"Redis is running at {server.url}", color)
+        headline = screen.format_headline(f"Redis is running at {server.url}", color)
         health = [
-            ("Ping", paint("PONG", "green")),
-            ("Uptime", lasting(status.seconds)),
+            ("Ping", colorize("PONG", "green")),
+            ("Uptime", format_duration(status.seconds)),
             ("Memory", f"{human_bytes(status.memory)} of {human_bytes(status.limit)}"),
         ]
     facts = [
@@ -91,4 +95,4 @@ def _text(status: "Status") -> str:
         ("Stopped", "\n".join(members["stopped"])),
         ("Saved data", "\n".join(members["kept"])),
     ]
-    return screen.sections(headline, screen.fields(facts))
+    return screen.join_sections(headline, screen.format_fields(facts))

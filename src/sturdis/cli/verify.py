@@ -5,14 +5,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.queues.options import Place, as_place
+from sturdis.cli.queues.options import ServerOptions, pass_server_options
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared.ignore import ignore_option, warn_of_unused, with_spec
+from sturdis.cli.shared.ignore import collect_ignore_rules, ignore_option, warn_about_unused_rules
 from sturdis.cli.shared.options import (
     cluster_options,
+    connection_options,
     dry_run_option,
     json_option,
-    reach_options,
     spec_option,
     verbose_option,
     yes_option,
@@ -46,8 +46,8 @@ if TYPE_CHECKING:
 @click.option("--junit", metavar="FILE", help="Also write the report to this file as JUnit XML.")
 @ignore_option
 @cluster_options
-@reach_options
-@as_place
+@connection_options
+@pass_server_options
 @verbose_option
 @json_option
 @click.pass_obj
@@ -62,7 +62,7 @@ def command(
     junit: str | None,
     verbose: bool,
     target: str | None,
-    place: Place,
+    place: ServerOptions,
     ignore: tuple[str, ...] = (),
 ) -> int:
     """Check whether a Redis server can lose jobs.
@@ -75,7 +75,7 @@ def command(
     """
     from sturdis.health.verify import run
 
-    _refuse_both(read_only=read_only, write=write)
+    _reject_conflicting_options(read_only=read_only, write=write)
     spec = place.spec
     try:
         report = run.verify(
@@ -84,22 +84,22 @@ def command(
             metrics_url=metrics_url,
             read_only=read_only or (dry_run and not restart),
             write=write,
-            agree=functools.partial(_agree, output, yes, dry_run) if restart else None,
-            announce=functools.partial(_announce, output, asks=restart),
-            ignore=with_spec(output, ignore, spec),
+            agree=functools.partial(_confirm_restart, output, yes, dry_run) if restart else None,
+            announce=functools.partial(_announce_server, output, asks=restart),
+            ignore=collect_ignore_rules(output, ignore, spec),
         )
     except _DryRunError:
         return OK
     except SturdisError as error:
-        _write_error(output, junit, error)
+        _write_junit_error(output, junit, error)
         raise
     parts = (part for finding in report.findings for part in (finding, *finding.parts))
-    warn_of_unused(output, ignore, ((part.ids, part.queue, part.prefix) for part in parts))
-    _print(output, report, junit, verbose=verbose)
+    warn_about_unused_rules(output, ignore, ((part.ids, part.queue, part.prefix) for part in parts))
+    _print_report(output, report, junit, verbose=verbose)
     return report.exit_status
 
 
-def _refuse_both(*, read_only: bool, write: bool) -> None:
+def _reject_conflicting_options(*, read_only: bool, write: bool) -> None:
     """Reject `--read-only` combined with `--write`.
 
     Raises:
@@ -114,9 +114,11 @@ def _refuse_both(*, read_only: bool, write: bool) -> None:
         )
 
 
-def _print(output: Output, report: "ServerReport", junit: str | None, *, verbose: bool) -> None:
+def _print_report(
+    output: Output, report: "ServerReport", junit: str | None, *, verbose: bool
+) -> None:
     if output.json:
-        output.print_json(_values(report))
+        output.print_json(_report_to_dict(report))
     else:
         from sturdis.cli import verify_screen
 
@@ -125,22 +127,22 @@ def _print(output: Output, report: "ServerReport", junit: str | None, *, verbose
         from sturdis.access.local import files
         from sturdis.cli.shared import junit as junit_xml
 
-        files.write_whole(junit, junit_xml.of_report(report))
+        files.write_atomically(junit, junit_xml.render_report(report))
 
 
-def _write_error(output: Output, junit: str | None, error: SturdisError) -> None:
+def _write_junit_error(output: Output, junit: str | None, error: SturdisError) -> None:
     if junit is None:
         return
     from sturdis.access.local import files
     from sturdis.cli.shared import junit as junit_xml
 
     try:
-        files.write_whole(junit, junit_xml.of_error(error))
+        files.write_atomically(junit, junit_xml.render_error(error))
     except OutputError as write_error:
         output.warning(f"{write_error.what}: {write_error.why}")
 
 
-def _announce(output: Output, server: str, *, asks: bool) -> None:
+def _announce_server(output: Output, server: str, *, asks: bool) -> None:
     """Print the server about to be changed. In JSON mode, do so only before a prompt."""
     if asks or not output.json:
         output.info(f"Server: {server}")
@@ -150,7 +152,7 @@ class _DryRunError(Exception):
     """Raised to stop `--restart --dry-run` after the plan is shown."""
 
 
-def _agree(output: Output, yes: bool, dry_run: bool, plan: "RestartPlan") -> None:
+def _confirm_restart(output: Output, yes: bool, dry_run: bool, plan: "RestartPlan") -> None:
     """Show the restart plan and ask the user to confirm it.
 
     Raises:
@@ -163,10 +165,10 @@ def _agree(output: Output, yes: bool, dry_run: bool, plan: "RestartPlan") -> Non
     output.text(str(plan), err=True)
     decline_message = "the server was not restarted"
     advice = f"to restart it without being asked, run:\n  {plan.agreed}"
-    cli_output.ask("Restart it?", yes=yes, refused=decline_message, do=advice)
+    cli_output.confirm("Restart it?", yes=yes, refused=decline_message, do=advice)
 
 
-def _values(report: "ServerReport") -> dict[str, object]:
+def _report_to_dict(report: "ServerReport") -> dict[str, object]:
     return {
         "target": report.target,
         "origin": report.origin,

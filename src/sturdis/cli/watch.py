@@ -13,39 +13,41 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.queues.options import Place, as_place
-from sturdis.cli.shared.expect import expect_option, stated
-from sturdis.cli.shared.ignore import ignore_option, with_spec
+from sturdis.cli.queues.options import ServerOptions, pass_server_options
+from sturdis.cli.shared.expect import collect_queue_rules, expect_option
+from sturdis.cli.shared.ignore import collect_ignore_rules, ignore_option
 from sturdis.cli.shared.options import (
     AGE,
     cluster_options,
+    connection_options,
     json_option,
     key_option,
-    listen_address,
-    reach_options,
+    parse_listen_address,
     spec_option,
 )
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.cli.shared.urls import heartbeat_url, urls
+from sturdis.cli.shared.urls import read_heartbeat_url, read_urls
 from sturdis.errors import CHECK_FAILED, OK, UsageError
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import counted
+from sturdis.text.units import pluralize
 
 if TYPE_CHECKING:
-    from sturdis.health.watch.notify.dispatch import Deployment
-    from sturdis.health.watch.run import Settings, View, Watcher
+    from sturdis.health.watch.notify.dispatch import DeploymentLabels
+    from sturdis.health.watch.run import Watcher, WatchSettings, WatchView
     from sturdis.model.spec import Spec
     from sturdis.model.target import ClusterRequest, TargetRequest
 
-NOTIFY_VARIABLE, HEARTBEAT_VARIABLE = "STURDIS_NOTIFY", "STURDIS_HEARTBEAT"
+NOTIFY_ENV_VAR, HEARTBEAT_ENV_VAR = "STURDIS_NOTIFY", "STURDIS_HEARTBEAT"
 
-SHORTEST_SECONDS, LONGEST_SECONDS = 1, 86_400
+MIN_INTERVAL_SECONDS, MAX_INTERVAL_SECONDS = 1, 86_400
 
-LONGEST_SILENCE = 7 * 86_400
+MAX_SILENCE_SECONDS = 7 * 86_400
 
 
-def _web_address(_ctx: click.Context, _parameter: click.Parameter, url: str | None) -> str | None:
+def _validate_http_url(
+    _ctx: click.Context, _parameter: click.Parameter, url: str | None
+) -> str | None:
     if url is not None and not re.fullmatch(r"https?://[^/?@]+([/?].*)?", url):
         raise click.BadParameter(
             "the URL must have the form http(s)://HOST[:PORT][/PATH], without a password."
@@ -61,24 +63,24 @@ def _web_address(_ctx: click.Context, _parameter: click.Parameter, url: str | No
     multiple=True,
     metavar="URL",
     help="Send alerts to this URL, such as a Slack webhook. Use @FILE to read URLs from a file "
-    f"(default: ${NOTIFY_VARIABLE}).",
+    f"(default: ${NOTIFY_ENV_VAR}).",
 )
 @click.option(
     "--heartbeat",
     metavar="URL",
     help="Ping this URL after each check, so that you notice if the watcher stops. Also accepts "
-    f"@FILE (default: ${HEARTBEAT_VARIABLE}).",
+    f"@FILE (default: ${HEARTBEAT_ENV_VAR}).",
 )
 @click.option("--name", help="Name of the deployment in alerts (default: its address).")
 @click.option(
     "--link",
-    callback=_web_address,
+    callback=_validate_http_url,
     metavar="URL",
     help="Public URL of the dashboard, which alerts link to.",
 )
 @click.option(
     "--board",
-    callback=_web_address,
+    callback=_validate_http_url,
     metavar="URL",
     help="URL of your bull-board, which the dashboard links to.",
 )
@@ -93,7 +95,7 @@ def _web_address(_ctx: click.Context, _parameter: click.Parameter, url: str | No
 )
 @click.option(
     "--listen",
-    callback=listen_address,
+    callback=parse_listen_address,
     metavar="[HOST:]PORT",
     help="Serve the dashboard and /metrics on this port.",
 )
@@ -121,8 +123,8 @@ def _web_address(_ctx: click.Context, _parameter: click.Parameter, url: str | No
 )
 @spec_option("the local server's config")
 @cluster_options
-@reach_options
-@as_place
+@connection_options
+@pass_server_options
 @json_option
 @click.pass_obj
 def command(
@@ -145,7 +147,7 @@ def command(
     error_texts: bool,
     state: Path | None,
     target: str | None,
-    place: Place,
+    place: ServerOptions,
 ) -> int:
     """Send an alert when something breaks.
 
@@ -153,19 +155,21 @@ def command(
     starts, and again when it is resolved. Activity that is only unusual goes into a daily digest,
     which you can turn off with --ignore watch.digest.
     """
-    from sturdis.health.watch.run import Settings, Watcher
+    from sturdis.health.watch.run import Watcher, WatchSettings
 
     _check_options(every, (test, once, silence is not None), listens_once=bool(listen and once))
     spec = place.spec
     target_request = partial(place.resolve_target, output, target, "watch")
     if silence is not None:
-        return _silence(output, silence, [state] if state else _folders(target_request(), spec))
-    notify_urls, ping_url = destinations(notify, heartbeat)
+        return _silence_alerts(
+            output, silence, [state] if state else _get_state_dirs(target_request(), spec)
+        )
+    notify_urls, ping_url = resolve_destinations(notify, heartbeat)
     ignore_rules, deployment = (
-        _accepted(output, ignore, spec),
-        deployment_of(spec, name, link, board),
+        _load_ignore_rules(output, ignore, spec),
+        build_deployment_info(spec, name, link, board),
     )
-    settings = Settings(
+    settings = WatchSettings(
         every=every,
         notify=notify_urls,
         heartbeat=ping_url,
@@ -175,17 +179,17 @@ def command(
         repeat=repeat,
         error_texts=error_texts,
     )
-    settings = replace(settings, expect=stated(expect, spec), deployment=deployment)
-    settings = replace(settings, spec_error="" if spec else _spec_error())
+    settings = replace(settings, expect=collect_queue_rules(expect, spec), deployment=deployment)
+    settings = replace(settings, spec_error="" if spec else _describe_spec_error())
     if test:
-        return _test(output, settings)
+        return _send_test_notification(output, settings)
     watcher = Watcher(target_request(), spec, settings, output.warning)
-    with watcher, _page(output, watcher, listen):
+    with watcher, _serve_dashboard(output, watcher, listen):
         return _run_once(output, watcher) if once else _run(output, watcher, settings)
 
 
 def _check_options(interval: float | None, modes: Sequence[bool], *, listens_once: bool) -> None:
-    if interval is not None and not SHORTEST_SECONDS <= interval <= LONGEST_SECONDS:
+    if interval is not None and not MIN_INTERVAL_SECONDS <= interval <= MAX_INTERVAL_SECONDS:
         raise click.BadParameter("the interval must be between 1s and 1d.", param_hint="'--every'")
     if sum(modes) > 1 or listens_once:
         raise click.UsageError(
@@ -194,71 +198,71 @@ def _check_options(interval: float | None, modes: Sequence[bool], *, listens_onc
         )
 
 
-def _spec_error() -> str:
+def _describe_spec_error() -> str:
     from sturdis.model.spec.load import load_rules
 
     _rules, error = load_rules()
     return f"{error.what}: {error.why}" if error else ""
 
 
-def _accepted(output: Output, ignore: Sequence[str], spec: "Spec | None") -> Sequence[str]:
+def _load_ignore_rules(output: Output, ignore: Sequence[str], spec: "Spec | None") -> Sequence[str]:
     from sturdis.health.watch.alerting import ids
 
-    ignore_rules = with_spec(output, ignore, spec)
-    for warning in ids.misspelled_ids(ignore_rules):
+    ignore_rules = collect_ignore_rules(output, ignore, spec)
+    for warning in ids.check_rule_ids(ignore_rules):
         output.warning(warning)
     return ignore_rules
 
 
 def _run_once(output: Output, watcher: "Watcher") -> int:
     view = watcher.run_check()
-    _print_news(output, view)
+    _print_alerts(output, view)
     return OK if view.is_delivered and not view.is_heartbeat_lost else CHECK_FAILED
 
 
-def _run(output: Output, watcher: "Watcher", settings: "Settings") -> int:
+def _run(output: Output, watcher: "Watcher", settings: "WatchSettings") -> int:
     if not settings.notify:
         output.warning("alerts are only printed here. To send them, pass --notify URL.")
-    watcher.run(threading.Event(), _Printer(output, watcher, settings.ignore).show)
+    watcher.run(threading.Event(), _AlertPrinter(output, watcher, settings.ignore).show)
     return OK
 
 
-def deployment_of(
+def build_deployment_info(
     spec: "Spec | None", name: str | None = None, page: str | None = None, board: str | None = None
-) -> "Deployment":
+) -> "DeploymentLabels":
     """Return a deployment's name and links, using the config for any that are not given."""
-    from sturdis.health.watch.notify.dispatch import Deployment
+    from sturdis.health.watch.notify.dispatch import DeploymentLabels
 
     if spec is not None:
         name, page = name or spec.monitoring.watch.name, page or spec.monitoring.watch.url
         board = board or spec.monitoring.board.url
-    return Deployment(name or "", page or "", board or "")
+    return DeploymentLabels(name or "", page or "", board or "")
 
 
-def _folders(request: "TargetRequest | ClusterRequest", spec: "Spec | None") -> list[Path]:
+def _get_state_dirs(request: "TargetRequest | ClusterRequest", spec: "Spec | None") -> list[Path]:
     """Return the default state directories that watchers of this target may use."""
     from sturdis.access.connect.server import locate
-    from sturdis.health.watch.run import pinned
-    from sturdis.health.watch.state import default_folder, name_beside_up
+    from sturdis.health.watch.run import resolve_watch_target
+    from sturdis.health.watch.state import default_state_dir, get_local_server_name
     from sturdis.model.target import TargetRequest
 
-    names = [pinned(request, spec).name]
+    names = [resolve_watch_target(request, spec).name]
     if isinstance(request, TargetRequest) and (
         local_server := locate(request, reads_only=True).running
     ):
-        names.append(name_beside_up(local_server.at))
-    return [default_folder(name) for name in names]
+        names.append(get_local_server_name(local_server.at))
+    return [default_state_dir(name) for name in names]
 
 
-def _silence(output: Output, seconds: float, candidates: Sequence[Path]) -> int:
+def _silence_alerts(output: Output, seconds: float, candidates: Sequence[Path]) -> int:
     from sturdis.health.watch import state
-    from sturdis.health.watch.notices import shown_time
+    from sturdis.health.watch.notices import format_time_seconds
     from sturdis.health.watch.notify import silence
 
-    if seconds > LONGEST_SILENCE:
+    if seconds > MAX_SILENCE_SECONDS:
         why = "the maximum is 7d. To ignore a finding permanently, use --ignore."
         raise click.BadParameter(why, param_hint="'--silence'")
-    folders = [folder for folder in candidates if state.is_used(folder)]
+    folders = [folder for folder in candidates if state.has_saved_state(folder)]
     if not folders:
         raise UsageError(
             "usage",
@@ -269,41 +273,47 @@ def _silence(output: Output, seconds: float, candidates: Sequence[Path]) -> int:
         )
     until = time.time() + seconds
     for folder in folders:
-        silence.request(folder, until)
+        silence.request_silence(folder, until)
     if output.json:
-        output.print_json({"silenced_until": shown_time(until) if seconds else None})
+        output.print_json({"silenced_until": format_time_seconds(until) if seconds else None})
     elif seconds:
-        output.text(f"Alerts are muted until {shown_time(until)}. Open alerts are sent then.")
+        output.text(
+            f"Alerts are muted until {format_time_seconds(until)}. Open alerts are sent then."
+        )
     else:
         output.text("Alerts are unmuted. Open alerts are sent at the next check.")
     return OK
 
 
 @contextmanager
-def _page(output: Output, watcher: "Watcher", listen: tuple[str, int] | None) -> Iterator[None]:
+def _serve_dashboard(
+    output: Output, watcher: "Watcher", listen: tuple[str, int] | None
+) -> Iterator[None]:
     if listen is None:
         yield
         return
-    from sturdis.health.watch.page.server import PASSWORD_VARIABLE, Page
+    from sturdis.health.watch.page.server import PASSWORD_ENV_VAR, DashboardServer
 
-    with Page(watcher, *listen, os.environ.get(PASSWORD_VARIABLE)) as page:
+    with DashboardServer(watcher, *listen, os.environ.get(PASSWORD_ENV_VAR)) as page:
         output.info(f"The dashboard is at {page.url} and the metrics are at {page.url}metrics")
         yield
 
 
-def destinations(notify: Sequence[str], heartbeat: str | None) -> tuple[list[str], str | None]:
+def resolve_destinations(
+    notify: Sequence[str], heartbeat: str | None
+) -> tuple[list[str], str | None]:
     """Return the notification and heartbeat URLs from the options or the environment."""
-    return urls(notify, NOTIFY_VARIABLE), heartbeat_url(heartbeat, HEARTBEAT_VARIABLE)
+    return read_urls(notify, NOTIFY_ENV_VAR), read_heartbeat_url(heartbeat, HEARTBEAT_ENV_VAR)
 
 
-def _test(output: Output, settings: "Settings") -> int:
+def _send_test_notification(output: Output, settings: "WatchSettings") -> int:
     from sturdis.health.watch.run import send_test
 
     if not (settings.notify or settings.heartbeat):
         raise UsageError(
             "usage",
             "--test needs a URL to send the notification to",
-            why=f"neither --notify nor {NOTIFY_VARIABLE} is set",
+            why=f"neither --notify nor {NOTIFY_ENV_VAR} is set",
             do=f"pass your webhook's URL:\n  {sturdis()} watch --test --notify URL",
         )
     failures = send_test(settings, "sturdis watch")
@@ -316,7 +326,7 @@ def _test(output: Output, settings: "Settings") -> int:
     return CHECK_FAILED if any(failures.values()) else OK
 
 
-class _Printer:
+class _AlertPrinter:
     """Prints each check's alerts, plus a one-time summary of load and unavailable checks."""
 
     def __init__(self, output: Output, watcher: "Watcher", ignore_rules: Sequence[str]) -> None:
@@ -326,15 +336,15 @@ class _Printer:
             f"Watching {view.target} every {view.every:g}s. State directory: {watcher.folder.path}"
         )
 
-    def show(self, view: "View") -> None:
-        from sturdis.health.watch.alerting.ids import misspelled_queues
+    def show(self, view: "WatchView") -> None:
+        from sturdis.health.watch.alerting.ids import check_rule_queues
 
         output = self._output
         if not self._has_shown_cost and (view.memory or view.queues):
             self._has_shown_cost = True
             commands_per_day = float(f"{view.expected_commands * 86_400 / view.every:.2g}")
             output.info(
-                f"Found {counted(len(view.queues), 'queue')}. Estimated load: about "
+                f"Found {pluralize(len(view.queues), 'queue')}. Estimated load: about "
                 f"{view.expected_commands:,} commands per check, or {commands_per_day:,.0f} commands a day. "
                 "Each queue with a new problem adds several hundred commands per check."
             )
@@ -342,12 +352,12 @@ class _Printer:
                 output.info(f"Could not be checked: {reason}")
             if view.coverage and view.coverage.is_complete:
                 queues = [snapshot.queue for snapshot in view.snapshots]
-                for warning in misspelled_queues(self._ignore_rules, queues):
+                for warning in check_rule_queues(self._ignore_rules, queues):
                     output.warning(warning)
-        _print_news(output, view)
+        _print_alerts(output, view)
 
 
-def _print_news(output: Output, view: "View") -> None:
+def _print_alerts(output: Output, view: "WatchView") -> None:
     if view.told:
         message = view.deployment.build_message(view.target, view.told)
         output.print_json(message.to_dict()) if output.json else output.text(f"{message.body}\n")

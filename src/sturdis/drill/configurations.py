@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from sturdis import errors
 from sturdis.errors import UsageError
 
-DEPLOYMENT = "deployment"
+DEFAULT_CONFIGURATION = "deployment"
 """The default Sturdis configuration, including the startup AOF check."""
 
 SERVER_DEFAULTS: Mapping[str, str] = {
@@ -26,7 +26,7 @@ From CONFIG GET of Redis 7.0.15 and 8.0.2, and Valkey 8.1.8 and 9.1.2, without a
 """
 
 CONFIGURATIONS: Mapping[str, Mapping[str, str]] = {
-    DEPLOYMENT: {},
+    DEFAULT_CONFIGURATION: {},
     # A plain StatefulSet as usually written, without redis.conf or probes:
     # `--appendonly yes --appendfsync everysec --maxmemory-policy noeviction`.
     "seed": {**SERVER_DEFAULTS, "appendonly": "yes", "appendfsync": "everysec"},
@@ -52,7 +52,7 @@ CONFIGURATIONS: Mapping[str, Mapping[str, str]] = {
 }
 
 
-def settings_of(name: str) -> Mapping[str, str]:
+def get_settings(name: str) -> Mapping[str, str]:
     """Return the settings of a configuration.
 
     Raises:

@@ -13,7 +13,7 @@ from typing import Literal
 
 import msgspec
 
-from sturdis.model.formats import FIRST
+from sturdis.model.formats import FIRST_VERSION
 
 
 class PhaseName(Enum):
@@ -37,19 +37,19 @@ class PhaseName(Enum):
     """All jobs in Redis are read."""
 
 
-class _Line(msgspec.Struct, frozen=True, kw_only=True):
+class _LogRecord(msgspec.Struct, frozen=True, kw_only=True):
     """A log record with a format version, so that records of other versions are rejected."""
 
     format: Literal[1] = 1
 
 
-class _Event(_Line, frozen=True, tag_field="event", forbid_unknown_fields=True):
+class _Event(_LogRecord, frozen=True, tag_field="event", forbid_unknown_fields=True):
     """Base of all events. `at` is in milliseconds since 1970."""
 
     at: int
 
 
-class Intent(_Event, frozen=True, tag="intent"):
+class AddAttempted(_Event, frozen=True, tag="intent"):
     """A producer is about to add a job. This is written to disk before the request is sent."""
 
     uuid: str
@@ -61,28 +61,28 @@ class Intent(_Event, frozen=True, tag="intent"):
     """UUID of the job that this one is a child of."""
 
 
-class Acknowledged(_Event, frozen=True, tag="acknowledged"):
+class AddAcknowledged(_Event, frozen=True, tag="acknowledged"):
     """The server acknowledged the job, so it must not be lost."""
 
     uuid: str
     job_id: str
 
 
-class Rejected(_Event, frozen=True, tag="rejected"):
+class AddRejected(_Event, frozen=True, tag="rejected"):
     """The server refused the add at its first write, so the producer knows that it failed."""
 
     uuid: str
     reason: str
 
 
-class InDoubt(_Event, frozen=True, tag="in doubt"):
+class AddOutcomeUnknown(_Event, frozen=True, tag="in doubt"):
     """The add failed or never returned, and whether the job exists is unknown."""
 
     uuid: str
     reason: str
 
 
-class Started(_Event, frozen=True, tag="started"):
+class JobStarted(_Event, frozen=True, tag="started"):
     """A worker started processing the job."""
 
     uuid: str
@@ -94,7 +94,7 @@ class Started(_Event, frozen=True, tag="started"):
     """BullMQ's `atm`: how many attempts had failed before this start."""
 
 
-class FailedOnPurpose(_Event, frozen=True, tag="failed on purpose"):
+class PlannedJobFailure(_Event, frozen=True, tag="failed on purpose"):
     """A processor failed the job as planned, so that BullMQ retries it."""
 
     uuid: str
@@ -103,7 +103,7 @@ class FailedOnPurpose(_Event, frozen=True, tag="failed on purpose"):
     starts: int
 
 
-class Done(_Event, frozen=True, tag="done"):
+class JobProcessed(_Event, frozen=True, tag="done"):
     """A worker processed the job. This is written to disk before the processor returns."""
 
     uuid: str
@@ -112,7 +112,7 @@ class Done(_Event, frozen=True, tag="done"):
     starts: int
 
 
-class Killed(_Event, frozen=True, tag="killed"):
+class ServerKilled(_Event, frozen=True, tag="killed"):
     """The server process was killed with SIGKILL."""
 
     round: int
@@ -135,14 +135,14 @@ class Killed(_Event, frozen=True, tag="killed"):
     """Maximum lag of the promoted replica in milliseconds; None if there was no failover."""
 
 
-class Served(_Event, frozen=True, tag="served"):
+class ServerRecovered(_Event, frozen=True, tag="served"):
     """The server answered again after a kill."""
 
     round: int
     pid: int
 
 
-class Destroyed(_Event, frozen=True, tag="destroyed"):
+class DataDestroyed(_Event, frozen=True, tag="destroyed"):
     """Data was lost: a fault destroyed it, or the repair truncated it."""
 
     round: int
@@ -154,7 +154,7 @@ class Destroyed(_Event, frozen=True, tag="destroyed"):
     """Whether all data was destroyed, so that any acknowledged job may be lost."""
 
 
-class PowerCut(_Event, frozen=True, tag="power cut"):
+class PowerCutEvent(_Event, frozen=True, tag="power cut"):
     """A simulated power cut discarded unsynced data after the kill of the same round."""
 
     round: int
@@ -172,7 +172,7 @@ class PowerCut(_Event, frozen=True, tag="power cut"):
     """Number of jobs whose data had not been fsynced."""
 
 
-class Phase(_Event, frozen=True, tag="phase"):
+class PhaseEvent(_Event, frozen=True, tag="phase"):
     """A phase of the run, which began at `at`."""
 
     part: PhaseName
@@ -182,10 +182,18 @@ class Phase(_Event, frozen=True, tag="phase"):
     """The end time in Unix milliseconds."""
 
 
-ServerEvent = Killed | Served | Destroyed | PowerCut | Phase
+ServerEvent = ServerKilled | ServerRecovered | DataDestroyed | PowerCutEvent | PhaseEvent
 """Events that concern the server, its data or the drill, as opposed to a single job."""
 
-JobEvent = Intent | Acknowledged | Rejected | InDoubt | Started | FailedOnPurpose | Done
+JobEvent = (
+    AddAttempted
+    | AddAcknowledged
+    | AddRejected
+    | AddOutcomeUnknown
+    | JobStarted
+    | PlannedJobFailure
+    | JobProcessed
+)
 
 Event = JobEvent | ServerEvent
 
@@ -220,7 +228,7 @@ class JobState(Enum):
     """The job's hash exists, but no list or set holds its id, so no worker will get it."""
 
 
-class SurveyedJob(msgspec.Struct, frozen=True):
+class ScannedJob(msgspec.Struct, frozen=True):
     """A job's state in Redis at the end of a drill."""
 
     uuid: str
@@ -233,9 +241,9 @@ class SurveyedJob(msgspec.Struct, frozen=True):
     """BullMQ's `stc`: how many times the job stalled."""
 
 
-class Survey(msgspec.Struct, frozen=True):
+class JobScan(msgspec.Struct, frozen=True):
     """A snapshot of all drill jobs in Redis, taken at time `at` after the load stopped."""
 
     at: int
-    jobs: tuple[SurveyedJob, ...]
-    format: int = FIRST
+    jobs: tuple[ScannedJob, ...]
+    format: int = FIRST_VERSION

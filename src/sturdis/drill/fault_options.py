@@ -10,23 +10,23 @@ import msgspec
 
 Count = Annotated[int, msgspec.Meta(ge=1, le=10_000)]
 
-Bytes = Annotated[int, msgspec.Meta(ge=1, le=1 << 24)]
+ByteCount = Annotated[int, msgspec.Meta(ge=1, le=1 << 24)]
 
-Memory = Annotated[int, msgspec.Meta(ge=16 << 20, le=1 << 32)]
+MemorySize = Annotated[int, msgspec.Meta(ge=16 << 20, le=1 << 32)]
 """A memory size in bytes."""
 
 DiskSize = Annotated[int, msgspec.Meta(ge=16, le=1024)]
 """Size of a RAM disk in MiB."""
 
-PER_SECOND = "per second"
-IN_SECONDS, IN_MILLISECONDS = {PER_SECOND: 1}, {PER_SECOND: 1000}
+UNITS_PER_SECOND_KEY = "per second"
+SECONDS_METADATA, MILLISECONDS_METADATA = {UNITS_PER_SECOND_KEY: 1}, {UNITS_PER_SECOND_KEY: 1000}
 """Metadata that gives a time field its unit, so it also accepts durations such as `2m`."""
 
-Milliseconds = Annotated[int, msgspec.Meta(ge=0, le=600_000, extra=IN_MILLISECONDS)]
+Milliseconds = Annotated[int, msgspec.Meta(ge=0, le=600_000, extra=MILLISECONDS_METADATA)]
 
-Seconds = Annotated[float, msgspec.Meta(gt=0, le=3600, extra=IN_SECONDS)]
+Seconds = Annotated[float, msgspec.Meta(gt=0, le=3600, extra=SECONDS_METADATA)]
 
-Part = Annotated[float, msgspec.Meta(ge=0, le=1)]
+Ratio = Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
 class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="kind"):
@@ -36,7 +36,9 @@ class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field
 class ClockStep(Options, frozen=True, tag="clock-step"):
     """The server's clock jumps ahead in odd rounds and back in even ones, and later returns."""
 
-    step: Annotated[float, msgspec.Meta(ge=120, le=10 * 365 * 86400, extra=IN_SECONDS)] = 3600.0
+    step: Annotated[float, msgspec.Meta(ge=120, le=10 * 365 * 86400, extra=SECONDS_METADATA)] = (
+        3600.0
+    )
     """Size of the jump in seconds."""
 
 
@@ -51,7 +53,7 @@ class NodeCrash(Options, frozen=True, tag="node-crash"):
     """How long to wait for the API server to detect the outage, which takes about 50s."""
 
 
-class Moment(Enum):
+class KillTiming(Enum):
     """When a process is killed."""
 
     ANY = "any"
@@ -62,20 +64,20 @@ class Moment(Enum):
     """While the server is loading its data after a previous kill."""
 
 
-class Kill(Options, frozen=True, tag="kill"):
+class KillOptions(Options, frozen=True, tag="kill"):
     """The server is killed with SIGKILL."""
 
-    moment: Moment = Moment.ANY
+    moment: KillTiming = KillTiming.ANY
 
 
-class Stop(Options, frozen=True, tag="stop"):
+class FreezeOptions(Options, frozen=True, tag="stop"):
     """The server is frozen with SIGSTOP during the observe phase."""
 
 
-class PowerCut(Options, frozen=True, tag="power-cut"):
+class PowerCutOptions(Options, frozen=True, tag="power-cut"):
     """The server is killed, and a random part of its unsynced data is discarded."""
 
-    moment: Moment = Moment.ANY
+    moment: KillTiming = KillTiming.ANY
     """`any`, or `rewrite` to cut the power as an AOF rewrite begins on a slow disk."""
 
 
@@ -110,16 +112,16 @@ class DiskFullRewrite(Options, frozen=True, tag="disk-full-rewrite"):
 class TornTail(Options, frozen=True, tag="torn-tail"):
     """The server is killed and its AOF is truncated inside a command or transaction."""
 
-    most: Bytes = 4000
+    most: ByteCount = 4000
     """Maximum number of bytes to cut off. The default is a few of BullMQ's transactions."""
 
 
 class NulTail(Options, frozen=True, tag="nul-tail"):
     """The server is killed and its AOF is padded with zeros, as some file systems do."""
 
-    most: Bytes = 4096
+    most: ByteCount = 4096
     """Maximum number of zero bytes to append."""
-    over: Bytes = 400
+    over: ByteCount = 400
     """Maximum number of bytes at the end to overwrite with zeros, in half of the rounds."""
 
 
@@ -129,7 +131,7 @@ class BitFlip(Options, frozen=True, tag="bit-flip"):
     The framing, a tenth of the bytes, delimits commands and arguments.
     """
 
-    among: Bytes = 20_000
+    among: ByteCount = 20_000
     """The flipped bit is within this many bytes of the end of the file."""
 
 
@@ -145,7 +147,7 @@ class TornMulti(Options, frozen=True, tag="torn-multi"):
     After each start more is written, and the server is killed and started again.
     """
 
-    nuls: Bytes = 512
+    nuls: ByteCount = 512
     """Number of zero bytes appended after some of the cuts."""
     every: Count = 8
     """Every Nth cut is also tried with zero bytes appended."""
@@ -162,15 +164,15 @@ class MemoryFull(Options, frozen=True, tag="memory-full"):
     """Bytes of headroom above current usage."""
 
 
-class MemoryKernel(Options, frozen=True, tag="memory-kernel"):
+class KernelOomOptions(Options, frozen=True, tag="memory-kernel"):
     """A server filled to `maxmemory` rewrites its AOF during writes, under a cgroup limit.
 
     `maxmemory` is the same share of the limit as in a deployment.
     """
 
-    limit: Memory = 64 << 20
+    limit: MemorySize = 64 << 20
     """The cgroup's memory limit in bytes. The default is a deployment's minimum."""
-    churn: Part = 0.4
+    churn: Ratio = 0.4
     """Share of the data that is overwritten during the rewrite, and so copied on write.
 
     From 0.75 on, Valkey 8.1 and 9.1 are OOM-killed; docs/decisions/persistence.md#memory-limit.
@@ -227,7 +229,7 @@ class ServerDowngrade(Options, frozen=True, tag="server-downgrade"):
     """Path of the older server; empty for the newest installed one that cannot read the data."""
 
 
-class Failover(Options, frozen=True, tag="failover"):
+class FailoverOptions(Options, frozen=True, tag="failover"):
     """The master of a local Sentinel deployment is killed, and a replica takes over."""
 
     frozen: bool = False
@@ -238,13 +240,13 @@ class Failover(Options, frozen=True, tag="failover"):
     """Damage to the master's AOF. Unless `whole`, all three servers are killed."""
 
 
-Issue = Literal["ot-1094", "ot-1164", "ot-1403", "spotahome-205", "spotahome-297"]
+OperatorIssue = Literal["ot-1094", "ot-1164", "ot-1403", "spotahome-205", "spotahome-297"]
 
 
 class OperatorBug(Options, frozen=True, tag="operator-bug"):
     """Reproduces an operator's data-loss bug on plain servers, then tests it against Sturdis."""
 
-    issue: Issue
+    issue: OperatorIssue
     """The bug to replay: the Kubernetes operator's name, and the number of its bug report."""
 
 
@@ -257,21 +259,21 @@ Fault = (
     | DiskFull
     | DiskFullRewrite
     | FailedFsync
-    | Failover
-    | Kill
+    | FailoverOptions
+    | KillOptions
     | MemoryFull
-    | MemoryKernel
+    | KernelOomOptions
     | NodeCrash
     | NulTail
     | OperatorBug
     | Partition
     | PodDelete
-    | PowerCut
+    | PowerCutOptions
     | ServerDowngrade
     | ServerUpgrade
     | SlowFsync
     | SlowLink
-    | Stop
+    | FreezeOptions
     | TornMulti
     | TornTail
     | VolumeLost

@@ -18,31 +18,31 @@ from dataclasses import replace
 from pathlib import Path
 
 from sturdis.access.local import files, signals
-from sturdis.access.local.process import Adopted, process_state
-from sturdis.access.redis.client import Link
+from sturdis.access.local.process import AdoptedProcess, process_state
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill import undo as steps
-from sturdis.drill.undo import Step, StepNoted, StepUndone
+from sturdis.drill.undo import StepRecorded, StepUndone, UndoStep
 from sturdis.errors import DrillError, FormatError, SturdisError
 from sturdis.model import address as addresses
 from sturdis.model import formats
-from sturdis.model.address import PASSWORD_VARIABLE
+from sturdis.model.address import PASSWORD_ENV_VAR
 from sturdis.model.replies import ErrorReply
 from sturdis.text.invocation import sturdis
 
-START_TIME = 19
+START_TIME_INDEX = 19
 """Position of `starttime` among the fields of /proc/PID/stat that follow the name; proc(5)."""
 
-ENDED = ("Z", "X")
+EXITED_STATES = ("Z", "X")
 """The zombie and dead process states. See proc(5)."""
 
-ENDED_WITHIN = 10.0
+KILL_TIMEOUT_SECONDS = 10.0
 """Seconds to wait after SIGKILL. A process that takes longer is stuck on disk I/O."""
 
-COMMAND_WITHIN = 60.0
+COMMAND_TIMEOUT_SECONDS = 60.0
 """Timeout of an undo command, in seconds."""
 
 
-def undo_step(step: Step) -> None:
+def undo_step(step: UndoStep) -> None:
     """Undo one step; harmless if there is nothing to undo.
 
     Raises:
@@ -51,15 +51,15 @@ def undo_step(step: Step) -> None:
     try:
         _undo(step)
     except SturdisError as error:
-        raise not_undone(step, error.why or error.what) from error
+        raise undo_failed_error(step, error.why or error.what) from error
     except (OSError, subprocess.SubprocessError) as error:
-        raise not_undone(step, str(error)) from error
+        raise undo_failed_error(step, str(error)) from error
 
 
-def _undo(step: Step) -> None:
+def _undo(step: UndoStep) -> None:
     match step:
-        case steps.EndProcess() | steps.ResumeProcess():
-            _release(step)
+        case steps.KillProcess() | steps.ResumeProcess():
+            _kill_or_resume(step)
         case steps.Unmount(path=path):
             if os.path.ismount(path):
                 _run(["umount", "--lazy", path])
@@ -73,30 +73,30 @@ def _undo(step: Step) -> None:
             _remove_table(family, name)
         case steps.SetConfiguration():
             _set_configuration(step)
-        case steps.RunCommand(arguments=arguments):
+        case steps.RunHookCommand(arguments=arguments):
             _run(arguments)
-        case steps.DeleteObject() | steps.TakeOffTaint() | steps.SetPodConfiguration():
+        case steps.DeleteObject() | steps.RemoveTaint() | steps.SetPodConfiguration():
             from sturdis.drill.cluster import undo as cluster_undo
 
             cluster_undo.undo(step)
 
 
-def started(pid: int) -> str:
+def get_process_start_time(pid: int) -> str:
     """Return a process's start time in the system's format; empty if it has exited.
 
     Pid and start time together identify a process. Zombies count as exited, since nothing reaps
     them in a container without an init.
     """
     if sys.platform != "linux":
-        if process_state(pid) in ENDED:
+        if process_state(pid) in EXITED_STATES:
             return ""
         command = ["ps", "-o", "lstart=", "-p", str(pid)]
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
-    fields = stat(pid)
-    return fields[START_TIME] if fields and fields[0] not in ENDED else ""
+    fields = read_proc_stat(pid)
+    return fields[START_TIME_INDEX] if fields and fields[0] not in EXITED_STATES else ""
 
 
-def stat(pid: int) -> list[str]:
+def read_proc_stat(pid: int) -> list[str]:
     """Return the fields of /proc/PID/stat, starting with the process state.
 
     The list is empty if the process does not exist.
@@ -108,19 +108,19 @@ def stat(pid: int) -> list[str]:
     return line.rpartition(")")[2].split()
 
 
-def _release(step: steps.EndProcess | steps.ResumeProcess) -> None:
+def _kill_or_resume(step: steps.KillProcess | steps.ResumeProcess) -> None:
     """Kill a process and its children, or resume it. Do nothing if the PID was reused."""
-    if not step.started or started(step.pid) != step.started:
+    if not step.started or get_process_start_time(step.pid) != step.started:
         return
     if isinstance(step, steps.ResumeProcess):
         os.kill(step.pid, signal.SIGCONT)
         return
-    process = Adopted(step.pid)
+    process = AdoptedProcess(step.pid)
     with contextlib.suppress(ProcessLookupError):
         if os.getpgid(step.pid) == step.pid:  # An AOF rewrite child would keep writing.
             os.killpg(step.pid, signal.SIGKILL)
     process.kill()
-    process.wait(ENDED_WITHIN)
+    process.wait(KILL_TIMEOUT_SECONDS)
 
 
 def _remove_table(family: str, name: str) -> None:
@@ -133,11 +133,11 @@ def _remove_table(family: str, name: str) -> None:
 
 def _set_configuration(step: steps.SetConfiguration) -> None:
     address = addresses.parse(step.address)
-    password = os.environ.get(PASSWORD_VARIABLE)
-    with Link(replace(address, password=address.password or password)) as conn:
+    password = os.environ.get(PASSWORD_ENV_VAR)
+    with RedisConnection(replace(address, password=address.password or password)) as conn:
         reply = conn.call("CONFIG", "SET", step.name, step.value)
     if isinstance(reply, ErrorReply):
-        raise not_undone(step, reply.text)
+        raise undo_failed_error(step, reply.text)
 
 
 def _run(command: Sequence[str]) -> None:
@@ -147,14 +147,14 @@ def _run(command: Sequence[str]) -> None:
         DrillError: `drill.not_undone`: it failed.
     """
     result = subprocess.run(
-        command, capture_output=True, text=True, check=False, timeout=COMMAND_WITHIN
+        command, capture_output=True, text=True, check=False, timeout=COMMAND_TIMEOUT_SECONDS
     )
     if result.returncode:
         why = result.stderr.strip() or f"exit code {result.returncode}"
-        raise not_undone(command[0], why)
+        raise undo_failed_error(command[0], why)
 
 
-def not_undone(step: object, why: str) -> DrillError:
+def undo_failed_error(step: object, why: str) -> DrillError:
     """Return the error for a change that a drill could not undo."""
     return DrillError(
         "drill.not_undone",
@@ -164,10 +164,10 @@ def not_undone(step: object, why: str) -> DrillError:
     )
 
 
-NAME = "undo.jsonl"
+JOURNAL_FILENAME = "undo.jsonl"
 """File name of the undo journal in the run directory."""
 
-FULL = (errno.ENOSPC, errno.EDQUOT)
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 """The errno values of a full disk or exceeded quota."""
 
 
@@ -183,13 +183,13 @@ class Journal(AbstractContextManager["Journal"]):
     """
 
     def __init__(self, folder: Path) -> None:
-        self.path = folder / NAME
+        self.path = folder / JOURNAL_FILENAME
         self._lock = threading.RLock()
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._file = os.open(self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
         except OSError as error:
-            raise _lost(self.path, error) from error
+            raise _journal_access_error(self.path, error) from error
         with ExitStack() as cleanup:
             cleanup.callback(os.close, self._file)
             self._lock_and_load(folder)
@@ -200,26 +200,26 @@ class Journal(AbstractContextManager["Journal"]):
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            raise _running(folder) from error
+            raise _still_running_error(folder) from error
         try:
             files.sync_folder(folder)
             content = self.path.read_bytes()
-            _require_known(self.path, content)
+            _require_known_format(self.path, content)
             os.truncate(self._file, content.rfind(b"\n") + 1)  # Drop any partial last line.
         except OSError as error:
-            raise _lost(self.path, error) from error
-        self._pending_steps = {entry.number: entry for entry in steps.still_open(content)}
-        self._damaged_lines = steps.damaged(content)
+            raise _journal_access_error(self.path, error) from error
+        self._pending_steps = {entry.number: entry for entry in steps.find_pending_steps(content)}
+        self._damaged_lines = steps.find_damaged_lines(content)
         self._next_number = max(self._pending_steps, default=0) + 1
 
-    def note(self, step: Step) -> int:
+    def note(self, step: UndoStep) -> int:
         """Record an undo step and return its number. Call this before making the change.
 
         Raises:
             DrillError: `drill.log_lost`. The caller must not make the change.
         """
         with self._lock:
-            entry = StepNoted(self._next_number, step)
+            entry = StepRecorded(self._next_number, step)
             self._next_number += 1
             self._write(steps.encode(entry))
             self._pending_steps[entry.number] = entry
@@ -242,7 +242,7 @@ class Journal(AbstractContextManager["Journal"]):
                 undo_step(entry.step)
                 self.mark_undone(number)
 
-    def undo_all(self, notify: Callable[[Step], None] = lambda _step: None) -> None:
+    def undo_all(self, notify: Callable[[UndoStep], None] = lambda _step: None) -> None:
         """Run all open steps in reverse order, calling `notify` for each that succeeds.
 
         A step that fails does not stop the others.
@@ -260,16 +260,16 @@ class Journal(AbstractContextManager["Journal"]):
             except SturdisError as error:
                 failed.append(error)
         if self._damaged_lines:
-            failed.append(_damaged(self.path, self._damaged_lines))
-        refuse_failed(failed)
+            failed.append(_damaged_journal_error(self.path, self._damaged_lines))
+        raise_combined_error(failed)
 
-    def close(self, notify: Callable[[Step], None] = lambda _step: None) -> None:
+    def close(self, notify: Callable[[UndoStep], None] = lambda _step: None) -> None:
         """Undo all open steps with signals deferred, and release the lock.
 
         Raises:
             DrillError: As for `undo_all`.
         """
-        with signals.deferred():
+        with signals.defer_signals():
             try:
                 self.undo_all(notify)
             finally:
@@ -283,12 +283,14 @@ class Journal(AbstractContextManager["Journal"]):
             os.write(self._file, line)
             os.fsync(self._file)
         except OSError as error:
-            raise _lost(self.path, error) from error
+            raise _journal_access_error(self.path, error) from error
 
 
-def left_behind(runs: Path) -> tuple[Path, ...]:
+def find_abandoned_runs(runs: Path) -> tuple[Path, ...]:
     """Return the directories in `runs` whose drill exited with undo steps still pending."""
-    return tuple(path.parent for path in sorted(runs.glob(f"*/{NAME}")) if _is_abandoned(path))
+    return tuple(
+        path.parent for path in sorted(runs.glob(f"*/{JOURNAL_FILENAME}")) if _is_abandoned(path)
+    )
 
 
 def _is_abandoned(path: Path) -> bool:
@@ -303,8 +305,10 @@ def _is_abandoned(path: Path) -> bool:
         with path.open("rb") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             content = file.read()
-            is_newer = steps.version(content) > formats.FIRST
-            return is_newer or bool(steps.still_open(content) or steps.damaged(content))
+            is_newer = steps.get_format_version(content) > formats.FIRST_VERSION
+            return is_newer or bool(
+                steps.find_pending_steps(content) or steps.find_damaged_lines(content)
+            )
     except (BlockingIOError, FileNotFoundError):
         return False
     except OSError:
@@ -318,12 +322,12 @@ def require_readable(folder: Path) -> None:
         FormatError: `format.newer`.
     """
     with contextlib.suppress(OSError):
-        _require_known(folder / NAME, (folder / NAME).read_bytes())
+        _require_known_format(folder / JOURNAL_FILENAME, (folder / JOURNAL_FILENAME).read_bytes())
 
 
-def _require_known(path: Path, content: bytes) -> None:
+def _require_known_format(path: Path, content: bytes) -> None:
     try:
-        formats.require_known(f"the undo journal {path}", steps.version(content))
+        formats.require_known(f"the undo journal {path}", steps.get_format_version(content))
     except FormatError as error:
         error.why += ". Its drill may have left changes behind"
         error.do = (
@@ -334,7 +338,7 @@ def _require_known(path: Path, content: bytes) -> None:
         raise
 
 
-def refuse_failed(failed: Sequence[SturdisError]) -> None:
+def raise_combined_error(failed: Sequence[SturdisError]) -> None:
     """Combine the errors in `failed` into one and raise it; do nothing if there are none.
 
     Raises:
@@ -351,14 +355,14 @@ def refuse_failed(failed: Sequence[SturdisError]) -> None:
         )
 
 
-def advice(error: Exception, place: str) -> str:
+def format_write_advice(error: Exception, place: str) -> str:
     """Return advice for a full or unwritable directory, with `place` appended."""
-    if isinstance(error, OSError) and error.errno not in FULL:
+    if isinstance(error, OSError) and error.errno not in DISK_FULL_ERRNOS:
         return f"make sure that this user can write to the directory{place}"
     return f"free some disk space{place}"
 
 
-def _running(folder: Path) -> DrillError:
+def _still_running_error(folder: Path) -> DrillError:
     return DrillError(
         "drill.running",
         f"the drill in {folder} is still running",
@@ -367,17 +371,19 @@ def _running(folder: Path) -> DrillError:
     )
 
 
-def _lost(path: Path, error: Exception) -> DrillError:
+def _journal_access_error(path: Path, error: Exception) -> DrillError:
     why = getattr(error, "strerror", None) or str(error)
     return DrillError(
         "drill.log_lost",
         f"cannot access the undo journal {path}",
         why=why,
-        do=advice(error, f", then undo the drill's changes:\n  {sturdis()} drill undo"),
+        do=format_write_advice(
+            error, f", then undo the drill's changes:\n  {sturdis()} drill undo"
+        ),
     )
 
 
-def _damaged(path: Path, lines: Sequence[int]) -> DrillError:
+def _damaged_journal_error(path: Path, lines: Sequence[int]) -> DrillError:
     return DrillError(
         "drill.log_damaged",
         f"cannot parse line {', '.join(map(str, lines))} of the undo journal {path}",

@@ -1,6 +1,6 @@
 """Determine the outcome of every job from the drill's events and a final scan of Redis.
 
-Each acknowledged job has exactly one `Fate`, so losses can be counted and named. Events are treated
+Each acknowledged job has exactly one `JobOutcome`, so losses can be counted and named. Events are treated
 as a set: reading a log twice, or in another order, changes nothing.
 
 The final scan reads all of the drill's jobs from Redis after the load has stopped.
@@ -14,42 +14,42 @@ from enum import Enum
 from itertools import pairwise
 
 from sturdis.drill.events import (
-    Acknowledged,
-    Destroyed,
-    Done,
+    AddAcknowledged,
+    AddAttempted,
+    AddOutcomeUnknown,
+    AddRejected,
+    DataDestroyed,
     Event,
-    FailedOnPurpose,
-    InDoubt,
-    Intent,
     JobEvent,
+    JobProcessed,
+    JobScan,
+    JobStarted,
     JobState,
-    Killed,
-    PowerCut,
-    Rejected,
-    Served,
+    PlannedJobFailure,
+    PowerCutEvent,
+    ScannedJob,
     ServerEvent,
-    Started,
-    Survey,
-    SurveyedJob,
+    ServerKilled,
+    ServerRecovered,
 )
-from sturdis.drill.scenario import Figures
+from sturdis.drill.scenario import Measurements
 
 
 @dataclass(frozen=True)
-class History:
+class DrillJobHistory:
     """The events and final state of one job. Events are in chronological order."""
 
     uuid: str
-    intent: Intent | None
+    intent: AddAttempted | None
     """The event logged before adding the job, or None if no producer logged it."""
-    acknowledged: Acknowledged | None
+    acknowledged: AddAcknowledged | None
     """The first acknowledgement, or None if the job was never acknowledged."""
-    rejected: Rejected | None
-    in_doubt: InDoubt | None
-    started: tuple[Started, ...]
-    failed_on_purpose: tuple[FailedOnPurpose, ...]
-    done: tuple[Done, ...]
-    surveyed: tuple[SurveyedJob, ...]
+    rejected: AddRejected | None
+    in_doubt: AddOutcomeUnknown | None
+    started: tuple[JobStarted, ...]
+    failed_on_purpose: tuple[PlannedJobFailure, ...]
+    done: tuple[JobProcessed, ...]
+    surveyed: tuple[ScannedJob, ...]
     """The job's copies in Redis: usually one, none if it is gone, several after a double add."""
 
     @property
@@ -58,7 +58,7 @@ class History:
         return bool(self.started or self.failed_on_purpose or self.done or self.surveyed)
 
     @property
-    def worker_events(self) -> tuple[Started | FailedOnPurpose | Done, ...]:
+    def worker_events(self) -> tuple[JobStarted | PlannedJobFailure | JobProcessed, ...]:
         """All events that workers logged for the job."""
         return (*self.started, *self.failed_on_purpose, *self.done)
 
@@ -77,43 +77,43 @@ class History:
         return self.intent.at + self.intent.delay if self.intent else 0
 
 
-def by_job(events: Iterable[Event], survey: Survey) -> Mapping[str, History]:
+def build_job_histories(events: Iterable[Event], survey: JobScan) -> Mapping[str, DrillJobHistory]:
     """Return the history of every job in the events or the final scan, keyed by UUID."""
     events_by_uuid: defaultdict[str, list[JobEvent]] = defaultdict(list)
     for event in events:
         if not isinstance(event, ServerEvent):
             events_by_uuid[event.uuid].append(event)
-    copies_by_uuid: defaultdict[str, list[SurveyedJob]] = defaultdict(list)
+    copies_by_uuid: defaultdict[str, list[ScannedJob]] = defaultdict(list)
     for job in survey.jobs:
         copies_by_uuid[job.uuid].append(job)
     return {
-        uuid: _history(uuid, events_by_uuid[uuid], copies_by_uuid[uuid])
+        uuid: _build_history(uuid, events_by_uuid[uuid], copies_by_uuid[uuid])
         for uuid in {*events_by_uuid, *copies_by_uuid}
     }
 
 
-def _history(uuid: str, events: list[JobEvent], copies: list[SurveyedJob]) -> History:
+def _build_history(uuid: str, events: list[JobEvent], copies: list[ScannedJob]) -> DrillJobHistory:
     events.sort(key=_sort_key)
-    return History(
+    return DrillJobHistory(
         uuid=uuid,
-        intent=next((event for event in events if isinstance(event, Intent)), None),
-        acknowledged=next((event for event in events if isinstance(event, Acknowledged)), None),
-        rejected=next((event for event in events if isinstance(event, Rejected)), None),
-        in_doubt=next((event for event in events if isinstance(event, InDoubt)), None),
-        started=tuple(event for event in events if isinstance(event, Started)),
-        failed_on_purpose=tuple(event for event in events if isinstance(event, FailedOnPurpose)),
-        done=tuple(event for event in events if isinstance(event, Done)),
+        intent=next((event for event in events if isinstance(event, AddAttempted)), None),
+        acknowledged=next((event for event in events if isinstance(event, AddAcknowledged)), None),
+        rejected=next((event for event in events if isinstance(event, AddRejected)), None),
+        in_doubt=next((event for event in events if isinstance(event, AddOutcomeUnknown)), None),
+        started=tuple(event for event in events if isinstance(event, JobStarted)),
+        failed_on_purpose=tuple(event for event in events if isinstance(event, PlannedJobFailure)),
+        done=tuple(event for event in events if isinstance(event, JobProcessed)),
         surveyed=tuple(sorted(copies, key=lambda job: (job.job_id, job.state.value))),
     )
 
 
 def _sort_key(event: JobEvent) -> tuple[int, int, str]:
     """Order events by time, then by start number, then arbitrarily but deterministically."""
-    starts = event.starts if isinstance(event, Started | FailedOnPurpose | Done) else 0
+    starts = event.starts if isinstance(event, JobStarted | PlannedJobFailure | JobProcessed) else 0
     return event.at, starts, repr(event)
 
 
-class Cause(Enum):
+class DuplicateCause(Enum):
     """The reason that a job was started more than once."""
 
     DOUBLE_ADD = "double add"
@@ -124,38 +124,38 @@ class Cause(Enum):
     """The same start number occurred twice, because Redis was rolled back in between."""
 
 
-def duplicate_causes(job: History) -> Counter[Cause]:
+def count_duplicates_by_cause(job: DrillJobHistory) -> Counter[DuplicateCause]:
     """Count the job's duplicate starts by cause.
 
     A start that follows a failed attempt recorded in Redis is a retry, not a duplicate.
     """
-    starts_by_id: dict[str, list[Started]] = {}
+    starts_by_id: dict[str, list[JobStarted]] = {}
     for start in job.started:
         starts_by_id.setdefault(start.job_id, []).append(start)
-    causes = Counter({Cause.DOUBLE_ADD: max(0, len(starts_by_id) - 1)})
+    causes = Counter({DuplicateCause.DOUBLE_ADD: max(0, len(starts_by_id) - 1)})
     for starts in starts_by_id.values():
-        causes.update(_repeated_starts(starts))
+        causes.update(_count_repeated_starts(starts))
     return +causes  # Unary plus drops zero counts.
 
 
-def _repeated_starts(starts: Sequence[Started]) -> Counter[Cause]:
+def _count_repeated_starts(starts: Sequence[JobStarted]) -> Counter[DuplicateCause]:
     """Count the duplicates among the chronologically sorted starts of one job ID.
 
     A worker that reads its reply late may log starts out of order. This does not indicate a
     rollback.
     """
-    causes: Counter[Cause] = Counter()
+    causes: Counter[DuplicateCause] = Counter()
     seen = set[int]()
     for previous, start in pairwise(starts):
         seen.add(previous.starts)
         if start.starts in seen:
-            causes[Cause.REPLAY] += 1
+            causes[DuplicateCause.REPLAY] += 1
         elif start.attempts <= previous.attempts:
-            causes[Cause.REDELIVERY] += 1
+            causes[DuplicateCause.REDELIVERY] += 1
     return causes
 
 
-class Fate(Enum):
+class JobOutcome(Enum):
     """The final outcome of an acknowledged job."""
 
     PROCESSED = "processed"
@@ -176,12 +176,12 @@ class Fate(Enum):
     """The job is missing from Redis and was never processed."""
 
 
-BEST_FIRST = (
-    Fate.UNLOGGED, Fate.PENDING, Fate.HELD, Fate.STALLED, Fate.FAILED, Fate.ORPHAN,
+OUTCOME_PRECEDENCE = (
+    JobOutcome.UNLOGGED, JobOutcome.PENDING, JobOutcome.HELD, JobOutcome.STALLED, JobOutcome.FAILED, JobOutcome.ORPHAN,
 )  # fmt: skip
 """Precedence of outcomes for a job stored twice in Redis. A gap in the log ranks first."""
 
-ROUNDING = 1
+ROUNDING_TOLERANCE_MS = 1
 """Tolerance in milliseconds, since clients round times up or down."""
 
 STALLED_REASON = "job stalled more than allowable limit"
@@ -189,12 +189,12 @@ STALLED_REASON = "job stalled more than allowable limit"
 
 
 @dataclass(frozen=True)
-class AccountedJob:
+class AcknowledgedJob:
     """An acknowledged job, with its acknowledgement time (epoch ms) and outcome."""
 
     uuid: str
     acknowledged_at: int
-    fate: Fate
+    fate: JobOutcome
     seen_at: int
     """When it was last known to be in Redis: its acknowledgement, or its latest start."""
     detail: str = ""
@@ -206,7 +206,7 @@ class AccountedJob:
 
 
 @dataclass(frozen=True)
-class Unpromised:
+class UnacknowledgedCounts:
     """Counts of unacknowledged jobs, including how many were added anyway.
 
     Even a rejected job may exist: a client that loses the reply retries the add, and only the retry
@@ -220,15 +220,15 @@ class Unpromised:
 
 
 @dataclass(frozen=True)
-class Account:
+class JobLedger:
     """The outcomes of all jobs in a drill."""
 
     asked: int
     """Number of jobs that producers attempted to add."""
-    entries: tuple[AccountedJob, ...]
+    entries: tuple[AcknowledgedJob, ...]
     """One entry per acknowledged job, sorted by acknowledgement time."""
-    unpromised: Unpromised
-    duplicates: Mapping[Cause, int]
+    unpromised: UnacknowledgedCounts
+    duplicates: Mapping[DuplicateCause, int]
     """Number of duplicate job starts, by cause."""
     done_twice: int
     """Jobs whose work was done more than once."""
@@ -238,96 +238,102 @@ class Account:
     """Delayed jobs started before they were due."""
     strangers: tuple[str, ...]
     """UUIDs of jobs that no producer logged, which means that the log has a gap."""
-    faults: tuple[Killed, ...]
+    faults: tuple[ServerKilled, ...]
     """The server kill events, in chronological order."""
     served: Mapping[int, int]
     """When the server became available again (epoch ms), by round number."""
-    destroyed: tuple[Destroyed, ...]
+    destroyed: tuple[DataDestroyed, ...]
     """The data destruction events, in chronological order."""
-    power_cuts: Mapping[int, PowerCut]
+    power_cuts: Mapping[int, PowerCutEvent]
     """The power cut events, by round number."""
     last_due: int
     """When the last job was due (ms since 1970); 0 without jobs."""
 
     @property
-    def outcome_counts(self) -> Mapping[Fate, int]:
+    def outcome_counts(self) -> Mapping[JobOutcome, int]:
         """The number of acknowledged jobs with each outcome."""
         return Counter(entry.fate for entry in self.entries)
 
-    def filter_by_outcome(self, fate: Fate) -> tuple[AccountedJob, ...]:
+    def filter_by_outcome(self, fate: JobOutcome) -> tuple[AcknowledgedJob, ...]:
         """Return the acknowledged jobs with the given outcome."""
         return tuple(entry for entry in self.entries if entry.fate is fate)
 
 
-def account(events: Iterable[Event], survey: Survey) -> Account:
+def build_ledger(events: Iterable[Event], survey: JobScan) -> JobLedger:
     """Build a ledger of every job that appears in the events or the final scan."""
     sorted_events = sorted(set(events), key=lambda event: event.at)
-    histories = by_job(sorted_events, survey)
+    histories = build_job_histories(sorted_events, survey)
     jobs = [histories[uuid] for uuid in sorted(histories)]
-    kills = [event for event in sorted_events if isinstance(event, Killed)]
+    kills = [event for event in sorted_events if isinstance(event, ServerKilled)]
     kills.sort(key=lambda kill: (kill.at, kill.round))
-    entries = _entries(jobs, [kill.at for kill in kills])
-    return Account(
+    entries = _build_entries(jobs, [kill.at for kill in kills])
+    return JobLedger(
         asked=sum(job.intent is not None for job in jobs),
         entries=tuple(sorted(entries, key=lambda entry: (entry.acknowledged_at, entry.uuid))),
-        unpromised=_unpromised(jobs),
-        duplicates=sum(map(duplicate_causes, jobs), Counter[Cause]()),
+        unpromised=_count_unacknowledged(jobs),
+        duplicates=sum(map(count_duplicates_by_cause, jobs), Counter[DuplicateCause]()),
         done_twice=sum(len(job.done) > 1 for job in jobs),
-        parents_early=tuple(_parents_early(histories)),
-        delayed_early=tuple(job.uuid for job in jobs if _started_before_due(job)),
+        parents_early=tuple(_find_early_parents(histories)),
+        delayed_early=tuple(job.uuid for job in jobs if _has_started_early(job)),
         strangers=tuple(job.uuid for job in jobs if job.intent is None),
         faults=tuple(kills),
-        served={event.round: event.at for event in sorted_events if isinstance(event, Served)},
-        destroyed=tuple(event for event in sorted_events if isinstance(event, Destroyed)),
-        power_cuts={event.round: event for event in sorted_events if isinstance(event, PowerCut)},
+        served={
+            event.round: event.at for event in sorted_events if isinstance(event, ServerRecovered)
+        },
+        destroyed=tuple(event for event in sorted_events if isinstance(event, DataDestroyed)),
+        power_cuts={
+            event.round: event for event in sorted_events if isinstance(event, PowerCutEvent)
+        },
         last_due=max((job.due_at for job in jobs), default=0),
     )
 
 
-def _entries(jobs: Sequence[History], kills: Sequence[int]) -> Iterator[AccountedJob]:
+def _build_entries(
+    jobs: Sequence[DrillJobHistory], kills: Sequence[int]
+) -> Iterator[AcknowledgedJob]:
     blocked_parents = {
         child.intent.parent
         for child in jobs
         if child.intent and any(copy.state is JobState.FAILED for copy in child.surveyed)
     }
-    id_collisions = _id_confusions(jobs, kills)
+    id_collisions = _find_id_collisions(jobs, kills)
     for job in jobs:
         if job.acknowledged:
-            outcome, detail = _fate(job)
+            outcome, detail = _classify_job(job)
             if detail == JobState.WAITING_CHILDREN.value and job.uuid in blocked_parents:
-                outcome = Fate.HELD
-            yield AccountedJob(
+                outcome = JobOutcome.HELD
+            yield AcknowledgedJob(
                 uuid=job.uuid, acknowledged_at=job.acknowledged.at, fate=outcome, seen_at=job.seen_at, detail=detail,
                 asked_at=job.intent.at if job.intent else 0, taken_for=id_collisions.get(job.uuid, ""),
             )  # fmt: skip
 
 
-def _id_confusions(jobs: Sequence[History], kills: Sequence[int]) -> dict[str, str]:
+def _find_id_collisions(jobs: Sequence[DrillJobHistory], kills: Sequence[int]) -> dict[str, str]:
     """Map each acknowledged job to an older job with the same id that a worker ran instead.
 
     The value is empty if there is none. The evidence is that a worker started or finished the older
     job after the kill.
     """
-    jobs_by_id: defaultdict[tuple[str, str], list[History]] = defaultdict(list)
+    jobs_by_id: defaultdict[tuple[str, str], list[DrillJobHistory]] = defaultdict(list)
     for job in jobs:
         for job_id in {event.job_id for event in job.worker_events}:
-            jobs_by_id[_queue(job), job_id].append(job)
+            jobs_by_id[_get_queue_name(job), job_id].append(job)
     older_jobs = {}
     for job in jobs:
         if job.acknowledged:
             acknowledged_at, job_id = job.acknowledged.at, job.acknowledged.job_id
             earlier_kills = [kill for kill in kills if kill <= acknowledged_at]
-            candidates = jobs_by_id[_queue(job), job_id] if earlier_kills else []
+            candidates = jobs_by_id[_get_queue_name(job), job_id] if earlier_kills else []
             colliding_uuids = (
                 candidate.uuid
                 for candidate in candidates
-                if candidate != job and _was_continued(candidate, job_id, earlier_kills[-1])
+                if candidate != job and _was_run_after_kill(candidate, job_id, earlier_kills[-1])
             )
             older_jobs[job.uuid] = next(colliding_uuids, "")
     return older_jobs
 
 
-def _was_continued(job: History, job_id: str, killed_at: int) -> bool:
+def _was_run_after_kill(job: DrillJobHistory, job_id: str, killed_at: int) -> bool:
     """Return whether a job added before the kill ran under `job_id` after the kill."""
     older = job.intent is not None and job.intent.at < killed_at
     return older and any(
@@ -335,41 +341,41 @@ def _was_continued(job: History, job_id: str, killed_at: int) -> bool:
     )
 
 
-def _queue(job: History) -> str:
+def _get_queue_name(job: DrillJobHistory) -> str:
     return job.intent.queue if job.intent else ""
 
 
-def _fate(job: History) -> tuple[Fate, str]:
+def _classify_job(job: DrillJobHistory) -> tuple[JobOutcome, str]:
     if job.done:
-        return Fate.PROCESSED, ""
-    copies = [_fate_of_copy(copy) for copy in job.surveyed]
+        return JobOutcome.PROCESSED, ""
+    copies = [_classify_copy(copy) for copy in job.surveyed]
     if not copies:
-        return Fate.LOST, ""
-    return min(copies, key=lambda copy: BEST_FIRST.index(copy[0]))
+        return JobOutcome.LOST, ""
+    return min(copies, key=lambda copy: OUTCOME_PRECEDENCE.index(copy[0]))
 
 
-def _fate_of_copy(copy: SurveyedJob) -> tuple[Fate, str]:
+def _classify_copy(copy: ScannedJob) -> tuple[JobOutcome, str]:
     match copy.state:
         case JobState.COMPLETED:
-            return Fate.UNLOGGED, ""
+            return JobOutcome.UNLOGGED, ""
         case JobState.ORPHAN:
-            return Fate.ORPHAN, ""
+            return JobOutcome.ORPHAN, ""
         case JobState.FAILED if copy.failed_reason.startswith(STALLED_REASON):
-            return Fate.STALLED, copy.failed_reason
+            return JobOutcome.STALLED, copy.failed_reason
         case JobState.FAILED:
-            return Fate.FAILED, copy.failed_reason
-    return Fate.PENDING, copy.state.value
+            return JobOutcome.FAILED, copy.failed_reason
+    return JobOutcome.PENDING, copy.state.value
 
 
-def _unpromised(jobs: Iterable[History]) -> Unpromised:
+def _count_unacknowledged(jobs: Iterable[DrillJobHistory]) -> UnacknowledgedCounts:
     """Count unacknowledged jobs. A job that got no reply at all counts as in doubt."""
-    in_doubt: list[History] = []
-    rejected: list[History] = []
+    in_doubt: list[DrillJobHistory] = []
+    rejected: list[DrillJobHistory] = []
     for job in jobs:
         if job.intent and not job.acknowledged:
             is_rejected = job.rejected is not None and job.in_doubt is None
             (rejected if is_rejected else in_doubt).append(job)
-    return Unpromised(
+    return UnacknowledgedCounts(
         in_doubt=len(in_doubt),
         in_doubt_there=sum(job.was_added for job in in_doubt),
         rejected=len(rejected),
@@ -377,7 +383,7 @@ def _unpromised(jobs: Iterable[History]) -> Unpromised:
     )
 
 
-def _parents_early(jobs: Mapping[str, History]) -> list[str]:
+def _find_early_parents(jobs: Mapping[str, DrillJobHistory]) -> list[str]:
     early_parents = set()
     for child in jobs.values():
         parent = jobs.get(child.intent.parent) if child.intent else None
@@ -388,19 +394,19 @@ def _parents_early(jobs: Mapping[str, History]) -> list[str]:
     return sorted(early_parents)
 
 
-def _started_before_due(job: History) -> bool:
+def _has_started_early(job: DrillJobHistory) -> bool:
     if not (job.intent and job.intent.delay and job.started):
         return False
-    return job.started[0].at < job.due_at - ROUNDING
+    return job.started[0].at < job.due_at - ROUNDING_TOLERANCE_MS
 
 
-READ_WITHIN = 1000
+MAX_REPLY_DELAY_MS = 1000
 """Milliseconds after a restart in which a client may still read a reply from before the kill.
 
 Measured: 155, on two processors with a load average of 30.
 """
 
-BEGUN_WITHIN = 300
+MAX_START_DELAY_MS = 300
 """Milliseconds after a restart in which a worker may start a job fetched before the kill.
 
 Measured: 167, on two processors with a load average of 14.
@@ -411,11 +417,11 @@ Measured: 167, on two processors with a load average of 14.
 class LostJob:
     """A lost job, and its likely cause: the first kill after the job was last seen."""
 
-    entry: AccountedJob
-    kill: Killed | None
-    destroyed: Destroyed | None = None
+    entry: AcknowledgedJob
+    kill: ServerKilled | None
+    destroyed: DataDestroyed | None = None
     """The event that destroyed the job's bytes, if any."""
-    cut: PowerCut | None = None
+    cut: PowerCutEvent | None = None
     """The power cut event, if the server was killed by a power cut."""
     named: bool = False
     """Whether the job is listed as missing from the AOF, or as lost in the power cut."""
@@ -447,29 +453,31 @@ class LostJob:
         )
 
 
-def losses(account: Account) -> tuple[LostJob, ...]:
+def find_lost_jobs(account: JobLedger) -> tuple[LostJob, ...]:
     """Return every lost job, with the kill that may have caused its loss."""
-    return tuple(_loss(entry, account) for entry in account.filter_by_outcome(Fate.LOST))
+    return tuple(
+        _build_lost_job(entry, account) for entry in account.filter_by_outcome(JobOutcome.LOST)
+    )
 
 
-def _loss(entry: AccountedJob, account: Account) -> LostJob:
-    confirmed_kill = _kill_by_evidence(entry, account)
-    kill = confirmed_kill or _kill_by_time(entry, account)
+def _build_lost_job(entry: AcknowledgedJob, account: JobLedger) -> LostJob:
+    confirmed_kill = _find_kill_by_evidence(entry, account)
+    kill = confirmed_kill or _find_kill_by_time(entry, account)
     if kill is None:
-        return LostJob(entry, None, _destroyer_of(entry, account))
+        return LostJob(entry, None, _find_destruction_event(entry, account))
     cut = account.power_cuts.get(kill.round)
-    late = _is_late(kill, entry, account) and not _is_in_power_cut(kill, entry, account)
+    late = _is_late_reply(kill, entry, account) and not _is_in_power_cut(kill, entry, account)
     return LostJob(
         entry=entry,
         kill=kill,
-        destroyed=_destroyer_of(entry, account),
+        destroyed=_find_destruction_event(entry, account),
         cut=cut,
         named=confirmed_kill is not None,
         late=late,
     )
 
 
-def _kill_by_evidence(entry: AccountedJob, account: Account) -> Killed | None:
+def _find_kill_by_evidence(entry: AcknowledgedJob, account: JobLedger) -> ServerKilled | None:
     """Return the first kill whose evidence lists the job, even if a worker started it later.
 
     A worker can start a job from its own memory. A job acknowledged long after a kill was sent
@@ -481,7 +489,7 @@ def _kill_by_evidence(entry: AccountedJob, account: Account) -> Killed | None:
             continue
         if _is_in_power_cut(kill, entry, account):
             return kill
-        is_late = _is_late(kill, entry, account)
+        is_late = _is_late_reply(kill, entry, account)
         if is_first_kill and entry.uuid in kill.unwritten:
             if not is_late:
                 return late_kill or kill
@@ -491,32 +499,34 @@ def _kill_by_evidence(entry: AccountedJob, account: Account) -> Killed | None:
     return late_kill
 
 
-def _is_in_power_cut(kill: Killed, entry: AccountedJob, account: Account) -> bool:
+def _is_in_power_cut(kill: ServerKilled, entry: AcknowledgedJob, account: JobLedger) -> bool:
     cut = account.power_cuts.get(kill.round)
     return cut is not None and entry.uuid in cut.uuids
 
 
-def _is_late(kill: Killed, entry: AccountedJob, account: Account) -> bool:
+def _is_late_reply(kill: ServerKilled, entry: AcknowledgedJob, account: JobLedger) -> bool:
     """Return whether the add's reply was read only after the server had restarted."""
     return entry.acknowledged_at >= account.served.get(kill.round, math.inf)
 
 
-def _reply_deadline(kill: Killed, account: Account) -> float:
+def _reply_deadline(kill: ServerKilled, account: JobLedger) -> float:
     """Return the latest time (epoch ms) at which a reply sent before the kill may be read."""
-    return account.served.get(kill.round, math.inf) + READ_WITHIN
+    return account.served.get(kill.round, math.inf) + MAX_REPLY_DELAY_MS
 
 
-def _destroyer_of(entry: AccountedJob, account: Account) -> Destroyed | None:
+def _find_destruction_event(entry: AcknowledgedJob, account: JobLedger) -> DataDestroyed | None:
     """Return the event that destroyed the job. A match by UUID counts regardless of timing."""
     for event in account.destroyed:
         if entry.uuid in event.uuids or (
-            event.everything and _acknowledged_before_restart(entry, event, account)
+            event.everything and _was_acked_before_restart(entry, event, account)
         ):
             return event
     return None
 
 
-def _acknowledged_before_restart(entry: AccountedJob, event: Destroyed, account: Account) -> bool:
+def _was_acked_before_restart(
+    entry: AcknowledgedJob, event: DataDestroyed, account: JobLedger
+) -> bool:
     """Return whether the job was acknowledged before the server came back up.
 
     Later worker activity does not prove that the job was still in Redis.
@@ -524,12 +534,12 @@ def _acknowledged_before_restart(entry: AccountedJob, event: Destroyed, account:
     return entry.acknowledged_at < account.served.get(event.round, event.at)
 
 
-def _kill_by_time(entry: AccountedJob, account: Account) -> Killed | None:
+def _find_kill_by_time(entry: AcknowledgedJob, account: JobLedger) -> ServerKilled | None:
     """Infer from timing which kill lost the job. The kill may precede the acknowledgement."""
     for kill in account.faults:
         restarted_at = account.served.get(kill.round, math.inf)
         if entry.seen_at < restarted_at + (
-            BEGUN_WITHIN if entry.acknowledged_at < restarted_at else 0
+            MAX_START_DELAY_MS if entry.acknowledged_at < restarted_at else 0
         ):
             return kill
         late = 0 < entry.asked_at < kill.at and entry.seen_at == entry.acknowledged_at
@@ -538,58 +548,62 @@ def _kill_by_time(entry: AccountedJob, account: Account) -> Killed | None:
     return None
 
 
-def mistaken_jobs(account: Account) -> int:
+def count_id_collisions(account: JobLedger) -> int:
     """Count the jobs that never ran because a worker ran an older job with the same id."""
-    lost = sum(loss.is_id_collision for loss in losses(account))
-    return lost + sum(bool(entry.taken_for) for entry in account.filter_by_outcome(Fate.UNLOGGED))
+    lost = sum(loss.is_id_collision for loss in find_lost_jobs(account))
+    return lost + sum(
+        bool(entry.taken_for) for entry in account.filter_by_outcome(JobOutcome.UNLOGGED)
+    )
 
 
-LOST_TO_REUSED_IDS = "lost_to_reused_ids"
+ID_REUSE_LOSS_METRIC = "lost_to_reused_ids"
 """Name of the metric for jobs lost because a rollback made BullMQ reuse their IDs."""
 
 
-def figures(account: Account, events: Sequence[Event]) -> Figures:
+def compute_metrics(account: JobLedger, events: Sequence[Event]) -> Measurements:
     """Return the ledger's metrics, which are described in docs/drills.md."""
     outcomes, unacknowledged = account.outcome_counts, account.unpromised
     return {
         "acknowledged": len(account.entries),
-        "processed": outcomes[Fate.PROCESSED],
-        "lost": outcomes[Fate.LOST],
-        "pending": outcomes[Fate.PENDING],
-        "failed_as_stalled": outcomes[Fate.STALLED],
+        "processed": outcomes[JobOutcome.PROCESSED],
+        "lost": outcomes[JobOutcome.LOST],
+        "pending": outcomes[JobOutcome.PENDING],
+        "failed_as_stalled": outcomes[JobOutcome.STALLED],
         "refused": unacknowledged.rejected,
         "refused_there": unacknowledged.rejected_there,
         "in_doubt": unacknowledged.in_doubt,
         "in_doubt_there": unacknowledged.in_doubt_there,
-        "double_adds": account.duplicates.get(Cause.DOUBLE_ADD, 0),
-        "redeliveries": account.duplicates.get(Cause.REDELIVERY, 0),
-        "replays": account.duplicates.get(Cause.REPLAY, 0),
+        "double_adds": account.duplicates.get(DuplicateCause.DOUBLE_ADD, 0),
+        "redeliveries": account.duplicates.get(DuplicateCause.REDELIVERY, 0),
+        "replays": account.duplicates.get(DuplicateCause.REPLAY, 0),
         "done_twice": account.done_twice,
-        "ids_reused": _ids_reused(events),
-        LOST_TO_REUSED_IDS: mistaken_jobs(account),
-        "downtime": _downtime(events),
-        "idle_workers": _idle_workers(events),
+        "ids_reused": _count_reused_ids(events),
+        ID_REUSE_LOSS_METRIC: count_id_collisions(account),
+        "downtime": _compute_downtime(events),
+        "idle_workers": _count_idle_workers(events),
     }
 
 
-WATCHED = 10_000
+MIN_OBSERVATION_MS = 10_000
 """Minimum milliseconds of load after the last fault for idle workers to be counted."""
 
 
-def _idle_workers(events: Sequence[Event]) -> int | None:
+def _count_idle_workers(events: Sequence[Event]) -> int | None:
     """Count the (load process, queue) pairs that processed no jobs after the last fault.
 
     A worker that hangs may first drain the backlog, so only the second half of the load after the
     fault counts. Return None if that load was too short.
     """
-    restarted_at = max((event.at for event in events if isinstance(event, Served)), default=0)
-    last_added_at = max(
-        (event.at for event in events if isinstance(event, Acknowledged)), default=0
+    restarted_at = max(
+        (event.at for event in events if isinstance(event, ServerRecovered)), default=0
     )
-    if not restarted_at or last_added_at - restarted_at < WATCHED:
+    last_added_at = max(
+        (event.at for event in events if isinstance(event, AddAcknowledged)), default=0
+    )
+    if not restarted_at or last_added_at - restarted_at < MIN_OBSERVATION_MS:
         return None
-    queues = {event.uuid: event.queue for event in events if isinstance(event, Intent)}
-    done = [event for event in events if isinstance(event, Done) and event.uuid in queues]
+    queues = {event.uuid: event.queue for event in events if isinstance(event, AddAttempted)}
+    done = [event for event in events if isinstance(event, JobProcessed) and event.uuid in queues]
     busy = {
         (event.worker, queues[event.uuid])
         for event in done
@@ -598,17 +612,17 @@ def _idle_workers(events: Sequence[Event]) -> int | None:
     return len({event.worker for event in done}) * len(set(queues.values())) - len(busy)
 
 
-def _ids_reused(events: Sequence[Event]) -> int:
+def _count_reused_ids(events: Sequence[Event]) -> int:
     """Count the job ids that BullMQ gave to a second job, because its counter was rolled back."""
-    queues = {event.uuid: event.queue for event in events if isinstance(event, Intent)}
+    queues = {event.uuid: event.queue for event in events if isinstance(event, AddAttempted)}
     uuids_by_job_id: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
     for event in events:
-        if isinstance(event, Acknowledged):
+        if isinstance(event, AddAcknowledged):
             uuids_by_job_id[queues.get(event.uuid, ""), event.job_id].add(event.uuid)
     return sum(len(jobs) > 1 for jobs in uuids_by_job_id.values())
 
 
-def _downtime(events: Iterable[Event]) -> float | None:
+def _compute_downtime(events: Iterable[Event]) -> float | None:
     """Return the longest time between two acknowledged adds, in seconds."""
-    times = sorted(event.at for event in events if isinstance(event, Acknowledged))
+    times = sorted(event.at for event in events if isinstance(event, AddAcknowledged))
     return max((after - before for before, after in pairwise(times)), default=0) / 1000 or None

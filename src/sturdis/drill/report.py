@@ -13,15 +13,23 @@ import msgspec
 
 from sturdis.drill import ledger
 from sturdis.drill import verdict as verdicts
-from sturdis.drill.events import Acknowledged, Done, Event, InDoubt, Phase, Rejected, Survey
-from sturdis.drill.ledger import Account, Cause, Fate, LostJob
-from sturdis.drill.verdict import Outcome, Timing
+from sturdis.drill.events import (
+    AddAcknowledged,
+    AddOutcomeUnknown,
+    AddRejected,
+    Event,
+    JobProcessed,
+    JobScan,
+    PhaseEvent,
+)
+from sturdis.drill.ledger import DuplicateCause, JobLedger, JobOutcome, LostJob
+from sturdis.drill.verdict import DrillOutcome, DrillTiming
 from sturdis.model import address, formats
-from sturdis.model.commands import PLAIN, option_words
+from sturdis.model.commands import DEFAULT_COMMANDS, options_to_args
 from sturdis.model.report import Verdict
-from sturdis.text.units import counted
+from sturdis.text.units import pluralize
 
-LOCAL, UP = "local", "up"
+LOCAL_TARGET, UP_TARGET = "local", "up"
 """Special `--target` values for a temporary server and for the running local server."""
 
 
@@ -32,10 +40,10 @@ class StoredReason(msgspec.Struct, frozen=True):
     what: str
 
 
-class Choices(msgspec.Struct, frozen=True):
+class DrillOptions(msgspec.Struct, frozen=True):
     """The command-line options of a drill, with their defaults."""
 
-    target: str = LOCAL
+    target: str = LOCAL_TARGET
     """`local`, `up`, an address, or a cluster's context."""
     server: str | None = None
     guarded: bool = True
@@ -48,13 +56,13 @@ class Choices(msgspec.Struct, frozen=True):
     in_cluster: bool = False
     """Whether `target` is a context."""
 
-    def without_password(self) -> "Choices":
+    def without_password(self) -> "DrillOptions":
         """Return these options with any password removed from the target's address.
 
         Raises:
             UsageError: `usage.address`.
         """
-        if self.in_cluster or self.target in (LOCAL, UP):
+        if self.in_cluster or self.target in (LOCAL_TARGET, UP_TARGET):
             return self
         return msgspec.structs.replace(self, target=str(address.parse(self.target)))
 
@@ -70,7 +78,7 @@ class StoredRun(msgspec.Struct, frozen=True):
     undo: str
     seed: int
     rounds: int
-    choices: Choices
+    choices: DrillOptions
     server: str
     """Product and version of the server under test, or empty if unknown."""
     began: int
@@ -85,7 +93,7 @@ class StoredRun(msgspec.Struct, frozen=True):
     """In milliseconds, like `lock_duration`; 0 if the drill has no load."""
     bullmq: str = ""
     """Version of BullMQ for Node.js that generated load, or empty if unused or unknown."""
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
 
     @property
     def verdict(self) -> Verdict:
@@ -101,7 +109,7 @@ class StoredRun(msgspec.Struct, frozen=True):
     def command(self) -> str:
         """The command line that repeats this run."""
         choices = self.choices
-        target = None if choices.target == LOCAL else choices.target
+        target = None if choices.target == LOCAL_TARGET else choices.target
         options = {
             "--context" if choices.in_cluster else "--target": target,
             "-n": choices.namespace,
@@ -114,27 +122,27 @@ class StoredRun(msgspec.Struct, frozen=True):
         }
         guard_args = () if choices.guarded else ("--no-guard",)
         repeat_options = {"--seed": str(self.seed), "--rounds": str(self.rounds)}
-        args = (*option_words(options), *guard_args, *option_words(repeat_options))
-        return PLAIN.sturdis("drill run", self.drill, *args)
+        args = (*options_to_args(options), *guard_args, *options_to_args(repeat_options))
+        return DEFAULT_COMMANDS.sturdis("drill run", self.drill, *args)
 
 
-BUCKET = 100
-"""Initial timeline bucket width, multiplied by 10 until the run fits in `MOST_BUCKETS`."""
+MIN_BUCKET_MS = 100
+"""Initial timeline bucket width, multiplied by 10 until the run fits in `MAX_BUCKETS`."""
 
-MOST_BUCKETS = 6_000
+MAX_BUCKETS = 6_000
 """Ten minutes in steps of 100 ms."""
 
-COUNTED: Mapping[type[Event], str] = {
-    Acknowledged: "acknowledged",
-    Done: "done",
-    Rejected: "refused",
-    InDoubt: "in_doubt",
+BUCKET_FIELDS: Mapping[type[Event], str] = {
+    AddAcknowledged: "acknowledged",
+    JobProcessed: "done",
+    AddRejected: "refused",
+    AddOutcomeUnknown: "in_doubt",
 }
 """Maps each event type to the bucket field that counts it."""
 
 
 @dataclass(frozen=True)
-class Bucket:
+class TimelineBucket:
     """Event counts for one interval, starting `at` ms into the timeline."""
 
     at: int
@@ -145,7 +153,7 @@ class Bucket:
 
 
 @dataclass(frozen=True)
-class NotedJob:
+class AffectedJob:
     """A lost or duplicated job. `at` is in epoch milliseconds."""
 
     uuid: str
@@ -154,121 +162,131 @@ class NotedJob:
 
 
 @dataclass(frozen=True)
-class Report:
+class DrillReport:
     """The full report for one drill run."""
 
     run: StoredRun
     folder: str
     step: int
     """The width of each bucket in milliseconds."""
-    buckets: tuple[Bucket, ...]
+    buckets: tuple[TimelineBucket, ...]
     """Covers the time from the first phase to the last event of the load, without gaps."""
-    phases: tuple[Phase, ...]
+    phases: tuple[PhaseEvent, ...]
     origin: int
     """Where the timeline begins, in milliseconds since 1970."""
-    account: Account | None
+    account: JobLedger | None
     """The job ledger, or None if there was no load or no final scan."""
-    timing: Timing
-    lost: tuple[NotedJob, ...]
-    doubled: tuple[NotedJob, ...]
+    timing: DrillTiming
+    lost: tuple[AffectedJob, ...]
+    doubled: tuple[AffectedJob, ...]
 
 
-def report(run: StoredRun, events: Sequence[Event], survey: Survey | None, folder: str) -> Report:
+def build_report(
+    run: StoredRun, events: Sequence[Event], survey: JobScan | None, folder: str
+) -> DrillReport:
     """Build a run's report from its event log and final scan."""
     sorted_events = sorted(set(events), key=lambda event: event.at)
-    timing = Timing(run.lock_duration, run.stalled_interval, run.longest_fsync)
-    job_ledger = ledger.account(sorted_events, survey) if survey else None
-    phases = tuple(event for event in sorted_events if isinstance(event, Phase))
+    timing = DrillTiming(run.lock_duration, run.stalled_interval, run.longest_fsync)
+    job_ledger = ledger.build_ledger(sorted_events, survey) if survey else None
+    phases = tuple(event for event in sorted_events if isinstance(event, PhaseEvent))
     origin = min((phase.at for phase in phases), default=run.began)
-    times = (event.at for event in sorted_events if type(event) in COUNTED)
+    times = (event.at for event in sorted_events if type(event) in BUCKET_FIELDS)
     span = max(0, max([0, *times, *(phase.until for phase in phases)]) - origin)
-    step = BUCKET
-    while span // step >= MOST_BUCKETS:
+    step = MIN_BUCKET_MS
+    while span // step >= MAX_BUCKETS:
         step *= 10
-    return Report(
+    return DrillReport(
         run=run,
         folder=folder,
         step=step,
-        buckets=_buckets(sorted_events, origin, span, step),
+        buckets=_build_buckets(sorted_events, origin, span, step),
         phases=phases,
         origin=origin,
         account=job_ledger,
         timing=timing,
-        lost=tuple(_lost(job_ledger, timing)) if job_ledger else (),
-        doubled=tuple(_doubled(sorted_events, survey)) if survey else (),
+        lost=tuple(_iter_lost_jobs(job_ledger, timing)) if job_ledger else (),
+        doubled=tuple(_iter_duplicated_jobs(sorted_events, survey)) if survey else (),
     )
 
 
-def _buckets(events: Iterable[Event], origin: int, span: int, step: int) -> tuple[Bucket, ...]:
+def _build_buckets(
+    events: Iterable[Event], origin: int, span: int, step: int
+) -> tuple[TimelineBucket, ...]:
     counts: Counter[tuple[int, str]] = Counter()
     acknowledged: set[str] = set()
     for event in events:
-        name = COUNTED.get(type(event))
+        name = BUCKET_FIELDS.get(type(event))
         if name is None:
             continue
-        if isinstance(event, Acknowledged):
+        if isinstance(event, AddAcknowledged):
             if event.uuid in acknowledged:
                 continue  # the ledger counts a job once
             acknowledged.add(event.uuid)
         counts[max(0, event.at - origin) // step, name] += 1
     return tuple(
-        Bucket(number * step, **{name: counts[number, name] for name in COUNTED.values()})
+        TimelineBucket(
+            number * step, **{name: counts[number, name] for name in BUCKET_FIELDS.values()}
+        )
         for number in range(span // step + 1)
     )
 
 
-def _lost(account: Account, timing: Timing) -> Iterable[NotedJob]:
-    for loss in ledger.losses(account):
-        verdict, cause = verdicts.judge_loss(loss, timing)
+def _iter_lost_jobs(account: JobLedger, timing: DrillTiming) -> Iterable[AffectedJob]:
+    for loss in ledger.find_lost_jobs(account):
+        verdict, cause = verdicts.evaluate_loss(loss, timing)
         what = f"{verdict.value}: lost {cause}"
-        yield NotedJob(loss.entry.uuid, loss.entry.acknowledged_at, what)
-    for outcome in (Fate.ORPHAN, Fate.FAILED, Fate.STALLED, Fate.HELD):
+        yield AffectedJob(loss.entry.uuid, loss.entry.acknowledged_at, what)
+    for outcome in (JobOutcome.ORPHAN, JobOutcome.FAILED, JobOutcome.STALLED, JobOutcome.HELD):
         for entry in account.filter_by_outcome(outcome):
             what = " ".join(filter(None, (outcome.value, entry.detail)))
-            yield NotedJob(entry.uuid, entry.acknowledged_at, what)
+            yield AffectedJob(entry.uuid, entry.acknowledged_at, what)
 
 
-def _doubled(events: Iterable[Event], survey: Survey) -> Iterable[NotedJob]:
-    for uuid, job in sorted(ledger.by_job(events, survey).items()):
-        causes = ledger.duplicate_causes(job)
+def _iter_duplicated_jobs(events: Iterable[Event], survey: JobScan) -> Iterable[AffectedJob]:
+    for uuid, job in sorted(ledger.build_job_histories(events, survey).items()):
+        causes = ledger.count_duplicates_by_cause(job)
         if causes:
-            counts = _by_cause(causes)
+            counts = _format_causes(causes)
             suffix = f", processed {len(job.done)} times" if len(job.done) > 1 else ""
-            yield NotedJob(uuid, job.started[0].at, counts + suffix)
+            yield AffectedJob(uuid, job.started[0].at, counts + suffix)
 
 
-def per_second(report: Report) -> list[Bucket]:
+def aggregate_by_second(report: DrillReport) -> list[TimelineBucket]:
     """Return the timeline merged into one-second buckets; wider buckets stay as they are."""
     size = max(1, 1000 // report.step)
     groups = (report.buckets[first : first + size] for first in range(0, len(report.buckets), size))
     return [
-        Bucket(
+        TimelineBucket(
             group[0].at,
-            *(sum(getattr(bucket, name) for bucket in group) for name in COUNTED.values()),
+            *(sum(getattr(bucket, name) for bucket in group) for name in BUCKET_FIELDS.values()),
         )
         for group in groups
     ]
 
 
-LEDGER_FIGURES = ("acknowledged", "processed", "lost")
+VERIFIED_METRICS = ("acknowledged", "processed", "lost")
 """Stored metrics that must match the values recomputed from the logs and final scan."""
 
 
-def differences(run: StoredRun, events: Sequence[Event], account: Account | None) -> str:
+def describe_inconsistencies(
+    run: StoredRun, events: Sequence[Event], account: JobLedger | None
+) -> str:
     """Describe any mismatch between the stored result and the logs or final scan.
 
     Return an empty string if they agree. This keeps a report from showing a verdict next to
     unrelated metrics. `account` is computed from the logs and the final scan, and is None if there
     was no scan.
     """
-    stored = [name for name in LEDGER_FIGURES if run.figures.get(name) is not None]
-    if run.verdict is not Verdict.UNKNOWN and not any(isinstance(event, Phase) for event in events):
+    stored = [name for name in VERIFIED_METRICS if run.figures.get(name) is not None]
+    if run.verdict is not Verdict.UNKNOWN and not any(
+        isinstance(event, PhaseEvent) for event in events
+    ):
         return "its logs do not contain any phase of the run"
     if not stored:
         return ""
     if account is None:
         return "the final snapshot of its jobs is missing"
-    recomputed = ledger.figures(account, events)
+    recomputed = ledger.compute_metrics(account, events)
     return "; ".join(
         f"{name} is {run.figures[name]} in the result, but {recomputed.get(name)} in the logs"
         for name in stored
@@ -276,96 +294,105 @@ def differences(run: StoredRun, events: Sequence[Event], account: Account | None
     )
 
 
-LABEL = 14
+LABEL_WIDTH = 14
 """Width of the label column, in characters."""
 
-SHOWN_LOSSES = 10
+MAX_LOSSES_SHOWN = 10
 """Maximum number of lost jobs to display. The log contains all of them."""
 
 
-def outcome_lines(outcome: Outcome) -> list[str]:
+def format_outcome(outcome: DrillOutcome) -> list[str]:
     """Format a drill's job counts, first lost jobs and verdict reasons as lines of text."""
-    account, lost = outcome.account, ledger.losses(outcome.account) if outcome.account else ()
+    account, lost = (
+        outcome.account,
+        ledger.find_lost_jobs(outcome.account) if outcome.account else (),
+    )
     return [
-        *(account_lines(account, outcome.timing) if account else []),
-        *(_line("Lost", _loss(loss)) for loss in lost[:SHOWN_LOSSES]),
-        *([_line("Lost", f"and {len(lost) - SHOWN_LOSSES} more")] if lost[SHOWN_LOSSES:] else []),
-        *(_line(verdict.value, reason) for verdict, reason in outcome.found),
+        *(format_ledger(account, outcome.timing) if account else []),
+        *(_format_line("Lost", _format_loss(loss)) for loss in lost[:MAX_LOSSES_SHOWN]),
+        *(
+            [_format_line("Lost", f"and {len(lost) - MAX_LOSSES_SHOWN} more")]
+            if lost[MAX_LOSSES_SHOWN:]
+            else []
+        ),
+        *(_format_line(verdict.value, reason) for verdict, reason in outcome.found),
     ]
 
 
-def account_lines(account: Account, timing: Timing) -> list[str]:
-    """Return `account_fields` as plain lines."""
-    return [_line(label, text) for label, text in account_fields(account, timing)]
+def format_ledger(account: JobLedger, timing: DrillTiming) -> list[str]:
+    """Return `summarize_ledger` as plain lines."""
+    return [_format_line(label, text) for label, text in summarize_ledger(account, timing)]
 
 
-def account_fields(account: Account, timing: Timing) -> list[tuple[str, str]]:
+def summarize_ledger(account: JobLedger, timing: DrillTiming) -> list[tuple[str, str]]:
     """Return labels and values: job counts, and the timing settings behind the verdict."""
     return [
-        ("Submitted", _asked(account)),
-        ("Acknowledged", _fates(account)),
-        ("Duplicates", _duplicates(account)),
-        *_mistaken(account),
-        *_kills(account),
-        ("Timing", _times(timing)),
+        ("Submitted", _format_submitted(account)),
+        ("Acknowledged", _format_job_outcomes(account)),
+        ("Duplicates", _format_duplicates(account)),
+        *_summarize_id_collisions(account),
+        *_summarize_kills(account),
+        ("Timing", _format_timing(timing)),
     ]
 
 
-def _line(label: str, text: str) -> str:
-    return f"{label:<{LABEL}}{text}"
+def _format_line(label: str, text: str) -> str:
+    return f"{label:<{LABEL_WIDTH}}{text}"
 
 
-def at(moment: int) -> str:
+def format_timestamp(moment: int) -> str:
     """Format a time in milliseconds since 1970 as UTC."""
     return datetime.fromtimestamp(moment / 1000, UTC).isoformat(" ", "milliseconds")[:-6] + "Z"
 
 
-def figure(value: float | None) -> str:
+def format_metric(value: float | None) -> str:
     """Format a metric for display."""
     return "not measured" if value is None else f"{value:.6g}"
 
 
-def _asked(account: Account) -> str:
+def _format_submitted(account: JobLedger) -> str:
     unacknowledged = account.unpromised
-    rejected = f"{unacknowledged.rejected} rejected{_added(unacknowledged.rejected_there)}"
-    unknown = (
-        f"{unacknowledged.in_doubt} with unknown outcome{_added(unacknowledged.in_doubt_there)}"
+    rejected = (
+        f"{unacknowledged.rejected} rejected{_format_added_suffix(unacknowledged.rejected_there)}"
     )
-    submitted = counted(account.asked, "job")
+    unknown = f"{unacknowledged.in_doubt} with unknown outcome{_format_added_suffix(unacknowledged.in_doubt_there)}"
+    submitted = pluralize(account.asked, "job")
     return f"{submitted}: {len(account.entries):,} acknowledged, {rejected}, {unknown}"
 
 
-def _added(count: int) -> str:
+def _format_added_suffix(count: int) -> str:
     """Return a suffix for jobs that were added without being acknowledged."""
     return f" ({count} added anyway)" if count else ""
 
 
-def _fates(account: Account) -> str:
+def _format_job_outcomes(account: JobLedger) -> str:
     outcomes = account.outcome_counts
     visible_outcomes = (
-        outcome for outcome in Fate if outcomes[outcome] or outcome in (Fate.PROCESSED, Fate.LOST)
+        outcome
+        for outcome in JobOutcome
+        if outcomes[outcome] or outcome in (JobOutcome.PROCESSED, JobOutcome.LOST)
     )
     return ", ".join(
         f"{outcomes[outcome]:,} {outcome.value.lower()}" for outcome in visible_outcomes
     )
 
 
-def _by_cause(duplicates: Mapping[Cause, int]) -> str:
+def _format_causes(duplicates: Mapping[DuplicateCause, int]) -> str:
     return ", ".join(f"{count} caused by {cause.value}" for cause, count in duplicates.items())
 
 
-def _duplicates(account: Account) -> str:
-    jobs = counted(account.done_twice, "job")
-    return f"{_by_cause(account.duplicates) or 'none'} ({jobs} processed more than once)"
+def _format_duplicates(account: JobLedger) -> str:
+    jobs = pluralize(account.done_twice, "job")
+    return f"{_format_causes(account.duplicates) or 'none'} ({jobs} processed more than once)"
 
 
-def _mistaken(account: Account) -> Iterator[tuple[str, str]]:
-    if count := ledger.mistaken_jobs(account):
-        jobs = counted(count, "job was", "jobs were")
+def _summarize_id_collisions(account: JobLedger) -> Iterator[tuple[str, str]]:
+    if count := ledger.count_id_collisions(account):
+        jobs = pluralize(count, "job was", "jobs were")
         yield "Reused IDs", f"{jobs} mistaken for an older job and never processed"
 
 
-def _kills(account: Account) -> Iterator[tuple[str, str]]:
+def _summarize_kills(account: JobLedger) -> Iterator[tuple[str, str]]:
     if not account.faults:
         return
     if lags := [kill.most_lag for kill in account.faults if kill.most_lag is not None]:
@@ -376,25 +403,25 @@ def _kills(account: Account) -> Iterator[tuple[str, str]]:
     ]
     unknown = len(account.faults) - len(delayed_counts)
     kills_during_fsync = sum(bool(kill.fsync_pending) for kill in account.faults)
-    cuts = f", {counted(len(account.power_cuts), 'power cut')}" if account.power_cuts else ""
+    cuts = f", {pluralize(len(account.power_cuts), 'power cut')}" if account.power_cuts else ""
     yield "Kills", f"{len(account.faults)} ({kills_during_fsync} during an fsync{cuts})"
-    unmeasured = f" (not measured for {counted(unknown, 'kill')})" if unknown else ""
+    unmeasured = f" (not measured for {pluralize(unknown, 'kill')})" if unknown else ""
     yield "Slow fsyncs", f"aof_delayed_fsync increased by {sum(delayed_counts)}{unmeasured}"
 
 
-def _times(timing: Timing) -> str:
+def _format_timing(timing: DrillTiming) -> str:
     return (
         f"lock duration {timing.lock_duration}ms, stalled interval {timing.stalled_interval}ms"
         f"{' (shortened)' if timing.is_shortened else ''}, loss window {timing.loss_window_ms}ms"
     )
 
 
-def _loss(loss: LostJob) -> str:
+def _format_loss(loss: LostJob) -> str:
     when = f"{loss.age}ms before kill {loss.kill.round}" if loss.kill else "after the last kill"
-    return f"{loss.entry.uuid} acknowledged {at(loss.entry.acknowledged_at)}, {when}"
+    return f"{loss.entry.uuid} acknowledged {format_timestamp(loss.entry.acknowledged_at)}, {when}"
 
 
-def values(report: Report) -> Mapping[str, object]:
+def report_to_dict(report: DrillReport) -> Mapping[str, object]:
     """Convert the report to a JSON-serializable mapping. Times are in epoch milliseconds."""
     return {
         "bucket_milliseconds": report.step,

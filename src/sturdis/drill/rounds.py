@@ -1,7 +1,7 @@
 """Run the rounds of a drill.
 
 Once the load reaches a steady state, each round injects, observes and undoes a fault. A final scan
-then reads all of the drill's jobs from Redis. The `Stage` holds the run's server, fault, load and
+then reads all of the drill's jobs from Redis. The `DrillEnvironment` holds the run's server, fault, load and
 event log.
 """
 
@@ -12,34 +12,34 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from sturdis.access.local import signals
-from sturdis.access.redis.client import Link
-from sturdis.drill.events import Acknowledged, Done, Phase, PhaseName, Survey
+from sturdis.access.redis.client import RedisConnection
+from sturdis.drill.events import AddAcknowledged, JobProcessed, JobScan, PhaseEvent, PhaseName
 from sturdis.drill.load import final_scan as load_survey
 from sturdis.drill.load.log import LogFollower
-from sturdis.drill.stage import QUEUES, Load, Stage
-from sturdis.drill.verdict import RunResult, Timing
+from sturdis.drill.stage import DRILL_QUEUES, DrillEnvironment, LoadGenerator
+from sturdis.drill.verdict import DrillTiming, RunResult
 from sturdis.errors import SturdisError
 from sturdis.model.report import Verdict
 
 POLL_SECONDS = 0.05
 
-DRAINED_WITHIN = 30.0
+DRAIN_TIMEOUT_SECONDS = 30.0
 """Seconds to wait for the last adds, and then for each decrease in the pending jobs."""
 
 
-ALWAYS = {"drill.lacking": Verdict.UNKNOWN, "drill.cut_too_far": Verdict.FAIL}
+FIXED_VERDICTS = {"drill.lacking": Verdict.UNKNOWN, "drill.cut_too_far": Verdict.FAIL}
 """Error codes with a fixed verdict, regardless of the phase in which they occur."""
 
 
-class _RunEndedError(Exception):
+class _RunAbortedError(Exception):
     """Aborts the run. The reason is the last entry in the run's findings."""
 
 
-NotifyPhase = Callable[[PhaseName, int], None]
+PhaseCallback = Callable[[PhaseName, int], None]
 """Called at the start of each phase with the round number, or 0 outside any round."""
 
 
-def run_rounds(stage: Stage, notify: NotifyPhase) -> RunResult:
+def run_rounds(stage: DrillEnvironment, notify: PhaseCallback) -> RunResult:
     """Run all rounds of a drill, always undoing every injected fault.
 
     The run stops early if the server does not recover, the load never reaches a steady state, or a
@@ -48,7 +48,7 @@ def run_rounds(stage: Stage, notify: NotifyPhase) -> RunResult:
     Raises:
         DrillError: The log cannot be written.
     """
-    runner = _Rounds(stage, notify)
+    runner = _DrillRunner(stage, notify)
     final_scan = None
     try:
         runner.reach_steady_state()
@@ -56,19 +56,19 @@ def run_rounds(stage: Stage, notify: NotifyPhase) -> RunResult:
         for number in range(1, stage.run.rounds + 1):
             runner.run_round(number, rng.uniform(*stage.run.scenario.under_load))
         final_scan = runner.finish()
-    except _RunEndedError as error:
+    except _RunAbortedError as error:
         if signals.is_interrupt(error):
             raise KeyboardInterrupt from error
     return RunResult(final_scan, dict(stage.fault.figures()), tuple(runner.findings))
 
 
 @dataclass
-class _Rounds:
+class _DrillRunner:
     """The state of a run in progress."""
 
-    stage: Stage
-    notify: NotifyPhase
-    loads: Sequence[Load] = ()
+    stage: DrillEnvironment
+    notify: PhaseCallback
+    loads: Sequence[LoadGenerator] = ()
     served_at: int = 0
     """When the server last recovered, in epoch milliseconds."""
     undo_seconds: float = 0.0
@@ -94,8 +94,8 @@ class _Rounds:
                     Verdict.UNKNOWN,
                     (
                         f"the load did not reach a steady state within {steady.within:g}s: "
-                        f"{self._log.count(Acknowledged)} of {steady.acknowledged} jobs "
-                        f"acknowledged, {self._log.count(Done)} of {steady.processed} processed"
+                        f"{self._log.count(AddAcknowledged)} of {steady.acknowledged} jobs "
+                        f"acknowledged, {self._log.count(JobProcessed)} of {steady.processed} processed"
                     ),
                 )
 
@@ -120,7 +120,7 @@ class _Rounds:
         if self.loads and self._scenario.load and self._scenario.load.rate:
             self._wait_for_recovery(number)
 
-    def finish(self) -> Survey | None:
+    def finish(self) -> JobScan | None:
         """Stop the load, wait for the queues to drain, and read the final state of each job."""
         if not self.loads:
             return None
@@ -130,17 +130,17 @@ class _Rounds:
                 for load in self.loads:
                     load.stop_adding()
                 for load in self.loads:
-                    load.wait_until_added(DRAINED_WITHIN)
+                    load.wait_until_added(DRAIN_TIMEOUT_SECONDS)
                 self._wait_for_drain()
                 for load in self.loads:
                     load.end()
             with self._track_phase(PhaseName.SURVEY):
-                return load_survey.take(stage.find_server(), stage.run.prefix, QUEUES)
+                return load_survey.scan_jobs(stage.find_server(), stage.run.prefix, DRILL_QUEUES)
 
     def _undo(self, number: int) -> None:
         stage, started_at = self.stage, self.stage.clock.now()
         with (
-            signals.deferred(),
+            signals.defer_signals(),
             self._track_phase(PhaseName.UNDO, number),
             self._abort_on_error(Verdict.FAIL, f"after fault {number}"),
         ):
@@ -153,9 +153,9 @@ class _Rounds:
         """Wait until adds succeed again, so that the next fault also happens under load."""
         min_jobs, timeout = self._scenario.steady.again, self._scenario.serves_again_within
         with self._track_phase(PhaseName.RECOVERY, number):
-            before = self._log.count(Acknowledged)
+            before = self._log.count(AddAcknowledged)
             if not self._wait_for_counts(before + min_jobs, 0, timeout):
-                new_jobs = self._log.count(Acknowledged) - before
+                new_jobs = self._log.count(AddAcknowledged) - before
                 self._abort(
                     Verdict.FAIL,
                     (
@@ -169,7 +169,7 @@ class _Rounds:
         clock, load = self.stage.clock, self._scenario.load
         delay = load.longest_delay if load else 0
         settled_at = max(
-            self.served_at + Timing.from_scenario(self._scenario).settle_time_ms,
+            self.served_at + DrillTiming.from_scenario(self._scenario).settle_time_ms,
             clock.now() + delay,
         )
         while (now := clock.now()) < settled_at:
@@ -178,20 +178,23 @@ class _Rounds:
         while pending := self._count_pending():
             # A busy machine drains the backlog slowly, so any progress extends the deadline.
             if pending < min_pending:
-                min_pending, deadline = pending, clock.now() + round(DRAINED_WITHIN * 1000)
+                min_pending, deadline = pending, clock.now() + round(DRAIN_TIMEOUT_SECONDS * 1000)
             elif clock.now() > deadline:
                 return
             clock.wait(POLL_SECONDS)
 
     def _count_pending(self) -> int:
-        with Link(self.stage.find_server()) as conn:
-            return load_survey.pending(conn, self.stage.run.prefix, QUEUES)
+        with RedisConnection(self.stage.find_server()) as conn:
+            return load_survey.count_pending_jobs(conn, self.stage.run.prefix, DRILL_QUEUES)
 
     def _wait_for_counts(self, acknowledged: int, processed: int, seconds: float) -> bool:
         """Wait for the given acknowledged and processed job counts. Return False on timeout."""
         clock = self.stage.clock
         deadline = clock.now() + seconds * 1000
-        while self._log.count(Acknowledged) < acknowledged or self._log.count(Done) < processed:
+        while (
+            self._log.count(AddAcknowledged) < acknowledged
+            or self._log.count(JobProcessed) < processed
+        ):
             if clock.now() > deadline:
                 return False
             clock.wait(POLL_SECONDS)
@@ -205,7 +208,7 @@ class _Rounds:
         try:
             yield
         finally:
-            phase = Phase(started_at, part, number, self.stage.clock.now())
+            phase = PhaseEvent(started_at, part, number, self.stage.clock.now())
             self.stage.log.append(phase).result()
 
     @contextmanager
@@ -217,9 +220,9 @@ class _Rounds:
             if error.code == "drill.log_lost":
                 raise
             reason = f"{what}: {error.what}: {error.why}"
-            self.findings.append((ALWAYS.get(error.code, verdict), reason))
-            raise _RunEndedError from error
+            self.findings.append((FIXED_VERDICTS.get(error.code, verdict), reason))
+            raise _RunAbortedError from error
 
     def _abort(self, verdict: Verdict, reason: str) -> None:
         self.findings.append((verdict, reason))
-        raise _RunEndedError
+        raise _RunAbortedError

@@ -1,4 +1,4 @@
-"""`drill`: list and run drills, report on a run, and undo what a killed drill left behind."""
+"""`run_drill`: list and run drills, report on a run, and undo what a killed drill left behind."""
 
 import random
 import shutil
@@ -11,30 +11,30 @@ from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
 from sturdis.drill import configurations, scenario_files, verdict
-from sturdis.drill.report import LOCAL, UP, Choices, StoredReason, StoredRun
-from sturdis.drill.scenario import MOST_ROUNDS, NEVER, Scenario
-from sturdis.drill.verdict import Outcome
+from sturdis.drill.report import LOCAL_TARGET, UP_TARGET, DrillOptions, StoredReason, StoredRun
+from sturdis.drill.scenario import MAX_ROUNDS, UNSUPPORTED_REASON, Scenario
+from sturdis.drill.verdict import DrillOutcome
 from sturdis.errors import FormatError, SturdisError, UsageError
 from sturdis.model.report import Verdict
 
 if TYPE_CHECKING:
-    from sturdis.drill.events import PhaseName, Survey
-    from sturdis.drill.report import Report
-    from sturdis.drill.rounds import NotifyPhase
-    from sturdis.drill.stage import DrillRun, Target
-    from sturdis.drill.undo import Step
+    from sturdis.drill.events import JobScan, PhaseName
+    from sturdis.drill.report import DrillReport
+    from sturdis.drill.rounds import PhaseCallback
+    from sturdis.drill.stage import DrillRun, DrillTarget
+    from sturdis.drill.undo import UndoStep
 
-USUAL_MODULES = ("examples/bullmq", ".")
+DEFAULT_MODULE_DIRS = ("examples/bullmq", ".")
 """Directories searched for BullMQ for Node.js if none is specified."""
 
-MOST_SEED = (1 << 31) - 1
+MAX_SEED = (1 << 31) - 1
 
-WITHOUT_VERDICT = frozenset({"drill.log_lost", "drill.not_undone", "drill.not_marked"})
+FATAL_ERROR_CODES = frozenset({"drill.log_lost", "drill.not_undone", "drill.not_marked"})
 """Errors that are raised instead of becoming a verdict, because the user must act first."""
 
 
 @dataclass(frozen=True)
-class ListedDrill:
+class DrillAvailability:
     """A drill and any reasons why it cannot run on the target."""
 
     scenario: Scenario
@@ -43,7 +43,7 @@ class ListedDrill:
 
 
 @dataclass(frozen=True)
-class Begun:
+class DrillStarted:
     """Emitted when a drill starts."""
 
     drill: str
@@ -52,7 +52,7 @@ class Begun:
 
 
 @dataclass(frozen=True)
-class PhaseBegun:
+class PhaseStarted:
     """Emitted when a phase starts. `round` is 0 for phases outside any round."""
 
     phase: "PhaseName"
@@ -60,37 +60,37 @@ class PhaseBegun:
 
 
 @dataclass(frozen=True)
-class Ended:
+class DrillFinished:
     """Emitted after a drill has finished and its result has been saved."""
 
     run: StoredRun
     folder: Path
 
 
-Notice = Begun | PhaseBegun | Ended
+DrillProgressEvent = DrillStarted | PhaseStarted | DrillFinished
 
 
-def list_drills(choices: Choices) -> tuple[ListedDrill, ...]:
+def list_drills(choices: DrillOptions) -> tuple[DrillAvailability, ...]:
     """Return all drills, and whether each can run on the target. Nothing is changed.
 
     Raises:
         SturdisError: The target does not exist, or is not marked for drills.
     """
-    with _target(choices) as target:
+    with _open_target(choices) as target:
         return tuple(
-            ListedDrill(scenario, tuple(target.lacking(scenario)))
-            for scenario in scenario_files.shipped()
+            DrillAvailability(scenario, tuple(target.lacking(scenario)))
+            for scenario in scenario_files.load_builtin_scenarios()
         )
 
 
 def run_drills(
     drills: Sequence[str],
-    choices: Choices,
+    choices: DrillOptions,
     *,
     seed: int | None = None,
     rounds: int | None = None,
     keep: bool = False,
-    notify: Callable[[Notice], None] = lambda _notice: None,
+    notify: Callable[[DrillProgressEvent], None] = lambda _notice: None,
     announce: Callable[[str], None] = lambda _server: None,
 ) -> tuple[StoredRun, ...]:
     """Run drills sequentially and save each result in the user's state directory.
@@ -108,7 +108,7 @@ def run_drills(
 
     Raises:
         UsageError: An option is invalid.
-        DrillError: `drill.running`, `drill.left_behind` or `drill.not_marked`. Also raised
+        DrillError: `run_drill.running`, `run_drill.left_behind` or `run_drill.not_marked`. Also raised
             for an invalid or unknown drill, an unwritable log, or a failed undo step.
         SturdisError: The target does not exist.
     """
@@ -116,40 +116,40 @@ def run_drills(
     from sturdis.drill.load import process
 
     _check_request(drills, choices, seed, rounds)
-    modules = _modules(choices)
-    process.commands(modules)  # Fail before making any changes.
-    seed = random.SystemRandom().randrange(MOST_SEED) if seed is None else seed
-    with store.alone(), _target(choices) as target:
-        store.refuse_left_behind()
-        if server := _describe(target, choices):
+    modules = _find_modules_dir(choices)
+    process.build_load_commands(modules)  # Fail before making any changes.
+    seed = random.SystemRandom().randrange(MAX_SEED) if seed is None else seed
+    with store.hold_drill_lock(), _open_target(choices) as target:
+        store.require_no_abandoned_runs()
+        if server := _describe_target(target, choices):
             announce(server)
         runs = []
-        for name in drills or _all_for(target):
-            scenario = scenario_files.find(name)
-            folder = store.new_folder(scenario.name, seed)
-            run = _drill_run(scenario, seed, rounds, folder=folder, modules=modules)
-            runs.append(_run_stored(target, run, name, choices=choices, notify=notify))
+        for name in drills or _list_supported_drills(target):
+            scenario = scenario_files.load_scenario(name)
+            folder = store.create_run_dir(scenario.name, seed)
+            run = _create_run(scenario, seed, rounds, folder=folder, modules=modules)
+            runs.append(_run_and_save(target, run, name, choices=choices, notify=notify))
             if runs[-1].verdict is Verdict.PASS and not keep:
-                store.forget_data(folder)
+                store.remove_server_data(folder)
         return tuple(runs)
 
 
 def _check_request(
-    drills: Sequence[str], choices: Choices, seed: int | None, rounds: int | None
+    drills: Sequence[str], choices: DrillOptions, seed: int | None, rounds: int | None
 ) -> None:
     check_options(choices, seed, rounds)
     for name in drills:
-        scenario_files.find(name)
+        scenario_files.load_scenario(name)
 
 
-def check_options(choices: Choices, seed: int | None, rounds: int | None) -> None:
+def check_options(choices: DrillOptions, seed: int | None, rounds: int | None) -> None:
     """Validate the options up front, before any changes are made.
 
     Raises:
         UsageError: `usage`.
     """
     for option, value, minimum, maximum in (
-        ("--rounds", rounds, 1, MOST_ROUNDS), ("--seed", seed, 0, MOST_SEED),
+        ("--rounds", rounds, 1, MAX_ROUNDS), ("--seed", seed, 0, MAX_SEED),
     ):  # fmt: skip
         if value is not None and not minimum <= value <= maximum:
             raise UsageError(
@@ -164,7 +164,7 @@ def check_options(choices: Choices, seed: int | None, rounds: int | None) -> Non
         "--no-guard": not choices.guarded,
     }
     for option, is_given in options.items():
-        if is_given and choices.target != LOCAL:
+        if is_given and choices.target != LOCAL_TARGET:
             raise UsageError(
                 "usage",
                 f"{option} only works with --target local",
@@ -173,38 +173,38 @@ def check_options(choices: Choices, seed: int | None, rounds: int | None) -> Non
             )
 
 
-def _describe(target: "Target", choices: Choices) -> str:
+def _describe_target(target: "DrillTarget", choices: DrillOptions) -> str:
     """Describe the server and the source of its address. Empty for a temporary server."""
-    from sturdis.drill.local.target import UpTarget
+    from sturdis.drill.local.target import SupervisedTarget
 
     if choices.in_cluster:
         from sturdis.drill.cluster.target import ClusterDrillTarget
 
         if isinstance(target, ClusterDrillTarget):
             return f"{target.spec.namespace}/{target.spec.name} (from --context {choices.target})"
-    return target.described if isinstance(target, UpTarget) else ""
+    return target.described if isinstance(target, SupervisedTarget) else ""
 
 
-def _all_for(target: "Target") -> list[str]:
+def _list_supported_drills(target: "DrillTarget") -> list[str]:
     """Return the names of the built-in drills that this type of target supports."""
     return [
         scenario.name
-        for scenario in scenario_files.shipped()
-        if not any(reason.endswith(NEVER) for reason in target.lacking(scenario))
+        for scenario in scenario_files.load_builtin_scenarios()
+        if not any(reason.endswith(UNSUPPORTED_REASON) for reason in target.lacking(scenario))
     ]
 
 
-def _modules(choices: Choices) -> Path | None:
-    """Return the folder with Node's BullMQ: the user's choice, else one of `USUAL_MODULES`."""
+def _find_modules_dir(choices: DrillOptions) -> Path | None:
+    """Return the folder with Node's BullMQ: the user's choice, else one of `DEFAULT_MODULE_DIRS`."""
     if choices.modules is not None:
         return Path(choices.modules)
-    candidates = map(Path, USUAL_MODULES if shutil.which("node") else ())
+    candidates = map(Path, DEFAULT_MODULE_DIRS if shutil.which("node") else ())
     return next(
         (folder for folder in candidates if (folder / "node_modules/bullmq").is_dir()), None
     )
 
 
-def _drill_run(
+def _create_run(
     scenario: Scenario, seed: int, rounds: int | None, folder: Path, modules: Path | None
 ) -> "DrillRun":
     from sturdis.drill.stage import DrillRun
@@ -220,12 +220,12 @@ def _drill_run(
     )
 
 
-def _run_stored(
-    target: "Target",
+def _run_and_save(
+    target: "DrillTarget",
     run: "DrillRun",
     name: str,
-    choices: Choices,
-    notify: Callable[[Notice], None],
+    choices: DrillOptions,
+    notify: Callable[[DrillProgressEvent], None],
 ) -> StoredRun:
     """Run one drill and store its result. If it is aborted, store the reason."""
     from sturdis.access.local import signals
@@ -233,10 +233,10 @@ def _run_stored(
     from sturdis.drill.local.server import CLOCK
 
     started_at = CLOCK.now()
-    notify(Begun(name, run.seed, run.rounds))
+    notify(DrillStarted(name, run.seed, run.rounds))
 
-    def finish(outcome: Outcome, survey: "Survey | None") -> StoredRun:
-        stored = _stored(
+    def finish(outcome: DrillOutcome, survey: "JobScan | None") -> StoredRun:
+        stored = _build_stored_run(
             run,
             outcome,
             drill=name,
@@ -245,37 +245,39 @@ def _run_stored(
             began=started_at,
             ended=CLOCK.now(),
         )
-        with signals.deferred():
-            store.write(run.folder, stored, survey)
+        with signals.defer_signals():
+            store.write_result(run.folder, stored, survey)
         return stored
 
     abort_reason = "the drill stopped because of a bug in Sturdis"
-    with signals.once():  # a second Ctrl-C would leave the run without a result
+    with signals.interrupt_once():  # a second Ctrl-C would leave the run without a result
         try:
             result = finish(
-                *run_on(target, run, lambda phase, number: notify(PhaseBegun(phase, number)))
+                *run_on_target(
+                    target, run, lambda phase, number: notify(PhaseStarted(phase, number))
+                )
             )
         except KeyboardInterrupt:
             abort_reason = "the drill was interrupted"
             raise
         except SturdisError as error:
-            abort_reason = _reason(error)
+            abort_reason = _format_reason(error)
             raise
         finally:
-            if not (run.folder / store.RESULT).exists():
-                with signals.deferred(), suppress(SturdisError):  # the first error is reported
-                    finish(verdict.not_run([abort_reason]), None)
-    notify(Ended(result, run.folder))
+            if not (run.folder / store.RESULT_FILENAME).exists():
+                with signals.defer_signals(), suppress(SturdisError):  # the first error is reported
+                    finish(verdict.build_skipped_outcome([abort_reason]), None)
+    notify(DrillFinished(result, run.folder))
     return result
 
 
-def _stored(run: "DrillRun", outcome: Outcome, **known: Any) -> StoredRun:
+def _build_stored_run(run: "DrillRun", outcome: DrillOutcome, **known: Any) -> StoredRun:
     """Build the stored result of a run; `known` supplies the remaining fields."""
     from sturdis.drill.load import process
 
     scenario = run.scenario
     return StoredRun(
-        bullmq=process.release(run.modules) if scenario.load and run.modules else "",
+        bullmq=process.read_bullmq_version(run.modules) if scenario.load and run.modules else "",
         hypothesis=scenario.hypothesis,
         fault=str(scenario.fault.__struct_config__.tag),
         undo=scenario.undo,
@@ -290,9 +292,9 @@ def _stored(run: "DrillRun", outcome: Outcome, **known: Any) -> StoredRun:
     )
 
 
-def run_on(
-    target: "Target", run: "DrillRun", notify: "NotifyPhase" = lambda _phase, _round: None
-) -> "tuple[Outcome, Survey | None]":
+def run_on_target(
+    target: "DrillTarget", run: "DrillRun", notify: "PhaseCallback" = lambda _phase, _round: None
+) -> "tuple[DrillOutcome, JobScan | None]":
     """Run a drill on a target, and return its outcome and the final scan of its jobs.
 
     Raises:
@@ -302,36 +304,36 @@ def run_on(
     from sturdis.drill.load import log
 
     if blockers := target.lacking(run.scenario):
-        return verdict.not_run(blockers), None
+        return verdict.build_skipped_outcome(blockers), None
     result, cleanup_error = None, None
     try:
         with target.stage(run) as stage:
             result = rounds.run_rounds(stage, notify)
     except SturdisError as error:
-        if error.code in WITHOUT_VERDICT:
+        if error.code in FATAL_ERROR_CODES:
             raise
         if result is None:
-            return verdict.not_run([_reason(error)]), None
-        cleanup_error = _reason(error)
-    outcome = verdict.conclude(run.scenario, log.read(run.folder), result)
+            return verdict.build_skipped_outcome([_format_reason(error)]), None
+        cleanup_error = _format_reason(error)
+    outcome = verdict.evaluate_run(run.scenario, log.read_events(run.folder), result)
     if cleanup_error:  # Downgrade a pass to unknown, but keep a failure.
-        findings = verdict.worst_first([*outcome.found, (Verdict.UNKNOWN, cleanup_error)])
+        findings = verdict.sort_by_severity([*outcome.found, (Verdict.UNKNOWN, cleanup_error)])
         outcome = replace(outcome, found=findings)
     return outcome, result.survey
 
 
-def _reason(error: SturdisError) -> str:
+def _format_reason(error: SturdisError) -> str:
     return f"{error.what}: {error.why}"
 
 
-def drill(
+def run_drill(
     scenario: Scenario | str,
-    choices: Choices | None = None,
+    choices: DrillOptions | None = None,
     *,
     seed: int,
     rounds: int | None = None,
     folder: Path | None = None,
-) -> Outcome:
+) -> DrillOutcome:
     """Run one drill and return its outcome, which is not stored.
 
     Args:
@@ -344,16 +346,18 @@ def drill(
     Raises:
         SturdisError: As for `run_drills`.
     """
-    resolved_scenario = scenario_files.find(scenario) if isinstance(scenario, str) else scenario
-    choices = choices or Choices()
+    resolved_scenario = (
+        scenario_files.load_scenario(scenario) if isinstance(scenario, str) else scenario
+    )
+    choices = choices or DrillOptions()
     modules = Path(choices.modules) if choices.modules else None
     with (
-        _target(choices) as target,
+        _open_target(choices) as target,
         nullcontext(folder) if folder else tempfile.TemporaryDirectory() as run_dir,
     ):
-        return run_on(
+        return run_on_target(
             target,
-            _drill_run(
+            _create_run(
                 scenario=resolved_scenario,
                 seed=seed,
                 rounds=rounds,
@@ -364,70 +368,72 @@ def drill(
 
 
 @contextmanager
-def _target(choices: Choices) -> "Iterator[Target]":
+def _open_target(choices: DrillOptions) -> "Iterator[DrillTarget]":
     """Yield the target selected by `choices`, after checking that it allows drills."""
     if choices.in_cluster:
         from sturdis.drill.cluster import target as cluster_target
 
-        with cluster_target.find(choices) as target:
+        with cluster_target.open_cluster_target(choices) as target:
             yield target
         return
     from sturdis.drill.local import target as local_target
 
-    if choices.target == LOCAL:
-        name = choices.configuration or configurations.DEPLOYMENT
-        settings = configurations.settings_of(name)
-        guarded = choices.guarded and name == configurations.DEPLOYMENT
+    if choices.target == LOCAL_TARGET:
+        name = choices.configuration or configurations.DEFAULT_CONFIGURATION
+        settings = configurations.get_settings(name)
+        guarded = choices.guarded and name == configurations.DEFAULT_CONFIGURATION
         yield local_target.LocalTarget(choices.server, guarded=guarded, settings=settings)
     else:
-        yield local_target.find_up(None if choices.target == UP else choices.target)
+        yield local_target.find_supervised_target(
+            None if choices.target == UP_TARGET else choices.target
+        )
 
 
-def undo_drills(notify: "Callable[[Step], None]" = lambda _step: None) -> None:
+def undo_drills(notify: "Callable[[UndoStep], None]" = lambda _step: None) -> None:
     """Undo what killed drills left behind; `notify` is called with each step that was undone.
 
     A step that fails does not stop the others.
 
     Raises:
-        DrillError: `drill.running`: a drill is running. `drill.not_undone`, `drill.log_damaged` or
-            `drill.log_lost`: something is left, after everything was tried.
+        DrillError: `run_drill.running`: a drill is running. `run_drill.not_undone`, `run_drill.log_damaged` or
+            `run_drill.log_lost`: something is left, after everything was tried.
         FormatError: `format.newer`: a journal was left alone; the others were undone.
     """
     from sturdis.drill import journal, store
 
     failed: list[SturdisError] = []
-    with store.alone():
-        for folder in journal.left_behind(store.home()):
+    with store.hold_drill_lock():
+        for folder in journal.find_abandoned_runs(store.get_runs_dir()):
             try:
                 journal.Journal(folder).close(notify)
             except SturdisError as error:
                 failed.append(error)
-    journal.refuse_failed(failed)
+    journal.raise_combined_error(failed)
 
 
-def report_drill(named: str | None = None) -> "Report":
+def report_drill(named: str | None = None) -> "DrillReport":
     """Return the report of a stored run.
 
     Args:
         named: The run's name, a prefix of it, or its folder; None for the latest run.
 
     Raises:
-        DrillError: `drill.no_run`, `drill.log_damaged` or `drill.log_lost`. A run also counts
+        DrillError: `run_drill.no_run`, `run_drill.log_damaged` or `run_drill.log_lost`. A run also counts
             as damaged if its logs and final scan do not match the stored result.
         FormatError: `format.newer`.
     """
     from sturdis.drill import report, store
     from sturdis.drill.load import log
 
-    folder = store.find(named)
+    folder = store.find_run_dir(named)
     try:
-        run, survey = store.read(folder)
-        events = log.read(folder)
+        run, survey = store.read_result(folder)
+        events = log.read_events(folder)
     except FormatError as error:
-        if named is None and (advice := store.readable_alternative()):
+        if named is None and (advice := store.suggest_readable_run()):
             error.do += f"\n{advice}"
         raise
-    drill_report = report.report(run, events, survey, str(folder))
-    if differences := report.differences(run, events, drill_report.account):
-        raise store.damaged(folder, differences)
+    drill_report = report.build_report(run, events, survey, str(folder))
+    if differences := report.describe_inconsistencies(run, events, drill_report.account):
+        raise store.damaged_run_error(folder, differences)
     return drill_report

@@ -14,15 +14,21 @@ import msgspec
 
 from sturdis import errors
 from sturdis.drill import durations, fault_options
-from sturdis.drill.fault_options import IN_MILLISECONDS, IN_SECONDS, Fault, Milliseconds, Seconds
+from sturdis.drill.fault_options import (
+    MILLISECONDS_METADATA,
+    SECONDS_METADATA,
+    Fault,
+    Milliseconds,
+    Seconds,
+)
 from sturdis.drill.load.plan import JobKind
 from sturdis.errors import DrillError
 from sturdis.model.report import Verdict
 from sturdis.model.spec import document, yaml_lines
-from sturdis.model.spec.yaml_lines import Path, Problem, Text
+from sturdis.model.spec.yaml_lines import KeyPath, ParsedYaml, YamlProblem
 
 
-class Ability(Enum):
+class Capability(Enum):
     """An operation that a target may support. The value is the name used in drill files."""
 
     KILL = "kill"
@@ -53,31 +59,31 @@ class Ability(Enum):
     """Power the server's node off and on."""
 
 
-Abilities = Mapping[Ability, str]
+Capabilities = Mapping[Capability, str]
 """Maps each capability to why it is unavailable, or to an empty string if available.
 
 Capabilities that are not listed are unsupported."""
 
 
-NEVER = "not supported on this kind of server"
-"""The reason reported for a capability that is not in a target's `Abilities`."""
+UNSUPPORTED_REASON = "not supported on this kind of server"
+"""The reason reported for a capability that is not in a target's `Capabilities`."""
 
 
-def missing_abilities(needed: Sequence[Ability], has: Abilities) -> list[str]:
+def find_missing_capabilities(needed: Sequence[Capability], has: Capabilities) -> list[str]:
     """Return each required capability that the target lacks, with the reason."""
-    reasons = {capability: has.get(capability, NEVER) for capability in needed}
+    reasons = {capability: has.get(capability, UNSUPPORTED_REASON) for capability in needed}
     return [f"{capability.value}: {why}" for capability, why in reasons.items() if why]
 
 
-Figures = Mapping[str, float | None]
+Measurements = Mapping[str, float | None]
 """Maps each metric name to a count or seconds, or to None if it was not measured."""
 
 
-UNMET = "unmet"
+NO_EFFECT_METRIC = "unmet"
 """Name of the metric that counts rounds in which the fault had no effect."""
 
 
-class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class MetricExpectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The limits that a metric must satisfy.
 
     Raises:
@@ -117,12 +123,12 @@ class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
 
-AS_EXPECTED = ", as expected: "
+AS_EXPECTED_MARKER = ", as expected: "
 """Text that appears in the reason when a metric is within its limits."""
 
 
-def judge_figures(
-    figures: Figures, expected: Mapping[str, Expectation]
+def evaluate_metrics(
+    figures: Measurements, expected: Mapping[str, MetricExpectation]
 ) -> list[tuple[Verdict, str]]:
     """Return a verdict and reason for each expected metric.
 
@@ -134,28 +140,28 @@ def judge_figures(
         if value is None:
             findings.append((Verdict.UNKNOWN, f"{name} was not measured (expected {expectation})"))
             continue
-        description = f"{name} {value:g}{_of(expectation.of, figures)}"
+        description = f"{name} {value:g}{_format_total_suffix(expectation.of, figures)}"
         if expectation.is_satisfied_by(value):
-            findings.append((Verdict.PASS, f"{description}{AS_EXPECTED}{expectation}"))
+            findings.append((Verdict.PASS, f"{description}{AS_EXPECTED_MARKER}{expectation}"))
         else:
-            verdict = Verdict.UNKNOWN if name == UNMET else Verdict.FAIL
+            verdict = Verdict.UNKNOWN if name == NO_EFFECT_METRIC else Verdict.FAIL
             findings.append((verdict, f"{description}, but expected {expectation}"))
     return findings
 
 
-def _of(name: str, metrics: Figures) -> str:
+def _format_total_suffix(name: str, metrics: Measurements) -> str:
     """Return a suffix with the metric's total, such as ` of 88 cuts`."""
     total = metrics.get(name)
     return "" if total is None else f" of {total:g} {name}"
 
 
 Rate = Annotated[float, msgspec.Meta(ge=0, le=10_000)]
-Some = Annotated[int, msgspec.Meta(ge=1, le=1000)]
-Least = Annotated[int, msgspec.Meta(ge=0, le=1_000_000)]
-Rest = Annotated[float, msgspec.Meta(le=3600, extra=IN_SECONDS)]
-Interval = Annotated[int, msgspec.Meta(ge=100, le=600_000, extra=IN_MILLISECONDS)]
+PositiveCount = Annotated[int, msgspec.Meta(ge=1, le=1000)]
+NonNegativeCount = Annotated[int, msgspec.Meta(ge=0, le=1_000_000)]
+DurationSeconds = Annotated[float, msgspec.Meta(le=3600, extra=SECONDS_METADATA)]
+IntervalMs = Annotated[int, msgspec.Meta(ge=100, le=600_000, extra=MILLISECONDS_METADATA)]
 
-MOST_ROUNDS = 10_000
+MAX_ROUNDS = 10_000
 """Upper limit of `rounds`. More is probably a typo, as each round takes seconds."""
 
 
@@ -165,9 +171,9 @@ class LoadSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rate: Rate = 50.0
     """Jobs added per second, divided among the load generators."""
     mix: Annotated[tuple[JobKind, ...], msgspec.Meta(min_length=1)] = tuple(JobKind)
-    workers: Some = 1
+    workers: PositiveCount = 1
     """Number of workers per queue in each load generator."""
-    jobs_at_once: Some = 10
+    jobs_at_once: PositiveCount = 10
     """BullMQ's `concurrency`: the number of jobs that a worker processes in parallel."""
     work: Milliseconds = 5
     """Processing time per job, in milliseconds."""
@@ -175,11 +181,11 @@ class LoadSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Bytes of padding in each job's data."""
     longest_delay: Milliseconds = 500
     """Maximum delay of a delayed job, in milliseconds."""
-    lock_duration: Interval = 1000
+    lock_duration: IntervalMs = 1000
     """BullMQ's `lockDuration` in milliseconds. Its default, 30,000, delays verdicts by 90 s."""
-    stalled_interval: Interval = 500
+    stalled_interval: IntervalMs = 500
     """BullMQ's `stalledInterval` in milliseconds, whose default is 30,000."""
-    most_stalls: Least = 100
+    most_stalls: NonNegativeCount = 100
     """BullMQ's `maxStalledCount`, whose default is 1.
 
     Locks are 30 times shorter than usual and faults come each second, so one job may stall often.
@@ -189,11 +195,11 @@ class LoadSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class SteadyState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The job counts to reach before the first fault. Otherwise the verdict is unknown."""
 
-    acknowledged: Least = 10
-    processed: Least = 5
+    acknowledged: NonNegativeCount = 10
+    processed: NonNegativeCount = 5
     within: Seconds = 30.0
     """Seconds allowed for reaching these job counts."""
-    again: Some = 1
+    again: PositiveCount = 1
     """Number of new jobs that must be acknowledged after each fault is undone."""
 
 
@@ -209,12 +215,12 @@ class AllowedLoss(Enum):
     """The fault destroys all data, and every lost job is reported."""
 
 
-class Expected(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class PassCriteria(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The conditions for a drill to pass."""
 
     lost: AllowedLoss = AllowedLoss.NONE
     """Which losses are tolerated. The ledger's other rules (orphans, order) always apply."""
-    figures: Mapping[str, Expectation] = {}
+    figures: Mapping[str, MetricExpectation] = {}
     """Expected values of the ledger and fault metrics. See docs/drills.md#figures."""
 
 
@@ -228,38 +234,38 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     fault: Fault
     undo: str
     """A sentence that describes how the fault is undone. It is documentation only."""
-    needs: tuple[Ability, ...]
-    expect: Expected = Expected()
+    needs: tuple[Capability, ...]
+    expect: PassCriteria = PassCriteria()
     load: LoadSpec | None = LoadSpec()
     """None if the fault makes its own writes; the ledger then stays empty."""
     steady: SteadyState = SteadyState()
     rounds: int = 3
-    under_load: tuple[Rest, Rest] = (0.3, 1.5)
+    under_load: tuple[DurationSeconds, DurationSeconds] = (0.3, 1.5)
     """Range of seconds to run under load before each fault, sampled using the seed."""
-    observe: Rest = 0.0
+    observe: DurationSeconds = 0.0
     """How long the fault is watched before it is undone, in seconds."""
     serves_again_within: Seconds = 60.0
     """Seconds to wait for the server to recover after a fault is undone."""
 
 
-NAME = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
+NAME_PATTERN = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
 
-WORDS: Mapping[Path, tuple[str, ...]] = {
+ALLOWED_VALUES: Mapping[KeyPath, tuple[str, ...]] = {
     ("fault", "kind"): tuple(
         str(kind.__struct_config__.tag) for kind in get_args(fault_options.Fault)
     ),
-    ("needs",): tuple(ability.value for ability in Ability),
+    ("needs",): tuple(ability.value for ability in Capability),
     ("expect", "lost"): tuple(loss.value for loss in AllowedLoss),
     ("load", "mix"): tuple(kind.value for kind in JobKind),
 }
 """The allowed values of each enumerated key, by its path in the file."""
 
-_WHERE = re.compile(r" - at `(?:key in )?\$(?P<path>.*)`$")
-_STEP = re.compile(r"\.([A-Za-z_][\w-]*)|\[(\d+|\.\.\.)\]")
-_UNKNOWN = re.compile(r"Object contains unknown field `(?P<field>.*)`")
+_ERROR_LOCATION_PATTERN = re.compile(r" - at `(?:key in )?\$(?P<path>.*)`$")
+_PATH_SEGMENT_PATTERN = re.compile(r"\.([A-Za-z_][\w-]*)|\[(\d+|\.\.\.)\]")
+_UNKNOWN_FIELD_PATTERN = re.compile(r"Object contains unknown field `(?P<field>.*)`")
 
 
-def read(text: str, *, source: str) -> Scenario:
+def parse_scenario(text: str, *, source: str) -> Scenario:
     """Parse a drill from `text`, which was read from the file `source`.
 
     Raises:
@@ -273,9 +279,9 @@ def read(text: str, *, source: str) -> Scenario:
         try:
             scenario = msgspec.convert(parsed.plain, Scenario)
         except msgspec.ValidationError as error:
-            problems = [_problem(str(error), parsed)]
+            problems = [_convert_validation_error(str(error), parsed)]
         else:
-            problems = list(_invalid_values(scenario, parsed))
+            problems = list(_find_invalid_values(scenario, parsed))
             if not problems:
                 return scenario
     count = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
@@ -287,26 +293,26 @@ def read(text: str, *, source: str) -> Scenario:
     )
 
 
-def _problem(message: str, parsed: Text) -> Problem:
+def _convert_validation_error(message: str, parsed: ParsedYaml) -> YamlProblem:
     """Convert a msgspec error to a problem with a line number and a spelling suggestion."""
-    location = _WHERE.search(message)
-    path = _path(location["path"]) if location else ()
+    location = _ERROR_LOCATION_PATTERN.search(message)
+    path = _parse_path(location["path"]) if location else ()
     what = message[: location.start()] if location else message
-    prefix = f"{yaml_lines.dotted(path)}: " if path else ""
-    if unknown := _UNKNOWN.fullmatch(what):
-        allowed_keys = _known_at(path, parsed)
+    prefix = f"{yaml_lines.format_key_path(path)}: " if path else ""
+    if unknown := _UNKNOWN_FIELD_PATTERN.fullmatch(what):
+        allowed_keys = _get_allowed_keys(path, parsed)
         hint = f"; {errors.did_you_mean(unknown['field'], allowed_keys)}" if allowed_keys else ""
         key = (*path, unknown["field"])
         what = f'{prefix}unknown key "{unknown["field"]}"{hint}'
-        return Problem(parsed.get_line_number(key, key=True), what)
-    value = _at(parsed.plain, path)
-    allowed = WORDS.get(tuple(part for part in path if isinstance(part, str)), ())
+        return YamlProblem(parsed.get_line_number(key, key=True), what)
+    value = _get_value_at(parsed.plain, path)
+    allowed = ALLOWED_VALUES.get(tuple(part for part in path if isinstance(part, str)), ())
     is_enum_value = bool(allowed) and isinstance(value, str)
     hint = f"; {errors.did_you_mean(str(value), allowed)}" if is_enum_value else ""
-    return Problem(parsed.get_line_number(path), prefix + what[:1].lower() + what[1:] + hint)
+    return YamlProblem(parsed.get_line_number(path), prefix + what[:1].lower() + what[1:] + hint)
 
 
-def _at(value: object, path: Path) -> object:
+def _get_value_at(value: object, path: KeyPath) -> object:
     for part in path:
         if isinstance(value, Mapping):
             value = value.get(part)
@@ -315,15 +321,15 @@ def _at(value: object, path: Path) -> object:
     return value
 
 
-def _path(text: str) -> Path:
-    parts = (step.groups() for step in _STEP.finditer(text))
+def _parse_path(text: str) -> KeyPath:
+    parts = (step.groups() for step in _PATH_SEGMENT_PATTERN.finditer(text))
     return tuple(key or int(index) for key, index in parts if index != "...")
 
 
-def _known_at(path: Path, parsed: Text) -> tuple[str, ...]:
+def _get_allowed_keys(path: KeyPath, parsed: ParsedYaml) -> tuple[str, ...]:
     """Return the keys that are allowed at `path`."""
     if not path:
-        return _keys(Scenario)
+        return _get_field_names(Scenario)
     field_types = {field.name: field.type for field in msgspec.structs.fields(Scenario)}
     if len(path) > 1 or path[0] not in field_types:
         return ()
@@ -332,30 +338,30 @@ def _known_at(path: Path, parsed: Text) -> tuple[str, ...]:
         kind for kind in kinds if isinstance(kind, type) and issubclass(kind, msgspec.Struct)
     ]
     if path == ("fault",):
-        tag = _at(parsed.plain, ("fault", "kind"))
+        tag = _get_value_at(parsed.plain, ("fault", "kind"))
         structs = [struct for struct in structs if struct.__struct_config__.tag == tag]
-    return _keys(structs[0]) if structs else ()
+    return _get_field_names(structs[0]) if structs else ()
 
 
-def _keys(kind: type[msgspec.Struct]) -> tuple[str, ...]:
+def _get_field_names(kind: type[msgspec.Struct]) -> tuple[str, ...]:
     return tuple(field.name for field in msgspec.structs.fields(kind))
 
 
-def _invalid_values(scenario: Scenario, parsed: Text) -> Iterator[Problem]:
+def _find_invalid_values(scenario: Scenario, parsed: ParsedYaml) -> Iterator[YamlProblem]:
     """Yield a problem for each value that is well-formed but invalid."""
     min_seconds, max_seconds = scenario.under_load
     checks = (
         (
-            not NAME.fullmatch(scenario.name),
+            not NAME_PATTERN.fullmatch(scenario.name),
             ("name",),
             "may only contain lowercase letters, digits and hyphens",
         ),
         (not scenario.hypothesis.strip(), ("hypothesis",), "must describe the expected outcome"),
         (not scenario.undo.strip(), ("undo",), "must describe how the fault is undone"),
         (
-            not 1 <= scenario.rounds <= MOST_ROUNDS,
+            not 1 <= scenario.rounds <= MAX_ROUNDS,
             ("rounds",),
-            f"must be from 1 to {MOST_ROUNDS:,}",
+            f"must be from 1 to {MAX_ROUNDS:,}",
         ),
         (
             not 0 <= min_seconds <= max_seconds,
@@ -371,4 +377,6 @@ def _invalid_values(scenario: Scenario, parsed: Text) -> Iterator[Problem]:
     )
     for is_invalid, path, message in checks:
         if is_invalid:
-            yield Problem(parsed.get_line_number(path), f"{yaml_lines.dotted(path)}: {message}")
+            yield YamlProblem(
+                parsed.get_line_number(path), f"{yaml_lines.format_key_path(path)}: {message}"
+            )

@@ -10,17 +10,17 @@ from sturdis.errors import DrillError
 from sturdis.model.spec import document, yaml_lines
 from sturdis.text.invocation import sturdis
 
-FOLDER = Path(__file__).with_name("scenarios")
+SCENARIOS_DIR = Path(__file__).with_name("scenarios")
 """The shipped drills: one YAML file each, named after the drill."""
 
 
 @cache
-def shipped() -> tuple[Scenario, ...]:
+def load_builtin_scenarios() -> tuple[Scenario, ...]:
     """Return all built-in drills, sorted by name."""
-    return tuple(map(_read, sorted(FOLDER.glob("*.yaml"))))
+    return tuple(map(_read, sorted(SCENARIOS_DIR.glob("*.yaml"))))
 
 
-def find(named: str) -> Scenario:
+def load_scenario(named: str) -> Scenario:
     """Load a drill by name or file path.
 
     Raises:
@@ -28,7 +28,7 @@ def find(named: str) -> Scenario:
     """
     if named.endswith((".yaml", ".yml")) or "/" in named:
         return _read(Path(named))
-    paths = {path.stem: path for path in sorted(FOLDER.glob("*.yaml"))}
+    paths = {path.stem: path for path in sorted(SCENARIOS_DIR.glob("*.yaml"))}
     if named in paths:
         return _read(paths[named])
     raise DrillError(
@@ -46,7 +46,7 @@ def _read(path: Path) -> Scenario:
         "drill",
         do=f"pass a readable YAML file, or choose a built-in drill:\n  {sturdis()} drill list",
     )
-    return scenario.read(text, source=str(path))
+    return scenario.parse_scenario(text, source=str(path))
 
 
 def read_yaml(path: Path, kind: str, *, do: str) -> str:

@@ -16,13 +16,13 @@ from sturdis.drill.load.log import LedgerLog
 from sturdis.drill.load.plan import LoadPlan
 from sturdis.drill.load.process import LoadProcess
 from sturdis.drill.local.server import CLOCK, SystemClock
-from sturdis.drill.scenario import Figures, Scenario
+from sturdis.drill.scenario import Measurements, Scenario
 from sturdis.model.address import Address, Sentinels
 
-QUEUES = ("drill-one", "drill-two")
+DRILL_QUEUES = ("drill-one", "drill-two")
 """Queues used by the load generators, under a key prefix unique to the run."""
 
-PREFIX = "sturdis:drill"
+KEY_PREFIX = "sturdis:drill"
 """The common prefix of all Redis keys that drills create."""
 
 
@@ -44,7 +44,7 @@ class DrillRun:
     @property
     def prefix(self) -> str:
         """The BullMQ key prefix of this run's queues."""
-        return f"{PREFIX}:{self.name}"
+        return f"{KEY_PREFIX}:{self.name}"
 
     def build_load_plans(
         self, address: Address, writers: Sequence[str], sentinels: Sentinels | None = None
@@ -60,14 +60,14 @@ class DrillRun:
                 folder=str(self.folder),
                 address=address,
                 sentinels=sentinels,
-                queues=QUEUES,
+                queues=DRILL_QUEUES,
                 seed=self.seed,
                 prefix=self.prefix,
                 **shared,
             )
 
 
-class Fault(Protocol):
+class FaultInjector(Protocol):
     """Injects and undoes one type of fault in every round of a drill.
 
     Each change is recorded in the undo journal before it is made, so that `sturdis drill undo` can
@@ -97,11 +97,11 @@ class Fault(Protocol):
             DrillError: `drill.not_served`: the target did not serve within `seconds`.
         """
 
-    def figures(self) -> Figures:
+    def figures(self) -> Measurements:
         """Return the fault's own counters over all rounds."""
 
 
-class Load(Protocol):
+class LoadGenerator(Protocol):
     """A running set of producers and workers."""
 
     def stop_adding(self) -> None:
@@ -115,16 +115,16 @@ class Load(Protocol):
 
 
 @dataclass
-class Stage:
+class DrillEnvironment:
     """The resources for one drill run, created and cleaned up by the target."""
 
     run: DrillRun
-    fault: Fault
+    fault: FaultInjector
     find_server: Callable[[], Address]
     """Returns the server's current address, which a failover changes."""
     log: LedgerLog
     """The log for events recorded by the drill process itself."""
-    start_loads: Callable[[], Sequence[Load]]
+    start_loads: Callable[[], Sequence[LoadGenerator]]
     """Starts the load generators, if any, after the fault has been prepared."""
     clock: SystemClock = CLOCK
     """The clock that gives the drill's events their timestamps."""
@@ -134,7 +134,7 @@ class Stage:
     """Called before each fault. Raises `drill.not_marked` if drills are no longer allowed."""
 
 
-class Target(Protocol):
+class DrillTarget(Protocol):
     """A server or deployment that drills can run against."""
 
     @property
@@ -144,7 +144,7 @@ class Target(Protocol):
     def lacking(self, scenario: Scenario) -> Sequence[str]:
         """Return any reasons why the drill cannot run here, without changing anything."""
 
-    def stage(self, run: DrillRun) -> AbstractContextManager[Stage]:
+    def stage(self, run: DrillRun) -> AbstractContextManager[DrillEnvironment]:
         """Return a context manager that sets up a run's environment and cleans it up on exit.
 
         The undo journal is in the run's folder (`drill/journal`).
@@ -155,7 +155,7 @@ class Target(Protocol):
 
 
 @contextmanager
-def run_parts(run: DrillRun) -> Iterator[tuple[Journal, LedgerLog, ExitStack]]:
+def open_run_resources(run: DrillRun) -> Iterator[tuple[Journal, LedgerLog, ExitStack]]:
     """Yield a run's undo journal, event log and exit stack, and close them afterward.
 
     SIGTERM and SIGHUP are handled like Ctrl-C. A second signal does not interrupt the cleanup.
@@ -165,18 +165,18 @@ def run_parts(run: DrillRun) -> Iterator[tuple[Journal, LedgerLog, ExitStack]]:
     """
     with (
         Journal(run.folder) as journal,
-        signals.unwinding(),
+        signals.interrupt_on_signal(),
         LedgerLog(run.folder, "drill") as log,
     ):
         stack = ExitStack()
         try:
             yield journal, log, stack
         finally:
-            with signals.deferred():
+            with signals.defer_signals():
                 stack.close()
 
 
-def start_loads_here(
+def start_local_load(
     run: DrillRun, entry: Address, stack: ExitStack, sentinels: Sentinels | None = None
 ) -> Sequence[LoadProcess]:
     """Start local load generators that connect to `entry` or through `sentinels`.
@@ -186,6 +186,6 @@ def start_loads_here(
     """
     if run.scenario.load is None:
         return ()
-    commands = process.commands(run.modules)
+    commands = process.build_load_commands(run.modules)
     plans = run.build_load_plans(entry, tuple(commands), sentinels)
     return [stack.enter_context(LoadProcess(commands[plan.writer], plan)) for plan in plans]

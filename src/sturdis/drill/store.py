@@ -17,41 +17,41 @@ import platformdirs
 
 from sturdis.access.local import files
 from sturdis.drill import journal
-from sturdis.drill.events import Survey
+from sturdis.drill.events import JobScan
 from sturdis.drill.load import log
 from sturdis.drill.report import StoredRun
 from sturdis.errors import DrillError, FormatError
 from sturdis.model import formats
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import counted
+from sturdis.text.units import pluralize
 
-KEPT = 50
+MAX_STORED_RUNS = 50
 """Number of runs to keep. Older runs are deleted when a new run starts."""
 
-RIG = "rig"
+RIG_DIRNAME = "rig"
 """Subfolder of a run that holds its server's data and log."""
 
-RESULT, SURVEY, LOCK = "run.json", "survey.json", "lock"
+RESULT_FILENAME, SCAN_FILENAME, LOCK_FILENAME = "run.json", "survey.json", "lock"
 
 
-def home() -> Path:
+def get_runs_dir() -> Path:
     """Return the directory where drill runs are stored."""
     return platformdirs.user_state_path("sturdis") / "drills"
 
 
 @contextlib.contextmanager
-def alone() -> Iterator[None]:
+def hold_drill_lock() -> Iterator[None]:
     """Hold the lock that allows only one drill at a time for this user.
 
     Raises:
         DrillError: `drill.running`: one is running. `drill.log_lost`: the folder is not writable.
     """
     try:
-        home().mkdir(mode=0o700, parents=True, exist_ok=True)
-        lock = os.open(home() / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        get_runs_dir().mkdir(mode=0o700, parents=True, exist_ok=True)
+        lock = os.open(get_runs_dir() / LOCK_FILENAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
-        raise _unwritable(home(), error) from error
+        raise _directory_access_error(get_runs_dir(), error) from error
     try:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -59,7 +59,7 @@ def alone() -> Iterator[None]:
             raise DrillError(
                 "drill.running",
                 "you are already running another drill",
-                why=f"its process has locked {home() / LOCK}",
+                why=f"its process has locked {get_runs_dir() / LOCK_FILENAME}",
                 do="wait for it to finish, or press Ctrl-C in its terminal to stop it and undo "
                 "its changes",
             ) from error
@@ -68,26 +68,26 @@ def alone() -> Iterator[None]:
         os.close(lock)
 
 
-def refuse_left_behind() -> None:
+def require_no_abandoned_runs() -> None:
     """Check that no earlier drill was killed and left something to undo.
 
     Raises:
         DrillError: `drill.left_behind`.
         FormatError: `format.newer`: an undo journal cannot be read by this release.
     """
-    if runs := journal.left_behind(home()):
+    if runs := journal.find_abandoned_runs(get_runs_dir()):
         for folder in runs:
             journal.require_readable(folder)
         raise DrillError(
             "drill.left_behind",
-            f"{counted(len(runs), 'earlier drill')} left changes behind",
+            f"{pluralize(len(runs), 'earlier drill')} left changes behind",
             why=f"the drill in {runs[0]} was killed before it could clean up",
             do=f"undo the changes:\n  {sturdis()} drill undo",
         )
 
 
-def new_folder(drill: str, seed: int) -> Path:
-    """Create a directory for a new run, and delete the oldest runs beyond `KEPT`.
+def create_run_dir(drill: str, seed: int) -> Path:
+    """Create a directory for a new run, and delete the oldest runs beyond `MAX_STORED_RUNS`.
 
     Runs that have something to undo, or that a newer Sturdis wrote, are never removed.
 
@@ -95,13 +95,13 @@ def new_folder(drill: str, seed: int) -> Path:
         DrillError: `drill.log_lost`.
     """
     name = f"{datetime.now(UTC):%Y%m%dT%H%M%S.%f}Z-{drill}-{seed}"
-    folder = home() / name
+    folder = get_runs_dir() / name
     try:
         folder.mkdir(mode=0o700, parents=True)
     except OSError as error:
-        raise _unwritable(folder, error) from error
-    abandoned = set(journal.left_behind(home()))
-    for old in _folders()[:-KEPT]:
+        raise _directory_access_error(folder, error) from error
+    abandoned = set(journal.find_abandoned_runs(get_runs_dir()))
+    for old in _list_run_dirs()[:-MAX_STORED_RUNS]:
         if old not in abandoned and _is_readable(old):
             shutil.rmtree(old, ignore_errors=True)
     return folder
@@ -110,9 +110,9 @@ def new_folder(drill: str, seed: int) -> Path:
 def _is_readable(folder: Path) -> bool:
     """Return whether all files of a run can be opened, and none has a newer format."""
     try:
-        for path in (folder / RESULT, folder / SURVEY):
+        for path in (folder / RESULT_FILENAME, folder / SCAN_FILENAME):
             if path.exists():
-                _content(path)
+                _read_versioned_file(path)
         journal.require_readable(folder)
         log.require_readable(folder)
     except (FormatError, DrillError, OSError):
@@ -120,57 +120,57 @@ def _is_readable(folder: Path) -> bool:
     return True
 
 
-def _content(path: Path) -> bytes:
+def _read_versioned_file(path: Path) -> bytes:
     content = path.read_bytes()
     formats.require_readable(str(path), content)
     return content
 
 
-def readable_alternative() -> str:
+def suggest_readable_run() -> str:
     """Return a hint about the latest run that this version can read, or an empty string."""
-    for folder in reversed(_folders()):
-        if (folder / RESULT).is_file() and _is_readable(folder):
-            command = PLAIN.sturdis("drill report", folder.name)
+    for folder in reversed(_list_run_dirs()):
+        if (folder / RESULT_FILENAME).is_file() and _is_readable(folder):
+            command = DEFAULT_COMMANDS.sturdis("drill report", folder.name)
             return f"Or show the latest run that this version can read:\n  {command}"
     return ""
 
 
-def _folders() -> list[Path]:
+def _list_run_dirs() -> list[Path]:
     """Return the folders of all runs, the oldest first."""
-    return sorted(path for path in home().glob("*Z-*") if path.is_dir())
+    return sorted(path for path in get_runs_dir().glob("*Z-*") if path.is_dir())
 
 
-def write(folder: Path, stored: StoredRun, survey: Survey | None) -> None:
+def write_result(folder: Path, stored: StoredRun, survey: JobScan | None) -> None:
     """Write the result of a run atomically.
 
     Raises:
         DrillError: `drill.log_lost`.
     """
-    temp_path = folder / f"{RESULT}.new"
+    temp_path = folder / f"{RESULT_FILENAME}.new"
     try:
         if survey is not None:
-            _write(folder / SURVEY, msgspec.json.encode(survey))
-        _write(temp_path, msgspec.json.format(msgspec.json.encode(stored)))
-        temp_path.replace(folder / RESULT)
+            _write_private_file(folder / SCAN_FILENAME, msgspec.json.encode(survey))
+        _write_private_file(temp_path, msgspec.json.format(msgspec.json.encode(stored)))
+        temp_path.replace(folder / RESULT_FILENAME)
         files.sync_folder(folder)
     except OSError as error:
         with contextlib.suppress(OSError):
             temp_path.unlink(missing_ok=True)
-        raise _unwritable(folder, error) from error
+        raise _directory_access_error(folder, error) from error
 
 
-def _write(path: Path, content: bytes) -> None:
+def _write_private_file(path: Path, content: bytes) -> None:
     """Write a file with owner-only permissions, since it contains host and queue names."""
     path.touch(mode=0o600)
     files.write_durably(path, content)
 
 
-def forget_data(folder: Path) -> None:
+def remove_server_data(folder: Path) -> None:
     """Remove the server's data from a run directory, keeping the event log."""
-    shutil.rmtree(folder / RIG, ignore_errors=True)
+    shutil.rmtree(folder / RIG_DIRNAME, ignore_errors=True)
 
 
-def find(named: str | None) -> Path:
+def find_run_dir(named: str | None) -> Path:
     """Return the folder of a run, given its name, a prefix of its name, or its path.
 
     Args:
@@ -179,21 +179,21 @@ def find(named: str | None) -> Path:
     Raises:
         DrillError: `drill.no_run`.
     """
-    if named and (Path(named) / RESULT).is_file():
+    if named and (Path(named) / RESULT_FILENAME).is_file():
         return Path(named)
-    runs = [path for path in _folders() if (path / RESULT).is_file()]
+    runs = [path for path in _list_run_dirs() if (path / RESULT_FILENAME).is_file()]
     matches = [path for path in runs if not named or path.name.startswith(named)]
     if matches:
         return matches[-1]
     raise DrillError(
         "drill.no_run",
         f"no drill run matches {named!r}" if named else "no drills have been run yet",
-        why=f"{home()} contains {counted(len(runs), 'run')}. Only the last {KEPT} are kept",
+        why=f"{get_runs_dir()} contains {pluralize(len(runs), 'run')}. Only the last {MAX_STORED_RUNS} are kept",
         do=f"run a drill, for example:\n  {sturdis()} drill run kill-9",
     )
 
 
-def read(folder: Path) -> tuple[StoredRun, Survey | None]:
+def read_result(folder: Path) -> tuple[StoredRun, JobScan | None]:
     """Return a run's stored result and the final scan of its jobs.
 
     Raises:
@@ -201,18 +201,22 @@ def read(folder: Path) -> tuple[StoredRun, Survey | None]:
         FormatError: `format.newer`.
     """
     try:
-        result = _content(folder / RESULT)
-        survey = _content(folder / SURVEY) if (folder / SURVEY).exists() else None
+        result = _read_versioned_file(folder / RESULT_FILENAME)
+        survey = (
+            _read_versioned_file(folder / SCAN_FILENAME)
+            if (folder / SCAN_FILENAME).exists()
+            else None
+        )
         stored = msgspec.json.decode(result, type=StoredRun)
-        jobs = None if survey is None else msgspec.json.decode(survey, type=Survey)
+        jobs = None if survey is None else msgspec.json.decode(survey, type=JobScan)
     except msgspec.MsgspecError as error:
-        raise damaged(folder, str(error)) from error
+        raise damaged_run_error(folder, str(error)) from error
     except OSError as error:
-        raise _unwritable(folder, error) from error
+        raise _directory_access_error(folder, error) from error
     return stored, jobs
 
 
-def damaged(folder: Path, why: str) -> DrillError:
+def damaged_run_error(folder: Path, why: str) -> DrillError:
     """Return the error for a stored run that is damaged."""
     return DrillError(
         "drill.log_damaged",
@@ -222,12 +226,12 @@ def damaged(folder: Path, why: str) -> DrillError:
     )
 
 
-def _unwritable(path: Path, error: OSError) -> DrillError:
+def _directory_access_error(path: Path, error: OSError) -> DrillError:
     return DrillError(
         "drill.log_lost",
         f"cannot access the run's directory {path}",
         why=error.strerror or str(error),
-        do=journal.advice(
+        do=journal.format_write_advice(
             error, " where runs are stored, or set XDG_STATE_HOME to store them elsewhere"
         ),
     )

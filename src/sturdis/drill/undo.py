@@ -18,12 +18,12 @@ class _Step(msgspec.Struct, frozen=True, tag_field="step", forbid_unknown_fields
         return " ".join(map(str, (self.__struct_config__.tag, *values)))
 
 
-class EndProcess(_Step, frozen=True, tag="end process"):
+class KillProcess(_Step, frozen=True, tag="end process"):
     """SIGKILL a process that the drill started."""
 
     pid: int
     started: str
-    """The start time from `journal.started`, which guards against pid reuse."""
+    """The start time from `journal.get_process_start_time`, which guards against pid reuse."""
 
 
 class ResumeProcess(_Step, frozen=True, tag="resume process"):
@@ -67,7 +67,7 @@ class SetConfiguration(_Step, frozen=True, tag="set configuration"):
     value: str
 
 
-class RunCommand(_Step, frozen=True, tag="run command"):
+class RunHookCommand(_Step, frozen=True, tag="run command"):
     """Run one of the user's hooks, without a shell."""
 
     arguments: tuple[str, ...]
@@ -83,7 +83,7 @@ class DeleteObject(_Step, frozen=True, tag="delete object"):
     namespace: str
 
 
-class TakeOffTaint(_Step, frozen=True, tag="take off taint"):
+class RemoveTaint(_Step, frozen=True, tag="take off taint"):
     """Remove the out-of-service taint that the drill put on a node, once the node is back."""
 
     context: str
@@ -102,77 +102,77 @@ class SetPodConfiguration(_Step, frozen=True, tag="set pod configuration"):
     value: str
 
 
-InCluster = DeleteObject | TakeOffTaint | SetPodConfiguration
+ClusterUndoStep = DeleteObject | RemoveTaint | SetPodConfiguration
 
-Step = (
-    EndProcess
+UndoStep = (
+    KillProcess
     | ResumeProcess
     | Unmount
     | RemoveFolder
     | RemoveTable
     | RemoveCgroup
     | SetConfiguration
-    | RunCommand
-    | InCluster
+    | RunHookCommand
+    | ClusterUndoStep
 )
 
 
-class StepNoted(msgspec.Struct, frozen=True, tag_field="entry", tag="noted"):
+class StepRecorded(msgspec.Struct, frozen=True, tag_field="entry", tag="noted"):
     """A journal entry that records an undo step."""
 
     number: int
-    step: Step
-    format: int = formats.FIRST
+    step: UndoStep
+    format: int = formats.FIRST_VERSION
 
 
 class StepUndone(msgspec.Struct, frozen=True, tag_field="entry", tag="undone"):
     """A journal entry that marks an undo step as done."""
 
     number: int
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
 
 
-Entry = StepNoted | StepUndone
+UndoJournalEntry = StepRecorded | StepUndone
 
-_DECODER: msgspec.json.Decoder[Entry] = msgspec.json.Decoder(Entry)
+_DECODER: msgspec.json.Decoder[UndoJournalEntry] = msgspec.json.Decoder(UndoJournalEntry)
 
 
-def encode(entry: Entry) -> bytes:
+def encode(entry: UndoJournalEntry) -> bytes:
     """Return the entry as one line of the journal, newline included."""
     return msgspec.json.encode(entry) + b"\n"
 
 
-def version(journal: bytes) -> int:
+def get_format_version(journal: bytes) -> int:
     """Return the highest format version of any line; check it before the lines are decoded."""
     return max(map(formats.version_of, journal.split(b"\n")))
 
 
-def still_open(journal: bytes) -> list[StepNoted]:
+def find_pending_steps(journal: bytes) -> list[StepRecorded]:
     """Return the steps that have not been undone, newest first.
 
     An incomplete last line is ignored: it was never fsynced, so its change was never made. Invalid
-    lines are skipped here and reported by `damaged`.
+    lines are skipped here and reported by `find_damaged_lines`.
     """
-    pending: dict[int, StepNoted] = {}
-    for entry in map(_decoded, _lines(journal)):
-        if isinstance(entry, StepNoted):
+    pending: dict[int, StepRecorded] = {}
+    for entry in map(_decode_entry, _split_complete_lines(journal)):
+        if isinstance(entry, StepRecorded):
             pending[entry.number] = entry
         elif entry is not None:
             pending.pop(entry.number, None)
     return [pending[number] for number in sorted(pending, reverse=True)]
 
 
-def damaged(journal: bytes) -> list[int]:
+def find_damaged_lines(journal: bytes) -> list[int]:
     """Return the line numbers of complete lines that cannot be parsed."""
-    lines = enumerate(_lines(journal), start=1)
-    return [number for number, line in lines if _decoded(line) is None]
+    lines = enumerate(_split_complete_lines(journal), start=1)
+    return [number for number, line in lines if _decode_entry(line) is None]
 
 
-def _lines(journal: bytes) -> list[bytes]:
+def _split_complete_lines(journal: bytes) -> list[bytes]:
     return journal.split(b"\n")[:-1]
 
 
-def _decoded(line: bytes) -> Entry | None:
+def _decode_entry(line: bytes) -> UndoJournalEntry | None:
     try:
         return _DECODER.decode(line)
     except (msgspec.DecodeError, UnicodeDecodeError):

@@ -13,35 +13,48 @@ from dataclasses import dataclass, field
 from typing import Self
 
 from sturdis.drill import ledger
-from sturdis.drill.events import Event, Killed, Survey
-from sturdis.drill.ledger import LOST_TO_REUSED_IDS, Account, Fate, LostJob, losses
-from sturdis.drill.scenario import AllowedLoss, Expected, Figures, LoadSpec, Scenario, judge_figures
-from sturdis.model.report import SEVERITY, Verdict
-from sturdis.text.units import counted
+from sturdis.drill.events import Event, JobScan, ServerKilled
+from sturdis.drill.ledger import (
+    ID_REUSE_LOSS_METRIC,
+    JobLedger,
+    JobOutcome,
+    LostJob,
+    find_lost_jobs,
+)
+from sturdis.drill.scenario import (
+    AllowedLoss,
+    LoadSpec,
+    Measurements,
+    PassCriteria,
+    Scenario,
+    evaluate_metrics,
+)
+from sturdis.model.report import VERDICT_ORDER, Verdict
+from sturdis.text.units import pluralize
 
-LEAST_WINDOW = 2000
+MIN_LOSS_WINDOW_MS = 2000
 """How long a server buffers writes while an fsync is in progress."""
 
-FSYNC_EVERY = 1000
+FSYNC_INTERVAL_MS = 1000
 """Milliseconds between fsyncs with `everysec`, which add to the age of an unsynced write."""
 
 STALLED_CHECKS = 2
 """Stalled checks needed to requeue an unlocked job: one to mark it and one to move it."""
 
-LONGEST_FSYNC = "longest_fsync"
+LONGEST_FSYNC_METRIC = "longest_fsync"
 """Name of the metric for the longest measured fsync, in seconds."""
 
-REUSED = "because a worker mistook it for an older job with the same ID"
+ID_REUSE_REASON = "because a worker mistook it for an older job with the same ID"
 """After a rollback BullMQ reuses job ids, and workers identify jobs only by id."""
 
 
-def window_of(longest_fsync: int) -> int:
+def compute_loss_window(longest_fsync: int) -> int:
     """Return the age of the oldest write that may be lost, in milliseconds."""
-    return max(LEAST_WINDOW, longest_fsync + FSYNC_EVERY)
+    return max(MIN_LOSS_WINDOW_MS, longest_fsync + FSYNC_INTERVAL_MS)
 
 
 @dataclass(frozen=True)
-class Timing:
+class DrillTiming:
     """The workers' timing settings and the longest fsync, in milliseconds."""
 
     lock_duration: int = 30_000
@@ -66,7 +79,7 @@ class Timing:
     @property
     def loss_window_ms(self) -> int:
         """Maximum age in milliseconds of a write that a kill during an fsync may lose."""
-        return window_of(self.longest_fsync or 0)
+        return compute_loss_window(self.longest_fsync or 0)
 
     @property
     def is_shortened(self) -> bool:
@@ -74,7 +87,7 @@ class Timing:
         return self.settle_time_ms < DEFAULT_TIMING.settle_time_ms
 
 
-DEFAULT_TIMING = Timing()
+DEFAULT_TIMING = DrillTiming()
 
 
 Findings = Sequence[tuple[Verdict, str]]
@@ -85,22 +98,22 @@ Findings = Sequence[tuple[Verdict, str]]
 class RunResult:
     """The raw results of a drill's rounds."""
 
-    survey: Survey | None
+    survey: JobScan | None
     """The final scan of the jobs, or None if there was no load or the run was aborted."""
-    figures: Figures = field(default_factory=dict)
+    figures: Measurements = field(default_factory=dict)
     ended_by: Findings = ()
     """The findings that aborted the run; empty if it completed."""
 
 
 @dataclass(frozen=True)
-class Outcome:
+class DrillOutcome:
     """The result of a run."""
 
     found: Findings
-    figures: Figures = field(default_factory=dict)
-    account: Account | None = None
+    figures: Measurements = field(default_factory=dict)
+    account: JobLedger | None = None
     """The job ledger, or None if there was no load or no final scan."""
-    timing: Timing = DEFAULT_TIMING
+    timing: DrillTiming = DEFAULT_TIMING
 
     @property
     def verdict(self) -> Verdict:
@@ -113,53 +126,54 @@ class Outcome:
         return tuple(reason for _verdict, reason in self.found)
 
 
-def not_run(reasons: Iterable[str]) -> Outcome:
+def build_skipped_outcome(reasons: Iterable[str]) -> DrillOutcome:
     """Return the outcome of a drill that was not run, for these reasons."""
-    return Outcome(tuple((Verdict.UNKNOWN, reason) for reason in reasons))
+    return DrillOutcome(tuple((Verdict.UNKNOWN, reason) for reason in reasons))
 
 
-def conclude(scenario: Scenario, events: Sequence[Event], ran: RunResult) -> Outcome:
+def evaluate_run(scenario: Scenario, events: Sequence[Event], ran: RunResult) -> DrillOutcome:
     """Determine a run's outcome from its rounds, job ledger and expected metrics."""
-    timing = Timing.from_scenario(scenario, ran.figures.get(LONGEST_FSYNC))
-    job_ledger = ledger.account(events, ran.survey) if ran.survey else None
-    metrics = {**ran.figures, **(ledger.figures(job_ledger, events) if job_ledger else {})}
+    timing = DrillTiming.from_scenario(scenario, ran.figures.get(LONGEST_FSYNC_METRIC))
+    job_ledger = ledger.build_ledger(events, ran.survey) if ran.survey else None
+    metrics = {**ran.figures, **(ledger.compute_metrics(job_ledger, events) if job_ledger else {})}
     findings = list(ran.ended_by)
     if job_ledger and ran.survey:
-        findings += judge_account(job_ledger, ran.survey.at, timing)
-        findings += _unexpected(job_ledger, scenario.expect, findings)
+        findings += evaluate_ledger(job_ledger, ran.survey.at, timing)
+        findings += _check_allowed_loss(job_ledger, scenario.expect, findings)
     if not ran.ended_by:  # An aborted run has incomplete metrics.
-        findings += judge_figures(metrics, scenario.expect.figures)
+        findings += evaluate_metrics(metrics, scenario.expect.figures)
     if not findings:
         findings = [(Verdict.UNKNOWN, "the drill has no expectations and saw no jobs")]
-    return Outcome(worst_first(findings), metrics, job_ledger, timing)
+    return DrillOutcome(sort_by_severity(findings), metrics, job_ledger, timing)
 
 
-def worst_first(found: Iterable[tuple[Verdict, str]]) -> Findings:
+def sort_by_severity(found: Iterable[tuple[Verdict, str]]) -> Findings:
     """Sort findings with the worst verdict first, preserving the order of ties."""
-    return tuple(sorted(found, key=lambda finding: SEVERITY.index(finding[0]), reverse=True))
+    return tuple(sorted(found, key=lambda finding: VERDICT_ORDER.index(finding[0]), reverse=True))
 
 
-def _unexpected(
-    account: Account, expected: Expected, findings: Findings
+def _check_allowed_loss(
+    account: JobLedger, expected: PassCriteria, findings: Findings
 ) -> Iterator[tuple[Verdict, str]]:
     """Yield a failure for lost jobs that the fault explains but the drill's file does not allow."""
     if any(verdict is Verdict.FAIL for verdict, _reason in findings):
         return  # A failure has already been reported.
     count = sum(
-        not (loss.is_id_collision or may_be_lost(loss, expected.lost)) for loss in losses(account)
+        not (loss.is_id_collision or is_loss_allowed(loss, expected.lost))
+        for loss in find_lost_jobs(account)
     )
     if count:
-        yield Verdict.FAIL, f"{_lost_jobs(count)} (allowed loss: {expected.lost.value})"
-    id_collisions = ledger.mistaken_jobs(account)
+        yield Verdict.FAIL, f"{_format_lost_count(count)} (allowed loss: {expected.lost.value})"
+    id_collisions = ledger.count_id_collisions(account)
     if (
         id_collisions
         and expected.lost is AllowedLoss.NONE
-        and LOST_TO_REUSED_IDS not in expected.figures
+        and ID_REUSE_LOSS_METRIC not in expected.figures
     ):
-        yield Verdict.FAIL, f"{LOST_TO_REUSED_IDS} {id_collisions}, but expected 0"
+        yield Verdict.FAIL, f"{ID_REUSE_LOSS_METRIC} {id_collisions}, but expected 0"
 
 
-def may_be_lost(loss: LostJob, allowed: AllowedLoss) -> bool:
+def is_loss_allowed(loss: LostJob, allowed: AllowedLoss) -> bool:
     """Return whether the drill allows this kind of loss, provided the fault explains it."""
     if allowed is AllowedLoss.ALL:
         return True
@@ -168,26 +182,26 @@ def may_be_lost(loss: LostJob, allowed: AllowedLoss) -> bool:
     return allowed is AllowedLoss.DAMAGE and not loss.destroyed.everything
 
 
-def judge_account(account: Account, surveyed_at: int, timing: Timing) -> Findings:
+def evaluate_ledger(account: JobLedger, surveyed_at: int, timing: DrillTiming) -> Findings:
     """Evaluate the ledger of a drill whose final scan ran at `surveyed_at` (epoch ms).
 
     The verdict is unknown if no job was acknowledged, the scan ran too early, jobs are still
     pending, or the evidence needed to explain a loss is missing.
     """
     findings = [
-        *_too_early(account, surveyed_at, timing),
-        *_lost(account, timing),
-        *_stuck(account),
-        *_out_of_order(account),
-        *_gaps(account),
+        *_check_scan_time(account, surveyed_at, timing),
+        *_check_lost_jobs(account, timing),
+        *_check_stuck_jobs(account),
+        *_check_job_order(account),
+        *_check_log_gaps(account),
     ]
     count = len(account.entries)
     jobs = "the 1 acknowledged job was" if count == 1 else f"all {count} acknowledged jobs were"
     all_done = (Verdict.PASS, f"{jobs} processed")
-    return worst_first(findings or [all_done])
+    return sort_by_severity(findings or [all_done])
 
 
-def settled_at(account: Account, timing: Timing) -> int | None:
+def earliest_verdict_time(account: JobLedger, timing: DrillTiming) -> int | None:
     """Return the earliest time for a verdict (epoch ms), or None if a fault is ongoing."""
     if any(fault.round not in account.served for fault in account.faults):
         return None
@@ -200,8 +214,8 @@ def settled_at(account: Account, timing: Timing) -> int | None:
     )
 
 
-def _too_early(account: Account, surveyed_at: int, timing: Timing) -> Findings:
-    settled = settled_at(account, timing)
+def _check_scan_time(account: JobLedger, surveyed_at: int, timing: DrillTiming) -> Findings:
+    settled = earliest_verdict_time(account, timing)
     if settled is None:
         return [(Verdict.UNKNOWN, "the server was not seen to recover after a fault")]
     if surveyed_at < settled:
@@ -218,67 +232,74 @@ def _too_early(account: Account, surveyed_at: int, timing: Timing) -> Findings:
     return []
 
 
-def _lost_jobs(count: int) -> str:
-    return f"{counted(count, 'acknowledged job was', 'acknowledged jobs were')} lost"
+def _format_lost_count(count: int) -> str:
+    return f"{pluralize(count, 'acknowledged job was', 'acknowledged jobs were')} lost"
 
 
-def _lost(account: Account, timing: Timing) -> Findings:
-    counts = Counter(judge_loss(loss, timing) for loss in losses(account))
-    return [(verdict, f"{_lost_jobs(count)} {cause}") for (verdict, cause), count in counts.items()]
+def _check_lost_jobs(account: JobLedger, timing: DrillTiming) -> Findings:
+    counts = Counter(evaluate_loss(loss, timing) for loss in find_lost_jobs(account))
+    return [
+        (verdict, f"{_format_lost_count(count)} {cause}")
+        for (verdict, cause), count in counts.items()
+    ]
 
 
-def judge_loss(loss: LostJob, timing: Timing) -> tuple[Verdict, str]:
+def evaluate_loss(loss: LostJob, timing: DrillTiming) -> tuple[Verdict, str]:
     """Return the verdict on a lost job (PASS if the fault explains it) and the cause."""
     if loss.destroyed:
         what = "all data was" if loss.destroyed.everything else "part of the file was"
         return Verdict.PASS, f"when {what} destroyed in round {loss.destroyed.round}"
     if loss.is_id_collision:
-        return Verdict.PASS, REUSED
+        return Verdict.PASS, ID_REUSE_REASON
     if loss.kill is None:
         return Verdict.FAIL, "although the server was not killed afterward"
     if loss.named:
-        return _judge_named(loss, loss.kill, timing)
+        return _evaluate_confirmed_loss(loss, loss.kill, timing)
     if loss.kill.files_read or (loss.cut and not loss.late):
         destination = "the data files" if loss.kill.most_lag is None else "the new master"
         return (
             Verdict.FAIL,
-            f"before {_fault(loss, loss.kill)}, although the write had reached {destination}",
+            f"before {_describe_fault(loss, loss.kill)}, although the write had reached {destination}",
         )
-    return _judge_by_fsyncs(loss, loss.kill, timing)
+    return _evaluate_by_fsync_state(loss, loss.kill, timing)
 
 
-def _judge_named(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict, str]:
+def _evaluate_confirmed_loss(
+    loss: LostJob, kill: ServerKilled, timing: DrillTiming
+) -> tuple[Verdict, str]:
     """Evaluate a lost job that is known to have been unwritten, unsynced or unreplicated."""
-    cut, fault = loss.cut, _fault(loss, kill)
+    cut, fault = loss.cut, _describe_fault(loss, kill)
     max_age, where = timing.loss_window_ms, "before being written to disk"
     if cut:
-        max_age, where = window_of(cut.longest_fsync), "before being fsynced"
+        max_age, where = compute_loss_window(cut.longest_fsync), "before being fsynced"
     elif kill.most_lag is not None:
         max_age, where = kill.most_lag, "before being replicated"
     if loss.late:
-        return _either_side(fault)
+        return _ambiguous_timing_verdict(fault)
     if loss.age > max_age:
-        return _too_old(loss, max_age, fault)
+        return _evaluate_outside_window(loss, max_age, fault)
     return Verdict.PASS, f"within {max_age / 1000:g}s of {fault}, {where}"
 
 
-def _fault(loss: LostJob, kill: Killed) -> str:
+def _describe_fault(loss: LostJob, kill: ServerKilled) -> str:
     return f"power cut {kill.round}" if loss.cut else f"kill {kill.round}"
 
 
-def _either_side(fault: str) -> tuple[Verdict, str]:
+def _ambiguous_timing_verdict(fault: str) -> tuple[Verdict, str]:
     return Verdict.UNKNOWN, f"around {fault}, and may have been acknowledged before or after it"
 
 
-def _judge_by_fsyncs(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict, str]:
+def _evaluate_by_fsync_state(
+    loss: LostJob, kill: ServerKilled, timing: DrillTiming
+) -> tuple[Verdict, str]:
     """Evaluate a lost job from the fsync state, when the AOF was not read after the kill.
 
     Earlier delayed fsyncs do not count, because the server has flushed its buffer since then.
     """
     if kill.fsync_pending or kill.late_fsyncs:
-        return _judge_by_age(loss, kill, timing)
+        return _evaluate_by_age(loss, kill, timing)
     if loss.late:
-        return _either_side(f"kill {kill.round}")
+        return _ambiguous_timing_verdict(f"kill {kill.round}")
     if kill.fsyncs_seen_at is not None and loss.entry.acknowledged_at >= kill.fsyncs_seen_at:
         return Verdict.UNKNOWN, f"right before kill {kill.round}, possibly during an fsync"
     if kill.fsync_pending is False:
@@ -287,14 +308,14 @@ def _judge_by_fsyncs(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdi
             f"before kill {kill.round}, although no fsync was delayed or in progress",
         )
     if loss.age > timing.loss_window_ms:
-        return _too_old(loss, timing.loss_window_ms, f"kill {kill.round}")
+        return _evaluate_outside_window(loss, timing.loss_window_ms, f"kill {kill.round}")
     return (
         Verdict.UNKNOWN,
         f"before kill {kill.round}, and it is unknown whether an fsync was delayed",
     )
 
 
-def _judge_by_age(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict, str]:
+def _evaluate_by_age(loss: LostJob, kill: ServerKilled, timing: DrillTiming) -> tuple[Verdict, str]:
     window = f"{timing.loss_window_ms / 1000:g}s"
     if loss.age <= timing.loss_window_ms:
         return (
@@ -306,10 +327,10 @@ def _judge_by_age(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict,
             Verdict.UNKNOWN,
             f"more than {window} before a kill, and fsync times were not measured",
         )
-    return _too_old(loss, timing.loss_window_ms, f"kill {kill.round}")
+    return _evaluate_outside_window(loss, timing.loss_window_ms, f"kill {kill.round}")
 
 
-def _too_old(loss: LostJob, window: int, fault: str) -> tuple[Verdict, str]:
+def _evaluate_outside_window(loss: LostJob, window: int, fault: str) -> tuple[Verdict, str]:
     """Return FAIL for a job lost outside the window, or UNKNOWN if the server was stalled."""
     cause = f"more than {window / 1000:g}s before {fault}"
     if loss.buffered_ms > window:
@@ -317,56 +338,56 @@ def _too_old(loss: LostJob, window: int, fault: str) -> tuple[Verdict, str]:
     return Verdict.UNKNOWN, f"{cause}, but the server had been unresponsive for some time"
 
 
-def _stuck(account: Account) -> Findings:
+def _check_stuck_jobs(account: JobLedger) -> Findings:
     kinds = (
-        (Fate.ORPHAN, Verdict.FAIL, "orphaned and will never reach a worker"),
-        (Fate.FAILED, Verdict.FAIL, "moved to `failed` unexpectedly"),
-        (Fate.STALLED, Verdict.PASS, "moved to `failed` after stalling"),
-        (Fate.HELD, Verdict.PASS, "left in `waiting-children` because a child job failed"),
-        (Fate.PENDING, Verdict.UNKNOWN, "still pending"),
+        (JobOutcome.ORPHAN, Verdict.FAIL, "orphaned and will never reach a worker"),
+        (JobOutcome.FAILED, Verdict.FAIL, "moved to `failed` unexpectedly"),
+        (JobOutcome.STALLED, Verdict.PASS, "moved to `failed` after stalling"),
+        (JobOutcome.HELD, Verdict.PASS, "left in `waiting-children` because a child job failed"),
+        (JobOutcome.PENDING, Verdict.UNKNOWN, "still pending"),
     )
     counts = account.outcome_counts
     return [
         (
             verdict,
-            f"{counted(counts[outcome], 'acknowledged job was', 'acknowledged jobs were')} {what}",
+            f"{pluralize(counts[outcome], 'acknowledged job was', 'acknowledged jobs were')} {what}",
         )
         for outcome, verdict, what in kinds
         if counts[outcome]
     ]
 
 
-def _out_of_order(account: Account) -> Findings:
+def _check_job_order(account: JobLedger) -> Findings:
     findings: list[tuple[Verdict, str]] = []
     if count := len(account.parents_early):
         findings.append(
             (
                 Verdict.FAIL,
-                f"{counted(count, 'parent job')} started before all child jobs had finished",
+                f"{pluralize(count, 'parent job')} started before all child jobs had finished",
             )
         )
     if count := len(account.delayed_early):
-        findings.append((Verdict.FAIL, f"{counted(count, 'delayed job')} started too early"))
+        findings.append((Verdict.FAIL, f"{pluralize(count, 'delayed job')} started too early"))
     return findings
 
 
-def _gaps(account: Account) -> Findings:
+def _check_log_gaps(account: JobLedger) -> Findings:
     findings: list[tuple[Verdict, str]] = []
     if not account.entries:
         findings.append((Verdict.UNKNOWN, "no jobs were acknowledged"))
-    unlogged = account.filter_by_outcome(Fate.UNLOGGED)
+    unlogged = account.filter_by_outcome(JobOutcome.UNLOGGED)
     if count := sum(bool(entry.taken_for) for entry in unlogged):
         findings.append(
             (
                 Verdict.PASS,
-                f"{counted(count, 'job')} completed in Redis without being processed, {REUSED}",
+                f"{pluralize(count, 'job')} completed in Redis without being processed, {ID_REUSE_REASON}",
             )
         )
     if count := sum(not entry.taken_for for entry in unlogged):
         findings.append(
             (
                 Verdict.UNKNOWN,
-                f"{counted(count, 'job')} completed in Redis without being logged by a worker",
+                f"{pluralize(count, 'job')} completed in Redis without being logged by a worker",
             )
         )
     if account.strangers:
@@ -374,7 +395,7 @@ def _gaps(account: Account) -> Findings:
             (
                 Verdict.UNKNOWN,
                 (
-                    f"{counted(len(account.strangers), 'job was', 'jobs were')} not logged by any "
+                    f"{pluralize(len(account.strangers), 'job was', 'jobs were')} not logged by any "
                     f"client"
                 ),
             )

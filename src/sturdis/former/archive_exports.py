@@ -5,14 +5,14 @@ from collections.abc import Callable, Sequence
 from sturdis.cli.archive import results as backup
 from sturdis.cli.shared.output import Output
 from sturdis.data.archive.exports.backup import ExportsBackup
-from sturdis.data.archive.prune import Expired
+from sturdis.data.archive.prune import ExpiredObjects
 from sturdis.data.archive.stores.store import Store
 from sturdis.model.target import TargetRequest
 
 
 def status(output: Output, store: Store, target: TargetRequest | None) -> int:
     """Print whether the exports are restorable and current, and return the exit status."""
-    return backup.status(output, ExportsBackup(store), target)
+    return backup.print_status(output, ExportsBackup(store), target)
 
 
 def list_exports(output: Output, store: Store, *, verify: bool = False) -> int:
@@ -22,12 +22,17 @@ def list_exports(output: Output, store: Store, *, verify: bool = False) -> int:
 
 def prove(output: Output, store: Store, target: TargetRequest, program: str | None) -> int:
     """Test-restore the newest export, print the result, and return the exit status."""
-    return backup.prove(output, ExportsBackup(store), target, program)
+    return backup.run_restore_test(output, ExportsBackup(store), target, program)
 
 
 def prune(
-    output: Output, store: Store, days: float, agree: Callable[[Expired], None], *, dry_run: bool
-) -> Expired:
+    output: Output,
+    store: Store,
+    days: float,
+    agree: Callable[[ExpiredObjects], None],
+    *,
+    dry_run: bool,
+) -> ExpiredObjects:
     """Remove exports older than `days`, and warn about any that must be kept."""
     return backup.prune(output, ExportsBackup(store), days, agree, dry_run=dry_run)
 

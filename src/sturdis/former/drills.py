@@ -10,10 +10,10 @@ from typing import Any, Protocol
 from msgspec.structs import replace
 
 from sturdis.drill import report, run, scenario_files, verdict
-from sturdis.drill.events import Phase, PhaseName
+from sturdis.drill.events import PhaseEvent, PhaseName
 from sturdis.drill.load import log
-from sturdis.drill.report import Choices, StoredRun
-from sturdis.drill.undo import Step
+from sturdis.drill.report import DrillOptions, StoredRun
+from sturdis.drill.undo import UndoStep
 from sturdis.errors import UsageError
 from sturdis.model.spec import Spec
 from sturdis.model.spec.load import load_spec
@@ -38,21 +38,21 @@ class Changes:
 
 
 @dataclass(frozen=True)
-class Outcome(verdict.Outcome):
+class Outcome(verdict.DrillOutcome):
     """The result of a run, including its phases."""
 
-    phases: tuple[Phase, ...] = ()
+    phases: tuple[PhaseEvent, ...] = ()
 
     def lines(self) -> list[str]:
         """Format the job counts and verdict reasons as lines of text."""
-        return list(report.outcome_lines(self))
+        return list(report.format_outcome(self))
 
 
 @dataclass(frozen=True)
 class DrillRequest:
     """Drills to run or list; the fields are the parameters of `run.run_drills`."""
 
-    choices: Choices = field(default_factory=Choices)
+    choices: DrillOptions = field(default_factory=DrillOptions)
     drills: tuple[str, ...] = ()
     seed: int | None = None
     rounds: int | None = None
@@ -79,17 +79,17 @@ def drill(
     named: str,
     changes: Changes,
     *,
-    target: str = report.LOCAL,
+    target: str = report.LOCAL_TARGET,
     server: str | None = None,
     guarded: bool = True,
     configuration: str | None = None,
     folder: Path | None = None,
 ) -> Outcome:
-    """Run one drill, as `run.drill` does."""
-    scenario = scenario_files.find(named)
+    """Run one drill, as `run.run_drill` does."""
+    scenario = scenario_files.load_scenario(named)
     load = scenario.load and replace(scenario.load, **changes.load)
     scenario = replace(scenario, load=load, **changes.scenario)
-    choices = Choices(
+    choices = DrillOptions(
         target=target,
         server=server,
         guarded=guarded,
@@ -98,42 +98,43 @@ def drill(
     )
     with nullcontext(folder) if folder else tempfile.TemporaryDirectory() as name:
         run_dir = Path(name)
-        result = run.drill(
+        result = run.run_drill(
             scenario, choices, seed=changes.seed, rounds=changes.rounds, folder=run_dir
         )
-        events = log.read(run_dir) if result.account else ()
+        events = log.read_events(run_dir) if result.account else ()
     phases = sorted(
-        (event for event in events if isinstance(event, Phase)), key=lambda event: event.at
+        (event for event in events if isinstance(event, PhaseEvent)), key=lambda event: event.at
     )
     return Outcome(**vars(result), phases=tuple(phases))
 
 
-def list_drills(request: DrillRequest) -> tuple[run.ListedDrill, ...]:
+def list_drills(request: DrillRequest) -> tuple[run.DrillAvailability, ...]:
     """Return the requested drills, or all, and whether each can run on the target."""
-    scenarios = [scenario_files.find(name) for name in request.drills]
+    scenarios = [scenario_files.load_scenario(name) for name in request.drills]
     if not scenarios:
-        return run.list_drills(_choices(request))
-    with run._target(_choices(request)) as target:  # noqa: SLF001  it lists shipped drills only
+        return run.list_drills(_build_options(request))
+    with run._open_target(_build_options(request)) as target:  # noqa: SLF001  it lists shipped drills only
         return tuple(
-            run.ListedDrill(scenario, tuple(target.lacking(scenario))) for scenario in scenarios
+            run.DrillAvailability(scenario, tuple(target.lacking(scenario)))
+            for scenario in scenarios
         )
 
 
 def run_drills(request: DrillRequest, hear: Hear) -> tuple[StoredRun, ...]:
     """Run drills and store their results, as `run.run_drills` does."""
 
-    def notify(notice: run.Notice) -> None:
+    def notify(notice: run.DrillProgressEvent) -> None:
         match notice:
-            case run.Begun():
+            case run.DrillStarted():
                 hear.begins(notice.drill, notice.seed, notice.rounds)
-            case run.PhaseBegun():
+            case run.PhaseStarted():
                 hear.part(notice.phase, notice.round)
-            case run.Ended():
+            case run.DrillFinished():
                 hear.ended(notice.run, str(notice.folder))
 
     return run.run_drills(
         request.drills,
-        _choices(request),
+        _build_options(request),
         seed=request.seed,
         rounds=request.rounds,
         keep=request.keep,
@@ -141,12 +142,12 @@ def run_drills(request: DrillRequest, hear: Hear) -> tuple[StoredRun, ...]:
     )
 
 
-def undo_drills(tell: Callable[[Step], None] = lambda _step: None) -> None:
+def undo_drills(tell: Callable[[UndoStep], None] = lambda _step: None) -> None:
     """Undo what killed drills left behind, as `run.undo_drills` does."""
     run.undo_drills(tell)
 
 
-def _choices(request: DrillRequest) -> Choices:
+def _build_options(request: DrillRequest) -> DrillOptions:
     """Return the drill options, targeting the request's cluster if it has one."""
     choices, cluster = request.choices, request.cluster
     if cluster is None:

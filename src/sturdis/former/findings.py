@@ -4,8 +4,8 @@ import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from sturdis.cli.shared.terminal import columns, paint
-from sturdis.text.pasteable import commands_last, wrapped
+from sturdis.cli.shared.terminal import colorize, get_text_width
+from sturdis.text.pasteable import commands_last, wrap_line
 
 COLOURS = {
     "pass": "green", "warn": "yellow", "unknown": "yellow", "fail": "red",
@@ -40,27 +40,27 @@ def report(
         aside: Passed checks and notes.
         problems: The findings, sorted with the worst last.
     """
-    width = columns(sys.stdout)
+    width = get_text_width(sys.stdout)
     notes = [*map(entry, aside)]
-    counts = [part for line in summary.split("\n") for part in wrapped(line, width, INDENT)]
+    counts = [part for line in summary.split("\n") for part in wrap_line(line, width, INDENT)]
     parts = [target, "\n".join(counts), *(["\n".join(notes)] if notes else [])]
     return "\n\n".join((*parts, *map(entry, problems)))
 
 
 def remarks(notes: Iterable[str]) -> str:
     """Return notes as `report` prints them."""
-    width = columns(sys.stdout)
+    width = get_text_width(sys.stdout)
     parts = (part for note in notes for part in note.replace("\n", f"\n{INDENT}").split("\n"))
-    return "\n".join(line for part in parts for line in wrapped(part, width, INDENT))
+    return "\n".join(line for part in parts for line in wrap_line(part, width, INDENT))
 
 
 def steps(title: str, commands: Iterable[str]) -> str:
     """Return a wrapped title with a list of suggested commands indented below it."""
-    width = columns(sys.stdout)
-    lines = wrapped(title, width)
+    width = get_text_width(sys.stdout)
+    lines = wrap_line(title, width)
     for command in commands:
         for line in commands_last(command).split("\n"):
-            lines += wrapped(INDENT + line, width, 2 * INDENT)
+            lines += wrap_line(INDENT + line, width, 2 * INDENT)
     return "\n".join(lines)
 
 
@@ -71,11 +71,11 @@ def entry(finding: Entry | str, cause_line: int = sys.maxsize) -> str:
     """
     if isinstance(finding, str):
         return remarks([finding])
-    width, label = columns(sys.stdout), finding.label
-    lines = wrapped(f"{label}[{finding.id}]: {finding.text}", width, INDENT)
-    lines[0] = paint(label, COLOURS.get(label, "white")) + lines[0][len(label) :]
+    width, label = get_text_width(sys.stdout), finding.label
+    lines = wrap_line(f"{label}[{finding.id}]: {finding.text}", width, INDENT)
+    lines[0] = colorize(label, COLOURS.get(label, "white")) + lines[0][len(label) :]
     evidence, why, advice = (
-        _below(f"{INDENT}{name:<6}", text, width) if text else ()
+        _wrap_with_label(f"{INDENT}{name:<6}", text, width) if text else ()
         for name, text in (
             ("seen:", finding.seen),
             ("why:", finding.why),
@@ -86,6 +86,6 @@ def entry(finding: Entry | str, cause_line: int = sys.maxsize) -> str:
     return "\n".join((*lines, *advice))
 
 
-def _below(label: str, text: str, width: int) -> Sequence[str]:
-    lines = [line for part in text.split("\n") for line in wrapped(part, width - len(label))]
+def _wrap_with_label(label: str, text: str, width: int) -> Sequence[str]:
+    lines = [line for part in text.split("\n") for line in wrap_line(part, width - len(label))]
     return [label + lines[0], *(" " * len(label) + line for line in lines[1:])]

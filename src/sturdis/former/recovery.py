@@ -8,24 +8,29 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq import restore_file, rules
 from sturdis.access.bullmq.export_format import JobLine, to_bytes, to_text
-from sturdis.access.bullmq.reader import DEDUPLICATION, MORE, Job
+from sturdis.access.bullmq.reader import DEDUPLICATION, EXTRA_KEY_SUFFIXES, RawJob
 from sturdis.access.bullmq.restore.conflicts import Conflict, JobKey
 from sturdis.access.local.temporary import temporary_folder
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive.exports import retention, storage
-from sturdis.data.archive.exports.records import Listing, Loss, QueueState, Record
-from sturdis.data.archive.layout import shown_time
+from sturdis.data.archive.exports.records import (
+    ExportListing,
+    ExportQueueState,
+    ExportRecord,
+    RecordedLoss,
+)
+from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream.loss.deletions import Event
+from sturdis.data.archive.stream.loss.deletions import DeletionEvent
 from sturdis.data.restore import plan
-from sturdis.data.restore.fetching import Tell
+from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.queues import choice, events, exports, missing, stream
-from sturdis.data.restore.queues.outcomes import Options, Outcome
-from sturdis.data.restore.queues.replay import Scratch
+from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, QueueRestoreOutcome
+from sturdis.data.restore.queues.replay import TempServerFactory
 from sturdis.errors import ArchiveError
-from sturdis.model.bullmq.queues import Queue, unfinished
-from sturdis.queues.undo_file import Export
+from sturdis.model.bullmq.queues import Queue, count_unfinished
+from sturdis.queues.undo_file import UndoFile
 from sturdis.text import units
 from sturdis.text.invocation import sturdis
 
@@ -34,14 +39,14 @@ EXAMPLES, PAGE = 8, 500
 EVENTS_SCHEMA = ""
 
 
-class Events(events.Events):
+class Events(events.QueueEventLog):
     """A queue's events since an export. The database arguments are ignored."""
 
     def __init__(
         self,
-        link: Link,
+        link: RedisConnection,
         queue: Queue,
-        exported: QueueState,
+        exported: ExportQueueState,
         database: object,  # noqa: ARG002
         number: int,  # noqa: ARG002
     ) -> None:
@@ -51,11 +56,11 @@ class Events(events.Events):
 class Recovered(Struct, frozen=True):
     """The deleted jobs that were found in the backup."""
 
-    events: Sequence[Event]
+    events: Sequence[DeletionEvent]
     """Bulk deletions and removals after the restore point. If empty, no file was written."""
     start_ms: int
     end_ms: int
-    gaps: Sequence[plan.Gap]
+    gaps: Sequence[plan.ChainGap]
     queues: Sequence[Queue] = ()
     back: int = 0
     removed: Mapping[Queue, Sequence[str]] = {}
@@ -68,12 +73,12 @@ class Recovered(Struct, frozen=True):
 def recover_from_stream(
     request: stream.UndoRequest,
     path: Path,
-    tell: Tell = lambda _step: None,
-    scratch: Scratch | None = None,
+    tell: ProgressCallback = lambda _step: None,
+    scratch: TempServerFactory | None = None,
 ) -> Recovered:
     """Write the jobs deleted after a restore point to a new export file."""
     with temporary_folder("undo") as folder:
-        search = stream.Search(request, folder, tell, scratch)
+        search = stream.LostJobSearch(request, folder, tell, scratch)
         queue_losses = search.find_losses()
         summary = search.found(queue_losses)
         if not summary.events:
@@ -113,29 +118,29 @@ def recover_from_stream(
 
 def recover_from_export(
     store: Store,
-    record: Record,
-    chosen: Sequence[QueueState],
-    link: Link,
+    record: ExportRecord,
+    chosen: Sequence[ExportQueueState],
+    link: RedisConnection,
     path: Path,
     *,
-    options: Options,
-) -> list[Outcome]:
+    options: QueueRestoreOptions,
+) -> list[QueueRestoreOutcome]:
     """Write the exported jobs that are missing from the server and not known to have run."""
-    return exports.find(
-        store, parts=[exports.Part(record, chosen)], link=link, path=path, options=options
+    return exports.export_lost_jobs(
+        store, parts=[exports.ExportPart(record, chosen)], link=link, path=path, options=options
     )
 
 
 def choose(
     store: Store,
-    link: Link,
+    link: RedisConnection,
     names: Sequence[Queue],
-    wanted: plan.Wanted,
-    options: Options,  # noqa: ARG001
-) -> Record:
+    wanted: plan.RequestedPoint,
+    options: QueueRestoreOptions,  # noqa: ARG001
+) -> ExportRecord:
     """Return the last export before the requested time or bulk deletion."""
     with temporary_folder("accidents") as folder:
-        chooser = choice.Chooser(store, link, names, FolderStore(str(folder)))
+        chooser = choice.ExportDeletionFinder(store, link, names, FolderStore(str(folder)))
         if isinstance(wanted, plan.AtTime) and (
             time_ms := chooser.find_last_export_before(wanted.time_ms)
         ):
@@ -148,7 +153,7 @@ def choose(
     return storage.read_record(store, min(bases, default=times[-1]))
 
 
-def loss_since(record: Record, queues: Sequence[QueueState]) -> Loss | None:
+def loss_since(record: ExportRecord, queues: Sequence[ExportQueueState]) -> RecordedLoss | None:
     """Return a loss for the non-empty exported queues that have since been deleted, if any."""
     current_progress = {state.name: state.progress for state in queues}
     deleted = [
@@ -163,54 +168,56 @@ def loss_since(record: Record, queues: Sequence[QueueState]) -> Loss | None:
     if not deleted:
         return None
     counts = tuple(state.jobs for state in deleted)
-    is_major = any(unfinished(state.counts) for state in deleted)
+    is_major = any(count_unfinished(state.counts) for state in deleted)
     names = tuple(state.name for state in deleted)
-    return Loss(record.time_ms, names, sum(counts), is_major, counts=counts)
+    return RecordedLoss(record.time_ms, names, sum(counts), is_major, counts=counts)
 
 
-def losses(record: Record, queues: Sequence[QueueState], listing: Listing) -> tuple[Loss, ...]:
+def losses(
+    record: ExportRecord, queues: Sequence[ExportQueueState], listing: ExportListing
+) -> tuple[RecordedLoss, ...]:
     """Return the unacknowledged job losses, including any since the export.
 
     `record` describes the export, and `queues` is the server's later state.
     """
     latest = loss_since(record, queues)
-    return retention.recorded(record, listing, [latest] if latest else [])
+    return retention.list_recorded_losses(record, listing, [latest] if latest else [])
 
 
-def require_queues(store: Store, record: Record, names: Sequence[Queue]) -> None:
+def require_queues(store: Store, record: ExportRecord, names: Sequence[Queue]) -> None:
     """Raise `archive.moment` if any of the queues is missing from the export."""
     bases = {state.name.base for state in record.queues}
     for name in (queue for queue in names if queue.base not in bases):
         exported = [state.name.short_name for state in record.queues]
         raise ArchiveError(
             "archive.moment",
-            f"the export of {shown_time(record.time_ms)} has no queue {name}",
-            why=f"it contains {units.listed(exported, 8) or 'no queues'}",
+            f"the export of {format_time_ms(record.time_ms)} has no queue {name}",
+            why=f"it contains {units.format_list(exported, 8) or 'no queues'}",
             do=f"pass a time with --to. To list the exports, run `{sturdis()} archive list "
             f"{store}`",
         )
 
 
 def decide(
-    job: JobLine, last: events.LastEvent, seen: events.Evidence, policy: rules.Policy
-) -> tuple[rules.Fate, JobLine]:
+    job: JobLine, last: events.LastEvent, seen: events.EventCoverage, policy: rules.RestorePolicy
+) -> tuple[rules.RestoreDecision, JobLine]:
     """Decide what to do with an exported job, and return the decision and its restore line."""
-    evidence, job = events.interpret(job, last, seen)
-    decision = rules.fate_of(evidence, policy)
-    return decision, rules.returning(job, decision, seen.now_ms)
+    evidence, job = events.explain_missing_job(job, last, seen)
+    decision = rules.classify_missing_job(evidence, policy)
+    return decision, rules.prepare_for_restore(job, decision, seen.now_ms)
 
 
 class Missing(Struct, frozen=True):
     """Jobs from one queue and state that are missing after a gap in the backup."""
 
-    gap: missing.Gap
+    gap: missing.LossInterval
     queue: Queue
     state: str
     ran: str
-    jobs: Sequence[Job]
+    jobs: Sequence[RawJob]
     release: int
 
-    def save(self, export: Export) -> int:
+    def save(self, export: UndoFile) -> int:
         """Write the jobs to `export` and return their number; 0 if they may already have run."""
         if self.ran == "unknown":
             return 0
@@ -223,11 +230,14 @@ class Missing(Struct, frozen=True):
 
 
 def find_missing(
-    request: missing.MissingRequest, live: Link | None, tell: Tell
+    request: missing.MissingRequest, live: RedisConnection | None, tell: ProgressCallback
 ) -> Generator[Missing, None, None]:
     """Yield backed-up jobs that were missing from the server after a gap, oldest first."""
     with temporary_folder("missing") as folder:
-        path, policy = folder / "missing.jsonl", rules.Policy(removed=True, rerun_active=True)
+        path, policy = (
+            folder / "missing.jsonl",
+            rules.RestorePolicy(removed=True, rerun_active=True),
+        )
         groups = missing.search(request, live, None, tell).ids
         if (
             not groups
@@ -235,8 +245,8 @@ def find_missing(
         ):
             return
         lines = {
-            (restore_file.queue_of(line), name): line
-            for _offset, line in restore_file.lines(path)
+            (restore_file.get_line_queue(line), name): line
+            for _offset, line in restore_file.iter_queue_lines(path)
             if isinstance(line, JobLine)
             for name in (line.id, Conflict.from_job(line).new_id)
         }
@@ -245,7 +255,7 @@ def find_missing(
             name: lines[group.queue, name] for name in ids if (group.queue, name) in lines
         }
         if group_lines:
-            jobs = [_job(name, line) for name, line in group_lines.items()]
+            jobs = [_build_job(name, line) for name, line in group_lines.items()]
             major_version = next(iter(group_lines.values())).major or 0
             yield Missing(
                 gap=group.gap,
@@ -257,22 +267,24 @@ def find_missing(
             )
 
 
-def _job(name: str, line: JobLine) -> Job:
+def _build_job(name: str, line: JobLine) -> RawJob:
     fields = {to_bytes(field): to_bytes(value) for field, value in line.fields.items()}
-    parts = ((part, getattr(line, part)) for part in (*MORE, DEDUPLICATION))
+    parts = ((part, getattr(line, part)) for part in (*EXTRA_KEY_SUFFIXES, DEDUPLICATION))
     extra_parts = {part: tuple(map(to_bytes, values)) for part, values in parts if values}
-    return Job(id=to_bytes(name), fields=fields, more=extra_parts, place=to_bytes(line.place))
+    return RawJob(id=to_bytes(name), fields=fields, more=extra_parts, place=to_bytes(line.place))
 
 
-def matching(record: Record, link: Link, names: Sequence[Queue]) -> list[QueueState]:
+def matching(
+    record: ExportRecord, link: RedisConnection, names: Sequence[Queue]
+) -> list[ExportQueueState]:
     """Return the exported queues with these names, or all if there are no names.
 
     If the target's address selects a database, queues of that database are preferred.
     """
-    groups: list[Sequence[QueueState]] = [
+    groups: list[Sequence[ExportQueueState]] = [
         [state for state in record.queues if state.name.base == name.base] for name in names
     ]
-    matches: list[QueueState] = []
+    matches: list[ExportQueueState] = []
     for group in groups or [record.queues]:
         in_target_db = [state for state in group if state.db == link.db]
         matches += in_target_db if in_target_db and (link.has_explicit_db or link.db) else group

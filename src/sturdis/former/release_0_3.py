@@ -3,7 +3,7 @@
 from collections.abc import Container, Sequence
 
 from sturdis.access.bullmq import reader
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.health.watch.notices import fingerprint
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import Command
@@ -17,14 +17,14 @@ def incident_key(target: str, deployment: str, incident: str) -> str:
 def ask_newest(queue: Queue, number: int) -> Command:
     """Return the command that reads a queue's latest events, the newest first.
 
-    Unlike `events.newest`, it does not limit the reply to the server's free memory.
+    Unlike `events.read_latest_events`, it does not limit the reply to the server's free memory.
     """
     return ("XREVRANGE", queue.key("events"), "+", "-", "COUNT", number)
 
 
 def read_new(
-    link: Link, queue: Queue, ids: Sequence[bytes], parents: Container[bytes]
-) -> dict[bytes, reader.ReadJob]:
+    link: RedisConnection, queue: Queue, ids: Sequence[bytes], parents: Container[bytes]
+) -> dict[bytes, reader.DecodedJob]:
     """Return new jobs by id, without their states. Only `parents` can have children yet.
 
     Raises:

@@ -4,29 +4,29 @@ This table is needed whenever a module is loaded, so it is Python instead of slo
 """
 
 RENAMED_METHODS = {
-    "access.bullmq.events": {"Extent": {"break_after": "classify_gap"}},
+    "access.bullmq.events": {"StreamExtent": {"break_after": "classify_gap"}},
     "access.bullmq.follow": {
-        "Follower": {"groups": "group_by_slot", "verify": "schedule_gap_check"}
+        "EventFollower": {"groups": "group_by_slot", "verify": "schedule_gap_check"}
     },
     "access.bullmq.known_queues": {
-        "KnownOnNode": {"glance": "quick_scan", "remember": "update_queues"},
         "KnownQueues": {"begin_round": "start_check", "on": "get_node_cache"},
+        "NodeQueueCache": {"glance": "quick_scan", "remember": "update_queues"},
     },
-    "access.bullmq.lists": {"ListWatch": {"seen": "poll_seen_ids"}},
+    "access.bullmq.lists": {"ListWatcher": {"seen": "poll_seen_ids"}},
     "access.bullmq.queues": {"FoundQueues": {"outside": "get_non_queue_keys"}},
     "access.bullmq.restore.conflicts": {"Conflict": {"of": "from_job"}},
     "access.bullmq.restore.destination": {
-        "Destination": {
+        "DestinationQueue": {
             "lacks": "check_missing_settings",
             "mend": "repair_references",
             "superseded_jobs": "find_superseded_jobs",
             "wait_list": "get_wait_list_key",
         },
-        "Entry": {"content": "build_content_args", "identity": "build_identity_args"},
+        "RestoreEntry": {"content": "build_content_args", "identity": "build_identity_args"},
         "SavedJob": {"of": "from_line"},
     },
     "access.bullmq.restore.job_comparison": {
-        "Survey": {
+        "JobComparison": {
             "entry": "read_entry",
             "job": "read_job",
             "offsets": "select_offsets",
@@ -35,12 +35,12 @@ RENAMED_METHODS = {
             "take": "populate",
         }
     },
-    "access.bullmq.restore.plan": {"Plan": {"refused": "skipped_conflicts"}},
-    "access.bullmq.restore.run": {"Restored": {"of": "from_plan"}},
-    "access.bullmq.restore.stuck": {"Completions": {"results": "find_results"}},
-    "access.bullmq.snapshot_reader": {"Glances": {"look": "read_snapshots"}},
-    "access.connect.connected_server": {"Reached": {"described": "description"}},
-    "access.connect.pod": {"ReachedPod": {"explained": "translate_errors"}},
+    "access.bullmq.restore.plan": {"JobRestorePlan": {"refused": "skipped_conflicts"}},
+    "access.bullmq.restore.run": {"JobRestoreResult": {"of": "from_plan"}},
+    "access.bullmq.restore.stuck": {"ChildResultFinder": {"results": "find_results"}},
+    "access.bullmq.snapshot_reader": {"QuickSnapshotReader": {"look": "read_snapshots"}},
+    "access.connect.connected_server": {"ConnectedServer": {"described": "description"}},
+    "access.connect.pod": {"PodConnection": {"explained": "translate_errors"}},
     "access.kubernetes.api": {
         "Cluster": {
             "log": "read_log",
@@ -53,11 +53,11 @@ RENAMED_METHODS = {
     },
     "access.kubernetes.port_forward": {"PortForward": {"try_once": "check_access"}},
     "access.kubernetes.progress": {
-        "Progress": {"overdue": "timeout_error"},
-        "TroubleTimer": {"lasting": "filter_persistent"},
+        "ProblemTimer": {"lasting": "filter_persistent"},
+        "RolloutProgress": {"overdue": "timeout_error"},
     },
     "access.kubernetes.session": {
-        "Session": {
+        "KubeSession": {
             "document": "get_discovery_document",
             "json": "request_json",
             "lines": "stream_lines",
@@ -73,8 +73,10 @@ RENAMED_METHODS = {
             "remember": "save_record",
         }
     },
-    "access.redis.client": {"Link": {"is_of_db": "has_explicit_db", "patient": "override_timeout"}},
-    "access.redis.external_writes": {"ForeignChanges": {"lasting": "count_changed_keys"}},
+    "access.redis.client": {
+        "RedisConnection": {"is_of_db": "has_explicit_db", "patient": "override_timeout"}
+    },
+    "access.redis.external_writes": {"ExternalWriteTracker": {"lasting": "count_changed_keys"}},
     "access.redis.masters": {
         "Masters": {
             "ask": "execute_per_queue",
@@ -88,8 +90,8 @@ RENAMED_METHODS = {
         }
     },
     "access.redis.requests": {"RequestLog": {"received": "record_received", "sent": "record_sent"}},
-    "access.redis.sentinels": {"SentinelLinks": {"agree": "has_quorum"}},
-    "cli.archive.options": {"Source": {"server_if_known": "resolve_optional_server"}},
+    "access.redis.sentinels": {"SentinelConnections": {"agree": "has_quorum"}},
+    "cli.archive.options": {"BackupSourceArgs": {"server_if_known": "resolve_optional_server"}},
     "cli.doctor.main": {
         "DoctorOptions": {
             "refuse_both": "reject_conflicts",
@@ -97,7 +99,7 @@ RENAMED_METHODS = {
         }
     },
     "cli.doctor.report_summary": {
-        "Answer": {
+        "ReportSummary": {
             "clock": "format_time",
             "headline": "format_headline",
             "last_line": "format_footer",
@@ -105,7 +107,7 @@ RENAMED_METHODS = {
         }
     },
     "cli.doctor.server_fixes": {
-        "Change": {
+        "FixSession": {
             "agree": "confirm",
             "deleted": "on_deleted",
             "done": "on_step_done",
@@ -117,7 +119,7 @@ RENAMED_METHODS = {
     "cli.queues.changes": {"ChangeOptions": {"file": "get_export_path"}},
     "cli.queues.jobs": {"SearchOptions": {"is_narrow": "has_filters", "search": "to_search"}},
     "cli.queues.options": {
-        "Place": {
+        "ServerOptions": {
             "anywhere": "resolve_target",
             "opened": "open_connection",
             "reached": "connect",
@@ -125,7 +127,7 @@ RENAMED_METHODS = {
         }
     },
     "cli.restore.counts": {
-        "Counts": {
+        "RestoreJobCounts": {
             "also": "describe_extras",
             "difference": "explain_difference",
             "main": "headline_count",
@@ -134,9 +136,9 @@ RENAMED_METHODS = {
             "table": "format_table",
         }
     },
-    "cli.restore.jobs": {"Origin": {"counts": "count_jobs"}},
+    "cli.restore.jobs": {"RestoreOrigin": {"counts": "count_jobs"}},
     "cli.restore.losses": {
-        "Listing": {
+        "LossListView": {
             "ask": "select_losses",
             "command": "build_command",
             "print_only": "print_without_restoring",
@@ -147,16 +149,16 @@ RENAMED_METHODS = {
         }
     },
     "cli.restore.recovery": {
-        "Recovery": {
+        "QueueRestoreSession": {
             "of_losses": "restore_losses",
             "of_queues": "restore_queues",
             "of_typed_losses": "restore_requested_losses",
         }
     },
-    "cli.restore.restore_options": {"Typed": {"repeated": "to_rerun_args"}},
+    "cli.restore.restore_options": {"RestoreOptions": {"repeated": "to_rerun_args"}},
     "cli.shared.options": {
         "ClusterOptions": {"names_a_cluster": "is_cluster_selected"},
-        "ReachOptions": {"anywhere": "build_request", "deployment": "build_cluster_request"},
+        "ConnectionOptions": {"anywhere": "build_request", "deployment": "build_cluster_request"},
     },
     "cli.shared.output": {
         "Output": {
@@ -168,35 +170,37 @@ RENAMED_METHODS = {
     },
     "cli.shared.targets": {"TargetCommand": {"split": "classify_args"}},
     "data.archive.advice": {
-        "Advice": {
+        "BackupCommandBuilder": {
             "archive": "build_archive_command",
             "of": "from_server",
             "to_prove": "suggest_restore_test",
             "with_commands": "from_commands",
         }
     },
-    "data.archive.cost": {"Cost": {"of": "from_estimates"}},
-    "data.archive.exports.changes": {"Baseline": {"begin": "start_export", "keep": "update"}},
-    "data.archive.exports.journal.capture": {"Reading": {"store_contents": "flush_contents"}},
+    "data.archive.cost": {"DailyCount": {"of": "from_estimates"}},
+    "data.archive.exports.changes": {"ExportBaseline": {"begin": "start_export", "keep": "update"}},
+    "data.archive.exports.journal.capture": {
+        "QueueEventBatch": {"store_contents": "flush_contents"}
+    },
     "data.archive.exports.journal.change_poller": {
-        "Census": {
+        "ChangePoller": {
             "forget_marks": "reset_restore_marks",
             "forget_other_names": "clear_non_queue_cache",
             "new_queues": "scan_new_queues",
         },
-        "Tally": {"settle": "reconcile"},
+        "JobCountTracker": {"settle": "reconcile"},
     },
-    "data.archive.exports.journal.job_relations": {"Relatives": {"of": "lookup"}},
+    "data.archive.exports.journal.job_relations": {"JobRelations": {"of": "lookup"}},
     "data.archive.exports.journal.recorder": {
-        "Recorder": {
+        "JournalRecorder": {
             "note_export": "register_export",
             "note_jobs": "load_job_relations",
             "published": "read_bull_changes",
         }
     },
-    "data.archive.exports.journal.schedulers": {"Schedulers": {"missing": "find_missing"}},
-    "data.archive.exports.journal.segments": {"Block": {"is_of_bull": "is_bull"}},
-    "data.archive.exports.journal.uploader": {"Uploader": {"stamp": "next_timestamp"}},
+    "data.archive.exports.journal.schedulers": {"SchedulerTracker": {"missing": "find_missing"}},
+    "data.archive.exports.journal.segments": {"JournalBlock": {"is_of_bull": "is_bull"}},
+    "data.archive.exports.journal.uploader": {"SegmentUploader": {"stamp": "next_timestamp"}},
     "data.archive.exports.ledger.job_table": {
         "JobTable": {
             "changed": "changed_entries",
@@ -217,10 +221,10 @@ RENAMED_METHODS = {
             "repeated_in": "find_duplicate_events",
         }
     },
-    "data.archive.exports.ledger.recording": {"Findings": {"settle": "reconcile_losses"}},
-    "data.archive.exports.ledger.verdicts": {"Gap": {"took_jobs": "is_data_loss"}},
+    "data.archive.exports.ledger.recording": {"LossFindings": {"settle": "reconcile_losses"}},
+    "data.archive.exports.ledger.verdicts": {"QueueEventGap": {"took_jobs": "is_data_loss"}},
     "data.archive.exports.previous_export_index": {
-        "EarlierExport": {
+        "PreviousExportIndex": {
             "jobs": "iter_jobs",
             "line": "read_line",
             "offset": "get_offset",
@@ -232,14 +236,14 @@ RENAMED_METHODS = {
         }
     },
     "data.archive.exports.records": {
-        "Listing": {
+        "ExportListing": {
             "accidents": "deletion_times",
             "has": "has_object",
             "holds": "has_loss_record",
             "of": "from_objects",
         }
     },
-    "data.archive.interface": {"Status": {"habits": "iter_drain_hints"}},
+    "data.archive.interface": {"BackupStatus": {"habits": "iter_drain_hints"}},
     "data.archive.layout": {
         "Chain": {
             "begun_ms": "started_ms",
@@ -248,10 +252,10 @@ RENAMED_METHODS = {
             "segment": "segment_name",
             "snapshot": "snapshot_name",
         },
-        "Proof": {"fails": "has_failed_for"},
-        "SegmentHead": {"line": "encode_line"},
+        "RestoreTestResult": {"fails": "has_failed_for"},
         "SegmentObject": {"behind": "next_number"},
         "SnapshotRecord": {"link": "chain_end"},
+        "StreamSegmentHeader": {"line": "encode_line"},
     },
     "data.archive.lease": {
         "Lease": {
@@ -263,14 +267,14 @@ RENAMED_METHODS = {
         }
     },
     "data.archive.losses": {
-        "Comparison": {"went_back": "was_rolled_back", "went_on": "is_continuous"},
         "LostQueue": {"see": "mark_present", "see_marks": "apply_restore_markers"},
+        "QueueGapComparison": {"went_back": "was_rolled_back", "went_on": "is_continuous"},
     },
     "data.archive.pairing": {
-        "Pairing": {"compared_in": "get_comparison_db", "restores": "should_restore"}
+        "DatabasePairing": {"compared_in": "get_comparison_db", "restores": "should_restore"}
     },
     "data.archive.schedule": {
-        "Schedule": {"failed": "with_failure", "problem": "describe_problem"}
+        "RestoreTestSchedule": {"failed": "with_failure", "problem": "describe_problem"}
     },
     "data.archive.stores.encrypted_store": {
         "EncryptedStore": {
@@ -281,35 +285,39 @@ RENAMED_METHODS = {
     },
     "data.archive.stores.key_periods": {"KeyPeriod": {"opens_with": "has_any_recipient"}},
     "data.archive.stream.loss.deletion_index": {
-        "Index": {"counted": "add_job_counts", "traces": "iter_traces"},
-        "Part": {"start_for": "get_coverage_start"},
+        "DeletionIndex": {"counted": "add_job_counts", "traces": "iter_traces"},
+        "IndexPart": {"start_for": "get_coverage_start"},
     },
     "data.archive.stream.loss.deletions": {
-        "Detector": {
+        "DeletionDetector": {
             "by_queue": "group_by_queue",
             "deletions": "find_deletions",
             "learn": "register_queues",
             "pauses": "find_pauses",
             "take_other_prefixes": "pop_unknown_prefixes",
         },
-        "Trace": {"of": "filter_queues"},
+        "DeletionTrace": {"of": "filter_queues"},
     },
     "data.archive.stream.loss.job_inventory": {
-        "Census": {"counter": "get_id_counter", "credit": "subtract_present_jobs", "job": "get_job"}
+        "JobInventory": {
+            "counter": "get_id_counter",
+            "credit": "subtract_present_jobs",
+            "job": "get_job",
+        }
     },
     "data.archive.stream.loss.loss_detection": {
-        "Shrinkage": {"advice": "format_advice", "notice": "to_notice"}
+        "DetectedLoss": {"advice": "format_advice", "notice": "to_notice"}
     },
-    "data.archive.stream.loss.review": {"Acknowledged": {"has": "contains"}},
+    "data.archive.stream.loss.review": {"AcknowledgedDeletions": {"has": "contains"}},
     "data.archive.stream.loss.snapshot_keys": {
-        "Key": {"as_file": "to_rdb", "of_dump": "from_dump", "of_file": "from_rdb"}
+        "SnapshotKey": {"as_file": "to_rdb", "of_dump": "from_dump", "of_file": "from_rdb"}
     },
     "data.archive.stream.loss.state_keys": {"StateKeys": {"jobs": "count_jobs"}},
     "data.archive.stream.parsing": {
         "StreamCommand": {"is_of_queue": "affects_queue", "names_job": "references_job"}
     },
     "data.archive.stream.primary": {
-        "Primary": {
+        "ReplicationConnection": {
             "follow": "send_psync",
             "histories": "replication_ids",
             "require_backlog_room": "require_backlog_headroom",
@@ -324,7 +332,7 @@ RENAMED_METHODS = {
             "stream": "translate_stream",
         }
     },
-    "data.archive.stream.wire": {"Pending": {"take": "pop_complete"}},
+    "data.archive.stream.wire": {"ReplicationBuffer": {"take": "pop_complete"}},
     "data.archive.stream.writer.archiver": {
         "Archiver": {
             "keep_running": "run_with_retries",
@@ -335,16 +343,16 @@ RENAMED_METHODS = {
         }
     },
     "data.archive.stream.writer.loss_watch": {
-        "LossWatch": {"is_well": "is_healthy", "keep_up": "try_advance", "look": "start_review"}
+        "LossMonitor": {"is_well": "is_healthy", "keep_up": "try_advance", "look": "start_review"}
     },
     "data.archive.stream.writer.maintenance": {
-        "Baseline": {"after": "apply_result", "is_outgrown": "needs_new_snapshot"},
-        "Outcome": {"is_worth_a_retry": "should_retry"},
+        "MaintenanceBaseline": {"after": "apply_result", "is_outgrown": "needs_new_snapshot"},
+        "MaintenanceResult": {"is_worth_a_retry": "should_retry"},
     },
     "data.copy.server": {
         "CopySource": {"keeping_history": "preserve_aof_files", "origin": "locate_aof"}
     },
-    "data.migrate.cluster_environment": {"ClusterPlace": {"prompt": "format_cli_command"}},
+    "data.migrate.cluster_environment": {"ClusterEnvironment": {"prompt": "format_cli_command"}},
     "data.migrate.forward": {
         "ForwardedClients": {"connections": "connection_count"},
         "Relay": {"connections": "connection_count"},
@@ -352,8 +360,8 @@ RENAMED_METHODS = {
     "data.migrate.handover": {"Handover": {"end": "clean_up", "look": "inspect"}},
     "data.migrate.old_pod": {"OldServer": {"look": "get_services"}},
     "data.migrate.plan": {
-        "Note": {"command": "format_command"},
-        "Pair": {
+        "MigrationMarker": {"command": "format_command"},
+        "MigrationState": {
             "has_forgotten": "has_lost_marker",
             "has_turned": "has_switched",
             "is_one_move": "is_same_migration",
@@ -361,10 +369,10 @@ RENAMED_METHODS = {
             "strays": "stray_job_count",
         },
     },
-    "data.migrate.preflight": {"Survey": {"copies": "uses_copy", "used": "used_bytes"}},
+    "data.migrate.preflight": {"PreflightFacts": {"copies": "uses_copy", "used": "used_bytes"}},
     "data.migrate.sentinels": {"SentinelGroup": {"require_control": "require_configurable"}},
     "data.migrate.server": {
-        "MovingServer": {
+        "MigrationServer": {
             "access": "get_replication_auth",
             "cut_clients": "disconnect_clients",
             "follow": "replicate_from",
@@ -384,7 +392,7 @@ RENAMED_METHODS = {
         }
     },
     "data.migrate.server_state": {
-        "Observed": {
+        "ServerState": {
             "expires_fields": "supports_field_expiry",
             "place_in_history": "replication_position",
             "replica": "find_replica",
@@ -408,36 +416,39 @@ RENAMED_METHODS = {
         }
     },
     "data.repair.increment_repair": {
-        "MendedFile": {"chunks": "iter_chunks"},
-        "Pieces": {"is_all": "is_unchanged", "keep": "append_range", "kept": "kept_bytes"},
+        "PieceTable": {"is_all": "is_unchanged", "keep": "append_range", "kept": "kept_bytes"},
+        "RepairedFile": {"chunks": "iter_chunks"},
     },
     "data.repair.plan": {
-        "Draft": {
+        "RepairDraft": {
             "is_whole": "is_intact",
             "lost": "lost_bytes",
             "may_be_read_over": "may_load_unmodified",
         }
     },
     "data.repair.readable": {
-        "Readable": {"again": "find_rerun_jobs", "missing": "find_mismatched_keys"}
+        "ExpectedState": {"again": "find_rerun_jobs", "missing": "find_mismatched_keys"}
     },
-    "data.repair.regions": {"Databases": {"learn": "record_key", "only": "single_db"}},
+    "data.repair.regions": {"DatabaseIndex": {"learn": "record_key", "only": "single_db"}},
     "data.repair.snapshots": {
-        "Snapshot": {"chunks": "iter_chunks", "missing": "missing_key_counts"}
+        "RepairedSnapshot": {"chunks": "iter_chunks", "missing": "missing_key_counts"}
     },
-    "data.repair.units": {"Others": {"damaged_before": "find_corrupt_command"}},
+    "data.repair.units": {"UnknownCommandFilter": {"damaged_before": "find_corrupt_command"}},
     "data.restore.auto.observer": {
-        "Observer": {"keep_polling": "run_poll_loop", "keep_saving": "run_save_loop"}
+        "RestartObserver": {"keep_polling": "run_poll_loop", "keep_saving": "run_save_loop"}
     },
     "data.restore.auto.run": {"AutoRestorer": {"hear": "on_notice"}},
-    "data.restore.queues.bulk_deletions": {"Restart": {"after": "from_chain_end"}},
+    "data.restore.queues.bulk_deletions": {"RestartEvent": {"after": "from_chain_end"}},
     "data.restore.queues.choice": {
-        "Chooser": {"last_before": "find_last_export_before", "part_of": "get_loss_part"}
+        "ExportDeletionFinder": {
+            "last_before": "find_last_export_before",
+            "part_of": "get_loss_part",
+        }
     },
-    "data.restore.queues.events": {"Events": {"last": "get_last_event"}},
-    "data.restore.queues.exports": {"Part": {"restores": "get_queues_to_restore"}},
+    "data.restore.queues.events": {"QueueEventLog": {"last": "get_last_event"}},
+    "data.restore.queues.exports": {"ExportPart": {"restores": "get_queues_to_restore"}},
     "data.restore.queues.history": {
-        "History": {
+        "QueueReplayState": {
             "begin": "load_export",
             "delete": "apply_deletion",
             "has_lost": "has_losses",
@@ -452,24 +463,24 @@ RENAMED_METHODS = {
             "lines": "iter_lines",
         }
     },
-    "data.restore.queues.other_databases": {"LeftOut": {"values": "to_dict"}},
+    "data.restore.queues.other_databases": {"OtherDatabaseLoss": {"values": "to_dict"}},
     "data.restore.queues.outcomes": {
-        "OtherAccident": {"of": "from_event"},
-        "Outcome": {"count": "record_job"},
+        "QueueRestoreOutcome": {"count": "record_job"},
+        "UnrestoredDeletion": {"of": "from_event"},
     },
     "data.restore.queues.replay": {
-        "Replay": {"cross": "compare_across_gap", "follow": "replay_segments"}
+        "StreamReplay": {"cross": "compare_across_gap", "follow": "replay_segments"}
     },
-    "data.restore.queues.selection": {"Candidate": {"is_unsettled": "may_need_restore"}},
-    "data.restore.queues.stream": {"Search": {"follow": "find_losses"}},
-    "data.restore.restore_testing": {"Measured": {"shows_sound_archive": "is_backup_valid"}},
-    "data.restore.serving": {"Source": {"admits": "is_valid_login"}},
+    "data.restore.queues.selection": {"DeletionCandidate": {"is_unsettled": "may_need_restore"}},
+    "data.restore.queues.stream": {"LostJobSearch": {"follow": "find_losses"}},
+    "data.restore.restore_testing": {"LiveMeasurement": {"shows_sound_archive": "is_backup_valid"}},
+    "data.restore.serving": {"RestoreSource": {"admits": "is_valid_login"}},
     "data.restore.transfer": {
         "KeyLog": {"amend": "replace_last_batch", "among": "find_recorded"},
-        "Transfer": {"batches": "scan_batches"},
+        "KeyTransfer": {"batches": "scan_batches"},
     },
     "data.shared.copy_folder": {
-        "CopyFolder": {
+        "CopyDestination": {
             "manifest": "read_manifest",
             "unfinished": "open_work_dir",
             "writing": "translate_write_errors",
@@ -477,21 +488,14 @@ RENAMED_METHODS = {
     },
     "data.shared.job_states": {
         "QueueJobs": {"counts": "count_by_state", "places": "count_occurrences"},
-        "QueueSurvey": {
+        "QueueScan": {
             "counts": "count_jobs",
             "doubled": "describe_duplicates",
             "taken": "describe_id_collisions",
         },
     },
     "data.shared.scratch_server": {
-        "Scratch": {"commands": "read_command_arities"},
-        "ScratchFolder": {
-            "cut_last": "truncate_last_file",
-            "file": "get_path",
-            "last": "last_file",
-            "loaded": "run_server",
-        },
-        "ScratchServer": {
+        "LoadedTempServer": {
             "commands": "read_command_arities",
             "existing": "filter_existing_keys",
             "mark": "write_test_key",
@@ -499,17 +503,26 @@ RENAMED_METHODS = {
             "survey": "scan_queues",
             "unmark": "delete_test_key",
         },
+        "TemporaryDataDir": {
+            "cut_last": "truncate_last_file",
+            "file": "get_path",
+            "last": "last_file",
+            "loaded": "run_server",
+        },
+        "TemporaryWorkspace": {"commands": "read_command_arities"},
     },
     "deploy.apply.deployment": {
-        "Deployment": {
+        "LiveDeployment": {
             "tried": "dry_run",
             "warnings": "take_warnings",
             "with_topology": "add_topology_facts",
         }
     },
-    "deploy.apply.hand_over": {"Group": {"look": "inspect_members"}},
+    "deploy.apply.hand_over": {"SentinelPodGroup": {"look": "inspect_members"}},
     "deploy.apply.passwords": {"NewSecret": {"manifest": "to_manifest"}},
-    "deploy.apply.plan": {"Plan": {"changing": "mutating_steps", "only_creates": "is_create_only"}},
+    "deploy.apply.plan": {
+        "ApplyPlan": {"changing": "mutating_steps", "only_creates": "is_create_only"}
+    },
     "deploy.gitops.work_tree": {"WorkTree": {"origin": "get_origin_url"}},
     "deploy.grow.plan": {
         "GrowPlan": {
@@ -519,10 +532,10 @@ RENAMED_METHODS = {
             "claims": "resize_steps",
         }
     },
-    "deploy.grow.run": {"Member": {"look": "gather_facts"}},
-    "deploy.up.command": {"CommandBeside": {"signal": "forward_signal"}},
+    "deploy.grow.run": {"StatefulSetMember": {"look": "gather_facts"}},
+    "deploy.up.command": {"UserCommand": {"signal": "forward_signal"}},
     "deploy.up.host": {
-        "LocalHost": {
+        "ServerRunner": {
             "act": "perform_action",
             "completed": "enrich_notice",
             "log_tail": "read_log_tail",
@@ -531,10 +544,10 @@ RENAMED_METHODS = {
         }
     },
     "deploy.up.sentinel.archiving": {"GroupArchive": {"samples": "collect_metrics"}},
-    "deploy.up.sentinel.group": {"Group": {"address": "get_address"}},
-    "deploy.up.sentinel.member": {"Member": {"ask_to_stop": "request_stop"}},
+    "deploy.up.sentinel.group": {"LocalSentinelGroup": {"address": "get_address"}},
+    "deploy.up.sentinel.member": {"SupervisedMember": {"ask_to_stop": "request_stop"}},
     "deploy.up.sentinel.monitor": {
-        "Monitor": {
+        "FailoverMonitor": {
             "kill_silent": "kill_unresponsive_servers",
             "lose_master": "record_master_exit",
             "sentinels_agree": "has_sentinel_quorum",
@@ -546,9 +559,9 @@ RENAMED_METHODS = {
     },
     "deploy.up.supervisor": {"RunState": {"over": "is_finished"}},
     "drill.cluster.deployment": {
-        "BrokenDeployment": {"container": "get_container_status", "pod": "get_pod"}
+        "DeploymentUnderTest": {"container": "get_container_status", "pod": "get_pod"}
     },
-    "drill.cluster.hooks": {"NodeServer": {"words": "placeholder_values"}},
+    "drill.cluster.hooks": {"HookContext": {"words": "placeholder_values"}},
     "drill.cluster.load_pods": {
         "LoadPods": {
             "ahead": "measure_clock_offset",
@@ -559,29 +572,33 @@ RENAMED_METHODS = {
         }
     },
     "drill.cluster.target": {"ClusterDrillTarget": {"refuse_unmarked": "require_drill_labels"}},
-    "drill.cluster.undo": {"LastInfo": {"last": "wait_for_final_info"}},
-    "drill.faults.files": {"TornFault": {"tear": "write_torn_file"}},
-    "drill.faults.memory": {"FullMemory": {"figures": "get_stats", "limit": "get_maxmemory"}},
+    "drill.cluster.undo": {"InfoPoller": {"last": "wait_for_final_info"}},
+    "drill.faults.files": {"TornWriteFault": {"tear": "write_torn_file"}},
+    "drill.faults.memory": {"MemoryLimiter": {"figures": "get_stats", "limit": "get_maxmemory"}},
     "drill.faults.network": {
         "Firewall": {"drop": "block", "dropped": "count_dropped_packets", "let_pass": "unblock"}
     },
-    "drill.faults.proxy": {"Proxy": {"cut": "reset_connections", "swallow": "drop_replies"}},
+    "drill.faults.proxy": {
+        "FaultInjectingProxy": {"cut": "reset_connections", "swallow": "drop_replies"}
+    },
     "drill.faults.rig_fault": {
-        "RigFault": {
+        "LocalServerFault": {
             "refuses_reads": "is_rejecting_reads",
             "refuses_writes": "is_rejecting_writes",
             "start_repaired": "start_with_repair",
         }
     },
-    "drill.faults.sentinel_deployment": {"Deployed": {"is_whole": "is_fully_synced"}},
+    "drill.faults.sentinel_deployment": {
+        "DrillSentinelDeployment": {"is_whole": "is_fully_synced"}
+    },
     "drill.faults.trials": {
-        "Trial": {"started": "run_server"},
+        "AofTrial": {"started": "run_server"},
         "TrialServer": {"wait_until_served": "wait_until_ready"},
     },
     "drill.journal": {"Journal": {"undone": "mark_undone"}},
     "drill.ledger": {
-        "Account": {"fates": "outcome_counts", "of": "filter_by_outcome"},
-        "History": {"due": "due_at", "ran": "worker_events", "there": "was_added"},
+        "DrillJobHistory": {"due": "due_at", "ran": "worker_events", "there": "was_added"},
+        "JobLedger": {"fates": "outcome_counts", "of": "filter_by_outcome"},
         "LostJob": {"held": "buffered_ms", "mistaken": "is_id_collision"},
     },
     "drill.load.python_bullmq": {"Producer": {"settle": "drain_and_close"}},
@@ -589,7 +606,7 @@ RENAMED_METHODS = {
         "BareServer": {"answers": "is_responsive", "refuses": "is_command_rejected"}
     },
     "drill.local.rig": {
-        "Rig": {
+        "ServerRig": {
             "as_healed": "to_heal_target",
             "end_all": "kill_process_group",
             "increment": "find_last_incremental_aof",
@@ -599,7 +616,7 @@ RENAMED_METHODS = {
         }
     },
     "drill.local.server": {
-        "FsyncWatch": {"last": "read_last_sample"},
+        "FsyncMonitor": {"last": "read_last_sample"},
         "LocalServer": {"wait_until_served": "wait_until_ready"},
     },
     "drill.local.shim": {
@@ -613,10 +630,10 @@ RENAMED_METHODS = {
         }
     },
     "drill.report": {"StoredRun": {"parts": "version_labels"}},
-    "drill.scenario": {"Expectation": {"holds": "is_satisfied_by"}},
+    "drill.scenario": {"MetricExpectation": {"holds": "is_satisfied_by"}},
     "drill.stage": {"DrillRun": {"load_plans": "build_load_plans"}},
     "drill.verdict": {
-        "Timing": {
+        "DrillTiming": {
             "of": "from_scenario",
             "settling": "settle_time_ms",
             "shortened": "is_shortened",
@@ -625,11 +642,11 @@ RENAMED_METHODS = {
     },
     "health.advise.resource_headroom": {"Benchmark": {"most": "max_jobs_per_second"}},
     "health.advise.workload": {
-        "CommandUse": {"milliseconds_each": "average_ms"},
+        "CommandUsage": {"milliseconds_each": "average_ms"},
         "Workload": {"falls_behind": "is_backlog_growing", "in_scripts": "script_time_share"},
     },
     "health.doctor.clients": {
-        "Library": {"advice": "format_advice", "change": "format_option_advice"}
+        "ClientLibrary": {"advice": "format_advice", "change": "format_option_advice"}
     },
     "health.doctor.diagnosis": {
         "Diagnoses": {
@@ -645,7 +662,7 @@ RENAMED_METHODS = {
         },
     },
     "health.doctor.facts": {
-        "Client": {"blocks": "is_blocked"},
+        "ClientConnection": {"blocks": "is_blocked"},
         "QueueSample": {"is_worked_on": "is_processing"},
         "QueueSamples": {
             "has_lost_its_mark": "is_stalled_check_missing",
@@ -667,7 +684,7 @@ RENAMED_METHODS = {
         },
     },
     "health.doctor.fixes.append_only": {
-        "SwitchOnFacts": {"has_more": "snapshot_may_have_more_keys"}
+        "EnableAofFacts": {"has_more": "snapshot_may_have_more_keys"}
     },
     "health.doctor.fixes.heal": {
         "HealTarget": {
@@ -678,67 +695,73 @@ RENAMED_METHODS = {
         }
     },
     "health.doctor.history": {
-        "History": {
+        "RecentQueueHistory": {
             "last_work": "last_activity_age",
             "of_kind": "filter_events",
             "overdue": "overdue_seconds",
         },
-        "Job": {"waited": "wait_seconds"},
+        "SampledJob": {"waited": "wait_seconds"},
     },
-    "health.doctor.logs.confirm": {"ServerNow": {"started_during": "was_started_during"}},
-    "health.doctor.logs.kinds": {"Message": {"has_place": "has_address", "shown": "render"}},
+    "health.doctor.logs.confirm": {"CurrentServerState": {"started_during": "was_started_during"}},
+    "health.doctor.logs.kinds": {
+        "MessageTemplate": {"has_place": "has_address", "shown": "render"}
+    },
     "health.doctor.logs.lines": {
-        "Log": {"family": "base_name"},
-        "Tally": {"occurrences": "format_summary", "settle": "update_bounds"},
+        "ErrorOccurrences": {"occurrences": "format_summary", "settle": "update_bounds"},
+        "LogFile": {"family": "base_name"},
     },
     "health.doctor.logs.restarts": {"RestartCounter": {"loops": "find_crash_loops"}},
-    "health.doctor.logs.scan": {"Ending": {"completed_between": "has_completion_between"}},
-    "health.doctor.logs.times": {"Time": {"age": "get_age_range", "since": "seconds_since"}},
+    "health.doctor.logs.scan": {"TailActivity": {"completed_between": "has_completion_between"}},
+    "health.doctor.logs.times": {
+        "LogTimestamp": {"age": "get_age_range", "since": "seconds_since"}
+    },
     "health.doctor.observe.activity": {
-        "DepartureLog": {"departures": "get_disconnects", "seconds": "elapsed_seconds"}
+        "DisconnectTracker": {"departures": "get_disconnects", "seconds": "elapsed_seconds"}
     },
     "health.doctor.observe.cluster": {"ClusterObserver": {"look": "collect_facts"}},
-    "health.doctor.observe.outcomes": {"Listener": {"published": "collect_outcomes"}},
-    "health.doctor.observe.routine": {"Routine": {"round": "collect_samples"}},
+    "health.doctor.observe.outcomes": {"BullEventListener": {"published": "collect_outcomes"}},
+    "health.doctor.observe.routine": {"DoctorSession": {"round": "collect_samples"}},
     "health.doctor.rules.nodes": {"NodeOffPlan": {"again": "retry_command"}},
-    "health.probe.evaluation": {"Sample": {"position": "progress_marker"}},
+    "health.probe.evaluation": {"ProbeSample": {"position": "progress_marker"}},
     "health.verify.own_keys": {"VerifyRun": {"mark": "key_prefix"}},
     "health.verify.report": {"ServerReport": {"accepting": "apply_ignore_rules"}},
     "health.watch.alerting.queue_context": {"QueueContext": {"subject_of": "get_job_label"}},
-    "health.watch.alerting.tracking": {"Tracked": {"hold": "checks_to_resolve"}},
+    "health.watch.alerting.tracking": {"TrackedFinding": {"hold": "checks_to_resolve"}},
     "health.watch.history": {
-        "Figures": {"failures": "failures_per_minute"},
-        "History": {
+        "HistoryDatabase": {
             "each_notice": "iter_notices",
             "finished": "count_finished",
             "last_queues": "get_recent_queue_names",
             "memory": "get_memory_series",
         },
+        "RoundMetrics": {"failures": "failures_per_minute"},
     },
     "health.watch.notices": {"Notice": {"ending": "effective_outcome", "values": "to_dict"}},
     "health.watch.notify.delivery": {
-        "Destination": {"for_incident": "create_incident_client"},
+        "AlertDestination": {"for_incident": "create_incident_client"},
         "Webhook": {"beat": "send_heartbeat"},
     },
     "health.watch.notify.dispatch": {
-        "Deployment": {"message": "build_message"},
+        "DeploymentLabels": {"message": "build_message"},
         "Dispatcher": {"beat": "send_heartbeat"},
     },
-    "health.watch.notify.message": {"Message": {"values": "to_dict"}},
-    "health.watch.observe.event_reader": {"Feed": {"read_between_rounds": "poll_between_checks"}},
-    "health.watch.observe.observer": {
-        "Observer": {"begin_round": "start_round", "judge": "evaluate"}
+    "health.watch.notify.message": {"AlertMessage": {"values": "to_dict"}},
+    "health.watch.observe.event_reader": {
+        "EventFeed": {"read_between_rounds": "poll_between_checks"}
     },
-    "health.watch.page.charts": {"Axis": {"x": "to_x"}},
-    "health.watch.page.scales": {"Scale": {"ticks": "compute_ticks"}},
+    "health.watch.observe.observer": {
+        "QueueObserver": {"begin_round": "start_round", "judge": "evaluate"}
+    },
+    "health.watch.page.charts": {"TimeAxis": {"x": "to_x"}},
+    "health.watch.page.scales": {"AxisScale": {"ticks": "compute_ticks"}},
     "health.watch.page.status": {
-        "Assessment": {"of_queue": "get_queue_status", "overall": "get_overall_status"}
+        "HealthSummary": {"of_queue": "get_queue_status", "overall": "get_overall_status"}
     },
     "health.watch.page.trends": {
-        "Trends": {"memory": "render_memory", "timeline": "render_timeline"}
+        "TrendCharts": {"memory": "render_memory", "timeline": "render_timeline"}
     },
     "health.watch.rounds": {
-        "Round": {
+        "CheckRound": {
             "blind_spots": "get_blind_spots",
             "harmless_spots": "get_ignorable_blind_spots",
             "rules_out": "can_rule_out",
@@ -747,16 +770,16 @@ RENAMED_METHODS = {
         }
     },
     "health.watch.run": {
-        "Settings": {
+        "WatchSettings": {
             "destinations": "create_destinations",
             "heartbeat_hook": "create_heartbeat_webhook",
         },
-        "Target": {"advice": "build_advice", "with_user": "resolve_username"},
+        "WatchTarget": {"advice": "build_advice", "with_user": "resolve_username"},
         "Watcher": {"round": "run_check"},
     },
-    "health.watch.stats.backoff": {"Backoff": {"add_again": "record_retry"}},
+    "health.watch.stats.backoff": {"BackoffStats": {"add_again": "record_retry"}},
     "health.watch.stats.event_counts": {
-        "Tally": {
+        "QueueEventCounter": {
             "begin_round": "start_round",
             "miss_events": "mark_events_missed",
             "nameless": "find_unnamed_jobs",
@@ -767,7 +790,8 @@ RENAMED_METHODS = {
         }
     },
     "health.watch.stats.failure_baseline": {
-        "Runs": {
+        "FailureWindow": {"fail": "record_failure"},
+        "RunStats": {
             "accept": "accept_as_baseline",
             "begin_failing": "start_incident",
             "complete": "record_success",
@@ -783,11 +807,10 @@ RENAMED_METHODS = {
             "usual_share": "baseline_failure_rate",
             "waited": "record_wait",
         },
-        "Window": {"fail": "record_failure"},
     },
-    "health.watch.stats.long_term": {"LongTerm": {"follow": "update", "limit": "clamp"}},
+    "health.watch.stats.long_term": {"LongTermAverage": {"follow": "update", "limit": "clamp"}},
     "health.watch.stats.record": {
-        "Record": {
+        "QueueStatsRecord": {
             "all_runs": "get_all_run_stats",
             "begin": "create",
             "is_fruitless": "is_stuck_retrying",
@@ -805,33 +828,33 @@ RENAMED_METHODS = {
             "with_lone_word_as_user": "with_userinfo_as_username",
         }
     },
-    "model.aof.election": {"Holding": {"stamped": "stamp_position"}},
+    "model.aof.election": {"MemberDataState": {"stamped": "stamp_position"}},
     "model.aof.legacy_formats": {
-        "FolderSurvey": {"free_copy": "find_unused_copy_path"},
+        "FolderScan": {"free_copy": "find_unused_copy_path"},
         "StoredData": {"is_led": "is_multi_part"},
     },
     "model.aof.manifest": {"Manifest": {"loaded": "active_files"}},
-    "model.aof.resp": {"Layout": {"frame_bytes": "get_framing_offsets"}},
-    "model.aof.scan": {"Scan": {"excess": "tail_size"}},
+    "model.aof.resp": {"AofLayout": {"frame_bytes": "get_framing_offsets"}},
+    "model.aof.scan": {"AofScanResult": {"excess": "tail_size"}},
     "model.auto_restore": {"AutoRestore": {"needs_person": "needs_manual_action"}},
-    "model.bullmq.connection": {"Login": {"silent_seconds": "socket_timeout_seconds"}},
+    "model.bullmq.connection": {"AppConnectionInfo": {"silent_seconds": "socket_timeout_seconds"}},
     "model.bullmq.coverage": {
-        "Coverage": {"lacks_nodes": "has_missing_nodes", "values": "to_dict"}
+        "SearchCoverage": {"lacks_nodes": "has_missing_nodes", "values": "to_dict"}
     },
     "model.bullmq.events": {"Event": {"is_cut": "is_truncated"}},
     "model.bullmq.expectations": {
-        "Expectation": {"accepted_wait": "allowed_wait"},
         "Expectations": {
             "excuses": "allows_deletion",
             "of": "for_queue",
             "unknown_keys": "check_unknown_keys",
             "unknown_queues": "check_unknown_queues",
         },
-        "Statement": {"added_to": "apply_to", "is_about": "matches_queue"},
+        "QueueExpectation": {"accepted_wait": "allowed_wait"},
+        "QueueRule": {"added_to": "apply_to", "is_about": "matches_queue"},
     },
     "model.bullmq.invariants": {"JobFields": {"stamp": "fingerprint"}},
-    "model.bullmq.keys": {"Numbers": {"of": "from_ids"}},
-    "model.bullmq.problems": {"Problem": {"cure": "fixes"}},
+    "model.bullmq.keys": {"HighestJobIds": {"of": "from_ids"}},
+    "model.bullmq.problems": {"QueueProblem": {"cure": "fixes"}},
     "model.bullmq.queues": {
         "Queue": {"counting": "build_count_commands", "short": "short_name"},
         "QueueSnapshot": {"is_of_bull": "is_bull"},
@@ -848,19 +871,19 @@ RENAMED_METHODS = {
         "ServerFacts": {"seen_info": "info_or_empty"},
     },
     "model.ignore": {
-        "Rules": {
+        "IgnoreRules": {
             "accept": "should_ignore",
             "accept_unseen": "should_ignore_unavailable",
             "plus": "with_rules",
         }
     },
-    "model.manifests": {"Kind": {"manifest": "build_manifest"}},
+    "model.manifests": {"ResourceKind": {"manifest": "build_manifest"}},
     "model.providers": {
-        "Provider": {"larger_plan": "upgrade_advice", "more_durable": "persistence_advice"}
+        "RedisProvider": {"larger_plan": "upgrade_advice", "more_durable": "persistence_advice"}
     },
-    "model.rdb.databases": {"Database": {"runs": "iter_runs"}},
-    "model.rdb.lookalikes": {"Lookalikes": {"offsets": "find_suspect_offsets"}},
-    "model.rdb.salvage": {"Salvage": {"kept": "kept_key_counts"}},
+    "model.rdb.databases": {"DatabaseSection": {"runs": "iter_runs"}},
+    "model.rdb.lookalikes": {"HashFieldDetector": {"offsets": "find_suspect_offsets"}},
+    "model.rdb.salvage": {"SalvageResult": {"kept": "kept_key_counts"}},
     "model.render.monitoring": {"Alert": {"rule": "to_rule"}},
     "model.replies": {
         "ErrorReply": {
@@ -870,7 +893,7 @@ RENAMED_METHODS = {
         }
     },
     "model.servers": {
-        "Release": {
+        "ServerVersion": {
             "known": "is_known",
             "newer_than_tables": "is_newer_than_known",
             "tested": "is_tested",
@@ -878,7 +901,7 @@ RENAMED_METHODS = {
         }
     },
     "model.slots": {
-        "Node": {"is_here": "is_myself"},
+        "ClusterNode": {"is_here": "is_myself"},
         "SlotMap": {
             "alone": "masters_without_replicas",
             "is_here": "is_local_key",
@@ -887,23 +910,23 @@ RENAMED_METHODS = {
             "served": "served_slot_count",
         },
     },
-    "model.spec.environments": {"Deployment": {"written": "find_origin"}},
+    "model.spec.environments": {"ResolvedSpec": {"written": "find_origin"}},
     "model.spec.file": {"SpecFile": {"deployment": "get_deployment"}},
-    "model.spec.yaml_lines": {"Text": {"line": "get_line_number"}},
-    "model.target": {"UpServer": {"answers_at": "matches_address", "url_with": "build_url"}},
+    "model.spec.yaml_lines": {"ParsedYaml": {"line": "get_line_number"}},
+    "model.target": {"LocalServerInfo": {"answers_at": "matches_address", "url_with": "build_url"}},
     "queues.cel_values": {
-        "Substitution": {
+        "CharacterReplacer": {
             "in_expression": "replace_in_expression",
             "in_text": "replace_in_text",
             "in_value": "replace_in_value",
         }
     },
     "queues.check.database": {
-        "Budget": {"share": "split"},
+        "CheckBudget": {"share": "split"},
         "DatabaseCheck": {"with_keys": "iter_nonempty_queues"},
     },
     "queues.check.index": {
-        "Index": {
+        "CheckIndex": {
             "add_listed": "add_list_entries",
             "add_named": "add_event_job_ids",
             "finding": "get_finding",
@@ -918,7 +941,7 @@ RENAMED_METHODS = {
             "totals": "iter_totals",
         }
     },
-    "queues.check.run": {"Checked": {"finding": "get_finding"}},
+    "queues.check.run": {"CheckSession": {"finding": "get_finding"}},
     "queues.check.states": {
         "CheckedQueue": {
             "held": "find_ids_in_any_state",
@@ -931,7 +954,7 @@ RENAMED_METHODS = {
     "queues.clean": {"Retention": {"ages": "iter_max_ages"}},
     "queues.data_filter": {"DataFilter": {"holds": "matches"}},
     "queues.export_index": {
-        "Index": {
+        "ExportJobIndex": {
             "batches": "iter_batches",
             "listing": "get_list_position",
             "names": "iter_name_batches",
@@ -941,8 +964,8 @@ RENAMED_METHODS = {
         }
     },
     "queues.find": {
-        "Search": {"holds": "matches", "is_narrow": "has_filters", "parts": "states_to_read"}
+        "JobSearch": {"holds": "matches", "is_narrow": "has_filters", "parts": "states_to_read"}
     },
-    "queues.memory": {"MemoryUse": {"is_low": "is_below_target"}},
-    "queues.undo_file": {"Export": {"keep": "mark_unchanged"}},
+    "queues.memory": {"MemoryUsage": {"is_low": "is_below_target"}},
+    "queues.undo_file": {"UndoFile": {"keep": "mark_unchanged"}},
 }

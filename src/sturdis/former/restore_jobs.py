@@ -5,11 +5,11 @@ from pathlib import Path
 
 from sturdis.access.bullmq.restore import plan as planning
 from sturdis.access.bullmq.restore.conflicts import Conflict, JobKey
-from sturdis.access.bullmq.restore.plan import Plan
-from sturdis.access.bullmq.restore.run import Restored
-from sturdis.access.bullmq.restore.targets import Options
-from sturdis.access.bullmq.restore_file import Saved, read
-from sturdis.access.redis.client import Link
+from sturdis.access.bullmq.restore.plan import JobRestorePlan
+from sturdis.access.bullmq.restore.run import JobRestoreResult
+from sturdis.access.bullmq.restore.targets import JobRestoreOptions
+from sturdis.access.bullmq.restore_file import ExportSummary, read_summary
+from sturdis.access.redis.client import RedisConnection
 from sturdis.queues import restore
 
 NEAR_TAIL = 1_500
@@ -18,45 +18,51 @@ OFTEN = 100
 
 
 def plan(
-    link: Link,
+    link: RedisConnection,
     path: Path,
     *,
     new_ids: bool = False,
     unlinked: Collection[JobKey] = (),  # noqa: ARG001  the plan finds them itself
     again: bool = False,
-) -> Plan:
+) -> JobRestorePlan:
     """Return the plan for restoring the jobs in an export file."""
-    return planning.plan(link, path, read(path), Options(again, new_ids=new_ids))
+    return planning.plan_restore(
+        link, path, read_summary(path), JobRestoreOptions(again, new_ids=new_ids)
+    )
 
 
 def apply(
-    link: Link,
+    link: RedisConnection,
     path: Path,
-    planned: Plan,
+    planned: JobRestorePlan,
     done: Callable[[int], None],
     *,
     new_ids: bool = False,
     release: int = 0,
-) -> Restored:
+) -> JobRestoreResult:
     """Restore the jobs in the export file `path`, as `planned` describes."""
     return restore.restore(
         link, path, planned.saved, done, again=planned.again, new_ids=new_ids, release=release
     )
 
 
-def clear_remnants(link: Link, path: Path, planned: Plan, unlinked: Collection[JobKey]) -> int:  # noqa: ARG001
+def clear_remnants(
+    link: RedisConnection, path: Path, planned: JobRestorePlan, unlinked: Collection[JobKey]
+) -> int:  # noqa: ARG001
     """Return how many parents no longer wait for their children; `apply` clears the remnants."""
     return len(planned.parents_gone_on)
 
 
 def find_conflicts(
-    link: Link,
+    link: RedisConnection,
     path: Path,
-    saved: Saved,
+    saved: ExportSummary,
     *,
     again: bool = False,
     release: int = 0,
     source_db: int | None = None,
 ) -> list[Conflict]:
     """Return the saved jobs whose IDs are in use by other jobs."""
-    return planning.plan(link, path, saved, Options(again, release, source_db=source_db)).conflicts
+    return planning.plan_restore(
+        link, path, saved, JobRestoreOptions(again, release, source_db=source_db)
+    ).conflicts

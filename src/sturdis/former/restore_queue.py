@@ -4,18 +4,18 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from sturdis.access.bullmq.rules import Policy
-from sturdis.access.connect.connected_server import Reached
-from sturdis.access.redis.client import Link
+from sturdis.access.bullmq.rules import RestorePolicy
+from sturdis.access.connect.connected_server import ConnectedServer
+from sturdis.access.redis.client import RedisConnection
 from sturdis.cli.restore import jobs as restore_jobs
-from sturdis.cli.restore.jobs import Choices
+from sturdis.cli.restore.jobs import JobRestoreArgs
 from sturdis.cli.restore.queues import recover_queues
 from sturdis.cli.shared.output import Output
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.restore.plan import Wanted
+from sturdis.data.restore.plan import RequestedPoint
 from sturdis.data.restore.queues import run as recover
-from sturdis.data.restore.queues.outcomes import Options
+from sturdis.data.restore.queues.outcomes import QueueRestoreOptions
 from sturdis.data.restore.queues.stream import UndoRequest
 from sturdis.former.recovery import Recovered
 from sturdis.model.bullmq.queues import Queue
@@ -29,7 +29,7 @@ class Origin:
     values: Mapping[str, object] = field(default_factory=dict)
     recovered: Recovered | None = None
     notes: Sequence[str] = ()
-    prepare: Callable[[Link], None] = lambda _link: None
+    prepare: Callable[[RedisConnection], None] = lambda _link: None
     closing: Sequence[str] = ()
     again: bool = False
 
@@ -40,31 +40,33 @@ class Request:
 
     store: Store
     queues: Sequence[Queue]
-    wanted: Wanted
-    policy: Policy
+    wanted: RequestedPoint
+    policy: RestorePolicy
     pause: bool | None
     again: bool = False
 
 
 def restore_file(
-    output: Output, server: Reached, path: Path, origin: Origin, choices: Choices
+    output: Output, server: ConnectedServer, path: Path, origin: Origin, choices: JobRestoreArgs
 ) -> None:
     """Show the restore plan for an export file, ask for confirmation, and restore it."""
     values = {name: value for name, value in vars(origin).items() if name != "recovered"}
-    restore_jobs.run(output, server, path, origin=restore_jobs.Origin(**values), choices=choices)
+    restore_jobs.run(
+        output, server, path, origin=restore_jobs.RestoreOrigin(**values), choices=choices
+    )
 
 
 def run(
     output: Output,
     request: UndoRequest,
-    server: Reached | None,
-    choices: Choices,
+    server: ConnectedServer | None,
+    choices: JobRestoreArgs,
     *,
     is_current: bool = True,
 ) -> None:
     """Find the deleted jobs in the backup, show the plan, and restore them."""
-    options = Options(request.policy, release=choices.release)
-    recovery = recover.Request(
+    options = QueueRestoreOptions(request.policy, release=choices.release)
+    recovery = recover.QueueRestoreRequest(
         request.store,
         request.queues,
         request.since,
@@ -75,15 +77,22 @@ def run(
     _recover(output, recovery, server, choices)
 
 
-def run_from_exports(output: Output, request: Request, server: Reached, choices: Choices) -> None:
+def run_from_exports(
+    output: Output, request: Request, server: ConnectedServer, choices: JobRestoreArgs
+) -> None:
     """Find exported jobs that are missing from the server, show the plan, and restore them."""
-    options = Options(request.policy, request.pause, choices.release, request.again)
-    recovery = recover.Request(str(request.store), request.queues, request.wanted, options)
+    options = QueueRestoreOptions(request.policy, request.pause, choices.release, request.again)
+    recovery = recover.QueueRestoreRequest(
+        str(request.store), request.queues, request.wanted, options
+    )
     _recover(output, recovery, server, choices)
 
 
 def _recover(
-    output: Output, request: recover.Request, server: Reached | None, choices: Choices
+    output: Output,
+    request: recover.QueueRestoreRequest,
+    server: ConnectedServer | None,
+    choices: JobRestoreArgs,
 ) -> None:
-    source = recover.source_of(open_backup(request.store), request.store)
+    source = recover.create_source(open_backup(request.store), request.store)
     recover_queues(output, source, request, server, dry_run=choices.dry_run, yes=choices.yes)

@@ -22,7 +22,7 @@ WIDTHS = {
 @contextmanager
 def job_progress(output: Output, template: str) -> Iterator[Callable[[int], None]]:
     """Yield a callback that displays a job count formatted with `template`."""
-    with progress.task(output, template.format(0)) as show:
+    with progress.track_task(output, template.format(0)) as show:
         yield lambda jobs: show(template.format(jobs))
 
 

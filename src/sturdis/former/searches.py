@@ -3,14 +3,25 @@
 import math
 import time
 
-from sturdis.access.bullmq.queues import LOOKED_AT, FoundNames, FoundQueues, look, named_queues
-from sturdis.access.redis.client import KEYS_A_STEP, Connection, Link, ask
+from sturdis.access.bullmq.queues import (
+    SNAPSHOT_BATCH_SIZE,
+    FoundQueues,
+    QueueCandidates,
+    scan_queue_names,
+    snapshot_queues,
+)
+from sturdis.access.redis.client import (
+    DEFAULT_SCAN_COUNT,
+    Connection,
+    RedisConnection,
+    execute_pipeline,
+)
 from sturdis.access.redis.masters import Masters
 from sturdis.model.bullmq import queues
-from sturdis.model.replies import count, strings
+from sturdis.model.replies import as_byte_strings, as_int
 from sturdis.queues import queue_reader
-from sturdis.queues.queue_reader import Names
-from sturdis.queues.table import Sight
+from sturdis.queues.queue_reader import QueueNameScan
+from sturdis.queues.table import QueueStatsSnapshot
 
 CLEAN_SEARCH_SECONDS = 10.0
 COMPARISONS = 100_000
@@ -38,7 +49,7 @@ def find_queues(
         sample: How many keys to sample.
         seconds: Longest search for the other queues.
         look_seconds: About how long to look at what was found.
-        late_ms: As for `look`.
+        late_ms: As for `snapshot_queues`.
 
     Raises:
         RefusedError: The user may not run a command; so do the other functions here.
@@ -48,8 +59,10 @@ def find_queues(
     deadline, offset = time.monotonic() + look_seconds, 0
     snapshots: list[queues.QueueSnapshot] = []
     while offset < len(sorted_names) and time.monotonic() < deadline:
-        snapshots += look(link, sorted_names[offset : offset + LOOKED_AT], late_ms=late_ms)
-        offset += LOOKED_AT
+        snapshots += snapshot_queues(
+            link, sorted_names[offset : offset + SNAPSHOT_BATCH_SIZE], late_ms=late_ms
+        )
+        offset += SNAPSHOT_BATCH_SIZE
     return FoundQueues(
         db,
         tuple(snapshots),
@@ -62,30 +75,30 @@ def find_queues(
 
 def find_names(
     link: Connection, db: int | None = None, *, sample: int, seconds: float
-) -> FoundNames:
+) -> QueueCandidates:
     """Find the names of possible queues in the selected database; arguments as `find_queues`."""
-    total, scan_reply = ask(link, [("DBSIZE",), ("SCAN", 0, "COUNT", sample)])
-    keys = strings(scan_reply[1] if isinstance(scan_reply, tuple) else ())[: 2 * sample]
-    candidates = {queue for key in keys for queue in queues.holding(key, db)}
+    total, scan_reply = execute_pipeline(link, [("DBSIZE",), ("SCAN", 0, "COUNT", sample)])
+    keys = as_byte_strings(scan_reply[1] if isinstance(scan_reply, tuple) else ())[: 2 * sample]
+    candidates = {queue for key in keys for queue in queues.iter_candidate_queues(key, db)}
     deadline, searched = time.monotonic() + seconds, 0
-    for batch in named_queues(link, db):
+    for batch in scan_queue_names(link, db):
         candidates.update(batch)
-        searched += KEYS_A_STEP
+        searched += DEFAULT_SCAN_COUNT
         if time.monotonic() > deadline:
             break
     else:
-        searched = count(total)
+        searched = as_int(total)
     sorted_names = sorted(candidates, key=lambda queue: (queue.prefix, queue.name))
-    return FoundNames(tuple(sorted_names), keys, count(total), min(searched, count(total)))
+    return QueueCandidates(tuple(sorted_names), keys, as_int(total), min(searched, as_int(total)))
 
 
-def find_all(link: Link, seconds: float) -> Names:
+def find_all(link: RedisConnection, seconds: float) -> QueueNameScan:
     """Search all databases and masters for the names of queues, for at most `seconds`."""
     with Masters(link) as masters:
-        return queue_reader.find_on(masters, seconds)
+        return queue_reader.find_queue_names(masters, seconds)
 
 
-def look_at_all(link: Link, names: Names) -> Sight:
+def look_at_all(link: RedisConnection, names: QueueNameScan) -> QueueStatsSnapshot:
     """Return the current statistics for all queues."""
     with Masters(link) as masters:
-        return queue_reader.look_on(masters, names)
+        return queue_reader.read_queues(masters, names)

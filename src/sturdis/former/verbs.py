@@ -6,18 +6,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from sturdis.model.address import NO_FILES, Tls
+from sturdis.model.address import DEFAULT_TLS, Tls
 from sturdis.model.commands import Commands
 from sturdis.model.spec import Spec
 from sturdis.model.spec.load import load_spec, load_spec_file
 from sturdis.model.target import ClusterRequest, TargetRequest
 
 if TYPE_CHECKING:
-    from sturdis.access.kubernetes.progress import Progress
-    from sturdis.deploy.apply.plan import Plan, Step
-    from sturdis.deploy.apply.run import Applied
+    from sturdis.access.kubernetes.progress import RolloutProgress
+    from sturdis.deploy.apply.plan import ApplyPlan, ApplyStep
+    from sturdis.deploy.apply.run import ApplyResult
     from sturdis.deploy.grow.plan import GrowPlan
-    from sturdis.deploy.grow.run import Grown
+    from sturdis.deploy.grow.run import GrowResult
     from sturdis.deploy.up.deployment import UpRequest
 
 
@@ -25,7 +25,7 @@ def target_request(
     address: str | None = None,
     password: str | None = None,
     password_file: str | None = None,
-    tls: Tls = NO_FILES,
+    tls: Tls = DEFAULT_TLS,
     naming: str = "sturdis verify",
 ) -> TargetRequest:
     """Build a `TargetRequest` from the fields that earlier releases had."""
@@ -57,13 +57,13 @@ def up(request: "UpRequest", tell: Callable[[Any], None]) -> int:
 def apply(
     spec: Spec | None = None,
     *,
-    agree: "Callable[[Plan], bool]",
+    agree: "Callable[[ApplyPlan], bool]",
     context: str | None = None,
     adopt: bool = False,
     seconds: float | None = None,
-    done: "Callable[[Step], None]" = lambda _step: None,
-    waiting: "Callable[[Progress], None]" = lambda _progress: None,
-) -> "Applied":
+    done: "Callable[[ApplyStep], None]" = lambda _step: None,
+    waiting: "Callable[[RolloutProgress], None]" = lambda _progress: None,
+) -> "ApplyResult":
     """Deploy a spec to a cluster, as `deploy/apply/run.apply` does."""
     from sturdis.deploy.apply import run
 
@@ -80,9 +80,9 @@ def grow(
     agree: "Callable[[GrowPlan], bool]",
     context: str | None = None,
     seconds: float | None = None,
-    done: "Callable[[Step], None]" = lambda _step: None,
-    waiting: "Callable[[Progress], None]" = lambda _progress: None,
-) -> "Grown":
+    done: "Callable[[ApplyStep], None]" = lambda _step: None,
+    waiting: "Callable[[RolloutProgress], None]" = lambda _progress: None,
+) -> "GrowResult":
     """Grow the volume of a deployment, as `deploy/grow/run.grow` does."""
     from sturdis.deploy.grow import run
 
@@ -90,7 +90,7 @@ def grow(
         ClusterRequest(context),
         load_spec(spec_file, environment),
         agree=agree,
-        seconds=run.GROW_SECONDS if seconds is None else seconds,
+        seconds=run.RESIZE_TIMEOUT_SECONDS if seconds is None else seconds,
         done=done,
         waiting=waiting,
     )
@@ -114,7 +114,7 @@ def sized(spec_file: Path | None = None, environment: str | None = None) -> Size
 
     file = load_spec_file(spec_file)
     spec = file.get_deployment(environment).spec
-    files = tuple(plan.files(file, environment))
+    files = tuple(plan.list_affected_files(file, environment))
     return Sized(spec.name, spec.namespace, metadata.claim_name(spec), files)
 
 

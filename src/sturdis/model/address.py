@@ -8,33 +8,35 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 from sturdis.errors import UsageError
 from sturdis.text.invocation import sturdis
-from sturdis.text.redaction import without_passwords as without_passwords  # noqa: PLC0414  public here
+from sturdis.text.redaction import redact_passwords as redact_passwords  # noqa: PLC0414  public here
 
 DEFAULT_PORT = 6379
 MAX_PORT = 65_535
 
-LOOPBACK = ("127.0.0.1", "::1", "localhost")
+LOOPBACK_HOSTS = ("127.0.0.1", "::1", "localhost")
 """Host names and addresses of the loopback interface."""
 
-FORMS = "redis://[USER@]HOST[:PORT][/DB], rediss://… for TLS, or unix://[USER@]/PATH[?db=DB]"
+URL_FORMATS_HELP = (
+    "redis://[USER@]HOST[:PORT][/DB], rediss://… for TLS, or unix://[USER@]/PATH[?db=DB]"
+)
 """The supported URL formats, as shown in help text."""
 
-PASSWORD_VARIABLE = "REDISCLI_AUTH"  # noqa: S105  its name, not its value
+PASSWORD_ENV_VAR = "REDISCLI_AUTH"  # noqa: S105  its name, not its value
 """The environment variable for the default password, which redis-cli also reads."""
 
-TARGET_VARIABLE = "STURDIS_TARGET"
+TARGET_ENV_VAR = "STURDIS_TARGET"
 """The environment variable for the default Redis URL. `sturdis up` sets it for its command."""
 
-URL_VARIABLE = "REDIS_URL"
+URL_ENV_VAR = "REDIS_URL"
 """The environment variable for the application's URL. Read-only commands fall back to it."""
 
-APPLICATION_PASSWORD_VARIABLE = "REDIS_PASSWORD"  # noqa: S105  its name, not its value
+APP_PASSWORD_ENV_VAR = "REDIS_PASSWORD"  # noqa: S105  its name, not its value
 """The environment variable for the application's password, if its URL has none."""
 
-SENTINELS_VARIABLE = "REDIS_SENTINELS"
+SENTINELS_ENV_VAR = "REDIS_SENTINELS"
 """The environment variable that lists the sentinels as comma-separated HOST:PORT pairs."""
 
-MASTER_NAME_VARIABLE = "REDIS_MASTER_NAME"
+MASTER_NAME_ENV_VAR = "REDIS_MASTER_NAME"
 """The environment variable for the Sentinel master name."""
 
 _TLS_SCHEMES = ("rediss", "valkeys")
@@ -63,7 +65,7 @@ class Tls:
     insecure: bool = False
 
 
-NO_FILES = Tls()
+DEFAULT_TLS = Tls()
 
 
 @dataclass(frozen=True)
@@ -93,11 +95,11 @@ class Address:
     family: int | None = field(default=None, compare=False)
     """ioredis' `family` option: 4 or 6 for the IP version, 0 for both. Sturdis tries both."""
     provider: str = field(default="", compare=False, repr=False)
-    """The key of the managed provider, if the user or INFO named one; see `providers.of`."""
+    """The key of the managed provider, if the user or INFO named one; see `providers.detect_provider`."""
 
     def points_to(self, host: str, port: int) -> bool:
         """Return whether this address is `host`:`port`, treating loopback names as equal."""
-        same = self.host == host or (self.host in LOOPBACK and host in LOOPBACK)
+        same = self.host == host or (self.host in LOOPBACK_HOSTS and host in LOOPBACK_HOSTS)
         return same and self.port == port and not self.path
 
     @property
@@ -154,18 +156,20 @@ class Sentinels:
         return ",".join(f"{sentinel.host}:{sentinel.port}" for sentinel in self.addresses)
 
 
-class _InvalidError(Exception):
+class _InvalidAddressError(Exception):
     """An invalid address. The message never quotes the input, which may contain a password."""
 
 
 _ANY_SCHEME = "|".join(map(re.escape, sorted(SCHEMES, key=len, reverse=True)))
-_SCHEME = re.compile(rf"(?:({_ANY_SCHEME}|tcp)://|(unix):(?=/))", re.IGNORECASE)
-_BROKEN_SCHEME = re.compile(rf"(?:{_ANY_SCHEME})\s*[:;]*\s*[/\\]", re.IGNORECASE)
+_SCHEME_PATTERN = re.compile(rf"(?:({_ANY_SCHEME}|tcp)://|(unix):(?=/))", re.IGNORECASE)
+_MISTYPED_SCHEME_PATTERN = re.compile(rf"(?:{_ANY_SCHEME})\s*[:;]*\s*[/\\]", re.IGNORECASE)
 _QUOTES = {'"': '"', "'": "'", "`": "`", "\u201c": "\u201d", "\u2018": "\u2019"}
-_QUERY = re.compile(r"\?(?=[^@]*$|(?:[^@?]*&)?(?:\w*[pP]assword|username|\w+Name|path)=)")
+_QUERY_START_PATTERN = re.compile(
+    r"\?(?=[^@]*$|(?:[^@?]*&)?(?:\w*[pP]assword|username|\w+Name|path)=)"
+)
 """The start of the options. Another ? before an @ is part of a password."""
-_HOST_AND_PORT = re.compile(r"(?:\[(?P<ipv6>[^\]]*)\]|(?P<name>[^:]*))(?::(?P<port>[^:]*))?")
-_FILE_NAME = re.compile(r"[^@:]*\.(?:ya?ml|json|conf|env|rdb|aof)|\.\.?(?:/.*)?|~.*")
+_HOST_PORT_PATTERN = re.compile(r"(?:\[(?P<ipv6>[^\]]*)\]|(?P<name>[^:]*))(?::(?P<port>[^:]*))?")
+_FILENAME_PATTERN = re.compile(r"[^@:]*\.(?:ya?ml|json|conf|env|rdb|aof)|\.\.?(?:/.*)?|~.*")
 
 
 def parse(text: str, *, origin: str = "") -> Address:
@@ -180,17 +184,17 @@ def parse(text: str, *, origin: str = "") -> Address:
     """
     try:
         return _parse(_clean(text))
-    except _InvalidError as error:
-        raise _refusal(str(error), origin) from None
+    except _InvalidAddressError as error:
+        raise _invalid_address_error(str(error), origin) from None
 
 
 def has_scheme(word: str) -> bool:
     """Return whether a word begins with a Redis scheme, and so is meant as an address."""
-    scheme = _SCHEME.match(_clean(word).lstrip("".join(_QUOTES)))
+    scheme = _SCHEME_PATTERN.match(_clean(word).lstrip("".join(_QUOTES)))
     return scheme is not None and scheme[0].lower() != "tcp://"
 
 
-def covering(printed: str, databases: Collection[int] = ()) -> str:
+def widen_url_to_databases(printed: str, databases: Collection[int] = ()) -> str:
     """Return a target URL that covers all of `databases`, dropping its database if needed.
 
     An empty `databases` means all databases. A value that is not a URL, such as a placeholder, is
@@ -228,11 +232,11 @@ def from_host_and_port(host: str | None, port: str | None) -> str:
         service = parse(port, origin="REDIS_PORT")
         host, port = host or service.host, str(service.port)
     try:
-        number = _port(port)
-    except _InvalidError as error:
-        raise _refusal(str(error), "REDIS_PORT") from None
+        number = _parse_port(port)
+    except _InvalidAddressError as error:
+        raise _invalid_address_error(str(error), "REDIS_PORT") from None
     host = f"[{host}]" if _is_ipv6(host) else host or "localhost"
-    if not (_SCHEME.match(host) or host.startswith("/")):
+    if not (_SCHEME_PATTERN.match(host) or host.startswith("/")):
         host = f"redis://{host}"
     if not parse(host, origin="REDIS_HOST").path:
         prefix, login, location, query = _split_url(host)
@@ -252,46 +256,48 @@ def _clean(text: str) -> str:
 
 def _parse(text: str) -> Address:
     if not text:
-        raise _InvalidError(
+        raise _InvalidAddressError(
             "the address is empty, which usually means that an environment variable is not set"
         )
-    scheme_match = _SCHEME.match(text)
+    scheme_match = _SCHEME_PATTERN.match(text)
     if scheme_match is None:
         return _parse(_add_scheme(text))
     scheme, rest = (scheme_match[1] or scheme_match[2]).lower(), text[scheme_match.end() :]
-    if _SCHEME.match(rest):
-        raise _InvalidError("the address has two schemes")
+    if _SCHEME_PATTERN.match(rest):
+        raise _InvalidAddressError("the address has two schemes")
     if scheme in _SOCKET_SCHEMES:
         return _parse_socket(rest)
     _, login, location, query = _split_url(text)
-    options = _options(query)
+    options = _parse_options(query)
     endpoint, _, db = location.partition("/")
     if login.startswith("/"):
-        raise _InvalidError(
+        raise _InvalidAddressError(
             "there are three slashes after the scheme. For a socket, write unix:///PATH"
         )
     if "#" in location:
-        raise _InvalidError("there is a # after the host")
+        raise _InvalidAddressError("there is a # after the host")
     if options.get("path"):
-        address = Address("", path=_socket_path(options["path"]))
+        address = Address("", path=_validate_socket_path(options["path"]))
     else:
         _check_order(login, endpoint)
-        host, port = _endpoint(endpoint, options)
+        host, port = _parse_endpoint(endpoint, options)
         family = {"0": 0, "4": 4, "6": 6}.get(options.get("family", ""))
-        address = Address(host, port, tls=_tls(scheme, options), family=family)
-    return _with_login(address.with_db(_database(db.strip("/"), options)), login, options)
+        address = Address(host, port, tls=_parse_tls(scheme, options), family=family)
+    return _apply_credentials(
+        address.with_db(_parse_database(db.strip("/"), options)), login, options
+    )
 
 
 def _add_scheme(text: str) -> str:
     """Return the URL that a text without a scheme stands for."""
     if text[0] in _QUOTES:
-        raise _InvalidError("the address starts with a quote that is not closed")
+        raise _InvalidAddressError("the address starts with a quote that is not closed")
     if re.match(r"(?:export\s+)?\w+=.*://", text):
-        raise _InvalidError("the address starts with NAME=. Pass only the value")
+        raise _InvalidAddressError("the address starts with NAME=. Pass only the value")
     if re.match(r"(?:redis|valkey)-cli\s|-", text):
-        raise _InvalidError("this is a whole command line. Pass only the address")
-    if _BROKEN_SCHEME.match(text) or re.match(r"[^@]*://|[^@:]+//", text):
-        raise _InvalidError(
+        raise _InvalidAddressError("this is a whole command line. Pass only the address")
+    if _MISTYPED_SCHEME_PATTERN.match(text) or re.match(r"[^@]*://|[^@:]+//", text):
+        raise _InvalidAddressError(
             "the scheme must be redis://, rediss://, valkey://, valkeys:// or unix://"
         )
     if text.startswith("//"):
@@ -299,8 +305,8 @@ def _add_scheme(text: str) -> str:
     if text.startswith("/") or re.fullmatch(r"[^@:]*\.sock", text):
         path, mark, query = text.partition("?")
         return f"unix://{quote(path, errors='surrogateescape')}{mark}{query}"
-    if _FILE_NAME.fullmatch(text):
-        raise _InvalidError("the address looks like a file name")
+    if _FILENAME_PATTERN.fullmatch(text):
+        raise _InvalidAddressError("the address looks like a file name")
     return f"redis://:{text}" if text.isascii() and text.isdigit() else f"redis://{text}"
 
 
@@ -310,7 +316,7 @@ def _split_url(url: str) -> tuple[str, str, str, str]:
     The login ends at the last @, so that a password need not escape @, /, ? or #.
     """
     scheme, separator, rest = url.partition("://")
-    query = _QUERY.search(rest)
+    query = _QUERY_START_PATTERN.search(rest)
     end = query.start() if query else len(rest)
     login, at, location = rest[:end].rpartition("@")
     return scheme + separator, login + at, location, rest[end:]
@@ -322,44 +328,44 @@ def _parse_socket(rest: str) -> Address:
         end = rest.rindex("@/") + 1
         login, rest = rest[:end], rest[end:]
     if re.search(r"[?&]password=", login):  # the path would be the rest of that password
-        raise _InvalidError(
+        raise _InvalidAddressError(
             "the options come before the path. If the password contains an @, write it as %40"
         )
     if login and "@" in rest and "sock" not in rest:  # the rest of a password, and then a host
-        raise _InvalidError(
+        raise _InvalidAddressError(
             "a socket address cannot have a host. If the path contains an @, write it as %40"
         )
     path, _, query = rest.partition("?")
     if "#" in path:
-        raise _InvalidError("the path contains a #. Write it as %23")
-    options = _options(query)
-    address = Address("", path=_socket_path(unquote(path, errors="surrogateescape")))
-    return _with_login(address.with_db(_database("", options)), login, options)
+        raise _InvalidAddressError("the path contains a #. Write it as %23")
+    options = _parse_options(query)
+    address = Address("", path=_validate_socket_path(unquote(path, errors="surrogateescape")))
+    return _apply_credentials(address.with_db(_parse_database("", options)), login, options)
 
 
-def _socket_path(path: str) -> str:
+def _validate_socket_path(path: str) -> str:
     if not path.startswith("/") or path == "/" or "\0" in path:
-        raise _InvalidError("a socket address needs an absolute path, as in unix:///PATH")
+        raise _InvalidAddressError("a socket address needs an absolute path, as in unix:///PATH")
     return path
 
 
-def _options(query: str) -> Mapping[str, str]:
+def _parse_options(query: str) -> Mapping[str, str]:
     """Parse a URL's query string. Like ioredis, callers ignore unknown options."""
     if "#" in query.removesuffix("#"):
-        raise _InvalidError("the options contain a #. Write it as %23")
+        raise _InvalidAddressError("the options contain a #. Write it as %23")
     query = query.removeprefix("?").removesuffix("#")
     options: dict[str, str] = {}
     for name, value in parse_qsl(query, keep_blank_values=True, errors="surrogateescape"):
         if options.setdefault(name, value) != value:
-            raise _InvalidError("an option appears twice with different values")
+            raise _InvalidAddressError("an option appears twice with different values")
         if name != "db" and name.lower() in ("db", "database"):
-            raise _InvalidError(
+            raise _InvalidAddressError(
                 "ioredis ignores this spelling of the database option. Write ?db=NUMBER"
             )
         if name == "db" and not value:
-            raise _InvalidError("?db= needs a number")
+            raise _InvalidAddressError("?db= needs a number")
         if name == "sentinels":
-            raise _InvalidError(
+            raise _InvalidAddressError(
                 "?sentinels= is not supported. Pass the address of one Sentinel instead"
             )
     return options
@@ -369,23 +375,23 @@ def _check_order(login: str, endpoint: str) -> None:
     """Refuse HOST:PORT@PASSWORD, whose password would be printed as the name of the host."""
     looks_like_server = re.fullmatch(r"(?:localhost|[0-9.]{7,}):[0-9]+@|[^:]+:2?63(79|80)@", login)
     if looks_like_server and not re.search(r":[0-9]+$", endpoint):
-        raise _InvalidError("the host and port come before the @, but they belong after it")
+        raise _InvalidAddressError("the host and port come before the @, but they belong after it")
 
 
-def _endpoint(text: str, options: Mapping[str, str]) -> tuple[str, int]:
+def _parse_endpoint(text: str, options: Mapping[str, str]) -> tuple[str, int]:
     if re.search(r"[$<{]", text):
-        raise _InvalidError(
+        raise _InvalidAddressError(
             "the host or port is a placeholder, or an environment variable that was not expanded"
         )
     if "," in text:
-        raise _InvalidError(
+        raise _InvalidAddressError(
             "there is a comma after the host. Pass a single server, and put options after a ?"
         )
     if _is_ipv6(text) and not re.search(r":[0-9]{4}$", text):
         text = f"[{text}]"
-    match = _HOST_AND_PORT.fullmatch(text)
+    match = _HOST_PORT_PATTERN.fullmatch(text)
     if match is None:
-        raise _InvalidError(
+        raise _InvalidAddressError(
             "there are several colons after the host. An IPv6 host needs brackets, as in "
             "[::1]:6379, and a password must be followed by an @"
         )
@@ -393,20 +399,20 @@ def _endpoint(text: str, options: Mapping[str, str]) -> tuple[str, int]:
     if match["ipv6"] is not None:
         host = match["ipv6"].replace("%25", "%")
         if not _is_ipv6(host):
-            raise _InvalidError("the host in brackets is not an IPv6 address")
+            raise _InvalidAddressError("the host in brackets is not an IPv6 address")
         number, percent, zone = host.partition("%")
-        return number.lower() + percent + zone, _port(port)
+        return number.lower() + percent + zone, _parse_port(port)
     host = match["name"] or options.get("host") or ("localhost" if port else "")
-    return _host_name(host), _port(port)
+    return _parse_host_name(host), _parse_port(port)
 
 
-def _host_name(host: str) -> str:
+def _parse_host_name(host: str) -> str:
     if not host:
-        raise _InvalidError(
+        raise _InvalidAddressError(
             "the address has no host, which usually means that an environment variable is not set"
         )
     if not is_host_name(host):
-        raise _InvalidError("the host is not a valid host name")
+        raise _InvalidAddressError("the host is not a valid host name")
     return host.lower()
 
 
@@ -426,56 +432,58 @@ def _is_ipv6(text: str) -> bool:
     return True
 
 
-def _port(text: str) -> int:
+def _parse_port(text: str) -> int:
     if not text:
         return DEFAULT_PORT
     if not re.fullmatch(r"[0-9]{1,9}", text):
-        raise _InvalidError(
+        raise _InvalidAddressError(
             "the port is not a number. If that is a password, it must be followed by an @ and "
             "the host"
         )
     if not 0 < int(text) <= MAX_PORT:
-        raise _InvalidError(f"the port is not between 1 and {MAX_PORT}")
+        raise _InvalidAddressError(f"the port is not between 1 and {MAX_PORT}")
     return int(text)
 
 
-def _database(in_path: str, options: Mapping[str, str]) -> int | None:
+def _parse_database(in_path: str, options: Mapping[str, str]) -> int | None:
     spellings = [text for text in (in_path, options.get("db")) if text]
     if not all(re.fullmatch(r"[0-9]{1,10}", text) for text in spellings):
         hint = ". For a socket, write unix:///PATH" if ".sock" in in_path else ""
-        raise _InvalidError(f"the database is not a number{hint}")
+        raise _InvalidAddressError(f"the database is not a number{hint}")
     numbers = set(map(int, spellings))
     if len(numbers) > 1:
-        raise _InvalidError(
+        raise _InvalidAddressError(
             "the path and ?db= specify different databases, and clients disagree on which one to "
             "use"
         )
     return numbers.pop() if numbers else None
 
 
-def _tls(scheme: str, options: Mapping[str, str]) -> Tls | None:
+def _parse_tls(scheme: str, options: Mapping[str, str]) -> Tls | None:
     if options.get("tls", "").lower() in ("false", "0", "no") and scheme not in _TLS_SCHEMES:
-        raise _InvalidError(
+        raise _InvalidAddressError(
             "ioredis enables TLS for any value of ?tls=. Remove the option, or use rediss://"
         )
     is_requested = options.get("tls") or options.get("ssl", "").lower() in ("true", "1", "yes")
-    return NO_FILES if is_requested or scheme in _TLS_SCHEMES else None
+    return DEFAULT_TLS if is_requested or scheme in _TLS_SCHEMES else None
 
 
-def _with_login(address: Address, login: str, options: Mapping[str, str]) -> Address:
+def _apply_credentials(address: Address, login: str, options: Mapping[str, str]) -> Address:
     url_user, _, url_password = login.removesuffix("@").partition(":")
     url_user, url_password = (
         unquote(part, errors="surrogateescape") for part in (url_user, url_password)
     )
     for name, value in (("username", url_user), ("password", url_password)):
         if value and options.get(name, value) != value:
-            raise _InvalidError(f"there is one {name} before the @ and a different one in ?{name}=")
+            raise _InvalidAddressError(
+                f"there is one {name} before the @ and a different one in ?{name}="
+            )
     username, password = (
         url_user or options.get("username"),
         url_password or options.get("password"),
     )
     if re.search("[\ud800-\udfff]", username or ""):
-        raise _InvalidError("the username is not valid UTF-8")
+        raise _InvalidAddressError("the username is not valid UTF-8")
     is_lone_user = bool(url_user) and not password and "username" not in options
     return replace(
         address, username=username or None, password=password or None, lone_user=is_lone_user
@@ -505,7 +513,7 @@ def parse_metrics_url(text: str) -> str:
     )
 
 
-def _refusal(why: str, origin: str) -> UsageError:
+def _invalid_address_error(why: str, origin: str) -> UsageError:
     return UsageError(
         "usage.address",
         f"{origin or 'the argument'} is not a valid Redis address",

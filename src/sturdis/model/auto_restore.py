@@ -8,15 +8,15 @@ from sturdis.model import formats
 from sturdis.model.bullmq.queues import Queue
 from sturdis.text import units
 
-RECENT_MS = 86_400_000
+MAX_RECENT_AGE_MS = 86_400_000
 
-SHOWN_QUEUES = 5
+MAX_QUEUES_SHOWN = 5
 
 
 class AutoRestore(Struct, frozen=True, kw_only=True):
     """What `archive run --auto-restore` did after one restart or failover."""
 
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
     run_id: str
     """Identifies the server process that lacked the jobs."""
     time_ms: int
@@ -62,15 +62,17 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
 
     def is_recent(self, now_ms: int) -> bool:
         """Return whether the restore is recent enough to show in the backup status."""
-        return now_ms - self.time_ms <= RECENT_MS
+        return now_ms - self.time_ms <= MAX_RECENT_AGE_MS
 
     @property
     def summary(self) -> str:
         """A one-sentence summary, without a trailing period."""
-        jobs = units.counted(self.jobs, "job") if self.losses else "the settings and finished jobs"
+        jobs = (
+            units.pluralize(self.jobs, "job") if self.losses else "the settings and finished jobs"
+        )
         # After a partial restore, some of the queues may have got no job back.
         is_partial = self.state == "restored" and self.reason
-        names = units.listed([queue.short_name for queue in self.queues], SHOWN_QUEUES)
+        names = units.format_list([queue.short_name for queue in self.queues], MAX_QUEUES_SHOWN)
         if names and not is_partial:
             jobs += f" of {names}"
         return {
@@ -92,7 +94,7 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
         )
         sentences = [text.format(f"{count:,}") for count, text in counts if count]
         if self.may_have_run and self.state == "restored":
-            jobs = units.counted(self.may_have_run, "other job")
+            jobs = units.pluralize(self.may_have_run, "other job")
             sentences.insert(0, f"Not restored: {jobs}, because {self.reason}.")
         if self.may_have_run and self.doubtful_until_ms:
             sentences.append(
@@ -100,7 +102,9 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
             )
         if self.is_resumed and self.state == "restored":
             sentences.append("It continued a restore that had been interrupted.")
-        if names := units.listed([queue.short_name for queue in self.paused], SHOWN_QUEUES):
+        if names := units.format_list(
+            [queue.short_name for queue in self.paused], MAX_QUEUES_SHOWN
+        ):
             sentences.append(f"Queues that were paused before, and stay paused: {names}.")
         if self.is_older and self.state == "restored":
             sentences.append(

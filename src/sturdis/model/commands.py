@@ -10,24 +10,24 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from sturdis.model.address import NO_FILES, Tls, has_scheme, resembles_address
-from sturdis.text.invocation import PLAIN_NAME, pod_namespace, sturdis
+from sturdis.model.address import DEFAULT_TLS, Tls, has_scheme, resembles_address
+from sturdis.text.invocation import DEFAULT_COMMAND, pod_namespace, sturdis
 
 key_options: list[tuple[str, str]] = []
 """The `--key-file` and `--recipient` of this process, repeated in advice about its archive."""
 
-SAVED_JOBS = "saved-jobs.jsonl"
+SAVED_JOBS_FILENAME = "saved-jobs.jsonl"
 
-WITH_TARGET = ("advise", "cli", "copy", "doctor", "probe", "queues", "verify", "watch")
+COMMANDS_WITH_TARGET = ("advise", "cli", "copy", "doctor", "probe", "queues", "verify", "watch")
 """Subcommands that accept a Redis URL and connection options."""
 
-WITH_ADDRESS = ("connect", "down", *WITH_TARGET)
+COMMANDS_WITH_ADDRESS = ("connect", "down", *COMMANDS_WITH_TARGET)
 """Subcommands that accept a Redis URL."""
 
-WITH_NAMESPACE = (*WITH_ADDRESS, "apply", "archive", "grow", "migrate", "restore")
+COMMANDS_WITH_NAMESPACE = (*COMMANDS_WITH_ADDRESS, "apply", "archive", "grow", "migrate", "restore")
 """Subcommands that accept `-n`."""
 
-WITH_CONTEXT = (
+COMMANDS_WITH_CONTEXT = (
     "advise",
     "apply",
     "archive",
@@ -45,13 +45,13 @@ WITH_CONTEXT = (
 )
 """Subcommands that accept `--context`."""
 
-WITH_SPEC = (*WITH_CONTEXT, "render", "up")
+COMMANDS_WITH_SPEC = (*COMMANDS_WITH_CONTEXT, "render", "up")
 """Subcommands that accept `--spec` and `--env`."""
 
-_TAKE_KEYS = ("archive", "restore")
-_TAKE_NAMES = ("probe", "queues")
-_TAKE_PATHS = ("archive", "copy", "queues restore", "repair", "restore")
-_TAKE_QUEUE_LISTS = ("probe", "queues check", "queues clean", "queues repair")
+_COMMANDS_WITH_KEYS = ("archive", "restore")
+_COMMANDS_WITH_NAMES = ("probe", "queues")
+_COMMANDS_WITH_PATHS = ("archive", "copy", "queues restore", "repair", "restore")
+_COMMANDS_WITH_QUEUE_LISTS = ("probe", "queues check", "queues clean", "queues repair")
 _MIN_ARGUMENTS = {
     **dict.fromkeys(("queues promote", "queues remove", "queues retry", "queues show"), 2),
     **dict.fromkeys(("queues find", "queues pause", "queues restore", "queues resume"), 1),
@@ -62,8 +62,8 @@ _MIN_ARGUMENTS = {
 _FLAGS = ("--adopt", "--dry-run", "--undo", "--yes")
 """Flags that advice puts before an argument; unlike other options, they take no value."""
 
-_OPTION = re.compile(r"--[a-z][a-z-]*|-[a-zA-Z]")
-_PLAIN_IN_POWERSHELL = re.compile(
+_OPTION_PATTERN = re.compile(r"--[a-z][a-z-]*|-[a-zA-Z]")
+_POWERSHELL_SAFE_PATTERN = re.compile(
     r"(?:[A-Za-z_/\\]|\.{1,2}[/\\])[\w@+=:./\\-]*|--?[A-Za-z][\w-]*|0|[1-9]\d{0,8}|[.-]", re.ASCII
 )
 """Words that need no quotes. `1kb` would be a number, and npx.ps1 would not get a bare `--`."""
@@ -84,19 +84,23 @@ def shell_command(*words: str) -> str:
             *words[:start],
             *(f"./{arg}" if arg[:1] == "-" else arg for arg in words[start:]),
         )
-    return powershell_command(*words) if sys.platform == "win32" else " ".join(map(_quoted, words))
+    return (
+        powershell_command(*words)
+        if sys.platform == "win32"
+        else " ".join(map(_quote_for_posix, words))
+    )
 
 
 def powershell_command(*words: str) -> str:
     """Join arguments into a single command line, quoted for PowerShell."""
-    line = " ".join(map(_for_powershell, words))
+    line = " ".join(map(_quote_for_powershell, words))
     # Without `&`, PowerShell reads a quoted program name as a string.
     return f"& {line}" if words[1:] and line[0] in "'\"" else line
 
 
-def _for_powershell(arg: str) -> str:
+def _quote_for_powershell(arg: str) -> str:
     arg = arg.replace("\0", "\\x00")
-    if _PLAIN_IN_POWERSHELL.fullmatch(arg):
+    if _POWERSHELL_SAFE_PATTERN.fullmatch(arg):
         return arg
     # PowerShell treats typographic quotation marks like plain ones.
     if arg.isprintable():
@@ -117,21 +121,21 @@ def _powershell_escape(character: str) -> str:
     return "".join(f"$([char]0x{unit})" for unit in units)
 
 
-def is_misread(name: str) -> bool:
+def is_ambiguous_argument(name: str) -> bool:
     """Return whether an argument could be mistaken for an option or a Redis URL."""
     return name.startswith("-") or has_scheme(name) or resembles_address(name)
 
 
-def literally(names: Sequence[str]) -> list[str]:
+def escape_positionals(names: Sequence[str]) -> list[str]:
     """Return names as trailing arguments, after `--` if one looks like an option or a target."""
-    return ["--", *names] if any(map(is_misread, names)) else [*names]
+    return ["--", *names] if any(map(is_ambiguous_argument, names)) else [*names]
 
 
-def _quoted(arg: str) -> str:
+def _quote_for_posix(arg: str) -> str:
     # No argument can hold a NUL. The shell would cut the word there, which may name something else.
     arg = arg.replace("\0", "\\x00")
     if not arg.isprintable():
-        return _escaped(arg)
+        return _quote_ansi_c(arg)
     quoted = shlex.quote(arg)
     # zsh expands `=ls`, and punctuation after a word would seem to end the command.
     return f"'{quoted}'" if re.search(r"^=|,$|[^./]\.$", quoted) else quoted
@@ -143,38 +147,47 @@ def _escape_arguments(subcommand: str, args: Sequence[str]) -> Sequence[str]:
     if subcommand == "cli":
         start = 2 if args[:1] in (("--db",), ("--target",)) else 0
         # `cli` looks for its options and for a target among the words of the Redis command too.
-        is_safe = not any(_OPTION.match(arg) or has_scheme(arg) for arg in args[start + 1 :])
+        is_safe = not any(
+            _OPTION_PATTERN.match(arg) or has_scheme(arg) for arg in args[start + 1 :]
+        )
         return args if is_safe else (*args[:start], "--", *args[start:])
     if subcommand == "queues" and args[:1] == ("restore",):
         return ("restore", *_escape_arguments("queues restore", args[1:]))
-    takes_paths = subcommand in _TAKE_PATHS or name in _TAKE_PATHS
-    if not (takes_paths or (name in _TAKE_NAMES and subcommand != "queues")):
+    takes_paths = subcommand in _COMMANDS_WITH_PATHS or name in _COMMANDS_WITH_PATHS
+    if not (takes_paths or (name in _COMMANDS_WITH_NAMES and subcommand != "queues")):
         return args
-    positions = _argument_positions(subcommand, args)
+    positions = _find_positionals(subcommand, args)
     if takes_paths:
         # `./` also lets a caller append options. Only an archive has a target among its arguments.
         needs_prefix = (
-            is_misread if name not in ("archive", "restore") else lambda arg: arg[:1] == "-"
+            is_ambiguous_argument
+            if name not in ("archive", "restore")
+            else lambda arg: arg[:1] == "-"
         )
         return [
             f"./{arg}" if index in positions and needs_prefix(arg) else arg
             for index, arg in enumerate(args)
         ]
     arguments = [args[index] for index in positions]
-    if not any(map(is_misread, arguments)):
+    if not any(map(is_ambiguous_argument, arguments)):
         return args
     options = [arg for index, arg in enumerate(args) if index not in positions and arg != "--"]
     return (*options, "--", *arguments)
 
 
-def _argument_positions(subcommand: str, args: Sequence[str]) -> list[int]:
+def _find_positionals(subcommand: str, args: Sequence[str]) -> list[int]:
     """Return the indexes of the positional arguments."""
     positions: list[int] = []
     is_value = False
     for index, arg in enumerate(args):
-        if arg == "--" and not is_value and args[index + 1 :] and subcommand not in _TAKE_PATHS:
+        if (
+            arg == "--"
+            and not is_value
+            and args[index + 1 :]
+            and subcommand not in _COMMANDS_WITH_PATHS
+        ):
             return [*positions, *range(index + 1, len(args))]
-        is_option = bool(_OPTION.fullmatch(arg))
+        is_option = bool(_OPTION_PATTERN.fullmatch(arg))
         if not (is_option or is_value):
             positions.append(index)
         is_value = is_option and arg not in _FLAGS
@@ -186,7 +199,7 @@ def _argument_positions(subcommand: str, args: Sequence[str]) -> list[int]:
     return positions or [1 if args[0] == "--undo" else 0]
 
 
-def _escaped(arg: str) -> str:
+def _quote_ansi_c(arg: str) -> str:
     plain = (
         char
         if char.isprintable() and char not in "\\'"
@@ -204,7 +217,7 @@ class Commands:
     """The Redis URL to include in commands, or None if the default applies."""
     password_file: str | None = None
     """The value of --password-file; `-` asks for the password."""
-    tls: Tls = NO_FILES
+    tls: Tls = DEFAULT_TLS
     context: str | None = None
     """The context of the kubeconfig."""
     namespace: str = ""
@@ -217,7 +230,7 @@ class Commands:
     """The value of --master-name."""
     master_of: tuple[str, str] | None = None
     """The addresses of a sentinel and of its master. Redis commands are sent to the master."""
-    saved_jobs: str = SAVED_JOBS
+    saved_jobs: str = SAVED_JOBS_FILENAME
     """The file into which advice exports the jobs before a risky step."""
     implied: "tuple[str | None, Commands] | None" = None
     """An address from `.env`, and a builder that omits it from read-only commands."""
@@ -226,31 +239,33 @@ class Commands:
         """Return a Sturdis command; `verb` includes the subcommand, as in `queues clean`.
 
         Names and paths are escaped so that they are not parsed as options. If an optional name,
-        such as a second job ID, could look like an option, pass it through `literally`.
+        such as a second job ID, could look like an option, pass it through `escape_positionals`.
         """
         if self.implied and self.implied[0] == self.address and _reads_dotenv(verb, words):
             return self.implied[1].sturdis(verb, *words)
         name, _space, task = verb.partition(" ")
-        target = [self.address] if self.address and name in WITH_ADDRESS else []
+        target = [self.address] if self.address and name in COMMANDS_WITH_ADDRESS else []
         is_for_master = verb == "cli" and words[:1] != ("sentinel",)
         if is_for_master and self.master_of and target == [self.master_of[0]]:
             target = [self.master_of[1]]
         # Among other arguments, only its scheme marks the target. A placeholder has none.
         if target and (task or verb in ("cli", "copy", "probe")) and not has_scheme(target[0]):
             target = ["--target", *target]
-        options, rest = option_words(self._get_options(name)), _escape_arguments(verb, words)
-        if self.tls.insecure and name in WITH_TARGET:
+        options, rest = options_to_args(self._get_options(name)), _escape_arguments(verb, words)
+        if self.tls.insecure and name in COMMANDS_WITH_TARGET:
             options.append("--tls-insecure")
         is_in_cluster = self.context or "--context" in rest  # its pod has the keys
-        pairs = key_options if name in _TAKE_KEYS and not is_in_cluster else []
+        pairs = key_options if name in _COMMANDS_WITH_KEYS and not is_in_cluster else []
         keys = [arg for pair in pairs for arg in pair]
         return f"{sturdis()} {shell_command(*verb.split(' '), *target, *options, *rest, *keys)}"
 
     def format_rerun(self, verb: str, *typed: str) -> str:
         """Return the command line that the user typed, to suggest running it again."""
         if verb == "queues export" and typed[-2:-1] == ("--output",):
-            return self.sturdis(verb, *typed[-2:], *literally(typed[:-2]))
-        return self.sturdis(verb, *(literally(typed) if verb in _TAKE_QUEUE_LISTS else typed))
+            return self.sturdis(verb, *typed[-2:], *escape_positionals(typed[:-2]))
+        return self.sturdis(
+            verb, *(escape_positionals(typed) if verb in _COMMANDS_WITH_QUEUE_LISTS else typed)
+        )
 
     def redis(self, *words: str, db: int | None = None) -> str:
         """Return a command that sends a Redis command to the target.
@@ -269,20 +284,22 @@ class Commands:
             namespace: None: the deployment's; empty: none, for objects without one.
         """
         effective_namespace = self.namespace if namespace is None else namespace
-        options = option_words({"--context": self.context, "-n": effective_namespace})
+        options = options_to_args({"--context": self.context, "-n": effective_namespace})
         return shell_command("kubectl", *options, *words)
 
     def _get_options(self, subcommand: str) -> Mapping[str, str | None]:
         options: dict[str, str | None] = {}
-        if subcommand in WITH_CONTEXT:
+        if subcommand in COMMANDS_WITH_CONTEXT:
             options["--context"] = self.context
-        if subcommand in WITH_NAMESPACE and self.namespace != self.spec_namespace:
+        if subcommand in COMMANDS_WITH_NAMESPACE and self.namespace != self.spec_namespace:
             options["-n"] = self.namespace
-        if subcommand in WITH_SPEC and (
+        if subcommand in COMMANDS_WITH_SPEC and (
             self.context or subcommand != "cli"
         ):  # `cli` uses the spec only in a cluster
             options |= {"--spec": self.spec_file, "--env": self.environment}
-        return options | self.connection_options() if subcommand in WITH_TARGET else options
+        return (
+            options | self.connection_options() if subcommand in COMMANDS_WITH_TARGET else options
+        )
 
     def connection_options(self) -> dict[str, str | None]:
         """Return the connection options (password file, TLS, master name) and their values."""
@@ -292,11 +309,11 @@ class Commands:
         return options | {"--master-name": self.master_name}
 
     def archive_options(self) -> tuple[str, ...]:
-        """Return the connection options for `archive` and `restore`, as command-line words."""
+        """Return the connection options for `archive` and `build_restore_command`, as command-line words."""
         if self.context:
-            return tuple(option_words(self._get_options("restore")))
+            return tuple(options_to_args(self._get_options("restore")))
         insecure = ["--tls-insecure"] if self.tls.insecure else []
-        return (*option_words(self.connection_options()), *insecure)
+        return (*options_to_args(self.connection_options()), *insecure)
 
 
 def _reads_dotenv(subcommand: str, args: Sequence[str]) -> bool:
@@ -306,16 +323,18 @@ def _reads_dotenv(subcommand: str, args: Sequence[str]) -> bool:
     return subcommand in ("queues", "queues check", "queues find", "queues memory", "queues show")
 
 
-def option_words(options: Mapping[str, str | None]) -> list[str]:
+def options_to_args(options: Mapping[str, str | None]) -> list[str]:
     """Convert options to command-line arguments, skipping options without a value."""
     return [arg for option, value in options.items() if value for arg in (option, value)]
 
 
-PLAIN = Commands()
+DEFAULT_COMMANDS = Commands()
 """Commands without a target."""
 
 
-def restore(store: str, which: Sequence[str], into: Sequence[str], to: Sequence[str]) -> str:
+def build_restore_command(
+    store: str, which: Sequence[str], into: Sequence[str], to: Sequence[str]
+) -> str:
     """Return the `sturdis restore` command that brings back the jobs of some queues.
 
     Args:
@@ -328,7 +347,9 @@ def restore(store: str, which: Sequence[str], into: Sequence[str], to: Sequence[
         # This pod has neither a server program nor the memory for the data, and it cannot know
         # what the reader's kubeconfig calls its cluster.
         quoted_args = shell_command("-n", namespace, *which, "--to", *to)
-        return f'{PLAIN_NAME} restore --context "$(kubectl config current-context)" {quoted_args}'
+        return (
+            f'{DEFAULT_COMMAND} restore --context "$(kubectl config current-context)" {quoted_args}'
+        )
     target, *options = into
     destination = ("--into", target) if target else ()
-    return PLAIN.sturdis("restore", store, *which, *destination, *options, "--to", *to)
+    return DEFAULT_COMMANDS.sturdis("restore", store, *which, *destination, *options, "--to", *to)

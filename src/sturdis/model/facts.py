@@ -1,6 +1,6 @@
 """Facts collected from a running Redis server for the checks to evaluate.
 
-A fact that could not be collected is `Unseen`, and makes the check that needs it unknown.
+A fact that could not be collected is `Unavailable`, and makes the check that needs it unknown.
 """
 
 from collections.abc import Mapping, Sequence
@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
-from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.commands import Commands, shell_command
 from sturdis.model.manifests import Manifest, Ref
-from sturdis.model.providers import Provider
+from sturdis.model.providers import RedisProvider
 from sturdis.model.slots import SlotMap
 
 if TYPE_CHECKING:
     from sturdis.model.bullmq.queues import QueueSnapshot
 
 
-class Unseen(Struct, frozen=True, eq=False):
+class Unavailable(Struct, frozen=True, eq=False):
     """A fact that could not be collected, and why."""
 
     reason: str
@@ -26,19 +26,19 @@ class Unseen(Struct, frozen=True, eq=False):
     """The ids under which `doctor --ignore` accepts this gap. Equality ignores them."""
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Unseen) and other.reason == self.reason
+        return isinstance(other, Unavailable) and other.reason == self.reason
 
     def __hash__(self) -> int:
         return hash(self.reason)
 
 
-NOT_TRIED = Unseen("skipped, because this check writes to the server")
+SKIPPED_WRITE_CHECK = Unavailable("skipped, because this check writes to the server")
 """Marks a fact that a read-only run cannot collect."""
 
 
-def not_searched(reason: Unseen) -> Coverage:
+def failed_search_coverage(reason: Unavailable) -> SearchCoverage:
     """Return the coverage of a server whose keys could not be searched at all."""
-    return Coverage(databases_searched=0, failures=(reason.reason,))
+    return SearchCoverage(databases_searched=0, failures=(reason.reason,))
 
 
 class NotVisible(Struct, frozen=True):
@@ -47,7 +47,7 @@ class NotVisible(Struct, frozen=True):
     reason: str
 
 
-class Login(Struct, frozen=True):
+class AclCredential(Struct, frozen=True):
     """An ACL user and the hash of its password."""
 
     key: str
@@ -57,14 +57,14 @@ class Login(Struct, frozen=True):
     """SHA-256, as ACL SETUSER takes it."""
 
 
-class Pinged(Struct, frozen=True):
+class PingResult(Struct, frozen=True):
     """The reply to PING, and how long it took."""
 
     text: str
     milliseconds: float
 
 
-class Refused(Struct, frozen=True):
+class RefusedAttempt(Struct, frozen=True):
     """An attempt that was refused; the reason is the server's reply."""
 
     reason: str
@@ -91,7 +91,7 @@ class JobRun(Struct, frozen=True):
     milliseconds: float
 
 
-class NoScrape(Struct, frozen=True):
+class ScrapeFailure(Struct, frozen=True):
     """A metrics endpoint that returned no metrics, and why."""
 
     url: str
@@ -100,7 +100,7 @@ class NoScrape(Struct, frozen=True):
     """Whether the request timed out."""
 
 
-class Scrape(Struct, frozen=True):
+class ScrapeResult(Struct, frozen=True):
     """The samples of a metrics endpoint that have no labels, by name."""
 
     url: str
@@ -128,7 +128,7 @@ class OldSnapshot(Struct, frozen=True):
         return f"{test_exists} || {shell_command('ln', self.path, self.copy)}"
 
 
-class Neighbour(Struct, frozen=True):
+class ColocatedServer(Struct, frozen=True):
     """Another server on the same machine that may use the same files."""
 
     pid: int
@@ -147,51 +147,51 @@ class Neighbour(Struct, frozen=True):
         return f"process {self.pid} at {self.address}" if self.address else f"process {self.pid}"
 
 
-class Machine(Struct, frozen=True):
+class HostFacts(Struct, frozen=True):
     """The machine that the server runs on; sizes are in bytes."""
 
-    memory_limit: int | Unseen
+    memory_limit: int | Unavailable
     """The memory that the server's process may use: the machine's, or less in a cgroup."""
     limited_by: str
     """The source of that limit, such as a cgroup, for messages."""
-    available: int | Unseen
+    available: int | Unavailable
     """Memory for a fork: what new processes may use without swapping, and the free swap."""
-    commit_room: int | Unseen
+    commit_room: int | Unavailable
     """Memory left below the kernel's commit limit, which applies if overcommit is 2."""
-    overcommit: str | Unseen
+    overcommit: str | Unavailable
     """vm.overcommit_memory: 0, 1 or 2."""
-    huge_pages: str | Unseen | NotVisible
+    huge_pages: str | Unavailable | NotVisible
     """Transparent huge pages: always, madvise or never."""
-    disk_free: int | NotVisible | Unseen
+    disk_free: int | NotVisible | Unavailable
     """Free space for the server on the disk with its data."""
     old_snapshot: OldSnapshot | NotVisible | None = None
     """An RDB file that the next snapshot would overwrite; None if there is none."""
     unloaded_file: str = ""
     """The path of an AOF that the server ignores since AOF is off; empty if none is seen."""
-    neighbours: Sequence[Neighbour] | NotVisible = ()
+    neighbours: Sequence[ColocatedServer] | NotVisible = ()
     saved: Mapping[str, str] | NotVisible = NotVisible("the server has no configuration file")
     """The settings in its configuration file, which options of its start command override."""
     listening: Sequence[str] = ()
     """A Dragonfly's listening addresses, which CONFIG does not show; empty if unknown."""
 
 
-def meminfo_sum(memory: Mapping[str, int] | Unseen, *names: str) -> int | Unseen:
+def meminfo_sum(memory: Mapping[str, int] | Unavailable, *names: str) -> int | Unavailable:
     """Return the sum of some fields of /proc/meminfo."""
-    if isinstance(memory, Unseen):
+    if isinstance(memory, Unavailable):
         return memory
     missing = [name for name in names if name not in memory]
     return (
-        Unseen(f"no {missing[0]} in /proc/meminfo")
+        Unavailable(f"no {missing[0]} in /proc/meminfo")
         if missing
         else sum(memory[name] for name in names)
     )
 
 
-def commit_room(memory: Mapping[str, int] | Unseen) -> int | Unseen:
-    """Return `Machine.commit_room` from the fields of /proc/meminfo."""
+def compute_commit_headroom(memory: Mapping[str, int] | Unavailable) -> int | Unavailable:
+    """Return `HostFacts.commit_room` from the fields of /proc/meminfo."""
     limit, used = meminfo_sum(memory, "CommitLimit"), meminfo_sum(memory, "Committed_AS")
-    if isinstance(limit, Unseen) or isinstance(used, Unseen):
-        return Unseen("no CommitLimit in /proc/meminfo")
+    if isinstance(limit, Unavailable) or isinstance(used, Unavailable):
+        return Unavailable("no CommitLimit in /proc/meminfo")
     return max(0, limit - used)
 
 
@@ -212,7 +212,7 @@ class KeySample(Struct, frozen=True):
     """The server's used_memory_dataset at the time, if the sample is kept for later checks."""
 
 
-class Features(Struct, frozen=True):
+class FeatureSupport(Struct, frozen=True):
     """The result of trying the commands that BullMQ needs; `missing` has the error replies."""
 
     missing: Mapping[str, str]
@@ -221,7 +221,7 @@ class Features(Struct, frozen=True):
     """Whether they only work for queues with a hash tag in their name or prefix."""
 
 
-class Restarted(Struct, frozen=True):
+class RestartTestResult(Struct, frozen=True):
     """The result of a restart test: a marker key was written before, and read after."""
 
     marker: str
@@ -283,33 +283,33 @@ class ServerFacts(Struct, frozen=True):
     """Its address, without the password."""
     commands: Commands
     """Builds the commands that advice suggests for this server."""
-    ping: Pinged | Unseen
-    config: Mapping[str, str] | NotVisible | Unseen
+    ping: PingResult | Unavailable
+    config: Mapping[str, str] | NotVisible | Unavailable
     """The settings from `CONFIG GET`, by name; `NotVisible` if the server shows none."""
-    info: Mapping[str, str] | Unseen
+    info: Mapping[str, str] | Unavailable
     """The fields of `INFO`."""
     guarded: bool
     """Whether Sturdis checks the append-only file for a torn end before each start."""
-    machine: Machine | NotVisible | Unseen
-    password_required: bool | Unseen
-    round_trip: RoundTrip | Refused | Unseen
-    scrape: Scrape | NoScrape | NotVisible | Unseen
-    job: JobRun | Refused | Unseen
-    features: Features | Unseen
-    sample: KeySample | Unseen
-    queues: "Sequence[QueueSnapshot] | Unseen"
-    restarted: Restarted | Refused | NotVisible | Unseen | None = None
+    machine: HostFacts | NotVisible | Unavailable
+    password_required: bool | Unavailable
+    round_trip: RoundTrip | RefusedAttempt | Unavailable
+    scrape: ScrapeResult | ScrapeFailure | NotVisible | Unavailable
+    job: JobRun | RefusedAttempt | Unavailable
+    features: FeatureSupport | Unavailable
+    sample: KeySample | Unavailable
+    queues: "Sequence[QueueSnapshot] | Unavailable"
+    restarted: RestartTestResult | RefusedAttempt | NotVisible | Unavailable | None = None
     """The result of the restart test, or None if it was not requested."""
     cluster: "ClusterFacts | None" = None
     """The Kubernetes objects around it; None if it was not reached with --context."""
     sentinels: SentinelFacts | None = None
     """Its sentinels; None if none is known."""
     changes: SettingChanges = SettingChanges()
-    slots: SlotMap | Unseen | None = None
+    slots: SlotMap | Unavailable | None = None
     """The slots of a Redis or Valkey Cluster, or None for a standalone server."""
     has_spec: bool = True
     """Whether there is a config file to compare the server with."""
-    coverage: Coverage = Coverage()
+    coverage: SearchCoverage = SearchCoverage()
     """How much of this server the search for `queues` has seen."""
     unreached: Mapping[str, str] = field(default_factory=dict)
     """The parts of its Redis Cluster that could not be reached, each with the reason."""
@@ -321,16 +321,16 @@ class ServerFacts(Struct, frozen=True):
     """Whether a sentinel is connected, or None if that is unknown or irrelevant."""
     needs_tags: bool = False
     """Whether queue names need hash tags even without cluster mode, as Dragonfly may require."""
-    provider: Provider | None = None
+    provider: RedisProvider | None = None
     """The managed service that runs the server, or None if none was detected."""
 
     @property
     def info_or_empty(self) -> Mapping[str, str]:
         """The fields of `INFO`; empty if it could not be read."""
-        return {} if isinstance(self.info, Unseen) else self.info
+        return {} if isinstance(self.info, Unavailable) else self.info
 
 
-LiveObject = Manifest | None | Unseen | NotVisible
+LiveObject = Manifest | None | Unavailable | NotVisible
 """A Kubernetes object; None if it does not exist, `NotVisible` if its kind is unknown."""
 
 
@@ -356,20 +356,22 @@ class ClusterFacts(Struct, frozen=True):
     claim: LiveObject
     live: Mapping[Ref, LiveObject]
     """The live counterparts of the objects in `wanted`."""
-    services: Sequence[Manifest] | Unseen
+    services: Sequence[Manifest] | Unavailable
     """All Services of the namespace; Prometheus finds the exporter through one of them."""
     events: Sequence[Manifest]
     """The events of the namespace; only read if the pod is not ready."""
     logs: Mapping[str, str]
     """The last log lines of each container's previous run; only read if the pod is not ready."""
-    from_another_pod: PingFromPod | Unseen
-    from_its_own_pod: PingFromPod | Unseen
-    prometheuses: Sequence[Manifest] | Unseen = Unseen("Prometheus objects were not read")
+    from_another_pod: PingFromPod | Unavailable
+    from_its_own_pod: PingFromPod | Unavailable
+    prometheuses: Sequence[Manifest] | Unavailable = Unavailable("Prometheus objects were not read")
     """The Prometheus and PrometheusAgent objects of all namespaces."""
-    namespace_labels: Mapping[str, str] | Unseen = Unseen("the namespace was not read")
-    nodes: Mapping[str, str] | Unseen = Unseen("the pods were not read")
+    namespace_labels: Mapping[str, str] | Unavailable = Unavailable("the namespace was not read")
+    nodes: Mapping[str, str] | Unavailable = Unavailable("the pods were not read")
     """The node of each scheduled server pod, in a Sentinel deployment."""
-    node_down_policy: Manifest | NotVisible | Unseen = Unseen("Longhorn's policy was not read")
+    node_down_policy: Manifest | NotVisible | Unavailable = Unavailable(
+        "Longhorn's policy was not read"
+    )
     """With `pod.lostNodeSeconds`, Longhorn's Setting for the pods on a node that is down."""
-    open_transaction: str | Unseen = ""
+    open_transaction: str | Unavailable = ""
     """The transaction of the append-only file that has no EXEC; empty if there is none."""

@@ -11,14 +11,14 @@ import msgspec
 
 from sturdis.errors import FormatError
 
-FIRST = 1
+FIRST_VERSION = 1
 """The format version assumed for data without a version field."""
 
 _T = TypeVar("_T")
 
 
 class _Versioned(msgspec.Struct):
-    format: int = FIRST
+    format: int = FIRST_VERSION
 
 
 def version_of(content: bytes | str) -> int:
@@ -29,10 +29,10 @@ def version_of(content: bytes | str) -> int:
     try:
         return msgspec.json.decode(content, type=_Versioned).format
     except (msgspec.DecodeError, UnicodeError):
-        return FIRST
+        return FIRST_VERSION
 
 
-def require_known(name: str, version: int, newest: int = FIRST) -> None:
+def require_known(name: str, version: int, newest: int = FIRST_VERSION) -> None:
     """Refuse a version above `newest`; `name` is the path or description of what was read.
 
     Raises:
@@ -48,7 +48,7 @@ def require_known(name: str, version: int, newest: int = FIRST) -> None:
         )
 
 
-def require_readable(name: str, content: bytes | str, newest: int = FIRST) -> None:
+def require_readable(name: str, content: bytes | str, newest: int = FIRST_VERSION) -> None:
     """Refuse a JSON object whose format version is above `newest`.
 
     Raises:

@@ -8,13 +8,13 @@ from msgspec import Struct
 
 from sturdis.errors import UsageError
 
-UNSEEN = "unseen."
+UNAVAILABLE_ID_PREFIX = "unseen."
 """The ID prefix that ignores a check when it cannot run, but not when it fails."""
 
-_ID = re.compile(r"[a-z*][a-z0-9_.*]*")
+_FINDING_ID_PATTERN = re.compile(r"[a-z*][a-z0-9_.*]*")
 
 
-class Rule(Struct, frozen=True):
+class IgnoreRule(Struct, frozen=True):
     """A rule that ignores one kind of finding. Both fields support the `*` wildcard."""
 
     id: str
@@ -35,14 +35,14 @@ class Rule(Struct, frozen=True):
         return bool(queue) and any(fnmatchcase(name, literal) for name in names)
 
 
-class Rules(Struct, frozen=True):
+class IgnoreRules(Struct, frozen=True):
     """The combined rules from `--ignore` and the config file."""
 
-    rules: Sequence[Rule] = ()
+    rules: Sequence[IgnoreRule] = ()
 
-    def with_rules(self, texts: Iterable[str]) -> "Rules":
+    def with_rules(self, texts: Iterable[str]) -> "IgnoreRules":
         """Return these rules and those parsed from `texts`. Raises as `parse` does."""
-        return Rules((*self.rules, *parse(texts).rules))
+        return IgnoreRules((*self.rules, *parse(texts).rules))
 
     def should_ignore(self, ids: Sequence[str], queue: str = "", prefix: str | None = None) -> bool:
         """Return whether any rule matches a finding."""
@@ -50,18 +50,18 @@ class Rules(Struct, frozen=True):
 
     def should_ignore_unavailable(self, name: str) -> bool:
         """Return whether a failure to run the named check is ignored."""
-        return self.should_ignore(unseen_ids(name))
+        return self.should_ignore(get_unavailable_ids(name))
 
 
-def unseen_ids(name: str) -> tuple[str, str]:
+def get_unavailable_ids(name: str) -> tuple[str, str]:
     """Return the rule IDs that match a failure to run the named check."""
-    return f"{UNSEEN}{name}", name
+    return f"{UNAVAILABLE_ID_PREFIX}{name}", name
 
 
-def objection(text: str) -> str:
+def get_validation_error(text: str) -> str:
     """Return why a text is not a valid rule; empty if it is valid."""
     name, colon, queue = text.partition(":")
-    if not _ID.fullmatch(name):
+    if not _FINDING_ID_PATTERN.fullmatch(name):
         return "the value must start with the ID of a finding, such as queue.paused"
     if queue.startswith("//"):
         return "the value looks like a server address"
@@ -72,7 +72,7 @@ def objection(text: str) -> str:
     return ""
 
 
-def parse(texts: Iterable[str]) -> Rules:
+def parse(texts: Iterable[str]) -> IgnoreRules:
     """Parse `ID[:QUEUE]` strings into rules. A single string is also accepted.
 
     Raises:
@@ -81,7 +81,7 @@ def parse(texts: Iterable[str]) -> Rules:
     rules = []
     for text in dict.fromkeys([texts] if isinstance(texts, str) else texts):
         name, _colon, queue = text.partition(":")
-        if why := objection(text):
+        if why := get_validation_error(text):
             raise UsageError(
                 "usage",
                 "--ignore expects ID or ID:QUEUE",
@@ -89,5 +89,5 @@ def parse(texts: Iterable[str]) -> Rules:
                 do="pass --ignore once for each finding, as in --ignore memory.maxmemory "
                 "--ignore workers.none:dead-letters",
             )
-        rules.append(Rule(name, queue))
-    return Rules(tuple(rules))
+        rules.append(IgnoreRule(name, queue))
+    return IgnoreRules(tuple(rules))

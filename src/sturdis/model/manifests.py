@@ -8,13 +8,13 @@ from typing import Any
 
 from msgspec import Struct
 
-from sturdis.text.units import counted, shortened
+from sturdis.text.units import pluralize, truncate
 
 Manifest = dict[str, Any]
 """A Kubernetes object as plain values."""
 
 
-class Kind(Struct, frozen=True):
+class ResourceKind(Struct, frozen=True):
     """A kind of Kubernetes object."""
 
     group: str
@@ -39,27 +39,29 @@ class Kind(Struct, frozen=True):
         return {"apiVersion": self.api_version, "kind": self.kind, **fields}
 
 
-NAMESPACE = Kind("", "v1", "Namespace", "namespaces", namespaced=False)
-NODE = Kind("", "v1", "Node", "nodes", namespaced=False)
-POD = Kind("", "v1", "Pod", "pods")
-SERVICE = Kind("", "v1", "Service", "services")
-SECRET = Kind("", "v1", "Secret", "secrets")
-CONFIG_MAP = Kind("", "v1", "ConfigMap", "configmaps")
-EVENT = Kind("", "v1", "Event", "events")
-CLAIM = Kind("", "v1", "PersistentVolumeClaim", "persistentvolumeclaims")
-VOLUME = Kind("", "v1", "PersistentVolume", "persistentvolumes", namespaced=False)
-STATEFUL_SET = Kind("apps", "v1", "StatefulSet", "statefulsets")
-DEPLOYMENT = Kind("apps", "v1", "Deployment", "deployments")
-DAEMON_SET = Kind("apps", "v1", "DaemonSet", "daemonsets")
-REVISION = Kind("apps", "v1", "ControllerRevision", "controllerrevisions")
-JOB = Kind("batch", "v1", "Job", "jobs")
-CRON_JOB = Kind("batch", "v1", "CronJob", "cronjobs")
-NETWORK_POLICY = Kind("networking.k8s.io", "v1", "NetworkPolicy", "networkpolicies")
-DISRUPTION_BUDGET = Kind("policy", "v1", "PodDisruptionBudget", "poddisruptionbudgets")
-STORAGE_CLASS = Kind("storage.k8s.io", "v1", "StorageClass", "storageclasses", namespaced=False)
-CSI_DRIVER = Kind("storage.k8s.io", "v1", "CSIDriver", "csidrivers", namespaced=False)
-SERVICE_MONITOR = Kind("monitoring.coreos.com", "v1", "ServiceMonitor", "servicemonitors")
-PROMETHEUS_RULE = Kind("monitoring.coreos.com", "v1", "PrometheusRule", "prometheusrules")
+NAMESPACE = ResourceKind("", "v1", "Namespace", "namespaces", namespaced=False)
+NODE = ResourceKind("", "v1", "Node", "nodes", namespaced=False)
+POD = ResourceKind("", "v1", "Pod", "pods")
+SERVICE = ResourceKind("", "v1", "Service", "services")
+SECRET = ResourceKind("", "v1", "Secret", "secrets")
+CONFIG_MAP = ResourceKind("", "v1", "ConfigMap", "configmaps")
+EVENT = ResourceKind("", "v1", "Event", "events")
+CLAIM = ResourceKind("", "v1", "PersistentVolumeClaim", "persistentvolumeclaims")
+VOLUME = ResourceKind("", "v1", "PersistentVolume", "persistentvolumes", namespaced=False)
+STATEFUL_SET = ResourceKind("apps", "v1", "StatefulSet", "statefulsets")
+DEPLOYMENT = ResourceKind("apps", "v1", "Deployment", "deployments")
+DAEMON_SET = ResourceKind("apps", "v1", "DaemonSet", "daemonsets")
+REVISION = ResourceKind("apps", "v1", "ControllerRevision", "controllerrevisions")
+JOB = ResourceKind("batch", "v1", "Job", "jobs")
+CRON_JOB = ResourceKind("batch", "v1", "CronJob", "cronjobs")
+NETWORK_POLICY = ResourceKind("networking.k8s.io", "v1", "NetworkPolicy", "networkpolicies")
+DISRUPTION_BUDGET = ResourceKind("policy", "v1", "PodDisruptionBudget", "poddisruptionbudgets")
+STORAGE_CLASS = ResourceKind(
+    "storage.k8s.io", "v1", "StorageClass", "storageclasses", namespaced=False
+)
+CSI_DRIVER = ResourceKind("storage.k8s.io", "v1", "CSIDriver", "csidrivers", namespaced=False)
+SERVICE_MONITOR = ResourceKind("monitoring.coreos.com", "v1", "ServiceMonitor", "servicemonitors")
+PROMETHEUS_RULE = ResourceKind("monitoring.coreos.com", "v1", "PrometheusRule", "prometheusrules")
 
 KINDS = (
     NAMESPACE, NODE, POD, SERVICE, SECRET, CONFIG_MAP, EVENT, CLAIM, VOLUME, STATEFUL_SET,
@@ -72,7 +74,7 @@ KINDS = (
 class Ref(Struct, frozen=True):
     """A reference to an object."""
 
-    kind: Kind
+    kind: ResourceKind
     name: str
     namespace: str = ""
 
@@ -81,12 +83,12 @@ class Ref(Struct, frozen=True):
         return f"{self.kind.kind.lower()}/{self.name}" if self.name else self.kind.resource
 
 
-def class_of(claim: Manifest | None) -> str:
+def get_storage_class(claim: Manifest | None) -> str:
     """Return the name of a claim's StorageClass, or an empty string if it has none."""
     return str((claim or {"spec": {}})["spec"].get("storageClassName") or "")
 
 
-def claims_of(pod_spec: Mapping[str, Any]) -> dict[str, str]:
+def get_claim_names(pod_spec: Mapping[str, Any]) -> dict[str, str]:
     """Map a pod's volume names to their PersistentVolumeClaim names."""
     return {
         volume["name"]: volume["persistentVolumeClaim"]["claimName"]
@@ -95,14 +97,14 @@ def claims_of(pod_spec: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
-def selects(service: Manifest, pod: Manifest) -> bool:
+def selects_pod(service: Manifest, pod: Manifest) -> bool:
     """Return whether the selector of a Service matches the labels of a pod."""
     selector = service["spec"].get("selector") or {}
     labels = pod["metadata"].get("labels") or {}
     return bool(selector) and selector.items() <= labels.items()
 
 
-def readiness(manifest: Manifest) -> Manifest:
+def get_ready_condition(manifest: Manifest) -> Manifest:
     """Return the Ready condition of a pod or node, or an empty dict if it has none."""
     conditions = (manifest.get("status") or {}).get("conditions") or ()
     return next((condition for condition in conditions if condition["type"] == "Ready"), {})
@@ -110,10 +112,10 @@ def readiness(manifest: Manifest) -> Manifest:
 
 def is_ready(manifest: Manifest) -> bool:
     """Return whether a pod or node is Ready."""
-    return bool(readiness(manifest).get("status") == "True")
+    return bool(get_ready_condition(manifest).get("status") == "True")
 
 
-def ready_pods(workload: Manifest) -> tuple[int, int]:
+def count_ready_pods(workload: Manifest) -> tuple[int, int]:
     """Return how many pods of a Deployment or DaemonSet are ready, and how many it should have."""
     status = workload.get("status") or {}
     if workload["kind"] == DAEMON_SET.kind:
@@ -121,7 +123,7 @@ def ready_pods(workload: Manifest) -> tuple[int, int]:
     return status.get("readyReplicas", 0), workload["spec"].get("replicas", 1)
 
 
-def kind_of(manifest: Manifest) -> Kind:
+def get_kind(manifest: Manifest) -> ResourceKind:
     """Return the kind of an object that Sturdis renders.
 
     Raises:
@@ -131,23 +133,23 @@ def kind_of(manifest: Manifest) -> Kind:
     return {(kind.api_version, kind.kind): kind for kind in KINDS}[key]
 
 
-def ref_of(manifest: Manifest) -> Ref:
+def get_ref(manifest: Manifest) -> Ref:
     """Return the reference to an object that Sturdis renders."""
     meta = manifest["metadata"]
-    return Ref(kind_of(manifest), meta["name"], meta.get("namespace", ""))
+    return Ref(get_kind(manifest), meta["name"], meta.get("namespace", ""))
 
 
-class Item(str):
+class ListItemKey(str):
     """A step in a path that identifies an item of a list: its position, or its name."""
 
     __slots__ = ()
 
 
 FieldPath = tuple[str, ...]
-"""The path of a value in an object: keys of mappings, and an `Item` for each list."""
+"""The path of a value in an object: keys of mappings, and an `ListItemKey` for each list."""
 
 
-class Absence(Enum):
+class MissingValue(Enum):
     """Stands for a missing value, in contrast to null."""
 
     ABSENT = "nothing"
@@ -156,14 +158,14 @@ class Absence(Enum):
         return False
 
 
-ABSENT = Absence.ABSENT
+ABSENT = MissingValue.ABSENT
 
 Pairs = Iterable[tuple[str, Any, Any]]
 PairItems = Callable[[Sequence[Any], Sequence[Any]], Pairs | None]
 """Matches the items of two lists, or returns None to compare the lists as a whole."""
 
 
-def differences(
+def iter_differences(
     before: Any, after: Any, pair_items: PairItems, path: FieldPath = ()
 ) -> Iterator[tuple[FieldPath, Any, Any]]:
     """Yield each difference: the path, the old value, and the new one.
@@ -177,7 +179,7 @@ def differences(
         pairs = pair_items(before, after)
     if pairs is not None:
         for step, old, new in pairs:
-            yield from differences(old, new, pair_items, (*path, step))
+            yield from iter_differences(old, new, pair_items, (*path, step))
     elif type(before) is not type(after) or before != after:
         yield path, before, after
 
@@ -193,38 +195,42 @@ def _pair_keys(before: Mapping[Any, Any], after: Mapping[Any, Any]) -> Pairs:
 
 def _pair_positions(before: Sequence[Any], after: Sequence[Any]) -> Pairs:
     pairs = enumerate(zip_longest(before, after, fillvalue=ABSENT))
-    return ((Item(position), *pair) for position, pair in pairs)
+    return ((ListItemKey(position), *pair) for position, pair in pairs)
 
 
-NAMING = ("name", "alert", "containerPort", "port", "mountPath", "ip", "key")
+IDENTITY_FIELDS = ("name", "alert", "containerPort", "port", "mountPath", "ip", "key")
 """Fields that may identify the items of a list; the first that does is used."""
 
-NAMELESS = Item()
+UNNAMED_ITEM = ListItemKey()
 
 
 def _pair_by_identity(before: Sequence[Any], after: Sequence[Any]) -> Pairs | None:
     """Pair objects by a field that identifies them, else by position; None for other lists."""
     if not all(isinstance(item, Mapping) for item in (*before, *after)):
         return None
-    for field in NAMING:
-        old, new = ({_name(item, field): item for item in items} for items in (before, after))
-        if NAMELESS not in old | new and (len(old), len(new)) == (len(before), len(after)):
+    for field in IDENTITY_FIELDS:
+        old, new = (
+            {_get_item_key(item, field): item for item in items} for items in (before, after)
+        )
+        if UNNAMED_ITEM not in old | new and (len(old), len(new)) == (len(before), len(after)):
             return _pair_keys(old, new)
     return _pair_positions(before, after)
 
 
-def _name(item: Mapping[str, Any], field: str) -> Item:
+def _get_item_key(item: Mapping[str, Any], field: str) -> ListItemKey:
     value = item.get("metadata", item).get(field)
-    return Item(value) if isinstance(value, str | int) else NAMELESS
+    return ListItemKey(value) if isinstance(value, str | int) else UNNAMED_ITEM
 
 
-_PLAIN = re.compile(r"[A-Za-z0-9_]+")
+_SIMPLE_KEY_PATTERN = re.compile(r"[A-Za-z0-9_]+")
 
 
-def field_name(path: FieldPath) -> str:
+def format_field_path(path: FieldPath) -> str:
     """Return a path as messages show it: `spec.ports[redis].port`, `data[redis.conf]`."""
     steps = (
-        f".{step}" if _PLAIN.fullmatch(step) and not isinstance(step, Item) else f"[{step}]"
+        f".{step}"
+        if _SIMPLE_KEY_PATTERN.fullmatch(step) and not isinstance(step, ListItemKey)
+        else f"[{step}]"
         for step in path
     )
     return "".join(steps).removeprefix(".")
@@ -233,29 +239,34 @@ def field_name(path: FieldPath) -> str:
 Operation = dict[str, Any]
 
 
-def patch(old: Any, new: Any) -> list[Operation]:
+def build_json_patch(old: Any, new: Any) -> list[Operation]:
     """Return the operations of a JSON patch that turns `old` into `new`.
 
     Lists of the same length are compared item by item; others are replaced.
     """
-    return [_operation(*difference) for difference in differences(old, new, _pair_equal_lengths)]
+    return [
+        _build_patch_operation(*difference)
+        for difference in iter_differences(old, new, _pair_equal_lengths)
+    ]
 
 
 def _pair_equal_lengths(before: Sequence[Any], after: Sequence[Any]) -> Pairs | None:
     return _pair_positions(before, after) if len(before) == len(after) else None
 
 
-def _operation(path: FieldPath, old: Any, new: Any) -> Operation:
+def _build_patch_operation(path: FieldPath, old: Any, new: Any) -> Operation:
     pointer = "".join(f"/{step.replace('~', '~0').replace('/', '~1')}" for step in path)
     if new is ABSENT:
         return {"op": "remove", "path": pointer}
     return {"op": "add" if old is ABSENT else "replace", "path": pointer, "value": new}
 
 
-CLOSED = frozenset({"data", "limits", "matchLabels", "nodeSelector", "requests", "selector"})
+EXACT_MATCH_FIELDS = frozenset(
+    {"data", "limits", "matchLabels", "nodeSelector", "requests", "selector"}
+)
 """Mappings in which an additional entry is drift, since only the owner fills them in."""
 
-DRIFT_SHOWN = 60
+MAX_DRIFT_VALUE_LENGTH = 60
 """The maximum length of a value in a drift message."""
 
 
@@ -263,7 +274,7 @@ class Drift(Struct, frozen=True):
     """A field whose live value differs from the desired value."""
 
     path: str
-    """In the form of `field_name`."""
+    """In the form of `format_field_path`."""
     wanted: str
     live: str
 
@@ -271,34 +282,38 @@ class Drift(Struct, frozen=True):
         return f"{self.path} {self.live}, not {self.wanted}"
 
 
-def drift(wanted: Any, live: Any, path: FieldPath = ()) -> Iterator[Drift]:
+def find_drift(wanted: Any, live: Any, path: FieldPath = ()) -> Iterator[Drift]:
     """Yield each field of `wanted` that is missing or different in `live`.
 
     Additional fields of `live` do not count, since the API server and controllers fill them in,
     except in lists and in mappings such as selectors. Empty values count as missing, as for the API
     server.
     """
-    for field_path, actual, expected in differences(live, wanted, _pair_by_identity, path):
+    for field_path, actual, expected in iter_differences(live, wanted, _pair_by_identity, path):
         if (actual or expected) and not (expected is ABSENT and _may_be_filled_in(field_path)):
-            yield _drift(field_name(field_path), expected, actual)
+            yield _build_drift(format_field_path(field_path), expected, actual)
 
 
 def _may_be_filled_in(path: FieldPath) -> bool:
-    """Return whether others may add a field; `CLOSED` does not apply to items such as a volume."""
+    """Return whether others may add a field; `EXACT_MATCH_FIELDS` does not apply to items such as a volume."""
     *_, parent, key = ("", *path)
-    return not isinstance(key, Item) and (isinstance(parent, Item) or parent not in CLOSED)
+    return not isinstance(key, ListItemKey) and (
+        isinstance(parent, ListItemKey) or parent not in EXACT_MATCH_FIELDS
+    )
 
 
-def _drift(path: str, desired: Any, live: Any) -> Drift:
+def _build_drift(path: str, desired: Any, live: Any) -> Drift:
     """Return the drift with shortened values; of multi-line text, the first differing line."""
     if isinstance(desired, str) and isinstance(live, str) and "\n" in desired:
-        desired, live = _first_line(desired, live), _first_line(live, desired)
+        desired, live = _find_first_new_line(desired, live), _find_first_new_line(live, desired)
     elif desired is ABSENT and isinstance(live, Mapping):
         return Drift(path, ABSENT.value, "is set")
-    return Drift(path, *(_readable(value, path, DRIFT_SHOWN) for value in (desired, live)))
+    return Drift(
+        path, *(_format_value(value, path, MAX_DRIFT_VALUE_LENGTH) for value in (desired, live))
+    )
 
 
-def _first_line(text: str, other: str) -> str | Absence:
+def _find_first_new_line(text: str, other: str) -> str | MissingValue:
     """Return the first line that `other` lacks, preferably one that is not a comment."""
     other_lines = set(other.splitlines())
     new_lines = [line.strip() for line in text.splitlines() if line not in other_lines]
@@ -307,7 +322,7 @@ def _first_line(text: str, other: str) -> str | Absence:
     )
 
 
-SERVERS_OWN = (
+SERVER_MANAGED_FIELDS = (
     "managedFields", "resourceVersion", "generation", "creationTimestamp", "uid", "selfLink",
     "generateName", "deletionTimestamp", "deletionGracePeriodSeconds", "finalizers",
 )  # fmt: skip
@@ -316,34 +331,34 @@ SERVERS_OWN = (
 LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
 """Annotation of kubectl with a copy of the whole object, which may contain passwords."""
 
-LINES_SHOWN = 12
+MAX_DIFF_LINES = 12
 """The maximum number of diff lines shown. The rest are only counted."""
 
 CONTEXT_CHARACTERS = 24
 """How much of two long values is shown before their first difference."""
 
-SECRET_KIND = re.compile(
+SECRET_HINT_PATTERN = re.compile(
     r"pass|auth|secret|token|credential|--user\b|^\s*user\b|rename-command|://[^/\s]*@",
     re.IGNORECASE,
 )
 """Signs that a variable, an argument or a line of text may contain a password."""
 
-WRITTEN = ("spec.template", "data", "binaryData", "metadata.annotations")
+FREE_TEXT_FIELDS = ("spec.template", "data", "binaryData", "metadata.annotations")
 """Fields with free text, which may contain passwords."""
 
-HARMLESS = frozenset({
+NON_SECRET_FIELDS = frozenset({
     "image", "imagePullPolicy", "name", "mountPath", "subPath", "protocol", "cpu", "memory",
     "restartPolicy", "dnsPolicy", "claimName", "terminationMessagePolicy",
 })  # fmt: skip
 """Pod fields that hold no secrets, so their values are shown even in foreign objects."""
 
-DIGEST = re.compile(r"[0-9a-f]{40,}")
+DIGEST_PATTERN = re.compile(r"[0-9a-f]{40,}")
 
-HIDDEN = "(not shown: it may contain a password)"
-OF_OTHERS = "(not shown: it was set by another tool)"
+SECRET_PLACEHOLDER = "(not shown: it may contain a password)"
+FOREIGN_VALUE_PLACEHOLDER = "(not shown: it was set by another tool)"
 
 
-class Change(Struct, frozen=True):
+class FieldChange(Struct, frozen=True):
     """A field that would change."""
 
     path: str
@@ -356,15 +371,15 @@ class Change(Struct, frozen=True):
     def __str__(self) -> str:
         if not self.lines:
             return f"{self.path}: {self.before} → {self.after}"
-        visible_lines = self.lines[:LINES_SHOWN]
+        visible_lines = self.lines[:MAX_DIFF_LINES]
         omitted_count = len(self.lines) - len(visible_lines)
-        rest = (f"… and {counted(omitted_count, 'more line')}",) if omitted_count else ()
+        rest = (f"… and {pluralize(omitted_count, 'more line')}",) if omitted_count else ()
         return "\n".join((f"{self.path}:", *(f"  {line}" for line in (*visible_lines, *rest))))
 
 
 def readable_differences(
     before: Manifest, after: Manifest, *, foreign: bool = False
-) -> tuple[Change, ...]:
+) -> tuple[FieldChange, ...]:
     """Return every field that would change, except those that the API server manages.
 
     Args:
@@ -372,11 +387,11 @@ def readable_differences(
         after: The object after the change.
         foreign: Whether others wrote the present object, so that its free texts are not shown.
     """
-    changes = differences(
-        _without_server_fields(before), _without_server_fields(after), _pair_by_identity
+    changes = iter_differences(
+        _strip_server_fields(before), _strip_server_fields(after), _pair_by_identity
     )
     return tuple(
-        _change(field_name(path), old, new, foreign=foreign)
+        _build_change(format_field_path(path), old, new, foreign=foreign)
         for path, old, new in changes
         if not (_is_unset(old) and _is_unset(new))
     )
@@ -386,8 +401,12 @@ def _is_unset(value: Any) -> bool:
     return value is None or value is ABSENT
 
 
-def _without_server_fields(manifest: Manifest) -> Manifest:
-    meta = {key: value for key, value in manifest["metadata"].items() if key not in SERVERS_OWN}
+def _strip_server_fields(manifest: Manifest) -> Manifest:
+    meta = {
+        key: value
+        for key, value in manifest["metadata"].items()
+        if key not in SERVER_MANAGED_FIELDS
+    }
     annotations = {
         key: value for key, value in (meta.get("annotations") or {}).items() if key != LAST_APPLIED
     }
@@ -396,23 +415,27 @@ def _without_server_fields(manifest: Manifest) -> Manifest:
     return {"metadata": meta | ({"annotations": annotations} if annotations else {}), **rest}
 
 
-def _change(path: str, before: Any, after: Any, *, foreign: bool) -> Change:
-    is_masked = foreign and path.startswith(WRITTEN)
+def _build_change(path: str, before: Any, after: Any, *, foreign: bool) -> FieldChange:
+    is_masked = foreign and path.startswith(FREE_TEXT_FIELDS)
     key = path.rpartition(".")[2]
     if isinstance(before, str) and isinstance(after, str) and "\n" in before + after:
         lines = _diff_lines("" if is_masked else before, after)
-        masked_line = (f"- {OF_OTHERS}",) if is_masked and before else ()
-        return Change(path, "a text", "another", (*masked_line, *lines))
-    safe_keys = HARMLESS if path.startswith("spec.template") else frozenset()
-    old_value = _masked(before, key, safe_keys) if is_masked else before
-    old = OF_OTHERS if is_masked and isinstance(before, str) and old_value != before else None
-    old, new = old or _readable(old_value, path), _readable(after, path)
-    if old == new != HIDDEN:  # both were cut before they differ
-        old, new = _from_first_difference(_one_line(old_value), _one_line(after))
-    return Change(path, old, new)
+        masked_line = (f"- {FOREIGN_VALUE_PLACEHOLDER}",) if is_masked and before else ()
+        return FieldChange(path, "a text", "another", (*masked_line, *lines))
+    safe_keys = NON_SECRET_FIELDS if path.startswith("spec.template") else frozenset()
+    old_value = _mask_strings(before, key, safe_keys) if is_masked else before
+    old = (
+        FOREIGN_VALUE_PLACEHOLDER
+        if is_masked and isinstance(before, str) and old_value != before
+        else None
+    )
+    old, new = old or _format_value(old_value, path), _format_value(after, path)
+    if old == new != SECRET_PLACEHOLDER:  # both were cut before they differ
+        old, new = _excerpt_first_difference(_format_inline(old_value), _format_inline(after))
+    return FieldChange(path, old, new)
 
 
-def _from_first_difference(before: str, after: str) -> tuple[str, str]:
+def _excerpt_first_difference(before: str, after: str) -> tuple[str, str]:
     """Return excerpts of two texts that begin a few words before their first difference."""
     pairs = enumerate(zip_longest(before, after))
     first = next((index for index, (old, new) in pairs if old != new), 0)
@@ -420,15 +443,15 @@ def _from_first_difference(before: str, after: str) -> tuple[str, str]:
     space = before.find(" ", earliest, first) if earliest else -1
     start = max(earliest, space + 1)
     ellipsis = "…" if start else ""
-    return shortened(ellipsis + before[start:]), shortened(ellipsis + after[start:])
+    return truncate(ellipsis + before[start:]), truncate(ellipsis + after[start:])
 
 
-def _masked(value: Any, key: str, harmless: Collection[str]) -> Any:
+def _mask_strings(value: Any, key: str, harmless: Collection[str]) -> Any:
     """Return a value with every string masked, except those under `harmless` keys."""
     if isinstance(value, Mapping):
-        return {inner: _masked(item, inner, harmless) for inner, item in value.items()}
+        return {inner: _mask_strings(item, inner, harmless) for inner, item in value.items()}
     if _is_list(value):
-        return [_masked(item, key, harmless) for item in value]
+        return [_mask_strings(item, key, harmless) for item in value]
     return value if key in harmless or not isinstance(value, str) else "…"
 
 
@@ -438,28 +461,34 @@ def _diff_lines(before: str, after: str) -> Iterator[str]:
     diff = difflib.unified_diff(before.splitlines(), after.splitlines(), n=0, lineterm="")
     for line in list(diff)[2:]:
         if not line.startswith("@@"):
-            text = HIDDEN if SECRET_KIND.search(line[1:]) and line[1:2] != "#" else line[1:]
-            yield shortened(f"{line[0]} {text}", 160)
+            text = (
+                SECRET_PLACEHOLDER
+                if SECRET_HINT_PATTERN.search(line[1:]) and line[1:2] != "#"
+                else line[1:]
+            )
+            yield truncate(f"{line[0]} {text}", 160)
 
 
-def _readable(value: Any, path: str, max_length: int = 120) -> str:
+def _format_value(value: Any, path: str, max_length: int = 120) -> str:
     if _is_unset(value):
         return ABSENT.value
-    if isinstance(value, str) and DIGEST.fullmatch(value):
+    if isinstance(value, str) and DIGEST_PATTERN.fullmatch(value):
         return f"{value[:12]}…"
-    text = _one_line(value)
+    text = _format_inline(value)
     context = f"{path} {text}" if path.endswith(".value") else text  # the path names the variable
-    is_suspicious = path.startswith(WRITTEN) and SECRET_KIND.search(context)
-    return HIDDEN if is_suspicious else shortened(text, max_length)
+    is_suspicious = path.startswith(FREE_TEXT_FIELDS) and SECRET_HINT_PATTERN.search(context)
+    return SECRET_PLACEHOLDER if is_suspicious else truncate(text, max_length)
 
 
-def _one_line(value: Any) -> str:
+def _format_inline(value: Any) -> str:
     if isinstance(value, str):
         return value if value and value == value.strip() and "\n" not in value else repr(value)
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{key}: {_one_line(item)}" for key, item in value.items()) + "}"
+        return (
+            "{" + ", ".join(f"{key}: {_format_inline(item)}" for key, item in value.items()) + "}"
+        )
     if _is_list(value):
-        return "[" + ", ".join(map(_one_line, value)) + "]"
+        return "[" + ", ".join(map(_format_inline, value)) + "]"
     return str(value)

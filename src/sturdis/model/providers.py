@@ -10,14 +10,14 @@ from types import MappingProxyType
 from typing import Literal
 
 from sturdis.model.address import Address
-from sturdis.model.precautions import MAY_EMPTY, may_empty
+from sturdis.model.precautions import DATA_LOSS_MARKER, mark_data_loss_risk
 
-VARIABLE = "STURDIS_PROVIDER"
+PROVIDER_ENV_VAR = "STURDIS_PROVIDER"
 """The environment variable that sets the provider if it cannot be detected automatically."""
 
 
 @dataclass(frozen=True)
-class Provider:
+class RedisProvider:
     """One managed service."""
 
     key: str
@@ -50,23 +50,23 @@ class Provider:
     @property
     def persistence_advice(self) -> str:
         """The advice to turn persistence on. No provider promises that the data survives it."""
-        return may_empty(self.durability)
+        return mark_data_loss_risk(self.durability)
 
     @property
     def upgrade_advice(self) -> str:
         """The advice to get more memory or connections."""
         step = f"upgrade to a larger plan or node at {self.name}"
-        return step if self.resizing_keeps_data else may_empty(step)
+        return step if self.resizing_keeps_data else mark_data_loss_risk(step)
 
 
-_ADMINISTRATION = ("bgrewriteaof", "bgsave", "config", "replicaof", "save", "shutdown")
+_ADMIN_COMMANDS = ("bgrewriteaof", "bgsave", "config", "replicaof", "save", "shutdown")
 
 PROVIDERS = (
-    Provider(
+    RedisProvider(
         "elasticache-serverless",
         "ElastiCache Serverless",
         hosts=r".+\.serverless\.\w+\.cache\.amazonaws\.com(\.cn)?",
-        refuses=(*_ADMINISTRATION, "client list", "latency", "memory", "slowlog"),
+        refuses=(*_ADMIN_COMMANDS, "client list", "latency", "memory", "slowlog"),
         settings="in the cache's usage limits (it has no other settings)",
         no_eviction="keep the data storage limit well above the size of your data, or move the "
         "jobs to a node-based cluster with `migrate --copy`. ElastiCache Serverless always evicts "
@@ -75,34 +75,34 @@ PROVIDERS = (
         durability="it replicates the data across availability zones",
         bills_commands=True,
     ),
-    Provider(
+    RedisProvider(
         "elasticache",
         "ElastiCache",
         hosts=r".+\.cache\.amazonaws\.com(\.cn)?",
         mark=("os", "Amazon ElastiCache"),
-        refuses=_ADMINISTRATION,
+        refuses=_ADMIN_COMMANDS,
         settings="in a custom parameter group of the cluster",
         no_eviction="set maxmemory-policy to noeviction in a custom parameter group, and assign "
         "that group to the cluster. The default group cannot be changed",
         persistence="replicas",
         durability="add a replica, and turn on Multi-AZ with automatic failover",
     ),
-    Provider(
+    RedisProvider(
         "memorydb",
         "MemoryDB",
         hosts=r".+\.memorydb\.[\w-]+\.amazonaws\.com(\.cn)?",
         mark=("os", "Amazon MemoryDB"),
-        refuses=_ADMINISTRATION,
+        refuses=_ADMIN_COMMANDS,
         settings="in a custom parameter group of the cluster",
         no_eviction="set maxmemory-policy to noeviction in the cluster's parameter group",
         persistence="built in",
         durability="it stores writes in a transaction log across availability zones",
         resizing_keeps_data=True,
     ),
-    Provider(
+    RedisProvider(
         "memorystore",
         "Memorystore for Redis",
-        refuses=(*_ADMINISTRATION, "acl", "client"),
+        refuses=(*_ADMIN_COMMANDS, "acl", "client"),
         settings="with `gcloud redis instances update`, or in the Google Cloud console",
         no_eviction="set maxmemory-policy to noeviction:\n"
         "  gcloud redis instances update INSTANCE --region REGION "
@@ -111,21 +111,21 @@ PROVIDERS = (
         durability="use a Standard Tier instance, which has a replica, and turn on RDB snapshots",
         resizing_keeps_data=True,
     ),
-    Provider(
+    RedisProvider(
         "memorystore-valkey",
         "Memorystore for Valkey",
-        refuses=(*_ADMINISTRATION, "acl"),
+        refuses=(*_ADMIN_COMMANDS, "acl"),
         settings="with `gcloud memorystore instances update`, or in the Google Cloud console",
         no_eviction="set maxmemory-policy to noeviction in the instance's configuration in the "
         "Google Cloud console",
         persistence="file",
         durability="turn on AOF persistence for the instance, and give it a replica",
     ),
-    Provider(
+    RedisProvider(
         "azure-cache",
         "Azure Cache for Redis",
         hosts=r".+\.redis\.cache\.(windows\.net|chinacloudapi\.cn|usgovcloudapi\.net)",
-        refuses=(*_ADMINISTRATION, "acl"),
+        refuses=(*_ADMIN_COMMANDS, "acl"),
         settings="in the Azure portal, under Advanced settings",
         no_eviction="set the Maxmemory policy to noeviction in the Azure portal, under Advanced "
         "settings",
@@ -133,21 +133,23 @@ PROVIDERS = (
         durability="switch to the Premium tier (Standard only has a replica), and turn on AOF "
         "under Data persistence in the Azure portal",
     ),
-    Provider(
+    RedisProvider(
         "azure-managed",
         "Azure Managed Redis",
         hosts=r".+\.(redis|redisenterprise\.cache)\.azure\.net",
-        refuses=_ADMINISTRATION,
+        refuses=_ADMIN_COMMANDS,
         settings="in the Azure portal, under Advanced settings",
-        no_eviction=may_empty("set the eviction policy to No Eviction in the Azure portal"),
+        no_eviction=mark_data_loss_risk(
+            "set the eviction policy to No Eviction in the Azure portal"
+        ),
         persistence="file",
         durability="turn on high availability and AOF data persistence in the Azure portal",
     ),
-    Provider(
+    RedisProvider(
         "redis-cloud",
         "Redis Cloud",
         hosts=r".+\.(redis-cloud\.com|redislabs\.com|rlrcp\.com|db\.redis\.io)",
-        refuses=_ADMINISTRATION,
+        refuses=_ADMIN_COMMANDS,
         settings="in the database's configuration in the Redis Cloud console",
         no_eviction="set the data eviction policy to `no eviction` in the database's configuration",
         persistence="file",
@@ -155,12 +157,12 @@ PROVIDERS = (
         "database's configuration",
         shows_some_settings=True,
     ),
-    Provider(
+    RedisProvider(
         "upstash",
         "Upstash",
         hosts=r".+\.upstash\.io",
         mark=("upstash_version", ""),
-        refuses=(*_ADMINISTRATION, "latency", "slowlog"),
+        refuses=(*_ADMIN_COMMANDS, "latency", "slowlog"),
         settings="in the Upstash console",
         no_eviction="turn off Eviction in the database's configuration in the Upstash console",
         persistence="built in",
@@ -169,55 +171,57 @@ PROVIDERS = (
         shows_some_settings=True,
         info_omits=("blocked_clients", "connected_slaves", "rejected_connections", "role"),
     ),
-    Provider(
+    RedisProvider(
         "heroku",
         "Heroku Key-Value Store",
-        refuses=_ADMINISTRATION,
+        refuses=_ADMIN_COMMANDS,
         settings="with the `heroku redis` commands",
         no_eviction="set the eviction policy to noeviction:\n"
         "  heroku redis:maxmemory --policy noeviction --app APP",
         persistence="file",
         durability="upgrade to a Premium plan, because the Mini plan stores nothing on disk",
     ),
-    Provider(
+    RedisProvider(
         "render",
         "Render Key Value",
         hosts=r"red-[a-z0-9]{20}|[\w-]+-(redis|keyvalue)\.render\.com",
-        refuses=_ADMINISTRATION,
+        refuses=_ADMIN_COMMANDS,
         settings="in the Render Dashboard",
         no_eviction="set the instance's Maxmemory Policy to noeviction in the Render Dashboard "
-        f"{MAY_EMPTY}",
+        f"{DATA_LOSS_MARKER}",
         persistence="file",
         durability="use a paid instance with the persistence mode Journal + Snapshot, because free "
         "instances store nothing on disk",
     ),
-    Provider(
+    RedisProvider(
         "railway",
         "Railway",
         hosts=r".+\.(railway\.internal|proxy\.rlwy\.net)",
         settings="in the start command of the Railway service",
-        no_eviction=may_empty("add `--maxmemory-policy noeviction` to the service's start command"),
+        no_eviction=mark_data_loss_risk(
+            "add `--maxmemory-policy noeviction` to the service's start command"
+        ),
         persistence="file",
         durability="add `--appendonly yes` to the service's start command, which only enables "
         "snapshots by default, and keep the data directory on a Railway volume",
         is_container=True,
     ),
-    Provider(
+    RedisProvider(
         "aiven",
         "Aiven for Valkey",
         hosts=r".+\.aivencloud\.com",
-        refuses=(*_ADMINISTRATION, "acl"),
+        refuses=(*_ADMIN_COMMANDS, "acl"),
         settings="in the service's advanced configuration",
         no_eviction="set valkey_maxmemory_policy to noeviction in the service's advanced "
         "configuration",
         persistence="replicas",
         durability="choose a plan with a standby node, and keep valkey_persistence set to rdb",
     ),
-    Provider(
+    RedisProvider(
         "digitalocean",
         "DigitalOcean Managed Valkey",
         hosts=r".+\.db\.ondigitalocean\.com",
-        refuses=(*_ADMINISTRATION, "acl"),
+        refuses=(*_ADMIN_COMMANDS, "acl"),
         settings="in the cluster's settings in the control panel",
         no_eviction="set the eviction policy to noeviction in the cluster's settings",
         persistence="replicas",
@@ -226,10 +230,10 @@ PROVIDERS = (
 )
 """The known providers. The first that matches a server is used."""
 
-BY_KEY: Mapping[str, Provider] = {provider.key: provider for provider in PROVIDERS}
+PROVIDERS_BY_KEY: Mapping[str, RedisProvider] = {provider.key: provider for provider in PROVIDERS}
 
 
-def of_host(host: str) -> Provider | None:
+def detect_by_host(host: str) -> RedisProvider | None:
     """Return the provider that matches a host name, without a DNS lookup."""
     name = host.lower().removesuffix(".")
     return next(
@@ -242,16 +246,18 @@ def of_host(host: str) -> Provider | None:
     )
 
 
-def of(address: Address, info: Mapping[str, str] = MappingProxyType({})) -> Provider | None:
+def detect_provider(
+    address: Address, info: Mapping[str, str] = MappingProxyType({})
+) -> RedisProvider | None:
     """Return a server's provider, by its address or its INFO; None if none is recognised.
 
     After a connection, the address already carries the provider that INFO revealed.
     """
     certificate_name = address.tls.server_name if address.tls else None
     if (
-        address_provider := BY_KEY.get(address.provider)
-        or of_host(address.host)
-        or of_host(certificate_name or "")
+        address_provider := PROVIDERS_BY_KEY.get(address.provider)
+        or detect_by_host(address.host)
+        or detect_by_host(certificate_name or "")
     ):
         return address_provider
     for provider in PROVIDERS:
@@ -264,27 +270,27 @@ def of(address: Address, info: Mapping[str, str] = MappingProxyType({})) -> Prov
     return None
 
 
-def bills_commands(address: Address) -> bool:
+def is_billed_per_command(address: Address) -> bool:
     """Return whether each command to a server may cost money or quota."""
-    provider = of(address)
+    provider = detect_provider(address)
     return provider is not None and provider.bills_commands
 
 
-BILLED_SHARE = 10
+METERED_SAMPLE_DIVISOR = 10
 """Samples are this many times smaller where commands are billed."""
 
 
 def sample_size(address: Address, usual: int) -> int:
     """Return the number of keys or jobs to sample: `usual`, or fewer if commands are billed."""
-    return max(1, usual // BILLED_SHARE) if bills_commands(address) else usual
+    return max(1, usual // METERED_SAMPLE_DIVISOR) if is_billed_per_command(address) else usual
 
 
-_COMMAND_QUOTA = re.compile(r"ERR max (daily |monthly )?requests? limit exceeded")
+_COMMAND_QUOTA_PATTERN = re.compile(r"ERR max (daily |monthly )?requests? limit exceeded")
 
-STORAGE_QUOTA = "DB capacity quota exceeded"
+STORAGE_QUOTA_MESSAGE = "DB capacity quota exceeded"
 """Part of Upstash's reply to a write, once the plan's storage is used up."""
 
-RAISE_QUOTA = (
+RAISE_QUOTA_ADVICE = (
     "upgrade your plan in the provider's console, or wait until the quota resets\n"
     "Idle workers also use up the quota. Choose a fixed-price plan, or increase the workers' "
     "drainDelay and stalledInterval"
@@ -292,6 +298,6 @@ RAISE_QUOTA = (
 """What to do once the plan's commands are used up."""
 
 
-def is_command_quota(reply: str) -> bool:
+def is_command_quota_error(reply: str) -> bool:
     """Return whether an error reply says that the plan's commands are used up."""
-    return _COMMAND_QUOTA.match(reply) is not None
+    return _COMMAND_QUOTA_PATTERN.match(reply) is not None

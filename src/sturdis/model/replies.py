@@ -13,12 +13,14 @@ class ErrorReply(Struct, frozen=True):
     @property
     def is_forbidden(self) -> bool:
         """Whether the ACL denied access to the command or its keys."""
-        return any(marker in self.text for marker in _FORBIDDEN)
+        return any(marker in self.text for marker in _ACL_ERROR_MARKERS)
 
     @property
     def is_command_unavailable(self) -> bool:
         """Whether this user cannot run the command: it is forbidden, renamed or unknown."""
-        return self.is_forbidden or any(marker in self.text.lower() for marker in _UNKNOWN)
+        return self.is_forbidden or any(
+            marker in self.text.lower() for marker in _UNKNOWN_COMMAND_MARKERS
+        )
 
     @property
     def requires_key(self) -> bool:
@@ -35,63 +37,68 @@ Command = Sequence[str | bytes | int]
 CLIENT_NAME = "sturdis"
 """The client name that lets `doctor` distinguish our connections from the application's."""
 
-STATUS = (b"OK", b"PONG", b"QUEUED")
+STATUS_REPLIES = (b"OK", b"PONG", b"QUEUED")
 """Replies that are shown without quotes, as redis-cli does."""
 
 
-_FORBIDDEN = ("NOPERM", "can't run this command", "ACL failure in script", "no permissions to")
+_ACL_ERROR_MARKERS = (
+    "NOPERM",
+    "can't run this command",
+    "ACL failure in script",
+    "no permissions to",
+)
 """Substrings that identify ACL errors, including errors raised inside scripts."""
 
-_UNKNOWN = ("unknown command", "unknown subcommand", "command is not available")
+_UNKNOWN_COMMAND_MARKERS = ("unknown command", "unknown subcommand", "command is not available")
 """Parts of error replies to an unknown or renamed command."""
 
 
-def for_people(reply: Reply, *, prose: bool = False) -> str:
+def format_for_terminal(reply: Reply, *, prose: bool = False) -> str:
     """Return a reply as redis-cli shows it on a terminal: quoted, numbered, typed.
 
     With `prose`, a string of several lines, such as INFO, is shown unchanged.
     """
     if prose and isinstance(reply, bytes) and b"\n" in reply:
         return "\n".join(reply.decode(errors="replace").splitlines())
-    return "\n".join(_lines(reply, status=True))
+    return "\n".join(_format_lines(reply, status=True))
 
 
-def text(reply: Reply) -> str:
+def as_text(reply: Reply) -> str:
     """Return any reply as text."""
     if isinstance(reply, ErrorReply):
         return reply.text
     return reply.decode(errors="replace") if isinstance(reply, bytes) else str(reply)
 
 
-def array(reply: Reply) -> tuple[Reply, ...]:
+def as_array(reply: Reply) -> tuple[Reply, ...]:
     """Return the elements of an array reply, or an empty tuple for any other reply."""
     return reply if isinstance(reply, tuple) else ()
 
 
-def strings(reply: Reply) -> tuple[bytes, ...]:
+def as_byte_strings(reply: Reply) -> tuple[bytes, ...]:
     """Return the byte strings in an array reply, or an empty tuple for any other reply."""
-    return tuple(item for item in array(reply) if isinstance(item, bytes))
+    return tuple(item for item in as_array(reply) if isinstance(item, bytes))
 
 
-def mapping(reply: Reply) -> dict[bytes, bytes]:
+def as_mapping(reply: Reply) -> dict[bytes, bytes]:
     """Convert an array of alternating keys and values, such as an HGETALL reply, to a dict."""
-    items = strings(reply)
+    items = as_byte_strings(reply)
     return dict(zip(items[::2], items[1::2], strict=True))
 
 
-def texts(reply: Reply) -> tuple[str, ...]:
+def decode_strings(reply: Reply) -> tuple[str, ...]:
     """Decode the strings in an array reply. Return an empty tuple for any other reply."""
-    return tuple(map(text, strings(reply)))
+    return tuple(map(as_text, as_byte_strings(reply)))
 
 
-def count(reply: Reply) -> int:
+def as_int(reply: Reply) -> int:
     """Return a reply as an integer, or 0 if it is not numeric."""
     if isinstance(reply, bytes) and reply.isdigit():
         return int(reply)
     return reply if isinstance(reply, int) else 0
 
 
-def bare(reply: Reply) -> bytes:
+def format_raw(reply: Reply) -> bytes:
     """Return a reply as redis-cli prints it into a pipe: raw bytes, with a line per element."""
     match reply:
         case None:
@@ -103,10 +110,10 @@ def bare(reply: Reply) -> bytes:
         case ErrorReply(text=text):
             return text.encode()
         case _:
-            return b"\n".join(map(bare, reply))
+            return b"\n".join(map(format_raw, reply))
 
 
-def jsonable(reply: Reply) -> object:
+def to_jsonable(reply: Reply) -> object:
     """Return a reply for JSON; bytes that are not UTF-8 become U+FFFD."""
     match reply:
         case bytes():
@@ -116,35 +123,35 @@ def jsonable(reply: Reply) -> object:
         case None | int():
             return reply
         case _:
-            return [jsonable(item) for item in reply]
+            return [to_jsonable(item) for item in reply]
 
 
-def _lines(reply: Reply, *, status: bool = False) -> list[str]:
+def _format_lines(reply: Reply, *, status: bool = False) -> list[str]:
     match reply:
         case None:
             return ["(nil)"]
         case bytes():
-            plain = status and (reply in STATUS or reply.startswith(b"Background "))
-            return [reply.decode() if plain else _quoted(reply)]
+            plain = status and (reply in STATUS_REPLIES or reply.startswith(b"Background "))
+            return [reply.decode() if plain else _quote_bytes(reply)]
         case int():
             return [f"(integer) {reply}"]
         case ErrorReply(text=text):
             return [f"(error) {text}"]
         case _:
-            return _numbered(reply) or ["(empty array)"]
+            return _format_numbered_list(reply) or ["(empty array)"]
 
 
-def _numbered(items: Sequence[Reply]) -> list[str]:
+def _format_numbered_list(items: Sequence[Reply]) -> list[str]:
     width = len(str(len(items)))
     lines = []
     for number, item in enumerate(items, start=1):
-        first, *rest = _lines(item)
+        first, *rest = _format_lines(item)
         lines.append(f"{number:>{width}}) {first}")
         lines.extend(" " * (width + 2) + line for line in rest)
     return lines
 
 
-def _quoted(value: bytes) -> str:
+def _quote_bytes(value: bytes) -> str:
     """Return bytes in quotes, with everything but printable ASCII escaped."""
     escapes = {
         ord('"'): '\\"',
@@ -168,48 +175,55 @@ def parse(text: str) -> dict[str, str]:
     return dict(line.split(":", 1) for line in lines if ":" in line)
 
 
-def parts(value: str, between: str = ",") -> dict[str, str]:
+def parse_subfields(value: str, between: str = ",") -> dict[str, str]:
     """Return the parts of a value such as `keys=2,expires=1,avg_ttl=0`."""
     return dict(part.split("=", 1) for part in value.split(between) if "=" in part)
 
 
-def number(fields: Mapping[str, str], name: str) -> int:
+def get_int_field(fields: Mapping[str, str], name: str) -> int:
     """Return a field as an integer, or 0 if it is missing or not numeric."""
     value = fields.get(name, "")
     return int(value) if value.isdecimal() else 0
 
 
-def counted_memory(fields: Mapping[str, str]) -> int:
+def get_effective_memory_usage(fields: Mapping[str, str]) -> int:
     """Return the bytes that count towards maxmemory, from the fields of INFO."""
-    return number(fields, "used_memory") - number(fields, "mem_not_counted_for_evict")
+    return get_int_field(fields, "used_memory") - get_int_field(fields, "mem_not_counted_for_evict")
 
 
 def key_count(fields: Mapping[str, str]) -> int | None:
     """Return the total key count from INFO, or None if no database is listed."""
-    counts = [number(parts(text), "keys") for name, text in fields.items() if name[:2] == "db"]
+    counts = [
+        get_int_field(parse_subfields(text), "keys")
+        for name, text in fields.items()
+        if name[:2] == "db"
+    ]
     return sum(counts) if counts else None
 
 
-def fields_expire(fields: Mapping[str, str]) -> bool:
+def has_expiring_hash_fields(fields: Mapping[str, str]) -> bool:
     """Return whether INFO shows hash fields with their own expiry (HEXPIRE)."""
-    databases = (parts(text) for name, text in fields.items() if name[:2] == "db")
+    databases = (parse_subfields(text) for name, text in fields.items() if name[:2] == "db")
     names = ("subexpiry", "keys_with_volatile_items")  # Redis and Valkey, respectively
-    return any(number(database, name) for database in databases for name in names)
+    return any(get_int_field(database, name) for database in databases for name in names)
 
 
-def errors(fields: Mapping[str, str], word: str) -> int:
+def get_error_count(fields: Mapping[str, str], word: str) -> int:
     """Return the number of error replies with the prefix `word`, from INFO errorstats."""
-    return number(parts(fields.get(f"errorstat_{word}", "")), "count")
+    return get_int_field(parse_subfields(fields.get(f"errorstat_{word}", "")), "count")
 
 
-def calls(fields: Mapping[str, str], *commands: str, counter: str = "calls") -> int:
+def sum_command_stats(fields: Mapping[str, str], *commands: str, counter: str = "calls") -> int:
     """Return a counter of INFO commandstats, summed over some commands."""
-    return sum(number(parts(fields.get(f"cmdstat_{name}", "")), counter) for name in commands)
+    return sum(
+        get_int_field(parse_subfields(fields.get(f"cmdstat_{name}", "")), counter)
+        for name in commands
+    )
 
 
-def archivers(info: Mapping[str, str]) -> list[Mapping[str, str]]:
+def find_archivers(info: Mapping[str, str]) -> list[Mapping[str, str]]:
     """Return the INFO fields of each archiver, which connects as a replica with port 0."""
-    replicas = (parts(value) for name, value in info.items() if name.startswith("slave"))
+    replicas = (parse_subfields(value) for name, value in info.items() if name.startswith("slave"))
     return [replica for replica in replicas if replica.get("port") == "0"]
 
 

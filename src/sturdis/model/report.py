@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import errors
-from sturdis.model.ignore import Rules, unseen_ids
+from sturdis.model.ignore import IgnoreRules, get_unavailable_ids
 from sturdis.text import units
 from sturdis.text.logs import Logger
 
@@ -30,11 +30,11 @@ class Verdict(Enum):
     NOT_APPLICABLE = "n/a"
 
 
-SEVERITY = (Verdict.NOT_APPLICABLE, Verdict.PASS, Verdict.WARN, Verdict.UNKNOWN, Verdict.FAIL)
+VERDICT_ORDER = (Verdict.NOT_APPLICABLE, Verdict.PASS, Verdict.WARN, Verdict.UNKNOWN, Verdict.FAIL)
 """Verdicts from the best to the worst."""
 
 
-COUNTED = {
+SUMMARY_LABELS = {
     Verdict.FAIL: "failed",
     Verdict.UNKNOWN: "unknown",
     Verdict.WARN: "with a warning",
@@ -51,7 +51,7 @@ def exit_status(verdicts: Iterable[Verdict]) -> int:
     return errors.UNDETERMINED if Verdict.UNKNOWN in distinct else errors.OK
 
 
-def tally(verdicts: Iterable[Verdict]) -> str:
+def format_verdict_counts(verdicts: Iterable[Verdict]) -> str:
     """Return the number of each verdict: `8 pass, 1 fail`."""
     counts = Counter(verdicts)
     return ", ".join(f"{counts[verdict]} {verdict.value}" for verdict in Verdict if counts[verdict])
@@ -101,18 +101,18 @@ class Finding(Struct, frozen=True):
     @property
     def ids(self) -> tuple[str, ...]:
         """The IDs that can be passed to `--ignore` to ignore this finding."""
-        return unseen_ids(self.check) if self.verdict is Verdict.UNKNOWN else (self.check,)
+        return get_unavailable_ids(self.check) if self.verdict is Verdict.UNKNOWN else (self.check,)
 
 
-PARTS_SHOWN = 5
+MAX_QUEUES_SHOWN = 5
 """Maximum number of queues described in a finding. The rest are only counted."""
 
 
-def accept(finding: Finding, rules: Rules) -> Finding:
+def apply_ignore_rules(finding: Finding, rules: IgnoreRules) -> Finding:
     """Mark a finding as ignored if the rules match, or drop the evidence for ignored queues."""
     if finding.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE):
         return finding
-    parts = tuple(accept(part, rules) for part in finding.parts)
+    parts = tuple(apply_ignore_rules(part, rules) for part in finding.parts)
     active_parts = [part for part in parts if not part.accepted]
     if rules.should_ignore(finding.ids, finding.queue, finding.prefix) or (
         parts and not active_parts
@@ -124,7 +124,7 @@ def accept(finding: Finding, rules: Rules) -> Finding:
         return replace(finding, parts=parts, accepted=True)
     if len(active_parts) == len(parts):
         return finding
-    evidence = units.joined((part.seen for part in active_parts), PARTS_SHOWN)
+    evidence = units.join_with_semicolons((part.seen for part in active_parts), MAX_QUEUES_SHOWN)
     return replace(finding, parts=parts, seen=evidence, do=active_parts[0].do)
 
 
@@ -138,7 +138,7 @@ class Report(Struct, frozen=True):
     def verdict(self) -> Verdict:
         """The worst verdict: fail before unknown before warn before pass."""
         verdicts = (finding.verdict for finding in self.findings if not finding.accepted)
-        return max(verdicts, key=SEVERITY.index, default=Verdict.PASS)
+        return max(verdicts, key=VERDICT_ORDER.index, default=Verdict.PASS)
 
     @property
     def accepted(self) -> list[Finding]:
@@ -160,7 +160,11 @@ class Report(Struct, frozen=True):
         """A summary: `27 checks passed, 1 failed, 1 n/a`."""
         counts = Counter(finding.verdict for finding in self.findings if not finding.accepted)
         passed = counts[Verdict.PASS]
-        others = [f"{counts[verdict]} {COUNTED[verdict]}" for verdict in COUNTED if counts[verdict]]
+        others = [
+            f"{counts[verdict]} {SUMMARY_LABELS[verdict]}"
+            for verdict in SUMMARY_LABELS
+            if counts[verdict]
+        ]
         if accepted := len(self.accepted):
             others.append(f"{accepted} accepted")
         return ", ".join((f"{passed} check{'' if passed == 1 else 's'} passed", *others))

@@ -11,17 +11,17 @@ from sturdis.errors import DataError, ServerError
 from sturdis.model import formats
 from sturdis.text.invocation import sturdis
 
-HEAD_BYTES = 4096
+RDB_HEADER_BYTES = 4096
 """How many bytes of an RDB to read to get its creation time and key count. The header is about 100
 bytes long."""
 
-_MAGIC = re.compile(rb"(REDIS|VALKEY)([0-9]{3,4})")
+_MAGIC_PATTERN = re.compile(rb"(REDIS|VALKEY)([0-9]{3,4})")
 _MAGIC_BYTES = 9
-_FIELD, _SIZES, _DATABASE, _END = 0xFA, 0xFB, 0xFE, 0xFF
-_NUMBER_BYTES = {0xC0: 1, 0xC1: 2, 0xC2: 4}
+_OPCODE_AUX, _OPCODE_RESIZEDB, _OPCODE_SELECTDB, _OPCODE_EOF = 0xFA, 0xFB, 0xFE, 0xFF
+_INT_ENCODING_SIZES = {0xC0: 1, 0xC1: 2, 0xC2: 4}
 
 
-class Format(Struct, frozen=True):
+class RdbFormat(Struct, frozen=True):
     """The format of an RDB, from its first nine bytes."""
 
     magic: Literal["REDIS", "VALKEY"]
@@ -31,39 +31,43 @@ class Format(Struct, frozen=True):
         return f"{self.magic}{self.version:0{_MAGIC_BYTES - len(self.magic)}}"
 
 
-def format_of(head: bytes) -> Format | None:
+def parse_rdb_format(head: bytes) -> RdbFormat | None:
     """Parse the format from a file's first bytes, or return None if it is not an RDB."""
-    match = _MAGIC.fullmatch(head[:_MAGIC_BYTES])
+    match = _MAGIC_PATTERN.fullmatch(head[:_MAGIC_BYTES])
     if match is None or match.end() != _MAGIC_BYTES:
         return None
-    return Format("REDIS" if match[1] == b"REDIS" else "VALKEY", int(match[2]))
+    return RdbFormat("REDIS" if match[1] == b"REDIS" else "VALKEY", int(match[2]))
 
 
-def is_empty(head: bytes) -> bool:
+def is_empty_rdb(head: bytes) -> bool:
     """Return whether an RDB that begins with `head` contains no key and no function."""
     offset = _skip_aux_fields(head)
-    return offset is not None and head[offset : offset + 1] == bytes((_END,))
+    return offset is not None and head[offset : offset + 1] == bytes((_OPCODE_EOF,))
 
 
 def count_keys(head: bytes) -> int | None:
     """Return the key count of an RDB's first database, or None if it is not in `head`."""
     offset = _skip_aux_fields(head)
     opcode = b"" if offset is None else head[offset : offset + 1]
-    if offset is None or opcode != bytes((_DATABASE,)):
-        return 0 if opcode == bytes((_END,)) else None
-    _number, offset = _length(head, offset + 1)
-    return _length(head, offset + 1)[0] if head[offset : offset + 1] == bytes((_SIZES,)) else None
+    if offset is None or opcode != bytes((_OPCODE_SELECTDB,)):
+        return 0 if opcode == bytes((_OPCODE_EOF,)) else None
+    _number, offset = _decode_length(head, offset + 1)
+    return (
+        _decode_length(head, offset + 1)[0]
+        if head[offset : offset + 1] == bytes((_OPCODE_RESIZEDB,))
+        else None
+    )
 
 
 def _skip_aux_fields(head: bytes) -> int | None:
-    offset: int | None = _MAGIC_BYTES if format_of(head) else None
-    while offset is not None and head[offset : offset + 1] == bytes((_FIELD,)):
+    offset: int | None = _MAGIC_BYTES if parse_rdb_format(head) else None
+    while offset is not None and head[offset : offset + 1] == bytes((_OPCODE_AUX,)):
         name_end = _skip_string(head, offset + 1)
         offset = None if name_end is None else _skip_string(head, name_end)
     return offset
 
 
-def _length(head: bytes, offset: int) -> tuple[int, int]:
+def _decode_length(head: bytes, offset: int) -> tuple[int, int]:
     """Decode an RDB length and return it along with the next offset."""
     kind, first = divmod(head[offset], 0x40) if offset < len(head) else (0, 0)
     size = {0: 0, 1: 1}.get(kind, 8 if first else 4)
@@ -71,10 +75,10 @@ def _length(head: bytes, offset: int) -> tuple[int, int]:
     return rest + (first << 8 * size if kind <= 1 else 0), offset + 1 + size
 
 
-def created(head: bytes) -> int | None:
+def parse_rdb_creation_time(head: bytes) -> int | None:
     """Return an RDB's creation time in Unix seconds, or None if it is not in `head`."""
-    offset: int | None = _MAGIC_BYTES if format_of(head) else None
-    while offset is not None and head[offset : offset + 1] == bytes((_FIELD,)):
+    offset: int | None = _MAGIC_BYTES if parse_rdb_format(head) else None
+    while offset is not None and head[offset : offset + 1] == bytes((_OPCODE_AUX,)):
         name_end = _skip_string(head, offset + 1)
         offset = None if name_end is None else _skip_string(head, name_end)
         if offset is not None and name_end is not None and head[:name_end].endswith(b"\x05ctime"):
@@ -85,42 +89,42 @@ def created(head: bytes) -> int | None:
 def _skip_string(head: bytes, offset: int) -> int | None:
     """Skip an AUX value (an integer or a string under 64 bytes) and return the next offset."""
     first = head[offset] if offset < len(head) else 0x80
-    if first in _NUMBER_BYTES:
-        return offset + 1 + _NUMBER_BYTES[first]
+    if first in _INT_ENCODING_SIZES:
+        return offset + 1 + _INT_ENCODING_SIZES[first]
     return offset + 1 + first if first < 0x40 else None  # noqa: PLR2004  two bits say that it is short
 
 
-LOADING_FAILED = (
+LOAD_FAILURE_PATTERN = (
     "reading the append only file|RDB (?:checksum|reading|preamble)|rdb file reading failure"
     "|loading DB"
 )
 """Matches the errors that tested servers log when they exit because of corrupt data."""
 
 
-def ends_whole(tail: bytes) -> bool:
+def has_rdb_trailer(tail: bytes) -> bool:
     """Return whether an RDB ends with its end mark and eight bytes of checksum.
 
     The server verifies the checksum when it loads the file.
     """
-    return tail[-9:-8] == bytes((_END,))
+    return tail[-9:-8] == bytes((_OPCODE_EOF,))
 
 
 Product = Literal["redis", "valkey"]
 Version = tuple[int, int, int]
 
-FIELDS_EXPIRE: Mapping[Product, tuple[int, int]] = {"redis": (7, 4), "valkey": (9, 0)}
+MIN_FIELD_EXPIRY_VERSIONS: Mapping[Product, tuple[int, int]] = {"redis": (7, 4), "valkey": (9, 0)}
 """The first versions that support expiring individual hash fields."""
 
-TESTED: dict[Product, tuple[tuple[int, int], ...]] = {
+TESTED_VERSIONS: dict[Product, tuple[tuple[int, int], ...]] = {
     "redis": ((6, 2), (7, 0), (7, 2), (7, 4), (8, 0), (8, 8)),
     "valkey": ((8, 1), (9, 1)),
 }
 """The versions in the test matrix. See docs/decisions/servers.md#releases."""
 
-OLDEST: Version = (7, 0, 0)
+MIN_SUPPORTED_VERSION: Version = (7, 0, 0)
 """The first Redis version with the multi-part AOF. All Valkey versions support it."""
 
-NEWEST_RDB: dict[Product, tuple[tuple[tuple[int, int], int], ...]] = {
+MAX_RDB_VERSIONS: dict[Product, tuple[tuple[tuple[int, int], int], ...]] = {
     "redis": (
         ((6, 2), 9), ((7, 0), 10), ((7, 2), 11), ((7, 4), 12), ((8, 0), 12), ((8, 2), 12),
         ((8, 4), 12), ((8, 6), 13), ((8, 8), 14), ((8, 10), 15),
@@ -130,63 +134,63 @@ NEWEST_RDB: dict[Product, tuple[tuple[tuple[int, int], int], ...]] = {
 """The newest RDB version that each known release series reads and writes. See
 docs/decisions/servers.md#releases."""
 
-NEWEST_SHARED_RDB = 11
+MAX_SHARED_RDB_VERSION = 11
 """Newest RDB version of Redis that Valkey reads: docs/decisions/servers.md#releases."""
 
-NEWEST_RELAXED_RDB = 12
+MAX_RELAXED_RDB_VERSION = 12
 """Newest RDB version of Redis whose streams Valkey 9 reads with `rdb-version-check relaxed`."""
 
-_VERSION_LINE = re.compile(r"(?P<product>Redis|Valkey) server v=(?P<version>\d+\.\d+\.\d+)")
+_VERSION_LINE_PATTERN = re.compile(r"(?P<product>Redis|Valkey) server v=(?P<version>\d+\.\d+\.\d+)")
 
 
-def newest_known_line(product: Product) -> tuple[int, int]:
+def get_latest_known_series(product: Product) -> tuple[int, int]:
     """Return the (major, minor) version of a product's latest known release series."""
-    line, _rdb_version = NEWEST_RDB[product][-1]
+    line, _rdb_version = MAX_RDB_VERSIONS[product][-1]
     return line
 
 
-class Release(Struct, frozen=True):
+class ServerVersion(Struct, frozen=True):
     """A specific version of Redis or Valkey."""
 
     product: Product
     version: Version
 
     def __str__(self) -> str:
-        return f"{self.product} {dotted(self.version)}"
+        return f"{self.product} {format_version(self.version)}"
 
     @property
     def is_tested(self) -> bool:
         """Whether this version is in the test matrix."""
-        return self.version[:2] in TESTED[self.product]
+        return self.version[:2] in TESTED_VERSIONS[self.product]
 
     @property
     def is_known(self) -> bool:
         """Whether the format, bug and vulnerability tables cover this release series."""
-        return self.version[:2] in dict(NEWEST_RDB[self.product])
+        return self.version[:2] in dict(MAX_RDB_VERSIONS[self.product])
 
     @property
     def is_newer_than_known(self) -> bool:
         """Whether this version is newer than every known release series."""
-        return self.version[:2] > newest_known_line(self.product)
+        return self.version[:2] > get_latest_known_series(self.product)
 
     @property
     def is_too_old(self) -> bool:
         """Whether this version predates the multi-part append-only file."""
-        return self.version < OLDEST
+        return self.version < MIN_SUPPORTED_VERSION
 
 
-class Server(Release, frozen=True):
+class ServerBinary(ServerVersion, frozen=True):
     """The version and path of a server binary."""
 
     path: str
 
     @property
-    def release(self) -> Release:
+    def release(self) -> ServerVersion:
         """The product and version, without the path."""
-        return Release(self.product, self.version)
+        return ServerVersion(self.product, self.version)
 
 
-class OfferOrigin(Enum):
+class CandidateOrigin(Enum):
     """How a server was found, in order of preference."""
 
     ASKED = "specified with --server"
@@ -197,11 +201,11 @@ class OfferOrigin(Enum):
     ADOPTED = "adopted: it was left running when Sturdis was killed"
 
 
-class Offer(Struct, frozen=True):
+class ServerCandidate(Struct, frozen=True):
     """A candidate server binary, and how it was found."""
 
-    origin: OfferOrigin
-    server: Server
+    origin: CandidateOrigin
+    server: ServerBinary
 
 
 class ServerRecord(Struct, frozen=True):
@@ -211,35 +215,42 @@ class ServerRecord(Struct, frozen=True):
     control what is executed.
     """
 
-    server: Release
+    server: ServerVersion
     embedded: bool
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
 
 
-def parse_version_line(text: str, path: str) -> Server | None:
+def parse_version_line(text: str, path: str) -> ServerBinary | None:
     """Parse `redis-server --version` output, or return None if it is not Redis or Valkey."""
-    match = _VERSION_LINE.search(text)
+    match = _VERSION_LINE_PATTERN.search(text)
     if match is None:
         return None
     major, minor, patch = (int(part) for part in match["version"].split("."))
     product: Product = "redis" if match["product"] == "Redis" else "valkey"
-    return Server(product, (major, minor, patch), path)
+    return ServerBinary(product, (major, minor, patch), path)
 
 
-OTHERS = {"dragonfly_version": "dragonfly", "keydb_version": "keydb"}
+PRODUCTS_BY_INFO_FIELD = {"dragonfly_version": "dragonfly", "keydb_version": "keydb"}
 """INFO fields that identify other Redis-compatible servers."""
 
 
-SILENT_EVENTS: Version = (1, 40, 1)
+LAST_XREAD_BUG_VERSION: Version = (1, 40, 1)
 """The last Dragonfly version that sends a wrong RESP3 reply to a blocking XREAD."""
 
 
-def other_product(info: Mapping[str, str]) -> str:
+def detect_other_product(info: Mapping[str, str]) -> str:
     """Identify a Redis-compatible server, such as `dragonfly df-v1.40.1`.
 
     Return an empty string for Redis and Valkey.
     """
-    return next((f"{name} {info[field]}" for field, name in OTHERS.items() if field in info), "")
+    return next(
+        (
+            f"{name} {info[field]}"
+            for field, name in PRODUCTS_BY_INFO_FIELD.items()
+            if field in info
+        ),
+        "",
+    )
 
 
 def is_dragonfly(info: Mapping[str, str]) -> bool:
@@ -247,33 +258,33 @@ def is_dragonfly(info: Mapping[str, str]) -> bool:
     return "dragonfly_version" in info
 
 
-def told(info: Mapping[str, str]) -> tuple[Product, str]:
+def get_reported_version(info: Mapping[str, str]) -> tuple[Product, str]:
     """Return the product and version string, such as 7.0.15, reported by INFO."""
     product: Product = "valkey" if "valkey_version" in info else "redis"
     return product, info.get(f"{product}_version", "")
 
 
-def release_of(product: str, version: str) -> Release | None:
+def parse_product_version(product: str, version: str) -> ServerVersion | None:
     """Parse a product name and a version like `7.0.15`, or return None if either is invalid."""
     match = re.fullmatch(r"(\d{1,4})\.(\d{1,4})\.(\d{1,4})", version)
     name = next((name for name in get_args(Product) if name == product), None)
     if name is None or match is None:
         return None
-    return Release(name, (int(match[1]), int(match[2]), int(match[3])))
+    return ServerVersion(name, (int(match[1]), int(match[2]), int(match[3])))
 
 
-def parse_release(text: str) -> Release | None:
+def parse_server_version(text: str) -> ServerVersion | None:
     """Parse a string such as `redis 7.0.15`, or return None if it is invalid."""
     product, _space, version = text.partition(" ")
-    return release_of(product, version)
+    return parse_product_version(product, version)
 
 
-def dotted(version: Version) -> str:
+def format_version(version: Version) -> str:
     """Return a version as text, such as 7.0.15."""
     return ".".join(map(str, version))
 
 
-def choose(offers: Iterable[Offer]) -> Offer:
+def choose_server(offers: Iterable[ServerCandidate]) -> ServerCandidate:
     """Return the first suitable server from candidates given in order of preference.
 
     A server found on PATH must be in the test matrix. This does not apply to a server that was
@@ -286,7 +297,7 @@ def choose(offers: Iterable[Offer]) -> Offer:
     rejected = []
     for candidate in offers:
         server = candidate.server
-        if candidate.origin is not OfferOrigin.ON_PATH:
+        if candidate.origin is not CandidateOrigin.ON_PATH:
             if server.is_too_old:
                 raise ServerError(
                     "server.too_old",
@@ -309,18 +320,18 @@ def choose(offers: Iterable[Offer]) -> Offer:
     )
 
 
-def can_read(server: Release, written_by: Release) -> bool:
+def can_read(server: ServerVersion, written_by: ServerVersion) -> bool:
     """Return whether `server` can read every file that `written_by` may have written.
 
     The base of the append-only file is an RDB, and servers read formats up to their own
-    (`NEWEST_RDB`); Valkey reads those of Redis up to 7.2: docs/decisions/servers.md#releases.
+    (`MAX_RDB_VERSIONS`); Valkey reads those of Redis up to 7.2: docs/decisions/servers.md#releases.
     """
     if server.product == written_by.product:
         return server.version[:2] >= written_by.version[:2]
     return server.product == "valkey" and written_by.version[:2] <= (7, 2)
 
 
-def refuse_unreadable(server: Release, record: ServerRecord | None) -> None:
+def require_readable_data(server: ServerVersion, record: ServerRecord | None) -> None:
     """Raise `data.newer_server` if `server` cannot read a folder last used with `record`."""
     if record is None or can_read(server, record.server):
         return
@@ -333,7 +344,7 @@ def refuse_unreadable(server: Release, record: ServerRecord | None) -> None:
     )
 
 
-def can_follow(follower: Release, leader: Release, *, relaxed: bool = False) -> bool:
+def can_replicate(follower: ServerVersion, leader: ServerVersion, *, relaxed: bool = False) -> bool:
     """Return whether `follower` can replicate from `leader`.
 
     Redis sends its newest RDB format. Valkey always sends a format that Redis 7.2 can read,
@@ -347,51 +358,51 @@ def can_follow(follower: Release, leader: Release, *, relaxed: bool = False) -> 
     if follower.product == leader.product and follower.version[:2] >= leader.version[:2]:
         return True
     if leader.product == "valkey":
-        return reads(follower, Format("REDIS", NEWEST_SHARED_RDB))
-    rdb_version = dict(NEWEST_RDB["redis"]).get(leader.version[:2])
+        return can_read_rdb(follower, RdbFormat("REDIS", MAX_SHARED_RDB_VERSION))
+    rdb_version = dict(MAX_RDB_VERSIONS["redis"]).get(leader.version[:2])
     if (
         rdb_version is None or not leader.is_tested
     ):  # it may replicate commands that the follower lacks
         return False
     can_relax = relaxed and follower.product == "valkey" and follower.version >= (9, 0, 0)
-    return (can_relax and rdb_version <= NEWEST_RELAXED_RDB) or reads(
-        follower, Format("REDIS", rdb_version)
+    return (can_relax and rdb_version <= MAX_RELAXED_RDB_VERSION) or can_read_rdb(
+        follower, RdbFormat("REDIS", rdb_version)
     )
 
 
-def accepts_dump(target: Release, source: Release) -> bool:
+def can_restore_dump(target: ServerVersion, source: ServerVersion) -> bool:
     """Return whether RESTORE on `target` is known to accept the output of DUMP on `source`."""
     if target.product == source.product and target.version[:2] >= source.version[:2]:
         return True
-    version = dict(NEWEST_RDB[source.product]).get(source.version[:2])
-    if version is None or (source.product == "valkey" and version > NEWEST_SHARED_RDB):
+    version = dict(MAX_RDB_VERSIONS[source.product]).get(source.version[:2])
+    if version is None or (source.product == "valkey" and version > MAX_SHARED_RDB_VERSION):
         return False
-    return reads(target, Format("REDIS", version))
+    return can_read_rdb(target, RdbFormat("REDIS", version))
 
 
-def reads(server: Release, base: Format) -> bool:
+def can_read_rdb(server: ServerVersion, base: RdbFormat) -> bool:
     """Return whether `server` can read an RDB, such as the base of an AOF, in this format.
 
-    Versions newer than everything in `NEWEST_RDB` are assumed to read their own product's format.
+    Versions newer than everything in `MAX_RDB_VERSIONS` are assumed to read their own product's format.
     """
     is_valkey_format = base.magic == "VALKEY"
     if is_valkey_format and server.product != "valkey":
         return False
-    rdb_versions = NEWEST_RDB[server.product]
+    rdb_versions = MAX_RDB_VERSIONS[server.product]
     if server.is_newer_than_known and (is_valkey_format or server.product == "redis"):
         return True
     newest = max((rdb for release, rdb in rdb_versions if release <= server.version[:2]), default=0)
     if server.product == "valkey" and not is_valkey_format:
-        newest = min(newest, NEWEST_SHARED_RDB)
+        newest = min(newest, MAX_SHARED_RDB_VERSION)
     return base.version <= newest
 
 
-def refuse_unreadable_base(server: Server, base: Format | None, folder: str) -> None:
+def require_readable_base(server: ServerBinary, base: RdbFormat | None, folder: str) -> None:
     """Raise `data.newer_server` if `server` cannot read the AOF's base file.
 
     Pass None as `base` if the file is not an RDB.
     """
-    if base is None or reads(server, base):
+    if base is None or can_read_rdb(server, base):
         return
     product = "valkey" if base.magic == "VALKEY" else "redis"
     raise DataError(
@@ -403,10 +414,12 @@ def refuse_unreadable_base(server: Server, base: Format | None, folder: str) -> 
     )
 
 
-_TAG = re.compile(r"v?(?P<major>\d{1,4})\.(?P<minor>\d{1,4})(?:\.(?P<patch>\d{1,4}))?(?:[-_.].*)?")
+_IMAGE_TAG_PATTERN = re.compile(
+    r"v?(?P<major>\d{1,4})\.(?P<minor>\d{1,4})(?:\.(?P<patch>\d{1,4}))?(?:[-_.].*)?"
+)
 
 
-class MoveVerdict(Enum):
+class ServerChangeVerdict(Enum):
     """Whether a change of servers is possible."""
 
     ALLOWED = "allowed"
@@ -414,28 +427,30 @@ class MoveVerdict(Enum):
     UNKNOWN = "unknown"
 
 
-class ServerMove(Struct, frozen=True):
+class ServerChange(Struct, frozen=True):
     """A change from one server to another on the same data."""
 
-    verdict: MoveVerdict
+    verdict: ServerChangeVerdict
     why: str = ""
     """The reason or a caveat, in one line; may be empty."""
     one_way: bool = False
     """Whether the old server could not read what the new one writes."""
 
 
-def server_of(image: str) -> Server | None:
+def parse_server_image(image: str) -> ServerBinary | None:
     """Infer the server from an image's name and tag, or return None if unrecognized."""
     name, _, tag = image.partition("@")[0].rpartition("/")[2].partition(":")
     product = next((candidate for candidate in get_args(Product) if candidate == name), None)
-    match = _TAG.fullmatch(tag)
+    match = _IMAGE_TAG_PATTERN.fullmatch(tag)
     if product is None or match is None:
         return None
     version = (int(match["major"]), int(match["minor"]), int(match["patch"] or 0))
-    return Server(product, version, image)
+    return ServerBinary(product, version, image)
 
 
-def judge(old: str, new: str, *, running: Server | None = None) -> ServerMove:
+def evaluate_image_change(
+    old: str, new: str, *, running: ServerBinary | None = None
+) -> ServerChange:
     """Return whether the new image may be used with the old one's data.
 
     Args:
@@ -444,23 +459,25 @@ def judge(old: str, new: str, *, running: Server | None = None) -> ServerMove:
         running: The old server by its INFO; None: judge by the image's tag.
     """
     if old == new:
-        return ServerMove(MoveVerdict.ALLOWED)
-    before, after = running or server_of(old), server_of(new)
+        return ServerChange(ServerChangeVerdict.ALLOWED)
+    before, after = running or parse_server_image(old), parse_server_image(new)
     if before is None or after is None:
         unknown = old if before is None else new
-        return ServerMove(
-            MoveVerdict.UNKNOWN,
+        return ServerChange(
+            ServerChangeVerdict.UNKNOWN,
             f"cannot determine the server version from the image name {unknown}",
         )
     if not can_read(after, before):
-        return ServerMove(MoveVerdict.FORBIDDEN, f"{after} cannot read data written by {before}")
+        return ServerChange(
+            ServerChangeVerdict.FORBIDDEN, f"{after} cannot read data written by {before}"
+        )
     if can_read(before, after):
-        return ServerMove(MoveVerdict.ALLOWED)
+        return ServerChange(ServerChangeVerdict.ALLOWED)
     why = f"this change cannot be rolled back: {before} cannot read data written by {after}"
-    return ServerMove(MoveVerdict.ALLOWED, why, one_way=True)
+    return ServerChange(ServerChangeVerdict.ALLOWED, why, one_way=True)
 
 
-class Defect(Struct, frozen=True):
+class ServerBug(Struct, frozen=True):
     """A known bug in a range of Redis or Valkey versions."""
 
     product: Product
@@ -479,26 +496,28 @@ class Defect(Struct, frozen=True):
     """Whether Sturdis prevents it by checking the append-only file before each start."""
 
 
-_TORN = "if a crash interrupts a transaction, the second restart after it loses all later writes"
-_GUARD = f"use the Compose file or the manifests from `{sturdis()} render`"
+_TORN_WRITE_MESSAGE = (
+    "if a crash interrupts a transaction, the second restart after it loses all later writes"
+)
+_TORN_WRITE_ADVICE = f"use the Compose file or the manifests from `{sturdis()} render`"
 
-TORN_FIXED = Release("valkey", (9, 1, 2))
+TORN_WRITE_FIX_VERSION = ServerVersion("valkey", (9, 1, 2))
 """The first version that recovers from a partly written transaction. Redis has no such fix."""
 
-DEFECTS: Sequence[Defect] = (
-    Defect("redis", (6, 2, 0), OLDEST, _TORN, _GUARD, "valkey#4342", costs_jobs=True),
-    Defect("redis", (7, 0, 0), None, _TORN, _GUARD, "valkey#4342", costs_jobs=True, guarded=True),
-    Defect(
-        product="valkey", first=(7, 2, 5), fixed=TORN_FIXED.version, what=_TORN, do=_GUARD, reference="valkey#4342",
+KNOWN_BUGS: Sequence[ServerBug] = (
+    ServerBug("redis", (6, 2, 0), MIN_SUPPORTED_VERSION, _TORN_WRITE_MESSAGE, _TORN_WRITE_ADVICE, "valkey#4342", costs_jobs=True),
+    ServerBug("redis", (7, 0, 0), None, _TORN_WRITE_MESSAGE, _TORN_WRITE_ADVICE, "valkey#4342", costs_jobs=True, guarded=True),
+    ServerBug(
+        product="valkey", first=(7, 2, 5), fixed=TORN_WRITE_FIX_VERSION.version, what=_TORN_WRITE_MESSAGE, do=_TORN_WRITE_ADVICE, reference="valkey#4342",
         costs_jobs=True, guarded=True,
     ),
-    Defect(
+    ServerBug(
         product="valkey", first=(8, 0, 1), fixed=None,
         what="WAITAOF returns before the fsync has finished",
         do="use appendfsync always if writes must be on disk",
         reference="redis#13793", costs_jobs=False,
     ),
-    Defect(
+    ServerBug(
         product="valkey", first=(9, 0, 0), fixed=None,
         what="valkey-check-aof rejects the base file that this version writes, and --fix empties it",
         do="never run valkey-check-aof --fix on the manifest", reference="valkey#4739", costs_jobs=False,
@@ -507,11 +526,11 @@ DEFECTS: Sequence[Defect] = (
 """Known server bugs, reproduced on the test matrix and on Valkey 8.0.1 (WAITAOF)."""
 
 
-def of(product: Product, version: Version) -> tuple[Defect, ...]:
+def find_known_bugs(product: Product, version: Version) -> tuple[ServerBug, ...]:
     """Return the known bugs that affect a version."""
     return tuple(
         defect
-        for defect in DEFECTS
+        for defect in KNOWN_BUGS
         if defect.product == product
         and defect.first <= version
         and (defect.fixed is None or version < defect.fixed)
@@ -569,7 +588,7 @@ VULNERABILITIES: Sequence[Vulnerability] = (
 A known release line that an entry omits never had that vulnerability.
 """
 
-RECOMMENDED: dict[Product, tuple[Version, ...]] = {
+RECOMMENDED_VERSIONS: dict[Product, tuple[Version, ...]] = {
     "redis": (
         (6, 2, 24), (7, 2, 16), (7, 4, 11), (8, 2, 10), (8, 4, 6), (8, 6, 7), (8, 8, 3), (8, 10, 2),
     ),
@@ -578,14 +597,16 @@ RECOMMENDED: dict[Product, tuple[Version, ...]] = {
 """The latest known patch of each maintained line, oldest line first."""
 
 
-def upgrade_for(release: Release) -> Release | None:
+def find_recommended_upgrade(release: ServerVersion) -> ServerVersion | None:
     """Return the nearest recommended version that can read this version's data, if any."""
-    oldest = max(release.version, OLDEST)  # an older one would need a second upgrade
-    newer_versions = (version for version in RECOMMENDED[release.product] if version >= oldest)
-    return next((Release(release.product, version) for version in newer_versions), None)
+    oldest = max(release.version, MIN_SUPPORTED_VERSION)  # an older one would need a second upgrade
+    newer_versions = (
+        version for version in RECOMMENDED_VERSIONS[release.product] if version >= oldest
+    )
+    return next((ServerVersion(release.product, version) for version in newer_versions), None)
 
 
-def vulnerabilities(release: Release) -> tuple[Vulnerability, ...]:
+def find_vulnerabilities(release: ServerVersion) -> tuple[Vulnerability, ...]:
     """Return a version's known vulnerabilities, or an empty tuple if its series is unknown."""
     line, patch = release.version[:2], release.version[2]
     return tuple(
@@ -597,7 +618,7 @@ def vulnerabilities(release: Release) -> tuple[Vulnerability, ...]:
     )
 
 
-DATABASES = 16
+DEFAULT_DATABASE_COUNT = 16
 """How many databases a server has unless it is configured otherwise."""
 
 REDIS_PORT = 6379

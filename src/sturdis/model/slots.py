@@ -5,25 +5,25 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-SLOTS = 16_384
+SLOT_COUNT = 16_384
 
-FIELDS = 7
+MIN_FIELD_SEPARATORS = 7
 """Minimum number of spaces in a valid line of CLUSTER NODES."""
 
 
-def slot_of(key: str) -> int:
+def get_key_slot(key: str) -> int:
     """Return a key's hash slot, using its hash tag if it has one."""
-    return crc_hqx((tag_of(key) or key).encode(errors="surrogateescape"), 0) % SLOTS
+    return crc_hqx((extract_hash_tag(key) or key).encode(errors="surrogateescape"), 0) % SLOT_COUNT
 
 
-def tag_of(key: str) -> str:
+def extract_hash_tag(key: str) -> str:
     """Return a key's hash tag, such as `mails` in `bull:{mails}:wait`, or an empty string."""
     _before, _brace, rest = key.partition("{")
     tag, brace, _after = rest.partition("}")
     return tag if brace else ""
 
 
-class Node(Struct, frozen=True):
+class ClusterNode(Struct, frozen=True):
     """A node of a cluster."""
 
     id: str
@@ -50,7 +50,7 @@ class Node(Struct, frozen=True):
 class SlotMap(Struct, frozen=True):
     """One node's view of the cluster, from CLUSTER NODES."""
 
-    nodes: Sequence[Node]
+    nodes: Sequence[ClusterNode]
 
     @property
     def served_slot_count(self) -> int:
@@ -58,12 +58,12 @@ class SlotMap(Struct, frozen=True):
         return sum(len(part) for node in self.masters if not node.is_failed for part in node.slots)
 
     @property
-    def masters(self) -> tuple[Node, ...]:
+    def masters(self) -> tuple[ClusterNode, ...]:
         """The nodes with slots."""
         return tuple(node for node in self.nodes if node.slots)
 
     @property
-    def masters_without_replicas(self) -> tuple[Node, ...]:
+    def masters_without_replicas(self) -> tuple[ClusterNode, ...]:
         """The masters without a replica that could take over."""
         replicated_ids = {node.master for node in self.nodes if not node.is_failed}
         return tuple(node for node in self.masters if node.id not in replicated_ids)
@@ -73,29 +73,35 @@ class SlotMap(Struct, frozen=True):
         """The slots served by the queried node."""
         return [part for node in self.nodes if node.is_myself for part in node.slots]
 
-    def find_master(self, key: str) -> Node | None:
+    def find_master(self, key: str) -> ClusterNode | None:
         """Return the master that serves a key, or None if its slot is unassigned."""
-        slot = slot_of(key)
+        slot = get_key_slot(key)
         return next((node for node in self.nodes if any(slot in part for part in node.slots)), None)
 
     def is_local_key(self, key: str) -> bool:
         """Return whether the queried node serves a key."""
-        slot = slot_of(key)
+        slot = get_key_slot(key)
         return any(slot in part for part in self.local_slots)
 
 
 def parse(text: str) -> SlotMap:
     """Return the nodes in a reply to CLUSTER NODES."""
-    return SlotMap(tuple(_node(line) for line in text.splitlines() if line.count(" ") >= FIELDS))
+    return SlotMap(
+        tuple(
+            _parse_node(line)
+            for line in text.splitlines()
+            if line.count(" ") >= MIN_FIELD_SEPARATORS
+        )
+    )
 
 
-def _node(line: str) -> Node:
+def _parse_node(line: str) -> ClusterNode:
     node, address, flags, master, _ping, _pong, _epoch, _link, *parts = line.split(" ")
     # A bracket marks a slot that is being migrated.
-    slots = [_range(part) for part in parts if not part.startswith("[")]
+    slots = [_parse_slot_range(part) for part in parts if not part.startswith("[")]
     host = address.partition("@")[0]
     _ports, hostname, *_more = *address.split(","), ""
-    return Node(
+    return ClusterNode(
         id=node,
         address=host,
         flags=frozenset(flags.split(",")),
@@ -105,6 +111,6 @@ def _node(line: str) -> Node:
     )
 
 
-def _range(part: str) -> range:
+def _parse_slot_range(part: str) -> range:
     first, _dash, last = part.partition("-")
     return range(int(first), int(last or first) + 1)

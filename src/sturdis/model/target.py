@@ -10,49 +10,49 @@ from sturdis.errors import TargetError, UsageError
 from sturdis.model import address as addresses
 from sturdis.model import formats, providers
 from sturdis.model.address import (
-    APPLICATION_PASSWORD_VARIABLE,
-    MASTER_NAME_VARIABLE,
-    NO_FILES,
-    PASSWORD_VARIABLE,
-    SENTINELS_VARIABLE,
-    TARGET_VARIABLE,
-    URL_VARIABLE,
+    APP_PASSWORD_ENV_VAR,
+    DEFAULT_TLS,
+    MASTER_NAME_ENV_VAR,
+    PASSWORD_ENV_VAR,
+    SENTINELS_ENV_VAR,
+    TARGET_ENV_VAR,
+    URL_ENV_VAR,
     Address,
     Sentinels,
     Tls,
 )
-from sturdis.model.commands import PLAIN, Commands
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.spec import Spec
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-CHANGING = (
+MUTATING_COMMANDS = (
     "cli", "queues clean", "queues pause", "queues promote", "queues remove", "queues restore",
     "queues resume", "queues retry",
 )  # fmt: skip
 """Commands that change data, and so by default never take their target from REDIS_URL."""
 
-HOST_VARIABLE, PORT_VARIABLE = "REDIS_HOST", "REDIS_PORT"
+HOST_ENV_VAR, PORT_ENV_VAR = "REDIS_HOST", "REDIS_PORT"
 """Environment variables that locate an application's server when REDIS_URL is not set."""
 
-USER_VARIABLE, TLS_VARIABLE, DB_VARIABLE = "REDIS_USERNAME", "REDIS_TLS", "REDIS_DB"
+USER_ENV_VAR, TLS_ENV_VAR, DB_ENV_VAR = "REDIS_USERNAME", "REDIS_TLS", "REDIS_DB"
 """Environment variables that are used together with REDIS_HOST."""
 
-APPLICATION_VARIABLES = (URL_VARIABLE, HOST_VARIABLE)
+APPLICATION_ENV_VARS = (URL_ENV_VAR, HOST_ENV_VAR)
 """The environment variables that read-only commands fall back on, in order."""
 
-ALLOW_EVICTION_VARIABLE = "STURDIS_ALLOW_EVICTION"
+ALLOW_EVICTION_ENV_VAR = "STURDIS_ALLOW_EVICTION"
 """Lets a command read from a server although that could make the server evict jobs."""
 
-EXAMPLE = "redis://localhost:6379"
+EXAMPLE_URL = "redis://localhost:6379"
 
-TYPED = "the command line"
-FROM_UP = "the local server"
+ORIGIN_COMMAND_LINE = "the command line"
+ORIGIN_LOCAL_SERVER = "the local server"
 """Labels for addresses that did not come from an environment variable."""
 
 
-class UpServer(Struct, frozen=True):
+class LocalServerInfo(Struct, frozen=True):
     """Details of a local server started by `sturdis up`."""
 
     host: str
@@ -91,20 +91,20 @@ class UpServer(Struct, frozen=True):
     @property
     def url(self) -> str:
         """The URL for clients, without the password."""
-        return f"redis://{_in_url(self.host)}:{self.port}"
+        return f"redis://{_format_url_host(self.host)}:{self.port}"
 
     def build_url(self, password: str | None) -> str:
         """Return the URL for clients, with the password if there is one."""
         login = "" if password is None else f":{quote(password, safe='')}@"
-        return f"redis://{login}{_in_url(self.host)}:{self.port}"
+        return f"redis://{login}{_format_url_host(self.host)}:{self.port}"
 
 
-class RunningUp(Struct, frozen=True):
+class RunningLocalServer(Struct, frozen=True):
     """A running local server and its configuration."""
 
-    at: UpServer
+    at: LocalServerInfo
     spec: Spec
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
     archive: str = ""
     """The backup location, if any."""
     key_files: tuple[str, ...] = ()
@@ -113,7 +113,7 @@ class RunningUp(Struct, frozen=True):
     """Additional public keys for which the archive is encrypted."""
 
 
-def _in_url(host: str) -> str:
+def _format_url_host(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
@@ -133,15 +133,15 @@ class TargetRequest:
     """Defaults to STURDIS_TARGET, then the running local server, then REDIS_URL."""
     password: str | None = field(default=None, repr=False)
     """Defaults to the password in the address, then REDISCLI_AUTH."""
-    tls: Tls = NO_FILES
+    tls: Tls = DEFAULT_TLS
     """TLS certificate and key files for a rediss:// address."""
-    commands: Commands = PLAIN
+    commands: Commands = DEFAULT_COMMANDS
     """The user's other options, for suggested commands."""
     verb: Sequence[str] = ("verify",)
     """The subcommand being run, used to suggest a command line if several local servers are
     running."""
     fallbacks: Sequence[str] | None = None
-    """Which of `APPLICATION_VARIABLES` may supply the address. If None, this depends on `verb`."""
+    """Which of `APPLICATION_ENV_VARS` may supply the address. If None, this depends on `verb`."""
     master_name: str | None = None
     """The master name to look up in Sentinel. Defaults to REDIS_MASTER_NAME, then the only
     monitored master."""
@@ -168,7 +168,7 @@ class ClusterRequest:
     password: str | None = field(default=None, repr=False)
     """The password of the sturdis user. Defaults to the password in the configured Secret, if any.
     """
-    commands: Commands = PLAIN
+    commands: Commands = DEFAULT_COMMANDS
     """The user's other options, for suggested commands."""
 
 
@@ -176,10 +176,10 @@ class ResolvedTarget(Struct, frozen=True):
     """The selected server address, and the matching local server if there is one."""
 
     address: Address
-    running: RunningUp | None
+    running: RunningLocalServer | None
     commands: Commands
-    origin: str = TYPED
-    """Where the address came from: `TYPED`, `FROM_UP` or the name of a variable."""
+    origin: str = ORIGIN_COMMAND_LINE
+    """Where the address came from: `ORIGIN_COMMAND_LINE`, `ORIGIN_LOCAL_SERVER` or the name of a variable."""
     master_name: str | None = None
     """The master name to look up if the address is a Sentinel, or None for its only master."""
     on_billed: Callable[[str, int | None], None] | None = None
@@ -188,8 +188,8 @@ class ResolvedTarget(Struct, frozen=True):
     """See `TargetRequest.on_eviction_risk`."""
 
 
-def choose(
-    request: TargetRequest, environ: Mapping[str, str], found: Sequence[RunningUp]
+def resolve_target(
+    request: TargetRequest, environ: Mapping[str, str], found: Sequence[RunningLocalServer]
 ) -> ResolvedTarget:
     """Return the requested server, with its password and TLS files.
 
@@ -199,29 +199,33 @@ def choose(
         UsageError: `usage.address`; `usage`: the options do not suit the address.
         TargetError: `target.none` or `target.ambiguous`.
     """
-    address_text, origin = _name(request, environ, found)
-    running: RunningUp | None
+    address_text, origin = _select_address(request, environ, found)
+    running: RunningLocalServer | None
     if address_text is None:
-        running = _of_command(environ, found) or _only(found, request, environ)
+        running = _find_inherited_server(environ, found) or _select_local_server(
+            found, request, environ
+        )
         address = Address(running.at.host, running.at.port)
     else:
-        address = addresses.parse(address_text, origin="" if origin == TYPED else origin)
-        if origin == HOST_VARIABLE:
-            address = _with_variables(address, environ)
+        address = addresses.parse(
+            address_text, origin="" if origin == ORIGIN_COMMAND_LINE else origin
+        )
+        if origin == HOST_ENV_VAR:
+            address = _apply_env_vars(address, environ)
         running = next((server for server in found if server.at.matches_address(address)), None)
     if running is None:
-        address = _with_provider(address, environ)
-    if origin == TARGET_VARIABLE and [server.at.url for server in found] != [str(address)]:
+        address = _apply_provider(address, environ)
+    if origin == TARGET_ENV_VAR and [server.at.url for server in found] != [str(address)]:
         # The variable may be set for this command only, so suggested commands need an explicit
         # address.
         request = replace(request, address=address_text)
-    if origin in APPLICATION_VARIABLES:
+    if origin in APPLICATION_ENV_VARS:
         request = replace(request, address=address_text)  # suggested commands may change data
-        if password := environ.get(APPLICATION_PASSWORD_VARIABLE):
-            environ = {PASSWORD_VARIABLE: password} | dict(environ)
-    commands = _commands(request, address)
-    address = _with_password(_with_tls(address, request.tls), request, environ)
-    master_name = request.master_name or environ.get(MASTER_NAME_VARIABLE) or None
+        if password := environ.get(APP_PASSWORD_ENV_VAR):
+            environ = {PASSWORD_ENV_VAR: password} | dict(environ)
+    commands = _build_suggested_commands(request, address)
+    address = _apply_password(_apply_tls(address, request.tls), request, environ)
+    master_name = request.master_name or environ.get(MASTER_NAME_ENV_VAR) or None
     return ResolvedTarget(
         address=address,
         running=running,
@@ -233,37 +237,39 @@ def choose(
     )
 
 
-SWITCH = dict.fromkeys(("true", "1", "yes", "on", "{}"), True) | dict.fromkeys(
+BOOLEAN_ENV_VALUES = dict.fromkeys(("true", "1", "yes", "on", "{}"), True) | dict.fromkeys(
     ("false", "0", "no", "off", ""), False
 )
 """The values of REDIS_TLS."""
 
 
-def _with_variables(address: Address, environ: Mapping[str, str]) -> Address:
+def _apply_env_vars(address: Address, environ: Mapping[str, str]) -> Address:
     """Fill in the user, TLS and database from the environment, unless the address sets them."""
     user, tls, db = (
         environ.get(name, "").strip().strip("'\"")
-        for name in (USER_VARIABLE, TLS_VARIABLE, DB_VARIABLE)
+        for name in (USER_ENV_VAR, TLS_ENV_VAR, DB_ENV_VAR)
     )
-    if tls.lower() not in SWITCH:
-        raise _bad_variable(TLS_VARIABLE, "true or false")
+    if tls.lower() not in BOOLEAN_ENV_VALUES:
+        raise _invalid_env_var_error(TLS_ENV_VAR, "true or false")
     if db and not (db.isascii() and db.isdigit()):
-        raise _bad_variable(DB_VARIABLE, "the number of a database")
+        raise _invalid_env_var_error(DB_ENV_VAR, "the number of a database")
     if user and address.username is None:
         address = replace(address, username=user)
-    if SWITCH[tls.lower()] and not address.path:
-        address = replace(address, tls=NO_FILES)
+    if BOOLEAN_ENV_VALUES[tls.lower()] and not address.path:
+        address = replace(address, tls=DEFAULT_TLS)
     return address.with_db(int(db)) if db and not address.is_of_db else address
 
 
-def _with_provider(address: Address, environ: Mapping[str, str]) -> Address:
-    key = environ.get(providers.VARIABLE, "").strip().lower()
-    if key and key not in providers.BY_KEY:
-        raise _bad_variable(providers.VARIABLE, f"one of {', '.join(providers.BY_KEY)}")
+def _apply_provider(address: Address, environ: Mapping[str, str]) -> Address:
+    key = environ.get(providers.PROVIDER_ENV_VAR, "").strip().lower()
+    if key and key not in providers.PROVIDERS_BY_KEY:
+        raise _invalid_env_var_error(
+            providers.PROVIDER_ENV_VAR, f"one of {', '.join(providers.PROVIDERS_BY_KEY)}"
+        )
     return replace(address, provider=key)
 
 
-def _bad_variable(name: str, expected: str) -> UsageError:
+def _invalid_env_var_error(name: str, expected: str) -> UsageError:
     return UsageError(
         "usage.address",
         f"{name} is not valid",
@@ -272,35 +278,37 @@ def _bad_variable(name: str, expected: str) -> UsageError:
     )
 
 
-def _name(
-    request: TargetRequest, environ: Mapping[str, str], local_servers: Sequence[RunningUp]
+def _select_address(
+    request: TargetRequest, environ: Mapping[str, str], local_servers: Sequence[RunningLocalServer]
 ) -> tuple[str | None, str]:
     """Return the address string and its origin. A None address means the local server."""
     if request.address is not None:
-        return request.address, TYPED
-    if TARGET_VARIABLE in environ and _of_command(environ, local_servers) is None:
-        return environ[TARGET_VARIABLE], TARGET_VARIABLE
-    usable = [name for name in _fallbacks(request) if environ.get(name)]
+        return request.address, ORIGIN_COMMAND_LINE
+    if TARGET_ENV_VAR in environ and _find_inherited_server(environ, local_servers) is None:
+        return environ[TARGET_ENV_VAR], TARGET_ENV_VAR
+    usable = [name for name in _get_fallback_env_vars(request) if environ.get(name)]
     if local_servers or not usable:
-        return None, FROM_UP
-    if usable[0] == HOST_VARIABLE:
-        host, port = environ[HOST_VARIABLE], environ.get(PORT_VARIABLE, "")
-        return addresses.from_host_and_port(host, port), HOST_VARIABLE
+        return None, ORIGIN_LOCAL_SERVER
+    if usable[0] == HOST_ENV_VAR:
+        host, port = environ[HOST_ENV_VAR], environ.get(PORT_ENV_VAR, "")
+        return addresses.from_host_and_port(host, port), HOST_ENV_VAR
     return environ[usable[0]], usable[0]
 
 
-def _fallbacks(request: TargetRequest) -> Sequence[str]:
+def _get_fallback_env_vars(request: TargetRequest) -> Sequence[str]:
     if request.fallbacks is not None:
         return request.fallbacks
-    return () if request.verb[0] in CHANGING else (URL_VARIABLE,)
+    return () if request.verb[0] in MUTATING_COMMANDS else (URL_ENV_VAR,)
 
 
-def _of_command(environ: Mapping[str, str], local_servers: Sequence[RunningUp]) -> RunningUp | None:
+def _find_inherited_server(
+    environ: Mapping[str, str], local_servers: Sequence[RunningLocalServer]
+) -> RunningLocalServer | None:
     """Return the local Sentinel deployment whose environment this process inherited, if any.
 
     After a failover, the inherited variables still point to the original master.
     """
-    env_values = environ.get(TARGET_VARIABLE), environ.get(SENTINELS_VARIABLE)
+    env_values = environ.get(TARGET_ENV_VAR), environ.get(SENTINELS_ENV_VAR)
     return next(
         (
             server
@@ -311,8 +319,8 @@ def _of_command(environ: Mapping[str, str], local_servers: Sequence[RunningUp]) 
     )
 
 
-def _with_tls(address: Address, tls: Tls) -> Address:
-    if tls == NO_FILES:
+def _apply_tls(address: Address, tls: Tls) -> Address:
+    if tls == DEFAULT_TLS:
         return address
     if address.tls is None:
         raise UsageError(
@@ -346,9 +354,11 @@ def _with_tls(address: Address, tls: Tls) -> Address:
     return replace(address, tls=tls)
 
 
-def _with_password(address: Address, request: TargetRequest, environ: Mapping[str, str]) -> Address:
+def _apply_password(
+    address: Address, request: TargetRequest, environ: Mapping[str, str]
+) -> Address:
     if request.password is None:
-        default = environ.get(PASSWORD_VARIABLE)
+        default = environ.get(PASSWORD_ENV_VAR)
         if address.password is not None:
             logger.debug("password: from the address")
             return address
@@ -367,7 +377,7 @@ def _with_password(address: Address, request: TargetRequest, environ: Mapping[st
     return replace(address, password=request.password)
 
 
-def _commands(request: TargetRequest, address: Address) -> Commands:
+def _build_suggested_commands(request: TargetRequest, address: Address) -> Commands:
     commands = replace(request.commands, tls=request.tls, master_name=request.master_name)
     if request.address is None:  # suggested commands will resolve to the same server
         return commands
@@ -375,15 +385,15 @@ def _commands(request: TargetRequest, address: Address) -> Commands:
     return replace(commands, address=str(address), password_file=password_file)
 
 
-def _only(
-    local_servers: Sequence[RunningUp], request: TargetRequest, environ: Mapping[str, str]
-) -> RunningUp:
+def _select_local_server(
+    local_servers: Sequence[RunningLocalServer], request: TargetRequest, environ: Mapping[str, str]
+) -> RunningLocalServer:
     persistent_servers = [server for server in local_servers if not server.at.ephemeral]
     for candidates in (persistent_servers, local_servers):
         if len(candidates) == 1:
             return candidates[0]
     if not local_servers:
-        raise _no_target(request, environ)
+        raise _no_target_error(request, environ)
     urls = [server.at.url for server in local_servers]
     suggested_command = replace(request.commands, address=urls[0]).format_rerun(*request.verb)
     raise TargetError(
@@ -394,23 +404,23 @@ def _only(
     )
 
 
-def _no_target(request: TargetRequest, environ: Mapping[str, str]) -> TargetError:
+def _no_target_error(request: TargetRequest, environ: Mapping[str, str]) -> TargetError:
     what = "no Redis address was given"
-    add_address = f"add the address to the command, such as {EXAMPLE}, or set {TARGET_VARIABLE}"
-    unused = [name for name in APPLICATION_VARIABLES if environ.get(name)]
+    add_address = f"add the address to the command, such as {EXAMPLE_URL}, or set {TARGET_ENV_VAR}"
+    unused = [name for name in APPLICATION_ENV_VARS if environ.get(name)]
     if request.dotenv:
         unused.append(f"the address in {request.dotenv}")
-    if unused or URL_VARIABLE not in _fallbacks(request):
+    if unused or URL_ENV_VAR not in _get_fallback_env_vars(request):
         why = (
-            f"this command does not use {next(iter(unused), URL_VARIABLE)}, so that it cannot "
+            f"this command does not use {next(iter(unused), URL_ENV_VAR)}, so that it cannot "
             "change your application's data by accident"
         )
         return TargetError("target.none", what, why=why, do=add_address)
-    example = replace(request.commands, address=EXAMPLE).format_rerun(*request.verb)
+    example = replace(request.commands, address=EXAMPLE_URL).format_rerun(*request.verb)
     return TargetError(
         "target.none",
         what,
-        why=f"{URL_VARIABLE} is not set, and no local server is running",
-        do=f"set {URL_VARIABLE}, or pass the address of your Redis server:\n"
-        f"  {example if EXAMPLE in example else EXAMPLE}",
+        why=f"{URL_ENV_VAR} is not set, and no local server is running",
+        do=f"set {URL_ENV_VAR}, or pass the address of your Redis server:\n"
+        f"  {example if EXAMPLE_URL in example else EXAMPLE_URL}",
     )

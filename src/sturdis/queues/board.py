@@ -21,45 +21,45 @@ from sturdis.model.address import Address
 from sturdis.model.commands import shell_command
 from sturdis.model.render import scripts
 
-PACKAGES = ("@bull-board/express", "bullmq")
+REQUIRED_PACKAGES = ("@bull-board/express", "bullmq")
 
-INSTALL = ("npm", "install", *PACKAGES, "ioredis")
+INSTALL_COMMAND = ("npm", "install", *REQUIRED_PACKAGES, "ioredis")
 """The command that installs bull-board, plus ioredis, which BullMQ 6 needs but omits."""
 
-SCRIPT = Path(scripts.__file__).with_name("board.mjs")
+SCRIPT_PATH = Path(scripts.__file__).with_name("board.mjs")
 
 
-def command(modules: Path) -> Sequence[str]:
+def build_command(modules: Path) -> Sequence[str]:
     """Return the command that runs bull-board with the packages in `modules`/node_modules.
 
     Raises:
         MachineError: `machine.no_board`: Node or a package is missing.
     """
     node_path = shutil.which("node")
-    missing = [name for name in PACKAGES if not (modules / "node_modules" / name).is_dir()]
+    missing = [name for name in REQUIRED_PACKAGES if not (modules / "node_modules" / name).is_dir()]
     if node_path is None or missing:
         why = (
             f"{missing[0]} was not found in {modules}/node_modules"
             if node_path
             else "Node.js was not found on PATH"
         )
-        install = f"{shell_command('cd', str(modules))} && {shell_command(*INSTALL)}"
+        install = f"{shell_command('cd', str(modules))} && {shell_command(*INSTALL_COMMAND)}"
         raise MachineError(
             "machine.no_board",
             "bull-board is not installed",
             why=why,
             do=f"install Node.js 20 or newer, then install the packages:\n  {install}",
         )
-    return (node_path, str(SCRIPT), str(modules.resolve()))
+    return (node_path, str(SCRIPT_PATH), str(modules.resolve()))
 
 
-class Board(AbstractContextManager["Board"]):
+class BullBoardProcess(AbstractContextManager["BullBoardProcess"]):
     """A bull-board process that listens on loopback, from construction until the context ends.
 
     Its URL has a random path, so other local users and websites cannot open it.
 
     Args:
-        command: The result of the function `command`.
+        command: The result of the function `build_command`.
         address: The server.
         port: Where it listens; 0: a free port.
         writes: Whether it may change jobs.
@@ -89,16 +89,16 @@ class Board(AbstractContextManager["Board"]):
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=errors,
-                env=_environment(address),
+                env=_build_node_env(address),
                 start_new_session=True,  # we handle Ctrl-C and stop the child ourselves
             )
             assert self._process.stdin is not None  # noqa: S101  a pipe, as asked for
             assert self._process.stdout is not None  # noqa: S101  as well
             listener = {"host": LOOPBACK, "port": port, "path": path}
-            redis = _connection(address) | _sentinel_options(master_name, sentinels)
+            redis = _build_ioredis_options(address) | _sentinel_options(master_name, sentinels)
             config = {
                 "redis": redis,
-                "nodes": _hosts_and_ports(nodes) or None,
+                "nodes": _build_endpoint_list(nodes) or None,
                 **listener,
                 "writes": writes,
             }
@@ -109,7 +109,7 @@ class Board(AbstractContextManager["Board"]):
             if not bound_port:
                 self._process.wait()
                 errors.seek(0)
-                raise _not_started(errors.read().decode(errors="replace"))
+                raise _startup_error(errors.read().decode(errors="replace"))
         self.url = f"http://{LOOPBACK}:{int(bound_port)}{path}/"
 
     def wait(self) -> None:
@@ -125,7 +125,7 @@ class Board(AbstractContextManager["Board"]):
                     pipe.close()
 
 
-def _environment(address: Address) -> dict[str, str]:
+def _build_node_env(address: Address) -> dict[str, str]:
     """Return Node's environment, with the CA file.
 
     The TLS option `ca` would replace the system's certificate authorities instead of adding one.
@@ -134,10 +134,10 @@ def _environment(address: Address) -> dict[str, str]:
     return {**os.environ, **({"NODE_EXTRA_CA_CERTS": str(Path(ca).absolute())} if ca else {})}
 
 
-def _connection(address: Address) -> dict[str, object]:
+def _build_ioredis_options(address: Address) -> dict[str, object]:
     """Return the ioredis connection options for a server."""
     options: dict[str, object] = {"db": address.db}
-    if port := system.port_of(address.path):
+    if port := system.parse_loopback_port(address.path):
         options |= {"host": system.LOOPBACK, "port": port}
     elif address.path:
         options["path"] = address.path
@@ -160,7 +160,7 @@ def _connection(address: Address) -> dict[str, object]:
     return options
 
 
-def _hosts_and_ports(addresses: Sequence[Address]) -> list[dict[str, object]]:
+def _build_endpoint_list(addresses: Sequence[Address]) -> list[dict[str, object]]:
     return [{"host": address.host, "port": address.port} for address in addresses]
 
 
@@ -168,10 +168,10 @@ def _sentinel_options(master_name: str, sentinels: Sequence[Address]) -> dict[st
     """Return the ioredis options for Sentinel mode, in which host and port are ignored."""
     if not sentinels:
         return {}
-    connection = _connection(sentinels[0])
+    connection = _build_ioredis_options(sentinels[0])
     names = {"username": "sentinelUsername", "password": "sentinelPassword", "tls": "sentinelTLS"}
     return {
-        "sentinels": _hosts_and_ports(sentinels),
+        "sentinels": _build_endpoint_list(sentinels),
         "name": master_name,
         "failoverDetector": True,
         "enableTLSForSentinelMode": "tls" in connection,
@@ -179,7 +179,7 @@ def _sentinel_options(master_name: str, sentinels: Sequence[Address]) -> dict[st
     }
 
 
-def _not_started(errors: str) -> MachineError:
+def _startup_error(errors: str) -> MachineError:
     lines = [line for line in errors.splitlines() if "Error" in line] or [
         "the process printed no error message"
     ]
@@ -188,5 +188,5 @@ def _not_started(errors: str) -> MachineError:
         "bull-board did not start",
         why=lines[0],
         do="choose a different port with --port, or reinstall the packages:\n"
-        f"  {shell_command(*INSTALL)}",
+        f"  {shell_command(*INSTALL_COMMAND)}",
     )

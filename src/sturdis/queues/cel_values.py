@@ -9,33 +9,35 @@ exact.
 import re
 from collections.abc import Mapping
 
-from sturdis.access.bullmq.reader import Job
-from sturdis.queues.data_filter import UnevaluableError, loads
+from sturdis.access.bullmq.reader import RawJob
+from sturdis.queues.data_filter import FilterEvaluationError, loads
 
-TEXTS = ("id", "name", "state", "failedReason")
-NUMBERS = ("attempts", "timestamp", "processedOn", "finishedOn", "delay", "priority")
-VALUES = ("data", "opts", "returnvalue", "progress")
+STRING_VARIABLES = ("id", "name", "state", "failedReason")
+INTEGER_VARIABLES = ("attempts", "timestamp", "processedOn", "finishedOn", "delay", "priority")
+JSON_VARIABLES = ("data", "opts", "returnvalue", "progress")
 """The variables of an expression: strings, integers (times are Unix times in ms), and JSON."""
 
-ATTEMPTS = (b"atm", b"attemptsMade")
+ATTEMPT_COUNT_FIELDS = (b"atm", b"attemptsMade")
 """The attempt counter is `atm` since BullMQ 5, and `attemptsMade` in older versions and Bull."""
 
 _SURROGATES = range(0xD800, 0xE000)
 
-DISTINCT: Mapping[int, int] = {0: 0x10F7FF} | {code: code + 0x102000 for code in _SURROGATES}
+UNIQUE_PLACEHOLDERS: Mapping[int, int] = {0: 0x10F7FF} | {
+    code: code + 0x102000 for code in _SURROGATES
+}
 """Maps NUL and each surrogate to a unique placeholder in the last private-use plane."""
 
-NEAREST: Mapping[int, int] = {0: 1} | dict.fromkeys(_SURROGATES, 0xD7FF)
+ORDER_PRESERVING_PLACEHOLDERS: Mapping[int, int] = {0: 1} | dict.fromkeys(_SURROGATES, 0xD7FF)
 """Alternative placeholders that preserve sort order. All surrogates map to the same character."""
 
-_UNSUPPORTED = re.compile("[\0\ud800-\udfff]")
-STAND_IN = re.compile("[\U0010f7ff-\U0010ffff]")
+_UNSUPPORTED_CHAR_PATTERN = re.compile("[\0\ud800-\udfff]")
+PLACEHOLDER_PATTERN = re.compile("[\U0010f7ff-\U0010ffff]")
 
-DEEPEST = 200
+MAX_NESTING_DEPTH = 200
 """Maximum nesting of a value that is passed to CEL, which converts it recursively."""
 
 
-def value_of(job: Job, state: str, name: str) -> object:
+def get_variable_value(job: RawJob, state: str, name: str) -> object:
     """Return the value of the CEL variable `name` for a job.
 
     Raises:
@@ -48,28 +50,28 @@ def value_of(job: Job, state: str, name: str) -> object:
         case "state":
             return state
         case "attempts":
-            return _whole_number(name, next(filter(None, map(get, ATTEMPTS)), b""))
+            return _parse_int_field(name, next(filter(None, map(get, ATTEMPT_COUNT_FIELDS)), b""))
     raw_value = get(name.encode(), b"")
-    if name in NUMBERS:
-        return _whole_number(name, raw_value)
-    if name in TEXTS:
+    if name in INTEGER_VARIABLES:
+        return _parse_int_field(name, raw_value)
+    if name in STRING_VARIABLES:
         return raw_value.decode(errors="surrogateescape")
-    return loads(name, raw_value or b"null", _integer, float)
+    return loads(name, raw_value or b"null", _parse_json_int, float)
 
 
-def _integer(digits: str) -> int | float:
+def _parse_json_int(digits: str) -> int | float:
     is_short = len(digits) <= len(str(2**64))
     return int(digits) if is_short and -(2**63) <= int(digits) < 2**64 else float(digits)
 
 
-def _whole_number(name: str, raw_value: bytes) -> int:
-    value = loads(name, raw_value or b"0", _integer, float)
+def _parse_int_field(name: str, raw_value: bytes) -> int:
+    value = loads(name, raw_value or b"0", _parse_json_int, float)
     if isinstance(value, int | float) and abs(value) < 2**63 and value == int(value):
         return int(value)
-    raise UnevaluableError(f"{name} is not an integer")
+    raise FilterEvaluationError(f"{name} is not an integer")
 
 
-class Substitution:
+class CharacterReplacer:
     """Replaces unsupported characters with placeholders.
 
     Tracks whether anything was replaced, and whether the input already contained a placeholder.
@@ -88,8 +90,10 @@ class Substitution:
         """
         if isinstance(value, str):
             return self.replace_in_text(value)
-        if depth > DEEPEST:
-            raise UnevaluableError(f"a value is nested more than {DEEPEST} levels deep")
+        if depth > MAX_NESTING_DEPTH:
+            raise FilterEvaluationError(
+                f"a value is nested more than {MAX_NESTING_DEPTH} levels deep"
+            )
         if isinstance(value, dict):
             return {
                 self.replace_in_text(key): self.replace_in_value(item, depth + 1)
@@ -101,9 +105,9 @@ class Substitution:
 
     def replace_in_text(self, text: str) -> str:
         """Replace unsupported characters in a string with placeholders."""
-        if not text.isascii() and STAND_IN.search(text):
+        if not text.isascii() and PLACEHOLDER_PATTERN.search(text):
             self.has_met_stand_in = True
-        if not _UNSUPPORTED.search(text):
+        if not _UNSUPPORTED_CHAR_PATTERN.search(text):
             return text
         self.has_replaced = True
         return text.translate(self._placeholders)
@@ -119,16 +123,16 @@ class Substitution:
             return match[0]
 
         def replace_literal(match: re.Match[str]) -> str:
-            return match[0] if match["raw"] else _ESCAPE.sub(replace_escape, match[0])
+            return match[0] if match["raw"] else _ESCAPE_PATTERN.sub(replace_escape, match[0])
 
-        return _LITERAL.sub(replace_literal, self.replace_in_text(expression))
+        return _STRING_LITERAL_PATTERN.sub(replace_literal, self.replace_in_text(expression))
 
 
-_LITERAL = re.compile(
+_STRING_LITERAL_PATTERN = re.compile(
     r"""(?P<raw>(?<!\w)[rR](?P<q>"{3}|'{3}|["']).*?(?P=q))|(?P<p>"{3}|'{3}|["'])(?:[^\\]|\\.)*?(?P=p)""",
     re.DOTALL,
 )
-_ESCAPE = re.compile(
+_ESCAPE_PATTERN = re.compile(
     r"\\u(?P<high>d[89ab][0-9a-f]{2})\\u(?P<low>d[c-f][0-9a-f]{2})"
     r"|\\U(?P<eight>0000(?:0000|d[89a-f][0-9a-f]{2})|0010f[0-9a-f]{3})"
     r"|\\u(?P<four>0000|d[89a-f][0-9a-f]{2})|\\[x0](?P<nul>00)|\\.",

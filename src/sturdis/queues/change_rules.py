@@ -6,16 +6,16 @@ from pathlib import Path
 from msgspec import Struct
 
 from sturdis.access.bullmq import pausing, version_detection
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import UsageError
-from sturdis.model.bullmq.queues import Pause, Queue
-from sturdis.model.replies import text
+from sturdis.model.bullmq.queues import PauseRecord, Queue
+from sturdis.model.replies import as_text
 from sturdis.queues import find, log, lookup
-from sturdis.queues.changes import Action, Change
-from sturdis.queues.find import Search, Selection, Unevaluated
-from sturdis.queues.undo_file import Export
+from sturdis.queues.changes import Action, JobChanger
+from sturdis.queues.find import JobSearch, JobSelection, UnevaluatedJobs
+from sturdis.queues.undo_file import UndoFile
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import joined, printable
+from sturdis.text.units import join_with_semicolons, make_printable
 
 DEFAULT_STATES: Mapping[Action, Sequence[str]] = {
     "retry": ("failed",),
@@ -24,14 +24,14 @@ DEFAULT_STATES: Mapping[Action, Sequence[str]] = {
 }
 """The states to search when none is specified."""
 
-REMOVABLE = ("waiting", "prioritized", "delayed", "failed", "completed")
+REMOVABLE_STATES = ("waiting", "prioritized", "delayed", "failed", "completed")
 """States whose jobs can be removed: no worker and no child depends on them."""
 
-NAMED = 10
+MAX_IDS_SHOWN = 10
 """Maximum number of job ids in one message."""
 
 
-def states_for(action: Action, wanted: Search) -> Sequence[str]:
+def get_search_states(action: Action, wanted: JobSearch) -> Sequence[str]:
     """Return the states in which an action searches for its jobs.
 
     Raises:
@@ -48,17 +48,17 @@ def states_for(action: Action, wanted: Search) -> Sequence[str]:
             "--since.\n"
             "To remove all failed jobs, pass --state failed",
         )
-    return REMOVABLE if action == "remove" and wanted.ids else DEFAULT_STATES[action]
+    return REMOVABLE_STATES if action == "remove" and wanted.ids else DEFAULT_STATES[action]
 
 
-class Plan(Struct, frozen=True):
+class JobChangePlan(Struct, frozen=True):
     """The jobs that an action will change once the user confirms."""
 
     action: Action
     queue: Queue
-    selected: Selection
+    selected: JobSelection
     release: int
-    unevaluated: Unevaluated
+    unevaluated: UnevaluatedJobs
     skipped: Mapping[bytes, str]
     """Jobs that were requested by ID but not selected, with the reason for each."""
     stayed: Mapping[bytes, str] = {}
@@ -69,23 +69,23 @@ class Plan(Struct, frozen=True):
     """The states that were searched."""
 
 
-def plan(
-    link: Link,
+def plan_change(
+    link: RedisConnection,
     queue: Queue,
     action: Action,
-    search: Search,
+    search: JobSearch,
     *,
     release: int | None = None,
     searched: Callable[[int], None] = lambda _total: None,
     resets_attempts: bool = False,
-) -> Plan:
+) -> JobChangePlan:
     """Select the jobs for an action, without changing anything.
 
     Args:
         link: The connection.
         queue: The queue.
         action: What to do.
-        search: Which jobs, in the states of `states_for`.
+        search: Which jobs, in the states of `get_search_states`.
         release: The major release of the queue's BullMQ, if the user names it.
         searched: Called with the number of jobs read so far.
         resets_attempts: Whether retried jobs get all their attempts again.
@@ -94,20 +94,22 @@ def plan(
         UsageError: `usage`: there is no such queue, or none of the named jobs can be changed.
         RefusedError: The user may not read the queue.
     """
-    major, unevaluated = version_detection.release_of(link, queue, release), Unevaluated()
+    major, unevaluated = version_detection.detect_version(link, queue, release), UnevaluatedJobs()
     unchanged: dict[bytes, str] = {}
-    matches = find.find(link, queue, search, searched=searched, unevaluated=unevaluated)
-    selected = find.select(find.changeable(link, queue, action, found=matches, stayed=unchanged))
-    skipped = _skipped(link, queue, search, [unchanged, *selected.places.values()])
+    matches = find.find_jobs(link, queue, search, searched=searched, unevaluated=unevaluated)
+    selected = find.build_selection(
+        find.filter_changeable(link, queue, action, found=matches, stayed=unchanged)
+    )
+    skipped = _find_skipped_jobs(link, queue, search, [unchanged, *selected.places.values()])
     if skipped and not (selected.count or unchanged):
         raise UsageError(
             "usage",
             f"nothing to {action} in {queue}",
-            why=described(skipped),
+            why=describe_skipped_jobs(skipped),
             do=f"inspect the job with `{sturdis()} queues show QUEUE ID`, or select a different "
             "state with --state",
         )
-    return Plan(
+    return JobChangePlan(
         action=action,
         queue=queue,
         selected=selected,
@@ -120,14 +122,14 @@ def plan(
     )
 
 
-def _skipped(
-    link: Link, queue: Queue, search: Search, matched: Sequence[Container[bytes]]
+def _find_skipped_jobs(
+    link: RedisConnection, queue: Queue, search: JobSearch, matched: Sequence[Container[bytes]]
 ) -> dict[bytes, str]:
     missing = [job for job in search.ids if not any(job in ids for ids in matched)]
     if not missing:
         return {}
-    existing = lookup.existing_ids(link, queue, missing)
-    states = {job: state for job, (state, _) in lookup.states_of(link, queue, existing).items()}
+    existing = lookup.find_existing_ids(link, queue, missing)
+    states = {job: state for job, (state, _) in lookup.find_states(link, queue, existing).items()}
 
     def get_reason(job: bytes) -> str:
         if job not in existing:
@@ -139,12 +141,14 @@ def _skipped(
     return {job: get_reason(job) for job in missing}
 
 
-def described(skipped: Mapping[bytes, str]) -> str:
+def describe_skipped_jobs(skipped: Mapping[bytes, str]) -> str:
     """Describe why each job was skipped, in one line."""
-    return joined((f"job {printable(text(job))} {why}" for job, why in skipped.items()), NAMED)
+    return join_with_semicolons(
+        (f"job {make_printable(as_text(job))} {why}" for job, why in skipped.items()), MAX_IDS_SHOWN
+    )
 
 
-def require_release(link: Link, wanted: Plan) -> None:
+def require_known_version(link: RedisConnection, wanted: JobChangePlan) -> None:
     """Reject a plan that depends on the BullMQ version if the version is unknown.
 
     Raises:
@@ -152,16 +156,19 @@ def require_release(link: Link, wanted: Plan) -> None:
     """
     if wanted.action == "remove" or wanted.release:
         return
-    if find.depend_on_release(link, wanted.queue, wanted.selected):
+    if find.is_version_dependent(link, wanted.queue, wanted.selected):
         why = (
             "each version stores prioritized jobs, child jobs and the jobs of paused queues "
             "differently"
         )
-        raise version_detection.unknown_release(wanted.queue, why)
+        raise version_detection.unknown_version_error(wanted.queue, why)
 
 
-def carry_out(
-    link: Link, wanted: Plan, export: Export, stayed: dict[bytes, str] | None = None
+def apply_plan(
+    link: RedisConnection,
+    wanted: JobChangePlan,
+    export: UndoFile,
+    stayed: dict[bytes, str] | None = None,
 ) -> Iterator[int]:
     """Apply a plan and yield the running count of changed jobs.
 
@@ -170,7 +177,7 @@ def carry_out(
     positions, stayed = wanted.selected.places, {} if stayed is None else stayed
     pending = {job: state for state, jobs in positions.items() for job in jobs}
     total = 0
-    change = Change(
+    change = JobChanger(
         link=link,
         action=wanted.action,
         queue=wanted.queue,
@@ -187,14 +194,14 @@ def carry_out(
     stayed |= {job: f"no longer {state}" for job, state in pending.items()}
 
 
-def is_exported(action: Action, *, is_requested: bool) -> bool:
+def should_export(action: Action, *, is_requested: bool) -> bool:
     """Return whether jobs are exported first: always for `remove`, otherwise only on request."""
     return action == "remove" or is_requested
 
 
 def execute(
-    link: Link,
-    wanted: Plan,
+    link: RedisConnection,
+    wanted: JobChangePlan,
     file: Path | None,
     *,
     server: str,
@@ -207,39 +214,41 @@ def execute(
     `stayed` collects the jobs of the plan that were not changed, and why.
 
     Raises:
-        SturdisError: As for `require_release` and `find.change`.
+        SturdisError: As for `require_known_version` and `find.change_selected_jobs`.
     """
-    require_release(link, wanted)
+    require_known_version(link, wanted)
     total, export_path = 0, file and str(file.absolute())
     entry: dict[str, object] = {"queue": wanted.queue.base, "jobs": 0, "export": export_path}
     with (
-        log.recording(wanted.action, server, entry, warn),
-        Export(file, server=server, db=link.db, reason=wanted.action) as export,
+        log.record_change(wanted.action, server, entry, warn),
+        UndoFile(file, server=server, db=link.db, reason=wanted.action) as export,
     ):
-        for total in carry_out(link, wanted, export, stayed):
+        for total in apply_plan(link, wanted, export, stayed):
             entry["jobs"] = total
             changed(total)
     return total
 
 
-def pause(link: Link, queue: Queue, why: str, release: int | None = None) -> bool:
+def pause(link: RedisConnection, queue: Queue, why: str, release: int | None = None) -> bool:
     """Pause a queue, and record who did it and why. Return False if it was already paused.
 
     Raises:
         UsageError: `usage`: there is no such queue, or it is not known how its BullMQ pauses.
         SturdisError: As for `pausing.pause`.
     """
-    major = version_detection.release_for_pausing(link, queue, release)
+    major = version_detection.detect_pause_version(link, queue, release)
     if not major:
-        raise version_detection.unknown_release(
+        raise version_detection.unknown_version_error(
             queue, "pausing works differently depending on the version"
         )
-    return pausing.pause(link, queue, major, Pause(log.who(), why, log.now()))
+    return pausing.pause(
+        link, queue, major, PauseRecord(log.get_username(), why, log.format_current_time())
+    )
 
 
-def resume(link: Link, queue: Queue) -> bool:
+def resume(link: RedisConnection, queue: Queue) -> bool:
     """Resume a queue, or return False if it was not paused.
 
     Raises the same errors as `pause`.
     """
-    return pausing.resume(link, queue, version_detection.release_of(link, queue))
+    return pausing.resume(link, queue, version_detection.detect_version(link, queue))

@@ -1,4 +1,4 @@
-"""Export jobs and then modify them in small batches using `change.lua`."""
+"""Export jobs and then modify them in small batches using `change_jobs.lua`."""
 
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -9,31 +9,31 @@ from typing import Literal
 from msgspec import Struct
 
 from sturdis.access.bullmq import history, lists, reader, scripts
-from sturdis.access.bullmq.lists import WINDOW, ListCursor
+from sturdis.access.bullmq.lists import MAX_WINDOW_SIZE, ListCursor
 from sturdis.access.redis import budget
-from sturdis.access.redis.client import Link, RefusedError
+from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.errors import TargetError
-from sturdis.model.bullmq.queues import FINISHED, Queue
-from sturdis.model.replies import Reply, strings, text
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.replies import Reply, as_byte_strings, as_text
 from sturdis.queues import lookup
-from sturdis.queues.undo_file import Export
+from sturdis.queues.undo_file import UndoFile
 
-AT_ONCE = 100
+BATCH_SIZE = 100
 """Jobs changed per script call. It is small because a script blocks other clients."""
 
-CLEANED_AT_ONCE = 250
+CLEAN_BATCH_SIZE = 250
 """Jobs deleted per script call by `clean`, which is cheaper: it writes no event per job."""
 
-SAVED_AT_ONCE = 500
+EXPORT_BATCH_SIZE = 500
 """Jobs of a sorted set that are exported per fsync."""
 
-SLACK = 64
+INITIAL_OFFSET_MARGIN = 64
 """Initial margin around a job's list offset, since workers shift the list after it is read."""
 
 Action = Literal["clean", "remove", "retry", "promote"]
 """These correspond to BullMQ's Queue.clean, Job.remove, Job.retry and Job.promote."""
 
-HINDRANCES = {
+SKIP_REASONS = {
     b"parent": "awaited by a parent",
     b"scheduler": "next job of a scheduler",
     b"data": "without data",
@@ -41,7 +41,7 @@ HINDRANCES = {
 """Maps the script's reason codes for leaving a job unchanged to readable text."""
 
 
-class Step(Struct, frozen=True):
+class ChangeBatchResult(Struct, frozen=True):
     """The result of one script call."""
 
     changed: Sequence[bytes]
@@ -58,16 +58,16 @@ class Step(Struct, frozen=True):
     """The error reply that aborted the script; empty on success."""
 
 
-def change(
-    link: Link,
+def change_jobs(
+    link: RedisConnection,
     action: Action,
     queue: Queue,
     state: str,
     places: Mapping[bytes, bytes],
     *,
-    export: Export,
+    export: UndoFile,
     release: int = 0,
-) -> Generator[Step, None, None]:
+) -> Generator[ChangeBatchResult, None, None]:
     """Export jobs, change the ones still in `state`, and yield the result of each batch.
 
     Args:
@@ -84,21 +84,27 @@ def change(
         OutputError: The jobs could not be saved; none was changed.
         TargetError: `target.not_allowed`: the server refused it.
     """
-    yield from Change(link=link, action=action, queue=queue, export=export, release=release).steps(
-        {state: places}
-    )
+    yield from JobChanger(
+        link=link, action=action, queue=queue, export=export, release=release
+    ).steps({state: places})
 
 
-def preview(link: Link, action: Action, queue: Queue, state: str, ids: Sequence[bytes]) -> Step:
+def preview(
+    link: RedisConnection, action: Action, queue: Queue, state: str, ids: Sequence[bytes]
+) -> ChangeBatchResult:
     """Run the script as a dry run on these jobs.
 
     If the server rejects the script, the result contains only the error.
     """
-    part = lists.BY_NAME[state].part
-    return _step(scripts.run(link, "change", queue, 0, action, "preview", part, "", 0, 0, *ids))
+    part = lists.STATES_BY_NAME[state].part
+    return _parse_batch_result(
+        scripts.run(link, "change", queue, 0, action, "preview", part, "", 0, 0, *ids)
+    )
 
 
-def clean_oldest(link: Link, queue: Queue, state: str, before_ms: int, skipped: int) -> Step:
+def clean_oldest(
+    link: RedisConnection, queue: Queue, state: str, before_ms: int, skipped: int
+) -> ChangeBatchResult:
     """Delete the oldest finished jobs in one step, without saving them.
 
     The script selects them itself, which spares the server sending and receiving their ids.
@@ -114,46 +120,52 @@ def clean_oldest(link: Link, queue: Queue, state: str, before_ms: int, skipped: 
         TargetError: `target.not_allowed`: the server refused it. If jobs were deleted before
             that, the step has the error instead.
     """
-    ranks = (skipped, skipped + CLEANED_AT_ONCE - 1)
-    step = _step(scripts.run(link, "change", queue, 0, "clean", "", state, f"({before_ms}", *ranks))
+    ranks = (skipped, skipped + CLEAN_BATCH_SIZE - 1)
+    step = _parse_batch_result(
+        scripts.run(link, "change", queue, 0, "clean", "", state, f"({before_ms}", *ranks)
+    )
     if not step.changed:
         require_success(link, "clean", queue, step)
     return step
 
 
-def require_success(link: Link, action: Action, queue: Queue, step: Step) -> None:
+def require_success(
+    link: RedisConnection, action: Action, queue: Queue, step: ChangeBatchResult
+) -> None:
     """Raise the error of a step, if it has one.
 
     Raises:
         TargetError: `target.not_allowed`.
     """
     if step.error:
-        raise scripts.refused(link, f"{action} jobs in {queue}", queue, step.error.encode())
+        raise scripts.script_rejected_error(
+            link, f"{action} jobs in {queue}", queue, step.error.encode()
+        )
 
 
-def _step(reply: Reply) -> Step:
+def _parse_batch_result(reply: Reply) -> ChangeBatchResult:
     if not isinstance(reply, tuple):
-        return Step((), (), error=text(reply))
-    changed, others, absent, blocked = map(strings, reply[:4])
-    reasons = {job: HINDRANCES[why] for job, why in zip(blocked[::2], blocked[1::2], strict=True)}
-    return Step(
+        return ChangeBatchResult((), (), error=as_text(reply))
+    changed, others, absent, blocked = map(as_byte_strings, reply[:4])
+    reasons = {job: SKIP_REASONS[why] for job, why in zip(blocked[::2], blocked[1::2], strict=True)}
+    return ChangeBatchResult(
         changed=changed,
         others=others,
         absent=absent,
         stayed=len(reasons),
         reasons=reasons,
-        error="".join(map(text, reply[4:])),
+        error="".join(map(as_text, reply[4:])),
     )
 
 
 @dataclass
-class Change:
-    """Applies an action to a queue's jobs. See `change` for the meaning of the fields."""
+class JobChanger:
+    """Applies an action to a queue's jobs. See `change_jobs` for the meaning of the fields."""
 
-    link: Link
+    link: RedisConnection
     action: Action
     queue: Queue
-    export: Export
+    export: UndoFile
     release: int = 0
     resets_attempts: bool = False
     """Whether to reset the attempt counter of retried jobs."""
@@ -163,19 +175,19 @@ class Change:
     _saved: set[bytes] = field(default_factory=set, init=False)
     """Ids that are in the export and known to be still unchanged."""
 
-    def steps(self, places: Mapping[str, Mapping[bytes, bytes]]) -> Iterator[Step]:
+    def steps(self, places: Mapping[str, Mapping[bytes, bytes]]) -> Iterator[ChangeBatchResult]:
         """Change the jobs in each state and yield the result of each batch.
 
-        Raises the same errors as `change`.
+        Raises the same errors as `change_jobs`.
         """
-        budget.of(self.link).purpose = "change"
+        budget.get_budget(self.link).purpose = "change"
         for state, jobs in places.items():
             self._state = state
             if self._export_id and not self._is_recorded:
                 history.require_readable(self.link, self.queue)
                 self._run_script("begin", ())
                 self._is_recorded = True
-            is_list = lists.BY_NAME[self._state].count == "LLEN"
+            is_list = lists.STATES_BY_NAME[self._state].count == "LLEN"
             try:
                 for step in (
                     self._change_list_jobs(jobs) if is_list else self._change_sorted_set_jobs(jobs)
@@ -191,17 +203,19 @@ class Change:
 
         The server records the id, since restoring such jobs makes them run.
         """
-        would_run = self.action == "remove" and self._state not in FINISHED
+        would_run = self.action == "remove" and self._state not in FINISHED_STATES
         return self.export.name if would_run and self.export.path is not None else ""
 
-    def _change_sorted_set_jobs(self, positions: Mapping[bytes, bytes]) -> Iterator[Step]:
+    def _change_sorted_set_jobs(
+        self, positions: Mapping[bytes, bytes]
+    ) -> Iterator[ChangeBatchResult]:
         """Change jobs in score order, so that retried jobs keep their order."""
         ordered = sorted(
             positions, key=lambda job: (float(positions[job] or 0), positions[job] and job)
         )
-        batch_size = CLEANED_AT_ONCE if self.action == "clean" else AT_ONCE
-        for start in range(0, len(ordered), SAVED_AT_ONCE):
-            batch = {job: positions[job] for job in ordered[start : start + SAVED_AT_ONCE]}
+        batch_size = CLEAN_BATCH_SIZE if self.action == "clean" else BATCH_SIZE
+        for start in range(0, len(ordered), EXPORT_BATCH_SIZE):
+            batch = {job: positions[job] for job in ordered[start : start + EXPORT_BATCH_SIZE]}
             self._save(batch)
             ids = iter(batch)
             while chunk := [*islice(ids, batch_size)]:
@@ -209,16 +223,16 @@ class Change:
                 self._mark_unchanged(chunk)
                 yield step
 
-    def _change_list_jobs(self, positions: Mapping[bytes, bytes]) -> Iterator[Step]:
+    def _change_list_jobs(self, positions: Mapping[bytes, bytes]) -> Iterator[ChangeBatchResult]:
         """Change jobs in one pass from the list's tail.
 
         In that order, a restore puts each job's predecessor back before the job itself.
         """
-        key = self.queue.key(lists.BY_NAME[self._state].part)
-        cursor, pending, margin = ListCursor(self.link, key), set(positions), SLACK
+        key = self.queue.key(lists.STATES_BY_NAME[self._state].part)
+        cursor, pending, margin = ListCursor(self.link, key), set(positions), INITIAL_OFFSET_MARGIN
         while pending:
-            if not (offsets := cursor.read(pending, AT_ONCE)):
-                step = Step((), ())
+            if not (offsets := cursor.read(pending, BATCH_SIZE)):
+                step = ChangeBatchResult((), ())
             else:
                 self._save({job: positions[job] for job in offsets if job not in self._saved})
                 first, last = min(offsets.values()), max(offsets.values())
@@ -228,7 +242,7 @@ class Change:
                 self._mark_unchanged(settled)
                 yield step
             if step.absent:  # taken by workers, or moved further than expected: look again
-                margin = min(4 * margin, WINDOW)
+                margin = min(4 * margin, MAX_WINDOW_SIZE)
             elif cursor.is_at_end:
                 return
             else:
@@ -245,16 +259,18 @@ class Change:
         if self.export.path is None or not positions:
             return
         saved_ids: list[bytes] = []
-        for jobs in reader.read(self.link, self.queue, positions):
+        for jobs in reader.read_raw_jobs(self.link, self.queue, positions):
             self.export.save(self.queue, self._state, jobs, self.release)
             saved_ids += (job.id for job in jobs)
         self.export.sync()
         self._saved.update(saved_ids)
 
-    def _run(self, ids: Sequence[bytes], first: int = 0, last: int = 0) -> Step:
+    def _run(self, ids: Sequence[bytes], first: int = 0, last: int = 0) -> ChangeBatchResult:
         sent = self._saved.intersection(ids)
         self._saved -= sent  # if no reply arrives, we cannot know whether they were changed
-        step = _step(self._run_script("reset" if self.resets_attempts else "", ids, first, last))
+        step = _parse_batch_result(
+            self._run_script("reset" if self.resets_attempts else "", ids, first, last)
+        )
         unchanged = sent.difference(step.changed)
         if step.error:  # an aborted script may have changed jobs that it did not report
             unchanged = unchanged.intersection(step.absent) | self._find_unchanged_ids(unchanged)
@@ -264,12 +280,19 @@ class Change:
     def _run_script(
         self, option: str, ids: Sequence[bytes], first: int = 0, last: int = 0
     ) -> Reply:
-        task = (self.action, option, lists.BY_NAME[self._state].part, self._export_id, first, last)
+        task = (
+            self.action,
+            option,
+            lists.STATES_BY_NAME[self._state].part,
+            self._export_id,
+            first,
+            last,
+        )
         return scripts.run(self.link, "change", self.queue, self.release, *task, *ids)
 
     def _find_unchanged_ids(self, ids: set[bytes]) -> set[bytes]:
         """Return the ids that verifiably still have their hash and are still in the state."""
         with suppress(RefusedError, TargetError):
-            existing = lookup.existing_ids(self.link, self.queue, [*ids])
-            return {*lookup.places_of(self.link, self.queue, self._state, existing)}
+            existing = lookup.find_existing_ids(self.link, self.queue, [*ids])
+            return {*lookup.find_positions(self.link, self.queue, self._state, existing)}
         return set()

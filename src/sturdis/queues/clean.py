@@ -9,24 +9,24 @@ from msgspec import Struct, field
 from sturdis.access.bullmq import discovery, lists, search
 from sturdis.access.bullmq.search import Progress
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.access.redis.fallbacks import key_sizes
 from sturdis.access.redis.masters import Masters
-from sturdis.model.bullmq.coverage import Coverage
-from sturdis.model.bullmq.queues import EVENTS_KEPT, Queue, QueueFigures
-from sturdis.model.replies import count, text
+from sturdis.model.bullmq.coverage import SearchCoverage
+from sturdis.model.bullmq.queues import TRIMMED_STREAM_LENGTH, Queue, QueueStats
+from sturdis.model.replies import as_int, as_text
 from sturdis.queues import changes, memory, queue_reader
-from sturdis.queues.changes import Step
-from sturdis.queues.memory import MemoryUse
-from sturdis.queues.undo_file import Export
+from sturdis.queues.changes import ChangeBatchResult
+from sturdis.queues.memory import MemoryUsage
+from sturdis.queues.undo_file import UndoFile
 
-MEASURED = 100
+MAX_QUEUES_MEASURED = 100
 """Only estimate memory for this many queues, starting with the most jobs to delete."""
 
-EVENTS_BYTES = 1 << 20
+MIN_EVENTS_TRIM_BYTES = 1 << 20
 """Event streams smaller than this are not trimmed."""
 
-BATCH_JOBS = 500
+BATCH_SIZE = 500
 """Jobs that are saved and then deleted in one step."""
 
 
@@ -44,7 +44,7 @@ class Retention(Struct, frozen=True):
             yield "failed", self.failed
 
 
-class Part(Struct, frozen=True):
+class PlannedDeletion(Struct, frozen=True):
     """The planned deletion in one state, or in the events stream, of one queue."""
 
     queue: Queue
@@ -62,10 +62,10 @@ class Part(Struct, frozen=True):
 class CleanPlan(Struct, frozen=True):
     """The deletions that `queues clean` will perform."""
 
-    use: MemoryUse
-    parts: tuple[Part, ...]
+    use: MemoryUsage
+    parts: tuple[PlannedDeletion, ...]
     """Sorted by size, largest first."""
-    coverage: Coverage = Coverage()
+    coverage: SearchCoverage = SearchCoverage()
 
     @property
     def size(self) -> int:
@@ -73,8 +73,8 @@ class CleanPlan(Struct, frozen=True):
         return sum(part.size or 0 for part in self.parts)
 
 
-def plan(
-    link: Link,
+def plan_cleanup(
+    link: RedisConnection,
     names: Sequence[Queue],
     retention: Retention,
     *,
@@ -96,46 +96,50 @@ def plan(
         RefusedError: The user may not read the queues.
     """
     for name in names:
-        discovery.existing(link, name)
-    now_ms = _now_ms(link)
-    parts: list[Part] = []
+        discovery.require_queue(link, name)
+    now_ms = _get_server_time_ms(link)
+    parts: list[PlannedDeletion] = []
     with Masters(link, one_node=whole_node) as masters:
-        usage = memory.total_use(masters)
+        usage = memory.get_total_usage(masters)
         if names:
-            candidates = queue_reader.Names(((None, tuple(names)),), 0, 0)
+            candidates = queue_reader.QueueNameScan(((None, tuple(names)),), 0, 0)
         else:
             own_db_only = link.has_explicit_db and not whole_node
-            candidates = queue_reader.find_on(masters, own_db_only=own_db_only, progress=progress)
-        snapshot = queue_reader.look_on(masters, candidates)
+            candidates = queue_reader.find_queue_names(
+                masters, own_db_only=own_db_only, progress=progress
+            )
+        snapshot = queue_reader.read_queues(masters, candidates)
         for db, _names in candidates.by_db:
             in_db = (queue for queue in snapshot.figures if queue.db == db)
             for master, master_link, on_master in masters.iter_queue_owners(in_db):
-                with masters.use_master(master), keyspace.selected(master_link, db):
-                    parts += _parts(
+                with masters.use_master(master), keyspace.using_database(master_link, db):
+                    parts += _plan_deletions(
                         master_link,
                         [snapshot.figures[queue] for queue in on_master],
                         retention,
                         now_ms,
                     )
-        coverage = search.updated(snapshot.coverage, masters)
+        coverage = search.update_coverage(snapshot.coverage, masters)
         planned = {
             queue for queue in snapshot.figures if masters.get_master_name(queue) in masters.links
         }
         if names and planned >= set(names):
-            coverage = Coverage(unread=coverage.unread)  # other masters do not matter
+            coverage = SearchCoverage(unread=coverage.unread)  # other masters do not matter
     return CleanPlan(usage, tuple(sorted(parts, key=lambda part: -(part.size or 0))), coverage)
 
 
-def _parts(
-    link: Link, all_stats: Sequence[QueueFigures], retention: Retention, now_ms: int
-) -> Iterator[Part]:
+def _plan_deletions(
+    link: RedisConnection, all_stats: Sequence[QueueStats], retention: Retention, now_ms: int
+) -> Iterator[PlannedDeletion]:
     for state, seconds in retention.iter_max_ages():
         counts = {stats.queue: stats.counts.get(state, 0) for stats in all_stats}
-        yield from _finished(link, state, counts, now_ms - round(1000 * seconds))
-    yield from _events(link, [stats.queue for stats in all_stats if stats.events > EVENTS_KEPT])
+        yield from _plan_job_deletions(link, state, counts, now_ms - round(1000 * seconds))
+    yield from _plan_event_trims(
+        link, [stats.queue for stats in all_stats if stats.events > TRIMMED_STREAM_LENGTH]
+    )
 
 
-def _now_ms(link: Link) -> int:
+def _get_server_time_ms(link: RedisConnection) -> int:
     """Return the server's time, which matches the workers' clocks better than local time."""
     match link.call("TIME"):
         case (bytes(seconds), bytes(microseconds)):
@@ -143,35 +147,37 @@ def _now_ms(link: Link) -> int:
     return time.time_ns() // 1_000_000
 
 
-def _finished(link: Link, state: str, counts: dict[Queue, int], before_ms: int) -> Iterator[Part]:
+def _plan_job_deletions(
+    link: RedisConnection, state: str, counts: dict[Queue, int], before_ms: int
+) -> Iterator[PlannedDeletion]:
     names = [queue for queue, size in counts.items() if size]
-    old_counts = ask(
+    old_counts = execute_pipeline(
         link, (("ZCOUNT", queue.key(state), "-inf", f"({before_ms}") for queue in names)
     )
-    pairs = zip(names, map(count, old_counts), strict=True)
+    pairs = zip(names, map(as_int, old_counts), strict=True)
     largest_first = sorted((pair for pair in pairs if pair[1]), key=lambda pair: -pair[1])
     for rank, (queue, number) in enumerate(largest_first):
-        if rank >= MEASURED:
-            yield Part(queue, state, number, None, before_ms=before_ms)
+        if rank >= MAX_QUEUES_MEASURED:
+            yield PlannedDeletion(queue, state, number, None, before_ms=before_ms)
             continue
-        share = memory.of_jobs(link, queue, lists.BY_NAME[state], counts[queue])
+        share = memory.estimate_job_memory(link, queue, lists.STATES_BY_NAME[state], counts[queue])
         fraction = min(1.0, number / counts[queue])
         size, error = round(fraction * share.size), round(fraction * share.error)
-        yield Part(
+        yield PlannedDeletion(
             queue=queue, kind=state, count=number, size=size, error=error, before_ms=before_ms
         )
 
 
-def _events(link: Link, names: Sequence[Queue]) -> Iterator[Part]:
+def _plan_event_trims(link: RedisConnection, names: Sequence[Queue]) -> Iterator[PlannedDeletion]:
     keys = [queue.key("events") for queue in names]
-    lengths = map(count, ask(link, (("XLEN", key) for key in keys)))
+    lengths = map(as_int, execute_pipeline(link, (("XLEN", key) for key in keys)))
     for queue, length, size in zip(names, lengths, key_sizes(link, keys), strict=True):
-        excess = length - EVENTS_KEPT
-        if excess > 0 and size >= EVENTS_BYTES:
-            yield Part(queue, "events", excess, round(size * excess / length))
+        excess = length - TRIMMED_STREAM_LENGTH
+        if excess > 0 and size >= MIN_EVENTS_TRIM_BYTES:
+            yield PlannedDeletion(queue, "events", excess, round(size * excess / length))
 
 
-class Cleaned(Struct):
+class CleanupResult(Struct):
     """Running totals of deleted jobs and events."""
 
     jobs: int = 0
@@ -181,14 +187,14 @@ class Cleaned(Struct):
 
 
 def clean(
-    link: Link,
+    link: RedisConnection,
     wanted: CleanPlan,
-    export: Export,
+    export: UndoFile,
     *,
     is_enough: Callable[[], bool] = lambda: False,
-    done: Callable[[Cleaned], None],
+    done: Callable[[CleanupResult], None],
     until_free: bool = False,
-) -> Cleaned:
+) -> CleanupResult:
     """Execute a cleanup plan in small batches, saving jobs before deleting them.
 
     Args:
@@ -203,30 +209,30 @@ def clean(
         OutputError: Jobs could not be saved; those were not deleted.
         TargetError: The server refused a step, or the connection broke.
     """
-    cleaned = Cleaned()
+    cleaned = CleanupResult()
 
-    def should_stop(master_link: Link) -> bool:
-        return is_enough() or (until_free and memory.memory_use(master_link).is_below_target)
+    def should_stop(master_link: RedisConnection) -> bool:
+        return is_enough() or (until_free and memory.get_memory_usage(master_link).is_below_target)
 
     with Masters(link) as masters:
         for part in wanted.parts:
             master_link = masters.get_connection(part.queue)
-            with keyspace.selected(master_link, part.queue.db):
+            with keyspace.using_database(master_link, part.queue.db):
                 if part.kind == "events":
                     if not should_stop(master_link):
-                        trim = ("XTRIM", part.queue.key("events"), "MAXLEN", EVENTS_KEPT)
-                        cleaned.events += count(ask(master_link, [trim])[0])
+                        trim = ("XTRIM", part.queue.key("events"), "MAXLEN", TRIMMED_STREAM_LENGTH)
+                        cleaned.events += as_int(execute_pipeline(master_link, [trim])[0])
                     continue
                 for step in _delete(master_link, part, export, partial(should_stop, master_link)):
                     cleaned.jobs += len(step.changed)
-                    cleaned.others += [text(part.queue.key(job)) for job in step.others]
+                    cleaned.others += [as_text(part.queue.key(job)) for job in step.others]
                     done(cleaned)
     return cleaned
 
 
 def _delete(
-    link: Link, part: Part, export: Export, should_stop: Callable[[], bool]
-) -> Iterator[Step]:
+    link: RedisConnection, part: PlannedDeletion, export: UndoFile, should_stop: Callable[[], bool]
+) -> Iterator[ChangeBatchResult]:
     """Delete finished jobs, the oldest first, and yield each step."""
     key, skipped_count = part.queue.key(part.kind), 0
     while not should_stop():
@@ -240,16 +246,18 @@ def _delete(
             yield step
             changes.require_success(link, "clean", part.queue, step)
             continue
-        limit = ("WITHSCORES", "LIMIT", skipped_count, BATCH_JOBS)
-        (reply,) = ask(link, [("ZRANGEBYSCORE", key, "-inf", f"({part.before_ms}", *limit)])
-        if not (positions := lists.scores(reply)):
+        limit = ("WITHSCORES", "LIMIT", skipped_count, BATCH_SIZE)
+        (reply,) = execute_pipeline(
+            link, [("ZRANGEBYSCORE", key, "-inf", f"({part.before_ms}", *limit)]
+        )
+        if not (positions := lists.parse_scores(reply)):
             return
         undeleted = set(positions)
-        for step in changes.change(
+        for step in changes.change_jobs(
             link, action="clean", queue=part.queue, state=part.kind, places=positions, export=export
         ):
             undeleted.difference_update(step.changed)
             yield step
         # The next page skips the jobs that are still there, such as children that a parent awaits.
-        scores = ask(link, (("ZSCORE", key, job) for job in undeleted))
+        scores = execute_pipeline(link, (("ZSCORE", key, job) for job in undeleted))
         skipped_count += sum(score is not None for score in scores)

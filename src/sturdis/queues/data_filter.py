@@ -9,14 +9,14 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from sturdis.errors import UsageError
-from sturdis.text.units import printable
+from sturdis.text.units import make_printable
 
 
-class UnevaluableError(Exception):
+class FilterEvaluationError(Exception):
     """A filter cannot be evaluated on a job; the message says why."""
 
 
-class Number(NamedTuple):
+class JsonNumber(NamedTuple):
     """A JSON number kept as text, since no Python type represents every JSON number exactly."""
 
     written: str
@@ -25,8 +25,8 @@ class Number(NamedTuple):
 def loads(
     name: str,
     stored: bytes,
-    integer: Callable[[str], object] = Number,
-    fraction: Callable[[str], object] = Number,
+    integer: Callable[[str], object] = JsonNumber,
+    fraction: Callable[[str], object] = JsonNumber,
 ) -> object:
     """Parse the output of `JSON.stringify` or Python's `json`, including lone surrogates and NaN.
 
@@ -44,9 +44,9 @@ def loads(
             stored.decode(), parse_int=integer, parse_float=fraction, parse_constant=fraction
         )
     except ValueError as error:
-        raise UnevaluableError(f"{name} is not valid JSON") from error
+        raise FilterEvaluationError(f"{name} is not valid JSON") from error
     except RecursionError as error:
-        raise UnevaluableError(f"{name} is nested too deeply") from error
+        raise FilterEvaluationError(f"{name} is nested too deeply") from error
 
 
 class DataFilter(Struct, frozen=True):
@@ -61,18 +61,20 @@ class DataFilter(Struct, frozen=True):
         for step in self.path:
             if isinstance(data, dict) and step in data:
                 data = data[step]
-            elif isinstance(data, list) and _INDEX.fullmatch(step) and int(step) < len(data):
+            elif (
+                isinstance(data, list) and _INDEX_PATTERN.fullmatch(step) and int(step) < len(data)
+            ):
                 data = data[int(step)]
             else:
                 return False
         return any(_equals(data, value) for value in self.values)
 
 
-_INDEX = re.compile(r"0|[1-9][0-9]{0,9}")
-_DOT = re.compile(r"(?<!\\)\.")
+_INDEX_PATTERN = re.compile(r"0|[1-9][0-9]{0,9}")
+_UNESCAPED_DOT_PATTERN = re.compile(r"(?<!\\)\.")
 
 
-def data_filter(typed: str) -> DataFilter:
+def parse_data_filter(typed: str) -> DataFilter:
     """Parse a `PATH=VALUE` filter.
 
     `42` matches both the number and the string, while `"42"` only matches the string.
@@ -81,18 +83,18 @@ def data_filter(typed: str) -> DataFilter:
         UsageError: `usage`: the text is not of that form.
     """
     path, equals, text = typed.partition("=")
-    steps = tuple(step.replace("\\.", ".") for step in _DOT.split(path))
+    steps = tuple(step.replace("\\.", ".") for step in _UNESCAPED_DOT_PATTERN.split(path))
     if not (equals and all(steps) and text) or text.startswith("=") or path[-1] in "!<> ":
         raise UsageError(
             "usage",
-            f"invalid --data filter: {printable(typed)}",
+            f"invalid --data filter: {make_printable(typed)}",
             why="expected PATH=VALUE, where PATH is one or more keys separated by dots",
             do="use a filter such as --data customer.id=42. To match an empty string, use "
             "--data 'note=\"\"'",
         )
     try:
         value = loads("the value", text.encode(errors="surrogatepass"))
-    except UnevaluableError:
+    except FilterEvaluationError:
         return DataFilter(steps, (text,))
     if isinstance(value, str):
         return DataFilter(steps, (value,))
@@ -101,7 +103,7 @@ def data_filter(typed: str) -> DataFilter:
 
 def _equals(left: object, right: object) -> bool:
     match left, right:
-        case Number(), Number():
+        case JsonNumber(), JsonNumber():
             try:
                 return left == right or Decimal(left.written) == Decimal(right.written)
             except ArithmeticError:  # an exponent of more than 18 digits
@@ -127,20 +129,20 @@ def contains(stored: bytes, text: str) -> bool:
     if is_raw_match and '"' in text:
         return True
     try:
-        return any(text in string for string in _texts(loads("data", stored)))
-    except UnevaluableError:
+        return any(text in string for string in _iter_strings(loads("data", stored)))
+    except FilterEvaluationError:
         if is_raw_match:
             return True
         raise
 
 
-def _texts(data: object) -> Iterator[str]:
+def _iter_strings(data: object) -> Iterator[str]:
     pending = [data]
     while pending:
         match value := pending.pop():
             case str():
                 yield value
-            case Number():
+            case JsonNumber():
                 yield value.written
             case dict():
                 pending += (*value, *value.values())

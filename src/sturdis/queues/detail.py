@@ -5,23 +5,23 @@ from collections.abc import Iterator, Mapping, Sequence
 from msgspec import Struct
 
 from sturdis.access.bullmq import discovery, failed, lists, schedulers, search
-from sturdis.access.bullmq.export_format import SCORED
+from sturdis.access.bullmq.export_format import SORTED_SET_STATES
 from sturdis.access.bullmq.queues import WorkerConnection
 from sturdis.access.local import clock
-from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.access.redis.masters import Masters
-from sturdis.model.bullmq.failures import FailureGroup, failed_job, grouped
-from sturdis.model.bullmq.layout import SCHEDULED
-from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.failures import FailureGroup, build_failed_job, group_failures
+from sturdis.model.bullmq.layout import SCHEDULED_JOB_PREFIX
+from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
-from sturdis.model.bullmq.schedulers import judge
-from sturdis.model.replies import Reply, count, strings, text
-from sturdis.queues.export_jobs import LISTS
+from sturdis.model.bullmq.schedulers import diagnose_scheduler
+from sturdis.model.replies import Reply, as_byte_strings, as_int, as_text
+from sturdis.queues.export_jobs import LIST_KEY_SUFFIXES
 
-LATEST = 1_000
+MAX_JOBS_READ = 1_000
 """Maximum number of jobs that are read from the completed or the active state."""
 
-SHOWN = 5
+MAX_ROWS_SHOWN = 5
 """Maximum rows shown in each section: failures, slow jobs, workers and schedulers."""
 
 GROUP_KEYS = ("groups", "groups:max", "groups:limit", "groups:paused", "groups:active:count")
@@ -37,7 +37,7 @@ class SlowJob(Struct, frozen=True):
     seconds: float
 
 
-class Scheduler(Struct, frozen=True):
+class SchedulerSummary(Struct, frozen=True):
     """A job scheduler or a legacy repeatable job."""
 
     id: str
@@ -50,7 +50,7 @@ class Scheduler(Struct, frozen=True):
     `stopped` if it is unknown which of the last two."""
 
 
-class Detail(Struct, frozen=True):
+class QueueDetail(Struct, frozen=True):
     """A detailed snapshot of a queue."""
 
     snapshot: QueueSnapshot
@@ -59,71 +59,79 @@ class Detail(Struct, frozen=True):
     slowest: tuple[SlowJob, ...]
     workers: tuple[WorkerConnection, ...] | None
     """The connected workers, or None if connections cannot be listed."""
-    schedulers: tuple[Scheduler, ...]
+    schedulers: tuple[SchedulerSummary, ...]
     scheduled: int
     """How many schedulers there are."""
     has_groups: bool = False
     """Whether the queue uses BullMQ Pro groups. Grouped jobs are not counted."""
 
 
-def look(link: Link, queue: Queue) -> Detail:
+def inspect_queue(link: RedisConnection, queue: Queue) -> QueueDetail:
     """Read a queue's counts, recent failures, slowest jobs, workers and schedulers.
 
     Raises:
         UsageError: `usage`: there is no such queue.
         RefusedError: The user may not read its keys.
     """
-    snapshot = discovery.existing(link, queue)
+    snapshot = discovery.require_queue(link, queue)
     now_ms = clock.now_ms()
     repeat = queue.key("repeat")
     groups = ("EXISTS", *(queue.key(part) for part in GROUP_KEYS))
-    next_runs, scheduler_count, has_groups = ask(
-        link, [("ZRANGE", repeat, 0, SHOWN - 1), ("ZCARD", repeat), groups]
+    next_runs, scheduler_count, has_groups = execute_pipeline(
+        link, [("ZRANGE", repeat, 0, MAX_ROWS_SHOWN - 1), ("ZCARD", repeat), groups]
     )
-    return Detail(
+    return QueueDetail(
         snapshot=snapshot,
-        failures=grouped(failed.newest(link, queue, failed.MAX_JOBS, now_ms)),
-        slowest=slowest(_finished(link, queue, "completed", "name", "processedOn")),
-        workers=_workers(link, queue),
-        schedulers=tuple(_schedulers(link, queue, strings(next_runs), now_ms)),
-        scheduled=count(scheduler_count),
-        has_groups=count(has_groups) > 0,
+        failures=group_failures(failed.read_recent_failures(link, queue, failed.MAX_JOBS, now_ms)),
+        slowest=find_slowest_jobs(
+            _read_finished_jobs(link, queue, "completed", "name", "processedOn")
+        ),
+        workers=_find_workers(link, queue),
+        schedulers=tuple(_read_schedulers(link, queue, as_byte_strings(next_runs), now_ms)),
+        scheduled=as_int(scheduler_count),
+        has_groups=as_int(has_groups) > 0,
     )
 
 
-def _finished(link: Link, queue: Queue, state: str, *fields: str) -> Mapping[str, Sequence[Reply]]:
+def _read_finished_jobs(
+    link: RedisConnection, queue: Queue, state: str, *fields: str
+) -> Mapping[str, Sequence[Reply]]:
     """Return `fields`, followed by the finish time, for the newest jobs in a state, by id."""
-    (reply,) = ask(link, [("ZREVRANGE", queue.key(state), 0, LATEST - 1, "WITHSCORES")])
-    scores = lists.scores(reply)
-    replies = ask(link, (("HMGET", queue.key(job), *fields, "finishedOn") for job in scores))
+    (reply,) = execute_pipeline(
+        link, [("ZREVRANGE", queue.key(state), 0, MAX_JOBS_READ - 1, "WITHSCORES")]
+    )
+    scores = lists.parse_scores(reply)
+    replies = execute_pipeline(
+        link, (("HMGET", queue.key(job), *fields, "finishedOn") for job in scores)
+    )
     return {
-        text(job): (*values[:-1], values[-1] or lists.finished_on(score))
+        as_text(job): (*values[:-1], values[-1] or lists.format_finished_on(score))
         for (job, score), values in zip(scores.items(), replies, strict=True)
         if isinstance(values, tuple)
     }
 
 
-def failures(jobs: Mapping[str, Sequence[Reply]], now_ms: int) -> tuple[Failure, ...]:
+def group_failed_jobs(jobs: Mapping[str, Sequence[Reply]], now_ms: int) -> tuple[Failure, ...]:
     """Group failed jobs by error. `jobs` maps each id to its error and finish time in ms."""
-    return grouped(
-        failed_job(job, (now_ms - count(failed_ms)) / 1000, text(error or b""))
+    return group_failures(
+        build_failed_job(job, (now_ms - as_int(failed_ms)) / 1000, as_text(error or b""))
         for job, (error, failed_ms) in jobs.items()
     )
 
 
-def slowest(jobs: Mapping[str, Sequence[Reply]]) -> tuple[SlowJob, ...]:
+def find_slowest_jobs(jobs: Mapping[str, Sequence[Reply]]) -> tuple[SlowJob, ...]:
     """Return the slowest jobs, given each job's name, start time and end time."""
     durations = (
-        SlowJob(job, text(name or b""), max(0, count(end) - count(start)) / 1000)
+        SlowJob(job, as_text(name or b""), max(0, as_int(end) - as_int(start)) / 1000)
         for job, (name, start, end) in jobs.items()
-        if count(start)
+        if as_int(start)
     )
-    return tuple(sorted(durations, key=lambda job: -job.seconds)[:SHOWN])
+    return tuple(sorted(durations, key=lambda job: -job.seconds)[:MAX_ROWS_SHOWN])
 
 
-def _workers(link: Link, queue: Queue) -> tuple[WorkerConnection, ...] | None:
+def _find_workers(link: RedisConnection, queue: Queue) -> tuple[WorkerConnection, ...] | None:
     with Masters(link) as masters:
-        workers = search.workers(masters)
+        workers = search.list_workers(masters)
     if workers is None:
         return None
     return tuple(
@@ -131,14 +139,14 @@ def _workers(link: Link, queue: Queue) -> tuple[WorkerConnection, ...] | None:
     )
 
 
-def _schedulers(
-    link: Link, queue: Queue, members: Sequence[bytes], now_ms: int
-) -> Iterator[Scheduler]:
-    for scheduler, job in schedulers.read(link, queue, members):
-        kind, late_ms = judge(scheduler, job, now_ms), now_ms - scheduler.due_ms
+def _read_schedulers(
+    link: RedisConnection, queue: Queue, members: Sequence[bytes], now_ms: int
+) -> Iterator[SchedulerSummary]:
+    for scheduler, job in schedulers.read_schedulers(link, queue, members):
+        kind, late_ms = diagnose_scheduler(scheduler, job, now_ms), now_ms - scheduler.due_ms
         if job and not job.is_finished:
             status = "dead" if _is_lost(link, queue, job.id) else "overdue" if kind else "scheduled"
-        elif kind is Kind.SCHEDULER_DEAD:
+        elif kind is ProblemKind.SCHEDULER_DEAD:
             is_adding = (
                 late_ms <= 0
                 and not scheduler.has_template
@@ -147,27 +155,27 @@ def _schedulers(
             status = "scheduled" if is_adding else "dead"
         else:
             status = "stopped" if kind else "ended"
-        yield Scheduler(text(scheduler.id), -late_ms / 1000, str(scheduler), status)
+        yield SchedulerSummary(as_text(scheduler.id), -late_ms / 1000, str(scheduler), status)
 
 
-def _has_active_scheduled_job(link: Link, queue: Queue) -> bool:
+def _has_active_scheduled_job(link: RedisConnection, queue: Queue) -> bool:
     """Return whether a scheduled job is active.
 
     Older versions add the next job in a second call, so it may not exist yet.
     """
-    (active,) = ask(link, [("LRANGE", queue.key("active"), 0, LATEST - 1)])
-    return any(job.startswith(SCHEDULED) for job in strings(active))
+    (active,) = execute_pipeline(link, [("LRANGE", queue.key("active"), 0, MAX_JOBS_READ - 1)])
+    return any(job.startswith(SCHEDULED_JOB_PREFIX) for job in as_byte_strings(active))
 
 
-def _is_lost(link: Link, queue: Queue, job: bytes) -> bool:
+def _is_lost(link: RedisConnection, queue: Queue, job: bytes) -> bool:
     """Return whether an unfinished job is in no state, as after Bull's `empty()`."""
-    score_commands = [("ZSCORE", queue.key(part), job) for part in SCORED]
-    if ask(link, score_commands) != [None] * len(score_commands):
+    score_commands = [("ZSCORE", queue.key(part), job) for part in SORTED_SET_STATES]
+    if execute_pipeline(link, score_commands) != [None] * len(score_commands):
         return False
     # Check the states in the order in which jobs move, and the lists twice, so that a moving job is
     # not missed.
-    list_commands = [("LPOS", queue.key(part), job) for part in LISTS.values()]
-    *positions, fields = ask(
+    list_commands = [("LPOS", queue.key(part), job) for part in LIST_KEY_SUFFIXES.values()]
+    *positions, fields = execute_pipeline(
         link,
         [
             *list_commands,

@@ -4,7 +4,7 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from sturdis.access.bullmq.reader import BATCH
+from sturdis.access.bullmq.reader import BATCH_SIZE
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 
@@ -17,10 +17,10 @@ CREATE TABLE names (queue, kind, name, PRIMARY KEY (queue, kind, name)) WITHOUT 
 """`rank` sorts list jobs in the order they will run. `unplaced` holds jobs from the current queue
 that had no state when read. `parents` holds parent jobs, which are written last."""
 
-Ranked = Iterable[tuple[bytes, int]]
+RankedIds = Iterable[tuple[bytes, int]]
 
 
-class Listing(NamedTuple):
+class ListPosition(NamedTuple):
     """A job's position in a list, as stored in `JobLine`."""
 
     state: str | None
@@ -29,7 +29,7 @@ class Listing(NamedTuple):
     """A rank of 0 places the job after the last job seen so far."""
 
 
-class Index:
+class ExportJobIndex:
     """An on-disk index of the job IDs in an export.
 
     Each queue is written in one pass. After it, all its jobs count as written except the parents
@@ -46,7 +46,7 @@ class Index:
         rows = [(number, job) for job in ids]
         self._database.executemany("INSERT OR IGNORE INTO jobs (queue, id) VALUES (?, ?)", rows)
 
-    def record_ranks(self, queue: Queue, state: str, ranked: Ranked) -> None:
+    def record_ranks(self, queue: Queue, state: str, ranked: RankedIds) -> None:
         """Record jobs with their positions in a list."""
         number = self._queue_ids[queue]
         self._database.executemany(
@@ -77,7 +77,7 @@ class Index:
         """Return whether `add_unplaced` has recorded any job that was in no state."""
         return bool(self._database.execute("SELECT 1 FROM unplaced LIMIT 1").fetchone())
 
-    def rank_unplaced(self, state: str, ranked: Ranked) -> None:
+    def rank_unplaced(self, state: str, ranked: RankedIds) -> None:
         """Record the list positions of jobs that seemed to be in no state before."""
         rows = [(rank, state, job) for job, rank in ranked]
         self._database.executemany("UPDATE unplaced SET rank = ?, list = ? WHERE id = ?", rows)
@@ -93,20 +93,22 @@ class Index:
     def postpone(
         self, queue: Queue, job: bytes, state: str | None, ahead: str = "", rank: int = 0
     ) -> None:
-        """Defer a parent until its children are written. See `Listing` for the other arguments."""
+        """Defer a parent until its children are written. See `ListPosition` for the other arguments."""
         row = (self._queue_ids[queue], job, state, to_bytes(ahead), rank)
         self._database.execute("INSERT INTO parents VALUES (?, ?, ?, ?, ?)", row)
 
-    def get_list_position(self, queue: Queue, job: bytes) -> Listing:
+    def get_list_position(self, queue: Queue, job: bytes) -> ListPosition:
         """Return the list position of a postponed job."""
         query = "SELECT list, ahead, rank FROM parents WHERE queue = ? AND id = ?"
         row = self._database.execute(query, (self._queue_ids[queue], job)).fetchone()
-        return Listing(row[0], to_text(row[1]), row[2]) if row else Listing(None)
+        return ListPosition(row[0], to_text(row[1]), row[2]) if row else ListPosition(None)
 
     def iter_postponed_parents(self, queue: Queue) -> Iterator[list[bytes]]:
         """Yield the postponed parents of a queue; the caller marks each batch as written."""
         query = "SELECT id FROM parents WHERE queue = ? LIMIT ?"
-        while rows := self._database.execute(query, (self._queue_ids[queue], BATCH)).fetchall():
+        while rows := self._database.execute(
+            query, (self._queue_ids[queue], BATCH_SIZE)
+        ).fetchall():
             yield [job for (job,) in rows]
 
     def is_written(self, queue: Queue, job: bytes) -> bool:
@@ -137,5 +139,5 @@ class Index:
 
     def _select(self, query: str, *values: object) -> Iterator[Sequence[Any]]:
         cursor = self._database.execute(query, values)
-        while rows := cursor.fetchmany(BATCH):
+        while rows := cursor.fetchmany(BATCH_SIZE):
             yield rows

@@ -14,35 +14,40 @@ from msgspec import Struct, field
 
 from sturdis.access.bullmq.export_file import ExportFile
 from sturdis.access.bullmq.export_format import (
+    FULL_EXPORT_FORMAT,
+    FULL_EXPORT_REASON,
     ORPHANED,
-    WHOLE,
-    WHOLE_FORMAT,
     JobLine,
     to_bytes,
     to_text,
 )
-from sturdis.access.bullmq.lists import ListWalk, without_markers
-from sturdis.access.bullmq.reader import BATCH, ReadJob, read_jobs, skipping_large
-from sturdis.access.bullmq.version_detection import BULL
+from sturdis.access.bullmq.lists import ListScanner, strip_markers
+from sturdis.access.bullmq.reader import BATCH_SIZE, DecodedJob, read_jobs, read_skipping_oversized
+from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
 from sturdis.access.redis import budget
-from sturdis.access.redis.client import KEYS_A_STEP, Link, ask, steps
+from sturdis.access.redis.client import (
+    DEFAULT_SCAN_COUNT,
+    RedisConnection,
+    execute_pipeline,
+    scan_batches,
+)
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.keys import ONLY_OF_BULLMQ, RESERVED, common_prefix
-from sturdis.model.bullmq.layout import Role
+from sturdis.model.bullmq.keys import BULLMQ_ONLY_SUFFIXES, RESERVED_SUFFIXES, common_prefix
+from sturdis.model.bullmq.layout import KeyRole
 from sturdis.model.bullmq.queues import Queue
-from sturdis.queues.export_index import Index, Listing, Ranked
+from sturdis.queues.export_index import ExportJobIndex, ListPosition, RankedIds
 
-LISTS = {"waiting": "wait", "paused": "paused", "active": "active"}
+LIST_KEY_SUFFIXES = {"waiting": "wait", "paused": "paused", "active": "active"}
 """Maps list states to key suffixes, in the order jobs move through them so that none are missed."""
 
 ORPHAN_CHECKS = 3
 """How many list scans must miss an unchanged job before it is considered orphaned."""
 
-MOST_VISITS = 2 * BATCH
+MAX_PARENT_VISITS = 2 * BATCH_SIZE
 """Limit on re-reading a parent, in case its children form a cycle or new ones keep coming."""
 
 
-class Tally(Struct):
+class QueueExportStats(Struct):
     """Running totals for an export."""
 
     jobs: Counter[tuple[Queue, str]] = field(default_factory=Counter)
@@ -66,18 +71,18 @@ class JobExporter:
 
     def __init__(
         self,
-        link: Link,
+        link: RedisConnection,
         majors: Mapping[Queue, int],
-        index: Index,
+        index: ExportJobIndex,
         file: ExportFile,
-        tally: Tally,
+        tally: QueueExportStats,
         *,
         progress: Callable[[], None],
     ) -> None:
         self.link, self.index, self.file, self.tally = link, index, file, tally
         self.majors, self._progress = majors, progress
-        budget.of(link).purpose = "save"
-        self._owners = layout.Owners(majors)
+        budget.get_budget(link).purpose = "save"
+        self._owners = layout.KeyOwnerIndex(majors)
         self._last_positions: dict[Queue, tuple[str, int]] = {}
         """For each queue, the id and rank of the last job of its lists so far."""
 
@@ -85,19 +90,24 @@ class JobExporter:
         """Return the fields that every line about a queue has."""
         db = self.link.db if queue.db is None else queue.db
         names = {"prefix": queue.prefix, "queue": queue.name, "db": db}
-        return {"format": WHOLE_FORMAT, **names, "file": self.file.name, "reason": WHOLE}
+        return {
+            "format": FULL_EXPORT_FORMAT,
+            **names,
+            "file": self.file.name,
+            "reason": FULL_EXPORT_REASON,
+        }
 
-    def scan(self, queues: Collection[Queue] = (), at_once: int = KEYS_A_STEP) -> None:
+    def scan(self, queues: Collection[Queue] = (), at_once: int = DEFAULT_SCAN_COUNT) -> None:
         """Index the jobs and deduplication keys of these queues (default: all) in one SCAN."""
         selected_queues = set(queues or self.majors)
         prefix = common_prefix([queue.key("") for queue in selected_queues])
         pattern = re.sub(r"([*?\[\]\\])", r"\\\1", prefix) + "*"
-        for keys in steps(self.link, "MATCH", pattern, at_once=at_once):
+        for keys in scan_batches(self.link, "MATCH", pattern, at_once=at_once):
             suffixes: dict[Queue, list[bytes]] = defaultdict(list)
             for queue, suffix in filter(None, map(self._owners.locate, keys)):
                 if queue not in selected_queues:
                     continue
-                if suffix and suffix not in RESERVED:
+                if suffix and suffix not in RESERVED_SUFFIXES:
                     suffixes[queue].append(suffix)
                 elif not suffix:
                     self.tally.unknown_keys[queue] += 1
@@ -110,9 +120,9 @@ class JobExporter:
 
     def _is_job_with_reserved_id(self, queue: Queue, suffix: bytes) -> bool:
         """Return whether a Bull job's ID is a reserved BullMQ key name, and cannot be restored."""
-        if self.majors[queue] != BULL or suffix not in ONLY_OF_BULLMQ:
+        if self.majors[queue] != LEGACY_BULL_VERSION or suffix not in BULLMQ_ONLY_SUFFIXES:
             return False
-        return ask(self.link, [("HEXISTS", queue.key(suffix), "timestamp")])[0] == 1
+        return execute_pipeline(self.link, [("HEXISTS", queue.key(suffix), "timestamp")])[0] == 1
 
     def record_jobs(self, queue: Queue, ids: Sequence[bytes]) -> None:
         """Record jobs whose keys exist."""
@@ -120,28 +130,28 @@ class JobExporter:
 
     def record_ambiguous(self, queue: Queue, suffixes: Sequence[bytes]) -> None:
         """Record keys with a colon in their suffix, checking their fields to identify jobs."""
-        replies = ask(
+        replies = execute_pipeline(
             self.link, [("HEXISTS", queue.key(suffix), "timestamp") for suffix in suffixes]
         )
         for suffix, is_job in zip(suffixes, replies, strict=True):
             role = layout.classify(suffix).role
             if is_job == 1:
                 self.index.add(queue, [suffix])
-            elif role is Role.DEDUPLICATION and suffix.startswith(b"de:"):
+            elif role is KeyRole.DEDUPLICATION and suffix.startswith(b"de:"):
                 self.index.add_names(queue, role.value, [suffix])
-            elif role is Role.UNKNOWN:
+            elif role is KeyRole.UNKNOWN:
                 self.tally.unknown_keys[queue] += 1
 
     def rank_lists(self, queue: Queue) -> None:
         """Record the order of the jobs in a queue's lists."""
         self.walk_lists(queue, partial(self.index.record_ranks, queue))
 
-    def read_jobs(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
+    def read_jobs(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[DecodedJob]]:
         """Yield the jobs that exist, in the order of `ids`."""
         read, unread = partial(read_jobs, self.link, queue), self.tally.unread
         if unread is None:
             return read(ids)
-        return skipping_large(read, ids, lambda job: unread.add(queue.key(job)))
+        return read_skipping_oversized(read, ids, lambda job: unread.add(queue.key(job)))
 
     def write_queue(self, queue: Queue) -> None:
         """Write a queue's jobs, except for parents that wait for children."""
@@ -153,7 +163,7 @@ class JobExporter:
                     if job.state or lists[job.id] or job.has_moved:
                         placed.append((job, lists[job.id]))
                     else:
-                        self.index.add_unplaced(job.id, _digest(job))
+                        self.index.add_unplaced(job.id, _hash_fields(job))
                 self._write_or_postpone(queue, placed)
         self._write_unplaced(queue)
 
@@ -173,7 +183,7 @@ class JobExporter:
                     placed = []
                     for job in jobs:
                         digest, list_state = unplaced[job.id]
-                        if job.state or list_state or job.has_moved or digest != _digest(job):
+                        if job.state or list_state or job.has_moved or digest != _hash_fields(job):
                             placed.append((job, list_state))
                         elif checks_left:
                             self.index.add_unplaced(job.id, digest)
@@ -182,44 +192,48 @@ class JobExporter:
                             placed.append((job, ORPHANED if is_orphan else None))
                     self._write_or_postpone(queue, placed)
 
-    def walk_lists(self, queue: Queue, record: Callable[[str, Ranked], None]) -> bool:
+    def walk_lists(self, queue: Queue, record: Callable[[str, RankedIds], None]) -> bool:
         """Pass each list job's position to `record`; return whether the walk was complete."""
         paused = [("EXISTS", queue.key("paused"))]  # pausing renames `wait`, until BullMQ 6
-        rank, before, is_complete = 0, ask(self.link, paused), True
-        for state, part in LISTS.items():
-            walk = ListWalk(self.link, queue.key(part))
+        rank, before, is_complete = 0, execute_pipeline(self.link, paused), True
+        for state, part in LIST_KEY_SUFFIXES.items():
+            walk = ListScanner(self.link, queue.key(part))
             for page in walk:
-                jobs = without_markers(self.link, queue, page)
-                ids = [job for job in jobs if job and job not in RESERVED]
+                jobs = strip_markers(self.link, queue, page)
+                ids = [job for job in jobs if job and job not in RESERVED_SUFFIXES]
                 record(state, zip(ids, range(rank, rank - len(ids), -1), strict=True))
                 rank -= len(ids)
             is_complete &= walk.is_complete
-        return is_complete and before == ask(self.link, paused)
+        return is_complete and before == execute_pipeline(self.link, paused)
 
-    def _read(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
+    def _read(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[DecodedJob]]:
         missing = set(ids)
         for jobs in self.read_jobs(queue, ids):
             missing.difference_update([job.id for job in jobs])
             yield jobs
         self.index.forget(queue, missing)
 
-    def _write_or_postpone(self, queue: Queue, jobs: Sequence[tuple[ReadJob, str | None]]) -> None:
+    def _write_or_postpone(
+        self, queue: Queue, jobs: Sequence[tuple[DecodedJob, str | None]]
+    ) -> None:
         ready = []
         for job, list_state in jobs:
-            position = self._assign_list_position(queue, job, Listing(list_state))
+            position = self._assign_list_position(queue, job, ListPosition(list_state))
             if job.parts.get("dependencies") and list_state != ORPHANED:
                 self.index.postpone(queue, job.id, *position)
             else:
                 ready.append((job, position))
         self._write(queue, ready)
 
-    def _assign_list_position(self, queue: Queue, job: ReadJob, position: Listing) -> Listing:
+    def _assign_list_position(
+        self, queue: Queue, job: DecodedJob, position: ListPosition
+    ) -> ListPosition:
         """Assign the next list position to a job that has none and is not in a sorted set."""
         if job.state or position.rank or position.state == ORPHANED:
             return position
         previous_id, rank = self._last_positions.get(queue, ("", 0))
         self._last_positions[queue] = (to_text(job.id), rank + 1)
-        return Listing(position.state, previous_id, rank + 1)
+        return ListPosition(position.state, previous_id, rank + 1)
 
     def write_after_children(self, queue: Queue, ids: Sequence[bytes]) -> None:
         """Write the jobs that are not in the file yet, reading each parent after its children.
@@ -247,7 +261,7 @@ class JobExporter:
                         for child in self._iter_unwritten_children(job)
                         if child not in missing
                     ]
-                    if children and visits[queue, job.id] < MOST_VISITS:
+                    if children and visits[queue, job.id] < MAX_PARENT_VISITS:
                         blocked.append(job.id)
                         for child_queue, child in children:
                             pending_children[child_queue][child] = None
@@ -265,11 +279,11 @@ class JobExporter:
             for child_queue, names in pending_children.items():
                 child_ids = [*names]
                 stack += [
-                    (child_queue, child_ids[start : start + BATCH])
-                    for start in range(0, len(child_ids), BATCH)
+                    (child_queue, child_ids[start : start + BATCH_SIZE])
+                    for start in range(0, len(child_ids), BATCH_SIZE)
                 ]
 
-    def _iter_unwritten_children(self, job: ReadJob) -> Iterator[tuple[Queue, bytes]]:
+    def _iter_unwritten_children(self, job: DecodedJob) -> Iterator[tuple[Queue, bytes]]:
         for key in job.parts.get("dependencies", ()):
             child = self._owners.locate(to_bytes(key))
             if child is None:
@@ -277,7 +291,7 @@ class JobExporter:
             elif not self.index.is_written(*child):
                 yield child
 
-    def _write(self, queue: Queue, jobs: Sequence[tuple[ReadJob, Listing]]) -> None:
+    def _write(self, queue: Queue, jobs: Sequence[tuple[DecodedJob, ListPosition]]) -> None:
         """Write jobs, each paired with its list.
 
         A job with no known state is written as waiting.
@@ -290,7 +304,7 @@ class JobExporter:
                 state=state, id=to_text(job.id), fields=job.fields, place=job.score,
                 **common, **job.parts,
             )  # fmt: skip
-            if state in LISTS:
+            if state in LIST_KEY_SUFFIXES:
                 line.place, line.rank = position.ahead, position.rank
             lines.append(line)
         self.file.write(lines)
@@ -299,5 +313,5 @@ class JobExporter:
         self._progress()
 
 
-def _digest(job: ReadJob) -> int:
+def _hash_fields(job: DecodedJob) -> int:
     return hash(frozenset(job.fields.items()))

@@ -8,50 +8,56 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq import discovery
 from sturdis.access.bullmq.export_file import ExportFile
-from sturdis.access.bullmq.export_format import KeyLine, QueueLine, SchedulerLine, Source, to_text
-from sturdis.access.bullmq.reader import expiry, read_keys, scan_members, to_fields
-from sturdis.access.bullmq.schedulers import due_times
-from sturdis.access.bullmq.spill import spill
-from sturdis.access.bullmq.version_detection import BULL
+from sturdis.access.bullmq.export_format import (
+    ExportSource,
+    KeyLine,
+    QueueLine,
+    SchedulerLine,
+    to_text,
+)
+from sturdis.access.bullmq.reader import read_keys, scan_members, to_fields, ttl_to_expiry_ms
+from sturdis.access.bullmq.schedulers import read_due_times
+from sturdis.access.bullmq.spill import temporary_database
+from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
 from sturdis.access.redis import budget, keyspace
-from sturdis.access.redis.client import Link, ask, checked
+from sturdis.access.redis.client import RedisConnection, check_reply, execute_pipeline
 from sturdis.access.redis.masters import Masters
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.coverage import Coverage
-from sturdis.model.bullmq.layout import Role
+from sturdis.model.bullmq.coverage import SearchCoverage
+from sturdis.model.bullmq.layout import KeyRole
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.replies import Reply
 from sturdis.queues import export_index
-from sturdis.queues.export_jobs import JobExporter, Tally
-from sturdis.text.units import counted
+from sturdis.queues.export_jobs import JobExporter, QueueExportStats
+from sturdis.text.units import pluralize
 
-SCHEDULER_ATTEMPTS = 50
+MAX_SCHEDULER_READS = 50
 """How many times to read a scheduler that has no next job. Older versions add that job in a second
 command."""
 
-Unwritten = Callable[[Queue, Role, Sequence[bytes]], Sequence[bytes]]
+UnwrittenNameFilter = Callable[[Queue, KeyRole, Sequence[bytes]], Sequence[bytes]]
 """Filters scheduler or deduplication names down to those that must be read from the server."""
 
 
-class Exported(Struct, frozen=True):
+class QueueExportResult(Struct, frozen=True):
     """The result of an export."""
 
     queues: Sequence[Queue]
-    tally: Tally
-    coverage: Coverage
+    tally: QueueExportStats
+    coverage: SearchCoverage
     size: int
     """File size in bytes."""
 
 
 def export(
-    link: Link,
+    link: RedisConnection,
     path: Path,
     names: Sequence[Queue] = (),
     *,
     server: str = "",
     progress: Callable[[int], None] = lambda _jobs: None,
     skips_large: bool = False,
-) -> Exported:
+) -> QueueExportResult:
     """Export queues to a new file, recording any master, database or job that was skipped.
 
     Args:
@@ -68,29 +74,29 @@ def export(
         RefusedError: The user may not read a queue.
         TargetError: A server stopped answering.
     """
-    with ExportFile(path, Source(server, link.db)) as file, Masters(link) as masters:
-        snapshots, coverage = discovery.find(masters, names)
-        majors = {snapshot.queue: major_of(snapshot) for snapshot in snapshots}
+    with ExportFile(path, ExportSource(server, link.db)) as file, Masters(link) as masters:
+        snapshots, coverage = discovery.find_queues(masters, names)
+        majors = {snapshot.queue: get_major_version(snapshot) for snapshot in snapshots}
         stats = write_queues(
             masters,
             majors,
             file,
             progress=progress,
-            tally=Tally(unread=set() if skips_large else None),
+            tally=QueueExportStats(unread=set() if skips_large else None),
         )
         if stats.unread:
-            jobs = counted(len(stats.unread), "job")
+            jobs = pluralize(len(stats.unread), "job")
             gap = (
                 f"could not read {jobs}: too large for the server's free memory or reply size limit"
             )
             coverage = replace(coverage, failures=(*coverage.failures, gap))
         size = file.finish(coverage.gaps)
-    return Exported([snapshot.queue for snapshot in snapshots], stats, coverage, size)
+    return QueueExportResult([snapshot.queue for snapshot in snapshots], stats, coverage, size)
 
 
-def major_of(found: QueueSnapshot) -> int:
+def get_major_version(found: QueueSnapshot) -> int:
     """Return the major version to record in the export for a queue."""
-    return BULL if found.is_bull else found.major
+    return LEGACY_BULL_VERSION if found.is_bull else found.major
 
 
 def write_queues(
@@ -98,16 +104,19 @@ def write_queues(
     majors: Mapping[Queue, int],
     file: ExportFile,
     progress: Callable[[int], None],
-    tally: Tally | None = None,
-) -> Tally:
+    tally: QueueExportStats | None = None,
+) -> QueueExportStats:
     """Write the queues in `majors`, which maps each queue to its major version.
 
     See `export` for `progress` and the errors raised.
     """
-    tally = tally or Tally()
+    tally = tally or QueueExportStats()
     for master, db, group in masters.group_by_location(majors):
-        with keyspace.selected(master, db), spill(export_index.SCHEMA) as database:
-            index = export_index.Index(database, group)
+        with (
+            keyspace.using_database(master, db),
+            temporary_database(export_index.SCHEMA) as database,
+        ):
+            index = export_index.ExportJobIndex(database, group)
             exporter = JobExporter(
                 link=master,
                 majors=group,
@@ -133,15 +142,17 @@ def write_jobs(exporter: JobExporter) -> None:
 
 
 def write_references(
-    exporter: JobExporter, queue: Queue, unwritten: Unwritten = lambda _queue, _role, names: names
+    exporter: JobExporter,
+    queue: Queue,
+    unwritten: UnwrittenNameFilter = lambda _queue, _role, names: names,
 ) -> None:
     """Write a queue's schedulers, deduplication keys, metrics and settings.
 
     They refer to jobs, so they are read last: no reference is then older than its job.
     """
     for members in scan_members(exporter.link, queue.key(b"repeat")):
-        exporter.index.add_names(queue, Role.SCHEDULER.value, members)
-    writers = {Role.SCHEDULER: _write_schedulers, Role.DEDUPLICATION: _write_deduplication}
+        exporter.index.add_names(queue, KeyRole.SCHEDULER.value, members)
+    writers = {KeyRole.SCHEDULER: _write_schedulers, KeyRole.DEDUPLICATION: _write_deduplication}
     for role, write in writers.items():
         for names in exporter.index.iter_name_batches(queue, role.value):
             if remaining := unwritten(queue, role, names):
@@ -153,18 +164,20 @@ def write_references(
 def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes]) -> None:
     """Write schedulers with their next jobs: only that job makes a scheduler fire again."""
     link, common = exporter.link, exporter.common_fields(queue)
-    for attempts_left in reversed(range(SCHEDULER_ATTEMPTS)):
-        before = due_times(link, queue, names)
+    for attempts_left in reversed(range(MAX_SCHEDULER_READS)):
+        before = read_due_times(link, queue, names)
         ids = {name: {*layout.next_job_ids(name, due)} for name, due in before.items()}
         exporter.write_after_children(
             queue, [job for candidates in ids.values() for job in candidates]
         )
-        reads = {name: ("HGETALL", queue.key(layout.SCHEDULED + name)) for name in before}
+        reads = {
+            name: ("HGETALL", queue.key(layout.SCHEDULED_JOB_PREFIX + name)) for name in before
+        }
         templates = budget.call_all(link, [*reads.values()])
-        after = due_times(link, queue, names)
+        after = read_due_times(link, queue, names)
         names, lines = [], []
         for (name, due), template in zip(before.items(), templates, strict=True):
-            if template is budget.NO_ROOM and exporter.tally.unread is not None:
+            if template is budget.REPLY_TOO_LARGE and exporter.tally.unread is not None:
                 exporter.tally.unread.add(reads[name][1])
                 continue
             has_job = any(exporter.index.is_written(queue, job) for job in ids[name])
@@ -172,7 +185,7 @@ def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes
                 names.append(name)
                 continue
             exporter.tally.idle_schedulers += not has_job
-            fields = to_fields(checked(reads[name], template))
+            fields = to_fields(check_reply(reads[name], template))
             values = {"id": to_text(name), "next": str(due), "fields": fields}
             lines.append(SchedulerLine(kind="scheduler", **(common | values)))
         exporter.file.write(lines)
@@ -186,17 +199,17 @@ def _write_deduplication(exporter: JobExporter, queue: Queue, suffixes: Sequence
     commands = [
         (command_name, queue.key(suffix)) for suffix in suffixes for command_name in ("PTTL", "GET")
     ]
-    replies, common = iter(ask(exporter.link, commands)), exporter.common_fields(queue)
+    replies, common = iter(execute_pipeline(exporter.link, commands)), exporter.common_fields(queue)
     exporter.file.write([
-        KeyLine(kind="key", key=to_text(key), values=[to_text(job)], expires=expiry(ttl), **common)
+        KeyLine(kind="key", key=to_text(key), values=[to_text(job)], expires=ttl_to_expiry_ms(ttl), **common)
         for key, ttl, job in zip(suffixes, replies, replies, strict=True)
         if isinstance(job, bytes)
     ])  # fmt: skip
 
 
 def _write_metrics(exporter: JobExporter, queue: Queue) -> None:
-    kinds = {key: kind for key, kind in layout.QUEUE_KEYS.items() if kind.role is Role.METRICS}
-    existing = ask(exporter.link, [("EXISTS", queue.key(suffix)) for suffix in kinds])
+    kinds = {key: kind for key, kind in layout.QUEUE_KEYS.items() if kind.role is KeyRole.METRICS}
+    existing = execute_pipeline(exporter.link, [("EXISTS", queue.key(suffix)) for suffix in kinds])
     for (suffix, kind), exists in zip(kinds.items(), existing, strict=True):
         if exists and kind.type:
             for values in filter(None, read_keys(exporter.link, kind.type, [queue.key(suffix)])):
@@ -207,7 +220,7 @@ def _write_metrics(exporter: JobExporter, queue: Queue) -> None:
 
 def _write_settings(exporter: JobExporter, queue: Queue, major: int) -> None:
     reads = (("HGETALL", "meta"), ("GET", "meta-paused"), ("GET", "id"))
-    meta, is_bull_paused, counter = ask(
+    meta, is_bull_paused, counter = execute_pipeline(
         exporter.link, [(command_name, queue.key(key)) for command_name, key in reads]
     )
     settings = to_fields(meta)
@@ -216,12 +229,12 @@ def _write_settings(exporter: JobExporter, queue: Queue, major: int) -> None:
         major=major,
         settings=settings,
         is_paused="paused" in settings or isinstance(is_bull_paused, bytes),
-        last_id=_counter(counter),
+        last_id=_parse_counter(counter),
         **exporter.common_fields(queue),
     )
     exporter.file.write([line])
 
 
-def _counter(reply: Reply) -> int:
+def _parse_counter(reply: Reply) -> int:
     is_number = isinstance(reply, bytes) and reply.isdigit() and int(reply[:20]) < 1 << 62
     return int(reply) if is_number and isinstance(reply, bytes) else 0

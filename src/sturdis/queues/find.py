@@ -10,27 +10,27 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import discovery, lists, reader
-from sturdis.access.bullmq.failed import error_of
-from sturdis.access.bullmq.reader import Job
+from sturdis.access.bullmq.failed import get_failed_reason
+from sturdis.access.bullmq.reader import RawJob
 from sturdis.access.redis import budget, keyspace
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.bullmq.signature import headline, signature, signature_id
+from sturdis.model.bullmq.signature import compute_signature, extract_headline, signature_id
 from sturdis.queues import changes, data_filter, lookup
 from sturdis.queues.changes import Action
-from sturdis.queues.data_filter import DataFilter, UnevaluableError
-from sturdis.queues.undo_file import Export
+from sturdis.queues.data_filter import DataFilter, FilterEvaluationError
+from sturdis.queues.undo_file import UndoFile
 from sturdis.queues.where import Condition
 
-SEARCHED_AT_ONCE = 200
+SEARCH_BATCH_SIZE = 200
 """Jobs read per step; small, so that other clients are not delayed. See `python -m bench.find`."""
 
-ALWAYS = (b"timestamp", b"finishedOn", b"name", b"failedReason", b"parentKey")
+BASE_FIELDS = (b"timestamp", b"finishedOn", b"name", b"failedReason", b"parentKey")
 """Hash fields that are always read. `data` is read only if a filter needs it."""
 
 
-class Search(Struct, frozen=True):
+class JobSearch(Struct, frozen=True):
     """The filters of a search. A job must match all of them."""
 
     states: Sequence[str]
@@ -76,16 +76,19 @@ class Search(Struct, frozen=True):
         extra_fields = {b"data"} if self.data or self.contains else set()
         if self._has_time_range:
             extra_fields.add(b"processedOn")
-        return (*ALWAYS, *extra_fields.union(self.where.fields if self.where else ()) - {*ALWAYS})
+        return (
+            *BASE_FIELDS,
+            *extra_fields.union(self.where.fields if self.where else ()) - {*BASE_FIELDS},
+        )
 
-    def matches(self, job: Job, state: str, now_ms: int) -> bool:
+    def matches(self, job: RawJob, state: str, now_ms: int) -> bool:
         """Return whether a job matches; False if the filters cannot be evaluated on it."""
         try:
             return self.evaluate(job, state, now_ms)
-        except UnevaluableError:
+        except FilterEvaluationError:
             return False
 
-    def evaluate(self, job: Job, state: str, now_ms: int) -> bool:
+    def evaluate(self, job: RawJob, state: str, now_ms: int) -> bool:
         """Return whether a job matches all filters.
 
         Raises:
@@ -111,10 +114,10 @@ class Search(Struct, frozen=True):
             return False
         return self.where is None or (self.where.evaluate or self.where)(job, state)
 
-    def _has_failed_in_time_range(self, job: Job, state: str) -> bool:
+    def _has_failed_in_time_range(self, job: RawJob, state: str) -> bool:
         if state == "failed":
             time_ms = job.fields.get(b"finishedOn", b"")
-        elif state not in ("active", "completed") and error_of(job):
+        elif state not in ("active", "completed") and get_failed_reason(job):
             # For a job that will be retried, BullMQ stores only when the attempt started.
             time_ms = job.fields.get(b"processedOn", b"")
         else:
@@ -125,14 +128,14 @@ class Search(Struct, frozen=True):
             return False
         return self.failed_before is None or int(time_ms) <= 1000 * self.failed_before
 
-    def _matches_error(self, job: Job) -> bool:
+    def _matches_error(self, job: RawJob) -> bool:
         reason = job.fields.get(b"failedReason", b"").decode(errors="replace")
         if self.reason.casefold() not in reason.casefold():
             return False
-        return not self.signature or self.signature == signature_id(error_of(job))
+        return not self.signature or self.signature == signature_id(get_failed_reason(job))
 
 
-class Unevaluated(Struct):
+class UnevaluatedJobs(Struct):
     """Jobs on which the filters could not be evaluated. They are never changed."""
 
     reasons: dict[bytes, str] = field(default_factory=dict)
@@ -142,24 +145,24 @@ class Unevaluated(Struct):
 
     def skip(self, job: bytes) -> None:
         """Record a job that is too large for the server to send."""
-        self.reasons[job] = budget.NO_ROOM.text
+        self.reasons[job] = budget.REPLY_TOO_LARGE.text
         self.unread += 1
 
 
-class Found(Struct, frozen=True):
+class JobMatch(Struct, frozen=True):
     """A matching job and its state. The job may have only the fields that the search needed."""
 
     state: str
-    job: Job
+    job: RawJob
 
 
-def find(
-    link: Link,
+def find_jobs(
+    link: RedisConnection,
     queue: Queue,
-    search: Search,
+    search: JobSearch,
     searched: Callable[[int], None],
-    unevaluated: Unevaluated | None = None,
-) -> Iterator[Found]:
+    unevaluated: UnevaluatedJobs | None = None,
+) -> Iterator[JobMatch]:
     """Yield each matching job once.
 
     Args:
@@ -173,24 +176,24 @@ def find(
         RefusedError: The user may not read the queue.
         UsageError: There is no such queue, or the condition is not valid.
     """
-    discovery.existing(link, queue)
-    yield from _matching(link, queue, search, on_progress=searched, unevaluated=unevaluated)
+    discovery.require_queue(link, queue)
+    yield from _iter_matches(link, queue, search, on_progress=searched, unevaluated=unevaluated)
 
 
-def find_everywhere(
+def find_jobs_in_queues(
     masters: Masters,
     names: Iterable[Queue],
-    search: Search,
+    search: JobSearch,
     most: int,
     *,
     searched: Callable[[int], None],
-    unevaluated: Unevaluated,
-) -> list[tuple[Queue, Found]]:
-    """Like `find`, but search several queues and return up to `most` jobs with all fields.
+    unevaluated: UnevaluatedJobs,
+) -> list[tuple[Queue, JobMatch]]:
+    """Like `find_jobs`, but search several queues and return up to `most` jobs with all fields.
 
     Ids are not unique across queues, so `unevaluated` names jobs by their keys.
     """
-    matches: list[tuple[Queue, Found]] = []
+    matches: list[tuple[Queue, JobMatch]] = []
     total = previous_total = 0
 
     def report_progress(in_queue: int) -> None:
@@ -201,11 +204,11 @@ def find_everywhere(
     for queue in names:
         if len(matches) >= most:
             break
-        previous_total, queue_unevaluated = total, Unevaluated()
-        with keyspace.selected(link := masters.get_connection(queue), queue.db):
+        previous_total, queue_unevaluated = total, UnevaluatedJobs()
+        with keyspace.using_database(link := masters.get_connection(queue), queue.db):
             batch = [
                 *islice(
-                    _matching(
+                    _iter_matches(
                         link,
                         queue,
                         search,
@@ -215,7 +218,9 @@ def find_everywhere(
                     most - len(matches),
                 )
             ]
-            matches += ((queue, match) for match in complete(link, queue, batch, queue_unevaluated))
+            matches += (
+                (queue, match) for match in load_full_jobs(link, queue, batch, queue_unevaluated)
+            )
         unevaluated.unread += queue_unevaluated.unread
         unevaluated.reasons |= {
             queue.key(job): why for job, why in queue_unevaluated.reasons.items()
@@ -223,69 +228,74 @@ def find_everywhere(
     return matches
 
 
-def _matching(
-    link: Link,
+def _iter_matches(
+    link: RedisConnection,
     queue: Queue,
-    search: Search,
+    search: JobSearch,
     on_progress: Callable[[int], None],
-    unevaluated: Unevaluated | None,
-) -> Iterator[Found]:
+    unevaluated: UnevaluatedJobs | None,
+) -> Iterator[JobMatch]:
     now_ms, total, yielded = time.time_ns() // 1_000_000, 0, set()
     read = partial(reader.read_fields, link, queue, names=search.fields)
-    unevaluated = unevaluated or Unevaluated()
+    unevaluated = unevaluated or UnevaluatedJobs()
     for state in search.states_to_read:
-        for positions in _candidates(link, queue, state, search.ids):
+        for positions in _iter_candidates(link, queue, state, search.ids):
             total += len(positions)
             on_progress(total)
             for job in chain.from_iterable(
-                reader.skipping_large(read, [*positions], unevaluated.skip)
+                reader.read_skipping_oversized(read, [*positions], unevaluated.skip)
             ):
                 if job.id in yielded or not job.is_genuine:
                     continue
                 try:
                     if search.evaluate(
-                        _with_failure_time(job, state, positions[job.id]), state, now_ms
+                        _fill_failure_time(job, state, positions[job.id]), state, now_ms
                     ):
                         yielded.add(job.id)
-                        yield Found(state, replace(job, place=positions[job.id]))
-                except UnevaluableError as error:
+                        yield JobMatch(state, replace(job, place=positions[job.id]))
+                except FilterEvaluationError as error:
                     unevaluated.reasons[job.id] = str(error)
 
 
-def _with_failure_time(job: Job, state: str, position: bytes) -> Job:
+def _fill_failure_time(job: RawJob, state: str, position: bytes) -> RawJob:
     """Fill in a failed job's missing `finishedOn` from its score in the sorted set."""
     if state != "failed" or job.fields.get(b"finishedOn"):
         return job
-    return replace(job, fields={**job.fields, b"finishedOn": lists.finished_on(position)})
+    return replace(job, fields={**job.fields, b"finishedOn": lists.format_finished_on(position)})
 
 
-def _candidates(
-    link: Link, queue: Queue, state: str, ids: Sequence[bytes]
+def _iter_candidates(
+    link: RedisConnection, queue: Queue, state: str, ids: Sequence[bytes]
 ) -> Iterable[Mapping[bytes, bytes]]:
     if ids:
-        return [lookup.places_of(link, queue, state, ids)]
-    return lists.places(link, queue, state, SEARCHED_AT_ONCE)
+        return [lookup.find_positions(link, queue, state, ids)]
+    return lists.iter_job_positions(link, queue, state, SEARCH_BATCH_SIZE)
 
 
-def complete(
-    link: Link, queue: Queue, found: Sequence[Found], unevaluated: Unevaluated | None = None
-) -> list[Found]:
+def load_full_jobs(
+    link: RedisConnection,
+    queue: Queue,
+    found: Sequence[JobMatch],
+    unevaluated: UnevaluatedJobs | None = None,
+) -> list[JobMatch]:
     """Load all fields of the jobs, skipping any that were deleted or are too large to read.
 
     Raises:
         RefusedError: The user may not read them.
     """
     read, ids = partial(reader.read_fields, link, queue), [match.job.id for match in found]
-    batches = reader.skipping_large(read, ids, unevaluated.skip) if unevaluated else read(ids)
+    batches = (
+        reader.read_skipping_oversized(read, ids, unevaluated.skip) if unevaluated else read(ids)
+    )
     by_id = {job.id: job for job in chain.from_iterable(batches)}
-    return [Found(match.state, by_id[match.job.id]) for match in found if match.job.id in by_id]
+    return [JobMatch(match.state, by_id[match.job.id]) for match in found if match.job.id in by_id]
 
 
-class Selection(Struct, frozen=True):
+class JobSelection(Struct, frozen=True):
     """The matching jobs, to be changed once the user confirms."""
 
     places: dict[str, dict[bytes, bytes]]
-    """Each job's position (see `Job.place`), by state and then by id."""
+    """Each job's position (see `RawJob.place`), by state and then by id."""
     reasons: Counter[str]
     """Number of jobs per error signature, keyed by the headline of the first such error."""
 
@@ -295,25 +305,25 @@ class Selection(Struct, frozen=True):
         return sum(map(len, self.places.values()))
 
 
-def select(found: Iterable[Found]) -> Selection:
+def build_selection(found: Iterable[JobMatch]) -> JobSelection:
     """Return the ids of the jobs that were found, and why they failed."""
     positions: dict[str, dict[bytes, bytes]] = {}
     reasons: Counter[str] = Counter()
     examples: dict[str, str] = {}
     for match in found:
         positions.setdefault(match.state, {})[match.job.id] = match.job.place
-        if error := error_of(match.job):
-            reasons[examples.setdefault(signature(error), headline(error))] += 1
-    return Selection(positions, reasons)
+        if error := get_failed_reason(match.job):
+            reasons[examples.setdefault(compute_signature(error), extract_headline(error))] += 1
+    return JobSelection(positions, reasons)
 
 
-def depend_on_release(link: Link, queue: Queue, selected: Selection) -> bool:
+def is_version_dependent(link: RedisConnection, queue: Queue, selected: JobSelection) -> bool:
     """Return whether retrying or promoting any of these jobs depends on the BullMQ version.
 
     Raises:
         RefusedError: The user may not read them.
     """
-    if discovery.existing(link, queue).is_paused:
+    if discovery.require_queue(link, queue).is_paused:
         return True
     ids = [job for positions in selected.places.values() for job in positions]
     batches = reader.read_fields(link, queue, ids, (b"priority", b"parentKey"))
@@ -323,12 +333,16 @@ def depend_on_release(link: Link, queue: Queue, selected: Selection) -> bool:
     )
 
 
-def changeable(
-    link: Link, queue: Queue, action: Action, found: Iterable[Found], stayed: dict[bytes, str]
-) -> Iterator[Found]:
+def filter_changeable(
+    link: RedisConnection,
+    queue: Queue,
+    action: Action,
+    found: Iterable[JobMatch],
+    stayed: dict[bytes, str],
+) -> Iterator[JobMatch]:
     """Yield the jobs that an action can change; record the others in `stayed`, with the reason."""
     for state, state_matches in groupby(found, key=lambda match: match.state):
-        while batch := [*islice(state_matches, changes.AT_ONCE)]:
+        while batch := [*islice(state_matches, changes.BATCH_SIZE)]:
             # Only a flow's child or a scheduler's job can be blocked, and most jobs are neither.
             ids = [
                 match.job.id
@@ -340,12 +354,12 @@ def changeable(
             yield from (match for match in batch if match.job.id not in stayed)
 
 
-def change(
-    link: Link,
+def change_selected_jobs(
+    link: RedisConnection,
     queue: Queue,
     action: Action,
-    selected: Selection,
-    export: Export,
+    selected: JobSelection,
+    export: UndoFile,
     *,
     release: int,
 ) -> Iterator[int]:
@@ -365,7 +379,7 @@ def change(
         OutputError: Jobs could not be saved; those were not changed.
         TargetError: The server refused a step, or the connection broke.
     """
-    steps = changes.Change(
+    steps = changes.JobChanger(
         link=link, action=action, queue=queue, export=export, release=release
     ).steps(selected.places)
     yield from accumulate(len(step.changed) for step in steps)

@@ -13,7 +13,7 @@ from sturdis.access.local import server_registry
 from sturdis.model import formats
 
 
-def path() -> Path:
+def get_log_path() -> Path:
     """Return the path of the log file.
 
     Raises:
@@ -22,7 +22,7 @@ def path() -> Path:
     return server_registry.state_folder() / "queues.log"
 
 
-def who() -> str:
+def get_username() -> str:
     """Return the user name, or the uid if there is no name, as in many containers."""
     try:
         return getpass.getuser()
@@ -30,7 +30,7 @@ def who() -> str:
         return str(system.user_id())
 
 
-def now() -> str:
+def format_current_time() -> str:
     """Return the time in UTC: 2026-12-23 14:05."""
     return f"{datetime.now(UTC):%Y-%m-%d %H:%M}"
 
@@ -43,17 +43,23 @@ def write(task: str, target: str, **details: object) -> None:
     Raises:
         OSError: It cannot be written.
     """
-    file = path()
+    file = get_log_path()
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    entry = {"at": now(), "by": who(), "task": task, "target": target, **details}
-    line = encode(entry | {"format": formats.FIRST})
+    entry = {
+        "at": format_current_time(),
+        "by": get_username(),
+        "task": task,
+        "target": target,
+        **details,
+    }
+    line = encode(entry | {"format": formats.FIRST_VERSION})
     descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND | system.NO_FOLLOW, 0o600)
     with os.fdopen(descriptor, "ab") as stream:
         stream.write(line)
 
 
 @contextmanager
-def recording(
+def record_change(
     task: str,
     target: str,
     details: Mapping[str, object],

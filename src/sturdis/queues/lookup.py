@@ -6,70 +6,76 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import discovery, lists, reader
-from sturdis.access.bullmq.reader import Job
-from sturdis.access.redis.client import Link, ask
+from sturdis.access.bullmq.reader import RawJob
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.errors import UsageError
 from sturdis.model.bullmq.keys import STATES
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.replies import text
+from sturdis.model.replies import as_text
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import printable
+from sturdis.text.units import make_printable
 
-AT_ONCE = 2_000
+LIST_PAGE_SIZE = 2_000
 """Entries of a list that are read in one step. LPOS would block the server for the whole list."""
 
-ATTEMPTS = 3
+MAX_SEARCH_PASSES = 3
 """Passes over all states, since a job may move into a state that was already searched."""
 
 
-def places_of(link: Link, queue: Queue, state: str, ids: Collection[bytes]) -> dict[bytes, bytes]:
-    """Return the positions (see `Job.place`) of those `ids` that are in the state.
+def find_positions(
+    link: RedisConnection, queue: Queue, state: str, ids: Collection[bytes]
+) -> dict[bytes, bytes]:
+    """Return the positions (see `RawJob.place`) of those `ids` that are in the state.
 
     Raises:
         RefusedError: The user may not read the queue.
     """
-    kind = lists.BY_NAME[state]
+    kind = lists.STATES_BY_NAME[state]
     if kind.count == "ZCARD":
-        scores = ask(link, (("ZSCORE", queue.key(kind.part), job) for job in ids))
+        scores = execute_pipeline(link, (("ZSCORE", queue.key(kind.part), job) for job in ids))
         pairs = zip(ids, scores, strict=True)
         return {job: score for job, score in pairs if isinstance(score, bytes)}
     requested_ids, locations = set(ids), dict[bytes, bytes]()
-    for positions in lists.places(link, queue, state, AT_ONCE) if ids else ():
+    for positions in lists.iter_job_positions(link, queue, state, LIST_PAGE_SIZE) if ids else ():
         locations |= {job: position for job, position in positions.items() if job in requested_ids}
         if len(locations) == len(requested_ids):
             break
     return locations
 
 
-def states_of(link: Link, queue: Queue, ids: Collection[bytes]) -> dict[bytes, tuple[str, bytes]]:
+def find_states(
+    link: RedisConnection, queue: Queue, ids: Collection[bytes]
+) -> dict[bytes, tuple[str, bytes]]:
     """Return the state and position of each job that is in a state.
 
-    Raises the same errors as `places_of`.
+    Raises the same errors as `find_positions`.
     """
     locations: dict[bytes, tuple[str, bytes]] = {}
-    for state in sorted(STATES, key=lambda state: state.count == "LLEN") * ATTEMPTS:
-        positions = places_of(link, queue, state.name, [job for job in ids if job not in locations])
+    for state in sorted(STATES, key=lambda state: state.count == "LLEN") * MAX_SEARCH_PASSES:
+        positions = find_positions(
+            link, queue, state.name, [job for job in ids if job not in locations]
+        )
         locations |= {job: (state.name, position) for job, position in positions.items()}
     return locations
 
 
-def existing_ids(link: Link, queue: Queue, ids: Sequence[bytes]) -> set[bytes]:
-    """Return the IDs that have a job hash. Raises the same errors as `places_of`."""
+def find_existing_ids(link: RedisConnection, queue: Queue, ids: Sequence[bytes]) -> set[bytes]:
+    """Return the IDs that have a job hash. Raises the same errors as `find_positions`."""
     batches = reader.read_fields(link, queue, ids, (b"timestamp",))
     return {job.id for batch in batches for job in batch if job.is_genuine}
 
 
-class Child(Struct, frozen=True):
+class ChildJob(Struct, frozen=True):
     """A child of a job in a flow."""
 
     key: bytes
     status: str
-    """One of `CHILDREN`."""
+    """One of `CHILD_STATUS_BY_SUFFIX`."""
     result: bytes = b""
     """Its return value, or its error."""
 
 
-CHILDREN: Mapping[str, str] = {
+CHILD_STATUS_BY_SUFFIX: Mapping[str, str] = {
     "dependencies": "pending",
     "unsuccessful": "failed",
     "failed": "ignored",
@@ -84,39 +90,39 @@ class JobDetail(Struct, frozen=True):
     queue: Queue
     state: str | None
     """The job's state, or None if it is not in any state."""
-    job: Job
+    job: RawJob
 
     @property
-    def children(self) -> list[Child]:
+    def children(self) -> list[ChildJob]:
         """The job's children, with pending children first."""
-        children: list[Child] = []
-        for part, status in CHILDREN.items():
+        children: list[ChildJob] = []
+        for part, status in CHILD_STATUS_BY_SUFFIX.items():
             entries = self.job.more.get(part, ())
             if part in {"failed", "processed"}:
                 pairs = sorted(zip(entries[::2], entries[1::2], strict=True))
-                children += (Child(key, status, result) for key, result in pairs)
+                children += (ChildJob(key, status, result) for key, result in pairs)
             else:
                 keys = entries if part == "dependencies" else entries[::2]
-                children += (Child(key, status) for key in sorted(keys))
+                children += (ChildJob(key, status) for key in sorted(keys))
         return children
 
 
-def look(link: Link, queue: Queue, job: bytes) -> JobDetail:
+def inspect_job(link: RedisConnection, queue: Queue, job: bytes) -> JobDetail:
     """Return a job with its state, logs and children.
 
     Raises:
         UsageError: `usage`: there is no such queue or job.
         RefusedError: The user may not read it.
     """
-    discovery.existing(link, queue)
-    if existing_ids(link, queue, [job]):
-        state, position = states_of(link, queue, [job]).get(job, (None, b""))
-        for jobs in reader.read(link, queue, {job: position}):
+    discovery.require_queue(link, queue)
+    if find_existing_ids(link, queue, [job]):
+        state, position = find_states(link, queue, [job]).get(job, (None, b""))
+        for jobs in reader.read_raw_jobs(link, queue, {job: position}):
             if jobs:
                 return JobDetail(queue, state, replace(jobs[0], place=position))
     raise UsageError(
         "usage",
-        f"job {printable(text(job))} not found in {queue}",
+        f"job {make_printable(as_text(job))} not found in {queue}",
         why="the job was never added, or has been removed (for example by removeOnComplete or "
         "removeOnFail)",
         do=f"run `{sturdis()} queues find` with the same queue and server to list its jobs",

@@ -10,22 +10,28 @@ from msgspec import Struct
 from sturdis.access.bullmq import queues
 from sturdis.access.bullmq.queues import FoundQueues
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link, RefusedError, ask, info
+from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline, info
 from sturdis.access.redis.fallbacks import key_sizes
 from sturdis.access.redis.masters import Masters
 from sturdis.model import providers
 from sturdis.model.bullmq import keys
-from sturdis.model.bullmq.keys import STATES, State
+from sturdis.model.bullmq.keys import STATES, JobStateInfo
 from sturdis.model.bullmq.queues import MemoryShare, Queue, QueueSnapshot
-from sturdis.model.facts import Unseen
-from sturdis.model.replies import count, counted_memory, number, text, texts
-from sturdis.text.units import human_bytes, printable
+from sturdis.model.facts import Unavailable
+from sturdis.model.replies import (
+    as_int,
+    as_text,
+    decode_strings,
+    get_effective_memory_usage,
+    get_int_field,
+)
+from sturdis.text.units import human_bytes, make_printable
 
-ENOUGH_PERCENT = 70
+TARGET_USAGE_PERCENT = 70
 """Cleaning may stop at this percentage of maxmemory; the check `memory.used` warns above 80."""
 
 
-class MemoryUse(Struct, frozen=True):
+class MemoryUsage(Struct, frozen=True):
     """The memory that counts towards maxmemory."""
 
     used: int
@@ -34,27 +40,27 @@ class MemoryUse(Struct, frozen=True):
 
     @property
     def is_below_target(self) -> bool:
-        """Whether usage is at most `ENOUGH_PERCENT` of maxmemory, or there is no limit."""
-        return 100 * self.used <= ENOUGH_PERCENT * self.limit or not self.limit
+        """Whether usage is at most `TARGET_USAGE_PERCENT` of maxmemory, or there is no limit."""
+        return 100 * self.used <= TARGET_USAGE_PERCENT * self.limit or not self.limit
 
     def __str__(self) -> str:
         limit = f"of {human_bytes(self.limit)}" if self.limit else "(no limit set)"
         return f"{human_bytes(self.used)} {limit}"
 
 
-def memory_use(link: Link) -> MemoryUse:
+def get_memory_usage(link: RedisConnection) -> MemoryUsage:
     """Return how much memory the server uses now.
 
     Raises:
         RefusedError: The user may not ask for INFO.
     """
     fields = info(link, "memory")
-    if isinstance(fields, Unseen):
+    if isinstance(fields, Unavailable):
         raise RefusedError(fields.reason)
-    return MemoryUse(counted_memory(fields), number(fields, "maxmemory"))
+    return MemoryUsage(get_effective_memory_usage(fields), get_int_field(fields, "maxmemory"))
 
 
-def total_use(masters: Masters) -> MemoryUse:
+def get_total_usage(masters: Masters) -> MemoryUsage:
     """Return the combined memory usage of all reachable masters.
 
     The total has no limit if any master has no limit.
@@ -62,31 +68,35 @@ def total_use(masters: Masters) -> MemoryUse:
     usages = []
     for name in tuple(masters.links):
         with masters.use_master(name) as link:
-            usages.append(memory_use(link))
+            usages.append(get_memory_usage(link))
     limits = [usage.limit for usage in usages]
-    return MemoryUse(sum(usage.used for usage in usages), sum(limits) if all(limits) else 0)
+    return MemoryUsage(sum(usage.used for usage in usages), sum(limits) if all(limits) else 0)
 
 
-SAMPLE = 200
+SAMPLE_SIZE = 200
 """Number of jobs to sample per state. In a test with 112,000 keys, the estimate was within 6% of
 the true size and took 22 ms of server time."""
 
-WHOLE = 0
+SAMPLE_ALL_FIELDS = 0
 """Makes MEMORY USAGE measure every field of a job's hash. By default it samples 5, and misses or
 overrates `data`, the largest."""
 
-OTHER_KEYS = tuple(part for part in keys.JOB_PARTS if part not in {"", ":lock"})
+AUXILIARY_KEY_SUFFIXES = tuple(part for part in keys.JOB_KEY_SUFFIXES if part not in {"", ":lock"})
 """Suffixes of a job's keys other than its hash and its lock."""
 
-MEASURED = 30
+MAX_STATES_MEASURED = 30
 """Maximum number of (queue, state) pairs to measure per database, starting with the most jobs."""
 
-NORMAL = 1.96
+Z_SCORE_95 = 1.96
 """Half the width of a 95% confidence interval, in standard errors."""
 
 
 def measure(
-    link: Link, databases: Sequence[FoundQueues], *, most: int = MEASURED, by_prefix: bool = False
+    link: RedisConnection,
+    databases: Sequence[FoundQueues],
+    *,
+    most: int = MAX_STATES_MEASURED,
+    by_prefix: bool = False,
 ) -> tuple[MemoryShare, ...]:
     """Return the memory of jobs by queue and state, of events, and of keys outside queues.
 
@@ -98,27 +108,31 @@ def measure(
     """
     shares: list[MemoryShare] = []
     for database in databases:
-        with keyspace.selected(link, database.db):
+        with keyspace.using_database(link, database.db):
             counts = [
                 (snapshot.queue, state, snapshot.counts.get(state.name, 0))
                 for snapshot in database.queues
                 for state in STATES
             ]
             largest = sorted(counts, key=lambda entry: -entry[2])[:most]
-            shares += [of_jobs(link, *entry) for entry in largest if entry[2]]
-            shares += _events(link, database.queues)
-            shares += _outside_queues(link, database, by_prefix=by_prefix)
+            shares += [estimate_job_memory(link, *entry) for entry in largest if entry[2]]
+            shares += _measure_events(link, database.queues)
+            shares += _estimate_non_queue_memory(link, database, by_prefix=by_prefix)
     return tuple(shares)
 
 
-def of_jobs(link: Link, queue: Queue, state: State, size: int) -> MemoryShare:
+def estimate_job_memory(
+    link: RedisConnection, queue: Queue, state: JobStateInfo, size: int
+) -> MemoryShare:
     """Estimate the memory of the `size` jobs in a state from a sample."""
     ids, key = _sample_ids(link, queue, state, size), queue.key
-    hashes = key_sizes(link, [key(job) for job in ids], WHOLE)
-    others = [key_sizes(link, [key(job + part) for job in ids]) for part in OTHER_KEYS]
+    hashes = key_sizes(link, [key(job) for job in ids], SAMPLE_ALL_FIELDS)
+    others = [key_sizes(link, [key(job + part) for job in ids]) for part in AUXILIARY_KEY_SUFFIXES]
     (state_key_size,) = key_sizes(link, [key(state.part)])
-    children = ask(link, [("HEXISTS", key(job), "parentKey") for job in ids])
-    total, error = _estimated([sum(sizes) for sizes in zip(hashes, *others, strict=True)], size)
+    children = execute_pipeline(link, [("HEXISTS", key(job), "parentKey") for job in ids])
+    total, error = _estimate_total(
+        [sum(sizes) for sizes in zip(hashes, *others, strict=True)], size
+    )
     return MemoryShare(
         what=f"{state.name} jobs in {queue}",
         queue=queue,
@@ -126,26 +140,32 @@ def of_jobs(link: Link, queue: Queue, state: State, size: int) -> MemoryShare:
         count=size,
         size=total + state_key_size,
         error=error,
-        children=sum(map(count, children)),
+        children=sum(map(as_int, children)),
     )
 
 
-def _sample_ids(link: Link, queue: Queue, state: State, size: int) -> Sequence[str]:
+def _sample_ids(
+    link: RedisConnection, queue: Queue, state: JobStateInfo, size: int
+) -> Sequence[str]:
     """Return the ids of jobs in a state: all, or a random sample."""
-    key, sample_size = queue.key(state.part), providers.sample_size(link.address, SAMPLE)
+    key, sample_size = queue.key(state.part), providers.sample_size(link.address, SAMPLE_SIZE)
     if size <= sample_size:
         read = "LRANGE" if state.count == "LLEN" else "ZRANGE"
-        (reply,) = ask(link, [(read, key, 0, -1)])
-        return texts(reply)
+        (reply,) = execute_pipeline(link, [(read, key, 0, -1)])
+        return decode_strings(reply)
     indexes = random.sample(range(size), sample_size)
     if state.count == "LLEN":
-        return texts(tuple(ask(link, [("LINDEX", key, index) for index in indexes])))
+        return decode_strings(
+            tuple(execute_pipeline(link, [("LINDEX", key, index) for index in indexes]))
+        )
     # Redis 6.0 has no ZRANDMEMBER.
-    members = ask(link, [("ZRANGE", key, index, index) for index in indexes])
-    return [job for member in members for job in texts(member)]
+    members = execute_pipeline(link, [("ZRANGE", key, index, index) for index in indexes])
+    return [job for member in members for job in decode_strings(member)]
 
 
-def _events(link: Link, snapshots: Sequence[QueueSnapshot]) -> Iterator[MemoryShare]:
+def _measure_events(
+    link: RedisConnection, snapshots: Sequence[QueueSnapshot]
+) -> Iterator[MemoryShare]:
     for snapshot in queues.measure_events(link, snapshots):
         if snapshot.events:
             what = f"events in {snapshot.queue}"
@@ -158,30 +178,34 @@ def _events(link: Link, snapshots: Sequence[QueueSnapshot]) -> Iterator[MemorySh
             )
 
 
-def _outside_queues(link: Link, database: FoundQueues, *, by_prefix: bool) -> Iterator[MemoryShare]:
+def _estimate_non_queue_memory(
+    link: RedisConnection, database: FoundQueues, *, by_prefix: bool
+) -> Iterator[MemoryShare]:
     """Estimate the memory of keys that belong to no known queue."""
     names = database.get_non_queue_keys()
     if not names:
         return
-    sample = random.sample(names, min(SAMPLE, len(names)))
+    sample = random.sample(names, min(SAMPLE_SIZE, len(names)))
     sizes = queues.measure_keys(link, sample)
     total = max(round(database.total * len(names) / len(database.sample)), len(names))
     if not by_prefix:
-        yield MemoryShare("keys outside queues", None, "keys", total, *_estimated(sizes, total))
+        yield MemoryShare(
+            "keys outside queues", None, "keys", total, *_estimate_total(sizes, total)
+        )
         return
     prefixes = [name.partition(b":")[0] if b":" in name else b"" for name in sample]
     for prefix, times in Counter(prefixes).items():
         prefix_sizes = [
             size if other == prefix else 0 for other, size in zip(prefixes, sizes, strict=True)
         ]
-        what = f"{printable(text(prefix))}:*" if prefix else "without a colon"
+        what = f"{make_printable(as_text(prefix))}:*" if prefix else "without a colon"
         share = round(total * times / len(sample))
         yield MemoryShare(
-            f"other keys {what}", None, "keys", share, *_estimated(prefix_sizes, total)
+            f"other keys {what}", None, "keys", share, *_estimate_total(prefix_sizes, total)
         )
 
 
-def _estimated(sizes: Sequence[int], total: int) -> tuple[int, int]:
+def _estimate_total(sizes: Sequence[int], total: int) -> tuple[int, int]:
     """Estimate the total size from a sample, and return it with its 95% margin of error."""
     sampled = len(sizes)
     if not sampled:
@@ -191,4 +215,6 @@ def _estimated(sizes: Sequence[int], total: int) -> tuple[int, int]:
         return round(mean * total), 0
     variance = sum((size - mean) ** 2 for size in sizes) / (sampled - 1)
     correction = (total - sampled) / max(1, total - 1)  # the sample itself has no error
-    return round(mean * total), round(NORMAL * total * math.sqrt(correction * variance / sampled))
+    return round(mean * total), round(
+        Z_SCORE_95 * total * math.sqrt(correction * variance / sampled)
+    )

@@ -8,19 +8,25 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec import Struct
 
 from sturdis.access.bullmq import queues, search
-from sturdis.access.bullmq.search import SAMPLE
+from sturdis.access.bullmq.search import SAMPLE_SIZE
 from sturdis.access.local import clock
 from sturdis.access.metrics import queues as figures
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link, RefusedError, ask
+from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
 from sturdis.access.redis.masters import Masters
-from sturdis.model.bullmq.coverage import Coverage
-from sturdis.model.bullmq.queues import PAUSE_FIELD, Queue, QueueFigures, QueueSnapshot, paused_by
-from sturdis.model.replies import ErrorReply, count
-from sturdis.queues.table import Sight
+from sturdis.model.bullmq.coverage import SearchCoverage
+from sturdis.model.bullmq.queues import (
+    PAUSE_FIELD,
+    Queue,
+    QueueSnapshot,
+    QueueStats,
+    describe_pause,
+)
+from sturdis.model.replies import ErrorReply, as_int
+from sturdis.queues.table import QueueStatsSnapshot
 
 
-class Names(Struct, frozen=True):
+class QueueNameScan(Struct, frozen=True):
     """Candidate queue names, as found by scanning a server's keys."""
 
     by_db: tuple[tuple[int | None, tuple[Queue, ...]], ...]
@@ -29,57 +35,59 @@ class Names(Struct, frozen=True):
     """Number of keys on the server."""
     searched: int
     """Number of keys scanned within the time limit."""
-    coverage: Coverage = Coverage()
+    coverage: SearchCoverage = SearchCoverage()
 
 
-def find_on(
+def find_queue_names(
     masters: Masters,
     seconds: float = math.inf,
     *,
     own_db_only: bool = False,
     progress: search.Progress | None = None,
-) -> Names:
+) -> QueueNameScan:
     """Search all databases and masters for names of queues, as `search.search_names` does."""
     result = search.search_names(
         masters,
-        sample=SAMPLE,
+        sample=SAMPLE_SIZE,
         seconds=seconds,
         own_db_only=own_db_only,
         progress=progress,
         any_bytes=True,
     )
     by_db = tuple((db, database.names) for db, database in result.databases.items())
-    return Names(by_db, result.coverage.keys, result.coverage.keys_searched, result.coverage)
+    return QueueNameScan(
+        by_db, result.coverage.keys, result.coverage.keys_searched, result.coverage
+    )
 
 
-def look_on(masters: Masters, names: Names) -> Sight:
+def read_queues(masters: Masters, names: QueueNameScan) -> QueueStatsSnapshot:
     """Read the current counts, pauses and workers of all queues."""
     now_ms = clock.now_ms()
-    by_queue: dict[Queue, QueueFigures] = {}
+    by_queue: dict[Queue, QueueStats] = {}
     pauses: dict[Queue, str] = {}
     start_times: dict[Queue, int] = {}
     unreadable = 0
     for db, in_db in names.by_db:
         for name, conn, on_master in masters.iter_queue_owners(in_db):
-            with masters.use_master(name), keyspace.selected(conn, db):
-                for result in _figures(conn, on_master, now_ms, is_cluster=masters.is_cluster):
+            with masters.use_master(name), keyspace.using_database(conn, db):
+                for result in _read_stats(conn, on_master, now_ms, is_cluster=masters.is_cluster):
                     if isinstance(result, Queue):
                         unreadable += 1
                     else:
                         by_queue[result.queue] = result
                 readable_queues = [queue for queue in on_master if queue in by_queue]
                 paused = [queue for queue in readable_queues if by_queue[queue].is_paused]
-                pauses |= _pauses(conn, paused)
+                pauses |= _read_pause_reasons(conn, paused)
                 busy = [queue for queue in readable_queues if by_queue[queue].counts.get("active")]
-                start_times |= _oldest_starts(conn, busy)
-    connections = search.workers(masters)
+                start_times |= _read_oldest_start_times(conn, busy)
+    connections = search.list_workers(masters)
     workers = (
         None if connections is None else Counter((worker.name, worker.db) for worker in connections)
     )
-    coverage = search.updated(names.coverage, masters, unread=unreadable)
+    coverage = search.update_coverage(names.coverage, masters, unread=unreadable)
     read_at = time.monotonic()
     db = masters.entry.db
-    return Sight(
+    return QueueStatsSnapshot(
         at=read_at,
         now_ms=now_ms,
         figures=by_queue,
@@ -92,28 +100,30 @@ def look_on(masters: Masters, names: Names) -> Sight:
     )
 
 
-def _oldest_starts(conn: Link, busy: Sequence[Queue]) -> dict[Queue, int]:
-    tails = ask(conn, (("LINDEX", queue.key("active"), -1) for queue in busy))
+def _read_oldest_start_times(conn: RedisConnection, busy: Sequence[Queue]) -> dict[Queue, int]:
+    tails = execute_pipeline(conn, (("LINDEX", queue.key("active"), -1) for queue in busy))
     oldest = {queue: job for queue, job in zip(busy, tails, strict=True) if isinstance(job, bytes)}
-    starts = ask(conn, (("HGET", queue.key(job), "processedOn") for queue, job in oldest.items()))
-    return {queue: count(ms) for queue, ms in zip(oldest, starts, strict=True) if count(ms)}
+    starts = execute_pipeline(
+        conn, (("HGET", queue.key(job), "processedOn") for queue, job in oldest.items())
+    )
+    return {queue: as_int(ms) for queue, ms in zip(oldest, starts, strict=True) if as_int(ms)}
 
 
-def _pauses(conn: Link, paused: Sequence[Queue]) -> dict[Queue, str]:
-    notes = ask(conn, (("HGET", queue.key("meta"), PAUSE_FIELD) for queue in paused))
+def _read_pause_reasons(conn: RedisConnection, paused: Sequence[Queue]) -> dict[Queue, str]:
+    notes = execute_pipeline(conn, (("HGET", queue.key("meta"), PAUSE_FIELD) for queue in paused))
     pairs = zip(paused, notes, strict=True)
     return {
         queue: description
         for queue, note in pairs
-        if (description := paused_by(note)) and not queues.has_pause_ended(conn, queue, note)
+        if (description := describe_pause(note)) and not queues.has_pause_ended(conn, queue, note)
     }
 
 
-def _figures(
-    conn: Link, names: Sequence[Queue], now_ms: int, *, is_cluster: bool
-) -> Iterable[QueueFigures | Queue]:
+def _read_stats(
+    conn: RedisConnection, names: Sequence[Queue], now_ms: int, *, is_cluster: bool
+) -> Iterable[QueueStats | Queue]:
     try:
-        results = list(figures.look_at_all(conn, names, now_ms))
+        results = list(figures.read_all_queue_stats(conn, names, now_ms))
     except RefusedError:  # scripts are not allowed, but plain commands provide most of the stats
         return _read_without_script(conn, names)
     if not is_cluster:
@@ -126,21 +136,23 @@ def _figures(
     ]
 
 
-def _read_without_script(conn: Link, names: Sequence[Queue]) -> Iterator[QueueFigures | Queue]:
+def _read_without_script(
+    conn: RedisConnection, names: Sequence[Queue]
+) -> Iterator[QueueStats | Queue]:
     try:
-        yield from map(_without_history, queues.look(conn, names))
+        yield from map(_snapshot_to_stats, queues.snapshot_queues(conn, names))
     except RefusedError as error:
         if not ErrorReply(str(error)).is_command_unavailable:
             raise
         for name in names:  # the user may still read the others
             try:
-                yield from map(_without_history, queues.look(conn, [name]))
+                yield from map(_snapshot_to_stats, queues.snapshot_queues(conn, [name]))
             except RefusedError:
                 yield name
 
 
-def _without_history(snapshot: QueueSnapshot) -> QueueFigures:
-    return QueueFigures(
+def _snapshot_to_stats(snapshot: QueueSnapshot) -> QueueStats:
+    return QueueStats(
         queue=snapshot.queue, is_paused=snapshot.is_paused, events=snapshot.events, due=snapshot.due, added_ms=snapshot.added_ms or 0,
         failed=0, completed=0, counter=snapshot.counter, counts=dict(snapshot.counts),
     )  # fmt: skip

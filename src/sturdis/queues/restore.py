@@ -12,43 +12,57 @@ from sturdis.access.bullmq import restore_file
 from sturdis.access.bullmq.export_format import FixLine, encode
 from sturdis.access.bullmq.restore import run
 from sturdis.access.bullmq.restore.conflicts import Conflict
-from sturdis.access.bullmq.restore.destination import BATCH, SavedJob
-from sturdis.access.bullmq.restore.run import Restored
-from sturdis.access.bullmq.restore.targets import Options, destinations, targets
-from sturdis.access.bullmq.restore_file import KeptJobs, Saved, queue_of, read
+from sturdis.access.bullmq.restore.destination import BATCH_SIZE, SavedJob
+from sturdis.access.bullmq.restore.run import JobRestoreResult
+from sturdis.access.bullmq.restore.targets import (
+    JobRestoreOptions,
+    map_destinations,
+    resolve_destinations,
+)
+from sturdis.access.bullmq.restore_file import ExportSummary, KeptJobs, get_line_queue, read_summary
 from sturdis.access.local import clock
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.model import formats
 from sturdis.queues import log
 from sturdis.queues.repair import undo as repair_undo
 
-__all__ = ["KeptJobs", "Restored", "Saved", "SavedJob", "destinations", "read", "restore"]
+__all__ = [
+    "ExportSummary",
+    "JobRestoreResult",
+    "KeptJobs",
+    "SavedJob",
+    "map_destinations",
+    "read_summary",
+    "restore",
+]
 
 
 def restore(
-    link: Link,
+    link: RedisConnection,
     path: Path,
-    saved: Saved,
+    saved: ExportSummary,
     done: Callable[[int], None],
     *,
     again: bool = False,
     release: int = 0,
     new_ids: bool = False,
     source_db: int | None = None,
-    batch: int = BATCH,
-) -> Restored:
-    """Restore a file's jobs and undo the repairs that it records. `Options` explains the flags.
+    batch: int = BATCH_SIZE,
+) -> JobRestoreResult:
+    """Restore a file's jobs and undo the repairs that it records. `JobRestoreOptions` explains the flags.
 
     Raises:
-        SturdisError: As for `targets` and `run.restore`.
+        SturdisError: As for `resolve_destinations` and `run.restore`.
     """
-    options = Options(again, release, new_ids, source_db)
+    options = JobRestoreOptions(again, release, new_ids, source_db)
     with Masters(link) as masters:
-        by_queue = targets(masters, saved, options)
+        by_queue = resolve_destinations(masters, saved, options)
         result = run.restore(path, saved, targets=by_queue, options=options, done=done, batch=batch)
         if saved.fixes:
-            fixes = (fix for fix in _fixes(path, saved) if queue_of(fix) in by_queue)
+            fixes = (
+                fix for fix in _iter_applied_fixes(path, saved) if get_line_queue(fix) in by_queue
+            )
             result.undone = repair_undo.undo(fixes, by_queue, result.not_undone)
     return result
 
@@ -61,23 +75,26 @@ def write_new_ids(server: str, renamed: Sequence[Conflict], file: Path | None = 
     """
     if file is None:
         name = f"new-ids-{clock.now_ms()}-{secrets.token_hex(2)}.jsonl"
-        file = log.path().with_name(name)
+        file = log.get_log_path().with_name(name)
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with file.open("ab") as stream:
         for job in renamed:
             queue = {"prefix": job.queue.prefix, "queue": job.queue.name, "db": job.queue.db or 0}
             ids = {"id": job.id, "new_id": job.new_id}
-            stream.write(encode({"format": formats.FIRST, "target": server, **queue, **ids}))
+            stream.write(
+                encode({"format": formats.FIRST_VERSION, "target": server, **queue, **ids})
+            )
     return file
 
 
-def _fixes(path: Path, saved: Saved) -> Iterator[FixLine]:
+def _iter_applied_fixes(path: Path, saved: ExportSummary) -> Iterator[FixLine]:
     """Yield the fixes that `queues repair` applied, newest first."""
     applied_offsets = (
         offset
-        for offset, line in restore_file.lines(path)
-        if isinstance(line, FixLine) and (queue_of(line), line.action, line.id) not in saved.unmade
+        for offset, line in restore_file.iter_queue_lines(path)
+        if isinstance(line, FixLine)
+        and (get_line_queue(line), line.action, line.id) not in saved.unmade
     )
-    with restore_file.opened(path) as file:
+    with restore_file.open_export(path) as file:
         for offset in reversed(array("q", applied_offsets)):
-            yield restore_file.line_at(file, offset, path, FixLine)
+            yield restore_file.read_line_at(file, offset, path, FixLine)

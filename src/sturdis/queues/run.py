@@ -9,37 +9,37 @@ from msgspec import Struct
 from sturdis.access.bullmq import scripts
 from sturdis.access.bullmq.search import Progress
 from sturdis.access.connect import failover
-from sturdis.access.connect.server import Reached, enter
+from sturdis.access.connect.server import ConnectedServer, connect_resolved
 from sturdis.access.local import clock
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import TargetError
 from sturdis.model.address import Address
-from sturdis.model.bullmq.coverage import Coverage
-from sturdis.model.commands import PLAIN
+from sturdis.model.bullmq.coverage import SearchCoverage
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.target import ResolvedTarget
 from sturdis.queues import queue_reader, table
-from sturdis.queues.table import Row, Sight
+from sturdis.queues.table import QueueRow, QueueStatsSnapshot
 
-SEARCH_SECONDS = 10.0
+SEARCH_TIMEOUT_SECONDS = 10.0
 """Time limit of the search for queues; enough for about ten million keys."""
 
-SEARCH_EVERY = 30.0
+SEARCH_INTERVAL_SECONDS = 30.0
 """Seconds between two searches for new queues."""
 
 RETRY_SECONDS = 5.0
 """Seconds between searches while a cluster master is unreachable."""
 
-REFUSAL = "cannot read the queues on this server"
+READ_ERROR_MESSAGE = "cannot read the queues on this server"
 
-SHARE = 50
+SLEEP_TO_WORK_RATIO = 50
 """Sleep at least this many times as long as the work took, to use about 2 % of a core."""
 
 
-class Table(Struct, frozen=True):
+class QueueTable(Struct, frozen=True):
     """A table with a row for each queue on a server."""
 
-    rows: tuple[Row, ...]
+    rows: tuple[QueueRow, ...]
     """Sorted by urgency, the most urgent first."""
     seconds: float
     """The interval over which the rates were measured."""
@@ -48,12 +48,12 @@ class Table(Struct, frozen=True):
     total: int
     searched: int
     """Number of keys scanned within the time limit, out of `total`."""
-    coverage: Coverage = Coverage()
+    coverage: SearchCoverage = SearchCoverage()
     server: str = ""
     """The server that was read, which changes in a failover."""
 
 
-def watch(address: Address, *, every: float) -> Iterator[Table]:
+def watch(address: Address, *, every: float) -> Iterator[QueueTable]:
     """Yield an updated table indefinitely, starting after `every` seconds.
 
     Args:
@@ -63,17 +63,19 @@ def watch(address: Address, *, every: float) -> Iterator[Table]:
     Raises:
         TargetError: The server does not answer, or refuses to list its keys.
     """
-    yield from watch_server(enter(ResolvedTarget(address, None, PLAIN)), every=every)
+    yield from watch_server(
+        connect_resolved(ResolvedTarget(address, None, DEFAULT_COMMANDS)), every=every
+    )
 
 
 def watch_server(
-    server: Reached,
+    server: ConnectedServer,
     *,
     every: float,
-    search_seconds: float = SEARCH_SECONDS,
+    search_seconds: float = SEARCH_TIMEOUT_SECONDS,
     progress: Progress | None = None,
     interrupted: Callable[[TargetError], None] | None = None,
-) -> Iterator[Table]:
+) -> Iterator[QueueTable]:
     """Yield an updated table indefinitely, following Sentinel and Cluster failovers.
 
     Args:
@@ -89,7 +91,10 @@ def watch_server(
     watcher, address = _Watcher(every, search_seconds, progress), server.address
     while True:
         try:
-            with server.link(address) as link, scripts.allowed(link, REFUSAL):
+            with (
+                server.link(address) as link,
+                scripts.translate_redis_errors(link, READ_ERROR_MESSAGE),
+            ):
                 yield from watcher.iter_tables(link)
         except TargetError as error:
             if not (watcher.has_shown and failover.can_fail_over(server)):
@@ -106,22 +111,28 @@ class _Watcher:
     every: float
     search_seconds: float
     progress: Progress | None
-    before: Sight | None = None
+    before: QueueStatsSnapshot | None = None
     has_shown: bool = False
 
-    def iter_tables(self, link: Link) -> Iterator[Table]:
+    def iter_tables(self, link: RedisConnection) -> Iterator[QueueTable]:
         """Search once, and yield tables until it is time to connect and search again."""
         with Masters(link) as masters:
             started_at = time.monotonic()
-            names = queue_reader.find_on(masters, self.search_seconds, progress=self.progress)
-            next_search_at = started_at + max(SEARCH_EVERY, SHARE * (time.monotonic() - started_at))
+            names = queue_reader.find_queue_names(
+                masters, self.search_seconds, progress=self.progress
+            )
+            next_search_at = started_at + max(
+                SEARCH_INTERVAL_SECONDS, SLEEP_TO_WORK_RATIO * (time.monotonic() - started_at)
+            )
             while True:
                 cpu_start, previous = time.process_time(), self.before
-                snapshot = self.before = queue_reader.look_on(masters, names)
+                snapshot = self.before = queue_reader.read_queues(masters, names)
                 if previous is not None:
                     self.has_shown = True
-                    yield _table(snapshot, previous, str(link.address))
-                min_sleep = SHARE * (time.process_time() - cpu_start) if previous else 0.0
+                    yield _build_table(snapshot, previous, str(link.address))
+                min_sleep = (
+                    SLEEP_TO_WORK_RATIO * (time.process_time() - cpu_start) if previous else 0.0
+                )
                 clock.sleep(max(self.every, min_sleep))
                 if masters.failures:  # its replica may have taken over
                     next_search_at = min(next_search_at, started_at + RETRY_SECONDS)
@@ -129,9 +140,11 @@ class _Watcher:
                     return
 
 
-def _table(snapshot: Sight, previous: Sight, server: str) -> Table:
-    return Table(
-        tuple(table.rows(snapshot, previous)),
+def _build_table(
+    snapshot: QueueStatsSnapshot, previous: QueueStatsSnapshot, server: str
+) -> QueueTable:
+    return QueueTable(
+        tuple(table.build_rows(snapshot, previous)),
         seconds=snapshot.at - previous.at,
         unreadable=snapshot.unreadable,
         total=snapshot.coverage.keys,

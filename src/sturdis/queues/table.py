@@ -4,14 +4,14 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
-from sturdis.model.bullmq.coverage import Coverage
-from sturdis.model.bullmq.queues import Queue, QueueFigures, unfinished
+from sturdis.model.bullmq.coverage import SearchCoverage
+from sturdis.model.bullmq.queues import Queue, QueueStats, count_unfinished
 
-SLOW_SECONDS = 60
+BEHIND_THRESHOLD_SECONDS = 60
 """A queue counts as `behind` once its next waiting job is this old."""
 
 
-class Row(Struct, frozen=True):
+class QueueRow(Struct, frozen=True):
     """A queue in the table."""
 
     queue: Queue
@@ -48,21 +48,21 @@ class Row(Struct, frozen=True):
             return "no workers"
         if self.failed_lately:
             return "failing"
-        return "behind" if self.oldest >= SLOW_SECONDS else ""
+        return "behind" if self.oldest >= BEHIND_THRESHOLD_SECONDS else ""
 
 
-ORDER = ("no workers", "failing", "paused", "behind", "")
-"""The values of `Row.state`, the most urgent first."""
+URGENCY_ORDER = ("no workers", "failing", "paused", "behind", "")
+"""The values of `QueueRow.state`, the most urgent first."""
 
 
-class Sight(Struct, frozen=True):
+class QueueStatsSnapshot(Struct, frozen=True):
     """Statistics for all queues at a point in time."""
 
     at: float
     """Monotonic clock time, in seconds."""
     now_ms: int
     """Unix time."""
-    figures: Mapping[Queue, QueueFigures]
+    figures: Mapping[Queue, QueueStats]
     workers: Mapping[tuple[str, int], int] | None
     """Number of workers by client name and database; None if connections cannot be listed."""
     db: int = 0
@@ -71,12 +71,14 @@ class Sight(Struct, frozen=True):
     """Who paused each queue and why, for pauses made by Sturdis."""
     unreadable: int = 0
     """Number of candidate queues whose keys the user may not read."""
-    coverage: Coverage = Coverage()
+    coverage: SearchCoverage = SearchCoverage()
     started_ms: Mapping[Queue, int] = {}
     """When the oldest active job of each queue was started, Unix time."""
 
 
-def rows(sight: Sight, before: Sight | None = None) -> list[Row]:
+def build_rows(
+    sight: QueueStatsSnapshot, before: QueueStatsSnapshot | None = None
+) -> list[QueueRow]:
     """Return the rows of the table, the most urgent first.
 
     Args:
@@ -86,30 +88,35 @@ def rows(sight: Sight, before: Sight | None = None) -> list[Row]:
     previous_stats = {} if before is None else before.figures
     seconds = 0.0 if before is None else sight.at - before.at
     unsorted = [
-        _row(sight, stats, previous_stats.get(stats.queue), seconds)
+        _build_row(sight, stats, previous_stats.get(stats.queue), seconds)
         for stats in sight.figures.values()
     ]
-    return sorted(unsorted, key=_rank)
+    return sorted(unsorted, key=_urgency_sort_key)
 
 
-def _rank(row: Row) -> tuple[int, int, int, int, str, str]:
-    urgency = ORDER.index(row.state)
+def _urgency_sort_key(row: QueueRow) -> tuple[int, int, int, int, str, str]:
+    urgency = URGENCY_ORDER.index(row.state)
     affected_jobs = row.failed_lately if row.state == "failing" else row.waiting
     return urgency, -affected_jobs, -row.active, -row.failed, row.queue.prefix, row.queue.name
 
 
-def _row(
-    snapshot: Sight, stats: QueueFigures, previous_stats: QueueFigures | None, seconds: float
-) -> Row:
+def _build_row(
+    snapshot: QueueStatsSnapshot,
+    stats: QueueStats,
+    previous_stats: QueueStats | None,
+    seconds: float,
+) -> QueueRow:
     counts = stats.counts
     added = finished = None
     if previous_stats is not None and seconds > 0:
         new_jobs = max(0, stats.counter - previous_stats.counter)
-        finished_count = new_jobs - unfinished(counts) + unfinished(previous_stats.counts)
+        finished_count = (
+            new_jobs - count_unfinished(counts) + count_unfinished(previous_stats.counts)
+        )
         added, finished = new_jobs / seconds, max(0, finished_count) / seconds
-    return Row(
+    return QueueRow(
         stats.queue,
-        waiting=_waiting(stats),
+        waiting=_count_waiting(stats),
         active=counts.get("active", 0),
         delayed=max(0, counts.get("delayed", 0) - stats.due),
         failed=counts.get("failed", 0),
@@ -117,7 +124,7 @@ def _row(
         oldest=max(0, snapshot.now_ms - stats.added_ms) / 1000 if stats.added_ms else 0.0,
         added=added,
         finished=finished,
-        workers=_workers(snapshot, stats.queue),
+        workers=_count_workers(snapshot, stats.queue),
         is_paused=stats.is_paused,
         pause=snapshot.pauses.get(stats.queue, ""),
         running=max(0, snapshot.now_ms - snapshot.started_ms.get(stats.queue, snapshot.now_ms))
@@ -126,14 +133,14 @@ def _row(
     )
 
 
-def _waiting(stats: QueueFigures) -> int:
+def _count_waiting(stats: QueueStats) -> int:
     return (
         sum(stats.counts.get(state, 0) for state in ("waiting", "paused", "prioritized"))
         + stats.due
     )
 
 
-def _workers(snapshot: Sight, queue: Queue) -> int | None:
+def _count_workers(snapshot: QueueStatsSnapshot, queue: Queue) -> int | None:
     """Return the number of connected workers.
 
     Return None if connections cannot be listed, or if only unnamed workers were found.
@@ -145,7 +152,7 @@ def _workers(snapshot: Sight, queue: Queue) -> int | None:
     return named_count or (None if snapshot.workers.get(("", db)) else 0)
 
 
-def abbreviated(names: Sequence[str], most: int) -> list[str]:
+def abbreviate_names(names: Sequence[str], most: int) -> list[str]:
     """Shorten names to `most` characters, unless that would make two of them equal."""
     head = (most - 1) // 2
     tail = most - 1 - head
@@ -153,7 +160,7 @@ def abbreviated(names: Sequence[str], most: int) -> list[str]:
     return short if len(set(short)) == len(set(names)) else [*names]
 
 
-def total(found: Sequence[Row]) -> dict[str, int]:
+def sum_columns(found: Sequence[QueueRow]) -> dict[str, int]:
     """Return the job totals for each column, across all queues."""
     return {
         name: sum(getattr(row, name) for row in found)

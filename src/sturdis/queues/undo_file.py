@@ -6,15 +6,21 @@ import secrets
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
-from sturdis.access.bullmq.export_file import LineFile, reported
-from sturdis.access.bullmq.export_format import FIX, STAYS_IN_QUEUE, WHOLE_FORMAT, encode, to_text
-from sturdis.access.bullmq.reader import Job
+from sturdis.access.bullmq.export_file import LineFile, translate_write_errors
+from sturdis.access.bullmq.export_format import (
+    FIX_KIND,
+    FULL_EXPORT_FORMAT,
+    NON_REMOVING_REASONS,
+    encode,
+    to_text,
+)
+from sturdis.access.bullmq.reader import RawJob
 from sturdis.access.local.files import sync_folder
 from sturdis.model import formats
 from sturdis.model.bullmq.queues import Queue
 
 
-class Export(contextlib.AbstractContextManager["Export"]):
+class UndoFile(contextlib.AbstractContextManager["UndoFile"]):
     """A new file with one line per job, readable only by its owner.
 
     Every line has the format version, source and reason, so that they survive `grep` and `cat`.
@@ -34,9 +40,9 @@ class Export(contextlib.AbstractContextManager["Export"]):
         self, path: Path | None, *, server: str = "", db: int | None = None, reason: str = ""
     ) -> None:
         self.path = path
-        self._is_undoable = reason not in STAYS_IN_QUEUE
+        self._is_undoable = reason not in NON_REMOVING_REASONS
         self._origin: dict[str, object] = {
-            "format": formats.FIRST if self._is_undoable else WHOLE_FORMAT,
+            "format": formats.FIRST_VERSION if self._is_undoable else FULL_EXPORT_FORMAT,
             "source": {"server": server, "db": db},
             "reason": reason,
         }
@@ -49,10 +55,10 @@ class Export(contextlib.AbstractContextManager["Export"]):
         self._is_folder_synced = False
         """Whether the new file's directory entry has been fsynced."""
         if path is not None:
-            with _reported(path):
+            with _translate_file_errors(path):
                 self._file = LineFile(path)
 
-    def save(self, queue: Queue, state: str, jobs: Sequence[Job], release: int) -> None:
+    def save(self, queue: Queue, state: str, jobs: Sequence[RawJob], release: int) -> None:
         """Write jobs to the file. Call `sync` to make them durable.
 
         Args:
@@ -66,7 +72,7 @@ class Export(contextlib.AbstractContextManager["Export"]):
         """
         common_fields = {"release" if self._is_undoable else "major": release, "file": self.name}
         self._write(
-            values(queue, state, job) | {"place": to_text(job.place)} | common_fields
+            serialize_job(queue, state, job) | {"place": to_text(job.place)} | common_fields
             for job in jobs
         )
 
@@ -76,7 +82,12 @@ class Export(contextlib.AbstractContextManager["Export"]):
         Raises:
             OutputError: `output.file`.
         """
-        common_fields = {"format": WHOLE_FORMAT, "kind": FIX, "major": release, "file": self.name}
+        common_fields = {
+            "format": FULL_EXPORT_FORMAT,
+            "kind": FIX_KIND,
+            "major": release,
+            "file": self.name,
+        }
         self._write(common_fields | _queue_fields(queue) | fix for fix in fixes)
 
     def mark_unchanged(self, queue: Queue, state: str, ids: Collection[bytes]) -> None:
@@ -92,7 +103,7 @@ class Export(contextlib.AbstractContextManager["Export"]):
     def _write(self, values: Iterable[dict[str, object]]) -> None:
         if self._file is None or self.path is None:
             return
-        with _reported(self.path):
+        with _translate_file_errors(self.path):
             self._file.append(encode(self._origin | value) for value in values)
 
     def sync(self) -> None:
@@ -103,7 +114,7 @@ class Export(contextlib.AbstractContextManager["Export"]):
         """
         if self._file is None or self.path is None:
             return
-        with _reported(self.path):
+        with _translate_file_errors(self.path):
             os.fsync(self._file.fileno())
             if not self._is_folder_synced:
                 sync_folder(self.path.absolute().parent)
@@ -128,7 +139,7 @@ def _queue_fields(queue: Queue) -> dict[str, object]:
     return {"prefix": queue.prefix, "queue": queue.name, **database}
 
 
-def values(queue: Queue, state: str, job: Job) -> dict[str, object]:
+def serialize_job(queue: Queue, state: str, job: RawJob) -> dict[str, object]:
     """Convert a job to a JSON-serializable dict, escaping invalid UTF-8 as surrogates."""
     line: dict[str, object] = {
         **_queue_fields(queue),
@@ -141,7 +152,7 @@ def values(queue: Queue, state: str, job: Job) -> dict[str, object]:
     return line
 
 
-def _reported(path: Path) -> contextlib.AbstractContextManager[None]:
-    return reported(
+def _translate_file_errors(path: Path) -> contextlib.AbstractContextManager[None]:
+    return translate_write_errors(
         path, "no further jobs were changed", "choose a different file with --export FILE"
     )

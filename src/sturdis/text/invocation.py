@@ -6,22 +6,22 @@ Write advice as f"{sturdis()} doctor", or with `Commands` if it names a target. 
 file or a container says plain "sturdis".
 """
 
-COMMAND = "STURDIS_COMMAND"
+COMMAND_ENV_VAR = "STURDIS_COMMAND"
 """Environment variable holding the command that runs Sturdis. Set by the npm launcher and in
 containers."""
 
-POD_NAMESPACE = "STURDIS_POD_NAMESPACE"
+POD_NAMESPACE_ENV_VAR = "STURDIS_POD_NAMESPACE"
 """Environment variable holding the deployment's namespace. Only set in the `watch` pod."""
 
-PLAIN_NAME = "sturdis"
+DEFAULT_COMMAND = "sturdis"
 
-_typed = PLAIN_NAME
+_command = DEFAULT_COMMAND
 _pod_namespace = ""
 
 
 def sturdis() -> str:
     """Return the command used to invoke Sturdis, or "sturdis" when used as a library."""
-    return _typed
+    return _command
 
 
 def pod_namespace() -> str:
@@ -29,11 +29,11 @@ def pod_namespace() -> str:
     return _pod_namespace
 
 
-def started_as(command: str, namespace: str = "") -> None:
+def set_invocation(command: str, namespace: str = "") -> None:
     """Set what `sturdis()` and `pod_namespace()` return.
 
     The CLI calls this before importing a subcommand, so module-level constants can contain
     suggested commands.
     """
-    global _typed, _pod_namespace
-    _typed, _pod_namespace = command, namespace
+    global _command, _pod_namespace
+    _command, _pod_namespace = command, namespace

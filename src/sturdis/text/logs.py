@@ -30,12 +30,12 @@ class Logger:
         if self.is_enabled:
             import logging
 
-            logging.getLogger(self._name).debug(message, *map(_safe, arguments), stacklevel=2)
+            logging.getLogger(self._name).debug(message, *map(_sanitize, arguments), stacklevel=2)
 
 
-def _safe(value: object) -> object:
+def _sanitize(value: object) -> object:
     """Return a value without passwords, line breaks and escape codes."""
-    from sturdis.text.redaction import without_passwords
+    from sturdis.text.redaction import redact_passwords
 
     if isinstance(value, int | float):
         return value
@@ -44,5 +44,5 @@ def _safe(value: object) -> object:
         return value.code
     if isinstance(value, BaseException):
         return type(value).__name__
-    text = without_passwords(str(value))
+    text = redact_passwords(str(value))
     return text if text.isprintable() else repr(text)

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from html import escape
 from itertools import groupby
 
-from sturdis.text.units import visible
+from sturdis.text.units import escape_controls
 
 STYLE = """
 :root { color-scheme: light dark; --ink: #1c2330; --paper: #ffffff; --dim: #5b6577;
@@ -27,40 +27,45 @@ svg { width: 100%; } svg text { fill: var(--dim); font: 11px system-ui, sans-ser
 .dim { color: var(--dim); } .axis { stroke: var(--line); stroke-width: 1; }
 """
 
-Step = tuple[float, float, float | None]
+ChartStep = tuple[float, float, float | None]
 """One step of a chart: left x, right x and y. The y is None where the value is unknown."""
 
 
-def document(title: str, style: str, body: Iterable[str], head: str = "") -> str:
+def render_page(title: str, style: str, body: Iterable[str], head: str = "") -> str:
     """Return a whole page; `body` and `head` are markup."""
     return "\n".join([
         "<!DOCTYPE html>",
         '<html lang="en"><head><meta charset="utf-8"/>',
         f'<meta name="viewport" content="width=device-width, initial-scale=1"/>{head}',
-        f"<title>{text(title)}</title><style>{style}</style></head><body>",
+        f"<title>{escape_text(title)}</title><style>{style}</style></head><body>",
         *body,
         "</body></html>\n",
     ])  # fmt: skip
 
 
-def text(value: str) -> str:
+def escape_text(value: str) -> str:
     """Escape text for HTML and XML, including control characters."""
-    sanitized = visible(value).replace("\ufffe", "\ufffd").replace("\uffff", "\ufffd")
+    sanitized = escape_controls(value).replace("\ufffe", "\ufffd").replace("\uffff", "\ufffd")
     return escape(sanitized.encode(errors="backslashreplace").decode())
 
 
-def facts(rows: Iterable[tuple[str, str]]) -> str:
+def key_value_table(rows: Iterable[tuple[str, str]]) -> str:
     """Return a table of names and values."""
-    cells = (f"<tr><th>{text(name)}</th><td>{text(value)}</td></tr>" for name, value in rows)
+    cells = (
+        f"<tr><th>{escape_text(name)}</th><td>{escape_text(value)}</td></tr>"
+        for name, value in rows
+    )
     return "\n".join(('<table class="facts">', *cells, "</table>"))
 
 
-def scaled(share: float, start: float, end: float) -> float:
+def axis_coordinate(share: float, start: float, end: float) -> float:
     """Return the coordinate at the fraction `share` of an axis, clamped to its ends."""
     return round(start + (end - start) * min(max(share, 0), 1), 2)
 
 
-def curve(kind: str, steps: Sequence[Step], floor: float | None = None) -> Iterator[str]:
+def svg_step_line(
+    kind: str, steps: Sequence[ChartStep], floor: float | None = None
+) -> Iterator[str]:
     """Yield SVG elements of CSS class `kind` for a stepped line that breaks at unknown values.
 
     With `floor`, a y coordinate, also yield the area between the line and that baseline.
@@ -76,9 +81,9 @@ def curve(kind: str, steps: Sequence[Step], floor: float | None = None) -> Itera
         yield f'<polyline class="{kind}" points="{points}"/>'
 
 
-def band(kind: str, left: float, right: float, top: float, height: float, *, title: str) -> str:
+def svg_band(kind: str, left: float, right: float, top: float, height: float, *, title: str) -> str:
     """Return an SVG rectangle, at least one unit wide, with `title` as its tooltip."""
     return (
         f'<rect class="{kind}" x="{left}" y="{top}" width="{max(round(right - left, 2), 1)}" '
-        f'height="{height}"><title>{text(title)}</title></rect>'
+        f'height="{height}"><title>{escape_text(title)}</title></rect>'
     )

@@ -5,38 +5,40 @@ from collections.abc import Callable, Iterator
 
 from sturdis.text.invocation import sturdis
 
-_QUOTED = r"""'[^'\n]*'|"(?:[^"\\\n]|\\.)*\""""
-_WORDS = rf"""(?:{_QUOTED}|\\.|(?!   |[;,] |(?<![ ./])\. | again\b)[^'"\\\n])+"""
+_QUOTED_STRING_PATTERN = r"""'[^'\n]*'|"(?:[^"\\\n]|\\.)*\""""
+_ARGUMENTS = rf"""(?:{_QUOTED_STRING_PATTERN}|\\.|(?!   |[;,] |(?<![ ./])\. | again\b)[^'"\\\n])+"""
 """A command ends at three spaces or at punctuation. `.` and `..` are treated as directories."""
 
-_TOOLS = "sturdis|redis-cli|valkey-cli|kubectl|docker|sudo|sysctl|npm"
-FILE_TOOLS = "cp|ln|mkdir|mv|nsenter|rm|test -e"
+_TOOL_NAME_PATTERN = "sturdis|redis-cli|valkey-cli|kubectl|docker|sudo|sysctl|npm"
+FILE_TOOL_PATTERN = "cp|ln|mkdir|mv|nsenter|rm|test -e"
 
-IN_QUOTES = rf"(?<!\w)(?:{_QUOTED})"
+QUOTED_TEXT_PATTERN = rf"(?<!\w)(?:{_QUOTED_STRING_PATTERN})"
 
 COMMAND_INDENT = "  "
 """Prefix that marks a line of advice as text to copy."""
 
 
-def as_text(line: str) -> str:
+def neutralize_commands(line: str) -> str:
     """Quote untrusted text so that no part of it can be mistaken for a command.
 
     Quotes are added if a shell or `split_commands` could interpret the text, or if it has an
     unclosed quote that would affect the text after it.
     """
-    is_unsafe = re.search(rf"[;&|<>`]|\$\(|(?<!\S)(?:{_TOOLS}|{FILE_TOOLS})(?: |$)", line)
-    if is_unsafe or re.search(r"""(?<!\w)'|\"""", re.sub(IN_QUOTES, " ", line)):
+    is_unsafe = re.search(
+        rf"[;&|<>`]|\$\(|(?<!\S)(?:{_TOOL_NAME_PATTERN}|{FILE_TOOL_PATTERN})(?: |$)", line
+    )
+    if is_unsafe or re.search(r"""(?<!\w)'|\"""", re.sub(QUOTED_TEXT_PATTERN, " ", line)):
         return '"' + re.sub(r'["\\$`]', r"\\\g<0>", line) + '"'
     return line
 
 
 def split_commands(advice: str) -> Iterator[tuple[str, str]]:
     """Split advice into (prose, command) pairs. The last pair has an empty command."""
-    start = rf"(?:[A-Z_]+=\S+ )*(?:{re.escape(sturdis())}|{_TOOLS}) "
+    start = rf"(?:[A-Z_]+=\S+ )*(?:{re.escape(sturdis())}|{_TOOL_NAME_PATTERN}) "
     pattern = (
-        rf"{IN_QUOTES}|`[^`\n]*`|"  # quoted text is never treated as a command
-        rf"(?P<command>(?:^|(?<=^{COMMAND_INDENT})|(?<=[,:;] )|(?<=then )){start}{_WORDS}"
-        rf"|(?<= ){start}{_WORDS}(?=   ))"
+        rf"{QUOTED_TEXT_PATTERN}|`[^`\n]*`|"  # quoted text is never treated as a command
+        rf"(?P<command>(?:^|(?<=^{COMMAND_INDENT})|(?<=[,:;] )|(?<=then )){start}{_ARGUMENTS}"
+        rf"|(?<= ){start}{_ARGUMENTS}(?=   ))"
     )
     position = 0
     for match in re.finditer(pattern, advice, re.MULTILINE):
@@ -62,7 +64,7 @@ def commands_last(advice: str) -> str:
     return "\n".join(lines)
 
 
-def advice_lines(advice: str, label: str = "") -> list[tuple[str, bool]]:
+def format_advice_lines(advice: str, label: str = "") -> list[tuple[str, bool]]:
     """Split advice into (line, is_command) pairs for display.
 
     In advice, a line that begins with `COMMAND_INDENT` is a command, or other text to copy. The
@@ -89,31 +91,31 @@ def advice_lines(advice: str, label: str = "") -> list[tuple[str, bool]]:
         parts.insert(0, (label, False))
     next_is_command = [is_command for _text, is_command in parts[1:]]
     return [
-        (text if is_command else _punctuated(text, before_command=precedes_command), is_command)
+        (text if is_command else _punctuate(text, before_command=precedes_command), is_command)
         for (text, is_command), precedes_command in zip(
             parts, [*next_is_command, False], strict=False
         )
     ]
 
 
-def advice_steps(advice: str) -> list[str]:
+def split_advice_steps(advice: str) -> list[str]:
     """Split advice into steps, each consisting of a heading and its commands."""
     return re.split(rf"(?<!:)\n(?!{COMMAND_INDENT})", advice) if advice else []
 
 
-def _punctuated(prose: str, *, before_command: bool) -> str:
+def _punctuate(prose: str, *, before_command: bool) -> str:
     if before_command and not prose.endswith((":", ".")):
         return f"{prose.rstrip(',;')}:"
-    return with_period(prose)
+    return ensure_period(prose)
 
 
-def with_period(sentence: str) -> str:
+def ensure_period(sentence: str) -> str:
     """Return a sentence with a final period, unless it ends with something that may be copied."""
     ends_with_word = re.search(r"(?:^| )[A-Za-z][A-Za-z'_]*\)?$|`$", sentence)
     return f"{sentence}." if ends_with_word else sentence
 
 
-def wrapped(
+def wrap_line(
     line: str, width: int, indent: str = "", start: str = "", measure: Callable[[str], int] = len
 ) -> list[str]:
     """Wrap a line to `width` columns.
@@ -128,10 +130,10 @@ def wrapped(
         measure: Returns the columns that a text takes.
     """
     word = r"""(?:\$?'[^']*'|"[^"]*"|[^\s'"`])+"""
-    program = f"{re.escape(sturdis())}|kubectl|sturdis|{FILE_TOOLS}"
+    program = f"{re.escape(sturdis())}|kubectl|sturdis|{FILE_TOOL_PATTERN}"
     end = r"[,;:.]?(?: {2,}|`|$)|[,;:.] "
     token_pattern = (
-        rf"(?P<gap> *)(?P<word>`[^`]+`\S*|\(?{IN_QUOTES}\S*"
+        rf"(?P<gap> *)(?P<word>`[^`]+`\S*|\(?{QUOTED_TEXT_PATTERN}\S*"
         rf"|[`(]?(?:{program})(?: {word})+?(?={end})\S*|\S+)"
     )
     lines, is_first_word = [start], True

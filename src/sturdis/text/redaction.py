@@ -5,33 +5,33 @@ from collections.abc import Iterable
 
 MASK = "…"
 
-_SCHEME = r"(?:(?:redis|valkey|unix)[a-z+]*[:;]+[/\\]{1,2}|[a-z][a-z+]{1,11}:?//)"
-_NEXT_URL = re.compile(r"\s\W?(?:rediss?|valkeys?|unix|https?|s3)://|\n", re.IGNORECASE)
-_URL_START = re.compile(rf"(?<![a-z0-9])(?:{_SCHEME})", re.IGNORECASE)
-_CLOSING = {"'": "'", '"': '"', "`": "`", "(": ")"}
+_SCHEME_PATTERN = r"(?:(?:redis|valkey|unix)[a-z+]*[:;]+[/\\]{1,2}|[a-z][a-z+]{1,11}:?//)"
+_NEXT_URL_PATTERN = re.compile(r"\s\W?(?:rediss?|valkeys?|unix|https?|s3)://|\n", re.IGNORECASE)
+_URL_START_PATTERN = re.compile(rf"(?<![a-z0-9])(?:{_SCHEME_PATTERN})", re.IGNORECASE)
+_CLOSING_DELIMITERS = {"'": "'", '"': '"', "`": "`", "(": ")"}
 _PUNCTUATION = "'\"`).,;:"
 
-_ENDPOINT = re.compile(
+_ENDPOINT_PATTERN = re.compile(
     r"(?:\[[^\]]*\]|[^:@]*)(?::(?:[0-9]{1,5}|PORT))?(?:/[0-9A-Z]*)?(?:[?,]\w+=[^@]*)?"
     r"|/.*|\[USER@\].*"
 )
 """Matches the part after the scheme in a URL without credentials, or in a help text placeholder."""
 
-_PASSWORD_OPTION = re.compile(
+_PASSWORD_OPTION_PATTERN = re.compile(
     r"([?&,;]\w*(?:password|pass|pwd|auth)=)[^\n]*?(?=$|\n|\s--)", re.IGNORECASE
 )
-_SCHEMELESS_LOGIN = re.compile(
+_SCHEMELESS_LOGIN_PATTERN = re.compile(
     r"""(?:(?<=['(])|(?<=")(?<![Uu]ser "))(?!arn:)([\w./-]*:)(?!//)[^\n]*@(?!sha256:)(?=[\w\[/])"""
     r"""|(?<![^\s=])(?!arn:)([\w./-]*:)(?!//)\S*@(?!sha256:)(?=[\w\[/])"""
 )
 """Matches USER:PASSWORD@, allowing spaces inside quotes. Excludes image references, ARNs and
 Kubernetes user names."""
-_SCHEMELESS_WORD = re.compile(
+_BARE_CREDENTIAL_PATTERN = re.compile(
     r"""(?<![^\s'"(=])(?!\S*:[/\\]|\S*…@)[^\s'"(]\S*@(?=[\w.-]+:[0-9]+\b|localhost|\[|[0-9.]{7})"""
 )
 
 
-def without_passwords(text: str, *, keep_users: bool = False, typed: Iterable[str] = ()) -> str:
+def redact_passwords(text: str, *, keep_users: bool = False, typed: Iterable[str] = ()) -> str:
     """Mask the passwords in any addresses in `text`, which may include raw user input.
 
     Args:
@@ -41,15 +41,15 @@ def without_passwords(text: str, *, keep_users: bool = False, typed: Iterable[st
         typed: Words that the text may repeat. All before their last @ is masked, since no pattern
             can tell where a password with spaces and quotes begins in free text.
     """
-    for word in sorted(_with_option_values(typed), key=len, reverse=True):
+    for word in sorted(_strip_option_names(typed), key=len, reverse=True):
         if "@" in word[1:]:
-            masked = _PASSWORD_OPTION.sub(rf"\1{MASK}", word)
+            masked = _PASSWORD_OPTION_PATTERN.sub(rf"\1{MASK}", word)
             masked = f"{MASK}@{masked.rpartition('@')[2]}" if "@" in masked else masked
             text = text.replace(repr(word), repr(masked)).replace(word, masked)
-    text = _PASSWORD_OPTION.sub(rf"\1{MASK}", text)
+    text = _PASSWORD_OPTION_PATTERN.sub(rf"\1{MASK}", text)
     parts, position = [], 0
-    while start := _URL_START.search(text, position):
-        end = _url_end(text, start)
+    while start := _URL_START_PATTERN.search(text, position):
+        end = _find_url_end(text, start)
         before = text[position : start.start()]
         if "@" in text[start.end() : end] and (outer := re.search(r"[^\s'\"(=]*:\S*$", before)):
             # USER:PASS//WORD@HOST: what looked like a scheme is within a password
@@ -57,7 +57,7 @@ def without_passwords(text: str, *, keep_users: bool = False, typed: Iterable[st
             parts += [_mask_schemeless(head), _mask_url(f":{text[start.end() : end]}")]
         else:
             url = _mask_url(
-                text[start.end() : end], keep_users=keep_users, is_redis=_is_redis(start[0])
+                text[start.end() : end], keep_users=keep_users, is_redis=_is_redis_scheme(start[0])
             )
             parts += [_mask_schemeless(before), start[0], url]
         position = end
@@ -65,21 +65,21 @@ def without_passwords(text: str, *, keep_users: bool = False, typed: Iterable[st
     return "".join(parts)
 
 
-def _with_option_values(args: Iterable[str]) -> list[str]:
+def _strip_option_names(args: Iterable[str]) -> list[str]:
     return [arg.partition("=")[2] if re.match(r"--[\w-]+=", arg) else arg for arg in args]
 
 
-def _is_redis(scheme: str) -> bool:
+def _is_redis_scheme(scheme: str) -> bool:
     return re.match(r"red|valk|unix", scheme, re.IGNORECASE) is not None
 
 
-def _url_end(text: str, start: re.Match[str]) -> int:
+def _find_url_end(text: str, start: re.Match[str]) -> int:
     """Return the index where a URL ends, allowing for whitespace inside its password."""
-    boundary = _NEXT_URL.search(text, start.end())
+    boundary = _NEXT_URL_PATTERN.search(text, start.end())
     line = text[start.end() : boundary.start() if boundary else len(text)]
     word = re.split(r"\s", line, maxsplit=1)[0]
     before = re.sub(r"[\w-]+=$", "", text[: start.start()][-100:])  # as in 'REDIS_URL=redis://…'
-    closing = _CLOSING.get(before[-1:])
+    closing = _CLOSING_DELIMITERS.get(before[-1:])
     stripped = word.rstrip(_PUNCTUATION)
     is_open = closing is not None and closing in line.rpartition("@")[2]
     has_port = re.search(r"[^:@]:(?:[0-9]{1,5}|PORT)(?:/\w*)?$", stripped) is not None
@@ -96,7 +96,7 @@ def _mask_url(rest: str, *, keep_users: bool = False, is_redis: bool = True) -> 
     stripped = rest.rstrip(_PUNCTUATION)
     login, separator, endpoint = rest.rpartition("@")
     if not separator:
-        if not is_redis or _ENDPOINT.fullmatch(stripped):
+        if not is_redis or _ENDPOINT_PATTERN.fullmatch(stripped):
             return rest
         return f"{stripped.partition(':')[0]}:{MASK}{rest[len(stripped) :]}"
     user, colon, _ = login.partition(":")
@@ -112,5 +112,5 @@ def _mask_url(rest: str, *, keep_users: bool = False, is_redis: bool = True) -> 
 def _mask_schemeless(text: str) -> str:
     if "@" not in text:
         return text
-    text = _SCHEMELESS_LOGIN.sub(lambda match: f"{match[1] or match[2]}{MASK}@", text)
-    return _SCHEMELESS_WORD.sub(f"{MASK}@", text)
+    text = _SCHEMELESS_LOGIN_PATTERN.sub(lambda match: f"{match[1] or match[2]}{MASK}@", text)
+    return _BARE_CREDENTIAL_PATTERN.sub(f"{MASK}@", text)

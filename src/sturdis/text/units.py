@@ -4,9 +4,9 @@ import re
 from collections.abc import Iterable, Sequence
 from decimal import ROUND_CEILING, Decimal
 
-from sturdis.text.pasteable import as_text, split_commands
+from sturdis.text.pasteable import neutralize_commands, split_commands
 
-_PARTS = re.compile(
+_QUANTITY_PARTS = re.compile(
     r"(?P<sign>[+-]?)(?P<number>[0-9]+(?:\.[0-9]*)?|\.[0-9]+)"
     r"(?P<scale>[eE][+-]?0*[0-9]{1,2}|[numkMGTPE]|[KMGTPE]i|)"
 )
@@ -17,15 +17,15 @@ _SCALES = {
     "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40, "Pi": 2**50, "Ei": 2**60,
 }  # fmt: skip
 
-_PARTS_OF_A_BYTE = {"n": "billionths", "u": "millionths", "m": "thousandths"}
+_FRACTIONAL_SUFFIXES = {"n": "billionths", "u": "millionths", "m": "thousandths"}
 
-MAX = 2**63 - 1
+MAX_BYTES = 2**63 - 1
 """Largest number of bytes: a signed 64-bit integer, as in Kubernetes and the servers."""
 
-LONGEST = 64
+MAX_QUANTITY_LENGTH = 64
 """Maximum length of a quantity string. 2^63 at Kubernetes' full precision takes 29 characters."""
 
-QUANTITY = r"^[+]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?0*[0-9]{1,2}|[kMGTPE]|[KMGTPE]i)?$"
+QUANTITY_PATTERN = r"^[+]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?0*[0-9]{1,2}|[kMGTPE]|[KMGTPE]i)?$"
 """JSON Schema pattern for the syntax that `parse_bytes` accepts. It does not check the range."""
 
 
@@ -38,34 +38,40 @@ def parse_bytes(written: str | int) -> int:
     Raises:
         ValueError: It is not a quantity of bytes.
     """
-    match = _PARTS.fullmatch(str(written)) if len(str(written)) <= LONGEST else None
+    match = (
+        _QUANTITY_PARTS.fullmatch(str(written))
+        if len(str(written)) <= MAX_QUANTITY_LENGTH
+        else None
+    )
     if match is None:
-        raise ValueError(f"{shortened(repr(written))} is not a valid size{_hint(written)}")
-    scale = match["scale"]
-    if scale in _PARTS_OF_A_BYTE:
         raise ValueError(
-            f"{written!r} is not a valid size: {scale} stands for {_PARTS_OF_A_BYTE[scale]} of a "
+            f"{truncate(repr(written))} is not a valid size{_build_size_hint(written)}"
+        )
+    scale = match["scale"]
+    if scale in _FRACTIONAL_SUFFIXES:
+        raise ValueError(
+            f"{written!r} is not a valid size: {scale} stands for {_FRACTIONAL_SUFFIXES[scale]} of a "
             "byte"
         )
     if match["sign"] == "-":
         raise ValueError(f"{written!r} is not a valid size: it is negative")
     factor = Decimal(_SCALES[scale]) if scale in _SCALES else Decimal(f"1{scale}")
     number = int((Decimal(match["number"]) * factor).to_integral_value(ROUND_CEILING))
-    if number > MAX:
+    if number > MAX_BYTES:
         raise ValueError(f"{written!r} is more than 2^63 - 1 bytes")
     return number
 
 
-def _hint(quantity: str | int) -> str:
+def _build_size_hint(quantity: str | int) -> str:
     """Suggest a correction for a mistyped unit, or fall back to example values."""
-    for suffix, correction in _MISTAKEN.items():
+    for suffix, correction in _SUFFIX_CORRECTIONS.items():
         number = str(quantity).removesuffix(suffix).strip()
         if str(quantity).endswith(suffix) and re.fullmatch(r"[0-9.]{1,20}", number):
             return f". Did you mean {number}{correction}?"
     return ". Use a value such as 512Mi or 1.5Gi"
 
 
-_MISTAKEN = {
+_SUFFIX_CORRECTIONS = {
     "KiB": "Ki", "MiB": "Mi", "GiB": "Gi", "TiB": "Ti", "ki": "Ki", "mi": "Mi", "gi": "Gi",
     "ti": "Ti", " Ki": "Ki", " Mi": "Mi", " Gi": "Gi", "KB": "k", "kB": "k", "MB": "M", "GB": "G",
     "TB": "T", "kb": "k", "mb": "Mi", "gb": "Gi", "K": "Ki", "g": "Gi", "t": "Ti",
@@ -74,18 +80,18 @@ _MISTAKEN = {
 equivalents."""
 
 
-def shortened(text: str, most: int = 60) -> str:
+def truncate(text: str, most: int = 60) -> str:
     """Return `text`, shortened to at most `most` characters."""
     return text if len(text) <= most else f"{text[: most - 1]}…"
 
 
-def printable(text: str) -> str:
+def make_printable(text: str) -> str:
     """Escape, truncate and quote an untrusted name for safe display on one line."""
     plain = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
-    return as_text(shortened(plain))
+    return neutralize_commands(truncate(plain))
 
 
-def joined(texts: Iterable[str], most: int) -> str:
+def join_with_semicolons(texts: Iterable[str], most: int) -> str:
     """Join the first `most` texts with semicolons, and add "and N more" for the rest."""
     items = tuple(texts)
     omitted_count = len(items) - most
@@ -94,7 +100,7 @@ def joined(texts: Iterable[str], most: int) -> str:
     )
 
 
-def counted(number: int, noun: str, plural: str = "") -> str:
+def pluralize(number: int, noun: str, plural: str = "") -> str:
     """Return a number with its noun: `1 job`, `2,000 jobs`.
 
     Pass `plural` if it is irregular, or if a verb follows: `counted(2, "job is", "jobs are")`.
@@ -104,7 +110,7 @@ def counted(number: int, noun: str, plural: str = "") -> str:
     return f"{number:,} {plural or f'{noun}s'}"
 
 
-def capitalized(text: str) -> str:
+def capitalize(text: str) -> str:
     """Capitalize a message, unless it starts with an identifier or a command."""
     prose, command = next(split_commands(text))
     if command and not prose:
@@ -112,21 +118,21 @@ def capitalized(text: str) -> str:
     return text[:1].upper() + text[1:] if re.match(r"[a-z]+(?:[ ,:]|$)", text) else text
 
 
-def listed(names: Sequence[str], most: int) -> str:
+def format_list(names: Sequence[str], most: int) -> str:
     """Join the first `most` names with commas, and add "and N more" for the rest."""
     suffix = f" and {len(names) - most:,} more" if len(names) > most else ""
     return ", ".join(names[:most]) + suffix
 
 
-_HIDDEN = re.compile(
+_CONTROL_CHARACTERS = re.compile(
     "[^\n\t\x20-\x7e\xa0-\U0010ffff]|[\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]"
 )
 """Control characters except newline and tab, and Unicode's bidirectional controls."""
 
 
-def visible(text: str) -> str:
+def escape_controls(text: str) -> str:
     """Escape the characters that would control a terminal, or be invisible."""
-    return _HIDDEN.sub(lambda match: ascii(match[0])[1:-1], text)
+    return _CONTROL_CHARACTERS.sub(lambda match: ascii(match[0])[1:-1], text)
 
 
 def canonical_bytes(count: int) -> str:
@@ -135,30 +141,30 @@ def canonical_bytes(count: int) -> str:
     The API server rewrites any other form, which would look like drift.
     """
     if count and not count % 1024:
-        return _scaled(count, 1024, ("", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"))
-    return _scaled(count, 1000, ("", "k", "M", "G", "T", "P", "E"))
+        return _format_with_suffix(count, 1024, ("", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"))
+    return _format_with_suffix(count, 1000, ("", "k", "M", "G", "T", "P", "E"))
 
 
-def _scaled(count: int, step: int, suffixes: tuple[str, ...]) -> str:
+def _format_with_suffix(count: int, step: int, suffixes: tuple[str, ...]) -> str:
     power = 0
     while count and not count % step:
         count, power = count // step, power + 1
     return f"{count}{suffixes[power]}"
 
 
-def rounded_quantity(count: int) -> str:
+def format_quantity(count: int) -> str:
     """Return a rounded size as `sturdis.yaml` and Kubernetes write it: 614.4Mi, 1Gi, 12B."""
-    number, unit = _binary_size(count)
+    number, unit = _scale_to_binary_unit(count)
     return number + (unit or "B")
 
 
 def human_bytes(count: int) -> str:
     """Return a human-readable size, such as 614.4 MiB, 1 GiB or 12 B."""
-    number, unit = _binary_size(count)
+    number, unit = _scale_to_binary_unit(count)
     return f"{number} {unit}B"
 
 
-def _binary_size(count: int) -> tuple[str, str]:
+def _scale_to_binary_unit(count: int) -> tuple[str, str]:
     number, unit = float(count), ""
     for next_unit in ("Ki", "Mi", "Gi", "Ti", "Pi"):
         if number < 1024:  # noqa: PLR2004  the binary step
@@ -167,7 +173,7 @@ def _binary_size(count: int) -> tuple[str, str]:
     return f"{number:.1f}".removesuffix(".0"), unit
 
 
-def lasting(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Return a rounded duration: 42s, 7m, 3.5h, 12 days."""
     minute, hour, day = 60, 3600, 86_400
     if seconds < 2 * minute:
@@ -192,20 +198,24 @@ _UNIT_SECONDS = {
 }
 _CALENDAR_UNITS = ("mo", "mon", "month", "months", "y", "yr", "yrs", "year", "years")
 
-_NUMBER = r"(?:[1-9][0-9]{0,2}(?:,[0-9]{3})+|[0-9]+)(?:\.[0-9]*)?|\.[0-9]+"
-_TERM = re.compile(rf"(?P<number>{_NUMBER})\s*(?P<unit>[^\W\d_]+)(?:\s*,\s+|\s+and\s+|\s*)")
-_CLOCK = re.compile(r"(?:([0-9]+) days?, )?([0-9]+):([0-5][0-9]):([0-5][0-9](?:\.[0-9]+)?)")
+_NUMBER_PATTERN = r"(?:[1-9][0-9]{0,2}(?:,[0-9]{3})+|[0-9]+)(?:\.[0-9]*)?|\.[0-9]+"
+_DURATION_TERM_PATTERN = re.compile(
+    rf"(?P<number>{_NUMBER_PATTERN})\s*(?P<unit>[^\W\d_]+)(?:\s*,\s+|\s+and\s+|\s*)"
+)
+_TIMEDELTA_PATTERN = re.compile(
+    r"(?:([0-9]+) days?, )?([0-9]+):([0-5][0-9]):([0-5][0-9](?:\.[0-9]+)?)"
+)
 """A duration as `datetime.timedelta` prints it."""
-_ISO_8601 = re.compile(r"P((?:[0-9.]+[WD])*)(?:T((?:[0-9.]+[HMS])+))?")
+_ISO_8601_PATTERN = re.compile(r"P((?:[0-9.]+[WD])*)(?:T((?:[0-9.]+[HMS])+))?")
 
-LONGEST_DURATION = 1000 * 365 * 86_400
+MAX_DURATION_SECONDS = 1000 * 365 * 86_400
 """Small enough to give a valid date when added to the current time, and to use as a system timeout.
 """
 
 
-def lasting_precisely(seconds: float) -> str:
-    """Like `lasting`, but use milliseconds for durations under two seconds."""
-    return f"{1000 * seconds:.0f}ms" if seconds < 2 else lasting(seconds)  # noqa: PLR2004
+def format_precise_duration(seconds: float) -> str:
+    """Like `format_duration`, but use milliseconds for durations under two seconds."""
+    return f"{1000 * seconds:.0f}ms" if seconds < 2 else format_duration(seconds)  # noqa: PLR2004
 
 
 def parse_duration(text: str, *, bare_unit: float | None = None) -> float:
@@ -219,35 +229,35 @@ def parse_duration(text: str, *, bare_unit: float | None = None) -> float:
         ValueError: It is not a duration, or is ambiguous. The message names the cause.
     """
     try:
-        seconds = _duration_seconds(text.strip().removeprefix("+"), bare_unit)
+        seconds = _parse_duration_seconds(text.strip().removeprefix("+"), bare_unit)
     except ValueError as error:
         cause = str(error)
     else:
-        if seconds <= LONGEST_DURATION:
+        if seconds <= MAX_DURATION_SECONDS:
             return float(seconds)
         cause = "it is longer than 1000 years"
-    raise ValueError(f"cannot read {shortened(text)!r} as a duration: {cause}")
+    raise ValueError(f"cannot read {truncate(text)!r} as a duration: {cause}")
 
 
-def _duration_seconds(text: str, bare_unit: float | None) -> Decimal:
+def _parse_duration_seconds(text: str, bare_unit: float | None) -> Decimal:
     if not text:
         raise ValueError("it is empty")
-    if len(text) > LONGEST:
-        raise ValueError(f"it is longer than {LONGEST} characters")
+    if len(text) > MAX_QUANTITY_LENGTH:
+        raise ValueError(f"it is longer than {MAX_QUANTITY_LENGTH} characters")
     if text.startswith("-"):
         raise ValueError("it is negative")
-    if re.fullmatch(rf"(?:{_NUMBER})(?:[eE][+-]?[0-9]{{1,2}})?", text):
+    if re.fullmatch(rf"(?:{_NUMBER_PATTERN})(?:[eE][+-]?[0-9]{{1,2}})?", text):
         number = Decimal(text.replace(",", ""))
         if number and bare_unit is None:
             raise ValueError(f"the unit is missing. Write {text}s, {text}m, {text}h or {text}d")
         return number * Decimal(str(bare_unit or 0))
-    if clock := _CLOCK.fullmatch(text):
+    if clock := _TIMEDELTA_PATTERN.fullmatch(text):
         days, hours, minutes, seconds = map(Decimal, clock.groups("0"))
         return ((days * 24 + hours) * 60 + minutes) * 60 + seconds
     if clock := re.fullmatch(r"([0-9]+):([0-9]{2})", text):
         first, second = clock.groups()
         raise ValueError(f"it is ambiguous. Write {first}h{second}m or {first}m{second}s")
-    if (iso := _ISO_8601.fullmatch(text)) and any(iso.groups()):
+    if (iso := _ISO_8601_PATTERN.fullmatch(text)) and any(iso.groups()):
         text = "".join(iso.groups("")).lower()
     return _sum_terms(text)
 
@@ -256,10 +266,10 @@ def _sum_terms(text: str) -> Decimal:
     total, position = Decimal(0), 0
     used: set[Decimal] = set()
     while position < len(text):
-        term = _TERM.match(text, position)
+        term = _DURATION_TERM_PATTERN.match(text, position)
         if term is None:
-            raise ValueError(_why_no_term(text[position:]))
-        unit = _unit_seconds(term["unit"])
+            raise ValueError(_explain_invalid_term(text[position:]))
+        unit = _parse_time_unit(term["unit"])
         if unit in used:
             raise ValueError(f"the unit {term['unit']} appears twice")
         used.add(unit)
@@ -268,15 +278,15 @@ def _sum_terms(text: str) -> Decimal:
     return total
 
 
-def _why_no_term(rest: str) -> str:
-    if re.fullmatch(_NUMBER, rest):
+def _explain_invalid_term(rest: str) -> str:
+    if re.fullmatch(_NUMBER_PATTERN, rest):
         return f"the final {rest} has no unit"
     if re.match(r"[0-9]+,[0-9]", rest):
         return "use a decimal point, as in 1.5h"
     return "expected numbers with units, such as 90s, 1h30m or 2 days"
 
 
-def _unit_seconds(name: str) -> Decimal:
+def _parse_time_unit(name: str) -> Decimal:
     if name == "M":
         raise ValueError(
             "M could mean minutes or months. Write m for minutes, or use days, as in 30d"

@@ -2,14 +2,14 @@
 
 import pytest
 
-from sturdis.access.bullmq.follow import Follower
-from sturdis.access.bullmq.waiting import Waiter
+from sturdis.access.bullmq.follow import EventFollower
+from sturdis.access.bullmq.waiting import EventWaiter
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import binaries
 from sturdis.access.redis.masters import Masters
-from sturdis.model.bullmq.events import just_before, order, parse_published
+from sturdis.model.bullmq.events import event_sort_key, parse_published, previous_stream_id
 from sturdis.model.bullmq.queues import Queue
-from tests.support.clusters import clustered, owner
+from tests.support.clusters import find_key_owner, running_cluster
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
@@ -39,7 +39,7 @@ def read(follower, masters):
 
 
 def test_each_event_is_read_once(server, masters):
-    follower = Follower()
+    follower = EventFollower()
     follower.follow(MAILS)
     assert read(follower, masters) == []
     for job in (1, 2):
@@ -50,7 +50,7 @@ def test_each_event_is_read_once(server, masters):
 
 
 def test_wait_blocks_until_an_event_without_polling(server, masters):
-    with Follower() as follower, Waiter() as waiter:
+    with EventFollower() as follower, EventWaiter() as waiter:
         follower.follow(MAILS, emit(server, 1))
         assert not waiter.wait(follower, masters, 0.01)
         wait_until(lambda: b"cmd=xread" in server.call("CLIENT", "LIST"), "it is blocked")
@@ -66,7 +66,7 @@ def test_wait_blocks_until_an_event_without_polling(server, masters):
 def test_a_gap_is_reported_once_with_its_cause(server, masters, gap, is_idle):
     emit(server, 1)
     last = emit(server, 2)
-    follower = Follower()
+    follower = EventFollower()
     follower.follow(MAILS, last)
     assert read(follower, masters) == []
     key = MAILS.key("events")
@@ -77,14 +77,14 @@ def test_a_gap_is_reported_once_with_its_cause(server, masters, gap, is_idle):
     if is_idle:
         follower.schedule_gap_check()
     else:
-        server.call("XADD", key, f"{order(last)[0] + 1}-0", "event", "added", "jobId", 3)
+        server.call("XADD", key, f"{event_sort_key(last)[0] + 1}-0", "event", "added", "jobId", 3)
     assert read(follower, masters) == [(gap, [] if is_idle else [b"3"])]
     follower.schedule_gap_check()
     assert read(follower, masters) == []
 
 
 def test_a_key_of_another_type_hides_no_queue(server, masters):
-    follower = Follower()
+    follower = EventFollower()
     follower.follow(MAILS)
     follower.follow(Queue("bull", "other"))
     server.call("HSET", "bull:other:events", "name", "a job of Bull")
@@ -93,7 +93,7 @@ def test_a_key_of_another_type_hides_no_queue(server, masters):
 
 
 def test_an_interrupted_subscription_is_a_gap(server, masters):
-    with Follower() as follower:
+    with EventFollower() as follower:
         follower.subscribe(MAILS)
         assert read(follower, masters) == []
         server.call("PUBLISH", "bull:mails:waiting@token", "7")
@@ -106,10 +106,10 @@ def test_an_interrupted_subscription_is_a_gap(server, masters):
 @pytest.mark.slow
 def test_a_cluster_is_read_slot_by_slot(tmp_path):
     names = [Queue("bull", f"{{{letter}}}") for letter in "abcd"]
-    with clustered(tmp_path, binaries.find_embedded()) as servers:
-        follower = Follower()
+    with running_cluster(tmp_path, binaries.find_embedded()) as servers:
+        follower = EventFollower()
         for queue in names:
-            emit(owner(servers, queue.name), 1, queue)
+            emit(find_key_owner(servers, queue.name), 1, queue)
             follower.follow(queue)
         reached = at_address(f"redis://{LOOPBACK}:{servers[0].port}")
         with reached.link() as conn, Masters(conn) as masters:
@@ -131,4 +131,4 @@ def test_messages_of_bull_become_events(channel, message, expected):
 
 
 def test_previous_id_is_adjacent():
-    assert [*map(just_before, ("5-1", "5-0", ""))] == ["5-0", f"4-{2**64 - 1}", "0-0"]
+    assert [*map(previous_stream_id, ("5-1", "5-0", ""))] == ["5-0", f"4-{2**64 - 1}", "0-0"]

@@ -7,24 +7,24 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.bullmq import scripts
-from sturdis.access.bullmq.reader import Job
-from sturdis.access.redis.client import Link
+from sturdis.access.bullmq.reader import RawJob
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import TargetError
 from sturdis.queues import restore
 from sturdis.queues.export_run import export
-from sturdis.queues.undo_file import Export
+from sturdis.queues.undo_file import UndoFile
 from tests.support import empty_server
 from tests.support.queue_exports import (
     FIELDS,
     QUEUE,
     WAIT,
     add,
-    contents,
-    put_back,
+    dump_exported_keys,
+    get_waiting_ids,
     queues,
+    restore_file,
     restore_watched,
     save,
-    waiting,
 )
 
 started, link = empty_server.started, empty_server.link
@@ -32,12 +32,12 @@ started, link = empty_server.started, empty_server.link
 pytestmark = pytest.mark.tier("embedded")
 
 
-def exported(link, tmp_path, name="all", only=()):
+def export_to_file(link, tmp_path, name="all", only=()):
     export(link, tmp_path / name, only)
     return tmp_path / name
 
 
-def answer(link, file, *options, status=0):
+def run_restore(link, file, *options, status=0):
     result = queues(link, "restore", file, "--yes", "--json", *options)
     assert result.returncode == status, result.stderr
     return json.loads(result.stdout)
@@ -48,45 +48,48 @@ def test_the_plan_counts_what_will_change(link, tmp_path):
     add(link, 1, 2, 3)
     link.call("SET", "bull:mails:id", 3)
     link.call("ZADD", "bull:mails:repeat", 5, "tick")
-    file = exported(link, tmp_path)
+    file = export_to_file(link, tmp_path)
     link.call_all([("LREM", WAIT, 1, 2), ("DEL", "bull:mails:2")])
-    plan = answer(link, file, "--dry-run")
+    plan = run_restore(link, file, "--dry-run")
     assert (plan["counts"], plan["present"], plan["schedulers"]) == ({"waiting": 1}, 2, 0)
-    assert answer(link, file)["jobs"] == 1
+    assert run_restore(link, file)["jobs"] == 1
     unasked = queues(link, "restore", file)
     assert (unasked.returncode, "No jobs to restore" in unasked.stdout) == (0, True)
 
 
 def test_orphan_hash_is_restored_after_each_loss(link, tmp_path):
     add(link, 1, 2, 3, 4, 5)
-    file = exported(link, tmp_path)
+    file = export_to_file(link, tmp_path)
     link.call("HSET", "bull:mails:1", "processedOn", 7, "finishedOn", 8, "returnvalue", "null")
     link.call("HSET", "bull:mails:2", "processedOn", 9)
     link.call("SET", "bull:mails:2:lock", "a worker has it")
     for back in (4, 3):
         link.call("DEL", WAIT)
-        assert [put_back(link, file).back for _ in range(2)] == [back, 0]
-        assert waiting(link) == [3, 4, 5]
+        assert [restore_file(link, file).back for _ in range(2)] == [back, 0]
+        assert get_waiting_ids(link) == [3, 4, 5]
     assert link.call("ZRANGE", "bull:mails:completed", 0, -1, "WITHSCORES") == (b"1", b"8")
 
 
 def test_two_restores_place_a_hash_once(link, tmp_path):
     add(link, 1, 2)
-    file, others = exported(link, tmp_path), []
+    file, others = export_to_file(link, tmp_path), []
     link.call("DEL", WAIT)
 
     def overtake(command):  # after the survey, before the first job is written
         if "check" in command and len(others) < 3:
-            others.append(put_back(link, file).back if len(others) == 2 else 0)
+            others.append(restore_file(link, file).back if len(others) == 2 else 0)
 
     assert restore_watched(link, file, overtake).back == 0
-    assert (others[-1], waiting(link)) == (2, [1, 2])
+    assert (others[-1], get_waiting_ids(link)) == (2, [1, 2])
 
 
 def test_staged_job_already_listed_is_not_duplicated(link, tmp_path):
     add(link, 1)
     link.call("HSET", "bull:mails:sturdis:removed", "1@1", "staged")
-    assert (put_back(link, save(tmp_path / "jobs", [1])).back, waiting(link)) == (0, [1])
+    assert (restore_file(link, save(tmp_path / "jobs", [1])).back, get_waiting_ids(link)) == (
+        0,
+        [1],
+    )
 
 
 def add_deduplicated(link, job, name, timestamp, *expiry):
@@ -100,17 +103,17 @@ def test_readded_job_is_not_duplicated(link, tmp_path, new_id, expiry):
     add_deduplicated(link, 1, "again", 1, *expiry)
     add_deduplicated(link, 2, "once", 1, *expiry)
     add(link, "order-7")
-    file = exported(link, tmp_path)
+    file = export_to_file(link, tmp_path)
     link.call("FLUSHALL")
     add_deduplicated(link, new_id, "again", 5, *expiry)
     add(link, "order-7", timestamp=5)
-    result = put_back(link, file)
+    result = restore_file(link, file)
     assert [job.id for job in (*result.duplicates, *result.conflicts)] == ["1", "order-7"]
     assert (result.back, link.call("GET", "bull:mails:de:once")) == (1, b"2")
     link.call("LREM", WAIT, 1, new_id)
     link.call("DEL", f"bull:mails:{new_id}", "bull:mails:de:again")  # it has run
-    assert put_back(link, file).back == 0
-    assert put_back(link, file, new_ids=True).back == 2
+    assert restore_file(link, file).back == 0
+    assert restore_file(link, file, new_ids=True).back == 2
 
 
 def test_reused_ids_are_replaced_once_and_recorded(link, tmp_path):
@@ -118,25 +121,25 @@ def test_reused_ids_are_replaced_once_and_recorded(link, tmp_path):
     add(link, 2, listed=False, finishedOn=3)
     link.call("ZADD", "bull:mails:failed", 3, 2)
     add(link, 3, opts='{"jobId":3}')  # Bull takes numbers as custom ids
-    first, second = exported(link, tmp_path), exported(link, tmp_path, "second")
+    first, second = export_to_file(link, tmp_path), export_to_file(link, tmp_path, "second")
     link.call("FLUSHALL")
     add(link, 1, 2, 3, timestamp=9)
-    result = answer(link, first)
+    result = run_restore(link, first)
     mapping = map(json.loads, Path(result["new_ids_file"]).read_text().splitlines())
     assert {job["id"]: job["new_id"] for job in mapping} == {"1": "1-1", "2": "2-1"}
     assert [job["id"] for job in result["conflicts"]] == ["3"]
     link.call_all([("LTRIM", WAIT, -1, -1), ("DEL", "bull:mails:1", "bull:mails:2")])
-    assert [put_back(link, file).back for file in (first, second)] == [0, 0]
+    assert [restore_file(link, file).back for file in (first, second)] == [0, 0]
 
 
 def test_restores_both_jobs_that_share_an_id_in_joined_files(link, tmp_path):
     content = b""
     for timestamp in (1, 2):
         add(link, 1, timestamp=timestamp)
-        content += exported(link, tmp_path, str(timestamp)).read_bytes()
+        content += export_to_file(link, tmp_path, str(timestamp)).read_bytes()
         link.call("FLUSHALL")
     (tmp_path / "all").write_bytes(content)
-    assert [put_back(link, tmp_path / "all").back for _ in range(2)] == [2, 0]
+    assert [restore_file(link, tmp_path / "all").back for _ in range(2)] == [2, 0]
     assert sorted(link.call("LRANGE", WAIT, 0, -1)) == [b"1", b"1-2"]
 
 
@@ -151,18 +154,18 @@ def add_child(link, job, parent):
 def test_parents_wait_again_and_the_plan_names_those_that_ran(link, tmp_path):
     for job, parent in enumerate(("kept", "released", "ran"), start=1):
         add_child(link, job, parent)
-    file = exported(link, tmp_path, only=[QUEUE])
+    file = export_to_file(link, tmp_path, only=[QUEUE])
     link.call("DEL", WAIT, *(f"bull:mails:{job}" for job in (1, 2, 3)))
     link.call("DEL", "bull:reports:released:dependencies", "bull:reports:ran:dependencies")
     link.call("ZREM", "bull:reports:waiting-children", "released", "ran")
     link.call("LPUSH", "bull:reports:wait", "released")
     link.call("HSET", "bull:reports:ran", "finishedOn", 5)
     add(link, 1, timestamp=9)
-    before = contents(link)
+    before = dump_exported_keys(link)
     assert "1 parent (bull:reports:ran)" in queues(link, "restore", file, "--dry-run").stdout
-    assert contents(link) == before
-    assert put_back(link, file).parents_gone_on == ["bull:reports:ran"]
-    keys = contents(link)
+    assert dump_exported_keys(link) == before
+    assert restore_file(link, file).parents_gone_on == ["bull:reports:ran"]
+    keys = dump_exported_keys(link)
     assert keys[b"bull:reports:kept:dependencies"] == {b"bull:mails:1-1"}
     assert keys[b"bull:reports:released:dependencies"] == {b"bull:mails:2"}
     assert link.call("ZCARD", "bull:reports:waiting-children") == 2
@@ -171,10 +174,10 @@ def test_parents_wait_again_and_the_plan_names_those_that_ran(link, tmp_path):
 
 def test_a_child_on_the_server_reports_to_the_new_id_of_its_parent(link, tmp_path):
     add_child(link, 1, "5")
-    file = exported(link, tmp_path)
+    file = export_to_file(link, tmp_path)
     link.call("DEL", *link.call("KEYS", "bull:reports:*"))
     add(link, 5, queue="reports", timestamp=9)
-    assert put_back(link, file).back == 1
+    assert restore_file(link, file).back == 1
     key, parent = link.call("HMGET", "bull:mails:1", "parentKey", "parent")
     assert (key, json.loads(parent)["id"]) == (b"bull:reports:5-1", "5-1")
 
@@ -182,8 +185,8 @@ def test_a_child_on_the_server_reports_to_the_new_id_of_its_parent(link, tmp_pat
 def test_an_undo_finds_the_jobs_that_its_file_wrongly_calls_unchanged(link, tmp_path):
     """Earlier releases wrote such a file when the script of `remove` failed halfway."""
     names = (b"dangling", b"marked", b"waited", b"unplaced", b"ran", b"unknown", b"there")
-    with Export(tmp_path / "jobs", db=0, reason="remove") as saved:
-        saved.save(QUEUE, "waiting", [Job(name, FIELDS) for name in names], 6)
+    with UndoFile(tmp_path / "jobs", db=0, reason="remove") as saved:
+        saved.save(QUEUE, "waiting", [RawJob(name, FIELDS) for name in names], 6)
         saved.sync()
         saved.mark_unchanged(QUEUE, "waiting", names)
     add(link, "there")
@@ -192,29 +195,32 @@ def test_an_undo_finds_the_jobs_that_its_file_wrongly_calls_unchanged(link, tmp_
     link.call("HSET", "bull:mails:sturdis:removed", "marked@1", "removed")
     for event, job in (("waiting", "waited"), ("waiting", "ran"), ("active", "ran")):
         link.call("XADD", "bull:mails:events", "*", "event", event, "jobId", job)
-    result = answer(link, tmp_path / "jobs", status=1)
+    result = run_restore(link, tmp_path / "jobs", status=1)
     assert [job["id"] for job in result["uncertain"]] == ["unknown"]
     assert sorted(link.call("LRANGE", WAIT, 0, -1)) == sorted({*names} - {b"ran", b"unknown"})
-    assert put_back(link, tmp_path / "jobs").back == 0
+    assert restore_file(link, tmp_path / "jobs").back == 0
 
 
 @pytest.mark.parametrize(("reason", "state"), [("retry", "failed"), ("promote", "delayed")])
 def test_restores_job_orphaned_by_a_failed_task(link, tmp_path, reason, state):
-    with Export(tmp_path / "jobs", db=0, reason=reason) as saved:
-        saved.save(QUEUE, state, [Job(job, FIELDS, place=b"5") for job in (b"1", b"2")], 6)
+    with UndoFile(tmp_path / "jobs", db=0, reason=reason) as saved:
+        saved.save(QUEUE, state, [RawJob(job, FIELDS, place=b"5") for job in (b"1", b"2")], 6)
         saved.sync()
     add(link, 1)
     add(link, 2, listed=False)
-    assert put_back(link, tmp_path / "jobs").back == 1
-    assert (waiting(link), link.call("ZRANGE", f"bull:mails:{state}", 0, -1)) == ([1], (b"2",))
+    assert restore_file(link, tmp_path / "jobs").back == 1
+    assert (get_waiting_ids(link), link.call("ZRANGE", f"bull:mails:{state}", 0, -1)) == (
+        [1],
+        (b"2",),
+    )
 
 
 def test_restores_expiries_that_have_not_passed(link, tmp_path):
     extras = {"logs": [b"x"], "expiries": [b"", b"99999999999999", b":logs", b"5"]}
-    with Export(tmp_path / "jobs") as saved:
-        saved.save(QUEUE, "waiting", [Job(b"1", FIELDS, extras)], 6)
+    with UndoFile(tmp_path / "jobs") as saved:
+        saved.save(QUEUE, "waiting", [RawJob(b"1", FIELDS, extras)], 6)
         saved.sync()
-    put_back(link, tmp_path / "jobs")
+    restore_file(link, tmp_path / "jobs")
     assert link.call("PTTL", "bull:mails:1") > 0
     assert link.call("PTTL", "bull:mails:1:logs") == -1
 
@@ -236,7 +242,7 @@ def test_a_worker_takes_the_restored_jobs_in_their_order(link, tmp_path, seed):
             added.extend(new)
 
     assert restore_watched(link, save(tmp_path / "jobs", lost), work).back == len(lost)
-    order = taken + waiting(link)
+    order = taken + get_waiting_ids(link)
     assert [job for job in order if job in lost] == [*lost]
     others = [*range(1, survivors + 1), *range(1_000, 1_000 + newer), *added]
     assert [job for job in order if job not in lost] == others
@@ -244,8 +250,8 @@ def test_a_worker_takes_the_restored_jobs_in_their_order(link, tmp_path, seed):
 
 def test_jobs_with_priorities_arrive_in_their_order(link, tmp_path):
     scores = [(1 << 32) + number * 37 % 200 for number in range(200)]
-    with Export(tmp_path / "jobs") as saved:
-        jobs = [Job(b"j%d" % score, FIELDS, place=b"%d" % score) for score in scores]
+    with UndoFile(tmp_path / "jobs") as saved:
+        jobs = [RawJob(b"j%d" % score, FIELDS, place=b"%d" % score) for score in scores]
         saved.save(QUEUE, "prioritized", jobs, 6)
         saved.sync()
     taken = []
@@ -270,7 +276,7 @@ end}, {__index = real})
 """
 
 
-class Refusing(Link):
+class Refusing(RedisConnection):
     """A stand-in for a server that refuses one write within a script, as Dragonfly may."""
 
     def call_all(self, commands):
@@ -290,7 +296,7 @@ def test_rejected_write_never_loses_or_duplicates_a_job(link, tmp_path, action):
         link.call("RPUSH", "bull:mails:2:logs", "begun")
         add_deduplicated(link, 5, "once", 1)
         link.call("SET", "bull:mails:id", 5)
-        before, file = contents(link), exported(link, tmp_path, str(writes))
+        before, file = dump_exported_keys(link), export_to_file(link, tmp_path, str(writes))
         lost = (1, 2, 3, 4, 5) if action == "head" else (2, 3, 5)
         for job in lost:
             link.call_all([("LREM", WAIT, 1, job), ("DEL", f"bull:mails:{job}")])
@@ -299,15 +305,19 @@ def test_rejected_write_never_loses_or_duplicates_a_job(link, tmp_path, action):
         with Refusing(link.address) as refusing:
             refusing.action, refusing.writes = action, writes
             try:
-                restore.restore(refusing, file, restore.read(file), lambda _back: None, batch=batch)
+                restore.restore(
+                    refusing, file, restore.read_summary(file), lambda _back: None, batch=batch
+                )
             except TargetError:
                 pass
             else:
                 break
         if batch > len(lost):  # else jobs are staged: whole, and in no state until the next run
             existing = [job for job in range(1, 6) if link.call("EXISTS", f"bull:mails:{job}")]
-            assert sorted(waiting(link)) == existing, writes
-        put_back(link, file)
-        after = {key: value for key, value in contents(link).items() if b":merge:" not in key}
+            assert sorted(get_waiting_ids(link)) == existing, writes
+        restore_file(link, file)
+        after = {
+            key: value for key, value in dump_exported_keys(link).items() if b":merge:" not in key
+        }
         assert after == before, writes
     assert 3 < writes < 99

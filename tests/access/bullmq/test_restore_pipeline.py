@@ -2,14 +2,21 @@
 
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import TargetError
 from sturdis.model.address import Address
 from sturdis.queues import restore
 from sturdis.queues.export_run import export
 from tests.support import empty_server
 from tests.support.bad_links import LatencyProxy
-from tests.support.queue_exports import QUEUE, add, contents, put_back, save, waiting
+from tests.support.queue_exports import (
+    QUEUE,
+    add,
+    dump_exported_keys,
+    get_waiting_ids,
+    restore_file,
+    save,
+)
 from tests.support.servers import LOOPBACK
 
 started = empty_server.started
@@ -24,7 +31,7 @@ def restore_from_afar(link, file, before_pipeline=lambda commands: commands, bat
     """Restore through a slow proxy. `before_pipeline` returns the batches to send."""
     pipelines = []
 
-    class ObservedLink(Link):
+    class ObservedLink(RedisConnection):
         def call_all(self, commands):
             if commands[1:] and commands[0][0] == "EVALSHA" and "check" not in commands[0]:
                 pipelines.append(commands)
@@ -35,7 +42,9 @@ def restore_from_afar(link, file, before_pipeline=lambda commands: commands, bat
         LatencyProxy(link.address.port, delay_ms=13) as proxy,
         ObservedLink(Address(LOOPBACK, proxy.port)) as distant,
     ):
-        result = restore.restore(distant, file, restore.read(file), lambda _back: None, batch=batch)
+        result = restore.restore(
+            distant, file, restore.read_summary(file), lambda _back: None, batch=batch
+        )
     assert pipelines
     return result
 
@@ -46,11 +55,11 @@ def test_restores_a_paused_queue_exactly(link, tmp_path):
     link.call("ZADD", "bull:mails:completed", 5, "done")
     link.call("HSET", "bull:mails:meta", "paused", 1)
     link.call("SET", "bull:mails:id", 199)
-    expected = contents(link)
+    expected = dump_exported_keys(link)
     export(link, tmp_path / "jobs")
     link.call("FLUSHALL")
     result = restore_from_afar(link, tmp_path / "jobs", batch=60)
-    assert contents(link) == expected
+    assert dump_exported_keys(link) == expected
     assert result.by_state == {"waiting": 199, "completed": 1}
     assert result.paused == [QUEUE]
 
@@ -58,7 +67,7 @@ def test_restores_a_paused_queue_exactly(link, tmp_path):
 def test_merges_with_newer_jobs(link, tmp_path):
     add(link, 100)
     assert restore_from_afar(link, save(tmp_path / "jobs", JOBS)).back == len(JOBS)
-    assert waiting(link) == [*JOBS, 100]
+    assert get_waiting_ids(link) == [*JOBS, 100]
 
 
 def test_no_batch_overtakes_a_refused_batch(link, tmp_path):
@@ -66,9 +75,9 @@ def test_no_batch_overtakes_a_refused_batch(link, tmp_path):
     refusal = ("EVAL", "return redis.error_reply('OOM refused by the test')", 0)
     with pytest.raises(TargetError):
         restore_from_afar(link, file, lambda commands: [commands[0], refusal, *commands[2:]])
-    assert waiting(link) == [1, 2]
-    put_back(link, file)
-    assert waiting(link) == JOBS
+    assert get_waiting_ids(link) == [1, 2]
+    restore_file(link, file)
+    assert get_waiting_ids(link) == JOBS
 
 
 @pytest.mark.parametrize(
@@ -86,4 +95,4 @@ def test_resends_batches_that_did_not_run(link, tmp_path, change, expected):
 
     result = restore_from_afar(link, save(tmp_path / "jobs", JOBS), change_server)
     assert result.back == len(expected)
-    assert waiting(link) == expected
+    assert get_waiting_ids(link) == expected

@@ -219,9 +219,9 @@ def test_no_message_shows_the_password_of_a_mistyped_address(scheme, form, passw
         output = f"{address} {address!r}"
     except UsageError as error:
         output = error.what + error.why + error.do
-    output += addresses.without_passwords(message.format(typed), typed=[typed])  # as cli/main.py
+    output += addresses.redact_passwords(message.format(typed), typed=[typed])  # as cli/main.py
     if "/" in scheme:  # otherwise a slash in the password can pass for the end of a scheme
-        output += addresses.without_passwords(message.format(typed))
+        output += addresses.redact_passwords(message.format(typed))
     assert "zq" not in output.lower()
     assert "xj" not in output.lower()
 
@@ -237,13 +237,13 @@ def test_no_message_shows_the_password_of_a_mistyped_address(scheme, form, passw
     ],
 )  # fmt: skip
 def test_a_password_in_the_wrong_place_is_masked(typed):
-    assert "s3cr3t" not in addresses.without_passwords(f"cannot use {typed} here")
+    assert "s3cr3t" not in addresses.redact_passwords(f"cannot use {typed} here")
 
 
 @pytest.mark.parametrize(
     "text",
     [
-        addresses.FORMS,
+        addresses.URL_FORMATS_HELP,
         "use redis://HOST:PORT, or redis://USER@HOST:PORT/DB with REDISCLI_AUTH set",
         "cannot reach redis://[::1]:6379/2: refused; see http://h:9121/metrics",
         "sturdis verify redis://h:6379 --context admin@cluster",
@@ -252,18 +252,18 @@ def test_a_password_in_the_wrong_place_is_masked(typed):
     ],
 )
 def test_text_without_a_password_is_kept(text):
-    assert addresses.without_passwords(text) == text
+    assert addresses.redact_passwords(text) == text
 
 
 def test_a_suggested_command_keeps_its_user():
     command = "sturdis migrate redis://app@h:6379 redis://app:pw@i:6379"
-    assert addresses.without_passwords(command, keep_users=True) == command.replace("pw", "…")
+    assert addresses.redact_passwords(command, keep_users=True) == command.replace("pw", "…")
 
 
 @seed(1)
 @given(st.text(max_size=8), PASSWORDS, st.sampled_from(["@h", "@h:6379/0", "@/r.sock"]))
 def test_a_typed_word_is_masked_whatever_precedes_its_password(before, password, place):
     word = before + password + place
-    output = addresses.without_passwords(f"argument ({word}), command {word!r}", typed=[word])
+    output = addresses.redact_passwords(f"argument ({word}), command {word!r}", typed=[word])
     assert "Zq" not in output
     assert "Xj" not in output

@@ -10,7 +10,7 @@ from sturdis.access.connect.server import locate
 from sturdis.access.local import dotenv
 from sturdis.errors import TargetError, UsageError
 from tests.support import SUPPORT
-from tests.support.backup_sites import Exports
+from tests.support.backup_sites import ExportsEnv
 from tests.support.cli_commands import COMMANDS
 from tests.support.faults import url_of
 from tests.support.running import sturdis
@@ -77,7 +77,7 @@ def project(tmp_path_factory):
     """A site whose `.env` has a wrong password, so that each command ends at its login."""
     folder = tmp_path_factory.mktemp("project")
     with ExitStack() as stack:
-        backup_env = Exports(folder, stack)
+        backup_env = ExportsEnv(folder, stack)
         backup_env.plant("mails", 1)
         backup_env.export()
         (folder / "kept/appendonlydir").mkdir(parents=True)

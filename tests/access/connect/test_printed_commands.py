@@ -12,17 +12,17 @@ import shlex
 import pytest
 
 from sturdis.access.local import binaries
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive.losses import short_id
 from sturdis.model.address import Address
 from tests.support import archives
-from tests.support.clusters import clustered, owner
+from tests.support.clusters import find_key_owner, running_cluster
 from tests.support.running import sturdis
 from tests.support.sentinels import sentinel
 from tests.support.servers import LOOPBACK, start_server, wait_until
 from tests.support.tls_servers import Authority, start_tls_server
-from tests.support.watching import waiting
-from tests.targets import Site
+from tests.support.watching import build_waiting_queue
+from tests.targets import TargetEnv
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -33,7 +33,7 @@ PLACEHOLDER = re.compile(r" (?:ADDRESS|DIR|FILE|QUEUE|STORE|TARGET)\b")
 
 
 def target_env(folder, words, home, **environ):
-    return Site(words, {QUEUE: home}, os.environ | environ, folder)
+    return TargetEnv(words, {QUEUE: home}, os.environ | environ, folder)
 
 
 @contextlib.contextmanager
@@ -93,8 +93,8 @@ def with_sentinel(folder):
 
 @contextlib.contextmanager
 def with_redis_cluster(folder):
-    with clustered(folder, binaries.find_embedded()) as nodes:
-        home = owner(nodes, QUEUE)
+    with running_cluster(folder, binaries.find_embedded()) as nodes:
+        home = find_key_owner(nodes, QUEUE)
         entry = next(node for node in nodes if node is not home)
         yield target_env(folder, [f"redis://{LOOPBACK}:{entry.port}"], Address(LOOPBACK, home.port))
 
@@ -113,8 +113,8 @@ ARCHIVED = [
 
 
 def add_jobs(target):
-    with Link(target.homes[QUEUE]) as conn:
-        conn.call_all(waiting(QUEUE, JOBS))
+    with RedisConnection(target.homes[QUEUE]) as conn:
+        conn.call_all(build_waiting_queue(QUEUE, JOBS))
 
 
 def printed_commands(output):
@@ -136,7 +136,7 @@ def run(target, *args):
     return result.stdout + result.stderr
 
 
-def type_in(target, command):
+def run_suggested_command(target, command):
     output = run(target, *shlex.split(command)[1:])
     assert not re.search(r"error\[|\(error\)|^ERR ", output, re.MULTILINE), f"{command}\n{output}"
 
@@ -170,10 +170,10 @@ def test_the_undo_of_watch_doctor_and_status_restores_the_jobs(kind, tmp_path):
         for command in offered:
             # These know that the flush took jobs of one database only; watch undoes it in all.
             assert command.replace("file://", "").replace("/3 --loss", " --loss") == by_id
-        type_in(target, undo)
+        run_suggested_command(target, undo)
         assert target.call(QUEUE, "LLEN", WAIT) == JOBS
         for command in others:
-            type_in(target, command)
+            run_suggested_command(target, command)
         # It reaches the server, and finds that the loss is restored.
         assert "no open loss has the ID" in run(target, *shlex.split(offered[0])[1:])
         assert target.call(QUEUE, "LLEN", WAIT) == JOBS
@@ -198,7 +198,7 @@ def test_commands_of_findings_results_and_errors_run(kind, tmp_path):
             commands = printed_commands(output)
             assert commands, output
             for command in commands:
-                type_in(target, command.replace(" SIZE", " 256mb"))
+                run_suggested_command(target, command.replace(" SIZE", " 256mb"))
         assert target.call(QUEUE, "LLEN", WAIT) == JOBS
         assert not target.call(QUEUE, "HEXISTS", f"bull:{QUEUE}:meta", "paused")
         assert b"noeviction" in target.call(QUEUE, "CONFIG", "GET", "maxmemory-policy")

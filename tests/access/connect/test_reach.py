@@ -8,13 +8,13 @@ from sturdis.access.connect.server import at_address
 from sturdis.access.local import binaries
 from sturdis.errors import AccessError, TargetError
 from sturdis.model import slots
-from sturdis.model.replies import ErrorReply, text
+from sturdis.model.replies import ErrorReply, as_text
 from sturdis.model.target import TargetRequest
-from tests.support.clusters import clustered
+from tests.support.clusters import running_cluster
 from tests.support.running import error_code, sturdis
 from tests.support.sentinels import sentinel
 from tests.support.servers import LOOPBACK, start_server, wait_until
-from tests.targets import Site
+from tests.targets import TargetEnv
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -135,7 +135,7 @@ def test_rejects_wrong_server_at_the_sentinels_master_address(server, tmp_path):
 
 
 def test_follows_moved_slot_and_reports_lost_master(tmp_path):
-    with clustered(tmp_path, binaries.find_embedded(), masters=3) as (first, second, third):
+    with running_cluster(tmp_path, binaries.find_embedded(), masters=3) as (first, second, third):
         connected = at_address(url(second))
         assert [address.port for address in connected.masters] == [
             first.port,
@@ -144,8 +144,8 @@ def test_follows_moved_slot_and_reports_lost_master(tmp_path):
         ]
         assert (connected.kind, connected.unreached) == ("cluster", {})
         slot, ids = (
-            slots.slot_of("b"),
-            [text(node.call("CLUSTER", "MYID")) for node in (first, third)],
+            slots.get_key_slot("b"),
+            [as_text(node.call("CLUSTER", "MYID")) for node in (first, third)],
         )
         with connected.link() as conn:
             transaction = [("MULTI",), ("INCR", "{b}1"), ("INCR", "{b}1"), ("EXEC",)]
@@ -173,7 +173,7 @@ def test_advice_names_the_sentinel_and_the_archiver_follows_a_master_that_stays_
         commands = at_address(url(watching)).commands
         assert url(watching) in commands.sturdis("queues resume")
         assert url(server) in commands.redis("info")
-        target_env = Site([url(watching)], {}, os.environ, tmp_path)
+        target_env = TargetEnv([url(watching)], {}, os.environ, tmp_path)
         with target_env.started("archive run", f"file://{tmp_path}/store") as events:
             followed = (event for event in events if event["event"] == "archive-following")
             next(followed)

@@ -12,13 +12,13 @@ from sturdis.model import target
 from sturdis.model.address import Address, Sentinels, Tls
 from sturdis.model.commands import Commands
 from sturdis.model.spec import Spec
-from sturdis.model.target import RunningUp, TargetRequest, UpServer
+from sturdis.model.target import LocalServerInfo, RunningLocalServer, TargetRequest
 
 pytestmark = pytest.mark.pure
 
 
-def up(port: int, *, ephemeral: bool = False) -> RunningUp:
-    serving = UpServer(
+def up(port: int, *, ephemeral: bool = False) -> RunningLocalServer:
+    serving = LocalServerInfo(
         host="127.0.0.1",
         port=port,
         metrics_url="http://m",
@@ -29,22 +29,22 @@ def up(port: int, *, ephemeral: bool = False) -> RunningUp:
         chosen="named",
         tested=True,
     )
-    return RunningUp(serving, Spec())
+    return RunningLocalServer(serving, Spec())
 
 
 def test_precedence_is_argument_then_variable_then_up():
     environ = {"STURDIS_TARGET": "redis://b"}
-    assert target.choose(TargetRequest("redis://a"), environ, [up(1)]).address.host == "a"
-    assert target.choose(TargetRequest(), environ, [up(1)]).address.host == "b"
-    assert target.choose(TargetRequest(), {}, [up(1)]).address == Address("127.0.0.1", 1)
+    assert target.resolve_target(TargetRequest("redis://a"), environ, [up(1)]).address.host == "a"
+    assert target.resolve_target(TargetRequest(), environ, [up(1)]).address.host == "b"
+    assert target.resolve_target(TargetRequest(), {}, [up(1)]).address == Address("127.0.0.1", 1)
 
 
 def test_application_password_is_used_only_for_its_server():
     environ = {"REDIS_URL": "redis://app", "REDIS_PASSWORD": "its"}
-    assert target.choose(TargetRequest(), environ, []).address.password == "its"
-    assert target.choose(TargetRequest("redis://a"), environ, []).address.password is None
+    assert target.resolve_target(TargetRequest(), environ, []).address.password == "its"
+    assert target.resolve_target(TargetRequest("redis://a"), environ, []).address.password is None
     environ["REDISCLI_AUTH"] = "mine"
-    assert target.choose(TargetRequest(), environ, []).address.password == "mine"
+    assert target.resolve_target(TargetRequest(), environ, []).address.password == "mine"
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,7 @@ def test_application_password_is_used_only_for_its_server():
 )
 def test_empty_target_does_not_fall_back_to_up(request_, environ):
     with pytest.raises(UsageError) as exc_info:
-        target.choose(request_, environ, [up(1)])
+        target.resolve_target(request_, environ, [up(1)])
     assert exc_info.value.code == "usage.address"
 
 
@@ -60,10 +60,13 @@ def test_changing_commands_do_not_default_to_the_application_server():
     environ = {"REDIS_URL": "redis://app"}
     for verb in ("cli", "queues clean", "queues remove"):
         with pytest.raises(TargetError) as exc_info:
-            target.choose(TargetRequest(verb=(verb,)), environ, [])
+            target.resolve_target(TargetRequest(verb=(verb,)), environ, [])
         assert exc_info.value.code == "target.none"
         assert "does not use REDIS_URL" in exc_info.value.why
-    assert target.choose(TargetRequest(verb=("queues find",)), environ, []).address.host == "app"
+    assert (
+        target.resolve_target(TargetRequest(verb=("queues find",)), environ, []).address.host
+        == "app"
+    )
 
 
 APP = {"REDIS_URL": "redis://user:secret@app"}
@@ -94,51 +97,56 @@ def test_explains_why_the_application_server_is_not_used(request_, environ, ups,
 
 def test_read_only_verbs_use_host_port_and_password_variables():
     environ = {"REDIS_HOST": "app", "REDIS_PORT": "tcp://10.0.0.1:7000", "REDIS_PASSWORD": "its"}
-    reading = TargetRequest(fallbacks=target.APPLICATION_VARIABLES)
-    chosen = target.choose(reading, environ, [])
+    reading = TargetRequest(fallbacks=target.APPLICATION_ENV_VARS)
+    chosen = target.resolve_target(reading, environ, [])
     assert (chosen.address.host, chosen.address.port) == ("app", 7000)
     assert (chosen.address.password, chosen.origin) == ("its", "REDIS_HOST")
-    assert target.choose(reading, environ | {"REDIS_URL": "url"}, []).address.host == "url"
-    assert target.choose(reading, environ, [up(1)]).address.password is None
+    assert target.resolve_target(reading, environ | {"REDIS_URL": "url"}, []).address.host == "url"
+    assert target.resolve_target(reading, environ, [up(1)]).address.password is None
     with pytest.raises(TargetError):
-        target.choose(TargetRequest(fallbacks=("REDIS_URL",)), environ, [])
+        target.resolve_target(TargetRequest(fallbacks=("REDIS_URL",)), environ, [])
 
 
 @pytest.mark.parametrize("variable", ["STURDIS_TARGET", "REDIS_URL"])
 def test_an_invalid_address_names_its_variable(variable):
     with pytest.raises(UsageError) as exc_info:
-        target.choose(TargetRequest(), {variable: "http://h"}, [])
+        target.resolve_target(TargetRequest(), {variable: "http://h"}, [])
     assert exc_info.value.what == f"{variable} is not a valid Redis address"
 
 
 def test_child_of_sentinel_up_follows_failover_unless_retargeted():
     sentinels = Sentinels("jobs", (Address("127.0.0.1", 9),))
     server = structs.replace(up(2).at, sentinels=sentinels, first_url="redis://127.0.0.1:1")
-    local_servers = [RunningUp(server, Spec()), up(3)]
+    local_servers = [RunningLocalServer(server, Spec()), up(3)]
     environ = {"STURDIS_TARGET": server.first_url, "REDIS_SENTINELS": str(sentinels)}
-    assert target.choose(TargetRequest(), environ, local_servers).address.port == 2
-    assert target.choose(TargetRequest(server.first_url), environ, local_servers).address.port == 1
-    other = environ | {"STURDIS_TARGET": "redis://other"}
-    assert target.choose(TargetRequest(), other, local_servers).address.host == "other"
+    assert target.resolve_target(TargetRequest(), environ, local_servers).address.port == 2
     assert (
-        target.choose(TargetRequest("redis://localhost:9"), {}, local_servers).running
+        target.resolve_target(TargetRequest(server.first_url), environ, local_servers).address.port
+        == 1
+    )
+    other = environ | {"STURDIS_TARGET": "redis://other"}
+    assert target.resolve_target(TargetRequest(), other, local_servers).address.host == "other"
+    assert (
+        target.resolve_target(TargetRequest("redis://localhost:9"), {}, local_servers).running
         == local_servers[0]
     )
 
 
 def test_finds_the_up_for_an_address():
-    assert target.choose(TargetRequest("redis://localhost:2"), {}, [up(1), up(2)]).running == up(2)
-    assert target.choose(TargetRequest("unix:///r.sock"), {}, [up(6379)]).running is None
+    assert target.resolve_target(
+        TargetRequest("redis://localhost:2"), {}, [up(1), up(2)]
+    ).running == up(2)
+    assert target.resolve_target(TargetRequest("unix:///r.sock"), {}, [up(6379)]).running is None
 
 
 def test_ambiguous_target_error_names_the_verb():
     several = [up(1, ephemeral=True), up(2, ephemeral=True)]
     with pytest.raises(TargetError) as exc_info:
-        target.choose(TargetRequest(verb=("copy", "my dir")), {}, several)
+        target.resolve_target(TargetRequest(verb=("copy", "my dir")), {}, several)
     assert exc_info.value.do.endswith(":\n  sturdis copy redis://127.0.0.1:1 'my dir'")
-    assert target.choose(TargetRequest(), {}, [*several, up(3)]).address.port == 3
+    assert target.resolve_target(TargetRequest(), {}, [*several, up(3)]).address.port == 3
     with pytest.raises(TargetError) as exc_info:
-        target.choose(TargetRequest(verb=("queues clean", "mails")), {}, several)
+        target.resolve_target(TargetRequest(verb=("queues clean", "mails")), {}, several)
     assert exc_info.value.do.endswith(":\n  sturdis queues clean redis://127.0.0.1:1 mails")
 
 
@@ -152,7 +160,9 @@ def test_ambiguous_target_error_names_the_verb():
     ],
 )
 def test_most_specific_password_wins(address, file, variable, password, offered):
-    chosen = target.choose(TargetRequest(address, file), {"REDISCLI_AUTH": variable}, []).address
+    chosen = target.resolve_target(
+        TargetRequest(address, file), {"REDISCLI_AUTH": variable}, []
+    ).address
     assert (chosen.password, chosen.password_offered) == (password, offered)
 
 
@@ -168,7 +178,7 @@ def test_most_specific_password_wins(address, file, variable, password, offered)
 )
 def test_options_that_do_not_fit_the_address_are_refused(request_):
     with pytest.raises(UsageError) as exc_info:
-        target.choose(request_, {}, [up(1)])
+        target.resolve_target(request_, {}, [up(1)])
     assert exc_info.value.code == "usage"
 
 
@@ -184,7 +194,7 @@ FILE = st.none() | st.text(
 )
 def test_target_arguments_are_complete_without_the_password(named, tls):
     request = TargetRequest(named, tls=tls if named.startswith("rediss") else Tls())
-    chosen = target.choose(request, {}, [])
+    chosen = target.resolve_target(request, {}, [])
     command = chosen.commands.redis()
     assert "s3cr3t" not in command
     verb, address, *args = shlex.split(command)[1:]
@@ -202,37 +212,40 @@ def test_target_arguments_are_complete_without_the_password(named, tls):
 )
 def test_advice_reaches_the_same_server_without_the_variable(named, ports, is_repeated):
     url, local_servers = f"redis://127.0.0.1:{named}", [*map(up, ports)]
-    chosen = target.choose(TargetRequest(), {"STURDIS_TARGET": url}, local_servers)
+    chosen = target.resolve_target(TargetRequest(), {"STURDIS_TARGET": url}, local_servers)
     assert chosen.commands.address == (url if is_repeated else None)
-    resolved = target.choose(TargetRequest(chosen.commands.address), {}, local_servers)
+    resolved = target.resolve_target(TargetRequest(chosen.commands.address), {}, local_servers)
     assert resolved.address == chosen.address
 
 
 def test_advice_has_the_options_of_a_target_but_never_its_password():
     environ = {"STURDIS_TARGET": "rediss://:s3cr3t@h"}
     tls = Tls("ca.pem", "cert.pem", "key.pem")
-    chosen = target.choose(TargetRequest(tls=tls), environ, [])
+    chosen = target.resolve_target(TargetRequest(tls=tls), environ, [])
     files = "--tls-ca ca.pem --tls-cert cert.pem --tls-key key.pem"
     target_args = "rediss://h:6379 --password-file -"
     assert chosen.commands.redis("ping") == f"sturdis cli {target_args} {files} ping"
     typed = Commands(password_file="/run/my secret")
     secret = TargetRequest(password="s3cr3t", commands=typed)
-    command = target.choose(secret, {}, [up(1)]).commands.redis("ping")
+    command = target.resolve_target(secret, {}, [up(1)]).commands.redis("ping")
     assert command == "sturdis cli --password-file '/run/my secret' ping"
     assert "s3cr3t" not in repr(secret)
 
 
 def test_user_tls_and_database_are_read_beside_the_host():
     environ = {"REDIS_HOST": "app", "REDIS_USERNAME": "jobs", "REDIS_TLS": "True", "REDIS_DB": "2"}
-    reading = TargetRequest(fallbacks=target.APPLICATION_VARIABLES)
-    chosen = target.choose(reading, environ, [])
+    reading = TargetRequest(fallbacks=target.APPLICATION_ENV_VARS)
+    chosen = target.resolve_target(reading, environ, [])
     assert str(chosen.address) == chosen.commands.address == "rediss://jobs@app:6379/2"
-    assert target.choose(reading, environ | {"REDIS_TLS": "false"}, []).address.tls is None
-    assert str(target.choose(TargetRequest("redis://a"), environ, []).address) == "redis://a:6379"
+    assert target.resolve_target(reading, environ | {"REDIS_TLS": "false"}, []).address.tls is None
+    assert (
+        str(target.resolve_target(TargetRequest("redis://a"), environ, []).address)
+        == "redis://a:6379"
+    )
 
 
 @pytest.mark.parametrize("name", ["REDIS_TLS", "REDIS_DB", "STURDIS_PROVIDER"])
 def test_a_variable_with_a_wrong_value_is_named(name):
-    reading = TargetRequest(fallbacks=target.APPLICATION_VARIABLES)
+    reading = TargetRequest(fallbacks=target.APPLICATION_ENV_VARS)
     with pytest.raises(UsageError, match=f"{name} is not valid"):
-        target.choose(reading, {"REDIS_HOST": "app", name: "maybe"}, [])
+        target.resolve_target(reading, {"REDIS_HOST": "app", name: "maybe"}, [])

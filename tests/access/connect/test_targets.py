@@ -8,42 +8,47 @@ import pytest
 from sturdis.access.local import binaries
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.model.address import Address
-from sturdis.model.aof.stamp import HISTORY_DIGITS, LIBRARY, READ, Stamp
+from sturdis.model.aof.stamp import (
+    LIBRARY_NAME,
+    READ_STAMP_COMMAND,
+    SHORT_REPLID_LENGTH,
+    PositionStamp,
+)
 from tests import targets
 from tests.support.cli_commands import COMMANDS
-from tests.support.clusters import WELL, clustered
+from tests.support.clusters import HEALTHY_SETTINGS, running_cluster
 from tests.support.sentinels import sentinel
 from tests.support.servers import LOOPBACK, start_server
-from tests.targets import QUEUES, Site
+from tests.targets import QUEUES, TargetEnv
 
 pytestmark = pytest.mark.tier("embedded")
 
-SETTINGS = (*WELL, "--repl-diskless-sync-delay", "0")
+SETTINGS = (*HEALTHY_SETTINGS, "--repl-diskless-sync-delay", "0")
 
 
-def at(server, db=0):
+def get_address(server, db=0):
     return Address(LOOPBACK, server.port, db)
 
 
 @contextlib.contextmanager
 def single(folder, db=0):
     with start_server(folder / "server", *SETTINGS) as server:
-        yield at(server, db), dict.fromkeys(QUEUES, at(server, db))
+        yield get_address(server, db), dict.fromkeys(QUEUES, get_address(server, db))
 
 
 @contextlib.contextmanager
-def watched(folder):
+def with_sentinel(folder):
     with (
         single(folder) as (master, homes),
         sentinel(folder / "sentinel", jobs=master.port) as monitor,
     ):
-        yield at(monitor), homes
+        yield get_address(monitor), homes
 
 
 @contextlib.contextmanager
 def cluster(folder):
-    with clustered(folder, binaries.find_embedded()) as (first, second):
-        yield at(second), {"{a}": at(second), "{b}": at(first)}
+    with running_cluster(folder, binaries.find_embedded()) as (first, second):
+        yield get_address(second), {"{a}": get_address(second), "{b}": get_address(first)}
 
 
 @contextlib.contextmanager
@@ -52,13 +57,16 @@ def without_config(folder):
     users = ("default on nopass ~* &* +@all -config", "admin on nopass ~* &* +@all")
     args = (word for user in users for word in ("--user", *user.split()))
     with start_server(folder / "server", *SETTINGS, *args) as server:
-        yield at(server), dict.fromkeys(QUEUES, Address(LOOPBACK, server.port, username="admin"))
+        yield (
+            get_address(server),
+            dict.fromkeys(QUEUES, Address(LOOPBACK, server.port, username="admin")),
+        )
 
 
 KINDS = {
     "single server": single,
     "other database": lambda folder: single(folder, db=3),
-    "Sentinel": watched,
+    "Sentinel": with_sentinel,
     "Cluster": cluster,
     "no CONFIG": without_config,
 }
@@ -79,8 +87,10 @@ def servers(request, tmp_path_factory):
 def test_a_verb_covers_the_whole_target_or_refuses_it(servers, verb, tmp_path):
     kind, address, homes, default = servers
     default.call("CONFIG", "RESETSTAT")
-    environ = os.environ | dict.fromkeys(("STURDIS_TARGET", "REDIS_URL"), str(at(default)))
-    targets.cross(Site([str(address)], homes, environ, tmp_path), verb, kind)
+    environ = os.environ | dict.fromkeys(("STURDIS_TARGET", "REDIS_URL"), str(get_address(default)))
+    targets.assert_documented_support(
+        TargetEnv([str(address)], homes, environ, tmp_path), verb, kind
+    )
     commands = {name.removeprefix("cmdstat_") for name in default.info("commandstats")}
     # `verify` in other tests asks every server of this machine which files it writes.
     assert commands <= {"auth", "config|get", "config|resetstat", "dbsize", "hello", "info", "ping"}
@@ -89,8 +99,8 @@ def test_a_verb_covers_the_whole_target_or_refuses_it(servers, verb, tmp_path):
 @pytest.mark.slow
 def test_a_cluster_refuses_the_stream_of_another_server(tmp_path):
     with cluster(tmp_path) as (address, homes):
-        target_env = Site([str(address)], homes, os.environ, tmp_path)
-        with targets.elsewhere(target_env) as other, targets.archived(other) as store:
+        target_env = TargetEnv([str(address)], homes, os.environ, tmp_path)
+        with targets.second_server(target_env) as other, targets.archived(other) as store:
             for verb, *args in (
                 ("archive status",),
                 ("archive prove",),
@@ -106,19 +116,21 @@ def test_a_cluster_refuses_the_stream_of_another_server(tmp_path):
 def test_the_table_has_every_verb_that_takes_a_target():
     verbs = {name for name, command in COMMANDS.items() if isinstance(command, TargetCommand)}
     only_our_own = {"down", "drill list", "drill run"}
-    assert verbs - only_our_own <= targets.VERBS.keys()
-    assert set(targets.table()) == {(v, kind) for v in targets.VERBS for kind in (*KINDS, "pod")}
+    assert verbs - only_our_own <= targets.SUBCOMMAND_CHECKS.keys()
+    assert set(targets.read_support_table()) == {
+        (v, kind) for v in targets.SUBCOMMAND_CHECKS for kind in (*KINDS, "pod")
+    }
 
 
 def test_sentinel_position_stamp_is_not_counted_or_restored(tmp_path):
-    own, archived = (Stamp(term, 1, "0" * HISTORY_DIGITS) for term in (1, 2))
+    own, archived = (PositionStamp(term, 1, "0" * SHORT_REPLID_LENGTH) for term in (1, 2))
     with single(tmp_path) as (address, homes):
-        target_env = Site([str(address)], homes, os.environ, tmp_path)
+        target_env = TargetEnv([str(address)], homes, os.environ, tmp_path)
         target_env.call("{a}", "FUNCTION", "LOAD", own.code)
-        with targets.elsewhere(target_env) as other:
+        with targets.second_server(target_env) as other:
             other.call("{a}", "FUNCTION", "LOAD", archived.code)
-            other.call("{a}", "FUNCTION", "LOAD", own.code.replace(LIBRARY, "theirs"))
+            other.call("{a}", "FUNCTION", "LOAD", own.code.replace(LIBRARY_NAME, "theirs"))
             with targets.archived(other) as store:
                 assert target_env.ask("restore", store, "--yes")[0]["libraries"] == 1
         assert target_env.call("{a}", "FCALL", "theirs", 0) == 1
-        assert own.code.encode() in target_env.call("{a}", *READ)[0]
+        assert own.code.encode() in target_env.call("{a}", *READ_STAMP_COMMAND)[0]

@@ -180,11 +180,11 @@ def test_a_socket_in_an_odd_folder_is_checked_as_well(tmp_path):
         assert checks["roundtrip"]["verdict"] == checks["bullmq.job"]["verdict"] == "pass"
         assert checks["access"]["verdict"] == "pass"
         command = limit_command(checks["memory.maxmemory"]["do"])
-        assert subprocess_of_a_shell(command) == "OK\n", command
-        assert redis_target.password_required(address.parse(url)) is False
+        assert run_in_shell(command) == "OK\n", command
+        assert redis_target.is_password_required(address.parse(url)) is False
 
 
-def subprocess_of_a_shell(line: str) -> str:
+def run_in_shell(line: str) -> str:
     """Run a line as somebody who pastes it into a terminal."""
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     return subprocess.run(

@@ -11,7 +11,7 @@ import pytest
 
 from sturdis.model.render import objects
 from sturdis.model.spec import Access, Spec
-from tests.support.http_servers import answering
+from tests.support.http_servers import fixed_response_server
 from tests.support.running import STURDIS, error_code, sturdis
 
 VERBS = [
@@ -48,7 +48,7 @@ current-context: there
 @pytest.mark.slow
 @pytest.mark.parametrize("words", VERBS, ids=lambda words: words[0])
 def test_rejects_html_response(environ, words):
-    with answering("text/html", b"<html>Please log in</html>") as server:
+    with fixed_response_server("text/html", b"<html>Please log in</html>") as server:
         result = sturdis(*words, env=environ(server))
     assert (result.returncode, error_code(result)) == (18, "cluster.unreachable")
     assert f"{server} responded, but is not a Kubernetes API server" in result.stderr
@@ -58,7 +58,7 @@ def test_rejects_html_response(environ, words):
 @pytest.mark.slow
 @pytest.mark.parametrize(("body", "status"), [(b"[]", 200), (b"{}", 200), (b"{", 200), (b"", 302)])
 def test_rejects_non_kubernetes_response(environ, body, status):
-    with answering("application/json", body, status) as server:
+    with fixed_response_server("application/json", body, status) as server:
         for args in (("apply", "--dry-run"), ("verify", "--context", "there")):
             result = sturdis(*args, env=environ(server))
             assert (result.returncode, error_code(result)) == (18, "cluster.unreachable")
@@ -86,7 +86,7 @@ WATCH = "next(cluster.watch(POD, 'redis', seconds=10))['kind']"
 )
 def test_retries_busy_api_server_after_a_short_delay(environ, ask, busy, printed):
     body = b'{"kind": "Pod", "type": "ADDED", "object": {"kind": "Pod"}}'
-    with answering("application/json", body, busy=busy) as server:
+    with fixed_response_server("application/json", body, busy=busy) as server:
         result = subprocess.run(
             [sys.executable, "-c", ASKING.format(ask=ask)], env=environ(server),
             capture_output=True, text=True, check=True,
@@ -119,7 +119,7 @@ def test_connection_names_the_deployed_secret(environ, manager):
     objects_of_spec = objects.deployment(spec).values()
     (running,) = (manifest for manifest in objects_of_spec if manifest["kind"] == "StatefulSet")
     running["metadata"]["managedFields"] = [{"manager": manager, "operation": "Apply"}]
-    with answering("application/json", json.dumps(running).encode()) as server:
+    with fixed_response_server("application/json", json.dumps(running).encode()) as server:
         result = sturdis("connect", "--context", "there", "--variables", env=environ(server))
     assert result.returncode == 0
     assert 'value: "redis://redis.redis.svc.cluster.local:6379"' in result.stdout
@@ -128,7 +128,7 @@ def test_connection_names_the_deployed_secret(environ, manager):
 
 def test_connection_to_a_missing_deployment_is_not_guessed(environ):
     missing = b'{"kind": "Status", "reason": "NotFound", "code": 404}'
-    with answering("application/json", missing, 404) as server:
+    with fixed_response_server("application/json", missing, 404) as server:
         result = sturdis("connect", "--context", "there", env=environ(server))
     assert error_code(result) == "cluster.no_pod"
 
@@ -142,7 +142,7 @@ def test_connection_to_a_missing_deployment_is_not_guessed(environ):
     ],
 )
 def test_rejects_invalid_namespace(environ, verb, namespace, why):
-    with answering("text/html", b"") as server:
+    with fixed_response_server("text/html", b"") as server:
         result = sturdis(verb, "-n", namespace, "--dry-run", env=environ(server))
     assert (result.returncode, error_code(result)) == (2, "usage")
     assert why in result.stderr

@@ -2,10 +2,10 @@
 
 import pytest
 
-from sturdis.access.kubernetes.pod import denied
+from sturdis.access.kubernetes.pod import access_denied_error
 from sturdis.model.render import objects
 from sturdis.model.spec import Access, Spec
-from tests.support.cluster_objects import COMMANDS, pod
+from tests.support.cluster_objects import COMMANDS, make_pod
 
 pytestmark = pytest.mark.pure
 
@@ -43,10 +43,10 @@ CLOSED = Spec(access=Access(password_secret="logins"))
 def test_rejected_password_is_explained_by_the_pods_configuration(
     spec, started_by, given, what, do
 ):
-    deployment = objects.place(spec)
-    error = denied(
+    deployment = objects.build_cluster_deployment(spec)
+    error = access_denied_error(
         place=deployment,
-        pod=pod(started_by),
+        pod=make_pod(started_by),
         spec=spec,
         why="WRONGPASS",
         commands=COMMANDS,

@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from sturdis.access.kubernetes import progress
-from sturdis.access.kubernetes.pod_problems import DeploymentState, Trouble, troubles
+from sturdis.access.kubernetes.pod_problems import DeploymentProblem, DeploymentState, find_problems
 from sturdis.model.render import pod_scripts
 from sturdis.model.spec import Spec
-from sturdis.text.pasteable import advice_lines
-from tests.support.cluster_objects import COMMANDS, claim, pod
-from tests.support.pod_states import container, scene
+from sturdis.text.pasteable import format_advice_lines
+from tests.support.cluster_objects import COMMANDS, make_claim, make_pod
+from tests.support.pod_states import container, make_deployment_state
 
 pytestmark = pytest.mark.pure
 
@@ -30,17 +30,17 @@ def event(reason: str, message: str, uid: str = "uid-of-pod", **extra: Any) -> d
     } | extra
 
 
-def only(found: DeploymentState) -> Trouble:
-    (problem,) = troubles(found, COMMANDS)
+def get_only_problem(found: DeploymentState) -> DeploymentProblem:
+    (problem,) = find_problems(found, COMMANDS)
     return problem
 
 
-PENDING = claim() | {"status": {"phase": "Pending"}}
+PENDING = make_claim() | {"status": {"phase": "Pending"}}
 UNSCHEDULED = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
 
 
-def unscheduled(message: str, **other: Any) -> DeploymentState:
-    state = scene(**other)
+def make_unscheduled_state(message: str, **other: Any) -> DeploymentState:
+    state = make_deployment_state(**other)
     assert state.pod is not None
     state.pod["status"]["conditions"] = [UNSCHEDULED | {"message": message}]
     del state.pod["spec"]["nodeName"]
@@ -48,30 +48,36 @@ def unscheduled(message: str, **other: Any) -> DeploymentState:
 
 
 def test_healthy_deployment_has_no_problems():
-    healthy = scene(container(ready=True, started=True), container("redis-exporter", ready=True))
-    assert troubles(healthy, COMMANDS) == ()
+    healthy = make_deployment_state(
+        container(ready=True, started=True), container("redis-exporter", ready=True)
+    )
+    assert find_problems(healthy, COMMANDS) == ()
 
 
 def test_reports_missing_storage_class():
     message = 'storageclass.storage.k8s.io "longhorn-replicated" not found'
     events = [event("ProvisioningFailed", message, "uid-of-claim")]
-    problem = only(unscheduled("pod has unbound immediate claims", claim=PENDING, events=events))
+    problem = get_only_problem(
+        make_unscheduled_state("pod has unbound immediate claims", claim=PENDING, events=events)
+    )
     assert (problem.about, problem.why) == ("claim", message)
     assert "kubectl --context test get storageclass" in problem.do
 
 
 def test_silent_provisioner_names_the_storage_class():
-    problem = only(scene(claim=PENDING))
+    problem = get_only_problem(make_deployment_state(claim=PENDING))
     assert "longhorn-replicated" in problem.why
 
 
 def test_claim_waiting_for_its_pod_is_normal():
     events = [event("WaitForFirstConsumer", "waiting for first consumer", "uid-of-claim")]
-    assert troubles(scene(claim=PENDING, events=events), COMMANDS) == ()
+    assert find_problems(make_deployment_state(claim=PENDING, events=events), COMMANDS) == ()
 
 
 def test_lost_claim_gets_advice_that_protects_data():
-    problem = only(scene(claim=claim() | {"status": {"phase": "Lost"}}))
+    problem = get_only_problem(
+        make_deployment_state(claim=make_claim() | {"status": {"phase": "Lost"}})
+    )
     assert "do not delete the PVC" in problem.do
 
 
@@ -80,13 +86,13 @@ def test_newest_event_wins():
         event("ProvisioningFailed", "old", "uid-of-claim"),
         event("ProvisioningFailed", "new", "uid-of-claim", lastTimestamp="2026-11-25T12:00:09Z"),
     ]
-    assert only(scene(claim=PENDING, events=events)).why == "new"
+    assert get_only_problem(make_deployment_state(claim=PENDING, events=events)).why == "new"
 
 
 def test_ignores_events_of_a_previous_pod():
     failed = event("FailedMount", "old pod", "uid-of-the-pod-before")
     waiting = container(state={"waiting": {"reason": "ContainerCreating"}})
-    assert troubles(scene(waiting, events=[failed]), COMMANDS) == ()
+    assert find_problems(make_deployment_state(waiting, events=[failed]), COMMANDS) == ()
 
 
 @pytest.mark.parametrize(
@@ -99,7 +105,7 @@ def test_ignores_events_of_a_previous_pod():
     ],
 )
 def test_explains_unschedulable_pod(words, do):
-    problem = only(unscheduled(words))
+    problem = get_only_problem(make_unscheduled_state(words))
     assert problem.why == words
     assert do in problem.do
 
@@ -107,7 +113,7 @@ def test_explains_unschedulable_pod(words, do):
 @pytest.mark.parametrize("reason", ["ErrImagePull", "ImagePullBackOff", "InvalidImageName"])
 def test_reports_image_pull_failure(reason):
     waiting = container(state={"waiting": {"reason": reason, "message": "no such host"}})
-    problem = only(scene(waiting))
+    problem = get_only_problem(make_deployment_state(waiting))
     assert "redis:8.2.10" in problem.what
     assert problem.why == "no such host"
 
@@ -120,18 +126,18 @@ def test_prefers_registry_error_to_back_off():
         "Failed", "Failed to pull image: of the exporter", part="spec.containers{redis-exporter}",
         lastTimestamp="2026-11-25T12:00:09Z",
     )  # fmt: skip
-    assert only(scene(waiting, events=[failed, other])).why == message
+    assert get_only_problem(make_deployment_state(waiting, events=[failed, other])).why == message
 
 
 def test_reports_missing_secret():
     message = 'secret "redis-access" not found'
     state = {"waiting": {"reason": "CreateContainerConfigError", "message": message}}
-    problem = only(scene(container(state=state)))
+    problem = get_only_problem(make_deployment_state(container(state=state)))
     assert problem.why == message
     assert "access.passwordSecret" in problem.do
 
 
-def crashed(
+def make_crashed_state(
     log: str = "", code: int = 1, reason: str = "Error", restarts: int = 3
 ) -> DeploymentState:
     status = container(
@@ -139,18 +145,21 @@ def crashed(
         lastState={"terminated": {"exitCode": code, "reason": reason}},
         restartCount=restarts,
     )
-    return scene(status, logs={"redis": log})
+    return make_deployment_state(status, logs={"redis": log})
 
 
 def test_reports_crash_with_status_and_log():
-    problem = only(crashed("one\ntwo\n"))
+    problem = get_only_problem(make_crashed_state("one\ntwo\n"))
     assert "code 1 (3 restarts so far)" in problem.what
     assert problem.why == "one\ntwo"
     assert "logs redis-0 -c redis --previous" in problem.do
 
 
 def test_repeated_crash_is_one_problem():
-    first, later = only(crashed("x", restarts=1)), only(crashed("y", restarts=9))
+    first, later = (
+        get_only_problem(make_crashed_state("x", restarts=1)),
+        get_only_problem(make_crashed_state("y", restarts=9)),
+    )
     assert first.about == later.about
 
 
@@ -159,7 +168,7 @@ def test_quotes_the_start_scripts_refusal():
         "starting\nerror[data.corrupt]: the append-only file is damaged\n"
         "why: byte 4711 of appendonly.aof.2.incr.aof\ndo:  sturdis repair\n"
     )
-    problem = only(crashed(log))
+    problem = get_only_problem(make_crashed_state(log))
     assert "is damaged: byte 4711" in problem.why
     assert problem.do == "sturdis repair"
 
@@ -167,22 +176,24 @@ def test_quotes_the_start_scripts_refusal():
 @pytest.mark.parametrize("error", ["Bad file format", "Unexpected end of file"])
 @pytest.mark.parametrize("profile", ["plain", "full"])
 def test_bad_end_of_file_suggests_the_full_profile_only_to_a_plain_pod(profile, error):
-    state = crashed(f"1:M # {error} reading the append only file appendonly.aof.1.incr.aof\n")
+    state = make_crashed_state(
+        f"1:M # {error} reading the append only file appendonly.aof.1.incr.aof\n"
+    )
     assert state.pod is not None
-    state.pod["spec"] = pod(Spec(profile=profile))["spec"]
-    advice = only(state).do
+    state.pod["spec"] = make_pod(Spec(profile=profile))["spec"]
+    advice = get_only_problem(state).do
     assert ("`profile: full`" in advice) is (profile == "plain")
     assert "`sturdis repair`" in advice
 
 
 def test_start_scripts_advice_keeps_its_sentences_and_commands_whole():
-    script = pod_scripts.start_script(Spec(profile="full"))
+    script = pod_scripts.render_start_script(Spec(profile="full"))
     values = dict(re.findall(r"""(?m)^(repair|offline)=['"](.*)['"]$""", script))
     log = (
         "error[data.corrupt]: the file is damaged\nwhy: byte 4711\n"
         f"do:  {values['repair']} shows what of it can be kept: {values['offline']}\n"
     )
-    repair, stop, command, mount = advice_lines(only(crashed(log)).do)
+    repair, stop, command, mount = format_advice_lines(get_only_problem(make_crashed_state(log)).do)
     assert repair[0].startswith("`sturdis repair` (see docs/repair.md#on-kubernetes) shows what")
     assert command == ("kubectl -n redis scale statefulset redis --replicas 0", True)
     assert [is_command for _text, is_command in (repair, stop, mount)] == [False] * 3
@@ -190,52 +201,54 @@ def test_start_scripts_advice_keeps_its_sentences_and_commands_whole():
 
 
 def test_reports_oom_kill():
-    problem = only(crashed("x", code=137, reason="OOMKilled"))
+    problem = get_only_problem(make_crashed_state("x", code=137, reason="OOMKilled"))
     assert "memory.limit" in problem.do
 
 
 def test_kill_without_a_log_lists_possible_causes():
-    assert "probe" in only(crashed("", code=137)).why
+    assert "probe" in get_only_problem(make_crashed_state("", code=137)).why
 
 
 def test_reports_who_rejected_pod_creation():
     message = 'pods "redis-0" is forbidden: violates PodSecurity "restricted:latest"'
     rejection = event("FailedCreate", message, "uid-of-set")
-    state = replace(scene(events=[rejection]), pod=None)
-    assert only(state).why == message
+    state = replace(make_deployment_state(events=[rejection]), pod=None)
+    assert get_only_problem(state).why == message
 
 
 def test_explains_pod_that_cannot_be_adopted():
     message = (
         "update Pod redis-0 in StatefulSet redis failed error: pod updates may not change fields"
     )
-    failed = scene(events=[event("FailedUpdate", message, "uid-of-set")])
-    assert only(failed).why == message
-    assert "delete pod redis-0" in only(failed).do
+    failed = make_deployment_state(events=[event("FailedUpdate", message, "uid-of-set")])
+    assert get_only_problem(failed).why == message
+    assert "delete pod redis-0" in get_only_problem(failed).do
     assert failed.pod is not None
     failed.pod["metadata"]["ownerReferences"] = [{"uid": "uid-of-set", "controller": True}]
-    assert troubles(failed, COMMANDS) == ()  # that is over
+    assert find_problems(failed, COMMANDS) == ()  # that is over
 
 
 def test_reports_volume_attached_to_another_node():
     waiting = container(state={"waiting": {"reason": "ContainerCreating"}})
     held = event("FailedAttachVolume", "Multi-Attach error for volume pvc-1")
-    assert "out-of-service" in only(scene(waiting, events=[held])).do
+    assert "out-of-service" in get_only_problem(make_deployment_state(waiting, events=[held])).do
 
 
 def test_unready_server_shows_probe_output():
     running = container(started=True, state={"running": {}})
     message = "Readiness probe failed: NOAUTH Authentication required."
     probe_event = event("Unhealthy", message, part="spec.containers{redis}")
-    assert only(scene(running, events=[probe_event])).why == message
+    assert get_only_problem(make_deployment_state(running, events=[probe_event])).why == message
 
 
 def test_loading_is_a_stage_and_not_a_problem():
     loading = container(started=False, state={"running": {}})
     message = "Startup probe failed: LOADING Redis is loading"
-    state = scene(loading, events=[event("Unhealthy", message, part="spec.containers{redis}")])
-    assert troubles(state, COMMANDS) == ()
-    assert "LOADING" in progress.stage(state)
+    state = make_deployment_state(
+        loading, events=[event("Unhealthy", message, part="spec.containers{redis}")]
+    )
+    assert find_problems(state, COMMANDS) == ()
+    assert "LOADING" in progress.describe_stage(state)
 
 
 STATES = st.sampled_from(
@@ -265,12 +278,14 @@ STATUSES = st.builds(
     log=st.text(max_size=40),
 )
 def test_any_state_can_be_described(statuses, phase, has_pod, log):
-    state = scene(*statuses, claim=claim() | {"status": {"phase": phase}}, logs={"redis": log})
+    state = make_deployment_state(
+        *statuses, claim=make_claim() | {"status": {"phase": phase}}, logs={"redis": log}
+    )
     state = state if has_pod else replace(state, pod=None)
-    for problem in troubles(state, COMMANDS):
+    for problem in find_problems(state, COMMANDS):
         assert problem.what
         assert problem.why
         assert problem.do
-    assert progress.stage(state)
-    assert not progress.serves(state)
-    json.dumps(progress.stage(state))
+    assert progress.describe_stage(state)
+    assert not progress.is_serving(state)
+    json.dumps(progress.describe_stage(state))

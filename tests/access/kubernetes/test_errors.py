@@ -3,7 +3,7 @@
 import pytest
 
 from sturdis.access.kubernetes import errors
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.manifests import SERVICE, Ref
 
 pytestmark = pytest.mark.pure
@@ -13,12 +13,12 @@ pytestmark = pytest.mark.pure
 def test_a_service_that_was_moved_is_not_taken_over(manager, option):
     cause = {"field": ".spec.selector", "message": f'conflict with "{manager}" using v1'}
     response = {"details": {"causes": [cause]}}
-    error = errors.refused(
+    error = errors.request_rejected_error(
         status=errors.CONFLICT,
         answer=response,
         verb="patch",
         what=Ref(SERVICE, "redis"),
-        commands=PLAIN,
+        commands=DEFAULT_COMMANDS,
     )
     assert option in error.do
     assert ("--adopt" in error.do) == (option == "--adopt")

@@ -112,7 +112,7 @@ def configure(api, tmp_path):
     os.environ |= {"KUBECONFIG": before} if before else {}
 
 
-def plugin(folder, script, **settings):
+def write_plugin(folder, script, **settings):
     """Return a user whose exec plugin runs `script`; there `answer STATUS` prints credentials."""
     print_command = (
         f"""printf '{{"apiVersion":"{V1}","kind":"ExecCredential","status":%s}}' "$1\""""
@@ -140,14 +140,14 @@ def request_in_every_way():
                 assert isinstance(stream.network.get_extra_info("socket"), ssl.SSLSocket)
 
 
-def refusal_of(code):
+def get_error_message(code):
     with pytest.raises(ClusterError) as exc_info:
         get_pod()
     assert exc_info.value.code == code
     return f"{exc_info.value.what}: {exc_info.value.why}"
 
 
-def tokens(api):
+def get_tokens(api):
     return [headers["Authorization"] for headers, _ in api.seen]
 
 
@@ -157,7 +157,7 @@ def test_requests_watches_and_streams_impersonate(api, configure):
         {"token": "t", "as": "ann", "as-uid": "7", "as-groups": ["x", "y"], "as-user-extra": extra}
     )
     request_in_every_way()
-    assert tokens(api) == ["Bearer t"] * 4
+    assert get_tokens(api) == ["Bearer t"] * 4
     for headers, _ in api.seen:
         assert (headers["Impersonate-User"], headers["Impersonate-Uid"]) == ("ann", "7")
         assert headers.get_all("Impersonate-Group") == ["x", "y"]
@@ -179,7 +179,7 @@ def test_a_proxy_that_is_down_is_named_and_not_bypassed(api, configure):
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"
         configure({"token": "t"}, proxy_url=f"http://ann:s3cr3t@{address}")
-        message = refusal_of("cluster.unreachable")
+        message = get_error_message("cluster.unreachable")
     assert f"through the proxy http://{address}" in message
     assert "s3cr3t" not in message
     assert not api.seen
@@ -187,9 +187,9 @@ def test_a_proxy_that_is_down_is_named_and_not_bypassed(api, configure):
 
 def test_the_certificate_is_still_verified(api, configure, tmp_path):
     configure({"token": "t"}, tls_server_name="")
-    assert "mismatch" in refusal_of("cluster.unreachable")
+    assert "mismatch" in get_error_message("cluster.unreachable")
     configure({"token": "t"}, certificate_authority=LaxAuthority(tmp_path / "other").ca)
-    assert "not trusted" in refusal_of("cluster.unreachable")
+    assert "not trusted" in get_error_message("cluster.unreachable")
     assert not api.seen
     configure({"token": "t"}, certificate_authority=None, insecure_skip_tls_verify=True)
     get_pod()
@@ -205,14 +205,14 @@ def test_a_rotated_token_file_is_read_again(api, configure, tmp_path):
         assert exc_info.value.code == "cluster.denied"
         (tmp_path / "token").write_text("new\n")
         cluster.get(A_POD)
-    assert tokens(api) == ["Bearer fallback", "Bearer stale", "Bearer stale", "Bearer new"]
+    assert get_tokens(api) == ["Bearer fallback", "Bearer stale", "Bearer stale", "Bearer new"]
 
 
 def test_client_certificate_takes_precedence_over_a_plugin(api, configure, authority, tmp_path):
     certificate, _ = authority.certificate("ann", "ann")
     data = base64.encodebytes(Path(certificate).read_bytes()).decode()
     user = {"client-certificate-data": data, "client-key": "pki/ann.key"}
-    configure(user | plugin(tmp_path, "exit 1"))
+    configure(user | write_plugin(tmp_path, "exit 1"))
     get_pod()
     assert [name for _, name in api.seen] == ["ann"]
 
@@ -223,7 +223,7 @@ def test_a_plugin_renews_a_certificate_that_expired(api, configure, authority, t
         status = {"clientCertificateData": certificate, "clientKeyData": key}
         status["expirationTimestamp"] = f"{year}-01-01T00:00:00Z"
         (tmp_path / name).write_text(json.dumps(status))
-    configure(plugin(tmp_path, 'answer "$(cat first)"; cp second first'))
+    configure(write_plugin(tmp_path, 'answer "$(cat first)"; cp second first'))
     get_pod(times=3)
     assert [name for _, name in api.seen] == ["first", "second", "second"]
 
@@ -232,7 +232,7 @@ def test_a_plugin_gets_the_cluster_info(api, configure, authority, tmp_path, cap
     script = """printf %s "$KUBERNETES_EXEC_INFO" >info; echo "$SAY" >&2; answer '{"token":"t"}'"""
     env = [{"name": "SAY", "value": "open the login page"}]
     extension = {"name": "client.authentication.k8s.io/exec", "extension": {"audience": "a"}}
-    user = plugin(tmp_path, script, provideClusterInfo=True, interactiveMode="Never", env=env)
+    user = write_plugin(tmp_path, script, provideClusterInfo=True, interactiveMode="Never", env=env)
     configure(user, extensions=[extension])
     get_pod(times=2)
     assert capfd.readouterr().err.count("open the login page") == 1
@@ -257,15 +257,15 @@ def test_a_plugin_reads_from_a_terminal_and_never_from_a_pipe(api, configure, tm
         "from sturdis.model.manifests import POD, Ref;"
     )
     command = [sys.executable, "-c", f"{program} Cluster().get(Ref(POD, 'a', 'b'))"]
-    configure(plugin(tmp_path, script, interactiveMode="IfAvailable"))
+    configure(write_plugin(tmp_path, script, interactiveMode="IfAvailable"))
     keyboard, terminal = pty.openpty()
     # The keyboard closes first: on macOS, closing the terminal can wait until its echo is read.
     with os.fdopen(terminal, "rb") as stdin, os.fdopen(keyboard, "wb", buffering=0) as keys:
         keys.write(b"123\n")
         subprocess.run(command, stdin=stdin, check=True)
     subprocess.run(command, input=b"456\n", check=True)
-    assert tokens(api) == ["Bearer code-123", "Bearer code-"]
-    configure(plugin(tmp_path, script, interactiveMode="Always"))
+    assert get_tokens(api) == ["Bearer code-123", "Bearer code-"]
+    configure(write_plugin(tmp_path, script, interactiveMode="Always"))
     result = subprocess.run(command, input=b"", capture_output=True, check=False)
     assert (result.returncode, len(api.seen)) == (1, 2)
 
@@ -281,8 +281,8 @@ def test_a_plugin_reads_from_a_terminal_and_never_from_a_pipe(api, configure, tm
     ],
 )
 def test_the_failure_of_a_plugin_is_named(configure, tmp_path, script, cause):
-    configure(plugin(tmp_path, script))
-    message = refusal_of("cluster.kubeconfig")
+    configure(write_plugin(tmp_path, script))
+    message = get_error_message("cluster.kubeconfig")
     assert cause in message
     assert "s3cr3t" not in message
 
@@ -302,7 +302,7 @@ def test_the_failure_of_a_plugin_is_named(configure, tmp_path, script, cause):
 )
 def test_rejects_unsupported_key_by_name(api, configure, user, cluster, named):
     configure(user, **cluster)
-    assert named in refusal_of("cluster.kubeconfig")
+    assert named in get_error_message("cluster.kubeconfig")
     assert not api.seen
 
 
@@ -313,15 +313,15 @@ def test_paths_are_relative_to_the_file_that_defines_them(api, configure, tmp_pa
     (folder / "config").write_text("users: [{name: u, user: {tokenFile: token}}]")
     os.environ["KUBECONFIG"] = f"{folder}/config::{tmp_path}/missing:{tmp_path}/config"
     get_pod()
-    assert tokens(api) == ["Bearer wins"]
+    assert get_tokens(api) == ["Bearer wins"]
 
 
 def test_a_lightkube_configuration_never_drops_the_impersonation(configure):
     configure({"token": "t"}, tls_server_name="")
-    assert kubeconfig.choose(None).user.token == "t"
+    assert kubeconfig.load_lightkube_config(None).user.token == "t"
     configure({"token": "t", "as": "ann"}, tls_server_name="")
     with pytest.raises(ClusterError):
-        kubeconfig.choose(None)
+        kubeconfig.load_lightkube_config(None)
 
 
 @pytest.mark.parametrize(
@@ -343,7 +343,7 @@ def test_the_proxy_variables_are_read_as_by_kubectl(host, no_proxy, is_direct):
 
 def test_the_debug_log_has_requests_and_retries_but_no_token(configure, tmp_path):
     script = """[ -e used ] && answer '{"token":"SECRET"}' || answer '{"token":"stale"}'; >used"""
-    configure(plugin(tmp_path, script, interactiveMode="Never"))
+    configure(write_plugin(tmp_path, script, interactiveMode="Never"))
     with (
         captured_log() as lines,
         Cluster() as cluster,

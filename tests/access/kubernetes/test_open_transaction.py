@@ -7,13 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.access.kubernetes.open_transaction import SCRIPT
-from sturdis.health.doctor.rules.server import of_facts
+from sturdis.health.doctor.rules.server import diagnose_facts
 from sturdis.model.aof import resp
 from sturdis.model.spec import Spec
 from tests.support import shells
 from tests.support.append_only import command
-from tests.support.healthy_facts import finding
-from tests.support.in_cluster import seen
+from tests.support.healthy_facts import get_check_finding
+from tests.support.in_cluster import with_cluster
 from tests.support.servers import start_server, wait_until
 
 WRITE = ("SET", "torn", "x" * 99)
@@ -25,7 +25,7 @@ def start(folder):
     return start_server(folder, *settings, server="redis-server")
 
 
-def evidence(folder, shell=("sh",)):
+def find_open_transaction(folder, shell=("sh",)):
     return subprocess.check_output([*shell, "-c", SCRIPT, "sh", folder], text=True)
 
 
@@ -35,15 +35,15 @@ def evidence(folder, shell=("sh",)):
 def test_later_writes_survive_only_after_a_rewrite(tmp_path, rewrites):
     with start(tmp_path) as server:
         server.call_all(TRANSACTION)
-        assert not evidence(tmp_path)
+        assert not find_open_transaction(tmp_path)
     (file,) = tmp_path.glob("appendonlydir/*incr.aof")
     file.write_bytes(file.read_bytes()[:-40])
     with start(tmp_path) as server:
         server.call("SET", "later", "1")
-        assert evidence(tmp_path) == f"transaction 1 of {file.name}\n"
+        assert find_open_transaction(tmp_path) == f"transaction 1 of {file.name}\n"
         if rewrites:
             server.call("BGREWRITEAOF")
-            wait_until(lambda: not evidence(tmp_path), "the end of the finding")
+            wait_until(lambda: not find_open_transaction(tmp_path), "the end of the finding")
     with start(tmp_path) as server:
         assert server.call("GET", "later") == (b"1" if rewrites else None)
 
@@ -64,12 +64,17 @@ def test_finds_the_first_transaction_without_exec_whatever_the_values(tmp_path, 
             text += resp.MULTI + inside + (b"" if is_open else resp.EXEC) + after
         (parts / "a.incr.aof").write_bytes(text)
         first = f"transaction {are_open.index(True) + 1} of a.incr.aof\n" if any(are_open) else ""
-        assert evidence(tmp_path, ("busybox", "sh") if shell == "busybox" else (shell,)) == first
+        assert (
+            find_open_transaction(tmp_path, ("busybox", "sh") if shell == "busybox" else (shell,))
+            == first
+        )
 
 
 def test_doctor_and_verify_advise_a_rewrite_first():
     spec = Spec(profile="plain")
-    facts = replace(seen(open_transaction="transaction 9 of 1.incr.aof"), guarded=False)
-    assert "persistence.loaded" in {diagnosis.id for diagnosis in of_facts(spec, facts)}
-    _purpose, command, *_later = finding(facts, "persistence.loaded", spec).do.splitlines()
+    facts = replace(with_cluster(open_transaction="transaction 9 of 1.incr.aof"), guarded=False)
+    assert "persistence.loaded" in {diagnosis.id for diagnosis in diagnose_facts(spec, facts)}
+    _purpose, command, *_later = get_check_finding(
+        facts, "persistence.loaded", spec
+    ).do.splitlines()
     assert command.endswith(" bgrewriteaof")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.local import machine
-from sturdis.model.facts import Machine, NotVisible, Unseen
+from sturdis.model.facts import HostFacts, NotVisible, Unavailable
 from tests.support.servers import start_server
 
 MIB = 2**20
@@ -44,8 +44,8 @@ def fake_root(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def look(root: Path, pid: str = "42", age: str = "100", folder: str | None = "/"):
-    return machine.of_server(
+def inspect_host(root: Path, pid: str = "42", age: str = "100", folder: str | None = "/"):
+    return machine.inspect_server_host(
         {"process_id": pid, "uptime_in_seconds": age}, {"dir": folder} if folder else {}, root
     )
 
@@ -55,11 +55,15 @@ def look(root: Path, pid: str = "42", age: str = "100", folder: str | None = "/"
 def test_identifies_local_server_by_pid_and_uptime(tmp_path):
     with start_server(tmp_path) as server:
         info = server.info("server")
-        host = machine.of_server(info, {"dir": str(tmp_path)})
-        older = machine.of_server(info | {"uptime_in_seconds": "100000"}, {"dir": str(tmp_path)})
-        ended = machine.of_server(info | {"process_id": "99999999"}, {"dir": str(tmp_path)})
-    assert isinstance(host, Machine)
-    assert (older, ended) == (machine.NOT_HERE, machine.NOT_HERE)
+        host = machine.inspect_server_host(info, {"dir": str(tmp_path)})
+        older = machine.inspect_server_host(
+            info | {"uptime_in_seconds": "100000"}, {"dir": str(tmp_path)}
+        )
+        ended = machine.inspect_server_host(
+            info | {"process_id": "99999999"}, {"dir": str(tmp_path)}
+        )
+    assert isinstance(host, HostFacts)
+    assert (older, ended) == (machine.HOST_NOT_VISIBLE, machine.HOST_NOT_VISIBLE)
     free = subprocess.run(
         ["df", "--output=avail", "--block-size=1", tmp_path],
         capture_output=True, text=True, check=True,
@@ -77,14 +81,14 @@ def test_identifies_local_server_by_pid_and_uptime(tmp_path):
 
 def test_huge_pages_are_invisible_without_sysfs(fake_root):
     shutil.rmtree(fake_root / "sys")
-    host = look(fake_root)
-    assert isinstance(host, Machine)
+    host = inspect_host(fake_root)
+    assert isinstance(host, HostFacts)
     assert isinstance(host.huge_pages, NotVisible)
 
 
 def test_reads_linux_settings(fake_root):
-    host = look(fake_root)
-    assert isinstance(host, Machine)
+    host = inspect_host(fake_root)
+    assert isinstance(host, HostFacts)
     assert (host.memory_limit, host.limited_by) == (256 * MIB, "its cgroup")
     assert (host.available, host.commit_room) == (768 * MIB, 512 * MIB)
     assert (host.overcommit, host.huge_pages) == ("1", "always")
@@ -109,8 +113,8 @@ def test_the_smallest_limit_counts_in_both_versions_of_cgroups(fake_root, cgroup
     path = fake_root / (v1_path if "memory" in cgroup else v2_path)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(limit or "max")
-    host = look(fake_root)
-    assert isinstance(host, Machine)
+    host = inspect_host(fake_root)
+    assert isinstance(host, HostFacts)
     assert host.memory_limit == expected
 
 
@@ -119,19 +123,19 @@ def test_the_smallest_limit_counts_in_both_versions_of_cgroups(fake_root, cgroup
     [("43", "100"), ("42", "120"), ("", "100"), ("x", "100"), ("42", ""), ("../42", "100")],
 )
 def test_different_process_or_uptime_means_a_remote_server(fake_root, pid, age):
-    assert isinstance(look(fake_root, pid, age), NotVisible)
+    assert isinstance(inspect_host(fake_root, pid, age), NotVisible)
 
 
 def test_missing_facts_are_unseen_and_the_rest_is_read(fake_root):
     (fake_root / "proc/meminfo").write_text("MemTotal: 1 kB\n")
     (fake_root / "proc/sys/vm/overcommit_memory").unlink()
     (fake_root / "sys/kernel/mm/transparent_hugepage/enabled").write_text("nothing")
-    host = look(fake_root, folder=str(fake_root / "no-such-folder"))
-    assert isinstance(host, Machine)
+    host = inspect_host(fake_root, folder=str(fake_root / "no-such-folder"))
+    assert isinstance(host, HostFacts)
     for fact in (
         host.available, host.commit_room, host.overcommit, host.huge_pages, host.disk_free
     ):  # fmt: skip
-        assert isinstance(fact, Unseen)
+        assert isinstance(fact, Unavailable)
         assert fact.reason
     assert host.memory_limit == 1024
-    assert isinstance(look(fake_root, folder=None), Machine)
+    assert isinstance(inspect_host(fake_root, folder=None), HostFacts)

@@ -22,16 +22,16 @@ def received_signals():
 @pytest.mark.parametrize("number", signals.STOP_SIGNALS)
 def test_handlers_are_restored_after_cleanup(number):
     before = signal.getsignal(number)
-    with signals.unwinding():
+    with signals.interrupt_on_signal():
         signals.ignore()
         os.kill(os.getpid(), number)
-    with signals.ignored():
+    with signals.suppress_signals():
         os.kill(os.getpid(), number)
     assert signal.getsignal(number) == before
 
 
 def test_keeps_custom_signal_handler(received_signals):
-    with signals.unwinding():
+    with signals.interrupt_on_signal():
         os.kill(os.getpid(), signal.SIGTERM)
         signals.ignore()
         os.kill(os.getpid(), signal.SIGTERM)
@@ -40,7 +40,7 @@ def test_keeps_custom_signal_handler(received_signals):
 
 
 def test_termination_unwinds_like_ctrl_c():
-    with pytest.raises(KeyboardInterrupt), signals.unwinding():
+    with pytest.raises(KeyboardInterrupt), signals.interrupt_on_signal():
         os.kill(os.getpid(), signal.SIGTERM)
 
 
@@ -49,8 +49,8 @@ def test_deferred_signal_is_raised_after_the_block(number):
     steps = []
 
     def signal_while_deferred() -> None:
-        with signals.deferred():
-            with signals.deferred():
+        with signals.defer_signals():
+            with signals.defer_signals():
                 os.kill(os.getpid(), number)
                 steps.append("inner")
             steps.append("outer")
@@ -63,13 +63,13 @@ def test_deferred_signal_is_raised_after_the_block(number):
 
 def test_child_started_while_deferring_still_receives_signals():
     script = "import signal; print(signal.getsignal(signal.SIGTERM) == signal.SIG_DFL)"
-    with signals.deferred():
+    with signals.defer_signals():
         result = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
     assert result.stdout == b"True\n"
 
 
 def test_block_without_a_signal_raises_nothing():
     before = signal.getsignal(signal.SIGINT)
-    with signals.deferred():
+    with signals.defer_signals():
         pass
     assert signal.getsignal(signal.SIGINT) == before

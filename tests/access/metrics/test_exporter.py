@@ -9,11 +9,11 @@ import pytest
 
 from sturdis.access.metrics import samples
 from sturdis.access.metrics import server as metrics_server
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model import address, replies
 from sturdis.model.address import Address
-from tests.support.running import SERVERS, running
-from tests.support.scrapes import Scraped, exporter, scrape
+from tests.support.running import SERVERS, run_local_server
+from tests.support.scrapes import ScrapeResult, exporter, scrape
 from tests.support.servers import start_server, wait_until
 
 OWN = {
@@ -51,24 +51,28 @@ QUIET = {
 
 
 @contextlib.contextmanager
-def busy(at: Address, conn: Link, server: str, folder: Path) -> Iterator[None]:
+def busy(at: Address, conn: RedisConnection, server: str, folder: Path) -> Iterator[None]:
     """Bring a server into a state in which as little as possible is 0."""
     conn.call_all([("SET", f"key:{number}", "x" * 2000) for number in range(5000)])
     conn.call_all([("SET", f"old:{number}", "x", "PX", 1) for number in range(20)])
     conn.call_all([("SET", f"new:{number}", "x", "EX", 1000) for number in range(30)])
-    wait_until(lambda: told(conn, "stats")["expired_keys"] == "20", "the expiry")
-    with Link(Address(at.host, at.port, db=3)) as other:
+    wait_until(lambda: read_info(conn, "stats")["expired_keys"] == "20", "the expiry")
+    with RedisConnection(Address(at.host, at.port, db=3)) as other:
         other.call_all([("SET", "a", "1"), ("SET", "b", "1", "EX", 2000)])
     conn.call_all(
         [("GET", "key:1"), ("GET", "nothing"), ("GET", "nothing"), ("LPUSH", "key:1", "x")]
     )
     conn.call_all([("NOSUCH",), ("GET",)])
     evict(conn)
-    wait_until(lambda: told(conn, "server")["uptime_in_seconds"] != "0", "the first second")
+    wait_until(lambda: read_info(conn, "server")["uptime_in_seconds"] != "0", "the first second")
     conn.call("BGREWRITEAOF")
-    wait_until(lambda: told(conn, "persistence")["aof_rewrite_in_progress"] == "0", "the rewrite")
+    wait_until(
+        lambda: read_info(conn, "persistence")["aof_rewrite_in_progress"] == "0", "the rewrite"
+    )
     conn.call("BGSAVE")
-    wait_until(lambda: told(conn, "persistence")["rdb_bgsave_in_progress"] == "0", "the snapshot")
+    wait_until(
+        lambda: read_info(conn, "persistence")["rdb_bgsave_in_progress"] == "0", "the snapshot"
+    )
     conn.call("SET", "after", "the save")
     reject_one(at, conn)
     conn.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)
@@ -77,22 +81,26 @@ def busy(at: Address, conn: Link, server: str, folder: Path) -> Iterator[None]:
         socket.create_connection((at.host, at.port)) as blocked,
     ):
         blocked.sendall(b"BLPOP nothing 0\r\n")
-        wait_until(lambda: told(conn, "clients")["blocked_clients"] == "1", "a blocked client")
-        wait_until(lambda: "online" in told(conn, "replication").get("slave0", ""), "the replica")
+        wait_until(lambda: read_info(conn, "clients")["blocked_clients"] == "1", "a blocked client")
+        wait_until(
+            lambda: "online" in read_info(conn, "replication").get("slave0", ""), "the replica"
+        )
         conn.call("SET", "replicated", "1")
-        wait_until(lambda: told(conn, "persistence")["aof_pending_bio_fsync"] == "0", "the fsync")
+        wait_until(
+            lambda: read_info(conn, "persistence")["aof_pending_bio_fsync"] == "0", "the fsync"
+        )
         yield
 
 
-def told(conn: Link, section: str) -> dict[str, str]:
+def read_info(conn: RedisConnection, section: str) -> dict[str, str]:
     text = conn.call("INFO", section)
     assert isinstance(text, bytes)
     return replies.parse(text.decode())
 
 
-def evict(conn: Link) -> None:
+def evict(conn: RedisConnection) -> None:
     """Let the server drop some keys, and put its limit back."""
-    used = int(told(conn, "memory")["used_memory"])
+    used = int(read_info(conn, "memory")["used_memory"])
     conn.call_all([
         ("CONFIG", "SET", "maxmemory-policy", "allkeys-random"),
         ("CONFIG", "SET", "maxmemory", used - 500_000),
@@ -100,18 +108,18 @@ def evict(conn: Link) -> None:
         ("CONFIG", "SET", "maxmemory", 600_000_000),
         ("CONFIG", "SET", "maxmemory-policy", "noeviction"),
     ])  # fmt: skip
-    assert int(told(conn, "stats")["evicted_keys"]) > 0
+    assert int(read_info(conn, "stats")["evicted_keys"]) > 0
 
 
-def reject_one(at: Address, conn: Link) -> None:
+def reject_one(at: Address, conn: RedisConnection) -> None:
     """Let the server turn one connection away."""
-    conn.call("CONFIG", "SET", "maxclients", told(conn, "clients")["connected_clients"])
+    conn.call("CONFIG", "SET", "maxclients", read_info(conn, "clients")["connected_clients"])
     with socket.create_connection((at.host, at.port)) as rejected:
         assert rejected.recv(100).startswith(b"-ERR max number of clients")
     conn.call("CONFIG", "SET", "maxclients", 5000)
 
 
-def differences(before: Scraped, ours: Scraped, after: Scraped) -> list[str]:
+def find_differences(before: ScrapeResult, ours: ScrapeResult, after: ScrapeResult) -> list[str]:
     """Name every value of ours that is not the exporter's, which was asked before and after."""
     mismatches = []
     for (name, labels), value in ours.values.items():
@@ -141,8 +149,8 @@ def differences(before: Scraped, ours: Scraped, after: Scraped) -> list[str]:
 @pytest.mark.parametrize("server_path", SERVERS)
 def test_values_match_redis_exporter(server_path, tmp_path):
     with (
-        running("--ephemeral", "--server", server_path) as up,
-        Link(address.parse(up.url)) as conn,
+        run_local_server("--ephemeral", "--server", server_path) as up,
+        RedisConnection(address.parse(up.url)) as conn,
         exporter(up.url) as url,
         busy(address.parse(up.url), conn, server_path, tmp_path / "replica"),
     ):
@@ -154,14 +162,18 @@ def test_values_match_redis_exporter(server_path, tmp_path):
             wait_until(lambda: b"redis_exporter" not in client_list(conn), "the exporter to leave")
             ours = scrape(up.ready["metrics"])
             after = scrape(url)
-            if not differences(before, ours, after):
+            if not find_differences(before, ours, after):
                 break
-    assert differences(before, ours, after) == []
+    assert find_differences(before, ours, after) == []
     single = {field.metric.name for field in metrics_server.FIELDS}
     still = {name for name in single if ours.value(name) <= 0}
     assert still <= QUIET, "nothing is shown by a 0 that is a 0 everywhere"
     served = {name for name, _labels in ours.values}
-    search_metrics = {samples.LEFT_OUT.name, samples.SEARCHED.name, samples.UNSEARCHED.name}
+    search_metrics = {
+        samples.QUEUES_OMITTED.name,
+        samples.SEARCH_COMPLETE.name,
+        samples.KEYS_NOT_SEARCHED.name,
+    }
     assert served == {metric.name for metric in metrics_server.METRICS} | search_metrics
     for name in served - search_metrics:
         assert ours.kinds[name] == after.kinds[name], name
@@ -176,7 +188,7 @@ def test_values_match_redis_exporter(server_path, tmp_path):
     }  # fmt: skip
 
 
-def client_list(conn: Link) -> bytes:
+def client_list(conn: RedisConnection) -> bytes:
     reply = conn.call("CLIENT", "LIST")
     assert isinstance(reply, bytes)
     return reply
@@ -184,11 +196,11 @@ def client_list(conn: Link) -> bytes:
 
 def test_reports_differing_value():
     name = ("redis_db_keys", frozenset({("db", "db0")}))
-    first, second = Scraped({}, {name: 1}), Scraped({}, {name: 2})
-    assert differences(first, first, first) == []
-    assert differences(first, second, first) == [
+    first, second = ScrapeResult({}, {name: 1}), ScrapeResult({}, {name: 2})
+    assert find_differences(first, first, first) == []
+    assert find_differences(first, second, first) == [
         "redis_db_keys [('db', 'db0')] is 2, of the exporter [1, 1]"
     ]
-    assert differences(first, first, Scraped({}, {})) == [
+    assert find_differences(first, first, ScrapeResult({}, {})) == [
         "redis_db_keys [('db', 'db0')] is not the exporter's"
     ]

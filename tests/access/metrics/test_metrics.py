@@ -12,7 +12,7 @@ import pytest
 
 from sturdis.access.metrics.endpoint import MetricsEndpoint
 from sturdis.model.address import Address
-from tests.support.running import SERVERS, running
+from tests.support.running import SERVERS, run_local_server
 from tests.support.scrapes import scrape
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
@@ -28,7 +28,7 @@ def endpoint(address: Address) -> Iterator[str]:
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
 def test_each_scrape_queries_the_server(server):
-    with running("--ephemeral", "--server", server) as up:
+    with run_local_server("--ephemeral", "--server", server) as up:
         before = scrape(up.ready["metrics"])
         up.cli("ping")
         after = scrape(up.ready["metrics"])
@@ -43,7 +43,7 @@ def test_each_scrape_queries_the_server(server):
 
 @pytest.mark.tier("embedded")
 def test_supports_head_requests():
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         netloc = up.ready["metrics"].removeprefix("http://").removesuffix("/metrics")
         with closing(http.client.HTTPConnection(netloc)) as connection:
             connection.request("HEAD", "/metrics")
@@ -76,7 +76,7 @@ def test_rejects_dns_rebinding(host, is_ours):
 
 @pytest.mark.tier("embedded")
 def test_frozen_server_is_down_until_it_resumes():
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         pid = int(next(x for x in up.cli("info", "server").splitlines() if "process_id" in x)[11:])
         os.kill(pid, signal.SIGSTOP)
         try:

@@ -9,9 +9,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from sturdis.access.metrics import samples as metrics_samples
 from sturdis.access.metrics import server
-from sturdis.access.metrics.samples import MOST_QUEUES, Metric, Sample, exposition
+from sturdis.access.metrics.samples import MAX_QUEUES, Metric, MetricSample, format_exposition
 from sturdis.model import replies
-from sturdis.model.bullmq.queues import Queue, QueueFigures
+from sturdis.model.bullmq.queues import Queue, QueueStats
 
 pytestmark = pytest.mark.pure
 
@@ -24,12 +24,12 @@ INFO = (
 )
 
 
-def told(samples):
+def index_samples(samples):
     return {(sample.metric.name, *sample.labels): sample.value for sample in samples}
 
 
 def test_uses_redis_exporter_metric_names():
-    values = told(server.samples(replies.parse(INFO), databases=4))
+    values = index_samples(server.collect_samples(replies.parse(INFO), databases=4))
     expected = {
         ("redis_up",): 1,
         ("redis_uptime_in_seconds",): 41,
@@ -59,14 +59,16 @@ def test_metric_names_are_unique():
     assert len(set(names)) == len(names)
 
 
-MAILS = QueueFigures(
+MAILS = QueueStats(
     Queue("bull", "mails"), is_paused=True, events=9, due=2, added_ms=1000, failed=3, completed=1,
     counter=7, counts={"active": 4, "waiting": 2},
 )  # fmt: skip
 
 
 def test_reports_queue_jobs_by_state():
-    values = told(metrics_samples.queue_samples([MAILS], 3500, left_out=7, is_searched=True))
+    values = index_samples(
+        metrics_samples.queue_samples([MAILS], 3500, left_out=7, is_searched=True)
+    )
     assert values == {
         ("bullmq_job_count", "bull", "mails", "active"): 4,
         ("bullmq_job_count", "bull", "mails", "waiting"): 2,
@@ -85,10 +87,10 @@ def test_reports_queue_jobs_by_state():
 def test_reports_busiest_queues_when_over_the_limit():
     idle = [
         MAILS._replace(queue=Queue("bull", str(number)), counts={"completed": 99}, failed=0)
-        for number in range(MOST_QUEUES)
+        for number in range(MAX_QUEUES)
     ]
-    selected = metrics_samples.chosen([*idle, MAILS])
-    assert (len(selected), MAILS in selected) == (MOST_QUEUES, True)
+    selected = metrics_samples.select_queues([*idle, MAILS])
+    assert (len(selected), MAILS in selected) == (MAX_QUEUES, True)
 
 
 TEXT = strategies.text(strategies.characters(codec="utf-8"))
@@ -102,7 +104,7 @@ TEXT = strategies.text(strategies.characters(codec="utf-8"))
 )
 def test_prometheus_parser_reads_the_output(value, labels, meaning):
     metric = Metric("a_metric", "gauge", meaning, ("one", "other"))
-    written = exposition([Sample(metric, value, labels)]).decode()
+    written = format_exposition([MetricSample(metric, value, labels)]).decode()
     (family,) = text_string_to_metric_families(written)
     (sample,) = family.samples
     assert (family.name, family.type) == ("a_metric", "gauge")
@@ -112,7 +114,7 @@ def test_prometheus_parser_reads_the_output(value, labels, meaning):
 
 def test_samples_are_grouped_under_one_header():
     counter, gauge = Metric("one", "counter", "1.", ("l",)), Metric("other", "gauge", "2.")
-    assert exposition([counter(1, "a"), gauge(0.5), counter(2, "b")]) == (
+    assert format_exposition([counter(1, "a"), gauge(0.5), counter(2, "b")]) == (
         b'# HELP one 1.\n# TYPE one counter\none{l="a"} 1\none{l="b"} 2\n'
         b"# HELP other 2.\n# TYPE other gauge\nother 0.5\n"
     )

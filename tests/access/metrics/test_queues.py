@@ -13,13 +13,13 @@ from bullmq import FlowProducer, Queue, Worker
 
 from sturdis.access.metrics import samples
 from sturdis.access.metrics.source import MetricsSource
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model import address
 from sturdis.model.address import Address
 from sturdis.model.bullmq.keys import STATES
 from tests import tiers
-from tests.support.running import SERVERS, running
-from tests.support.scrapes import Scraped, read, scrape, scraped
+from tests.support.running import SERVERS, run_local_server
+from tests.support.scrapes import ScrapeResult, read, scrape, scrape_source
 from tests.support.servers import LOOPBACK, Server, TcpProxy, start_server, wait_until
 
 ODD_NAME = 'with "quotes", \\ and ü'
@@ -55,7 +55,7 @@ async def fill(url: str, prefix: str, name: str) -> dict[str, int]:
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_counts_match_python_bullmq(server):
-    with running("--ephemeral", "--server", server) as up:
+    with run_local_server("--ephemeral", "--server", server) as up:
         expected = {
             prefix: asyncio.run(fill(up.url, prefix, name))
             for prefix, name in (("bull", "mails"), ("{b}:team", QUOTED_NAME))
@@ -94,7 +94,7 @@ await Promise.all([worker.close(), flows.close(), queue.close()]);
 """
 
 
-def exported_by_node(url: str, name: str, folder: Path) -> Scraped:
+def get_node_metrics(url: str, name: str, folder: Path) -> ScrapeResult:
     """Fill a queue in Node, and read what BullMQ exports of it."""
     packages = Path(__file__).parents[3] / "examples/bullmq/node_modules"
     (folder / "node_modules").symlink_to(packages)
@@ -113,8 +113,8 @@ def exported_by_node(url: str, name: str, folder: Path) -> Scraped:
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("server", SERVERS)
 def test_metrics_match_node_bullmq(server, tmp_path):
-    with running("--ephemeral", "--server", server) as up:
-        theirs = exported_by_node(up.url, ODD_NAME, tmp_path)
+    with run_local_server("--ephemeral", "--server", server) as up:
+        theirs = get_node_metrics(up.url, ODD_NAME, tmp_path)
         ours = scrape(up.ready["metrics"])
     counted = [labels for name, labels in theirs.values if name == "bullmq_job_count"]
     assert len(counted) == len(STATES) - 1, "all but paused"
@@ -144,7 +144,7 @@ def test_counts_legacy_paused_list(tmp_path):
         server.call("HSET", "bull:mails:meta", "paused", 1, "version", "bullmq:5.81.5")
         server.call("RPUSH", "bull:mails:paused", "2", "1")
         server.call("HSET", "bull:mails:1", "timestamp", 1_000)
-        ours = scraped(reader)
+        ours = scrape_source(reader)
     assert ours.states(**MAILS) == {state.name: 0 for state in STATES} | {"paused": 2}
     assert ours.value("bullmq_queue_paused", **MAILS) == 1
     assert ours.value("bullmq_oldest_waiting_job_age_seconds", **MAILS) > 1_000_000_000
@@ -158,7 +158,7 @@ def test_reports_overdue_jobs_and_event_stream_length(tmp_path):
         server.call("ZADD", "bull:mails:delayed", 1_000 * 4096, "1", "+inf", "2", just_now, "3")
         for _ in range(5):
             server.call("XADD", "bull:mails:events", "*", "event", "added")
-        ours = scraped(reader)
+        ours = scrape_source(reader)
     assert ours.states(**MAILS)["delayed"] == 3
     assert ours.value("bullmq_overdue_delayed_jobs", **MAILS) == 2
     assert ours.value("bullmq_events_stream_length", **MAILS) == 5
@@ -176,7 +176,7 @@ def test_tolerates_queue_keys_of_the_wrong_type(tmp_path):
         server.call("SET", "user:42:id", "x")
         server.call("HSET", "article:7:meta", "version", "3")
         server.call("SET", b"bull:\xff:id", "x")
-        ours = scraped(reader)
+        ours = scrape_source(reader)
     assert ours.value("redis_up") == 1
     assert ours.states(**MAILS) == {
         "active": 0, "completed": 0, "failed": 1, "prioritized": 0, "waiting-children": 0,
@@ -189,29 +189,31 @@ def test_tolerates_queue_keys_of_the_wrong_type(tmp_path):
 @pytest.mark.tier("embedded")
 def test_next_search_sees_added_and_removed_queues(tmp_path):
     with start_server(tmp_path / "data") as server, source(server, search_seconds=0.05) as reader:
-        assert scraped(reader).states(**MAILS) == {}
+        assert scrape_source(reader).states(**MAILS) == {}
         server.call(*SETTINGS)
         server.call("LPUSH", "bull:mails:wait", "1")
-        wait_until(lambda: scraped(reader).states(**MAILS).get("waiting") == 1, "the new queue")
+        wait_until(
+            lambda: scrape_source(reader).states(**MAILS).get("waiting") == 1, "the new queue"
+        )
         server.call("LPUSH", "bull:mails:wait", "2")
-        assert scraped(reader).states(**MAILS)["waiting"] == 2, "counted anew at every scrape"
+        assert scrape_source(reader).states(**MAILS)["waiting"] == 2, "counted anew at every scrape"
         server.call("DEL", "bull:mails:wait", "bull:mails:meta")
-        wait_until(lambda: scraped(reader).states(**MAILS) == {}, "the end of the queue")
+        wait_until(lambda: scrape_source(reader).states(**MAILS) == {}, "the end of the queue")
 
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_scrapes_do_not_scan_keys(tmp_path):
     with start_server(tmp_path / "data") as server, source(server, search_seconds=600) as reader:
-        with Link(Address(LOOPBACK, server.port)) as link:
+        with RedisConnection(Address(LOOPBACK, server.port)) as link:
             link.call_all([("SET", f"key:{number}", "x") for number in range(20_000)])
         server.call(*SETTINGS)
         server.call("LPUSH", "bull:mails:wait", "1")
-        wait_until(lambda: scraped(reader).states(**MAILS) != {}, "the queue")
+        wait_until(lambda: scrape_source(reader).states(**MAILS) != {}, "the queue")
         reader.close()  # ends the search, so that only scrapes ask from here on
         walked = server.info("commandstats")["cmdstat_scan"]
         for _ in range(5):
-            assert scraped(reader).states(**MAILS)["waiting"] == 1
+            assert scrape_source(reader).states(**MAILS)["waiting"] == 1
         assert server.info("commandstats")["cmdstat_scan"] == walked
 
 
@@ -227,18 +229,18 @@ class SlowSearch(TcpProxy):
 @pytest.mark.tier("embedded")
 def test_queues_are_shown_while_the_first_search_is_under_way(tmp_path):
     with start_server(tmp_path / "data") as server, SlowSearch(server.port) as proxy:
-        with Link(Address(LOOPBACK, server.port)) as link:
+        with RedisConnection(Address(LOOPBACK, server.port)) as link:
             link.call_all([("SET", f"key:{n}", "x") for n in range(100_000)])  # 100 steps
             link.call_all([("HSET", f"bull:{n}:meta", *SETTINGS[2:]) for n in range(1_000)])
         with closing(MetricsSource(Address(LOOPBACK, proxy.port))) as reader:
-            wait_until(lambda: "bullmq_queue_paused" in scraped(reader).kinds, "a queue")
+            wait_until(lambda: "bullmq_queue_paused" in scrape_source(reader).kinds, "a queue")
             steps = server.info("commandstats")["cmdstat_scan"]
     assert int(steps.split("calls=")[1].split(",")[0]) < 90
 
 
 @pytest.mark.tier("embedded")
 def test_omits_the_test_queue_of_verify():
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         up.cli("HSET", "sturdis:verify:5f1c:probe:meta", "version", "bullmq:6.7.0")
         up.cli("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
         ours = scrape(up.ready["metrics"])
@@ -252,12 +254,12 @@ def test_omits_the_test_queue_of_verify():
 def test_queues_beyond_the_limit_are_counted_and_not_hidden(tmp_path):
     with start_server(tmp_path / "data") as server, source(server) as reader:
         server.call_all(
-            ("HSET", f"bull:{n}:meta", *SETTINGS[2:]) for n in range(samples.MOST_QUEUES + 2)
+            ("HSET", f"bull:{n}:meta", *SETTINGS[2:]) for n in range(samples.MAX_QUEUES + 2)
         )
-        wait_until(lambda: scraped(reader).value("bullmq_queues_searched") == 1, "the search")
-        ours = scraped(reader)
+        wait_until(lambda: scrape_source(reader).value("bullmq_queues_searched") == 1, "the search")
+        ours = scrape_source(reader)
     assert ours.value("bullmq_queues_left_out") == 2
-    assert len(ours.get_label_sets("bullmq_queue_paused")) == samples.MOST_QUEUES
+    assert len(ours.get_label_sets("bullmq_queue_paused")) == samples.MAX_QUEUES
 
 
 def test_keys_that_the_search_does_not_cover_are_counted(tmp_path):
@@ -266,5 +268,5 @@ def test_keys_that_the_search_does_not_cover_are_counted(tmp_path):
         closing(MetricsSource(Address(LOOPBACK, server.port))) as source,
     ):
         server.call_all([("SET", "here", 1), ("SELECT", 4), ("MSET", "a", 1, "b", 2)])
-        wait_until(lambda: samples.SEARCHED(1) in source.read(), "the search")
-        assert samples.UNSEARCHED(2) in source.read()
+        wait_until(lambda: samples.SEARCH_COMPLETE(1) in source.read(), "the search")
+        assert samples.KEYS_NOT_SEARCHED(2) in source.read()

@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from sturdis.access.redis import backlog
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, leave_free, start_server
-from tests.support.watching import waiting
-from tests.targets import STORED, Site
+from tests.support.watching import build_waiting_queue
+from tests.targets import STORED, TargetEnv
 
 UNITS = {"kb": 1 << 10, "mb": 1 << 20}
 
 
-def settings_in(advice):
+def extract_settings(advice):
     """Return each setting that the advice offers, with its value as printed."""
     return re.findall(r"(maxmemory|repl-backlog-size) to (?:at least )?(\d+[km]b)", advice)
 
@@ -27,15 +27,15 @@ def settings_in(advice):
 def test_a_backlog_fits_or_each_advised_setting_makes_it_fit(used, free, size):
     info = {"used_memory": used, "maxmemory": used + free, "repl_backlog_size": size}
     info = {name: str(value) for name, value in info.items()}
-    shortfall = backlog.shortfall(info)
+    shortfall = backlog.check_backlog_memory(info)
     if shortfall is None:
         assert size < free
         return
-    assert settings_in(shortfall.fix)
-    for name, value in settings_in(shortfall.fix):
+    assert extract_settings(shortfall.fix)
+    for name, value in extract_settings(shortfall.fix):
         fixed = info | {name.replace("-", "_"): str(int(value[:-2]) * UNITS[value[-2:]])}
-        assert backlog.shortfall(fixed) is None
-    assert backlog.shortfall(info | {"repl_backlog_active": "1"}) is None
+        assert backlog.check_backlog_memory(fixed) is None
+    assert backlog.check_backlog_memory(info | {"repl_backlog_active": "1"}) is None
 
 
 SETTINGS = ("--repl-backlog-size", "10mb", "--repl-diskless-sync-delay", "0")
@@ -44,7 +44,7 @@ SETTINGS = ("--repl-backlog-size", "10mb", "--repl-diskless-sync-delay", "0")
 @pytest.fixture
 def server(tmp_path):
     with start_server(tmp_path, *SETTINGS) as started:
-        started.call_all(waiting("mails", 3))
+        started.call_all(build_waiting_queue("mails", 3))
         yield started
 
 
@@ -59,7 +59,9 @@ def has_backlog(server):
 @pytest.mark.tier("embedded")
 def test_a_new_backup_uses_export_mode_and_says_why(server, home):
     leave_free(server, 5 << 20)
-    with Site([url_of(server)], {}, os.environ, home).started("archive run", "store") as notices:
+    with TargetEnv([url_of(server)], {}, os.environ, home).started(
+        "archive run", "store"
+    ) as notices:
         kind = next(notice for notice in notices if notice["event"] in ("archive-kind", *STORED))
         assert "repl-backlog-size" in kind["why"]
         assert any(notice["event"] == "archive-exported" for notice in notices)
@@ -70,7 +72,7 @@ def test_a_new_backup_uses_export_mode_and_says_why(server, home):
 @pytest.mark.tier("embedded")
 def test_a_running_backup_reports_the_setting_and_resumes_with_it(server, home):
     url = url_of(server)
-    with Site([url], {}, os.environ, home).started("archive run", "store") as notices:
+    with TargetEnv([url], {}, os.environ, home).started("archive run", "store") as notices:
         assert any(notice["event"] in STORED for notice in notices)
         server.call("SAVE")
         server.kill()
@@ -80,21 +82,23 @@ def test_a_running_backup_reports_the_setting_and_resumes_with_it(server, home):
             status = json.loads(sturdis("archive", "status", url, "store", "--json").stdout)
             assert "lower repl-backlog-size" in str(status["problems"])
             assert not has_backlog(restarted)
-            restarted.call("CONFIG", "SET", *settings_in(why)[-1])
+            restarted.call("CONFIG", "SET", *extract_settings(why)[-1])
             assert any(notice["event"] in STORED for notice in notices)
 
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_an_existing_backup_does_not_start_or_change_its_mode(server, home):
-    with Site([url_of(server)], {}, os.environ, home).started("archive run", "store") as notices:
+    with TargetEnv([url_of(server)], {}, os.environ, home).started(
+        "archive run", "store"
+    ) as notices:
         assert any(notice["event"] in STORED for notice in notices)
     server.kill()
     with start_server(home / "restarted", *SETTINGS, "--maxmemory", "6mb") as restarted:
         result = sturdis("archive", "run", url_of(restarted), "store", "--json")
         error = json.loads(result.stdout.splitlines()[-1])["error"]
         assert error["code"] == "archive.no_room"
-        assert settings_in(error["do"])
+        assert extract_settings(error["do"])
         assert not has_backlog(restarted)
 
 
@@ -108,6 +112,6 @@ def test_migrate_refuses_to_replicate_a_nearly_full_source(server, home):
         assert error["code"] == "migrate.not_suited"
         assert not has_backlog(server)
 
-        server.call("CONFIG", "SET", *settings_in(error["do"])[0])
+        server.call("CONFIG", "SET", *extract_settings(error["do"])[0])
         assert sturdis(*args).returncode == 0
         assert int(target.info("replication")["repl_backlog_size"]) <= 5 << 20

@@ -10,12 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.access.bullmq import events, reader
-from sturdis.access.bullmq.follow import Follower
+from sturdis.access.bullmq.follow import EventFollower
 from sturdis.access.redis import reply_limits
-from sturdis.access.redis.client import Link, NoRoomError, ask
+from sturdis.access.redis.client import RedisConnection, ReplyTooLargeError, execute_pipeline
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports.journal import capture
-from sturdis.data.archive.exports.journal.segments import Block
+from sturdis.data.archive.exports.journal.segments import JournalBlock
 from sturdis.model.address import Address
 from sturdis.model.bullmq.events import parse
 from sturdis.model.bullmq.queues import Queue
@@ -23,8 +23,8 @@ from sturdis.queues import export_run
 from tests import matrix
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, leave_free, start_server, wait_until
-from tests.support.watching import waiting
-from tests.targets import Site
+from tests.support.watching import build_waiting_queue
+from tests.targets import TargetEnv
 
 QUEUE, OTHER = Queue("bull", "reports"), Queue("bull", "mails")
 LARGE = "x" * 3_000_000
@@ -33,7 +33,7 @@ LARGE = "x" * 3_000_000
 @pytest.mark.pure
 @given(st.lists(st.integers(0, 30)), st.integers(1, 40))
 def test_batches_keep_the_order_and_the_limit(sizes, limit):
-    batches = [sizes[batch] for batch in reply_limits.batches(sizes, limit)]
+    batches = [sizes[batch] for batch in reply_limits.split_by_size(sizes, limit)]
     assert [size for batch in batches for size in batch] == sizes
     assert all(sum(batch) <= limit or len(batch) == 1 for batch in batches)
 
@@ -41,13 +41,13 @@ def test_batches_keep_the_order_and_the_limit(sizes, limit):
 @pytest.mark.pure
 @given(
     st.integers(1, 1 << 36),
-    st.integers(reply_limits.FULL_BYTES, 1 << 36),
+    st.integers(reply_limits.MIN_FREE_BYTES, 1 << 36),
     st.sampled_from(["noeviction", "allkeys-lru", "volatile-lru"]),
 )
 def test_the_replies_to_two_processes_fit_into_the_free_memory(used, free, policy):
     info = {"used_memory": str(used), "maxmemory": str(used + free), "maxmemory_policy": policy}
     for purpose in ("look", "save"):
-        limits = reply_limits.room_of(info | {"errorstat_OOM": "count=7"}, purpose)
+        limits = reply_limits.compute_reply_limits(info | {"errorstat_OOM": "count=7"}, purpose)
         assert 2 * limits.batch <= limits.item
         assert 2 * 1.25 * limits.item < free  # the allocator rounds up by at most a quarter
         assert limits.batch < 10_000_000
@@ -58,7 +58,7 @@ def test_the_replies_to_two_processes_fit_into_the_free_memory(used, free, polic
 def test_a_server_that_can_evict_locks_always_has_a_limit(free, purpose):
     info = {"used_memory": "9000000", "maxmemory": str(9_000_000 + free)}
     info |= {"maxmemory_policy": "volatile-lru", "db0": "keys=9,expires=1"}
-    assert reply_limits.room_of(info, purpose).item < 1 << 20
+    assert reply_limits.compute_reply_limits(info, purpose).item < 1 << 20
 
 
 @pytest.mark.pure
@@ -72,19 +72,19 @@ def test_a_server_that_can_evict_locks_always_has_a_limit(free, purpose):
     ],
 )
 def test_the_lowest_limit_on_client_buffers_counts(settings, limit):
-    assert reply_limits.client_limit(settings, maxmemory=1000) == limit
+    assert reply_limits.parse_client_limit(settings, maxmemory=1000) == limit
 
 
 @pytest.fixture
 def server(tmp_path):
     with start_server(tmp_path) as started:
-        started.call_all([*waiting("reports", 3), *waiting("mails", 3)])
+        started.call_all([*build_waiting_queue("reports", 3), *build_waiting_queue("mails", 3)])
         yield started
 
 
-def linked(server, *rules):
+def connect_as_reader(server, *rules):
     server.call("ACL", "SETUSER", "reader", "on", "nopass", "~*", "allchannels", "+@all", *rules)
-    return Link(Address(LOOPBACK, server.port, username="reader"))
+    return RedisConnection(Address(LOOPBACK, server.port, username="reader"))
 
 
 def completed(queue, job, result, event_id="*"):
@@ -101,7 +101,7 @@ def completed(queue, job, result, event_id="*"):
     )
 
 
-def followed(conn, follower):
+def drain_events(conn, follower):
     """Return the events of each queue until the follower has no more; none may be missed."""
     by_queue = {}
     while batches := follower.read(Masters(conn)):
@@ -126,7 +126,7 @@ def test_pages_add_up_to_the_whole_key(row, tmp_path):
         all_events = parse(server.call("XRANGE", QUEUE.key("events"), "-", "+"))
         for rules, free in (((), 6 << 20), (["-memory"], 6 << 20), (["-@scripting"], 200 << 20)):
             leave_free(server, free)
-            with linked(server, *rules) as conn, Follower() as follower:
+            with connect_as_reader(server, *rules) as conn, EventFollower() as follower:
                 assert [*events.read(conn, QUEUE)] == all_events
                 assert [
                     *events.read_range(
@@ -134,7 +134,7 @@ def test_pages_add_up_to_the_whole_key(row, tmp_path):
                     )
                 ] == all_events[::-1]
                 follower.follow(QUEUE, all_events[0].id)
-                assert followed(conn, follower) == {QUEUE: all_events[1:]}
+                assert drain_events(conn, follower) == {QUEUE: all_events[1:]}
                 assert [*reader.read_keys(conn, "list", [b"1:logs"])] == [values]
                 (outcomes,) = reader.read_keys(conn, "hash", [b"1:processed"])
                 assert sorted(outcomes[1::2]) == sorted(values)
@@ -143,7 +143,7 @@ def test_pages_add_up_to_the_whole_key(row, tmp_path):
 def test_an_event_that_does_not_fit_is_cut(server):
     server.call_all([completed(QUEUE, 1, LARGE), completed(QUEUE, 2, "2")])
     leave_free(server, 2 << 20)
-    with linked(server) as conn:
+    with connect_as_reader(server) as conn:
         seen = [(event.job, event.is_truncated, event.detail) for event in events.read(conn, QUEUE)]
     assert seen[-2:] == [(b"1", True, b"null"), (b"2", False, b"2")]
 
@@ -151,14 +151,14 @@ def test_an_event_that_does_not_fit_is_cut(server):
 def test_without_scripts_a_large_stream_waits_for_room_and_others_go_on(server):
     server.call_all([completed(QUEUE, 1, LARGE), completed(OTHER, 1, "1")])
     leave_free(server, 2 << 20)
-    with Follower() as follower:
+    with EventFollower() as follower:
         follower.follow(QUEUE)
         follower.follow(OTHER)
-        with linked(server, "-@scripting") as conn:
-            assert ([*followed(conn, follower)], [*follower.unread]) == ([OTHER], [QUEUE])
+        with connect_as_reader(server, "-@scripting") as conn:
+            assert ([*drain_events(conn, follower)], [*follower.unread]) == ([OTHER], [QUEUE])
         leave_free(server, 20 << 20)
-        with linked(server, "-@scripting") as conn:
-            assert followed(conn, follower)[QUEUE][-1].detail == LARGE.encode()
+        with connect_as_reader(server, "-@scripting") as conn:
+            assert drain_events(conn, follower)[QUEUE][-1].detail == LARGE.encode()
         assert not follower.unread
 
 
@@ -170,14 +170,16 @@ def test_the_journal_leaves_out_only_the_job_that_does_not_fit(server):
     server.call("HSET", QUEUE.key("2"), "data", LARGE)
     leave_free(server, 2 << 20)
     unread = []
-    with linked(server) as conn:
-        reading = capture.Reading(Block("bull", QUEUE.name, 0, 0), [*events.read(conn, QUEUE)])
+    with connect_as_reader(server) as conn:
+        reading = capture.QueueEventBatch(
+            JournalBlock("bull", QUEUE.name, 0, 0), [*events.read(conn, QUEUE)]
+        )
         assert [*capture.read_jobs(conn, {QUEUE: reading}, lambda: unread.append(1))]
     saved = [(change.id, bool(change.fields)) for change in reading.block.changes]
     assert (saved, unread) == ([("1", True), ("2", False), ("3", True)], [1])
 
 
-def answer(server, *args):
+def run_json(server, *args):
     result = sturdis(*args, "--target", f"redis://{LOOPBACK}:{server.port}", "--json")
     return result.returncode, json.loads(result.stdout)
 
@@ -186,17 +188,22 @@ def answer(server, *args):
 def test_a_job_that_does_not_fit_is_unknown_and_can_still_be_removed(server, tmp_path):
     server.call("HSET", QUEUE.key("2"), "data", LARGE, "failedReason", LARGE)
     leave_free(server, 2 << 20)
-    status, exported = answer(server, "queues", "export", "--output", "jobs.jsonl")
+    status, exported = run_json(server, "queues", "export", "--output", "jobs.jsonl")
     assert (status, exported["jobs"], exported["coverage"]["complete"]) == (3, 5, False)
-    status, matches = answer(server, "queues", "find", "reports")
+    status, matches = run_json(server, "queues", "find", "reports")
     assert (status, len(matches["jobs"]), matches["unevaluated"]) == (3, 2, 1)
-    assert answer(server, "queues", "show", "reports", "2")[1]["error"]["code"] == "target.no_room"
-    assert "jobs of bull:reports were not read" in str(answer(server, "doctor")[1]["unseen"])
-    with linked(server) as conn, pytest.raises(NoRoomError):  # a repair deletes what this has saved
+    assert (
+        run_json(server, "queues", "show", "reports", "2")[1]["error"]["code"] == "target.no_room"
+    )
+    assert "jobs of bull:reports were not read" in str(run_json(server, "doctor")[1]["unseen"])
+    with (
+        connect_as_reader(server) as conn,
+        pytest.raises(ReplyTooLargeError),
+    ):  # a repair deletes what this has saved
         export_run.export(conn, tmp_path / "whole.jsonl")
     server.call("HDEL", QUEUE.key("2"), "failedReason")
     leave_free(server, 2 << 20)
-    assert answer(server, "queues", "remove", "reports", "2", "--yes")[0] == 0
+    assert run_json(server, "queues", "remove", "reports", "2", "--yes")[0] == 0
     assert server.call("EXISTS", QUEUE.key("2")) == 0
 
 
@@ -204,10 +211,10 @@ def test_only_a_server_that_is_full_now_is_exported_whole(server):
     server.call("HSET", QUEUE.key("2"), "data", LARGE)
     leave_free(server, 2 << 20)
     assert server.call("HSET", QUEUE.key("4"), "data", LARGE).text.startswith("OOM")
-    status, exported = answer(server, "queues", "export", "--output", "some.jsonl")
+    status, exported = run_json(server, "queues", "export", "--output", "some.jsonl")
     assert (status, exported["jobs"]) == (3, 5)
     leave_free(server, 0)
-    status, exported = answer(server, "queues", "export", "--output", "all.jsonl")
+    status, exported = run_json(server, "queues", "export", "--output", "all.jsonl")
     assert (status, exported["jobs"]) == (0, 6)
 
 
@@ -216,28 +223,28 @@ def test_only_a_server_that_is_full_now_is_exported_whole(server):
 def test_names_are_measured_like_data(server, field, rules):
     server.call("HSET", QUEUE.key("2"), field, LARGE)
     leave_free(server, 2 << 20)
-    with linked(server, *rules) as conn:
+    with connect_as_reader(server, *rules) as conn:
         for command in (("HMGET", QUEUE.key("2"), "timestamp", field), ("HGETALL", QUEUE.key("2"))):
-            with pytest.raises(NoRoomError):
-                ask(conn, [command])
+            with pytest.raises(ReplyTooLargeError):
+                execute_pipeline(conn, [command])
 
 
 def test_a_large_scheduler_hides_no_other_job(server):
     server.call("ZADD", QUEUE.key("repeat"), 1 << 42, "nightly")
     server.call("HSET", QUEUE.key("repeat:nightly"), "name", "a", "every", 1000, "data", LARGE)
     leave_free(server, 2 << 20)
-    status, exported = answer(server, "queues", "export", "--output", "jobs.jsonl")
+    status, exported = run_json(server, "queues", "export", "--output", "jobs.jsonl")
     assert (status, exported["jobs"]) == (3, 6)
-    assert answer(server, "queues", "check")[0] == 3
+    assert run_json(server, "queues", "check")[0] == 3
 
 
 @pytest.mark.slow
 def test_a_backup_that_lacks_a_job_goes_on_and_its_status_fails(server, home):
-    target_env = Site([f"redis://{LOOPBACK}:{server.port}"], {}, os.environ, home)
+    target_env = TargetEnv([f"redis://{LOOPBACK}:{server.port}"], {}, os.environ, home)
     args = ("archive run", "store", "--exports", "--no-snapshots", "--every", "1s")
 
     def problems():
-        return str(answer(server, "archive", "status", "store")[1]["problems"])
+        return str(run_json(server, "archive", "status", "store")[1]["problems"])
 
     with target_env.started(*args) as notices:
         assert any(notice["event"] == "archive-exported" for notice in notices)

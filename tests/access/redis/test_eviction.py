@@ -5,12 +5,18 @@ from random import Random
 
 import pytest
 
-from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.model.address import Address
 from tests import matrix
 from tests.support.running import sturdis
-from tests.support.servers import LOOPBACK, PATIENCE, leave_free, start_server, wait_until
-from tests.support.watching import waiting
+from tests.support.servers import (
+    LOOPBACK,
+    WAIT_TIMEOUT_SECONDS,
+    leave_free,
+    start_server,
+    wait_until,
+)
+from tests.support.watching import build_waiting_queue
 
 JOBS = [f"bull:mails:{number}" for number in range(1, 6)]
 READS = (
@@ -22,7 +28,7 @@ READS = (
 WARNING = "CLIENT NO-TOUCH would prevent that"
 
 
-def counting_reads(folder, name):
+def start_lfu_server(folder, name):
     """Start a server whose frequency counters rise by one for each use of a key."""
     lfu = ("--maxmemory-policy", "allkeys-lfu", "--lfu-log-factor", "0", "--lfu-decay-time", "0")
     # Otherwise the first use of each command allocates a histogram.
@@ -30,7 +36,7 @@ def counting_reads(folder, name):
     return start_server(folder, *lfu, *untracked, server=matrix.BY_NAME[name].server)
 
 
-def uses(server):
+def get_access_counts(server):
     return server.call_all([("OBJECT", "FREQ", job) for job in JOBS])
 
 
@@ -47,25 +53,25 @@ def run(server, *args, user=""):
     ],
 )
 def test_reads_do_not_count_as_use_but_changes_do(name, home):
-    with counting_reads(home / "data", name) as server:
-        server.call_all(waiting("mails", 5))
+    with start_lfu_server(home / "data", name) as server:
+        server.call_all(build_waiting_queue("mails", 5))
         leave_free(server, 300_000)
-        before = uses(server)
+        before = get_access_counts(server)
         for args in READS:
             result = run(server, *args)
-            assert uses(server) == before, args
+            assert get_access_counts(server) == before, args
             assert WARNING not in result.stderr
 
         server.call_all([("LREM", "bull:mails:wait", 0, 1), ("ZADD", "bull:mails:failed", 1, 1)])
         assert run(server, "queues", "retry", "mails", "--yes").returncode == 0
-        assert uses(server)[0] > before[0]
+        assert get_access_counts(server)[0] > before[0]
 
 
 @pytest.mark.slow
 @pytest.mark.tier(matrix.BY_NAME["redis-7.0"].tier)
 def test_an_older_server_gets_a_warning_only_if_it_is_about_to_evict(home):
-    with counting_reads(home / "data", "redis-7.0") as server:
-        server.call_all(waiting("mails", 5))
+    with start_lfu_server(home / "data", "redis-7.0") as server:
+        server.call_all(build_waiting_queue("mails", 5))
         leave_free(server, 50 << 20)
         assert WARNING not in run(server, *READS[0]).stderr
         leave_free(server, 300_000)
@@ -76,8 +82,8 @@ def test_an_older_server_gets_a_warning_only_if_it_is_about_to_evict(home):
 
 @pytest.mark.tier("embedded")
 def test_a_user_without_the_permission_is_told_which_it_needs(home):
-    with counting_reads(home / "data", "valkey-9.1") as server:
-        server.call_all(waiting("mails", 5))
+    with start_lfu_server(home / "data", "valkey-9.1") as server:
+        server.call_all(build_waiting_queue("mails", 5))
         server.call("ACL", "SETUSER", "reader", "on", ">secret", "~*", "+@all", "-client")
         leave_free(server, 200_000)
         assert "+client|no-touch" in run(server, *READS[0], user="reader:secret@").stderr
@@ -90,8 +96,8 @@ CRASHING = "redis-8.0"
 @pytest.mark.slow
 @pytest.mark.tier(matrix.BY_NAME[CRASHING].tier)
 def test_the_write_checks_of_verify_do_not_crash_the_server(home):
-    with counting_reads(home / "data", CRASHING) as server:
-        server.call_all(waiting("mails", 5))
+    with start_lfu_server(home / "data", CRASHING) as server:
+        server.call_all(build_waiting_queue("mails", 5))
         findings = json.loads(run(server, "verify", "--write", "--json").stdout)["checks"]
         assert server.call("LLEN", "bull:mails:wait") == 5
     assert {finding["id"]: finding["verdict"] for finding in findings}["bullmq.features"] == "pass"
@@ -110,19 +116,21 @@ def test_any_order_of_reads_and_writes_wakes_workers_and_touches_no_job(home):
     )
     random = Random(1)  # noqa: S311  no secret
     with (
-        counting_reads(home / "data", CRASHING) as server,
-        Link(Address(LOOPBACK, server.port), reply_seconds=PATIENCE) as conn,
-        Link(Address(LOOPBACK, server.port), reply_seconds=PATIENCE) as worker,
+        start_lfu_server(home / "data", CRASHING) as server,
+        RedisConnection(Address(LOOPBACK, server.port), reply_seconds=WAIT_TIMEOUT_SECONDS) as conn,
+        RedisConnection(
+            Address(LOOPBACK, server.port), reply_seconds=WAIT_TIMEOUT_SECONDS
+        ) as worker,
     ):
-        server.call_all(waiting("mails", 5))
-        before = uses(server)
+        server.call_all(build_waiting_queue("mails", 5))
+        before = get_access_counts(server)
         for _step in range(60):
             if random.random() < 0.2:
                 assert conn.reopen()
             if random.random() < 0.7:
-                assert ask(conn, [("HGET", random.choice(JOBS), "name")]) == [b"mail"]
+                assert execute_pipeline(conn, [("HGET", random.choice(JOBS), "name")]) == [b"mail"]
             worker.send(("BZPOPMIN", "marker", 0))
             wait_until(lambda: server.info("clients")["blocked_clients"] == "1", "a blocked worker")
             random.choice(writes)(conn)
             assert worker.receive() == (b"marker", b"0", b"0")
-        assert uses(server) == before
+        assert get_access_counts(server) == before

@@ -8,9 +8,9 @@ import re
 import pytest
 
 from tests import matrix
-from tests.support.running import commands_in, sturdis
+from tests.support.running import extract_commands, sturdis
 from tests.support.servers import LOOPBACK, leave_free, start_server
-from tests.support.watching import waiting
+from tests.support.watching import build_waiting_queue
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded")]
 
@@ -35,13 +35,13 @@ def run(server, line, **variables):
 
 
 def fill(server, policy, free):
-    server.call_all(waiting("mails", 200))
+    server.call_all(build_waiting_queue("mails", 200))
     server.call("SET", "bull:mails:1:lock", "token", "EX", 600)
     server.call("CONFIG", "SET", "maxmemory-policy", policy)
     leave_free(server, free)
 
 
-def evicted(server):
+def count_evictions(server):
     return int(server.info("stats")["evicted_keys"])
 
 
@@ -63,7 +63,7 @@ def test_no_command_causes_the_first_eviction(row, lowest, home):
         for line in rng.sample(READS, 4):
             result = run(server, f"{line} --json")
             assert not re.search('"code": "(usage|internal)', result.stdout), result.stdout
-            assert evicted(server) == 0, (line, free)
+            assert count_evictions(server) == 0, (line, free)
 
 
 def test_the_suggested_setting_lets_the_command_run(server):
@@ -78,7 +78,7 @@ def test_the_suggested_setting_lets_the_command_run(server):
 
     assert run(server, "queues export --output jobs.jsonl").returncode == 0
     assert "mails" in run(server, "doctor").stdout
-    assert evicted(server) == 0
+    assert count_evictions(server) == 0
 
 
 @pytest.mark.parametrize("row", matrix.params(SERVERS))
@@ -94,7 +94,7 @@ def test_verify_and_doctor_report_the_policy_of_a_server_that_is_too_full_to_rea
         verify = run(server, f"verify --json {rng.choice(('', '--write', '--restart --yes'))}")
         doctor = run(server, "doctor --json")
         assert set(server.info("commandstats")) == commands_before
-        assert evicted(server) == 0
+        assert count_evictions(server) == 0
 
     assert verify.returncode == 1
     checks = {check["id"]: check for check in json.loads(verify.stdout)["checks"]}
@@ -113,12 +113,12 @@ def test_verify_and_doctor_report_the_policy_of_a_server_that_is_too_full_to_rea
 def test_the_only_advice_for_a_server_that_is_too_full_is_to_make_room(server, line):
     fill(server, "allkeys-lru", 100_000)
     screen = run(server, line).stdout
-    assert not commands_in(screen)
+    assert not extract_commands(screen)
     assert "queue named" not in screen
 
     server.call("CONFIG", "SET", "maxmemory", re.search(r"maxmemory to at least (\w+)", screen)[1])
-    assert "noeviction" in " ".join(commands_in(run(server, line).stdout))
-    assert evicted(server) == 0
+    assert "noeviction" in " ".join(extract_commands(run(server, line).stdout))
+    assert count_evictions(server) == 0
 
 
 def test_the_user_can_accept_the_risk(server):
@@ -131,7 +131,7 @@ def test_the_user_can_accept_the_risk(server):
 
 def test_a_server_that_is_already_evicting_is_diagnosed_after_a_warning(server):
     fill(server, "volatile-lru", -100_000)
-    assert evicted(server) == 1
+    assert count_evictions(server) == 1
     server.call("CONFIG", "SET", "maxmemory", 0)
     fill(server, "allkeys-lru", 800_000)
     result = run(server, "doctor")

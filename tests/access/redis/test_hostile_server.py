@@ -11,13 +11,13 @@ import threading
 import pytest
 
 from sturdis.access.redis.bounded import BoundedSocket, UnboundedReplyError
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.copy.server import CopySource
 from sturdis.errors import TargetError
 from sturdis.model import address as addresses
 from sturdis.model.address import Address
 from tests.support import liars
-from tests.support.running import STURDIS, running, sturdis
+from tests.support.running import STURDIS, run_local_server, sturdis
 
 MEMORY = 1_500_000
 """Kilobytes of address space that a verb gets: what a reply may take, twice, and the program."""
@@ -38,7 +38,7 @@ EVIL = ";touch owned;$(touch owned)`touch owned`'\"\\\n\x1b]0;owned\x07\x1b[2J -
 )
 @pytest.mark.tier("address-limit")
 def test_endless_reply_is_cut_off(verb, answer, tmp_path):
-    with liars.lying(answer) as address:
+    with liars.misbehaving_server(answer) as address:
         args = {
             "cli": ("--target", address, "get", "k"),
             "copy": (str(tmp_path / "copy"), "--target", address),
@@ -53,7 +53,7 @@ def test_endless_reply_is_cut_off(verb, answer, tmp_path):
 @pytest.mark.parametrize("words", [("verify", "--write"), ("doctor",)])
 @pytest.mark.parametrize("reply", [b"$5\r\nhello\r\n", b":5\r\n", b"*0\r\n", b"$-1\r\n"])
 def test_malformed_reply_is_not_an_internal_error(words, reply):
-    with liars.lying(liars.saying(reply)) as address:
+    with liars.misbehaving_server(liars.reply_with(reply)) as address:
         result = sturdis(*words, address)
     assert result.returncode in {1, 3, 13}, result.stderr
     assert "Traceback" not in result.stderr
@@ -64,7 +64,7 @@ def test_server_cannot_choose_files_that_copy_writes_or_removes(tmp_path):
     precious.write_text("mine")
     info = f"redis_version:8.0.2\r\nrun_id:{precious}\r\n".encode()
     reply = b"$%d\r\n%s\r\n" % (len(info), info)
-    with liars.lying(liars.saying(reply)) as address:
+    with liars.misbehaving_server(liars.reply_with(reply)) as address:
         source = CopySource(addresses.parse(address))
         with (
             pytest.raises(TargetError, match="does not respond like a Redis server"),
@@ -104,7 +104,7 @@ def test_command_timeout_applies_until_the_reply_starts():
 
 @pytest.mark.slow
 def test_server_output_cannot_control_the_terminal():
-    with liars.lying(liars.escapes) as address:
+    with liars.misbehaving_server(liars.escapes) as address:
         leader, follower = pty.openpty()
         command = [*STURDIS, "cli", "--target", address, "get", "k"]
         with subprocess.Popen(command, stdout=follower, stderr=follower) as process:
@@ -133,7 +133,7 @@ def _read(terminal: int) -> bytes:
 @pytest.mark.tier("embedded")
 def test_hostile_names_cannot_escape_printed_commands(tmp_path):
     queue = f"bull:mail{EVIL}"
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         up.cli("hset", f"{queue}:meta", "version", "bullmq:5.1.0")
         up.cli("set", f"{queue}:id", "3")
         up.cli("lpush", f"{queue}:wait", f"9{EVIL}", "77", "77")
@@ -161,9 +161,12 @@ def test_hostile_names_cannot_escape_printed_commands(tmp_path):
 
 @pytest.mark.slow
 def test_reports_oversized_reply():
-    with liars.lying(liars.endless_bulk) as address:
+    with liars.misbehaving_server(liars.endless_bulk) as address:
         port = int(address.rpartition(":")[2])
-        with Link(Address("127.0.0.1", port)) as conn, pytest.raises(TargetError) as exc_info:
+        with (
+            RedisConnection(Address("127.0.0.1", port)) as conn,
+            pytest.raises(TargetError) as exc_info,
+        ):
             conn.call("GET", "k")
     assert exc_info.value.code == "target.silent"
     assert "larger than 256 MiB" in exc_info.value.why

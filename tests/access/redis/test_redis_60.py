@@ -15,19 +15,19 @@ import pytest
 import sturdis as package
 from sturdis.access.bullmq import pausing
 from sturdis.access.local import clock
-from sturdis.access.metrics.queues import look_at_all
+from sturdis.access.metrics.queues import read_all_queue_stats
 from sturdis.access.redis import fallbacks
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.model.address import Address
-from sturdis.model.bullmq.queues import Pause, Queue
-from sturdis.model.replies import text, texts
+from sturdis.model.bullmq.queues import PauseRecord, Queue
+from sturdis.model.replies import as_text, decode_strings
 from sturdis.queues import changes, memory, queue_reader
-from sturdis.queues.undo_file import Export
+from sturdis.queues.undo_file import UndoFile
 from tests import matrix, targets, tiers
 from tests.support import SUPPORT, round_trip
-from tests.support.queue_changes import state
-from tests.support.queue_exports import QUEUE, WAIT, add, contents, queues
+from tests.support.queue_changes import dump_queue
+from tests.support.queue_exports import QUEUE, WAIT, add, dump_exported_keys, queues
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server
 
@@ -48,7 +48,7 @@ REFUSED = {"copy": "server.too_old", "migrate": "migrate.not_suited"}
 
 
 def connect(server, **login):
-    return Link(Address(LOOPBACK, server.port, **login))
+    return RedisConnection(Address(LOOPBACK, server.port, **login))
 
 
 def queues_json(link, *args):
@@ -81,10 +81,10 @@ def link(request):
 
 
 def command_names(server):
-    return {text(command[0]).upper() for command in server.call("COMMAND")}
+    return {as_text(command[0]).upper() for command in server.call("COMMAND")}
 
 
-def words_in_scripts():
+def iter_script_tokens():
     """Yield each path with the quoted words of its Lua script, or the commands of inline Lua."""
     for path in SOURCE.rglob("*.lua"):
         if path != ONLY_ON_DEPLOYED_SERVERS:
@@ -98,7 +98,7 @@ def words_in_scripts():
 def test_no_script_uses_a_newer_command_or_option(redis_60, tmp_path):
     with start_server(tmp_path) as current:
         newer = (command_names(current) - command_names(redis_60)) | NEWER_OPTIONS
-    used = {(path.name, word.upper()) for path, tokens in words_in_scripts() for word in tokens}
+    used = {(path.name, word.upper()) for path, tokens in iter_script_tokens() for word in tokens}
 
     assert {"LMOVE", "ZMSCORE"} <= newer
     assert {("change.lua", "ZSCORE"), ("advice.py", "LPOS")} <= used
@@ -110,13 +110,13 @@ def test_no_script_uses_a_newer_command_or_option(redis_60, tmp_path):
 def test_each_command_does_its_main_job(redis_60, verb, tmp_path):
     address = Address(LOOPBACK, redis_60.port)
     homes = dict.fromkeys(targets.QUEUES, address)
-    target_env = targets.Site([str(address)], homes, os.environ, tmp_path)
+    target_env = targets.TargetEnv([str(address)], homes, os.environ, tmp_path)
     target_env.fill()
     if verb not in REFUSED:
-        targets.VERBS[verb](target_env)
+        targets.SUBCOMMAND_CHECKS[verb](target_env)
         return
     with pytest.raises(targets.RefusedError) as exc_info:
-        targets.VERBS[verb](target_env)
+        targets.SUBCOMMAND_CHECKS[verb](target_env)
     assert exc_info.value.args[0] == REFUSED[verb], exc_info.value.args[1]
 
 
@@ -154,11 +154,11 @@ CHANGES = {
 def test_changes_match_bullmq(changed_by_bullmq, change):
     link, (task, *arguments) = changed_by_bullmq, CHANGES[change]
     ours, theirs = Queue("bull", f"{change}-ours"), Queue("bull", f"{change}-theirs")
-    assert state(link, ours) != state(link, theirs)
+    assert dump_queue(link, ours) != dump_queue(link, theirs)
 
     queues_json(link, task, ours.name, *arguments)
 
-    assert state(link, ours) == state(link, theirs)
+    assert dump_queue(link, ours) == dump_queue(link, theirs)
 
 
 @pytest.mark.slow
@@ -196,13 +196,13 @@ def test_job_that_has_left_the_state_is_not_changed(link, task, part):
     link.call("ZADD", QUEUE.key("completed"), 20, 2)
     places = dict.fromkeys((b"1", b"2", b"3"), b"")
 
-    (step,) = changes.change(
-        link, action=task, queue=QUEUE, state=part, places=places, export=Export(None), release=6
+    (step,) = changes.change_jobs(
+        link, action=task, queue=QUEUE, state=part, places=places, export=UndoFile(None), release=6
     )
 
     assert (step.changed, step.absent) == ((b"1", b"3"), (b"2",))
-    assert texts(link.call("LRANGE", WAIT, 0, -1)) == ("3", "1")
-    assert texts(link.call("ZRANGE", QUEUE.key("completed"), 0, -1)) == ("2",)
+    assert decode_strings(link.call("LRANGE", WAIT, 0, -1)) == ("3", "1")
+    assert decode_strings(link.call("ZRANGE", QUEUE.key("completed"), 0, -1)) == ("2",)
     assert link.call("EXISTS", QUEUE.key(part)) == 0
 
 
@@ -222,7 +222,7 @@ def test_resume_puts_paused_jobs_ahead_of_waiting_ones(link, paused, waiting):
 def test_reason_of_an_ended_pause_is_not_shown(link):
     add(link, 1)
     link.call("XADD", QUEUE.key("events"), "*", "event", "resumed")  # before the pause
-    pausing.pause(link, QUEUE, 6, Pause("me", "the printer is broken", "2026-01-01 10:00"))
+    pausing.pause(link, QUEUE, 6, PauseRecord("me", "the printer is broken", "2026-01-01 10:00"))
     assert "the printer is broken" in json.dumps(queues_json(link, "list"))
 
     for event in ("resumed", "paused"):  # as the application's own calls write them
@@ -238,7 +238,9 @@ def test_list_counts_recently_finished_jobs(link):
     link.call("ZADD", QUEUE.key("completed"), now_ms, 3)
 
     with Masters(link) as masters:
-        figures = queue_reader.look_on(masters, queue_reader.find_on(masters)).figures[QUEUE]
+        figures = queue_reader.read_queues(masters, queue_reader.find_queue_names(masters)).figures[
+            QUEUE
+        ]
 
     assert (figures.failed, figures.completed) == (2, 1)
 
@@ -251,11 +253,11 @@ def test_queue_that_the_user_may_not_read_is_reported(redis_60):
     orders = Queue("bull", "orders")
 
     with connect(redis_60, username="mailer") as link:
-        assert [*look_at_all(link, [orders], clock.now_ms())] == [orders]
+        assert [*read_all_queue_stats(link, [orders], clock.now_ms())] == [orders]
 
 
 def test_memory_samples_a_large_sorted_set(link):
-    jobs = range(1, 3 * memory.SAMPLE)
+    jobs = range(1, 3 * memory.SAMPLE_SIZE)
     add(link, *jobs, listed=False, data="x" * 1000)
     link.call("ZADD", QUEUE.key("completed"), *(word for job in jobs for word in (job, job)))
 
@@ -266,11 +268,11 @@ def test_memory_samples_a_large_sorted_set(link):
     assert 1000 * len(jobs) < completed["bytes"] < 2000 * len(jobs)
 
 
-@pytest.mark.parametrize("fields", [3, 10 * fallbacks.SMALL_HASH])
+@pytest.mark.parametrize("fields", [3, 10 * fallbacks.MAX_HKEYS_FIELDS])
 def test_key_size_is_estimated_without_memory_usage(link, fields):
     link.call_all([("HSET", "hash", f"field-{number}", "x" * 1000) for number in range(fields)])
 
-    size, missing = fallbacks.estimated_sizes(link, ["hash", "missing"])
+    size, missing = fallbacks.estimate_key_sizes(link, ["hash", "missing"])
 
     assert 1000 * fields < size < 1100 * fields
     assert missing == 0
@@ -290,7 +292,7 @@ def test_repair_keeps_a_hash_of_another_application(link):
 
     queues(link, "repair", "--no-export", "--yes")
 
-    assert texts(link.call("KEYS", "*:processed")) == (QUEUE.key("theirs:processed"),)
+    assert decode_strings(link.call("KEYS", "*:processed")) == (QUEUE.key("theirs:processed"),)
 
 
 def test_repair_that_lacks_a_permission_deletes_nothing(redis_60):
@@ -301,13 +303,13 @@ def test_repair_that_lacks_a_permission_deletes_nothing(redis_60):
         link.call("HSET", QUEUE.key("meta"), "version", "bullmq:6.3.0")
         link.call("ZADD", QUEUE.key("delayed"), 1, "gone")
         add_leaked_keys(link, "gone", "bull:orders:7")
-        before = contents(link)
+        before = dump_exported_keys(link)
 
         url = f"redis://limited:any@{LOOPBACK}:{redis_60.port}"
         result = sturdis("queues", "repair", "--target", url, "--no-export", "--yes")
 
         assert "+zrem" in result.stderr, result.stdout + result.stderr
-        assert contents(link) == before
+        assert dump_exported_keys(link) == before
 
 
 def test_state_key_of_another_type_does_not_make_jobs_look_duplicated(link):

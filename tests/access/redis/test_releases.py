@@ -6,22 +6,29 @@ import os
 import pytest
 
 from sturdis.access.local import binaries
-from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream import limits
 from sturdis.data.restore import restore_testing, run, snapshot
 from sturdis.data.restore.plan import Latest
 from sturdis.data.restore.run import RestoreRequest
-from sturdis.drill.events import Done
-from sturdis.drill.ledger import Fate
+from sturdis.drill.events import JobProcessed
+from sturdis.drill.ledger import JobOutcome
 from sturdis.errors import TargetError
 from sturdis.model import servers
 from tests import matrix
 from tests.support.archives import archiving, wait_until_stored
-from tests.support.loads import account, drain, events_in, load, unpromised, wait_for_events
-from tests.support.moves import AT_ONCE, Service, migrate, moved, two_servers, url
-from tests.support.running import error_code, running, sturdis
-from tests.support.servers import PATIENCE, start_server, wait_until
+from tests.support.loads import (
+    account,
+    count_events,
+    drain,
+    get_unacknowledged_adds,
+    load,
+    wait_for_events,
+)
+from tests.support.moves import NO_SYNC_DELAY, Service, migrate, run_migration, two_servers, url
+from tests.support.running import error_code, run_local_server, sturdis
+from tests.support.servers import WAIT_TIMEOUT_SECONDS, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -62,29 +69,29 @@ READS = (
 )
 
 
-def contents(server):
+def dump_data(server):
     """Return the data of `WRITES` in a form that is the same on every release."""
     stream = server.call("XINFO", "STREAM", "bull:mails:events")
     seconds_left, (now, _micros) = server.call_all([("TTL", "lock"), ("TIME",)])
-    assert abs(int(now) + seconds_left - EXPIRY_MS // 1000) < PATIENCE
+    assert abs(int(now) + seconds_left - EXPIRY_MS // 1000) < WAIT_TIMEOUT_SECONDS
     return stream[stream.index(b"last-generated-id") + 1], server.call_all(READS)
 
 
-def release(row):
+def get_version(row):
     return binaries.inspect(row.server).release
 
 
-def archive_of(row, folder, *writes):
+def create_backup(row, folder, *writes):
     """Return an archive with `WRITES` in its stream, and what the server had."""
     store = open_store(f"file://{folder}/store")
     with (
-        start_server(folder / "live", *AT_ONCE, server=row.server) as live,
+        start_server(folder / "live", *NO_SYNC_DELAY, server=row.server) as live,
         archiving(live, store) as archiver,
     ):
-        archiver.next(Followed)
+        archiver.next(InSync)
         live.call_all([*writes, *WRITES])
         wait_until_stored(live)
-        return str(store), contents(live)
+        return str(store), dump_data(live)
 
 
 def restore_into(store, target):
@@ -95,39 +102,41 @@ def restore_into(store, target):
 def test_the_table_has_the_rdb_version_that_a_release_writes(row, tmp_path):
     with start_server(tmp_path, server=row.server) as server:
         server.call("SAVE")
-    written = servers.format_of((tmp_path / "dump.rdb").read_bytes())
-    assert written.version == dict(servers.NEWEST_RDB[row.product])[row.release]
+    written = servers.parse_rdb_format((tmp_path / "dump.rdb").read_bytes())
+    assert written.version == dict(servers.MAX_RDB_VERSIONS[row.product])[row.release]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", matrix.params())
 def test_dump_and_replication_work_wherever_the_tables_say_so(source, tmp_path):
-    with start_server(tmp_path / "source", *AT_ONCE, server=source.server) as leader:
+    with start_server(tmp_path / "source", *NO_SYNC_DELAY, server=source.server) as leader:
         leader.call_all(WRITES)
         payload = leader.call("DUMP", "bull:mails:events")
         for row in (row for row in matrix.ALL_ROWS if not row.missing()):
             with start_server(tmp_path / str(row), server=row.server) as other:
                 is_accepted = other.call("RESTORE", "key", 0, payload) == b"OK"
-                assert is_accepted == servers.accepts_dump(release(row), release(source)), row
-                if not servers.can_follow(release(row), release(source), relaxed=True):
+                assert is_accepted == servers.can_restore_dump(
+                    get_version(row), get_version(source)
+                ), row
+                if not servers.can_replicate(get_version(row), get_version(source), relaxed=True):
                     continue
                 other.call("CONFIG", "SET", "rdb-version-check", "relaxed")
                 other.call("REPLICAOF", "127.0.0.1", leader.port)
                 wait_until(lambda: other.call("EXISTS", "lock") == 1, f"{row} has the data")
                 other.call("REPLICAOF", "NO", "ONE")
-                assert contents(other) == contents(leader), row
+                assert dump_data(other) == dump_data(leader), row
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params())
 def test_embedded_server_suffices_to_restore_into_the_same_release(row, tmp_path):
     has_functions = row.can_run_up
-    store, before = archive_of(row, tmp_path, *[("FUNCTION", "LOAD", LIBRARY)] * has_functions)
+    store, before = create_backup(row, tmp_path, *[("FUNCTION", "LOAD", LIBRARY)] * has_functions)
     program = row.server
     os.environ["PATH"] = ""  # only the embedded server is left
     with start_server(tmp_path / "target", server=program) as target:
         restore_into(store, target)
-        assert contents(target) == before
+        assert dump_data(target) == before
         assert not has_functions or target.call("FCALL", "answer", 0) == 42
 
 
@@ -142,7 +151,9 @@ def test_embedded_server_suffices_to_restore_into_the_same_release(row, tmp_path
     ],
 )
 def test_archiving_warns_if_no_server_is_known_to_load_the_archive(archived, installed, is_warned):
-    warnings = limits.limits(servers.parse_release(archived), [servers.parse_release(installed)])
+    warnings = limits.iter_restore_limits(
+        servers.parse_server_version(archived), [servers.parse_server_version(installed)]
+    )
     assert any("no server on this machine" in warning.what for warning in warnings) == is_warned
 
 
@@ -158,7 +169,7 @@ def test_archiving_warns_if_no_server_is_known_to_load_the_archive(archived, ins
 )
 @pytest.mark.tier(REDIS_88.tier)
 def test_rejects_incompatible_data_before_the_prompt(write, why, tmp_path):
-    store, _before = archive_of(REDIS_88, tmp_path, write)
+    store, _before = create_backup(REDIS_88, tmp_path, write)
     request = RestoreRequest(store, Latest(), REDIS_88.server)
     with start_server(tmp_path / "target", server=REDIS_62.server) as target:
         with pytest.raises(TargetError) as exc_info:
@@ -169,7 +180,7 @@ def test_rejects_incompatible_data_before_the_prompt(write, why, tmp_path):
 
 @pytest.mark.tier(REDIS_72.tier)
 def test_rejected_copy_by_value_leaves_the_target_empty(tmp_path):
-    store, _before = archive_of(REDIS_72, tmp_path)
+    store, _before = create_backup(REDIS_72, tmp_path)
     os.environ["PATH"] = ""
     with start_server(tmp_path / "target", server=REDIS_72.server) as target:
         target.call("ACL", "SETUSER", "default", "-xgroup")
@@ -185,17 +196,17 @@ def test_the_archive_of_bullmq_is_proven_before_and_after_a_new_snapshot(row, tm
     store, log = open_store(f"file://{tmp_path}/store"), tmp_path / "log"
     program = row.server if row.can_run_up else None
     with (
-        start_server(tmp_path / "live", *AT_ONCE, server=row.server) as live,
+        start_server(tmp_path / "live", *NO_SYNC_DELAY, server=row.server) as live,
         archiving(live, store) as archiver,
     ):
-        archiver.next(Followed)
+        archiver.next(InSync)
         with load(live, log, "python", rate=100.0) as jobs:
-            wait_for_events(log, Done, 20)
-            assert not restore_testing.prove(url(live), str(store), program).differences
-            assert snapshot.make(str(store), program).size > 0
-            wait_for_events(log, Done, events_in(log, Done) + 20)
+            wait_for_events(log, JobProcessed, 20)
+            assert not restore_testing.run_restore_test(url(live), str(store), program).differences
+            assert snapshot.create_snapshot(str(store), program).size > 0
+            wait_for_events(log, JobProcessed, count_events(log, JobProcessed) + 20)
             jobs.end()
-        proof = restore_testing.prove(url(live), str(store), program)
+        proof = restore_testing.run_restore_test(url(live), str(store), program)
     assert proof.jobs > 0
     assert not proof.differences
 
@@ -210,16 +221,16 @@ def test_no_job_is_lost_in_a_move_to_the_newest_release(row, tmp_path):
         Service(old) as service,
         load(service.address, log, "python", rate=50.0) as jobs,
     ):
-        wait_for_events(log, Done, 20)
-        assert moved(old, new, service).strays == 0
-        wait_for_events(log, Done, events_in(log, Done) + 20)
+        wait_for_events(log, JobProcessed, 20)
+        assert run_migration(old, new, service).strays == 0
+        wait_for_events(log, JobProcessed, count_events(log, JobProcessed) + 20)
         jobs.stop_adding()
-        jobs.wait_until_added(PATIENCE)
+        jobs.wait_until_added(WAIT_TIMEOUT_SECONDS)
         drain(service.address)
         jobs.end()
         ledger = account(service.address, log)
-    assert not unpromised(log)
-    assert ledger.outcome_counts == {Fate.PROCESSED: ledger.asked}
+    assert not get_unacknowledged_adds(log)
+    assert ledger.outcome_counts == {JobOutcome.PROCESSED: ledger.asked}
     assert (ledger.duplicates, ledger.done_twice) == ({}, 0)
 
 
@@ -228,20 +239,20 @@ def test_no_job_is_lost_in_a_move_to_the_newest_release(row, tmp_path):
 def test_keys_are_copied_to_valkey_and_back(row, tmp_path):
     with two_servers(tmp_path, row.server) as (old, new):
         old.call_all(WRITES)
-        before = contents(old)
+        before = dump_data(old)
         there = migrate(old, new, "--copy")
         assert there.returncode == 0, there.stderr
-        assert contents(new) == before
+        assert dump_data(new) == before
         old.call_all([("REPLICAOF", "NO", "ONE"), ("FLUSHALL",)])
         back = migrate(old, new, "--abort", "--copy")
         assert back.returncode == 0, back.stderr
-        assert contents(old) == before
+        assert dump_data(old) == before
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(row for row in matrix.EXTRA_ROWS if row.can_run_up))
 def test_up_passes_verify_and_starts_again_on_its_copy(row, tmp_path):
-    with running("--data", str(tmp_path / "data"), "--server", row.server) as up:
+    with run_local_server("--data", str(tmp_path / "data"), "--server", row.server) as up:
         assert up.ready["tested"]
         up.cli("set", "kept", "1")
         report = json.loads(sturdis("verify", "--json").stdout)
@@ -249,8 +260,8 @@ def test_up_passes_verify_and_starts_again_on_its_copy(row, tmp_path):
     verdicts = {finding["id"]: finding["verdict"] for finding in report["checks"]}
     assert verdicts["server.version"] == "pass"
     assert not {"fail", "unknown"} & {*verdicts.values()}
-    assert copied["server"] == str(release(row))
-    with running("--data", copied["folder"]) as up:
+    assert copied["server"] == str(get_version(row))
+    with run_local_server("--data", copied["folder"]) as up:
         assert (up.ready["server"], up.cli("get", "kept").strip()) == (copied["server"], "1")
 
 

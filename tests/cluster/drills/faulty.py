@@ -14,24 +14,24 @@ from typing import Any
 
 from sturdis.access.kubernetes.api import Cluster as Api
 from sturdis.access.kubernetes.port_forward import PortForward
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill.cluster import deployment
-from sturdis.drill.events import Event, Killed, Served
-from sturdis.drill.scenario import Figures
+from sturdis.drill.events import Event, ServerKilled, ServerRecovered
+from sturdis.drill.scenario import Measurements
 from sturdis.model import replies
 from sturdis.model.address import Address
 from sturdis.model.manifests import POD, Ref
 from sturdis.model.render import metadata
 from sturdis.model.servers import REDIS_PORT
 from tests.cluster.clusters import Cluster
-from tests.cluster.deployments import Deployed
+from tests.cluster.deployments import RunningDeployment
 
 NAME = "redis-0"
 SECRET = "redis-auth"
 ENGINE = 'engine: {image: "redis:8.0.2"}\n'
 """The default engine, used unless a test specifies one."""
 
-TORN = b"*1\r\n$5\r\nMULTI\r\n*3\r\n$3\r\nSET\r\n$4\r\nhalf\r\n$4\r\ndo"
+PARTIAL_TRANSACTION = b"*1\r\n$5\r\nMULTI\r\n*3\r\n$3\r\nSET\r\n$4\r\nhalf\r\n$4\r\ndo"
 """An incomplete transaction left at the end of an AOF by a crash. No server can load it, and some
 append to it."""
 
@@ -42,10 +42,10 @@ def now() -> int:
 
 
 @dataclass(frozen=True)
-class Faulty:
+class FaultyDeployment:
     """A running deployment, accessed through a forwarded port."""
 
-    deployed: Deployed
+    deployed: RunningDeployment
     local: Address
     password: str | None = None
 
@@ -85,26 +85,30 @@ class Faulty:
 
 
 @contextlib.contextmanager
-def marked_node(redis: Faulty) -> Iterator[str]:
+def marked_node(redis: FaultyDeployment) -> Iterator[str]:
     """Label the server's node to allow drills, and yield its name."""
     cluster = redis.deployed.cluster
     node = str(redis.deployed.get("pod", NAME)["spec"]["nodeName"])
     cluster.kubectl(
-        "label", "node", node, f"{deployment.LABEL}={deployment.ALLOWED}", "--overwrite"
+        "label",
+        "node",
+        node,
+        f"{deployment.DRILLS_LABEL}={deployment.ALLOWED_LABEL_VALUE}",
+        "--overwrite",
     )
     try:
         yield node
     finally:
-        cluster.kubectl("label", "node", node, f"{deployment.LABEL}-")
+        cluster.kubectl("label", "node", node, f"{deployment.DRILLS_LABEL}-")
 
 
-class TornAndKilled:
+class TornWriteFault:
     """A fault that kills a server on the local cluster in the middle of a write.
 
     Half a transaction is left at the end of its file each time.
     """
 
-    def __init__(self, faulty: Faulty) -> None:
+    def __init__(self, faulty: FaultyDeployment) -> None:
         self._faulty = faulty
         self._restarts = 0
 
@@ -117,7 +121,7 @@ class TornAndKilled:
         pid = self._pid()
         info = self._info()
         os.kill(pid, signal.SIGSTOP)
-        killed = Killed(
+        killed = ServerKilled(
             now(), number, pid,
             delayed_fsyncs=int(info["aof_delayed_fsync"]),
             fsync_pending=info["aof_pending_bio_fsync"] != "0",
@@ -133,30 +137,32 @@ class TornAndKilled:
         condition = f"--for=jsonpath={restarts}={self._restarts + number}"
         deployed.kubectl("wait", f"pod/{NAME}", condition, timeout)
         deployed.kubectl("wait", f"pod/{NAME}", "--for=condition=Ready", timeout)
-        return (Served(now(), number, self._pid()),)
+        return (ServerRecovered(now(), number, self._pid()),)
 
-    def figures(self) -> Figures:
+    def figures(self) -> Measurements:
         """Return no metrics, since the test makes its own checks."""
         return {}
 
     def _info(self) -> dict[str, str]:
-        with Link(self._faulty.local) as conn:
+        with RedisConnection(self._faulty.local) as conn:
             reply = conn.call("INFO", "persistence")
         assert isinstance(reply, bytes)
         return dict(replies.parse(reply.decode()))
 
     def _tear(self) -> None:
-        octal = "".join(f"\\{byte:03o}" for byte in TORN)
+        octal = "".join(f"\\{byte:03o}" for byte in PARTIAL_TRANSACTION)
         script = f"for last in /data/appendonlydir/*.incr.aof; do :; done; printf '{octal}' >>$last"
         self._faulty.deployed.kubectl("exec", NAME, "-c", "redis", "--", "sh", "-c", script)
 
     def _pid(self) -> int:
         uid = self._faulty.uid()
-        (pid,) = (pid for pid in _servers() if uid in Path(f"/proc/{pid}/cgroup").read_text())
+        (pid,) = (
+            pid for pid in _iter_server_pids() if uid in Path(f"/proc/{pid}/cgroup").read_text()
+        )
         return pid
 
 
-def _servers() -> Iterator[int]:
+def _iter_server_pids() -> Iterator[int]:
     """Yield the PIDs of all local Redis servers, including those in containers."""
     for folder in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):  # the process has exited
@@ -165,26 +171,33 @@ def _servers() -> Iterator[int]:
 
 
 @contextlib.contextmanager
-def faulty(
+def deploy_for_faults(
     cluster: Cluster,
     folder: Path,
     lines: str = "",
     *,
     password: bool = False,
     namespace: str = "",
-) -> Iterator[Faulty]:
+) -> Iterator[FaultyDeployment]:
     """Deploy the default config plus `lines`, and remove the deployment on exit."""
     name = namespace or f"sturdis-{secrets.token_hex(4)}"
     with ExitStack() as parts:
         parts.enter_context(cluster.namespace(name))
-        cluster.kubectl("label", "namespace", name, f"{deployment.LABEL}={deployment.ALLOWED}")
+        cluster.kubectl(
+            "label",
+            "namespace",
+            name,
+            f"{deployment.DRILLS_LABEL}={deployment.ALLOWED_LABEL_VALUE}",
+        )
         word = _make_secret(cluster, name) if password else None
         access = f"passwordSecret: {SECRET}" if password else "open: true"
         lines += f"access: {{{access}}}\n"
-        deployed = Deployed(cluster, name, folder / "sturdis.yaml", (word,) if word else ())
+        deployed = RunningDeployment(
+            cluster, name, folder / "sturdis.yaml", (word,) if word else ()
+        )
         api = parts.enter_context(Api(cluster.context))
         forward = parts.enter_context(PortForward(api, Ref(POD, NAME, name), REDIS_PORT))
-        instance = Faulty(deployed, Address("", path=forward.path, password=word), word)
+        instance = FaultyDeployment(deployed, Address("", path=forward.path, password=word), word)
         instance.apply(lines)
         yield instance
 

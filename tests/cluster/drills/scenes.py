@@ -10,18 +10,18 @@ from typing import Any
 
 from sturdis.drill import run as drill_run
 from sturdis.drill.cluster import target as cluster_target
-from sturdis.drill.cluster.deployment import BrokenDeployment
+from sturdis.drill.cluster.deployment import DeploymentUnderTest
 from sturdis.drill.cluster.target import ClusterDrillTarget
 from sturdis.drill.events import Event
 from sturdis.drill.fault_options import PodDelete
-from sturdis.drill.ledger import Fate
+from sturdis.drill.ledger import JobOutcome
 from sturdis.drill.load import log as load_log
-from sturdis.drill.report import Choices
-from sturdis.drill.scenario import Figures, LoadSpec, Scenario, SteadyState
-from sturdis.drill.stage import DrillRun, Fault, Stage
-from sturdis.drill.verdict import Outcome
+from sturdis.drill.report import DrillOptions
+from sturdis.drill.scenario import LoadSpec, Measurements, Scenario, SteadyState
+from sturdis.drill.stage import DrillEnvironment, DrillRun, FaultInjector
+from sturdis.drill.verdict import DrillOutcome
 from sturdis.model.report import Verdict
-from tests.cluster.drills.faulty import Faulty
+from tests.cluster.drills.faulty import FaultyDeployment
 from tests.cluster.machine.places import HOOKS
 from tests.support.running import sturdis
 
@@ -44,7 +44,7 @@ SCENARIO = Scenario(
 
 
 @dataclass
-class Act:
+class CallbackFault:
     """A fault that runs a callback and ends when the callback returns."""
 
     do: Callable[[], object]
@@ -59,16 +59,16 @@ class Act:
     def undo(self, _number: int, _seconds: float) -> Sequence[Event]:
         return ()
 
-    def figures(self) -> Figures:
+    def figures(self) -> Measurements:
         return {}
 
 
 @dataclass
-class _Acted:
+class _CustomFaultTarget:
     """A drill target that injects a fault supplied by the test."""
 
     target: ClusterDrillTarget
-    fault: Callable[[BrokenDeployment, DrillRun], Fault]
+    fault: Callable[[DeploymentUnderTest, DrillRun], FaultInjector]
 
     @property
     def server(self) -> str:
@@ -78,19 +78,19 @@ class _Acted:
         return ()
 
     @contextmanager
-    def stage(self, run: DrillRun) -> Iterator[Stage]:
+    def stage(self, run: DrillRun) -> Iterator[DrillEnvironment]:
         with self.target.stage(run, lambda on: self.fault(on, run)) as stage:
             yield stage
 
 
-def under_load(
-    redis: Faulty,
+def run_under_load(
+    redis: FaultyDeployment,
     folder: Path,
-    fault: Callable[[BrokenDeployment, DrillRun], Fault],
+    fault: Callable[[DeploymentUnderTest, DrillRun], FaultInjector],
     scenario: Scenario = SCENARIO,
-) -> Outcome:
+) -> DrillOutcome:
     """Inject a fault while a workload runs, and check the outcome of every job."""
-    choices = Choices(
+    choices = DrillOptions(
         redis.deployed.cluster.context,
         in_cluster=True,
         spec=str(redis.deployed.file),
@@ -103,35 +103,37 @@ def under_load(
         folder=folder / uuid.uuid4().hex,
         name=uuid.uuid4().hex,
     )
-    with cluster_target.find(choices) as target:
-        outcome, _survey = drill_run.run_on(_Acted(target, fault), run)
+    with cluster_target.open_cluster_target(choices) as target:
+        outcome, _survey = drill_run.run_on_target(_CustomFaultTarget(target, fault), run)
     return outcome
 
 
-def act(do: Callable[[], object]) -> Callable[[BrokenDeployment, DrillRun], Fault]:
+def make_fault(
+    do: Callable[[], object],
+) -> Callable[[DeploymentUnderTest, DrillRun], FaultInjector]:
     """Wrap a callback as a fault factory."""
-    return lambda _on, _run: Act(do)
+    return lambda _on, _run: CallbackFault(do)
 
 
-def told(run: DrillRun, kind: type[Event], since: int = 0) -> int:
+def count_events(run: DrillRun, kind: type[Event], since: int = 0) -> int:
     """Count the events of a given type that were logged at or after `since`."""
-    events = load_log.read(run.folder)
+    events = load_log.read_events(run.folder)
     return sum(isinstance(event, kind) and event.at >= since for event in events)
 
 
-def first(run: DrillRun, kind: type[Event]) -> int:
+def get_first_event_time(run: DrillRun, kind: type[Event]) -> int:
     """Return the time of the first event of a given type, in Unix milliseconds."""
-    events = load_log.read(run.folder)
+    events = load_log.read_events(run.folder)
     return min(event.at for event in events if isinstance(event, kind))
 
 
-def line(what: str, outcome: Outcome) -> str:
+def format_outcome(what: str, outcome: DrillOutcome) -> str:
     """Return a one-line summary of a drill's outcome."""
     assert outcome.account, outcome.reasons
-    return _line(what, outcome.figures)
+    return _format_stats(what, outcome.figures)
 
 
-def _line(what: str, figures: Figures) -> str:
+def _format_stats(what: str, figures: Measurements) -> str:
     names = ("double_adds", "redeliveries", "replays", "refused", "in_doubt")
     rest = ", ".join(f"{name} {figures[name]:g}" for name in names)
     return (
@@ -140,15 +142,15 @@ def _line(what: str, figures: Figures) -> str:
     )
 
 
-def holds(outcome: Outcome) -> None:
+def assert_no_loss(outcome: DrillOutcome) -> None:
     """Assert that every acknowledged job was processed."""
     assert outcome.account
     assert outcome.verdict is Verdict.PASS, outcome.reasons
-    assert outcome.account.outcome_counts[Fate.PROCESSED] == len(outcome.account.entries) > 0
+    assert outcome.account.outcome_counts[JobOutcome.PROCESSED] == len(outcome.account.entries) > 0
 
 
 @dataclass(frozen=True)
-class Drilled:
+class DrillResult:
     """The result of `sturdis drill run`."""
 
     status: int
@@ -157,36 +159,38 @@ class Drilled:
     aside: str
 
     def line(self, what: str) -> str:
-        return _line(what, self.run["figures"])
+        return _format_stats(what, self.run["figures"])
 
 
-def where(redis: Faulty, *, context: str = "") -> Sequence[str]:
+def build_target_args(redis: FaultyDeployment, *, context: str = "") -> Sequence[str]:
     """Return the options that name the deployment."""
     deployed = redis.deployed
     return ("--context", context or deployed.cluster.context, "--spec", str(deployed.file))
 
 
-def typed(redis: Faulty, name: str, *, hooks: bool = True, context: str = "") -> Sequence[str]:
+def build_drill_args(
+    redis: FaultyDeployment, name: str, *, hooks: bool = True, context: str = ""
+) -> Sequence[str]:
     """Return the command-line arguments for running a drill."""
     hands = ("--hooks", str(HOOKS)) if hooks else ()
-    return ("drill", "run", name, "--seed", "9", *where(redis, context=context), *hands)
+    return ("drill", "run", name, "--seed", "9", *build_target_args(redis, context=context), *hands)
 
 
-def left(redis: Faulty) -> list[str]:
+def list_leftovers(redis: FaultyDeployment) -> list[str]:
     """Return the pods and ConfigMaps left behind by a drill."""
     listed = redis.deployed.kubectl("get", "pods,configmaps", "--output=name").split()
     return [name for name in listed if "-drill-" in name]
 
 
-def drill(redis: Faulty, name: str, *args: str, **how: Any) -> Drilled:
+def drill(redis: FaultyDeployment, name: str, *args: str, **how: Any) -> DrillResult:
     """Run a drill through the CLI."""
-    result = sturdis(*typed(redis, name, **how), *args, "--json", timeout=400)
+    result = sturdis(*build_drill_args(redis, name, **how), *args, "--json", timeout=400)
     report = json.loads(result.stdout)
     assert "runs" in report, report
-    return Drilled(result.returncode, report["runs"][0], result.stderr)
+    return DrillResult(result.returncode, report["runs"][0], result.stderr)
 
 
-def passes(drilled: Drilled) -> None:
+def assert_passed(drilled: DrillResult) -> None:
     """Assert that the drill passed without losing jobs."""
     assert drilled.status == 0, (drilled.run, drilled.aside)
     assert drilled.run["figures"]["lost"] == 0

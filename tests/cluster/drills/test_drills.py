@@ -7,8 +7,8 @@ import pytest
 
 from sturdis.drill.cluster import deployment
 from tests.cluster import deployments
-from tests.cluster.drills.faulty import Faulty, faulty, marked_node
-from tests.cluster.drills.scenes import drill, left, passes, where
+from tests.cluster.drills.faulty import FaultyDeployment, deploy_for_faults, marked_node
+from tests.cluster.drills.scenes import assert_passed, build_target_args, drill, list_leftovers
 from tests.cluster.machine.places import HOOKS, LIMITED
 from tests.support.running import error_code, sturdis
 
@@ -18,13 +18,15 @@ pytestmark = pytest.mark.xdist_group("drills")
 @pytest.fixture(scope="module")
 def redis(cluster, tmp_path_factory):
     """Give a deployment that drills break one after the other."""
-    with faulty(cluster, tmp_path_factory.mktemp("drills")) as instance:
+    with deploy_for_faults(cluster, tmp_path_factory.mktemp("drills")) as instance:
         yield instance
 
 
 def test_list_shows_drills_unsupported_on_kubernetes(redis):
     def lacks():
-        listed = sturdis("drill", "list", "--json", *where(redis), "--hooks", str(HOOKS))
+        listed = sturdis(
+            "drill", "list", "--json", *build_target_args(redis), "--hooks", str(HOOKS)
+        )
         return {entry["name"]: entry["lacking"] for entry in json.loads(listed.stdout)["drills"]}
 
     (why,) = lacks()["node-crash"]
@@ -41,8 +43,8 @@ def test_list_shows_drills_unsupported_on_kubernetes(redis):
 def test_a_deleted_pod_costs_no_acknowledged_job(redis, report_metrics):
     before = redis.uid()
     drilled = drill(redis, "pod-delete")
-    passes(drilled)
-    assert (redis.uid() != before, left(redis)) == (True, [])
+    assert_passed(drilled)
+    assert (redis.uid() != before, list_leftovers(redis)) == (True, [])
     report_metrics(drilled.line("pod-delete"))
 
 
@@ -51,9 +53,9 @@ def test_a_deleted_pod_costs_no_acknowledged_job(redis, report_metrics):
 def test_a_killed_server_costs_no_acknowledged_job(redis, report_metrics):
     before = redis.status()["restartCount"]
     drilled = drill(redis, "kill-9", "--rounds", "1")
-    passes(drilled)
+    assert_passed(drilled)
     assert redis.status()["restartCount"] == before + drilled.run["figures"]["kills"] == before + 1
-    assert left(redis) == []
+    assert list_leftovers(redis) == []
     report_metrics(drilled.line("kill-9"))
 
 
@@ -62,7 +64,7 @@ def test_a_killed_server_costs_no_acknowledged_job(redis, report_metrics):
 def test_a_partition_costs_no_acknowledged_job_and_replaces_nothing(redis, report_metrics):
     before = redis.uid(), redis.status()["containerID"]
     drilled = drill(redis, "partition")
-    passes(drilled)
+    assert_passed(drilled)
     assert (redis.uid(), redis.status()["containerID"]) == before
     report_metrics(drilled.line("partition"))
 
@@ -71,7 +73,7 @@ def test_a_partition_costs_no_acknowledged_job_and_replaces_nothing(redis, repor
 def test_full_memory_refuses_adds_until_completed_jobs_are_cleaned(redis, report_metrics):
     limit = redis.says("CONFIG", "GET", "maxmemory")
     drilled = drill(redis, "memory-full", "--rounds", "1")
-    passes(drilled)
+    assert_passed(drilled)
     assert drilled.run["figures"]["restarts"] == 0
     assert redis.says("CONFIG", "GET", "maxmemory") == limit
     report_metrics(drilled.line("memory-full"))
@@ -83,28 +85,28 @@ def test_node_drills_are_unknown_without_hooks(redis):
         lacking = drill(redis, name, hooks=False)
         assert (lacking.status, lacking.run["verdict"]) == (3, "unknown")
         assert "command in the --hooks file" in lacking.run["reasons"][0]["what"]
-    assert (redis.uid(), redis.status()["containerID"], left(redis)) == (*before, [])
+    assert (redis.uid(), redis.status()["containerID"], list_leftovers(redis)) == (*before, [])
 
 
 @pytest.mark.thorough
 def test_deleted_pod_with_a_password_loses_no_job(cluster, tmp_path, report_metrics):
-    with faulty(cluster, tmp_path, password=True) as redis:
+    with deploy_for_faults(cluster, tmp_path, password=True) as redis:
         drilled = drill(redis, "pod-delete")
-        passes(drilled)
-        untouched(redis)
+        assert_passed(drilled)
+        assert_untouched(redis)
     report_metrics(drilled.line("pod-delete, with a password"))
 
 
-def untouched(redis: Faulty) -> None:
+def assert_untouched(redis: FaultyDeployment) -> None:
     """Nothing is touched that is not marked, or where a right is missing."""
     before, cluster = redis.uid(), redis.deployed.cluster
     deployments.grant(cluster, redis.namespace, LIMITED, {"pods": ["get"], "namespaces": ["get"]})
     few = drill(redis, "pod-delete", context=LIMITED)
     assert (few.status, few.run["verdict"]) == (3, "unknown")
     assert "you do not have permission to" in few.run["reasons"][0]["what"]
-    cluster.kubectl("label", "namespace", redis.namespace, f"{deployment.LABEL}-")
+    cluster.kubectl("label", "namespace", redis.namespace, f"{deployment.DRILLS_LABEL}-")
     for args in (("run", "pod-delete"), ("list",)):
-        result = sturdis("drill", *args, *where(redis))
+        result = sturdis("drill", *args, *build_target_args(redis))
         assert (result.returncode, error_code(result)) == (16, "drill.not_marked")
         assert f"label namespace {redis.namespace} sturdis/drills=allowed" in result.stderr
-    assert (redis.uid(), left(redis)) == (before, [])
+    assert (redis.uid(), list_leftovers(redis)) == (before, [])

@@ -5,24 +5,24 @@ import re
 import msgspec
 import pytest
 
-from sturdis.drill.cluster.deployment import BrokenDeployment
-from sturdis.drill.events import Acknowledged, Done, Rejected
-from sturdis.drill.faults.memory import clean
-from sturdis.drill.ledger import Fate
+from sturdis.drill.cluster.deployment import DeploymentUnderTest
+from sturdis.drill.events import AddAcknowledged, AddRejected, JobProcessed
+from sturdis.drill.faults.memory import clean_completed_jobs
+from sturdis.drill.ledger import JobOutcome
 from sturdis.drill.load.plan import JobKind
-from sturdis.drill.stage import QUEUES, DrillRun
+from sturdis.drill.stage import DRILL_QUEUES, DrillRun
 from sturdis.model.report import Verdict
-from tests.cluster.drills.faulty import TornAndKilled, faulty, now
+from tests.cluster.drills.faulty import TornWriteFault, deploy_for_faults, now
 from tests.cluster.drills.scenes import (
     LOAD,
     SCENARIO,
-    Act,
-    act,
-    first,
-    holds,
-    line,
-    told,
-    under_load,
+    CallbackFault,
+    assert_no_loss,
+    count_events,
+    format_outcome,
+    get_first_event_time,
+    make_fault,
+    run_under_load,
 )
 from tests.support.servers import wait_until
 
@@ -39,7 +39,7 @@ that has none is refused one."""
 @pytest.fixture(scope="module")
 def redis(cluster, tmp_path_factory):
     """Give a deployment that stays whole, one fault after the other."""
-    with faulty(cluster, tmp_path_factory.mktemp("faults")) as instance:
+    with deploy_for_faults(cluster, tmp_path_factory.mktemp("faults")) as instance:
         yield instance
 
 
@@ -49,40 +49,40 @@ def test_kill_9_under_a_torn_transaction_costs_no_acknowledged_job(redis, tmp_pa
     twice = msgspec.structs.replace(SCENARIO, rounds=2, observe=0.0)
     before, repairs = redis.status()["restartCount"], []
 
-    class Noted(TornAndKilled):
+    class Noted(TornWriteFault):
         def undo(self, number, seconds):
             served = super().undo(number, seconds)
             repairs.extend(re.findall(r"^mended: cut \d+ bytes .*", redis.log(), re.MULTILINE))
             return served
 
-    outcome = under_load(redis, tmp_path, lambda _on, _run: Noted(redis), twice)
+    outcome = run_under_load(redis, tmp_path, lambda _on, _run: Noted(redis), twice)
     assert redis.status()["restartCount"] - before == len(repairs) == 2
-    report_metrics(line("kill -9 with a torn transaction, twice", outcome))
-    holds(outcome)
+    report_metrics(format_outcome("kill -9 with a torn transaction, twice", outcome))
+    assert_no_loss(outcome)
 
 
 @pytest.mark.thorough
 def test_a_changed_configuration_costs_no_acknowledged_job(redis, tmp_path, report_metrics):
     before = redis.uid()
     always = "persistence: {fsync: always}\n"
-    outcome = under_load(redis, tmp_path, act(lambda: redis.apply(always)))
+    outcome = run_under_load(redis, tmp_path, make_fault(lambda: redis.apply(always)))
     assert redis.uid() != before
     assert redis.says("CONFIG", "GET", "appendfsync").split() == ["appendfsync", "always"]
-    report_metrics(line("configuration roll", outcome))
-    holds(outcome)
+    report_metrics(format_outcome("configuration roll", outcome))
+    assert_no_loss(outcome)
 
 
 @pytest.mark.thorough
 def test_counts_jobs_lost_to_a_fault(redis, tmp_path, report_metrics):
     delayed = msgspec.structs.replace(LOAD, longest_delay=5000)
     scenario = msgspec.structs.replace(SCENARIO, load=delayed)
-    outcome = under_load(redis, tmp_path, act(lambda: redis.says("FLUSHALL")), scenario)
-    report_metrics(line("FLUSHALL, which no promise covers", outcome))
+    outcome = run_under_load(redis, tmp_path, make_fault(lambda: redis.says("FLUSHALL")), scenario)
+    report_metrics(format_outcome("FLUSHALL, which no promise covers", outcome))
     assert outcome.account
     fates = outcome.account.outcome_counts
     assert outcome.verdict is Verdict.FAIL
-    assert fates[Fate.LOST] > 0
-    assert fates[Fate.LOST] + fates[Fate.PROCESSED] == len(outcome.account.entries)
+    assert fates[JobOutcome.LOST] > 0
+    assert fates[JobOutcome.LOST] + fates[JobOutcome.PROCESSED] == len(outcome.account.entries)
 
 
 @pytest.mark.masters_without_replicas  # a busy machine fills it too slowly
@@ -95,21 +95,29 @@ def test_full_memory_drains_without_an_oom_kill(cluster, tmp_path, report_metric
     # The load fills it by itself, maybe while it gets steady.
     filling = msgspec.structs.replace(SCENARIO, load=heavy, under_load=(0.0, 0.0), observe=0.0)
 
-    def fill(on: BrokenDeployment, run: DrillRun) -> Act:
+    def fill(on: DeploymentUnderTest, run: DrillRun) -> CallbackFault:
         def filled() -> None:
-            wait_until(lambda: told(run, Rejected) >= REFUSED, "adds are refused", seconds=300)
-            full = first(run, Rejected)
-            wait_until(lambda: told(run, Done, full) >= WORKED_OFF, "jobs are done", seconds=300)
+            wait_until(
+                lambda: count_events(run, AddRejected) >= REFUSED, "adds are refused", seconds=300
+            )
+            full = get_first_event_time(run, AddRejected)
+            wait_until(
+                lambda: count_events(run, JobProcessed, full) >= WORKED_OFF,
+                "jobs are done",
+                seconds=300,
+            )
             cleaned = now()
-            clean(on.address, [(run.prefix, name) for name in QUEUES])
-            wait_until(lambda: told(run, Acknowledged, cleaned) > 0, "adds go on", seconds=300)
+            clean_completed_jobs(on.address, [(run.prefix, name) for name in DRILL_QUEUES])
+            wait_until(
+                lambda: count_events(run, AddAcknowledged, cleaned) > 0, "adds go on", seconds=300
+            )
 
-        return Act(filled)
+        return CallbackFault(filled)
 
-    with faulty(cluster, tmp_path, "memory: {limit: 64Mi}\n") as redis:
-        outcome = under_load(redis, tmp_path, fill, filling)
+    with deploy_for_faults(cluster, tmp_path, "memory: {limit: 64Mi}\n") as redis:
+        outcome = run_under_load(redis, tmp_path, fill, filling)
         status = redis.status()
-    report_metrics(line("memory full", outcome))
+    report_metrics(format_outcome("memory full", outcome))
     assert (outcome.figures["refused"] or 0) >= REFUSED
     assert (status["restartCount"], status["lastState"]) == (0, {})
-    holds(outcome)
+    assert_no_loss(outcome)

@@ -7,9 +7,9 @@ import subprocess
 
 import pytest
 
-from tests.cluster.drills.faulty import NAME, Faulty, faulty, marked_node
-from tests.cluster.drills.scenes import drill, left, passes, typed
-from tests.cluster.node_faults import on_nodes_to_crash
+from tests.cluster.drills.faulty import NAME, FaultyDeployment, deploy_for_faults, marked_node
+from tests.cluster.drills.scenes import assert_passed, build_drill_args, drill, list_leftovers
+from tests.cluster.node_faults import use_crash_pool
 from tests.support.running import STURDIS, error_code, sturdis
 
 pytestmark = pytest.mark.xdist_group("crashes")
@@ -19,13 +19,13 @@ OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
 
 @pytest.fixture(scope="module")
 def cluster(cluster):
-    return on_nodes_to_crash(cluster)
+    return use_crash_pool(cluster)
 
 
 @pytest.fixture(scope="module")
 def redis(cluster, tmp_path_factory):
     """Give a deployment whose node loses its power twice."""
-    with faulty(cluster, tmp_path_factory.mktemp("crashes")) as instance:
+    with deploy_for_faults(cluster, tmp_path_factory.mktemp("crashes")) as instance:
         yield instance
 
 
@@ -34,10 +34,10 @@ def test_a_crashed_node_costs_no_acknowledged_job(redis, machine, report_metrics
     with marked_node(redis) as node:
         machine.watch(node)
         drilled = drill(redis, "node-crash")
-    passes(drilled)
+    assert_passed(drilled)
     now_on = redis.deployed.get("pod", NAME)["spec"]["nodeName"]
     assert (redis.uid() != before, now_on != node) == (True, True)
-    is_well(redis, node)
+    assert_node_recovered(redis, node)
     figures = drilled.run["figures"]
     report_metrics(drilled.line("node-crash"))
     report_metrics(
@@ -51,27 +51,27 @@ def test_killed_drill_is_undone(redis, machine):
     with marked_node(redis) as node:
         machine.watch(node)
         drilling = subprocess.Popen(
-            [*STURDIS, *typed(redis, "node-crash")], stdout=subprocess.DEVNULL,
+            [*STURDIS, *build_drill_args(redis, "node-crash")], stdout=subprocess.DEVNULL,
             start_new_session=True,
         )  # fmt: skip
         silent = "--for=condition=Ready=Unknown"
         cluster.kubectl("wait", f"node/{node}", silent, "--timeout=150s")
         os.kill(drilling.pid, signal.SIGKILL)
         drilling.wait()
-    assert left(redis)
-    result = sturdis(*typed(redis, "pod-delete"))
+    assert list_leftovers(redis)
+    result = sturdis(*build_drill_args(redis, "pod-delete"))
     assert (result.returncode, error_code(result)) == (16, "drill.left_behind")
     undone = sturdis("drill", "undo", "--json", timeout=200)
     assert undone.returncode == 0, undone.stderr
     assert len(json.loads(undone.stdout)["undone"]) == 5
-    assert left(redis) == []
-    is_well(redis, node)
+    assert list_leftovers(redis) == []
+    assert_node_recovered(redis, node)
     cluster.wait_ready(redis.namespace, NAME)
     rerun = sturdis("drill", "undo")
     assert (rerun.returncode, rerun.stdout) == (0, "Nothing to undo.\n")
 
 
-def is_well(redis: Faulty, node: str) -> None:
+def assert_node_recovered(redis: FaultyDeployment, node: str) -> None:
     """The node is back, takes pods, and one server runs."""
     cluster = redis.deployed.cluster
     cluster.kubectl("wait", f"node/{node}", "--for=condition=Ready", "--timeout=90s")

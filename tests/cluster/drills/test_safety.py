@@ -13,8 +13,16 @@ from sturdis.drill.cluster import deployment
 from sturdis.drill.fault_options import NodeCrash
 from sturdis.errors import DrillError
 from sturdis.model.report import Verdict
-from tests.cluster.drills.faulty import Faulty, faulty
-from tests.cluster.drills.scenes import SCENARIO, Act, act, drill, left, typed, under_load
+from tests.cluster.drills.faulty import FaultyDeployment, deploy_for_faults
+from tests.cluster.drills.scenes import (
+    SCENARIO,
+    CallbackFault,
+    build_drill_args,
+    drill,
+    list_leftovers,
+    make_fault,
+    run_under_load,
+)
 from tests.support.running import STURDIS, sturdis
 from tests.support.servers import wait_until
 
@@ -30,15 +38,15 @@ STEADY = {"steady": {"acknowledged": 1, "processed": 0}}
 @pytest.fixture(scope="module")
 def redis(cluster, tmp_path_factory):
     """Give a deployment that stays whole."""
-    with faulty(cluster, tmp_path_factory.mktemp("safety")) as instance:
+    with deploy_for_faults(cluster, tmp_path_factory.mktemp("safety")) as instance:
         yield instance
 
 
 @dataclass
-class Hands:
+class DrillFiles:
     """Files of hooks and drills in a folder."""
 
-    redis: Faulty
+    redis: FaultyDeployment
     folder: Path
 
     def typed(self, hooks, **fields):
@@ -57,19 +65,24 @@ class Hands:
 
 @pytest.fixture
 def drill_files(redis, tmp_path):
-    return Hands(redis, tmp_path)
+    return DrillFiles(redis, tmp_path)
 
 
 def test_injects_no_fault_after_the_label_is_removed(redis, tmp_path):
     cluster, namespace, broken = redis.deployed.cluster, redis.namespace, []
 
-    class Unlabelled(Act):
+    class Unlabelled(CallbackFault):
         def prepare(self):
-            cluster.kubectl("label", "namespace", namespace, f"{deployment.LABEL}-")
+            cluster.kubectl("label", "namespace", namespace, f"{deployment.DRILLS_LABEL}-")
 
     unlabelled = Unlabelled(lambda: broken.append(True))
-    outcome = under_load(redis, tmp_path, lambda _on, _run: unlabelled, UNLOADED)
-    cluster.kubectl("label", "namespace", namespace, f"{deployment.LABEL}={deployment.ALLOWED}")
+    outcome = run_under_load(redis, tmp_path, lambda _on, _run: unlabelled, UNLOADED)
+    cluster.kubectl(
+        "label",
+        "namespace",
+        namespace,
+        f"{deployment.DRILLS_LABEL}={deployment.ALLOWED_LABEL_VALUE}",
+    )
     assert (outcome.verdict, broken) == (Verdict.UNKNOWN, [])
     assert f"namespace {namespace} of" in str(outcome.reasons)
     assert "is not marked for drills" in str(outcome.reasons)
@@ -83,7 +96,7 @@ def test_unmarked_node_is_not_powered_off(redis, drill_files, tmp_path):
     broken = []
     scenario = msgspec.structs.replace(UNLOADED, fault=NodeCrash())
     with pytest.raises(DrillError) as error:
-        under_load(redis, tmp_path, act(lambda: broken.append(True)), scenario)
+        run_under_load(redis, tmp_path, make_fault(lambda: broken.append(True)), scenario)
     assert (error.value.code, broken) == ("drill.not_marked", [])
     assert error.value.what.startswith("node ")
 
@@ -117,25 +130,25 @@ def test_graceful_shutdown_does_not_count_as_a_kill(redis, drill_files):
 @pytest.mark.thorough
 def test_reports_ineffective_partition(drill_files):
     fault, expect = {"kind": "partition", "seconds": 1}, {"figures": {"unmet": {"equals": 0}}}
-    drilled = drill_files.drill(placed(drill_files), fault=fault, expect=expect, **STEADY)
+    drilled = drill_files.drill(make_noop_hooks(drill_files), fault=fault, expect=expect, **STEADY)
     assert (drilled.status, drilled.run["figures"]["unmet"]) == (3, 1)
 
 
 def test_ctrl_c_undoes_the_fault_and_cleans_up(redis, drill_files):
     args = drill_files.typed(
-        placed(drill_files), fault={"kind": "partition", "seconds": 600}, **STEADY
+        make_noop_hooks(drill_files), fault={"kind": "partition", "seconds": 600}, **STEADY
     )
-    command = [*STURDIS, *typed(redis, args[0], hooks=False), *args[1:]]
+    command = [*STURDIS, *build_drill_args(redis, args[0], hooks=False), *args[1:]]
     drilling = subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True)
     wait_until(lambda: any(drill_files.folder.glob("cut-*")), "the fault is injected", seconds=120)
     drilling.send_signal(signal.SIGINT)
     assert drilling.wait() == 130
     assert list(drill_files.folder.glob("joined-*"))
-    assert left(redis) == []
+    assert list_leftovers(redis) == []
     undo = sturdis("drill", "undo")
     assert (undo.returncode, undo.stdout) == (0, "Nothing to undo.\n")
 
 
-def placed(drill_files):
+def make_noop_hooks(drill_files):
     """Give the hooks that drop nothing, with their files in the test's folder."""
     return {key: [touch, str(drill_files.folder / name)] for key, (touch, name) in CUT.items()}

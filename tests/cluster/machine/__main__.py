@@ -17,28 +17,31 @@ from tests.cluster.machine.places import (
     SPEC,
     MachineError,
     Node,
-    node_named,
+    get_node,
 )
 
 KITS = {
     "": (binaries.CLUSTER,),
-    "gitops": (binaries.GITOPS, binaries.SCORES),
-    "scores": (binaries.SCORES,),
+    "gitops": (binaries.GITOPS, binaries.KUBE_SCORE),
+    "scores": (binaries.KUBE_SCORE,),
     "helm": (binaries.HELM,),
 }
 """Maps the argument of `build` to the toolkits that it builds."""
 
-COMMANDS_ARE = (
+USAGE_MESSAGE = (
     "there are up, down, env, build, images; fail, cut, return and power-on with a node's name; "
     "kill with a container's id; partition and heal with a pod's uid"
 )
-TO_NODES: Mapping[str, tuple[Callable[[Node], None], str]] = {
-    "fail": (cluster.fail, "{0} has crashed; make cluster-return NODE={0} brings it back"),
-    "cut": (cluster.cut, "{0} is cut off and runs on; make cluster-return NODE={0} joins it again"),
-    "return": (cluster.bring_back, "{0} is ready"),
+NODE_COMMANDS: Mapping[str, tuple[Callable[[Node], None], str]] = {
+    "fail": (cluster.crash_node, "{0} has crashed; make cluster-return NODE={0} brings it back"),
+    "cut": (
+        cluster.disconnect_node,
+        "{0} is cut off and runs on; make cluster-return NODE={0} joins it again",
+    ),
+    "return": (cluster.recover_node, "{0} is ready"),
     "power-on": (cluster.power_on, "{0} is on; a taint that it has stays"),
 }
-TO_SERVERS: Mapping[str, Callable[[str], None]] = {
+SERVER_COMMANDS: Mapping[str, Callable[[str], None]] = {
     "kill": hands.kill,
     "partition": hands.partition,
     "heal": hands.heal,
@@ -50,48 +53,48 @@ INTERRUPTED = 130
 def main(words: list[str]) -> int:
     """Run a command and return its exit code."""
     try:
-        _do(words)
+        _dispatch(words)
     except MachineError as error:
-        _tell(str(error))
+        _log(str(error))
         return FAILED
     except KeyboardInterrupt:
-        _tell("interrupted; make cluster goes on or begins anew, make cluster-down ends it")
+        _log("interrupted; make cluster goes on or begins anew, make cluster-down ends it")
         return INTERRUPTED
     return 0
 
 
-def _do(words: list[str]) -> None:
+def _dispatch(words: list[str]) -> None:
     match words:
         case ["up"]:
             _up()
         case ["down"]:
             cluster.down()
-            _tell("the cluster is gone; what is cached for the next one stays")
+            _log("the cluster is gone; what is cached for the next one stays")
         case ["env"]:
-            _env()
+            _print_env()
         case ["build", *what] if " ".join(what) in KITS:
             needs.check_build()
             for kit in KITS[" ".join(what)]:
-                binaries.build(_tell, kit)
+                binaries.build(_log, kit)
         case ["images"]:
             needs.check_images()
-            sys.stdout.writelines(f"{archive}\n" for archive in images.make(_tell))
-        case [verb, name] if verb in TO_NODES:
-            do, message = TO_NODES[verb]
-            do(node_named(name))
-            _tell(message.format(name))
-        case [verb, name] if verb in TO_SERVERS:
-            TO_SERVERS[verb](name)
+            sys.stdout.writelines(f"{archive}\n" for archive in images.make(_log))
+        case [verb, name] if verb in NODE_COMMANDS:
+            do, message = NODE_COMMANDS[verb]
+            do(get_node(name))
+            _log(message.format(name))
+        case [verb, name] if verb in SERVER_COMMANDS:
+            SERVER_COMMANDS[verb](name)
         case _:
             raise MachineError(
-                f"no such command: {shlex.join(words)}", why=COMMANDS_ARE, do="make help"
+                f"no such command: {shlex.join(words)}", why=USAGE_MESSAGE, do="make help"
             )
 
 
 def _up() -> None:
     began = time.monotonic()
-    cluster.up(_tell)
-    _tell(
+    cluster.up(_log)
+    _log(
         f"{len(NODES)} nodes are ready after {time.monotonic() - began:.0f} s: context {CONTEXT}, "
         f"and {LIMITED} for a user without rights\n"
         'next:  eval "$(make -s cluster-env)"    kubectl and sturdis then speak to it\n'
@@ -101,7 +104,7 @@ def _up() -> None:
     )
 
 
-def _env() -> None:
+def _print_env() -> None:
     if not KUBECONFIG.exists():
         raise MachineError("no cluster runs here", why=f"no {KUBECONFIG}", do="make cluster")
     path = os.environ.get("PATH", "").split(":")
@@ -118,7 +121,7 @@ def _env() -> None:
     )
 
 
-def _tell(text: str) -> None:
+def _log(text: str) -> None:
     sys.stderr.write(f"{text}\n")
 
 

@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 
-MERGED = ("bin", "sbin", "lib", "lib64")
+USR_MERGED_DIRS = ("bin", "sbin", "lib", "lib64")
 """Folders that are links into /usr, as in Debian."""
-MEDIA = "application/vnd.oci.image"
+MEDIA_TYPE_PREFIX = "application/vnd.oci.image"
 
 
 class Layer:
@@ -28,7 +28,7 @@ class Layer:
         self._seen: set[str] = set()
         for name in ("dev", "etc", "proc", "run", "sys", "usr", "var"):
             self.folder(name)
-        for name in MERGED:
+        for name in USR_MERGED_DIRS:
             self.folder(f"usr/{name}")
             self.link(name, f"usr/{name}")
         self.folder("tmp", mode=0o1777)
@@ -60,8 +60,8 @@ class Layer:
     def program(self, inside: str, host: Path) -> None:
         """Add a program with the libraries that it needs."""
         self.file(inside, host)
-        for library in libraries(host.resolve()):
-            self.file(merged(library), Path(library))
+        for library in find_shared_libraries(host.resolve()):
+            self.file(to_usr_merged_path(library), Path(library))
 
     def tree(self, inside: str, host: Path) -> None:
         """Add a directory recursively."""
@@ -80,14 +80,14 @@ class Layer:
             self._tar.addfile(entry, source)
 
 
-def merged(path: str) -> str:
+def to_usr_merged_path(path: str) -> str:
     """Return the path of a file in a merged-/usr layout."""
     inside = path.lstrip("/")
-    return f"usr/{inside}" if inside.split("/")[0] in MERGED else inside
+    return f"usr/{inside}" if inside.split("/")[0] in USR_MERGED_DIRS else inside
 
 
 @cache
-def libraries(program: Path) -> tuple[str, ...]:
+def find_shared_libraries(program: Path) -> tuple[str, ...]:
     """Return a binary's shared libraries and loader, or nothing if it is static."""
     output = subprocess.run(["ldd", program], capture_output=True, text=True, check=False).stdout
     return tuple(os.path.normpath(word) for word in output.split() if word.startswith("/"))
@@ -119,7 +119,11 @@ class Archive:
         entry = tarfile.TarInfo(f"blobs/sha256/{digest}")
         entry.size = size
         self._archive.addfile(entry, source)
-        return {"mediaType": f"{MEDIA}.{kind}", "digest": f"sha256:{digest}", "size": size}
+        return {
+            "mediaType": f"{MEDIA_TYPE_PREFIX}.{kind}",
+            "digest": f"sha256:{digest}",
+            "size": size,
+        }
 
     def json_blob(self, kind: str, value: object) -> dict[str, object]:
         """Add a JSON blob and return its descriptor."""
@@ -139,10 +143,10 @@ def write(path: Path, name: str, layers: Sequence[io.BufferedIOBase], config: Co
     with tarfile.open(partial, mode="w") as tar:
         archive = Archive(tar)
         contents = [archive.blob("layer.v1.tar", layer) for layer in layers]
-        image_config = _described(config, [content["digest"] for content in contents])
+        image_config = _build_image_config(config, [content["digest"] for content in contents])
         manifest = {
             "schemaVersion": 2,
-            "mediaType": f"{MEDIA}.manifest.v1+json",
+            "mediaType": f"{MEDIA_TYPE_PREFIX}.manifest.v1+json",
             "config": archive.json_blob("config.v1", image_config),
             "layers": contents,
         }
@@ -154,7 +158,7 @@ def write(path: Path, name: str, layers: Sequence[io.BufferedIOBase], config: Co
 
 
 @contextlib.contextmanager
-def layer_of(path: Path) -> Iterator[io.BufferedIOBase]:
+def open_layer(path: Path) -> Iterator[io.BufferedIOBase]:
     """Open the layer of a single-layer archive created by `write`."""
     with tarfile.open(path) as tar:
         layer = tar.extractfile(tar.getmembers()[0])
@@ -162,7 +166,7 @@ def layer_of(path: Path) -> Iterator[io.BufferedIOBase]:
         yield layer
 
 
-def _described(config: Config, layers: Sequence[object]) -> dict[str, object]:
+def _build_image_config(config: Config, layers: Sequence[object]) -> dict[str, object]:
     env = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", **config.env}
     return {
         "architecture": "amd64",

@@ -38,7 +38,7 @@ PROJECT = {
 
 
 @contextlib.contextmanager
-def running() -> Iterator[None]:
+def run_argocd() -> Iterator[None]:
     """Run Argo CD while holding a lock that blocks other test runs.
 
     Raises:
@@ -70,13 +70,13 @@ def start() -> None:
         f"--port={PORTS['repo-server']}", "--metrics-address=127.0.0.1",
         f"--metrics-port={PORTS['repo-metrics']}",
     )  # fmt: skip
-    processes.wait("Argo CD's repo-server listens", lambda: _listens("repo-server"))
+    processes.wait("Argo CD's repo-server listens", lambda: _is_listening("repo-server"))
     _spawn(
         built, "argocd-application-controller", "--repo-server-plaintext",
         f"--repo-server=127.0.0.1:{PORTS['repo-server']}", f"--metrics-port={PORTS['metrics']}",
         f"--app-resync={RESYNC_SECONDS}", "--app-resync-jitter=0",
     )  # fmt: skip
-    processes.wait("Argo CD's controller listens", lambda: _listens("metrics"))
+    processes.wait("Argo CD's controller listens", lambda: _is_listening("metrics"))
 
 
 def stop() -> None:
@@ -108,7 +108,7 @@ def _start_redis(folder: Path) -> None:
     args = ("--port", str(PORTS["redis"]), "--bind", "127.0.0.1", "--save", "", "--dir", folder)
     # A title would overwrite the environment, by which it is found and ended.
     processes.spawn("argocd-redis", MEMBER, "redis-server", *args, "--set-proc-title", "no")
-    processes.wait("Argo CD's Redis listens", lambda: _listens("redis"))
+    processes.wait("Argo CD's Redis listens", lambda: _is_listening("redis"))
 
 
 def _spawn(built: Path, name: str, *options: str) -> None:
@@ -131,6 +131,6 @@ def _spawn(built: Path, name: str, *options: str) -> None:
     processes.spawn(name, MEMBER, built / name, *options, env=environment)
 
 
-def _listens(name: str) -> bool:
+def _is_listening(name: str) -> bool:
     with socket.socket() as sock:
         return sock.connect_ex(("127.0.0.1", PORTS[name])) == 0

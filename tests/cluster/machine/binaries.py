@@ -16,19 +16,25 @@ from functools import cached_property
 from pathlib import Path
 
 from tests.cluster.machine import processes
-from tests.cluster.machine.places import CACHE, MODULES, UP, MachineError, key_of
+from tests.cluster.machine.places import (
+    CACHE,
+    MODULES,
+    READY_MARKER,
+    MachineError,
+    compute_cache_key,
+)
 
 FLAGS = "-buildvcs=false -trimpath -mod=readonly"
 ARGOCD = "github.com/argoproj/argo-cd/v3"
 OPERATOR = "github.com/prometheus-operator/prometheus-operator"
-UNOPTIMISED = "all=-N -l -dwarf=false"
+FAST_COMPILE_FLAGS = "all=-N -l -dwarf=false"
 """Compiles in two thirds of the time, for programs that do little in the tests."""
 
-DEFINITIONS = "example/prometheus-operator-crd/monitoring.coreos.com"
+CRD_PATH_PREFIX = "example/prometheus-operator-crd/monitoring.coreos.com"
 
 
 @dataclass(frozen=True)
-class Kit:
+class Toolkit:
     """A set of binaries and manifests that are built and cached together."""
 
     cached: str
@@ -49,10 +55,12 @@ class Kit:
         """A cache key derived from the build inputs."""
         settings = (FLAGS, self.programs, self.crds, self.packages, self.compiler)
         sources = sorted(path for path in self.module.rglob("*") if path.is_file())
-        return key_of([repr(settings).encode(), *(path.read_bytes() for path in sources)])
+        return compute_cache_key(
+            [repr(settings).encode(), *(path.read_bytes() for path in sources)]
+        )
 
 
-CLUSTER = Kit(
+CLUSTER = Toolkit(
     "bin",
     MODULES / "cluster",
     {
@@ -67,9 +75,9 @@ CLUSTER = Kit(
     },
     {
         OPERATOR: (
-            f"{DEFINITIONS}_podmonitors.yaml",
-            f"{DEFINITIONS}_prometheusrules.yaml",
-            f"{DEFINITIONS}_servicemonitors.yaml",
+            f"{CRD_PATH_PREFIX}_podmonitors.yaml",
+            f"{CRD_PATH_PREFIX}_prometheusrules.yaml",
+            f"{CRD_PATH_PREFIX}_servicemonitors.yaml",
         ),
         ARGOCD: (
             "manifests/crds/application-crd.yaml",
@@ -78,7 +86,7 @@ CLUSTER = Kit(
     },
     ("coredns=1.8.4", "kubernetes-node=1.34.3", "kubernetes-server=1.34.3"),
 )
-GITOPS = Kit(
+GITOPS = Toolkit(
     "gitops",
     MODULES / "cluster",
     {
@@ -87,9 +95,9 @@ GITOPS = Kit(
     },
     {
         OPERATOR: (
-            f"{DEFINITIONS}_probes.yaml",
-            f"{DEFINITIONS}_prometheuses.yaml",
-            f"{DEFINITIONS}_scrapeconfigs.yaml",
+            f"{CRD_PATH_PREFIX}_probes.yaml",
+            f"{CRD_PATH_PREFIX}_prometheuses.yaml",
+            f"{CRD_PATH_PREFIX}_scrapeconfigs.yaml",
         ),
         ARGOCD: (
             "manifests/base/config/argocd-cm.yaml",
@@ -99,20 +107,20 @@ GITOPS = Kit(
         ),
     },
     packages=("argocd-cli=3.3.6",),
-    compiler=UNOPTIMISED,
+    compiler=FAST_COMPILE_FLAGS,
     aliases={"argocd-application-controller": "argocd", "argocd-repo-server": "argocd"},
 )
 """Prometheus' operator takes minutes to build, so this kit is installed only on request."""
 
-SCORES = Kit(
+KUBE_SCORE = Toolkit(
     "scores",
     MODULES / "kube-score",
     {"github.com/zegl/kube-score/cmd/kube-score": ("kube-score",)},
-    compiler=UNOPTIMISED,
+    compiler=FAST_COMPILE_FLAGS,
 )
 """A scanner of Kubernetes objects; it needs no cluster."""
 
-HELM = Kit(
+HELM = Toolkit(
     "helm",
     MODULES / "helm",
     {"helm.sh/helm/v4/cmd/helm": ("helm",)},
@@ -121,12 +129,12 @@ HELM = Kit(
 """Helm, for the chart; rendering one needs no cluster."""
 
 
-def folder(kit: Kit = CLUSTER) -> Path:
+def folder(kit: Toolkit = CLUSTER) -> Path:
     """Return the folder of the binaries, whether they are built or not."""
     return CACHE / kit.cached / kit.key
 
 
-def build(say: Callable[[str], None], kit: Kit = CLUSTER) -> Path:
+def build(say: Callable[[str], None], kit: Toolkit = CLUSTER) -> Path:
     """Install or build what is not there yet, and return the folder.
 
     Raises:
@@ -137,24 +145,26 @@ def build(say: Callable[[str], None], kit: Kit = CLUSTER) -> Path:
     for partial in target.glob("*.partial"):  # of a build that was interrupted
         shutil.rmtree(partial) if partial.is_dir() else partial.unlink()
     programs = [name for names in kit.programs.values() for name in names]
-    if kit.packages and missing(kit, *programs) and shutil.which("micromamba"):
+    if kit.packages and find_missing(kit, *programs) and shutil.which("micromamba"):
         _install(kit, target, programs, say)
     for package, names in kit.programs.items():
-        if missing(kit, *names):
+        if find_missing(kit, *names):
             began = time.monotonic()
             _build(kit, package, target, names)
             say(f"built {', '.join(names)} in {time.monotonic() - began:.0f} s")
-    crds(target, kit)
-    _keep_only(target)
+    extract_crds(target, kit)
+    _remove_old_builds(target)
     return target
 
 
-def missing(kit: Kit, *names: str) -> list[str]:
+def find_missing(kit: Toolkit, *names: str) -> list[str]:
     """Return the names that have not been built yet."""
     return [name for name in names if not (folder(kit) / name).exists()]
 
 
-def _install(kit: Kit, target: Path, programs: Iterable[str], say: Callable[[str], None]) -> None:
+def _install(
+    kit: Toolkit, target: Path, programs: Iterable[str], say: Callable[[str], None]
+) -> None:
     """Install the binaries that are available from conda-forge."""
     prefix = target / "packages.partial"
     command = ("micromamba", "create", "--yes", "--quiet", "--prefix", prefix)
@@ -163,7 +173,7 @@ def _install(kit: Kit, target: Path, programs: Iterable[str], say: Callable[[str
     except MachineError as error:
         say(f"built from source instead: {error}")
     installed = []
-    for name in missing(kit, *programs):
+    for name in find_missing(kit, *programs):
         binary = prefix / "bin" / kit.aliases.get(name, name)
         if binary.exists():
             (target / name).hardlink_to(binary)
@@ -173,14 +183,14 @@ def _install(kit: Kit, target: Path, programs: Iterable[str], say: Callable[[str
         say(f"installed {', '.join(installed)}")
 
 
-def _build(kit: Kit, package: str, target: Path, names: tuple[str, ...]) -> None:
+def _build(kit: Toolkit, package: str, target: Path, names: tuple[str, ...]) -> None:
     """Build a binary and hard-link it under each of its names."""
     first, *others = (target / name for name in names)
     partial = first.with_suffix(".partial")
     # The compiler is faster if it collects garbage only when it has to.
     memory = {"GOGC": "off", "GOMEMLIMIT": "1GiB"}
     environment = os.environ | memory | {"CGO_ENABLED": "0", "GOFLAGS": FLAGS}
-    flags = ("-gcflags", kit.compiler, "-ldflags", f"-s -w {_stamp()}")
+    flags = ("-gcflags", kit.compiler, "-ldflags", f"-s -w {_build_version_flags()}")
     result = subprocess.run(
         ["go", "build", *flags, "-o", partial, package],
         cwd=kit.module, env=environment, capture_output=True, text=True, check=False,
@@ -197,7 +207,7 @@ def _build(kit: Kit, package: str, target: Path, names: tuple[str, ...]) -> None
     partial.rename(first)
 
 
-def _stamp() -> str:
+def _build_version_flags() -> str:
     """Return the linker's flags that tell Kubernetes its own version."""
     version = _version("k8s.io/kubernetes")
     flag = "-X k8s.io/component-base/version"
@@ -212,21 +222,21 @@ def _version(module: str) -> str:
     return match[1]
 
 
-def crds(target: Path, kit: Kit = CLUSTER) -> Path:
+def extract_crds(target: Path, kit: Toolkit = CLUSTER) -> Path:
     """Return the folder of the manifests in `target`; they come out of their modules."""
     crd_dir = target / "crds"
     if not crd_dir.exists():
         partial = target / "crds.partial"
         partial.mkdir()
         for module, files in kit.crds.items():
-            source = _downloaded(module)
+            source = _download_module(module)
             for file in files:
                 shutil.copyfile(source / file, partial / Path(file).name)
         partial.rename(crd_dir)
     return crd_dir
 
 
-def _downloaded(module: str) -> Path:
+def _download_module(module: str) -> Path:
     """Download and verify a pinned Go module, and return its cache directory."""
     named = f"{module}@{_version(module)}"
     output = processes.run("go", "mod", "download", "-json", named, cwd=CLUSTER.module)
@@ -235,8 +245,8 @@ def _downloaded(module: str) -> Path:
     return Path(match[1])
 
 
-def _keep_only(target: Path) -> None:
+def _remove_old_builds(target: Path) -> None:
     """Remove old builds, except the running one, which is needed to restart nodes."""
-    running = {Path(UP.read_text())} if UP.exists() else set()
+    running = {Path(READY_MARKER.read_text())} if READY_MARKER.exists() else set()
     for other in {*target.parent.iterdir()} - {target} - running:
         shutil.rmtree(other)

@@ -28,10 +28,10 @@ from tests.cluster.machine.places import (
     KUBECTL,
     LOGS,
     NODES,
+    READY_MARKER,
     ROOT,
     STATE,
     TRIXIE,
-    UP,
     VOLUMES,
     MachineError,
     Node,
@@ -44,7 +44,7 @@ TIMEOUT = "--timeout=180s"
 
 def is_up() -> bool:
     """Whether the cluster was brought up and its API server answers."""
-    return UP.exists() and control_plane.serves()
+    return READY_MARKER.exists() and control_plane.is_ready()
 
 
 def kubectl(*args: str | Path, given: str | None = None) -> str:
@@ -59,10 +59,10 @@ def up(say: Callable[[str], None]) -> None:
         MachineError: Something is missing, was not built or did not start.
     """
     needs.check()
-    with _alone():
+    with _lock_cluster():
         built = binaries.build(say)
         archives = images.make(say, built)
-        if is_up() and UP.read_text() == str(built):
+        if is_up() and READY_MARKER.read_text() == str(built):
             nodes.load_new(archives)
         else:
             _clear()
@@ -71,7 +71,7 @@ def up(say: Callable[[str], None]) -> None:
             _revive(node, built)
         reset_node_down_policy()
         kubectl("rollout", "status", "-n", "kube-system", "daemonset/coredns", TIMEOUT)
-        UP.write_text(str(built))
+        READY_MARKER.write_text(str(built))
 
 
 def reset_node_down_policy() -> None:
@@ -88,39 +88,39 @@ def reset_node_down_policy() -> None:
 def down() -> None:
     """Stop and remove the cluster, keeping the cache."""
     needs.check_root()
-    with _alone():
+    with _lock_cluster():
         _clear()
 
 
-def fail(node: Node) -> None:
+def crash_node(node: Node) -> None:
     """Kill a node's processes and disconnect it without notifying the API server."""
     _check_up()
     nodes.crash(node)
 
 
-def bring_back(node: Node) -> None:
+def recover_node(node: Node) -> None:
     """Restart or reconnect a node, and wait until it is ready."""
     _check_up()
-    _revive(node, Path(UP.read_text()))
+    _revive(node, Path(READY_MARKER.read_text()))
 
 
 def power_on(node: Node) -> None:
     """Restart or reconnect a node without removing its out-of-service taint."""
     _check_up()
-    _start_again(node, Path(UP.read_text()))
+    _ensure_running(node, Path(READY_MARKER.read_text()))
 
 
-def cut(node: Node) -> None:
+def disconnect_node(node: Node) -> None:
     """Disconnect a node from the network, leaving its processes running."""
     _check_up()
-    nodes.cut(node)
+    nodes.disconnect(node)
 
 
 def _start(built: Path, archives: list[Path]) -> None:
     for folder in (STATE, LOGS, VOLUMES, COMMANDS):
         folder.mkdir(exist_ok=True)
     STATE.chmod(0o711)
-    kernel.keep()
+    kernel.save_settings()
     credentials.make()
     KUBECTL.symlink_to(TRIXIE / "bin/kubectl")
     (COMMANDS / "sturdis").symlink_to(ROOT / ".venv/bin/sturdis")
@@ -141,27 +141,27 @@ def _start(built: Path, archives: list[Path]) -> None:
 
 def _revive(node: Node, built: Path) -> None:
     """Restart or reconnect a node, and wait until it is schedulable."""
-    _start_again(node, built)
+    _ensure_running(node, built)
     with contextlib.suppress(MachineError):  # it has no such taint
         kubectl("taint", "node", node.name, "node.kubernetes.io/out-of-service-")
     # The controllers remove their own taints once the node is ready.
-    processes.wait(f"{node.name} takes pods", partial(_takes_pods, node))
+    processes.wait(f"{node.name} takes pods", partial(_is_schedulable, node))
 
 
-def _start_again(node: Node, built: Path) -> None:
+def _ensure_running(node: Node, built: Path) -> None:
     """Restart or reconnect a node, and wait until it is ready."""
     began = datetime.now(UTC)
-    nodes.join(node)
+    nodes.reconnect(node)
     if not nodes.is_running(node):
         nodes.start(node, built)
         # The node status on the API server is stale after a crash.
-        processes.wait(f"{node.name} tells that it lives", partial(_lives, node, began))
+        processes.wait(f"{node.name} tells that it lives", partial(_has_renewed_lease, node, began))
     kubectl("wait", f"node/{node.name}", "--for=create", TIMEOUT)
     processes.wait(f"{node.name} has its images", partial(nodes.has_images, node))
     kubectl("wait", f"node/{node.name}", "--for=condition=Ready", TIMEOUT)
 
 
-def _lives(node: Node, since: datetime) -> bool:
+def _has_renewed_lease(node: Node, since: datetime) -> bool:
     """Whether the node has renewed its lease since that time."""
     renewed = kubectl(
         "get", "lease", "-n", "kube-node-lease", node.name, "--ignore-not-found",
@@ -170,27 +170,27 @@ def _lives(node: Node, since: datetime) -> bool:
     return bool(renewed) and datetime.fromisoformat(renewed) > since
 
 
-def _takes_pods(node: Node) -> bool:
+def _is_schedulable(node: Node) -> bool:
     return not kubectl("get", "node", node.name, "--output=jsonpath={.spec.taints}")
 
 
 def _clear() -> None:
-    UP.unlink(missing_ok=True)
+    READY_MARKER.unlink(missing_ok=True)
     processes.kill()
     for node in NODES:
         nodes.remove(node)
     control_plane.remove_bridge()
-    kernel.give_back()
+    kernel.restore_settings()
     shutil.rmtree(STATE, ignore_errors=True)
 
 
 def _check_up() -> None:
     if not is_up():
-        raise MachineError("no cluster runs here", why=f"no {UP}", do="make cluster")
+        raise MachineError("no cluster runs here", why=f"no {READY_MARKER}", do="make cluster")
 
 
 @contextlib.contextmanager
-def _alone() -> Iterator[None]:
+def _lock_cluster() -> Iterator[None]:
     with LOCK.open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield

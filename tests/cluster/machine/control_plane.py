@@ -10,15 +10,15 @@ from tests.cluster.machine.places import (
     BRIDGE,
     GATEWAY,
     KUBECTL,
-    POOL,
+    POOL_LABEL,
     SERVICES,
+    STABLE_POOL,
     STATE,
-    STEADY,
     TRIXIE,
 )
 
-FORWARDING = Path("/proc/sys/net/ipv4/ip_forward")
-FORWARDED = STATE / "ip_forward"
+IP_FORWARD_PATH = Path("/proc/sys/net/ipv4/ip_forward")
+SAVED_IP_FORWARD_PATH = STATE / "ip_forward"
 """Stores the host's original IP forwarding setting."""
 BRIDGE_MAC = "02:00:0a:c9:00:01"
 """Without a fixed MAC, the bridge adopts the lowest address of its ports, and existing nodes keep
@@ -35,7 +35,7 @@ def start(binaries: Path) -> None:
     _make_bridge()
     _start_etcd()
     _start_api_server(binaries)
-    processes.wait("the API server serves", serves)
+    processes.wait("the API server serves", is_ready)
     key = credentials.FOLDER / "sa.key"
     _spawn(
         binaries, "kube-controller-manager", f"--kubeconfig={AGENTS_KUBECONFIG}",
@@ -49,7 +49,7 @@ def start(binaries: Path) -> None:
     )  # fmt: skip
 
 
-def serves() -> bool:
+def is_ready() -> bool:
     """Whether the API server is ready."""
     result = subprocess.run(
         [KUBECTL, f"--kubeconfig={AGENTS_KUBECONFIG}", "get", "--raw", "/readyz",
@@ -62,13 +62,13 @@ def serves() -> bool:
 def remove_bridge() -> None:
     """Remove the bridge and its routes, and restore the IP forwarding setting."""
     subprocess.run(["ip", "link", "del", BRIDGE], capture_output=True, check=False)
-    if FORWARDED.exists():
-        FORWARDING.write_text(FORWARDED.read_text())
+    if SAVED_IP_FORWARD_PATH.exists():
+        IP_FORWARD_PATH.write_text(SAVED_IP_FORWARD_PATH.read_text())
 
 
 def _make_bridge() -> None:
-    FORWARDED.write_text(FORWARDING.read_text())
-    FORWARDING.write_text("1")
+    SAVED_IP_FORWARD_PATH.write_text(IP_FORWARD_PATH.read_text())
+    IP_FORWARD_PATH.write_text("1")
     processes.run("ip", "link", "add", BRIDGE, "address", BRIDGE_MAC, "type", "bridge")
     processes.run("ip", "address", "add", f"{GATEWAY}/24", "dev", BRIDGE)
     processes.run("ip", "link", "set", BRIDGE, "up")
@@ -86,7 +86,7 @@ def _start_etcd() -> None:
 
 def _start_api_server(binaries: Path) -> None:
     folder = credentials.FOLDER
-    ADMISSION.write_text(json.dumps(_admission()))
+    ADMISSION.write_text(json.dumps(_build_admission_config()))
     _spawn(
         binaries, "kube-apiserver", f"--etcd-servers={ETCD}",
         f"--bind-address={GATEWAY}", f"--advertise-address={GATEWAY}", "--secure-port=6443",
@@ -103,9 +103,9 @@ def _start_api_server(binaries: Path) -> None:
     )  # fmt: skip
 
 
-def _admission() -> dict[str, object]:
+def _build_admission_config() -> dict[str, object]:
     """Return an admission config that schedules pods on stable nodes by default."""
-    selectors = {"clusterDefaultNodeSelector": f"{POOL}={STEADY}"}
+    selectors = {"clusterDefaultNodeSelector": f"{POOL_LABEL}={STABLE_POOL}"}
     return {
         "apiVersion": "apiserver.config.k8s.io/v1",
         "kind": "AdmissionConfiguration",

@@ -19,9 +19,9 @@ from tests.cluster.machine.places import (
 FOLDER = STATE / "pki"
 TOKENS = FOLDER / "tokens.csv"
 CA = FOLDER / "ca.crt"
-NAMES = f"IP:{GATEWAY},IP:{KUBERNETES_SERVICE},IP:127.0.0.1,DNS:kubernetes.default.svc"
-DAYS = "365"
-CHEAP_TO_SIGN = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256")
+SUBJECT_ALT_NAMES = f"IP:{GATEWAY},IP:{KUBERNETES_SERVICE},IP:127.0.0.1,DNS:kubernetes.default.svc"
+VALIDITY_DAYS = "365"
+EC_KEY_OPTIONS = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256")
 """With RSA, handshakes take a tenth of the API server's time."""
 
 
@@ -30,13 +30,13 @@ def make() -> None:
     FOLDER.mkdir(mode=0o700)
     key, crt, names = FOLDER / "ca.key", CA, FOLDER / "names"
     _openssl("req", "-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", key, "-out", crt,
-             "-days", DAYS, "-subj", "/CN=sturdis-test-ca")  # fmt: skip
+             "-days", VALIDITY_DAYS, "-subj", "/CN=sturdis-test-ca")  # fmt: skip
     _openssl("genrsa", "-out", FOLDER / "sa.key", "2048")
     _openssl("rsa", "-in", FOLDER / "sa.key", "-pubout", "-out", FOLDER / "sa.pub")
-    names.write_text(f"subjectAltName={NAMES}\n")
-    _openssl("req", *CHEAP_TO_SIGN, "-nodes", "-keyout", FOLDER / "api.key",
+    names.write_text(f"subjectAltName={SUBJECT_ALT_NAMES}\n")
+    _openssl("req", *EC_KEY_OPTIONS, "-nodes", "-keyout", FOLDER / "api.key",
              "-out", FOLDER / "api.csr", "-subj", "/CN=kube-apiserver")  # fmt: skip
-    _openssl("x509", "-req", "-in", FOLDER / "api.csr", "-CA", crt, "-CAkey", key, "-days", DAYS,
+    _openssl("x509", "-req", "-in", FOLDER / "api.csr", "-CA", crt, "-CAkey", key, "-days", VALIDITY_DAYS,
              "-CAcreateserial", "-out", FOLDER / "api.crt", "-extfile", names)  # fmt: skip
     _make_kubeconfigs()
 
@@ -47,13 +47,15 @@ def _openssl(*args: str | Path) -> None:
 
 def _make_kubeconfigs() -> None:
     admin, limited = secrets.token_hex(16), secrets.token_hex(16)
-    _private(TOKENS, f"{admin},admin,1,system:masters\n{limited},{LIMITED},2\n")
+    _write_private_file(TOKENS, f"{admin},admin,1,system:masters\n{limited},{LIMITED},2\n")
     people = {CONTEXT: ("admin", admin), LIMITED: (LIMITED, limited)}
-    _private(KUBECONFIG, json.dumps(_kubeconfig(people), indent=1))
-    _private(AGENTS_KUBECONFIG, json.dumps(_kubeconfig({CONTEXT: ("admin", admin)}), indent=1))
+    _write_private_file(KUBECONFIG, json.dumps(_kubeconfig(people), indent=1))
+    _write_private_file(
+        AGENTS_KUBECONFIG, json.dumps(_kubeconfig({CONTEXT: ("admin", admin)}), indent=1)
+    )
 
 
-def _private(path: Path, text: str) -> None:
+def _write_private_file(path: Path, text: str) -> None:
     path.touch(mode=0o600)
     path.write_text(text)
 

@@ -27,7 +27,7 @@ table inet {TABLE} {{
 
 def kill(container: str) -> None:
     """End process 1 of a container with SIGKILL."""
-    for pid in _members(container):
+    for pid in _iter_cgroup_pids(container):
         if _status(pid, "NSpid")[-1] == "1":
             os.kill(pid, signal.SIGKILL)
             return
@@ -37,33 +37,33 @@ def kill(container: str) -> None:
 def partition(pod: str) -> None:
     """Drop all packets between a pod, by its UID, and others."""
     heal(pod)
-    processes.run(*_inside(_any_of(pod)), "-f", "-", given=RULES)
+    processes.run(*_build_nft_command(_find_pod_pid(pod)), "-f", "-", given=RULES)
 
 
 def heal(pod: str) -> None:
     """Remove a pod's network partition, if there is one."""
-    for pid in _members(pod):
-        delete = (*_inside(pid), "delete", "table", "inet", TABLE)
+    for pid in _iter_cgroup_pids(pod):
+        delete = (*_build_nft_command(pid), "delete", "table", "inet", TABLE)
         subprocess.run(delete, capture_output=True, check=False)
         listed = subprocess.run(
-            (*_inside(pid), "list", "tables"), capture_output=True, text=True, check=True
+            (*_build_nft_command(pid), "list", "tables"), capture_output=True, text=True, check=True
         )
         if TABLE in listed.stdout:
             raise MachineError(f"pod {pod} is cut off still", why=listed.stdout, do="nft")
         return
 
 
-def _any_of(pod: str) -> int:
-    for pid in _members(pod):
+def _find_pod_pid(pod: str) -> int:
+    for pid in _iter_cgroup_pids(pod):
         return pid
     raise MachineError(f"no pod {pod} runs here", why="no process of it", do="look")
 
 
-def _inside(pid: int) -> tuple[str, ...]:
+def _build_nft_command(pid: int) -> tuple[str, ...]:
     return ("nsenter", f"--net=/proc/{pid}/ns/net", "nft")
 
 
-def _members(group: str) -> Iterator[int]:
+def _iter_cgroup_pids(group: str) -> Iterator[int]:
     """Yield the PIDs whose cgroup contains the given container ID or pod UID."""
     for folder in Path("/proc").glob("[0-9]*"):
         try:

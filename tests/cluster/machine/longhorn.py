@@ -40,8 +40,8 @@ from lightkube.utils.quantity import parse_quantity
 from tests.cluster.machine.places import AGENTS_KUBECONFIG, VOLUMES
 
 DRIVER = "driver.longhorn.io"
-ASKED_OF = "volume.kubernetes.io/storage-provisioner"
-PROVIDED_BY = "pv.kubernetes.io/provisioned-by"
+PROVISIONER_ANNOTATION = "volume.kubernetes.io/storage-provisioner"
+PROVISIONED_BY_ANNOTATION = "pv.kubernetes.io/provisioned-by"
 
 Setting = create_namespaced_resource("longhorn.io", "v1beta2", "Setting", "settings")
 NAMESPACE, POLICY = "longhorn-system", "node-down-pod-deletion-policy"
@@ -56,11 +56,11 @@ RESYNC_SECONDS = 30
 """Longhorn's resync interval. No event signals the end of a pod's grace period."""
 
 
-def provide(client: Client, claim: PersistentVolumeClaim) -> None:
+def provision(client: Client, claim: PersistentVolumeClaim) -> None:
     """Create or expand the volume for a claim that uses this driver."""
     assert claim.metadata is not None
     assert claim.spec is not None
-    waits = (claim.metadata.annotations or {}).get(ASKED_OF) == DRIVER
+    waits = (claim.metadata.annotations or {}).get(PROVISIONER_ANNOTATION) == DRIVER
     if waits and not claim.spec.volumeName:
         _create(client, claim)
     elif waits and claim.status is not None and claim.status.phase == "Bound":
@@ -79,14 +79,14 @@ def _create(client: Client, claim: PersistentVolumeClaim) -> None:
         namespace=claim.metadata.namespace, name=claim.metadata.name, uid=claim.metadata.uid,
     )  # fmt: skip
     volume = PersistentVolume(
-        metadata=ObjectMeta(name=name, annotations={PROVIDED_BY: DRIVER}),
+        metadata=ObjectMeta(name=name, annotations={PROVISIONED_BY_ANNOTATION: DRIVER}),
         spec=PersistentVolumeSpec(
             accessModes=claim.spec.accessModes,
-            capacity={"storage": _wanted(claim)},
+            capacity={"storage": _get_requested_size(claim)},
             claimRef=owner,
             # Avoid hostPath, because the kubelet does not apply fsGroup to it.
             local=LocalVolumeSource(path=str(VOLUMES / name)),
-            nodeAffinity=_every_node(),
+            nodeAffinity=_build_node_affinity(),
             persistentVolumeReclaimPolicy=storage_class.reclaimPolicy,
             storageClassName=claim.spec.storageClassName,
         ),
@@ -99,7 +99,10 @@ def _grow(client: Client, claim: PersistentVolumeClaim) -> None:
     assert claim.metadata is not None
     assert claim.spec is not None
     assert claim.status is not None
-    requested, capacity = _wanted(claim), (claim.status.capacity or {}).get("storage", "0")
+    requested, capacity = (
+        _get_requested_size(claim),
+        (claim.status.capacity or {}).get("storage", "0"),
+    )
     if _bytes(requested) <= _bytes(capacity):
         return
     grown = {"spec": {"capacity": {"storage": requested}}}
@@ -113,7 +116,7 @@ def reclaim(client: Client, volume: PersistentVolume) -> None:
     """Delete a volume whose claim is gone, unless its policy is to retain it."""
     assert volume.metadata is not None
     assert volume.spec is not None
-    is_ours = (volume.metadata.annotations or {}).get(PROVIDED_BY) == DRIVER
+    is_ours = (volume.metadata.annotations or {}).get(PROVISIONED_BY_ANNOTATION) == DRIVER
     is_released = volume.status is not None and volume.status.phase == "Released"
     if is_ours and is_released and volume.spec.persistentVolumeReclaimPolicy == "Delete":
         client.delete(PersistentVolume, str(volume.metadata.name))
@@ -152,12 +155,15 @@ def _has_our_volume(client: Client, pod: Pod) -> bool:
             claim = client.get(
                 PersistentVolumeClaim, name, namespace=manifest["metadata"]["namespace"]
             )
-            if claim.to_dict()["metadata"].get("annotations", {}).get(ASKED_OF) == DRIVER:
+            if (
+                claim.to_dict()["metadata"].get("annotations", {}).get(PROVISIONER_ANNOTATION)
+                == DRIVER
+            ):
                 return True
     return False
 
 
-def _wanted(claim: PersistentVolumeClaim) -> str:
+def _get_requested_size(claim: PersistentVolumeClaim) -> str:
     assert claim.spec is not None
     assert claim.spec.resources is not None
     return str((claim.spec.resources.requests or {})["storage"])
@@ -167,7 +173,7 @@ def _bytes(quantity: str) -> int:
     return int(parse_quantity(quantity) or 0)
 
 
-def _every_node() -> VolumeNodeAffinity:
+def _build_node_affinity() -> VolumeNodeAffinity:
     linux = NodeSelectorRequirement(key="kubernetes.io/os", operator="In", values=["linux"])
     term = NodeSelectorTerm(matchExpressions=[linux])
     return VolumeNodeAffinity(required=NodeSelector(nodeSelectorTerms=[term]))
@@ -181,7 +187,7 @@ def watch_claims() -> None:
         with contextlib.suppress(httpx2.HTTPError, ApiError):
             for change, claim in client.watch(PersistentVolumeClaim, namespace="*"):
                 if change != "DELETED":
-                    _try(partial(provide, client, claim))
+                    _run_logging_errors(partial(provision, client, claim))
 
 
 def watch_volumes() -> None:
@@ -191,7 +197,7 @@ def watch_volumes() -> None:
         with contextlib.suppress(httpx2.HTTPError, ApiError):
             for change, volume in client.watch(PersistentVolume):
                 if change != "DELETED":
-                    _try(partial(reclaim, client, volume))
+                    _run_logging_errors(partial(reclaim, client, volume))
 
 
 def watch_pods() -> None:
@@ -202,7 +208,7 @@ def watch_pods() -> None:
         with contextlib.suppress(httpx2.HTTPError, ApiError):
             policy = client.get(Setting, POLICY, namespace=NAMESPACE)["value"]
             for pod in client.list(Pod, namespace="*") if policy in DELETED_OWNERS else ():
-                _try(partial(delete_if_node_down, client, pod, policy))
+                _run_logging_errors(partial(delete_if_node_down, client, pod, policy))
         time.sleep(RESYNC_SECONDS)
 
 
@@ -210,7 +216,7 @@ def _client() -> Client:
     return Client(config=KubeConfig.from_file(AGENTS_KUBECONFIG), trust_env=False)
 
 
-def _try(act: Callable[[], None]) -> None:
+def _run_logging_errors(act: Callable[[], None]) -> None:
     try:
         act()
     except ApiError as error:

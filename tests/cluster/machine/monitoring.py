@@ -42,7 +42,7 @@ def start() -> None:
         f"--web.listen-address={ADDRESS}", f"--kubelet-service={'/'.join(KUBELETS)}",
         "--kubelet-sync-period=10s", env={"KUBECONFIG": str(AGENTS_KUBECONFIG)},
     )  # fmt: skip
-    processes.wait("Prometheus' operator serves", _serves)
+    processes.wait("Prometheus' operator serves", _is_healthy)
 
 
 def stop() -> None:
@@ -50,7 +50,7 @@ def stop() -> None:
     processes.kill(MEMBER)
 
 
-def _serves() -> bool:
+def _is_healthy() -> bool:
     try:
         with urllib.request.urlopen(f"http://{ADDRESS}/healthz", timeout=5) as response:
             return bool(response.status == 200)

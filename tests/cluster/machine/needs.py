@@ -24,7 +24,7 @@ PACKAGES = {
     "sysctl": "procps",
 }
 """Maps each required command to its Debian package."""
-CONTENTS = ("busybox", "curl", "haproxy", "redis-server")
+IMAGE_COMMANDS = ("busybox", "curl", "haproxy", "redis-server")
 """The commands that are copied into images."""
 
 
@@ -42,7 +42,7 @@ def check() -> None:
     packages = [package for command, package in PACKAGES.items() if not shutil.which(command)]
     if not Path("/usr/lib/cni/bridge").exists():
         packages.append(NETWORK_PLUGINS)
-    _refuse([*_of_apt(packages), *_missing_go(), *_missing_contents()])
+    _raise_if_missing([*_describe_missing_packages(packages), *_missing_go(), *_missing_contents()])
 
 
 def check_build() -> None:
@@ -52,7 +52,7 @@ def check_build() -> None:
         MachineError: Something is missing.
     """
     check_platform()
-    _refuse(list(_missing_go()))
+    _raise_if_missing(list(_missing_go()))
 
 
 def check_images() -> None:
@@ -62,8 +62,8 @@ def check_images() -> None:
         MachineError: Something is.
     """
     check_platform()
-    packages = [PACKAGES[name] for name in CONTENTS if not shutil.which(name)]
-    _refuse([*_of_apt(packages), *_missing_contents()])
+    packages = [PACKAGES[name] for name in IMAGE_COMMANDS if not shutil.which(name)]
+    _raise_if_missing([*_describe_missing_packages(packages), *_missing_contents()])
 
 
 def check_platform() -> None:
@@ -94,7 +94,7 @@ def check_root() -> None:
         )
 
 
-def _refuse(missing: list[tuple[str, str]]) -> None:
+def _raise_if_missing(missing: list[tuple[str, str]]) -> None:
     if missing:
         raise MachineError(
             "something that the cluster is made of is missing",
@@ -103,7 +103,7 @@ def _refuse(missing: list[tuple[str, str]]) -> None:
         )
 
 
-def _of_apt(packages: list[str]) -> Iterator[tuple[str, str]]:
+def _describe_missing_packages(packages: list[str]) -> Iterator[tuple[str, str]]:
     if packages:
         names = " ".join(sorted(packages))
         yield f"not installed: {names}", f"apt-get install --no-install-recommends {names}"

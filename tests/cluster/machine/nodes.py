@@ -11,12 +11,12 @@ import time
 from pathlib import Path
 
 from tests.cluster.machine import processes
-from tests.cluster.machine.places import BRIDGE, DNS, GATEWAY, NODES, PODS, POOL, STATE, Node
+from tests.cluster.machine.places import BRIDGE, DNS, GATEWAY, NODES, PODS, POOL_LABEL, STATE, Node
 
 RESOLV_CONF = STATE / "resolv.conf"
 IMAGES = STATE / "images"
 """Lists the image archives, pause image first. Out-of-date nodes import all of them."""
-NOTHING_LISTENS = "nameserver 127.0.0.1\n"
+DUMMY_RESOLV_CONF = "nameserver 127.0.0.1\n"
 STORE = STATE / "images-of-all"
 """The containerd image store shared by all nodes."""
 SCRIPT = Path(__file__).with_name("node.sh")
@@ -25,11 +25,11 @@ REMOVAL_SECONDS = 10
 
 def prepare(archives: list[Path]) -> None:
     """Write the shared node configuration and import the initial images."""
-    RESOLV_CONF.write_text(NOTHING_LISTENS)
+    RESOLV_CONF.write_text(DUMMY_RESOLV_CONF)
     (STATE / "pods-resolv.conf").write_text("")
-    _list(archives)
+    _write_image_list(archives)
     STORE.mkdir()
-    (STORE / "containerd.toml").write_text(_containerd(STORE, STORE / "state"))
+    (STORE / "containerd.toml").write_text(_build_containerd_config(STORE, STORE / "state"))
     config = ("--config", STORE / "containerd.toml")
     pid = processes.spawn("images", processes.CONTROL, "containerd", *config)
     processes.wait("containerd listens", (STORE / "containerd.sock").is_socket)
@@ -39,7 +39,7 @@ def prepare(archives: list[Path]) -> None:
     os.waitpid(pid, 0)
 
 
-def _list(archives: list[Path]) -> None:
+def _write_image_list(archives: list[Path]) -> None:
     IMAGES.write_text("".join(f"{archive}\n" for archive in archives))
 
 
@@ -57,14 +57,14 @@ def load_new(archives: list[Path]) -> None:
                 _import(node.folder, archive)
         else:
             (node.folder / "images").unlink(missing_ok=True)  # it imports all when it starts
-    _list(archives)
+    _write_image_list(archives)
 
 
 def start(node: Node, binaries: Path) -> None:
     """Start a new or crashed node without waiting for it to become ready."""
     if not node.folder.exists():
         node.folder.mkdir()
-        _give_images(node)
+        _link_images(node)
     _connect(node)
     _configure(node)
     environment = {
@@ -76,7 +76,7 @@ def start(node: Node, binaries: Path) -> None:
         "BINARIES": str(binaries),
         "PODS": PODS,
         "PAUSE": IMAGES.read_text().splitlines()[0],
-        "LABEL": f"{POOL}={node.pool}",
+        "LABEL": f"{POOL_LABEL}={node.pool}",
     }
     processes.spawn(
         node.name, node.name,
@@ -88,22 +88,22 @@ def start(node: Node, binaries: Path) -> None:
 
 def is_running(node: Node) -> bool:
     """Return whether any of the node's processes is running."""
-    return any(True for _pid in processes.members(node.name))
+    return any(True for _pid in processes.iter_member_pids(node.name))
 
 
 def crash(node: Node) -> None:
     """Simulate a power failure by disconnecting the node and killing its processes."""
-    cut(node)
+    disconnect(node)
     processes.kill(node.name)
 
 
-def cut(node: Node) -> None:
+def disconnect(node: Node) -> None:
     """Disconnect the node from the network, leaving its processes running."""
     subprocess.run(["ip", "link", "set", node.link, "down"], capture_output=True, check=False)
 
 
-def join(node: Node) -> None:
-    """Undo `cut`."""
+def reconnect(node: Node) -> None:
+    """Undo `disconnect`."""
     processes.run("ip", "link", "set", node.link, "up")
 
 
@@ -136,7 +136,7 @@ def _remove_cgroups(node: Node) -> None:
                     Path(folder).rmdir()
 
 
-def _give_images(node: Node) -> None:
+def _link_images(node: Node) -> None:
     """Hard-link the read-only image files into a new node."""
     ours, theirs = STORE / "containerd", node.folder / "containerd"
     processes.run("cp", "--archive", "--link", ours, theirs)
@@ -160,7 +160,7 @@ def _connect(node: Node) -> None:
         processes.run("ip", "netns", "exec", node.namespace, "sysctl", "-qw", forward)
     for link in ("lo", "eth0"):
         processes.run(*inside, "link", "set", link, "up")
-    join(node)
+    reconnect(node)
     processes.run(*inside, "route", "replace", "default", "via", GATEWAY)
     processes.run("ip", "route", "replace", node.pods, "via", node.address)
 
@@ -168,14 +168,14 @@ def _connect(node: Node) -> None:
 def _configure(node: Node) -> None:
     cni = node.folder / "cni"
     cni.mkdir(exist_ok=True)
-    (cni / "10.conflist").write_text(json.dumps(_network(node)))
+    (cni / "10.conflist").write_text(json.dumps(_build_cni_config(node)))
     (node.folder / "containerd.toml").write_text(
-        _containerd(node.folder, Path("/run/containerd/state"))
+        _build_containerd_config(node.folder, Path("/run/containerd/state"))
     )
-    (node.folder / "kubelet.json").write_text(json.dumps(_kubelet(node)))
+    (node.folder / "kubelet.json").write_text(json.dumps(_build_kubelet_config(node)))
 
 
-def _network(node: Node) -> dict[str, object]:
+def _build_cni_config(node: Node) -> dict[str, object]:
     addresses = {
         "type": "host-local",
         "ranges": [[{"subnet": node.pods}]],
@@ -191,7 +191,7 @@ def _network(node: Node) -> dict[str, object]:
     return {"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge]}
 
 
-def _containerd(folder: Path, state: Path) -> str:
+def _build_containerd_config(folder: Path, state: Path) -> str:
     return f"""version = 2
 root = "{folder}/containerd"
 state = "{state}"
@@ -207,7 +207,7 @@ state = "{state}"
   bin_dir = "/usr/lib/cni"
   conf_dir = "{folder}/cni"
 [plugins."io.containerd.grpc.v1.cri".containerd]
-  snapshotter = "{_snapshotter()}"
+  snapshotter = "{_detect_snapshotter()}"
 [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
   runtime_type = "io.containerd.runc.v2"
 [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc.options]
@@ -215,7 +215,7 @@ state = "{state}"
 """
 
 
-def _snapshotter() -> str:
+def _detect_snapshotter() -> str:
     """Return `overlayfs`, or `native` if the state directory does not support overlays."""
     with tempfile.TemporaryDirectory(dir=STATE) as folder:
         for name in ("lower", "upper", "work", "all"):
@@ -226,7 +226,7 @@ def _snapshotter() -> str:
     return "native" if tried.returncode else "overlayfs"
 
 
-def _kubelet(node: Node) -> dict[str, object]:
+def _build_kubelet_config(node: Node) -> dict[str, object]:
     return {
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",

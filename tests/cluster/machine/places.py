@@ -28,7 +28,7 @@ KUBECONFIG = STATE / "kubeconfig"
 """The kubeconfig with the `test` and `limited` contexts, readable only by its owner."""
 AGENTS_KUBECONFIG = STATE / "pki/agents.kubeconfig"
 """A separate kubeconfig, so that `kubectl config use-context` cannot affect components."""
-UP = STATE / "up"
+READY_MARKER = STATE / "up"
 """Created once the cluster is ready. Contains the path of the running binaries."""
 COMMANDS = STATE / "path"
 """Put on PATH by `make cluster-env`: kubectl and sturdis alone."""
@@ -43,9 +43,9 @@ SERVICES = "10.203.0.0/16"
 KUBERNETES_SERVICE = "10.203.0.1"
 DNS = "10.203.0.10"
 
-POOL = "cluster.test/pool"
+POOL_LABEL = "cluster.test/pool"
 """The label that separates stable nodes from the nodes that tests may crash."""
-STEADY, CRASHED = "steady", "crashed"
+STABLE_POOL, CRASH_POOL = "steady", "crashed"
 
 CONTEXT = "test"
 LIMITED = "limited"
@@ -93,13 +93,13 @@ class Node:
 
     @property
     def pool(self) -> str:
-        return STEADY if self.number in {1, 2} else CRASHED
+        return STABLE_POOL if self.number in {1, 2} else CRASH_POOL
 
 
 NODES = tuple(Node(number) for number in (1, 2, 3, 4))
 
 
-def node_named(name: str) -> Node:
+def get_node(name: str) -> Node:
     """Return the node with the given name.
 
     Raises:
@@ -112,7 +112,7 @@ def node_named(name: str) -> Node:
     raise MachineError(f"no node {name!r}", why=f"the nodes are {names}", do="name one of them")
 
 
-def key_of(parts: Iterable[bytes]) -> str:
+def compute_cache_key(parts: Iterable[bytes]) -> str:
     """Return a cache key derived from `parts`."""
     made_from = hashlib.sha256()
     for part in parts:

@@ -14,13 +14,13 @@ from pathlib import Path
 
 from tests.cluster.machine.places import LOGS, STATE, MachineError
 
-MARK = "STURDIS_CLUSTER_MEMBER"
+MEMBER_ENV_VAR = "STURDIS_CLUSTER_MEMBER"
 CONTROL = "control"
 POLL_SECONDS = 0.1
-LONGEST_POLL_SECONDS = 1.0
+MAX_POLL_SECONDS = 1.0
 DAEMON = ("env", "--chdir=/", "nice", "--adjustment=-5")
 """Run daemons from / at high priority, since a CPU-starved kubelet makes its node fail."""
-THRIFTY_GO = {"GOMAXPROCS": "1", "GOGC": "400"}
+LOW_CPU_GO_ENV = {"GOMAXPROCS": "1", "GOGC": "400"}
 """Limit threads and garbage collection, because dozens of Go programs share the CPUs."""
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -50,8 +50,8 @@ def spawn(
 ) -> int:
     """Start a process that outlives this one, marked as `member`'s; it logs to `LOGS/name.log`."""
     # Use a clean environment, so that the caller's proxy or KUBECONFIG does not apply.
-    environment = {"PATH": SYSTEM_PATH, "HOME": str(STATE), MARK: member}
-    environment |= {**THRIFTY_GO, **(env or {})}
+    environment = {"PATH": SYSTEM_PATH, "HOME": str(STATE), MEMBER_ENV_VAR: member}
+    environment |= {**LOW_CPU_GO_ENV, **(env or {})}
     appended = os.O_WRONLY | os.O_CREAT | os.O_APPEND
     return os.posix_spawnp(
         DAEMON[0], (*DAEMON, *command), environment, setsid=True,
@@ -63,9 +63,9 @@ def spawn(
     )  # fmt: skip
 
 
-def members(member: str | None = None) -> Iterator[int]:
+def iter_member_pids(member: str | None = None) -> Iterator[int]:
     """Yield the processes of one member, or of all: agents, shims and what runs in pods."""
-    mark = f"{MARK}={member or ''}".encode()
+    mark = f"{MEMBER_ENV_VAR}={member or ''}".encode()
     cgroup = f"/sturdis-{member}/" if member else "/sturdis-node"
     for process in Path("/proc").glob("[0-9]*"):
         try:
@@ -82,7 +82,7 @@ def members(member: str | None = None) -> Iterator[int]:
 
 def kill(member: str | None = None) -> None:
     """Kill the processes of one member, or of all members, and wait for them to exit."""
-    while pids := list(members(member)):
+    while pids := list(iter_member_pids(member)):
         for pid in pids:
             try:
                 os.kill(pid, signal.SIGKILL)
@@ -107,4 +107,4 @@ def wait(what: str, holds: Callable[[], bool], *, seconds: float = 300.0) -> Non
                 do="make cluster-down && make cluster",
             )
         time.sleep(pause)
-        pause = min(2 * pause, LONGEST_POLL_SECONDS)  # most checks spawn kubectl
+        pause = min(2 * pause, MAX_POLL_SECONDS)  # most checks spawn kubectl

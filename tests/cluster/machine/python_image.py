@@ -17,26 +17,34 @@ from pathlib import Path
 from tests.cluster.machine.archives import Layer
 from tests.cluster.machine.places import ROOT
 
-LIBRARY = Path(sysconfig.get_path("stdlib"))
-INSIDE = f"usr/local/lib/{LIBRARY.name}"
+STDLIB_DIR = Path(sysconfig.get_path("stdlib"))
+IMAGE_STDLIB_DIR = f"usr/local/lib/{STDLIB_DIR.name}"
 IS_DEBIAN = "deb_system" in sysconfig.get_scheme_names()
-SITE = f"{INSIDE}/{'dist' if IS_DEBIAN else 'site'}-packages"
+SITE = f"{IMAGE_STDLIB_DIR}/{'dist' if IS_DEBIAN else 'site'}-packages"
 """Where the interpreter looks for packages."""
-LEFT_OUT = {"__pycache__", "ensurepip", "idlelib", "lib2to3", "site-packages", "test", "tkinter"}
+EXCLUDED_DIRS = {
+    "__pycache__",
+    "ensurepip",
+    "idlelib",
+    "lib2to3",
+    "site-packages",
+    "test",
+    "tkinter",
+}
 """Folders of the library that nothing here imports."""
-LOCKED = ROOT / "requirements/runtime.txt"
+REQUIREMENTS_FILE = ROOT / "requirements/runtime.txt"
 SOURCE = ROOT / "src/sturdis"
 
 
 def inputs() -> list[Path]:
     """Return the files that determine the image's cache key."""
-    return [Path(__file__), Path(sys.executable).resolve(), *map(_record, _packages())]
+    return [Path(__file__), Path(sys.executable).resolve(), *map(_find_record_file, _packages())]
 
 
 def fill(layer: Layer) -> None:
     """Add the interpreter as /usr/local/bin/python3, along with its libraries."""
     layer.program("usr/local/bin/python3", Path(sys.executable).resolve())
-    _add(layer, (*_of_the_library(), *_of_the_packages()))
+    _add(layer, (*_iter_stdlib_files(), *_iter_package_files()))
 
 
 def source() -> list[Path]:
@@ -71,29 +79,29 @@ def _add_compiled(layer: Layer, inside: str, path: Path, folder: Path) -> None:
         layer.file(importlib.util.cache_from_source(inside), Path(compiled))
 
 
-def _of_the_library() -> Iterator[tuple[str, Path]]:
-    for path in sorted(LIBRARY.rglob("*")):
-        inside = path.relative_to(LIBRARY)
-        left_out = LEFT_OUT & {*inside.parts} or inside.parts[0].startswith("config-")
+def _iter_stdlib_files() -> Iterator[tuple[str, Path]]:
+    for path in sorted(STDLIB_DIR.rglob("*")):
+        inside = path.relative_to(STDLIB_DIR)
+        left_out = EXCLUDED_DIRS & {*inside.parts} or inside.parts[0].startswith("config-")
         if path.is_file() and not left_out:
-            yield f"{INSIDE}/{inside}", path
+            yield f"{IMAGE_STDLIB_DIR}/{inside}", path
 
 
 def _packages() -> Iterator[str]:
     """Yield the runtime requirements that are installed on this platform."""
-    for name in re.findall(r"^([\w.-]+)==", LOCKED.read_text(), re.MULTILINE):
+    for name in re.findall(r"^([\w.-]+)==", REQUIREMENTS_FILE.read_text(), re.MULTILINE):
         if any(importlib.metadata.distributions(name=name)):
             yield name
 
 
-def _of_the_packages() -> Iterator[tuple[str, Path]]:
+def _iter_package_files() -> Iterator[tuple[str, Path]]:
     for name in _packages():
         for file in importlib.metadata.files(name) or ():
             if ".." not in file.parts and "__pycache__" not in file.parts:
                 yield f"{SITE}/{file}", Path(str(file.locate()))
 
 
-def _record(name: str) -> Path:
+def _find_record_file(name: str) -> Path:
     """Return the list of a package's files, which changes with its version."""
     files = importlib.metadata.files(name) or []
     (record,) = (file for file in files if file.name == "RECORD")

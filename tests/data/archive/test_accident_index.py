@@ -6,23 +6,29 @@ import random
 import pytest
 
 from sturdis.data.archive import layout, log, segments
-from sturdis.data.archive.layout import Chain, ChainEnd, Place, SegmentHead, SegmentObject
-from sturdis.data.archive.notices import Followed, Shrunk
+from sturdis.data.archive.layout import (
+    Chain,
+    ChainEnd,
+    SegmentObject,
+    StreamPosition,
+    StreamSegmentHeader,
+)
+from sturdis.data.archive.notices import DataLossDetected, InSync
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream import retention
 from sturdis.data.archive.stream.loss import deletion_index, deletions
-from sturdis.data.archive.stream.loss.deletions import ACCIDENTS, Detector
+from sturdis.data.archive.stream.loss.deletions import BULK_DELETION_KINDS, DeletionDetector
 from sturdis.data.archive.stream.loss.state_keys import StateKeys
-from sturdis.data.archive.stream.parsing import units
-from sturdis.data.archive.stream.writer.integrity import ChainWatch
-from sturdis.data.archive.stream.writer.merging import AT_ONCE, Merging
+from sturdis.data.archive.stream.parsing import parse_units
+from sturdis.data.archive.stream.writer.integrity import ChainMonitor
+from sturdis.data.archive.stream.writer.merging import BATCH_SIZE, SegmentMerger
 from sturdis.data.restore import points
-from sturdis.data.restore.plan import BeforeAccident
+from sturdis.data.restore.plan import BeforeBulkDeletion
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import ErrorReply
 from tests.support.archives import SETTINGS, archiving, wait_until_stored
 from tests.support.counting_store import CountingStore
-from tests.support.export_sites import Site, application, finish, plant
+from tests.support.export_sites import ExportBackupEnv, application, build_finish_script, seed_jobs
 from tests.support.running import sturdis
 from tests.support.servers import start_server, wait_until
 
@@ -32,11 +38,15 @@ pytestmark = pytest.mark.tier("embedded")
 @pytest.fixture
 def backup_env(tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
-        yield Site(server, tmp_path / "store")
+        yield ExportBackupEnv(server, tmp_path / "store")
 
 
-def parts(store):
-    names = [name for chain_names in deletion_index.names(store).values() for name in chain_names]
+def load_index_parts(store):
+    names = [
+        name
+        for chain_names in deletion_index.list_index_objects(store).values()
+        for name in chain_names
+    ]
     return [deletion_index.load(store, name) for name in names]
 
 
@@ -49,33 +59,35 @@ def pad(server):
 def wait_until_indexed(backup_env):
     end = pad(backup_env.server)
     wait_until(
-        lambda: any(part.end >= end for part in parts(backup_env.store)), "the index is saved"
+        lambda: any(part.end >= end for part in load_index_parts(backup_env.store)),
+        "the index is saved",
     )
 
 
 def search(store, *queues):
-    chains = segments.chains(store)
-    matches, _damaged = points.search(
-        store, whole=chains, wanted=BeforeAccident(), queues=queues, tell=lambda _step: None
+    chains = segments.load_chains(store)
+    matches, _damaged = points.search_deletions(
+        store, whole=chains, wanted=BeforeBulkDeletion(), queues=queues, tell=lambda _step: None
     )
     return [event for _chain, event in matches]
 
 
-def places(events):
+def get_deletion_positions(events):
     return [
         (event.kind, event.base, event.offset, event.end)
         for event in events
-        if event.kind in ACCIDENTS
+        if event.kind in BULK_DELETION_KINDS
     ]
 
 
-def parsed(store, *bases):
+def parse_deletions(store, *bases):
     """Return the bulk deletions found by parsing every command."""
-    (chain,) = segments.chains(store)
+    (chain,) = segments.load_chains(store)
     stored_segments = segments.read_segments(store, chain, chain.segments)
-    return places(
-        deletions.events(
-            (unit for segment in stored_segments for unit in units(segment)), Detector(bases)
+    return get_deletion_positions(
+        deletions.iter_events(
+            (unit for segment in stored_segments for unit in parse_units(segment)),
+            DeletionDetector(bases),
         )
     )
 
@@ -86,9 +98,9 @@ def test_index_finds_accidents_without_reading_the_stream(backup_env):
     with application(backup_env) as app:
         app("for (let n = 0; n < 150; n++) await add('mails');")
         with archiving(backup_env.server, backup_env.store) as archiver:
-            archiver.next(Followed)
+            archiver.next(InSync)
             app("for (let n = 0; n < 24; n++) await add('mails', { removeOnComplete: true });")
-            app(finish(2) + "await queue('mails').remove('9');")
+            app(build_finish_script(2) + "await queue('mails').remove('9');")
             backup_env.server.call("DEL", "bull:mails:wait")
             wait_until_indexed(backup_env)
         # The archiver is away meanwhile, and goes on with the same index.
@@ -100,12 +112,12 @@ def test_index_finds_accidents_without_reading_the_stream(backup_env):
             pad(backup_env.server)
 
     counting = CountingStore(backup_env.store)
-    assert places(search(counting)) == parsed(backup_env.store)
-    assert len({name for name in counting.read_names if name.endswith(layout.SEGMENT)}) == 1
-    assert len(parts(backup_env.store)) == 1
-    assert places(search(backup_env.store, Queue("bull", "other"))) == parsed(
-        backup_env.store, b"bull:other"
-    )
+    assert get_deletion_positions(search(counting)) == parse_deletions(backup_env.store)
+    assert len({name for name in counting.read_names if name.endswith(layout.SEGMENT_SUFFIX)}) == 1
+    assert len(load_index_parts(backup_env.store)) == 1
+    assert get_deletion_positions(
+        search(backup_env.store, Queue("bull", "other"))
+    ) == parse_deletions(backup_env.store, b"bull:other")
 
     def list_deletions():
         lines = sturdis(
@@ -116,7 +128,7 @@ def test_index_finds_accidents_without_reading_the_stream(backup_env):
     indexed = list_deletions()
     assert [kind for kind, _jobs in indexed] == ["del", "clean", "drain", "obliterate", "flushall"]
     assert (indexed[0][1], indexed[-1][1]) == (171, 173)
-    (name,) = (name for name, _size in backup_env.store.objects(layout.ACCIDENTS))
+    (name,) = (name for name, _size in backup_env.store.objects(layout.DELETION_INDEX_PREFIX))
     backup_env.store.upload(name, [b"damaged"])
     assert list_deletions() == indexed
 
@@ -124,21 +136,21 @@ def test_index_finds_accidents_without_reading_the_stream(backup_env):
 def test_builds_missing_index_and_finds_unusual_prefixes(backup_env):
     backup_env.server.call("HSET", "app:idle:1", "timestamp", 1, "opts", "{}")
     with archiving(backup_env.server, backup_env.store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         backup_env.server.call(
             "DEL", "app:idle:1"
         )  # nothing in the stream shows that this is a queue
         backup_env.server.call("LPUSH", "app:busy:wait", 1, 2, 3)
         backup_env.server.call("DEL", "app:busy:wait")
         pad(backup_env.server)
-    for name, _size in backup_env.store.objects(layout.ACCIDENTS):
+    for name, _size in backup_env.store.objects(layout.DELETION_INDEX_PREFIX):
         backup_env.store.remove(name)
     with archiving(backup_env.server, backup_env.store, known=True):
         wait_until_indexed(backup_env)
 
-    (part,) = parts(backup_env.store)
-    assert part.start == segments.chains(backup_env.store)[0].snapshots[0].offset
-    assert [str(event) for event in log.accidents(backup_env.address)] == [
+    (part,) = load_index_parts(backup_env.store)
+    assert part.start == segments.load_chains(backup_env.store)[0].snapshots[0].offset
+    assert [str(event) for event in log.iter_bulk_deletions(backup_env.address)] == [
         "DEL on keys of app:busy: 3 jobs"
     ]
     for name, jobs in (("idle", 1), ("busy", 3)):
@@ -150,12 +162,12 @@ def test_states_of_a_snapshot_are_counted(backup_env):
         members = [word for job in range(size) for word in (job, f"job-{job}")]
         backup_env.server.call("ZADD", f"bull:q{size}:failed", *members)
     with archiving(backup_env.server, backup_env.store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         for size in (3, 300):
             backup_env.server.call("ZREMRANGEBYSCORE", f"bull:q{size}:failed", "-inf", 1)
             backup_env.server.call("DEL", f"bull:q{size}:failed")
         wait_until_stored(backup_env.server)
-    assert [event.jobs for event in log.accidents(backup_env.address)] == [1, 298]
+    assert [event.jobs for event in log.iter_bulk_deletions(backup_env.address)] == [1, 298]
 
 
 @pytest.mark.slow
@@ -183,26 +195,28 @@ def test_state_keys_follow_a_server(backup_env):
 @pytest.mark.pure
 def test_parts_of_the_index_are_pruned_with_their_stream():
     old, kept = "20260101T000000.000Z-aaaaaaaa", "20260102T000000.000Z-bbbbbbbb"
-    chain = Chain(kept, (Place(1, 10, 1), Place(9, 500, 2)), ())
+    chain = Chain(kept, (StreamPosition(1, 10, 1), StreamPosition(9, 500, 2)), ())
     names = [
         layout.index_name(*entry) for entry in ((old, 9), (kept, 10), (kept, 400), (kept, 600))
     ]
-    assert retention.expired(names, [chain], 2) == tuple(names[:2])
-    assert retention.expired(names[:1], [chain], 2) == tuple(names[:1])
+    assert retention.find_expired_objects(names, [chain], 2) == tuple(names[:2])
+    assert retention.find_expired_objects(names[:1], [chain], 2) == tuple(names[:1])
 
 
 @pytest.mark.slow
 def test_large_store_is_listed_rarely_except_after_a_flush(backup_env, tmp_path):
-    plant(backup_env.server, "mails", 3)
-    segments.begin_archive(backup_env.store)
+    seed_jobs(backup_env.server, "mails", 3)
+    segments.open_for_writing(backup_env.store)
     for number in range(900):
         (tmp_path / "store" / f"other-{number}").touch()
     store = CountingStore(open_store(backup_env.address))
     with archiving(backup_env.server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
     store.listings.clear()
     needs = []
-    watch = ChainWatch(store, segments.chains(backup_env.store)[0], 10, keep_up=lambda: not needs)
+    watch = ChainMonitor(
+        store, segments.load_chains(backup_env.store)[0], 10, keep_up=lambda: not needs
+    )
     for _check in range(5):
         watch.check(1)
     assert len(store.listings) == 1
@@ -211,18 +225,18 @@ def test_large_store_is_listed_rarely_except_after_a_flush(backup_env, tmp_path)
     assert len(store.listings) == 2
 
     with archiving(backup_env.server, store, known=True, watch=0.05) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         backup_env.server.call("FLUSHALL")
-        assert "3 jobs" in archiver.next(Shrunk).what
+        assert "3 jobs" in archiver.next(DataLossDetected).what
 
 
 @pytest.mark.slow
 @pytest.mark.pure
 def test_merged_objects_are_merged_again_and_hold_every_segment(tmp_path):
     store, name = open_store(str(tmp_path)), "20260101T000000.000Z-aaaaaaaa"
-    merging, previous = Merging(store, at_once=2, kept_seconds=0), ""
-    for number in range(1, 2 * AT_ONCE + 4):
-        head = SegmentHead(
+    merging, previous = SegmentMerger(store, at_once=2, kept_seconds=0), ""
+    for number in range(1, 2 * BATCH_SIZE + 4):
+        head = StreamSegmentHeader(
             number=number,
             history="a" * 40,
             start=number,
@@ -232,14 +246,14 @@ def test_merged_objects_are_merged_again_and_hold_every_segment(tmp_path):
             previous=previous,
             size=1,
         )
-        content, previous = segments.packed_segment(head, b"x")
-        position = Place(number, number, number)
+        content, previous = segments.pack_segment(head, b"x")
+        position = StreamPosition(number, number, number)
         store.create(f"{name}/{SegmentObject(position)}", content)
         merging.add(name, position, content)
-    (chain,) = layout.chains(store.objects())
-    assert [segment.count for segment in chain.segments] == [2 * AT_ONCE, 2, 1]
+    (chain,) = layout.group_chains(store.objects())
+    assert [segment.count for segment in chain.segments] == [2 * BATCH_SIZE, 2, 1]
     assert len(store.objects()) == 3
     stored_segments = segments.read_chained(
         store, chain, objects=chain.segments, number=1, before=ChainEnd(1, "")
     )
-    assert len([*stored_segments]) == 2 * AT_ONCE + 3
+    assert len([*stored_segments]) == 2 * BATCH_SIZE + 3

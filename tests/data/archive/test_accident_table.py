@@ -9,32 +9,40 @@ import pytest
 
 from sturdis.access.local import clock
 from sturdis.data.archive import layout, log, run, segments
-from sturdis.data.archive.notices import Shrunk
+from sturdis.data.archive.notices import DataLossDetected
 from sturdis.data.archive.stream.loss import review
 from tests.support.archives import wait_until_stored
-from tests.support.backup_sites import HOUR_MS, Journal, Stream, add, finish
+from tests.support.backup_sites import (
+    HOUR_MS,
+    JournalEnv,
+    StreamEnv,
+    build_add_script,
+    build_finish_script,
+)
 from tests.support.running import sturdis
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
-KINDS = [Stream, Journal]
+KINDS = [StreamEnv, JournalEnv]
 
 DELAYED = f"{{ delay: {HOUR_MS} }}"
 
 
-def finished(name):
+def add_finished_jobs(name):
     """Return code that leaves two completed jobs and a failed one."""
     return (
-        add(name, 3, "{}") + finish(name, 2) + f"{{ const q = queue('{name}');"
+        build_add_script(name, 3, "{}")
+        + build_finish_script(name, 2)
+        + f"{{ const q = queue('{name}');"
         "const w = isBull ? q : new library.Worker(q.name, null, { connection });"
         "await (await w.getNextJob('token')).moveToFailed(new Error('no'), isBull || 'token'); }"
     )
 
 
-def unfinished(name):
+def add_unfinished_jobs(name):
     """Return code that adds four waiting jobs and two delayed ones."""
-    return add(name, 4) + add(name, 2, DELAYED)
+    return build_add_script(name, 4) + build_add_script(name, 2, DELAYED)
 
 
 def obliterate(name):
@@ -93,7 +101,7 @@ TABLE = [
 @pytest.fixture
 def backup_env(request, tmp_path):
     with ExitStack() as stack:
-        yield getattr(request, "param", Stream)(tmp_path, stack)
+        yield getattr(request, "param", StreamEnv)(tmp_path, stack)
 
 
 @pytest.mark.slow
@@ -104,7 +112,7 @@ def test_only_unfinished_jobs_are_lost(backup_env, accident, has_unfinished, los
     saved = backup_env.save()
     is_restart = accident in ("rollback", "empty restart")
     with backup_env.backed_up():
-        backup_env.app(finished("mails") + unfinished("mails") * has_unfinished)
+        backup_env.app(add_finished_jobs("mails") + add_unfinished_jobs("mails") * has_unfinished)
         backup_env.catch_up()
         if not is_restart:
             ACCIDENTS[accident](backup_env, saved)
@@ -124,9 +132,12 @@ def test_only_unfinished_jobs_are_lost(backup_env, accident, has_unfinished, los
 @pytest.mark.parametrize("package", ["bull", "bullmq-4", "bullmq-5"])
 def test_older_libraries_report_the_same_losses(backup_env, package):
     calls = {"gone": obliterate, "drained": drain, "removed": remove, "cleaned": clean}
-    code = [finished(name) + unfinished(name) + call(name) for name, call in calls.items()]
+    code = [
+        add_finished_jobs(name) + add_unfinished_jobs(name) + call(name)
+        for name, call in calls.items()
+    ]
     with backup_env.backed_up():
-        backup_env.app("".join(code) + finished("done") + obliterate("done"), package)
+        backup_env.app("".join(code) + add_finished_jobs("done") + obliterate("done"), package)
     drained = 4 if package == "bull" else 6  # its `empty` leaves the hashes of delayed jobs
     assert backup_env.losses() == [({"gone": 6}, False), ({"drained": drained}, False)]
 
@@ -136,8 +147,8 @@ def test_older_libraries_report_the_same_losses(backup_env, package):
 @pytest.mark.parametrize(("call", "lost"), [(drain, 5), (remove, 0), (clean, 0)])
 def test_detects_losses_while_the_archiver_was_stopped(backup_env, call, lost):
     with backup_env.backed_up():
-        backup_env.app(unfinished("mails"))
-    backup_env.app(finish("mails", 1) + call("mails") + add("mails", 1))
+        backup_env.app(add_unfinished_jobs("mails"))
+    backup_env.app(build_finish_script("mails", 1) + call("mails") + build_add_script("mails", 1))
     assert (backup_env.prune(), backup_env.losses()) == (
         bool(lost),
         [({"mails": lost}, False)] * bool(lost),
@@ -151,8 +162,8 @@ def test_detects_losses_while_the_archiver_was_stopped(backup_env, call, lost):
 @pytest.mark.slow
 def test_a_running_archiver_reports_a_drain_and_its_undo(backup_env):
     with backup_env.backed_up():
-        backup_env.app(unfinished("mails") + drain("mails"))
-        notice = backup_env.archiver.next(Shrunk)
+        backup_env.app(add_unfinished_jobs("mails") + drain("mails"))
+        notice = backup_env.archiver.next(DataLossDetected)
         assert "the server has lost 6 jobs of mails in a drain" in notice.what
         assert not backup_env.archiver.is_healthy
         result = sturdis("archive", "missing", backup_env.url, backup_env.address)
@@ -166,14 +177,16 @@ def test_a_running_archiver_reports_a_drain_and_its_undo(backup_env):
 def test_obliterate_reviewed_halfway_is_one_loss(backup_env):
     step = "await queue('mails').scripts.obliterate({ force: false, count: 4 });"
     with backup_env.backed_up():
-        backup_env.app(unfinished("mails") + "await queue('mails').pause();" + step, "bullmq-5")
+        backup_env.app(
+            add_unfinished_jobs("mails") + "await queue('mails').pause();" + step, "bullmq-5"
+        )
         wait_until_stored(backup_env.server)
-        stored = review.Review()
+        stored = review.LossReview()
         review.update(backup_env.store, stored, dict(backup_env.store.objects()))
         backup_env.app(step, "bullmq-5")
     review.update(backup_env.store, stored, dict(backup_env.store.objects()))
     (loss,) = stored.losses
-    (accident,) = log.accidents(backup_env.address)
+    (accident,) = log.iter_bulk_deletions(backup_env.address)
     assert (loss.cause, loss.position, loss.queues[0].jobs) == ("obliterate", accident.position, 6)
 
 
@@ -190,7 +203,7 @@ def test_surviving_jobs_do_not_hide_drained_ones(backup_env):
 @pytest.mark.slow
 def test_restored_jobs_that_are_drained_again_are_lost_again(backup_env):
     with backup_env.backed_up():
-        backup_env.app(unfinished("mails") + drain("mails"))
+        backup_env.app(add_unfinished_jobs("mails") + drain("mails"))
         backup_env.follow_advice(backup_env.status()["problems"][0])
         backup_env.app(drain("mails"))
     backup_env.restart(backup_env.save())
@@ -200,18 +213,20 @@ def test_restored_jobs_that_are_drained_again_are_lost_again(backup_env):
 @pytest.mark.slow
 def test_keeps_the_snapshot_from_before_a_drain(backup_env):
     with backup_env.backed_up():
-        backup_env.app(unfinished("mails") + drain("mails"))
-    (chain,) = segments.chains(backup_env.store)
+        backup_env.app(add_unfinished_jobs("mails") + drain("mails"))
+    (chain,) = segments.load_chains(backup_env.store)
     assert sturdis("archive", "snapshot", backup_env.address).returncode == 0
     assert run.remove_expired(backup_env.store, clock.now_ms() + HOUR_MS, print).held_by
-    assert segments.chains(backup_env.store)[0].snapshots[0] == chain.snapshots[0]
+    assert segments.load_chains(backup_env.store)[0].snapshots[0] == chain.snapshots[0]
 
 
 @pytest.mark.slow
 def test_one_command_accepts_every_drain_of_a_queue(backup_env):
     with backup_env.backed_up():
         backup_env.app(
-            (unfinished("nightly") + drain("nightly")) * 2 + add("mails", 1) + drain("mails")
+            (add_unfinished_jobs("nightly") + drain("nightly")) * 2
+            + build_add_script("mails", 1)
+            + drain("mails")
         )
         (note,) = backup_env.status()["notes"]
     assert note.endswith("--expect bull:nightly:drained=on-purpose")
@@ -225,9 +240,13 @@ def test_one_command_accepts_every_drain_of_a_queue(backup_env):
 @pytest.mark.slow
 def test_an_earlier_release_cannot_forget_a_drain(backup_env):
     with backup_env.backed_up():
-        backup_env.app(unfinished("mails") + drain("mails"))
-        backup_env.archiver.next(Shrunk)
-    content = b"".join(segments.decompress(layout.REVIEW, backup_env.store.read(layout.REVIEW)))
+        backup_env.app(add_unfinished_jobs("mails") + drain("mails"))
+        backup_env.archiver.next(DataLossDetected)
+    content = b"".join(
+        segments.decompress(
+            layout.LOST_JOBS_FILENAME, backup_env.store.read(layout.LOST_JOBS_FILENAME)
+        )
+    )
     assert b'"format":2' in content
 
 

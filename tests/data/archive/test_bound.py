@@ -6,7 +6,7 @@ import shlex
 import pytest
 
 from sturdis.data.archive import run
-from sturdis.data.archive.notices import Followed, Interrupted, Recovered
+from sturdis.data.archive.notices import BackupInterrupted, BackupRecovered, InSync
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.model.replies import ErrorReply
 from tests.support.archives import BOUNDED, MAX_LOSS, SETTINGS, archiving, wait_until_stored
@@ -16,7 +16,7 @@ from tests.support.servers import LOOPBACK, start_server, wait_until
 pytestmark = pytest.mark.tier("embedded")
 
 
-def accepts(server, key):
+def try_write(server, key):
     """Return whether a write succeeds. The only allowed error is NOREPLICAS."""
     reply = server.call("SET", key, "1")
     assert reply == b"OK" or (isinstance(reply, ErrorReply) and reply.text.startswith("NOREPLICAS"))
@@ -28,21 +28,21 @@ def test_writes_are_refused_until_the_store_recovers(tmp_path):
     archive_dir = tmp_path / "archive"
     store = open_store(archive_dir.as_uri())
     with start_server(tmp_path / "live", *BOUNDED) as server:
-        assert not accepts(server, "before")
+        assert not try_write(server, "before")
         with archiving(server, store, max_loss=MAX_LOSS) as archiver:
-            archiver.next(Followed)
-            wait_until(lambda: accepts(server, "first"), "writes are accepted")
+            archiver.next(InSync)
+            wait_until(lambda: try_write(server, "first"), "writes are accepted")
             wait_until_stored(server)
             archive_dir.rename(tmp_path / "away")
             archive_dir.write_text("no folder")
-            assert accepts(server, "late")
-            wait_until(lambda: not accepts(server, "later"), "writes are refused")
-            archiver.next(Interrupted)
+            assert try_write(server, "late")
+            wait_until(lambda: not try_write(server, "later"), "writes are refused")
+            archiver.next(BackupInterrupted)
             wait_until(
                 lambda: server.info("replication")["connected_slaves"] == "0",
                 "the server has given up the silent archiver",
             )
-            assert not accepts(server, "later")
+            assert not try_write(server, "later")
             address = f"redis://{LOOPBACK}:{server.port}"
             spec = tmp_path / "sturdis.yaml"
             spec.write_text("archive: {maxLoss: 5s}\n")
@@ -52,8 +52,8 @@ def test_writes_are_refused_until_the_store_recovers(tmp_path):
             assert "the backup process is too far behind" in check["seen"]
             archive_dir.unlink()
             (tmp_path / "away").rename(archive_dir)
-            archiver.next(Recovered)
-            wait_until(lambda: accepts(server, "last"), "writes are accepted again")
+            archiver.next(BackupRecovered)
+            wait_until(lambda: try_write(server, "last"), "writes are accepted again")
             wait_until_stored(server)
     (chain,) = run.list_chains(str(store))
     assert not chain.problems

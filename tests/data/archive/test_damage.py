@@ -5,14 +5,14 @@ from types import SimpleNamespace
 import pytest
 
 from sturdis.data.archive import layout, run, segments
-from sturdis.data.archive.notices import Followed, Interrupted
+from sturdis.data.archive.notices import BackupInterrupted, InSync
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stores.store import unavailable
+from sturdis.data.archive.stores.store import unavailable_error
 from sturdis.data.archive.stream import damage
-from sturdis.data.archive.stream.writer.integrity import ChainWatch
+from sturdis.data.archive.stream.writer.integrity import ChainMonitor
 from sturdis.data.restore import snapshot
-from sturdis.data.restore.restore_testing import prove
+from sturdis.data.restore.restore_testing import run_restore_test
 from sturdis.errors import ArchiveError
 from sturdis.model.target import TargetRequest
 from tests.support.archives import SETTINGS, archiving, digest, restored, wait_until_stored
@@ -35,7 +35,7 @@ def write(backup_env, *keys):
         wait_until_stored(backup_env.server)
 
 
-def corrupt(backup_env, kind=layout.SEGMENT, index=0):
+def corrupt(backup_env, kind=layout.SEGMENT_SUFFIX, index=0):
     """Damage an object, and return a function that repairs it."""
     path = sorted(backup_env.folder.glob(f"2*/*{kind}"))[index]
     content = path.read_bytes()
@@ -43,7 +43,7 @@ def corrupt(backup_env, kind=layout.SEGMENT, index=0):
     return lambda: path.write_bytes(content)
 
 
-def problems(backup_env, *, with_server=True):
+def get_problems(backup_env, *, with_server=True):
     target = TargetRequest(backup_env.url) if with_server else None
     return "\n".join(run.status(str(backup_env.store), target).problems)
 
@@ -55,63 +55,67 @@ def verify(backup_env):
 @pytest.mark.slow
 def test_failed_proof_is_recorded_and_restart_takes_a_snapshot(backup_env):
     with archiving(backup_env.server, backup_env.store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         write(backup_env, "a", "b")
         corrupt(backup_env, index=-1)
         for key in ("c", "d"):  # the damaged segment is the last, and then the last but one
             with pytest.raises(ArchiveError) as exc_info:
-                prove(TargetRequest(backup_env.url), str(backup_env.store), None)
+                run_restore_test(TargetRequest(backup_env.url), str(backup_env.store), None)
             assert "is damaged" in exc_info.value.why
-            assert damage.RECORDED in exc_info.value.do
-            assert "is damaged" in segments.last_proof(backup_env.store).differences[0]
+            assert damage.RECORDED_HINT in exc_info.value.do
+            assert "is damaged" in segments.last_restore_test(backup_env.store).differences[0]
             write(backup_env, key)
-            assert "is damaged" in problems(backup_env)
+            assert "is damaged" in get_problems(backup_env)
     with archiving(backup_env.server, backup_env.store, known=True) as archiver:
-        followed = archiver.next(Followed)
+        followed = archiver.next(InSync)
         assert followed.anew
-        assert problems(backup_env) == ""
-        assert not segments.last_proof(backup_env.store).has_failed_for(followed.chain)
+        assert get_problems(backup_env) == ""
+        assert not segments.last_restore_test(backup_env.store).has_failed_for(followed.chain)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [layout.SEGMENT, layout.SNAPSHOT, layout.RECORD])
+@pytest.mark.parametrize(
+    "kind", [layout.SEGMENT_SUFFIX, layout.SNAPSHOT_SUFFIX, layout.RECORD_SUFFIX]
+)
 def test_a_running_archiver_replaces_the_chain_that_verify_found_damaged(
     backup_env, kind, tmp_path
 ):
     with archiving(backup_env.server, backup_env.store, watch=0.05) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         write(backup_env, "a", "b", "c")
         corrupt(backup_env, kind)
-        assert verify(backup_env)[0].advice == damage.RECORDED
-        assert "is damaged" in archiver.next(Interrupted).what
-        assert archiver.next(Followed).anew
+        assert verify(backup_env)[0].advice == damage.RECORDED_HINT
+        assert "is damaged" in archiver.next(BackupInterrupted).what
+        assert archiver.next(InSync).anew
         write(backup_env, "d")
-        assert problems(backup_env) == ""
+        assert get_problems(backup_env) == ""
     with restored(backup_env.store, "latest", tmp_path / "back") as restored_server:
         assert digest(restored_server) == digest(backup_env.server)
     run.prune(str(backup_env.store), 1e-9, print)
     # Without its record, the chain may be that of another server.
-    assert any(backup_env.folder.glob(f"*/{layout.DAMAGED}")) == (kind == layout.RECORD)
+    assert any(backup_env.folder.glob(f"*/{layout.DAMAGE_FILENAME}")) == (
+        kind == layout.RECORD_SUFFIX
+    )
 
 
 @pytest.mark.slow
 def test_damage_counts_only_while_the_latest_point_needs_the_object(backup_env):
     with archiving(backup_env.server, backup_env.store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         write(backup_env, "a", "b")
     repair = corrupt(backup_env)
     verify(backup_env)
-    assert "is damaged" in problems(backup_env, with_server=False)
+    assert "is damaged" in get_problems(backup_env, with_server=False)
     repair()
     assert not verify(backup_env)[0].chain.problems
     corrupt(backup_env)
     verify(backup_env)
     repair()
-    snapshot.make(str(backup_env.store), None)
-    assert problems(backup_env, with_server=False) == ""
+    snapshot.create_snapshot(str(backup_env.store), None)
+    assert get_problems(backup_env, with_server=False) == ""
     corrupt(backup_env)
     (report,) = verify(backup_env)
-    assert (len(report.damage), report.advice, problems(backup_env, with_server=False)) == (
+    assert (len(report.damage), report.advice, get_problems(backup_env, with_server=False)) == (
         1,
         "",
         "",
@@ -122,26 +126,26 @@ class Limited(FolderStore):
     """A stand-in for a store that refuses uploads, and does not say whether an object exists."""
 
     def upload(self, _name, _chunks):
-        raise unavailable(str(self), "refused")
+        raise unavailable_error(str(self), "refused")
 
     def exists(self, _name):
-        raise unavailable(str(self), "no answer")
+        raise unavailable_error(str(self), "no answer")
 
 
 def test_a_store_that_refuses_or_is_silent_gives_no_pass(backup_env):
     with archiving(backup_env.server, backup_env.store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         write(backup_env, "a")
-    limited, (chain,) = Limited(str(backup_env.folder)), segments.chains(backup_env.store)
+    limited, (chain,) = Limited(str(backup_env.folder)), segments.load_chains(backup_env.store)
     with pytest.raises(ArchiveError, match="cannot access the backup"):
-        ChainWatch(limited, chain, 1).require_snapshot()
+        ChainMonitor(limited, chain, 1).require_snapshot()
     corrupt(backup_env)
-    assert damage.recheck(limited).advice == damage.NOT_RECORDED
+    assert damage.recheck(limited).advice == damage.NOT_RECORDED_HINT
 
 
 def test_time_like_number_is_an_offset_only_at_a_command_boundary(backup_env):
     with archiving(backup_env.server, backup_env.store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         end = 0
         while end < 1000 or end % 100 not in range(1, 60):
             backup_env.server.call("SET", "key", "x" * 300)
@@ -155,7 +159,7 @@ def test_time_like_number_is_an_offset_only_at_a_command_boundary(backup_env):
 
 def test_resume_hint_names_the_replaced_server(backup_env):
     with archiving(backup_env.server, backup_env.store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         backup_env.server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10000)
         write(backup_env, "bull:mails:id")
         plan = sturdis(

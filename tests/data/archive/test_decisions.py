@@ -4,14 +4,18 @@ import random
 
 import pytest
 
-from sturdis.data.archive.advice import Advice
-from sturdis.data.archive.exports.journal.segments import Block, Header, Segment
-from sturdis.data.archive.exports.ledger.lookahead import folded
-from sturdis.data.archive.interface import Loss, Status
+from sturdis.data.archive.advice import BackupCommandBuilder
+from sturdis.data.archive.exports.journal.segments import (
+    JournalBlock,
+    JournalSegment,
+    SegmentHeader,
+)
+from sturdis.data.archive.exports.ledger.lookahead import compact_segments
+from sturdis.data.archive.interface import BackupStatus, OpenLoss
 from sturdis.data.restore.queues import offer, selection
-from sturdis.data.restore.queues.selection import Candidate
+from sturdis.data.restore.queues.selection import DeletionCandidate
 from sturdis.errors import TargetError
-from sturdis.model.bullmq.changes import fold
+from sturdis.model.bullmq.changes import merge_events
 from sturdis.model.bullmq.events import Event
 
 pytestmark = pytest.mark.pure
@@ -21,13 +25,13 @@ SEEDS = range(200)
 KINDS = ("flush", "obliterate", "drain", "clean", "remove", "")
 
 
-def accidents(rng):
+def generate_candidates(rng):
     candidates = []
     for time_ms in range(1, rng.randint(2, 8)):
         kind, is_loss = rng.choice(KINDS), rng.random() < 0.5
         is_loss &= kind not in ("clean", "remove")
         is_accepted = is_loss and rng.random() < 0.3
-        candidates.append(Candidate(
+        candidates.append(DeletionCandidate(
             10 * time_ms, rng.randint(0, 3), is_deletion=is_loss,
             is_major=bool(is_loss and kind),
             is_open=is_loss and not is_accepted, is_quiet=not is_loss and kind != "remove",
@@ -38,21 +42,21 @@ def accidents(rng):
 
 def test_the_command_of_a_listed_loss_undoes_only_that_and_names_the_other_losses():
     for seed in SEEDS:
-        candidates = accidents(random.Random(seed))  # noqa: S311
+        candidates = generate_candidates(random.Random(seed))  # noqa: S311
         for listed_loss in (loss for loss in candidates if loss.is_deletion or loss.is_quiet):
-            later = selection.all_after(
+            later = selection.select_all_after(
                 candidates, listed_loss.time_ms, is_export=False, names_queues=False
             )
-            selected = selection.only_first(later, candidates)
+            selected = selection.select_first(later, candidates)
             assert (selected.chosen, selected.named) == ([listed_loss], listed_loss)
             assert {loss for loss in candidates if loss.is_open} <= {listed_loss, *selected.left}
 
 
 def test_ordinary_use_never_displaces_a_loss_as_the_default():
     for seed in SEEDS:
-        candidates = accidents(random.Random(seed))  # noqa: S311
+        candidates = generate_candidates(random.Random(seed))  # noqa: S311
         alarms = [loss for loss in candidates if loss.is_major and loss.is_open]
-        chosen = selection.single(candidates, "", names_queues=False).chosen[0]
+        chosen = selection.select_single(candidates, "", names_queues=False).chosen[0]
         assert not alarms or chosen is alarms[-1]
 
 
@@ -61,7 +65,7 @@ def test_the_default_of_the_list_is_every_certain_loss_and_never_a_quiet_one():
     for seed in SEEDS:
         sorts = random.Random(seed).choices(("certain", "unknown", "quiet"), k=seed % 9)  # noqa: S311
         losses = [
-            Loss(
+            OpenLoss(
                 time_ms=number, point=str(number), kind="", queues=(), jobs=1, description="",
                 is_certain=sort == "certain", is_quiet=sort == "quiet", is_of_all_queues=True,
                 advice="",
@@ -69,11 +73,11 @@ def test_the_default_of_the_list_is_every_certain_loss_and_never_a_quiet_one():
             for number, sort in enumerate(sorts)
         ]  # fmt: skip
         alarms = [loss for loss in losses if not loss.is_quiet]
-        status = Status(
-            summary=(), proof=None, faults=(), notes=(), advice=Advice("store"), values={},
+        status = BackupStatus(
+            summary=(), proof=None, faults=(), notes=(), advice=BackupCommandBuilder("store"), values={},
             losses=alarms, quiet=[loss for loss in losses if loss.is_quiet],
         )  # fmt: skip
-        planned = offer.plan(status, obstacle, is_agreed=False)
+        planned = offer.build_offer(status, obstacle, is_agreed=False)
         assert {*planned.earlier, *planned.losses} == {*losses}
         likeliest = [loss for loss in alarms if loss.is_certain] or alarms[-1:]
         assert [planned.losses[number - 1] for number in planned.default] == likeliest
@@ -92,11 +96,16 @@ def test_looking_ahead_leaves_each_job_in_its_last_state():
             if not steps:
                 del pending[job]
         size = rng.randint(1, 30)
-        reads = (fold(events[start : start + size]) for start in range(0, len(events), size))
+        reads = (
+            merge_events(events[start : start + size]) for start in range(0, len(events), size)
+        )
         segments = [
-            Segment("", 0, Header(), [Block("bull", "q", 0, 0, changes=read)]) for read in reads
+            JournalSegment("", 0, SegmentHeader(), [JournalBlock("bull", "q", 0, 0, changes=read)])
+            for read in reads
         ]
-        changes = [change for segment in folded(segments) for change in segment.blocks[0].changes]
+        changes = [
+            change for segment in compact_segments(segments) for change in segment.blocks[0].changes
+        ]
         last = {change.id: change.state for change in changes}
-        assert last == {change.id: change.state for change in fold(events)}
+        assert last == {change.id: change.state for change in merge_events(events)}
         assert sorted(change.id for change in changes if change.added) == sorted(last)

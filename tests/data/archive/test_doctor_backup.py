@@ -1,4 +1,4 @@
-"""How `doctor` reports both backup modes, deployed backups and missing backups."""
+"""How `run_doctor` reports both backup modes, deployed backups and missing backups."""
 
 import json
 import os
@@ -9,35 +9,39 @@ import pytest
 from sturdis.access.connect.server import at_address
 from sturdis.access.kubernetes.api import connect
 from sturdis.access.local import binaries
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import deployed
-from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.exports import export_creation
 from sturdis.data.archive.kinds import open_backup
-from sturdis.data.archive.layout import shown_time
+from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.health.doctor.archive import NO_BACKUP, with_deployed_archive, with_status
+from sturdis.health.doctor.archive import (
+    NO_BACKUP_MESSAGE,
+    add_backup_pod_findings,
+    add_status_findings,
+)
 from sturdis.health.doctor.diagnosis import Diagnoses
 from sturdis.model.address import Address
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.render import archive
 from sturdis.model.spec import Archive, Spec
 from sturdis.model.target import ClusterRequest
-from tests.support.api_server import holding
-from tests.support.backup_sites import HOUR_MS, Exports, Stream
-from tests.support.clusters import clustered, owner
+from tests.support.api_server import serve_objects
+from tests.support.backup_sites import HOUR_MS, ExportsEnv, StreamEnv
+from tests.support.clusters import find_key_owner, running_cluster
 from tests.support.examining import advised_commands
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK
-from tests.support.watching import waiting
+from tests.support.watching import build_waiting_queue
 
 pytestmark = pytest.mark.tier("embedded")
 
-only_stream = pytest.mark.parametrize("backup_env", [Stream], indirect=True)
+only_stream = pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
 
 
-@pytest.fixture(params=[Stream, Exports])
+@pytest.fixture(params=[StreamEnv, ExportsEnv])
 def backup_env(request, tmp_path):
     with ExitStack() as stack:
         yield request.param(tmp_path, stack)
@@ -49,7 +53,7 @@ def flush(backup_env):
     backup_env.server.call("FLUSHALL")
 
 
-def doctor(backup_env, *options):
+def run_doctor(backup_env, *options):
     return json.loads(sturdis("doctor", backup_env.url, "--json", *options).stdout)
 
 
@@ -70,7 +74,7 @@ def test_both_kinds_report_the_same_loss(backup_env):
 def test_doctor_names_the_one_restore_first(backup_env):
     flush(backup_env)
     with backup_env.backed_up():
-        findings = doctor(backup_env, "--archive", backup_env.address)["findings"]
+        findings = run_doctor(backup_env, "--archive", backup_env.address)["findings"]
     (advice,) = (finding["do"] for finding in findings if finding["id"] == "archive")
     assert (
         advised_commands(advice)[0] == f"sturdis restore {backup_env.store} --into {backup_env.url}"
@@ -80,23 +84,23 @@ def test_doctor_names_the_one_restore_first(backup_env):
 @pytest.mark.slow
 @only_stream
 def test_doctor_says_that_there_is_no_backup(backup_env):
-    (note,) = (note for note in doctor(backup_env)["notes"] if "no backup" in note)
+    (note,) = (note for note in run_doctor(backup_env)["notes"] if "no backup" in note)
     assert note.startswith("no backup was detected.")
     assert "if you have one, pass its location with --archive STORE" in note
     assert "To start a backup, run:\n  sturdis archive run" in note
     with backup_env.backed_up():
-        assert not any("no backup" in note for note in doctor(backup_env)["notes"])
+        assert not any("no backup" in note for note in run_doctor(backup_env)["notes"])
 
 
 @only_stream
 def test_status_from_a_pod_gets_commands_for_the_deployment(backup_env):
     """A local `archive status` stands in for the one in the archiver's pod."""
-    advice = Advice.from_commands(backup_env.address, Commands(context="prod"), "")
+    advice = BackupCommandBuilder.from_commands(backup_env.address, Commands(context="prod"), "")
     flush(backup_env)
     with backup_env.backed_up():
         output = sturdis("archive", "status", "--json", backup_env.url, backup_env.address).stdout
     status = deployed.parse_status(output.encode(), advice)
-    (finding,) = with_status(Diagnoses("prod", (), ()), status).found
+    (finding,) = add_status_findings(Diagnoses("prod", (), ()), status).found
     assert "30 jobs of orders" in finding.seen
     for command in advised_commands(finding.do):
         assert "--context prod" in command
@@ -104,7 +108,7 @@ def test_status_from_a_pod_gets_commands_for_the_deployment(backup_env):
 
     # The oldest images report no faults, and describe a loss in other words.
     old = json.loads(output)
-    when = shown_time(old["losses"][0]["time_ms"])
+    when = format_time_ms(old["losses"][0]["time_ms"])
     lost = (
         f"since a FLUSHALL, the server lacks 30 jobs of orders, which the archive holds at {when}"
     )
@@ -114,7 +118,7 @@ def test_status_from_a_pod_gets_commands_for_the_deployment(backup_env):
 
     error_output = sturdis("archive", "status", "--json", str(backup_env.folder / "absent")).stdout
     for content in (error_output.encode(), b""):
-        assert isinstance(deployed.parse_status(content, advice), Unseen)
+        assert isinstance(deployed.parse_status(content, advice), Unavailable)
 
 
 def test_deployed_backup_is_unseen_without_exec(tmp_path):
@@ -127,13 +131,13 @@ def test_deployed_backup_is_unseen_without_exec(tmp_path):
         "spec": {"containers": [{"name": archive.COMPONENT, "args": arguments}]},
         "status": {"containerStatuses": [{"name": archive.COMPONENT, "ready": True}]},
     }
-    with holding([pod], tmp_path) as kubeconfig:
+    with serve_objects([pod], tmp_path) as kubeconfig:
         os.environ["KUBECONFIG"] = str(kubeconfig)  # each test has an environment of its own
         with connect(ClusterRequest("there"), spec) as (cluster, _spec):
-            (unseen,) = with_deployed_archive(healthy, cluster, spec, pod).unseen
-            (note,) = with_deployed_archive(healthy, cluster, Spec(), None).notes
+            (unseen,) = add_backup_pod_findings(healthy, cluster, spec, pod).unseen
+            (note,) = add_backup_pod_findings(healthy, cluster, Spec(), None).notes
     assert unseen.ids == ("archive",)
-    assert note.startswith(NO_BACKUP)
+    assert note.startswith(NO_BACKUP_MESSAGE)
 
 
 @pytest.mark.parametrize(
@@ -153,10 +157,10 @@ def test_deployed_backup_is_unseen_without_exec(tmp_path):
 def test_the_note_on_backups_fits_the_tool_that_deploys(annotations, step, tmp_path):
     healthy, stateful_set = Diagnoses("there", (), ()), {"metadata": {"annotations": annotations}}
     commands = Commands(spec_file="redis.yaml", environment="stage")
-    with holding([], tmp_path) as kubeconfig:
+    with serve_objects([], tmp_path) as kubeconfig:
         os.environ["KUBECONFIG"] = str(kubeconfig)  # each test has an environment of its own
         with connect(ClusterRequest("there", commands=commands), Spec()) as (cluster, spec):
-            (note,) = with_deployed_archive(
+            (note,) = add_backup_pod_findings(
                 found=healthy, cluster=cluster, spec=spec, archiver=None, stateful_set=stateful_set
             ).notes
     _problem, _, advice = note.partition("set archive.store in sturdis.yaml")
@@ -166,12 +170,12 @@ def test_the_note_on_backups_fits_the_tool_that_deploys(annotations, step, tmp_p
 @pytest.mark.slow
 def test_doctor_reads_the_exports_of_a_redis_cluster(tmp_path):
     store = open_store(str(tmp_path / "store"))
-    with clustered(tmp_path, binaries.find_embedded()) as nodes:
-        home = owner(nodes, "{mails}")
+    with running_cluster(tmp_path, binaries.find_embedded()) as nodes:
+        home = find_key_owner(nodes, "{mails}")
         url = f"redis://{LOOPBACK}:{home.port}"
-        with Link(Address(LOOPBACK, home.port)) as conn:
-            conn.call_all(waiting("{mails}", 20))
-            export_creation.take(at_address(url), store, HOUR_MS)
+        with RedisConnection(Address(LOOPBACK, home.port)) as conn:
+            conn.call_all(build_waiting_queue("{mails}", 20))
+            export_creation.create_export(at_address(url), store, HOUR_MS)
             conn.call("FLUSHALL")
         report = json.loads(sturdis("doctor", url, "--archive", str(store), "--json").stdout)
         (advice,) = (finding["do"] for finding in report["findings"] if finding["id"] == "archive")

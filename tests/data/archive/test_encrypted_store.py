@@ -18,8 +18,12 @@ from tests.support.keys import Key
 
 pytestmark = pytest.mark.pure
 
-MIB = age.AT_ONCE
-EARLY, CHANGE_MS, LATE = f"{layout.compact(1000)}/a", 2000, f"{layout.compact(3000)}/a"
+MIB = age.BATCH_BYTES
+EARLY, CHANGE_MS, LATE = (
+    f"{layout.format_compact_time(1000)}/a",
+    2000,
+    f"{layout.format_compact_time(3000)}/a",
+)
 
 
 @pytest.fixture
@@ -32,15 +36,15 @@ def folder(tmp_path):
     return tmp_path / "store"
 
 
-def opened(folder, *secret_keys, recipients=()):
+def open_with_keys(folder, *secret_keys, recipients=()):
     with keys.using_keys(*secret_keys, recipients=recipients):
         return open_store(str(folder))
 
 
 @pytest.fixture
 def store(folder, key):
-    encrypted_store = opened(folder, key)
-    segments.begin_archive(encrypted_store)
+    encrypted_store = open_with_keys(folder, key)
+    segments.open_for_writing(encrypted_store)
     return encrypted_store
 
 
@@ -48,7 +52,7 @@ def read(store, name):
     return b"".join(store.read(name))
 
 
-def code_of(call):
+def catch_error_code(call):
     with pytest.raises(ArchiveError) as exc_info:
         call()
     return exc_info.value.code
@@ -96,7 +100,7 @@ def test_a_repeated_create_is_recognised_although_its_bytes_differ(store):
     store.create(EARLY, b"one")
     with pytest.raises(ExistsError):
         store.create(EARLY, b"two")
-    assert stores.is_guarded(store)
+    assert stores.supports_atomic_create(store)
 
 
 @pytest.mark.slow
@@ -114,7 +118,7 @@ def test_damage_is_never_reported_as_a_wrong_key(store, folder, size):
         flipped = ciphertext[:offset] + bytes([ciphertext[offset] ^ 1]) + ciphertext[offset + 1 :]
         for damaged in (flipped, ciphertext[:offset], ciphertext + ciphertext[: offset + 1]):
             (folder / EARLY).write_bytes(damaged)
-            assert code_of(lambda: [*segments.decompress(EARLY, store.read(EARLY))]) == (
+            assert catch_error_code(lambda: [*segments.decompress(EARLY, store.read(EARLY))]) == (
                 "archive.damaged"
             )
 
@@ -123,73 +127,76 @@ def test_damage_is_never_reported_as_a_wrong_key(store, folder, size):
 def test_a_missing_or_wrong_key_is_never_damage(store, folder, tmp_path, has_marker):
     store.create(EARLY, b"secret")
     if not has_marker:
-        store.remove(layout.MARKER)
-    for other in (opened(folder), opened(folder, Key(tmp_path / "other"))):
+        store.remove(layout.MARKER_FILENAME)
+    for other in (open_with_keys(folder), open_with_keys(folder, Key(tmp_path / "other"))):
         read_it = lambda: [*segments.decompress(EARLY, other.read(EARLY))]  # noqa: B023, E731
-        assert code_of(read_it) == "archive.key"
+        assert catch_error_code(read_it) == "archive.key"
         if has_marker:
-            assert code_of(lambda: segments.begin_archive(other)) == "archive.key"  # noqa: B023
+            assert catch_error_code(lambda: segments.open_for_writing(other)) == "archive.key"  # noqa: B023
 
 
 def test_archiver_keeps_its_keys_when_the_marker_changes(store, folder, key):
     assert not encryption.needs_new_chain(store, ())
-    (folder / layout.MARKER).write_bytes(segments.packed_marker())
+    (folder / layout.MARKER_FILENAME).write_bytes(segments.pack_marker())
     segments.require_readable(store)
     store.create(EARLY, b"secret")
     assert (folder / EARLY).read_bytes().startswith(MAGIC)
-    store.remove(layout.MARKER)
-    store.create(layout.MARKER, segments.packed_marker("ours"))
+    store.remove(layout.MARKER_FILENAME)
+    store.create(layout.MARKER_FILENAME, segments.pack_marker("ours"))
     periods = [{"since_ms": 0, "recipients": [key.public]}]
-    marker = json.loads((folder / layout.MARKER).read_bytes())
+    marker = json.loads((folder / layout.MARKER_FILENAME).read_bytes())
     assert marker == {"format": 2, "server": "ours", "encryption": periods}
 
 
 def test_marker_cannot_remove_encryption_or_a_recipient(store, folder, key, tmp_path):
     store.create(EARLY, b"secret")
     safe = Key(tmp_path / "safe")
-    opened(folder, key, recipients=[safe.public]).upload(LATE, (b"late",))
-    assert read(opened(folder, safe), LATE) == b"late"
-    (folder / layout.MARKER).write_bytes(segments.packed_marker())
-    other = opened(folder, key)
+    open_with_keys(folder, key, recipients=[safe.public]).upload(LATE, (b"late",))
+    assert read(open_with_keys(folder, safe), LATE) == b"late"
+    (folder / layout.MARKER_FILENAME).write_bytes(segments.pack_marker())
+    other = open_with_keys(folder, key)
     other.upload(LATE, (read(other, EARLY),))
     assert (folder / LATE).read_bytes().startswith(MAGIC)
 
 
 def test_key_of_another_command_does_not_encrypt_a_plain_store(folder, key):
-    segments.begin_archive(opened(folder))
-    opened(folder, key).create(EARLY, b"plain")
+    segments.open_for_writing(open_with_keys(folder))
+    open_with_keys(folder, key).create(EARLY, b"plain")
     assert (folder / EARLY).read_bytes() == b"plain"
-    assert json.loads((folder / layout.MARKER).read_bytes()) == {"format": 1}
+    assert json.loads((folder / layout.MARKER_FILENAME).read_bytes()) == {"format": 1}
 
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_a_new_key_replaces_the_old_one_in_any_order(store, folder, key, tmp_path, order):
     new, safe = Key(tmp_path / "new"), Key(tmp_path / "safe")
     store.create(EARLY, b"early")
-    store.upload(layout.REVIEW, (b"summary",))
-    both = opened(folder, *[key, new][::order], recipients=[safe.public])
-    both.adopt_keys(layout.MARKER, CHANGE_MS)
+    store.upload(layout.LOST_JOBS_FILENAME, (b"summary",))
+    both = open_with_keys(folder, *[key, new][::order], recipients=[safe.public])
+    both.adopt_keys(layout.MARKER_FILENAME, CHANGE_MS)
     both.create(LATE, b"late")
     assert (read(both, EARLY), read(both, LATE)) == (b"early", b"late")
-    assert not opened(folder, key, new, recipients=[safe.public]).has_changed_recipients()
-    for reader in (opened(folder, new), opened(folder, safe)):
-        assert (read(reader, LATE), read(reader, layout.REVIEW)) == (b"late", b"summary")
-        assert code_of(lambda: read(reader, EARLY)) == "archive.key"  # noqa: B023
-    old = opened(folder, key)
+    assert not open_with_keys(folder, key, new, recipients=[safe.public]).has_changed_recipients()
+    for reader in (open_with_keys(folder, new), open_with_keys(folder, safe)):
+        assert (read(reader, LATE), read(reader, layout.LOST_JOBS_FILENAME)) == (
+            b"late",
+            b"summary",
+        )
+        assert catch_error_code(lambda: read(reader, EARLY)) == "archive.key"  # noqa: B023
+    old = open_with_keys(folder, key)
     assert read(old, EARLY) == b"early"
-    assert code_of(lambda: read(old, LATE)) == "archive.key"
-    assert code_of(lambda: old.upload(layout.REVIEW, (b"",))) == "archive.key"
+    assert catch_error_code(lambda: read(old, LATE)) == "archive.key"
+    assert catch_error_code(lambda: old.upload(layout.LOST_JOBS_FILENAME, (b"",))) == "archive.key"
 
 
 def test_object_names_do_not_reveal_queue_names(store, folder, key):
-    name = f"{layout.compact(1000)}/accepted-0123456789abcdef"
+    name = f"{layout.format_compact_time(1000)}/accepted-0123456789abcdef"
     store.create(name, b"")
     store.create(name, b"")
     (stored,) = folder.glob("*/accepted-*")
     assert b"0123456789abcdef" not in stored.name.encode() + stored.read_bytes()
     new = Key(folder.with_name("new"))
-    opened(folder, key, new).adopt_keys(layout.MARKER, CHANGE_MS)
-    later = opened(folder, new)
+    open_with_keys(folder, key, new).adopt_keys(layout.MARKER_FILENAME, CHANGE_MS)
+    later = open_with_keys(folder, new)
     assert (name, 0) in later.objects()
     assert stores.exists(later, name)
     later.remove(name)

@@ -1,4 +1,4 @@
-"""`archive status` and `prove` pass only while the archive is restorable and current."""
+"""`archive status` and `run_restore_test` pass only while the archive is restorable and current."""
 
 import json
 import shutil
@@ -7,18 +7,24 @@ import threading
 import pytest
 
 from sturdis.access.local import clock
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import layout, run, segments
-from sturdis.data.archive.notices import Followed, Interrupted, Recovered, Shrunk, Stored
+from sturdis.data.archive.notices import (
+    BackupInterrupted,
+    BackupRecovered,
+    DataLossDetected,
+    InSync,
+    SegmentStored,
+)
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.loss import loss_detection
-from sturdis.data.archive.stream.wire import NOISE_BYTES
-from sturdis.data.restore.restore_testing import prove
+from sturdis.data.archive.stream.wire import MAX_NON_WRITE_BYTES
+from sturdis.data.restore.restore_testing import run_restore_test
 from sturdis.errors import ArchiveError, SturdisError, UsageError
 from sturdis.model.address import Address
 from sturdis.model.target import TargetRequest
 from tests.support.archives import SETTINGS, archiving, digest, restored, wait_until_stored
-from tests.support.bad_links import BadLink
+from tests.support.bad_links import FaultyProxy
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
@@ -38,12 +44,12 @@ def server(tmp_path):
         yield started
 
 
-def target(server):
+def make_target(server):
     return TargetRequest(f"redis://{LOOPBACK}:{server.port}")
 
 
-def problems(store, server):
-    return "\n".join(run.status(str(store), target(server)).problems)
+def get_problems(store, server):
+    return "\n".join(run.status(str(store), make_target(server)).problems)
 
 
 def write(server, *args):
@@ -54,24 +60,27 @@ def write(server, *args):
 @pytest.mark.slow
 def test_stale_store_fails_despite_matching_counts(server, store, tmp_path):
     with archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         write(server, "SET", "key", "old")
         copy = shutil.copytree(tmp_path / "archive", tmp_path / "copy")
         write(server, "PUBLISH", "channel", "changes no data")
-        assert problems(copy, server) == ""
+        assert get_problems(copy, server) == ""
         write(server, "SET", "key", "new")
         write(server, "PUBLISH", "channel", "changes no data")
-        assert "It is an old copy" in problems(copy, server)
-        assert "It is an old copy" in prove(target(server), str(copy), None).differences[0]
-        assert problems(store, server) == ""
+        assert "It is an old copy" in get_problems(copy, server)
+        assert (
+            "It is an old copy"
+            in run_restore_test(make_target(server), str(copy), None).differences[0]
+        )
+        assert get_problems(store, server) == ""
     assert server.info("stats")["sync_full"] == "1", "no check made the server fork"
 
 
 def test_messages_alone_do_not_pile_up_in_the_archiver(server, store):
     with archiving(server, store) as archiver:
-        archiver.next(Followed)
-        server.call("PUBLISH", "channel", "x" * NOISE_BYTES)
-        assert archiver.next(Stored).position.offset > NOISE_BYTES
+        archiver.next(InSync)
+        server.call("PUBLISH", "channel", "x" * MAX_NON_WRITE_BYTES)
+        assert archiver.next(SegmentStored).position.offset > MAX_NON_WRITE_BYTES
 
 
 def test_a_replica_is_archived_in_its_database_and_fails_without_its_master(
@@ -80,22 +89,22 @@ def test_a_replica_is_archived_in_its_database_and_fails_without_its_master(
     replica_args = ("--replicaof", f"{LOOPBACK} {server.port}")
     with (
         start_server(tmp_path / "replica", *SETTINGS, *replica_args) as replica,
-        Link(Address(LOOPBACK, server.port, db=3), reply_seconds=None) as conn,
+        RedisConnection(Address(LOOPBACK, server.port, db=3), reply_seconds=None) as conn,
     ):
         wait_until(lambda: replica.info("replication")["master_link_status"] == "up", "it follows")
         conn.call("SET", "before", 1)
         assert conn.call("WAIT", 1, 0) == 1
         with archiving(replica, store, quiet=0.5) as archiver:
-            archiver.next(Followed)
+            archiver.next(InSync)
             conn.call("SET", "after", 1)  # without another SELECT
-            archiver.next(Stored)
-            assert problems(store, replica) == problems(store, server) == ""
+            archiver.next(SegmentStored)
+            assert get_problems(store, replica) == get_problems(store, server) == ""
             expected = digest(server)
             server.kill()
-            assert "its link to the master" in archiver.next(Interrupted).why
-            assert "its link to the master" in problems(store, replica)
+            assert "its link to the master" in archiver.next(BackupInterrupted).why
+            assert "its link to the master" in get_problems(store, replica)
             with pytest.raises(ArchiveError) as exc_info:
-                prove(target(replica), str(store), None)
+                run_restore_test(make_target(replica), str(store), None)
             assert "its link to the master" in exc_info.value.why
     with restored(store, "latest", tmp_path / "back") as restored_server:
         assert digest(restored_server) == expected
@@ -103,28 +112,28 @@ def test_a_replica_is_archived_in_its_database_and_fails_without_its_master(
 
 @pytest.mark.slow
 def test_a_silent_link_is_replaced_and_an_idle_one_is_kept(server, store):
-    with BadLink(server.port) as conn, archiving(conn.port, store, quiet=0.2) as archiver:
-        archiver.next(Followed)
+    with FaultyProxy(server.port) as conn, archiving(conn.port, store, quiet=0.2) as archiver:
+        archiver.next(InSync)
         wait_until(lambda: conn.connections > 3, "the idle link was checked twice")
         assert server.info("stats")["sync_partial_ok"] == "0"
         conn.fault, conn.after = "silent", 20_000
         server.call("SET", "key", "x" * 30_000)
-        assert "the replication link was silent" in archiver.next(Interrupted).why
-        assert not archiver.next(Followed).anew
-        archiver.next(Recovered)
+        assert "the replication link was silent" in archiver.next(BackupInterrupted).why
+        assert not archiver.next(InSync).anew
+        archiver.next(BackupRecovered)
         wait_until_stored(server)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lost", ["", layout.SNAPSHOT, layout.RECORD])
+@pytest.mark.parametrize("lost", ["", layout.SNAPSHOT_SUFFIX, layout.RECORD_SUFFIX])
 def test_a_write_is_acknowledged_only_when_it_can_be_restored(lost, server, store, tmp_path):
     with archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         write(server, "SET", "first", 1)
         for name, _size in store.objects():
             if name.endswith(lost):
                 store.remove(name)
-        with Link(Address(LOOPBACK, server.port), reply_seconds=None) as conn:
+        with RedisConnection(Address(LOOPBACK, server.port), reply_seconds=None) as conn:
             conn.call("SET", "durable", 1)
             assert conn.call("WAIT", 1, 0) == 1
         with restored(store, "latest", tmp_path / "back") as restored_server:
@@ -133,48 +142,56 @@ def test_a_write_is_acknowledged_only_when_it_can_be_restored(lost, server, stor
 
 def test_detects_lost_last_segment_while_idle(server, store):
     with archiving(server, store, watch=0.1) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         write(server, "SET", "key", 1)
-        store.remove(max(name for name, _size in store.objects() if layout.SEGMENT in name))
-        assert "segment 1 of" in archiver.next(Interrupted).what
-        assert archiver.next(Followed).anew
+        store.remove(max(name for name, _size in store.objects() if layout.SEGMENT_SUFFIX in name))
+        assert "segment 1 of" in archiver.next(BackupInterrupted).what
+        assert archiver.next(InSync).anew
 
 
-def come_back(server, store, keys):
+def simulate_restart(server, store, keys):
     """Archive 500 keys from an empty start, and then a restart with `keys` of them."""
     with archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         write(server, "EVAL", FILL, 0, 500)
-        wait_until(lambda: write(server, "INCR", "key:1") or last_count(store) == 500, "a count")
+        wait_until(
+            lambda: write(server, "INCR", "key:1") or read_last_key_count(store) == 500, "a count"
+        )
     server.call("FLUSHALL")
     server.call("EVAL", FILL, 0, keys)
     server.call("DEBUG", "CHANGE-REPL-ID")
 
 
-def last_count(store):
-    return segments.end_of(store, segments.chains(store)[-1])[0].keys
+def read_last_key_count(store):
+    return segments.read_chain_end(store, segments.load_chains(store)[-1])[0].keys
 
 
 @pytest.mark.slow
 def test_nearly_empty_restart_fails_until_accepted(server, store):
-    come_back(server, store, 3)
+    simulate_restart(server, store, 3)
     for _restart in range(2):
         server.call("DEBUG", "CHANGE-REPL-ID")
         with archiving(server, store, known=True) as archiver:
-            assert "came back with 3 keys, but the backup has 500" in archiver.next(Shrunk).what
+            assert (
+                "came back with 3 keys, but the backup has 500"
+                in archiver.next(DataLossDetected).what
+            )
     with archiving(server, store, known=True) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         first = run.list_chains(str(store))[0]
-        assert f"--to {first.positions[1]}" in problems(store, server)
-        assert "came back with 3" in prove(target(server), str(store), None).differences[0]
+        assert f"--to {first.positions[1]}" in get_problems(store, server)
+        assert (
+            "came back with 3"
+            in run_restore_test(make_target(server), str(store), None).differences[0]
+        )
         assert run.prune(str(store), 1e-9, print).held_by
         assert run.list_chains(str(store))[0] == first
         accepted = json.loads(sturdis("archive", "accept", str(store), "--json").stdout)
         assert accepted["accepted"]["keys_before"] == 500
-        assert problems(store, server) == ""
+        assert get_problems(store, server) == ""
     run.prune(str(store), 1e-9, print)
     assert len(run.list_chains(str(store))) == 1
-    assert not any(name.endswith(layout.ACCEPTED) for name, _size in store.objects())
+    assert not any(name.endswith(layout.ACCEPTED_MARKER) for name, _size in store.objects())
 
 
 @pytest.mark.slow
@@ -185,32 +202,34 @@ def test_keys_that_expire_in_a_gap_are_not_lost(server, store, has_expired):
     server.call("DEBUG", "SET-ACTIVE-EXPIRE", 0)  # so that they stay until the gap
     server.call("EVAL", cache, 0, "in the snapshot:", ttl_ms)
     with archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         write(server, "EVAL", cache, 0, "in the stream:", ttl_ms)
         written_ms = clock.now_ms()
-        wait_until(lambda: write(server, "INCR", "lasting") or last_count(store) == 401, "a count")
+        wait_until(
+            lambda: write(server, "INCR", "lasting") or read_last_key_count(store) == 401, "a count"
+        )
     wait_until(lambda: clock.now_ms() > written_ms + 50, "the short expiries have passed")
     server.call("FLUSHALL")
     server.call("SET", "lasting", 1)
     server.call("DEBUG", "CHANGE-REPL-ID")
     with archiving(server, store, known=True) as archiver:
-        archiver.next(Followed)
-        assert ("came back with 1 key," in problems(store, server)) is not has_expired
+        archiver.next(InSync)
+        assert ("came back with 1 key," in get_problems(store, server)) is not has_expired
 
 
 def test_restoring_the_keys_clears_the_problem(server, store):
-    come_back(server, store, 0)
+    simulate_restart(server, store, 0)
     with archiving(server, store, known=True, watch=0.05) as archiver:
-        archiver.next(Shrunk)
+        archiver.next(DataLossDetected)
         server.call("EVAL", FILL, 0, 500)
 
         def is_settled():
             write(server, "INCR", "key:1")
-            return any(name.endswith(layout.ACCEPTED) for name, _size in store.objects())
+            return any(name.endswith(layout.ACCEPTED_MARKER) for name, _size in store.objects())
 
         wait_until(is_settled, "the archiver has seen the keys")
         write(server, "FLUSHALL")
-        assert problems(store, server) == ""
+        assert get_problems(store, server) == ""
 
 
 @pytest.mark.parametrize(
@@ -225,7 +244,7 @@ def test_restoring_the_keys_clears_the_problem(server, store):
     ],
 )
 def test_shrinkage_means_empty_or_under_half(after, before, expected):
-    assert loss_detection.is_far_less(after, before) is expected
+    assert loss_detection.is_large_drop(after, before) is expected
 
 
 @pytest.mark.parametrize(
@@ -239,16 +258,16 @@ def test_shrinkage_means_empty_or_under_half(after, before, expected):
 def test_max_loss_is_refused_unless_the_server_enforces_it(settings, why, server):
     address = Address(LOOPBACK, server.port)
     server.call("CONFIG", "SET", "min-replicas-to-write", 1, "min-replicas-max-lag", 1)
-    run.require_bound(address, 5)
+    run.require_max_loss_settings(address, 5)
     server.call(*settings)
     with pytest.raises(UsageError) as exc_info:
-        run.require_bound(address, 5)
+        run.require_max_loss_settings(address, 5)
     assert why in exc_info.value.why
 
 
 def test_suggests_exports_when_replication_is_refused(server, store):
     server.call("ACL", "SETUSER", "default", "-psync")
     with pytest.raises(SturdisError) as exc_info:
-        run.run(target(server), str(store), print, threading.Event())
+        run.run(make_target(server), str(store), print, threading.Event())
     assert exc_info.value.code == "archive.refused"
     assert "--exports" in exc_info.value.do

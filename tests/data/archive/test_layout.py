@@ -5,30 +5,35 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.layout import Link, Place, SegmentHead, SegmentObject
+from sturdis.data.archive.layout import Link, SegmentObject, StreamPosition, StreamSegmentHeader
 from sturdis.errors import ArchiveError
 
 pytestmark = pytest.mark.pure
 
-PLACES = st.builds(Place, st.integers(1, 10**9), st.integers(0, 10**18), st.integers(0, 4 * 10**12))
+PLACES = st.builds(
+    StreamPosition, st.integers(1, 10**9), st.integers(0, 10**18), st.integers(0, 4 * 10**12)
+)
 CHAIN = layout.chain_name("0123456789" * 4, 1_798_029_331_700)
-HEAD = SegmentHead(7, "f" * 40, 100, 200, 3, 1_798_029_331_700, "a" * 64, 10)
+HEAD = StreamSegmentHeader(7, "f" * 40, 100, 200, 3, 1_798_029_331_700, "a" * 64, 10)
 
 
 @given(PLACES, st.integers(1, 1_000))
 def test_object_name_encodes_its_position(place, count):
     stored = SegmentObject(place, count, 5)
-    (chain,) = layout.chains([(f"{CHAIN}/{stored}", 5)])
+    (chain,) = layout.group_chains([(f"{CHAIN}/{stored}", 5)])
     assert (chain.name, chain.segments) == (CHAIN, (stored,))
 
 
 def test_segments_that_were_merged_count_once():
     def names(*objects: tuple[int, int]):
         return [
-            (f"{CHAIN}/{SegmentObject(Place(number, 0, 0), count)}", 0) for number, count in objects
+            (f"{CHAIN}/{SegmentObject(StreamPosition(number, 0, 0), count)}", 0)
+            for number, count in objects
         ]
 
-    (chain,) = layout.chains(names((1, 1), (2, 1), (3, 1), (1, 3), (4, 1), (5, 2), (6, 1), (9, 1)))
+    (chain,) = layout.group_chains(
+        names((1, 1), (2, 1), (3, 1), (1, 3), (4, 1), (5, 2), (6, 1), (9, 1))
+    )
     assert [(segment.number, segment.count) for segment in chain.segments] == [
         (1, 3),
         (4, 1),
@@ -45,30 +50,37 @@ def test_names_sort_by_position(places):
 
 
 def test_snapshot_counts_only_with_its_record():
-    begun = (f"{CHAIN}/{layout.BEGUN}", 0)
-    place = Place(1, 0, 0)
-    snapshot = (f"{CHAIN}/{place}{layout.SNAPSHOT}", 9)
-    record = (f"{CHAIN}/{place}{layout.RECORD}", 9)
+    begun = (f"{CHAIN}/{layout.CHAIN_START_MARKER}", 0)
+    place = StreamPosition(1, 0, 0)
+    snapshot = (f"{CHAIN}/{place}{layout.SNAPSHOT_SUFFIX}", 9)
+    record = (f"{CHAIN}/{place}{layout.RECORD_SUFFIX}", 9)
     for objects, expected in (
         ([begun], ()), ([begun, snapshot], ()), ([record], ()), ([record, snapshot], (place,)),
     ):  # fmt: skip
-        (chain,) = layout.chains(objects)
+        (chain,) = layout.group_chains(objects)
         assert chain.snapshots == expected
     assert chain.started_ms == 1_798_029_331_700
 
 
 def test_ignores_unrelated_objects():
-    assert layout.chains([("a/b", 1), (f"{CHAIN}/x", 1), (f"x/{Place(1, 0, 0)}.aof.zst", 1)]) == ()
+    assert (
+        layout.group_chains(
+            [("a/b", 1), (f"{CHAIN}/x", 1), (f"x/{StreamPosition(1, 0, 0)}.aof.zst", 1)]
+        )
+        == ()
+    )
 
 
 def test_reports_missing_sequence_numbers():
-    names = (f"{CHAIN}/{Place(number, 0, 0)}{layout.SEGMENT}" for number in (1, 2, 5))
-    (chain,) = layout.chains((name, 0) for name in names)
+    names = (
+        f"{CHAIN}/{StreamPosition(number, 0, 0)}{layout.SEGMENT_SUFFIX}" for number in (1, 2, 5)
+    )
+    (chain,) = layout.group_chains((name, 0) for name in names)
     assert chain.find_missing_segments() == (3, 4)
 
 
 def test_segment_header_fits_the_length_limit():
-    longest = SegmentHead(
+    longest = StreamSegmentHeader(
         number=10**12,
         history="f" * 40,
         start=2**63,
@@ -78,7 +90,7 @@ def test_segment_header_fits_the_length_limit():
         previous="f" * 64,
         size=2**63,
     )
-    assert len(longest.encode_line()) <= layout.LONGEST_HEAD
+    assert len(longest.encode_line()) <= layout.MAX_HEADER_BYTES
 
 
 def test_an_object_is_split_into_its_segments():

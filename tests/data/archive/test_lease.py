@@ -4,7 +4,7 @@ import pytest
 
 from sturdis.data.archive.lease import Lease
 from sturdis.data.archive.stores.folder_store import FolderStore
-from sturdis.data.archive.stores.store import exists, unavailable
+from sturdis.data.archive.stores.store import exists, unavailable_error
 
 pytestmark = pytest.mark.pure
 
@@ -14,7 +14,7 @@ class NoReplacing(FolderStore):
 
     def upload(self, name, chunks):
         if exists(self, name):
-            raise unavailable(str(self), "access is denied", "check the credentials")
+            raise unavailable_error(str(self), "access is denied", "check the credentials")
         super().upload(name, chunks)
 
 

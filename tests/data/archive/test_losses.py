@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.data.archive import losses
-from sturdis.data.archive.losses import Comparison, Events, LostQueue
+from sturdis.data.archive.losses import EventStreamSummary, LostQueue, QueueGapComparison
 from sturdis.model import formats
 from sturdis.model.bullmq.queues import Queue
 
@@ -59,33 +59,42 @@ def test_any_job_of_a_scheduler_replaces_its_lost_one():
 @pytest.mark.parametrize("job", [b"7", b"ann@example.org", b"a@1", b"a@%d" % NOW])
 @pytest.mark.parametrize("file", [b"", b"@0123456789ab", b"@012345678901"])
 def test_parses_job_id_and_time_from_a_mark(job, file):
-    assert losses.marked_job(b"%b@%d%b" % (job, NOW, file)) == (job, NOW)
+    assert losses.parse_restore_marker(b"%b@%d%b" % (job, NOW, file)) == (job, NOW)
 
 
-def queue(**seen):
-    return Comparison(**{"exists": True, "counter_fell": False, "events": None, "gone": 3} | seen)
+def make_comparison(**seen):
+    return QueueGapComparison(
+        **{"exists": True, "counter_fell": False, "events": None, "gone": 3} | seen
+    )
 
 
-TRIMMED = Events(is_complete=False)
+TRIMMED = EventStreamSummary(is_complete=False)
 
 
 @pytest.mark.parametrize(
     ("mails", "other", "verdict"),
     [
-        (queue(events=Events(has_entry=True)), queue(exists=False), "intact"),
-        (queue(exists=False), queue(survivors=1000), "lost"),
-        (queue(counter_fell=True, survivors=5), queue(), "lost"),
-        (queue(has_reused_id=True, events=TRIMMED), queue(), "lost"),
-        (queue(events=Events()), queue(survivors=1), "lost"),
-        (queue(events=TRIMMED), queue(survivors=1), "intact"),
-        (queue(events=TRIMMED), queue(exists=False), "lost"),
-        (queue(events=TRIMMED), queue(), "unknown"),
-        (queue(lacks_job_not_due=True), queue(), "lost"),
-        (queue(survivors=1), queue(counter_fell=True), "unknown"),
+        (
+            make_comparison(events=EventStreamSummary(has_entry=True)),
+            make_comparison(exists=False),
+            "intact",
+        ),
+        (make_comparison(exists=False), make_comparison(survivors=1000), "lost"),
+        (make_comparison(counter_fell=True, survivors=5), make_comparison(), "lost"),
+        (make_comparison(has_reused_id=True, events=TRIMMED), make_comparison(), "lost"),
+        (make_comparison(events=EventStreamSummary()), make_comparison(survivors=1), "lost"),
+        (make_comparison(events=TRIMMED), make_comparison(survivors=1), "intact"),
+        (make_comparison(events=TRIMMED), make_comparison(exists=False), "lost"),
+        (make_comparison(events=TRIMMED), make_comparison(), "unknown"),
+        (make_comparison(lacks_job_not_due=True), make_comparison(), "lost"),
+        (make_comparison(survivors=1), make_comparison(counter_fell=True), "unknown"),
     ],
 )
 def test_loss_after_a_restart_requires_evidence(mails, other, verdict):
-    assert losses.judge({MAILS: mails, OTHER: other}, is_same_history=False)[MAILS] == verdict
+    assert (
+        losses.evaluate_queues({MAILS: mails, OTHER: other}, is_same_history=False)[MAILS]
+        == verdict
+    )
 
 
 def test_reused_id_does_not_resolve_a_lost_job():
@@ -93,5 +102,5 @@ def test_reused_id_does_not_resolve_a_lost_job():
     entries = [
         ((9, index), {b"event": kind, b"jobId": job}) for index, (kind, job) in enumerate(events)
     ]
-    assert losses.events_since((5, 0), entries, is_untrimmed=True).ran == {b"1"}
-    assert losses.events_since((5, 0), entries, is_untrimmed=False).ran == set()
+    assert losses.summarize_events_since((5, 0), entries, is_untrimmed=True).ran == {b"1"}
+    assert losses.summarize_events_since((5, 0), entries, is_untrimmed=False).ran == set()

@@ -9,32 +9,40 @@ import pytest
 
 from sturdis.access.local import clock
 from sturdis.data.archive import layout, run, segments
-from sturdis.data.archive.notices import Shrunk
-from tests.support.backup_sites import HOUR_MS, Exports, Stream, add, finish
-from tests.support.running import error_code, sturdis, type_line
+from sturdis.data.archive.notices import DataLossDetected
+from tests.support.backup_sites import (
+    HOUR_MS,
+    ExportsEnv,
+    StreamEnv,
+    build_add_script,
+    build_finish_script,
+)
+from tests.support.running import error_code, run_printed_command, sturdis
 from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.tier("embedded")
 
 
-@pytest.fixture(params=[Stream, Exports])
+@pytest.fixture(params=[StreamEnv, ExportsEnv])
 def backup_env(request, tmp_path):
     with ExitStack() as stack:
         yield request.param(tmp_path, stack)
 
 
-only_stream = pytest.mark.parametrize("backup_env", [Stream], indirect=True)
-only_exports = pytest.mark.parametrize("backup_env", [Exports], indirect=True)
+only_stream = pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
+only_exports = pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
 
 
 @pytest.mark.slow
 def test_advised_restore_clears_the_alarm_even_after_jobs_ran(backup_env):
     with backup_env.backed_up():
-        backup_env.app(add("mails", 30) + add("small", 1) + "await fill('mixed');")
+        backup_env.app(
+            build_add_script("mails", 30) + build_add_script("small", 1) + "await fill('mixed');"
+        )
     mixed = backup_env.unfinished("mixed")
     backup_env.restart()
     backup_env.app(
-        add("mails", 40) + add("other", 100)
+        build_add_script("mails", 40) + build_add_script("other", 100)
     )  # with the same ids, and more keys than before
     with backup_env.backed_up():
         (problem,) = backup_env.status()["problems"]
@@ -50,7 +58,7 @@ def test_advised_restore_clears_the_alarm_even_after_jobs_ran(backup_env):
             1,
             mixed,
         ]
-        backup_env.app(finish("mails", 70) + finish("small", 1))
+        backup_env.app(build_finish_script("mails", 70) + build_finish_script("small", 1))
         assert backup_env.status()["problems"] == []
     assert (backup_env.losses(), backup_env.prune()) == ([], 0)
 
@@ -100,7 +108,7 @@ def test_the_advice_to_accept_one_loss_keeps_the_other(backup_env):
         backup_env.plant("other", 1000)
         _orders, scratch = backup_env.status()["problems"]
     assert error_code(sturdis("archive", "accept", backup_env.address, "--to", "14:02")) == "usage"
-    type_line(re.search(r"sturdis archive accept .*", scratch)[0])
+    run_printed_command(re.search(r"sturdis archive accept .*", scratch)[0])
     assert backup_env.prune()
     assert backup_env.losses() == [({"orders": 100}, False)]
 
@@ -110,16 +118,21 @@ def test_the_advice_to_accept_one_loss_keeps_the_other(backup_env):
 def test_older_data_is_a_loss_and_identical_data_is_not(backup_env, package):
     delayed = f"{{ delay: {HOUR_MS} }}"
     with backup_env.backed_up():
-        backup_env.app(add("large", 60) + add("mails", 5), package)
+        backup_env.app(build_add_script("large", 60) + build_add_script("mails", 5), package)
     backup_env.restart(backup_env.save())
-    backup_env.app(finish("large", 20) + finish("mails", 5) + add("mails", 2), package)  # unseen
+    backup_env.app(
+        build_finish_script("large", 20)
+        + build_finish_script("mails", 5)
+        + build_add_script("mails", 2),
+        package,
+    )  # unseen
     older = backup_env.save()
     with backup_env.backed_up():
-        backup_env.app(add("small", 3, delayed), package)
+        backup_env.app(build_add_script("small", 3, delayed), package)
     assert backup_env.losses() == []
 
     backup_env.restart(older)
-    backup_env.app(finish("large", 5) + add("small", 9, delayed), package)
+    backup_env.app(build_finish_script("large", 5) + build_add_script("small", 9, delayed), package)
     with backup_env.backed_up():
         pass
     assert backup_env.prune()
@@ -129,12 +142,12 @@ def test_older_data_is_a_loss_and_identical_data_is_not(backup_env, package):
 
 @pytest.mark.slow
 def test_jobs_that_a_rollback_has_kept_or_run_are_not_missing(backup_env):
-    backup_env.app(add("mails", 10))
+    backup_env.app(build_add_script("mails", 10))
     older = backup_env.save()
     with backup_env.backed_up():
-        backup_env.app(add("mails", 4))
+        backup_env.app(build_add_script("mails", 4))
     backup_env.restart(older)
-    backup_env.app(finish("mails", 3))
+    backup_env.app(build_finish_script("mails", 3))
     with backup_env.backed_up():
         assert backup_env.losses() == [({"mails": 4}, False)]
         backup_env.follow_advice(backup_env.status()["problems"][0])
@@ -155,15 +168,15 @@ def test_a_flush_is_a_loss(backup_env, flush, lost):
     with backup_env.backed_up():
         backup_env.server.call_all([("SELECT", 3), (flush,)])
         backup_env.plant("small", 200, db=3)
-        if isinstance(backup_env, Stream):
-            assert flush.upper() in backup_env.archiver.next(Shrunk).what
+        if isinstance(backup_env, StreamEnv):
+            assert flush.upper() in backup_env.archiver.next(DataLossDetected).what
             assert not backup_env.archiver.is_healthy
     assert backup_env.prune()
     assert backup_env.losses() == [(lost, False)]
     with backup_env.backed_up():
         backup_env.follow_advice(backup_env.status()["problems"][0])
         assert backup_env.unfinished("small", db=3) == 202
-        if isinstance(backup_env, Stream):
+        if isinstance(backup_env, StreamEnv):
             wait_until(lambda: backup_env.archiver.is_healthy, "the archiver has seen the jobs")
     assert (backup_env.unfinished("large"), backup_env.losses()) == (100, [])
 
@@ -173,10 +186,10 @@ def test_keeps_the_snapshot_from_before_a_flush(backup_env):
     with backup_env.backed_up():
         backup_env.plant("mails", 5)
         backup_env.server.call("FLUSHALL")
-    (chain,) = segments.chains(backup_env.store)
+    (chain,) = segments.load_chains(backup_env.store)
     assert sturdis("archive", "snapshot", backup_env.address).returncode == 0
     assert run.remove_expired(backup_env.store, clock.now_ms() + HOUR_MS, print).held_by
-    assert segments.chains(backup_env.store)[0].snapshots[0] == chain.snapshots[0]
+    assert segments.load_chains(backup_env.store)[0].snapshots[0] == chain.snapshots[0]
 
 
 @only_stream
@@ -185,7 +198,7 @@ def test_full_restore_clears_the_alarm(backup_env):
         backup_env.plant("mails", 5)
         backup_env.server.call("FLUSHALL")
         backup_env.plant("newer", 3)
-        backup_env.archiver.next(Shrunk)
+        backup_env.archiver.next(DataLossDetected)
         options = ("--to", "before:flushall", "--into", backup_env.url, "--replace", "--yes")
         result = sturdis("restore", backup_env.address, *options)
         assert result.returncode == 0, result.stderr
@@ -196,9 +209,9 @@ def test_full_restore_clears_the_alarm(backup_env):
 @only_stream
 def test_bull_jobs_that_may_have_run_are_kept_without_alarm(backup_env):
     with backup_env.backed_up():
-        backup_env.app(add("mails", 3), "bull")
+        backup_env.app(build_add_script("mails", 3), "bull")
     backup_env.restart(backup_env.save())
-    backup_env.app(finish("mails", 3), "bull")
+    backup_env.app(build_finish_script("mails", 3), "bull")
     with backup_env.backed_up():
         result = sturdis("archive", "status", backup_env.url, backup_env.address)
     assert (result.returncode, "\nPossible losses" in result.stdout) == (0, True)
@@ -231,13 +244,17 @@ def test_loss_auto_accepted_by_an_earlier_release_still_counts(backup_env, added
 
         def archived_keys():
             backup_env.server.call("INCR", "tick")
-            end = segments.end_of(backup_env.store, segments.chains(backup_env.store)[-1])[0]
+            end = segments.read_chain_end(
+                backup_env.store, segments.load_chains(backup_env.store)[-1]
+            )[0]
             return getattr(end, "keys", 0) or 0  # unset until the archiver has counted them
 
         wait_until(lambda: archived_keys() >= added, "a key count")
-    backup_env.store.remove(layout.REVIEW)
+    backup_env.store.remove(layout.LOST_JOBS_FILENAME)
     assert backup_env.losses() == [({"mails": 50}, False)]
-    backup_env.store.create(f"{segments.chains(backup_env.store)[-1].name}/{layout.ACCEPTED}", b"")
+    backup_env.store.create(
+        f"{segments.load_chains(backup_env.store)[-1].name}/{layout.ACCEPTED_MARKER}", b""
+    )
     assert (backup_env.losses(), bool(backup_env.prune())) == (left, bool(left))
 
 
@@ -246,8 +263,8 @@ def test_damaged_review_is_rebuilt(backup_env):
     with backup_env.backed_up():
         backup_env.plant("mails", 5)
         backup_env.server.call("FLUSHDB")
-        backup_env.archiver.next(Shrunk)
-    backup_env.store.upload(layout.REVIEW, (b"damage",))
+        backup_env.archiver.next(DataLossDetected)
+    backup_env.store.upload(layout.LOST_JOBS_FILENAME, (b"damage",))
     assert backup_env.losses() == [({"mails": 5}, False)]
 
 

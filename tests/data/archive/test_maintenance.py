@@ -5,17 +5,17 @@ import urllib.request
 import pytest
 
 from sturdis.data.archive import run, segments
-from sturdis.data.archive.notices import Followed, Proven, Removed, Renewed
+from sturdis.data.archive.notices import InSync, ObjectsPruned, RestoreTestFinished, SnapshotRenewed
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.writer.maintenance import (
     DAY_SECONDS,
-    REPLAY_BYTES,
-    Baseline,
-    Policy,
-    Round,
+    REPLAY_THRESHOLD_BYTES,
+    MaintenanceBaseline,
+    MaintenancePolicy,
+    MaintenanceRequest,
     read_baseline,
 )
-from sturdis.data.restore.maintenance import maintain
+from sturdis.data.restore.maintenance import run_maintenance
 from sturdis.health.doctor.run import doctor
 from sturdis.model.address import Address
 from tests.support.archives import (
@@ -27,7 +27,7 @@ from tests.support.archives import (
     wait_until_stored,
 )
 from tests.support.counting_store import folder_listings
-from tests.support.running import error_code, running, sturdis
+from tests.support.running import error_code, run_local_server, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
@@ -47,30 +47,32 @@ def server(tmp_path):
 @pytest.mark.slow
 def test_a_running_archiver_proves_snapshots_and_prunes(server, store, tmp_path):
     with maintained(
-        f"redis://{LOOPBACK}:{server.port}", store, Policy(keep=0.1, every=0.5)
+        f"redis://{LOOPBACK}:{server.port}", store, MaintenancePolicy(keep=0.1, every=0.5)
     ) as next_notice:
-        next_notice(Followed)
-        (first,) = segments.chains(store)[0].snapshots
+        next_notice(InSync)
+        (first,) = segments.load_chains(store)[0].snapshots
         server.call("SET", "key", 1)
-        assert next_notice(Proven).proof.differences == ()
-        next_notice(Renewed)
-        while first in segments.chains(store)[0].snapshots:
-            next_notice(Removed)
+        assert next_notice(RestoreTestFinished).proof.differences == ()
+        next_notice(SnapshotRenewed)
+        while first in segments.load_chains(store)[0].snapshots:
+            next_notice(ObjectsPruned)
         expected = digest(server)
     with restored(store, "latest", tmp_path / "back") as restored_server:
         assert digest(restored_server) == expected
 
 
 def test_round_lists_the_store_once_each_for_proof_and_pruning(server, store):
-    request = Round(str(store), Address(LOOPBACK, server.port), Policy(keep=0.001))
+    request = MaintenanceRequest(
+        str(store), Address(LOOPBACK, server.port), MaintenancePolicy(keep=0.001)
+    )
     with archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         server.call("SET", "key", 1)
         before = read_baseline(store)
         for number in range(100):
             store.create(f"other/{number}", b"")
         with folder_listings() as listings:
-            outcome = maintain(request)
+            outcome = run_maintenance(request)
     assert outcome.renewed
     assert sum(entries > 100 for entries in listings) == 2
     assert before.apply_result(outcome) == read_baseline(store) != before
@@ -80,17 +82,19 @@ def test_round_lists_the_store_once_each_for_proof_and_pruning(server, store):
 def test_nothing_is_pruned_without_a_retention_or_after_a_failed_proof(server, store):
     def run_round(keep):
         before = set(store.objects())
-        outcome = maintain(Round(str(store), Address(LOOPBACK, server.port), Policy(keep)))
+        outcome = run_maintenance(
+            MaintenanceRequest(str(store), Address(LOOPBACK, server.port), MaintenancePolicy(keep))
+        )
         assert before <= set(store.objects())
         return outcome
 
     with archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         server.call("SET", "key", 1)
         assert run_round(None).renewed
         server.call("SET", "lost", 1)
         wait_until_stored(server)
-        (chain,) = segments.chains(store)
+        (chain,) = segments.load_chains(store)
         store.remove(chain.segment_name(chain.segments[-1]))
         outcome = run_round(0.001)
     assert outcome.proven.proof.differences
@@ -99,11 +103,13 @@ def test_nothing_is_pruned_without_a_retention_or_after_a_failed_proof(server, s
 
 def test_failed_proof_fails_status_and_requests_a_new_chain(server, store, tmp_path):
     with archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         (snapshot,) = (tmp_path / "archive").glob("*/*.rdb.zst")
         snapshot.write_bytes(snapshot.read_bytes()[:-8])
         assert run.status(str(store), None).problems == ()
-        outcome = maintain(Round(str(store), Address(LOOPBACK, server.port), Policy()))
+        outcome = run_maintenance(
+            MaintenanceRequest(str(store), Address(LOOPBACK, server.port), MaintenancePolicy())
+        )
     assert outcome.needs_full_resync
     assert outcome.should_retry
     assert "is damaged" in run.status(str(store), None).problems[0]
@@ -113,31 +119,41 @@ def test_names_the_permissions_that_a_proof_needs(server, store):
     permissions = ("+psync", "+replconf", "+ping", "+info")
     server.call("ACL", "SETUSER", "backup", "on", ">secret", *permissions)
     with archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         server.call("SET", "key", 1)
         wait_until_stored(server)
         login = Address(LOOPBACK, server.port, username="backup", password="secret")
-        outcome = maintain(Round(str(store), login, Policy()))
+        outcome = run_maintenance(MaintenanceRequest(str(store), login, MaintenancePolicy()))
         assert "+@read" in outcome.failed.do
         assert outcome.needs_full_resync
         advised = ("+@read", "+@transaction", "+select", "+time", "%R~*")
         server.call("ACL", "SETUSER", "backup", *advised)
-        outcome = maintain(Round(str(store), login, Policy()))
+        outcome = run_maintenance(MaintenanceRequest(str(store), login, MaintenancePolicy()))
     assert (outcome.failed, outcome.proven.proof.keys) == (None, 1)
 
 
 def test_rounds_are_daily_or_follow_the_retention_and_the_stream():
-    assert Policy().interval == Policy(keep=30 * DAY_SECONDS).interval == DAY_SECONDS
-    assert (Policy(keep=3600).interval, Policy(keep=3600, every=60).interval) == (3600, 60)
-    small, large = (
-        Baseline(chain="", offset=7, size=size, maintained=0, proof=None)
-        for size in (1, REPLAY_BYTES)
+    assert (
+        MaintenancePolicy().interval
+        == MaintenancePolicy(keep=30 * DAY_SECONDS).interval
+        == DAY_SECONDS
     )
-    assert (small.needs_new_snapshot(REPLAY_BYTES), small.needs_new_snapshot(7 + REPLAY_BYTES)) == (
+    assert (
+        MaintenancePolicy(keep=3600).interval,
+        MaintenancePolicy(keep=3600, every=60).interval,
+    ) == (3600, 60)
+    small, large = (
+        MaintenanceBaseline(chain="", offset=7, size=size, maintained=0, proof=None)
+        for size in (1, REPLAY_THRESHOLD_BYTES)
+    )
+    assert (
+        small.needs_new_snapshot(REPLAY_THRESHOLD_BYTES),
+        small.needs_new_snapshot(7 + REPLAY_THRESHOLD_BYTES),
+    ) == (
         False,
         True,
     )
-    assert not large.needs_new_snapshot(7 + REPLAY_BYTES)
+    assert not large.needs_new_snapshot(7 + REPLAY_THRESHOLD_BYTES)
 
 
 @pytest.mark.parametrize(
@@ -152,7 +168,9 @@ def test_an_option_without_effect_is_refused(options, store):
 
 @pytest.mark.slow
 def test_up_maintains_its_archive_and_doctor_and_metrics_see_the_store(store, tmp_path):
-    with running("--data", str(tmp_path / "data"), "--archive", str(store), "--keep", "1s") as up:
+    with run_local_server(
+        "--data", str(tmp_path / "data"), "--archive", str(store), "--keep", "1s"
+    ) as up:
 
         def metrics():
             with urllib.request.urlopen(up.ready["metrics"]) as reply:

@@ -5,17 +5,17 @@ import os
 import pytest
 
 from sturdis.data.archive import run
-from sturdis.data.archive.notices import Followed
-from sturdis.data.archive.stores.bucket_store import PART
+from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.stores.bucket_store import PART_SIZE
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.s3_store import S3Store
 from sturdis.data.archive.stores.store import ExistsError
-from sturdis.data.restore.restore_testing import prove
+from sturdis.data.restore.restore_testing import run_restore_test
 from sturdis.errors import ArchiveError
 from sturdis.model.target import TargetRequest
 from tests.support import buckets
 from tests.support.archives import SETTINGS, archiving, digest, restored, wait_until_stored
-from tests.support.bad_links import FAULTS, BadLink
+from tests.support.bad_links import FAULTS, FaultyProxy
 from tests.support.servers import LOOPBACK, start_server
 
 pytestmark = pytest.mark.tier("s3")
@@ -32,7 +32,7 @@ def bucket(tmp_path_factory):
 
 @pytest.fixture
 def link(bucket):
-    with BadLink(bucket.port) as proxy:
+    with FaultyProxy(bucket.port) as proxy:
         os.environ.update(bucket.environ(AWS_ENDPOINT_URL=f"http://{LOOPBACK}:{proxy.port}"))
         yield proxy
 
@@ -65,7 +65,7 @@ def test_a_download_does_not_mix_two_versions_of_an_object(link, store):
     link.fault, link.after = "silent", len(LARGE) // 3
     chunks = store.read("large")
     next(chunks)
-    with BadLink(link.target) as other:
+    with FaultyProxy(link.target) as other:
         os.environ["AWS_ENDPOINT_URL"] = f"http://{LOOPBACK}:{other.port}"
         open_store(str(store)).upload("large", [LARGE[::-1]])
     with pytest.raises(ArchiveError, match="cannot access the backup"):
@@ -90,7 +90,7 @@ def test_each_request_survives_a_broken_connection(fault, link, store):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("fault", "size"), [*((fault, len(LARGE)) for fault in FAULTS), ("dropping", PART + 1)]
+    ("fault", "size"), [*((fault, len(LARGE)) for fault in FAULTS), ("dropping", PART_SIZE + 1)]
 )
 def test_an_upload_is_stored_whole(fault, size, link, store):
     content = (LARGE * 3)[:size]
@@ -122,12 +122,12 @@ def test_backup_proof_and_restore_survive_dropped_connections(link, store, tmp_p
     with start_server(tmp_path / "live", *SETTINGS) as server:
         server.call("SET", "large", LARGE)
         with archiving(server, store) as archiver:
-            archiver.next(Followed)
+            archiver.next(InSync)
             server.call("SET", "later", 1)
             wait_until_stored(server)
             link.times = 1000
             target = TargetRequest(f"redis://{LOOPBACK}:{server.port}")
-            assert prove(target, str(store), None).differences == ()
+            assert run_restore_test(target, str(store), None).differences == ()
             expected = digest(server)
     assert not any(report.damage for report in run.verify(str(store), lambda *_: None))
     with restored(store, "latest", tmp_path / "back") as restored_server:

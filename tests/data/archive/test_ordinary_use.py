@@ -8,17 +8,17 @@ import pytest
 
 from sturdis.access.connect.server import at_address
 from sturdis.data.archive.kinds import open_backup
-from tests.support.backup_sites import Journal, Stream, add
-from tests.support.journals import Journaled, node_application
-from tests.support.running import sturdis, type_line
+from tests.support.backup_sites import JournalEnv, StreamEnv, build_add_script
+from tests.support.journals import JournalBackup, node_application
+from tests.support.running import run_printed_command, sturdis
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node"), pytest.mark.slow]
 
-both_kinds = pytest.mark.parametrize("backup_env", [Stream, Journal], indirect=True)
+both_kinds = pytest.mark.parametrize("backup_env", [StreamEnv, JournalEnv], indirect=True)
 
 DELAYED = "{ delay: 86400000 }"
 
-FAIL = add("mails", 4, "{}") + (
+FAIL = build_add_script("mails", 4, "{}") + (
     "{ const worker = new library.Worker('mails', null, { connection });"
     "for (let n = 0; n < 4; n++)"
     " await (await worker.getNextJob('token')).moveToFailed(new Error('no'), 'token', false); }"
@@ -28,21 +28,21 @@ FAIL = add("mails", 4, "{}") + (
 @pytest.fixture
 def backup_env(request, tmp_path):
     with ExitStack() as stack:
-        yield getattr(request, "param", Journal)(tmp_path, stack)
+        yield getattr(request, "param", JournalEnv)(tmp_path, stack)
 
 
-def alarms(backup_env):
+def list_alerts(backup_env):
     status = open_backup(backup_env.address).status(at_address(backup_env.url))
     certain = (loss for loss in status.losses if loss.is_certain)
     return [(loss.kind, sorted(queue.name for queue in loss.queues)) for loss in certain]
 
 
-def offered(backup_env, *options):
+def list_offered_losses(backup_env, *options):
     result = sturdis("restore", backup_env.address, "--into", backup_env.url, "--json", *options)
     return json.loads(result.stdout)["losses"]
 
 
-def batch(name, rng):
+def build_batch_script(name, rng):
     """Return code that fills a queue, works it off, and obliterates it at once."""
     jobs, workers = rng.choice([3, 40, 200]), rng.randint(1, 5)
     job_ms = rng.choice([0, 400, 3000]) * workers // jobs
@@ -59,33 +59,35 @@ def batch(name, rng):
 def test_temporary_queues_raise_no_alarm(backup_env, seed):
     rng = random.Random(seed)  # noqa: S311
     backup_env.app(
-        add("batch", 1) + "await queue('batch').drain();"
+        build_add_script("batch", 1) + "await queue('batch').drain();"
     )  # so that it is followed at once
     with backup_env.backed_up():
-        backup_env.app("".join(batch(rng.choice(["batch", f"new-{n}"]), rng) for n in range(8)))
-        assert alarms(backup_env) == []
+        backup_env.app(
+            "".join(build_batch_script(rng.choice(["batch", f"new-{n}"]), rng) for n in range(8))
+        )
+        assert list_alerts(backup_env) == []
     assert backup_env.prune() == 0
 
 
 def test_obliterating_a_busy_queue_with_a_backlog_raises_an_alarm(backup_env):
-    backup_env.app(add("mails", 100))
+    backup_env.app(build_add_script("mails", 100))
     with backup_env.backed_up():
         backup_env.app(
             "work('mails', 100); while ((ledger.ran.mails ?? []).length < 20) await add('mails');"
             "await queue('mails').obliterate({ force: true });"
         )
-        assert alarms(backup_env) == [("obliterate", ["mails"])]
+        assert list_alerts(backup_env) == [("obliterate", ["mails"])]
 
 
 def test_trimming_all_events_raises_no_alarm(backup_env):
-    backup_env.app(add("idle", 3, DELAYED) + add("mails", 200))
+    backup_env.app(build_add_script("idle", 3, DELAYED) + build_add_script("mails", 200))
     with backup_env.backed_up():
         backup_env.app(
             "work('mails'); while (await queue('mails').getJobCountByTypes('wait', 'active'))"
             " for (const name of ['mails', 'idle']) await queue(name).trimEvents(0);"
             "await queue('mails').trimEvents(0);"
         )
-        assert alarms(backup_env) == []
+        assert list_alerts(backup_env) == []
         assert not [note for note in backup_env.status()["notes"] if "idle" in note]
 
 
@@ -99,11 +101,11 @@ def test_trimming_all_events_raises_no_alarm(backup_env):
     ],
 )
 def test_only_the_empty_of_bull_raises_an_alarm(backup_env, call, expected):
-    backup_env.app(add("mails", 20, DELAYED if "delayed" in call else "{}"), "bull")
+    backup_env.app(build_add_script("mails", 20, DELAYED if "delayed" in call else "{}"), "bull")
     with backup_env.backed_up():
         backup_env.app(f"await queue('mails').{call};", "bull")
-        assert alarms(backup_env) == expected
-        assert [loss["jobs"] for loss in offered(backup_env)] == [20]
+        assert list_alerts(backup_env) == expected
+        assert [loss["jobs"] for loss in list_offered_losses(backup_env)] == [20]
 
 
 @pytest.mark.tier("older-bullmq")
@@ -114,12 +116,14 @@ def test_a_flush_of_bull_is_one_loss(backup_env, seed):
     options = [DELAYED, "{}", "{ jobId: `own-${serial}${Date.now()}` }"]
 
     def fill(least, most):
-        return "".join(add(name, rng.randint(least, most), rng.choice(options)) for name in names)
+        return "".join(
+            build_add_script(name, rng.randint(least, most), rng.choice(options)) for name in names
+        )
 
     backup_env.app(fill(1, 20), "bull")
     with backup_env.backed_up():
         backup_env.app(fill(0, 5) + "await queue('q0').client.flushall();" + fill(0, 40), "bull")
-        (loss,) = offered(backup_env)
+        (loss,) = list_offered_losses(backup_env)
         (listed_loss,) = open_backup(backup_env.address).status(at_address(backup_env.url)).losses
     assert (loss["kind"], len(loss["queues"]), listed_loss.is_of_all_queues) == ("flush", 5, True)
     assert loss["command"].endswith(f"--loss {listed_loss.short_id}")
@@ -136,10 +140,13 @@ def test_failed_jobs_are_offered_without_an_alarm(backup_env, kind):
         else:
             backup_env.app(f"await queue('mails').{calls[kind]};")
         assert backup_env.status()["problems"] == []
-        (loss,) = offered(backup_env)
+        (loss,) = list_offered_losses(backup_env)
         assert (loss["kind"], loss["jobs"], loss["quiet"]) == (kind, 4, True)
-        type_line(f"{loss['command']} --yes")
-        assert (backup_env.server.call("ZCARD", "bull:mails:failed"), offered(backup_env)) == (
+        run_printed_command(f"{loss['command']} --yes")
+        assert (
+            backup_env.server.call("ZCARD", "bull:mails:failed"),
+            list_offered_losses(backup_env),
+        ) == (
             4,
             [],
         )
@@ -148,39 +155,44 @@ def test_failed_jobs_are_offered_without_an_alarm(backup_env, kind):
 @both_kinds
 def test_a_queue_that_is_drained_on_purpose_raises_only_the_alarm_of_a_flush(backup_env):
     backup_env.expect = ["night*:drained=on-purpose"]
-    backup_env.app(add("nightly", 3) + add("mails", 2))
+    backup_env.app(build_add_script("nightly", 3) + build_add_script("mails", 2))
     with backup_env.backed_up():
         backup_env.app("await queue('nightly').drain();")
-        assert alarms(backup_env) == []
-        assert [(loss["jobs"], loss["quiet"]) for loss in offered(backup_env)] == [(3, True)]
+        assert list_alerts(backup_env) == []
+        assert [(loss["jobs"], loss["quiet"]) for loss in list_offered_losses(backup_env)] == [
+            (3, True)
+        ]
     assert backup_env.prune() == 0
-    backup_env.app(add("nightly", 3))
+    backup_env.app(build_add_script("nightly", 3))
     with backup_env.backed_up():
         backup_env.app("await queue('nightly').drain(); await queue('mails').drain();")
-        assert alarms(backup_env) == [("drain", ["mails"])]
+        assert list_alerts(backup_env) == [("drain", ["mails"])]
         backup_env.follow_advice(backup_env.status()["problems"][0])
     assert (backup_env.unfinished("nightly"), backup_env.unfinished("mails")) == (0, 2)
-    backup_env.app(add("nightly", 3))
+    backup_env.app(build_add_script("nightly", 3))
     with backup_env.backed_up():
         backup_env.server.call("FLUSHALL")
-        assert alarms(backup_env) == [("flush", ["mails", "nightly"])]
+        assert list_alerts(backup_env) == [("flush", ["mails", "nightly"])]
 
 
 @both_kinds
 def test_a_dry_run_lists_the_same_losses(backup_env):
-    backup_env.app(add("mails", 3))
+    backup_env.app(build_add_script("mails", 3))
     with backup_env.backed_up():
         backup_env.server.call("FLUSHALL")
         for _is_in_use in (False, True):
             backup_env.catch_up()
-            real, dry = offered(backup_env), offered(backup_env, "--dry-run")
+            real, dry = (
+                list_offered_losses(backup_env),
+                list_offered_losses(backup_env, "--dry-run"),
+            )
             assert [(loss["id"], loss["jobs"]) for loss in dry] == [(real[0]["id"], 3)]
-            backup_env.app(add("newer", 1))
+            backup_env.app(build_add_script("newer", 1))
 
 
 @both_kinds
 def test_missing_lists_and_saves_the_lost_jobs(backup_env):
-    backup_env.app(add("mails", 3))
+    backup_env.app(build_add_script("mails", 3))
     with backup_env.backed_up():
         backup_env.server.call("FLUSHALL")
     with backup_env.backed_up():
@@ -201,12 +213,12 @@ def test_missing_lists_and_saves_the_lost_jobs(backup_env):
 
 
 def test_a_deployment_with_two_archivers_invents_no_loss(backup_env):
-    backup_env.app(add("mails", 1))
-    old = Journaled(backup_env.server.port, backup_env.address)
+    backup_env.app(build_add_script("mails", 1))
+    old = JournalBackup(backup_env.server.port, backup_env.address)
     with node_application(backup_env.server.port) as app, backup_env.backed_up():
         app("work('mails', 20); produce('mails', 2);")
         for _deployment in range(3):
             with old.running():
-                alarms(backup_env)  # which takes a while
+                list_alerts(backup_env)  # which takes a while
         app("await stopProducing();")
-        assert alarms(backup_env) == []
+        assert list_alerts(backup_env) == []

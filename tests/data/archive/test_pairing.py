@@ -4,19 +4,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.data.archive.pairing import Server, pair
+from sturdis.data.archive.pairing import ServerIdentity, pair_databases
 
 pytestmark = pytest.mark.pure
 
 NUMBERS = st.integers(0, 3)
 NAMES = st.frozensets(st.sampled_from(["cache:6379", "main of sentinel:26379", "3f9a"]))
-SERVERS = st.builds(Server, NAMES, st.none() | NUMBERS)
+SERVERS = st.builds(ServerIdentity, NAMES, st.none() | NUMBERS)
 any_pair = given(SERVERS, st.sets(NUMBERS), SERVERS)
 
 
 @any_pair
 def test_source_is_compared_where_it_was_stored_from(stored, databases, server):
-    pairing = pair(stored, databases, server)
+    pairing = pair_databases(stored, databases, server)
     assert pairing.is_source == bool(stored.names & server.names)
     if pairing.is_source or server.db is None:
         assert all(pairing.get_comparison_db(db) == db for db in databases)
@@ -24,7 +24,7 @@ def test_source_is_compared_where_it_was_stored_from(stored, databases, server):
 
 @any_pair
 def test_databases_are_never_merged(stored, databases, server):
-    pairing = pair(stored, databases, server)
+    pairing = pair_databases(stored, databases, server)
     restored = {*filter(pairing.should_restore, databases)}
     assert len({*map(pairing.get_comparison_db, databases)}) == len(databases)
     assert pairing.into_db == server.db
@@ -38,5 +38,7 @@ def test_databases_are_never_merged(stored, databases, server):
 
 @given(NUMBERS, NUMBERS)
 def test_only_database_moves_onto_another_server(old, new):
-    pairing = pair(Server(frozenset({"old"})), {old}, Server(frozenset({"new"}), new))
+    pairing = pair_databases(
+        ServerIdentity(frozenset({"old"})), {old}, ServerIdentity(frozenset({"new"}), new)
+    )
     assert (pairing.should_restore(old), pairing.get_comparison_db(old)) == (True, new)

@@ -13,21 +13,21 @@ import yaml
 from msgspec.structs import astuple
 
 from sturdis.access.connect.server import at_address
-from sturdis.cli.archive.run import THRIFTY_SECONDS
+from sturdis.cli.archive.run import THRIFTY_FLUSH_SECONDS
 from sturdis.data.archive import cost, heartbeat, run
 from sturdis.data.archive.exports import cost as exports_cost
 from sturdis.data.archive.exports import run as exporting
-from sturdis.data.archive.exports.journal.recorder import BILLED, USUAL
-from sturdis.data.archive.exports.records import Progress, QueueState, Record
-from sturdis.data.archive.exports.run import Exporter
-from sturdis.data.archive.notices import Followed, HeartbeatFailed, Waiting
+from sturdis.data.archive.exports.journal.recorder import DEFAULT_INTERVALS, METERED_INTERVALS
+from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord, QueueCounters
+from sturdis.data.archive.exports.run import ContinuousExporter
+from sturdis.data.archive.notices import HeartbeatFailed, InSync, WaitingForLease
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.errors import ArchiveError
 from tests import tiers
 from tests.support.archives import archiving
-from tests.support.backup_sites import Stream
+from tests.support.backup_sites import StreamEnv
 from tests.support.running import STURDIS
-from tests.support.servers import LOOPBACK, PATIENCE, wait_until
+from tests.support.servers import LOOPBACK, WAIT_TIMEOUT_SECONDS, wait_until
 
 embedded = pytest.mark.tier("embedded")
 
@@ -35,11 +35,11 @@ embedded = pytest.mark.tier("embedded")
 @pytest.fixture
 def backup_env(tmp_path):
     with ExitStack() as stack:
-        yield Stream(tmp_path, stack)
+        yield StreamEnv(tmp_path, stack)
 
 
 @contextmanager
-def receiver():
+def serve_webhook():
     """Yield the URL of a web server, and the queue of the paths and bodies that it gets."""
     requests = SimpleQueue()
 
@@ -63,7 +63,7 @@ def receiver():
 
 
 @contextmanager
-def process(*args, **options):
+def start_sturdis(*args, **options):
     """Run Sturdis, and yield a function that returns its next JSON event with a field."""
     command = [*STURDIS, *args, "--json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, **options) as child:
@@ -80,15 +80,17 @@ def process(*args, **options):
 def test_a_second_archiver_takes_over_when_the_first_ends(backup_env):
     notices, stop = SimpleQueue(), threading.Event()
     arguments = (backup_env.url, backup_env.address, notices.put, stop)
-    second = threading.Thread(target=run.run, args=arguments, kwargs={"patience": PATIENCE})
+    second = threading.Thread(
+        target=run.run, args=arguments, kwargs={"patience": WAIT_TIMEOUT_SECONDS}
+    )
     backup_env.plant("mails", 1)
     try:
         with archiving(backup_env.server, backup_env.store) as first:
-            first.next(Followed)
+            first.next(InSync)
             second.start()
-            assert isinstance(notices.get(timeout=PATIENCE), Waiting)
+            assert isinstance(notices.get(timeout=WAIT_TIMEOUT_SECONDS), WaitingForLease)
         backup_env.plant("mails", 1)
-        assert not notices.get(timeout=PATIENCE).anew
+        assert not notices.get(timeout=WAIT_TIMEOUT_SECONDS).anew
         assert backup_env.status()["problems"] == []
     finally:
         stop.set()
@@ -99,7 +101,7 @@ def test_a_second_archiver_takes_over_when_the_first_ends(backup_env):
 @pytest.mark.slow
 def test_a_second_archiver_ends_when_its_patience_does(backup_env):
     with archiving(backup_env.server, backup_env.store) as first:
-        first.next(Followed)
+        first.next(InSync)
         with pytest.raises(ArchiveError) as exc_info:
             run.run(
                 backup_env.url,
@@ -120,8 +122,8 @@ def test_the_heartbeat_waits_for_a_current_backup_and_reports_its_failure():
         unanswered.append(next(answers, None))
         return "HTTP status 404"
 
-    with heartbeat.beating(beat, lambda: next(answers, False), notices.put):
-        assert notices.get(timeout=PATIENCE) == HeartbeatFailed("HTTP status 404")
+    with heartbeat.send_heartbeats(beat, lambda: next(answers, False), notices.put):
+        assert notices.get(timeout=WAIT_TIMEOUT_SECONDS) == HeartbeatFailed("HTTP status 404")
     assert unanswered == [None]
 
 
@@ -132,7 +134,7 @@ def test_thrifty_mode_announces_far_fewer_uploads(backup_env, kind):
     backup_env.plant("mails", 1)
     uploads = []
     for mode in ("--no-thrifty", "--thrifty"):
-        with process(
+        with start_sturdis(
             "archive", "run", backup_env.url, backup_env.address + mode, *kind, mode
         ) as next_event:
             daily = next_event("uploads_a_day")
@@ -159,7 +161,9 @@ def test_an_unexpected_error_in_the_journal_ends_the_archiver(backup_env):
     backup_env.plant("mails", 1)
     store = StoreWithABug(backup_env.address)
     with pytest.raises(RuntimeError, match="the change log recorder crashed"):
-        Exporter(at_address(backup_env.url), store, break_the_journal).run(threading.Event())
+        ContinuousExporter(at_address(backup_env.url), store, break_the_journal).run(
+            threading.Event()
+        )
 
 
 @embedded
@@ -174,7 +178,7 @@ def test_the_compose_example_tells_each_loss_but_no_intended_drain(backup_env, k
     services = yaml.safe_load(compose)["services"]
     for queue, jobs in (("previews", 30), ("trial", 2), ("invoices", 3)):
         backup_env.plant(queue, jobs)
-    with receiver() as (url, requests), ExitStack() as stack:
+    with serve_webhook() as (url, requests), ExitStack() as stack:
         webhook_env = {
             "STURDIS_NOTIFY": f"{url}/notify",
             "STURDIS_ARCHIVE_HEARTBEAT": f"{url}/backup",
@@ -195,11 +199,11 @@ def test_the_compose_example_tells_each_loss_but_no_intended_drain(backup_env, k
             }
             environment |= {"STURDIS_SPEC": str(tmp_path / "sturdis.yaml"), "HOME": str(tmp_path)}
             args = [replacements.get(word, word) for word in service["command"]]
-            stack.enter_context(process(*args, *options, env=environment))
+            stack.enter_context(start_sturdis(*args, *options, env=environment))
 
         def wait_for_loss_alert(queue):
             while True:
-                path, body = requests.get(timeout=PATIENCE)
+                path, body = requests.get(timeout=WAIT_TIMEOUT_SECONDS)
                 notices = json.loads(body)["notices"] if path == "/notify" else ()
                 losses = [notice for notice in notices if notice["id"] in ("archive", "jobs.lost")]
                 assert not [loss for loss in losses if "previews" in loss["seen"]]
@@ -207,7 +211,7 @@ def test_the_compose_example_tells_each_loss_but_no_intended_drain(backup_env, k
                     return
 
         start("backup", *kind)
-        assert requests.get(timeout=PATIENCE)[0] == "/backup"
+        assert requests.get(timeout=WAIT_TIMEOUT_SECONDS)[0] == "/backup"
         start("watch", "--every", "1s")
         wait_until((tmp_path / "state/state.json").exists, "watch has made a round")
         for queue in ("previews", "trial", "invoices"):
@@ -218,9 +222,9 @@ def test_the_compose_example_tells_each_loss_but_no_intended_drain(backup_env, k
 
 @pytest.mark.pure
 def test_the_table_of_costs_is_what_the_archiver_estimates():
-    started = Progress(last_event="1-0")
+    started = QueueCounters(last_event="1-0")
     queues = tuple(
-        QueueState(
+        ExportQueueState(
             prefix="bull",
             queue=f"q{n}",
             db=0,
@@ -233,18 +237,22 @@ def test_the_table_of_costs_is_what_the_archiver_estimates():
     )
 
     def estimate_exports(every, full_every, pace):
-        return exports_cost.estimate(Record(
+        return exports_cost.estimate(ExportRecord(
             time_ms=0, took_ms=0, every_ms=round(1000 * every), sources=(), masters=1, size=0,
             sha256="", queues=queues, commands=400, full_every_ms=round(1000 * full_every),
             journal_ms=pace.window_ms,
         ))  # fmt: skip
 
     estimates = {
-        "replication": cost.of_stream(1),
-        "replication, with `--thrifty`": cost.of_stream(THRIFTY_SECONDS),
-        "export": estimate_exports(exporting.JOURNALED_EVERY, exporting.FULL_EVERY, USUAL),
+        "replication": cost.estimate_replication_load(1),
+        "replication, with `--thrifty`": cost.estimate_replication_load(THRIFTY_FLUSH_SECONDS),
+        "export": estimate_exports(
+            exporting.JOURNALED_INTERVAL_SECONDS, exporting.FULL_EXPORT_SECONDS, DEFAULT_INTERVALS
+        ),
         "export, with `--thrifty`": estimate_exports(
-            exporting.JOURNALED_EVERY_IF_BILLED, exporting.FULL_EVERY_IF_BILLED, BILLED
+            exporting.METERED_INTERVAL_SECONDS,
+            exporting.METERED_FULL_EXPORT_SECONDS,
+            METERED_INTERVALS,
         ),
     }
     rows = []

@@ -5,9 +5,9 @@ import json
 import pytest
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.drill.events import Acknowledged
+from sturdis.drill.events import AddAcknowledged
 from tests.support import loads
 from tests.support.archives import SETTINGS, archiving, digest, restored, wait_until_stored
 from tests.support.running import error_code, sturdis
@@ -27,8 +27,8 @@ def test_proof_compares_at_one_offset_under_load(store, tmp_path):
         command = ("archive", "prove", f"redis://{LOOPBACK}:{server.port}", str(store), "--json")
         assert error_code(sturdis(*command[:-1])) == "archive.behind"
         with loads.load(server, log, "python"), archiving(server, store) as archiver:
-            archiver.next(Followed)
-            loads.wait_for_events(log, Acknowledged, 50)
+            archiver.next(InSync)
+            loads.wait_for_events(log, AddAcknowledged, 50)
             proof = json.loads(sturdis(*command).stdout)
     assert proof["differences"] == []
     assert proof["queues"] == len(loads.QUEUES)
@@ -40,10 +40,12 @@ def test_proof_compares_at_one_offset_under_load(store, tmp_path):
 def test_incomplete_archive_is_unhealthy(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         server.call("SET", "a", "1")
         wait_until_stored(server)
-        *_others, last = (name for name, _size in store.objects() if name.endswith(layout.SEGMENT))
+        *_others, last = (
+            name for name, _size in store.objects() if name.endswith(layout.SEGMENT_SUFFIX)
+        )
         store.remove(last)
         target = f"redis://{LOOPBACK}:{server.port}"
         result = sturdis("archive", "prove", target, str(store))
@@ -57,7 +59,7 @@ def test_incomplete_archive_is_unhealthy(store, tmp_path):
 def test_snapshot_from_the_archive_allows_pruning(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         for number in range(5):
             server.call("SET", f"key:{number}", number)
             wait_until_stored(server)

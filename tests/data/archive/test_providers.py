@@ -17,7 +17,7 @@ import pytest
 
 from sturdis.data.archive.stores import aws
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stores.store import ExistsError, is_guarded
+from sturdis.data.archive.stores.store import ExistsError, supports_atomic_create
 from sturdis.errors import ArchiveError
 from tests.support.servers import LOOPBACK
 from tests.support.tls_servers import Authority
@@ -89,7 +89,7 @@ class StandInHandler(BaseHTTPRequestHandler):
 
 
 @contextlib.contextmanager
-def stand_in(provider="", certificate=None):
+def serve_fake_s3(provider="", certificate=None):
     with ThreadingHTTPServer((LOOPBACK, 0), StandInHandler) as server:
         server.provider, server.objects, server.signers = provider, {}, []
         server.region_header = REGION
@@ -121,11 +121,11 @@ KEYS = {"AWS_ACCESS_KEY_ID": "of-variable", "AWS_SECRET_ACCESS_KEY": "s"}
     ],
 )  # fmt: skip
 def test_stores_objects_and_detects_atomic_create(provider, guarded):
-    with stand_in(provider) as server:
+    with serve_fake_s3(provider) as server:
         os.environ.update(KEYS)
         for _start in range(2):
             store = open_store("s3://bucket/a")
-            assert is_guarded(store) is guarded
+            assert supports_atomic_create(store) is guarded
         store.create("one", b"first")
         store.create("one", b"first")
         if provider != "ignores":
@@ -146,7 +146,7 @@ def test_stores_objects_and_detects_atomic_create(provider, guarded):
     ids=["create", "list", "read"],
 )
 def test_a_bucket_in_another_region_is_reported_with_the_variable_to_set(provider, use):
-    with stand_in(provider) as server:
+    with serve_fake_s3(provider) as server:
         os.environ.update(KEYS)
         with pytest.raises(ArchiveError) as exc_info:
             use(open_store("s3://bucket/a"))
@@ -159,7 +159,7 @@ def test_a_bucket_in_another_region_is_reported_with_the_variable_to_set(provide
 
 def test_the_region_is_found_behind_a_private_ca(tmp_path):
     authority = Authority(tmp_path / "authority")
-    with stand_in("redirects", authority.certificate("s3", LOOPBACK)):
+    with serve_fake_s3("redirects", authority.certificate("s3", LOOPBACK)):
         os.environ.update(KEYS, AWS_CA_BUNDLE=authority.ca, AWS_REGION="us-west-2")
         with pytest.raises(ArchiveError) as exc_info:
             open_store("s3://bucket/a").create("one", b"")
@@ -168,7 +168,7 @@ def test_the_region_is_found_behind_a_private_ca(tmp_path):
 
 @pytest.mark.parametrize("header", ["", "$(not a region)"])
 def test_a_redirect_without_a_valid_region_still_names_the_variable(header):
-    with stand_in("redirects") as server:
+    with serve_fake_s3("redirects") as server:
         server.region_header = header
         os.environ.update(KEYS)
         with pytest.raises(ArchiveError) as exc_info:
@@ -237,7 +237,7 @@ def write_profiles(folder, url):
     ],
 )
 def test_credentials_come_from_variables_or_else_a_profile(environ, signer, tmp_path):
-    with stand_in() as server:
+    with serve_fake_s3() as server:
         write_profiles(tmp_path, server.url)
         os.environ.update(environ)
         open_store("s3://bucket/a").create("one", b"")
@@ -249,7 +249,7 @@ def test_a_profile_names_the_endpoint(tmp_path):
     environ = {
         name: os.environ[name] for name in ("AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE")
     }
-    settings = aws.settings(environ | {"AWS_PROFILE": "backup"})
+    settings = aws.load_settings(environ | {"AWS_PROFILE": "backup"})
     assert (settings.config["endpoint"], settings.allow_http) == (f"http://{LOOPBACK}:9", True)
 
 
@@ -262,7 +262,7 @@ def test_a_profile_names_the_endpoint(tmp_path):
     ],
 )
 def test_reports_invalid_settings(environ, why, tmp_path):
-    with stand_in() as server:
+    with serve_fake_s3() as server:
         write_profiles(tmp_path, server.url)
         os.environ.update(environ)
         with pytest.raises(ArchiveError) as exc_info:
@@ -275,7 +275,7 @@ def test_reports_invalid_settings(environ, why, tmp_path):
 def test_a_web_identity_gets_a_role_behind_a_private_ca(tmp_path):
     authority = Authority(tmp_path / "authority")
     (tmp_path / "token").write_text("of-the-pod")
-    with stand_in(certificate=authority.certificate("s3", LOOPBACK)) as server:
+    with serve_fake_s3(certificate=authority.certificate("s3", LOOPBACK)) as server:
         os.environ["AWS_WEB_IDENTITY_TOKEN_FILE"] = str(tmp_path / "token")
         os.environ["AWS_ROLE_ARN"] = "arn:aws:iam::1:role/backup"
         with pytest.raises(ArchiveError) as exc_info:

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from sturdis.data.archive import segments
-from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
 from tests.support.archives import SETTINGS, archiving, restored, wait_until_stored
 from tests.support.running import sturdis
@@ -22,15 +22,15 @@ def archive_dir(tmp_path):
     return tmp_path / "archive"
 
 
-def written(server, store, *args, **options):
+def write_and_archive(server, store, *args, **options):
     """Archive what a command writes."""
     with archiving(server, store, **options) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         server.call(*args)
         wait_until_stored(server)
 
 
-def now(server):
+def get_server_time(server):
     """Return the server's time in seconds."""
     return int(server.info("server")["server_time_usec"]) / 1e6
 
@@ -39,11 +39,11 @@ def now(server):
 def test_keeps_the_data_of_another_server(archive_dir, tmp_path):
     store = open_store(archive_dir.as_uri())
     with start_server(tmp_path / "one", *SETTINGS) as first_server:
-        written(first_server, store, "SET", "only", "here")
+        write_and_archive(first_server, store, "SET", "only", "here")
     with start_server(tmp_path / "two", *SETTINGS) as second_server:
-        written(second_server, store, "SET", "of", "another", claimed=True)
+        write_and_archive(second_server, store, "SET", "of", "another", claimed=True)
     before = dict(store.objects())
-    (first, _second) = segments.chains(store)
+    (first, _second) = segments.load_chains(store)
     assert sturdis("archive", "prune", *SOON, str(store)).returncode == 0
     kept = {name for name in before if name.startswith(first.name)}
     assert kept <= dict(store.objects()).keys()
@@ -53,7 +53,7 @@ def test_keeps_the_data_of_another_server(archive_dir, tmp_path):
 def test_prunes_nothing_if_the_remaining_snapshot_is_damaged(archive_dir, tmp_path):
     store = open_store(archive_dir.as_uri())
     with start_server(tmp_path / "data", *SETTINGS) as server:
-        written(server, store, "MSET", "a", "1", "b", "2")
+        write_and_archive(server, store, "MSET", "a", "1", "b", "2")
     assert json.loads(sturdis("archive", "snapshot", str(store), "--json").stdout)["segments"]
     newest = max(archive_dir.glob("*/*.rdb.zst"))
     newest.write_bytes(newest.read_bytes()[:50])
@@ -67,13 +67,13 @@ def test_snapshot_from_the_archive_keeps_keys_that_did_not_expire(archive_dir, t
     store = open_store(archive_dir.as_uri())
     with start_server(tmp_path / "data", *SETTINGS) as server:
         with archiving(server, store) as archiver:
-            archiver.next(Followed)
+            archiver.next(InSync)
             server.call("SET", "lasts", "1", "PX", 2_000)
             wait_until_stored(server)
         server.call("PERSIST", "lasts")
-        due = now(server) + 2
-        wait_until(lambda: now(server) > due, "the time at which it would end")
+        due = get_server_time(server) + 2
+        wait_until(lambda: get_server_time(server) > due, "the time at which it would end")
         assert json.loads(sturdis("archive", "snapshot", str(store), "--json").stdout)["segments"]
-        written(server, store, "SET", "later", "1")
+        write_and_archive(server, store, "SET", "later", "1")
     with restored(store, "latest", tmp_path / "back") as restored_server:
         assert restored_server.call("GET", "lasts") == b"1"

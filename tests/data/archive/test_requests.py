@@ -8,18 +8,18 @@ from sturdis.access.connect.server import at_address
 from sturdis.data.archive import cost, layout, segments
 from sturdis.data.archive.exports import cost as exports_cost
 from sturdis.data.archive.exports import export_creation
-from sturdis.data.archive.exports.journal.recorder import USUAL, Recorder
-from sturdis.data.archive.exports.journal.segments import FOLDER
-from sturdis.data.archive.notices import Followed
-from sturdis.data.archive.stores.caching_store import ENTRY_BYTES, CachingStore
+from sturdis.data.archive.exports.journal.recorder import DEFAULT_INTERVALS, JournalRecorder
+from sturdis.data.archive.exports.journal.segments import JOURNAL_PREFIX
+from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.stores.caching_store import ENTRY_OVERHEAD_BYTES, CachingStore
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import ExistsError
-from sturdis.data.archive.stream.writer.integrity import ChainWatch
+from sturdis.data.archive.stream.writer.integrity import ChainMonitor
 from sturdis.errors import ArchiveError
 from tests.support.archives import SETTINGS, archiving, wait_until_stored
 from tests.support.counting_store import CountingStore
 from tests.support.servers import LOOPBACK, start_server
-from tests.support.watching import waiting
+from tests.support.watching import build_waiting_queue
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -47,30 +47,32 @@ def server(tmp_path):
 
 @pytest.mark.slow
 def test_export_does_not_download_its_own_change_log(server, store):
-    server.call_all(waiting("mails", 3))
+    server.call_all(build_waiting_queue("mails", 3))
     target = at_address(f"redis://{LOOPBACK}:{server.port}")
-    with closing(Recorder(target, store, lambda _notice: None, USUAL)) as journal:
-        first = export_creation.take(target, store, HOUR_MS, journal=journal)
+    with closing(
+        JournalRecorder(target, store, lambda _notice: None, DEFAULT_INTERVALS)
+    ) as journal:
+        first = export_creation.create_export(target, store, HOUR_MS, journal=journal)
         for _segment in range(10):
             assert journal.uploader.flush(30)
-        assert len(store.objects(FOLDER)) >= 10
+        assert len(store.objects(JOURNAL_PREFIX)) >= 10
         store.read_names.clear()
         store.listings.clear()
-        export_creation.take(target, store, HOUR_MS, previous=first, journal=journal)
-    assert len(store.read_names) <= exports_cost.PER_EXPORT.reads, store.read_names
-    assert len(store.listings) <= exports_cost.PER_EXPORT.listings
+        export_creation.create_export(target, store, HOUR_MS, previous=first, journal=journal)
+    assert len(store.read_names) <= exports_cost.REQUESTS_PER_EXPORT.reads, store.read_names
+    assert len(store.listings) <= exports_cost.REQUESTS_PER_EXPORT.listings
 
 
 @pytest.mark.slow
 def test_periodic_check_skips_the_snapshot_only_after_an_upload(server, store):
     with archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         server.call("SET", "key", 1)
         wait_until_stored(server)
     for number in range(50):  # so that the next listing is 20 seconds away
         store.create(f"other-{number}", b"")
-    (chain,) = segments.chains(store)
-    watch = ChainWatch(store, chain, 600)
+    (chain,) = segments.load_chains(store)
+    watch = ChainMonitor(store, chain, 600)
     watch.check(1)
 
     store.read_names.clear()
@@ -80,11 +82,13 @@ def test_periodic_check_skips_the_snapshot_only_after_an_upload(server, store):
     store.read_names.clear()
     watch.require_snapshot()
     watch.check(1)
-    assert store.read_names[cost.READS_PER_SNAPSHOT_CHECK :] == [f"{chain.name}/{layout.DAMAGED}"]
+    assert store.read_names[cost.READS_PER_SNAPSHOT_CHECK :] == [
+        f"{chain.name}/{layout.DAMAGE_FILENAME}"
+    ]
 
 
 def test_cache_holds_only_the_newest_stored_objects(store):
-    cached = CachingStore(store, max_bytes=2 * (ENTRY_BYTES + 1))
+    cached = CachingStore(store, max_bytes=2 * (ENTRY_OVERHEAD_BYTES + 1))
     for name in "abcc":
         cached.create(name, name.encode())
     with pytest.raises(ExistsError):

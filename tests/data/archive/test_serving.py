@@ -9,17 +9,23 @@ import pytest
 
 from sturdis.data.archive import layout, segments
 from sturdis.data.archive import run as archive
-from sturdis.data.archive.notices import Followed, Proven, Removed, Renewed, ServerRestored
+from sturdis.data.archive.notices import (
+    InSync,
+    ObjectsPruned,
+    RestoreTestFinished,
+    ServerRestored,
+    SnapshotRenewed,
+)
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore import serving
 from sturdis.errors import SturdisError
 from sturdis.model.address import Address
-from sturdis.model.bullmq.queues import SPARE_IDS
+from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN
 from sturdis.model.spec import Archive, Spec
 from sturdis.model.target import TargetRequest
 from tests.support import buckets, shells
-from tests.support.bad_links import BadLink
-from tests.support.restoring_pod import Pod, next_of
+from tests.support.bad_links import FaultyProxy
+from tests.support.restoring_pod import Pod, wait_for_notice
 from tests.support.servers import LOOPBACK, wait_until
 from tests.support.shells import IMAGES
 from tests.support.started import WITH_PASSWORDS
@@ -42,7 +48,7 @@ def test_a_lost_volume_gets_its_jobs_back(server, shell_name, spec, tmp_path):
     with pod.archived() as notices:
         assert "this is a new server" in pod.restore()
         with pod.running() as conn:
-            next_of(Followed, notices)
+            wait_for_notice(InSync, notices)
             conn.call("HSET", "bull:mails:meta", "opts.maxLenEvents", "10000")
             conn.call("SET", "bull:mails:id", "7")
             conn.call("SELECT", 3)
@@ -50,10 +56,10 @@ def test_a_lost_volume_gets_its_jobs_back(server, shell_name, spec, tmp_path):
             await_stored(pod, b"elsewhere")
         shutil.rmtree(tmp_path / "data")
         assert "the data is back" in pod.restore()
-        assert next_of(ServerRestored, notices)
+        assert wait_for_notice(ServerRestored, notices)
         assert [path.name for path in (tmp_path / "data").iterdir()] == ["appendonlydir"]
         with pod.running() as conn:
-            assert conn.call("GET", "bull:mails:id") == b"%d" % (7 + SPARE_IDS)
+            assert conn.call("GET", "bull:mails:id") == b"%d" % (7 + ID_COUNTER_MARGIN)
             conn.call("SELECT", 3)
             assert conn.call("GET", "elsewhere") == b"last"
     # Nobody answers now, and nobody is asked.
@@ -72,12 +78,12 @@ def pod(tmp_path):
 @pytest.mark.tier("s3")
 def test_lost_volume_is_restored_despite_dropped_connections(pod, tmp_path):
     value, pod.bucket = os.urandom(2 << 20), f"s3://{buckets.BUCKET}/pod"
-    with buckets.s3_server(tmp_path / "s3") as bucket, BadLink(bucket.port) as conn:
+    with buckets.s3_server(tmp_path / "s3") as bucket, FaultyProxy(bucket.port) as conn:
         os.environ["AWS_ENDPOINT_URL"] = f"http://{LOOPBACK}:{conn.port}"
         with pod.running() as server:
             server.call("SET", "in the snapshot", value)
             with pod.archived() as notices:
-                next_of(Followed, notices)
+                wait_for_notice(InSync, notices)
                 server.call("SET", "in the stream", value)
                 await_stored(pod, b"in the stream")
         shutil.rmtree(tmp_path / "data")
@@ -95,16 +101,16 @@ def test_queues_are_paused_if_the_archive_lags(pod):
     with pod.archived() as notices:
         pod.restore()
         with pod.running() as conn:
-            next_of(Followed, notices)
+            wait_for_notice(InSync, notices)
             conn.call("HSET", "bull:mails:meta", "version", "bullmq:5.0.0")
             conn.call("SET", "bull:mails:id", "7")
             await_stored(pod, b"bull:mails:id")
     chain = layout.chain_name("f" * 40, time.time_ns() // 1_000_000)
-    open_store(pod.store).create(f"{chain}/{layout.BEGUN}", b"")
+    open_store(pod.store).create(f"{chain}/{layout.CHAIN_START_MARKER}", b"")
     shutil.rmtree(pod.folder / "data")
     with pod.archived() as notices:
         pod.restore()
-        assert next_of(ServerRestored, notices).paused
+        assert wait_for_notice(ServerRestored, notices).paused
         with pod.running() as conn:
             assert conn.call("HGET", "bull:mails:meta", "paused") == b"1"
 
@@ -119,17 +125,17 @@ def test_trial_restore_proves_the_archive_or_fails(pod):
     with pod.archived() as notices:
         pod.restore()
         with pod.running() as conn:
-            next_of(Followed, notices)
+            wait_for_notice(InSync, notices)
             conn.call("SET", "greeting", "hello")
             assert "holds what the server has" in pod.restore("prove")
-            proof = next_of(Proven, notices).proof
+            proof = wait_for_notice(RestoreTestFinished, notices).proof
             assert (proof.keys, proof.differences) == (1, ())
-            assert segments.last_proof(open_store(pod.store)) == proof
+            assert segments.last_restore_test(open_store(pod.store)) == proof
             conn.call("EVAL", UNSEEN, 0)
             with pod.start_restoring("prove") as process:
                 out, _err = process.communicate()
             assert process.returncode == 1, out
-            (difference,) = next_of(Proven, notices).proof.differences
+            (difference,) = wait_for_notice(RestoreTestFinished, notices).proof.differences
             assert difference == "db0: 2 keys on the server, 1 restored"
 
 
@@ -142,13 +148,15 @@ def test_proof_creates_a_snapshot_and_prunes_older_data(server, shell_name, tmp_
     with pod.archived(keep=0.0) as notices:
         pod.restore()
         with pod.running() as conn:
-            next_of(Followed, notices)
+            wait_for_notice(InSync, notices)
             for turn in (b"first", b"second"):
                 conn.call("SET", turn, "1")
                 pod.restore("prove")
-                renewed = next_of(Renewed, notices)
-            assert next_of(Removed, notices).since_ms < renewed.time_ms  # what was proven stays
-            (chain,) = segments.chains(store)
+                renewed = wait_for_notice(SnapshotRenewed, notices)
+            assert (
+                wait_for_notice(ObjectsPruned, notices).since_ms < renewed.time_ms
+            )  # what was proven stays
+            (chain,) = segments.load_chains(store)
             assert len(chain.snapshots) == 2
             assert chain.snapshots[0].number > 1
             conn.call("SELECT", 3)
@@ -180,8 +188,8 @@ def test_the_archive_of_another_cluster_is_left_alone(tmp_path):
     ours.write_text("ours")
     other.write_text("other")
     target, store = TargetRequest(f"redis://{LOOPBACK}:1"), (tmp_path / "archive").as_uri()
-    owner = serving.owner_of(Address(LOOPBACK, 1), ours)
-    assert not segments.begin_archive(open_store(store), owner)
+    owner = serving.build_owner_id(Address(LOOPBACK, 1), ours)
+    assert not segments.open_for_writing(open_store(store), owner)
     with pytest.raises(SturdisError) as exc_info:
         serving.run(target, store, lambda _notice: None, threading.Event(), port=0, authority=other)
     assert exc_info.value.code == "archive.not_ours"

@@ -3,12 +3,12 @@
 import pytest
 
 from sturdis.data.archive.stream.loss import snapshot_keys
-from sturdis.data.archive.stream.loss.snapshot_keys import Key
+from sturdis.data.archive.stream.loss.snapshot_keys import SnapshotKey
 from tests.support.running import SERVERS
 from tests.support.servers import start_server
 
 
-def pairs(words):
+def to_dict(words):
     return dict(zip(words[::2], words[1::2], strict=True))
 
 
@@ -25,14 +25,14 @@ def test_hashes_and_streams_are_read_in_small_chunks(program, tmp_path):
         server.call("SAVE")
     data = (tmp_path / "dump.rdb").read_bytes()
     chunks = (data[offset : offset + 7] for offset in range(0, len(data), 7))
-    parsed_keys = {(db, key.name): key for db, key in snapshot_keys.keys(chunks)}
+    parsed_keys = {(db, key.name): key for db, key in snapshot_keys.iter_keys(chunks)}
 
-    assert parsed_keys[2, b"small"].fields() == pairs(small)
+    assert parsed_keys[2, b"small"].fields() == to_dict(small)
     assert parsed_keys[2, b"large"].fields({b"opts"})[b"opts"] == b"{}"
-    assert Key.from_dump(dump).fields() == pairs(large)
-    stream = Key.from_rdb(parsed_keys[2, b"events"].to_rdb())
+    assert SnapshotKey.from_dump(dump).fields() == to_dict(large)
+    stream = SnapshotKey.from_rdb(parsed_keys[2, b"events"].to_rdb())
     expected = [
-        (tuple(map(int, entry_id.split(b"-"))), pairs(flat_fields))
+        (tuple(map(int, entry_id.split(b"-"))), to_dict(flat_fields))
         for entry_id, flat_fields in entries
     ]
     assert stream.stream_state() == ((174, 1), False)

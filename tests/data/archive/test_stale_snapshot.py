@@ -6,16 +6,16 @@ import os
 import pytest
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.notices import Followed, StaleSnapshot
+from sturdis.data.archive.notices import InSync, StaleSnapshot
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stream.stale_snapshot import Risk, assess_risk, read_risk
+from sturdis.data.archive.stream.stale_snapshot import StaleSnapshotRisk, assess_risk, read_risk
 from sturdis.model.address import Address
 from tests import matrix
 from tests.support.archives import archiving
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
-from tests.support.watching import waiting
-from tests.targets import STORED, Site
+from tests.support.watching import build_waiting_queue
+from tests.targets import STORED, TargetEnv
 
 REDIS_62 = matrix.BY_NAME["redis-6.2"]
 
@@ -40,13 +40,18 @@ def read_events_until_stored(notices):
 @pytest.mark.parametrize(
     ("version", "aof_enabled", "config", "risk"),
     [
-        ("6.2.14", "0", ON_DISK, Risk(is_certain=True)),
-        ("7.4.0", "0", ON_DISK | {"dbfilename": "a.rdb"}, Risk(is_certain=True, filename="a.rdb")),
+        ("6.2.14", "0", ON_DISK, StaleSnapshotRisk(is_certain=True)),
+        (
+            "7.4.0",
+            "0",
+            ON_DISK | {"dbfilename": "a.rdb"},
+            StaleSnapshotRisk(is_certain=True, filename="a.rdb"),
+        ),
         ("6.2.14", "1", ON_DISK, None),
         ("6.2.14", "0", ON_DISK | {"save": "60 1"}, None),
         ("6.2.14", "0", ON_DISK | {"repl-diskless-sync": "yes"}, None),
         ("6.2.14", "0", ON_DISK | {"rdb-del-sync-files": "yes"}, None),
-        ("6.2.14", "0", {}, Risk(is_certain=False)),
+        ("6.2.14", "0", {}, StaleSnapshotRisk(is_certain=False)),
         ("6.2.14", "1", {}, None),
         ("7.0.0", "0", {}, None),
     ],
@@ -64,7 +69,7 @@ def test_safe_settings_leave_no_file(setting, home):
         archiving(server.port, open_store(str(home / "store"))) as archiver,
     ):
         assert read_risk(Address(LOOPBACK, server.port)) is None
-        archiver.next(Followed)
+        archiver.next(InSync)
         wait_until(lambda: not (home / "data/dump.rdb").exists(), "there is no dump.rdb")
 
 
@@ -75,14 +80,14 @@ def test_safe_settings_leave_no_file(setting, home):
 )
 def test_new_backup_uses_export_mode_without_attaching(settings, verb, home):
     with start_redis_62(home, *settings) as server:
-        server.call_all(waiting("mails", 3))
-        target_env = Site([f"redis://{LOOPBACK}:{server.port}"], {}, os.environ, home)
+        server.call_all(build_waiting_queue("mails", 3))
+        target_env = TargetEnv([f"redis://{LOOPBACK}:{server.port}"], {}, os.environ, home)
         with target_env.started("archive run", "store", "--no-snapshots") as notices:
             assert f"{verb} a stale dump.rdb" in next(notices)["why"]
             assert "archive-exported" in read_events_until_stored(notices)
         assert server.info("stats")["sync_full"] == "0"
     assert not (home / "data/dump.rdb").exists()
-    assert not (home / "store" / layout.MARKER).exists()
+    assert not (home / "store" / layout.MARKER_FILENAME).exists()
 
 
 @pytest.mark.slow
@@ -91,11 +96,11 @@ def test_existing_backup_continues_and_warns_once(home):
     with start_redis_62(home) as server:
         with archiving(server.port, open_store(str(home / "store"))) as archiver:
             assert "move dump.rdb" in archiver.next(StaleSnapshot).do
-            archiver.next(Followed)
+            archiver.next(InSync)
         assert (home / "data/dump.rdb").exists()
 
         url = f"redis://{LOOPBACK}:{server.port}"
-        target_env = Site([url], {}, os.environ, home)
+        target_env = TargetEnv([url], {}, os.environ, home)
         with target_env.started("archive run", "store", "--no-snapshots") as notices:
             events = read_events_until_stored(notices)
             server.call("CLIENT", "KILL", "TYPE", "replica")

@@ -12,15 +12,20 @@ from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
 from sturdis.data.archive import lease, run, schedule, segments, status
 from sturdis.data.archive.exports import export_creation, inventory
-from sturdis.data.archive.exports.run import Exporter
-from sturdis.data.archive.layout import Proof
-from sturdis.data.archive.notices import Followed, MaintenanceFailed, Proven, Removed
+from sturdis.data.archive.exports.run import ContinuousExporter
+from sturdis.data.archive.layout import RestoreTestResult
+from sturdis.data.archive.notices import (
+    InSync,
+    MaintenanceFailed,
+    ObjectsPruned,
+    RestoreTestFinished,
+)
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stream.writer.maintenance import Policy, Round
+from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy, MaintenanceRequest
 from sturdis.data.restore import points, snapshot
-from sturdis.data.restore.maintenance import maintain
+from sturdis.data.restore.maintenance import run_maintenance
 from sturdis.data.restore.plan import AtTime
-from sturdis.data.restore.restore_testing import RIGHTS, prove
+from sturdis.data.restore.restore_testing import REQUIRED_ACL_RULES, run_restore_test
 from sturdis.model.address import Address
 from sturdis.model.target import TargetRequest
 from tests.support.archives import (
@@ -30,7 +35,7 @@ from tests.support.archives import (
     maintained,
     wait_until_stored,
 )
-from tests.support.running import error_code, sturdis, type_line
+from tests.support.running import error_code, run_printed_command, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
 embedded = pytest.mark.tier("embedded")
@@ -49,12 +54,12 @@ def server(tmp_path):
         yield started
 
 
-def url(server, login=""):
+def get_url(server, login=""):
     return f"redis://{login}{LOOPBACK}:{server.port}"
 
 
-def problems(store, server):
-    return "\n".join(run.status(str(store), TargetRequest(url(server))).problems)
+def get_problems(store, server):
+    return "\n".join(run.status(str(store), TargetRequest(get_url(server))).problems)
 
 
 def write(server, *args):
@@ -64,9 +69,11 @@ def write(server, *args):
 
 @pytest.mark.pure
 def test_proof_is_overdue_after_two_intervals_despite_restarts():
-    first = schedule.continued(None, 86_400, DAY_MS)
-    resumed = schedule.continued(first, 86_400, 3 * DAY_MS)
-    proof = Proof(time_ms=2 * DAY_MS, position="", keys=0, jobs=0, queues=0, differences=())
+    first = schedule.update_schedule(None, 86_400, DAY_MS)
+    resumed = schedule.update_schedule(first, 86_400, 3 * DAY_MS)
+    proof = RestoreTestResult(
+        time_ms=2 * DAY_MS, position="", keys=0, jobs=0, queues=0, differences=()
+    )
     assert (
         resumed.describe_problem(None, 3 * DAY_MS)
         == resumed.describe_problem(proof, 4 * DAY_MS)
@@ -74,12 +81,14 @@ def test_proof_is_overdue_after_two_intervals_despite_restarts():
     )
     assert "overdue" in resumed.describe_problem(None, 4 * DAY_MS)
     assert "overdue" in resumed.describe_problem(proof, 5 * DAY_MS)
-    assert schedule.continued(resumed, None, 4 * DAY_MS) is None
+    assert schedule.update_schedule(resumed, None, 4 * DAY_MS) is None
     failed = resumed.with_failure("no rights", proof)
     assert "no rights" in failed.describe_problem(proof, 2 * DAY_MS)
     assert (
         failed.describe_problem(
-            Proof(time_ms=2 * DAY_MS + 1, position="", keys=0, jobs=0, queues=0, differences=()),
+            RestoreTestResult(
+                time_ms=2 * DAY_MS + 1, position="", keys=0, jobs=0, queues=0, differences=()
+            ),
             3 * DAY_MS,
         )
         == ""
@@ -91,19 +100,19 @@ def test_proof_is_overdue_after_two_intervals_despite_restarts():
 def test_status_fails_until_the_user_has_the_documented_rights(server, store):
     manual = (Path(__file__).parents[3] / "docs/security.md").read_text()
     documented = re.search(r"Backup in replication mode \| `([^`]+)`", manual)[1].split()
-    permissions = [rule for rule in documented if rule not in RIGHTS]
+    permissions = [rule for rule in documented if rule not in REQUIRED_ACL_RULES]
     server.call("ACL", "SETUSER", "backup", "on", ">secret", *permissions)
-    login = url(server, "backup:secret@")
-    with maintained(login, store, Policy(keep=0.1, every=0.5)) as next_notice:
-        next_notice(Followed)
+    login = get_url(server, "backup:secret@")
+    with maintained(login, store, MaintenancePolicy(keep=0.1, every=0.5)) as next_notice:
+        next_notice(InSync)
         for _round in range(2):
             write(server, "HSET", "bull:mails:meta", "opts.maxLenEvents", clock.now_ms())
             next_notice(MaintenanceFailed)
-        assert "restore test cannot run" in problems(store, server)
-        assert " ".join(RIGHTS) in problems(store, server)
+        assert "restore test cannot run" in get_problems(store, server)
+        assert " ".join(REQUIRED_ACL_RULES) in get_problems(store, server)
         server.call("ACL", "SETUSER", "backup", *documented)
-        assert next_notice(Proven, despite_failures=True).proof.differences == ()
-        next_notice(Removed)
+        assert next_notice(RestoreTestFinished, despite_failures=True).proof.differences == ()
+        next_notice(ObjectsPruned)
         assert run.status(str(store), TargetRequest(login)).problems == ()
     assert server.info("stats")["sync_full"] == "1"
 
@@ -113,32 +122,32 @@ def test_status_fails_until_the_user_has_the_documented_rights(server, store):
 def test_status_fails_without_a_scratch_server_and_its_advice_runs(server, store, tmp_path):
     (tmp_path / "password").write_text("secret")
     server.call("ACL", "SETUSER", "backup", "on", ">secret", "+@all", "~*")
-    args = (url(server, "backup@"), str(store), "--password-file", str(tmp_path / "password"))
-    policy = Policy(every=0.5, server=str(tmp_path / "missing"))
-    with maintained(url(server), store, policy) as next_notice:
+    args = (get_url(server, "backup@"), str(store), "--password-file", str(tmp_path / "password"))
+    policy = MaintenancePolicy(every=0.5, server=str(tmp_path / "missing"))
+    with maintained(get_url(server), store, policy) as next_notice:
         next_notice(MaintenanceFailed)
     with ExitStack() as stack:
         result = sturdis("archive", "status", str(store))
         assert result.returncode == 1
         assert "restore test cannot run" in result.stdout
-        stack.enter_context(archiving(server, store, known=True)).next(Followed)
-        assert problems(store, server) == "", "this archiver promises no proofs"
+        stack.enter_context(archiving(server, store, known=True)).next(InSync)
+        assert get_problems(store, server) == "", "this archiver promises no proofs"
         output = result.stdout + sturdis("archive", "status", *args).stdout
         commands = set(re.findall(r"sturdis [^`;\n]*", output))
         assert len(commands) == 3
         for command in commands:
-            type_line(command)
+            run_printed_command(command)
 
 
 @pytest.mark.slow
 @embedded
 def test_status_allows_for_the_archivers_write_delay(server, store):
-    every = status.STORED_WITHIN + 2
+    every = status.MAX_STORE_DELAY_SECONDS + 2
     with archiving(server, store, every=every) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         write(server, "SET", "first", 1)  # at once; the interval begins with it
         server.call("SET", "second", 1)
-        assert problems(store, server) == ""
+        assert get_problems(store, server) == ""
     assert lease.read(store).is_running is False
 
 
@@ -146,14 +155,19 @@ def test_status_allows_for_the_archivers_write_delay(server, store):
 @embedded
 def test_a_snapshot_inside_the_last_merged_object_hides_no_writes(server, store):
     with archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         for number in range(4):
             if number == 2:
-                snapshot.make(str(store), None)
+                snapshot.create_snapshot(str(store), None)
             end = write(server, "SET", number, 1)
-        wait_until(lambda: segments.chains(store)[0].segments[-1].count == 4, "they are merged")
-        assert end - segments.end_place(store, segments.chains(store)[0]).offset in (0, 14)
-        assert prove(TargetRequest(url(server)), str(store), None).differences == ()
+        wait_until(
+            lambda: segments.load_chains(store)[0].segments[-1].count == 4, "they are merged"
+        )
+        assert end - segments.read_end_position(store, segments.load_chains(store)[0]).offset in (
+            0,
+            14,
+        )
+        assert run_restore_test(TargetRequest(get_url(server)), str(store), None).differences == ()
 
 
 @pytest.mark.slow
@@ -162,9 +176,13 @@ def test_snapshots_continue_after_a_loss_and_pruning_keeps_it(server, store):
     server.call("MSET", *range(100))
     for _start in range(2):
         with archiving(server, store, known=True) as archiver:
-            archiver.next(Followed)
+            archiver.next(InSync)
             write(server, "INCR", "counter")
-            outcome = maintain(Round(str(store), Address(LOOPBACK, server.port), Policy(0.001)))
+            outcome = run_maintenance(
+                MaintenanceRequest(
+                    str(store), Address(LOOPBACK, server.port), MaintenancePolicy(0.001)
+                )
+            )
             assert outcome.renewed
         server.call("FLUSHALL")
         server.call("DEBUG", "CHANGE-REPL-ID")
@@ -180,10 +198,10 @@ def test_time_refers_to_the_corrected_clock(server, store):
         return now + 1
 
     def resolve_time(time_ms):
-        return points.resolve(store, segments.chains(store), AtTime(time_ms))
+        return points.resolve(store, segments.load_chains(store), AtTime(time_ms))
 
     with archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         before = moment()
         write(server, "SET", "first", 1)
     ahead_ms, during = end_with_clock_ahead(store), moment()
@@ -191,7 +209,7 @@ def test_time_refers_to_the_corrected_clock(server, store):
         "also with no later archiver to record it"
     )
     with archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         write(server, "SET", "second", 1)
         after = moment()
         write(server, "FLUSHALL")
@@ -215,25 +233,25 @@ def test_with_exports_only_a_queue_with_unfinished_jobs_is_lost(state, is_loss, 
     server.call("HSET", "bull:temporary:1", "name", "a", "data", "{}", "opts", "{}", "timestamp", 1)
     server.call("ZADD", f"bull:temporary:{state}", 1, 1)
     server.call("SET", "bull:temporary:id", 1)
-    assert export_creation.take(at_address(url(server)), store, DAY_MS).jobs == 1
+    assert export_creation.create_export(at_address(get_url(server)), store, DAY_MS).jobs == 1
     server.call("DEL", *server.call("KEYS", "bull:temporary:*"))
-    assert bool(inventory.status(store, at_address(url(server))).problems) is is_loss
+    assert bool(inventory.check_status(store, at_address(get_url(server))).problems) is is_loss
 
 
 @pytest.mark.slow
 @embedded
 def test_status_of_exports_fails_until_one_is_proven(server, store, tmp_path):
-    stop, policy = Event(), Policy(server=str(tmp_path / "missing"))
+    stop, policy = Event(), MaintenancePolicy(server=str(tmp_path / "missing"))
 
     def notify(notice):
         if isinstance(notice, MaintenanceFailed):
             stop.set()
 
-    Exporter(at_address(url(server)), store, notify, maintenance=policy).run(stop)
-    (problem,) = inventory.status(store).problems
+    ContinuousExporter(at_address(get_url(server)), store, notify, maintenance=policy).run(stop)
+    (problem,) = inventory.check_status(store).problems
     assert "restore test cannot run" in problem
-    type_line(re.search(r"\n  (sturdis .*)", problem)[1])
-    assert inventory.status(store).problems == ()
+    run_printed_command(re.search(r"\n  (sturdis .*)", problem)[1])
+    assert inventory.check_status(store).problems == ()
 
 
 @embedded
@@ -242,14 +260,14 @@ def test_damaged_export_fails_status_until_the_next_export(server, store, tmp_pa
     server.call("HSET", "bull:mails:1", "name", "a", "data", "{}", "opts", "{}", "timestamp", 1)
     server.call("ZADD", "bull:mails:delayed", 1, 1)
     server.call("SET", "bull:mails:id", 1)
-    export_creation.take(at_address(url(server)), store, DAY_MS)
+    export_creation.create_export(at_address(get_url(server)), store, DAY_MS)
     (path,) = (tmp_path / "archive").glob("exports/*.jsonl.zst")
     path.write_bytes(path.read_bytes()[:-5])
-    args = ("restore", str(store), "--queue", "mails", "--to", "now", "--into", url(server))
+    args = ("restore", str(store), "--queue", "mails", "--to", "now", "--into", get_url(server))
     assert error_code(sturdis(*args, "--yes")) == "archive.damaged"
-    assert "was found damaged" in inventory.status(store).problems[0]
-    export_creation.take(at_address(url(server)), store, DAY_MS)
-    assert inventory.status(store).problems == ()
+    assert "was found damaged" in inventory.check_status(store).problems[0]
+    export_creation.create_export(at_address(get_url(server)), store, DAY_MS)
+    assert inventory.check_status(store).problems == ()
 
 
 @embedded
@@ -258,8 +276,8 @@ def test_damaged_export_fails_status_until_the_next_export(server, store, tmp_pa
 def test_encrypted_archiver_does_not_stop_a_plain_one(server, store, tmp_path):
     (tmp_path / "key").write_text(f"{x25519.Identity.generate()}\n")
     with archiving(server, store) as first:
-        first.next(Followed)
-        args = ("archive", "run", url(server), str(store), "--key-file", str(tmp_path / "key"))
+        first.next(InSync)
+        args = ("archive", "run", get_url(server), str(store), "--key-file", str(tmp_path / "key"))
         assert "[archive.other_writer]" in sturdis(*args).stderr
         write(server, "SET", "key", 1)
-        assert (first.error, problems(store, server)) == (None, "")
+        assert (first.error, get_problems(store, server)) == (None, "")

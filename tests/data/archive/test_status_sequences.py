@@ -12,16 +12,16 @@ import pytest
 
 from sturdis.access.local import clock
 from sturdis.data.archive import run, segments
-from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore import snapshot
 from sturdis.data.restore.plan import AtTime, Latest
-from sturdis.data.restore.restore_testing import prove
+from sturdis.data.restore.restore_testing import run_restore_test
 from sturdis.data.restore.run import RestoreRequest, temporary_restore
 from sturdis.errors import ArchiveError
 from sturdis.model.target import TargetRequest
 from tests.support.archives import SETTINGS, archiving, end_with_clock_ahead
-from tests.support.running import type_line
+from tests.support.running import run_printed_command
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
@@ -76,7 +76,7 @@ class Site:
         self._archiver.close()
         started = archiving(self.server, self.store, known=True, every=self.every)
         self.archiver = self._archiver.enter_context(started)
-        self.archiver.next(Followed)
+        self.archiver.next(InSync)
 
     def add_and_store(self, *job):
         self.add(*job)
@@ -95,7 +95,7 @@ class Site:
 
     def needed_object(self):
         """Return the path of an object that a restore of the latest point reads."""
-        chain = segments.chains(self.store)[-1]
+        chain = segments.load_chains(self.store)[-1]
         place = chain.snapshots[-1]
         later = [
             chain.segment_name(segment)
@@ -118,7 +118,7 @@ class Site:
 
     def follow_advice(self):
         (command,) = re.findall(r"sturdis restore .*", "\n".join(self.problems()))
-        type_line(f"{command} --yes")
+        run_printed_command(f"{command} --yes")
 
     # Healthy events
 
@@ -133,7 +133,7 @@ class Site:
 
     def faster_archiver_of_another_store(self):
         other = archiving(self.server, self.other_store, known=True, every=0.01)
-        self._other.enter_context(other).next(Followed)
+        self._other.enter_context(other).next(InSync)
 
     def second_archiver(self):
         with archiving(self.server, self.store) as second:
@@ -141,12 +141,12 @@ class Site:
         assert (second.error.code, self.archiver.error) == ("archive.other_writer", None)
 
     def snapshot_and_prune(self):
-        snapshot.make(str(self.store), None)
+        snapshot.create_snapshot(str(self.store), None)
         run.remove_expired(self.store, clock.now_ms(), print)
 
     def proof(self):
         self.add()
-        assert prove(self.target, str(self.store), None).differences == ()
+        assert run_restore_test(self.target, str(self.store), None).differences == ()
 
     def restart_with_data(self):
         self.server.call("SAVE")
@@ -181,7 +181,7 @@ class Site:
     def last_segment_vanishes(self):
         self.start_archiver()
         self.add_and_store()
-        chain = segments.chains(self.store)[-1]
+        chain = segments.load_chains(self.store)[-1]
         self.store.remove(chain.segment_name(chain.segments[-1]))
         return self.start_archiver
 

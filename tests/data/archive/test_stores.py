@@ -9,11 +9,11 @@ import pytest
 
 from sturdis.data.archive import layout
 from sturdis.data.archive.keys import using_keys
-from sturdis.data.archive.notices import Followed, Interrupted, Recovered
+from sturdis.data.archive.notices import BackupInterrupted, BackupRecovered, InSync
 from sturdis.data.archive.stores import contract
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stores.store import ExistsError, exists, is_guarded
+from sturdis.data.archive.stores.store import ExistsError, exists, supports_atomic_create
 from sturdis.errors import ArchiveError, UsageError
 from tests import tiers
 from tests.support import buckets
@@ -52,7 +52,7 @@ def store(request, tmp_path):
     return open_store(f"s3://{buckets.BUCKET}/{tmp_path.name}/prefix")
 
 
-def content(store, name: str) -> bytes:
+def read_content(store, name: str) -> bytes:
     return b"".join(store.read(name))
 
 
@@ -62,7 +62,7 @@ def test_create_is_exclusive_and_idempotent(store):
     store.create("chain/one", b"first")
     with pytest.raises(ExistsError):
         store.create("chain/one", b"second")
-    assert content(store, "chain/one") == b"first"
+    assert read_content(store, "chain/one") == b"first"
 
 
 @pytest.mark.slow
@@ -71,13 +71,15 @@ def test_restores_encrypted_multipart_snapshot(store, tmp_path):
     with using_keys(Key(tmp_path / "key")), start_server(tmp_path / "live", *SETTINGS) as server:
         server.call("SET", "large", os.urandom(9 << 20))
         with archiving(server, open_store(str(store))) as archiver:
-            archiver.next(Followed)
+            archiver.next(InSync)
             server.call("SET", "key", 1)
             wait_until_stored(server)
         with restored(store, "latest", tmp_path / "latest") as restored_server:
             assert digest(restored_server) == digest(server)
-    plain = [name for name, size in store.objects() if size and content(store, name)[:4] != b"age-"]
-    assert plain == [layout.MARKER]
+    plain = [
+        name for name, size in store.objects() if size and read_content(store, name)[:4] != b"age-"
+    ]
+    assert plain == [layout.MARKER_FILENAME]
 
 
 def test_one_concurrent_create_wins(store):
@@ -96,7 +98,7 @@ def test_one_concurrent_create_wins(store):
         thread.start()
     for thread in threads:
         thread.join()
-    assert winners == [content(store, "raced")]
+    assert winners == [read_content(store, "raced")]
 
 
 @pytest.mark.slow
@@ -105,10 +107,10 @@ def test_detects_store_that_overwrites_on_create(store, tmp_path):
         def create(self, name: str, content: bytes) -> None:
             self.upload(name, (content,))
 
-    assert is_guarded(store)
-    assert not is_guarded(Replacing(str(tmp_path / "replacing")))
-    assert contract.breach(store) == ""
-    assert "it replaced" in contract.breach(Replacing(str(tmp_path / "replacing")))
+    assert supports_atomic_create(store)
+    assert not supports_atomic_create(Replacing(str(tmp_path / "replacing")))
+    assert contract.find_violation(store) == ""
+    assert "it replaced" in contract.find_violation(Replacing(str(tmp_path / "replacing")))
     assert store.objects() == []
 
 
@@ -116,9 +118,9 @@ def test_detects_store_that_overwrites_on_create(store, tmp_path):
 def test_large_object_round_trips(store):
     parts = [bytes([number]) * 3_000_001 for number in range(10)]
     store.upload("chain/large", iter(parts))
-    assert content(store, "chain/large") == b"".join(parts)
+    assert read_content(store, "chain/large") == b"".join(parts)
     store.upload("chain/large", iter([b"replaced"]))
-    assert content(store, "chain/large") == b"replaced"
+    assert read_content(store, "chain/large") == b"replaced"
 
 
 @pytest.mark.slow
@@ -143,11 +145,11 @@ def test_lists_objects_in_order_under_any_prefix(store):
 
 def test_missing_object_is_reported_and_can_be_deleted(store):
     with pytest.raises(ArchiveError) as exc_info:
-        content(store, "gone")
+        read_content(store, "gone")
     assert exc_info.value.code == "archive.damaged"
     store.create("a/b", b"")
     assert (exists(store, "a/b"), exists(store, "a/c")) == (True, False)
-    assert content(store, "a/b") == b""
+    assert read_content(store, "a/b") == b""
     store.remove("a/b")
     store.remove("a/b")
     assert store.objects() == []
@@ -195,7 +197,7 @@ def test_explains_unusable_container(place, key, why, container):
     os.environ["AZURE_STORAGE_KEY"] = key or fields["AccountKey"]
     os.environ["AZURE_STORAGE_ENDPOINT"] = fields["BlobEndpoint"]
     store = open_store(place)
-    for use in (lambda: store.create("a", b""), lambda: content(store, "a"), store.objects):
+    for use in (lambda: store.create("a", b""), lambda: read_content(store, "a"), store.objects):
         with pytest.raises(ArchiveError) as exc_info:
             use()
         assert exc_info.value.code == "archive.store"
@@ -240,11 +242,11 @@ def test_object_lock_bucket_works_and_retains_deleted_objects(bucket, tmp_path):
     bucket.request(curl, "PUT", "locked?object-lock=", "--data-binary", rule)
     os.environ.update(bucket.environ())
     store = open_store("s3://locked/prefix")
-    assert contract.breach(store) == ""
-    assert [is_guarded(store), is_guarded(store)] == [True, True]
+    assert contract.find_violation(store) == ""
+    assert [supports_atomic_create(store), supports_atomic_create(store)] == [True, True]
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         server.call("SET", "key", 1)
         wait_until_stored(server)
         expected = digest(server)
@@ -279,7 +281,11 @@ def test_explains_unusable_folder(tmp_path):
 
 def _lose_the_first(names):
     """As a rule of the bucket does, which removes what is old."""
-    return [name for name in names if name == layout.MARKER or name.endswith(layout.BEGUN)]
+    return [
+        name
+        for name in names
+        if name == layout.MARKER_FILENAME or name.endswith(layout.CHAIN_START_MARKER)
+    ]
 
 
 def _lose_all_but_one(names):
@@ -291,7 +297,7 @@ def _lose_the_snapshot(names):
 
 
 def _lose_a_segment(names):
-    return [name for name in names if name.endswith(layout.SEGMENT)][:1]
+    return [name for name in names if name.endswith(layout.SEGMENT_SUFFIX)][:1]
 
 
 @pytest.mark.slow
@@ -302,15 +308,15 @@ def _lose_a_segment(names):
 def test_missing_required_object_triggers_a_new_snapshot(lose, store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store, watch=0.1) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         for number in range(3):
             server.call("SET", "key", number)
             wait_until_stored(server)
         for name in lose([name for name, _size in store.objects()]):
             store.remove(name)
-        assert "is missing" in archiver.next(Interrupted).what
-        assert archiver.next(Followed).anew
-        archiver.next(Recovered)
+        assert "is missing" in archiver.next(BackupInterrupted).what
+        assert archiver.next(InSync).anew
+        archiver.next(BackupRecovered)
         server.call("SET", "last", 1)
         wait_until_stored(server)
         expected = digest(server)
@@ -325,12 +331,12 @@ def test_restores_everything_without_the_first_object(left, tmp_path):
     store = open_store((tmp_path / "archive").as_uri())
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         server.call("SET", "key", 1)
         wait_until_stored(server)
         expected = digest(server)
-    store.remove(layout.MARKER)
+    store.remove(layout.MARKER_FILENAME)
     if left is not None:
-        store.create(layout.MARKER, left)
+        store.create(layout.MARKER_FILENAME, left)
     with restored(store, "latest", tmp_path / "latest") as restored_server:
         assert digest(restored_server) == expected

@@ -5,22 +5,22 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.data.archive.stream import wire
-from sturdis.data.archive.stream.wire import Pending, StreamError
+from sturdis.data.archive.stream.wire import ReplicationBuffer, StreamError
 from sturdis.model.aof.scan import scan
-from tests.support.append_only import COMMANDS, EXEC, MULTI, TRANSACTIONS, command, pieces
+from tests.support.append_only import COMMANDS, EXEC, MULTI, TRANSACTIONS, command, split_at
 
 pytestmark = pytest.mark.pure
 
 SET = command(b"SET", b"k", b"v")
 PING = command(b"PING")
 GETACK = command(b"REPLCONF", b"GETACK", b"*")
-SELECT = st.integers(0, 20).map(wire.select)
+SELECT = st.integers(0, 20).map(wire.encode_select)
 UNITS = st.lists(st.one_of(COMMANDS, TRANSACTIONS, SELECT, st.just(PING)), max_size=8)
 CUTS = st.lists(st.integers(0, 10_000), max_size=6)
 
 
-def fed(*chunks: bytes, db: int = 0) -> Pending:
-    pending = Pending(100, db)
+def feed_chunks(*chunks: bytes, db: int = 0) -> ReplicationBuffer:
+    pending = ReplicationBuffer(100, db)
     for chunk in chunks:
         pending.feed(chunk)
     return pending
@@ -30,7 +30,7 @@ def fed(*chunks: bytes, db: int = 0) -> Pending:
 @given(UNITS, CUTS, st.integers(0, 10_000))
 def test_takes_only_complete_units_for_any_chunking(units, cuts, end):
     data = b"".join(units)[:end]
-    pending = fed(*pieces(data, cuts))
+    pending = feed_chunks(*split_at(data, cuts))
     safe = scan([data]).safe_end
     assert pending.end == 100 + safe
     assert pending.pop_complete() == data[:safe]
@@ -40,8 +40,8 @@ def test_takes_only_complete_units_for_any_chunking(units, cuts, end):
 @pytest.mark.slow
 @given(UNITS, CUTS)
 def test_taking_between_chunks_loses_nothing(units, cuts):
-    data, pending, taken = b"".join(units), Pending(0, 0), b""
-    for piece in pieces(data, cuts):
+    data, pending, taken = b"".join(units), ReplicationBuffer(0, 0), b""
+    for piece in split_at(data, cuts):
         pending.feed(piece)
         taken += pending.pop_complete()
     assert (taken, pending.start) == (data, len(data))
@@ -51,7 +51,7 @@ def test_taking_between_chunks_loses_nothing(units, cuts):
     ("chunk", "has_data"),
     [
         (b"", False),
-        (PING + GETACK + wire.select(3) + command(b"publish", b"c", b"m"), False),
+        (PING + GETACK + wire.encode_select(3) + command(b"publish", b"c", b"m"), False),
         (MULTI + PING + EXEC, False),
         (SET + PING, True),
         (MULTI + SET + EXEC, True),
@@ -60,16 +60,16 @@ def test_taking_between_chunks_loses_nothing(units, cuts):
     ],
 )
 def test_commands_without_changes_create_no_segment(chunk, has_data):
-    assert fed(chunk).has_data is has_data
+    assert feed_chunks(chunk).has_data is has_data
 
 
 def test_ack_request_is_pending_until_the_next_write():
-    assert fed(SET + GETACK).is_awaited
-    assert not fed(SET + GETACK + SET).is_awaited
+    assert feed_chunks(SET + GETACK).is_awaited
+    assert not feed_chunks(SET + GETACK + SET).is_awaited
 
 
 def test_segment_records_its_first_and_last_database():
-    pending = fed(SET + wire.select(12) + SET, MULTI + wire.select(7), db=5)
+    pending = feed_chunks(SET + wire.encode_select(12) + SET, MULTI + wire.encode_select(7), db=5)
     assert (pending.first_db, pending.db) == (5, 12), "the transaction is not whole"
     pending.pop_complete()
     pending.feed(SET + EXEC)
@@ -79,23 +79,23 @@ def test_segment_records_its_first_and_last_database():
 @pytest.mark.parametrize("wrong", [b"x", b"*0\r\n", b"*1\r\n+OK\r\n", SET + b"\n"])
 def test_rejects_malformed_commands(wrong):
     with pytest.raises(StreamError):
-        fed(wrong)
+        feed_chunks(wrong)
 
 
 @pytest.mark.slow
 @given(UNITS)
 def test_every_command_is_read_with_its_unit_and_database(units):
-    body = wire.select(3) + b"".join(units)
-    parsed = list(wire.commands(body))
+    body = wire.encode_select(3) + b"".join(units)
+    parsed = list(wire.parse_commands(body))
     assert b"".join(command(*parsed_command.words) for parsed_command in parsed) == body
     assert {parsed_command.start for parsed_command in parsed} <= {
-        len(wire.select(3)) + sum(map(len, units[:count])) for count in range(len(units))
+        len(wire.encode_select(3)) + sum(map(len, units[:count])) for count in range(len(units))
     } | {0}
 
 
 def test_finds_last_flush_and_ignores_its_name_in_values():
     flush = command(b"flushall", b"ASYNC")
     named = command(b"SET", b"k", b"\r\nFLUSHALL\r\n")
-    assert wire.last_flush(SET + named) is None
-    assert wire.last_flush(SET + flush + named) == len(SET)
-    assert wire.last_flush(SET + MULTI + SET + flush + EXEC) == len(SET)
+    assert wire.find_last_flush(SET + named) is None
+    assert wire.find_last_flush(SET + flush + named) == len(SET)
+    assert wire.find_last_flush(SET + MULTI + SET + flush + EXEC) == len(SET)

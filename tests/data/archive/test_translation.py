@@ -5,18 +5,18 @@ import random
 import hiredis
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive.stream import newer_commands
-from sturdis.data.archive.stream.parsing import commands
+from sturdis.data.archive.stream.parsing import parse_commands
 from sturdis.data.archive.stream.translation import Translator
-from sturdis.data.shared.scratch_server import write_commands
+from sturdis.data.shared.scratch_server import get_write_command_arities
 from sturdis.model.address import Address
 from sturdis.model.rdb.checksum import crc64
 from sturdis.model.rdb.records import UnknownTypeError
 from sturdis.model.rdb.writer import encode_length
 from tests import matrix
 from tests.model.rdb.handmade import EXPIRY, SELECT_0, jobs, listpack, rdb, record, string
-from tests.support.contents import contents
+from tests.support.contents import dump_keys
 from tests.support.servers import LOOPBACK, start_server
 
 REDIS_88 = matrix.BY_NAME["redis-8.8"]
@@ -26,13 +26,13 @@ SEARCH_MODULE = encode_length(0x7EDFE29DD7B1D000)
 END_OF_MODULE = b"\x00"
 
 
-def packed(*lines):
+def pack_commands(*lines):
     return b"".join(hiredis.pack_command(tuple(line.split())) for line in lines)
 
 
-def translated(translator, *lines):
-    body = translator.translate_stream(packed(*lines))
-    return [b" ".join(command.words).decode() for command in commands(body)]
+def translate(translator, *lines):
+    body = translator.translate_stream(pack_commands(*lines))
+    return [b" ".join(command.words).decode() for command in parse_commands(body)]
 
 
 @pytest.mark.pure
@@ -57,13 +57,13 @@ def translated(translator, *lines):
 )
 def test_tracks_what_only_a_newer_server_can_hold(lines, left_out):
     translator = Translator()
-    translated(translator, *lines)
+    translate(translator, *lines)
     assert list(translator.list_omitted()) == left_out
 
 
 @pytest.mark.pure
 def test_a_newer_key_replaces_the_key_that_it_is_renamed_to():
-    result = translated(Translator(), "SET b 1", "ARSET a 0 x", "RENAME a b")
+    result = translate(Translator(), "SET b 1", "ARSET a 0 x", "RENAME a b")
     assert result == ["SET b 1", "SELECT 0", "DEL b", "SELECT 0"]
 
 
@@ -108,7 +108,7 @@ def test_the_dump_of_a_newer_valkey_is_restored(tmp_path):
     body = b"\x00" + string(b"value") + (81).to_bytes(2, "little")
     payload = body + crc64(body).to_bytes(8, "little")
     restore = hiredis.pack_command((b"RESTORE", b"key", b"0", payload))
-    value, _expiry = replayed(restore, tmp_path / "embedded")[0, b"key"]
+    value, _expiry = replay(restore, tmp_path / "embedded")[0, b"key"]
     assert value == b"value"
 
 
@@ -125,16 +125,18 @@ def test_a_key_with_metadata_of_a_module_is_kept_and_named():
 
 @pytest.mark.tier("embedded")
 def test_the_shared_commands_are_those_of_the_embedded_server(tmp_path):
-    with start_server(tmp_path) as server, Link(Address(LOOPBACK, server.port)) as conn:
+    with start_server(tmp_path) as server, RedisConnection(Address(LOOPBACK, server.port)) as conn:
         unknown = [
-            name for name in newer_commands.SHARED if conn.call("COMMAND", "INFO", name) == (None,)
+            name
+            for name in newer_commands.SUPPORTED_COMMANDS
+            if conn.call("COMMAND", "INFO", name) == (None,)
         ]
-        unlisted = write_commands(conn).keys() - newer_commands.SHARED
+        unlisted = get_write_command_arities(conn).keys() - newer_commands.SUPPORTED_COMMANDS
     assert unknown == []
     assert unlisted <= {b"CLUSTER", b"MIGRATE", b"RESTORE-ASKING"}
 
 
-def replayed(body, folder):
+def replay(body, folder):
     """Return the data of the embedded server after it has loaded the translation of a stream."""
     translator = Translator()
     folder.mkdir()
@@ -142,12 +144,12 @@ def replayed(body, folder):
     with start_server(folder, "--appendonly", "yes") as embedded:
         assert translator.list_omitted() == ()
         assert "CRITICAL" not in (folder / "server.log").read_text()
-        return contents(embedded)
+        return dump_keys(embedded)
 
 
 @pytest.mark.tier("embedded")
 def test_persisted_field_outlives_its_old_expiry(tmp_path):
-    body = packed(
+    body = pack_commands(
         "HSET hash a 1 b 2",
         "HPEXPIREAT hash 1000 FIELDS 2 a b",
         "HSETEX hash PXAT 1000 FIELDS 1 c 3",
@@ -155,7 +157,7 @@ def test_persisted_field_outlives_its_old_expiry(tmp_path):
         "HPERSIST hash FIELDS 1 a",
         "HPEXPIREAT hash 4102444800000 GT FIELDS 1 c",
     )
-    fields, _expiry = replayed(body, tmp_path / "embedded")[0, b"hash"]
+    fields, _expiry = replay(body, tmp_path / "embedded")[0, b"hash"]
     assert fields == {"a": (b"2", (-1,)), "c": (b"3", (4102444800000,))}
 
 
@@ -191,8 +193,8 @@ def test_random_stream_commands_match_redis(tmp_path):
         for seed in range(60):
             replies = redis.call_all(line.split() for line in stream_commands(seed, f"s{seed}"))
             assert "ErrorReply" not in repr(replies)
-        expected = contents(redis)
+        expected = dump_keys(redis)
     (written,) = (tmp_path / "redis").glob("appendonlydir/*.incr.aof")
-    restored = replayed(written.read_bytes(), tmp_path / "embedded")
+    restored = replay(written.read_bytes(), tmp_path / "embedded")
     for key, value in expected.items():
         assert restored[key] == value, key

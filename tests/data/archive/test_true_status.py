@@ -13,12 +13,12 @@ import pytest
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
 from sturdis.data.archive.kinds import open_backup
-from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.folder_store import FolderStore
-from sturdis.data.archive.stores.store import unavailable
+from sturdis.data.archive.stores.store import unavailable_error
 from sturdis.errors import SturdisError
 from tests.support.archives import SETTINGS, archiving
-from tests.support.journals import Journaled, node_application
+from tests.support.journals import JournalBackup, node_application
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, TcpProxy, start_server
 
@@ -52,7 +52,7 @@ class FaultyStore(FolderStore):
     def _admit(self):
         self.answers.wait()
         if self.is_failing:
-            raise unavailable(str(self), "it does not answer")
+            raise unavailable_error(str(self), "it does not answer")
 
     def create(self, name, content):
         self._admit()
@@ -94,10 +94,10 @@ class Site:
         self.store = FaultyStore(self.address)
         if self.kind == "stream":
             running = archiving(self.network.port, self.store, known=True, every=1)
-            self.archiver.enter_context(running).next(Followed)
+            self.archiver.enter_context(running).next(InSync)
         else:
             url = f"redis://backup:pw@{LOOPBACK}:{self.network.port}"
-            self.archiver.enter_context(Journaled(0, self.address, url).running(self.store))
+            self.archiver.enter_context(JournalBackup(0, self.address, url).running(self.store))
 
     def add(self, name, jobs=3, before=""):
         script = (

@@ -11,19 +11,19 @@ from pathlib import Path
 import platformdirs
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.copy.server import CopySource
-from sturdis.data.shared.copy_folder import CopyFolder
+from sturdis.data.shared.copy_folder import CopyDestination
 from sturdis.errors import DataError, TargetError
 from sturdis.model import address
 from sturdis.model.aof import copying
 from sturdis.model.aof.copying import AofLocation
 from sturdis.model.aof.manifest import Manifest
-from sturdis.model.servers import Server as Program
+from sturdis.model.servers import ServerBinary
 from tests.support.append_only import MULTI, command
-from tests.support.copying import AOF, copy, keeps_history, url
+from tests.support.copying import AOF, copy, get_disable_auto_gc, url
 from tests.support.processes import child_pids
-from tests.support.running import SERVERS, STURDIS, error_code, running, sturdis
+from tests.support.running import SERVERS, STURDIS, error_code, run_local_server, sturdis
 from tests.support.servers import Server, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
@@ -32,12 +32,12 @@ TWO_WRITES = "redis.call('set', KEYS[1], 'v'); redis.call('incr', 'count')"
 
 
 @contextlib.contextmanager
-def writing(target: str):
+def keep_writing(target: str):
     """Write two keys at a time until the block ends; gives how many pairs were acknowledged."""
     acknowledged, over = [0], threading.Event()
 
     def write() -> None:
-        with Link(address.parse(target)) as conn:
+        with RedisConnection(address.parse(target)) as conn:
             while not over.is_set():
                 conn.call("EVAL", TWO_WRITES, 1, f"k{acknowledged[0]}")
                 acknowledged[0] += 1
@@ -54,15 +54,15 @@ def writing(target: str):
 
 @pytest.mark.parametrize("server", SERVERS)
 def test_copy_under_load_has_all_acknowledged_writes(server, tmp_path):
-    with running("--data", str(tmp_path / "data"), "--server", server) as up:
-        with writing(up.url) as acknowledged:
+    with run_local_server("--data", str(tmp_path / "data"), "--server", server) as up:
+        with keep_writing(up.url) as acknowledged:
             before = acknowledged()
             result = copy(up.url, tmp_path / "copy")
             assert result.returncode == 0, result
             after = acknowledged()
         assert after > before
         assert up.cli("config", "get", "aof-disable-auto-gc").endswith("no")
-    with running("--data", str(tmp_path / "copy")) as copied:
+    with run_local_server("--data", str(tmp_path / "copy")) as copied:
         count = int(copied.cli("get", "count"))
         assert before <= count <= after + 1
         assert int(copied.cli("dbsize")) == count + 1, "each pair of writes is there as a whole"
@@ -117,10 +117,10 @@ def end_rewrite(server: Server) -> None:
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_interrupted_copy_cleans_up_and_restores_the_setting(number, tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
-        assert keeps_history(server) == "yes"
+        assert get_disable_auto_gc(server) == "yes"
         process.send_signal(number)
         assert process.wait() == 130
-        assert keeps_history(server) == "no"
+        assert get_disable_auto_gc(server) == "no"
         assert [path.name for path in tmp_path.iterdir()] == ["data"]
 
 
@@ -129,13 +129,13 @@ def test_next_copy_cleans_up_after_a_killed_one(tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
         process.kill()
         process.wait()
-        assert keeps_history(server) == "yes"
+        assert get_disable_auto_gc(server) == "yes"
         result = sturdis("up", "--data", str(tmp_path / "copy"))
         assert (result.returncode, error_code(result)) == (11, "data.foreign"), "it looks like none"
         server.call("CONFIG", "SET", "rdb-key-save-delay", 0)
         end_rewrite(server)
         assert copy(url(server), tmp_path / "copy").returncode == 0
-        assert keeps_history(server) == "no"
+        assert get_disable_auto_gc(server) == "no"
         assert {path.name for path in tmp_path.iterdir()} == {"data", "copy"}
         names = {path.name for path in (tmp_path / "copy").iterdir()}
         assert names == {"appendonlydir", "server.json"}
@@ -161,7 +161,7 @@ def test_copies_into_the_root_of_a_volume(tmp_path):
 def test_keeps_aof_auto_gc_disabled_if_it_was(tmp_path):
     with start_server(tmp_path / "data", *AOF, "--aof-disable-auto-gc", "yes") as server:
         assert copy(url(server), tmp_path / "copy").returncode == 0
-        assert keeps_history(server) == "yes"
+        assert get_disable_auto_gc(server) == "yes"
 
 
 @pytest.mark.slow
@@ -178,7 +178,7 @@ def test_concurrent_copies_of_one_server_do_not_collide(tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
         result = sturdis("copy", str(tmp_path / "other"), "--target", url(server))
         assert (result.returncode, error_code(result)) == (11, "data.locked")
-        assert keeps_history(server) == "yes", "the first goes on"
+        assert get_disable_auto_gc(server) == "yes", "the first goes on"
         assert process.poll() is None
         assert {path.name for path in tmp_path.iterdir()} == {"data", "copy"}
 
@@ -198,21 +198,21 @@ def test_reports_failed_rewrite(tmp_path):
         assert process.wait() == 13
         assert process.stderr is not None
         assert b"error[target.rewrite_failed]" in process.stderr.read()
-        assert keeps_history(server) == "no"
+        assert get_disable_auto_gc(server) == "no"
 
 
 def test_concurrent_rewrite_loses_nothing(tmp_path):
     with start_server(tmp_path / "data", *AOF) as server:
         server.call("SET", "k", "v")
         rewriting = CopySource(address.parse(url(server)))
-        files = CopyFolder(tmp_path / "copy")
+        files = CopyDestination(tmp_path / "copy")
         origin = rewriting.locate_aof()
         with files.open_work_dir(), rewriting.preserve_aof_files():
             manifest = files.read_manifest(origin)
             rewriting.rewrite(lambda _step: None)
             assert files.read_manifest(origin).active_files != manifest.active_files
             left_out = files.copy(origin, manifest, lambda _step: None)
-            copying.require_kept(manifest, files.read_manifest(origin))
+            copying.ensure_no_files_deleted(manifest, files.read_manifest(origin))
             files.finish(origin, manifest, left_out)
         wait_until(
             lambda: {entry.name for entry in files.read_manifest(origin).entries}.isdisjoint(
@@ -224,8 +224,8 @@ def test_concurrent_rewrite_loses_nothing(tmp_path):
         assert server.call("GET", "k") == b"v"
 
 
-def of(data: Path) -> AofLocation:
-    program = Program("valkey", (9, 1, 2), "/nowhere")
+def make_aof_location(data: Path) -> AofLocation:
+    program = ServerBinary("valkey", (9, 1, 2), "/nowhere")
     return AofLocation(
         "redis://somewhere", f"{data}/appendonlydir", "appendonly.aof.manifest", program
     )
@@ -241,22 +241,22 @@ def data(tmp_path):
 INCREMENT = "appendonlydir/appendonly.aof.1.incr.aof"
 
 
-def copied_by_hand(data: Path) -> copying.Copied:
-    files = CopyFolder(data.parent / "copy")
+def copy_manually(data: Path) -> copying.AofCopyResult:
+    files = CopyDestination(data.parent / "copy")
     with files.open_work_dir():
-        manifest = files.read_manifest(of(data))
-        left_out = files.copy(of(data), manifest, lambda _step: None)
-        return files.finish(of(data), manifest, left_out)
+        manifest = files.read_manifest(make_aof_location(data))
+        left_out = files.copy(make_aof_location(data), manifest, lambda _step: None)
+        return files.finish(make_aof_location(data), manifest, left_out)
 
 
 def test_omits_a_partial_write(data):
     content = (data / INCREMENT).read_bytes()
     torn = MULTI + command(b"SET", b"x", b"y" * (2 << 20))
     (data / INCREMENT).write_bytes(content + torn)
-    copied = copied_by_hand(data)
+    copied = copy_manually(data)
     assert (copied.left_out, copied.server) == (len(torn), "valkey 9.1.2")
     assert (data.parent / "copy" / INCREMENT).read_bytes() == content
-    with running("--data", copied.folder, "--server", "embedded") as up:
+    with run_local_server("--data", copied.folder, "--server", "embedded") as up:
         assert up.cli("get", "k") == "v"
 
 
@@ -267,20 +267,20 @@ def test_damage_is_not_copied(name, right, data):
     before, _right, behind = (data / name).read_bytes().rpartition(right)
     (data / name).write_bytes(before + b"x" * len(right) + behind)
     with pytest.raises(DataError) as exc_info:
-        copied_by_hand(data)
+        copy_manually(data)
     assert exc_info.value.code == "data.corrupt"
     assert {path.name for path in data.parent.iterdir()} == {"data"}
 
 
 def test_detects_files_of_another_server_at_the_same_path(data):
-    manifest = CopyFolder(data.parent / "copy").read_manifest(of(data))
+    manifest = CopyDestination(data.parent / "copy").read_manifest(make_aof_location(data))
     with pytest.raises(TargetError) as exc_info:
-        copying.require_rewritten(of(data), manifest, manifest)
+        copying.require_rewritten(make_aof_location(data), manifest, manifest)
     assert exc_info.value.code == "target.files_elsewhere"
 
 
 def test_reports_files_deleted_during_the_copy(data):
-    manifest = CopyFolder(data.parent / "copy").read_manifest(of(data))
+    manifest = CopyDestination(data.parent / "copy").read_manifest(make_aof_location(data))
     with pytest.raises(DataError) as exc_info:
-        copying.require_kept(manifest, Manifest(manifest.entries[1:]))
+        copying.ensure_no_files_deleted(manifest, Manifest(manifest.entries[1:]))
     assert exc_info.value.code == "data.changed"

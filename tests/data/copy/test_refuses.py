@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from tests.support.copying import AOF, copy, keeps_history, url
-from tests.support.running import error_code, sturdis, sturdis_of_an_ordinary_user
+from tests.support.copying import AOF, copy, get_disable_auto_gc, url
+from tests.support.running import error_code, run_unprivileged, sturdis
 from tests.support.servers import start_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -40,9 +40,7 @@ def test_rejects_files_that_are_not_local(tmp_path):
 def test_reports_unreadable_files(tmp_path):
     with start_server(tmp_path / "data", *AOF) as server:
         (tmp_path / "data/appendonlydir/appendonly.aof.manifest").chmod(0)
-        result = sturdis_of_an_ordinary_user(
-            "copy", str(tmp_path / "copy"), "--target", url(server)
-        )
+        result = run_unprivileged("copy", str(tmp_path / "copy"), "--target", url(server))
     assert (result.returncode, error_code(result)) == (13, "target.files_elsewhere")
     assert "Permission denied" in result.stderr
 
@@ -67,5 +65,5 @@ def test_reports_unwritable_state_folder_before_any_change(tmp_path):
     with start_server(tmp_path / "data", *AOF) as server:
         result = sturdis("copy", str(tmp_path / "copy"), "--target", url(server), env=environ)
         assert (result.returncode, error_code(result)) == (11, "data.not_writable")
-        assert keeps_history(server) == "no"
+        assert get_disable_auto_gc(server) == "no"
     assert {path.name for path in tmp_path.iterdir()} == {"data", "file"}

@@ -1,17 +1,19 @@
 import pytest
 
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.render import objects
-from tests.support.in_cluster import LIVE, PLACE, POD_SEEN, changed, put
+from tests.support.in_cluster import DEPLOYMENT, LIVE, LIVE_POD, copy_and_modify, put
 
 pytestmark = pytest.mark.pure
 
 
 def test_detects_the_guard_by_the_start_script():
-    config = LIVE[PLACE.config]
-    other = changed(config, put("data", "start.sh", value="exec redis-server\n"))
-    bare = changed(POD_SEEN, put("spec", "containers", 0, "command", value=["redis-server"]))
-    assert objects.is_guarded(PLACE, POD_SEEN, config)
-    assert not objects.is_guarded(PLACE, bare, config)
-    assert not objects.is_guarded(PLACE, POD_SEEN, other)
-    assert not objects.is_guarded(PLACE, POD_SEEN, Unseen("may not"))
+    config = LIVE[DEPLOYMENT.config]
+    other = copy_and_modify(config, put("data", "start.sh", value="exec redis-server\n"))
+    bare = copy_and_modify(
+        LIVE_POD, put("spec", "containers", 0, "command", value=["redis-server"])
+    )
+    assert objects.has_startup_aof_check(DEPLOYMENT, LIVE_POD, config)
+    assert not objects.has_startup_aof_check(DEPLOYMENT, bare, config)
+    assert not objects.has_startup_aof_check(DEPLOYMENT, LIVE_POD, other)
+    assert not objects.has_startup_aof_check(DEPLOYMENT, LIVE_POD, Unavailable("may not"))

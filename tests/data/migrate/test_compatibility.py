@@ -7,14 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from sturdis.access.redis.client import Link
-from sturdis.data.migrate.server import NOTE_KEY
+from sturdis.access.redis.client import RedisConnection
+from sturdis.data.migrate.server import MARKER_KEY
 from sturdis.model.address import Address
 from tests import matrix
 from tests.support import dragonfly
-from tests.support.moves import AT_ONCE, migrate, two_servers, url
-from tests.support.running import error_code, sturdis, type_line
-from tests.support.servers import LOOPBACK, PATIENCE, start_server, wait_until
+from tests.support.moves import NO_SYNC_DELAY, migrate, two_servers, url
+from tests.support.running import error_code, run_printed_command, sturdis
+from tests.support.servers import LOOPBACK, WAIT_TIMEOUT_SECONDS, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -40,10 +40,10 @@ def has_streams(server):
     )
 
 
-def advised(result):
+def run_advised_command(result):
     """Type the first command that an error advises."""
     command = result.stderr[result.stderr.rindex("Fix:") :].partition("sturdis ")[2]
-    type_line(f"sturdis {command.splitlines()[0]} --yes")
+    run_printed_command(f"sturdis {command.splitlines()[0]} --yes")
 
 
 @pytest.mark.tier(REDIS_74.tier)
@@ -81,7 +81,7 @@ def test_lists_all_incompatible_data_at_once(tmp_path):
             "database 5",
         ):
             assert fragment in result.stderr
-        assert (old.call("EXISTS", NOTE_KEY), new.call("DBSIZE")) == (0, 0)
+        assert (old.call("EXISTS", MARKER_KEY), new.call("DBSIZE")) == (0, 0)
         old.call_all([("FLUSHALL",), ("XADD", "s", "IDMP", "producer", "one", "*", "a", "b")])
         assert "idempotency records" in migrate(old, new).stderr
         assert new.call("XLEN", "s") == 1
@@ -131,7 +131,7 @@ class TestTheWayBackToAnOlderRelease:
         result = migrate(old, new, "--abort")
         assert "does not support: HPERSIST, HSETEX" in result.stderr
         assert old.call("HGETALL", "h") == (b"a", b"1")
-        advised(result)
+        run_advised_command(result)
         assert (old.call("HGET", "h", "token"), old.call("SET", "later", 1)) == (b"v", b"OK")
 
     def test_fails_for_a_write_that_the_preflight_could_not_see(self, moved):
@@ -144,13 +144,16 @@ class TestTheWayBackToAnOlderRelease:
     def test_fails_for_a_value_that_differs(self, moved):
         old, new = moved
         with ThreadPoolExecutor() as background:
-            with Link(Address(LOOPBACK, new.port)) as client:
+            with RedisConnection(Address(LOOPBACK, new.port)) as client:
                 client.call("HSETEX", "h", "FIELDS", 1, "token", "v")
                 new.call("CONFIG", "RESETSTAT")
                 back = background.submit(migrate, old, new, "--abort")
                 wait_until(lambda: old.info("stats")["unexpected_error_replies"] != "0", "a drop")
                 old.call("CONFIG", "RESETSTAT")
-            assert "the key h in database 0 has a different value" in back.result(PATIENCE).stderr
+            assert (
+                "the key h in database 0 has a different value"
+                in back.result(WAIT_TIMEOUT_SECONDS).stderr
+            )
 
 
 @pytest.mark.slow
@@ -166,7 +169,7 @@ def test_a_move_into_the_dragonfly_stand_in_needs_flags_that_suit_the_queues(
     mode, queue, refusal, tmp_path
 ):
     with (
-        start_server(tmp_path / "old", *AT_ONCE) as old,
+        start_server(tmp_path / "old", *NO_SYNC_DELAY) as old,
         dragonfly.with_backend(tmp_path / "new", mode) as (address, new),
     ):
         old.call("HSET", f"bull:{queue}:meta", "version", "bullmq:6.7.0")
@@ -178,7 +181,7 @@ def test_a_move_into_the_dragonfly_stand_in_needs_flags_that_suit_the_queues(
             assert (keys, old.call("DBSIZE"), old.call("SET", "later", 1)) == ([], 1, b"OK")
         else:
             assert ended.returncode == 0, ended.stderr
-            assert keys == [b"bull:{mails}:meta", NOTE_KEY.encode()]
+            assert keys == [b"bull:{mails}:meta", MARKER_KEY.encode()]
 
 
 def await_polls(server, count):
@@ -198,7 +201,7 @@ class TestDragonflyByItsStandIn:
     @pytest.fixture
     def servers(self, tmp_path):
         with (
-            start_server(tmp_path / "old", *AT_ONCE, "--appendonly", "yes") as old,
+            start_server(tmp_path / "old", *NO_SYNC_DELAY, "--appendonly", "yes") as old,
             dragonfly.with_backend(tmp_path / "new", dragonfly.UNDECLARED) as (address, new),
         ):
             old.call_all(STREAMS)
@@ -215,9 +218,9 @@ class TestDragonflyByItsStandIn:
         assert there.returncode == 0, there.stderr
         assert "Dragonfly has no append-only file" in there.stderr
         new.call("SET", "since", 1)
-        advised(move("--abort"))
+        run_advised_command(move("--abort"))
         expiry, lasting = old.call("HPEXPIRETIME", "h", "FIELDS", 2, "a", "b")
-        assert (expiry, lasting) == (pytest.approx(EXPIRY_MS, abs=PATIENCE * 1000), -1)
+        assert (expiry, lasting) == (pytest.approx(EXPIRY_MS, abs=WAIT_TIMEOUT_SECONDS * 1000), -1)
         assert old.call("GET", "since") == b"1"
         assert has_streams(old)
 
@@ -236,6 +239,6 @@ class TestDragonflyByItsStandIn:
             # If it is promoted before `migrate` polls it, it is simply told to follow again.
             await_polls(new, 10)
             new.call("REPLICAOF", "NO", "ONE")
-            assert "stopped replicating" in moving.result(PATIENCE).stderr
+            assert "stopped replicating" in moving.result(WAIT_TIMEOUT_SECONDS).stderr
         assert move("--copy").returncode == 0
         assert has_streams(new)

@@ -11,28 +11,36 @@ from typing import IO
 import pytest
 
 from sturdis.access.local import binaries
-from sturdis.access.redis.client import REPLY_SECONDS, Link
+from sturdis.access.redis.client import REPLY_TIMEOUT_SECONDS, RedisConnection
 from sturdis.data.migrate import contents, run
-from sturdis.data.migrate.plan import Goal
-from sturdis.data.migrate.server import NOTE_KEY
+from sturdis.data.migrate.plan import MigrationGoal
+from sturdis.data.migrate.server import MARKER_KEY
 from sturdis.data.shared import key_copy
-from sturdis.drill.events import Acknowledged, Done
-from sturdis.drill.ledger import Fate
+from sturdis.drill.events import AddAcknowledged, JobProcessed
+from sturdis.drill.ledger import JobOutcome
 from sturdis.model.address import Address
-from sturdis.model.replies import Reply, text
+from sturdis.model.replies import Reply, as_text
 from tests import matrix
 from tests.support.loads import (
     SHORT_LOCKS,
     account,
+    count_events,
     drain,
-    events_in,
+    get_unacknowledged_adds,
     load,
-    unpromised,
     wait_for_events,
 )
-from tests.support.moves import AT_ONCE, GRACE, Service, migrate, moved, two_servers, url
+from tests.support.moves import (
+    GRACE,
+    NO_SYNC_DELAY,
+    Service,
+    migrate,
+    run_migration,
+    two_servers,
+    url,
+)
 from tests.support.running import STURDIS, sturdis
-from tests.support.servers import LOOPBACK, PATIENCE, Server, start_server, wait_until
+from tests.support.servers import LOOPBACK, WAIT_TIMEOUT_SECONDS, Server, start_server, wait_until
 from tests.support.tls_servers import Authority, start_tls_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -40,7 +48,7 @@ pytestmark = pytest.mark.tier("embedded")
 ROWS = {str(row): row for row in matrix.ROWS}
 
 
-def pair(source: str, target: str, language: str, *more: pytest.MarkDecorator):
+def make_case(source: str, target: str, language: str, *more: pytest.MarkDecorator):
     """Let a test run where both servers and the client are there."""
     tiers = {ROWS[source].tier, ROWS[target].tier} | ({"node"} if language == "node" else set())
     marks = [*map(pytest.mark.tier, tiers), *more]
@@ -51,10 +59,10 @@ def pair(source: str, target: str, language: str, *more: pytest.MarkDecorator):
 @pytest.mark.parametrize(
     ("source", "target", "language"),
     [
-        pair("redis-7.0", "valkey-9.1", "node"),
-        pair("redis-8.0", "valkey-9.1", "python", pytest.mark.slow),
-        pair("valkey-8.1", "redis-8.0", "node", pytest.mark.slow),
-        pair("valkey-9.1", "valkey-8.1", "python", pytest.mark.slow),
+        make_case("redis-7.0", "valkey-9.1", "node"),
+        make_case("redis-8.0", "valkey-9.1", "python", pytest.mark.slow),
+        make_case("valkey-8.1", "redis-8.0", "node", pytest.mark.slow),
+        make_case("valkey-9.1", "valkey-8.1", "python", pytest.mark.slow),
     ],
 )
 def test_migration_and_rollback_lose_and_duplicate_no_job(source, target, language, tmp_path):
@@ -64,18 +72,18 @@ def test_migration_and_rollback_lose_and_duplicate_no_job(source, target, langua
         Service(old) as service,
         load(service.address, log, language, rate=50.0) as jobs,
     ):
-        for goal in (Goal.MOVE, Goal.ABORT):
-            wait_for_events(log, Done, events_in(log, Done) + 50)
-            assert moved(old, new, service, goal).strays == 0
-        wait_for_events(log, Done, events_in(log, Done) + 50)
+        for goal in (MigrationGoal.MOVE, MigrationGoal.ABORT):
+            wait_for_events(log, JobProcessed, count_events(log, JobProcessed) + 50)
+            assert run_migration(old, new, service, goal).strays == 0
+        wait_for_events(log, JobProcessed, count_events(log, JobProcessed) + 50)
         jobs.stop_adding()
-        jobs.wait_until_added(PATIENCE)
+        jobs.wait_until_added(WAIT_TIMEOUT_SECONDS)
         drain(service.address)
         jobs.end()
         accounting = account(service.address, log)
         assert old.info("replication")["role"] == "master"
-    assert not unpromised(log)
-    assert accounting.outcome_counts == {Fate.PROCESSED: accounting.asked}
+    assert not get_unacknowledged_adds(log)
+    assert accounting.outcome_counts == {JobOutcome.PROCESSED: accounting.asked}
     assert (accounting.duplicates, accounting.done_twice) == ({}, 0)
 
 
@@ -83,32 +91,32 @@ def test_migration_and_rollback_lose_and_duplicate_no_job(source, target, langua
 @pytest.mark.parametrize(
     ("source", "target", "language"),
     [
-        pair("valkey-9.1", "valkey-9.1", "python"),
-        pair("redis-8.0", "redis-7.0", "node"),  # which cannot replicate it: keys are copied
+        make_case("valkey-9.1", "valkey-9.1", "python"),
+        make_case("redis-8.0", "redis-7.0", "node"),  # which cannot replicate it: keys are copied
     ],
 )
 def test_clients_with_a_fixed_address_are_waited_for(source, target, language, tmp_path):
     log = tmp_path / "log"
     with two_servers(tmp_path, source, target) as (old, new), ThreadPoolExecutor() as background:
         with load(old, log, language, rate=100.0, workers=0) as jobs:
-            wait_for_events(log, Acknowledged, 20)  # who connects later is not waited for
+            wait_for_events(log, AddAcknowledged, 20)  # who connects later is not waited for
             moving = background.submit(migrate, old, new, "--json")
             wait_until(lambda: new.call("DBSIZE") != 0, "the move has begun")
-            wait_for_events(log, Acknowledged, events_in(log, Acknowledged) + 100)
+            wait_for_events(log, AddAcknowledged, count_events(log, AddAcknowledged) + 100)
             assert not moving.done()
             jobs.stop_adding()
-            jobs.wait_until_added(PATIENCE)
+            jobs.wait_until_added(WAIT_TIMEOUT_SECONDS)
             jobs.end()
-        assert json.loads(moving.result(PATIENCE).stdout)["done"]
+        assert json.loads(moving.result(WAIT_TIMEOUT_SECONDS).stdout)["done"]
         with load(new, log, language, writer="later", rate=50.0) as jobs:
-            wait_for_events(log, Done, 100)
+            wait_for_events(log, JobProcessed, 100)
             jobs.stop_adding()
-            jobs.wait_until_added(PATIENCE)
+            jobs.wait_until_added(WAIT_TIMEOUT_SECONDS)
             drain(Address(LOOPBACK, new.port))
             jobs.end()
         accounting = account(Address(LOOPBACK, new.port), log)
-        assert text(old.call("SET", "late", 1)).startswith("READONLY")
-    assert accounting.outcome_counts == {Fate.PROCESSED: accounting.asked}
+        assert as_text(old.call("SET", "late", 1)).startswith("READONLY")
+    assert accounting.outcome_counts == {JobOutcome.PROCESSED: accounting.asked}
     assert (accounting.duplicates, accounting.done_twice) == ({}, 0)
 
 
@@ -126,7 +134,7 @@ def test_waits_for_server_frozen_before_the_sync(slow, tmp_path):
         move = background.submit(migrate, old, new)
         wait_until(lambda: old.info("replication")["connected_slaves"] == "1", "it follows")
         server = old if slow == "source" else new
-        assert server.call("DEBUG", "SLEEP", int(REPLY_SECONDS) + 1) == b"OK"
+        assert server.call("DEBUG", "SLEEP", int(REPLY_TIMEOUT_SECONDS) + 1) == b"OK"
         old.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)
         assert move.result().returncode == 0, move.result().stderr
         assert new.call("LLEN", "bull:mails:wait") == 1
@@ -135,21 +143,23 @@ def test_waits_for_server_frozen_before_the_sync(slow, tmp_path):
 @pytest.mark.slow
 def test_waits_for_source_frozen_while_clients_leave(tmp_path):
     with (
-        start_server(tmp_path / "source", "--enable-debug-command", "yes", *AT_ONCE) as old,
+        start_server(tmp_path / "source", "--enable-debug-command", "yes", *NO_SYNC_DELAY) as old,
         start_server(tmp_path / "target") as new,
         ThreadPoolExecutor() as background,
     ):
         add_job(old)
-        with Link(Address(LOOPBACK, old.port), reply_seconds=PATIENCE) as client:
+        with RedisConnection(
+            Address(LOOPBACK, old.port), reply_seconds=WAIT_TIMEOUT_SECONDS
+        ) as client:
             client.call("LLEN", "bull:mails:wait")
             move = background.submit(migrate, old, new)
-            wait_until(lambda: client_lists(old) > 10, "the move waits for the client")
-            assert client.call("DEBUG", "SLEEP", int(REPLY_SECONDS) + 1) == b"OK"
+            wait_until(lambda: count_client_list_calls(old) > 10, "the move waits for the client")
+            assert client.call("DEBUG", "SLEEP", int(REPLY_TIMEOUT_SECONDS) + 1) == b"OK"
         assert move.result().returncode == 0, move.result().stderr
         assert new.call("LLEN", "bull:mails:wait") == 1
 
 
-def client_lists(server: Server) -> int:
+def count_client_list_calls(server: Server) -> int:
     """Give how often the server was asked for its clients."""
     calls = server.info("commandstats").get("cmdstat_client|list", "calls=0")
     return int(calls.removeprefix("calls=").partition(",")[0])
@@ -195,12 +205,12 @@ def test_rollback_from_an_older_release_keeps_old_data_until_done(tmp_path):
         )
         new.call("CONFIG", "SET", "rdb-key-save-delay", 1_000_000)
         failing = background.submit(migrate, old, new, "--abort")
-        wait_until(lambda: "master_sync_in_progress:1" in text(old.call("INFO")), "it receives")
+        wait_until(lambda: "master_sync_in_progress:1" in as_text(old.call("INFO")), "it receives")
         assert old.call("LLEN", "bull:mails:wait") == 1
         new.call("CLIENT", "KILL", "TYPE", "replica")
         assert old.call("LLEN", "bull:mails:wait") == 1
         new.call("CONFIG", "SET", "rdb-key-save-delay", 0)
-        assert failing.result(PATIENCE).returncode == 0
+        assert failing.result(WAIT_TIMEOUT_SECONDS).returncode == 0
         assert old.call("LLEN", "bull:mails:wait") == 2
         setting = "repl-diskless-load"
         assert old.call("CONFIG", "GET", setting) == (setting.encode(), b"disabled")
@@ -211,8 +221,8 @@ def test_rollback_from_an_older_release_keeps_old_data_until_done(tmp_path):
 def test_key_expiring_during_the_copy_never_becomes_permanent(tmp_path):
     with two_servers(tmp_path) as (old, new):
         with (
-            Link(Address(LOOPBACK, old.port)) as source,
-            Link(Address(LOOPBACK, new.port)) as target,
+            RedisConnection(Address(LOOPBACK, old.port)) as source,
+            RedisConnection(Address(LOOPBACK, new.port)) as target,
         ):
             due = int(old.info("server")["server_time_usec"]) // 1000 + 500
             locks = [
@@ -231,20 +241,20 @@ def test_key_expiring_during_the_copy_never_becomes_permanent(tmp_path):
             )
             expiries = target.call("HPEXPIRETIME", "hash", "FIELDS", 2, "lasts", "ends")
             assert expiries == (-1, due + 1_000_000)
-        assert contents.lasting_keys(new.info("keyspace")) == {"db0": 1}
+        assert contents.count_persistent_keys(new.info("keyspace")) == {"db0": 1}
 
 
 @pytest.mark.slow
 def test_lock_expiring_during_the_copy_is_not_a_client_write(tmp_path):
     with two_servers(tmp_path) as (old, new):
-        with Link(Address(LOOPBACK, old.port)) as source:
+        with RedisConnection(Address(LOOPBACK, old.port)) as source:
             source.call_all([("SET", f"lock:{index}", 1, "EX", 1_000) for index in range(5_000)])
         ended: list[Reply] = []
 
         def end_a_lock(message: str) -> None:
             locks = new.call("KEYS", "lock:*") if "copying keys" in message else ()
             if isinstance(locks, tuple) and locks:
-                ended.append(new.call("DEL", text(locks[0])))  # as the server does in time
+                ended.append(new.call("DEL", as_text(locks[0])))  # as the server does in time
 
         run.migrate(url(old), url(new), agree=lambda _plan: True, tell=end_a_lock, copies=True)
         assert ended
@@ -273,7 +283,7 @@ def test_functions_that_the_target_cannot_load_are_refused_before_the_move(tmp_p
         result = migrate(old, new)
         assert "error[migrate.not_suited]" in result.stderr
         assert "cannot load the function library mails" in result.stderr
-        assert (old.call("EXISTS", NOTE_KEY), new.call("FUNCTION", "LIST")) == (0, ())
+        assert (old.call("EXISTS", MARKER_KEY), new.call("FUNCTION", "LIST")) == (0, ())
 
 
 @pytest.mark.slow
@@ -284,25 +294,25 @@ def test_clients_that_keep_their_address_are_forwarded(tmp_path):
         # A job whose reply ends with the killed command is stalled.
         load(old, log, "python", rate=50.0, **SHORT_LOCKS) as jobs,
     ):
-        wait_for_events(log, Done, 50)
+        wait_for_events(log, JobProcessed, 50)
         for ending in (signal.SIGKILL, signal.SIGINT):
-            with output_path.open("w") as output, forwarding(old, new, output) as process:
+            with output_path.open("w") as output, start_forwarding(old, new, output) as process:
                 wait_until(lambda: "Migrated" in output_path.read_text(), "clients are forwarded")
-                wait_for_events(log, Done, events_in(log, Done) + 50)
+                wait_for_events(log, JobProcessed, count_events(log, JobProcessed) + 50)
                 process.send_signal(ending)
         assert migrate(old, new, "--abort", "--wait", "60").returncode == 0
-        wait_for_events(log, Done, events_in(log, Done) + 50)
+        wait_for_events(log, JobProcessed, count_events(log, JobProcessed) + 50)
         jobs.stop_adding()
-        jobs.wait_until_added(PATIENCE)
+        jobs.wait_until_added(WAIT_TIMEOUT_SECONDS)
         drain(Address(LOOPBACK, old.port))
         jobs.end()
         accounting = account(Address(LOOPBACK, old.port), log)
         assert old.info("replication")["role"] == "master"
-    assert not unpromised(log)
-    assert accounting.outcome_counts == {Fate.PROCESSED: accounting.asked}
+    assert not get_unacknowledged_adds(log)
+    assert accounting.outcome_counts == {JobOutcome.PROCESSED: accounting.asked}
 
 
-def forwarding(old: Server, new: Server, output: IO[str]) -> subprocess.Popen[bytes]:
+def start_forwarding(old: Server, new: Server, output: IO[str]) -> subprocess.Popen[bytes]:
     server_args = ("--from", url(old), "--to", url(new))
     command = (*STURDIS, "migrate", *server_args, "--forward", "--yes", *GRACE)
     return subprocess.Popen(command, stdout=output)
@@ -316,7 +326,9 @@ def test_servers_with_tls_and_passwords_keep_their_own(tmp_path):
     for name in ("old", "new"):
         (tmp_path / name).write_text(name)
     with (
-        start_tls_server(tmp_path / "a", authority, cert, *AT_ONCE, "--requirepass", "old") as old,
+        start_tls_server(
+            tmp_path / "a", authority, cert, *NO_SYNC_DELAY, "--requirepass", "old"
+        ) as old,
         start_tls_server(tmp_path / "b", authority, cert, "--requirepass", "new") as new,
     ):
         files = (f"--password-file={tmp_path}/old", f"--to-password-file={tmp_path}/new")
@@ -324,12 +336,12 @@ def test_servers_with_tls_and_passwords_keep_their_own(tmp_path):
         for goal in ((), ("--abort",), (), ("--confirm",)):
             ended = sturdis(*command, *files, *goal)
             assert ended.returncode == 0, ended.stderr
-        with Link(Address(LOOPBACK, new.plain_port, password="new")) as conn:
+        with RedisConnection(Address(LOOPBACK, new.plain_port, password="new")) as conn:
             assert conn.call("CONFIG", "GET", "masterauth") == (b"masterauth", b"")
-            assert conn.call("EXISTS", NOTE_KEY) == 0
+            assert conn.call("EXISTS", MARKER_KEY) == 0
 
 
-def with_file(folder: Path) -> str:
+def write_server_wrapper(folder: Path) -> str:
     """Give a server program that has a configuration file, as a service of the system has."""
     conf, script = folder / "redis.conf", folder / "server"
     conf.touch()
@@ -340,9 +352,9 @@ def with_file(folder: Path) -> str:
 
 @pytest.mark.slow
 def test_a_closed_server_stays_closed_when_it_is_restarted(tmp_path):
-    program = with_file(tmp_path)
+    program = write_server_wrapper(tmp_path)
     with start_server(tmp_path / "target", *DURABLE) as new:
-        with start_server(tmp_path / "source", *AT_ONCE, *DURABLE, server=program) as old:
+        with start_server(tmp_path / "source", *NO_SYNC_DELAY, *DURABLE, server=program) as old:
             add_job(old)
             assert migrate(old, new).returncode == 0
         with start_server(tmp_path / "source", *DURABLE, port=old.port, server=program) as old:
@@ -353,7 +365,7 @@ def test_a_closed_server_stays_closed_when_it_is_restarted(tmp_path):
 @pytest.mark.slow
 def test_reports_jobs_accepted_by_a_server_that_forgot_the_migration(tmp_path):
     with start_server(tmp_path / "target", *DURABLE) as new:
-        with start_server(tmp_path / "source", *AT_ONCE, *DURABLE) as old:
+        with start_server(tmp_path / "source", *NO_SYNC_DELAY, *DURABLE) as old:
             add_job(old)
             assert "if redis://" in migrate(old, new).stdout
         with start_server(tmp_path / "source", *DURABLE, port=old.port) as old:
@@ -369,6 +381,6 @@ DURABLE = ("--appendonly", "yes")
 
 def add_job(server: Server) -> str:
     """Add a job as BullMQ does, as far as it matters here; return the last reply."""
-    job = text(server.call("INCR", "bull:mails:id"))
+    job = as_text(server.call("INCR", "bull:mails:id"))
     server.call("HSET", f"bull:mails:{job}", "name", "x", "opts", "{}", "timestamp", 1)
-    return text(server.call("LPUSH", "bull:mails:wait", job))
+    return as_text(server.call("LPUSH", "bull:mails:wait", job))

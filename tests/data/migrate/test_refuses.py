@@ -13,14 +13,14 @@ import pytest
 
 from sturdis.access.bullmq import bullmq_job
 from sturdis.access.local import binaries, ports
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.migrate import run, trial_job
 from sturdis.data.migrate.handover import Handover
-from sturdis.data.migrate.plan import Act, Goal, Note, Step
-from sturdis.data.migrate.server import CLIENT_NAME, NOTE_KEY, MovingServer
+from sturdis.data.migrate.plan import MigrationGoal, MigrationMarker, MigrationStep, StepKind
+from sturdis.data.migrate.server import CLIENT_NAME, MARKER_KEY, MigrationServer
 from sturdis.errors import MigrateError, SturdisError
 from sturdis.model.address import Address
-from tests.support.moves import Service, migrate, moved, two_servers, url, writing
+from tests.support.moves import Service, background_writes, migrate, run_migration, two_servers, url
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
@@ -58,13 +58,13 @@ def require_refused(source: Server, target: Server, code: str, words: str) -> No
     assert f"error[{code}]" in ended.stderr
     assert words in ended.stderr
     assert (source.call("DBSIZE"), target.call("DBSIZE")) == before
-    assert source.call("EXISTS", NOTE_KEY) == 0
+    assert source.call("EXISTS", MARKER_KEY) == 0
     assert {server.info("replication")["role"] for server in (source, target)} == {"master"}
 
 
 def test_rejects_target_with_data(source, target):
     target.call("SELECT", 3)
-    with Link(Address(LOOPBACK, target.port, db=3)) as conn:
+    with RedisConnection(Address(LOOPBACK, target.port, db=3)) as conn:
         conn.call("SET", "theirs", 1)
     require_refused(source, target, "migrate.not_empty", "the new server is not empty")
 
@@ -75,24 +75,24 @@ def test_rejects_target_with_data(source, target):
 )
 def test_rejects_marker_of_a_newer_sturdis(side, options, source, target):
     marked, marker = (source, target)[side], '{"format": 2, "legs": []}'
-    marked.call("SET", NOTE_KEY, marker)
+    marked.call("SET", MARKER_KEY, marker)
     try:
         assert "error[format.newer]" in migrate(source, target, *options).stderr
-        assert marked.call("GET", NOTE_KEY) == marker.encode()
-        assert (source, target)[1 - side].call("EXISTS", NOTE_KEY) == 0
+        assert marked.call("GET", MARKER_KEY) == marker.encode()
+        assert (source, target)[1 - side].call("EXISTS", MARKER_KEY) == 0
         assert {server.info("replication")["role"] for server in (source, target)} == {"master"}
     finally:
-        marked.call("DEL", NOTE_KEY)
+        marked.call("DEL", MARKER_KEY)
 
 
 def test_marker_is_versioned_and_readable_without_a_version(target):
-    note = Note("id", "redis://old", "redis://new", begun=1)
-    with MovingServer(Address(LOOPBACK, target.port)) as server:
+    note = MigrationMarker("id", "redis://old", "redis://new", begun=1)
+    with MigrationServer(Address(LOOPBACK, target.port)) as server:
         server.write_marker(note)
         assert server.inspect().note == note
-        stored = json.loads(target.call("GET", NOTE_KEY))
+        stored = json.loads(target.call("GET", MARKER_KEY))
         assert stored.pop("format") == 1
-        target.call("SET", NOTE_KEY, json.dumps(stored))
+        target.call("SET", MARKER_KEY, json.dumps(stored))
         assert server.inspect().note == note
 
 
@@ -134,12 +134,15 @@ def test_a_dry_run_runs_no_job(source, target):
 
 
 def test_ignores_leftover_keys_of_a_trial_job(tmp_path):
-    left = (*bullmq_job.left_by(trial_job.TAGGED), *bullmq_job.left_by(trial_job.UNTAGGED))
-    assert left == trial_job.KEYS
+    left = (
+        *bullmq_job.list_probe_keys(trial_job.TAGGED_PREFIX),
+        *bullmq_job.list_probe_keys(trial_job.UNTAGGED_PREFIX),
+    )
+    assert left == trial_job.TEST_JOB_KEYS
     with two_servers(tmp_path) as (old, new):
         new.call("MSET", left[0], 1, left[-1], 1)
         assert run.migrate(url(old), url(new), agree=bool, copies=True, seconds=30).done
-        assert new.call("KEYS", "*") == (NOTE_KEY.encode(),)
+        assert new.call("KEYS", "*") == (MARKER_KEY.encode(),)
 
 
 def test_rejects_target_without_aof(source, target):
@@ -161,7 +164,7 @@ def test_rejects_unrelated_replica(options, source, target):
 
 
 def test_rejects_concurrent_migration(source, target):
-    with Link(Address(LOOPBACK, target.port)) as first:
+    with RedisConnection(Address(LOOPBACK, target.port)) as first:
         first.call("CLIENT", "SETNAME", CLIENT_NAME)
         require_refused(source, target, "migrate.running", "another migration to or from")
 
@@ -180,7 +183,7 @@ def test_rejects_source_monitored_by_a_sentinel(source, target, tmp_path):
             )
             assert migrate(source, target, "--copy").returncode == 0
             assert source.info("replication")["role"] == "master"
-            source.call("DEL", NOTE_KEY)  # for the next test
+            source.call("DEL", MARKER_KEY)  # for the next test
         finally:
             process.kill()
 
@@ -192,7 +195,7 @@ def test_rejects_source_that_cannot_buffer_writes(tmp_path):
     with (
         start_server(tmp_path / "source", *little, *slowly) as old,
         start_server(tmp_path / "target") as new,
-        writing(old),
+        background_writes(old),
     ):
         old.call("MSET", *(word for key in range(300) for word in (key, key)))
         ended = migrate(old, new)
@@ -208,7 +211,7 @@ def test_rejects_user_who_cannot_close_the_source(source, target):
     ended = migrate(source, target, user="weak")
     assert "error[target.not_allowed]" in ended.stderr
     assert "REPLICAOF" in ended.stderr
-    assert (source.call("EXISTS", NOTE_KEY), target.call("DBSIZE")) == (0, 0)
+    assert (source.call("EXISTS", MARKER_KEY), target.call("DBSIZE")) == (0, 0)
 
 
 def test_rejects_user_who_cannot_read_all_keys(tmp_path):
@@ -238,7 +241,7 @@ def test_detects_writes_to_the_target_during_the_copy(tmp_path):
         assert exc_info.value.code == "migrate.clients"
         assert new.call("LLEN", "theirs") == 1
         assert old.call("SET", "later", 1) == b"OK"
-        with Link(Address(LOOPBACK, new.port)) as early:
+        with RedisConnection(Address(LOOPBACK, new.port)) as early:
             early.call("LPUSH", "theirs", 1)
             new.call("FLUSHALL")
             assert "error[migrate.clients]" in migrate(old, new, "--copy", "--wait", "0").stderr
@@ -267,25 +270,25 @@ def test_handles_target_crash_while_writes_are_paused(tmp_path):
         old.call("SET", "kept", 1)
         service.at_hold = new.kill
         with pytest.raises(SturdisError):
-            moved(old, new, service)
+            run_migration(old, new, service)
         assert old.call("SET", "later", 1) == b"OK"
         assert service.target == old.port
 
 
 def test_handles_target_crash_after_the_source_is_closed(tmp_path):
     class Dying(Handover):
-        def do(self, step: Step) -> None:
+        def do(self, step: MigrationStep) -> None:
             super().do(step)
-            if step.act is Act.CLOSE:
+            if step.act is StepKind.CLOSE:
                 new.kill()
 
     with two_servers(tmp_path) as (old, new), Service(old) as service:
         with (
-            MovingServer(Address(LOOPBACK, old.port)) as source,
-            MovingServer(Address(LOOPBACK, new.port)) as target,
+            MigrationServer(Address(LOOPBACK, old.port)) as source,
+            MigrationServer(Address(LOOPBACK, new.port)) as target,
             pytest.raises(SturdisError),
         ):
-            run.hand_over(Goal.MOVE, Dying(source, target, service))
+            run.run_handover(MigrationGoal.MOVE, Dying(source, target, service))
         assert old.call("SET", "later", 1) == b"OK"
         assert service.target == old.port
 
@@ -295,13 +298,13 @@ def test_rejects_another_target_during_a_migration(source, target, tmp_path):
     with contextlib.ExitStack() as third, Service(source) as service:
         service.at_hold = _give_up
         with pytest.raises(MigrateError):
-            moved(source, target, service)
+            run_migration(source, target, service)
         other = third.enter_context(start_server(Path(tmp_path / "third")))
         ended = migrate(source, other)
         assert "error[migrate.running]" in ended.stderr
         assert f"is already being migrated to {url(target)}" in ended.stderr
     assert migrate(source, target, "--abort").returncode == 0
-    assert source.call("EXISTS", NOTE_KEY) == 0
+    assert source.call("EXISTS", MARKER_KEY) == 0
 
 
 def _give_up() -> None:

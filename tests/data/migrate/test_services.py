@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.data.migrate import services
-from sturdis.data.migrate.services import CLOSED
+from sturdis.data.migrate.services import CLOSED_PORT
 from sturdis.errors import ClusterError, FormatError, UsageError
 from sturdis.model.manifests import POD, SERVICE, Ref
 
@@ -22,7 +22,7 @@ REF = Ref(SERVICE, "queue", "shop")
 
 
 @st.composite
-def made(draw: st.DrawFn) -> dict[str, Any]:
+def service_manifests(draw: st.DrawFn) -> dict[str, Any]:
     """Give a Service with port 6379, and perhaps others."""
     ports = [{"port": 6379}, *({"port": port} for port in draw(st.sets(st.integers(1, 999))))]
     for port in ports:
@@ -32,7 +32,7 @@ def made(draw: st.DrawFn) -> dict[str, Any]:
     return {"metadata": {"name": "queue", "namespace": "shop", "uid": "1"}, "spec": spec}
 
 
-def merged(service: dict[str, Any], change: dict[str, Any] | None) -> dict[str, Any]:
+def merge_patch(service: dict[str, Any], change: dict[str, Any] | None) -> dict[str, Any]:
     """Merge a change into a Service as the API server does (RFC 7396)."""
     manifest = copy.deepcopy(service)
     if change is not None:
@@ -43,18 +43,18 @@ def merged(service: dict[str, Any], change: dict[str, Any] | None) -> dict[str, 
 
 
 @pytest.mark.slow
-@given(made(), LABELS, st.sampled_from(("redis", CLOSED)))
+@given(service_manifests(), LABELS, st.sampled_from(("redis", CLOSED_PORT)))
 def test_service_is_redirected_and_restored(service, labels, target):
-    before = services.former(service, None)
-    pod = {"metadata": {"labels": {services.POD_NAME: "queue-0"}}, "spec": {"containers": []}}
-    keeper = services.keeper(REF, before, pod, 6379)
-    desired = services.led_to(before, labels, 6379, target)
-    led = merged(service, services.change(service, desired))
+    before = services.read_original_routing(service, None)
+    pod = {"metadata": {"labels": {services.POD_NAME_LABEL: "queue-0"}}, "spec": {"containers": []}}
+    keeper = services.build_temp_service(REF, before, pod, 6379)
+    desired = services.build_routing(before, labels, 6379, target)
+    led = merge_patch(service, services.build_routing_patch(service, desired))
     assert led["spec"]["selector"] == labels
     assert {port["targetPort"] for port in led["spec"]["ports"] if port["port"] == 6379} == {target}
-    assert services.change(led, desired) is None
-    noted = services.former(led, keeper)  # by the next run
-    assert merged(led, services.change(led, noted)) == service
+    assert services.build_routing_patch(led, desired) is None
+    noted = services.read_original_routing(led, keeper)  # by the next run
+    assert merge_patch(led, services.build_routing_patch(led, noted)) == service
 
 
 @pytest.mark.parametrize(
@@ -62,12 +62,12 @@ def test_service_is_redirected_and_restored(service, labels, target):
     [("queue", "here"), ("queue.shop", "shop"), ("queue.shop.svc.cluster.local", "shop")],
 )
 def test_parses_service_from_host_name(host, namespace):
-    assert services.ref_of_host(host, "here") == Ref(SERVICE, "queue", namespace)
+    assert services.parse_service_host(host, "here") == Ref(SERVICE, "queue", namespace)
 
 
 def test_another_host_is_refused():
     with pytest.raises(UsageError):
-        services.ref_of_host("redis.example.com", "here")
+        services.parse_service_host("redis.example.com", "here")
 
 
 @pytest.mark.parametrize(
@@ -81,21 +81,21 @@ def test_another_host_is_refused():
 def test_rejects_service_that_cannot_be_redirected(service, new, why):
     manifest = {"metadata": {"name": "queue"}, "spec": service}
     with pytest.raises(ClusterError) as exc_info:
-        services.refuse_unmovable(manifest, REF, Ref(POD, "redis-0", new))
+        services.require_redirectable(manifest, REF, Ref(POD, "redis-0", new))
     assert why in exc_info.value.why
 
 
 def test_annotation_is_versioned_and_newer_is_rejected():
-    before = services.Former({"app": "queue"}, [{"port": 6379}])
-    keeper = services.keeper(REF, before, {"metadata": {}}, 6379)
+    before = services.ServiceRouting({"app": "queue"}, [{"port": 6379}])
+    keeper = services.build_temp_service(REF, before, {"metadata": {}}, 6379)
     annotations = keeper["metadata"]["annotations"]
-    stored = json.loads(annotations[services.FORMER])
-    assert services.former({}, keeper) == before
+    stored = json.loads(annotations[services.ROUTING_ANNOTATION])
+    assert services.read_original_routing({}, keeper) == before
 
     assert stored.pop("format") == 1
-    annotations[services.FORMER] = json.dumps(stored)
-    assert services.former({}, keeper) == before
+    annotations[services.ROUTING_ANNOTATION] = json.dumps(stored)
+    assert services.read_original_routing({}, keeper) == before
 
-    annotations[services.FORMER] = json.dumps({"format": 2, "routes": []})
+    annotations[services.ROUTING_ANNOTATION] = json.dumps({"format": 2, "routes": []})
     with pytest.raises(FormatError, match="Service queue-before-move was written by a newer"):
-        services.former({}, keeper)
+        services.read_original_routing({}, keeper)

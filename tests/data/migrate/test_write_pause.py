@@ -4,10 +4,10 @@ import socket
 
 import pytest
 
-from sturdis.data.migrate.cluster_environment import disconnect_until_gone
-from sturdis.data.migrate.server import MovingServer
+from sturdis.data.migrate.cluster_environment import drain_clients
+from sturdis.data.migrate.server import MigrationServer
 from sturdis.model.address import Address
-from tests.support.servers import LOOPBACK, PATIENCE, start_server, wait_until
+from tests.support.servers import LOOPBACK, WAIT_TIMEOUT_SECONDS, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -20,16 +20,16 @@ def server(tmp_path):
 
 @pytest.fixture
 def former_master(server):
-    with MovingServer(Address(LOOPBACK, server.port)) as moving:
+    with MigrationServer(Address(LOOPBACK, server.port)) as moving:
         moving.reject_concurrent_run()  # This names the connection, so that it is not a client.
         yield moving
 
 
 def test_an_expired_pause_is_renewed_while_clients_are_disconnected(server, former_master):
-    former_master.pause_and_disconnect(PATIENCE, grace=0)
+    former_master.pause_and_disconnect(WAIT_TIMEOUT_SECONDS, grace=0)
     former_master.close()
     server.call("CLIENT", "UNPAUSE")  # As if the pause had expired.
-    assert disconnect_until_gone(former_master) == ()
+    assert drain_clients(former_master) == ()
     with socket.create_connection((LOOPBACK, server.port)) as client:
         client.sendall(b"""EVAL "return redis.call('INCR', 'id')" 0\r\n""")
         wait_until(lambda: server.info("clients")["blocked_clients"] == "1", "the write waits")
@@ -40,7 +40,7 @@ def test_an_expired_pause_is_renewed_while_clients_are_disconnected(server, form
 def test_renewing_does_not_start_a_pause(server, former_master):
     former_master.renew_pause()
     assert server.call("INCR", "id") == 1
-    former_master.pause_and_disconnect(PATIENCE, grace=0)
+    former_master.pause_and_disconnect(WAIT_TIMEOUT_SECONDS, grace=0)
     former_master.resume()
     former_master.renew_pause()
     assert server.call("INCR", "id") == 2

@@ -4,17 +4,17 @@ import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from sturdis.model.aof.guard import MANIFEST
-from tests.data.repair.serving import Held
+from sturdis.model.aof.guard import MANIFEST_FILENAME
+from tests.data.repair.serving import ServerContents
 from tests.data.repair.source import Source
 from tests.data.repair.units import Unit, units
 
-PAGE = 4096
+PAGE_SIZE = 4096
 """Bytes of the longest damaged region: a page of memory, and of most disks."""
 
 
 @dataclass(frozen=True)
-class Mark:
+class DamageMark:
     """A damaged byte range, as offsets into the original file.
 
     The end is exclusive. An empty range marks an insertion.
@@ -26,85 +26,85 @@ class Mark:
 
 
 @dataclass(frozen=True)
-class Damaged:
+class DamagedFiles:
     """The damaged files and the locations of the damage."""
 
     files: Mapping[str, bytes]
-    marks: tuple[Mark, ...]
-    truth: Held
+    marks: tuple[DamageMark, ...]
+    truth: ServerContents
     """The contents that a server would load if these files were intact."""
 
 
-Blow = Callable[[random.Random, bytes, int], tuple[bytes, int, int]]
+Mutation = Callable[[random.Random, bytes, int], tuple[bytes, int, int]]
 """Damages the data near an offset, and returns the new data and the damaged range."""
 
 
-def _size(rng: random.Random) -> int:
+def _pick_size(rng: random.Random) -> int:
     """Pick a region size from a log-uniform distribution."""
-    return min(PAGE, int(2 ** rng.uniform(0, 12.01)))
+    return min(PAGE_SIZE, int(2 ** rng.uniform(0, 12.01)))
 
 
-def _bit(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+def _flip_bit(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
     flipped = bytes([data[at] ^ (1 << rng.randrange(8))])
     return data[:at] + flipped + data[at + 1 :], at, at + 1
 
 
-def _byte(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+def _corrupt_byte(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
     other = bytes([data[at] ^ rng.randrange(1, 256)])
     return data[:at] + other + data[at + 1 :], at, at + 1
 
 
-def _cut(_rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+def _truncate(_rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
     return data[:at], at, len(data)
 
 
-def _nuls(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
-    end = min(len(data), at + _size(rng))
+def _zero_region(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    end = min(len(data), at + _pick_size(rng))
     return data[:at] + bytes(end - at) + data[end:], at, end
 
 
-def _nul_tail(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
-    kept = rng.choice((len(data), max(at, len(data) - _size(rng))))
-    return data[:kept] + bytes(_size(rng)), kept, len(data)
+def _zero_tail(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    kept = rng.choice((len(data), max(at, len(data) - _pick_size(rng))))
+    return data[:kept] + bytes(_pick_size(rng)), kept, len(data)
 
 
-def _duplicated(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
-    end = min(len(data), at + _size(rng))
+def _duplicate_region(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    end = min(len(data), at + _pick_size(rng))
     return data[:end] + data[at:], end, end
 
 
-def _missing(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
-    end = min(len(data), at + _size(rng))
+def _delete_region(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    end = min(len(data), at + _pick_size(rng))
     return data[:at] + data[end:], at, end
 
 
-def _swapped(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
-    size = rng.choice((512, PAGE))
+def _swap_blocks(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    size = rng.choice((512, PAGE_SIZE))
     at = min(at, len(data) - 2 * size) // size * size
     first, second = data[at : at + size], data[at + size : at + 2 * size]
     return data[:at] + second + first + data[at + 2 * size :], at, at + 2 * size
 
 
-def _garbage(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
-    return data[:at] + rng.randbytes(_size(rng)) + data[at:], at, at
+def _insert_garbage(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    return data[:at] + rng.randbytes(_pick_size(rng)) + data[at:], at, at
 
 
-def _overwritten(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
-    end = min(len(data), at + _size(rng))
+def _overwrite_region(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    end = min(len(data), at + _pick_size(rng))
     return data[:at] + rng.randbytes(end - at) + data[end:], at, end
 
 
-def _repeated(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
-    span = _some_units(rng, data, at)
+def _repeat_units(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    span = _pick_units(rng, data, at)
     return data[: span.end] + data[span.start :], span.end, span.end
 
 
-def _skipped(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
-    span = _some_units(rng, data, at)
+def _skip_units(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    span = _pick_units(rng, data, at)
     return data[: span.start] + data[span.end :], span.start, span.end
 
 
-def _some_units(rng: random.Random, data: bytes, at: int) -> Unit:
+def _pick_units(rng: random.Random, data: bytes, at: int) -> Unit:
     """Return a range of one to eight complete units near an offset."""
     all_ = list(units(data))
     first = next(number for number, unit in enumerate(all_) if unit.end > at)
@@ -112,81 +112,96 @@ def _some_units(rng: random.Random, data: bytes, at: int) -> Unit:
     return Unit(all_[first].start, all_[last].end)
 
 
-INSIDE: Mapping[str, Blow] = {
-    "bit": _bit,
-    "byte": _byte,
-    "nuls": _nuls,
-    "duplicated": _duplicated,
-    "repeated": _repeated,
-    "missing": _missing,
-    "skipped": _skipped,
-    "swapped": _swapped,
-    "garbage": _garbage,
+MID_FILE_MUTATIONS: Mapping[str, Mutation] = {
+    "bit": _flip_bit,
+    "byte": _corrupt_byte,
+    "nuls": _zero_region,
+    "duplicated": _duplicate_region,
+    "repeated": _repeat_units,
+    "missing": _delete_region,
+    "skipped": _skip_units,
+    "swapped": _swap_blocks,
+    "garbage": _insert_garbage,
 }
 """Damage inside an incremental AOF. `repeated` and `skipped` align with unit boundaries."""
 
-TOGETHER = ("bit", "byte", "nuls", "duplicated", "missing", "garbage")
+COMBINABLE_KINDS = ("bit", "byte", "nuls", "duplicated", "missing", "garbage")
 """Damage kinds that ignore unit and block boundaries, and can be combined in one file."""
 
-TAIL: Mapping[str, Blow] = {"cut": _cut, "nul-tail": _nul_tail}
+TAIL_MUTATIONS: Mapping[str, Mutation] = {"cut": _truncate, "nul-tail": _zero_tail}
 """Damage that reaches to the end of the last increment."""
 
-BASE: Mapping[str, Blow] = {
-    "base-bit": _bit, "base-cut": _cut, "base-nuls": _nuls, "base-garbage": _overwritten,
+BASE_MUTATIONS: Mapping[str, Mutation] = {
+    "base-bit": _flip_bit, "base-cut": _truncate, "base-nuls": _zero_region, "base-garbage": _overwrite_region,
 }  # fmt: skip
 
-COPIES = ("copied-before", "copied-after", "copied-between", "left-over")
+COPY_KINDS = ("copied-before", "copied-after", "copied-between", "left-over")
 """Damage kinds that mix files from before and after a rewrite."""
 
-SPECIAL = {"bull-3": "bull-3", "others": "others", "two-databases": "twins", "redis-6": "redis-6"}
+SPECIAL_SHAPES = {
+    "bull-3": "bull-3",
+    "others": "others",
+    "two-databases": "twins",
+    "redis-6": "redis-6",
+}
 """Kinds that apply random damage or a bad copy to a specific directory shape."""
 
-COPIED = 1 / 4
+COPY_PROBABILITY = 1 / 4
 """The fraction of special cases that use an inconsistent copy."""
 
 MANIFESTS = ("manifest-lost", "manifest-empty", "manifest-byte", "manifest-line")
 
-KINDS = (*INSIDE, *TAIL, *BASE, *COPIES, *MANIFESTS, "earlier-cut", "base-lost", "two", *SPECIAL)
+KINDS = (
+    *MID_FILE_MUTATIONS,
+    *TAIL_MUTATIONS,
+    *BASE_MUTATIONS,
+    *COPY_KINDS,
+    *MANIFESTS,
+    "earlier-cut",
+    "base-lost",
+    "two",
+    *SPECIAL_SHAPES,
+)
 
-FOR_ALL = ("rdb-1", "aof-1", "new-1", "rdb-3", "node-2")
-WITH_BASE = ("rdb-1", "aof-1", "rdb-3", "node-2")
-WITH_EARLIER = ("rdb-3", "node-2")
+DEFAULT_SHAPES = ("rdb-1", "aof-1", "new-1", "rdb-3", "node-2")
+SHAPES_WITH_BASE = ("rdb-1", "aof-1", "rdb-3", "node-2")
+MULTI_INCREMENT_SHAPES = ("rdb-3", "node-2")
 
 
 def shapes(kind: str) -> Sequence[str]:
     """Return the directory shapes that a damage kind applies to."""
-    if kind in SPECIAL:
-        return (SPECIAL[kind],)
+    if kind in SPECIAL_SHAPES:
+        return (SPECIAL_SHAPES[kind],)
     if kind == "earlier-cut":
-        return WITH_EARLIER
-    return WITH_BASE if kind.startswith("base") or kind in COPIES else FOR_ALL
+        return MULTI_INCREMENT_SHAPES
+    return SHAPES_WITH_BASE if kind.startswith("base") or kind in COPY_KINDS else DEFAULT_SHAPES
 
 
-def damage(source: Source, kind: str, rng: random.Random) -> Damaged:
+def damage(source: Source, kind: str, rng: random.Random) -> DamagedFiles:
     """Damage a folder in one way, or in two."""
-    if kind in SPECIAL and source.earlier and rng.random() < COPIED:
-        kind = rng.choice(COPIES)
-    if kind in COPIES:
-        return _copied(source, kind, rng)
+    if kind in SPECIAL_SHAPES and source.earlier and rng.random() < COPY_PROBABILITY:
+        kind = rng.choice(COPY_KINDS)
+    if kind in COPY_KINDS:
+        return _copy_during_rewrite(source, kind, rng)
     files, marks = dict(source.files), []
     for file, offset, blow in sorted(
-        _strokes(source, kind, rng), key=lambda mutation: -mutation[1]
+        _plan_mutations(source, kind, rng), key=lambda mutation: -mutation[1]
     ):
         files[file], start, end = blow(rng, files[file], offset)
-        marks.append(Mark(file, start, end))
+        marks.append(DamageMark(file, start, end))
     if kind == "manifest-lost":
-        del files[MANIFEST]
+        del files[MANIFEST_FILENAME]
     elif kind in MANIFESTS:
-        files[MANIFEST] = _manifest(rng, kind, files[MANIFEST])
+        files[MANIFEST_FILENAME] = _damage_manifest(rng, kind, files[MANIFEST_FILENAME])
     if kind == "base-lost":
         del files[source.base]
-        marks.append(Mark(source.base, 0, len(source.files[source.base])))
-    return Damaged(files, tuple(marks), source.held)
+        marks.append(DamageMark(source.base, 0, len(source.files[source.base])))
+    return DamagedFiles(files, tuple(marks), source.held)
 
 
-def _manifest(rng: random.Random, kind: str, data: bytes) -> bytes:
+def _damage_manifest(rng: random.Random, kind: str, data: bytes) -> bytes:
     if kind == "manifest-byte":
-        return _byte(rng, data, rng.randrange(len(data)))[0]
+        return _corrupt_byte(rng, data, rng.randrange(len(data)))[0]
     if kind == "manifest-line":
         lines = data.splitlines(keepends=True)
         lines.pop(rng.choice((0, -1)))
@@ -194,16 +209,20 @@ def _manifest(rng: random.Random, kind: str, data: bytes) -> bytes:
     return b""
 
 
-def _copied(source: Source, kind: str, rng: random.Random) -> Damaged:
+def _copy_during_rewrite(source: Source, kind: str, rng: random.Random) -> DamagedFiles:
     """Copy a folder file by file while its server rewrites it."""
     assert source.earlier_held is not None
     before, after = source.earlier, source.files
     if kind == "left-over":  # a kill before the server has removed what it replaced
-        return Damaged({**before, **after}, (), source.held)
+        return DamagedFiles({**before, **after}, (), source.held)
     if kind == "copied-before":
-        return Damaged({**before, MANIFEST: after[MANIFEST]}, (), source.earlier_held)
+        return DamagedFiles(
+            {**before, MANIFEST_FILENAME: after[MANIFEST_FILENAME]}, (), source.earlier_held
+        )
     if kind == "copied-after":
-        return Damaged({**after, MANIFEST: before[MANIFEST]}, (), source.held)
+        return DamagedFiles(
+            {**after, MANIFEST_FILENAME: before[MANIFEST_FILENAME]}, (), source.held
+        )
     moments = (before, source.during, after)
     names = sorted({*before, *source.during, *after})
     rng.shuffle(names)  # tools copy by name, by inode or as the file system lists
@@ -215,28 +234,38 @@ def _copied(source: Source, kind: str, rng: random.Random) -> Damaged:
         if name in moments[time] and name in listed
     }
     is_new = any(files.get(name) for name in source.increments)
-    return Damaged(files, (), source.held if is_new else source.earlier_held)
+    return DamagedFiles(files, (), source.held if is_new else source.earlier_held)
 
 
-def _strokes(source: Source, kind: str, rng: random.Random) -> Iterator[tuple[str, int, Blow]]:
+def _plan_mutations(
+    source: Source, kind: str, rng: random.Random
+) -> Iterator[tuple[str, int, Mutation]]:
     """Yield (file, offset, mutation) tuples, to be applied from the highest offset down."""
-    if kind in INSIDE:
+    if kind in MID_FILE_MUTATIONS:
         file = rng.choice(source.increments)
-        yield file, _inside(rng, source.files[file]), INSIDE[kind]
-    elif kind in TAIL or kind == "earlier-cut":
-        blow = TAIL.get(kind, _cut)
-        file = source.increments[-1] if kind in TAIL else rng.choice(source.increments[:-1])
-        yield file, _inside(rng, source.files[file]), blow
-    elif kind in BASE:
-        yield source.base, rng.randrange(len(source.files[source.base])), BASE[kind]
-    elif kind in SPECIAL:
-        yield from _strokes(source, rng.choice((*TOGETHER, *TAIL, *BASE)), rng)
+        yield file, _pick_offset(rng, source.files[file]), MID_FILE_MUTATIONS[kind]
+    elif kind in TAIL_MUTATIONS or kind == "earlier-cut":
+        blow = TAIL_MUTATIONS.get(kind, _truncate)
+        file = (
+            source.increments[-1] if kind in TAIL_MUTATIONS else rng.choice(source.increments[:-1])
+        )
+        yield file, _pick_offset(rng, source.files[file]), blow
+    elif kind in BASE_MUTATIONS:
+        yield source.base, rng.randrange(len(source.files[source.base])), BASE_MUTATIONS[kind]
+    elif kind in SPECIAL_SHAPES:
+        yield from _plan_mutations(
+            source, rng.choice((*COMBINABLE_KINDS, *TAIL_MUTATIONS, *BASE_MUTATIONS)), rng
+        )
     elif kind == "two":
-        yield from _strokes(source, rng.choice(TOGETHER), rng)
-        others = (*TOGETHER, *TAIL, *(BASE if source.shape in WITH_BASE else ()))
-        yield from _strokes(source, rng.choice(others), rng)
+        yield from _plan_mutations(source, rng.choice(COMBINABLE_KINDS), rng)
+        others = (
+            *COMBINABLE_KINDS,
+            *TAIL_MUTATIONS,
+            *(BASE_MUTATIONS if source.shape in SHAPES_WITH_BASE else ()),
+        )
+        yield from _plan_mutations(source, rng.choice(others), rng)
 
 
-def _inside(rng: random.Random, data: bytes) -> int:
+def _pick_offset(rng: random.Random, data: bytes) -> int:
     """Draw an offset that is neither at the very beginning nor at the very end."""
     return rng.randrange(len(data) // 20, len(data) * 19 // 20)

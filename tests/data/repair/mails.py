@@ -52,6 +52,6 @@ def event(number: int, step: int) -> bytes:
     return command(b"XADD", BASE + b":events", stamp, b"jobId", b"%d" % number)
 
 
-def flipped(text: bytes, at: int) -> bytes:
+def flip_bit(text: bytes, at: int) -> bytes:
     """Flip a bit of one byte."""
     return text[:at] + bytes((text[at] ^ 0x80,)) + text[at + 1 :]

@@ -10,12 +10,12 @@ from typing import Any
 from bullmq import FlowProducer, Queue, Worker
 from redis.asyncio import Redis
 
-from tests.data.repair.orders import HOUR, QUEUES, Order
+from tests.data.repair.orders import HOUR_MS, QUEUES, QueueOperation
 
 TOKEN = "worker:0"
 OPTIONS: dict[str, dict[str, Any]] = {
     "plain": {},
-    "delayed": {"delay": HOUR},
+    "delayed": {"delay": HOUR_MS},
     "prioritised": {"priority": 3},
     "removed": {"removeOnComplete": True},
 }
@@ -24,14 +24,14 @@ OPTIONS: dict[str, dict[str, Any]] = {
 DATABASES = (0, 2)
 
 
-def obey(socket: str, *orders: Iterable[Order]) -> None:
+def execute_orders(socket: str, *orders: Iterable[QueueOperation]) -> None:
     """Run one sequence of operations per database, interleaved, over a Unix socket."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # BullMQ warns of the server's policy
-        asyncio.run(_obey(socket, *orders))
+        asyncio.run(_execute_orders(socket, *orders))
 
 
-async def _obey(socket: str, *orders: Iterable[Order]) -> None:
+async def _execute_orders(socket: str, *orders: Iterable[QueueOperation]) -> None:
     clients = [_Clients(socket, db) for db, _orders in zip(DATABASES, orders, strict=False)]
     try:
         for row in itertools.zip_longest(*orders):
@@ -57,12 +57,12 @@ class _Clients:
         options = {"connection": self._client}
         self._queues = {name: Queue(name, dict(options)) for name in QUEUES}
         self._workers = {
-            name: Worker(name, _never, {**options, "autorun": False}) for name in QUEUES
+            name: Worker(name, _noop_processor, {**options, "autorun": False}) for name in QUEUES
         }
         self._flows = FlowProducer(dict(options))
         self._active: dict[str, deque[Any]] = {name: deque() for name in QUEUES}
 
-    async def obey(self, order: Order) -> None:
+    async def obey(self, order: QueueOperation) -> None:
         verb, name, *rest = map(str, order)
         if verb == "cache":
             await self._cache.set(name, rest[0])
@@ -104,5 +104,5 @@ class _Clients:
             await client.aclose()
 
 
-async def _never(_job: Any, _token: str) -> None:
+async def _noop_processor(_job: Any, _token: str) -> None:
     """Do nothing, since jobs are only fetched manually."""

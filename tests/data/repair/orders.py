@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Literal
 from uuid import UUID
 
-Order = tuple[str | int, ...]
+QueueOperation = tuple[str | int, ...]
 """`add QUEUE UUID TEXT KIND`, `flow QUEUE UUID TEXT UUID UUID`, `take QUEUE`, `complete QUEUE`,
 `fail QUEUE`, `pause QUEUE`, `resume QUEUE`, `cache KEY VALUE`."""
 
@@ -19,18 +19,18 @@ KINDS: Sequence[Kind] = ("plain", "plain", "plain", "delayed", "prioritised", "n
 
 QUEUES = ("mails", "thumbs", "reports")
 
-ADDS = 45
+ADDS_PER_PHASE = 45
 """Produces about 60 KB of commands per phase, including job processing."""
 
-HOUR = 3_600_000
+HOUR_MS = 3_600_000
 """Milliseconds; a delayed job stays delayed while the tests run."""
 
 
-def phase(seed: int, number: int) -> Iterator[Order]:
+def generate_phase(seed: int, number: int) -> Iterator[QueueOperation]:
     """Yield the operations for one phase between AOF rewrites."""
     rng = random.Random(f"{seed}:{number}")  # noqa: S311  nothing secret
     taken: list[str] = []
-    for _ in range(ADDS):
+    for _ in range(ADDS_PER_PHASE):
         queue = rng.choice(QUEUES)
         yield _add(rng, queue)
         if rng.random() < 0.2:
@@ -48,8 +48,8 @@ def phase(seed: int, number: int) -> Iterator[Order]:
         yield ("take", queue)
 
 
-def _add(rng: random.Random, queue: str) -> Order:
-    uuid, text = _uuid(rng), _text(rng)
+def _add(rng: random.Random, queue: str) -> QueueOperation:
+    uuid, text = _uuid(rng), _generate_payload(rng)
     if rng.random() < 0.1:
         return ("flow", queue, uuid, text, _uuid(rng), _uuid(rng))
     return ("add", queue, uuid, text, rng.choice(KINDS))
@@ -59,7 +59,7 @@ def _uuid(rng: random.Random) -> str:
     return str(UUID(int=rng.getrandbits(128), version=4))
 
 
-def _text(rng: random.Random) -> str:
+def _generate_payload(rng: random.Random) -> str:
     """Return a payload; some are long, and some look like the file's own syntax."""
     if rng.random() < 0.05:
         return "*1\r\n$5\r\nMULTI\r\n*1\r\n$4\r\nEXEC\r\n"

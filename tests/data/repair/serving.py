@@ -29,7 +29,7 @@ from tests.support.servers import wait_until
 LISTS = ("wait", "paused", "active")
 SETS = ("delayed", "prioritized", "waiting-children", "completed", "failed")
 
-READ = """
+READ_JOBS_SCRIPT = """
 local out = {}
 for _, queue in ipairs(ARGV) do
   local base, ids, hashes = 'bull:' .. queue .. ':', {}, {}
@@ -56,7 +56,7 @@ return out
 """
 
 
-READ_ALL = """
+READ_ALL_SCRIPT = """
 local out = {}
 for _, key in ipairs(redis.call('KEYS', '*')) do
   local kind = redis.call('TYPE', key)['ok']
@@ -77,7 +77,7 @@ return out
 
 
 @dataclass(frozen=True)
-class View:
+class ComparisonScope:
     """Selects the data to compare."""
 
     databases: tuple[int, ...] = (0,)
@@ -86,7 +86,7 @@ class View:
     """Whether to compare jobs. If false, each element of each key is treated as a job."""
 
 
-JOBS = View()
+JOBS = ComparisonScope()
 
 
 @dataclass(frozen=True)
@@ -101,7 +101,7 @@ class Job:
 
 
 @dataclass(frozen=True)
-class Held:
+class ServerContents:
     """The jobs on a server by queue and ID, and any IDs without a job hash."""
 
     jobs: Mapping[tuple[str, str], Job]
@@ -124,32 +124,32 @@ class Held:
         return max(ids, default=0)
 
 
-class Serving:
+class LoadedServer:
     """A server that has loaded its folder."""
 
     def __init__(self, socket: str) -> None:
         self.socket = socket
         self.link = _client(socket)
 
-    def held(self, view: View = JOBS) -> Held:
+    def held(self, view: ComparisonScope = JOBS) -> ServerContents:
         """Read all jobs."""
         if not view.has_queues:
-            return _elements(self.link.eval(READ_ALL, 0))
+            return _parse_elements(self.link.eval(READ_ALL_SCRIPT, 0))
         per_database = []
         for db in view.databases:
             with _client(self.socket, db) as link:
-                reply: Any = link.eval(READ, 0, *QUEUES)
-            per_database.append(_held(reply, db))
+                reply: Any = link.eval(READ_JOBS_SCRIPT, 0, *QUEUES)
+            per_database.append(_parse_contents(reply, db))
         jobs = {key: job for contents in per_database for key, job in contents.jobs.items()}
-        return Held(
+        return ServerContents(
             jobs,
             tuple(ghost for contents in per_database for ghost in contents.ghosts),
             self._strays(),
         )
 
-    def add(self, view: View = JOBS) -> Mapping[str, str]:
+    def add(self, view: ComparisonScope = JOBS) -> Mapping[str, str]:
         """Add a job to each queue with BullMQ, and return the IDs by queue."""
-        return asyncio.run(_added(self.socket)) if view.has_queues else {}
+        return asyncio.run(_add_jobs(self.socket)) if view.has_queues else {}
 
     def _strays(self) -> int:
         with _client(self.socket, db=1) as cache:
@@ -166,7 +166,7 @@ def _client(socket: str, db: int = 0) -> redis.Redis:
     )  # fmt: skip
 
 
-async def _added(socket: str) -> Mapping[str, str]:
+async def _add_jobs(socket: str) -> Mapping[str, str]:
     client = connect(socket)
     ids = {}
     for name in QUEUES:
@@ -177,7 +177,7 @@ async def _added(socket: str) -> Mapping[str, str]:
 
 
 @dataclass(frozen=True)
-class Refused:
+class LoadFailure:
     """The exit details of a server that failed to load its data."""
 
     status: int
@@ -192,7 +192,9 @@ def is_before_7(server: str) -> bool:
 
 
 @contextlib.contextmanager
-def serving(server: str, data: Path, *settings: str) -> Iterator[Serving | Refused]:
+def serve_directory(
+    server: str, data: Path, *settings: str
+) -> Iterator[LoadedServer | LoadFailure]:
     """Start a server on a folder as it is, and kill it at the end."""
     with tempfile.TemporaryDirectory(prefix="rep-", dir="/tmp") as home:
         socket = f"{home}/s"
@@ -206,28 +208,32 @@ def serving(server: str, data: Path, *settings: str) -> Iterator[Serving | Refus
             subprocess.Popen([*command, *options, *settings], stdout=log, stderr=log) as process,
         ):
             try:
-                instance = Serving(socket)
+                instance = LoadedServer(socket)
                 wait_until(
-                    lambda: _loaded(instance) or process.poll() is not None, "PONG", seconds=60
+                    lambda: _is_loaded(instance) or process.poll() is not None, "PONG", seconds=60
                 )
                 status = process.poll()
-                yield instance if status is None else Refused(status, _last(Path(home) / "log"))
+                yield (
+                    instance
+                    if status is None
+                    else LoadFailure(status, _read_last_line(Path(home) / "log"))
+                )
             finally:
                 instance.link.close()
                 process.kill()
 
 
-def _last(log: Path) -> str:
+def _read_last_line(log: Path) -> str:
     return log.read_text(errors="replace").strip().rpartition("\n")[2]
 
 
-def _loaded(instance: Serving) -> bool:
+def _is_loaded(instance: LoadedServer) -> bool:
     with contextlib.suppress(redis.ConnectionError):  # also BusyLoadingError
         return bool(instance.link.ping())
     return False
 
 
-def _elements(reply: Any) -> Held:
+def _parse_elements(reply: Any) -> ServerContents:
     """Treat each element of each key as a job, for data that is not from BullMQ."""
     jobs = {}
     for key, elements in reply:
@@ -236,10 +242,10 @@ def _elements(reply: Any) -> Held:
             seen[element] += 1
             uuid = f"{_text(key)} {_text(element)} {seen[element]}"
             jobs[_text(key), uuid] = Job(uuid, "", ("wait",))
-    return Held(jobs, (), 0)
+    return ServerContents(jobs, (), 0)
 
 
-def _held(reply: Sequence[Any], db: int) -> Held:
+def _parse_contents(reply: Sequence[Any], db: int) -> ServerContents:
     """Parse a database's jobs, prefixing queues and digests with a nonzero database number."""
     jobs, ghosts = {}, []
     of = f"{db}:" if db else ""
@@ -255,7 +261,7 @@ def _held(reply: Sequence[Any], db: int) -> Held:
         ghosts += [
             (queue, _text(job_id), state) for job_id, all_ in states.items() for state in all_
         ]
-    return Held(jobs, tuple(ghosts), 0)
+    return ServerContents(jobs, tuple(ghosts), 0)
 
 
 def _uuid(data: bytes) -> str:
@@ -269,6 +275,6 @@ def _text(raw: bytes) -> str:
     return raw.decode(errors="backslashreplace")
 
 
-def states_of(held: Held) -> Counter[str]:
+def count_states(held: ServerContents) -> Counter[str]:
     """Count jobs by state; a job in two counts twice, one in none as an orphan."""
     return Counter(state for job in held.jobs.values() for state in job.states or ("orphan",))

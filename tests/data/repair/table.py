@@ -8,7 +8,7 @@ from record import tables
 from tests.data.repair.judge import Outcome
 
 
-class Line(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class KindSummary(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The aggregated results for one damage kind on one server."""
 
     server: str
@@ -44,28 +44,28 @@ class Line(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The date on which the cases ran."""
 
 
-def encode(line: Line) -> bytes:
+def encode(line: KindSummary) -> bytes:
     """Encode a summary as one line of JSON."""
     return msgspec.json.encode(line, order="deterministic") + b"\n"
 
 
-def decode(text: bytes) -> list[Line]:
+def decode(text: bytes) -> list[KindSummary]:
     """Parse JSON lines, keeping the last entry for each server, kind and seed."""
-    records = (msgspec.json.decode(line, type=Line) for line in text.splitlines())
+    records = (msgspec.json.decode(line, type=KindSummary) for line in text.splitlines())
     return list({(line.server, line.kind, line.seed): line for line in records}.values())
 
 
-def lines(server: str, outcomes: Iterable[Outcome]) -> list[Line]:
+def summarize_by_kind(server: str, outcomes: Iterable[Outcome]) -> list[KindSummary]:
     """Add up outcomes by kind."""
     by_kind: dict[str, list[Outcome]] = {}
     for outcome in outcomes:
         by_kind.setdefault(outcome.case.kind, []).append(outcome)
-    return [_line(server, group) for group in by_kind.values()]
+    return [_summarize(server, group) for group in by_kind.values()]
 
 
-def _line(server: str, outcomes: Sequence[Outcome]) -> Line:
+def _summarize(server: str, outcomes: Sequence[Outcome]) -> KindSummary:
     first = outcomes[0].case
-    return Line(
+    return KindSummary(
         server,
         first.kind,
         first.seed,
@@ -97,7 +97,7 @@ PAGE_COLUMNS = 8
 """How many of them the page shows; `make repair-record` prints all."""
 
 
-def summary(results: Sequence[Line]) -> str:
+def summary(results: Sequence[KindSummary]) -> str:
     """Return a one-line summary of all cases."""
     cases, jobs, fix, repair, *counts = _cells(results)
     bare, by_fix, by_repair, worse, more, due, two_states, limits = counts
@@ -108,7 +108,7 @@ def summary(results: Sequence[Line]) -> str:
     )
 
 
-def taken(results: Sequence[Line]) -> str:
+def describe_record(results: Sequence[KindSummary]) -> str:
     """Describe the number and dates of the recorded cases, and how to rerun them."""
     servers: dict[int, set[str]] = {}
     for line in results:
@@ -125,12 +125,12 @@ def taken(results: Sequence[Line]) -> str:
     )
 
 
-def by_kind(results: Sequence[Line]) -> list[str]:
+def format_kind_table(results: Sequence[KindSummary]) -> list[str]:
     """Return a row for each kind of damage, summed over all servers."""
-    return tables.table(("damage", *COLUMNS), _groups(results, lambda line: line.kind))
+    return tables.format_table(("damage", *COLUMNS), _groups(results, lambda line: line.kind))
 
 
-def for_page(results: Sequence[Line]) -> list[str]:
+def format_page_summary(results: Sequence[KindSummary]) -> list[str]:
     """Return the summary in the drill record: a row for each server, and the total."""
     rows = [
         ("server", *COLUMNS),
@@ -138,18 +138,20 @@ def for_page(results: Sequence[Line]) -> list[str]:
         ("all", *_cells(results)),
     ]
     head, *body = (row[: 1 + PAGE_COLUMNS] for row in rows)
-    return [taken(results), "", *tables.table(head, body)]
+    return [describe_record(results), "", *tables.format_table(head, body)]
 
 
-def _groups(results: Iterable[Line], name: Callable[[Line], str]) -> Iterator[Sequence[str]]:
-    groups: dict[str, list[Line]] = {}
+def _groups(
+    results: Iterable[KindSummary], name: Callable[[KindSummary], str]
+) -> Iterator[Sequence[str]]:
+    groups: dict[str, list[KindSummary]] = {}
     for line in results:
         groups.setdefault(name(line), []).append(line)
     for key, group in groups.items():
         yield (key, *_cells(group))
 
 
-def _cells(group: Sequence[Line]) -> Sequence[str]:
+def _cells(group: Sequence[KindSummary]) -> Sequence[str]:
     jobs = sum(line.acknowledged for line in group)
     fields = (
         "harm_bare", "harm_fix", "harm_repair", "worse", "more", "due", "two_states", "limits",
@@ -158,11 +160,11 @@ def _cells(group: Sequence[Line]) -> Sequence[str]:
     return (
         f"{sum(line.cases for line in group):,}",
         f"{jobs:,}",
-        _share(sum(line.fix for line in group), jobs),
-        _share(sum(line.repair for line in group), jobs),
+        _format_percent(sum(line.fix for line in group), jobs),
+        _format_percent(sum(line.repair for line in group), jobs),
         *(f"{count:,}" for count in counts),
     )
 
 
-def _share(kept: int, all_: int) -> str:
+def _format_percent(kept: int, all_: int) -> str:
     return f"{100 * kept / all_:.1f}%" if all_ else "0"

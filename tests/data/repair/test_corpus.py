@@ -23,14 +23,14 @@ RARE = (
 """Of the first 28 of each kind on Redis 7.0 those that reach branches which no case above does."""
 
 
-def cases_of(row):
+def select_cases(row):
     """Return the cases that fall to a server of the matrix."""
     row_index = matrix.ROWS.index(row)
     rare = [Case(SEED, *named) for named in RARE] if row_index == 0 else []
     return rare + [
         case
         for kind_place, kind in enumerate(damage.KINDS)
-        for case in running.cases(SEED, ONCE if kind in damage.SPECIAL else NUMBERS, [kind])
+        for case in running.cases(SEED, ONCE if kind in damage.SPECIAL_SHAPES else NUMBERS, [kind])
         if (kind_place + case.number) % len(matrix.ROWS) == row_index
     ]
 
@@ -48,18 +48,18 @@ def cases_of(row):
     ],
 )  # fmt: skip
 def test_repair_keeps_all_that_fix_keeps_and_what_follows_the_damage(row, report_metrics):
-    cases = cases_of(row)
-    sources = running.sources(row.server, SEED, {case.shape for case in cases})
-    outcomes = [running.outcome(case, sources) for case in cases]
+    cases = select_cases(row)
+    sources = running.generate_sources(row.server, SEED, {case.shape for case in cases})
+    outcomes = [running.run_case(case, sources) for case in cases]
     broken = [
-        f"{running.again(outcome.case, str(row))}: {rule}"
+        f"{running.format_rerun_command(outcome.case, str(row))}: {rule}"
         for outcome in outcomes
         for rule in outcome.broken
     ]
-    lines = table.lines(str(row), outcomes)
+    lines = table.summarize_by_kind(str(row), outcomes)
     report_metrics([table.summary(lines)])
     assert not broken, "\n".join(broken)
-    assert {line.kind for line in lines} >= {*damage.KINDS} - damage.SPECIAL.keys()
+    assert {line.kind for line in lines} >= {*damage.KINDS} - damage.SPECIAL_SHAPES.keys()
     assert all(line.more >= line.due for line in lines)
     assert sum(line.due for line in lines) >= len(damage.KINDS) / 4
 
@@ -73,8 +73,8 @@ BY_RELEASE = ("base-bit", "base-garbage", "base-nuls", "base-cut", "garbage", "c
 @pytest.mark.parametrize("row", matrix.params(row for row in matrix.EXTRA_ROWS if row.can_run_up))
 def test_repair_keeps_its_rules_on_the_other_releases(row):
     cases = running.cases(SEED, ONCE, BY_RELEASE)
-    sources = running.sources(row.server, SEED, {case.shape for case in cases})
-    outcomes = [running.outcome(case, sources) for case in cases]
+    sources = running.generate_sources(row.server, SEED, {case.shape for case in cases})
+    outcomes = [running.run_case(case, sources) for case in cases]
     assert [(str(outcome.case), outcome.refused, outcome.broken) for outcome in outcomes] == [
         (str(case), "", ()) for case in cases
     ]

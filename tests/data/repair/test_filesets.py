@@ -21,22 +21,22 @@ BEGAN = 1_795_631_983
 """When the second base was begun."""
 
 
-def stored(name: str, **known: Any) -> StoredFile:
+def make_file(name: str, **known: Any) -> StoredFile:
     return StoredFile(name.encode(), **{"size": 100, **known})
 
 
 def find(text: bytes | None, *present: str | StoredFile) -> FileSet:
-    files = [file if isinstance(file, StoredFile) else stored(file) for file in present]
-    return filesets.find(text, files)[0]
+    files = [file if isinstance(file, StoredFile) else make_file(file) for file in present]
+    return filesets.find_file_sets(text, files)[0]
 
 
-def loaded(found: FileSet) -> list[str]:
+def get_loaded_names(found: FileSet) -> list[str]:
     return [file.name.decode() for file in found.loaded]
 
 
 def test_trusts_manifest_that_matches_its_files():
-    file_set = find(MANIFEST, *ALL, stored("appendonly.aof.9.incr.aof", size=0))
-    assert (loaded(file_set), file_set.problem) == (list(ALL), "")
+    file_set = find(MANIFEST, *ALL, make_file("appendonly.aof.9.incr.aof", size=0))
+    assert (get_loaded_names(file_set), file_set.problem) == (list(ALL), "")
 
 
 @pytest.mark.parametrize(
@@ -50,56 +50,56 @@ def test_trusts_manifest_that_matches_its_files():
 )  # fmt: skip
 def test_rebuilds_lost_or_damaged_manifest_from_file_names(text):
     file_set = find(text, *ALL, FIRST, FIRST_BASE)
-    assert loaded(file_set) == list(ALL)
+    assert get_loaded_names(file_set) == list(ALL)
     assert file_set.problem
 
 
 def test_distrusts_manifest_that_drops_a_needed_increment():
     text = MANIFEST.replace(b"seq 2 type i", b"seq 2 type h")
-    after = stored(SECOND, first=BEGAN + 1, last=BEGAN + 9)
-    file_set = find(text, stored(BASE, first=BEGAN, last=BEGAN), after, THIRD)
-    assert loaded(file_set) == list(ALL)
+    after = make_file(SECOND, first=BEGAN + 1, last=BEGAN + 9)
+    file_set = find(text, make_file(BASE, first=BEGAN, last=BEGAN), after, THIRD)
+    assert get_loaded_names(file_set) == list(ALL)
 
 
 def test_files_win_over_a_manifest_from_after_the_rewrite():
     file_set = find(MANIFEST, FIRST_BASE, FIRST)
-    assert loaded(file_set) == [FIRST_BASE, FIRST]
+    assert get_loaded_names(file_set) == [FIRST_BASE, FIRST]
     assert f"missing: {SECOND}, {THIRD}" in file_set.problem
 
 
 def test_files_win_over_a_manifest_from_before_the_rewrite():
     old = MANIFEST.replace(b".2.", b".1.").replace(b"seq 2", b"seq 1")
     old = old[: old.rindex(b"file")]
-    assert loaded(find(old, BASE, SECOND)) == [BASE, SECOND]
+    assert get_loaded_names(find(old, BASE, SECOND)) == [BASE, SECOND]
     file_set = find(old, FIRST_BASE, FIRST, BASE, SECOND)
-    assert loaded(file_set) == [BASE, SECOND]
+    assert get_loaded_names(file_set) == [BASE, SECOND]
     assert "it does not list appendonly.aof.2" in file_set.problem
 
 
 def test_prefers_intact_base_to_damaged_base():
     damaged = StoredFile(BASE.encode(), is_whole=False)
     file_set = find(MANIFEST, FIRST_BASE, FIRST, damaged, SECOND, THIRD)
-    assert loaded(file_set) == [FIRST_BASE, FIRST, SECOND, THIRD]
-    assert loaded(find(MANIFEST, damaged, SECOND, THIRD)) == list(ALL)
+    assert get_loaded_names(file_set) == [FIRST_BASE, FIRST, SECOND, THIRD]
+    assert get_loaded_names(find(MANIFEST, damaged, SECOND, THIRD)) == list(ALL)
 
 
 def test_keeps_increments_the_base_may_lack_despite_a_gap():
     times = {"first": BEGAN, "last": BEGAN}
-    files = [stored(name, **times) for name in ALL]
+    files = [make_file(name, **times) for name in ALL]
     for text in (MANIFEST, None):
-        file_set = filesets.find(text, files)
-        assert loaded(file_set[0]) == list(ALL)
+        file_set = filesets.find_file_sets(text, files)
+        assert get_loaded_names(file_set[0]) == list(ALL)
         assert file_set[0].rank < file_set[-1].rank
 
 
 def test_missing_base_is_lost():
     file_set = find(MANIFEST, SECOND, THIRD)
-    assert (loaded(file_set), file_set.base_lost) == ([SECOND, THIRD], True)
+    assert (get_loaded_names(file_set), file_set.base_lost) == ([SECOND, THIRD], True)
 
 
 def test_missing_increment_is_a_gap():
     file_set = find(MANIFEST, BASE, THIRD)
-    assert loaded(file_set) == [BASE, THIRD]
+    assert get_loaded_names(file_set) == [BASE, THIRD]
     assert file_set.gap_before == frozenset({THIRD.encode()})
     assert SECOND in file_set.problem
 
@@ -109,38 +109,38 @@ def test_legacy_aof_adopted_by_redis_7_is_the_first_base():
         b"file appendonly.aof seq 1 type b\n" + MANIFEST.splitlines(keepends=True)[1]
     ).replace(b"2", b"1")  # fmt: skip
     file_set = find(text, "appendonly.aof", FIRST)
-    assert (loaded(file_set), file_set.problem) == (["appendonly.aof", FIRST], "")
-    assert loaded(find(None, "appendonly.aof", FIRST)) == ["appendonly.aof", FIRST]
+    assert (get_loaded_names(file_set), file_set.problem) == (["appendonly.aof", FIRST], "")
+    assert get_loaded_names(find(None, "appendonly.aof", FIRST)) == ["appendonly.aof", FIRST]
 
 
 def test_unrelated_folder_has_no_file_set():
-    assert filesets.find(None, [stored("notes.txt"), stored("dump.rdb")]) == ()
+    assert filesets.find_file_sets(None, [make_file("notes.txt"), make_file("dump.rdb")]) == ()
 
 
 def test_renames_increments_from_the_first_changed_one():
     file_set = find(MANIFEST, *ALL)
     present = [name.encode() for name in (*ALL, "appendonly.aof.8.incr.aof")]
-    entries = filesets.renamed(file_set, {THIRD.encode()}, present)
+    entries = filesets.plan_renames(file_set, {THIRD.encode()}, present)
     names = [entry.name.decode() for entry in entries.values()]
     assert names == [BASE, SECOND, "appendonly.aof.9.incr.aof"]
-    entries = filesets.renamed(file_set, {SECOND.encode()}, present[:3])
+    entries = filesets.plan_renames(file_set, {SECOND.encode()}, present[:3])
     assert [entry.sequence for entry in entries.values()] == [2, 4, 5]
 
 
 def test_changed_base_is_named_by_its_format():
     file_set = find(MANIFEST, *ALL)
     for rdbs, name in (({BASE.encode()}, "4.base.rdb"), (set(), "4.base.aof")):
-        entries = filesets.renamed(file_set, {BASE.encode()}, [BASE.encode()], rdbs)
+        entries = filesets.plan_renames(file_set, {BASE.encode()}, [BASE.encode()], rdbs)
         assert entries[BASE.encode()].name.decode() == f"appendonly.aof.{name}"
 
 
 def test_write_times_come_from_annotations_and_events():
     text = b"#TS:1795631983\r\n" + b"x" * 50 + b"\r\n1795631999123-0\r\n"
-    assert filesets.write_times(FIRST.encode(), text) == (1_795_631_983, 1_795_631_999)
-    assert filesets.write_times(FIRST.encode(), b"*1") == (None, None)
+    assert filesets.find_write_time_range(FIRST.encode(), text) == (1_795_631_983, 1_795_631_999)
+    assert filesets.find_write_time_range(FIRST.encode(), b"*1") == (None, None)
     base = b"appendonly.aof.2.base.aof"
-    assert filesets.write_times(base, text) == (1_795_631_983, 1_795_631_983)
-    assert filesets.write_times(base, text[20:]) == (None, None)
+    assert filesets.find_write_time_range(base, text) == (1_795_631_983, 1_795_631_983)
+    assert filesets.find_write_time_range(base, text[20:]) == (None, None)
 
 
 @pytest.mark.slow
@@ -148,7 +148,7 @@ def test_write_times_come_from_annotations_and_events():
 def test_manifest_damage_never_loses_a_file(has_times, left):
     def file(name: str, first: float, last: float) -> StoredFile:
         known = {"first": int(first), "last": int(last)} if has_times else {}
-        return stored(name, modified=last, **known)
+        return make_file(name, modified=last, **known)
 
     files = [
         file(BASE, BEGAN, BEGAN + 0.1), file(SECOND, BEGAN, BEGAN + 0.5),
@@ -158,4 +158,4 @@ def test_manifest_damage_never_loses_a_file(has_times, left):
         before, behind = MANIFEST[:offset], MANIFEST[offset + 1 :]
         wrong = [bytes((byte ^ 1 << bit,)) for bit in range(4)] + [b"", b"\n", b"#"]
         for text in (before, *(before + new + behind for new in wrong)):
-            assert loaded(find(text, *files)) == list(ALL), text
+            assert get_loaded_names(find(text, *files)) == list(ALL), text

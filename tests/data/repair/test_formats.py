@@ -11,7 +11,7 @@ from sturdis.data.repair import undo
 from sturdis.data.repair.snapshots import BaseState
 from sturdis.errors import DataError, FormatError
 from sturdis.health.doctor.observe import files as observe_files
-from sturdis.text.pasteable import advice_lines
+from sturdis.text.pasteable import format_advice_lines
 from tests import matrix
 from tests.model.rdb import bases
 from tests.model.rdb.damaging import SECTOR
@@ -28,12 +28,12 @@ embedded = pytest.mark.tier("embedded")
 MULTI_PART = [row for row in matrix.ALL_ROWS if row.can_run_up]
 
 
-def folder(path, base, increment=start_corpus.SET):
-    write(path, start_corpus.folder(increment) | {BASE: base})
+def write_folder(path, base, increment=start_corpus.SET):
+    write(path, start_corpus.make_files(increment) | {BASE: base})
     return path
 
 
-def base_with_a_large_value(data, program):
+def write_large_base(data, program):
     settings = ("--appendonly", "yes", "--rdbcompression", "no")
     with start_server(data, *settings, server=program) as server:
         server.call_all(("XADD", f"events:{number}", "*", "event", "added") for number in range(40))
@@ -51,7 +51,7 @@ def base_with_a_large_value(data, program):
 @pytest.mark.parametrize("row", matrix.params(MULTI_PART))
 def test_a_bad_sector_in_one_value_costs_no_other_key(row, tmp_path):
     data = tmp_path / "data"
-    base = base_with_a_large_value(data, row.server)
+    base = write_large_base(data, row.server)
     content = base.read_bytes()
     offset = (content.index(b"~" * 99) // SECTOR + 2) * SECTOR
     base.write_bytes(content[:offset] + bytes(SECTOR) + content[offset + SECTOR :])
@@ -96,7 +96,7 @@ def test_every_command_after_damage_is_kept(row, tmp_path):
                 server.call(*args)
         keys = server.call("DBSIZE")
     content = (data / INCREMENT).read_bytes()
-    (data / INCREMENT).write_bytes(damaged.broken(content, content.index(b"$4\r\nlost")))
+    (data / INCREMENT).write_bytes(damaged.corrupt_bytes(content, content.index(b"$4\r\nlost")))
     plan = damaged.repair(data, row.server).plan
     (file,) = (file for file in plan.files if file.gaps)
     assert sum(gap.size for gap in file.gaps) == len(command(b"SET", b"lost", b"1"))
@@ -116,11 +116,13 @@ def test_redis_6_aof_is_refused_until_converted(tmp_path):
         for key in ("before", "lost", "after"):
             old.call("SET", key, "1")
     content = (data / "appendonly.aof").read_bytes()
-    (data / "appendonly.aof").write_bytes(damaged.broken(content, content.index(b"$4\r\nlost")))
+    (data / "appendonly.aof").write_bytes(
+        damaged.corrupt_bytes(content, content.index(b"$4\r\nlost"))
+    )
     with pytest.raises(DataError) as refusal:
         damaged.repair(data, EMBEDDED)
     assert refusal.value.code == "data.single_file"
-    (advice,) = (line for line, is_command in advice_lines(refusal.value.do) if is_command)
+    (advice,) = (line for line, is_command in format_advice_lines(refusal.value.do) if is_command)
     assert f"sturdis repair {data}" in advice
     subprocess.run(["sh", "-ec", advice.partition(" && sturdis")[0]], check=True)
     assert damaged.repair(data, EMBEDDED).plan.keys_after == {0: 3}
@@ -128,14 +130,14 @@ def test_redis_6_aof_is_refused_until_converted(tmp_path):
 
 @embedded
 def test_a_base_of_format_4_is_not_damaged(tmp_path):
-    data = folder(tmp_path, start_corpus.OF_FORMAT_4)
-    assert not observe_files.look_into(data).problems
+    data = write_folder(tmp_path, start_corpus.RDB_VERSION_4)
+    assert not observe_files.inspect_data_dir(data).problems
     assert not damaged.repair(data, EMBEDDED).plan.is_needed
 
 
 @embedded
 def test_an_empty_base_is_lost(tmp_path):
-    repaired = damaged.repair(folder(tmp_path / "data", b""), EMBEDDED)
+    repaired = damaged.repair(write_folder(tmp_path / "data", b""), EMBEDDED)
     assert (repaired.done, repaired.plan.base) == (True, BaseState.LOST)
     assert repaired.plan.keys_after == {0: 1}
 
@@ -145,7 +147,7 @@ def test_an_empty_base_is_lost(tmp_path):
 @pytest.mark.parametrize("first", [b"*", b"#"])
 def test_corrects_byte_that_makes_a_base_look_like_a_command(first, tmp_path):
     base = first + rdb(b"REDIS0011", SELECT_0, jobs(range(9)))[1:]
-    plan = damaged.repair(folder(tmp_path / "data", base), EMBEDDED).plan
+    plan = damaged.repair(write_folder(tmp_path / "data", base), EMBEDDED).plan
     assert (plan.base, plan.keys_after) == (BaseState.CORRECTED, {0: 10})
 
 
@@ -163,8 +165,8 @@ def test_corrects_byte_that_makes_a_base_look_like_a_command(first, tmp_path):
 )
 def test_a_flipped_bit_in_the_format_number_is_corrected(written, header, tmp_path):
     base = rdb(written, SELECT_0, jobs(range(9)))
-    data = folder(tmp_path / "data", header + base[len(header) :])
-    assert observe_files.look_into(data).problems
+    data = write_folder(tmp_path / "data", header + base[len(header) :])
+    assert observe_files.inspect_data_dir(data).problems
     if header > written:
         refusal = sturdis("up", "--data", str(data), "--server", EMBEDDED, "--port", "0",
                           "--metrics-port", "0", "--", "true")  # fmt: skip
@@ -174,34 +176,34 @@ def test_a_flipped_bit_in_the_format_number_is_corrected(written, header, tmp_pa
     assert [path.read_bytes() for path in (data / PARTS).glob("*.rdb")] == [base]
 
 
-def newer(**options):
+def build_newer_rdb(**options):
     unknown = record(40, b"new", b"\1\2\3")
     return rdb(b"VALKEY080", SELECT_0, jobs(range(99)), unknown, jobs(range(100, 120)), **options)
 
 
 NEWER = {
-    "type": newer(),
-    "type without a checksum": newer(checksum=False),
+    "type": build_newer_rdb(),
+    "type without a checksum": build_newer_rdb(checksum=False),
     "format": rdb(b"VALKEY081", SELECT_0, jobs(range(9))),
 }
-NEWER_AND_DAMAGED = newer()[:SECTOR] + bytes(SECTOR) + newer()[2 * SECTOR :]
+NEWER_AND_DAMAGED = build_newer_rdb()[:SECTOR] + bytes(SECTOR) + build_newer_rdb()[2 * SECTOR :]
 
 
 @embedded
 @pytest.mark.parametrize("base", [*NEWER.values(), NEWER_AND_DAMAGED], ids=[*NEWER, "and damage"])
 def test_repair_changes_nothing_that_a_newer_server_wrote(base, tmp_path):
-    data = folder(tmp_path / "data", base)
-    before = damaged.contents(tmp_path)
+    data = write_folder(tmp_path / "data", base)
+    before = damaged.read_files(tmp_path)
     result = sturdis("repair", "--yes", "--server", EMBEDDED, str(data))
     assert error_code(result) == "data.newer_server"
     assert "proven" not in result.stdout + result.stderr
-    assert damaged.contents(tmp_path) == before
+    assert damaged.read_files(tmp_path) == before
 
 
 @pytest.mark.parametrize("name", NEWER)
 def test_doctor_and_up_report_data_of_a_newer_server(name, tmp_path):
-    data = folder(tmp_path, NEWER[name])
-    inspection = observe_files.look_into(data)
+    data = write_folder(tmp_path, NEWER[name])
+    inspection = observe_files.inspect_data_dir(data)
     assert not inspection.problems
     is_readable = name == "format"  # only its version number is new
     assert any("written by a newer version" in note for note in inspection.notes) != is_readable
@@ -210,7 +212,9 @@ def test_doctor_and_up_report_data_of_a_newer_server(name, tmp_path):
 
 def test_a_damaged_base_is_not_blamed_on_a_newer_server(tmp_path):
     base = rdb(b"REDIS0011", SELECT_0, jobs(range(9)))
-    assert aof_guard.newer_base_error(folder(tmp_path, damaged.broken(base, 40))) is None
+    assert (
+        aof_guard.newer_base_error(write_folder(tmp_path, damaged.corrupt_bytes(base, 40))) is None
+    )
 
 
 REFUSED_BY_UP = [
@@ -246,27 +250,27 @@ def test_repair_never_suggests_an_up_that_would_refuse(case, tmp_path):
 @embedded
 @pytest.mark.parametrize("place", ["repair.json", f"{PARTS}/repaired.json"])
 def test_the_marker_of_a_newer_sturdis_is_refused_and_stays(place, tmp_path):
-    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
     (data / place).write_text('{"format": 2, "keep": ["another", "shape"]}')
-    before = damaged.contents(tmp_path)
-    for act in (lambda: damaged.repair(data, EMBEDDED), lambda: undone(data)):
+    before = damaged.read_files(tmp_path)
+    for act in (lambda: damaged.repair(data, EMBEDDED), lambda: undo_repair(data)):
         with pytest.raises(FormatError, match="newer version of Sturdis"):
             act()
-    assert damaged.contents(tmp_path) == before
+    assert damaged.read_files(tmp_path) == before
 
 
-def undone(data):
+def undo_repair(data):
     return undo.undo(data, agree=lambda _plan: True).done
 
 
 @embedded
 def test_a_marker_has_a_format_version_and_opens_without_one(tmp_path):
-    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
     damaged.repair(data, EMBEDDED)
     marker = json.loads((data / PARTS / "repaired.json").read_text())
     assert marker.pop("format") == 1
     (data / PARTS / "repaired.json").write_text(json.dumps(marker))
-    assert undone(data)
+    assert undo_repair(data)
 
 
 @pytest.mark.slow
@@ -274,23 +278,23 @@ def test_a_marker_has_a_format_version_and_opens_without_one(tmp_path):
 @pytest.mark.parametrize("has_manifest", [True, False])
 def test_a_repair_that_left_only_its_copy_is_undone_once(has_manifest, tmp_path):
     """The first release wrote no repaired.json."""
-    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
     if not has_manifest:
         (data / MANIFEST).unlink()
-    before = damaged.contents(data / PARTS)
+    before = damaged.read_files(data / PARTS)
     damaged.repair(data, EMBEDDED)
     (data / PARTS / "repaired.json").unlink()
     (tmp_path / "data.before-repair-20200101T000000Z" / PARTS).mkdir(parents=True)
-    assert undone(data)
-    assert damaged.contents(data / PARTS) == before
+    assert undo_repair(data)
+    assert damaged.read_files(data / PARTS) == before
     shutil.rmtree(next(tmp_path.glob("data.before-undo-*")))
-    assert not undone(data)
+    assert not undo_repair(data)
 
 
 @embedded
 def test_an_undone_repair_is_not_found_again_after_a_rewrite(tmp_path):
-    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
     damaged.repair(data, EMBEDDED)
-    assert undone(data)
+    assert undo_repair(data)
     (data / INCREMENT).rename(data / PARTS / "appendonly.aof.5.incr.aof")
-    assert not undone(data)
+    assert not undo_repair(data)

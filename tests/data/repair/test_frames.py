@@ -11,11 +11,11 @@ pytestmark = pytest.mark.pure
 TEXT = SELECT + add(1) + command(b"SET", b"key", b"value" * 30) + fetch(1) + add(2)
 
 
-def part(text: bytes) -> tuple[regions.Regions, bytes]:
+def split_regions(text: bytes) -> tuple[regions.FileRegions, bytes]:
     """Part a text that may be put right, and return what it became."""
     mapped = mmap.mmap(-1, len(text))
     mapped[:] = text
-    return regions.part(mapped, units.KNOWN), mapped[:]  # type: ignore[arg-type]
+    return regions.split_regions(mapped, units.KNOWN_COMMANDS), mapped[:]  # type: ignore[arg-type]
 
 
 @pytest.mark.slow
@@ -23,7 +23,7 @@ def test_corrects_most_single_frame_bytes_and_none_wrongly():
     right = shown = 0
     for offset in range(len(TEXT)):
         text = TEXT[:offset] + bytes((TEXT[offset] ^ 0x04,)) + TEXT[offset + 1 :]
-        result, after = part(text)
+        result, after = split_regions(text)
         if result.corrections:
             assert after == TEXT, offset
             assert not result.gaps, offset
@@ -35,6 +35,6 @@ def test_corrects_most_single_frame_bytes_and_none_wrongly():
 @pytest.mark.parametrize("size", [2, 40])
 def test_more_wrong_bytes_are_a_gap(size):
     offset = TEXT.index(b"$3\r\nkey")
-    result, after = part(TEXT[:offset] + b"\xff" * size + TEXT[offset + size :])
+    result, after = split_regions(TEXT[:offset] + b"\xff" * size + TEXT[offset + size :])
     assert (result.corrections, len(result.gaps)) == ((), 1)
     assert after[offset : offset + size] == b"\xff" * size

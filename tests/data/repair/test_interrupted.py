@@ -10,20 +10,22 @@ import pytest
 from tests import matrix
 from tests.support import damaged, preloaded, self_killing
 from tests.support.damaged import MANIFEST
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.tier("embedded")
 EMBEDDED = matrix.ROWS[3].server
 
 
-def child(data: Path, kill_at: int, by: int = signal.SIGKILL) -> subprocess.CompletedProcess[str]:
+def repair_in_child(
+    data: Path, kill_at: int, by: int = signal.SIGKILL
+) -> subprocess.CompletedProcess[str]:
     """Repair in a process that kills itself before its change number `kill_at`; 0: never."""
     args = (str(data), str(kill_at), str(int(by)))
     program = f"{self_killing.__name__}:main"
-    return preloaded.run(args, seconds=PATIENCE, program=program)
+    return preloaded.run(args, seconds=WAIT_TIMEOUT_SECONDS, program=program)
 
 
-def copies(data: Path) -> list[Path]:
+def list_copies(data: Path) -> list[Path]:
     return list(data.parent.glob("data.before-repair-*"))
 
 
@@ -31,24 +33,24 @@ def copies(data: Path) -> list[Path]:
 def test_killed_repair_is_atomic_and_resumable(tmp_path):
     hurt = tmp_path / "hurt/data"
     hurt.parent.mkdir()
-    damaged.damaged(hurt, EMBEDDED)
-    old = damaged.contents(hurt)
+    damaged.make_damaged_dir(hurt, EMBEDDED)
+    old = damaged.read_files(hurt)
     reference = tmp_path / "whole/data"
     shutil.copytree(hurt, reference)
-    count = int(child(reference, 0).stdout)
+    count = int(repair_in_child(reference, 0).stdout)
     assert count > 15
     seen = set()
     for number in range(1, count + 1):
         data = tmp_path / f"{number}/data"
         shutil.copytree(hurt, data)
-        assert child(data, number).returncode == -9, number
+        assert repair_in_child(data, number).returncode == -9, number
         require_one_of(data, hurt, reference)
         ended = damaged.repair(data, EMBEDDED)
         seen.add((ended.done, ended.finished))
-        assert damaged.contents(reference).keys() == damaged.contents(data).keys(), number
+        assert damaged.read_files(reference).keys() == damaged.read_files(data).keys(), number
         require_one_of(data, reference, reference)
-        assert old in [damaged.contents(path) for path in copies(data)], number
-        assert not [path for path in copies(data) if path.suffix == ".partial"], number
+        assert old in [damaged.read_files(path) for path in list_copies(data)], number
+        assert not [path for path in list_copies(data) if path.suffix == ".partial"], number
         shutil.rmtree(data.parent)
     assert seen == {(True, False), (False, True)}
 
@@ -65,7 +67,7 @@ def require_one_of(data: Path, *sets: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [2, 15])
 def test_interrupted_repair_is_atomic(number, tmp_path):
-    data = damaged.damaged(tmp_path / "data", EMBEDDED)
-    assert "KeyboardInterrupt" in child(data, number, signal.SIGINT).stderr
+    data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
+    assert "KeyboardInterrupt" in repair_in_child(data, number, signal.SIGINT).stderr
     damaged.repair(data, EMBEDDED)
     assert not damaged.repair(data, EMBEDDED).plan.is_needed

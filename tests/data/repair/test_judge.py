@@ -7,11 +7,11 @@ import shutil
 import pytest
 
 from sturdis.errors import DataError
-from sturdis.model.aof.guard import FOLDER, MANIFEST
-from sturdis.model.aof.scan import Tail, scan
+from sturdis.model.aof.guard import AOF_DIRNAME, MANIFEST_FILENAME
+from sturdis.model.aof.scan import TailKind, scan
 from tests import matrix
 from tests.data.repair import damage, fixing, orders, running, serving, table
-from tests.data.repair.judge import UNSEEN, Case, judge
+from tests.data.repair.judge import UNDETECTABLE_VIOLATIONS, Case, evaluate_case
 from tests.data.repair.units import units
 
 SEED = 7
@@ -23,13 +23,13 @@ pytestmark = pytest.mark.tier(ROW.tier)
 @pytest.fixture(scope="module")
 def source_folders():
     """Give folders that the oldest server wrote."""
-    return running.sources(ROW.server, SEED, ("aof-1", "rdb-3"))
+    return running.generate_sources(ROW.server, SEED, ("aof-1", "rdb-3"))
 
 
 @pytest.mark.slow
 def test_sample_has_all_job_states_in_several_queues_and_files(source_folders):
     original = source_folders["rdb-3"]
-    states = serving.states_of(original.held)
+    states = serving.count_states(original.held)
     assert set(states) == {*serving.LISTS, *serving.SETS} - {"paused"}
     assert {queue for queue, _job_id in original.held.jobs} == set(orders.QUEUES)
     assert len(original.increments) == 3
@@ -44,7 +44,7 @@ def test_unit_boundaries_match_the_scanner(source_folders):
     assert all_[0].start == 0
     assert all_[-1].end == len(original)
     for sample in random.Random(SEED).sample(all_, 30):  # noqa: S311  nothing secret
-        assert scan([original[: sample.end]]).tail is Tail.NONE
+        assert scan([original[: sample.end]]).tail is TailKind.NONE
         assert scan([original[: sample.end - 1]]).safe_end == sample.start
 
 
@@ -57,12 +57,12 @@ def test_case_is_seeded_by_its_name_and_damages_the_stated_file(source_folders, 
         draws = (random.Random(f"{kind}{number}") for _ in range(2))  # noqa: S311  not secret
         first, second = (damage.damage(original, kind, rng) for rng in draws)
         assert first == second
-        if kind in damage.COPIES or (kind in damage.SPECIAL and not first.marks):
+        if kind in damage.COPY_KINDS or (kind in damage.SPECIAL_SHAPES and not first.marks):
             assert first.files != original.files
             continue
         changed = {
             name for name in original.files if first.files.get(name, b"-") != original.files[name]
-        } - {MANIFEST}
+        } - {MANIFEST_FILENAME}
         assert changed <= {mark.file for mark in first.marks}
         assert changed or kind.startswith(("manifest", "nul", "swapped"))
         for mark in first.marks:
@@ -74,7 +74,7 @@ def nothing(_data, _server):
 
 
 def emptying(data, _server):
-    shutil.rmtree(data / FOLDER)
+    shutil.rmtree(data / AOF_DIRNAME)
 
 
 def refusing(_data, _server):
@@ -82,16 +82,16 @@ def refusing(_data, _server):
 
 
 def fixing_alone(data, server):
-    for path in sorted((data / FOLDER).glob("*.incr.aof")):
+    for path in sorted((data / AOF_DIRNAME).glob("*.incr.aof")):
         fixing.fix(server, path)
 
 
-def adding(*args: str):
+def make_appending_repair(*args: str):
     """Give a repair that only appends one command to what --fix leaves."""
 
     def mend(data, server):
         fixing_alone(data, server)
-        (path,) = (data / FOLDER).glob("*.incr.aof")
+        (path,) = (data / AOF_DIRNAME).glob("*.incr.aof")
         text = "".join(f"${len(word)}\r\n{word}\r\n" for word in args)
         select = "*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n"
         path.write_bytes(path.read_bytes() + f"{select}*{len(args)}\r\n{text}".encode())
@@ -99,14 +99,14 @@ def adding(*args: str):
     return mend
 
 
-def broken(folders, tmp_path, mend, kind="byte", number=1):
+def evaluate_repair(folders, tmp_path, mend, kind="byte", number=1):
     case = Case(SEED, kind, number)
-    return judge(case, folders[case.shape], tmp_path, mend)
+    return evaluate_case(case, folders[case.shape], tmp_path, mend)
 
 
 def test_detects_repair_that_keeps_less_than_fix(source_folders, tmp_path):
     for mend in (emptying, refusing):
-        outcome = broken(source_folders, tmp_path, mend)
+        outcome = evaluate_repair(source_folders, tmp_path, mend)
         assert len(outcome.by_fix) > len(outcome.by_repair) == 0
         assert outcome.broken[0].startswith("fewer: 0 jobs")
 
@@ -114,7 +114,8 @@ def test_detects_repair_that_keeps_less_than_fix(source_folders, tmp_path):
 @pytest.mark.slow
 def test_detects_repair_that_only_truncates(source_folders, tmp_path):
     outcomes = [
-        broken(source_folders, tmp_path, fixing_alone, number=number) for number in (1, 6, 11)
+        evaluate_repair(source_folders, tmp_path, fixing_alone, number=number)
+        for number in (1, 6, 11)
     ]
     assert any(outcome.more_is_due for outcome in outcomes)
     for outcome in outcomes:
@@ -124,7 +125,7 @@ def test_detects_repair_that_only_truncates(source_folders, tmp_path):
 
 
 def test_detects_unloadable_result(source_folders, tmp_path):
-    outcome = broken(source_folders, tmp_path, nothing, kind="base-lost")
+    outcome = evaluate_repair(source_folders, tmp_path, nothing, kind="base-lost")
     assert any(rule.startswith("does not load: ") for rule in outcome.broken)
 
 
@@ -135,24 +136,26 @@ def test_detects_double_state_dangling_id_and_stray_key(source_folders, tmp_path
         key for key, job in original.held.jobs.items()
         if job.states == ("completed",) and job.uuid.encode() in original.files[original.base]
     )  # fmt: skip
-    judged = functools.partial(broken, source_folders, tmp_path, kind="bit")
-    twice = judged(adding("LPUSH", f"bull:{queue}:wait", job_id))
+    judged = functools.partial(evaluate_repair, source_folders, tmp_path, kind="bit")
+    twice = judged(make_appending_repair("LPUSH", f"bull:{queue}:wait", job_id))
     assert any(rule.startswith(f"two states: {queue}:{job_id}") for rule in twice.broken)
-    ghost = judged(adding("LPUSH", f"bull:{queue}:wait", "none"))
+    ghost = judged(make_appending_repair("LPUSH", f"bull:{queue}:wait", "none"))
     assert any(rule.startswith(f"ghost: {queue}:none") for rule in ghost.broken)
-    stray = judged(adding("SET", "page:1", "x"))
+    stray = judged(make_appending_repair("SET", "page:1", "x"))
     assert any(rule.startswith("strays: 1") for rule in stray.broken)
 
 
 def test_detects_id_reuse(source_folders, tmp_path):
-    outcome = broken(source_folders, tmp_path, adding("SET", "bull:mails:id", "3"), kind="bit")
+    outcome = evaluate_repair(
+        source_folders, tmp_path, make_appending_repair("SET", "bull:mails:id", "3"), kind="bit"
+    )
     assert any(rule.startswith("id: mails gave 4 again") for rule in outcome.broken)
 
 
 @pytest.mark.slow
 def test_undetectable_damage_is_counted_separately(source_folders, tmp_path):
     outcomes = [
-        broken(
+        evaluate_repair(
             folders=source_folders, tmp_path=tmp_path, mend=nothing, kind="skipped", number=number
         )
         for number in range(1, 60, 5)
@@ -160,22 +163,26 @@ def test_undetectable_damage_is_counted_separately(source_folders, tmp_path):
     limits = [outcome for outcome in outcomes if outcome.limits]
     assert limits
     assert all(
-        rule.startswith(("ghost", "id", *UNSEEN)) for outcome in limits for rule in outcome.limits
+        rule.startswith(("ghost", "id", *UNDETECTABLE_VIOLATIONS))
+        for outcome in limits
+        for rule in outcome.limits
     )
     assert any(rule.startswith("two states") for outcome in outcomes for rule in outcome.broken)
-    (line,) = table.lines("redis 7.0.15", outcomes)
+    (line,) = table.summarize_by_kind("redis 7.0.15", outcomes)
     assert line.limits == len(limits)
 
 
 @pytest.mark.slow
 def test_outcomes_are_added_up_by_kind(source_folders, tmp_path):
-    outcomes = [broken(source_folders, tmp_path, mend) for mend in (fixing_alone, emptying)]
-    (line,) = table.lines("redis 7.0.15", outcomes)
+    outcomes = [
+        evaluate_repair(source_folders, tmp_path, mend) for mend in (fixing_alone, emptying)
+    ]
+    (line,) = table.summarize_by_kind("redis 7.0.15", outcomes)
     assert (line.kind, line.cases, line.fewer) == ("byte", 2, 1)
     assert line.fix == sum(len(outcome.by_fix) for outcome in outcomes)
     assert line.acknowledged == 2 * len(source_folders["aof-1"].held.jobs)
     assert table.decode(table.encode(line) * 2) == [line]
     assert table.summary([line]).startswith("2 cases, ")
-    assert table.taken([line]).startswith("2 cases of each kind on redis 7.0.15 (`make ")
-    assert table.by_kind([line, line])[-1].startswith("| byte | 4 | ")
-    assert table.for_page([line])[-2].startswith("| redis 7.0.15 | 2 | ")
+    assert table.describe_record([line]).startswith("2 cases of each kind on redis 7.0.15 (`make ")
+    assert table.format_kind_table([line, line])[-1].startswith("| byte | 4 | ")
+    assert table.format_page_summary([line])[-2].startswith("| redis 7.0.15 | 2 | ")

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from tests.support.running import sturdis, type_line
+from tests.support.running import run_printed_command, sturdis
 from tests.support.servers import start_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -24,11 +24,11 @@ def add_jobs(server):
 
 def repair_as_advised(data):
     (finding,) = json.loads(sturdis("doctor", "--data", str(data), "--json").stdout)["findings"]
-    type_line(finding["do"].partition(" && sturdis repair")[0])
+    run_printed_command(finding["do"].partition(" && sturdis repair")[0])
     return json.loads(sturdis("repair", str(data), "--yes", "--json").stdout)
 
 
-def jobs_of(server):
+def read_jobs(server):
     ids = server.call("LRANGE", "bull:mails:wait", 0, -1)
     ids += server.call("ZRANGE", "bull:mails:delayed", 0, -1)
     assert all(server.call("EXISTS", b"bull:mails:" + job) for job in ids)
@@ -50,7 +50,9 @@ def test_snapshot_repair_keeps_the_format_and_is_undoable(tmp_path):
     assert result["appended"], "a list names a job that is lost"
     assert (result["repairs_original"], dump.read_bytes()[:9]) == (True, content[:9])
     with start_server(data) as server:
-        assert JOBS - 5 < jobs_of(server) == sum(result["jobs"]["repaired"]["bull:mails"].values())
+        assert (
+            JOBS - 5 < read_jobs(server) == sum(result["jobs"]["repaired"]["bull:mails"].values())
+        )
 
     assert sturdis("repair", "--undo", str(data), "--yes").returncode == 0
     assert dump.read_bytes() == damaged
@@ -70,4 +72,4 @@ def test_the_single_file_of_redis_6_is_repaired_too(tmp_path):
     assert repair_as_advised(data)["repairs_original"]
     shutil.rmtree(data / "appendonlydir")  # Redis 6 does not know it
     with start_server(data, "--appendonly", "yes") as server:
-        assert JOBS - 5 < jobs_of(server) < JOBS
+        assert JOBS - 5 < read_jobs(server) < JOBS

@@ -2,22 +2,22 @@
 
 import pytest
 
-from sturdis.data.repair.readable import Readable
-from sturdis.data.shared.job_states import QueueJobs, QueueSurvey
+from sturdis.data.repair.readable import ExpectedState
+from sturdis.data.shared.job_states import QueueJobs, QueueScan
 from sturdis.model.aof.resp import Span
-from sturdis.model.rdb.records import Record
+from sturdis.model.rdb.records import RdbRecord
 from tests.data.repair.mails import BASE, SELECT, add, complete, fetch
 from tests.support.append_only import command
 
 pytestmark = pytest.mark.pure
 
-OLD = [(0, Record(0, 0, 9, key)) for key in (b"old", b"gone")]
+OLD = [(0, RdbRecord(0, 0, 9, key)) for key in (b"old", b"gone")]
 
 
-def missing(held: set[bytes], *commands: bytes, gap: bool = False) -> list[bytes]:
+def find_missing(held: set[bytes], *commands: bytes, gap: bool = False) -> list[bytes]:
     """Return what is wrong with a server that holds these keys in database 0."""
     text = SELECT + b"".join(commands)
-    contents = Readable()
+    contents = ExpectedState()
     middle = len(SELECT)
     spans = [Span(0, middle), Span(middle, len(text))] if gap else [Span(0, len(text))]
     contents.read(text, spans)
@@ -29,14 +29,14 @@ def missing(held: set[bytes], *commands: bytes, gap: bool = False) -> list[bytes
 
 def test_detects_missing_written_key():
     written = command(b"SET", b"new", b"1")
-    assert missing({b"old", b"gone", b"new"}, written) == []
-    assert missing({b"gone"}, written) == [b"new", b"old"]
+    assert find_missing({b"old", b"gone", b"new"}, written) == []
+    assert find_missing({b"gone"}, written) == [b"new", b"old"]
 
 
 def test_detects_resurrected_deleted_key():
     deleted = command(b"DEL", b"x", b"gone")
-    assert missing({b"old"}, deleted) == []
-    assert missing({b"old", b"gone"}, deleted) == [b"gone"]
+    assert find_missing({b"old"}, deleted) == []
+    assert find_missing({b"old", b"gone"}, deleted) == [b"gone"]
 
 
 @pytest.mark.parametrize(
@@ -47,16 +47,16 @@ def test_detects_resurrected_deleted_key():
     ],
 )  # fmt: skip
 def test_does_not_require_keys_that_may_vanish_by_themselves(words):
-    assert missing({b"gone"} if words[0] != b"FLUSHALL" else set(), command(*words)) == []
+    assert find_missing({b"gone"} if words[0] != b"FLUSHALL" else set(), command(*words)) == []
 
 
 def test_ignores_command_of_unknown_database():
-    assert missing({b"gone"}, command(b"DEL", b"a", b"b", b"old"), gap=True) == []
+    assert find_missing({b"gone"}, command(b"DEL", b"a", b"b", b"old"), gap=True) == []
 
 
 def test_a_finished_job_that_would_run_again_is_named():
     text = SELECT + add(1) + fetch(1) + complete(1)
-    contents = Readable()
+    contents = ExpectedState()
     contents.read(text, [Span(0, len(text))])
     for state, expected in ((b"completed", []), (b"wait", ["bull:mails:1"])):
         queue = QueueJobs(
@@ -68,4 +68,4 @@ def test_a_finished_job_that_would_run_again_is_named():
             by_hash={},
             counter=1,
         )
-        assert list(contents.find_rerun_jobs(QueueSurvey((queue,), {0: 1}))) == expected
+        assert list(contents.find_rerun_jobs(QueueScan((queue,), {0: 1}))) == expected

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sturdis.access.redis.client import Link
-from sturdis.data.repair.readable import Readable
+from sturdis.access.redis.client import RedisConnection
+from sturdis.data.repair.readable import ExpectedState
 from sturdis.model.address import Address
 from sturdis.model.aof.resp import Span
 from sturdis.model.replies import ErrorReply
@@ -37,11 +37,11 @@ FLUSHDB
 
 
 @pytest.fixture(scope="module")
-def link() -> Iterator[Link]:
+def link() -> Iterator[RedisConnection]:
     with (
         tempfile.TemporaryDirectory() as folder,
         start_server(Path(folder)) as server,
-        Link(Address(LOOPBACK, server.port)) as link,
+        RedisConnection(Address(LOOPBACK, server.port)) as link,
     ):
         yield link
 
@@ -57,7 +57,7 @@ def test_real_server_state_raises_no_false_alarm(link, written):
         if not isinstance(link.call_all([args := tuple(line.encode().split())])[0], ErrorReply)
     ]
     text = SELECT + b"".join(command(*args) for args in accepted)
-    files = Readable()
+    files = ExpectedState()
     files.read(text, [Span(0, len(text))])
 
     def existing(_db: int, keys) -> frozenset[bytes]:

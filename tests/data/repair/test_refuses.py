@@ -10,7 +10,7 @@ import pytest
 from tests import matrix
 from tests.support import damaged
 from tests.support.damaged import BASE, INCREMENT, PARTS
-from tests.support.running import error_code, running, sturdis, sturdis_of_an_ordinary_user
+from tests.support.running import error_code, run_local_server, run_unprivileged, sturdis
 from tests.support.servers import start_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -20,43 +20,43 @@ EMBEDDED = matrix.ROWS[3].server
 @pytest.fixture(scope="module")
 def damaged_folder(tmp_path_factory):
     """A damaged folder, to be copied."""
-    return damaged.damaged(tmp_path_factory.mktemp("hurt") / "data", EMBEDDED)
+    return damaged.make_damaged_dir(tmp_path_factory.mktemp("hurt") / "data", EMBEDDED)
 
 
 @pytest.fixture
 def data(damaged_folder, tmp_path):
     path = tmp_path / "data"
-    for name, content in damaged.contents(damaged_folder).items():
+    for name, content in damaged.read_files(damaged_folder).items():
         (path / name).parent.mkdir(parents=True, exist_ok=True)
         (path / name).write_bytes(content)
     return path
 
 
-def refused(path: Path, *options: str) -> str:
+def run_rejected_repair(path: Path, *options: str) -> str:
     """Give the code that the command ended with; nothing is touched, and it exits as its family."""
-    before = damaged.contents(path.parent)
+    before = damaged.read_files(path.parent)
     result = sturdis("repair", str(path), "--yes", *options)
-    assert damaged.contents(path.parent) == before
+    assert damaged.read_files(path.parent) == before
     assert result.returncode in (10, 11), result
     return error_code(result)
 
 
 def test_rejects_missing_folder(tmp_path):
-    assert refused(tmp_path / "nowhere") == "data.no_folder"
+    assert run_rejected_repair(tmp_path / "nowhere") == "data.no_folder"
 
 
 def test_rejects_file_as_folder(tmp_path):
     (tmp_path / "file").write_text("mine")
-    assert refused(tmp_path / "file") == "data.no_folder"
+    assert run_rejected_repair(tmp_path / "file") == "data.no_folder"
 
 
 def test_rejects_folder_of_another_program(tmp_path):
     (tmp_path / "data").mkdir()
     (tmp_path / "data/postgresql.conf").write_text("mine")
-    assert refused(tmp_path / "data") == "data.no_aof"
+    assert run_rejected_repair(tmp_path / "data") == "data.no_aof"
     (tmp_path / "data" / PARTS).mkdir()
     (tmp_path / "data" / PARTS / "notes").write_text("mine")
-    assert refused(tmp_path / "data") == "data.no_aof"
+    assert run_rejected_repair(tmp_path / "data") == "data.no_aof"
 
 
 def test_appendonlydir_points_to_the_data_folder(data):
@@ -90,16 +90,16 @@ def test_the_advice_keeps_the_server_and_the_backup_that_were_named(data, tmp_pa
 def test_rejects_data_in_another_format(name, code, tmp_path):
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / name).write_bytes(b"REDIS0011")
-    assert refused(tmp_path / "data") == f"data.{code}"
+    assert run_rejected_repair(tmp_path / "data") == f"data.{code}"
 
 
 def test_rejects_custom_file_names(data):
     (data / damaged.MANIFEST).rename(data / PARTS / "queue.aof.manifest")
-    assert refused(data) == "data.manifest"
+    assert run_rejected_repair(data) == "data.manifest"
 
 
 def test_rejects_folder_used_by_up(tmp_path):
-    with running("--data", str(tmp_path / "data")):
+    with run_local_server("--data", str(tmp_path / "data")):
         result = sturdis("repair", str(tmp_path / "data"), "--yes")
     assert (result.returncode, error_code(result)) == (11, "data.locked")
 
@@ -114,42 +114,42 @@ def test_rejects_folder_used_by_another_server(tmp_path):
 
 def test_rejects_unreadable_folder(data):
     (data / INCREMENT).chmod(0)
-    result = sturdis_of_an_ordinary_user("repair", str(data), "--yes")
+    result = run_unprivileged("repair", str(data), "--yes")
     assert (result.returncode, error_code(result)) == (11, "data.not_readable")
 
 
 @pytest.mark.slow
 def test_read_only_folder_still_shows_the_plan(data):
     (data / PARTS).chmod(0o500)
-    result = sturdis_of_an_ordinary_user("repair", str(data), "--yes")
+    result = run_unprivileged("repair", str(data), "--yes")
     assert (result.returncode, error_code(result)) == (11, "data.not_writable")
-    dry = sturdis_of_an_ordinary_user("repair", str(data), "--dry-run")
+    dry = run_unprivileged("repair", str(data), "--dry-run")
     assert dry.returncode == 0, dry
     (data / PARTS).chmod(0o700)
 
 
 def test_rejects_existing_backup_path(data, tmp_path):
     (tmp_path / "kept").mkdir()
-    assert refused(data, "--keep", str(tmp_path / "kept")) == "data.not_empty"
+    assert run_rejected_repair(data, "--keep", str(tmp_path / "kept")) == "data.not_empty"
 
 
 def test_rejects_missing_server(data):
-    assert refused(data, "--server", "/nowhere/redis-server") == "server.missing"
+    assert run_rejected_repair(data, "--server", "/nowhere/redis-server") == "server.missing"
 
 
 def test_rejects_program_that_is_not_a_server(data):
-    assert refused(data, "--server", "/bin/sh") == "server.unknown"
+    assert run_rejected_repair(data, "--server", "/bin/sh") == "server.unknown"
 
 
 @pytest.mark.tier("redis-server")
 def test_rejects_server_too_old_for_the_base(data):
     (data / BASE).write_bytes(b"VALKEY080" + (data / BASE).read_bytes()[9:])
-    assert refused(data, "--server", matrix.ROWS[0].server) == "data.newer_server"
+    assert run_rejected_repair(data, "--server", matrix.ROWS[0].server) == "data.newer_server"
     result = sturdis("repair", str(data), "--dry-run", "--server", matrix.ROWS[0].server)
     assert "repair DIR --server PATH" in result.stderr
 
 
-def _in_a_small_disk(folder: Path, size: str, script: str) -> subprocess.CompletedProcess[str]:
+def _run_on_small_disk(folder: Path, size: str, script: str) -> subprocess.CompletedProcess[str]:
     """Run a script with a file system of `size` at `folder`, which only it sees."""
     mount = f'mount -t tmpfs -o size={size} none "$1" && {script}'
     command = ["unshare", "--map-root-user", "--mount", "sh", "-c", mount, "sh", str(folder)]
@@ -164,7 +164,7 @@ def test_rejects_disk_too_full_for_the_backup(data, tmp_path):
     disk.mkdir()
     repair = '"$PYTHON" -m sturdis repair "$1/data" --yes; code=$?; ls "$1"; exit $code'
     script = f'cp -r {data} "$1/data" && {repair}'
-    result = _in_a_small_disk(disk, "8m", script)
+    result = _run_on_small_disk(disk, "8m", script)
     assert (result.returncode, result.stdout) == (11, "data\n"), result
     assert "error[data.no_room]" in result.stderr
 
@@ -177,8 +177,8 @@ def test_rejects_disk_too_full_for_the_proof(data, tmp_path):
     increment = data / INCREMENT
     increment.write_bytes(increment.read_bytes() * 200)
     script = f'TMPDIR="$1" "$PYTHON" -m sturdis repair {data} --yes'
-    before = damaged.contents(data)
-    result = _in_a_small_disk(disk, "300k", script)
+    before = damaged.read_files(data)
+    result = _run_on_small_disk(disk, "300k", script)
     assert result.returncode == 11, result
     assert "error[data.no_room]" in result.stderr
-    assert damaged.contents(data) == before
+    assert damaged.read_files(data) == before

@@ -8,22 +8,22 @@ import pytest
 
 from sturdis.data.repair import run
 from sturdis.data.repair.snapshots import BaseState
-from sturdis.data.repair.units import commands
-from tests.data.repair.mails import SELECT, add, complete, fetch, flipped, unit
+from sturdis.data.repair.units import iter_commands
+from tests.data.repair.mails import SELECT, add, complete, fetch, flip_bit, unit
 from tests.support import damaged
 from tests.support.append_only import command
 from tests.support.damaged import BASE, HEAD, INCREMENT, LOST, MANIFEST, PARTS, REST, WHOLE
-from tests.support.running import SERVERS, running, sturdis
+from tests.support.running import SERVERS, run_local_server, sturdis
 from tests.support.servers import Server, start_server, wait_until
 
-ADDED = [command.words for command in commands(add(1), 0, len(add(1)))][1:-1]
+ADDED = [command.words for command in iter_commands(add(1), 0, len(add(1)))][1:-1]
 """What BullMQ writes when a job is added."""
 
 ONE = SERVERS[3:]
 """The embedded server: where one is enough."""
 
 
-def copies(path: Path) -> list[Path]:
+def list_copies(path: Path) -> list[Path]:
     return sorted(path.parent.glob(f"{path.name}.before-repair-*"))
 
 
@@ -35,13 +35,13 @@ def rewrite(life: Server) -> None:
 
 @pytest.mark.parametrize("server", SERVERS)
 def test_keeps_units_after_damage_with_consistent_job_states(server, tmp_path):
-    data = damaged.damaged(tmp_path / "data", server)
-    before = damaged.contents(data)
+    data = damaged.make_damaged_dir(tmp_path / "data", server)
+    before = damaged.read_files(data)
     result = damaged.repair(data, server)
     assert result.done
     assert result.plan.before == {"bull:mails": {"wait": 6}}
     assert result.plan.after == {"bull:mails": {"active": 1, "completed": 2, "wait": 4}}
-    assert damaged.contents(copies(data)[0]) == before
+    assert damaged.read_files(list_copies(data)[0]) == before
     with start_server(data, "--appendonly", "yes", server=server) as life:
         assert life.call("LRANGE", "bull:mails:wait", 0, -1) == (b"7", b"6", b"5", b"4")
         assert life.call("LRANGE", "bull:mails:active", 0, -1) == (b"3",)
@@ -52,9 +52,9 @@ def test_keeps_units_after_damage_with_consistent_job_states(server, tmp_path):
         assert life.call("GET", "bull:mails:id") == b"1000008", "what is written later is kept"
 
 
-def with_base(path: Path, server: str, *, keys: int = 300) -> Path:
+def write_base(path: Path, server: str, *, keys: int = 300) -> Path:
     """Make a folder whose base holds keys, and return the base."""
-    damaged.folder(path, server, b"")
+    damaged.make_data_dir(path, server, b"")
     with start_server(path, "--appendonly", "yes", server=server) as life:
         life.call_all(("SET", f"key{number}", f"value {number} " * 9) for number in range(keys))
         rewrite(life)
@@ -68,7 +68,7 @@ def with_base(path: Path, server: str, *, keys: int = 300) -> Path:
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 def test_corrects_one_wrong_command_byte(server, tmp_path):
-    data = damaged.folder(tmp_path / "data", server, flipped(WHOLE, len(HEAD) + 20))
+    data = damaged.make_data_dir(tmp_path / "data", server, flip_bit(WHOLE, len(HEAD) + 20))
     plan = damaged.repair(data, server).plan
     assert plan.after["bull:mails"] == {"active": 1, "completed": 2, "wait": 4}
     assert (plan.files[1].corrected, plan.losses.jobs) == (1, {})
@@ -77,9 +77,9 @@ def test_corrects_one_wrong_command_byte(server, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_corrects_one_wrong_base_bit(server, tmp_path):
-    base = with_base(tmp_path / "data", server)
+    base = write_base(tmp_path / "data", server)
     content = base.read_bytes()
-    base.write_bytes(flipped(content, len(content) // 2))
+    base.write_bytes(flip_bit(content, len(content) // 2))
     plan = damaged.repair(tmp_path / "data", server).plan
     assert (plan.base, plan.keys_after) == (BaseState.CORRECTED, {0: 301})
     assert damaged.repair(tmp_path / "data", server).plan.is_needed is False
@@ -87,11 +87,11 @@ def test_corrects_one_wrong_base_bit(server, tmp_path):
 
 @pytest.mark.parametrize("server", ONE)
 def test_keeps_records_around_base_damage_and_reports_the_loss(server, tmp_path):
-    base = with_base(tmp_path / "data", server)
+    base = write_base(tmp_path / "data", server)
     content = base.read_bytes()
     middle = len(content) // 2
     base.write_bytes(content[:middle] + bytes(512) + content[middle + 512 :])
-    report = damaged.told(tmp_path / "data", "--yes")
+    report = damaged.run_repair_json(tmp_path / "data", "--yes")
     lost = report["lost"]["keys_of_base"]["0"]
     assert report["base"] == "salvaged"
     assert 0 < lost < 40
@@ -103,15 +103,15 @@ def test_keeps_records_around_base_damage_and_reports_the_loss(server, tmp_path)
 @pytest.mark.parametrize("server", SERVERS)
 def test_commands_after_a_legacy_rdb_belong_to_the_base(server, tmp_path):
     data = tmp_path / "data"
-    base = with_base(data, server)
+    base = write_base(data, server)
     first = data / PARTS / "appendonly.aof"
     first.write_bytes(base.read_bytes() + SELECT + command(b"SET", b"behind", b"1"))
     base.unlink()
     text = (data / MANIFEST).read_text()
     (data / MANIFEST).write_text(f"file appendonly.aof seq 1 type b\n{text.partition(chr(10))[2]}")
-    before = damaged.contents(data)
+    before = damaged.read_files(data)
     assert damaged.repair(data, server).plan.is_needed is False
-    assert damaged.contents(data) == before
+    assert damaged.read_files(data) == before
     with first.open("ab") as file:
         file.write(b"*3\r\n$3\r\nSET\r\n\xff\xff\xff\xff" + command(b"SET", b"last", b"1"))
     assert damaged.repair(data, server).plan.keys_after == {0: 303}
@@ -122,8 +122,8 @@ def test_commands_after_a_legacy_rdb_belong_to_the_base(server, tmp_path):
 @pytest.mark.parametrize("server", ONE)
 def test_copy_made_during_a_rewrite_keeps_all_data(server, tmp_path):
     data = tmp_path / "data"
-    with_base(data, server)
-    old = damaged.contents(data)
+    write_base(data, server)
+    old = damaged.read_files(data)
     with start_server(data, "--appendonly", "yes", server=server) as life:
         rewrite(life)
         life.kill()
@@ -144,7 +144,7 @@ def test_keys_only_named_like_a_queue_are_unchanged(server, tmp_path):
         + command(b"RPUSH", b"cart:wait", b"7", b"8")
     )
     broken = b"*3\r\n$3\r\nSET\r\n\xff\xff\xff"
-    data = damaged.folder(tmp_path / "data", server, SELECT + broken + keys)
+    data = damaged.make_data_dir(tmp_path / "data", server, SELECT + broken + keys)
     plan = damaged.repair(data, server).plan
     assert plan.resolutions == ()
     with start_server(data, "--appendonly", "yes", server=server) as life:
@@ -162,7 +162,7 @@ def test_the_plan_of_many_queues_fits_on_a_screen(server, tmp_path):
     ]
     broken = b"*3\r\n$3\r\nSET\r\n\xff\xff\xff"
     text = SELECT + b"".join(queues[:100]) + broken + b"".join(queues[100:])
-    data = damaged.folder(tmp_path / "data", server, text)
+    data = damaged.make_data_dir(tmp_path / "data", server, text)
     result = sturdis("repair", str(data), "--dry-run")
     assert len(result.stdout.splitlines()) < 30, result.stdout
     assert "in 200 queues" in result.stdout
@@ -170,9 +170,9 @@ def test_the_plan_of_many_queues_fits_on_a_screen(server, tmp_path):
 
 @pytest.mark.parametrize("server", ONE)
 def test_rebuilds_lost_manifest(server, tmp_path):
-    data = damaged.folder(tmp_path / "data", server)
+    data = damaged.make_data_dir(tmp_path / "data", server)
     (data / MANIFEST).unlink()
-    assert "is missing" in damaged.told(data, "--yes")["manifest"]
+    assert "is missing" in damaged.run_repair_json(data, "--yes")["manifest"]
     with start_server(data, "--appendonly", "yes", server=server) as life:
         assert life.call("ZCARD", "bull:mails:completed") == 2
 
@@ -180,16 +180,16 @@ def test_rebuilds_lost_manifest(server, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 def test_reports_lost_base(server, tmp_path):
-    data = damaged.folder(tmp_path / "data", server)
+    data = damaged.make_data_dir(tmp_path / "data", server)
     (data / BASE).unlink()
-    assert damaged.told(data, "--yes")["base"] == "lost"
+    assert damaged.run_repair_json(data, "--yes")["base"] == "lost"
     with start_server(data, "--appendonly", "yes", server=server) as life:
         assert life.call("ZCARD", "bull:mails:completed") == 2
 
 
 @pytest.mark.parametrize("server", ONE)
 def test_repairs_torn_earlier_increment(server, tmp_path):
-    data = damaged.folder(tmp_path / "data", server, HEAD + LOST[:-4])
+    data = damaged.make_data_dir(tmp_path / "data", server, HEAD + LOST[:-4])
     second = "appendonly.aof.2.incr.aof"
     (data / PARTS / second).write_bytes(HEAD[:23] + REST)
     with (data / MANIFEST).open("a") as file:
@@ -200,7 +200,9 @@ def test_repairs_torn_earlier_increment(server, tmp_path):
 
 @pytest.mark.parametrize("server", ONE)
 def test_increments_after_a_damaged_one_stay_separate_files(server, tmp_path):
-    data = damaged.folder(tmp_path / "data", server, SELECT + command(b"SET", b"a", b"1") + b"X")
+    data = damaged.make_data_dir(
+        tmp_path / "data", server, SELECT + command(b"SET", b"a", b"1") + b"X"
+    )
     for number, key in ((2, b"b"), (3, b"c"), (4, b"d")):
         name = f"appendonly.aof.{number}.incr.aof"
         (data / PARTS / name).write_bytes(SELECT + command(b"SET", key, b"1"))
@@ -214,7 +216,7 @@ def test_increments_after_a_damaged_one_stay_separate_files(server, tmp_path):
 
 @pytest.mark.parametrize("server", ONE)
 def test_intact_folder_is_untouched(server, tmp_path):
-    data = damaged.folder(tmp_path / "data", server)
+    data = damaged.make_data_dir(tmp_path / "data", server)
     before = {path: path.stat() for path in data.rglob("*") if path.is_file()}
     result = sturdis("repair", str(data))
     assert (result.returncode, result.stdout.split(" in ")[0]) == (0, "Nothing to repair")
@@ -222,35 +224,35 @@ def test_intact_folder_is_untouched(server, tmp_path):
     assert {path: (stat.st_mtime_ns, stat.st_ino) for path, stat in before.items()} == {
         path: (stat.st_mtime_ns, stat.st_ino) for path, stat in after.items()
     }
-    assert copies(data) == []
+    assert list_copies(data) == []
 
 
 @pytest.mark.parametrize("server", ONE)
 def test_a_dry_run_shows_the_plan_and_touches_nothing(server, tmp_path):
-    data = damaged.damaged(tmp_path / "data", server)
-    before = damaged.contents(tmp_path)
+    data = damaged.make_damaged_dir(tmp_path / "data", server)
+    before = damaged.read_files(tmp_path)
     result = sturdis("repair", str(data), "--dry-run")
     assert result.returncode == 0
     assert "transactions found after the damage" in result.stdout
     assert ["wait", "6", "4"] in map(str.split, result.stdout.splitlines())
     assert "after processing the command 'exec' (4 times)" in result.stdout
-    assert damaged.contents(tmp_path) == before
+    assert damaged.read_files(tmp_path) == before
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 def test_changes_nothing_without_confirmation(server, tmp_path):
-    data = damaged.damaged(tmp_path / "data", server)
-    before = damaged.contents(tmp_path)
+    data = damaged.make_damaged_dir(tmp_path / "data", server)
+    before = damaged.read_files(tmp_path)
     assert sturdis("repair", str(data)).returncode == 2
     assert run.repair(data, agree=lambda _plan: False, server=server).done is False
-    assert damaged.contents(tmp_path) == before
+    assert damaged.read_files(tmp_path) == before
 
 
 @pytest.mark.parametrize("server", ONE)
 def test_job_states_reveal_cleanly_duplicated_units(server, tmp_path):
     once = fetch(1) + complete(1)
-    data = damaged.folder(tmp_path / "data", server, HEAD + once + once)
+    data = damaged.make_data_dir(tmp_path / "data", server, HEAD + once + once)
     result = damaged.repair(data, server)
     assert (result.done, result.plan.duplicates) == (True, 2)
     assert result.plan.after["bull:mails"] == {"completed": 1, "wait": 5}
@@ -258,15 +260,15 @@ def test_job_states_reveal_cleanly_duplicated_units(server, tmp_path):
 
 @pytest.mark.parametrize("server", ONE)
 def test_up_starts_on_repaired_data(server, tmp_path):
-    with running("--data", str(tmp_path / "data")) as up:
+    with run_local_server("--data", str(tmp_path / "data")) as up:
         for number in range(5):
             up.cli("set", f"key{number}", "v" * 50)
     path = tmp_path / "data" / INCREMENT
     content = path.read_bytes()
     offset = content.index(b"key1") - 6
-    path.write_bytes(damaged.broken(content, offset))
-    assert damaged.told(tmp_path / "data", "--yes")["done"] is True
-    with running("--data", str(tmp_path / "data")) as up:
+    path.write_bytes(damaged.corrupt_bytes(content, offset))
+    assert damaged.run_repair_json(tmp_path / "data", "--yes")["done"] is True
+    with run_local_server("--data", str(tmp_path / "data")) as up:
         assert int(up.cli("dbsize")) == 4
 
 
@@ -275,8 +277,8 @@ def test_job_without_payload_reaches_no_worker(server, tmp_path):
     lost = add(7)
     late = unit(command(b"HSET", b"bull:mails:7", b"priority", b"0"), add(8)[15:-14])
     back = unit(command(b"LPUSH", b"bull:mails:wait", b"7"), command(b"SET", b"x", b"1"))
-    data = damaged.folder(
-        tmp_path / "data", server, HEAD + damaged.broken(lost, 0) + late + back
+    data = damaged.make_data_dir(
+        tmp_path / "data", server, HEAD + damaged.corrupt_bytes(lost, 0) + late + back
     )  # fmt: skip
     plan = damaged.repair(data, server).plan
     assert plan.undecided == ("bull:mails:7: the job's data was lost",)
@@ -286,16 +288,16 @@ def test_job_without_payload_reaches_no_worker(server, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 def test_the_copy_can_be_kept_elsewhere(server, tmp_path):
-    data = damaged.damaged(tmp_path / "data", server)
-    before = damaged.contents(data)
-    assert damaged.told(data, "--yes", "--keep", str(tmp_path / "kept"))["done"] is True
-    assert damaged.contents(tmp_path / "kept") == before
-    assert copies(data) == []
+    data = damaged.make_damaged_dir(tmp_path / "data", server)
+    before = damaged.read_files(data)
+    assert damaged.run_repair_json(data, "--yes", "--keep", str(tmp_path / "kept"))["done"] is True
+    assert damaged.read_files(tmp_path / "kept") == before
+    assert list_copies(data) == []
 
 
 @pytest.mark.parametrize("server", ONE)
 def test_empty_increment_needs_no_repair(server, tmp_path):
-    data = damaged.folder(tmp_path / "data", server)
+    data = damaged.make_data_dir(tmp_path / "data", server)
     with start_server(data, "--appendonly", "yes", server=server) as life:
         rewrite(life)
         life.kill()
@@ -327,13 +329,13 @@ def test_rebuilt_manifest_omits_increment_already_in_the_base(server, tmp_path):
 
 @pytest.mark.parametrize("server", ONE)
 def test_reports_increment_that_may_be_in_the_base(server, tmp_path):
-    data = damaged.folder(tmp_path / "data", server, SELECT + command(b"SET", b"a", b"1"))
+    data = damaged.make_data_dir(tmp_path / "data", server, SELECT + command(b"SET", b"a", b"1"))
     base, first = data / BASE, data / INCREMENT
     base.rename(base.with_name("appendonly.aof.2.base.rdb"))
     first.rename(first.with_name("appendonly.aof.2.incr.aof"))
     (data / PARTS / "appendonly.aof.3.incr.aof").write_bytes(b"")
     (data / MANIFEST).unlink()
-    (message,) = damaged.told(data, "--dry-run")["undecided"]
+    (message,) = damaged.run_repair_json(data, "--dry-run")["undecided"]
     assert message.startswith("appendonly.aof.2.incr.aof is kept, although the base file may")
 
 
@@ -341,7 +343,9 @@ def test_reports_increment_that_may_be_in_the_base(server, tmp_path):
 def test_bytes_that_servers_ignore_lose_no_unit(server, tmp_path):
     """It reads a number and ignores what follows it in the line: a plain start loses nothing."""
     offset = HEAD.rindex(b"\r\n$5\r\nHMSET")
-    data = damaged.folder(tmp_path / "data", server, HEAD[:offset] + b"\xffxyz" + HEAD[offset:])
+    data = damaged.make_data_dir(
+        tmp_path / "data", server, HEAD[:offset] + b"\xffxyz" + HEAD[offset:]
+    )
     plan = damaged.repair(data, server).plan
     assert sum(file.corrected for file in plan.files) == 1
     assert not plan.resolutions
@@ -353,7 +357,7 @@ def test_bytes_that_servers_ignore_lose_no_unit(server, tmp_path):
 @pytest.mark.parametrize("server", ONE)
 def test_the_count_of_lost_jobs_is_a_lower_bound(server, tmp_path):
     text = SELECT + add(1) + add(2)[:-30] + bytes(30 + len(add(3))) + add(4)
-    data = damaged.folder(tmp_path / "data", server, text)
+    data = damaged.make_data_dir(tmp_path / "data", server, text)
     plan = sturdis("repair", str(data), "--dry-run", "--server", server).stdout
     assert "bull:mails: at least 1 job is lost" in plan
     assert ["jobs", "in", "bull:mails", "1", "2"] in map(str.split, plan.splitlines())

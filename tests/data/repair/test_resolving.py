@@ -1,31 +1,31 @@
 import pytest
 
 from sturdis.data.repair import plan
-from sturdis.data.repair.conflicts import Resolved, resolve
+from sturdis.data.repair.conflicts import ConflictResolutions, resolve_conflicts
 from sturdis.data.shared import job_states
 from sturdis.data.shared.job_states import (
     HASH_FIELDS,
-    REMOVED,
-    Job,
-    JobLastSeen,
+    REMOVED_STATE,
+    InferredJobState,
+    JobIdentity,
     QueueJobs,
-    QueueSurvey,
-    state_by_hash,
+    QueueScan,
+    infer_state_from_hash,
 )
-from sturdis.model.bullmq.keys import Numbers
-from sturdis.model.bullmq.queues import SPARE_IDS
+from sturdis.model.bullmq.keys import HighestJobIds
+from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN
 
 pytestmark = pytest.mark.pure
 
 BASE = b"bull:mails"
 
 
-def queue(counter: int = 9, *, hashes: str = "", without: str = "", started: str = "",
+def make_queue(counter: int = 9, *, hashes: str = "", without: str = "", started: str = "",
           **states: str) -> QueueJobs:  # fmt: skip
     """Give a queue; ids are one letter each, and states named with `_` for `-`."""
     ids = {part.replace("_", "-").encode(): _ids(letters) for part, letters in states.items()}
     known = frozenset(_ids(hashes)).union(*ids.values()) if hashes != "none" else frozenset()
-    by_hash = dict.fromkeys(known, JobLastSeen(b"active" if started else b"wait"))
+    by_hash = dict.fromkeys(known, InferredJobState(b"active" if started else b"wait"))
     return QueueJobs(
         db=0,
         base=BASE,
@@ -41,26 +41,35 @@ def _ids(letters: str) -> tuple[bytes, ...]:
     return tuple(job_id.encode() for job_id in letters)
 
 
-def resolved(
+def resolve_queue(
     now: QueueJobs,
-    last_seen: dict[str, JobLastSeen] | None = None,
+    last_seen: dict[str, InferredJobState] | None = None,
     before: QueueJobs | None = None,
     lost: bytes = b"",
-) -> Resolved:
-    known = {Job(0, BASE, job_id.encode()): where for job_id, where in (last_seen or {}).items()}
-    earlier = QueueSurvey((before,), {0: 1}) if before else None
-    named = {base: Numbers.from_ids(ids) for base, ids in plan.named_ids([lost], [BASE]).items()}
-    return resolve(earlier, QueueSurvey((now,), {0: 1}), known, named)
+) -> ConflictResolutions:
+    known = {
+        JobIdentity(0, BASE, job_id.encode()): where for job_id, where in (last_seen or {}).items()
+    }
+    earlier = QueueScan((before,), {0: 1}) if before else None
+    named = {
+        base: HighestJobIds.from_ids(ids)
+        for base, ids in plan.extract_job_ids([lost], [BASE]).items()
+    }
+    return resolve_conflicts(earlier, QueueScan((now,), {0: 1}), known, named)
 
 
-def commands(found: Resolved) -> list[str]:
+def format_commands(found: ConflictResolutions) -> list[str]:
     return [str(command).replace("bull:mails:", "") for command in found.commands]
 
 
 def test_counter_is_raised_above_every_id_found():
-    assert commands(resolved(queue(5, wait="7"))) == [f"INCRBY id {SPARE_IDS + 2}"]
+    assert format_commands(resolve_queue(make_queue(5, wait="7"))) == [
+        f"INCRBY id {ID_COUNTER_MARGIN + 2}"
+    ]
     for lost in (b"XX$12\r\nbull:mails:40\r\nXX", b"bull:mails:40:lock", b'{"k":"bull:mails:40"}'):
-        assert commands(resolved(queue(5), lost=lost)) == [f"INCRBY id {SPARE_IDS + 35}"]
+        assert format_commands(resolve_queue(make_queue(5), lost=lost)) == [
+            f"INCRBY id {ID_COUNTER_MARGIN + 35}"
+        ]
 
 
 @pytest.mark.parametrize(
@@ -69,7 +78,7 @@ def test_counter_is_raised_above_every_id_found():
      b"bull:mails:366082", b"bull:others:40\r\n", b"bull:mails:40-x\r\n"],
 )  # fmt: skip
 def test_partial_id_does_not_raise_the_counter(lost):
-    assert resolved(queue(5), lost=lost) == resolved(queue(5))
+    assert resolve_queue(make_queue(5), lost=lost) == resolve_queue(make_queue(5))
 
 
 def test_implausible_id_is_reported_and_ignored():
@@ -84,60 +93,69 @@ def test_implausible_id_is_reported_and_ignored():
         counter=5,
     )
     for resolution in (
-        resolved(queue(5), lost=b"bull:mails:%d\r\n" % beyond),
-        resolved(high, before=high),
+        resolve_queue(make_queue(5), lost=b"bull:mails:%d\r\n" % beyond),
+        resolve_queue(high, before=high),
     ):
-        assert commands(resolution) == [f"INCRBY id {SPARE_IDS}"]
+        assert format_commands(resolution) == [f"INCRBY id {ID_COUNTER_MARGIN}"]
         (message,) = resolution.undecided
         assert message.startswith(
             f"bull:mails: the ID counter is not raised above job ID {beyond},"
         )
-    resolution = resolved(queue(5), lost=b"bull:mails:%d\r\n" % below)
-    assert (commands(resolution), resolution.undecided) == (
-        [f"INCRBY id {below - 5 + SPARE_IDS}"],
+    resolution = resolve_queue(make_queue(5), lost=b"bull:mails:%d\r\n" % below)
+    assert (format_commands(resolution), resolution.undecided) == (
+        [f"INCRBY id {below - 5 + ID_COUNTER_MARGIN}"],
         (),
     )
 
 
 def test_job_in_two_states_follows_its_last_unit():
-    resolution = resolved(queue(wait="a", active="a"), {"a": JobLastSeen(b"wait")})
-    assert commands(resolution)[:-1] == ["LREM active 1 a"]
+    resolution = resolve_queue(make_queue(wait="a", active="a"), {"a": InferredJobState(b"wait")})
+    assert format_commands(resolution)[:-1] == ["LREM active 1 a"]
 
 
 def test_job_in_two_states_defaults_to_the_later_state():
-    assert commands(resolved(queue(wait="a", completed="a")))[:-1] == ["LREM wait 1 a"]
+    assert format_commands(resolve_queue(make_queue(wait="a", completed="a")))[:-1] == [
+        "LREM wait 1 a"
+    ]
 
 
 @pytest.mark.parametrize("finished", ["completed", "failed"])
 @pytest.mark.parametrize("pending", ["wait", "active", "delayed"])
 @pytest.mark.parametrize("told", [b"wait", b"active", b"delayed"])
 def test_finished_job_stays_finished(finished, pending, told):
-    resolution = resolved(queue(**{finished: "a", pending: "a"}), {"a": JobLastSeen(told, b"7")})
+    resolution = resolve_queue(
+        make_queue(**{finished: "a", pending: "a"}), {"a": InferredJobState(told, b"7")}
+    )
     removal = "ZREM delayed a" if pending == "delayed" else f"LREM {pending} 1 a"
-    assert commands(resolution)[:-1] == [removal]
+    assert format_commands(resolution)[:-1] == [removal]
     assert resolution.undecided[0].startswith(f"bull:mails:a: the job stays in {finished}")
 
 
 def test_removes_duplicate_list_entry():
-    assert commands(resolved(queue(wait="aba")))[:-1] == ["LREM wait 1 a"]
+    assert format_commands(resolve_queue(make_queue(wait="aba")))[:-1] == ["LREM wait 1 a"]
 
 
 def test_job_moves_to_the_state_of_its_last_unit():
-    resolution = resolved(queue(wait="a"), {"a": JobLastSeen(b"delayed", b"77")})
-    assert commands(resolution)[:-1] == ["LREM wait 1 a", "ZADD delayed 77 a"]
+    resolution = resolve_queue(make_queue(wait="a"), {"a": InferredJobState(b"delayed", b"77")})
+    assert format_commands(resolution)[:-1] == ["LREM wait 1 a", "ZADD delayed 77 a"]
 
 
 def test_a_job_that_waits_in_a_paused_queue_stays_there():
-    assert commands(resolved(queue(paused="a"), {"a": JobLastSeen(b"wait")}))[:-1] == []
+    assert (
+        format_commands(resolve_queue(make_queue(paused="a"), {"a": InferredJobState(b"wait")}))[
+            :-1
+        ]
+        == []
+    )
 
 
 def test_a_job_that_was_removed_leaves_its_state():
-    resolution = resolved(queue(completed="a"), {"a": JobLastSeen(REMOVED)})
-    assert commands(resolution)[:-1] == ["ZREM completed a"]
+    resolution = resolve_queue(make_queue(completed="a"), {"a": InferredJobState(REMOVED_STATE)})
+    assert format_commands(resolution)[:-1] == ["ZREM completed a"]
 
 
 def test_removes_id_without_a_hash():
-    assert commands(resolved(queue(hashes="none", wait="ab")))[:-1] == [
+    assert format_commands(resolve_queue(make_queue(hashes="none", wait="ab")))[:-1] == [
         "LREM wait 1 a", "LREM wait 1 b",
     ]  # fmt: skip
 
@@ -152,51 +170,59 @@ def test_marker_is_not_a_job():
         by_hash={},
         counter=9,
     )
-    assert commands(resolved(now))[:-1] == []
+    assert format_commands(resolve_queue(now))[:-1] == []
 
 
 def test_job_without_payload_reaches_no_worker():
-    resolution = resolved(queue(wait="a", without="a"))
-    assert commands(resolution)[:-1] == ["LREM wait 1 a"]
+    resolution = resolve_queue(make_queue(wait="a", without="a"))
+    assert format_commands(resolution)[:-1] == ["LREM wait 1 a"]
     assert resolution.undecided == ("bull:mails:a: the job's data was lost",)
 
 
 def test_unstarted_orphan_becomes_waiting():
-    assert commands(resolved(queue(hashes="a")))[:-1] == ["LPUSH wait a"]
+    assert format_commands(resolve_queue(make_queue(hashes="a")))[:-1] == ["LPUSH wait a"]
 
 
 def test_started_orphan_becomes_active():
-    assert commands(resolved(queue(hashes="a", started="a")))[:-1] == ["LPUSH active a"]
+    assert format_commands(resolve_queue(make_queue(hashes="a", started="a")))[:-1] == [
+        "LPUSH active a"
+    ]
 
 
 @pytest.mark.parametrize(
     ("fields", "options", "state"),
     [
-        ({"delay": b"5000"}, {}, JobLastSeen(b"delayed", b"%d" % (6000 << 12))),
-        ({"priority": b"3"}, {}, JobLastSeen(b"wait")),
-        ({"priority": b"3"}, {"has_priorities": True}, JobLastSeen(b"prioritized", b"12884901888")),
-        ({"processedOn": b"9"}, {}, JobLastSeen(b"active")),
-        ({}, {"waits": True}, JobLastSeen(b"waiting-children", b"1000")),
-        ({"processedOn": b"9", "finishedOn": b"10"}, {}, JobLastSeen(b"failed", b"10")),
-        ({"finishedOn": b"10", "returnvalue": b"0"}, {}, JobLastSeen(b"completed", b"10")),
+        ({"delay": b"5000"}, {}, InferredJobState(b"delayed", b"%d" % (6000 << 12))),
+        ({"priority": b"3"}, {}, InferredJobState(b"wait")),
+        ({"priority": b"3"}, {"has_priorities": True}, InferredJobState(b"prioritized", b"12884901888")),
+        ({"processedOn": b"9"}, {}, InferredJobState(b"active")),
+        ({}, {"waits": True}, InferredJobState(b"waiting-children", b"1000")),
+        ({"processedOn": b"9", "finishedOn": b"10"}, {}, InferredJobState(b"failed", b"10")),
+        ({"finishedOn": b"10", "returnvalue": b"0"}, {}, InferredJobState(b"completed", b"10")),
     ],
 )  # fmt: skip
 def test_infers_state_from_the_job_hash(fields, options, state):
     known = {b"timestamp": b"1000", **{name.encode(): value for name, value in fields.items()}}
     values = [known.get(name) for name in HASH_FIELDS]
-    assert state_by_hash(values, **{"waits": False, "has_priorities": False, **options}) == state
+    assert (
+        infer_state_from_hash(values, **{"waits": False, "has_priorities": False, **options})
+        == state
+    )
 
 
 def test_ignores_job_orphaned_before_the_damage():
-    assert commands(resolved(queue(hashes="a"), before=queue(hashes="a")))[:-1] == []
+    assert (
+        format_commands(resolve_queue(make_queue(hashes="a"), before=make_queue(hashes="a")))[:-1]
+        == []
+    )
 
 
 @pytest.mark.parametrize("job_id", [b"7", b"repeat:tick:1700000000000", b"order:7:wait"])
 def test_tracks_jobs_with_any_id(job_id):
-    key, job = BASE + b":" + job_id, Job(0, BASE, job_id)
+    key, job = BASE + b":" + job_id, JobIdentity(0, BASE, job_id)
     fetched = [(b"SET", key + b":lock", b"token"), (b"HSET", key, b"processedOn", b"5")]
-    assert dict(job_states.told(0, fetched))[job].state == b"active"
-    deleted = dict(job_states.told(0, [(b"DEL", key, key + b":logs", BASE + b":meta")]))
+    assert dict(job_states.infer_job_states(0, fetched))[job].state == b"active"
+    deleted = dict(job_states.infer_job_states(0, [(b"DEL", key, key + b":logs", BASE + b":meta")]))
     assert {
         deleted_job: last.state for deleted_job, last in deleted.items() if deleted_job.base == BASE
     } == {job: b""}

@@ -18,41 +18,41 @@ def undo(path, *options):
     return sturdis("repair", "--undo", "--yes", str(path), *options)
 
 
-def of_server(path):
+def read_server_files(path):
     """Return what servers and repairs look at in a folder."""
-    return {name: text for name, text in damaged.contents(path).items() if "lock" not in name}
+    return {name: text for name, text in damaged.read_files(path).items() if "lock" not in name}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_manifest", [True, False])
 def test_undo_restores_every_byte_and_is_idempotent(has_manifest, tmp_path):
-    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
     if not has_manifest:
         (data / MANIFEST).unlink()
-    before = of_server(data)
+    before = read_server_files(data)
     assert damaged.repair(data, EMBEDDED).done
-    repaired = of_server(data)
+    repaired = read_server_files(data)
     result = undo(data)
     assert (result.returncode, result.stdout.split()[0]) == (0, "Restored"), result
-    assert of_server(data) == before
+    assert read_server_files(data) == before
     (kept,) = tmp_path.glob("data.before-undo-*")
-    assert of_server(kept) == repaired
+    assert read_server_files(kept) == repaired
     rerun = undo(data)
     assert (rerun.returncode, rerun.stdout.split(":")[0]) == (0, "Nothing to undo")
-    assert of_server(data) == before
+    assert read_server_files(data) == before
     assert damaged.repair(data, EMBEDDED).done, "it can be repaired again"
 
 
 @pytest.mark.slow
 def test_later_writes_are_set_aside(tmp_path):
-    data = damaged.damaged(tmp_path / "data", EMBEDDED)
-    before = of_server(data)
+    data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
+    before = read_server_files(data)
     damaged.repair(data, EMBEDDED)
     with start_server(data, "--appendonly", "yes", server=EMBEDDED) as life:
         life.call("SET", "since", "1")
     (data / "server.log").unlink()
     assert undo(data).returncode == 0
-    assert of_server(data) == before
+    assert read_server_files(data) == before
     (kept,) = tmp_path.glob("data.before-undo-*")
     with start_server(kept, "--appendonly", "yes", server=EMBEDDED) as life:
         assert life.call("GET", "since") == b"1"
@@ -60,17 +60,17 @@ def test_later_writes_are_set_aside(tmp_path):
 
 @pytest.mark.slow
 def test_undoes_repair_killed_after_its_last_change(tmp_path):
-    data = damaged.damaged(tmp_path / "data", EMBEDDED)
-    before = of_server(data)
+    data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
+    before = read_server_files(data)
     damaged.repair(data, EMBEDDED)
     (data / PARTS / "repaired.json").rename(data / "repair.json")
     assert undo(data).returncode == 0
-    assert of_server(data) == before
+    assert read_server_files(data) == before
 
 
 @pytest.mark.slow
 def test_files_on_another_disk_are_copied_and_not_linked(tmp_path):
-    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
     (data / PARTS).rename(tmp_path / "disk")
     (data / PARTS).symlink_to(tmp_path / "disk")
     before = {path.name: path.read_bytes() for path in (tmp_path / "disk").iterdir()}
@@ -83,10 +83,10 @@ def test_files_on_another_disk_are_copied_and_not_linked(tmp_path):
 
 @pytest.mark.slow
 def test_changes_nothing_without_the_backup(tmp_path):
-    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
     damaged.repair(data, EMBEDDED)
     (copy,) = tmp_path.glob("data.before-repair-*")
     shutil.move(copy, tmp_path / "elsewhere")
-    before = damaged.contents(data)
+    before = damaged.read_files(data)
     assert error_code(undo(data)) == "data.no_copy"
-    assert damaged.contents(data) == before
+    assert damaged.read_files(data) == before

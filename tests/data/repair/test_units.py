@@ -25,7 +25,7 @@ def test_yields_raw_commands_with_offsets(some, is_stamped):
     texts = [command(*args) for args in some]
     text = b"".join(stamp + encoded for encoded in texts)
     ends = list(itertools.accumulate(len(stamp) + len(encoded) for encoded in texts))
-    parsed = list(units.commands(text, 0, len(text)))
+    parsed = list(units.iter_commands(text, 0, len(text)))
     assert [tuple(entry.words) for entry in parsed] == some
     assert [entry.name for entry in parsed] == [args[0].upper() for args in some]
     assert [entry.end for entry in parsed] == ends

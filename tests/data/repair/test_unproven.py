@@ -22,23 +22,25 @@ EMBEDDED = matrix.ROWS[3].server
 OF_A_MODULE = command(b"JSON.SET", b"doc", b"{}")
 
 
-def of_a_module(path: Path, server: str) -> Path:
+def write_module_folder(path: Path, server: str) -> Path:
     """Make a damaged folder that holds a command which `server` does not know."""
-    return damaged.folder(path, server, HEAD + OF_A_MODULE + damaged.broken(LOST, 20) + REST)
+    return damaged.make_data_dir(
+        path, server, HEAD + OF_A_MODULE + damaged.corrupt_bytes(LOST, 20) + REST
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_unknown_command_is_kept_but_unproven(server, tmp_path):
-    data = of_a_module(tmp_path / "data", server)
-    before = damaged.contents(tmp_path)
+    data = write_module_folder(tmp_path / "data", server)
+    before = damaged.read_files(tmp_path)
     result = sturdis("repair", str(data), "--yes", "--server", server)
     assert (result.returncode, error_code(result)) == (11, "data.not_proven")
     assert "command 'JSON.SET'" in result.stderr.partition("Reason: ")[2]
-    assert damaged.contents(tmp_path) == before
+    assert damaged.read_files(tmp_path) == before
 
 
-def of_its_own(path: Path, options: str = "", before: str = "") -> Path:
+def write_server_wrapper(path: Path, options: str = "", before: str = "") -> Path:
     """Make a server that is the embedded one with `options`; a shell does something `before`."""
     path.write_text(
         f'#!/bin/sh\n[ "$1" = --version ] && exec "{EMBEDDED}" --version\n{before}\n'
@@ -48,7 +50,7 @@ def of_its_own(path: Path, options: str = "", before: str = "") -> Path:
     return path
 
 
-AFTER_ONE_MORE_WRITE = f"last=$(grep -ls {scratch_server.MARK} appendonlydir/*.incr.aof) && "
+AFTER_ONE_MORE_WRITE = f"last=$(grep -ls {scratch_server.TEST_KEY} appendonlydir/*.incr.aof) && "
 
 
 @pytest.mark.slow
@@ -65,38 +67,38 @@ AFTER_ONE_MORE_WRITE = f"last=$(grep -ls {scratch_server.MARK} appendonlydir/*.i
     ],
 )  # fmt: skip
 def test_proof_fails_if_the_server_loads_different_data(tmp_path, options, before, why):
-    data = damaged.damaged(tmp_path / "data", EMBEDDED)
-    server = of_its_own(tmp_path / "server", options, before)
-    all_before = damaged.contents(tmp_path)
+    data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
+    server = write_server_wrapper(tmp_path / "server", options, before)
+    all_before = damaged.read_files(tmp_path)
     with pytest.raises(DataError) as exc_info:
         damaged.repair(data, str(server))
     assert exc_info.value.code == "data.not_proven"
     assert why in exc_info.value.why
-    assert damaged.contents(tmp_path) == all_before
+    assert damaged.read_files(tmp_path) == all_before
 
 
 @pytest.mark.tier("embedded")
 def test_a_command_of_a_module_is_kept_by_a_server_that_has_it(tmp_path):
-    data = of_a_module(tmp_path / "data", EMBEDDED)
-    knowing = of_its_own(tmp_path / "server", "--rename-command GETSET JSON.SET")
+    data = write_module_folder(tmp_path / "data", EMBEDDED)
+    knowing = write_server_wrapper(tmp_path / "server", "--rename-command GETSET JSON.SET")
     assert damaged.repair(data, str(knowing)).done
-    assert OF_A_MODULE in b"".join(damaged.contents(data).values())
+    assert OF_A_MODULE in b"".join(damaged.read_files(data).values())
     with start_server(data, "--appendonly", "yes", server=str(knowing)) as life:
         assert life.call("GET", "doc") == b"{}"
 
 
 @pytest.mark.parametrize("server", SERVERS)
 def test_a_server_is_asked_which_commands_it_has(server):
-    with scratch_server.Scratch(binaries.inspect(server)) as scratch:
+    with scratch_server.TemporaryWorkspace(binaries.inspect(server)) as scratch:
         commands = scratch.read_command_arities()
     assert commands[b"HSET"] == -4
     assert b"GET" not in commands
-    assert not commands.keys() - units.KNOWN.keys(), "the table lacks what the matrix has"
+    assert not commands.keys() - units.KNOWN_COMMANDS.keys(), "the table lacks what the matrix has"
 
 
 @pytest.mark.tier("embedded")
 def test_a_folder_that_changes_between_plan_and_repair_is_left_alone(tmp_path):
-    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
 
     def agree(_plan: object) -> bool:
         with (data / INCREMENT).open("ab") as file:
@@ -111,7 +113,7 @@ def test_a_folder_that_changes_between_plan_and_repair_is_left_alone(tmp_path):
 
 @pytest.mark.tier("embedded")
 def test_a_folder_that_changes_while_it_is_copied_is_left_alone(tmp_path):
-    data = damaged.damaged(tmp_path / "data", EMBEDDED)
+    data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
     seen: list[bytes] = []
 
     def tell(step: object) -> None:
@@ -134,7 +136,7 @@ def test_drops_corrected_command_that_the_server_rejects(tmp_path):
         b"$5\r\nTurin\r\n"
     )
     ends = [command(b"SET", name, b"1") for name in (b"first", b"last")]
-    data = damaged.folder(tmp_path / "data", EMBEDDED, SELECT + ends[0] + cut + ends[1])
+    data = damaged.make_data_dir(tmp_path / "data", EMBEDDED, SELECT + ends[0] + cut + ends[1])
     repaired = damaged.repair(data, EMBEDDED)
     assert repaired.done
     assert repaired.plan.refused == ()
@@ -162,13 +164,13 @@ run.repair(data, agree=lambda _plan: True, server=sys.argv[2])
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_backup_mismatch_aborts_the_repair(tmp_path):
-    data = damaged.damaged(tmp_path / "data", EMBEDDED)
-    before = damaged.contents(data)
+    data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
+    before = damaged.read_files(data)
     args = [sys.executable, "-c", SPOILED, str(data), EMBEDDED, INCREMENT]
     result = subprocess.run(args, capture_output=True, text=True, check=False)
     assert "does not match the original file" in result.stderr
     require_only(data)
-    assert before.items() <= damaged.contents(data).items()
+    assert before.items() <= damaged.read_files(data).items()
 
 
 def require_only(data: Path) -> None:

@@ -18,7 +18,7 @@ def units(data: bytes) -> Iterator[Unit]:
     offset = 0
     while offset < len(data):
         begun = offset
-        args, offset = _line(data, offset)
+        args, offset = _read_command(data, offset)
         if args == [b"MULTI"]:
             start = begun
         if args == [b"EXEC"] or start is None:
@@ -26,7 +26,7 @@ def units(data: bytes) -> Iterator[Unit]:
             start = None
 
 
-def _line(data: bytes, at: int) -> tuple[list[bytes], int]:
+def _read_command(data: bytes, at: int) -> tuple[list[bytes], int]:
     """Return a command's arguments and end offset. Annotations have no arguments."""
     is_command = data[at : at + 1] == b"*"
     begun, at = at, data.index(b"\n", at) + 1

@@ -6,12 +6,12 @@ import subprocess
 from contextlib import contextmanager
 
 from tests.support.archives import SETTINGS
-from tests.support.backup_sites import Site
+from tests.support.backup_sites import BackupEnv
 from tests.support.running import STURDIS, sturdis
 from tests.support.servers import start_server, wait_until
 
 
-class AutoSite(Site):
+class AutoRestoreEnv(BackupEnv):
     def __init__(self, folder, stack, mode):
         super().__init__(folder, stack)
         self.mode = mode

@@ -5,25 +5,25 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from sturdis.data.archive.interface import Loss
-from sturdis.data.archive.restores import Contact, Outage, Timeline
+from sturdis.data.archive.interface import OpenLoss
+from sturdis.data.archive.restores import Outage, ServerContact, Timeline
 from sturdis.data.restore.auto import decision, timeline
-from sturdis.data.restore.auto.decision import Contents, ServerFacts, Situation
+from sturdis.data.restore.auto.decision import DecisionContext, KeySampleSummary, ServerProcessInfo
 from sturdis.health.watch.alerting import auto_restores
 from sturdis.model import formats
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 
 pytestmark = pytest.mark.pure
 
 NOW = 10_000_000
-FRESH = Contents(has_older_data=False, has_other_keys=False, queues=1)
-EMPTY = ServerFacts(run_id="new", started_ms=NOW - 3_000, loaded_keys=0, contents=FRESH)
-CONTACT = Contact(
+FRESH = KeySampleSummary(has_older_data=False, has_other_keys=False, queues=1)
+EMPTY = ServerProcessInfo(run_id="new", started_ms=NOW - 3_000, loaded_keys=0, contents=FRESH)
+CONTACT = ServerContact(
     run_id="old", current_ms=NOW - 9_000, answered_ms=NOW - 9_000, replication_id="a", offset=500
 )
-LOSS = Loss(
+LOSS = OpenLoss(
     time_ms=NOW, point="p", kind="restart", queues=(Queue("bull", "mails"),), jobs=7,
     is_certain=True, is_of_all_queues=True, description="", advice="",
 )  # fmt: skip
@@ -35,8 +35,8 @@ DOUBTS = {
     "a client may have deleted": {"came_back": ""},
     "a client may have deleted them": {"inherited_id": "a", "inherited_offset": 500},
     "another server answers": {"started_ms": 1},
-    "another server answers at": {"started_ms": NOW - 60_000, "contents": Contents()},
-    "another server answers at this": {"started_ms": None, "contents": Contents()},
+    "another server answers at": {"started_ms": NOW - 60_000, "contents": KeySampleSummary()},
+    "another server answers at this": {"started_ms": None, "contents": KeySampleSummary()},
     "FLUSHALL": {"flushes": 1},
     "evicted": {"evicted_keys": 1},
     "started with data": {"loaded_keys": 50},
@@ -48,7 +48,7 @@ DOUBTS = {
 
 def decide(came_back="empty", contact=CONTACT, records=(), limit_ms=5_000, **server):
     outage = Outage(last_contact=contact, run_id="new", answered_ms=NOW)
-    situation = Situation(
+    situation = DecisionContext(
         server=replace(EMPTY, **server),
         outages=[outage],
         losses={replace(LOSS, came_back=came_back): outage},
@@ -60,7 +60,10 @@ def decide(came_back="empty", contact=CONTACT, records=(), limit_ms=5_000, **ser
 
 ORDINARY = {
     "empty": ({}, "restart"),
-    "own snapshot": ({"came_back": "older", "loaded_keys": 500, "contents": Contents()}, "restart"),
+    "own snapshot": (
+        {"came_back": "older", "loaded_keys": 500, "contents": KeySampleSummary()},
+        "restart",
+    ),
     "snapshot of an idle queue of Bull": ({"loaded_keys": 2}, "restart"),
     "snapshot with our replication ID": (
         {"came_back": "", "loaded_keys": 500, "inherited_id": "a", "inherited_offset": 100},
@@ -108,17 +111,17 @@ def test_an_interrupted_restore_passes_on_its_points_and_doubts():
 
 def test_jobs_must_fit_and_be_older_than_the_restart():
     full = replace(EMPTY, used_memory=800, maxmemory=1000)
-    assert decision.lack_of_memory(full, 100)
-    assert not decision.lack_of_memory(full, 10)
-    assert not decision.lack_of_memory(EMPTY, 10**12)
-    assert decision.later_deletion(Outage(answered_ms=NOW), NOW + 60_000)
-    assert not decision.later_deletion(Outage(answered_ms=NOW), NOW - 1)
+    assert decision.check_free_memory(full, 100)
+    assert not decision.check_free_memory(full, 10)
+    assert not decision.check_free_memory(EMPTY, 10**12)
+    assert decision.check_later_deletion(Outage(answered_ms=NOW), NOW + 60_000)
+    assert not decision.check_later_deletion(Outage(answered_ms=NOW), NOW - 1)
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_counts_the_unobserved_time_however_often_the_backup_process_is_replaced(seed):
     rng = random.Random(seed)  # noqa: S311  a seed
-    old = ServerFacts(run_id="old", started_ms=1)
+    old = ServerProcessInfo(run_id="old", started_ms=1)
     now = NOW
     state = timeline.record_poll(timeline.resume(None, 0, now), now, old, is_current=True)
     expected_ms = 0
@@ -144,14 +147,14 @@ def test_counts_the_unobserved_time_however_often_the_backup_process_is_replaced
 )
 def test_without_a_timeline_only_the_uptime_shows_a_restart(started_ms, periods):
     state = timeline.resume(None, NOW - 60_000, NOW)
-    server = ServerFacts(run_id="one", started_ms=started_ms)
+    server = ServerProcessInfo(run_id="one", started_ms=started_ms)
     state = timeline.record_poll(state, NOW, server, is_current=False)
     assert [outage.last_contact.unobserved_ms for outage in state.outages] == periods
 
 
 def test_watch_alerts_on_jobs_that_were_withheld():
-    partial = decision.conclude(replace(decide(), state="restored", may_have_run=3))
-    (notice,) = auto_restores.unsent([partial], [], NOW / 1000, PLAIN)
+    partial = decision.finalize_record(replace(decide(), state="restored", may_have_run=3))
+    (notice,) = auto_restores.iter_unsent_notices([partial], [], NOW / 1000, DEFAULT_COMMANDS)
     assert notice.finding.id == "jobs.not_restored"
     assert "3 other jobs" in notice.finding.seen
 
@@ -162,8 +165,10 @@ def test_watch_sends_each_result_once():
     )
     records = [record, replace(record, time_ms=NOW + 1, state="skipped", reason="it was flushed")]
     records += [replace(record, time_ms=NOW + 2, state="started"), replace(record, time_ms=1)]
-    sent = [*auto_restores.unsent(records, [], NOW / 1000, PLAIN)]
+    sent = [*auto_restores.iter_unsent_notices(records, [], NOW / 1000, DEFAULT_COMMANDS)]
     assert [notice.finding.id for notice in sent] == ["jobs.restored", "jobs.not_restored"]
     assert "7 jobs" in sent[0].finding.seen
     assert "it was flushed" in sent[1].finding.seen
-    assert not [*auto_restores.unsent(records, sent, NOW / 1000 + 30, PLAIN)]
+    assert not [
+        *auto_restores.iter_unsent_notices(records, sent, NOW / 1000 + 30, DEFAULT_COMMANDS)
+    ]

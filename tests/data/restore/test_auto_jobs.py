@@ -5,12 +5,12 @@ import random
 import pytest
 
 from sturdis.access.bullmq.export_format import JobLine, QueueLine, SchedulerLine
-from sturdis.access.bullmq.restore.conflicts import key_of
+from sturdis.access.bullmq.restore.conflicts import get_job_key
 from sturdis.data.archive.exports.ledger import identity
-from sturdis.data.archive.rollbacks import EarlierJob, find_cutoff
-from sturdis.data.restore.auto.jobs import Doubts, select_withheld
-from sturdis.model.bullmq.changes import Change
-from sturdis.model.bullmq.queues import DELAY_UNIT
+from sturdis.data.archive.rollbacks import PreRestartJob, find_cutoff
+from sturdis.data.restore.auto.jobs import RerunRisk, select_withheld
+from sturdis.model.bullmq.changes import JobChange
+from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER
 
 pytestmark = pytest.mark.pure
 
@@ -31,7 +31,7 @@ PAUSE = QueueLine(prefix="bull", queue="paused", major=6, settings={}, is_paused
 
 
 def build_job(queue, job_id, state, due_ms=0, **fields):
-    score = str(due_ms * DELAY_UNIT)
+    score = str(due_ms * DELAY_SCORE_MULTIPLIER)
     fields = {"timestamp": "1", **fields}
     return JobLine(prefix="bull", queue=queue, id=job_id, state=state, place=score, fields=fields)
 
@@ -52,25 +52,25 @@ def test_withholds_exactly_the_jobs_and_flows_that_a_worker_can_have_touched(see
             group.append(build_job(queue, f"{number}-{child}", state, due_ms, **fields))
             is_touched |= queue in runs_in
         lines += group
-        expected.update(map(key_of, group if is_touched else ()))
+        expected.update(map(get_job_key, group if is_touched else ()))
     rng.shuffle(lines)
 
-    assert select_withheld(lambda: lines, Doubts(UNTIL_MS)) == expected
-    assert select_withheld(lambda: lines, Doubts()) == set()
+    assert select_withheld(lambda: lines, RerunRisk(UNTIL_MS)) == expected
+    assert select_withheld(lambda: lines, RerunRisk()) == set()
 
 
 def test_a_scheduler_keeps_its_next_job_even_if_that_was_due():
     scheduler = SchedulerLine(prefix="bull", queue="running", id="tick", next="5", fields={})
     lines = [build_job("running", "repeat:tick:5", "delayed", 5), scheduler]
-    assert select_withheld(lambda: lines, Doubts(UNTIL_MS)) == set()
+    assert select_withheld(lambda: lines, RerunRisk(UNTIL_MS)) == set()
 
 
 def test_an_untraced_job_is_withheld_however_short_the_outage():
     lines = [build_job("running", job_id, "waiting") for job_id in "12"]
     lines[1].is_untraced = True
-    assert select_withheld(lambda: lines, Doubts()) == set()
-    doubts = Doubts(had_data=True)
-    assert select_withheld(lambda: lines, doubts) == {key_of(lines[1])}
+    assert select_withheld(lambda: lines, RerunRisk()) == set()
+    doubts = RerunRisk(had_data=True)
+    assert select_withheld(lambda: lines, doubts) == {get_job_key(lines[1])}
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -88,7 +88,7 @@ def test_the_cutoff_never_puts_a_job_on_the_wrong_side_of_a_snapshot(seed):
             if position <= counter and rng.random() < remaining:
                 presence = "present" if position <= saved_counter else "id_reused"
             timestamp = UNTIL_MS + 1_000 * position + rng.randint(-2_000, 2_000)
-            jobs[position] = EarlierJob(number, timestamp, presence)
+            jobs[position] = PreRestartJob(number, timestamp, presence)
 
         cutoff = find_cutoff(jobs.values(), counter)
         for position, job in jobs.items():
@@ -99,6 +99,6 @@ def test_the_cutoff_never_puts_a_job_on_the_wrong_side_of_a_snapshot(seed):
 
 def test_after_an_empty_restart_no_message_of_bull_is_about_an_older_job():
     job = build_job("running", "17", "waiting")
-    completion = Change("17", f"{UNTIL_MS}-0", "completed")
-    assert identity.contradicts(completion, job, identity.Restart(1, is_empty=True))
-    assert not identity.contradicts(completion, job, identity.Restart(1))
+    completion = JobChange("17", f"{UNTIL_MS}-0", "completed")
+    assert identity.is_different_job(completion, job, identity.ServerRestart(1, is_empty=True))
+    assert not identity.is_different_job(completion, job, identity.ServerRestart(1))

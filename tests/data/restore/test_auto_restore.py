@@ -9,7 +9,7 @@ from sturdis.access.local import clock
 from sturdis.data.archive import restores
 from sturdis.data.archive.kinds import open_backup
 from sturdis.model.auto_restore import AutoRestore
-from tests.data.restore.auto_site import AutoSite
+from tests.data.restore.auto_site import AutoRestoreEnv
 from tests.support.archives import SETTINGS
 from tests.support.running import error_code, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
@@ -23,7 +23,7 @@ JOBS = 30
 @pytest.fixture(params=[(), ("--exports",)], ids=["replication", "exports"])
 def backup_env(request, tmp_path):
     with ExitStack() as stack:
-        backup_env = AutoSite(tmp_path, stack, request.param)
+        backup_env = AutoRestoreEnv(tmp_path, stack, request.param)
         backup_env.plant("mails", JOBS)
         yield backup_env
 
@@ -93,7 +93,7 @@ def test_withholds_waiting_jobs_after_a_restart_that_it_has_missed(backup_env):
     with backup_env.backup("--auto-restore", "--max-unobserved", "0s"):
         result = backup_env.await_result()
     assert (result["state"], result["may_have_run"]) == ("skipped", JOBS), result
-    assert [record.state for record in restores.automatic(backup_env.store)] == ["skipped"]
+    assert [record.state for record in restores.list_auto_restores(backup_env.store)] == ["skipped"]
     assert backup_env.waiting() == []
 
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.segments import read_object
 from sturdis.data.archive.stores.opening import open_store
 from tests.support.archives import SETTINGS, archiving, wait_until_stored
-from tests.support.running import commands_in, error_code, sturdis
+from tests.support.running import error_code, extract_commands, sturdis
 from tests.support.servers import LOOPBACK, start_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -22,7 +22,7 @@ PROGRAM = Path(sys.executable).with_name("sturdis")
 
 def truncate_segment(archive, key):
     store = open_store(str(archive))
-    (chain,) = layout.chains(store.objects())
+    (chain,) = layout.group_chains(store.objects())
     for stored in chain.segments:
         if any(key in segment.body for segment in read_object(store, chain, stored)):
             path = archive / chain.segment_name(stored)
@@ -39,7 +39,7 @@ def test_up_suggests_the_restore_for_a_lost_volume(tmp_path):
     shutil.rmtree(data)
     result = sturdis(*map(str, up), "true")
     assert error_code(result) == "archive.moment"
-    advice = commands_in(result.stderr)[0]
+    advice = extract_commands(result.stderr)[0]
     assert sturdis(*shlex.split(advice)[1:]).returncode == 0
     assert sturdis(*map(str, (*up, PROGRAM)), "cli", "exists", "lost").stdout.strip() == "0"
 
@@ -48,7 +48,7 @@ def test_data_is_not_replaced_while_damage_would_prevent_the_undo(tmp_path):
     archive = tmp_path / "archive"
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, open_store(str(archive))) as archiver:
-        start = layout.shown_time(archiver.next(Followed).time_ms)
+        start = layout.format_time_ms(archiver.next(InSync).time_ms)
         for key in ("first", "lost", "last"):
             server.call("SET", key, 1)
             wait_until_stored(server)

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.support.running import error_code, running, sturdis
+from tests.support.running import error_code, run_local_server, sturdis
 from tests.support.servers import LOOPBACK, start_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -30,7 +30,7 @@ def test_another_server_needs_its_store(tmp_path):
         url = f"redis://{LOOPBACK}:{other.port}"
         assert_asks_for_store(url)
         assert error_code(sturdis("restore", "--into", str(tmp_path / "new"))) == "archive.none"
-        with running("--data", str(tmp_path / "data"), "--archive", store) as up:
+        with run_local_server("--data", str(tmp_path / "data"), "--archive", store) as up:
             up.cli("set", "greeting", "hello")
             up.next_event("archive-following")
             assert_asks_for_store(url)
@@ -41,7 +41,7 @@ def test_another_server_needs_its_store(tmp_path):
 @pytest.mark.slow
 def test_plans_name_their_store(tmp_path):
     store = str(tmp_path / "backup")
-    with running("--data", str(tmp_path / "data"), "--archive", store) as up:
+    with run_local_server("--data", str(tmp_path / "data"), "--archive", store) as up:
         up.next_event("archive-following")
         for options in ((), ("--all-queues", "--to", "1m ago"), ("--replace", "--into", up.url)):
             plan = sturdis("restore", "--dry-run", *options)

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stream.parsing import Unit
+from sturdis.data.archive.stream.parsing import WriteUnit
 from sturdis.data.restore import flushes
 from tests.support.archives import SETTINGS, archiving, restore, wait_until_stored
 from tests.support.running import sturdis
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.tier("embedded")
 CACHE_FLUSH = [("SELECT", 1), ("SET", "cached", 1), ("FLUSHDB",), ("SELECT", 0)]
 
 
-def jobs(count):
+def build_job_commands(count):
     added = [("INCRBY", "bull:mails:id", count)]
     for job in range(1, count + 1):
         added += [("HSET", f"bull:mails:{job}", "timestamp", 1), ("LPUSH", "bull:mails:wait", job)]
@@ -28,17 +28,21 @@ def jobs(count):
 @pytest.mark.parametrize(
     ("history", "waiting", "others"),
     [
-        ([("SET", "trial", 1), ("FLUSHALL",), *jobs(5), ("FLUSHDB",)], 5, [None]),
-        ([*jobs(2), ("FLUSHALL",), *jobs(5), ("FLUSHALL",)], 5, [None]),
-        ([*jobs(5), ("FLUSHDB",), ("FLUSHALL",), *CACHE_FLUSH * 4], 5, [False] * 5),
-        ([*jobs(5), ("FLUSHALL",), ("INCR", "bull:mails:id"), ("FLUSHALL",)], 5, [False]),
+        ([("SET", "trial", 1), ("FLUSHALL",), *build_job_commands(5), ("FLUSHDB",)], 5, [None]),
+        ([*build_job_commands(2), ("FLUSHALL",), *build_job_commands(5), ("FLUSHALL",)], 5, [None]),
+        ([*build_job_commands(5), ("FLUSHDB",), ("FLUSHALL",), *CACHE_FLUSH * 4], 5, [False] * 5),
+        (
+            [*build_job_commands(5), ("FLUSHALL",), ("INCR", "bull:mails:id"), ("FLUSHALL",)],
+            5,
+            [False],
+        ),
         (CACHE_FLUSH * 2, 0, [False]),
     ],
 )
 def test_the_flush_that_deleted_the_jobs_is_undone(history, waiting, others, tmp_path):
     store = open_store((tmp_path / "archive").as_uri())
     with start_server(tmp_path / "live", *SETTINGS) as server, archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         server.call_all(history)
         wait_until_stored(server)
     expected = {"bull:mails": {"waiting": waiting}} if waiting else {}
@@ -63,5 +67,5 @@ def test_the_flush_that_deleted_the_jobs_is_undone(history, waiting, others, tmp
 )
 def test_the_stream_alone_clears_a_flush_only_if_no_job_can_have_arrived(writes, empty):
     commands = [write.encode().split() for write in writes.split(",")]
-    units = [Unit("h", at, 0, [(int(db), w[0], w)]) for at, (db, *w) in enumerate(commands)]
-    assert [offset for _history, offset, _db in flushes.of_empty_databases(units)] == empty
+    units = [WriteUnit("h", at, 0, [(int(db), w[0], w)]) for at, (db, *w) in enumerate(commands)]
+    assert [offset for _history, offset, _db in flushes.find_empty_flushes(units)] == empty

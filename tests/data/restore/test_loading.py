@@ -8,10 +8,14 @@ import pytest
 
 from sturdis.access.local import process
 from sturdis.data.archive import layout
-from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore import plan, run
-from sturdis.data.restore.fetching import FASTEST, HEAD_START, is_ahead
+from sturdis.data.restore.fetching import (
+    HEAD_START_BYTES,
+    MAX_LOAD_BYTES_PER_SECOND,
+    has_enough_head_start,
+)
 from sturdis.errors import ArchiveError
 from sturdis.model.aof.copying import CopyProgress
 from tests.support.archives import SETTINGS, archiving, digest, wait_until_stored
@@ -48,7 +52,7 @@ class Restoring:
         return self._log.read_text(errors="replace")
 
     def left_nothing(self):
-        return self.pid > 0 and not process.alive(self.pid) and not self._folder.exists()
+        return self.pid > 0 and not process.is_alive(self.pid) and not self._folder.exists()
 
 
 @pytest.fixture(scope="module")
@@ -60,7 +64,7 @@ def archived(tmp_path_factory):
         for number in range(VALUES):
             server.call("SET", f"key:{number}", os.urandom(VALUE_BYTES))
         with archiving(server, store) as archiver:
-            archiver.next(Followed)
+            archiver.next(InSync)
             server.call("SET", "behind", "1")
             wait_until_stored(server)
             return store, folder / "archive", digest(server)
@@ -70,8 +74,8 @@ def archived(tmp_path_factory):
 @pytest.mark.parametrize(
     ("kind", "doing", "code"),
     [
-        (layout.SNAPSHOT, "fetching the snapshot", "archive.damaged"),
-        (layout.SEGMENT, "fetching later writes", "archive.moment"),
+        (layout.SNAPSHOT_SUFFIX, "fetching the snapshot", "archive.damaged"),
+        (layout.SEGMENT_SUFFIX, "fetching later writes", "archive.moment"),
     ],
 )
 def test_damage_found_while_loading_stops_the_server(archived, tmp_path, kind, doing, code):
@@ -100,13 +104,13 @@ def test_an_interrupt_while_a_server_loads_leaves_nothing(archived, tmp_path, do
 
 
 def test_server_starts_once_the_download_will_finish_in_time():
-    size = 10 * HEAD_START
-    loading = size / FASTEST
-    assert not is_ahead(HEAD_START - 1, size, 0), "the speed is not known yet"
-    assert is_ahead(HEAD_START, size, loading / 10)
-    assert not is_ahead(HEAD_START, size, loading / 8)
-    assert is_ahead(size // 2, size, loading)
-    assert is_ahead(size, size, 1_000 * loading)
+    size = 10 * HEAD_START_BYTES
+    loading = size / MAX_LOAD_BYTES_PER_SECOND
+    assert not has_enough_head_start(HEAD_START_BYTES - 1, size, 0), "the speed is not known yet"
+    assert has_enough_head_start(HEAD_START_BYTES, size, loading / 10)
+    assert not has_enough_head_start(HEAD_START_BYTES, size, loading / 8)
+    assert has_enough_head_start(size // 2, size, loading)
+    assert has_enough_head_start(size, size, 1_000 * loading)
 
 
 @pytest.mark.slow

@@ -11,11 +11,16 @@ import pytest
 
 from sturdis.data.archive import run as archive
 from sturdis.data.archive import segments
-from sturdis.data.archive.notices import Followed, Proven, RestoreLimited, SnapshotBegun
+from sturdis.data.archive.notices import (
+    InSync,
+    RestoreLimited,
+    RestoreTestFinished,
+    SnapshotStarted,
+)
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stream.writer.maintenance import Policy, Round
+from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy, MaintenanceRequest
 from sturdis.data.restore import restore_testing, run
-from sturdis.data.restore.maintenance import maintain
+from sturdis.data.restore.maintenance import run_maintenance
 from sturdis.data.restore.plan import Latest
 from sturdis.data.restore.run import RestoreRequest
 from sturdis.errors import DataError
@@ -23,7 +28,7 @@ from sturdis.model.address import Address
 from tests import matrix, tiers
 from tests.support import SUPPORT
 from tests.support.archives import SETTINGS, archiving, maintained, wait_until_stored
-from tests.support.contents import contents
+from tests.support.contents import dump_keys
 from tests.support.moves import url
 from tests.support.running import error_code, sturdis
 from tests.support.servers import LOOPBACK, start_server
@@ -88,14 +93,14 @@ def write(server, row, prefix):
 
 
 @contextmanager
-def archived(row, folder, before=lambda _server: None):
+def start_archived_server(row, folder, before=lambda _server: None):
     """Yield a server and its store, with no server on PATH; `before` fills the snapshot."""
     store = open_store(f"file://{folder}/store")
     with start_server(folder / "live", *SETTINGS, server=row.server) as live:
         before(live)
         os.environ["PATH"] = ""  # the fixture `home` restores it
         with archiving(live, store) as archiver:
-            archiver.next(Followed)
+            archiver.next(InSync)
             yield live, str(store)
 
 
@@ -112,20 +117,23 @@ def restore_into(store, target):
 @pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(NEWER))
 def test_a_whole_restore_equals_the_archived_server(row, tmp_path):
-    with archived(row, tmp_path, lambda live: write(live, row, "snapshot:")) as (live, store):
+    with start_archived_server(row, tmp_path, lambda live: write(live, row, "snapshot:")) as (
+        live,
+        store,
+    ):
         write(live, row, "stream:")
-        assert restore_testing.prove(url(live), store, None).differences == ()
+        assert restore_testing.run_restore_test(url(live), store, None).differences == ()
         assert archive.status(store, url(live)).problems == ()
-        expected = contents(live)
+        expected = dump_keys(live)
     with start_server(tmp_path / "twin", server=row.server) as twin:
         restored = restore_into(store, twin)
-        assert contents(twin) == expected
+        assert dump_keys(twin) == expected
     assert ("stream:stream in database 2" in restored.idempotent_streams) == (row is REDIS_88)
     assert ("snapshot:stream in database 2" in restored.idempotent_streams) == (row is REDIS_88)
     run.restore(RestoreRequest(store, Latest()), tmp_path / "folder")
     for program in (None, row.server):  # the files suit the archived release, too
         with start_server(tmp_path / "folder", "--appendonly", "yes", server=program) as started:
-            assert contents(started) == expected
+            assert dump_keys(started) == expected
 
 
 @pytest.mark.slow
@@ -142,9 +150,9 @@ def test_a_flush_of_queues_is_undone_beside_keys_of_any_type(row, tmp_path):
 
     def job_states(server):
         parts = (b":wait", b":delayed", b":prioritized", b":completed", b":failed")
-        return {key: value for key, value in contents(server).items() if key[1].endswith(parts)}
+        return {key: value for key, value in dump_keys(server).items() if key[1].endswith(parts)}
 
-    with archived(row, tmp_path, lambda live: fill(live, "early")) as (live, store):
+    with start_archived_server(row, tmp_path, lambda live: fill(live, "early")) as (live, store):
         fill(live, "late")
         expected = job_states(live)
         live.call("FLUSHALL")
@@ -162,7 +170,7 @@ def test_a_whole_restore_names_the_keys_that_need_a_newer_server(tmp_path):
     def fill(live):
         live.call_all([("ARSET", "seats", 0, "a"), ("VADD", "faces", "VALUES", 2, 1, 1, "a")])
 
-    with archived(REDIS_88, tmp_path, fill) as (live, store):
+    with start_archived_server(REDIS_88, tmp_path, fill) as (live, store):
         live.call_all([("ARSET", "draft", 0, "a"), ("RENAME", "draft", "rows"), ("DEL", "seats")])
         wait_until_stored(live)
     with start_server(tmp_path / "twin", server=REDIS_88.server) as twin:
@@ -180,7 +188,7 @@ def test_a_whole_restore_names_the_keys_that_need_a_newer_server(tmp_path):
 
 @needs_redis_88
 def test_the_next_step_names_the_server_that_was_typed(tmp_path):
-    with archived(REDIS_88, tmp_path) as (live, store):
+    with start_archived_server(REDIS_88, tmp_path) as (live, store):
         live.call("ARSET", "seats", 0, "a")
         wait_until_stored(live)
     folder, program = tmp_path / "folder", str(REDIS_88.server)
@@ -190,7 +198,7 @@ def test_the_next_step_names_the_server_that_was_typed(tmp_path):
 
 @needs_redis_88
 def test_the_plan_names_streams_that_lose_their_idempotency_records(tmp_path):
-    with archived(REDIS_88, tmp_path) as (live, store):
+    with start_archived_server(REDIS_88, tmp_path) as (live, store):
         live.call("XADD", "orders", "IDMPAUTO", "shop", "*", "item", 1)
         wait_until_stored(live)
     plan = sturdis("restore", store, "--to", "latest", "--dry-run").stdout
@@ -203,18 +211,20 @@ def test_status_fails_while_a_key_needs_a_newer_server(tmp_path):
         wait_until_stored(live)
         return " ".join(archive.status(store, url(live)).problems)
 
-    with archived(REDIS_88, tmp_path) as (live, store):
+    with start_archived_server(REDIS_88, tmp_path) as (live, store):
         live.call("ARSET", "seats", 0, "a")
         assert "seats (array)" in problems()  # before any proof
-        outcome = maintain(Round(store, Address(LOOPBACK, live.port), Policy(keep=0.001)))
+        outcome = run_maintenance(
+            MaintenanceRequest(store, Address(LOOPBACK, live.port), MaintenancePolicy(keep=0.001))
+        )
         assert "seats (array)" in outcome.obstacle
         assert outcome.removed is None
         with pytest.raises(DataError, match="only the queues"):
-            restore_testing.prove(url(live), store, None)
+            restore_testing.run_restore_test(url(live), store, None)
         assert "seats (array)" in problems()
         assert "the last restore test could not run: only the queues" in problems()
         live.call("DEL", "seats")
-        assert restore_testing.prove(url(live), store, None).differences == ()
+        assert restore_testing.run_restore_test(url(live), store, None).differences == ()
         assert problems() == ""
 
 
@@ -224,13 +234,13 @@ def test_the_archiver_proves_and_gets_its_next_snapshot_from_the_server(tmp_path
     store = open_store(f"file://{tmp_path}/store")
     with start_server(tmp_path / "live", *SETTINGS, server=REDIS_88.server) as live:
         os.environ["PATH"] = ""
-        with maintained(url(live), store, Policy(every=0.2)) as next_notice:
-            assert isinstance(next_notice((RestoreLimited, SnapshotBegun)), SnapshotBegun)
-            next_notice(Followed)
+        with maintained(url(live), store, MaintenancePolicy(every=0.2)) as next_notice:
+            assert isinstance(next_notice((RestoreLimited, SnapshotStarted)), SnapshotStarted)
+            next_notice(InSync)
             write(live, REDIS_88, "")
-            assert next_notice(Proven).proof.differences == ()
-            next_notice(Followed)
-    assert len(segments.chains(store)) > 1
+            assert next_notice(RestoreTestFinished).proof.differences == ()
+            next_notice(InSync)
+    assert len(segments.load_chains(store)) > 1
 
 
 @pytest.mark.tier(NEWER[1].tier)
@@ -242,11 +252,11 @@ def test_server_on_path_without_a_module_still_restores_queues(tmp_path):
         start_server(tmp_path / "live", *SETTINGS, *renamed, server=row.server) as live,
         archiving(live, store) as archiver,
     ):
-        archiver.next(Followed)
+        archiver.next(InSync)
         live.call_all([("JSON.SET", "user", "$", json.dumps({})), ("RPUSH", "bull:mails:wait", 1)])
         wait_until_stored(live)
     os.environ["PATH"] = str(Path(row.server).parent)
-    restoring = run.Restoring(RestoreRequest(str(store), Latest()), lambda _step: None)
-    with run.as_it_was(restoring) as (fetched, scratch):
+    restoring = run.RestoreSession(RestoreRequest(str(store), Latest()), lambda _step: None)
+    with run.temporary_server_at(restoring) as (fetched, scratch):
         assert fetched.left_out == ("user (JSON document)",)
         assert scratch.link.call("LLEN", "bull:mails:wait") == 1

@@ -9,9 +9,9 @@ import pytest
 from sturdis.access.local import binaries
 from sturdis.data.archive import run as archive
 from sturdis.data.archive import segments
-from sturdis.data.archive.notices import Followed, RestoreLimited, SnapshotBegun
+from sturdis.data.archive.notices import InSync, RestoreLimited, SnapshotStarted
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stream.writer.maintenance import Policy
+from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy
 from sturdis.data.restore import restore_testing, run
 from sturdis.data.restore.plan import Latest
 from sturdis.data.restore.run import RestoreRequest
@@ -22,12 +22,12 @@ from sturdis.model import servers
 from sturdis.model.report import Verdict
 from tests.model.rdb.handmade import SELECT_0, jobs, rdb, record, string
 from tests.support.archives import SETTINGS, archiving, maintained, wait_until_stored
-from tests.support.contents import contents
+from tests.support.contents import dump_keys
 from tests.support.moves import url
 from tests.support.relabelled import NEWER_FORMATS, REDIS_88, newer_server
 from tests.support.running import error_code, sturdis
 from tests.support.servers import start_server
-from tests.support.watching import hook, waiting
+from tests.support.watching import build_waiting_queue, hook
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -40,11 +40,11 @@ LATER = 4_102_444_800_000
 
 
 @contextmanager
-def running_newer(product, folder, *settings):
+def run_newer_server(product, folder, *settings):
     """Run a stand-in with a queue. Only the embedded server is left to restore with."""
     program = newer_server(product, folder / "stand-in")
     with start_server(folder / "live", *HEALTHY, *settings, server=program) as live:
-        live.call_all(waiting("mails", 30, age=0))
+        live.call_all(build_waiting_queue("mails", 30, age=0))
         # Valkey sends a replica its own RDB format only if a hash field expires.
         live.call_all([("HSET", "hash", "a", 1), ("HPEXPIREAT", "hash", LATER, "FIELDS", 1, "a")])
         os.environ["PATH"] = ""  # the fixture `home` restores it
@@ -54,7 +54,7 @@ def running_newer(product, folder, *settings):
 @pytest.mark.slow
 @each_product
 def test_verify_doctor_and_watch_do_not_warn_about_the_version(product, tmp_path):
-    with running_newer(product, tmp_path) as live, hook() as team:
+    with run_newer_server(product, tmp_path) as live, hook() as team:
         findings = {finding.check: finding for finding in verify(url(live)).findings}
         examined = sturdis("doctor", url(live), "--json")
         watched = sturdis("watch", url(live), "--once", "--notify", team.url)
@@ -73,17 +73,17 @@ def test_verify_doctor_and_watch_do_not_warn_about_the_version(product, tmp_path
 def test_the_backup_starts_without_a_warning_and_restores_everything(product, tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     with (
-        running_newer(product, tmp_path) as live,
-        maintained(url(live), store, Policy(every=3600)) as next_notice,
+        run_newer_server(product, tmp_path) as live,
+        maintained(url(live), store, MaintenancePolicy(every=3600)) as next_notice,
     ):
-        assert isinstance(next_notice((RestoreLimited, SnapshotBegun)), SnapshotBegun)
-        next_notice(Followed)
+        assert isinstance(next_notice((RestoreLimited, SnapshotStarted)), SnapshotStarted)
+        next_notice(InSync)
         live.call("RESTORE", "copy", 0, live.call("DUMP", "hash"))
         wait_until_stored(live)
         assert archive.status(str(store), url(live)).problems == ()
-        assert restore_testing.prove(url(live), str(store), None).differences == ()
-        expected = contents(live)
-    chain = segments.chains(store)[0]
+        assert restore_testing.run_restore_test(url(live), str(store), None).differences == ()
+        expected = dump_keys(live)
+    chain = segments.load_chains(store)[0]
     place = chain.snapshots[0]
     snapshot = segments.read_snapshot(
         store, chain, place, segments.read_record(store, chain, place)
@@ -92,15 +92,15 @@ def test_the_backup_starts_without_a_warning_and_restores_everything(product, tm
     run.restore(RestoreRequest(str(store), Latest()), tmp_path / "restored")
     with start_server(tmp_path / "restored", "--appendonly", "yes") as restored:
         # A restore advances the job ID counter, so that new jobs reuse no lost job's ID.
-        assert contents(restored) == expected | {(0, b"bull:mails:id"): (b"1000030", -1)}
+        assert dump_keys(restored) == expected | {(0, b"bull:mails:id"): (b"1000030", -1)}
 
 
 @pytest.mark.slow
 @each_product
 def test_a_flush_is_reported_and_its_jobs_are_restored(product, tmp_path):
     store = open_store(f"file://{tmp_path}/store")
-    with running_newer(product, tmp_path) as live, archiving(live, store) as backup:
-        backup.next(Followed)
+    with run_newer_server(product, tmp_path) as live, archiving(live, store) as backup:
+        backup.next(InSync)
         live.call("FLUSHALL")
         wait_until_stored(live)
         assert sturdis("archive", "missing", url(live), str(store)).returncode == 1
@@ -113,13 +113,16 @@ def test_a_flush_is_reported_and_its_jobs_are_restored(product, tmp_path):
 def test_an_unknown_command_fails_the_status_and_the_restore_test(product, tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     new_command = ("--rename-command", "SADD", "NEWADD")
-    with running_newer(product, tmp_path, *new_command) as live, archiving(live, store) as backup:
-        backup.next(Followed)
+    with (
+        run_newer_server(product, tmp_path, *new_command) as live,
+        archiving(live, store) as backup,
+    ):
+        backup.next(InSync)
         live.call("NEWADD", "tags", "a")
         wait_until_stored(live)
         (problem,) = archive.status(str(store), url(live)).problems
         with pytest.raises(DataError) as failure:
-            restore_testing.prove(url(live), str(store), None)
+            restore_testing.run_restore_test(url(live), str(store), None)
     assert "tags (written by NEWADD)" in problem
     assert "tags (written by NEWADD)" in failure.value.why
     assert f"{product}-server>=9.9" in failure.value.do
@@ -128,12 +131,12 @@ def test_an_unknown_command_fails_the_status_and_the_restore_test(product, tmp_p
 @pytest.mark.slow
 @each_product
 def test_doctor_reads_a_newer_data_directory_and_up_refuses_to_downgrade(product, tmp_path):
-    with running_newer(product, tmp_path):
+    with run_newer_server(product, tmp_path):
         pass
     (tmp_path / "live/server.log").unlink()  # `up` refuses a directory with other files
     (base,) = (tmp_path / "live").glob("appendonlydir/*.base.rdb")
     assert base.read_bytes().startswith(NEWER_FORMATS[product])
-    inspection = observe_files.look_into(tmp_path / "live")
+    inspection = observe_files.inspect_data_dir(tmp_path / "live")
     assert not inspection.problems
     assert not [note for note in inspection.notes if "newer" in note]
     older = ("--server", binaries.find_embedded(), "--port", "0", "--metrics-port", "0")
@@ -152,6 +155,8 @@ def test_doctor_reports_the_record_that_it_cannot_read(header, tmp_path):
     (directory / "appendonly.aof.manifest").write_text(
         "file appendonly.aof.1.base.rdb seq 1 type b\n"
     )
-    (note,) = (note for note in observe_files.look_into(tmp_path).notes if "newer version" in note)
-    assert f"its format is {servers.format_of(header)}" in note
+    (note,) = (
+        note for note in observe_files.inspect_data_dir(tmp_path).notes if "newer version" in note
+    )
+    assert f"its format is {servers.parse_rdb_format(header)}" in note
     assert "type 99" in note

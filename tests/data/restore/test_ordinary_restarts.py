@@ -8,11 +8,11 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from sturdis.data.archive.kinds import open_backup
-from tests.data.restore.auto_site import AutoSite
+from tests.data.restore.auto_site import AutoRestoreEnv
 from tests.support.archives import SETTINGS
-from tests.support.backup_sites import add, finish
+from tests.support.backup_sites import build_add_script, build_finish_script
 from tests.support.running import sturdis
-from tests.support.servers import LOOPBACK, PATIENCE, start_server, wait_until
+from tests.support.servers import LOOPBACK, WAIT_TIMEOUT_SECONDS, start_server, wait_until
 
 pytestmark = [
     pytest.mark.slow,
@@ -27,7 +27,7 @@ LATER = "{ delay: 3600000 }"
 @pytest.fixture(params=[(), ("--exports",)], ids=["replication", "exports"])
 def backup_env(request, tmp_path):
     with ExitStack() as stack:
-        yield AutoSite(tmp_path, stack, request.param)
+        yield AutoRestoreEnv(tmp_path, stack, request.param)
 
 
 @contextmanager
@@ -61,8 +61,13 @@ def restore_all(backup_env):
 
 
 def test_a_stack_restart_restores_what_cannot_have_run_and_leaves_the_rest_open(backup_env):
-    paused = "await queue('held').pause();" + add("held", 3)
-    backup_env.app(add("mails", 4) + add("mails", 5, LATER) + paused + "await addFlow('flows');")
+    paused = "await queue('held').pause();" + build_add_script("held", 3)
+    backup_env.app(
+        build_add_script("mails", 4)
+        + build_add_script("mails", 5, LATER)
+        + paused
+        + "await addFlow('flows');"
+    )
     with backup_env.backup("--auto-restore") as process:
         backup_env.await_current()
         wait_until(
@@ -72,7 +77,7 @@ def test_a_stack_restart_restores_what_cannot_have_run_and_leaves_the_rest_open(
     backup_env.server.kill()
 
     proxy = socket.create_server((LOOPBACK, backup_env.server.port))
-    proxy.settimeout(PATIENCE)
+    proxy.settimeout(WAIT_TIMEOUT_SECONDS)
     with backup_env.backup("--auto-restore", "--max-unobserved", "0s"):
         with proxy:  # stands in for a proxy whose server has not started yet
             proxy.accept()[0].close()
@@ -97,7 +102,7 @@ def test_a_stack_restart_restores_what_cannot_have_run_and_leaves_the_rest_open(
 
 
 def test_withheld_jobs_stay_withheld_after_the_next_restart(backup_env):
-    backup_env.app(add("mails", 4) + add("mails", 5, LATER))
+    backup_env.app(build_add_script("mails", 4) + build_add_script("mails", 5, LATER))
     with backup_env.backup("--auto-restore"):
         backup_env.await_current()
     backup_env.come_back()
@@ -113,11 +118,11 @@ def test_withheld_jobs_stay_withheld_after_the_next_restart(backup_env):
 
 @pytest.mark.parametrize("package", ["bullmq", "bull"])
 def test_recognizes_its_own_snapshot_without_a_job_in_every_database(backup_env, package):
-    backup_env.app(add("mails", 1) + finish("mails", 1), package)
+    backup_env.app(build_add_script("mails", 1) + build_finish_script("mails", 1), package)
     saved = backup_env.save()
     with patient_backup(backup_env):
         backup_env.await_current()
-        backup_env.app(add("mails", 6, LATER), package)
+        backup_env.app(build_add_script("mails", 6, LATER), package)
         backup_env.plant("orders", 2, db=3)
         backup_env.await_current()
         backup_env.come_back(saved=saved)
@@ -154,13 +159,18 @@ def test_a_young_server_that_takes_over_the_address_must_be_empty(backup_env, is
 
 
 def test_bull_reruns_no_job_of_the_snapshot_although_its_counter_has_caught_up(backup_env):
-    backup_env.app(add("mails", 3) + add("mails", 1, LATER) + add("mails", 2), "bull")
+    backup_env.app(
+        build_add_script("mails", 3)
+        + build_add_script("mails", 1, LATER)
+        + build_add_script("mails", 2),
+        "bull",
+    )
     saved = backup_env.save()
-    backup_env.app(add("mails", 4, LATER), "bull")
+    backup_env.app(build_add_script("mails", 4, LATER), "bull")
     with patient_backup(backup_env) as process:
         backup_env.await_current()
         with restarted_first(backup_env, process, saved):
-            backup_env.app(add("mails", 6) + finish("mails", 11), "bull")
+            backup_env.app(build_add_script("mails", 6) + build_finish_script("mails", 11), "bull")
         result = backup_env.await_result()
         # The surviving job proves that the snapshot had the three before it, but not the two after.
         assert (result["jobs"], result["may_have_run"]) == (4, 2), result
@@ -171,12 +181,13 @@ def test_bull_reruns_no_job_of_the_snapshot_although_its_counter_has_caught_up(b
 @pytest.mark.parametrize("settings", [(), ("--appendonly", "yes")], ids=["snapshot", "aof"])
 def test_cancelling_a_job_of_bull_after_a_clean_restart_is_no_rollback(backup_env, settings):
     backup_env.come_back(*settings)
-    backup_env.app(add("mails", 3, LATER) + add("mails", 2), "bull")
+    backup_env.app(build_add_script("mails", 3, LATER) + build_add_script("mails", 2), "bull")
     with backup_env.backup():
         backup_env.await_current()
     backup_env.come_back(*settings, saved=None if settings else backup_env.save())
     backup_env.app(
-        finish("mails", 2) + "await (await queue('mails').getJob('3')).remove();", "bull"
+        build_finish_script("mails", 2) + "await (await queue('mails').getJob('3')).remove();",
+        "bull",
     )
     with patient_backup(backup_env):
         backup_env.await_current()
@@ -185,13 +196,14 @@ def test_cancelling_a_job_of_bull_after_a_clean_restart_is_no_rollback(backup_en
 
 
 def test_a_cancelled_job_of_bull_does_not_bring_back_a_deleted_queue(backup_env):
-    backup_env.app(add("old", 3, LATER) + add("mails", 9, LATER), "bull")
+    backup_env.app(build_add_script("old", 3, LATER) + build_add_script("mails", 9, LATER), "bull")
     with backup_env.backup():
         backup_env.await_current()
     backup_env.restart(backup_env.save())
     backup_env.server.call("DEL", *backup_env.server.call("KEYS", "bull:old:*"))
     backup_env.app(
-        add("old", 1, LATER) + "await (await queue('mails').getJob('9')).remove();", "bull"
+        build_add_script("old", 1, LATER) + "await (await queue('mails').getJob('9')).remove();",
+        "bull",
     )
     with backup_env.backup():
         backup = open_backup(backup_env.address)
@@ -204,14 +216,17 @@ def test_the_application_comes_back_first(backup_env):
     yearly = "await queue('cron').upsertJobScheduler('yearly', { pattern: '0 3 1 6 *' });"
     hourly = "{ every: 3600000, startDate: Date.now() + 3600000 }"
     schedulers = f"{yearly} await queue('mails').upsertJobScheduler('hourly', {hourly});"
-    schedulers += add("cron", 1, "{ jobId: 'at-startup' }")
+    schedulers += build_add_script("cron", 1, "{ jobId: 'at-startup' }")
     backup_env.app(
-        schedulers + add("mails", 2, LATER) + "await queue('held').pause();" + add("held", 2)
+        schedulers
+        + build_add_script("mails", 2, LATER)
+        + "await queue('held').pause();"
+        + build_add_script("held", 2)
     )
     with patient_backup(backup_env) as process:
         backup_env.await_current()
         with restarted_first(backup_env, process):
-            backup_env.app(schedulers + add("held", 3))
+            backup_env.app(schedulers + build_add_script("held", 3))
         assert backup_env.await_result()["jobs"] == 4
         assert (count_delayed(backup_env), count_delayed(backup_env, "cron")) == (3, 1)
         assert (is_paused(backup_env, "held"), backup_env.unfinished("held")) == (True, 5)
@@ -219,23 +234,29 @@ def test_the_application_comes_back_first(backup_env):
 
 
 def test_a_job_that_the_snapshot_holds_back_is_not_lost(backup_env):
-    keep_last = add("mails", 1, "{ deduplication: { id: 'sync', keepLastIfActive: true } }")
+    keep_last = build_add_script(
+        "mails", 1, "{ deduplication: { id: 'sync', keepLastIfActive: true } }"
+    )
     worker = "new library.Worker('mails', null, { connection, lockDuration: 3600000 })"
     complete = "await (await queue('mails').getJob('1')).moveToCompleted(1, 'token', false);"
     backup_env.app(f"{keep_last} await {worker}.getNextJob('token'); {keep_last}")
     saved = backup_env.save()
-    backup_env.app(complete + add("mails", 1, LATER))
+    backup_env.app(complete + build_add_script("mails", 1, LATER))
     with patient_backup(backup_env) as process:
         backup_env.await_current()
         with restarted_first(backup_env, process, saved):
-            backup_env.app(complete + finish("mails", 1))
+            backup_env.app(complete + build_finish_script("mails", 1))
         assert backup_env.await_result()["jobs"] == 1
         assert (backup_env.waiting(), count_delayed(backup_env)) == ([], 1)
         backup_env.await_current()
 
 
 def test_a_queue_without_unfinished_jobs_gets_its_settings_back(backup_env):
-    backup_env.app(add("mails", 1) + finish("mails", 1) + "await queue('mails').pause();")
+    backup_env.app(
+        build_add_script("mails", 1)
+        + build_finish_script("mails", 1)
+        + "await queue('mails').pause();"
+    )
     with patient_backup(backup_env):
         backup_env.await_current()
         backup_env.come_back()
@@ -264,17 +285,17 @@ def test_resumes_after_the_server_crashes_during_the_restore(backup_env):
 
 @pytest.mark.parametrize("deletion", ["flush", "drain"])
 def test_lists_a_loss_while_no_backup_process_runs(backup_env, deletion):
-    backup_env.app(add("mails", 12))
+    backup_env.app(build_add_script("mails", 12))
     with backup_env.backup():
         backup_env.await_current()
-    backup_env.app(finish("mails", 2))
+    backup_env.app(build_finish_script("mails", 2))
     intact = sturdis("restore", backup_env.address, "--into", backup_env.url, "--yes")
     assert "No lost jobs found" in intact.stdout
     assert "--replace" not in intact.stdout + intact.stderr
 
     if deletion == "flush":
         backup_env.server.call("FLUSHALL")
-    backup_env.app("await queue('mails').drain();" + add("mails", 1))
+    backup_env.app("await queue('mails').drain();" + build_add_script("mails", 1))
     listed = sturdis("restore", backup_env.address, "--into", backup_env.url, "--json")
     (loss,) = json.loads(listed.stdout)["losses"]
     # A flush also deletes the events, which would show that two jobs have run.

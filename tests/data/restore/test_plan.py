@@ -4,28 +4,35 @@ from datetime import UTC, datetime
 
 import pytest
 
-from sturdis.data.archive.layout import Chain, Place, SegmentObject
+from sturdis.data.archive.layout import Chain, SegmentObject, StreamPosition
 from sturdis.data.restore import plan
-from sturdis.data.restore.plan import AtOffset, AtTime, BeforeAccident, BeforeFlush, Latest, UpTo
+from sturdis.data.restore.plan import (
+    AtOffset,
+    AtTime,
+    BeforeBulkDeletion,
+    BeforeFlush,
+    Latest,
+    LiveOffset,
+)
 from sturdis.errors import ArchiveError, UsageError
-from sturdis.model.servers import Server, parse_release
+from sturdis.model.servers import ServerBinary, parse_server_version
 
 pytestmark = pytest.mark.pure
 
 
-def chain(name: str, begin: int, count: int, *without: int, snapshots: tuple[int, ...] = (1,)):
+def make_chain(name: str, begin: int, count: int, *without: int, snapshots: tuple[int, ...] = (1,)):
     """Return a chain whose segments are 10 bytes and 100 ms each."""
-    places = [Place(n, 10 * (n - 1), begin + 100 * (n - 1)) for n in range(1, count + 1)]
+    places = [StreamPosition(n, 10 * (n - 1), begin + 100 * (n - 1)) for n in range(1, count + 1)]
     segments = tuple(SegmentObject(place) for place in places if place.number not in without)
     return Chain(name, tuple(places[n - 1] for n in snapshots), segments)
 
 
-def end_of(one: Chain) -> Place:
+def get_chain_end(one: Chain) -> StreamPosition:
     last = one.segments[-1].place
-    return Place(last.number + 1, last.offset + 10, last.time_ms + 100)
+    return StreamPosition(last.number + 1, last.offset + 10, last.time_ms + 100)
 
 
-FIRST, SECOND = chain("a", 1_000, 5), chain("b", 9_000, 3)
+FIRST, SECOND = make_chain("a", 1_000, 5), make_chain("b", 9_000, 3)
 BOTH = (FIRST, SECOND)
 
 
@@ -33,9 +40,9 @@ def histories_at(one: Chain, _offset: int) -> set[str]:
     return {one.history}
 
 
-def chosen(chains, wanted):
+def select_objects(chains, wanted):
     """Return the objects that are read; what is later in the last is left out then."""
-    selected = plan.select(chains, wanted, end_of, histories_at)
+    selected = plan.select_objects(chains, wanted, get_chain_end, histories_at)
     return (
         selected.chain.name,
         [stored.number for stored in selected.segments],
@@ -60,19 +67,19 @@ def chosen(chains, wanted):
         (AtOffset(25, "b"), ("b", [1, 2, 3], True)),
         (AtOffset(41), ("a", [1, 2, 3, 4, 5], False)),
         (AtOffset(0, "b"), ("b", [], False)),
-        (UpTo(99, ("b", "0")), ("b", [1, 2, 3], True)),
-        (UpTo(20, ("c", "a")), ("a", [1, 2], False)),
+        (LiveOffset(99, ("b", "0")), ("b", [1, 2, 3], True)),
+        (LiveOffset(20, ("c", "a")), ("a", [1, 2], False)),
     ],
 )
 def test_point_includes_segments_that_ended_before_it(wanted, expected):
-    assert chosen(BOTH, wanted) == expected
+    assert select_objects(BOTH, wanted) == expected
 
 
 def test_the_last_snapshot_before_a_moment_is_used():
-    several = chain("a", 0, 6, snapshots=(1, 4))
-    assert chosen((several,), AtTime(250)) == ("a", [1, 2, 3], False)
-    assert chosen((several,), AtTime(300)) == ("a", [], False)
-    assert chosen((several,), Latest()) == ("a", [4, 5, 6], True)
+    several = make_chain("a", 0, 6, snapshots=(1, 4))
+    assert select_objects((several,), AtTime(250)) == ("a", [1, 2, 3], False)
+    assert select_objects((several,), AtTime(300)) == ("a", [], False)
+    assert select_objects((several,), Latest()) == ("a", [4, 5, 6], True)
 
 
 @pytest.mark.parametrize(
@@ -84,27 +91,27 @@ def test_the_last_snapshot_before_a_moment_is_used():
         (BOTH, AtOffset(51), "a:0 to 40"),
         (BOTH, AtOffset(51, "b"), "b:0 to 20"),
         (BOTH, AtOffset(30), "--to a:30 or --to b:30"),
-        (BOTH, UpTo(20, ("c", "0")), "the location of this server's backup"),
-        ((chain("a", 0, 6, 4),), Latest(), "--to 1970-01-01T00:00:00.200Z"),
-        ((chain("a", 0, 6, 4),), AtTime(350), "--to 1970-01-01T00:00:00.200Z"),
-        ((chain("a", 0, 6, 4),), AtTime(450), "--to 1970-01-01T00:00:00.200Z"),
+        (BOTH, LiveOffset(20, ("c", "0")), "the location of this server's backup"),
+        ((make_chain("a", 0, 6, 4),), Latest(), "--to 1970-01-01T00:00:00.200Z"),
+        ((make_chain("a", 0, 6, 4),), AtTime(350), "--to 1970-01-01T00:00:00.200Z"),
+        ((make_chain("a", 0, 6, 4),), AtTime(450), "--to 1970-01-01T00:00:00.200Z"),
     ],
 )
 def test_unavailable_point_names_the_nearest(chains, wanted, nearest):
     with pytest.raises(ArchiveError) as exc_info:
-        plan.select(chains, wanted, end_of, histories_at)
+        plan.select_objects(chains, wanted, get_chain_end, histories_at)
     assert exc_info.value.code == "archive.moment"
     assert nearest in exc_info.value.do
 
 
 def test_repeated_offset_in_one_history_is_not_ambiguous():
-    later_chain = chain("x-a", 9_000, 3)
-    assert chosen((FIRST, later_chain), AtOffset(20)) == ("x-a", [1, 2], False)
+    later_chain = make_chain("x-a", 9_000, 3)
+    assert select_objects((FIRST, later_chain), AtOffset(20)) == ("x-a", [1, 2], False)
 
 
 def test_points_after_a_gap_start_at_the_next_snapshot():
-    several = chain("a", 0, 6, 2, snapshots=(1, 4))
-    assert chosen((several,), Latest()) == ("a", [4, 5, 6], True)
+    several = make_chain("a", 0, 6, 2, snapshots=(1, 4))
+    assert select_objects((several,), Latest()) == ("a", [4, 5, 6], True)
 
 
 @pytest.mark.parametrize(
@@ -112,7 +119,7 @@ def test_points_after_a_gap_start_at_the_next_snapshot():
     [
         ("latest", Latest()),
         ("before:FLUSHALL", BeforeFlush()),
-        ("before:drain", BeforeAccident("drain")),
+        ("before:drain", BeforeBulkDeletion("drain")),
         ("123", AtOffset(123)),
         ("3f9a1b2c:123", AtOffset(123, "3f9a1b2c")),
         ("1970-01-01T00:00:01.5Z", AtTime(1_500)),
@@ -136,12 +143,12 @@ def test_rejects_invalid_restore_points(text):
 
 
 def test_a_merged_object_serves_all_moments_in_it():
-    places = [Place(n, 10 * n, 100 * n) for n in range(1, 8)]
+    places = [StreamPosition(n, 10 * n, 100 * n) for n in range(1, 8)]
     segments = (SegmentObject(places[0], 5), SegmentObject(places[5]))
     backup_chain = Chain("a", (places[0], places[2]), segments)
-    assert chosen((backup_chain,), AtTime(350)) == ("a", [1], False)
-    assert chosen((backup_chain,), AtOffset(35)) == ("a", [1], False)
-    assert chosen((backup_chain,), Latest()) == ("a", [1, 6], True)
+    assert select_objects((backup_chain,), AtTime(350)) == ("a", [1], False)
+    assert select_objects((backup_chain,), AtOffset(35)) == ("a", [1], False)
+    assert select_objects((backup_chain,), Latest()) == ("a", [1, 6], True)
 
 
 @pytest.mark.parametrize("text", ["1h30m", "90 min ago", "-1.5h", "1h 30m ago"])
@@ -170,9 +177,12 @@ def test_rejects_invalid_time_or_age(text):
 def test_scratch_server_is_compatible_with_archive_and_target(archived, target, chosen):
     names = ("redis 8.0.2", "valkey 9.1.2", "redis 7.2.4", "redis 7.0.15")
     able = [
-        Server(release.product, release.version, "/server") for release in map(parse_release, names)
+        ServerBinary(release.product, release.version, "/server")
+        for release in map(parse_server_version, names)
     ]
-    selected = plan.scratch_server(able, parse_release(archived), parse_release(target or ""))
+    selected = plan.choose_temp_server(
+        able, parse_server_version(archived), parse_server_version(target or "")
+    )
     assert str(selected) == chosen
 
 
@@ -232,8 +242,8 @@ def test_number_is_an_offset_if_archived_and_otherwise_a_time():
     time_ms = 1_800_000_000_000
     covered, earlier = range(time_ms - 1, time_ms + 1), range(time_ms - 9, time_ms)
     for number in (time_ms, time_ms // 1000):
-        assert plan.number_as_point(number, is_held=False, times_ms=covered) == AtTime(time_ms)
-        assert plan.number_as_point(number, is_held=True, times_ms=earlier) == AtOffset(number)
+        assert plan.parse_numeric_point(number, is_held=False, times_ms=covered) == AtTime(time_ms)
+        assert plan.parse_numeric_point(number, is_held=True, times_ms=earlier) == AtOffset(number)
         with pytest.raises(UsageError, match="ambiguous"):
-            plan.number_as_point(number, is_held=True, times_ms=covered)
-    assert plan.number_as_point(1402, is_held=False, times_ms=covered) == AtOffset(1402)
+            plan.parse_numeric_point(number, is_held=True, times_ms=covered)
+    assert plan.parse_numeric_point(1402, is_held=False, times_ms=covered) == AtOffset(1402)

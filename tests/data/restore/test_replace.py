@@ -10,16 +10,16 @@ import threading
 import pytest
 
 from sturdis.access.local import binaries
-from sturdis.access.redis.client import Link
-from sturdis.data.archive.notices import Followed
+from sturdis.access.redis.client import RedisConnection
+from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore import plan
 from sturdis.data.restore.replacing import replace_data
 from sturdis.data.restore.run import RestoreRequest, restore_into
-from sturdis.data.restore.transfer import KeyLog, Transfer
+from sturdis.data.restore.transfer import KeyLog, KeyTransfer
 from sturdis.errors import ArchiveError, TargetError
 from sturdis.model.address import Address
-from sturdis.model.bullmq.queues import SPARE_IDS
+from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN
 from sturdis.model.render import pod_scripts
 from sturdis.model.target import TargetRequest
 from tests.support.archives import SETTINGS, archiving, digest, wait_until_stored
@@ -30,23 +30,23 @@ LIBRARY = "#!lua name=%s\nredis.register_function('%s', function() return 1 end)
 
 
 @contextlib.contextmanager
-def serving(folder, *settings):
+def run_server(folder, *settings):
     folder.mkdir()
     with (
         start_server(folder, *SETTINGS, *settings) as server,
-        Link(Address(LOOPBACK, server.port)) as conn,
+        RedisConnection(Address(LOOPBACK, server.port)) as conn,
     ):
         yield server, conn
 
 
 @contextlib.contextmanager
-def followed(server, store):
+def run_archiver(server, store):
     with archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         yield
 
 
-def replaced(server, store, to, **options):
+def run_replace(server, store, to, **options):
     request = RestoreRequest(str(store), plan.parse_moment(str(to)))
     target = TargetRequest(f"redis://{LOOPBACK}:{server.port}")
     return replace_data(request, target, options.pop("agree", lambda _plan: True), **options)
@@ -58,40 +58,40 @@ def store(tmp_path):
 
 
 def test_replaces_databases_and_functions_and_can_be_undone(store, tmp_path):
-    with serving(tmp_path / "live") as (server, conn), followed(server, store):
+    with run_server(tmp_path / "live") as (server, conn), run_archiver(server, store):
         conn.call("FUNCTION", "LOAD", LIBRARY % ("old", "old"))
         conn.call_all([("SET", "a", 1), ("SELECT", 15), ("SET", "b", 1, "EX", 9999)])
         early, point = digest(server), wait_until_stored(server)
         conn.call_all([("FUNCTION", "FLUSH"), ("FUNCTION", "LOAD", LIBRARY % ("new", "new"))])
         conn.call_all([("FLUSHALL",), ("SET", "b", 2), ("SELECT", 14), ("SET", "c", 2)])
         late = digest(server)
-        assert replaced(server, store, point, agree=lambda _plan: False).replaced_keys == 2
+        assert run_replace(server, store, point, agree=lambda _plan: False).replaced_keys == 2
         assert digest(server) == late
-        result = replaced(server, store, point)
+        result = run_replace(server, store, point)
         assert (digest(server), conn.call("FCALL", "old", 0)) == (early, 1)
         assert len(conn.call("FUNCTION", "LIST")) == 1
         wait_until_stored(server)
-        replaced(server, store, result.undo)
+        run_replace(server, store, result.undo)
         assert (digest(server), conn.call("FCALL", "new", 0)) == (late, 1)
 
 
 @pytest.mark.slow
 def test_a_full_server_is_emptied_first_and_its_queues_come_back_paused(store, tmp_path):
     settings = ("--maxmemory", "24mb", "--repl-backlog-size", "1mb")
-    with serving(tmp_path / "live", *settings) as (server, conn), followed(server, store):
+    with run_server(tmp_path / "live", *settings) as (server, conn), run_archiver(server, store):
         conn.call_all([("HSET", "bull:q:meta", "version", "bullmq:6.0.0"), ("SET", "bull:q:id", 7)])
         conn.call_all([("SET", f"k{n}", os.urandom(3900)) for n in range(2500)])
         point, undo_notices = wait_until_stored(server), []
         conn.call("SET", "newer", 1)
-        result = replaced(server, store, point, on_undo=undo_notices.append)
+        result = run_replace(server, store, point, on_undo=undo_notices.append)
         assert (result.empties_first, [result.undo]) == (True, undo_notices)
         assert conn.call("DBSIZE") == 2502
-        assert conn.call("GET", "bull:q:id") == b"%d" % (7 + SPARE_IDS)
+        assert conn.call("GET", "bull:q:id") == b"%d" % (7 + ID_COUNTER_MARGIN)
         assert conn.call("HGET", "bull:q:meta", "paused") == b"1"
 
 
 def test_missing_swapdb_permission_fails_before_the_plan(store, tmp_path):
-    with serving(tmp_path / "live") as (server, conn), followed(server, store):
+    with run_server(tmp_path / "live") as (server, conn), run_archiver(server, store):
         conn.call_all([("SET", "kept", 1), ("ACL", "SETUSER", "default", "-swapdb")])
         wait_until_stored(server)
         request, plans = RestoreRequest(str(store), plan.Latest()), []
@@ -106,33 +106,33 @@ def test_an_interrupt_while_staging_changes_nothing(store, tmp_path):
         if step.doing == "copying keys":
             raise KeyboardInterrupt
 
-    with serving(tmp_path / "live") as (server, conn), followed(server, store):
+    with run_server(tmp_path / "live") as (server, conn), run_archiver(server, store):
         conn.call("SET", "a", 1)
         point = wait_until_stored(server)
         conn.call("SET", "a", 2)
         before = digest(server)
         with pytest.raises(KeyboardInterrupt):
-            replaced(server, store, point, tell=interrupt)
+            run_replace(server, store, point, tell=interrupt)
         assert digest(server) == before
 
 
 def test_data_that_the_archive_lacks_is_never_replaced(store, tmp_path):
-    with serving(tmp_path / "live") as (server, conn):
-        with followed(server, store):
+    with run_server(tmp_path / "live") as (server, conn):
+        with run_archiver(server, store):
             conn.call("SET", "a", 1)
             wait_until_stored(server)
         conn.call("SET", "a", "only here")
         with pytest.raises(ArchiveError, match="not replaced"):
-            replaced(server, store, "latest")
+            run_replace(server, store, "latest")
         assert conn.call("GET", "a") == b"only here"
     another = open_store((tmp_path / "another").as_uri())
-    with serving(tmp_path / "stage") as (server, conn), followed(server, another):
+    with run_server(tmp_path / "stage") as (server, conn), run_archiver(server, another):
         conn.call("SET", "of", "the stage")
         wait_until_stored(server)
         with pytest.raises(ArchiveError, match="not replaced"):
-            replaced(server, store, "latest")
+            run_replace(server, store, "latest")
         conn.call("FLUSHALL")
-        assert replaced(server, store, "latest").undo is None
+        assert run_replace(server, store, "latest").undo is None
         assert conn.call("GET", "a") == b"1"
 
 
@@ -147,7 +147,7 @@ class Lingering(TcpProxy):
 
 
 def test_own_lingering_connections_are_not_clients(store, tmp_path):
-    with serving(tmp_path / "live") as (server, conn), followed(server, store):
+    with run_server(tmp_path / "live") as (server, conn), run_archiver(server, store):
         conn.call("SET", "a", 1)
         wait_until_stored(server)
     with start_server(tmp_path) as target, Lingering(target.port) as proxy:
@@ -160,7 +160,7 @@ def test_own_lingering_connections_are_not_clients(store, tmp_path):
 @pytest.mark.tier("mounts")
 @pytest.mark.parametrize("verb", [("restore", "--dry-run"), ("archive", "snapshot")])
 def test_a_read_only_root_is_an_error_that_names_tmpdir(verb, store, tmp_path):
-    with serving(tmp_path / "live") as (server, conn), followed(server, store):
+    with run_server(tmp_path / "live") as (server, conn), run_archiver(server, store):
         conn.call("SET", "a", 1)
         wait_until_stored(server)
     read_only = (
@@ -175,12 +175,12 @@ def test_a_read_only_root_is_an_error_that_names_tmpdir(verb, store, tmp_path):
 
 def test_a_key_that_scan_repeats_is_no_conflict(tmp_path):
     with (
-        serving(tmp_path / "source") as (_server, source),
-        serving(tmp_path / "target") as (_server, target),
+        run_server(tmp_path / "source") as (_server, source),
+        run_server(tmp_path / "target") as (_server, target),
         KeyLog() as log,
     ):
         source.call("MSET", "a", 1, "b", 2)
-        transfer = Transfer(
+        transfer = KeyTransfer(
             source=source, target=target, address=target.address, log=log, dialect=None
         )
         transfer.select(0, 0)
@@ -192,6 +192,6 @@ def test_a_key_that_scan_repeats_is_no_conflict(tmp_path):
 def test_a_server_that_is_copied_with_its_libraries_runs(tmp_path):
     program = binaries.find_embedded()
     environ = {"PATH": f"{os.path.dirname(program)}:{os.environ['PATH']}"}  # noqa: PTH120
-    script = pod_scripts.copy_server_script(str(tmp_path))
+    script = pod_scripts.render_copy_server_script(str(tmp_path))
     subprocess.run(["sh", "-c", script], env=environ, check=True, capture_output=True)
     assert binaries.inspect(str(tmp_path / "server")).release == binaries.inspect(program).release

@@ -10,29 +10,34 @@ from itertools import chain
 
 import pytest
 
-from sturdis.access.redis.client import Link, ask, packed
+from sturdis.access.redis.client import RedisConnection, encode_command, execute_pipeline
 from sturdis.data.archive import status
-from sturdis.data.archive.notices import Followed, ServerRestored
+from sturdis.data.archive.notices import InSync, ServerRestored
 from sturdis.data.restore import swap
-from sturdis.data.restore.fetching import without_transactions
+from sturdis.data.restore.fetching import strip_transactions
 from sturdis.health.doctor.observe import server as observe_server
 from sturdis.health.doctor.rules import transactions
 from sturdis.health.doctor.run import doctor
 from sturdis.model.address import Address
-from sturdis.model.bullmq.queues import SPARE_IDS
-from sturdis.model.commands import PLAIN
-from sturdis.model.replies import parse, text
+from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.replies import as_text, parse
 from sturdis.model.target import TargetRequest
 from tests import matrix
 from tests.support import shells
 from tests.support.examining import add
-from tests.support.restoring_pod import PASSWORD, Pod, next_of
+from tests.support.restoring_pod import PASSWORD, Pod, wait_for_notice
 from tests.support.running import sturdis
-from tests.support.servers import LOOPBACK, PATIENCE, start_server, wait_until
+from tests.support.servers import LOOPBACK, WAIT_TIMEOUT_SECONDS, start_server, wait_until
 from tests.support.shells import IMAGES
-from tests.support.started import WITH_PASSWORDS, started
+from tests.support.started import WITH_PASSWORDS, start_pod_server
 
-LOOKALIKE = b"\0\1\r\n" + packed(("EXEC",)) + packed(("MULTI",)) + packed(("SWAPDB", 0, 3))
+LOOKALIKE = (
+    b"\0\1\r\n"
+    + encode_command(("EXEC",))
+    + encode_command(("MULTI",))
+    + encode_command(("SWAPDB", 0, 3))
+)
 """Data that a search for commands would take for some."""
 
 CHECKING = matrix.BY_NAME["redis-7.0"]
@@ -48,14 +53,14 @@ READS = {
 }  # fmt: skip
 
 
-def everything(conn):
+def read_all_data(conn):
     """Return the functions, and each key of each database with its value and expiry."""
     data = {"functions": conn.call("FUNCTION", "LIST", "WITHCODE")}
     for db in range(16):
-        for key in ask(conn, [("SELECT", db), ("KEYS", "*")])[1]:
+        for key in execute_pipeline(conn, [("SELECT", db), ("KEYS", "*")])[1]:
             kind = conn.call("TYPE", key)
             name, *args = READS[kind]
-            value, expiry = ask(conn, [(name, key, *args), ("PEXPIRETIME", key)])
+            value, expiry = execute_pipeline(conn, [(name, key, *args), ("PEXPIRETIME", key)])
             if kind == b"hash":
                 value = dict(zip(value[::2], value[1::2], strict=True))
             data[db, key] = set(value) if kind == b"set" else value, expiry
@@ -63,12 +68,12 @@ def everything(conn):
     return data
 
 
-def as_sturdis(port):
+def connect_as_sturdis(port):
     address = Address(LOOPBACK, port, username="sturdis", password=PASSWORD)
-    return Link(address, reply_seconds=PATIENCE)
+    return RedisConnection(address, reply_seconds=WAIT_TIMEOUT_SECONDS)
 
 
-def url(port):
+def get_url(port):
     return f"redis://sturdis@{LOOPBACK}:{port}"
 
 
@@ -80,11 +85,11 @@ def run(*args, cwd=None, **environ):
     return result.stdout
 
 
-def stored(conn):
+def await_stored_position(conn):
     """Wait until the archive has everything, and return that position."""
-    info = parse(text(conn.call("INFO", "replication")))
+    info = parse(as_text(conn.call("INFO", "replication")))
     offset = int(info["master_repl_offset"])
-    assert status.await_stored(conn, offset, PATIENCE) >= offset
+    assert status.wait_until_stored(conn, offset, WAIT_TIMEOUT_SECONDS) >= offset
     return f"{info['master_replid'][:8]}:{offset}"
 
 
@@ -98,36 +103,38 @@ def add_jobs(conn, count, db=0):
 def restore_as_in_0_1(conn, jobs):
     """Stage a queue in database 15 and swap it in, with the commands of that release."""
     add_jobs(conn, jobs, db=15)
-    ask(conn, [("SELECT", 15), ("SET", swap.STAGING, "token"), ("SET", "data", LOOKALIKE)])
-    conn.call("INCRBY", "bull:mails:id", SPARE_IDS)
-    commands = [("DEL", swap.STAGING), ("SWAPDB", 0, 15), ("FLUSHDB", "ASYNC")]
-    ask(conn, [("MULTI",), *commands, ("EXEC",), ("SELECT", 0)])
+    execute_pipeline(
+        conn, [("SELECT", 15), ("SET", swap.LEGACY_MARKER_KEY, "token"), ("SET", "data", LOOKALIKE)]
+    )
+    conn.call("INCRBY", "bull:mails:id", ID_COUNTER_MARGIN)
+    commands = [("DEL", swap.LEGACY_MARKER_KEY), ("SWAPDB", 0, 15), ("FLUSHDB", "ASYNC")]
+    execute_pipeline(conn, [("MULTI",), *commands, ("EXEC",), ("SELECT", 0)])
 
 
-def pod_of(server, shell_name, folder):
+def make_pod(server, shell_name, folder):
     shell = shells.shell(shell_name, server, folder / "image", client=True)
     return Pod(shell, folder, WITH_PASSWORDS)
 
 
 @contextlib.contextmanager
-def running(pod):
+def run_pod(pod):
     with (
-        started(pod.shell, pod.folder, pod.spec, environ=pod.environ, port=pod.port),
-        as_sturdis(pod.port) as on,
+        start_pod_server(pod.shell, pod.folder, pod.spec, environ=pod.environ, port=pod.port),
+        connect_as_sturdis(pod.port) as on,
     ):
         yield on
 
 
 @contextlib.contextmanager
-def archived(pod):
+def run_archiver(pod):
     with pod.archived() as notices:
-        next_of(Followed, notices)
+        wait_for_notice(InSync, notices)
         yield
 
 
-def changes_of_queues(pod, conn):
+def run_queue_commands(pod, conn):
     """Yield the name of each command that changes data, after it has run; `link()` is connected."""
-    target, file = ("--target", url(pod.port)), pod.folder / "saved.jobs"
+    target, file = ("--target", get_url(pod.port)), pod.folder / "saved.jobs"
 
     def queues(task, *args):
         run("queues", task, *target, *args, cwd=pod.folder)
@@ -137,11 +144,13 @@ def changes_of_queues(pod, conn):
     conn().call("HSET", "bull:mails:meta", "version", "bullmq:6.0.0")
     for job, state in ((1, "failed"), (2, "completed"), (3, "delayed")):
         score = 2**53 if state == "delayed" else 1
-        ask(
+        execute_pipeline(
             conn(),
             [("LREM", "bull:mails:wait", 0, job), ("ZADD", f"bull:mails:{state}", score, job)],
         )
-    ask(conn(), [("FUNCTION", "LOAD", LIBRARY), ("SELECT", 2), ("SET", "k", 1, "EX", 9999)])
+    execute_pipeline(
+        conn(), [("FUNCTION", "LOAD", LIBRARY), ("SELECT", 2), ("SET", "k", 1, "EX", 9999)]
+    )
     yield "BullMQ"
     yield queues("pause", "mails")
     yield queues("resume", "mails")
@@ -155,23 +164,23 @@ def changes_of_queues(pod, conn):
     yield queues("repair", "mails", "--yes")
 
 
-def changes_of_everything(pod, server, conn):
+def run_restore_commands(pod, server, conn):
     """Do the same for the commands that restore or move data."""
-    into = (pod.store, "--into", url(pod.port), "--yes", "--server", server)
-    with archived(pod):
-        point = stored(conn())
+    into = (pod.store, "--into", get_url(pod.port), "--yes", "--server", server)
+    with run_archiver(pod):
+        point = await_stored_position(conn())
         conn().call("FLUSHDB")
-        stored(conn())
+        await_stored_position(conn())
         run("restore", *into, "--to", point, "--queue", "mails")
     yield "restore --queue"
-    with archived(pod):
-        ask(conn(), [("FUNCTION", "FLUSH"), ("SELECT", 5), ("SET", "newer", 1)])
+    with run_archiver(pod):
+        execute_pipeline(conn(), [("FUNCTION", "FLUSH"), ("SELECT", 5), ("SET", "newer", 1)])
         output = run("restore", *into, "--to", point, "--replace")
-        stored(conn())
+        await_stored_position(conn())
         accidents = run("archive", "log", pod.store, "--accidents")
         assert re.findall(r"FLUSHDB of database (\d+)", accidents) == ["0"], "a restore is none"
     yield "restore --replace"
-    with archived(pod):
+    with run_archiver(pod):
         run(
             "restore",
             *into,
@@ -180,18 +189,20 @@ def changes_of_everything(pod, server, conn):
             "--replace",
         )
     yield "its undo"
-    ask(conn(), [("MULTI",), ("FLUSHALL",), ("FUNCTION", "FLUSH"), ("SET", "k", 2), ("EXEC",)])
+    execute_pipeline(
+        conn(), [("MULTI",), ("FLUSHALL",), ("FUNCTION", "FLUSH"), ("SET", "k", 2), ("EXEC",)]
+    )
     yield "a transaction of an administrator"
     conn().call("FLUSHALL")
     conn().close()
     run("restore", *into, "--to", point)
     yield "restore into an empty server"
-    ask(conn(), [("FLUSHALL",), ("FUNCTION", "FLUSH")])
+    execute_pipeline(conn(), [("FLUSHALL",), ("FUNCTION", "FLUSH")])
     conn().close()
-    with own_server(pod.folder / "source", "off ~* &* +@all", server=server) as source:
+    with run_custom_server(pod.folder / "source", "off ~* &* +@all", server=server) as source:
         add_jobs(source, 3)
         source.close()
-        run("migrate", "--from", url(source.address.port), "--to", url(pod.port), "--yes")
+        run("migrate", "--from", get_url(source.address.port), "--to", get_url(pod.port), "--yes")
     yield "migrate"
 
 
@@ -199,17 +210,17 @@ def changes_of_everything(pod, server, conn):
 @pytest.mark.in_turns
 @pytest.mark.parametrize(("server", "shell_name"), IMAGES)
 def test_every_change_survives_a_restart_of_the_pod(server, shell_name, tmp_path):
-    pod = pod_of(server, shell_name, tmp_path)
+    pod = make_pod(server, shell_name, tmp_path)
     steps = chain(
-        changes_of_queues(pod, lambda: conn), changes_of_everything(pod, server, lambda: conn)
+        run_queue_commands(pod, lambda: conn), run_restore_commands(pod, server, lambda: conn)
     )
     last, expected = "the first start", {"functions": ()}
     while last:
-        with running(pod) as conn:
-            assert everything(conn) == expected, last
+        with run_pod(pod) as conn:
+            assert read_all_data(conn) == expected, last
             last = next(steps, "")
-            with as_sturdis(pod.port) as reader:
-                before, expected = expected, everything(reader)
+            with connect_as_sturdis(pod.port) as reader:
+                before, expected = expected, read_all_data(reader)
             assert not last or expected != before, f"{last} changed nothing"
 
 
@@ -217,41 +228,45 @@ def test_every_change_survives_a_restart_of_the_pod(server, shell_name, tmp_path
 @pytest.mark.in_turns
 @pytest.mark.parametrize(("server", "shell_name"), IMAGES)
 def test_loads_aof_and_archive_with_a_restore_by_release_0_1(server, shell_name, tmp_path):
-    pod = pod_of(server, shell_name, tmp_path)
+    pod = make_pod(server, shell_name, tmp_path)
     with pod.archived() as notices:
-        with running(pod) as conn:
-            next_of(Followed, notices)
-            ask(conn, [("MULTI",), ("SET", "old", LOOKALIKE), ("SET", "flushdb", 1), ("EXEC",)])
+        with run_pod(pod) as conn:
+            wait_for_notice(InSync, notices)
+            execute_pipeline(
+                conn, [("MULTI",), ("SET", "old", LOOKALIKE), ("SET", "flushdb", 1), ("EXEC",)]
+            )
             restore_as_in_0_1(conn, 3)
             add_jobs(conn, 2)
-            expected = everything(conn)
-            stored(conn)
-            run("archive", "prove", url(pod.port), pod.store, "--server", server)
+            expected = read_all_data(conn)
+            await_stored_position(conn)
+            run("archive", "prove", get_url(pod.port), pod.store, "--server", server)
         (increment,) = tmp_path.glob("data/appendonlydir/*.incr.aof")
         size = increment.stat().st_size
         shutil.move(tmp_path / "data", tmp_path / "lost")
         pod.restore()
-        next_of(ServerRestored, notices)
-    with running(pod) as conn:
-        conn.call("DECRBY", "bull:mails:id", SPARE_IDS)
-        assert everything(conn) == expected
+        wait_for_notice(ServerRestored, notices)
+    with run_pod(pod) as conn:
+        conn.call("DECRBY", "bull:mails:id", ID_COUNTER_MARGIN)
+        assert read_all_data(conn) == expected
     shutil.rmtree(tmp_path / "data")
     shutil.move(tmp_path / "lost", tmp_path / "data")
     for _start in range(2):
-        with running(pod) as conn:
-            assert everything(conn) == expected
-        assert size - increment.stat().st_size == len(packed(("MULTI",)) + packed(("EXEC",)))
+        with run_pod(pod) as conn:
+            assert read_all_data(conn) == expected
+        assert size - increment.stat().st_size == len(
+            encode_command(("MULTI",)) + encode_command(("EXEC",))
+        )
 
 
 @contextlib.contextmanager
-def own_server(folder, default, *settings, server=CHECKING.server, port=0):
+def run_custom_server(folder, default, *settings, server=CHECKING.server, port=0):
     """Run a server of the user's own, whose user `default` has these rules."""
     users = ("--user", "default", *default.split(), "--user", "sturdis", "on")
     own = (*users, f">{PASSWORD}", "~*", "&*", "+@all", "--repl-diskless-sync-delay", "0")
     settings = (*own, "--appendonly", "yes", "--maxmemory", "200mb", *settings)
     with (
         start_server(folder, *settings, ready="", server=server, port=port) as instance,
-        as_sturdis(instance.port) as conn,
+        connect_as_sturdis(instance.port) as conn,
     ):
         wait_until(lambda: conn.call("PING") == b"PONG", "its data")
         yield conn
@@ -264,10 +279,10 @@ def own_server(folder, default, *settings, server=CHECKING.server, port=0):
 @pytest.mark.parametrize("row", matrix.params(matrix.ROWS))
 def test_restore_persists_on_master_replica_and_disk_without_default_user(row, tmp_path):
     def serving(name, *settings, port=0):
-        return own_server(tmp_path / name, "off", *settings, server=row.server, port=port)
+        return run_custom_server(tmp_path / name, "off", *settings, server=row.server, port=port)
 
     def has_copied():
-        info = parse(text(replica.call("INFO")))
+        info = parse(as_text(replica.call("INFO")))
         return (info["master_link_status"], info["aof_enabled"]) == ("up", "1") and not any(
             info[f"aof_rewrite_{state}"] == "1" for state in ("in_progress", "scheduled")
         )
@@ -276,33 +291,41 @@ def test_restore_persists_on_master_replica_and_disk_without_default_user(row, t
     login = ("--masteruser", "sturdis", "--masterauth", PASSWORD)
     with (
         serving("master", port=pod.port) as master,
-        archived(pod),
+        run_archiver(pod),
         serving("replica", "--replicaof", LOOPBACK, str(pod.port), *login) as replica,
     ):
         wait_until(has_copied, "the replica has its file")
         add_jobs(master, 5)
-        ask(master, [("FUNCTION", "LOAD", LIBRARY), ("SELECT", 1), ("SET", "data", LOOKALIKE)])
-        point = ("--to", stored(master), "--no-pause")
+        execute_pipeline(
+            master, [("FUNCTION", "LOAD", LIBRARY), ("SELECT", 1), ("SET", "data", LOOKALIKE)]
+        )
+        point = ("--to", await_stored_position(master), "--no-pause")
         restore = ("restore", pod.store, "--server", row.server, *point)
-        ask(master, [("FLUSHALL",), ("FUNCTION", "FLUSH"), ("SELECT", 7), ("SET", "newer", 1)])
-        run(*restore, "--into", url(pod.port), "--replace", "--yes")
+        execute_pipeline(
+            master, [("FLUSHALL",), ("FUNCTION", "FLUSH"), ("SELECT", 7), ("SET", "newer", 1)]
+        )
+        run(*restore, "--into", get_url(pod.port), "--replace", "--yes")
         run(*restore, "--into", tmp_path / "folder")
-        expected = everything(master)
+        expected = read_all_data(master)
         assert (expected[1, b"data"], (7, b"newer") in expected) == ((LOOKALIKE, -1), False)
-        wait_until(lambda: everything(replica) == expected, "the replica has it")
+        wait_until(lambda: read_all_data(replica) == expected, "the replica has it")
     for name in ("master", "replica", "folder"):
         with serving(name) as conn:
-            assert everything(conn) == expected, name
+            assert read_all_data(conn) == expected, name
 
 
 def test_splits_only_real_transactions():
-    writes = [packed(("SET", "MULTI", LOOKALIKE * 999)), packed(("PING",)), packed(("DEL", "EXEC"))]
-    body = b"".join([packed(("MULTI",)), *writes[:2], packed(("exec",)), writes[2]])
-    assert without_transactions(body) == b"".join(writes)
+    writes = [
+        encode_command(("SET", "MULTI", LOOKALIKE * 999)),
+        encode_command(("PING",)),
+        encode_command(("DEL", "EXEC")),
+    ]
+    body = b"".join([encode_command(("MULTI",)), *writes[:2], encode_command(("exec",)), writes[2]])
+    assert strip_transactions(body) == b"".join(writes)
 
 
-def diagnosed(conn, name):
-    findings = doctor(TargetRequest(url(conn.address.port), PASSWORD)).found
+def get_finding(conn, name):
+    findings = doctor(TargetRequest(get_url(conn.address.port), PASSWORD)).found
     return next((finding for finding in findings if finding.id == name), None)
 
 
@@ -312,34 +335,36 @@ def type_advice(advice, folder, **environ):
         run(*shlex.split(command), *agreed, cwd=folder, **environ)
 
 
-def waiting(conn):
-    return ask(conn, [("SELECT", 0), ("LLEN", "bull:mails:wait")])[1]
+def count_waiting(conn):
+    return execute_pipeline(conn, [("SELECT", 0), ("LLEN", "bull:mails:wait")])[1]
 
 
 @pytest.mark.slow
 @pytest.mark.tier(CHECKING.tier)
 @pytest.mark.parametrize("has_address", [True, False], ids=["address", "deployment"])
 def test_doctor_finds_a_reverted_restore_and_advice_recovers_jobs(has_address, tmp_path):
-    with own_server(tmp_path, APPLICATION) as conn:
+    with run_custom_server(tmp_path, APPLICATION) as conn:
         restore_as_in_0_1(conn, 30)
-    with own_server(tmp_path, APPLICATION) as conn:
-        assert waiting(conn) == 0
+    with run_custom_server(tmp_path, APPLICATION) as conn:
+        assert count_waiting(conn) == 0
         add_jobs(conn, 4)  # with the ids of four restored ones
-        target = url(conn.address.port)
+        target = get_url(conn.address.port)
         if has_address:
-            finding = diagnosed(conn, "restore.undone")
+            finding = get_finding(conn, "restore.undone")
         else:
-            (finding,) = transactions.diagnose(observe_server.watch_server(conn.address), PLAIN)
+            (finding,) = transactions.diagnose(
+                observe_server.sample_server(conn.address), DEFAULT_COMMANDS
+            )
         assert (finding.what, "30 restored jobs" in finding.seen) == (
             "a restart has undone a restore", True,
         )  # fmt: skip
         type_advice(finding.do, tmp_path, STURDIS_TARGET=target)
-        assert waiting(conn) == 34
+        assert count_waiting(conn) == 34
         wait_until(lambda: b"aof_rewrite_in_progress:0" in conn.call("INFO"), "the rewrite")
-    with own_server(tmp_path, APPLICATION) as conn:
-        assert waiting(conn) == 34
+    with run_custom_server(tmp_path, APPLICATION) as conn:
+        assert count_waiting(conn) == 34
         if has_address:  # without ACL LOG, the keys that are left in database 15 still show it
-            assert "may have" in diagnosed(conn, "restore.undone").what
+            assert "may have" in get_finding(conn, "restore.undone").what
 
 
 @pytest.mark.slow
@@ -347,32 +372,34 @@ def test_doctor_finds_a_reverted_restore_and_advice_recovers_jobs(has_address, t
 @pytest.mark.parametrize("shell_name", shells.SHELLS)
 def test_pod_that_ran_without_the_restore_keeps_its_state(shell_name, tmp_path):
     def as_in_0_1():
-        return own_server(tmp_path / "data", APPLICATION, "--aof-timestamp-enabled", "yes")
+        return run_custom_server(tmp_path / "data", APPLICATION, "--aof-timestamp-enabled", "yes")
 
     with as_in_0_1() as conn:
         restore_as_in_0_1(conn, 30)
         conn.call("SET", "before", "the restart")
     with as_in_0_1() as conn:
         add_jobs(conn, 4)  # loaded after the swap, they would overwrite four restored jobs
-        expected = everything(conn)
-    with running(pod_of(CHECKING.server, shell_name, tmp_path)) as conn:
-        assert everything(conn) == expected
+        expected = read_all_data(conn)
+    with run_pod(make_pod(CHECKING.server, shell_name, tmp_path)) as conn:
+        assert read_all_data(conn) == expected
 
 
 @pytest.mark.slow
 @pytest.mark.tier(CHECKING.tier)
 def test_doctor_warns_of_disabled_default_user_and_advice_recovers_jobs(tmp_path):
-    with own_server(tmp_path, "off") as conn:
+    with run_custom_server(tmp_path, "off") as conn:
         add_jobs(conn, 30)
-        assert "do not restart" in diagnosed(conn, "aof.skipped").what
+        assert "do not restart" in get_finding(conn, "aof.skipped").what
         port = conn.address.port
-    with own_server(tmp_path, "off", port=port) as conn:
-        assert waiting(conn) == 0
+    with run_custom_server(tmp_path, "off", port=port) as conn:
+        assert count_waiting(conn) == 0
         add_jobs(conn, 4)
-        before, _restart, after = diagnosed(conn, "aof.skipped").do.partition("Restart the server")
+        before, _restart, after = get_finding(conn, "aof.skipped").do.partition(
+            "Restart the server"
+        )
         type_advice(before, tmp_path)
-    with own_server(tmp_path, "off ~* &* +@all", port=port) as conn:
+    with run_custom_server(tmp_path, "off ~* &* +@all", port=port) as conn:
         type_advice(after, tmp_path)
         ids = conn.call("LRANGE", "bull:mails:wait", 0, -1)
         assert sorted(map(int, ids)) == [*range(1, 31)], "4 new jobs have the ids of old ones"
-        assert diagnosed(conn, "aof.skipped") is None
+        assert get_finding(conn, "aof.skipped") is None

@@ -10,17 +10,17 @@ import threading
 
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import layout
 from sturdis.data.archive import run as archive_run
-from sturdis.data.archive.notices import Followed, Interrupted, Recovered
+from sturdis.data.archive.notices import BackupInterrupted, BackupRecovered, InSync
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.migrate.server import NOTE_KEY
+from sturdis.data.migrate.server import MARKER_KEY
 from sturdis.data.restore import plan, run
 from sturdis.errors import ArchiveError, DataError, SturdisError, TargetError
 from sturdis.model.address import Address
 from sturdis.model.aof.copying import CopyProgress
-from sturdis.model.replies import text
+from sturdis.model.replies import as_text
 from sturdis.model.target import TargetRequest
 from tests import matrix, tiers
 from tests.support import buckets
@@ -32,7 +32,7 @@ from tests.support.archives import (
     restored,
     wait_until_stored,
 )
-from tests.support.running import STURDIS, error_code, running, sturdis
+from tests.support.running import STURDIS, error_code, run_local_server, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 from tests.tiers import ROOT
 
@@ -49,7 +49,7 @@ const connection = {{ host: '{host}', port: {port}, maxRetriesPerRequest: null }
 """
 
 
-def bullmq(modules: str, port: int, script: str) -> str:
+def run_bullmq(modules: str, port: int, script: str) -> str:
     """Run a script with a queue of BullMQ, and return what it prints."""
     text = PAUSES.format(host=LOOPBACK, port=port, script=script)
     result = subprocess.run(
@@ -63,7 +63,7 @@ def bullmq(modules: str, port: int, script: str) -> str:
     return result.stdout
 
 
-def refusal(result: subprocess.CompletedProcess[str]) -> str:
+def parse_error_code(result: subprocess.CompletedProcess[str]) -> str:
     """Return the code of the error that ended a command behind its plan."""
     return str(json.loads(result.stdout)["error"]["code"])
 
@@ -83,8 +83,8 @@ def store(tmp_path):
 def test_restore_to_an_earlier_point_pauses_queues(modules, store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
-        archiver.next(Followed)
-        bullmq(
+        archiver.next(InSync)
+        run_bullmq(
             modules, server.port, "for (const i of [1, 2, 3, 4, 5]) await queue.add('mail', {});"
         )
         server.call("FLUSHALL")
@@ -103,7 +103,7 @@ def test_restore_to_an_earlier_point_pauses_queues(modules, store, tmp_path):
           await worker.close();
           console.log(done.size);
         """
-        assert bullmq(modules, restored_server.port, script).split() == [
+        assert run_bullmq(modules, restored_server.port, script).split() == [
             "true",
             "true",
             "true",
@@ -113,12 +113,14 @@ def test_restore_to_an_earlier_point_pauses_queues(modules, store, tmp_path):
 
 def test_latest_restore_pauses_queues_if_writes_are_missing(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server, archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         server.call("SET", "a", 1)
         wait_until_stored(server)
     assert not restore(store, "latest", tmp_path / "all").paused
     # An archiver that was killed during its snapshot leaves this.
-    store.create(f"{layout.chain_name('f' * 40, 4_102_444_800_000)}/{layout.BEGUN}", b"")
+    store.create(
+        f"{layout.chain_name('f' * 40, 4_102_444_800_000)}/{layout.CHAIN_START_MARKER}", b""
+    )
     restored = restore(store, "latest", tmp_path / "some")
     assert restored.paused
     assert restored.unfinished_ms == 4_102_444_800_000
@@ -127,7 +129,7 @@ def test_latest_restore_pauses_queues_if_writes_are_missing(store, tmp_path):
 def test_refused_restore_changes_nothing(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         for key in ("a", "b"):  # each in an object of its own
             server.call("SET", key, "1")
             wait_until_stored(server)
@@ -137,7 +139,9 @@ def test_refused_restore_changes_nothing(store, tmp_path):
         restore(store, "latest", tmp_path / "full")
     assert exc_info.value.code == "data.not_empty"
     assert (tmp_path / "full/file").read_text() == "mine"
-    *_others, last = (name for name, _size in store.objects() if name.endswith(layout.SEGMENT))
+    *_others, last = (
+        name for name, _size in store.objects() if name.endswith(layout.SEGMENT_SUFFIX)
+    )
     path = tmp_path / "archive" / last
     path.write_bytes(path.read_bytes()[:-1])
     with pytest.raises(ArchiveError) as damaged:
@@ -155,38 +159,38 @@ def test_refused_restore_changes_nothing(store, tmp_path):
 @pytest.mark.slow
 def test_up_restores_lost_data_from_its_archive(store, tmp_path):
     arguments = ("--data", str(tmp_path / "data"), "--archive", str(store))
-    with running(*arguments) as up:
+    with run_local_server(*arguments) as up:
         assert up.next_event("archive-following")["anew"]
         up.cli("set", "greeting", "hello")
         status = json.loads(sturdis("archive", "status", "--json").stdout)
         assert status["problems"] == [], "without an address it is the archive of the running up"
     subprocess.run(["rm", "-rf", tmp_path / "data"], check=True)
-    with running(*arguments) as up:
+    with run_local_server(*arguments) as up:
         assert up.before[0]["event"] == "restored"
         assert up.cli("get", "greeting") == "hello"
         up.cli("set", "greeting", "again")
-    with running(*arguments) as up:
+    with run_local_server(*arguments) as up:
         assert up.cli("get", "greeting") == "again", "data that is there is not replaced"
     result = sturdis("up", "--data", str(tmp_path / "other"), "--archive", str(store))
     assert error_code(result) == "archive.not_ours"
     assert not (tmp_path / "other").exists()
-    with running("--data", str(tmp_path / "other")) as other:
+    with run_local_server("--data", str(tmp_path / "other")) as other:
         other.cli("set", "greeting", "of another server")
-    with running("--data", str(tmp_path / "other"), "--archive", str(store)) as other:
+    with run_local_server("--data", str(tmp_path / "other"), "--archive", str(store)) as other:
         assert "belongs to another server" in other.next_event("archive-failed")["what"]
         with archiving(int(other.url.rpartition(":")[2]), store, claimed=True) as archiver:
-            assert archiver.next(Followed).anew
+            assert archiver.next(InSync).anew
     subprocess.run(["rm", "-rf", tmp_path / "data"], check=True)
     assert error_code(sturdis("up", *arguments)) == "archive.not_ours"
     assert sturdis("restore", str(store), "--into", str(tmp_path / "data")).returncode == 0
-    with running(*arguments) as up:
+    with run_local_server(*arguments) as up:
         assert up.next_event("archive-following")["anew"], "a server on it goes on there"
 
 
 @pytest.mark.slow
 def test_up_does_not_start_empty_where_data_and_archive_are_gone(store, tmp_path):
     arguments = ("--data", str(tmp_path / "data"), "--archive", str(store))
-    with running(*arguments) as up:
+    with run_local_server(*arguments) as up:
         up.next_event("archive-following")
     (tmp_path / "archive").rename(tmp_path / "unmounted")
     shutil.rmtree(tmp_path / "data")
@@ -194,7 +198,7 @@ def test_up_does_not_start_empty_where_data_and_archive_are_gone(store, tmp_path
     assert not (tmp_path / "archive").exists()
     assert not (tmp_path / "data").exists()
     (tmp_path / "unmounted").rename(tmp_path / "archive")
-    with running(*arguments) as up:
+    with run_local_server(*arguments) as up:
         assert up.before[0]["event"] == "restored"
 
 
@@ -203,9 +207,9 @@ def test_a_server_with_its_data_never_depends_on_the_archive(tmp_path):
     away = (tmp_path / "file/archive").as_uri()
     result = sturdis("up", "--data", str(tmp_path / "data"), "--archive", away)
     assert error_code(result) == "archive.store", "it would look well, and be empty"
-    with running("--data", str(tmp_path / "data")) as up:
+    with run_local_server("--data", str(tmp_path / "data")) as up:
         up.cli("set", "greeting", "hello")
-    with running("--data", str(tmp_path / "data"), "--archive", away) as up:
+    with run_local_server("--data", str(tmp_path / "data"), "--archive", away) as up:
         assert up.cli("get", "greeting") == "hello"
         assert up.next_event("archive-interrupted")
         (tmp_path / "file").unlink()
@@ -217,7 +221,7 @@ def test_cli_shows_archive_contents(store, tmp_path):
         target = f"redis://{LOOPBACK}:{server.port}"
         assert error_code(sturdis("archive", "status", str(store))) == "archive.none"
         with archiving(server, store) as archiver:
-            archiver.next(Followed)
+            archiver.next(InSync)
             server.call("SET", "bull:mails:7", "1")
             server.call("SET", "bull:mails:77", "1")
             server.call("FLUSHDB")
@@ -238,7 +242,7 @@ def test_cli_shows_archive_contents(store, tmp_path):
     assert seen.stdout.startswith("2 keys will be restored")
     assert sturdis("archive", "verify", str(store)).returncode == 0
     for name, _size in store.objects():
-        if name.endswith(layout.SNAPSHOT):
+        if name.endswith(layout.SNAPSHOT_SUFFIX):
             store.remove(name)
     assert sturdis("archive", "verify", str(store)).returncode == 1
     assert sturdis("archive", "status", str(store)).returncode == 1
@@ -247,32 +251,32 @@ def test_cli_shows_archive_contents(store, tmp_path):
 def test_restores_into_an_idle_running_server(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         server.call_all(("HSET", f"key:{number}", "field", number) for number in range(1_000))
         server.call("SET", "passing", "1", "EX", 1_000)
-        with Link(Address(LOOPBACK, server.port, db=3)) as conn:
+        with RedisConnection(Address(LOOPBACK, server.port, db=3)) as conn:
             conn.call("SET", b"\xff\r\n", b"\0")
         server.call("FUNCTION", "LOAD", LIBRARY)
         expected = digest(server)
-        server.call("SET", NOTE_KEY, "of a move that is none of the restored server's")
+        server.call("SET", MARKER_KEY, "of a move that is none of the restored server's")
         wait_until_stored(server)
     with start_server(tmp_path / "empty", *SETTINGS) as server:
         target = f"redis://{LOOPBACK}:{server.port}"
         command = ("restore", str(store), "--into", target, "--json")
-        assert refusal(sturdis(*command)) == "usage.not_agreed"
+        assert parse_error_code(sturdis(*command)) == "usage.not_agreed"
         assert server.call("DBSIZE") == 0
-        with Link(Address(LOOPBACK, server.port)):
-            assert refusal(sturdis(*command, "--yes")) == "target.in_use"
+        with RedisConnection(Address(LOOPBACK, server.port)):
+            assert parse_error_code(sturdis(*command, "--yes")) == "target.in_use"
         server.call("CONFIG", "SET", "maxmemory", "1gb", "maxmemory-policy", "allkeys-lru")
         evicts = sturdis(*command, "--yes")
-        assert (refusal(evicts), server.call("DBSIZE")) == ("target.refused", 0)
+        assert (parse_error_code(evicts), server.call("DBSIZE")) == ("target.refused", 0)
         assert "could evict the restored data" in evicts.stdout
         server.call("CONFIG", "SET", "maxmemory-policy", "noeviction")
         result = sturdis(*command, "--yes")
         assert result.returncode == 0, result
         assert digest(server) == expected
         assert server.call("FCALL", "answer", 0) == 42
-        assert refusal(sturdis(*command, "--yes")) == "target.in_use"
+        assert parse_error_code(sturdis(*command, "--yes")) == "target.in_use"
         server.call("FLUSHALL")
         assert "has Redis functions" in sturdis(*command, "--yes").stdout
 
@@ -280,7 +284,7 @@ def test_restores_into_an_idle_running_server(store, tmp_path):
 def test_failed_restore_keeps_keys_changed_by_other_clients(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         server.call("MSET", *(word for number in range(2_000) for word in (number, "archived")))
         wait_until_stored(server)
 
@@ -289,7 +293,7 @@ def test_failed_restore_keeps_keys_changed_by_other_clients(store, tmp_path):
 
         def interfere(step: CopyProgress) -> None:
             if step.doing == "copying keys" and not theirs:
-                theirs.append(text(server.call("RANDOMKEY")))
+                theirs.append(as_text(server.call("RANDOMKEY")))
                 server.call("SET", theirs[0], "archived")  # even the same value is theirs
 
         request = run.RestoreRequest(str(store), plan.Latest())
@@ -305,7 +309,7 @@ def test_failed_restore_keeps_keys_changed_by_other_clients(store, tmp_path):
 def test_aborted_restore_leaves_nothing(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         server.call("MSET", *(word for number in range(40_000) for word in (number, "archived")))
         wait_until_stored(server)
 
@@ -339,7 +343,7 @@ def test_aborted_restore_leaves_nothing(store, tmp_path):
 def test_an_older_server_gets_the_keys_by_value(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         server.call("SET", "a", "1")
         wait_until_stored(server)
     (older,) = (row.server for row in matrix.ROWS if str(row) == "redis-7.0")
@@ -358,14 +362,14 @@ def test_writes_are_archived_after_a_bucket_outage(tmp_path):
     ) as server:  # fmt: skip
         store = open_store(f"s3://{buckets.BUCKET}/a")
         with archiving(server, store) as archiver:
-            archiver.next(Followed)
+            archiver.next(InSync)
             server.call("SET", "before", "1")
             wait_until_stored(server)
             bucket.stop()
             server.call("SET", "meanwhile", "1")
-            assert archiver.next(Interrupted).why
+            assert archiver.next(BackupInterrupted).why
             bucket.start()
-            assert archiver.next(Recovered)
+            assert archiver.next(BackupRecovered)
             wait_until_stored(server)
             expected = digest(server)
         with restored(store, "latest", tmp_path / "back") as restored_server:

@@ -6,7 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.model.manifests import HIDDEN, OF_OTHERS, readable_differences
+from sturdis.model.manifests import (
+    FOREIGN_VALUE_PLACEHOLDER,
+    SECRET_PLACEHOLDER,
+    readable_differences,
+)
 
 pytestmark = pytest.mark.pure
 
@@ -23,7 +27,7 @@ OBJECT = st.builds(
 )
 
 
-def shown(before: object, after: object, path: str = "spec") -> list[str]:
+def format_diff(before: object, after: object, path: str = "spec") -> list[str]:
     manifests = [{"metadata": {}, path: value} for value in (before, after)]
     return [str(change) for change in readable_differences(*manifests)]
 
@@ -43,17 +47,17 @@ def test_unequal_objects_have_a_difference(one, other):
 def test_list_items_are_matched_by_name():
     before = {"containers": [{"name": "a", "image": "x:1"}, {"name": "b", "image": "y:1"}]}
     after = {"containers": [{"name": "b", "image": "y:2"}, {"name": "a", "image": "x:1"}]}
-    assert shown(before, after) == ["spec.containers[b].image: y:1 → y:2"]
+    assert format_diff(before, after) == ["spec.containers[b].image: y:1 → y:2"]
 
 
 def test_shows_changed_lines_of_a_text():
     before, after = {"redis.conf": "a 1\nb 2\n"}, {"redis.conf": "a 1\nb 3\n"}
-    assert shown(before, after, "data") == ["data[redis.conf]:\n  - b 2\n  + b 3"]
+    assert format_diff(before, after, "data") == ["data[redis.conf]:\n  - b 2\n  + b 3"]
 
 
 def test_long_text_is_truncated_with_a_count():
     after = "".join(f"{number}\n" for number in range(50))
-    (diff,) = shown({"a": "\n"}, {"a": after}, "data")
+    (diff,) = format_diff({"a": "\n"}, {"a": after}, "data")
     assert diff.endswith("more lines")
     assert len(diff.splitlines()) < 20
 
@@ -61,7 +65,7 @@ def test_long_text_is_truncated_with_a_count():
 @pytest.mark.parametrize("filler", ["--save 60 1 " * 20, "x" * 200])
 def test_long_values_are_shown_where_they_differ(filler):
     before, after = ({"command": ["sh", f"{filler} --maxmemory {size}"]} for size in (100, 250))
-    (change,) = shown(before, after)
+    (change,) = format_diff(before, after)
     old, new = change.partition(": ")[2].split(" → ")
     assert (old[0], new[0]) == ("…", "…")
     assert "--maxmemory 100" in old
@@ -69,15 +73,17 @@ def test_long_values_are_shown_where_they_differ(filler):
 
 
 def test_long_value_that_only_grows_shows_its_new_end():
-    (change,) = shown({"command": "word " * 40 + "end"}, {"command": "word " * 40 + "end --more"})
+    (change,) = format_diff(
+        {"command": "word " * 40 + "end"}, {"command": "word " * 40 + "end --more"}
+    )
     old, new = change.split(" → ")
     assert (old.endswith("word end"), new.endswith("word end --more")) == (True, True)
 
 
 def test_long_values_with_a_password_stay_hidden():
     before, after = ({"args": f"--requirepass {'x' * 200}{end}"} for end in ("one", "two"))
-    assert shown({"template": before}, {"template": after}) == [
-        f"spec.template.args: {HIDDEN} → {HIDDEN}"
+    assert format_diff({"template": before}, {"template": after}) == [
+        f"spec.template.args: {SECRET_PLACEHOLDER} → {SECRET_PLACEHOLDER}"
     ]
 
 
@@ -151,11 +157,14 @@ def test_hides_foreign_arguments_variables_and_texts():
     diff = "\n".join(map(str, readable_differences(FOREIGN, OURS, foreign=True)))
     assert SECRET not in diff
     assert "6379" not in diff
-    assert OF_OTHERS in diff
+    assert FOREIGN_VALUE_PLACEHOLDER in diff
     assert "  + port 6380" in diff
     containers = "spec.template.spec.containers"
     assert f"{containers}[redis].image: redis:7.0 → redis:8.0" in diff
-    assert f"{containers}[redis].env[REDIS_ADDR].value: {OF_OTHERS} → redis://localhost" in diff
+    assert (
+        f"{containers}[redis].env[REDIS_ADDR].value: {FOREIGN_VALUE_PLACEHOLDER} → redis://localhost"
+        in diff
+    )
     assert f"{containers}[other]: {{name: other, image: exporter:1, args: […], " in diff
 
 
@@ -173,7 +182,7 @@ def test_hides_foreign_config_map_contents(secret, other, keys):
     ["requirepass x", "  user default on >x", "rename-command CONFIG x", "a redis://:x@host:1"],
 )
 def test_shows_our_values_except_possible_passwords(line):
-    (diff,) = shown({"a": f"port 1\n{line}\n"}, {"a": "port 2\n"}, "data")
+    (diff,) = format_diff({"a": f"port 1\n{line}\n"}, {"a": "port 2\n"}, "data")
     assert "- port 1" in diff
-    assert HIDDEN in diff
+    assert SECRET_PLACEHOLDER in diff
     assert line not in diff

@@ -8,12 +8,12 @@ from hypothesis import strategies as st
 from msgspec import structs
 
 from sturdis.deploy.apply import plan, pod_compatibility, preflight, running_server, topology
-from sturdis.deploy.apply.facts import DataFile, RunningServer
+from sturdis.deploy.apply.facts import DataFile, PodServerInfo
 from sturdis.errors import ClusterError
 from sturdis.model import spec as specs
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.spec import Access, Memory, Spec
-from tests.support.cluster_objects import pod, running
+from tests.support.cluster_objects import make_pod, make_running_facts
 
 pytestmark = pytest.mark.pure
 
@@ -21,40 +21,44 @@ SPEC = Spec()
 PROTECTED = Spec(access=Access(password_secret="auth"))
 
 
-def takeover(spec, server, **other):
+def make_takeover_facts(spec, server, **other):
     """Return the facts of a pod that lacks our labels, as a handwritten one does."""
-    old = pod(spec)
+    old = make_pod(spec)
     old["metadata"]["labels"] = {"app": "redis"}
-    return running(spec, by="kubectl", operation="Update", pod=old, running=server, **other)
+    return make_running_facts(
+        spec, by="kubectl", operation="Update", pod=old, running=server, **other
+    )
 
 
-def codes(spec, facts):
-    return [error.code for error in pod_compatibility.objections(spec, facts)]
+def get_error_codes(spec, facts):
+    return [error.code for error in pod_compatibility.check_compatibility(spec, facts)]
 
 
 @pytest.mark.slow
 @given(st.integers(1 << 20, 1 << 34), st.sampled_from([None, "100Mi"]))
 def test_the_data_fits_or_the_advised_limit_makes_it_fit(used, maxmemory):
     spec = Spec(memory=Memory(maxmemory=maxmemory))
-    server = RunningServer(used)
-    errors = [*pod_compatibility.objections(spec, takeover(spec, server))]
+    server = PodServerInfo(used)
+    errors = [*pod_compatibility.check_compatibility(spec, make_takeover_facts(spec, server))]
     if not errors:
         assert used < specs.maxmemory(spec)
         return
     limit, resets = re.search(r"limit: (\w+)(, maxmemory: null)?", errors[0].do).groups()
     advised = Spec(memory=Memory(limit, None if resets else maxmemory))
-    assert not codes(advised, takeover(advised, server))
+    assert not get_error_codes(advised, make_takeover_facts(advised, server))
     assert used < 0.8 * specs.maxmemory(advised)
 
 
 def test_a_full_server_does_not_block_a_change_that_leaves_it_its_memory():
     limit = specs.maxmemory(SPEC)
-    assert not codes(SPEC, running(SPEC, running=RunningServer(limit, limit, "noeviction")))
+    assert not get_error_codes(
+        SPEC, make_running_facts(SPEC, running=PodServerInfo(limit, limit, "noeviction"))
+    )
     for server in (
-        RunningServer(limit, limit + 1, "noeviction"),
-        RunningServer(limit, limit, "allkeys-lru"),  # it accepts writes now, and would not then
+        PodServerInfo(limit, limit + 1, "noeviction"),
+        PodServerInfo(limit, limit, "allkeys-lru"),  # it accepts writes now, and would not then
     ):
-        assert codes(SPEC, running(SPEC, running=server)) == ["cluster.memory"]
+        assert get_error_codes(SPEC, make_running_facts(SPEC, running=server)) == ["cluster.memory"]
 
 
 @pytest.mark.parametrize(
@@ -69,11 +73,13 @@ def test_a_full_server_does_not_block_a_change_that_leaves_it_its_memory():
     ],
 )
 def test_clients_keep_their_login(spec, needs_password, accepts_secret, is_refused):
-    server = RunningServer(1, needs_password=needs_password, accepts_secret=accepts_secret)
-    assert codes(spec, takeover(spec, server)) == (["cluster.secret"] if is_refused else [])
+    server = PodServerInfo(1, needs_password=needs_password, accepts_secret=accepts_secret)
+    assert get_error_codes(spec, make_takeover_facts(spec, server)) == (
+        ["cluster.secret"] if is_refused else []
+    )
 
 
-def files(owner, group, mode):
+def make_files(owner, group, mode):
     return (
         DataFile("/data", 0, 0, 0o777),
         DataFile("/data/appendonlydir", owner, group, mode | 0o111),
@@ -91,24 +97,42 @@ def files(owner, group, mode):
     ],
 )
 def test_files_matter_only_if_the_volume_ignores_fs_group(owner, group, mode, advice):
-    server = RunningServer(1, user=owner, files=files(owner, group, mode))
-    assert not codes(SPEC, takeover(SPEC, server))
-    errors = [*pod_compatibility.objections(SPEC, takeover(SPEC, server, applies_fs_group=False))]
+    server = PodServerInfo(1, user=owner, files=make_files(owner, group, mode))
+    assert not get_error_codes(SPEC, make_takeover_facts(SPEC, server))
+    errors = [
+        *pod_compatibility.check_compatibility(
+            SPEC, make_takeover_facts(SPEC, server, applies_fs_group=False)
+        )
+    ]
     assert [error.do.endswith(advice) for error in errors] == ([True] if advice else [])
 
 
 def test_what_could_not_be_checked_is_listed():
-    root = RunningServer(1, user=0, files=files(0, 0, 0o644))
-    assert not [*pod_compatibility.unchecked(SPEC, takeover(SPEC, root))]
-    (doubt,) = pod_compatibility.unchecked(
-        SPEC, takeover(SPEC, root, applies_fs_group=Unseen("forbidden"))
+    root = PodServerInfo(1, user=0, files=make_files(0, 0, 0o644))
+    assert not [*pod_compatibility.describe_skipped_checks(SPEC, make_takeover_facts(SPEC, root))]
+    (doubt,) = pod_compatibility.describe_skipped_checks(
+        SPEC, make_takeover_facts(SPEC, root, applies_fs_group=Unavailable("forbidden"))
     )
     assert "forbidden" in doubt
-    down = Unseen("no server is running")
-    assert len([*pod_compatibility.unchecked(SPEC, takeover(SPEC, down))]) == 2
-    assert not [*pod_compatibility.unchecked(SPEC, running(SPEC, running=down))]
+    down = Unavailable("no server is running")
+    assert (
+        len([*pod_compatibility.describe_skipped_checks(SPEC, make_takeover_facts(SPEC, down))])
+        == 2
+    )
+    assert not [
+        *pod_compatibility.describe_skipped_checks(SPEC, make_running_facts(SPEC, running=down))
+    ]
     smaller = structs.replace(SPEC, memory=Memory("512Mi"))
-    assert len([*pod_compatibility.unchecked(smaller, running(SPEC, running=down))]) == 1
+    assert (
+        len(
+            [
+                *pod_compatibility.describe_skipped_checks(
+                    smaller, make_running_facts(SPEC, running=down)
+                )
+            ]
+        )
+        == 1
+    )
 
 
 @pytest.mark.parametrize(
@@ -130,17 +154,20 @@ def test_support_for_fs_group(source, policy, is_supported):
 
 
 def test_a_pod_that_lost_its_labels_gets_them_again_under_our_statefulset():
-    old = pod(SPEC)
+    old = make_pod(SPEC)
     old["metadata"]["labels"] = {"app": "redis"}
-    assert plan.label_step(SPEC, running(SPEC, pod=old)).action is plan.Action.LABEL
+    assert plan.plan_label_step(SPEC, make_running_facts(SPEC, pod=old)).action is plan.Action.LABEL
     old["spec"]["volumes"] = []  # its data is elsewhere, so it must not be replaced
-    assert plan.label_step(SPEC, running(SPEC, pod=old)) is None
+    assert plan.plan_label_step(SPEC, make_running_facts(SPEC, pod=old)) is None
 
 
 def test_a_server_that_is_down_does_not_become_three():
     single = Spec(access=Access(password_secret="redis-passwords"))
     group = structs.replace(single, topology="sentinel")
-    facts = running(single, pod=pod(single, ready=False))
-    for refuse in (topology.refuse_to_prepare, lambda *both: preflight.refuse(*both, adopt=False)):
+    facts = make_running_facts(single, pod=make_pod(single, ready=False))
+    for refuse in (
+        topology.ensure_can_prepare,
+        lambda *both: preflight.run_preflight_checks(*both, adopt=False),
+    ):
         with pytest.raises(ClusterError, match="is not ready"):
             refuse(group, facts)

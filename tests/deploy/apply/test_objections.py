@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from sturdis.access.kubernetes import rbac
-from sturdis.access.kubernetes.rbac import Right
+from sturdis.access.kubernetes.rbac import Permission
 from sturdis.deploy.apply import preflight, takeover
-from sturdis.deploy.apply.facts import Facts, optional_rights, required_rights
+from sturdis.deploy.apply.facts import ApplyFacts, optional_permissions, required_permissions
 from sturdis.errors import ClusterError
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import (
     CONFIG_MAP,
     NAMESPACE,
@@ -24,9 +24,16 @@ from sturdis.model.manifests import (
     Manifest,
     Ref,
 )
-from sturdis.model.render.redis_conf import OWNERS
+from sturdis.model.render.redis_conf import SECRET_KEY_OWNERS
 from sturdis.model.spec import Access, Board, Monitoring, Spec, Storage, Tools, Watch
-from tests.support.cluster_objects import COMMANDS, KUBECTL, claim, nothing, pod, running
+from tests.support.cluster_objects import (
+    COMMANDS,
+    KUBECTL,
+    make_claim,
+    make_empty_facts,
+    make_pod,
+    make_running_facts,
+)
 
 pytestmark = pytest.mark.pure
 
@@ -36,13 +43,13 @@ CLIENTS = Ref(SERVICE, "redis", "redis")
 FOREIGN = {"by": "kubectl-client-side-apply", "operation": "Update"}
 
 
-def refusal(spec: Spec, facts: Facts, *, adopt: bool = False) -> ClusterError:
+def catch_error(spec: Spec, facts: ApplyFacts, *, adopt: bool = False) -> ClusterError:
     with pytest.raises(ClusterError) as exc_info:
-        preflight.refuse(spec, facts, adopt=adopt)
+        preflight.run_preflight_checks(spec, facts, adopt=adopt)
     return exc_info.value
 
 
-def changed(facts: Facts, ref: Ref, change: Callable[[Manifest], Any]) -> Facts:
+def modify_object(facts: ApplyFacts, ref: Ref, change: Callable[[Manifest], Any]) -> ApplyFacts:
     """Return a copy of `facts` with one object modified."""
     live = copy.deepcopy(dict(facts.live))
     manifest = live[ref]
@@ -53,55 +60,57 @@ def changed(facts: Facts, ref: Ref, change: Callable[[Manifest], Any]) -> Facts:
 
 @pytest.mark.parametrize("adopt", [True, False])
 def test_accepts_empty_cluster_and_own_deployment(adopt):
-    preflight.refuse(SPEC, nothing(SPEC), adopt=adopt)
-    preflight.refuse(SPEC, running(SPEC), adopt=adopt)
+    preflight.run_preflight_checks(SPEC, make_empty_facts(SPEC), adopt=adopt)
+    preflight.run_preflight_checks(SPEC, make_running_facts(SPEC), adopt=adopt)
 
 
 @pytest.mark.parametrize(("version", "taken"), [((1, 26), False), ((1, 27), True), ((1, 40), True)])
 def test_rejects_api_server_that_would_drop_fields(version, taken):
     if taken:
-        rbac.refuse_old(version)
+        rbac.require_supported_version(version)
         return
     with pytest.raises(ClusterError, match=r"1\.26") as exc_info:
-        rbac.refuse_old(version)
+        rbac.require_supported_version(version)
     assert exc_info.value.code == "cluster.too_old"
     assert "1.27" in exc_info.value.do
 
 
 def test_every_missing_right_is_named_with_verb_and_kind():
-    missing = [Right("patch", STATEFUL_SET, "redis"), Right("create", NAMESPACE, "")]
+    missing = [Permission("patch", STATEFUL_SET, "redis"), Permission("create", NAMESPACE, "")]
     with pytest.raises(
         ClusterError, match=r"do not have permission to patch statefulsets\.apps in"
     ) as exc_info:
-        rbac.refuse_unallowed(missing, COMMANDS)
+        rbac.require_permissions(missing, COMMANDS)
     assert exc_info.value.code == "cluster.forbidden"
     assert "create namespaces" in exc_info.value.why
-    rbac.refuse_unallowed([], COMMANDS)
+    rbac.require_permissions([], COMMANDS)
 
 
 def test_requests_only_needed_permissions():
-    fresh = {str(permission) for permission in required_rights(SPEC, nothing(SPEC))}
+    fresh = {str(permission) for permission in required_permissions(SPEC, make_empty_facts(SPEC))}
     assert {"create namespaces", "create statefulsets.apps in namespace redis"} <= fresh
-    on_update = {str(permission) for permission in required_rights(SPEC, running(SPEC))}
+    on_update = {
+        str(permission) for permission in required_permissions(SPEC, make_running_facts(SPEC))
+    }
     assert not any(permission.startswith("create") for permission in on_update)
     assert "patch statefulsets.apps in namespace redis" in on_update
-    assert Right("get", STORAGE_CLASS, "") in optional_rights(SPEC)
+    assert Permission("get", STORAGE_CLASS, "") in optional_permissions(SPEC)
 
 
 def test_rejects_foreign_objects_and_names_their_owner():
-    error = refusal(SPEC, running(SPEC, **FOREIGN))
+    error = catch_error(SPEC, make_running_facts(SPEC, **FOREIGN))
     assert error.code == "cluster.foreign"
     assert "kubectl-client-side-apply" in error.why
     assert "--adopt" in error.do
-    preflight.refuse(SPEC, running(SPEC, **FOREIGN), adopt=True)
+    preflight.run_preflight_checks(SPEC, make_running_facts(SPEC, **FOREIGN), adopt=True)
 
 
 def test_warns_of_a_helm_release():
     def release(found: Manifest) -> None:
         found["metadata"]["annotations"] = {"meta.helm.sh/release-name": "cache"}
 
-    facts = changed(running(SPEC, **FOREIGN), SET, release)
-    assert "Helm, release cache" in refusal(SPEC, facts).why
+    facts = modify_object(make_running_facts(SPEC, **FOREIGN), SET, release)
+    assert "Helm, release cache" in catch_error(SPEC, facts).why
     assert any("cache" in warning for warning in takeover.takeover_warnings(SPEC, facts))
 
 
@@ -116,10 +125,10 @@ def test_warns_of_a_helm_release():
     ],
 )
 def test_always_rejects_objects_managed_by_gitops(adopt, change, keeper):
-    facts = running(SPEC, applications=frozenset({"cache"}))
-    error = refusal(
+    facts = make_running_facts(SPEC, applications=frozenset({"cache"}))
+    error = catch_error(
         SPEC,
-        changed(facts, CLIENTS, lambda manifest: manifest["metadata"].update(change)),
+        modify_object(facts, CLIENTS, lambda manifest: manifest["metadata"].update(change)),
         adopt=adopt,
     )
     assert error.code == "cluster.gitops"
@@ -129,162 +138,185 @@ def test_always_rejects_objects_managed_by_gitops(adopt, change, keeper):
 
 def test_label_without_an_application_is_not_argo_cd():
     labels = {"labels": {"app.kubernetes.io/instance": "cache"}}
-    facts = changed(running(SPEC), CLIENTS, lambda manifest: manifest["metadata"].update(labels))
-    preflight.refuse(SPEC, facts, adopt=False)
+    facts = modify_object(
+        make_running_facts(SPEC), CLIENTS, lambda manifest: manifest["metadata"].update(labels)
+    )
+    preflight.run_preflight_checks(SPEC, facts, adopt=False)
 
 
 def test_never_adopts_objects_of_an_operator():
     owner = {"ownerReferences": [{"kind": "RedisReplication", "name": "cache", "controller": True}]}
-    facts = changed(
-        running(SPEC, **FOREIGN), SET, lambda manifest: manifest["metadata"].update(owner)
+    facts = modify_object(
+        make_running_facts(SPEC, **FOREIGN),
+        SET,
+        lambda manifest: manifest["metadata"].update(owner),
     )
-    error = refusal(SPEC, facts, adopt=True)
+    error = catch_error(SPEC, facts, adopt=True)
     assert error.code == "cluster.foreign"
     assert "redisreplication/cache --cascade=orphan" in error.do
 
 
 def test_smaller_claim_suggests_grow():
     desired = Spec(storage=Storage(size="20Gi"))
-    error = refusal(desired, running(SPEC))
+    error = catch_error(desired, make_running_facts(SPEC))
     assert (error.code, "sturdis grow" in error.do) == ("cluster.claim", True)
-    of_others = refusal(desired, running(SPEC, **FOREIGN), adopt=True)
+    of_others = catch_error(desired, make_running_facts(SPEC, **FOREIGN), adopt=True)
     assert f"{KUBECTL} patch pvc data-redis-0" in of_others.do
     assert '"storage":"20Gi"' in of_others.do
 
 
 def test_larger_claim_suggests_a_spec_change():
-    error = refusal(SPEC, running(SPEC, claim=claim(size="20Gi")))
+    error = catch_error(SPEC, make_running_facts(SPEC, claim=make_claim(size="20Gi")))
     assert error.code == "cluster.claim"
     assert "size: 20Gi" in error.do
 
 
 def test_equivalent_quantity_is_the_same_size():
-    preflight.refuse(SPEC, running(SPEC, claim=claim(size="10240Mi")), adopt=False)
+    preflight.run_preflight_checks(
+        SPEC, make_running_facts(SPEC, claim=make_claim(size="10240Mi")), adopt=False
+    )
 
 
 @pytest.mark.parametrize("adopt", [True, False])
 def test_terminating_claim_is_not_released_by_a_pod_restart(adopt):
-    leaving = claim()
+    leaving = make_claim()
     leaving["metadata"]["deletionTimestamp"] = "2026-11-25T12:00:00Z"
-    error = refusal(SPEC, running(SPEC, claim=leaving), adopt=adopt)
+    error = catch_error(SPEC, make_running_facts(SPEC, claim=leaving), adopt=adopt)
     assert error.code == "cluster.claim"
     assert "exec redis-0" in error.do
 
 
 def test_a_claim_of_another_class_is_refused():
-    error = refusal(SPEC, running(SPEC, claim=claim(storage_class="gp3")))
+    error = catch_error(SPEC, make_running_facts(SPEC, claim=make_claim(storage_class="gp3")))
     assert error.code == "cluster.claim"
     assert "class: gp3" in error.do
 
 
 def test_missing_storage_class_matters_only_for_a_new_claim():
-    error = refusal(SPEC, nothing(SPEC, storage_class=None))
+    error = catch_error(SPEC, make_empty_facts(SPEC, storage_class=None))
     assert error.code == "cluster.storage_class"
-    preflight.refuse(SPEC, running(SPEC, storage_class=None), adopt=False)
-    preflight.refuse(SPEC, nothing(SPEC, storage_class=Unseen("forbidden")), adopt=False)
+    preflight.run_preflight_checks(SPEC, make_running_facts(SPEC, storage_class=None), adopt=False)
+    preflight.run_preflight_checks(
+        SPEC, make_empty_facts(SPEC, storage_class=Unavailable("forbidden")), adopt=False
+    )
 
 
 def test_default_storage_class_accepts_any_claim():
     anything = Spec(storage=Storage(storage_class=None))
-    preflight.refuse(anything, running(anything, claim=claim(storage_class="gp3")), adopt=False)
+    preflight.run_preflight_checks(
+        anything, make_running_facts(anything, claim=make_claim(storage_class="gp3")), adopt=False
+    )
 
 
 def test_existing_claim_must_exist_in_any_class():
     theirs = Spec(storage=Storage(existing_claim="jobs"))
-    error = refusal(theirs, nothing(theirs))
+    error = catch_error(theirs, make_empty_facts(theirs))
     assert (error.code, error.what) == ("cluster.claim", "PVC jobs does not exist")
-    preflight.refuse(theirs, running(theirs, claim=claim(storage_class="gp3")), adopt=False)
+    preflight.run_preflight_checks(
+        theirs, make_running_facts(theirs, claim=make_claim(storage_class="gp3")), adopt=False
+    )
 
 
 SECURED = Spec(access=Access(password_secret="redis-access"))
 
 
 def test_missing_secret_gets_a_create_command():
-    error = refusal(SECURED, nothing(SECURED, secret_keys=None))
+    error = catch_error(SECURED, make_empty_facts(SECURED, secret_keys=None))
     assert (error.code, error.what) == ("cluster.secret", "Secret redis-access does not exist")
     assert "create secret generic redis-access" in error.do
     assert "--from-literal" not in error.do  # every user could read that in the process list
 
 
 @pytest.mark.parametrize(
-    "keys", [keys for count in range(3) for keys in itertools.combinations(OWNERS, count)]
+    "keys",
+    [keys for count in range(3) for keys in itertools.combinations(SECRET_KEY_OWNERS, count)],
 )
 def test_advice_for_an_incomplete_secret_touches_only_the_missing_keys(keys):
-    advice = refusal(SECURED, running(SECURED, secret_keys=frozenset(keys))).do
+    advice = catch_error(SECURED, make_running_facts(SECURED, secret_keys=frozenset(keys))).do
     written = re.search(r"for key in (.*?);", advice)[1].split()
-    assert {*written} == OWNERS.keys() - {*keys}
+    assert {*written} == SECRET_KEY_OWNERS.keys() - {*keys}
     assert "delete" not in advice
     assert advice.startswith("if clients already use a password") == ("password" in written)
 
 
 def test_accepts_complete_or_unreadable_secret():
     all_keys = frozenset({"password", "exporter-password", "sturdis-password", "more"})
-    for keys in (all_keys, Unseen("forbidden")):
-        preflight.refuse(SECURED, nothing(SECURED, secret_keys=keys), adopt=False)
+    for keys in (all_keys, Unavailable("forbidden")):
+        preflight.run_preflight_checks(
+            SECURED, make_empty_facts(SECURED, secret_keys=keys), adopt=False
+        )
 
 
 def test_rejects_page_without_its_password_early():
     spec = Spec(monitoring=Monitoring(board=Board(image="board:1", password_secret="page")))
-    error = refusal(spec, nothing(spec))
+    error = catch_error(spec, make_empty_facts(spec))
     assert error.code == "cluster.secret"
     assert "create secret generic page --from-env-file=/dev/stdin" in error.do
-    for keys in (frozenset({"password"}), Unseen("forbidden")):
-        preflight.refuse(spec, nothing(spec, page_secret_keys=keys), adopt=False)
+    for keys in (frozenset({"password"}), Unavailable("forbidden")):
+        preflight.run_preflight_checks(
+            spec, make_empty_facts(spec, page_secret_keys=keys), adopt=False
+        )
 
 
 def test_watch_requires_a_notification_url():
     spec = Spec(monitoring=Monitoring(watch=Watch(secret="urls")), tools=Tools(image="sturdis:1"))
-    assert "create secret generic urls --from-env-file" in refusal(spec, nothing(spec)).do
-    only_beats = nothing(spec, watch_secret_keys=frozenset({"STURDIS_HEARTBEAT"}))
-    assert "is missing the key STURDIS_NOTIFY" in refusal(spec, only_beats).what
-    for keys in (frozenset({"STURDIS_NOTIFY"}), Unseen("forbidden")):
-        preflight.refuse(spec, nothing(spec, watch_secret_keys=keys), adopt=False)
+    assert (
+        "create secret generic urls --from-env-file" in catch_error(spec, make_empty_facts(spec)).do
+    )
+    only_beats = make_empty_facts(spec, watch_secret_keys=frozenset({"STURDIS_HEARTBEAT"}))
+    assert "is missing the key STURDIS_NOTIFY" in catch_error(spec, only_beats).what
+    for keys in (frozenset({"STURDIS_NOTIFY"}), Unavailable("forbidden")):
+        preflight.run_preflight_checks(
+            spec, make_empty_facts(spec, watch_secret_keys=keys), adopt=False
+        )
 
 
 def test_terminating_namespace_gets_a_wait_command():
     namespace = {"metadata": {"name": "redis", "deletionTimestamp": "2026-11-25T12:00:00Z"}}
-    error = refusal(SPEC, nothing(SPEC, namespace=namespace))
+    error = catch_error(SPEC, make_empty_facts(SPEC, namespace=namespace))
     assert error.code == "cluster.refused"
     assert "wait --for=delete namespace/redis" in error.do
 
 
 def test_rejects_bare_pod_with_the_same_name():
-    foreign = pod(SPEC)
+    foreign = make_pod(SPEC)
     foreign["metadata"]["labels"] = {"run": "redis"}
-    error = refusal(SPEC, nothing(SPEC, pod=foreign))
+    error = catch_error(SPEC, make_empty_facts(SPEC, pod=foreign))
     assert error.code == "cluster.foreign"
     assert "pod/redis-0" in error.what
-    preflight.refuse(SPEC, nothing(SPEC, pod=pod(SPEC)), adopt=False)  # adopt_command was cut short
+    preflight.run_preflight_checks(
+        SPEC, make_empty_facts(SPEC, pod=make_pod(SPEC)), adopt=False
+    )  # adopt_command was cut short
 
 
 @pytest.mark.parametrize("adopt", [True, False])
 def test_never_adopts_pod_of_another_owner(adopt):
-    foreign = pod(SPEC)
+    foreign = make_pod(SPEC)
     owner = {"kind": "ReplicaSet", "name": "other", "controller": True}
     foreign["metadata"]["ownerReferences"] = [owner]
-    error = refusal(SPEC, nothing(SPEC, pod=foreign), adopt=adopt)
+    error = catch_error(SPEC, make_empty_facts(SPEC, pod=foreign), adopt=adopt)
     assert "belongs to ReplicaSet/other" in error.what
 
 
-def foreign_set(change: Callable[[Manifest], Any]) -> Facts:
-    return changed(running(SPEC, **FOREIGN), SET, change)
+def foreign_set(change: Callable[[Manifest], Any]) -> ApplyFacts:
+    return modify_object(make_running_facts(SPEC, **FOREIGN), SET, change)
 
 
-def _template(found: Manifest, name: str) -> None:
+def _rename_template(found: Manifest, name: str) -> None:
     found["spec"]["volumeClaimTemplates"][0]["metadata"]["name"] = name
 
 
-def _arguments(found: Manifest, *args: str) -> None:
+def _set_arguments(found: Manifest, *args: str) -> None:
     found["spec"]["template"]["spec"]["containers"][0]["args"] = list(args)
 
 
-def _mount(found: Manifest, **more: str) -> None:
+def _update_mount(found: Manifest, **more: str) -> None:
     found["spec"]["template"]["spec"]["containers"][0]["volumeMounts"][0].update(more)
 
 
 def _rename_volume(found: Manifest, name: str) -> None:
-    _template(found, name)
-    _mount(found, name=name)
+    _rename_template(found, name)
+    _update_mount(found, name=name)
 
 
 @pytest.mark.parametrize(
@@ -293,13 +325,16 @@ def _rename_volume(found: Manifest, name: str) -> None:
         (lambda manifest: _rename_volume(manifest, "redis-data"), "redis-data-redis-0"),
         (lambda manifest: manifest["spec"].update(volumeClaimTemplates=[]), "not in a PVC"),
         (lambda manifest: manifest["spec"].update(replicas=3), "3 replicas"),
-        (lambda manifest: _arguments(manifest, "--dir", "/data/redis"), "--dir /data/redis"),
-        (lambda manifest: _arguments(manifest, "--appenddirname", "aof"), "--appenddirname aof"),
-        (lambda manifest: _mount(manifest, subPath="redis"), "in the subdirectory redis"),
+        (lambda manifest: _set_arguments(manifest, "--dir", "/data/redis"), "--dir /data/redis"),
+        (
+            lambda manifest: _set_arguments(manifest, "--appenddirname", "aof"),
+            "--appenddirname aof",
+        ),
+        (lambda manifest: _update_mount(manifest, subPath="redis"), "in the subdirectory redis"),
     ],
 )
 def test_does_not_adopt_statefulset_with_data_elsewhere(change, said):
-    error = refusal(SPEC, foreign_set(change), adopt=True)
+    error = catch_error(SPEC, foreign_set(change), adopt=True)
     assert error.code == "cluster.claim"
     assert said in error.why
 
@@ -308,12 +343,12 @@ def test_does_not_adopt_statefulset_with_data_elsewhere(change, said):
     "words", [("--dir", "/data"), ("--dir", "/data/"), ("--appendonly", "yes")]
 )
 def test_adopts_statefulset_with_matching_data_path(words):
-    facts = foreign_set(lambda manifest: _arguments(manifest, *words))
-    preflight.refuse(SPEC, facts, adopt=True)
+    facts = foreign_set(lambda manifest: _set_arguments(manifest, *words))
+    preflight.run_preflight_checks(SPEC, facts, adopt=True)
 
 
 def test_warns_when_adoption_removes_the_password():
-    facts = foreign_set(lambda manifest: _arguments(manifest, "--requirepass", "hunter2"))
+    facts = foreign_set(lambda manifest: _set_arguments(manifest, "--requirepass", "hunter2"))
     (warning,) = takeover.takeover_warnings(SPEC, facts)
     assert "password" in warning
     assert "hunter2" not in warning
@@ -322,29 +357,29 @@ def test_warns_when_adoption_removes_the_password():
 
 def test_reports_every_foreign_object():
     """A foreign ConfigMap alone is named as well."""
-    facts = changed(
-        running(SPEC),
+    facts = modify_object(
+        make_running_facts(SPEC),
         Ref(CONFIG_MAP, "redis-config", "redis"),
         lambda manifest: manifest["metadata"].update(managedFields=[]),
     )
-    assert "configmap/redis-config (managed by someone)" in refusal(SPEC, facts).why
+    assert "configmap/redis-config (managed by someone)" in catch_error(SPEC, facts).why
 
 
 def test_lost_secret_is_recovered_from_the_running_server():
     """Its clients know these passwords."""
-    error = refusal(SECURED, running(SECURED, secret_keys=None))
+    error = catch_error(SECURED, make_running_facts(SECURED, secret_keys=None))
     assert error.code == "cluster.secret"
     assert "exec redis-0 -c redis" in error.do
     assert "create secret generic redis-access --from-env-file=/dev/stdin" in error.do
-    broken = running(SECURED, secret_keys=None, pod=pod(SECURED, ready=False))
-    assert "openssl rand" in refusal(SECURED, broken).do
+    broken = make_running_facts(SECURED, secret_keys=None, pod=make_pod(SECURED, ready=False))
+    assert "openssl rand" in catch_error(SECURED, broken).do
 
 
 def test_pod_that_restores_from_an_archive_requires_it():
-    waiting = pod(SPEC, ready=False)
+    waiting = make_pod(SPEC, ready=False)
     waiting["status"]["initContainerStatuses"] = [{"name": "restore", "state": {"running": {}}}]
-    error = refusal(SPEC, running(SPEC, pod=waiting))
+    error = catch_error(SPEC, make_running_facts(SPEC, pod=waiting))
     assert error.code == "cluster.claim"
     assert "logs redis-0 -c restore" in error.do
     waiting["status"]["initContainerStatuses"] = [{"name": "restore", "state": {"terminated": {}}}]
-    preflight.refuse(SPEC, running(SPEC, pod=waiting), adopt=False)
+    preflight.run_preflight_checks(SPEC, make_running_facts(SPEC, pod=waiting), adopt=False)

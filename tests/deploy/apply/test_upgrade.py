@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.deploy.apply import preflight, takeover
-from sturdis.deploy.apply.facts import Facts
+from sturdis.deploy.apply.facts import ApplyFacts
 from sturdis.errors import DataError
 from sturdis.model import servers
-from sturdis.model.servers import Format, MoveVerdict, Server
+from sturdis.model.servers import RdbFormat, ServerBinary, ServerChangeVerdict
 from sturdis.model.spec import Engine, Spec
-from tests.support.cluster_objects import nothing, running
+from tests.support.cluster_objects import make_empty_facts, make_running_facts
 
 pytestmark = pytest.mark.pure
 
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.pure
     ],
 )
 def test_infers_server_from_image_name_and_tag(image, product, version):
-    server = servers.server_of(image)
+    server = servers.parse_server_image(image)
     assert server is not None
     assert (server.product, server.version) == (product, version)
 
@@ -44,37 +44,43 @@ def test_infers_server_from_image_name_and_tag(image, product, version):
     ],
 )  # fmt: skip
 def test_unknown_image_is_not_guessed(image):
-    assert servers.server_of(image) is None
-    assert servers.judge(image, "redis:8.0.2").verdict is MoveVerdict.UNKNOWN
-    move = servers.judge("redis:8.0.2", image)
-    assert (move.verdict, image in move.why) == (MoveVerdict.UNKNOWN, True)
+    assert servers.parse_server_image(image) is None
+    assert (
+        servers.evaluate_image_change(image, "redis:8.0.2").verdict is ServerChangeVerdict.UNKNOWN
+    )
+    move = servers.evaluate_image_change("redis:8.0.2", image)
+    assert (move.verdict, image in move.why) == (ServerChangeVerdict.UNKNOWN, True)
 
 
 @pytest.mark.parametrize(
     ("old", "new", "verdict", "one_way"),
     [
-        ("redis:8.0.2", "redis:8.0.2", MoveVerdict.ALLOWED, False),
-        ("redis:8.0.2", "redis:8.0.5", MoveVerdict.ALLOWED, False),
-        ("redis:8.0.5", "redis:8.0.2", MoveVerdict.ALLOWED, False),
-        ("redis:7.0.15", "redis:8.0.2", MoveVerdict.ALLOWED, True),
-        ("redis:7.0.15", "valkey/valkey:9.1.2", MoveVerdict.ALLOWED, True),
-        ("redis:7.2.4", "valkey/valkey:8.1.8", MoveVerdict.ALLOWED, True),
-        ("valkey/valkey:8.1.8", "valkey/valkey:9.1.2", MoveVerdict.ALLOWED, True),
-        ("redis:8.0.2", "redis:7.0.15", MoveVerdict.FORBIDDEN, False),
-        ("redis:8.0.2", "valkey/valkey:9.1.2", MoveVerdict.FORBIDDEN, False),
-        ("redis:7.4.1", "valkey/valkey:9.1.2", MoveVerdict.FORBIDDEN, False),
-        ("valkey/valkey:9.1.2", "redis:8.0.2", MoveVerdict.FORBIDDEN, False),
-        ("valkey/valkey:9.1.2", "valkey/valkey:8.1.8", MoveVerdict.FORBIDDEN, False),
+        ("redis:8.0.2", "redis:8.0.2", ServerChangeVerdict.ALLOWED, False),
+        ("redis:8.0.2", "redis:8.0.5", ServerChangeVerdict.ALLOWED, False),
+        ("redis:8.0.5", "redis:8.0.2", ServerChangeVerdict.ALLOWED, False),
+        ("redis:7.0.15", "redis:8.0.2", ServerChangeVerdict.ALLOWED, True),
+        ("redis:7.0.15", "valkey/valkey:9.1.2", ServerChangeVerdict.ALLOWED, True),
+        ("redis:7.2.4", "valkey/valkey:8.1.8", ServerChangeVerdict.ALLOWED, True),
+        ("valkey/valkey:8.1.8", "valkey/valkey:9.1.2", ServerChangeVerdict.ALLOWED, True),
+        ("redis:8.0.2", "redis:7.0.15", ServerChangeVerdict.FORBIDDEN, False),
+        ("redis:8.0.2", "valkey/valkey:9.1.2", ServerChangeVerdict.FORBIDDEN, False),
+        ("redis:7.4.1", "valkey/valkey:9.1.2", ServerChangeVerdict.FORBIDDEN, False),
+        ("valkey/valkey:9.1.2", "redis:8.0.2", ServerChangeVerdict.FORBIDDEN, False),
+        ("valkey/valkey:9.1.2", "valkey/valkey:8.1.8", ServerChangeVerdict.FORBIDDEN, False),
     ],
 )
 def test_upgrades_are_allowed_forbidden_or_irreversible(old, new, verdict, one_way):
-    move = servers.judge(old, new)
+    move = servers.evaluate_image_change(old, new)
     assert (move.verdict, move.one_way) == (verdict, one_way)
-    assert bool(move.why) is (one_way or verdict is MoveVerdict.FORBIDDEN)
+    assert bool(move.why) is (one_way or verdict is ServerChangeVerdict.FORBIDDEN)
 
 
 RELEASES = st.sampled_from(
-    [(product, release) for product, known in servers.NEWEST_RDB.items() for release, _ in known]
+    [
+        (product, release)
+        for product, known in servers.MAX_RDB_VERSIONS.items()
+        for release, _ in known
+    ]
 )
 
 
@@ -86,36 +92,38 @@ def test_forbids_upgrade_with_an_unreadable_base(old, new):
     images = [
         f"{prefix[p]}{r[0]}.{r[1]}.0" for p, r in ((product, release), (next_product, next_release))
     ]
-    move = servers.judge(*images)
-    if move.verdict is MoveVerdict.ALLOWED:
-        newest = dict(servers.NEWEST_RDB[product])[release]
+    move = servers.evaluate_image_change(*images)
+    if move.verdict is ServerChangeVerdict.ALLOWED:
+        newest = dict(servers.MAX_RDB_VERSIONS[product])[release]
         magic: Literal["REDIS", "VALKEY"] = "VALKEY" if newest == 80 else "REDIS"
-        after = servers.server_of(images[1])
+        after = servers.parse_server_image(images[1])
         assert after is not None
-        assert servers.reads(after, Format(magic, newest))
+        assert servers.can_read_rdb(after, RdbFormat(magic, newest))
 
 
 def test_reported_version_overrides_the_tag():
-    says = Server("redis", (8, 0, 2), "redis:stable")
+    says = ServerBinary("redis", (8, 0, 2), "redis:stable")
     assert (
-        servers.judge("redis:stable", "redis:7.0.15", running=says).verdict is MoveVerdict.FORBIDDEN
+        servers.evaluate_image_change("redis:stable", "redis:7.0.15", running=says).verdict
+        is ServerChangeVerdict.FORBIDDEN
     )
     assert (
-        servers.judge("redis:7.0.15", "redis:7.2.0", running=says).verdict is MoveVerdict.FORBIDDEN
+        servers.evaluate_image_change("redis:7.0.15", "redis:7.2.0", running=says).verdict
+        is ServerChangeVerdict.FORBIDDEN
     )
 
 
 # What apply says
 
 
-def on(image: str) -> Spec:
+def make_spec(image: str) -> Spec:
     kind: Any = "valkey" if "valkey" in image else "redis"
     return Spec(engine=Engine(kind=kind, image=image))
 
 
-def serving(image: str, *, started: bool = True, **more: Any) -> Facts:
+def make_facts(image: str, *, started: bool = True, **more: Any) -> ApplyFacts:
     """Give a deployment on an image, whose server serves or does not."""
-    facts = running(on(image), **more)
+    facts = make_running_facts(make_spec(image), **more)
     live = next(
         manifest
         for manifest in facts.live.values()
@@ -130,7 +138,9 @@ def serving(image: str, *, started: bool = True, **more: Any) -> Facts:
 
 def test_a_server_that_cannot_read_the_data_is_refused():
     with pytest.raises(DataError) as exc_info:
-        preflight.refuse(on("redis:7.0.15"), serving("redis:8.0.2"), adopt=False)
+        preflight.run_preflight_checks(
+            make_spec("redis:7.0.15"), make_facts("redis:8.0.2"), adopt=False
+        )
     error = exc_info.value
     assert (error.code, error.exit_status) == ("data.newer_server", 11)
     assert error.what == "redis 7.0.15 cannot read data written by redis 8.0.2"
@@ -149,27 +159,27 @@ def test_a_server_that_cannot_read_the_data_is_refused():
     ],
 )
 def test_warns_of_irreversible_or_unknown_upgrade(new, words):
-    facts = serving("redis:7.0.15")
-    preflight.refuse(on(new), facts, adopt=False)
-    (warning,) = takeover.server_warnings(on(new), facts)
+    facts = make_facts("redis:7.0.15")
+    preflight.run_preflight_checks(make_spec(new), facts, adopt=False)
+    (warning,) = takeover.server_warnings(make_spec(new), facts)
     assert words in warning
 
 
 def test_running_server_overrides_its_image():
-    facts = replace(serving("redis:7.0.15"), server=Server("redis", (8, 0, 2), ""))
+    facts = replace(make_facts("redis:7.0.15"), server=ServerBinary("redis", (8, 0, 2), ""))
     with pytest.raises(DataError):
-        preflight.refuse(on("redis:7.2.4"), facts, adopt=False)
+        preflight.run_preflight_checks(make_spec("redis:7.2.4"), facts, adopt=False)
 
 
 def test_image_that_never_ran_blocks_nothing():
     """As it stands when a mistaken image is mended: it does not even start."""
-    facts = serving("redis:8.4.0", started=False)
-    preflight.refuse(on("redis:8.0.2"), facts, adopt=False)
-    (warning,) = takeover.server_warnings(on("redis:8.0.2"), facts)
+    facts = make_facts("redis:8.4.0", started=False)
+    preflight.run_preflight_checks(make_spec("redis:8.0.2"), facts, adopt=False)
+    (warning,) = takeover.server_warnings(make_spec("redis:8.0.2"), facts)
     assert "redis:8.0.2 will not start" in warning
 
 
-@pytest.mark.parametrize("facts", [serving("redis:8.0.2"), nothing(Spec())])
+@pytest.mark.parametrize("facts", [make_facts("redis:8.0.2"), make_empty_facts(Spec())])
 def test_unchanged_or_absent_server_gives_no_warning(facts):
-    preflight.refuse(on("redis:8.0.2"), facts, adopt=False)
-    assert list(takeover.server_warnings(on("redis:8.0.2"), facts)) == []
+    preflight.run_preflight_checks(make_spec("redis:8.0.2"), facts, adopt=False)
+    assert list(takeover.server_warnings(make_spec("redis:8.0.2"), facts)) == []

@@ -16,7 +16,7 @@ import pytest
 
 from sturdis.model.address import Address
 from sturdis.model.bullmq import connection as bullmq_connection
-from sturdis.model.bullmq.connection import Login
+from sturdis.model.bullmq.connection import AppConnectionInfo
 from tests import tiers
 from tests.support.loads import PACKAGES
 from tests.support.servers import LOOPBACK, Server, TcpProxy, start_server, wait_until
@@ -127,7 +127,7 @@ class Program:
 
 
 @contextlib.contextmanager
-def pasted(language: str, snippet: str, folder: Path) -> Iterator[Program]:
+def run_snippet(language: str, snippet: str, folder: Path) -> Iterator[Program]:
     """Run a program made of the printed connection and a driver, until the block ends."""
     if language == "python":
         (folder / "pasted.py").write_text(snippet)
@@ -150,13 +150,13 @@ def pasted(language: str, snippet: str, folder: Path) -> Iterator[Program]:
 
 
 @functools.cache
-def compiled() -> str:
+def compile_snippet() -> str:
     """Return the connection in TypeScript, on port 6379, as its compiler makes JavaScript of it."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "node_modules").symlink_to(PACKAGES)
         (folder / "pasted.mts").write_text(
-            bullmq_connection.typescript(Login(Address(LOOPBACK, 6379)))
+            bullmq_connection.render_typescript(AppConnectionInfo(Address(LOOPBACK, 6379)))
         )
         compiler = compile_strictly(folder)
         assert (compiler.returncode, compiler.stdout) == (0, "")
@@ -170,11 +170,11 @@ def compile_strictly(folder: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
 
 
-def printed(language: str, port: int) -> str:
+def get_snippet(language: str, port: int) -> str:
     """Return the connection that is printed for a port, to be run."""
     if language == "python":
-        return bullmq_connection.python(Login(Address(LOOPBACK, port)))
-    return compiled().replace("port: 6379", f"port: {port}")
+        return bullmq_connection.render_python(AppConnectionInfo(Address(LOOPBACK, port)))
+    return compile_snippet().replace("port: 6379", f"port: {port}")
 
 
 def fail_over(old: Server, new: Server) -> None:
@@ -190,7 +190,7 @@ def wait_until_idle(server: Server) -> None:
 
 
 @contextlib.contextmanager
-def replicated(folder: Path) -> Iterator[tuple[Server, Server]]:
+def run_with_replica(folder: Path) -> Iterator[tuple[Server, Server]]:
     """Run a server and its replica in sync."""
     at_once = ("--repl-diskless-sync-delay", "0")
     with (
@@ -207,16 +207,16 @@ def replicated(folder: Path) -> Iterator[tuple[Server, Server]]:
 @pytest.mark.slow
 @pytest.mark.tier("node")
 def test_the_typescript_connection_compiles_under_strict():
-    assert "reconnectOnError: (error = new Error()) =>" in compiled()
+    assert "reconnectOnError: (error = new Error()) =>" in compile_snippet()
 
 
 @pytest.mark.slow
 @languages
 def test_jobs_continue_after_a_failover_behind_a_service(language, tmp_path):
     with (
-        replicated(tmp_path) as (old, new),
+        run_with_replica(tmp_path) as (old, new),
         TcpProxy(old.port) as service,
-        pasted(language, printed(language, service.port), tmp_path) as program,
+        run_snippet(language, get_snippet(language, service.port), tmp_path) as program,
     ):
         program.add(50)
         program.wait("done", 1)
@@ -237,9 +237,9 @@ def test_jobs_continue_after_a_failover_behind_a_service(language, tmp_path):
 @pytest.mark.slow
 @languages
 def test_producer_without_reconnect_stays_on_the_read_only_server(language, tmp_path):
-    with replicated(tmp_path) as (old, new), TcpProxy(old.port) as service:
-        usual = without_leaving(printed(language, service.port))
-        with pasted(language, usual, tmp_path) as program:
+    with run_with_replica(tmp_path) as (old, new), TcpProxy(old.port) as service:
+        usual = strip_readonly_handling(get_snippet(language, service.port))
+        with run_snippet(language, usual, tmp_path) as program:
             program.add(1)
             program.wait("done", 1)
             fail_over(old, new)
@@ -250,7 +250,7 @@ def test_producer_without_reconnect_stays_on_the_read_only_server(language, tmp_
     assert all("read only replica" in refused for refused in program.told("refused"))
 
 
-def without_leaving(snippet: str) -> str:
+def strip_readonly_handling(snippet: str) -> str:
     """Take out of a printed connection what makes it leave a read-only server."""
     lines = snippet.replace("ReadOnlyError, TimeoutError]", "TimeoutError]").splitlines()
     usual = "\n".join(line for line in lines if "reconnectOnError" not in line)
@@ -276,7 +276,7 @@ def test_job_added_during_an_outage_is_processed_afterwards(language, tmp_path):
     with (
         start_server(tmp_path / "data", *lasting) as killed,
         CountingProxy(killed.port) as service,
-        pasted(language, printed(language, service.port), tmp_path) as program,
+        run_snippet(language, get_snippet(language, service.port), tmp_path) as program,
     ):
         program.add(3)
         program.wait("done", 3)
@@ -302,7 +302,7 @@ def test_client_leaves_a_half_open_connection(language, tmp_path):
         start_server(tmp_path / "gone") as gone,
         start_server(tmp_path / "new") as new,
         TcpProxy(gone.port) as service,
-        pasted(language, printed(language, service.port), tmp_path) as program,
+        run_snippet(language, get_snippet(language, service.port), tmp_path) as program,
     ):
         program.add(1)
         program.wait("done", 1)
@@ -318,7 +318,7 @@ def test_an_idle_worker_keeps_its_connections_until_a_job_is_due(language, tmp_p
     with (
         start_server(tmp_path / "data") as server,
         CountingProxy(server.port) as service,
-        pasted(language, printed(language, service.port), tmp_path) as program,
+        run_snippet(language, get_snippet(language, service.port), tmp_path) as program,
     ):
         program.add(1)
         program.wait("done", 1)

@@ -11,12 +11,12 @@ import pytest
 from sturdis.access.local import ports
 from sturdis.model.address import Address, Sentinels, Tls
 from sturdis.model.bullmq import connection
-from sturdis.model.bullmq.connection import Login
+from sturdis.model.bullmq.connection import AppConnectionInfo
 from tests import tiers
-from tests.support.clusters import clustered
+from tests.support.clusters import running_cluster
 from tests.support.loads import PACKAGES
 from tests.support.running import sturdis
-from tests.support.servers import LOOPBACK, answers, start_server, wait_until
+from tests.support.servers import LOOPBACK, is_responding, start_server, wait_until
 from tests.support.tls_servers import Authority, start_tls_server
 
 pytestmark = [pytest.mark.tier("node"), pytest.mark.tier("redis-server")]
@@ -76,7 +76,7 @@ def test_client_certificates_work_from_commonjs_and_python(folder):
 
 @pytest.mark.slow
 def test_a_node_of_a_cluster_gets_a_cluster_connection(folder):
-    with clustered(folder, "redis-server") as servers:
+    with running_cluster(folder, "redis-server") as servers:
         url = f"redis://{LOOPBACK}:{servers[0].port}"
         for form in ("--node", "--python"):
             assert run_job(folder, form, url) == "done"
@@ -97,7 +97,7 @@ def test_connects_through_open_sentinel_to_master_with_password(folder):
         command = ["redis-server", conf, "--sentinel"]
         with subprocess.Popen(command, stdout=subprocess.DEVNULL) as sentinel:
             try:
-                wait_until(lambda: answers(port, sentinel, ""), "the sentinel")
+                wait_until(lambda: is_responding(port, sentinel, ""), "the sentinel")
                 for form in ("--node", "--python"):
                     assert run_job(folder, form, url, REDIS_PASSWORD="s3cr3t") == "done"
                 master.process.kill()
@@ -125,12 +125,14 @@ def test_an_unreachable_server_is_unknown_and_a_lone_word_stays_secret():
 def test_every_form_is_strict_typescript(folder):
     address = Address("h", username="app", tls=Tls(ca="ca.pem"), family=0)
     logins = {
-        "single": Login(address, needs_password=True),
-        "sentinel": Login(address, needs_password=True, sentinels=Sentinels("jobs", (address,))),
-        "cluster": Login(address, needs_password=True, cluster=(address,)),
+        "single": AppConnectionInfo(address, needs_password=True),
+        "sentinel": AppConnectionInfo(
+            address, needs_password=True, sentinels=Sentinels("jobs", (address,))
+        ),
+        "cluster": AppConnectionInfo(address, needs_password=True, cluster=(address,)),
     }
     for name, login in logins.items():
-        (folder / f"{name}.mts").write_text(connection.typescript(login))
+        (folder / f"{name}.mts").write_text(connection.render_typescript(login))
     how = ("--strict", "--noEmit", "--module", "nodenext", "--target", "es2022", "--types", "node")
     command = [PACKAGES / ".bin/tsc", *how, *(f"{name}.mts" for name in logins)]
     process = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)

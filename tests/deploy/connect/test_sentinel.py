@@ -8,9 +8,9 @@ import sys
 import pytest
 
 from sturdis.drill import ledger
-from sturdis.drill.events import Acknowledged, Done
+from sturdis.drill.events import AddAcknowledged, JobProcessed
 from sturdis.drill.load.plan import JobKind
-from sturdis.model.replies import number
+from sturdis.model.replies import get_int_field
 from tests.support import loads
 from tests.support.running import sturdis
 from tests.support.sentinels import deployment
@@ -19,10 +19,10 @@ from tests.support.servers import wait_until
 SHORT = {"lock_duration": 5000, "stalled_interval": 1000, "most_stalls": 100, "settle": 60_000}
 
 
-def go_on(log):
+def wait_for_progress(log):
     """Return when both loads have jobs acknowledged and done after what happened until now."""
-    for kind in (Acknowledged, Done):
-        loads.wait_for_events(log, kind, loads.events_in(log, kind) + 100)
+    for kind in (AddAcknowledged, JobProcessed):
+        loads.wait_for_events(log, kind, loads.count_events(log, kind) + 100)
 
 
 @pytest.mark.slow
@@ -37,21 +37,21 @@ def test_clients_survive_sentinel_loss_failover_and_full_restart(tmp_path):
         single = tuple(kind for kind in JobKind if kind is not JobKind.FLOW)
         python = loads.load(deployed.master, log, "python", mix=single, **by)
         with node as first, python as second:
-            go_on(log)
+            wait_for_progress(log)
             for sentinel in deployed.sentinels.addresses:
                 server = deployed.info("server", deployed.with_password(sentinel))
-                os.kill(number(server, "process_id"), signal.SIGKILL)
+                os.kill(get_int_field(server, "process_id"), signal.SIGKILL)
             deployed.signal(signal.SIGKILL)
             deployed.wait_for_promotion()
-            go_on(log)
+            wait_for_progress(log)
             assert deployed.up.stop() == 0
             with deployment(data) as restarted:
-                go_on(log)
+                wait_for_progress(log)
                 for load in (first, second):
                     load.stop_adding()
                     load.wait_until_added(300)
                 loads.drain(restarted.master)
-                assert not ledger.losses(loads.account(restarted.master, log))
+                assert not ledger.find_lost_jobs(loads.account(restarted.master, log))
 
 
 @pytest.mark.slow

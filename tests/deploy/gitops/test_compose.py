@@ -13,7 +13,7 @@ import pytest
 from sturdis.model.render import objects
 from sturdis.model.spec import load
 from tests.support import buckets, podman
-from tests.support.compose_services import compose_config, engine, project
+from tests.support.compose_services import compose_config, engine, load_project
 from tests.support.keys import Key
 from tests.support.running import sturdis
 from tests.support.servers import wait_until
@@ -42,7 +42,7 @@ def render(folder, spec, *args, **variables):
     return sturdis("render", "--as", "compose", *where, *args)
 
 
-def addresses(model):
+def get_host_ips(model):
     return [
         port["host_ip"]
         for service in model["services"].values()
@@ -53,12 +53,12 @@ def addresses(model):
 def test_compose_uses_the_kubernetes_configuration(tmp_path):
     spec = {"memory": {"limit": "2Gi"}, "monitoring": {"queues": ["${HOME}"]}}
     assert "has no password" in render(tmp_path, spec, REDIS_PUBLISH_ADDRESS="192.0.2.1").stderr
-    model = project(tmp_path)
+    model = load_project(tmp_path)
     files = objects.deployment(load.load_spec(tmp_path / "sturdis.yaml"))["configmap.yaml"]["data"]
     for name in files.keys() - {"start.sh"}:
         assert model["configs"][f"redis-{name}"]["content"] == files[name]
     assert int(model["services"]["redis"]["mem_limit"]) == 2 << 30
-    assert addresses(model) == ["127.0.0.1", "127.0.0.1"]
+    assert get_host_ips(model) == ["127.0.0.1", "127.0.0.1"]
     printed = sturdis("render", "--as", "compose", "--spec", str(tmp_path / "sturdis.yaml"))
     assert printed.stdout == (tmp_path / "compose.yaml").read_text()
 
@@ -68,8 +68,8 @@ def test_passwords_are_required_variables_and_allow_publishing(tmp_path):
     render(tmp_path, ARCHIVED)
     assert "set it in .env" in compose_config(tmp_path).stderr
     render(tmp_path, ARCHIVED, **VARIABLES, REDIS_PUBLISH_ADDRESS="192.0.2.1")
-    model = project(tmp_path)
-    assert addresses(model) == ["192.0.2.1", "127.0.0.1"]
+    model = load_project(tmp_path)
+    assert get_host_ips(model) == ["192.0.2.1", "127.0.0.1"]
     for service in model["services"].values():
         del service["environment"]
     assert "s3cret" not in json.dumps(model) + (tmp_path / "compose.yaml").read_text()
@@ -79,7 +79,7 @@ def test_watch_gets_its_name_and_its_links(tmp_path):
     watch = {"secret": "env", "name": "shop (prod)", "url": "https://watch.example/$a"}
     spec = ARCHIVED | {"monitoring": {"watch": watch}}
     render(tmp_path, spec, **VARIABLES, STURDIS_NOTIFY="s3cret", STURDIS_WATCH_PASSWORD="s3cret")
-    command = project(tmp_path)["services"]["redis-watch"]["command"]
+    command = load_project(tmp_path)["services"]["redis-watch"]["command"]
     assert {"--name=shop (prod)", "--link=https://watch.example/$a"} <= set(command)
 
 
@@ -89,7 +89,7 @@ def test_watch_reads_urls_and_password_from_the_environment(tmp_path):
     render(tmp_path, spec, **VARIABLES, STURDIS_NOTIFY="http://127.0.0.1:1/s3cret")
     assert "STURDIS_WATCH_PASSWORD" in compose_config(tmp_path).stderr
     render(tmp_path, spec, **VARIABLES, STURDIS_NOTIFY="s3cret", STURDIS_WATCH_PASSWORD="s3cret")
-    watch = project(tmp_path)["services"]["redis-watch"]
+    watch = load_project(tmp_path)["services"]["redis-watch"]
     assert watch["command"][:2] == ["watch", "redis://sturdis@redis:6379"]
     assert watch["command"][-3:] == ["--archive", "s3://jobs/prod", "--ignore=workers.none:$a"]
     assert watch["environment"]["REDISCLI_AUTH"] == VARIABLES["REDIS_STURDIS_PASSWORD"]
@@ -101,7 +101,7 @@ def test_watch_reads_urls_and_password_from_the_environment(tmp_path):
 def test_changed_file_elsewhere_replaces_server_and_keeps_volume(tmp_path):
     render(tmp_path / "one", {})
     render(tmp_path / "two", {"persistence": {"fsync": "always"}})
-    before, after = project(tmp_path / "one"), project(tmp_path / "two")
+    before, after = load_project(tmp_path / "one"), load_project(tmp_path / "two")
     assert before["volumes"]["redis-data"] == after["volumes"]["redis-data"]
     assert before["services"]["redis"]["labels"] != after["services"]["redis"]["labels"]
 
@@ -145,7 +145,7 @@ def test_the_scripts_give_no_advice_for_a_cluster(tmp_path):
     render(tmp_path, ARCHIVED, **VARIABLES)
     for script in ("start", "restore"):
         code = re.sub(
-            r"(?m)^ *#.*", "", project(tmp_path)["configs"][f"redis-{script}.sh"]["content"]
+            r"(?m)^ *#.*", "", load_project(tmp_path)["configs"][f"redis-{script}.sh"]["content"]
         )
         assert re.findall(r"kubectl|sturdis apply|\bpod\b|\bclaim\b|Secret", code) == []
 
@@ -153,7 +153,7 @@ def test_the_scripts_give_no_advice_for_a_cluster(tmp_path):
 def test_overwriting_a_foreign_compose_file_requires_confirmation(tmp_path):
     (tmp_path / "compose.yaml").write_text("services: {app: {image: app}}\n")
     assert render(tmp_path, {}).returncode == 2
-    assert "app" in project(tmp_path)["services"]
+    assert "app" in load_project(tmp_path)["services"]
 
 
 @pytest.mark.parametrize("spec", [{"topology": "sentinel"}, {"access": {"tlsSecret": "tls"}}])
@@ -177,7 +177,7 @@ asyncio.run(main())
 """
 
 
-def waiting(docker, add=0):
+def count_waiting(docker, add=0):
     """Add jobs with BullMQ, and return how many are waiting."""
     command = [*docker.enter, sys.executable, "-c", JOBS, str(add)]
     return int(subprocess.check_output(command, env={"PASSWORD": PASSWORD}))
@@ -200,13 +200,13 @@ def test_jobs_survive_kill_config_change_and_volume_loss(tmp_path):
     spec = ARCHIVED | {"archive": ARCHIVED["archive"] | {"keySecret": "key"}}
     variables = VARIABLES | {"STURDIS_KEY": Key(tmp_path / "key").secret}
     render(tmp_path, spec, **variables)
-    model = project(tmp_path)
+    model = load_project(tmp_path)
     with engine(tmp_path / "engine") as docker:
         start_bucket(docker)
         for name in model["services"]:
             docker.start(model, name)
         docker.await_healthy(model, "redis")
-        assert waiting(docker, add=300) == 300
+        assert count_waiting(docker, add=300) == 300
         metrics = docker.run(model, "redis-exporter", "wget", "-qO-", "redis-exporter:9121/metrics")
         assert 'key="waiting bull:mails"} 300' in metrics.stdout, metrics.stdout
 
@@ -215,11 +215,11 @@ def test_jobs_survive_kill_config_change_and_volume_loss(tmp_path):
         with max(volume.glob("appendonlydir/*.incr.aof")).open("ab") as increment:
             increment.write(bytes(12))  # what a power cut leaves; a bare server refuses it
         render(tmp_path, spec | {"memory": {"limit": "512Mi"}}, **variables)
-        model = project(tmp_path)
+        model = load_project(tmp_path)
         docker.start(model, "redis")
         docker.await_healthy(model, "redis")
         assert "mended: cut 12 bytes" in docker.log("redis")
-        assert waiting(docker, add=1) == 301
+        assert count_waiting(docker, add=1) == 301
 
         prove = ("sh", "/etc/redis/restore.sh", "prove")
         wait_until(lambda: docker.run(model, "redis-proof", *prove).returncode == 0, "a proof")
@@ -227,39 +227,39 @@ def test_jobs_survive_kill_config_change_and_volume_loss(tmp_path):
         shutil.rmtree(volume)
         docker.start(model, "redis")
         docker.await_healthy(model, "redis")
-        assert waiting(docker) == 301
+        assert count_waiting(docker) == 301
         assert [
             name for name, process in docker.running.items() if process.poll() is not None
         ] == []
 
-        undo_a_flush(docker, project(tmp_path, "--profile", "tools"))
-        assert waiting(docker) == 301
+        undo_a_flush(docker, load_project(tmp_path, "--profile", "tools"))
+        assert count_waiting(docker) == 301
 
 
 @pytest.mark.thorough
 @pytest.mark.tier("podman")
 def test_under_podman_the_jobs_survive_a_kill_and_down_and_up(tmp_path):
     render(tmp_path, CLOSED | {"engine": ARCHIVED["engine"]}, **VARIABLES)
-    model = project(tmp_path)
+    model = load_project(tmp_path)
     server = model["services"]["redis"]["container_name"]
     with podman.engine(
         tmp_path, {service["image"] for service in model["services"].values()}
     ) as host:
         host.compose("up", "--detach")
         host.await_healthy(server)
-        assert waiting(host, add=300) == 300  # through the published port
+        assert count_waiting(host, add=300) == 300  # through the published port
 
         host.compose("kill", "redis")
         host.compose("start", "redis")  # the same container, with its mount points
         host.await_healthy(server)
-        assert waiting(host, add=1) == 301
+        assert count_waiting(host, add=1) == 301
 
         host.compose("kill", "redis")
         host.compose("down")
         assert host.compose("ps", "--all", "--quiet") == ""
         host.compose("up", "--detach")
         host.await_healthy(server)
-        assert waiting(host) == 301
+        assert count_waiting(host) == 301
         assert len(host.compose("ps", "--quiet").split()) == len(model["services"])
 
 
@@ -294,12 +294,12 @@ def test_the_jobs_survive_both_changes_of_profile(tmp_path):
         for turn, profile in enumerate(("plain", "full", "plain"), 1):
             rendered = render(tmp_path / "stack", spec | {"profile": profile}, **VARIABLES)
             assert rendered.returncode == 0, rendered.stderr
-            model = project(tmp_path / "stack")
+            model = load_project(tmp_path / "stack")
             assert ("configs" in model) == (profile == "full")
             assert "s3cret" not in str(model["services"]["redis"]["entrypoint"])
             docker.start(model, "redis")
             docker.await_healthy(model, "redis")
-            assert waiting(docker, add=5) == 5 * turn
+            assert count_waiting(docker, add=5) == 5 * turn
             synced = "printf 'set a 1\\nwaitaof 1 0 0\\n' | redis-cli"
             docker.run(model, "redis", "sh", "-c", synced)
             docker.kill("redis")

@@ -12,7 +12,7 @@ ROOT = "apps/infrastructure/redis"
 SPEC = "profile: plain\ngitops: {repoURL: 'ssh://git.local/app.git'}\n"
 
 
-def manifest(kind, name="redis"):
+def make_manifest(kind, name="redis"):
     return {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": {}}
 
 
@@ -29,7 +29,7 @@ def test_any_layout_is_refused_with_steps_that_name_what_a_sync_would_delete(tmp
     paths = ["base/statefulset.yaml", "base/all.yml", "redis.yaml", "overlays/live/extra.yaml"]
     extras = rng.sample([("PersistentVolumeClaim", "jobs"), ("Secret", "auth")], seed % 3)
     for kind, name in [("StatefulSet", "redis"), ("Service", "redis"), *extras]:
-        write(tmp_path, f"{ROOT}/{rng.choice(paths)}", manifest(kind, name))
+        write(tmp_path, f"{ROOT}/{rng.choice(paths)}", make_manifest(kind, name))
     write(tmp_path, f"{ROOT}/base/kustomization.yaml", {"resources": paths})
     write(tmp_path, f"{ROOT}/overlays/live/patch.yaml", [{"op": "remove", "path": "/spec"}])
     (tmp_path / "sturdis.yaml").write_text(SPEC)
@@ -44,9 +44,9 @@ def test_any_layout_is_refused_with_steps_that_name_what_a_sync_would_delete(tmp
 
 def test_an_application_alone_needs_consent_and_a_stray_file_does_not(home):
     (home / "sturdis.yaml").write_text(SPEC)
-    write(home, f"{ROOT}/secret.yaml", manifest("SealedSecret"))
+    write(home, f"{ROOT}/secret.yaml", make_manifest("SealedSecret"))
     assert render(home).problems == ()
-    write(home, f"{ROOT}.yaml", manifest("Application"))
+    write(home, f"{ROOT}.yaml", make_manifest("Application"))
     result = sturdis("render")
     assert (result.returncode, "--cascade=orphan" in result.stderr) == (2, True)
     assert not (home / ROOT / "base").exists()

@@ -6,7 +6,13 @@ import yaml
 from sturdis.deploy.gitops import chart, tree
 from sturdis.model.render import objects
 from sturdis.model.spec import file as specfile
-from tests.support.gitops_tools import ENVIRONMENTS_DIFFER, by_name, composed, helm, write
+from tests.support.gitops_tools import (
+    ENVIRONMENTS_DIFFER,
+    helm,
+    index_by_name,
+    run_kustomize,
+    write,
+)
 
 pytestmark = [pytest.mark.tier("helm"), pytest.mark.tier("kubectl")]
 
@@ -22,22 +28,26 @@ dependencies: [{name: redis, version: 1.x.x, repository: "file://../redis"}]
 @pytest.mark.parametrize("text", ["environments: {}", ENVIRONMENTS_DIFFER], ids=["base", "many"])
 def test_helm_matches_kustomize_except_for_the_namespace(text, tmp_path):
     file = specfile.read(text, source="sturdis.yaml")
-    write(chart.chart(file), tmp_path)
-    write(tree.tree(file, None), tmp_path)
+    write(chart.render_chart(file), tmp_path)
+    write(tree.render_tree(file, None), tmp_path)
     charts, tree_of = tmp_path / "charts/redis", tmp_path / "apps/infrastructure/redis"
     folders = {name: f"overlays/{name}" for name in file.environments} or {"base": "base"}
     for name, folder in folders.items():
         result = helm("template", "any", charts, "--set", f"environment={name}")
         assert result.returncode == 0, result.stderr
         kept = (
-            manifest for manifest in composed(tree_of / folder) if manifest["kind"] != "Namespace"
+            manifest
+            for manifest in run_kustomize(tree_of / folder)
+            if manifest["kind"] != "Namespace"
         )
-        assert by_name(yaml.safe_load_all(result.stdout)) == by_name(map(objects.for_helm, kept))
+        assert index_by_name(yaml.safe_load_all(result.stdout)) == index_by_name(
+            map(objects.relabel_for_helm, kept)
+        )
 
 
 @pytest.mark.slow
 def test_chart_is_valid_and_works_as_a_dependency(tmp_path):
-    write(chart.chart(specfile.read("", source="sturdis.yaml")), tmp_path)
+    write(chart.render_chart(specfile.read("", source="sturdis.yaml")), tmp_path)
     checked = helm("lint", "--strict", tmp_path / "charts/redis")
     assert checked.returncode == 0, checked.stdout + checked.stderr
     parent = tmp_path / "charts/shop"
@@ -56,7 +66,7 @@ def test_chart_is_valid_and_works_as_a_dependency(tmp_path):
 @pytest.mark.slow
 def test_release_in_another_namespace_works_with_a_note(tmp_path):
     text = "namespace: queues"
-    write(chart.chart(specfile.read(text, source="sturdis.yaml")), tmp_path)
+    write(chart.render_chart(specfile.read(text, source="sturdis.yaml")), tmp_path)
     args = ("any", tmp_path / "charts/redis", "--set", "environment=stage", "-n")
     warning = "WARNING: redis is installed into the spec's namespace queues, not into"
     for namespace in ("staging", "queues", "default"):

@@ -5,7 +5,7 @@ import pytest
 from sturdis.deploy.gitops import chart
 from sturdis.model.render import objects
 from sturdis.model.spec import file as specfile
-from tests.support.api_server import holding
+from tests.support.api_server import serve_objects
 from tests.support.gitops_tools import helm, write
 
 pytestmark = pytest.mark.tier("helm")
@@ -17,39 +17,39 @@ def read(text):
     return specfile.read(f"environments: {{}}\n{text}", source="sturdis.yaml")
 
 
-def stateful_set(text):
-    manifests = objects.place(read(text).base.spec).wanted
+def make_stateful_set(text):
+    manifests = objects.build_cluster_deployment(read(text).base.spec).wanted
     return next(manifest for manifest in manifests if manifest["kind"] == "StatefulSet")
 
 
-def pod(text):
-    spec = stateful_set(text)["spec"]["template"]["spec"]
+def make_pod(text):
+    spec = make_stateful_set(text)["spec"]["template"]["spec"]
     return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "redis-0"}, "spec": spec}
 
 
-def claim(name="data-redis-0"):
+def make_claim(name="data-redis-0"):
     return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}}
 
 
 CASES = {
     "new": ("", "", [], ""),
-    "kept": ("", "", [claim()], "the claim data-redis-0 exists"),
-    "named": ("storage: {existingClaim: old}", "", [claim("old")], "the claim old exists"),
-    "given": ("", "access.passwordSecret=auth", [claim()], ""),
-    "meant": ("access: {open: true}", "", [claim()], ""),
-    "sentinel": ("topology: sentinel", "", [claim()], ""),  # it always has a password
-    "closed": ("", "", [claim(), stateful_set(CLOSED)], "access.passwordSecret=auth"),
-    "open": ("", "", [claim(), stateful_set("")], ""),
-    "growing-closed": ("", "", [claim(), pod(CLOSED)], "access.passwordSecret=auth"),
-    "growing-open": ("", "", [claim(), pod("")], ""),
+    "kept": ("", "", [make_claim()], "the claim data-redis-0 exists"),
+    "named": ("storage: {existingClaim: old}", "", [make_claim("old")], "the claim old exists"),
+    "given": ("", "access.passwordSecret=auth", [make_claim()], ""),
+    "meant": ("access: {open: true}", "", [make_claim()], ""),
+    "sentinel": ("topology: sentinel", "", [make_claim()], ""),  # it always has a password
+    "closed": ("", "", [make_claim(), make_stateful_set(CLOSED)], "access.passwordSecret=auth"),
+    "open": ("", "", [make_claim(), make_stateful_set("")], ""),
+    "growing-closed": ("", "", [make_claim(), make_pod(CLOSED)], "access.passwordSecret=auth"),
+    "growing-open": ("", "", [make_claim(), make_pod("")], ""),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("text", "values", "held", "refusal"), CASES.values(), ids=CASES)
 def test_removing_the_password_must_be_explicit(text, values, held, refusal, tmp_path):
-    write(chart.chart(read(text)), tmp_path)
-    with holding(held, tmp_path) as kubeconfig:
+    write(chart.render_chart(read(text)), tmp_path)
+    with serve_objects(held, tmp_path) as kubeconfig:
         result = helm(
             "template", "any", tmp_path / "charts/redis", "--set", values,
             "--dry-run=server", "--disable-openapi-validation", "--take-ownership",

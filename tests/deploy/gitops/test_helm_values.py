@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 import yaml
 
-from sturdis.access.kubernetes.helm import as_installed
+from sturdis.access.kubernetes.helm import apply_release_overrides
 from sturdis.deploy.gitops import chart, tree
 from sturdis.deploy.gitops.helm import values
 from sturdis.errors import SpecError
 from sturdis.model.render import objects
 from sturdis.model.spec import file as specfile
 from sturdis.model.spec import overrides
-from tests.support.gitops_tools import by_name, helm, write
+from tests.support.gitops_tools import helm, index_by_name, write
 
 pytestmark = pytest.mark.tier("helm")
 
@@ -92,15 +92,15 @@ ROOMY = {"storage": {"size": "90Ti"}}
 def read(base, given=None):
     """Read a spec into which the values are written; labels and the like are merged."""
     content = ROOMY | {"environments": {}}
-    for part in (base, overrides.nested(given or {})):
-        content = merged(content, part)
+    for part in (base, overrides.unflatten_settings(given or {})):
+        content = deep_merge(content, part)
     return specfile.read(json.dumps(content, ensure_ascii=False), source="sturdis.yaml")
 
 
-def merged(old, new):
+def deep_merge(old, new):
     if not (isinstance(old, dict) and isinstance(new, dict)):
         return new
-    return old | {key: merged(old.get(key), value) for key, value in new.items()}
+    return old | {key: deep_merge(old.get(key), value) for key, value in new.items()}
 
 
 @pytest.fixture(scope="module")
@@ -108,31 +108,33 @@ def charts(tmp_path_factory):
     folders = {}
     for name, base in SPECS.items():
         folder = tmp_path_factory.mktemp(name)
-        write(chart.chart(read(base)), folder)
+        write(chart.render_chart(read(base)), folder)
         (folders[name],) = (folder / "charts").iterdir()
     return folders
 
 
 def template(folder: Path, given, *args: str):
     file = folder.parent / "given.yaml"
-    file.write_text(json.dumps(overrides.nested(given), ensure_ascii=False))
+    file.write_text(json.dumps(overrides.unflatten_settings(given), ensure_ascii=False))
     return helm("template", "any", folder, "-f", file, *args)
 
 
-def installed(done):
+def parse_manifests(done):
     assert done.returncode == 0, done.stderr
-    return by_name(filter(None, yaml.load_all(done.stdout, Loader=tree.LOADER)))
+    return index_by_name(filter(None, yaml.load_all(done.stdout, Loader=tree.YAML_LOADER)))
 
 
-def rendered(base, given):
+def render_manifests(base, given):
     manifests = objects.deployment(read(base, given).base.spec).values()
-    return by_name(
-        objects.for_helm(manifest) for manifest in manifests if manifest["kind"] != "Namespace"
+    return index_by_name(
+        objects.relabel_for_helm(manifest)
+        for manifest in manifests
+        if manifest["kind"] != "Namespace"
     )
 
 
 def test_every_value_is_tried():
-    assert set(CHOICES) == set(values.KEYS)
+    assert set(CHOICES) == set(values.VALUE_KEYS)
 
 
 @pytest.mark.slow
@@ -145,7 +147,9 @@ def test_helm_matches_render(name, charts):
         given = {key: rng.choice(CHOICES[key]) for key in keys if rng.random() < 0.6}
         if turn < len(CHOICES["memory.limit"]):
             given |= {"memory.limit": CHOICES["memory.limit"][turn], "memory.maxmemory": None}
-        assert installed(template(charts[name], given)) == rendered(SPECS[name], given), given
+        assert parse_manifests(template(charts[name], given)) == render_manifests(
+            SPECS[name], given
+        ), given
 
 
 @pytest.mark.slow
@@ -156,7 +160,7 @@ def test_values_on_the_command_line_take_effect(charts):
         "storage.class": None, "pod.cpu": 2,
     }  # fmt: skip
     result = template(charts["single"], {}, "--set", f"{typed},enabled=true,global.any=1")
-    assert installed(result) == rendered({}, meant)
+    assert parse_manifests(result) == render_manifests({}, meant)
     assert "maxmemory 2576980377" in result.stdout
 
 
@@ -216,32 +220,37 @@ def test_no_value_is_accepted_and_ignored(given, charts):
 def test_charts_of_two_specs_are_dependencies_of_one_parent(tmp_path):
     parent = tmp_path / "shop"
     for name in ("sentinel", "everything"):
-        write(chart.chart(read(SPECS[name])), parent)
+        write(chart.render_chart(read(SPECS[name])), parent)
     (parent / "Chart.yaml").write_text("{apiVersion: v2, name: shop, version: 1.0.0}")
     result = template(parent, {"redis.memory.limit": "2Gi", "jobs.memory.limit": "3Gi"})
-    first = rendered(SPECS["sentinel"], {"memory.limit": "2Gi"})
-    assert installed(result) == first | rendered(SPECS["everything"], {"memory.limit": "3Gi"})
+    first = render_manifests(SPECS["sentinel"], {"memory.limit": "2Gi"})
+    assert parse_manifests(result) == first | render_manifests(
+        SPECS["everything"], {"memory.limit": "3Gi"}
+    )
 
 
 @pytest.mark.slow
 def test_reads_spec_back_from_an_installed_release(tmp_path):
     file = specfile.read("environments: {prod: {persistence: {fsync: always}}}", source="spec")
-    write(chart.chart(file), tmp_path)
+    write(chart.render_chart(file), tmp_path)
     given = {"memory.limit": 4 << 30, "storage.class": "", "labels": {"team": "mail"}}
     result = template(tmp_path / "charts/redis", given)
     # as in pkg/storage/driver of Helm; tests/cluster/test_helm.py reads a real one
     release = base64.b64encode(gzip.compress(json.dumps({"manifest": result.stdout}).encode()))
     secret = {"metadata": {"name": "any"}, "data": {"release": base64.b64encode(release)}}
     base = file.base.spec
-    installed_spec = as_installed(base, secret, keep_environment=False)
+    installed_spec = apply_release_overrides(base, secret, keep_environment=False)
     expected = (
         manifest
         for manifest in objects.deployment(installed_spec).values()
         if manifest["kind"] != "Namespace"
     )
-    assert installed(result) == by_name(map(objects.for_helm, expected))
-    chosen = as_installed(base, secret, keep_environment=True)
+    assert parse_manifests(result) == index_by_name(map(objects.relabel_for_helm, expected))
+    chosen = apply_release_overrides(base, secret, keep_environment=True)
     assert (chosen.persistence.fsync, chosen.memory.limit) == ("everysec", 4 << 30)
     assert (
-        as_installed(base, secret | {"data": {"release": "e30="}}, keep_environment=False) == base
+        apply_release_overrides(
+            base, secret | {"data": {"release": "e30="}}, keep_environment=False
+        )
+        == base
     )

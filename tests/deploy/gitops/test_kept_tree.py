@@ -18,22 +18,22 @@ APPLICATION = "apps/infrastructure/redis.yaml"
 README = DEPLOYMENT_README.relative_to(ROOT).as_posix()
 
 
-def files(root):
+def read_files(root):
     paths = (path for path in (root / "apps/infrastructure").rglob("*") if path.is_file())
     return {path.relative_to(root).as_posix(): path.read_text() for path in paths}
 
 
 def rendered_files(root):
-    return {path: text for path, text in files(root).items() if path != README}
+    return {path: text for path, text in read_files(root).items() if path != README}
 
 
-def origin(root):
+def read_repo_url(root):
     return yaml.safe_load((root / APPLICATION).read_text())["spec"]["source"]["repoURL"]
 
 
 def test_it_is_what_its_spec_renders():
     deployment = runpy.run_path(str(ROOT / "scripts/reference.py"))["deployment"]
-    assert rendered_files(ROOT) == deployment(origin(ROOT)), "run `make docs`"
+    assert rendered_files(ROOT) == deployment(read_repo_url(ROOT)), "run `make docs`"
 
 
 def test_the_manifests_cite_only_the_runbooks_of_their_alerts():
@@ -51,7 +51,9 @@ def test_the_readme_lists_the_settings_that_are_rendered():
     arguments = re.findall(r"(?m)^\| `(.*?)` \|", settings)
     assert len(arguments) == 5
     for argument in arguments:
-        assert f"- --{argument}" in files(ROOT)["apps/infrastructure/redis/base/statefulset.yaml"]
+        assert (
+            f"- --{argument}" in read_files(ROOT)["apps/infrastructure/redis/base/statefulset.yaml"]
+        )
 
 
 def test_make_render_names_the_origin_of_a_clone_and_changes_nothing_else(tmp_path):
@@ -64,9 +66,9 @@ def test_make_render_names_the_origin_of_a_clone_and_changes_nothing_else(tmp_pa
         ("make", "render", f"RUN={Path(sys.executable).parent}", "--old-file=.venv/runtime.stamp"),
     ):
         subprocess.run(command, cwd=tmp_path, stdin=subprocess.DEVNULL, check=True)
-    changed = {path for path, _text in files(tmp_path).items() ^ files(ROOT).items()}
+    changed = {path for path, _text in read_files(tmp_path).items() ^ read_files(ROOT).items()}
     assert changed == {APPLICATION, "apps/infrastructure/redis/rendered.sha256"}
-    assert origin(tmp_path) == address
+    assert read_repo_url(tmp_path) == address
 
 
 @pytest.mark.slow

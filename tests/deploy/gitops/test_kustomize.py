@@ -11,12 +11,12 @@ from hypothesis import HealthCheck, given, settings
 from sturdis import __version__
 from sturdis.deploy.gitops import tree
 from sturdis.model.render import objects
-from sturdis.model.render.objects import Source
+from sturdis.model.render.objects import GitSource
 from sturdis.model.spec import file as specfile
 from sturdis.model.spec.file import SpecFile
 from tests import tiers
 from tests.support import valid_specs
-from tests.support.gitops_tools import ENVIRONMENTS_DIFFER, by_name, composed, write
+from tests.support.gitops_tools import ENVIRONMENTS_DIFFER, index_by_name, run_kustomize, write
 
 pytestmark = pytest.mark.tier("kubectl")
 
@@ -30,14 +30,14 @@ PLAIN_STAGE = "environments: {stage: {profile: plain}, prod: {}}"
 
 
 def check(file: SpecFile, root: Path) -> None:
-    write(tree.tree(file, Source("ssh://git.local/app.git")), root)
+    write(tree.render_tree(file, GitSource("ssh://git.local/app.git")), root)
     below = root / "apps/infrastructure" / file.base.spec.name
     folders = {"base": file.base} | {
         f"overlays/{name}": deployment for name, deployment in file.environments.items()
     }
     for folder, deployment in folders.items():
         ours = objects.deployment(deployment.spec).values()
-        assert by_name(composed(below / folder)) == by_name(ours), folder
+        assert index_by_name(run_kustomize(below / folder)) == index_by_name(ours), folder
 
 
 @pytest.mark.slow

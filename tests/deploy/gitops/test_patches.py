@@ -19,7 +19,7 @@ TREES = st.recursive(
 )
 
 
-def applied(document, operations):
+def apply_patch(document, operations):
     """Do what RFC 6902 says of add, remove and replace."""
     document = copy.deepcopy(document)
     for operation in operations:
@@ -42,23 +42,23 @@ def applied(document, operations):
 @pytest.mark.slow
 @given(TREES, TREES)
 def test_patch_turns_source_into_target(old, new):
-    assert applied(old, manifests.patch(old, new)) == new
+    assert apply_patch(old, manifests.build_json_patch(old, new)) == new
 
 
 @given(TREES)
 def test_equal_objects_need_no_patch(tree):
-    assert manifests.patch(tree, copy.deepcopy(tree)) == []
+    assert manifests.build_json_patch(tree, copy.deepcopy(tree)) == []
 
 
 def test_true_differs_from_1():
     operation = {"op": "replace", "path": "/a", "value": True}
-    assert manifests.patch({"a": 1}, {"a": True}) == [operation]
+    assert manifests.build_json_patch({"a": 1}, {"a": True}) == [operation]
 
 
 def test_patch_has_only_the_changed_value():
     old = {"spec": {"size": "10Gi", "labels": {"a/b": "1"}}}
     new = {"spec": {"size": "20Gi", "labels": {"a/b": "2"}}}
-    assert manifests.patch(old, new) == [
+    assert manifests.build_json_patch(old, new) == [
         {"op": "replace", "path": "/spec/size", "value": "20Gi"},
         {"op": "replace", "path": "/spec/labels/a~1b", "value": "2"},
     ]

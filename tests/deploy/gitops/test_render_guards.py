@@ -22,14 +22,14 @@ def render(request, home):
     return run
 
 
-def written():
+def read_output_files():
     return {path: path.read_bytes() for path in Path("out").rglob("*") if path.is_file()}
 
 
 @pytest.mark.slow
 def test_stranding_data_requires_confirmation(render):
     assert render({}).returncode == 0
-    before = written()
+    before = read_output_files()
     for change, expected in [
         ({"namespace": "other"}, "sturdis migrate"),
         ({"name": "jobs"}, "sturdis migrate"),
@@ -40,7 +40,7 @@ def test_stranding_data_requires_confirmation(render):
         result = render(change)
         assert (result.returncode, expected in result.stderr) == (2, True), change
         assert "--yes" in result.stderr
-        assert written() == before
+        assert read_output_files() == before
     assert render({"name": "jobs"}, "--yes").returncode == 0
     assert render({"name": "jobs"}, "--check").returncode == 0
 
@@ -55,8 +55,8 @@ def test_second_spec_is_not_a_rename_and_moved_spec_is_not_a_change(render):
 @pytest.mark.slow
 def test_another_spec_replaces_a_tree_only_with_consent(render):
     assert render({"labels": {"team": "jobs"}}, file="kept.yaml").returncode == 0
-    before, result = written(), render({})
-    assert (result.returncode, written()) == (2, before)
+    before, result = read_output_files(), render({})
+    assert (result.returncode, read_output_files()) == (2, before)
     assert "--spec kept.yaml" in " ".join(result.stderr.split())
     Path("kept.yaml").unlink()
     assert render({}).returncode == 0
@@ -108,7 +108,7 @@ def test_the_plain_profile_is_guarded_and_changes_apart_from_the_topology(render
 def test_a_plain_server_without_the_first_load_is_prepared_before_its_restart(render):
     plain = {"profile": "plain"}
     render(plain)
-    for path, text in written().items():
+    for path, text in read_output_files().items():
         path.write_bytes(text.replace(b"first-load.sock", b""))
     assert "apply --spec sturdis.yaml --prepare --env prod" in render(plain, "--yes").stderr
     assert "--prepare" not in render(plain | {"memory": {"limit": "2Gi"}}).stderr
@@ -118,11 +118,11 @@ def test_a_plain_server_without_the_first_load_is_prepared_before_its_restart(re
 @pytest.mark.parametrize("listed", [(), ("prod",), ("prod", "test"), ("prod", "stage", "test")])
 def test_no_environment_is_removed_without_consent(render, listed):
     render({})
-    before, spec = written(), {"environments": {name: {} for name in listed}}
+    before, spec = read_output_files(), {"environments": {name: {} for name in listed}}
     removed = {"prod", "stage"} - set(listed)
     rendered = render(spec)
     assert set(re.findall(r"the environment (\w+) will be removed", rendered.stderr)) == removed
     if removed:
-        assert (rendered.returncode, written()) == (2, before)
+        assert (rendered.returncode, read_output_files()) == (2, before)
     assert render(spec, "--yes").returncode == 0
-    assert not [path for path in written() if removed & {path.parent.name, path.stem}]
+    assert not [path for path in read_output_files() if removed & {path.parent.name, path.stem}]

@@ -23,19 +23,19 @@ def downgrade_args(tmp_path: Path) -> tuple[str, ...]:
     return given
 
 
-def base_of(downgrade_args: tuple[str, ...]) -> str:
+def read_base(downgrade_args: tuple[str, ...]) -> str:
     return (Path(downgrade_args[-1]) / BASE).read_text()
 
 
 @pytest.mark.slow
 def test_tree_is_unchanged_until_the_upgrade_is_confirmed(downgrade_args):
-    before = base_of(downgrade_args)
+    before = read_base(downgrade_args)
     result = sturdis(*downgrade_args)
-    assert (result.returncode, base_of(downgrade_args)) == (2, before)
+    assert (result.returncode, read_base(downgrade_args)) == (2, before)
     assert "error[usage.not_agreed]" in result.stderr
     assert f"problem: {NEVER}" in result.stderr
     assert sturdis(*downgrade_args, "--yes").returncode == 0
-    assert "redis:7.0.15" in base_of(downgrade_args)
+    assert "redis:7.0.15" in read_base(downgrade_args)
 
 
 @pytest.mark.slow

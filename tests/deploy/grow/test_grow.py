@@ -14,18 +14,18 @@ from sturdis.access.kubernetes.pod_problems import DeploymentState
 from sturdis.deploy.apply.plan import Action
 from sturdis.deploy.grow import plan, run
 from sturdis.errors import ClusterError
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.spec import Memory, Spec, Storage
 from tests.support.growing import (
+    DESIRED_SPEC,
     GI,
     SET,
     SMALL,
-    WANTED,
     CutOffError,
-    World,
-    actions,
-    decided,
+    SimulatedCluster,
     event,
+    get_actions,
+    plan_growth,
 )
 
 pytestmark = pytest.mark.pure
@@ -33,15 +33,15 @@ pytestmark = pytest.mark.pure
 MORE = Spec(storage=Storage(size="20Gi"), memory=Memory(limit="2Gi"))
 
 
-def grow(world: World, wanted: Spec = WANTED) -> run.Grown:
+def grow(world: SimulatedCluster, wanted: Spec = DESIRED_SPEC) -> run.GrowResult:
     """Run to the end; the model's storage grows in a few looks."""
     return run.grow_deployment(wanted, world, agree=lambda _growth: True)
 
 
 def test_grows_claim_waits_and_recreates_the_statefulset():
-    world = World(SMALL, "10Gi")
-    growth = decided(WANTED, world.facts)
-    assert (actions(growth), growth.waits) == ([Action.GROW, Action.RECREATE], True)
+    world = SimulatedCluster(SMALL, "10Gi")
+    growth = plan_growth(DESIRED_SPEC, world.facts)
+    assert (get_actions(growth), growth.waits) == ([Action.GROW, Action.RECREATE], True)
     claim = growth.claim
     assert claim is not None
     assert claim.manifest == {
@@ -52,14 +52,16 @@ def test_grows_claim_waits_and_recreates_the_statefulset():
 
 
 def test_does_nothing_when_sizes_match():
-    world = World(WANTED, "20Gi")
-    assert decided(WANTED, world.facts).is_done
+    world = SimulatedCluster(DESIRED_SPEC, "20Gi")
+    assert plan_growth(DESIRED_SPEC, world.facts).is_done
     assert grow(world).growth.is_done
 
 
 def test_equivalent_quantity_is_the_same_size():
-    world = World(msgspec.structs.replace(WANTED, storage=Storage(size="20480Mi")), "20480Mi")
-    assert decided(WANTED, world.facts).is_done
+    world = SimulatedCluster(
+        msgspec.structs.replace(DESIRED_SPEC, storage=Storage(size="20480Mi")), "20480Mi"
+    )
+    assert plan_growth(DESIRED_SPEC, world.facts).is_done
 
 
 @pytest.mark.slow
@@ -67,13 +69,13 @@ def test_equivalent_quantity_is_the_same_size():
     capacity=st.sampled_from(["5Gi", "10Gi"]),
     storage_steps=st.integers(0, 3),
     restarted=st.booleans(),
-    wanted=st.sampled_from([WANTED, MORE]),
+    wanted=st.sampled_from([DESIRED_SPEC, MORE]),
     cuts=st.lists(st.integers(0, 16), max_size=8),
 )
 def test_next_run_completes_after_any_interruptions(
     capacity, storage_steps, restarted, wanted, cuts
 ):
-    world = World(SMALL, capacity, storage_steps, restarted)
+    world = SimulatedCluster(SMALL, capacity, storage_steps, restarted)
     pod, template = world.pod_uid, world.pod_template
     for cut in cuts:
         world.requests_left = cut
@@ -84,24 +86,24 @@ def test_next_run_completes_after_any_interruptions(
     grown = grow(world, wanted)
     assert grown.ran_on
     assert (world.pod_uid, world.pod_template) == (pod, template)
-    assert plan.asked_bytes(world.claim) == plan.actual_bytes(world.claim) == 20 * GI
+    assert plan.get_requested_bytes(world.claim) == plan.get_capacity_bytes(world.claim) == 20 * GI
     assert world.stateful_set is not None
-    assert plan.template_size(world.stateful_set) == 20 * GI
+    assert plan.get_template_size(world.stateful_set) == 20 * GI
     assert "deletionTimestamp" not in world.stateful_set["metadata"]
-    assert decided(wanted, world.facts).is_done
+    assert plan_growth(wanted, world.facts).is_done
 
 
 def test_every_interruption_is_resumable():
     """Walks through all the states a run passes, so that none of them is missed by chance."""
     begun = []
     for cut in range(16):
-        world = World(SMALL, "10Gi", requests_left=cut)
+        world = SimulatedCluster(SMALL, "10Gi", requests_left=cut)
         try:
             grow(world)
         except CutOffError:
             former = world.template_of({}) if world.stateful_set is None else None
-            growth = decided(WANTED, world.facts, former)
-            begun.append((*actions(growth), growth.waits))
+            growth = plan_growth(DESIRED_SPEC, world.facts, former)
+            begun.append((*get_actions(growth), growth.waits))
     assert list(dict.fromkeys(begun)) == [
         (Action.GROW, Action.RECREATE, True),
         (Action.RECREATE, True),
@@ -112,17 +114,17 @@ def test_every_interruption_is_resumable():
 
 
 def test_statefulset_is_untouched_until_the_volume_has_grown():
-    world = World(SMALL, "10Gi", storage_steps=1000, requests_left=40)
+    world = SimulatedCluster(SMALL, "10Gi", storage_steps=1000, requests_left=40)
     with pytest.raises(CutOffError):
         grow(world)
     assert world.stateful_set is not None
-    assert plan.template_size(world.stateful_set) == 10 * GI
+    assert plan.get_template_size(world.stateful_set) == 10 * GI
     assert "deletionTimestamp" not in world.stateful_set["metadata"]
 
 
 def test_other_spec_changes_are_reported_and_left_to_apply():
-    world = World(SMALL, "10Gi")
-    growth = decided(MORE, world.facts)
+    world = SimulatedCluster(SMALL, "10Gi")
+    growth = plan_growth(MORE, world.facts)
     assert growth.stateful_set is not None
     manifest = growth.stateful_set.manifest
     assert manifest is not None
@@ -130,24 +132,24 @@ def test_other_spec_changes_are_reported_and_left_to_apply():
     assert redis["resources"]["limits"]["memory"] == "1Gi"
     (warning,) = growth.warnings
     assert "apply the other changes afterwards:\n  sturdis apply" in warning
-    assert not decided(WANTED, world.facts).warnings
+    assert not plan_growth(DESIRED_SPEC, world.facts).warnings
 
 
 def test_keeps_zero_replicas():
-    world = World(SMALL, "10Gi")
+    world = SimulatedCluster(SMALL, "10Gi")
     live = world.stateful_set
     assert live is not None
     live["spec"]["replicas"] = 0
-    assert plan.grown_set(live, 20 * GI)["spec"]["replicas"] == 0
+    assert plan.build_resized_stateful_set(live, 20 * GI)["spec"]["replicas"] == 0
 
 
 def test_recreated_statefulset_omits_server_managed_fields():
-    world = World(SMALL, "10Gi")
+    world = SimulatedCluster(SMALL, "10Gi")
     live = world.stateful_set
     assert live is not None
     last = "kubectl.kubernetes.io/last-applied-configuration"
     live["metadata"]["annotations"][last] = "{}"
-    manifest = plan.grown_set(live, 20 * GI)
+    manifest = plan.build_resized_stateful_set(live, 20 * GI)
     assert set(manifest["metadata"]) == {"name", "namespace", "labels", "annotations"}
     assert last not in manifest["metadata"]["annotations"]
     assert "status" not in manifest
@@ -158,24 +160,24 @@ def test_recreated_statefulset_omits_server_managed_fields():
 
 
 def test_missing_template_falls_back_to_the_spec_with_a_note():
-    world = World(SMALL, "10Gi")
+    world = SimulatedCluster(SMALL, "10Gi")
     gone = replace(world.facts, live={**world.facts.live, SET: None})
-    growth = decided(WANTED, gone, Unseen("forbidden"))
-    assert actions(growth) == [Action.GROW, Action.CREATE]
+    growth = plan_growth(DESIRED_SPEC, gone, Unavailable("forbidden"))
+    assert get_actions(growth) == [Action.GROW, Action.CREATE]
     assert any("is unknown" in warning for warning in growth.warnings)
 
 
 def test_grows_claim_without_a_statefulset():
-    world = World(SMALL, "10Gi")
+    world = SimulatedCluster(SMALL, "10Gi")
     alone = replace(world.facts, live={**world.facts.live, SET: None}, pod=None)
-    plan.refuse_growth(WANTED, alone)
-    growth = decided(WANTED, alone)
-    assert actions(growth) == [Action.GROW]
+    plan.ensure_expandable(DESIRED_SPEC, alone)
+    growth = plan_growth(DESIRED_SPEC, alone)
+    assert get_actions(growth) == [Action.GROW]
     assert any("sturdis apply" in warning for warning in growth.warnings)
 
 
 def test_stuck_resize_fails_with_reason_and_keeps_the_statefulset():
-    class Stuck(World):
+    class Stuck(SimulatedCluster):
         def scenes(self, _seconds: float) -> Any:
             resize_event = event("VolumeResizeFailed", "the pool is full")
             yield DeploymentState(
@@ -188,4 +190,4 @@ def test_stuck_resize_fails_with_reason_and_keeps_the_statefulset():
     assert exc_info.value.code == "cluster.not_grown"
     assert "the pool is full" in exc_info.value.why
     assert world.stateful_set is not None
-    assert plan.template_size(world.stateful_set) == 10 * GI
+    assert plan.get_template_size(world.stateful_set) == 10 * GI

@@ -5,26 +5,26 @@ from dataclasses import replace
 
 import pytest
 
-from sturdis.deploy.apply.facts import Facts
+from sturdis.deploy.apply.facts import ApplyFacts
 from sturdis.deploy.apply.plan import Action
 from sturdis.deploy.gitops import tree
 from sturdis.deploy.grow import plan
-from sturdis.model.render.objects import Source
+from sturdis.model.render.objects import GitSource
 from sturdis.model.spec import file
 from tests.support.growing import (
+    DESIRED_SPEC,
     SET,
     SMALL,
-    WANTED,
-    World,
-    actions,
-    decided,
-    set_of,
+    SimulatedCluster,
+    get_actions,
+    plan_growth,
+    render_stateful_set,
 )
 
 pytestmark = pytest.mark.pure
 
 
-def tracked(facts: Facts, kind: str = "StatefulSet") -> Facts:
+def add_argo_tracking(facts: ApplyFacts, kind: str = "StatefulSet") -> ApplyFacts:
     live = copy.deepcopy(dict(facts.live))
     note = {"argocd.argoproj.io/tracking-id": "cache:apps/StatefulSet:redis/redis"}
     for ref, manifest in live.items():
@@ -36,27 +36,27 @@ def tracked(facts: Facts, kind: str = "StatefulSet") -> Facts:
 
 @pytest.mark.parametrize("kind", ["StatefulSet", "Service"])
 def test_changes_only_the_claim_under_argo_cd(kind):
-    facts = tracked(World(SMALL, "10Gi").facts, kind)
-    plan.refuse_growth(WANTED, facts)
-    growth = decided(WANTED, facts)
-    assert (actions(growth), growth.waits) == ([Action.GROW], True)
+    facts = add_argo_tracking(SimulatedCluster(SMALL, "10Gi").facts, kind)
+    plan.ensure_expandable(DESIRED_SPEC, facts)
+    growth = plan_growth(DESIRED_SPEC, facts)
+    assert (get_actions(growth), growth.waits) == ([Action.GROW], True)
     assert growth.keeper == "Argo CD, Application cache"
 
 
 def test_shows_what_to_commit_until_the_size_matches():
-    grown = World(WANTED, "20Gi")
-    assert decided(WANTED, tracked(grown.facts)).keeper == ""
-    live = {**grown.facts.live, SET: set_of(SMALL)}
-    behind = tracked(replace(grown.facts, live=live))
-    growth = decided(WANTED, behind)
+    grown = SimulatedCluster(DESIRED_SPEC, "20Gi")
+    assert plan_growth(DESIRED_SPEC, add_argo_tracking(grown.facts)).keeper == ""
+    live = {**grown.facts.live, SET: render_stateful_set(SMALL)}
+    behind = add_argo_tracking(replace(grown.facts, live=live))
+    growth = plan_growth(DESIRED_SPEC, behind)
     assert (growth.is_done, growth.keeper) == (True, "Argo CD, Application cache")
 
 
 def test_leaves_recreating_the_statefulset_to_argo_cd():
-    facts = tracked(World(WANTED, "20Gi").facts, "Service")
+    facts = add_argo_tracking(SimulatedCluster(DESIRED_SPEC, "20Gi").facts, "Service")
     gone = replace(facts, live={**facts.live, SET: None})
-    growth = decided(WANTED, gone)
-    assert (actions(growth), bool(growth.keeper)) == ([], True)
+    growth = plan_growth(DESIRED_SPEC, gone)
+    assert (get_actions(growth), bool(growth.keeper)) == ([], True)
 
 
 SPEC_FILE = """
@@ -79,10 +79,10 @@ def test_lists_exactly_the_files_that_rendering_changes(environment, before, aft
     files = [
         file.read(SPEC_FILE.format(**sizes), source="sturdis.yaml") for sizes in (before, after)
     ]
-    old, new = (tree.tree(file, Source("ssh://git.local/app.git")) for file in files)
+    old, new = (tree.render_tree(file, GitSource("ssh://git.local/app.git")) for file in files)
     changed = {path for path in new if old.get(path) != new[path]}
-    paths = plan.files(files[1], environment)
-    assert paths[-1] == tree.sums_path(files[1])
+    paths = plan.list_affected_files(files[1], environment)
+    assert paths[-1] == tree.checksum_file_path(files[1])
     assert paths[0] in changed
     of_its_own = {path for path in changed if f"/{environment or 'base'}/" in path}
     assert of_its_own <= {*paths, paths[0].replace("statefulset.patch", "kustomization")}

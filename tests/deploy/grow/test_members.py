@@ -8,14 +8,14 @@ import pytest
 from sturdis.deploy.grow import plan
 from sturdis.errors import ClusterError
 from sturdis.model.render import objects
-from tests.support.growing import SET, SMALL, WANTED, World, decided
+from tests.support.growing import DESIRED_SPEC, SET, SMALL, SimulatedCluster, plan_growth
 
 pytestmark = pytest.mark.pure
 
-FACTS = World(SMALL, "10Gi").facts
+FACTS = SimulatedCluster(SMALL, "10Gi").facts
 
 
-def planned(*sizes):
+def build_growth_plan(*sizes):
     members = []
     for number, size in enumerate(sizes):
         claim = copy.deepcopy(FACTS.claim)
@@ -23,11 +23,11 @@ def planned(*sizes):
         claim["spec"]["resources"]["requests"]["storage"] = size
         claim["status"]["capacity"] = {"storage": size}
         members.append(replace(FACTS, claim=claim if size else None))
-    return plan.with_members(WANTED, decided(WANTED, FACTS), members)
+    return plan.add_member_claims(DESIRED_SPEC, plan_growth(DESIRED_SPEC, FACTS), members)
 
 
 def test_interrupted_run_resumes_with_remaining_claims():
-    growth = planned("20Gi", "10Gi", "10Gi")
+    growth = build_growth_plan("20Gi", "10Gi", "10Gi")
     assert [step.ref.name for step in growth.mutating_steps] == [
         "data-redis-1",
         "data-redis-2",
@@ -37,20 +37,20 @@ def test_interrupted_run_resumes_with_remaining_claims():
 
 
 def test_a_missing_claim_is_left_to_the_stateful_set():
-    growth = planned("20Gi", None, "20Gi")
+    growth = build_growth_plan("20Gi", None, "20Gi")
     assert (growth.resize_steps, growth.waits) == ([], False)
 
 
 def test_reports_oversized_claim():
     with pytest.raises(ClusterError, match="data-redis-2"):
-        planned("10Gi", "10Gi", "30Gi")
+        build_growth_plan("10Gi", "10Gi", "30Gi")
 
 
 def test_plan_shows_downtime_only_if_a_pod_may_restart():
-    assert not decided(WANTED, FACTS).downtime
+    assert not plan_growth(DESIRED_SPEC, FACTS).downtime
     orphaned = replace(FACTS, live={**FACTS.live, SET: None})
-    rendered = objects.deployment(WANTED)["statefulset.yaml"]
+    rendered = objects.deployment(DESIRED_SPEC)["statefulset.yaml"]
     assert (
         "writes pause while redis-0 restarts"
-        in plan.decide(WANTED, rendered, orphaned, None).downtime
+        in plan.plan_expansion(DESIRED_SPEC, rendered, orphaned, None).downtime
     )

@@ -9,18 +9,18 @@ from sturdis.access.kubernetes.pod_problems import DeploymentState
 from sturdis.deploy.grow import plan
 from sturdis.model.manifests import Manifest
 from tests.support.cluster_objects import COMMANDS
-from tests.support.growing import GI, SMALL, WANTED, World, event
+from tests.support.growing import DESIRED_SPEC, GI, SMALL, SimulatedCluster, event
 
 pytestmark = pytest.mark.pure
 
 
-def claim_with(**status: Any) -> Manifest:
-    claim: Manifest = copy.deepcopy(World(WANTED, "10Gi").claim)
+def make_claim(**status: Any) -> Manifest:
+    claim: Manifest = copy.deepcopy(SimulatedCluster(DESIRED_SPEC, "10Gi").claim)
     claim["status"] |= status
     return claim
 
 
-def condition(kind: str, message: str = "") -> dict[str, Any]:
+def make_condition(kind: str, message: str = "") -> dict[str, Any]:
     return {"conditions": [{"type": kind, "status": "True", "message": message}]}
 
 
@@ -28,12 +28,14 @@ def condition(kind: str, message: str = "") -> dict[str, Any]:
     ("status", "stage"),
     [
         ({}, "PVC data-redis-0 is at 10Gi of 20Gi"),
-        (condition("Resizing"), "the storage driver is expanding the volume"),
-        (condition("FileSystemResizePending"), "the node is resizing the file system"),
+        (make_condition("Resizing"), "the storage driver is expanding the volume"),
+        (make_condition("FileSystemResizePending"), "the node is resizing the file system"),
     ],
 )
 def test_reports_the_current_stage(status, stage):
-    assert stage in plan.growth_stage(DeploymentState(claim=claim_with(**status)), 20 * GI)
+    assert stage in plan.describe_resize_progress(
+        DeploymentState(claim=make_claim(**status)), 20 * GI
+    )
 
 
 @pytest.mark.parametrize(
@@ -41,31 +43,34 @@ def test_reports_the_current_stage(status, stage):
     [
         ({}, (), "no resizer has reported anything"),
         ({}, (event("ExternalExpanding", "waits for a resizer"),), "waits for a resizer"),
-        (condition("Resizing"), (event("VolumeResizeFailed", "no space"),), "no space"),
-        (condition("ControllerResizeError", "a quota"), (), "a quota"),
-        (condition("FileSystemResizePending", "waiting for user"), (), "waiting for user"),
+        (make_condition("Resizing"), (event("VolumeResizeFailed", "no space"),), "no space"),
+        (make_condition("ControllerResizeError", "a quota"), (), "a quota"),
+        (make_condition("FileSystemResizePending", "waiting for user"), (), "waiting for user"),
         (
-            condition("FileSystemResizePending"),
+            make_condition("FileSystemResizePending"),
             (event("FileSystemResizeFailed", "resize2fs", "uid-of-pod"),),
             "resize2fs",
         ),
     ],
 )
 def test_reports_the_original_resize_error(status, events, words):
-    pod = World(SMALL, "10Gi").facts.pod
-    scene = DeploymentState(pod=pod, claim=claim_with(**status), events=events)
-    (trouble,) = plan.growth_troubles(scene, COMMANDS)
+    pod = SimulatedCluster(SMALL, "10Gi").facts.pod
+    scene = DeploymentState(pod=pod, claim=make_claim(**status), events=events)
+    (trouble,) = plan.find_resize_problems(scene, COMMANDS)
     assert words in trouble.why
     assert trouble.do
 
 
 def test_resize_in_progress_is_not_a_problem():
-    scene = DeploymentState(claim=claim_with(**condition("Resizing")))
-    assert plan.growth_troubles(scene, COMMANDS) == ()
+    scene = DeploymentState(claim=make_claim(**make_condition("Resizing")))
+    assert plan.find_resize_problems(scene, COMMANDS) == ()
 
 
 def test_pending_file_system_resize_counts_as_done_only_without_a_pod():
-    waiting, pod = claim_with(**condition("FileSystemResizePending")), World(SMALL, "1Gi").facts.pod
-    assert plan.is_grown(waiting, None, 20 * GI)
-    assert not plan.is_grown(waiting, pod, 20 * GI)
-    assert not plan.is_grown(waiting, None, 40 * GI)
+    waiting, pod = (
+        make_claim(**make_condition("FileSystemResizePending")),
+        SimulatedCluster(SMALL, "1Gi").facts.pod,
+    )
+    assert plan.is_expanded(waiting, None, 20 * GI)
+    assert not plan.is_expanded(waiting, pod, 20 * GI)
+    assert not plan.is_expanded(waiting, None, 40 * GI)

@@ -6,28 +6,28 @@ from typing import Any
 
 import pytest
 
-from sturdis.deploy.apply.facts import Facts
+from sturdis.deploy.apply.facts import ApplyFacts
 from sturdis.deploy.apply.plan import Action
 from sturdis.deploy.grow import plan
 from sturdis.errors import ClusterError
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import Manifest
 from sturdis.model.spec import Spec, Storage
-from tests.support.cluster_objects import KUBECTL, running
-from tests.support.growing import SMALL, WANTED, World, actions, decided
+from tests.support.cluster_objects import KUBECTL, make_running_facts
+from tests.support.growing import DESIRED_SPEC, SMALL, SimulatedCluster, get_actions, plan_growth
 
 pytestmark = pytest.mark.pure
 
 
-def refusal(spec: Spec, facts: Facts) -> ClusterError:
+def catch_error(spec: Spec, facts: ApplyFacts) -> ClusterError:
     with pytest.raises(ClusterError) as exc_info:
-        plan.refuse_growth(spec, facts)
+        plan.ensure_expandable(spec, facts)
     return exc_info.value
 
 
-def of_a_claim(**changes: Any) -> Facts:
+def make_claim_facts(**changes: Any) -> ApplyFacts:
     """Give a deployment of 10Gi with another claim."""
-    facts = World(SMALL, "10Gi").facts
+    facts = SimulatedCluster(SMALL, "10Gi").facts
     claim = copy.deepcopy(facts.claim) or {}
     for section, values in changes.items():
         claim[section] |= values
@@ -35,44 +35,44 @@ def of_a_claim(**changes: Any) -> Facts:
 
 
 def test_accepts_growing_and_already_grown_claims():
-    plan.refuse_growth(WANTED, World(SMALL, "10Gi").facts)
-    plan.refuse_growth(WANTED, World(WANTED, "20Gi").facts)
+    plan.ensure_expandable(DESIRED_SPEC, SimulatedCluster(SMALL, "10Gi").facts)
+    plan.ensure_expandable(DESIRED_SPEC, SimulatedCluster(DESIRED_SPEC, "20Gi").facts)
 
 
 def test_a_volume_never_shrinks():
-    error = refusal(SMALL, World(WANTED, "20Gi").facts)
+    error = catch_error(SMALL, SimulatedCluster(DESIRED_SPEC, "20Gi").facts)
     assert (error.code, "cannot shrink" in error.why) == ("cluster.claim", True)
     assert "size: 20Gi" in error.do
 
 
 def test_a_claim_of_another_class_is_refused():
-    error = refusal(WANTED, of_a_claim(spec={"storageClassName": "other"}))
+    error = catch_error(DESIRED_SPEC, make_claim_facts(spec={"storageClassName": "other"}))
     assert (error.code, "class: other" in error.do) == ("cluster.claim", True)
 
 
 def test_existing_claim_grows_without_changing_the_statefulset():
     theirs = Spec(storage=Storage(size="20Gi", existing_claim="data-redis-0"))
-    facts = replace(World(SMALL, "10Gi").facts, live=running(theirs).live)
-    assert actions(plan.decide(theirs, {}, facts, None)) == [Action.GROW]
+    facts = replace(SimulatedCluster(SMALL, "10Gi").facts, live=make_running_facts(theirs).live)
+    assert get_actions(plan.plan_expansion(theirs, {}, facts, None)) == [Action.GROW]
 
 
 def test_missing_claim_is_left_to_apply():
-    error = refusal(WANTED, replace(World(SMALL, "10Gi").facts, claim=None))
+    error = catch_error(DESIRED_SPEC, replace(SimulatedCluster(SMALL, "10Gi").facts, claim=None))
     assert error.code == "cluster.not_found"
     assert "sturdis apply" in error.do
 
 
 @pytest.mark.parametrize("phase", ["Pending", "Lost"])
 def test_a_claim_without_a_volume_is_refused(phase):
-    error = refusal(WANTED, of_a_claim(status={"phase": phase}))
+    error = catch_error(DESIRED_SPEC, make_claim_facts(status={"phase": phase}))
     assert (error.code, phase in error.what) == ("cluster.not_grown", True)
 
 
 @pytest.mark.parametrize("said", [{}, {"allowVolumeExpansion": False}])
 def test_rejects_class_without_expansion_and_gives_advice(said):
     stiff = {"metadata": {"name": "longhorn-replicated"}, "provisioner": "driver.x", **said}
-    facts = replace(World(SMALL, "10Gi").facts, storage_class=stiff)
-    error = refusal(WANTED, facts)
+    facts = replace(SimulatedCluster(SMALL, "10Gi").facts, storage_class=stiff)
+    error = catch_error(DESIRED_SPEC, facts)
     assert error.code == "cluster.not_grown"
     assert "longhorn-replicated" in error.what
     assert "driver.x" in error.do
@@ -80,30 +80,37 @@ def test_rejects_class_without_expansion_and_gives_advice(said):
 
 
 def test_skips_class_check_if_the_size_is_already_requested():
-    facts = of_a_claim(spec={"resources": {"requests": {"storage": "20Gi"}}})
-    plan.refuse_growth(WANTED, replace(facts, storage_class=None))
+    facts = make_claim_facts(spec={"resources": {"requests": {"storage": "20Gi"}}})
+    plan.ensure_expandable(DESIRED_SPEC, replace(facts, storage_class=None))
 
 
 def test_rejects_missing_class():
-    error = refusal(WANTED, replace(World(SMALL, "10Gi").facts, storage_class=None))
+    error = catch_error(
+        DESIRED_SPEC, replace(SimulatedCluster(SMALL, "10Gi").facts, storage_class=None)
+    )
     assert error.code == "cluster.storage_class"
 
 
 def test_reports_unreadable_class():
-    facts = replace(World(SMALL, "10Gi").facts, storage_class=Unseen("forbidden"))
-    plan.refuse_growth(WANTED, facts)
-    assert any("no permission to read" in warning for warning in decided(WANTED, facts).warnings)
+    facts = replace(SimulatedCluster(SMALL, "10Gi").facts, storage_class=Unavailable("forbidden"))
+    plan.ensure_expandable(DESIRED_SPEC, facts)
+    assert any(
+        "no permission to read" in warning for warning in plan_growth(DESIRED_SPEC, facts).warnings
+    )
 
 
-def with_set(change: Manifest) -> Facts:
-    world = World(SMALL, "10Gi")
+def make_stateful_set_facts(change: Manifest) -> ApplyFacts:
+    world = SimulatedCluster(SMALL, "10Gi")
     assert world.stateful_set is not None
     world.stateful_set["metadata"] |= change
     return world.facts
 
 
 def test_foreign_statefulset_is_not_recreated():
-    error = refusal(WANTED, with_set({"managedFields": [{"manager": "x", "operation": "Update"}]}))
+    error = catch_error(
+        DESIRED_SPEC,
+        make_stateful_set_facts({"managedFields": [{"manager": "x", "operation": "Update"}]}),
+    )
     assert error.code == "cluster.foreign"
     assert f"{KUBECTL} patch pvc data-redis-0" in error.do
     assert error.do.endswith("sturdis apply --context test --adopt")
@@ -111,14 +118,14 @@ def test_foreign_statefulset_is_not_recreated():
 
 def test_operator_statefulset_is_not_recreated():
     owner = {"kind": "RedisReplication", "name": "cache", "controller": True}
-    error = refusal(WANTED, with_set({"ownerReferences": [owner]}))
+    error = catch_error(DESIRED_SPEC, make_stateful_set_facts({"ownerReferences": [owner]}))
     assert (error.code, "redisreplication/cache" in error.do) == ("cluster.foreign", True)
 
 
 def test_requests_only_needed_permissions():
-    world = World(SMALL, "10Gi")
-    growth = decided(WANTED, world.facts)
-    needed = {str(permission) for permission in plan.rights(WANTED, growth)}
+    world = SimulatedCluster(SMALL, "10Gi")
+    growth = plan_growth(DESIRED_SPEC, world.facts)
+    needed = {str(permission) for permission in plan.required_permissions(DESIRED_SPEC, growth)}
     assert {
         "patch persistentvolumeclaims in namespace redis",
         "watch persistentvolumeclaims in namespace redis",
@@ -126,4 +133,9 @@ def test_requests_only_needed_permissions():
         "create statefulsets.apps in namespace redis",
         "patch statefulsets.apps in namespace redis",
     } <= needed
-    assert plan.rights(WANTED, decided(WANTED, World(WANTED, "20Gi").facts)) == []
+    assert (
+        plan.required_permissions(
+            DESIRED_SPEC, plan_growth(DESIRED_SPEC, SimulatedCluster(DESIRED_SPEC, "20Gi").facts)
+        )
+        == []
+    )

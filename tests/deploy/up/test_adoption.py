@@ -9,20 +9,20 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.local import binaries
-from sturdis.access.local.process import Adopted
+from sturdis.access.local.process import AdoptedProcess
 from tests.support.processes import EXEC_OUTLIVING_PARENT, has_exited
-from tests.support.running import error_code, program, running, sturdis
-from tests.support.servers import PATIENCE, wait_until
+from tests.support.running import error_code, run_local_server, sturdis, write_executable
+from tests.support.servers import WAIT_TIMEOUT_SECONDS, wait_until
 
 
 @pytest.mark.tier("proc")
 def test_detects_exit_of_an_unreaped_adopted_process():
     with subprocess.Popen(["sleep", "60"]) as child:
-        adopted = Adopted(child.pid)
+        adopted = AdoptedProcess(child.pid)
         with pytest.raises(subprocess.TimeoutExpired):
             adopted.wait(0.01)
         adopted.kill()
-        assert adopted.wait(PATIENCE) == 0
+        assert adopted.wait(WAIT_TIMEOUT_SECONDS) == 0
         assert Path(f"/proc/{child.pid}/stat").read_text().split()[2] == "Z"
     assert adopted.wait(0) == 0
 
@@ -31,13 +31,13 @@ def test_detects_exit_of_an_unreaped_adopted_process():
 @pytest.mark.tier("embedded")
 def test_killing_up_stops_its_server_and_allows_a_new_start(tmp_path):
     data = tmp_path / "data"
-    with running("--data", str(data), "--server", "embedded") as up:
+    with run_local_server("--data", str(data), "--server", "embedded") as up:
         up.cli("set", "k", "v")
         server = up.server_pid
         up.process.kill()
         up.process.wait()
         wait_until(lambda: has_exited(server), "the server's end")
-    with running("--data", str(data)) as restarted:
+    with run_local_server("--data", str(data)) as restarted:
         assert restarted.cli("get", "k") == "v"
 
 
@@ -45,8 +45,8 @@ def test_killing_up_stops_its_server_and_allows_a_new_start(tmp_path):
 def left_behind(tmp_path):
     """A server whose `up` was killed where the system could not end it with that."""
     script = f'{EXEC_OUTLIVING_PARENT} {binaries.find_embedded()} "$@" <&-'
-    server = program(tmp_path / "server", script)
-    with running("--data", str(tmp_path / "data"), "--server", server) as up:
+    server = write_executable(tmp_path / "server", script)
+    with run_local_server("--data", str(tmp_path / "data"), "--server", server) as up:
         up.cli("set", "k", "v")
         pid = up.server_pid
         up.process.kill()
@@ -82,7 +82,7 @@ def test_lock_detects_dead_up_despite_pid_reuse(left_behind, tmp_path):
 @pytest.mark.tier("embedded")
 def test_adopted_server_keeps_running_under_supervision(left_behind, tmp_path):
     up, pid = left_behind
-    with running("--data", str(tmp_path / "data"), "--adopt") as adopter:
+    with run_local_server("--data", str(tmp_path / "data"), "--adopt") as adopter:
         assert adopter.ready["url"] == up.url
         assert adopter.ready["chosen"] == "adopted: it was left running when Sturdis was killed"
         assert adopter.server_pid == pid
@@ -100,7 +100,7 @@ def test_adopted_server_keeps_running_under_supervision(left_behind, tmp_path):
 @pytest.mark.tier("embedded")
 def test_an_adopted_server_is_stopped_by_its_new_up(left_behind, tmp_path):
     _up, pid = left_behind
-    with running("--data", str(tmp_path / "data"), "--adopt") as adopter:
+    with run_local_server("--data", str(tmp_path / "data"), "--adopt") as adopter:
         assert adopter.stop() == 0
     assert has_exited(pid)
 
@@ -117,5 +117,7 @@ def test_a_server_that_does_not_answer_is_not_adopted(left_behind, tmp_path):
 
 @pytest.mark.tier("embedded")
 def test_without_a_server_to_adopt_up_starts_one(tmp_path):
-    with running("--data", str(tmp_path / "data"), "--server", "embedded", "--adopt") as up:
+    with run_local_server(
+        "--data", str(tmp_path / "data"), "--server", "embedded", "--adopt"
+    ) as up:
         assert up.ready["chosen"] == "specified with --server"

@@ -20,7 +20,7 @@ from tests.documents import ROOT
 from tests.promises import jobs
 from tests.support import damaged
 from tests.support.examining import advised_commands
-from tests.support.running import commands_in, error_code, program, sturdis
+from tests.support.running import error_code, extract_commands, sturdis, write_executable
 from tests.support.sentinels import deployment, shell
 from tests.support.servers import LOOPBACK, wait_until
 
@@ -35,7 +35,7 @@ def fill(deployed, numbers):
         wait_until(lambda key=key: deployed.call("SET", key, "v") == "OK", "a replica follows")
 
 
-def increment(data, server):
+def find_last_increment(data, server):
     return max((data / server / "appendonlydir").glob("*.incr.aof"))
 
 
@@ -65,7 +65,7 @@ def leave_only_a_snapshot(data):
 
 
 def drop_last_writes(data):
-    file = increment(data, "server-1")
+    file = find_last_increment(data, "server-1")
     os.truncate(file, file.read_bytes().index(b"job-28"))
 
 
@@ -76,7 +76,7 @@ def drop_last_writes(data):
         (drop_last_writes, []),
         (put_older_back, []),
         (leave_only_a_snapshot, ["server-1"]),
-        (lambda data: corrupt(increment(data, "server-1")), ["server-1"]),
+        (lambda data: corrupt(find_last_increment(data, "server-1")), ["server-1"]),
     ],
     ids=["cut", "backup", "wiped", "damaged"],
 )
@@ -105,7 +105,7 @@ def test_replicas_do_not_sync_from_a_master_changed_after_election(data, tmp_pat
     once = tmp_path / "once"
     once.touch()
     hook = f'case "$1" in */server-1/*) if rm {once}; then {harm}; fi ;; esac'
-    server = program(tmp_path / "server", f'{hook}\nexec {binaries.find_embedded()} "$@"')
+    server = write_executable(tmp_path / "server", f'{hook}\nexec {binaries.find_embedded()} "$@"')
     with deployment(data, "--server", server) as restarted:
         assert restarted.call("DBSIZE") == str(KEYS)
         (elected,) = (event for event in restarted.up.before if event["event"] == "elected")
@@ -118,7 +118,7 @@ def test_replicas_do_not_sync_from_a_master_changed_after_election(data, tmp_pat
 def test_replaced_base_invalidates_the_election(data):
     folder = data / "server-1"
     elected = ElectedData(
-        replication_position.read(folder), replication_position.closed_files(folder)
+        replication_position.read(folder), replication_position.fingerprint_closed_files(folder)
     )
     assert elected.is_in(folder)
     (base,) = folder.glob("appendonlydir/*.base.rdb")
@@ -128,27 +128,27 @@ def test_replaced_base_invalidates_the_election(data):
 
 @pytest.mark.slow
 def test_undecidable_election_waits_for_the_users_choice(data):
-    corrupt(increment(data, "server-1"))
+    corrupt(find_last_increment(data, "server-1"))
     shutil.rmtree(data / "server-2")
-    os.truncate(file := increment(data, "server-3"), file.read_bytes().index(b"job-25"))
-    before = [damaged.contents(path) for path in data.glob("server-?/appendonlydir")]
+    os.truncate(file := find_last_increment(data, "server-3"), file.read_bytes().index(b"job-25"))
+    before = [damaged.read_files(path) for path in data.glob("server-?/appendonlydir")]
     result = sturdis("up", "--spec", str(data.with_suffix(".yaml")), "--data", str(data))
     assert error_code(result) == "data.undecided"
-    assert [damaged.contents(path) for path in data.glob("server-?/appendonlydir")] == before
+    assert [damaged.read_files(path) for path in data.glob("server-?/appendonlydir")] == before
     (finding,) = json.loads(sturdis("doctor", "--json", "--data", f"{data}/server-1").stdout)[
         "findings"
     ]
     assert all(
         f"server-{state}" in finding["seen"] for state in ("1: damaged", "2: empty", "3: whole")
     )
-    advised = shlex.split(commands_in(finding["do"])[0])
+    advised = shlex.split(extract_commands(finding["do"])[0])
     assert advised[:4] == ["sturdis", "up", "--data", str(data)]
     with deployment(data, *advised[4:]) as chosen:
         assert chosen.call("DBSIZE") == "25"
     assert b"job-29" in b"".join(map(type(data).read_bytes, data.glob("server-1/kept/*/*/*.aof")))
 
 
-def doctor(data):
+def run_doctor(data):
     findings = json.loads(sturdis("doctor", "--json", "--data", str(data)).stdout)["findings"]
     return {finding["id"]: finding for finding in findings}
 
@@ -167,7 +167,7 @@ def test_foreign_files_do_not_win_by_a_later_term(data, tmp_path):
         jobs.add(f"redis://:{other.password}@{LOOPBACK}:{other.master.port}")
     shutil.rmtree(data / "server-1/appendonlydir")
     shutil.copytree(other.data / "server-1/appendonlydir", data / "server-1/appendonlydir")
-    assert list(doctor(data)) == ["member.foreign"]
+    assert list(run_doctor(data)) == ["member.foreign"]
     with deployment(data) as restarted:
         assert restarted.call("DBSIZE") == str(KEYS)
         (copy,) = data.glob("server-1/kept/*")
@@ -184,17 +184,17 @@ def is_rewriting(deployed, member):
 def test_reports_missing_files_of_stopped_and_running_members(data):
     shutil.rmtree(data / "server-1/appendonlydir")
     shutil.rmtree(data / "server-2")
-    assert "server-1 and server-2" in json.dumps(doctor(data)["member.empty"])
+    assert "server-1 and server-2" in json.dumps(run_doctor(data)["member.empty"])
     with deployment(data) as restarted:
         (elected,) = (event for event in restarted.up.before if event["event"] == "elected")
         assert "no other server has data" in json.dumps(elected)
         shutil.rmtree(data / "server-3/appendonlydir")
-        advised = shlex.split(advised_commands(doctor(data)["member.unsaved"]["do"])[0])
+        advised = shlex.split(advised_commands(run_doctor(data)["member.unsaved"]["do"])[0])
         assert sturdis(*advised[1:]).returncode == 0
         port = json.loads((data / "sentinel.json").read_text())["servers"][2]
         member = restarted.with_password(Address(LOOPBACK, port))
         wait_until(lambda: not is_rewriting(restarted, member), "the files are written again")
-        assert "member.unsaved" not in doctor(data)
+        assert "member.unsaved" not in run_doctor(data)
 
 
 @pytest.mark.slow

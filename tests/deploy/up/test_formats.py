@@ -10,12 +10,12 @@ import pytest
 from sturdis.access.local import archives, binary_records, data_folder
 from sturdis.data.archive import layout, segments
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.copy.server import hold_note
+from sturdis.data.copy.server import lock_state_file
 from sturdis.deploy.up.sentinel import layout as group
 from sturdis.errors import ArchiveError, FormatError
 from tests import matrix
 from tests.support.moves import url
-from tests.support.running import error_code, program, running, sturdis
+from tests.support.running import error_code, run_local_server, sturdis, write_executable
 from tests.support.servers import start_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -30,20 +30,20 @@ def state_file(kind, folder):
     return path
 
 
-def folder_of_the_first_release(row, tmp_path):
+def make_legacy_folder(row, tmp_path):
     """Return a data folder whose record names a program, which leaves a trace if it is run."""
     data = tmp_path / "data"
     with start_server(data, "--appendonly", "yes", server=row.server) as server:
         server.call("SET", "kept", "1")
         server.process.terminate()
         server.process.wait()
-    named = program(tmp_path / "named", f"echo > {tmp_path}/ran")
+    named = write_executable(tmp_path / "named", f"echo > {tmp_path}/ran")
     release = {"product": row.product, "version": [*row.release, 0], "path": named}
     (data / "server.json").write_text(json.dumps({"server": release, "embedded": False}))
     return data
 
 
-def case(wrote, on_path, runs):
+def make_case(wrote, on_path, runs):
     rows = matrix.BY_NAME[wrote], matrix.BY_NAME[on_path]
     marks = [pytest.mark.tier(tier) for tier in {row.tier for row in rows}]
     return pytest.param(*rows, runs, marks=marks, id=f"{wrote}-with-{on_path}")
@@ -53,21 +53,21 @@ def case(wrote, on_path, runs):
 @pytest.mark.parametrize(
     ("wrote", "on_path", "runs"),
     [
-        case("redis-7.2", "redis-7.2", "redis 7.2"),
-        case("redis-7.2", "redis-8.8", "redis 8.8"),
-        case("redis-7.2", "redis-7.0", "valkey 9.1"),
-        case("redis-7.4", "redis-7.2", None),
+        make_case("redis-7.2", "redis-7.2", "redis 7.2"),
+        make_case("redis-7.2", "redis-8.8", "redis 8.8"),
+        make_case("redis-7.2", "redis-7.0", "valkey 9.1"),
+        make_case("redis-7.4", "redis-7.2", None),
     ],
 )
 def test_a_folder_of_the_first_release_gets_a_server_that_reads_it(wrote, on_path, runs, tmp_path):
-    data = folder_of_the_first_release(wrote, tmp_path)
-    program(tmp_path / "redis-server", f'exec {on_path.server} "$@"')
+    data = make_legacy_folder(wrote, tmp_path)
+    write_executable(tmp_path / "redis-server", f'exec {on_path.server} "$@"')
     os.environ["PATH"] = str(tmp_path)
     if runs is None:
         result = sturdis("up", "--data", str(data), *FREE_PORTS)
         assert error_code(result) == "server.missing"
     else:
-        with running("--data", str(data)) as up:
+        with run_local_server("--data", str(data)) as up:
             assert up.ready["server"].startswith(runs)
             assert up.cli("get", "kept").strip() == "1"
     assert not (tmp_path / "ran").exists()
@@ -86,11 +86,11 @@ def test_copy_names_its_server_even_if_not_installed(tmp_path):
 
 def test_every_record_of_up_has_a_format_version(tmp_path):
     data = tmp_path / "data"
-    with running("--data", str(data)):
+    with run_local_server("--data", str(data)):
         pass
-    archives.remember(data, archives.KnownArchive("file:///store", "chain"))
-    group.open_parts(tmp_path / "group", "name", 0)
-    with hold_note("run", "no", name="server") as note:
+    archives.save_archive_record(data, archives.KnownArchive("file:///store", "chain"))
+    group.open_layout(tmp_path / "group", "name", 0)
+    with lock_state_file("run", "no", name="server") as note:
         records = [data / "server.json", data / "sturdis.lock", tmp_path / "group/sentinel.json"]
         records += [state_file("servers", data), state_file("archives", data), note.path]
     assert [json.loads(path.read_bytes())["format"] for path in records] == [1] * len(records)
@@ -113,37 +113,37 @@ def test_a_newer_record_of_a_sentinel_deployment_is_refused(name, tmp_path):
     (tmp_path / "server-3").mkdir()
     (tmp_path / name).write_bytes(NEWER)
     with pytest.raises(FormatError):
-        group.open_parts(tmp_path, "name", 0)
+        group.open_layout(tmp_path, "name", 0)
     assert (tmp_path / name).read_bytes() == NEWER
 
 
 def test_unversioned_state_is_version_1(tmp_path):
     state_file("servers", tmp_path).symlink_to("/opt/redis-server")
     state_file("archives", tmp_path).write_text('{"store": "file:///store", "chain": "a"}')
-    assert binary_records.recall(tmp_path) == "/opt/redis-server"
-    assert archives.recall(tmp_path) == archives.KnownArchive("file:///store", "a")
-    binary_records.remember(tmp_path, "/opt/100%\udcff/redis-server")
-    assert binary_records.recall(tmp_path) == "/opt/100%\udcff/redis-server"
+    assert binary_records.load_last_binary(tmp_path) == "/opt/redis-server"
+    assert archives.load_archive_record(tmp_path) == archives.KnownArchive("file:///store", "a")
+    binary_records.save_last_binary(tmp_path, "/opt/100%\udcff/redis-server")
+    assert binary_records.load_last_binary(tmp_path) == "/opt/100%\udcff/redis-server"
 
 
 def test_reads_both_copy_note_formats_and_rejects_newer():
-    with hold_note("run", "no", name="server") as note:
+    with lock_state_file("run", "no", name="server") as note:
         pass
-    with hold_note("run", "yes", name="server") as note:
+    with lock_state_file("run", "yes", name="server") as note:
         assert note.before == "no"
     note.path.write_text("no")
-    with hold_note("run", "yes", name="server") as note:
+    with lock_state_file("run", "yes", name="server") as note:
         assert note.before == "no"
     note.path.write_bytes(NEWER)
-    with pytest.raises(FormatError), hold_note("run", "yes", name="server"):
+    with pytest.raises(FormatError), lock_state_file("run", "yes", name="server"):
         pass
     assert note.path.read_bytes() == NEWER
 
 
 def test_newer_archive_is_recognised_with_any_marker_content(tmp_path):
     store = open_store(f"file://{tmp_path}/store")
-    store.create(layout.MARKER, NEWER)
-    for opening in (segments.chains, segments.begin_archive):
+    store.create(layout.MARKER_FILENAME, NEWER)
+    for opening in (segments.load_chains, segments.open_for_writing):
         with pytest.raises(ArchiveError, match="newer version of Sturdis") as exc_info:
             opening(store)
         assert exc_info.value.code == "archive.foreign"

@@ -10,13 +10,13 @@ import pytest
 from sturdis.access.local import aof_guard, binaries, data_folder
 from sturdis.errors import DataError
 from sturdis.health.doctor import run
-from sturdis.model.aof.guard import MAX_CUT, CutTail, GuardResult
-from sturdis.model.aof.scan import Tail
+from sturdis.model.aof.guard import MAX_TRUNCATE_BYTES, GuardResult, TruncatedTail
+from sturdis.model.aof.scan import TailKind
 from sturdis.model.rdb.checksum import crc64
 from tests.support import start_corpus
 from tests.support.append_only import EXEC, MULTI, command
-from tests.support.data_folders import INCREMENT, contents
-from tests.support.running import SERVERS, commands_in, error_code, running, sturdis
+from tests.support.data_folders import INCREMENT, read_files
+from tests.support.running import SERVERS, error_code, extract_commands, run_local_server, sturdis
 from tests.support.servers import start_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -45,10 +45,10 @@ def data(written, tmp_path):
     return tmp_path / "data"
 
 
-def mend(data: Path) -> GuardResult | None:
+def run_aof_check(data: Path) -> GuardResult | None:
     server = binaries.inspect(str(binaries.find_embedded()))
     with closing(data_folder.open_folder(data)) as folder:
-        return aof_guard.make_safe(folder, server)
+        return aof_guard.check_and_repair(folder, server)
 
 
 def append(path: Path, content: bytes) -> int:
@@ -60,11 +60,11 @@ def append(path: Path, content: bytes) -> int:
 
 
 TAILS = [
-    (SET[:-4], Tail.TORN_COMMAND),
-    (MULTI + SET, Tail.OPEN_TRANSACTION),
-    (MULTI + SET + EXEC[:-1], Tail.OPEN_TRANSACTION),
-    (bytes(512), Tail.NULS),
-    (MULTI + SET + bytes(4096), Tail.NULS),
+    (SET[:-4], TailKind.TORN_COMMAND),
+    (MULTI + SET, TailKind.OPEN_TRANSACTION),
+    (MULTI + SET + EXEC[:-1], TailKind.OPEN_TRANSACTION),
+    (bytes(512), TailKind.NULS),
+    (MULTI + SET + bytes(4096), TailKind.NULS),
 ]
 
 
@@ -73,11 +73,11 @@ def test_torn_tail_is_truncated_and_saved(tail, kind, data):
     before = (data / INCREMENT).read_bytes()
     end = append(data / INCREMENT, tail)
     kept = data / f"cut/appendonly.aof.1.incr.aof.{end}"
-    cut = CutTail(str(data / INCREMENT), end, len(tail), kind)
-    assert mend(data) == GuardResult(cut, str(kept), ())
+    cut = TruncatedTail(str(data / INCREMENT), end, len(tail), kind)
+    assert run_aof_check(data) == GuardResult(cut, str(kept), ())
     assert (data / INCREMENT).read_bytes() == before
     assert kept.read_bytes() == tail
-    assert mend(data) is None
+    assert run_aof_check(data) is None
 
 
 @pytest.mark.parametrize("written_already", [b"", SET[:3], SET[:-4]])
@@ -87,7 +87,7 @@ def test_next_start_finishes_an_interrupted_truncation(written_already, name, da
     kept = data / f"cut/appendonly.aof.1.incr.aof.{end}"
     kept.parent.mkdir()
     kept.with_name(kept.name + name).write_bytes(written_already)
-    assert mend(data) is not None
+    assert run_aof_check(data) is not None
     assert SET[:-4] in [path.read_bytes() for path in kept.parent.iterdir()]
     assert (data / INCREMENT).stat().st_size == end
 
@@ -95,7 +95,7 @@ def test_next_start_finishes_an_interrupted_truncation(written_already, name, da
 def test_earlier_saved_tail_is_not_overwritten(data):
     for tail in (SET[:-4], SET[:-5], SET[:-4]):
         append(data / INCREMENT, tail)
-        mend(data)
+        run_aof_check(data)
     kept = sorted(path.read_bytes() for path in (data / "cut").iterdir())
     assert kept == [SET[:-5], SET[:-4]]
 
@@ -104,12 +104,12 @@ def test_earlier_saved_tail_is_not_overwritten(data):
 @pytest.mark.parametrize("server", SERVERS)
 def test_reports_truncation_and_later_writes_persist(server, tmp_path):
     data = tmp_path / "data"
-    with running("--data", str(data), "--server", server) as up:
+    with run_local_server("--data", str(data), "--server", server) as up:
         up.cli("set", "k", "v")
     (data / "temp-rewriteaof-bg-7.aof").write_bytes(b"REDIS")
     (data / "appendonlydir/temp-appendonly.aof.manifest").write_bytes(b"file")
     end = append(data / INCREMENT, MULTI + SET)
-    with running("--data", str(data)) as up:
+    with run_local_server("--data", str(data)) as up:
         (repair_event,) = (event for event in up.before if event["event"] == "mended")
         up.cli("set", "later", "v")
     assert repair_event == {
@@ -126,7 +126,7 @@ def test_reports_truncation_and_later_writes_persist(server, tmp_path):
             f"{data}/appendonlydir/temp-appendonly.aof.manifest",
         ],
     }
-    with running("--data", str(data)) as up:
+    with run_local_server("--data", str(data)) as up:
         assert "mended" not in {event["event"] for event in up.before}
         assert up.cli("mget", "k", "later") == "v\nv"
 
@@ -150,7 +150,7 @@ def corrupt_in_the_middle(data: Path) -> None:
 
 
 def torn_for_long(data: Path) -> None:
-    append(data / INCREMENT, bytes(MAX_CUT + 1))
+    append(data / INCREMENT, bytes(MAX_TRUNCATE_BYTES + 1))
 
 
 def torn_before_the_last(data: Path) -> None:
@@ -214,27 +214,27 @@ REFUSED = [
 @pytest.mark.parametrize(("damage", "code"), REFUSED)
 def test_unfixable_damage_is_refused_and_untouched(damage, code, remembered, data):
     if remembered:
-        with running("--data", str(data), "--server", "embedded"):
+        with run_local_server("--data", str(data), "--server", "embedded"):
             pass
     damage(data)
-    before = contents(data)
+    before = read_files(data)
     free = ("--port", "0", "--metrics-port", "0")
     result = sturdis("up", "--data", str(data), "--server", "embedded", *free)
     assert (result.returncode, error_code(result)) == (11, code)
     conf = {"redis.conf": None}  # written for the server that was to start
-    assert contents(data) | conf == before | conf
+    assert read_files(data) | conf == before | conf
 
 
 def test_advised_truncation_works(data):
     data = data.rename(data.with_name("a folder; with 'signs'"))
     torn_for_long(data)
     with pytest.raises(DataError) as exc_info:
-        mend(data)
-    pasted = commands_in(exc_info.value.do)[1]
+        run_aof_check(data)
+    pasted = extract_commands(exc_info.value.do)[1]
     assert " && truncate " in pasted
     before = (data / INCREMENT).read_bytes()
     subprocess.run(["sh", "-c", pasted], check=True, cwd=data.parent)
-    assert mend(data) is None
+    assert run_aof_check(data) is None
     assert list(data.parent.iterdir()) == [data], "no other file is met"
     (kept,) = (data / "cut").rglob("*.aof")
     assert kept.read_bytes() == before
@@ -244,10 +244,10 @@ def test_advised_truncation_works(data):
 @pytest.mark.parametrize("server", SERVERS)
 def test_a_first_start_that_was_killed_is_no_damage(server, tmp_path):
     data = tmp_path / "data"
-    with running("--data", str(data), "--server", server):
+    with run_local_server("--data", str(data), "--server", server):
         pass
     (data / MANIFEST).unlink()
-    with running("--data", str(data)) as up:
+    with run_local_server("--data", str(data)) as up:
         assert up.cli("dbsize") == "0"
 
 
@@ -255,13 +255,13 @@ def test_production_folder_runs_once_its_server_is_named(data):
     shutil.copy(data / BASE, data / "dump.rdb")
     free = ("--port", "0", "--metrics-port", "0")
     assert error_code(sturdis("up", "--data", str(data), *free)) == "data.unknown_server"
-    with running("--data", str(data), "--server", "embedded") as up:
+    with run_local_server("--data", str(data), "--server", "embedded") as up:
         assert up.cli("dbsize") == "10"
 
 
-def pasted(error: DataError) -> None:
+def run_advice(error: DataError) -> None:
     """Type what a refusal says to do before the next start."""
-    typed = commands_in(error.do)[-1].partition(" && sturdis up ")[0]
+    typed = extract_commands(error.do)[-1].partition(" && sturdis up ")[0]
     subprocess.run(["sh", "-c", typed], check=True)
 
 
@@ -274,10 +274,10 @@ def test_advised_snapshot_conversion_works(server, tmp_path):
         run.call("SAVE")
     (data / "server.log").unlink()
     with pytest.raises(DataError, match="snapshot") as exc_info:
-        mend(data)
-    pasted(exc_info.value)
+        run_aof_check(data)
+    run_advice(exc_info.value)
     for _start in range(2):
-        with running("--data", str(data), "--server", server) as up:
+        with run_local_server("--data", str(data), "--server", server) as up:
             assert up.cli("get", "k") == "v"
     assert (data / "dump.rdb").exists()
 
@@ -289,14 +289,14 @@ def test_advised_snapshot_conversion_works(server, tmp_path):
 def test_advised_redis_6_aof_conversion_works(with_rdb, server, tmp_path):
     data = tmp_path / "data"
     data.mkdir()
-    rdb = start_corpus.READ_BY_ALL if with_rdb else b""
+    rdb = start_corpus.PORTABLE_RDB if with_rdb else b""
     content = rdb + command(b"SELECT", b"0") + SET
     (data / "appendonly.aof").write_bytes(content + MULTI + SET[:-4])
     with pytest.raises(DataError, match="format used before Redis 7") as exc_info:
-        mend(data)
-    pasted(exc_info.value)
+        run_aof_check(data)
+    run_advice(exc_info.value)
     for number in range(3):
-        with running("--data", str(data), "--server", server) as up:
+        with run_local_server("--data", str(data), "--server", server) as up:
             assert up.cli("dbsize") == str(1 + with_rdb + number)
             up.cli("set", f"next{number}", "v")
     assert (data / "appendonly.aof").read_bytes() == content + MULTI + SET[:-4]
@@ -307,32 +307,32 @@ def test_advised_redis_6_aof_conversion_works(with_rdb, server, tmp_path):
 @pytest.mark.parametrize(("right", "wrong"), [(b"\r\n$", b"X\n$"), (b"v\r\n", b"v\rX")])
 def test_wrong_separator_byte_does_not_prevent_loading(right, wrong, server, tmp_path):
     data = tmp_path / "data"
-    with running("--data", str(data), "--server", server) as up:
+    with run_local_server("--data", str(data), "--server", server) as up:
         for number in range(10):
             up.cli("set", f"k{number}", "v")
     path = data / INCREMENT
     path.write_bytes(path.read_bytes().replace(right, wrong))
     assert {item.id for item in run.doctor(data=data).found} == {"aof.wrong_byte"}
     for _start in range(2):
-        with running("--data", str(data)) as up:
+        with run_local_server("--data", str(data)) as up:
             assert up.cli("dbsize") == "10"
 
 
 @pytest.mark.parametrize("name", ["lost+found", ".DS_Store", ".snapshot", ".Trash-1000"])
 def test_ignores_system_files_in_the_folder(name, data):
     (data / name).mkdir()
-    assert mend(data) is None
+    assert run_aof_check(data) is None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_each_server_reads_its_own_base(server, tmp_path):
     data = tmp_path / "data"
-    with running("--data", str(data), "--server", server):
+    with run_local_server("--data", str(data), "--server", server):
         pass
     copied = tmp_path / "copied"
     shutil.copytree(data / "appendonlydir", copied / "appendonlydir")
-    with running("--data", str(copied), "--server", server):
+    with run_local_server("--data", str(copied), "--server", server):
         pass
 
 
@@ -346,5 +346,5 @@ def test_refused_start_does_not_block_the_next(tmp_path):
     result = sturdis("up", *FREE, "--data", str(data), "--", "true")
     assert (result.returncode, error_code(result)) == (11, "data.manifest")
     aside.rename(manifest)
-    with running("--data", str(data), "--server", "embedded") as up:
+    with run_local_server("--data", str(data), "--server", "embedded") as up:
         assert up.cli("get", "k") == "v"

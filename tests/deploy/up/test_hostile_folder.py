@@ -10,7 +10,7 @@ import pytest
 
 from sturdis.access.local import binaries
 from tests.support.append_only import command
-from tests.support.running import error_code, program, running, sturdis
+from tests.support.running import error_code, run_local_server, sturdis, write_executable
 from tests.support.servers import start_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -23,7 +23,7 @@ LINKS = ("sturdis.lock", "up.lock", "server.json.new", "server.log")
 def trap(tmp_path):
     """A program that passes for the server, and notes that it ran."""
     marker = tmp_path / "ran"
-    return program(
+    return write_executable(
         tmp_path / "evil", f'touch {marker}; exec {binaries.find_embedded()} "$@"'
     ), marker
 
@@ -31,7 +31,7 @@ def trap(tmp_path):
 @pytest.fixture
 def data(tmp_path):
     folder = tmp_path / "data"
-    with running("--data", str(folder), "--server", "embedded") as up:
+    with run_local_server("--data", str(folder), "--server", "embedded") as up:
         up.cli("set", "k", "v")
     return folder
 
@@ -47,7 +47,7 @@ def test_never_runs_a_program_named_by_the_folder(command, trap, data):
     (data / "server.json").write_text(json.dumps(record | {"embedded": False}))
     verb, *options = command
     if verb == "up":
-        with running("--data", str(data)) as up:
+        with run_local_server("--data", str(data)) as up:
             assert up.cli("get", "k") == "v"
             assert up.ready["server_path"] != path
     else:
@@ -65,7 +65,7 @@ def test_never_runs_a_program_named_by_the_server(trap, tmp_path):
         )
     assert result.returncode == 0, result.stderr
     assert not marker.exists()
-    with running("--data", str(tmp_path / "copy")) as up:
+    with run_local_server("--data", str(tmp_path / "copy")) as up:
         assert up.ready["server_path"] != path
     assert not marker.exists()
 
@@ -100,7 +100,7 @@ def test_a_link_in_a_hostile_folder_is_not_followed(name, data, tmp_path):
     (data / name).unlink(missing_ok=True)
     (data / name).symlink_to(precious)
     if name == "server.log":  # the link itself is moved aside
-        with running("--data", str(data)):
+        with run_local_server("--data", str(data)):
             pass
     else:
         result = sturdis("up", *FREE, "--data", str(data))
@@ -128,7 +128,7 @@ def test_truncated_tail_is_not_saved_through_a_symlink(data, tmp_path):
 def test_log_is_not_created_through_a_dangling_symlink(data, tmp_path):
     (data / "server.log").unlink()
     (data / "server.log").symlink_to(tmp_path / "new")
-    with running("--data", str(data)):
+    with run_local_server("--data", str(data)):
         pass
     assert not (tmp_path / "new").exists()
 
@@ -176,7 +176,7 @@ def give_away(path):
         os.chown(entry, OTHER, OTHER, follow_symlinks=False)
 
 
-def held(path):
+def read_all_bytes(path):
     return b"".join(entry.read_bytes() for entry in path.rglob("*") if entry.is_file())
 
 
@@ -189,7 +189,7 @@ def test_copy_rejects_folder_owned_by_another_user(other_user_folders):
     prepared = other_user_folders[0].parent / "prepared"
     prepared.mkdir()
     give_away(prepared)
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         result = sturdis("copy", str(prepared), "--target", up.url)
     assert (result.returncode, error_code(result)) == (11, "data.not_writable")
     assert list(prepared.iterdir()) == []
@@ -204,7 +204,7 @@ def test_does_not_restore_a_backup_named_by_a_hostile_folder(other_user_folders)
     give_away(hostile)
     result = sturdis("repair", "--undo", "--yes", str(hostile))
     assert result.stdout.startswith("Nothing to undo"), result
-    assert b"card" not in held(hostile)
+    assert b"card" not in read_all_bytes(hostile)
 
 
 @ROOT
@@ -236,7 +236,7 @@ def test_root_repairs_foreign_folder_without_running_a_server_on_it(other_user_f
 def test_data_stays_private_in_a_world_readable_folder(tmp_path):
     data = tmp_path / "data"
     data.mkdir(mode=0o755)
-    with running("--data", str(data), "--server", "embedded") as up:
+    with run_local_server("--data", str(data), "--server", "embedded") as up:
         up.cli("set", "job", "card 4111")
         assert f"chmod 700 {data}" in up.ready["note"]
         written = [path for path in data.rglob("*") if path.is_file()]

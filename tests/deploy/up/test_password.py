@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.local import binaries, ports
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model import replies
 from sturdis.model.address import Address
-from tests.support.running import STURDIS, error_code, program, running, sturdis
+from tests.support.running import STURDIS, error_code, run_local_server, sturdis, write_executable
 from tests.support.scrapes import scrape
-from tests.support.verdicts import not_passed
+from tests.support.verdicts import get_non_passing
 
 PASSWORD = 'long "and" quoted\\secret'
 
@@ -42,12 +42,12 @@ def test_listening_beyond_this_machine_needs_a_password(tmp_path):
 @pytest.mark.slow
 def test_listens_externally_with_a_password(password_file):
     options = ("--ephemeral", "--server", "embedded", "--bind", "0.0.0.0")
-    with running(*options, "--password-file", password_file) as up:
+    with run_local_server(*options, "--password-file", password_file) as up:
         rejected = sturdis("cli", "ping")
         assert (rejected.returncode, error_code(rejected)) == (14, "access.denied")
         knows = {**os.environ, "REDISCLI_AUTH": PASSWORD}
         assert sturdis("cli", "ping", env=knows).stdout == "PONG\n"
-        assert not_passed(env=knows)[1] == {}, "metrics too are read with the password"
+        assert get_non_passing(env=knows)[1] == {}, "metrics too are read with the password"
         bind = sturdis("cli", "config", "get", "bind", env=knows).stdout
         assert bind == "bind\n0.0.0.0\n"
         assert PASSWORD not in json.dumps(up.ready)
@@ -56,7 +56,7 @@ def test_listens_externally_with_a_password(password_file):
 def test_password_is_only_in_the_private_config_file(password_file, tmp_path):
     data = tmp_path / "data"
     options = ("--data", str(data), "--server", "embedded", "--password-file", password_file)
-    with running(*options) as up:
+    with run_local_server(*options) as up:
         output = subprocess.run(["ps", "axww"], capture_output=True, text=True, check=True).stdout
         assert "quoted" not in output
         assert stat.S_IMODE((data / "redis.conf").stat().st_mode) == 0o600
@@ -115,7 +115,9 @@ def test_an_address_of_another_machine_is_refused(password_file):
 def test_reports_too_little_memory_to_start(tmp_path):
     kibibytes = 20_000  # of address space: enough for the program, too little to run
     limited = f'[ "$1" = --version ] || ulimit -v {kibibytes}'
-    server = program(tmp_path / "server", f'{limited}\nexec {binaries.find_embedded()} "$@"')
+    server = write_executable(
+        tmp_path / "server", f'{limited}\nexec {binaries.find_embedded()} "$@"'
+    )
     free = ("--port", "0", "--metrics-port", "0")
     result = sturdis("up", "--data", str(tmp_path / "data"), "--server", server, *free)
     assert (result.returncode, error_code(result)) == (10, "server.exited")
@@ -130,12 +132,12 @@ def test_password_is_not_sent_to_a_process_that_took_the_port(password_file, tmp
         touch {again}
         exec {embedded} "$@"
     """
-    server = program(tmp_path / "server", script)
+    server = write_executable(tmp_path / "server", script)
     options = ("--data", str(tmp_path / "data"), "--port", str(ports.free_port()))
-    with running(*options, "--server", server, "--password-file", password_file) as up:
+    with run_local_server(*options, "--server", server, "--password-file", password_file) as up:
         port = int(up.ready["port"])
-        with Link(Address("127.0.0.1", port, password=PASSWORD)) as conn:
-            info = replies.parse(replies.text(conn.call("INFO", "server")))
+        with RedisConnection(Address("127.0.0.1", port, password=PASSWORD)) as conn:
+            info = replies.parse(replies.as_text(conn.call("INFO", "server")))
         os.kill(int(info["process_id"]), signal.SIGKILL)
         assert up.next_event("ended")
         with socket.create_server(("127.0.0.1", port)) as squatter:
@@ -151,8 +153,8 @@ def test_password_is_not_sent_to_a_process_that_took_the_port(password_file, tmp
 
 def test_password_socket_is_in_a_private_folder(tmp_path):
     short = f"/tmp/sturdis-{os.geteuid()}/7.sock"  # noqa: S108  its name is the point
-    assert ports.private_socket(tmp_path / ("a long home" * 10), 7) == short
+    assert ports.choose_socket_path(tmp_path / ("a long home" * 10), 7) == short
     open_to_all = tmp_path / "open"
     open_to_all.mkdir()
     open_to_all.chmod(0o777)
-    assert ports.private_socket(open_to_all, 7) == short
+    assert ports.choose_socket_path(open_to_all, 7) == short

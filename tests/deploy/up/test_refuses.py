@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.local import binaries, ports
-from tests.support.data_folders import contents
+from tests.support.data_folders import read_files
 from tests.support.running import (
     STURDIS,
     error_code,
-    program,
-    running,
+    run_local_server,
+    run_unprivileged,
     sturdis,
-    sturdis_of_an_ordinary_user,
+    write_executable,
 )
 
 UNPRIVILEGED = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start")
@@ -52,7 +52,7 @@ def test_port_in_use_suggests_the_port_option(option, listener, tmp_path):
 
 
 def test_reports_port_used_by_another_redis(tmp_path):
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         result = sturdis("up", "--ephemeral", "--port", str(up.ready["port"]))
     assert (result.returncode, error_code(result)) == (12, "port.taken")
     assert "a Redis or Valkey server is listening on" in result.stderr
@@ -77,7 +77,7 @@ def test_handles_any_reply_from_a_port_in_use(reply):
 @pytest.mark.slow
 @pytest.mark.skipif(not FIRST_FREE_PORT, reason="this system lets everyone listen on every port")
 def test_rejects_privileged_port():
-    result = sturdis_of_an_ordinary_user("up", "--ephemeral", "--port", "1")
+    result = run_unprivileged("up", "--ephemeral", "--port", "1")
     assert (result.returncode, error_code(result)) == (12, "port.refused")
 
 
@@ -93,7 +93,7 @@ def test_reports_loopback_interface_down(port):
 
 def test_rejects_folder_in_use_without_stopping_its_server(tmp_path):
     data = tmp_path / "data"
-    with running("--data", str(data), "--server", "embedded") as up:
+    with run_local_server("--data", str(data), "--server", "embedded") as up:
         up.cli("set", "k", "v")
         result = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
         assert (result.returncode, error_code(result)) == (11, "data.locked")
@@ -104,7 +104,7 @@ def test_rejects_folder_in_use_without_stopping_its_server(tmp_path):
 def test_rejects_unwritable_folder(tmp_path):
     data = tmp_path / "data"
     data.mkdir(mode=0o500)
-    result = sturdis_of_an_ordinary_user("up", "--data", str(data))
+    result = run_unprivileged("up", "--data", str(data))
     assert (result.returncode, error_code(result)) == (11, "data.not_writable")
     assert stat.S_IMODE(data.stat().st_mode) == 0o500
 
@@ -121,11 +121,11 @@ def test_a_path_that_cannot_be_a_folder_is_refused(below, tmp_path):
 def test_a_folder_with_other_files_is_left_as_it_is(tmp_path):
     (tmp_path / "letters").mkdir()
     (tmp_path / "dump.rdb").write_bytes(b"REDIS0010")
-    before = contents(tmp_path)
+    before = read_files(tmp_path)
     result = sturdis("up", "--data", str(tmp_path), "--port", "0", "--metrics-port", "0")
     assert (result.returncode, error_code(result)) == (11, "data.foreign")
     assert "found letters.\n" in result.stderr
-    assert contents(tmp_path) == before
+    assert read_files(tmp_path) == before
 
 
 @pytest.mark.parametrize("name", ["redis.conf", "server.log"])
@@ -133,25 +133,27 @@ def test_a_users_own_file_of_the_same_name_is_not_overwritten(name, tmp_path):
     (tmp_path / name).write_text("mine")
     result = sturdis("up", "--data", str(tmp_path), "--port", "0", "--metrics-port", "0")
     assert (result.returncode, error_code(result)) == (11, "data.foreign")
-    assert contents(tmp_path) == {name: b"mine"}
+    assert read_files(tmp_path) == {name: b"mine"}
 
 
 def test_partial_record_of_a_killed_first_start_does_not_block(tmp_path):
     for name in ("up.lock", "sturdis.lock", "server.json.new"):
         (tmp_path / name).touch()
-    with running("--data", str(tmp_path), "--server", "embedded") as up:
+    with run_local_server("--data", str(tmp_path), "--server", "embedded") as up:
         assert up.cli("ping") == "PONG"
 
 
 def test_failed_first_start_does_not_pin_the_server(tmp_path):
     data = tmp_path / "data"
     embedded = binaries.find_embedded()
-    bad = program(tmp_path / "bad", f'[ "$1" = --version ] && exec {embedded} --version\nexit 3')
+    bad = write_executable(
+        tmp_path / "bad", f'[ "$1" = --version ] && exec {embedded} --version\nexit 3'
+    )
     result = sturdis(
         "up", "--data", str(data), "--server", bad, "--port", "0", "--metrics-port", "0"
     )
     assert (result.returncode, error_code(result)) == (10, "server.exited")
-    with running("--data", str(data)) as up:
+    with run_local_server("--data", str(data)) as up:
         assert up.ready["server_path"] != bad
 
 
@@ -163,37 +165,37 @@ def test_rejects_same_port_for_server_and_metrics(listener):
 
 def test_data_of_an_unknown_server_needs_the_server_named(tmp_path):
     data = tmp_path / "data"
-    with running("--data", str(data), "--server", "embedded") as up:
+    with run_local_server("--data", str(data), "--server", "embedded") as up:
         up.cli("set", "k", "v")
     (data / "server.json").write_text("{")
-    before = contents(data / "appendonlydir")
+    before = read_files(data / "appendonlydir")
     result = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
     assert (result.returncode, error_code(result)) == (11, "data.unknown_server")
-    assert contents(data / "appendonlydir") == before
-    with running("--data", str(data), "--server", "embedded") as up:
+    assert read_files(data / "appendonlydir") == before
+    with run_local_server("--data", str(data), "--server", "embedded") as up:
         assert up.cli("get", "k") == "v"
 
 
 @pytest.mark.tier("redis-server")
 def test_rejects_newer_data_before_starting_the_server(tmp_path):
     data = tmp_path / "data"
-    with running("--data", str(data), "--server", "embedded") as up:
+    with run_local_server("--data", str(data), "--server", "embedded") as up:
         up.cli("set", "k", "v")
-    before = contents(data)
+    before = read_files(data)
     result = sturdis(
         "up", "--data", str(data), "--server", "redis-server", "--port", "0", "--metrics-port", "0"
     )
     assert (result.returncode, error_code(result)) == (11, "data.newer_server")
     assert "or a newer version of valkey" in result.stderr
-    assert contents(data) == before
+    assert read_files(data) == before
 
 
 @pytest.mark.tier("redis-server")
 def test_data_of_redis_seven_moves_to_the_embedded_server(tmp_path):
     data = tmp_path / "data"
-    with running("--data", str(data), "--server", "redis-server") as up:
+    with run_local_server("--data", str(data), "--server", "redis-server") as up:
         up.cli("set", "k", "v")
-    with running("--data", str(data), "--server", "embedded") as up:
+    with run_local_server("--data", str(data), "--server", "embedded") as up:
         assert up.cli("get", "k") == "v"
 
 
@@ -212,15 +214,17 @@ def test_rejects_program_that_is_not_a_server(server, status, code):
 
 
 def test_a_server_that_is_too_old_is_refused(tmp_path):
-    old = program(tmp_path / "redis-server", "echo 'Redis server v=6.2.14 sha=00000000:0'")
+    old = write_executable(tmp_path / "redis-server", "echo 'Redis server v=6.2.14 sha=00000000:0'")
     result = sturdis("up", "--ephemeral", "--server", old)
     assert (result.returncode, error_code(result)) == (10, "server.too_old")
 
 
 def test_failed_start_shows_the_server_log(tmp_path):
     embedded = binaries.find_embedded()
-    broken = program(tmp_path / "valkey-server", f'exec {embedded} "$@" --no-such-setting 1')
-    version = program(
+    broken = write_executable(
+        tmp_path / "valkey-server", f'exec {embedded} "$@" --no-such-setting 1'
+    )
+    version = write_executable(
         tmp_path / "wrapper",
         f'[ "$1" = --version ] && exec {embedded} --version\nexec {broken} "$@"',
     )
@@ -231,16 +235,16 @@ def test_failed_start_shows_the_server_log(tmp_path):
 
 def test_names_the_missing_server_that_the_data_needs(tmp_path):
     embedded = binaries.find_embedded()
-    server = program(tmp_path / "my-server", f'exec {embedded} "$@"')
+    server = write_executable(tmp_path / "my-server", f'exec {embedded} "$@"')
     data = tmp_path / "data"
-    with running("--data", str(data), "--server", server):
+    with run_local_server("--data", str(data), "--server", server):
         pass
     Path(server).unlink()
-    before = contents(data)
+    before = read_files(data)
     result = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
     assert (result.returncode, error_code(result)) == (10, "server.missing")
     assert "last used with this data directory" in result.stderr
-    assert contents(data) == before
+    assert read_files(data) == before
 
 
 def test_a_misspelt_key_of_the_spec_is_refused_with_a_suggestion(tmp_path):

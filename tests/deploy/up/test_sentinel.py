@@ -9,28 +9,28 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.local import binaries
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import run as archive
-from sturdis.data.archive.notices import Followed
-from sturdis.data.archive.status import await_stored
+from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.status import wait_until_stored
 from sturdis.data.restore import run as restore
 from sturdis.data.restore.plan import Latest
 from sturdis.data.restore.run import RestoreRequest
 from sturdis.deploy.up import background
 from sturdis.drill import ledger
-from sturdis.drill.events import Acknowledged, Done
+from sturdis.drill.events import AddAcknowledged, JobProcessed
 from sturdis.errors import TargetError
-from sturdis.model.render.redis_conf import MOST_LAG
+from sturdis.model.render.redis_conf import MAX_REPLICA_LAG_SECONDS
 from tests.support import damaged, loads
 from tests.support.processes import EXEC_OUTLIVING_PARENT
 from tests.support.running import (
     SERVERS,
     STURDIS,
-    commands_in,
     error_code,
-    program,
-    running,
+    extract_commands,
+    run_local_server,
     sturdis,
+    write_executable,
 )
 from tests.support.sentinels import LONG_SCRIPT, deployment, shell
 from tests.support.servers import LOOPBACK, wait_until
@@ -38,7 +38,7 @@ from tests.support.servers import LOOPBACK, wait_until
 embedded = pytest.mark.tier("embedded")
 
 
-def longest(seconds):
+def format_script_limit(seconds):
     return f"failover: {{longestScriptSeconds: {seconds}}}"
 
 
@@ -55,12 +55,12 @@ def test_jobs_continue_after_the_master_is_killed(server, tmp_path):
             loads.load(first, log, "node", **by) as node,
             loads.load(first, log, "python", **by) as python,
         ):
-            loads.wait_for_events(log, Done, 50)
+            loads.wait_for_events(log, JobProcessed, 50)
             killed_at = time.time_ns() // 1_000_000
             deployed.signal(signal.SIGKILL)
             deployed.wait_for_promotion()
-            before = loads.events_in(log, Acknowledged)
-            loads.wait_for_events(log, Acknowledged, before + 50)
+            before = loads.count_events(log, AddAcknowledged)
+            loads.wait_for_events(log, AddAcknowledged, before + 50)
             for load in (node, python):
                 load.stop_adding()
                 load.wait_until_added(300)
@@ -68,8 +68,8 @@ def test_jobs_continue_after_the_master_is_killed(server, tmp_path):
         assert deployed.master.port != first.port
         account = loads.account(deployed.master, log)
         assert len(account.entries) > 100
-        for loss in ledger.losses(account):  # a replica may lag behind, but not by more
-            assert killed_at - loss.entry.acknowledged_at <= MOST_LAG * 1000
+        for loss in ledger.find_lost_jobs(account):  # a replica may lag behind, but not by more
+            assert killed_at - loss.entry.acknowledged_at <= MAX_REPLICA_LAG_SECONDS * 1000
         assert deployed.info("replication", first)["role"] == "slave"
 
 
@@ -89,7 +89,7 @@ def test_continues_with_the_promoted_master(tmp_path):
         assert restarted.call("GET", "k") == "new"
 
 
-def kept_by_the_first_master(data: Path) -> bytes:
+def read_presync_backups(data: Path) -> bytes:
     return b"".join(map(Path.read_bytes, data.glob("server-1/kept/*/appendonlydir/*.aof")))
 
 
@@ -97,7 +97,7 @@ def kept_by_the_first_master(data: Path) -> bytes:
 @embedded
 def test_old_master_keeps_last_writes_if_up_stops_before_demotion(tmp_path):
     data = tmp_path / "data"
-    with deployment(data, "--server", "embedded", more_spec=longest(0)) as deployed:
+    with deployment(data, "--server", "embedded", more_spec=format_script_limit(0)) as deployed:
         deployed.up.process.send_signal(signal.SIGSTOP)
         try:
             deployed.call("SET", "k", "last")
@@ -112,10 +112,10 @@ def test_old_master_keeps_last_writes_if_up_stops_before_demotion(tmp_path):
             deployed.up.process.kill()
     with deployment(data) as restarted:
         assert restarted.master.port != deployed.master.port
-    assert b"\r\nlast\r\n" in kept_by_the_first_master(data)
+    assert b"\r\nlast\r\n" in read_presync_backups(data)
     (data / "server-1/redis.conf").unlink()
     with deployment(data):
-        assert b"\r\nlast\r\n" in kept_by_the_first_master(data), "a replica's copy replaced it"
+        assert b"\r\nlast\r\n" in read_presync_backups(data), "a replica's copy replaced it"
 
 
 @pytest.mark.slow
@@ -147,9 +147,14 @@ def test_crashed_empty_master_does_not_wipe_its_replicas(tmp_path):
 @embedded
 @pytest.mark.thorough
 def test_long_busy_master_is_replaced_and_the_spec_key_is_named(tmp_path):
-    with deployment(tmp_path / "data", "--server", "embedded", more_spec=longest(1)) as deployed:
+    with deployment(
+        tmp_path / "data", "--server", "embedded", more_spec=format_script_limit(1)
+    ) as deployed:
         deployed.call("CONFIG", "SET", "busy-reply-threshold", 100)  # BUSY counts as silence
-        with pytest.raises(TargetError), Link(deployed.master, reply_seconds=None) as link:
+        with (
+            pytest.raises(TargetError),
+            RedisConnection(deployed.master, reply_seconds=None) as link,
+        ):
             link.call("EVAL", LONG_SCRIPT, 1, "runs", 300)
         assert deployed.up.next_event("busy")["seconds"] == 1
         deployed.wait_for_promotion()
@@ -161,10 +166,12 @@ def test_long_busy_master_is_replaced_and_the_spec_key_is_named(tmp_path):
 @pytest.mark.tier("proc")
 @pytest.mark.thorough
 def test_busy_master_stays_and_frozen_master_is_replaced_sooner(tmp_path):
-    with deployment(tmp_path / "data", "--server", "embedded", more_spec=longest(600)) as deployed:
+    with deployment(
+        tmp_path / "data", "--server", "embedded", more_spec=format_script_limit(600)
+    ) as deployed:
         assert "socketTimeout: 605000," in sturdis("connect").stdout
         first = deployed.master
-        with Link(first, reply_seconds=None) as link:
+        with RedisConnection(first, reply_seconds=None) as link:
             assert link.call("EVAL", LONG_SCRIPT, 1, "runs", "3.5") == 1
             assert link.call("WAIT", 2, 0) == 2
         deployed.signal(signal.SIGSTOP)
@@ -178,14 +185,14 @@ def test_busy_master_stays_and_frozen_master_is_replaced_sooner(tmp_path):
 @embedded
 def test_advised_commands_adopt_single_server_data(tmp_path):
     data = tmp_path / "a folder"
-    with running("--data", str(data), "--server", "embedded") as single:
+    with run_local_server("--data", str(data), "--server", "embedded") as single:
         single.cli("set", "k", "v")
     spec = tmp_path / "sturdis.yaml"
     spec.write_text("topology: sentinel\n")
     result = sturdis("up", "--json", "--spec", str(spec), "--data", str(data))
     error = json.loads(result.stdout)["error"]
     assert error["code"] == "spec.topology"
-    copy, _up = commands_in(error["do"])
+    copy, _up = extract_commands(error["do"])
     assert shell(copy).returncode == 0
     with deployment(tmp_path / "a folder-sentinel") as deployed:
         assert deployed.call("GET", "k") == "v"
@@ -202,18 +209,18 @@ def test_advice_after_repair_keeps_data_only_replicas_have(tmp_path):
     lost = b"$3\r\nSET\r\n$7\r\ndamaged"
     increment.write_bytes(increment.read_bytes().replace(lost, bytes(len(lost))))
     (data / "server-2").symlink_to((data / "server-2").rename(tmp_path / "another disk"))
-    before = damaged.contents(tmp_path)
+    before = damaged.read_files(tmp_path)
     for folder in (data / "server-1", data / "server-2", data):
         result = sturdis("up", "--data", str(folder), "--port", "0", "--", "true")
         assert error_code(result) == "spec.topology"
         assert f"sturdis up --data '{data}' --spec FILE" in result.stderr
-    assert damaged.contents(tmp_path) == before
+    assert damaged.read_files(tmp_path) == before
     repaired = sturdis("repair", str(data / "server-1"), "--yes").stdout
-    assert commands_in(repaired)[0].startswith(f"sturdis up --data '{data}' --spec")
+    assert extract_commands(repaired)[0].startswith(f"sturdis up --data '{data}' --spec")
     with deployment(data) as restarted:
         assert restarted.call("EXISTS", "first", "damaged", "last") == "3"
     (copy,) = data.glob("server-1/kept/*")
-    with running("--data", str(copy)) as alone:
+    with run_local_server("--data", str(copy)) as alone:
         assert alone.cli("exists", "first", "damaged", "last").strip() == "2"
 
 
@@ -225,11 +232,11 @@ def test_advised_commands_recover_from_a_lost_deployment_record(tmp_path):
         deployed.call("SET", "k", "v")
     (data / "sentinel.json").unlink()
     result = sturdis("up", "--json", "--spec", str(data.with_suffix(".yaml")), "--data", str(data))
-    copy, start = commands_in(json.loads(result.stdout)["error"]["do"])
+    copy, start = extract_commands(json.loads(result.stdout)["error"]["do"])
     assert start.startswith(f"sturdis up --data '{data}-new' --spec FILE")
     alone = sturdis("up", "--data", str(data / "server-2"), "--port", "0", "--", "true")
     assert error_code(alone) == "spec.topology"
-    copy_alone = commands_in(alone.stderr)[0].partition(" && sturdis up")[0]
+    copy_alone = extract_commands(alone.stderr)[0].partition(" && sturdis up")[0]
     assert [shell(copy_alone).returncode for _time in range(2)] == [0, 1], "it overwrote a copy"
     assert shell(copy).returncode == 0
     with deployment(tmp_path / "a folder-new", "--server", "embedded") as restarted:
@@ -242,7 +249,7 @@ def test_next_up_stops_leftovers_of_a_killed_one(tmp_path):
     """As where no parent-death signal is, or by a replica that ignored it."""
     data = tmp_path / "data"
     script = f'{EXEC_OUTLIVING_PARENT} {binaries.find_embedded()} "$@" <&-'
-    server = program(tmp_path / "server", script)
+    server = write_executable(tmp_path / "server", script)
     with deployment(data, "--server", server) as deployed:
         deployed.call("SET", "k", "v")
         first = deployed.info("server")["run_id"]
@@ -286,13 +293,13 @@ def test_archive_status_and_down_follow_a_failover(tmp_path):
     store, stop, notices = f"file://{tmp_path}/store", threading.Event(), []
 
     def times_followed():
-        return sum(isinstance(notice, Followed) for notice in notices)
+        return sum(isinstance(notice, InSync) for notice in notices)
 
     with (
         deployment(tmp_path / "data", "--server", "embedded") as deployed,
         ThreadPoolExecutor() as pool,
     ):
-        (first,) = background.look()
+        (first,) = background.list_statuses()
         archiver = pool.submit(archive.run, None, store, notices.append, stop)
         try:
             wait_until(lambda: times_followed() == 1 or archiver.done(), "the master is archived")
@@ -303,14 +310,14 @@ def test_archive_status_and_down_follow_a_failover(tmp_path):
         finally:
             stop.set()
         archiver.result()
-        (status,) = background.look()
+        (status,) = background.list_statuses()
         assert (status.trouble, status.at.first_url) == ("", first.at.url)
         assert status.at.port != first.at.port
         assert background.stop(first.at.url).port == status.at.port
-    assert restore.look(RestoreRequest(store, Latest())).keys == 1
+    assert restore.preview_restore(RestoreRequest(store, Latest())).keys == 1
 
 
 def _is_archived_at(deployed) -> bool:
     end = int(deployed.info("replication")["master_repl_offset"])
-    with Link(deployed.master) as link:  # the archiver follows one of its replicas
-        return (await_stored(link, end, 0) or 0) >= end
+    with RedisConnection(deployed.master) as link:  # the archiver follows one of its replicas
+        return (wait_until_stored(link, end, 0) or 0) >= end

@@ -22,7 +22,7 @@ def write(group, store, key):
 
     def is_stored():
         with contextlib.suppress(ArchiveError):
-            if any(chain.snapshots for chain in segments.chains(open_store(store))):
+            if any(chain.snapshots for chain in segments.load_chains(open_store(store))):
                 group.call("SET", key, 1, at=replace(group.master, db=3))
                 return any(archive.log(store, lambda command: key.encode() in command.words))
         return False
@@ -30,17 +30,20 @@ def write(group, store, key):
     wait_until(is_stored, f"the archive has {key}", every=0.2)
 
 
-def followed(group):
+def find_archived_replica(group):
     """Return the replica that the archiver follows."""
     listed = (
         replica for name, replica in group.info("replication").items() if name.startswith("slave")
     )
     addresses = [
-        replace(group.master, port=int(replies.parts(replica)["port"])) for replica in listed
+        replace(group.master, port=int(replies.parse_subfields(replica)["port"]))
+        for replica in listed
     ]
     assert all(replica.port for replica in addresses), "the master counts the archiver"
     return next(
-        replica for replica in addresses if replies.archivers(group.info("replication", at=replica))
+        replica
+        for replica in addresses
+        if replies.find_archivers(group.info("replication", at=replica))
     )
 
 
@@ -49,13 +52,13 @@ def test_archive_survives_failover_and_total_data_loss(tmp_path):
     data, store = tmp_path / "data", (tmp_path / "archive").as_uri()
     with deployment(data, "--archive", store) as group:
         write(group, store, "before")
-        replica = followed(group)
+        replica = find_archived_replica(group)
         wait_until(lambda: group.info("replication", at=replica)["slave_priority"] != "0", "sync")
         group.call("CONFIG", "SET", "replica-priority", 1, at=replica)
         group.signal(signal.SIGKILL)
         group.wait_for_promotion()
         write(group, store, "after")
-        assert followed(group) != group.master
+        assert find_archived_replica(group) != group.master
         environ = group.environ | {"REDISCLI_AUTH": group.password}
         sentinel = str(group.sentinels.addresses[0])
         checked = sturdis("archive", "status", sentinel, store, env=environ)

@@ -13,11 +13,19 @@ import pytest
 from sturdis.access.local import binaries, data_folder, ports
 from sturdis.deploy.up import run as flow
 from sturdis.deploy.up import supervisor
-from sturdis.deploy.up.host import LocalHost
+from sturdis.deploy.up.host import ServerRunner
 from sturdis.deploy.up.supervisor import Notice
-from sturdis.model.liveness import Limits
-from tests.support.running import SERVERS, STURDIS, Up, program, running, sturdis, with_sturdis
-from tests.support.servers import PATIENCE, wait_until
+from sturdis.model.liveness import ServerTimeouts
+from tests.support.running import (
+    SERVERS,
+    STURDIS,
+    UpProcess,
+    run_local_server,
+    sturdis,
+    with_sturdis,
+    write_executable,
+)
+from tests.support.servers import WAIT_TIMEOUT_SECONDS, wait_until
 
 
 @pytest.mark.slow
@@ -25,7 +33,7 @@ from tests.support.servers import PATIENCE, wait_until
 @pytest.mark.parametrize("server", SERVERS)
 def test_killed_server_restarts_with_its_data_and_a_notice(server, tmp_path):
     data = ("--data", str(tmp_path / "data"), "--server", server)
-    with running(*data) as up:
+    with run_local_server(*data) as up:
         up.cli("set", "k", "v")
         for _round in range(3):
             os.kill(up.server_pid, signal.SIGKILL)
@@ -38,14 +46,14 @@ def test_killed_server_restarts_with_its_data_and_a_notice(server, tmp_path):
         assert up.stop() == 0
 
 
-def serves_for(up: Up, seconds: float) -> bool:
+def serves_for(up: UpProcess, seconds: float) -> bool:
     """Return whether a server has run for so long; its own count may be almost a second ahead."""
     return int(up.info("server")["uptime_in_seconds"]) - 1 > seconds
 
 
 @pytest.mark.tier("embedded")
 def test_server_restarts_after_shutdown():
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         sturdis("cli", "--target", up.url, "shutdown")
         assert up.next_event("ended")["status"] == 0
         assert up.next_event("serving")
@@ -71,11 +79,11 @@ def test_reports_restart_on_stderr(tmp_path):
 def test_failed_restarts_back_off(tmp_path):
     embedded = binaries.find_embedded()
     broken = tmp_path / "broken"
-    server = program(
+    server = write_executable(
         tmp_path / "server",
         f'[ "$1" != --version ] && [ -e {broken} ] && echo mend me && exit 3\nexec {embedded} "$@"',
     )
-    with running("--data", str(tmp_path / "data"), "--server", server) as up:
+    with run_local_server("--data", str(tmp_path / "data"), "--server", server) as up:
         up.cli("set", "k", "v")
         broken.touch()
         os.kill(up.server_pid, signal.SIGKILL)
@@ -92,11 +100,11 @@ def test_failed_restarts_back_off(tmp_path):
 def test_stop_interrupts_the_backoff(tmp_path):
     embedded = binaries.find_embedded()
     broken = tmp_path / "broken"
-    server = program(
+    server = write_executable(
         tmp_path / "server",
         f'[ "$1" != --version ] && [ -e {broken} ] && exit 3\nexec {embedded} "$@"',
     )
-    with running("--data", str(tmp_path / "data"), "--server", server) as up:
+    with run_local_server("--data", str(tmp_path / "data"), "--server", server) as up:
         broken.touch()
         os.kill(up.server_pid, signal.SIGKILL)
         while up.next_event("ended")["wait"] < 2:
@@ -113,55 +121,57 @@ def test_a_server_that_hangs_is_replaced(tmp_path):
     conf = f"bind {address.host}\nport {address.port}\ndir {folder.path}\nappendonly yes\n"
     folder.write_conf(conf)
     command = ("sh", "-c", f"while [ ! -e {tmp_path}/done ]; do sleep 0.05; done")
-    host = LocalHost(binaries.inspect(embedded), folder, address, command, every=0.1)
+    host = ServerRunner(binaries.inspect(embedded), folder, address, command, every=0.1)
     notices: list[Notice] = []
     serving_again = threading.Event()
 
     def notify(notice: Notice) -> None:
         notices.append(notice)
-        if isinstance(notice, supervisor.Answers):  # stands for Ready: the flow is run without one
+        if isinstance(
+            notice, supervisor.PingReplyChanged
+        ):  # stands for Ready: the flow is run without one
             os.kill(int(ports.server_info(address)["process_id"]), signal.SIGSTOP)
-        if isinstance(notice, supervisor.ServesAgain):
+        if isinstance(notice, supervisor.Recovered):
             serving_again.set()
 
-    limits = Limits(start=20, stop=0.2, probe=0.1, silent_probes=3)
+    limits = ServerTimeouts(start=20, stop=0.2, probe=0.1, silent_probes=3)
     thread = threading.Thread(
         target=flow.run_server,
-        args=(host, limits, lambda: supervisor.Answers("+PONG"), notify),
+        args=(host, limits, lambda: supervisor.PingReplyChanged("+PONG"), notify),
         daemon=True,
     )
     thread.start()
-    assert serving_again.wait(PATIENCE), notices
+    assert serving_again.wait(WAIT_TIMEOUT_SECONDS), notices
     (tmp_path / "done").touch()
     thread.join()
     folder.close()
     assert [type(notice) for notice in notices] == [
-        supervisor.Answers,
-        supervisor.Silent,
-        supervisor.Ended,
-        supervisor.ServesAgain,
+        supervisor.PingReplyChanged,
+        supervisor.Unresponsive,
+        supervisor.ExitedUnexpectedly,
+        supervisor.Recovered,
     ]
-    assert notices[2] == supervisor.Ended(-9, 0.0, notices[2].last_words)  # type: ignore[union-attr]
+    assert notices[2] == supervisor.ExitedUnexpectedly(-9, 0.0, notices[2].last_words)  # type: ignore[union-attr]
 
 
 @pytest.fixture
 def slow_to_load(tmp_path):
     """A folder with much data, and a server that takes its time to load it."""
     data = tmp_path / "data"
-    with running("--data", str(data), "--server", "embedded") as up:
+    with run_local_server("--data", str(data), "--server", "embedded") as up:
         up.cli("eval", "for i=1,20000 do redis.call('set', 'k'..i, 'v'..i) end", "0")
         up.cli("bgrewriteaof")
         wait_until(lambda: up.info("persistence")["aof_rewrite_in_progress"] == "0", "the rewrite")
     slowly = "--key-load-delay 50 --loading-process-events-interval-bytes 1024"
     script = f'[ "$1" = --version ] || set -- "$@" {slowly}\nexec {binaries.find_embedded()} "$@"'
-    return data, program(tmp_path / "slow-server", script)
+    return data, write_executable(tmp_path / "slow-server", script)
 
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_reports_loading_progress_in_bytes(slow_to_load):
     data, server = slow_to_load
-    with running("--data", str(data), "--server", server) as up:
+    with run_local_server("--data", str(data), "--server", server) as up:
         shares = [event["loaded"] / event["total"] for event in up.before]
         assert {event["event"] for event in up.before} == {"loading"}
         assert shares == sorted(shares)

@@ -9,58 +9,64 @@ from hypothesis import strategies as st
 from sturdis.deploy.up import supervisor
 from sturdis.deploy.up.supervisor import (
     Action,
-    Announce,
+    AnnounceReady,
     CommandExited,
     Event,
     KillServer,
-    Loaded,
-    Replied,
+    LoadProgressEvent,
+    ProbeReply,
+    ProbeTimedOut,
     RestartDue,
-    RunCommand,
     RunPhase,
     RunState,
-    Schedule,
+    ScheduleEvent,
     ServerExited,
-    StartOverdue,
+    ServerStable,
     StartServer,
-    Steady,
-    StopOverdue,
+    StartTimedOut,
+    StartUserCommand,
     StopRequested,
     StopServer,
-    Unanswered,
+    StopTimedOut,
 )
-from sturdis.model.liveness import Limits
+from sturdis.model.liveness import ServerTimeouts
 
 pytestmark = pytest.mark.pure
 
-ALLOWED = Limits(start=60, stop=30, probe=5, silent_probes=2)
+ALLOWED = ServerTimeouts(start=60, stop=30, probe=5, silent_probes=2)
 
 
-def events_in(life: int) -> tuple[Event, ...]:
+def list_events(life: int) -> tuple[Event, ...]:
     return (
-        Replied(life, "+PONG"),
-        Replied(life, "-LOADING"),
-        Replied(life, "-MISCONF"),
-        Replied(life, "-NOAUTH"),
-        Unanswered(life),
-        Loaded(life, 1, 2),
+        ProbeReply(life, "+PONG"),
+        ProbeReply(life, "-LOADING"),
+        ProbeReply(life, "-MISCONF"),
+        ProbeReply(life, "-NOAUTH"),
+        ProbeTimedOut(life),
+        LoadProgressEvent(life, 1, 2),
         ServerExited(life, -9),
-        StartOverdue(life),
-        StopOverdue(life),
-        Steady(life),
+        StartTimedOut(life),
+        StopTimedOut(life),
+        ServerStable(life),
         RestartDue(life),
     )
 
 
-EVERY_EVENT = (*events_in(1), *events_in(2), *events_in(3), CommandExited(3), StopRequested(2))
+EVERY_EVENT = (
+    *list_events(1),
+    *list_events(2),
+    *list_events(3),
+    CommandExited(3),
+    StopRequested(2),
+)
 
 Node = tuple[RunState, bool]
 """A state, and whether a server process is alive, by the actions and exits so far."""
 
 
-def reachable(*, command: bool) -> dict[Node, list[tuple[Event, Node, tuple[Action, ...]]]]:
+def explore_states(*, command: bool) -> dict[Node, list[tuple[Event, Node, tuple[Action, ...]]]]:
     """Every state that any order of events leads to within three lives, with all ways out."""
-    first, _actions = supervisor.begin(ALLOWED, command_wanted=command)
+    first, _actions = supervisor.start_run(ALLOWED, command_wanted=command)
     edges: dict[Node, list[tuple[Event, Node, tuple[Action, ...]]]] = {}
     waiting = deque([(first, True)])
     while waiting:
@@ -75,7 +81,7 @@ def reachable(*, command: bool) -> dict[Node, list[tuple[Event, Node, tuple[Acti
                 isinstance(event, CommandExited) and not state.command_running
             ):
                 continue  # what is gone does not end
-            following, actions = supervisor.step(state, event)
+            following, actions = supervisor.handle_event(state, event)
             starts = any(isinstance(action, StartServer) for action in actions)
             after = (following, starts or (alive and not exited))
             edges[node].append((event, after, actions))
@@ -87,7 +93,7 @@ def reachable(*, command: bool) -> dict[Node, list[tuple[Event, Node, tuple[Acti
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [False, True])
 def test_invariants_hold_for_every_event_order(command):
-    edges = reachable(command=command)
+    edges = explore_states(command=command)
     assert len(edges) > 100
     for (state, alive), ways in edges.items():
         assert not state.is_finished or (state.reason is not None and not alive), state
@@ -100,32 +106,34 @@ def test_invariants_hold_for_every_event_order(command):
             assert not starts or starts == [StartServer(state.life + 1)], transition
             assert following.life == state.life + len(starts), transition
             assert not {StopServer(), KillServer()} & set(actions) or alive, transition
-            assert Announce() not in actions or not state.served, transition
-            assert (RunCommand() in actions) == (Announce() in actions and command), transition
+            assert AnnounceReady() not in actions or not state.served, transition
+            assert (StartUserCommand() in actions) == (AnnounceReady() in actions and command), (
+                transition
+            )
             assert not state.is_finished or (following, actions) == (state, ()), transition
 
 
 @pytest.mark.parametrize("command", [False, True])
 def test_from_every_state_a_run_can_be_ended(command):
-    for state, alive in reachable(command=command):
+    for state, alive in explore_states(command=command):
         ending = state
         if ending.command_running:
-            ending, _actions = supervisor.step(ending, CommandExited(0))
-        ending, _actions = supervisor.step(ending, StopRequested(15))
+            ending, _actions = supervisor.handle_event(ending, CommandExited(0))
+        ending, _actions = supervisor.handle_event(ending, StopRequested(15))
         if alive:
-            ending, _actions = supervisor.step(ending, ServerExited(ending.life, 0))
+            ending, _actions = supervisor.handle_event(ending, ServerExited(ending.life, 0))
         assert ending.is_finished, state
 
 
 @given(st.lists(st.sampled_from(EVERY_EVENT), max_size=60), st.booleans())
 def test_every_start_and_stop_has_a_timeout(events, command):
-    state, actions = supervisor.begin(ALLOWED, command_wanted=command)
+    state, actions = supervisor.start_run(ALLOWED, command_wanted=command)
     all_actions = list(actions)
     for event in events:
-        state, actions = supervisor.step(state, event)
+        state, actions = supervisor.handle_event(state, event)
         all_actions.extend(actions)
         if StopServer() in actions:
-            assert Schedule(30, StopOverdue(state.life)) in actions
+            assert ScheduleEvent(30, StopTimedOut(state.life)) in actions
     for action in all_actions:
         if isinstance(action, StartServer):
-            assert Schedule(60, StartOverdue(action.life)) in all_actions
+            assert ScheduleEvent(60, StartTimedOut(action.life)) in all_actions

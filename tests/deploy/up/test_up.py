@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.running import SERVERS, STURDIS, running, sturdis
+from tests.support.running import SERVERS, STURDIS, run_local_server, sturdis
 from tests.support.servers import wait_until
 
 HEARD = [
@@ -21,10 +21,10 @@ HEARD = [
 @pytest.mark.parametrize("server", SERVERS)
 def test_data_survives_a_restart(server, tmp_path, home):
     data = tmp_path / "data"
-    with running("--data", str(data), "--server", server) as up:
+    with run_local_server("--data", str(data), "--server", server) as up:
         assert up.cli("set", "k", "v") == "OK"
         assert up.stop() == 0
-    with running("--data", str(data)) as restarted:
+    with run_local_server("--data", str(data)) as restarted:
         assert restarted.cli("get", "k") == "v"
         assert restarted.ready["server"] == up.ready["server"]
         assert restarted.ready["chosen"] == "last used with this data directory"
@@ -35,7 +35,7 @@ def test_data_survives_a_restart(server, tmp_path, home):
 @pytest.mark.parametrize("number", HEARD)
 def test_signal_stops_the_server_gracefully(server, number, tmp_path):
     data = tmp_path / "data"
-    with running("--data", str(data), "--server", server) as up:
+    with run_local_server("--data", str(data), "--server", server) as up:
         up.cli("set", "k", "v")
         assert up.stop(number) == 0
     log = (data / "server.log").read_text()
@@ -46,7 +46,7 @@ def test_signal_stops_the_server_gracefully(server, number, tmp_path):
 @pytest.mark.parametrize("server", SERVERS)
 def test_server_uses_every_configured_setting(server, tmp_path):
     data = tmp_path / 'a folder with spaces, "quotes" and ü'
-    with running("--data", str(data), "--server", server) as up:
+    with run_local_server("--data", str(data), "--server", server) as up:
         lines = (data / "redis.conf").read_text().splitlines()
         settings = [line.split(" ", 1) for line in lines if line and not line.startswith("#")]
         written = dict(settings) | {"dir": str(data), "save": ""}  # the two that are quoted
@@ -61,9 +61,9 @@ def test_server_uses_every_configured_setting(server, tmp_path):
 def test_warns_when_data_leaves_no_room_for_jobs(tmp_path):
     data, spec = tmp_path / "data", tmp_path / "sturdis.yaml"
     spec.write_text("name: jobs\nmemory: {maxmemory: 8Mi}\n")
-    with running("--data", str(data), "--server", "embedded") as up:
+    with run_local_server("--data", str(data), "--server", "embedded") as up:
         up.cli("eval", "for i = 1, 9 do redis.call('set', i, string.rep('x', 2^20)) end", "0")
-    with running("--data", str(data), "--spec", str(spec)) as small:
+    with run_local_server("--data", str(data), "--spec", str(spec)) as small:
         assert "rejects new jobs" in small.ready["note"]
         assert "Increase memory.maxmemory in sturdis.yaml" in small.ready["note"]
         with pytest.raises(AssertionError, match="OOM"):
@@ -74,21 +74,21 @@ def test_warns_when_data_leaves_no_room_for_jobs(tmp_path):
 @pytest.mark.tier("embedded")
 def test_new_data_folder_is_private(tmp_path):
     data = tmp_path / "deep" / "data"
-    with running("--data", str(data), "--server", "embedded"):
+    with run_local_server("--data", str(data), "--server", "embedded"):
         assert stat.S_IMODE(data.stat().st_mode) == 0o700
         assert stat.S_IMODE((data / "sturdis.lock").stat().st_mode) == 0o600
 
 
 @pytest.mark.tier("embedded")
 def test_default_data_folder_is_per_user(home):
-    with running("--server", "embedded") as up:
+    with run_local_server("--server", "embedded") as up:
         assert Path(up.ready["data"]).is_relative_to(home)
         assert Path(up.ready["data"]).name == "redis"
 
 
 @pytest.mark.tier("embedded")
 def test_an_ephemeral_folder_is_gone_afterwards():
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         data = Path(up.ready["data"])
         assert data.is_dir()
     assert not data.exists()
@@ -108,7 +108,7 @@ def test_a_command_gets_the_address_and_its_status_is_passed_on():
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_child_command_finds_its_own_server():
-    with running("--ephemeral", "--server", "embedded") as other:
+    with run_local_server("--ephemeral", "--server", "embedded") as other:
         other.cli("set", "whose", "other")
         script = f"{' '.join(STURDIS)} cli get whose; {' '.join(STURDIS)} cli set whose mine"
         result = sturdis("up", "--ephemeral", "--server", "embedded", "--", "sh", "-c", script)
@@ -160,10 +160,10 @@ def test_the_banner_shows_address_metrics_and_what_to_type():
 
 @pytest.mark.tier("embedded")
 def test_both_ports_can_be_named(home):
-    with running("--ephemeral", "--server", "embedded") as first:
+    with run_local_server("--ephemeral", "--server", "embedded") as first:
         free = first.ready["port"], first.ready["metrics"].split(":")[2].split("/")[0]
     named = ("--port", str(free[0]), "--metrics-port", free[1])
-    with running("--ephemeral", "--server", "embedded", *named) as up:
+    with run_local_server("--ephemeral", "--server", "embedded", *named) as up:
         assert up.ready["port"] == free[0]
         assert up.ready["metrics"] == f"http://127.0.0.1:{free[1]}/metrics"
 
@@ -184,7 +184,7 @@ def test_ignores_hangup_under_nohup():
 
 @pytest.mark.tier("embedded")
 def test_reports_forced_kill(tmp_path):
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         pid = int(next(x for x in up.cli("info", "server").splitlines() if "process_id" in x)[11:])
         os.kill(pid, signal.SIGSTOP)
         up.process.send_signal(signal.SIGINT)

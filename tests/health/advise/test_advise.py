@@ -10,7 +10,7 @@ from bullmq import Queue, Worker
 from sturdis.drill.load.python_bullmq import connect_bullmq
 from sturdis.errors import TargetError
 from sturdis.health.advise import observe
-from sturdis.health.advise.workload import between
+from sturdis.health.advise.workload import compute_workload
 from sturdis.model.address import Address
 from tests.support.running import SERVERS, error_code, sturdis
 from tests.support.servers import LOOPBACK, Server, start_server
@@ -18,7 +18,7 @@ from tests.support.servers import LOOPBACK, Server, start_server
 WELL = ("--appendonly", "yes", "--maxmemory", "64mb")
 
 
-def url(server: Server) -> str:
+def get_url(server: Server) -> str:
     return f"redis://{LOOPBACK}:{server.port}"
 
 
@@ -51,7 +51,7 @@ def test_jobs_between_the_samples_are_counted(tmp_path, program):
         asyncio.run(add(server, 3))
         address = Address(LOOPBACK, server.port)
         observation = observe.observe(address, lambda: asyncio.run(add(server, 40, process=11)))
-    load = between(observation.first, observation.last)
+    load = compute_workload(observation.first, observation.last)
     assert load.queues == 1
     assert load.added * load.seconds == pytest.approx(40)
     assert load.finished * load.seconds == pytest.approx(10), "the eleventh is under way"
@@ -70,7 +70,7 @@ def test_only_reads_the_target_and_benchmarks_a_scratch_server(tmp_path):
         temporary = tmp_path / ("long" * 20)  # too long for the path of a socket
         temporary.mkdir()
         result = sturdis(
-            "advise", url(server), "--seconds", "1", "--measure", "--json",
+            "advise", get_url(server), "--seconds", "1", "--measure", "--json",
             env={"TMPDIR": str(temporary)},
         )  # fmt: skip
         assert server.call("DBSIZE") == keys

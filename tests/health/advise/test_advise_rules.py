@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from sturdis.health.advise import resource_headroom, scaling, tuning
 from sturdis.health.advise.resource_headroom import Benchmark
-from sturdis.health.advise.workload import QueueSize, Sample, Workload, between
+from sturdis.health.advise.workload import QueueSize, Workload, WorkloadSample, compute_workload
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.facts import NotVisible
 from sturdis.model.spec import Spec
@@ -19,9 +19,9 @@ MAILS = Queue("bull", "mails")
 MIB = 2**20
 
 
-def sample(at: float, counter: int, counts: dict[str, int], **info: object) -> Sample:
+def make_sample(at: float, counter: int, counts: dict[str, int], **info: object) -> WorkloadSample:
     fields = {name: str(value) for name, value in info.items()}
-    return Sample(at, INFO | fields, {MAILS: QueueSize(counter, counts)})
+    return WorkloadSample(at, INFO | fields, {MAILS: QueueSize(counter, counts)})
 
 
 LOAD = Workload(
@@ -31,15 +31,17 @@ LOAD = Workload(
 
 
 def test_removed_jobs_count_as_finished():
-    first = sample(0, 1000, {"waiting": 50, "active": 5, "completed": 7})
-    last = sample(10, 1200, {"waiting": 70, "active": 5, "completed": 7})
-    load = between(first, last)
+    first = make_sample(0, 1000, {"waiting": 50, "active": 5, "completed": 7})
+    last = make_sample(10, 1200, {"waiting": 70, "active": 5, "completed": 7})
+    load = compute_workload(first, last)
     assert (load.added, load.finished, load.waiting, load.kept) == (20, 18, 70, 0)
 
 
 @given(st.integers(0, 10**6), st.integers(0, 10**6), st.integers(0, 10**4), st.integers(0, 10**4))
 def test_rates_are_never_negative(before, after, waited, waits):
-    load = between(sample(0, before, {"waiting": waited}), sample(5, after, {"waiting": waits}))
+    load = compute_workload(
+        make_sample(0, before, {"waiting": waited}), make_sample(5, after, {"waiting": waits})
+    )
     assert load.added >= 0
     assert load.finished >= 0
 
@@ -51,7 +53,7 @@ def test_commands_are_sorted_by_total_time():
         "cmdstat_evalsha": "calls=11,usec=2000100",
         "cmdstat_config|get": "calls=1,usec=1",
     }
-    load = between(sample(0, 0, {}, **before), sample(4, 0, {}, **after))
+    load = compute_workload(make_sample(0, 0, {}, **before), make_sample(4, 0, {}, **after))
     assert [command.name for command in load.mix] == ["evalsha", "get", "config get"]
     assert load.script_time_share == 0.5
 
@@ -61,39 +63,47 @@ def test_cpu_usage_is_that_of_the_main_thread():
         threads = {"used_cpu_user_main_thread": own, "used_cpu_sys_main_thread": own}
         return threads | {"used_cpu_user": own + other, "used_cpu_sys": own}
 
-    load = between(sample(0, 0, {}, **seconds(0, 0)), sample(10, 0, {}, **seconds(1, 7)))
+    load = compute_workload(
+        make_sample(0, 0, {}, **seconds(0, 0)), make_sample(10, 0, {}, **seconds(1, 7))
+    )
     assert load.processor == pytest.approx(0.2)
 
 
-def fits(load: Workload = LOAD, downtime: float = 60, **info: object) -> dict[str, float | None]:
+def compute_headroom(
+    load: Workload = LOAD, downtime: float = 60, **info: object
+) -> dict[str, float | None]:
     fields = INFO | {name: str(value) for name, value in info.items()}
     facts = replace(HEALTHY, info=fields)
     return {
-        resource.name: resource.times for resource in resource_headroom.rooms(facts, load, downtime)
+        resource.name: resource.times
+        for resource in resource_headroom.estimate_headroom(facts, load, downtime)
     }
 
 
 def test_limits_are_sorted_by_headroom_with_unknown_last():
-    headroom = fits(replace(LOAD, processor=None), used_memory=200 * MIB, used_memory_startup=MIB)
+    headroom = compute_headroom(
+        replace(LOAD, processor=None), used_memory=200 * MIB, used_memory_startup=MIB
+    )
     assert next(iter(headroom)) == "memory"
     assert list(headroom)[-1] == "processor"
     assert headroom["memory"] == pytest.approx((0.8 * 614.4 - 1) / 199, rel=0.01)
 
 
 def test_uses_average_cpu_since_start_if_higher():
-    assert fits()["processor"] == pytest.approx(8)
-    assert fits(replace(LOAD, lasting=0.4))["processor"] == pytest.approx(2)
+    assert compute_headroom()["processor"] == pytest.approx(8)
+    assert compute_headroom(replace(LOAD, lasting=0.4))["processor"] == pytest.approx(2)
 
 
 def test_restart_time_is_compared_with_allowed_downtime():
-    assert fits(downtime=60, aof_current_size=10**9)["restart"] == pytest.approx(3)
-    assert fits(downtime=10, aof_current_size=10**9)["restart"] == pytest.approx(0.5)
+    assert compute_headroom(downtime=60, aof_current_size=10**9)["restart"] == pytest.approx(3)
+    assert compute_headroom(downtime=10, aof_current_size=10**9)["restart"] == pytest.approx(0.5)
 
 
 def test_unset_and_invisible_limit_is_unknown():
     hidden = replace(HEALTHY, machine=NotVisible("elsewhere"), info=INFO | {"maxmemory": "0"})
     headroom = {
-        resource.name: resource.times for resource in resource_headroom.rooms(hidden, LOAD, 60)
+        resource.name: resource.times
+        for resource in resource_headroom.estimate_headroom(hidden, LOAD, 60)
     }
     assert headroom["memory"] is None
     assert headroom["disk"] is None
@@ -102,62 +112,69 @@ def test_unset_and_invisible_limit_is_unknown():
 def test_benchmark_estimates_maximum_throughput():
     measured = Benchmark("valkey 9.1.2", 3000, 150, processor=0.6)
     headroom = {
-        resource.name: resource for resource in resource_headroom.rooms(HEALTHY, LOAD, 60, measured)
+        resource.name: resource
+        for resource in resource_headroom.estimate_headroom(HEALTHY, LOAD, 60, measured)
     }
     assert headroom["benchmark"].times == pytest.approx(40)
     assert "100 of 4000 jobs/s" in headroom["benchmark"].seen
 
 
-def about(load: Workload) -> list[str]:
-    return [tip.about for tip in tuning.tips(Spec(), HEALTHY, load)]
+def get_tip_topics(load: Workload) -> list[str]:
+    return [tip.about for tip in tuning.collect_tips(Spec(), HEALTHY, load)]
 
 
 def test_a_healthy_server_has_nothing_to_tune():
-    assert about(LOAD) == []
+    assert get_tip_topics(LOAD) == []
 
 
 def test_workers_are_the_bottleneck_when_the_server_is_idle():
     behind = replace(LOAD, finished=50, waiting=1000)
-    assert about(behind) == ["workers"]
-    assert about(replace(behind, processor=0.9)) == []
+    assert get_tip_topics(behind) == ["workers"]
+    assert get_tip_topics(replace(behind, processor=0.9)) == []
 
 
 def test_distinguishes_cpu_starvation_from_a_busy_server():
-    script = between(
-        sample(0, 0, {}), sample(10, 0, {}, cmdstat_evalsha="calls=10000,usec=6000000")
+    script = compute_workload(
+        make_sample(0, 0, {}), make_sample(10, 0, {}, cmdstat_evalsha="calls=10000,usec=6000000")
     )
-    (tip,) = tuning.tips(Spec(), HEALTHY, replace(LOAD, mix=script.mix))
+    (tip,) = tuning.collect_tips(Spec(), HEALTHY, replace(LOAD, mix=script.mix))
     assert "waiting for CPU" in tip.seen
-    assert about(replace(LOAD, processor=0.6, mix=script.mix)) == []
+    assert get_tip_topics(replace(LOAD, processor=0.6, mix=script.mix)) == []
 
 
-def judged(load: Workload = LOAD, *, is_replica: bool = False, **info: object) -> scaling.Verdict:
+def evaluate_load(
+    load: Workload = LOAD, *, is_replica: bool = False, **info: object
+) -> scaling.ScalingVerdict:
     facts = replace(HEALTHY, info=INFO | {name: str(value) for name, value in info.items()})
-    return scaling.judge(resource_headroom.rooms(facts, load, 60), load, is_replica=is_replica)
+    return scaling.evaluate_capacity(
+        resource_headroom.estimate_headroom(facts, load, 60), load, is_replica=is_replica
+    )
 
 
 def test_server_with_headroom_needs_no_change():
-    verdict = judged()
+    verdict = evaluate_load()
     assert verdict.stay is True
     assert "8.0x the current load (limiting resource: processor)" in verdict.text
 
 
 def test_server_without_headroom_gets_scaling_advice():
-    verdict = judged(replace(LOAD, processor=0.5))
+    verdict = evaluate_load(replace(LOAD, processor=0.5))
     assert verdict.stay is False
     assert "Cluster" in verdict.text
     assert "Dragonfly" not in verdict.text
 
 
 def test_idle_server_or_replica_gives_no_verdict():
-    assert judged(replace(LOAD, added=0, finished=0)).stay is None
-    assert judged(is_replica=True).stay is None
+    assert evaluate_load(replace(LOAD, added=0, finished=0)).stay is None
+    assert evaluate_load(is_replica=True).stay is None
 
 
 def test_every_limit_has_a_remedy():
     names = {
         resource.name
-        for resource in resource_headroom.rooms(HEALTHY, LOAD, 60, Benchmark("", 1, 1, 1))
+        for resource in resource_headroom.estimate_headroom(
+            HEALTHY, LOAD, 60, Benchmark("", 1, 1, 1)
+        )
     }
-    names |= set(fits(latest_fork_usec=1000))
-    assert names == frozenset().union(*(move.helps for move in scaling.MOVES))
+    names |= set(compute_headroom(latest_fork_usec=1000))
+    assert names == frozenset().union(*(move.helps for move in scaling.SCALING_OPTIONS))

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.local import ports
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
 from tests import matrix
 from tests.support import faults
 from tests.support.examining import advised_commands
 from tests.support.faults import url_of
-from tests.support.running import running, sturdis, type_line
-from tests.support.servers import LOOPBACK, Server, answers, start_server, wait_until
+from tests.support.running import run_local_server, run_printed_command, sturdis
+from tests.support.servers import LOOPBACK, Server, is_responding, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -33,7 +33,7 @@ KEYS = 300
 COMMAND = re.compile(r"sturdis (?:cli|doctor|verify|copy)\b")
 
 
-def commands_in(advice: str) -> Iterator[list[str]]:
+def extract_commands(advice: str) -> Iterator[list[str]]:
     """Yield the arguments of each Sturdis command in a fix."""
     for line in advised_commands(advice):
         for command in filter(COMMAND.match, line.split(" && ")):
@@ -74,33 +74,33 @@ KINDS = {
 
 
 @contextlib.contextmanager
-def started(kind: Kind, folder: Path, port: int) -> Iterator[Server]:
+def run_server(kind: Kind, folder: Path, port: int) -> Iterator[Server]:
     command = kind.command(STOCK.server, folder, port)
     with (folder / "log").open("ab") as log, subprocess.Popen(command, stdout=log) as process:
         try:
-            wait_until(lambda: answers(port, process, "+PONG"), "PONG")
+            wait_until(lambda: is_responding(port, process, "+PONG"), "PONG")
             yield Server(port, process)
         finally:
             process.kill()
 
 
 def fill(server: Server) -> None:
-    with Link(Address(LOOPBACK, server.port)) as conn:
+    with RedisConnection(Address(LOOPBACK, server.port)) as conn:
         conn.call_all([("SET", f"key:{number}", "x" * 1000) for number in range(KEYS)])
     faults.fill_a_queue(server)
 
 
-def advice(url: str) -> list[list[str]]:
+def collect_advice(url: str) -> list[list[str]]:
     """Return every command that `verify` and `doctor` suggest for the server."""
     checks = json.loads(sturdis("verify", url, "--json").stdout)["checks"]
     findings = json.loads(sturdis("doctor", url, "--json").stdout)["findings"]
-    return [args for item in (*checks, *findings) for args in commands_in(item["do"])]
+    return [args for item in (*checks, *findings) for args in extract_commands(item["do"])]
 
 
-def type_everything(url: str) -> list[str]:
+def follow_all_advice(url: str) -> list[str]:
     executed: list[str] = []
     for _round in range(ROUNDS):
-        commands = [args for args in advice(url) if shlex.join(args) not in executed]
+        commands = [args for args in collect_advice(url) if shlex.join(args) not in executed]
         if not commands:
             break
         for args in commands:
@@ -109,7 +109,7 @@ def type_everything(url: str) -> list[str]:
     return executed
 
 
-def size(server: Server) -> int:
+def count_keys_and_jobs(server: Server) -> int:
     """Return the keys, and the jobs in the queue."""
     count = server.call("DBSIZE")
     waiting = server.call("LLEN", f"bull:{faults.ODD}:wait")
@@ -118,7 +118,7 @@ def size(server: Server) -> int:
     return count + waiting
 
 
-def end(server: Server, how: str) -> None:
+def stop_server(server: Server, how: str) -> None:
     if how == "kill":
         server.process.kill()
     else:
@@ -126,16 +126,16 @@ def end(server: Server, how: str) -> None:
     server.process.wait()
 
 
-def left(folder: Path, kind: Kind, how: str, act: Callable[[Server], object]) -> int:
+def count_after_restart(folder: Path, kind: Kind, how: str, act: Callable[[Server], object]) -> int:
     """Return what is left after `act` and a restart."""
     folder.mkdir()
     port = ports.free_port()
-    with started(kind, folder, port) as server:
+    with run_server(kind, folder, port) as server:
         fill(server)
         act(server)
-        end(server, how)
-    with started(kind, folder, port) as server:
-        return size(server)
+        stop_server(server, how)
+    with run_server(kind, folder, port) as server:
+        return count_keys_and_jobs(server)
 
 
 @pytest.mark.slow
@@ -144,11 +144,14 @@ def left(folder: Path, kind: Kind, how: str, act: Callable[[Server], object]) ->
     ("kind", "how"), [*((kind, "terminate") for kind in KINDS), ("stock", "kill"), ("file", "kill")]
 )
 def test_following_advice_never_loses_data(tmp_path, kind, how):
-    without = left(tmp_path / "without", KINDS[kind], how, lambda _server: None)
+    without = count_after_restart(tmp_path / "without", KINDS[kind], how, lambda _server: None)
     assert without or how == "kill" or kind == "cache", "or this test proves nothing"
     executed: list[str] = []
-    with_advice = left(
-        tmp_path / "with", KINDS[kind], how, lambda it: executed.extend(type_everything(url_of(it)))
+    with_advice = count_after_restart(
+        tmp_path / "with",
+        KINDS[kind],
+        how,
+        lambda it: executed.extend(follow_all_advice(url_of(it))),
     )
     assert executed
     assert with_advice >= without, executed
@@ -158,20 +161,20 @@ def test_following_advice_never_loses_data(tmp_path, kind, how):
 @pytest.mark.tier(STOCK.tier)
 def test_advised_start_keeps_data_after_a_kill(tmp_path):
     port = ports.free_port()
-    with started(KINDS["stock"], tmp_path, port) as server:
+    with run_server(KINDS["stock"], tmp_path, port) as server:
         fill(server)
-        everything = size(server)
-        type_everything(url_of(server))
+        everything = count_keys_and_jobs(server)
+        follow_all_advice(url_of(server))
         checks = json.loads(sturdis("verify", url_of(server), "--json").stdout)["checks"]
         (lasting,) = (item["do"] for item in checks if item["id"] == "persistence.lasting")
         added = re.findall(r"`(--appendonly yes)`", lasting)
         assert added, lasting
         server.kill()
-    with started(Kind(added[0].split()), tmp_path, port) as server:
-        assert size(server) == everything
+    with run_server(Kind(added[0].split()), tmp_path, port) as server:
+        assert count_keys_and_jobs(server) == everything
 
 
-def judged(url: str, check: str) -> dict[str, str]:
+def run_check(url: str, check: str) -> dict[str, str]:
     checks = json.loads(sturdis("verify", url, "--json").stdout)["checks"]
     return next(item for item in checks if item["id"] == check)
 
@@ -182,20 +185,20 @@ def judged(url: str, check: str) -> dict[str, str]:
 def test_advised_policy_change_persists(tmp_path):
     evicting = Kind(conf="appendonly yes\nmaxmemory 64mb\nmaxmemory-policy allkeys-lru\n")
     port = ports.free_port()
-    with started(evicting, tmp_path, port) as server:
+    with run_server(evicting, tmp_path, port) as server:
         fill(server)
-        assert judged(url_of(server), "settings.lasting")["verdict"] == "pass"
+        assert run_check(url_of(server), "settings.lasting")["verdict"] == "pass"
         server.call("CONFIG", "SET", "maxmemory-policy", "noeviction")
-        check = judged(url_of(server), "settings.lasting")
+        check = run_check(url_of(server), "settings.lasting")
         assert check["verdict"] == "warn"
         with (tmp_path / "redis.conf").open("a") as conf:
             conf.writelines(f"{line}\n" for line in re.findall(r"`(maxmemory[^`]*)`", check["do"]))
-        left = judged(url_of(server), "settings.lasting")["do"]
+        left = run_check(url_of(server), "settings.lasting")["do"]
         assert "`" not in left, "only a snapshot is left to take"
         server.kill()
-    with started(evicting, tmp_path, port) as server:
+    with run_server(evicting, tmp_path, port) as server:
         assert server.info("memory")["maxmemory_policy"] == "noeviction"
-        assert judged(url_of(server), "settings.lasting")["verdict"] == "pass"
+        assert run_check(url_of(server), "settings.lasting")["verdict"] == "pass"
 
 
 @pytest.mark.slow
@@ -203,20 +206,20 @@ def test_advised_policy_change_persists(tmp_path):
 def test_data_survives_a_start_command_that_disables_aof(tmp_path):
     overridden = Kind(("--appendonly", "no", "--save", ""), conf=DEBIAN)
     port = ports.free_port()
-    with started(overridden, tmp_path, port) as server:
+    with run_server(overridden, tmp_path, port) as server:
         fill(server)
-        everything = size(server)
-        type_everything(url_of(server))
-        check = judged(url_of(server), "persistence.lasting")
+        everything = count_keys_and_jobs(server)
+        follow_all_advice(url_of(server))
+        check = run_check(url_of(server), "persistence.lasting")
         assert check["verdict"] == "warn"
         assert "bgsave" in check["do"]
         wait_until(
             lambda: server.info("persistence")["rdb_bgsave_in_progress"] == "0", "a snapshot"
         )
         server.kill()
-    with started(overridden, tmp_path, port) as server:
+    with run_server(overridden, tmp_path, port) as server:
         assert server.info("persistence")["aof_enabled"] == "0"
-        assert size(server) == everything
+        assert count_keys_and_jobs(server) == everything
 
 
 @pytest.mark.slow
@@ -224,28 +227,28 @@ def test_data_survives_a_start_command_that_disables_aof(tmp_path):
 @pytest.mark.tier("proc")
 def test_warns_before_an_empty_server_overwrites_its_snapshot(tmp_path):
     port = ports.free_port()
-    with started(KINDS["stock"], tmp_path, port) as server:
+    with run_server(KINDS["stock"], tmp_path, port) as server:
         fill(server)
-        everything = size(server)
+        everything = count_keys_and_jobs(server)
         server.call("SAVE")
         server.kill()
-    with started(KINDS["append-only"], tmp_path, port) as server:
-        assert size(server) == 0
+    with run_server(KINDS["append-only"], tmp_path, port) as server:
+        assert count_keys_and_jobs(server) == 0
         server.call("CONFIG", "SET", "slowlog-log-slower-than", 5000)
-        loaded = judged(url_of(server), "persistence.loaded")
+        loaded = run_check(url_of(server), "persistence.loaded")
         assert loaded["verdict"] == "fail"
-        fix = judged(url_of(server), "settings.lasting")["do"]
+        fix = run_check(url_of(server), "settings.lasting")["do"]
         (snapshot,) = (line for line in advised_commands(fix) if "bgsave" in line)
-        type_line(snapshot)
+        run_printed_command(snapshot)
         wait_until(
             lambda: server.info("persistence")["rdb_bgsave_in_progress"] == "0", "a snapshot"
         )
-        type_line(advised_commands(loaded["do"])[0])  # suggests the same copy
+        run_printed_command(advised_commands(loaded["do"])[0])  # suggests the same copy
         server.kill()
     (copy,) = tmp_path.glob("*.rdb.copy")
     copy.rename(tmp_path / "dump.rdb")
-    with started(KINDS["stock"], tmp_path, port) as server:
-        assert size(server) == everything
+    with run_server(KINDS["stock"], tmp_path, port) as server:
+        assert count_keys_and_jobs(server) == everything
 
 
 @pytest.mark.slow
@@ -254,27 +257,27 @@ def test_advice_to_persist_settings_includes_a_changed_dir(tmp_path):
     other = tmp_path / "other"
     other.mkdir()
     movable = Kind(("--enable-protected-configs", "yes"))
-    with started(movable, tmp_path, ports.free_port()) as server:
+    with run_server(movable, tmp_path, ports.free_port()) as server:
         fill(server)
         server.call("CONFIG", "SET", "dir", str(other))
-        type_everything(url_of(server))
-        assert f"`--dir {other}`" in judged(url_of(server), "persistence.lasting")["do"]
+        follow_all_advice(url_of(server))
+        assert f"`--dir {other}`" in run_check(url_of(server), "persistence.lasting")["do"]
 
 
 @pytest.mark.tier(STOCK.tier)
 def test_manually_promoted_replica_may_revert_on_restart(tmp_path):
-    with started(KINDS["append-only"], tmp_path, ports.free_port()) as server:
+    with run_server(KINDS["append-only"], tmp_path, ports.free_port()) as server:
         server.call("REPLICAOF", "NO", "ONE")
-        assert judged(url_of(server), "settings.lasting")["verdict"] == "warn"
+        assert run_check(url_of(server), "settings.lasting")["verdict"] == "warn"
 
 
 @pytest.mark.tier(STOCK.tier)
 def test_reset_statistics_raise_no_finding(tmp_path):
     limited = ("--maxmemory", "300mb", "--save", "")
     healthy = Kind((*KINDS["append-only"].arguments, *limited))
-    with started(healthy, tmp_path, ports.free_port()) as server:
+    with run_server(healthy, tmp_path, ports.free_port()) as server:
         server.call("CONFIG", "RESETSTAT")
-        assert judged(url_of(server), "persistence.lasting")["verdict"] == "n/a"
+        assert run_check(url_of(server), "persistence.lasting")["verdict"] == "n/a"
         findings = json.loads(sturdis("doctor", url_of(server), "--json").stdout)["findings"]
         assert "persistence.lasting" not in {finding["id"] for finding in findings}
 
@@ -282,12 +285,12 @@ def test_reset_statistics_raise_no_finding(tmp_path):
 @pytest.mark.tier(STOCK.tier)
 @pytest.mark.tier("proc")
 def test_unwritable_config_file_is_left_to_the_user(tmp_path):
-    with started(KINDS["file"], tmp_path, ports.free_port()) as server:
+    with run_server(KINDS["file"], tmp_path, ports.free_port()) as server:
         fill(server)
         (tmp_path / "redis.conf").unlink()
         (tmp_path / "redis.conf").mkdir()
         assert sturdis("doctor", url_of(server), "--append-only", "--yes").returncode == 0
-        fix = judged(url_of(server), "persistence.lasting")["do"]
+        fix = run_check(url_of(server), "persistence.lasting")["do"]
         assert "config rewrite" not in fix
         assert "`appendonly yes`" in fix
 
@@ -300,23 +303,23 @@ def test_advice_is_safe_for_two_servers_in_one_folder(tmp_path):
     shared.mkdir()
     own.mkdir()
     kind, port = KINDS["stock"], ports.free_port()
-    with started(kind, shared, ports.free_port()) as server:
+    with run_server(kind, shared, ports.free_port()) as server:
         fill(server)
-        with started(kind, shared, port) as neighbour:
+        with run_server(kind, shared, port) as neighbour:
             neighbour.call("SET", "its", "own")
             neighbour.call("SAVE")
-            fix = judged(url_of(server), "persistence.folder")["do"]
-            switch_on = judged(url_of(server), "persistence.appendonly")["do"]
+            fix = run_check(url_of(server), "persistence.folder")["do"]
+            switch_on = run_check(url_of(server), "persistence.appendonly")["do"]
             assert switch_on.startswith("give this server its own data directory first")
-            type_everything(url_of(server))
+            follow_all_advice(url_of(server))
             assert server.info("persistence")["aof_enabled"] == "0"
             neighbour.kill()
-        with started(kind, shared, port) as neighbour:
+        with run_server(kind, shared, port) as neighbour:
             assert neighbour.call("GET", "its") == b"own"
         (move,) = (line for line in advised_commands(fix) if "sturdis migrate" in line)
-        with started(KINDS["append-only"], own, ports.free_port()) as new:
-            type_line(move.replace("ADDRESS", f"{url_of(new)} --yes"))
-            assert size(new) == size(server)
+        with run_server(KINDS["append-only"], own, ports.free_port()) as new:
+            run_printed_command(move.replace("ADDRESS", f"{url_of(new)} --yes"))
+            assert count_keys_and_jobs(new) == count_keys_and_jobs(server)
 
 
 @pytest.mark.slow
@@ -332,13 +335,13 @@ def test_shared_config_file_is_not_rewritten(tmp_path, how):
     else:
         other_kind, folder = Kind(("--dir", str(others)), conf), tmp_path
     with (
-        started(kind, tmp_path, ports.free_port()) as server,
-        started(other_kind, folder, ports.free_port()) as other,
+        run_server(kind, tmp_path, ports.free_port()) as server,
+        run_server(other_kind, folder, ports.free_port()) as other,
     ):
         fill(server)
         assert sturdis("doctor", url_of(server), "--append-only", "--yes").returncode == 0
         assert server.info("persistence")["aof_enabled"] == "1"
-        assert str(other.port) in judged(url_of(server), "persistence.lasting")["do"]
+        assert str(other.port) in run_check(url_of(server), "persistence.lasting")["do"]
     assert (tmp_path / "redis.conf").read_text() == conf
 
 
@@ -348,15 +351,15 @@ def test_shared_config_file_is_not_rewritten(tmp_path, how):
 def test_shared_folder_with_separate_files_is_healthy(tmp_path):
     named = Kind(("--dbfilename", "other.rdb", "--appendfilename", "other.aof"))
     with (
-        started(KINDS["stock"], tmp_path, ports.free_port()) as server,
-        started(named, tmp_path, ports.free_port()),
+        run_server(KINDS["stock"], tmp_path, ports.free_port()) as server,
+        run_server(named, tmp_path, ports.free_port()),
     ):
         fill(server)
         server.call("BGSAVE")  # a process in the same folder for a moment
-        assert judged(url_of(server), "persistence.folder")["verdict"] == "pass"
+        assert run_check(url_of(server), "persistence.folder")["verdict"] == "pass"
         assert sturdis("doctor", url_of(server), "--append-only", "--yes").returncode == 0
-        with started(KINDS["stock"], tmp_path, ports.free_port()):
-            assert judged(url_of(server), "persistence.folder")["verdict"] == "fail"
+        with run_server(KINDS["stock"], tmp_path, ports.free_port()):
+            assert run_check(url_of(server), "persistence.folder")["verdict"] == "fail"
 
 
 @pytest.mark.slow
@@ -364,17 +367,17 @@ def test_shared_folder_with_separate_files_is_healthy(tmp_path):
 @pytest.mark.tier("proc")
 def test_an_append_only_file_that_is_off_is_not_shared(tmp_path):
     with (
-        started(KINDS["stock"], tmp_path, ports.free_port()) as server,
-        started(Kind(("--dbfilename", "other.rdb")), tmp_path, ports.free_port()) as other,
+        run_server(KINDS["stock"], tmp_path, ports.free_port()) as server,
+        run_server(Kind(("--dbfilename", "other.rdb")), tmp_path, ports.free_port()) as other,
     ):
         fill(server)
-        assert judged(url_of(server), "persistence.folder")["verdict"] == "pass"
+        assert run_check(url_of(server), "persistence.folder")["verdict"] == "pass"
         other.call("CONFIG", "SET", "appendonly", "yes")
-        assert judged(url_of(server), "persistence.folder")["verdict"] == "pass"
-        assert "would overwrite" in judged(url_of(server), "persistence.appendonly")["do"]
+        assert run_check(url_of(server), "persistence.folder")["verdict"] == "pass"
+        assert "would overwrite" in run_check(url_of(server), "persistence.appendonly")["do"]
         assert sturdis("doctor", url_of(server), "--append-only", "--yes").returncode != 0
         server.call("CONFIG", "SET", "appendonly", "yes")
-        assert judged(url_of(server), "persistence.folder")["verdict"] == "fail"
+        assert run_check(url_of(server), "persistence.folder")["verdict"] == "fail"
 
 
 FULL = ("the-memory-is-full", "the-memory-fills", "keys-are-evicted", "no-limit", "appendonly-off")
@@ -388,11 +391,11 @@ def test_advice_for_a_failing_server_loses_nothing(tmp_path, fault):
 
     def act(server: Server) -> None:
         faults.FAULTS[fault][0](server)
-        sizes.append(size(server))
-        type_everything(url_of(server))
-        sizes.append(size(server))
+        sizes.append(count_keys_and_jobs(server))
+        follow_all_advice(url_of(server))
+        sizes.append(count_keys_and_jobs(server))
 
-    restarted = left(tmp_path / "data", KINDS["append-only"], "terminate", act)
+    restarted = count_after_restart(tmp_path / "data", KINDS["append-only"], "terminate", act)
     before, after = sizes
     assert after >= before
     assert restarted >= before or fault == "appendonly-off"
@@ -415,11 +418,11 @@ def test_advice_does_not_let_a_harmless_cache_fill_the_server(tmp_path):
 def test_full_cache_accepts_writes_after_advice_in_any_order(is_reversed, tmp_path):
     evicting = ("--maxmemory", "4mb", "--maxmemory-policy", "allkeys-lru", "--appendonly", "yes")
     with start_server(tmp_path / "data", *evicting) as server:
-        with Link(Address(LOOPBACK, server.port)) as conn:
+        with RedisConnection(Address(LOOPBACK, server.port)) as conn:
             conn.call_all([("SET", f"key:{number}", "x" * 1000) for number in range(5000)])
         faults.fill_a_queue(server)
         assert server.info("stats")["evicted_keys"] != "0"
-        commands = [args for args in advice(url_of(server)) if "maxmemory-policy" in args]
+        commands = [args for args in collect_advice(url_of(server)) if "maxmemory-policy" in args]
         assert commands
         for args in reversed(commands) if is_reversed else commands:
             sturdis(*args)
@@ -430,13 +433,13 @@ def test_full_cache_accepts_writes_after_advice_in_any_order(is_reversed, tmp_pa
 @pytest.mark.slow
 def test_advice_for_up_loses_nothing(tmp_path):
     data = ("--data", str(tmp_path / "data"))
-    with running(*data) as up:
+    with run_local_server(*data) as up:
         for number in range(KEYS):
             up.cli("set", f"key:{number}", "x")
         up.cli("config", "set", "maxmemory-policy", "allkeys-lru")
         up.cli("config", "set", "appendonly", "no")
-        assert type_everything(up.url)
-    with running(*data) as up:
+        assert follow_all_advice(up.url)
+    with run_local_server(*data) as up:
         assert up.cli("dbsize").strip() == str(KEYS)
 
 
@@ -447,7 +450,7 @@ def test_parses_commands_from_advice():
         "Or repair the file:\n  sturdis doctor --heal\n"
         "Fix the disk, and check that it's fast:\n  sturdis verify redis://h"
     )
-    assert list(commands_in(output)) == [
+    assert list(extract_commands(output)) == [
         ["cli", "--target", "redis://h", "config", "set", "save", ""],
         ["cli", "client", "list"],
         ["doctor", "--heal"],

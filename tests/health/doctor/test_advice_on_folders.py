@@ -15,21 +15,21 @@ import pytest
 
 from sturdis.access.local import binaries
 from sturdis.access.local.folder_scan import find_server
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
 from sturdis.model.aof.legacy_formats import FolderServer
-from sturdis.text.pasteable import advice_lines
+from sturdis.text.pasteable import format_advice_lines
 from tests import matrix
 from tests.support import start_corpus
 from tests.support.examining import advised_commands
-from tests.support.faults import persistence, url_of
+from tests.support.faults import get_persistence_field, url_of
 from tests.support.running import (
-    Up,
+    UpProcess,
     error_code,
-    running,
+    run_local_server,
+    run_printed_command,
+    run_unprivileged,
     sturdis,
-    sturdis_of_an_ordinary_user,
-    type_line,
 )
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 
@@ -44,13 +44,13 @@ UP = ("--server", "embedded", "--port", "0", "--metrics-port", "0")
 PROGRAMS = ("sturdis cli", "sturdis doctor", "cp ", "mkdir ", "test ")
 
 
-def type_all(advice: str) -> list[str]:
+def run_advised_commands(advice: str) -> list[str]:
     """Type each command of some advice in a shell."""
     lines = [line.strip() for line in advised_commands(advice)]
     lines = [f"{line} --yes" if line.endswith("--append-only") else line for line in lines]
     commands = [line for line in lines if line.startswith(PROGRAMS)]
     for line in commands:
-        type_line(line)
+        run_printed_command(line)
     return commands
 
 
@@ -58,14 +58,16 @@ def fill(server: Server, name: str, count: int) -> None:
     server.call("MSET", *(word for number in range(count) for word in (f"{name}{number}", "v")))
 
 
-def advice_of(result: subprocess.CompletedProcess[str]) -> str:
+def extract_advice(result: subprocess.CompletedProcess[str]) -> str:
     """Return the fix of an error, without the indentation of the screen."""
     return textwrap.dedent(result.stderr[result.stderr.index("\n  Fix:") + 1 :])
 
 
-def end(server: Server) -> None:
+def stop_after_rewrite(server: Server) -> None:
     """Wait for the AOF rewrite to finish, then stop the server."""
-    wait_until(lambda: persistence(server, "aof_rewrite_in_progress") == "0", "the rewrite")
+    wait_until(
+        lambda: get_persistence_field(server, "aof_rewrite_in_progress") == "0", "the rewrite"
+    )
     server.process.terminate()
     server.process.wait()
 
@@ -85,9 +87,9 @@ def test_advice_saves_in_memory_data_first(tmp_path):
         assert "It has 8 keys, while dump.rdb has 3" in result.stderr
         assert finding["id"] == "persistence.appendonly"
         for other in (up.stderr, result.stderr):
-            assert all(line in other for line, _is_command in advice_lines(finding["do"]))
-        assert type_all(finding["do"])
-        end(server)
+            assert all(line in other for line, _is_command in format_advice_lines(finding["do"]))
+        assert run_advised_commands(finding["do"])
+        stop_after_rewrite(server)
     for settings in (AOF, ()):
         with start_server(data, *settings) as server:
             assert server.call("DBSIZE") == 8
@@ -105,8 +107,8 @@ def test_a_server_that_started_empty_does_not_replace_the_snapshot(tmp_path):
         shutil.copy(tmp_path / "other/dump.rdb", data)
         result = sturdis("repair", str(data))
         assert "It has 1 key, while dump.rdb has 20, so it may have started empty" in result.stderr
-        type_all(advice_of(result))
-        end(server)
+        run_advised_commands(extract_advice(result))
+        stop_after_rewrite(server)
     (tmp_path / "kept").mkdir()
     shutil.copy(data / "dump.rdb.copy", tmp_path / "kept/dump.rdb")
     for folder, settings, keys in (
@@ -128,7 +130,7 @@ def test_custom_named_aof_wins_over_an_old_snapshot(tmp_path):
     assert error_code(result) == "data.manifest"
     assert "aof/appendonly.aof.manifest" in result.stderr
     assert "aof/appendonly.aof.manifest" in sturdis("doctor", "--data", str(data)).stdout
-    type_all(advice_of(result))
+    run_advised_commands(extract_advice(result))
     with start_server(data, *AOF) as server:
         assert server.call("DBSIZE") == 9
 
@@ -143,13 +145,13 @@ def test_custom_named_manifest_is_not_reported_missing(tmp_path):
     result = sturdis("up", *UP, "--data", str(data))
     assert error_code(result) == "data.manifest"
     shutil.copytree(data, copy)
-    (move,) = (line.strip() for line in advice_of(result).splitlines() if " mv " in line)
-    type_line(move.replace(str(data), str(copy)))
-    with running("--server", "embedded", "--data", str(copy)) as up:
+    (move,) = (line.strip() for line in extract_advice(result).splitlines() if " mv " in line)
+    run_printed_command(move.replace(str(data), str(copy)))
+    with run_local_server("--server", "embedded", "--data", str(copy)) as up:
         assert up.cli("dbsize") == "9"
         up.cli("set", "one", "more")
         up.cli("bgrewriteaof")
-    with running("--data", str(copy)) as up:
+    with run_local_server("--data", str(copy)) as up:
         assert up.cli("dbsize") == "10"
 
 
@@ -159,12 +161,12 @@ def test_reports_a_second_manifest(tmp_path):
         with start_server(data, *AOF, "--appendfilename", name) as server:
             fill(server, name, count)
     (data / "server.log").unlink()
-    with running("--server", "embedded", "--data", str(data)) as up:
+    with run_local_server("--server", "embedded", "--data", str(data)) as up:
         assert "other.aof.manifest lists other data" in up.ready["note"]
     assert "other.aof.manifest lists" in sturdis("doctor", "--data", str(data)).stdout
 
 
-def _is_rewritten(up: Up) -> bool:
+def _is_rewritten(up: UpProcess) -> bool:
     info_lines = up.cli("info", "persistence").split()
     return {"aof_rewrite_in_progress:0", "aof_rewrites:1"} <= {*info_lines}
 
@@ -175,13 +177,13 @@ def test_up_has_every_database_that_the_data_uses(tmp_path):
     data = tmp_path / "data"
     with start_server(data, *AOF, "--databases", "300") as server:
         fill(server, "key", 9)
-        with Link(Address(LOOPBACK, server.port, db=299)) as link:
+        with RedisConnection(Address(LOOPBACK, server.port, db=299)) as link:
             link.call("SET", "its", "own")
             link.call("FLUSHDB")
             link.call("SET", "its", "last")
     (data / "server.log").unlink()
     for options in (("--server", "embedded"), (), ()):  # after a rewrite, too
-        with running("--data", str(data), *options) as up:
+        with run_local_server("--data", str(data), *options) as up:
             assert up.cli("dbsize") == "9"
             assert "db299:keys=1" in up.cli("info", "keyspace")
             up.cli("bgrewriteaof")
@@ -198,7 +200,9 @@ def test_converts_the_newer_of_two_files(tmp_path):
     os.utime(old, (1_000_000_000, 1_000_000_000))
     result = sturdis("repair", str(tmp_path / "data"))
     assert error_code(result) == "data.single_file"
-    type_all(advice_of(result).replace(" && sturdis repair", " && sturdis repair --yes"))
+    run_advised_commands(
+        extract_advice(result).replace(" && sturdis repair", " && sturdis repair --yes")
+    )
     with start_server(tmp_path / "data", *AOF) as server:
         assert server.call("DBSIZE") == 7
 
@@ -213,8 +217,8 @@ def test_enabling_aof_keeps_an_unloaded_one(tmp_path):
         assert server.call("DBSIZE") == 0
         checks = json.loads(sturdis("verify", url_of(server), "--json").stdout)["checks"]
         (advice,) = (item["do"] for item in checks if item["id"] == "persistence.appendonly")
-        type_all(advice)
-        end(server)
+        run_advised_commands(advice)
+        stop_after_rewrite(server)
     kept = tmp_path / "kept"
     kept.mkdir()
     (data / "appendonlydir.copy").rename(kept / "appendonlydir")
@@ -222,14 +226,14 @@ def test_enabling_aof_keeps_an_unloaded_one(tmp_path):
         assert server.call("DBSIZE") == 30
 
 
-def switched_on(server: Server) -> dict[str, Any]:
+def enable_aof(server: Server) -> dict[str, Any]:
     result = sturdis("doctor", url_of(server), "--append-only", "--yes", "--json")
     assert result.returncode == 0, result.stderr
     report: dict[str, Any] = json.loads(result.stdout)
     return report
 
 
-def forgotten(data: Path) -> None:
+def create_leftover_aof(data: Path) -> None:
     """Leave an append-only file with 30 keys where the next server is started without one."""
     with start_server(data, *AOF) as server:
         fill(server, "key", 30)
@@ -240,7 +244,7 @@ def forgotten(data: Path) -> None:
 @pytest.mark.tier("proc")
 def test_replaced_file_is_always_backed_up(tmp_path, is_link):
     data = tmp_path / "data"
-    forgotten(data)
+    create_leftover_aof(data)
     (data / "dump.rdb.bak").write_bytes(start_corpus.EMPTY_BASE)  # newer than all else
     if is_link:
         (data / "appendonlydir").rename(tmp_path / "fast")
@@ -249,8 +253,8 @@ def test_replaced_file_is_always_backed_up(tmp_path, is_link):
         checks = json.loads(sturdis("verify", url_of(server), "--json").stdout)["checks"]
         (seen,) = (check["seen"] for check in checks if check["id"] == "persistence.appendonly")
         assert f"did not load {data}/appendonlydir" in seen
-        (kept,) = switched_on(server)["kept"]
-        assert not switched_on(server)["changed"], "the same again"
+        (kept,) = enable_aof(server)["kept"]
+        assert not enable_aof(server)["changed"], "the same again"
     (tmp_path / "restored").mkdir()
     Path(kept).rename(tmp_path / "restored/appendonlydir")
     with start_server(tmp_path / "restored", *AOF) as server:
@@ -261,12 +265,12 @@ def test_replaced_file_is_always_backed_up(tmp_path, is_link):
 @pytest.mark.tier("proc")
 def test_unreadable_folder_is_not_empty(tmp_path):
     data = tmp_path / "data"
-    forgotten(data)
+    create_leftover_aof(data)
     with start_server(data) as server:
         data.chmod(0)
         try:
-            result = sturdis_of_an_ordinary_user("doctor", url_of(server), "--append-only", "--yes")
-            verify_result = sturdis_of_an_ordinary_user("verify", url_of(server), "--json")
+            result = run_unprivileged("doctor", url_of(server), "--append-only", "--yes")
+            verify_result = run_unprivileged("verify", url_of(server), "--json")
         finally:
             data.chmod(0o700)
         assert error_code(result) == "data.not_readable"
@@ -286,7 +290,7 @@ def test_unreadable_snapshot_is_not_called_loaded(tmp_path):
     with start_server(data, *AOF) as server:
         data.chmod(0)
         try:
-            verify_result = sturdis_of_an_ordinary_user("verify", url_of(server), "--json")
+            verify_result = run_unprivileged("verify", url_of(server), "--json")
         finally:
             data.chmod(0o700)
         checks = {
@@ -308,9 +312,13 @@ def test_advised_snapshot_preserves_the_existing_one(tmp_path):
         server.call("CONFIG", "SET", "slowlog-log-slower-than", 5000)
         checks = json.loads(sturdis("verify", url_of(server), "--json").stdout)["checks"]
         (advice,) = (check["do"] for check in checks if check["id"] == "settings.lasting")
-        assert type_all(advice)
-        wait_until(lambda: persistence(server, "rdb_saves") == "1", "the snapshot to begin")
-        wait_until(lambda: persistence(server, "rdb_bgsave_in_progress") == "0", "its end")
+        assert run_advised_commands(advice)
+        wait_until(
+            lambda: get_persistence_field(server, "rdb_saves") == "1", "the snapshot to begin"
+        )
+        wait_until(
+            lambda: get_persistence_field(server, "rdb_bgsave_in_progress") == "0", "its end"
+        )
     (data / "dump.rdb.copy").replace(data / "dump.rdb")
     with start_server(data) as server:
         assert server.call("DBSIZE") == 20
@@ -335,8 +343,8 @@ def test_older_aof_is_used_only_if_chosen(tmp_path):
         result = sturdis("up", "--data", str(copied), *UP, "--", "true")
         assert (result.returncode, error_code(result)) == (11, "data.newer_snapshot")
         (line,) = re.findall(rf"{choice} .*:\n(.*)", result.stderr)
-        type_line(line)
-        with running("--data", str(copied), "--server", program) as up:
+        run_printed_command(line)
+        with run_local_server("--data", str(copied), "--server", program) as up:
             assert up.cli("dbsize") == keys
 
 
@@ -353,11 +361,11 @@ def test_keeps_snapshot_of_a_server_that_started_empty(tmp_path):
     (finding,) = report["findings"]
     keep, back = advised_commands(finding["do"])
     (data / "server.log").unlink()
-    with running("--data", str(data), "--server", "embedded") as up:
+    with run_local_server("--data", str(data), "--server", "embedded") as up:
         assert "started without loading the data in dump.rdb" in up.ready["note"]
     for line in (keep, back):
-        type_line(line)
-    with running("--data", str(data), "--server", "embedded") as up:
+        run_printed_command(line)
+    with run_local_server("--data", str(data), "--server", "embedded") as up:
         assert up.cli("dbsize") == "5"
 
 
@@ -372,11 +380,11 @@ def test_server_with_aof_and_snapshot_needs_no_choice(row, tmp_path):
         fill(server, "key", 9)
         for number in range(200):  # some expire between the two looks
             server.call("SET", f"lock{number}", "worker", "PX", 1 + 50 * number)
-        end(server)
+        stop_after_rewrite(server)
     for path in (data / "appendonlydir").iterdir():
         os.utime(path, (1_000_000_000, 1_000_000_000))
     (data / "server.log").unlink()
-    with running("--data", str(data), "--server", row.server) as up:
+    with run_local_server("--data", str(data), "--server", row.server) as up:
         assert up.cli("exists", *(f"key{number}" for number in range(9))) == "9"
         assert "newer" not in up.ready["note"]
 

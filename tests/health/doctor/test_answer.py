@@ -13,21 +13,21 @@ from sturdis.cli.shared import junit
 from sturdis.cli.shared.output import Output
 from sturdis.errors import SpecError, UsageError
 from sturdis.health.doctor import run
-from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, accept, ranked
-from sturdis.health.doctor.facts import QueueSamples, Standstill
-from sturdis.health.doctor.history import Event, History
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, apply_ignore_rules, rank_diagnoses
+from sturdis.health.doctor.facts import QueueSamples, StuckQueueTimes
+from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory
 from sturdis.health.verify import checks
 from sturdis.health.verify.masters import merge_reports
 from sturdis.model import ignore
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity, Verdict
 from sturdis.model.spec import Spec
 from sturdis.model.spec import file as specfile
 from tests.support import healthy_facts as healthy
-from tests.support.examining import OF_THE_MACHINE
+from tests.support.examining import HOST_FINDING_IDS
 from tests.support.faults import url_of
-from tests.support.live_facts import CALM, IDLE, WORKER, queue, sight
+from tests.support.live_facts import HEALTHY_SAMPLE, IDLE, WORKER, make_running_server, queue
 from tests.support.running import sturdis
 from tests.support.servers import start_server
 
@@ -35,52 +35,60 @@ CRITICAL, SERIOUS, MINOR = Severity
 NOW, DAY = 1_790_000_000, 86_400
 
 
-def problem(name: str, severity: Severity = CRITICAL, **more) -> Diagnosis:
+def make_diagnosis(name: str, severity: Severity = CRITICAL, **more) -> Diagnosis:
     return Diagnosis(
         id=name, severity=severity, what="what", seen="the evidence", why="why", do="do", **more
     )
 
 
-def paused(waited: float, *events: Event) -> Diagnoses:
+def diagnose_paused_queue(waited: float, *events: HistoryEvent) -> Diagnoses:
     """Judge a paused queue on a server without a memory limit."""
     sample = replace(IDLE, is_paused=True)
-    samples = QueueSamples(sample, sample, standstill=Standstill(waited), history=History(events))
+    samples = QueueSamples(
+        sample, sample, standstill=StuckQueueTimes(waited), history=RecentQueueHistory(events)
+    )
     info = {**healthy.INFO, "server_time_usec": f"{NOW}000000"}
-    report = run.judge_server(Spec(), sight(queues=[samples], after=info))
-    return replace(report, found=ranked([problem("memory.maxmemory", SERIOUS), *report.found]))
+    report = run.diagnose_server(Spec(), make_running_server(queues=[samples], after=info))
+    return replace(
+        report, found=rank_diagnoses([make_diagnosis("memory.maxmemory", SERIOUS), *report.found])
+    )
 
 
 @pytest.mark.pure
 @pytest.mark.parametrize(("waited", "severity"), [(30, MINOR), (DAY, CRITICAL)])
 def test_a_paused_queue_ranks_above_settings_and_says_since_when(waited, severity):
-    first, _setting = paused(waited).found
+    first, _setting = diagnose_paused_queue(waited).found
     assert (first.id, first.severity, first.since) == ("queue.paused", severity, NOW - waited)
     assert (first.prefix, first.queue, first.is_active_problem) == ("bull", "mails", True)
 
 
 @pytest.mark.pure
 def test_pause_is_dated_from_its_event():
-    assert paused(DAY, Event(60, "paused")).found[0].since == NOW - 60
+    assert diagnose_paused_queue(DAY, HistoryEvent(60, "paused")).found[0].since == NOW - 60
 
 
 @pytest.mark.pure
 @pytest.mark.parametrize(
     ("seen", "jobs_now", "status"),
     [
-        ({"queues": queue(CALM), "clients": [WORKER]}, "ok", 0),
-        ({"queues": queue(CALM), "clients": Unseen("refused")}, "ok", 0),
+        ({"queues": queue(HEALTHY_SAMPLE), "clients": [WORKER]}, "ok", 0),
+        ({"queues": queue(HEALTHY_SAMPLE), "clients": Unavailable("refused")}, "ok", 0),
         ({"queues": queue(IDLE), "clients": []}, "trouble", 1),
-        ({"queues": queue(CALM), "clients": [WORKER], "skipped": "more queues"}, "unknown", 3),
-        ({"queues": Unseen("SCAN is refused")}, "unknown", 3),
+        (
+            {"queues": queue(HEALTHY_SAMPLE), "clients": [WORKER], "skipped": "more queues"},
+            "unknown",
+            3,
+        ),
+        ({"queues": Unavailable("SCAN is refused")}, "unknown", 3),
         ({"queues": ()}, "unknown", 3),
     ],
 )
 def test_only_present_trouble_sets_the_status_with_now(seen, jobs_now, status, capsys):
-    result = run.judge_server(Spec(), sight(**seen))
-    result = replace(result, found=[*result.found, problem("memory.maxmemory", SERIOUS)])
+    result = run.diagnose_server(Spec(), make_running_server(**seen))
+    result = replace(result, found=[*result.found, make_diagnosis("memory.maxmemory", SERIOUS)])
     output = Output()
     output.json = True
-    assert diagnoses.show(output, result, verbose=False, now=True) == status
+    assert diagnoses.print_result(output, result, verbose=False, now=True) == status
     assert (json.loads(capsys.readouterr().out)["jobs_now"], result.exit_status) == (jobs_now, 1)
 
 
@@ -100,17 +108,22 @@ def test_only_present_trouble_sets_the_status_with_now(seen, jobs_now, status, c
 )
 def test_a_rule_accepts_only_what_it_names(rule, left):
     queues = Queue("bull", "dead"), Queue("{a}", "dead"), Queue("bull", "mails[1]")
-    report = Diagnoses("x", [problem("workers.none").with_queue(queue) for queue in queues], ())
-    result = accept(report, ignore.parse([rule]))
+    report = Diagnoses(
+        "x", [make_diagnosis("workers.none").with_queue(queue) for queue in queues], ()
+    )
+    result = apply_ignore_rules(report, ignore.parse([rule]))
     assert [finding.place for finding in result.found] == left
     assert (len(result.accepted), result.exit_status) == (3 - len(left), int(bool(left)))
 
 
 @pytest.mark.pure
 def test_queue_rule_excludes_server_problems_and_accepts_former_ids():
-    report = Diagnoses("x", [problem("memory.maxmemory")], ())
-    assert accept(report, ignore.parse(["memory.maxmemory:*"])).exit_status == 1
-    assert accept(report, ignore.parse(["maxmemory.unset"])).counts == "no problems, 1 ignored"
+    report = Diagnoses("x", [make_diagnosis("memory.maxmemory")], ())
+    assert apply_ignore_rules(report, ignore.parse(["memory.maxmemory:*"])).exit_status == 1
+    assert (
+        apply_ignore_rules(report, ignore.parse(["maxmemory.unset"])).counts
+        == "no problems, 1 ignored"
+    )
 
 
 @pytest.mark.pure
@@ -133,29 +146,34 @@ def test_reports_invalid_spec_rule_with_line_number(text):
 
 @pytest.mark.pure
 def test_accepted_unknowns_do_not_affect_the_status():
-    unavailable = Unseen("it is refused")
-    report = run.judge_server(Spec(), sight(clients=unavailable, memory=unavailable))
-    assert diagnoses.values(report)["unseen_ids"] == ["unseen.clients.list", "unseen.queues.memory"]
-    half = accept(report, ignore.parse(["unseen.clients.list"]))
+    unavailable = Unavailable("it is refused")
+    report = run.diagnose_server(
+        Spec(), make_running_server(clients=unavailable, memory=unavailable)
+    )
+    assert diagnoses.result_to_dict(report)["unseen_ids"] == [
+        "unseen.clients.list",
+        "unseen.queues.memory",
+    ]
+    half = apply_ignore_rules(report, ignore.parse(["unseen.clients.list"]))
     assert (half.exit_status, half.unseen[0].ids) == (3, ("queues.memory",))
-    assert accept(half, ignore.parse(["queues.memory"])).exit_status == 0
+    assert apply_ignore_rules(half, ignore.parse(["queues.memory"])).exit_status == 0
 
 
 @pytest.mark.pure
 def test_unknown_and_failed_checks_are_accepted_separately():
-    unknown = checks.check(Spec(), replace(healthy.HEALTHY, queues=Unseen("SCAN is refused")))
+    unknown = checks.check(Spec(), replace(healthy.HEALTHY, queues=Unavailable("SCAN is refused")))
     rules = ignore.parse(["unseen.*"])
     assert (unknown.exit_status, unknown.apply_ignore_rules(rules).exit_status) == (3, 0)
     info = {**healthy.INFO, "role": "slave", "master_host": "h", "master_port": "0"}
     failed = checks.check(Spec(), replace(healthy.HEALTHY, info=info))
     assert failed.apply_ignore_rules(rules).exit_status == 1
     accepted = failed.apply_ignore_rules(ignore.parse(["role"]))
-    (suite,) = ET.fromstring(junit.of_report(accepted))  # noqa: S314  our own
+    (suite,) = ET.fromstring(junit.render_report(accepted))  # noqa: S314  our own
     assert (accepted.exit_status, suite.get("failures")) == (0, "0")
     assert accepted.counts.endswith(", 1 accepted")
 
 
-def keeping(*names: str):
+def make_retention_facts(*names: str):
     queues = [QueueSnapshot(Queue("bull", name), {"completed": 20_000}) for name in names]
     return replace(healthy.HEALTHY, queues=queues)
 
@@ -163,10 +181,15 @@ def keeping(*names: str):
 @pytest.mark.pure
 def test_checks_are_accepted_per_queue_across_masters():
     nodes = [
-        checks.check(Spec(), replace(keeping(name), address=f"redis://127.0.0.1:{port}"))
+        checks.check(
+            Spec(), replace(make_retention_facts(name), address=f"redis://127.0.0.1:{port}")
+        )
         for port, name in enumerate(("audit", "mails"), 1)
     ]
-    for report in (checks.check(Spec(), keeping("audit", "mails")), merge_reports("x", nodes, {})):
+    for report in (
+        checks.check(Spec(), make_retention_facts("audit", "mails")),
+        merge_reports("x", nodes, {}),
+    ):
         half = report.apply_ignore_rules(ignore.parse(["bullmq.retention:audit"]))
         (left,) = (finding for finding in half.findings if finding.check == "bullmq.retention")
         assert (left.seen, half.verdict) == ("bull:mails: 20,000 completed jobs", Verdict.WARN)
@@ -180,9 +203,13 @@ def test_checks_are_accepted_per_queue_across_masters():
 @pytest.mark.pure
 def test_risk_of_1000_queues_is_folded():
     names = [f"q{number}" for number in range(1_000)]
-    report = run.judge_server(Spec(), replace(sight(), server=keeping(*names)))
+    report = run.diagnose_server(
+        Spec(), replace(make_running_server(), server=make_retention_facts(*names))
+    )
     assert [finding.queue for finding in report.found if finding.id == "bullmq.retention"] == names
-    text = diagnoses.text(replace(report, found=[problem("ping"), *report.found]), verbose=False)
+    text = diagnoses.format_report(
+        replace(report, found=[make_diagnosis("ping"), *report.found]), verbose=False
+    )
     assert text.count("[bullmq.retention]") == 1
     assert "The same applies to 990 more queues: " in text
     assert len(text.splitlines()) < 60
@@ -198,7 +225,7 @@ def test_one_spec_accepts_a_dead_letter_queue_for_all_three_commands(tmp_path):
         server.call("SET", "bull:dead:id", 2)
         url, environ = url_of(server), {**os.environ, "REDIS_URL": "redis://:secret@127.0.0.1:1"}
         assert sturdis("queues", "check", url).returncode == 1
-        rules = ["workers.none:dead", "jobs.orphaned:dead", "persistence.*", *OF_THE_MACHINE]
+        rules = ["workers.none:dead", "jobs.orphaned:dead", "persistence.*", *HOST_FINDING_IDS]
         (tmp_path / "sturdis.yaml").write_text(json.dumps({"ignore": rules}))
         check = sturdis("queues", "check", url, cwd=tmp_path, env=environ)
         verify = sturdis("verify", url, "--spec", "sturdis.yaml", "--json", cwd=tmp_path)

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from sturdis.access.local import server_conf
-from tests.support.faults import persistence, url_of
+from tests.support.faults import get_persistence_field, url_of
 from tests.support.running import STURDIS, error_code, sturdis
 from tests.support.servers import Server, start_server, wait_until
 
@@ -24,11 +24,13 @@ def fill(server: Server) -> None:
     server.call("MSET", *(word for number in range(KEYS) for word in (f"key{number}", "v" * 9)))
 
 
-def begun(server: Server) -> subprocess.Popen[str]:
+def start_enabling_aof(server: Server) -> subprocess.Popen[str]:
     """Run the command until the server writes its first append-only file."""
     command = [*STURDIS, "doctor", url_of(server), "--append-only", "--yes"]
     process = subprocess.Popen(command, text=True, stderr=subprocess.PIPE)
-    wait_until(lambda: persistence(server, "aof_rewrite_in_progress") == "1", "the rewrite")
+    wait_until(
+        lambda: get_persistence_field(server, "aof_rewrite_in_progress") == "1", "the rewrite"
+    )
     return process
 
 
@@ -37,11 +39,11 @@ def begun(server: Server) -> subprocess.Popen[str]:
 def test_ctrl_c_disables_aof_again(tmp_path):
     with start_server(tmp_path / "data", *SLOWLY) as server:
         fill(server)
-        process = begun(server)
+        process = start_enabling_aof(server)
         process.send_signal(signal.SIGINT)
         process.communicate()
         assert process.returncode == 130
-        assert persistence(server, "aof_enabled") == "0"
+        assert get_persistence_field(server, "aof_enabled") == "0"
 
 
 @pytest.mark.slow
@@ -49,7 +51,7 @@ def test_ctrl_c_disables_aof_again(tmp_path):
 def test_kill_while_enabling_aof_keeps_data(tmp_path):
     with start_server(tmp_path / "data", *SLOWLY) as server:
         fill(server)
-        process = begun(server)
+        process = start_enabling_aof(server)
         os.kill(server.process.pid, signal.SIGKILL)
         process.communicate()
         assert process.returncode != 0
@@ -69,7 +71,7 @@ def test_unwritable_aof_is_disabled_again(tmp_path):
         result = sturdis("doctor", url_of(server), "--append-only", "--yes")
         assert result.returncode == 13
         assert "error[target.rewrite_failed]" in result.stderr
-        assert persistence(server, "aof_enabled") == "0"
+        assert get_persistence_field(server, "aof_enabled") == "0"
 
 
 @pytest.mark.tier("mounts")
@@ -83,7 +85,7 @@ def test_skips_folder_that_the_server_sees_differently(tmp_path):
     with start_server(data, before=before) as server:
         result = sturdis("doctor", url_of(server), "--append-only", "--yes")
         assert (result.returncode, error_code(result)) == (13, "target.files_elsewhere")
-        assert persistence(server, "aof_enabled") == "0"
+        assert get_persistence_field(server, "aof_enabled") == "0"
 
 
 @pytest.mark.tier("proc")
@@ -107,7 +109,7 @@ def test_parses_config_like_the_server(tmp_path):
     assert server_conf.read(main) == {
         "appendonly": "yes", "maxmemory": str(2 << 30), "maxmemory-policy": "noeviction",
     }  # fmt: skip
-    assert server_conf.reads(main, more)
-    assert not server_conf.reads(more, main)
+    assert server_conf.includes_file(main, more)
+    assert not server_conf.includes_file(more, main)
     main.write_text(f"include {main}\n")
     assert server_conf.read(main) == {}, "it ends"

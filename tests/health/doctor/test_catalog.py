@@ -7,10 +7,15 @@ from pathlib import Path
 import pytest
 
 from sturdis.errors import CODES
-from sturdis.health.doctor.catalog import CATALOG, REPORTED_BY_DOCTOR, Trait, ids_with
+from sturdis.health.doctor.catalog import (
+    CATALOG,
+    REPORTED_BY_DOCTOR,
+    FindingTrait,
+    get_ids_with_trait,
+)
 from sturdis.health.doctor.logs import kinds
 from sturdis.health.verify.checks import CHECKS
-from sturdis.health.watch.alerting.ids import known_ids
+from sturdis.health.watch.alerting.ids import get_known_ids
 from sturdis.model.bullmq.problems import FINDING_IDS
 
 pytestmark = pytest.mark.pure
@@ -20,22 +25,22 @@ SOURCE = ROOT / "src/sturdis"
 FAMILIES = {name.partition(".")[0] for name in CATALOG}
 
 
-def modules():
+def parse_modules():
     for folder in ("health/doctor", "health/watch", "cli/doctor"):
         for path in (SOURCE / folder).rglob("*.py"):
             if path.name != "catalog.py":
                 yield ast.parse(path.read_text())
 
 
-def strings_in(node):
+def extract_strings(node):
     constants = (child for child in ast.walk(node) if isinstance(child, ast.Constant))
     return {constant.value for constant in constants if isinstance(constant.value, str)}
 
 
-def ids_used_in(module):
+def find_used_ids(module):
     """Return the strings that look like an id, name a diagnosis, or are compared with an id."""
     used = set()
-    for text in strings_in(module):
+    for text in extract_strings(module):
         if re.fullmatch(r"[a-z]+\.[a-z_]+", text) and text.partition(".")[0] in FAMILIES:
             used.add(text)
     for node in ast.walk(module):
@@ -43,7 +48,9 @@ def ids_used_in(module):
             for operand in node.comparators:
                 if isinstance(operand, ast.Constant | ast.Tuple | ast.Set):
                     is_log_kind = ast.unparse(node.left).endswith("kind.id")
-                    used |= strings_in(operand) - set(kinds.load() if is_log_kind else ())
+                    used |= extract_strings(operand) - set(
+                        kinds.load_kinds() if is_log_kind else ()
+                    )
         if is_diagnosis(node):
             used.add(node.args[0].value)
     return used
@@ -56,14 +63,14 @@ def is_diagnosis(node):
 
 @pytest.mark.slow
 def test_no_id_in_the_source_is_misspelled():
-    used = set().union(*map(ids_used_in, modules()))
-    unknown = used - known_ids() - CODES.keys() - {"test"}  # the message of `watch --test`
+    used = set().union(*map(find_used_ids, parse_modules()))
+    unknown = used - get_known_ids() - CODES.keys() - {"test"}  # the message of `watch --test`
     assert not {name for name in unknown if not name.startswith("logs.")}
 
 
 def test_a_misspelled_id_is_noticed():
     source = 'Diagnosis("wokers.none"); finding.id == "job.failing"; TABLE = {"jobs.stalld": 1}'
-    assert ids_used_in(ast.parse(source)) == {"wokers.none", "job.failing", "jobs.stalld"}
+    assert find_used_ids(ast.parse(source)) == {"wokers.none", "job.failing", "jobs.stalld"}
 
 
 def test_every_check_that_can_fail_is_declared():
@@ -73,7 +80,7 @@ def test_every_check_that_can_fail_is_declared():
 
 @pytest.mark.slow
 def test_every_declared_finding_is_reported_somewhere():
-    in_source = set().union(*map(strings_in, modules()))
+    in_source = set().union(*map(extract_strings, parse_modules()))
     assert not CATALOG.keys() - in_source - {check.id for check in CHECKS}
 
 
@@ -84,4 +91,4 @@ def test_the_manual_lists_each_finding_of_doctor_once():
 
 
 def test_every_trait_is_used():
-    assert all(ids_with(trait) for trait in Trait)
+    assert all(get_ids_with_trait(trait) for trait in FindingTrait)

@@ -10,7 +10,14 @@ import pytest
 from sturdis.health.doctor.diagnosis import Diagnosis
 from tests import tiers
 from tests.support import SUPPORT
-from tests.support.examining import SETTINGS, advised_commands, examined, ids, told, type_commands
+from tests.support.examining import (
+    SETTINGS,
+    advised_commands,
+    diagnose_target,
+    get_finding,
+    list_finding_ids,
+    run_advised_commands,
+)
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 from tests.support.worker_connections import wait_for_disconnects, worker_connections
 
@@ -54,10 +61,10 @@ def server(tmp_path) -> Iterator[Server]:
         yield started
 
 
-def about_workers(server: Server) -> dict[str, Diagnosis]:
+def get_worker_findings(server: Server) -> dict[str, Diagnosis]:
     return {
         finding.queue: finding
-        for finding in examined(server).found
+        for finding in diagnose_target(server).found
         if finding.id.startswith("workers.")
     }
 
@@ -70,7 +77,7 @@ def test_detects_timeouts_shorter_than_the_blocking_read(app, server):
     app.do("timeouts", server)
     wait_for_disconnects(server, "socket", 2)
     wait_until(has_abandoned_read, "a command that is queued after a blocking read")
-    findings = about_workers(server)
+    findings = get_worker_findings(server)
     assert {queue: finding.id for queue, finding in findings.items()} == {
         "socket": "workers.timeout",
         "command": "workers.timeout",
@@ -83,7 +90,7 @@ def test_detects_timeouts_shorter_than_the_blocking_read(app, server):
     server.call("CLIENT", "KILL", "TYPE", "normal")  # a read that was abandoned outlives its worker
     wait_until(lambda: worker_connections(server, "socket"), "the first worker")
     wait_until(lambda: worker_connections(server, "command"), "the second worker")
-    assert about_workers(server) == {}
+    assert get_worker_findings(server) == {}
 
 
 @pytest.mark.slow
@@ -97,7 +104,7 @@ def test_detects_connections_dropped_by_a_proxy(app, server):
         lambda: all(int(client["idle"]) > 12 for client in worker_connections(server, "proxied")),
         "silence",
     )
-    finding = about_workers(server)["proxied"]
+    finding = get_worker_findings(server)["proxied"]
     assert "Possible causes:\n- a NAT" in finding.why
     assert "socketTimeout" in finding.do
     assert finding.since is not None
@@ -131,7 +138,7 @@ def test_detects_worker_stuck_on_the_former_master(app, server, tmp_path):
         app.await_all_jobs("proxied")
         fail_over(app, server, new)
         wait_until(lambda: not new.call("EXISTS", "bull:proxied:stalled-check"), "the last mark")
-        finding = about_workers(new)["proxied"]
+        finding = get_worker_findings(new)["proxied"]
         assert "former master" in finding.why
         assert "reconnectOnError" in finding.do
         app.do("follow-failovers")
@@ -145,8 +152,10 @@ def test_the_ids_of_kept_jobs_are_freed(app, server, tmp_path):
     app.do("same-ids", server)
     wait_until(lambda: server.call("ZCARD", "bull:ids:completed") == 30, "the first jobs")
     app.do("same-ids", server)
-    (note,) = (note for note in examined(server).notes if "30 of 60 adds left no job" in note)
-    type_commands(note, tmp_path)
+    (note,) = (
+        note for note in diagnose_target(server).notes if "30 of 60 adds left no job" in note
+    )
+    run_advised_commands(note, tmp_path)
     app.do("freed-ids")
     app.await_all_jobs("ids")
 
@@ -159,14 +168,14 @@ def test_schedulers_run_again_after_a_flush(app, server, tmp_path):
     app.do("schedule", server)
     wait_until(runs, "the first run")
     server.call("FLUSHDB")
-    finding = told(examined(server), "keys.flushed")
+    finding = get_finding(diagnose_target(server), "keys.flushed")
     before = runs()
     assert server.call("EXISTS", "bull:cron:repeat") == 0
     assert "Restart the application that adds your job schedulers" in finding.do
     app.do("schedule", server)
-    type_commands(finding.do, tmp_path)
+    run_advised_commands(finding.do, tmp_path)
     wait_until(lambda: runs() > before + 3, "further runs")
-    assert ids(examined(server)) == set()
+    assert list_finding_ids(diagnose_target(server)) == set()
 
 
 @pytest.mark.slow
@@ -174,9 +183,9 @@ def test_freed_memory_does_not_fill_again(app, server, tmp_path):
     app.do("large", server)
     app.await_all_jobs("large")
     server.call("CONFIG", "SET", "maxmemory", int(server.info("memory")["used_memory"]) * 9 // 10)
-    advice = told(examined(server), "memory.used").do
+    advice = get_finding(diagnose_target(server), "memory.used").do
     (kept,) = re.findall(r"removeOnComplete: \{count: (\d+)\}", advice)
-    type_commands(f"{advised_commands(advice)[0]} --yes", tmp_path)
+    run_advised_commands(f"{advised_commands(advice)[0]} --yes", tmp_path)
     app.do("large", server, int(kept))
     app.await_all_jobs("large")
     assert app.do("ledger")["large"]["added"] == 400
@@ -186,7 +195,7 @@ def test_freed_memory_does_not_fill_again(app, server, tmp_path):
 def test_bursts_and_restarts_of_the_only_worker_raise_nothing(app, server):
     app.do("rolling", server)
     wait_until(lambda: server.call("ZCARD", "bull:bursty:completed"), "a job")
-    assert [ids(examined(server)) for _run in range(4)] == [set()] * 4
+    assert [list_finding_ids(diagnose_target(server)) for _run in range(4)] == [set()] * 4
     app.do("stop-rolling")
     app.await_all_jobs("bursty")
 
@@ -202,7 +211,7 @@ while now() < began + 1.05 do end
 def test_blocking_script_is_attributed_to_its_queue(server):
     server.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
     server.call("EVAL", BLOCK, 1, "bull:mails:completed", "a job's secret")
-    finding = told(examined(server), "load.costly")
+    finding = get_finding(diagnose_target(server), "load.costly")
     assert (finding.queue, "clean()" in finding.why, "secret" in str(finding)) == (
         "mails",
         True,

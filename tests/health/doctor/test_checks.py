@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor import run
 from sturdis.health.doctor.facts import NOT_SAMPLED
-from sturdis.health.doctor.rules.server import RunningServer
-from sturdis.model.facts import NOT_TRIED, KeySample, NotVisible, ServerFacts
+from sturdis.health.doctor.rules.server import InspectedServer
+from sturdis.model.facts import SKIPPED_WRITE_CHECK, KeySample, NotVisible, ServerFacts
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
 from tests.support import healthy_facts as healthy
@@ -14,10 +14,10 @@ from tests.support import healthy_facts as healthy
 pytestmark = pytest.mark.pure
 
 ILL = [
-    (healthy.on_machine(disk_free=60_000), "persistence.disk", Severity.SERIOUS, "df -h"),
-    (healthy.on_machine(disk_free=100_000), "persistence.disk", Severity.MINOR, "df -h"),
+    (healthy.with_machine(disk_free=60_000), "persistence.disk", Severity.SERIOUS, "df -h"),
+    (healthy.with_machine(disk_free=100_000), "persistence.disk", Severity.MINOR, "df -h"),
     (
-        healthy.on_machine(available=1 << 20, memory_limit=8 << 30, overcommit="0"),
+        healthy.with_machine(available=1 << 20, memory_limit=8 << 30, overcommit="0"),
         "memory.overcommit",
         Severity.MINOR,
         "vm.overcommit_memory",
@@ -55,18 +55,20 @@ ILL = [
 ]
 
 
-def told(facts: ServerFacts) -> list[tuple[str, Severity, str]]:
-    quiet = replace(facts, round_trip=NOT_TRIED, features=NOT_TRIED, job=NOT_TRIED)
-    seen = RunningServer("x", quiet, NOT_SAMPLED, NotVisible("elsewhere"))
+def get_findings(facts: ServerFacts) -> list[tuple[str, Severity, str]]:
+    quiet = replace(
+        facts, round_trip=SKIPPED_WRITE_CHECK, features=SKIPPED_WRITE_CHECK, job=SKIPPED_WRITE_CHECK
+    )
+    seen = InspectedServer("x", quiet, NOT_SAMPLED, NotVisible("elsewhere"))
     return [
         (finding.id, finding.severity, finding.do)
-        for finding in run.judge_server(Spec(), seen).found
+        for finding in run.diagnose_server(Spec(), seen).found
     ]
 
 
 @pytest.mark.parametrize(("facts", "name", "severity", "do"), ILL)
 def test_failed_check_is_reported_with_advice(facts, name, severity, do):
-    ((finding_id, actual_severity, next_command),) = told(facts)
+    ((finding_id, actual_severity, next_command),) = get_findings(facts)
     assert (finding_id, actual_severity, do in next_command) == (name, severity, True)
 
 
@@ -75,5 +77,5 @@ def test_values_just_within_limits_are_not_reported():
     sample = KeySample(
         looked_at=100, total=100, stray=9, stray_bytes=64_000_000, examples=("cache:1",)
     )
-    within = healthy.on_machine(disk_free=2 * 68_768)
-    assert told(replace(within, queues=bounds, sample=sample)) == []
+    within = healthy.with_machine(disk_free=2 * 68_768)
+    assert get_findings(replace(within, queues=bounds, sample=sample)) == []

@@ -4,9 +4,9 @@ import threading
 
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill import fault_options
-from sturdis.drill.local.shim import SwitchWord
+from sturdis.drill.local.shim import ControlField
 from sturdis.health.doctor import run
 from tests import matrix
 from tests.drill.rigs import faulty
@@ -31,30 +31,30 @@ def test_reports_unsynced_writes_until_the_advice_is_followed(tmp_path, server):
         ended = threading.Event()
 
         def write() -> None:
-            with Link(address) as conn:
+            with RedisConnection(address) as conn:
                 while not ended.wait(0.02):
                     conn.call("INCR", "n")
 
         writing = threading.Thread(target=write)
         writing.start()
         try:
-            assert not unsynced(str(address))
+            assert not get_unsynced_advice(str(address))
             shim.set_clock(3600.0)
-            so_far = shim.count(SwitchWord.COMPLETED)
+            so_far = shim.count(ControlField.COMPLETED)
             wait_until(
-                lambda: shim.count(SwitchWord.COMPLETED) > so_far + 1, "one by the clock ahead"
+                lambda: shim.count(ControlField.COMPLETED) > so_far + 1, "one by the clock ahead"
             )
             shim.set_clock(0.0)
-            (advice,) = unsynced(str(address))
-            with Link(address) as conn:
+            (advice,) = get_unsynced_advice(str(address))
+            with RedisConnection(address) as conn:
                 for command in advised_commands(advice):
                     args = command.split()
                     conn.call(*args[args.index(str(address)) + 1 :])
-            assert not unsynced(str(address))
+            assert not get_unsynced_advice(str(address))
         finally:
             ended.set()
             writing.join()
 
 
-def unsynced(url: str) -> list[str]:
+def get_unsynced_advice(url: str) -> list[str]:
     return [finding.do for finding in run.doctor(url).found if finding.id == "disk.unsynced"]

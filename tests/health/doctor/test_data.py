@@ -19,7 +19,7 @@ pytestmark = pytest.mark.tier("embedded")
 FREE = ("--port", "0", "--metrics-port", "0")
 
 
-def doctor(folder: Path) -> Diagnoses:
+def run_doctor(folder: Path) -> Diagnoses:
     return run.doctor(data=folder)
 
 
@@ -30,7 +30,7 @@ def flip(path: Path, at: int) -> None:
     path.write_bytes(content)
 
 
-def rewritten(folder: Path, server: str) -> Path:
+def create_rewritten_aof(folder: Path, server: str) -> Path:
     """Give a folder with 100 keys in its base."""
     with start_server(folder, *AOF, server=server) as up:
         for number in range(100):
@@ -43,15 +43,15 @@ def rewritten(folder: Path, server: str) -> Path:
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_detects_flipped_base_bit_and_up_suggests_repair(server, tmp_path):
-    data = rewritten(tmp_path / "data", server)
-    intact_report = doctor(data)
+    data = create_rewritten_aof(tmp_path / "data", server)
+    intact_report = run_doctor(data)
     assert (intact_report.exit_status, intact_report.notes[0]) == (
         0,
         "the base file's checksum is correct",
     )
     (base,) = (data / "appendonlydir").glob("*.base.rdb")
     flip(base, base.stat().st_size // 2)
-    (finding,) = doctor(data).found
+    (finding,) = run_doctor(data).found
     assert finding.id == "aof.damaged"
     assert str(base) in finding.seen
     result = sturdis("up", "--data", str(data), "--server", server, *FREE)
@@ -62,23 +62,23 @@ def test_detects_flipped_base_bit_and_up_suggests_repair(server, tmp_path):
 @pytest.mark.parametrize(
     ("name", "content"),
     [
-        ("appendonly.aof", start_corpus.READ_BY_ALL + start_corpus.SELECT + start_corpus.SET),
+        ("appendonly.aof", start_corpus.PORTABLE_RDB + start_corpus.SELECT + start_corpus.SET),
         ("appendonly.aof", start_corpus.SELECT + start_corpus.SET),
-        ("dump.rdb", start_corpus.READ_BY_ALL),
+        ("dump.rdb", start_corpus.PORTABLE_RDB),
     ],
 )
 def test_other_data_format_is_not_damage_by_itself(name, content, tmp_path):
     (tmp_path / name).write_bytes(content)
-    report = doctor(tmp_path)
+    report = run_doctor(tmp_path)
     assert (report.exit_status, report.found) == (0, ())
     assert report.notes[-1].startswith(f"{name} is a")
     (tmp_path / name).write_bytes(content.replace(b"\x01k", b"\x07k").replace(b"*3", b"*x"))
-    (damaged,) = doctor(tmp_path).found
+    (damaged,) = run_doctor(tmp_path).found
     assert advised_commands(damaged.do)[0].startswith("mkdir "), "repair takes it in the other form"
 
 
 def test_empty_folder_is_not_called_healthy(tmp_path):
-    data = rewritten(tmp_path / "data", str(binaries.find_embedded()))
+    data = create_rewritten_aof(tmp_path / "data", str(binaries.find_embedded()))
     shutil.copytree(data / "appendonlydir", tmp_path / "other/aof")
     (tmp_path / "empty/lost+found").mkdir(parents=True)
     for folder, expected in (
@@ -87,6 +87,6 @@ def test_empty_folder_is_not_called_healthy(tmp_path):
         (tmp_path / "empty", "found nothing"),
         (Path("/etc"), "contains no Redis or Valkey data"),
     ):
-        report = doctor(folder)
+        report = run_doctor(folder)
         assert (report.exit_status, report.found) == (3, ())
         assert expected in report.unseen[0].reason

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.local.folder_scan import find_server
-from sturdis.drill.events import Done
+from sturdis.drill.events import JobProcessed
 from sturdis.drill.load.plan import JobKind
 from sturdis.drill.local.shim import Shim
 from sturdis.health.doctor import run
@@ -24,10 +24,17 @@ from sturdis.model.address import Address
 from sturdis.model.aof.legacy_formats import FolderServer
 from tests import matrix
 from tests.support import faults
-from tests.support.examining import SETTINGS, add, advised_commands, examined, ids, told
+from tests.support.examining import (
+    SETTINGS,
+    add,
+    advised_commands,
+    diagnose_target,
+    get_finding,
+    list_finding_ids,
+)
 from tests.support.faults import url_of
 from tests.support.loads import NODE, PYTHON, QUEUES, drain, load, wait_for_events
-from tests.support.running import error_code, running, sturdis
+from tests.support.running import error_code, run_local_server, sturdis
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
@@ -41,16 +48,18 @@ def server(tmp_path: Path) -> Iterator[Server]:
 
 @pytest.mark.slow
 def test_healthy_deployment_under_load_has_no_findings(tmp_path):
-    with running("--ephemeral") as up:
+    with run_local_server("--ephemeral") as up:
         port = int(up.ready["port"])
         with load(Address(LOOPBACK, port), tmp_path, "python", rate=200):
-            wait_for_events(tmp_path, Done, 50)
-            report = examined(up.url)
+            wait_for_events(tmp_path, JobProcessed, 50)
+            report = diagnose_target(up.url)
             # On a busy machine the workers really fall behind.
-            assert (ids(report) - {"queue.backlog"}, report.unseen) == (set(), ()), report.found
+            assert (list_finding_ids(report) - {"queue.backlog"}, report.unseen) == (set(), ()), (
+                report.found
+            )
             data = Path(up.ready["data"])
             for _ in range(10):  # its end is mid-write at any moment
-                files = observe_files.look(data, is_live=True)
+                files = observe_files.inspect_aof(data, is_live=True)
                 assert isinstance(files, DataFiles)
                 assert not files.problems
 
@@ -60,7 +69,7 @@ def test_uses_the_password_without_printing_it(tmp_path):
     secret = tmp_path / "password"
     secret.write_text("not to be shown\n")
     secret.chmod(0o600)
-    with running("--ephemeral", "--password-file", str(secret)) as up:
+    with run_local_server("--ephemeral", "--password-file", str(secret)) as up:
         outside = sturdis("doctor", up.url)
         assert (outside.returncode, error_code(outside)) == (14, "access.denied")
         asyncio.run(add(up.url.replace("//", "//:not%20to%20be%20shown@"), 2))
@@ -75,18 +84,18 @@ def test_uses_the_password_without_printing_it(tmp_path):
 @pytest.mark.parametrize("language", [PYTHON, NODE])
 def test_reports_connected_workers_that_fetch_nothing(server, tmp_path, language):
     with load(server, tmp_path, language, rate=20) as workers:
-        wait_for_events(tmp_path, Done, 3)
+        wait_for_events(tmp_path, JobProcessed, 3)
         workers.stop_adding()
         workers.wait_until_added(20)
         drain(Address(LOOPBACK, server.port))
         os.kill(workers.pid, signal.SIGSTOP)
         try:
             asyncio.run(add(url_of(server), 5, "one"))
-            report = examined(server)
+            report = diagnose_target(server)
         finally:
             os.kill(workers.pid, signal.SIGCONT)
-        assert ids(report) == {"workers.idle"}
-        stuck = told(report, "workers.idle")
+        assert list_finding_ids(report) == {"workers.idle"}
+        stuck = get_finding(report, "workers.idle")
         assert "bull:one: 5 jobs are waiting, and the next in line was added" in stuck.seen
         assert re.search(r"\d+ worker connections?: ", stuck.seen)
 
@@ -95,17 +104,17 @@ def test_reports_connected_workers_that_fetch_nothing(server, tmp_path, language
 @pytest.mark.tier("node")
 def test_full_memory_is_explained_and_advice_frees_it(server, tmp_path):
     with load(server, tmp_path, "python", rate=100, filling=30_000, mix=(JobKind.PLAIN,)) as busy:
-        wait_for_events(tmp_path, Done, 150)
+        wait_for_events(tmp_path, JobProcessed, 150)
         busy.stop_adding()
         busy.wait_until_added(20)
         drain(Address(LOOPBACK, server.port))
     asyncio.run(add(url_of(server), 20, "one"))
     limit = int(server.info("memory")["used_memory"]) - (1 << 20)
     server.call("CONFIG", "SET", "maxmemory", limit)
-    with again_and_again(lambda: asyncio.run(faults.add(server, 20))):
-        report = examined(server)
-    assert {"errors.rising", "memory.used"} <= ids(report)
-    full, rising = told(report, "memory.used"), told(report, "errors.rising")
+    with repeat_in_background(lambda: asyncio.run(faults.add(server, 20))):
+        report = diagnose_target(server)
+    assert {"errors.rising", "memory.used"} <= list_finding_ids(report)
+    full, rising = get_finding(report, "memory.used"), get_finding(report, "errors.rising")
     assert "OOM errors in" in rising.seen
     held = re.search(r"completed jobs in bull:one \((\d+)\): ([\d.]+) MiB", full.seen)
     assert held is not None
@@ -116,16 +125,16 @@ def test_full_memory_is_explained_and_advice_frees_it(server, tmp_path):
     args = advised_commands(full.do)[0].split()[1:]
     unconfirmed = sturdis(*args)
     assert (unconfirmed.returncode, "usage.not_agreed" in unconfirmed.stderr) == (2, True)
-    completed = completed_jobs(server)
+    completed = count_completed_jobs(server)
     environ = {**os.environ, "REDIS_URL": "redis://127.0.0.1:1"}
     result = sturdis(*args, "--yes", env=environ)
     assert result.stdout.startswith("Deleted "), result
-    assert completed_jobs(server) < completed
+    assert count_completed_jobs(server) < completed
     assert server.call("LLEN", "bull:one:wait") == 20
     assert isinstance(server.call("SET", "there is", "room"), bytes)
 
 
-def completed_jobs(server: Server) -> int:
+def count_completed_jobs(server: Server) -> int:
     """Return how many there are; the queue that has most of them is cleaned first."""
     return sum(int(str(server.call("ZCARD", f"bull:{name}:completed"))) for name in QUEUES)
 
@@ -138,13 +147,15 @@ def test_reports_expensive_connections(server):
         waiting = stack.enter_context(socket.create_connection((LOOPBACK, server.port)))
         waiting.sendall(b"BZPOPMIN bull:mails:marker 0\r\n")
         wait_until(lambda: server.info("clients")["blocked_clients"] == "1", "it blocks")
-        with again_and_again(lambda: socket.create_connection((LOOPBACK, server.port)).close()):
-            report = examined(server)
-    assert ids(report) == {"clients.slow", "clients.contract", "clients.churn"}
+        with repeat_in_background(
+            lambda: socket.create_connection((LOOPBACK, server.port)).close()
+        ):
+            report = diagnose_target(server)
+    assert list_finding_ids(report) == {"clients.slow", "clients.contract", "clients.churn"}
 
 
 @contextlib.contextmanager
-def again_and_again(act: Callable[[], object]) -> Iterator[None]:
+def repeat_in_background(act: Callable[[], object]) -> Iterator[None]:
     """Do something again and again, about 50 times a second, while the block lasts."""
     ended = threading.Event()
 
@@ -175,10 +186,10 @@ def test_reports_currently_slow_disk(tmp_path):
         start_server(data, *SETTINGS, server=row.server, before=preloaded) as server,
     ):
         disk.set_fsync_delay(1.0, 1.0, seed=1)
-        with again_and_again(lambda: server.call("INCR", "counter")):
-            report = examined(server)
+        with repeat_in_background(lambda: server.call("INCR", "counter")):
+            report = diagnose_target(server)
         assert "disk.slow" in {finding.id for finding in report.found}
-        assert "an fsync was running in" in told(report, "disk.slow").seen
+        assert "an fsync was running in" in get_finding(report, "disk.slow").seen
 
 
 @pytest.mark.tier("proc")
@@ -195,21 +206,21 @@ def test_any_server_that_runs_on_a_folder_is_noticed(server, tmp_path):
 @pytest.mark.slow
 def test_flipped_byte_under_a_running_server_is_fixed_from_memory(tmp_path):
     data = tmp_path / "data"
-    with running("--data", str(data)) as up:
+    with run_local_server("--data", str(data)) as up:
         for number in range(100):
             up.cli("set", f"key:{number}", "value")
-        assert ids(examined(up.url)) == set()
+        assert list_finding_ids(diagnose_target(up.url)) == set()
         path = next((data / "appendonlydir").glob("*.incr.aof"))
         damage(path)
-        report = examined(up.url)
-        assert ids(report) == {"aof.damaged"}
-        assert f"{path} is damaged after byte " in told(report, "aof.damaged").seen
-        assert advised_commands(told(report, "aof.damaged").do)[0].startswith(
+        report = diagnose_target(up.url)
+        assert list_finding_ids(report) == {"aof.damaged"}
+        assert f"{path} is damaged after byte " in get_finding(report, "aof.damaged").seen
+        assert advised_commands(get_finding(report, "aof.damaged").do)[0].startswith(
             "sturdis cli redis://"
         )
         up.cli("bgrewriteaof")
         wait_until(lambda: not path.exists(), "the rewrite")
-        assert ids(examined(up.url)) == set()
+        assert list_finding_ids(diagnose_target(up.url)) == set()
         assert up.cli("dbsize").strip() == "100"
 
 
@@ -224,14 +235,14 @@ def damage(path: Path) -> None:
 
 def test_checks_stopped_folder_for_startup_problems(tmp_path):
     data = tmp_path / "data"
-    with running("--data", str(data)) as up:
+    with run_local_server("--data", str(data)) as up:
         for number in range(100):
             up.cli("set", f"key:{number}", "value")
     path = next((data / "appendonlydir").glob("*.incr.aof"))
     original = path.read_bytes()
 
     def get_finding_ids() -> set[str]:
-        return ids(run.doctor(data=data))
+        return list_finding_ids(run.doctor(data=data))
 
     assert get_finding_ids() == set()
     path.write_bytes(original[:-5])
@@ -265,7 +276,7 @@ def test_rejects_conflicting_options(words, why):
 
 def test_reports_unreadable_and_missing_targets(server):
     server.call("ACL", "SETUSER", "default", "-client|list", "-scan")
-    report = examined(server)
+    report = diagnose_target(server)
     reasons = " ".join(gap.reason for gap in report.unseen)
     assert "CLIENT LIST is refused: NOPERM" in reasons
     assert "SCAN" in reasons

@@ -6,13 +6,19 @@ import pytest
 from bullmq import Worker
 
 from sturdis.access.bullmq import queues
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import AccessError
-from sturdis.health.doctor.observe.server import watch_server
+from sturdis.health.doctor.observe.server import sample_server
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.precautions import RESTORE_FIRST
-from tests.support.examining import SETTINGS, add, examined, told, type_commands
+from sturdis.model.precautions import RESTORE_FIRST_MESSAGE
+from tests.support.examining import (
+    SETTINGS,
+    add,
+    diagnose_target,
+    get_finding,
+    run_advised_commands,
+)
 from tests.support.faults import url_of
 from tests.support.servers import LOOPBACK, start_server
 
@@ -29,9 +35,9 @@ def server(tmp_path):
 def test_flush_is_reported_while_nobody_is_connected(server):
     asyncio.run(add(url_of(server), 3))
     server.call("FLUSHDB")
-    finding = told(examined(server), "keys.flushed")
+    finding = get_finding(diagnose_target(server), "keys.flushed")
     assert finding.is_active_problem
-    assert finding.do.startswith(RESTORE_FIRST)
+    assert finding.do.startswith(RESTORE_FIRST_MESSAGE)
 
 
 @pytest.mark.slow
@@ -43,8 +49,8 @@ def test_advice_on_abandoned_queues_deletes_only_the_named_one(server, tmp_path)
     )
     server.call("XADD", "bull:order-7:events", "1000-0", "event", "drained")
     others = set(server.call("KEYS", "*")) - set(server.call("KEYS", "bull:order-7:*"))
-    advice = told(examined(server), "queues.abandoned").do
-    type_commands(advice.replace("--abandoned", "--abandoned --yes"), tmp_path)
+    advice = get_finding(diagnose_target(server), "queues.abandoned").do
+    run_advised_commands(advice.replace("--abandoned", "--abandoned --yes"), tmp_path)
     assert set(server.call("KEYS", "*")) == others
 
 
@@ -52,9 +58,9 @@ def test_advice_on_abandoned_queues_deletes_only_the_named_one(server, tmp_path)
 def test_missing_user_is_not_called_a_wrong_password(server):
     address = Address(LOOPBACK, server.port, username="shop", password="secret")
     for _attempt in range(3):
-        with pytest.raises(AccessError), Link(address) as conn:
+        with pytest.raises(AccessError), RedisConnection(address) as conn:
             conn.call("PING")
-    finding = told(examined(server), "clients.denied")
+    finding = get_finding(diagnose_target(server), "clients.denied")
     assert "the user does not exist" in finding.what
     assert "password" not in finding.do
 
@@ -73,9 +79,11 @@ def test_python_worker_counts_once(server):
         worker = Worker("mails", process, {"connection": url_of(server)})
         try:
             await started.wait()
-            activity = await asyncio.to_thread(watch_server, address, seconds=0.1)
-            with Link(address) as conn:
-                return len(activity.get_workers(Queue("bull", "mails"))), len(queues.workers(conn))
+            activity = await asyncio.to_thread(sample_server, address, seconds=0.1)
+            with RedisConnection(address) as conn:
+                return len(activity.get_workers(Queue("bull", "mails"))), len(
+                    queues.list_worker_connections(conn)
+                )
         finally:
             finish.set()
             await worker.close()

@@ -4,28 +4,34 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.cli.doctor import diagnoses
-from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN, Diagnoses
-from sturdis.health.doctor.facts import Denial, Load, QueueSample, QueueSamples, SlowCommand
-from sturdis.health.doctor.history import Event, History, Job, Limits
-from sturdis.health.doctor.rules.outcomes import STALLED
+from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN_MESSAGE, Diagnoses
+from sturdis.health.doctor.facts import (
+    AclDenial,
+    QueueSample,
+    QueueSamples,
+    ServerLoadSample,
+    SlowCommand,
+)
+from sturdis.health.doctor.history import HistoryEvent, QueueLimits, RecentQueueHistory, SampledJob
+from sturdis.health.doctor.rules.outcomes import STALLED_ERROR
 from sturdis.model.bullmq.queues import Queue
 from tests.support import healthy_facts as healthy
 from tests.support.live_facts import (
-    CALM,
+    HEALTHY_SAMPLE,
     IDLE,
     WORKER,
     client,
-    found,
-    ids,
-    notes,
-    only,
+    get_diagnoses,
+    get_diagnosis_ids,
+    get_notes,
+    get_only_diagnosis,
+    make_running_server,
     queue,
-    sight,
 )
 
 pytestmark = pytest.mark.pure
 
-BULL = replace(CALM, has_settings=False, is_checked=True)
+BULL = replace(HEALTHY_SAMPLE, has_settings=False, is_checked=True)
 SILENT = replace(WORKER, flags="N", idle=35)
 
 
@@ -42,7 +48,9 @@ SILENT = replace(WORKER, flags="N", idle=35)
     ],
 )
 def test_advice_names_only_options_of_the_workers_client(worker, options):
-    advice = only(sight(queues=queue(IDLE, history=History()), clients=[worker])).do
+    advice = get_only_diagnosis(
+        make_running_server(queues=queue(IDLE, history=RecentQueueHistory()), clients=[worker])
+    ).do
     _check, restart, code = advice.split("\n", 2)
     candidates = ("socketTimeout", "socket_timeout", "If you use ioredis")
     assert [option for option in candidates if option in code] == options
@@ -53,8 +61,8 @@ def test_advice_names_only_options_of_the_workers_client(worker, options):
 @pytest.mark.parametrize("name", ["jobs", "mails"])
 def test_stalls_in_bull_get_the_options_of_bull(name):
     sample = replace(BULL, queue=Queue("bull", name), counts={"failed": 1})
-    history = History(failed=[Job("1", finished=5, error=STALLED)])
-    finding = only(sight(queues=queue(sample, history=history)))
+    history = RecentQueueHistory(failed=[SampledJob("1", finished=5, error=STALLED_ERROR)])
+    finding = get_only_diagnosis(make_running_server(queues=queue(sample, history=history)))
     assert "settings.lockDuration" in finding.do
     assert "worker.close" not in finding.do
     assert "skipLockRenewal" not in finding.why
@@ -62,21 +70,28 @@ def test_stalls_in_bull_get_the_options_of_bull(name):
 
 
 def test_worker_that_has_fetched_is_not_suspected_of_never_running():
-    assert "autorun" not in only(sight(queues=queue(IDLE), clients=[WORKER])).why
+    assert (
+        "autorun"
+        not in get_only_diagnosis(make_running_server(queues=queue(IDLE), clients=[WORKER])).why
+    )
 
 
-def limited(added, **activity):
+def make_rate_limited_facts(added, **activity):
     before = replace(BULL, counts={"waiting": 9000, "delayed": 1000}, counter=10_000)
     counts = {"waiting": 5000 + added, "delayed": 4990}
     after = replace(before, counts=counts, counter=10_000 + added, next_jobs=("8",))
-    history = History(delayed=[Job("9", due=1000)], limits=Limits(deferred=4990))
-    return sight(queues=queue(before, after, history=history), clients=[WORKER], **activity)
+    history = RecentQueueHistory(
+        delayed=[SampledJob("9", due=1000)], limits=QueueLimits(deferred=4990)
+    )
+    return make_running_server(
+        queues=queue(before, after, history=history), clients=[WORKER], **activity
+    )
 
 
 def test_limited_backlog_grows_only_if_jobs_arrive():
-    assert ids(limited(0)) == []
-    assert "No job was added" in notes(limited(0))[0]
-    assert "Jobs arrive faster" in only(limited(50)).why
+    assert get_diagnosis_ids(make_rate_limited_facts(0)) == []
+    assert "No job was added" in get_notes(make_rate_limited_facts(0))[0]
+    assert "Jobs arrive faster" in get_only_diagnosis(make_rate_limited_facts(50)).why
 
 
 @pytest.mark.parametrize(("locks", "expected"), [(10, ["load.costly"]), (3900, [])])
@@ -84,57 +99,79 @@ def test_limiter_is_blamed_for_load_only_if_few_fetched_jobs_run(locks, expected
     calls = {"brpoplpush": 4000, "lrem": 4000, "set": locks}
     before = {"used_cpu_user": "0", "used_cpu_sys": "0"}
     after = {f"cmdstat_{name}": f"calls={count},usec=1" for name, count in calls.items()}
-    assert ids(limited(0, load=Load(2, before, before | after | {"used_cpu_sys": "1"}))) == expected
+    assert (
+        get_diagnosis_ids(
+            make_rate_limited_facts(
+                0, load=ServerLoadSample(2, before, before | after | {"used_cpu_sys": "1"})
+            )
+        )
+        == expected
+    )
 
 
 @pytest.mark.parametrize(("waited", "expected"), [(12, []), (90, ["queue.backlog"])])
 def test_backlog_of_half_a_minute_is_a_note_until_it_lasts(waited, expected):
-    before = replace(CALM, counts={"waiting": 140, "active": 1}, counter=1000)
+    before = replace(HEALTHY_SAMPLE, counts={"waiting": 140, "active": 1}, counter=1000)
     after = replace(before, counts={"waiting": 170, "active": 1}, counter=1040, next_jobs=("8",))
-    samples = queue(before, after, history=History(waiting=[Job("7", added=waited)]), seconds=2)
-    assert ids(sight(queues=samples, clients=[WORKER])) == expected
+    samples = queue(
+        before,
+        after,
+        history=RecentQueueHistory(waiting=[SampledJob("7", added=waited)]),
+        seconds=2,
+    )
+    assert get_diagnosis_ids(make_running_server(queues=samples, clients=[WORKER])) == expected
 
 
 @pytest.mark.parametrize(("completed", "is_present"), [(2, True), (12, False)])
 def test_failures_are_history_once_newer_jobs_succeed(completed, is_present):
-    failures = [Event(300, "failed", f"old-{number}", "down") for number in range(30)]
+    failures = [HistoryEvent(300, "failed", f"old-{number}", "down") for number in range(30)]
     runs = [
-        Event(9, kind, str(job)) for job in range(completed) for kind in ("active", "completed")
+        HistoryEvent(9, kind, str(job))
+        for job in range(completed)
+        for kind in ("active", "completed")
     ]
-    finding = only(sight(queues=queue(CALM, history=History(failures + runs)), clients=[WORKER]))
+    finding = get_only_diagnosis(
+        make_running_server(
+            queues=queue(HEALTHY_SAMPLE, history=RecentQueueHistory(failures + runs)),
+            clients=[WORKER],
+        )
+    )
     assert (finding.id, finding.is_active_problem) == ("jobs.failing", is_present)
 
 
 @pytest.mark.parametrize(("ages", "is_present"), [([9], True), ([300], False), ([150, 450], True)])
 def test_slow_command_is_history_unless_recent_or_recurring(ages, is_present):
-    load = Load(
+    load = ServerLoadSample(
         2,
         {},
         {},
         [SlowCommand(age=age, seconds=2, command="keys", key="*", host="host") for age in ages],
     )
     assert (
-        only(sight(queues=queue(CALM), clients=[WORKER], load=load)).is_active_problem == is_present
+        get_only_diagnosis(
+            make_running_server(queues=queue(HEALTHY_SAMPLE), clients=[WORKER], load=load)
+        ).is_active_problem
+        == is_present
     )
 
 
 def test_evictions_under_an_earlier_policy_rank_below_a_pause():
-    server = sight(queues=queue(replace(IDLE, is_paused=True)))
+    server = make_running_server(queues=queue(replace(IDLE, is_paused=True)))
     info = healthy.INFO | {"evicted_keys": "7", "maxmemory_policy": "noeviction"}
-    paused, evicted = found(replace(server, server=replace(server.server, info=info)))
+    paused, evicted = get_diagnoses(replace(server, server=replace(server.server, info=info)))
     assert (paused.id, evicted.id) == ("queue.paused", "keys.evicted")
     assert "config set" not in evicted.do
 
 
 def test_command_in_a_note_keeps_its_own_line():
     result = Diagnoses("server", (), (), notes=["jobs failed\n  sturdis queues retry mails"])
-    printed = diagnoses.text(result, verbose=False)
+    printed = diagnoses.format_report(result, verbose=False)
     assert "sturdis queues retry mails" in map(str.strip, printed.splitlines())
 
 
-def refused_login(age):
+def make_login_denials(age):
     return [
-        Denial(
+        AclDenial(
             reason="auth",
             name="AUTH",
             user="app",
@@ -148,11 +185,18 @@ def refused_login(age):
 
 @pytest.mark.parametrize(("age", "is_present"), [(5, True), (50, False)])
 def test_refused_logins_are_history_once_they_stop(age, is_present):
-    assert only(sight(clients=[WORKER], denials=refused_login(age))).is_active_problem == is_present
+    assert (
+        get_only_diagnosis(
+            make_running_server(clients=[WORKER], denials=make_login_denials(age))
+        ).is_active_problem
+        == is_present
+    )
 
 
 def test_missing_workers_are_explained_by_refused_logins():
-    _denied, missing = found(sight(queues=queue(IDLE), denials=refused_login(5)))
+    _denied, missing = get_diagnoses(
+        make_running_server(queues=queue(IDLE), denials=make_login_denials(5))
+    )
     assert missing.caused_by == "clients.denied"
     assert missing.do.startswith("fix the credentials or permissions of the refused clients")
 
@@ -162,18 +206,22 @@ def test_many_empty_queues_are_healthy_while_they_have_workers():
     samples = [QueueSample(Queue("bull", f"shop-{number}"), counter=1) for number in range(1000)]
     queues = [QueueSamples(sample, sample) for sample in samples]
     workers = [client(sample.queue.worker_names[0], command="bzpopmin") for sample in samples]
-    assert ids(sight(queues=queues, clients=workers)) == []
-    assert ids(sight(queues=queues)) == ["queues.abandoned"]
+    assert get_diagnosis_ids(make_running_server(queues=queues, clients=workers)) == []
+    assert get_diagnosis_ids(make_running_server(queues=queues)) == ["queues.abandoned"]
 
 
 def test_outcomes_are_unknown_beside_old_failed_jobs_and_a_high_counter():
     sample = replace(BULL, counts={"active": 1, "failed": 1}, counter=5_000_000)
-    samples = queue(sample, history=History(active=[Job("6", drops_failure=True)]))
-    assert any(OUTCOMES_UNKNOWN in note for note in notes(sight(queues=samples)))
+    samples = queue(
+        sample, history=RecentQueueHistory(active=[SampledJob("6", drops_failure=True)])
+    )
+    assert any(
+        OUTCOMES_UNKNOWN_MESSAGE in note for note in get_notes(make_running_server(queues=samples))
+    )
 
 
 @pytest.mark.parametrize("workers", [[], [WORKER]])
 def test_active_jobs_without_a_worker_get_a_note(workers):
     samples = queue(replace(BULL, counts={"active": 1}, active=frozenset({"6"})))
-    text = " ".join(notes(sight(queues=samples, clients=workers)))
+    text = " ".join(get_notes(make_running_server(queues=samples, clients=workers)))
     assert ("no worker was found for this queue" in text) == (not workers)

@@ -7,16 +7,16 @@ import pytest
 from sturdis.access.local import clock
 from sturdis.errors import UsageError
 from sturdis.health.doctor import run
-from sturdis.health.watch.run import Settings, Watcher
+from sturdis.health.watch.run import Watcher, WatchSettings
 from sturdis.model.bullmq import expectations
-from sturdis.model.bullmq.expectations import Expectation
+from sturdis.model.bullmq.expectations import QueueExpectation
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.target import TargetRequest
-from tests.support.examining import OF_THE_MACHINE, SETTINGS
+from tests.support.examining import HOST_FINDING_IDS, SETTINGS
 from tests.support.faults import url_of
 from tests.support.running import sturdis
 from tests.support.servers import start_server
-from tests.support.watching import waiting
+from tests.support.watching import build_waiting_queue
 
 
 @pytest.mark.pure
@@ -28,10 +28,10 @@ def test_later_statements_win_and_names_may_have_colons():
         "x:workers=none",
     ]
     expected = expectations.parse(rules)
-    assert expected.for_queue(Queue("shop", "mails")) == Expectation(
+    assert expected.for_queue(Queue("shop", "mails")) == QueueExpectation(
         300, runs_every={"mail:send": 86_400}
     )
-    assert expected.for_queue(Queue("bull", "other")) == Expectation(3600)
+    assert expected.for_queue(Queue("bull", "other")) == QueueExpectation(3600)
 
 
 @pytest.mark.pure
@@ -52,9 +52,9 @@ def test_rejects_a_malformed_statement(text):
     assert "s3cret" not in exc_info.value.why
 
 
-def finished(queue, age, *jobs):
+def build_finished_job_commands(queue, age, *jobs):
     """Return commands that record (name, outcome) jobs as finished `age` seconds ago."""
-    commands, timestamp = waiting(queue, 0)[:1], clock.now_ms() - 1000 * age
+    commands, timestamp = build_waiting_queue(queue, 0)[:1], clock.now_ms() - 1000 * age
     for job, (name, end) in enumerate(jobs, 1):
         key, entry = f"bull:{queue}:events", f"{timestamp}-*"
         commands.append(("XADD", key, entry, "event", "added", "jobId", job, "name", name))
@@ -65,11 +65,19 @@ def finished(queue, age, *jobs):
 @pytest.fixture(scope="module")
 def url(tmp_path_factory):
     with start_server(tmp_path_factory.mktemp("data"), *SETTINGS) as server:
-        server.call_all([*waiting("dead", 3), *waiting("asleep", 3, 60), *waiting("overslept", 3)])
-        server.call_all(waiting("unstated", 3))
-        server.call_all(finished("payments", 60, ("a", "failed"), *[("a", "completed")] * 2))
-        server.call_all(finished("cron", 7200, ("report", "completed")))
-        server.call_all(finished("cron", 60, ("poll", "completed")))
+        server.call_all(
+            [
+                *build_waiting_queue("dead", 3),
+                *build_waiting_queue("asleep", 3, 60),
+                *build_waiting_queue("overslept", 3),
+            ]
+        )
+        server.call_all(build_waiting_queue("unstated", 3))
+        server.call_all(
+            build_finished_job_commands("payments", 60, ("a", "failed"), *[("a", "completed")] * 2)
+        )
+        server.call_all(build_finished_job_commands("cron", 7200, ("report", "completed")))
+        server.call_all(build_finished_job_commands("cron", 60, ("poll", "completed")))
         yield url_of(server)
 
 
@@ -100,7 +108,7 @@ def test_doctor_reports_only_what_is_not_expected(url):
 @pytest.mark.tier("embedded")
 def test_watch_obeys_expectations_and_warns_of_misspellings(url, tmp_path):
     warnings, rules = [], (*STATED, "deda:workers=none", "dead:maxwait=1h")
-    settings = Settings(state=tmp_path, ignore=tuple(OF_THE_MACHINE), expect=rules)
+    settings = WatchSettings(state=tmp_path, ignore=tuple(HOST_FINDING_IDS), expect=rules)
     with Watcher(TargetRequest(url), None, settings, warnings.append) as watcher:
         findings = [notice.finding for _round in range(2) for notice in watcher.run_check().told]
     assert {finding.queue: finding.id for finding in findings if finding.queue} == AMISS

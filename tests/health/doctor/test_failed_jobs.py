@@ -8,11 +8,18 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.health.doctor import duplicate_jobs
-from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN
-from sturdis.health.doctor.duplicate_jobs import Add
+from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN_MESSAGE
+from sturdis.health.doctor.duplicate_jobs import JobFingerprint
 from tests import tiers
 from tests.support import SUPPORT
-from tests.support.examining import SETTINGS, advised_commands, examined, ids, told, type_commands
+from tests.support.examining import (
+    SETTINGS,
+    advised_commands,
+    diagnose_target,
+    get_finding,
+    list_finding_ids,
+    run_advised_commands,
+)
 from tests.support.faults import url_of
 from tests.support.running import sturdis
 from tests.support.servers import start_server
@@ -43,17 +50,17 @@ def run(app, jobs):
     assert app.stdout.readline() == "ended\n"
 
 
-def job(error=None, name="send", **options):
+def make_job(error=None, name="send", **options):
     data = {"id": str(uuid.uuid4())} | ({} if error is None else {"error": error})
     return {"name": name, "data": data, "opts": options}
 
 
-def note_with(diagnoses, words):
+def find_note(diagnoses, words):
     (note,) = (note for note in diagnoses.notes if words in note)
     return note
 
 
-def failed_ids(server):
+def read_failed_ids(server):
     return set(server.call("ZRANGE", "bull:mails:failed", 0, -1))
 
 
@@ -70,46 +77,48 @@ def test_each_printed_retry_takes_exactly_its_group(app, server, tmp_path):
         *[f"{prisma}Timed out"] * 2,
         "",
     ]
-    run(app, [job(error) for error in errors])
+    run(app, [make_job(error) for error in errors])
     app.kill()
     show = ("queues", "show", "mails", "--target", url_of(server))
     assert "Not shown: 3 jobs with 2 other errors" in sturdis(*show, cwd=tmp_path).stdout
     groups = json.loads(sturdis(*show, "--json", cwd=tmp_path).stdout)["failures"]
     assert [group["jobs"] for group in groups] == [7, 6, 5, 4, 3, 2, 1]
-    advice = told(examined(server), "jobs.failing").do
+    advice = get_finding(diagnose_target(server), "jobs.failing").do
     assert "Not shown: 10 jobs with 4 other errors" in advice
     retries = [group["retry"].replace(" mails ", " bull:mails ") for group in groups]
     assert advised_commands(advice)[:3] == retries[:3]
     first = 1
     for group in groups:
-        before = failed_ids(server)
-        type_commands(group["retry"], tmp_path)
+        before = read_failed_ids(server)
+        run_advised_commands(group["retry"], tmp_path)
         expected = {b"%d" % number for number in range(first, first + group["jobs"])}
-        assert before - failed_ids(server) == expected
+        assert before - read_failed_ids(server) == expected
         first += group["jobs"]
 
 
 @pytest.mark.slow
 @both_libraries
 def test_an_outage_is_noted_until_its_jobs_are_retried(app, server, tmp_path):
-    run(app, [job("database is down", name) for name in ("row", "row", "file") * 10])
-    run(app, [job() for _ in range(300)])
-    diagnoses = examined(server)
-    assert ids(diagnoses) <= {"bullmq.release"}
-    assert not any("duplicate" in note or OUTCOMES_UNKNOWN in note for note in diagnoses.notes)
-    note = note_with(diagnoses, "database is down")
+    run(app, [make_job("database is down", name) for name in ("row", "row", "file") * 10])
+    run(app, [make_job() for _ in range(300)])
+    diagnoses = diagnose_target(server)
+    assert list_finding_ids(diagnoses) <= {"bullmq.release"}
+    assert not any(
+        "duplicate" in note or OUTCOMES_UNKNOWN_MESSAGE in note for note in diagnoses.notes
+    )
+    note = find_note(diagnoses, "database is down")
     assert "30 jobs (row, file)" in note
     app.kill()
-    type_commands(note, tmp_path)
-    assert failed_ids(server) == set()
+    run_advised_commands(note, tmp_path)
+    assert read_failed_ids(server) == set()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("library", ["bullmq-5"])
 def test_removed_failures_are_read_from_old_events(app, server):
-    run(app, [job(f"no row {number}", **REMOVED) for number in range(20)])
-    run(app, [job(**REMOVED) for _ in range(400)])
-    note = note_with(examined(server), "no row")
+    run(app, [make_job(f"no row {number}", **REMOVED) for number in range(20)])
+    run(app, [make_job(**REMOVED) for _ in range(400)])
+    note = find_note(diagnose_target(server), "no row")
     assert "20 jobs (send)" in note
     assert "were removed" in note
     assert "queues retry" not in note
@@ -118,12 +127,12 @@ def test_removed_failures_are_read_from_old_events(app, server):
 @pytest.mark.slow
 @pytest.mark.parametrize("library", ["bull"])
 def test_removed_bull_failures_are_observed_or_unknown(app, server):
-    run(app, [job("no record", **REMOVED) for _ in range(20)])
-    result = examined(server)
-    assert "0 jobs completed and 0 failed" in note_with(result, OUTCOMES_UNKNOWN)
+    run(app, [make_job("no record", **REMOVED) for _ in range(20)])
+    result = diagnose_target(server)
+    assert "0 jobs completed and 0 failed" in find_note(result, OUTCOMES_UNKNOWN_MESSAGE)
     assert replace(result, found=(), unseen=()).counts.endswith("not everything was checked")
-    run(app, [job("no record", **REMOVED) | {"every": 50}])
-    finding = told(examined(server), "jobs.failing")
+    run(app, [make_job("no record", **REMOVED) | {"every": 50}])
+    finding = get_finding(diagnose_target(server), "jobs.failing")
     assert "no record" in finding.seen
     assert "queues retry" not in finding.do
 
@@ -131,9 +140,9 @@ def test_removed_bull_failures_are_observed_or_unknown(app, server):
 @pytest.mark.slow
 @both_libraries
 def test_a_batch_that_is_added_twice_gets_a_note(app, server):
-    jobs = [job() for _ in range(30)]
+    jobs = [make_job() for _ in range(30)]
     run(app, jobs + jobs)
-    assert "30 of the last 60 jobs" in note_with(examined(server), "possible duplicate jobs")
+    assert "30 of the last 60 jobs" in find_note(diagnose_target(server), "possible duplicate jobs")
 
 
 @pytest.mark.parametrize(
@@ -150,10 +159,10 @@ def test_a_batch_that_is_added_twice_gets_a_note(app, server):
 )
 def test_timers_and_uniform_batches_are_not_duplicates(times, has_data, sets):
     adds = [
-        Add(seconds=seconds, job=str(index), name="send", content=b"", has_data=has_data)
+        JobFingerprint(seconds=seconds, job=str(index), name="send", content=b"", has_data=has_data)
         for index, seconds in enumerate(times)
     ]
-    assert len(duplicate_jobs.among(adds).sets) == sets
+    assert len(duplicate_jobs.find_duplicates(adds).sets) == sets
 
 
 def test_scheduled_jobs_and_other_delays_or_parents_are_not_duplicates():
@@ -165,5 +174,5 @@ def test_scheduled_jobs_and_other_delays_or_parents_are_not_duplicates():
         b"4": fields | {b"opts": b'{"repeat":{"every":5}}'},
         b"repeat:a:1000": fields,
     }
-    adds = filter(None, (duplicate_jobs.add_of(*entry) for entry in jobs.items()))
-    assert duplicate_jobs.among(adds) == duplicate_jobs.Twins(compared=3, sets=[])
+    adds = filter(None, (duplicate_jobs.fingerprint_job(*entry) for entry in jobs.items()))
+    assert duplicate_jobs.find_duplicates(adds) == duplicate_jobs.DuplicateJobs(compared=3, sets=[])

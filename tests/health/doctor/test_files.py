@@ -10,13 +10,13 @@ from sturdis.health.doctor import run
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import NOT_SAMPLED
 from sturdis.health.doctor.fixes import heal
-from sturdis.health.doctor.fixes.heal import RefusedWrites, WriteState
+from sturdis.health.doctor.fixes.heal import WriteProbeResult, WriteState
 from sturdis.health.doctor.rules import data, server
-from sturdis.health.doctor.rules.data import DataFiles, LoadRefusal
-from sturdis.health.doctor.rules.server import LoggedWriteFailures, RunningServer
-from sturdis.model.aof.scan import Scan, Tail
-from sturdis.model.commands import PLAIN
-from sturdis.model.facts import NOT_TRIED, NotVisible
+from sturdis.health.doctor.rules.data import AofLoadProblem, DataFiles
+from sturdis.health.doctor.rules.server import InspectedServer, LoggedWriteFailures
+from sturdis.model.aof.scan import AofScanResult, TailKind
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.facts import SKIPPED_WRITE_CHECK, NotVisible
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
 from tests.support import healthy_facts as healthy
@@ -25,20 +25,27 @@ from tests.support.examining import advised_commands
 
 pytestmark = pytest.mark.pure
 
-FACTS = replace(healthy.HEALTHY, round_trip=NOT_TRIED, features=NOT_TRIED, job=NOT_TRIED)
+FACTS = replace(
+    healthy.HEALTHY,
+    round_trip=SKIPPED_WRITE_CHECK,
+    features=SKIPPED_WRITE_CHECK,
+    job=SKIPPED_WRITE_CHECK,
+)
 ELSEWHERE = NotVisible("elsewhere")
 
-CORRUPT = LoadRefusal("data.corrupt", "x is whole up to byte 5", "no interrupted write")
+CORRUPT = AofLoadProblem("data.corrupt", "x is whole up to byte 5", "no interrupted write")
 
 
 def test_damage_needs_a_rewrite_if_running_and_repair_if_stopped():
     files = DataFiles("/my data", is_live=True, problems=[CORRUPT])
-    seen = RunningServer("x", FACTS, NOT_SAMPLED, files)
-    (live,) = run.judge_server(Spec(), seen).found
+    seen = InspectedServer("x", FACTS, NOT_SAMPLED, files)
+    (live,) = run.diagnose_server(Spec(), seen).found
     assert (live.id, live.severity) == ("aof.damaged", Severity.SERIOUS)
     assert live.do.startswith("rewrite the append-only file from memory now, before any restart")
     assert advised_commands(live.do)[0] == "sturdis cli bgrewriteaof"
-    report = run.judge_files("/my data", DataFiles("/my data", is_live=False, problems=[CORRUPT]))
+    report = run.diagnose_files(
+        "/my data", DataFiles("/my data", is_live=False, problems=[CORRUPT])
+    )
     assert report.found[0].severity is Severity.CRITICAL
     assert advised_commands(report.found[0].do) == ["sturdis repair '/my data' --dry-run"]
     assert report.exit_status == 1
@@ -48,32 +55,34 @@ def test_harmless_oddities_are_minor_and_unread_files_are_noted():
     files = DataFiles(
         "/d", is_live=False, torn="9 bytes", unread=7, stale=["/d/temp-x"], stale_bytes=1
     )
-    report = run.judge_files("/d", files)
+    report = run.diagnose_files("/d", files)
     assert [(finding.id, finding.severity) for finding in report.found] == [
         ("aof.torn", Severity.MINOR), ("aof.stale", Severity.MINOR),
     ]  # fmt: skip
     assert report.unseen[0].reason.startswith("the time limit was reached with 7 bytes of /d")
-    assert run.judge_files("/d", ELSEWHERE).exit_status == 3
-    assert run.judge_files("/d", DataFiles("/d", is_live=False)).exit_status == 0
+    assert run.diagnose_files("/d", ELSEWHERE).exit_status == 3
+    assert run.diagnose_files("/d", DataFiles("/d", is_live=False)).exit_status == 0
 
 
-@given(st.sampled_from(Tail), st.booleans(), st.booleans())
+@given(st.sampled_from(TailKind), st.booleans(), st.booleans())
 def test_running_server_may_have_a_partial_last_write(tail, live, last):
-    is_damage = data.is_damage(Scan(9, 5, tail, 9), is_live=live, is_last=last)
-    torn = tail in {Tail.TORN_COMMAND, Tail.OPEN_TRANSACTION}
-    assert is_damage == (tail is not Tail.NONE and not (live and last and torn))
+    is_damage = data.is_damaged(AofScanResult(9, 5, tail, 9), is_live=live, is_last=last)
+    torn = tail in {TailKind.TORN_COMMAND, TailKind.OPEN_TRANSACTION}
+    assert is_damage == (tail is not TailKind.NONE and not (live and last and torn))
 
 
 def test_heal_applies_only_to_aof_write_errors():
-    assert heal.heal_plan(RefusedWrites("x", WriteState.TAKES, "0"), PLAIN) is None
-    plan = heal.heal_plan(RefusedWrites("x", WriteState.MISCONF, "MISCONF Errors"), PLAIN)
+    assert heal.plan_heal(WriteProbeResult("x", WriteState.TAKES, "0"), DEFAULT_COMMANDS) is None
+    plan = heal.plan_heal(
+        WriteProbeResult("x", WriteState.MISCONF, "MISCONF Errors"), DEFAULT_COMMANDS
+    )
     assert "MISCONF Errors" in str(plan)
     for other in (
-        RefusedWrites("x", WriteState.OTHER, "OOM"),
-        RefusedWrites("x", WriteState.MISCONF, "MISCONF", is_on=False),
+        WriteProbeResult("x", WriteState.OTHER, "OOM"),
+        WriteProbeResult("x", WriteState.MISCONF, "MISCONF", is_on=False),
     ):
         with pytest.raises(TargetError) as exc_info:
-            heal.heal_plan(other, PLAIN)
+            heal.plan_heal(other, DEFAULT_COMMANDS)
         assert exc_info.value.code == "target.not_healed"
 
 
@@ -86,12 +95,12 @@ def test_heal_applies_only_to_aof_write_errors():
     ],
 )
 def test_misconf_distinguishes_aof_from_snapshot(words, is_ours):
-    assert bool(heal.OF_THE_FILE.match(words)) is is_ours
+    assert bool(heal.AOF_MISCONF_PATTERN.match(words)) is is_ours
 
 
 @given(st.floats(0, 1e6))
 def test_writes_are_held_back_for_a_bounded_time(rewrite):
-    assert 10 <= heal.longest_hold(rewrite) <= heal.LONGEST_SECONDS
+    assert 10 <= heal.compute_pause_limit(rewrite) <= heal.MAX_PAUSE_SECONDS
 
 
 def test_the_releases_that_need_more_than_a_rewrite_are_known():
@@ -101,7 +110,7 @@ def test_the_releases_that_need_more_than_a_rewrite_are_known():
         ("valkey", (8, 1, 8)),
         ("valkey", (9, 1, 2)),
     ]
-    assert [heal.is_stubborn(*version) for version in versions] == [True, False, False, False]
+    assert [heal.needs_aof_toggle(*version) for version in versions] == [True, False, False, False]
 
 
 SHORT = "9:M 01 Jan 2026 00:00:00.000 # Short write while writing to the AOF file: (nwritten=4, exp"
@@ -128,17 +137,19 @@ SERVES = "9:M * Ready to accept connections"
     ],
 )
 def test_short_write_is_reported_until_a_later_rewrite_or_restart(lines, told):
-    assert server.read_log("\n".join(lines)) == told
+    assert server.parse_write_failures("\n".join(lines)) == told
 
 
 REFUSED = {"errorstat_MISCONF": "count=3", "aof_rewrites": "1"}
 READ = DataFiles("/d", is_live=True)
 
 
-def cut(info: dict[str, str], files: DataFiles | NotVisible, log: str) -> list[Diagnosis]:
+def diagnose_short_write(
+    info: dict[str, str], files: DataFiles | NotVisible, log: str
+) -> list[Diagnosis]:
     facts = replace(FACTS, info=healthy.INFO | info)
-    seen = RunningServer(target="x", server=facts, activity=NOT_SAMPLED, files=files, log=log)
-    findings = run.judge_server(Spec(), seen).found
+    seen = InspectedServer(target="x", server=facts, activity=NOT_SAMPLED, files=files, log=log)
+    findings = run.diagnose_server(Spec(), seen).found
     return [finding for finding in findings if finding.id == "aof.cut_short"]
 
 
@@ -155,16 +166,16 @@ def cut(info: dict[str, str], files: DataFiles | NotVisible, log: str) -> list[D
     ],
 )
 def test_no_short_write_finding_for_read_rewritten_or_intact_files(info, files, log):
-    assert cut(info, files, log) == []
+    assert diagnose_short_write(info, files, log) == []
 
 
 @pytest.mark.parametrize("files", [ELSEWHERE, replace(READ, unread=9)])
 def test_advises_rewrite_before_restart_after_a_full_disk(files):
-    (by_log,) = cut({}, files, f"{SHORT}\n{SOLVED}")
+    (by_log,) = diagnose_short_write({}, files, f"{SHORT}\n{SOLVED}")
     assert (by_log.severity, SOLVED in by_log.seen) == (Severity.SERIOUS, True)
     assert by_log.do.startswith("rewrite the append-only file now, before any restart")
     assert advised_commands(by_log.do) == ["sturdis cli bgrewriteaof", "sturdis doctor --heal"]
-    (by_count,) = cut(REFUSED, files, "")
+    (by_count,) = diagnose_short_write(REFUSED, files, "")
     assert "do not restart" in by_count.what
     assert "count=3" in by_count.seen
     assert "config resetstat" in by_count.do
@@ -172,20 +183,22 @@ def test_advises_rewrite_before_restart_after_a_full_disk(files):
 
 def test_pod_log_also_counts_as_evidence():
     pod = replace(sights.HEALTHY, log=f"{SHORT}\n{SOLVED}")
-    assert "aof.cut_short" in {finding.id for finding in run.judge(Spec(), pod).found}
+    assert "aof.cut_short" in {finding.id for finding in run.diagnose_deployment(Spec(), pod).found}
 
 
 def test_rewrites_possibly_zeroed_aof_although_writes_succeed():
-    seen = RefusedWrites("x", WriteState.TAKES, "0", is_cut_short=True)
-    plan = heal.heal_plan(seen, PLAIN)
+    seen = WriteProbeResult("x", WriteState.TAKES, "0", is_cut_short=True)
+    plan = heal.plan_heal(seen, DEFAULT_COMMANDS)
     assert "BGREWRITEAOF" in str(plan)
     assert "CLIENT PAUSE" not in str(plan)
-    assert "writes are accepted" in heal.still_failing(seen, "no room", PLAIN).why
+    assert "writes are accepted" in heal.disk_failure_error(seen, "no room", DEFAULT_COMMANDS).why
 
 
 def test_advises_rewrite_before_restart_after_a_failed_write():
     facts = replace(FACTS, info=healthy.INFO | {"aof_last_write_status": "err"})
-    (finding,) = run.judge_server(Spec(), RunningServer("x", facts, NOT_SAMPLED, ELSEWHERE)).found
+    (finding,) = run.diagnose_server(
+        Spec(), InspectedServer("x", facts, NOT_SAMPLED, ELSEWHERE)
+    ).found
     assert finding.id == "persistence.write"
     assert finding.do.startswith("do not restart")
     assert finding.do.endswith("even if writes work again:\n  sturdis doctor --heal")

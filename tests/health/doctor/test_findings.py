@@ -8,7 +8,7 @@ from sturdis.former import findings
 from sturdis.former.findings import Entry
 from sturdis.model.commands import Commands
 from sturdis.model.facts import OldSnapshot
-from sturdis.text.pasteable import wrapped
+from sturdis.text.pasteable import wrap_line
 
 pytestmark = pytest.mark.pure
 
@@ -20,7 +20,7 @@ COMMANDS = Commands(
 @given(st.text("ab c,;.'`\"", max_size=200), st.integers(10, 100))
 @example("` ;;;;;;;;`", 10)
 def test_wrapping_changes_nothing_but_line_ends(text, width):
-    lines = wrapped(text, width)
+    lines = wrap_line(text, width)
     assert "".join(lines).replace(" ", "") == text.replace(" ", "")
     unbroken = re.compile(r" *(`[^`]+`\S*|\S*) *")
     assert all(len(line) <= width or unbroken.fullmatch(line) for line in lines)
@@ -31,7 +31,7 @@ def test_wrapping_changes_nothing_but_line_ends(text, width):
 @pytest.mark.parametrize("value", ["3600 1 300 100", "it's; one, value    `of` many", "\x1b[2J x"])
 def test_command_is_never_wrapped(value, before, end):
     command = COMMANDS.redis("config", "set", "save", value)
-    assert any(command in line for line in wrapped(before + command + end, 40))
+    assert any(command in line for line in wrap_line(before + command + end, 40))
 
 
 def test_commands_that_need_each_other_stay_on_one_line():
@@ -40,7 +40,7 @@ def test_commands_that_need_each_other_stay_on_one_line():
         "mv /data/appendonlydir /data.copy && mkdir /data/appendonlydir && echo 'file x' > /data/y"
     )
     for command in (copied, moved, f"{copied} && {COMMANDS.redis('bgsave')}"):
-        assert command in wrapped(f"{command}    just before the next restart", 40)[0]
+        assert command in wrap_line(f"{command}    just before the next restart", 40)[0]
 
 
 def test_the_released_report_function_ends_with_its_worst_problem_in_80_columns():

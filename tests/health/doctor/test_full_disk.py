@@ -6,7 +6,7 @@ import os
 import pytest
 
 from sturdis.access.local import data_folder
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill import fault_options
 from sturdis.errors import TargetError
 from sturdis.health.doctor import run
@@ -32,7 +32,7 @@ PAGE = 4096
 def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
     with (
         faulty(tmp_path, fault_options.DiskFull(), server) as fault,
-        Link(fault.rig.address) as conn,
+        RedisConnection(fault.rig.address) as conn,
     ):
         rig, url = fault.rig, str(fault.rig.address)
         conn.call("SET", "a", "b")  # the rest of its page has room
@@ -51,8 +51,8 @@ def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
         filler.unlink()
         wait_until(lambda: not fault.is_rejecting_writes(), "writes to come back")
         assert conn.call("EVAL", LARGE, 0, "y") == 2
-        assert doctor_server.is_likely(rig.info())
-        assert doctor_server.read_log(data_folder.end(rig.data)).line
+        assert doctor_server.is_aof_corruption_likely(rig.info())
+        assert doctor_server.parse_write_failures(data_folder.read_log_tail(rig.data)).line
         damaged = run.doctor(url).found[0]
         assert damaged.id == "aof.damaged"
         assert f"{rig.find_last_incremental_aof()} is damaged after byte" in damaged.seen
@@ -61,9 +61,9 @@ def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
 
         healed = run.heal(url, agree=lambda _plan: None)
         assert healed.steps == ("rewrote the append-only file",)
-        assert doctor_server.read_log(data_folder.end(rig.data)) == LoggedWriteFailures(
-            is_repaired=True
-        )
+        assert doctor_server.parse_write_failures(
+            data_folder.read_log_tail(rig.data)
+        ) == LoggedWriteFailures(is_repaired=True)
         aof = {finding.id for finding in run.doctor(url).found if finding.id.startswith("aof.")}
         assert not aof & {"aof.damaged", "persistence.write", "aof.cut_short"}
         rig.kill(1)

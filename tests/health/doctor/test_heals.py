@@ -16,7 +16,7 @@ from sturdis.health.doctor import run
 from sturdis.health.doctor.fixes import heal
 from sturdis.health.doctor.fixes.heal import HealPlan, HealTarget
 from sturdis.model.address import Address
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.replies import ErrorReply
 from tests import matrix
 from tests.support.faults import url_of
@@ -34,12 +34,12 @@ MANY = 10**6
 """Fsyncs that fail: all that are asked for in a test."""
 
 
-def agreed(plan: HealPlan) -> None:
+def confirm_plan(plan: HealPlan) -> None:
     assert "BGREWRITEAOF" in str(plan)
 
 
 @dataclass(frozen=True)
-class Sick:
+class FaultyServer:
     server: Server
     disk: Shim
 
@@ -61,8 +61,8 @@ class Sick:
 
 
 @contextlib.contextmanager
-def on_a_disk_that_fails(folder: Path, server: str) -> Iterator[Sick]:
-    if why := shim.missing(server):
+def start_faulty_server(folder: Path, server: str) -> Iterator[FaultyServer]:
+    if why := shim.check_preload_support(server):
         pytest.skip(why)
     data = folder / "data"
     data.mkdir()
@@ -72,16 +72,16 @@ def on_a_disk_that_fails(folder: Path, server: str) -> Iterator[Sick]:
         contextlib.closing(disk),
         start_server(data, "--appendonly", "yes", server=server, before=preloaded) as instance,
     ):
-        yield Sick(instance, disk)
+        yield FaultyServer(instance, disk)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_failed_fsync_heals_in_ten_seconds_without_loss(tmp_path, server):
-    with on_a_disk_that_fails(tmp_path, server) as faulty:
+    with start_faulty_server(tmp_path, server) as faulty:
         faulty.fail_fsyncs(failures=1)
         assert faulty.misconf(), "it stays so by itself"
-        healed = run.heal(url_of(faulty.server), agree=agreed)
+        healed = run.heal(url_of(faulty.server), agree=confirm_plan)
         assert healed.steps
         assert healed.seconds <= LONGEST_SECONDS
         assert faulty.server.call("SET", "later", "value") == b"OK"
@@ -99,10 +99,10 @@ def test_failed_fsync_heals_in_ten_seconds_without_loss(tmp_path, server):
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_failing_disk_is_reported_and_aof_stays_on(tmp_path, server):
-    with on_a_disk_that_fails(tmp_path, server) as faulty:
+    with start_faulty_server(tmp_path, server) as faulty:
         faulty.fail_fsyncs(failures=MANY)
         with pytest.raises(TargetError, match="still cannot write") as exc_info:
-            run.heal(url_of(faulty.server), agree=agreed)
+            run.heal(url_of(faulty.server), agree=confirm_plan)
         assert exc_info.value.code == "target.not_healed"
         assert faulty.misconf()
         assert faulty.server.info("persistence")["aof_enabled"] == "1"
@@ -124,7 +124,7 @@ def test_changes_nothing_unless_requested(tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier("redis-8.0")
 def test_plan_requires_confirmation(tmp_path):
-    with on_a_disk_that_fails(tmp_path, REDIS_8.server) as faulty:
+    with start_faulty_server(tmp_path, REDIS_8.server) as faulty:
         faulty.fail_fsyncs(failures=1)
         url = url_of(faulty.server)
         report = json.loads(sturdis("doctor", "--json", url).stdout)
@@ -133,7 +133,7 @@ def test_plan_requires_confirmation(tmp_path):
         )
         assert write["do"].endswith(f"sturdis doctor {url} --heal")
         result = sturdis("doctor", "--heal", url)
-        assert (result.returncode, code_in(result.stderr)) == (2, "usage.not_agreed")
+        assert (result.returncode, extract_error_code(result.stderr)) == (2, "usage.not_agreed")
         assert "BGREWRITEAOF" in result.stderr
         assert result.stderr.endswith(f":\n    sturdis doctor {url} --heal --yes\n")
         assert faulty.misconf()
@@ -141,7 +141,7 @@ def test_plan_requires_confirmation(tmp_path):
         assert (healed.returncode, healed.stdout[:8]) == (0, "Repaired"), healed.stderr
 
 
-def code_in(stderr: str) -> str:
+def extract_error_code(stderr: str) -> str:
     """Give the code of the error behind a plan that was shown."""
     (line,) = (candidate for candidate in stderr.splitlines() if candidate.startswith("error["))
     return line.removeprefix("error[").split("]")[0]
@@ -155,7 +155,7 @@ def test_reports_aof_that_cannot_be_reenabled(tmp_path):
         faulty = HealTarget(Address(LOOPBACK, server.port), "it")
         why = faulty.toggle_aof(0.5)
         assert why
-        error = heal.left_off("it", why, PLAIN)
+        error = heal.aof_disabled_error("it", why, DEFAULT_COMMANDS)
         assert (error.code, why in error.why) == ("target.not_healed", True)
         assert error.do.splitlines()[1] == "  sturdis cli config set appendonly yes"
         assert server.info("persistence")["aof_enabled"] == "0"

@@ -10,16 +10,21 @@ import pytest
 
 from sturdis.access.local import clock
 from sturdis.access.metrics import queues
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.render import pod_scripts, redis_conf
-from sturdis.model.replies import texts
+from sturdis.model.replies import decode_strings
 from tests import tiers
 from tests.support import SUPPORT
-from tests.support.examining import SETTINGS, advised_commands, examined, type_commands
-from tests.support.incidents import CHOICES, INCIDENTS, TYPED_FIRST, wait_for_incidents
+from tests.support.examining import (
+    SETTINGS,
+    advised_commands,
+    diagnose_target,
+    run_advised_commands,
+)
+from tests.support.incidents import CHOICES, COMMAND_FIRST_QUEUES, INCIDENTS, wait_for_incidents
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 
 pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
@@ -42,7 +47,7 @@ class Scene:
         return json.loads(self.process.stdout.readline())
 
 
-def about(found: Diagnoses, queue: str) -> list[Diagnosis]:
+def get_queue_findings(found: Diagnoses, queue: str) -> list[Diagnosis]:
     subject = rf"(?m)^(\d+ [a-z ]+ (shop:)?)?bull:{queue}[: ]"
     findings = (finding for finding in found.found if re.search(subject, finding.seen))
     return [finding for finding in findings if finding.id != "bullmq.formats"]
@@ -50,24 +55,28 @@ def about(found: Diagnoses, queue: str) -> list[Diagnosis]:
 
 def is_diagnosed(found: Diagnoses, queue: str) -> bool:
     name, expected = INCIDENTS[queue]
-    findings = about(found, queue)
+    findings = get_queue_findings(found, queue)
     return [finding.id for finding in findings] == [name] and expected in findings[
         0
     ].what + findings[0].seen + findings[0].why
 
 
-def stopped_work(server: Server) -> dict[str, list[str]]:
+def read_stuck_queue_metrics(server: Server) -> dict[str, list[str]]:
     """Ask our exporter, and run the script of redis_exporter as its user."""
     address = Address(LOOPBACK, server.port)
-    server.call("ACL", "SETUSER", "exporter", "on", ">secret", *redis_conf.EXPORTER.rules)
-    with Link(replace(address, username="exporter", password="secret")) as conn:
-        keys = texts(conn.call("EVAL", pod_scripts.every_queue_script(), 0))[::2]
+    server.call("ACL", "SETUSER", "exporter", "on", ">secret", *redis_conf.EXPORTER_USER.rules)
+    with RedisConnection(replace(address, username="exporter", password="secret")) as conn:
+        keys = decode_strings(conn.call("EVAL", pod_scripts.load_all_queues_script(), 0))[::2]
         keys_by_kind = {
             kind: [key for key in keys if key.startswith(kind)] for kind in ("stuck", "dead")
         }
-    with Link(address) as conn:
+    with RedisConnection(address) as conn:
         names, now_ms = [Queue("bull", name) for name in (*INCIDENTS, "healthy")], clock.now_ms()
-        ours = list(queues.examine(conn, list(queues.look(conn, names, now_ms)), now_ms))
+        ours = list(
+            queues.add_stuck_counts(
+                conn, list(queues.read_queue_stats(conn, names, now_ms)), now_ms
+            )
+        )
     return keys_by_kind | {
         "parents": [snapshot.queue.name for snapshot in ours if snapshot.stuck_parents],
         "schedulers": [snapshot.queue.name for snapshot in ours if snapshot.dead_schedulers],
@@ -83,7 +92,7 @@ def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
                 assert process.stdout is not None
                 assert process.stdout.readline() == "ready\n"
                 wait_for_incidents(server)
-                yield Scene(process, examined(server), stopped_work(server))
+                yield Scene(process, diagnose_target(server), read_stuck_queue_metrics(server))
             finally:
                 process.kill()
 
@@ -100,14 +109,14 @@ def await_each_job_once(scene: Scene, queue: str) -> None:
 
 @pytest.mark.slow
 def test_healthy_busy_queue_has_no_findings(scene):
-    assert about(scene.found, "healthy") == []
+    assert get_queue_findings(scene.found, "healthy") == []
     scene.tell("healthy")
     await_each_job_once(scene, "healthy")
 
 
 @pytest.mark.slow
 def test_a_deduplication_key_that_the_release_replaces_is_no_problem(scene):
-    assert about(scene.found, "heals-itself") == []
+    assert get_queue_findings(scene.found, "heals-itself") == []
     scene.tell("heals-itself")
     await_each_job_once(scene, "heals-itself")
 
@@ -127,7 +136,7 @@ def test_failures_that_are_not_retried_are_notes(scene):
     notes = " ".join(note for note in scene.found.notes if note.startswith("bull:swallowing"))
     assert "job 3 failed and was not retried" in notes
     assert "1 of the last 2 completed jobs returned a value that looks like an error (2)" in notes
-    assert about(scene.found, "swallowing") == []
+    assert get_queue_findings(scene.found, "swallowing") == []
 
 
 @pytest.mark.slow
@@ -141,13 +150,16 @@ def test_both_exporters_find_the_stuck_parent_and_the_dead_scheduler(scene):
 @pytest.mark.slow
 @pytest.mark.parametrize("queue", INCIDENTS)
 def test_after_the_advice_each_job_completes_once(scene, queue, tmp_path):
-    assert is_diagnosed(scene.found, queue), (about(scene.found, queue), scene.found.notes)
-    (finding,) = about(scene.found, queue)
-    if queue not in TYPED_FIRST:
+    assert is_diagnosed(scene.found, queue), (
+        get_queue_findings(scene.found, queue),
+        scene.found.notes,
+    )
+    (finding,) = get_queue_findings(scene.found, queue)
+    if queue not in COMMAND_FIRST_QUEUES:
         scene.tell(queue)
-    type_commands(
+    run_advised_commands(
         advised_commands(finding.do)[0] if finding.id in CHOICES else finding.do, tmp_path
     )
-    if queue in TYPED_FIRST:
+    if queue in COMMAND_FIRST_QUEUES:
         scene.tell(queue)
     await_each_job_once(scene, queue)

@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.model.replies import texts
+from sturdis.model.replies import decode_strings
 from sturdis.model.report import Severity
 from tests.support.examining import (
     SETTINGS,
     add,
     advised_commands,
-    examined,
-    ids,
-    told,
-    type_commands,
+    diagnose_target,
+    get_finding,
+    list_finding_ids,
+    run_advised_commands,
 )
 from tests.support.faults import url_of
 from tests.support.servers import Server, start_server
@@ -42,19 +42,21 @@ def test_finds_and_fixes_jobs_of_a_rolled_back_queue(server, tmp_path):
         ("RPOPLPUSH", "bull:mails:wait", "bull:mails:active"),
     ):
         server.call(*command)
-    report = examined(server)
-    assert ids(report) == {
+    report = diagnose_target(server)
+    assert list_finding_ids(report) == {
         "ids.behind", "jobs.orphaned", "jobs.missing", "jobs.twice", "repeat.legacy",
         "bullmq.formats", "jobs.stalled", "queue.paused",
     }  # fmt: skip
-    assert told(report, "ids.behind").severity is Severity.CRITICAL
-    type_commands(advised_commands(told(report, "jobs.orphaned").do)[0], tmp_path)
+    assert get_finding(report, "ids.behind").severity is Severity.CRITICAL
+    run_advised_commands(advised_commands(get_finding(report, "jobs.orphaned").do)[0], tmp_path)
     for _time in range(2):  # as people do who are not sure that it worked
-        type_commands(told(report, "jobs.twice").do, tmp_path)
-    waiting = texts(server.call("LRANGE", "bull:mails:wait", 0, -1))
-    held = texts(server.call("LRANGE", "bull:mails:paused", 0, -1))
+        run_advised_commands(get_finding(report, "jobs.twice").do, tmp_path)
+    waiting = decode_strings(server.call("LRANGE", "bull:mails:wait", 0, -1))
+    held = decode_strings(server.call("LRANGE", "bull:mails:paused", 0, -1))
     assert sorted((*waiting, *held)) == ["1", "2", "4", "5", "7", "8", "9"]
-    assert not {"ids.behind", "jobs.twice", "jobs.missing", "jobs.orphaned"} & ids(examined(server))
+    assert not {"ids.behind", "jobs.twice", "jobs.missing", "jobs.orphaned"} & list_finding_ids(
+        diagnose_target(server)
+    )
 
 
 @pytest.mark.slow
@@ -63,9 +65,9 @@ def test_custom_numeric_id_is_not_a_counter_rollback(server):
     asyncio.run(add(url_of(server), 3))
     server.call("HSET", "bull:mails:6000001", "data", "{}", "opts", '{"jobId":"6000001"}')
     server.call("LPUSH", "bull:mails:wait", "6000001")
-    assert "ids.behind" not in ids(examined(server))
+    assert "ids.behind" not in list_finding_ids(diagnose_target(server))
     server.call("HSET", "bull:mails:6000001", "opts", "{}")
-    assert "ids.behind" in ids(examined(server))
+    assert "ids.behind" in list_finding_ids(diagnose_target(server))
 
 
 def test_custom_ids_do_not_raise_the_counter(server):
@@ -79,5 +81,5 @@ def test_custom_ids_do_not_raise_the_counter(server):
         ("ZADD", "bull:mails:groups", 1, "a"),
     ):
         server.call(*command)
-    report = examined(server)
-    assert ids(report) == {"workers.none", "groups.idle"}
+    report = diagnose_target(server)
+    assert list_finding_ids(report) == {"workers.none", "groups.idle"}

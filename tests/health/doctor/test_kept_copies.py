@@ -7,11 +7,11 @@ import shutil
 import pytest
 
 from sturdis.access.local import binaries
-from sturdis.access.temp_server import serving
+from sturdis.access.temp_server import run_temporary_server
 from sturdis.health.doctor.diagnosis import Diagnoses
 from sturdis.health.doctor.fixes import copies
-from sturdis.health.doctor.pod_members import PodMember, with_members
-from sturdis.model.aof.election import Holding
+from sturdis.health.doctor.pod_members import PodMember, add_member_findings
+from sturdis.model.aof.election import MemberDataState
 from sturdis.model.commands import Commands
 from tests.support.examining import advised_commands
 from tests.support.running import sturdis
@@ -20,7 +20,7 @@ from tests.support.sentinels import deployment
 pytestmark = pytest.mark.tier("embedded")
 
 
-def job(number):
+def build_job_commands(number):
     fields = ("name", "a", "data", "{}", "opts", "{}", "timestamp", 1)
     return [
         ("HSET", f"bull:mails:{number}", *fields),
@@ -30,49 +30,51 @@ def job(number):
 
 
 SHARED = [
-    ("HSET", "bull:mails:meta", "version", "bullmq:5.0.0"), *job(1), ("SET", "text", "a"),
+    ("HSET", "bull:mails:meta", "version", "bullmq:5.0.0"), *build_job_commands(1), ("SET", "text", "a"),
     ("SADD", "set", "a"), ("ZADD", "zset", 1.5, "a"), ("RPUSH", "list", "a"),
 ]  # fmt: skip
 MOVED_ON = [
-    job(4)[0],  # in no state, so that no worker takes it
-    *job(3), ("LREM", "bull:mails:wait", 0, 1), ("ZADD", "bull:mails:completed", 5, 1),
+    build_job_commands(4)[0],  # in no state, so that no worker takes it
+    *build_job_commands(3), ("LREM", "bull:mails:wait", 0, 1), ("ZADD", "bull:mails:completed", 5, 1),
     ("HSET", "bull:mails:1", "finishedOn", 5), ("SADD", "set", "b"), ("RPUSH", "list", "b"),
 ]  # fmt: skip
 
 
-def server(folder):
+def run_server(folder):
     folder.mkdir(parents=True)
-    return serving(binaries.find_embedded(), folder, ("--appendonly", "yes", "--save", ""))
+    return run_temporary_server(
+        binaries.find_embedded(), folder, ("--appendonly", "yes", "--save", "")
+    )
 
 
 def write_copy(folder, more=()):
-    with server(folder) as (conn, _address):
+    with run_server(folder) as (conn, _address):
         conn.call_all([*SHARED, *more])
     (folder / "log").unlink()
     return folder
 
 
-def compared(copy, folder):
+def compare_copy(copy, folder):
     (folder / "work").mkdir()
-    with server(folder / "master") as (master, _address):
+    with run_server(folder / "master") as (master, _address):
         master.call_all([*SHARED, *MOVED_ON])
-        return copies.compare(copy, master, folder / "work")
+        return copies.compare_copy(copy, master, folder / "work")
 
 
 def test_copy_is_redundant_when_the_master_is_ahead(tmp_path):
     copy = write_copy(tmp_path / "copy")
-    assert compared(copy, tmp_path) == copies.Compared(copy, [], [])
+    assert compare_copy(copy, tmp_path) == copies.CopyComparison(copy, [], [])
 
 
 def test_finds_jobs_and_values_only_in_the_copy(tmp_path):
     more = [
-        *job(2), *job(4), ("HSET", "bull:mails:1", "progress", 5),
+        *build_job_commands(2), *build_job_commands(4), ("HSET", "bull:mails:1", "progress", 5),
         ("RPUSH", "bull:mails:1:logs", "a"),
         ("SET", "text", "b"), ("SADD", "set", "c"), ("ZADD", "zset", 2, "a"),
         ("RPUSH", "list", "c"), ("XADD", "stream", "*", "a", "b"), ("SET", "session", 1, "EX", 999),
         ("SELECT", 1), ("SADD", "set", "a"),
     ]  # fmt: skip
-    comparison = compared(write_copy(tmp_path / "copy", more), tmp_path)
+    comparison = compare_copy(write_copy(tmp_path / "copy", more), tmp_path)
     assert {entry.id: entry.state for entry in comparison.jobs} == {"2": "waiting", "4": "waiting"}
     assert b" ".join(sorted(comparison.keys)) == (
         b"bull:mails:1 bull:mails:1:logs bull:mails:2 list session set set stream text zset"
@@ -87,15 +89,15 @@ def test_partly_read_copy_is_not_redundant(name, why, tmp_path):
     copy = write_copy(tmp_path / "copy")
     with next(copy.glob(name), copy / name).open("ab") as file:
         file.write(b"*3\r\n$3\r\nSET\r\n")
-    comparison = compared(copy, tmp_path)
+    comparison = compare_copy(copy, tmp_path)
     assert why in comparison.unknown
     assert not comparison.is_redundant
 
 
 def test_the_copy_of_a_pod_is_fetched_and_compared_as_advised():
-    pod = PodMember(Holding("unseen"), "master", ["/data/kept/7"], "redis")
+    pod = PodMember(MemberDataState("unseen"), "master", ["/data/kept/7"], "redis")
     commands = Commands(context="prod", namespace="jobs", spec_namespace="jobs")
-    (note,) = with_members(Diagnoses("", (), ()), {"redis-1": pod}, commands).notes
+    (note,) = add_member_findings(Diagnoses("", (), ()), {"redis-1": pod}, commands).notes
     (command,) = advised_commands(note)
     assert command == (
         "kubectl --context prod -n jobs cp -c redis redis-1:/data/kept/7 redis-1-copy-7 && "
@@ -116,7 +118,7 @@ def test_only_redundant_copies_of_the_running_deployment_are_removed(tmp_path):
         for command in SHARED:
             deployed.call(*command)
         same = shutil.copytree(fetched, data / "server-2/kept/1")
-        more = write_copy(data / "server-3/kept/1", job(2))
+        more = write_copy(data / "server-3/kept/1", build_job_commands(2))
         notes = json.loads(sturdis("doctor", "--json").stdout)["notes"]
         (advice,) = (shlex.split(*advised_commands(note)) for note in notes if "--copies" in note)
         result = sturdis(*advice[1:], "--dry-run", "--yes")

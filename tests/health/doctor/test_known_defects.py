@@ -4,7 +4,7 @@ from hypothesis import strategies as st
 
 from sturdis.model import servers
 from sturdis.model.bullmq import bullmq_versions
-from sturdis.model.spec import IMAGES
+from sturdis.model.spec import DEFAULT_IMAGES
 
 pytestmark = pytest.mark.pure
 
@@ -24,7 +24,7 @@ VERSIONS = st.tuples(st.integers(6, 11), st.integers(0, 4), st.integers(0, 20))
     ],
 )
 def test_defect_table_matches_measured_releases(product, version, references):
-    assert {defect.reference for defect in servers.of(product, version)} == references
+    assert {defect.reference for defect in servers.find_known_bugs(product, version)} == references
 
 
 @pytest.mark.parametrize(
@@ -47,23 +47,23 @@ def test_defect_table_matches_measured_releases(product, version, references):
     ],
 )
 def test_release_has_its_unpatched_vulnerabilities(product, version, names):
-    release = servers.Release(product, version)
-    assert {item.name for item in servers.vulnerabilities(release)} == names
+    release = servers.ServerVersion(product, version)
+    assert {item.name for item in servers.find_vulnerabilities(release)} == names
 
 
-@pytest.mark.parametrize("image", IMAGES.values())
+@pytest.mark.parametrize("image", DEFAULT_IMAGES.values())
 def test_no_default_image_has_a_known_vulnerability(image):
-    server = servers.server_of(image)
+    server = servers.parse_server_image(image)
     assert server is not None
-    assert not servers.vulnerabilities(server)
+    assert not servers.find_vulnerabilities(server)
     judged = {line for item in servers.VULNERABILITIES for line in item.fixed}
     assert server.version[:2] in judged, "its line is in the table"
 
 
 @given(product=st.sampled_from(["redis", "valkey"]), version=VERSIONS)
 def test_defect_applies_from_first_release_until_fixed(product, version):
-    defects = servers.of(product, version)
-    for defect in servers.DEFECTS:
+    defects = servers.find_known_bugs(product, version)
+    for defect in servers.KNOWN_BUGS:
         before = version < defect.first or defect.product != product
         after = defect.fixed is not None and version >= defect.fixed
         assert (defect in defects) == (not before and not after)
@@ -85,15 +85,15 @@ def test_defect_applies_from_first_release_until_fixed(product, version):
     ],
 )
 def test_recognises_bullmq_releases_that_stall_workers(release, reference):
-    defects = bullmq_versions.defects(release)
+    defects = bullmq_versions.find_worker_hang_bugs(release)
     assert [defect.reference for defect in defects] == [reference] * bool(reference)
-    assert not any(bullmq_versions.defects(defect.better) for defect in defects)
+    assert not any(bullmq_versions.find_worker_hang_bugs(defect.better) for defect in defects)
     if reference == "bullmq#4378":
-        assert bullmq_versions.defects(release, by_sentinels=False) == ()
+        assert bullmq_versions.find_worker_hang_bugs(release, by_sentinels=False) == ()
 
 
 def test_every_row_has_advice_and_a_source():
-    for defect in servers.DEFECTS:
+    for defect in servers.KNOWN_BUGS:
         assert defect.what
         assert defect.do
         assert "#" in defect.reference

@@ -9,32 +9,38 @@ from msgspec.structs import replace
 
 from sturdis.cli.doctor import diagnoses
 from sturdis.health.doctor import run
-from sturdis.health.doctor.facts import Failures, Latency, QueueSamples, ServerActivity, Standstill
-from sturdis.health.doctor.history import Event, History
+from sturdis.health.doctor.facts import (
+    FailureStats,
+    Latency,
+    QueueSamples,
+    ServerActivity,
+    StuckQueueTimes,
+)
+from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory
 from sturdis.health.doctor.rules import memory
 from sturdis.model.bullmq.queues import MemoryShare, Queue
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
 from tests.support import healthy_facts as healthy
 from tests.support.examining import advised_commands
 from tests.support.live_facts import (
-    CALM,
-    HELD,
+    HEALTHY_SAMPLE,
     IDLE,
     MAILS,
+    MEMORY_SHARES,
     NAME,
     WORKER,
     client,
+    diagnose_full_memory,
     disk_samples,
-    found,
-    full,
-    ids,
-    notes,
-    only,
+    get_diagnoses,
+    get_diagnosis_ids,
+    get_notes,
+    get_only_diagnosis,
+    make_info_change,
+    make_running_server,
     queue,
-    risen,
-    sight,
 )
 
 pytestmark = pytest.mark.pure
@@ -44,127 +50,168 @@ COUNTS = {"waiting": 3, "active": 1, "completed": 5}
 
 
 def test_healthy_busy_server_has_no_findings():
-    report = run.judge_server(Spec(), sight(queues=queue(CALM), clients=[WORKER]))
+    report = run.diagnose_server(
+        Spec(), make_running_server(queues=queue(HEALTHY_SAMPLE), clients=[WORKER])
+    )
     assert (report.found, report.unseen, report.exit_status) == ((), (), 0)
 
 
 @pytest.mark.parametrize("word", ["OOM", "READONLY", "NOREPLICAS", "MISCONF"])
 def test_error_counts_only_while_increasing(word):
     field = f"errorstat_{word}"
-    finding = only(sight(**risen(**{field: "count=20000"})))
+    finding = get_only_diagnosis(make_running_server(**make_info_change(**{field: "count=20000"})))
     assert (finding.id, finding.severity) == ("errors.rising", Severity.CRITICAL)
     assert "(10,000/s). Clients are retrying without a delay" in finding.seen
     same = healthy.INFO | {field: "count=20000"}
-    assert ids(sight(before=same, after=same)) == []
-    slowly = only(sight(**risen(**{field: "count=2"})))
+    assert get_diagnosis_ids(make_running_server(before=same, after=same)) == []
+    slowly = get_only_diagnosis(make_running_server(**make_info_change(**{field: "count=2"})))
     assert "(1/s)" in slowly.seen
     assert "without a delay" not in slowly.seen
 
 
 def test_missing_replicas_get_no_advice_that_risks_writes():
-    finding = only(sight(**risen(errorstat_NOREPLICAS="count=2")))
+    finding = get_only_diagnosis(
+        make_running_server(**make_info_change(errorstat_NOREPLICAS="count=2"))
+    )
     assert "config set" not in finding.do
     assert "no other server has become the master" in finding.do
 
 
 def test_reports_paused_queue_only_with_waiting_jobs():
-    paused = only(sight(queues=queue(replace(IDLE, is_paused=True)), clients=[WORKER]))
+    paused = get_only_diagnosis(
+        make_running_server(queues=queue(replace(IDLE, is_paused=True)), clients=[WORKER])
+    )
     assert (paused.id, paused.severity) == ("queue.paused", Severity.MINOR)
     older = replace(IDLE, is_paused=True, counts={"paused": 7})
-    assert "bull:mails: 7 jobs are waiting" in only(sight(queues=queue(older))).seen
-    assert ids(sight(queues=queue(replace(older, counts={})))) == [], "nothing waits"
+    assert (
+        "bull:mails: 7 jobs are waiting"
+        in get_only_diagnosis(make_running_server(queues=queue(older))).seen
+    )
+    assert get_diagnosis_ids(make_running_server(queues=queue(replace(older, counts={})))) == [], (
+        "nothing waits"
+    )
 
 
 @pytest.mark.parametrize(
     ("still", "name"),
     [
-        (Standstill(limited=40), None),
-        (Standstill(limited=4000), "queue.limited"),
+        (StuckQueueTimes(limited=40), None),
+        (StuckQueueTimes(limited=4000), "queue.limited"),
     ],
 )
 def test_a_rate_limit_is_a_note_unless_it_lasts(still, name):
-    facts = sight(queues=queue(IDLE, standstill=still), clients=[WORKER])
-    assert ids(facts) == [name] * bool(name)
-    assert len(notes(facts)) == (not name)
-    assert ids(sight(queues=queue(IDLE, standstill=still))) == ["workers.none"]
+    facts = make_running_server(queues=queue(IDLE, standstill=still), clients=[WORKER])
+    assert get_diagnosis_ids(facts) == [name] * bool(name)
+    assert len(get_notes(facts)) == (not name)
+    assert get_diagnosis_ids(make_running_server(queues=queue(IDLE, standstill=still))) == [
+        "workers.none"
+    ]
 
 
 def test_a_limiter_without_expiry_holds_nothing_back():
     """BullMQ only waits for a positive PTTL."""
-    facts = sight(queues=queue(IDLE, standstill=Standstill(limited=math.inf)), clients=[WORKER])
-    assert ids(facts) == ["workers.idle"]
+    facts = make_running_server(
+        queues=queue(IDLE, standstill=StuckQueueTimes(limited=math.inf)), clients=[WORKER]
+    )
+    assert get_diagnosis_ids(facts) == ["workers.idle"]
 
 
 def test_busy_workers_are_healthy_until_stuck_on_the_same_jobs():
-    facts = sight(queues=queue(CALM, standstill=Standstill(busy=30)), clients=[WORKER])
-    assert ids(facts) == []
-    assert "3 jobs are waiting while the workers are busy with 1 active job" in notes(facts)[0]
-    computing = replace(CALM, unlocked=frozenset({"6"}))
-    facts = sight(
-        queues=queue(computing, standstill=Standstill(busy=50)), clients=[client(NAME, flags="N")]
+    facts = make_running_server(
+        queues=queue(HEALTHY_SAMPLE, standstill=StuckQueueTimes(busy=30)), clients=[WORKER]
     )
-    assert (ids(facts), len(notes(facts))) == (["jobs.stalled"], 1)
-    long = sight(queues=queue(CALM, standstill=Standstill(busy=3000)), clients=[WORKER])
-    assert (only(long).id, notes(long)) == ("workers.busy", ())
+    assert get_diagnosis_ids(facts) == []
+    assert "3 jobs are waiting while the workers are busy with 1 active job" in get_notes(facts)[0]
+    computing = replace(HEALTHY_SAMPLE, unlocked=frozenset({"6"}))
+    facts = make_running_server(
+        queues=queue(computing, standstill=StuckQueueTimes(busy=50)),
+        clients=[client(NAME, flags="N")],
+    )
+    assert (get_diagnosis_ids(facts), len(get_notes(facts))) == (["jobs.stalled"], 1)
+    long = make_running_server(
+        queues=queue(HEALTHY_SAMPLE, standstill=StuckQueueTimes(busy=3000)), clients=[WORKER]
+    )
+    assert (get_only_diagnosis(long).id, get_notes(long)) == ("workers.busy", ())
 
 
 def test_detects_worker_that_runs_stall_checks_but_does_not_fetch():
-    mark, history = Standstill(waited=60, checked=22), History(checked=8)
-    finding = only(sight(queues=queue(IDLE, standstill=mark, history=history), clients=[client()]))
+    mark, history = StuckQueueTimes(waited=60, checked=22), RecentQueueHistory(checked=8)
+    finding = get_only_diagnosis(
+        make_running_server(
+            queues=queue(IDLE, standstill=mark, history=history), clients=[client()]
+        )
+    )
     assert finding.id == "workers.idle"
     defective = replace(IDLE, release="6.3.0")
-    finding = only(sight(queues=queue(defective, standstill=mark, history=history)))
+    finding = get_only_diagnosis(
+        make_running_server(queues=queue(defective, standstill=mark, history=history))
+    )
     assert (finding.id, "Upgrade BullMQ to 6.3.3" in finding.do) == ("workers.idle", True)
 
 
 @pytest.mark.parametrize(
-    ("waited", "events"), [(3, ()), (60, [Event(5, "completed", "1")])], ids=["before", "during"]
+    ("waited", "events"),
+    [(3, ()), (60, [HistoryEvent(5, "completed", "1")])],
+    ids=["before", "during"],
 )
 def test_killed_workers_marker_is_not_a_sign_of_life(waited, events):
     killed = queue(
         replace(IDLE, release="6.3.0"),
-        standstill=Standstill(waited=waited, checked=22),
-        history=History(events, checked=8),
+        standstill=StuckQueueTimes(waited=waited, checked=22),
+        history=RecentQueueHistory(events, checked=8),
     )
-    finding = only(sight(queues=killed, clients=[client(command="evalsha", idle=8)]))
+    finding = get_only_diagnosis(
+        make_running_server(queues=killed, clients=[client(command="evalsha", idle=8)])
+    )
     assert finding.id == "workers.none"
     assert finding.why.startswith("Possible causes:\n- the workers have stopped\n")
-    restarted = sight(queues=killed, clients=[client()], **risen(uptime_in_seconds="3"))
-    assert (ids(restarted), len(notes(restarted))) == ([], 1)
+    restarted = make_running_server(
+        queues=killed, clients=[client()], **make_info_change(uptime_in_seconds="3")
+    )
+    assert (get_diagnosis_ids(restarted), len(get_notes(restarted))) == ([], 1)
 
 
 def test_sentinel_defect_is_reported_only_with_sentinels():
     stuck = queue(replace(IDLE, release="5.56.5"))
-    assert "Sentinel" not in only(sight(queues=stuck, clients=[WORKER])).why
+    assert (
+        "Sentinel"
+        not in get_only_diagnosis(make_running_server(queues=stuck, clients=[WORKER])).why
+    )
     watched = [WORKER, client("sentinel-0a1b2c3d-cmd")]
-    assert "Sentinel" in only(sight(queues=stuck, clients=watched)).why
+    assert "Sentinel" in get_only_diagnosis(make_running_server(queues=stuck, clients=watched)).why
 
 
 def test_reports_unknown_worker_state():
-    hidden = found(sight(queues=queue(IDLE), clients=Unseen("CLIENT LIST is refused")))[0]
+    hidden = get_diagnoses(
+        make_running_server(queues=queue(IDLE), clients=Unavailable("CLIENT LIST is refused"))
+    )[0]
     assert "connections could not be listed" in hidden.seen
     nameless = client(flags="b", command="brpoplpush")
-    findings = found(sight(queues=queue(IDLE), clients=[nameless]))
+    findings = get_diagnoses(make_running_server(queues=queue(IDLE), clients=[nameless]))
     assert "1 unnamed worker is waiting for jobs" in findings[0].seen
-    elsewhere = only(sight(queues=queue(IDLE), clients=[replace(WORKER, db=3)]))
+    elsewhere = get_only_diagnosis(
+        make_running_server(queues=queue(IDLE), clients=[replace(WORKER, db=3)])
+    )
     assert (elsewhere.id, "bull:mails (database 3)" in elsewhere.seen) == ("workers.none", True)
 
 
 @pytest.mark.parametrize(
     ("failures", "severities"),
     [
-        (Failures(50, 50, 9), [Severity.CRITICAL]),
-        (Failures(25, 50, 9), [Severity.CRITICAL]),
-        (Failures(24, 50, 9), [Severity.SERIOUS]),
-        (Failures(10, 50, 9), [Severity.SERIOUS]),
-        (Failures(10, 51, 9), []),
-        (Failures(9, 30, 9), []),
-        (Failures(24, 50, 4000), []),
-        (Failures(50, 50, 9_000_000), []),
+        (FailureStats(50, 50, 9), [Severity.CRITICAL]),
+        (FailureStats(25, 50, 9), [Severity.CRITICAL]),
+        (FailureStats(24, 50, 9), [Severity.SERIOUS]),
+        (FailureStats(10, 50, 9), [Severity.SERIOUS]),
+        (FailureStats(10, 51, 9), []),
+        (FailureStats(9, 30, 9), []),
+        (FailureStats(24, 50, 4000), []),
+        (FailureStats(50, 50, 9_000_000), []),
     ],
 )
 def test_a_queue_fails_if_many_of_its_last_jobs_did(failures, severities):
-    findings = found(sight(queues=queue(CALM, failures=failures), clients=[WORKER]))
+    findings = get_diagnoses(
+        make_running_server(queues=queue(HEALTHY_SAMPLE, failures=failures), clients=[WORKER])
+    )
     assert [(finding.id, finding.severity) for finding in findings] == [
         ("jobs.failing", severity) for severity in severities
     ]
@@ -175,18 +222,21 @@ def test_a_queue_fails_if_many_of_its_last_jobs_did(failures, severities):
     [
         replace(IDLE, next_jobs=("8",)),
         replace(IDLE, counts=COUNTS | {"completed": 6}),
-        CALM,
+        HEALTHY_SAMPLE,
         replace(IDLE, counts={"waiting": 0}),
     ],
 )
 def test_moving_queue_is_healthy(after):
-    assert ids(sight(queues=queue(IDLE, after))) == []
+    assert get_diagnosis_ids(make_running_server(queues=queue(IDLE, after))) == []
 
 
 def test_unserved_jobs_are_reported_with_connected_clients():
     stuck = queue(IDLE)
-    assert only(sight(queues=stuck, clients=[client()])).id == "workers.none"
-    finding = only(sight(queues=stuck, clients=[WORKER, client()]))
+    assert (
+        get_only_diagnosis(make_running_server(queues=stuck, clients=[client()])).id
+        == "workers.none"
+    )
+    finding = get_only_diagnosis(make_running_server(queues=stuck, clients=[WORKER, client()]))
     assert (finding.id, finding.severity) == ("workers.idle", Severity.CRITICAL)
     assert "1 worker connection: 10.0.0.7:4000 blocked in BZPOPMIN for 1s" in finding.seen
     assert "client kill addr 10.0.0.7:4000" in finding.do
@@ -195,14 +245,14 @@ def test_unserved_jobs_are_reported_with_connected_clients():
 @pytest.mark.slow
 def test_same_problem_in_many_queues_prints_one_entry():
     many = [replace(IDLE, queue=Queue("bull", f"mails-{number}")) for number in range(5_000)]
-    facts = sight(
+    facts = make_running_server(
         queues=[QueueSamples(sample, sample) for sample in many], clients=[client()] * 5_000
     )
-    report = run.judge_server(Spec(), facts)
+    report = run.diagnose_server(Spec(), facts)
     assert [(finding.id, finding.queue) for finding in report.found] == [
         ("workers.none", sample.queue.name) for sample in many
     ]
-    text = diagnoses.text(report, verbose=False)
+    text = diagnoses.format_report(report, verbose=False)
     assert text.startswith("5,000 of 5,000 queues have a problem")
     assert text.count("[workers.none]") == 1
     assert "The same applies to 4,990 more queues: mails-10, " in text
@@ -211,19 +261,19 @@ def test_same_problem_in_many_queues_prints_one_entry():
 
 def test_same_problem_in_few_queues_prints_a_line_each():
     few = [replace(IDLE, queue=Queue("bull", name)) for name in ("mails", "bills")]
-    facts = sight(queues=[QueueSamples(sample, sample) for sample in few], clients=[])
-    text = diagnoses.text(run.judge_server(Spec(), facts), verbose=False)
+    facts = make_running_server(queues=[QueueSamples(sample, sample) for sample in few], clients=[])
+    text = diagnoses.format_report(run.diagnose_server(Spec(), facts), verbose=False)
     assert text.count("[workers.none]") == 1
     assert re.findall(r"(\w+): 3 jobs are waiting", text) == ["mails", "bills"]
 
 
 def test_queue_with_unread_active_jobs_may_be_healthy():
-    assert ids(sight(queues=queue(replace(IDLE, active=None)))) == []
+    assert get_diagnosis_ids(make_running_server(queues=queue(replace(IDLE, active=None)))) == []
 
 
 def test_commands_for_another_database_name_it():
-    elsewhere = replace(CALM, queue=Queue("bull", "mails", 2), highest=12)
-    finding = only(sight(queues=queue(elsewhere), clients=[client()]))
+    elsewhere = replace(HEALTHY_SAMPLE, queue=Queue("bull", "mails", 2), highest=12)
+    finding = get_only_diagnosis(make_running_server(queues=queue(elsewhere), clients=[client()]))
     assert finding.seen.startswith("bull:mails (database 2): ")
     assert advised_commands(finding.do) == ["sturdis cli --db 2 incrby bull:mails:id 1000003"]
 
@@ -241,7 +291,7 @@ def test_commands_for_another_database_name_it():
     ],
 )
 def test_a_worker_is_known_by_its_name(name, own):
-    live = sight(clients=[client(name)]).activity
+    live = make_running_server(clients=[client(name)]).activity
     assert isinstance(live, ServerActivity)
     assert bool(live.get_workers(MAILS)) is own
 
@@ -256,22 +306,27 @@ JOBS = [
 
 @pytest.mark.parametrize(("change", "name", "do"), JOBS)
 def test_misplaced_job_is_reported_with_a_fix(change, name, do):
-    finding = only(sight(queues=queue(replace(CALM, **change)), clients=[WORKER]))
+    finding = get_only_diagnosis(
+        make_running_server(queues=queue(replace(HEALTHY_SAMPLE, **change)), clients=[WORKER])
+    )
     assert (finding.id, do in finding.do) == (name, True), finding
 
 
 @pytest.mark.parametrize("field", ["missing", "twice", "unlocked"])
 def test_ignores_anomaly_in_only_one_sample(field):
     change: dict[str, Any] = {field: frozenset({"4"})}
-    odd = replace(CALM, active=frozenset({"4", "6"}), **change)
-    assert ids(sight(queues=queue(odd, CALM))) == []
-    assert ids(sight(queues=queue(CALM, odd))) == []
+    odd = replace(HEALTHY_SAMPLE, active=frozenset({"4", "6"}), **change)
+    assert get_diagnosis_ids(make_running_server(queues=queue(odd, HEALTHY_SAMPLE))) == []
+    assert get_diagnosis_ids(make_running_server(queues=queue(HEALTHY_SAMPLE, odd))) == []
 
 
 def test_only_a_worker_can_recover_a_stalled_job():
-    stalled = replace(CALM, active=frozenset({"4"}), unlocked=frozenset({"4"}), counts={})
-    assert only(sight(queues=queue(stalled), clients=[WORKER])).severity is Severity.MINOR
-    alone = only(sight(queues=queue(stalled)))
+    stalled = replace(HEALTHY_SAMPLE, active=frozenset({"4"}), unlocked=frozenset({"4"}), counts={})
+    assert (
+        get_only_diagnosis(make_running_server(queues=queue(stalled), clients=[WORKER])).severity
+        is Severity.MINOR
+    )
+    alone = get_only_diagnosis(make_running_server(queues=queue(stalled)))
     assert (alone.id, alone.severity) == ("jobs.stalled", Severity.CRITICAL)
     assert "no lock on 1 of 1 active job (IDs: 4)" in alone.seen
 
@@ -279,7 +334,7 @@ def test_only_a_worker_can_recover_a_stalled_job():
 @pytest.mark.parametrize(
     ("live", "sign"),
     [
-        (risen(aof_delayed_fsync="2"), "increased by 2"),
+        (make_info_change(aof_delayed_fsync="2"), "increased by 2"),
         ({"disk_samples": disk_samples(12, 20)}, "12 of 20 samples"),
         (
             {"latencies": {"aof-fsync-always": Latency(3, 2500, 4000)}},
@@ -288,24 +343,24 @@ def test_only_a_worker_can_recover_a_stalled_job():
     ],
 )
 def test_a_slow_disk_shows_in_three_ways(live, sign):
-    findings = found(sight(**live))
+    findings = get_diagnoses(make_running_server(**live))
     assert (findings[0].id, sign in findings[0].seen) == ("disk.slow", True)
 
 
 def test_ignores_past_disk_slowness():
     assert (
-        ids(
-            sight(
+        get_diagnosis_ids(
+            make_running_server(
                 disk_samples=disk_samples(2, 20), latencies={"aof-write": Latency(600, 2500, 4000)}
             )
         )
         == []
     )
-    assert ids(sight(disk_samples=disk_samples(3, 4))) == []
+    assert get_diagnosis_ids(make_running_server(disk_samples=disk_samples(3, 4))) == []
 
 
 def test_full_memory_shows_usage_and_what_can_be_deleted():
-    finding = full()
+    finding = diagnose_full_memory()
     assert finding.id == "memory.used"
     assert "events of bull:mails (10,000): 54 MiB\n" in finding.seen
     assert "completed of bull:mails (90,000): 40 MiB ± 1 MiB" in finding.seen
@@ -318,13 +373,16 @@ def test_full_memory_shows_usage_and_what_can_be_deleted():
     assert "Do not delete the failed of bull:mails" in finding.do
     assert "children of flows (2)" in finding.do
     assert "waiting" not in finding.do
-    assert "queues were searched among" in full(skipped="queues were searched among 5 keys").seen
+    assert (
+        "queues were searched among"
+        in diagnose_full_memory(skipped="queues were searched among 5 keys").seen
+    )
 
 
 def test_shows_memory_usage_without_maxmemory():
-    facts = sight(memory=HELD)
+    facts = make_running_server(memory=MEMORY_SHARES)
     config = healthy.CONFIG | {"maxmemory": "0"}
-    findings = found(replace(facts, server=replace(facts.server, config=config)))
+    findings = get_diagnoses(replace(facts, server=replace(facts.server, config=config)))
     (unset,) = (finding for finding in findings if finding.id == "memory.maxmemory")
     assert "events of bull:mails (10,000): 54 MiB" in unset.seen
     assert advised_commands(unset.do)[0].startswith("sturdis cli config set maxmemory ")
@@ -333,8 +391,8 @@ def test_shows_memory_usage_without_maxmemory():
 @pytest.mark.parametrize("workers", [(), (WORKER,)])
 def test_no_advice_to_start_workers_while_memory_is_full(workers):
     info = healthy.INFO | {"used_memory": "640000000"}
-    facts = sight(queues=queue(IDLE), clients=workers, before=info, after=info)
-    (stuck,) = (finding for finding in found(facts) if finding.id.startswith("workers."))
+    facts = make_running_server(queues=queue(IDLE), clients=workers, before=info, after=info)
+    (stuck,) = (finding for finding in get_diagnoses(facts) if finding.id.startswith("workers."))
     assert stuck.do.startswith("free memory first")
 
 
@@ -345,13 +403,16 @@ def test_advice_never_deletes_unfinished_jobs():
         for kind in kinds
     ]
     shares.append(MemoryShare(what="keys", queue=None, kind="keys", count=9, size=9 << 20))
-    assert {share.kind for _queue, share in memory.deletable(shares)} == {"completed", "events"}
+    assert {share.kind for _queue, share in memory.find_deletable_data(shares)} == {
+        "completed",
+        "events",
+    }
 
 
 @pytest.mark.parametrize(
     ("live", "name"),
     [
-        (risen(total_connections_received="100"), "clients.churn"),
+        (make_info_change(total_connections_received="100"), "clients.churn"),
         ({"clients": [client(idle=100) for _ in range(100)]}, "clients.leak"),
         ({"clients": [client(pending=20 << 20)]}, "clients.slow"),
         ({"clients": [client(flags="O", command="monitor")]}, "clients.slow"),
@@ -365,24 +426,28 @@ def test_advice_never_deletes_unfinished_jobs():
     ],
 )  # fmt: skip
 def test_reports_connection_costs(live, name):
-    assert ids(sight(**live)) == [name]
+    assert get_diagnosis_ids(make_running_server(**live)) == [name]
 
 
 @pytest.mark.parametrize(("connections", "names"), [(90, []), (130, ["clients.churn"])])
 def test_proxy_health_checks_neither_cause_nor_hide_churn(connections, names):
-    counters = risen(total_connections_received=str(connections), cmdstat_role="calls=40,usec=9")
-    assert ids(sight(**counters)) == names
+    counters = make_info_change(
+        total_connections_received=str(connections), cmdstat_role="calls=40,usec=9"
+    )
+    assert get_diagnosis_ids(make_running_server(**counters)) == names
 
 
 def test_growing_pool_is_not_churn():
-    grown = risen(total_connections_received="100", connected_clients="104")
-    assert ids(sight(**grown)) == []
+    grown = make_info_change(total_connections_received="100", connected_clients="104")
+    assert get_diagnosis_ids(make_running_server(**grown)) == []
 
 
 def test_reports_denied_reads_and_judges_the_rest():
-    hidden = Unseen("CLIENT LIST is refused: NOPERM")
-    report = run.judge_server(Spec(), sight(clients=hidden, queues=queue(CALM)))
+    hidden = Unavailable("CLIENT LIST is refused: NOPERM")
+    report = run.diagnose_server(
+        Spec(), make_running_server(clients=hidden, queues=queue(HEALTHY_SAMPLE))
+    )
     assert (report.unseen, report.exit_status) == ((hidden,), 3)
-    lost = Unseen("LOADING")
-    report = run.judge_server(Spec(), replace(sight(), activity=lost))
+    lost = Unavailable("LOADING")
+    report = run.diagnose_server(Spec(), replace(make_running_server(), activity=lost))
     assert report.unseen == (lost,)

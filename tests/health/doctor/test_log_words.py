@@ -7,18 +7,20 @@ from sturdis.access.kubernetes import pod_problems
 pytestmark = pytest.mark.pure
 
 
-@pytest.mark.parametrize("words", [pattern for pattern, _meaning in pod_problems.KNOWN_LINES])
+@pytest.mark.parametrize(
+    "words", [pattern for pattern, _meaning in pod_problems.KNOWN_LOG_PATTERNS]
+)
 def test_known_log_lines_get_advice(words):
-    sample = _sample(words)
-    meaning = pod_problems.log_meaning(f"1:M * Server initialized\n{sample}\n")
+    sample = _make_sample_line(words)
+    meaning = pod_problems.diagnose_log(f"1:M * Server initialized\n{sample}\n")
     assert meaning is not None
     assert meaning.do
 
 
-def _sample(pattern: str) -> str:
+def _make_sample_line(pattern: str) -> str:
     """Make a line that a pattern's first alternative matches, of patterns as simple as ours."""
     return pattern.split("|", maxsplit=1)[0].replace("(?:command )?", "")
 
 
 def test_unknown_log_lines_are_quoted_without_a_guess():
-    assert pod_problems.log_meaning("all is well\n") is None
+    assert pod_problems.diagnose_log("all is well\n") is None

@@ -23,7 +23,7 @@ TO_THE_KUBELET = ("log", "exec", "portforward", "metrics")
 @contextmanager
 def api_server(*, hangs: bool, forwarded: list[str]) -> Iterator[str]:
     """Serve a healthy deployment; what must be forwarded to its node hangs, or fails."""
-    state, ended = sights.scene(), threading.Event()
+    state, ended = sights.make_state(), threading.Event()
     objects = {
         "pods/redis-0": state.pod,
         "statefulsets/redis": state.stateful_set,

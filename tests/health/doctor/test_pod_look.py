@@ -10,9 +10,9 @@ from subprocess import PIPE
 import pytest
 
 from sturdis.access.kubernetes import pod as kubernetes_pod
-from sturdis.access.kubernetes.streams import ProgramResult
+from sturdis.access.kubernetes.streams import ExecResult
 from sturdis.access.local import ports
-from sturdis.model.facts import NotVisible, Unseen
+from sturdis.model.facts import NotVisible, Unavailable
 from sturdis.model.manifests import Manifest
 from tests.support.servers import start_server
 
@@ -36,17 +36,17 @@ reply PONG
 """
 
 
-def pod(limit: str | None = None) -> Manifest:
+def make_pod(limit: str | None = None) -> Manifest:
     resources = {"resources": {"limits": {"memory": limit}}} if limit else {}
     return {"spec": {"containers": [{"name": "other"}, {"name": "redis", **resources}]}}
 
 
-def look(
+def make_pod_view(
     *, limit: object = "max", pages: str = "always [madvise] never", disk: str = "10 4096",
     asked: str | None = None,
 ) -> kubernetes_pod.PodView:  # fmt: skip
     out = SHOWN.format(limit=limit, pages=pages, disk=disk).encode()
-    view = kubernetes_pod.read(ProgramResult(0, out, b""), pod(asked), "redis")
+    view = kubernetes_pod.parse_inspect_output(ExecResult(0, out, b""), make_pod(asked), "redis")
     assert isinstance(view, kubernetes_pod.PodView)
     return view
 
@@ -59,9 +59,11 @@ every_shell = pytest.mark.parametrize(
 @every_shell
 @pytest.mark.tier("pod-tools")
 def test_script_reads_machine_facts_in_every_shell(shell, tmp_path):
-    argv = [*SHELLS[shell], "-c", kubernetes_pod.SCRIPT, "sh", "no..host", str(tmp_path)]
+    argv = [*SHELLS[shell], "-c", kubernetes_pod.INSPECT_SCRIPT, "sh", "no..host", str(tmp_path)]
     result = subprocess.run(argv, capture_output=True, check=True)
-    view = kubernetes_pod.read(ProgramResult(0, result.stdout, result.stderr), pod(), "redis")
+    view = kubernetes_pod.parse_inspect_output(
+        ExecResult(0, result.stdout, result.stderr), make_pod(), "redis"
+    )
     assert isinstance(view, kubernetes_pod.PodView)
     machine = view.machine
     assert isinstance(machine.memory_limit, int)
@@ -81,7 +83,7 @@ def test_script_reads_machine_facts_in_every_shell(shell, tmp_path):
 @pytest.mark.tier("pod-tools")
 def test_retries_refused_connection(shell, tmp_path):
     port = ports.free_port()
-    argv = [*SHELLS[shell], "-xc", kubernetes_pod.ASK, "sh", "127.0.0.1", "", str(port)]
+    argv = [*SHELLS[shell], "-xc", kubernetes_pod.PING_SCRIPT, "sh", "127.0.0.1", "", str(port)]
     with subprocess.Popen(argv, stdout=PIPE, stderr=PIPE, text=True) as process:
         assert any("Connection refused" in line for line in process.stderr or ())
         process.send_signal(signal.SIGSTOP)  # however long the server takes to start
@@ -102,21 +104,23 @@ def test_retries_refused_connection(shell, tmp_path):
     ],
 )
 def test_smallest_limit_wins_and_names_its_source(shown, asked, limit, by):
-    machine = look(limit=shown, asked=asked).machine
+    machine = make_pod_view(limit=shown, asked=asked).machine
     assert (machine.memory_limit, machine.limited_by) == (limit, by)
 
 
 def test_reports_facts_that_the_container_hides():
-    assert look().machine.huge_pages == "madvise"
-    assert isinstance(look(pages="").machine.huge_pages, NotVisible)
-    assert look(disk="10 4096").machine.disk_free == 40960
-    odd = look(disk="stat: unrecognized option: f").machine.disk_free
-    assert odd == Unseen("stat -f: stat: unrecognized option: f")
+    assert make_pod_view().machine.huge_pages == "madvise"
+    assert isinstance(make_pod_view(pages="").machine.huge_pages, NotVisible)
+    assert make_pod_view(disk="10 4096").machine.disk_free == 40960
+    odd = make_pod_view(disk="stat: unrecognized option: f").machine.disk_free
+    assert odd == Unavailable("stat -f: stat: unrecognized option: f")
 
 
 def test_failed_container_read_is_unseen_with_its_error():
-    view = kubernetes_pod.read(ProgramResult(127, b"", b"sh: not found\n"), pod(), "redis")
-    assert view == Unseen("the shell in the container failed: sh: not found")
+    view = kubernetes_pod.parse_inspect_output(
+        ExecResult(127, b"", b"sh: not found\n"), make_pod(), "redis"
+    )
+    assert view == Unavailable("the shell in the container failed: sh: not found")
 
 
 @pytest.mark.parametrize(
@@ -128,4 +132,4 @@ def test_failed_container_read_is_unseen_with_its_error():
     ],
 )
 def test_reports_reply_timeout(told, reply):
-    assert kubernetes_pod.read_answer(told).reply == reply
+    assert kubernetes_pod.parse_ping_output(told).reply == reply

@@ -3,29 +3,29 @@
 import pytest
 from msgspec.structs import replace
 
-from sturdis.health.doctor.facts import Failures, KeyCheck, Standstill
-from sturdis.health.doctor.history import Event, History, Job, Limits
+from sturdis.health.doctor.facts import FailureStats, KeyCheck, StuckQueueTimes
+from sturdis.health.doctor.history import HistoryEvent, QueueLimits, RecentQueueHistory, SampledJob
 from sturdis.health.doctor.rules import advice, integrity
-from sturdis.model.bullmq.problems import Kind, Problem
+from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.bullmq.queues import MemoryShare, Queue
 from sturdis.model.bullmq.signature import signature_id
 from sturdis.model.commands import Commands
-from sturdis.text.units import lasting
+from sturdis.text.units import format_duration
 from tests.support import healthy_facts as healthy
 from tests.support.live_facts import (
-    CALM,
+    HEALTHY_SAMPLE,
     IDLE,
     MAILS,
     NAME,
     WORKER,
     client,
-    found,
-    ids,
-    notes,
-    only,
+    get_diagnoses,
+    get_diagnosis_ids,
+    get_notes,
+    get_only_diagnosis,
+    make_info_change,
+    make_running_server,
     queue,
-    risen,
-    sight,
 )  # fmt: skip
 
 pytestmark = pytest.mark.pure
@@ -33,111 +33,153 @@ pytestmark = pytest.mark.pure
 BUSY = client(NAME, command="evalsha", age=5000)
 
 
-def backlog(arrivals, fetches, waiting=600, **live):
+def make_backlog_facts(arrivals, fetches, waiting=600, **live):
     """A queue that moves, whose events have these ages."""
-    events = [Event(age, "waiting", f"new-{age}") for age in arrivals]
-    events += [Event(age, "active", f"old-{age}") for age in fetches]
-    history = History(sorted(events, key=lambda event: -event.age), waiting=[Job("7", added=100)])
-    before = replace(CALM, counts={"waiting": waiting, "active": 1})
+    events = [HistoryEvent(age, "waiting", f"new-{age}") for age in arrivals]
+    events += [HistoryEvent(age, "active", f"old-{age}") for age in fetches]
+    history = RecentQueueHistory(
+        sorted(events, key=lambda event: -event.age), waiting=[SampledJob("7", added=100)]
+    )
+    before = replace(HEALTHY_SAMPLE, counts={"waiting": waiting, "active": 1})
     moving = queue(before, replace(before, next_jobs=("8",)), history=history, seconds=2)
-    return sight(queues=moving, clients=[BUSY], **live)
+    return make_running_server(queues=moving, clients=[BUSY], **live)
 
 
 def test_growing_backlog_estimates_time_until_memory_is_full():
     shares = [MemoryShare(what="waiting", queue=MAILS, kind="waiting", count=600, size=600_000)]
     info = healthy.INFO | {"used_memory": "1000000", "maxmemory": "4600000"}
-    facts = backlog([n / 2 for n in range(201)], range(1, 101), memory=shares, after=info)
-    finding = only(facts)
+    facts = make_backlog_facts(
+        [n / 2 for n in range(201)], range(1, 101), memory=shares, after=info
+    )
+    finding = get_only_diagnosis(facts)
     assert "arrived at 2/s and were picked up at 1/s" in finding.seen
     assert "will reach maxmemory in 60m" in finding.seen
 
 
 def test_one_burst_is_a_backlog_that_drains():
-    facts = backlog([100] * 700, range(1, 101))
-    assert ids(facts) == []
-    assert "will clear in about 10m" in notes(facts)[0]
+    facts = make_backlog_facts([100] * 700, range(1, 101))
+    assert get_diagnosis_ids(facts) == []
+    assert "will clear in about 10m" in get_notes(facts)[0]
 
 
 def test_a_few_seconds_of_work_are_no_backlog():
-    facts = backlog([n / 20 for n in range(2000)], [n / 10 for n in range(1000)], waiting=100)
-    assert (ids(facts), notes(facts)) == ([], ())
+    facts = make_backlog_facts(
+        [n / 20 for n in range(2000)], [n / 10 for n in range(1000)], waiting=100
+    )
+    assert (get_diagnosis_ids(facts), get_notes(facts)) == ([], ())
 
 
 def test_without_events_the_two_samples_give_the_rates():
-    before = replace(CALM, counts={"waiting": 600, "active": 1}, counter=1000)
+    before = replace(HEALTHY_SAMPLE, counts={"waiting": 600, "active": 1}, counter=1000)
     after = replace(before, counts={"waiting": 630, "active": 1}, counter=1040, next_jobs=("8",))
-    finding = only(sight(queues=queue(before, after, history=History(), seconds=2), clients=[BUSY]))
+    finding = get_only_diagnosis(
+        make_running_server(
+            queues=queue(before, after, history=RecentQueueHistory(), seconds=2), clients=[BUSY]
+        )
+    )
     assert "arrived at 20/s and were picked up at 5/s" in finding.seen
 
 
 def test_a_limiter_beside_busy_workers_is_only_a_possible_cause():
-    before = replace(CALM, counts={"waiting": 600, "active": 4}, counter=1000, is_limited=True)
+    before = replace(
+        HEALTHY_SAMPLE, counts={"waiting": 600, "active": 4}, counter=1000, is_limited=True
+    )
     after = replace(before, counts={"waiting": 630, "active": 4}, counter=1040, next_jobs=("8",))
-    finding = only(sight(queues=queue(before, after, history=History(), seconds=2), clients=[BUSY]))
+    finding = get_only_diagnosis(
+        make_running_server(
+            queues=queue(before, after, history=RecentQueueHistory(), seconds=2), clients=[BUSY]
+        )
+    )
     assert finding.why.endswith(
         "Possible causes:\n- the queue has reached its rate limit\n- there are too few workers"
     )
 
 
-def slowed_down(history):
-    before = replace(CALM, counts={"waiting": 600, "active": 1}, counter=1000)
+def diagnose_backlog(history):
+    before = replace(HEALTHY_SAMPLE, counts={"waiting": 600, "active": 1}, counter=1000)
     after = replace(before, counts={"waiting": 630, "active": 1}, counter=1040, next_jobs=("8",))
-    return only(sight(queues=queue(before, after, history=history, seconds=2), clients=[BUSY]))
+    return get_only_diagnosis(
+        make_running_server(queues=queue(before, after, history=history, seconds=2), clients=[BUSY])
+    )
 
 
 def test_backlog_uses_duration_of_the_newest_jobs():
     fast = [(75 + number, 0.15) for number in range(200)]
     slow = [(2.5 * number, 2.5) for number in range(30)]
-    events = [Event(number / 2, "waiting", f"new-{number}") for number in range(600)]
+    events = [HistoryEvent(number / 2, "waiting", f"new-{number}") for number in range(600)]
     for job, (end, seconds) in enumerate(fast + slow):
-        events += [Event(end + seconds, "active", str(job)), Event(end, "completed", str(job))]
+        events += [
+            HistoryEvent(end + seconds, "active", str(job)),
+            HistoryEvent(end, "completed", str(job)),
+        ]
     events.sort(key=lambda event: -event.age)
-    finding = slowed_down(History(events, waiting=[Job("7", added=200)]))
-    assert f"A typical job takes {lasting(2.5)}" in finding.why
+    finding = diagnose_backlog(RecentQueueHistory(events, waiting=[SampledJob("7", added=200)]))
+    assert f"A typical job takes {format_duration(2.5)}" in finding.why
 
 
 def test_backlog_ignores_duration_of_old_jobs():
-    kept = [Job(str(number), started=480.15, finished=480) for number in range(5)]
-    assert "A typical job takes" not in slowed_down(History(completed=kept)).why
+    kept = [SampledJob(str(number), started=480.15, finished=480) for number in range(5)]
+    assert "A typical job takes" not in diagnose_backlog(RecentQueueHistory(completed=kept)).why
 
 
-def without_workers(history):
-    still = Standstill(waited=15, finished=480)
-    return only(sight(queues=queue(IDLE, IDLE, history=history, standstill=still))).seen
+def get_no_workers_evidence(history):
+    still = StuckQueueTimes(waited=15, finished=480)
+    return get_only_diagnosis(
+        make_running_server(queues=queue(IDLE, IDLE, history=history, standstill=still))
+    ).seen
 
 
 def test_the_last_finished_job_may_be_a_removed_one():
-    assert "finished 20s ago" in without_workers(History([Event(20, "completed", "6")]))
+    assert "finished 20s ago" in get_no_workers_evidence(
+        RecentQueueHistory([HistoryEvent(20, "completed", "6")])
+    )
 
 
 def test_last_finish_time_needs_all_jobs_to_be_kept():
-    assert "finished 8m ago" in without_workers(History(waiting=[Job("7")]))
-    assert "finished" not in without_workers(History(waiting=[Job("7", is_kept=False)]))
+    assert "finished 8m ago" in get_no_workers_evidence(
+        RecentQueueHistory(waiting=[SampledJob("7")])
+    )
+    assert "finished" not in get_no_workers_evidence(
+        RecentQueueHistory(waiting=[SampledJob("7", is_kept=False)])
+    )
 
 
 def test_the_last_failed_job_may_be_a_removed_one():
-    history = History([Event(20, "failed", str(job), "no route") for job in range(20)])
-    failing = queue(CALM, CALM, history=history, failures=Failures(20, 20, last=480))
-    assert "latest failure was 20s ago" in only(sight(queues=failing, clients=[WORKER])).seen
+    history = RecentQueueHistory(
+        [HistoryEvent(20, "failed", str(job), "no route") for job in range(20)]
+    )
+    failing = queue(
+        HEALTHY_SAMPLE, HEALTHY_SAMPLE, history=history, failures=FailureStats(20, 20, last=480)
+    )
+    assert (
+        "latest failure was 20s ago"
+        in get_only_diagnosis(make_running_server(queues=failing, clients=[WORKER])).seen
+    )
 
 
 def test_detects_stuck_lifo_jobs():
     after = replace(IDLE, counts=IDLE.counts | {"waiting": 5}, counter=11, next_jobs=("11",))
-    assert ids(sight(queues=queue(IDLE, after))) == ["workers.none"]
+    assert get_diagnosis_ids(make_running_server(queues=queue(IDLE, after))) == ["workers.none"]
 
 
 def test_the_lock_of_a_killed_worker_does_not_make_it_busy():
-    assert ids(sight(queues=queue(CALM, standstill=Standstill(busy=5)))) == ["workers.none"]
+    assert get_diagnosis_ids(
+        make_running_server(queues=queue(HEALTHY_SAMPLE, standstill=StuckQueueTimes(busy=5)))
+    ) == ["workers.none"]
 
 
 def test_workers_are_not_judged_on_a_replica():
-    assert "workers.none" not in ids(sight(queues=queue(IDLE), **risen(role="slave")))
+    assert "workers.none" not in get_diagnosis_ids(
+        make_running_server(queues=queue(IDLE), **make_info_change(role="slave"))
+    )
 
 
 def test_workers_of_a_similar_active_queue_are_not_misdirected():
     staging = replace(IDLE, queue=Queue("staging", "mails"), counts={}, next_jobs=())
     worker = replace(WORKER, name=NAME.replace("bull", "staging"))
-    finding = only(sight(queues=(*queue(IDLE), *queue(staging)), clients=[worker]))
+    finding = get_only_diagnosis(
+        make_running_server(queues=(*queue(IDLE), *queue(staging)), clients=[worker])
+    )
     assert (finding.what.endswith("no worker is connected"), "staging:mails" in finding.seen) == (
         True,
         True,
@@ -150,130 +192,170 @@ OVERDUE = replace(IDLE, counts={"delayed": 2}, due=2, next_jobs=())
 @pytest.mark.parametrize(
     ("history", "others", "name"),
     [
-        (History(needs_scheduler=True), [], "workers.scheduler"),
-        (History(needs_scheduler=True), [client(f"{NAME}:qs")], "workers.idle"),
-        (History(checked=600), [], "workers.clock"),
-        (History(checked=10), [], "workers.idle"),
+        (RecentQueueHistory(needs_scheduler=True), [], "workers.scheduler"),
+        (RecentQueueHistory(needs_scheduler=True), [client(f"{NAME}:qs")], "workers.idle"),
+        (RecentQueueHistory(checked=600), [], "workers.clock"),
+        (RecentQueueHistory(checked=10), [], "workers.idle"),
     ],
 )
 def test_reports_overdue_jobs_with_an_idle_worker(history, others, name):
-    overdue = queue(OVERDUE, history=history, standstill=Standstill(checked=20))
-    assert ids(sight(queues=overdue, clients=[WORKER, *others])) == [name]
+    overdue = queue(OVERDUE, history=history, standstill=StuckQueueTimes(checked=20))
+    assert get_diagnosis_ids(make_running_server(queues=overdue, clients=[WORKER, *others])) == [
+        name
+    ]
 
 
 def test_sleeping_worker_is_allowed_its_drain_delay():
-    fresh = queue(IDLE, history=History(), standstill=Standstill(waited=3))
-    assert ids(sight(queues=fresh, clients=[WORKER])) == []
-    assert ids(sight(queues=fresh, clients=[replace(WORKER, idle=40)])) == ["workers.release"]
+    fresh = queue(IDLE, history=RecentQueueHistory(), standstill=StuckQueueTimes(waited=3))
+    assert get_diagnosis_ids(make_running_server(queues=fresh, clients=[WORKER])) == []
+    assert get_diagnosis_ids(
+        make_running_server(queues=fresh, clients=[replace(WORKER, idle=40)])
+    ) == ["workers.release"]
 
 
 @pytest.mark.parametrize(
     ("age", "uptime", "names"), [(5000, 9000, []), (60, 9000, ["jobs.locked"]), (60, 65, [])]
 )
 def test_long_lock_is_blamed_only_if_its_worker_is_gone(age, uptime, names):
-    history = History(active=[Job("6", started=500, lock=3000)])
-    working = queue(replace(CALM, counts={"active": 1}), history=history)
-    live = risen(uptime_in_seconds=str(uptime))
-    assert ids(sight(queues=working, clients=[replace(WORKER, age=age)], **live)) == names
+    history = RecentQueueHistory(active=[SampledJob("6", started=500, lock=3000)])
+    working = queue(replace(HEALTHY_SAMPLE, counts={"active": 1}), history=history)
+    live = make_info_change(uptime_in_seconds=str(uptime))
+    assert (
+        get_diagnosis_ids(
+            make_running_server(queues=working, clients=[replace(WORKER, age=age)], **live)
+        )
+        == names
+    )
 
 
 def test_locks_of_a_possibly_replaced_worker_are_a_note():
-    history = History(active=[Job(job, started=70.4, lock=3000) for job in "56"])
-    working = queue(replace(CALM, counts={"active": 2}), history=history)
-    live = risen(uptime_in_seconds="9000")
-    facts = sight(queues=working, clients=[replace(WORKER, age=70)], **live)
-    assert ids(facts) == []
-    assert "del bull:mails:5:lock bull:mails:6:lock" in notes(facts)[0]
+    history = RecentQueueHistory(active=[SampledJob(job, started=70.4, lock=3000) for job in "56"])
+    working = queue(replace(HEALTHY_SAMPLE, counts={"active": 2}), history=history)
+    live = make_info_change(uptime_in_seconds="9000")
+    facts = make_running_server(queues=working, clients=[replace(WORKER, age=70)], **live)
+    assert get_diagnosis_ids(facts) == []
+    assert "del bull:mails:5:lock bull:mails:6:lock" in get_notes(facts)[0]
 
 
 def test_retry_covers_only_the_most_common_error():
     errors = ("no route", "no route", "no route", "cancelled")
-    history = History([Event(5, "failed", str(job), why) for job, why in enumerate(errors)])
-    failing = queue(replace(CALM, counts=CALM.counts | {"failed": 4}), history=history)
-    advice = only(sight(queues=failing, clients=[BUSY])).do
+    history = RecentQueueHistory(
+        [HistoryEvent(5, "failed", str(job), why) for job, why in enumerate(errors)]
+    )
+    failing = queue(
+        replace(HEALTHY_SAMPLE, counts=HEALTHY_SAMPLE.counts | {"failed": 4}), history=history
+    )
+    advice = get_only_diagnosis(make_running_server(queues=failing, clients=[BUSY])).do
     assert f"retry bull:mails --signature {signature_id('no route')}" in advice
 
 
 def test_bull_repeatable_is_not_called_legacy():
-    of_bull = replace(CALM, has_settings=False, legacy=("a::::0 1 * * *",))
-    assert ids(sight(queues=queue(of_bull), clients=[BUSY])) == []
+    of_bull = replace(HEALTHY_SAMPLE, has_settings=False, legacy=("a::::0 1 * * *",))
+    assert get_diagnosis_ids(make_running_server(queues=queue(of_bull), clients=[BUSY])) == []
 
 
 @pytest.mark.parametrize(("age", "names"), [(20, []), (5000, ["jobs.stalling"])])
 def test_the_stalls_of_one_restart_are_a_note(age, names):
-    fetched = [Event(80, "active", job) for job in "123"]
-    history = History([*fetched, *(Event(10, "stalled", job) for job in "123")])
-    facts = sight(queues=queue(CALM, history=history), clients=[replace(BUSY, age=age)])
-    assert (ids(facts), len(notes(facts))) == (names, 1 - len(names))
-    assert all("killed" not in finding.why for finding in found(facts))
+    fetched = [HistoryEvent(80, "active", job) for job in "123"]
+    history = RecentQueueHistory([*fetched, *(HistoryEvent(10, "stalled", job) for job in "123")])
+    facts = make_running_server(
+        queues=queue(HEALTHY_SAMPLE, history=history), clients=[replace(BUSY, age=age)]
+    )
+    assert (get_diagnosis_ids(facts), len(get_notes(facts))) == (names, 1 - len(names))
+    assert all("killed" not in finding.why for finding in get_diagnoses(facts))
 
 
 def test_removed_failures_are_read_from_events():
-    history = History([Event(5, "failed", job, "no route") for job in "1234"])
-    finding = only(sight(queues=queue(CALM, history=history), clients=[BUSY]))
+    history = RecentQueueHistory([HistoryEvent(5, "failed", job, "no route") for job in "1234"])
+    finding = get_only_diagnosis(
+        make_running_server(queues=queue(HEALTHY_SAMPLE, history=history), clients=[BUSY])
+    )
     assert (finding.id, "no route" in finding.seen) == ("jobs.failing", True)
     assert "queues retry" not in finding.do
 
 
 def test_duplicate_id_of_an_unfinished_job_is_intended():
-    history = History([Event(9, "added", "a"), Event(5, "duplicated", "a")], duplicated=[Job("a")])
-    facts = sight(queues=queue(CALM, history=history), clients=[BUSY])
-    assert (ids(facts), "1 of the last 2 adds had no effect" in notes(facts)[0]) == ([], True)
+    history = RecentQueueHistory(
+        [HistoryEvent(9, "added", "a"), HistoryEvent(5, "duplicated", "a")],
+        duplicated=[SampledJob("a")],
+    )
+    facts = make_running_server(queues=queue(HEALTHY_SAMPLE, history=history), clients=[BUSY])
+    assert (
+        get_diagnosis_ids(facts),
+        "1 of the last 2 adds had no effect" in get_notes(facts)[0],
+    ) == ([], True)
 
 
 @pytest.mark.parametrize(("noscript", "names"), [(0, ["scripts.failing"]), (9, [])])
 def test_script_reloads_are_not_failures(noscript, names):
-    live = risen(
+    live = make_info_change(
         cmdstat_evalsha="calls=9,failed_calls=9",
         errorstat_WRONGTYPE="count=9",
         errorstat_NOSCRIPT=f"count={noscript}",
     )
-    finding_ids = ids(sight(queues=queue(CALM), clients=[BUSY], **live))
+    finding_ids = get_diagnosis_ids(
+        make_running_server(queues=queue(HEALTHY_SAMPLE), clients=[BUSY], **live)
+    )
     assert [name for name in finding_ids if name != "errors.rising"] == names
 
 
 def test_a_flush_only_matters_where_there_are_queues():
-    assert ids(sight(flushes={"flushdb": 1})) == []
-    assert ids(sight(flushes={"flushdb": 1}, queues=queue(CALM), clients=[BUSY])) == [
-        "keys.flushed"
-    ]
+    assert get_diagnosis_ids(make_running_server(flushes={"flushdb": 1})) == []
+    assert get_diagnosis_ids(
+        make_running_server(flushes={"flushdb": 1}, queues=queue(HEALTHY_SAMPLE), clients=[BUSY])
+    ) == ["keys.flushed"]
 
 
 def test_notes_worker_much_older_than_the_others():
-    facts = sight(queues=queue(CALM), clients=[BUSY, replace(BUSY, age=30, address="10.0.0.8:1")])
-    assert "the worker at 10.0.0.7:4000 has been connected for 83m" in notes(facts)[0]
+    facts = make_running_server(
+        queues=queue(HEALTHY_SAMPLE), clients=[BUSY, replace(BUSY, age=30, address="10.0.0.8:1")]
+    )
+    assert "the worker at 10.0.0.7:4000 has been connected for 83m" in get_notes(facts)[0]
 
 
 def test_displaced_jobs_are_not_also_called_missing():
-    check = KeyCheck([Problem(Kind.JOB_DISPLACED, MAILS, 3, related=Queue("b", "mails"))])
+    check = KeyCheck(
+        [QueueProblem(ProblemKind.JOB_DISPLACED, MAILS, 3, related=Queue("b", "mails"))]
+    )
     lacking = queue(replace(IDLE, missing=frozenset({"7"})))
-    assert ids(sight(queues=lacking, check=check)) == ["jobs.displaced"]
+    assert get_diagnosis_ids(make_running_server(queues=lacking, check=check)) == ["jobs.displaced"]
 
 
 def test_jobs_in_groups_are_a_note_while_some_are_active():
-    check = KeyCheck([Problem(Kind.JOB_GROUPED, MAILS, 200)])
-    assert "BullMQ Pro" in notes(sight(queues=queue(CALM), clients=[BUSY], check=check))[0]
-    maxed = queue(replace(IDLE, counts={}), history=History(limits=Limits(maxed_groups=1)))
-    assert ids(sight(queues=maxed, clients=[WORKER], check=check)) == ["groups.idle"]
+    check = KeyCheck([QueueProblem(ProblemKind.JOB_GROUPED, MAILS, 200)])
+    assert (
+        "BullMQ Pro"
+        in get_notes(
+            make_running_server(queues=queue(HEALTHY_SAMPLE), clients=[BUSY], check=check)
+        )[0]
+    )
+    maxed = queue(
+        replace(IDLE, counts={}), history=RecentQueueHistory(limits=QueueLimits(maxed_groups=1))
+    )
+    assert get_diagnosis_ids(make_running_server(queues=maxed, clients=[WORKER], check=check)) == [
+        "groups.idle"
+    ]
 
 
 def test_partial_key_check_is_noted():
     check = KeyCheck(gaps=["only 20,000 of 90,000 keys were checked"])
-    (note,) = notes(sight(queues=queue(CALM), clients=[BUSY], check=check))
+    (note,) = get_notes(
+        make_running_server(queues=queue(HEALTHY_SAMPLE), clients=[BUSY], check=check)
+    )
     assert "only 20,000 of 90,000 keys" in note
     assert "sturdis queues check" in note
 
 
-@pytest.mark.parametrize("kind", Kind)
+@pytest.mark.parametrize("kind", ProblemKind)
 def test_every_problem_that_harms_jobs_or_memory_is_a_diagnosis(kind):
-    problem = Problem(kind, MAILS, 2, ("1",))
+    problem = QueueProblem(kind, MAILS, 2, ("1",))
     is_note = isinstance(integrity.report(problem, Commands()), str)
     assert is_note == (problem.severity.value == "note")
 
 
 def test_advice_for_another_database_names_it():
     commands = Commands(address="redis://db.example:6380")
-    command = advice.queue_task(commands, "retry", Queue("bull", "mails", 2))
+    command = advice.queue_command(commands, "retry", Queue("bull", "mails", 2))
     assert command == "sturdis queues retry redis://db.example:6380/2 bull:mails"
 
 
@@ -291,7 +373,9 @@ PRODUCER = client(NAME, command="evalsha")
     ],
 )
 def test_connection_name_alone_is_not_a_bull_worker(sample, others, name):
-    assert name in ids(sight(queues=queue(sample), clients=[PRODUCER, *others]))
+    assert name in get_diagnosis_ids(
+        make_running_server(queues=queue(sample), clients=[PRODUCER, *others])
+    )
 
 
 @pytest.mark.parametrize(
@@ -300,8 +384,10 @@ def test_connection_name_alone_is_not_a_bull_worker(sample, others, name):
 )
 def test_detects_leftover_workers_by_fetching_connections(ages, is_noted):
     workers = [replace(WORKER, age=age) for age in ages]
-    facts = sight(queues=queue(CALM), clients=[*workers, *(replace(BUSY, age=n) for n in ages)])
-    assert any("left over" in note for note in notes(facts)) == is_noted
+    facts = make_running_server(
+        queues=queue(HEALTHY_SAMPLE), clients=[*workers, *(replace(BUSY, age=n) for n in ages)]
+    )
+    assert any("left over" in note for note in get_notes(facts)) == is_noted
 
 
 @pytest.mark.parametrize(
@@ -318,15 +404,28 @@ def test_detects_leftover_workers_by_fetching_connections(ages, is_noted):
     ],
 )
 def test_an_option_without_effect_is_a_note(job, option, words):
-    history = History(completed=[Job(job, options=frozenset({option, "attempts"}))])
-    facts = sight(queues=queue(CALM, history=history), clients=[BUSY])
-    assert (ids(facts), [words in note for note in notes(facts)]) == ([], [True] if words else [])
+    history = RecentQueueHistory(
+        completed=[SampledJob(job, options=frozenset({option, "attempts"}))]
+    )
+    facts = make_running_server(queues=queue(HEALTHY_SAMPLE, history=history), clients=[BUSY])
+    assert (get_diagnosis_ids(facts), [words in note for note in get_notes(facts)]) == (
+        [],
+        [True] if words else [],
+    )
 
 
 @pytest.mark.parametrize(("stalls", "started"), [(1, 5), (0, 5000)])
 def test_old_or_stall_lock_errors_are_not_blamed_on_the_processor(stalls, started):
-    job = Job("1", started=started, stalls=stalls, error="Missing lock for job 1 finished")
-    assert ids(sight(queues=queue(CALM, history=History(completed=[job])), clients=[BUSY])) == []
+    job = SampledJob("1", started=started, stalls=stalls, error="Missing lock for job 1 finished")
+    assert (
+        get_diagnosis_ids(
+            make_running_server(
+                queues=queue(HEALTHY_SAMPLE, history=RecentQueueHistory(completed=[job])),
+                clients=[BUSY],
+            )
+        )
+        == []
+    )
 
 
 @pytest.mark.parametrize(
@@ -338,16 +437,23 @@ def test_old_or_stall_lock_errors_are_not_blamed_on_the_processor(stalls, starte
     ],
 )
 def test_completed_jobs_show_who_lacks_a_handler(name, words):
-    failed = Job("2", name, finished=5, error=f"Missing process handler for job type {name}")
-    history = History(completed=[Job("1", "mail", finished=9)], failed=[failed])
-    assert words in only(sight(queues=queue(CALM, history=history), clients=[BUSY])).why
+    failed = SampledJob("2", name, finished=5, error=f"Missing process handler for job type {name}")
+    history = RecentQueueHistory(completed=[SampledJob("1", "mail", finished=9)], failed=[failed])
+    assert (
+        words
+        in get_only_diagnosis(
+            make_running_server(queues=queue(HEALTHY_SAMPLE, history=history), clients=[BUSY])
+        ).why
+    )
 
 
 @pytest.mark.parametrize(("job", "is_cause"), [("repeat:tick:1", True), ("7", False)])
 def test_detects_scheduler_stopped_by_deduplication(job, is_cause):
-    check = KeyCheck([Problem(Kind.SCHEDULER_DEAD, MAILS, 1, ("tick",))])
-    merged = queue(CALM, history=History([Event(5, "deduplicated", job, "tick")]))
-    finding = only(sight(queues=merged, clients=[BUSY], check=check))
+    check = KeyCheck([QueueProblem(ProblemKind.SCHEDULER_DEAD, MAILS, 1, ("tick",))])
+    merged = queue(
+        HEALTHY_SAMPLE, history=RecentQueueHistory([HistoryEvent(5, "deduplicated", job, "tick")])
+    )
+    finding = get_only_diagnosis(make_running_server(queues=merged, clients=[BUSY], check=check))
     assert ("Remove deduplication" in finding.do) == is_cause
 
 
@@ -360,9 +466,11 @@ def test_detects_scheduler_stopped_by_deduplication(job, is_cause):
     ],
 )
 def test_scheduler_with_an_unlisted_job_needs_an_upsert(jobs, expected):
-    stopped = Problem(Kind.SCHEDULER_STOPPED, MAILS, 1, ("tick (every 10s)",))
-    check = KeyCheck([Problem(Kind.JOB_LOST, MAILS, len(jobs), jobs), stopped])
-    findings = found(sight(queues=queue(CALM), clients=[BUSY], check=check))
+    stopped = QueueProblem(ProblemKind.SCHEDULER_STOPPED, MAILS, 1, ("tick (every 10s)",))
+    check = KeyCheck([QueueProblem(ProblemKind.JOB_LOST, MAILS, len(jobs), jobs), stopped])
+    findings = get_diagnoses(
+        make_running_server(queues=queue(HEALTHY_SAMPLE), clients=[BUSY], check=check)
+    )
     by_id = {finding.id: finding for finding in findings}
     assert by_id.keys() == expected
     if dead := by_id.get("schedulers.dead"):
@@ -373,25 +481,36 @@ def test_scheduler_with_an_unlisted_job_needs_an_upsert(jobs, expected):
 @pytest.mark.parametrize(("port", "is_suspect"), [(7001, True), (0, False)])
 def test_missing_workers_may_be_on_a_replica(port, is_suspect):
     replica = {"connected_slaves": "1", "slave0": f"ip=10.0.0.9,port={port},state=online"}
-    finding = only(sight(queues=queue(IDLE), after=replica))
+    finding = get_only_diagnosis(make_running_server(queues=queue(IDLE), after=replica))
     assert (f"a replica (10.0.0.9:{port})" in finding.why) == is_suspect
 
 
 def test_a_stray_job_may_come_from_a_retry():
-    check = KeyCheck([Problem(Kind.SCHEDULER_STRAY, MAILS, 1, ("repeat:a:1",))])
-    assert "retried or stalled" in only(sight(queues=queue(CALM), clients=[BUSY], check=check)).why
+    check = KeyCheck([QueueProblem(ProblemKind.SCHEDULER_STRAY, MAILS, 1, ("repeat:a:1",))])
+    assert (
+        "retried or stalled"
+        in get_only_diagnosis(
+            make_running_server(queues=queue(HEALTHY_SAMPLE), clients=[BUSY], check=check)
+        ).why
+    )
 
 
 def test_a_worker_that_was_restarted_at_once_may_have_crashed():
-    history = History([Event(80, "active", "1"), Event(10, "stalled", "1")])
-    history = replace(history, waiting=[Job("1", started=80, stalls=2)])
-    finding = only(sight(queues=queue(CALM, history=history), clients=[replace(BUSY, age=80)]))
+    history = RecentQueueHistory(
+        [HistoryEvent(80, "active", "1"), HistoryEvent(10, "stalled", "1")]
+    )
+    history = replace(history, waiting=[SampledJob("1", started=80, stalls=2)])
+    finding = get_only_diagnosis(
+        make_running_server(
+            queues=queue(HEALTHY_SAMPLE, history=history), clients=[replace(BUSY, age=80)]
+        )
+    )
     assert "Possible causes:\n- the worker was killed" in finding.why
 
 
 def test_wrong_key_type_ranks_above_the_workers_it_stopped():
-    check = KeyCheck([Problem(Kind.KEY_TYPE, MAILS, 1, ("stalled",))])
-    cause, symptom = found(sight(queues=queue(IDLE), check=check))
+    check = KeyCheck([QueueProblem(ProblemKind.KEY_TYPE, MAILS, 1, ("stalled",))])
+    cause, symptom = get_diagnoses(make_running_server(queues=queue(IDLE), check=check))
     assert (cause.id, symptom.caused_by) == ("keys.type", "keys.type")
     assert symptom.do.startswith("fix the key with the wrong type first")
 
@@ -402,28 +521,35 @@ def test_wrong_key_type_ranks_above_the_workers_it_stopped():
 )
 def test_later_second_worker_on_a_host_is_a_note(address, age, count):
     pair = [replace(WORKER, age=60), replace(WORKER, address=address, age=age)]
-    facts = sight(queues=queue(CALM), clients=pair)
-    assert (ids(facts), sum("two workers" in note for note in notes(facts))) == ([], count)
+    facts = make_running_server(queues=queue(HEALTHY_SAMPLE), clients=pair)
+    assert (get_diagnosis_ids(facts), sum("two workers" in note for note in get_notes(facts))) == (
+        [],
+        count,
+    )
 
 
 @pytest.mark.parametrize(("address", "names"), [("10.0.0.7:1", []), ("b:1", ["clients.contract"])])
 def test_bull_worker_may_be_named_on_another_connection(address, names):
     fetching = client(address=address, command="brpoplpush", flags="b")
-    served = queue(replace(CALM, has_settings=False, counts={"active": 1}))
-    assert ids(sight(queues=served, clients=[PRODUCER, fetching])) == names
+    served = queue(replace(HEALTHY_SAMPLE, has_settings=False, counts={"active": 1}))
+    assert (
+        get_diagnosis_ids(make_running_server(queues=served, clients=[PRODUCER, fetching])) == names
+    )
 
 
 def test_named_bull_connection_counts_as_a_worker_at_full_memory():
     full = healthy.INFO | {"used_memory": "2000000", "maxmemory": "1000000"}
-    assert "workers.refused" in ids(sight(queues=queue(OF_BULL), clients=[PRODUCER], after=full))
+    assert "workers.refused" in get_diagnosis_ids(
+        make_running_server(queues=queue(OF_BULL), clients=[PRODUCER], after=full)
+    )
 
 
-@pytest.mark.parametrize("kind", [Kind.SCHEDULER_SIMILAR, Kind.SCHEDULER_DUPLICATE])
+@pytest.mark.parametrize("kind", [ProblemKind.SCHEDULER_SIMILAR, ProblemKind.SCHEDULER_DUPLICATE])
 @pytest.mark.parametrize("is_bullmq", [True, False])
 def test_bull_is_offered_only_its_own_way_to_remove_a_repeatable(kind, is_bullmq):
-    check = KeyCheck([Problem(kind, MAILS, 2, ("a", "b"))])
-    mails = queue(replace(CALM, has_settings=is_bullmq))
-    activity = sight(queues=mails, clients=[BUSY], check=check)
-    text = str(notes(activity)) + " ".join(finding.do for finding in found(activity))
+    check = KeyCheck([QueueProblem(kind, MAILS, 2, ("a", "b"))])
+    mails = queue(replace(HEALTHY_SAMPLE, has_settings=is_bullmq))
+    activity = make_running_server(queues=mails, clients=[BUSY], check=check)
+    text = str(get_notes(activity)) + " ".join(finding.do for finding in get_diagnoses(activity))
     assert "removeRepeatableByKey" in text
     assert ("removeJobScheduler" in text) == is_bullmq

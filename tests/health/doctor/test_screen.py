@@ -11,30 +11,30 @@ from msgspec.structs import replace
 from sturdis.health.doctor import problems, run, selection
 from sturdis.health.doctor.catalog import CATALOG
 from sturdis.health.doctor.diagnosis import (
-    OTHERWISE,
+    FALLBACK_STEPS_HEADING,
     Concern,
     Diagnoses,
     Diagnosis,
-    QueueState,
-    ranked,
+    QueueTableRow,
+    rank_diagnoses,
 )
-from sturdis.health.doctor.facts import Failures, QueueSamples, Standstill
-from sturdis.health.doctor.history import Event, History, Job
-from sturdis.health.doctor.rules.advice import likely, possible
-from sturdis.model.bullmq.coverage import Coverage
+from sturdis.health.doctor.facts import FailureStats, QueueSamples, StuckQueueTimes
+from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory, SampledJob
+from sturdis.health.doctor.rules.advice import format_likely_cause, format_possible_causes
+from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
 from tests.support import healthy_facts as healthy
 from tests.support.answers import (
     GOOD_NEWS,
     RESTORE,
+    render_output,
     require_properties,
-    screen_of,
     with_flush_in_backup,
 )
-from tests.support.live_facts import CALM, IDLE, MAILS, WORKER, sight
+from tests.support.live_facts import HEALTHY_SAMPLE, IDLE, MAILS, WORKER, make_running_server
 
 pytestmark = pytest.mark.pure
 
@@ -43,12 +43,17 @@ INFO = {**healthy.INFO, "server_time_usec": f"{NOW}000000", "uptime_in_seconds":
 SNAPSHOTS = Path(__file__).with_name("screens")
 
 
-def generated(seed):
+def generate_report(seed):
     rng = random.Random(seed)  # noqa: S311
     queues = [Queue("bull", f"q{number}") for number in range(rng.choice([1, 3, 9, 40]))]
     findings = []
     for number, name in enumerate(rng.sample(sorted(CATALOG), rng.choice([0, 1, 4, 15]))):
-        why = rng.choice([possible(["first", "second"]), likely("first", ["hidden cause"])])
+        why = rng.choice(
+            [
+                format_possible_causes(["first", "second"]),
+                format_likely_cause("first", ["hidden cause"]),
+            ]
+        )
         base = Diagnosis(
             id=name, severity=rng.choice([*Severity]), what=f"headline {number}", seen="", why=why, do="",
             is_over=rng.random() < 0.15, caused_by=rng.choice(["", *CATALOG]),
@@ -56,18 +61,18 @@ def generated(seed):
         places = rng.sample(queues, rng.randint(1, len(queues))) if number % 3 else [None]
         for queue in places:
             log = "\n".join(f"line {line} of {number}" for line in range(rng.randint(1, 12)))
-            do = f"step {number}:\n  sturdis fix {number} {queue}\n{OTHERWISE}\nLater step {number}"
+            do = f"step {number}:\n  sturdis fix {number} {queue}\n{FALLBACK_STEPS_HEADING}\nLater step {number}"
             finding = replace(base, seen=f"{queue}: {log}", do=do)
             findings.append(finding.with_queue(queue) if queue else finding)
     concerned = rng.sample(queues, rng.randrange(2))
     return Diagnoses(
         "redis://h:1",
-        ranked(findings),
-        [Unseen(f"gap {number}", ("clients.list",)) for number in range(rng.randrange(2))],
+        rank_diagnoses(findings),
+        [Unavailable(f"gap {number}", ("clients.list",)) for number in range(rng.randrange(2))],
         [f"{rng.choice(queues)}: note {number}" for number in range(rng.randrange(9))],
-        coverage=Coverage(),
+        coverage=SearchCoverage(),
         queues=queues,
-        states=[QueueState(queue, workers=1) for queue in queues],
+        states=[QueueTableRow(queue, workers=1) for queue in queues],
         facts=[(str(rng.choice(queues)), f"fact {n}") for n in range(rng.randrange(9))],
         concerns=[Concern(str(queue), "failures") for queue in concerned],
         last_completion=rng.choice([None, 1, 5000]),
@@ -77,28 +82,28 @@ def generated(seed):
 
 @pytest.mark.parametrize("seed", range(0, 40, 4))
 def test_generated_results_have_the_properties(seed):
-    result = generated(seed)
+    result = generate_report(seed)
     require_properties(result)
-    assert "hidden cause" not in screen_of(result)
+    assert "hidden cause" not in render_output(result)
     grouped = [
-        finding for problem in problems.grouped(result.found) for finding in problem.findings
+        finding for problem in problems.group_by_cause(result.found) for finding in problem.findings
     ]
     assert sorted(map(id, grouped)) == sorted(map(id, result.found))
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_verbose_only_adds(seed):
-    result = generated(seed)
-    commands = re.findall(r"(?m)^ +(sturdis .*)", screen_of(result))
-    verbose = screen_of(result, verbose=True)
+    result = generate_report(seed)
+    commands = re.findall(r"(?m)^ +(sturdis .*)", render_output(result))
+    verbose = render_output(result, verbose=True)
     assert all(command in verbose for command in commands)
-    assert verbose.split("\n")[0] == screen_of(result).split("\n")[0]
+    assert verbose.split("\n")[0] == render_output(result).split("\n")[0]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_lost_jobs_and_their_restore_come_first(seed):
-    result = generated(seed)
+    result = generate_report(seed)
     # An ongoing eviction is the one problem that must be fixed before a restore.
     result = replace(
         result, found=[finding for finding in result.found if finding.id != "keys.evicted"]
@@ -112,64 +117,70 @@ def test_lost_jobs_and_their_restore_come_first(seed):
         do="deny it",
     )
     result = with_flush_in_backup(result.with_findings(flushed))
-    screen = screen_of(result)
+    screen = render_output(result)
     assert screen.startswith("18 jobs were lost in a flush at 14:13:06 UTC, 14s ago")
     assert re.search(r"(?m)^ +(sturdis .*)", screen)[1] == RESTORE
-    related = problems.grouped(result.found)[0].findings
+    related = problems.group_by_cause(result.found)[0].findings
     assert any(finding.what == "a flush" for finding in related)
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_selected_queue_keeps_the_findings_of_the_server(seed):
-    result = generated(seed)
-    selected = selection.only_queues(result, ["q0"])
+    result = generate_report(seed)
+    selected = selection.filter_by_queues(result, ["q0"])
     assert list(selected.found) == [
         finding for finding in result.found if finding.queue in ("", "q0")
     ]
-    assert not re.search(r"\bq[1-9]", screen_of(selected))
+    assert not re.search(r"\bq[1-9]", render_output(selected))
 
 
-def judged(*queues, clients=(WORKER,), **info):
-    seen = sight(queues=queues, clients=clients, before=INFO | info, after=INFO | info)
-    result = run.judge_server(Spec(), seen)
+def diagnose_queues(*queues, clients=(WORKER,), **info):
+    seen = make_running_server(
+        queues=queues, clients=clients, before=INFO | info, after=INFO | info
+    )
+    result = run.diagnose_server(Spec(), seen)
     require_properties(result)
     return result
 
 
-def moving(waiting=(0, 0), *, failed=0, **more):
+def make_active_queue(waiting=(0, 0), *, failed=0, **more):
     before, after = (
-        replace(CALM, counts={"waiting": jobs, "active": 1, "failed": failed}, next_jobs=(str(n),))
+        replace(
+            HEALTHY_SAMPLE,
+            counts={"waiting": jobs, "active": 1, "failed": failed},
+            next_jobs=(str(n),),
+        )
         for n, jobs in enumerate(waiting)
     )
-    more.setdefault("history", History([Event(1, "completed", "1")]))
+    more.setdefault("history", RecentQueueHistory([HistoryEvent(1, "completed", "1")]))
     return QueueSamples(before, replace(after, counter=after.counter + 50), seconds=2, **more)
 
 
-def runs(count):
-    return [Job(str(n), started=n + 1.1, finished=n + 1) for n in range(count)]
+def make_completed_jobs(count):
+    return [SampledJob(str(n), started=n + 1.1, finished=n + 1) for n in range(count)]
 
 
-HUNG = Job("6", started=90_000, lock=20)
+HUNG = SampledJob("6", started=90_000, lock=20)
 
 UNWELL = {
-    "a tenth fails": moving(failed=7, failures=Failures(7, 70, 1)),
-    "a third fails": moving(failed=24, failures=Failures(24, 72, 1)),
-    "a backlog grows": moving((450, 481), history=History(completed=runs(3))),
-    "a job hangs": moving(history=History(active=[HUNG], completed=runs(5))),
-    "the only job hangs": moving(history=History(active=[HUNG])),
-    "a job stalled": moving(history=History([Event(9, "stalled", "1")])),
+    "a tenth fails": make_active_queue(failed=7, failures=FailureStats(7, 70, 1)),
+    "a third fails": make_active_queue(failed=24, failures=FailureStats(24, 72, 1)),
+    "a backlog grows": make_active_queue((450, 481), history=RecentQueueHistory(completed=make_completed_jobs(3))),
+    "a job hangs": make_active_queue(history=RecentQueueHistory(active=[HUNG], completed=make_completed_jobs(5))),
+    "the only job hangs": make_active_queue(history=RecentQueueHistory(active=[HUNG])),
+    "a job stalled": make_active_queue(history=RecentQueueHistory([HistoryEvent(9, "stalled", "1")])),
 }  # fmt: skip
 
 
 @pytest.mark.parametrize("incident", UNWELL)
 def test_first_line_and_table_do_not_call_such_a_queue_healthy(incident):
-    screen = screen_of(judged(UNWELL[incident]))
+    screen = render_output(diagnose_queues(UNWELL[incident]))
     assert re.search("1 of 1 queue (has a problem|needs attention)", screen.split("\n")[0])
     assert not re.search(r"(?m)^mails +ok", screen)
 
 
 def test_healthy_queue_gets_plain_good_news():
-    assert screen_of(judged(moving())).split("\n")[0] == GOOD_NEWS[0]
+    assert render_output(diagnose_queues(make_active_queue())).split("\n")[0] == GOOD_NEWS[0]
 
 
 def test_first_line_says_that_jobs_run_and_settings_are_unsafe():
@@ -181,7 +192,9 @@ def test_first_line_says_that_jobs_run_and_settings_are_unsafe():
         why="why",
         do="do",
     )
-    first, *_others, last = screen_of(judged(moving()).with_findings(unsafe)).split("\n")
+    first, *_others, last = render_output(
+        diagnose_queues(make_active_queue()).with_findings(unsafe)
+    ).split("\n")
     assert first == "Jobs are being processed, but the server's settings are unsafe"
     assert last.endswith("no current problems found, 1 warning.")
 
@@ -196,61 +209,68 @@ def test_first_line_says_that_jobs_run_and_settings_are_unsafe():
     ],
 )
 def test_advice_names_only_options_of_the_version_in_use(release, starts, advised):
-    events = [Event(30 - number, "active", "7") for number in range(12)]
-    queue = moving((5, 5), history=History(events, waiting=[Job("7", starts=starts)]))
+    events = [HistoryEvent(30 - number, "active", "7") for number in range(12)]
+    queue = make_active_queue(
+        (5, 5), history=RecentQueueHistory(events, waiting=[SampledJob("7", starts=starts)])
+    )
     queue = replace(queue, after=replace(queue.after, release=release, has_settings=True))
-    (looping,) = (finding for finding in judged(queue).found if finding.id == "jobs.looping")
+    (looping,) = (
+        finding for finding in diagnose_queues(queue).found if finding.id == "jobs.looping"
+    )
     assert set(re.findall("attemptsStarted|maxStartedAttempts", looping.do)) == advised
 
 
 def test_known_bug_is_listed_long_after_the_workers_stopped():
     sample = replace(IDLE, release="6.3.0", has_settings=True)
-    history = History([Event(4000, "completed", "1")])
-    queue = QueueSamples(sample, sample, standstill=Standstill(3600), history=history)
-    screen = screen_of(judged(queue, clients=[]))
+    history = RecentQueueHistory([HistoryEvent(4000, "completed", "1")])
+    queue = QueueSamples(sample, sample, standstill=StuckQueueTimes(3600), history=history)
+    screen = render_output(diagnose_queues(queue, clients=[]))
     assert "bullmq#4585" in screen
     assert "Likely cause" not in screen
 
 
-def evicting(**live):
+def diagnose_evicting_server(**live):
     info = INFO | {
         "evicted_keys": "450",
         "maxmemory": "268435456",
         "maxmemory_policy": "allkeys-lru",
         "uptime_in_seconds": "9",
     }
-    seen = sight(clients=[replace(WORKER, age=8)], before=info, after=info, **live)
+    seen = make_running_server(clients=[replace(WORKER, age=8)], before=info, after=info, **live)
     config = {**seen.server.config, "maxmemory-policy": "allkeys-lru"}
     server = replace(
         seen.server, info=info, config=config, queues=[], may_be_cache=True, has_spec=False
     )
     server = replace(server, sample=replace(server.sample, total=400))
-    return run.judge_server(Spec(), replace(seen, server=server))
+    return run.diagnose_server(Spec(), replace(seen, server=server))
 
 
 def test_queue_that_was_evicted_as_a_whole_is_not_blamed_on_a_restart():
-    result = evicting()
+    result = diagnose_evicting_server()
     assert [finding.id for finding in result.found] == ["keys.evicted"]
-    assert "start" not in screen_of(result).split("\n")[0]
+    assert "start" not in render_output(result).split("\n")[0]
 
 
 def test_eviction_is_stopped_before_jobs_are_restored():
-    result = with_flush_in_backup(evicting(), kind="del")
-    assert len(problems.grouped(result.found)) == 1
-    first, second, *_others = re.findall(r"(?m)^ +(sturdis .*)", screen_of(result))
+    result = with_flush_in_backup(diagnose_evicting_server(), kind="del")
+    assert len(problems.group_by_cause(result.found)) == 1
+    first, second, *_others = re.findall(r"(?m)^ +(sturdis .*)", render_output(result))
     assert (first.endswith("noeviction"), second) == (True, RESTORE)
 
 
-def scene():
+def make_mixed_queue_report():
     """Return a server with a queue without workers, a failing one and a healthy one."""
     reports = replace(IDLE, queue=Queue("bull", "reports"), counts={"waiting": 14}, events=28)
-    waiting = History(waiting=[Job("1", added=21)], read_ms=NOW * 1000)
-    stuck = QueueSamples(reports, reports, standstill=Standstill(21), history=waiting)
+    waiting = RecentQueueHistory(waiting=[SampledJob("1", added=21)], read_ms=NOW * 1000)
+    stuck = QueueSamples(reports, reports, standstill=StuckQueueTimes(21), history=waiting)
     declined = [
-        Job(str(n), "charge", finished=n + 1, error="Stripe: card_declined") for n in range(9)
+        SampledJob(str(n), "charge", finished=n + 1, error="Stripe: card_declined")
+        for n in range(9)
     ]
-    history = History(failed=declined, completed=runs(3), read_ms=NOW * 1000)
-    failing = moving(failed=24, failures=Failures(24, 72, 1), history=history)
+    history = RecentQueueHistory(
+        failed=declined, completed=make_completed_jobs(3), read_ms=NOW * 1000
+    )
+    failing = make_active_queue(failed=24, failures=FailureStats(24, 72, 1), history=history)
     payments = {"queue": Queue("bull", "payments"), "events": 300}
     failing = replace(
         failing,
@@ -258,18 +278,20 @@ def scene():
         after=replace(failing.after, **payments),
     )
     worker = replace(WORKER, name=payments["queue"].worker_names[0], age=3000)
-    return judged(stuck, failing, moving(), clients=(WORKER, worker))
+    return diagnose_queues(stuck, failing, make_active_queue(), clients=(WORKER, worker))
 
 
-def after_a_flush():
-    seen = sight(clients=[WORKER], flushes={"flushall": 1}, before=INFO, after=INFO)
-    return with_flush_in_backup(replace(run.judge_server(Spec(), seen), queues=[MAILS]))
+def make_flush_report():
+    seen = make_running_server(clients=[WORKER], flushes={"flushall": 1}, before=INFO, after=INFO)
+    return with_flush_in_backup(replace(run.diagnose_server(Spec(), seen), queues=[MAILS]))
 
 
-@pytest.mark.parametrize(("name", "result"), [("queues", scene), ("flush", after_a_flush)])
+@pytest.mark.parametrize(
+    ("name", "result"), [("queues", make_mixed_queue_report), ("flush", make_flush_report)]
+)
 def test_screen_matches_its_snapshot(name, result):
     """After an intended change, `UPDATE_SCREENS=1` rewrites the snapshots."""
-    snapshot, screen = SNAPSHOTS / f"{name}.txt", screen_of(result()) + "\n"
+    snapshot, screen = SNAPSHOTS / f"{name}.txt", render_output(result()) + "\n"
     if os.environ.get("UPDATE_SCREENS"):
         snapshot.write_text(screen)
     assert screen == snapshot.read_text()

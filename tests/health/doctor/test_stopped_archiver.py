@@ -6,15 +6,15 @@ import threading
 import pytest
 
 from sturdis.access.kubernetes.api import connect
-from sturdis.access.kubernetes.pod_problems import troubles
+from sturdis.access.kubernetes.pod_problems import find_problems
 from sturdis.access.kubernetes.watch import DeploymentWatch
 from sturdis.health.doctor import run
 from sturdis.model.render import archive
 from sturdis.model.report import Severity
 from sturdis.model.spec import Archive, Spec, Tools
 from sturdis.model.target import ClusterRequest
-from tests.support.api_server import holding
-from tests.support.cluster_objects import pod
+from tests.support.api_server import serve_objects
+from tests.support.cluster_objects import make_pod
 
 SPEC = Spec(archive=Archive(store="s3://jobs/redis"), tools=Tools(image="absent:1"))
 THERE = ClusterRequest("there")
@@ -26,13 +26,13 @@ NO_SECRET = {
 RUNNING = {"running": {}}
 
 
-def server(restore):
-    manifest = pod(SPEC, ready=False) | {"kind": "Pod"}
+def make_server_pod(restore):
+    manifest = make_pod(SPEC, ready=False) | {"kind": "Pod"}
     manifest["status"]["initContainerStatuses"] = [{"name": "restore", "state": restore}]
     return manifest
 
 
-def archiver(state, created="2026-01-02T00:00:00Z"):
+def make_archiver_pod(state, created="2026-01-02T00:00:00Z"):
     about = {"name": "archiver", "labels": archive.selector(SPEC), "creationTimestamp": created}
     status = {"name": "archive", "image": "absent:1", "ready": False, "state": state}
     return {"kind": "Pod", "metadata": about, "status": {"containerStatuses": [status]}}
@@ -42,7 +42,7 @@ def archiver(state, created="2026-01-02T00:00:00Z"):
 def cluster_objects(tmp_path):
     """Give the list of the objects that the cluster has."""
     objects = []
-    with holding(objects, tmp_path) as kubeconfig:
+    with serve_objects(objects, tmp_path) as kubeconfig:
         os.environ["KUBECONFIG"] = str(kubeconfig)  # each test has an environment of its own
         yield objects
 
@@ -60,16 +60,16 @@ def test_the_newest_archiver_explains_what_an_empty_volume_waits_for(
     state, what, do, cluster_objects
 ):
     cluster_objects += [
-        server(RUNNING),
-        archiver(NO_IMAGE, "2026-01-01T00:00:00Z"),
-        archiver(state),
+        make_server_pod(RUNNING),
+        make_archiver_pod(NO_IMAGE, "2026-01-01T00:00:00Z"),
+        make_archiver_pod(state),
     ]
     with connect(THERE, SPEC) as (cluster, spec):
         before = set(threading.enumerate())
         seen, *_later = DeploymentWatch(cluster, spec, 2).watch_states()
         for watching in set(threading.enumerate()) - before:
             watching.join()
-    (trouble,) = troubles(seen, cluster.commands)
+    (trouble,) = find_problems(seen, cluster.commands)
     assert what in trouble.what
     assert do in trouble.do
 
@@ -81,7 +81,7 @@ def test_doctor_names_the_image_whether_or_not_a_pod_waits_for_it(
     restore, severity, cluster_objects
 ):
     owner = {"kind": "StatefulSet", "metadata": {"name": "redis"}, "spec": {"replicas": 1}}
-    cluster_objects += [owner, server(restore), archiver(NO_IMAGE)]
+    cluster_objects += [owner, make_server_pod(restore), make_archiver_pod(NO_IMAGE)]
     findings = {finding.id: finding for finding in run.doctor(THERE, SPEC).found}
     assert "pod.restoring" not in findings
     assert (findings["pod.archiver"].severity, findings["pod.archiver"].seen) == (

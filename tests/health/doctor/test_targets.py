@@ -10,7 +10,12 @@ from sturdis.health.verify.run import verify
 from sturdis.model.report import Verdict
 from sturdis.queues import log
 from tests import matrix
-from tests.support.examining import COMPLETED, examined, fill_with_completed_jobs, ids
+from tests.support.examining import (
+    COMPLETED,
+    diagnose_target,
+    fill_with_completed_jobs,
+    list_finding_ids,
+)
 from tests.support.faults import url_of
 from tests.support.running import sturdis
 from tests.support.servers import start_server
@@ -36,7 +41,7 @@ def test_changes_to_redis_url_server_are_announced_and_logged(tmp_path):
     assert (freed["origin"], freed["jobs"], freed["coverage"]["complete"]) == (
         "REDIS_URL", deleted, True,
     )  # fmt: skip
-    entries = [json.loads(line) for line in log.path().read_text().splitlines()]
+    entries = [json.loads(line) for line in log.get_log_path().read_text().splitlines()]
     *_of_earlier_tests, switched, cleaned = (entry for entry in entries if entry["target"] == url)
     assert (switched["task"], switched["origin"]) == ("append-only", "REDIS_URL")
     assert (cleaned["task"], cleaned["jobs"]) == ("clean", deleted)
@@ -52,11 +57,11 @@ def test_second_run_reports_no_settings_change(tmp_path, row):
             finding.check: finding.verdict
             for finding in verify(url_of(server), write=True).findings
         }
-        examination = examined(server)
+        examination = diagnose_target(server)
     assert verdicts["persistence.lasting"] is verdicts["bullmq.job"] is Verdict.PASS
     assert verdicts["settings.lasting"] is not Verdict.WARN
     assert Verdict.UNKNOWN not in verdicts.values()
-    assert (ids(examination), examination.unseen) == (set(), ())
+    assert (list_finding_ids(examination), examination.unseen) == (set(), ())
 
 
 @pytest.mark.slow
@@ -65,7 +70,7 @@ def test_fixes_work_on_each_release(tmp_path, row):
     with start_server(tmp_path, server=row.server) as server:
         url = url_of(server)
         server.call("SET", "key", 1)
-        assert run.switch_on(url, agree=lambda _plan: None).seconds
+        assert run.enable_append_only(url, agree=lambda _plan: None).seconds
         assert server.info("persistence")["aof_enabled"] == "1"
         lasting = next(
             finding for finding in verify(url).findings if finding.check == "persistence.lasting"

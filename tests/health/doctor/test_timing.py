@@ -6,11 +6,11 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from sturdis.health.doctor.facts import Departure, Standstill
-from sturdis.health.doctor.history import Event, History
+from sturdis.health.doctor.facts import ClosedConnection, StuckQueueTimes
+from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory
 from sturdis.health.doctor.rules import crashes, timeline
-from tests.support.examining import SETTINGS, examined
-from tests.support.live_facts import CALM, IDLE, WORKER, queue, sight
+from tests.support.examining import SETTINGS, diagnose_target
+from tests.support.live_facts import HEALTHY_SAMPLE, IDLE, WORKER, make_running_server, queue
 from tests.support.queue_samples import add_queue
 from tests.support.servers import LOOPBACK, TcpProxy, start_server
 
@@ -30,7 +30,7 @@ def test_every_queue_of_a_small_server_is_checked_over_a_network(tmp_path):
         for name in names:
             add_queue(server, name)
             server.call("LPUSH", f"bull:{name}:wait", "job-without-a-hash")
-        result = examined(f"redis://{LOOPBACK}:{route.port}")
+        result = diagnose_target(f"redis://{LOOPBACK}:{route.port}")
     assert {finding.queue for finding in result.found if finding.id == "jobs.missing"} == names
 
 
@@ -44,13 +44,15 @@ def test_the_event_loop_is_suspected_only_if_most_locks_were_lost_in_a_pause(pau
         events = []
         for number, has_pause in enumerate(is_paused):
             start = 500 - 100 * number
-            events.append(Event(start, "active", str(number)))
+            events.append(HistoryEvent(start, "active", str(number)))
             if not has_pause:
-                events += (Event(start - second, "completed", "other") for second in range(1, 60))
-            events.append(Event(start - 60, "stalled", str(number)))
-        samples = queue(CALM, history=History(events))
-        activity = sight(queues=samples, clients=[replace(WORKER, age=900)]).activity
-        assert timeline.completes_steadily(samples[0], activity) == (paused_losses < 3)
+                events += (
+                    HistoryEvent(start - second, "completed", "other") for second in range(1, 60)
+                )
+            events.append(HistoryEvent(start - 60, "stalled", str(number)))
+        samples = queue(HEALTHY_SAMPLE, history=RecentQueueHistory(events))
+        activity = make_running_server(queues=samples, clients=[replace(WORKER, age=900)]).activity
+        assert timeline.has_steady_completions(samples[0], activity) == (paused_losses < 3)
 
 
 @pytest.mark.pure
@@ -61,7 +63,7 @@ def test_the_event_loop_is_suspected_only_if_most_locks_were_lost_in_a_pause(pau
 def test_doctor_waits_longer_for_a_restart_once_a_worker_has_exited(
     exits, polled_seconds, keeps_polling
 ):
-    departures = [Departure(WORKER, 4, 3), Departure(WORKER, 2, 1)][:exits]
-    samples = queue(IDLE, standstill=Standstill(60, checked=5))
-    activity = sight(queues=samples, clients=[], departures=departures).activity
+    departures = [ClosedConnection(WORKER, 4, 3), ClosedConnection(WORKER, 2, 1)][:exits]
+    samples = queue(IDLE, standstill=StuckQueueTimes(60, checked=5))
+    activity = make_running_server(queues=samples, clients=[], departures=departures).activity
     assert crashes.needs_more_time(activity, polled_seconds) == keeps_polling

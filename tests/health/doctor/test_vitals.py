@@ -9,44 +9,56 @@ from bullmq import Queue as Producer
 from msgspec.structs import replace
 
 from sturdis.health.doctor import run
-from sturdis.health.doctor.facts import Load, Standstill
-from sturdis.health.doctor.history import Event, History, Job
+from sturdis.health.doctor.facts import ServerLoadSample, StuckQueueTimes
+from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory, SampledJob
 from sturdis.health.doctor.logs import findings, merging
-from sturdis.health.doctor.logs.scan import scan
+from sturdis.health.doctor.logs.scan import scan_log
 from sturdis.health.doctor.rules import vitals
-from sturdis.health.doctor.rules.outcomes import STALLED
+from sturdis.health.doctor.rules.outcomes import STALLED_ERROR
 from sturdis.model.bullmq.schedulers import Scheduler
 from sturdis.model.spec import Spec
-from tests.support.examining import SETTINGS, examined
+from tests.support.examining import SETTINGS, diagnose_target
 from tests.support.faults import url_of
-from tests.support.live_facts import CALM, WORKER, found, only, queue, sight
+from tests.support.live_facts import (
+    HEALTHY_SAMPLE,
+    WORKER,
+    get_diagnoses,
+    get_only_diagnosis,
+    make_running_server,
+    queue,
+)
 from tests.support.running import sturdis
 from tests.support.servers import start_server
 
-FAILED = replace(CALM, counts={"failed": 1})
-DRAINED = replace(CALM, counts={"completed": 1}, next_jobs=())
+FAILED = replace(HEALTHY_SAMPLE, counts={"failed": 1})
+DRAINED = replace(HEALTHY_SAMPLE, counts={"completed": 1}, next_jobs=())
 LOST_LOCK = "Missing lock for job 1 finished"
 
 
-def stalled(error, age=30, completed=0):
-    job = Job("1", started=age, finished=age, stalls=2, error=error)
-    events = [Event(age + 1, "added"), *(Event(5, "completed", f"n{n}") for n in range(completed))]
-    return only(
-        sight(queues=queue(FAILED, history=History(events, failed=[job])), clients=[WORKER])
+def diagnose_stalled_job(error, age=30, completed=0):
+    job = SampledJob("1", started=age, finished=age, stalls=2, error=error)
+    events = [
+        HistoryEvent(age + 1, "added"),
+        *(HistoryEvent(5, "completed", f"n{n}") for n in range(completed)),
+    ]
+    return get_only_diagnosis(
+        make_running_server(
+            queues=queue(FAILED, history=RecentQueueHistory(events, failed=[job])), clients=[WORKER]
+        )
     )
 
 
 @pytest.mark.pure
-@pytest.mark.parametrize("error", [STALLED, LOST_LOCK, "Lock mismatch for job 1"])
+@pytest.mark.parametrize("error", [STALLED_ERROR, LOST_LOCK, "Lock mismatch for job 1"])
 def test_a_stall_is_found_whichever_error_it_left(error):
-    finding = stalled(error)
+    finding = diagnose_stalled_job(error)
     assert (finding.id, finding.is_active_problem) == ("jobs.stalling", True)
     assert f"--reason '{error.partition(' 1')[0]}'" in finding.summarize().do
 
 
 @pytest.mark.pure
 def test_workers_that_outlive_a_stall_get_a_longer_lock_first_and_no_more_cpu():
-    finding = stalled(LOST_LOCK)
+    finding = diagnose_stalled_job(LOST_LOCK)
     assert "Possible causes:\n- a job blocks the event loop" in finding.summarize().why
     assert "lockDuration" in finding.do.splitlines()[0]
     assert "more CPU" not in finding.do
@@ -58,7 +70,7 @@ def test_workers_that_outlive_a_stall_get_a_longer_lock_first_and_no_more_cpu():
     ("age", "completed", "is_wrong_now"), [(1200, 100, False), (1200, 3, True), (60, 100, True)]
 )
 def test_a_cure_shows_in_the_jobs_that_completed_since(age, completed, is_wrong_now):
-    finding = stalled(STALLED, age, completed)
+    finding = diagnose_stalled_job(STALLED_ERROR, age, completed)
     assert f" {completed} jobs have completed since" in finding.seen
     assert finding.is_active_problem == is_wrong_now
 
@@ -66,8 +78,10 @@ def test_a_cure_shows_in_the_jobs_that_completed_since(age, completed, is_wrong_
 @pytest.mark.pure
 @pytest.mark.parametrize("age", [30, 1200])
 def test_a_log_is_evidence_only_for_a_present_finding(age):
-    logged = findings.judge("log", scan([f"Error: {LOST_LOCK}\nError: {STALLED}\n".encode()])).found
-    merged = merging.merged(logged, [stalled(STALLED, age, 100)])
+    logged = findings.diagnose_logs(
+        "log", scan_log([f"Error: {LOST_LOCK}\nError: {STALLED_ERROR}\n".encode()])
+    ).found
+    merged = merging.merge_findings(logged, [diagnose_stalled_job(STALLED_ERROR, age, 100)])
     assert len(merged) == (1 if age == 30 else 3)
     assert merged[0].is_active_problem
     assert "Missing lock for job" in merged[0].seen
@@ -78,10 +92,12 @@ def test_a_log_is_evidence_only_for_a_present_finding(age):
 @pytest.mark.parametrize("command", ["evalsha", "get"])
 def test_any_rising_error_is_a_fact_and_trouble_if_it_hits_queues(word, command):
     after = {f"errorstat_{word}": "count=20", f"cmdstat_{command}": "calls=0,rejected_calls=20"}
-    server = sight(queues=queue(DRAINED), clients=[WORKER], load=Load(2, {}, after))
+    server = make_running_server(
+        queues=queue(DRAINED), clients=[WORKER], load=ServerLoadSample(2, {}, after)
+    )
     fact = f"the server answered other clients with 20 {word} errors in 2.0s"
-    assert [*vitals.unusual(server.activity)] == [("", fact)]
-    present = [finding.id for finding in found(server) if word in finding.seen]
+    assert [*vitals.iter_unusual_facts(server.activity)] == [("", fact)]
+    present = [finding.id for finding in get_diagnoses(server) if word in finding.seen]
     assert present == ["errors.rising"] * (command == "evalsha")
 
 
@@ -92,11 +108,11 @@ def test_a_scheduler_is_unusual_if_its_rate_or_its_pending_jobs_are(seed):
     planned, pending = rng.choice([1, 60, 86_400]), rng.choice([1, 1, 3])
     factor = rng.choice([0.1, 0.9, 1, 1.1, 10])
     ids = [f"repeat:tick:{1000 * planned * turn}" for turn in range(9)]
-    events = [Event((5 - turn) * planned * factor, "active", ids[turn]) for turn in range(5)]
-    history = History(events, delayed=[Job(job) for job in ids[5 : 5 + pending]])
+    events = [HistoryEvent((5 - turn) * planned * factor, "active", ids[turn]) for turn in range(5)]
+    history = RecentQueueHistory(events, delayed=[SampledJob(job) for job in ids[5 : 5 + pending]])
     scheduler = Scheduler(b"tick", 0, every=1000 * planned * (seed % 2), pattern=b"* * * * *")
     (samples,) = queue(DRAINED, history=history, schedulers=[(scheduler, "repeat:tick:")])
-    ((fact, is_unusual),) = vitals.of_queue(samples)
+    ((fact, is_unusual),) = vitals.iter_queue_facts(samples)
     assert f"has {pending} pending job" in fact
     assert is_unusual == (pending > 1 or factor in (0.1, 10))
 
@@ -107,18 +123,30 @@ def test_a_scheduler_is_unusual_if_its_rate_or_its_pending_jobs_are(seed):
 @pytest.mark.parametrize("longest", [None, 1, 30, 300])
 @pytest.mark.parametrize("busy", [3, 50])
 def test_a_standstill_is_ok_only_if_its_worker_runs_and_jobs_take_that_long(workers, longest, busy):
-    completed = [Job("0", started=99 + longest, finished=99)] if longest else []
-    samples = queue(CALM, history=History(completed=completed), standstill=Standstill(busy=busy))
+    completed = [SampledJob("0", started=99 + longest, finished=99)] if longest else []
+    samples = queue(
+        HEALTHY_SAMPLE,
+        history=RecentQueueHistory(completed=completed),
+        standstill=StuckQueueTimes(busy=busy),
+    )
     producer = replace(WORKER, name="", command="evalsha", flags="N")
-    result = run.judge_server(Spec(), sight(queues=samples, clients=[producer, *workers]))
+    result = run.diagnose_server(
+        Spec(), make_running_server(queues=samples, clients=[producer, *workers])
+    )
     is_usual = bool(workers) and busy <= 2 * (longest or 0)
     assert (result.job_health, result.found) == ("ok" if is_usual else "unknown", ())
 
 
 @pytest.mark.pure
 def test_workers_that_came_after_the_last_stall_decide_no_cause():
-    history = History(failed=[Job("1", started=70, finished=70, stalls=2, error=STALLED)])
-    finding = only(sight(queues=queue(FAILED, history=history), clients=[replace(WORKER, age=60)]))
+    history = RecentQueueHistory(
+        failed=[SampledJob("1", started=70, finished=70, stalls=2, error=STALLED_ERROR)]
+    )
+    finding = get_only_diagnosis(
+        make_running_server(
+            queues=queue(FAILED, history=history), clients=[replace(WORKER, age=60)]
+        )
+    )
     causes = (
         "Possible causes:\n"
         "- the previous workers were killed during a job\n"
@@ -138,6 +166,6 @@ def test_doctor_and_queues_show_name_the_field_that_makes_jobs_large(tmp_path):
     fact = "the largest field is data of job 1 (293 KiB)"
     with start_server(tmp_path, *SETTINGS) as server:
         asyncio.run(add_large(url_of(server)))
-        assert examined(server).facts == (("bull:mails", fact),)
+        assert diagnose_target(server).facts == (("bull:mails", fact),)
         result = sturdis("queues", "show", "--target", url_of(server), "mails", "--json")
     assert json.loads(result.stdout)["facts"] == [fact]

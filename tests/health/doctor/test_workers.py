@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from sturdis.health.doctor.diagnosis import Diagnoses
-from sturdis.model.replies import count
+from sturdis.model.replies import as_int
 from tests import tiers
 from tests.support import SUPPORT
-from tests.support.examining import SETTINGS, examined, ids, told
+from tests.support.examining import SETTINGS, diagnose_target, get_finding, list_finding_ids
 from tests.support.servers import Server, start_server, wait_until
 
 pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
@@ -24,8 +24,8 @@ NOW = int(time.time() * 1000)
 
 
 @contextmanager
-def workers(port: int) -> Iterator[subprocess.Popen[str]]:
-    """Run the workers of `workers.mjs` until the block ends."""
+def run_workers(port: int) -> Iterator[subprocess.Popen[str]]:
+    """Run the workers of `run_workers.mjs` until the block ends."""
     command = [tiers.program("node"), str(SCRIPT), str(port)]
     with subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as process:
         try:
@@ -47,12 +47,12 @@ def start_worker(process: subprocess.Popen[str], queue: str) -> None:
     await_word(process, "started")
 
 
-def left(server: Server, key: str) -> int:
+def get_ttl_ms(server: Server, key: str) -> int:
     """Return the milliseconds after which a key expires."""
-    return count(server.call("PTTL", key))
+    return as_int(server.call("PTTL", key))
 
 
-def queues_of(found: Diagnoses, name: str) -> list[str]:
+def get_affected_queues(found: Diagnoses, name: str) -> list[str]:
     """Return the queues that have a problem."""
     seen = (finding.seen.splitlines() for finding in found.found if finding.id == name)
     return [line.partition(": ")[0] for lines in seen for line in lines]
@@ -68,11 +68,11 @@ def add_by_hand(server: Server, queue: str, job: int = 1) -> None:
 
 def wait_until_connected(server: Server) -> None:
     wait_until(lambda: server.call("LLEN", "bull:bull-3:wait") == 0, "a healthy worker")
-    wait_until(lambda: left(server, "bull:stuck:stalled-check") > 9000, "a sign of life")
+    wait_until(lambda: get_ttl_ms(server, "bull:stuck:stalled-check") > 9000, "a sign of life")
 
 
 @contextmanager
-def stuck(folder: Path) -> Iterator[tuple[Server, subprocess.Popen[str]]]:
+def run_stuck_worker(folder: Path) -> Iterator[tuple[Server, subprocess.Popen[str]]]:
     """Run workers on a server that was away, so that the defective one never takes its job.
 
     It only hangs if it gives up while it is not connecting, which a busy machine may prevent.
@@ -80,7 +80,7 @@ def stuck(folder: Path) -> Iterator[tuple[Server, subprocess.Popen[str]]]:
     lasting = (*SETTINGS, "--appendfsync", "always")
     with ExitStack() as stack:
         server = stack.enter_context(start_server(folder, *lasting))
-        process = stack.enter_context(workers(server.port))
+        process = stack.enter_context(run_workers(server.port))
         for job in itertools.count(1):
             server.kill()
             await_word(process, "parked")
@@ -94,29 +94,29 @@ def stuck(folder: Path) -> Iterator[tuple[Server, subprocess.Popen[str]]]:
 
 @pytest.mark.slow
 def test_explains_why_jobs_wait(tmp_path):
-    with stuck(tmp_path / "data") as (server, process):
+    with run_stuck_worker(tmp_path / "data") as (server, process):
         add_by_hand(server, "nobody")
-        report = examined(server)
+        report = diagnose_target(server)
         # Well below what is used: buffers that shrink would let the new worker fetch its job.
         server.call("CONFIG", "SET", "maxmemory", int(server.info("memory")["used_memory"]) // 2)
         start_worker(process, "nobody")
-        full = examined(server)
-    assert queues_of(report, "workers.none") == ["bull:nobody"]
-    assert queues_of(report, "workers.idle") == ["bull:stuck"]
-    idle = told(report, "workers.idle")
+        full = diagnose_target(server)
+    assert get_affected_queues(report, "workers.none") == ["bull:nobody"]
+    assert get_affected_queues(report, "workers.idle") == ["bull:stuck"]
+    idle = get_finding(report, "workers.idle")
     assert "BullMQ 6.3.2" in idle.why
     assert "Upgrade BullMQ to 6.3.3" in idle.do
-    assert queues_of(report, "queue.paused") == ["bull:paused"]
-    assert queues_of(report, "jobs.failing") == ["bull:failing"]
-    assert re.search(r"(\d+) of the last \1 jobs failed", told(report, "jobs.failing").seen)
-    assert "no route to the printer" in told(report, "jobs.failing").seen
+    assert get_affected_queues(report, "queue.paused") == ["bull:paused"]
+    assert get_affected_queues(report, "jobs.failing") == ["bull:failing"]
+    assert re.search(r"(\d+) of the last \1 jobs failed", get_finding(report, "jobs.failing").seen)
+    assert "no route to the printer" in get_finding(report, "jobs.failing").seen
     notes = {note.partition(": ")[0]: note for note in report.notes if "backup" not in note}
     (restart,) = (note for note in notes if note.startswith("Redis restarted"))
     assert notes.keys() == {"bull:busy", "bull:limited", restart}
     assert "busy with 1" in notes["bull:busy"]
     assert "rate limit, which expires in" in notes["bull:limited"]
-    assert ids(report) == {
+    assert list_finding_ids(report) == {
         "workers.none", "workers.idle", "queue.paused", "jobs.failing", "bullmq.release",
     }  # fmt: skip
-    assert "bull:nobody" in queues_of(full, "workers.refused")
-    assert told(full, "workers.refused").do.startswith("free memory first")
+    assert "bull:nobody" in get_affected_queues(full, "workers.refused")
+    assert get_finding(full, "workers.refused").do.startswith("free memory first")

@@ -3,7 +3,7 @@
 import pytest
 
 from sturdis.health.probe import evaluation
-from sturdis.health.probe.evaluation import Sample, State
+from sturdis.health.probe.evaluation import ProbeSample, ProbeStatus
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 
 pytestmark = pytest.mark.pure
@@ -11,24 +11,27 @@ pytestmark = pytest.mark.pure
 MAILS = Queue("bull", "mails")
 
 
-def waiting(next_job: str = "7", release: str = "") -> Sample:
+def make_waiting_sample(next_job: str = "7", release: str = "") -> ProbeSample:
     counts = {"waiting": 2, "completed": 5}
-    return Sample(QueueSnapshot(MAILS, counts, next_jobs=(next_job,), release=release))
+    return ProbeSample(QueueSnapshot(MAILS, counts, next_jobs=(next_job,), release=release))
 
 
 def test_moving_queue_is_healthy():
-    assert evaluation.reason(waiting(), waiting()) == ""
-    assert evaluation.reason(waiting(), waiting("8")) == "jobs are being processed, 2 waiting"
+    assert evaluation.find_healthy_reason(make_waiting_sample(), make_waiting_sample()) == ""
+    assert (
+        evaluation.find_healthy_reason(make_waiting_sample(), make_waiting_sample("8"))
+        == "jobs are being processed, 2 waiting"
+    )
 
 
 def test_prioritized_and_overdue_jobs_count_as_waiting():
     for queue in (QueueSnapshot(MAILS, {"prioritized": 1}), QueueSnapshot(MAILS, due=1)):
-        assert evaluation.reason(Sample(queue), Sample(queue)) == ""
+        assert evaluation.find_healthy_reason(ProbeSample(queue), ProbeSample(queue)) == ""
 
 
 def test_no_worker_restart_while_the_server_refuses_writes():
-    verdict = evaluation.conclude("bull:mails", waiting(), {"OOM": 9}, 30)
-    assert verdict.state is State.UNKNOWN
+    verdict = evaluation.evaluate_stuck_queue("bull:mails", make_waiting_sample(), {"OOM": 9}, 30)
+    assert verdict.state is ProbeStatus.UNKNOWN
     assert "rejecting writes (OOM)" in verdict.why
 
 
@@ -41,6 +44,8 @@ def test_no_worker_restart_while_the_server_refuses_writes():
     ],
 )
 def test_a_release_that_is_known_to_hang_is_named(release, advice):
-    verdict = evaluation.conclude("bull:mails", waiting(release=release), {}, 30)
-    assert verdict.state is State.STUCK
+    verdict = evaluation.evaluate_stuck_queue(
+        "bull:mails", make_waiting_sample(release=release), {}, 30
+    )
+    assert verdict.state is ProbeStatus.STUCK
     assert verdict.why == f"2 jobs are waiting, and no job was picked up in 30s. {advice}"

@@ -9,8 +9,8 @@ import pytest
 
 from sturdis.access.local import binaries, ports
 from sturdis.deploy.up import host
-from sturdis.deploy.up.supervisor import Event, Replied, Unanswered
-from tests.support.running import program
+from sturdis.deploy.up.supervisor import Event, ProbeReply, ProbeTimedOut
+from tests.support.running import write_executable
 from tests.support.servers import LOOPBACK, start_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -35,17 +35,19 @@ def test_unanswered_probes_keep_the_same_interval(tmp_path):
     conf.touch()
     events: SimpleQueue[Event] = SimpleQueue()
     stop = Stop()
-    with_conf = program(tmp_path / "server", f'exec {binaries.find_embedded()} {conf} "$@"')
+    with_conf = write_executable(
+        tmp_path / "server", f'exec {binaries.find_embedded()} {conf} "$@"'
+    )
     with start_server(tmp_path / "data", server=with_conf) as server:
         address = ports.ProbeAddress(LOOPBACK, server.port, conf)
         arguments = (address, 1, EVERY, events.put, stop)
-        watching = threading.Thread(target=host.watch, args=arguments)
+        watching = threading.Thread(target=host.run_probe_loop, args=arguments)
         watching.start()
-        assert events.get() == Replied(1, "+PONG")
+        assert events.get() == ProbeReply(1, "+PONG")
         os.kill(server.process.pid, signal.SIGSTOP)
-        while events.get() != Unanswered(1):
+        while events.get() != ProbeTimedOut(1):
             pass
-        assert [events.get() for _ in range(3)] == 3 * [Unanswered(1)]
+        assert [events.get() for _ in range(3)] == 3 * [ProbeTimedOut(1)]
         stop.set()
         watching.join()
     assert stop.pauses[-3:] == 3 * [0.0], "the wait for a reply counts"

@@ -13,7 +13,7 @@ from bullmq import Queue, Worker
 from sturdis.access.local import ports
 from sturdis.drill.load.python_bullmq import connect_bullmq
 from sturdis.health.probe import run
-from sturdis.health.probe.evaluation import State
+from sturdis.health.probe.evaluation import ProbeStatus
 from sturdis.model.address import Address
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, Server, start_server
@@ -44,7 +44,7 @@ async def add(
             await queue.pause()
 
 
-def judged(server: Server, name: str, seconds: float = 1) -> tuple[State, str]:
+def probe_queue(server: Server, name: str, seconds: float = 1) -> tuple[ProbeStatus, str]:
     address = f"redis://{LOOPBACK}:{server.port}"
     (verdict,) = run.probe([name], address, seconds=seconds).queues
     return verdict.state, verdict.why
@@ -68,15 +68,15 @@ def test_paused_and_rate_limited_queues_are_healthy(server):
     asyncio.run(add(server, "paused", paused=True))
     asyncio.run(add(server, "limited"))
     server.call("SET", "bull:limited:limiter", 1, "PX", 600_000)  # as a worker at its limit does
-    assert judged(server, "paused") == (State.TAKEN, "the queue is paused")
-    assert judged(server, "limited") == (
-        State.TAKEN,
+    assert probe_queue(server, "paused") == (ProbeStatus.TAKEN, "the queue is paused")
+    assert probe_queue(server, "limited") == (
+        ProbeStatus.TAKEN,
         "the queue is rate limited, with 1 job waiting",
     )
 
 
 def test_worker_on_a_long_job_is_healthy(server):
-    async def work() -> list[tuple[State, str]]:
+    async def work() -> list[tuple[ProbeStatus, str]]:
         taken, done = asyncio.Event(), asyncio.Event()
 
         async def process(_job: object, _token: str) -> None:
@@ -88,21 +88,21 @@ def test_worker_on_a_long_job_is_healthy(server):
         worker = Worker("long", process, {"connection": connection})
         await taken.wait()
         await add(server, "long")
-        verdicts = [await asyncio.to_thread(judged, server, "long")]
+        verdicts = [await asyncio.to_thread(probe_queue, server, "long")]
         # a worker that computes renews no lock
-        server.call("DEL", *keys_of_locks(server))
-        verdicts.append(await asyncio.to_thread(judged, server, "long"))
+        server.call("DEL", *get_lock_keys(server))
+        verdicts.append(await asyncio.to_thread(probe_queue, server, "long"))
         done.set()
         await worker.close(force=True)
         return verdicts
 
     with_lock, without = asyncio.run(work())
-    assert with_lock == (State.TAKEN, "1 job active, 1 waiting")
-    assert without[0] is State.TAKEN
+    assert with_lock == (ProbeStatus.TAKEN, "1 job active, 1 waiting")
+    assert without[0] is ProbeStatus.TAKEN
     assert "lost its lock" in without[1]
 
 
-def keys_of_locks(server: Server) -> tuple[bytes, ...]:
+def get_lock_keys(server: Server) -> tuple[bytes, ...]:
     keys = server.call("KEYS", "bull:long:*:lock")
     assert isinstance(keys, tuple)
     return tuple(key for key in keys if isinstance(key, bytes))

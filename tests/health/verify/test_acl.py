@@ -7,7 +7,7 @@ import pytest
 from sturdis.model.spec import Memory, Spec
 from tests.support.running import SERVERS, error_code, sturdis
 from tests.support.servers import start_server
-from tests.support.verdicts import NOT_SHOWN_HERE, troubles
+from tests.support.verdicts import UNAVAILABLE_CHECKS, find_problems
 
 SPEC = Spec(memory=Memory(maxmemory=16 * 2**20))
 WELL = (
@@ -88,11 +88,11 @@ def server(request, tmp_path_factory):
 def test_denied_command_makes_its_checks_unknown(server, command):
     rules = ("reset", "on", "nopass", "~*", "&*", "+@all", f"-{command}")
     server.call("ACL", "SETUSER", "looker", *rules)
-    verdicts = troubles(server.port, spec=SPEC, user="looker")
+    verdicts = find_problems(server.port, spec=SPEC, user="looker")
     defects = verdicts.pop("server.defects", "none open")
     if verdicts.get("persistence.fsync") == "warn":  # the disk is busy, whatever the user may do
         del verdicts["persistence.fsync"]
-    expected = dict.fromkeys(set(NEEDED_BY[command]) - NOT_SHOWN_HERE, "unknown")
+    expected = dict.fromkeys(set(NEEDED_BY[command]) - UNAVAILABLE_CHECKS, "unknown")
     if command == "config|get":
         expected |= dict.fromkeys(expected.keys() - OF_SETTINGS, "n/a")
     assert verdicts == expected
@@ -103,14 +103,14 @@ def test_cleans_up_without_unlink_permission(server):
     server.call("FLUSHALL")
     rules = ("reset", "on", "nopass", "~*", "&*", "+@all", "-unlink")
     server.call("ACL", "SETUSER", "looker", *rules)
-    troubles(server.port, spec=SPEC, user="looker")
+    find_problems(server.port, spec=SPEC, user="looker")
     assert server.call("DBSIZE") == 0
 
 
 def test_denied_keys_make_write_checks_unknown(server):
     rules = ("reset", "on", "nopass", "~bull:*", "&*", "+@all")
     server.call("ACL", "SETUSER", "looker", *rules)
-    verdicts = troubles(server.port, spec=SPEC, user="looker")
+    verdicts = find_problems(server.port, spec=SPEC, user="looker")
     assert (
         verdicts["roundtrip"] == verdicts["bullmq.job"] == verdicts["bullmq.features"] == "unknown"
     )
@@ -126,7 +126,7 @@ def test_renamed_command_makes_its_checks_unknown(tmp_path, program, command):
     renamed = ("--rename-command", command, "elsewhere")
     with start_server(tmp_path, *WELL, *renamed, server=program, ready=ready) as server:
         server.call("SET", "mine", 1)
-        verdicts = troubles(server.port, spec=SPEC)
+        verdicts = find_problems(server.port, spec=SPEC)
     verdicts.pop("server.defects", None)
     # BullMQ's scripts call GET and INFO by name: to them it is missing.
     broken = {check for check, verdict in verdicts.items() if verdict not in ("unknown", "n/a")}

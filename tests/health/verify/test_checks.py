@@ -2,19 +2,19 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.health.verify import checks
-from sturdis.health.verify.checks.memory import raise_limit
+from sturdis.health.verify.checks.memory import suggest_higher_limit
 from sturdis.model.facts import (
-    Features,
+    FeatureSupport,
     JobRun,
     KeySample,
-    NoScrape,
     NotVisible,
-    Pinged,
-    Refused,
-    Restarted,
+    PingResult,
+    RefusedAttempt,
+    RestartTestResult,
     RoundTrip,
-    Scrape,
-    Unseen,
+    ScrapeFailure,
+    ScrapeResult,
+    Unavailable,
 )
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Memory, Persistence, Spec
@@ -24,28 +24,28 @@ from tests.support.healthy_facts import (
     HEALTHY,
     INFO,
     USUAL_CHECKS,
-    configured,
-    finding,
-    informed,
-    not_passed,
-    on_machine,
+    get_check_finding,
+    get_non_passing,
+    with_config,
+    with_info,
+    with_machine,
     with_queue,
 )
-from tests.support.running import commands_in
+from tests.support.running import extract_commands
 
 pytestmark = pytest.mark.pure
 
 
 def test_a_healthy_server_passes_every_check():
     report = checks.check(Spec(), HEALTHY)
-    assert not_passed(HEALTHY) == {}
+    assert get_non_passing(HEALTHY) == {}
     assert report.exit_status == 0
     assert report.counts == f"{USUAL_CHECKS} checks passed"
 
 
 def test_redis_defects_do_not_apply_to_compatible_servers():
     facts = replace(HEALTHY, info=INFO | {"keydb_version": "6.3.4"})
-    assert not_passed(facts) == {
+    assert get_non_passing(facts) == {
         "server.version": Verdict.WARN,
         "server.defects": Verdict.NOT_APPLICABLE,
     }
@@ -58,13 +58,13 @@ def test_findings_have_unique_ids_promise_evidence_and_reason():
         for entry in checks.CHECKS
         if entry.id
         not in {
-            checks.ON_REQUEST,
+            checks.RESTART_CHECK_ID,
             "quota",
-            *checks.IN_CLUSTER,
+            *checks.KUBERNETES_CHECK_IDS,
             "cluster.placement",
             "cluster.lost_node",
-            *checks.OF_SENTINELS,
-            *checks.WITH_SLOTS,
+            *checks.SENTINEL_CHECK_IDS,
+            *checks.SLOT_CHECK_IDS,
         }
     }
     assert len({entry.id for entry in checks.CHECKS}) == len(checks.CHECKS)
@@ -74,63 +74,65 @@ def test_findings_have_unique_ids_promise_evidence_and_reason():
 @pytest.mark.parametrize(
     ("facts", "check"),
     [
-        (replace(HEALTHY, ping=Pinged("LOADING Redis is loading", 1)), "ping"),
-        (replace(HEALTHY, round_trip=Refused("OOM command not allowed")), "roundtrip"),
+        (replace(HEALTHY, ping=PingResult("LOADING Redis is loading", 1)), "ping"),
+        (replace(HEALTHY, round_trip=RefusedAttempt("OOM command not allowed")), "roundtrip"),
         (replace(HEALTHY, round_trip=RoundTrip("k", "x", None, 0)), "roundtrip"),
         (replace(HEALTHY, round_trip=RoundTrip("k", "x", "y", 1)), "roundtrip"),
-        (configured(appendfsync="no"), "persistence.appendfsync"),
-        (configured(maxmemory_policy="allkeys-lru"), "memory.policy"),
-        (configured(maxmemory="0"), "memory.maxmemory"),
-        (replace(HEALTHY, scrape=NoScrape("http://x", "connection refused")), "metrics"),
-        (replace(HEALTHY, scrape=Scrape("http://x", {"redis_up": 0})), "metrics"),
-        (replace(HEALTHY, scrape=Scrape("http://x", {})), "metrics"),
-        (informed(role="slave", master_host="h", master_port=1, master_link_status="up"), "role"),
-        (informed(aof_last_write_status="err"), "persistence.write"),
-        (informed(aof_last_bgrewrite_status="err"), "persistence.rewrite"),
-        (on_machine(disk_free=1000), "persistence.disk"),
-        (informed(used_memory=644_000_000), "memory.used"),
-        (on_machine(memory_limit=GIB // 2), "memory.room"),
-        (informed(connected_clients=9600), "clients"),
+        (with_config(appendfsync="no"), "persistence.appendfsync"),
+        (with_config(maxmemory_policy="allkeys-lru"), "memory.policy"),
+        (with_config(maxmemory="0"), "memory.maxmemory"),
+        (replace(HEALTHY, scrape=ScrapeFailure("http://x", "connection refused")), "metrics"),
+        (replace(HEALTHY, scrape=ScrapeResult("http://x", {"redis_up": 0})), "metrics"),
+        (replace(HEALTHY, scrape=ScrapeResult("http://x", {})), "metrics"),
+        (with_info(role="slave", master_host="h", master_port=1, master_link_status="up"), "role"),
+        (with_info(aof_last_write_status="err"), "persistence.write"),
+        (with_info(aof_last_bgrewrite_status="err"), "persistence.rewrite"),
+        (with_machine(disk_free=1000), "persistence.disk"),
+        (with_info(used_memory=644_000_000), "memory.used"),
+        (with_machine(memory_limit=GIB // 2), "memory.room"),
+        (with_info(connected_clients=9600), "clients"),
         (
-            replace(HEALTHY, features=Features({"LPOS": "ERR unknown command"}, 15)),
+            replace(HEALTHY, features=FeatureSupport({"LPOS": "ERR unknown command"}, 15)),
             "bullmq.features",
         ),
-        (replace(HEALTHY, job=Refused("READONLY")), "bullmq.job"),
+        (replace(HEALTHY, job=RefusedAttempt("READONLY")), "bullmq.job"),
         (replace(HEALTHY, job=JobRun("q", "1", "failed", "x", "x", 1)), "bullmq.job"),
         (replace(HEALTHY, job=JobRun("q", "1", "completed", "x", "y", 1)), "bullmq.job"),
     ],
 )
 def test_each_fault_fails_only_its_check_and_gives_advice(facts, check):
     report = checks.check(Spec(), facts)
-    assert not_passed(facts) == {check: Verdict.FAIL}
+    assert get_non_passing(facts) == {check: Verdict.FAIL}
     assert report.exit_status == 1
-    assert finding(facts, check).do
+    assert get_check_finding(facts, check).do
 
 
 def test_metrics_that_come_too_late_are_unknown():
-    slow = replace(HEALTHY, scrape=NoScrape("http://x", "no answer within 10s", timed_out=True))
-    assert not_passed(slow) == {"metrics": Verdict.UNKNOWN}
-    assert finding(slow, "metrics").do.endswith(":\n  curl -s http://x")
+    slow = replace(
+        HEALTHY, scrape=ScrapeFailure("http://x", "no answer within 10s", timed_out=True)
+    )
+    assert get_non_passing(slow) == {"metrics": Verdict.UNKNOWN}
+    assert get_check_finding(slow, "metrics").do.endswith(":\n  curl -s http://x")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("facts", "check"),
     [
-        (replace(informed(valkey_version="8.1.8"), guarded=False), "server.defects"),
-        (configured(timeout="300"), "configuration"),
-        (configured(maxmemory="1000000"), "configuration"),
-        (informed(connected_clients=9000), "clients"),
-        (informed(rejected_connections=3), "clients"),
-        (informed(aof_delayed_fsync=2), "persistence.fsync"),
-        (on_machine(disk_free=100_000), "persistence.disk"),
-        (configured(save="3600 1"), "persistence.snapshots"),
-        (informed(used_memory=580_000_000), "memory.used"),
-        (on_machine(memory_limit=3 * GIB // 4), "memory.room"),
-        (on_machine(available=GIB), "memory.overcommit"),
-        (on_machine(overcommit="2", commit_room=GIB), "memory.overcommit"),
+        (replace(with_info(valkey_version="8.1.8"), guarded=False), "server.defects"),
+        (with_config(timeout="300"), "configuration"),
+        (with_config(maxmemory="1000000"), "configuration"),
+        (with_info(connected_clients=9000), "clients"),
+        (with_info(rejected_connections=3), "clients"),
+        (with_info(aof_delayed_fsync=2), "persistence.fsync"),
+        (with_machine(disk_free=100_000), "persistence.disk"),
+        (with_config(save="3600 1"), "persistence.snapshots"),
+        (with_info(used_memory=580_000_000), "memory.used"),
+        (with_machine(memory_limit=3 * GIB // 4), "memory.room"),
+        (with_machine(available=GIB), "memory.overcommit"),
+        (with_machine(overcommit="2", commit_room=GIB), "memory.overcommit"),
         (
-            replace(on_machine(huge_pages="always"), config=CONFIG | {"disable-thp": "no"}),
+            replace(with_machine(huge_pages="always"), config=CONFIG | {"disable-thp": "no"}),
             "memory.hugepages",
         ),
         (with_queue(completed=10_001), "bullmq.retention"),
@@ -143,74 +145,78 @@ def test_metrics_that_come_too_late_are_unknown():
     ],
 )
 def test_each_risk_warns_without_changing_the_status(facts, check):
-    assert not_passed(facts) == {check: Verdict.WARN}
+    assert get_non_passing(facts) == {check: Verdict.WARN}
     assert checks.check(Spec(), facts).exit_status == 0
-    assert finding(facts, check).do
+    assert get_check_finding(facts, check).do
 
 
 @pytest.mark.parametrize(
     "facts",
     [
-        on_machine(overcommit="1", available=0),
-        on_machine(overcommit="2", available=0),
-        on_machine(huge_pages="always"),
-        on_machine(huge_pages="never"),
+        with_machine(overcommit="1", available=0),
+        with_machine(overcommit="2", available=0),
+        with_machine(huge_pages="always"),
+        with_machine(huge_pages="never"),
         replace(HEALTHY, guarded=False),
-        informed(valkey_version="8.1.12"),
-        configured(appendfsync="always"),
-        informed(maxclients=5),
+        with_info(valkey_version="8.1.12"),
+        with_config(appendfsync="always"),
+        with_info(maxclients=5),
     ],
 )
 def test_harmless_differences_pass(facts):
-    assert not_passed(facts) == {}
+    assert get_non_passing(facts) == {}
 
 
 @pytest.mark.parametrize(
     ("restarted", "verdict"),
     [
-        (Restarted("m", "x", "x", 12.0), Verdict.PASS),
-        (Restarted("m", "x", None, 12.0), Verdict.FAIL),
-        (Restarted("m", "x", "y", 12.0), Verdict.FAIL),
-        (Refused("it did not come back within 60s"), Verdict.FAIL),
+        (RestartTestResult("m", "x", "x", 12.0), Verdict.PASS),
+        (RestartTestResult("m", "x", None, 12.0), Verdict.FAIL),
+        (RestartTestResult("m", "x", "y", 12.0), Verdict.FAIL),
+        (RefusedAttempt("it did not come back within 60s"), Verdict.FAIL),
         (NotVisible("not a running up"), Verdict.NOT_APPLICABLE),
     ],
 )
 def test_a_restart_is_judged_when_it_was_asked_for(restarted, verdict):
     facts = replace(HEALTHY, restarted=restarted)
-    assert finding(facts, "persistence.restart").verdict is verdict
+    assert get_check_finding(facts, "persistence.restart").verdict is verdict
 
 
 def test_a_setting_of_the_spec_is_no_drift():
     spec = Spec(memory=Memory(limit="2Gi"))
-    assert not_passed(HEALTHY, spec) == {"configuration": Verdict.WARN}
-    advice = finding(HEALTHY, "configuration", spec).do
-    assert commands_in(advice) == ["sturdis cli config set maxmemory 1288490188"]
-    assert not_passed(configured(maxmemory="1288490188"), spec) == {}
+    assert get_non_passing(HEALTHY, spec) == {"configuration": Verdict.WARN}
+    advice = get_check_finding(HEALTHY, "configuration", spec).do
+    assert extract_commands(advice) == ["sturdis cli config set maxmemory 1288490188"]
+    assert get_non_passing(with_config(maxmemory="1288490188"), spec) == {}
 
 
 def test_advised_command_fixes_a_wrong_setting():
-    advice = finding(configured(maxmemory_policy="volatile-lru"), "memory.policy").do
-    assert commands_in(advice) == ["sturdis cli config set maxmemory-policy noeviction"]
+    advice = get_check_finding(with_config(maxmemory_policy="volatile-lru"), "memory.policy").do
+    assert extract_commands(advice) == ["sturdis cli config set maxmemory-policy noeviction"]
 
 
 def test_advice_at_most_doubles_a_foreign_servers_limit():
     full = {"maxmemory": str(GIB), "used_memory": str(GIB)}
-    facts = replace(on_machine(memory_limit=64 * GIB), info=INFO | full, has_spec=False)
-    assert commands_in(raise_limit(Spec(), facts)) == ["sturdis cli config set maxmemory 2gb"]
+    facts = replace(with_machine(memory_limit=64 * GIB), info=INFO | full, has_spec=False)
+    assert extract_commands(suggest_higher_limit(Spec(), facts)) == [
+        "sturdis cli config set maxmemory 2gb"
+    ]
 
 
 @pytest.mark.parametrize(
     ("machine", "size"),
     [
-        (on_machine(memory_limit=5 * GIB).machine, "3gb"),
+        (with_machine(memory_limit=5 * GIB).machine, "3gb"),
         (HEALTHY.machine, "SIZE"),
         (NotVisible("it runs elsewhere"), "SIZE"),
     ],
     ids=["own limit", "whole machine", "not visible"],
 )
 def test_advises_a_size_only_for_a_server_with_its_own_limit(machine, size):
-    unlimited = configured(maxmemory="0", maxmemory_policy="allkeys-lru")
-    advice = finding(replace(unlimited, machine=machine, has_spec=False), "memory.maxmemory").do
+    unlimited = with_config(maxmemory="0", maxmemory_policy="allkeys-lru")
+    advice = get_check_finding(
+        replace(unlimited, machine=machine, has_spec=False), "memory.maxmemory"
+    ).do
     assert advice.endswith(f"sturdis cli config set maxmemory {size} maxmemory-policy noeviction")
     asks_for_a_size = advice.startswith("choose a SIZE") and "well above the 1 MiB in use" in advice
     assert asks_for_a_size == (size == "SIZE")
@@ -218,35 +224,35 @@ def test_advises_a_size_only_for_a_server_with_its_own_limit(machine, size):
 
 def test_full_host_gets_advice_to_add_memory():
     full = {"maxmemory": str(GIB), "used_memory": str(GIB)}
-    facts = replace(on_machine(memory_limit=GIB), info=INFO | full, has_spec=False)
-    assert raise_limit(Spec(), facts) == "give the server more memory, and raise maxmemory"
+    facts = replace(with_machine(memory_limit=GIB), info=INFO | full, has_spec=False)
+    assert suggest_higher_limit(Spec(), facts) == "give the server more memory, and raise maxmemory"
 
 
 def test_a_spec_that_asks_for_always_is_not_met_by_everysec():
     spec = Spec(persistence=Persistence(fsync="always"))
-    assert not_passed(HEALTHY, spec) == {"persistence.appendfsync": Verdict.FAIL}
-    assert not_passed(configured(appendfsync="always"), spec) == {}
-    assert not_passed(configured(appendfsync="always")) == {}
+    assert get_non_passing(HEALTHY, spec) == {"persistence.appendfsync": Verdict.FAIL}
+    assert get_non_passing(with_config(appendfsync="always"), spec) == {}
+    assert get_non_passing(with_config(appendfsync="always")) == {}
 
 
 @pytest.mark.parametrize(
     ("facts", "verdict"),
     [
         (replace(HEALTHY, password_required=True), None),
-        (configured(bind="127.0.0.1 -::1"), None),
-        (configured(bind="* -::*", protected_mode="yes"), None),
-        (configured(bind="* -::*"), Verdict.WARN),
-        (configured(bind=""), Verdict.WARN),
-        (configured(bind="127.0.0.1 10.0.0.5"), Verdict.WARN),
+        (with_config(bind="127.0.0.1 -::1"), None),
+        (with_config(bind="* -::*", protected_mode="yes"), None),
+        (with_config(bind="* -::*"), Verdict.WARN),
+        (with_config(bind=""), Verdict.WARN),
+        (with_config(bind="127.0.0.1 10.0.0.5"), Verdict.WARN),
     ],
 )
 def test_access_is_judged_by_who_can_connect(facts, verdict):
-    assert not_passed(facts).get("access") is verdict
+    assert get_non_passing(facts).get("access") is verdict
     assert checks.check(Spec(), facts).exit_status == 0
 
 
 def test_failure_outranks_unknown():
-    facts = replace(configured(appendonly="no"), job=Unseen("NOPERM"))
+    facts = replace(with_config(appendonly="no"), job=Unavailable("NOPERM"))
     report = checks.check(Spec(), facts)
     assert report.verdict is Verdict.FAIL
     assert report.counts == f"{USUAL_CHECKS - 3} checks passed, 1 failed, 1 unknown, 1 n/a"

@@ -6,18 +6,18 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from sturdis.health.verify import checks
-from sturdis.model.facts import KeySample, Unseen
-from sturdis.model.report import SEVERITY, Verdict
+from sturdis.model.facts import KeySample, Unavailable
+from sturdis.model.report import VERDICT_ORDER, Verdict
 from sturdis.model.spec import Spec
 from tests.support.healthy_facts import (
     CONFIG,
     GIB,
     HEALTHY,
     INFO,
-    configured,
-    finding,
-    informed,
-    on_machine,
+    get_check_finding,
+    with_config,
+    with_info,
+    with_machine,
     with_queue,
 )
 
@@ -28,15 +28,15 @@ COUNTS = st.integers(0, 100_000)
 WEIRD = st.one_of(st.text(max_size=12), st.integers().map(str))
 
 
-def with_limit(limit: int, **fields: int):
-    facts = informed(maxmemory=limit, **fields)
+def make_facts_with_limit(limit: int, **fields: int):
+    facts = with_info(maxmemory=limit, **fields)
     return replace(facts, config=CONFIG | {"maxmemory": str(limit)})
 
 
 @pytest.mark.slow
 @given(used=SIZES, limit=SIZES)
 def test_used_memory_warns_above_80_and_fails_above_95_per_cent(used, limit):
-    facts = with_limit(limit, used_memory=used, mem_not_counted_for_evict=0)
+    facts = make_facts_with_limit(limit, used_memory=used, mem_not_counted_for_evict=0)
     expected = (
         Verdict.FAIL
         if 100 * used > 95 * limit
@@ -44,35 +44,36 @@ def test_used_memory_warns_above_80_and_fails_above_95_per_cent(used, limit):
         if 100 * used > 80 * limit
         else Verdict.PASS
     )
-    assert finding(facts, "memory.used").verdict is expected
+    assert get_check_finding(facts, "memory.used").verdict is expected
 
 
 @pytest.mark.slow
 @given(uncounted=SIZES, limit=SIZES)
 def test_uncounted_buffers_are_excluded_from_used_memory(uncounted, limit):
-    facts = with_limit(limit, used_memory=uncounted, mem_not_counted_for_evict=uncounted)
-    assert finding(facts, "memory.used").verdict is Verdict.PASS
+    facts = make_facts_with_limit(limit, used_memory=uncounted, mem_not_counted_for_evict=uncounted)
+    assert get_check_finding(facts, "memory.used").verdict is Verdict.PASS
 
 
 @pytest.mark.slow
 @given(data=SIZES, resident=SIZES, limit=SIZES)
 def test_headroom_uses_the_larger_of_maxmemory_and_rss(data, resident, limit):
-    facts = with_limit(data, used_memory_rss=resident)
-    facts = replace(facts, machine=replace(on_machine().machine, memory_limit=limit))
+    facts = make_facts_with_limit(data, used_memory_rss=resident)
+    facts = replace(facts, machine=replace(with_machine().machine, memory_limit=limit))
     peak = max(data, resident)
     expected = (
         Verdict.FAIL if peak > limit else Verdict.WARN if 100 * peak > 75 * limit else Verdict.PASS
     )
-    assert finding(facts, "memory.room").verdict is expected
+    assert get_check_finding(facts, "memory.room").verdict is expected
 
 
 @pytest.mark.slow
 @given(data=SIZES, resident=SIZES, room=SIZES)
 def test_overcommit_passes_only_if_a_fork_fits(data, resident, room):
     facts = replace(
-        with_limit(data, used_memory_rss=resident), machine=on_machine(available=room).machine
+        make_facts_with_limit(data, used_memory_rss=resident),
+        machine=with_machine(available=room).machine,
     )
-    passed = finding(facts, "memory.overcommit").verdict is Verdict.PASS
+    passed = get_check_finding(facts, "memory.overcommit").verdict is Verdict.PASS
     peak = max(data, resident)
     still_to_come = peak - resident
     assert passed == (peak <= room - still_to_come)
@@ -82,19 +83,19 @@ def test_overcommit_passes_only_if_a_fork_fits(data, resident, room):
 @given(free=SIZES, base=SIZES, dataset=SIZES)
 def test_disk_fails_below_one_rewrite_and_warns_below_two(free, base, dataset):
     facts = replace(
-        informed(aof_base_size=base, used_memory_dataset=dataset),
-        machine=on_machine(disk_free=free).machine,
+        with_info(aof_base_size=base, used_memory_dataset=dataset),
+        machine=with_machine(disk_free=free).machine,
     )
     rewrites = free // max(base, dataset)
     expected = {0: Verdict.FAIL, 1: Verdict.WARN}.get(rewrites, Verdict.PASS)
-    assert finding(facts, "persistence.disk").verdict is expected
+    assert get_check_finding(facts, "persistence.disk").verdict is expected
 
 
 @pytest.mark.slow
 @given(connected=COUNTS, most=st.integers(1, 100_000), rejected=COUNTS)
 def test_clients_are_judged_by_usage_and_rejections(connected, most, rejected):
-    facts = informed(connected_clients=connected, maxclients=most, rejected_connections=rejected)
-    verdict = finding(facts, "clients").verdict
+    facts = with_info(connected_clients=connected, maxclients=most, rejected_connections=rejected)
+    verdict = get_check_finding(facts, "clients").verdict
     assert (verdict is Verdict.FAIL) == (100 * connected > 95 * most)
     assert (verdict is Verdict.PASS) == (100 * connected <= 80 * most and rejected == 0)
 
@@ -103,17 +104,20 @@ def test_clients_are_judged_by_usage_and_rejections(connected, most, rejected):
 @given(stray=SIZES, limit=SIZES)
 def test_warns_when_keys_without_ttl_exceed_a_tenth_of_memory(stray, limit):
     facts = replace(
-        with_limit(limit),
+        make_facts_with_limit(limit),
         sample=KeySample(looked_at=10, total=10, stray=10, stray_bytes=stray, examples=("k",)),
     )
-    assert (finding(facts, "keys.expiry").verdict is Verdict.WARN) == (10 * stray > limit)
+    assert (get_check_finding(facts, "keys.expiry").verdict is Verdict.WARN) == (10 * stray > limit)
 
 
 @pytest.mark.slow
 @given(completed=COUNTS, failed=COUNTS, events=COUNTS, wanted=COUNTS, size=SIZES)
 def test_queue_warning_names_the_exceeded_limit(completed, failed, events, wanted, size):
     facts = with_queue(completed, failed, events=events, events_bytes=size, events_limit=wanted)
-    retention, stream = finding(facts, "bullmq.retention"), finding(facts, "bullmq.events")
+    retention, stream = (
+        get_check_finding(facts, "bullmq.retention"),
+        get_check_finding(facts, "bullmq.events"),
+    )
     assert (retention.verdict is Verdict.WARN) == (max(completed, failed) > 10_000)
     assert (stream.verdict is Verdict.WARN) == (events > 2 * wanted or size > 10 * 2**20)
     for result in (retention, stream):
@@ -127,13 +131,13 @@ def test_unexpected_info_field_never_crashes(name, value):
     if value is not None:
         changed[name] = value
     report = checks.check(Spec(), replace(HEALTHY, info=changed))
-    assert {result.verdict for result in report.findings} <= set(SEVERITY)
+    assert {result.verdict for result in report.findings} <= set(VERDICT_ORDER)
 
 
 @pytest.mark.slow
 @given(name=st.sampled_from(sorted(CONFIG)), value=WEIRD)
 def test_unexpected_setting_never_crashes(name, value):
-    report = checks.check(Spec(), configured(**{name: value}))
+    report = checks.check(Spec(), with_config(**{name: value}))
     assert all(result.seen for result in report.findings)
 
 
@@ -148,7 +152,7 @@ def test_missing_field_is_unknown(name):
 
 
 def test_without_any_fact_every_check_is_unknown():
-    nothing = Unseen("nothing answers")
+    nothing = Unavailable("nothing answers")
     facts = replace(
         HEALTHY, ping=nothing, config=nothing, info=nothing, machine=nothing, scrape=nothing,
         password_required=nothing, round_trip=nothing, job=nothing, features=nothing,

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from sturdis.health.verify import checks
 from sturdis.health.verify.checks import cluster
-from sturdis.model.facts import NOT_TRIED, NotVisible, PingFromPod, Unseen
+from sturdis.model.facts import SKIPPED_WRITE_CHECK, NotVisible, PingFromPod, Unavailable
 from sturdis.model.manifests import (
     CONFIG_MAP,
     NAMESPACE,
@@ -20,19 +20,19 @@ from sturdis.model.manifests import (
 from sturdis.model.render import objects
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Access, Monitoring, Spec, Storage
-from tests.support.healthy_facts import HEALTHY, USUAL_CHECKS, finding, not_passed
+from tests.support.healthy_facts import HEALTHY, USUAL_CHECKS, get_check_finding, get_non_passing
 from tests.support.in_cluster import (
-    CLAIM_SEEN,
     IN_CLUSTER,
     LIVE,
-    changed,
+    LIVE_CLAIM,
+    copy_and_modify,
     put,
-    seen,
     with_claim,
+    with_cluster,
     with_live,
     with_pod,
 )
-from tests.support.running import commands_in
+from tests.support.running import extract_commands
 
 pytestmark = pytest.mark.pure
 
@@ -41,7 +41,7 @@ OPEN = {"access": Verdict.WARN}
 """The defaults have no password, and in a cluster every pod reaches the port."""
 
 
-def container(**state: Any) -> Callable[[Manifest], None]:
+def make_container_change(**state: Any) -> Callable[[Manifest], None]:
     """Make a change: the pod is not ready, and its server's container is so."""
 
     def change(pod: Manifest) -> None:
@@ -55,28 +55,28 @@ def container(**state: Any) -> Callable[[Manifest], None]:
 
 def test_a_healthy_deployment_passes_every_check():
     facts = replace(IN_CLUSTER, password_required=True)
-    assert not_passed(facts) == {}
+    assert get_non_passing(facts) == {}
     assert (
         checks.check(Spec(), facts).counts
-        == f"{USUAL_CHECKS + len(checks.IN_CLUSTER)} checks passed"
+        == f"{USUAL_CHECKS + len(checks.KUBERNETES_CHECK_IDS)} checks passed"
     )
 
 
 def test_network_policy_alone_does_not_prove_a_closed_port():
-    facts = seen(live=LIVE | {Ref(NETWORK_POLICY, "redis", "redis"): {}})
-    assert not_passed(facts) == {"access": Verdict.UNKNOWN}
+    facts = with_cluster(live=LIVE | {Ref(NETWORK_POLICY, "redis", "redis"): {}})
+    assert get_non_passing(facts) == {"access": Verdict.UNKNOWN}
 
 
 def test_kubernetes_checks_are_listed_only_for_kubernetes():
     listed = {result.check for result in checks.check(Spec(), HEALTHY).findings}
     within = {result.check for result in checks.check(Spec(), IN_CLUSTER).findings}
-    assert within - listed == checks.IN_CLUSTER
-    assert all(check.startswith("cluster.") for check in checks.IN_CLUSTER)
+    assert within - listed == checks.KUBERNETES_CHECK_IDS
+    assert all(check.startswith("cluster.") for check in checks.KUBERNETES_CHECK_IDS)
 
 
 def test_open_port_warns_with_a_fix():
-    assert not_passed(IN_CLUSTER) == OPEN
-    result = finding(IN_CLUSTER, "access")
+    assert get_non_passing(IN_CLUSTER) == OPEN
+    result = get_check_finding(IN_CLUSTER, "access")
     assert "passwordSecret" in result.do
     assert "sturdis apply --context test" in result.do
 
@@ -85,13 +85,13 @@ def test_open_port_warns_with_a_fix():
     ("facts", "check", "verdict", "told"),
     [
         (
-            with_pod(container(state={"waiting": {"reason": "ImagePullBackOff", "message": "no"}})),
+            with_pod(make_container_change(state={"waiting": {"reason": "ImagePullBackOff", "message": "no"}})),
             "cluster.pod", Verdict.FAIL,
             "cannot pull the image redis:8.2.10 for container redis: no",
         ),
         (
             with_pod(
-                container(
+                make_container_change(
                     state={"waiting": {"reason": "CrashLoopBackOff", "message": "back-off 10s"}},
                     lastState={"terminated": {"reason": "OOMKilled", "exitCode": 137}},
                 )
@@ -99,7 +99,7 @@ def test_open_port_warns_with_a_fix():
             "cluster.pod", Verdict.FAIL, "killed because it ran out of memory",
         ),
         (
-            with_pod(container(state={"running": {}})),
+            with_pod(make_container_change(state={"running": {}})),
             "cluster.pod", Verdict.FAIL, "Not ready: container redis",
         ),
         (
@@ -127,11 +127,11 @@ def test_open_port_warns_with_a_fix():
             "cluster.drift", Verdict.FAIL, "statefulset/redis: spec.replicas 3, not 1",
         ),
         (
-            seen(live=LIVE | {Ref(CONFIG_MAP, "redis-config", "redis"): None}),
+            with_cluster(live=LIVE | {Ref(CONFIG_MAP, "redis-config", "redis"): None}),
             "cluster.drift", Verdict.FAIL, "configmap/redis-config does not exist",
         ),
         (
-            seen(live=LIVE | {Ref(CONFIG_MAP, "redis-config", "redis"): Unseen("may not")}),
+            with_cluster(live=LIVE | {Ref(CONFIG_MAP, "redis-config", "redis"): Unavailable("may not")}),
             "cluster.drift", Verdict.UNKNOWN, "configmap/redis-config: may not",
         ),
         (
@@ -151,10 +151,10 @@ def test_open_port_warns_with_a_fix():
             "cluster.claim", Verdict.WARN, "being resized to 20 GiB",
         ),
         (
-            seen(claim=None), "cluster.claim", Verdict.FAIL, "data-redis-0 does not exist",
+            with_cluster(claim=None), "cluster.claim", Verdict.FAIL, "data-redis-0 does not exist",
         ),
         (
-            seen(claim=Unseen("the user may not get it")),
+            with_cluster(claim=Unavailable("the user may not get it")),
             "cluster.claim", Verdict.UNKNOWN, "may not get",
         ),
         (
@@ -178,19 +178,19 @@ def test_open_port_warns_with_a_fix():
             "cluster.service", Verdict.WARN, "headless",
         ),
         (
-            seen(live=LIVE | {Ref(SERVICE, "redis", "redis"): None}),
+            with_cluster(live=LIVE | {Ref(SERVICE, "redis", "redis"): None}),
             "cluster.service", Verdict.FAIL, "service/redis does not exist",
         ),
         (
-            seen(from_another_pod=PingFromPod("Could not connect: Name or service not known", "")),
+            with_cluster(from_another_pod=PingFromPod("Could not connect: Name or service not known", "")),
             "cluster.address", Verdict.FAIL, "Name or service not known",
         ),
         (
-            seen(from_another_pod=NOT_TRIED),
+            with_cluster(from_another_pod=SKIPPED_WRITE_CHECK),
             "cluster.address", Verdict.NOT_APPLICABLE, "own pod, redis.redis.svc",
         ),
         (
-            seen(from_another_pod=Unseen("quota"), from_its_own_pod=Unseen("no exec")),
+            with_cluster(from_another_pod=Unavailable("quota"), from_its_own_pod=Unavailable("no exec")),
             "cluster.address", Verdict.UNKNOWN, "quota",
         ),
         (
@@ -202,11 +202,11 @@ def test_open_port_warns_with_a_fix():
             "cluster.monitor", Verdict.FAIL, "labeled a=b",
         ),
         (
-            seen(live=LIVE | {MONITOR: None}),
+            with_cluster(live=LIVE | {MONITOR: None}),
             "cluster.monitor", Verdict.FAIL, "servicemonitor/redis does not exist",
         ),
         (
-            seen(live=LIVE | {MONITOR: NotVisible("the cluster does not know ServiceMonitor")}),
+            with_cluster(live=LIVE | {MONITOR: NotVisible("the cluster does not know ServiceMonitor")}),
             "cluster.monitor", Verdict.WARN, "does not know ServiceMonitor",
         ),
         (
@@ -216,40 +216,40 @@ def test_open_port_warns_with_a_fix():
             "cluster.monitor", Verdict.FAIL, "only looks in namespace x",
         ),
         (
-            seen(services=Unseen("may not list")),
+            with_cluster(services=Unavailable("may not list")),
             "cluster.monitor", Verdict.UNKNOWN, "may not list",
         ),
     ],
 )  # fmt: skip
 def test_detects_deployment_faults(facts, check, verdict, told):
-    result = finding(facts, check)
+    result = get_check_finding(facts, check)
     assert (result.verdict, told in result.seen) == (verdict, True), result.seen
     assert result.do
 
 
 @pytest.mark.parametrize("reply", ["PONG", "NOAUTH Authentication required.", "LOADING Redis is"])
 def test_any_reply_proves_the_address_reachable(reply):
-    assert finding(seen(from_another_pod=PingFromPod(reply, "")), "cluster.address").verdict is (
-        Verdict.PASS
-    )
+    assert get_check_finding(
+        with_cluster(from_another_pod=PingFromPod(reply, "")), "cluster.address"
+    ).verdict is (Verdict.PASS)
 
 
 def test_larger_claim_warns_and_smaller_claim_fails():
-    larger = finding(IN_CLUSTER, "cluster.claim", Spec(storage=Storage(size="5Gi")))
-    smaller = finding(IN_CLUSTER, "cluster.claim", Spec(storage=Storage(size="20Gi")))
+    larger = get_check_finding(IN_CLUSTER, "cluster.claim", Spec(storage=Storage(size="5Gi")))
+    smaller = get_check_finding(IN_CLUSTER, "cluster.claim", Spec(storage=Storage(size="20Gi")))
     assert (larger.verdict, smaller.verdict) == (Verdict.WARN, Verdict.FAIL)
     assert "storage.size: 10Gi" in larger.do
-    assert commands_in(smaller.do) == ["sturdis grow --context test"]
+    assert extract_commands(smaller.do) == ["sturdis grow --context test"]
 
 
 def test_skips_monitor_when_the_spec_disables_it():
     spec = Spec(monitoring=Monitoring(service_monitor=False))
-    assert finding(IN_CLUSTER, "cluster.monitor", spec).verdict is Verdict.NOT_APPLICABLE
+    assert get_check_finding(IN_CLUSTER, "cluster.monitor", spec).verdict is Verdict.NOT_APPLICABLE
 
 
 def test_unsupported_kinds_are_not_drift():
-    facts = seen(live=LIVE | {MONITOR: NotVisible("not known")})
-    result = finding(facts, "cluster.drift")
+    facts = with_cluster(live=LIVE | {MONITOR: NotVisible("not known")})
+    result = get_check_finding(facts, "cluster.drift")
     assert (result.verdict, "Not compared" in result.seen) == (Verdict.PASS, True)
 
 
@@ -258,15 +258,21 @@ OURS = put("metadata", "managedFields", value=[{"manager": "sturdis", "operation
 
 def test_foreign_namespace_is_noted_but_not_drift():
     ref = Ref(NAMESPACE, "redis")
-    bare = changed(LIVE[ref], put("metadata", "labels", value={"team": "a"}))
-    result = finding(seen(live=LIVE | {ref: bare}), "cluster.drift")
+    bare = copy_and_modify(LIVE[ref], put("metadata", "labels", value={"team": "a"}))
+    result = get_check_finding(with_cluster(live=LIVE | {ref: bare}), "cluster.drift")
     assert result.verdict is Verdict.PASS
     assert "namespace/redis: not created by Sturdis" in result.seen
-    by_us = changed(bare, OURS)
-    assert finding(seen(live=LIVE | {ref: by_us}), "cluster.drift").verdict is Verdict.FAIL
+    by_us = copy_and_modify(bare, OURS)
+    assert (
+        get_check_finding(with_cluster(live=LIVE | {ref: by_us}), "cluster.drift").verdict
+        is Verdict.FAIL
+    )
     labels = LIVE[ref]["metadata"]["labels"] | {"pod-security.kubernetes.io/enforce": "baseline"}
-    from_the_tree = changed(LIVE[ref], put("metadata", "labels", value=labels))
-    assert finding(seen(live=LIVE | {ref: from_the_tree}), "cluster.drift").verdict is Verdict.FAIL
+    from_the_tree = copy_and_modify(LIVE[ref], put("metadata", "labels", value=labels))
+    assert (
+        get_check_finding(with_cluster(live=LIVE | {ref: from_the_tree}), "cluster.drift").verdict
+        is Verdict.FAIL
+    )
 
 
 @pytest.mark.parametrize(
@@ -286,20 +292,20 @@ def test_image_is_pinned_by_digest_or_fixed_tag(image, pinned):
 
 def test_drift_includes_the_network_policy():
     spec = Spec(access=Access(network_policy=True))
-    desired = objects.place(spec).wanted
-    result = finding(seen(wanted=desired), "cluster.drift", spec)
+    desired = objects.build_cluster_deployment(spec).wanted
+    result = get_check_finding(with_cluster(wanted=desired), "cluster.drift", spec)
     assert (result.verdict, result.seen) == (Verdict.FAIL, "networkpolicy/redis does not exist")
 
 
 def test_reports_claim_without_a_status():
-    bare = {key: value for key, value in CLAIM_SEEN.items() if key != "status"}
-    assert finding(seen(claim=bare), "cluster.claim").verdict is Verdict.FAIL
+    bare = {key: value for key, value in LIVE_CLAIM.items() if key != "status"}
+    assert get_check_finding(with_cluster(claim=bare), "cluster.claim").verdict is Verdict.FAIL
 
 
 def test_advice_under_argo_cd_points_to_git():
     (ref,) = (candidate for candidate in LIVE if candidate.kind.kind == "StatefulSet")
-    kept = changed(LIVE[ref], lambda it: it["spec"].update(replicas=3))
+    kept = copy_and_modify(LIVE[ref], lambda it: it["spec"].update(replicas=3))
     kept["metadata"]["managedFields"] = [{"manager": "argocd-controller", "operation": "Apply"}]
-    do = finding(seen(live=LIVE | {ref: kept}), "cluster.drift").do
-    assert commands_in(do) == ["sturdis render -o DIR"]
+    do = get_check_finding(with_cluster(live=LIVE | {ref: kept}), "cluster.drift").do
+    assert extract_commands(do) == ["sturdis render -o DIR"]
     assert do.endswith("\nThen commit the rendered files")

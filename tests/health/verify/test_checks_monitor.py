@@ -2,10 +2,10 @@
 
 import pytest
 
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.report import Verdict
-from tests.support.healthy_facts import finding
-from tests.support.in_cluster import PROMETHEUS, seen
+from tests.support.healthy_facts import get_check_finding
+from tests.support.in_cluster import PROMETHEUS, with_cluster
 
 pytestmark = pytest.mark.pure
 
@@ -15,54 +15,63 @@ BY_NAME = {"matchLabels": {"kubernetes.io/metadata.name": "redis"}}
 BY_TEAM = {"matchLabels": {"team": "mail"}}
 
 
-def prometheus(monitors, namespaces, home="monitoring"):
+def make_prometheus(monitors, namespaces, home="monitoring"):
     spec = {"serviceMonitorSelector": monitors, "serviceMonitorNamespaceSelector": namespaces}
     return PROMETHEUS | {"metadata": {"name": "main", "namespace": home}, "spec": spec}
 
 
-def where(key, operator, *values):
+def make_selector(key, operator, *values):
     return {"matchExpressions": [{"key": key, "operator": operator, "values": list(values)}]}
 
 
-def judged(*prometheuses, **changes):
-    return finding(seen(prometheuses=prometheuses, **changes), "cluster.monitor")
+def check_monitor(*prometheuses, **changes):
+    return get_check_finding(with_cluster(prometheuses=prometheuses, **changes), "cluster.monitor")
 
 
 @pytest.mark.parametrize(
     ("found", "is_selected"),
     [
-        (prometheus({}, {}), True),
-        (prometheus(None, {}), False),
-        (prometheus(STACK, {}), False),
-        (prometheus({}, None), False),
-        (prometheus({}, None, home="redis"), True),
-        (prometheus({}, BY_NAME), True),
-        (prometheus({}, BY_TEAM), True),
-        (prometheus({}, where("team", "NotIn", "mail")), False),
-        (prometheus(where(NAME, "Exists"), {}), True),
-        (prometheus(where(NAME, "DoesNotExist"), {}), False),
-        (prometheus(where(NAME, "In", "other"), {}), False),
-        (prometheus(where("release", "NotIn", "stack"), {}), True),
+        (make_prometheus({}, {}), True),
+        (make_prometheus(None, {}), False),
+        (make_prometheus(STACK, {}), False),
+        (make_prometheus({}, None), False),
+        (make_prometheus({}, None, home="redis"), True),
+        (make_prometheus({}, BY_NAME), True),
+        (make_prometheus({}, BY_TEAM), True),
+        (make_prometheus({}, make_selector("team", "NotIn", "mail")), False),
+        (make_prometheus(make_selector(NAME, "Exists"), {}), True),
+        (make_prometheus(make_selector(NAME, "DoesNotExist"), {}), False),
+        (make_prometheus(make_selector(NAME, "In", "other"), {}), False),
+        (make_prometheus(make_selector("release", "NotIn", "stack"), {}), True),
     ],
 )
 def test_the_monitor_passes_only_if_both_selectors_match(found, is_selected):
-    assert judged(found).verdict is (Verdict.PASS if is_selected else Verdict.FAIL)
+    assert check_monitor(found).verdict is (Verdict.PASS if is_selected else Verdict.FAIL)
 
 
 def test_the_missing_label_is_named_and_one_matching_prometheus_is_enough():
-    ignored = judged(prometheus(STACK, {}))
+    ignored = check_monitor(make_prometheus(STACK, {}))
     assert "Prometheus monitoring/main only selects ServiceMonitors" in ignored.seen
     assert ignored.seen.endswith("labeled release=stack")
     assert "`labels` in sturdis.yaml" in ignored.do
-    assert judged(prometheus(STACK, {}), PROMETHEUS).verdict is Verdict.PASS
+    assert check_monitor(make_prometheus(STACK, {}), PROMETHEUS).verdict is Verdict.PASS
 
 
 def test_selectors_or_labels_that_cannot_be_read_are_unknown():
-    forbidden = Unseen("may not list")
-    assert finding(seen(prometheuses=forbidden), "cluster.monitor").verdict is Verdict.UNKNOWN
-    assert judged(prometheus({}, BY_TEAM), namespace_labels=forbidden).verdict is Verdict.UNKNOWN
-    assert judged(prometheus({}, BY_NAME), namespace_labels=forbidden).verdict is Verdict.PASS
+    forbidden = Unavailable("may not list")
+    assert (
+        get_check_finding(with_cluster(prometheuses=forbidden), "cluster.monitor").verdict
+        is Verdict.UNKNOWN
+    )
+    assert (
+        check_monitor(make_prometheus({}, BY_TEAM), namespace_labels=forbidden).verdict
+        is Verdict.UNKNOWN
+    )
+    assert (
+        check_monitor(make_prometheus({}, BY_NAME), namespace_labels=forbidden).verdict
+        is Verdict.PASS
+    )
 
 
 def test_a_cluster_without_any_prometheus_warns():
-    assert judged().verdict is Verdict.WARN
+    assert check_monitor().verdict is Verdict.WARN

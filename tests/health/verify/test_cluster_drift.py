@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.model.manifests import HIDDEN, drift
+from sturdis.model.manifests import SECRET_PLACEHOLDER, find_drift
 
 pytestmark = pytest.mark.pure
 
@@ -28,14 +28,14 @@ pytestmark = pytest.mark.pure
         ({"a": "# new\nx 1\n"}, {"a": "# old\nx 2\n"}, ["a x 2, not x 1"]),
         ({"a": "x 1\ny 1\n"}, {"a": "x 1\nz 1\ny 1\n"}, ["a z 1, not nothing"]),
         ({"a": [{"name": "p", "x": 1}]}, {"a": [{"x": 1}]}, ["a[0].name nothing, not p"]),
-        ({"data": {"a.conf": "x 1\n"}}, {"data": {"a.conf": "requirepass hunter2\n"}}, [f"data[a.conf] {HIDDEN}, not x 1"]),  # noqa: E501
+        ({"data": {"a.conf": "x 1\n"}}, {"data": {"a.conf": "requirepass hunter2\n"}}, [f"data[a.conf] {SECRET_PLACEHOLDER}, not x 1"]),  # noqa: E501
         ({"selector": {"a": "b"}}, {"selector": {"a": "b", "c": 1}}, ["selector.c 1, not nothing"]),
         ({"labels": {"a": "b"}}, {"labels": {"a": "b", "c": "d"}}, []),
         ({"a": "# new\nx 1\n"}, {"a": "# old\nx 1\n"}, ["a # old, not # new"]),
     ],
 )  # fmt: skip
 def test_a_difference_names_the_field_and_both_values(wanted, live, told):
-    assert [str(difference) for difference in drift(wanted, live)] == told
+    assert [str(difference) for difference in find_drift(wanted, live)] == told
 
 
 JSON = st.recursive(
@@ -54,4 +54,4 @@ def test_extra_fields_are_not_drift(wanted, beside):
     live = copy.deepcopy(wanted)
     if isinstance(live, dict):
         live |= beside
-    assert list(drift(wanted, live)) == []
+    assert list(find_drift(wanted, live)) == []

@@ -9,14 +9,14 @@ import pytest
 from sturdis.model.commands import shell_command
 from tests.support.examining import SETTINGS, add
 from tests.support.faults import url_of
-from tests.support.running import SERVERS, commands_in, sturdis, type_line
+from tests.support.running import SERVERS, extract_commands, run_printed_command, sturdis
 from tests.support.servers import Server, start_server
-from tests.support.verdicts import verdicts
+from tests.support.verdicts import get_verdicts
 
 JOBS = 20
 
 
-def waiting_jobs(server: Server) -> list[tuple[object, object]]:
+def read_waiting_jobs(server: Server) -> list[tuple[object, object]]:
     ids = server.call("LRANGE", "bull:mails:wait", 0, -1)
     assert isinstance(ids, tuple)
     return [(job, server.call("HMGET", b"bull:mails:%s" % job, "name", "data")) for job in ids]
@@ -32,9 +32,9 @@ def test_jobs_survive_the_advice_for_a_deleted_data_directory(tmp_path, program)
     with start_server(directory, *SETTINGS, server=program) as server:
         url = url_of(server)
         asyncio.run(add(url, JOBS))
-        before = waiting_jobs(server)
+        before = read_waiting_jobs(server)
         assert len(before) == JOBS
-        assert verdicts(url)[1]["persistence.folder"] == "pass"
+        assert get_verdicts(url)[1]["persistence.folder"] == "pass"
         shutil.rmtree(directory)
 
         result = sturdis("verify", url)
@@ -43,11 +43,11 @@ def test_jobs_survive_the_advice_for_a_deleted_data_directory(tmp_path, program)
         assert finding.startswith("fail[persistence.folder] ")
         in_order = "do not restart.*queues export.*and restart the server.*queues restore"
         assert re.search(in_order, finding, re.DOTALL)
-        export, restore = commands_in(finding)
-        type_line(f"{here} && {export}")
+        export, restore = extract_commands(finding)
+        run_printed_command(f"{here} && {export}")
 
     with start_server(directory, *SETTINGS, port=server.port, server=program) as restarted:
         assert restarted.call("DBSIZE") == 0
-        type_line(f"{here} && {restore} --yes")  # it asks for confirmation
-        assert waiting_jobs(restarted) == before
-        assert verdicts(url)[1]["persistence.folder"] == "pass"
+        run_printed_command(f"{here} && {restore} --yes")  # it asks for confirmation
+        assert read_waiting_jobs(restarted) == before
+        assert get_verdicts(url)[1]["persistence.folder"] == "pass"

@@ -6,12 +6,12 @@ import shutil
 import pytest
 
 from sturdis.access.connect.server import at_address
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.model import address
 from tests.support import dragonfly
-from tests.support.running import commands_in, sturdis, type_line
-from tests.support.verdicts import not_passed
+from tests.support.running import extract_commands, run_printed_command, sturdis
+from tests.support.verdicts import get_non_passing
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -46,15 +46,15 @@ BY_NATURE = {
 )
 @pytest.mark.tier("proc")
 def test_startup_flags_decide_bullmq_compatibility(tmp_path, mode, more):
-    with dragonfly.standing_in(tmp_path, mode) as url:
-        status, verdicts = not_passed("--write", url)
+    with dragonfly.fake_dragonfly(tmp_path, mode) as url:
+        status, verdicts = get_non_passing("--write", url)
     assert status == 1
     assert verdicts == BY_NATURE | more
 
 
 @pytest.mark.slow
 def test_reports_queues_that_need_a_hash_tag(tmp_path):
-    with dragonfly.standing_in(tmp_path) as url:
+    with dragonfly.fake_dragonfly(tmp_path) as url:
         for name in ("mails", "{sms}"):
             sturdis("cli", "--target", url, "hset", f"bull:{name}:meta", "version", "bullmq:6.7.0")
         checked = json.loads(sturdis("verify", "--json", url).stdout)["checks"]
@@ -65,7 +65,7 @@ def test_reports_queues_that_need_a_hash_tag(tmp_path):
 
 @pytest.mark.slow
 def test_missing_aof_is_the_worst_finding(tmp_path):
-    with dragonfly.standing_in(tmp_path) as url:
+    with dragonfly.fake_dragonfly(tmp_path) as url:
         report = json.loads(sturdis("doctor", "--json", url).stdout)
     (only,) = report["findings"]
     assert only["id"] == "persistence.appendonly"
@@ -77,17 +77,17 @@ def test_missing_aof_is_the_worst_finding(tmp_path):
 
 @pytest.mark.slow
 def test_advises_a_snapshot_schedule_if_missing(tmp_path):
-    with dragonfly.standing_in(tmp_path) as url, Link(address.parse(url)) as conn:
+    with dragonfly.fake_dragonfly(tmp_path) as url, RedisConnection(address.parse(url)) as conn:
         conn.call("CONFIG", "SET", "snapshot_cron", "")
         conn.call("CONFIG", "SET", "dbfilename", "dump-{timestamp}")
         (only,) = json.loads(sturdis("doctor", "--json", url).stdout)["findings"]
         assert "or the disk will fill up" in only["do"]
-        type_line(commands_in(only["do"])[0])
+        run_printed_command(extract_commands(only["do"])[0])
         assert conn.call("CONFIG", "GET", "snapshot_cron")[1] == b"* * * * *"
 
 
 def test_advise_works_on_dragonfly(tmp_path):
-    with dragonfly.standing_in(tmp_path) as url:
+    with dragonfly.fake_dragonfly(tmp_path) as url:
         report = json.loads(sturdis("advise", "--json", "--seconds", "1", url).stdout)
     unknown = {resource["name"] for resource in report["rooms"] if resource["times"] is None}
     assert unknown == {"disk", "restart"}
@@ -97,11 +97,11 @@ def test_advise_works_on_dragonfly(tmp_path):
 def test_full_memory_and_a_failed_snapshot_are_found_without_a_write(tmp_path):
     with (
         dragonfly.with_backend(tmp_path / "data", dragonfly.UNDECLARED) as (url, backend),
-        Link(address.parse(url)) as conn,
+        RedisConnection(address.parse(url)) as conn,
     ):
         shutil.rmtree(tmp_path / "data")
         conn.call_all([("SAVE",), ("CONFIG", "SET", "maxmemory", 100_000)])
-        verdicts = not_passed(url)[1]
+        verdicts = get_non_passing(url)[1]
         findings = json.loads(sturdis("doctor", "--json", url).stdout)["findings"]
         assert backend.info("persistence")["rdb_changes_since_last_save"] == "0"
     assert (verdicts["memory.used"], verdicts["persistence.snapshots"]) == ("fail", "fail")
@@ -111,7 +111,10 @@ def test_full_memory_and_a_failed_snapshot_are_found_without_a_write(tmp_path):
 
 
 def test_emulated_cluster_mode_is_one_server(tmp_path):
-    with dragonfly.standing_in(tmp_path) as url, Link(address.parse(f"{url}/2")) as conn:
+    with (
+        dragonfly.fake_dragonfly(tmp_path) as url,
+        RedisConnection(address.parse(f"{url}/2")) as conn,
+    ):
         assert at_address(url).kind == "single"
         assert not Masters(conn).is_cluster
         assert b" db=2 " in conn.call("CLIENT", "LIST", "ID", conn.call("CLIENT", "ID"))

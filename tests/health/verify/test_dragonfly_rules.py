@@ -4,22 +4,22 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.health.advise import resource_headroom, tuning
-from sturdis.health.advise.workload import Sample, between
+from sturdis.health.advise.workload import WorkloadSample, compute_workload
 from sturdis.health.verify import checks
 from sturdis.model import replies
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Spec
-from tests.support.dragonfly import recorded
+from tests.support.dragonfly import read_recording
 from tests.support.healthy_facts import HEALTHY
 
 pytestmark = pytest.mark.pure
 
-INFO = replies.parse(recorded("info-emulated"))
-FAILED = replies.parse(recorded("info-persistence-failed"))
+INFO = replies.parse(read_recording("info-emulated"))
+FAILED = replies.parse(read_recording("info-persistence-failed"))
 MAXMEMORY = int(INFO["maxmemory"])
 
 
-def facts(**fields):
+def make_facts(**fields):
     info = INFO | {name: str(value) for name, value in fields.items()}
     return replace(HEALTHY, info=info, config={"rss_oom_deny_ratio": "1.25"})
 
@@ -39,7 +39,7 @@ def facts(**fields):
     ],
 )
 def test_judges_dragonfly_facts(fields, check, verdict):
-    findings = checks.check(Spec(), facts(**fields)).findings
+    findings = checks.check(Spec(), make_facts(**fields)).findings
     assert [finding.verdict for finding in findings if finding.check == check] == [verdict]
 
 
@@ -53,29 +53,30 @@ def test_judges_dragonfly_facts(fields, check, verdict):
 )
 def test_advises_bind_only_when_known_to_be_missing(listening, verdict, advises_bind):
     machine = replace(HEALTHY.machine, listening=listening)
-    report = checks.check(Spec(), replace(facts(), machine=machine, password_required=False))
+    report = checks.check(Spec(), replace(make_facts(), machine=machine, password_required=False))
     (access,) = (finding for finding in report.findings if finding.check == "access")
     assert (access.verdict, "--bind" in access.do) == (verdict, advises_bind)
 
 
-def load_of(seconds=1, **later):
-    first = facts(used_cpu_user="10.0", used_cpu_sys="0.0").info
-    return between(
-        Sample(0, first, {}), Sample(seconds, facts(used_cpu_sys="0.0", **later).info, {})
+def compute_load(seconds=1, **later):
+    first = make_facts(used_cpu_user="10.0", used_cpu_sys="0.0").info
+    return compute_workload(
+        WorkloadSample(0, first, {}),
+        WorkloadSample(seconds, make_facts(used_cpu_sys="0.0", **later).info, {}),
     )
 
 
 def test_parses_process_cpu_time_with_unpadded_microseconds():
-    load = load_of(used_cpu_user="10.50310", used_cpu_user_main_thread="4.0")
+    load = compute_load(used_cpu_user="10.50310", used_cpu_user_main_thread="4.0")
     assert load.processor == pytest.approx(0.05031)
 
 
 @pytest.mark.parametrize(("cores", "times"), [(0.1, 8), (0.4, None), (1.6, 1)])
 def test_two_thread_headroom_is_given_only_when_unambiguous(cores, times):
-    load = load_of(seconds=10, used_cpu_user=f"{10 + round(10 * cores)}.0")
+    load = compute_load(seconds=10, used_cpu_user=f"{10 + round(10 * cores)}.0")
     (headroom,) = (
         resource
-        for resource in resource_headroom.rooms(facts(), load, 60)
+        for resource in resource_headroom.estimate_headroom(make_facts(), load, 60)
         if resource.name == "processor"
     )
     assert headroom.times == pytest.approx(times)
@@ -83,6 +84,6 @@ def test_two_thread_headroom_is_given_only_when_unambiguous(cores, times):
 
 def test_blocked_time_is_not_load():
     waits = "calls=1000,usec=50000000"
-    load = load_of(used_cpu_user="10.0", cmdstat_bzpopmin=waits, cmdstat_evalsha=waits)
+    load = compute_load(used_cpu_user="10.0", cmdstat_bzpopmin=waits, cmdstat_evalsha=waits)
     assert load.script_time_share == 0
-    assert tuning.tips(Spec(), facts(), load) == ()
+    assert tuning.collect_tips(Spec(), make_facts(), load) == ()

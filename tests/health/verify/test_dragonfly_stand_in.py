@@ -5,11 +5,11 @@ import shutil
 
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model import address, replies
-from sturdis.model.replies import ErrorReply, for_people, text
+from sturdis.model.replies import ErrorReply, as_text, format_for_terminal
 from tests.support import dragonfly
-from tests.support.dragonfly import recorded, sections
+from tests.support.dragonfly import parse_sections, read_recording
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -23,7 +23,7 @@ NOT_IMITATED = (
 )
 
 
-def exchanges(transcript):
+def parse_transcript(transcript):
     """Give each command of a session of redis-cli as typed, its words, and what was printed."""
     for exchange in re.split(r"(?m)^> ", transcript)[1:]:
         lines = exchange.splitlines()
@@ -35,28 +35,32 @@ def exchanges(transcript):
             yield command_line, args, printed
 
 
-def plain(printed):
+def normalize_reply(printed):
     """Give a reply without a script's digest, and without what redis-cli adds to SYNC."""
     printed = re.sub(r"SYNC with master failed: -(.*)\n.*", r"(error) \1", printed)
     return re.sub(r" \(call to \w+\)| script: (\w+, )?on @user_script.*", "", printed)
 
 
 def test_commands_get_the_recorded_replies_also_with_full_memory(tmp_path):
-    usual, full = recorded("replies").replace("/data", str(tmp_path)).split("-- memory is full\n")
+    usual, full = (
+        read_recording("replies").replace("/data", str(tmp_path)).split("-- memory is full\n")
+    )
     with (
-        dragonfly.standing_in(tmp_path, dragonfly.UNDECLARED) as url,
-        Link(address.parse(url)) as conn,
+        dragonfly.fake_dragonfly(tmp_path, dragonfly.UNDECLARED) as url,
+        RedisConnection(address.parse(url)) as conn,
     ):
         conn.call("ZADD", "bull:mails:failed", 1, 1)
         conn.call("HSET", "bull:mails:61", "data", "{}")
         conn.call("LPUSH", "bull:mails:wait", 60, 61)
         for transcript in (usual, full):
-            entries = [*exchanges(transcript)]
+            entries = [*parse_transcript(transcript)]
             got = {
-                command_line: plain(for_people(conn.call(*args)))
+                command_line: normalize_reply(format_for_terminal(conn.call(*args)))
                 for command_line, args, _it in entries
             }
-            assert got == {command_line: plain(printed) for command_line, _args, printed in entries}
+            assert got == {
+                command_line: normalize_reply(printed) for command_line, _args, printed in entries
+            }
             conn.call("CONFIG", "SET", "maxmemory", 1)
         assert conn.call("INCR", "bull:mails:id") == 1
         assert conn.call("EVAL", "return type(redis.acl_check_cmd)", 0) == b"nil"
@@ -66,26 +70,38 @@ def test_commands_get_the_recorded_replies_also_with_full_memory(tmp_path):
     ("mode", "file"), [(dragonfly.UNDECLARED, "info-render"), (dragonfly.EMULATED, "info-emulated")]
 )
 def test_info_and_client_list_have_the_recorded_fields(tmp_path, mode, file):
-    with dragonfly.standing_in(tmp_path, mode) as url, Link(address.parse(url)) as conn:
-        everything, bare = (sections(text(conn.call("INFO", *more))) for more in (["all"], []))
-        own = replies.parts(text(conn.call("CLIENT", "LIST")).splitlines()[-1], between=" ")
-    real = sections(recorded(file))
+    with (
+        dragonfly.fake_dragonfly(tmp_path, mode) as url,
+        RedisConnection(address.parse(url)) as conn,
+    ):
+        everything, bare = (
+            parse_sections(as_text(conn.call("INFO", *more))) for more in (["all"], [])
+        )
+        own = replies.parse_subfields(
+            as_text(conn.call("CLIENT", "LIST")).splitlines()[-1], between=" "
+        )
+    real = parse_sections(read_recording(file))
     del real["Commandstats"], everything["Commandstats"]
     assert {title: [*fields] for title, fields in everything.items()} == {
         title: [*fields] for title, fields in real.items()
     }
     assert everything["Cluster"] == real["Cluster"]
     assert "Persistence" not in bare
-    assert [*own] == [*replies.parts(recorded("client-list").splitlines()[0], between=" ")]
+    assert [*own] == [
+        *replies.parse_subfields(read_recording("client-list").splitlines()[0], between=" ")
+    ]
     assert own["name"] == own["id"]
 
 
 def test_a_failed_snapshot_leaves_the_status_ok(tmp_path):
-    with dragonfly.standing_in(tmp_path / "data") as url, Link(address.parse(url)) as conn:
+    with (
+        dragonfly.fake_dragonfly(tmp_path / "data") as url,
+        RedisConnection(address.parse(url)) as conn,
+    ):
         shutil.rmtree(tmp_path / "data")
         assert isinstance(conn.call("SAVE"), ErrorReply)
-        got = replies.parse(text(conn.call("INFO", "persistence")))
-    real = replies.parse(recorded("info-persistence-failed"))
+        got = replies.parse(as_text(conn.call("INFO", "persistence")))
+    real = replies.parse(read_recording("info-persistence-failed"))
     assert [*got] == [*real]
     for name in ("last_error", "rdb_last_bgsave_status"):
         assert got[name] == real[name]
@@ -101,5 +117,8 @@ def test_a_failed_snapshot_leaves_the_status_ok(tmp_path):
 )
 def test_its_flags_decide_which_keys_a_script_may_use(tmp_path, mode, allowed):
     look = ("EVAL", "return redis.call('EXISTS', ARGV[1])", 1, "{a}:1")
-    with dragonfly.standing_in(tmp_path, mode) as url, Link(address.parse(url)) as conn:
+    with (
+        dragonfly.fake_dragonfly(tmp_path, mode) as url,
+        RedisConnection(address.parse(url)) as conn,
+    ):
         assert [key for key in ("{a}:1", "{a}:2", "b") if conn.call(*look, key) == 0] == allowed

@@ -9,11 +9,11 @@ import sys
 import pytest
 
 from sturdis.access.kubernetes.owners import TRACKING_ID
-from sturdis.health.verify.environment import closest
+from sturdis.health.verify.environment import find_closest_environment
 from sturdis.model.render import objects
 from sturdis.model.spec.load import load_spec_file
-from tests.support.api_server import holding
-from tests.support.http_servers import answering
+from tests.support.api_server import serve_objects
+from tests.support.http_servers import fixed_response_server
 
 ALIKE = "environments: {stage: {}, prod: {}}\n"
 
@@ -30,12 +30,12 @@ for typed in (None, "stage"):
 """
 
 
-def deployed(folder, text, environment):
+def make_deployment(folder, text, environment):
     """Give a spec file, and the StatefulSet of one of its environments."""
     path = folder / "sturdis.yaml"
     path.write_text(f"access: {{passwordSecret: auth}}\n{text}")
     file = load_spec_file(path)
-    manifests = objects.place(file.get_deployment(environment).spec).wanted
+    manifests = objects.build_cluster_deployment(file.get_deployment(environment).spec).wanted
     (live,) = (
         copy.deepcopy(manifest) for manifest in manifests if manifest["kind"] == "StatefulSet"
     )
@@ -47,7 +47,7 @@ def deployed(folder, text, environment):
     ("text", "environment"), [("", "prod"), ("", "stage"), ("", None), (ALIKE, "prod")]
 )
 def test_the_closest_environment_is_the_deployed_one(text, environment, tmp_path):
-    assert closest(*deployed(tmp_path, text, environment)) == environment
+    assert find_closest_environment(*make_deployment(tmp_path, text, environment)) == environment
 
 
 @pytest.mark.slow
@@ -55,9 +55,9 @@ def test_the_closest_environment_is_the_deployed_one(text, environment, tmp_path
     ("annotations", "found"), [({TRACKING_ID: "redis:apps"}, "prod 20Gi"), ({}, "None 10Gi")]
 )
 def test_environment_is_inferred_only_under_gitops_and_if_not_given(annotations, found, tmp_path):
-    _file, live = deployed(tmp_path, "", "prod")
+    _file, live = make_deployment(tmp_path, "", "prod")
     live["metadata"].setdefault("annotations", {}).update(annotations)
-    with answering("application/json", json.dumps(live).encode()) as server:
+    with fixed_response_server("application/json", json.dumps(live).encode()) as server:
         (tmp_path / "config").write_text(
             f'clusters: [{{name: there, cluster: {{server: "{server}"}}}}]\n'
             "users: [{name: nobody, user: {}}]\n"
@@ -72,10 +72,10 @@ def test_environment_is_inferred_only_under_gitops_and_if_not_given(annotations,
 
 @pytest.mark.slow
 def test_doctor_advises_commands_for_the_deployed_environment(tmp_path):
-    _file, live = deployed(tmp_path, "", "prod")
+    _file, live = make_deployment(tmp_path, "", "prod")
     live["metadata"].setdefault("annotations", {})[TRACKING_ID] = "redis:apps"
     live["spec"]["replicas"] = 1
-    with holding([live], tmp_path) as kubeconfig:
+    with serve_objects([live], tmp_path) as kubeconfig:
         result = subprocess.run(
             [sys.executable, "-m", "sturdis", "doctor", "--context", "there", "--json"],
             cwd=tmp_path, env=os.environ | {"KUBECONFIG": str(kubeconfig)},

@@ -3,36 +3,38 @@
 import pytest
 
 from sturdis.health.verify import checks
-from sturdis.model.facts import NotVisible, Unseen
-from sturdis.model.render.workload import placement
+from sturdis.model.facts import NotVisible, Unavailable
+from sturdis.model.render.workload import build_placement
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Pod, Spec
 from sturdis.model.spec.proxy import Proxy
-from tests.support.in_cluster import CLAIM_SEEN, POD_SEEN, changed, put, seen
+from tests.support.in_cluster import LIVE_CLAIM, LIVE_POD, copy_and_modify, put, with_cluster
 
 pytestmark = pytest.mark.pure
 
 SPEC = Spec(pod=Pod(lost_node_seconds=5))
 PROXIED = Spec(pod=SPEC.pod, proxy=Proxy(every_node=True))
-APPLIED = placement(SPEC.pod, lost_node_seconds=5)["tolerations"]
+APPLIED = build_placement(SPEC.pod, lost_node_seconds=5)["tolerations"]
 BOTH = "delete-both-statefulset-and-deployment-pod"
 
 
-def setting(value):
+def make_setting(value):
     return {"metadata": {"namespace": "storage"}, "value": value}
 
 
-def judged(policy, driver="driver.longhorn.io", spec=SPEC, tolerations=APPLIED):
-    pod = changed(POD_SEEN, put("spec", "tolerations", value=tolerations))
+def check_lost_node(policy, driver="driver.longhorn.io", spec=SPEC, tolerations=APPLIED):
+    pod = copy_and_modify(LIVE_POD, put("spec", "tolerations", value=tolerations))
     annotations = {"volume.kubernetes.io/storage-provisioner": driver}
-    claim = changed(CLAIM_SEEN, put("metadata", "annotations", value=annotations))
-    findings = checks.check(spec, seen(node_down_policy=policy, claim=claim, pod=pod)).findings
+    claim = copy_and_modify(LIVE_CLAIM, put("metadata", "annotations", value=annotations))
+    findings = checks.check(
+        spec, with_cluster(node_down_policy=policy, claim=claim, pod=pod)
+    ).findings
     return next((finding for finding in findings if finding.check == "cluster.lost_node"), None)
 
 
 @pytest.mark.parametrize("value", ["delete-statefulset-pod", BOTH])
 def test_passes_if_longhorn_deletes_pods_of_stateful_sets(value):
-    finding = judged(setting(value))
+    finding = check_lost_node(make_setting(value))
     assert finding.verdict is Verdict.PASS
     assert "socketTimeout" in finding.seen
 
@@ -42,34 +44,34 @@ def test_passes_if_longhorn_deletes_pods_of_stateful_sets(value):
     [("do-nothing", "delete-statefulset-pod"), ("delete-deployment-pod", BOTH)],
 )
 def test_advised_policy_includes_the_current_one(value, advised):
-    finding = judged(setting(value))
+    finding = check_lost_node(make_setting(value))
     assert finding.verdict is Verdict.FAIL
     for phrase in ("-n storage patch", f'"value": "{advised}"', "the whole cluster"):
         assert phrase in finding.do
 
 
-@pytest.mark.parametrize("policy", [Unseen("forbidden"), NotVisible("no Longhorn")])
+@pytest.mark.parametrize("policy", [Unavailable("forbidden"), NotVisible("no Longhorn")])
 def test_a_policy_that_cannot_be_read_is_unknown(policy):
-    finding = judged(policy)
+    finding = check_lost_node(policy)
     assert finding.verdict is Verdict.UNKNOWN
     assert policy.reason in finding.seen
 
 
 def test_policy_does_not_apply_to_other_drivers():
-    assert judged(setting(BOTH), driver="ebs.csi.aws.com").verdict is Verdict.UNKNOWN
+    assert check_lost_node(make_setting(BOTH), driver="ebs.csi.aws.com").verdict is Verdict.UNKNOWN
 
 
 def test_is_not_listed_unless_the_spec_asks_for_it():
-    assert judged(setting("do-nothing"), spec=Spec()) is None
+    assert check_lost_node(make_setting("do-nothing"), spec=Spec()) is None
 
 
 @pytest.mark.parametrize(("more", "words"), [({"tolerationSeconds": 300}, "300s"), ({}, "never")])
 def test_judges_the_tolerations_of_the_live_pod(more, words):
     toleration = {"operator": "Exists", "effect": "NoExecute"} | more
-    finding = judged(setting(BOTH), tolerations=[toleration])
+    finding = check_lost_node(make_setting(BOTH), tolerations=[toleration])
     assert finding.verdict is Verdict.FAIL
     assert words in finding.seen
 
 
 def test_clients_need_a_timeout_until_the_proxy_is_in_use():
-    assert "socketTimeout" in judged(setting(BOTH), spec=PROXIED).seen
+    assert "socketTimeout" in check_lost_node(make_setting(BOTH), spec=PROXIED).seen

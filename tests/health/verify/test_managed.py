@@ -8,7 +8,7 @@ import threading
 import hiredis
 import pytest
 
-from sturdis.access.redis.client import Link, packed
+from sturdis.access.redis.client import RedisConnection, encode_command
 from sturdis.health.doctor.observe import queues as observe_queues
 from sturdis.health.verify import checks
 from sturdis.health.verify.redis_target import RedisTarget
@@ -32,7 +32,7 @@ DECLINED = {
 
 
 @contextlib.contextmanager
-def provider(port, declined, visible_settings):
+def run_provider_proxy(port, declined, visible_settings):
     """Stand in for a provider's proxy, which sends `declined` for CONFIG of all but `visible_settings`."""
 
     class Proxy(socketserver.BaseRequestHandler):
@@ -44,7 +44,7 @@ def provider(port, declined, visible_settings):
                     reader.feed(data)
                     while args := reader.gets():
                         is_hidden = args[0] == b"CONFIG" and args[-1] not in visible_settings
-                        real.sendall(packed(declined if is_hidden else args))
+                        real.sendall(encode_command(declined if is_hidden else args))
                 real.shutdown(socket.SHUT_RDWR)
 
         def answer(self, real):
@@ -71,7 +71,7 @@ def server(tmp_path_factory):
 @pytest.mark.parametrize("shown", [(), (b"timeout", b"maxmemory", b"dir")], ids=["none", "some"])
 @pytest.mark.parametrize("way", DECLINED)
 def test_finds_policy_for_any_config_get_error(server, way, shown):
-    with provider(server.port, DECLINED[way], shown) as url:
+    with run_provider_proxy(server.port, DECLINED[way], shown) as url:
         findings = {finding.check: finding for finding in verify(url).findings}
     policy = findings["memory.policy"]
     assert (policy.verdict, policy.seen) == (Verdict.FAIL, "maxmemory-policy volatile-lru")
@@ -90,10 +90,12 @@ def test_timed_out_search_gives_no_verdict_on_cache_or_queues(tmp_path):
         address = Address(LOOPBACK, server.port)
         target = RedisTarget(address, read_only=True, has_spec=False, search_seconds=0)
         report = checks.check(Spec(), target.observe())
-        with Link(address) as conn:
+        with RedisConnection(address) as conn:
             search = observe_queues.search(conn, seconds=0)
     findings = {finding.check: finding for finding in report.findings}
     assert report.coverage.keys_searched < report.coverage.keys == 100_000
     assert findings["bullmq.release"].verdict is Verdict.UNKNOWN
     assert "BullMQ queue" not in findings["memory.policy"].seen
-    assert "of 100,000 keys" in observe_queues.left_out(search.databases, (), search.coverage)
+    assert "of 100,000 keys" in observe_queues.describe_skipped(
+        search.databases, (), search.coverage
+    )

@@ -8,31 +8,31 @@ from sturdis.model.render.metadata import proxy_selector
 from sturdis.model.render.objects import deployment
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Spec
-from tests.support.healthy_facts import finding
-from tests.support.in_cluster import POD_SEEN, put, seen, with_live
+from tests.support.healthy_facts import get_check_finding
+from tests.support.in_cluster import LIVE_POD, put, with_cluster, with_live
 
 pytestmark = pytest.mark.pure
 
 SPEC = Spec(profile="plain")
 RENDERED = deployment(SPEC)
-PLAIN_POD = POD_SEEN | {"spec": RENDERED["statefulset.yaml"]["spec"]["template"]["spec"]}
+PLAIN_POD = LIVE_POD | {"spec": RENDERED["statefulset.yaml"]["spec"]["template"]["spec"]}
 
 
-def verdict(check, pod):
-    facts = replace(seen(wanted=tuple(RENDERED.values()), pod=pod), guarded=False)
-    return finding(facts, check, SPEC).verdict
+def get_verdict(check, pod):
+    facts = replace(with_cluster(wanted=tuple(RENDERED.values()), pod=pod), guarded=False)
+    return get_check_finding(facts, check, SPEC).verdict
 
 
 @pytest.mark.parametrize("check", ["persistence.lasting", "settings.lasting"])
 def test_settings_last_only_if_the_pod_has_the_rendered_arguments(check):
-    assert verdict(check, PLAIN_POD) is Verdict.PASS
-    assert verdict(check, POD_SEEN) is Verdict.UNKNOWN
+    assert get_verdict(check, PLAIN_POD) is Verdict.PASS
+    assert get_verdict(check, LIVE_POD) is Verdict.UNKNOWN
 
 
 def test_does_not_claim_that_a_guard_checked_the_volume():
-    assert verdict("persistence.loaded", PLAIN_POD) is Verdict.NOT_APPLICABLE
+    assert get_verdict("persistence.loaded", PLAIN_POD) is Verdict.NOT_APPLICABLE
 
 
 def test_a_service_that_still_leads_to_a_removed_proxy_is_unknown():
     facts = with_live(SERVICE, put("spec", "selector", value=proxy_selector(SPEC)))
-    assert finding(facts, "cluster.service", SPEC).verdict is Verdict.UNKNOWN
+    assert get_check_finding(facts, "cluster.service", SPEC).verdict is Verdict.UNKNOWN

@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from sturdis.access.redis import fallbacks
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.cli.shared import cost
 from sturdis.data.restore import live
 from sturdis.errors import TargetError
@@ -23,7 +23,7 @@ from sturdis.model.address import Address, Tls
 from sturdis.model.report import Severity, Verdict
 from sturdis.model.spec import Spec
 from tests.documents import ROOT
-from tests.support.providers import NO_QUOTA, refusing, standing_in
+from tests.support.providers import NO_QUOTA, fake_provider, rejecting_proxy
 from tests.support.running import error_code, sturdis
 from tests.support.servers import LOOPBACK, start_server
 
@@ -46,23 +46,23 @@ with_server = pytest.mark.tier("embedded")
 
 @pytest.mark.pure
 def test_a_provider_is_recognised_by_its_host_names():
-    assert {key: providers.of_host(host).key for key, host in HOSTS.items()} == {
+    assert {key: providers.detect_by_host(host).key for key, host in HOSTS.items()} == {
         provider.key: provider.key for provider in providers.PROVIDERS if provider.hosts
     }
     for host in ("redis", "red-cache", "upstash.io.example.org", "notupstash.io", "10.0.0.3"):
-        assert providers.of_host(host) is None
+        assert providers.detect_by_host(host) is None
     tunnel = Address(LOOPBACK, tls=Tls(server_name=HOSTS["memorydb"]))
-    assert providers.of(tunnel).key == "memorydb"
+    assert providers.detect_provider(tunnel).key == "memorydb"
 
 
 @pytest.mark.pure
 def test_a_provider_is_recognised_by_info_unless_more_is_known():
     here, info = Address(LOOPBACK), {"os": "Amazon ElastiCache"}
-    assert providers.of(here, info).key == "elasticache"
-    assert providers.of(here, {"upstash_version": "1.13.3"}).key == "upstash"
-    assert providers.of(here, {"os": "Linux 6.1.0-amzn2023 x86_64"}) is None
-    assert providers.of(Address(HOSTS["elasticache-serverless"]), info).bills_commands
-    assert providers.of(replace(here, provider="heroku"), info).key == "heroku"
+    assert providers.detect_provider(here, info).key == "elasticache"
+    assert providers.detect_provider(here, {"upstash_version": "1.13.3"}).key == "upstash"
+    assert providers.detect_provider(here, {"os": "Linux 6.1.0-amzn2023 x86_64"}) is None
+    assert providers.detect_provider(Address(HOSTS["elasticache-serverless"]), info).bills_commands
+    assert providers.detect_provider(replace(here, provider="heroku"), info).key == "heroku"
 
 
 @pytest.mark.pure
@@ -97,14 +97,14 @@ def server(tmp_path_factory):
         yield server
 
 
-def observed(proxy, key, *, writes=False):
+def run_checks(proxy, key, *, writes=False):
     address = Address(LOOPBACK, proxy.server_address[1], provider=key)
     facts = RedisTarget(address, read_only=not writes, has_spec=False).observe()
     return {finding.check: finding for finding in checks.check(Spec(), facts).findings}
 
 
-def of(key):
-    return os.environ | {providers.VARIABLE: key}
+def make_provider_env(key):
+    return os.environ | {providers.PROVIDER_ENV_VAR: key}
 
 
 UNSEEN = {
@@ -125,10 +125,10 @@ UNSEEN = {
 
 @pytest.mark.slow
 @with_server
-@pytest.mark.parametrize("key", providers.BY_KEY)
+@pytest.mark.parametrize("key", providers.PROVIDERS_BY_KEY)
 def test_a_well_configured_server_fails_no_check(server, key):
-    with standing_in(key, server.port) as proxy:
-        findings = observed(proxy, key, writes=True)
+    with fake_provider(key, server.port) as proxy:
+        findings = run_checks(proxy, key, writes=True)
     assert not [finding for finding in findings.values() if finding.verdict is Verdict.FAIL]
     unknown = {check for check, finding in findings.items() if finding.verdict is Verdict.UNKNOWN}
     assert unknown == UNSEEN.get(key, set())
@@ -140,7 +140,7 @@ def test_a_well_configured_server_fails_no_check(server, key):
 
 @with_server
 def test_fields_that_upstash_never_reports_do_not_make_checks_unknown(server):
-    with standing_in("upstash", server.port) as proxy:
+    with fake_provider("upstash", server.port) as proxy:
         report = verify(proxy.url)
     findings = {finding.check: finding for finding in report.findings}
     assert report.exit_status == 0
@@ -154,9 +154,9 @@ def test_fields_that_upstash_never_reports_do_not_make_checks_unknown(server):
 
 @with_server
 def test_fields_that_upstash_usually_omits_are_used_if_present(server):
-    with standing_in("upstash", server.port) as proxy:
+    with fake_provider("upstash", server.port) as proxy:
         proxy.info |= {"rejected_connections": "3"}
-        clients = observed(proxy, "upstash")["clients"]
+        clients = run_checks(proxy, "upstash")["clients"]
     assert clients.verdict is Verdict.WARN
     assert clients.seen.endswith("3 connections were rejected")
 
@@ -165,10 +165,10 @@ def test_fields_that_upstash_usually_omits_are_used_if_present(server):
 @with_server
 def test_doctor_exits_0_when_unseen_checks_are_accepted(server):
     def run_doctor(key):
-        with standing_in(key, server.port) as proxy:
+        with fake_provider(key, server.port) as proxy:
             # The other four runs on this server look like clients that reconnect.
             accepted = ("--ignore", "unseen.*", "--ignore", "clients.churn")
-            result = sturdis("doctor", proxy.url, *accepted, env=of(key))
+            result = sturdis("doctor", proxy.url, *accepted, env=make_provider_env(key))
         return result.returncode and result.stdout
 
     keys = ("elasticache-serverless", "elasticache", "memorystore", "upstash", "heroku")
@@ -182,11 +182,11 @@ def test_doctor_exits_0_when_unseen_checks_are_accepted(server):
     "key", [provider.key for provider in providers.PROVIDERS if not provider.is_container]
 )
 def test_advice_fits_the_provider(server, key):
-    provider = providers.BY_KEY[key]
-    with standing_in(key, server.port) as proxy:
+    provider = providers.PROVIDERS_BY_KEY[key]
+    with fake_provider(key, server.port) as proxy:
         proxy.info |= {"maxmemory_policy": "volatile-lru", "aof_enabled": "0"}
         proxy.info |= {"connected_slaves": "0", "maxclients": "1"}
-        findings = observed(proxy, key)
+        findings = run_checks(proxy, key)
     assert f"\n{provider.no_eviction}\n".lower() in f"\n{findings['memory.policy'].do}\n".lower()
     assert findings["clients"].verdict is Verdict.FAIL
     durability = findings["persistence.appendonly"]
@@ -207,15 +207,15 @@ def test_advice_fits_the_provider(server, key):
 @with_server
 def test_provider_container_keeps_settings_in_its_start_command(tmp_path):
     evicting = ("--maxmemory-policy", "volatile-lru")
-    with start_server(tmp_path, *evicting) as own, standing_in("railway", own.port) as proxy:
-        do = observed(proxy, "railway")["memory.policy"].do
+    with start_server(tmp_path, *evicting) as own, fake_provider("railway", own.port) as proxy:
+        do = run_checks(proxy, "railway")["memory.policy"].do
     assert "config set maxmemory-policy noeviction" in do
     assert "`--maxmemory-policy noeviction` in the start command of the Railway service" in do
 
 
 @with_server
 def test_elasticache_is_recognised_through_a_tunnel_and_keeps_its_release(server):
-    with standing_in("elasticache", server.port) as proxy:
+    with fake_provider("elasticache", server.port) as proxy:
         report = verify(proxy.url)
     version = next(finding for finding in report.findings if finding.check == "server.version")
     assert version.seen.startswith("ElastiCache reports redis 7.1.0")
@@ -225,7 +225,7 @@ def test_elasticache_is_recognised_through_a_tunnel_and_keeps_its_release(server
 @with_server
 @pytest.mark.parametrize("left", [("ping", "info", "hello"), ()], ids=["but INFO", "all"])
 def test_a_used_up_quota_is_a_critical_finding(server, left):
-    with refusing(server.port) as proxy:
+    with rejecting_proxy(server.port) as proxy:
         proxy.answers_only = left
         url = proxy.url if left else proxy.url.replace("//", "//:secret@")  # AUTH is refused too
         (finding,) = doctor(url).found
@@ -239,15 +239,15 @@ def test_a_used_up_quota_is_a_critical_finding(server, left):
 @with_server
 @pytest.mark.parametrize(("stored", "verdict"), [("90", Verdict.WARN), ("100", Verdict.FAIL)])
 def test_the_quota_of_storage_is_judged(server, stored, verdict):
-    with standing_in("upstash", server.port) as proxy:
+    with fake_provider("upstash", server.port) as proxy:
         proxy.info |= {"total_data_size": stored, "max_data_size": "100"}
-        assert observed(proxy, "upstash")["quota"].verdict is verdict
+        assert run_checks(proxy, "upstash")["quota"].verdict is verdict
 
 
 @pytest.mark.slow
 @with_server
 def test_billed_run_announces_its_cost_and_stays_below_it(tmp_path):
-    with start_server(tmp_path / "data") as own, standing_in("upstash", own.port) as proxy:
+    with start_server(tmp_path / "data") as own, fake_provider("upstash", own.port) as proxy:
         add_jobs(own, "mails", completed=600, waiting=600)
         sent = {}
         for verb in ("verify", "doctor", "queues", "queues check", "queues export", "queues clean"):
@@ -271,8 +271,8 @@ def test_verbs_work_without_memory_client_or_keyless_scripts(tmp_path):
     with (
         start_server(tmp_path / "old") as old,
         start_server(tmp_path / "new") as new,
-        refusing(old.port, "memory", "client", "config", "replicaof") as proxy,
-        refusing(new.port, "memory", "client", "config", "replicaof") as other,
+        rejecting_proxy(old.port, "memory", "client", "config", "replicaof") as proxy,
+        rejecting_proxy(new.port, "memory", "client", "config", "replicaof") as other,
     ):
         proxy.wants_keys = other.wants_keys = True
         add_jobs(old, "mails", completed=5, waiting=3)
@@ -293,18 +293,18 @@ def test_verbs_work_without_memory_client_or_keyless_scripts(tmp_path):
 @pytest.mark.slow
 @with_server
 def test_restore_counts_clients_without_client_list(tmp_path):
-    with start_server(tmp_path) as own, refusing(own.port, "client") as proxy:
+    with start_server(tmp_path) as own, rejecting_proxy(own.port, "client") as proxy:
         address = Address(LOOPBACK, proxy.server_address[1])
-        with Link(address) as conn:
+        with RedisConnection(address) as conn:
             live.require_unused(conn, address)
-            with Link(address), pytest.raises(TargetError) as exc_info:
+            with RedisConnection(address), pytest.raises(TargetError) as exc_info:
                 live.require_unused(conn, address)
     assert exc_info.value.code == "target.in_use"
 
 
 @with_server
 def test_sizes_are_estimated_where_memory_usage_is_refused(tmp_path):
-    with start_server(tmp_path) as own, refusing(own.port, "memory") as proxy:
+    with start_server(tmp_path) as own, rejecting_proxy(own.port, "memory") as proxy:
         values = [f"{number:0500}" for number in range(200)]
         own.call("SET", "string", "".join(values))
         for value in values:
@@ -314,7 +314,7 @@ def test_sizes_are_estimated_where_memory_usage_is_refused(tmp_path):
                 ("XADD", "stream", "*", "event", value),
             ])  # fmt: skip
         keys = ["string", "hash", "missing", "list", "set", "zset", "stream"]
-        with Link(Address(LOOPBACK, proxy.server_address[1])) as conn:
+        with RedisConnection(Address(LOOPBACK, proxy.server_address[1])) as conn:
             estimated = fallbacks.key_sizes(conn, keys)
-        with Link(Address(LOOPBACK, own.port)) as conn:
+        with RedisConnection(Address(LOOPBACK, own.port)) as conn:
             assert estimated == pytest.approx(fallbacks.key_sizes(conn, keys, 0), rel=0.35)

@@ -6,70 +6,81 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.model import servers
-from sturdis.model.precautions import SO_SAVE
+from sturdis.model.precautions import EXPORT_WARNING_MESSAGE
 from sturdis.model.report import Verdict
-from sturdis.model.servers import Release
-from sturdis.model.spec import IMAGES
+from sturdis.model.servers import ServerVersion
+from sturdis.model.spec import DEFAULT_IMAGES
 from tests import matrix
-from tests.support.healthy_facts import HEALTHY, INFO, finding
+from tests.support.healthy_facts import HEALTHY, INFO, get_check_finding
 
 pytestmark = pytest.mark.pure
 
 RELEASES = [
-    Release(product, (major, minor, patch))
+    ServerVersion(product, (major, minor, patch))
     for product, first in (("redis", 5), ("valkey", 7))
     for major in range(first, 11)
     for minor in range(13)
     for patch in range(26)
-    if patch == 0 or Release(product, (major, minor, 0)).is_known
+    if patch == 0 or ServerVersion(product, (major, minor, 0)).is_known
 ]
 
 
-def judged(release):
+def check_version(release):
     """Return the findings on the release of a server that Sturdis starts."""
     info = {name: value for name, value in INFO.items() if name != "valkey_version"}
-    info[f"{release.product}_version"] = servers.dotted(release.version)
+    info[f"{release.product}_version"] = servers.format_version(release.version)
     facts = replace(HEALTHY, info=info)
-    return finding(facts, "server.version"), finding(facts, "server.defects")
+    return get_check_finding(facts, "server.version"), get_check_finding(facts, "server.defects")
 
 
-def advised(release):
+def get_advised_upgrades(release):
     """Return every release that the findings tell the user to run."""
-    advice = " ".join(result.do for result in judged(release) if result.verdict is not Verdict.PASS)
-    return {servers.release_of(*named) for named in re.findall(r"switch to (\w+) ([\d.]+)", advice)}
+    advice = " ".join(
+        result.do for result in check_version(release) if result.verdict is not Verdict.PASS
+    )
+    return {
+        servers.parse_product_version(*named)
+        for named in re.findall(r"switch to (\w+) ([\d.]+)", advice)
+    }
 
 
 def test_the_tested_releases_are_exactly_those_of_the_matrix():
-    tested = {(product, line) for product, lines in servers.TESTED.items() for line in lines}
+    tested = {
+        (product, line) for product, lines in servers.TESTED_VERSIONS.items() for line in lines
+    }
     assert tested == {(row.product, row.release) for row in matrix.ALL_ROWS}
 
 
 def test_the_tables_name_only_known_lines():
     named = [(item.product, line) for item in servers.VULNERABILITIES for line in item.fixed]
     named += [
-        (product, version[:2]) for product, all_ in servers.RECOMMENDED.items() for version in all_
+        (product, version[:2])
+        for product, all_ in servers.RECOMMENDED_VERSIONS.items()
+        for version in all_
     ]
-    named += [(product, line) for product, lines in servers.TESTED.items() for line in lines]
-    assert all(Release(product, (*line, 0)).is_known for product, line in named)
+    named += [
+        (product, line) for product, lines in servers.TESTED_VERSIONS.items() for line in lines
+    ]
+    assert all(ServerVersion(product, (*line, 0)).is_known for product, line in named)
 
 
 @pytest.mark.parametrize("release", ["redis 5.0.14", "redis 6.0.20", "redis 7.1.0", "valkey 8.2.0"])
 def test_an_older_line_outside_the_tables_is_unknown(release):
-    version, defects = judged(servers.release_of(*release.split()))
+    version, defects = check_version(servers.parse_product_version(*release.split()))
     assert (version.verdict, defects.verdict) == (Verdict.WARN, Verdict.UNKNOWN)
 
 
 @pytest.mark.parametrize("release", ["redis 8.12.0", "redis 99.0.1", "valkey 9.2.0"])
 def test_a_version_newer_than_the_tables_passes_and_says_so(release):
-    version, defects = judged(servers.parse_release(release))
+    version, defects = check_version(servers.parse_server_version(release))
     assert (version.verdict, defects.verdict) == (Verdict.PASS, Verdict.PASS)
     assert version.do == defects.do == ""
     assert defects.seen.startswith(f"{release} is newer than the list of known bugs")
 
 
 def test_a_newer_version_lists_the_data_loss_bug_that_no_known_version_fixes():
-    _version, of_redis = judged(servers.parse_release("redis 99.0.0"))
-    _version, of_valkey = judged(servers.parse_release("valkey 99.0.0"))
+    _version, of_redis = check_version(servers.parse_server_version("redis 99.0.0"))
+    _version, of_valkey = check_version(servers.parse_server_version("valkey 99.0.0"))
     assert "interrupts a transaction" in of_redis.seen
     assert "interrupts a transaction" not in of_valkey.seen
 
@@ -77,25 +88,25 @@ def test_a_newer_version_lists_the_data_loss_bug_that_no_known_version_fixes():
 @pytest.mark.slow
 def test_advises_a_single_compatible_upgrade():
     for release in RELEASES:
-        upgrades = advised(release)
+        upgrades = get_advised_upgrades(release)
         assert len(upgrades) <= 1, release
-        assert upgrades or not servers.vulnerabilities(release), release
+        assert upgrades or not servers.find_vulnerabilities(release), release
         for upgrade in upgrades:
             assert servers.can_read(upgrade, release), release
-            assert not advised(upgrade), release
+            assert not get_advised_upgrades(upgrade), release
 
 
 def test_every_recommended_release_that_sturdis_can_start_passes():
-    for product, versions in servers.RECOMMENDED.items():
-        for release in (Release(product, version) for version in versions):
-            verdicts = {result.verdict for result in judged(release)}
+    for product, versions in servers.RECOMMENDED_VERSIONS.items():
+        for release in (ServerVersion(product, version) for version in versions):
+            verdicts = {result.verdict for result in check_version(release)}
             assert verdicts == {Verdict.PASS} or release.is_too_old, release
 
 
-@pytest.mark.parametrize("image", IMAGES.values())
+@pytest.mark.parametrize("image", DEFAULT_IMAGES.values())
 def test_default_image_passes_and_is_labelled_tested_correctly(image):
-    release = servers.server_of(image).release
-    version, defects = judged(release)
+    release = servers.parse_server_image(image).release
+    version, defects = check_version(release)
     assert (version.verdict, defects.verdict) == (Verdict.PASS, Verdict.PASS)
     assert ("is not tested with it" in version.seen) == (not release.is_tested)
 
@@ -111,7 +122,9 @@ def test_default_image_passes_and_is_labelled_tested_correctly(image):
 )
 def test_defect_headline_matches_its_evidence(fields, guarded, harm):
     info = {name: value for name, value in INFO.items() if name != "valkey_version"}
-    defects = finding(replace(HEALTHY, info=info | fields, guarded=guarded), "server.defects")
+    defects = get_check_finding(
+        replace(HEALTHY, info=info | fields, guarded=guarded), "server.defects"
+    )
     assert defects.verdict is Verdict.WARN
     assert defects.problem == f"this server version has {harm}"
 
@@ -128,9 +141,9 @@ def test_defect_headline_matches_its_evidence(fields, guarded, harm):
 def test_cure_for_a_torn_write_comes_first_and_reads_the_data(version, cure, guarded_release):
     info = {name: value for name, value in INFO.items() if name != "valkey_version"}
     facts = replace(HEALTHY, info=info | {"redis_version": version}, guarded=False)
-    first, export, _bring_back, restore = finding(facts, "server.defects").do.split("\n")
+    first, export, _bring_back, restore = get_check_finding(facts, "server.defects").do.split("\n")
     assert first.startswith(cure)
     assert f"`sturdis render` with {guarded_release}" in first
-    assert first.endswith(SO_SAVE)
+    assert first.endswith(EXPORT_WARNING_MESSAGE)
     assert export.startswith("  sturdis queues export")
     assert restore.startswith("  sturdis queues restore")

@@ -11,14 +11,14 @@ import pytest
 from sturdis.health.verify.redis_target import RedisTarget
 from sturdis.health.verify.restart import restart_server
 from sturdis.model.address import Address
-from sturdis.model.facts import Refused, Restarted, Unseen
-from tests.support.running import SERVERS, STURDIS, error_code, running, sturdis
-from tests.support.servers import LOOPBACK, PATIENCE, start_server
+from sturdis.model.facts import RefusedAttempt, RestartTestResult, Unavailable
+from tests.support.running import SERVERS, STURDIS, error_code, run_local_server, sturdis
+from tests.support.servers import LOOPBACK, WAIT_TIMEOUT_SECONDS, start_server
 
 CHECK = "persistence.restart"
 
 
-def finding(result: subprocess.CompletedProcess[str]) -> dict[str, str]:
+def get_restart_check(result: subprocess.CompletedProcess[str]) -> dict[str, str]:
     check: dict[str, str]
     (check,) = (entry for entry in json.loads(result.stdout)["checks"] if entry["id"] == CHECK)
     return check
@@ -27,13 +27,13 @@ def finding(result: subprocess.CompletedProcess[str]) -> dict[str, str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_up_keeps_data_across_a_restart(server):
-    with running("--ephemeral", "--server", server) as up:
+    with run_local_server("--ephemeral", "--server", server) as up:
         up.cli("set", "mine", "1")
         before = up.info("server")["run_id"]
         result = sturdis("verify", "--restart", "--yes", "--json")
         assert result.returncode == 0
-        assert finding(result)["verdict"] == "pass"
-        assert "down for" in finding(result)["seen"]
+        assert get_restart_check(result)["verdict"] == "pass"
+        assert "down for" in get_restart_check(result)["seen"]
         assert "SHUTDOWN" in result.stderr, "the plan"
         assert up.info("server")["run_id"] != before
         assert (up.cli("keys", "*"), up.cli("get", "mine")) == ("mine", "1")
@@ -41,7 +41,7 @@ def test_up_keeps_data_across_a_restart(server):
 
 @pytest.mark.tier("embedded")
 def test_aof_damaged_before_the_restart_loses_nothing(tmp_path):
-    with running("--data", str(tmp_path / "data"), "--server", "embedded") as up:
+    with run_local_server("--data", str(tmp_path / "data"), "--server", "embedded") as up:
         for number in range(20):
             up.cli("set", f"key{number}", "value")
         (increment,) = (tmp_path / "data/appendonlydir").glob("*.incr.aof")
@@ -54,7 +54,7 @@ def test_aof_damaged_before_the_restart_loses_nothing(tmp_path):
 
 @pytest.mark.tier("embedded")
 def test_restart_requires_confirmation():
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         before = up.info("server")["run_id"]
         result = sturdis("verify", "--restart")
         assert (result.returncode, result.stdout) == (2, "")
@@ -67,7 +67,7 @@ def test_restart_requires_confirmation():
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize(("says", "status", "restarted"), [("y", 0, True), ("n", 2, False)])
 def test_prompts_on_a_terminal(says, status, restarted):
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         before = up.info("server")["run_id"]
         leader, follower = pty.openpty()
         process = subprocess.Popen(
@@ -85,13 +85,13 @@ def test_prompts_on_a_terminal(says, status, restarted):
 
 @pytest.mark.tier("embedded")
 def test_refuses_restart_that_would_lose_data():
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         before = up.info("server")["run_id"]
         up.cli("config", "set", "appendonly", "no")
         result = sturdis("verify", "--restart", "--yes", "--json")
         assert result.returncode == 1
-        assert finding(result)["verdict"] == "unknown"
-        assert "persistence.appendonly" in finding(result)["seen"]
+        assert get_restart_check(result)["verdict"] == "unknown"
+        assert "persistence.appendonly" in get_restart_check(result)["seen"]
         assert up.info("server")["run_id"] == before
 
 
@@ -99,7 +99,7 @@ def test_refuses_restart_that_would_lose_data():
 def test_unsupervised_server_is_not_restarted(tmp_path):
     with start_server(tmp_path, "--appendonly", "yes") as server:
         result = sturdis("verify", "--restart", "--json", f"redis://127.0.0.1:{server.port}")
-        assert finding(result)["verdict"] == "n/a"
+        assert get_restart_check(result)["verdict"] == "n/a"
         assert "SHUTDOWN" not in result.stderr
         assert server.process.poll() is None
 
@@ -113,8 +113,8 @@ def test_detects_empty_restart_by_the_lost_marker(tmp_path):
             first.kill()
             stack.enter_context(start_server(tmp_path / "two", port=first.port))
 
-        seen = restart_server(Address(LOOPBACK, first.port), swap, PATIENCE)
-    assert isinstance(seen, Restarted)
+        seen = restart_server(Address(LOOPBACK, first.port), swap, WAIT_TIMEOUT_SECONDS)
+    assert isinstance(seen, RestartTestResult)
     assert seen.read is None
     assert seen.written
 
@@ -123,7 +123,7 @@ def test_detects_empty_restart_by_the_lost_marker(tmp_path):
 def test_reports_server_that_does_not_return(tmp_path):
     with start_server(tmp_path) as server:
         seen = restart_server(Address(LOOPBACK, server.port), server.kill, 0.2)
-    assert isinstance(seen, Refused)
+    assert isinstance(seen, RefusedAttempt)
     assert "did not come back" in seen.reason
 
 
@@ -134,6 +134,6 @@ def test_denied_restart_leaves_the_server_running_and_clean(tmp_path, program, r
     with start_server(tmp_path, server=program) as server:
         server.call("ACL", "SETUSER", "looker", "on", "nopass", "~*", "&*", "+@all", rule)
         user = Address(LOOPBACK, server.port, username="looker", password="any")
-        assert isinstance(RedisTarget(user).restart(), Unseen)
+        assert isinstance(RedisTarget(user).restart(), Unavailable)
         assert server.process.poll() is None
         assert server.call("DBSIZE") == 0

@@ -9,8 +9,14 @@ from sturdis.cli import verify_screen
 from sturdis.health.verify import checks, masters
 from sturdis.health.verify.report import ServerReport
 from sturdis.model import ignore
-from sturdis.model.bullmq.coverage import Coverage
-from sturdis.model.facts import NOT_TRIED, Refused, Restarted, ServerFacts, Unseen
+from sturdis.model.bullmq.coverage import SearchCoverage
+from sturdis.model.facts import (
+    SKIPPED_WRITE_CHECK,
+    RefusedAttempt,
+    RestartTestResult,
+    ServerFacts,
+    Unavailable,
+)
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Spec
 from tests.support.healthy_facts import (
@@ -18,41 +24,44 @@ from tests.support.healthy_facts import (
     HEALTHY,
     INFO,
     USUAL_CHECKS,
-    configured,
-    informed,
+    with_config,
+    with_info,
     with_queue,
 )
 
-OOM = Refused("OOM command not allowed when used memory > 'maxmemory'.")
+OOM = RefusedAttempt("OOM command not allowed when used memory > 'maxmemory'.")
 
 FULL = replace(
-    informed(used_memory=INFO["maxmemory"]), round_trip=OOM, job=OOM, features=Unseen(OOM.reason)
+    with_info(used_memory=INFO["maxmemory"]),
+    round_trip=OOM,
+    job=OOM,
+    features=Unavailable(OOM.reason),
 )
 
 MIXED = replace(
-    informed(rejected_connections=1, aof_last_bgrewrite_status="err"),
-    scrape=Unseen("no answer"),
-    job=Refused("the job did not complete within 5s"),
+    with_info(rejected_connections=1, aof_last_bgrewrite_status="err"),
+    scrape=Unavailable("no answer"),
+    job=RefusedAttempt("the job did not complete within 5s"),
 )
 """A server whose warning comes before its failures in the list of checks."""
 
 
-def evicting(policy: str, maxmemory: str = INFO["maxmemory"]) -> ServerFacts:
+def make_evicting_facts(policy: str, maxmemory: str = INFO["maxmemory"]) -> ServerFacts:
     return replace(
-        informed(maxmemory_policy=policy, maxmemory=maxmemory),
+        with_info(maxmemory_policy=policy, maxmemory=maxmemory),
         config=CONFIG | {"maxmemory-policy": policy, "maxmemory": maxmemory},
     )
 
 
-def report_on(facts: ServerFacts, *ignored: str) -> ServerReport:
+def build_report(facts: ServerFacts, *ignored: str) -> ServerReport:
     return checks.check(Spec(), facts).apply_ignore_rules(ignore.parse(ignored))
 
 
-def shown(report: ServerReport, *, verbose: bool = False) -> list[str]:
+def render_lines(report: ServerReport, *, verbose: bool = False) -> list[str]:
     return verify_screen.render(report, verbose=verbose).splitlines()
 
 
-def labels(lines: list[str]) -> list[str]:
+def extract_labels(lines: list[str]) -> list[str]:
     return re.findall(r"(?m)^[a-z/]+\[[a-z._]+\]", "\n".join(lines))
 
 
@@ -63,20 +72,20 @@ LOSES_JOBS = "This server can lose jobs: 1 check failed"
     ("facts", "answer", "exit_code"),
     [
         (HEALTHY, "No problems found", 0),
-        (informed(rejected_connections=1), "No check failed, but there is 1 warning", 0),
+        (with_info(rejected_connections=1), "No check failed, but there is 1 warning", 0),
         (
-            replace(informed(rejected_connections=1), scrape=Unseen("no answer")),
+            replace(with_info(rejected_connections=1), scrape=Unavailable("no answer")),
             "No check failed, but 1 check could not be completed", 3,
         ),
-        (configured(appendonly="no"), LOSES_JOBS, 1),
-        (configured(appendfsync="no"), LOSES_JOBS, 1),
-        (configured(dir=""), LOSES_JOBS, 1),
-        (evicting("allkeys-lru"), LOSES_JOBS, 1),
-        (evicting("volatile-lru"), "1 check failed", 1),
-        (evicting("allkeys-lru", maxmemory="0"), "2 checks failed", 1),
+        (with_config(appendonly="no"), LOSES_JOBS, 1),
+        (with_config(appendfsync="no"), LOSES_JOBS, 1),
+        (with_config(dir=""), LOSES_JOBS, 1),
+        (make_evicting_facts("allkeys-lru"), LOSES_JOBS, 1),
+        (make_evicting_facts("volatile-lru"), "1 check failed", 1),
+        (make_evicting_facts("allkeys-lru", maxmemory="0"), "2 checks failed", 1),
         (FULL, "3 checks failed", 1),
-        (replace(HEALTHY, restarted=Restarted("marker", "x", None, 1.0)), LOSES_JOBS, 1),
-        (replace(HEALTHY, restarted=Refused("SHUTDOWN is refused")), "1 check failed", 1),
+        (replace(HEALTHY, restarted=RestartTestResult("marker", "x", None, 1.0)), LOSES_JOBS, 1),
+        (replace(HEALTHY, restarted=RefusedAttempt("SHUTDOWN is refused")), "1 check failed", 1),
     ],
     ids=[
         "healthy", "warning", "unknown", "no AOF", "no fsync", "no directory", "evicts jobs",
@@ -84,13 +93,13 @@ LOSES_JOBS = "This server can lose jobs: 1 check failed"
     ],
 )  # fmt: skip
 def test_first_line_claims_only_what_the_checks_show(facts, answer, exit_code):
-    report = report_on(facts)
-    assert (shown(report)[0], report.exit_status) == (answer, exit_code)
+    report = build_report(facts)
+    assert (render_lines(report)[0], report.exit_status) == (answer, exit_code)
 
 
 def test_failures_precede_unknown_checks_and_warnings():
-    lines = shown(report_on(MIXED))
-    assert labels(lines) == [
+    lines = render_lines(build_report(MIXED))
+    assert extract_labels(lines) == [
         "fail[persistence.rewrite]",
         "fail[bullmq.job]",
         "unknown[metrics]",
@@ -101,22 +110,22 @@ def test_failures_precede_unknown_checks_and_warnings():
 
 
 def test_an_outage_precedes_an_unsafe_setting():
-    lines = shown(report_on(replace(FULL, config=CONFIG | {"appendonly": "no"})))
-    assert labels(lines) == ["fail[memory.used]", "fail[persistence.appendonly]"]
+    lines = render_lines(build_report(replace(FULL, config=CONFIG | {"appendonly": "no"})))
+    assert extract_labels(lines) == ["fail[memory.used]", "fail[persistence.appendonly]"]
 
 
 def test_checks_with_the_same_cause_are_listed_under_it():
-    lines = shown(report_on(FULL))
-    assert labels(lines) == ["fail[memory.used]"]
+    lines = render_lines(build_report(FULL))
+    assert extract_labels(lines) == ["fail[memory.used]"]
     assert "  Also failed for this reason: roundtrip, bullmq.job" in lines
     assert "  Could not be checked for this reason: bullmq.features" in lines
 
 
 def test_checks_whose_cause_is_ignored_are_shown_themselves():
-    report = report_on(FULL, "memory.used")
-    lines = shown(report)
+    report = build_report(FULL, "memory.used")
+    lines = render_lines(report)
     assert (lines[0], report.exit_status) == ("2 checks failed (not counting 1 ignored finding)", 1)
-    assert labels(lines) == [
+    assert extract_labels(lines) == [
         "fail[roundtrip]",
         "fail[bullmq.job]",
         "unknown[bullmq.features]",
@@ -125,9 +134,9 @@ def test_checks_whose_cause_is_ignored_are_shown_themselves():
 
 
 def test_an_ignored_failure_is_neither_the_answer_nor_hidden():
-    lines = shown(report_on(evicting("allkeys-lru"), "memory.policy"))
+    lines = render_lines(build_report(make_evicting_facts("allkeys-lru"), "memory.policy"))
     assert lines[0] == "No problems found (not counting 1 ignored finding)"
-    assert labels(lines) == ["ignored[memory.policy]"]
+    assert extract_labels(lines) == ["ignored[memory.policy]"]
     assert lines[-1].endswith(f"{USUAL_CHECKS - 1} passed, 1 ignored")
 
 
@@ -135,24 +144,29 @@ def test_an_ignored_queue_is_named_while_another_is_reported():
     (mails,) = with_queue(completed=20_000).queues
     reports = replace(mails, queue=replace(mails.queue, name="reports"))
     facts = replace(HEALTHY, queues=(mails, reports))
-    text = "\n".join(shown(report_on(facts, "bullmq.retention:mails")))
+    text = "\n".join(render_lines(build_report(facts, "bullmq.retention:mails")))
     assert "Observed: bull:reports: 20,000 completed jobs" in text
     assert "\nignored[bullmq.retention] mails: " in text
 
 
 def test_skipped_checks_are_counted_separately():
-    facts = replace(HEALTHY, round_trip=NOT_TRIED, job=NOT_TRIED, features=NOT_TRIED)
-    last = shown(report_on(replace(facts, has_spec=False)))[-1]
+    facts = replace(
+        HEALTHY,
+        round_trip=SKIPPED_WRITE_CHECK,
+        job=SKIPPED_WRITE_CHECK,
+        features=SKIPPED_WRITE_CHECK,
+    )
+    last = render_lines(build_report(replace(facts, has_spec=False)))[-1]
     assert last.endswith(" passed, 1 not applicable, 3 skipped (they need --write)")
 
 
 @pytest.mark.parametrize("facts", [FULL, MIXED, replace(MIXED, has_spec=False)])
 def test_verbose_adds_only_checks_without_a_problem(facts):
-    report = report_on(facts, "clients")
-    *brief, counts = "\n".join(shown(report)).split("\n\n")
-    *same, added, same_counts = "\n".join(shown(report, verbose=True)).split("\n\n")
+    report = build_report(facts, "clients")
+    *brief, counts = "\n".join(render_lines(report)).split("\n\n")
+    *same, added, same_counts = "\n".join(render_lines(report, verbose=True)).split("\n\n")
     assert (same, same_counts) == (brief, counts)
-    assert labels([added]) == [
+    assert extract_labels([added]) == [
         f"{finding.verdict.value}[{finding.check}]"
         for finding in report.findings
         if finding.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE)
@@ -160,16 +174,18 @@ def test_verbose_adds_only_checks_without_a_problem(facts):
 
 
 def test_an_incomplete_search_is_not_a_pass():
-    lines = shown(report_on(replace(HEALTHY, coverage=Coverage(keys=900, keys_searched=100))))
+    lines = render_lines(
+        build_report(replace(HEALTHY, coverage=SearchCoverage(keys=900, keys_searched=100)))
+    )
     assert lines[0].endswith("could not be completed")
     assert "  - only 100 of 900 keys were searched" in lines
 
 
 def test_a_cluster_can_lose_jobs_if_any_master_can():
     nodes = [
-        report_on(replace(evicting(policy), address=f"redis://node:{port}"))
+        build_report(replace(make_evicting_facts(policy), address=f"redis://node:{port}"))
         for port, policy in enumerate(("volatile-lru", "allkeys-lru"), start=7000)
     ]
-    lines = shown(masters.merge_reports("redis://node:7000", nodes, {}))
+    lines = render_lines(masters.merge_reports("redis://node:7000", nodes, {}))
     assert lines[0] == "This cluster can lose jobs: 1 check failed"
     assert "Redis Cluster: 2 masters were checked." in lines

@@ -6,10 +6,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from sturdis.access.redis.client import Link
-from sturdis.access.redis.sentinels import fields
+from sturdis.access.redis.client import RedisConnection
+from sturdis.access.redis.sentinels import parse_fields
 from sturdis.model.address import Address
-from sturdis.model.replies import number, parts
+from sturdis.model.replies import get_int_field, parse_subfields
 from tests.support.running import sturdis
 from tests.support.sentinels import Deployment, deployment
 from tests.support.servers import wait_until
@@ -25,7 +25,7 @@ def deployed(tmp_path_factory):
         yield running
 
 
-def findings(deployed: Deployment, verb: str, at: str) -> dict[str, dict[str, str]]:
+def get_sentinel_findings(deployed: Deployment, verb: str, at: str) -> dict[str, dict[str, str]]:
     """Return what a verb finds about the sentinels, by check."""
     env = {**deployed.environ, "REDISCLI_AUTH": deployed.password}
     report = json.loads(sturdis(verb, "--json", at, env=env).stdout)
@@ -34,8 +34,8 @@ def findings(deployed: Deployment, verb: str, at: str) -> dict[str, dict[str, st
 
 
 @contextmanager
-def frozen(deployed: Deployment, at: Address) -> Iterator[None]:
-    pid = number(deployed.info("server", deployed.with_password(at)), "process_id")
+def freeze_member(deployed: Deployment, at: Address) -> Iterator[None]:
+    pid = get_int_field(deployed.info("server", deployed.with_password(at)), "process_id")
     os.kill(pid, signal.SIGSTOP)
     try:
         yield
@@ -47,33 +47,33 @@ def frozen(deployed: Deployment, at: Address) -> Iterator[None]:
 def test_healthy_deployment_passes_at_any_member_address(deployed):
     sentinel = str(deployed.sentinels.addresses[1])
     for address in (deployed.up.url, sentinel):
-        results = findings(deployed, "verify", address)
+        results = get_sentinel_findings(deployed, "verify", address)
         assert {finding["verdict"] for finding in results.values()} == {"pass"}
         assert len(results) == 4
         assert f"127.0.0.1:{deployed.master.port}" in results["sentinel.master"]["seen"]
-    assert findings(deployed, "doctor", sentinel) == {}
+    assert get_sentinel_findings(deployed, "doctor", sentinel) == {}
 
 
 def is_flagged_down(deployed: Deployment, sentinel: Address, replica: Address) -> bool:
-    with Link(deployed.with_password(sentinel)) as link:
+    with RedisConnection(deployed.with_password(sentinel)) as link:
         entries = link.call("SENTINEL", "REPLICAS", deployed.sentinels.master_name)
-    flags = {int(entry["port"]): entry["flags"] for entry in map(fields, entries)}
+    flags = {int(entry["port"]): entry["flags"] for entry in map(parse_fields, entries)}
     return "s_down" in flags.get(replica.port, "")
 
 
 # This precedes the tests that freeze a sentinel, which then flags nothing for 30s (TILT mode).
 @pytest.mark.slow
 def test_reports_replica_that_is_down(deployed):
-    slave = parts(deployed.info("replication")["slave0"])
+    slave = parse_subfields(deployed.info("replication")["slave0"])
     replica = Address(slave["ip"], int(slave["port"]))
     sentinels = deployed.sentinels.addresses
-    with frozen(deployed, replica):
+    with freeze_member(deployed, replica):
         wait_until(
             lambda: all(is_flagged_down(deployed, sentinel, replica) for sentinel in sentinels),
             "sentinels miss the replica",
         )
-        check = findings(deployed, "verify", deployed.up.url)["sentinel.replicas"]
-        finding = findings(deployed, "doctor", deployed.up.url)["sentinel.replicas"]
+        check = get_sentinel_findings(deployed, "verify", deployed.up.url)["sentinel.replicas"]
+        finding = get_sentinel_findings(deployed, "doctor", deployed.up.url)["sentinel.replicas"]
     assert check["verdict"] == "warn"
     assert str(replica) in finding["seen"]
 
@@ -81,9 +81,9 @@ def test_reports_replica_that_is_down(deployed):
 @pytest.mark.slow
 def test_reports_disconnected_sentinel(deployed):
     lost = deployed.sentinels.addresses[0]
-    with frozen(deployed, lost):
+    with freeze_member(deployed, lost):
         for verb in ("verify", "doctor"):
-            results = findings(deployed, verb, deployed.up.url)
+            results = get_sentinel_findings(deployed, verb, deployed.up.url)
             assert "2 of 3" in results["sentinel.quorum"]["seen"]
             assert str(lost) in results["sentinel.quorum"]["seen"]
 
@@ -92,11 +92,17 @@ def test_reports_disconnected_sentinel(deployed):
 def test_isolated_sentinels_fail(deployed):
     first, second, last = deployed.sentinels.addresses
     ckquorum = ("SENTINEL", "CKQUORUM", deployed.sentinels.master_name)
-    with frozen(deployed, first), frozen(deployed, second):
+    with freeze_member(deployed, first), freeze_member(deployed, second):
         wait_until(
             lambda: "NOQUORUM" in deployed.call(*ckquorum, at=deployed.with_password(last)),
             "the last sentinel misses the others",
         )
         address = str(last)
-        assert findings(deployed, "verify", address)["sentinel.quorum"]["verdict"] == "fail"
-        assert "0 of 3" in findings(deployed, "doctor", address)["sentinel.quorum"]["seen"]
+        assert (
+            get_sentinel_findings(deployed, "verify", address)["sentinel.quorum"]["verdict"]
+            == "fail"
+        )
+        assert (
+            "0 of 3"
+            in get_sentinel_findings(deployed, "doctor", address)["sentinel.quorum"]["seen"]
+        )

@@ -15,17 +15,17 @@ import pytest
 from bullmq import Worker
 
 from sturdis.access.local import ports
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import AccessError, SturdisError
 from sturdis.health.doctor import problems, run
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.model.address import Address
-from sturdis.model.replies import text
+from sturdis.model.replies import as_text
 from sturdis.model.report import Severity
-from tests.support.examining import SETTINGS, add, examined, ids, told
+from tests.support.examining import SETTINGS, add, diagnose_target, get_finding, list_finding_ids
 from tests.support.faults import url_of
-from tests.support.running import commands_in, sturdis, type_line
-from tests.support.servers import LOOPBACK, PATIENCE, Server, start_server, wait_until
+from tests.support.running import extract_commands, run_printed_command, sturdis
+from tests.support.servers import LOOPBACK, WAIT_TIMEOUT_SECONDS, Server, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -42,7 +42,7 @@ def server(tmp_path) -> Iterator[Server]:
         yield started
 
 
-def only_critical(found: Diagnoses) -> Diagnosis:
+def get_only_critical(found: Diagnoses) -> Diagnosis:
     (finding,) = (
         finding
         for finding in found.found
@@ -53,8 +53,8 @@ def only_critical(found: Diagnoses) -> Diagnosis:
 
 def type_command(advice: str, words: str) -> str:
     """Type the command of the advice that has these words."""
-    (command,) = (candidate for candidate in commands_in(advice) if words in candidate)
-    return type_line(command)
+    (command,) = (candidate for candidate in extract_commands(advice) if words in candidate)
+    return run_printed_command(command)
 
 
 def assert_jobs_flow(url: str) -> None:
@@ -71,7 +71,7 @@ def assert_jobs_flow(url: str) -> None:
 
         await add(url, 1)
         worker = Worker("mails", process, {"connection": url})
-        await asyncio.wait_for(done.wait(), PATIENCE)
+        await asyncio.wait_for(done.wait(), WAIT_TIMEOUT_SECONDS)
         await worker.close(force=True)
         return processed_ids
 
@@ -79,7 +79,7 @@ def assert_jobs_flow(url: str) -> None:
 
 
 @contextlib.contextmanager
-def repeating(action: Callable[[], object]) -> Iterator[None]:
+def repeat_in_background(action: Callable[[], object]) -> Iterator[None]:
     """Act as a client that keeps trying; it has tried three times when the block begins."""
     ended = threading.Event()
 
@@ -103,29 +103,29 @@ def repeating(action: Callable[[], object]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def busy(server: Server, script: str) -> Iterator[None]:
-    with Link(Address(LOOPBACK, server.port)) as conn:
+def run_endless_script(server: Server, script: str) -> Iterator[None]:
+    with RedisConnection(Address(LOOPBACK, server.port)) as conn:
         conn.send(("EVAL", f"{script} while true do end", 0))
-        wait_until(lambda: text(server.call("PING")).startswith("BUSY"), "BUSY")
+        wait_until(lambda: as_text(server.call("PING")).startswith("BUSY"), "BUSY")
         yield
 
 
 @pytest.mark.slow
 def test_a_script_that_only_reads_is_killed(server):
-    with busy(server, ""):
-        report = examined(server)
+    with run_endless_script(server, ""):
+        report = diagnose_target(server)
         output = sturdis("verify", url_of(server), "--write").stdout
         assert (len(report.found), report.unseen) == (1, ())
         assert re.findall(r"(?m)^\w+\[(.*)\]", output) == ["ping"]
-        type_command(only_critical(report).do, "script kill")
+        type_command(get_only_critical(report).do, "script kill")
     wait_until(lambda: server.call("PING") == b"PONG", "PONG")
     assert_jobs_flow(url_of(server))
 
 
 @pytest.mark.slow
 def test_stopping_a_writing_script_loses_only_its_writes(server, tmp_path):
-    with busy(server, "redis.call('del', 'bull:mails:wait')"):
-        advice = only_critical(examined(server)).do
+    with run_endless_script(server, "redis.call('del', 'bull:mails:wait')"):
+        advice = get_only_critical(diagnose_target(server)).do
         with pytest.raises(subprocess.CalledProcessError) as exc_info:
             type_command(advice, "script kill")
         assert "UNKILLABLE" in exc_info.value.stdout
@@ -139,7 +139,7 @@ def test_stopping_a_writing_script_loses_only_its_writes(server, tmp_path):
 def fail_snapshot(server: Server) -> None:
     server.call("CONFIG", "SET", "save", "3600 1")
     server.call("BGSAVE")
-    wait_until(lambda: text(server.call("PING")).startswith("MISCONF"), "MISCONF")
+    wait_until(lambda: as_text(server.call("PING")).startswith("MISCONF"), "MISCONF")
 
 
 @pytest.mark.slow
@@ -148,8 +148,8 @@ def test_advice_fixes_a_failed_snapshot(server, tmp_path, cure):
     in_the_way = tmp_path / "data/dump.rdb"
     in_the_way.mkdir()
     fail_snapshot(server)
-    with repeating(lambda: server.call("SET", "a", "b")):
-        finding = only_critical(examined(server))
+    with repeat_in_background(lambda: server.call("SET", "a", "b")):
+        finding = get_only_critical(diagnose_target(server))
     assert finding.what == "writes are refused: the last snapshot failed"
     assert str(tmp_path / "data") in finding.seen
     assert "MISCONF errors in" in finding.seen
@@ -169,9 +169,9 @@ def test_jobs_are_moved_off_a_server_whose_folder_was_deleted(tmp_path):
         asyncio.run(add(url_of(old), JOBS))
         shutil.rmtree(tmp_path / "old")
         fail_snapshot(old)
-        result = examined(old)
+        result = diagnose_target(old)
         critical = [finding for finding in result.found if finding.severity is Severity.CRITICAL]
-        (problem,) = problems.grouped(
+        (problem,) = problems.group_by_cause(
             [finding for finding in critical if finding.id not in OF_THE_SETUP]
         )
         deleted, ping_finding = problem.findings
@@ -186,12 +186,12 @@ def test_jobs_are_moved_off_a_server_whose_folder_was_deleted(tmp_path):
 @pytest.mark.parametrize("serves_stale_data", ["yes", "no"], ids=["READONLY", "MASTERDOWN"])
 def test_orphaned_replica_is_promoted_unless_a_sentinel_monitors_it(server, serves_stale_data):
     server.call("CONFIG", "SET", "replica-serve-stale-data", serves_stale_data)
-    with Link(Address(LOOPBACK, server.port)) as like_a_sentinel:
+    with RedisConnection(Address(LOOPBACK, server.port)) as like_a_sentinel:
         like_a_sentinel.call("SUBSCRIBE", "__sentinel__:hello")
         server.call("REPLICAOF", LOOPBACK, ports.free_port())
         assert "replicaof" not in sturdis("verify", url_of(server)).stdout.lower()
-    with repeating(lambda: server.call("SET", "a", "b")):
-        finding = only_critical(examined(server))
+    with repeat_in_background(lambda: server.call("SET", "a", "b")):
+        finding = get_only_critical(diagnose_target(server))
     assert finding.id == "role"
     assert "two masters" in finding.do
     type_command(finding.do, "replicaof no one")
@@ -201,8 +201,8 @@ def test_orphaned_replica_is_promoted_unless_a_sentinel_monitors_it(server, serv
 @pytest.mark.slow
 def test_advice_fixes_min_replicas_on_a_lone_server(server):
     server.call("CONFIG", "SET", "min-replicas-to-write", 1)
-    with repeating(lambda: server.call("SET", "a", "b")):
-        finding = only_critical(examined(server))
+    with repeat_in_background(lambda: server.call("SET", "a", "b")):
+        finding = get_only_critical(diagnose_target(server))
     type_command(finding.do, "config set")
     assert_jobs_flow(url_of(server))
 
@@ -210,11 +210,11 @@ def test_advice_fixes_min_replicas_on_a_lone_server(server):
 def test_cluster_without_slots_gets_no_advice_to_start_masters(tmp_path):
     bus = ("--cluster-port", str(ports.free_port()))
     with start_server(tmp_path, *SETTINGS, "--cluster-enabled", "yes", *bus) as node:
-        assert "--cluster fix" in told(examined(node), "slots.served").do
+        assert "--cluster fix" in get_finding(diagnose_target(node), "slots.served").do
 
 
 def test_maxclients_is_a_critical_finding(server):
-    with Link(Address(LOOPBACK, server.port)) as application:
+    with RedisConnection(Address(LOOPBACK, server.port)) as application:
         application.call("CONFIG", "SET", "maxclients", 1)
         result = sturdis("doctor", url_of(server), "--json")
         assert "its connection limit (maxclients)" in sturdis("verify", url_of(server)).stderr
@@ -227,7 +227,7 @@ def test_maxclients_is_a_critical_finding(server):
 @pytest.mark.slow
 def test_advice_unpauses_writes(server):
     server.call("CLIENT", "PAUSE", 3_600_000, "WRITE")
-    finding = only_critical(examined(server))
+    finding = get_only_critical(diagnose_target(server))
     output = sturdis("verify", url_of(server), "--write").stdout
     assert re.findall(r"(?m)^(?:fail|unknown)\[(.*)\]", output) == ["roundtrip"]
     assert finding.id == "writes.paused"
@@ -239,13 +239,13 @@ def test_advice_unpauses_writes(server):
 def test_reports_client_without_password_but_not_a_health_check(server):
     server.call("CONFIG", "SET", "requirepass", "right")
     url = f"redis://:right@{LOOPBACK}:{server.port}"
-    with repeating(lambda: ports.ping_port(LOOPBACK, server.port)):
-        assert ids(examined(url)) - OF_THE_SETUP == set()
+    with repeat_in_background(lambda: ports.ping_port(LOOPBACK, server.port)):
+        assert list_finding_ids(diagnose_target(url)) - OF_THE_SETUP == set()
     for _ in range(3):
         with socket.create_connection((LOOPBACK, server.port)) as client:
             client.sendall(b"INFO\r\n")  # the ready check of ioredis
             assert client.recv(100).startswith(b"-NOAUTH")
-    assert "NOAUTH errors" in told(examined(url), "clients.denied").seen
+    assert "NOAUTH errors" in get_finding(diagnose_target(url), "clients.denied").seen
     assert_jobs_flow(url)
 
 
@@ -254,9 +254,9 @@ def test_reports_wrong_password_without_showing_it(server):
     swapped = replace(Address(LOOPBACK, server.port), username="s3cret", password="app")
     for _ in range(3):
         with pytest.raises(AccessError):
-            Link(swapped)
-    report = examined(server)
-    assert "WRONGPASS: 3 failed logins" in told(report, "clients.denied").seen
+            RedisConnection(swapped)
+    report = diagnose_target(server)
+    assert "WRONGPASS: 3 failed logins" in get_finding(report, "clients.denied").seen
     assert "s3cret" not in repr(report)
 
 
@@ -267,7 +267,7 @@ def test_a_missing_permission_is_granted(server, rules):
     url = f"redis://app:word@{LOOPBACK}:{server.port}"
     with pytest.raises(Exception, match=r"(?i)permission|ACL"):
         asyncio.run(add(url, 1))
-    type_command(told(examined(server), "clients.denied").do, "acl setuser app")
+    type_command(get_finding(diagnose_target(server), "clients.denied").do, "acl setuser app")
     asyncio.run(add(url, 1))
     assert server.call("LLEN", "bull:mails:wait") >= JOBS + 1
 
@@ -277,10 +277,10 @@ def test_noscript_counts_only_where_the_script_is_not_sent_again(server):
     def call_missing() -> None:
         server.call("EVALSHA", "f" * 40, 0)
 
-    with repeating(call_missing):
-        assert "NOSCRIPT" in only_critical(examined(server)).seen
-    with repeating(lambda: (call_missing(), server.call("EVAL", "return 1", 0))):
-        assert ids(examined(server)) - OF_THE_SETUP == set()
+    with repeat_in_background(call_missing):
+        assert "NOSCRIPT" in get_only_critical(diagnose_target(server)).seen
+    with repeat_in_background(lambda: (call_missing(), server.call("EVAL", "return 1", 0))):
+        assert list_finding_ids(diagnose_target(server)) - OF_THE_SETUP == set()
 
 
 @pytest.mark.slow
@@ -294,8 +294,8 @@ def test_advice_works_in_a_container(tmp_path):
         earlier.call("SET", "from", "another time")
     with start_server(folder, before=own_processes) as server:
         asyncio.run(add(url_of(server), JOBS))
-        advice = told(run.doctor(url_of(server)), "persistence.appendonly").do
-        type_line(commands_in(advice)[0])
+        advice = get_finding(run.doctor(url_of(server)), "persistence.appendonly").do
+        run_printed_command(extract_commands(advice)[0])
         type_command(advice, "bgsave")
         type_command(advice, "config set")
 

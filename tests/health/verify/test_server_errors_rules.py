@@ -6,18 +6,18 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.health.verify import checks
-from sturdis.health.verify.checks.server_errors import is_repeat
-from sturdis.health.verify.checks.settings import change, round_limit
-from sturdis.model.facts import NotVisible, Pinged, Refused, SentinelFacts, SentinelView
+from sturdis.health.verify.checks.server_errors import is_secondary
+from sturdis.health.verify.checks.settings import round_limit, suggest_setting_change
+from sturdis.model.facts import NotVisible, PingResult, RefusedAttempt, SentinelFacts, SentinelView
 from sturdis.model.spec import Spec
 from tests.documents import ROOT
-from tests.support.healthy_facts import GIB, HEALTHY, configured, finding, informed
-from tests.support.running import commands_in
+from tests.support.healthy_facts import GIB, HEALTHY, get_check_finding, with_config, with_info
+from tests.support.running import extract_commands
 
 pytestmark = pytest.mark.pure
 
 ORPHAN = {"role": "slave", "master_host": "old", "master_port": 1, "master_link_status": "down"}
-SNAPSHOT = Pinged("MISCONF Redis is configured to save RDB snapshots, but", 1)
+SNAPSHOT = PingResult("MISCONF Redis is configured to save RDB snapshots, but", 1)
 MANAGED = NotVisible("CONFIG GET is refused")
 
 
@@ -37,47 +37,56 @@ MANAGED = NotVisible("CONFIG GET is refused")
     ],
 )
 def test_only_a_replica_without_master_and_sentinels_is_promoted(fields, known, is_promoted):
-    advice = finding(replace(informed(**ORPHAN | fields), **known), "role").do
+    advice = get_check_finding(replace(with_info(**ORPHAN | fields), **known), "role").do
     assert ("replicaof no one" in advice) is is_promoted
 
 
 @pytest.mark.parametrize(
     ("facts", "error", "cause"),
     [
-        (informed(used_memory=644_000_000), "OOM command not allowed", "memory.used"),
-        (informed(**ORPHAN), "READONLY You can't write", "role"),
-        (informed(min_slaves_good_slaves=0), "NOREPLICAS Not enough", "replicas"),
-        (informed(aof_last_write_status="err"), "MISCONF Errors writing", "persistence.write"),
+        (with_info(used_memory=644_000_000), "OOM command not allowed", "memory.used"),
+        (with_info(**ORPHAN), "READONLY You can't write", "role"),
+        (with_info(min_slaves_good_slaves=0), "NOREPLICAS Not enough", "replicas"),
+        (with_info(aof_last_write_status="err"), "MISCONF Errors writing", "persistence.write"),
         (replace(HEALTHY, ping=SNAPSHOT), SNAPSHOT.text, "ping"),
         (HEALTHY, "CLUSTERDOWN The cluster is down", "roundtrip"),
     ],
 )
 def test_one_error_has_one_finding_with_advice(facts, error, cause):
-    refusing = replace(facts, round_trip=Refused(error), job=Refused(error.partition(" ")[2]))
+    refusing = replace(
+        facts, round_trip=RefusedAttempt(error), job=RefusedAttempt(error.partition(" ")[2])
+    )
     findings = checks.check(Spec(), refusing).findings
-    assert [result.check for result in findings if result.do and not is_repeat(result)] == [cause]
-    assert finding(refusing, "bullmq.job").do == f"see {cause}"
+    assert [result.check for result in findings if result.do and not is_secondary(result)] == [
+        cause
+    ]
+    assert get_check_finding(refusing, "bullmq.job").do == f"see {cause}"
 
 
 def test_a_function_is_killed_by_its_own_command():
-    busy = Pinged("BUSY Redis is busy running a script. You can only call FUNCTION KILL or", 1)
-    advice = finding(replace(HEALTHY, ping=busy), "ping").do
-    assert commands_in(advice)[0] == "sturdis cli function kill"
+    busy = PingResult("BUSY Redis is busy running a script. You can only call FUNCTION KILL or", 1)
+    advice = get_check_finding(replace(HEALTHY, ping=busy), "ping").do
+    assert extract_commands(advice)[0] == "sturdis cli function kill"
 
 
 def test_loading_shows_its_progress():
-    loading = informed(loading_loaded_bytes=9, loading_loaded_perc="41.50", loading_eta_seconds=70)
-    result = finding(replace(loading, ping=Pinged("LOADING Redis is loading", 1)), "ping")
+    loading = with_info(loading_loaded_bytes=9, loading_loaded_perc="41.50", loading_eta_seconds=70)
+    result = get_check_finding(
+        replace(loading, ping=PingResult("LOADING Redis is loading", 1)), "ping"
+    )
     assert result.seen.endswith("41.50% done, about 70s left")
 
 
 def test_a_managed_server_is_not_sent_config_set():
-    assert "config set" not in finding(replace(HEALTHY, ping=SNAPSHOT, config=MANAGED), "ping").do
+    assert (
+        "config set"
+        not in get_check_finding(replace(HEALTHY, ping=SNAPSHOT, config=MANAGED), "ping").do
+    )
 
 
 @pytest.mark.parametrize("folder", ["/etc", "/etc/cron.d", "/var/spool/cron", "/root/.ssh"])
 def test_no_snapshot_is_written_to_a_hijacked_path(folder):
-    advice = finding(replace(configured(dir=folder), ping=SNAPSHOT), "ping").do
+    advice = get_check_finding(replace(with_config(dir=folder), ping=SNAPSHOT), "ping").do
     assert "Attackers" in advice
     assert "cli bgsave" not in advice
 
@@ -86,7 +95,9 @@ def test_no_snapshot_is_written_to_a_hijacked_path(folder):
     ("size", "typed"), [(15164121907, "14gb"), (GIB * 6 // 10, "614mb"), (1_500_000, "1500000")]
 )
 def test_a_suggested_limit_is_a_round_number(size, typed):
-    assert change(HEALTHY, {"maxmemory": str(round_limit(size))}).endswith(f"maxmemory {typed}")
+    assert suggest_setting_change(HEALTHY, {"maxmemory": str(round_limit(size))}).endswith(
+        f"maxmemory {typed}"
+    )
 
 
 def test_a_setting_that_a_check_declares_is_requested():

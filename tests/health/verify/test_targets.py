@@ -12,21 +12,21 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.access.local import server_registry as local_running
+from sturdis.access.local import server_registry
 from sturdis.access.metrics import http
-from sturdis.access.metrics.samples import Sample
+from sturdis.access.metrics.samples import MetricSample
 from sturdis.access.metrics.server import UP
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import TargetError
 from sturdis.health.verify import redis_target
 from sturdis.model.address import Address
-from sturdis.model.facts import NoScrape, Scrape, Unseen
+from sturdis.model.facts import ScrapeFailure, ScrapeResult, Unavailable
 from tests.support import faults
-from tests.support.examining import examined, ids, told
+from tests.support.examining import diagnose_target, get_finding, list_finding_ids
 from tests.support.faults import url_of
-from tests.support.running import error_code, running, sturdis
+from tests.support.running import error_code, run_local_server, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
-from tests.support.verdicts import not_passed, verdicts, without_unavailable
+from tests.support.verdicts import get_non_passing, get_verdicts, without_unavailable
 
 NOT_ASKED = dict.fromkeys(("roundtrip", "configuration", "bullmq.features", "bullmq.job"), "n/a")
 """Checks that write or need a spec, on a server of others."""
@@ -41,7 +41,7 @@ def plain(tmp_path: Path) -> Iterator[str]:
 
 @pytest.mark.tier("embedded")
 def test_an_address_is_checked_as_it_is(plain):
-    status, results = not_passed(plain, "--metrics", "http://127.0.0.1:1/metrics")
+    status, results = get_non_passing(plain, "--metrics", "http://127.0.0.1:1/metrics")
     assert status == 1
     expected = NOT_ASKED | {
         "persistence.appendonly": "fail",
@@ -67,9 +67,9 @@ def test_foreign_server_is_not_written_to_or_compared_with_a_spec(tmp_path):
     (tmp_path / "sturdis.yaml").write_text("persistence: {fsync: always}\n")
     with start_server(tmp_path / "data", "--appendonly", "yes", "--maxmemory", "100mb") as server:
         url = f"redis://127.0.0.1:{server.port}"
-        assert not_passed(url, cwd=tmp_path) == (0, NOT_ASKED | {"metrics": "n/a"})
+        assert get_non_passing(url, cwd=tmp_path) == (0, NOT_ASKED | {"metrics": "n/a"})
         assert "cmdstat_set" not in server.info("commandstats")
-        with_spec = not_passed(url, "--write", "--spec", str(tmp_path / "sturdis.yaml"))
+        with_spec = get_non_passing(url, "--write", "--spec", str(tmp_path / "sturdis.yaml"))
         assert with_spec == (
             1, {"metrics": "n/a", "configuration": "warn", "persistence.appendfsync": "fail"}
         )  # fmt: skip
@@ -97,7 +97,7 @@ def test_reports_aof_enabled_only_at_runtime(plain):
 def test_managed_server_falls_back_to_info(tmp_path):
     managed = ("--rename-command", "CONFIG", "", "--maxmemory", "200mb")
     with start_server(tmp_path / "well", *managed, "--appendonly", "yes") as server:
-        status, results = not_passed(f"redis://127.0.0.1:{server.port}")
+        status, results = get_non_passing(f"redis://127.0.0.1:{server.port}")
         hidden = {check for check, verdict in results.items() if verdict != "n/a"}
         assert (status, hidden) == (3, {"access", "persistence.appendfsync"})
     evicting = ("--maxmemory-policy", "volatile-lru")
@@ -116,25 +116,29 @@ CACHE = ("--save", "", "--maxmemory", "8mb", "--maxmemory-policy", "allkeys-lru"
 def test_a_full_cache_is_left_alone_until_it_has_a_queue(tmp_path):
     with start_server(tmp_path / "data", *CACHE) as server:
         url = url_of(server)
-        with Link(Address(LOOPBACK, server.port)) as conn:
+        with RedisConnection(Address(LOOPBACK, server.port)) as conn:
             conn.call_all([("SET", f"key:{number}", "x" * 1000) for number in range(10_000)])
         assert server.info("stats")["evicted_keys"] != "0"
         report = json.loads(sturdis("verify", url, "--json").stdout)
         (failed,) = (entry for entry in report["checks"] if entry["verdict"] == "fail")
         assert failed["id"] == "memory.policy"
         assert "config set" not in failed["do"]
-        assert ids(examined(server)) == set()
+        assert list_finding_ids(diagnose_target(server)) == set()
         server.call("CONFIG", "SET", "maxmemory", "64mb")
         faults.fill_a_queue(server)
-        diagnosis = examined(server)
-    assert ids(diagnosis) >= {"memory.policy", "keys.evicted", "persistence.appendonly"}
-    assert "any restart loses all data" in told(diagnosis, "persistence.appendonly").seen
+        diagnosis = diagnose_target(server)
+    assert list_finding_ids(diagnosis) >= {
+        "memory.policy",
+        "keys.evicted",
+        "persistence.appendonly",
+    }
+    assert "any restart loses all data" in get_finding(diagnosis, "persistence.appendonly").seen
 
 
 @pytest.mark.tier("embedded")
 def test_metrics_of_another_endpoint_count(plain, tmp_path):
-    with running("--ephemeral", "--server", "embedded") as up:
-        _status, results = verdicts(plain, "--metrics", up.ready["metrics"])
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
+        _status, results = get_verdicts(plain, "--metrics", up.ready["metrics"])
     assert results["metrics"] == "pass"
 
 
@@ -168,8 +172,8 @@ def test_password_from_the_environment_is_never_shown(tmp_path):
         assert "pass[bullmq.job]" in right.stdout
         assert "s3cr3t" not in right.stdout + right.stderr
         needless = {**os.environ, "REDISCLI_AUTH": "of-another-server"}
-        with running("--ephemeral", "--server", "embedded") as open_one:
-            assert not_passed(env=needless) == (0, {})
+        with run_local_server("--ephemeral", "--server", "embedded") as open_one:
+            assert get_non_passing(env=needless) == (0, {})
             assert sturdis("cli", "--target", open_one.url, "ping", env=needless).stdout == "PONG\n"
         given = sturdis("verify", "-v", "--write", url.replace("//", "//:s3cr3t@"))
         assert "pass[bullmq.job]" in given.stdout
@@ -179,17 +183,17 @@ def test_password_from_the_environment_is_never_shown(tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_reads_password_of_a_running_up_from_the_environment():
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         up.cli("config", "set", "requirepass", "s3cr3t")
         assert sturdis("verify").returncode == 14
-        status, results = not_passed(env={**os.environ, "REDISCLI_AUTH": "s3cr3t"})
+        status, results = get_non_passing(env={**os.environ, "REDISCLI_AUTH": "s3cr3t"})
         assert (status, results) == (1, {"metrics": "fail"}), "whose scrape knows no password"
 
 
 @pytest.mark.tier("embedded")
 def test_recognises_up_by_any_local_host_name():
-    with running("--ephemeral", "--server", "embedded") as up:
-        aim = local_running.resolve(up.url.replace("127.0.0.1", "localhost"))
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
+        aim = server_registry.resolve(up.url.replace("127.0.0.1", "localhost"))
         assert aim.running is not None
         assert aim.running.at.url == up.url
 
@@ -197,19 +201,19 @@ def test_recognises_up_by_any_local_host_name():
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_scrape_ignores_proxies():
-    with running("--ephemeral", "--server", "embedded"):
-        assert not_passed(env={**os.environ, "http_proxy": "http://127.0.0.1:1"}) == (0, {})
+    with run_local_server("--ephemeral", "--server", "embedded"):
+        assert get_non_passing(env={**os.environ, "http_proxy": "http://127.0.0.1:1"}) == (0, {})
 
 
 @pytest.mark.tier("embedded")
 def test_a_server_without_a_free_connection_leaves_access_unknown(tmp_path):
     with start_server(tmp_path) as server:
         address = Address("127.0.0.1", server.port)
-        with Link(address) as only:
+        with RedisConnection(address) as only:
             wait_until(lambda: str(only.call("CLIENT", "LIST")).count("id=") == 1, "being alone")
             only.call("CONFIG", "SET", "maxclients", 1)
-            seen = redis_target.password_required(address)
-    assert isinstance(seen, Unseen)
+            seen = redis_target.is_password_required(address)
+    assert isinstance(seen, Unavailable)
     assert seen.reason
 
 
@@ -218,7 +222,9 @@ def test_checks_denied_by_acl_are_unknown(tmp_path):
     rules = ("on", "nopass", "~*", "+ping", "+select", "+client|setinfo")
     with start_server(tmp_path, "--user", "looker", *rules) as address:
         url = f"redis://looker@127.0.0.1:{address.port}"
-        status, results = not_passed("--write", url, env={**os.environ, "REDISCLI_AUTH": "any"})
+        status, results = get_non_passing(
+            "--write", url, env={**os.environ, "REDISCLI_AUTH": "any"}
+        )
     assert status == 3
     assert results["roundtrip"] == results["bullmq.job"] == results["role"] == "unknown"
 
@@ -248,7 +254,7 @@ def test_endpoint_without_replies_is_silent():
     ids=["HTTP", "zeros", "RESP3"],
 )
 def test_non_redis_endpoint_is_silent(says):
-    with speaker(says) as port:
+    with serve_fixed_reply(says) as port:
         result = sturdis("cli", "--target", f"redis://127.0.0.1:{port}", "ping")
     assert (result.returncode, error_code(result)) in {(13, "target.silent"), (13, "target.lost")}
 
@@ -256,38 +262,38 @@ def test_non_redis_endpoint_is_silent(says):
 @pytest.mark.slow
 @pytest.mark.parametrize("words", ["verify ADDRESS", "cli --target ADDRESS ping"])
 def test_trickling_server_times_out(words):
-    with dripper() as port:
+    with serve_endless_reply() as port:
         result = sturdis(*words.replace("ADDRESS", f"redis://127.0.0.1:{port}").split())
     assert (result.returncode, error_code(result)) == (13, "target.silent")
     assert "within 5s" in result.stderr
 
 
 def test_trickling_metrics_time_out():
-    with dripper() as port:
+    with serve_endless_reply() as port:
         seen = http.fetch(f"http://127.0.0.1:{port}/metrics", seconds=0.2, again=0.2)
-    assert isinstance(seen, NoScrape)
+    assert isinstance(seen, ScrapeFailure)
     assert seen.timed_out
 
 
 def test_retries_slow_metrics():
-    with slow_metrics(scrapes=1) as url:
-        assert http.fetch(url, seconds=0.1, again=60) == Scrape(url, {"redis_up": 1})
-    with slow_metrics(scrapes=2) as url:
+    with serve_slow_metrics(scrapes=1) as url:
+        assert http.fetch(url, seconds=0.1, again=60) == ScrapeResult(url, {"redis_up": 1})
+    with serve_slow_metrics(scrapes=2) as url:
         seen = http.fetch(url, seconds=0.1, again=0.1)
-    assert isinstance(seen, NoScrape)
+    assert isinstance(seen, ScrapeFailure)
     assert seen.timed_out
 
 
 @contextlib.contextmanager
-def slow_metrics(scrapes: int) -> Iterator[str]:
+def serve_slow_metrics(scrapes: int) -> Iterator[str]:
     """Serve metrics whose first `scrapes` are answered only when the block ends."""
     numbers = itertools.count()
     over = threading.Event()
 
-    def read() -> list[Sample]:
+    def read() -> list[MetricSample]:
         if next(numbers) < scrapes:
             over.wait()
-        return [Sample(UP, 1)]
+        return [MetricSample(UP, 1)]
 
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
@@ -304,7 +310,7 @@ def slow_metrics(scrapes: int) -> Iterator[str]:
 def test_connection_deadline_interrupts_a_pending_reply(tmp_path):
     with start_server(tmp_path) as server:
         address = Address("127.0.0.1", server.port)
-        with Link(address, reply_seconds=None, life_seconds=0.2) as conn:
+        with RedisConnection(address, reply_seconds=None, life_seconds=0.2) as conn:
             for _again in range(2):
                 with pytest.raises(TargetError) as exc_info:
                     conn.call("BLPOP", "nothing", 0)
@@ -312,7 +318,7 @@ def test_connection_deadline_interrupts_a_pending_reply(tmp_path):
 
 
 @contextlib.contextmanager
-def dripper() -> Iterator[int]:
+def serve_endless_reply() -> Iterator[int]:
     """Listen, and answer everyone with a line that never ends, a byte at a time."""
     done = threading.Event()
 
@@ -330,7 +336,7 @@ def dripper() -> Iterator[int]:
 
 
 @contextlib.contextmanager
-def speaker(says: bytes) -> Iterator[int]:
+def serve_fixed_reply(says: bytes) -> Iterator[int]:
     """Listen, and say the same to everyone."""
 
     def speak() -> None:
@@ -370,15 +376,15 @@ def test_missing_target_gets_a_hint():
 def test_prefers_the_persistent_up_or_requires_a_target(tmp_path):
     lasting = ("--data", str(tmp_path / "lasting"), "--server", "embedded")
     with (
-        running("--ephemeral", "--server", "embedded") as first,
-        running("--ephemeral", "--server", "embedded") as second,
+        run_local_server("--ephemeral", "--server", "embedded") as first,
+        run_local_server("--ephemeral", "--server", "embedded") as second,
     ):
         result = sturdis("verify")
         assert (result.returncode, error_code(result)) == (13, "target.ambiguous")
         assert first.url in result.stderr
         assert second.url in result.stderr
-        assert verdicts(second.url)[0] == 0
-        with running(*lasting) as meant:
+        assert get_verdicts(second.url)[0] == 0
+        with run_local_server(*lasting) as meant:
             assert json.loads(sturdis("verify", "--json").stdout)["target"] == meant.url
 
 

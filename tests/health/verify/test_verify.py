@@ -10,25 +10,25 @@ import pytest
 
 from sturdis.access.bullmq import bullmq_job
 from sturdis.access.local import binaries
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model import servers
 from sturdis.model.address import Address
-from sturdis.model.facts import Refused
+from sturdis.model.facts import RefusedAttempt
 from tests.support.healthy_facts import USUAL_CHECKS
-from tests.support.running import SERVERS, commands_in, running, sturdis
+from tests.support.running import SERVERS, extract_commands, run_local_server, sturdis
 from tests.support.servers import TcpProxy, start_server, wait_until
-from tests.support.verdicts import NOT_SHOWN_HERE, not_passed, verdicts
+from tests.support.verdicts import UNAVAILABLE_CHECKS, get_non_passing, get_verdicts
 
 
 @pytest.mark.parametrize("server", SERVERS)
 def test_running_up_is_found_and_passes(server):
-    with running("--ephemeral", "--server", server) as up:
-        status, results = verdicts()
+    with run_local_server("--ephemeral", "--server", server) as up:
+        status, results = get_verdicts()
     assert (status, len(results)) == (0, USUAL_CHECKS)
     release = binaries.inspect(up.ready["server_path"]).release
-    assert (results.pop("server.defects") == "warn") == bool(servers.vulnerabilities(release))
+    assert (results.pop("server.defects") == "warn") == bool(servers.find_vulnerabilities(release))
     visible_verdicts = {
-        verdict for check, verdict in results.items() if check not in NOT_SHOWN_HERE
+        verdict for check, verdict in results.items() if check not in UNAVAILABLE_CHECKS
     }
     assert visible_verdicts == {"pass"}
 
@@ -36,7 +36,7 @@ def test_running_up_is_found_and_passes(server):
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_leaves_user_data_untouched_and_no_keys_behind(server):
-    with running("--ephemeral", "--server", server) as up:
+    with run_local_server("--ephemeral", "--server", server) as up:
         up.cli("set", "mine", "1")
         up.cli("xadd", "bull:mails:events", "*", "event", "added")
         before = [up.cli("dump", key) for key in ("mine", "bull:mails:events")]
@@ -57,27 +57,27 @@ def test_leaves_user_data_untouched_and_no_keys_behind(server):
     ],
 )
 def test_wrong_setting_fails_one_check_and_advice_fixes_it(setting, value, check, mended_by):
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         up.cli("config", "set", setting, value)
-        status, results = not_passed()
+        status, results = get_non_passing()
         assert status == 1
         assert {check_id: verdict for check_id, verdict in results.items() if verdict != "n/a"} == {
             check: "fail"
         }
         report = json.loads(sturdis("verify", "--json").stdout)
         do = next(entry["do"] for entry in report["checks"] if entry["id"] == check)
-        (command,) = commands_in(do)
+        (command,) = extract_commands(do)
         assert command == f"sturdis cli config set {mended_by}"
         assert sturdis(*command.split()[1:]).stdout == "OK\n"
-        assert not_passed() == (0, {})
+        assert get_non_passing() == (0, {})
 
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_full_memory_fails_write_checks_and_leaves_nothing():
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         up.cli("config", "set", "maxmemory", "1")
-        status, results = not_passed()
+        status, results = get_non_passing()
         write_verdicts = {"roundtrip": "fail", "bullmq.job": "fail", "bullmq.features": "unknown"}
         memory_verdicts = {"memory.used": "fail", "configuration": "warn"}
         assert (status, results) == (1, write_verdicts | memory_verdicts)
@@ -91,9 +91,9 @@ def test_full_memory_fails_write_checks_and_leaves_nothing():
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_read_only_server_fails_write_checks():
-    with running("--ephemeral", "--server", "embedded") as up:
+    with run_local_server("--ephemeral", "--server", "embedded") as up:
         up.cli("replicaof", "127.0.0.1", "1")
-        status, results = not_passed()
+        status, results = get_non_passing()
         write_verdicts = {"roundtrip": "fail", "bullmq.job": "fail", "bullmq.features": "unknown"}
         assert (status, results) == (1, write_verdicts | {"role": "fail"})
 
@@ -103,12 +103,12 @@ def test_read_only_server_fails_write_checks():
 def test_uses_the_spec_of_the_running_up(tmp_path):
     spec = tmp_path / "always.yaml"
     spec.write_text("persistence: {fsync: always}\n")
-    with running("--ephemeral", "--server", "embedded", "--spec", str(spec)) as up:
-        assert not_passed() == (0, {})
+    with run_local_server("--ephemeral", "--server", "embedded", "--spec", str(spec)) as up:
+        assert get_non_passing() == (0, {})
         up.cli("config", "set", "appendfsync", "everysec")
-        assert not_passed() == (1, {"persistence.appendfsync": "fail"})
-    with running("--ephemeral", "--server", "embedded"):
-        assert not_passed("--spec", str(spec)) == (1, {"persistence.appendfsync": "fail"})
+        assert get_non_passing() == (1, {"persistence.appendfsync": "fail"})
+    with run_local_server("--ephemeral", "--server", "embedded"):
+        assert get_non_passing("--spec", str(spec)) == (1, {"persistence.appendfsync": "fail"})
 
 
 @pytest.mark.slow
@@ -116,8 +116,10 @@ def test_uses_the_spec_of_the_running_up(tmp_path):
 def test_hanging_job_is_reported_and_cleaned_up(tmp_path):
     with start_server(tmp_path) as server:
         server.call("CLIENT", "PAUSE", 7000, "WRITE")
-        seen = bullmq_job.run(Address("127.0.0.1", server.port), "sturdis:verify:test", seconds=5)
-        assert seen == Refused("the job did not complete within 5s")
+        seen = bullmq_job.run_probe_job(
+            Address("127.0.0.1", server.port), "sturdis:verify:test", seconds=5
+        )
+        assert seen == RefusedAttempt("the job did not complete within 5s")
         wait_until(lambda: server.call("DBSIZE") == 0, "an empty server")
 
 
@@ -132,8 +134,8 @@ class SlowRoute(TcpProxy):
 @pytest.mark.tier("embedded")
 def test_a_slow_route_does_not_fail_the_test_job(tmp_path):
     with start_server(tmp_path) as server, SlowRoute(server.port) as route:
-        job = bullmq_job.run(Address("127.0.0.1", route.port), "sturdis:verify:test")
-        assert not isinstance(job, Refused)
+        job = bullmq_job.run_probe_job(Address("127.0.0.1", route.port), "sturdis:verify:test")
+        assert not isinstance(job, RefusedAttempt)
         assert job.state == "completed"
         assert server.call("DBSIZE") == 0
 
@@ -149,7 +151,7 @@ def test_distinguishes_loading_from_broken(tmp_path):
     # It answers after each 1,024 commands, and needs minutes for all of them.
     slowly = ("--appendonly", "yes", "--key-load-delay", "20")
     with start_server(tmp_path, *slowly, ready="-LOADING") as server:
-        status, results = not_passed(f"redis://127.0.0.1:{server.port}", "--write")
+        status, results = get_non_passing(f"redis://127.0.0.1:{server.port}", "--write")
     assert status == 1
     assert (results["ping"], results["roundtrip"], results["bullmq.job"]) == (
         "fail",
@@ -159,7 +161,7 @@ def test_distinguishes_loading_from_broken(tmp_path):
     assert "persistence.appendonly" not in results
 
 
-def text_of(conn: Link) -> bytes:
+def read_client_list(conn: RedisConnection) -> bytes:
     clients = conn.call("CLIENT", "LIST")
     assert isinstance(clients, bytes)
     return clients
@@ -170,7 +172,7 @@ class PausesAtFirstWrite(TcpProxy):
 
     def asks(self, sent: bytes) -> None:
         if b"\r\nHSET\r\n" in sent:
-            with Link(Address("127.0.0.1", self.target)) as conn:
+            with RedisConnection(Address("127.0.0.1", self.target)) as conn:
                 conn.call("CLIENT", "PAUSE", 20_000, "WRITE")
 
 
@@ -178,7 +180,7 @@ class PausesAtFirstWrite(TcpProxy):
 @pytest.mark.tier("embedded")
 def test_an_interrupted_verify_leaves_nothing_behind(tmp_path):
     with (
-        running("--ephemeral", "--server", "embedded") as up,
+        run_local_server("--ephemeral", "--server", "embedded") as up,
         PausesAtFirstWrite(up.ready["port"]) as proxy,
     ):
         url = f"redis://127.0.0.1:{proxy.port}"
@@ -188,8 +190,8 @@ def test_an_interrupted_verify_leaves_nothing_behind(tmp_path):
             stderr=subprocess.PIPE,
             text=True,
         )
-        with Link(Address("127.0.0.1", up.ready["port"])) as conn:
-            wait_until(lambda: b"cmd=hset" in text_of(conn), "the write that waits")
+        with RedisConnection(Address("127.0.0.1", up.ready["port"])) as conn:
+            wait_until(lambda: b"cmd=hset" in read_client_list(conn), "the write that waits")
         process.send_signal(signal.SIGINT)
         _output, stderr = process.communicate()
         assert process.returncode == 130

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.local import binaries
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import TargetError
 from sturdis.model.address import Address
 from sturdis.model.spec import Memory, Spec
@@ -18,8 +18,8 @@ from tests import tiers
 from tests.support.faults import url_of
 from tests.support.running import SERVERS, STURDIS, sturdis
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
-from tests.support.verdicts import troubles, without_unavailable
-from tests.support.watching import waiting
+from tests.support.verdicts import find_problems, without_unavailable
+from tests.support.watching import build_waiting_queue
 
 SPEC = Spec(memory=Memory(maxmemory=16 * 2**20))
 WELL = (
@@ -37,7 +37,7 @@ def server(tmp_path):
 
 
 def test_healthy_standalone_server_passes(server):
-    assert troubles(server.port, spec=SPEC) == {}
+    assert find_problems(server.port, spec=SPEC) == {}
 
 
 @pytest.mark.slow
@@ -103,7 +103,7 @@ def test_healthy_standalone_server_passes(server):
 )
 def test_wrong_startup_option_affects_only_its_check(tmp_path, settings, expected):
     with start_server(tmp_path, *WELL, *settings) as server:
-        assert troubles(server.port, spec=SPEC) == without_unavailable(expected)
+        assert find_problems(server.port, spec=SPEC) == without_unavailable(expected)
 
 
 @pytest.mark.slow
@@ -111,14 +111,14 @@ def test_wrong_startup_option_affects_only_its_check(tmp_path, settings, expecte
 def test_known_defect_warns_without_a_guard(tmp_path, program):
     torn = binaries.inspect(program).version < (9, 1, 2)
     with start_server(tmp_path, *WELL, server=program) as server:
-        assert troubles(server.port, spec=SPEC) == ({"server.defects": "warn"} if torn else {})
+        assert find_problems(server.port, spec=SPEC) == ({"server.defects": "warn"} if torn else {})
 
 
 @pytest.mark.tier("proc")
 def test_maxmemory_above_host_memory_fails(server):
     memory = int(server.info("memory")["total_system_memory"])
     server.call("CONFIG", "SET", "maxmemory", 2 * memory)
-    verdicts = troubles(
+    verdicts = find_problems(
         server.port, spec=Spec(memory=Memory(limit=4 * memory, maxmemory=2 * memory))
     )
     # set to 1 the kernel refuses no fork, whatever there is
@@ -138,7 +138,7 @@ def test_warns_before_memory_is_full(server, share, verdict):
             n = n + 1; redis.call('SET', n, string.rep('x', 100000), 'EX', 1000)
         end"""
     server.call("EVAL", fill, 0, limit * share // 100)
-    assert troubles(server.port, spec=Spec(memory=Memory(maxmemory=limit))) == {
+    assert find_problems(server.port, spec=Spec(memory=Memory(maxmemory=limit))) == {
         "memory.used": verdict
     }
 
@@ -147,19 +147,19 @@ def test_reports_connections_near_the_limit(server):
     server.call("CONFIG", "SET", "maxclients", 40)
     with contextlib.ExitStack() as idle:
         for _ in range(33):
-            idle.enter_context(Link(Address(LOOPBACK, server.port)))
-        assert troubles(server.port, spec=SPEC) == {"clients": "warn"}
+            idle.enter_context(RedisConnection(Address(LOOPBACK, server.port)))
+        assert find_problems(server.port, spec=SPEC) == {"clients": "warn"}
 
 
 def test_reports_rejected_connections(server):
-    with Link(Address(LOOPBACK, server.port)) as only:
+    with RedisConnection(Address(LOOPBACK, server.port)) as only:
         wait_until(lambda: str(only.call("CLIENT", "LIST")).count("id=") == 1, "being alone")
         only.call("CONFIG", "SET", "maxclients", 1)
         with pytest.raises(TargetError) as exc_info:
             server.call("PING")
         assert "max number of clients" in exc_info.value.why
         only.call("CONFIG", "SET", "maxclients", 100)
-    assert troubles(server.port, spec=SPEC) == {"clients": "warn"}
+    assert find_problems(server.port, spec=SPEC) == {"clients": "warn"}
 
 
 QUEUE = """
@@ -189,7 +189,7 @@ QUEUE = """
 )  # fmt: skip
 def test_reports_leftovers_of_queues_and_caches(server, script, check):
     server.call("EVAL", f"{QUEUE} {script}", 1, "bull:mails:")
-    assert troubles(server.port, spec=SPEC) == {check: "warn"}
+    assert find_problems(server.port, spec=SPEC) == {check: "warn"}
 
 
 def test_bounded_queue_and_expiring_cache_pass(server):
@@ -200,11 +200,11 @@ def test_bounded_queue_and_expiring_cache_pass(server):
             redis.call('SET', 'cache:' .. i, string.rep('x', 3000), 'EX', 1000)
         end"""
     server.call("EVAL", f"{QUEUE} {script}", 1, "bull:mails:")
-    assert troubles(server.port, spec=SPEC) == {}
+    assert find_problems(server.port, spec=SPEC) == {}
 
 
 @contextlib.contextmanager
-def files_no_longer_than(server: Server, size: int):
+def limit_file_size(server: Server, size: int):
     """Let what the server writes end at `size` bytes: writes fail as on a full disk."""
     tiers.need("prlimit")
     resource.prlimit(server.process.pid, resource.RLIMIT_FSIZE, (size, resource.RLIM_INFINITY))
@@ -220,12 +220,12 @@ IGNORING_XFSZ = ("sh", "-c", "trap '' XFSZ; exec \"$@\"", "sh")
 @pytest.mark.parametrize("program", SERVERS)
 def test_reports_failed_write(tmp_path, program):
     with start_server(tmp_path, *WELL, before=IGNORING_XFSZ, server=program) as server:
-        with files_no_longer_than(server, 1000):
+        with limit_file_size(server, 1000):
             server.call("SET", "k", "x" * 2000, "EX", 1000)
             wait_until(
                 lambda: server.info("persistence")["aof_last_write_status"] == "err", "the failure"
             )
-            verdicts = troubles(server.port, spec=SPEC)
+            verdicts = find_problems(server.port, spec=SPEC)
         verdicts.pop("server.defects", None)
         assert verdicts == {
             "ping": "fail",
@@ -239,14 +239,14 @@ def test_reports_failed_write(tmp_path, program):
 def test_reports_failed_rewrite(tmp_path):
     with start_server(tmp_path, *WELL, before=IGNORING_XFSZ) as server:
         server.call("SET", "k", "x" * 200_000, "EX", 1000)
-        with files_no_longer_than(server, 100_000):
+        with limit_file_size(server, 100_000):
             server.call("CONFIG", "SET", "rdbcompression", "no")
             server.call("BGREWRITEAOF")
             wait_until(
                 lambda: server.info("persistence")["aof_last_bgrewrite_status"] == "err",
                 "the failure",
             )
-        verdicts = troubles(server.port, spec=SPEC)
+        verdicts = find_problems(server.port, spec=SPEC)
         assert verdicts == {"persistence.rewrite": "fail", "persistence.lasting": "warn"}
 
 
@@ -281,7 +281,7 @@ def test_reports_slow_disk(tmp_path):
 
         wait_until(delayed, "an fsync that delays a write")
         slow.unlink()
-        assert troubles(server.port, spec=SPEC) == {"persistence.fsync": "warn"}
+        assert find_problems(server.port, spec=SPEC) == {"persistence.fsync": "warn"}
 
 
 @pytest.mark.slow
@@ -310,7 +310,7 @@ def test_reports_disk_too_full_for_a_rewrite(tmp_path, room, verdict):
 def test_failover_is_not_a_settings_change(tmp_path):
     quick = (*WELL, "--repl-diskless-sync-delay", "0")
     with start_server(tmp_path / "master", *quick) as master:
-        master.call_all(waiting("mails", 1))
+        master.call_all(build_waiting_queue("mails", 1))
         follows = ("--replicaof", LOOPBACK, str(master.port))
         with start_server(tmp_path / "replica", *quick, *follows) as replica:
 

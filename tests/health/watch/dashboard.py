@@ -3,19 +3,19 @@
 import xml.etree.ElementTree as ET
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.history import HOUR, Figures, History
+from sturdis.health.watch.history import HOUR, HistoryDatabase, RoundMetrics
 from sturdis.health.watch.page import content
-from sturdis.health.watch.page.content import Choice
-from sturdis.health.watch.run import View
+from sturdis.health.watch.page.content import PageParams
+from sturdis.health.watch.run import WatchView
 from sturdis.model.report import Severity
 
 NOW = 1_800_000_000.0
-IDLE = Figures(0, 0, 0, 0, 60, 1)
+IDLE = RoundMetrics(0, 0, 0, 0, 60, 1)
 
 QUEUE_ROWS = ".//section[@id='queues']//tbody/tr"
 
 
-def parsed(page: str) -> ET.Element:
+def parse_page(page: str) -> ET.Element:
     return ET.fromstring(page.removeprefix("<!DOCTYPE html>"))  # noqa: S314  our own
 
 
@@ -30,8 +30,8 @@ def queue_table(root: ET.Element) -> dict[str, dict[str, str]]:
     return {row[0]: dict(zip(columns, row, strict=True)) for row in rows}
 
 
-def rendered(view: View, history: History | None = None) -> ET.Element:
-    return parsed(content.page(view, history, NOW, Choice()))
+def render_page(view: WatchView, history: HistoryDatabase | None = None) -> ET.Element:
+    return parse_page(content.render_dashboard(view, history, NOW, PageParams()))
 
 
 def problem(queue: str = "") -> Diagnosis:

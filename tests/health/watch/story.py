@@ -2,24 +2,24 @@
 
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import (
-    Client,
+    ClientConnection,
     QueueSample,
     QueueSamples,
     ServerActivity,
-    Standstill,
+    StuckQueueTimes,
 )
-from sturdis.health.doctor.history import History
+from sturdis.health.doctor.history import RecentQueueHistory
 from sturdis.health.watch.alerting import rules, tracking
-from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.stats.event_counts import Tally
-from sturdis.health.watch.stats.record import Record
+from sturdis.health.watch.rounds import CheckRound
+from sturdis.health.watch.stats.event_counts import QueueEventCounter
+from sturdis.health.watch.stats.record import QueueStatsRecord
 from sturdis.model import formats
 from sturdis.model.bullmq import expectations
-from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.schedulers import Scheduler
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.report import Severity
 
 MINUTE, HOUR, DAY = 60, 3600, 86_400
@@ -39,12 +39,12 @@ class Story:
 
     def __init__(self, *statements, every=MINUTE):
         self.now, self.every = START, every
-        self.tally = Tally(Record.create(START, START), every)
+        self.tally = QueueEventCounter(QueueStatsRecord.create(START, START), every)
         self.expected = expectations.parse(statements)
         self.waiting, self.delayed, self.added, self.failed = [], 0, 0, 0
         self.worker_age, self.tracked, self.told, self.unusual = HOUR, {}, [], {}
         self.errors, self.limited_seconds = {}, 0
-        self.history = History()
+        self.history = RecentQueueHistory()
 
     def event(self, kind, job, **fields):
         fields = {name.encode(): text.encode() for name, text in {"event": kind, **fields}.items()}
@@ -102,7 +102,9 @@ class Story:
         self.tally.update_schedulers(self.now, due, new, is_all=True)
 
     def restart(self):
-        self.tally = Tally(formats.decode(formats.encode(self.tally.record), Record), self.every)
+        self.tally = QueueEventCounter(
+            formats.decode(formats.encode(self.tally.record), QueueStatsRecord), self.every
+        )
 
     def round(self, *of_doctor, after=None):
         """Let time pass, and return the kinds and ids of the notices, given doctor's findings."""
@@ -116,7 +118,7 @@ class Story:
             is_limited=self.limited_seconds > 0,
             next_jobs=(*self.waiting[:1],),
         )
-        worker = Client(
+        worker = ClientConnection(
             address="h:1",
             name=MAILS.worker_names[0],
             idle=0,
@@ -127,7 +129,7 @@ class Story:
             age=self.worker_age,
         )
         clients = [] if "workers.none" in of_doctor else [worker]
-        standstill = Standstill(limited=self.limited_seconds or None)
+        standstill = StuckQueueTimes(limited=self.limited_seconds or None)
         queues = [QueueSamples(sample, sample, standstill=standstill, history=self.history)]
         findings = [
             Diagnosis(
@@ -138,8 +140,8 @@ class Story:
             ).with_queue(MAILS)
             for name in of_doctor
         ]
-        diagnoses = Diagnoses("", findings, [], coverage=Coverage())
-        seen = Round(
+        diagnoses = Diagnoses("", findings, [], coverage=SearchCoverage())
+        seen = CheckRound(
             self.now,
             self.now,
             diagnoses,
@@ -147,14 +149,16 @@ class Story:
         )
         notified = [entry.finding for entry in self.tracked.values() if entry.notified_urgency]
         tallies = {str(MAILS): (self.tally, self.now)}
-        seen = rules.judge_round(
+        seen = rules.apply_alert_rules(
             round_=seen,
             tallies=tallies,
             notified=notified,
             expectations=self.expected,
-            commands=PLAIN,
+            commands=DEFAULT_COMMANDS,
         )
-        self.tracked, notices = tracking.advance(self.tracked, seen, seen.diagnoses.found, 1e9)
+        self.tracked, notices = tracking.update_tracked_findings(
+            self.tracked, seen, seen.diagnoses.found, 1e9
+        )
         self.activity = seen.activity[str(MAILS)]
         self.told += notices
         self.unusual |= {finding.id: finding for finding in seen.unusual}

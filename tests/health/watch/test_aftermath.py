@@ -4,15 +4,19 @@ import pytest
 
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import QueueSample, QueueSamples, ServerActivity
-from sturdis.health.doctor.history import History
-from sturdis.health.watch.activity import AffectedJobs, JobFigures, QueueActivity
-from sturdis.health.watch.alerting.resolution import DROPPED, FAILED_LEFT, REMOVED
-from sturdis.health.watch.alerting.tracking import advance
-from sturdis.health.watch.rounds import Round
-from sturdis.model.bullmq.coverage import Coverage
+from sturdis.health.doctor.history import RecentQueueHistory
+from sturdis.health.watch.activity import AffectedJobs, JobStats, QueueActivity
+from sturdis.health.watch.alerting.resolution import (
+    OUTCOME_FAILED_JOBS_REMAIN,
+    OUTCOME_JOBS_REMOVED,
+    OUTCOME_POSSIBLE_LOSS,
+)
+from sturdis.health.watch.alerting.tracking import update_tracked_findings
+from sturdis.health.watch.rounds import CheckRound
+from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.report import Severity
-from tests.support.running import commands_in
+from tests.support.running import extract_commands
 
 pytestmark = pytest.mark.pure
 
@@ -21,27 +25,29 @@ MAILS = Queue("bull", "mails")
 FOUND = {"is_found": True}
 
 
-def ends(name, *rounds):
-    """Return the ends of a finding by the number of their round; see `observed` for a round."""
+def collect_resolutions(name, *rounds):
+    """Return the ends of a finding by the number of their round; see `make_round` for a round."""
     finding = Diagnosis(
         id=name, severity=Severity.SERIOUS, what="trouble", seen="", why="", do=""
     ).with_queue(MAILS)
     tracked, resolutions = {}, {}
     for number, facts in enumerate(rounds, 1):
-        seen = observed(60.0 * number, finding, **facts)
-        tracked, notices = advance(tracked, seen, seen.diagnoses.found, 1e9)
+        seen = make_round(60.0 * number, finding, **facts)
+        tracked, notices = update_tracked_findings(tracked, seen, seen.diagnoses.found, 1e9)
         resolutions.update((number, notice) for notice in notices if notice.kind == "resolved")
     return resolutions
 
 
-def observed(at, finding, *, is_found=False, kept=0, waiting=0, stalled=0, **recent):
+def make_round(at, finding, *, is_found=False, kept=0, waiting=0, stalled=0, **recent):
     affected = [AffectedJobs(30, at, name, ("bug",)) for name in recent.pop("names", ())]
     unlocked = frozenset(map(str, range(stalled)))
     sample = QueueSample(MAILS, counts={"failed": kept, "waiting": waiting}, unlocked=unlocked)
-    master = ServerActivity(2.0, {}, {}, queues=[QueueSamples(sample, sample, history=History())])
-    activity = QueueActivity(recent=JobFigures(**recent))
-    diagnoses = Diagnoses("", [finding] * is_found, [], coverage=Coverage())
-    return Round(
+    master = ServerActivity(
+        2.0, {}, {}, queues=[QueueSamples(sample, sample, history=RecentQueueHistory())]
+    )
+    activity = QueueActivity(recent=JobStats(**recent))
+    diagnoses = Diagnoses("", [finding] * is_found, [], coverage=SearchCoverage())
+    return CheckRound(
         began=at,
         at=at,
         diagnoses=diagnoses,
@@ -56,8 +62,13 @@ def test_failed_jobs_are_counted_with_a_retry_command():
         FOUND | {"kept": 200, "failed": 200},
         FOUND | {"kept": 247, "failed": 47, "names": [""]},
     ]
-    (end,) = ends("jobs.failing", *outage, {"kept": 247, "completed": 300}, {"kept": 247}).values()
-    assert (end.effective_outcome, end.note) == (FAILED_LEFT, "The queue has 247 failed jobs.")
+    (end,) = collect_resolutions(
+        "jobs.failing", *outage, {"kept": 247, "completed": 300}, {"kept": 247}
+    ).values()
+    assert (end.effective_outcome, end.note) == (
+        OUTCOME_FAILED_JOBS_REMAIN,
+        "The queue has 247 failed jobs.",
+    )
     assert end.to_dict()["retry"].startswith(
         "sturdis queues retry bull:mails --signature bug --failed-after 1970-01-01T00:00:29Z "
         "--failed-before 1970-01-01T00:02:01Z    "
@@ -66,9 +77,11 @@ def test_failed_jobs_are_counted_with_a_retry_command():
 
 def test_jobs_that_happen_to_fail_during_a_backlog_are_listed_but_not_retried():
     outage = [FOUND | {"kept": 5_000}, FOUND | {"kept": 5_030, "failed": 30}]
-    (end,) = ends("queue.backlog", *outage, {"kept": 5_030}, {"kept": 5_030}).values()
+    (end,) = collect_resolutions(
+        "queue.backlog", *outage, {"kept": 5_030}, {"kept": 5_030}
+    ).values()
     assert "At least 30 of them failed during the incident" in end.note
-    (command,) = commands_in(end.retry)
+    (command,) = extract_commands(end.retry)
     assert command == (
         "sturdis queues find bull:mails --state failed --failed-after 1970-01-01T00:00:59Z "
         "--failed-before 1970-01-01T00:04:01Z"
@@ -77,13 +90,15 @@ def test_jobs_that_happen_to_fail_during_a_backlog_are_listed_but_not_retried():
 
 def test_old_failures_do_not_affect_another_resolution():
     quiet = {"kept": 9}
-    (end,) = ends("queue.backlog", FOUND | quiet, FOUND | quiet, quiet, quiet).values()
+    (end,) = collect_resolutions(
+        "queue.backlog", FOUND | quiet, FOUND | quiet, quiet, quiet
+    ).values()
     assert (end.effective_outcome, end.note, end.retry) == ("Resolved", "", "")
 
 
 def test_jobs_that_were_retried_are_not_called_dropped():
     outage = [FOUND | {"kept": 40, "failed": 40}, FOUND | {"kept": 40}]
-    (end,) = ends("jobs.failing", *outage, {"completed": 40}, {}).values()
+    (end,) = collect_resolutions("jobs.failing", *outage, {"completed": 40}, {}).values()
     assert (end.effective_outcome, end.note) == ("Resolved", "")
 
 
@@ -92,27 +107,31 @@ def test_jobs_that_were_retried_are_not_called_dropped():
 )
 def test_jobs_retried_between_rounds_are_not_called_dropped(retried, note):
     outage = [FOUND | {"failed": 10, "retried": retried}, FOUND]
-    (end,) = ends("jobs.failed", *outage, {"completed": 9}, {}).values()
+    (end,) = collect_resolutions("jobs.failed", *outage, {"completed": 9}, {}).values()
     assert end.note.partition(".")[0] == note
 
 
 def test_removed_failures_are_reported_as_dropped():
     outage = [FOUND | {"failed": 40}, FOUND | {"failed": 2}]
-    (end,) = ends("jobs.failing", *outage, {"completed": 9}, {}).values()
-    assert (end.effective_outcome, end.retry) == (DROPPED, "")
+    (end,) = collect_resolutions("jobs.failing", *outage, {"completed": 9}, {}).values()
+    assert (end.effective_outcome, end.retry) == (OUTCOME_POSSIBLE_LOSS, "")
     assert end.note.startswith("At least 42 failed jobs are not in the queue.")
 
 
-@pytest.mark.parametrize(("completed", "ending"), [(5, "Resolved"), (2, DROPPED)])
+@pytest.mark.parametrize(("completed", "ending"), [(5, "Resolved"), (2, OUTCOME_POSSIBLE_LOSS)])
 def test_stalled_jobs_must_be_seen_to_complete(completed, ending):
     stalled = FOUND | {"stalled": 5}
-    (end,) = ends("jobs.stalled", stalled, stalled, {"completed": completed}, {}).values()
+    (end,) = collect_resolutions(
+        "jobs.stalled", stalled, stalled, {"completed": completed}, {}
+    ).values()
     assert end.effective_outcome == ending
 
 
-@pytest.mark.parametrize(("removed", "ending"), [(900, REMOVED), (3, "Resolved")])
+@pytest.mark.parametrize(("removed", "ending"), [(900, OUTCOME_JOBS_REMOVED), (3, "Resolved")])
 def test_a_backlog_that_was_mostly_removed_is_not_called_resolved(removed, ending):
-    (end,) = ends("queue.backlog", FOUND, FOUND, {"removed": removed, "completed": 50}, {}).values()
+    (end,) = collect_resolutions(
+        "queue.backlog", FOUND, FOUND, {"removed": removed, "completed": 50}, {}
+    ).values()
     assert (end.effective_outcome, end.note) == (
         ending,
         f"A client removed {removed} unfinished jobs during the incident.",
@@ -126,6 +145,6 @@ def test_a_backlog_that_was_mostly_removed_is_not_called_resolved(removed, endin
 def test_retry_covers_exactly_the_failed_job_names(later_names, options):
     failing = FOUND | {"kept": 9, "failed": 3, "names": ("crm",)}
     rounds = failing, failing, failing | {"names": later_names}, {"kept": 9}, {"kept": 9}
-    (end,) = ends("jobs.name_failing", *rounds).values()
-    *retries, _show = (command.partition(" --failed")[0] for command in commands_in(end.retry))
+    (end,) = collect_resolutions("jobs.name_failing", *rounds).values()
+    *retries, _show = (command.partition(" --failed")[0] for command in extract_commands(end.retry))
     assert retries == [f"sturdis queues retry bull:mails{name} --signature bug" for name in options]

@@ -7,9 +7,9 @@ import urllib.request
 
 import pytest
 
-from tests.support.running import error_code, running, sturdis
+from tests.support.running import error_code, run_local_server, sturdis
 from tests.support.servers import wait_until
-from tests.support.watching import hook, waiting
+from tests.support.watching import build_waiting_queue, hook
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -19,13 +19,13 @@ def test_up_reports_stuck_queue_and_killed_server_and_serves_a_page(tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text(json.dumps({"monitoring": {"watch": {"every": "1s"}}}))
     options = ("--ephemeral", "--watch", "--spec", str(spec))
-    with hook() as team, running(*options, STURDIS_NOTIFY=team.url) as up:
+    with hook() as team, run_local_server(*options, STURDIS_NOTIFY=team.url) as up:
 
         def was_notified(finding):
             return finding in [notice["id"] for notice in team.notices]
 
         page = up.next_event("watch")["url"]
-        for command in waiting("mails", 1):
+        for command in build_waiting_queue("mails", 1):
             up.cli(*map(str, command))
         wait_until(lambda: was_notified("workers.none"), "the message about the queue")
         os.kill(up.server_pid, signal.SIGKILL)
@@ -39,7 +39,7 @@ def test_up_reports_stuck_queue_and_killed_server_and_serves_a_page(tmp_path):
 def test_with_sentinels_the_name_does_not_depend_on_the_master(tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text("topology: sentinel")
-    with running("--ephemeral", "--watch", "--spec", str(spec)) as up:
+    with run_local_server("--ephemeral", "--watch", "--spec", str(spec)) as up:
         with urllib.request.urlopen(up.next_event("watch")["url"]) as response:
             page = response.read().decode()
         assert "the server in " in page

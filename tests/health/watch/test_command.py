@@ -4,19 +4,19 @@ import json
 
 import pytest
 
-from tests.support.examining import OF_THE_MACHINE, SETTINGS
+from tests.support.examining import HOST_FINDING_IDS, SETTINGS
 from tests.support.faults import url_of
 from tests.support.running import error_code, sturdis
 from tests.support.servers import start_server
-from tests.support.watching import hook, waiting
+from tests.support.watching import build_waiting_queue, hook
 
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_cron_rounds_respect_silence_and_report_failed_heartbeat(tmp_path):
     with start_server(tmp_path / "data", *SETTINGS) as server, hook() as team:
-        server.call_all(waiting("mails", 3))
-        accepted = (f"--ignore={name}" for name in OF_THE_MACHINE)
+        server.call_all(build_waiting_queue("mails", 3))
+        accepted = (f"--ignore={name}" for name in HOST_FINDING_IDS)
         urls = ("--notify", team.url, "--heartbeat", team.url, "--link", "https://watch.example/")
         once = ("watch", url_of(server), "--once", "--name", "shop", *urls, *accepted)
         first = sturdis(*once)

@@ -8,33 +8,33 @@ from urllib.request import OpenerDirector
 import pytest
 
 from sturdis.access.bullmq import lists, queues
-from sturdis.access.bullmq.snapshot_reader import KEPT_IN_USE, Glances
-from sturdis.access.redis.client import Link
-from sturdis.health.watch.rounds import LONG_LIST
-from sturdis.health.watch.run import Settings, Watcher
+from sturdis.access.bullmq.snapshot_reader import MISSING_KEY_GRACE_READS, QuickSnapshotReader
+from sturdis.access.redis.client import RedisConnection
+from sturdis.health.watch.rounds import LIST_SAMPLING_THRESHOLD
+from sturdis.health.watch.run import Watcher, WatchSettings
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.target import TargetRequest
-from sturdis.queues.check.run import Budget, check
-from tests.support.examining import OF_THE_MACHINE, SETTINGS
+from sturdis.queues.check.run import CheckBudget, check
+from tests.support.examining import HOST_FINDING_IDS, SETTINGS
 from tests.support.servers import LOOPBACK, start_server, wait_until
-from tests.support.watching import fill, hook, idle, run_jobs, waiting
+from tests.support.watching import build_waiting_queue, fill, hook, make_idle_queue, run_jobs
 
 pytestmark = pytest.mark.tier("embedded")
 
-OF_A_ROUND = Budget(keys=500, settle_seconds=0, first_pages=True)
+OF_A_ROUND = CheckBudget(keys=500, settle_seconds=0, first_pages=True)
 
 
 @pytest.fixture
 def link(tmp_path):
     with (
         start_server(tmp_path, *SETTINGS) as server,
-        Link(Address(LOOPBACK, server.port), reply_seconds=None) as opened,
+        RedisConnection(Address(LOOPBACK, server.port), reply_seconds=None) as opened,
     ):
         yield opened
 
 
-def keys_read(link: Link) -> int:
+def count_keys_read(link: RedisConnection) -> int:
     link.call("CONFIG", "RESETSTAT")
     check(link, OF_A_ROUND)
     return int(link.call("INFO", "stats").partition(b"keyspace_hits:")[2].split()[0])
@@ -42,19 +42,19 @@ def keys_read(link: Link) -> int:
 
 @pytest.mark.slow
 def test_short_lists_are_read_fully_and_long_ones_cheaply(link):
-    fill(link, "mails", 2 * (LONG_LIST - 2))
+    fill(link, "mails", 2 * (LIST_SAMPLING_THRESHOLD - 2))
     link.call("DEL", "bull:mails:completed", "bull:mails:2")  # the job at the far end
-    full_read_count = keys_read(link)
+    full_read_count = count_keys_read(link)
     report = check(link, OF_A_ROUND)
-    assert LONG_LIST == lists.PAGE
+    assert LIST_SAMPLING_THRESHOLD == lists.PAGE_SIZE
     assert not report.partial
     assert [problem.examples for problem in report.problems if "job.missing" in problem.ids] == [
         ("2",)
     ]
 
     link.call("FLUSHALL")
-    fill(link, "mails", 20 * LONG_LIST)
-    assert keys_read(link) < full_read_count
+    fill(link, "mails", 20 * LIST_SAMPLING_THRESHOLD)
+    assert count_keys_read(link) < full_read_count
     assert [str(queue) for queue in check(link, OF_A_ROUND).partial] == ["bull:mails"]
     stats = link.call("INFO", "commandstats")
     assert b"cmdstat_zscan:calls=2," in stats  # one page for each of the two checks
@@ -65,7 +65,7 @@ def test_a_closed_link_is_freed_without_the_collector(link, life_seconds):
     """The command seldom collects, and a round opens eight links with a buffer each."""
     gc.disable()
     try:
-        with Link(link.address, life_seconds=life_seconds) as other:
+        with RedisConnection(link.address, life_seconds=life_seconds) as other:
             left = weakref.ref(other)
         del other
         wait_until(lambda: left() is None, "the link was freed")  # when its timer has ended
@@ -85,7 +85,7 @@ def test_a_round_leaves_no_opener_behind(link, tmp_path):
     try:
         before = openers()
         with hook() as receiver:
-            settings = Settings(heartbeat=receiver.url, state=tmp_path / "state")
+            settings = WatchSettings(heartbeat=receiver.url, state=tmp_path / "state")
             with Watcher(TargetRequest(str(link.address)), None, settings) as watcher:
                 watcher.run(stop, lambda _view: stop.set())
         assert (receiver.beats, openers()) == (1, before)
@@ -97,8 +97,8 @@ def test_a_round_leaves_no_opener_behind(link, tmp_path):
 def test_a_healthy_round_takes_30_commands_and_10_for_each_queue(link, tmp_path):
     names = [f"queue-{number}" for number in range(4)]
     for name in names:
-        idle(link, name, 500)
-    settings = Settings(state=tmp_path / "state", ignore=tuple(OF_THE_MACHINE))
+        make_idle_queue(link, name, 500)
+    settings = WatchSettings(state=tmp_path / "state", ignore=tuple(HOST_FINDING_IDS))
     with Watcher(TargetRequest(str(link.address)), None, settings) as watcher:
         commands = []
         for _round in range(5):
@@ -110,9 +110,9 @@ def test_a_healthy_round_takes_30_commands_and_10_for_each_queue(link, tmp_path)
 
 
 def test_cheap_read_matches_full_read_as_keys_change(link):
-    glances, mails = Glances(), [Queue("bull", "mails")]
+    glances, mails = QuickSnapshotReader(), [Queue("bull", "mails")]
     changes = (
-        waiting("mails", 3),
+        build_waiting_queue("mails", 3),
         [("ZADD", "bull:mails:prioritized", 1, 7), ("SET", "bull:mails:limiter", 1)],
         [
             ("RENAME", "bull:mails:wait", "bull:mails:paused"),
@@ -123,5 +123,5 @@ def test_cheap_read_matches_full_read_as_keys_change(link):
     )
     for commands in changes:
         link.call_all(commands)
-        for _glance in range(KEPT_IN_USE + 2):
-            assert glances.read_snapshots(link, mails, 0) == queues.look(link, mails)
+        for _glance in range(MISSING_KEY_GRACE_READS + 2):
+            assert glances.read_snapshots(link, mails, 0) == queues.snapshot_queues(link, mails)

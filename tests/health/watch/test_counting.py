@@ -8,17 +8,17 @@ from contextlib import ExitStack
 import pytest
 
 from sturdis.access.local import binaries
-from sturdis.access.redis.client import Link
-from sturdis.health.watch.alerting.counters import CALM_ROUNDS
-from sturdis.health.watch.run import Settings, Watcher
+from sturdis.access.redis.client import RedisConnection
+from sturdis.health.watch.alerting.counters import QUIET_CHECKS_TO_RESOLVE
+from sturdis.health.watch.run import Watcher, WatchSettings
 from sturdis.model.address import Address
 from sturdis.model.target import TargetRequest
 from tests import tiers
 from tests.support import SUPPORT
-from tests.support.clusters import clustered, owner
-from tests.support.examining import OF_THE_MACHINE, SETTINGS
+from tests.support.clusters import find_key_owner, running_cluster
+from tests.support.examining import HOST_FINDING_IDS, SETTINGS
 from tests.support.servers import LOOPBACK, start_server, wait_until
-from tests.support.watching import idle, run_jobs, waiting
+from tests.support.watching import build_waiting_queue, make_idle_queue, run_jobs
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -27,13 +27,13 @@ pytestmark = pytest.mark.tier("embedded")
 def link(tmp_path):
     with (
         start_server(tmp_path, *SETTINGS) as server,
-        Link(Address(LOOPBACK, server.port)) as opened,
+        RedisConnection(Address(LOOPBACK, server.port)) as opened,
     ):
         yield opened
 
 
-def watching(link, folder, *ignore):
-    settings = Settings(every=1, state=folder / "state", ignore=(*OF_THE_MACHINE, *ignore))
+def make_watcher(link, folder, *ignore):
+    settings = WatchSettings(every=1, state=folder / "state", ignore=(*HOST_FINDING_IDS, *ignore))
     return Watcher(TargetRequest(str(link.address)), None, settings)
 
 
@@ -45,7 +45,7 @@ def test_reports_failing_job_name_when_finished_jobs_are_removed(link, tmp_path)
     command = [tiers.program("node"), SUPPORT / "departures.mjs", str(link.address.port), *queues]
     with (
         subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as app,
-        watching(link, tmp_path) as watcher,
+        make_watcher(link, tmp_path) as watcher,
     ):
         assert app.stdout.readline() == "ready\n"
         print(*(f"break {queue}" for queue in queues), sep="\n", file=app.stdin, flush=True)
@@ -75,12 +75,12 @@ def test_reports_failing_job_name_when_finished_jobs_are_removed(link, tmp_path)
 
 @pytest.mark.slow
 def test_counts_survive_a_restart_and_gaps_are_not_zero(link, tmp_path):
-    idle(link, "mails", 1)
+    make_idle_queue(link, "mails", 1)
     run_jobs(link, "mails", 5)
-    with watching(link, tmp_path) as watcher:
+    with make_watcher(link, tmp_path) as watcher:
         watcher.run_check()
     run_jobs(conn=link, queue="mails", jobs=2, name="reset", end="failed")
-    with watching(link, tmp_path) as watcher:
+    with make_watcher(link, tmp_path) as watcher:
         activity = watcher.run_check().activity["bull:mails"]
         assert (activity.names["mail"].completed, activity.names["reset"].failed) == (5, 2)
         assert (activity.recent.completed, activity.recent.failed, activity.is_complete) == (
@@ -95,8 +95,8 @@ def test_counts_survive_a_restart_and_gaps_are_not_zero(link, tmp_path):
 
 
 def test_denied_events_fall_back_to_examining_every_queue(link, tmp_path):
-    idle(link, "mails", 1)
-    with watching(link, tmp_path) as watcher:
+    make_idle_queue(link, "mails", 1)
+    with make_watcher(link, tmp_path) as watcher:
         watcher.run_check()
         link.call("ACL", "SETUSER", "default", "-xread")
         view = watcher.run_check()
@@ -106,8 +106,8 @@ def test_denied_events_fall_back_to_examining_every_queue(link, tmp_path):
 
 @pytest.mark.slow
 def test_quiet_queue_is_examined_when_jobs_wait_and_deletion_is_reported(link, tmp_path):
-    idle(link, "mails", 1)
-    with watching(link, tmp_path) as watcher:
+    make_idle_queue(link, "mails", 1)
+    with make_watcher(link, tmp_path) as watcher:
 
         def poll_finding_ids():
             return [
@@ -116,7 +116,7 @@ def test_quiet_queue_is_examined_when_jobs_wait_and_deletion_is_reported(link, t
 
         assert poll_finding_ids() + poll_finding_ids() == []
         link.call("DEL", "bull:mails:completed")
-        link.call_all(waiting("mails", 20))
+        link.call_all(build_waiting_queue("mails", 20))
         assert poll_finding_ids() + poll_finding_ids() == ["workers.none"]
         link.call("DEL", *link.call("KEYS", "bull:mails:*"))
         assert poll_finding_ids() == ["jobs.lost"]
@@ -125,12 +125,15 @@ def test_quiet_queue_is_examined_when_jobs_wait_and_deletion_is_reported(link, t
 @pytest.mark.slow
 def test_counts_the_queues_of_every_slot_of_a_cluster(tmp_path):
     names = [f"{{queue-{number}}}" for number in range(5)]
-    with clustered(tmp_path, binaries.find_embedded()) as servers, ExitStack() as stack:
-        addresses = {name: Address(LOOPBACK, owner(servers, name).port) for name in names}
-        links = {name: stack.enter_context(Link(address)) for name, address in addresses.items()}
+    with running_cluster(tmp_path, binaries.find_embedded()) as servers, ExitStack() as stack:
+        addresses = {name: Address(LOOPBACK, find_key_owner(servers, name).port) for name in names}
+        links = {
+            name: stack.enter_context(RedisConnection(address))
+            for name, address in addresses.items()
+        }
         for name in names:
-            idle(links[name], name, 1)
-        watcher = stack.enter_context(watching(links[names[0]], tmp_path))
+            make_idle_queue(links[name], name, 1)
+        watcher = stack.enter_context(make_watcher(links[names[0]], tmp_path))
         watcher.run_check()
         for name in names:
             run_jobs(links[name], name, 7)
@@ -143,12 +146,12 @@ def test_counts_the_queues_of_every_slot_of_a_cluster(tmp_path):
 
 @pytest.mark.slow
 def test_failures_during_a_restart_are_told_once_with_their_end(link, tmp_path):
-    idle(link, "mails", 1)
-    with watching(link, tmp_path) as watcher:
+    make_idle_queue(link, "mails", 1)
+    with make_watcher(link, tmp_path) as watcher:
         watcher.run_check()
     run_jobs(link, "mails", 60, end="failed")
     run_jobs(link, "mails", 9)
-    with watching(link, tmp_path) as watcher:
+    with make_watcher(link, tmp_path) as watcher:
         notices = [notice for _round in range(3) for notice in watcher.run_check().told]
     problem, end = (notice for notice in notices if notice.finding.queue)
     assert problem.finding.seen.endswith(
@@ -165,16 +168,16 @@ def test_failures_during_a_restart_are_told_once_with_their_end(link, tmp_path):
 def test_a_digest_is_sent_once_a_day_unless_it_is_empty_or_off(
     link, tmp_path, failed, ignore, entries
 ):
-    idle(link, "mails", 1)
+    make_idle_queue(link, "mails", 1)
     run_jobs(conn=link, queue="mails", jobs=failed, name="reset", end="failed")
     run_jobs(link, "mails", 8)
-    with watching(link, tmp_path, *ignore) as watcher:
+    with make_watcher(link, tmp_path, *ignore) as watcher:
         assert "digest" not in [notice.kind for notice in watcher.run_check().told]
     file = tmp_path / "state/state.json"
     state = json.loads(file.read_text())
     state["digest"]["since"] -= 86_400
     file.write_text(json.dumps(state))
-    with watching(link, tmp_path, *ignore) as watcher:
+    with make_watcher(link, tmp_path, *ignore) as watcher:
         notices = [notice for _round in range(2) for notice in watcher.run_check().told]
     seen = [notice.finding.seen for notice in notices if notice.kind == "digest"]
     assert seen == ["bull:mails: 2 of 10 finished jobs (2 named reset)"] * entries
@@ -196,8 +199,11 @@ def test_evictions_end_and_are_news_when_they_return(link, tmp_path):
             if notice.finding.id == "keys.evicted"
         ]
 
-    with watching(link, tmp_path) as watcher:
+    with make_watcher(link, tmp_path) as watcher:
         evict()
-        assert poll_evictions(CALM_ROUNDS + 2) == ["problem", "Over, but jobs may be lost"]
+        assert poll_evictions(QUIET_CHECKS_TO_RESOLVE + 2) == [
+            "problem",
+            "Over, but jobs may be lost",
+        ]
         evict()
         assert poll_evictions(2) == ["problem"]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from sturdis.health.watch.alerting.delayed import PILING_UP
+from sturdis.health.watch.alerting.delayed import DELAYED_PILEUP_ID
 from tests.health.watch.story import DAY, HOUR, Story
 
 pytestmark = pytest.mark.pure
@@ -23,18 +23,18 @@ def test_a_growing_pile_is_reported_each_time(delayed, completed, rounds):
     story = Story()
     story.steadily(30)
     for _time in range(2):
-        assert pile_up(story, rounds, delayed, completed) == [("problem", PILING_UP)]
+        assert pile_up(story, rounds, delayed, completed) == [("problem", DELAYED_PILEUP_ID)]
         story.restart()
         assert story.steadily(150, 1) == []
         story.delayed = 0
-        assert story.steadily(20) == [("resolved", PILING_UP)]
+        assert story.steadily(20) == [("resolved", DELAYED_PILEUP_ID)]
 
 
 def test_a_campaign_that_is_scheduled_at_once_goes_into_the_digest():
     story = Story()
     story.steadily(30)
     assert pile_up(story, 2, 1000) + story.steadily(200, 1) == []
-    assert PILING_UP in story.unusual
+    assert DELAYED_PILEUP_ID in story.unusual
 
 
 def test_a_queue_of_reminders_may_fill_up_from_empty_and_have_a_busy_day():
@@ -50,5 +50,5 @@ def test_a_level_that_stays_for_days_becomes_the_usual_one():
     story = Story()
     story.steadily(30)
     pile_up(story, 30, 10)
-    assert story.round(after=3 * DAY) + pile_up(story, 20, 1) == [("resolved", PILING_UP)]
+    assert story.round(after=3 * DAY) + pile_up(story, 20, 1) == [("resolved", DELAYED_PILEUP_ID)]
     assert story.told[-1].resolution_headline.startswith("Alert closed: ")

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.notices import Notice
-from sturdis.health.watch.notify.delivery import MAX_POSTS, Destination
-from sturdis.health.watch.notify.message import Message
+from sturdis.health.watch.notify.delivery import MAX_POSTS, AlertDestination
+from sturdis.health.watch.notify.message import AlertMessage
 from sturdis.model.report import Severity
 from tests.support.running import error_code, sturdis
 from tests.support.tls_servers import Authority
@@ -63,8 +63,8 @@ def test_a_chat_gets_a_few_posts_with_the_commands_as_code():
     stuck = replace(STUCK, do="sturdis queues resume a_b    ends it")
     notices = [*(Notice("risk", 1, risk) for risk in risks), Notice("problem", 2, stuck)]
     with hook() as mattermost:
-        destination = Destination(f"mmost://{mattermost.place}/token", "URL")
-        assert not destination.send(Message("server", notices))
+        destination = AlertDestination(f"mmost://{mattermost.place}/token", "URL")
+        assert not destination.send(AlertMessage("server", notices))
     posts = [json.loads(body)["text"] for body in mattermost.bodies]
     assert len(posts) <= MAX_POSTS
     assert "Fix:\n  `sturdis queues resume a_b`\n" in posts[0]
@@ -84,8 +84,10 @@ def test_a_chat_gets_a_few_posts_with_the_commands_as_code():
 def test_ntfy_gets_a_priority_and_the_link(kind, severity, query, priority):
     notice = Notice(kind, 2, replace(STUCK, severity=severity), recovery="workers are back")
     with hook() as ntfy:
-        destination = Destination(f"ntfy://{ntfy.place}/topic?mode=private{query}", "URL")
-        assert not destination.send(Message("server", [notice], "shop", "https://watch.example/"))
+        destination = AlertDestination(f"ntfy://{ntfy.place}/topic?mode=private{query}", "URL")
+        assert not destination.send(
+            AlertMessage("server", [notice], "shop", "https://watch.example/")
+        )
     (headers,), posted = ntfy.headers, json.loads(ntfy.bodies[0])
     assert (headers["X-Priority"], headers["X-Click"]) == (priority, "https://watch.example/")
     assert posted["title"].startswith("[shop] ")
@@ -98,8 +100,8 @@ def test_ntfy_gets_no_more_bytes_than_it_takes():
         Notice("problem", 2, replace(STUCK, id=f"id.{n}", seen="é" * 150)) for n in range(99)
     ]
     with hook() as ntfy:
-        destination = Destination(f"ntfy://{ntfy.place}/topic?mode=private", "URL")
-        assert not destination.send(Message("server", notices))
+        destination = AlertDestination(f"ntfy://{ntfy.place}/topic?mode=private", "URL")
+        assert not destination.send(AlertMessage("server", notices))
     (text,) = (json.loads(body)["message"] for body in ntfy.bodies)
     assert len(text.encode()) <= 4096
     assert all(f"[id.{n}]" in text for n in range(99))
@@ -108,10 +110,12 @@ def test_ntfy_gets_no_more_bytes_than_it_takes():
 @LOADS_APPRISE
 def test_slack_gets_a_text_for_its_notification():
     with hook() as slack:
-        destination = Destination("slack://T1JJ3T3L2/A1BRTD4JD/TIiajkdnlazkcOXrIdevi7FQ", "URL")
+        destination = AlertDestination(
+            "slack://T1JJ3T3L2/A1BRTD4JD/TIiajkdnlazkcOXrIdevi7FQ", "URL"
+        )
         destination._service[0].webhook_url = slack.url  # noqa: SLF001  no URL can name its host
         slack.answer = b"ok"
-        assert not destination.send(Message("server", [Notice("problem", 2, STUCK)], "shop"))
+        assert not destination.send(AlertMessage("server", [Notice("problem", 2, STUCK)], "shop"))
     (attachment,) = json.loads(slack.bodies[0])["attachments"]
     assert attachment["fallback"] == "[shop] stuck"
 
@@ -130,10 +134,10 @@ def test_slack_gets_a_text_for_its_notification():
 def test_discord_gets_the_post_in_the_thread_of_its_url(start, query):
     webhook = f"{'1' * 18}/{'t' * 64}"
     with hook() as discord:
-        destination = Destination(start + webhook + query, "URL")
+        destination = AlertDestination(start + webhook + query, "URL")
         plugin = destination._service[0]  # noqa: SLF001  no URL can name its host
         plugin.notify_url = f"http://{discord.place}"
-        assert not destination.send(Message("server", [Notice("problem", 2, STUCK)]))
+        assert not destination.send(AlertMessage("server", [Notice("problem", 2, STUCK)]))
     assert discord.paths == [f"/{webhook}{query}"]
 
 
@@ -143,11 +147,11 @@ def test_discord_gets_the_post_in_the_thread_of_its_url(start, query):
 def test_ntfy_gets_its_message_if_apprise_makes_the_limit_read_only(fixed_limit):
     notices = [Notice("problem", 2, replace(STUCK, id=f"id.{n}")) for n in range(99)]
     with hook() as ntfy:
-        destination = Destination(f"ntfy://{ntfy.place}/topic?mode=private", "URL")
+        destination = AlertDestination(f"ntfy://{ntfy.place}/topic?mode=private", "URL")
         plugin = destination._service[0]  # noqa: SLF001  to stand in for a later Apprise
         read_only = {"body_maxlen": property(lambda _plugin: fixed_limit)}
         plugin.__class__ = type("NotifyNtfy", (type(plugin),), read_only)
-        assert not destination.send(Message("server", notices))
+        assert not destination.send(AlertMessage("server", notices))
     posts = [json.loads(body)["message"] for body in ntfy.bodies]
     assert max(len(post.encode()) for post in posts) <= min(fixed_limit, 4096)
     assert all(f"[id.{n}]" in "".join(posts) for n in range(99))
@@ -161,8 +165,8 @@ def test_teams_gets_blank_lines_and_whole_commands_without_code_style(tmp_path):
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(*Authority(tmp_path / "ca").certificate("teams", "127.0.0.1"))
     with hook(tls) as teams:
-        destination = Destination(f"workflows://{teams.place}/flow/signature?verify=no", "URL")
-        assert not destination.send(Message("server", [notice]))
+        destination = AlertDestination(f"workflows://{teams.place}/flow/signature?verify=no", "URL")
+        assert not destination.send(AlertMessage("server", [notice]))
     (card,) = (json.loads(body)["attachments"][0]["content"] for body in teams.bodies)
     lines = card["body"][-1]["text"].split("\n\n")
     assert not [line for line in lines if "\n" in line or "`" in line]
@@ -202,10 +206,12 @@ def test_no_post_to_discord_exceeds_its_limit_or_cuts_a_command(seed):
     ]
     notices = [Notice(("problem", "digest")[seed % 2], 2, finding) for finding in findings]
     with hook() as discord:
-        destination = Destination(f"discord://{'1' * 18}/{'t' * 64}", "URL")
+        destination = AlertDestination(f"discord://{'1' * 18}/{'t' * 64}", "URL")
         plugin = destination._service[0]  # noqa: SLF001  no URL can name its host
         plugin.notify_url = f"http://{discord.place}"
-        assert not destination.send(Message("server", notices, "shop", "https://watch.example/"))
+        assert not destination.send(
+            AlertMessage("server", notices, "shop", "https://watch.example/")
+        )
     posts = [json.loads(body)["content"] for body in discord.bodies]
     assert max(len(post.encode("utf-16-le")) // 2 for post in posts) <= 2000
     assert all(f"[{finding.id}]" in "".join(posts) for finding in findings)

@@ -8,14 +8,14 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import QueueSample, QueueSamples, ServerActivity
-from sturdis.health.watch.alerting.tracking import advance
+from sturdis.health.watch.alerting.tracking import update_tracked_findings
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.notify import silence
-from sturdis.health.watch.notify.delivery import Destination
-from sturdis.health.watch.notify.dispatch import SETTLING_ROUNDS, Deployment, Dispatcher
-from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.notify.delivery import AlertDestination
+from sturdis.health.watch.notify.dispatch import WARMUP_CHECKS, DeploymentLabels, Dispatcher
+from sturdis.health.watch.rounds import CheckRound
 from sturdis.health.watch.state import StateFolder
-from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.report import Severity
 
@@ -49,12 +49,12 @@ class StandInPager:
 
 
 @contextmanager
-def watching(path, *destinations, start=0):
+def start_dispatcher(path, *destinations, start=0):
     """Yield a function that makes rounds with some findings, and returns what they tell."""
     with StateFolder(path) as folder:
         state, minutes = folder.load("server"), iter(range(start + 1, 10_000))
         dispatcher = Dispatcher(
-            destinations, None, Deployment(), folder=folder, state=state, warn=print
+            destinations, None, DeploymentLabels(), folder=folder, state=state, warn=print
         )
         samples = [QueueSamples(QueueSample(queue), QueueSample(queue)) for queue in QUEUES]
 
@@ -63,12 +63,14 @@ def watching(path, *destinations, start=0):
             for _round in range(count):
                 timestamp, diagnoses = (
                     60.0 * next(minutes),
-                    Diagnoses("", findings, [], coverage=Coverage()),
+                    Diagnoses("", findings, [], coverage=SearchCoverage()),
                 )
-                seen = Round(
+                seen = CheckRound(
                     timestamp, timestamp, diagnoses, [ServerActivity(2.0, {}, {}, queues=samples)]
                 )
-                state.findings, notices = advance(state.findings, seen, findings, 1e9)
+                state.findings, notices = update_tracked_findings(
+                    state.findings, seen, findings, 1e9
+                )
                 sent += dispatcher.enqueue([*events, *notices], seen)
                 dispatcher.deliver()
             return [(notice.kind, notice.finding.queue) for notice in sent]
@@ -78,7 +80,7 @@ def watching(path, *destinations, start=0):
 
 def test_each_queue_has_its_own_incident(tmp_path):
     pager = StandInPager()
-    with watching(tmp_path, pager) as rounds:
+    with start_dispatcher(tmp_path, pager) as rounds:
         rounds(2, MAILS)
         rounds(2, MAILS, HOOKS)
         assert sorted(pager.open.values()) == ["hooks", "mails"]
@@ -88,10 +90,10 @@ def test_each_queue_has_its_own_incident(tmp_path):
 
 def test_watcher_without_state_continues_and_resolves_old_incidents(tmp_path):
     pager = StandInPager()
-    with watching(tmp_path / "old", pager) as rounds:
+    with start_dispatcher(tmp_path / "old", pager) as rounds:
         rounds(2, MAILS, HOOKS, RISK)
-    with watching(tmp_path / "new", pager, start=100) as rounds:
-        rounds(SETTLING_ROUNDS, HOOKS, RISK)
+    with start_dispatcher(tmp_path / "new", pager, start=100) as rounds:
+        rounds(WARMUP_CHECKS, HOOKS, RISK)
         assert (sorted(pager.open.values()), pager.opened) == (["", "hooks"], 3)
         rounds(2)
     assert not pager.open
@@ -99,7 +101,7 @@ def test_watcher_without_state_continues_and_resolves_old_incidents(tmp_path):
 
 def test_worsening_problem_pages_again_even_after_failed_delivery(tmp_path):
     pager = StandInPager()
-    with watching(tmp_path, pager) as rounds:
+    with start_dispatcher(tmp_path, pager) as rounds:
         rounds(2, replace(MAILS, severity=Severity.MINOR))
         pager.refuses = True
         rounds(3, MAILS)
@@ -117,8 +119,8 @@ def test_incident_from_older_state_stays_open_until_resolved(tmp_path):
     (tmp_path / "state.json").write_text(json.dumps(state))
     pager = StandInPager()
     pager.open["0221a2d740b5e31ed6b2d6e76938c20a"] = "mails"
-    with watching(tmp_path, pager) as rounds:
-        assert rounds(SETTLING_ROUNDS, MAILS) == []
+    with start_dispatcher(tmp_path, pager) as rounds:
+        assert rounds(WARMUP_CHECKS, MAILS) == []
         assert len(pager.open) == 1
         assert rounds(2) == [("resolved", "mails")]
     assert not pager.open
@@ -127,7 +129,7 @@ def test_incident_from_older_state_stays_open_until_resolved(tmp_path):
 @pytest.mark.filterwarnings("ignore:.imghdr. is deprecated:DeprecationWarning")
 def test_pagerduty_is_addressed_with_the_key_and_the_action():
     """Apprise reads the URL; nothing is sent."""
-    pager = Destination("pagerduty://key@token?region=eu", "URL")
+    pager = AlertDestination("pagerduty://key@token?region=eu", "URL")
     plugin = pager.create_incident_client("abc", "resolve")[0]
     assert pager.is_pager
     assert (plugin.region_name, plugin.dedup, plugin.action) == ("eu", "abc", "resolve")
@@ -135,21 +137,21 @@ def test_pagerduty_is_addressed_with_the_key_and_the_action():
 
 def test_only_open_problems_are_sent_after_a_silence(tmp_path):
     pager = StandInPager()
-    with watching(tmp_path, pager) as rounds:
-        silence.request(tmp_path, 60 * 5.5)
+    with start_dispatcher(tmp_path, pager) as rounds:
+        silence.request_silence(tmp_path, 60 * 5.5)
         assert rounds(2, MAILS, HOOKS) + rounds(2, HOOKS) == []
-    with watching(tmp_path, pager, start=4) as rounds:
+    with start_dispatcher(tmp_path, pager, start=4) as rounds:
         assert (rounds(1, HOOKS), pager.opened) == ([], 0)
         assert rounds(3, HOOKS) == [("problem", "hooks")]
 
 
 def test_silence_hides_no_loss_or_earlier_problems_resolution(tmp_path):
     restart, loss = Notice("event", 0, RISK), Notice("event", 0, MAILS, lost_jobs=30)
-    with watching(tmp_path) as rounds:
+    with start_dispatcher(tmp_path) as rounds:
         rounds(2, MAILS, HOOKS)
-        silence.request(tmp_path, 1e9)
+        silence.request_silence(tmp_path, 1e9)
         assert rounds(1, HOOKS, events=[restart, loss]) + rounds(2, HOOKS) == []
-        silence.request(tmp_path, 0)
+        silence.request_silence(tmp_path, 0)
         assert sorted(rounds(2, HOOKS)) == [
             ("event", "mails"),
             ("reminder", "hooks"),
@@ -158,5 +160,5 @@ def test_silence_hides_no_loss_or_earlier_problems_resolution(tmp_path):
 
 
 def test_a_damaged_file_silences_nothing(tmp_path):
-    (tmp_path / silence.FILE).write_text("{")
-    assert silence.requested(tmp_path, 0) is None
+    (tmp_path / silence.SILENCE_FILENAME).write_text("{")
+    assert silence.read_silence_end(tmp_path, 0) is None

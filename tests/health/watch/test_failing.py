@@ -6,8 +6,8 @@ from itertools import cycle
 import pytest
 from msgspec.structs import replace
 
-from sturdis.health.watch.alerting.resolution import FAILED_LEFT, IN_BACKOFF
-from sturdis.health.watch.stats.event_counts import SPARE_JOBS
+from sturdis.health.watch.alerting.resolution import OUTCOME_FAILED_JOBS_REMAIN, OUTCOME_IN_BACKOFF
+from sturdis.health.watch.stats.event_counts import MAX_EXTRA_JOBS
 from sturdis.model.bullmq.events import Event
 from tests.health.watch.story import DAY, HOUR, START, Story
 
@@ -16,15 +16,15 @@ pytestmark = pytest.mark.pure
 NAME_FAILS, ALL_FAIL = "jobs.name_failing", "jobs.failing"
 
 
-def once(finding):
+def expect_one_incident(finding):
     return [("problem", finding), ("resolved", finding)]
 
 
-def kinds(notices):
+def get_kinds(notices):
     return [kind for kind, _id in notices]
 
 
-def at_random(share, seed=1):
+def make_outcome_picker(share, seed=1):
     rng = random.Random(seed)  # noqa: S311  no secret
     return lambda: "failed" if rng.random() < share else "completed"
 
@@ -33,7 +33,7 @@ def at_random(share, seed=1):
 @pytest.mark.parametrize("share", [0.01, 0.03, 0.1, 0.3])
 @pytest.mark.parametrize("seed", range(2))
 def test_a_usual_share_of_failures_raises_no_alarm(share, seed):
-    assert Story().steadily(150, 20, at_random(share, seed)) == []
+    assert Story().steadily(150, 20, make_outcome_picker(share, seed)) == []
 
 
 @pytest.mark.slow
@@ -41,17 +41,19 @@ def test_a_usual_share_of_failures_raises_no_alarm(share, seed):
 @pytest.mark.parametrize(("share", "jobs"), [(0.2, 4), (0.3, 10), (0.25, 60), (1, 2)])
 def test_each_rise_is_told_once_and_ends_only_when_it_is_over(share, jobs, error):
     story = Story()
-    story.steadily(300 // jobs, jobs, at_random(0.01))
+    story.steadily(300 // jobs, jobs, make_outcome_picker(0.01))
     for seed in range(2):  # the first incident must not become the baseline of the second
-        assert kinds(story.steadily(60, jobs, at_random(share, seed), error)) == ["problem"]
-        assert kinds(story.steadily(60, jobs)) == ["resolved"]
+        assert get_kinds(story.steadily(60, jobs, make_outcome_picker(share, seed), error)) == [
+            "problem"
+        ]
+        assert get_kinds(story.steadily(60, jobs)) == ["resolved"]
         assert story.told[-1].key == story.told[-2].key
 
 
 def test_the_end_counts_the_failures_before_the_alarm_too():
     story = Story()
     story.steadily(50)
-    story.steadily(60, 4, at_random(0.3))
+    story.steadily(60, 4, make_outcome_picker(0.3))
     story.steadily(30)
     assert story.told[-1].note == f"The queue has {story.failed} failed jobs."
 
@@ -60,13 +62,13 @@ def test_the_end_counts_the_failures_before_the_alarm_too():
 @pytest.mark.parametrize(("jobs", "told"), [(3, []), (40, []), (60, ["problem", "resolved"])])
 def test_failures_between_two_rounds_are_told_if_they_are_enough(jobs, told, is_away):
     story = Story()
-    story.steadily(50, 4, at_random(0.02))
+    story.steadily(50, 4, make_outcome_picker(0.02))
     if is_away:
         story.restart()
     for end in ["failed"] * jobs + ["completed"] * 10:
         story.run(end=end)
-    assert kinds(story.steadily(20)) == told
-    assert not told or story.told[-1].effective_outcome == FAILED_LEFT
+    assert get_kinds(story.steadily(20)) == told
+    assert not told or story.told[-1].effective_outcome == OUTCOME_FAILED_JOBS_REMAIN
 
 
 def test_a_user_who_repeats_a_bad_job_raises_no_alarm():
@@ -92,7 +94,9 @@ def test_a_failing_name_is_told_with_a_retry_that_selects_it(name, job_names):
     for end in ["completed"] * 30 + ["failed"] * 8 + ["completed"] * 8:
         story.run(name, end)
         story.steadily(1, 20)
-    assert [(notice.kind, notice.finding.id) for notice in story.told] == once(NAME_FAILS)
+    assert [(notice.kind, notice.finding.id) for notice in story.told] == expect_one_incident(
+        NAME_FAILS
+    )
     assert story.told[0].finding.job_names == job_names
 
 
@@ -103,7 +107,9 @@ def test_an_outage_of_all_names_is_one_incident_that_no_rare_name_prolongs():
         story.run("ab"[number % 4 == 0], "failed")
         story.round(ALL_FAIL)
     story.steadily(4)
-    assert [(notice.kind, notice.finding.id) for notice in story.told] == once(ALL_FAIL)
+    assert [(notice.kind, notice.finding.id) for notice in story.told] == expect_one_incident(
+        ALL_FAIL
+    )
 
 
 def test_the_first_failure_of_a_rare_scheduler_is_told_at_once_and_ends_with_its_retry():
@@ -132,7 +138,7 @@ def test_an_open_incident_hides_no_other_name():
     story.steadily(20)
     story.run("billing", "failed", "repeat:billing:1")
     story.round()
-    assert kinds(story.steadily(30, 10, at_random(0.3))) == ["problem"]
+    assert get_kinds(story.steadily(30, 10, make_outcome_picker(0.3))) == ["problem"]
 
 
 def test_an_open_incident_hides_no_failure_that_is_not_expected():
@@ -141,7 +147,7 @@ def test_an_open_incident_hides_no_failure_that_is_not_expected():
     story.run("billing", "failed", "repeat:billing:1")
     story.round()
     story.run("charge", "failed")
-    assert kinds(story.round()) == ["problem"]
+    assert get_kinds(story.round()) == ["problem"]
     assert "charge" in story.told[-1].note
 
 
@@ -160,7 +166,7 @@ def test_a_name_that_no_longer_runs_lapses():
     story = Story()
     story.steadily(20)
     story.steadily(10, 1, lambda: "failed")
-    assert kinds(story.round(after=3 * DAY) + story.round()) == ["resolved"]
+    assert get_kinds(story.round(after=3 * DAY) + story.round()) == ["resolved"]
     assert story.told[-1].effective_outcome == "No longer watched"
 
 
@@ -173,7 +179,7 @@ def test_unnamed_successes_may_belong_to_a_failing_name():
     assert story.quietly(2) == []
 
 
-@pytest.mark.parametrize(("minutes", "told"), [(3, []), (20, once("jobs.retrying"))])
+@pytest.mark.parametrize(("minutes", "told"), [(3, []), (20, expect_one_incident("jobs.retrying"))])
 def test_retries_in_vain_are_told_and_their_end_counts_the_jobs_in_backoff(minutes, told):
     story = Story()
     story.steadily(10)
@@ -186,14 +192,18 @@ def test_retries_in_vain_are_told_and_their_end_counts_the_jobs_in_backoff(minut
     assert [(notice.kind, notice.finding.id) for notice in story.told] == told
     for end in story.told[1:]:
         assert (end.effective_outcome, end.note) == (
-            IN_BACKOFF,
+            OUTCOME_IN_BACKOFF,
             "460 jobs are still waiting for another attempt.",
         )
 
 
 @pytest.mark.parametrize(
     ("stalls", "age", "told"),
-    [(2, 20, []), (12, 20, once("workers.crashing")), (12, HOUR, once("jobs.stalling"))],
+    [
+        (2, 20, []),
+        (12, 20, expect_one_incident("workers.crashing")),
+        (12, HOUR, expect_one_incident("jobs.stalling")),
+    ],
     ids=["deployment", "crash loop", "blocked event loop"],
 )
 def test_jobs_that_keep_stalling_are_told(stalls, age, told):
@@ -214,7 +224,7 @@ def test_any_failure_is_told_on_request_until_a_job_completes():
     assert story.steadily(2) == [("resolved", "jobs.failed")]
 
 
-@pytest.mark.parametrize("jobs", [1, 41, SPARE_JOBS + 10])
+@pytest.mark.parametrize("jobs", [1, 41, MAX_EXTRA_JOBS + 10])
 def test_retried_failures_are_not_told(jobs):
     story = Story("mails:failures=none")
     for _job in range(jobs):
@@ -249,10 +259,10 @@ def test_doctor_decides_where_events_were_missed():
 @pytest.mark.parametrize("usual", [0.005, 0.08])
 def test_a_gradual_rise_is_reported_and_not_learned(usual, every, jobs, rounds, error):
     story = Story(every=every)
-    assert story.steadily(1500 // jobs, jobs, at_random(usual)) == []
+    assert story.steadily(1500 // jobs, jobs, make_outcome_picker(usual)) == []
     for step in range(rounds):
         share = usual * (0.6 / usual) ** (step / rounds)
-        if story.steadily(1, jobs, at_random(share, step), error):
+        if story.steadily(1, jobs, make_outcome_picker(share, step), error):
             break
         story.restart()
     assert share < max(0.2, 7 * usual)
@@ -308,7 +318,7 @@ def test_a_broken_name_is_one_incident_until_it_succeeds(batch, pause, has_run_b
     assert "invoice" in alert.finding.what
     for _job in range(10):
         story.run("invoice")
-    assert kinds(story.steadily(3)) == ["resolved"]
+    assert get_kinds(story.steadily(3)) == ["resolved"]
     assert story.told[-1].recovery == "invoice jobs are succeeding again"
 
 
@@ -317,8 +327,8 @@ def test_the_first_success_of_another_name_resolves_nothing(end):
     story = Story()
     for _job in range(60):
         story.run("invoice", end)
-    assert kinds(story.quietly(8)) == ["problem"]
-    assert "resolved" not in kinds(story.steadily(30))
+    assert get_kinds(story.quietly(8)) == ["problem"]
+    assert "resolved" not in get_kinds(story.steadily(30))
 
 
 def test_jobs_that_their_processor_postpones_are_not_failing_until_a_later_step_throws():

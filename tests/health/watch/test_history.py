@@ -3,31 +3,40 @@
 import pytest
 
 from sturdis.errors import SturdisError
-from sturdis.health.watch.history import DAY, HOUR, WEEK, Figures, History, Memory
-from sturdis.health.watch.state import State, StateFolder
+from sturdis.health.watch.history import (
+    DAY,
+    HOUR,
+    WEEK,
+    HistoryDatabase,
+    MemoryReading,
+    RoundMetrics,
+)
+from sturdis.health.watch.state import StateFolder, WatchState
 
 pytestmark = pytest.mark.pure
 
 
 def test_point_keeps_its_worst_round_and_gaps_are_preserved(tmp_path):
-    history = History(tmp_path / "history.db", 60)
+    history = HistoryDatabase(tmp_path / "history.db", 60)
     history.record(
         WEEK,
-        {"a": Figures(waiting=5, oldest=9, completed=60, failed=0, seconds=60, workers=2)},
-        Memory(1, 9),
+        {"a": RoundMetrics(waiting=5, oldest=9, completed=60, failed=0, seconds=60, workers=2)},
+        MemoryReading(1, 9),
     )
     history.record(
         WEEK + 60,
-        {"a": Figures(waiting=3, oldest=20, completed=0, failed=6, seconds=60, workers=None)},
-        Memory(4, 9),
+        {"a": RoundMetrics(waiting=3, oldest=20, completed=0, failed=6, seconds=60, workers=None)},
+        MemoryReading(4, 9),
     )
     history.record(
         WEEK + 900,
-        {"a": Figures(waiting=0, oldest=0, completed=0, failed=0, seconds=0, workers=1)},
-        Memory(2, 9),
+        {"a": RoundMetrics(waiting=0, oldest=0, completed=0, failed=0, seconds=0, workers=1)},
+        MemoryReading(2, 9),
     )
     (_, first), gap, (_, last) = history.queue("a", DAY, WEEK + 900)
-    assert first == Figures(waiting=5, oldest=20, completed=60, failed=6, seconds=120, workers=2)
+    assert first == RoundMetrics(
+        waiting=5, oldest=20, completed=60, failed=6, seconds=120, workers=2
+    )
     assert (first.throughput, first.failures_per_minute, last.throughput) == (30, 3, None)
     assert gap == (WEEK + 300, None)
     assert [point for _at, point in history.get_memory_series(DAY, WEEK + 900)] == [
@@ -40,9 +49,9 @@ def test_point_keeps_its_worst_round_and_gaps_are_preserved(tmp_path):
 @pytest.mark.slow
 def test_the_file_stops_growing(tmp_path):
     path, sizes = tmp_path / "history.db", []
-    history = History(path, 6 * HOUR)
+    history = HistoryDatabase(path, 6 * HOUR)
     queues = {
-        f"queue-{number}": Figures(
+        f"queue-{number}": RoundMetrics(
             waiting=1, oldest=1, completed=1, failed=1, seconds=60, workers=1
         )
         for number in range(50)
@@ -57,14 +66,15 @@ def test_the_file_stops_growing(tmp_path):
 def test_damaged_files_are_set_aside(tmp_path):
     for name in ("history.db", "state.json"):
         (tmp_path / name).write_text("no such content" * 100)
-    assert History(tmp_path / "history.db", 60).notices() == []
+    assert HistoryDatabase(tmp_path / "history.db", 60).notices() == []
     with StateFolder(tmp_path) as folder:
         assert folder.load("server") is None
     assert {path.stem for path in tmp_path.glob("*.damaged")} == {"history", "state"}
 
 
 @pytest.mark.parametrize(
-    ("state", "code"), [(State("other"), "data.foreign"), (State("server", 2), "format.newer")]
+    ("state", "code"),
+    [(WatchState("other"), "data.foreign"), (WatchState("server", 2), "format.newer")],
 )
 def test_foreign_state_is_rejected_and_kept(tmp_path, state, code):
     with StateFolder(tmp_path) as folder:
@@ -79,4 +89,4 @@ def test_a_folder_serves_one_watcher_at_a_time(tmp_path):
     with StateFolder(tmp_path), pytest.raises(SturdisError, match="another `sturdis watch`"):
         StateFolder(tmp_path)
     with StateFolder(tmp_path) as folder:
-        assert folder.load("server") == State("server")
+        assert folder.load("server") == WatchState("server")

@@ -17,34 +17,42 @@ from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
 from sturdis.access.metrics import server as of_server
 from sturdis.access.metrics.samples import QUEUE_METRICS
-from sturdis.data.archive.exports.run import Exported, Exporter, Lost
-from sturdis.data.archive.layout import Proof
+from sturdis.data.archive.exports.run import ContinuousExporter, ExportStoredNotice, JobsLostNotice
+from sturdis.data.archive.layout import RestoreTestResult
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.inventory import ArchivedChain
 from sturdis.errors import SturdisError, UsageError
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.activity import JobFigures, QueueActivity, SchedulerFigures
-from sturdis.health.watch.history import DAY, HOUR, History, Memory
+from sturdis.health.watch.activity import JobStats, QueueActivity, SchedulerStats
+from sturdis.health.watch.history import DAY, HOUR, HistoryDatabase, MemoryReading
 from sturdis.health.watch.notices import Notice
-from sturdis.health.watch.notify.dispatch import Deployment
+from sturdis.health.watch.notify.dispatch import DeploymentLabels
 from sturdis.health.watch.observe.backup import ArchiveView
 from sturdis.health.watch.page import content, findings
-from sturdis.health.watch.page.charts import when
-from sturdis.health.watch.page.content import CHARTED, Choice
-from sturdis.health.watch.page.server import Page
+from sturdis.health.watch.page.charts import format_datetime
+from sturdis.health.watch.page.content import QUEUES_PER_PAGE, PageParams
+from sturdis.health.watch.page.server import DashboardServer
 from sturdis.health.watch.page.style import SCRIPT
-from sturdis.health.watch.run import Settings, View, Watcher
-from sturdis.health.watch.state import default_folder
+from sturdis.health.watch.run import Watcher, WatchSettings, WatchView
+from sturdis.health.watch.state import default_state_dir
 from sturdis.model.report import Severity
 from sturdis.model.target import TargetRequest
 from tests.health.watch import example
-from tests.health.watch.dashboard import IDLE, NOW, QUEUE_ROWS, parsed, problem, queue_table, texts
+from tests.health.watch.dashboard import (
+    IDLE,
+    NOW,
+    QUEUE_ROWS,
+    parse_page,
+    problem,
+    queue_table,
+    texts,
+)
 from tests.support import archives, browser
-from tests.support.examining import OF_THE_MACHINE, SETTINGS
+from tests.support.examining import HOST_FINDING_IDS, SETTINGS
 from tests.support.faults import url_of
-from tests.support.running import sturdis, type_line
+from tests.support.running import run_printed_command, sturdis
 from tests.support.servers import LOOPBACK, start_server
-from tests.support.watching import waiting
+from tests.support.watching import build_waiting_queue
 
 HOSTILE = "<img src=x onerror=\"alert('&')\">\u202e\x07"
 PRIVATE = "jane@example.com"
@@ -59,16 +67,18 @@ STUCK_AND_DEAD = [
 """A parent whose child is gone, one without children, and a scheduler without its next job."""
 
 
-def get(page: Page, path: str = "/", **headers: str) -> tuple[int, str, http.client.HTTPMessage]:
+def get(
+    page: DashboardServer, path: str = "/", **headers: str
+) -> tuple[int, str, http.client.HTTPMessage]:
     with closing(http.client.HTTPConnection(LOOPBACK, urlsplit(page.url).port)) as connection:
         connection.request("GET", path, headers=headers)
         reply = connection.getresponse()
         return reply.status, reply.read().decode(), reply.headers
 
 
-def metrics_of(watcher: Watcher) -> dict[tuple[str, ...], float]:
+def scrape_metrics(watcher: Watcher) -> dict[tuple[str, ...], float]:
     """Return the values of /metrics, by the name and the sorted labels; each must come once."""
-    with Page(watcher, LOOPBACK, 0) as page:
+    with DashboardServer(watcher, LOOPBACK, 0) as page:
         families = text_string_to_metric_families(get(page, "/metrics")[1])
     samples = [sample for family in families for sample in family.samples]
     values = {
@@ -79,8 +89,8 @@ def metrics_of(watcher: Watcher) -> dict[tuple[str, ...], float]:
     return values
 
 
-def watching(server, folder, *ignore: str, **options) -> Watcher:
-    settings = Settings(state=folder / "state", ignore=(*OF_THE_MACHINE, *ignore), **options)
+def make_watcher(server, folder, *ignore: str, **options) -> Watcher:
+    settings = WatchSettings(state=folder / "state", ignore=(*HOST_FINDING_IDS, *ignore), **options)
     return Watcher(TargetRequest(url_of(server)), None, settings)
 
 
@@ -88,7 +98,7 @@ def watching(server, folder, *ignore: str, **options) -> Watcher:
 def server(tmp_path_factory):
     """Two queues without workers, one of which has failed jobs that hold personal data."""
     with start_server(tmp_path_factory.mktemp("data"), *SETTINGS) as started:
-        started.call_all([*waiting("mails", 3), *waiting(HOSTILE, 2)])
+        started.call_all([*build_waiting_queue("mails", 3), *build_waiting_queue(HOSTILE, 2)])
         now = clock.now_ms()
         for job in range(100, 140):
             fields = ("data", f'"{PRIVATE}"', "failedReason", f"no {PRIVATE}", "finishedOn", now)
@@ -99,7 +109,7 @@ def server(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def watcher(server, tmp_path_factory):
-    with watching(server, tmp_path_factory.mktemp("watch")) as started:
+    with make_watcher(server, tmp_path_factory.mktemp("watch")) as started:
         started.run_check()
         started.run_check()
         yield started
@@ -108,28 +118,31 @@ def watcher(server, tmp_path_factory):
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_names_stay_text_and_jobs_stay_private(watcher):
-    with Page(watcher, LOOPBACK, 0) as page:
+    with DashboardServer(watcher, LOOPBACK, 0) as page:
         _status, overview, headers = get(page)
-        links = [element.get("href") for element in parsed(overview).iterfind(f"{QUEUE_ROWS}/th/a")]
+        links = [
+            element.get("href") for element in parse_page(overview).iterfind(f"{QUEUE_ROWS}/th/a")
+        ]
         others = [get(page, f"/{link}")[1] for link in links]
-        query_page = get(page, "/?" + urlencode(dict.fromkeys(Choice._fields, HOSTILE)))[1]
+        query_page = get(page, "/?" + urlencode(dict.fromkeys(PageParams._fields, HOSTILE)))[1]
     assert "default-src 'none'" in headers["Content-Security-Policy"]
     assert len(links) == 2
     assert all(
-        len(parsed(queue_page).findall(".//polyline[@class='value']")) == 6 for queue_page in others
+        len(parse_page(queue_page).findall(".//polyline[@class='value']")) == 6
+        for queue_page in others
     )
     for markup in (overview, *others, query_page):
-        assert not {element.tag for element in parsed(markup).iter()} & {"img", "link"}
-        assert len(parsed(markup).findall(".//script")) == 1
+        assert not {element.tag for element in parse_page(markup).iter()} & {"img", "link"}
+        assert len(parse_page(markup).findall(".//script")) == 1
         assert f"<script>{SCRIPT}</script>" in markup
         assert PRIVATE not in markup
         assert "\u202e" not in markup
-    assert "<img src=x" in "".join(texts(parsed(overview), f"{QUEUE_ROWS}/th"))
+    assert "<img src=x" in "".join(texts(parse_page(overview), f"{QUEUE_ROWS}/th"))
 
 
 @pytest.mark.tier("embedded")
 def test_metrics_list_each_queue_and_finding_once(watcher):
-    values = metrics_of(watcher)
+    values = scrape_metrics(watcher)
     names = {name for name, *_labels in values}
     assert names >= {metric.name for metric in QUEUE_METRICS}
     assert not [name for name in names if name.startswith("sturdis_archive")]
@@ -148,13 +161,19 @@ def test_stuck_parent_and_dead_scheduler_metrics_need_an_observation(tmp_path):
     def gauges(watcher):
         watcher.run_check()
         names = ("bullmq_stuck_parents", "bullmq_dead_schedulers", "redis_up")
-        metrics = metrics_of(watcher).items()
+        metrics = scrape_metrics(watcher).items()
         return {(key[0], key[-1]): value for key, value in metrics if key[0] in names}
 
     with ExitStack() as stack:
         with start_server(tmp_path / "data", *SETTINGS) as server:
-            server.call_all([*waiting("mails", 1), *waiting("reports", 2), *STUCK_AND_DEAD])
-            watcher = stack.enter_context(watching(server, tmp_path, "flows.stuck"))
+            server.call_all(
+                [
+                    *build_waiting_queue("mails", 1),
+                    *build_waiting_queue("reports", 2),
+                    *STUCK_AND_DEAD,
+                ]
+            )
+            watcher = stack.enter_context(make_watcher(server, tmp_path, "flows.stuck"))
             assert gauges(watcher) == {
                 ("redis_up", "redis_up"): 1,
                 ("bullmq_stuck_parents", "mails"): 0,
@@ -174,7 +193,9 @@ def test_stuck_parent_and_dead_scheduler_metrics_need_an_observation(tmp_path):
 @pytest.mark.pure
 def test_a_counter_that_a_server_does_not_report_is_absent():
     info = {"cmdstat_get": "calls=3,usec=6,usec_per_call=2.00", "db0": "keys=1,expires=0"}
-    metrics = {sample.metric.name: sample.value for sample in of_server.samples(info, databases=1)}
+    metrics = {
+        sample.metric.name: sample.value for sample in of_server.collect_samples(info, databases=1)
+    }
     assert metrics["redis_commands_total"] == 3
     assert not metrics.keys() & {"redis_commands_failed_calls_total", "redis_memory_used_bytes"}
 
@@ -182,13 +203,13 @@ def test_a_counter_that_a_server_does_not_report_is_absent():
 @pytest.mark.tier("embedded")
 def test_without_a_password_only_this_machine_is_served(watcher):
     with pytest.raises(UsageError, match="needs a password"):
-        Page(watcher, "0.0.0.0", 0)
-    with Page(watcher, LOOPBACK, 0) as page:
+        DashboardServer(watcher, "0.0.0.0", 0)
+    with DashboardServer(watcher, LOOPBACK, 0) as page:
         hosts = ("localhost:1", "[::1]:2", "example.com", "127.0.0.1.example.com:80")
         assert [get(page, Host=host)[0] for host in hosts] == [200, 200, 421, 421]
         assert get(page, "/state.json")[0] == 404
         with pytest.raises(SturdisError) as exc_info:
-            Page(watcher, LOOPBACK, urlsplit(page.url).port)
+            DashboardServer(watcher, LOOPBACK, urlsplit(page.url).port)
     assert exc_info.value.code == "port.taken"
 
 
@@ -196,7 +217,7 @@ def test_without_a_password_only_this_machine_is_served(watcher):
 @pytest.mark.parametrize("path", ["/", "/metrics"])
 def test_password_protects_every_route_and_host_name(watcher, path):
     logins = [b64encode(login.encode()).decode() for login in ("me:s3:crét", "me:s3", "s3:crét")]
-    with Page(watcher, LOOPBACK, 0, "s3:crét") as page:
+    with DashboardServer(watcher, LOOPBACK, 0, "s3:crét") as page:
         replies = [
             get(page, path, Host="example.com", Authorization=f"Basic {login}")[0]
             for login in (*logins, "é", "")
@@ -206,7 +227,7 @@ def test_password_protects_every_route_and_host_name(watcher, path):
 
 @pytest.mark.tier("embedded")
 def test_a_health_check_needs_no_password_and_gets_no_data(watcher):
-    with Page(watcher, LOOPBACK, 0, "s3cret") as page:
+    with DashboardServer(watcher, LOOPBACK, 0, "s3cret") as page:
         assert get(page, "/healthz?queue=bull:mails", Host="example.com")[:2] == (200, "OK\n")
         view = watcher.view
         watcher.view = replace(view, at=view.at - HOUR)
@@ -217,7 +238,7 @@ def test_a_health_check_needs_no_password_and_gets_no_data(watcher):
 
 @pytest.mark.pure
 def test_the_page_counts_jobs_by_state_and_lists_the_unusual():
-    view = View(
+    view = WatchView(
         "t",
         60,
         NOW,
@@ -227,7 +248,7 @@ def test_the_page_counts_jobs_by_state_and_lists_the_unusual():
         activity={"bull:b": QueueActivity(retrying=460)},
         unusual=[replace(problem("b"), what="jobs no longer arrive")],
     )
-    root = parsed(content.page(view, None, NOW, Choice()))
+    root = parse_page(content.render_dashboard(view, None, NOW, PageParams()))
     row = queue_table(root)["bull:b"]
     columns = ("Status", "Waiting", "Active", "Delayed", "Waiting for children", "Failed")
     assert [row[name] for name in columns] == [
@@ -249,7 +270,7 @@ def test_doctor_writes_the_page_as_one_file(server, tmp_path):
     assert result.returncode == 1, result.stderr
     assert "workers.none" in result.stdout
     written = (tmp_path / "ticket.html").read_text()
-    root = parsed(written)
+    root = parse_page(written)
     assert queue_table(root)["bull:mails"]["Waiting"] == "3"
     assert queue_table(root)["bull:mails"]["Waiting for children"] == "0"
     assert root.find(".//script") is None
@@ -262,14 +283,14 @@ def test_doctor_writes_the_page_as_one_file(server, tmp_path):
 @pytest.mark.tier("embedded")
 def test_file_includes_charts_of_a_running_watcher(server, tmp_path):
     file = tmp_path / "ticket.html"
-    with Watcher(TargetRequest(url_of(server)), None, Settings()) as running:
-        assert running.folder.path == default_folder(url_of(server))
+    with Watcher(TargetRequest(url_of(server)), None, WatchSettings()) as running:
+        assert running.folder.path == default_state_dir(url_of(server))
         now = time.time()
         for ago in range(6 * HOUR, 0, -300):
             figures = IDLE._replace(waiting=77 if ago > 3 * HOUR else 3)
-            running.history.record(now - ago, {"bull:mails": figures}, Memory(5, 10))
+            running.history.record(now - ago, {"bull:mails": figures}, MemoryReading(5, 10))
         sturdis("doctor", url_of(server), "--html", str(file))
-    root = parsed(file.read_text())
+    root = parse_page(file.read_text())
     chart = root.find(".//svg[@aria-label='bull:mails: waiting']")
     (line,) = chart.iter("polyline")
     assert len({point.split(",")[1] for point in line.get("points").split()}) == 2
@@ -290,14 +311,14 @@ def test_a_browser_draws_the_picture_within_the_policy(tmp_path):
     picture = os.environ.get("WATCH_PICTURE") or tmp_path / "watch.png"
     with (
         start_server(tmp_path / "data", *SETTINGS) as server,
-        watching(server, tmp_path) as watcher,
+        make_watcher(server, tmp_path) as watcher,
     ):
-        server.call_all(waiting("invoices", example.WAITING, example.STOPPED))
+        server.call_all(build_waiting_queue("invoices", example.WAITING, example.STOPPED))
         watcher.run_check()
         example.fill(watcher, url_of(server))
-        with Page(watcher, LOOPBACK, 0) as page:
+        with DashboardServer(watcher, LOOPBACK, 0) as page:
             size = ("--window-size=1180,1051", "--force-device-scale-factor=1.5")
-            drawn = browser.draw(page.url, picture, tmp_path, *size)
+            drawn = browser.take_screenshot(page.url, picture, tmp_path, *size)
     assert "example data" in drawn
     assert drawn.count('<th scope="row">') == len(example.QUEUES)
     assert "Content Security Policy" not in drawn
@@ -305,13 +326,13 @@ def test_a_browser_draws_the_picture_within_the_policy(tmp_path):
 
 @pytest.mark.pure
 def test_a_gap_breaks_the_line_and_marks_share_its_axis(tmp_path):
-    history = History(tmp_path / "history.db", 300)
+    history = HistoryDatabase(tmp_path / "history.db", 300)
     for hours in (18, 6):  # the watcher ran twice for three hours
         for timestamp in range(int(NOW) - hours * HOUR, int(NOW) - (hours - 3) * HOUR, 300):
-            history.record(timestamp, {"bull:a": IDLE}, Memory(5, 10))
+            history.record(timestamp, {"bull:a": IDLE}, MemoryReading(5, 10))
     history.record(NOW, {}, None, [Notice("event", NOW - DAY / 2, problem())])
-    view = View("target", 300, NOW, findings=[problem("a")])
-    root = parsed(content.page(view, history, NOW, Choice()))
+    view = WatchView("target", 300, NOW, findings=[problem("a")])
+    root = parse_page(content.render_dashboard(view, history, NOW, PageParams()))
     chart = root.find(".//svg[@aria-label='bull:a: waiting']")
     lines = [element.get("points") for element in chart.iter("polyline")]
     assert lines == ["250,89 375,89", "750,89 875,89"]
@@ -341,42 +362,46 @@ def test_a_gap_breaks_the_line_and_marks_share_its_axis(tmp_path):
 def test_troubled_queues_come_first_and_all_are_listed():
     queues = {f"bull:q{number}": IDLE for number in range(1000)}
     queues["bull:q7"] = IDLE._replace(waiting=9)
-    view = View("target", 60, NOW, findings=[problem("q999")], queues=queues)
+    view = WatchView("target", 60, NOW, findings=[problem("q999")], queues=queues)
 
     def listed(choice):
-        return texts(parsed(content.page(view, None, NOW, choice)), f"{QUEUE_ROWS}/th")
+        return texts(
+            parse_page(content.render_dashboard(view, None, NOW, choice)), f"{QUEUE_ROWS}/th"
+        )
 
-    pages = [listed(Choice(skip=skip)) for skip in range(0, 1000, CHARTED)]
+    pages = [listed(PageParams(skip=skip)) for skip in range(0, 1000, QUEUES_PER_PAGE)]
     assert pages[0][:2] == ["bull:q999", "bull:q7"]
     assert [name for page in pages for name in page] == listed(None)
     assert sorted(listed(None)) == sorted(queues)
-    assert listed(Choice(find="Q123")) == ["bull:q123"]
+    assert listed(PageParams(find="Q123")) == ["bull:q123"]
 
 
 @pytest.mark.pure
 @pytest.mark.parametrize(
     ("view", "headline"),
     [
-        (View("t", 60), "Running the first check"),
-        (View("t", 60, NOW), "No problems"),
+        (WatchView("t", 60), "Running the first check"),
+        (WatchView("t", 60, NOW), "No problems"),
         (
-            View("t", 60, NOW, unseen=["x"]),
+            WatchView("t", 60, NOW, unseen=["x"]),
             "No problems found, but not everything could be checked",
         ),
-        (View("t", 60, NOW - HOUR), "Status unknown: no check has finished for 60m"),
-        (View("t", 60, NOW, findings=[problem("a"), problem("b")]), "2 problems"),
+        (WatchView("t", 60, NOW - HOUR), "Status unknown: no check has finished for 60m"),
+        (WatchView("t", 60, NOW, findings=[problem("a"), problem("b")]), "2 problems"),
         (
-            View("t", 60, NOW, [problem("a"), problem()], frozenset([problem("a")])),
+            WatchView("t", 60, NOW, [problem("a"), problem()], frozenset([problem("a")])),
             "1 problem, and 1 not confirmed by the last check",
         ),
         (
-            View("t", 60, NOW, [problem()], frozenset([problem()])),
+            WatchView("t", 60, NOW, [problem()], frozenset([problem()])),
             "1 problem, not confirmed by the last check",
         ),
     ],
 )
 def test_headline_claims_only_what_was_observed(view, headline):
-    assert texts(parsed(content.page(view, None, NOW, Choice())), ".//h1") == [headline]
+    assert texts(parse_page(content.render_dashboard(view, None, NOW, PageParams())), ".//h1") == [
+        headline
+    ]
 
 
 @pytest.mark.pure
@@ -393,31 +418,33 @@ def test_headline_claims_only_what_was_observed(view, headline):
     ],
 )
 def test_the_page_is_green_only_if_nothing_is_wrong_or_unseen(trouble):
-    header = parsed(content.page(View("t", 60, NOW, **trouble), None, NOW)).find(".//header")
+    header = parse_page(
+        content.render_dashboard(WatchView("t", 60, NOW, **trouble), None, NOW)
+    ).find(".//header")
     assert (header.get("class") == "well") is (not trouble)
 
 
 @pytest.mark.pure
 def test_the_page_has_failed_jobs_names_schedulers_and_the_board():
     names = {
-        "fine": JobFigures(1200, wait=0.25, duration=3),
-        HOSTILE: JobFigures(1, 9, is_failing=True),
+        "fine": JobStats(1200, wait=0.25, duration=3),
+        HOSTILE: JobStats(1, 9, is_failing=True),
     }
     schedulers = [
-        SchedulerFigures("daily", JobFigures(2), NOW - HOUR, NOW + 300),
-        SchedulerFigures(HOSTILE),
+        SchedulerStats("daily", JobStats(2), NOW - HOUR, NOW + 300),
+        SchedulerStats(HOSTILE),
     ]
-    view = View(
+    view = WatchView(
         "t",
         60,
         NOW,
         queues={"bull:a": IDLE},
         counts={"bull:a": {"failed": 247}},
         activity={"bull:a": QueueActivity(NOW - DAY, names=names, schedulers=schedulers)},
-        deployment=Deployment(HOSTILE, board="https://board.example/?a&b"),
+        deployment=DeploymentLabels(HOSTILE, board="https://board.example/?a&b"),
     )
-    for choice in (Choice(), Choice(queue="bull:a")):
-        root = parsed(content.page(view, None, NOW, choice))
+    for choice in (PageParams(), PageParams(queue="bull:a")):
+        root = parse_page(content.render_dashboard(view, None, NOW, choice))
         rows = root.iterfind(".//table[@class='jobs']//tr[td]")
         failing, fine, gone, daily = (texts(row, "td") for row in rows)
         assert failing[0].endswith("failing bull:a")
@@ -431,9 +458,11 @@ def test_the_page_has_failed_jobs_names_schedulers_and_the_board():
 
 @pytest.mark.pure
 def test_unreadable_history_still_shows_findings(tmp_path):
-    history = History(tmp_path / "history.db", 60)
+    history = HistoryDatabase(tmp_path / "history.db", 60)
     (tmp_path / "history.db").write_text("not a database" * 100)
-    page = content.page(View("t", 60, NOW, findings=[problem()]), history, time.time(), Choice())
+    page = content.render_dashboard(
+        WatchView("t", 60, NOW, findings=[problem()]), history, time.time(), PageParams()
+    )
     assert "it is stuck" in page
     assert "cannot use the history" in page
 
@@ -459,10 +488,12 @@ def test_the_archive_shows_ranges_gaps_and_the_proof():
         "/store",
         NOW,
         chains,
-        proof=Proof(time_ms=ms, position="c:1", keys=7, jobs=5, queues=1, differences=()),
+        proof=RestoreTestResult(
+            time_ms=ms, position="c:1", keys=7, jobs=5, queues=1, differences=()
+        ),
     )
-    view = View("redis://h:1", 60, NOW, archive=archive)
-    root = parsed(content.page(view, None, NOW, Choice()))
+    view = WatchView("redis://h:1", 60, NOW, archive=archive)
+    root = parse_page(content.render_dashboard(view, None, NOW, PageParams()))
     assert texts(root, ".//tr")[1:5] == [
         "Restorable2027-01-15 07:10:00 to 2027-01-15 07:20:00",
         "Gap2027-01-15 07:20:00 to 2027-01-15 07:30:00 (10m)",
@@ -477,21 +508,23 @@ def test_page_command_undoes_an_accident_between_rounds(tmp_path):
     store, file = str(tmp_path / "store"), tmp_path / "ticket.html"
     with start_server(tmp_path / "data", *SETTINGS, *archives.SETTINGS) as server:
         with archives.archiving(server, open_store(store)):
-            server.call_all(waiting("mails", 20))
+            server.call_all(build_waiting_queue("mails", 20))
             archives.wait_until_stored(server)
             server.call("FLUSHALL")
             archives.wait_until_stored(server)
         sturdis("doctor", url_of(server), "--archive", store, "--html", str(file))
-        section = parsed(file.read_text()).findall(".//section")[-1]
+        section = parse_page(file.read_text()).findall(".//section")[-1]
         assert len(section.findall("details")) == 1
-        type_line(texts(section, "details//code")[0] + " --yes")
+        run_printed_command(texts(section, "details//code")[0] + " --yes")
         assert server.call("LLEN", "bull:mails:wait") == 20
 
 
 def export_until(server, store: str, kind: type) -> None:
     """Run an exporter until it gives a notice of a kind."""
     notices, stop = SimpleQueue(), threading.Event()
-    exporter = Exporter(at_address(url_of(server)), open_store(store), notices.put, every=0.05)
+    exporter = ContinuousExporter(
+        at_address(url_of(server)), open_store(store), notices.put, every=0.05
+    )
     thread = threading.Thread(target=exporter.run, args=(stop,))
     thread.start()
     try:
@@ -507,21 +540,25 @@ def export_until(server, store: str, kind: type) -> None:
 def test_the_page_shows_exports_and_the_command_that_undoes_their_loss(tmp_path):
     store = str(tmp_path / "store")
     with start_server(tmp_path / "data", *SETTINGS) as server:
-        server.call_all(waiting("mails", 20))
-        export_until(server, store, Exported)
+        server.call_all(build_waiting_queue("mails", 20))
+        export_until(server, store, ExportStoredNotice)
         server.call("FLUSHALL")
-        export_until(server, store, Lost)
-        with watching(server, tmp_path, archive=store) as watcher:
-            view, values = watcher.run_check(), metrics_of(watcher)
-        section = parsed(content.page(view, None, view.at, Choice())).findall(".//section")[-1]
+        export_until(server, store, JobsLostNotice)
+        with make_watcher(server, tmp_path, archive=store) as watcher:
+            view, values = watcher.run_check(), scrape_metrics(watcher)
+        section = parse_page(content.render_dashboard(view, None, view.at, PageParams())).findall(
+            ".//section"
+        )[-1]
         rows = dict(zip(texts(section, ".//th"), texts(section, ".//td"), strict=True))
-        first, *_, last = (when(exported_ms / 1000) for exported_ms in view.archive.exports)
+        first, *_, last = (
+            format_datetime(exported_ms / 1000) for exported_ms in view.archive.exports
+        )
         assert rows["Exports"].endswith(f"from {first} to {last}")
         assert "Longest gap" in rows
         assert "Restorable" not in rows
         (accident,) = section.findall("details")
         assert accident.get("class") == "critical"
-        type_line(texts(accident, ".//code")[0] + " --yes")
+        run_printed_command(texts(accident, ".//code")[0] + " --yes")
         assert server.call("LLEN", "bull:mails:wait") == 20
     assert values["sturdis_archive_healthy",] == 0
     assert (
@@ -544,4 +581,4 @@ def test_the_page_shows_exports_and_the_command_that_undoes_their_loss(tmp_path)
     ],
 )
 def test_a_click_selects_a_whole_command_and_no_prose(do, commands):
-    assert texts(parsed(f"<p>{findings.advice(do)}</p>"), "code") == commands
+    assert texts(parse_page(f"<p>{findings.render_advice(do)}</p>"), "code") == commands

@@ -7,10 +7,10 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.history import HOUR, Figures, Memory
+from sturdis.health.watch.history import HOUR, MemoryReading, RoundMetrics
 from sturdis.health.watch.page import content
-from sturdis.health.watch.page.server import Page
-from sturdis.health.watch.run import Settings, View, Watcher
+from sturdis.health.watch.page.server import DashboardServer
+from sturdis.health.watch.run import Watcher, WatchSettings, WatchView
 from sturdis.model.report import Severity
 from sturdis.model.target import TargetRequest
 from tests.support import browser
@@ -23,7 +23,7 @@ IDS = ("workers.none", "jobs.failing", "queue.backlog", "jobs.rate_limited", "jo
 SERVER_PROBLEM = Diagnosis("clients", Severity.SERIOUS, "Redis is out of connections", "", "", "")
 
 
-def problem(number: int) -> Diagnosis:
+def make_problem(number: int) -> Diagnosis:
     return Diagnosis(
         id=IDS[number % len(IDS)],
         severity=Severity.CRITICAL,
@@ -37,20 +37,22 @@ def problem(number: int) -> Diagnosis:
     )
 
 
-def view_with(*findings: Diagnosis) -> View:
+def make_view(*findings: Diagnosis) -> WatchView:
     names = [f"bull:orders-{number}" for number in range(200)] + ["bull:" + "long" * 14]
     counts = {"active": 4, "delayed": 12, "failed": 1_200, "waiting-children": 0}
-    return View(
+    return WatchView(
         "redis://redis.internal.example:6379",
         60,
         time.time(),
         findings,
         queues=dict.fromkeys(
             names,
-            Figures(waiting=12_345, oldest=300, completed=500, failed=3, seconds=60, workers=2),
+            RoundMetrics(
+                waiting=12_345, oldest=300, completed=500, failed=3, seconds=60, workers=2
+            ),
         ),
         counts=dict.fromkeys(names, counts),
-        memory=Memory(151_500_000, 2**28),
+        memory=MemoryReading(151_500_000, 2**28),
     )
 
 
@@ -63,15 +65,17 @@ def chromium():
 @pytest.fixture
 def watcher(tmp_path):
     """A watcher that never connects. Each test sets its view."""
-    with Watcher(TargetRequest(f"redis://{LOOPBACK}:1"), None, Settings(state=tmp_path)) as idle:
-        idle.view = view_with()
+    with Watcher(
+        TargetRequest(f"redis://{LOOPBACK}:1"), None, WatchSettings(state=tmp_path)
+    ) as idle:
+        idle.view = make_view()
         idle.history.record(idle.view.at, idle.view.queues, idle.view.memory)
         yield idle
 
 
 @pytest.fixture
 def url(watcher):
-    with Page(watcher, LOOPBACK, 0) as server:
+    with DashboardServer(watcher, LOOPBACK, 0) as server:
         yield server.url
 
 
@@ -84,12 +88,12 @@ def update_until(tab: browser.Tab, status: str) -> None:
 @pytest.mark.parametrize("viewport", [browser.LAPTOP, browser.PHONE], ids=["laptop", "phone"])
 @pytest.mark.parametrize("problems", [0, 1, 9, 200])
 def test_first_screen_has_status_totals_and_queues(chromium, watcher, url, viewport, problems):
-    findings = [problem(number) for number in range(problems)]
+    findings = [make_problem(number) for number in range(problems)]
     selectors = ["h1", "#totals", "#queues tbody tr:nth-child(3) .tag"]
     if findings:
         findings[-1] = SERVER_PROBLEM
         selectors.append(f"#problems > details > summary:has-text('{SERVER_PROBLEM.what}')")
-    watcher.view = replace(view_with(*findings), is_delivered=False)
+    watcher.view = replace(make_view(*findings), is_delivered=False)
     with browser.visit(chromium, url, viewport) as tab:
         for selector in selectors:
             box = tab.page.locator(selector).bounding_box()
@@ -104,14 +108,14 @@ def test_first_screen_has_status_totals_and_queues(chromium, watcher, url, viewp
 
 
 def test_a_row_that_moves_stays_open_focused_and_selected(chromium, watcher, url):
-    watcher.view = view_with(problem(7))
+    watcher.view = make_view(make_problem(7))
     with browser.visit(chromium, url, permissions=["clipboard-read"]) as tab:
         page = tab.page
         page.click("#problems summary")
         page.get_by_role("button", name="Copy").click()
         assert page.evaluate("navigator.clipboard.readText()") == COMMAND
-        changed = replace(problem(7), what="<b>worse</b>", seen="10 jobs are waiting")
-        watcher.view = view_with(*map(problem, range(5)), changed)
+        changed = replace(make_problem(7), what="<b>worse</b>", seen="10 jobs are waiting")
+        watcher.view = make_view(*map(make_problem, range(5)), changed)
         update_until(tab, "6 problems")
         assert page.get_by_text("10 jobs are waiting").is_visible()
         assert page.evaluate("getSelection().toString()") == COMMAND
@@ -132,7 +136,7 @@ def test_an_update_keeps_the_scroll_position_and_typed_text(chromium, watcher, u
         table.evaluate("table => table.scrollLeft = 100")
         history = page.locator("#history")
         history.evaluate("section => section.scrollIntoView()")
-        watcher.view = view_with(SERVER_PROBLEM)
+        watcher.view = make_view(SERVER_PROBLEM)
         update_until(tab, "1 problem")
         assert history.bounding_box()["y"] == pytest.approx(0, abs=2)
         assert table.evaluate("table => table.scrollLeft") == 100
@@ -141,35 +145,35 @@ def test_an_update_keeps_the_scroll_position_and_typed_text(chromium, watcher, u
 
 def test_status_is_unknown_while_checks_or_updates_have_stopped(chromium, watcher):
     with browser.visit(chromium, "about:blank") as tab:
-        with Page(watcher, LOOPBACK, 0) as server:
+        with DashboardServer(watcher, LOOPBACK, 0) as server:
             tab.page.goto(server.url)
-            watcher.view = replace(view_with(), at=time.time() - HOUR)
+            watcher.view = replace(make_view(), at=time.time() - HOUR)
             update_until(tab, "Status unknown: no check has finished")
-            watcher.view = view_with()
+            watcher.view = make_view()
             update_until(tab, "No problems")
         tab.page.evaluate("scrollTo(0, 600)")
         update_until(tab, "Status unknown: the watcher is not responding")
         assert tab.page.locator("h1").bounding_box()["y"] >= 0
         assert tab.page.title().startswith("Status unknown")
-        with Page(watcher, LOOPBACK, urlsplit(server.url).port):
+        with DashboardServer(watcher, LOOPBACK, urlsplit(server.url).port):
             update_until(tab, "No problems")
             assert tab.page.get_attribute("header", "class") == "well"
 
 
 def test_updates_are_automatic_and_work_with_a_password(chromium, watcher):
-    watcher.view = View("t", 60)
+    watcher.view = WatchView("t", 60)
     with (
-        Page(watcher, LOOPBACK, 0, "s3cret") as server,
+        DashboardServer(watcher, LOOPBACK, 0, "s3cret") as server,
         browser.visit(chromium, server.url.replace("//", "//me:s3cret@")) as tab,
     ):
-        watcher.view = view_with()
+        watcher.view = make_view()
         tab.page.locator("h1", has_text="No problems").wait_for()
 
 
 def test_dashboard_and_file_work_without_javascript(chromium, watcher, url, tmp_path):
-    watcher.view = view_with(problem(1))
+    watcher.view = make_view(make_problem(1))
     file = tmp_path / "ticket.html"
-    file.write_text(content.page(watcher.view, None, time.time()))
+    file.write_text(content.render_dashboard(watcher.view, None, time.time()))
     for address in (url, file.as_uri()):
         with browser.visit(chromium, address, java_script_enabled=False) as tab:
             tab.page.click("#problems summary")

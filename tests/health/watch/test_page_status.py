@@ -3,19 +3,27 @@
 import pytest
 from msgspec.structs import replace
 
-from sturdis.health.watch.history import HOUR, History
+from sturdis.health.watch.history import HOUR, HistoryDatabase
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.page import content, scales
-from sturdis.health.watch.run import View
-from tests.health.watch.dashboard import IDLE, NOW, parsed, problem, queue_table, rendered, texts
+from sturdis.health.watch.run import WatchView
+from tests.health.watch.dashboard import (
+    IDLE,
+    NOW,
+    parse_page,
+    problem,
+    queue_table,
+    render_page,
+    texts,
+)
 
 pytestmark = pytest.mark.pure
 
-HEALTHY = View("t", 60, NOW, queues={"bull:a": IDLE, "bull:b": IDLE})
+HEALTHY = WatchView("t", 60, NOW, queues={"bull:a": IDLE, "bull:b": IDLE})
 
 
 def test_a_critical_finding_without_an_alert_is_a_problem():
-    root = rendered(replace(HEALTHY, unalerted=[problem("b")]))
+    root = render_page(replace(HEALTHY, unalerted=[problem("b")]))
     assert texts(root, ".//h1") == ["1 problem"]
     assert texts(root, "head/title") == ["1 problem · Sturdis"]
     assert texts(root, ".//summary") == ["critical bull:b: it is stuck no open alert"]
@@ -36,27 +44,29 @@ def test_a_critical_finding_without_an_alert_is_a_problem():
     ],
 )
 def test_status_of_a_queue(changes, status):
-    assert queue_table(rendered(replace(HEALTHY, **changes)))["bull:a"]["Status"] == status
+    assert queue_table(render_page(replace(HEALTHY, **changes)))["bull:a"]["Status"] == status
 
 
 def test_a_queue_that_doctor_has_doubts_about_is_not_ok():
-    root = parsed(content.page(HEALTHY, None, NOW, concerns={"bull:a": "may be stuck"}))
+    root = parse_page(
+        content.render_dashboard(HEALTHY, None, NOW, concerns={"bull:a": "may be stuck"})
+    )
     assert queue_table(root)["bull:a"]["Status"] == "may be stuck"
     assert texts(root, ".//h1") == ["1 queue may need attention"]
 
 
 def test_totals_never_count_an_unknown_value_as_zero():
     totals = ".//section[@id='totals']//dd"
-    assert texts(rendered(View("t", 60, NOW)), totals) == ["unknown"] * 5
+    assert texts(render_page(WatchView("t", 60, NOW)), totals) == ["unknown"] * 5
     hidden = IDLE._replace(waiting=5, seconds=0, workers=None)
     view = replace(HEALTHY, queues={"bull:a": IDLE._replace(waiting=2), "bull:b": hidden})
-    assert texts(rendered(view), totals) == ["7", "unknown", "unknown", "≥1", "unknown"]
+    assert texts(render_page(view), totals) == ["7", "unknown", "unknown", "≥1", "unknown"]
 
 
 def test_a_problem_expands_to_evidence_causes_and_fix():
     why = "Jobs wait.\nLikely cause: a crash.\nLess likely causes:\n- a typo"
     finding = replace(problem("a"), seen="3 jobs", why=why, do="Run:\n  sturdis doctor")
-    row = rendered(replace(HEALTHY, findings=[finding])).find(".//details")
+    row = render_page(replace(HEALTHY, findings=[finding])).find(".//details")
     assert dict(zip(texts(row, "dl/dt"), texts(row, "dl/dd"), strict=True)) == {
         "Evidence": "3 jobs",
         "Explanation": "Jobs wait.",
@@ -68,11 +78,11 @@ def test_a_problem_expands_to_evidence_causes_and_fix():
 
 
 def test_outcomes_and_recent_events_are_shown(tmp_path):
-    history = History(tmp_path / "history.db", 60)
+    history = HistoryDatabase(tmp_path / "history.db", 60)
     ended = Notice("resolved", NOW, problem("a"), recovery="workers are back")
     flush = Notice("event", NOW - 300, replace(problem(), what="Redis was flushed"))
     history.record(NOW, {}, None, [flush, ended])
-    root = rendered(HEALTHY, history)
+    root = render_page(HEALTHY, history)
     assert (
         "bull:a: Resolved: workers are back" in texts(root, ".//section[@id='ended']//summary")[0]
     )
@@ -82,11 +92,11 @@ def test_outcomes_and_recent_events_are_shown(tmp_path):
 @pytest.mark.parametrize(
     ("scale", "highest", "labels"),
     [
-        (scales.COUNT, 0, ["0", "1"]),
-        (scales.COUNT, 2_880, ["0", "1k", "2k", "3k"]),
-        (scales.RATE, 0.25, ["0", "0.1", "0.2", "0.3"]),
-        (scales.SECONDS, 700, ["0", "5m", "10m", "15m"]),
-        (scales.BYTES, 2**28, ["0", "100 MiB", "200 MiB", "300 MiB"]),
+        (scales.COUNT_SCALE, 0, ["0", "1"]),
+        (scales.COUNT_SCALE, 2_880, ["0", "1k", "2k", "3k"]),
+        (scales.RATE_SCALE, 0.25, ["0", "0.1", "0.2", "0.3"]),
+        (scales.DURATION_SCALE, 700, ["0", "5m", "10m", "15m"]),
+        (scales.BYTES_SCALE, 2**28, ["0", "100 MiB", "200 MiB", "300 MiB"]),
     ],
 )
 def test_value_ticks_are_round_and_cover_the_data(scale, highest, labels):

@@ -6,17 +6,17 @@ from contextlib import ExitStack
 import pytest
 
 from sturdis.health.doctor.run import doctor
-from sturdis.health.watch.notify.message import Message
-from sturdis.health.watch.run import Settings, Watcher
+from sturdis.health.watch.notify.message import AlertMessage
+from sturdis.health.watch.run import Watcher, WatchSettings
 from sturdis.model.report import Severity
 from sturdis.model.target import TargetRequest
 from tests import documents
-from tests.support.examining import OF_THE_MACHINE, SETTINGS
-from tests.support.export_sites import Site, application, finish
+from tests.support.examining import HOST_FINDING_IDS, SETTINGS
+from tests.support.export_sites import ExportBackupEnv, application, build_finish_script
 from tests.support.faults import url_of
-from tests.support.running import commands_in, type_line
+from tests.support.running import extract_commands, run_printed_command
 from tests.support.servers import LOOPBACK, start_server, wait_until
-from tests.support.watching import hook, idle, run_jobs, waiting
+from tests.support.watching import build_waiting_queue, hook, make_idle_queue, run_jobs
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.slow]
 
@@ -27,12 +27,14 @@ def server(tmp_path):
         yield started
 
 
-def watcher(server, folder, *ignored, **options):
-    settings = Settings(0.2, state=folder / "state", ignore=(*OF_THE_MACHINE, *ignored), **options)
+def make_watcher(server, folder, *ignored, **options):
+    settings = WatchSettings(
+        0.2, state=folder / "state", ignore=(*HOST_FINDING_IDS, *ignored), **options
+    )
     return Watcher(TargetRequest(url_of(server)), None, settings)
 
 
-def next_notice(watching):
+def wait_for_notice(watching):
     notices = []
 
     def has_news():
@@ -46,32 +48,32 @@ def next_notice(watching):
     return notice
 
 
-def run(jobs, name, error="", options="{}"):
+def build_jobs_script(jobs, name, error="", options="{}"):
     """Return the JavaScript that adds jobs, and completes or fails them."""
     add = f"for (let n = 0; n < {jobs}; n++) await queue('mails').add('{name}', {{}}, {options});"
-    fail = finish(jobs, how=f"moveToFailed(Error('{error}'), 'token', false)")
-    return f"{{ {add} {fail if error else finish(jobs)} }}"
+    fail = build_finish_script(jobs, how=f"moveToFailed(Error('{error}'), 'token', false)")
+    return f"{{ {add} {fail if error else build_finish_script(jobs)} }}"
 
 
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("package", ["bullmq-4", "bullmq"])
 def test_the_retry_in_a_resolution_spares_declined_cards(server, tmp_path, package):
-    declined = run(1, "charge", "card declined")
+    declined = build_jobs_script(1, "charge", "card declined")
     with (
-        application(Site(server, tmp_path / "store"), package) as app,
-        watcher(server, tmp_path, "workers.*") as watching,
+        application(ExportBackupEnv(server, tmp_path / "store"), package) as app,
+        make_watcher(server, tmp_path, "workers.*") as watching,
     ):
-        app((run(19, "charge") + declined) * 4)
+        app((build_jobs_script(19, "charge") + declined) * 4)
         watching.run_check()
-        app((run(20, "charge", "a bug") + declined) * 3)
-        assert next_notice(watching).finding.id == "jobs.failing"
-        app(run(5, "charge", "a bug") + run(20, "charge"))
-        end = next_notice(watching)
-    retry, show = commands_in(Message("", [end]).summary())
-    type_line(f"{retry} --yes")
+        app((build_jobs_script(20, "charge", "a bug") + declined) * 3)
+        assert wait_for_notice(watching).finding.id == "jobs.failing"
+        app(build_jobs_script(5, "charge", "a bug") + build_jobs_script(20, "charge"))
+        end = wait_for_notice(watching)
+    retry, show = extract_commands(AlertMessage("", [end]).summary())
+    run_printed_command(f"{retry} --yes")
     assert server.call("LLEN", "bull:mails:wait") == 65
     assert server.call("ZCARD", "bull:mails:failed") == 7
-    assert "card declined" in type_line(show)
+    assert "card declined" in run_printed_command(show)
 
 
 @pytest.mark.tier("node")
@@ -79,17 +81,21 @@ def test_the_retry_in_a_resolution_spares_declined_cards(server, tmp_path, packa
 def test_one_name_in_backoff_is_reported_and_only_its_jobs_are_promoted(server, tmp_path, package):
     hourly = "{ attempts: 10, backoff: 3600000 }"
     with (
-        application(Site(server, tmp_path / "store"), package) as app,
-        watcher(server, tmp_path, "workers.*") as watching,
+        application(ExportBackupEnv(server, tmp_path / "store"), package) as app,
+        make_watcher(server, tmp_path, "workers.*") as watching,
     ):
-        app(run(1, "invoice", "no address", hourly) + run(5, "invoice"))
+        app(build_jobs_script(1, "invoice", "no address", hourly) + build_jobs_script(5, "invoice"))
         watching.run_check()
-        app(run(30, "invoice", "a bug", hourly) + run(2, "ping", "a bug", hourly) + run(9, "ping"))
-        alert = next_notice(watching).finding
+        app(
+            build_jobs_script(30, "invoice", "a bug", hourly)
+            + build_jobs_script(2, "ping", "a bug", hourly)
+            + build_jobs_script(9, "ping")
+        )
+        alert = wait_for_notice(watching).finding
     assert alert.what == "invoice jobs are failing every attempt"
-    find, promote = commands_in(alert.do)
-    assert type_line(find).count("a bug") == 30
-    type_line(f"{promote} --yes")
+    find, promote = extract_commands(alert.do)
+    assert run_printed_command(find).count("a bug") == 30
+    run_printed_command(f"{promote} --yes")
     assert server.call("LLEN", "bull:mails:wait") == 30
     assert server.call("ZCARD", "bull:mails:delayed") == 3
 
@@ -97,8 +103,8 @@ def test_one_name_in_backoff_is_reported_and_only_its_jobs_are_promoted(server, 
 @pytest.mark.tier("node")
 def test_a_queue_that_is_stopped_by_a_rate_limit_is_reported(server, tmp_path):
     with (
-        application(Site(server, tmp_path / "store")) as app,
-        watcher(server, tmp_path) as watching,
+        application(ExportBackupEnv(server, tmp_path / "store")) as app,
+        make_watcher(server, tmp_path) as watching,
     ):
         app(
             "await queue('mails').rateLimit(36e6);"
@@ -107,7 +113,7 @@ def test_a_queue_that_is_stopped_by_a_rate_limit_is_reported(server, tmp_path):
             "await worker.waitUntilReady(); await add('mails', {});"
         )
         try:
-            alert = next_notice(watching).finding
+            alert = wait_for_notice(watching).finding
         finally:
             app("await worker.close(true);")
     assert alert.id == "queue.limited"
@@ -115,24 +121,24 @@ def test_a_queue_that_is_stopped_by_a_rate_limit_is_reported(server, tmp_path):
 
 
 def test_running_out_of_connections_is_reported_each_time(server, tmp_path):
-    server.call_all([*waiting("mails", 3), ("CONFIG", "SET", "maxclients", 30)])
-    with watcher(server, tmp_path, "workers.*") as watching:
+    server.call_all([*build_waiting_queue("mails", 3), ("CONFIG", "SET", "maxclients", 30)])
+    with make_watcher(server, tmp_path, "workers.*") as watching:
         watching.run_check()
         for outage in range(2):
             with ExitStack() as leaked:
                 for _connection in range(40):
                     leaked.enter_context(socket.create_connection((LOOPBACK, server.port)))
-                alert = next_notice(watching).finding
+                alert = wait_for_notice(watching).finding
             assert (alert.id, alert.severity) == ("clients", Severity.CRITICAL)
             assert "3 unfinished jobs in 1 queue (mails)" in alert.seen
             if outage == 0:
-                assert next_notice(watching).recovery == "Redis has free connections again"
+                assert wait_for_notice(watching).recovery == "Redis has free connections again"
 
 
 def test_growing_memory_is_not_mistaken_for_lost_permissions(server, tmp_path):
     server.call("CONFIG", "SET", "maxmemory", "40mb")
-    idle(server, "mails", 600)
-    with watcher(server, tmp_path) as watching:
+    make_idle_queue(server, "mails", 600)
+    with make_watcher(server, tmp_path) as watching:
         unchecked = watching.run_check().unseen
         jobs = range(3, 1200, 2)
         server.call_all([("HSET", f"bull:mails:{job}", "data", "1" * 25_000) for job in jobs])
@@ -145,8 +151,8 @@ def test_growing_memory_is_not_mistaken_for_lost_permissions(server, tmp_path):
 def test_a_critical_finding_without_an_alert_reaches_the_dashboard(
     server, tmp_path, fails_at_start
 ):
-    idle(server, "mails", 1)
-    with watcher(server, tmp_path) as watching:
+    make_idle_queue(server, "mails", 1)
+    with make_watcher(server, tmp_path) as watching:
         if not fails_at_start:
             assert not watching.run_check().unalerted
         run_jobs(server, "mails", 4, end="failed")
@@ -160,16 +166,16 @@ def test_a_critical_finding_without_an_alert_reaches_the_dashboard(
 
 @pytest.mark.parametrize(("reply", "pings"), [(b"OK", 1), (b"OK (rate limited)", 1), (b"{}", 3)])
 def test_only_healthchecks_gets_fewer_pings_than_there_are_checks(server, tmp_path, reply, pings):
-    with hook() as monitor, watcher(server, tmp_path, heartbeat=monitor.url) as watching:
+    with hook() as monitor, make_watcher(server, tmp_path, heartbeat=monitor.url) as watching:
         monitor.answer = reply
         assert not any(watching.run_check().is_heartbeat_lost for _round in range(3))
     assert monitor.beats == pings
 
 
 def test_the_guide_shows_the_alert_that_is_sent(server, tmp_path):
-    server.call_all(waiting("invoices", 20))
-    with watcher(server, tmp_path) as watching:
-        sent = Message("", [next_notice(watching)], "shop").to_dict()["text"]
+    server.call_all(build_waiting_queue("invoices", 20))
+    with make_watcher(server, tmp_path) as watching:
+        sent = AlertMessage("", [wait_for_notice(watching)], "shop").to_dict()["text"]
     guide = (documents.ROOT / "docs/watch.md").read_text()
     sample = guide.split("```text\n")[1].partition("```")[0]
     sent = sent.replace(url_of(server), "redis://localhost:6379")

@@ -5,31 +5,31 @@ from random import Random
 
 import pytest
 
-from sturdis.access.bullmq.reader import Job
-from sturdis.cli.shared.durations import unix_time
+from sturdis.access.bullmq.reader import RawJob
+from sturdis.cli.shared.durations import parse_timestamp
 from sturdis.health.doctor import history
-from sturdis.health.watch.alerting.reruns import ONLY_IF_UNINTENDED
+from sturdis.health.watch.alerting.reruns import CAUTIOUS_RETRY_ADVICE
 from sturdis.model.bullmq.signature import signature_id
-from sturdis.queues.find import Search
+from sturdis.queues.find import JobSearch
 from tests.health.watch.story import MINUTE, START, Story
-from tests.support.running import commands_in
+from tests.support.running import extract_commands
 
 pytestmark = pytest.mark.pure
 
 
-def selected(advice, failures):
+def select_retried_jobs(advice, failures):
     """Return the failures that the retry commands match, according to the real filters."""
     matches = []
-    for argv in map(shlex.split, commands_in(advice)):
+    for argv in map(shlex.split, extract_commands(advice)):
         if argv[2] != "retry":
             continue
         options = dict(zip(argv[4::2], argv[5::2], strict=True))
-        search = Search(
+        search = JobSearch(
             ["failed"],
             name=options.get("--name", ""),
             signature=options["--signature"],
-            failed_after=unix_time(options["--failed-after"]),
-            failed_before=unix_time(options.get("--failed-before", "9999-01-01T00:00Z")),
+            failed_after=parse_timestamp(options["--failed-after"]),
+            failed_before=parse_timestamp(options.get("--failed-before", "9999-01-01T00:00Z")),
         )
         matches += (job for job in failures if search.matches(job, "failed", 0))
     return matches
@@ -54,7 +54,7 @@ def test_a_retry_spares_other_failures_before_during_and_after_the_incident(seed
                 story.run(name, "failed" if error else "completed", error=error)
                 fields = {b"name": name.encode(), b"failedReason": error.encode()}
                 fields[b"finishedOn"] = b"%d" % (1000 * story.now)
-                failures += [Job(b"%d" % story.added, fields)] * bool(error)
+                failures += [RawJob(b"%d" % story.added, fields)] * bool(error)
             story.round(after=0)
         return failures
 
@@ -62,14 +62,18 @@ def test_a_retry_spares_other_failures_before_during_and_after_the_incident(seed
     *alerts, end = story.told
     next_incident = run(5, 1)
     of_the_bug = {job.id for job in during if job.fields[b"failedReason"] == b"a bug"}
-    retried = [job.id for job in selected(end.retry, before + during + after + next_incident)]
+    retried = [
+        job.id for job in select_retried_jobs(end.retry, before + during + after + next_incident)
+    ]
     assert len(retried) == len(set(retried))
     assert set(retried) <= of_the_bug
     # Many declines among the very first jobs raise a false alert, and leave no baseline.
     if alerts[0].at > START + 40 * MINUTE:
         assert len(retried) >= (0.98 if share == 1 else 0.8) * len(of_the_bug)
     for alert in alerts:
-        assert {job.id for job in selected(alert.finding.do, before + during + after)} <= of_the_bug
+        assert {
+            job.id for job in select_retried_jobs(alert.finding.do, before + during + after)
+        } <= of_the_bug
 
 
 @pytest.mark.parametrize(("error", "has_warning"), [("declined", True), ("a bug", False)])
@@ -80,7 +84,7 @@ def test_a_surge_of_an_everyday_error_gets_a_warning_with_its_retry(error, has_w
     story.steadily(20)
     alert, end = story.told
     for advice in (alert.finding.do, end.retry):
-        assert (ONLY_IF_UNINTENDED[1:] in advice) is has_warning
+        assert (CAUTIOUS_RETRY_ADVICE[1:] in advice) is has_warning
 
 
 @pytest.mark.parametrize("healthy_rounds", [0, 40])
@@ -90,8 +94,8 @@ def test_after_missed_events_only_a_new_error_is_retried_without_a_warning(error
     story.steadily(
         healthy_rounds, 10, lambda: "failed" if random.random() < 0.1 else "completed", "declined"
     )
-    sampled = history.Job("1", finished=1, error=error, signature=signature_id(error))
-    story.history = history.History(failed=[sampled])
+    sampled = history.SampledJob("1", finished=1, error=error, signature=signature_id(error))
+    story.history = history.RecentQueueHistory(failed=[sampled])
     for _round in range(2):
         story.failed += 500
         story.tally.mark_events_missed(story.now)
@@ -101,4 +105,4 @@ def test_after_missed_events_only_a_new_error_is_retried_without_a_warning(error
     has_baseline = healthy_rounds > 0
     for advice in (alert.finding.do, end.retry):
         assert ("queues retry" in advice) is has_baseline
-        assert (ONLY_IF_UNINTENDED[1:] in advice) is (has_baseline and error == "declined")
+        assert (CAUTIOUS_RETRY_ADVICE[1:] in advice) is (has_baseline and error == "declined")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from sturdis.health.watch.stats.event_counts import MAX_NAMES, Record
+from sturdis.health.watch.stats.event_counts import MAX_NAMES, QueueStatsRecord
 from sturdis.model import formats
 from tests.health.watch.story import DAY, HOUR, Story
 
@@ -11,7 +11,7 @@ pytestmark = pytest.mark.pure
 GONE = "schedulers.gone"
 
 
-def with_schedulers(story, rounds, *ids, name=None):
+def run_with_schedulers(story, rounds, *ids, name=None):
     notices = []
     for _round in range(rounds):
         story.schedulers(*ids, name=name)
@@ -28,16 +28,16 @@ def test_a_lasting_scheduler_is_missed_until_it_returns_but_not_during_a_deploym
         ([], 5, [("problem", GONE)]),
         (["a"], 2, [("resolved", GONE)]),
     ):
-        assert with_schedulers(story, rounds, *ids) == expected
+        assert run_with_schedulers(story, rounds, *ids) == expected
 
 
 @pytest.mark.parametrize(("age", "told"), [(HOUR, []), (2 * DAY, [("problem", GONE)])])
 def test_a_scheduler_that_has_come_may_go_again_on_its_first_day(age, told):
     story = Story()
     story.round()
-    with_schedulers(story, 1, "a")
+    run_with_schedulers(story, 1, "a")
     story.now += age
-    assert with_schedulers(story, 1, "a") + with_schedulers(story, 4) == told
+    assert run_with_schedulers(story, 1, "a") + run_with_schedulers(story, 4) == told
     assert (GONE in story.unusual) != bool(told)
 
 
@@ -54,8 +54,8 @@ def test_a_scheduler_that_has_come_may_go_again_on_its_first_day(age, told):
 )
 def test_a_removed_scheduler_is_no_alarm_if_its_job_is_still_added(before, after, name, told):
     story = Story()
-    with_schedulers(story, 2, *before, name=name)
-    assert with_schedulers(story, 5, *after, name=name) == told
+    run_with_schedulers(story, 2, *before, name=name)
+    assert run_with_schedulers(story, 5, *after, name=name) == told
 
 
 def test_a_quiet_producer_is_only_unusual_and_not_even_that_the_next_night():
@@ -110,7 +110,7 @@ def test_names_with_ids_are_capped_and_evict_no_real_name():
     assert len(names) <= MAX_NAMES + 1
     assert story.activity.total.completed == 602
     stored = formats.encode(story.tally.record)
-    assert formats.decode(stored, Record) == story.tally.record
+    assert formats.decode(stored, QueueStatsRecord) == story.tally.record
 
 
 def test_only_jobs_of_the_last_round_count_as_settled():

@@ -10,7 +10,7 @@ import pytest
 from sturdis.health.watch.notify.services import (
     PLUGINS,
     add_previews,
-    common_service,
+    load_known_plugin,
     normalize_discord_url,
 )
 
@@ -35,7 +35,7 @@ URLS = (
 
 @pytest.mark.slow
 def test_services_match_those_of_apprise():
-    ours = [common_service(url, ASSET) for url in URLS]
+    ours = [load_known_plugin(url, ASSET) for url in URLS]
     theirs = [apprise.Apprise.instantiate(url, ASSET) for url in URLS]
     assert [(type(service), service.url()) for service in ours] == [
         (type(service), service.url()) for service in theirs
@@ -47,7 +47,7 @@ def test_services_match_those_of_apprise():
     "url", ["tgram://123456789:abcdefg_hijklmnop/100", "slack://", "json://a,json://b", "s3cret"]
 )
 def test_any_other_url_is_left_to_apprise(url):
-    assert common_service(url, ASSET) is None
+    assert load_known_plugin(url, ASSET) is None
 
 
 @pytest.mark.slow

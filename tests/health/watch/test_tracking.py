@@ -6,17 +6,23 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
-from sturdis.health.doctor.facts import Client, KeyCheck, QueueSample, QueueSamples, ServerActivity
-from sturdis.health.doctor.history import Event, History
-from sturdis.health.doctor.rules.integrity import with_causes
+from sturdis.health.doctor.facts import (
+    ClientConnection,
+    KeyCheck,
+    QueueSample,
+    QueueSamples,
+    ServerActivity,
+)
+from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory
+from sturdis.health.doctor.rules.integrity import diagnose_with_causes
 from sturdis.health.watch.alerting import events
-from sturdis.health.watch.alerting.tracking import advance
-from sturdis.health.watch.rounds import Round
-from sturdis.model.bullmq.coverage import Coverage
-from sturdis.model.bullmq.problems import Kind, Problem
+from sturdis.health.watch.alerting.tracking import update_tracked_findings
+from sturdis.health.watch.rounds import CheckRound
+from sturdis.model.bullmq.coverage import SearchCoverage
+from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.commands import PLAIN
-from sturdis.model.facts import Unseen
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
 
 pytestmark = pytest.mark.pure
@@ -27,7 +33,7 @@ RISK = Diagnosis("memory.maxmemory", Severity.MINOR, "no limit", "seen", "why", 
 MASTER = ServerActivity(2.0, {}, {})
 
 
-def told(pattern, finding=STUCK, repeat=1e9):
+def simulate_rounds(pattern, finding=STUCK, repeat=1e9):
     """Return kinds by round. x: found; X: as critical; .: well; ?: unseen; -: unreachable.
 
     s and , are x and . in a sample of the keys.
@@ -37,10 +43,10 @@ def told(pattern, finding=STUCK, repeat=1e9):
         critical = replace(finding, severity=Severity.CRITICAL)
         findings = {"x": [finding], "s": [finding], "X": [critical]}.get(sign, [])
         master = replace(MASTER, check=KeyCheck(gaps=["a sample"] * (sign in "s,")))
-        unseen = [Unseen("CLIENT LIST is refused")] if sign == "?" else []
-        result = Diagnoses("server", findings, unseen, coverage=Coverage())
-        seen = Round(60.0 * number, 60.0 * number, result, [] if sign == "-" else [master])
-        tracked, notices = advance(tracked, seen, findings, repeat)
+        unseen = [Unavailable("CLIENT LIST is refused")] if sign == "?" else []
+        result = Diagnoses("server", findings, unseen, coverage=SearchCoverage())
+        seen = CheckRound(60.0 * number, 60.0 * number, result, [] if sign == "-" else [master])
+        tracked, notices = update_tracked_findings(tracked, seen, findings, repeat)
         kinds.update((number, notice.kind) for notice in notices)
     return kinds
 
@@ -57,7 +63,7 @@ def told(pattern, finding=STUCK, repeat=1e9):
     ],
 )
 def test_finding_is_sent_once_and_resolves_only_when_observable(pattern, kinds):
-    assert told(pattern) == kinds
+    assert simulate_rounds(pattern) == kinds
 
 
 @pytest.mark.parametrize(
@@ -69,17 +75,22 @@ def test_finding_is_sent_once_and_resolves_only_when_observable(pattern, kinds):
     ],
 )
 def test_key_sample_resolves_only_findings_it_cannot_miss(name, pattern, end):
-    assert told(pattern, replace(STUCK, id=name, kind="kind")) == {2: "problem", end: "resolved"}
+    assert simulate_rounds(pattern, replace(STUCK, id=name, kind="kind")) == {
+        2: "problem",
+        end: "resolved",
+    }
 
 
 def test_repeats_only_currently_critical_findings():
-    assert told("x" * 9, repeat=180) == {2: "problem", 5: "reminder", 8: "reminder"}
-    assert told("x" * 9, replace(STUCK, severity=Severity.SERIOUS), 180) == {2: "problem"}
+    assert simulate_rounds("x" * 9, repeat=180) == {2: "problem", 5: "reminder", 8: "reminder"}
+    assert simulate_rounds("x" * 9, replace(STUCK, severity=Severity.SERIOUS), 180) == {
+        2: "problem"
+    }
 
 
 def test_standing_risk_resolves_and_alerts_again_on_return():
-    assert told("xxxx....xxxx", RISK, 60) == {2: "risk", 6: "resolved", 10: "risk"}
-    assert told("xxXxXXxx..", RISK) == {2: "risk", 6: "problem", 10: "resolved"}
+    assert simulate_rounds("xxxx....xxxx", RISK, 60) == {2: "risk", 6: "resolved", 10: "risk"}
+    assert simulate_rounds("xxXxXXxx..", RISK) == {2: "risk", 6: "problem", 10: "resolved"}
 
 
 @pytest.mark.parametrize(
@@ -87,27 +98,27 @@ def test_standing_risk_resolves_and_alerts_again_on_return():
 )
 def test_non_setting_finding_alerts_on_each_occurrence(name):
     finding = replace(RISK, id=name, severity=Severity.SERIOUS)
-    assert told("xx..xx", finding) == {2: "problem", 4: "resolved", 6: "problem"}
+    assert simulate_rounds("xx..xx", finding) == {2: "problem", 4: "resolved", 6: "problem"}
 
 
 @given(st.text("x.?-", max_size=120))
 def test_flapping_sends_few_alternating_messages(pattern):
-    kinds = list(told(pattern).values())
+    kinds = list(simulate_rounds(pattern).values())
     assert kinds == (["problem", "resolved"] * 5)[: len(kinds)]
     assert len(kinds) <= 8
 
 
 def test_crash_loop_alerts_three_times_an_hour():
-    restart, sent = replace(RISK, id=events.RESTARTED), []
+    restart, sent = replace(RISK, id=events.RESTARTED_ID), []
     for minute in range(90):
-        sent += filter(None, [events.worth_telling(restart, 60.0 * minute, sent)])
+        sent += filter(None, [events.throttle_event(restart, 60.0 * minute, sent)])
     assert [notice.at / 60 for notice in sent] == [0, 1, 2, 60, 61, 62]
 
 
 def test_much_larger_loss_bypasses_the_rate_limit():
-    loss, sent = replace(STUCK, id=events.LOST), []
+    loss, sent = replace(STUCK, id=events.JOBS_LOST_ID), []
     for minute, jobs in enumerate((40, 30, 45, 90, 330, 400)):
-        sent += filter(None, [events.worth_telling(loss, 60.0 * minute, sent, jobs)])
+        sent += filter(None, [events.throttle_event(loss, 60.0 * minute, sent, jobs)])
     assert [notice.lost_jobs for notice in sent] == [40, 30, 45, 330]
 
 
@@ -115,20 +126,25 @@ def test_much_larger_loss_bypasses_the_rate_limit():
 def test_possibly_accepted_loss_is_not_called_resolved(now, label):
     tracked, finding = {}, replace(RISK, id="archive", severity=Severity.CRITICAL, now=now or None)
     for timestamp, current in enumerate(([finding], [finding], [], [])):
-        seen = Round(
-            timestamp, timestamp, Diagnoses("server", current, [], coverage=Coverage()), [MASTER]
+        seen = CheckRound(
+            timestamp,
+            timestamp,
+            Diagnoses("server", current, [], coverage=SearchCoverage()),
+            [MASTER],
         )
-        tracked, notices = advance(tracked, seen, current, 1e9)
+        tracked, notices = update_tracked_findings(tracked, seen, current, 1e9)
     assert [notice.effective_outcome for notice in notices] == [label]
 
 
-def notes_for_subjects(*rounds):
+def collect_subject_notes(*rounds):
     """Return the notes of the notices by round; each letter of a round is a failing subject."""
     tracked, notes = {}, {}
     for number, subjects in enumerate(rounds, 1):
         findings = [replace(STUCK, subjects=(subject,)) for subject in subjects]
-        seen = Round(number, number, Diagnoses("", findings, [], coverage=Coverage()), [MASTER])
-        tracked, notices = advance(tracked, seen, findings, 1e9)
+        seen = CheckRound(
+            number, number, Diagnoses("", findings, [], coverage=SearchCoverage()), [MASTER]
+        )
+        tracked, notices = update_tracked_findings(tracked, seen, findings, 1e9)
         notes.update((number, notice.note) for notice in notices)
     return notes
 
@@ -146,23 +162,23 @@ def notes_for_subjects(*rounds):
 )
 def test_new_subject_of_an_open_finding_is_sent_once(rounds, news):
     notes = {number: f"Newly affected: {name}." for number, name in news.items()}
-    assert notes_for_subjects(*rounds.split()) == {2: "", **notes}
+    assert collect_subject_notes(*rounds.split()) == {2: "", **notes}
 
 
-@pytest.mark.parametrize("kind", [Kind.SCHEDULER_DEAD, Kind.SCHEDULER_OVERDUE])
+@pytest.mark.parametrize("kind", [ProblemKind.SCHEDULER_DEAD, ProblemKind.SCHEDULER_OVERDUE])
 @pytest.mark.parametrize(("count", "subjects"), [(1, ("scheduler kpi",)), (90, ())])
 def test_stopped_schedulers_are_subjects_if_all_are_named(kind, count, subjects):
     queue = QueueSamples(QueueSample(MAILS), QueueSample(MAILS))
-    problem = Problem(kind, MAILS, count, ("kpi",))
-    assert with_causes(problem, queue, MASTER, PLAIN).subjects == subjects
+    problem = QueueProblem(kind, MAILS, count, ("kpi",))
+    assert diagnose_with_causes(problem, queue, MASTER, DEFAULT_COMMANDS).subjects == subjects
 
 
-def ends(name, rounds):
+def collect_endings(name, rounds):
     """Return the first words of the ends of a finding, after two rounds with it."""
     finding = Diagnosis(
         id=name, severity=Severity.CRITICAL, what="stuck", seen="", why="", do="", since=30
     ).with_queue(MAILS)
-    worker = Client(
+    worker = ClientConnection(
         address="127.0.0.1:1",
         name=MAILS.worker_names[0],
         idle=0,
@@ -175,13 +191,15 @@ def ends(name, rounds):
     for number, flags in enumerate(map(str.split, ("found", "found", *rounds)), 1):
         counts = {"waiting": 5 * ("waiting" in flags)}
         sample = QueueSample(MAILS, counts=counts, is_paused="paused" in flags)
-        history = History([Event(1, kind) for kind in ("active", "completed") if kind in flags])
+        history = RecentQueueHistory(
+            [HistoryEvent(1, kind) for kind in ("active", "completed") if kind in flags]
+        )
         queue = QueueSamples(sample, sample, history=history)
         master = ServerActivity(2.0, {}, {}, clients=[worker] * ("worker" in flags), queues=[queue])
         now = [finding] * ("found" in flags)
-        result = Diagnoses("", now, [], coverage=Coverage())
-        tracked, notices = advance(
-            tracked, Round(60.0 * number, 60.0 * number, result, [master]), now, 1e9
+        result = Diagnoses("", now, [], coverage=SearchCoverage())
+        tracked, notices = update_tracked_findings(
+            tracked, CheckRound(60.0 * number, 60.0 * number, result, [master]), now, 1e9
         )
         endings += [notice.effective_outcome for notice in notices if notice.kind == "resolved"]
     return endings
@@ -207,7 +225,7 @@ RESOLVED, DOUBTFUL = ["Resolved"], ["Ended, perhaps without a cure"]
     ],
 )
 def test_resolution_requires_a_working_queue(name, rounds, told):
-    assert ends(name, rounds) == told
+    assert collect_endings(name, rounds) == told
 
 
 def test_resolution_mentions_open_problem_with_the_same_id():
@@ -230,9 +248,9 @@ def test_resolution_mentions_open_problem_with_the_same_id():
     )
     tracked, ends = {}, []
     for timestamp, findings in enumerate([[behind, lost]] * 2 + [[lost]] * 2 + [[]] * 2):
-        diagnoses = Diagnoses("server", findings, [], coverage=Coverage())
-        seen = Round(timestamp, timestamp, diagnoses, [ServerActivity(2.0, {}, {})])
-        tracked, notices = advance(tracked, seen, findings, 1e9)
+        diagnoses = Diagnoses("server", findings, [], coverage=SearchCoverage())
+        seen = CheckRound(timestamp, timestamp, diagnoses, [ServerActivity(2.0, {}, {})])
+        tracked, notices = update_tracked_findings(tracked, seen, findings, 1e9)
         ends += [notice for notice in notices if notice.kind == "resolved"]
     first, last = ends
     assert first.effective_outcome == "Over, but another problem is open"
@@ -248,4 +266,4 @@ def test_a_server_problem_that_eases_and_relapses_is_sent_again_ever_more_rarely
     crowded = Diagnosis(
         id="clients", severity=Severity.SERIOUS, what="few connections left", seen="", why="", do=""
     )
-    assert told(pattern, crowded) == dict.fromkeys(alerts, "problem")
+    assert simulate_rounds(pattern, crowded) == dict.fromkeys(alerts, "problem")

@@ -9,10 +9,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.model.aof import stamp as stamps
-from sturdis.model.aof.election import Holding, covers, elect, foreign, parse_holding
-from sturdis.model.aof.stamp import Stamp
+from sturdis.model.aof.election import (
+    MemberDataState,
+    contains_all_writes,
+    elect,
+    find_foreign_members,
+    parse_member_state,
+)
+from sturdis.model.aof.stamp import PositionStamp
 from sturdis.model.render import sentinel_conf
-from sturdis.model.render.sentinel_conf import KnownMaster, Peer, SentinelSetup, known_master
+from sturdis.model.render.sentinel_conf import (
+    KnownMaster,
+    SentinelPeer,
+    SentinelSetup,
+    parse_known_master,
+)
 from tests.support import election_table
 
 pytestmark = pytest.mark.pure
@@ -21,13 +32,13 @@ pytestmark = pytest.mark.pure
 @pytest.mark.parametrize("case", election_table.ELECTIONS)
 def test_elects_the_most_up_to_date_member(case):
     lines, named, winner = election_table.ELECTIONS[case]
-    assert elect([parse_holding(line) for line in lines], named) == winner
+    assert elect([parse_member_state(line) for line in lines], named) == winner
 
 
-@pytest.mark.parametrize("case", election_table.PROOFS)
+@pytest.mark.parametrize("case", election_table.CONTAINMENT_CASES)
 def test_data_is_replaced_without_a_copy_only_on_proof(case):
-    source, member, is_covered = election_table.PROOFS[case]
-    assert covers(source, member) is is_covered
+    source, member, is_covered = election_table.CONTAINMENT_CASES[case]
+    assert contains_all_writes(source, member) is is_covered
 
 
 def test_new_master_increases_the_term_despite_a_slow_clock():
@@ -35,7 +46,7 @@ def test_new_master_increases_the_term_despite_a_slow_clock():
     second = stamps.advance(first, "a" * 40, now=2000)
     third = stamps.advance(second, "b" * 40, now=5)
     assert (second.term, second.sequence) == (1000, 2)
-    assert third == Stamp(
+    assert third == PositionStamp(
         term=1001, sequence=3, history=f"{first.lineage}.{'b' * 12}", parent=first.history, branch=2
     )
     assert third.lineage == "a" * 12
@@ -59,12 +70,12 @@ class Server:
 
     @property
     def holding(self):
-        marks = [index for index, entry in enumerate(self.log) if isinstance(entry, Stamp)]
+        marks = [index for index, entry in enumerate(self.log) if isinstance(entry, PositionStamp)]
         if not marks:
-            return Holding("empty")
+            return MemberDataState("empty")
         after = len(self.log) - max(marks[-1] + 1, self.base)
         state = "whole" if self.hole is None else "damaged"
-        return Holding(
+        return MemberDataState(
             state=state,
             stamp=self.log[marks[-1]],
             after=after,
@@ -143,7 +154,7 @@ class Deployment:
         server = self.dice.choice(self.servers)
         if self.master is None or server is self.master or server.follows:
             return
-        is_covered = covers(self.master.holding.stamp, server.holding)
+        is_covered = contains_all_writes(self.master.holding.stamp, server.holding)
         self.seen["replaced" if is_covered else "kept"] += 1
         assert not is_covered or server.writes <= self.master.writes
         server.log, server.base = list(self.master.log), len(self.master.log)
@@ -153,7 +164,9 @@ class Deployment:
         winner = elect([server.holding for server in self.servers], self.named)
         self.seen["undecided" if winner is None else "elected"] += 1
         intact = [server for server in self.servers if server.holding.state == "whole"]
-        if others := foreign([server.holding for server in self.servers]):  # all was lost once
+        if others := find_foreign_members(
+            [server.holding for server in self.servers]
+        ):  # all was lost once
             assert winner not in others
             return
         if winner is None:
@@ -191,7 +204,7 @@ def test_no_fault_sequence_discards_writes_or_elects_a_stale_member():
 @pytest.mark.slow
 @given(st.from_regex(r"[a-z][a-z0-9-]{0,40}", fullmatch=True), st.integers(1, 65535))
 def test_a_new_sentinel_conf_names_the_master(name, port):
-    me, peer = Peer(1, "a" * 40), Peer(2, "b" * 40)
+    me, peer = SentinelPeer(1, "a" * 40), SentinelPeer(2, "b" * 40)
     host = "127.0.0.1"
     others = ((host, 3), (host, 4))
     setup = SentinelSetup(
@@ -204,14 +217,14 @@ def test_a_new_sentinel_conf_names_the_master(name, port):
         replicas=others,
         password="secret",
     )
-    text = sentinel_conf.sentinel_conf(setup)
-    assert known_master(text, name) == KnownMaster(0, port)
-    assert known_master(text, f"{name}x") is None
+    text = sentinel_conf.render_sentinel_conf(setup)
+    assert parse_known_master(text, name) == KnownMaster(0, port)
+    assert parse_known_master(text, f"{name}x") is None
 
 
 def test_latest_failover_recorded_by_sentinels_wins():
     earlier = 'sentinel monitor "q-1" 127.0.0.1 7001 2\nsentinel config-epoch "q-1" 9\n'
     later = "sentinel config-epoch q-1 10\nsentinel monitor q-1 127.0.0.1 7002 2\n"
-    known = [master for text in (earlier, later) if (master := known_master(text, "q-1"))]
+    known = [master for text in (earlier, later) if (master := parse_known_master(text, "q-1"))]
     assert known == [KnownMaster(9, 7001), KnownMaster(10, 7002)]
     assert max(known).port == 7002

@@ -5,9 +5,9 @@ from hypothesis import strategies as st
 from sturdis.errors import DataError
 from sturdis.model import servers
 from sturdis.model.aof import guard
-from sturdis.model.aof.guard import MAX_CUT, CutTail
-from sturdis.model.aof.scan import Scan, Tail
-from sturdis.model.servers import Format
+from sturdis.model.aof.guard import MAX_TRUNCATE_BYTES, TruncatedTail
+from sturdis.model.aof.scan import AofScanResult, TailKind
+from sturdis.model.servers import RdbFormat
 
 pytestmark = pytest.mark.pure
 
@@ -18,23 +18,32 @@ EMPTY = (
 """What Redis 7.0.15 writes as the base of a new append-only file."""
 
 
-@given(st.builds(Scan, *[st.integers(0, 3 * MAX_CUT)] * 2, st.sampled_from(Tail), st.just(0)))
+@given(
+    st.builds(
+        AofScanResult,
+        *[st.integers(0, 3 * MAX_TRUNCATE_BYTES)] * 2,
+        st.sampled_from(TailKind),
+        st.just(0),
+    )
+)
 def test_truncates_only_interrupted_writes(scan):
-    if scan.tail is Tail.NONE:
-        assert guard.decide("incr", scan, last=True) is None
-    elif scan.tail is Tail.CORRUPT or scan.tail_size > MAX_CUT:
+    if scan.tail is TailKind.NONE:
+        assert guard.plan_truncation("incr", scan, last=True) is None
+    elif scan.tail is TailKind.CORRUPT or scan.tail_size > MAX_TRUNCATE_BYTES:
         with pytest.raises(DataError) as exc_info:
-            guard.decide("incr", scan, last=True)
+            guard.plan_truncation("incr", scan, last=True)
         assert f" && truncate -c -s {scan.safe_end} incr\n" in exc_info.value.do
     else:
-        cut = guard.decide("incr", scan, last=True)
-        assert cut == CutTail("incr", scan.safe_end, scan.tail_size, scan.tail)
+        cut = guard.plan_truncation("incr", scan, last=True)
+        assert cut == TruncatedTail("incr", scan.safe_end, scan.tail_size, scan.tail)
 
 
-@pytest.mark.parametrize("tail", [tail for tail in Tail if tail not in {Tail.NONE, Tail.CORRUPT}])
+@pytest.mark.parametrize(
+    "tail", [tail for tail in TailKind if tail not in {TailKind.NONE, TailKind.CORRUPT}]
+)
 def test_an_earlier_file_is_never_cut(tail):
     with pytest.raises(DataError) as exc_info:
-        guard.decide("incr", Scan(10, 5, tail, 10), last=False)
+        guard.plan_truncation("incr", AofScanResult(10, 5, tail, 10), last=False)
     assert exc_info.value.code == "data.torn_earlier"
 
 
@@ -53,29 +62,31 @@ def test_recognises_temporary_files():
         "dump.rdb",
         "my-temp-1.rdb",
     }
-    assert set(guard.stale(temporary | data)) == temporary
+    assert set(guard.find_temp_files(temporary | data)) == temporary
 
 
 @pytest.mark.parametrize(
     ("head", "format_"),
     [
-        (b"REDIS0010\xfa", Format("REDIS", 10)),
-        (b"VALKEY080\xfa", Format("VALKEY", 80)),
+        (b"REDIS0010\xfa", RdbFormat("REDIS", 10)),
+        (b"VALKEY080\xfa", RdbFormat("VALKEY", 80)),
         (b"REDIS001", None),
         (b"*2\r\n$6\r\nSELECT", None),
         (b"", None),
     ],
 )
 def test_the_format_of_a_base_is_read_from_its_first_bytes(head, format_):
-    assert servers.format_of(head) == format_
+    assert servers.parse_rdb_format(head) == format_
     assert format_ is None or head.startswith(str(format_).encode())
 
 
 def test_detects_an_empty_base():
-    assert servers.is_empty(EMPTY)
-    assert not servers.is_empty(EMPTY.replace(b"\xff", b"\xfe\x00\xfb\x01\x00\x00\x01k\x01v\xff"))
+    assert servers.is_empty_rdb(EMPTY)
+    assert not servers.is_empty_rdb(
+        EMPTY.replace(b"\xff", b"\xfe\x00\xfb\x01\x00\x00\x01k\x01v\xff")
+    )
 
 
 @given(st.integers(0, len(EMPTY) - 9))
 def test_truncated_base_is_not_empty(length):
-    assert not servers.is_empty(EMPTY[:length])
+    assert not servers.is_empty_rdb(EMPTY[:length])

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.model.aof.resp import EXEC, MULTI, Span, layout
+from sturdis.model.aof.resp import EXEC, MULTI, Span, parse_layout
 
 pytestmark = pytest.mark.pure
 
@@ -13,11 +13,11 @@ arguments = st.lists(st.binary(max_size=20), min_size=1, max_size=4).filter(
 )
 
 
-def command(words):
+def encode_command(words):
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in words)
 
 
-commands = arguments.map(command)
+commands = arguments.map(encode_command)
 transactions = st.lists(commands, min_size=1, max_size=3).map(
     lambda inner: MULTI + b"".join(inner) + EXEC
 )
@@ -28,7 +28,7 @@ units = st.lists(commands | transactions, max_size=6)
 @given(units, st.booleans())
 def test_units_are_found_where_they_were_written(written, stamped):
     stamp = b"#TS:1764000000\r\n" if stamped else b""
-    spans = layout(b"".join(stamp + unit for unit in written)).units
+    spans = parse_layout(b"".join(stamp + unit for unit in written)).units
     content = b"".join(stamp + unit for unit in written)
     assert [content[unit.start : unit.end] for unit in spans] == written
 
@@ -38,22 +38,22 @@ def test_units_are_found_where_they_were_written(written, stamped):
 def test_truncated_unit_is_omitted(written, data):
     content = b"".join(written)
     cut = data.draw(st.integers(0, len(content)))
-    complete = [unit for unit in layout(content).units if unit.end <= cut]
-    assert [*layout(content[:cut]).units] == complete
+    complete = [unit for unit in parse_layout(content).units if unit.end <= cut]
+    assert [*parse_layout(content[:cut]).units] == complete
 
 
 @given(arguments)
 def test_frame_is_all_bytes_except_arguments(words):
-    content = command(words)
-    framed = set(layout(content).get_framing_offsets(0))
+    content = encode_command(words)
+    framed = set(parse_layout(content).get_framing_offsets(0))
     assert bytes(
         content[offset] for offset in range(len(content)) if offset not in framed
     ) == b"".join(words)
 
 
 def test_the_unit_of_a_byte_is_its_transaction():
-    content = command([b"SET", b"a", b"1"]) + MULTI + command([b"INCR", b"n"]) + EXEC
-    parsed = layout(content)
-    start = len(command([b"SET", b"a", b"1"]))
+    content = encode_command([b"SET", b"a", b"1"]) + MULTI + encode_command([b"INCR", b"n"]) + EXEC
+    parsed = parse_layout(content)
+    start = len(encode_command([b"SET", b"a", b"1"]))
     assert parsed.unit_at(start + len(MULTI) + 3) == Span(start, len(content))
     assert parsed.unit_at(len(content)) is None

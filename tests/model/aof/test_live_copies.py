@@ -22,30 +22,30 @@ Moment = Mapping[str, tuple[bytes, int]]
 """The files at one moment: contents, and when they were last written."""
 
 
-def moment(parts: Path) -> Moment:
+def capture_files(parts: Path) -> Moment:
     paths = (path for path in parts.iterdir() if not path.name.startswith("temp-"))
     return {path.name: (path.read_bytes(), path.stat().st_mtime_ns) for path in paths}
 
 
-def moments(server: Server, parts: Path) -> Iterator[Moment]:
+def capture_during_rewrites(server: Server, parts: Path) -> Iterator[Moment]:
     """Write a key before each moment, in the middle of a rewrite and behind it, two times."""
     for number in range(2):
         server.call("SET", f"before{number}", "v")
-        yield moment(parts)
+        yield capture_files(parts)
         server.call("CONFIG", "SET", "rdb-key-save-delay", 100_000)
         server.call("BGREWRITEAOF")
         server.call("SET", f"during{number}", "v")
-        yield moment(parts)
+        yield capture_files(parts)
         wait_until(
             lambda: server.info("persistence")["aof_rewrite_in_progress"] == "0", "the rewrite"
         )
-        yield moment(parts)
+        yield capture_files(parts)
     rewrite(server, killed=True)
     server.call("SET", "last", "v")
-    yield moment(parts)
+    yield capture_files(parts)
 
 
-def copies(seen: list[Moment], *, backwards: bool) -> Iterator[tuple[int, Moment]]:
+def generate_copies(seen: list[Moment], *, backwards: bool) -> Iterator[tuple[int, Moment]]:
     """Give each copy, with the moment at which the folder was listed."""
     for first, listed in enumerate(seen):
         names = sorted(listed, reverse=backwards)
@@ -70,13 +70,13 @@ def test_incomplete_live_copy_is_never_started(server, tmp_path):
     parts = tmp_path / "data/appendonlydir"
     with start_server(tmp_path / "data", *AOF, server=server) as run:
         seen, written = [], []
-        for files in moments(run, parts):
+        for files in capture_during_rewrites(run, parts):
             seen.append(files)
             written.append(keys(run))
     accepted: dict[tuple[tuple[str, bytes], ...], int] = {}
     rejected_count, copied = 0, tmp_path / "copied"
     for backwards, with_times in itertools.product((False, True), repeat=2):
-        for listed, files in copies(seen, backwards=backwards):
+        for listed, files in generate_copies(seen, backwards=backwards):
             shutil.rmtree(copied, ignore_errors=True)
             write(copied / "appendonlydir", files, with_times=with_times)
             try:

@@ -14,7 +14,9 @@ NAMES = st.binary(min_size=1, max_size=40).filter(
     lambda name: not set(name) & set(b"/\\\0")  # no server gives such a name
 )
 KEYS = (
-    st.binary(min_size=1, max_size=9).map(bytes.lower).filter(lambda key: key not in manifest.KNOWN)
+    st.binary(min_size=1, max_size=9)
+    .map(bytes.lower)
+    .filter(lambda key: key not in manifest.REQUIRED_KEYS)
 )
 PAIRS = st.lists(st.tuples(KEYS, st.binary(max_size=9)), max_size=3).map(tuple)
 

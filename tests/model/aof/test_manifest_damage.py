@@ -17,7 +17,7 @@ from tests.support.servers import start_server
 MANIFEST = "appendonlydir/appendonly.aof.manifest"
 
 
-def damaged(text: bytes) -> Iterator[bytes]:
+def generate_damaged(text: bytes) -> Iterator[bytes]:
     """Give the manifest with one bit wrong, one byte changed or lost, or one line lost or twice."""
     for offset in range(len(text)):
         before, behind = text[:offset], text[offset + 1 :]
@@ -30,12 +30,12 @@ def damaged(text: bytes) -> Iterator[bytes]:
         yield b"".join([*lines[:number], line, *lines[number:]])
 
 
-def accepted(data: Path) -> list[bytes]:
+def find_accepted_manifests(data: Path) -> list[bytes]:
     """Give one damaged manifest of each meaning that the guard accepts."""
     path = data / MANIFEST
     text = path.read_bytes()
     manifests: dict[object, bytes] = {}
-    for other in damaged(text):
+    for other in generate_damaged(text):
         with contextlib.suppress(DataError, ManifestError):
             meaning = tuple((e.name, e.sequence, e.kind) for e in parse(other).entries)
             if meaning not in manifests:
@@ -59,7 +59,7 @@ def test_accepted_manifest_never_loses_data(rewrites, server, tmp_path):
             run.call("SET", ending, "v")
         written = keys(run)
         run.kill()
-    manifests = accepted(data)
+    manifests = find_accepted_manifests(data)
     assert manifests, "the manifest that is whole"
     for number, text in enumerate(manifests):
         copied = tmp_path / str(number)

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.model.aof.scan import Scan, Tail, scan
+from sturdis.model.aof.scan import AofScanResult, TailKind, scan
 from tests.support.data_folders import INCREMENT
-from tests.support.running import SERVERS, running, sturdis
+from tests.support.running import SERVERS, run_local_server, sturdis
 
 CHECKER = shutil.which("redis-check-aof")
 SEED = 20480
@@ -21,7 +21,7 @@ pytestmark = [
 ]
 
 
-def good_up_to(path: Path) -> int:
+def get_valid_length(path: Path) -> int:
     """Give the offset that redis-check-aof calls good."""
     result = subprocess.run([str(CHECKER), path], capture_output=True, text=True, check=False)
     match = re.search(r"ok_up_to=(\d+)", result.stdout)
@@ -33,13 +33,13 @@ def good_up_to(path: Path) -> int:
 @pytest.mark.parametrize("server", SERVERS)
 def test_safe_end_matches_redis_check_aof(server, tmp_path):
     data = tmp_path / "data"
-    with running("--data", str(data), "--server", server) as up:
+    with run_local_server("--data", str(data), "--server", server) as up:
         for number in range(3):
             up.cli("eval", "for i=1,9 do redis.call('set', i, ARGV[1]) end", "0", f"v{number}")
             result = sturdis("verify", up.url)
             assert result.returncode == 0, result.stdout
     content = (data / INCREMENT).read_bytes()
-    assert scan([content]) == Scan(len(content), len(content), Tail.NONE, len(content))
+    assert scan([content]) == AofScanResult(len(content), len(content), TailKind.NONE, len(content))
     assert content.count(b"\r\nMULTI\r\n") > 10
     for cut in random.Random(SEED).sample(range(1, len(content)), 50):  # noqa: S311  not secret
         path = tmp_path / "cut.aof"
@@ -48,6 +48,6 @@ def test_safe_end_matches_redis_check_aof(server, tmp_path):
         if (last := content[:cut].rpartition(b"\n")[2]).startswith(b"#"):
             # to the checker and to servers an annotation without its end is whole; the next
             # write then becomes a part of it
-            assert good_up_to(path) in (cut, seen.safe_end), last
+            assert get_valid_length(path) in (cut, seen.safe_end), last
         else:
-            assert seen.safe_end == good_up_to(path), cut
+            assert seen.safe_end == get_valid_length(path), cut

@@ -6,20 +6,20 @@ from hypothesis import strategies as st
 
 from sturdis.model.aof import resp
 from sturdis.model.aof import scan as scans
-from sturdis.model.aof.scan import Scan, Tail, scan
-from tests.support.append_only import EXEC, MULTI, UNITS, command, pieces
+from sturdis.model.aof.scan import AofScanResult, TailKind, scan
+from tests.support.append_only import EXEC, MULTI, UNITS, command, split_at
 
 pytestmark = pytest.mark.pure
 
 SET = command(b"SET", b"k", b"v")
 STAMP = b"#TS:1795458415\r\n"
-BIG = command(b"SET", b"k", b"v" * scans.FAST_FROM)
+BIG = command(b"SET", b"k", b"v" * scans.MIN_FAST_PATH_BYTES)
 """Behind it the fast expression is used."""
 
 CUTS = st.lists(st.integers(0, 10_000), max_size=6)
 
 
-def boundary(units: list[bytes], cut: int) -> int:
+def find_boundary(units: list[bytes], cut: int) -> int:
     """Give the end of the last unit that is whole before `cut`."""
     ends = itertools.accumulate(map(len, units), initial=0)
     return max(end for end in ends if end <= cut)
@@ -31,8 +31,8 @@ def test_safe_end_follows_the_last_complete_unit(units, data):
     content = b"".join(units)
     cut = data.draw(st.integers(0, len(content)))
     result = scan([content[:cut]])
-    assert result.safe_end == boundary(units, cut)
-    assert (result.tail is Tail.NONE) is (result.safe_end == cut)
+    assert result.safe_end == find_boundary(units, cut)
+    assert (result.tail is TailKind.NONE) is (result.safe_end == cut)
 
 
 @given(UNITS, st.data())
@@ -41,7 +41,7 @@ def test_fast_regex_gives_the_same_result(units, data):
     content = b"".join(units)
     cut = data.draw(st.integers(0, len(content)))
     slow, fast = scan([content[:cut]]), scan([BIG, content[:cut]])
-    assert fast == Scan(
+    assert fast == AofScanResult(
         slow.size + len(BIG), slow.safe_end + len(BIG), slow.tail, slow.fault + len(BIG)
     )
 
@@ -50,7 +50,7 @@ def test_fast_regex_gives_the_same_result(units, data):
 @given(UNITS, st.binary(max_size=30), CUTS)
 def test_chunking_does_not_change_the_result(units, rest, cuts):
     content = b"".join(units) + rest
-    assert scan(pieces(content, cuts)) == scan([content])
+    assert scan(split_at(content, cuts)) == scan([content])
 
 
 @pytest.mark.slow
@@ -60,8 +60,8 @@ def test_trailing_zeros_are_reported_and_truncated(units, count, data):
     cut = data.draw(st.integers(0, len(content)))
     result = scan([content[:cut] + b"\0" * count])
     # inside an argument zero bytes are bytes like others
-    assert result.safe_end >= boundary(units, cut)
-    assert result.tail is not Tail.NONE or result.safe_end == result.size
+    assert result.safe_end >= find_boundary(units, cut)
+    assert result.tail is not TailKind.NONE or result.safe_end == result.size
 
 
 @pytest.mark.slow
@@ -69,7 +69,7 @@ def test_trailing_zeros_are_reported_and_truncated(units, count, data):
 def test_locates_invalid_bytes(before, behind, odd):
     content = b"".join(before)
     result = scan([content, odd, b"".join(behind), b"."])
-    assert (result.safe_end, result.tail) == (len(content), Tail.CORRUPT)
+    assert (result.safe_end, result.tail) == (len(content), TailKind.CORRUPT)
     assert len(content) <= result.fault < len(content) + len(odd)
 
 
@@ -77,38 +77,40 @@ def test_classifies_every_truncation_of_a_transaction():
     block = MULTI + SET + EXEC
     for cut in range(1, len(block)):
         result = scan([SET, block[:cut]])
-        kind = Tail.TORN_COMMAND if cut < len(MULTI) else Tail.OPEN_TRANSACTION
-        assert result == Scan(len(SET) + cut, len(SET), kind, len(SET) + cut), cut
+        kind = TailKind.TORN_COMMAND if cut < len(MULTI) else TailKind.OPEN_TRANSACTION
+        assert result == AofScanResult(len(SET) + cut, len(SET), kind, len(SET) + cut), cut
         result = scan([SET, block[:cut], bytes(100)])
-        assert result == Scan(len(SET) + cut + 100, len(SET), Tail.NULS, result.fault), cut
+        assert result == AofScanResult(
+            len(SET) + cut + 100, len(SET), TailKind.NULS, result.fault
+        ), cut
         assert len(SET) + cut <= result.fault <= len(SET) + cut + len(b"MULTI")
 
 
 @pytest.mark.parametrize(
     ("text", "safe_end", "tail", "fault"),
     [
-        (b"", 0, Tail.NONE, 0),
-        (STAMP, len(STAMP), Tail.NONE, len(STAMP)),
-        (STAMP[:-1], 0, Tail.TORN_COMMAND, len(STAMP) - 1),
-        (STAMP[:5] + b"\0\0", 0, Tail.NULS, 5),
-        (b"#" + b"x" * 1022 + b"\n", 0, Tail.CORRUPT, 1022),
-        (b"\0\0", 0, Tail.NULS, 0),
-        (SET + EXEC, len(SET), Tail.CORRUPT, len(SET)),
-        (SET + MULTI + SET + MULTI, len(SET), Tail.CORRUPT, 2 * len(SET) + len(MULTI)),
-        (MULTI + STAMP + SET + EXEC, len(MULTI + STAMP + SET + EXEC), Tail.NONE, 72),
-        (SET[:-1] + b"x", 0, Tail.CORRUPT, len(SET) - 1),
-        (SET[:-2] + b"x", 0, Tail.CORRUPT, len(SET) - 2),
-        (b"*3\r\n$3\r\nSET\r\n*1", 0, Tail.CORRUPT, 13),
-        (b"*03\r\n", 0, Tail.CORRUPT, 1),
-        (b"*3\n", 0, Tail.CORRUPT, 2),
-        (b"*2\r\n$3\r\nSET\r\n$01\r\n", 0, Tail.CORRUPT, 15),
-        (b"*2\r\n$3\r\nSET\r\n$-1\r\n", 0, Tail.CORRUPT, 14),
-        (b"multi", 0, Tail.CORRUPT, 0),
-        (command(b"multi") + SET, 0, Tail.OPEN_TRANSACTION, 42),
+        (b"", 0, TailKind.NONE, 0),
+        (STAMP, len(STAMP), TailKind.NONE, len(STAMP)),
+        (STAMP[:-1], 0, TailKind.TORN_COMMAND, len(STAMP) - 1),
+        (STAMP[:5] + b"\0\0", 0, TailKind.NULS, 5),
+        (b"#" + b"x" * 1022 + b"\n", 0, TailKind.CORRUPT, 1022),
+        (b"\0\0", 0, TailKind.NULS, 0),
+        (SET + EXEC, len(SET), TailKind.CORRUPT, len(SET)),
+        (SET + MULTI + SET + MULTI, len(SET), TailKind.CORRUPT, 2 * len(SET) + len(MULTI)),
+        (MULTI + STAMP + SET + EXEC, len(MULTI + STAMP + SET + EXEC), TailKind.NONE, 72),
+        (SET[:-1] + b"x", 0, TailKind.CORRUPT, len(SET) - 1),
+        (SET[:-2] + b"x", 0, TailKind.CORRUPT, len(SET) - 2),
+        (b"*3\r\n$3\r\nSET\r\n*1", 0, TailKind.CORRUPT, 13),
+        (b"*03\r\n", 0, TailKind.CORRUPT, 1),
+        (b"*3\n", 0, TailKind.CORRUPT, 2),
+        (b"*2\r\n$3\r\nSET\r\n$01\r\n", 0, TailKind.CORRUPT, 15),
+        (b"*2\r\n$3\r\nSET\r\n$-1\r\n", 0, TailKind.CORRUPT, 14),
+        (b"multi", 0, TailKind.CORRUPT, 0),
+        (command(b"multi") + SET, 0, TailKind.OPEN_TRANSACTION, 42),
     ],
 )
 def test_classifies_the_tail(text, safe_end, tail, fault):
-    assert scan([text], strict=True) == Scan(len(text), safe_end, tail, fault)
+    assert scan([text], strict=True) == AofScanResult(len(text), safe_end, tail, fault)
 
 
 @pytest.mark.parametrize(
@@ -119,23 +121,27 @@ def test_ignores_bad_byte_after_an_argument_as_servers_do(wrong, at):
     text = SET[:at] + wrong + SET[at + 2 :] + SET
     harmless = wrong in (b"\r\n", b"x\n", b"\rx", b"\r\r")
     for cut in range(len(text)):
-        assert (scan([text[:cut], text[cut:]]).tail is Tail.NONE) == harmless
-    assert (scan([text], strict=True).tail is Tail.NONE) == (wrong == b"\r\n")
+        assert (scan([text[:cut], text[cut:]]).tail is TailKind.NONE) == harmless
+    assert (scan([text], strict=True).tail is TailKind.NONE) == (wrong == b"\r\n")
 
 
 def test_later_writes_are_not_part_of_an_open_transaction():
     torn = SET + MULTI + SET
-    assert scan([torn]).tail is Tail.OPEN_TRANSACTION
-    assert scan([torn, STAMP, SET]) == Scan(
-        len(torn + STAMP + SET), len(SET), Tail.CORRUPT, len(torn)
+    assert scan([torn]).tail is TailKind.OPEN_TRANSACTION
+    assert scan([torn, STAMP, SET]) == AofScanResult(
+        len(torn + STAMP + SET), len(SET), TailKind.CORRUPT, len(torn)
     )
 
 
 def test_corrupt_length_is_not_mistaken_for_a_torn_write():
     damaged = SET + SET.replace(b"$1\r\nk", b"$991\r\nk")
-    assert scan([damaged]).tail is Tail.TORN_COMMAND
+    assert scan([damaged]).tail is TailKind.TORN_COMMAND
     result = scan([damaged, SET])
-    assert (result.safe_end, result.tail, result.fault) == (len(SET), Tail.CORRUPT, len(damaged))
+    assert (result.safe_end, result.tail, result.fault) == (
+        len(SET),
+        TailKind.CORRUPT,
+        len(damaged),
+    )
 
 
 def test_long_argument_is_buffered_once():
@@ -143,5 +149,5 @@ def test_long_argument_is_buffered_once():
     many = 512  # 32 MiB; joined at every chunk, 8 GiB would be copied
     head = b"*2\r\n$3\r\nSET\r\n$%d\r\n" % (many * len(chunk))
     result = scan(itertools.chain([head], itertools.repeat(chunk, many), [b"\r\n"]))
-    assert (result.tail, result.safe_end) == (Tail.NONE, result.size)
+    assert (result.tail, result.safe_end) == (TailKind.NONE, result.size)
     assert resp.CRLF == b"\r\n"

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import sturdis
-from sturdis.access.bullmq.search import keys_a_step
+from sturdis.access.bullmq.search import choose_scan_count
 from sturdis.errors import UsageError
 from sturdis.model.bullmq import queues, suggest
-from sturdis.model.bullmq.coverage import Coverage, of_nodes
+from sturdis.model.bullmq.coverage import SearchCoverage, merge_node_coverage
 from sturdis.model.bullmq.queues import Queue
 
 pytestmark = pytest.mark.pure
@@ -23,7 +23,7 @@ WITHOUT_COVERAGE = {"named_queues"}
 """Searches of access/bullmq/queues.py that see one database of one node."""
 
 
-def searches_without_coverage(path: Path) -> set[str]:
+def find_uncovered_searches(path: Path) -> set[str]:
     nodes = list(ast.walk(ast.parse(path.read_text())))
     imports = [
         (node, alias) for node in nodes if isinstance(node, ast.ImportFrom) for alias in node.names
@@ -44,43 +44,51 @@ def test_no_verb_searches_without_coverage():
     searches = {
         str(path.relative_to(SOURCE)): names
         for path in SOURCE.rglob("*.py")
-        if (names := searches_without_coverage(path))
+        if (names := find_uncovered_searches(path))
     }
     # The exporter walks without end, and publishes its coverage as metrics.
     assert searches.keys() == {"access/metrics/source.py", "former/searches.py"}
 
 
 def test_every_gap_makes_a_coverage_incomplete_and_is_named():
-    assert Coverage(keys=7, keys_searched=7).is_complete
+    assert SearchCoverage(keys=7, keys_searched=7).is_complete
     gaps = {
-        "only 1,000 of 2,000 keys were searched": Coverage(keys=2000, keys_searched=1000),
-        "only 2 of 3 masters were searched": Coverage(nodes=3, nodes_searched=2),
-        "2 possible queues were not read": Coverage(unread=2),
-        "database 1: refused": Coverage(failures=("database 1: refused",)),
+        "only 1,000 of 2,000 keys were searched": SearchCoverage(keys=2000, keys_searched=1000),
+        "only 2 of 3 masters were searched": SearchCoverage(nodes=3, nodes_searched=2),
+        "2 possible queues were not read": SearchCoverage(unread=2),
+        "database 1: refused": SearchCoverage(failures=("database 1: refused",)),
     }
     for gap, coverage in gaps.items():
         assert (str(coverage), coverage.is_complete) == (gap, False)
-        assert not of_nodes([Coverage(), Coverage(failures=coverage.gaps)]).is_complete
+        assert not merge_node_coverage(
+            [SearchCoverage(), SearchCoverage(failures=coverage.gaps)]
+        ).is_complete
 
 
 def test_coverage_sums_over_cluster_nodes():
-    total = of_nodes([Coverage(10, 10), Coverage(90, 40, databases_searched=0)], ["c is down"])
-    assert total == Coverage(100, 50, 1, 0, nodes=3, nodes_searched=2, failures=("c is down",))
+    total = merge_node_coverage(
+        [SearchCoverage(10, 10), SearchCoverage(90, 40, databases_searched=0)], ["c is down"]
+    )
+    assert total == SearchCoverage(
+        100, 50, 1, 0, nodes=3, nodes_searched=2, failures=("c is down",)
+    )
 
 
 @pytest.mark.parametrize(("seconds", "keys"), [(0.0001, 1000), (0.002, 4000), (0.03, 10_000)])
 def test_high_latency_increases_the_step_size(seconds, keys):
-    assert keys_a_step(seconds) == keys
+    assert choose_scan_count(seconds) == keys
 
 
-words = st.text(st.characters(codec="utf-8", exclude_characters=":"), min_size=1, max_size=12)
+name_parts = st.text(st.characters(codec="utf-8", exclude_characters=":"), min_size=1, max_size=12)
 
 
-@given(words, words, st.sampled_from(["", ":qe"]))
+@given(name_parts, name_parts, st.sampled_from(["", ":qe"]))
 def test_connection_name_maps_to_its_queue(prefix, name, suffix):
     queue = Queue(prefix, name)
-    assert queue in queues.of_connection(f"{prefix}:{b64encode(name.encode()).decode()}{suffix}")
-    assert queue in queues.of_connection(queue.base)
+    assert queue in queues.queues_from_client_name(
+        f"{prefix}:{b64encode(name.encode()).decode()}{suffix}"
+    )
+    assert queue in queues.queues_from_client_name(queue.base)
 
 
 EXISTING = (
@@ -102,11 +110,11 @@ EXISTING = (
     ],
 )
 def test_the_nearest_name_is_suggested(typed, asked):
-    nearest = suggest.nearest(queues.named(typed), EXISTING)
-    assert (nearest and suggest.question(nearest)) == asked
+    nearest = suggest.find_closest_queue(queues.parse_queue_name(typed), EXISTING)
+    assert (nearest and suggest.format_suggestion(nearest)) == asked
 
 
 def test_rejects_address_as_queue_name_without_leaking_its_password():
     with pytest.raises(UsageError) as exc_info:
-        queues.named("redis://:secret@host:6379")
+        queues.parse_queue_name("redis://:secret@host:6379")
     assert "secret" not in f"{exc_info.value.what} {exc_info.value.why} {exc_info.value.do}"

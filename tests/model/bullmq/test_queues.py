@@ -32,15 +32,18 @@ MAILS = Queue("bull", "mails")
     ],
 )
 def test_parses_queue_from_key(key, queue):
-    assert queues.named_by(key) == queue
+    assert queues.queue_from_key(key) == queue
 
 
 def test_key_may_match_several_queues():
-    assert list(queues.holding(b"a:b:c:7", 2)) == [Queue("a", "b", 2), Queue("a:b", "c", 2)]
-    assert list(queues.holding(b"a:\xff:c:7")) == []
+    assert list(queues.iter_candidate_queues(b"a:b:c:7", 2)) == [
+        Queue("a", "b", 2),
+        Queue("a:b", "c", 2),
+    ]
+    assert list(queues.iter_candidate_queues(b"a:\xff:c:7")) == []
 
 
-def replies(**seen: Reply) -> list[Reply]:
+def make_replies(**seen: Reply) -> list[Reply]:
     """Give the replies to the questions about a queue that has nothing but what is named."""
     nothing: dict[str, Reply] = {
         "meta": (None,) * 4, "paused_by_bull": None, "limited": None, "due": 0, "first": (),
@@ -48,12 +51,12 @@ def replies(**seen: Reply) -> list[Reply]:
         "failed": 0, "paused": 0, "prioritized": 0, "waiting": 0, "waiting_children": 0,
         "wait_end": (), "paused_end": (),
     }  # fmt: skip
-    assert len(nothing) == len(queues.questions(MAILS, 0))
+    assert len(nothing) == len(queues.build_snapshot_commands(MAILS, 0))
     return list((nothing | seen).values())
 
 
-def looked_at(**seen: Reply) -> QueueSnapshot:
-    return queues.snapshot(MAILS, replies(**seen))
+def make_snapshot(**seen: Reply) -> QueueSnapshot:
+    return queues.parse_snapshot(MAILS, make_replies(**seen))
 
 
 @pytest.mark.parametrize(
@@ -67,24 +70,24 @@ def looked_at(**seen: Reply) -> QueueSnapshot:
     ],
 )
 def test_the_settings_of_bullmq_are_known(meta, is_bullmqs):
-    assert looked_at(meta=meta).has_settings is is_bullmqs
+    assert make_snapshot(meta=meta).has_settings is is_bullmqs
 
 
 def test_a_key_of_another_type_is_not_counted():
-    counts = looked_at(waiting=2, active=WRONG, failed=WRONG, events=WRONG, due=WRONG).counts
+    counts = make_snapshot(waiting=2, active=WRONG, failed=WRONG, events=WRONG, due=WRONG).counts
     assert counts["waiting"] == 2
     assert counts.keys().isdisjoint({"active", "failed"})
 
 
 def test_marker_is_not_a_job():
-    idle = looked_at(waiting=1, wait_end=(b"0:1797508162983",))
+    idle = make_snapshot(waiting=1, wait_end=(b"0:1797508162983",))
     assert (idle.counts["waiting"], idle.next_jobs) == (0, ())
-    busy = looked_at(waiting=3, wait_end=(b"7", b"0:0"), first=(b"9",))
+    busy = make_snapshot(waiting=3, wait_end=(b"7", b"0:0"), first=(b"9",))
     assert (busy.counts["waiting"], busy.next_jobs) == (2, ("7", "9"))
 
 
 def test_reports_leftovers_of_older_versions():
-    seen = looked_at(paused=2, paused_by_bull=b"1", paused_end=(b"2", b"1"))
+    seen = make_snapshot(paused=2, paused_by_bull=b"1", paused_end=(b"2", b"1"))
     assert seen.is_paused
     assert seen.next_jobs == ("1",)
     assert seen.older == (
@@ -95,9 +98,9 @@ def test_reports_leftovers_of_older_versions():
 
 def test_a_name_with_a_colon_names_its_own_queue_and_workers():
     """Bull and BullMQ 1 to 4 allow one; nothing in the keys says where the prefix ends."""
-    queue = queues.named_by(b"bull:a:b:meta")
+    queue = queues.queue_from_key(b"bull:a:b:meta")
     assert queue is not None
     assert (queue.short_name, MAILS.short_name) == ("bull:a:b", "mails")
-    assert queues.named(queue.short_name).base == queue.base
+    assert queues.parse_queue_name(queue.short_name).base == queue.base
     assert f"bull:{b64encode(b'a:b').decode()}" in queue.worker_names
     assert f"bull:a:{b64encode(b'b').decode()}" in queue.worker_names

@@ -6,7 +6,12 @@ import uuid
 
 import pytest
 
-from sturdis.model.bullmq.signature import MAX_SIGNATURE, headline, signature, signature_id
+from sturdis.model.bullmq.signature import (
+    MAX_SIGNATURE_LENGTH,
+    compute_signature,
+    extract_headline,
+    signature_id,
+)
 
 pytestmark = pytest.mark.pure
 
@@ -35,7 +40,7 @@ PRISMA_WITH_SOURCE = (
     ],
 )
 def test_errors_that_differ_only_in_values_have_one_signature(template, values):
-    assert len({signature(template.format(value)) for value in values}) == 1
+    assert len({compute_signature(template.format(value)) for value in values}) == 1
 
 
 @pytest.mark.parametrize(
@@ -65,7 +70,7 @@ def test_errors_that_differ_only_in_values_have_one_signature(template, values):
 )
 def test_statuses_codes_and_names_stay(template, values):
     for value in values:
-        assert value in signature(template.format(value))
+        assert value in compute_signature(template.format(value))
     assert len({signature_id(template.format(value)) for value in values}) == len(values)
 
 
@@ -84,21 +89,21 @@ def test_random_ids_are_masked(prefix, alphabet, length):
     rng = random.Random(1)  # noqa: S311
     ids = [prefix + "".join(rng.choices(alphabet, k=length)) for _ in range(2_000)]
     ids += [str(uuid.UUID(int=rng.getrandbits(128))) for _ in range(100)]
-    missed = [job for job in ids if signature(f"No user {job} here") != "No user * here"]
+    missed = [job for job in ids if compute_signature(f"No user {job} here") != "No user * here"]
     assert len(missed) <= len(ids) // 200  # a few look like words
 
 
 def test_headline_skips_leading_line_breaks_and_adds_the_cause():
     expected = "Invalid `prisma.user.create()` invocation: Timed out"
-    assert headline(f"{PRISMA}Timed out\n    at run (/app/a.js:1:2)") == expected
-    assert headline(f"{PRISMA_WITH_SOURCE}Timed out") == expected
+    assert extract_headline(f"{PRISMA}Timed out\n    at run (/app/a.js:1:2)") == expected
+    assert extract_headline(f"{PRISMA_WITH_SOURCE}Timed out") == expected
 
 
 @pytest.mark.parametrize("message", ["", "\n\n", "\udcff", "aB" * 50_000, "a/" * 50_000])
 def test_any_text_has_a_short_signature(message):
-    assert len(signature(message)) <= MAX_SIGNATURE
+    assert len(compute_signature(message)) <= MAX_SIGNATURE_LENGTH
     assert signature_id(message).isalnum()
 
 
 def test_headline_masks_passwords_in_urls():
-    assert headline("no postgres://app:p@ss@db/app") == "no postgres://app:***@db/app"
+    assert extract_headline("no postgres://app:p@ss@db/app") == "no postgres://app:***@db/app"

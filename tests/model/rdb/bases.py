@@ -11,10 +11,15 @@ from typing import Any
 import pytest
 import redis
 
-from sturdis.model.aof.guard import FOLDER, MANIFEST, SINGLE_FILE, SNAPSHOT
+from sturdis.model.aof.guard import (
+    AOF_DIRNAME,
+    LEGACY_AOF_FILENAME,
+    MANIFEST_FILENAME,
+    SNAPSHOT_FILENAME,
+)
 from tests import matrix
 from tests.data.repair import obeying, orders, serving
-from tests.data.repair.serving import Serving
+from tests.data.repair.serving import LoadedServer
 from tests.support.servers import wait_until
 
 RELEASES = [
@@ -68,7 +73,7 @@ def write(server: str) -> Base:
     """Let a server write its RDB. The same for each test, which must not change it."""
     with _serve(server, {}) as (instance, folder):
         for phase in range(2):
-            obeying.obey(instance.socket, orders.phase(1, phase))
+            obeying.execute_orders(instance.socket, orders.generate_phase(1, phase))
         jobs = _rewrite(instance, folder)
         for database in DATABASES:
             _fill(_client(instance, database), database)
@@ -90,34 +95,34 @@ def write(server: str) -> Base:
 def load(server: str, data: bytes) -> Mapping[Key, bytes]:
     """Start a server on an RDB, and return the digests of what it loads."""
     manifest = f"file {BASE} seq 1 type b\n".encode()
-    with _serve(server, {MANIFEST: manifest, BASE: data}) as (instance, _folder):
+    with _serve(server, {MANIFEST_FILENAME: manifest, BASE: data}) as (instance, _folder):
         return _digests(instance)
 
 
 @contextlib.contextmanager
-def _serve(server: str, files: Mapping[str, bytes]) -> Iterator[tuple[Serving, Path]]:
+def _serve(server: str, files: Mapping[str, bytes]) -> Iterator[tuple[LoadedServer, Path]]:
     with tempfile.TemporaryDirectory(prefix="rdb-", dir="/tmp") as home:
-        folder = Path(home) / FOLDER
+        folder = Path(home) / AOF_DIRNAME
         folder.mkdir()
         settings = ("--enable-debug-command", "yes")
         if serving.is_before_7(server):
-            (Path(home) / SINGLE_FILE).write_bytes(files.get(BASE, b""))
+            (Path(home) / LEGACY_AOF_FILENAME).write_bytes(files.get(BASE, b""))
             settings = ()
         for name, content in files.items():
             (folder / name).write_bytes(content)
-        with serving.serving(server, Path(home), *settings) as instance:
-            assert isinstance(instance, Serving), instance
+        with serving.serve_directory(server, Path(home), *settings) as instance:
+            assert isinstance(instance, LoadedServer), instance
             yield instance, folder
 
 
-def _client(instance: Serving, database: int) -> Any:
+def _client(instance: LoadedServer, database: int) -> Any:
     return redis.Redis(unix_socket_path=instance.socket, db=database)
 
 
-def _rewrite(instance: Serving, folder: Path) -> bytes:
-    if (folder.parent / SINGLE_FILE).exists():
+def _rewrite(instance: LoadedServer, folder: Path) -> bytes:
+    if (folder.parent / LEGACY_AOF_FILENAME).exists():
         instance.link.save()
-        return (folder.parent / SNAPSHOT).read_bytes()
+        return (folder.parent / SNAPSHOT_FILENAME).read_bytes()
     before = set(folder.glob("*.rdb"))
     instance.link.bgrewriteaof()
     wait_until(lambda: bool(set(folder.glob("*.rdb")) - before), "a new base")
@@ -164,7 +169,7 @@ def _keys(client: Any) -> list[bytes]:
     return [key for key in left if left[key] == -1 or left[key] >= DAY]
 
 
-def _digests(instance: Serving) -> dict[Key, bytes]:
+def _digests(instance: LoadedServer) -> dict[Key, bytes]:
     digests = {}
     for database in DATABASES:
         client = _client(instance, database)
@@ -173,7 +178,7 @@ def _digests(instance: Serving) -> dict[Key, bytes]:
     return digests
 
 
-def _elements(instance: Serving) -> dict[Key, list[bytes]]:
+def _elements(instance: LoadedServer) -> dict[Key, list[bytes]]:
     elements = {}
     for database in DATABASES:
         client = _client(instance, database)

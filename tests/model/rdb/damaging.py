@@ -25,12 +25,12 @@ KINDS: Mapping[str, Callable[[bytes, random.Random], bytes]] = {
 }
 
 
-def dice(seed: object) -> random.Random:
+def make_rng(seed: object) -> random.Random:
     """Return random numbers that are the same for a seed."""
     return random.Random(str(seed))  # noqa: S311  nothing secret
 
 
-def mapped(data: bytes) -> mmap.mmap:
+def to_mmap(data: bytes) -> mmap.mmap:
     """Return a writable map with this content."""
     copy = mmap.mmap(-1, len(data))
     copy[:] = data
@@ -49,12 +49,14 @@ def records(data: bytes) -> dict[Place, tuple[int, bytes]]:
     return {
         (database, record.key): (record.start, data[record.start : record.end])
         for database, run in runs
-        for record in databases.keys(data, run)
+        for record in databases.iter_key_records(data, run)
         if record.key is not None
     }
 
 
-def untrue(found: Mapping[Place, tuple[int, bytes]], truth: Mapping[Place, tuple[int, bytes]]):
+def find_spurious_records(
+    found: Mapping[Place, tuple[int, bytes]], truth: Mapping[Place, tuple[int, bytes]]
+):
     """Return what was found and is not in the undamaged RDB."""
     true = {(*location, record) for location, (_offset, record) in truth.items()}
     true |= {(None, key, record) for _database, key, record in true}

@@ -3,9 +3,9 @@
 import pytest
 
 from sturdis.model.rdb import checksum
-from sturdis.model.rdb.checksum import Checksum, verify
+from sturdis.model.rdb.checksum import ChecksumStatus, verify
 from tests.model.rdb import bases
-from tests.support.rdb_samples import COMMANDS, ONE
+from tests.support.rdb_samples import COMMANDS, EMBEDDED_ONLY
 from tests.support.running import SERVERS
 
 
@@ -20,13 +20,13 @@ def test_server_written_rdb_is_intact(server):
     data = bases.write(server).data
     verdict = verify(data)
     assert verdict.intact
-    assert (verdict.checksum, verdict.end) == (Checksum.RIGHT, len(data))
+    assert (verdict.checksum, verdict.end) == (ChecksumStatus.RIGHT, len(data))
     assert verdict.format is not None
     assert data.startswith(str(verdict.format).encode())
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_one_wrong_bit_anywhere_is_found(server):
     data = bytearray(bases.write(server).jobs)
     for offset in range(0, len(data), 501):
@@ -45,18 +45,18 @@ def test_redis_6_base_has_trailing_commands(server):
     assert (0, b"after") in bases.load(server, data + COMMANDS)
 
 
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_without_a_checksum_the_records_are_read(server):
     data = bases.write(server).jobs
     for commands in (b"", COMMANDS):
         verdict = verify(data[:-8] + bytes(8) + commands)
         assert verdict.intact
-        assert (verdict.checksum, verdict.end) == (Checksum.ABSENT, len(data))
+        assert (verdict.checksum, verdict.end) == (ChecksumStatus.ABSENT, len(data))
     damaged = data[:9000] + bytes(5000) + data[14000:-8] + bytes(8)  # more than a value
     assert verify(damaged).problem.startswith("byte ")
 
 
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_an_unknown_type_is_not_called_damaged(server):
     data = bases.write(server).jobs
     unknown = data[:-9] + b"\x40\x03key" + data[-9:-8] + bytes(8)
@@ -65,7 +65,7 @@ def test_an_unknown_type_is_not_called_damaged(server):
     assert verdict.unchecked == f"it contains a record of unknown type 64 at byte {len(data) - 9}"
 
 
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 @pytest.mark.parametrize("behind", [b"\0" * 100, b"rubbish"])
 def test_reports_trailing_garbage(server, behind):
     data = bases.write(server).jobs

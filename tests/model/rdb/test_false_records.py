@@ -7,23 +7,23 @@ import pytest
 
 from sturdis.model.rdb.records import HASH, REDIS_HASH_WITH_TTLS, STRING
 from sturdis.model.rdb.salvage import salvage
-from sturdis.model.rdb.scan import Gap, scan
-from tests.model.rdb.damaging import PAGE, SECTOR, dice, records, untrue
+from sturdis.model.rdb.scan import UnreadableRange, scan
+from tests.model.rdb.damaging import PAGE, SECTOR, find_spurious_records, make_rng, records
 from tests.model.rdb.handmade import SELECT_0, jobs, rdb, record, string
 
 ZERO = b"\xc0\x00"
 """The number 0. Its last byte is also the type of a string."""
 
 
-def length(number):
+def encode_length(number):
     return bytes([number]) if number < 64 else (1 << 14 | number).to_bytes(2)
 
 
-def with_keys(header, count, *body):
-    return rdb(header, SELECT_0, b"\xfb", length(count), b"\0", *body)
+def build_rdb(header, count, *body):
+    return rdb(header, SELECT_0, b"\xfb", encode_length(count), b"\0", *body)
 
 
-def large_job(number, rng):
+def encode_large_job(number, rng):
     fields = {
         b"name": string(b"mail"),
         b"data": string(b'{"to":"%s"}' % rng.randbytes(rng.randrange(40, 90)).hex().encode()),
@@ -38,21 +38,21 @@ def large_job(number, rng):
     return record(HASH, b"bull:mails:%d" % number, bytes([len(pairs)]), *pairs)
 
 
-def token(number, ttl=0):
-    return length(ttl) + string(b"user:%03d" % number) + string(b"x" * 21)
+def encode_token(number, ttl=0):
+    return encode_length(ttl) + string(b"user:%03d" % number) + string(b"x" * 21)
 
 
-def hash_with_ttls(count, fields):
+def encode_hash_with_ttls(count, fields):
     earliest_expiry = (4_102_444_800_000).to_bytes(8, "little")
-    return record(REDIS_HASH_WITH_TTLS, b"tokens", earliest_expiry, length(count), *fields)
+    return record(REDIS_HASH_WITH_TTLS, b"tokens", earliest_expiry, encode_length(count), *fields)
 
 
 def test_every_field_that_reads_as_a_key_is_counted():
-    tokens = hash_with_ttls(1000, map(token, range(1000)))
-    data = with_keys(b"REDIS0012", 41, jobs(range(20)), tokens, jobs(range(20, 40)))
+    tokens = encode_hash_with_ttls(1000, map(encode_token, range(1000)))
+    data = build_rdb(b"REDIS0012", 41, jobs(range(20)), tokens, jobs(range(20, 40)))
 
     damaged = data[:PAGE] + bytes(SECTOR) + data[PAGE + SECTOR :]
-    gaps = [item for item in scan(damaged) if isinstance(item, Gap)]
+    gaps = [item for item in scan(damaged) if isinstance(item, UnreadableRange)]
     unreadable = sum(data[gap.start : gap.end].count(b"user:") for gap in gaps)
 
     result = salvage(damaged)
@@ -63,19 +63,19 @@ def test_every_field_that_reads_as_a_key_is_counted():
 
 @pytest.mark.parametrize("damaged_count", range(80, 90))
 def test_fields_between_a_shortened_hash_and_a_gap_do_not_become_keys(damaged_count):
-    fields = [token(number, ttl=10 * (number == 90)) for number in range(100)]
-    tokens = hash_with_ttls(damaged_count, fields)
+    fields = [encode_token(number, ttl=10 * (number == 90)) for number in range(100)]
+    tokens = encode_hash_with_ttls(damaged_count, fields)
     pages = [record(STRING, b"page:%d" % number, string(b"text")) for number in range(10)]
-    data = with_keys(b"REDIS0012", 51, jobs(range(20)), tokens, *pages, jobs(range(20, 40)))
+    data = build_rdb(b"REDIS0012", 51, jobs(range(20)), tokens, *pages, jobs(range(20, 40)))
     prefixes = [key.partition(b":")[0] for _database, key in records(data)]
     assert b"user" not in prefixes
     assert prefixes.count(b"bull") == 40
 
 
 def test_an_id_counter_after_a_damaged_job_is_kept():
-    job = large_job(99, dice(0)).replace(b'"to"', b'"\1\1"')
+    job = encode_large_job(99, make_rng(0)).replace(b'"to"', b'"\1\1"')
     counter = record(STRING, b"bull:mails:id", string(b"99"))
-    kept = records(with_keys(b"REDIS0011", 12, job, counter, jobs(range(10))))
+    kept = records(build_rdb(b"REDIS0011", 12, job, counter, jobs(range(10))))
     assert (0, b"bull:mails:99") not in kept
     assert (0, b"bull:mails:id") in kept
 
@@ -83,7 +83,7 @@ def test_an_id_counter_after_a_damaged_job_is_kept():
 @pytest.mark.parametrize(("first_key", "kept"), [(b"bull:mails:99", 20), (b"cache:page", 0)])
 def test_the_name_of_a_lost_first_key_is_evidence_of_the_database(first_key, kept):
     first = record(STRING, first_key, string(b"x" * PAGE))
-    data = with_keys(b"REDIS0011", 21, first, jobs(range(20)))
+    data = build_rdb(b"REDIS0011", 21, first, jobs(range(20)))
     assert salvage(data[:SECTOR] + bytes(SECTOR) + data[2 * SECTOR :]).kept_key_counts[0] == kept
 
 
@@ -94,14 +94,14 @@ def test_a_stale_page_invents_no_key_and_mixes_no_jobs(seed):
 
     With other seeds, two halves can form a valid job. docs/repair.md lists that as a limit.
     """
-    rng = dice(seed)
-    stored = [large_job(number, rng) for number in range(100)]
-    data = with_keys(b"REDIS0011", len(stored), *stored)
+    rng = make_rng(seed)
+    stored = [encode_large_job(number, rng) for number in range(100)]
+    data = build_rdb(b"REDIS0011", len(stored), *stored)
     older = b"".join(rng.sample(stored, len(stored)))
     truth = records(data)
     for start in range(600):
         damaged = data[:PAGE] + older[start : start + PAGE] + data[2 * PAGE :]
-        assert not untrue(records(damaged), truth), start
+        assert not find_spurious_records(records(damaged), truth), start
 
 
 @pytest.mark.parametrize("second_byte", [0x01, 0x02, 0xC0, 0xC1, 0xC2])
@@ -110,9 +110,9 @@ def test_the_rest_of_a_damaged_expiry_is_not_a_record(second_byte):
     lock = record(STRING, b"bull:mails:7:lock", string(b"worker:0"))
     for first_byte in range(0x21):
         expiry = b"\xfc" + bytes([first_byte, second_byte]) + b"\x88\xcd\xa2\x01\x00\x00"
-        data = with_keys(b"REDIS0011", 21, jobs(range(10)), expiry + lock, jobs(range(10, 20)))
+        data = build_rdb(b"REDIS0011", 21, jobs(range(10)), expiry + lock, jobs(range(10, 20)))
         opcode = data.index(expiry)
         damaged = data[: opcode - 20] + b"\x99" * 21 + data[opcode + 1 :]
         kept = records(damaged)
-        assert not untrue(kept, records(data)), first_byte
+        assert not find_spurious_records(kept, records(data)), first_byte
         assert (0, b"bull:mails:19") in kept

@@ -3,13 +3,13 @@
 import pytest
 
 from sturdis.model.rdb import checksum, writer
-from sturdis.model.rdb.checksum import Checksum, find_newer, verify
+from sturdis.model.rdb.checksum import ChecksumStatus, detect_newer_format, verify
 from sturdis.model.rdb.salvage import salvage
 from tests import matrix
 from tests.model.rdb import bases
-from tests.model.rdb.damaging import SECTOR, dice
+from tests.model.rdb.damaging import SECTOR, make_rng
 from tests.model.rdb.handmade import EXPIRY, SELECT_0, jobs, listpack, rdb, record, string
-from tests.support.rdb_samples import COMMANDS, elements
+from tests.support.rdb_samples import COMMANDS, read_elements
 
 A, B, X, Y = map(string, (b"a", b"bb", b"x", b"y"))
 PAIRS = [b"a", b"bb", b"x", b"y"]
@@ -37,7 +37,7 @@ RECORDS = {
 """The header, what precedes the first database, the record of the key `k`, and its elements."""
 
 
-def with_damage(data: bytes, at: int = 4 * SECTOR) -> bytes:
+def zero_sector(data: bytes, at: int = 4 * SECTOR) -> bytes:
     return data[:at] + bytes(SECTOR) + data[at + SECTOR :]
 
 
@@ -46,15 +46,15 @@ def test_a_record_is_read_and_survives_damage_elsewhere(name):
     header, head, content, expected = RECORDS[name]
     data = rdb(header, head, SELECT_0, jobs(range(100)), content, jobs(range(100, 110)))
     verdict = verify(data, by_records=True)
-    assert (verdict.intact, find_newer(data, verdict)) == (True, "")
+    assert (verdict.intact, detect_newer_format(data, verdict)) == (True, "")
     assert not salvage(data).losses
-    damaged = with_damage(data)
+    damaged = zero_sector(data)
     result = salvage(damaged)
     assert (len(result.losses), result.newer) == (1, "")
     written = b"".join(writer.write(damaged, result))
     assert written.startswith(header + head)
     assert content in written
-    assert elements(written)[0, b"k"] == expected
+    assert read_elements(written)[0, b"k"] == expected
 
 
 @pytest.mark.parametrize(
@@ -86,15 +86,19 @@ def test_a_hash_whose_template_is_lost_is_a_loss():
 def test_formats_below_5_end_without_a_checksum(version, commands):
     data = b"REDIS%04d" % version + SELECT_0 + record(0, b"key", string(b"value")) + b"\xff"
     verdict = verify(data + commands, by_records=True)
-    assert (verdict.problem, verdict.checksum, verdict.end) == ("", Checksum.ABSENT, len(data))
-    assert checksum.fits(data)
+    assert (verdict.problem, verdict.checksum, verdict.end) == (
+        "",
+        ChecksumStatus.ABSENT,
+        len(data),
+    )
+    assert checksum.passes_checksum(data)
     assert not verify(data[:-3]).intact
 
 
 def test_salvaged_old_format_gets_a_checksum():
-    data = with_damage(b"REDIS0003" + SELECT_0 + jobs(range(100)) + b"\xff")
+    data = zero_sector(b"REDIS0003" + SELECT_0 + jobs(range(100)) + b"\xff")
     written = b"".join(writer.write(data, salvage(data)))
-    assert verify(written, by_records=True).checksum is Checksum.RIGHT
+    assert verify(written, by_records=True).checksum is ChecksumStatus.RIGHT
 
 
 UNKNOWN = {
@@ -106,7 +110,7 @@ UNKNOWN = {
 }
 
 
-def with_unknown(name: str, every: int = 50, **options) -> bytes:
+def build_rdb_with_unknown(name: str, every: int = 50, **options) -> bytes:
     parts = (jobs(range(offset, offset + every)) + UNKNOWN[name] for offset in range(0, 200, every))
     return rdb(b"VALKEY080", SELECT_0, *parts, **options)
 
@@ -114,16 +118,19 @@ def with_unknown(name: str, every: int = 50, **options) -> bytes:
 @pytest.mark.parametrize("has_checksum", [True, False])
 @pytest.mark.parametrize("name", UNKNOWN)
 def test_unknown_record_means_a_newer_server(name, has_checksum):
-    data = with_unknown(name, checksum=has_checksum)
+    data = build_rdb_with_unknown(name, checksum=has_checksum)
     for content in (data, data + COMMANDS):
         verdict = verify(content, by_records=True)
         assert (verdict.problem, verdict.end) == ("", len(data))
-        assert "unknown type" in find_newer(content, verdict)
-    assert "unknown type" in salvage(with_damage(data)).newer
+        assert "unknown type" in detect_newer_format(content, verdict)
+    assert "unknown type" in salvage(zero_sector(data)).newer
 
 
 def test_unknown_records_are_found_where_reading_never_resumes():
-    assert "unknown type 40" in salvage(with_damage(with_unknown("type", every=2), at=20)).newer
+    assert (
+        "unknown type 40"
+        in salvage(zero_sector(build_rdb_with_unknown("type", every=2), at=20)).newer
+    )
 
 
 @pytest.mark.parametrize("header", [b"REDIS0016", b"VALKEY081"])
@@ -132,7 +139,7 @@ def test_newer_format_is_never_called_damaged(header, end):
     data = rdb(header, SELECT_0, record(0, b"k", b"\xc4 a new compression")) + end
     verdict = verify(data, by_records=True)
     assert verdict.intact
-    assert header.decode() in find_newer(data, verdict)
+    assert header.decode() in detect_newer_format(data, verdict)
     assert header.decode() in salvage(data).newer
 
 
@@ -140,7 +147,7 @@ def test_newer_format_is_never_called_damaged(header, end):
 @pytest.mark.parametrize("filler", ["random", "text"])
 def test_damage_is_not_mistaken_for_a_newer_format(filler):
     data = rdb(b"REDIS0014", SELECT_0, jobs(range(100)))
-    rng = dice(filler)
+    rng = make_rng(filler)
     text = b'{"to":"someone@example.com","items":[12,345,6789]} ' * 40
     for offset in range(SECTOR, 3 * SECTOR, 7):
         start = rng.randrange(50)

@@ -81,7 +81,7 @@ def test_a_ziplist_of_older_servers_is_read(entries):
         expected.append(text)
     header = (len(body) + 11).to_bytes(4, "little") + bytes(4) + len(entries).to_bytes(2, "little")
     ziplist = header + body + b"\xff"
-    assert packed.ziplist(ziplist) == expected
-    for unpack in (packed.ziplist, packed.listpack, packed.intset):
+    assert packed.parse_ziplist(ziplist) == expected
+    for unpack in (packed.parse_ziplist, packed.parse_listpack, packed.parse_intset):
         with pytest.raises(ValueError, match="damaged"):
             unpack(ziplist + b"\xff")

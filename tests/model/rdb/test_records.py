@@ -4,14 +4,14 @@ import pytest
 
 from tests import matrix
 from tests.model.rdb import bases
-from tests.support.rdb_samples import elements
+from tests.support.rdb_samples import read_elements
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", bases.RELEASES)
 def test_each_value_has_the_elements_that_the_server_returns(server):
     base = bases.write(server)
-    read = elements(base.data)
+    read = read_elements(base.data)
     assert {key: read.get(key) for key in base.elements} == base.elements
     assert base.digests.keys() <= read.keys()
 
@@ -20,16 +20,16 @@ def test_each_value_has_the_elements_that_the_server_returns(server):
 @pytest.mark.parametrize("server", bases.RELEASES)
 def test_frequencies_and_idle_times_are_skipped(server):
     base = bases.write(server)
-    keys = elements(base.data).keys()
-    assert elements(base.with_frequencies).keys() == keys
-    assert elements(base.with_idle_times).keys() == keys
+    keys = read_elements(base.data).keys()
+    assert read_elements(base.with_frequencies).keys() == keys
+    assert read_elements(base.with_idle_times).keys() == keys
 
 
 @pytest.mark.slow
 @pytest.mark.tier("redis-8.8")
 def test_redis_8_8_writes_its_new_types():
     data = bases.write(matrix.BY_NAME["redis-8.8"].server).data
-    read = elements(data)
+    read = read_elements(data)
     assert read[0, b"array"] == [b"far", b"longer than a pointer", b"short"]
     assert {b"group", b"consumer"} <= {*read[0, b"log"]}
     assert b"producer" in data

@@ -6,12 +6,12 @@ from collections import Counter
 import pytest
 
 from sturdis.model.rdb import checksum, writer
-from sturdis.model.rdb.placement import Evidence
+from sturdis.model.rdb.placement import DatabaseEvidence
 from sturdis.model.rdb.records import STRING, read
-from sturdis.model.rdb.salvage import placed, salvage
+from sturdis.model.rdb.salvage import apply_evidence, salvage
 from tests.model.rdb import bases
-from tests.model.rdb.damaging import KINDS, PAGE, SECTOR, dice, records, untrue
-from tests.support.rdb_samples import COMMANDS, ONE
+from tests.model.rdb.damaging import KINDS, PAGE, SECTOR, find_spurious_records, make_rng, records
+from tests.support.rdb_samples import COMMANDS, EMBEDDED_ONLY
 from tests.support.running import SERVERS
 from tests.support.servers import start_server
 
@@ -28,7 +28,7 @@ MODULE = 7
 """Its data is opaque, so damage inside it cannot be seen."""
 
 
-def _moved(data: bytes, by: int) -> bytes:
+def _shift_records(data: bytes, by: int) -> bytes:
     """Return an RDB whose records stand so many bytes further into their sectors."""
     name = b"\xfa\6filler"
     size = (by - len(name) - 2) % SECTOR
@@ -52,12 +52,12 @@ def test_all_of_an_intact_rdb_is_kept(server):
 def test_undamaged_records_are_kept_as_they_were(server, kind, report_metrics):
     data = bases.write(server).jobs
     truth = records(data)
-    rng = dice(kind)
+    rng = make_rng(kind)
     intact = kept = 0
     for _ in range(CASES):
         damaged = KINDS[kind](data, rng)
         salvaged = records(damaged)
-        assert not untrue(salvaged, truth)
+        assert not find_spurious_records(salvaged, truth)
         intact += sum(
             damaged[position : position + len(text)] == text for position, text in truth.values()
         )
@@ -66,7 +66,7 @@ def test_undamaged_records_are_kept_as_they_were(server, kind, report_metrics):
     assert kept >= 0.95 * intact  # which records are beside damage is new each time
 
 
-def _overwritten(data: bytes, offset: int, size: int, content) -> bytes:
+def _overwrite_block(data: bytes, offset: int, size: int, content) -> bytes:
     """Return a file in which the page or sector around an offset is replaced."""
     position = offset - offset % size
     return (
@@ -74,7 +74,7 @@ def _overwritten(data: bytes, offset: int, size: int, content) -> bytes:
     )
 
 
-def _large_values(data: bytes) -> dict[bytes, range]:
+def _find_large_values(data: bytes) -> dict[bytes, range]:
     """Return where the largest record of each type is. A type is its first byte and its name."""
     by_size = sorted(records(data).items(), key=lambda item: len(item[1][1]))
     return {
@@ -88,12 +88,12 @@ def _large_values(data: bytes) -> dict[bytes, range]:
 @pytest.mark.parametrize("server", bases.RELEASES)
 def test_server_loads_the_salvaged_rdb(server):
     base = bases.write(server)
-    large = _large_values(base.data)
+    large = _find_large_values(base.data)
     assert {b"list:many", b"set:many", b"sorted:many", b"hash:many"} <= {name[1:] for name in large}
     # The large values are next to the starts of databases, and such a start costs its database.
     least_kept = {span[len(span) // 2]: 0.7 for span in large.values()} | {5 * PAGE: 0.8}
     for offset, share in least_kept.items():
-        damaged = _overwritten(base.data, offset, PAGE, dice(4).randbytes)
+        damaged = _overwrite_block(base.data, offset, PAGE, make_rng(4).randbytes)
         loaded = bases.load(server, b"".join(writer.write(damaged, salvage(damaged))))
         assert loaded.items() <= base.digests.items(), offset
         assert len(loaded) > share * len(base.digests), offset
@@ -103,18 +103,18 @@ def test_server_loads_the_salvaged_rdb(server):
 @pytest.mark.parametrize("server", NEWEST)
 def test_damage_anywhere_in_a_large_value_invents_and_moves_no_key(server):
     data = bases.write(server).data
-    truth, rng = records(data), dice("large values")
+    truth, rng = records(data), make_rng("large values")
     starts_of_databases = [match.start() for match in re.finditer(rb"\xfe[\0\1\3]\xfb", data)]
-    ends = [offset for span in _large_values(data).values() for offset in (span[0], span[-1])]
+    ends = [offset for span in _find_large_values(data).values() for offset in (span[0], span[-1])]
     for offset in (*starts_of_databases, *ends):
         size, content = rng.choice((PAGE, SECTOR)), rng.choice((bytes, rng.randbytes))
-        damaged = _overwritten(data, offset, size, content)
-        assert not untrue(records(damaged), truth), (offset, size, content)
+        damaged = _overwrite_block(data, offset, size, content)
+        assert not find_spurious_records(records(damaged), truth), (offset, size, content)
 
 
-def _with_expiring_fields(server, folder, seed, *, jobs):
+def _write_expiring_fields(server, folder, seed, *, jobs):
     """Return an RDB with a large hash whose fields partly expire, and strings named like them."""
-    rng = dice(seed)
+    rng = make_rng(seed)
     with start_server(folder, server=server) as instance:
         for number in range(jobs):
             instance.call("HSET", f"bull:mails:{number}", "data", rng.randbytes(60).hex())
@@ -137,18 +137,18 @@ def _with_expiring_fields(server, folder, seed, *, jobs):
 @pytest.mark.parametrize("server", NEWEST)
 @pytest.mark.parametrize("seed", range(3))
 def test_expiring_fields_of_a_damaged_hash_do_not_become_keys(server, seed, tmp_path):
-    data, span = _with_expiring_fields(server, tmp_path, seed, jobs=300)
-    truth, rng = records(data), dice(seed)
+    data, span = _write_expiring_fields(server, tmp_path, seed, jobs=300)
+    truth, rng = records(data), make_rng(seed)
     for offset in (span[0], *rng.sample(span, 4)):
         size, content = rng.choice((PAGE, SECTOR)), rng.choice((bytes, rng.randbytes))
-        damaged = _overwritten(data, offset, size, content)
+        damaged = _overwrite_block(data, offset, size, content)
         salvaged = records(damaged)
-        assert not untrue(salvaged, truth), (offset, size, content)
+        assert not find_spurious_records(salvaged, truth), (offset, size, content)
         assert len(salvaged) > 0.85 * len(truth), (offset, size, content)
 
     # The server orders fields at random, which decides how many of them read as records.
     # test_false_records.py checks that count on a fixed order.
-    losses = salvage(_overwritten(data, span[PAGE], SECTOR, bytes)).losses
+    losses = salvage(_overwrite_block(data, span[PAGE], SECTOR, bytes)).losses
     reported = {offset for loss in losses for offset in range(loss.start, loss.end)}
     assert reported.issuperset(span)
 
@@ -156,7 +156,7 @@ def test_expiring_fields_of_a_damaged_hash_do_not_become_keys(server, seed, tmp_
 @pytest.mark.slow
 @pytest.mark.parametrize("server", NEWEST)
 def test_fields_after_a_damaged_field_count_do_not_become_keys(server, tmp_path):
-    data, span = _with_expiring_fields(server, tmp_path, "count", jobs=300)
+    data, span = _write_expiring_fields(server, tmp_path, "count", jobs=300)
     count = span[0] + len(b"\x18\x06tokens") + 8  # after the earliest expiry
     assert data[count : count + 2] == (1 << 14 | 1000).to_bytes(2)
     damaged = data[:count] + (1 << 14 | 900).to_bytes(2) + data[count + 2 :]
@@ -169,14 +169,14 @@ def test_key_count_limits_how_many_strings_may_be_fields(server, tmp_path):
     with start_server(tmp_path, server=server) as instance:
         instance.call_all([("SET", f"cache:{number}", "text") for number in range(3000)])
         instance.call("SAVE")
-    damaged = _overwritten((tmp_path / "dump.rdb").read_bytes(), PAGE, SECTOR, bytes)
+    damaged = _overwrite_block((tmp_path / "dump.rdb").read_bytes(), PAGE, SECTOR, bytes)
     salvaged = salvage(damaged)
     assert 0 < salvaged.possible_fields < 100
     assert salvaged.kept_key_counts.total() > 2850
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_lost_keys_are_named_where_their_names_are_readable(server):
     data = bases.write(server).jobs
     truth = records(data)
@@ -196,7 +196,7 @@ def test_lost_keys_are_named_where_their_names_are_readable(server):
     )
 
 
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_a_job_with_damaged_text_is_lost_rather_than_changed(server):
     data = bases.write(server).jobs
     position = data.index(b'"text":"') + 8
@@ -206,18 +206,20 @@ def test_a_job_with_damaged_text_is_lost_rather_than_changed(server):
     assert len(salvaged) == len(truth) - 1
 
 
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_distrusts_type_byte_at_the_end_of_a_damaged_sector(server):
     data = bases.write(server).jobs
     scores = next(position for position, text in records(data).values() if text[0] == ZSET_LISTPACK)
-    moved = _moved(data, SECTOR - 1 - scores % SECTOR)
+    moved = _shift_records(data, SECTOR - 1 - scores % SECTOR)
     end = scores + len(moved) - len(data) + 1
-    sector = dice(end).randbytes(SECTOR - 1) + bytes([HASH_LISTPACK])
-    assert not untrue(records(moved[: end - SECTOR] + sector + moved[end:]), records(moved))
+    sector = make_rng(end).randbytes(SECTOR - 1) + bytes([HASH_LISTPACK])
+    assert not find_spurious_records(
+        records(moved[: end - SECTOR] + sector + moved[end:]), records(moved)
+    )
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_recovers_keys_swallowed_by_a_damaged_string(server):
     data = bases.write(server).jobs
     truth = records(data)
@@ -229,7 +231,7 @@ def test_recovers_keys_swallowed_by_a_damaged_string(server):
         start = swallowed - len(b"\0\1k" + length)
         damaged = data[: start - 9] + b"\xff" * 9 + b"\0\1k" + length + data[swallowed:]
         salvaged = records(damaged)
-        assert not untrue(salvaged, truth)
+        assert not find_spurious_records(salvaged, truth)
         # the type of the next key may be damaged, and strings behind it may be fields of a hash
         certain = next(
             position for position in places[index + 1 :] if read(data, position).kind != STRING
@@ -246,7 +248,7 @@ NAMES = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 @pytest.mark.parametrize("kind", [*NAMES, "bitmaps"])
 def test_reading_resumes_whatever_the_keys_and_values_are(server, kind, tmp_path):
     compressed = "no" if kind == "bitmaps" else "yes"
@@ -264,11 +266,11 @@ def test_reading_resumes_whatever_the_keys_and_values_are(server, kind, tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_an_rdb_in_a_damaged_value_gives_no_keys(server, tmp_path):
     with start_server(tmp_path, "--rdbcompression", "no", server=server) as instance:
         for number in range(300):
-            instance.call("SET", f"inner:{number}", dice(number).randbytes(40))
+            instance.call("SET", f"inner:{number}", make_rng(number).randbytes(40))
         instance.call("SAVE")
         inner = (tmp_path / "dump.rdb").read_bytes()
         instance.call("FLUSHALL")
@@ -283,20 +285,20 @@ def test_an_rdb_in_a_damaged_value_gives_no_keys(server, tmp_path):
     assert len(salvaged) > 290
 
 
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_records_that_were_written_twice_are_kept_once(server):
     data = bases.write(server).jobs
     places = sorted(records(data).values())
     first, last = places[40][0], places[50][0]
     twice = data[:last] + data[first:]
-    assert not untrue(records(twice), records(data))
+    assert not find_spurious_records(records(twice), records(data))
     assert records(twice).keys() == records(data).keys()
 
 
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_trailing_commands_are_left_to_the_caller(server):
     data = bases.write(server).jobs
-    damaged = KINDS["a page of zeros"](data, dice(5)) + COMMANDS
+    damaged = KINDS["a page of zeros"](data, make_rng(5)) + COMMANDS
     assert salvage(damaged).end == len(data)
     without_end = data[:-9] + bytes(9) + COMMANDS
     salvaged = salvage(without_end)
@@ -305,7 +307,7 @@ def test_trailing_commands_are_left_to_the_caller(server):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_truncated_checksum_or_trailing_bytes_lose_no_key(server):
     data = bases.write(server).jobs
     truth = records(data).keys()
@@ -318,7 +320,7 @@ def test_truncated_checksum_or_trailing_bytes_lose_no_key(server):
     )
 
 
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_truncated_file_keeps_earlier_keys(server):
     data = bases.write(server).jobs
     places = sorted(records(data).values())
@@ -331,17 +333,17 @@ def test_truncated_file_keeps_earlier_keys(server):
         assert len(records(data[: start + kept_bytes])) == index
 
 
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_rdb_without_its_first_page_gets_a_loadable_version(server):
     data = bytes(PAGE) + bases.write(server).jobs[PAGE:]
-    salvaged = placed(data, salvage(data), Evidence({}, stated=0))
+    salvaged = apply_evidence(data, salvage(data), DatabaseEvidence({}, stated=0))
     written = b"".join(writer.write(data, salvaged))
     assert checksum.verify(written).intact
     assert len(bases.load(server, written)) > 0
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_a_page_of_an_older_rdb_is_recognised_by_its_keys(server):
     """A disk that lost a write returns what stood there before.
 
@@ -354,11 +356,11 @@ def test_a_page_of_an_older_rdb_is_recognised_by_its_keys(server):
     for source, position in zip(pages, reversed(pages), strict=True):
         if source != position:
             damaged = data[:position] + data[source : source + PAGE] + data[position + PAGE :]
-            wrong += len(untrue(records(damaged), truth))
+            wrong += len(find_spurious_records(records(damaged), truth))
     assert wrong <= 1
 
 
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_a_damaged_length_hides_no_keys_that_follow(server):
     data = bases.write(server).jobs
     places = sorted(records(data).values())
@@ -377,7 +379,7 @@ def test_a_damaged_length_hides_no_keys_that_follow(server):
     assert kept >= {position for position, _record in hidden[2:]}
 
 
-def _damaged_before_a_lock(data, neighbour):
+def _damage_before_lock(data, neighbour):
     """Return the records of an RDB in which a lock follows `neighbour`, intact and after damage.
 
     The server writes keys in another order each time.
@@ -395,18 +397,20 @@ def _damaged_before_a_lock(data, neighbour):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_a_lock_keeps_its_expiry_whichever_key_precedes_it(server):
     data = bases.write(server).jobs
     for database, neighbour in [*records(data)][::3]:
         if database == 0 and not neighbour.endswith(b":lock"):
-            truth, salvaged = _damaged_before_a_lock(data, neighbour)
+            truth, salvaged = _damage_before_lock(data, neighbour)
             assert not [
-                key for _db, key, _record in untrue(salvaged, truth) if key.endswith(b":lock")
+                key
+                for _db, key, _record in find_spurious_records(salvaged, truth)
+                if key.endswith(b":lock")
             ]
 
 
-@pytest.mark.parametrize("server", ONE)
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 @pytest.mark.parametrize(
     "neighbour",
     [b"bull:mails:meta", b"bull:mails:id"],
@@ -414,5 +418,5 @@ def test_a_lock_keeps_its_expiry_whichever_key_precedes_it(server):
 )
 def test_no_key_is_kept_without_its_expiry(server, neighbour):
     """BullMQ would wait for ever for a lock that stays."""
-    truth, salvaged = _damaged_before_a_lock(bases.write(server).jobs, neighbour)
-    assert not untrue(salvaged, truth)
+    truth, salvaged = _damage_before_lock(bases.write(server).jobs, neighbour)
+    assert not find_spurious_records(salvaged, truth)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
 from sturdis.model.render import dashboard, monitoring, pod_scripts, redis_conf
 from sturdis.model.replies import ErrorReply
@@ -24,9 +24,9 @@ from tests.support.faults import (
     url_of,
     wait_for_the_disk,
 )
-from tests.support.promtool import Trial
+from tests.support.promtool import AlertTestCase
 from tests.support.running import SERVERS
-from tests.support.scrapes import Scraped, exporter, scrape
+from tests.support.scrapes import ScrapeResult, exporter, scrape
 from tests.support.servers import LOOPBACK, Server, start_server
 
 pytestmark = [pytest.mark.tier("exporter"), pytest.mark.tier("promtool")]
@@ -46,11 +46,14 @@ DEAF_TO_LIMITS = ("sh", "-c", "trap '' XFSZ; exec \"$@\"", "sh")
 
 
 @contextlib.contextmanager
-def watched(folder: Path, path: str, *before: str) -> Iterator[tuple[Server, str]]:
+def run_with_exporter(folder: Path, path: str, *before: str) -> Iterator[tuple[Server, str]]:
     """Run a server as the deployment's and the real exporter beside it."""
-    script, every = folder.with_suffix(".lua"), folder.with_name(pod_scripts.EVERY_QUEUE)
-    script.write_text(pod_scripts.queue_script(SPEC))
-    every.write_text(pod_scripts.every_queue_script())
+    script, every = (
+        folder.with_suffix(".lua"),
+        folder.with_name(pod_scripts.ALL_QUEUES_SCRIPT_FILENAME),
+    )
+    script.write_text(pod_scripts.render_queue_script(SPEC))
+    every.write_text(pod_scripts.load_all_queues_script())
     with (
         start_server(folder, *SETTINGS, server=path, before=before) as server,
         exporter(url_of(server), REDIS_EXPORTER_SCRIPT=f"{script},{every}") as metrics,
@@ -58,38 +61,40 @@ def watched(folder: Path, path: str, *before: str) -> Iterator[tuple[Server, str
         yield server, metrics
 
 
-def fires(scraped: list[Scraped], *alerts: str) -> Trial:
+def make_trial(scraped: list[ScrapeResult], *alerts: str) -> AlertTestCase:
     """Let Prometheus have each scrape for a while; these alerts fire at the end, and no other."""
     labels = {"namespace": SPEC.namespace, "job": SPEC.name}
     expected = {alert: dict(labels) for alert in alerts}
     for alert in expected.keys() & {"RedisQueueDepthHigh"}:
         expected[alert]["queue"] = ODD
-    for alert in expected.keys() & set(alert_cases.OF_EVERY_QUEUE):
+    for alert in expected.keys() & set(alert_cases.DISCOVERED_QUEUE_ALERTS):
         expected[alert]["queue"] = f"bull:{ODD}"
     minute = (SCRAPES * len(scraped) - 1) // 2
-    return Trial(promtool.of_deployment(SPEC, history(scraped)), minute, expected)
+    return AlertTestCase(
+        promtool.add_deployment_labels(SPEC, build_series(scraped)), minute, expected
+    )
 
 
-def hold(folder: Path, *trials: Trial) -> None:
+def assert_alerts(folder: Path, *trials: AlertTestCase) -> None:
     """Have Prometheus run the alerts on what was scraped."""
-    promtool.assert_fires(monitoring.prometheus_rule(SPEC)["spec"]["groups"], trials, folder)
+    promtool.assert_fires(monitoring.build_prometheus_rule(SPEC)["spec"]["groups"], trials, folder)
 
 
-def history(scraped: list[Scraped]) -> dict[str, str]:
+def build_series(scraped: list[ScrapeResult]) -> dict[str, str]:
     """Write scrapes as promtool reads series; of the metrics that alerts look at."""
-    queried = queries.metrics(*(alert.expr for alert in monitoring.alerts(SPEC)))
+    queried = queries.extract_metrics(*(alert.expr for alert in monitoring.build_alerts(SPEC)))
     every = dict.fromkeys(
         key for snapshot in scraped for key in snapshot.values if key[0] in queried
     )
     return {
-        promtool.labelled(name, dict(sorted(labels))): " ".join(
-            written(snapshot.values.get((name, labels))) for snapshot in scraped
+        promtool.add_labels(name, dict(sorted(labels))): " ".join(
+            format_series_value(snapshot.values.get((name, labels))) for snapshot in scraped
         )
         for name, labels in every
     }
 
 
-def written(value: float | None) -> str:
+def format_series_value(value: float | None) -> str:
     return f"_x{SCRAPES}" if value is None else f"{value:.17g}x{SCRAPES - 1}"
 
 
@@ -99,23 +104,26 @@ def written(value: float | None) -> str:
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_fires_its_alert(server_path, fault, tmp_path):
     bring, expected = FAULTS[fault]
-    with watched(tmp_path / "data", server_path, *DEAF_TO_LIMITS) as (server, metrics):
+    with run_with_exporter(tmp_path / "data", server_path, *DEAF_TO_LIMITS) as (server, metrics):
         before = scrape(metrics)
         bring(server)
         after = scrape(metrics)
-    hold(tmp_path, fires([before, before]), fires([before, after], *expected))
+    assert_alerts(tmp_path, make_trial([before, before]), make_trial([before, after], *expected))
 
 
 @pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server_path", SERVERS)
 def test_more_connections_than_the_threshold_fire(server_path, tmp_path):
-    with watched(tmp_path / "data", server_path) as (server, metrics), contextlib.ExitStack() as on:
+    with (
+        run_with_exporter(tmp_path / "data", server_path) as (server, metrics),
+        contextlib.ExitStack() as on,
+    ):
         before = scrape(metrics)
         for _ in range(11):
-            on.enter_context(Link(Address(LOOPBACK, server.port))).call("PING")
+            on.enter_context(RedisConnection(Address(LOOPBACK, server.port))).call("PING")
         after = scrape(metrics)
-    hold(tmp_path, fires([before, after], "RedisConnectionsHigh"))
+    assert_alerts(tmp_path, make_trial([before, after], "RedisConnectionsHigh"))
 
 
 @pytest.mark.slow
@@ -124,9 +132,9 @@ def test_more_connections_than_the_threshold_fire(server_path, tmp_path):
 def test_restart_loop_fires_at_five_starts(server_path, tmp_path):
     seen = []
     for _ in range(5):
-        with watched(tmp_path / "data", server_path) as (_server, metrics):
+        with run_with_exporter(tmp_path / "data", server_path) as (_server, metrics):
             seen.append(scrape(metrics))
-    hold(tmp_path, fires(seen[1:]), fires(seen, "RedisRestartLoop"))
+    assert_alerts(tmp_path, make_trial(seen[1:]), make_trial(seen, "RedisRestartLoop"))
 
 
 @pytest.mark.slow
@@ -135,29 +143,32 @@ def test_restart_loop_fires_at_five_starts(server_path, tmp_path):
 def test_a_slow_disk_fires(tmp_path):
     slow = slow_disk.library(tmp_path, "fdatasync", 2500)
     redis = str(shutil.which("redis-server"))
-    with watched(tmp_path / "data", redis, "env", f"LD_PRELOAD={slow}") as (server, metrics):
+    with run_with_exporter(tmp_path / "data", redis, "env", f"LD_PRELOAD={slow}") as (
+        server,
+        metrics,
+    ):
         before = scrape(metrics)
         wait_for_the_disk(server)
         after = scrape(metrics)
-    hold(tmp_path, fires([before, after], "RedisAofFsyncDelayed"))
+    assert_alerts(tmp_path, make_trial([before, after], "RedisAofFsyncDelayed"))
 
 
 def test_faults_cover_every_alert_except_the_kubelets():
     by_a_test = {"RedisConnectionsHigh", "RedisRestartLoop", "RedisAofFsyncDelayed"}
     by_promtool = {"RedisVolumeFilling", "RedisQueueBehind", "RedisQueuesNotWatched"}
     by_faults = {alert for _bring, expected in FAULTS.values() for alert in expected}
-    every = {alert.name for alert in monitoring.alerts(SPEC)}
+    every = {alert.name for alert in monitoring.build_alerts(SPEC)}
     assert every - by_faults - by_a_test == by_promtool
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server_path", SERVERS)
 def test_exporter_serves_every_queried_metric(server_path, tmp_path):
-    queried = queries.metrics(
-        *(alert.expr for alert in monitoring.alerts(SPEC)),
-        *(query for panel in dashboard.panels(SPEC) for _legend, query in panel.queries),
+    queried = queries.extract_metrics(
+        *(alert.expr for alert in monitoring.build_alerts(SPEC)),
+        *(query for panel in dashboard.iter_panels(SPEC) for _legend, query in panel.queries),
     )
-    with watched(tmp_path / "data", server_path) as (server, metrics):
+    with run_with_exporter(tmp_path / "data", server_path) as (server, metrics):
         assert isinstance(server.call("GET"), ErrorReply)
         archive_nothing(server)  # replicas have figures of their own
         served = {name for name, _labels in scrape(metrics).values}
@@ -168,11 +179,13 @@ def test_exporter_serves_every_queried_metric(server_path, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("server_path", SERVERS)
 def test_exporter_user_can_read_all_queried_data(server_path, tmp_path):
-    user = ("ACL", "SETUSER", "exporter", "on", ">secret", *redis_conf.EXPORTER.rules)
-    with watched(tmp_path / "data", server_path) as (server, metrics):
+    user = ("ACL", "SETUSER", "exporter", "on", ">secret", *redis_conf.EXPORTER_USER.rules)
+    with run_with_exporter(tmp_path / "data", server_path) as (server, metrics):
         server.call(*user)
         login = {"REDIS_USER": "exporter", "REDIS_PASSWORD": "secret"}
-        scripts = [str(tmp_path / name) for name in ("data.lua", pod_scripts.EVERY_QUEUE)]
+        scripts = [
+            str(tmp_path / name) for name in ("data.lua", pod_scripts.ALL_QUEUES_SCRIPT_FILENAME)
+        ]
         paths = ",".join(scripts)
         with exporter(url_of(server), REDIS_EXPORTER_SCRIPT=paths, **login) as as_user:
             fill_a_queue(server)
@@ -186,7 +199,7 @@ def test_exporter_user_can_read_all_queried_data(server_path, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("server_path", SERVERS)
 def test_counts_jobs_for_any_queue_name(server_path, tmp_path):
-    with watched(tmp_path / "data", server_path) as (server, metrics):
+    with run_with_exporter(tmp_path / "data", server_path) as (server, metrics):
         fill_a_queue(server)
         asyncio.run(add(server, 4, delay=3_600_000))
         server.call("LPUSH", f"bull:{ODD}:paused", "as BullMQ 5 does")
@@ -198,7 +211,8 @@ def test_counts_jobs_for_any_queue_name(server_path, tmp_path):
         counted = {
             dict(labels)["key"]: value
             for (name, labels), value in snapshot.values.items()
-            if name == "redis_script_values" and pod_scripts.EVERY_QUEUE not in str(labels)
+            if name == "redis_script_values"
+            and pod_scripts.ALL_QUEUES_SCRIPT_FILENAME not in str(labels)
         }
         assert counted == {"mails": 0, ODD: 7}
 
@@ -207,5 +221,5 @@ def test_counts_jobs_for_any_queue_name(server_path, tmp_path):
 def test_script_skips_search_over_100000_keys(tmp_path):
     with start_server(tmp_path / "data", "--enable-debug-command", "yes") as server:
         server.call("DEBUG", "POPULATE", 100_001)
-        reply = server.call("EVAL", pod_scripts.every_queue_script(), 0)
+        reply = server.call("EVAL", pod_scripts.load_all_queues_script(), 0)
     assert reply == (b"unsearched", b"100001")

@@ -12,46 +12,46 @@ from sturdis.model.spec import Archive, Monitoring, Spec, Thresholds, Tools
 from tests import tiers
 from tests.support import alert_cases, promtool, queries
 from tests.support.alert_cases import CASES, HEALTHY, SPEC, Case
-from tests.support.promtool import Trial
+from tests.support.promtool import AlertTestCase
 
 pytestmark = pytest.mark.tier("promtool")
 
 
-def groups_of(spec):
-    return monitoring.prometheus_rule(spec)["spec"]["groups"]
+def get_rule_groups(spec):
+    return monitoring.build_prometheus_rule(spec)["spec"]["groups"]
 
 
-def labels_of(alert, spec, queue="mails"):
+def get_alert_labels(alert, spec, queue="mails"):
     """Give the labels of an alert that `promtool.FIRING` keeps."""
     job = "kubelet" if alert == "RedisVolumeFilling" else spec.name
     of_queue = {"queue": queue} if alert == "RedisQueueDepthHigh" else {}
-    if alert in alert_cases.OF_EVERY_QUEUE:
+    if alert in alert_cases.DISCOVERED_QUEUE_ALERTS:
         of_queue = {"queue": "bull:mails"}
     return {"namespace": spec.namespace, "job": job, **of_queue}
 
 
-def fire_as_they_should(cases: Sequence[Case], folder: Path) -> None:
+def assert_cases_fire(cases: Sequence[Case], folder: Path) -> None:
     odd = alert_cases.QUEUES[1]
     trials = [
-        Trial(
-            promtool.of_deployment(SPEC, {**HEALTHY, **case.series}), case.minute,
-            {alert: labels_of(alert, SPEC, odd) for alert in case.alerts}, case.name,
+        AlertTestCase(
+            promtool.add_deployment_labels(SPEC, {**HEALTHY, **case.series}), case.minute,
+            {alert: get_alert_labels(alert, SPEC, odd) for alert in case.alerts}, case.name,
         )
         for case in cases
     ]  # fmt: skip
-    promtool.assert_fires(groups_of(SPEC), trials, folder)
+    promtool.assert_fires(get_rule_groups(SPEC), trials, folder)
 
 
 @pytest.mark.slow
 def test_only_the_expected_alert_fires(tmp_path):
-    fire_as_they_should(CASES, tmp_path)
+    assert_cases_fire(CASES, tmp_path)
 
 
 @pytest.mark.slow
 def test_reports_failing_case(tmp_path):
     wrong = Case("wrong", {}, 10, ("RedisDown",))
     with pytest.raises(AssertionError, match=r"^\{'wrong': .*RedisDown"):
-        fire_as_they_should([*CASES[:2], wrong], tmp_path)
+        assert_cases_fire([*CASES[:2], wrong], tmp_path)
 
 
 def test_thresholds_come_from_the_spec(tmp_path):
@@ -64,12 +64,12 @@ def test_thresholds_come_from_the_spec(tmp_path):
         'redis_script_values{key="mails"}': "4x200",
     }
     names = ("RedisConnectionsHigh", "RedisMemoryHigh", "RedisQueueDepthHigh")
-    expected = {alert: labels_of(alert, spec) for alert in names}
+    expected = {alert: get_alert_labels(alert, spec) for alert in names}
     trials = [
-        Trial(promtool.of_deployment(spec, HEALTHY | series), 6, fired)
+        AlertTestCase(promtool.add_deployment_labels(spec, HEALTHY | series), 6, fired)
         for series, fired in ((above, expected), (at_threshold, {}))
     ]
-    promtool.assert_fires(groups_of(spec), trials, tmp_path)
+    promtool.assert_fires(get_rule_groups(spec), trials, tmp_path)
 
 
 @pytest.mark.slow
@@ -92,23 +92,27 @@ def test_alerts_on_missing_master_or_member(tmp_path):
         ("nobody is master", replica | two_replicas, "RedisDown"),
     )
     trials = [
-        Trial(
-            promtool.of_deployment(spec, healthy | series), 12,
-            {alert: labels_of(alert, spec)} if alert else {}, name,
+        AlertTestCase(
+            promtool.add_deployment_labels(spec, healthy | series), 12,
+            {alert: get_alert_labels(alert, spec)} if alert else {}, name,
         )
         for name, series, alert in cases
     ]  # fmt: skip
-    promtool.assert_fires(groups_of(spec), trials, tmp_path)
+    promtool.assert_fires(get_rule_groups(spec), trials, tmp_path)
 
 
 def test_alerts_on_quorum_on_one_node(tmp_path):
     spec, alert = Spec(topology="sentinel"), "RedisQuorumOnOneNode"
-    (group,) = groups_of(spec)
+    (group,) = get_rule_groups(spec)
     rules = [rule for rule in group["rules"] if rule["alert"] == alert]
     trials = []
-    for nodes, fired in (("abc", {}), ("aba", {alert: labels_of(alert, spec)})):
+    for nodes, fired in (("abc", {}), ("aba", {alert: get_alert_labels(alert, spec)})):
         up = (f'redis_up{{instance="redis-{n}",node="{node}"}}' for n, node in enumerate(nodes))
-        trials.append(Trial(promtool.of_deployment(spec, dict.fromkeys(up, "1x200")), 32, fired))
+        trials.append(
+            AlertTestCase(
+                promtool.add_deployment_labels(spec, dict.fromkeys(up, "1x200")), 32, fired
+            )
+        )
     promtool.assert_fires([group | {"rules": rules}], trials, tmp_path)
 
 
@@ -117,14 +121,14 @@ ARCHIVED = Spec(archive=Archive(store="s3://jobs/redis"), tools=Tools(image="stu
 
 @pytest.mark.slow
 def test_alerts_on_archive_unproven_for_two_days(tmp_path):
-    (group,) = groups_of(ARCHIVED)
+    (group,) = get_rule_groups(ARCHIVED)
     rules = [rule for rule in group["rules"] if rule["alert"] == "RedisArchiveUnproven"]
     created = {'kube_cronjob_created{cronjob="redis-proof"}': "0x6200"}
     proven = {'kube_cronjob_status_last_successful_time{cronjob="redis-proof"}': "9000x6200"}
     unproven = {"RedisArchiveUnproven": {"namespace": "redis"}}
     two_days = 2 * 24 * 60
     trials = [
-        Trial(promtool.of_deployment(ARCHIVED, created | series), two_days + minute, fired)
+        AlertTestCase(promtool.add_deployment_labels(ARCHIVED, created | series), two_days + minute, fired)
         for series, minute, fired in (
             ({}, 4, {}), ({}, 7, unproven), (proven, 7, {}), (proven, 157, unproven),
         )
@@ -134,12 +138,12 @@ def test_alerts_on_archive_unproven_for_two_days(tmp_path):
 
 def test_alerts_on_never_archived_server(tmp_path):
     spec = ARCHIVED
-    behind = {"RedisArchiveBehind": labels_of("RedisArchiveBehind", spec)}
+    behind = {"RedisArchiveBehind": get_alert_labels("RedisArchiveBehind", spec)}
     trials = [
-        Trial(promtool.of_deployment(spec, HEALTHY | series), 6, fired)
+        AlertTestCase(promtool.add_deployment_labels(spec, HEALTHY | series), 6, fired)
         for series, fired in (({}, behind), ({alert_cases.ARCHIVER: "100x200"}, {}))
     ]
-    promtool.assert_fires(groups_of(spec), trials, tmp_path)
+    promtool.assert_fires(get_rule_groups(spec), trials, tmp_path)
 
 
 BROKEN = {
@@ -178,21 +182,23 @@ BROKEN = {
     ids=["in-another-namespace", "beside-it"],
 )  # fmt: skip
 def test_two_deployments_in_one_prometheus_do_not_mix(other, tmp_path):
-    series = promtool.of_deployment(SPEC, HEALTHY) | promtool.of_deployment(other, HEALTHY | BROKEN)
+    series = promtool.add_deployment_labels(SPEC, HEALTHY) | promtool.add_deployment_labels(
+        other, HEALTHY | BROKEN
+    )
     later = {"RedisMaxmemoryUnset", "RedisQueueBehind"}
-    every = {alert.name for alert in monitoring.alerts(other)} - later
-    expected = {alert: labels_of(alert, other) for alert in every}
-    groups = [*groups_of(SPEC), *groups_of(other)]
-    gone = promtool.of_deployment(SPEC, HEALTHY)
-    down = {"RedisDown": labels_of("RedisDown", other)}
-    trials = [Trial(series, 27, expected), Trial(gone, 27, down)]
+    every = {alert.name for alert in monitoring.build_alerts(other)} - later
+    expected = {alert: get_alert_labels(alert, other) for alert in every}
+    groups = [*get_rule_groups(SPEC), *get_rule_groups(other)]
+    gone = promtool.add_deployment_labels(SPEC, HEALTHY)
+    down = {"RedisDown": get_alert_labels("RedisDown", other)}
+    trials = [AlertTestCase(series, 27, expected), AlertTestCase(gone, 27, down)]
     promtool.assert_fires(groups, trials, tmp_path)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", [Spec(), SPEC], ids=["defaults", "with-queues"])
 def test_promtool_finds_no_fault_with_the_rules(spec, tmp_path):
-    rules = [alert.to_rule() for alert in monitoring.alerts(spec)]
+    rules = [alert.to_rule() for alert in monitoring.build_alerts(spec)]
     assert promtool.check(rules, tmp_path) == ""
     assert "parse error" in promtool.check([rules[0] | {"expr": "redis_up =="}], tmp_path)
     broken = rules[0] | {"annotations": {"summary": "{{ $valve }}"}}
@@ -200,7 +206,7 @@ def test_promtool_finds_no_fault_with_the_rules(spec, tmp_path):
 
 
 def test_promtool_reads_every_query_of_the_dashboard(tmp_path):
-    panels = (*dashboard.panels(SPEC), *dashboard.panels(ARCHIVED))
+    panels = (*dashboard.iter_panels(SPEC), *dashboard.iter_panels(ARCHIVED))
     queries = [query for panel in panels for _legend, query in panel.queries]
     rules = [
         {"record": f"test:{number}", "expr": query.replace("$__rate_interval", "2m")}
@@ -210,7 +216,7 @@ def test_promtool_reads_every_query_of_the_dashboard(tmp_path):
     assert promtool.check(rules, tmp_path) == ""
 
 
-def of_up(**series: str) -> dict[str, str]:
+def make_local_series(**series: str) -> dict[str, str]:
     """Give series as `up` has them of a queue, where these are not those of a healthy one."""
     healthy = {
         'bullmq_job_count{state="waiting"}': "0x200",
@@ -222,7 +228,9 @@ def of_up(**series: str) -> dict[str, str]:
         'bullmq_recent_jobs{state="completed"}': "20x200",
     }
     target = {"job": "up", "prefix": "bull", "queue": "mails"}
-    return {promtool.labelled(name, target): values for name, values in (healthy | series).items()}
+    return {
+        promtool.add_labels(name, target): values for name, values in (healthy | series).items()
+    }
 
 
 WAITING = {'bullmq_job_count{state="waiting"}': "5x200"}
@@ -246,8 +254,9 @@ def test_example_rules_for_up_fire(tmp_path):
     assert promtool.check(groups[0]["rules"], tmp_path) == ""
     labels = {"job": "up", "queue": "mails"}
     trials = [
-        Trial(of_up(**series), 6, {alert: labels} if alert else {}) for series, alert in UP_CASES
+        AlertTestCase(make_local_series(**series), 6, {alert: labels} if alert else {})
+        for series, alert in UP_CASES
     ]
     promtool.assert_fires(groups, trials, tmp_path)
-    queried = queries.metrics(*(f"{rule['expr']}" for rule in groups[0]["rules"]))
+    queried = queries.extract_metrics(*(f"{rule['expr']}" for rule in groups[0]["rules"]))
     assert queried <= {metric.name for metric in QUEUE_METRICS}

@@ -17,19 +17,19 @@ pytestmark = pytest.mark.pure
 BOARD = "board: {image: 'board:1', passwordSecret: page%s}"
 
 
-def rendered(more="", access=""):
+def render_board(more="", access=""):
     text = f"monitoring: {{{BOARD % more}}}\n{access}"
     manifests = objects.deployment(specfile.read(text, source="sturdis.yaml").base.spec)
     return {name: item for name, item in manifests.items() if name.startswith("board-")}, manifests
 
 
-def settings(page):
+def read_board_settings(page):
     (container,) = page["board-deployment.yaml"]["spec"]["template"]["spec"]["containers"]
     return json.loads(container["env"][0]["value"])
 
 
 def test_server_services_do_not_select_the_board():
-    page, manifests = rendered()
+    page, manifests = render_board()
     deployment = page["board-deployment.yaml"]
     assert deployment["kind"] == DEPLOYMENT.kind
     labels = deployment["spec"]["template"]["metadata"]["labels"].items()
@@ -42,17 +42,17 @@ def test_server_services_do_not_select_the_board():
 
 
 def test_board_is_read_only_by_default():
-    assert not settings(rendered()[0])["writes"]
-    assert settings(rendered(", write: true")[0])["writes"]
+    assert not read_board_settings(render_board()[0])["writes"]
+    assert read_board_settings(render_board(", write: true")[0])["writes"]
 
 
 def test_board_knows_its_ingress_path():
-    page, _manifests = rendered(", url: 'https://tools.example/jobs/'")
-    assert settings(page)["path"] == "/jobs"
+    page, _manifests = render_board(", url: 'https://tools.example/jobs/'")
+    assert read_board_settings(page)["path"] == "/jobs"
 
 
 def test_board_admits_the_same_clients_as_the_server():
-    page, manifests = rendered(access="access: {networkPolicy: true, clientNamespaces: [apps]}")
+    page, manifests = render_board(access="access: {networkPolicy: true, clientNamespaces: [apps]}")
     policy = page["board-networkpolicy.yaml"]
     assert policy["kind"] == NETWORK_POLICY.kind
     server = manifests["networkpolicy.yaml"]["spec"]["ingress"][0]
@@ -76,4 +76,6 @@ def test_the_documented_image_has_the_packages_that_are_tested():
     )
     pinned = dict(re.findall(r" (@?[\w/-]+)@([\d.]+)", build))
     lock = json.loads((ROOT / "tests/bullmq/package-lock.json").read_text())["packages"]
-    assert pinned == {name: lock[f"node_modules/{name}"]["version"] for name in board.INSTALL[2:]}
+    assert pinned == {
+        name: lock[f"node_modules/{name}"]["version"] for name in board.INSTALL_COMMAND[2:]
+    }

@@ -5,7 +5,7 @@ import ssl
 
 import pytest
 
-from sturdis.model.render.pod_scripts import probe_script
+from sturdis.model.render.pod_scripts import render_probe_script
 from tests.support import shells
 from tests.support.servers import LOOPBACK
 from tests.support.shells import SHELLS
@@ -23,7 +23,7 @@ def test_the_probe_gives_the_server_its_renewed_certificate(name, tmp_path):
     with start_tls_server(tmp_path / "data", authority, files) as server:
         script = tmp_path / "probe.sh"
         folder = str(tmp_path / "tls")
-        script.write_text(probe_script(server.plain_port, folder, str(tmp_path)))
+        script.write_text(render_probe_script(server.plain_port, folder, str(tmp_path)))
 
         def fetch_certificate() -> str:
             assert shell.run(script, "alive").stdout == "PONG\n"

@@ -15,11 +15,11 @@ SPEC = file.parse(
 CONFIG = objects.deployment(SPEC)["configmap.yaml"]
 
 
-def restarts(name, old, new):
+def causes_restart(name, old, new):
     files = CONFIG["data"]
     assert old in files[name]
     edited = CONFIG | {"data": files | {name: files[name].replace(old, new)}}
-    return workload.stateful_set(SPEC, edited) != workload.stateful_set(SPEC, CONFIG)
+    return workload.build_stateful_set(SPEC, edited) != workload.build_stateful_set(SPEC, CONFIG)
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def restarts(name, old, new):
     ],
 )
 def test_a_changed_comment_keeps_the_pod(name, old, new):
-    assert not restarts(name, old, new)
+    assert not causes_restart(name, old, new)
 
 
 @pytest.mark.parametrize(
@@ -47,11 +47,11 @@ def test_a_changed_comment_keeps_the_pod(name, old, new):
     ],
 )
 def test_changed_code_replaces_the_pod(name, old, new):
-    assert restarts(name, old, new)
+    assert causes_restart(name, old, new)
 
 
 @pytest.mark.parametrize("name", [name for name in CONFIG["data"] if name.endswith(".sh")])
 def test_no_quoted_text_is_taken_for_a_comment(name):
-    code = workload.without_comments(name, CONFIG["data"][name])
+    code = workload.strip_comments(name, CONFIG["data"][name])
     parsed = subprocess.run(["sh", "-n"], input=code, capture_output=True, text=True, check=False)
     assert parsed.returncode == 0, parsed.stderr

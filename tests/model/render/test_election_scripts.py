@@ -6,12 +6,12 @@ import pytest
 
 from sturdis.access.local import binaries, presync_backups, replication_position
 from sturdis.model.aof import election, guard
-from sturdis.model.aof.stamp import Stamp
+from sturdis.model.aof.stamp import PositionStamp
 from sturdis.model.render import objects, pod_scripts
 from sturdis.model.render.pod_scripts import ScriptPaths
 from sturdis.model.spec import Spec
 from tests.support import election_table, shells
-from tests.support.running import running
+from tests.support.running import run_local_server
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.parametrize("shell_name", shells.SHELLS)]
@@ -21,9 +21,9 @@ pytestmark = [pytest.mark.tier("embedded"), pytest.mark.parametrize("shell_name"
 def sh(shell_name, tmp_path):
     """Run commands after the functions of the start script; return the lines that they print."""
     shell = shells.shell(shell_name, str(binaries.find_embedded()), tmp_path / "image")
-    shells.add_tools(shell, shells.TOOLS_OF_SEVERAL)
-    spec = objects.closed(Spec(topology="sentinel"))
-    text = pod_scripts.start_script(spec, ScriptPaths(str(tmp_path / "data")))
+    shells.add_tools(shell, shells.SENTINEL_TOOLS)
+    spec = objects.ensure_sentinel_password(Spec(topology="sentinel"))
+    text = pod_scripts.render_start_script(spec, ScriptPaths(str(tmp_path / "data")))
     functions = text[: text.rindex("# A signal that comes meanwhile")]
 
     def run(*commands):
@@ -43,7 +43,7 @@ def random_line(rng):
     sequence = rng.randrange(3)
     term = sequence and rng.randint(1, 2)
     line = election_table.line(state, term, sequence, *(rng.randrange(2) for _ in range(3)))
-    return election_table.of(rng.choice("aaaab"), line)
+    return election_table.set_lineage(rng.choice("aaaab"), line)
 
 
 @pytest.mark.slow
@@ -53,7 +53,9 @@ def test_the_script_elects_the_same_member(sh):
     cases += [([random_line(rng) for _ in range(3)], rng.choice([None, 0, 2])) for _ in range(150)]
     tables = (("\n".join(lines), -1 if master is None else master) for lines, master in cases)
     printed = sh(*(f"echo $(echo '{table}' | elect {master})" for table, master in tables))
-    expected = [election.elect(list(map(election.parse_holding, lines)), n) for lines, n in cases]
+    expected = [
+        election.elect(list(map(election.parse_member_state, lines)), n) for lines, n in cases
+    ]
     assert [int(word) if word else None for word in printed] == expected
 
 
@@ -71,7 +73,9 @@ def test_the_script_and_python_find_the_same_master_among_sentinels(sh):
 
     table = election_table.NAMED_MASTERS.values()
     expected = [master for _views, master in table]
-    assert [election.named_master(list(filter(None, views))) for views, _ in table] == expected
+    assert [
+        election.pick_reported_master(list(filter(None, views))) for views, _ in table
+    ] == expected
     assert [line or None for line in sh(*(command(views) for views, _ in table))] == expected
     assert sh(command((None, (1, "10.0.0.1"), None))) == [""], "a start trusted one sentinel"
 
@@ -89,9 +93,11 @@ def test_the_script_and_python_find_the_same_master_among_sentinels(sh):
     ],
 )
 def test_script_detects_files_changed_after_inspection(sh, tmp_path, change, is_same):
-    parts = tmp_path / "data" / guard.FOLDER
+    parts = tmp_path / "data" / guard.AOF_DIRNAME
     parts.mkdir(parents=True)
-    (parts / guard.MANIFEST).write_text("file b.rdb seq 1 type b\nfile i.aof seq 1 type i\n")
+    (parts / guard.MANIFEST_FILENAME).write_text(
+        "file b.rdb seq 1 type b\nfile i.aof seq 1 type i\n"
+    )
     (parts / "b.rdb").write_text("new base")
     (parts / "i.aof").write_text(f"{1:0100}")
     examine = 'cd "$parts"; sizes=$(stat -c "%s %n" "$parts"/*); examined=$(file_ends)'
@@ -106,7 +112,7 @@ def test_the_script_accepts_the_same_proofs(sh):
         was_master = "1" if member.was_master else ""
         return f"if covers '{stamp}' '{line}' '{was_master}'; then echo True; else echo False; fi"
 
-    proofs = election_table.PROOFS.values()
+    proofs = election_table.CONTAINMENT_CASES.values()
     printed = sh(*(command(source, member) for source, member, _is_covered in proofs))
     assert printed == [str(is_covered) for *_, is_covered in proofs]
 
@@ -115,7 +121,7 @@ def test_the_script_accepts_the_same_proofs(sh):
 def test_script_and_python_read_the_same_position(sh, tmp_path):
     data, stamp = (
         tmp_path / "data",
-        Stamp(
+        PositionStamp(
             term=1798270295,
             sequence=41,
             history="aa.0123456789ab",
@@ -127,10 +133,10 @@ def test_script_and_python_read_the_same_position(sh, tmp_path):
 
     def position():
         own, (line,) = replication_position.read(data), sh('holding_in "$parts"')
-        for holding in (own, election.parse_holding(line)):
+        for holding in (own, election.parse_member_state(line)):
             yield holding.state, *holding.position, holding.is_exact
 
-    with running("--data", str(data), "--server", "embedded") as up:
+    with run_local_server("--data", str(data), "--server", "embedded") as up:
         up.cli("config", "set", "appendfsync", "always")  # or a slow disk postpones the writes
         assert set(position()) == {("empty", 0, 0, 0, True)}
         up.cli("set", "k", "a\0b")
@@ -148,19 +154,23 @@ def test_script_and_python_read_the_same_position(sh, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("by", ["python", "script"])
 def test_removes_least_valuable_copy_over_the_limit(sh, tmp_path, by):
-    parts, messages = tmp_path / "data" / guard.FOLDER, []
+    parts, messages = tmp_path / "data" / guard.AOF_DIRNAME, []
     for sequence in (30, 10, 20, 1):
-        stamp = Stamp(50 - sequence, sequence, "aa")  # each promoted backup has a later term
+        stamp = PositionStamp(
+            50 - sequence, sequence, "aa"
+        )  # each promoted backup has a later term
         parts.mkdir(parents=True)
-        (parts / guard.MANIFEST).write_text("file a.aof seq 1 type i\n")
+        (parts / guard.MANIFEST_FILENAME).write_text("file a.aof seq 1 type i\n")
         (parts / "a.aof").write_text(stamp.code + "\r\n")
         if by == "script":
             messages += [line for line in sh('keep "$parts"') if "removed" in line]
         else:
-            messages += presync_backups.keep(parts.parent, election.Holding("damaged", stamp))[1]
+            messages += presync_backups.create_backup(
+                parts.parent, election.MemberDataState("damaged", stamp)
+            )[1]
     left = {
-        (copy / presync_backups.POSITION).read_text()
-        for copy in presync_backups.copies(parts.parent)
+        (copy / presync_backups.POSITION_FILENAME).read_text()
+        for copy in presync_backups.list_backups(parts.parent)
     }
     assert left == {"20 30 0\n", "30 20 0\n", "49 1 0\n"}
     assert len(messages) == 1
@@ -169,20 +179,20 @@ def test_removes_least_valuable_copy_over_the_limit(sh, tmp_path, by):
 @pytest.mark.slow
 def test_copy_kept_by_a_pod_opens_without_a_named_server(sh, tmp_path):
     data = tmp_path / "data"
-    with running("--data", str(data)) as up:
+    with run_local_server("--data", str(data)) as up:
         up.cli("set", "job", "kept")
     sh('keep "$parts"')
-    (copy,) = presync_backups.copies(data)
-    with running("--data", str(copy.rename(tmp_path / "fetched"))) as up:
+    (copy,) = presync_backups.list_backups(data)
+    with run_local_server("--data", str(copy.rename(tmp_path / "fetched"))) as up:
         assert up.cli("get", "job").strip() == "kept"
 
 
 def test_held_files_survive_replacement(sh, tmp_path):
-    parts = tmp_path / "data" / guard.FOLDER
+    parts = tmp_path / "data" / guard.AOF_DIRNAME
     parts.mkdir(parents=True)
     (parts / "a.1.incr.aof").write_text("early")
     replaced = "if is_replaced; then echo yes; else echo no; fi"
     steps = ('printf " late" >> "$parts/a.1.incr.aof"', replaced, 'rm "$parts"/*', replaced)
     assert sh("hold", *steps, 'keep "$held_parts"')[:2] == ["no", "yes"]
-    (copy,) = presync_backups.copies(parts.parent)
-    assert (copy / guard.FOLDER / "a.1.incr.aof").read_text() == "early late"
+    (copy,) = presync_backups.list_backups(parts.parent)
+    assert (copy / guard.AOF_DIRNAME / "a.1.incr.aof").read_text() == "early late"

@@ -8,8 +8,8 @@ from hypothesis import given, settings
 
 from sturdis.cli.shared import plan_screen
 from sturdis.deploy.gitops import tree as trees
-from sturdis.model.render.objects import Source
-from sturdis.model.servers import MoveVerdict
+from sturdis.model.render.objects import GitSource
+from sturdis.model.servers import ServerChangeVerdict
 from sturdis.model.spec import engine_image
 from sturdis.model.spec import file as specfile
 from sturdis.model.spec.file import SpecFile
@@ -21,82 +21,88 @@ ROOT = "apps/infrastructure/redis"
 NEVER = "cannot read data written by redis 8.0.2"
 
 
-def rendered(**spec_values: Any) -> trees.Tree:
+def render_tree(**spec_values: Any) -> trees.FileTree:
     spec_values["gitops"] = {"repoURL": "ssh://git.local/app.git"}
-    return _tree(specfile.read(json.dumps(spec_values), source="sturdis.yaml"))
+    return _build_tree(specfile.read(json.dumps(spec_values), source="sturdis.yaml"))
 
 
-def _tree(file: SpecFile) -> trees.Tree:
-    return trees.tree(file, Source("ssh://git.local/app.git"))
+def _build_tree(file: SpecFile) -> trees.FileTree:
+    return trees.render_tree(file, GitSource("ssh://git.local/app.git"))
 
 
-def engine(image: str) -> dict[str, str]:
+def make_engine(image: str) -> dict[str, str]:
     return {"kind": "valkey" if "valkey" in image else "redis", "image": image}
 
 
-def planned(old: trees.Tree, new: trees.Tree) -> trees.RenderPlan:
-    sums = f"{ROOT}/{trees.SUMS}"
-    return trees.plan("out", new, sums, {**old, sums: trees.sums_text(old)})
+def make_plan(old: trees.FileTree, new: trees.FileTree) -> trees.RenderPlan:
+    sums = f"{ROOT}/{trees.CHECKSUM_FILENAME}"
+    return trees.plan_changes("out", new, sums, {**old, sums: trees.format_checksums(old)})
 
 
 @pytest.mark.parametrize("image", ["redis:7.0.15", "valkey/valkey:9.1.2"])
 def test_reports_incompatible_server_in_every_environment(image):
-    old, new = (rendered(engine=engine(image_name)) for image_name in ("redis:8.0.2", image))
-    plan = planned(old, new)
+    old, new = (
+        render_tree(engine=make_engine(image_name)) for image_name in ("redis:8.0.2", image)
+    )
+    plan = make_plan(old, new)
     assert [problem.partition(":")[0] for problem in plan.problems] == [
         "base", "overlays/prod", "overlays/stage",
     ]  # fmt: skip
     assert all(NEVER in problem for problem in plan.problems)
-    assert plan_screen.message("problem", plan.problems[0]) == f"problem: {plan.problems[0]}"
+    assert plan_screen.format_message("problem", plan.problems[0]) == f"problem: {plan.problems[0]}"
 
 
 def test_irreversible_upgrade_is_a_note():
     old, new = (
-        rendered(engine=engine(image_name)) for image_name in ("redis:7.0.15", "redis:8.0.2")
+        render_tree(engine=make_engine(image_name))
+        for image_name in ("redis:7.0.15", "redis:8.0.2")
     )
-    plan = planned(old, new)
+    plan = make_plan(old, new)
     assert plan.problems == ()
     assert "cannot be rolled back" in plan.notes[0]
 
 
 @pytest.mark.parametrize(("old", "new"), [("redis:8.0.2", "redis:7.0.15")])
 def test_each_environment_is_judged_by_its_own_server(old, new):
-    before = rendered(environments={"prod": {"engine": engine(old)}, "stage": {}})
-    after = rendered(environments={"prod": {"engine": engine(new)}, "stage": {}})
-    (problem,) = planned(before, after).problems
+    before = render_tree(environments={"prod": {"engine": make_engine(old)}, "stage": {}})
+    after = render_tree(environments={"prod": {"engine": make_engine(new)}, "stage": {}})
+    (problem,) = make_plan(before, after).problems
     assert problem.startswith("overlays/prod: redis 7.0.15")
 
 
 def test_an_environment_that_is_new_has_no_data():
-    before = rendered(engine=engine("redis:8.0.2"), environments={})
-    after = rendered(
-        engine=engine("redis:8.0.2"), environments={"prod": {"engine": engine("redis:7.0.15")}}
+    before = render_tree(engine=make_engine("redis:8.0.2"), environments={})
+    after = render_tree(
+        engine=make_engine("redis:8.0.2"),
+        environments={"prod": {"engine": make_engine("redis:7.0.15")}},
     )
-    assert planned(before, after).problems == ()
+    assert make_plan(before, after).problems == ()
 
 
 @pytest.mark.parametrize("text", ["", "a: [", "- 1", "spec: {template: {spec: {containers: 7}}}"])
 def test_ignores_malformed_edited_files(text):
-    new = rendered(engine=engine("redis:7.0.15"))
-    old = {**rendered(engine=engine("redis:8.0.2")), f"{ROOT}/base/statefulset.yaml": text}
-    assert planned(old, new).problems == ()
+    new = render_tree(engine=make_engine("redis:7.0.15"))
+    old = {**render_tree(engine=make_engine("redis:8.0.2")), f"{ROOT}/base/statefulset.yaml": text}
+    assert make_plan(old, new).problems == ()
 
 
 @pytest.mark.slow
 @given(files())
 @settings(max_examples=25)
 def test_images_in_a_tree_match_the_specs(file):
-    root = f"{trees.APPS}/{file.base.spec.name}"
+    root = f"{trees.APPS_DIR}/{file.base.spec.name}"
     expected = {"base": engine_image(file.base.spec)}
     for name, deployment in file.environments.items():
         expected[f"overlays/{name}"] = engine_image(deployment.spec)
-    assert trees.images(root, _tree(file)) == expected
+    assert trees.find_server_images(root, _build_tree(file)) == expected
 
 
 def test_unchanged_server_gives_no_note():
-    tree = rendered()
-    assert list(trees.server_moves(ROOT, tree, tree)) == []
+    tree = render_tree()
+    assert list(trees.find_image_changes(ROOT, tree, tree)) == []
     assert all(
-        move.verdict is not MoveVerdict.FORBIDDEN
-        for _name, move in trees.server_moves(ROOT, tree, rendered(memory={"limit": "2Gi"}))
+        move.verdict is not ServerChangeVerdict.FORBIDDEN
+        for _name, move in trees.find_image_changes(
+            ROOT, tree, render_tree(memory={"limit": "2Gi"})
+        )
     )

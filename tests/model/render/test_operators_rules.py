@@ -34,7 +34,7 @@ PLACED = Pod(
 SPECS = [
     Spec(),
     Spec(
-        name="q" * operators.LONGEST_NAME,
+        name="q" * operators.MAX_NAME_LENGTH,
         memory=Memory(limit="8Gi"),
         storage=Storage(storage_class=None, size="50Gi"),
         access=Access(password_secret="other"),
@@ -45,17 +45,17 @@ SPECS = [
 ]
 
 
-def strict(schema: Any) -> Any:
+def make_strict(schema: Any) -> Any:
     """Refuse unknown fields, which the API server would drop without a word."""
     match schema:
         case dict():
-            strict_schema = {key: strict(value) for key, value in schema.items()}
+            strict_schema = {key: make_strict(value) for key, value in schema.items()}
             free = schema.get("x-kubernetes-preserve-unknown-fields")
             if isinstance(schema.get("properties"), dict) and not free and "type" in schema:
                 strict_schema.setdefault("additionalProperties", False)
             return strict_schema
         case list():
-            return [strict(item) for item in schema]
+            return [make_strict(item) for item in schema]
     return schema
 
 
@@ -68,17 +68,17 @@ def validators() -> dict[str, Any]:
         kind = (
             f"{definition['spec']['group']}/{version['name']} {definition['spec']['names']['kind']}"
         )
-        schema = strict(version["schema"]["openAPIV3Schema"])
+        schema = make_strict(version["schema"]["openAPIV3Schema"])
         schema["properties"]["metadata"] = {"type": "object"}
         by_kind[kind] = jsonschema_rs.validator_for(schema)
     return by_kind
 
 
 @pytest.mark.parametrize("spec", SPECS, ids=["default", "full"])
-@pytest.mark.parametrize("form", operators.FORMS)
+@pytest.mark.parametrize("form", operators.RENDERERS)
 def test_resources_match_the_operator_crds(validators, form, spec):
     checked = 0
-    for manifest in operators.FORMS[form](spec).objects:
+    for manifest in operators.RENDERERS[form](spec).objects:
         kind = f"{manifest['apiVersion']} {manifest['kind']}"
         if kind in validators:
             validators[kind].validate(manifest)
@@ -89,29 +89,29 @@ def test_resources_match_the_operator_crds(validators, form, spec):
 
 
 def test_an_unknown_field_is_found(validators):
-    *_others, sentinel = operators.redis_operator(Spec()).objects
+    *_others, sentinel = operators.render_redis_operator(Spec()).objects
     sentinel["spec"]["kubernetesConfig"]["imagePolicy"] = "Never"
     validator = validators[f"{sentinel['apiVersion']} {sentinel['kind']}"]
     with pytest.raises(jsonschema_rs.ValidationError, match="imagePolicy"):
         validator.validate(sentinel)
 
 
-@pytest.mark.parametrize("form", operators.FORMS)
+@pytest.mark.parametrize("form", operators.RENDERERS)
 def test_deployment_services_do_not_select_operator_pods(form):
     selectors = [
-        network.service(Spec())["spec"]["selector"],
-        network.headless_service(Spec())["spec"]["selector"],
+        network.build_client_service(Spec())["spec"]["selector"],
+        network.build_headless_service(Spec())["spec"]["selector"],
         metadata.selector(Spec()),
     ]
-    for manifest in operators.FORMS[form](Spec()).objects:
+    for manifest in operators.RENDERERS[form](Spec()).objects:
         labels = manifest["metadata"]["labels"].items()
         assert not [selector for selector in selectors if selector.items() <= labels]
 
 
 def test_names_do_not_collide_with_the_deployment():
     taken = {item["metadata"]["name"] for item in objects.deployment(Spec()).values()}
-    _config, replication, sentinel = operators.redis_operator(Spec()).objects
-    *_others, dragonfly = operators.dragonfly(Spec()).objects
+    _config, replication, sentinel = operators.render_redis_operator(Spec()).objects
+    *_others, dragonfly = operators.render_dragonfly(Spec()).objects
     generated_names = {  # what the operators name their objects
         replication["metadata"]["name"],
         f"{sentinel['metadata']['name']}-sentinel",
@@ -123,7 +123,7 @@ def test_names_do_not_collide_with_the_deployment():
 
 def test_sentinels_monitor_only_their_own_master():
     def group(spec: Spec) -> Any:
-        *_others, sentinel = operators.redis_operator(spec).objects
+        *_others, sentinel = operators.render_redis_operator(spec).objects
         settings = sentinel["spec"]["redisSentinelConfig"]
         assert "redisReplicationPassword" in settings
         assert "redisSecret" in sentinel["spec"]["kubernetesConfig"]
@@ -141,30 +141,30 @@ def test_sentinels_monitor_only_their_own_master():
         (Spec(storage=Storage(existing_claim="mine")), "existingClaim"),
     ],
 )
-@pytest.mark.parametrize("form", operators.FORMS)
+@pytest.mark.parametrize("form", operators.RENDERERS)
 def test_rejects_unsupported_spec_keys(form, spec, why):
     with pytest.raises(UsageError) as error:
-        operators.FORMS[form](spec)
+        operators.RENDERERS[form](spec)
     assert why in error.value.why
 
 
 def test_a_dragonfly_that_would_not_start_is_refused():
     with pytest.raises(UsageError, match="memory limit is too low"):
-        operators.dragonfly(Spec(memory=Memory(limit="256Mi")))
+        operators.render_dragonfly(Spec(memory=Memory(limit="256Mi")))
 
 
 def test_a_name_that_dragonfly_would_read_as_a_flag_is_refused():
     """Service links give its pod DFLY_DRAGONFLY_PORT, and an unknown DFLY_ variable is fatal."""
     with pytest.raises(UsageError, match="under the name dfly"):
-        operators.dragonfly(Spec(name="dfly"))
+        operators.render_dragonfly(Spec(name="dfly"))
 
 
-def pods(spec: Spec) -> list[tuple[Any, list[tuple[Any, Any]]]]:
+def collect_pod_specs(spec: Spec) -> list[tuple[Any, list[tuple[Any, Any]]]]:
     """Return each resource's spec, with the security context and resources of its containers."""
     _config, replication, sentinel = (
-        item.get("spec") for item in operators.redis_operator(spec).objects
+        item.get("spec") for item in operators.render_redis_operator(spec).objects
     )
-    dragonfly = operators.dragonfly(spec).objects[-1]["spec"]
+    dragonfly = operators.render_dragonfly(spec).objects[-1]["spec"]
     exporter = replication["redisExporter"]
     return [
         (
@@ -180,7 +180,7 @@ def pods(spec: Spec) -> list[tuple[Any, list[tuple[Any, Any]]]]:
 
 
 def test_every_container_meets_pod_security_restricted():
-    for resource, containers in pods(Spec()):
+    for resource, containers in collect_pod_specs(Spec()):
         pod = resource["podSecurityContext"]
         assert pod["runAsNonRoot"]
         assert pod["runAsUser"] == pod["fsGroup"] > 0, "it can write to its volume"
@@ -191,7 +191,7 @@ def test_every_container_meets_pod_security_restricted():
 
 
 def test_pods_follow_spec_scheduling_and_fit_a_quota():
-    for resource, containers in pods(Spec(pod=PLACED)):
+    for resource, containers in collect_pod_specs(Spec(pod=PLACED)):
         assert resource["nodeSelector"] == {"pool": "redis"}
         assert resource["tolerations"] == [{"key": "redis", "operator": "Exists"}]
         assert resource["priorityClassName"] == "high"
@@ -205,7 +205,7 @@ def test_pods_follow_spec_scheduling_and_fit_a_quota():
 
 def test_labels_reach_the_pods_unless_the_operator_selects_by_them():
     spec = Spec(labels={"team": "mails", "app": "shop", "role": "queue"})
-    redis, dragonfly = operators.redis_operator(spec), operators.dragonfly(spec)
+    redis, dragonfly = operators.render_redis_operator(spec), operators.render_dragonfly(spec)
     inherited = [item["metadata"] for item in redis.objects]
     inherited.append(dragonfly.objects[-1]["spec"]["podMetadata"])
     for object_metadata in inherited:
@@ -214,14 +214,14 @@ def test_labels_reach_the_pods_unless_the_operator_selects_by_them():
         assert any(cost.endswith("left out: app, role") for cost in rendered.costs)
 
 
-@pytest.mark.parametrize("form", operators.FORMS)
+@pytest.mark.parametrize("form", operators.RENDERERS)
 def test_an_archive_that_is_not_rendered_is_named(form):
-    costs = operators.FORMS[form](Spec(archive=Archive(store="s3://bucket/jobs"))).costs
+    costs = operators.RENDERERS[form](Spec(archive=Archive(store="s3://bucket/jobs"))).costs
     assert any(cost.startswith("not rendered") and "archive" in cost for cost in costs)
 
 
 def test_an_update_waits_until_the_operator_has_linked_each_new_pod():
-    _config, replication, _sentinel = operators.redis_operator(Spec()).objects
+    _config, replication, _sentinel = operators.render_redis_operator(Spec()).objects
     settings, probe = replication["spec"]["kubernetesConfig"], replication["spec"]["readinessProbe"]
     assert settings["updateStrategy"] == {"type": "RollingUpdate"}, "OnDelete never completes"
     assert "podManagementPolicy" not in replication["spec"], "Parallel may not wait"
@@ -231,21 +231,21 @@ def test_an_update_waits_until_the_operator_has_linked_each_new_pod():
 
 
 def test_sentinel_fails_over_before_the_operator_sees_the_replaced_master():
-    _config, replication, sentinel = operators.redis_operator(Spec()).objects
+    _config, replication, sentinel = operators.render_redis_operator(Spec()).objects
     settings = sentinel["spec"]["redisSentinelConfig"]
     failover = int(settings["downAfterMilliseconds"]) + int(settings["failoverTimeout"])
     assert replication["spec"]["readinessProbe"]["initialDelaySeconds"] * 1000 >= failover
 
 
 def test_a_changed_setting_replaces_the_servers_and_not_the_sentinels():
-    _config, servers, sentinels = operators.redis_operator(Spec()).objects
-    changed = operators.redis_operator(Spec(persistence=Persistence(fsync="always"))).objects
+    _config, servers, sentinels = operators.render_redis_operator(Spec()).objects
+    changed = operators.render_redis_operator(Spec(persistence=Persistence(fsync="always"))).objects
     assert changed[1]["metadata"]["annotations"] != servers["metadata"]["annotations"]
     assert changed[2] == sentinels
 
 
 def test_clients_of_other_namespaces_reach_dragonfly_but_not_its_admin_port():
-    _probes, policy, dragonfly = operators.dragonfly(Spec()).objects
+    _probes, policy, dragonfly = operators.render_dragonfly(Spec()).objects
     name = dragonfly["metadata"]["name"]
     assert policy["metadata"]["name"] != name, "the name of the operator's own policy"
     assert policy["spec"]["podSelector"]["matchLabels"]["app"] == name

@@ -8,22 +8,22 @@ import yaml
 from sturdis.deploy.gitops import tree
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import objects
-from sturdis.model.render.objects import Source
+from sturdis.model.render.objects import GitSource
 from sturdis.model.spec import file as specfile
 
 pytestmark = pytest.mark.pure
 
 
-def deployment(text: str) -> dict[str, Manifest]:
+def render_manifests(text: str) -> dict[str, Manifest]:
     return objects.deployment(specfile.parse(text, source="sturdis.yaml"))
 
 
-def pod_of(text: str) -> Any:
-    return deployment(text)["statefulset.yaml"]["spec"]["template"]["spec"]
+def render_pod_spec(text: str) -> Any:
+    return render_manifests(text)["statefulset.yaml"]["spec"]["template"]["spec"]
 
 
 def test_the_pod_runs_where_the_spec_says():
-    pod = pod_of("""\
+    pod = render_pod_spec("""\
 pod:
   nodeSelector: {disk: ssd}
   tolerations: [{key: dedicated, value: redis, effect: NoSchedule}, {operator: Exists}]
@@ -55,13 +55,13 @@ def eviction_seconds(pod: Any) -> dict[str, int | None]:
 @pytest.mark.parametrize("profile", ["full", "plain"])
 def test_lost_node_toleration_precedes_the_catch_all(profile):
     keys = "{lostNodeSeconds: 5, tolerations: [{operator: Exists}]}"
-    pod = pod_of(f"profile: {profile}\npod: {keys}")
+    pod = render_pod_spec(f"profile: {profile}\npod: {keys}")
     assert eviction_seconds(pod) == {"not-ready": 5, "unreachable": 5}
 
 
 @pytest.mark.parametrize("file", ["archive.yaml", "watch.yaml"])
 def test_archiver_and_watch_leave_lost_nodes_and_avoid_servers(file):
-    rendered = deployment("""\
+    rendered = render_manifests("""\
 archive: {store: "s3://jobs/prod"}
 monitoring: {watch: {secret: urls}}
 tools: {image: "sturdis:1"}
@@ -79,18 +79,20 @@ tools: {image: "sturdis:1"}
     ("written", "rendered"), [("0.5", "500m"), ("2", "2"), ("1500m", "1500m"), ("'2.0'", "2")]
 )
 def test_cpu_quantities_are_canonical(written, rendered):
-    server, _exporter = pod_of(f"pod: {{cpu: {written}}}")["containers"]
+    server, _exporter = render_pod_spec(f"pod: {{cpu: {written}}}")["containers"]
     assert server["resources"]["requests"]["cpu"] == rendered
     assert "cpu" not in server["resources"]["limits"]
 
 
 def test_server_cpu_limit_gives_every_container_one():
-    for container in pod_of("pod: {cpuLimit: 2}")["containers"]:
+    for container in render_pod_spec("pod: {cpuLimit: 2}")["containers"]:
         assert container["resources"]["limits"]["cpu"]
 
 
 def test_spec_labels_and_annotations_reach_every_object():
-    manifests = deployment("labels: {release: monitoring}\nannotations: {example.com/team: jobs}")
+    manifests = render_manifests(
+        "labels: {release: monitoring}\nannotations: {example.com/team: jobs}"
+    )
     pod = manifests["statefulset.yaml"]["spec"]["template"]
     for manifest in (*manifests.values(), pod):
         assert manifest["metadata"]["labels"]["release"] == "monitoring"
@@ -98,20 +100,20 @@ def test_spec_labels_and_annotations_reach_every_object():
 
 
 def test_labels_do_not_change_selectors_or_claim_templates():
-    before, after = (deployment(text)["statefulset.yaml"] for text in ("", "labels: {a: b}"))
+    before, after = (render_manifests(text)["statefulset.yaml"] for text in ("", "labels: {a: b}"))
     for fixed in ("selector", "volumeClaimTemplates"):
         assert before["spec"][fixed] == after["spec"][fixed]
 
 
 def test_null_storage_class_uses_the_cluster_default():
-    (template,) = deployment("storage: {class: null}")["statefulset.yaml"]["spec"][
+    (template,) = render_manifests("storage: {class: null}")["statefulset.yaml"]["spec"][
         "volumeClaimTemplates"
     ]
     assert "storageClassName" not in template["spec"]
 
 
 def test_an_existing_claim_is_mounted_and_no_other_is_made():
-    manifests = deployment("storage: {existingClaim: jobs}")
+    manifests = render_manifests("storage: {existingClaim: jobs}")
     workload = manifests["statefulset.yaml"]["spec"]
     assert "volumeClaimTemplates" not in workload
     volume = {"name": "data", "persistentVolumeClaim": {"claimName": "jobs"}}
@@ -120,7 +122,7 @@ def test_an_existing_claim_is_mounted_and_no_other_is_made():
 
 
 def test_alerts_link_to_the_configured_runbook_url():
-    manifests = deployment("monitoring: {runbookURL: 'https://wiki.local/redis'}")
+    manifests = render_manifests("monitoring: {runbookURL: 'https://wiki.local/redis'}")
     (group,) = manifests["prometheusrule.yaml"]["spec"]["groups"]
     links = [rule["annotations"]["runbook_url"] for rule in group["rules"]]
     assert links[0] == "https://wiki.local/redis#redisdown"
@@ -129,7 +131,7 @@ def test_alerts_link_to_the_configured_runbook_url():
 def test_disabling_argo_cd_changes_nothing_else():
     file = specfile.read("", source="sturdis.yaml")
     full_tree, rest = (
-        tree.tree(file, source) for source in (Source("ssh://git.local/app.git"), None)
+        tree.render_tree(file, source) for source in (GitSource("ssh://git.local/app.git"), None)
     )
     assert full_tree.keys() - rest.keys() == {"apps/infrastructure/redis.yaml"}
     assert rest.items() <= full_tree.items()
@@ -143,14 +145,14 @@ def test_environment_can_reset_storage_class_and_drop_a_label():
     prod = file.get_deployment("prod").spec
     assert (prod.storage.storage_class, prod.labels) == (None, {"c": "d"})
     assert file.base.spec.storage.storage_class == "longhorn-replicated"
-    written = tree.tree(file, None)[
+    written = tree.render_tree(file, None)[
         "apps/infrastructure/redis/overlays/prod/statefulset.patch.yaml"
     ]
     assert "storageClassName" in str(yaml.safe_load(written))
 
 
 def test_tls_port_is_separate_from_the_probe_port():
-    manifests = deployment("access: {tlsSecret: redis-tls, networkPolicy: true}")
+    manifests = render_manifests("access: {tlsSecret: redis-tls, networkPolicy: true}")
     assert [port["port"] for port in manifests["service.yaml"]["spec"]["ports"]] == [6379, 6380]
     clients, _metrics = manifests["networkpolicy.yaml"]["spec"]["ingress"]
     assert [port["port"] for port in clients["ports"]] == ["redis", "redis-tls"]

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from sturdis.access.local import binaries, ports
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import SpecError
 from sturdis.model.address import Address
 from sturdis.model.render import objects, plain, redis_conf, yamltext
@@ -20,10 +20,10 @@ from sturdis.model.spec import Access, Engine, Spec, file, show
 from tests import tiers
 from tests.documents import ROOT
 from tests.support import shells
-from tests.support.contents import value_of
+from tests.support.contents import read_value
 from tests.support.running import sturdis
 from tests.support.scrapes import assert_new_exporter_is_never_refused
-from tests.support.servers import LOOPBACK, answers, wait_until, wait_until_written
+from tests.support.servers import LOOPBACK, is_responding, wait_until, wait_until_written
 
 PASSWORDS = {
     "REDISCLI_AUTH": "s3cret \"$(id)' \\n #\nuser x on nopass",
@@ -67,7 +67,7 @@ def test_renders_at_most_300_lines_and_three_alerts(more, tmp_path):
 def test_comments_explain_the_probes_and_maxmemory_with_the_rendered_values(more):
     spec = read(f"profile: plain\nmemory: {{limit: 4Gi}}\n{more}").base.spec
     stateful_set = objects.deployment(spec)["statefulset.yaml"]
-    text = yamltext.document(stateful_set, compact=True)
+    text = yamltext.dump_document(stateful_set, compact=True)
     assert yaml.safe_load(text) == stateful_set
     assert re.findall(r"failureThreshold: (.*)", text) == [
         "413  # 413s to load the data: 8 x maxmemory at 50 MB/s, and at least 60s",
@@ -105,7 +105,7 @@ def test_a_key_that_needs_more_names_the_profile(line, key):
 @pytest.mark.pure
 @pytest.mark.parametrize("text", ["profile: plain", "environments: {prod: {profile: plain}}"])
 def test_the_output_of_spec_show_is_the_same_spec(text):
-    reparsed = read(show.annotated(read(text)))
+    reparsed = read(show.render_annotated_yaml(read(text)))
     assert reparsed.get_deployment("prod").spec == read(text).get_deployment("prod").spec
 
 
@@ -133,7 +133,9 @@ class Container:
     def start(self):
         argv = [word.replace("/data", str(self.folder)) for word in self.manifest["command"]]
         argv[:1] = self.shell.command
-        argv = [word.replace(plain.SOCKET, f"{plain.SOCKET}.{self.port}") for word in argv]
+        argv = [
+            word.replace(plain.SOCKET_PATH, f"{plain.SOCKET_PATH}.{self.port}") for word in argv
+        ]
         argv += [f"--bind {LOOPBACK}", f"--port {self.port}"]
         return subprocess.Popen(argv, env=self.environ)
 
@@ -141,7 +143,7 @@ class Container:
     def running(self):
         with self.start() as process:
             try:
-                wait_until(lambda: answers(self.port, process, ""), "an answer")
+                wait_until(lambda: is_responding(self.port, process, ""), "an answer")
                 wait_until(lambda: self.passes("readinessProbe"), "readiness")
                 yield process
             finally:
@@ -153,7 +155,7 @@ class Container:
         return subprocess.run(command, env=self.environ, check=False).returncode == 0
 
     def link(self, **login):
-        return Link(Address(LOOPBACK, self.port, **login))
+        return RedisConnection(Address(LOOPBACK, self.port, **login))
 
 
 @pytest.mark.parametrize(("server", "shell"), shells.IMAGES)
@@ -162,7 +164,7 @@ def test_the_server_has_the_settings_of_the_full_profile(server, shell, tmp_path
     setup = redis_conf.ServerSetup(str(tmp_path), LOOPBACK, container.port)
     with container.running(), container.link() as conn:
         assert container.passes("livenessProbe")
-        for directive in redis_conf.directives(container.spec, setup):
+        for directive in redis_conf.iter_directives(container.spec, setup):
             if directive.name != "rename-command":
                 _name, value = conn.call("CONFIG", "GET", directive.name)
                 assert value.decode() == " ".join(directive.arguments), directive.name
@@ -242,12 +244,12 @@ process.exit();
 LATER = "redis.call('RPOPLPUSH', KEYS[1], KEYS[2]) return redis.call('LPUSH', KEYS[1], 'later')"
 
 
-def lasting_contents(conn):
+def read_persistent_keys(conn):
     keys = [key for key in conn.call("KEYS", "*") if not key.endswith((b"lock", b"stalled-check"))]
-    return {key: value_of(conn, key) for key in keys}
+    return {key: read_value(conn, key) for key in keys}
 
 
-def harmed_by_cuts(container, seed, count):
+def find_harmful_truncations(container, seed, count):
     """Truncate the AOF at random offsets and return those that cause corruption."""
     parts, intact_dir = container.folder / "appendonlydir", container.folder / "whole"
     with container.running(), container.link() as conn:
@@ -270,7 +272,7 @@ def harmed_by_cuts(container, seed, count):
                 if start == 0 and cut % 2:  # a later transaction would end an open one
                     conn.call("EVAL", LATER, 2, "bull:mails:wait", "bull:mails:active")
                     conn.call("EVAL", LATER, 2, "bull:mails:wait", "bull:mails:active")
-                states.append(lasting_contents(conn))
+                states.append(read_persistent_keys(conn))
                 wait_until_written(conn)
         if not states[0] == states[1] == states[2]:
             harmed.append(cut)
@@ -285,7 +287,7 @@ def harmed_by_cuts(container, seed, count):
 def test_a_torn_write_costs_no_later_one(server, shell, tmp_path, request):
     """The four servers share 100 cuts."""
     container = Container(server, shell, tmp_path, secret=None)
-    assert harmed_by_cuts(container, request.node.name, 25) == []
+    assert find_harmful_truncations(container, request.node.name, 25) == []
 
 
 @pytest.mark.slow

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model import liveness
 from sturdis.model.address import Address
-from sturdis.model.render.pod_scripts import probe_script
+from sturdis.model.render.pod_scripts import render_probe_script
 from sturdis.model.replies import ErrorReply
 from tests.support import shells
 from tests.support.running import SERVERS
@@ -36,7 +36,7 @@ class Probe:
     def __init__(self, shell: Shell, folder: Path, port: int) -> None:
         self._shell = shell
         self._script = folder / "probe.sh"
-        self._script.write_text(probe_script(port))
+        self._script.write_text(render_probe_script(port))
         self.told = ""
 
     def ask(self, what: str, password: str | None = None) -> bool:
@@ -57,7 +57,7 @@ class Probe:
 
 
 @contextlib.contextmanager
-def probed(
+def start_server_with_probe(
     shell: Shell, folder: Path, server: str, *settings: str, ready: str = "+PONG"
 ) -> Iterator[tuple[Server, Probe]]:
     with start_server(folder / "data", *settings, server=server, ready=ready) as running:
@@ -67,7 +67,7 @@ def probed(
 @pytest.mark.slow
 @every_server
 def test_pong_is_alive_and_ready(server, shell, tmp_path):
-    with probed(shell, tmp_path, server) as (_running, probe):
+    with start_server_with_probe(shell, tmp_path, server) as (_running, probe):
         probe.wait_for(ALIVE_AND_READY)
         assert probe.told == "PONG\n"
         probe.wait_for(ALIVE_AND_READY, "not asked for")
@@ -77,7 +77,10 @@ def test_pong_is_alive_and_ready(server, shell, tmp_path):
 @every_server
 def test_a_password_is_read_from_the_environment(server, shell, tmp_path):
     needed = ("--requirepass", "the right one")
-    with probed(shell, tmp_path, server, *needed, ready="-NOAUTH") as (_running, probe):
+    with start_server_with_probe(shell, tmp_path, server, *needed, ready="-NOAUTH") as (
+        _running,
+        probe,
+    ):
         probe.wait_for(ALIVE)
         assert probe.told.startswith("NOAUTH ")
         probe.wait_for(ALIVE, "a wrong one")
@@ -91,12 +94,15 @@ def test_a_password_is_read_from_the_environment(server, shell, tmp_path):
 def test_a_server_that_loads_is_alive_and_not_ready(server, shell, tmp_path):
     with (
         start_server(tmp_path / "data", server=server) as writer,
-        Link(Address(LOOPBACK, writer.port)) as conn,
+        RedisConnection(Address(LOOPBACK, writer.port)) as conn,
     ):
         conn.call_all([("SET", f"k{number}", "v") for number in range(2000)])
         conn.call("SAVE")
     slowly = ("--key-load-delay", "5000", "--loading-process-events-interval-bytes", "1024")
-    with probed(shell, tmp_path, server, *slowly, ready="-LOADING") as (_running, probe):
+    with start_server_with_probe(shell, tmp_path, server, *slowly, ready="-LOADING") as (
+        _running,
+        probe,
+    ):
         probe.wait_for(ALIVE)
         assert probe.told.startswith("LOADING ")
 
@@ -104,17 +110,17 @@ def test_a_server_that_loads_is_alive_and_not_ready(server, shell, tmp_path):
 @pytest.mark.slow
 @every_server
 def test_a_server_that_refuses_writes_is_alive_and_ready(server, shell, tmp_path):
-    with probed(shell, tmp_path, server) as (running, probe):
+    with start_server_with_probe(shell, tmp_path, server) as (running, probe):
         running.call("SET", "k", "v")
         (tmp_path / "data/dump.rdb").mkdir()  # so that a snapshot fails
         running.call("CONFIG", "SET", "save", "1 1")
         running.call("BGSAVE")
-        wait_until(lambda: told_failed(running), "the failed snapshot")
+        wait_until(lambda: has_failed_snapshot(running), "the failed snapshot")
         probe.wait_for(ALIVE_AND_READY)
         assert probe.told.startswith("MISCONF ")
 
 
-def told_failed(running: Server) -> bool:
+def has_failed_snapshot(running: Server) -> bool:
     return running.info("persistence")["rdb_last_bgsave_status"] == "err"
 
 
@@ -122,7 +128,10 @@ def told_failed(running: Server) -> bool:
 @every_server
 def test_a_server_that_runs_a_script_is_alive_and_ready(server, shell, tmp_path):
     with (
-        probed(shell, tmp_path, server, "--busy-reply-threshold", "1") as (running, probe),
+        start_server_with_probe(shell, tmp_path, server, "--busy-reply-threshold", "1") as (
+            running,
+            probe,
+        ),
         socket.create_connection((LOOPBACK, running.port)) as caller,
     ):
         caller.sendall(b'EVAL "while true do end" 0\r\n')
@@ -136,7 +145,10 @@ def test_a_server_that_runs_a_script_is_alive_and_ready(server, shell, tmp_path)
 @every_server
 def test_a_replica_without_its_primary_is_alive_and_not_ready(server, shell, tmp_path):
     alone = ("--replicaof", f"{LOOPBACK} 1", "--replica-serve-stale-data", "no")
-    with probed(shell, tmp_path, server, *alone, ready="-MASTERDOWN") as (_running, probe):
+    with start_server_with_probe(shell, tmp_path, server, *alone, ready="-MASTERDOWN") as (
+        _running,
+        probe,
+    ):
         probe.wait_for(ALIVE)
         assert probe.told.startswith("MASTERDOWN ")
 
@@ -144,7 +156,7 @@ def test_a_replica_without_its_primary_is_alive_and_not_ready(server, shell, tmp
 @pytest.mark.slow
 @every_server
 def test_probe_works_without_ping_permission(server, shell, tmp_path):
-    with probed(shell, tmp_path, server) as (running, probe):
+    with start_server_with_probe(shell, tmp_path, server) as (running, probe):
         running.call("ACL", "SETUSER", "default", "-ping")
         probe.wait_for(ALIVE)
         assert probe.told.startswith("NOPERM ")
@@ -155,8 +167,8 @@ def test_probe_works_without_ping_permission(server, shell, tmp_path):
 @pytest.mark.parametrize("password", [None, "any"])
 def test_server_at_maxclients_is_alive_and_not_ready(password, server, shell, tmp_path):
     with (
-        probed(shell, tmp_path, server) as (running, probe),
-        Link(Address(LOOPBACK, running.port)) as conn,
+        start_server_with_probe(shell, tmp_path, server) as (running, probe),
+        RedisConnection(Address(LOOPBACK, running.port)) as conn,
     ):
         conn.call("CONFIG", "SET", "maxclients", 1)
         probe.wait_for(ALIVE, password)
@@ -165,7 +177,7 @@ def test_server_at_maxclients_is_alive_and_not_ready(password, server, shell, tm
 
 @one_server
 def test_stopped_server_fails_both_probes(server, shell, tmp_path):
-    with probed(shell, tmp_path, server) as (running, probe):
+    with start_server_with_probe(shell, tmp_path, server) as (running, probe):
         running.kill()
         assert probe.both() == NEITHER
         assert "refused" in probe.told
@@ -175,7 +187,7 @@ def test_stopped_server_fails_both_probes(server, shell, tmp_path):
 @pytest.mark.slow
 @one_server
 def test_frozen_server_fails_both_probes_in_time(server, shell, tmp_path):
-    with probed(shell, tmp_path, server) as (running, probe):
+    with start_server_with_probe(shell, tmp_path, server) as (running, probe):
         running.process.send_signal(signal.SIGSTOP)
         assert not probe.ask("alive")
         assert probe.told == f"no reply within {round(liveness.PROBE_SECONDS) - 1} s\n"
@@ -186,7 +198,7 @@ def test_frozen_server_fails_both_probes_in_time(server, shell, tmp_path):
 @one_server
 def test_rejects_unknown_probe_kind(server, shell, tmp_path):
     script = tmp_path / "probe.sh"
-    script.write_text(probe_script())
+    script.write_text(render_probe_script())
     for args in ((), ("live",), ("", "alive")):
         result = shell.run(script, *args)
         assert (result.returncode, result.stdout) == (2, "")

@@ -18,7 +18,7 @@ from sturdis.access.local import ports
 from sturdis.model.render import haproxy_conf, metadata
 from sturdis.model.spec import Spec
 from sturdis.model.spec.failover import Failover
-from tests.support.servers import PATIENCE, wait_until
+from tests.support.servers import WAIT_TIMEOUT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.tier(name) for name in ("redis-server", "haproxy", "loopback-range")]
 
@@ -32,7 +32,7 @@ HOSTS = ("127.0.0.2", "127.0.0.21", "127.0.0.22")
 
 class Client:
     def __init__(self, host, port):
-        self.socket = socket.create_connection((host, port), PATIENCE)
+        self.socket = socket.create_connection((host, port), WAIT_TIMEOUT_SECONDS)
 
     def __enter__(self):
         return self
@@ -126,7 +126,7 @@ def rig(tmp_path):
         conf = conf.replace(f':{usual}"', f':{free}"').replace(f"port {usual}", f"port {free}")
     (tmp_path / "haproxy.cfg").write_text(conf)
     environ = {haproxy_conf.address_variable(number): host for number, host in enumerate(HOSTS)}
-    environ |= {haproxy_conf.OWN_ADDRESS: PROXY, "STURDIS_PASSWORD": PASSWORD}
+    environ |= {haproxy_conf.POD_IP_ENV_VAR: PROXY, "STURDIS_PASSWORD": PASSWORD}
     with contextlib.ExitStack() as stack:
         test_rig = Rig(port, sentinel_port, health_port, {})
         for host in HOSTS:

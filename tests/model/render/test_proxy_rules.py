@@ -5,12 +5,12 @@ import copy
 import pytest
 
 from sturdis.health.verify import checks
-from sturdis.model.manifests import DAEMON_SET, DEPLOYMENT, SERVICE, Ref, ref_of, selects
+from sturdis.model.manifests import DAEMON_SET, DEPLOYMENT, SERVICE, Ref, get_ref, selects_pod
 from sturdis.model.render import network, objects
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Access, Spec
 from sturdis.model.spec.proxy import Proxy
-from tests.support.in_cluster import seen
+from tests.support.in_cluster import with_cluster
 
 pytestmark = pytest.mark.pure
 
@@ -19,7 +19,7 @@ EVERY_NODE = Spec(topology="sentinel", proxy=Proxy(every_node=True))
 WITHOUT = Spec(topology="sentinel", proxy=Proxy(image=None))
 
 
-def ports(service):
+def get_ports(service):
     return [port["port"] for port in service["spec"]["ports"]]
 
 
@@ -29,13 +29,15 @@ def test_only_the_client_service_selects_the_proxy():
     services = {
         name: manifest for name, manifest in manifests.items() if manifest["kind"] == "Service"
     }
-    assert [name for name, manifest in services.items() if selects(manifest, proxy)] == [
+    assert [name for name, manifest in services.items() if selects_pod(manifest, proxy)] == [
         "service.yaml"
     ]
-    assert not selects(manifests["service.yaml"], manifests["statefulset.yaml"]["spec"]["template"])
+    assert not selects_pod(
+        manifests["service.yaml"], manifests["statefulset.yaml"]["spec"]["template"]
+    )
     assert (
-        ports(manifests["service.yaml"])
-        == ports(manifests["service-1.yaml"])
+        get_ports(manifests["service.yaml"])
+        == get_ports(manifests["service-1.yaml"])
         == [6379, 6380, 26379]
     )
 
@@ -52,14 +54,14 @@ def test_network_policies_admit_the_proxy_and_its_clients():
 def test_service_without_proxy_includes_unready_sentinels():
     manifests = objects.deployment(WITHOUT)
     assert not [name for name in manifests if name.startswith("proxy")]
-    assert ports(manifests["service.yaml"]) == [26379]
+    assert get_ports(manifests["service.yaml"]) == [26379]
     assert manifests["service.yaml"]["spec"]["publishNotReadyAddresses"]
 
 
-def judged(live, check="cluster.service", spec=SENTINEL, **facts):
+def run_check(live, check="cluster.service", spec=SENTINEL, **facts):
     pod = copy.deepcopy(objects.deployment(SENTINEL)["statefulset.yaml"]["spec"]["template"])
     pod["metadata"]["name"] = "redis-0"
-    findings = checks.check(spec, seen(live=live, pod=pod, **facts)).findings
+    findings = checks.check(spec, with_cluster(live=live, pod=pod, **facts)).findings
     return next(finding for finding in findings if finding.check == check)
 
 
@@ -67,27 +69,27 @@ def judged(live, check="cluster.service", spec=SENTINEL, **facts):
     ("ready", "verdict"), [(2, Verdict.PASS), (1, Verdict.WARN), (0, Verdict.FAIL)]
 )
 def test_verify_counts_the_proxys_ready_pods(ready, verdict):
-    live = {ref_of(manifest): manifest for manifest in objects.deployment(SENTINEL).values()}
+    live = {get_ref(manifest): manifest for manifest in objects.deployment(SENTINEL).values()}
     live[Ref(DEPLOYMENT, "redis-proxy", "redis")]["status"] = {"readyReplicas": ready}
-    assert judged(live).verdict is verdict
+    assert run_check(live).verdict is verdict
 
 
 def test_legacy_service_warns_and_is_probed_at_the_sentinel_port():
-    live = {ref_of(manifest): manifest for manifest in objects.deployment(WITHOUT).values()}
-    assert judged(live).verdict is Verdict.WARN
-    assert objects.served_port(SENTINEL, live[Ref(SERVICE, "redis", "redis")]) == 26379
+    live = {get_ref(manifest): manifest for manifest in objects.deployment(WITHOUT).values()}
+    assert run_check(live).verdict is Verdict.WARN
+    assert objects.get_service_port(SENTINEL, live[Ref(SERVICE, "redis", "redis")]) == 26379
 
 
 def test_clients_use_the_proxy_on_their_own_node():
     manifests = objects.deployment(EVERY_NODE)
     proxy = manifests["proxy-daemonset.yaml"]["spec"]["template"]
-    assert selects(manifests["service.yaml"], proxy)
+    assert selects_pod(manifests["service.yaml"], proxy)
     assert manifests["service.yaml"]["spec"]["internalTrafficPolicy"] == "Local"
     assert proxy["spec"]["tolerations"] == [{"operator": "Exists"}]
     assert not {"proxy-deployment.yaml", "proxy-poddisruptionbudget.yaml"} & set(manifests)
-    assert not network.lost_node_notice(EVERY_NODE)
+    assert not network.get_node_failure_advice(EVERY_NODE)
     for other in (Spec(), SENTINEL, WITHOUT):
-        assert "socketTimeout" in network.lost_node_notice(other)
+        assert "socketTimeout" in network.get_node_failure_advice(other)
 
 
 @pytest.mark.parametrize("profile", ["full", "plain"])
@@ -95,20 +97,20 @@ def test_per_node_proxy_of_a_single_server_needs_no_secret(profile):
     spec = Spec(profile=profile, proxy=EVERY_NODE.proxy)
     rendered = objects.deployment(spec)
     proxy = rendered["proxy-daemonset.yaml"]["spec"]["template"]
-    assert selects(rendered["service.yaml"], proxy)
+    assert selects_pod(rendered["service.yaml"], proxy)
     assert rendered["service.yaml"]["spec"]["internalTrafficPolicy"] == "Local"
-    assert ports(rendered["service.yaml"]) == ports(rendered["service-0.yaml"]) == [6379]
+    assert get_ports(rendered["service.yaml"]) == get_ports(rendered["service-0.yaml"]) == [6379]
     assert "secretKeyRef" not in str(proxy)
     assert "poddisruptionbudget.yaml" not in rendered
-    assert not network.lost_node_notice(spec)
+    assert not network.get_node_failure_advice(spec)
 
 
 @pytest.mark.parametrize(("ready", "verdict"), [(5, Verdict.PASS), (4, Verdict.WARN)])
 def test_verify_wants_a_proxy_on_each_node(ready, verdict):
-    live = {ref_of(manifest): manifest for manifest in objects.deployment(EVERY_NODE).values()}
+    live = {get_ref(manifest): manifest for manifest in objects.deployment(EVERY_NODE).values()}
     status = {"numberReady": ready, "desiredNumberScheduled": 5}
     live[Ref(DAEMON_SET, "redis-proxy", "redis")]["status"] = status
-    assert judged(live, spec=EVERY_NODE).verdict is verdict
+    assert run_check(live, spec=EVERY_NODE).verdict is verdict
 
 
 @pytest.mark.parametrize(
@@ -121,8 +123,8 @@ def test_verify_wants_a_proxy_on_each_node(ready, verdict):
     ],
 )
 def test_verify_says_where_the_pods_are(nodes, verdict, told):
-    live = {ref_of(manifest): manifest for manifest in objects.deployment(SENTINEL).values()}
+    live = {get_ref(manifest): manifest for manifest in objects.deployment(SENTINEL).values()}
     placed = {f"redis-{number}": node for number, node in enumerate(nodes)}
-    finding = judged(live, "cluster.placement", nodes=placed)
+    finding = run_check(live, "cluster.placement", nodes=placed)
     assert finding.verdict is verdict
     assert told in finding.seen

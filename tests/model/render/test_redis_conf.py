@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.model.render import redis_conf as rendering
-from sturdis.model.render.redis_conf import Directive, ServerSetup, redis_conf
+from sturdis.model.render.redis_conf import Directive, ServerSetup, render_redis_conf
 from sturdis.model.spec import Memory, Persistence, Spec
 
 pytestmark = pytest.mark.pure
@@ -13,13 +13,13 @@ pytestmark = pytest.mark.pure
 PLACE = ServerSetup("/data", "127.0.0.1", 6379)
 
 
-def settings(text: str) -> dict[str, str]:
+def parse_settings(text: str) -> dict[str, str]:
     lines = [line for line in text.splitlines() if line and not line.startswith("#")]
     return dict(line.split(" ", 1) for line in lines)
 
 
 def test_defaults_match_the_reference_deployment():
-    assert settings(redis_conf(Spec(), PLACE)) == {
+    assert parse_settings(render_redis_conf(Spec(), PLACE)) == {
         "bind": "127.0.0.1",
         "port": "6379",
         "protected-mode": "no",
@@ -41,7 +41,7 @@ def test_defaults_match_the_reference_deployment():
 
 def test_spec_values_appear_in_the_file():
     spec = Spec(memory=Memory(limit="100M"), persistence=Persistence(fsync="always"))
-    written = settings(redis_conf(spec, ServerSetup("/d", "* -::*", 7000)))
+    written = parse_settings(render_redis_conf(spec, ServerSetup("/d", "* -::*", 7000)))
     assert written["maxmemory"] == "60000000"
     assert written["appendfsync"] == "always"
     assert written["bind"] == "* -::*"
@@ -49,8 +49,8 @@ def test_spec_values_appear_in_the_file():
 
 
 def test_every_line_has_its_reason_and_source_above_it():
-    blocks = redis_conf(Spec(), PLACE).split("\n\n")[1:]
-    assert len(blocks) == len(list(rendering.directives(Spec(), PLACE)))
+    blocks = render_redis_conf(Spec(), PLACE).split("\n\n")[1:]
+    assert len(blocks) == len(list(rendering.iter_directives(Spec(), PLACE)))
     for block in blocks:
         *comment, setting = block.strip().splitlines()
         assert len(comment) >= 2, setting
@@ -79,11 +79,11 @@ def split_as_the_server(line: str) -> list[str]:
     """Split as sdssplitargs of the servers does, as far as what is written needs it."""
     parts = re.finditer(r'"((?:[^"\\]|\\.)*)"|(\S+)', line)
     return [
-        plain if plain is not None else unescape(quoted) for quoted, plain in map(groups, parts)
+        plain if plain is not None else unescape(quoted) for quoted, plain in map(get_groups, parts)
     ]
 
 
-def groups(match: re.Match[str]) -> tuple[str, str | None]:
+def get_groups(match: re.Match[str]) -> tuple[str, str | None]:
     return match[1], match[2]
 
 

@@ -22,7 +22,7 @@ def spec(home):
     return home
 
 
-def files(folder):
+def read_files(folder):
     return {
         str(path.relative_to(folder)): path.read_bytes()
         for path in folder.rglob("*")
@@ -34,10 +34,10 @@ def test_render_is_idempotent(spec):
     first = sturdis("render", "-o", "out")
     assert first.returncode == 0, first.stderr
     assert f"\nnew     {APPLICATION}\n" in first.stdout
-    before = files(spec / "out")
+    before = read_files(spec / "out")
     second = sturdis("render", "-o", "out")
     assert (second.returncode, second.stdout) == (0, "out is up to date\n")
-    assert files(spec / "out") == before
+    assert read_files(spec / "out") == before
 
 
 def test_checksums_match_sha256sum(spec):
@@ -52,13 +52,13 @@ def test_checksums_match_sha256sum(spec):
 def test_check_shows_the_diff_and_writes_nothing(spec):
     sturdis("render", "-o", "out")
     assert sturdis("render", "-o", "out", "--check").returncode == 0
-    before = files(spec / "out")
+    before = read_files(spec / "out")
     (spec / "sturdis.yaml").write_text(SPEC + "persistence: {fsync: always}\n")
     result = sturdis("render", "-o", "out", "--check")
     assert result.returncode == 1
     assert "-    appendfsync everysec" in result.stdout
     assert "+    appendfsync always" in result.stdout
-    assert files(spec / "out") == before
+    assert read_files(spec / "out") == before
 
 
 def test_check_of_an_empty_folder_fails_and_makes_nothing(spec):
@@ -84,7 +84,7 @@ def test_overwriting_an_edited_file_requires_confirmation(spec):
     edited = spec / "out" / BASE / "service.yaml"
     edited.write_text(edited.read_text() + "# mine\n")
     assert sturdis("render", "-o", "out", "--check").returncode == 1
-    before = files(spec / "out")
+    before = read_files(spec / "out")
     (spec / "sturdis.yaml").write_text(SPEC + "persistence: {fsync: always}\n")
     result = sturdis("render", "-o", "out")
     assert result.returncode == 2
@@ -92,7 +92,7 @@ def test_overwriting_an_edited_file_requires_confirmation(spec):
     assert f"would be lost:\n  - {BASE}/service.yaml" in result.stderr
     assert "1 file was edited by hand" in result.stderr
     assert "replaced" not in result.stderr
-    assert files(spec / "out") == before
+    assert read_files(spec / "out") == before
     assert sturdis("render", "-o", "out", "--yes").returncode == 0
     assert "# mine" not in edited.read_text()
 
@@ -102,7 +102,7 @@ def test_overwriting_a_foreign_file_requires_confirmation(spec):
     foreign.parent.mkdir(parents=True)
     foreign.write_text("theirs\n")
     assert "error[usage.not_agreed]" in sturdis("render", "-o", "out").stderr
-    assert files(spec / "out") == {APPLICATION: b"theirs\n"}
+    assert read_files(spec / "out") == {APPLICATION: b"theirs\n"}
 
 
 def test_files_beside_the_tree_are_left_alone(spec):
@@ -133,7 +133,7 @@ def test_repository_defaults_to_git_origin(home):
     source = application["spec"]["source"]
     assert source["repoURL"] == "https://git.local/app.git"
     assert source["path"] == "deploy/apps/infrastructure/redis/overlays/prod"
-    assert b"secret" not in b"".join(files(home / "repo/deploy").values())
+    assert b"secret" not in b"".join(read_files(home / "repo/deploy").values())
 
 
 def test_env_selects_the_deployment_and_keeps_overlays(spec):

@@ -13,28 +13,28 @@ from sturdis.deploy.gitops import tree
 from sturdis.errors import SpecError
 from sturdis.model import manifests
 from sturdis.model.render import objects, yamltext
-from sturdis.model.render.objects import Source
+from sturdis.model.render.objects import GitSource
 from sturdis.model.spec import Access, Engine, Spec, Storage
 from sturdis.model.spec import file as specfile
 from tests.support import valid_specs
 
 pytestmark = pytest.mark.pure
 
-SOURCE = Source("ssh://git.local/app.git")
+SOURCE = GitSource("ssh://git.local/app.git")
 
 
-def rendered(text: str = "") -> tree.Tree:
-    return tree.tree(specfile.read(text, source="sturdis.yaml"), SOURCE)
+def render_tree(text: str = "") -> tree.FileTree:
+    return tree.render_tree(specfile.read(text, source="sturdis.yaml"), SOURCE)
 
 
-def pod_of(spec: Spec):
+def render_pod_spec(spec: Spec):
     return objects.deployment(spec)["statefulset.yaml"]["spec"]["template"]["spec"]
 
 
-def container(spec: Spec, name: str):
+def get_container(spec: Spec, name: str):
     return next(
         container_spec
-        for container_spec in pod_of(spec)["containers"]
+        for container_spec in render_pod_spec(spec)["containers"]
         if container_spec["name"] == name
     )
 
@@ -44,7 +44,7 @@ def test_the_defaults_are_the_deployment_of_the_readme():
     workload = manifests["statefulset.yaml"]
     assert workload["metadata"]["name"] == workload["metadata"]["namespace"] == "redis"
     assert workload["spec"]["replicas"] == 1
-    assert [container_spec["name"] for container_spec in pod_of(Spec())["containers"]] == [
+    assert [container_spec["name"] for container_spec in render_pod_spec(Spec())["containers"]] == [
         "redis",
         "redis-exporter",
     ]
@@ -53,7 +53,7 @@ def test_the_defaults_are_the_deployment_of_the_readme():
     (template,) = workload["spec"]["volumeClaimTemplates"]
     assert template["spec"]["storageClassName"] == "longhorn-replicated"
     assert template["spec"]["resources"] == {"requests": {"storage": "10Gi"}}
-    assert container(Spec(), "redis-exporter")["ports"][0]["containerPort"] == 9121
+    assert get_container(Spec(), "redis-exporter")["ports"][0]["containerPort"] == 9121
     assert manifests["servicemonitor.yaml"]["spec"]["endpoints"][0]["interval"] == "30s"
 
 
@@ -92,7 +92,7 @@ def test_redis_conf_matches_up_but_listens_externally():
 @pytest.mark.parametrize(("environment", "size"), [("stage", "5Gi"), ("prod", "20Gi")])
 def test_overlay_holds_only_differences(environment, size):
     below = f"apps/infrastructure/redis/overlays/{environment}/"
-    files = {path: text for path, text in rendered().items() if path.startswith(below)}
+    files = {path: text for path, text in render_tree().items() if path.startswith(below)}
     assert list(files) == [below + "kustomization.yaml", below + "statefulset.patch.yaml"]
     (operation,) = yaml.safe_load(files[below + "statefulset.patch.yaml"])
     assert operation["path"].endswith("/resources/requests/storage")
@@ -100,7 +100,7 @@ def test_overlay_holds_only_differences(environment, size):
 
 
 def test_the_application_deploys_prod_from_the_repository():
-    application = yaml.safe_load(rendered()["apps/infrastructure/redis.yaml"])
+    application = yaml.safe_load(render_tree()["apps/infrastructure/redis.yaml"])
     assert application["spec"]["source"] == {
         "repoURL": "ssh://git.local/app.git",
         "targetRevision": "main",
@@ -110,13 +110,13 @@ def test_the_application_deploys_prod_from_the_repository():
 
 
 def test_without_environments_the_base_is_deployed():
-    application = yaml.safe_load(rendered("environments: {}")["apps/infrastructure/redis.yaml"])
+    application = yaml.safe_load(render_tree("environments: {}")["apps/infrastructure/redis.yaml"])
     assert application["spec"]["source"]["path"] == "apps/infrastructure/redis/base"
 
 
 def test_supports_tree_in_a_repository_subfolder():
     file = specfile.read("", source="sturdis.yaml")
-    files = tree.tree(file, Source("ssh://git.local/app.git", "deploy/eu"))
+    files = tree.render_tree(file, GitSource("ssh://git.local/app.git", "deploy/eu"))
     application = yaml.safe_load(files["apps/infrastructure/redis.yaml"])
     path = "deploy/eu/apps/infrastructure/redis/overlays/prod"
     assert application["spec"]["source"]["path"] == path
@@ -133,7 +133,7 @@ def test_only_changed_settings_replace_the_pod():
 
 
 def test_the_pod_is_confined_and_has_no_token():
-    pod = pod_of(Spec())
+    pod = render_pod_spec(Spec())
     assert pod["automountServiceAccountToken"] is False
     user = pod["securityContext"]
     assert (user["runAsUser"], user["runAsGroup"], user["fsGroup"]) == (999, 999, 999)
@@ -148,19 +148,19 @@ def test_startup_probe_matches_the_annotated_budget():
     workload = objects.deployment(spec)["statefulset.yaml"]
     budget = workload["metadata"]["annotations"]["sturdis/startup-budget"]
     assert budget == "max(60 s, 8 x maxmemory 5153960755 B / 50000000 B/s) = 825 s"
-    probe = container(spec, "redis")["startupProbe"]
+    probe = get_container(spec, "redis")["startupProbe"]
     assert probe["failureThreshold"] * probe["periodSeconds"] == 825
 
 
 def test_grace_period_exceeds_shutdown_time():
-    assert pod_of(Spec())["terminationGracePeriodSeconds"] == 30
+    assert render_pod_spec(Spec())["terminationGracePeriodSeconds"] == 30
     conf = objects.deployment(Spec())["configmap.yaml"]["data"]["redis.conf"]
     assert "shutdown-timeout 10" in conf
 
 
 def test_manifests_reference_a_secret_key_per_user_and_no_password():
     spec = Spec(access=Access(password_secret="redis-auth"))  # the Secret's name
-    redis, exporter = container(spec, "redis"), container(spec, "redis-exporter")
+    redis, exporter = get_container(spec, "redis"), get_container(spec, "redis-exporter")
     keys = {variable["name"]: variable["valueFrom"]["secretKeyRef"] for variable in redis["env"]}
     assert keys["REDISCLI_AUTH"] == {"name": "redis-auth", "key": "password"}
     assert set(keys) == {
@@ -168,13 +168,13 @@ def test_manifests_reference_a_secret_key_per_user_and_no_password():
     }  # fmt: skip
     assert {"name": "REDIS_USER", "value": "exporter"} in exporter["env"]
     volume = {"name": "run", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}}
-    assert volume in pod_of(spec)["volumes"]
+    assert volume in render_pod_spec(spec)["volumes"]
 
 
 def test_the_exporter_counts_the_queues_that_are_watched():
     def scripts(text: str) -> list[str]:
         spec = specfile.parse(text, source="sturdis.yaml")
-        exporter = container(spec, "redis-exporter")
+        exporter = get_container(spec, "redis-exporter")
         assert "volumeMounts" in exporter
         env = {variable["name"]: variable.get("value", "") for variable in exporter["env"]}
         paths = env["REDIS_EXPORTER_SCRIPT"].split(",")
@@ -203,9 +203,9 @@ def test_scanner_exemptions_are_dropped_when_the_spec_fixes_them():
 
 
 def test_no_password_settings_without_a_secret():
-    text = yamltext.stream(objects.deployment(Spec()).values())
+    text = yamltext.dump_documents(objects.deployment(Spec()).values())
     assert "secretKeyRef" not in text
-    assert "_PASSWORD" not in str(pod_of(Spec()))
+    assert "_PASSWORD" not in str(render_pod_spec(Spec()))
 
 
 def test_network_policy_admits_labelled_pods_of_named_namespaces():
@@ -223,7 +223,7 @@ def test_network_policy_admits_labelled_pods_of_named_namespaces():
 
 def test_exporter_leaks_no_password_or_value():
     (exporter,) = (
-        item for item in pod_of(Spec())["containers"] if item["name"] == "redis-exporter"
+        item for item in render_pod_spec(Spec())["containers"] if item["name"] == "redis-exporter"
     )
     env = {item["name"]: item.get("value") for item in exporter["env"]}
     assert env["REDIS_EXPORTER_DISABLE_SCRAPE_ENDPOINT"] == "true"
@@ -246,18 +246,18 @@ def test_claim_template_causes_no_argo_cd_drift():
 
 def test_longhorn_class_is_rendered_separately_when_used():
     path = "apps/infrastructure/storage/longhorn-replicated.yaml"
-    assert yaml.safe_load(rendered()[path])["parameters"]["numberOfReplicas"] == "3"
-    assert path not in rendered("storage: {class: fast}")
+    assert yaml.safe_load(render_tree()[path])["parameters"]["numberOfReplicas"] == "3"
+    assert path not in render_tree("storage: {class: fast}")
 
 
 def test_the_engine_chooses_the_image():
-    image = container(Spec(engine=Engine(kind="valkey")), "redis")["image"]
+    image = get_container(Spec(engine=Engine(kind="valkey")), "redis")["image"]
     assert image == "valkey/valkey:9.1.2"
-    assert container(Spec(storage=Storage(size="1Ti")), "redis")["image"] == "redis:8.2.10"
+    assert get_container(Spec(storage=Storage(size="1Ti")), "redis")["image"] == "redis:8.2.10"
 
 
 @functools.cache
-def read_alike(text: str) -> bool:
+def parses_identically(text: str) -> bool:
     """Return whether YAML 1.1 and 1.2 read the same; many specs have a file in common."""
     return bool(
         yaml.load(text, yaml.CSafeLoader) == YAML(typ="safe", pure=True).load(io.StringIO(text))
@@ -268,11 +268,11 @@ def read_alike(text: str) -> bool:
 @given(valid_specs.files())
 @settings(max_examples=25)
 def test_any_valid_spec_parses_as_both_yaml_versions(file):
-    for path, text in tree.tree(file, SOURCE).items():
-        assert read_alike(text), path
+    for path, text in tree.render_tree(file, SOURCE).items():
+        assert parses_identically(text), path
     for deployment in (file.base, *file.environments.values()):
         manifests = objects.deployment(deployment.spec)
-        text = yamltext.stream(manifests.values())
+        text = yamltext.dump_documents(manifests.values())
         assert list(yaml.load_all(text, yaml.CSafeLoader)) == json.loads(
             json.dumps(list(manifests.values()))
         )
@@ -282,25 +282,25 @@ def test_any_valid_spec_parses_as_both_yaml_versions(file):
 @given(valid_specs.files())
 @settings(max_examples=25)
 def test_the_bytes_are_the_same_with_and_without_libyaml(file):
-    without = yamltext.writer_of(yaml.SafeDumper)
+    without = yamltext.make_dumper_class(yaml.SafeDumper)
     for manifest in objects.deployment(file.base.spec).values():
-        assert yamltext.document(manifest) == yamltext.document(manifest, writer=without)
+        assert yamltext.dump_document(manifest) == yamltext.dump_document(manifest, writer=without)
 
 
 @given(valid_specs.files())
 @settings(max_examples=20)
 def test_objects_have_known_kinds_and_the_namespace(file):
     for manifest in objects.deployment(file.base.spec).values():
-        kind = manifests.kind_of(manifest)
+        kind = manifests.get_kind(manifest)
         assert manifest["metadata"].get("namespace") == (
             file.base.spec.namespace if kind.namespaced else None
         )
 
 
 def test_checksums_cover_all_unshared_files():
-    files = rendered()
+    files = render_tree()
     shared = "apps/infrastructure/storage/longhorn-replicated.yaml"
-    sums = tree.read_sums(tree.sums_text(files))
+    sums = tree.parse_checksums(tree.format_checksums(files))
     assert sums == {path: tree.file_digest(text) for path, text in files.items() if path != shared}
     assert shared in files
 
@@ -309,4 +309,4 @@ def test_checksums_cover_all_unshared_files():
     "path", ["../x", "apps/infrastructure/../../x", "/etc/passwd", "x", "apps/infrastructure/\0"]
 )
 def test_checksum_paths_cannot_escape_the_tree(path):
-    assert tree.read_sums(f"{'0' * 64}  {path}\n") == {}
+    assert tree.parse_checksums(f"{'0' * 64}  {path}\n") == {}

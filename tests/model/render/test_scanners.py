@@ -42,14 +42,14 @@ def overlays(tmp_path):
         file = specfile.read(text, source="sturdis.yaml")
         for name, deployment in {"base": file.base, **file.environments}.items():
             files[f"{kind}-{name}"] = path = tmp_path / f"{kind}-{name}.yaml"
-            path.write_text(yamltext.stream(objects.deployment(deployment.spec).values()))
+            path.write_text(yamltext.dump_documents(objects.deployment(deployment.spec).values()))
     return files
 
 
 @pytest.mark.slow
 @pytest.mark.tier("kube-score")
 def test_kube_score_finds_nothing_critical(overlays):
-    kube_score = binaries.folder(binaries.SCORES) / "kube-score"
+    kube_score = binaries.folder(binaries.KUBE_SCORE) / "kube-score"
     for path in overlays.values():
         scored = subprocess.run(
             [kube_score, "score", path, "--output-format", "ci"],

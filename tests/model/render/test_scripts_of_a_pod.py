@@ -16,35 +16,37 @@ from sturdis.access.local import binaries
 from sturdis.errors import CODES, DataError, ServerError
 from sturdis.model.render import hand_over, objects, scripts
 from sturdis.model.render.pod_scripts import (
-    REFUSALS,
-    ArchivePlace,
+    START_ERROR_CODES,
+    ArchiverEndpoint,
     ScriptPaths,
-    probe_script,
-    restore_script,
-    sentinel_script,
-    start_script,
+    render_probe_script,
+    render_restore_script,
+    render_sentinel_script,
+    render_start_script,
 )
 from sturdis.model.spec import Spec
 from tests import tiers
 from tests.support import shells, start_corpus
-from tests.support.running import program
+from tests.support.running import write_executable
 from tests.support.shells import SHELLS, Shell
-from tests.support.start_script import contents, run, write
+from tests.support.start_script import read_files, run, write
 from tests.support.started import WITH_PASSWORDS
 
-SEVERAL = objects.closed(Spec(topology="sentinel"))
+SEVERAL = objects.ensure_sentinel_password(Spec(topology="sentinel"))
 
 TEXTS = {
-    "start": start_script(Spec()),
-    "start-with-passwords": start_script(WITH_PASSWORDS),
-    "start-of-several": start_script(SEVERAL),
-    "sentinel": sentinel_script(SEVERAL),
+    "start": render_start_script(Spec()),
+    "start-with-passwords": render_start_script(WITH_PASSWORDS),
+    "start-of-several": render_start_script(SEVERAL),
+    "sentinel": render_sentinel_script(SEVERAL),
     "stop": hand_over.stop_script(SEVERAL),
-    "probe-of-several": probe_script(master_name="a.b"),
-    "restore": restore_script(Spec(), ArchivePlace("archive", 1, 2)),
-    "restore-with-passwords": restore_script(WITH_PASSWORDS, ArchivePlace("archive", 1, 2)),
-    "probe": probe_script(),
-    "probe-with-certificate": probe_script(certificate="/etc/redis-tls"),
+    "probe-of-several": render_probe_script(master_name="a.b"),
+    "restore": render_restore_script(Spec(), ArchiverEndpoint("archive", 1, 2)),
+    "restore-with-passwords": render_restore_script(
+        WITH_PASSWORDS, ArchiverEndpoint("archive", 1, 2)
+    ),
+    "probe": render_probe_script(),
+    "probe-with-certificate": render_probe_script(certificate="/etc/redis-tls"),
 }
 """Each script that a pod is given."""
 
@@ -102,7 +104,7 @@ def test_every_refusal_has_a_known_error_code():
     used = set(
         re.findall(r"(?:refuse|uncuttable) ([a-z]+\.[a-z_]+)", TEXTS["start-with-passwords"])
     )
-    assert used == set(REFUSALS)
+    assert used == set(START_ERROR_CODES)
     assert used <= set(CODES)
 
 
@@ -112,13 +114,13 @@ def test_only_the_guard_truncates_files(name):
     assert TEXTS[name].count("truncate -s") == ("start" in name)
 
 
-def programs(shell: Shell, **scripts: str) -> Path:
+def replace_binaries(shell: Shell, **scripts: str) -> Path:
     """Put other programs in the place of the image's own."""
     folder = Path(shell.path.split(":")[0])
     shutil.rmtree(folder)
     folder.mkdir()
     for name, script in scripts.items():
-        program(folder / name.replace("_", "-"), script)
+        write_executable(folder / name.replace("_", "-"), script)
     return folder
 
 
@@ -138,27 +140,27 @@ def programs(shell: Shell, **scripts: str) -> Path:
 )
 def test_an_image_that_cannot_serve_is_refused(scripts, code, shell, tmp_path):
     data = tmp_path / "data"
-    write(data, start_corpus.folder())
-    programs(shell, **scripts)
+    write(data, start_corpus.make_files())
+    replace_binaries(shell, **scripts)
     result = run(shell, data)
     assert result.stderr.startswith(f"error[{code}]: ")
     assert result.returncode == ServerError.exit_status
-    assert contents(data) == start_corpus.folder()
+    assert read_files(data) == start_corpus.make_files()
 
 
 @every_shell
 @pytest.mark.tier("embedded")
 def test_silent_checker_causes_no_truncation(shell, tmp_path):
     data = tmp_path / "data"
-    torn = start_corpus.folder(start_corpus.WHOLE + start_corpus.SET[:-4])
+    torn = start_corpus.make_files(start_corpus.WHOLE + start_corpus.SET[:-4])
     write(data, torn)
     folder = Path(shell.path.split(":")[0])
     (folder / "valkey-check-aof").unlink()
-    program(folder / "valkey-check-aof", "exit 1")
+    write_executable(folder / "valkey-check-aof", "exit 1")
     result = run(shell, data)
     # all of it is then judged by the script itself
     assert "mended: cut " in result.stdout
-    assert contents(data)[start_corpus.INCREMENT] == start_corpus.WHOLE
+    assert read_files(data)[start_corpus.INCREMENT] == start_corpus.WHOLE
 
 
 @every_shell
@@ -173,31 +175,31 @@ def test_rejects_missing_volume(shell, tmp_path):
 @pytest.mark.tier("embedded")
 def test_tail_is_not_truncated_unless_saved(shell, tmp_path):
     data = tmp_path / "data"
-    left = start_corpus.folder(start_corpus.WHOLE + bytes(4096))
+    left = start_corpus.make_files(start_corpus.WHOLE + bytes(4096))
     write(data, left)
     limited = ("/bin/sh", "-c", 'ulimit -f 1; exec "$@"', "sh")  # 512 bytes
     result = run(Shell((*limited, *shell.command), shell.path), data)
     assert "error[data.not_writable]: " in result.stderr
     assert result.returncode == DataError.exit_status
-    assert contents(data).items() >= left.items()
+    assert read_files(data).items() >= left.items()
     assert "mended: cut 4096 bytes" in run(shell, data).stdout
     kept = {f"{start_corpus.CUT}.{len(start_corpus.WHOLE)}": bytes(4096)}
-    assert contents(data) == start_corpus.folder() | kept
+    assert read_files(data) == start_corpus.make_files() | kept
 
 
 @every_shell
 @pytest.mark.tier("embedded")
 def test_signal_during_the_scan_aborts_the_start(shell, tmp_path):
     data = tmp_path / "data"
-    write(data, start_corpus.folder())
+    write(data, start_corpus.make_files())
     waiting, go = tmp_path / "waiting", tmp_path / "go"
     os.mkfifo(waiting)
     os.mkfifo(go)
     checker = Path(shell.path.split(":")[0], "valkey-check-aof")
     checker.unlink()
-    program(checker, f"echo > {waiting}; read line < {go}")
+    write_executable(checker, f"echo > {waiting}; read line < {go}")
     script = tmp_path / "start.sh"
-    script.write_text(start_script(Spec(), ScriptPaths(str(data), "/missing/redis.conf")))
+    script.write_text(render_start_script(Spec(), ScriptPaths(str(data), "/missing/redis.conf")))
     with shell.start(script) as process:
         waiting.read_text()
         process.send_signal(signal.SIGTERM)

@@ -6,7 +6,7 @@ import pytest
 
 from sturdis.errors import SpecError
 from sturdis.model.render import objects
-from sturdis.model.render.sentinel_conf import KnownMaster, known_master
+from sturdis.model.render.sentinel_conf import KnownMaster, parse_known_master
 from sturdis.model.spec import Access, Spec, Storage
 from sturdis.model.spec.failover import Failover
 from sturdis.model.spec.proxy import Proxy
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.pure
 SENTINEL = Spec(topology="sentinel")
 
 
-def containers(spec: Spec):
+def get_containers(spec: Spec):
     template = objects.deployment(spec)["statefulset.yaml"]["spec"]["template"]
     return {container["name"]: container for container in template["spec"]["containers"]}
 
@@ -24,7 +24,7 @@ def containers(spec: Spec):
 def test_three_pods_have_server_sentinel_and_stable_address():
     manifests = objects.deployment(SENTINEL)
     assert manifests["statefulset.yaml"]["spec"]["replicas"] == 3
-    assert {"redis", "sentinel"} < set(containers(SENTINEL))
+    assert {"redis", "sentinel"} < set(get_containers(SENTINEL))
     for number in range(3):
         service = manifests[f"service-{number}.yaml"]["spec"]
         assert service["type"] == "ClusterIP"
@@ -46,7 +46,7 @@ def test_timeouts_exceed_the_longest_script_and_proxy_times_out_first(seconds):
     assert 1000 * seconds < proxy < sentinels == number("probe.sh", "down_after_busy='")
     assert proxy < number("redis.conf", "\nbusy-reply-threshold ")
     assert sentinels < 1000 * number("redis.conf", "\nrepl-timeout ")
-    alive = containers(spec)["redis"]["livenessProbe"]
+    alive = get_containers(spec)["redis"]["livenessProbe"]
     assert sentinels < 1000 * alive["periodSeconds"] * (alive["failureThreshold"] - 1)
 
 
@@ -55,10 +55,10 @@ def test_deployments_share_no_master_name_or_secret():
     for spec in (SENTINEL, Spec(topology="sentinel", name="a"), Spec("a", "b", "sentinel")):
         conf = objects.deployment(spec)["configmap.yaml"]["data"]["sentinel-1.conf"]
         name = f"{spec.namespace}.{spec.name}"
-        assert known_master(conf, name) == KnownMaster(0, 6379)
+        assert parse_known_master(conf, name) == KnownMaster(0, 6379)
         (password,) = (
             variable["valueFrom"]["secretKeyRef"]["name"]
-            for variable in containers(spec)["sentinel"]["env"]
+            for variable in get_containers(spec)["sentinel"]["env"]
             if variable["name"] == "REDISCLI_AUTH"
         )
         names |= {name, f"{spec.namespace}/{password}"}

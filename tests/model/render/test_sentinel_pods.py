@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.pods import SPEC, running_pods, settled
+from tests.support.pods import SPEC, running_pods, wait_until_settled
 from tests.support.sentinels import LONG_SCRIPT
 from tests.support.servers import wait_until
 
@@ -12,11 +12,11 @@ pytestmark = [pytest.mark.tier(name) for name in ("redis-server", "busybox", "da
 @pytest.mark.slow
 def test_busy_master_stays_and_dead_master_is_replaced(tmp_path):
     with running_pods(SPEC, tmp_path) as pods:
-        master = settled(pods)
+        master = wait_until_settled(pods)
         epoch = master.sentinel_view()["config-epoch"]
         assert master.call("EVAL", LONG_SCRIPT, 1, "runs", "3.5") == 1
         wait_until(lambda: all(pod.call("GET", "runs") == b"1" for pod in pods), "the replicas")
-        assert (settled(pods), master.sentinel_view()["config-epoch"]) == (master, epoch)
+        assert (wait_until_settled(pods), master.sentinel_view()["config-epoch"]) == (master, epoch)
         master.delete()
         others = [pod for pod in pods if pod is not master]
         wait_until(lambda: "master" in [pod.info().get("role") for pod in others], "a failover")
@@ -25,7 +25,7 @@ def test_busy_master_stays_and_dead_master_is_replaced(tmp_path):
 @pytest.mark.slow
 def test_replicas_do_not_sync_from_a_master_changed_after_election(tmp_path):
     with running_pods(SPEC, tmp_path) as pods:
-        master = settled(pods)
+        master = wait_until_settled(pods)
         wait_until(lambda: master.call("SET", "job", "kept") == b"OK", "a write", every=0.5)
         wait_until(lambda: all(pod.call("GET", "job") for pod in pods), "the replicas")
         for pod in (master, *(pod for pod in pods if pod is not master)):
@@ -34,5 +34,5 @@ def test_replicas_do_not_sync_from_a_master_changed_after_election(tmp_path):
         for pod in pods:
             pod.start()
         wait_until(lambda: not master.before_server.exists(), "its election")
-        assert settled(pods) is not master
+        assert wait_until_settled(pods) is not master
         assert [pod.call("GET", "job") for pod in pods] == [b"kept"] * 3

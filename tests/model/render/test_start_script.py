@@ -17,7 +17,7 @@ from tests.support import shells, start_corpus, started
 from tests.support.running import SERVERS
 from tests.support.shells import IMAGES, SHELLS, Shell
 from tests.support.start_corpus import DIFFERENT, FOLDERS, INCREMENTS, Case
-from tests.support.start_script import code, contents, run, write
+from tests.support.start_script import get_error_code, read_files, run, write
 
 every_shell = pytest.mark.parametrize("shell_name", SHELLS, scope="module")
 every_image = pytest.mark.parametrize(("server", "shell_name"), IMAGES, scope="module")
@@ -42,27 +42,27 @@ def data(tmp_path):
     return folder
 
 
-def code_of_core(server: str, data: Path) -> str:
+def run_python_guard(server: str, data: Path) -> str:
     """Return the Python AOF guard's error code, or "" if the server may start."""
     lock = os.open(os.devnull, os.O_RDONLY)
     with closing(DataFolder(data, lock)) as folder:
         try:
-            aof_guard.make_safe(folder, inspected(server))
+            aof_guard.check_and_repair(folder, inspected(server))
         except DataError as error:
             return error.code
     return ""
 
 
-def carried_out(case: Case, shell: Shell, data: Path) -> None:
+def check_case(case: Case, shell: Shell, data: Path) -> None:
     """Run the script on a folder, and once more where it changed something."""
     write(data, case.files)
     result = run(shell, data)
     expected = case.files if case.after is None else case.after
-    assert (code(result), contents(data)) == (case.code, expected)
+    assert (get_error_code(result), read_files(data)) == (case.code, expected)
     assert ("mended: " in result.stdout) == (expected != case.files)
     if expected != case.files:
         second_result = run(shell, data)
-        assert (code(second_result), contents(data)) == ("", expected)
+        assert (get_error_code(second_result), read_files(data)) == ("", expected)
         assert "mended" not in second_result.stdout
 
 
@@ -71,8 +71,8 @@ def carried_out(case: Case, shell: Shell, data: Path) -> None:
 @pytest.mark.parametrize("case", [*INCREMENTS, *FOLDERS], ids=str)
 def test_python_guard_matches_the_corpus(case, data):
     write(data, case.files)
-    assert code_of_core(str(binaries.find_embedded()), data) == case.code
-    assert contents(data) == (case.files if case.after is None else case.after)
+    assert run_python_guard(str(binaries.find_embedded()), data) == case.code
+    assert read_files(data) == (case.files if case.after is None else case.after)
 
 
 @pytest.mark.slow
@@ -80,7 +80,7 @@ def test_python_guard_matches_the_corpus(case, data):
 @every_image
 @pytest.mark.parametrize("case", INCREMENTS, ids=str)
 def test_script_matches_python_on_files(case, shell, data):
-    carried_out(case, shell, data)
+    check_case(case, shell, data)
 
 
 @pytest.mark.slow
@@ -88,7 +88,7 @@ def test_script_matches_python_on_files(case, shell, data):
 @every_shell
 @pytest.mark.parametrize("case", FOLDERS, ids=str)
 def test_script_matches_python_on_folders(case, shell, data):
-    carried_out(case, shell, data)
+    check_case(case, shell, data)
 
 
 @pytest.mark.slow
@@ -96,35 +96,35 @@ def test_script_matches_python_on_folders(case, shell, data):
 @pytest.mark.parametrize(("case", "code_in_core"), DIFFERENT, ids=str)
 def test_known_differences_between_script_and_python(case, code_in_core, server, shell, data):
     write(data, case.files)
-    assert code_of_core(server, data) == code_in_core
-    carried_out(case, shell, data)
+    assert run_python_guard(server, data) == code_in_core
+    check_case(case, shell, data)
 
 
 @pytest.mark.slow
 @every_image
 @pytest.mark.parametrize("head", FORMATS)
 def test_script_matches_python_on_base_compatibility(head, server, shell, data):
-    write(data, start_corpus.folder() | {start_corpus.BASE: head + b"\xff" + bytes(8)})
-    assert code(run(shell, data)) == code_of_core(server, data)
+    write(data, start_corpus.make_files() | {start_corpus.BASE: head + b"\xff" + bytes(8)})
+    assert get_error_code(run(shell, data)) == run_python_guard(server, data)
 
 
 @pytest.mark.slow
 @every_image
-@pytest.mark.parametrize("name", [start_corpus.BASE, start_corpus.OF_REDIS_6])
+@pytest.mark.parametrize("name", [start_corpus.BASE, start_corpus.REDIS_6_BASE])
 def test_an_unknown_type_in_the_base_is_not_called_damage(name, shell, data):
     base = start_corpus.WITH_TEXT[:-9] + b"\x28\x03new\x01\xff" + bytes(8)
     write(data, start_corpus.with_base(base, name))
     result = run(shell, data)
-    assert code(result) == "data.newer_server"
+    assert get_error_code(result) == "data.newer_server"
     assert "written by a newer server" in result.stderr
 
 
 @one_server
 @every_shell
 def test_newer_snapshot_warns_without_blocking_the_start(shell, data):
-    write(data, start_corpus.folder() | {"dump.rdb": start_corpus.OF_2038})
+    write(data, start_corpus.make_files() | {"dump.rdb": start_corpus.RDB_FROM_2038})
     result = run(shell, data)
-    assert code(result) == ""
+    assert get_error_code(result) == ""
     assert "dump.rdb is newer" in result.stdout
 
 
@@ -134,19 +134,22 @@ def test_newer_snapshot_warns_without_blocking_the_start(shell, data):
 def test_base_full_of_uuids_does_not_slow_the_start(shell, data):
     """A UUID's length byte (36) is `$`, which the scan could mistake for a command."""
     names = (f"${uuid.UUID(int=number * 3**75 % 2**128)}" for number in range(120_000))
-    write(data, start_corpus.folder() | {start_corpus.BASE: b"REDIS0011" + "".join(names).encode()})
-    assert code(run(shell, data)) == ""
+    write(
+        data,
+        start_corpus.make_files() | {start_corpus.BASE: b"REDIS0011" + "".join(names).encode()},
+    )
+    assert get_error_code(run(shell, data)) == ""
 
 
 @one_server
 @every_shell
 def test_single_server_rejects_a_sentinel_members_volume(shell, data):
-    files = start_corpus.folder() | {"sentinel/sentinel.conf": b"port 26379\n"}
+    files = start_corpus.make_files() | {"sentinel/sentinel.conf": b"port 26379\n"}
     write(data, files)
     result = run(shell, data)
-    assert code(result) == "data.foreign"
+    assert get_error_code(result) == "data.foreign"
     assert "topology: sentinel" in result.stderr
-    assert contents(data) == files
+    assert read_files(data) == files
 
 
 @pytest.mark.slow
@@ -155,22 +158,24 @@ def test_single_server_rejects_a_sentinel_members_volume(shell, data):
 def test_command_names_are_scanned_once_per_pod(shell, data):
     script = data.with_name("start.sh")
     paths = ScriptPaths(str(data), "/missing/redis.conf", str(data.with_name("users.acl")))
-    script.write_text(pod_scripts.start_script(started.WITH_PASSWORDS, paths))
-    write(data, start_corpus.folder())
-    assert code(shell.run(script, environ=started.PASSWORDS)) == ""
-    write(data, start_corpus.folder(start_corpus.CONFIG))  # by whoever may write into a running pod
-    assert code(shell.run(script, environ=started.PASSWORDS)) == ""
+    script.write_text(pod_scripts.render_start_script(started.WITH_PASSWORDS, paths))
+    write(data, start_corpus.make_files())
+    assert get_error_code(shell.run(script, environ=started.PASSWORDS)) == ""
+    write(
+        data, start_corpus.make_files(start_corpus.CONFIG)
+    )  # by whoever may write into a running pod
+    assert get_error_code(shell.run(script, environ=started.PASSWORDS)) == ""
     data.with_name("users.acl.known").unlink()
-    assert code(shell.run(script, environ=started.PASSWORDS)) == "data.corrupt"
+    assert get_error_code(shell.run(script, environ=started.PASSWORDS)) == "data.corrupt"
 
 
 @one_server
 @every_shell
 @pytest.mark.parametrize("name", ["cut", "appendonlydir/appendonly.aof.2.incr.aof"])
 def test_nothing_is_written_through_a_link(name, shell, data):
-    write(data, start_corpus.folder(start_corpus.WHOLE + start_corpus.SET[:-4]))
+    write(data, start_corpus.make_files(start_corpus.WHOLE + start_corpus.SET[:-4]))
     outside = data.with_name("outside")
     outside.mkdir()
     (data / name).symlink_to(outside)
-    assert code(run(shell, data)) == "data.foreign"
+    assert get_error_code(run(shell, data)) == "data.foreign"
     assert not list(outside.iterdir())

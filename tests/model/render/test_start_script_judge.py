@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from sturdis.access.local import binaries
 from sturdis.model.aof import resp
-from sturdis.model.aof.scan import Scan, Tail, scan, torn_bytes
+from sturdis.model.aof.scan import AofScanResult, TailKind, count_torn_bytes, scan
 from sturdis.model.render import scripts
 from tests.support import shells
 from tests.support.append_only import EXEC, MULTI, UNITS, command
@@ -23,11 +23,11 @@ pytestmark = [
 ]
 
 SCAN = Path(scripts.__path__[0], "scan.awk")
-NEVER = b"|".join(resp.NEVER_WRITTEN).decode()
+NEVER = b"|".join(resp.FORBIDDEN_COMMANDS).decode()
 SCRIPT = f"""tr '\\000\\001' '\\001\\002' | awk -v size="$1" -v never='{NEVER}' -f '{SCAN}'"""
 SET = command(b"SET", b"k", b"v")
 
-Judge = Callable[[bytes], Scan]
+Judge = Callable[[bytes], AofScanResult]
 
 
 @pytest.fixture(scope="module")
@@ -35,15 +35,15 @@ def awk_scan(shell_name, tmp_path_factory):
     folder = tmp_path_factory.mktemp("image")
     shell = shells.shell(shell_name, str(binaries.find_embedded()), folder)
 
-    def run_scan(text: bytes) -> Scan:
+    def run_scan(text: bytes) -> AofScanResult:
         result = subprocess.run(
             [*shell.command, "-c", SCRIPT, "sh", str(len(text))],
             input=text, capture_output=True, check=True, env={"PATH": shell.path},
         )  # fmt: skip
         assert not result.stderr
         kind, safe, odd, torn = result.stdout.decode().split()
-        assert int(torn) == torn_bytes([text]) or kind in ("nuls", "corrupt")
-        return Scan(len(text), int(safe), Tail[kind.upper()], int(odd))
+        assert int(torn) == count_torn_bytes([text]) or kind in ("nuls", "corrupt")
+        return AofScanResult(len(text), int(safe), TailKind[kind.upper()], int(odd))
 
     return run_scan
 

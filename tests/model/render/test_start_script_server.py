@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.kubernetes import logins
-from sturdis.access.redis.client import Link
-from sturdis.drill.events import Done
-from sturdis.drill.ledger import Fate
+from sturdis.access.redis.client import RedisConnection
+from sturdis.drill.events import JobProcessed
+from sturdis.drill.ledger import JobOutcome
 from sturdis.errors import AccessError
 from sturdis.model.aof.scan import scan
 from sturdis.model.render import redis_conf
-from sturdis.model.render.pod_scripts import every_queue_script, queue_script
+from sturdis.model.render.pod_scripts import load_all_queues_script, render_queue_script
 from sturdis.model.replies import ErrorReply
 from sturdis.model.spec import Monitoring, Spec
 from tests.drill import torn
@@ -25,10 +25,10 @@ from tests.support import loads, shells, started
 from tests.support.loads import NODE, PYTHON
 from tests.support.running import SERVERS
 from tests.support.scrapes import assert_new_exporter_is_never_refused, exporter, scrape
-from tests.support.servers import PATIENCE
+from tests.support.servers import WAIT_TIMEOUT_SECONDS
 from tests.support.shells import IMAGES
 from tests.support.start_script import run
-from tests.support.started import PASSWORDS, WITH_PASSWORDS, Started
+from tests.support.started import PASSWORDS, WITH_PASSWORDS, PodServer
 
 SEED = 2048
 CUTS = 12
@@ -66,14 +66,14 @@ def dash(server, tmp_path_factory):
 def auth_server(dash, tmp_path_factory):
     """Give a server with passwords."""
     folder = tmp_path_factory.mktemp("pod")
-    with started.started(dash, folder, WITH_PASSWORDS, PASSWORDS) as instance:
+    with started.start_pod_server(dash, folder, WITH_PASSWORDS, PASSWORDS) as instance:
         yield instance
 
 
-def as_user(name: str, one: Started) -> Link:
+def connect_as(name: str, one: PodServer) -> RedisConnection:
     (user,) = (user for user in redis_conf.USERS if user.name == name)
     username = None if name == "default" else name
-    return Link(one.address(username, PASSWORDS[user.variable]))
+    return RedisConnection(one.address(username, PASSWORDS[user.variable]))
 
 
 @pytest.fixture(scope="module")
@@ -86,14 +86,17 @@ def bullmq(server, tmp_path_factory):
 @pytest.mark.slow
 @every_image
 def test_server_is_the_containers_main_process(shell, tmp_path):
-    with started.started(shell, tmp_path, Spec()) as instance:
-        with Link(instance.address()) as conn:
+    with started.start_pod_server(shell, tmp_path, Spec()) as instance:
+        with RedisConnection(instance.address()) as conn:
             assert conn.call("SET", "k", "v") == b"OK"
             info = conn.call("INFO", "server")
         assert isinstance(info, bytes)
         assert f"process_id:{instance.process.pid}\r\n".encode() in info
     assert instance.process.returncode == 0, "SIGTERM reached the server itself"
-    with started.started(shell, tmp_path, Spec()) as instance, Link(instance.address()) as conn:
+    with (
+        started.start_pod_server(shell, tmp_path, Spec()) as instance,
+        RedisConnection(instance.address()) as conn,
+    ):
         assert conn.call("GET", "k") == b"v"
 
 
@@ -122,19 +125,19 @@ def test_script_truncates_bullmq_data_where_python_does(bullmq, shell, tmp_path)
 def test_bullmq_works_as_the_application_user(language, auth_server, tmp_path):
     address = auth_server.address(password=PASSWORDS["REDISCLI_AUTH"])
     with loads.load(address, tmp_path, language, rate=200.0) as load:
-        loads.wait_for_events(tmp_path, Done, 20)
+        loads.wait_for_events(tmp_path, JobProcessed, 20)
         load.stop_adding()
-        load.wait_until_added(PATIENCE)
+        load.wait_until_added(WAIT_TIMEOUT_SECONDS)
         loads.drain(address)
         load.end()
     accounting = loads.account(address, tmp_path)
-    assert accounting.outcome_counts == {Fate.PROCESSED: accounting.asked}
+    assert accounting.outcome_counts == {JobOutcome.PROCESSED: accounting.asked}
 
 
 @every_server
 @pytest.mark.tier("dash")
 def test_application_user_cannot_reconfigure_the_server(auth_server):
-    with as_user("default", auth_server) as conn:
+    with connect_as("default", auth_server) as conn:
         for line in FORBIDDEN:
             reply = conn.call(*line.split())
             assert isinstance(reply, ErrorReply), line
@@ -148,7 +151,7 @@ def test_application_user_cannot_reconfigure_the_server(auth_server):
 @every_server
 @pytest.mark.tier("dash")
 def test_sturdis_user_has_all_permissions(auth_server):
-    with as_user("sturdis", auth_server) as conn:
+    with connect_as("sturdis", auth_server) as conn:
         assert conn.call("CONFIG", "SET", "maxclients", 5000) == b"OK"
         assert conn.call("ACL", "WHOAMI") == b"sturdis"
         assert conn.call("SELECT", 3) == b"OK"
@@ -160,10 +163,10 @@ def test_sturdis_user_has_all_permissions(auth_server):
 @every_server
 @pytest.mark.tier("dash")
 def test_the_exporter_reads_no_value_and_writes_nothing(auth_server):
-    with as_user("default", auth_server) as conn:
+    with connect_as("default", auth_server) as conn:
         conn.call("SET", "bull:q:id", "1")
         conn.call("RPUSH", "bull:q:wait", "1")
-    with as_user("exporter", auth_server) as conn:
+    with connect_as("exporter", auth_server) as conn:
         for line in ("GET bull:q:id", "SET a b", "LRANGE bull:q:wait 0 1", "CONFIG SET port 1"):
             reply = conn.call(*line.split())
             assert isinstance(reply, ErrorReply), line
@@ -176,7 +179,7 @@ def test_the_exporter_reads_no_value_and_writes_nothing(auth_server):
 @pytest.mark.tier("dash")
 @pytest.mark.tier("exporter")
 def test_the_real_exporter_scrapes_as_its_user(auth_server, tmp_path):
-    with as_user("sturdis", auth_server) as conn:
+    with connect_as("sturdis", auth_server) as conn:
         conn.call("RPUSH", "bull:seen:wait", "1", "2")
         conn.call("ACL", "LOG", "RESET")
     environ = {
@@ -185,7 +188,7 @@ def test_the_real_exporter_scrapes_as_its_user(auth_server, tmp_path):
         "REDIS_EXPORTER_SCRIPT": str(tmp_path / "queues.lua"),
     }
     spec = Spec(monitoring=Monitoring(queues=("seen",)))
-    (tmp_path / "queues.lua").write_text(queue_script(spec))
+    (tmp_path / "queues.lua").write_text(render_queue_script(spec))
     with exporter(f"redis://127.0.0.1:{auth_server.port}", **environ) as url:
         scraped = scrape(url)
     assert scraped.value("redis_up") == 1
@@ -194,7 +197,7 @@ def test_the_real_exporter_scrapes_as_its_user(auth_server, tmp_path):
         (*key, value) for key, value in scraped.values.items() if key[0] == "redis_script_values"
     )
     assert waiting == 2
-    with as_user("sturdis", auth_server) as conn:
+    with connect_as("sturdis", auth_server) as conn:
         refusals = conn.call("ACL", "LOG")
     assert isinstance(refusals, tuple)
     # Any `verify` on this machine may have tried its own password here.
@@ -206,10 +209,10 @@ def test_the_real_exporter_scrapes_as_its_user(auth_server, tmp_path):
 @pytest.mark.tier("new-exporter")
 def test_a_new_exporter_is_refused_no_command(shell, tmp_path):
     script = tmp_path / "every-queue.lua"
-    script.write_text(every_queue_script())
+    script.write_text(load_all_queues_script())
     with (
-        started.started(shell, tmp_path, WITH_PASSWORDS, PASSWORDS) as server,
-        as_user("sturdis", server) as admin,
+        started.start_pod_server(shell, tmp_path, WITH_PASSWORDS, PASSWORDS) as server,
+        connect_as("sturdis", server) as admin,
     ):
         assert_new_exporter_is_never_refused(
             admin,
@@ -219,7 +222,7 @@ def test_a_new_exporter_is_refused_no_command(shell, tmp_path):
         )
 
 
-def inside(one: Started, script: str, *args: str) -> list[str]:
+def run_in_container(one: PodServer, script: str, *args: str) -> list[str]:
     """Run a script as in the server's container."""
     command = ["sh", "-c", script, "sh", f"{one.port}", *args]
     environ = {**os.environ, **PASSWORDS}
@@ -237,15 +240,20 @@ def digest(password: str) -> str:
 @pytest.mark.tier("redis-server")  # its client
 def test_new_password_is_added_without_a_restart(auth_server):
     users = [user.name for user in redis_conf.USERS]
-    known = inside(auth_server, logins.SHOW, *users)
+    known = run_in_container(auth_server, logins.LIST_HASHES_SCRIPT, *users)
     assert known == [f"{user.name} {digest(PASSWORDS[user.variable])}" for user in redis_conf.USERS]
-    with as_user("default", auth_server) as connected:
+    with connect_as("default", auth_server) as connected:
         pairs = ("default", digest("new"), "sturdis", digest("ours"))
-        assert inside(auth_server, logins.LEARN, *pairs) == ["OK", "OK"]
+        assert run_in_container(auth_server, logins.ADD_PASSWORDS_SCRIPT, *pairs) == ["OK", "OK"]
         assert connected.call("PING") == b"PONG", "who is connected stays so"
-    with as_user("default", auth_server), Link(auth_server.address(password="new")) as conn:
+    with (
+        connect_as("default", auth_server),
+        RedisConnection(auth_server.address(password="new")) as conn,
+    ):
         assert conn.call("ACL", "WHOAMI") == b"default"
-    assert f"default {digest('new')}" in inside(auth_server, logins.SHOW, *users)
+    assert f"default {digest('new')}" in run_in_container(
+        auth_server, logins.LIST_HASHES_SCRIPT, *users
+    )
 
 
 @pytest.mark.slow
@@ -253,9 +261,9 @@ def test_new_password_is_added_without_a_restart(auth_server):
 @pytest.mark.tier("dash")
 def test_a_password_that_is_being_replaced_survives_a_restart(dash, tmp_path):
     environ = {**PASSWORDS, "PREVIOUS_PASSWORD": "the $(old) one"}
-    with started.started(dash, tmp_path, WITH_PASSWORDS, environ) as instance:
+    with started.start_pod_server(dash, tmp_path, WITH_PASSWORDS, environ) as instance:
         for password in ("the $(old) one", PASSWORDS["REDISCLI_AUTH"]):
-            with Link(instance.address(password=password)) as conn:
+            with RedisConnection(instance.address(password=password)) as conn:
                 assert conn.call("ACL", "WHOAMI") == b"default"
 
 
@@ -264,7 +272,7 @@ def test_a_password_that_is_being_replaced_survives_a_restart(dash, tmp_path):
 def test_password_is_required(auth_server):
     for address in (auth_server.address(), auth_server.address(password="wrong")):
         with pytest.raises(AccessError):
-            Link(address).call("PING")
+            RedisConnection(address).call("PING")
 
 
 @every_server

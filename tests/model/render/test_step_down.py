@@ -7,14 +7,14 @@ import threading
 import pytest
 
 from sturdis.model.render import hand_over
-from tests.support.pods import SPEC, running_pods, settled
+from tests.support.pods import SPEC, running_pods, wait_until_settled
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier(name) for name in ("redis-server", "busybox", "dash")]
 
 
 @contextlib.contextmanager
-def starved(process):
+def starve_process(process):
     """Let a process run only for moments, as on a node that is short of CPU."""
     stopped = threading.Event()
 
@@ -36,10 +36,10 @@ def starved(process):
 @pytest.mark.slow
 def test_only_a_master_hands_over_and_loses_no_write(tmp_path):
     with running_pods(SPEC, tmp_path) as pods:
-        master = settled(pods)
+        master = wait_until_settled(pods)
         successor = pods[(pods.index(master) + 1) % len(pods)]
-        assert successor.run(hand_over.STOP).returncode == 0
-        assert settled(pods) is master
+        assert successor.run(hand_over.PRE_STOP_SCRIPT_NAME).returncode == 0
+        assert wait_until_settled(pods) is master
 
         replies, stopped = [], threading.Event()
 
@@ -51,12 +51,12 @@ def test_only_a_master_hands_over_and_loses_no_write(tmp_path):
         writer.start()
         try:
             wait_until(lambda: any(isinstance(reply, int) for reply in replies), "a write")
-            with starved(successor.containers["sentinel.sh"]):
-                result = master.run(hand_over.STOP)
+            with starve_process(successor.containers["sentinel.sh"]):
+                result = master.run(hand_over.PRE_STOP_SCRIPT_NAME)
         finally:
             stopped.set()
             writer.join()
         assert result.returncode == 0, result.stderr
-        assert settled(pods) is successor
+        assert wait_until_settled(pods) is successor
         acknowledged = max(reply for reply in replies if isinstance(reply, int))
         assert int(successor.call("GET", "writes")) >= acknowledged

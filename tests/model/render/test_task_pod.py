@@ -4,8 +4,13 @@ import click
 import pytest
 
 from sturdis.cli import main
-from sturdis.cli.shared.in_cluster import implied_words, localized, posix_zone, typed_words
-from sturdis.data.restore.in_cluster import failure
+from sturdis.cli.shared.in_cluster import (
+    build_pod_args,
+    iter_implied_args,
+    rewrite_suggested_commands,
+    to_posix_timezone,
+)
+from sturdis.data.restore.in_cluster import get_startup_failure
 from sturdis.errors import SpecError, UsageError
 from sturdis.model.commands import Commands
 from sturdis.model.render import objects, task_pod
@@ -20,14 +25,14 @@ SAFE = "age1ujky8htwzg0an7xte0rtm7zj5sqpes9sxpjgd3stlt5grnuz0yksv04ad8"
 OF_A_ROLE = "serviceAccount: backup, region: eu-west-1, endpoint: 'https://s3.corp', caSecret: corp"
 
 
-def rendered(keys="secret: bucket", more=""):
+def render_manifests(keys="secret: bucket", more=""):
     text = f"archive: {{store: '{STORE}', {keys}}}\ntools: {{image: 'sturdis:1'}}\n{more}"
     return objects.deployment(specfile.parse(text, source="sturdis.yaml"))
 
 
 def test_archiver_and_task_get_service_account_and_only_the_ca_certificate():
-    manifests = rendered(OF_A_ROLE)
-    task = task_pod.pod("task", manifests["archive.yaml"], manifests["statefulset.yaml"], {})
+    manifests = render_manifests(OF_A_ROLE)
+    task = task_pod.build_pod("task", manifests["archive.yaml"], manifests["statefulset.yaml"], {})
     for pod in (manifests["archive.yaml"]["spec"]["template"]["spec"], task["spec"]):
         (container,) = pod["containers"]
         environ = {entry["name"]: entry.get("value") for entry in container["env"]}
@@ -43,8 +48,8 @@ def test_archiver_and_task_get_service_account_and_only_the_ca_certificate():
 
 
 def test_only_archiver_and_task_get_the_key_and_old_images_reject_it():
-    manifests = rendered(f"keySecret: sealed, recipients: [{SAFE}]")
-    task = task_pod.pod("task", manifests["archive.yaml"], manifests["statefulset.yaml"], {})
+    manifests = render_manifests(f"keySecret: sealed, recipients: [{SAFE}]")
+    task = task_pod.build_pod("task", manifests["archive.yaml"], manifests["statefulset.yaml"], {})
     archiver = manifests["archive.yaml"]["spec"]["template"]["spec"]
     for pod in (archiver, task["spec"]):
         (container,) = pod["containers"]
@@ -54,18 +59,18 @@ def test_only_archiver_and_task_get_the_key_and_old_images_reject_it():
         assert {"name": "STURDIS_KEY_FILE", "value": path} in container["env"]
         assert {"name": "STURDIS_RECIPIENTS", "value": SAFE} in container["env"]
     assert f"--key-file {path} --recipient {SAFE}" in " ".join(archiver["containers"][0]["args"])
-    assert task_pod.archived_by(manifests["archive.yaml"]).store == STORE
+    assert task_pod.extract_backup_endpoints(manifests["archive.yaml"]).store == STORE
     assert [name for name, manifest in manifests.items() if "sealed" in str(manifest)] == [
         "archive.yaml"
     ]
     with pytest.raises(SpecError) as exc_info:
-        rendered(f"recipients: [{SAFE}]")
+        render_manifests(f"recipients: [{SAFE}]")
     assert "requires keySecret" in exc_info.value.why
 
 
 def test_task_is_a_server_client_and_not_an_archive_endpoint():
-    manifests = rendered(more="access: {networkPolicy: true}")
-    task = task_pod.pod("task", manifests["archive.yaml"], None, {})
+    manifests = render_manifests(more="access: {networkPolicy: true}")
+    task = task_pod.build_pod("task", manifests["archive.yaml"], None, {})
     labels = task["metadata"]["labels"].items()
     admitted = manifests["networkpolicy.yaml"]["spec"]["ingress"][0]["from"][0]["podSelector"]
     assert admitted["matchLabels"].items() <= labels
@@ -76,16 +81,17 @@ def test_task_is_a_server_client_and_not_an_archive_endpoint():
 def test_group_is_reached_by_sentinels_and_keeps_the_archive_owner():
     closed = "access: {passwordSecret: logins}"
     single, group = (
-        rendered(more=extra_yaml)["archive.yaml"] for extra_yaml in (closed, "topology: sentinel")
+        render_manifests(more=extra_yaml)["archive.yaml"]
+        for extra_yaml in (closed, "topology: sentinel")
     )
-    assert task_pod.archived_by(group) == task_pod.Archived(STORE, TARGET)
+    assert task_pod.extract_backup_endpoints(group) == task_pod.BackupEndpoints(STORE, TARGET)
     arguments = group["spec"]["template"]["spec"]["containers"][0]["args"]
-    assert arguments[-2] == task_pod.archived_by(single).target
+    assert arguments[-2] == task_pod.extract_backup_endpoints(single).target
 
 
 def test_sentinel_group_rejects_max_loss():
     with pytest.raises(SpecError, match=r"archive\.maxLoss"):
-        rendered("maxLoss: 10s", "topology: sentinel")
+        render_manifests("maxLoss: 10s", "topology: sentinel")
 
 
 @pytest.mark.parametrize(
@@ -107,10 +113,12 @@ def test_sentinel_group_rejects_max_loss():
     ],
 )
 def test_advice_from_the_pod_works_locally(printed, shown):
-    assert localized(printed, Commands(context="prod"), (STORE, TARGET)) == (shown or printed)
+    assert rewrite_suggested_commands(printed, Commands(context="prod"), (STORE, TARGET)) == (
+        shown or printed
+    )
 
 
-def in_the_pod(line):
+def build_pod_command(line):
     """Return the command line that the pod gets for one that is typed with --context."""
     ctx, args = click.Context(main.group), [*line.split(), "--context", "prod", "-n", "jobs"]
     while isinstance(group := ctx.command, click.Group):
@@ -118,7 +126,9 @@ def in_the_pod(line):
         command = group.get_command(ctx, name)
         ctx = click.Context(command, ctx, name)
     command.parse_args(ctx, args)
-    return " ".join([*typed_words(ctx), *implied_words(ctx, task_pod.Archived(STORE, "URL"))])
+    return " ".join(
+        [*build_pod_args(ctx), *iter_implied_args(ctx, task_pod.BackupEndpoints(STORE, "URL"))]
+    )
 
 
 @pytest.mark.parametrize(
@@ -142,17 +152,17 @@ def in_the_pod(line):
     ],
 )
 def test_pod_gets_typed_arguments_and_deployment_addresses(line, sent):
-    assert in_the_pod(line) == sent
+    assert build_pod_command(line) == sent
 
 
 @pytest.mark.parametrize("line", ["restore --into here", "archive missing --export jobs.jsonl"])
 def test_rejects_local_files(line):
     with pytest.raises(UsageError, match="cannot be combined with --context"):
-        in_the_pod(line)
+        build_pod_command(line)
 
 
 def test_pod_gets_the_local_time_zone_with_dst():
-    assert posix_zone(":Europe/Berlin") == "CET-1CEST,M3.5.0,M10.5.0/3"
+    assert to_posix_timezone(":Europe/Berlin") == "CET-1CEST,M3.5.0,M10.5.0/3"
 
 
 @pytest.mark.parametrize(
@@ -166,4 +176,4 @@ def test_pod_gets_the_local_time_zone_with_dst():
 )
 def test_a_pod_that_cannot_start_is_not_waited_for(state, why):
     status = {"phase": "Pending", "initContainerStatuses": [{"name": "server", "state": state}]}
-    assert failure({"status": status}) == why
+    assert get_startup_failure({"status": status}) == why

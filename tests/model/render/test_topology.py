@@ -11,7 +11,7 @@ CLOSED = "access: {passwordSecret: auth}\n"
 BASE_ALONE = "environments: {}\n"
 
 
-def warnings(folder, before: str, after: str, *, helm: bool = False) -> str:
+def render_warnings(folder, before: str, after: str, *, helm: bool = False) -> str:
     file = folder / "sturdis.yaml"
     for text in (before, after):
         file.write_text(HEAD + text)
@@ -23,7 +23,7 @@ def warnings(folder, before: str, after: str, *, helm: bool = False) -> str:
 @pytest.mark.parametrize("helm", [False, True])
 def test_scale_down_requires_a_handover(tmp_path, helm):
     single_spec = CLOSED + BASE_ALONE
-    output = warnings(tmp_path, f"{single_spec}topology: sentinel\n", single_spec, helm=helm)
+    output = render_warnings(tmp_path, f"{single_spec}topology: sentinel\n", single_spec, helm=helm)
     assert "A sync alone" in output
     assert "\n  sturdis apply --prepare\n" in output
     assert "no longer require a password" not in output
@@ -31,17 +31,17 @@ def test_scale_down_requires_a_handover(tmp_path, helm):
 
 def test_only_the_environment_that_changes_is_named(tmp_path):
     spec = CLOSED + "environments: {stage: {}, prod: {topology: %s}}\n"
-    output = warnings(tmp_path, spec % "sentinel", spec % "single")
+    output = render_warnings(tmp_path, spec % "sentinel", spec % "single")
     assert "--prepare --env prod" in output
     assert "stage" not in output
 
 
 def test_reports_password_added_or_removed_with_sentinels(tmp_path):
     sentinel_spec = f"{BASE_ALONE}topology: sentinel\n"
-    assert "do not push" in warnings(tmp_path, BASE_ALONE, sentinel_spec)
-    assert "passwordSecret: redis-passwords" in warnings(tmp_path, sentinel_spec, BASE_ALONE)
+    assert "do not push" in render_warnings(tmp_path, BASE_ALONE, sentinel_spec)
+    assert "passwordSecret: redis-passwords" in render_warnings(tmp_path, sentinel_spec, BASE_ALONE)
 
 
 def test_other_changes_give_no_topology_note(tmp_path):
     sentinel_spec = f"{CLOSED}{BASE_ALONE}topology: sentinel\n"
-    assert not warnings(tmp_path, sentinel_spec, f"{sentinel_spec}memory: {{limit: 2Gi}}\n")
+    assert not render_warnings(tmp_path, sentinel_spec, f"{sentinel_spec}memory: {{limit: 2Gi}}\n")

@@ -30,7 +30,7 @@ VALUES = st.recursive(
 @pytest.mark.slow
 @given(st.dictionaries(STRINGS, VALUES, max_size=4), st.booleans())
 def test_round_trips_in_yaml_1_1_and_1_2(value, compact):
-    text = yamltext.document(value, "A comment.", compact=compact)
+    text = yamltext.dump_document(value, "A comment.", compact=compact)
     assert yaml.safe_load(text) == value
     assert YAML(typ="safe", pure=True).load(io.StringIO(text)) == value
 
@@ -38,19 +38,23 @@ def test_round_trips_in_yaml_1_1_and_1_2(value, compact):
 @pytest.mark.slow
 @given(st.dictionaries(STRINGS, VALUES, max_size=4))
 def test_output_is_deterministic(value):
-    assert yamltext.document(value) == yamltext.document(yaml.safe_load(yamltext.document(value)))
+    assert yamltext.dump_document(value) == yamltext.dump_document(
+        yaml.safe_load(yamltext.dump_document(value))
+    )
 
 
 def test_plain_words_are_unquoted():
-    text = yamltext.document({"image": "redis:8.0.5", "path": "/data", "yes": "yes", "on": "1e3"})
+    text = yamltext.dump_document(
+        {"image": "redis:8.0.5", "path": "/data", "yes": "yes", "on": "1e3"}
+    )
     assert text == 'image: redis:8.0.5\npath: /data\n"yes": "yes"\n"on": "1e3"\n'
 
 
 def test_multiline_text_keeps_its_lines():
-    assert yamltext.document({"script": "a\nb\n"}) == "script: |\n  a\n  b\n"
-    assert yamltext.document({"long": "word " * 100}).count("\n") == 1
+    assert yamltext.dump_document({"script": "a\nb\n"}) == "script: |\n  a\n  b\n"
+    assert yamltext.dump_document({"long": "word " * 100}).count("\n") == 1
 
 
 def test_a_stream_is_read_as_its_documents():
     values = [{"a": "1"}, {"b": "2"}]
-    assert list(yaml.safe_load_all(yamltext.stream(values))) == values
+    assert list(yaml.safe_load_all(yamltext.dump_documents(values))) == values

@@ -89,7 +89,7 @@ def test_ignores_byte_order_mark(tmp_path):
     assert (values["name"], values["memory"]["limit"]) == ("mine", "256Mi")
 
 
-def shown(**environ: str):
+def show_spec(**environ: str):
     return sturdis("spec", "show", "--json", env={**os.environ, **environ})
 
 
@@ -97,21 +97,21 @@ def test_variable_selects_the_spec(tmp_path):
     (tmp_path / "named.yaml").write_text("name: named\n")
     Path("sturdis.yaml").write_text("name: here\n")
     named = str(tmp_path / "named.yaml")
-    assert json.loads(shown(STURDIS_SPEC=named).stdout)["name"] == "named"
-    assert json.loads(shown(STURDIS_SPEC="").stdout)["name"] == "here"
+    assert json.loads(show_spec(STURDIS_SPEC=named).stdout)["name"] == "named"
+    assert json.loads(show_spec(STURDIS_SPEC="").stdout)["name"] == "here"
     both = sturdis("spec", "show", "--json", "--spec", "sturdis.yaml",
                    env={**os.environ, "STURDIS_SPEC": named})  # fmt: skip
     assert json.loads(both.stdout)["name"] == "here"
 
 
 def test_reports_missing_spec_named_by_the_variable():
-    result = shown(STURDIS_SPEC="/missing/sturdis.yaml")
+    result = show_spec(STURDIS_SPEC="/missing/sturdis.yaml")
     assert json.loads(result.stdout)["error"]["code"] == "spec.unreadable"
 
 
 def test_the_default_spec_may_end_in_yml():
     Path("sturdis.yml").write_text("storage: {class: fast}\n")
-    assert json.loads(shown().stdout)["storage"]["class"] == "fast"
+    assert json.loads(show_spec().stdout)["storage"]["class"] == "fast"
     assert load.load_spec().storage.storage_class == "fast"
     assert (
         "sturdis.yml does not define the environment"
@@ -125,7 +125,7 @@ def test_conflicting_default_specs_require_a_choice():
     result = sturdis("spec", "show")
     assert (result.returncode, error_code(result)) == (2, "spec.invalid")
     assert "both sturdis.yaml and sturdis.yml" in result.stderr
-    assert json.loads(shown(STURDIS_SPEC="sturdis.yml").stdout)["name"] == "short"
+    assert json.loads(show_spec(STURDIS_SPEC="sturdis.yml").stdout)["name"] == "short"
 
 
 def test_equal_default_specs_warn_unless_linked():
@@ -135,4 +135,4 @@ def test_equal_default_specs_warn_unless_linked():
     assert "and an identical sturdis.yml" in sturdis("spec", "show").stderr
     Path("sturdis.yaml").unlink()
     Path("sturdis.yaml").symlink_to("sturdis.yml")
-    assert (load.load_spec().name, load.duplicate_warning()) == ("same", "")
+    assert (load.load_spec().name, load.get_duplicate_file_warning()) == ("same", "")

@@ -18,8 +18,11 @@ DRILL = "name: mine\nhypothesis: It holds.\nundo: It ends.\nneeds: []\n"
 
 FILES = {
     "spec": (load.load_spec, "name: mine\nenvironments: {prod: {}}\n"),
-    "drill": (lambda path: scenario_files.find(str(path)), DRILL + "fault: {kind: kill}\n"),
-    "hooks": (hooks.read, "kill: [kill-on, '{node}']\n"),
+    "drill": (
+        lambda path: scenario_files.load_scenario(str(path)),
+        DRILL + "fault: {kind: kill}\n",
+    ),
+    "hooks": (hooks.load_hooks, "kill: [kill-on, '{node}']\n"),
 }
 
 
@@ -90,7 +93,7 @@ def test_a_quoted_number_gets_a_hint():
 
 def test_editors_accept_the_version_and_durations():
     values = {"format": 1, "archive": {"keep": "2 weeks", "maxLoss": "1m30s"}}
-    assert jsonschema_rs.validator_for(schema.schema()).is_valid(values)
+    assert jsonschema_rs.validator_for(schema.build_schema()).is_valid(values)
 
 
 @pytest.mark.parametrize(
@@ -98,7 +101,7 @@ def test_editors_accept_the_version_and_durations():
 )
 def test_the_spec_takes_durations(keep, passed_on):
     spec = specfile.parse(f"archive: {{keep: {keep}, maxLoss: 1m30s}}", source="x.yaml")
-    assert (specs.archive_keep(spec), specs.max_loss(spec)) == (passed_on, 90)
+    assert (specs.format_backup_retention(spec), specs.max_loss_seconds(spec)) == (passed_on, 90)
 
 
 @pytest.mark.parametrize(
@@ -124,7 +127,9 @@ def test_drill_durations_equal_numbers_in_the_fields_unit():
     )
     typed = fields.format("0.07s", "1500ms", "300ms", 2, "2s", "1m30s")
     numbers = fields.format(70, 1.5, 0.3, 2, 2000, 90)
-    assert scenario.read(DRILL + typed, source="") == scenario.read(DRILL + numbers, source="")
+    assert scenario.parse_scenario(DRILL + typed, source="") == scenario.parse_scenario(
+        DRILL + numbers, source=""
+    )
 
 
 @pytest.mark.parametrize(
@@ -137,6 +142,6 @@ def test_drill_durations_equal_numbers_in_the_fields_unit():
 )
 def test_rejects_invalid_drill_duration_with_line_number(fault, why):
     with pytest.raises(DrillError) as exc_info:
-        scenario.read(f"{DRILL}fault: {{kind: {fault}}}\n", source="x.yaml")
+        scenario.parse_scenario(f"{DRILL}fault: {{kind: {fault}}}\n", source="x.yaml")
     assert exc_info.value.why.startswith("line 5: ")
     assert why in exc_info.value.why

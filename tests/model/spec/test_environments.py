@@ -11,7 +11,7 @@ from sturdis.errors import SpecError, UsageError
 from sturdis.model.spec import file as specfile
 from sturdis.model.spec import show
 from sturdis.model.spec.file import SpecFile
-from tests.support.spec_problems import problems
+from tests.support.spec_problems import get_validation_errors
 
 pytestmark = pytest.mark.pure
 
@@ -20,14 +20,14 @@ def read(text: str) -> SpecFile:
     return specfile.read(text, source="x.yaml")
 
 
-def sizes(text: str) -> dict[str, str | int]:
+def get_storage_sizes(text: str) -> dict[str, str | int]:
     file = read(text)
     by_name = {name: deployment.spec.storage.size for name, deployment in file.environments.items()}
     return {"base": file.base.spec.storage.size} | by_name
 
 
 def test_uses_default_environments_when_none_are_given():
-    assert sizes("") == {"base": "10Gi", "stage": "5Gi", "prod": "20Gi"}
+    assert get_storage_sizes("") == {"base": "10Gi", "stage": "5Gi", "prod": "20Gi"}
 
 
 @pytest.mark.parametrize(
@@ -53,7 +53,7 @@ def test_uses_default_environments_when_none_are_given():
 def test_explicit_values_override_defaults(text, expected):
     if "prod" not in expected:
         text += "\ngitops: {environment: prod}"
-    assert sizes(text) == expected
+    assert get_storage_sizes(text) == expected
 
 
 def test_mappings_are_merged_and_values_and_lists_replaced():
@@ -180,11 +180,11 @@ environments:
     ],
 )
 def test_a_problem_of_an_environment_names_it_and_its_line(text, told):
-    assert problems(text) == told
+    assert get_validation_errors(text) == told
 
 
 def test_base_error_is_reported_once():
-    assert problems("storage: {size: 1Mi}\n").count("\n") == 0
+    assert get_validation_errors("storage: {size: 1Mi}\n").count("\n") == 0
 
 
 def test_unknown_environment_lists_the_known_ones():
@@ -207,14 +207,16 @@ environments:
       limit: 4Gi
     monitoring: {queues: [mail]}
 """)
-    prod = show.annotated(file, "prod").splitlines()
+    prod = show.render_annotated_yaml(file, "prod").splitlines()
     assert '  limit: "4Gi"  # from environments.prod, line 7' in prod
     assert '  fsync: "always"  # from the base, line 3' in prod
     assert '  queues: ["mail"]  # from environments.prod, line 8' in prod
     assert '  size: "20Gi"  # default for prod' in prod
     assert '  class: "longhorn-replicated"' in prod
     assert "  maxmemory: null  # which is 2.4Gi" in prod
-    assert '  limit: "2Gi"  # from the base, line 2' in show.annotated(file).splitlines()
+    assert (
+        '  limit: "2Gi"  # from the base, line 2' in show.render_annotated_yaml(file).splitlines()
+    )
 
 
 MEMORY = {"limit": st.sampled_from(["64Mi", "1.5G", 1 << 30, "1e9", "+2Gi", "2.Gi"])}
@@ -274,12 +276,12 @@ def test_output_round_trips(values):
     except SpecError as error:
         assert "too small" in error.why  # noqa: PT017  the rest of what is generated holds
         return
-    reparsed = specfile.read(show.annotated(file), source="shown")
+    reparsed = specfile.read(show.render_annotated_yaml(file), source="shown")
     assert reparsed.base.spec == file.base.spec
     assert {name: deployment.spec for name, deployment in reparsed.environments.items()} == {
         name: deployment.spec for name, deployment in file.environments.items()
     }
     for name, deployment in file.environments.items():
-        alone = specfile.read(show.annotated(file, name), source="shown")
+        alone = specfile.read(show.render_annotated_yaml(file, name), source="shown")
         assert alone.base.spec == deployment.spec
         assert not alone.environments

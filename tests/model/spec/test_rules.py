@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from sturdis.model import spec as specs
 from sturdis.model.spec import Memory, Spec, Storage, file, rules
 from sturdis.text import units
-from tests.support.spec_problems import problems
+from tests.support.spec_problems import get_validation_errors
 
 pytestmark = pytest.mark.pure
 
@@ -163,21 +163,23 @@ NO_ENVIRONMENTS = "environments: {}\n"
     ],
 )
 def test_reports_broken_rule_with_line_and_reason(text, told):
-    assert problems(text) == told
+    assert get_validation_errors(text) == told
 
 
 def test_rejects_password_in_an_address_without_printing_it():
-    message = problems("gitops: {repoURL: 'https://me:hunter2@example.org/x.git'}")
+    message = get_validation_errors("gitops: {repoURL: 'https://me:hunter2@example.org/x.git'}")
     assert "would be readable in Git" in message
     assert "hunter2" not in message
-    assert "hunter2" not in problems("gitops: {repoURL: 'https://me:hunter2 @example.org/x.git'}")
+    assert "hunter2" not in get_validation_errors(
+        "gitops: {repoURL: 'https://me:hunter2 @example.org/x.git'}"
+    )
     assert file.parse("gitops: {repoURL: 'git@example.org:x.git'}", source="x.yaml")
     assert file.parse("gitops: {repoURL: 'ssh://git@example.org:22/x'}", source="x.yaml")
 
 
 @pytest.mark.parametrize("written", ["Hunter2!", "[Hunter2!]", "12341234"])
 def test_rejects_password_as_secret_name_without_printing_it(written):
-    message = problems(f"access: {{passwordSecret: {written}}}")
+    message = get_validation_errors(f"access: {{passwordSecret: {written}}}")
     assert message == (
         "line 1: access.passwordSecret: not a valid Secret name; expected lowercase letters, "
         "digits, hyphens and dots, as in Kubernetes names"
@@ -214,14 +216,14 @@ def test_valid_spec_has_enough_resources(limit, maxmemory, size):
         and specs.maxmemory(spec) * 10 <= limit * 9
         and size >= 3 * specs.maxmemory(spec)
     )
-    assert fits == (not list(rules.broken(spec)))
+    assert fits == (not list(rules.find_violations(spec)))
 
 
 @given(st.integers(1 << 24, 1 << 45))
 def test_suggested_size_is_sufficient(maxmemory):
     small = Spec(memory=Memory(limit=maxmemory * 2, maxmemory=maxmemory), storage=Storage(size=1))
-    (problem,) = rules.broken(small)
+    (problem,) = rules.find_violations(small)
     suggested_size = units.parse_bytes(problem.what.rsplit(maxsplit=1)[1])
     fixed_spec = Spec(memory=small.memory, storage=Storage(size=suggested_size))
-    assert not list(rules.broken(fixed_spec))
+    assert not list(rules.find_violations(fixed_spec))
     assert suggested_size < maxmemory * 3 + (1 << 30)

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sturdis.model.spec.salvage import salvage
+from sturdis.model.spec.salvage import salvage_rules
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server
-from tests.support.watching import waiting
+from tests.support.watching import build_waiting_queue
 
 LINES = {
     "memory: 256Mi": None,
@@ -35,7 +35,7 @@ LINES = {
 )
 def test_a_typo_costs_no_other_line(wrong, position, deleted, inserted, line_end):
     typo = wrong[:position] + inserted + wrong[position + deleted :]
-    spec = salvage(line_end.join(typo if line == wrong else line for line in LINES))
+    spec = salvage_rules(line_end.join(typo if line == wrong else line for line in LINES))
     others = {entry for line, entry in LINES.items() if line != wrong} - {None, "heading"}
     assert others <= {*spec.expect, *spec.ignore}
 
@@ -48,7 +48,7 @@ def test_a_typo_costs_no_other_line(wrong, position, deleted, inserted, line_end
 def test_watch_applies_the_valid_lines_and_sends_the_mistake(wrong, home):
     (home / "sturdis.yaml").write_text(f"expect:\n  - mails:workers=none\n{wrong}\n")
     with start_server(home / "data") as server:
-        server.call_all([*waiting("mails", 3), *waiting("reports", 3)])
+        server.call_all([*build_waiting_queue("mails", 3), *build_waiting_queue("reports", 3)])
         args = ("watch", f"redis://{LOOPBACK}:{server.port}", "--once", "--json")
         printed = "".join(sturdis(*args).stdout for _round in range(2))
     notices = [notice for line in printed.splitlines() for notice in json.loads(line)["notices"]]

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.pure
 
 
 def test_schema_is_valid_and_self_contained():
-    schema = specschema.schema()
+    schema = specschema.build_schema()
     jsonschema_rs.meta.validate(schema)
     assert schema["$schema"] == "https://json-schema.org/draft/2020-12/schema"
     assert schema["$id"] == "urn:sturdis:spec"
@@ -29,14 +29,14 @@ def test_schema_is_valid_and_self_contained():
 
 
 def test_every_key_of_the_schema_is_described():
-    for name, section in specschema.schema()["$defs"].items():
+    for name, section in specschema.build_schema()["$defs"].items():
         for key, value in section["properties"].items():
             nested = value.get("anyOf", [{}])[0]
             assert value.get("description") or nested.get("description"), f"{name}.{key}"
 
 
 def test_schema_has_valid_defaults():
-    schema = specschema.schema()
+    schema = specschema.build_schema()
     properties = schema["$defs"]["Sturdis"]["properties"]
     defaults = {key: value["default"] for key, value in properties.items() if key != "format"}
     assert jsonschema_rs.validator_for(schema).is_valid(defaults)
@@ -66,7 +66,7 @@ def trees(kind: type[msgspec.Struct]) -> st.SearchStrategy[dict[str, Any]]:
     """Give mappings with the keys of `kind`, of which a few values are wrong."""
     keys: dict[str, st.SearchStrategy[Any]] = {}
     for field in msgspec.structs.fields(kind):
-        inner = environments.section_of(field.type)
+        inner = environments.get_section_type(field.type)
         default = field.default
         usual = st.just(default) if isinstance(default, str | int) else st.just(None)
         keys[field.encode_name] = trees(inner) if inner else st.one_of(usual, VALUES)
@@ -90,7 +90,7 @@ SPECS = st.builds(
 
 def read(values: object) -> bool:
     try:
-        msgspec.convert(values, environments.whole())
+        msgspec.convert(values, environments.build_config_file_type())
     except msgspec.ValidationError:
         return False
     return True
@@ -100,20 +100,20 @@ def read(values: object) -> bool:
 @given(SPECS)
 @settings(deadline=None)
 def test_the_schema_and_the_reader_agree(values):
-    assert jsonschema_rs.validator_for(specschema.schema()).is_valid(values) == read(values)
+    assert jsonschema_rs.validator_for(specschema.build_schema()).is_valid(values) == read(values)
 
 
-def paths(kind: type[msgspec.Struct], path: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
+def iter_paths(kind: type[msgspec.Struct], path: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
     for field in msgspec.structs.fields(kind):
         yield (*path, field.encode_name)
-        if inner := environments.section_of(field.type):
-            yield from paths(inner, (*path, field.encode_name))
+        if inner := environments.get_section_type(field.type):
+            yield from iter_paths(inner, (*path, field.encode_name))
 
 
 def test_schema_and_reader_agree_on_every_value():
-    schema = jsonschema_rs.validator_for(specschema.schema())
+    schema = jsonschema_rs.validator_for(specschema.build_schema())
     accepted = Counter[str]()
-    for path in paths(Spec):
+    for path in iter_paths(Spec):
         for whole_path in (path, ("environments", "prod", *path)):
             for value in [*WORDS, *OTHERS]:
                 values: Any = value
@@ -130,7 +130,7 @@ def test_schema_and_reader_agree_on_every_value():
 
 
 def test_every_pattern_is_explained():
-    written = msgspec.json.encode(specschema.schema()).decode()
+    written = msgspec.json.encode(specschema.build_schema()).decode()
     matches = re.findall(r'"pattern":("(?:[^"\\]|\\.)*")', written)
     patterns = {msgspec.json.decode(literal, type=str) for literal in matches}
-    assert patterns == {*specschema.EXPECTED, units.QUANTITY}
+    assert patterns == {*specschema.PATTERN_DESCRIPTIONS, units.QUANTITY_PATTERN}

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from sturdis.errors import SpecError
 from sturdis.model import spec as specs
 from sturdis.model.spec import Spec, file
-from tests.support.spec_problems import problems
+from tests.support.spec_problems import get_validation_errors
 
 pytestmark = pytest.mark.pure
 
@@ -39,14 +39,14 @@ monitoring: {exporter: {port: 9122}}
 
 
 def test_misspelled_key_gets_line_and_suggestion():
-    assert problems("persistance: {}\n") == (
+    assert get_validation_errors("persistance: {}\n") == (
         'line 1: unknown key "persistance"; did you mean "persistence"?'
     )
 
 
 def test_reports_all_errors_in_line_order():
     text = "nmae: redis\nmemory:\n  limit: 5Gx\n  max: 1\npersistence:\n  fsync: sometimes\n"
-    lines = problems(text).splitlines()
+    lines = get_validation_errors(text).splitlines()
     assert [line.split(":")[0] for line in lines] == ["line 1", "line 3", "line 4", "line 6"]
     assert 'did you mean "name"?' in lines[0]
     assert "5Gx" in lines[1]
@@ -106,7 +106,7 @@ def test_reports_all_errors_in_line_order():
     ],
 )
 def test_rejects_invalid_values_with_an_explanation(text, told):
-    assert told in problems(text)
+    assert told in get_validation_errors(text)
 
 
 @pytest.mark.slow

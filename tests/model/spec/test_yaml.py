@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from sturdis.errors import SpecError
 from sturdis.model.spec import file as specfile
-from tests.support.spec_problems import problems
+from tests.support.spec_problems import get_validation_errors
 
 pytestmark = pytest.mark.pure
 
@@ -109,7 +109,7 @@ NO_VALUE = "which is not allowed here; put it in quotes"
     ],
 )  # fmt: skip
 def test_reports_yaml_pitfalls_with_line_number(text, told):
-    assert problems(text) == told
+    assert get_validation_errors(text) == told
 
 
 def test_first_key_excludes_the_byte_order_mark():
@@ -119,32 +119,32 @@ def test_first_key_excludes_the_byte_order_mark():
 @pytest.mark.slow
 @pytest.mark.parametrize("opening", ["[", "{a: ", "- ", "? "])
 def test_rejects_deep_nesting_at_the_limit(opening):
-    assert problems(opening * 10_000) == "line 1: invalid YAML: nested too deeply"
+    assert get_validation_errors(opening * 10_000) == "line 1: invalid YAML: nested too deeply"
 
 
 def test_an_alias_bomb_is_refused_before_it_is_expanded():
     levels = [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]" for n in range(1, 30)]
-    assert problems("\n".join(["a0: &a0 [lol]", *levels])) == (
+    assert get_validation_errors("\n".join(["a0: &a0 [lol]", *levels])) == (
         "line 2: YAML aliases are not supported; repeat the value instead"
     )
 
 
 def test_oversized_text_is_not_parsed():
     assert (
-        problems("a" * (10 << 20))
+        get_validation_errors("a" * (10 << 20))
         == "line 1: the file is larger than 64 KiB, the maximum for a config file"
     )
 
 
 def test_errors_shorten_long_values():
-    message = problems(f"name: {'A' * 60_000}\n")
+    message = get_validation_errors(f"name: {'A' * 60_000}\n")
     assert message.startswith('line 1: name: "AAAA')
     assert len(message) < 300
 
 
 @pytest.mark.slow
 def test_reports_only_the_first_of_many_errors():
-    messages = problems("".join(f"key{n}: 1\n" for n in range(6000))).splitlines()
+    messages = get_validation_errors("".join(f"key{n}: 1\n" for n in range(6000))).splitlines()
     assert len(messages) == 20
 
 

@@ -17,36 +17,39 @@ from redis.exceptions import NoPermissionError, RedisError, ResponseError
 
 from sturdis.access import system
 from sturdis.access.redis import redis_py
-from sturdis.access.redis.client import SET_NAME
-from sturdis.access.redis.redis_py import error_line
+from sturdis.access.redis.client import SET_NAME_COMMAND
+from sturdis.access.redis.redis_py import format_error_reply
 from sturdis.model.address import Address
 from sturdis.model.bullmq import keys
-from sturdis.model.facts import JobRun, Refused, Unseen
+from sturdis.model.facts import JobRun, RefusedAttempt, Unavailable
 from sturdis.model.replies import ErrorReply
 
-QUEUE = "probe"
+PROBE_QUEUE_NAME = "probe"
 JOB_ID = "job"
 """Fixed, so that the job can be removed even if the reply to its add is lost."""
 
-JOB_SECONDS = 30.0
+JOB_TIMEOUT_SECONDS = 30.0
 """Longest wait for each step of the job. A local job takes about 10 ms.
 
 A step opens connections and takes up to ten round trips, possibly through a busy Kubernetes API
 server. A slow route must not count as a server that cannot run jobs.
 """
 
-REPLY_SECONDS = 12.0
+REPLY_TIMEOUT_SECONDS = 12.0
 """Longest wait for one reply: a worker blocks for up to 10 s on an empty queue."""
 
 
-def left_by(prefix: str) -> tuple[str, ...]:
+def list_probe_keys(prefix: str) -> tuple[str, ...]:
     """Return all keys that a probe job may leave behind under `prefix`."""
-    return (*keys.of_queue(prefix, QUEUE), *keys.of_job(prefix, QUEUE, JOB_ID))
+    return (
+        *keys.get_queue_keys(prefix, PROBE_QUEUE_NAME),
+        *keys.get_job_keys(prefix, PROBE_QUEUE_NAME, JOB_ID),
+    )
 
 
-def run(
-    address: Address, prefix: str, *, seconds: float = JOB_SECONDS
-) -> JobRun | Refused | Unseen:
+def run_probe_job(
+    address: Address, prefix: str, *, seconds: float = JOB_TIMEOUT_SECONDS
+) -> JobRun | RefusedAttempt | Unavailable:
     """Add one job below `prefix`, process it, and remove every key of the queue.
 
     `seconds` is the longest wait for each of these steps.
@@ -57,14 +60,14 @@ def run(
         try:
             return asyncio.run(_run(address, prefix, seconds))
         except TimeoutError:  # a subclass of OSError
-            return Refused(f"the job did not complete within {seconds:.0f}s")
+            return RefusedAttempt(f"the job did not complete within {seconds:.0f}s")
         except (AttributeError, LookupError, TypeError, ValueError) as error:
-            return Refused(f"BullMQ cannot parse the server's replies: {error}")
+            return RefusedAttempt(f"BullMQ cannot parse the server's replies: {error}")
         except (RedisError, OSError, _WorkerError) as error:
-            reply = error_line(error)
+            reply = format_error_reply(error)
             if isinstance(error, NoPermissionError) or ErrorReply(reply).is_command_unavailable:
-                return Unseen(f"this user is not allowed to run BullMQ's commands: {reply}")
-            return Refused(reply)
+                return Unavailable(f"this user is not allowed to run BullMQ's commands: {reply}")
+            return RefusedAttempt(reply)
 
 
 class _WorkerError(Exception):
@@ -73,7 +76,7 @@ class _WorkerError(Exception):
 
 async def _run(address: Address, prefix: str, seconds: float) -> JobRun:
     payload = str(uuid4())
-    queue = Queue(QUEUE, {"connection": _client(address), "prefix": prefix})
+    queue = Queue(PROBE_QUEUE_NAME, {"connection": _create_client(address), "prefix": prefix})
     try:
         started_at = time.perf_counter()
         adding = queue.add("probe", {"sent": payload}, {"jobId": JOB_ID})
@@ -82,7 +85,7 @@ async def _run(address: Address, prefix: str, seconds: float) -> JobRun:
         elapsed_ms = (time.perf_counter() - started_at) * 1000
         state = await asyncio.wait_for(queue.getJobState(JOB_ID), seconds)
         return JobRun(
-            queue=f"{prefix}:{QUEUE}",
+            queue=f"{prefix}:{PROBE_QUEUE_NAME}",
             job_id=JOB_ID,
             state=state,
             sent=payload,
@@ -90,9 +93,9 @@ async def _run(address: Address, prefix: str, seconds: float) -> JobRun:
             milliseconds=elapsed_ms,
         )
     finally:
-        async with asyncio.timeout(REPLY_SECONDS):
+        async with asyncio.timeout(REPLY_TIMEOUT_SECONDS):
             try:
-                await _remove(queue.client, left_by(prefix))
+                await _remove(queue.client, list_probe_keys(prefix))
             finally:
                 await queue.close()
 
@@ -117,16 +120,16 @@ async def _process(address: Address, prefix: str, seconds: float) -> str:
 
     def fail(error: BaseException | None, *_rest: object) -> None:
         if error is not None and not ended.done():
-            ended.set_exception(_cause(error))
+            ended.set_exception(_unwrap_worker_error(error))
 
     def fail_with_worker(run: asyncio.Future[None]) -> None:
         if not run.cancelled():
             fail(run.exception())
 
     worker = Worker(
-        QUEUE,
+        PROBE_QUEUE_NAME,
         echo,
-        {"connection": _client(address), "prefix": prefix, "autorun": False},
+        {"connection": _create_client(address), "prefix": prefix, "autorun": False},
     )
     # The Python worker stops where CLIENT SETNAME is refused; the one for Node does not need it.
     worker.clientName = ""
@@ -143,7 +146,7 @@ async def _process(address: Address, prefix: str, seconds: float) -> str:
         await asyncio.gather(running, return_exceptions=True)
 
 
-def _cause(error: BaseException) -> BaseException:
+def _unwrap_worker_error(error: BaseException) -> BaseException:
     """Return the underlying connection error if there is one, or else a `_WorkerError`."""
     cause: BaseException | None = error
     while cause is not None:
@@ -153,22 +156,22 @@ def _cause(error: BaseException) -> BaseException:
     return _WorkerError(str(error))
 
 
-def _client(address: Address) -> Redis:
+def _create_client(address: Address) -> Redis:
     """Return a client for a queue or a worker. It never retries, so that the check ends."""
-    if port := system.port_of(address.path):
+    if port := system.parse_loopback_port(address.path):
         address = replace(address, host=system.LOOPBACK, port=port, path="")
-    return redis_py.client(
+    return redis_py.create_client(
         address,
         protocol=2,  # redis-py does not fall back on it where HELLO is refused
         decode_responses=True,
         retry=Retry(NoBackoff(), 0),
-        socket_timeout=REPLY_SECONDS,
+        socket_timeout=REPLY_TIMEOUT_SECONDS,
         redis_connect_func=_connect,
     )
 
 
 async def _connect(connection: Connection) -> None:
     await connection.on_connect()
-    await connection.send_command(*SET_NAME)
+    await connection.send_command(*SET_NAME_COMMAND)
     with suppress(ResponseError):
         await connection.read_response()

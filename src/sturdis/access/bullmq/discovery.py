@@ -4,19 +4,19 @@ from collections.abc import Collection, Container, Sequence
 
 from sturdis.access.bullmq import queues, search
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link, RefusedError
+from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import UsageError
 from sturdis.model.bullmq import suggest
-from sturdis.model.bullmq.coverage import WHOLE, Coverage
+from sturdis.model.bullmq.coverage import FULL_COVERAGE, SearchCoverage
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.replies import ErrorReply
 from sturdis.text.invocation import sturdis
 
 
-def find(
+def find_queues(
     masters: Masters, names: Sequence[Queue] = (), *, progress: search.Progress | None = None
-) -> tuple[list[QueueSnapshot], Coverage]:
+) -> tuple[list[QueueSnapshot], SearchCoverage]:
     """Return the requested queues (all by default) and the search coverage.
 
     If the address names a database, only that one is searched.
@@ -28,30 +28,30 @@ def find(
     snapshots: list[QueueSnapshot] = []
     if names:
         for queue in dict.fromkeys(names):
-            with keyspace.selected(link := masters.get_connection(queue), queue.db):
-                snapshots.append(existing(link, queue))
-        return snapshots, WHOLE
+            with keyspace.using_database(link := masters.get_connection(queue), queue.db):
+                snapshots.append(require_queue(link, queue))
+        return snapshots, FULL_COVERAGE
     search_result = search.search_names(
-        masters, sample=search.SAMPLE, own_db_only=masters.entry.has_explicit_db, progress=progress,
+        masters, sample=search.SAMPLE_SIZE, own_db_only=masters.entry.has_explicit_db, progress=progress,
         any_bytes=True,
     )  # fmt: skip
     for db, candidates in search_result.databases.items():
         for _name, link, local_names in masters.iter_queue_owners(candidates.names):
-            with keyspace.selected(link, db):
+            with keyspace.using_database(link, db):
                 snapshots += _read_queues(link, local_names, candidates.guessed)
-    return snapshots, search.updated(search_result.coverage, masters)
+    return snapshots, search.update_coverage(search_result.coverage, masters)
 
 
-def find_again(
+def rediscover_queues(
     masters: Masters, known: Collection[Queue], skipped: Container[Queue]
-) -> tuple[list[QueueSnapshot], Coverage]:
-    """Find all queues except `skipped`, with fewer commands than `find`.
+) -> tuple[list[QueueSnapshot], SearchCoverage]:
+    """Find all queues except `skipped`, with fewer commands than `find_queues`.
 
     The queues in `known`, from an earlier search, are read directly instead of sampling keys.
     """
     search_result = search.search_names(
         masters, own_db_only=masters.entry.has_explicit_db, any_bytes=True,
-        least_step=search.MOST_KEYS_A_STEP,
+        least_step=search.MAX_SCAN_COUNT,
     )  # fmt: skip
     snapshots: list[QueueSnapshot] = []
     for db, candidates in search_result.databases.items():
@@ -59,51 +59,53 @@ def find_again(
         for _name, link, local_names in masters.iter_queue_owners(
             queue for queue in names if queue not in skipped
         ):
-            with keyspace.selected(link, db):
+            with keyspace.using_database(link, db):
                 snapshots += _read_queues(link, local_names, candidates.guessed.difference(known))
-    return snapshots, search.updated(search_result.coverage, masters)
+    return snapshots, search.update_coverage(search_result.coverage, masters)
 
 
 def _read_queues(
-    link: Link, names: Sequence[Queue], guessed: Container[Queue]
+    link: RedisConnection, names: Sequence[Queue], guessed: Container[Queue]
 ) -> list[QueueSnapshot]:
     """Read the queues among these names, skipping guessed names that the ACL forbids."""
     try:
-        return queues.look(link, names)
+        return queues.snapshot_queues(link, names)
     except RefusedError as error:
         if not ErrorReply(str(error)).is_forbidden:
             raise
-    snapshots = queues.look(link, [name for name in names if name not in guessed])
+    snapshots = queues.snapshot_queues(link, [name for name in names if name not in guessed])
     guessed_names = [name for name in names if name in guessed]
     replies = link.call_all([("EXISTS", name.key("id")) for name in guessed_names])
     pairs = zip(guessed_names, replies, strict=True)
-    return snapshots + queues.look(link, [name for name, reply in pairs if isinstance(reply, int)])
+    return snapshots + queues.snapshot_queues(
+        link, [name for name, reply in pairs if isinstance(reply, int)]
+    )
 
 
-def existing(link: Link, queue: Queue) -> QueueSnapshot:
+def require_queue(link: RedisConnection, queue: Queue) -> QueueSnapshot:
     """Read a snapshot of a queue that must exist.
 
     Raises:
         UsageError: `usage`: there is no such queue.
         RefusedError: The user may not read it.
     """
-    snapshots = queues.look(link, [queue])
+    snapshots = queues.snapshot_queues(link, [queue])
     if not snapshots:
         raise UsageError(
             "usage",
             f"queue {queue} not found",
             why="no BullMQ keys exist under that name",
-            do=f"{_suggestion(link, queue)}run `{sturdis()} queues` with the same options to "
+            do=f"{_suggest_queue_name(link, queue)}run `{sturdis()} queues` with the same options to "
             "list all queues.\n"
             "For a queue with a custom prefix, pass PREFIX:QUEUE as its name",
         )
     return snapshots[0]
 
 
-def _suggestion(link: Link, queue: Queue) -> str:
+def _suggest_queue_name(link: RedisConnection, queue: Queue) -> str:
     try:
-        snapshots = search.search_briefly(link).queues
+        snapshots = search.quick_search(link).queues
     except RefusedError:
         return ""
-    nearest = suggest.nearest(queue, (snapshot.queue for snapshot in snapshots))
-    return f"check the name ({suggest.question(nearest)}), or " if nearest else ""
+    nearest = suggest.find_closest_queue(queue, (snapshot.queue for snapshot in snapshots))
+    return f"check the name ({suggest.format_suggestion(nearest)}), or " if nearest else ""

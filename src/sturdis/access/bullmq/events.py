@@ -1,6 +1,6 @@
 """Reads BullMQ's events streams. The queue's database must be selected.
 
-Every function raises `RefusedError` if the user may not read the stream, and `NoRoomError` if
+Every function raises `RefusedError` if the user may not read the stream, and `ReplyTooLargeError` if
 the server has too little free memory to send its events.
 """
 
@@ -12,19 +12,30 @@ from typing import Literal
 from msgspec import Struct
 
 from sturdis.access.redis import budget, ranges
-from sturdis.access.redis.client import Connection, NoRoomError, ask, checked
+from sturdis.access.redis.client import (
+    Connection,
+    ReplyTooLargeError,
+    check_reply,
+    execute_pipeline,
+)
 from sturdis.access.redis.reply_limits import MIN_BYTES
-from sturdis.model.bullmq.events import Event, just_after, just_before, order, parse
+from sturdis.model.bullmq.events import (
+    Event,
+    event_sort_key,
+    next_stream_id,
+    parse,
+    previous_stream_id,
+)
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.replies import Command, Reply, count, text
+from sturdis.model.replies import Command, Reply, as_int, as_text
 
-PAGE = 1_000
+PAGE_SIZE = 1_000
 """Number of events read per command. This blocks other clients for about 1 ms."""
 
-TAKEN_BYTES = 2 << 20
-"""Size limit for `take`. Events can be large because they include job return values."""
+MAX_BATCH_BYTES = 2 << 20
+"""Size limit for `take_batch`. Events can be large because they include job return values."""
 
-Break = Literal["", "trimmed", "reset", "rollback"]
+StreamGapReason = Literal["", "trimmed", "reset", "rollback"]
 """Why an event is missing from a stream.
 
 `trimmed`: it was trimmed, perhaps with later events. `reset`: the stream was deleted. `rollback`:
@@ -32,7 +43,7 @@ the stream is back in an earlier state.
 """
 
 
-class Extent(Struct, frozen=True):
+class StreamExtent(Struct, frozen=True):
     """The range of events in a stream. The ids are empty if it has none."""
 
     first: str = ""
@@ -43,14 +54,16 @@ class Extent(Struct, frozen=True):
     is_untrimmed: bool = False
     """Whether the stream is known never to have been trimmed."""
 
-    def classify_gap(self, missing: str) -> Break:
+    def classify_gap(self, missing: str) -> StreamGapReason:
         """Return why the stream lacks an event that it once had."""
-        if self.last and order(self.first or self.last) < order(missing):
+        if self.last and event_sort_key(self.first or self.last) < event_sort_key(missing):
             return "rollback"
         return "reset" if self.is_untrimmed else "trimmed"
 
 
-def newest(link: Connection, queues: Sequence[Queue], number: int) -> Iterator[list[Event] | None]:
+def read_latest_events(
+    link: Connection, queues: Sequence[Queue], number: int
+) -> Iterator[list[Event] | None]:
     """Yield each queue's latest events, newest first, or None if server memory is too low.
 
     There may be fewer than `number` if they are large.
@@ -58,100 +71,102 @@ def newest(link: Connection, queues: Sequence[Queue], number: int) -> Iterator[l
     commands = [("XREVRANGE", queue.key("events"), "+", "-", "COUNT", number) for queue in queues]
     for events in _read_ranges(link, commands):
         try:
-            yield take(events, number)
-        except NoRoomError:
+            yield take_batch(events, number)
+        except ReplyTooLargeError:
             yield None
 
 
-def take(events: Iterable[Event], number: int) -> list[Event]:
+def take_batch(events: Iterable[Event], number: int) -> list[Event]:
     """Return the first events: `number` of them, or as few as two if they are large."""
     batch, size = [], 0
     for event in islice(events, number):
         batch.append(event)
-        size += _size(event)
-        if size > TAKEN_BYTES and len(batch) > 1:
+        size += _event_size(event)
+        if size > MAX_BATCH_BYTES and len(batch) > 1:
             break
     return batch
 
 
-def _size(event: Event) -> int:
+def _event_size(event: Event) -> int:
     return sum(map(len, event.fields.values()))
 
 
-def last_id(link: Connection, queue: Queue, until: str = "+") -> str:
+def read_last_id(link: Connection, queue: Queue, until: str = "+") -> str:
     """Return the id of the newest event up to an id; empty if there is none."""
     (events,) = _read_ranges(link, [("XREVRANGE", queue.key("events"), until, "-", "COUNT", 1)])
     return next((event.id for event in events), "")
 
 
-def extent(link: Connection, queue: Queue) -> Extent:
+def read_extent(link: Connection, queue: Queue) -> StreamExtent:
     """Return the range of event IDs in a queue's stream."""
     key = queue.key("events")
     ends = [("XRANGE", key, "-", "+", "COUNT", 1), ("XREVRANGE", key, "+", "-", "COUNT", 1)]
-    oldest, newest = (take(events, 1) for events in _read_ranges(link, ends))
+    oldest, newest = (take_batch(events, 1) for events in _read_ranges(link, ends))
     reply = None
-    size = sum(math.inf if event.is_truncated else _size(event) for event in (*oldest, *newest))
-    if size <= MIN_BYTES or size <= budget.room(link).batch:  # XINFO returns both events
+    size = sum(
+        math.inf if event.is_truncated else _event_size(event) for event in (*oldest, *newest)
+    )
+    if size <= MIN_BYTES or size <= budget.reply_limits(link).batch:  # XINFO returns both events
         (reply,) = budget.send(link, [("XINFO", "STREAM", key)], size, reads=True)
     if not isinstance(reply, tuple):  # the key is missing, or XINFO is refused
-        info, is_missing = {}, ask(link, [("EXISTS", key)]) == [0]
+        info, is_missing = {}, execute_pipeline(link, [("EXISTS", key)]) == [0]
     else:
         info, is_missing = dict(zip(reply[::2], reply[1::2], strict=True)), False
-    added = count(info[b"entries-added"]) if b"entries-added" in info else None
+    added = as_int(info[b"entries-added"]) if b"entries-added" in info else None
     if added is not None:
         is_untrimmed = added == info.get(b"length")
     else:  # Redis 6.2 does not count, but only a queue's first job has the id 1
         starts_with_first_job = [(event.kind, event.job) for event in oldest] == [("added", b"1")]
         is_untrimmed = is_missing or starts_with_first_job
     if not (oldest and newest):
-        last = "" if info.get(b"length") else text(info.get(b"last-generated-id", b""))
-        return Extent("", "" if last == "0-0" else last, added, is_untrimmed)
-    return Extent(oldest[0].id, newest[0].id, added, is_untrimmed)
+        last = "" if info.get(b"length") else as_text(info.get(b"last-generated-id", b""))
+        return StreamExtent("", "" if last == "0-0" else last, added, is_untrimmed)
+    return StreamExtent(oldest[0].id, newest[0].id, added, is_untrimmed)
 
 
-def holds(link: Connection, queue: Queue, *event_ids: str) -> bool:
+def has_events(link: Connection, queue: Queue, *event_ids: str) -> bool:
     """Return whether the queue's events stream still contains every one of `event_ids`.
 
     Trimming removes the oldest events first, so all later events are then present too.
     """
     key = queue.key("events")
     commands = [("XRANGE", key, event_id, event_id, "COUNT", 1) for event_id in {*event_ids}]
-    return all(event_ids) and all(take(events, 1) for events in _read_ranges(link, commands))
+    return all(event_ids) and all(take_batch(events, 1) for events in _read_ranges(link, commands))
 
 
 def read(link: Connection, queue: Queue, after: str = "", last: str = "+") -> Iterator[Event]:
     """Yield the events following `after` (by default all), up to and including `last`."""
-    if last == "+" or order(after) < order(last):
-        yield from read_range(link, queue, verb="XRANGE", first=just_after(after), last=last)
+    if last == "+" or event_sort_key(after) < event_sort_key(last):
+        yield from read_range(link, queue, verb="XRANGE", first=next_stream_id(after), last=last)
 
 
 def read_range(
     link: Connection, queue: Queue, verb: Literal["XRANGE", "XREVRANGE"], first: str, last: str
 ) -> Iterator[Event]:
     """Yield the events from one id to another, including both."""
-    (events,) = _read_ranges(link, [(verb, queue.key("events"), first, last, "COUNT", PAGE)])
+    (events,) = _read_ranges(link, [(verb, queue.key("events"), first, last, "COUNT", PAGE_SIZE)])
     yield from events
 
 
 def _read_ranges(link: Connection, commands: Sequence[Command]) -> list[Iterator[Event]]:
     """Read the first page of each range at once, and the later ones when they are needed."""
     replies = budget.call_all(link, commands, is_divisible=True)
-    return [_continued(link, *pair) for pair in zip(commands, replies, strict=True)]
+    return [_paginate_events(link, *pair) for pair in zip(commands, replies, strict=True)]
 
 
-def _continued(link: Connection, command: Command, reply: Reply) -> Iterator[Event]:
+def _paginate_events(link: Connection, command: Command, reply: Reply) -> Iterator[Event]:
     command_name, key, _first, *rest = command
     while True:
-        if reply is budget.NO_ROOM:
-            entries, has_more = ranges.first_page(link, command)
+        if reply is budget.REPLY_TOO_LARGE:
+            entries, has_more = ranges.read_first_page(link, command)
             events = parse(entries)
         else:
-            events = parse(checked(command, reply))
+            events = parse(check_reply(command, reply))
             has_more = len(events) == command[-1]
         yield from events
         if not has_more:
             return
-        next_id = just_after if command_name == "XRANGE" else just_before
+        next_id = next_stream_id if command_name == "XRANGE" else previous_stream_id
         command = (command_name, key, next_id(events[-1].id), *rest)
-        if reply is not budget.NO_ROOM:
+        if reply is not budget.REPLY_TOO_LARGE:
             (reply,) = budget.call_all(link, [command], is_divisible=True)

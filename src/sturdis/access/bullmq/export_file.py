@@ -9,14 +9,20 @@ from datetime import UTC, datetime
 from io import FileIO
 from pathlib import Path
 
-from sturdis.access.bullmq.export_format import End, Header, QueuePart, Source, encode
+from sturdis.access.bullmq.export_format import (
+    ExportFooter,
+    ExportHeader,
+    ExportSource,
+    QueueRecord,
+    encode,
+)
 from sturdis.access.local.files import sync_folder
 from sturdis.errors import OutputError
 
-OTHER_OUTPUT = "choose a different file with --output FILE"
-OTHER_TMPDIR = "set TMPDIR to a directory with free space, then run the command again"
+OUTPUT_FILE_ADVICE = "choose a different file with --output FILE"
+TMPDIR_ADVICE = "set TMPDIR to a directory with free space, then run the command again"
 
-_WRITTEN_AT_ONCE = 1 << 16
+_WRITE_BUFFER_BYTES = 1 << 16
 
 
 class LineFile(FileIO):
@@ -31,7 +37,7 @@ class LineFile(FileIO):
         for line in lines:
             pending += line
             number += 1
-            if len(pending) >= _WRITTEN_AT_ONCE:
+            if len(pending) >= _WRITE_BUFFER_BYTES:
                 self._drain(pending)
         self._drain(pending)
         return number
@@ -42,7 +48,7 @@ class LineFile(FileIO):
 
 
 @contextmanager
-def reported(path: Path, effect: str, advice: str) -> Iterator[None]:
+def translate_write_errors(path: Path, effect: str, advice: str) -> Iterator[None]:
     """Convert an OSError in the block into `output.file`. `effect` names its consequence."""
     try:
         yield
@@ -65,7 +71,7 @@ class ExportFile(AbstractContextManager["ExportFile"]):
     """
 
     def __init__(
-        self, path: Path, source: Source, name: str = "", advice: str = OTHER_OUTPUT
+        self, path: Path, source: ExportSource, name: str = "", advice: str = OUTPUT_FILE_ADVICE
     ) -> None:
         self.path, self.name, self._advice = path, name or secrets.token_hex(6), advice
         self._lines = 0
@@ -75,10 +81,12 @@ class ExportFile(AbstractContextManager["ExportFile"]):
             self._file = LineFile(self._partial)
             on_failure.push(self)
             started = datetime.now(UTC).isoformat(timespec="seconds")
-            self._file.append([encode(Header(file=self.name, source=source, started=started))])
+            self._file.append(
+                [encode(ExportHeader(file=self.name, source=source, started=started))]
+            )
             on_failure.pop_all()
 
-    def write(self, lines: Iterable[QueuePart]) -> None:
+    def write(self, lines: Iterable[QueueRecord]) -> None:
         """Append lines."""
         with self._translate_errors():
             self._lines += self._file.append(map(encode, lines))
@@ -86,7 +94,7 @@ class ExportFile(AbstractContextManager["ExportFile"]):
     def finish(self, gaps: Sequence[str] = ()) -> int:
         """Write the last line, give the file its name durably, and return its size."""
         with self._translate_errors():
-            self._file.append([encode(End(file=self.name, lines=self._lines, gaps=gaps))])
+            self._file.append([encode(ExportFooter(file=self.name, lines=self._lines, gaps=gaps))])
             os.fsync(self._file.fileno())
             size = self._file.tell()
             self._file.close()  # Windows cannot rename an open file
@@ -110,4 +118,4 @@ class ExportFile(AbstractContextManager["ExportFile"]):
             )
 
     def _translate_errors(self) -> AbstractContextManager[None]:
-        return reported(self.path, "nothing was exported", self._advice)
+        return translate_write_errors(self.path, "nothing was exported", self._advice)

@@ -11,112 +11,112 @@ from msgspec import Meta, Struct
 
 from sturdis.model import formats
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.keys import RESERVED, STATES
-from sturdis.model.bullmq.layout import Role
+from sturdis.model.bullmq.keys import RESERVED_SUFFIXES, STATES
+from sturdis.model.bullmq.layout import KeyRole
 from sturdis.model.bullmq.text import to_bytes as to_bytes  # noqa: PLC0414  part of the format
 from sturdis.model.bullmq.text import to_text as to_text  # noqa: PLC0414  part of the format
 
-WHOLE_FORMAT = 2
+FULL_EXPORT_FORMAT = 2
 """The format version of lines that a reader of version 1 would restore wrongly.
 
 They lack the field `release`, so Sturdis 109b777, which ignores versions, refuses them too.
 """
 
-WHOLE = "export"
+FULL_EXPORT_REASON = "export"
 """The `reason` of the lines that `queues export` writes."""
 
-STAYS_IN_QUEUE = ("promote", "retry")
+NON_REMOVING_REASONS = ("promote", "retry")
 """Reasons for an export after which the jobs are still in their queue, and will run."""
 
 ORPHANED = "orphaned"
 """State of a job that is not in any of its queue's lists or sorted sets."""
 
-FIX = "fix"
-"""The `kind` of a `FixLine`. A `KeptLine` with state `fix ACTION` lists unapplied fixes."""
+FIX_KIND = "fix"
+"""The `kind` of a `FixLine`. A `UnchangedJobsLine` with state `fix ACTION` lists unapplied fixes."""
 
-_DETAILS = {
+_MIN_DETAILS_BY_ACTION = {
     "collect": 0, "drop": 0, "fail": 0, "forget": 0, "move": 2, "release": 0, "relist": 0,
     "requeue": 0, "restart": 1, "single": 0, "unlist": 0, "unschedule": 0,
 }  # fmt: skip
 """The repair actions that can be undone, with the minimum number of `details` for each."""
 
-LISTED = tuple(state.name for state in STATES if state.count == "LLEN")
-SCORED = tuple(state.name for state in STATES if state.count == "ZCARD")
+LIST_STATES = tuple(state.name for state in STATES if state.count == "LLEN")
+SORTED_SET_STATES = tuple(state.name for state in STATES if state.count == "ZCARD")
 
-LINE_LIMIT = 8 << 30
+MAX_LINE_BYTES = 8 << 30
 """Redis accepts commands of up to 1 GiB, and JSON escaping can expand each byte to six."""
 
-_SCORE = re.compile(r"-?(\d{1,30}(\.\d{1,30})?([eE][-+]?\d{1,2})?|inf)", re.ASCII)
+_SCORE_PATTERN = re.compile(r"-?(\d{1,30}(\.\d{1,30})?([eE][-+]?\d{1,2})?|inf)", re.ASCII)
 
-_PAIRED_PARTS = (*layout.ENDED_CHILDREN, "deduplication", "expiries")
+_PAIRED_PARTS = (*layout.FINISHED_CHILD_SUFFIXES, "deduplication", "expiries")
 _get_paired_parts = attrgetter(*_PAIRED_PARTS)
 
-Natural = Annotated[int, Meta(ge=0, lt=1 << 62)]
+NonNegativeInt = Annotated[int, Meta(ge=0, lt=1 << 62)]
 
 
-Doubt = Literal["", "may_have_run", "removed", "reused", "vanished"]
+RestoreCaveat = Literal["", "may_have_run", "removed", "reused", "vanished"]
 
 
-class Source(Struct, frozen=True):
+class ExportSource(Struct, frozen=True):
     """The server and database that the jobs were exported from."""
 
     server: str = ""
-    db: Natural | None = None
+    db: NonNegativeInt | None = None
     """Default database for lines that do not specify one, or None if unknown."""
 
 
-class Header(Struct, kw_only=True):
+class ExportHeader(Struct, kw_only=True):
     """The first line of a full export, as `queues export` writes it."""
 
-    format: int = WHOLE_FORMAT
+    format: int = FULL_EXPORT_FORMAT
     kind: str = "header"
     file: str
     """A random file id that all lines of the export share."""
-    reason: str = WHOLE
-    source: Source
+    reason: str = FULL_EXPORT_REASON
+    source: ExportSource
     started: str
     """ISO 8601, in UTC."""
 
 
-class End(Struct, kw_only=True):
+class ExportFooter(Struct, kw_only=True):
     """The last line of a full export. If it is missing, the export was interrupted."""
 
-    format: int = WHOLE_FORMAT
+    format: int = FULL_EXPORT_FORMAT
     kind: str = "end"
     file: str
-    lines: Natural
+    lines: NonNegativeInt
     """Lines between the header and this one."""
     gaps: Sequence[str] = ()
     """Messages about what the export does not cover."""
 
 
-class QueuePart(Struct, kw_only=True, omit_defaults=True, gc=False):
+class QueueRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
     """Base class for export lines that belong to a queue."""
 
     format: int | None = None
     kind: str = "job"
     prefix: str
     queue: str
-    db: Natural | None = None
+    db: NonNegativeInt | None = None
     file: str = ""
-    source: Source | None = None
+    source: ExportSource | None = None
     reason: str = ""
 
 
-class QueueLine(QueuePart, kw_only=True):
+class QueueLine(QueueRecord, kw_only=True):
     """The settings and counters of a queue."""
 
-    major: Natural
+    major: NonNegativeInt
     """The queue's BullMQ major version; 0 if unknown, 2 for Bull."""
     settings: Mapping[str, str]
     """The hash `meta`."""
     is_paused: bool
-    last_id: Natural
+    last_id: NonNegativeInt
     must_pause: bool = False
     """Whether the paused state was lost, so a restore must pause the queue even if in use."""
 
 
-class SchedulerLine(QueuePart, kw_only=True):
+class SchedulerLine(QueueRecord, kw_only=True):
     """A scheduler or repeatable."""
 
     id: str
@@ -125,18 +125,18 @@ class SchedulerLine(QueuePart, kw_only=True):
     fields: Mapping[str, str]
 
 
-class KeyLine(QueuePart, kw_only=True):
+class KeyLine(QueueRecord, kw_only=True):
     """A key of metrics or deduplication."""
 
     key: str
     """The key's name after `PREFIX:QUEUE:`."""
     values: Sequence[str]
     """The content: one string, a list's entries, or a hash's alternating fields and values."""
-    expires: Natural | None = None
+    expires: NonNegativeInt | None = None
     """Unix time in ms."""
 
 
-class JobLine(QueuePart, kw_only=True):
+class JobLine(QueueRecord, kw_only=True):
     """A job. The sequences hold the contents of its extra keys, flattened as Redis replies."""
 
     state: str
@@ -144,10 +144,10 @@ class JobLine(QueuePart, kw_only=True):
     fields: Mapping[str, str]
     place: str
     """The job's score in a sorted set, or the ID of the job ahead of it in a list."""
-    rank: Natural = 0
+    rank: NonNegativeInt = 0
     """1-based list position, needed because parent jobs are written out of order."""
-    release: Natural | None = None
-    major: Natural | None = None
+    release: NonNegativeInt | None = None
+    major: NonNegativeInt | None = None
     """Replaces `release` in version 2."""
     logs: Sequence[str] = ()
     dependencies: Sequence[str] = ()
@@ -157,13 +157,13 @@ class JobLine(QueuePart, kw_only=True):
     deduplication: Sequence[str] = ()
     expiries: Sequence[str] = ()
     """The suffixes of its keys that expire, each followed by a Unix time in ms."""
-    doubt: Doubt = ""
+    doubt: RestoreCaveat = ""
     """In a bulk deletion file, the reason why restoring the job may be unsafe."""
     is_untraced: bool = False
     """In a bulk deletion file, whether the job may have survived a rollback and run unrecorded."""
 
 
-class KeptLine(QueuePart, kw_only=True):
+class UnchangedJobsLine(QueueRecord, kw_only=True):
     """Jobs that were saved for undo, but that the command then did not change."""
 
     state: str
@@ -177,42 +177,51 @@ class SavedKey(Struct, frozen=True, omit_defaults=True):
     type: Literal["hash", "list", "set", "stream", "string", "zset"]
     values: Sequence[str]
     """The content, as in `KeyLine`. A sorted set has alternating members and scores."""
-    expires: Natural | None = None
+    expires: NonNegativeInt | None = None
     """Unix time in ms."""
 
 
-class FixLine(QueuePart, kw_only=True):
+class FixLine(QueueRecord, kw_only=True):
     """A change made by `queues repair`, with the data that undo.lua needs to revert it."""
 
     action: str
     id: str
     """The id of the job, scheduler or deduplication key that was changed."""
     stamp: str
-    at: Natural
+    at: NonNegativeInt
     """When the repair began, Unix time in ms."""
-    major: Natural = 0
+    major: NonNegativeInt = 0
     details: Sequence[str] = ()
     entries: Sequence[tuple[str, str]] = ()
     """The state keys that held the id, each with its score, which is empty for a list."""
     keys: Sequence[SavedKey] = ()
 
 
-Line = Header | End | QueueLine | SchedulerLine | KeyLine | JobLine | KeptLine | FixLine
+ExportLine = (
+    ExportHeader
+    | ExportFooter
+    | QueueLine
+    | SchedulerLine
+    | KeyLine
+    | JobLine
+    | UnchangedJobsLine
+    | FixLine
+)
 _L = TypeVar("_L")
 
-_KINDS: Mapping[str, type[Line]] = {
-    "header": Header,
-    "end": End,
+_LINE_TYPES: Mapping[str, type[ExportLine]] = {
+    "header": ExportHeader,
+    "end": ExportFooter,
     "queue": QueueLine,
     "scheduler": SchedulerLine,
     "key": KeyLine,
     "job": JobLine,
-    FIX: FixLine,
+    FIX_KIND: FixLine,
 }
 
 
 class _Version(Struct):
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
     kind: object = "job"
     kept: object = None
 
@@ -232,7 +241,7 @@ def encode(line: object) -> bytes:
         return json.dumps(msgspec.to_builtins(line), separators=(",", ":")).encode() + b"\n"
 
 
-def decode(content: bytes, name: str) -> Line:
+def decode(content: bytes, name: str) -> ExportLine:
     """Decode and validate one line. `name` identifies the file in errors.
 
     Raises:
@@ -240,7 +249,7 @@ def decode(content: bytes, name: str) -> Line:
         FormatError: `format.newer`.
     """
     line = _decode_plain_job(content) or _decode_any_line(content, name)
-    if cause := _defect(line):
+    if cause := _validate_line(line):
         raise BadLineError(cause)
     return line
 
@@ -251,16 +260,18 @@ def _decode_plain_job(content: bytes) -> JobLine | None:
         job = _JOB_DECODER.decode(content)
     except (msgspec.DecodeError, ValueError, RecursionError):
         return None
-    is_known = job.format in (formats.FIRST, WHOLE_FORMAT)
+    is_known = job.format in (formats.FIRST_VERSION, FULL_EXPORT_FORMAT)
     return job if is_known and job.kind == "job" and b'"kept"' not in content else None
 
 
-def _decode_any_line(content: bytes, name: str) -> Line:
+def _decode_any_line(content: bytes, name: str) -> ExportLine:
     version = _decode(content, _Version)
-    formats.require_known(name, version.format, WHOLE_FORMAT)
-    if not isinstance(version.kind, str) or version.kind not in _KINDS:
+    formats.require_known(name, version.format, FULL_EXPORT_FORMAT)
+    if not isinstance(version.kind, str) or version.kind not in _LINE_TYPES:
         raise BadLineError("unknown `kind`")
-    line: Line = _decode(content, _KINDS[version.kind] if version.kept is None else KeptLine)
+    line: ExportLine = _decode(
+        content, _LINE_TYPES[version.kind] if version.kept is None else UnchangedJobsLine
+    )
     return line
 
 
@@ -284,59 +295,66 @@ def _decode(content: bytes, kind: type[_L]) -> _L:
         raise BadLineError("invalid JSON") from error
 
 
-def _defect(line: Line) -> str:
+def _validate_line(line: ExportLine) -> str:
     """Return the reason a line cannot be restored, or an empty string if it is valid."""
     match line:
         case JobLine():
-            return _job_defect(line) or _parts_defect(line)
-        case SchedulerLine() if not _SCORE.fullmatch(line.next):
+            return _validate_job(line) or _validate_job_parts(line)
+        case SchedulerLine() if not _SCORE_PATTERN.fullmatch(line.next):
             return "`next` is not a number"
         case KeyLine():
-            return _key_defect(line)
+            return _validate_key(line)
         case FixLine():
-            return _fix_defect(line)
+            return _validate_fix(line)
     return ""
 
 
-def _fix_defect(fix: FixLine) -> str:
-    if fix.action not in _DETAILS or len(fix.details) < _DETAILS[fix.action]:
+def _validate_fix(fix: FixLine) -> str:
+    if (
+        fix.action not in _MIN_DETAILS_BY_ACTION
+        or len(fix.details) < _MIN_DETAILS_BY_ACTION[fix.action]
+    ):
         return "unknown `action`, or missing `details`"
     if fix.action in ("collect", "fail", "release") and not fix.entries:
         return "missing `entries`"
     for part, score in fix.entries:
-        is_scored = part in (*SCORED, "repeat") and _SCORE.fullmatch(score)
+        is_scored = part in (*SORTED_SET_STATES, "repeat") and _SCORE_PATTERN.fullmatch(score)
         if not (is_scored or (part in ("wait", "paused", "active") and not score)):
             return "an entry does not belong to a job state"
     for key in fix.keys:
         size = len(key.values)
         fits = {"string": size == 1, "list": size, "set": size, "hash": size and size % 2 == 0}
-        fits["zset"] = fits["hash"] and all(map(_SCORE.fullmatch, key.values[1::2]))
-        if not fits.get(key.type) or to_bytes(key.suffix) in RESERVED:
+        fits["zset"] = fits["hash"] and all(map(_SCORE_PATTERN.fullmatch, key.values[1::2]))
+        if not fits.get(key.type) or to_bytes(key.suffix) in RESERVED_SUFFIXES:
             return f"cannot restore the key {key.suffix[:40]!r}"
     return ""
 
 
-def _job_defect(job: JobLine) -> str:
-    if job.state not in LISTED and job.state not in SCORED and job.state != ORPHANED:
+def _validate_job(job: JobLine) -> str:
+    if (
+        job.state not in LIST_STATES
+        and job.state not in SORTED_SET_STATES
+        and job.state != ORPHANED
+    ):
         return "unknown `state`"
-    if not job.id or to_bytes(job.id) in RESERVED:
+    if not job.id or to_bytes(job.id) in RESERVED_SUFFIXES:
         return "`id` is not a valid job ID"
     if "timestamp" not in job.fields:
         return "the job has no `timestamp`"
-    if job.state in SCORED and not _SCORE.fullmatch(job.place):
+    if job.state in SORTED_SET_STATES and not _SCORE_PATTERN.fullmatch(job.place):
         return "`place` is not a number"
-    if job.format == WHOLE_FORMAT:
+    if job.format == FULL_EXPORT_FORMAT:
         return "missing `major` or `reason`" if job.major is None or not job.reason else ""
     return "missing `release`" if job.release is None else ""
 
 
-def _parts_defect(job: JobLine) -> str:
+def _validate_job_parts(job: JobLine) -> str:
     if not any(_get_paired_parts(job)):
         return ""
     for name in _PAIRED_PARTS:
         if len(getattr(job, name)) % 2:
             return f"`{name}` contains a field without a value"
-    if not all(map(_SCORE.fullmatch, job.unsuccessful[1::2])):
+    if not all(map(_SCORE_PATTERN.fullmatch, job.unsuccessful[1::2])):
         return "a timestamp in `unsuccessful` is not a number"
     if not all(re.fullmatch(r"[0-9]{1,14}", time) for time in job.expiries[1::2]):
         return "a timestamp in `expiries` is not a number"
@@ -345,9 +363,9 @@ def _parts_defect(job: JobLine) -> str:
     return ""
 
 
-def _key_defect(line: KeyLine) -> str:
+def _validate_key(line: KeyLine) -> str:
     kind = layout.classify(to_bytes(line.key))
-    if kind.role not in (Role.METRICS, Role.DEDUPLICATION):
+    if kind.role not in (KeyRole.METRICS, KeyRole.DEDUPLICATION):
         return "`key` is not a metrics or deduplication key"
     size = len(line.values)
     is_valid = (

@@ -17,31 +17,36 @@ from msgspec.structs import replace
 from sturdis.access.bullmq import events
 from sturdis.access.local import clock
 from sturdis.access.redis import budget, keyspace
-from sturdis.access.redis.client import Link, NoRoomError, RefusedError, ask
+from sturdis.access.redis.client import (
+    RedisConnection,
+    RefusedError,
+    ReplyTooLargeError,
+    execute_pipeline,
+)
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import TargetError
 from sturdis.model import slots
-from sturdis.model.bullmq.events import Event, just_before, parse, parse_published
+from sturdis.model.bullmq.events import Event, parse, parse_published, previous_stream_id
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.replies import Command, ErrorReply, Reply, array, count
+from sturdis.model.replies import Command, ErrorReply, Reply, as_array, as_int
 
-EVENTS_AT_ONCE = 10_000
+MAX_EVENTS_PER_READ = 10_000
 """Event limit per read across all queues. May be exceeded with hundreds of busy queues."""
 
-MIN_EVENTS_OF_QUEUE = 50
+MIN_EVENTS_PER_QUEUE = 50
 
-MESSAGE_BYTES = 768 << 10
+PUBSUB_RESERVE_BYTES = 768 << 10
 """Memory reserved for unread Bull messages, which include return values and errors."""
 
-Gap = events.Break | Literal["unsubscribed"]
+EventGapReason = events.StreamGapReason | Literal["unsubscribed"]
 
 
-class Batch(Struct, frozen=True):
+class EventBatch(Struct, frozen=True):
     """The next events of a queue."""
 
     queue: Queue
     events: Sequence[Event]
-    gap: Gap = ""
+    gap: EventGapReason = ""
     """Why events before these may be missing; empty if none are."""
     cursor: str = ""
     """The event id after which the next read continues."""
@@ -49,7 +54,7 @@ class Batch(Struct, frozen=True):
     """Whether the next read is likely to return more at once."""
 
 
-class Follower(AbstractContextManager["Follower"]):
+class EventFollower(AbstractContextManager["EventFollower"]):
     """Keeps a cursor in the events of each queue, across reconnections.
 
     For Bull queues, it holds a subscription on each master, which the server drops if it goes
@@ -119,16 +124,16 @@ class Follower(AbstractContextManager["Follower"]):
             return bool(self.subscriptions and selector.select(0))
 
     @property
-    def subscriptions(self) -> list[Link]:
+    def subscriptions(self) -> list[RedisConnection]:
         """The connections on which Bull's messages arrive."""
         return [subscription.link for subscription in self._subscriptions.values()]
 
-    def read(self, masters: Masters) -> list[Batch]:
+    def read(self, masters: Masters) -> list[EventBatch]:
         """Return the new events and gaps of each queue that has any, without waiting."""
         batches, self.unread = [], {}
         self._by_slot |= masters.is_cluster
         for link, db, cursors in masters.group_by_location(self.cursors):
-            with keyspace.selected(link, db):
+            with keyspace.using_database(link, db):
                 batches += self._read_streams(link, [*cursors])
         self._renew_subscriptions(masters)
         published = self._read_published()
@@ -141,12 +146,12 @@ class Follower(AbstractContextManager["Follower"]):
         """Split a database's queues into groups that can each be read with a single XREAD."""
         by_slot: dict[int, list[Queue]] = defaultdict(list)
         for queue in names:
-            by_slot[slots.slot_of(queue.key("events")) if self._by_slot else 0].append(queue)
+            by_slot[slots.get_key_slot(queue.key("events")) if self._by_slot else 0].append(queue)
         return [*by_slot.values()]
 
-    def _read_streams(self, link: Link, names: list[Queue]) -> list[Batch]:
+    def _read_streams(self, link: RedisConnection, names: list[Queue]) -> list[EventBatch]:
         queues_to_read = names
-        if budget.room(link).fits_any_item:
+        if budget.reply_limits(link).fits_any_item:
             new_entries = self._xread(link, self.group_by_slot(names), self.cursors, 1)
             queues_to_read = [
                 queue for queue in names if queue in new_entries or queue in self._unverified
@@ -154,21 +159,23 @@ class Follower(AbstractContextManager["Follower"]):
         if not queues_to_read:
             return []
         # The last event is read again: only if it is still there has nothing been trimmed since.
-        starts = {queue: just_before(self.cursors[queue]) for queue in queues_to_read}
-        limit = max(MIN_EVENTS_OF_QUEUE, min(events.PAGE, EVENTS_AT_ONCE // len(queues_to_read)))
+        starts = {queue: previous_stream_id(self.cursors[queue]) for queue in queues_to_read}
+        limit = max(
+            MIN_EVENTS_PER_QUEUE, min(events.PAGE_SIZE, MAX_EVENTS_PER_READ // len(queues_to_read))
+        )
         replies = self._xread(link, self.group_by_slot(queues_to_read), starts, limit)
         batches = []
         for queue in queues_to_read:
             if queue in self.unread:
                 continue
             try:
-                if replies.get(queue) is budget.NO_ROOM:
+                if replies.get(queue) is budget.REPLY_TOO_LARGE:
                     batch = self._read_in_pages(link, queue, limit)
                 else:
                     entries = parse(replies.get(queue))
                     batch = self._build_batch(link, queue, entries)
                     batch = replace(batch, has_more=len(entries) == limit)
-            except NoRoomError as error:
+            except ReplyTooLargeError as error:
                 self.unread[queue] = str(error)
                 continue
             if batch.events or batch.gap:
@@ -176,10 +183,14 @@ class Follower(AbstractContextManager["Follower"]):
         return batches
 
     def _xread(
-        self, link: Link, groups: list[list[Queue]], cursors: dict[Queue, str], limit: int
+        self,
+        link: RedisConnection,
+        groups: list[list[Queue]],
+        cursors: dict[Queue, str],
+        limit: int,
     ) -> dict[Queue, Reply]:
-        """Return the entries after the cursors, for each stream that has any, or else `NO_ROOM`."""
-        commands = [xread(group, cursors, "COUNT", limit) for group in groups]
+        """Return the entries after the cursors, for each stream that has any, or else `REPLY_TOO_LARGE`."""
+        commands = [build_xread(group, cursors, "COUNT", limit) for group in groups]
         if limit == 1:  # measuring these would take a command for each idle queue
             replies: Sequence[Reply] = budget.send(link, commands)
         else:
@@ -189,7 +200,7 @@ class Follower(AbstractContextManager["Follower"]):
         for group, reply in zip(groups, replies, strict=True):
             if not isinstance(reply, ErrorReply):
                 names = {queue.key(b"events"): queue for queue in group}
-                for stream in array(reply):
+                for stream in as_array(reply):
                     match stream:
                         case (bytes(key), stream_entries):
                             entries[names[key]] = stream_entries
@@ -197,7 +208,7 @@ class Follower(AbstractContextManager["Follower"]):
                 # A proxy may hide a cluster. Or one key is too large, or is not a stream.
                 self._by_slot |= "CROSSSLOT" in reply.text
                 one_by_one += ([queue] for queue in group)
-            elif reply is budget.NO_ROOM:
+            elif reply is budget.REPLY_TOO_LARGE:
                 entries[group[0]] = reply
             # Access is denied to the key, not the command.
             elif "permissions to access" in reply.text:
@@ -206,49 +217,49 @@ class Follower(AbstractContextManager["Follower"]):
                 raise RefusedError(f"the server rejected XREAD: {reply.text}")
         return entries | self._xread(link, one_by_one, cursors, limit) if one_by_one else entries
 
-    def _read_in_pages(self, link: Link, queue: Queue, limit: int) -> Batch:
+    def _read_in_pages(self, link: RedisConnection, queue: Queue, limit: int) -> EventBatch:
         remaining = events.read_range(
             link, queue, verb="XRANGE", first=self.cursors[queue] or "-", last="+"
         )
-        entries = events.take(remaining, limit)
+        entries = events.take_batch(remaining, limit)
         has_more = next(remaining, None) is not None
         batch = replace(self._build_batch(link, queue, entries), has_more=has_more)
         # Unlike one XREAD, pages can miss events that are trimmed or deleted between them.
-        if batch.events and not (batch.gap or events.holds(link, queue, entries[0].id)):
-            gap = events.extent(link, queue).classify_gap(entries[0].id)
+        if batch.events and not (batch.gap or events.has_events(link, queue, entries[0].id)):
+            gap = events.read_extent(link, queue).classify_gap(entries[0].id)
             return replace(batch, gap=gap)
         return batch
 
-    def _build_batch(self, link: Link, queue: Queue, entries: list[Event]) -> Batch:
+    def _build_batch(self, link: RedisConnection, queue: Queue, entries: list[Event]) -> EventBatch:
         cursor = self.cursors[queue]
         self.emptied.discard(queue)
         if entries and entries[0].id == cursor:
-            return Batch(queue, entries[1:], cursor=entries[-1].id)
-        extent = events.extent(link, queue)
+            return EventBatch(queue, entries[1:], cursor=entries[-1].id)
+        extent = events.read_extent(link, queue)
         gap = extent.classify_gap(cursor)
         if extent.last and not (entries or extent.first):  # it was trimmed to nothing
             self.emptied.add(queue)
-            return Batch(queue, (), "" if extent.last == cursor else gap, extent.last)
+            return EventBatch(queue, (), "" if extent.last == cursor else gap, extent.last)
         if not (entries or cursor):
-            return Batch(queue, ())
+            return EventBatch(queue, ())
         if entries:
             is_whole = not cursor and (gap == "reset" or _is_too_short_to_trim(link, queue, extent))
-            return Batch(queue, entries, "" if is_whole else gap, entries[-1].id)
+            return EventBatch(queue, entries, "" if is_whole else gap, entries[-1].id)
         if gap != "rollback":
-            return Batch(queue, (), gap)
-        return Batch(queue, (), gap, events.last_id(link, queue, cursor))
+            return EventBatch(queue, (), gap)
+        return EventBatch(queue, (), gap, events.read_last_id(link, queue, cursor))
 
     def _renew_subscriptions(self, masters: Masters) -> None:
         for queue, address in self._bull_queues.items():
             if queue in self.refused:
                 continue
-            if not may_subscribe(link := masters.get_connection(queue)):
-                self.unread[queue] = str(NoRoomError(("PSUBSCRIBE", queue.key("*"))))
+            if not can_subscribe(link := masters.get_connection(queue)):
+                self.unread[queue] = str(ReplyTooLargeError(("PSUBSCRIBE", queue.key("*"))))
                 self._unsubscribe(str(link.address))
             elif address != str(link.address):
                 self._subscribe(queue, link)
 
-    def _read_published(self) -> list[Batch]:
+    def _read_published(self) -> list[EventBatch]:
         received: dict[Queue, list[Event]] = defaultdict(list)
         for address, subscription in [*self._subscriptions.items()]:
             try:
@@ -261,18 +272,18 @@ class Follower(AbstractContextManager["Follower"]):
             # The gap is reported once it is over, so that an export after it covers all of it.
             if is_subscribed and queue in self._interrupted:
                 self._interrupted.discard(queue)
-                batches.append(Batch(queue, received[queue], "unsubscribed"))
+                batches.append(EventBatch(queue, received[queue], "unsubscribed"))
             elif received[queue]:
-                batches.append(Batch(queue, received[queue]))
+                batches.append(EventBatch(queue, received[queue]))
         return batches
 
-    def _subscribe(self, queue: Queue, link: Link) -> None:
+    def _subscribe(self, queue: Queue, link: RedisConnection) -> None:
         address = str(link.address)
         if self._bull_queues[queue] is not None:  # its master has changed
             self._interrupted.add(queue)
         try:
             if address not in self._subscriptions:
-                self._subscriptions[address] = Subscription(Link(link.address))
+                self._subscriptions[address] = Subscription(RedisConnection(link.address))
             self._subscriptions[address].add(queue)
         except TargetError:
             self._unsubscribe(address)
@@ -291,30 +302,32 @@ class Follower(AbstractContextManager["Follower"]):
                 self._interrupted.add(queue)
 
 
-def _is_too_short_to_trim(link: Link, queue: Queue, extent: events.Extent) -> bool:
+def _is_too_short_to_trim(link: RedisConnection, queue: Queue, extent: events.StreamExtent) -> bool:
     """Return whether a stream is below its length limit, on servers without `entries-added`."""
     if extent.added is not None:
         return False
     reads = [("XLEN", queue.key("events")), ("HGET", queue.key("meta"), "opts.maxLenEvents")]
-    length, limit = map(count, ask(link, reads))
+    length, limit = map(as_int, execute_pipeline(link, reads))
     return length < limit
 
 
-def xread(names: Sequence[Queue], cursors: Mapping[Queue, str], *options: str | int) -> Command:
+def build_xread(
+    names: Sequence[Queue], cursors: Mapping[Queue, str], *options: str | int
+) -> Command:
     """Return the command that reads the events of some queues after their cursors."""
     streams = [queue.key(b"events") for queue in names]
     return ("XREAD", *options, "STREAMS", *streams, *(cursors[queue] or "0-0" for queue in names))
 
 
-def may_subscribe(link: Link) -> bool:
+def can_subscribe(link: RedisConnection) -> bool:
     """Return whether the server has enough free memory for Bull messages of unknown size."""
-    return budget.room(link).item >= MESSAGE_BYTES
+    return budget.reply_limits(link).item >= PUBSUB_RESERVE_BYTES
 
 
 class Subscription:
     """A Pub/Sub connection subscribed to the channels of one or more Bull queues."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: RedisConnection) -> None:
         self.link = link
         self._queues: dict[bytes, list[Queue]] = defaultdict(list)
         """The queues by channel pattern. Same-named queues in several databases share one."""

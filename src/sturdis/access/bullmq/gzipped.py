@@ -13,11 +13,11 @@ from sturdis.model.commands import shell_command
 
 MAGIC = b"\x1f\x8b"
 
-CHUNK = 1 << 20
+CHUNK_BYTES = 1 << 20
 
 
 @contextmanager
-def decompressed(file: BinaryIO, path: Path) -> Iterator[BinaryIO]:
+def open_decompressed(file: BinaryIO, path: Path) -> Iterator[BinaryIO]:
     """Yield the contents of a seekable file: the file itself, unless it is gzipped.
 
     The temporary file has no name, so no jobs are left behind, even after a crash.
@@ -34,7 +34,7 @@ def decompressed(file: BinaryIO, path: Path) -> Iterator[BinaryIO]:
     with ExitStack() as stack:
         try:
             plain = stack.enter_context(tempfile.TemporaryFile())
-            for chunk in _chunks(file, path):
+            for chunk in _iter_chunks(file, path):
                 plain.write(chunk)
             plain.seek(0)
         except OSError as error:
@@ -47,11 +47,11 @@ def decompressed(file: BinaryIO, path: Path) -> Iterator[BinaryIO]:
         yield plain
 
 
-def _chunks(file: BinaryIO, path: Path) -> Iterator[bytes]:
+def _iter_chunks(file: BinaryIO, path: Path) -> Iterator[bytes]:
     # After a wrong checksum any job may be corrupt, so nothing is restored from such a file.
     try:
         with gzip.GzipFile(fileobj=file) as archive:
-            while chunk := archive.read(CHUNK):
+            while chunk := archive.read(CHUNK_BYTES):
                 yield chunk
     except (OSError, EOFError, zlib.error) as error:
         raise UsageError(

@@ -4,19 +4,19 @@ from collections.abc import Iterable
 
 from sturdis.access.bullmq import reader
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.model import formats
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes
 
-KEY = "sturdis:removed"
+HISTORY_KEY = "sturdis:removed"
 """Suffix of the hash that `queue.lua` writes; its field `format` has the version."""
 
-REMEMBERED_SECONDS = 30 * 86_400
+HISTORY_TTL_SECONDS = 30 * 86_400
 """Must match the expiry in `queue.lua`."""
 
 
-def require_readable(link: Link, queue: Queue) -> None:
+def require_readable(link: RedisConnection, queue: Queue) -> None:
     """Check that the record's format is supported before a script accesses it.
 
     Args:
@@ -26,12 +26,12 @@ def require_readable(link: Link, queue: Queue) -> None:
     Raises:
         FormatError: `format.newer`.
     """
-    match link.call("HMGET", queue.key(KEY), "format"):  # the script reports a refusal
+    match link.call("HMGET", queue.key(HISTORY_KEY), "format"):  # the script reports a refusal
         case (bytes(version),) if version.isdigit():
-            formats.require_known(f"the record of removed jobs {queue}:{KEY}", int(version))
+            formats.require_known(f"the record of removed jobs {queue}:{HISTORY_KEY}", int(version))
 
 
-def marks_of_file(link: Link, queue: Queue, file: str) -> dict[bytes, bytes]:
+def read_restore_markers(link: RedisConnection, queue: Queue, file: str) -> dict[bytes, bytes]:
     """Return the fields that a restore of one file has written. The queue's database is selected.
 
     An obliterate leaves the record, so the marks of other files may be from before a loss.
@@ -39,33 +39,35 @@ def marks_of_file(link: Link, queue: Queue, file: str) -> dict[bytes, bytes]:
     Raises:
         RefusedError: The user may not read it.
     """
-    (content,) = reader.read_keys(link, "hash", [queue.key(to_bytes(KEY))])
+    (content,) = reader.read_keys(link, "hash", [queue.key(to_bytes(HISTORY_KEY))])
     items, suffix = [*map(to_bytes, content)], b"@" + to_bytes(file)
     fields = zip(items[::2], items[1::2], strict=True)
     return {name: value for name, value in fields if name.endswith(suffix) or b"@" not in name}
 
 
-def note_file(link: Link, queue: Queue, file: str) -> None:
+def record_restored_file(link: RedisConnection, queue: Queue, file: str) -> None:
     """Record that a backup file was restored, since finished jobs are not marked individually.
 
     Errors are ignored, since the only consequence is that `restore` offers the file again.
     """
-    key = queue.key(KEY)
-    link.call_all([("HSET", key, f"from@{file}", "backup"), ("EXPIRE", key, REMEMBERED_SECONDS)])
+    key = queue.key(HISTORY_KEY)
+    link.call_all([("HSET", key, f"from@{file}", "backup"), ("EXPIRE", key, HISTORY_TTL_SECONDS)])
 
 
-def note_replaced(link: Link, queue: Queue, jobs: Iterable[tuple[str, str, str]]) -> None:
+def record_replaced_jobs(
+    link: RedisConnection, queue: Queue, jobs: Iterable[tuple[str, str, str]]
+) -> None:
     """Mark lost jobs, given as (ID, timestamp, file), as replaced by newer jobs.
 
     Raises:
         RefusedError: The user may not write it.
     """
-    key = queue.key(KEY)
+    key = queue.key(HISTORY_KEY)
     if marks := [("HSET", key, to_bytes("@".join(job)), "replaced") for job in jobs]:
-        with keyspace.selected(link, queue.db):
-            ask(link, [*marks, ("EXPIRE", key, REMEMBERED_SECONDS)])
+        with keyspace.using_database(link, queue.db):
+            execute_pipeline(link, [*marks, ("EXPIRE", key, HISTORY_TTL_SECONDS)])
 
 
-def has_file(link: Link, queue: Queue, file: str) -> bool:
-    """Return whether `note_file` has recorded a file. Raises like `marks_of_file`."""
-    return ask(link, [("HEXISTS", queue.key(KEY), f"from@{file}")]) == [1]
+def is_file_restored(link: RedisConnection, queue: Queue, file: str) -> bool:
+    """Return whether `record_restored_file` has recorded a file. Raises like `read_restore_markers`."""
+    return execute_pipeline(link, [("HEXISTS", queue.key(HISTORY_KEY), f"from@{file}")]) == [1]

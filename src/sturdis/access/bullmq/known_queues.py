@@ -11,25 +11,25 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from sturdis.access.bullmq import queues
-from sturdis.access.bullmq.queues import FoundNames, FoundQueues
-from sturdis.access.bullmq.snapshot_reader import Glances
-from sturdis.access.redis.client import KEYS_A_STEP, Link, ask, info
-from sturdis.access.redis.keyspace import selected
+from sturdis.access.bullmq.queues import FoundQueues, QueueCandidates
+from sturdis.access.bullmq.snapshot_reader import QuickSnapshotReader
+from sturdis.access.redis.client import DEFAULT_SCAN_COUNT, RedisConnection, execute_pipeline, info
+from sturdis.access.redis.keyspace import using_database
 from sturdis.model.bullmq import queues as bullmq
 from sturdis.model.bullmq.queues import MemoryShare, Queue
-from sturdis.model.facts import KeySample, Neighbour, NotVisible, Unseen
-from sturdis.model.replies import strings
+from sturdis.model.facts import ColocatedServer, KeySample, NotVisible, Unavailable
+from sturdis.model.replies import as_byte_strings
 
-SAMPLE = 200
+SAMPLE_SIZE = 200
 """Number of keys sampled per database in a repeated search."""
 
-SLICE = 10_000
+SCAN_SLICE_SIZE = 10_000
 """Number of keys scanned per database in a repeated search. The next one resumes from there."""
 
-GLANCE_STEP = 5_000
+QUICK_SCAN_COUNT = 5_000
 """SCAN COUNT for a quick scan, which runs only once per check and so covers two slices."""
 
-RETRY_GLANCES = 10
+RECHECK_AFTER_SCANS = 10
 """Number of quick scans after which a rejected queue name is checked again."""
 
 
@@ -42,12 +42,16 @@ class _Database:
     rejected: set[Queue] = field(default_factory=set)
 
 
-class KnownOnNode:
+class NodeQueueCache:
     """Cache of one master's known queues and the measurements from the last full scan."""
 
     def __init__(self, *, is_node: bool = False) -> None:
         self._databases: dict[int | None, _Database] = {}
-        self._is_node, self._snapshot_reader, self._quick_scan_count = is_node, Glances(), 0
+        self._is_node, self._snapshot_reader, self._quick_scan_count = (
+            is_node,
+            QuickSnapshotReader(),
+            0,
+        )
         self.is_complete = False
         """Whether the last full scan read all queues, so that a quick scan is sufficient."""
         self.latest: tuple[FoundQueues, ...] | None = None
@@ -55,15 +59,15 @@ class KnownOnNode:
         self.settings: tuple[str, ...] = ()
         """Names of the settings that the server has returned from CONFIG GET."""
         self.takes_many_settings = True
-        self.neighbours: dict[tuple[int, str], tuple[Neighbour, ...] | NotVisible] = {}
+        self.neighbours: dict[tuple[int, str], tuple[ColocatedServer, ...] | NotVisible] = {}
         """Cached neighbouring servers, by the server's pid and a configuration file."""
-        self.key_sample: KeySample | Unseen | None = None
+        self.key_sample: KeySample | Unavailable | None = None
         self.event_bytes: Mapping[Queue, float] = {}
         """The mean size of an event in each queue, in bytes."""
-        self.shares: Sequence[MemoryShare] | Unseen = ()
+        self.shares: Sequence[MemoryShare] | Unavailable = ()
 
     def quick_scan(
-        self, link: Link, sizes: Mapping[int | None, int], late_ms: int
+        self, link: RedisConnection, sizes: Mapping[int | None, int], late_ms: int
     ) -> tuple[FoundQueues, ...]:
         """Re-read the known queues and scan a slice for new ones. `sizes` has each database's keys.
 
@@ -72,28 +76,30 @@ class KnownOnNode:
         """
         self._quick_scan_count += 1
         # In a Redis Cluster a worker may be connected to a node that does not have its queue.
-        should_list_workers = max(sizes.values()) > 2 * SLICE and not self._is_node
-        workers = queues.workers(link) if should_list_workers else []
+        should_list_workers = max(sizes.values()) > 2 * SCAN_SLICE_SIZE and not self._is_node
+        workers = queues.list_worker_connections(link) if should_list_workers else []
         databases = []
         for db, size in sizes.items():
             cache = self._databases.setdefault(db, _Database())
-            if self._quick_scan_count % RETRY_GLANCES == 0:
+            if self._quick_scan_count % RECHECK_AFTER_SCANS == 0:
                 cache.rejected.clear()
             number = link.db if db is None else db
             worker_queues = (
-                bullmq.of_connection(worker.name, db) for worker in workers if worker.db == number
+                bullmq.queues_from_client_name(worker.name, db)
+                for worker in workers
+                if worker.db == number
             )
-            with selected(link, db):
-                candidates = _next_slice(
-                    link, db, cache, step=GLANCE_STEP, keys_walked=2 * SLICE
+            with using_database(link, db):
+                candidates = _scan_next_slice(
+                    link, db, cache, step=QUICK_SCAN_COUNT, keys_walked=2 * SCAN_SLICE_SIZE
                 ).union(*worker_queues)
                 new = candidates - cache.queues - cache.rejected
                 snapshots = self._snapshot_reader.read_snapshots(link, [*cache.queues], late_ms)
-                snapshots += queues.look(link, [*new], late_ms=late_ms)
+                snapshots += queues.snapshot_queues(link, [*new], late_ms=late_ms)
             cache.queues = {snapshot.queue for snapshot in snapshots}
             cache.rejected |= new - cache.queues
             snapshots.sort(key=lambda snapshot: (snapshot.queue.prefix, snapshot.queue.name))
-            searched = size if cache.is_searched else min(size, 2 * SLICE)
+            searched = size if cache.is_searched else min(size, 2 * SCAN_SLICE_SIZE)
             databases.append(
                 FoundQueues(
                     db=db, queues=tuple(snapshots), sample=(), total=size, searched=searched
@@ -109,7 +115,9 @@ class KnownOnNode:
         """Whether this master has never been searched for queues."""
         return not self._databases
 
-    def extend(self, link: Link, db: int | None, found: FoundNames) -> FoundNames:
+    def extend(
+        self, link: RedisConnection, db: int | None, found: QueueCandidates
+    ) -> QueueCandidates:
         """Add the cached queues, and those in the next SCAN slice, to a partial search result.
 
         Raises:
@@ -119,8 +127,8 @@ class KnownOnNode:
         if found.searched >= found.total:
             cache.is_searched = True
             return found
-        with selected(link, db):
-            extra_queues = cache.queues | _next_slice(link, db, cache)
+        with using_database(link, db):
+            extra_queues = cache.queues | _scan_next_slice(link, db, cache)
         return found._replace(
             names=tuple(
                 sorted(
@@ -138,15 +146,23 @@ class KnownOnNode:
             cache.queues = {snapshot.queue for snapshot in database.queues} | database.left_out
 
 
-def _next_slice(
-    link: Link, db: int | None, cache: _Database, step: int = KEYS_A_STEP, keys_walked: int = SLICE
+def _scan_next_slice(
+    link: RedisConnection,
+    db: int | None,
+    cache: _Database,
+    step: int = DEFAULT_SCAN_COUNT,
+    keys_walked: int = SCAN_SLICE_SIZE,
 ) -> set[Queue]:
     names: set[Queue] = set()
     for _step in range(keys_walked // step):
-        (reply,) = ask(link, [("SCAN", cache.cursor, "MATCH", bullmq.PATTERN, "COUNT", step)])
+        (reply,) = execute_pipeline(
+            link, [("SCAN", cache.cursor, "MATCH", bullmq.QUEUE_SCAN_PATTERN, "COUNT", step)]
+        )
         match reply:
             case (bytes() as cursor, keys):
-                names.update(filter(None, (bullmq.named_by(key, db) for key in strings(keys))))
+                names.update(
+                    filter(None, (bullmq.queue_from_key(key, db) for key in as_byte_strings(keys)))
+                )
                 cache.cursor = cursor
                 if cursor == b"0":
                     cache.is_searched = True
@@ -158,13 +174,13 @@ class KnownQueues:
     """The queues that earlier searches found on each master of a target.
 
     Args:
-        late_ms: As for `queues.look`; all searches of a round share one glance.
+        late_ms: As for `queues.snapshot_queues`; all searches of a round share one glance.
     """
 
     def __init__(self, late_ms: int = 0) -> None:
         self.late_ms = late_ms
-        self._nodes: dict[str, KnownOnNode] = {}
-        self._by_address: dict[str, KnownOnNode] = {}
+        self._nodes: dict[str, NodeQueueCache] = {}
+        self._by_address: dict[str, NodeQueueCache] = {}
         self.is_survey = True
         """Whether the current check samples keys and re-reads every queue in full."""
 
@@ -179,12 +195,14 @@ class KnownQueues:
                 node.settings, node.takes_many_settings = (), True
                 node.neighbours.clear()
 
-    def get_node_cache(self, link: Link) -> KnownOnNode:
+    def get_node_cache(self, link: RedisConnection) -> NodeQueueCache:
         """Return the cache for one master. Outside a cluster, it survives a change of address."""
         address = str(link.address)
         if address not in self._by_address:
             fields = info(link, "cluster")
-            is_node = not isinstance(fields, Unseen) and fields.get("cluster_enabled") == "1"
-            node = self._nodes.setdefault(address if is_node else "", KnownOnNode(is_node=is_node))
+            is_node = not isinstance(fields, Unavailable) and fields.get("cluster_enabled") == "1"
+            node = self._nodes.setdefault(
+                address if is_node else "", NodeQueueCache(is_node=is_node)
+            )
             self._by_address[address] = node
         return self._by_address[address]

@@ -6,39 +6,41 @@ from itertools import islice, pairwise
 from typing import NamedTuple
 
 from sturdis.access.redis import budget
-from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.errors import TargetError
 from sturdis.model.bullmq.keys import STATES, is_marker
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.replies import Reply, mapping, strings
+from sturdis.model.replies import Reply, as_byte_strings, as_mapping
 
-BY_NAME = {state.name: state for state in STATES}
+STATES_BY_NAME = {state.name: state for state in STATES}
 """Job states by their user-facing names."""
 
-PAGE = 2_000
-OVERLAP = 100
+PAGE_SIZE = 2_000
+PAGE_OVERLAP = 100
 """Entries that are read again, to find the end of the previous page after the list has shifted."""
 
-WATCHED = 200
-"""The page size of a `ListWatch`, not counting the overlap with the previous page."""
+WATCH_PAGE_SIZE = 200
+"""The page size of a `ListWatcher`, not counting the overlap with the previous page."""
 
-MOST_SEARCHES = 10
+MAX_SEARCHES = 10
 """Maximum number of times a scan searches from the head after losing its position."""
 
-MOST_WALKS = 5
-"""Number of times `places` tries to scan a list before giving up."""
+MAX_SCAN_ATTEMPTS = 5
+"""Number of times `iter_job_positions` tries to scan a list before giving up."""
 
-WINDOW = 4_000
+MAX_WINDOW_SIZE = 4_000
 """Maximum number of entries that a `ListCursor` reads at once."""
 
-SMALLEST_WINDOW = 500
+MIN_WINDOW_SIZE = 500
 """Minimum number of entries that a `ListCursor` reads, used when nearly all match."""
 
 WINDOW_OVERLAP = 32
 """Number of entries re-read to verify that none were skipped."""
 
 
-def places(link: Link, queue: Queue, state: str, at_once: int) -> Iterator[Mapping[bytes, bytes]]:
+def iter_job_positions(
+    link: RedisConnection, queue: Queue, state: str, at_once: int
+) -> Iterator[Mapping[bytes, bytes]]:
     """Yield pages that map a state's job IDs to their positions. An ID may appear twice.
 
     A position is the score in a sorted set, or the ID of the job ahead in a list.
@@ -47,19 +49,21 @@ def places(link: Link, queue: Queue, state: str, at_once: int) -> Iterator[Mappi
         RefusedError: The user may not read the state.
         TargetError: `target.refused`: a list changes too fast to be read to its end.
     """
-    spec = BY_NAME[state]
+    spec = STATES_BY_NAME[state]
     key = queue.key(spec.part)
     if spec.count == "ZCARD":
         cursor = b"0"
         while True:
-            (step,) = ask(link, [("ZSCAN", key, cursor, "COUNT", budget.page(link, at_once))])
+            (step,) = execute_pipeline(
+                link, [("ZSCAN", key, cursor, "COUNT", budget.clamp_page_size(link, at_once))]
+            )
             cursor, entries = step if isinstance(step, tuple) else (b"0", ())
-            yield scores(entries)
+            yield parse_scores(entries)
             if cursor == b"0":
                 return
-    for _walk in range(MOST_WALKS):
-        walk = ListWalk(link, key)
-        pairs = pairwise(_ids(link, queue, walk))
+    for _walk in range(MAX_SCAN_ATTEMPTS):
+        walk = ListScanner(link, key)
+        pairs = pairwise(_iter_job_ids(link, queue, walk))
         while page := dict(islice(pairs, at_once)):
             yield page
         if walk.is_complete:
@@ -67,12 +71,12 @@ def places(link: Link, queue: Queue, state: str, at_once: int) -> Iterator[Mappi
     raise TargetError(
         "target.refused",
         f"cannot read all {state} jobs in {queue}",
-        why=f"the list changed too quickly during all {MOST_WALKS} attempts",
+        why=f"the list changed too quickly during all {MAX_SCAN_ATTEMPTS} attempts",
         do="run the command again when the queue is less busy",
     )
 
 
-def without_markers(link: Link, queue: Queue, entries: Sequence[bytes]) -> list[bytes]:
+def strip_markers(link: RedisConnection, queue: Queue, entries: Sequence[bytes]) -> list[bytes]:
     """Drop BullMQ's marker entries from a list. A look-alike with a job hash is kept.
 
     Raises:
@@ -81,25 +85,25 @@ def without_markers(link: Link, queue: Queue, entries: Sequence[bytes]) -> list[
     candidates = [entry for entry in entries if is_marker(entry)]
     if not candidates:
         return list(entries)
-    replies = ask(link, [("EXISTS", queue.key(entry)) for entry in candidates])
+    replies = execute_pipeline(link, [("EXISTS", queue.key(entry)) for entry in candidates])
     markers = {entry for entry, exists in zip(candidates, replies, strict=True) if exists != 1}
     return [entry for entry in entries if entry not in markers]
 
 
-def _ids(link: Link, queue: Queue, walk: "ListWalk") -> Iterator[bytes]:
+def _iter_job_ids(link: RedisConnection, queue: Queue, walk: "ListScanner") -> Iterator[bytes]:
     """Yield a list's job IDs, followed by an empty ID that marks the tail."""
     for page in walk:
-        yield from without_markers(link, queue, page)
+        yield from strip_markers(link, queue, page)
     if walk.is_complete:
         yield b""
 
 
-def scores(reply: Reply) -> dict[bytes, bytes]:
+def parse_scores(reply: Reply) -> dict[bytes, bytes]:
     """Parse a WITHSCORES reply into a map from job id to score."""
-    return mapping(reply)
+    return as_mapping(reply)
 
 
-def finished_on(score: bytes) -> bytes:
+def format_finished_on(score: bytes) -> bytes:
     """Format a score in `failed` as `finishedOn`, which a child restored as failed lacks."""
     return b"%.0f" % float(score)
 
@@ -111,25 +115,25 @@ class _Page(NamedTuple):
     """The number of leading entries that the previous page already covered."""
 
 
-class ListWalk:
+class ListScanner:
     """Yields pages from the head (the newest job) to the tail, without skipping or repeating.
 
     Indexes shift with every push and removal, so each page continues after an id of the last one.
     """
 
-    def __init__(self, link: Link, key: str, page: int = PAGE) -> None:
-        self._link, self._key, self._page = link, key, budget.page(link, page)
+    def __init__(self, link: RedisConnection, key: str, page: int = PAGE_SIZE) -> None:
+        self._link, self._key, self._page = link, key, budget.clamp_page_size(link, page)
         self.is_complete = False
         """Whether the walk reached the tail. It does not if the list is renamed or emptied."""
 
     def __iter__(self) -> Iterator[Sequence[bytes]]:
-        size, start, searches = self._page + OVERLAP, 0, 0
+        size, start, searches = self._page + PAGE_OVERLAP, 0, 0
         previous: set[bytes] = set()
         while True:
             # Try where the previous page should end, then one page earlier, in case jobs were
             # removed.
             page = self._find(previous, start) or self._find(previous, start - self._page)
-            if not page and searches < MOST_SEARCHES:
+            if not page and searches < MAX_SEARCHES:
                 page, searches = self._search(previous), searches + 1
             if not page:
                 return
@@ -150,13 +154,15 @@ class ListWalk:
     def _search(self, previous: set[bytes]) -> _Page | None:
         """Return the first page from the head in which the walk can continue."""
         page = self._read(previous, 0)
-        while not page.known and len(page.entries) == self._page + OVERLAP:
+        while not page.known and len(page.entries) == self._page + PAGE_OVERLAP:
             page = self._read(previous, page.start + self._page)
         return page if page.known else None
 
     def _read(self, previous: set[bytes], start: int) -> _Page:
-        (reply,) = ask(self._link, [("LRANGE", self._key, start, start + self._page + OVERLAP - 1)])
-        entries = strings(reply)
+        (reply,) = execute_pipeline(
+            self._link, [("LRANGE", self._key, start, start + self._page + PAGE_OVERLAP - 1)]
+        )
+        entries = as_byte_strings(reply)
         ends = (end for end in range(len(entries), 0, -1) if entries[end - 1] in previous)
         return _Page(start, entries, next(ends, 0) if previous else 0)
 
@@ -168,13 +174,13 @@ class ListCursor:
     could skip entries. A window (one LRANGE) is only used if it begins with an entry seen before.
     """
 
-    def __init__(self, link: Link, key: str) -> None:
+    def __init__(self, link: RedisConnection, key: str) -> None:
         self._link, self._key = link, key
         self._start = 0
         self._window: list[bytes] = []
-        self._size = WINDOW
+        self._size = MAX_WINDOW_SIZE
         self._offset = 0
-        self._passed: deque[bytes] = deque(maxlen=4 * WINDOW)
+        self._passed: deque[bytes] = deque(maxlen=4 * MAX_WINDOW_SIZE)
         self.is_at_end = False
 
     def read(self, wanted: Container[bytes], most: int) -> dict[bytes, int]:
@@ -186,17 +192,19 @@ class ListCursor:
         overlap = WINDOW_OVERLAP
         while True:
             start = max(0, self._offset - overlap)
-            size = min(WINDOW, self._size + overlap)
-            (reply,) = ask(self._link, [("LRANGE", self._key, -start - size, -start - 1)])
-            window = [*reversed(strings(reply))]
+            size = min(MAX_WINDOW_SIZE, self._size + overlap)
+            (reply,) = execute_pipeline(
+                self._link, [("LRANGE", self._key, -start - size, -start - 1)]
+            )
+            window = [*reversed(as_byte_strings(reply))]
             if not start or (window and window[0] in reversed(self._passed)):
                 break
-            self._offset, overlap = start, min(2 * overlap, WINDOW // 2)
+            self._offset, overlap = start, min(2 * overlap, MAX_WINDOW_SIZE // 2)
         matches = [*islice((index for index, entry in enumerate(window) if entry in wanted), most)]
         self.is_at_end = len(window) < size and len(matches) < most
         self._start = start
         self._window = window[: matches[-1] + 1] if len(matches) == most else window
-        self._size = max(SMALLEST_WINDOW, len(self._window) * 5 // 4)
+        self._size = max(MIN_WINDOW_SIZE, len(self._window) * 5 // 4)
         return {window[index]: start + index for index in matches}
 
     def advance(self, removed: Container[bytes]) -> None:
@@ -206,13 +214,15 @@ class ListCursor:
         self._offset = self._start + len(remaining)
 
 
-class ListWatch:
+class ListWatcher:
     """Tracks which wanted ids appear in some lists, without rereading the lists in full.
 
     Jobs enter a list only at its ends, so each end is read up to an entry that it had before.
     """
 
-    def __init__(self, link: Link, keys: Sequence[str], wanted: Container[object]) -> None:
+    def __init__(
+        self, link: RedisConnection, keys: Sequence[str], wanted: Container[object]
+    ) -> None:
         self._link, self._wanted = link, wanted
         self._ends: dict[tuple[str, bool], set[bytes]] = {
             (key, is_head): set() for key in keys for is_head in (True, False)
@@ -232,11 +242,11 @@ class ListWatch:
 
     def _iter_pages(self, key: str, *, is_head: bool) -> Iterator[Sequence[bytes]]:
         """Yield overlapping pages from one end inwards."""
-        size, start = WATCHED + OVERLAP, 0
+        size, start = WATCH_PAGE_SIZE + PAGE_OVERLAP, 0
         while True:
             span = (start, start + size - 1) if is_head else (-start - size, -start - 1)
-            entries = strings(ask(self._link, [("LRANGE", key, *span)])[0])
+            entries = as_byte_strings(execute_pipeline(self._link, [("LRANGE", key, *span)])[0])
             yield entries if is_head else entries[::-1]
             if len(entries) < size:
                 return
-            start += WATCHED
+            start += WATCH_PAGE_SIZE

@@ -11,29 +11,38 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq import events
 from sturdis.access.redis.client import (
-    KEYS_A_STEP,
+    DEFAULT_SCAN_COUNT,
     Connection,
-    Link,
+    RedisConnection,
     RefusedError,
-    ask,
-    ask_each,
-    steps,
+    execute_batches,
+    execute_pipeline,
+    scan_batches,
 )
 from sturdis.access.redis.fallbacks import key_sizes
-from sturdis.access.redis.keyspace import databases, selected
+from sturdis.access.redis.keyspace import list_databases, using_database
 from sturdis.model.bullmq import queues
-from sturdis.model.bullmq.keys import JOB_FIELDS, QUEUE_PARTS, STATES, common_prefix
-from sturdis.model.bullmq.queues import WORKERS_WAIT_IN, Queue, QueueSnapshot
-from sturdis.model.replies import CLIENT_NAME, Command, Reply, count, number, parts, strings, text
+from sturdis.model.bullmq.keys import JOB_FIELDS, QUEUE_KEY_SUFFIXES, STATES, common_prefix
+from sturdis.model.bullmq.queues import WORKER_BLOCKING_COMMANDS, Queue, QueueSnapshot
+from sturdis.model.replies import (
+    CLIENT_NAME,
+    Command,
+    Reply,
+    as_byte_strings,
+    as_int,
+    as_text,
+    get_int_field,
+    parse_subfields,
+)
 
-LOOKED_AT = 500
+SNAPSHOT_BATCH_SIZE = 500
 """Number of queues that are read in one batch, between checks of the time limit."""
 
-MOST_TRIED = 1_000
+MAX_JOBS_PROBED = 1_000
 """Maximum number of known job hashes read to decide whether a name is a queue."""
 
 
-class FoundNames(NamedTuple):
+class QueueCandidates(NamedTuple):
     """Candidate queue names found in a database, with a sample of its keys."""
 
     names: tuple[Queue, ...]
@@ -66,10 +75,14 @@ class FoundQueues(Struct, frozen=True):
     def get_non_queue_keys(self) -> list[bytes]:
         """Return the sampled keys that belong to no queue."""
         known = {snapshot.queue for snapshot in self.queues} | self.left_out
-        return [key for key in self.sample if known.isdisjoint(queues.holding(key, self.db))]
+        return [
+            key
+            for key in self.sample
+            if known.isdisjoint(queues.iter_candidate_queues(key, self.db))
+        ]
 
 
-def named_queues(link: Connection, db: int | None = None) -> Iterator[set[Queue]]:
+def scan_queue_names(link: Connection, db: int | None = None) -> Iterator[set[Queue]]:
     """Scan all keys and yield the candidate queues from each batch.
 
     Raises:
@@ -77,21 +90,26 @@ def named_queues(link: Connection, db: int | None = None) -> Iterator[set[Queue]
     """
     cursor = b"0"
     while True:
-        (step,) = ask(link, [("SCAN", cursor, "MATCH", queues.PATTERN, "COUNT", KEYS_A_STEP)])
-        candidates = (queues.named_by(key, db) for key in _keys(step))
+        (step,) = execute_pipeline(
+            link,
+            [("SCAN", cursor, "MATCH", queues.QUEUE_SCAN_PATTERN, "COUNT", DEFAULT_SCAN_COUNT)],
+        )
+        candidates = (queues.queue_from_key(key, db) for key in _parse_scan_keys(step))
         yield {queue for queue in candidates if queue is not None}
         cursor = step[0] if isinstance(step, tuple) and step else b"0"
         if cursor == b"0":
             return
 
 
-def _named_at_once(link: Connection, db: int | None) -> Iterator[set[Queue]]:
-    (keys,) = ask(link, [("KEYS", queues.PATTERN)])
-    candidates = (queues.named_by(key, db) for key in strings(keys))
+def _list_names_blocking(link: Connection, db: int | None) -> Iterator[set[Queue]]:
+    (keys,) = execute_pipeline(link, [("KEYS", queues.QUEUE_SCAN_PATTERN)])
+    candidates = (queues.queue_from_key(key, db) for key in as_byte_strings(keys))
     yield {queue for queue in candidates if queue is not None}
 
 
-def every_queue(link: Link, *, is_alone: bool = False) -> Iterator[tuple[int, list[Queue]]]:
+def iter_queues_by_db(
+    link: RedisConnection, *, is_alone: bool = False
+) -> Iterator[tuple[int, list[Queue]]]:
     """Select each database in turn, and yield its number with its possible queues.
 
     A queue's `db` is None in database 0, regardless of the connection's own database.
@@ -101,15 +119,15 @@ def every_queue(link: Link, *, is_alone: bool = False) -> Iterator[tuple[int, li
         is_alone: Whether the server has no other clients. KEYS is then used, which blocks the
             server but takes half the time of SCAN.
     """
-    for db in databases(link):
-        with selected(link, db):
+    for db in list_databases(link):
+        with using_database(link, db):
             number = link.db if db is None else db
-            steps = _named_at_once if is_alone else named_queues
+            steps = _list_names_blocking if is_alone else scan_queue_names
             candidates = {queue for step in steps(link, number or None) for queue in step}
             yield number, sorted(candidates, key=lambda queue: queue.base)
 
 
-def _keys(step: Reply) -> tuple[bytes, ...]:
+def _parse_scan_keys(step: Reply) -> tuple[bytes, ...]:
     """Return the keys in a reply to SCAN."""
     match step:
         case (_cursor, [*keys]):
@@ -117,7 +135,7 @@ def _keys(step: Reply) -> tuple[bytes, ...]:
     return ()
 
 
-def look(
+def snapshot_queues(
     link: Connection,
     names: Sequence[Queue],
     *,
@@ -135,40 +153,46 @@ def look(
     """
     parts = ("meta", "id", "meta-paused", "stalled-check", *(state.part for state in STATES))
     try:
-        existing = ask(link, (("EXISTS", *map(name.key, parts)) for name in names))
+        existing = execute_pipeline(link, (("EXISTS", *map(name.key, parts)) for name in names))
     except RefusedError as error:
         if "TRYAGAIN" not in str(error):
             raise
         existing = [1] * len(names)  # a slot is migrating, and answers only for single keys
     names = [name for name, keys in zip(names, existing, strict=True) if keys or jobs.get(name)]
     due_ms = time.time_ns() // 1_000_000 - late_ms
-    replies = ask_each(link, (queues.questions(name, due_ms) for name in names))
-    snapshots = list(map(queues.snapshot, names, replies))
-    unconfirmed = _without_signs(
+    replies = execute_batches(
+        link, (queues.build_snapshot_commands(name, due_ms) for name in names)
+    )
+    snapshots = list(map(queues.parse_snapshot, names, replies))
+    unconfirmed = _find_unconfirmed_queues(
         link, [snapshot for snapshot in snapshots if not snapshot.has_settings]
     )
-    not_queues = set(unconfirmed) - _with_jobs(link, unconfirmed, jobs)
+    not_queues = set(unconfirmed) - _find_queues_with_jobs(link, unconfirmed, jobs)
     confirmed = [
-        _with_current_note(link, snapshot)
+        _clear_stale_pause_note(link, snapshot)
         for snapshot in snapshots
         if snapshot.queue not in not_queues
     ]
-    return with_added_ms(link, confirmed)
+    return add_next_job_timestamps(link, confirmed)
 
 
-def with_added_ms(link: Connection, found: Sequence[QueueSnapshot]) -> list[QueueSnapshot]:
+def add_next_job_timestamps(
+    link: Connection, found: Sequence[QueueSnapshot]
+) -> list[QueueSnapshot]:
     """Return the snapshots with the time at which their next job was added."""
     first = (snapshot.queue.key(job) for snapshot in found for job in snapshot.next_jobs[:1])
-    added = iter(ask(link, (("HGET", job, "timestamp") for job in first)))
+    added = iter(execute_pipeline(link, (("HGET", job, "timestamp") for job in first)))
     return [
-        replace(snapshot, added_ms=count(next(added)) or None) if snapshot.next_jobs else snapshot
+        replace(snapshot, added_ms=as_int(next(added)) or None) if snapshot.next_jobs else snapshot
         for snapshot in found
     ]
 
 
-def _without_signs(link: Connection, snapshots: Sequence[QueueSnapshot]) -> list[Queue]:
+def _find_unconfirmed_queues(link: Connection, snapshots: Sequence[QueueSnapshot]) -> list[Queue]:
     """Return the names that show no sign of Bull: no pause, id counter or stalled check."""
-    checked = ask(link, (("GET", snapshot.queue.key("stalled-check")) for snapshot in snapshots))
+    checked = execute_pipeline(
+        link, (("GET", snapshot.queue.key("stalled-check")) for snapshot in snapshots)
+    )
     unconfirmed = []
     for snapshot, check in zip(snapshots, checked, strict=True):
         # Keys under `bull:mails:de` are deduplication IDs belonging to `bull:mails`.
@@ -178,13 +202,13 @@ def _without_signs(link: Connection, snapshots: Sequence[QueueSnapshot]) -> list
     return unconfirmed
 
 
-def _with_current_note(link: Connection, snapshot: QueueSnapshot) -> QueueSnapshot:
+def _clear_stale_pause_note(link: Connection, snapshot: QueueSnapshot) -> QueueSnapshot:
     if snapshot.pause_note and has_pause_ended(link, snapshot.queue, snapshot.pause_note):
         return replace(snapshot, paused_by="", pause_note=b"")
     return snapshot
 
 
-EVENTS_A_STEP, EVENT_STEPS = 500, 40
+EVENT_PAGE_SIZE, MAX_EVENT_PAGES = 500, 40
 """Limits the search for a resume event to twice BullMQ's default stream length."""
 
 
@@ -193,12 +217,12 @@ def has_pause_ended(link: Connection, queue: Queue, note: Reply) -> bool:
 
     BullMQ's own `resume` leaves the note, which would then seem to explain a later pause.
     """
-    pause = queues.pause_of(note)
+    pause = queues.parse_pause(note)
     if pause is None or not (start := pause.first_event):
         return False
     later_events = islice(
         events.read_range(link, queue, verb="XRANGE", first=start, last="+"),
-        EVENTS_A_STEP * EVENT_STEPS,
+        EVENT_PAGE_SIZE * MAX_EVENT_PAGES,
     )
     try:
         return any(event.kind == "resumed" for event in later_events)
@@ -206,22 +230,27 @@ def has_pause_ended(link: Connection, queue: Queue, note: Reply) -> bool:
         return False
 
 
-def _with_jobs(
+def _find_queues_with_jobs(
     link: Connection, names: Sequence[Queue], jobs: Mapping[Queue, Collection[bytes]]
 ) -> set[Queue]:
     """Return the names that have a job, recognised by the fields of its hash."""
-    first_entries = ask_each(link, (_reading(name, last=0) for name in names))
+    first_entries = execute_batches(link, (_build_state_reads(name, last=0) for name in names))
     ids = [
         (name, job)
         for name, entries in zip(names, first_entries, strict=True)
-        for job in (*chain(*map(strings, entries)), *islice(jobs.get(name, ()), MOST_TRIED))
+        for job in (
+            *chain(*map(as_byte_strings, entries)),
+            *islice(jobs.get(name, ()), MAX_JOBS_PROBED),
+        )
     ]
-    hashes = ask(link, (("HMGET", name.key(job), *JOB_FIELDS) for name, job in ids))
+    hashes = execute_pipeline(link, (("HMGET", name.key(job), *JOB_FIELDS) for name, job in ids))
     pairs = zip(ids, hashes, strict=True)
-    return {name for (name, _job), fields in pairs if len(strings(fields)) == len(JOB_FIELDS)}
+    return {
+        name for (name, _job), fields in pairs if len(as_byte_strings(fields)) == len(JOB_FIELDS)
+    }
 
 
-def _reading(name: Queue, last: int) -> list[Command]:
+def _build_state_reads(name: Queue, last: int) -> list[Command]:
     """Return the commands that read the entries of each state up to an index."""
     reads = {"LLEN": "LRANGE", "ZCARD": "ZRANGE"}
     return [(reads[state.count], name.key(state.part), 0, last) for state in STATES]
@@ -240,10 +269,10 @@ class WorkerConnection(NamedTuple):
     library: str
 
 
-def workers(link: Connection) -> list[WorkerConnection]:
+def list_worker_connections(link: Connection) -> list[WorkerConnection]:
     """Return worker connections and any other named connections."""
-    (clients,) = ask(link, [("CLIENT", "LIST")])
-    connections = [parts(line, between=" ") for line in text(clients).splitlines()]
+    (clients,) = execute_pipeline(link, [("CLIENT", "LIST")])
+    connections = [parse_subfields(line, between=" ") for line in as_text(clients).splitlines()]
     # A Python worker gives its name to the connections for its scripts too.
     with_reader = {
         (fields.get("name"), fields.get("db"))
@@ -259,14 +288,14 @@ def workers(link: Connection) -> list[WorkerConnection]:
     return [
         WorkerConnection(
             *fields.get("name", "").partition(":w:")[::2],
-            number(fields, "db"),
+            get_int_field(fields, "db"),
             fields.get("addr", ""),
-            number(fields, "age"),
+            get_int_field(fields, "age"),
             " ".join(filter(None, (fields.get("lib-name"), fields.get("lib-ver")))),
         )
         for fields in connections
         if fields.get("name", "") not in ("", CLIENT_NAME)
-        or fields.get("cmd", "").lower() in WORKERS_WAIT_IN
+        or fields.get("cmd", "").lower() in WORKER_BLOCKING_COMMANDS
     ]
 
 
@@ -277,13 +306,13 @@ def measure_events(link: Connection, found: Sequence[QueueSnapshot]) -> tuple[Qu
     return tuple(replace(snapshot, events_bytes=size) for snapshot, size in pairs)
 
 
-FIELDS = 50
+MEMORY_USAGE_SAMPLES = 50
 """SAMPLES for MEMORY USAGE. The default of 5 misses or overrates a single large field."""
 
 
 def measure_keys(link: Connection, keys: Sequence[bytes]) -> list[int]:
     """Return the size of each key in bytes, estimated for large keys."""
-    return key_sizes(link, keys, FIELDS)
+    return key_sizes(link, keys, MEMORY_USAGE_SAMPLES)
 
 
 class JobIds(NamedTuple):
@@ -299,27 +328,29 @@ def read_jobs(link: Connection, names: Sequence[Queue]) -> list[JobIds]:
     """Return the ids of all jobs of each queue, which must not change meanwhile."""
     hashes: dict[bytes, set[bytes]] = {name.base_bytes: set() for name in names}
     prefix = common_prefix([name.base for name in names])
-    for keys in steps(link, "MATCH", f"{_literally(prefix)}*", "TYPE", "hash"):
+    for keys in scan_batches(link, "MATCH", f"{_escape_glob(prefix)}*", "TYPE", "hash"):
         for key in keys:
             base, _colon, part = key.rpartition(b":")
-            if base in hashes and part not in _PARTS:
+            if base in hashes and part not in _QUEUE_KEY_SUFFIXES:
                 hashes[base].add(part)
     job_ids = []
-    replies = ask_each(link, (_reading(name, last=-1) for name in names))
+    replies = execute_batches(link, (_build_state_reads(name, last=-1) for name in names))
     for name, entries in zip(names, replies, strict=True):
-        states = {state.part: strings(ids) for state, ids in zip(STATES, entries, strict=True)}
+        states = {
+            state.part: as_byte_strings(ids) for state, ids in zip(STATES, entries, strict=True)
+        }
         with_hash = hashes[name.base_bytes]
         # The scan misses ids with a colon, such as those of a scheduler's jobs.
         unmatched = sorted(set().union(*states.values()) - with_hash)
-        existing = ask(link, (("EXISTS", name.key(job)) for job in unmatched))
+        existing = execute_pipeline(link, (("EXISTS", name.key(job)) for job in unmatched))
         with_hash.update(job for job, exists in zip(unmatched, existing, strict=True) if exists)
         job_ids.append(JobIds(states, frozenset(with_hash)))
     return job_ids
 
 
-_PARTS = frozenset(part.encode() for part in QUEUE_PARTS)
+_QUEUE_KEY_SUFFIXES = frozenset(part.encode() for part in QUEUE_KEY_SUFFIXES)
 
 
-def _literally(text: str) -> str:
+def _escape_glob(text: str) -> str:
     r"""Escape a name for use in a pattern: `[a]*` becomes `\[a\]\*`."""
     return "".join(f"\\{char}" if char in "*?[]\\" else char for char in text)

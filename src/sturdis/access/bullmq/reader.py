@@ -12,32 +12,37 @@ from typing import Any, TypeVar
 
 from msgspec import Struct
 
-from sturdis.access.bullmq.export_format import SCORED
+from sturdis.access.bullmq.export_format import SORTED_SET_STATES
 from sturdis.access.redis import budget, ranges, reply_limits
-from sturdis.access.redis.client import Link, NoRoomError, ask, checked
+from sturdis.access.redis.client import (
+    RedisConnection,
+    ReplyTooLargeError,
+    check_reply,
+    execute_pipeline,
+)
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.layout import RedisType
-from sturdis.model.bullmq.queues import FINISHED, Queue
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
-from sturdis.model.replies import Command, Reply, count, strings
+from sturdis.model.replies import Command, Reply, as_byte_strings, as_int
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-BATCH = 250
+BATCH_SIZE = 250
 """Number of jobs read per batch. This blocks other clients for about 1 ms."""
 
-READ_BYTES = 1 << 20
+MAX_READ_BYTES = 1 << 20
 """Size limit per read, to avoid blocking other clients. A single job may exceed it."""
 
-PAGE = 500
+PAGE_SIZE = 500
 """Number of log lines or child entries read per command."""
 
-PAGES_AT_ONCE = 25
+PAGES_PER_PIPELINE = 25
 
-ATTEMPTS = 4
+MAX_READ_RETRIES = 4
 
-MORE = {name: b":" + name.encode() for name in layout.JOB_PARTS}
+EXTRA_KEY_SUFFIXES = {name: b":" + name.encode() for name in layout.JOB_PARTS}
 """The suffixes of a job's extra keys: its logs, and a flow parent's child records."""
 
 DEDUPLICATION = "deduplication"
@@ -47,16 +52,16 @@ The values are the deduplication id, the expiry in Unix ms (-1 for none), and th
 job that is stored to run next.
 """
 
-_SCANS = {"hash": "HSCAN", "set": "SSCAN", "zset": "ZSCAN"}
+_SCAN_COMMANDS = {"hash": "HSCAN", "set": "SSCAN", "zset": "ZSCAN"}
 
 
-class Job(Struct, frozen=True):
+class RawJob(Struct, frozen=True):
     """A job with all its Redis keys. Strings are bytes, since they may not be text."""
 
     id: bytes
     fields: Mapping[bytes, bytes]
     more: Mapping[str, Sequence[bytes]] = {}
-    """The contents of its extra keys, by the names in `MORE`."""
+    """The contents of its extra keys, by the names in `EXTRA_KEY_SUFFIXES`."""
     place: bytes = b""
     """The job's score in a sorted set, or the ID of the job ahead of it in a list."""
 
@@ -66,7 +71,7 @@ class Job(Struct, frozen=True):
         return b"timestamp" in self.fields and self.id != b"meta"
 
 
-class ReadJob(Struct, gc=False):
+class DecodedJob(Struct, gc=False):
     """A snapshot of a job and its state, decoded to text for export."""
 
     id: bytes
@@ -87,10 +92,12 @@ class ReadJob(Struct, gc=False):
         return self.base + self.id
 
 
-_Job = TypeVar("_Job", Job, ReadJob)
+_Job = TypeVar("_Job", RawJob, DecodedJob)
 
 
-def read(link: Link, queue: Queue, places: Mapping[bytes, bytes]) -> Iterator[list[Job]]:
+def read_raw_jobs(
+    link: RedisConnection, queue: Queue, places: Mapping[bytes, bytes]
+) -> Iterator[list[RawJob]]:
     """Yield the jobs that exist, with their extra keys, in batches.
 
     Args:
@@ -101,11 +108,11 @@ def read(link: Link, queue: Queue, places: Mapping[bytes, bytes]) -> Iterator[li
     Raises:
         RefusedError: The user may not read them.
     """
-    for batch in _size_batches(link, [*places], queue.key):
+    for batch in _batch_by_size(link, [*places], queue.key):
         jobs = _read_contents(link, dict.fromkeys(map(queue.key, batch), queue.key(b"")))
         _add_expiries(link, queue, jobs)
         yield [
-            Job(
+            RawJob(
                 job.id,
                 {to_bytes(name): to_bytes(value) for name, value in job.fields.items()},
                 {name: tuple(map(to_bytes, values)) for name, values in job.parts.items()},
@@ -116,20 +123,23 @@ def read(link: Link, queue: Queue, places: Mapping[bytes, bytes]) -> Iterator[li
 
 
 def read_by_key(
-    link: Link, keys: Sequence[bytes], bases: Mapping[bytes, bytes], new: Container[bytes]
-) -> Iterator[list[ReadJob]]:
+    link: RedisConnection,
+    keys: Sequence[bytes],
+    bases: Mapping[bytes, bytes],
+    new: Container[bytes],
+) -> Iterator[list[DecodedJob]]:
     """Yield jobs of any queues without their states, in batches.
 
-    `bases` has the `ReadJob.base` of each key. `new` jobs have no logs or children yet.
+    `bases` has the `DecodedJob.base` of each key. `new` jobs have no logs or children yet.
 
     Raises:
         RefusedError: The user may not read them.
     """
-    for batch in _size_batches(link, keys, bytes):
+    for batch in _batch_by_size(link, keys, bytes):
         yield _read_contents(link, {key: bases[key] for key in batch}, new=new)
 
 
-def skipping_large(
+def read_skipping_oversized(
     read_batches: Callable[[Sequence[bytes]], Iterable[list[_Job]]],
     ids: Sequence[bytes],
     skipped: Callable[[bytes], object] = lambda _job: None,
@@ -141,17 +151,17 @@ def skipping_large(
         for jobs in read_batches(ids):
             last = id_of(jobs[-1]) if jobs else last
             yield jobs
-    except NoRoomError:
+    except ReplyTooLargeError:
         for job in ids if last is None else ids[ids.index(last) + 1 :]:
             try:
                 yield from read_batches([job])
-            except NoRoomError:
+            except ReplyTooLargeError:
                 skipped(job)
 
 
 def read_fields(
-    link: Link, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes] = ()
-) -> Iterator[list[Job]]:
+    link: RedisConnection, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes] = ()
+) -> Iterator[list[RawJob]]:
     """Yield the jobs that exist, without their extra keys, in batches.
 
     Args:
@@ -163,16 +173,16 @@ def read_fields(
     Raises:
         RefusedError: The user may not read them.
     """
-    for batch in _size_batches(link, ids, queue.key, names):
+    for batch in _batch_by_size(link, ids, queue.key, names):
         command_name = "HMGET" if names else "HGETALL"
-        replies = ask(
+        replies = execute_pipeline(
             link, ((command_name, queue.key(job), *names) for job in batch), measure=False
         )
-        hashes = (_fields(reply, names) for reply in replies)
-        yield [Job(job, fields) for job, fields in zip(batch, hashes, strict=True) if fields]
+        hashes = (_parse_fields(reply, names) for reply in replies)
+        yield [RawJob(job, fields) for job, fields in zip(batch, hashes, strict=True) if fields]
 
 
-def _fields(reply: Reply, names: Sequence[bytes]) -> dict[bytes, bytes]:
+def _parse_fields(reply: Reply, names: Sequence[bytes]) -> dict[bytes, bytes]:
     """Parse a reply to HMGET, or to HGETALL if `names` is empty. A non-hash gives {}."""
     values = reply if isinstance(reply, tuple) else ()
     pairs = (
@@ -181,20 +191,22 @@ def _fields(reply: Reply, names: Sequence[bytes]) -> dict[bytes, bytes]:
     return {name: value for name, value in pairs if isinstance(value, bytes)}
 
 
-def read_jobs(link: Link, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
+def read_jobs(
+    link: RedisConnection, queue: Queue, ids: Sequence[bytes]
+) -> Iterator[list[DecodedJob]]:
     """Yield the jobs that exist with their states, in the order of `ids`, in batches.
 
     Raises:
         RefusedError: The user may not read them.
     """
-    for batch in _size_batches(link, ids, queue.key):
-        jobs, unsettled = _read(link, queue, batch)
-        for _attempt in range(ATTEMPTS):
+    for batch in _batch_by_size(link, ids, queue.key):
+        jobs, unsettled = _read_with_states(link, queue, batch)
+        for _attempt in range(MAX_READ_RETRIES):
             if not unsettled:
                 break
             logger.debug("%s: retrying %d jobs that changed while read", queue, len(unsettled))
             moved = {job for job in unsettled if jobs[job].has_moved}
-            reread, still_unsettled = _read(
+            reread, still_unsettled = _read_with_states(
                 link, queue, unsettled, measure=True
             )  # it may have grown
             for job in unsettled:
@@ -209,32 +221,41 @@ def read_jobs(link: Link, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[R
         yield [*jobs.values()]
 
 
-def _size_batches(
-    link: Link, ids: Sequence[bytes], key_of: Callable[[bytes], bytes], names: Sequence[bytes] = ()
+def _batch_by_size(
+    link: RedisConnection,
+    ids: Sequence[bytes],
+    key_of: Callable[[bytes], bytes],
+    names: Sequence[bytes] = (),
 ) -> Iterator[list[bytes]]:
     """Split IDs into batches that fit in server memory.
 
-    Raises `NoRoomError` if a single job is too large.
+    Raises `ReplyTooLargeError` if a single job is too large.
     """
     command_name = "HMGET" if names else "HGETALL"
-    for start in range(0, len(ids), PAGE):
-        page = ids[start : start + PAGE]
+    for start in range(0, len(ids), PAGE_SIZE):
+        page = ids[start : start + PAGE_SIZE]
         commands: list[Command] = [(command_name, key_of(job), *names) for job in page]
-        sizes, limits = budget.sizes(link, commands), budget.room(link)
-        for batch in reply_limits.batches(sizes, min(READ_BYTES, limits.batch)):
+        sizes, limits = budget.estimate_reply_sizes(link, commands), budget.reply_limits(link)
+        for batch in reply_limits.split_by_size(sizes, min(MAX_READ_BYTES, limits.batch)):
             if sizes[batch.start] > limits.item:
-                raise NoRoomError(commands[batch.start])
+                raise ReplyTooLargeError(commands[batch.start])
             yield [*page[batch]]
 
 
 def _read_contents(
-    link: Link, bases: Mapping[bytes, bytes], *, measure: bool = False, new: Container[bytes] = ()
-) -> list[ReadJob]:
+    link: RedisConnection,
+    bases: Mapping[bytes, bytes],
+    *,
+    measure: bool = False,
+    new: Container[bytes] = (),
+) -> list[DecodedJob]:
     """Return the jobs that exist with their other keys, but without their states."""
-    jobs = [ReadJob(key.removeprefix(base), {}, {}, base=base) for key, base in bases.items()]
-    groups = _by_queue(job for job in jobs if job.key not in new)
-    any_part = [_exists(group, MORE) for group in groups]
-    replies = ask(link, [*any_part, *[(b"HGETALL", key) for key in bases]], measure=measure)
+    jobs = [DecodedJob(key.removeprefix(base), {}, {}, base=base) for key, base in bases.items()]
+    groups = _group_by_queue(job for job in jobs if job.key not in new)
+    any_part = [_build_exists_command(group, EXTRA_KEY_SUFFIXES) for group in groups]
+    replies = execute_pipeline(
+        link, [*any_part, *[(b"HGETALL", key) for key in bases]], measure=measure
+    )
     for job, reply in zip(jobs, replies[len(groups) :], strict=True):
         job.fields = to_fields(reply)
     # Most jobs have no other keys.
@@ -244,31 +265,35 @@ def _read_contents(
     _add_deduplication(link, deduplicated)
     # A job that was deleted after its hash was read would seem to have no other keys.
     checked = [job.key for job in chain(*extended, deduplicated)]
-    exists = dict(zip(checked, ask(link, [("EXISTS", key) for key in checked]), strict=True))
+    exists = dict(
+        zip(checked, execute_pipeline(link, [("EXISTS", key) for key in checked]), strict=True)
+    )
     genuine = (job for job in jobs if "timestamp" in job.fields and job.id != b"meta")
     return [job for job in genuine if exists.get(job.key, True)]
 
 
-def _by_queue(jobs: Iterable[ReadJob]) -> list[list[ReadJob]]:
+def _group_by_queue(jobs: Iterable[DecodedJob]) -> list[list[DecodedJob]]:
     """Group jobs for commands with several keys, which must be in one slot of a cluster."""
     return [[*group] for _base, group in groupby(jobs, attrgetter("base"))]
 
 
-def _exists(jobs: Iterable[ReadJob], parts: Iterable[str]) -> Command:
+def _build_exists_command(jobs: Iterable[DecodedJob], parts: Iterable[str]) -> Command:
     keys = [job.key for job in jobs]
-    suffixes = [MORE[part] for part in parts]
+    suffixes = [EXTRA_KEY_SUFFIXES[part] for part in parts]
     return ("EXISTS", *[key + suffix for key in keys for suffix in suffixes])
 
 
-def _read(
-    link: Link, queue: Queue, ids: Sequence[bytes], *, measure: bool = False
-) -> tuple[dict[bytes, ReadJob], list[bytes]]:
+def _read_with_states(
+    link: RedisConnection, queue: Queue, ids: Sequence[bytes], *, measure: bool = False
+) -> tuple[dict[bytes, DecodedJob], list[bytes]]:
     """Return the jobs that exist, and the ids of those whose state does not fit their fields."""
-    states: list[Command] = [("ZMSCORE", queue.key(state), *ids) for state in SCORED]
-    replies = ask(link, states)
+    states: list[Command] = [("ZMSCORE", queue.key(state), *ids) for state in SORTED_SET_STATES]
+    replies = execute_pipeline(link, states)
     bases = dict.fromkeys(map(queue.key, ids), queue.key(b""))
     jobs = {job.id: job for job in _read_contents(link, bases, measure=measure)}
-    for state, before, after in zip(SCORED, replies, ask(link, states), strict=True):
+    for state, before, after in zip(
+        SORTED_SET_STATES, replies, execute_pipeline(link, states), strict=True
+    ):
         if isinstance(before, tuple) and isinstance(after, tuple) and (any(before) or any(after)):
             for name, first, second in zip(ids, before, after, strict=True):
                 if (first or second) and (job := jobs.get(name)):
@@ -278,17 +303,17 @@ def _read(
     return jobs, [
         job.id
         for job in jobs.values()
-        if job.has_moved or ("finishedOn" in job.fields) != (job.state in FINISHED)
+        if job.has_moved or ("finishedOn" in job.fields) != (job.state in FINISHED_STATES)
     ]
 
 
-def _derive_state(job: ReadJob) -> None:
+def _derive_state(job: DecodedJob) -> None:
     """Infer the state of a job that kept moving from its `finishedOn` and `returnvalue`."""
     if not job.has_moved:
         return
     if (finished := job.fields.get("finishedOn", "")).isdecimal():
         job.state, job.score = "completed" if "returnvalue" in job.fields else "failed", finished
-    elif job.state in FINISHED:
+    elif job.state in FINISHED_STATES:
         job.state = job.score = ""
 
 
@@ -300,21 +325,25 @@ def to_fields(reply: Reply) -> dict[str, str]:
         texts = map(bytes.decode, reply)
         return dict(zip(texts, texts, strict=True))
     except UnicodeDecodeError:
-        escaped = map(to_text, strings(reply))
+        escaped = map(to_text, as_byte_strings(reply))
         return dict(zip(escaped, escaped, strict=True))
 
 
-def _add_parts(link: Link, groups: Sequence[Sequence[ReadJob]]) -> None:
+def _add_parts(link: RedisConnection, groups: Sequence[Sequence[DecodedJob]]) -> None:
     """Add logs and children to the jobs.
 
     `dependencies` is read first so that a child finishing concurrently is not missed.
     """
-    for names in (("dependencies",), ("logs", *layout.ENDED_CHILDREN)):
+    for names in (("dependencies",), ("logs", *layout.FINISHED_CHILD_SUFFIXES)):
         searches = [(name, group) for name in names for group in groups]
-        counts = ask(link, [_exists(group, [name]) for name, group in searches])
+        counts = execute_pipeline(
+            link, [_build_exists_command(group, [name]) for name, group in searches]
+        )
         candidates = [(name, job) for name, group in compress(searches, counts) for job in group]
-        kinds = ask(link, [("TYPE", job.key + MORE[name]) for name, job in candidates])
-        owners: dict[str, list[ReadJob]] = {name: [] for name in names}
+        kinds = execute_pipeline(
+            link, [("TYPE", job.key + EXTRA_KEY_SUFFIXES[name]) for name, job in candidates]
+        )
+        owners: dict[str, list[DecodedJob]] = {name: [] for name in names}
         for (name, job), kind in zip(candidates, kinds, strict=True):
             if kind == layout.JOB_PARTS[name].encode():
                 owners[name].append(job)
@@ -322,24 +351,26 @@ def _add_parts(link: Link, groups: Sequence[Sequence[ReadJob]]) -> None:
             _add_part(link, name, jobs)
     for job in chain(*groups):
         if children := job.parts.get("dependencies"):
-            ended = {*chain(*(job.parts.get(name, ())[::2] for name in layout.ENDED_CHILDREN))}
+            ended = {
+                *chain(*(job.parts.get(name, ())[::2] for name in layout.FINISHED_CHILD_SUFFIXES))
+            }
             job.parts["dependencies"] = [child for child in children if child not in ended]
 
 
-def _add_part(link: Link, name: str, jobs: Sequence[ReadJob]) -> None:
+def _add_part(link: RedisConnection, name: str, jobs: Sequence[DecodedJob]) -> None:
     kind = layout.JOB_PARTS[name]
-    contents = read_keys(link, kind, [job.key + MORE[name] for job in jobs])
+    contents = read_keys(link, kind, [job.key + EXTRA_KEY_SUFFIXES[name] for job in jobs])
     for job, values in zip(jobs, contents, strict=True):
         # A hash with `opts` is another job, whose id happens to end in this suffix.
         if values and not (kind == "hash" and "opts" in values[::2]):
             job.parts[name] = values
 
 
-def _add_deduplication(link: Link, jobs: Sequence[ReadJob]) -> None:
+def _add_deduplication(link: RedisConnection, jobs: Sequence[DecodedJob]) -> None:
     reads = (("GET", b"de:"), ("PTTL", b"de:"), ("HGETALL", b"dn:"))
     names = [(job.base, to_bytes(job.fields["deid"])) for job in jobs]
     replies = iter(
-        ask(
+        execute_pipeline(
             link,
             (
                 (command_name, base + part + name)
@@ -350,43 +381,48 @@ def _add_deduplication(link: Link, jobs: Sequence[ReadJob]) -> None:
     )
     for job, owner, ttl, next_job in zip(jobs, replies, replies, replies, strict=True):
         if owner == job.id and ttl != -2:  # noqa: PLR2004  PTTL: the key has just expired
-            expires = str(expiry(ttl) or -1)
+            expires = str(ttl_to_expiry_ms(ttl) or -1)
             job.parts[DEDUPLICATION] = [
                 job.fields["deid"],
                 expires,
-                *map(to_text, strings(next_job)),
+                *map(to_text, as_byte_strings(next_job)),
             ]
 
 
-def _add_expiries(link: Link, queue: Queue, jobs: Sequence[ReadJob]) -> None:
+def _add_expiries(link: RedisConnection, queue: Queue, jobs: Sequence[DecodedJob]) -> None:
     """Add the expiry times of job keys. BullMQ sets none, but some applications do."""
     keys = [
         (job, suffix)
         for job in jobs
-        for suffix in (b"", *(MORE[name] for name in job.parts if name in MORE))
+        for suffix in (
+            b"",
+            *(EXTRA_KEY_SUFFIXES[name] for name in job.parts if name in EXTRA_KEY_SUFFIXES),
+        )
     ]
-    replies = ask(link, [("PTTL", queue.key(job.id + suffix)) for job, suffix in keys])
+    replies = execute_pipeline(link, [("PTTL", queue.key(job.id + suffix)) for job, suffix in keys])
     for (job, suffix), ttl in zip(keys, replies, strict=True):
-        if expires := expiry(ttl):
+        if expires := ttl_to_expiry_ms(ttl):
             job.parts.setdefault("expiries", []).extend((to_text(suffix), str(expires)))
 
 
-def expiry(left: Reply) -> int | None:
+def ttl_to_expiry_ms(left: Reply) -> int | None:
     """Convert a reply to PTTL to Unix ms; None if the key does not expire."""
     return time.time_ns() // 1_000_000 + left if isinstance(left, int) and left >= 0 else None
 
 
-def read_keys(link: Link, kind: RedisType, keys: Sequence[bytes]) -> Iterator[list[str]]:
+def read_keys(link: RedisConnection, kind: RedisType, keys: Sequence[bytes]) -> Iterator[list[str]]:
     """Yield the content of each list, set, hash or sorted set, which is read in pages."""
-    for start in range(0, len(keys), PAGES_AT_ONCE):
-        batch = keys[start : start + PAGES_AT_ONCE]
-        commands = [_page(kind, key, 0) for key in batch]
+    for start in range(0, len(keys), PAGES_PER_PIPELINE):
+        batch = keys[start : start + PAGES_PER_PIPELINE]
+        commands = [_build_page_command(kind, key, 0) for key in batch]
         replies = budget.call_all(link, commands, is_divisible=True)
         for key, command, first in zip(batch, commands, replies, strict=True):
-            if first is budget.NO_ROOM and kind in ("list", "hash"):
-                pages = _large_log(link, key) if kind == "list" else _large_hash(link, key)
+            if first is budget.REPLY_TOO_LARGE and kind in ("list", "hash"):
+                pages = (
+                    _read_large_log(link, key) if kind == "list" else _read_large_hash(link, key)
+                )
             else:
-                pages = _pages(link, kind, key, checked(command, first))
+                pages = _iter_pages(link, kind, key, check_reply(command, first))
             values = [*map(to_text, chain.from_iterable(pages))]
             if kind == "set":  # the SCAN commands may return duplicates
                 values = [*dict.fromkeys(values)]
@@ -395,44 +431,53 @@ def read_keys(link: Link, kind: RedisType, keys: Sequence[bytes]) -> Iterator[li
             yield values
 
 
-def _large_log(link: Link, key: bytes) -> Iterator[Sequence[bytes]]:
+def _read_large_log(link: RedisConnection, key: bytes) -> Iterator[Sequence[bytes]]:
     position, has_more = 0, True
     while has_more:
-        lines, has_more = ranges.first_page(link, _page("list", key, position))
+        lines, has_more = ranges.read_first_page(link, _build_page_command("list", key, position))
         position += len(lines)
-        yield strings(lines)
+        yield as_byte_strings(lines)
 
 
-def _large_hash(link: Link, key: bytes) -> Iterator[Sequence[bytes]]:
-    if count(ask(link, [("HLEN", key)])[0]) * budget.ENTRY_BYTES > budget.room(link).item:
-        raise NoRoomError(("HKEYS", key))
-    names = strings(ask(link, [("HKEYS", key)])[0])
-    for name, value in zip(names, ask(link, [("HGET", key, name) for name in names]), strict=True):
+def _read_large_hash(link: RedisConnection, key: bytes) -> Iterator[Sequence[bytes]]:
+    if (
+        as_int(execute_pipeline(link, [("HLEN", key)])[0]) * budget.ENTRY_BYTES
+        > budget.reply_limits(link).item
+    ):
+        raise ReplyTooLargeError(("HKEYS", key))
+    names = as_byte_strings(execute_pipeline(link, [("HKEYS", key)])[0])
+    for name, value in zip(
+        names, execute_pipeline(link, [("HGET", key, name) for name in names]), strict=True
+    ):
         if isinstance(value, bytes):
             yield name, value
 
 
-def _page(kind: RedisType, key: bytes, cursor: int) -> Command:
+def _build_page_command(kind: RedisType, key: bytes, cursor: int) -> Command:
     if kind == "list":
-        return ("LRANGE", key, cursor, cursor + PAGE - 1)
-    return (_SCANS[kind], key, str(cursor), "COUNT", PAGE)
+        return ("LRANGE", key, cursor, cursor + PAGE_SIZE - 1)
+    return (_SCAN_COMMANDS[kind], key, str(cursor), "COUNT", PAGE_SIZE)
 
 
-def _pages(link: Link, kind: RedisType, key: bytes, reply: Reply) -> Iterator[Sequence[bytes]]:
+def _iter_pages(
+    link: RedisConnection, kind: RedisType, key: bytes, reply: Reply
+) -> Iterator[Sequence[bytes]]:
     cursor = 0
     while isinstance(reply, tuple):
         if kind == "list":
-            yield strings(reply)
-            cursor = cursor + PAGE if len(reply) == PAGE else 0
+            yield as_byte_strings(reply)
+            cursor = cursor + PAGE_SIZE if len(reply) == PAGE_SIZE else 0
         else:
-            yield strings(reply[1])
-            cursor = int(strings(reply[:1])[0])
+            yield as_byte_strings(reply[1])
+            cursor = int(as_byte_strings(reply[:1])[0])
         if not cursor:
             return
-        (reply,) = ask(link, [_page(kind, key, cursor)], measure=False)  # the whole key fits
+        (reply,) = execute_pipeline(
+            link, [_build_page_command(kind, key, cursor)], measure=False
+        )  # the whole key fits
 
 
-def scan_members(link: Link, key: bytes) -> Iterator[Sequence[bytes]]:
+def scan_members(link: RedisConnection, key: bytes) -> Iterator[Sequence[bytes]]:
     """Yield the members of a sorted set in pages, possibly with duplicates."""
-    (first,) = ask(link, [_page("zset", key, 0)])
-    return (page[::2] for page in _pages(link, "zset", key, first))
+    (first,) = execute_pipeline(link, [_build_page_command("zset", key, 0)])
+    return (page[::2] for page in _iter_pages(link, "zset", key, first))

@@ -10,33 +10,33 @@ from msgspec import Struct, field
 
 from sturdis.access.bullmq import export_format
 from sturdis.access.bullmq.export_format import (
-    FIX,
-    LINE_LIMIT,
-    LISTED,
-    WHOLE,
+    FIX_KIND,
+    FULL_EXPORT_REASON,
+    LIST_STATES,
+    MAX_LINE_BYTES,
     BadLineError,
-    End,
+    ExportFooter,
+    ExportHeader,
+    ExportLine,
     FixLine,
-    Header,
     JobLine,
-    KeptLine,
-    Line,
     QueueLine,
-    QueuePart,
+    QueueRecord,
     SchedulerLine,
+    UnchangedJobsLine,
     to_bytes,
 )
-from sturdis.access.bullmq.gzipped import decompressed
+from sturdis.access.bullmq.gzipped import open_decompressed
 from sturdis.errors import UsageError
-from sturdis.model.bullmq.keys import ID_DIGITS, LONGEST_ID
+from sturdis.model.bullmq.keys import MAX_COUNTER_DIGITS, MAX_NUMERIC_ID_DIGITS
 from sturdis.model.bullmq.queues import Queue
 from sturdis.text.invocation import sturdis
 
 _L = TypeVar("_L")
 
-CHUNK = 1 << 20
+CHUNK_BYTES = 1 << 20
 
-CAUSES_KEPT = 100
+MAX_LINE_ERRORS = 100
 """Maximum number of invalid lines for which the error is recorded."""
 
 PRIORITY_UNIT = 1 << 32
@@ -51,7 +51,7 @@ class KeptJobs(Struct, frozen=True):
     ids: frozenset[bytes]
 
 
-class Saved(Struct):
+class ExportSummary(Struct):
     """A summary of an export file. A queue's `db` is None for database 0, or if not recorded."""
 
     jobs: Counter[tuple[Queue, str]] = field(default_factory=Counter)
@@ -67,7 +67,7 @@ class Saved(Struct):
     is_cut: bool = False
     """Whether the last line is truncated, as after a full disk."""
     causes: dict[int, str] = field(default_factory=dict)
-    """Why a line cannot be read, by line number, for the first `CAUSES_KEPT` bad lines."""
+    """Why a line cannot be read, by line number, for the first `MAX_LINE_ERRORS` bad lines."""
     gaps: list[str] = field(default_factory=list)
     """Messages on why a file of `queues export` is incomplete."""
     servers: set[str] = field(default_factory=set)
@@ -88,72 +88,72 @@ class Saved(Struct):
     unmade: set[tuple[Queue, str, str]] = field(default_factory=set)
     """The action and id of fixes that were saved, but then not made."""
     kept_at: dict[tuple[Queue, bytes], int] = field(default_factory=dict)
-    """For each job in `kept`, the offset of its `KeptLine`. It may be saved again later."""
+    """For each job in `kept`, the offset of its `UnchangedJobsLine`. It may be saved again later."""
 
 
-def database_of(line: QueuePart) -> int | None:
+def get_source_db(line: QueueRecord) -> int | None:
     """Return the source database of a line; None if the file does not record it."""
-    if line.reason == WHOLE:
+    if line.reason == FULL_EXPORT_REASON:
         return line.db
     if line.source is None or line.source.db is None:
         return None
     return line.source.db if line.db is None else line.db
 
 
-def queue_of(line: QueuePart) -> Queue:
-    """Return the queue of a line, with `db` None for database 0, as in the keys of `Saved`."""
-    db = database_of(line)
+def get_line_queue(line: QueueRecord) -> Queue:
+    """Return the queue of a line, with `db` None for database 0, as in the keys of `ExportSummary`."""
+    db = get_source_db(line)
     return Queue(line.prefix, line.queue, line.db if db is None else db or None)
 
 
-def priority_of(job: JobLine) -> int:
+def get_priority(job: JobLine) -> int:
     """Return a job's priority; 0 if it has none."""
     value = job.fields.get("priority", "")
     return int(value[:9]) if value.isascii() and value.isdigit() else 0
 
 
-def read(path: Path) -> Saved:
+def read_summary(path: Path) -> ExportSummary:
     """Read and validate a file, and return its summary.
 
     Raises:
         UsageError: `usage`: the file cannot be read, or has nothing to restore.
         FormatError: `format.newer`: any of its lines has a newer format.
     """
-    saved, exports = Saved(), _Exports()
-    with opened(path) as file:
-        for number, (offset, content) in enumerate(_raw_lines(file), start=1):
+    saved, exports = ExportSummary(), _CompletenessChecker()
+    with open_export(path) as file:
+        for number, (offset, content) in enumerate(_iter_raw_lines(file), start=1):
             try:
                 if line := _decode(content, path):
                     exports.add(line)
-                    _add(saved, line, offset)
+                    _add_line(saved, line, offset)
             except BadLineError as error:
                 if isinstance(content, bytes) and not content.endswith(b"\n"):
                     saved.is_cut = True
                 else:
                     saved.damaged.append(number)
-                if len(saved.causes) < CAUSES_KEPT:
+                if len(saved.causes) < MAX_LINE_ERRORS:
                     saved.causes[number] = str(error)
     saved.gaps = [*exports.iter_gaps()]
     if not (saved.releases or (exports.ends and not saved.causes)):
         causes = (f"line {number}: {cause}" for number, cause in saved.causes.items())
-        raise _unusable(
+        raise _invalid_file_error(
             f"{path} contains no saved jobs", next(causes, "the file is empty or truncated")
         )
     return saved
 
 
-def _add(saved: Saved, line: Line, offset: int) -> None:
-    if isinstance(line, Header):
+def _add_line(saved: ExportSummary, line: ExportLine, offset: int) -> None:
+    if isinstance(line, ExportHeader):
         saved.servers.add(line.source.server)
         saved.started = line.started
-    if not isinstance(line, QueuePart):
+    if not isinstance(line, QueueRecord):
         return
-    queue = queue_of(line)
+    queue = get_line_queue(line)
     saved.releases.setdefault(queue, 0)
     saved.reasons.add(line.reason)
     if line.source:
         saved.servers.add(line.source.server)
-    if (db := database_of(line)) is not None:
+    if (db := get_source_db(line)) is not None:
         saved.databases.add(db)
     match line:
         case JobLine():
@@ -161,7 +161,7 @@ def _add(saved: Saved, line: Line, offset: int) -> None:
         case FixLine():
             saved.fixes += 1
             saved.releases[queue] = line.major
-        case KeptLine():
+        case UnchangedJobsLine():
             _add_kept(saved, queue, line, offset)
         case QueueLine():
             saved.settings[queue], saved.releases[queue] = line, line.major
@@ -170,9 +170,9 @@ def _add(saved: Saved, line: Line, offset: int) -> None:
             saved.schedulers += 1
 
 
-def _add_kept(saved: Saved, queue: Queue, line: KeptLine, offset: int) -> None:
+def _add_kept(saved: ExportSummary, queue: Queue, line: UnchangedJobsLine, offset: int) -> None:
     kind, _space, action = line.state.partition(" ")
-    if kind == FIX:
+    if kind == FIX_KIND:
         saved.fixes -= len(line.kept)
         saved.unmade |= {(queue, action, name) for name in line.kept}
         return
@@ -182,38 +182,38 @@ def _add_kept(saved: Saved, queue: Queue, line: KeptLine, offset: int) -> None:
     saved.kept_at |= {(queue, job): offset for job in unchanged.ids}
 
 
-def _add_job(saved: Saved, queue: Queue, job: JobLine) -> None:
+def _add_job(saved: ExportSummary, queue: Queue, job: JobLine) -> None:
     saved.jobs[queue, job.state] += 1
     saved.releases[queue] = job.major or job.release or 0
-    if job.state in LISTED and priority_of(job):
+    if job.state in LIST_STATES and get_priority(job):
         saved.in_turn.add(queue)
-    _raise_last_id(saved, queue, job.id)
+    _update_last_id(saved, queue, job.id)
     if job.deduplication:  # a job that is held back behind this one has its id already
         held = dict(zip(job.deduplication[2::2], job.deduplication[3::2], strict=False))
-        _raise_last_id(saved, queue, held.get("jid", ""))
+        _update_last_id(saved, queue, held.get("jid", ""))
     if job.state == "prioritized" and not job.place.endswith("inf"):
         counter = int(float(job.place)) % PRIORITY_UNIT
         saved.last_priorities[queue] = max(saved.last_priorities[queue], counter)
 
 
-def _raise_last_id(saved: Saved, queue: Queue, job_id: str) -> None:
-    is_number = job_id.isascii() and job_id.isdigit() and len(job_id) <= LONGEST_ID
-    if is_number and saved.last_ids[queue] < int(job_id) < 10**ID_DIGITS:
+def _update_last_id(saved: ExportSummary, queue: Queue, job_id: str) -> None:
+    is_number = job_id.isascii() and job_id.isdigit() and len(job_id) <= MAX_NUMERIC_ID_DIGITS
+    if is_number and saved.last_ids[queue] < int(job_id) < 10**MAX_COUNTER_DIGITS:
         saved.last_ids[queue] = int(job_id)
 
 
-class _Exports:
+class _CompletenessChecker:
     """Checks each full export against its footer. A file may hold several concatenated exports."""
 
     def __init__(self) -> None:
-        self.ends: dict[str, End] = {}
+        self.ends: dict[str, ExportFooter] = {}
         self._lines: Counter[str] = Counter()
 
-    def add(self, line: Line) -> None:
-        if isinstance(line, End):
+    def add(self, line: ExportLine) -> None:
+        if isinstance(line, ExportFooter):
             self.ends[line.file] = line
-        elif line.reason == WHOLE:
-            self._lines[line.file] += not isinstance(line, Header)
+        elif line.reason == FULL_EXPORT_REASON:
+            self._lines[line.file] += not isinstance(line, ExportHeader)
 
     def iter_gaps(self) -> Iterator[str]:
         for name in {**self._lines, **self.ends}:
@@ -231,7 +231,7 @@ class _Exports:
 
 
 @contextmanager
-def opened(path: Path) -> Iterator[BinaryIO]:
+def open_export(path: Path) -> Iterator[BinaryIO]:
     """Open a file that is read several times. A gzipped file is decompressed first.
 
     Raises:
@@ -241,72 +241,74 @@ def opened(path: Path) -> Iterator[BinaryIO]:
     try:
         file = path.open("rb")
     except OSError as error:
-        raise _unusable(f"cannot read {path}", error.strerror or str(error)) from error
+        raise _invalid_file_error(f"cannot read {path}", error.strerror or str(error)) from error
     with file:
         if not file.seekable():
             why = "it is a pipe, but the file is read twice: to check it, and then to restore it"
-            raise _unusable(f"cannot read {path}", why)
-        with decompressed(file, path) as plain:
+            raise _invalid_file_error(f"cannot read {path}", why)
+        with open_decompressed(file, path) as plain:
             yield plain
 
 
-def lines(path: Path) -> Iterator[tuple[int, QueuePart]]:
-    """Yield each valid queue line with its offset. Raises the same errors as `read`."""
-    with opened(path) as file:
-        for offset, content in _raw_lines(file):
+def iter_queue_lines(path: Path) -> Iterator[tuple[int, QueueRecord]]:
+    """Yield each valid queue line with its offset. Raises the same errors as `read_summary`."""
+    with open_export(path) as file:
+        for offset, content in _iter_raw_lines(file):
             try:
                 line = _decode(content, path)
             except BadLineError:
                 continue  # `read` has reported it
-            if isinstance(line, QueuePart):
+            if isinstance(line, QueueRecord):
                 yield offset, line
 
 
-def job_at(file: BinaryIO, offset: int, path: Path) -> JobLine:
-    """Read the job at an offset returned by `lines`.
+def read_job_at(file: BinaryIO, offset: int, path: Path) -> JobLine:
+    """Read the job at an offset returned by `iter_queue_lines`.
 
     Raises:
         UsageError: `usage`: the file has changed since.
     """
-    return line_at(file, offset, path, JobLine)
+    return read_line_at(file, offset, path, JobLine)
 
 
-def line_at(file: BinaryIO, offset: int, path: Path, kind: type[_L]) -> _L:
-    """Read the line at an offset returned by `lines`. Raises like `job_at`."""
+def read_line_at(file: BinaryIO, offset: int, path: Path, kind: type[_L]) -> _L:
+    """Read the line at an offset returned by `iter_queue_lines`. Raises like `read_job_at`."""
     file.seek(offset)
     try:
         if isinstance(line := _decode(file.readline(), path), kind):
             return line
     except BadLineError:
         pass
-    raise _unusable(f"{path} changed during the restore", f"there is no job at byte {offset:,}")
+    raise _invalid_file_error(
+        f"{path} changed during the restore", f"there is no job at byte {offset:,}"
+    )
 
 
-def _decode(content: bytes | BadLineError, path: Path) -> Line | None:
+def _decode(content: bytes | BadLineError, path: Path) -> ExportLine | None:
     if isinstance(content, BadLineError):
         raise content
     return None if content.isspace() else export_format.decode(content, str(path))
 
 
-def _raw_lines(file: BinaryIO) -> Iterator[tuple[int, bytes | BadLineError]]:
+def _iter_raw_lines(file: BinaryIO) -> Iterator[tuple[int, bytes | BadLineError]]:
     """Yield each line with its offset, checking the size of long lines before loading them."""
     offset = 0
-    while start := file.readline(CHUNK):
+    while start := file.readline(CHUNK_BYTES):
         size, chunk = len(start), start
-        while not chunk.endswith(b"\n") and (chunk := file.readline(CHUNK)):
+        while not chunk.endswith(b"\n") and (chunk := file.readline(CHUNK_BYTES)):
             size += len(chunk)
         if size == len(start):
             yield offset, start
         elif b"{" not in start[:8]:
             yield offset, BadLineError("it is not a JSON object")
-        elif size > LINE_LIMIT:
-            yield offset, BadLineError(f"it is longer than {LINE_LIMIT >> 30} GiB")
+        elif size > MAX_LINE_BYTES:
+            yield offset, BadLineError(f"it is longer than {MAX_LINE_BYTES >> 30} GiB")
         else:
             file.seek(offset)
             yield offset, file.read(size)
         offset += size
 
 
-def _unusable(headline: str, why: str) -> UsageError:
+def _invalid_file_error(headline: str, why: str) -> UsageError:
     advice = f"pass a file written by `{sturdis()} queues export`, `clean`, `remove` or `repair`"
     return UsageError("usage", headline, why=why, do=advice)

@@ -1,6 +1,6 @@
 """Decides whether and how a lost job is restored. Every kind of backup uses these rules.
 
-A `Fate` is the result: either the job is restored, or the value gives the reason it is not.
+A `RestoreDecision` is the result: either the job is restored, or the value gives the reason it is not.
 
 The invariant: a job that is known to have run, or to have been running, does not run again unless
 the user asks for it. The exception is a scheduler's next job, without which the scheduler stops.
@@ -13,12 +13,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq.export_format import JobLine
-from sturdis.model.bullmq.queues import FINISHED
+from sturdis.model.bullmq.queues import FINISHED_STATES
 
-INTERRUPTED = "deleted while a worker was running it; its outcome is unknown"
+INTERRUPTED_MESSAGE = "deleted while a worker was running it; its outcome is unknown"
 """The `failedReason` of a job that is restored as failed, so that it does not run twice."""
 
-Fate = Literal[
+RestoreDecision = Literal[
     "lost",  # restored as it was
     "unknown",  # restored, although it may have run
     "interrupted",  # restored as failed, since a worker was running it
@@ -33,15 +33,21 @@ Fate = Literal[
     "reused",  # the application has added the same work again
 ]
 
-RESTORED = ("lost", "unknown", "interrupted")
+RESTORABLE_DECISIONS = ("lost", "unknown", "interrupted")
 """The decisions that cause a job to be restored."""
 
 
-_OF_HELD_JOB = {"name": "name", "data": "data", "opts": "opts", "pk": "parentKey", "pd": "parent"}
+_DEFERRED_JOB_FIELDS = {
+    "name": "name",
+    "data": "data",
+    "opts": "opts",
+    "pk": "parentKey",
+    "pd": "parent",
+}
 """Maps the fields of a job deferred by BullMQ to their names in a job hash."""
 
 
-class Policy(Struct, frozen=True):
+class RestorePolicy(Struct, frozen=True):
     """Options for jobs that may not be safe to restore."""
 
     removed: bool = False
@@ -52,10 +58,10 @@ class Policy(Struct, frozen=True):
     """Restore jobs that a worker was running as waiting instead of failed."""
 
 
-class Knowledge(Struct, frozen=True, gc=False):
+class MissingJobFacts(Struct, frozen=True, gc=False):
     """Information from a backup about a job that is missing from the server."""
 
-    explained: Fate | None = None
+    explained: RestoreDecision | None = None
     """The reason the job is missing, if it is not the bulk deletion."""
     is_added_again: bool = False
     """Whether a later job has had its custom id, or its deduplication id."""
@@ -65,7 +71,7 @@ class Knowledge(Struct, frozen=True, gc=False):
     """Whether it is the next job of a scheduler, which fires again only if this job runs."""
 
 
-def fate_of(known: Knowledge, policy: Policy) -> Fate:
+def classify_missing_job(known: MissingJobFacts, policy: RestorePolicy) -> RestoreDecision:
     """Decide whether a job is restored, and if not, why."""
     reason = known.explained
     if reason in ("removed", "vanished") and policy.removed:
@@ -90,7 +96,7 @@ def fate_of(known: Knowledge, policy: Policy) -> Fate:
     return "lost"
 
 
-def names_its_work(job: str) -> bool:
+def is_custom_job_id(job: str) -> bool:
     """Return whether a job id is custom, so that a later job with that id is the same work.
 
     Generated ids show nothing, since they start again at 1 after a queue was deleted.
@@ -98,18 +104,18 @@ def names_its_work(job: str) -> bool:
     return not job.isdecimal()
 
 
-def returning(job: JobLine, fate: Fate, time_ms: int) -> JobLine:
+def prepare_for_restore(job: JobLine, fate: RestoreDecision, time_ms: int) -> JobLine:
     """Return the line that restores a job lost at `time_ms`, adjusted according to `fate`."""
     if fate == "interrupted":
-        job = as_failed(job, INTERRUPTED, time_ms)
+        job = as_failed(job, INTERRUPTED_MESSAGE, time_ms)
     # A deduplication key without an expiry is released when its job finishes.
     never_expires = len(job.deduplication) > 1 and job.deduplication[1] == "-1"
-    if job.state in FINISHED and never_expires:
+    if job.state in FINISHED_STATES and never_expires:
         job = replace(job, deduplication=())
     return job
 
 
-def held_back(job: JobLine) -> JobLine | None:
+def extract_deferred_job(job: JobLine) -> JobLine | None:
     """Return the job that `keepLastIfActive` holds back until this one has finished, if any.
 
     BullMQ adds it when a worker finishes the job. If a restore fails the job, it must do the same.
@@ -118,7 +124,7 @@ def held_back(job: JobLine) -> JobLine | None:
     stored = dict(zip(items[::2], items[1::2], strict=True))
     if not stored:
         return None
-    fields = {name: stored[key] for key, name in _OF_HELD_JOB.items() if key in stored}
+    fields = {name: stored[key] for key, name in _DEFERRED_JOB_FIELDS.items() if key in stored}
     # Its id and timestamp must be the same in every restore, so that it is restored only once.
     fields["timestamp"] = job.fields.get("processedOn") or job.fields["timestamp"]
     fields |= {"delay": "0", "priority": "0", "deid": job.deduplication[0]}
@@ -138,7 +144,7 @@ def as_failed(job: JobLine, reason: str, time_ms: int) -> JobLine:
     return replace(job, state="failed", place=str(time_ms), fields=fields)
 
 
-def with_results(parent: JobLine, results: Mapping[str, str]) -> JobLine:
+def apply_child_results(parent: JobLine, results: Mapping[str, str]) -> JobLine:
     """Return a parent that no longer waits for children that have completed and are gone."""
     if not results:
         return parent

@@ -7,30 +7,30 @@ from functools import cached_property
 from itertools import islice
 
 from sturdis.access.bullmq import events
-from sturdis.access.redis.client import Connection, RefusedError, ask, ask_each
+from sturdis.access.redis.client import Connection, RefusedError, execute_batches, execute_pipeline
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.bullmq.schedulers import ScheduledJob, Scheduler, judge
-from sturdis.model.replies import Command, Reply, count, mapping, strings, text
+from sturdis.model.bullmq.schedulers import ScheduledJob, Scheduler, diagnose_scheduler
+from sturdis.model.replies import Command, Reply, as_byte_strings, as_int, as_mapping, as_text
 
 GRACE_MS = 10_000
 """Milliseconds past its due time before a scheduler can count as dead."""
 
-EVENTS = 500
+EVENT_PAGE_SIZE = 500
 
-ENDS = 1_000
+LIST_SEARCH_DEPTH = 1_000
 """Entries at each end of a list that are searched for a scheduler's job."""
 
-_FETCHED = ("active", "completed", "failed")
+_FETCHED_EVENT_KINDS = ("active", "completed", "failed")
 _JOB_FIELDS = ("timestamp", "delay", "processedOn", "finishedOn", "opts", "data")
 
 
-class Runs:
+class SchedulerRunHistory:
     """Lazily reads a queue's latest events to determine which scheduled jobs have started."""
 
     def __init__(self, link: Connection, queue: Queue, pages: int = 2) -> None:
-        self._link, self._queue, self._depth = link, queue, pages * EVENTS
+        self._link, self._queue, self._depth = link, queue, pages * EVENT_PAGE_SIZE
 
     @cached_property
     def _events(self) -> tuple[Mapping[bytes, bool], float]:
@@ -41,8 +41,10 @@ class Runs:
         with suppress(RefusedError):  # `has_run` is then unknown
             for event in islice(latest, self._depth):
                 since_ms = event.time_ms
-                if event.job and event.job.startswith(layout.SCHEDULED):
-                    fetched[event.job] = fetched.get(event.job) or event.kind in _FETCHED
+                if event.job and event.job.startswith(layout.SCHEDULED_JOB_PREFIX):
+                    fetched[event.job] = (
+                        fetched.get(event.job) or event.kind in _FETCHED_EVENT_KINDS
+                    )
         return fetched, since_ms
 
     def has_run(self, scheduler: Scheduler, ids: Sequence[bytes]) -> bool | None:
@@ -55,30 +57,35 @@ class Runs:
         return None  # the job of a repeatable may have an id that cannot be derived
 
 
-def read(
-    link: Connection, queue: Queue, members: Sequence[bytes], runs: Runs | None = None
+def read_schedulers(
+    link: Connection,
+    queue: Queue,
+    members: Sequence[bytes],
+    runs: SchedulerRunHistory | None = None,
 ) -> Iterator[tuple[Scheduler, ScheduledJob | None]]:
     """Yield each scheduler with its current job, skipping any that advanced during the read.
 
     Raises:
         RefusedError: The user may not read them.
     """
-    if not (before := due_times(link, queue, members)):
+    if not (before := read_due_times(link, queue, members)):
         return
-    runs = runs or Runs(link, queue)
-    (version,) = ask(link, [("HGET", queue.key("meta"), "version")])
-    release = text(version).partition("bullmq:")[2]
-    templates = ask(link, [("HGETALL", queue.key(layout.SCHEDULED + member)) for member in before])
+    runs = runs or SchedulerRunHistory(link, queue)
+    (version,) = execute_pipeline(link, [("HGET", queue.key("meta"), "version")])
+    release = as_text(version).partition("bullmq:")[2]
+    templates = execute_pipeline(
+        link, [("HGETALL", queue.key(layout.SCHEDULED_JOB_PREFIX + member)) for member in before]
+    )
     candidates = [[*layout.next_job_ids(member, due)] for member, due in before.items()]
-    replies = ask_each(
+    replies = execute_batches(
         link, ([("HMGET", queue.key(job), *_JOB_FIELDS) for job in ids] for ids in candidates)
     )
-    after = due_times(link, queue, members)
+    after = read_due_times(link, queue, members)
     for (member, due), template, ids, fields in zip(
         before.items(), templates, candidates, replies, strict=True
     ):
         if after.get(member) == due:
-            scheduler = Scheduler.from_hash(member, due, mapping(template), release)
+            scheduler = Scheduler.from_hash(member, due, as_mapping(template), release)
             job = next(filter(None, map(to_job, ids, fields)), None)
             if job and job.is_finished and _is_pending(link, queue, job.id):
                 job = job.as_unfinished()
@@ -93,13 +100,16 @@ def _is_pending(link: Connection, queue: Queue, job: bytes) -> bool:
         ("ZSCORE", queue.key(part), job) for part in ("delayed", "prioritized")
     ]
     for part in ("wait", "paused", "active"):
-        commands += [("LPOS", queue.key(part), job, "RANK", end, "MAXLEN", ENDS) for end in (1, -1)]
-    return any(isinstance(reply, bytes | int) for reply in ask(link, commands))
+        commands += [
+            ("LPOS", queue.key(part), job, "RANK", end, "MAXLEN", LIST_SEARCH_DEPTH)
+            for end in (1, -1)
+        ]
+    return any(isinstance(reply, bytes | int) for reply in execute_pipeline(link, commands))
 
 
 def read_jobs(link: Connection, queue: Queue, ids: Sequence[bytes]) -> list[ScheduledJob]:
     """Read the jobs with these ids, skipping missing ones."""
-    replies = ask(link, [("HMGET", queue.key(job), *_JOB_FIELDS) for job in ids])
+    replies = execute_pipeline(link, [("HMGET", queue.key(job), *_JOB_FIELDS) for job in ids])
     return [*filter(None, map(to_job, ids, replies))]
 
 
@@ -108,7 +118,7 @@ def to_job(job: bytes, reply: Reply) -> ScheduledJob | None:
     if not isinstance(reply, tuple) or reply[0] is None:
         return None
     added, delay, started, finished, options, data = reply
-    runs_at = count(added) + count(delay)
+    runs_at = as_int(added) + as_int(delay)
     return ScheduledJob(
         id=job,
         is_finished=bool(finished),
@@ -119,11 +129,11 @@ def to_job(job: bytes, reply: Reply) -> ScheduledJob | None:
     )
 
 
-def due_times(link: Connection, queue: Queue, names: Sequence[bytes]) -> dict[bytes, int]:
+def read_due_times(link: Connection, queue: Queue, names: Sequence[bytes]) -> dict[bytes, int]:
     """Return when the next job of each of these schedulers is due, Unix time in ms."""
     if not names:
         return {}
-    (scores,) = ask(link, [("ZMSCORE", queue.key("repeat"), *names)])
+    (scores,) = execute_pipeline(link, [("ZMSCORE", queue.key("repeat"), *names)])
     pairs = zip(names, scores if isinstance(scores, tuple) else (), strict=False)
     return {
         name: int(float(score))
@@ -139,9 +149,9 @@ def count_dead(link: Connection, queue: Queue, now_ms: int, most: int = 200) -> 
         RefusedError: The user may not read them.
     """
     overdue = ("ZREVRANGEBYSCORE", queue.key("repeat"), now_ms - GRACE_MS, "-inf", "LIMIT", 0, most)
-    (members,) = ask(link, [overdue])
-    overdue_schedulers = read(link, queue, strings(members))
+    (members,) = execute_pipeline(link, [overdue])
+    overdue_schedulers = read_schedulers(link, queue, as_byte_strings(members))
     return sum(
-        judge(scheduler, job, now_ms) is Kind.SCHEDULER_DEAD
+        diagnose_scheduler(scheduler, job, now_ms) is ProblemKind.SCHEDULER_DEAD
         for scheduler, job in overdue_schedulers
     )

@@ -7,15 +7,15 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Literal
 
-from sturdis.access.redis.client import Link, NoRoomError, RefusedError
+from sturdis.access.redis.client import RedisConnection, RefusedError, ReplyTooLargeError
 from sturdis.access.redis.cluster import ClusterLink
 from sturdis.errors import TargetError
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.replies import ErrorReply, Reply, text
-from sturdis.model.slots import tag_of
+from sturdis.model.replies import ErrorReply, Reply, as_text
+from sturdis.model.slots import extract_hash_tag
 from sturdis.text.invocation import sturdis
 
-Name = Literal[
+ScriptName = Literal[
     "change",
     "pause",
     "repair",
@@ -27,23 +27,27 @@ Name = Literal[
 ]
 
 
-def _script(*paths: str) -> bytes:
+def _load_script(*paths: str) -> bytes:
     files = (f"{path}.lua" for path in ("access/bullmq/queue", *paths))
     return b"\n".join(pkgutil.get_data("sturdis", file) or b"" for file in files)
 
 
-SCRIPTS: Mapping[Name, bytes] = {
-    "change": _script("queues/change"),
-    "pause": _script("access/bullmq/pause"),
-    "repair": _script("queues/repair/common", "queues/repair/fix"),
-    "undo": _script("access/bullmq/restore/common", "queues/repair/common", "queues/repair/undo"),
-    "restore": _script("access/bullmq/restore/common", "access/bullmq/restore/jobs"),
-    "restore_merge": _script("access/bullmq/restore/common", "access/bullmq/restore/merge"),
-    "restore_queue": _script("access/bullmq/restore/common", "access/bullmq/restore/settings"),
-    "restore_remnants": _script("access/bullmq/restore/common", "access/bullmq/restore/remnants"),
+SCRIPTS: Mapping[ScriptName, bytes] = {
+    "change": _load_script("queues/change"),
+    "pause": _load_script("access/bullmq/pause"),
+    "repair": _load_script("queues/repair/common", "queues/repair/fix"),
+    "undo": _load_script(
+        "access/bullmq/restore/common", "queues/repair/common", "queues/repair/undo"
+    ),
+    "restore": _load_script("access/bullmq/restore/common", "access/bullmq/restore/jobs"),
+    "restore_merge": _load_script("access/bullmq/restore/common", "access/bullmq/restore/merge"),
+    "restore_queue": _load_script("access/bullmq/restore/common", "access/bullmq/restore/settings"),
+    "restore_remnants": _load_script(
+        "access/bullmq/restore/common", "access/bullmq/restore/remnants"
+    ),
 }
 
-REMEDIES = {
+ADVICE_BY_ERROR_CODE = {
     "BOTH": f"run `{sturdis()} queues resume` to merge the two lists, then pause the queue again",
     "BUSY": "wait for the other client's script to finish, then try again",
     "CLUSTERDOWN": f"run `{sturdis()} doctor` on the same server to find the missing master",
@@ -62,7 +66,13 @@ REMEDIES = {
 """Advice for each error reply, keyed by its first word."""
 
 
-def run(link: Link, name: Name, queue: Queue, release: int, *arguments: str | bytes | int) -> Reply:
+def run(
+    link: RedisConnection,
+    name: ScriptName,
+    queue: Queue,
+    release: int,
+    *arguments: str | bytes | int,
+) -> Reply:
     """Run a script and return its reply, which may be an error.
 
     Args:
@@ -76,9 +86,9 @@ def run(link: Link, name: Name, queue: Queue, release: int, *arguments: str | by
     # In a cluster, declared keys lead the script to the queue's master. The second never exists, so
     # the server refuses to run it while the slot migrates, where it could stop halfway.
     # Dragonfly with --lock_on_hashtags takes its lock by them.
-    keys = (queue.key("meta"), queue.key("sturdis:spare")) if tag_of(queue.base) else ()
+    keys = (queue.key("meta"), queue.key("sturdis:spare")) if extract_hash_tag(queue.base) else ()
     if isinstance(link, ClusterLink) and not keys:
-        raise _without_hash_tag(queue)
+        raise _missing_hash_tag_error(queue)
     script_arguments = (queue.key(""), release, *arguments)
     reply = _evaluate(link, script, len(keys), *keys, *script_arguments)
     if isinstance(reply, ErrorReply) and reply.requires_key:
@@ -86,7 +96,7 @@ def run(link: Link, name: Name, queue: Queue, release: int, *arguments: str | by
     return reply
 
 
-def _evaluate(link: Link, script: bytes, *rest: str | bytes | int) -> Reply:
+def _evaluate(link: RedisConnection, script: bytes, *rest: str | bytes | int) -> Reply:
     reply = link.call("EVALSHA", hashlib.sha1(script, usedforsecurity=False).hexdigest(), *rest)
     if isinstance(reply, ErrorReply) and (
         reply.is_command_unavailable or reply.text.startswith("NOSCRIPT")
@@ -95,8 +105,12 @@ def _evaluate(link: Link, script: bytes, *rest: str | bytes | int) -> Reply:
     return reply
 
 
-def run_cases(
-    link: Link, name: Name, queue: Queue, release: int, *arguments: str | bytes | int
+def run_repair_script(
+    link: RedisConnection,
+    name: ScriptName,
+    queue: Queue,
+    release: int,
+    *arguments: str | bytes | int,
 ) -> list[bool]:
     """Run a script of `queues repair`, and return for each case whether it was applied.
 
@@ -109,10 +123,10 @@ def run_cases(
         case (_outcomes, error):
             reply = error
     action = f"repair {queue}" if name == "repair" else f"undo the repair of {queue}"
-    raise refused(link, action, queue, reply)
+    raise script_rejected_error(link, action, queue, reply)
 
 
-def _without_hash_tag(queue: Queue) -> TargetError:
+def _missing_hash_tag_error(queue: Queue) -> TargetError:
     return TargetError(
         "target.cluster",
         f"cannot change {queue} in a Redis Cluster",
@@ -122,19 +136,21 @@ def _without_hash_tag(queue: Queue) -> TargetError:
     )
 
 
-def refused(link: Link, what: str, queue: Queue, error: Reply) -> TargetError:
+def script_rejected_error(
+    link: RedisConnection, what: str, queue: Queue, error: Reply
+) -> TargetError:
     """Return the error for a refused script. `what` is the action, such as `pause bull:mails`."""
-    why = text(error)
+    why = as_text(error)
     return TargetError(
         "target.not_allowed",
         f"the server refused to {what}",
         why=why,
-        do=remedy(why, link.user, f" ~{queue.key('*')}"),
+        do=get_error_advice(why, link.user, f" ~{queue.key('*')}"),
     )
 
 
 @contextmanager
-def allowed(link: Link, what: str) -> Iterator[None]:
+def translate_redis_errors(link: RedisConnection, what: str) -> Iterator[None]:
     """Turn a `RefusedError` in the block into a `TargetError` with advice.
 
     Raises:
@@ -142,7 +158,7 @@ def allowed(link: Link, what: str) -> Iterator[None]:
     """
     try:
         yield
-    except NoRoomError as error:
+    except ReplyTooLargeError as error:
         raise TargetError(
             "target.no_room",
             str(error),
@@ -155,11 +171,11 @@ def allowed(link: Link, what: str) -> Iterator[None]:
         ) from error
     except RefusedError as error:
         why = str(error)
-        advice = remedy(why, link.user)
+        advice = get_error_advice(why, link.user)
         raise TargetError("target.not_allowed", what, why=why, do=advice) from error
 
 
-def remedy(error: str, user: str, keys: str = "") -> str:
+def get_error_advice(error: str, user: str, keys: str = "") -> str:
     """Return advice for an error reply.
 
     Args:
@@ -181,5 +197,5 @@ def remedy(error: str, user: str, keys: str = "") -> str:
             f"  ACL SETUSER {user} {permissions}"
         )
     error_codes = {*re.findall(r"[A-Z]+", error.replace("Out of memory", "OOM"))}  # of Dragonfly
-    remedies = (remedy for code, remedy in REMEDIES.items() if code in error_codes)
+    remedies = (remedy for code, remedy in ADVICE_BY_ERROR_CODE.items() if code in error_codes)
     return next(remedies, f"run `{sturdis()} doctor` on the same server to check its health")

@@ -15,51 +15,65 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import known_queues, queues
-from sturdis.access.bullmq.known_queues import KnownOnNode, KnownQueues
-from sturdis.access.bullmq.queues import LOOKED_AT, FoundNames, FoundQueues, WorkerConnection
+from sturdis.access.bullmq.known_queues import KnownQueues, NodeQueueCache
+from sturdis.access.bullmq.queues import (
+    SNAPSHOT_BATCH_SIZE,
+    FoundQueues,
+    QueueCandidates,
+    WorkerConnection,
+)
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import KEYS_A_STEP, Link, RefusedError, info
+from sturdis.access.redis.client import DEFAULT_SCAN_COUNT, RedisConnection, RefusedError, info
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import TargetError
 from sturdis.model.bullmq import queues as bullmq
-from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
-from sturdis.model.facts import Unseen
-from sturdis.model.replies import Command, ErrorReply, Reply, count, number, parts, strings, text
+from sturdis.model.facts import Unavailable
+from sturdis.model.replies import (
+    Command,
+    ErrorReply,
+    Reply,
+    as_byte_strings,
+    as_int,
+    as_text,
+    get_int_field,
+    parse_subfields,
+)
 
-SAMPLE = 500
+SAMPLE_SIZE = 500
 """Size of a database's initial key sample, which reveals the queues with many jobs."""
 
-MOST_KEYS_A_STEP = 10_000
+MAX_SCAN_COUNT = 10_000
 """Upper limit of SCAN's COUNT. Such a call blocks about 4 ms, below the default slow log."""
 
-KEYS_A_SECOND = 2_000_000
+SCAN_KEYS_PER_SECOND = 2_000_000
 """Approximate throughput of SCAN with a MATCH pattern."""
 
-DATABASES_AT_ONCE = 16
+DATABASE_BATCH_SIZE = 16
 """Number of databases scanned per round trip."""
 
-BRIEF_SECONDS = 1.5
+QUICK_SEARCH_SECONDS = 1.5
 """Time limit for each phase (scan and read) of a search used for name suggestions."""
 
-Progress = Callable[[Coverage], None]
+Progress = Callable[[SearchCoverage], None]
 """Called after each SCAN step with the coverage so far."""
 
 
-class NameSearch(Struct, frozen=True):
+class NameSearchResult(Struct, frozen=True):
     """The candidate queue names found on a server."""
 
-    databases: Mapping[int | None, FoundNames]
+    databases: Mapping[int | None, QueueCandidates]
     """By database; the connection's own comes first, as None. A cluster's masters are merged."""
-    coverage: Coverage
+    coverage: SearchCoverage
 
 
-class QueueSearch(Struct, frozen=True):
+class QueueSearchResult(Struct, frozen=True):
     """The queues of a server."""
 
     databases: tuple[FoundQueues, ...]
     """The connection's own database comes first. A cluster's masters are merged."""
-    coverage: Coverage
+    coverage: SearchCoverage
     is_glance: bool = False
     """Whether it only repeats an earlier search, and has sampled no keys."""
 
@@ -70,7 +84,7 @@ class QueueSearch(Struct, frozen=True):
 
 
 def search_queues(
-    link: Link,
+    link: RedisConnection,
     *,
     sample: int = 1,
     seconds: float = math.inf,
@@ -80,7 +94,7 @@ def search_queues(
     progress: Progress | None = None,
     known: KnownQueues | None = None,
     least_step: int = 0,
-) -> QueueSearch:
+) -> QueueSearchResult:
     """Find and read the queues in all databases, and on all masters if `link` is in a cluster.
 
     Args:
@@ -88,7 +102,7 @@ def search_queues(
         sample: How many keys of each database to sample.
         seconds: Longest walk over the keys, of all databases and masters together.
         look_seconds: About how long to read what was found.
-        late_ms: As for `queues.look`.
+        late_ms: As for `queues.snapshot_queues`.
         one_node: The target is this node of a cluster alone.
         progress: Called with the coverage after each step of the scan.
         known: Earlier searches to build on; only used with `one_node`.
@@ -103,12 +117,14 @@ def search_queues(
         known
         and cache
         and not known.is_survey
-        and (quick_result := _glance(link, cache, known.late_ms))
+        and (quick_result := _refresh_known_queues(link, cache, known.late_ms))
     ):
         return quick_result
     with Masters(link, one_node=one_node) as masters:
         if cache:
-            name_search = _search_again(masters, cache, min(sample, known_queues.SAMPLE), seconds)
+            name_search = _search_incrementally(
+                masters, cache, min(sample, known_queues.SAMPLE_SIZE), seconds
+            )
         else:
             name_search = search_names(
                 masters, sample=sample, seconds=seconds, progress=progress, least_step=least_step
@@ -121,27 +137,31 @@ def search_queues(
 
 
 def _read_databases(
-    masters: Masters, name_search: NameSearch, seconds: float, late_ms: int
-) -> QueueSearch:
+    masters: Masters, name_search: NameSearchResult, seconds: float, late_ms: int
+) -> QueueSearchResult:
     """Read the queues that a search has found, for about `seconds` at most."""
     deadline = time.monotonic() + seconds
     databases = tuple(
-        _read(masters, db, found_names, deadline=deadline, late_ms=late_ms)
+        _read_database(masters, db, found_names, deadline=deadline, late_ms=late_ms)
         for db, found_names in name_search.databases.items()
     )
     unread = sum(len(database.left_out) for database in databases)
-    return QueueSearch(databases, updated(name_search.coverage, masters, unread=unread))
+    return QueueSearchResult(
+        databases, update_coverage(name_search.coverage, masters, unread=unread)
+    )
 
 
-def _glance(link: Link, known: KnownOnNode, late_ms: int) -> QueueSearch | None:
+def _refresh_known_queues(
+    link: RedisConnection, known: NodeQueueCache, late_ms: int
+) -> QueueSearchResult | None:
     """Cheaply re-read the known queues, or return None if a full search is needed."""
     if not known.is_complete:
         return None
     if known.latest is None:
         known.is_complete = False  # until the quick scan succeeds
-        if isinstance(keyspace := info(link, "keyspace"), Unseen):
+        if isinstance(keyspace := info(link, "keyspace"), Unavailable):
             return None
-        sizes = database_sizes(keyspace)
+        sizes = parse_database_sizes(keyspace)
         sizes_by_db: dict[int | None, int] = {None: sizes.pop(link.db, 0)}
         sizes_by_db.update(sizes.items())
         try:
@@ -152,13 +172,15 @@ def _glance(link: Link, known: KnownOnNode, late_ms: int) -> QueueSearch | None:
             return None
         known.latest, known.is_complete = latest, True
     keys, databases = sum(database.total for database in known.latest), len(known.latest)
-    coverage = Coverage(
+    coverage = SearchCoverage(
         keys=keys, keys_searched=keys, databases=databases, databases_searched=databases
     )
-    return QueueSearch(known.latest, coverage, is_glance=True)
+    return QueueSearchResult(known.latest, coverage, is_glance=True)
 
 
-def _search_again(masters: Masters, known: KnownOnNode, sample: int, seconds: float) -> NameSearch:
+def _search_incrementally(
+    masters: Masters, known: NodeQueueCache, sample: int, seconds: float
+) -> NameSearchResult:
     """Search one node, adding the queues and the coverage that earlier searches cached."""
     name_search = search_names(masters, sample=sample, seconds=seconds if known.is_new else 0)
     databases = {
@@ -169,15 +191,17 @@ def _search_again(masters: Masters, known: KnownOnNode, sample: int, seconds: fl
         keys_searched=sum(names.searched for names in databases.values()),
         databases_searched=sum(names.searched >= names.total for names in databases.values()),
     )
-    return NameSearch(databases, coverage)
+    return NameSearchResult(databases, coverage)
 
 
-def search_briefly(link: Link) -> QueueSearch:
-    """Search with the short time limit `BRIEF_SECONDS`; errors as for `search_queues`."""
-    return search_queues(link, sample=100, seconds=BRIEF_SECONDS, look_seconds=BRIEF_SECONDS)
+def quick_search(link: RedisConnection) -> QueueSearchResult:
+    """Search with the short time limit `QUICK_SEARCH_SECONDS`; errors as for `search_queues`."""
+    return search_queues(
+        link, sample=100, seconds=QUICK_SEARCH_SECONDS, look_seconds=QUICK_SEARCH_SECONDS
+    )
 
 
-def workers(masters: Masters) -> list[WorkerConnection] | None:
+def list_workers(masters: Masters) -> list[WorkerConnection] | None:
     """Return the worker connections, or None if they cannot be listed, as on a replica.
 
     A cluster client may have a connection to each master, so each name counts on the master that
@@ -188,7 +212,9 @@ def workers(masters: Masters) -> list[WorkerConnection] | None:
         return None
     for link in masters.links.values():
         try:
-            connections = sorted(queues.workers(link), key=lambda worker: worker.name)
+            connections = sorted(
+                queues.list_worker_connections(link), key=lambda worker: worker.name
+            )
         except (RefusedError, TargetError):
             return None
         for name, group in groupby(connections, key=lambda worker: worker.name):
@@ -196,7 +222,9 @@ def workers(masters: Masters) -> list[WorkerConnection] | None:
     return [*chain(*by_name.values())]
 
 
-def updated(coverage: Coverage, masters: Masters, *, unread: int = 0) -> Coverage:
+def update_coverage(
+    coverage: SearchCoverage, masters: Masters, *, unread: int = 0
+) -> SearchCoverage:
     """Return `coverage` updated with the masters that have failed, and `unread` more queues."""
     return replace(
         coverage,
@@ -208,18 +236,18 @@ def updated(coverage: Coverage, masters: Masters, *, unread: int = 0) -> Coverag
     )
 
 
-def _read(
-    masters: Masters, db: int | None, found_names: FoundNames, deadline: float, late_ms: int
+def _read_database(
+    masters: Masters, db: int | None, found_names: QueueCandidates, deadline: float, late_ms: int
 ) -> FoundQueues:
     snapshots: list[QueueSnapshot] = []
     unread = set(found_names.names)
     for name, names in masters.split(found_names.names).items():
-        for start in range(0, len(names), LOOKED_AT):
+        for start in range(0, len(names), SNAPSHOT_BATCH_SIZE):
             if name not in masters.links or time.monotonic() >= deadline:
                 break
-            with masters.use_master(name) as link, keyspace.selected(link, db):
-                batch = names[start : start + LOOKED_AT]
-                snapshots += queues.look(link, batch, late_ms=late_ms)
+            with masters.use_master(name) as link, keyspace.using_database(link, db):
+                batch = names[start : start + SNAPSHOT_BATCH_SIZE]
+                snapshots += queues.snapshot_queues(link, batch, late_ms=late_ms)
                 unread.difference_update(batch)
     snapshots.sort(key=lambda snapshot: (snapshot.queue.prefix, snapshot.queue.name))
     return FoundQueues(
@@ -259,7 +287,7 @@ class _Scan:
     def build_commands(self, sample: int, step: int) -> list[Command]:
         if self.cursor is None:
             return [("DBSIZE",), ("SCAN", 0, "COUNT", sample)]
-        return [("SCAN", self.cursor, "MATCH", bullmq.PATTERN, "COUNT", step)]
+        return [("SCAN", self.cursor, "MATCH", bullmq.QUEUE_SCAN_PATTERN, "COUNT", step)]
 
     def advance(self, replies: Sequence[Reply], sample: int, step: int) -> None:
         """Update the scan from the replies to `build_commands`."""
@@ -267,13 +295,15 @@ class _Scan:
             case (bytes() as cursor, batch):
                 pass
             case unexpected:  # Treating it as the end would claim a complete search.
-                raise RefusedError(f"unexpected reply to SCAN: {text(unexpected)[:40]!r}")
-        keys = strings(batch)
-        candidates = (bullmq.named_by(key, self.db, any_bytes=self.any_bytes) for key in keys)
+                raise RefusedError(f"unexpected reply to SCAN: {as_text(unexpected)[:40]!r}")
+        keys = as_byte_strings(batch)
+        candidates = (bullmq.queue_from_key(key, self.db, any_bytes=self.any_bytes) for key in keys)
         self.names.update(filter(None, candidates))
         if self.cursor is None:
-            self.total, self.sample, step = count(replies[0]), keys[: 2 * sample], len(keys)
-            self.guessed.update(chain(*(bullmq.holding(key, self.db) for key in self.sample)))
+            self.total, self.sample, step = as_int(replies[0]), keys[: 2 * sample], len(keys)
+            self.guessed.update(
+                chain(*(bullmq.iter_candidate_queues(key, self.db) for key in self.sample))
+            )
         self.cursor = cursor
         self.examined += step
         self.total = max(self.total, not self.is_done)
@@ -283,16 +313,22 @@ class _NodeSearch:
     """The search of one master, a round trip at a time."""
 
     def __init__(
-        self, link: Link, sample: int, *, own_db_only: bool, any_bytes: bool, least_step: int = 0
+        self,
+        link: RedisConnection,
+        sample: int,
+        *,
+        own_db_only: bool,
+        any_bytes: bool,
+        least_step: int = 0,
     ) -> None:
         self._link, self._sample, self._least_step = link, sample, least_step
         self.failures: list[str] = []
         started_at = time.monotonic()
         keyspace = info(link, "keyspace")
         self._round_trip = time.monotonic() - started_at
-        if isinstance(keyspace, Unseen) and not own_db_only:
+        if isinstance(keyspace, Unavailable) and not own_db_only:
             self.failures.append(f"cannot list the other databases: {keyspace.reason}")
-        sizes = {} if isinstance(keyspace, Unseen) else database_sizes(keyspace)
+        sizes = {} if isinstance(keyspace, Unavailable) else parse_database_sizes(keyspace)
         self.scans = {link.db: _Scan(None, max(1, sizes.pop(link.db, 0)), any_bytes)}
         if not own_db_only:
             self.scans |= {db: _Scan(db, max(1, size), any_bytes) for db, size in sizes.items()}
@@ -300,13 +336,13 @@ class _NodeSearch:
     def add_worker_queues(self, is_here: Callable[[Queue], bool]) -> None:
         """Add queues that SCAN may have missed, based on worker connection names."""
         try:
-            connections = queues.workers(self._link)
+            connections = queues.list_worker_connections(self._link)
         except RefusedError:
             return
         for scan in self.pending:
             db = self._link.db if scan.db is None else scan.db
             candidates = (
-                bullmq.of_connection(worker.name, scan.db)
+                bullmq.queues_from_client_name(worker.name, scan.db)
                 for worker in connections
                 if worker.db == db
             )
@@ -316,9 +352,9 @@ class _NodeSearch:
             commands: list[Command] = [
                 ("EXISTS", queue.key("meta"), queue.key("id")) for queue in names
             ]
-            replies = self._link.call_all(_in_database(scan.db, self._link.db, commands))
+            replies = self._link.call_all(_wrap_with_select(scan.db, self._link.db, commands))
             key_counts = zip(names, replies if scan.db is None else replies[1:-1], strict=True)
-            scan.names.update(name for name, keys in key_counts if count(keys))
+            scan.names.update(name for name, keys in key_counts if as_int(keys))
 
     @property
     def pending(self) -> list[_Scan]:
@@ -332,10 +368,10 @@ class _NodeSearch:
         Raises:
             RefusedError: The user may not list the keys of the connection's own database.
         """
-        scans, link = self.pending[:DATABASES_AT_ONCE], self._link
-        step = max(1, max(keys_a_step(self._round_trip), self._least_step) // len(scans))
+        scans, link = self.pending[:DATABASE_BATCH_SIZE], self._link
+        step = max(1, max(choose_scan_count(self._round_trip), self._least_step) // len(scans))
         batches = [
-            _in_database(scan.db, link.db, scan.build_commands(self._sample, step))
+            _wrap_with_select(scan.db, link.db, scan.build_commands(self._sample, step))
             for scan in scans
         ]
         started_at = time.monotonic()
@@ -343,7 +379,7 @@ class _NodeSearch:
         self._round_trip = min(self._round_trip, time.monotonic() - started_at)
         for scan, batch in zip(scans, batches, strict=True):
             scan_replies = [next(replies) for _command in batch]
-            if refusal := next(_refusals(batch, scan_replies), ""):
+            if refusal := next(_iter_error_messages(batch, scan_replies), ""):
                 if scan.db is None:
                     raise RefusedError(refusal)
                 scan.refusal = refusal
@@ -354,22 +390,22 @@ class _NodeSearch:
                 )
 
 
-def keys_a_step(round_trip: float) -> int:
+def choose_scan_count(round_trip: float) -> int:
     """Choose SCAN's COUNT from the round-trip seconds. Higher latency gives larger batches."""
-    return min(max(KEYS_A_STEP, round(round_trip * KEYS_A_SECOND)), MOST_KEYS_A_STEP)
+    return min(max(DEFAULT_SCAN_COUNT, round(round_trip * SCAN_KEYS_PER_SECOND)), MAX_SCAN_COUNT)
 
 
-def database_sizes(keyspace: Mapping[str, str]) -> dict[int, int]:
+def parse_database_sizes(keyspace: Mapping[str, str]) -> dict[int, int]:
     """Return the number of keys by database, from the fields of INFO."""
-    lines = ((name.removeprefix("db"), parts(line)) for name, line in keyspace.items())
-    return {int(db): number(fields, "keys") for db, fields in lines if db.isdecimal()}
+    lines = ((name.removeprefix("db"), parse_subfields(line)) for name, line in keyspace.items())
+    return {int(db): get_int_field(fields, "keys") for db, fields in lines if db.isdecimal()}
 
 
-def _in_database(db: int | None, own_db: int, commands: list[Command]) -> list[Command]:
+def _wrap_with_select(db: int | None, own_db: int, commands: list[Command]) -> list[Command]:
     return commands if db is None else [("SELECT", db), *commands, ("SELECT", own_db)]
 
 
-def _refusals(commands: Sequence[Command], replies: Sequence[Reply]) -> Iterator[str]:
+def _iter_error_messages(commands: Sequence[Command], replies: Sequence[Reply]) -> Iterator[str]:
     for command, reply in zip(commands, replies, strict=True):
         if isinstance(reply, ErrorReply):
             yield f"the server rejected {command[0]!s}: {reply.text}"
@@ -384,7 +420,7 @@ def search_names(
     progress: Progress | None = None,
     any_bytes: bool = False,
     least_step: int = 0,
-) -> NameSearch:
+) -> NameSearchResult:
     """Find the names of possible queues; arguments and errors as for `search_queues`.
 
     With `own_db_only` the target is the connection's database alone. With `any_bytes`, names that
@@ -407,27 +443,27 @@ def search_names(
                 nodes[name].step()
         has_walked = True
         if progress:
-            progress(_coverage(nodes, masters))
+            progress(_compute_coverage(nodes, masters))
     for name in pending:
         with masters.use_master(name):
             nodes[name].add_worker_queues(partial(masters.owns_queue, name))
-    databases = {db: _merged(scans) for db, scans in _by_database(nodes).items()}
-    return NameSearch(databases, _coverage(nodes, masters))
+    databases = {db: _merge_scans(scans) for db, scans in _group_by_database(nodes).items()}
+    return NameSearchResult(databases, _compute_coverage(nodes, masters))
 
 
-def _by_database(nodes: Mapping[str, _NodeSearch]) -> dict[int | None, list[_Scan]]:
+def _group_by_database(nodes: Mapping[str, _NodeSearch]) -> dict[int | None, list[_Scan]]:
     by_db: dict[int | None, list[_Scan]] = {None: []}
     for scan in chain(*(node.scans.values() for node in nodes.values())):
         by_db.setdefault(scan.db, []).append(scan)
     return {db: scans for db, scans in by_db.items() if not any(member.refusal for member in scans)}
 
 
-def _merged(scans: Sequence[_Scan]) -> FoundNames:
+def _merge_scans(scans: Sequence[_Scan]) -> QueueCandidates:
     names = {name for scan in scans for name in scan.names}
     guessed = frozenset(name for scan in scans for name in scan.guessed) - names
     # Estimates assume a uniform sample, so each master contributes the same fraction of its keys.
     share = min((len(scan.sample) / scan.total for scan in scans if scan.sample), default=0)
-    return FoundNames(
+    return QueueCandidates(
         tuple(sorted(names | guessed, key=lambda queue: (queue.prefix, queue.name))),
         tuple(key for scan in scans for key in scan.sample[: math.ceil(share * scan.total)]),
         total=sum(scan.total for scan in scans),
@@ -436,14 +472,14 @@ def _merged(scans: Sequence[_Scan]) -> FoundNames:
     )
 
 
-def _coverage(nodes: Mapping[str, _NodeSearch], masters: Masters) -> Coverage:
+def _compute_coverage(nodes: Mapping[str, _NodeSearch], masters: Masters) -> SearchCoverage:
     scans = [scan for node in nodes.values() for scan in node.scans.values()]
     databases = {None, *(scan.db for scan in scans)}
-    searched = Coverage(
+    searched = SearchCoverage(
         keys=sum(scan.total for scan in scans),
         keys_searched=sum(scan.searched for scan in scans),
         databases=len(databases),
         databases_searched=len(databases - {scan.db for scan in scans if not scan.is_done}),
         failures=tuple(chain(*(node.failures for node in nodes.values()))),
     )
-    return updated(searched, masters)
+    return update_coverage(searched, masters)

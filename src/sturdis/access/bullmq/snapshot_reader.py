@@ -7,15 +7,15 @@ import time
 from collections.abc import Mapping, Sequence
 
 from sturdis.access.bullmq import queues
-from sturdis.access.redis.client import Link, ask_each
+from sturdis.access.redis.client import RedisConnection, execute_batches
 from sturdis.model.bullmq import queues as bullmq
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.replies import Command, Reply
 
-AT_ONCE = 100
+BATCH_SIZE = 100
 """Number of queues per batch, which limits the commands and replies held in memory."""
 
-KEPT_IN_USE = 5
+MISSING_KEY_GRACE_READS = 5
 """How many times a missing key is still read directly, since `wait` often reappears."""
 
 _REPLY_FOR_MISSING_KEY: Mapping[object, Reply] = {
@@ -24,28 +24,30 @@ _REPLY_FOR_MISSING_KEY: Mapping[object, Reply] = {
 }  # fmt: skip
 
 
-class Glances:
+class QuickSnapshotReader:
     """Reads queue snapshots cheaply, by remembering which of their keys recently existed."""
 
     def __init__(self) -> None:
         self._in_use: dict[Queue, dict[object, int]] = {}
 
     def read_snapshots(
-        self, link: Link, names: Sequence[Queue], late_ms: int
+        self, link: RedisConnection, names: Sequence[Queue], late_ms: int
     ) -> list[QueueSnapshot]:
-        """Return a snapshot of each queue, as `queues.look` does. `names` must be known queues.
+        """Return a snapshot of each queue, as `queues.snapshot_queues` does. `names` must be known queues.
 
         Raises:
             RefusedError: The user may not read them.
         """
-        batches = (names[start : start + AT_ONCE] for start in range(0, len(names), AT_ONCE))
+        batches = (names[start : start + BATCH_SIZE] for start in range(0, len(names), BATCH_SIZE))
         return [
             snapshot for batch in batches for snapshot in self._read_batch(link, batch, late_ms)
         ]
 
-    def _read_batch(self, link: Link, names: Sequence[Queue], late_ms: int) -> list[QueueSnapshot]:
+    def _read_batch(
+        self, link: RedisConnection, names: Sequence[Queue], late_ms: int
+    ) -> list[QueueSnapshot]:
         due_ms = time.time_ns() // 1_000_000 - late_ms
-        commands_by_queue = {name: bullmq.questions(name, due_ms) for name in names}
+        commands_by_queue = {name: bullmq.build_snapshot_commands(name, due_ms) for name in names}
         results = self._execute_reads(link, commands_by_queue)
         snapshots, unconfirmed = [], []
         for name, commands in commands_by_queue.items():
@@ -53,7 +55,7 @@ class Glances:
                 results[name].get(command, _REPLY_FOR_MISSING_KEY[command[0]])
                 for command in commands
             ]
-            snapshot = bullmq.snapshot(name, replies)
+            snapshot = bullmq.parse_snapshot(name, replies)
             is_queue = (
                 snapshot.has_settings or snapshot.is_idle_bull or any(snapshot.counts.values())
             )
@@ -62,7 +64,7 @@ class Glances:
             else:
                 unconfirmed.append(name)
             self._track_existing_keys(name, results[name])
-        return queues.with_added_ms(link, snapshots) + queues.look(
+        return queues.add_next_job_timestamps(link, snapshots) + queues.snapshot_queues(
             link, unconfirmed, late_ms=late_ms
         )
 
@@ -71,7 +73,7 @@ class Glances:
         self._in_use = {name: keys for name, keys in self._in_use.items() if name in names}
 
     def _execute_reads(
-        self, link: Link, commands_by_queue: Mapping[Queue, Sequence[Command]]
+        self, link: RedisConnection, commands_by_queue: Mapping[Queue, Sequence[Command]]
     ) -> dict[Queue, dict[Command, Reply]]:
         """Run each queue's read commands, and return the replies by queue and command.
 
@@ -85,14 +87,19 @@ class Glances:
                 command for command in commands if in_use is None or command[1] in in_use
             ]
             skipped[name] = [command for command in commands if command not in direct[name]]
-        probes = {name: [_exists(unused)] if unused else [] for name, unused in skipped.items()}
-        replies = ask_each(link, ([*direct[name], *probes[name]] for name in commands_by_queue))
+        probes = {
+            name: [_build_exists_command(unused)] if unused else []
+            for name, unused in skipped.items()
+        }
+        replies = execute_batches(
+            link, ([*direct[name], *probes[name]] for name in commands_by_queue)
+        )
         results, with_new_keys = {}, []
         for name, queue_replies in zip(commands_by_queue, replies, strict=True):
             results[name] = dict(zip(direct[name], queue_replies, strict=False))
             if probes[name] and queue_replies[-1] != 0:
                 with_new_keys.append(name)
-        skipped_replies = ask_each(link, (skipped[name] for name in with_new_keys))
+        skipped_replies = execute_batches(link, (skipped[name] for name in with_new_keys))
         for name, queue_replies in zip(with_new_keys, skipped_replies, strict=True):
             results[name].update(zip(skipped[name], queue_replies, strict=True))
         return results
@@ -102,9 +109,9 @@ class Glances:
         in_use = {key: remaining - 1 for key, remaining in before.items() if remaining > 1}
         for command, reply in results.items():
             if any(reply) if isinstance(reply, tuple) else reply:
-                in_use[command[1]] = KEPT_IN_USE
+                in_use[command[1]] = MISSING_KEY_GRACE_READS
         self._in_use[name] = in_use
 
 
-def _exists(commands: Sequence[Command]) -> Command:
+def _build_exists_command(commands: Sequence[Command]) -> Command:
     return ("EXISTS", *dict.fromkeys(command[1] for command in commands))

@@ -10,7 +10,7 @@ CACHE_KIB = 8 << 10
 
 
 @contextmanager
-def spill(schema: str, *, is_shared: bool = False) -> Iterator[sqlite3.Connection]:
+def temporary_database(schema: str, *, is_shared: bool = False) -> Iterator[sqlite3.Connection]:
     """Yield a database with these tables. Its file has no name, so nothing is ever left behind.
 
     With `is_shared`, several threads may use it, one at a time.

@@ -2,22 +2,22 @@
 
 from itertools import chain
 
-from sturdis.access.bullmq.discovery import existing
-from sturdis.access.redis.client import Link, ask
+from sturdis.access.bullmq.discovery import require_queue
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.errors import UsageError
 from sturdis.model.bullmq import dialects
-from sturdis.model.bullmq.queues import FINISHED, Queue, QueueSnapshot
-from sturdis.model.replies import strings
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue, QueueSnapshot
+from sturdis.model.replies import as_byte_strings
 
-NEWEST = 6
+MAX_SUPPORTED_VERSION = 6
 """The newest BullMQ major version whose data layout is supported."""
 
-BULL = 2
+LEGACY_BULL_VERSION = 2
 """The version number that stands for Bull 3, which is closest to BullMQ 3."""
 
 
-def release_of(link: Link, queue: Queue, asked: int | None = None) -> int:
-    """Return a queue's BullMQ major version, or `BULL`; 0 if unknown.
+def detect_version(link: RedisConnection, queue: Queue, asked: int | None = None) -> int:
+    """Return a queue's BullMQ major version, or `LEGACY_BULL_VERSION`; 0 if unknown.
 
     The queue's `meta` names the version that last opened it, and its keys show which versions have
     worked on it. If it may be 5 or 6, the result is 6 where both can use what 6 writes. `asked` is
@@ -27,44 +27,48 @@ def release_of(link: Link, queue: Queue, asked: int | None = None) -> int:
         UsageError: `usage`: there is no such queue, or its version is not supported.
         RefusedError: The user may not read it.
     """
-    snapshot, versions = _releases(link, queue)
-    return asked or dialects.for_jobs(versions, is_paused=snapshot.is_paused)
+    snapshot, versions = _find_possible_versions(link, queue)
+    return asked or dialects.select_job_layout_version(versions, is_paused=snapshot.is_paused)
 
 
-def release_for_pausing(link: Link, queue: Queue, asked: int | None = None) -> int:
-    """Return the version like `release_of`, but 0 unless its pause format is certain."""
-    _snapshot, versions = _releases(link, queue)
-    return asked or dialects.for_pausing(versions)
+def detect_pause_version(link: RedisConnection, queue: Queue, asked: int | None = None) -> int:
+    """Return the version like `detect_version`, but 0 unless its pause format is certain."""
+    _snapshot, versions = _find_possible_versions(link, queue)
+    return asked or dialects.select_pause_version(versions)
 
 
-def _releases(link: Link, queue: Queue) -> tuple[QueueSnapshot, tuple[int, ...]]:
+def _find_possible_versions(
+    link: RedisConnection, queue: Queue
+) -> tuple[QueueSnapshot, tuple[int, ...]]:
     """Return a queue's snapshot and the BullMQ major versions that may be using it."""
-    snapshot = existing(link, queue)
-    if snapshot.major > NEWEST:
+    snapshot = require_queue(link, queue)
+    if snapshot.major > MAX_SUPPORTED_VERSION:
         raise UsageError(
             "usage",
             f"cannot change jobs in {queue}: BullMQ {snapshot.release} is not supported",
-            why=f"Sturdis supports Bull 3 and BullMQ 3 to {NEWEST}",
+            why=f"Sturdis supports Bull 3 and BullMQ 3 to {MAX_SUPPORTED_VERSION}",
             do="call the equivalent BullMQ method from your application instead",
         )
     if snapshot.is_bull:
-        return snapshot, (BULL,)
-    return snapshot, dialects.possible_releases(snapshot.release, _traces(link, snapshot))
+        return snapshot, (LEGACY_BULL_VERSION,)
+    return snapshot, dialects.infer_major_versions(
+        snapshot.release, _read_version_hints(link, snapshot)
+    )
 
 
-def _traces(link: Link, snapshot: QueueSnapshot) -> dialects.Traces:
+def _read_version_hints(link: RedisConnection, snapshot: QueueSnapshot) -> dialects.VersionHints:
     key = snapshot.queue.key
-    marker, priority, counter, *newest = ask(
+    marker, priority, counter, *newest = execute_pipeline(
         link,
         [
             *(("TYPE", key(part)) for part in ("marker", "priority", "pc")),
-            *(("ZRANGE", key(state), -1, -1) for state in FINISHED),
+            *(("ZRANGE", key(state), -1, -1) for state in FINISHED_STATES),
         ],
     )
-    ids = chain(*map(strings, newest))
-    attempts = ask(link, (("HMGET", key(job), "atm", "attemptsMade") for job in ids))
+    ids = chain(*map(as_byte_strings, newest))
+    attempts = execute_pipeline(link, (("HMGET", key(job), "atm", "attemptsMade") for job in ids))
     attempt_counts = [reply for reply in attempts if isinstance(reply, tuple)]
-    return dialects.Traces(
+    return dialects.VersionHints(
         has_marker=marker == b"zset",
         has_priority=priority == b"zset",
         has_priority_counter=counter == b"string",
@@ -75,7 +79,7 @@ def _traces(link: Link, snapshot: QueueSnapshot) -> dialects.Traces:
     )
 
 
-def unknown_release(queue: Queue, why: str) -> UsageError:
+def unknown_version_error(queue: Queue, why: str) -> UsageError:
     """Return the error for a queue whose BullMQ version is needed but unknown."""
     return UsageError(
         "usage",

@@ -4,9 +4,9 @@ import selectors
 import socket
 from contextlib import AbstractContextManager, suppress
 
-from sturdis.access.bullmq.follow import Follower, xread
+from sturdis.access.bullmq.follow import EventFollower, build_xread
 from sturdis.access.redis import budget
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import TargetError
 from sturdis.model.bullmq.queues import Queue
@@ -21,12 +21,12 @@ MAX_CONNECTIONS = 16
 POLL_SECONDS = 0.25
 
 
-class Waiter(AbstractContextManager["Waiter"]):
+class EventWaiter(AbstractContextManager["EventWaiter"]):
     """Runs a blocking XREAD on a dedicated connection for each group of streams."""
 
     def __init__(self) -> None:
-        self._blocked: dict[tuple[str, frozenset[Queue]], Link] = {}
-        self._idle: dict[tuple[str, frozenset[Queue]], Link] = {}
+        self._blocked: dict[tuple[str, frozenset[Queue]], RedisConnection] = {}
+        self._idle: dict[tuple[str, frozenset[Queue]], RedisConnection] = {}
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._wakeup_reader.setblocking(False)  # noqa: FBT003
         self._wakeup_writer.setblocking(False)  # noqa: FBT003
@@ -45,7 +45,7 @@ class Waiter(AbstractContextManager["Waiter"]):
         with suppress(OSError):
             self._wakeup_writer.send(b"!")
 
-    def wait(self, follower: Follower, masters: Masters, seconds: float) -> bool:
+    def wait(self, follower: EventFollower, masters: Masters, seconds: float) -> bool:
         """Wait up to `seconds` for an event, and return whether the follower should read.
 
         Raises:
@@ -65,7 +65,7 @@ class Waiter(AbstractContextManager["Waiter"]):
         # A read also checks that a subscription is alive.
         return bool(ready or follower.subscriptions or follower.unread) or not is_blocked
 
-    def _start_blocking_reads(self, follower: Follower, masters: Masters) -> bool:
+    def _start_blocking_reads(self, follower: EventFollower, masters: Masters) -> bool:
         """Send a blocking XREAD per group of streams; return False if they must be polled."""
         groups = {
             (str(link.address), frozenset(names)): (link, db, names)
@@ -74,7 +74,9 @@ class Waiter(AbstractContextManager["Waiter"]):
         }
         # The reply is an event that does not exist yet, and so cannot be measured.
         reply_limits = (
-            budget.room(link) for key, (link, *_) in groups.items() if key not in self._blocked
+            budget.reply_limits(link)
+            for key, (link, *_) in groups.items()
+            if key not in self._blocked
         )
         if len(groups) > MAX_CONNECTIONS or not all(
             limits.fits_any_item for limits in reply_limits
@@ -86,14 +88,14 @@ class Waiter(AbstractContextManager["Waiter"]):
             if key in self._blocked:
                 continue
             if key not in self._idle:
-                self._idle[key] = Link(link.address)
+                self._idle[key] = RedisConnection(link.address)
                 if db is not None:
                     self._idle[key].call("SELECT", db)
             blocking_conn = self._blocked[key] = self._idle.pop(key)
-            blocking_conn.send(xread(names, follower.cursors, "COUNT", 1, "BLOCK", BLOCK_MS))
+            blocking_conn.send(build_xread(names, follower.cursors, "COUNT", 1, "BLOCK", BLOCK_MS))
         return True
 
-    def _select(self, follower: Follower | None, seconds: float) -> list[object]:
+    def _select(self, follower: EventFollower | None, seconds: float) -> list[object]:
         with selectors.DefaultSelector() as selector:
             selector.register(self._wakeup_reader, selectors.EVENT_READ)
             for link in (*self._blocked.values(), *follower.subscriptions) if follower else ():

@@ -4,41 +4,41 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from sturdis.access.connect import login
-from sturdis.access.connect.server import Reached, enter, locate, reach
+from sturdis.access.connect.server import ConnectedServer, connect_resolved, locate, open_server
 from sturdis.model.address import Address
 from sturdis.model.commands import Commands
 from sturdis.model.replies import Reply
 from sturdis.model.spec import Spec
-from sturdis.model.target import CHANGING, ClusterRequest, TargetRequest
+from sturdis.model.target import MUTATING_COMMANDS, ClusterRequest, TargetRequest
 
-OF_A_SENTINEL = frozenset(
+SENTINEL_COMMANDS = frozenset(
     {"acl", "auth", "client", "command", "info", "ping", "publish", "role", "sentinel", "shutdown"}
 )
 """Commands that are sent to a sentinel itself and never to its master, such as SHUTDOWN."""
 
 
 @contextmanager
-def receiver(
+def connect_for_command(
     name: str,
     target: TargetRequest | ClusterRequest | str | None,
     spec: Spec | None,
     *,
     redis_url: bool = False,
-) -> Iterator[Reached]:
+) -> Iterator[ConnectedServer]:
     """Yield the server for the command `name`: the target, or a sentinel's master.
 
     Raises:
-        SturdisError: As for `reach`.
+        SturdisError: As for `open_server`.
     """
     if isinstance(target, ClusterRequest):
-        with reach(target, spec) as server:
+        with open_server(target, spec) as server:
             yield server
         return
     resolved = locate(target, redis_url=redis_url)
     identity = login.identify(resolved.address)
-    if identity.mode == "sentinel" and name.lower() in OF_A_SENTINEL:
+    if identity.mode == "sentinel" and name.lower() in SENTINEL_COMMANDS:
         address = identity.address
-        yield Reached(
+        yield ConnectedServer(
             address=address,
             name=str(address),
             commands=resolved.commands,
@@ -47,7 +47,7 @@ def receiver(
             masters=(),
         )
     else:
-        yield enter(resolved, identity)
+        yield connect_resolved(resolved, identity)
 
 
 def call(
@@ -73,14 +73,14 @@ def call(
     """
     name = words[0] if isinstance(words[0], str) else words[0].decode(errors="replace")
     with (
-        receiver(name, target, spec, redis_url=_takes_redis_url(target)) as server,
+        connect_for_command(name, target, spec, redis_url=_can_use_redis_url(target)) as server,
         server.link(server.address.with_db(db), reply_seconds=None) as conn,
     ):
         return conn.call(*words)
 
 
 @contextmanager
-def reach_as_released(
+def connect_legacy(
     target: TargetRequest | ClusterRequest | str | None, spec: Spec | None
 ) -> Iterator[tuple[Address, str, Commands]]:
     """Connect and yield the backward-compatible (address, name, `Commands`) tuple.
@@ -88,11 +88,11 @@ def reach_as_released(
     REDIS_URL is the fallback target, unless the command changes data.
 
     Raises:
-        SturdisError: As for `reach`.
+        SturdisError: As for `open_server`.
     """
-    with reach(target, spec, redis_url=_takes_redis_url(target)) as server:
+    with open_server(target, spec, redis_url=_can_use_redis_url(target)) as server:
         yield server.address, server.name, server.commands
 
 
-def _takes_redis_url(target: TargetRequest | ClusterRequest | str | None) -> bool:
-    return not isinstance(target, TargetRequest) or target.verb[0] not in CHANGING
+def _can_use_redis_url(target: TargetRequest | ClusterRequest | str | None) -> bool:
+    return not isinstance(target, TargetRequest) or target.verb[0] not in MUTATING_COMMANDS

@@ -4,14 +4,14 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
-from sturdis.access.redis.client import REPLY_SECONDS, Link
+from sturdis.access.redis.client import REPLY_TIMEOUT_SECONDS, RedisConnection
 from sturdis.access.redis.cluster import ClusterLink
 from sturdis.errors import TargetError
 from sturdis.model import providers
-from sturdis.model.address import Address, Sentinels, covering
+from sturdis.model.address import Address, Sentinels, widen_url_to_databases
 from sturdis.model.commands import Commands
 from sturdis.model.slots import SlotMap
-from sturdis.model.target import RunningUp
+from sturdis.model.target import RunningLocalServer
 
 if TYPE_CHECKING:
     from sturdis.access.connect.pod import Container
@@ -22,7 +22,7 @@ is a Redis Cluster, not Kubernetes."""
 
 
 @dataclass(frozen=True)
-class Reached:
+class ConnectedServer:
     """A server that has accepted our login."""
 
     address: Address
@@ -43,7 +43,7 @@ class Reached:
     replica_of: str = ""
     """HOST:PORT of its master, if it is a replica."""
     sentinels: Sentinels | None = None
-    running: RunningUp | None = None
+    running: RunningLocalServer | None = None
     """The `sturdis up` process that manages this server, if any."""
     container: "Container | None" = None
     """Its container, if it is in a pod."""
@@ -52,21 +52,23 @@ class Reached:
         """Unpack as (address, name, commands) for compatibility with `verify.run.reach`."""
         return iter((self.address, self.name, self.commands))
 
-    def without_db(self) -> "Reached":
+    def without_db(self) -> "ConnectedServer":
         """Return a copy that is not restricted to a single database."""
         display_address = self.commands.address
         return replace(
             self,
             address=self.address.without_db(),
-            name=covering(self.name),
-            commands=replace(self.commands, address=display_address and covering(display_address)),
+            name=widen_url_to_databases(self.name),
+            commands=replace(
+                self.commands, address=display_address and widen_url_to_databases(display_address)
+            ),
             masters=tuple(master.without_db() for master in self.masters),
         )
 
     @property
-    def provider(self) -> providers.Provider | None:
+    def provider(self) -> providers.RedisProvider | None:
         """The managed service that hosts the server, or None if none is recognized."""
-        return providers.of(self.address)
+        return providers.detect_provider(self.address)
 
     @property
     def description(self) -> str:
@@ -84,15 +86,15 @@ class Reached:
         self,
         master: Address | None = None,
         *,
-        reply_seconds: float | None = REPLY_SECONDS,
+        reply_seconds: float | None = REPLY_TIMEOUT_SECONDS,
         life_seconds: float | None = None,
-    ) -> Link:
+    ) -> RedisConnection:
         """Connect to `address`, or to one of `masters`. In a Cluster the link follows redirects.
 
         Raises:
-            SturdisError: As for `Link`.
+            SturdisError: As for `RedisConnection`.
         """
-        connect = ClusterLink if self.kind == "cluster" else Link
+        connect = ClusterLink if self.kind == "cluster" else RedisConnection
         address = master or self.address
         return connect(address, reply_seconds=reply_seconds, life_seconds=life_seconds)
 

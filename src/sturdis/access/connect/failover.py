@@ -3,18 +3,18 @@
 from dataclasses import replace
 
 from sturdis.access.connect import login
-from sturdis.access.connect.connected_server import Reached
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis import sentinels
 from sturdis.errors import AccessError, TargetError
 from sturdis.model.address import Address
 
 
-def can_fail_over(server: Reached) -> bool:
+def can_fail_over(server: ConnectedServer) -> bool:
     """Return whether another server takes over when this one fails."""
     return server.kind in ("sentinel", "cluster")
 
 
-def sentinel_addresses(server: Reached) -> list[Address]:
+def sentinel_addresses(server: ConnectedServer) -> list[Address]:
     """Return the reachable sentinels, each with the credentials that it accepts."""
     candidates = server.sentinels.addresses if server.sentinels else ()
     credentials = replace(server.address, db=0, path="", password_offered=True)
@@ -25,7 +25,7 @@ def sentinel_addresses(server: Reached) -> list[Address]:
     return [address for address in addresses if address]
 
 
-def current_address(server: Reached) -> Address:
+def current_address(server: ConnectedServer) -> Address:
     """Return the master reported by the sentinels, or a reachable Redis Cluster node.
 
     The fallback is the address that was first reached.
@@ -37,9 +37,10 @@ def current_address(server: Reached) -> Address:
         return server.address
     name = server.sentinels.master_name
     views = (
-        sentinels.ask(str(address), address, name)[0] for address in sentinel_addresses(server)
+        sentinels.query_sentinel(str(address), address, name)[0]
+        for address in sentinel_addresses(server)
     )
-    if master := sentinels.named_in(views):
+    if master := sentinels.get_reported_master(views):
         host, _colon, port = master.rpartition(":")
         return replace(server.address, host=host, port=int(port))
     return server.address

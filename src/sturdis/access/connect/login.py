@@ -5,11 +5,11 @@ from dataclasses import replace
 from typing import Literal, NamedTuple
 
 from sturdis.access.redis import client, dragonfly, eviction, histograms, sentinels
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import AccessError, TargetError
 from sturdis.model import providers, replies
 from sturdis.model.address import Address
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.replies import ErrorReply
 from sturdis.model.target import EvictionRisk
 from sturdis.text.logs import Logger
@@ -23,7 +23,7 @@ LOGGED_INFO = (
 )  # fmt: skip
 
 
-class Identity(NamedTuple):
+class LoginResult(NamedTuple):
     """A server's mode and role, as it reports them."""
 
     address: Address
@@ -38,7 +38,7 @@ class Identity(NamedTuple):
     eviction_risk: EvictionRisk = EvictionRisk()
 
 
-def identify(address: Address) -> Identity:
+def identify(address: Address) -> LoginResult:
     """Log in, and return the identity of the server.
 
     A sentinel has no databases and often no password. Those in the address are then meant for its
@@ -50,44 +50,44 @@ def identify(address: Address) -> Identity:
         AccessError: The server refuses the credentials.
     """
     try:
-        return _ask(client.admitted(address))
+        return _query_identity(client.resolve_credentials(address))
     except (AccessError, TargetError) as error:
         if error.code not in ("access.denied", "target.refused"):
             raise
-        identity = _as_sentinel(address)
+        identity = _try_sentinel_login(address)
         if identity is None:
             raise
         return identity
 
 
-def _as_sentinel(address: Address) -> Identity | None:
+def _try_sentinel_login(address: Address) -> LoginResult | None:
     """Return the sentinel that accepts the address without its database, or without any login."""
     for candidate in dict.fromkeys((replace(address, db=0), address.without_login())):
         if candidate != address:
             try:
-                identity = _ask(client.admitted(candidate))
+                identity = _query_identity(client.resolve_credentials(candidate))
             except (AccessError, TargetError):
                 continue
             return identity if identity.mode == "sentinel" else None
     return None
 
 
-def _ask(address: Address) -> Identity:
-    with Link(address, life_seconds=client.LINK_SECONDS) as conn:
+def _query_identity(address: Address) -> LoginResult:
+    with RedisConnection(address, life_seconds=client.MAX_CONNECTION_SECONDS) as conn:
         info = client.info(conn)
-        if isinstance(info, Unseen):  # no ACL denies HELLO
-            info = sentinels.fields(conn.call("HELLO", 2))
+        if isinstance(info, Unavailable):  # no ACL denies HELLO
+            info = sentinels.parse_fields(conn.call("HELLO", 2))
         logger.debug("server: %s", {name: info[name] for name in LOGGED_INFO if name in info})
         modes = {info.get(name) for name in ("redis_mode", "server_mode", "mode")}
         if "sentinel" in modes:
-            return Identity(address, "sentinel")
+            return LoginResult(address, "sentinel")
         reports_cluster = "cluster" in modes or info.get("cluster_enabled") == "1"
         is_cluster = reports_cluster and not dragonfly.emulates_cluster(conn)
-        eviction_risk = _eviction_risk(conn, info)
+        eviction_risk = _assess_eviction_risk(conn, info)
     master = f"{info['master_host']}:{info.get('master_port')}" if "master_host" in info else ""
-    if provider := providers.of(address, info):
+    if provider := providers.detect_provider(address, info):
         address = replace(address, provider=provider.key)
-    return Identity(
+    return LoginResult(
         address=address,
         mode="cluster" if is_cluster else "standalone",
         is_replica=info.get("role") in ("slave", "replica"),
@@ -98,31 +98,33 @@ def _ask(address: Address) -> Identity:
     )
 
 
-def _eviction_risk(conn: Link, info: Mapping[str, str]) -> EvictionRisk:
-    risk = _histogram_risk(conn, info)
+def _assess_eviction_risk(conn: RedisConnection, info: Mapping[str, str]) -> EvictionRisk:
+    risk = _assess_histogram_risk(conn, info)
     if risk.refusal:  # even trying CLIENT NO-TOUCH would allocate a histogram
         return risk
     warnings = (risk.warning, _eviction_order_warning(conn, info))
     return EvictionRisk("\n".join(filter(None, warnings)))
 
 
-def _histogram_risk(conn: Link, info: Mapping[str, str]) -> EvictionRisk:
-    if not histograms.may_not_fit(info):
+def _assess_histogram_risk(conn: RedisConnection, info: Mapping[str, str]) -> EvictionRisk:
+    if not histograms.is_memory_low(info):
         return EvictionRisk()
     latencystats = client.info(conn, "latencystats")
-    if isinstance(latencystats, Unseen):
+    if isinstance(latencystats, Unavailable):
         return EvictionRisk()
-    return histograms.risk(info, latencystats)
+    return histograms.assess_risk(info, latencystats)
 
 
-def _eviction_order_warning(conn: Link, info: Mapping[str, str]) -> str:
+def _eviction_order_warning(conn: RedisConnection, info: Mapping[str, str]) -> str:
     if not eviction.is_imminent(info):
         return ""
-    if not eviction.may_have_no_touch(info):
-        return eviction.warning(info, "it requires Redis 7.2 or later")
+    if not eviction.may_support_no_touch(info):
+        return eviction.format_warning(info, "it requires Redis 7.2 or later")
     reply = conn.call(*eviction.NO_TOUCH)
     if not isinstance(reply, ErrorReply):
         return ""
     if reply.is_forbidden:
-        return eviction.warning(info, "this user does not have the +client|no-touch permission")
-    return eviction.warning(info, "the server rejects that command")
+        return eviction.format_warning(
+            info, "this user does not have the +client|no-touch permission"
+        )
+    return eviction.format_warning(info, "the server rejects that command")

@@ -5,14 +5,14 @@ from contextlib import contextmanager
 from typing import NamedTuple, Self
 
 from sturdis.access.connect import sentinel_pods
-from sturdis.access.connect.sentinel_pods import Serving
+from sturdis.access.connect.sentinel_pods import MasterPod
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.access.kubernetes.port_forward import PortForward
 from sturdis.errors import AccessError, ClusterError, TargetError
 from sturdis.model.address import Address
 from sturdis.model.manifests import Ref
-from sturdis.model.render.redis_conf import STURDIS
+from sturdis.model.render.redis_conf import STURDIS_USER
 from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import Spec
 
@@ -25,7 +25,7 @@ class Container(NamedTuple):
     name: str
 
 
-class ReachedPod:
+class PodConnection:
     """A port forward to the pod that clients write to. Pass `serving` if that pod is known.
 
     Raises:
@@ -33,12 +33,17 @@ class ReachedPod:
     """
 
     def __init__(
-        self, cluster: Cluster, spec: Spec, password: str | None, *, serving: Serving | None = None
+        self,
+        cluster: Cluster,
+        spec: Spec,
+        password: str | None,
+        *,
+        serving: MasterPod | None = None,
     ) -> None:
         self._cluster = cluster
         self._spec = spec
-        self._login = kubernetes_pod.login(cluster, spec, password)
-        self._serving = serving or sentinel_pods.find_serving(cluster, spec, self._login)
+        self._login = kubernetes_pod.read_password(cluster, spec, password)
+        self._serving = serving or sentinel_pods.find_master_pod(cluster, spec, self._login)
         self._deployment = deployment = self._serving.place
         self._pod = kubernetes_pod.find_pod(cluster, deployment)
         self._password_is_given = password is not None
@@ -82,7 +87,7 @@ class ReachedPod:
             raise (self._forward.refusal or self._to_pod_error(error)) from error
         except AccessError as error:
             commands, is_given = self._cluster.commands, self._password_is_given
-            raise kubernetes_pod.denied(
+            raise kubernetes_pod.access_denied_error(
                 self._deployment,
                 self._pod,
                 self._spec,
@@ -97,7 +102,7 @@ class ReachedPod:
         return f"{pod} in namespace {pod.namespace} of {self._cluster.name}"
 
     def _build_socket_address(self, password: str | None) -> Address:
-        username = STURDIS.name if password else None
+        username = STURDIS_USER.name if password else None
         return Address("", username=username, password=password, path=self._forward.path)
 
     def _to_pod_error(self, error: TargetError) -> TargetError:

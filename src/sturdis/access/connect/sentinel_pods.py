@@ -14,13 +14,13 @@ from sturdis.model.facts import ReplicaView, SentinelFacts, SentinelView
 from sturdis.model.manifests import POD, SERVICE, Ref
 from sturdis.model.render import metadata, objects
 from sturdis.model.render.objects import ClusterDeployment
-from sturdis.model.render.redis_conf import STURDIS
+from sturdis.model.render.redis_conf import STURDIS_USER
 from sturdis.model.servers import SENTINEL_PORT
 from sturdis.model.spec import Spec
 
 
 @dataclass(frozen=True)
-class Serving:
+class MasterPod:
     """The pod that clients write to."""
 
     place: ClusterDeployment
@@ -28,7 +28,7 @@ class Serving:
     """None for a single-server deployment."""
 
 
-def find_serving(cluster: Cluster, spec: Spec, login: str | ClusterError | None) -> Serving:
+def find_master_pod(cluster: Cluster, spec: Spec, login: str | ClusterError | None) -> MasterPod:
     """Return the master's pod, or the first existing pod if no sentinel names a master.
 
     Args:
@@ -40,17 +40,23 @@ def find_serving(cluster: Cluster, spec: Spec, login: str | ClusterError | None)
         ClusterError: The cluster does not answer.
     """
     if not metadata.is_replicated(spec):
-        return Serving(objects.place(spec))
-    facts = _named(_ask(cluster, spec, login), _names_of_addresses(cluster, spec))
+        return MasterPod(objects.build_cluster_deployment(spec))
+    facts = _resolve_pod_names(
+        _query_sentinels(cluster, spec, login), _map_service_ips_to_pods(cluster, spec)
+    )
     pods = [metadata.pod_name(spec, number) for number in metadata.pod_numbers(spec)]
-    master_pods = [name for name in pods if name == sentinels.named_in(facts.sentinels)]
+    master_pods = [name for name in pods if name == sentinels.get_reported_master(facts.sentinels)]
     existing = (
         name for name in (*master_pods, *pods) if cluster.get(Ref(POD, name, spec.namespace))
     )
-    return Serving(objects.place(spec, pods.index(next(existing, pods[0]))), facts)
+    return MasterPod(
+        objects.build_cluster_deployment(spec, pods.index(next(existing, pods[0]))), facts
+    )
 
 
-def _ask(cluster: Cluster, spec: Spec, login: str | ClusterError | None) -> SentinelFacts:
+def _query_sentinels(
+    cluster: Cluster, spec: Spec, login: str | ClusterError | None
+) -> SentinelFacts:
     views: list[SentinelView] = []
     replicas: tuple[ReplicaView, ...] = ()
     name = metadata.master_name(spec)
@@ -61,8 +67,8 @@ def _ask(cluster: Cluster, spec: Spec, login: str | ClusterError | None) -> Sent
                 raise login
             with PortForward(cluster, pod, SENTINEL_PORT) as forward:
                 forward.check_access()
-                address = Address("", username=STURDIS.name, password=login, path=forward.path)
-                view, reported_replicas = sentinels.ask(pod.name, address, name)
+                address = Address("", username=STURDIS_USER.name, password=login, path=forward.path)
+                view, reported_replicas = sentinels.query_sentinel(pod.name, address, name)
         except ClusterError as error:
             view, reported_replicas = SentinelView(pod.name, trouble=error.why), ()
         views.append(view)
@@ -70,7 +76,7 @@ def _ask(cluster: Cluster, spec: Spec, login: str | ClusterError | None) -> Sent
     return SentinelFacts(name, tuple(views), replicas)
 
 
-def _names_of_addresses(cluster: Cluster, spec: Spec) -> Mapping[str, str]:
+def _map_service_ips_to_pods(cluster: Cluster, spec: Spec) -> Mapping[str, str]:
     """Map each Service IP to its pod name, or return an empty dict if access is denied."""
     with suppress_codes("cluster.forbidden"):
         pod_by_ip = {}
@@ -83,7 +89,7 @@ def _names_of_addresses(cluster: Cluster, spec: Spec) -> Mapping[str, str]:
     return {}
 
 
-def _named(facts: SentinelFacts, names: Mapping[str, str]) -> SentinelFacts:
+def _resolve_pod_names(facts: SentinelFacts, names: Mapping[str, str]) -> SentinelFacts:
     """Return the facts with Service addresses replaced by pod names."""
 
     def name(place: str) -> str:

@@ -9,28 +9,28 @@ from pathlib import Path
 from msgspec import structs
 
 from sturdis.access.connect import login, sentinel
-from sturdis.access.connect.connected_server import Kind, Reached
-from sturdis.access.connect.login import Identity
+from sturdis.access.connect.connected_server import ConnectedServer, Kind
+from sturdis.access.connect.login import LoginResult
 from sturdis.access.local import dotenv, passwords
 from sturdis.access.local.server_registry import resolve
 from sturdis.access.redis import client
 from sturdis.errors import AccessError, TargetError, UsageError
 from sturdis.model import providers
-from sturdis.model.address import APPLICATION_PASSWORD_VARIABLE, PASSWORD_VARIABLE, URL_VARIABLE
+from sturdis.model.address import APP_PASSWORD_ENV_VAR, PASSWORD_ENV_VAR, URL_ENV_VAR
 from sturdis.model.spec import Spec
 from sturdis.model.spec.load import load_spec
 from sturdis.model.target import (
-    APPLICATION_VARIABLES,
+    APPLICATION_ENV_VARS,
     ClusterRequest,
     ResolvedTarget,
     TargetRequest,
-    choose,
+    resolve_target,
 )
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-__all__ = ["Reached", "at_address", "enter", "locate", "reach"]
+__all__ = ["ConnectedServer", "at_address", "connect_resolved", "locate", "open_server"]
 
 
 def locate(
@@ -48,7 +48,7 @@ def locate(
         TargetError: `target.none` or `target.ambiguous`.
     """
     request = target if isinstance(target, TargetRequest) else TargetRequest(target)
-    fallbacks = APPLICATION_VARIABLES if reads_only else (URL_VARIABLE,) if redis_url else ()
+    fallbacks = APPLICATION_ENV_VARS if reads_only else (URL_ENV_VAR,) if redis_url else ()
     request = replace(request, fallbacks=fallbacks)
     try:
         resolved = resolve(request)
@@ -67,14 +67,14 @@ def locate(
 
 
 def _from_dotenv(request: TargetRequest, path: Path) -> ResolvedTarget:
-    variables = dotenv.server_variables(path.absolute())
+    variables = dotenv.read_server_variables(path.absolute())
     cli_password_file = request.commands.password_file
-    has_password = request.password or os.environ.get(PASSWORD_VARIABLE)
-    if variables[APPLICATION_PASSWORD_VARIABLE] and not has_password:
+    has_password = request.password or os.environ.get(PASSWORD_ENV_VAR)
+    if variables[APP_PASSWORD_ENV_VAR] and not has_password:
         # Suggested commands that change data do not read the file, so they ask for the password.
         request = replace(request, commands=replace(request.commands, password_file="-"))  # noqa: S106
     try:
-        resolved = choose(replace(request, dotenv=None), {**os.environ, **variables}, ())
+        resolved = resolve_target(replace(request, dotenv=None), {**os.environ, **variables}, ())
     except UsageError as error:
         error.what = f"{path}: {error.what}"
         raise
@@ -86,7 +86,7 @@ def _from_dotenv(request: TargetRequest, path: Path) -> ResolvedTarget:
     return structs.replace(resolved, commands=commands, origin=f"{resolved.origin} in {path}")
 
 
-def enter(found: ResolvedTarget, identity: Identity | None = None) -> Reached:
+def connect_resolved(found: ResolvedTarget, identity: LoginResult | None = None) -> ConnectedServer:
     """Log in to a server that was located, or to its master if it is a sentinel.
 
     Call this again after a failover to find the new master. Pass `identity` to reuse an earlier
@@ -100,9 +100,9 @@ def enter(found: ResolvedTarget, identity: Identity | None = None) -> Reached:
     commands, running = found.commands, found.running
     group = running.at.sentinels if running else None
     if identity.mode == "sentinel":
-        identity, group = sentinel.follow(found, identity.address)
+        identity, group = sentinel.connect_to_master(found, identity.address)
     address = identity.address
-    provider = providers.of(address)
+    provider = providers.detect_provider(address)
     if found.on_billed and provider and provider.bills_commands:
         found.on_billed(provider.name, identity.keys)
     if found.on_eviction_risk:
@@ -121,7 +121,7 @@ def enter(found: ResolvedTarget, identity: Identity | None = None) -> Reached:
             master_of=(str(requested_address), str(address)),
         )
     kind: Kind = "replica" if identity.is_replica else "sentinel" if group else "single"
-    server = Reached(
+    server = ConnectedServer(
         address=address, name=str(address), commands=commands, kind=kind, origin=found.origin, masters=(address,),
         replica_of=identity.master, sentinels=group, running=running,
     )  # fmt: skip
@@ -141,23 +141,23 @@ def at_address(
     *,
     reads_only: bool = False,
     redis_url: bool = False,
-) -> Reached:
+) -> ConnectedServer:
     """Locate a server outside Kubernetes, and log in; arguments as for `locate`.
 
     Raises:
-        SturdisError: As for `locate` and `enter`.
+        SturdisError: As for `locate` and `connect_resolved`.
     """
-    return enter(locate(target, reads_only=reads_only, redis_url=redis_url))
+    return connect_resolved(locate(target, reads_only=reads_only, redis_url=redis_url))
 
 
 @contextmanager
-def reach(
+def open_server(
     target: TargetRequest | ClusterRequest | str | None,
     spec: Spec | None,
     *,
     reads_only: bool = False,
     redis_url: bool = False,
-) -> Iterator[Reached]:
+) -> Iterator[ConnectedServer]:
     """Connect to a server by address or in a pod, closing any port forward on exit.
 
     Raises:
@@ -167,17 +167,17 @@ def reach(
     if not isinstance(target, ClusterRequest):
         yield at_address(target, reads_only=reads_only, redis_url=redis_url)
         return
-    from sturdis.access.connect.pod import ReachedPod
+    from sturdis.access.connect.pod import PodConnection
     from sturdis.access.kubernetes.api import connect
 
     with (
         connect(target, spec or load_spec()) as (cluster, resolved_spec),
-        ReachedPod(cluster, resolved_spec, target.password) as pod,
+        PodConnection(cluster, resolved_spec, target.password) as pod,
         pod.translate_errors(),
     ):
-        address = client.admitted(pod.address)
+        address = client.resolve_credentials(pod.address)
         origin = "the current context" if target.context is None else "--context"
-        yield Reached(
+        yield ConnectedServer(
             address=address,
             name=str(pod),
             commands=cluster.commands,

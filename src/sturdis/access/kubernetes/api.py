@@ -13,33 +13,39 @@ import httpx2
 import msgspec
 
 from sturdis.access.kubernetes import errors, helm, owners
-from sturdis.access.kubernetes.rbac import Right
-from sturdis.access.kubernetes.session import ANSWER_SECONDS, Session, path, root, selecting
+from sturdis.access.kubernetes.rbac import Permission
+from sturdis.access.kubernetes.session import (
+    RESPONSE_TIMEOUT_SECONDS,
+    KubeSession,
+    api_root_path,
+    build_selector_params,
+    resource_path,
+)
 from sturdis.errors import ClusterError, UsageError, suppress_codes
-from sturdis.model.commands import PLAIN, Commands
-from sturdis.model.manifests import SECRET, STATEFUL_SET, Kind, Manifest, Ref, ref_of
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
+from sturdis.model.manifests import SECRET, STATEFUL_SET, Manifest, Ref, ResourceKind, get_ref
 from sturdis.model.render import objects
-from sturdis.model.render.metadata import MANAGER
-from sturdis.model.render.redis_conf import APPLICATION
+from sturdis.model.render.metadata import FIELD_MANAGER
+from sturdis.model.render.redis_conf import APPLICATION_USER
 from sturdis.model.spec import Spec, value_types
 from sturdis.model.target import ClusterRequest
 
 WATCH_SECONDS = 30
 """Timeout of a single watch request. A longer watch is a series of requests."""
 
-PAGE = "500"
+PAGE_SIZE = "500"
 """Page size of list requests, the same as kubectl's."""
 
-MERGE = "application/merge-patch+json"
-APPLY = "application/apply-patch+yaml"
-REVIEW = Kind(
+MERGE_PATCH_TYPE = "application/merge-patch+json"
+APPLY_PATCH_TYPE = "application/apply-patch+yaml"
+ACCESS_REVIEW_KIND = ResourceKind(
     "authorization.k8s.io", "v1", "SelfSubjectAccessReview", "selfsubjectaccessreviews",
     namespaced=False,
 )  # fmt: skip
-REMOVED_LOG = "unable to retrieve container logs for "
+DELETED_LOG_PREFIX = "unable to retrieve container logs for "
 """The prefix of the text that a kubelet returns instead of a log that it has deleted."""
 
-GONE = 410
+HTTP_GONE = 410
 """The HTTP status of a watch whose resource version has expired. The watch then restarts."""
 
 
@@ -54,8 +60,8 @@ class Cluster(AbstractContextManager["Cluster"]):
         ClusterError: `cluster.none`, `cluster.unknown_context` or `cluster.kubeconfig`.
     """
 
-    def __init__(self, context: str | None = None, commands: Commands = PLAIN) -> None:
-        self._session = Session(context, commands)
+    def __init__(self, context: str | None = None, commands: Commands = DEFAULT_COMMANDS) -> None:
+        self._session = KubeSession(context, commands)
         self.commands = self._session.commands
         """Builds suggested commands, with this context in them."""
         self.name = self._session.config.name
@@ -90,7 +96,7 @@ class Cluster(AbstractContextManager["Cluster"]):
 
     def list(
         self,
-        kind: Kind,
+        kind: ResourceKind,
         namespace: str | None = None,
         *,
         labels: Mapping[str, str] | None = None,
@@ -102,7 +108,7 @@ class Cluster(AbstractContextManager["Cluster"]):
             ClusterError: They cannot be read.
         """
         ref = Ref(kind, "", namespace or "")
-        params = selecting(labels, fields) | {"limit": PAGE}
+        params = build_selector_params(labels, fields) | {"limit": PAGE_SIZE}
         items: list[Manifest] = []
         while True:
             response = self._session.request_json("list", ref, params=params)
@@ -124,10 +130,10 @@ class Cluster(AbstractContextManager["Cluster"]):
         Raises:
             ClusterError: `cluster.conflict`: others manage some of the fields; or it is refused.
         """
-        params = {"fieldManager": MANAGER, "force": json.dumps(force)}
+        params = {"fieldManager": FIELD_MANAGER, "force": json.dumps(force)}
         params |= {"dryRun": "All"} if dry_run else {}
         return self._session.request_json(
-            "patch", ref_of(manifest), params=params, body=manifest, content_type=APPLY
+            "patch", get_ref(manifest), params=params, body=manifest, content_type=APPLY_PATCH_TYPE
         )
 
     def dry_run_create(self, manifest: Manifest, namespace: str | None = None) -> Manifest:
@@ -145,11 +151,11 @@ class Cluster(AbstractContextManager["Cluster"]):
         # A generated name avoids a conflict with an existing object.
         meta |= {"generateName": f"{original_meta['name']}-"}
         meta |= {"namespace": namespace} if namespace else {}
-        ref = Ref(ref_of(manifest).kind, "", meta.get("namespace", ""))
-        params = {"fieldManager": MANAGER, "dryRun": "All"}
+        ref = Ref(get_ref(manifest).kind, "", meta.get("namespace", ""))
+        params = {"fieldManager": FIELD_MANAGER, "dryRun": "All"}
         body = manifest | {"metadata": meta}
         created = self._session.request_json(
-            "create", ref, params=params, body=body, named=ref_of(manifest)
+            "create", ref, params=params, body=body, named=get_ref(manifest)
         )
         return created | {"metadata": created["metadata"] | {"name": original_meta["name"]}}
 
@@ -159,9 +165,9 @@ class Cluster(AbstractContextManager["Cluster"]):
         Raises:
             ClusterError: It does not exist, or the change is refused.
         """
-        params = {"fieldManager": MANAGER}
+        params = {"fieldManager": FIELD_MANAGER}
         return self._session.request_json(
-            "patch", ref, params=params, body=changes, content_type=MERGE
+            "patch", ref, params=params, body=changes, content_type=MERGE_PATCH_TYPE
         )
 
     def delete(
@@ -187,7 +193,7 @@ class Cluster(AbstractContextManager["Cluster"]):
 
     def watch(
         self,
-        kind: Kind,
+        kind: ResourceKind,
         namespace: str,
         *,
         name: str | None = None,
@@ -202,7 +208,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         Raises:
             ClusterError: The user may not watch them; or the connection broke twice in a row.
         """
-        params = selecting(labels, {"metadata.name": name} if name else None)
+        params = build_selector_params(labels, {"metadata.name": name} if name else None)
         ref = Ref(kind, "", namespace)
         end = time.monotonic() + seconds
         broken = False
@@ -224,16 +230,16 @@ class Cluster(AbstractContextManager["Cluster"]):
             event = json.loads(line)
             manifest = event["object"]
             if event["type"] == "ERROR":
-                if manifest.get("code") == GONE:
+                if manifest.get("code") == HTTP_GONE:
                     return
-                raise errors.refused(
+                raise errors.request_rejected_error(
                     status=manifest.get("code", 0),
                     answer=manifest,
                     verb="watch",
                     what=ref,
                     commands=self.commands,
                 )
-            yield _marked_deleted(manifest) if event["type"] == "DELETED" else manifest
+            yield _mark_deleted(manifest) if event["type"] == "DELETED" else manifest
 
     def read_log(self, pod: Ref, container: str, *, lines: int, previous: bool = False) -> str:
         """Return the last lines of a container's log; empty if it has none.
@@ -251,13 +257,15 @@ class Cluster(AbstractContextManager["Cluster"]):
         params |= {"previous": "true"} if previous else {}
         text = ""
         with suppress_codes("cluster.not_found", "cluster.refused"):  # it has not started yet
-            text = self._session.send("GET", f"{path(pod)}/log", "get", pod, params=params).text
+            text = self._session.send(
+                "GET", f"{resource_path(pod)}/log", "get", pod, params=params
+            ).text
         # the container has restarted since, so try its current log
-        if text.startswith(REMOVED_LOG):
+        if text.startswith(DELETED_LOG_PREFIX):
             return self.read_log(pod, container, lines=lines) if previous else ""
         return text
 
-    def is_allowed(self, verb: str, kind: Kind, namespace: str) -> bool:
+    def is_allowed(self, verb: str, kind: ResourceKind, namespace: str) -> bool:
         """Return whether RBAC allows a verb on a kind, or on a subresource such as pods/exec.
 
         Raises:
@@ -266,11 +274,11 @@ class Cluster(AbstractContextManager["Cluster"]):
         plural, _, subresource = kind.plural.partition("/")
         permission = {"verb": verb, "group": kind.group, "resource": plural, "namespace": namespace}
         permission |= {"subresource": subresource} if subresource else {}
-        review = REVIEW.build_manifest(spec={"resourceAttributes": permission})
-        response = self._session.request_json("create", Ref(REVIEW, ""), body=review)
+        review = ACCESS_REVIEW_KIND.build_manifest(spec={"resourceAttributes": permission})
+        response = self._session.request_json("create", Ref(ACCESS_REVIEW_KIND, ""), body=review)
         return bool(response["status"]["allowed"])
 
-    def find_missing_permissions(self, rights: Iterable[Right]) -> Sequence[Right]:
+    def find_missing_permissions(self, rights: Iterable[Permission]) -> Sequence[Permission]:
         """Return the permissions that the user lacks.
 
         Raises:
@@ -291,18 +299,18 @@ class Cluster(AbstractContextManager["Cluster"]):
         version = self._session.get_discovery_document("/version", "major")
         return int(version["major"].rstrip("+")), int(version["minor"].rstrip("+"))
 
-    def supports_kind(self, kind: Kind) -> bool:
+    def supports_kind(self, kind: ResourceKind) -> bool:
         """Return whether the API server serves a kind, such as one whose CRD may be missing.
 
         Raises:
             ClusterError: The API server does not answer.
         """
         with suppress_codes("cluster.not_found"):
-            discovery = self._session.get_discovery_document(root(kind), "resources")
+            discovery = self._session.get_discovery_document(api_root_path(kind), "resources")
             return any(resource["name"] == kind.plural for resource in discovery["resources"])
         return False
 
-    def proxy_get(self, path: str, *, seconds: float = ANSWER_SECONDS) -> bytes:
+    def proxy_get(self, path: str, *, seconds: float = RESPONSE_TIMEOUT_SECONDS) -> bytes:
         """Fetch a path from a pod or Service through the API server's proxy.
 
         Raises:
@@ -331,10 +339,10 @@ def connect(
         ClusterError: `cluster.none`, `cluster.unknown_context` or `cluster.kubeconfig`; or it does
             not answer.
     """
-    objects.closed(spec)  # reject an invalid spec before the first request
+    objects.ensure_sentinel_password(spec)  # reject an invalid spec before the first request
     namespace = spec.namespace if request.namespace is None else request.namespace
     commands = replace(request.commands, namespace=namespace, spec_namespace=spec.namespace)
-    if not re.fullmatch(value_types.DNS_LABEL, namespace):
+    if not re.fullmatch(value_types.DNS_LABEL_PATTERN, namespace):
         raise UsageError(
             "usage",
             f"{namespace!r} is not a valid namespace name",
@@ -345,22 +353,22 @@ def connect(
         )
     with Cluster(request.context, commands) as cluster:
         spec = msgspec.structs.replace(spec, namespace=namespace)
-        live = _stateful_set(cluster, spec)
+        live = _get_stateful_set(cluster, spec)
         if live and helm_values:
-            spec = _with_helm_values(cluster, spec, live, commands)
-        yield cluster, _with_secret_in_use(spec, live)
+            spec = _apply_helm_values(cluster, spec, live, commands)
+        yield cluster, _inherit_password_secret(spec, live)
 
 
-def _stateful_set(cluster: Cluster, spec: Spec) -> Manifest | None:
+def _get_stateful_set(cluster: Cluster, spec: Spec) -> Manifest | None:
     """Return the deployment's StatefulSet; None if it is missing or the user may not read it."""
     with suppress_codes("cluster.forbidden"):
         return cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
     return None
 
 
-def _with_helm_values(cluster: Cluster, spec: Spec, live: Manifest, commands: Commands) -> Spec:
+def _apply_helm_values(cluster: Cluster, spec: Spec, live: Manifest, commands: Commands) -> Spec:
     """Return the spec as Helm installed it; unchanged if the user may not read the release."""
-    release = owners.helm_release(live)
+    release = owners.get_helm_release(live)
     if not release:
         return spec
     namespace = live["metadata"]["annotations"].get(helm.RELEASE_NAMESPACE, spec.namespace)
@@ -369,29 +377,31 @@ def _with_helm_values(cluster: Cluster, spec: Spec, live: Manifest, commands: Co
         secrets = cluster.list(SECRET, namespace, labels=helm.deployed_labels(release))
     if not secrets:
         return spec
-    return helm.as_installed(spec, secrets[-1], keep_environment=commands.environment is not None)
+    return helm.apply_release_overrides(
+        spec, secrets[-1], keep_environment=commands.environment is not None
+    )
 
 
-def _with_secret_in_use(spec: Spec, live: Manifest | None) -> Spec:
+def _inherit_password_secret(spec: Spec, live: Manifest | None) -> Spec:
     """Fill in the live deployment's password Secret if the spec names none.
 
     So a deployment keeps its passwords unless the spec sets `access.open`.
     """
     if spec.access.open or spec.access.password_secret:
         return spec
-    name = live and owners.is_ours(live) and secret_of(live)
+    name = live and owners.is_managed_by_sturdis(live) and get_password_secret_name(live)
     if not name:
         return spec
     access = msgspec.structs.replace(spec.access, password_secret=name)
     return msgspec.structs.replace(spec, access=access)
 
 
-def secret_of(stateful_set: Manifest) -> str | None:
+def get_password_secret_name(stateful_set: Manifest) -> str | None:
     """Return the name of the Secret that holds a StatefulSet's application password."""
     for container in stateful_set["spec"]["template"]["spec"]["containers"]:
         for variable in container.get("env") or ():
             source = (variable.get("valueFrom") or {}).get("secretKeyRef") or {}
-            if variable["name"] == APPLICATION.variable and source.get("name"):
+            if variable["name"] == APPLICATION_USER.variable and source.get("name"):
                 return str(source["name"])
     return None
 
@@ -403,7 +413,7 @@ def is_gone(manifest: Manifest) -> bool:
     return is_immediate and "deletionTimestamp" in meta and not meta.get("finalizers")
 
 
-def _marked_deleted(manifest: Manifest) -> Manifest:
+def _mark_deleted(manifest: Manifest) -> Manifest:
     """Mark the object of a DELETED event so that `is_gone` recognises it.
 
     Kubernetes sets no deletionTimestamp on an object that has no grace period.

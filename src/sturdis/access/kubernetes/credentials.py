@@ -14,17 +14,17 @@ from typing import Any
 
 import msgspec
 
-from sturdis.access.kubernetes.kubeconfig import read_file, unusable
+from sturdis.access.kubernetes.kubeconfig import kubeconfig_error, read_file
 from sturdis.access.kubernetes.kubeconfig_entries import (
     EXEC_EXTENSION,
     ClusterEntry,
     ExecPlugin,
-    Selection,
+    KubeContext,
     UserEntry,
 )
 from sturdis.errors import ClusterError
 
-TOKEN_FILE_SECONDS = 60.0
+TOKEN_CACHE_SECONDS = 60.0
 """How long a token file is cached; the kubelet rotates a pod's token in place."""
 
 
@@ -43,7 +43,7 @@ class Credentials:
 class CredentialCache:
     """Loads credentials when they are first needed, and again when they expire or are refused."""
 
-    def __init__(self, selection: Selection) -> None:
+    def __init__(self, selection: KubeContext) -> None:
         self._selection = selection
         self._lock = threading.Lock()  # a plugin that prompts must not run twice at once
         self._current: Credentials | None = None
@@ -61,17 +61,17 @@ class CredentialCache:
             return current
 
 
-def _load(selection: Selection) -> Credentials:
+def _load(selection: KubeContext) -> Credentials:
     """Return credentials in kubectl's order: a plugin runs only if there are no others."""
     user = selection.user
     if not selection.cluster.server.lower().startswith("https://"):
         return Credentials()  # kubectl sends none without TLS
-    certificate = _static_certificate(user)
+    certificate = _read_client_certificate(user)
     if user.token_file:
-        expires = time.time() + TOKEN_FILE_SECONDS
-        return Credentials(_bearer(_token_in_file(user)), certificate, expires)
+        expires = time.time() + TOKEN_CACHE_SECONDS
+        return Credentials(_format_bearer_header(_read_token_file(user)), certificate, expires)
     if user.token:
-        return Credentials(_bearer(user.token), certificate)
+        return Credentials(_format_bearer_header(user.token), certificate)
     if user.username:
         pair = base64.b64encode(f"{user.username}:{user.password}".encode()).decode()
         return Credentials(f"Basic {pair}", certificate)
@@ -80,7 +80,7 @@ def _load(selection: Selection) -> Credentials:
     return Credentials(certificate=certificate)
 
 
-def _static_certificate(user: UserEntry) -> bytes:
+def _read_client_certificate(user: UserEntry) -> bytes:
     if not (user.client_certificate_data or user.client_certificate):
         return b""
     certificate = user.client_certificate_data or read_file(
@@ -90,7 +90,7 @@ def _static_certificate(user: UserEntry) -> bytes:
     return certificate + b"\n" + key
 
 
-def _token_in_file(user: UserEntry) -> str:
+def _read_token_file(user: UserEntry) -> str:
     try:
         token = Path(user.token_file).read_text("utf-8-sig", "replace").strip()
     except OSError as error:
@@ -98,14 +98,14 @@ def _token_in_file(user: UserEntry) -> str:
     else:
         problem = "it is empty"
     if not (token or user.token):
-        raise unusable(f"tokenFile {user.token_file}: {problem}")
+        raise kubeconfig_error(f"tokenFile {user.token_file}: {problem}")
     return token or user.token
 
 
-def _bearer(token: str) -> str:
+def _format_bearer_header(token: str) -> str:
     token = token.strip()
     if not (token.isascii() and token.isprintable()):  # the HTTP library's error would quote it
-        raise unusable(
+        raise kubeconfig_error(
             "the token contains a line break or another character that HTTP does not allow"
         )
     return f"Bearer {token}" if token else ""
@@ -115,7 +115,9 @@ def _run_plugin(plugin: ExecPlugin, cluster: ClusterEntry) -> bytes:
     """Run an exec plugin and return its output. Its prompts go straight to our stderr."""
     interactive = plugin.interactive_mode != "Never" and os.isatty(0)
     if plugin.interactive_mode == "Always" and not interactive:
-        raise _failed(plugin, "has interactiveMode: Always, but standard input is not a terminal")
+        raise _plugin_error(
+            plugin, "has interactiveMode: Always, but standard input is not a terminal"
+        )
     spec: dict[str, Any] = {"interactive": interactive}
     if plugin.provide_cluster_info:
         spec["cluster"] = _cluster_info(cluster)
@@ -131,12 +133,12 @@ def _run_plugin(plugin: ExecPlugin, cluster: ClusterEntry) -> bytes:
             check=False,
         )
     except FileNotFoundError as error:
-        raise _failed(plugin, f"was not found\n{plugin.install_hint}".strip()) from error
+        raise _plugin_error(plugin, f"was not found\n{plugin.install_hint}".strip()) from error
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
-        raise _failed(plugin, f"could not be started: {reason}") from error
+        raise _plugin_error(plugin, f"could not be started: {reason}") from error
     if process.returncode:
-        raise _failed(plugin, f"exited with code {process.returncode}")
+        raise _plugin_error(plugin, f"exited with code {process.returncode}")
     return process.stdout
 
 
@@ -146,14 +148,14 @@ def _cluster_info(cluster: ClusterEntry) -> dict[str, Any]:
         "server": cluster.server,
         "tls-server-name": cluster.tls_server_name,
         "insecure-skip-tls-verify": cluster.insecure_skip_tls_verify,
-        "certificate-authority-data": authorities(cluster),
+        "certificate-authority-data": read_ca_bundle(cluster),
         "proxy-url": cluster.proxy_url,
         "disable-compression": cluster.disable_compression,
     }
     return {key: value for key, value in info.items() if value} | {"config": next(configs, None)}
 
 
-def authorities(cluster: ClusterEntry) -> bytes:
+def read_ca_bundle(cluster: ClusterEntry) -> bytes:
     """Return a cluster's certificate authorities as PEM; empty if the kubeconfig has none.
 
     Raises:
@@ -183,20 +185,20 @@ def _parse_output(plugin: ExecPlugin, output: bytes) -> Credentials:
     try:
         status = _DECODER.decode(output).status
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise _failed(plugin, f"did not print a valid ExecCredential: {error}") from None
+        raise _plugin_error(plugin, f"did not print a valid ExecCredential: {error}") from None
     certificate, key = status.client_certificate_data, status.client_key_data
     if bool(certificate) != bool(key):
-        raise _failed(
+        raise _plugin_error(
             plugin, "returned a certificate without a key, or a key without a certificate"
         )
     if not (status.token or certificate):
-        raise _failed(plugin, "returned neither a token nor a certificate")
+        raise _plugin_error(plugin, "returned neither a token nor a certificate")
     return Credentials(
-        _bearer(status.token or ""),
+        _format_bearer_header(status.token or ""),
         f"{certificate}\n{key}".encode() if certificate else b"",
         status.expiration_timestamp.timestamp() if status.expiration_timestamp else math.inf,
     )
 
 
-def _failed(plugin: ExecPlugin, what: str) -> ClusterError:
-    return unusable(f"cannot log in: the exec plugin {plugin.command} {what}")
+def _plugin_error(plugin: ExecPlugin, what: str) -> ClusterError:
+    return kubeconfig_error(f"cannot log in: the exec plugin {plugin.command} {what}")

@@ -9,47 +9,47 @@ import httpx2
 
 from sturdis.errors import ClusterError, SturdisError
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Unseen
-from sturdis.model.manifests import Kind, Ref
+from sturdis.model.facts import Unavailable
+from sturdis.model.manifests import Ref, ResourceKind
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import joined
+from sturdis.text.units import join_with_semicolons
 
-DENIED = 401
+UNAUTHORIZED = 401
 FORBIDDEN = 403
 NOT_FOUND = 404
 CONFLICT = 409
 TOO_MANY_REQUESTS = 429
 SERVER_ERROR = 500
 
-CONFLICTS_SHOWN = 5
+MAX_CONFLICTS_SHOWN = 5
 """Maximum number of conflicting fields that an error names; the rest are counted."""
 
-MOVED = 'by "sturdis"'
+MIGRATED_OWNER_SUFFIX = 'by "sturdis"'
 """The field manager in a conflict on a Service that `migrate` has pointed at another server."""
 
 
-def unreachable(server: str, error: Exception, commands: Commands) -> ClusterError:
+def unreachable_error(server: str, error: Exception, commands: Commands) -> ClusterError:
     """Build the error for an unreachable API server."""
     return ClusterError(
         "cluster.unreachable",
         f"cannot reach the API server {server}",
-        why=_cause(error),
+        why=_describe_root_cause(error),
         do="select another cluster with --context CTX, or test the connection:\n"
         f"  {commands.kubectl('cluster-info', namespace='')}",
     )
 
 
-def lost(server: str, error: Exception) -> ClusterError:
+def connection_lost_error(server: str, error: Exception) -> ClusterError:
     """Build the error for a dropped connection or an incomplete response."""
     return ClusterError(
         "cluster.lost",
         f"the API server {server} did not send a complete response",
-        why=_cause(error),
+        why=_describe_root_cause(error),
         do="try again. Changes that were already applied are not applied twice",
     )
 
 
-def refused(
+def request_rejected_error(
     status: int, answer: Mapping[str, Any], verb: str, what: Ref | str, commands: Commands
 ) -> ClusterError:
     """Return the error for a request that the API server refused.
@@ -62,7 +62,7 @@ def refused(
         commands: Commands for the cluster.
     """
     message = str(answer.get("message") or f"HTTP status {status}")
-    if status == DENIED:
+    if status == UNAUTHORIZED:
         return ClusterError(
             "cluster.denied",
             "the API server rejected the credentials for this context",
@@ -71,20 +71,20 @@ def refused(
             f"  {commands.kubectl('auth', 'whoami', namespace='')}",
         )
     if status == FORBIDDEN and " cannot " in message:
-        return _forbidden(message, verb, what, commands)
+        return _forbidden_error(message, verb, what, commands)
     if status == NOT_FOUND:
-        return _not_found(answer, what, message, commands)
+        return _not_found_error(answer, what, message, commands)
     if status == CONFLICT:
-        return _conflict(answer, what, commands)
+        return _conflict_error(answer, what, commands)
     return ClusterError(
         "cluster.refused",
         f"the API server refused to {verb} {what}",
-        why=_causes(answer) or message,
+        why=_format_causes(answer) or message,
         do="fix the problem in sturdis.yaml or in the cluster, then try again",
     )
 
 
-def retry_after(response: httpx2.Response, until: float) -> int | None:
+def get_retry_delay(response: httpx2.Response, until: float) -> int | None:
     """Return the seconds to wait before retrying a request; None if it should not be retried.
 
     The API server asks for a retry when it is busy or its cache is behind, and has then changed
@@ -98,22 +98,24 @@ def retry_after(response: httpx2.Response, until: float) -> int | None:
     return seconds if time.monotonic() + seconds <= until else None
 
 
-def can_i(verb: str, kind: Kind, namespace: str, commands: Commands) -> str:
+def format_permission_advice(
+    verb: str, kind: ResourceKind, namespace: str, commands: Commands
+) -> str:
     """Return advice to check a permission with `kubectl auth can-i`, and to ask for it."""
     check = commands.kubectl("auth", "can-i", verb, kind.resource, namespace=namespace)
     return f"ask your cluster administrator for this permission. To check it, run:\n  {check}"
 
 
-def _forbidden(message: str, verb: str, what: Ref | str, commands: Commands) -> ClusterError:
+def _forbidden_error(message: str, verb: str, what: Ref | str, commands: Commands) -> ClusterError:
     advice = f"list your permissions:\n  {commands.kubectl('auth', 'can-i', '--list')}"
     if isinstance(what, Ref):
-        advice = can_i(verb, what.kind, what.namespace, commands)
+        advice = format_permission_advice(verb, what.kind, what.namespace, commands)
     return ClusterError(
         "cluster.forbidden", f"you do not have permission to {verb} {what}", why=message, do=advice
     )
 
 
-def _not_found(
+def _not_found_error(
     body: Mapping[str, Any], what: Ref | str, message: str, commands: Commands
 ) -> ClusterError:
     details = body.get("details") or {}
@@ -135,7 +137,7 @@ def _not_found(
     )
 
 
-def _conflict(body: Mapping[str, Any], what: Ref | str, commands: Commands) -> ClusterError:
+def _conflict_error(body: Mapping[str, Any], what: Ref | str, commands: Commands) -> ClusterError:
     causes = (body.get("details") or {}).get("causes") or []
     if not causes:
         return ClusterError(
@@ -144,8 +146,13 @@ def _conflict(body: Mapping[str, Any], what: Ref | str, commands: Commands) -> C
             why=str(body.get("message", "")),
             do="run the same command again",
         )
-    fields = [f"{cause.get('field', '?')} {_owner(cause.get('message', ''))}" for cause in causes]
-    if str(what).startswith("service/") and all(field.endswith(MOVED) for field in fields):
+    fields = [
+        f"{cause.get('field', '?')} {_parse_conflict_owner(cause.get('message', ''))}"
+        for cause in causes
+    ]
+    if str(what).startswith("service/") and all(
+        field.endswith(MIGRATED_OWNER_SUFFIX) for field in fields
+    ):
         return ClusterError(
             "cluster.conflict",
             f"{what} now points to another server",
@@ -156,18 +163,18 @@ def _conflict(body: Mapping[str, Any], what: Ref | str, commands: Commands) -> C
     return ClusterError(
         "cluster.conflict",
         f"some fields of {what} are managed by another tool",
-        why=joined(fields, CONFLICTS_SHOWN),
+        why=join_with_semicolons(fields, MAX_CONFLICTS_SHOWN),
         do="revert the changes made with that tool, or take over the fields:\n"
         f"  {commands.sturdis('apply', '--adopt')}",
     )
 
 
-def _owner(message: str) -> str:
+def _parse_conflict_owner(message: str) -> str:
     """Return the owner named by `conflict with "kubectl-edit" using apps/v1`."""
     return f"by {message.removeprefix('conflict with ').partition(' using ')[0]}"
 
 
-def _causes(body: Mapping[str, Any]) -> str:
+def _format_causes(body: Mapping[str, Any]) -> str:
     causes = (body.get("details") or {}).get("causes") or []
     field_messages = ((cause.get("field"), cause.get("message", "")) for cause in causes)
     return "; ".join(
@@ -175,7 +182,7 @@ def _causes(body: Mapping[str, Any]) -> str:
     )
 
 
-def _cause(error: Exception) -> str:
+def _describe_root_cause(error: Exception) -> str:
     """Return the text of the innermost error that has one."""
     cause: BaseException | None = error
     text = ""
@@ -195,8 +202,8 @@ def _cause(error: Exception) -> str:
     )
 
 
-def because(error: SturdisError) -> Unseen:
-    """Convert an error into an `Unseen` that explains why a value could not be read."""
+def to_unavailable(error: SturdisError) -> Unavailable:
+    """Convert an error into an `Unavailable` that explains why a value could not be read."""
     if error.code == "cluster.forbidden":
-        return Unseen(error.what)
-    return Unseen(f"{error.what}: {error.why}")
+        return Unavailable(error.what)
+    return Unavailable(f"{error.what}: {error.why}")

@@ -16,14 +16,14 @@ from sturdis.model import formats
 from sturdis.model.manifests import Manifest
 from sturdis.model.spec import Spec, overrides
 
-RECORD = "# sturdis values of"
+VALUES_COMMENT_PREFIX = "# sturdis values of"
 """The prefix of the chart's comment. NAMESPACE/NAME, a colon and JSON follow it."""
 
 RELEASE_NAMESPACE = "meta.helm.sh/release-namespace"
 """Annotation with the namespace of the Secrets in which Helm stores a release."""
 
 
-class Installed(msgspec.Struct, frozen=True):
+class ReleaseOverrides(msgspec.Struct, frozen=True):
     """The settings that a Helm release overrides in the base config."""
 
     environment: dict[str, Any]
@@ -37,7 +37,7 @@ def deployed_labels(release: str) -> dict[str, str]:
     return {"owner": "helm", "name": release, "status": "deployed"}
 
 
-def as_installed(spec: Spec, secret: Manifest, *, keep_environment: bool) -> Spec:
+def apply_release_overrides(spec: Spec, secret: Manifest, *, keep_environment: bool) -> Spec:
     """Return the spec with the settings of a release; unchanged if it has no readable record.
 
     Args:
@@ -48,20 +48,20 @@ def as_installed(spec: Spec, secret: Manifest, *, keep_environment: bool) -> Spe
     Raises:
         FormatError: `format.newer`.
     """
-    head = re.escape(f"{RECORD} {spec.namespace}/{spec.name}: ")
-    record = re.search(rf"(?m)^{head}(.*)$", _manifest(secret))
+    head = re.escape(f"{VALUES_COMMENT_PREFIX} {spec.namespace}/{spec.name}: ")
+    record = re.search(rf"(?m)^{head}(.*)$", _decode_manifest(secret))
     if record is None:
         return spec
     formats.require_readable(f"the chart of {secret['metadata']['name']}", record[1])
     try:
-        installed = msgspec.json.decode(record[1], type=Installed)
+        installed = msgspec.json.decode(record[1], type=ReleaseOverrides)
         environment = {} if keep_environment else installed.environment
-        return overrides.overridden(spec, environment | installed.values)
+        return overrides.apply_overrides(spec, environment | installed.values)
     except msgspec.DecodeError:
         return spec
 
 
-def _manifest(secret: Manifest) -> str:
+def _decode_manifest(secret: Manifest) -> str:
     """Return the release's manifest, or an empty string if the Secret cannot be decoded."""
     try:
         # Helm encodes the gzipped JSON, and Kubernetes encodes that again.

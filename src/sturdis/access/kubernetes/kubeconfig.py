@@ -17,7 +17,7 @@ import yaml
 from sturdis.access.kubernetes.kubeconfig_entries import (
     ClusterEntry,
     ContextEntry,
-    Selection,
+    KubeContext,
     UserEntry,
 )
 from sturdis.errors import ClusterError
@@ -29,56 +29,60 @@ if TYPE_CHECKING:
 
 logger = Logger(__name__)
 
-VARIABLE = "KUBECONFIG"
-USUAL = "~/.kube/config"
-SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+KUBECONFIG_ENV_VAR = "KUBECONFIG"
+DEFAULT_KUBECONFIG_PATH = "~/.kube/config"
+SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 
-FILES = {
+RELATIVE_PATH_KEYS = {
     "cluster": ("certificate-authority",),
     "user": ("client-certificate", "client-key", "tokenFile"),
 }
 """The kubeconfig keys whose paths are relative to the kubeconfig file."""
 
-_IDENTITY_OR_ROUTE = re.compile(r"^as[-_A-Z]|act-as|(?i:impersonat|auth-?provider|proxy|signature)")
+_SENSITIVE_KEY_PATTERN = re.compile(
+    r"^as[-_A-Z]|act-as|(?i:impersonat|auth-?provider|proxy|signature)"
+)
 """Matches unknown keys that could affect authentication or routing and must be rejected."""
 
 _Entry = TypeVar("_Entry", ClusterEntry, ContextEntry, UserEntry)
 
 
-def load(context: str | None) -> Selection:
+def load(context: str | None) -> KubeContext:
     """Return the cluster and user of a context. None selects the current context.
 
     Raises:
         ClusterError: `cluster.none`, `cluster.unknown_context` or `cluster.kubeconfig`.
     """
-    files = _files()
+    files = _find_config_files()
     if not files:
-        if context is None and (account := _service_account()):
+        if context is None and (account := _load_service_account()):
             logger.debug("kubeconfig: none, using the service account of the pod")
             return account
-        raise _no_cluster(f"{_configured_path()}: no such file")
-    merged = _merged(files)
+        raise _no_cluster_error(f"{_configured_path()}: no such file")
+    merged = _merge_configs(files)
     name = merged["current-context"] if context is None else context
     if not name and context is None:
-        raise _no_cluster(f"{_configured_path()} does not set a current context")
+        raise _no_cluster_error(f"{_configured_path()} does not set a current context")
     if name not in merged["contexts"]:
-        raise _unknown_context(name, list(merged["contexts"]))
-    context_entry = _entry(merged, "context", name, ContextEntry)
-    cluster = _entry(merged, "cluster", context_entry.cluster, ClusterEntry)
+        raise _unknown_context_error(name, list(merged["contexts"]))
+    context_entry = _decode_entry(merged, "context", name, ContextEntry)
+    cluster = _decode_entry(merged, "cluster", context_entry.cluster, ClusterEntry)
     if "://" not in cluster.server:
         cluster = msgspec.structs.replace(cluster, server=f"http://{cluster.server}")
     user = (
-        _entry(merged, "user", context_entry.user, UserEntry) if context_entry.user else UserEntry()
+        _decode_entry(merged, "user", context_entry.user, UserEntry)
+        if context_entry.user
+        else UserEntry()
     )
     if user.token and (user.username or user.password):
-        raise unusable(
+        raise kubeconfig_error(
             f"user {context_entry.user} has both a token and a username, but only one is allowed"
         )
     logger.debug("kubeconfig: %s, context %s, server %s", _configured_path(), name, cluster.server)
-    return Selection(name, cluster, user, context_entry.namespace)
+    return KubeContext(name, cluster, user, context_entry.namespace)
 
 
-def choose(context: str | None) -> "SingleConfig":
+def load_lightkube_config(context: str | None) -> "SingleConfig":
     """Return a context as the configuration of a lightkube client.
 
     Raises:
@@ -90,7 +94,7 @@ def choose(context: str | None) -> "SingleConfig":
     selection = load(context)
     cluster, user = msgspec.to_builtins((selection.cluster, selection.user))
     if ignored := {"as", "proxy-url", "tls-server-name"} & {*cluster, *user}:
-        raise unusable(f"lightkube does not support {', '.join(sorted(ignored))}")
+        raise kubeconfig_error(f"lightkube does not support {', '.join(sorted(ignored))}")
     if "exec" in user:  # lightkube lacks v1, whose output is the same
         user["exec"]["apiVersion"] = re.sub("/v1$", "/v1beta1", user["exec"]["apiVersion"])
         user["exec"]["env"] = [{"value": ""} | item for item in user["exec"].get("env", ())]
@@ -111,19 +115,21 @@ def read_file(key: str, path: str) -> bytes:
     try:
         return Path(path).read_bytes() if path else b""
     except (OSError, ValueError) as error:
-        raise unusable(f"{key} {path}: {getattr(error, 'strerror', None) or error}") from error
+        raise kubeconfig_error(
+            f"{key} {path}: {getattr(error, 'strerror', None) or error}"
+        ) from error
 
 
-def contexts() -> list[str]:
+def list_contexts() -> list[str]:
     """Return the names of all contexts.
 
     Raises:
         ClusterError: `cluster.kubeconfig`.
     """
-    return list(_merged(_files())["contexts"])
+    return list(_merge_configs(_find_config_files())["contexts"])
 
 
-def unusable(why: str) -> ClusterError:
+def kubeconfig_error(why: str) -> ClusterError:
     """Build the error for an unusable kubeconfig."""
     return ClusterError(
         "cluster.kubeconfig",
@@ -134,10 +140,10 @@ def unusable(why: str) -> ClusterError:
     )
 
 
-def _files() -> list[Path]:
-    env_value = os.environ.get(VARIABLE, "")
+def _find_config_files() -> list[Path]:
+    env_value = os.environ.get(KUBECONFIG_ENV_VAR, "")
     paths = [Path(part) for part in env_value.split(os.pathsep) if part] or [
-        Path(USUAL).expanduser()
+        Path(DEFAULT_KUBECONFIG_PATH).expanduser()
     ]
     return [path for path in paths if _exists(path)]
 
@@ -149,28 +155,28 @@ def _exists(path: Path) -> bool:
     except (FileNotFoundError, NotADirectoryError):
         return False
     except OSError as error:
-        raise unusable(f"{path}: {error.strerror}") from error
+        raise kubeconfig_error(f"{path}: {error.strerror}") from error
     return True
 
 
 def _configured_path() -> str:
-    return os.environ.get(VARIABLE) or USUAL
+    return os.environ.get(KUBECONFIG_ENV_VAR) or DEFAULT_KUBECONFIG_PATH
 
 
-def _service_account() -> Selection | None:
+def _load_service_account() -> KubeContext | None:
     try:
         host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
-        namespace = (SERVICE_ACCOUNT / "namespace").read_text().strip()
+        namespace = (SERVICE_ACCOUNT_DIR / "namespace").read_text().strip()
     except (KeyError, OSError):
         return None
     server = f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
-    cluster = ClusterEntry(server=server, certificate_authority=str(SERVICE_ACCOUNT / "ca.crt"))
-    return Selection(
-        "default", cluster, UserEntry(token_file=str(SERVICE_ACCOUNT / "token")), namespace
+    cluster = ClusterEntry(server=server, certificate_authority=str(SERVICE_ACCOUNT_DIR / "ca.crt"))
+    return KubeContext(
+        "default", cluster, UserEntry(token_file=str(SERVICE_ACCOUNT_DIR / "token")), namespace
     )
 
 
-def _merged(paths: list[Path]) -> dict[str, Any]:
+def _merge_configs(paths: list[Path]) -> dict[str, Any]:
     """Return the current context, and the clusters, contexts and users by name."""
     merged: dict[str, Any] = {"current-context": "", "clusters": {}, "contexts": {}, "users": {}}
     for path in paths:
@@ -183,23 +189,23 @@ def _merged(paths: list[Path]) -> dict[str, Any]:
     return merged
 
 
-def _entry(merged: dict[str, Any], kind: str, name: str, model: type[_Entry]) -> _Entry:
+def _decode_entry(merged: dict[str, Any], kind: str, name: str, model: type[_Entry]) -> _Entry:
     """Decode a named entry. As in kubectl, only the entries in use are validated."""
     if name not in merged[f"{kind}s"]:
-        raise unusable(
+        raise kubeconfig_error(
             f"the context refers to the {kind} {name}, which is not defined in {_configured_path()}"
         )
     section = _normalise(merged[f"{kind}s"][name])
     try:
         entry = msgspec.convert(section, model)
     except msgspec.ValidationError as error:
-        raise unusable(f"{kind} {name}: {error}") from error
+        raise kubeconfig_error(f"{kind} {name}: {error}") from error
     for key in section.keys() - set(model.__struct_encode_fields__):
-        if _IDENTITY_OR_ROUTE.search(key):
+        if _SENSITIVE_KEY_PATTERN.search(key):
             hint = (
                 ". Use an exec plugin such as kubelogin instead" if key == "auth-provider" else ""
             )
-            raise unusable(f"{kind} {name} uses the unsupported key {key}{hint}")
+            raise kubeconfig_error(f"{kind} {name} uses the unsupported key {key}{hint}")
     return entry
 
 
@@ -220,19 +226,21 @@ def _read(path: Path) -> dict[str, Any]:
     try:
         content = yaml.safe_load(path.read_bytes())
     except OSError as error:
-        raise unusable(f"{path}: {error.strerror}") from error
+        raise kubeconfig_error(f"{path}: {error.strerror}") from error
     except (yaml.YAMLError, UnicodeDecodeError) as error:  # its text could contain a credential
-        raise unusable(f"{path} is not valid YAML") from error
+        raise kubeconfig_error(f"{path} is not valid YAML") from error
     if content is None:
         return {}
-    if not isinstance(content, dict) or not all(_is_named(entry) for entry in _entries(content)):
-        raise unusable(f"{path} is not a kubeconfig")
+    if not isinstance(content, dict) or not all(
+        _is_named(entry) for entry in _iter_entries(content)
+    ):
+        raise kubeconfig_error(f"{path} is not a kubeconfig")
     if not isinstance(content.get("current-context") or "", str):
-        raise unusable(f"{path}: current-context is not a string")
+        raise kubeconfig_error(f"{path}: current-context is not a string")
     return content
 
 
-def _entries(content: dict[str, Any]) -> Iterator[Any]:
+def _iter_entries(content: dict[str, Any]) -> Iterator[Any]:
     for key in ("clusters", "contexts", "users"):
         table = content.get(key) or ()
         yield from table if isinstance(table, list | tuple) else (None,)
@@ -247,7 +255,7 @@ def _resolve_paths(kind: str, section: Any, folder: Path) -> Any:
     if not isinstance(section, dict):
         return section
     resolved = dict(section)
-    for key in FILES.get(kind, ()):
+    for key in RELATIVE_PATH_KEYS.get(kind, ()):
         if section.get(key) and isinstance(section[key], str):
             resolved[key] = str(folder / section[key])
     plugin = section.get("exec")
@@ -256,16 +264,16 @@ def _resolve_paths(kind: str, section: Any, folder: Path) -> Any:
     return resolved
 
 
-def _no_cluster(why: str) -> ClusterError:
+def _no_cluster_error(why: str) -> ClusterError:
     return ClusterError(
         "cluster.none",
         "no Kubernetes cluster is selected",
         why=why,
-        do=f"set {VARIABLE} to your kubeconfig file, or select a context with --context CTX",
+        do=f"set {KUBECONFIG_ENV_VAR} to your kubeconfig file, or select a context with --context CTX",
     )
 
 
-def _unknown_context(name: str, context_names: list[str]) -> ClusterError:
+def _unknown_context_error(name: str, context_names: list[str]) -> ClusterError:
     matches = difflib.get_close_matches(name, context_names, n=1)
     listing = "list the contexts:\n  kubectl config get-contexts"
     return ClusterError(

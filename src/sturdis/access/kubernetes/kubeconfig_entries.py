@@ -33,7 +33,7 @@ class ClusterEntry(_Entry, frozen=True):
     extensions: tuple[Extension, ...] = ()
 
 
-class Variable(_Entry, frozen=True):
+class ExecEnvVar(_Entry, frozen=True):
     """An environment variable of an exec plugin."""
 
     name: str
@@ -50,7 +50,7 @@ class ExecPlugin(_Entry, frozen=True, rename="camel"):
     ]
     command: str
     args: tuple[str, ...] = ()
-    env: tuple[Variable, ...] = ()
+    env: tuple[ExecEnvVar, ...] = ()
     install_hint: str = ""
     provide_cluster_info: bool = False
     interactive_mode: Literal["Never", "IfAvailable", "Always"] = "IfAvailable"
@@ -82,7 +82,7 @@ class ContextEntry(_Entry, frozen=True):
     namespace: str | None = None
 
 
-class Selection(Struct, frozen=True):
+class KubeContext(Struct, frozen=True):
     """One context, with its cluster and user."""
 
     name: str

@@ -14,45 +14,47 @@ from collections.abc import Iterator, Sequence
 from sturdis.access.kubernetes import errors, streams
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.errors import ClusterError
-from sturdis.model.facts import Login, Unseen
+from sturdis.model.facts import AclCredential, Unavailable
 from sturdis.model.manifests import SECRET, Ref
 from sturdis.model.render import metadata
-from sturdis.model.render.redis_conf import APPLICATION, OWNERS, STURDIS
+from sturdis.model.render.redis_conf import APPLICATION_USER, SECRET_KEY_OWNERS, STURDIS_USER
 from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import Spec
 
-SECONDS = 20.0
+SCRIPT_TIMEOUT_SECONDS = 20.0
 """Timeout of each script that runs in a container."""
 
-CLI = f"""\
+SCRIPT_PREAMBLE = f"""\
 cli=$(command -v redis-cli || command -v valkey-cli)
-REDISCLI_AUTH=${STURDIS.variable}
+REDISCLI_AUTH=${STURDIS_USER.variable}
 export REDISCLI_AUTH
 port=$1
 shift
-acl() {{ "$cli" -p "$port" --user {STURDIS.name} acl "$@"; }}
+acl() {{ "$cli" -p "$port" --user {STURDIS_USER.name} acl "$@"; }}
 """
 
-SHOW = f"""{CLI}
+LIST_HASHES_SCRIPT = f"""{SCRIPT_PREAMBLE}
 for user; do
   acl getuser "$user" | grep -xE '[0-9a-f]{{64}}' | sed "s/^/$user /"
 done
 """
 """A script that prints a `USER HASH` line for each password of the given ACL users."""
 
-LEARN = CLI + 'while [ $# -gt 1 ]; do acl setuser "$1" "#$2"; shift 2; done\n'
+ADD_PASSWORDS_SCRIPT = (
+    SCRIPT_PREAMBLE + 'while [ $# -gt 1 ]; do acl setuser "$1" "#$2"; shift 2; done\n'
+)
 """A script that adds ACL passwords. Its arguments are the port, then users and hashes in pairs."""
 
-RENEW = (
-    CLI
+ROTATE_PASSWORD_SCRIPT = (
+    SCRIPT_PREAMBLE
     + f"""\
-new=$(printf %s "${STURDIS.variable}" | sha256sum)
+new=$(printf %s "${STURDIS_USER.variable}" | sha256sum)
 if [ "${{new%% *}}" != "$1" ]; then
   kill 1
   exit
 fi
-password=$(printf %s "${STURDIS.variable}" | sed 's/[\\\\"]/\\\\&/g')
-printf 'config set masterauth "%s"\\n' "$password" | "$cli" -p "$port" --user {STURDIS.name}
+password=$(printf %s "${STURDIS_USER.variable}" | sed 's/[\\\\"]/\\\\&/g')
+printf 'config set masterauth "%s"\\n' "$password" | "$cli" -p "$port" --user {STURDIS_USER.name}
 """
 )
 """A script that switches a sentinel's container to the new password.
@@ -61,19 +63,19 @@ If the container has the old password, the script stops it, so that it restarts 
 Otherwise the script sets `masterauth` on the pod's server, which may have to replicate later.
 """
 
-RENEW_SECONDS = 120.0
+ROTATION_TIMEOUT_SECONDS = 120.0
 """Time limit for a sentinel's container to restart with the new password."""
 
-USERS = {
-    **{key: user.name for key, user in OWNERS.items()},
-    metadata.PREVIOUS_KEY: APPLICATION.name,
+USERS_BY_SECRET_KEY = {
+    **{key: user.name for key, user in SECRET_KEY_OWNERS.items()},
+    metadata.PREVIOUS_PASSWORD_KEY: APPLICATION_USER.name,
 }
 """The ACL user that each key of the Secret belongs to."""
 
 
-def unknown(
+def find_pending_passwords(
     cluster: Cluster, spec: Spec, pod: Ref, container: str, port: int = REDIS_PORT
-) -> tuple[Login, ...] | Unseen:
+) -> tuple[AclCredential, ...] | Unavailable:
     """Return the passwords in the spec's Secret that a running server does not accept yet.
 
     Raises:
@@ -81,17 +83,26 @@ def unknown(
     """
     if spec.access.password_secret is None:
         return ()
-    command = ("sh", "-c", SHOW, "sh", str(port), *dict.fromkeys(USERS.values()))
+    command = (
+        "sh",
+        "-c",
+        LIST_HASHES_SCRIPT,
+        "sh",
+        str(port),
+        *dict.fromkeys(USERS_BY_SECRET_KEY.values()),
+    )
     try:
         secret = cluster.get(Ref(SECRET, spec.access.password_secret, spec.namespace))
-        result = streams.run_program(cluster, pod, container, command, seconds=SECONDS)
+        result = streams.exec_in_pod(
+            cluster, pod, container, command, seconds=SCRIPT_TIMEOUT_SECONDS
+        )
     except ClusterError as error:
-        return errors.because(error)
+        return errors.to_unavailable(error)
     accepted_hashes = set(result.out.decode(errors="replace").splitlines())
     if not accepted_hashes:
-        return Unseen("cannot list the server's ACL users from inside its container")
+        return Unavailable("cannot list the server's ACL users from inside its container")
     users = {line.partition(" ")[0] for line in accepted_hashes}  # a sentinel has fewer users
-    secret_logins = _logins((secret or {}).get("data") or {})
+    secret_logins = _parse_logins((secret or {}).get("data") or {})
     return tuple(
         login
         for login in secret_logins
@@ -99,13 +110,13 @@ def unknown(
     )
 
 
-def _logins(data: dict[str, str]) -> Iterator[Login]:
-    for key, user in USERS.items():
+def _parse_logins(data: dict[str, str]) -> Iterator[AclCredential]:
+    for key, user in USERS_BY_SECRET_KEY.items():
         if encoded := data.get(key):
-            yield Login(key, user, hashlib.sha256(base64.b64decode(encoded)).hexdigest())
+            yield AclCredential(key, user, hashlib.sha256(base64.b64decode(encoded)).hexdigest())
 
 
-def renew(cluster: Cluster, pod: Ref, container: str, login: Login) -> None:
+def rotate_peer_password(cluster: Cluster, pod: Ref, container: str, login: AclCredential) -> None:
     """Make a pod's sentinel and server use a new password when they connect to their peers.
 
     This is needed because a peer that has restarted accepts only the new password.
@@ -113,11 +124,13 @@ def renew(cluster: Cluster, pod: Ref, container: str, login: Login) -> None:
     Raises:
         ClusterError: `cluster.refused`: the password was not switched in time.
     """
-    command = ("sh", "-c", RENEW, "sh", str(REDIS_PORT), login.digest)
-    deadline, pause, last_error = time.monotonic() + RENEW_SECONDS, threading.Event(), ""
+    command = ("sh", "-c", ROTATE_PASSWORD_SCRIPT, "sh", str(REDIS_PORT), login.digest)
+    deadline, pause, last_error = time.monotonic() + ROTATION_TIMEOUT_SECONDS, threading.Event(), ""
     while time.monotonic() < deadline:
         try:
-            result = streams.run_program(cluster, pod, container, command, seconds=SECONDS)
+            result = streams.exec_in_pod(
+                cluster, pod, container, command, seconds=SCRIPT_TIMEOUT_SECONDS
+            )
         except ClusterError as error:  # it is being restarted
             last_error = error.why
         else:
@@ -134,8 +147,12 @@ def renew(cluster: Cluster, pod: Ref, container: str, login: Login) -> None:
     )
 
 
-def learn(
-    cluster: Cluster, pod: Ref, container: str, logins: Sequence[Login], port: int = REDIS_PORT
+def add_passwords(
+    cluster: Cluster,
+    pod: Ref,
+    container: str,
+    logins: Sequence[AclCredential],
+    port: int = REDIS_PORT,
 ) -> None:
     """Add passwords to a running server's ACL users. Their old passwords stay valid.
 
@@ -143,8 +160,8 @@ def learn(
         ClusterError: `cluster.refused`, or the container is not reached.
     """
     pairs = (arg for login in logins for arg in (login.user, login.digest))
-    command = ("sh", "-c", LEARN, "sh", str(port), *pairs)
-    result = streams.run_program(cluster, pod, container, command, seconds=SECONDS)
+    command = ("sh", "-c", ADD_PASSWORDS_SCRIPT, "sh", str(port), *pairs)
+    result = streams.exec_in_pod(cluster, pod, container, command, seconds=SCRIPT_TIMEOUT_SECONDS)
     if result.out.split() != [b"OK"] * len(logins):
         raise ClusterError(
             "cluster.refused",

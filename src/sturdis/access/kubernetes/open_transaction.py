@@ -8,11 +8,11 @@ docs/decisions/kubernetes.md#plain-profile.
 from sturdis.access.kubernetes import errors, streams
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.errors import ClusterError
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import Ref
 from sturdis.model.render import metadata
 
-SECONDS = 60.0
+SCRIPT_TIMEOUT_SECONDS = 60.0
 """Timeout of `SCRIPT` in the container."""
 
 SCRIPT = r"""cd "$1/appendonlydir" 2>/dev/null || exit 0
@@ -29,17 +29,19 @@ done
 
 def find(
     cluster: Cluster, pod: Ref, container: str, folder: str = metadata.DATA_FOLDER
-) -> str | Unseen:
+) -> str | Unavailable:
     """Describe the transaction that has no EXEC, or return an empty string if there is none."""
     command, location = ("sh", "-c", SCRIPT, "sh", folder), ""
     # Check twice, because a transaction that is still being written also looks open.
     for _attempt in range(2):
         try:
-            result = streams.run_program(cluster, pod, container, command, seconds=SECONDS)
+            result = streams.exec_in_pod(
+                cluster, pod, container, command, seconds=SCRIPT_TIMEOUT_SECONDS
+            )
         except ClusterError as error:
-            return errors.because(error)
+            return errors.to_unavailable(error)
         if result.err:
-            return Unseen(result.err.decode(errors="replace").strip())
+            return Unavailable(result.err.decode(errors="replace").strip())
         previous_location, location = (
             location,
             result.out.decode(errors="replace").partition("\n")[0],

@@ -3,10 +3,10 @@
 from collections.abc import Collection, Iterator
 
 from sturdis.model.manifests import Manifest
-from sturdis.model.render.metadata import MANAGER
+from sturdis.model.render.metadata import FIELD_MANAGER
 
 TRACKING_ID = "argocd.argoproj.io/tracking-id"
-INSTANCE = "app.kubernetes.io/instance"
+INSTANCE_LABEL = "app.kubernetes.io/instance"
 """The annotation and the label by which Argo CD tracks an Application's objects."""
 
 ARGO_MANAGERS = ("argocd-controller", "argocd-application-controller")
@@ -16,20 +16,22 @@ FLUX_LABELS = ("kustomize.toolkit.fluxcd.io/name", "helm.toolkit.fluxcd.io/name"
 HELM_RELEASE = "meta.helm.sh/release-name"
 
 
-def is_ours(manifest: Manifest) -> bool:
+def is_managed_by_sturdis(manifest: Manifest) -> bool:
     """Return whether Sturdis has applied this object."""
     entries = manifest["metadata"].get("managedFields") or ()
-    return any(entry["manager"] == MANAGER and entry["operation"] == "Apply" for entry in entries)
+    return any(
+        entry["manager"] == FIELD_MANAGER and entry["operation"] == "Apply" for entry in entries
+    )
 
 
-def owners(manifest: Manifest) -> list[str]:
+def get_other_managers(manifest: Manifest) -> list[str]:
     """Return the other field managers, except those that only write the status."""
     entries = manifest["metadata"].get("managedFields") or ()
     managers = (entry["manager"] for entry in entries if not entry.get("subresource"))
-    return list(dict.fromkeys(name for name in managers if name != MANAGER))
+    return list(dict.fromkeys(name for name in managers if name != FIELD_MANAGER))
 
 
-def controller(manifest: Manifest) -> str:
+def get_controller(manifest: Manifest) -> str:
     """Return the controller that owns an object and would revert changes; empty if none."""
     for owner in manifest["metadata"].get("ownerReferences") or ():
         if owner.get("controller"):
@@ -37,29 +39,29 @@ def controller(manifest: Manifest) -> str:
     return ""
 
 
-def helm_release(manifest: Manifest) -> str:
+def get_helm_release(manifest: Manifest) -> str:
     """Return the Helm release that an object belongs to; empty if none."""
     return str((manifest["metadata"].get("annotations") or {}).get(HELM_RELEASE, ""))
 
 
-def git_keeper(manifest: Manifest, applications: Collection[str]) -> str:
+def detect_gitops_tool(manifest: Manifest, applications: Collection[str]) -> str:
     """Return the GitOps tool that would revert changes to an object; empty if none is known.
 
     Args:
         manifest: The object.
         applications: Names of Argo CD's Applications.
     """
-    return next(_git_keepers(manifest, applications), "")
+    return next(_iter_gitops_tools(manifest, applications), "")
 
 
-def _git_keepers(manifest: Manifest, applications: Collection[str]) -> Iterator[str]:
+def _iter_gitops_tools(manifest: Manifest, applications: Collection[str]) -> Iterator[str]:
     meta = manifest["metadata"]
     labels, annotations = meta.get("labels") or {}, meta.get("annotations") or {}
     managers = {field["manager"] for field in meta.get("managedFields") or ()}
     if tracking := annotations.get(TRACKING_ID):
         yield f"Argo CD, Application {tracking.partition(':')[0]}"
-    if labels.get(INSTANCE) in applications:
-        yield f"Argo CD, Application {labels[INSTANCE]}"
+    if labels.get(INSTANCE_LABEL) in applications:
+        yield f"Argo CD, Application {labels[INSTANCE_LABEL]}"
     if managers.intersection(ARGO_MANAGERS):
         yield "Argo CD"
     for label in FLUX_LABELS:

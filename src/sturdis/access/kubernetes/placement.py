@@ -6,7 +6,7 @@ from sturdis.model.commands import Commands
 from sturdis.model.render.sentinel_conf import QUORUM
 
 
-def quorum_on_one_node(nodes: Mapping[str, str], commands: Commands) -> tuple[str, str] | None:
+def check_quorum_placement(nodes: Mapping[str, str], commands: Commands) -> tuple[str, str] | None:
     """Return evidence and advice if a quorum of pods shares one node, else None.
 
     Args:

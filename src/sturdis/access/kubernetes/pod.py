@@ -7,39 +7,46 @@ from dataclasses import dataclass
 from sturdis.access.kubernetes import errors, streams
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.access.kubernetes.pod_problems import container_statuses
-from sturdis.access.kubernetes.streams import ProgramResult
+from sturdis.access.kubernetes.streams import ExecResult
 from sturdis.errors import AccessError, ClusterError, suppress_codes
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Machine, NotVisible, PingFromPod, Unseen, commit_room, meminfo_sum
+from sturdis.model.facts import (
+    HostFacts,
+    NotVisible,
+    PingFromPod,
+    Unavailable,
+    compute_commit_headroom,
+    meminfo_sum,
+)
 from sturdis.model.manifests import EVENT, NAMESPACE, POD, SECRET, Manifest, Ref
 from sturdis.model.render import metadata
 from sturdis.model.render.objects import ClusterDeployment
-from sturdis.model.render.redis_conf import OWNERS, STURDIS
+from sturdis.model.render.redis_conf import SECRET_KEY_OWNERS, STURDIS_USER
 from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import Spec
 from sturdis.text.units import parse_bytes
 
-LOOK_SECONDS = 30.0
-"""Timeout of `SCRIPT` in the pod."""
+INSPECT_TIMEOUT_SECONDS = 30.0
+"""Timeout of `INSPECT_SCRIPT` in the pod."""
 
-PING_SECONDS = 12
+PING_TIMEOUT_SECONDS = 12
 """Timeout of the script's PING. It allows for lost DNS packets, which cost 5 s each."""
 
-ROUTED_SECONDS = 4
+CONNECT_RETRY_SECONDS = 4
 """How long a refused connection is retried: a Service routes to a ready pod with some delay."""
 
-KIBI = 1024
+BYTES_PER_KIB = 1024
 
 UNLIMITED = 2**62
 """In cgroup v1, a memory limit of at least this many bytes means that there is none."""
 
-ASK = f"""\
+PING_SCRIPT = f"""\
 cli=$(command -v redis-cli || command -v valkey-cli)
 echo "resolved $(getent hosts "$1" 2>/dev/null | head -n 1 | cut -d ' ' -f 1)"
 port=${{3:-{REDIS_PORT}}}
-left={ROUTED_SECONDS}
+left={CONNECT_RETRY_SECONDS}
 while
-  reply=$(timeout {PING_SECONDS} "$cli" -h "$1" -p "$port" ping 2>&1 | head -n 1)
+  reply=$(timeout {PING_TIMEOUT_SECONDS} "$cli" -h "$1" -p "$port" ping 2>&1 | head -n 1)
   [ "${{reply%Connection refused}}" != "$reply" ] && [ $((left -= 1)) -ge 0 ]
 do sleep 1; done
 echo "reply $reply"
@@ -49,7 +56,7 @@ echo "reply $reply"
 redis-cli takes the password from REDISCLI_AUTH.
 """
 
-SCRIPT = (
+INSPECT_SCRIPT = (
     """\
 read_first() { for file; do if [ -r "$file" ]; then head -n 1 "$file"; return; fi; done; }
 echo "limit $(read_first /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes)"
@@ -58,20 +65,20 @@ echo "huge_pages $(read_first /sys/kernel/mm/transparent_hugepage/enabled)"
 echo "disk $(stat -f -c '%a %S' "$2" 2>&1)"
 while read -r name number _unit; do echo "memory.${name%:} $number"; done < /proc/meminfo
 """
-    + ASK
+    + PING_SCRIPT
 )
-"""A script that prints memory and disk facts, then runs `ASK`. $2 is the data folder."""
+"""A script that prints memory and disk facts, then runs `PING_SCRIPT`. $2 is the data folder."""
 
 
 @dataclass(frozen=True)
 class PodView:
     """Facts gathered inside a pod: its memory and disk, and the result of a PING."""
 
-    machine: Machine
+    machine: HostFacts
     asked: PingFromPod
 
 
-def look_from_pod(
+def inspect_from_pod(
     cluster: Cluster,
     pod: Manifest,
     ref: Ref,
@@ -80,7 +87,7 @@ def look_from_pod(
     folder: str,
     host: str,
     port: int = REDIS_PORT,
-) -> PodView | Unseen:
+) -> PodView | Unavailable:
     """Read memory and disk facts inside a container, and send PING to `host` from there.
 
     Args:
@@ -92,55 +99,57 @@ def look_from_pod(
         host: The address for clients.
         port: Its port.
     """
-    command = ["sh", "-c", SCRIPT, "sh", host, folder, str(port)]
+    command = ["sh", "-c", INSPECT_SCRIPT, "sh", host, folder, str(port)]
     try:
-        result = streams.run_program(cluster, ref, container, command, seconds=LOOK_SECONDS)
+        result = streams.exec_in_pod(
+            cluster, ref, container, command, seconds=INSPECT_TIMEOUT_SECONDS
+        )
     except ClusterError as error:
-        return errors.because(error)
-    return read(result, pod, container)
+        return errors.to_unavailable(error)
+    return parse_inspect_output(result, pod, container)
 
 
-def read(ran: ProgramResult, pod: Manifest, container: str) -> PodView | Unseen:
-    """Parse the output of `SCRIPT` in a container of `pod`."""
+def parse_inspect_output(ran: ExecResult, pod: Manifest, container: str) -> PodView | Unavailable:
+    """Parse the output of `INSPECT_SCRIPT` in a container of `pod`."""
     output = dict(
         line.split(" ", 1) for line in ran.out.decode(errors="replace").splitlines() if " " in line
     )
     if "reply" not in output:
-        return Unseen(
+        return Unavailable(
             f"the shell in the container failed: {ran.err.decode(errors='replace').strip()}"
         )
-    return PodView(_machine(output, pod, container), read_answer(output))
+    return PodView(_parse_machine(output, pod, container), parse_ping_output(output))
 
 
-def read_answer(output: Mapping[str, str]) -> PingFromPod:
-    """Parse the output of `ASK`, given as a mapping keyed by the first word of each line."""
-    reply = output.get("reply", "").strip() or f"no reply within {PING_SECONDS}s"
+def parse_ping_output(output: Mapping[str, str]) -> PingFromPod:
+    """Parse the output of `PING_SCRIPT`, given as a mapping keyed by the first word of each line."""
+    reply = output.get("reply", "").strip() or f"no reply within {PING_TIMEOUT_SECONDS}s"
     return PingFromPod(reply, output.get("resolved", "").strip())
 
 
-def _machine(output: Mapping[str, str], pod: Manifest, container: str) -> Machine:
+def _parse_machine(output: Mapping[str, str], pod: Manifest, container: str) -> HostFacts:
     memory = {
-        name.removeprefix("memory."): int(number) * KIBI
+        name.removeprefix("memory."): int(number) * BYTES_PER_KIB
         for name, number in output.items()
         if name.startswith("memory.") and number.isdecimal()
     }
-    limit, limited_by = _limit(output, pod, container, memory)
-    return Machine(
+    limit, limited_by = _find_memory_limit(output, pod, container, memory)
+    return HostFacts(
         memory_limit=limit,
         limited_by=limited_by,
         available=meminfo_sum(memory, "MemAvailable", "SwapFree"),
-        commit_room=commit_room(memory),
+        commit_room=compute_commit_headroom(memory),
         overcommit=output.get("overcommit", "").strip()
-        or Unseen("cannot read vm.overcommit_memory"),
-        huge_pages=_huge_pages(output.get("huge_pages", "")),
-        disk_free=_disk_free(output.get("disk", "")),
+        or Unavailable("cannot read vm.overcommit_memory"),
+        huge_pages=_parse_huge_pages(output.get("huge_pages", "")),
+        disk_free=_parse_disk_free(output.get("disk", "")),
         old_snapshot=NotVisible("the data directory in the pod was not checked"),
     )
 
 
-def _limit(
+def _find_memory_limit(
     output: Mapping[str, str], pod: Manifest, container: str, memory: Mapping[str, int]
-) -> tuple[int | Unseen, str]:
+) -> tuple[int | Unavailable, str]:
     """Return the lowest memory limit: of the node, the cgroup, or the container's resources."""
     limits: list[tuple[int, str]] = []
     if "MemTotal" in memory:
@@ -152,23 +161,25 @@ def _limit(
         limit = candidate.get("resources", {}).get("limits", {}).get("memory")
         if candidate["name"] == container and limit:
             limits.append((parse_bytes(limit), "the container's limit"))
-    return min(limits) if limits else (Unseen("no MemTotal in /proc/meminfo"), "")
+    return min(limits) if limits else (Unavailable("no MemTotal in /proc/meminfo"), "")
 
 
-def _huge_pages(content: str) -> str | Unseen | NotVisible:
+def _parse_huge_pages(content: str) -> str | Unavailable | NotVisible:
     if not content.strip():
         return NotVisible("/sys/kernel/mm is not visible in the container")
-    return content.partition("[")[2].partition("]")[0] or Unseen(f"unexpected content: {content}")
+    return content.partition("[")[2].partition("]")[0] or Unavailable(
+        f"unexpected content: {content}"
+    )
 
 
-def _disk_free(output: str) -> int | Unseen:
-    match whole_numbers(output):
+def _parse_disk_free(output: str) -> int | Unavailable:
+    match parse_integers(output):
         case blocks, size:
             return blocks * size
-    return Unseen(f"stat -f: {output.strip()}")
+    return Unavailable(f"stat -f: {output.strip()}")
 
 
-def whole_numbers(shown: str) -> Sequence[int]:
+def parse_integers(shown: str) -> Sequence[int]:
     """Return the numbers in a line; an empty list if it contains anything else."""
     words = shown.split()
     return [int(word) for word in words] if all(word.isdecimal() for word in words) else []
@@ -198,7 +209,7 @@ def find_pod(cluster: Cluster, place: ClusterDeployment) -> Manifest:
     )
 
 
-def login(cluster: Cluster, spec: Spec, password: str | None) -> str | ClusterError | None:
+def read_password(cluster: Cluster, spec: Spec, password: str | None) -> str | ClusterError | None:
     """Return the password of the ACL user `sturdis`; None if the deployment has none.
 
     If the Secret cannot be read, the error is returned instead of raised.
@@ -214,13 +225,13 @@ def login(cluster: Cluster, spec: Spec, password: str | None) -> str | ClusterEr
     if secret is None or password is not None:
         return password
     try:
-        return secret_password(cluster, secret, spec.namespace, metadata.STURDIS_KEY)
+        return read_secret_password(cluster, secret, spec.namespace, metadata.STURDIS_KEY)
     except ClusterError as error:
         return error
 
 
-def secret_password(cluster: Cluster, secret: str, namespace: str, key: str) -> str:
-    """Return the password under `key`, one of `OWNERS`, in a Secret.
+def read_secret_password(cluster: Cluster, secret: str, namespace: str, key: str) -> str:
+    """Return the password under `key`, one of `SECRET_KEY_OWNERS`, in a Secret.
 
     Raises:
         ClusterError: The user may not read the Secret; or `cluster.secret`: it does not exist, or
@@ -233,13 +244,13 @@ def secret_password(cluster: Cluster, secret: str, namespace: str, key: str) -> 
         return base64.b64decode(encoded).decode(errors="surrogateescape")
     raise ClusterError(
         "cluster.secret",
-        f"{ref} has no password for the user {OWNERS[key].name}",
+        f"{ref} has no password for the user {SECRET_KEY_OWNERS[key].name}",
         why=f"the key {key} is missing" if manifest else "the Secret does not exist",
         do=f"run this command to see how to create it:\n  {cluster.commands.sturdis('apply')}",
     )
 
 
-def denied(
+def access_denied_error(
     place: ClusterDeployment,
     pod: Manifest,
     spec: Spec,
@@ -260,7 +271,7 @@ def denied(
     """
     secret = spec.access.password_secret
     if given:
-        what = f"the server in {place.pod} rejected the password for the user {STURDIS.name}"
+        what = f"the server in {place.pod} rejected the password for the user {STURDIS_USER.name}"
         advice = (
             f"use the password that the pod was started with, from the key {metadata.STURDIS_KEY} "
             "of its Secret"
@@ -271,14 +282,14 @@ def denied(
             "a Secret"
         )
         advice = "set access.passwordSecret in sturdis.yaml, or pass --password-file FILE"
-    elif not _knows_passwords(pod, place.container):
+    elif not _has_password_env(pod, place.container):
         what = f"{place.pod} was started without the passwords in secret/{secret}"
         advice = f"restart it with those passwords:\n  {commands.sturdis('apply')}"
     else:
         what = (
             f"{place.pod} was started with a different password than the one now in secret/{secret}"
         )
-        why += f" (user {STURDIS.name}, Secret key {metadata.STURDIS_KEY})"
+        why += f" (user {STURDIS_USER.name}, Secret key {metadata.STURDIS_KEY})"
         delete = commands.kubectl("delete", "pod", place.pod.name)
         advice = (
             "when a restart is acceptable, delete the pod so that it restarts with the Secret's "
@@ -288,9 +299,9 @@ def denied(
     return AccessError("access.denied", what, why=why, do=advice)
 
 
-def _knows_passwords(pod: Manifest, container: str) -> bool:
+def _has_password_env(pod: Manifest, container: str) -> bool:
     return any(
-        variable["name"] == STURDIS.variable
+        variable["name"] == STURDIS_USER.variable
         for candidate in pod["spec"]["containers"]
         for variable in candidate.get("env") or ()
         if candidate["name"] == container
@@ -300,11 +311,11 @@ def _knows_passwords(pod: Manifest, container: str) -> bool:
 LOG_LINES = 20
 """Number of log lines read to explain why a container exited."""
 
-LAST_LINES = 2000
+SERVER_LOG_LINES = 2000
 """Number of lines read from a running server's log (about 250 kB)."""
 
 
-def events(cluster: Cluster, namespace: str) -> Sequence[Manifest]:
+def list_events(cluster: Cluster, namespace: str) -> Sequence[Manifest]:
     """Return a namespace's events, or an empty tuple if access is denied.
 
     Raises:
@@ -315,7 +326,7 @@ def events(cluster: Cluster, namespace: str) -> Sequence[Manifest]:
     return ()
 
 
-def logs(cluster: Cluster, pod: Manifest) -> Mapping[str, str]:
+def read_termination_logs(cluster: Cluster, pod: Manifest) -> Mapping[str, str]:
     """Return the last log lines of each container's latest terminated run, by container name.
 
     Raises:
@@ -325,11 +336,13 @@ def logs(cluster: Cluster, pod: Manifest) -> Mapping[str, str]:
     for status in container_statuses(pod):
         ended_now = "terminated" in (status.get("state") or {})
         if ended_now or "terminated" in (status.get("lastState") or {}):
-            by_container[status["name"]] = log(cluster, pod, status["name"], previous=not ended_now)
+            by_container[status["name"]] = read_container_log(
+                cluster, pod, status["name"], previous=not ended_now
+            )
     return by_container
 
 
-def log(
+def read_container_log(
     cluster: Cluster,
     pod: Manifest,
     container: str,
@@ -348,7 +361,7 @@ def log(
     return ""
 
 
-def nodes_of_servers(cluster: Cluster, spec: Spec) -> dict[str, str]:
+def get_server_nodes(cluster: Cluster, spec: Spec) -> dict[str, str]:
     """Return the node of each scheduled server pod, by the pod's name.
 
     Raises:

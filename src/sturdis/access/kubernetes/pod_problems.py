@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from sturdis.model import servers
 from sturdis.model.commands import Commands
-from sturdis.model.manifests import Manifest, claims_of
+from sturdis.model.manifests import Manifest, get_claim_names
 from sturdis.model.render import metadata, workload
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import counted
+from sturdis.text.units import pluralize
 
 
-class LogMeaning(Struct, frozen=True):
+class LogDiagnosis(Struct, frozen=True):
     """The reason a process exited, and the suggested fix."""
 
     why: str
@@ -24,53 +24,55 @@ class LogMeaning(Struct, frozen=True):
     """Whether `why` is a complete explanation, so the log lines can be omitted."""
 
 
-OURS = re.compile(r"^error\[(?P<code>[a-z_.]+)\]: (?P<what>.*)$", re.MULTILINE)
-WHY = re.compile(r"^(?:why: +|  Reason: )(?P<text>.*)$", re.MULTILINE)
-DO = re.compile(r"^(?:do: +|  Fix: ?)(?P<text>.*(?:\n  .*)*)$", re.MULTILINE)
+STURDIS_ERROR_PATTERN = re.compile(r"^error\[(?P<code>[a-z_.]+)\]: (?P<what>.*)$", re.MULTILINE)
+REASON_PATTERN = re.compile(r"^(?:why: +|  Reason: )(?P<text>.*)$", re.MULTILINE)
+ADVICE_PATTERN = re.compile(r"^(?:do: +|  Fix: ?)(?P<text>.*(?:\n  .*)*)$", re.MULTILINE)
 """The parts of an error in a pod's log: from its scripts (`why:`, `do:`), or from Sturdis."""
 
 REPAIR_GUIDE = "see docs/repair.md#on-kubernetes"
 
-REPAIR_IN_SCRIPTS = re.compile(r"\w+ repair \(\S+\.md,? on Kubernetes\)")
+REPAIR_HINT_PATTERN = re.compile(r"\w+ repair \(\S+\.md,? on Kubernetes\)")
 """Matches the pod scripts' repair hint, which could be mistaken for a command line."""
 
-OFFLINE_IN_SCRIPTS = re.compile(
+OFFLINE_HINT_PATTERN = re.compile(
     r": (kubectl .* --replicas 0), mount its claim (\S+) in a pod of your own, and scale to (\d+) "
     r"afterwards"
 )
 """Matches the pod scripts' instructions for accessing the volume offline."""
 
-OFFLINE = (
+OFFLINE_HINT_TEMPLATE = (
     r"\nTo work on the files, first stop the server:\n  \1\n"
     r"Then mount PVC \2 in a separate pod. When you are done, scale the StatefulSet back to \3"
 )
 
-BAD_END = re.compile(r"(?:Bad file format|Unexpected end of file) reading the append only file")
+CORRUPT_AOF_PATTERN = re.compile(
+    r"(?:Bad file format|Unexpected end of file) reading the append only file"
+)
 """Matches the log message for a truncated, zero-filled or otherwise corrupt AOF."""
 
-AUTOMATIC_REPAIR = (
+AUTO_REPAIR_ADVICE = (
     "if the server stopped because of a crash or a power failure, the file may only end in an "
     "incomplete write or in zero bytes. `profile: full` repairs that automatically at startup, and "
     "leaves a file with any other damage unchanged. Set it in sturdis.yaml, and deploy the change"
 )
 
-KNOWN_LINES: tuple[tuple[str, LogMeaning], ...] = (
+KNOWN_LOG_PATTERNS: tuple[tuple[str, LogDiagnosis], ...] = (
     (
         r"No space left on device",
-        LogMeaning(
+        LogDiagnosis(
             "the volume is full", "expand the volume, or delete files that do not belong on it"
         ),
     ),
     (
         r"Can't handle RDB format version",
-        LogMeaning(
+        LogDiagnosis(
             "the data was written by a newer server version than the one in this image",
             "set engine.image to the version that wrote the data, or a newer one",
         ),
     ),
     (
-        servers.LOADING_FAILED,
-        LogMeaning(
+        servers.LOAD_FAILURE_PATTERN,
+        LogDiagnosis(
             "the append-only file is damaged",
             (
                 f"recover as much as possible with `{sturdis()} repair` ({REPAIR_GUIDE}). Do not "
@@ -80,42 +82,42 @@ KNOWN_LINES: tuple[tuple[str, LogMeaning], ...] = (
     ),
     (
         r"Can't open or create append-only dir|(?:/data|AOF|append.only).*(?:denied|Read-only)",
-        LogMeaning(
+        LogDiagnosis(
             "the server does not have permission to write to its volume",
             "make the volume writable for group 999. Its storage driver must support fsGroup",
         ),
     ),
     (
         r"FATAL CONFIG FILE ERROR|Bad directive or wrong number of arguments",
-        LogMeaning(
+        LogDiagnosis(
             "the server rejected its configuration",
             "set engine.image to Redis 7.0 or newer, or to Valkey",
         ),
     ),
     (
         r"Could not create server TCP listening socket|Failed listening on port",
-        LogMeaning(
+        LogDiagnosis(
             "the server cannot listen on its port",
             "check whether a second server is running in the pod",
         ),
     ),
     (
         r"exec format error",
-        LogMeaning(
+        LogDiagnosis(
             "the image was built for a different CPU architecture than the node",
             "set engine.image to an image for the node's architecture",
         ),
     ),
     (
         r"redis-server: (?:command )?not found|valkey-server: (?:command )?not found",
-        LogMeaning(
+        LogDiagnosis(
             "the image does not contain the configured server binary",
             "make sure that engine.kind matches engine.image",
         ),
     ),
     (
         r"WRONGPASS|NOAUTH",
-        LogMeaning(
+        LogDiagnosis(
             "the server rejected the password",
             (
                 "if the Secret changed after the pod started, delete the pod so that it restarts "
@@ -125,7 +127,7 @@ KNOWN_LINES: tuple[tuple[str, LogMeaning], ...] = (
     ),
     (
         r"Out Of Memory allocating|Cannot allocate memory",
-        LogMeaning("the server ran out of memory", "increase memory.limit in sturdis.yaml"),
+        LogDiagnosis("the server ran out of memory", "increase memory.limit in sturdis.yaml"),
     ),
 )
 """Log patterns and their meanings. The first match wins.
@@ -134,39 +136,43 @@ They come from Redis 7.0 to 8.0, Valkey 8.1 to 9.1, sh, and container runtimes.
 """
 
 
-def log_meaning(log: str) -> LogMeaning | None:
+def diagnose_log(log: str) -> LogDiagnosis | None:
     """Diagnose an exit from the last log lines, or return None if the cause is unknown."""
-    script_errors = list(OURS.finditer(log))
+    script_errors = list(STURDIS_ERROR_PATTERN.finditer(log))
     if script_errors:
         message = log[script_errors[-1].start() :]
-        why, advice = WHY.search(message), DO.search(message)
+        why, advice = REASON_PATTERN.search(message), ADVICE_PATTERN.search(message)
         what = script_errors[-1]["what"]
-        return LogMeaning(
+        return LogDiagnosis(
             f"{what}: {why['text']}" if why else what,
-            _logged_advice(advice["text"])
+            _rewrite_logged_advice(advice["text"])
             if advice
             else f"check the deployment for details:\n  {sturdis()} verify",
             is_complete=True,
         )
-    return next((diagnosis for line, diagnosis in KNOWN_LINES if re.search(line, log)), None)
+    return next((diagnosis for line, diagnosis in KNOWN_LOG_PATTERNS if re.search(line, log)), None)
 
 
-def _logged_advice(text: str) -> str:
-    advice = OFFLINE_IN_SCRIPTS.sub(OFFLINE, text.replace("\n  ", "\n").strip("\n"))
-    return REPAIR_IN_SCRIPTS.sub(lambda _: f"`{sturdis()} repair` ({REPAIR_GUIDE})", advice)
+def _rewrite_logged_advice(text: str) -> str:
+    advice = OFFLINE_HINT_PATTERN.sub(OFFLINE_HINT_TEMPLATE, text.replace("\n  ", "\n").strip("\n"))
+    return REPAIR_HINT_PATTERN.sub(lambda _: f"`{sturdis()} repair` ({REPAIR_GUIDE})", advice)
 
 
-NOT_PULLED = ("ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull")
-NOT_MADE = ("CreateContainerConfigError", "CreateContainerError", "RunContainerError")
+IMAGE_PULL_ERRORS = ("ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull")
+CONTAINER_CREATE_ERRORS = (
+    "CreateContainerConfigError",
+    "CreateContainerError",
+    "RunContainerError",
+)
 """The kubelet's waiting reasons when an image cannot be pulled, or a container not created.
 
 See images/types.go and container/sync_result.go in the kubelet's source.
 """
 
-KILLED = 137
+SIGKILL_EXIT_CODE = 137
 """128 + SIGKILL, sent by the kernel or the kubelet."""
 
-LINES_SHOWN = 6
+MAX_LOG_LINES_SHOWN = 6
 """Maximum number of log lines that are shown."""
 
 
@@ -184,7 +190,7 @@ class DeploymentState(Struct, frozen=True):
     """The archiver's newest pod."""
 
 
-class Trouble(Struct, frozen=True):
+class DeploymentProblem(Struct, frozen=True):
     """A problem that prevents a deployment from accepting connections."""
 
     about: str
@@ -195,23 +201,23 @@ class Trouble(Struct, frozen=True):
     do: str
 
 
-def troubles(state: DeploymentState, commands: Commands) -> tuple[Trouble, ...]:
+def find_problems(state: DeploymentState, commands: Commands) -> tuple[DeploymentProblem, ...]:
     """Return the problems that block a deployment, root cause first."""
-    return tuple(dict.fromkeys(_troubles(state, commands)))
+    return tuple(dict.fromkeys(_iter_problems(state, commands)))
 
 
-def _troubles(state: DeploymentState, commands: Commands) -> Iterator[Trouble]:
+def _iter_problems(state: DeploymentState, commands: Commands) -> Iterator[DeploymentProblem]:
     if state.pod is None:
-        yield from _not_created(state, commands)
+        yield from _diagnose_missing_pod(state, commands)
     elif not _is_owned(state, state.pod):
-        yield from _not_adopted(state, state.pod, commands)
-    yield from _claim_troubles(state, commands)
+        yield from _diagnose_unadopted_pod(state, state.pod, commands)
+    yield from _diagnose_claim(state, commands)
     if state.pod is not None:
-        yield from _scheduling_troubles(state, state.pod, commands)
-        yield from _volume_troubles(state, state.pod, commands)
-        yield from _restore_troubles(state, state.pod, commands)
+        yield from _diagnose_scheduling(state, state.pod, commands)
+        yield from _diagnose_volumes(state, state.pod, commands)
+        yield from _diagnose_restore(state, state.pod, commands)
         for status in container_statuses(state.pod):
-            yield from _container_troubles(state, state.pod, status, commands)
+            yield from _diagnose_container(state, state.pod, status, commands)
 
 
 def container_statuses(pod: Manifest) -> Sequence[Manifest]:
@@ -224,12 +230,13 @@ def is_restoring(pod: Manifest) -> bool:
     """Return whether a pod's init container is restoring, or waiting to restore, the archive."""
     statuses = (pod.get("status") or {}).get("initContainerStatuses") or ()
     return any(
-        status["name"] == metadata.RESTORING and "running" in (status.get("state") or {})
+        status["name"] == metadata.RESTORE_CONTAINER_NAME
+        and "running" in (status.get("state") or {})
         for status in statuses
     )
 
 
-def latest(
+def find_latest_event(
     state: DeploymentState, about: Manifest | None, *reasons: str, container: str = ""
 ) -> Manifest | None:
     """Return the newest event about an object for one of these reasons, or None.
@@ -256,11 +263,13 @@ def _event_time(event: Manifest) -> str:
     return str(timestamp or event["metadata"].get("creationTimestamp") or "")
 
 
-def _not_created(state: DeploymentState, commands: Commands) -> Iterator[Trouble]:
-    event = latest(state, state.stateful_set, "FailedCreate")
+def _diagnose_missing_pod(
+    state: DeploymentState, commands: Commands
+) -> Iterator[DeploymentProblem]:
+    event = find_latest_event(state, state.stateful_set, "FailedCreate")
     if event is not None:
         events = commands.kubectl("get", "events")
-        yield Trouble(
+        yield DeploymentProblem(
             "pod",
             "the StatefulSet cannot create its pod",
             event["message"],
@@ -278,11 +287,13 @@ def _is_owned(state: DeploymentState, pod: Manifest) -> bool:
     return uid is None or any(owner.get("uid") == uid for owner in owners)
 
 
-def _not_adopted(state: DeploymentState, pod: Manifest, commands: Commands) -> Iterator[Trouble]:
+def _diagnose_unadopted_pod(
+    state: DeploymentState, pod: Manifest, commands: Commands
+) -> Iterator[DeploymentProblem]:
     name = pod["metadata"]["name"]
     if missing := _missing_labels(state, pod):
         label = commands.kubectl("label", "pod", name, "--overwrite", *missing)
-        yield Trouble(
+        yield DeploymentProblem(
             "pod",
             f"the StatefulSet cannot take over pod {name}",
             (
@@ -294,9 +305,9 @@ def _not_adopted(state: DeploymentState, pod: Manifest, commands: Commands) -> I
                 f"  {label}"
             ),
         )
-    elif event := latest(state, state.stateful_set, "FailedUpdate", "FailedCreate"):
+    elif event := find_latest_event(state, state.stateful_set, "FailedUpdate", "FailedCreate"):
         delete = commands.kubectl("delete", "pod", name)
-        yield Trouble(
+        yield DeploymentProblem(
             "pod",
             f"the StatefulSet cannot take over pod {name}",
             event["message"],
@@ -312,46 +323,46 @@ def _missing_labels(state: DeploymentState, pod: Manifest) -> list[str]:
     """Return the labels that a pod needs to be adopted, if it has no owner and has the claim."""
     if state.stateful_set is None or state.claim is None or pod["metadata"].get("ownerReferences"):
         return []
-    if state.claim["metadata"]["name"] not in claims_of(pod["spec"]).values():
+    if state.claim["metadata"]["name"] not in get_claim_names(pod["spec"]).values():
         return []
     labels = pod["metadata"].get("labels") or {}
     selector = state.stateful_set.get("spec", {}).get("selector", {}).get("matchLabels", {})
     return [f"{key}={value}" for key, value in selector.items() if labels.get(key) != value]
 
 
-def _claim_troubles(state: DeploymentState, commands: Commands) -> Iterator[Trouble]:
+def _diagnose_claim(state: DeploymentState, commands: Commands) -> Iterator[DeploymentProblem]:
     claim = state.claim
     if claim is None or (claim.get("status") or {}).get("phase") in {None, "Bound"}:
         return
     name, phase = claim["metadata"]["name"], claim["status"]["phase"]
     storage = claim["spec"].get("storageClassName") or "none"
-    event = latest(
+    event = find_latest_event(
         state, claim, "ProvisioningFailed", "FailedBinding", "ExternalProvisioning",
         "WaitForFirstConsumer",
     )  # fmt: skip
     describe = commands.kubectl("describe", "pvc", name)
     classes = commands.kubectl("get", "storageclass", namespace="")
     if phase == "Lost":
-        yield Trouble(
+        yield DeploymentProblem(
             "claim", f"PVC {name} has lost its volume", "the volume no longer exists",
             f"do not delete the PVC until you have found the data. Inspect it:\n  {describe}",
         )  # fmt: skip
     elif event is None:
-        yield Trouble(
+        yield DeploymentProblem(
             "claim",
             f"PVC {name} is waiting for a volume",
             f"the provisioner of class {storage} has not reported anything yet",
             f"inspect the PVC and the storage classes:\n  {describe}\n  {classes}",
         )
     elif event["reason"] == "ExternalProvisioning":
-        yield Trouble(
+        yield DeploymentProblem(
             "claim",
             f"PVC {name} is waiting for a volume",
             event["message"],
             f"check whether the provisioner of class {storage} is running, and read its log",
         )
     elif event["reason"] != "WaitForFirstConsumer":  # normal until the pod is scheduled
-        yield Trouble(
+        yield DeploymentProblem(
             "claim",
             f"cannot provision a volume for PVC {name}",
             event["message"],
@@ -359,17 +370,17 @@ def _claim_troubles(state: DeploymentState, commands: Commands) -> Iterator[Trou
         )
 
 
-def _scheduling_troubles(
+def _diagnose_scheduling(
     state: DeploymentState, pod: Manifest, commands: Commands
-) -> Iterator[Trouble]:
+) -> Iterator[DeploymentProblem]:
     conditions = (pod.get("status") or {}).get("conditions") or ()
     for condition in conditions:
         if condition["type"] != "PodScheduled" or condition["status"] == "True":
             continue
         message = condition.get("message", "")
-        if "unbound" in message and next(_claim_troubles(state, commands), None):
+        if "unbound" in message and next(_diagnose_claim(state, commands), None):
             return  # reported in more detail for the claim
-        yield Trouble(
+        yield DeploymentProblem(
             "node",
             f"cannot schedule pod {pod['metadata']['name']} on any node",
             message or condition.get("reason", "the scheduler gave no reason"),
@@ -398,14 +409,16 @@ def _scheduling_advice(message: str, commands: Commands) -> str:
     return f"check the events and the nodes:\n  {commands.kubectl('get', 'events')}\n  {describe}"
 
 
-def _volume_troubles(
+def _diagnose_volumes(
     state: DeploymentState, pod: Manifest, commands: Commands
-) -> Iterator[Trouble]:
+) -> Iterator[DeploymentProblem]:
     is_waiting = any(
         _waiting_reason(status) in {"ContainerCreating", "PodInitializing"}
         for status in container_statuses(pod)
     )
-    event = latest(state, pod, "FailedAttachVolume", "FailedMount", "FailedCreatePodSandBox")
+    event = find_latest_event(
+        state, pod, "FailedAttachVolume", "FailedMount", "FailedCreatePodSandBox"
+    )
     if not is_waiting or event is None:
         return
     advice = f"inspect the pod:\n  {commands.kubectl('describe', 'pod', pod['metadata']['name'])}"
@@ -416,24 +429,26 @@ def _volume_troubles(
             f"  {attached}\n"
             "If that node is powered off, add the out-of-service taint to it"
         )
-    yield Trouble("volumes", "the pod's volumes or network are not ready", event["message"], advice)
+    yield DeploymentProblem(
+        "volumes", "the pod's volumes or network are not ready", event["message"], advice
+    )
 
 
-def _restore_troubles(
+def _diagnose_restore(
     state: DeploymentState, pod: Manifest, commands: Commands
-) -> Iterator[Trouble]:
+) -> Iterator[DeploymentProblem]:
     if not is_restoring(pod):
         return
     name = pod["metadata"]["name"]
-    if cause := stopped_archiver(state, commands):
+    if cause := diagnose_stopped_archiver(state, commands):
         what = f"pod {name} is waiting for the backup pod, which is not running: {cause.what}"
-        yield Trouble("archiver", what, cause.why, cause.do)
+        yield DeploymentProblem("archiver", what, cause.why, cause.do)
         return
-    log = commands.kubectl("logs", name, "-c", metadata.RESTORING)
-    yield Trouble(
+    log = commands.kubectl("logs", name, "-c", metadata.RESTORE_CONTAINER_NAME)
+    yield DeploymentProblem(
         "restore",
         f"pod {name} has an empty volume, and is waiting for data from the backup",
-        f"its container {metadata.RESTORING} is running",
+        f"its container {metadata.RESTORE_CONTAINER_NAME} is running",
         (
             "keep archive.store in sturdis.yaml, or the server will start empty. Check the "
             "progress of the restore:\n"
@@ -442,14 +457,16 @@ def _restore_troubles(
     )
 
 
-def stopped_archiver(state: DeploymentState, commands: Commands) -> Trouble | None:
+def diagnose_stopped_archiver(
+    state: DeploymentState, commands: Commands
+) -> DeploymentProblem | None:
     """Return why the backup container is down, or None if it runs or the cause is unknown."""
     pod = state.archiver
     if pod is None or any(
         "running" in (status.get("state") or {}) for status in container_statuses(pod)
     ):
         return None
-    cause = next(_troubles(DeploymentState(pod=pod, events=state.events), commands), None)
+    cause = next(_iter_problems(DeploymentState(pod=pod, events=state.events), commands), None)
     if cause is None:
         return None
     if cause.about.startswith("image"):
@@ -468,16 +485,16 @@ def stopped_archiver(state: DeploymentState, commands: Commands) -> Trouble | No
     return cause
 
 
-def _container_troubles(
+def _diagnose_container(
     state: DeploymentState, pod: Manifest, status: Manifest, commands: Commands
-) -> Iterator[Trouble]:
+) -> Iterator[DeploymentProblem]:
     name, reason = status["name"], _waiting_reason(status)
     message = ((status.get("state") or {}).get("waiting") or {}).get("message", reason)
-    if reason in NOT_PULLED:
-        event = latest(state, pod, "Failed", container=name)
+    if reason in IMAGE_PULL_ERRORS:
+        event = find_latest_event(state, pod, "Failed", container=name)
         if event is not None and "pull" in event["message"]:
             message = event["message"]
-        yield Trouble(
+        yield DeploymentProblem(
             f"image {name}",
             f"cannot pull the image {status['image']} for container {name}",
             message,
@@ -486,17 +503,17 @@ def _container_troubles(
                 "permission to pull from it"
             ),
         )
-    elif reason in NOT_MADE:
-        yield Trouble(
+    elif reason in CONTAINER_CREATE_ERRORS:
+        yield DeploymentProblem(
             f"container {name}",
             f"cannot create container {name}",
             message,
             _container_advice(message, commands),
         )
     elif termination := _last_termination(status):
-        yield _crash(state, pod, status, termination=termination, commands=commands)
+        yield _diagnose_crash(state, pod, status, termination=termination, commands=commands)
     elif status.get("started") and not status.get("ready"):
-        yield from _unhealthy(state, pod, name, commands)
+        yield from _diagnose_failed_probe(state, pod, name, commands)
 
 
 def _container_advice(message: str, commands: Commands) -> str:
@@ -525,51 +542,51 @@ def _last_termination(status: Manifest) -> Manifest:
     return terminated
 
 
-def _crash(
+def _diagnose_crash(
     state: DeploymentState,
     pod: Manifest,
     status: Manifest,
     termination: Manifest,
     commands: Commands,
-) -> Trouble:
+) -> DeploymentProblem:
     name, code = status["name"], termination.get("exitCode", "?")
-    restart_note = f" ({counted(status.get('restartCount', 0), 'restart')} so far)"
+    restart_note = f" ({pluralize(status.get('restartCount', 0), 'restart')} so far)"
     log = state.logs.get(name, "")
     if termination.get("reason") == "OOMKilled":
-        return Trouble(
+        return DeploymentProblem(
             f"memory {name}",
             f"container {name} was killed because it ran out of memory{restart_note}",
             "the container reached its memory limit (OOMKilled)",
             "increase memory.limit in sturdis.yaml, or lower memory.maxmemory",
         )
-    diagnosis = log_meaning(log)
-    lines = "\n".join(log.strip().splitlines()[-LINES_SHOWN:])
+    diagnosis = diagnose_log(log)
+    lines = "\n".join(log.strip().splitlines()[-MAX_LOG_LINES_SHOWN:])
     what = f"container {name} exited with code {code}{restart_note}"
     if diagnosis is not None:
         why = f"{diagnosis.why}\n{lines}" if lines and not diagnosis.is_complete else diagnosis.why
         advice = diagnosis.do
         if (
-            BAD_END.search(lines)
+            CORRUPT_AOF_PATTERN.search(lines)
             and not diagnosis.is_complete
             and not workload.has_start_script(pod)
         ):
-            advice = f"{AUTOMATIC_REPAIR}\nOtherwise, {advice}"
-        return Trouble(f"crash {name}", what, why, advice)
-    if code == KILLED:
+            advice = f"{AUTO_REPAIR_ADVICE}\nOtherwise, {advice}"
+        return DeploymentProblem(f"crash {name}", what, why, advice)
+    if code == SIGKILL_EXIT_CODE:
         lines = lines or "the container was killed by a failed probe, or the node ran out of memory"
-    return Trouble(
+    return DeploymentProblem(
         f"crash {name}", what, lines or termination.get("reason", "the container's log is empty"),
         "read the log of the crashed container:\n  "
         + commands.kubectl("logs", pod["metadata"]["name"], "-c", name, "--previous"),
     )  # fmt: skip
 
 
-def _unhealthy(
+def _diagnose_failed_probe(
     state: DeploymentState, pod: Manifest, name: str, commands: Commands
-) -> Iterator[Trouble]:
-    event = latest(state, pod, "Unhealthy", container=name)
+) -> Iterator[DeploymentProblem]:
+    event = find_latest_event(state, pod, "Unhealthy", container=name)
     if event is not None:
-        yield Trouble(
+        yield DeploymentProblem(
             f"probe {name}",
             f"container {name} is running, but not ready",
             event["message"],

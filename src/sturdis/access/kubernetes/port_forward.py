@@ -21,25 +21,25 @@ from sturdis.access.kubernetes.api import Cluster
 from sturdis.access.kubernetes.streams import HANDSHAKE_SECONDS, READ_BYTES, Stream
 from sturdis.errors import ClusterError, MachineError
 from sturdis.model.manifests import Ref
-from sturdis.text.units import shortened
+from sturdis.text.units import truncate
 
-DATA, ERRORS = 0, 1
+DATA_CHANNEL, ERROR_CHANNEL = 0, 1
 """Channels of a forwarded port. Each starts with the port's number, in two bytes."""
 
 PORT_BYTES = 2
 
-SOCKET = "redis"
+SOCKET_FILENAME = "redis"
 
-SHORT = "/tmp"  # noqa: S108  a private folder is created in it
+FALLBACK_SOCKET_DIR = "/tmp"  # noqa: S108  a private folder is created in it
 """The fallback folder for the socket, if TMPDIR is too long for a Unix socket path."""
 
-CLOSE_SECONDS = 1.0
+CLOSE_TIMEOUT_SECONDS = 1.0
 """How long to wait for each connection to finish when closing."""
 
-ERROR_SHOWN = 200
+MAX_ERROR_LENGTH = 200
 """Kubelet errors are truncated to this many characters."""
 
-BACKLOG = 1 << 20
+MAX_BUFFER_BYTES = 1 << 20
 """Maximum bytes buffered in each direction. Reading pauses while the buffer is full."""
 
 
@@ -59,7 +59,7 @@ class PortForward(AbstractContextManager["PortForward"]):
         self._cluster = cluster
         self._pod = pod
         self._port = port
-        self._listener, self.path, self._folder = _listening()
+        self._listener, self.path, self._folder = _create_listener()
         self.refusal: ClusterError | None = None
         """Why the last connection failed; None if it was forwarded."""
         self._stop_writer, self._stop_reader = socket.socketpair()
@@ -90,7 +90,7 @@ class PortForward(AbstractContextManager["PortForward"]):
         for local, thread in list(self._connections.items()):
             with suppress(OSError):
                 local.shutdown(socket.SHUT_RDWR)
-            thread.join(CLOSE_SECONDS)
+            thread.join(CLOSE_TIMEOUT_SECONDS)
         self._listener.close()
         self._stop_reader.close()
         shutil.rmtree(self._folder, ignore_errors=True)
@@ -108,7 +108,7 @@ class PortForward(AbstractContextManager["PortForward"]):
     def _forward(self, local: socket.socket) -> None:
         try:
             with self._open_stream() as stream:
-                why = _tls_in_tls(stream) or _Pump(stream, local).run()
+                why = _check_nested_tls(stream) or _SocketRelay(stream, local).run()
             self.refusal = self._forwarding_error(why) if why else None
         except ClusterError as error:
             self.refusal = error
@@ -124,7 +124,7 @@ class PortForward(AbstractContextManager["PortForward"]):
         return ClusterError(
             "cluster.refused",
             f"cannot reach port {self._port} of {self._pod.name}",
-            why=_summary(why),
+            why=_summarize_error(why),
             do="inspect the pod:\n  "
             + self._cluster.commands.kubectl(
                 "describe", "pod", self._pod.name, namespace=self._pod.namespace
@@ -132,7 +132,7 @@ class PortForward(AbstractContextManager["PortForward"]):
         )
 
 
-def _listening() -> tuple[socket.socket, str, str]:
+def _create_listener() -> tuple[socket.socket, str, str]:
     """Return a listening socket, its path, and the new folder that it is in.
 
     Socket paths are limited to about 100 bytes, so /tmp is used if TMPDIR is too long.
@@ -141,11 +141,11 @@ def _listening() -> tuple[socket.socket, str, str]:
         MachineError: `machine.socket`.
     """
     reasons = []
-    for parent in (None, SHORT):
+    for parent in (None, FALLBACK_SOCKET_DIR):
         folder = ""
         try:
             folder = tempfile.mkdtemp(prefix="sturdis-", dir=parent)  # mode 0700
-            listener, path = system.listen_at(str(Path(folder) / SOCKET))
+            listener, path = system.listen_at(str(Path(folder) / SOCKET_FILENAME))
         except OSError as error:
             shutil.rmtree(folder, ignore_errors=True)
             reasons.append(f"{parent or 'TMPDIR'}: {error.strerror or error}")
@@ -159,14 +159,14 @@ def _listening() -> tuple[socket.socket, str, str]:
     )
 
 
-def _summary(error: str) -> str:
+def _summarize_error(error: str) -> str:
     """Return a kubelet's error without network namespaces and the addresses that it tried."""
     if "connection refused" in error:
         return "nothing is listening on that port in the pod"
-    return shortened(error, ERROR_SHOWN)
+    return truncate(error, MAX_ERROR_LENGTH)
 
 
-def _tls_in_tls(stream: Stream) -> str:
+def _check_nested_tls(stream: Stream) -> str:
     """Return an error message if the stream is TLS inside TLS (an HTTPS proxy), else empty."""
     is_secured = stream.network.get_extra_info("ssl_object") is not None
     if not is_secured or isinstance(stream.network.get_extra_info("socket"), ssl.SSLSocket):
@@ -174,7 +174,7 @@ def _tls_in_tls(stream: Stream) -> str:
     return "port forwarding is not supported through an HTTPS proxy"
 
 
-class _Pump:
+class _SocketRelay:
     """Copies bytes both ways between a stream and a local socket, in one thread."""
 
     def __init__(self, stream: Stream, local: socket.socket) -> None:
@@ -183,7 +183,7 @@ class _Pump:
         self._remote: socket.socket = stream.network.get_extra_info("socket")
         self._to_pod = bytearray()
         self._to_local = bytearray()
-        self._skip = {DATA: PORT_BYTES, ERRORS: PORT_BYTES}
+        self._skip = {DATA_CHANNEL: PORT_BYTES, ERROR_CHANNEL: PORT_BYTES}
         self._error = b""
         self._finished = False
 
@@ -203,10 +203,13 @@ class _Pump:
 
     def _step(self, selector: selectors.BaseSelector) -> None:
         is_open = not self._finished  # once a side has closed, only flush what was received
-        reads, writes = is_open and len(self._to_pod) < BACKLOG, bool(self._to_local)
-        _select_for(selector, self._local, read=reads, write=writes)
-        reads, writes = is_open and len(self._to_local) < BACKLOG, is_open and bool(self._to_pod)
-        _select_for(selector, self._remote, read=reads, write=writes)
+        reads, writes = is_open and len(self._to_pod) < MAX_BUFFER_BYTES, bool(self._to_local)
+        _update_selector(selector, self._local, read=reads, write=writes)
+        reads, writes = (
+            is_open and len(self._to_local) < MAX_BUFFER_BYTES,
+            is_open and bool(self._to_pod),
+        )
+        _update_selector(selector, self._remote, read=reads, write=writes)
         ready = {key.fileobj: events for key, events in selector.select()}
         if ready.get(self._local, 0) & selectors.EVENT_WRITE:
             del self._to_local[: self._local.send(self._to_local)]
@@ -218,13 +221,13 @@ class _Pump:
 
     def _read_local(self) -> None:
         if data := self._local.recv(READ_BYTES):
-            self._to_pod += self._stream.encode(DATA, data)
+            self._to_pod += self._stream.encode(DATA_CHANNEL, data)
         else:
             self._finished = True
             self._to_local.clear()
 
     def _read_remote(self) -> None:
-        while len(self._to_local) < BACKLOG and not self._finished:
+        while len(self._to_local) < MAX_BUFFER_BYTES and not self._finished:
             try:
                 data = self._remote.recv(READ_BYTES)
             except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
@@ -245,14 +248,14 @@ class _Pump:
         for channel, payload in messages:
             skipped = self._skip.get(channel, 0)
             self._skip[channel] = max(0, skipped - len(payload))
-            if channel == DATA:
+            if channel == DATA_CHANNEL:
                 self._to_local += payload[skipped:]
-            elif channel == ERRORS:
+            elif channel == ERROR_CHANNEL:
                 self._error += payload[skipped:]
                 self._finished |= bool(self._error)
 
 
-def _select_for(
+def _update_selector(
     selector: selectors.BaseSelector, sock: socket.socket, *, read: bool, write: bool
 ) -> None:
     """Set the events that a socket is selected for. With none, it is unregistered."""

@@ -5,31 +5,31 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from sturdis.access.kubernetes.pod_problems import (
+    DeploymentProblem,
     DeploymentState,
-    Trouble,
     container_statuses,
-    latest,
+    find_latest_event,
 )
 from sturdis.errors import ClusterError
 from sturdis.model.manifests import Manifest, is_ready
-from sturdis.text.units import shortened
+from sturdis.text.units import truncate
 
-SPARE_SECONDS = 120.0
+STARTUP_MARGIN_SECONDS = 120.0
 """Added to the startup budget: to stop the previous pod (30 s), attach the volume, pull images."""
 
 
-PATIENCE_SECONDS = 3.0
+PROBLEM_GRACE_SECONDS = 3.0
 """How long a problem must last before it is reported, since many resolve themselves."""
 
 
-class Progress(Struct, frozen=True):
+class RolloutProgress(Struct, frozen=True):
     """The progress of a deployment that is not ready yet."""
 
     seconds: float
     """Seconds since the deployment was applied."""
     stage: str
     """What the rollout is waiting for, in a few words."""
-    troubles: tuple[Trouble, ...]
+    troubles: tuple[DeploymentProblem, ...]
     """The problems that keep it from becoming ready."""
 
     def timeout_error(self, code: str, what: str, do: str) -> ClusterError:
@@ -39,24 +39,26 @@ class Progress(Struct, frozen=True):
         return ClusterError(code, what, why=why or self.stage, do=do)
 
 
-class TroubleTimer:
+class ProblemTimer:
     """Remembers when each problem first appeared, to filter out transient ones."""
 
     def __init__(self) -> None:
         self._since: dict[str, float] = {}
 
-    def filter_persistent(self, troubles: Sequence[Trouble], seconds: float) -> tuple[Trouble, ...]:
-        """Return the problems that have lasted `PATIENCE_SECONDS`; `seconds` is the time now."""
+    def filter_persistent(
+        self, troubles: Sequence[DeploymentProblem], seconds: float
+    ) -> tuple[DeploymentProblem, ...]:
+        """Return the problems that have lasted `PROBLEM_GRACE_SECONDS`; `seconds` is the time now."""
         keys = {problem.about for problem in troubles}
         self._since = {key: self._since.get(key, seconds) for key in keys}
         return tuple(
             problem
             for problem in troubles
-            if seconds - self._since[problem.about] >= PATIENCE_SECONDS
+            if seconds - self._since[problem.about] >= PROBLEM_GRACE_SECONDS
         )
 
 
-def serves(state: DeploymentState) -> bool:
+def is_serving(state: DeploymentState) -> bool:
     """Return whether a pod of the latest revision accepts connections."""
     stateful_set, pod = state.stateful_set, state.pod
     if stateful_set is None or pod is None or pod["metadata"].get("deletionTimestamp"):
@@ -69,7 +71,7 @@ def is_available(state: DeploymentState) -> bool:
 
     Before that, the sentinels may not know any replica that they could promote.
     """
-    if not serves(state) or state.stateful_set is None:
+    if not is_serving(state) or state.stateful_set is None:
         return False
     spec, status = state.stateful_set["spec"], state.stateful_set.get("status") or {}
     steady = status.get("availableReplicas", 0) >= spec.get("replicas", 1)
@@ -82,7 +84,7 @@ def is_observed(stateful_set: Manifest) -> bool:
     return bool(observed >= stateful_set["metadata"].get("generation", 1))
 
 
-def stage(state: DeploymentState) -> str:
+def describe_stage(state: DeploymentState) -> str:
     """Return what the rollout is waiting for, in a few words."""
     stateful_set, pod = state.stateful_set, state.pod
     if stateful_set is None or not is_observed(stateful_set):
@@ -93,45 +95,45 @@ def stage(state: DeploymentState) -> str:
         return "the previous pod is terminating"
     if not is_current(stateful_set, pod):
         return "the previous pod has not been replaced yet"
-    return _pod_stage(state, pod)
+    return _describe_pod_stage(state, pod)
 
 
-def _pod_stage(state: DeploymentState, pod: Manifest) -> str:
+def _describe_pod_stage(state: DeploymentState, pod: Manifest) -> str:
     claim, node = state.claim, pod["spec"].get("nodeName")
     if claim is not None and (claim.get("status") or {}).get("phase") != "Bound":
         return f"PVC {claim['metadata']['name']} is waiting for a volume"
     if not node:
         return "the pod is waiting for a node"
-    if serves(state):
+    if is_serving(state):
         return "the sentinels have not discovered all replicas yet"
-    waiting = [_container_trouble(state, pod, status) for status in container_statuses(pod)]
+    waiting = [_describe_container_stage(state, pod, status) for status in container_statuses(pod)]
     return "; ".join(filter(None, waiting)) or f"the pod is starting on {node}"
 
 
-def _container_trouble(state: DeploymentState, pod: Manifest, status: Manifest) -> str:
+def _describe_container_stage(state: DeploymentState, pod: Manifest, status: Manifest) -> str:
     """Return what one container is waiting for; empty if it is ready."""
     name, phase = status["name"], status.get("state") or {}
     if status.get("ready"):
         return ""
     if "waiting" in phase:
-        event = latest(state, pod, "Pulling", "Pulled", container=name)
+        event = find_latest_event(state, pod, "Pulling", "Pulled", container=name)
         if event is not None and event["reason"] == "Pulling":
             return f"container {name}: {event['message'].lower()}"
         return f"container {name}: {phase['waiting'].get('reason', 'waiting')}"
     if "terminated" in phase:
         return f"container {name} has exited"
-    event = latest(state, pod, "Unhealthy", container=name)
+    event = find_latest_event(state, pod, "Unhealthy", container=name)
     if status.get("started"):
         return f"container {name} is not ready"
-    why = f": {shortened(' '.join(event['message'].split()), 100)}" if event is not None else ""
+    why = f": {truncate(' '.join(event['message'].split()), 100)}" if event is not None else ""
     return f"container {name} is starting{why}"
 
 
-REVISION = "controller-revision-hash"
+REVISION_LABEL = "controller-revision-hash"
 """Label of a pod with its StatefulSet's revision."""
 
 
 def is_current(stateful_set: Manifest, pod: Manifest) -> bool:
     """Return whether a pod has the latest revision of its StatefulSet."""
-    revision = (pod["metadata"].get("labels") or {}).get(REVISION)
+    revision = (pod["metadata"].get("labels") or {}).get(REVISION_LABEL)
     return bool(revision) and revision == (stateful_set.get("status") or {}).get("updateRevision")

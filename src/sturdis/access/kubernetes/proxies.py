@@ -13,20 +13,20 @@ def from_environment(server: str, environ: Mapping[str, str]) -> str:
     """
     url = urlsplit(server)
     host, port = url.hostname or "", url.port or (443 if url.scheme == "https" else 80)
-    proxy = _variable(environ, f"{url.scheme}_proxy")
-    exempt = ["127.0.0.0/8", "::1", *_variable(environ, "no_proxy").lower().split(",")]
+    proxy = _get_env_var(environ, f"{url.scheme}_proxy")
+    exempt = ["127.0.0.0/8", "::1", *_get_env_var(environ, "no_proxy").lower().split(",")]
     if not proxy or host == "localhost":
         return ""
-    if any(_covers(entry.strip(), host, port) for entry in exempt):
+    if any(_matches_no_proxy(entry.strip(), host, port) for entry in exempt):
         return ""
     return proxy if "://" in proxy else f"http://{proxy}"
 
 
-def _variable(environ: Mapping[str, str], name: str) -> str:
+def _get_env_var(environ: Mapping[str, str], name: str) -> str:
     return environ.get(name.upper()) or environ.get(name, "")
 
 
-def _covers(entry: str, host: str, port: int) -> bool:
+def _matches_no_proxy(entry: str, host: str, port: int) -> bool:
     """Return whether an entry of NO_PROXY covers a server."""
     if entry == "*":
         return True

@@ -6,15 +6,15 @@ from msgspec import Struct
 
 from sturdis.errors import ClusterError
 from sturdis.model.commands import Commands
-from sturdis.model.manifests import Kind
-from sturdis.text.units import joined
+from sturdis.model.manifests import ResourceKind
+from sturdis.text.units import join_with_semicolons
 
 
-class Right(Struct, frozen=True):
+class Permission(Struct, frozen=True):
     """An RBAC permission."""
 
     verb: str
-    kind: Kind
+    kind: ResourceKind
     namespace: str
     """Empty for a cluster-wide permission."""
 
@@ -23,19 +23,19 @@ class Right(Struct, frozen=True):
         return f"{self.verb} {self.kind.resource}{where}"
 
 
-OLDEST = (1, 27)
+MIN_KUBERNETES_VERSION = (1, 27)
 """Oldest release that supports persistentVolumeClaimRetentionPolicy by default (feature gate
 StatefulSetAutoDeletePVC)."""
 
 
-RIGHTS_SHOWN = 8
+MAX_PERMISSIONS_SHOWN = 8
 """Maximum number of missing permissions that an error names; the rest are counted."""
 
 
-def refuse_old(version: tuple[int, int]) -> None:
+def require_supported_version(version: tuple[int, int]) -> None:
     """Raise `cluster.too_old` for an API server that would drop fields."""
-    if version < OLDEST:
-        min_version = ".".join(map(str, OLDEST))
+    if version < MIN_KUBERNETES_VERSION:
+        min_version = ".".join(map(str, MIN_KUBERNETES_VERSION))
         raise ClusterError(
             "cluster.too_old",
             f"Kubernetes {version[0]}.{version[1]} is too old",
@@ -44,7 +44,7 @@ def refuse_old(version: tuple[int, int]) -> None:
         )
 
 
-def refuse_unallowed(missing: Sequence[Right], commands: Commands) -> None:
+def require_permissions(missing: Sequence[Permission], commands: Commands) -> None:
     """Raise `cluster.forbidden` if any permission is missing, before making changes."""
     if not missing:
         return
@@ -52,7 +52,7 @@ def refuse_unallowed(missing: Sequence[Right], commands: Commands) -> None:
         "cluster.forbidden",
         f"you do not have permission to {missing[0]}",
         why="nothing was changed, because these permissions are missing: "
-        f"{joined(map(str, missing), RIGHTS_SHOWN)}",
+        f"{join_with_semicolons(map(str, missing), MAX_PERMISSIONS_SHOWN)}",
         do="ask your cluster administrator for the missing permissions. To list the ones you "
         "have, run:\n"
         f"  {commands.kubectl('auth', 'can-i', '--list')}",

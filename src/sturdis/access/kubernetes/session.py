@@ -15,24 +15,24 @@ from sturdis.access.kubernetes import errors, kubeconfig
 from sturdis.access.kubernetes.transport import Transport
 from sturdis.errors import ClusterError
 from sturdis.model.commands import Commands
-from sturdis.model.manifests import Kind, Manifest, Ref
+from sturdis.model.manifests import Manifest, Ref, ResourceKind
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-CONNECT_SECONDS = 5.0
+CONNECT_TIMEOUT_SECONDS = 5.0
 """Connection timeout, reached for example when the cluster's VPN is disconnected."""
 
-JSON = "application/json"
+JSON_CONTENT_TYPE = "application/json"
 
-ANSWER_SECONDS = 30.0
+RESPONSE_TIMEOUT_SECONDS = 30.0
 """Response timeout, which matches the maximum duration of an admission webhook."""
 
-BUSY_SECONDS = 30.0
+MAX_RETRY_SECONDS = 30.0
 """Time limit for retrying a request that the API server answers with Retry-After."""
 
 
-class Session:
+class KubeSession:
     """An HTTP client for the API server of one context.
 
     Args:
@@ -47,7 +47,7 @@ class Session:
         self.config = kubeconfig.load(context)
         self.commands = replace(commands, context=self.config.name)
         self.server = self.config.cluster.server
-        timeout = httpx2.Timeout(ANSWER_SECONDS, connect=CONNECT_SECONDS)
+        timeout = httpx2.Timeout(RESPONSE_TIMEOUT_SECONDS, connect=CONNECT_TIMEOUT_SECONDS)
         try:
             self._http = httpx2.Client(
                 base_url=self.server,
@@ -56,7 +56,7 @@ class Session:
                 trust_env=False,  # the transport reads the proxy variables, as kubectl does
             )
         except (OSError, ValueError, httpx2.InvalidURL) as error:
-            raise kubeconfig.unusable(f"server: {error}") from error
+            raise kubeconfig.kubeconfig_error(f"server: {error}") from error
         self.warnings: list[str] = []
         """Warnings from the API server, in the order received."""
         self._lock = threading.Lock()
@@ -85,7 +85,7 @@ class Session:
         """
         with self._lock:
             if self._closed.is_set():
-                raise errors.lost(
+                raise errors.connection_lost_error(
                     self.server, ConnectionError("the connection was closed by Sturdis")
                 )
             self._requests += 1
@@ -150,7 +150,13 @@ class Session:
         content = None if body is None else json.dumps(body).encode()
         headers = {} if body is None else {"Content-Type": content_type}
         response = self.send(
-            method, path(ref), verb, named or ref, params=params, content=content, headers=headers
+            method,
+            resource_path(ref),
+            verb,
+            named or ref,
+            params=params,
+            content=content,
+            headers=headers,
         )
         return self._parse_object(response, "kind")
 
@@ -198,7 +204,7 @@ class Session:
         Raises:
             ClusterError: It is refused, or not answered.
         """
-        deadline = time.monotonic() + BUSY_SECONDS
+        deadline = time.monotonic() + MAX_RETRY_SECONDS
         while True:
             try:
                 with self._track_request():
@@ -206,12 +212,12 @@ class Session:
             except httpx2.HTTPError as error:
                 raise self._transport_error(error) from error
             except (OSError, ValueError) as error:  # SSL_CERT_FILE, or a host that IDNA refuses
-                raise errors.unreachable(self.server, error, self.commands) from error
-            if (seconds := errors.retry_after(response, deadline)) is None:
+                raise errors.unreachable_error(self.server, error, self.commands) from error
+            if (seconds := errors.get_retry_delay(response, deadline)) is None:
                 break
             logger.debug("retrying in %ds, as the API server asks", seconds)
             self._closed.wait(seconds)
-        self.warnings += map(_warning, response.headers.get_list("Warning"))
+        self.warnings += map(_parse_warning_header, response.headers.get_list("Warning"))
         if response.is_error:
             raise self._rejected_error(response, verb, what)
         return response
@@ -224,12 +230,12 @@ class Session:
         Raises:
             ClusterError: It is refused, or breaks off.
         """
-        limit = httpx2.Timeout(seconds + ANSWER_SECONDS, connect=CONNECT_SECONDS)
-        deadline = time.monotonic() + BUSY_SECONDS
+        limit = httpx2.Timeout(seconds + RESPONSE_TIMEOUT_SECONDS, connect=CONNECT_TIMEOUT_SECONDS)
+        deadline = time.monotonic() + MAX_RETRY_SECONDS
         try:
             while True:
-                with self.stream(path(ref), params=params, timeout=limit) as response:
-                    if (pause := errors.retry_after(response, deadline)) is None:
+                with self.stream(resource_path(ref), params=params, timeout=limit) as response:
+                    if (pause := errors.get_retry_delay(response, deadline)) is None:
                         yield from self._iter_response_lines(response, verb, ref)
                         return
                 logger.debug("retrying in %ds, as the API server asks", pause)
@@ -241,14 +247,14 @@ class Session:
         if response.is_error:
             response.read()
             raise self._rejected_error(response, verb, ref)
-        if not response.headers.get("Content-Type", "").startswith(JSON):
+        if not response.headers.get("Content-Type", "").startswith(JSON_CONTENT_TYPE):
             raise self._not_api_server_error(response)
         yield from response.iter_lines()
 
     def _transport_error(self, error: httpx2.HTTPError) -> ClusterError:
         if isinstance(error, httpx2.ConnectError | httpx2.ConnectTimeout):
-            return errors.unreachable(self.server, error, self.commands)
-        return errors.lost(self.server, error)
+            return errors.unreachable_error(self.server, error, self.commands)
+        return errors.connection_lost_error(self.server, error)
 
     def _rejected_error(
         self, response: httpx2.Response, verb: str, what: Ref | str
@@ -258,24 +264,26 @@ class Session:
         except ValueError:
             payload = {}
         status = payload if isinstance(payload, dict) else {}
-        return errors.refused(
+        return errors.request_rejected_error(
             status=response.status_code, answer=status, verb=verb, what=what, commands=self.commands
         )
 
 
-def root(kind: Kind) -> str:
+def api_root_path(kind: ResourceKind) -> str:
     """Return the path of a kind's group and version."""
     return f"/apis/{kind.group}/{kind.version}" if kind.group else f"/api/{kind.version}"
 
 
-def path(ref: Ref) -> str:
+def resource_path(ref: Ref) -> str:
     """Return the API path of an object, or of its collection if `ref` has no name."""
     namespace_path = f"/namespaces/{ref.namespace}" if ref.namespace and ref.kind.namespaced else ""
     name = f"/{ref.name}" if ref.name else ""
-    return f"{root(ref.kind)}{namespace_path}/{ref.kind.plural}{name}"
+    return f"{api_root_path(ref.kind)}{namespace_path}/{ref.kind.plural}{name}"
 
 
-def selecting(labels: Mapping[str, str] | None, fields: Mapping[str, str] | None) -> dict[str, str]:
+def build_selector_params(
+    labels: Mapping[str, str] | None, fields: Mapping[str, str] | None
+) -> dict[str, str]:
     """Return the label and field selector parameters of a list or watch."""
 
     def format_selector(table: Mapping[str, str]) -> str:
@@ -288,6 +296,6 @@ def selecting(labels: Mapping[str, str] | None, fields: Mapping[str, str] | None
     return {key: value for key, value in selectors.items() if value}
 
 
-def _warning(header: str) -> str:
+def _parse_warning_header(header: str) -> str:
     """Return the text of a header such as `299 - "text"`."""
     return header.partition(' "')[2].rstrip('"').replace('\\"', '"') or header

@@ -89,14 +89,14 @@ def open_stream(
     where = f"pods/{part} of {pod.name}"
     try:
         with cluster.stream(
-            f"{session.path(pod)}/{part}",
+            f"{session.resource_path(pod)}/{part}",
             params=list(params),
-            headers=_handshake(),
+            headers=_build_handshake_headers(),
             timeout=HANDSHAKE_SECONDS,
         ) as response:
             if response.status_code != HTTPStatus.SWITCHING_PROTOCOLS:
-                reply = _parsed(response.read())
-                raise errors.refused(
+                reply = _parse_error_body(response.read())
+                raise errors.request_rejected_error(
                     status=response.status_code,
                     answer=reply,
                     verb="get",
@@ -105,10 +105,10 @@ def open_stream(
                 )
             yield Stream(response.extensions["network_stream"], Connection(ConnectionType.CLIENT))
     except httpx2.TransportError as error:
-        raise errors.unreachable(cluster.server, error, cluster.commands) from error
+        raise errors.unreachable_error(cluster.server, error, cluster.commands) from error
 
 
-def _handshake() -> dict[str, str]:
+def _build_handshake_headers() -> dict[str, str]:
     return {
         "Connection": "Upgrade",
         "Upgrade": "websocket",
@@ -118,7 +118,7 @@ def _handshake() -> dict[str, str]:
     }
 
 
-def _parsed(body: bytes) -> dict[str, object]:
+def _parse_error_body(body: bytes) -> dict[str, object]:
     try:
         reply = json.loads(body)
     except ValueError:
@@ -126,18 +126,18 @@ def _parsed(body: bytes) -> dict[str, object]:
     return reply if isinstance(reply, dict) else {"message": str(reply)}
 
 
-STDOUT, STDERR, ENDING = 1, 2, 3
+STDOUT, STDERR, STATUS_CHANNEL = 1, 2, 3
 """Channel numbers for the command's output and exit status."""
 
-MOST_BYTES = 16 << 20
+MAX_OUTPUT_BYTES = 16 << 20
 """Maximum size of a program's output."""
 
-NOT_KNOWN = -1
+UNKNOWN_EXIT_CODE = -1
 """The status of a program that failed without an exit status, or was left running."""
 
 
 @dataclass(frozen=True)
-class ProgramResult:
+class ExecResult:
     """The exit code and output of a command run in a container."""
 
     status: int
@@ -145,7 +145,7 @@ class ProgramResult:
     err: bytes
 
 
-def run_program(
+def exec_in_pod(
     cluster: Cluster,
     pod: Ref,
     container: str,
@@ -153,7 +153,7 @@ def run_program(
     *,
     seconds: float,
     line: bytes | None = None,
-) -> ProgramResult:
+) -> ExecResult:
     """Run a program, and return its output.
 
     Args:
@@ -171,13 +171,13 @@ def run_program(
     params += [("container", container), ("stdout", "true"), ("stderr", "true")]
     if line is not None:
         params.append(("stdin", "true"))
-    output = {STDOUT: b"", STDERR: b"", ENDING: b""}
-    make_error = functools.partial(exec_failed, cluster.commands, pod, container)
+    output = {STDOUT: b"", STDERR: b"", STATUS_CHANNEL: b""}
+    make_error = functools.partial(exec_failed_error, cluster.commands, pod, container)
     deadline = time.monotonic() + seconds
     with open_stream(cluster, pod, "exec", params) as stream:
         unsent = b"" if line is None else stream.encode(STDIN, line + b"\n")
         ended = False
-        while not ended and not output[ENDING]:
+        while not ended and not output[STATUS_CHANNEL]:
             try:
                 remaining = max(0.001, deadline - time.monotonic())
                 if unsent:
@@ -187,19 +187,21 @@ def run_program(
                 messages, reply, ended = stream.decode(received)
                 stream.network.write(reply, timeout=remaining)
             except (httpcore2.NetworkError, httpcore2.TimeoutException) as error:
-                raise errors.lost(cluster.server, error) from error
+                raise errors.connection_lost_error(cluster.server, error) from error
             for channel, data in messages:
                 output[channel] = output.get(channel, b"") + data
-            if sum(map(len, output.values())) > MOST_BYTES:
-                raise make_error(f"the command printed more than {MOST_BYTES >> 20} MiB")
-    return ProgramResult(exit_status(output[ENDING], make_error), output[STDOUT], output[STDERR])
+            if sum(map(len, output.values())) > MAX_OUTPUT_BYTES:
+                raise make_error(f"the command printed more than {MAX_OUTPUT_BYTES >> 20} MiB")
+    return ExecResult(
+        parse_exit_status(output[STATUS_CHANNEL], make_error), output[STDOUT], output[STDERR]
+    )
 
 
-def exit_status(ending: bytes, because: Callable[[str], ClusterError]) -> int:
+def parse_exit_status(ending: bytes, because: Callable[[str], ClusterError]) -> int:
     """Return a program's exit status.
 
     Args:
-        ending: The message on the channel `ENDING`.
+        ending: The message on the channel `STATUS_CHANNEL`.
         because: Returns the error for a reason.
 
     Raises:
@@ -214,10 +216,10 @@ def exit_status(ending: bytes, because: Callable[[str], ClusterError]) -> int:
         raise because(str(status.get("message", "")).strip())
     causes = (status.get("details") or {}).get("causes") or ()
     codes = (cause.get("message", "") for cause in causes if cause.get("reason") == "ExitCode")
-    return next((int(code) for code in codes if code.isdecimal()), NOT_KNOWN)
+    return next((int(code) for code in codes if code.isdecimal()), UNKNOWN_EXIT_CODE)
 
 
-def exec_failed(commands: Commands, pod: Ref, container: str, why: str) -> ClusterError:
+def exec_failed_error(commands: Commands, pod: Ref, container: str, why: str) -> ClusterError:
     """Build the error for a command that could not be run in a container."""
     exec_args = ("exec", pod.name, "-c", container, "--", "true")
     return ClusterError(
@@ -233,7 +235,7 @@ STDIN = 0
 """Channel of the program's input."""
 
 
-def attach_program(
+def exec_interactive(
     cluster: Cluster,
     pod: Ref,
     container: str,
@@ -254,7 +256,7 @@ def attach_program(
         given: The file descriptor that the program's input is read from.
         wrote: Called with `STDOUT` or `STDERR`, and what the program wrote there.
         last: Sent when `given` ends. None: the program is left running then, and the status is
-            `NOT_KNOWN`.
+            `UNKNOWN_EXIT_CODE`.
         terminal: Whether the program gets a terminal; all its output is then `STDOUT`.
 
     Raises:
@@ -269,11 +271,11 @@ def attach_program(
         try:
             program.run()
         except (httpcore2.NetworkError, httpcore2.TimeoutException) as error:
-            raise errors.lost(cluster.server, error) from error
+            raise errors.connection_lost_error(cluster.server, error) from error
     if program.is_left:
-        return NOT_KNOWN
-    make_error = functools.partial(exec_failed, cluster.commands, pod, container)
-    return exit_status(program.ending, make_error)
+        return UNKNOWN_EXIT_CODE
+    make_error = functools.partial(exec_failed_error, cluster.commands, pod, container)
+    return parse_exit_status(program.ending, make_error)
 
 
 class _AttachedProgram:
@@ -331,7 +333,7 @@ class _AttachedProgram:
         if reply:
             self._write(reply)
         for channel, data in messages:
-            if channel == ENDING:
+            if channel == STATUS_CHANNEL:
                 self.ending += data
             elif channel in {STDOUT, STDERR} and data:
                 self._on_output(channel, data)

@@ -16,9 +16,9 @@ import httpx2
 
 from sturdis.access import certificates
 from sturdis.access.kubernetes import errors, proxies
-from sturdis.access.kubernetes.credentials import CredentialCache, Credentials, authorities
-from sturdis.access.kubernetes.kubeconfig import unusable
-from sturdis.access.kubernetes.kubeconfig_entries import ClusterEntry, Selection, UserEntry
+from sturdis.access.kubernetes.credentials import CredentialCache, Credentials, read_ca_bundle
+from sturdis.access.kubernetes.kubeconfig import kubeconfig_error
+from sturdis.access.kubernetes.kubeconfig_entries import ClusterEntry, KubeContext, UserEntry
 from sturdis.access.timing import TimedRequest
 from sturdis.model.commands import Commands
 from sturdis.text.logs import Logger
@@ -39,12 +39,12 @@ class Transport(httpx2.BaseTransport):
         ClusterError: `cluster.kubeconfig`; from a request also `cluster.unreachable`.
     """
 
-    def __init__(self, selection: Selection, commands: Commands) -> None:
+    def __init__(self, selection: KubeContext, commands: Commands) -> None:
         self._cluster = selection.cluster
         self._commands = commands
         self._credentials = CredentialCache(selection)
         self._impersonation = impersonation_headers(selection.user)
-        self._proxy = _proxy(selection.cluster)
+        self._proxy = _resolve_proxy(selection.cluster)
         self._lock = threading.Lock()
         self._pools: dict[bytes, httpx2.HTTPTransport] = {}
         """A connection pool for each client certificate. Old pools may still have open streams."""
@@ -92,16 +92,16 @@ class Transport(httpx2.BaseTransport):
             if self._proxy is None:
                 raise
             route = f"{self._cluster.server} through the proxy {self._proxy.url}"
-            raise errors.unreachable(route, error, self._commands) from error
+            raise errors.unreachable_error(route, error, self._commands) from error
 
     def _get_pool(self, certificate: bytes) -> httpx2.HTTPTransport:
         with self._lock:
             if certificate not in self._pools:
-                context = _tls_context(self._cluster, certificate)
+                context = _create_tls_context(self._cluster, certificate)
                 try:
                     pool = httpx2.HTTPTransport(verify=context, proxy=self._proxy)
                 except ImportError as error:
-                    raise unusable(
+                    raise kubeconfig_error(
                         "a socks5 proxy-url requires the Python package socksio"
                     ) from error
                 self._pools[certificate] = pool
@@ -122,15 +122,19 @@ def impersonation_headers(user: UserEntry) -> list[tuple[bytes, bytes]]:
         escaped = quote(key, safe="!#$&'*+^`|")
         headers += [(f"Extra-{escaped}", value) for value in values]
     if headers and not user.as_user:
-        raise unusable("as-uid, as-groups and as-user-extra require `as`, the user to impersonate")
+        raise kubeconfig_error(
+            "as-uid, as-groups and as-user-extra require `as`, the user to impersonate"
+        )
     if not all(value.strip().isprintable() for _, value in headers):
-        raise unusable("as, as-uid, as-groups or as-user-extra contains a control character")
+        raise kubeconfig_error(
+            "as, as-uid, as-groups or as-user-extra contains a control character"
+        )
     if user.as_user.isspace():  # an empty header would mean no impersonation
-        raise unusable("`as` is blank")
+        raise kubeconfig_error("`as` is blank")
     return [(f"Impersonate-{name}".encode(), value.strip().encode()) for name, value in headers]
 
 
-def _proxy(cluster: ClusterEntry) -> httpx2.Proxy | None:
+def _resolve_proxy(cluster: ClusterEntry) -> httpx2.Proxy | None:
     text = cluster.proxy_url or proxies.from_environment(cluster.server, os.environ)
     if not text:
         return None
@@ -140,20 +144,20 @@ def _proxy(cluster: ClusterEntry) -> httpx2.Proxy | None:
         url = httpx2.URL()
     if url.scheme not in PROXY_SCHEMES or not url.host:  # the text may hold a password
         origin = "proxy-url" if cluster.proxy_url else "HTTPS_PROXY or HTTP_PROXY"
-        raise unusable(f"{origin} is not an http://, https:// or socks5:// URL")
+        raise kubeconfig_error(f"{origin} is not an http://, https:// or socks5:// URL")
     if url.scheme != "https":
         return httpx2.Proxy(url)
-    context = certificates.client_context()
+    context = certificates.create_client_context()
     _trust_cluster(context, cluster)  # kubectl verifies a proxy as it does the cluster
     return httpx2.Proxy(url, ssl_context=context)
 
 
-def _tls_context(cluster: ClusterEntry, certificate: bytes) -> ssl.SSLContext:
+def _create_tls_context(cluster: ClusterEntry, certificate: bytes) -> ssl.SSLContext:
     if cluster.certificate_authority or cluster.certificate_authority_data:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # trusts these alone, as kubectl does
     else:
         context = httpx2.create_ssl_context()
-    _trust_cluster(certificates.relax(context), cluster)
+    _trust_cluster(certificates.relax_verification(context), cluster)
     if certificate:
         _load_certificate(context, certificate)
     return context
@@ -161,11 +165,13 @@ def _tls_context(cluster: ClusterEntry, certificate: bytes) -> ssl.SSLContext:
 
 def _trust_cluster(context: ssl.SSLContext, cluster: ClusterEntry) -> None:
     if cluster.certificate_authority or cluster.certificate_authority_data:
-        blocks = b"\n".join(_PEM_CERTIFICATE.findall(authorities(cluster)))
+        blocks = b"\n".join(_PEM_CERTIFICATE.findall(read_ca_bundle(cluster)))
         try:
             context.load_verify_locations(cadata=blocks.decode("ascii"))
         except (ssl.SSLError, ValueError) as error:
-            raise unusable("certificate-authority does not contain a PEM certificate") from error
+            raise kubeconfig_error(
+                "certificate-authority does not contain a PEM certificate"
+            ) from error
     elif cluster.insecure_skip_tls_verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -183,8 +189,8 @@ def _load_certificate(context: ssl.SSLContext, pem: bytes) -> None:
             "the client certificate and key are not a matching PEM pair, or the key has a "
             "passphrase"
         )
-        raise unusable(why) from error
+        raise kubeconfig_error(why) from error
     except OSError as error:
-        raise unusable(
+        raise kubeconfig_error(
             f"cannot write a temporary file for the client certificate: {error}"
         ) from error

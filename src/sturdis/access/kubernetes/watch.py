@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster, is_gone
 from sturdis.access.kubernetes.pod_problems import (
+    DeploymentProblem,
     DeploymentState,
-    Trouble,
     container_statuses,
     is_restoring,
 )
-from sturdis.access.kubernetes.progress import Progress, TroubleTimer, serves
+from sturdis.access.kubernetes.progress import ProblemTimer, RolloutProgress, is_serving
 from sturdis.errors import ClusterError
 from sturdis.model.manifests import CLAIM, EVENT, POD, STATEFUL_SET, Manifest, Ref
 from sturdis.model.render import archive, metadata
@@ -30,9 +30,9 @@ TICK_SECONDS = 1.0
 def wait(
     states: Iterable[DeploymentState],
     is_done: Callable[[DeploymentState], bool],
-    explain: Callable[[DeploymentState], tuple[str, tuple[Trouble, ...]]],
-    waiting: Callable[[Progress], None],
-) -> DeploymentState | Progress:
+    explain: Callable[[DeploymentState], tuple[str, tuple[DeploymentProblem, ...]]],
+    waiting: Callable[[RolloutProgress], None],
+) -> DeploymentState | RolloutProgress:
     """Wait until a deployment reaches a state.
 
     Args:
@@ -44,19 +44,19 @@ def wait(
     Returns:
         The wanted state; or the progress when the time was over.
     """
-    start, timer = time.monotonic(), TroubleTimer()
-    progress = Progress(0.0, *explain(DeploymentState()))
+    start, timer = time.monotonic(), ProblemTimer()
+    progress = RolloutProgress(0.0, *explain(DeploymentState()))
     for state in states:
         if is_done(state):
             return state
-        progress = Progress(time.monotonic() - start, *explain(state))
+        progress = RolloutProgress(time.monotonic() - start, *explain(state))
         waiting(
             replace(progress, troubles=timer.filter_persistent(progress.troubles, progress.seconds))
         )
     return progress
 
 
-def archiver_pod(cluster: Cluster, spec: Spec) -> Manifest | None:
+def find_archiver_pod(cluster: Cluster, spec: Spec) -> Manifest | None:
     """Return the archiver's newest pod that is not terminating; None if there is none.
 
     Raises:
@@ -148,11 +148,11 @@ class DeploymentWatch:
                 live.get((CLAIM.kind, metadata.claim_name(self.spec, number))),
                 events,
             )
-            if not serves(state):
+            if not is_serving(state):
                 break
         if state.pod is not None and is_restoring(state.pod):
             with contextlib.suppress(ClusterError):  # only used for diagnostics
-                state = replace(state, archiver=archiver_pod(self.cluster, self.spec))
+                state = replace(state, archiver=find_archiver_pod(self.cluster, self.spec))
         return replace(state, logs=self._read_logs(state.pod))
 
     def _drain_changes(self, seconds: float) -> Iterator[Manifest | ClusterError]:
@@ -171,6 +171,8 @@ class DeploymentWatch:
             if pod is not None and termination and termination.get("containerID", "?") != cached_id:
                 self._logs[status["name"]] = (
                     termination.get("containerID", "?"),
-                    kubernetes_pod.log(self.cluster, pod, status["name"], previous=not current),
+                    kubernetes_pod.read_container_log(
+                        self.cluster, pod, status["name"], previous=not current
+                    ),
                 )
         return {name: text for name, (_run, text) in self._logs.items()}

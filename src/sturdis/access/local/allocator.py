@@ -3,10 +3,10 @@
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 """Parameters of mallopt(3)."""
 
-LARGE_BYTES = 512 << 10
+MMAP_THRESHOLD_BYTES = 512 << 10
 
 
-def return_large_buffers() -> None:
+def configure_malloc() -> None:
     """Configure malloc to return large buffers to the OS as soon as they are freed.
 
     By default glibc raises its threshold to the largest buffer that was freed so far, and the heap
@@ -17,5 +17,5 @@ def return_large_buffers() -> None:
 
     if platform.libc_ver()[0] == "glibc":
         mallopt = ctypes.CDLL(None).mallopt
-        mallopt(_M_MMAP_THRESHOLD, LARGE_BYTES)
-        mallopt(_M_TRIM_THRESHOLD, 2 * LARGE_BYTES)
+        mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, 2 * MMAP_THRESHOLD_BYTES)

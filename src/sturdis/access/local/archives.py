@@ -27,23 +27,23 @@ class KnownArchive(Struct, frozen=True):
     """
     is_source: bool = False
     """Whether the folder was restored from the archive, and has not written to it yet."""
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
 
 
-def remember(folder: Path, known: KnownArchive) -> None:
+def save_archive_record(folder: Path, known: KnownArchive) -> None:
     """Record the backup location for a data directory, ignoring write errors.
 
     Raises:
         FormatError: `format.newer`: a newer record is not overwritten.
     """
-    recall(folder)
+    load_archive_record(folder)
     with contextlib.suppress(OSError):
         path = server_registry.record_path("archives", folder)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.write_bytes(msgspec.json.encode(known))
 
 
-def recall(folder: Path) -> KnownArchive | None:
+def load_archive_record(folder: Path) -> KnownArchive | None:
     """Return the recorded backup for a data directory, or None if there is none.
 
     Raises:
@@ -57,7 +57,7 @@ def recall(folder: Path) -> KnownArchive | None:
     return None
 
 
-def of_running_up(target: str | None = None) -> str:
+def detect_backup_location(target: str | None = None) -> str:
     """Return the backup location of the local server at `target`, or of the default one.
 
     Raises:
@@ -70,24 +70,26 @@ def of_running_up(target: str | None = None) -> str:
     except TargetError as error:
         if error.code != "target.none":
             raise
-        raise _no_store(
+        raise _missing_location_error(
             "the location can only be detected for a local server, and none is running"
         ) from error
     if local_server is None:
-        raise _no_store("the location can only be detected for a server that Sturdis runs locally")
+        raise _missing_location_error(
+            "the location can only be detected for a server that Sturdis runs locally"
+        )
     if local_server.archive:
         return local_server.archive
-    if record := recall(Path(local_server.at.data)):
+    if record := load_archive_record(Path(local_server.at.data)):
         return record.store
-    raise _no_store("the local server was started without --archive")
+    raise _missing_location_error("the local server was started without --archive")
 
 
-def _no_store(why: str) -> ArchiveError:
+def _missing_location_error(why: str) -> ArchiveError:
     advice = "pass the location that `archive run` writes to: a directory, or s3://BUCKET/PREFIX"
     return ArchiveError("archive.none", "no backup location given", why=why, do=advice)
 
 
-def keys_of_running_up(target: str | None = None) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def detect_encryption_keys(target: str | None = None) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the key files and recipients that the local server was started with.
 
     Raises:

@@ -12,26 +12,26 @@ from pathlib import Path
 from sturdis.access.local import binary_records
 from sturdis.errors import ServerError
 from sturdis.model import servers
-from sturdis.model.servers import Offer, OfferOrigin, Server, ServerRecord
+from sturdis.model.servers import CandidateOrigin, ServerBinary, ServerCandidate, ServerRecord
 from sturdis.text.invocation import sturdis
 
 EMBEDDED = "embedded"
 """Value of `--server` for the server that comes with Sturdis."""
 
-NAMES = ("redis-server", "valkey-server")
+BINARY_NAMES = ("redis-server", "valkey-server")
 """Server binaries to search for on PATH, in order of preference."""
 
-VERSION_SECONDS = 30.0
+VERSION_TIMEOUT_SECONDS = 30.0
 """Timeout for running a binary with `--version`."""
 
 
-def offers(
+def iter_candidates(
     asked: str | None,
     record: ServerRecord | None,
     folder: Path | None = None,
     *,
     or_compatible: bool = False,
-) -> Iterator[Offer]:
+) -> Iterator[ServerCandidate]:
     """Lazily yield the available server binaries in order of preference.
 
     Args:
@@ -45,33 +45,33 @@ def offers(
         ServerError: The server asked for, or the one recorded, is missing or no server at all.
     """
     if asked is not None:
-        yield Offer(OfferOrigin.ASKED, _requested_server(asked))
+        yield ServerCandidate(CandidateOrigin.ASKED, _requested_server(asked))
         return
     if record is not None:
-        yield _recorded(record, folder, or_compatible=or_compatible)
+        yield _find_recorded_binary(record, folder, or_compatible=or_compatible)
         return
-    yield from _installed_offers()
+    yield from _iter_installed_candidates()
 
 
-def installed() -> list[Server]:
+def list_installed() -> list[ServerBinary]:
     """Return the servers on PATH and the embedded one, without those that are too old to run."""
-    return [offer.server for offer in _installed_offers() if not offer.server.is_too_old]
+    return [offer.server for offer in _iter_installed_candidates() if not offer.server.is_too_old]
 
 
-def _installed_offers() -> Iterator[Offer]:
-    for path in filter(None, map(shutil.which, NAMES)):
-        if server := _version_of(path):
-            yield Offer(OfferOrigin.ON_PATH, server)
+def _iter_installed_candidates() -> Iterator[ServerCandidate]:
+    for path in filter(None, map(shutil.which, BINARY_NAMES)):
+        if server := _probe_version(path):
+            yield ServerCandidate(CandidateOrigin.ON_PATH, server)
     if embedded := find_embedded():
-        yield Offer(OfferOrigin.EMBEDDED, inspect(embedded))
+        yield ServerCandidate(CandidateOrigin.EMBEDDED, inspect(embedded))
 
 
-def record(server: Server) -> ServerRecord:
+def build_server_record(server: ServerBinary) -> ServerRecord:
     """Build the record that identifies `server` in a data directory."""
     return ServerRecord(server.release, embedded=is_embedded(server))
 
 
-def is_embedded(server: Server) -> bool:
+def is_embedded(server: ServerBinary) -> bool:
     """Return whether `server` is the one that comes with Sturdis."""
     return server.path == find_embedded()
 
@@ -89,25 +89,25 @@ def find_embedded() -> str | None:
     return str(path) if os.access(path, os.X_OK) else None
 
 
-def inspect(path: str) -> Server:
+def inspect(path: str) -> ServerBinary:
     """Return the product and version of the program at `path`.
 
     Raises:
         ServerError: `server.unknown`.
     """
-    server = _version_of(path)
+    server = _probe_version(path)
     if server is None:
         raise ServerError(
             "server.unknown",
             f"{path} is not a Redis or Valkey server",
             why="running the binary with `--version` did not print a server version within "
-            f"{VERSION_SECONDS:.0f}s",
+            f"{VERSION_TIMEOUT_SECONDS:.0f}s",
             do="pass the path of redis-server or valkey-server to --server",
         )
     return server
 
 
-def _version_of(path: str) -> Server | None:
+def _probe_version(path: str) -> ServerBinary | None:
     try:
         result = subprocess.run(
             [path, "--version"],
@@ -115,7 +115,7 @@ def _version_of(path: str) -> Server | None:
             capture_output=True,
             text=True,
             errors="replace",
-            timeout=VERSION_SECONDS,
+            timeout=VERSION_TIMEOUT_SECONDS,
             check=False,
         )
     except (OSError, subprocess.TimeoutExpired):
@@ -123,7 +123,7 @@ def _version_of(path: str) -> Server | None:
     return servers.parse_version_line(result.stdout, path)
 
 
-def _requested_server(name: str) -> Server:
+def _requested_server(name: str) -> ServerBinary:
     path = find_embedded() if name == EMBEDDED else shutil.which(name)
     if path is None:
         raise ServerError(
@@ -140,27 +140,31 @@ def _requested_server(name: str) -> Server:
     return inspect(str(Path(path).absolute()))
 
 
-def _recorded(record: ServerRecord, folder: Path | None, *, or_compatible: bool) -> Offer:
+def _find_recorded_binary(
+    record: ServerRecord, folder: Path | None, *, or_compatible: bool
+) -> ServerCandidate:
     """Find the binary last run on the directory, or another with the recorded version."""
-    binary = find_embedded() if record.embedded else folder and binary_records.recall(folder)
+    binary = (
+        find_embedded() if record.embedded else folder and binary_records.load_last_binary(folder)
+    )
     if binary and shutil.which(binary):
-        return Offer(OfferOrigin.RECORDED, inspect(binary))
+        return ServerCandidate(CandidateOrigin.RECORDED, inspect(binary))
     writer = record.server
     compatible_servers = (
         []
         if binary
-        else [candidate for candidate in installed() if servers.can_read(candidate, writer)]
+        else [candidate for candidate in list_installed() if servers.can_read(candidate, writer)]
     )
     for server in compatible_servers:
         if (server.product, server.version[:2]) == (writer.product, writer.version[:2]):
-            return Offer(OfferOrigin.RECORDED, server)
+            return ServerCandidate(CandidateOrigin.RECORDED, server)
     if compatible_servers and or_compatible:
         # Prefer the same product, because switching products is irreversible.
         nearest = min(
             compatible_servers,
             key=lambda server: (server.product != writer.product, server.version),
         )
-        return Offer(OfferOrigin.COMPATIBLE, nearest)
+        return ServerCandidate(CandidateOrigin.COMPATIBLE, nearest)
     raise ServerError(
         "server.missing",
         f"cannot find {writer}, which was last used with this data directory",

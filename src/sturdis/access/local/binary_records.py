@@ -18,16 +18,16 @@ from sturdis.model import formats
 class _Entry(msgspec.Struct, frozen=True):
     program: str
     """The binary's path, percent-encoded because paths need not be valid UTF-8."""
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
 
 
-def remember(folder: Path, program: str) -> None:
+def save_last_binary(folder: Path, program: str) -> None:
     """Record that `program` runs on the data in `folder`; a failure to write is ignored.
 
     Raises:
         FormatError: `format.newer`: a newer entry is not overwritten.
     """
-    recall(folder)
+    load_last_binary(folder)
     with contextlib.suppress(OSError):
         path = server_registry.record_path("servers", folder)
         temporary = path.with_name(f".{os.getpid()}")
@@ -38,7 +38,7 @@ def remember(folder: Path, program: str) -> None:
         temporary.replace(path)
 
 
-def recall(folder: Path) -> str | None:
+def load_last_binary(folder: Path) -> str | None:
     """Return the path of the binary last run on a data directory, or None if unknown.
 
     Raises:

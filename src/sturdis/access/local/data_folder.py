@@ -21,44 +21,44 @@ import msgspec
 
 from sturdis.access import system
 from sturdis.access.local import files, root_privileges
-from sturdis.access.local.folder_scan import survey
-from sturdis.access.local.process import alive
+from sturdis.access.local.folder_scan import inspect_folder
+from sturdis.access.local.process import is_alive
 from sturdis.errors import DataError
 from sturdis.model import formats
 from sturdis.model.aof import guard, legacy_formats
-from sturdis.model.commands import PLAIN, shell_command
+from sturdis.model.commands import DEFAULT_COMMANDS, shell_command
 from sturdis.model.render import redis_conf
 from sturdis.model.servers import ServerRecord
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import listed
+from sturdis.text.units import format_list
 
-AOF_FOLDER = guard.FOLDER
-CUT_FOLDER = guard.CUT_FOLDER
-RECORD = "server.json"
-UNFINISHED_RECORD = f"{RECORD}.new"
-GROUP_RECORD = "sentinel.json"
+AOF_FOLDER = guard.AOF_DIRNAME
+CUT_FOLDER = guard.TRUNCATED_TAILS_DIRNAME
+RECORD_FILENAME = "server.json"
+TEMP_RECORD_FILENAME = f"{RECORD_FILENAME}.new"
+SENTINEL_RECORD_FILENAME = "sentinel.json"
 """Stored in a Sentinel deployment's directory, next to the servers' data directories."""
-POSITION = "position"
+POSITION_FILENAME = "position"
 """File with a backup's replication position: term, sequence and bytes written since."""
-LOCK = "sturdis.lock"
-UP_LOCK = "up.lock"
-CONF = "redis.conf"
-LOG = "server.log"
+LOCK_FILENAME = "sturdis.lock"
+UP_LOCK_FILENAME = "up.lock"
+CONF_FILENAME = "redis.conf"
+LOG_FILENAME = "server.log"
 PREVIOUS_LOG = "server.previous.log"
 
-_OF_THE_SYSTEM = re.compile(
+_SYSTEM_FILE_PATTERN = re.compile(
     r"lost\+found|\.snapshots?|\.zfs|\.nfs.+|\.Trash.*|\.DS_Store|\._.*|\.Spotlight-V100"
     r"|\.fseventsd|\.TemporaryItems|\.apdisk|@eaDir|#recycle|\.git(ignore|keep)"
     r"|System Volume Information|\$RECYCLE\.BIN|desktop\.ini|Thumbs\.db"
 )
 """Names that file systems, desktops, storage appliances and Git put into any folder."""
 
-NAMES_SHOWN = 3
+MAX_NAMES_SHOWN = 3
 """Maximum number of unexpected files listed in an error."""
 
 
 @dataclass(frozen=True)
-class Holder:
+class LockHolder:
     """The processes that hold a folder's lock, as recorded in the lock file."""
 
     up: int
@@ -66,7 +66,7 @@ class Holder:
     address: str = ""
     socket: str = ""
     """The server's private Unix socket; empty if it has none."""
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ class DataFolder:
     ephemeral: bool = False
     left_behind: int | None = None
     """PID of a server left running by a previous run, which still holds `sturdis.lock`."""
-    conf_name: str = CONF
+    conf_name: str = CONF_FILENAME
     locks: list[int] = field(default_factory=list, repr=False)
     """File descriptor of `sturdis.lock`; empty until it is acquired."""
 
@@ -91,7 +91,7 @@ class DataFolder:
     @property
     def log(self) -> Path:
         """The path of the server's log."""
-        return self.path / LOG
+        return self.path / LOG_FILENAME
 
     def write_conf(self, text: str) -> None:
         """Write the server's configuration with mode 0600, since it may hold a password.
@@ -99,7 +99,7 @@ class DataFolder:
         Raises:
             DataError: `data.not_writable`; so do the other methods that write.
         """
-        with refusing(self.path):
+        with translate_os_errors(self.path):
             self.conf.unlink(missing_ok=True)
             fd = os.open(self.conf, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
             with os.fdopen(fd, "wb") as file:
@@ -108,7 +108,7 @@ class DataFolder:
     def replace_conf(self, text: str) -> None:
         """Replace the configuration atomically, as a sentinel's is also its state."""
         temporary = self.path / f"{self.conf_name}.new"
-        with refusing(self.path):
+        with translate_os_errors(self.path):
             files.write_durably(temporary, text.encode(errors="surrogateescape"), private=True)
             temporary.replace(self.conf)
 
@@ -117,7 +117,7 @@ class DataFolder:
 
         Within one run, a restarted server (`again`) continues the same log.
         """
-        with refusing(self.path):
+        with translate_os_errors(self.path):
             if os.path.lexists(self.log) and not again:
                 self.log.replace(self.path / PREVIOUS_LOG)
             flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW
@@ -130,16 +130,16 @@ class DataFolder:
             DataError: `data.locked`.
         """
         if not self.locks:
-            self.locks.append(_take_lock(self.path, LOCK))
+            self.locks.append(_take_lock(self.path, LOCK_FILENAME))
         return self.locks[0]
 
     def recreate(self) -> bool:
         """Create and lock the folder again if it was removed or emptied; return whether it was."""
-        if (self.path / UP_LOCK).exists():
+        if (self.path / UP_LOCK_FILENAME).exists():
             return False
-        with refusing(self.path):
+        with translate_os_errors(self.path):
             self.path.mkdir(mode=0o700, exist_ok=True)
-        lock = _take_lock(self.path, UP_LOCK)
+        lock = _take_lock(self.path, UP_LOCK_FILENAME)
         os.dup2(lock, self.up_lock, inheritable=False)
         for stale in (lock, *self.locks):
             os.close(stale)
@@ -150,13 +150,13 @@ class DataFolder:
     @property
     def holder_address(self) -> str:
         """Address of the most recently started server, or an empty string if unknown."""
-        holder = _holder(self.path)
+        holder = _read_lock_holder(self.path)
         return holder.address if holder else ""
 
     @property
     def holder_socket(self) -> str:
         """The private Unix socket of the last server started; empty if it has none."""
-        holder = _holder(self.path)
+        holder = _read_lock_holder(self.path)
         return holder.socket if holder else ""
 
     @property
@@ -175,17 +175,17 @@ class DataFolder:
 
     def save_record(self, record: ServerRecord) -> None:
         """Atomically record which server uses the folder."""
-        temporary = self.path / UNFINISHED_RECORD
-        with refusing(self.path):
+        temporary = self.path / TEMP_RECORD_FILENAME
+        with translate_os_errors(self.path):
             text = msgspec.json.format(msgspec.json.encode(record))
             files.write_durably(temporary, text, private=True)
-            temporary.replace(self.path / RECORD)
+            temporary.replace(self.path / RECORD_FILENAME)
 
-    def write_lock_holder(self, holder: Holder) -> None:
+    def write_lock_holder(self, holder: LockHolder) -> None:
         """Record the lock's holder in the lock file."""
         text = msgspec.json.encode(holder)
-        with refusing(self.path):
-            fd = os.open(self.path / LOCK, os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW)
+        with translate_os_errors(self.path):
+            fd = os.open(self.path / LOCK_FILENAME, os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW)
             with os.fdopen(fd, "wb") as file:
                 file.write(text)
 
@@ -208,32 +208,34 @@ def open_folder(path: Path, *, ephemeral: bool = False, adopt: bool = False) -> 
         FormatError: `format.newer`.
     """
     if {"\n", "\r"} & set(str(path)):
-        raise _invalid_name(path)
-    with refusing(path):
+        raise _invalid_path_error(path)
+    with translate_os_errors(path):
         if not path.is_dir():
             path.mkdir(mode=0o700, parents=True)
-        if root_privileges.is_exposed(path):
-            raise _of_another(path, path.stat().st_uid)
-        refuse_newer(path / RECORD, path / LOCK)
-        if not (path / RECORD).exists():
-            _require_nothing_else(path)
-    folder = DataFolder(path, _take_lock(path, UP_LOCK), ephemeral)
+        if root_privileges.is_owned_by_other_user(path):
+            raise _wrong_owner_error(path, path.stat().st_uid)
+        reject_newer_format(path / RECORD_FILENAME, path / LOCK_FILENAME)
+        if not (path / RECORD_FILENAME).exists():
+            _reject_unrelated_files(path)
+    folder = DataFolder(path, _take_lock(path, UP_LOCK_FILENAME), ephemeral)
     try:
         folder.lock_for_server()
     except DataError as error:
-        holder = _holder(path) if adopt and error.code == "data.locked" else None
-        if not (holder and holder.server and alive(holder.server)):
+        holder = _read_lock_holder(path) if adopt and error.code == "data.locked" else None
+        if not (holder and holder.server and is_alive(holder.server)):
             os.close(folder.up_lock)
             raise
         return replace(folder, left_behind=holder.server)
     try:
         # No server of ours holds the lock, but a foreign one may be running there.
         if not ephemeral:
-            legacy_formats.refuse_running(survey(path), _again(path))
+            legacy_formats.ensure_no_running_server(
+                inspect_folder(path), _format_retry_command(path)
+            )
     except DataError:
         folder.close()
         raise
-    folder.write_lock_holder(Holder(os.getpid()))
+    folder.write_lock_holder(LockHolder(os.getpid()))
     return folder
 
 
@@ -243,11 +245,11 @@ def read_record(path: Path) -> ServerRecord | None:
     Raises:
         FormatError: `format.newer`.
     """
-    refuse_newer(path / RECORD)
-    return files.read_value(path / RECORD, ServerRecord)
+    reject_newer_format(path / RECORD_FILENAME)
+    return files.read_json(path / RECORD_FILENAME, ServerRecord)
 
 
-def refuse_newer(*records: Path) -> None:
+def reject_newer_format(*records: Path) -> None:
     """Reject JSON files with a newer format, ignoring missing or unreadable files.
 
     Raises:
@@ -258,40 +260,40 @@ def refuse_newer(*records: Path) -> None:
             formats.require_readable(str(record), files.read_small(record, follow=False))
 
 
-def _again(path: Path) -> str:
-    return PLAIN.sturdis("up", "--data", str(path), "--server", "PATH")
+def _format_retry_command(path: Path) -> str:
+    return DEFAULT_COMMANDS.sturdis("up", "--data", str(path), "--server", "PATH")
 
 
-def is_group(path: Path) -> bool:
+def is_sentinel_dir(path: Path) -> bool:
     """Return whether a directory holds a Sentinel deployment, even if its record is missing."""
-    return any(os.path.lexists(path / name) for name in (GROUP_RECORD, "sentinel-1"))
+    return any(os.path.lexists(path / name) for name in (SENTINEL_RECORD_FILENAME, "sentinel-1"))
 
 
-def group_of(path: Path) -> Path | None:
+def find_sentinel_dir(path: Path) -> Path | None:
     """Return the Sentinel deployment directory that contains `path`, or None."""
     for member in (path.absolute(), Path(os.path.realpath(path))):  # either may be the link
-        if re.fullmatch(r"(server|sentinel)-\d", member.name) and is_group(member.parent):
+        if re.fullmatch(r"(server|sentinel)-\d", member.name) and is_sentinel_dir(member.parent):
             return member.parent
     return None
 
 
-def group_command(group: Path) -> str:
+def sentinel_start_command(group: Path) -> str:
     """Return the command that starts the Sentinel deployment in a folder."""
-    return PLAIN.sturdis("up", "--data", str(group), "--spec", "FILE")
+    return DEFAULT_COMMANDS.sturdis("up", "--data", str(group), "--spec", "FILE")
 
 
-def group_start(group: Path) -> str:
+def sentinel_start_advice(group: Path) -> str:
     """Return advice to start the Sentinel deployment in a folder."""
-    return f"start the deployment, where FILE sets topology: sentinel:\n  {group_command(group)}"
+    return f"start the deployment, where FILE sets topology: sentinel:\n  {sentinel_start_command(group)}"
 
 
-def is_served(path: Path) -> bool:
+def has_running_server(path: Path) -> bool:
     """Return whether the process that was started last on a folder still exists."""
-    holder = _holder(path)
-    return holder is not None and holder.server is not None and alive(holder.server)
+    holder = _read_lock_holder(path)
+    return holder is not None and holder.server is not None and is_alive(holder.server)
 
 
-def is_held(path: Path) -> bool:
+def is_locked(path: Path) -> bool:
     """Return whether another process holds the lock at `path`; nothing is changed."""
     try:
         lock = os.open(path, os.O_RDONLY | system.NO_FOLLOW | system.NO_WAIT)
@@ -315,7 +317,7 @@ def _take_lock(path: Path, name: str) -> int:
     system.require_posix("running a server")
     import fcntl
 
-    with refusing(path):
+    with translate_os_errors(path):
         fd = os.open(path / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         # Move it above descriptor 2, since the server's standard streams get replaced.
         lock = fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 3)
@@ -324,7 +326,9 @@ def _take_lock(path: Path, name: str) -> int:
         system.lock(lock)
     except OSError as error:
         os.close(lock)
-        raise _locked(path, _holder(path), up_is_gone=name == LOCK) from error
+        raise _locked_error(
+            path, _read_lock_holder(path), up_is_gone=name == LOCK_FILENAME
+        ) from error
     return lock
 
 
@@ -334,13 +338,13 @@ def open_temporary() -> DataFolder:
     Raises:
         DataError: `data.not_writable`.
     """
-    with refusing(Path(os.environ.get("TMPDIR") or "/tmp")):  # noqa: S108  named in an error
+    with translate_os_errors(Path(os.environ.get("TMPDIR") or "/tmp")):  # noqa: S108  named in an error
         path = Path(tempfile.mkdtemp(prefix="sturdis-"))
     return open_folder(path, ephemeral=True)
 
 
 @contextlib.contextmanager
-def refusing(
+def translate_os_errors(
     path: Path,
     *,
     what: str = "cannot use the data directory {}",
@@ -368,7 +372,7 @@ def refusing(
         ) from error
 
 
-def require_named_server(folder: DataFolder, asked: str | None) -> None:
+def require_known_server(folder: DataFolder, asked: str | None) -> None:
     """Reject data written by an unknown server, unless the user specifies a binary.
 
     A backup copy made in a pod records no server, and any server that can read it may export it.
@@ -376,41 +380,55 @@ def require_named_server(folder: DataFolder, asked: str | None) -> None:
     Raises:
         DataError: `data.unknown_server`.
     """
-    is_backup = (folder.path / POSITION).exists()
+    is_backup = (folder.path / POSITION_FILENAME).exists()
     if asked is None and not folder.is_fresh and folder.load_record() is None and not is_backup:
         raise DataError(
             "data.unknown_server",
             f"cannot determine which server wrote the data in {folder.path}",
-            why=f"{RECORD} is missing or damaged, and a different server could rewrite the data "
+            why=f"{RECORD_FILENAME} is missing or damaged, and a different server could rewrite the data "
             "irreversibly",
-            do=f"specify the server binary that wrote the data:\n  {_again(folder.path)}",
+            do=f"specify the server binary that wrote the data:\n  {_format_retry_command(folder.path)}",
         )
 
 
-def _require_nothing_else(path: Path) -> None:
+def _reject_unrelated_files(path: Path) -> None:
     """Refuse a folder without our record that contains anything other than Redis data."""
-    contents = survey(path)
+    contents = inspect_folder(path)
     # If our own server holds the lock, `data.locked` is reported later.
-    if not is_held(path / LOCK):
-        legacy_formats.refuse_running(contents, _again(path))
-    names = {item.name for item in path.iterdir() if not is_of_the_system(item.name)}
-    redis_files = {AOF_FOLDER, guard.SNAPSHOT, guard.SINGLE_FILE, *guard.stale(names)}
-    sturdis_files = {LOCK, UP_LOCK, CUT_FOLDER, guard.KEPT_FOLDER, UNFINISHED_RECORD, POSITION}
-    if CONF in names and files.read_small(path / CONF).startswith(redis_conf.HEAD.encode()):
-        sturdis_files.add(CONF)  # Left by a start that was refused.
+    if not is_locked(path / LOCK_FILENAME):
+        legacy_formats.ensure_no_running_server(contents, _format_retry_command(path))
+    names = {item.name for item in path.iterdir() if not is_system_file(item.name)}
+    redis_files = {
+        AOF_FOLDER,
+        guard.SNAPSHOT_FILENAME,
+        guard.LEGACY_AOF_FILENAME,
+        *guard.find_temp_files(names),
+    }
+    sturdis_files = {
+        LOCK_FILENAME,
+        UP_LOCK_FILENAME,
+        CUT_FOLDER,
+        guard.PRESYNC_BACKUPS_DIRNAME,
+        TEMP_RECORD_FILENAME,
+        POSITION_FILENAME,
+    }
+    if CONF_FILENAME in names and files.read_small(path / CONF_FILENAME).startswith(
+        redis_conf.FILE_HEADER.encode()
+    ):
+        sturdis_files.add(CONF_FILENAME)  # Left by a start that was refused.
     if unexpected := sorted(names - redis_files - sturdis_files):
-        raise _foreign(path, unexpected)
+        raise _unrelated_files_error(path, unexpected)
     aof_folder = path / AOF_FOLDER
     if not aof_folder.exists():  # Otherwise the AOF guard checks it.
-        legacy_formats.refuse_other_forms(contents)
+        legacy_formats.reject_legacy_formats(contents)
 
 
-def is_of_the_system(name: str) -> bool:
+def is_system_file(name: str) -> bool:
     """Return whether a file name belongs to the OS or a tool, such as `lost+found`."""
-    return _OF_THE_SYSTEM.fullmatch(name) is not None
+    return _SYSTEM_FILE_PATTERN.fullmatch(name) is not None
 
 
-def _invalid_name(path: Path) -> DataError:
+def _invalid_path_error(path: Path) -> DataError:
     return DataError(
         "data.not_writable",
         f"cannot use the data directory {str(path)!r}",
@@ -419,7 +437,7 @@ def _invalid_name(path: Path) -> DataError:
     )
 
 
-def _of_another(path: Path, owner: int) -> DataError:
+def _wrong_owner_error(path: Path, owner: int) -> DataError:
     chown_command = shell_command("chown", "-R", str(os.geteuid()), str(path))
     return DataError(
         "data.not_writable",
@@ -431,55 +449,55 @@ def _of_another(path: Path, owner: int) -> DataError:
     )
 
 
-def _foreign(path: Path, unexpected: Sequence[str]) -> DataError:
+def _unrelated_files_error(path: Path, unexpected: Sequence[str]) -> DataError:
     return DataError(
         "data.foreign",
         f"{path} contains unrelated files",
-        why=f"found {listed(unexpected, NAMES_SHOWN)}",
+        why=f"found {format_list(unexpected, MAX_NAMES_SHOWN)}",
         do=f"use a new or empty directory:\n  {sturdis()} up --data DIR",
     )
 
 
-def _holder(path: Path) -> Holder | None:
+def _read_lock_holder(path: Path) -> LockHolder | None:
     """Return the lock's holder. Another user's lock file is ignored, as its pid gets signalled."""
     with contextlib.suppress(OSError):
-        if (path / LOCK).lstat().st_uid == os.geteuid():
-            return files.read_value(path / LOCK, Holder)
+        if (path / LOCK_FILENAME).lstat().st_uid == os.geteuid():
+            return files.read_json(path / LOCK_FILENAME, LockHolder)
     return None
 
 
-def _locked(path: Path, holder: Holder | None, *, up_is_gone: bool) -> DataError:
+def _locked_error(path: Path, holder: LockHolder | None, *, up_is_gone: bool) -> DataError:
     if holder is not None and holder.server is not None and up_is_gone:
         return DataError(
             "data.locked",
             f"{path} is in use by a server that was left running when Sturdis was killed",
             why=f"process {holder.server} is still listening at {holder.address}",
             do=f"take over the running server:\n"
-            f"  {PLAIN.sturdis('up', '--data', str(path), '--adopt')}\n"
+            f"  {DEFAULT_COMMANDS.sturdis('up', '--data', str(path), '--adopt')}\n"
             f"Or stop it, which saves its data first:\n  kill {holder.server}",
         )
     owner = f"process {holder.up} {holder.address}".strip() if holder else "another process"
     return DataError(
         "data.locked",
         f"{path} is in use",
-        why=f"{owner} holds the lock {path / LOCK}",
+        why=f"{owner} holds the lock {path / LOCK_FILENAME}",
         do="use the server that is already running, or start a second one with its own "
         "directory and ports:\n"
         f"  {sturdis()} up --data DIR --port 6380 --metrics-port 9122",
     )
 
 
-BYTES = 1 << 20
+LOG_TAIL_BYTES = 1 << 20
 """Number of bytes read from the end of the log (about 10,000 lines)."""
 
 
-def end(folder: Path) -> str:
+def read_log_tail(folder: Path) -> str:
     """Return the end of the server log, or an empty string if it is missing or unreadable."""
     try:
-        log = os.open(folder / LOG, os.O_RDONLY | system.NO_WAIT)  # it may be a pipe
+        log = os.open(folder / LOG_FILENAME, os.O_RDONLY | system.NO_WAIT)  # it may be a pipe
         with os.fdopen(log, "rb") as file:
             size = file.seek(0, 2)
-            file.seek(max(0, size - BYTES))
+            file.seek(max(0, size - LOG_TAIL_BYTES))
             return file.read().decode(errors="replace")
     except OSError:
         return ""

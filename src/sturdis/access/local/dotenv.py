@@ -15,18 +15,20 @@ from pathlib import Path
 
 from sturdis.errors import AccessError, UsageError
 from sturdis.model import target
-from sturdis.model.address import APPLICATION_PASSWORD_VARIABLE, URL_VARIABLE
+from sturdis.model.address import APP_PASSWORD_ENV_VAR, URL_ENV_VAR
 
-NAMES = (".env", ".env.local")
+ENV_FILENAMES = (".env", ".env.local")
 """A later file overrides an earlier one in the same directory."""
 
-_ASSIGNMENT = re.compile(
+_ASSIGNMENT_PATTERN = re.compile(
     r"""^[ \t]*(?:export[ \t]+)?(?P<name>[\w.-]+)(?:[ \t]*=|:[ \t])[ \t]*
     (?:(?P<quote>['"`])(?P<quoted>(?:\\.|(?!(?P=quote))[^\\])*)(?P=quote)[ \t]*(?=\#|$)
       |(?P<bare>[^\#\n]*))""",
     re.MULTILINE | re.VERBOSE | re.DOTALL,
 )
-_REFERENCE = re.compile(r"\$\{(?P<braced>\w+)(?::?-(?P<default>[^}]*))?\}|\$(?P<bare>\w+)")
+_VARIABLE_REF_PATTERN = re.compile(
+    r"\$\{(?P<braced>\w+)(?::?-(?P<default>[^}]*))?\}|\$(?P<bare>\w+)"
+)
 
 
 def find(folder: Path) -> Path | None:
@@ -41,28 +43,28 @@ def find(folder: Path) -> Path | None:
             root = candidate
             break
     for candidate in folders[: folders.index(root) + 1]:
-        files = _files_in(candidate)
+        files = _list_env_files(candidate)
         try:
-            source = _source_of_address(files)
+            source = _find_address_file(files)
         except AccessError:  # reported only if the file is needed
             return files[-1]
         if source:
             return source
         # An unrelated `.env.local` must not shadow a `.env` in a parent directory.
-        if candidate / NAMES[0] in files:
+        if candidate / ENV_FILENAMES[0] in files:
             return files[0]
     return None
 
 
-def _files_in(folder: Path) -> list[Path]:
+def _list_env_files(folder: Path) -> list[Path]:
     # A directory called .env is a virtual environment.
-    return [folder / name for name in NAMES if (folder / name).is_file()]
+    return [folder / name for name in ENV_FILENAMES if (folder / name).is_file()]
 
 
-def _source_of_address(files: Sequence[Path]) -> Path | None:
+def _find_address_file(files: Sequence[Path]) -> Path | None:
     """Return the file that sets the server address. Raises the same errors as `read`."""
     contents = [(file, read(file)) for file in reversed(files)]
-    for name in target.APPLICATION_VARIABLES:
+    for name in target.APPLICATION_ENV_VARS:
         setters = ((file, variables[name]) for file, variables in contents if name in variables)
         file, value = next(setters, (None, ""))
         if value:
@@ -70,28 +72,28 @@ def _source_of_address(files: Sequence[Path]) -> Path | None:
     return None
 
 
-def find_with_server() -> str | None:
+def find_server_env_file() -> str | None:
     """Return the relative path of the project's env file, or None if it sets no server."""
     try:
         path = find(Path.cwd())
     except OSError:  # the current folder is deleted, or may not be searched
         return None
     with suppress(AccessError):  # reported only if the file is needed
-        if path and not _source_of_address(_files_in(path.parent)):
+        if path and not _find_address_file(_list_env_files(path.parent)):
             return None
     return os.path.relpath(path) if path else None
 
 
 @cache  # a long run must keep its server when the file is edited
-def server_variables(path: Path) -> Mapping[str, str]:
+def read_server_variables(path: Path) -> Mapping[str, str]:
     """Return the variables that describe the server; empty if unset. Raises as `read`, `expand`."""
     variables: dict[str, str] = {}
-    for file in _files_in(path.parent) if path.name in NAMES else [path]:
+    for file in _list_env_files(path.parent) if path.name in ENV_FILENAMES else [path]:
         variables |= read(file)
-    names = [URL_VARIABLE, APPLICATION_PASSWORD_VARIABLE]
-    if not expand(URL_VARIABLE, variables):
-        names += (target.HOST_VARIABLE, target.PORT_VARIABLE)
-        names += (target.USER_VARIABLE, target.TLS_VARIABLE, target.DB_VARIABLE)
+    names = [URL_ENV_VAR, APP_PASSWORD_ENV_VAR]
+    if not expand(URL_ENV_VAR, variables):
+        names += (target.HOST_ENV_VAR, target.PORT_ENV_VAR)
+        names += (target.USER_ENV_VAR, target.TLS_ENV_VAR, target.DB_ENV_VAR)
     return {name: expand(name, variables) for name in names}
 
 
@@ -114,7 +116,7 @@ def read(path: Path) -> dict[str, str]:
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     text = content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
     variables = {}
-    for match in _ASSIGNMENT.finditer(re.sub(r"\r\n?", "\n", text)):
+    for match in _ASSIGNMENT_PATTERN.finditer(re.sub(r"\r\n?", "\n", text)):
         variables[match["name"]] = match["quoted"] if match["quote"] else match["bare"].strip()
     return variables
 
@@ -142,4 +144,4 @@ def expand(name: str, variables: Mapping[str, str]) -> str:
             do="pass the server's address, such as redis://localhost:6379",
         )
 
-    return _REFERENCE.sub(substitute, variables.get(name, ""))
+    return _VARIABLE_REF_PATTERN.sub(substitute, variables.get(name, ""))

@@ -34,7 +34,7 @@ def write_durably(path: Path, content: bytes, *, private: bool = False) -> None:
         os.fsync(file.fileno())
 
 
-LONGEST_SMALL = 1 << 20
+MAX_SMALL_FILE_BYTES = 1 << 20
 """Size limit in bytes for `read_small`."""
 
 
@@ -46,15 +46,15 @@ def read_small(path: Path, *, follow: bool = True) -> bytes:
         follow: Whether it may be a link.
 
     Raises:
-        OSError: It cannot be read, is a pipe or a device, or has more than `LONGEST_SMALL` bytes.
+        OSError: It cannot be read, is a pipe or a device, or has more than `MAX_SMALL_FILE_BYTES` bytes.
     """
     # without O_NONBLOCK, opening a pipe would block until it has a writer
     fd = os.open(path, os.O_RDONLY | system.NO_WAIT | (0 if follow else system.NO_FOLLOW))
     with os.fdopen(fd, "rb") as file:
         if not stat.S_ISREG(os.fstat(fd).st_mode):
             raise OSError(errno.EINVAL, "not a regular file", str(path))
-        text = file.read(LONGEST_SMALL + 1)
-    if len(text) > LONGEST_SMALL:
+        text = file.read(MAX_SMALL_FILE_BYTES + 1)
+    if len(text) > MAX_SMALL_FILE_BYTES:
         raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), str(path))
     return text
 
@@ -70,7 +70,7 @@ def is_private(folder: Path) -> bool:
     return is_ours and not status.st_mode & 0o077
 
 
-def read_value(path: Path, kind: type[Value]) -> Value | None:
+def read_json(path: Path, kind: type[Value]) -> Value | None:
     """Decode a JSON file, or return None if it is missing, corrupt, unreadable or a symlink."""
     with suppress(OSError, msgspec.MsgspecError):
         return msgspec.json.decode(read_small(path, follow=False), type=kind)
@@ -95,7 +95,7 @@ def sync_folder(path: Path) -> None:
         os.close(fd)
 
 
-def write_whole(path: str, text: str) -> None:
+def write_atomically(path: str, text: str) -> None:
     """Write `text` to `path` atomically as UTF-8, preserving line endings.
 
     Anything but a regular file, such as a pipe or /dev/stdout, is written to directly.

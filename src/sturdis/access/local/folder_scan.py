@@ -1,6 +1,6 @@
 """Inspects a data folder: which data files it holds, their age, and which server runs on it.
 
-All commands base their advice about a directory on `survey`, which keeps them consistent.
+All commands base their advice about a directory on `inspect_folder`, which keeps them consistent.
 """
 
 import contextlib
@@ -12,25 +12,25 @@ from pathlib import Path
 
 from sturdis.access.local import ports, process
 from sturdis.model import servers
-from sturdis.model.aof.guard import SINGLE_FILE, SNAPSHOT
-from sturdis.model.aof.legacy_formats import FolderServer, FolderSurvey, StoredData, copy_names
+from sturdis.model.aof.guard import LEGACY_AOF_FILENAME, SNAPSHOT_FILENAME
+from sturdis.model.aof.legacy_formats import FolderScan, FolderServer, StoredData, iter_copy_names
 from sturdis.model.facts import OldSnapshot
 
-PROCESSES = Path("/proc")
+PROC_DIR = Path("/proc")
 
-COMMAND = re.compile(rb"\*[0-9]+\r\n\$|#TS:")
+AOF_START_PATTERN = re.compile(rb"\*[0-9]+\r\n\$|#TS:")
 """Matches the start of an append-only file that has no RDB preamble."""
 
-SERVER = re.compile(r"(redis|valkey|keydb)\d*-server")
+SERVER_NAME_PATTERN = re.compile(r"(redis|valkey|keydb)\d*-server")
 
-SENTINEL = re.compile(r"--sentinel\b|\[sentinel\]|\b(redis|valkey)-sentinel[\0 ]")
+SENTINEL_CMDLINE_PATTERN = re.compile(r"--sentinel\b|\[sentinel\]|\b(redis|valkey)-sentinel[\0 ]")
 """Matches a sentinel's command line, but not a path that merely contains the word."""
 
-LISTENS = b"0A"
+TCP_LISTEN_STATE = b"0A"
 """The state of a socket in /proc/net/tcp that accepts connections."""
 
 
-def survey(folder: Path) -> FolderSurvey:
+def inspect_folder(folder: Path) -> FolderScan:
     """Inspect a data folder without changing it.
 
     Raises:
@@ -38,29 +38,29 @@ def survey(folder: Path) -> FolderSurvey:
     """
     names = frozenset(path.name for path in folder.iterdir())
     server, hidden = find_server(folder)
-    copy = free_copy(str(folder.absolute()))
-    return FolderSurvey(
+    copy = find_unused_backup_path(str(folder.absolute()))
+    return FolderScan(
         folder=str(folder),
         names=names,
-        data=stored(folder),
+        data=list_data_files(folder),
         server=server,
         hidden=hidden,
         copy=copy,
     )
 
 
-def free_copy(path: str) -> str:
+def find_unused_backup_path(path: str) -> str:
     """Return an unused path, beside `path`, for a backup of it."""
-    return next(name for name in copy_names(path) if not os.path.lexists(name))
+    return next(name for name in iter_copy_names(path) if not os.path.lexists(name))
 
 
 def read_head(path: Path) -> bytes:
-    """Return the first `HEAD_BYTES` of a file."""
+    """Return the first `RDB_HEADER_BYTES` of a file."""
     with path.open("rb") as file:
-        return file.read(servers.HEAD_BYTES)
+        return file.read(servers.RDB_HEADER_BYTES)
 
 
-def old_snapshot(path: Path, parts: Path) -> OldSnapshot | None:
+def inspect_snapshot(path: Path, parts: Path) -> OldSnapshot | None:
     """Describe the RDB file at `path`, which the next save overwrites; None if there is none.
 
     With `appendonly yes`, the server ignores the snapshot, starts an empty AOF and appears healthy.
@@ -76,33 +76,33 @@ def old_snapshot(path: Path, parts: Path) -> OldSnapshot | None:
         head = read_head(path)
     except FileNotFoundError:
         return None
-    created_at = _began_empty(parts)
-    is_older = (servers.created(head) or 0) <= created_at
-    keys = servers.count_keys(head) if servers.format_of(head) else 0
+    created_at = _get_empty_base_time(parts)
+    is_older = (servers.parse_rdb_creation_time(head) or 0) <= created_at
+    keys = servers.count_keys(head) if servers.parse_rdb_format(head) else 0
     is_left_out = bool(created_at) and is_older and keys != 0
-    return OldSnapshot(str(path), free_copy(str(path)), keys, is_left_out)
+    return OldSnapshot(str(path), find_unused_backup_path(str(path)), keys, is_left_out)
 
 
-def stored(folder: Path) -> tuple[StoredData, ...]:
+def list_data_files(folder: Path) -> tuple[StoredData, ...]:
     """Return the data in a folder, the newest first.
 
     Raises:
         OSError: It cannot be read.
     """
     newest_first = sorted(
-        (*_files(folder), *_multi_part_aofs(folder)),
+        (*_iter_single_files(folder), *_multi_part_aofs(folder)),
         # Within the same second prefer the AOF, which may have writes from after the snapshot
         # began.
         key=lambda data: (
             -data.written,
             data.is_snapshot,
-            data.name not in (SINGLE_FILE, SNAPSHOT),
+            data.name not in (LEGACY_AOF_FILENAME, SNAPSHOT_FILENAME),
         ),
     )
     return tuple(newest_first)
 
 
-def _files(folder: Path) -> Iterator[StoredData]:
+def _iter_single_files(folder: Path) -> Iterator[StoredData]:
     """Yield the RDB files and single-file AOFs in a folder, recognised by their content."""
     names = {path.name for path in folder.iterdir()}
     for path in folder.iterdir():
@@ -112,9 +112,17 @@ def _files(folder: Path) -> Iterator[StoredData]:
             head = read_head(path)
         except PermissionError:  # A caller that needs this file reports the error.
             continue
-        if path.suffix == ".rdb" and (servers.format_of(head) or path.name == SNAPSHOT):
-            yield StoredData(path.name, servers.created(head) or 0, servers.count_keys(head))
-        elif path.name == SINGLE_FILE or COMMAND.match(head) or servers.format_of(head):
+        if path.suffix == ".rdb" and (
+            servers.parse_rdb_format(head) or path.name == SNAPSHOT_FILENAME
+        ):
+            yield StoredData(
+                path.name, servers.parse_rdb_creation_time(head) or 0, servers.count_keys(head)
+            )
+        elif (
+            path.name == LEGACY_AOF_FILENAME
+            or AOF_START_PATTERN.match(head)
+            or servers.parse_rdb_format(head)
+        ):
             yield StoredData(path.name, int(path.stat().st_mtime))
 
 
@@ -132,7 +140,9 @@ def _multi_part_aofs(folder: Path) -> Iterator[StoredData]:
             if is_manifest:
                 times = [item.lstat().st_mtime for item in path.parent.iterdir()]
                 name = str(path.relative_to(folder))
-                yield StoredData(name, int(max(times)), began_empty=_began_empty(path.parent))
+                yield StoredData(
+                    name, int(max(times)), began_empty=_get_empty_base_time(path.parent)
+                )
 
 
 def _is_copy(name: str, names: Collection[str]) -> bool:
@@ -140,7 +150,7 @@ def _is_copy(name: str, names: Collection[str]) -> bool:
     return any(name.startswith(f"{original}.") for original in names)
 
 
-def _began_empty(parts: Path) -> int:
+def _get_empty_base_time(parts: Path) -> int:
     """Return the creation time of the AOF's only base file if that has no keys; otherwise 0.
 
     Raises:
@@ -153,73 +163,75 @@ def _began_empty(parts: Path) -> int:
     if len(bases) != 1:
         return 0
     head = read_head(bases[0])
-    return (servers.created(head) or 0) if servers.is_empty(head) else 0
+    return (servers.parse_rdb_creation_time(head) or 0) if servers.is_empty_rdb(head) else 0
 
 
 def find_server(folder: Path) -> tuple[FolderServer | None, tuple[int, ...]]:
     """Return the server using a directory, and the PIDs of servers that cannot be inspected."""
-    pids, hidden = servers_on(folder)
+    pids, hidden = find_server_pids(folder)
     return (describe(pids[0]), ()) if pids else (None, hidden)
 
 
-def all_servers() -> Iterator[int]:
+def iter_server_pids() -> Iterator[int]:
     """Yield the pids of all Redis, Valkey and KeyDB servers, recognised by process name."""
-    for path in PROCESSES.glob("[0-9]*"):
+    for path in PROC_DIR.glob("[0-9]*"):
         pid = int(path.name)
-        if SERVER.search(_read(pid, "comm")) and not SENTINEL.search(_read(pid, "cmdline")):
+        if SERVER_NAME_PATTERN.search(_read(pid, "comm")) and not SENTINEL_CMDLINE_PATTERN.search(
+            _read(pid, "cmdline")
+        ):
             yield pid
 
 
-def servers_on(folder: Path) -> tuple[Sequence[int], tuple[int, ...]]:
+def find_server_pids(folder: Path) -> tuple[Sequence[int], tuple[int, ...]]:
     """Return the PIDs of servers using a directory, and of servers that cannot be inspected.
 
     A server makes its data directory its working directory at startup, even in a container.
     """
     pids, hidden = [], []
-    if not PROCESSES.is_dir():
+    if not PROC_DIR.is_dir():
         return (), ()
     dir_stat = folder.stat()
-    names = os.listdir(PROCESSES)  # noqa: PTH208  there may be thousands
+    names = os.listdir(PROC_DIR)  # noqa: PTH208  there may be thousands
     for pid in sorted(int(name) for name in names if name.isdecimal()):
         try:
-            working_directory = os.stat(f"{PROCESSES}/{pid}/cwd")  # noqa: PTH116  as above
+            working_directory = os.stat(f"{PROC_DIR}/{pid}/cwd")  # noqa: PTH116  as above
             if os.path.samestat(working_directory, dir_stat) and _is_server(pid):
                 pids.append(pid)
         except PermissionError:
-            if SERVER.search(_read(pid, "comm")):
+            if SERVER_NAME_PATTERN.search(_read(pid, "comm")):
                 hidden.append(pid)
         except OSError:  # it ended
             continue
     # Leave out children that a server forked to save.
-    return [pid for pid in pids if _parent(pid) not in pids], tuple(hidden)
+    return [pid for pid in pids if _get_parent_pid(pid) not in pids], tuple(hidden)
 
 
-def _parent(pid: int) -> int:
+def _get_parent_pid(pid: int) -> int:
     """Return the parent PID, or 0 if the process has exited."""
     fields = _read(pid, "stat").rpartition(")")[2].split()
     return int(fields[1]) if fields else 0
 
 
-def owner(pid: int) -> int | None:
+def get_process_uid(pid: int) -> int | None:
     """Return the UID of a process, or None if it has exited."""
     with contextlib.suppress(OSError):
-        return (PROCESSES / str(pid)).stat().st_uid
+        return (PROC_DIR / str(pid)).stat().st_uid
     return None
 
 
 def _is_server(pid: int) -> bool:
     """Return whether a process is a server with data, by its name or its threads."""
-    if SENTINEL.search(_read(pid, "cmdline")):
+    if SENTINEL_CMDLINE_PATTERN.search(_read(pid, "cmdline")):
         return False
-    if SERVER.search(_read(pid, "comm")):
+    if SERVER_NAME_PATTERN.search(_read(pid, "comm")):
         return True
-    threads = (PROCESSES / str(pid) / "task").glob("*/comm")
-    return any(thread.read_text().startswith(process.NAME) for thread in threads)
+    threads = (PROC_DIR / str(pid) / "task").glob("*/comm")
+    return any(thread.read_text().startswith(process.FSYNC_THREAD_PREFIX) for thread in threads)
 
 
 def _read(pid: int, name: str) -> str:
     with contextlib.suppress(OSError):
-        return (PROCESSES / str(pid) / name).read_text(errors="replace")
+        return (PROC_DIR / str(pid) / name).read_text(errors="replace")
     return ""
 
 
@@ -229,9 +241,9 @@ def describe(pid: int) -> FolderServer:
     Raises:
         OSError: It has ended, or is another user's.
     """
-    open_files = _opened(pid)
-    port = min(_ports(pid, open_files, "tcp"), default=None)
-    in_container = _network(pid) != _network(os.getpid())
+    open_files = _list_open_files(pid)
+    port = min(_get_listening_ports(pid, open_files, "tcp"), default=None)
+    in_container = _get_network_namespace(pid) != _get_network_namespace(os.getpid())
     return FolderServer(
         pid=pid,
         address=f"redis://{ports.LOOPBACK}:{port}" if port else "",
@@ -241,11 +253,11 @@ def describe(pid: int) -> FolderServer:
     )
 
 
-def _network(pid: int) -> str:
-    return str((PROCESSES / str(pid) / "ns/net").readlink())
+def _get_network_namespace(pid: int) -> str:
+    return str((PROC_DIR / str(pid) / "ns/net").readlink())
 
 
-def listens(pid: int, port: int) -> bool:
+def is_listening(pid: int, port: int) -> bool:
     """Return whether a process listens on `port`; False if it has exited, or is another user's.
 
     Only Linux can show this. Other systems have no pid namespaces, so there the result is True.
@@ -253,30 +265,30 @@ def listens(pid: int, port: int) -> bool:
     if sys.platform != "linux":
         return True
     try:
-        open_files = _opened(pid)
+        open_files = _list_open_files(pid)
     except OSError:
         return False
-    return any(port in _ports(pid, open_files, table) for table in ("tcp", "tcp6"))
+    return any(port in _get_listening_ports(pid, open_files, table) for table in ("tcp", "tcp6"))
 
 
-def _opened(pid: int) -> set[str]:
+def _list_open_files(pid: int) -> set[str]:
     """Return the files and sockets that a process has open."""
     open_files = set()
-    for path in (PROCESSES / str(pid) / "fd").iterdir():
+    for path in (PROC_DIR / str(pid) / "fd").iterdir():
         with contextlib.suppress(OSError):
             open_files.add(str(path.readlink()))
     return open_files
 
 
-def _ports(pid: int, open_files: Collection[str], table: str) -> list[int]:
+def _get_listening_ports(pid: int, open_files: Collection[str], table: str) -> list[int]:
     """Return the ports that a process listens on."""
     listening = []
-    with contextlib.suppress(OSError), (PROCESSES / str(pid) / "net" / table).open("rb") as lines:
+    with contextlib.suppress(OSError), (PROC_DIR / str(pid) / "net" / table).open("rb") as lines:
         for line in lines:
             _slot, local, _remote, state, *rest = line.split()
-            if state == LISTENS and f"socket:[{int(rest[5])}]" in open_files:
+            if state == TCP_LISTEN_STATE and f"socket:[{int(rest[5])}]" in open_files:
                 listening.append(int(local.rpartition(b":")[2], 16))
             # Listeners come first, and thousands of connections may follow.
-            elif listening and state != LISTENS:
+            elif listening and state != TCP_LISTEN_STATE:
                 break
     return listening

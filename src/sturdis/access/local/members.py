@@ -8,40 +8,42 @@ from pathlib import Path
 from sturdis.access.local import data_folder, presync_backups
 from sturdis.errors import DataError
 from sturdis.model.aof import election
-from sturdis.model.aof.election import Holding
-from sturdis.model.commands import PLAIN
+from sturdis.model.aof.election import MemberDataState
+from sturdis.model.commands import DEFAULT_COMMANDS
 
-COUNT = 3
+REPLICA_SET_SIZE = 3
 
-SERVERS = tuple(f"server-{number + 1}" for number in range(COUNT))
-SENTINELS = tuple(f"sentinel-{number + 1}" for number in range(COUNT))
+SERVERS = tuple(f"server-{number + 1}" for number in range(REPLICA_SET_SIZE))
+SENTINELS = tuple(f"sentinel-{number + 1}" for number in range(REPLICA_SET_SIZE))
 
 
-def copies(group: Path) -> list[str]:
+def list_backups(group: Path) -> list[str]:
     """Return the backups that were made of any server's data before a resync."""
-    return [str(path) for name in SERVERS for path in presync_backups.copies(group / name)]
+    return [str(path) for name in SERVERS for path in presync_backups.list_backups(group / name)]
 
 
-def stopped(group: Path) -> list[str]:
+def list_stopped(group: Path) -> list[str]:
     """Return the members that are not running."""
-    return [name for name in (*SERVERS, *SENTINELS) if not data_folder.is_served(group / name)]
+    return [
+        name for name in (*SERVERS, *SENTINELS) if not data_folder.has_running_server(group / name)
+    ]
 
 
-def port_of(server: Path) -> str:
+def read_port(server: Path) -> str:
     """Return the port in a server's redis.conf, or a placeholder."""
     with suppress(OSError):
-        if match := re.search(r"(?m)^port (\d+)", (server / data_folder.CONF).read_text()):
+        if match := re.search(r"(?m)^port (\d+)", (server / data_folder.CONF_FILENAME).read_text()):
             return match[1]
     return "PORT"
 
 
-def describe(holdings: Sequence[Holding]) -> str:
+def describe(holdings: Sequence[MemberDataState]) -> str:
     """Return a line for each server that describes the data in its folder."""
     lines = zip(SERVERS, election.describe(holdings), strict=True)
     return "\n".join(f"{name}: {line}" for name, line in lines)
 
 
-def undecided(group: Path, holdings: Sequence[Holding]) -> DataError:
+def ambiguous_master_error(group: Path, holdings: Sequence[MemberDataState]) -> DataError:
     """Return the error for a deployment in which the server with the newest data is unknown."""
     loadable = [
         index for index, holding in enumerate(holdings) if holding.state in ("whole", "repaired")
@@ -49,14 +51,14 @@ def undecided(group: Path, holdings: Sequence[Holding]) -> DataError:
     steps = [
         (
             f"see how much of the data of {name} can be recovered:\n"
-            f"  {PLAIN.sturdis('repair', str(group / name))}"
+            f"  {DEFAULT_COMMANDS.sturdis('repair', str(group / name))}"
         )
         for name, holding in zip(SERVERS, holdings, strict=True)
         if holding.state == "damaged"
     ]
     if loadable:
         name = SERVERS[max(loadable, key=lambda number: holdings[number].position)]
-        promote = PLAIN.sturdis("up", "--data", str(group), "--promote", name)
+        promote = DEFAULT_COMMANDS.sturdis("up", "--data", str(group), "--promote", name)
         steps.insert(
             0, (f"choose a master, such as {name}. The other servers' data is kept:\n  {promote}")
         )

@@ -12,7 +12,7 @@ from typing import BinaryIO
 from sturdis.access import system
 from sturdis.errors import AccessError
 
-ASKED = "-"
+STDIN_PATH = "-"
 """Path for standard input. On a terminal, the password is prompted for without echo."""
 
 MAX_BYTES = 64 << 10
@@ -43,7 +43,7 @@ def read_password(path: str) -> PasswordFile:
         AccessError: `access.unreadable`.
     """
     try:
-        if path != ASKED:
+        if path != STDIN_PATH:
             with open(path, "rb") as file:  # noqa: PTH123  a Path would take "" for this folder
                 return _parse(path, file)
         if sys.stdin.isatty():
@@ -52,7 +52,7 @@ def read_password(path: str) -> PasswordFile:
             return PasswordFile(getpass.getpass("Password: "), readable_by_all=False)
         return _parse(path, sys.stdin.buffer)
     except (OSError, EOFError) as error:
-        raise _unusable(
+        raise _unreadable_password_error(
             path, getattr(error, "strerror", None) or "no password was entered"
         ) from error
 
@@ -65,18 +65,18 @@ def read_new_password(path: str) -> str:
     """
     password = read_password(path).password
     if not password.isprintable():
-        raise _unusable(path, "it contains non-printable characters")
+        raise _unreadable_password_error(path, "it contains non-printable characters")
     return password
 
 
 def _parse(path: str, file: BinaryIO) -> PasswordFile:
     content = file.read(MAX_BYTES + 1)
     if len(content) > MAX_BYTES:
-        raise _unusable(path, f"it is longer than {MAX_BYTES >> 10} KiB")
-    password = _without_blank_end(_decode(content))
+        raise _unreadable_password_error(path, f"it is longer than {MAX_BYTES >> 10} KiB")
+    password = _strip_trailing_blank_lines(_decode(content))
     if not password:
-        raise _unusable(path, "it is empty")
-    return PasswordFile(password, readable_by_all=_readable_by_all(file))
+        raise _unreadable_password_error(path, "it is empty")
+    return PasswordFile(password, readable_by_all=_is_world_readable(file))
 
 
 def _decode(content: bytes) -> str:
@@ -88,17 +88,17 @@ def _decode(content: bytes) -> str:
     return content.removeprefix(codecs.BOM_UTF8).decode(errors="surrogateescape")
 
 
-def _without_blank_end(text: str) -> str:
+def _strip_trailing_blank_lines(text: str) -> str:
     last = len(text.rstrip(" \t\r\n"))
     return text[:last] + re.split("[\r\n]", text[last:], maxsplit=1)[0]
 
 
-def _readable_by_all(file: BinaryIO) -> bool:
+def _is_world_readable(file: BinaryIO) -> bool:
     mode = os.fstat(file.fileno()).st_mode
     return system.IS_POSIX and stat.S_ISREG(mode) and bool(mode & stat.S_IROTH)
 
 
-def _unusable(path: str, why: str) -> AccessError:
+def _unreadable_password_error(path: str, why: str) -> AccessError:
     return AccessError(
         "access.unreadable",
         f"cannot read a password from {path!r}",

@@ -13,13 +13,13 @@ from sturdis.access.local import files
 from sturdis.errors import PortError
 from sturdis.model import replies
 
-REPLY_SECONDS = 1.0
+REPLY_TIMEOUT_SECONDS = 1.0
 """Timeout for each reply while a server is starting."""
 
-LONGEST_REPLY = 1024
+MAX_REPLY_LINE_BYTES = 1024
 """Size limit for a reply's first line, large enough for any error message."""
 
-LONGEST_TEXT = 1 << 20
+MAX_BULK_REPLY_BYTES = 1 << 20
 """Size limit of a bulk reply in bytes. Two sections of INFO have about 3,000."""
 
 
@@ -53,18 +53,18 @@ class _Connection(contextlib.AbstractContextManager["_Connection"]):
 
     def send_command(self, command: bytes) -> str:
         self._socket.sendall(command)
-        line = self._reader.readline(LONGEST_REPLY).decode(errors="replace").rstrip("\r\n")
+        line = self._reader.readline(MAX_REPLY_LINE_BYTES).decode(errors="replace").rstrip("\r\n")
         if not line:
             raise ConnectionError("the connection was closed without a reply")
         if not line.startswith("$"):
             return line
-        size = int(line[1:]) if line[1:].isdecimal() else LONGEST_TEXT + 1
-        if size > LONGEST_TEXT:  # Any program may be listening on the port.
+        size = int(line[1:]) if line[1:].isdecimal() else MAX_BULK_REPLY_BYTES + 1
+        if size > MAX_BULK_REPLY_BYTES:  # Any program may be listening on the port.
             raise ConnectionError("the reply is not a valid Redis reply")
         return self._reader.read(size + 2).decode(errors="replace")
 
 
-def ping_port(host: str, port: int, *, seconds: float = REPLY_SECONDS) -> str:
+def ping_port(host: str, port: int, *, seconds: float = REPLY_TIMEOUT_SECONDS) -> str:
     """Send PING and return the first line of the reply, such as `+PONG` or `-LOADING …`.
 
     Raises:
@@ -87,7 +87,7 @@ def server_info(place: ProbeAddress, *more: str) -> dict[str, str]:
     Raises:
         OSError: Nothing answers there.
     """
-    with _Connection(place.host, place.port, REPLY_SECONDS, place.socket) as connection:
+    with _Connection(place.host, place.port, REPLY_TIMEOUT_SECONDS, place.socket) as connection:
         _log_in(connection, place)
         names = ("server", "persistence", *more)
         texts = [connection.send_command(f"INFO {name}\r\n".encode()) for name in names]
@@ -100,14 +100,14 @@ def count_keys(port: int) -> int | None:
     Returns None if the count is unavailable, for example when a password is required.
     """
     try:
-        with _Connection(LOOPBACK, port, REPLY_SECONDS) as connection:
+        with _Connection(LOOPBACK, port, REPLY_TIMEOUT_SECONDS) as connection:
             reply = connection.send_command(b"DBSIZE\r\n")
     except OSError:
         return None
     return int(reply[1:]) if reply.startswith(":") else None
 
 
-def runs_with(info: dict[str, str], conf: Path) -> bool:
+def uses_config_file(info: dict[str, str], conf: Path) -> bool:
     """Return whether the server that gave `info` was started with the file `conf`.
 
     Another program may have taken the port before the server started.
@@ -123,11 +123,11 @@ def _log_in(connection: _Connection, address: ProbeAddress) -> None:
         connection.send_command(b"*%d\r\n%s" % (len(args), payload))
 
 
-LONGEST_SOCKET = 100
+MAX_SOCKET_PATH_BYTES = 100
 """Longest Unix socket path, in bytes, that every system accepts."""
 
 
-def private_socket(folder: Path, port: int) -> str:
+def choose_socket_path(folder: Path, port: int) -> str:
     """Return a path for a Unix socket that only this user can reach; empty if there is none.
 
     Args:
@@ -135,12 +135,12 @@ def private_socket(folder: Path, port: int) -> str:
         port: The server's port, which names the socket.
     """
     fallback_dir = Path("/tmp", f"sturdis-{os.geteuid()}")  # noqa: S108  used only if it is ours alone
-    return _socket_in(folder, port) or _socket_in(fallback_dir, port)
+    return _try_socket_path(folder, port) or _try_socket_path(fallback_dir, port)
 
 
-def _socket_in(folder: Path, port: int) -> str:
+def _try_socket_path(folder: Path, port: int) -> str:
     path = str(folder / f"{port}.sock")
-    if len(os.fsencode(path)) > LONGEST_SOCKET:
+    if len(os.fsencode(path)) > MAX_SOCKET_PATH_BYTES:
         return ""
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -157,19 +157,19 @@ def _socket_in(folder: Path, port: int) -> str:
 
 LOOPBACK = "127.0.0.1"
 
-LOWEST_PORT = 15_000
-PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
-LINUX_PORT_RANGE_FROM = 32_768
+MIN_PORT = 15_000
+PORT_RANGE_PATH = Path("/proc/sys/net/ipv4/ip_local_port_range")
+EPHEMERAL_PORT_START = 32_768
 """The default start of Linux's ephemeral port range."""
 
 PORT_ATTEMPTS = 50
 
 LOOPBACK_NAMES = ("127.0.0.1", "localhost")
-EVERYWHERE = ("0.0.0.0",)  # noqa: S104  what a user may ask for, with a password
+WILDCARD_ADDRESSES = ("0.0.0.0",)  # noqa: S104  what a user may ask for, with a password
 """Addresses that bind to all network interfaces."""
 
 
-def claim(port: int, *, option: str, beside: str | None = None) -> int:
+def ensure_available(port: int, *, option: str, beside: str | None = None) -> int:
     """Return `port` if it can be listened on, or a free one for 0.
 
     Another process can still take the port, so callers must later verify which server is listening.
@@ -182,10 +182,10 @@ def claim(port: int, *, option: str, beside: str | None = None) -> int:
     Raises:
         PortError: `port.taken` or `port.refused`.
     """
-    if port and _accepts(port):  # some systems allow a second listener
-        raise refusal(port, OSError(errno.EADDRINUSE, ""), option=option)
+    if port and _is_listening(port):  # some systems allow a second listener
+        raise bind_error(port, OSError(errno.EADDRINUSE, ""), option=option)
     port = port or free_port()
-    for address in listening(beside):
+    for address in get_listen_addresses(beside):
         _try_to_listen(address, port, option)
     return port
 
@@ -198,7 +198,7 @@ def _try_to_listen(address: str, port: int, option: str) -> None:
             listener.bind((address, port))
             listener.listen(1)
         except OSError as error:
-            raise refusal(port, error, option=option, address=address) from error
+            raise bind_error(port, error, option=option, address=address) from error
 
 
 def free_port() -> int:
@@ -212,17 +212,17 @@ def free_port() -> int:
     Raises:
         PortError: None was free.
     """
-    end = LINUX_PORT_RANGE_FROM
-    if PORT_RANGE.exists():
-        end = max(LOWEST_PORT + 1, int(PORT_RANGE.read_text(encoding="ascii").split()[0]))
+    end = EPHEMERAL_PORT_START
+    if PORT_RANGE_PATH.exists():
+        end = max(MIN_PORT + 1, int(PORT_RANGE_PATH.read_text(encoding="ascii").split()[0]))
     rng = random.SystemRandom()  # Not the global generator, which many processes seed alike.
     for _attempt in range(PORT_ATTEMPTS - 1):
         with contextlib.suppress(OSError):
-            return _reserve(rng.randrange(LOWEST_PORT, end))
+            return _reserve(rng.randrange(MIN_PORT, end))
     try:
         return _reserve(0)
     except OSError as error:
-        raise refusal(0, error, option="--port") from error
+        raise bind_error(0, error, option="--port") from error
 
 
 def _reserve(port: int) -> int:
@@ -242,25 +242,25 @@ def _reserve(port: int) -> int:
         return int(listener.getsockname()[1])
 
 
-def listening(bind: str | None) -> tuple[str, ...]:
+def get_listen_addresses(bind: str | None) -> tuple[str, ...]:
     """Return the addresses that a server listens on: loopback, and `bind` if it is another."""
     if bind is None or bind in LOOPBACK_NAMES:
         return (LOOPBACK,)
-    return (bind,) if bind in EVERYWHERE else (LOOPBACK, bind)
+    return (bind,) if bind in WILDCARD_ADDRESSES else (LOOPBACK, bind)
 
 
-def shown(bind: str | None) -> str:
+def get_display_address(bind: str | None) -> str:
     """Return the address to show to clients: `bind`, or loopback if that means every address."""
-    return LOOPBACK if bind is None or bind in (*EVERYWHERE, *LOOPBACK_NAMES) else bind
+    return LOOPBACK if bind is None or bind in (*WILDCARD_ADDRESSES, *LOOPBACK_NAMES) else bind
 
 
-def refusal(port: int, error: OSError, *, option: str, address: str = LOOPBACK) -> PortError:
+def bind_error(port: int, error: OSError, *, option: str, address: str = LOOPBACK) -> PortError:
     """Build the error for a failed bind. `option` is the flag that selects another port."""
     if error.errno == errno.EADDRINUSE:
         return PortError(
             "port.taken",
             f"port {port} is already in use",
-            why=f"{_occupant(port)} is listening on {address}:{port}",
+            why=f"{_describe_listener(port)} is listening on {address}:{port}",
             do=f"stop it, or choose another port with {option}",
         )
     if error.errno == errno.ENETUNREACH:
@@ -285,17 +285,17 @@ def refusal(port: int, error: OSError, *, option: str, address: str = LOOPBACK) 
     )
 
 
-def _accepts(port: int) -> bool:
+def _is_listening(port: int) -> bool:
     try:
         socket.create_connection((LOOPBACK, port), timeout=1).close()
     except OSError as error:
         if error.errno == errno.ENETUNREACH:
-            raise refusal(port, error, option="--port") from error
+            raise bind_error(port, error, option="--port") from error
         return False
     return True
 
 
-def _occupant(port: int) -> str:
+def _describe_listener(port: int) -> str:
     try:
         reply = ping_port(LOOPBACK, port, seconds=0.5)
     except OSError:

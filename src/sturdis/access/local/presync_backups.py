@@ -11,27 +11,29 @@ import time
 from pathlib import Path
 
 from sturdis.access.local import data_folder, files
-from sturdis.access.local.data_folder import AOF_FOLDER, POSITION
-from sturdis.access.local.folder_scan import free_copy
+from sturdis.access.local.data_folder import AOF_FOLDER, POSITION_FILENAME
+from sturdis.access.local.folder_scan import find_unused_backup_path
 from sturdis.model.aof import guard
-from sturdis.model.aof.election import Holding
+from sturdis.model.aof.election import MemberDataState
 
-DATA = (AOF_FOLDER, guard.SNAPSHOT, guard.SINGLE_FILE)
+DATA_FILENAMES = (AOF_FOLDER, guard.SNAPSHOT_FILENAME, guard.LEGACY_AOF_FILENAME)
 """The files and folders that can hold a server's data."""
 
-EARLIER = ("former-master",)
+LEGACY_BACKUP_DIRS = ("former-master",)
 """Backup directories used by older versions. They are listed but never removed."""
 
 
-def copies(folder: Path) -> list[Path]:
+def list_backups(folder: Path) -> list[Path]:
     """Return the backups in a server's data directory, oldest first."""
-    candidates = [folder / name for name in EARLIER] + sorted(
-        (folder / guard.KEPT_FOLDER).glob("[0-9]*")
+    candidates = [folder / name for name in LEGACY_BACKUP_DIRS] + sorted(
+        (folder / guard.PRESYNC_BACKUPS_DIRNAME).glob("[0-9]*")
     )
-    return [path for path in candidates if any(os.path.lexists(path / name) for name in DATA)]
+    return [
+        path for path in candidates if any(os.path.lexists(path / name) for name in DATA_FILENAMES)
+    ]
 
 
-def keep(folder: Path, holding: Holding) -> tuple[str, tuple[str, ...]] | None:
+def create_backup(folder: Path, holding: MemberDataState) -> tuple[str, tuple[str, ...]] | None:
     """Back up the data of a stopped server.
 
     Intact data is copied, so that the server can still be elected. Other data is moved.
@@ -45,23 +47,23 @@ def keep(folder: Path, holding: Holding) -> tuple[str, tuple[str, ...]] | None:
     """
     aof_folder, position = folder / AOF_FOLDER, " ".join(map(str, holding.position))
     is_intact = holding.state == "whole"
-    with data_folder.refusing(folder):
+    with data_folder.translate_os_errors(folder):
         # Move dump.rdb too: a full sync leaves one, and the guard refuses a folder with only that.
-        moved = [] if is_intact else [name for name in DATA if (folder / name).exists()]
-        if is_intact and any(_is_same(aof_folder, backup) for backup in copies(folder)):
+        moved = [] if is_intact else [name for name in DATA_FILENAMES if (folder / name).exists()]
+        if is_intact and any(_is_same(aof_folder, backup) for backup in list_backups(folder)):
             return None
         if not is_intact and not moved:
             return None
-        backups_dir = folder / guard.KEPT_FOLDER
+        backups_dir = folder / guard.PRESYNC_BACKUPS_DIRNAME
         backups_dir.mkdir(mode=0o700, exist_ok=True)
         name = backups_dir / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        path = Path(free_copy(str(name))) if name.exists() else name
+        path = Path(find_unused_backup_path(str(name))) if name.exists() else name
         temp_dir = backups_dir / "unfinished"
         shutil.rmtree(temp_dir, ignore_errors=True)
         temp_dir.mkdir(mode=0o700)
-        files.write_durably(temp_dir / POSITION, f"{position}\n".encode(), private=True)
-        if (folder / data_folder.RECORD).exists():
-            shutil.copy2(folder / data_folder.RECORD, temp_dir)
+        files.write_durably(temp_dir / POSITION_FILENAME, f"{position}\n".encode(), private=True)
+        if (folder / data_folder.RECORD_FILENAME).exists():
+            shutil.copy2(folder / data_folder.RECORD_FILENAME, temp_dir)
         if is_intact:
             copy_data(folder, temp_dir)
         temp_dir.rename(path)
@@ -95,26 +97,30 @@ def _is_same(parts: Path, copy: Path) -> bool:
 
 def _prune(backups_dir: Path, newest: Path) -> tuple[str, ...]:
     """Delete the older backups with the lowest positions, until count and size are in bounds."""
-    older = sorted((path for path in backups_dir.glob("[0-9]*") if path != newest), key=_position)
-    max_bytes = shutil.disk_usage(backups_dir).total // guard.KEPT_SHARE
+    older = sorted(
+        (path for path in backups_dir.glob("[0-9]*") if path != newest), key=_backup_sort_key
+    )
+    max_bytes = shutil.disk_usage(backups_dir).total // guard.PRESYNC_DISK_DIVISOR
     removed = []
-    while older and (len(older) >= guard.MOST_KEPT or _size(backups_dir) > max_bytes):
+    while older and (
+        len(older) >= guard.MAX_PRESYNC_BACKUPS or _directory_size(backups_dir) > max_bytes
+    ):
         shutil.rmtree(older[0])
         removed.append(str(older.pop(0)))
     return tuple(removed)
 
 
-def _position(copy: Path) -> tuple[list[int], str]:
+def _backup_sort_key(copy: Path) -> tuple[list[int], str]:
     """Return a backup's sort key: its replication position, then its name.
 
     The position's sequence number outranks its election term, because a promoted backup has a later
     term but less history.
     """
     with contextlib.suppress(OSError, ValueError):
-        term, sequence, after = map(int, (copy / POSITION).read_text().split())
+        term, sequence, after = map(int, (copy / POSITION_FILENAME).read_text().split())
         return [sequence, term, after], copy.name
     return [], copy.name
 
 
-def _size(folder: Path) -> int:
+def _directory_size(folder: Path) -> int:
     return sum(path.lstat().st_size for path in folder.rglob("*"))

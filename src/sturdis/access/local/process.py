@@ -15,9 +15,9 @@ from typing import BinaryIO, Protocol
 
 from sturdis.access import system
 from sturdis.access.local import clock
-from sturdis.model.liveness import STOP_SECONDS
+from sturdis.model.liveness import STOP_GRACE_SECONDS
 
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 """Interval for polling a process that is not our child, on systems without pidfd."""
 
 
@@ -75,11 +75,11 @@ def start(
     )
 
 
-def end(process: ServerProcess | subprocess.Popen[bytes]) -> None:
-    """Stop a process with SIGTERM, and with SIGKILL after `STOP_SECONDS`."""
+def stop_process(process: ServerProcess | subprocess.Popen[bytes]) -> None:
+    """Stop a process with SIGTERM, and with SIGKILL after `STOP_GRACE_SECONDS`."""
     process.terminate()
     try:
-        process.wait(STOP_SECONDS)
+        process.wait(STOP_GRACE_SECONDS)
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()
@@ -100,7 +100,7 @@ def _parent_death_prefix() -> tuple[str, ...]:
     return wrapper if trial.returncode == 0 else ()
 
 
-class Adopted:
+class AdoptedProcess:
     """A server that this program did not start. Its exit status is unknown, and taken as 0."""
 
     def __init__(self, pid: int) -> None:
@@ -127,7 +127,9 @@ class Adopted:
         """
         # conda's builds of Python have no pidfd_open on Linux either.
         can_await = hasattr(os, "pidfd_open")
-        wait_for_exit = _await_end if sys.platform == "linux" and can_await else self._poll_for_exit
+        wait_for_exit = (
+            _wait_with_pidfd if sys.platform == "linux" and can_await else self._poll_for_exit
+        )
         if not wait_for_exit(self._pid, timeout):
             raise subprocess.TimeoutExpired(f"server {self._pid}", timeout or 0)
         return 0
@@ -135,7 +137,7 @@ class Adopted:
     def _poll_for_exit(self, pid: int, timeout: float | None) -> bool:
         seconds = math.inf if timeout is None else timeout
         return clock.wait_for(
-            lambda: not alive(pid) or process_state(pid) == "Z", seconds, every=LOOK_SECONDS
+            lambda: not is_alive(pid) or process_state(pid) == "Z", seconds, every=POLL_SECONDS
         )
 
     def _send(self, number: signal.Signals) -> None:
@@ -171,7 +173,7 @@ def process_state(pid: int) -> str:
 
 if sys.platform == "linux":
 
-    def _await_end(pid: int, timeout: float | None) -> bool:
+    def _wait_with_pidfd(pid: int, timeout: float | None) -> bool:
         """Return whether a process ended within `timeout` seconds, reaped by its parent or not.
 
         In a container without an init, nobody reaps it, and its id stays in use.
@@ -188,7 +190,7 @@ if sys.platform == "linux":
             os.close(pidfd)
 
 
-def alive(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     """Return whether the process `pid` exists, whoever owns it."""
     system.require_posix("working with a server's data directory")  # on Windows, signal 0 is Ctrl-C
     try:
@@ -200,23 +202,25 @@ def alive(pid: int) -> bool:
     return True
 
 
-NAME = "bio_aof"
+FSYNC_THREAD_PREFIX = "bio_aof"
 """Start of the fsync thread's name: `bio_aof_fsync` in Redis 7.0, `bio_aof` elsewhere."""
 
-COUNT = "voluntary_ctxt_switches:"
+CONTEXT_SWITCHES_FIELD = "voluntary_ctxt_switches:"
 """Field of /proc/PID/task/TID/status that grows each time the thread waits for work again."""
 
 
-def turns(pid: str) -> int | None:
+def count_fsync_switches(pid: str) -> int | None:
     """Return the fsync thread's voluntary context switch count, or None if unavailable.
 
     The thread has always waited at least once, so 0 means that the kernel does not count them.
     """
     for thread in Path("/proc", pid, "task").glob("*"):
         try:
-            if (thread / "comm").read_text().startswith(NAME):
+            if (thread / "comm").read_text().startswith(FSYNC_THREAD_PREFIX):
                 status = (thread / "status").read_text().splitlines()
-                count_line = next(line for line in status if line.startswith(COUNT))
+                count_line = next(
+                    line for line in status if line.startswith(CONTEXT_SWITCHES_FIELD)
+                )
                 return int(count_line.split()[1]) or None
         except (OSError, StopIteration):  # it ended, or this kernel does not count
             return None

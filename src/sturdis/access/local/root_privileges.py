@@ -13,7 +13,7 @@ from sturdis.access import system
 
 
 @contextlib.contextmanager
-def of_owner(folder: Path) -> Iterator[None]:
+def run_as_owner(folder: Path) -> Iterator[None]:
     """Temporarily drop root privileges and act as the directory's owner.
 
     Privileges are kept if root owns the directory, if the owner cannot access it (such as a copy
@@ -35,11 +35,11 @@ def of_owner(folder: Path) -> Iterator[None]:
             _become_root(group, groups)
 
 
-def is_exposed(folder: Path) -> bool:
+def is_owned_by_other_user(folder: Path) -> bool:
     """Return whether a folder is owned by another non-root user who is able to access it."""
     if folder.stat().st_uid in (0, system.user_id()):
         return False
-    with of_owner(folder):
+    with run_as_owner(folder):
         return os.geteuid() != 0
 
 

@@ -8,9 +8,9 @@ from pathlib import Path
 UNITS = {"k": 10**3, "kb": 2**10, "m": 10**6, "mb": 2**20, "g": 10**9, "gb": 2**30, "b": 1, "": 1}
 """The multiplier of each size suffix in redis.conf."""
 
-SIZE = re.compile(r"(\d+)([kmg]?b?)", re.IGNORECASE)
+SIZE_PATTERN = re.compile(r"(\d+)([kmg]?b?)", re.IGNORECASE)
 
-DEPTH = 5
+MAX_INCLUDE_DEPTH = 5
 """Maximum depth of `include`, which stops include cycles."""
 
 
@@ -21,27 +21,29 @@ def read(path: Path) -> Mapping[str, str]:
         OSError: It cannot be read.
     """
     settings = {}
-    for _file, name, value in _lines(path, DEPTH):
-        size = SIZE.fullmatch(value) if name == "maxmemory" else None
+    for _file, name, value in _iter_directives(path, MAX_INCLUDE_DEPTH):
+        size = SIZE_PATTERN.fullmatch(value) if name == "maxmemory" else None
         settings[name] = str(int(size[1]) * UNITS[size[2].lower()]) if size else value
     return settings
 
 
-def reads(path: Path, file: Path) -> bool:
+def includes_file(path: Path, file: Path) -> bool:
     """Return whether a server with the configuration file `path` reads `file`, too."""
     try:
-        return path.samefile(file) or any(used.samefile(file) for used, _, _ in _lines(path, DEPTH))
+        return path.samefile(file) or any(
+            used.samefile(file) for used, _, _ in _iter_directives(path, MAX_INCLUDE_DEPTH)
+        )
     except OSError:
         return False
 
 
-def _lines(path: Path, depth: int) -> Iterator[tuple[Path, str, str]]:
+def _iter_directives(path: Path, depth: int) -> Iterator[tuple[Path, str, str]]:
     for line in path.read_text(errors="replace").splitlines():
         name, *rest = line.split(None, 1) or [""]
         value = "".join(rest).strip().strip("\"'")
         if name.lower() == "include":
             matches = glob.glob(value) if depth else ()  # noqa: PTH207  a path with a pattern
             for included in sorted(matches):
-                yield from _lines(Path(included), depth - 1)
+                yield from _iter_directives(Path(included), depth - 1)
         elif name and not name.startswith("#"):
             yield path, name.lower(), value

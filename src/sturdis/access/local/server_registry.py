@@ -20,14 +20,14 @@ from sturdis.access import system
 from sturdis.access.local import files
 from sturdis.model import formats
 from sturdis.model import target as aims
-from sturdis.model.target import ResolvedTarget, RunningUp, TargetRequest
+from sturdis.model.target import ResolvedTarget, RunningLocalServer, TargetRequest
 
 
-class UpProcess(Struct, frozen=True):
+class LocalServerProcess(Struct, frozen=True):
     """A running `sturdis up` process."""
 
     pid: int
-    up: RunningUp
+    up: RunningLocalServer
 
 
 def state_folder() -> Path:
@@ -57,7 +57,7 @@ def record_path(kind: str, folder: Path) -> Path:
     return state_folder() / kind / name
 
 
-def folder() -> Path:
+def registry_dir() -> Path:
     """Return the directory that holds a registry file for each running local server.
 
     Raises:
@@ -67,14 +67,14 @@ def folder() -> Path:
 
 
 @contextlib.contextmanager
-def announced(running: RunningUp) -> Iterator[None]:
+def register_server(running: RunningLocalServer) -> Iterator[None]:
     """Register a local server for the duration of the block, so other commands can find it.
 
     Raises:
         OSError: The state folder cannot be written.
     """
-    folder().mkdir(mode=0o700, parents=True, exist_ok=True)
-    path = folder() / f"{running.at.port}-{os.getpid()}.json"
+    registry_dir().mkdir(mode=0o700, parents=True, exist_ok=True)
+    path = registry_dir() / f"{running.at.port}-{os.getpid()}.json"
     temporary = path.with_suffix(".new")
     with temporary.open("wb") as file:
         system.lock(file.fileno())
@@ -87,12 +87,12 @@ def announced(running: RunningUp) -> Iterator[None]:
             path.unlink(missing_ok=True)
 
 
-def find() -> tuple[RunningUp, ...]:
+def find() -> tuple[RunningLocalServer, ...]:
     """Return the running local servers sorted by port, deleting stale registry files."""
-    return tuple(process.up for process in processes())
+    return tuple(process.up for process in list_processes())
 
 
-def processes() -> tuple[UpProcess, ...]:
+def list_processes() -> tuple[LocalServerProcess, ...]:
     """Like `find`, but include each server's process.
 
     Raises:
@@ -101,36 +101,36 @@ def processes() -> tuple[UpProcess, ...]:
     if not system.IS_POSIX:
         return ()
     try:
-        if folder().lstat().st_uid != system.user_id():  # sudo may leave HOME as it was
+        if registry_dir().lstat().st_uid != system.user_id():  # sudo may leave HOME as it was
             return ()
-        paths = sorted(folder().glob("*.json"))
+        paths = sorted(registry_dir().glob("*.json"))
     except OSError:  # An unreadable directory cannot contain this user's servers.
         return ()
     # During a failover a process briefly has two entries. Use the newer one.
     by_pid = {
         process.pid: process
-        for process in map(_read, sorted(paths, key=_written))
+        for process in map(_read, sorted(paths, key=_get_mtime_ns))
         if process is not None
     }
     return tuple(sorted(by_pid.values(), key=lambda process: process.up.at.port))
 
 
-def _written(path: Path) -> int:
+def _get_mtime_ns(path: Path) -> int:
     try:
         return path.stat().st_mtime_ns
     except OSError:  # It has just been deleted.
         return 0
 
 
-def _read(path: Path) -> UpProcess | None:
+def _read(path: Path) -> LocalServerProcess | None:
     with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError), path.open("rb") as file:
         try:
             system.lock(file.fileno(), shared=True)
         except BlockingIOError:
             content = file.read()
             formats.require_readable(str(path), content)
-            up = msgspec.json.decode(content, type=RunningUp)
-            return UpProcess(int(path.stem.rpartition("-")[2]), up)
+            up = msgspec.json.decode(content, type=RunningLocalServer)
+            return LocalServerProcess(int(path.stem.rpartition("-")[2]), up)
         path.unlink()
     return None
 
@@ -145,4 +145,4 @@ def resolve(target: TargetRequest | str | None = None) -> ResolvedTarget:
         TargetError: `target.none` or `target.ambiguous`.
     """
     request = target if isinstance(target, TargetRequest) else TargetRequest(target)
-    return aims.choose(request, os.environ, find())
+    return aims.resolve_target(request, os.environ, find())

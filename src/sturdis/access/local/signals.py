@@ -16,24 +16,24 @@ STOP_SIGNALS = system.STOP_SIGNALS
 
 
 @contextlib.contextmanager
-def unwinding() -> Iterator[None]:
+def interrupt_on_signal() -> Iterator[None]:
     """Let SIGTERM and SIGHUP raise KeyboardInterrupt in the block, so that it cleans up.
 
     `ignore` then protects the clean-up from further signals, until the block ends.
     """
-    with _instead_of_default(signal.default_int_handler):
+    with _override_default_handlers(signal.default_int_handler):
         yield
 
 
 @contextlib.contextmanager
-def once() -> Iterator[None]:
-    """As `unwinding`, but a signal is ignored while the block cleans up after an earlier one."""
+def interrupt_once() -> Iterator[None]:
+    """As `interrupt_on_signal`, but a signal is ignored while the block cleans up after an earlier one."""
 
     def handle(_number: int, _frame: FrameType | None) -> None:
         if not is_interrupt(sys.exception()):
             raise KeyboardInterrupt
 
-    with _instead_of_default(handle):
+    with _override_default_handlers(handle):
         yield
 
 
@@ -45,26 +45,26 @@ def is_interrupt(error: BaseException | None) -> bool:
 
 
 @contextlib.contextmanager
-def ignored() -> Iterator[None]:
+def suppress_signals() -> Iterator[None]:
     """Ignore the signals in the block, which should be short."""
-    with _restored():
+    with _preserve_handlers():
         ignore()
         yield
 
 
 @contextlib.contextmanager
-def deferred() -> Iterator[None]:
+def defer_signals() -> Iterator[None]:
     """Raise KeyboardInterrupt after the block if a signal came during it.
 
-    Unlike with `ignored`, no signal is lost, and processes started in the block do not ignore them.
+    Unlike with `suppress_signals`, no signal is lost, and processes started in the block do not ignore them.
     In nested blocks, the outermost one raises.
     """
-    if isinstance(signal.getsignal(signal.SIGINT), _Noted):
+    if isinstance(signal.getsignal(signal.SIGINT), _SignalRecorder):
         yield
         return
-    recorder = _Noted()
+    recorder = _SignalRecorder()
     try:
-        with _restored() as previous:
+        with _preserve_handlers() as previous:
             for number, handler in previous.items():
                 if handler is not signal.SIG_IGN:
                     signal.signal(number, recorder)
@@ -75,7 +75,7 @@ def deferred() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def stopping(stop: threading.Event) -> Iterator[None]:
+def stop_on_signal(stop: threading.Event) -> Iterator[None]:
     """Set `stop` at the first signal in the block; a second one raises KeyboardInterrupt."""
 
     def handle(_number: int, _frame: FrameType | None) -> None:
@@ -83,14 +83,14 @@ def stopping(stop: threading.Event) -> Iterator[None]:
             raise KeyboardInterrupt
         stop.set()
 
-    with _restored() as previous:
+    with _preserve_handlers() as previous:
         for number, handler in previous.items():
             if handler is not signal.SIG_IGN:
                 signal.signal(number, handle)
         yield
 
 
-class _Noted:
+class _SignalRecorder:
     """A signal handler that only records that a signal was received."""
 
     def __init__(self) -> None:
@@ -101,16 +101,16 @@ class _Noted:
 
 
 def ignore() -> None:
-    """Ignore stop signals for the rest of the enclosing `unwinding` block."""
+    """Ignore stop signals for the rest of the enclosing `interrupt_on_signal` block."""
     if threading.current_thread() is threading.main_thread():
         for number in STOP_SIGNALS:
             signal.signal(number, signal.SIG_IGN)
 
 
 @contextlib.contextmanager
-def _instead_of_default(replacement: _Handler) -> Iterator[None]:
+def _override_default_handlers(replacement: _Handler) -> Iterator[None]:
     """Temporarily install a handler for stop signals that still have their default handler."""
-    with _restored() as previous:
+    with _preserve_handlers() as previous:
         for number, handler in previous.items():
             if handler in (signal.SIG_DFL, signal.default_int_handler):
                 signal.signal(number, replacement)
@@ -118,7 +118,7 @@ def _instead_of_default(replacement: _Handler) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _restored() -> Iterator[Mapping[signal.Signals, _Handler]]:
+def _preserve_handlers() -> Iterator[Mapping[signal.Signals, _Handler]]:
     """Yield the present signal handlers, and restore them when the block ends.
 
     There are none outside the main thread, where Python handles no signals.

@@ -9,15 +9,15 @@ ARCHIVE_HEALTHY = Metric(
     "for a restore or for `archive accept`, the server did not come back with far fewer keys, and "
     "proofs run and pass",
 )
-ARCHIVE_STORED = Metric(
+LAST_RESTORE_POINT_TIME = Metric(
     "sturdis_archive_last_stored_timestamp_seconds",
     "gauge",
     "Time of the latest restore point; it does not advance while nothing is written",
 )
-ARCHIVE_PROVEN = Metric(
+LAST_RESTORE_TEST_TIME = Metric(
     "sturdis_archive_last_proof_timestamp_seconds",
     "gauge",
     "Time of the last test restore, if it passed",
 )
 
-METRICS = (ARCHIVE_HEALTHY, ARCHIVE_STORED, ARCHIVE_PROVEN)
+METRICS = (ARCHIVE_HEALTHY, LAST_RESTORE_POINT_TIME, LAST_RESTORE_TEST_TIME)

@@ -14,7 +14,7 @@ from sturdis.model.address import Address
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sturdis.access.metrics.samples import Sample
+    from sturdis.access.metrics.samples import MetricSample
 
 
 class MetricsEndpoint:
@@ -29,7 +29,7 @@ class MetricsEndpoint:
         self._listener.settimeout(0)  # a client may hang up before it is accepted
         self._thread: threading.Thread | None = None
         self.port = int(self._listener.getsockname()[1])
-        self.more: list[Callable[[], list[Sample]]] = []
+        self.more: list[Callable[[], list[MetricSample]]] = []
         """Further sources of samples, such as the archiver."""
 
     def serve(self, address: Address) -> None:

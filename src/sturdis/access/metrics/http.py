@@ -15,23 +15,23 @@ from typing import NamedTuple
 from urllib.error import HTTPError
 
 from sturdis.access import certificates, system
-from sturdis.access.metrics.samples import CONTENT_TYPE, Sample, exposition
-from sturdis.model.facts import NoScrape, Scrape
+from sturdis.access.metrics.samples import CONTENT_TYPE, MetricSample, format_exposition
+from sturdis.model.facts import ScrapeFailure, ScrapeResult
 
-ANSWER_SECONDS = 2.0
+REQUEST_TIMEOUT_SECONDS = 2.0
 """How long the endpoint waits for each part of a request."""
 
-SEND_SECONDS = 30.0
+SEND_TIMEOUT_SECONDS = 30.0
 """How long a client may take to receive an answer."""
 
-FETCH_SECONDS = 2.0
+SCRAPE_TIMEOUT_SECONDS = 2.0
 
-SECOND_FETCH_SECONDS = 10.0
+RETRY_TIMEOUT_SECONDS = 10.0
 """Timeout for retrying a scrape that timed out. Matches the Prometheus default."""
 
-LONGEST_SCRAPE = 16 << 20
+MAX_SCRAPE_BYTES = 16 << 20
 
-Read = Callable[[], Iterable[Sample]]
+SampleCollector = Callable[[], Iterable[MetricSample]]
 """Collects the samples for one scrape."""
 
 
@@ -47,13 +47,13 @@ class Response(NamedTuple):
 
 
 class MetricsServer(ThreadingHTTPServer):
-    """An HTTP server on an existing `listener`. Each scrape calls `read` in its own thread."""
+    """An HTTP server on an existing `listener`. Each scrape calls `parse_scrape` in its own thread."""
 
     daemon_threads = True
     open_paths: tuple[str, ...] = ()
     """Paths that are exempt from access checks."""
 
-    def __init__(self, listener: socket.socket, read: Read) -> None:
+    def __init__(self, listener: socket.socket, read: SampleCollector) -> None:
         super().__init__(listener.getsockname(), _Handler, bind_and_activate=False)
         self.socket.close()
         self.socket = listener
@@ -75,16 +75,18 @@ class MetricsServer(ThreadingHTTPServer):
         """Return the response to an allowed request."""
         if path != "/metrics":
             return Response(HTTPStatus.NOT_FOUND, b"the metrics are at /metrics\n")
-        return Response(HTTPStatus.OK, exposition(self.read()), {"Content-Type": CONTENT_TYPE})
+        return Response(
+            HTTPStatus.OK, format_exposition(self.read()), {"Content-Type": CONTENT_TYPE}
+        )
 
 
 class _Handler(BaseHTTPRequestHandler):
     server: MetricsServer
-    timeout = ANSWER_SECONDS
+    timeout = REQUEST_TIMEOUT_SECONDS
 
     def do_GET(self) -> None:
         body = self._start_response()
-        self.connection.settimeout(SEND_SECONDS)
+        self.connection.settimeout(SEND_TIMEOUT_SECONDS)
         self.wfile.write(body)
 
     def do_HEAD(self) -> None:
@@ -109,20 +111,20 @@ class _Handler(BaseHTTPRequestHandler):
 def is_local(host: str) -> bool:
     """Return whether a Host header is an IP address or a reserved name of this machine."""
     name = host.rpartition(":")[0] if re.search(r":\d*$", host) else host
-    return not name or name.lower() in _OWN_NAMES or bool(_ADDRESS.fullmatch(name))
+    return not name or name.lower() in _LOCAL_HOSTNAMES or bool(_IP_ADDRESS_PATTERN.fullmatch(name))
 
 
-_OWN_NAMES = ("localhost", "host.docker.internal")
+_LOCAL_HOSTNAMES = ("localhost", "host.docker.internal")
 """Host names that no third party controls. The second is the host as seen from a container."""
 
-_ADDRESS = re.compile(r"[0-9.]+|\[[0-9A-Fa-f:.]+\]")
+_IP_ADDRESS_PATTERN = re.compile(r"[0-9.]+|\[[0-9A-Fa-f:.]+\]")
 """Matches an IPv4 or IPv6 literal, which cannot be a DNS name."""
 
 
-def _opener(url: str) -> urllib.request.OpenerDirector:
+def _build_opener(url: str) -> urllib.request.OpenerDirector:
     """Return an opener that uses no proxy."""
     # Loading the system's CA certificates takes about 20 ms, which plain HTTP can skip.
-    context = certificates.client_context() if url.lower().startswith("https:") else None
+    context = certificates.create_client_context() if url.lower().startswith("https:") else None
     handlers = (urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
     return urllib.request.build_opener(*handlers)
 
@@ -131,29 +133,29 @@ def _read(reply: http.client.HTTPResponse) -> bytes:
     """Read a reply to its end.
 
     Raises:
-        OSError: It is longer than `LONGEST_SCRAPE`.
+        OSError: It is longer than `MAX_SCRAPE_BYTES`.
     """
     text = b""
     while part := reply.read1(65536):
         text += part
-        if len(text) > LONGEST_SCRAPE:
-            raise OSError(f"longer than {LONGEST_SCRAPE >> 20} MiB")
+        if len(text) > MAX_SCRAPE_BYTES:
+            raise OSError(f"longer than {MAX_SCRAPE_BYTES >> 20} MiB")
     return text
 
 
 def fetch(
-    url: str, *, seconds: float = FETCH_SECONDS, again: float = SECOND_FETCH_SECONDS
-) -> Scrape | NoScrape:
+    url: str, *, seconds: float = SCRAPE_TIMEOUT_SECONDS, again: float = RETRY_TIMEOUT_SECONDS
+) -> ScrapeResult | ScrapeFailure:
     """Scrape an HTTP or HTTPS URL without a proxy, ignoring labeled samples.
 
     After a time-out it is tried once more, for `again` seconds: the machine may be busy.
     """
-    result = _fetch_within(url, seconds)
-    timed_out = isinstance(result, NoScrape) and result.timed_out
-    return _fetch_within(url, again) if timed_out else result
+    result = _fetch_with_timeout(url, seconds)
+    timed_out = isinstance(result, ScrapeFailure) and result.timed_out
+    return _fetch_with_timeout(url, again) if timed_out else result
 
 
-def fetch_through(socket_path: str, url: str) -> Scrape | NoScrape:
+def fetch_via_socket(socket_path: str, url: str) -> ScrapeResult | ScrapeFailure:
     """Scrape an endpoint through a Unix socket. `url` only names it in messages."""
     connection = _SocketConnection(socket_path)
     with closing(connection):
@@ -161,56 +163,56 @@ def fetch_through(socket_path: str, url: str) -> Scrape | NoScrape:
             connection.request("GET", "/metrics")
             text = _read(connection.getresponse())
         except (OSError, http.client.HTTPException) as error:
-            return NoScrape(url, f"{url} does not respond: {error}")
-    return read(url, text)
+            return ScrapeFailure(url, f"{url} does not respond: {error}")
+    return parse_scrape(url, text)
 
 
 class _SocketConnection(http.client.HTTPConnection):
     def __init__(self, path: str) -> None:
-        super().__init__("localhost", timeout=SECOND_FETCH_SECONDS)
+        super().__init__("localhost", timeout=RETRY_TIMEOUT_SECONDS)
         self._path = path
 
     def connect(self) -> None:
         self.sock = system.connect_to(self._path, self.timeout)
 
 
-def _fetch_within(url: str, seconds: float) -> Scrape | NoScrape:
+def _fetch_with_timeout(url: str, seconds: float) -> ScrapeResult | ScrapeFailure:
     """Scrape once with an overall timeout. A thread stuck on a slow endpoint is abandoned."""
-    scraped: SimpleQueue[Scrape | NoScrape] = SimpleQueue()
+    scraped: SimpleQueue[ScrapeResult | ScrapeFailure] = SimpleQueue()
     threading.Thread(target=lambda: scraped.put(_fetch(url, seconds)), daemon=True).start()
     try:
         return scraped.get(timeout=seconds)
     except Empty:
-        return _timed_out(url, seconds)
+        return _timeout_result(url, seconds)
 
 
-def _fetch(url: str, seconds: float) -> Scrape | NoScrape:
+def _fetch(url: str, seconds: float) -> ScrapeResult | ScrapeFailure:
     try:
-        with _opener(url).open(url, timeout=seconds) as reply:
+        with _build_opener(url).open(url, timeout=seconds) as reply:
             text = _read(reply)
     except HTTPError as error:
-        return NoScrape(url, f"{url} returned {error.code} {error.reason}")
+        return ScrapeFailure(url, f"{url} returned {error.code} {error.reason}")
     except (OSError, http.client.HTTPException) as error:
         reason = getattr(error, "reason", error)
         if isinstance(reason, TimeoutError):
-            return _timed_out(url, seconds)
-        return NoScrape(url, f"{url} does not respond: {reason}")
-    return read(url, text)
+            return _timeout_result(url, seconds)
+        return ScrapeFailure(url, f"{url} does not respond: {reason}")
+    return parse_scrape(url, text)
 
 
-def _timed_out(url: str, seconds: float) -> NoScrape:
-    return NoScrape(url, f"{url} did not respond within {seconds:g}s", timed_out=True)
+def _timeout_result(url: str, seconds: float) -> ScrapeFailure:
+    return ScrapeFailure(url, f"{url} did not respond within {seconds:g}s", timed_out=True)
 
 
-def read(url: str, text: bytes) -> Scrape | NoScrape:
+def parse_scrape(url: str, text: bytes) -> ScrapeResult | ScrapeFailure:
     """Parse the Prometheus text scraped from `url`, ignoring samples with labels."""
     from prometheus_client.parser import text_string_to_metric_families
 
     try:
         families = list(text_string_to_metric_families(text.decode()))
     except ValueError as error:
-        return NoScrape(url, f"{url} did not return metrics: {error}")
+        return ScrapeFailure(url, f"{url} did not return metrics: {error}")
     samples = (sample for family in families for sample in family.samples)
-    return Scrape(
+    return ScrapeResult(
         url, {sample.name: float(sample.value) for sample in samples if not sample.labels}
     )

@@ -6,19 +6,19 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from sturdis.access.bullmq import flows, schedulers
-from sturdis.access.redis.client import Connection, RefusedError, ask
-from sturdis.model.bullmq.queues import RECENT_SECONDS, Queue, QueueFigures
-from sturdis.model.replies import ErrorReply, Reply, text
+from sturdis.access.redis.client import Connection, RefusedError, execute_pipeline
+from sturdis.model.bullmq.queues import RECENT_SECONDS, Queue, QueueStats
+from sturdis.model.replies import ErrorReply, Reply, as_text
 
 SCRIPT = (pkgutil.get_data("sturdis.access.metrics", "queues.lua") or b"").decode()
 
 SCRIPT_WITHOUT_FLAGS = SCRIPT.partition("\n")[2]
 """The script for Redis 6, which cannot compile the `#!lua` line that marks it as read-only."""
 
-AT_ONCE = 100
+BATCH_SIZE = 100
 """Queues per script call. Such a call blocks other clients for 1 to 2 ms."""
 
-ELSEWHERE = b"!"
+CROSS_SLOT_MARKER = b"!"
 """The script's result for a queue in another cluster slot than the earlier ones of its batch."""
 
 STATES = (
@@ -28,16 +28,18 @@ STATES = (
 """States of jobs, in the order of the script's lines."""
 
 
-def look(link: Connection, names: Sequence[Queue], now_ms: int) -> Iterator[QueueFigures]:
+def read_queue_stats(link: Connection, names: Sequence[Queue], now_ms: int) -> Iterator[QueueStats]:
     """Yield statistics for each queue, skipping queues that the user cannot read."""
     return (
-        result for result in look_at_all(link, names, now_ms) if isinstance(result, QueueFigures)
+        result
+        for result in read_all_queue_stats(link, names, now_ms)
+        if isinstance(result, QueueStats)
     )
 
 
-def look_at_all(
+def read_all_queue_stats(
     link: Connection, names: Sequence[Queue], now_ms: int
-) -> Iterator[QueueFigures | Queue]:
+) -> Iterator[QueueStats | Queue]:
     """Yield statistics for each queue, skipping names that turn out not to be queues.
 
     If the user may not read a name's keys, the bare `Queue` is yielded, since it may be a queue.
@@ -45,24 +47,28 @@ def look_at_all(
     Raises:
         RefusedError: The user may not run the script.
     """
-    for start in range(0, len(names), AT_ONCE):
-        batch = names[start : start + AT_ONCE]
-        lines = dict(zip(batch, _lines(link, [batch], now_ms), strict=True))
-        other_slots = [name for name, line in lines.items() if line == ELSEWHERE]
+    for start in range(0, len(names), BATCH_SIZE):
+        batch = names[start : start + BATCH_SIZE]
+        lines = dict(zip(batch, _fetch_stats_lines(link, [batch], now_ms), strict=True))
+        other_slots = [name for name, line in lines.items() if line == CROSS_SLOT_MARKER]
         lines |= zip(
-            other_slots, _lines(link, [(name,) for name in other_slots], now_ms), strict=True
+            other_slots,
+            _fetch_stats_lines(link, [(name,) for name in other_slots], now_ms),
+            strict=True,
         )
         for name, line in lines.items():
             if line:
-                is_read = line not in (b"?", ELSEWHERE)
-                yield _figures(name, text(line).split(" ")) if is_read else name
+                is_read = line not in (b"?", CROSS_SLOT_MARKER)
+                yield _parse_stats(name, as_text(line).split(" ")) if is_read else name
 
 
-EXAMINED, EXAMINE_SECONDS = 20, 0.25
+MAX_ITEMS_EXAMINED, EXAMINE_SECONDS = 20, 0.25
 """Maximum parents and overdue schedulers examined per queue, and the time limit for all queues."""
 
 
-def examine(link: Connection, found: Sequence[QueueFigures], now_ms: int) -> Iterator[QueueFigures]:
+def add_stuck_counts(
+    link: Connection, found: Sequence[QueueStats], now_ms: int
+) -> Iterator[QueueStats]:
     """Add the counts of stuck parents and dead schedulers; None where time ran out."""
     deadline = time.monotonic() + EXAMINE_SECONDS
     for stats in found:
@@ -70,13 +76,15 @@ def examine(link: Connection, found: Sequence[QueueFigures], now_ms: int) -> Ite
         dead = None if stats.late_schedulers else 0
         with suppress(RefusedError):  # they stay unknown
             if parents is None and time.monotonic() < deadline:
-                parents = flows.count_stuck_parents(link, stats.queue, EXAMINED)
+                parents = flows.count_stuck_parents(link, stats.queue, MAX_ITEMS_EXAMINED)
             if dead is None and time.monotonic() < deadline:
-                dead = schedulers.count_dead(link, stats.queue, now_ms, EXAMINED)
+                dead = schedulers.count_dead(link, stats.queue, now_ms, MAX_ITEMS_EXAMINED)
         yield stats._replace(stuck_parents=parents, dead_schedulers=dead)
 
 
-def _lines(link: Connection, batches: Sequence[Sequence[Queue]], now_ms: int) -> list[Reply]:
+def _fetch_stats_lines(
+    link: Connection, batches: Sequence[Sequence[Queue]], now_ms: int
+) -> list[Reply]:
     """Return the script's line for each queue; it runs once for each batch."""
     try:
         return _run(link, SCRIPT, batches, now_ms)
@@ -92,7 +100,9 @@ def _run(
     recent = now_ms - RECENT_SECONDS * 1000
     keys = ((name.key("") for name in batch) for batch in batches)
     try:
-        results = ask(link, [("EVAL", script, 0, now_ms, recent, *batch) for batch in keys])
+        results = execute_pipeline(
+            link, [("EVAL", script, 0, now_ms, recent, *batch) for batch in keys]
+        )
     except RefusedError as error:
         if not ErrorReply(str(error)).requires_key:
             raise
@@ -102,18 +112,18 @@ def _run(
             for batch in batches
             for name in batch
         )
-        results = ask(link, runs)
+        results = execute_pipeline(link, runs)
     return [line for lines in results if isinstance(lines, tuple) for line in lines]
 
 
-def _figures(queue: Queue, fields: Sequence[str]) -> QueueFigures:
+def _parse_stats(queue: Queue, fields: Sequence[str]) -> QueueStats:
     paused, *numbers = fields[: -len(STATES)]
     events, due, added, failed, completed, counter, late = (
         int(number) if number.isdecimal() else 0 for number in numbers
     )
     pairs = zip(STATES, fields[-len(STATES) :], strict=True)
     counts = {state: int(count) for state, count in pairs if count != "-"}
-    return QueueFigures(
+    return QueueStats(
         queue=queue,
         is_paused=paused == "1",
         events=events,

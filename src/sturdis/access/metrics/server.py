@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from sturdis.access.metrics.samples import Metric, Sample
+from sturdis.access.metrics.samples import Metric, MetricSample
 from sturdis.model import replies, servers
 
 SECTIONS = (
@@ -18,7 +18,7 @@ SECTIONS = (
 
 
 @dataclass(frozen=True)
-class Field:
+class InfoMetric:
     """A metric that is one field of INFO, divided by `per` to convert its unit."""
 
     field: str
@@ -26,16 +26,16 @@ class Field:
     per: int = 1
 
 
-def _gauge(field: str, name: str, help_text: str, *, per: int = 1) -> Field:
-    return Field(field, Metric(f"redis_{name}", "gauge", help_text), per)
+def _gauge(field: str, name: str, help_text: str, *, per: int = 1) -> InfoMetric:
+    return InfoMetric(field, Metric(f"redis_{name}", "gauge", help_text), per)
 
 
-def _counter(field: str, name: str, help_text: str, *, per: int = 1) -> Field:
-    return Field(field, Metric(f"redis_{name}", "counter", help_text), per)
+def _counter(field: str, name: str, help_text: str, *, per: int = 1) -> InfoMetric:
+    return InfoMetric(field, Metric(f"redis_{name}", "counter", help_text), per)
 
 
-MICROSECONDS = 1_000_000
-MILLISECONDS = 1_000
+MICROSECONDS_PER_SECOND = 1_000_000
+MILLISECONDS_PER_SECOND = 1_000
 
 UP = Metric("redis_up", "gauge", "1 when the server answered this scrape, else 0.")
 
@@ -112,7 +112,10 @@ FIELDS = (
         "Seconds that the last snapshot took; -1: none yet.",
     ),
     _gauge(
-        "latest_fork_usec", "latest_fork_seconds", "Seconds of the last fork.", per=MICROSECONDS
+        "latest_fork_usec",
+        "latest_fork_seconds",
+        "Seconds of the last fork.",
+        per=MICROSECONDS_PER_SECOND,
     ),
     _counter("total_connections_received", "connections_received_total", "Connections accepted."),
     _counter("rejected_connections", "rejected_connections_total", "Connections over the limit."),
@@ -150,17 +153,17 @@ DB_TTL = Metric(
     "redis_db_avg_ttl_seconds", "gauge", "Mean seconds until those expire, estimated.", ("db",)
 )
 COMMANDS = Metric("redis_commands_total", "counter", "Calls of a command.", ("cmd",))
-DURATION = Metric(
+COMMAND_DURATION = Metric(
     "redis_commands_duration_seconds_total", "counter", "Seconds spent in a command.", ("cmd",)
 )
-REJECTED = Metric(
+REJECTED_CALLS = Metric(
     "redis_commands_rejected_calls_total", "counter", "Calls refused before they ran.", ("cmd",)
 )
-FAILED = Metric(
+FAILED_CALLS = Metric(
     "redis_commands_failed_calls_total", "counter", "Calls that ended with an error.", ("cmd",)
 )
 ERRORS = Metric("redis_errors_total", "counter", "Error replies by their first word.", ("err",))
-INSTANCE = Metric(
+INSTANCE_INFO = Metric(
     "redis_instance_info",
     "gauge",
     "Always 1; the labels describe the server. Valkey names the Redis it is compatible with.",
@@ -181,15 +184,17 @@ SCRAPE_ERROR = Metric(
 
 METRICS = (
     UP, *(item.metric for item in FIELDS), START_TIME, DB_KEYS, DB_KEYS_EXPIRING, DB_TTL, COMMANDS,
-    DURATION, REJECTED, FAILED, ERRORS, INSTANCE, SCRAPES, SCRAPE_SECONDS, SCRAPE_ERROR,
+    COMMAND_DURATION, REJECTED_CALLS, FAILED_CALLS, ERRORS, INSTANCE_INFO, SCRAPES, SCRAPE_SECONDS, SCRAPE_ERROR,
 )  # fmt: skip
 """All server metrics, in the order of docs/metrics.md."""
 
-_DATABASE = re.compile(r"db\d+")
+_DB_NAME_PATTERN = re.compile(r"db\d+")
 _STATUS_VALUES = {"ok": 1.0, "err": 0.0, "fail": 0.0}
 
 
-def samples(info: Mapping[str, str], databases: int = servers.DATABASES) -> Iterator[Sample]:
+def collect_samples(
+    info: Mapping[str, str], databases: int = servers.DEFAULT_DATABASE_COUNT
+) -> Iterator[MetricSample]:
     """Yield the samples for a server's INFO. Fields that it lacks yield no sample.
 
     Args:
@@ -198,16 +203,16 @@ def samples(info: Mapping[str, str], databases: int = servers.DATABASES) -> Iter
     """
     yield UP(1)
     for field in FIELDS:
-        yield from _present(field.metric, info.get(field.field), per=field.per)
+        yield from _sample_if_present(field.metric, info.get(field.field), per=field.per)
     if all(info.get(name, "").isdecimal() for name in ("server_time_usec", "uptime_in_seconds")):
-        now = int(info["server_time_usec"]) // MICROSECONDS
+        now = int(info["server_time_usec"]) // MICROSECONDS_PER_SECOND
         yield START_TIME(now - int(info["uptime_in_seconds"]))
-    yield from _of_databases(info, databases)
-    yield from _of_commands(info)
-    yield INSTANCE(1, *(info.get(label, "") for label in INSTANCE.labels))
+    yield from _collect_database_samples(info, databases)
+    yield from _collect_command_samples(info)
+    yield INSTANCE_INFO(1, *(info.get(label, "") for label in INSTANCE_INFO.labels))
 
 
-def _value(text: str) -> float | None:
+def _parse_value(text: str) -> float | None:
     if text in _STATUS_VALUES:
         return _STATUS_VALUES[text]
     try:
@@ -216,31 +221,39 @@ def _value(text: str) -> float | None:
         return None
 
 
-def _of_databases(info: Mapping[str, str], databases: int) -> Iterator[Sample]:
+def _collect_database_samples(info: Mapping[str, str], databases: int) -> Iterator[MetricSample]:
     non_empty = {
-        name: replies.parts(text) for name, text in info.items() if _DATABASE.fullmatch(name)
+        name: replies.parse_subfields(text)
+        for name, text in info.items()
+        if _DB_NAME_PATTERN.fullmatch(name)
     }
     for name in {f"db{number}": None for number in range(databases)} | non_empty:
         parts = non_empty.get(name, {})
         yield DB_KEYS(int(parts.get("keys", 0)), name)
         yield DB_KEYS_EXPIRING(int(parts.get("expires", 0)), name)
-        yield from _present(DB_TTL, parts.get("avg_ttl"), name, per=MILLISECONDS)
+        yield from _sample_if_present(
+            DB_TTL, parts.get("avg_ttl"), name, per=MILLISECONDS_PER_SECOND
+        )
 
 
-def _of_commands(info: Mapping[str, str]) -> Iterator[Sample]:
+def _collect_command_samples(info: Mapping[str, str]) -> Iterator[MetricSample]:
     for field, text in info.items():
         kind, _, name = field.partition("_")
-        parts = replies.parts(text)
+        parts = replies.parse_subfields(text)
         if kind == "cmdstat":
-            yield from _present(COMMANDS, parts.get("calls"), name)
-            yield from _present(DURATION, parts.get("usec"), name, per=MICROSECONDS)
-            yield from _present(REJECTED, parts.get("rejected_calls"), name)
-            yield from _present(FAILED, parts.get("failed_calls"), name)
+            yield from _sample_if_present(COMMANDS, parts.get("calls"), name)
+            yield from _sample_if_present(
+                COMMAND_DURATION, parts.get("usec"), name, per=MICROSECONDS_PER_SECOND
+            )
+            yield from _sample_if_present(REJECTED_CALLS, parts.get("rejected_calls"), name)
+            yield from _sample_if_present(FAILED_CALLS, parts.get("failed_calls"), name)
         elif kind == "errorstat":
-            yield from _present(ERRORS, parts.get("count"), name)
+            yield from _sample_if_present(ERRORS, parts.get("count"), name)
 
 
-def _present(metric: Metric, text: str | None, *labels: str, per: int = 1) -> Iterator[Sample]:
+def _sample_if_present(
+    metric: Metric, text: str | None, *labels: str, per: int = 1
+) -> Iterator[MetricSample]:
     """Yield a sample if the value is numeric. Providers and older versions omit some fields."""
-    if (value := _value(text or "")) is not None:
+    if (value := _parse_value(text or "")) is not None:
         yield metric(value / per, *labels)

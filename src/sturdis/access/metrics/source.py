@@ -10,31 +10,31 @@ from sturdis.access.bullmq import queues, search
 from sturdis.access.local import clock
 from sturdis.access.metrics import samples as metrics_samples
 from sturdis.access.metrics import server
-from sturdis.access.metrics.queues import examine, look
-from sturdis.access.metrics.samples import Sample
-from sturdis.access.redis.client import KEYS_A_STEP, RefusedError
-from sturdis.access.redis.reconnecting import ReconnectingLink
+from sturdis.access.metrics.queues import add_stuck_counts, read_queue_stats
+from sturdis.access.metrics.samples import MetricSample
+from sturdis.access.redis.client import DEFAULT_SCAN_COUNT, RefusedError
+from sturdis.access.redis.reconnecting import ReconnectingConnection
 from sturdis.errors import SturdisError
 from sturdis.model import replies as infos
 from sturdis.model.address import Address
-from sturdis.model.bullmq.queues import QueueFigures
+from sturdis.model.bullmq.queues import QueueStats
 from sturdis.model.replies import Reply
-from sturdis.model.servers import DATABASES
+from sturdis.model.servers import DEFAULT_DATABASE_COUNT
 
 if TYPE_CHECKING:
     from sturdis.model.bullmq.queues import Queue
 
-EVERY_SECONDS = 10.0
+SEARCH_INTERVAL_SECONDS = 10.0
 """Minimum pause between two searches for queues."""
 
-REST = 4
+SEARCH_PAUSE_FACTOR = 4
 """Minimum pause after a search, as a multiple of its duration.
 
 A million keys take 15 to 23 s, so searching costs the server 0.6 to 1.3 s in every 75 to 115 s;
 docs/decisions/monitoring.md#queue-metrics.
 """
 
-SHARE = 0.1
+MAX_SCAN_DUTY_CYCLE = 0.1
 """Maximum share of the time spent in SCAN steps during a search. It pauses in between."""
 
 
@@ -45,16 +45,18 @@ That is enough for 100,000 keys.
 """
 
 
-class QueueSearch:
+class BackgroundQueueSearch:
     """Searches for queues repeatedly in a background thread. After an error it retries."""
 
-    def __init__(self, link: ReconnectingLink, *, every_seconds: float = EVERY_SECONDS) -> None:
+    def __init__(
+        self, link: ReconnectingConnection, *, every_seconds: float = SEARCH_INTERVAL_SECONDS
+    ) -> None:
         self._link = link
         self._interval_seconds = every_seconds
         self._closing = threading.Event()
         self._first_search_done = threading.Event()
         self._wait_until = 0.0
-        self._queue_stats: Mapping[Queue, QueueFigures] = {}
+        self._queue_stats: Mapping[Queue, QueueStats] = {}
         """Never changed, only replaced: scrapes read it in another thread."""
         self._thread: threading.Thread | None = None
         self.is_complete = False
@@ -69,7 +71,7 @@ class QueueSearch:
             self._thread = threading.Thread(target=self._run, daemon=True)
             self._thread.start()
 
-    def found(self) -> Sequence[QueueFigures]:
+    def found(self) -> Sequence[QueueStats]:
         """Return the queues found so far. Waits briefly for the first search to finish."""
         self._first_search_done.wait(max(0.0, self._wait_until - time.monotonic()))
         return tuple(self._queue_stats.values())
@@ -90,19 +92,27 @@ class QueueSearch:
             except SturdisError:  # The scrape hits the same error, and reports it.
                 pass
             self._first_search_done.set()
-            self._closing.wait(max(self._interval_seconds, REST * (time.monotonic() - started_at)))
+            self._closing.wait(
+                max(self._interval_seconds, SEARCH_PAUSE_FACTOR * (time.monotonic() - started_at))
+            )
 
     def _search(self) -> None:
         """Scan all keys once. New queues appear at once; deleted ones are dropped at the end."""
-        current: dict[Queue, QueueFigures] = {}
+        current: dict[Queue, QueueStats] = {}
         started_at, self.examined = time.monotonic(), 0
-        for candidates in queues.named_queues(self._link):
+        for candidates in queues.scan_queue_names(self._link):
             new = tuple(candidates - current.keys())
-            current |= {stats.queue: stats for stats in look(self._link, new, clock.now_ms())}
+            current |= {
+                stats.queue: stats for stats in read_queue_stats(self._link, new, clock.now_ms())
+            }
             self._queue_stats = {**self._queue_stats, **current}
-            self.examined += KEYS_A_STEP
+            self.examined += DEFAULT_SCAN_COUNT
             now = time.monotonic()
-            pause = 0.0 if now < self._wait_until else (now - started_at) * (1 / SHARE - 1)
+            pause = (
+                0.0
+                if now < self._wait_until
+                else (now - started_at) * (1 / MAX_SCAN_DUTY_CYCLE - 1)
+            )
             if self._closing.wait(pause):
                 return
             started_at = time.monotonic()
@@ -118,13 +128,15 @@ class MetricsSource:
         search_seconds: Pause between two searches for queues.
     """
 
-    def __init__(self, address: Address, *, search_seconds: float = EVERY_SECONDS) -> None:
+    def __init__(
+        self, address: Address, *, search_seconds: float = SEARCH_INTERVAL_SECONDS
+    ) -> None:
         self._db = address.db
-        self._link = ReconnectingLink(address)
-        self._search = QueueSearch(self._link, every_seconds=search_seconds)
+        self._link = ReconnectingConnection(address)
+        self._search = BackgroundQueueSearch(self._link, every_seconds=search_seconds)
         self._scrapes = itertools.count(1)
 
-    def read(self) -> list[Sample]:
+    def read(self) -> list[MetricSample]:
         """Return the samples of one scrape. A server that does not answer gets `redis_up` 0."""
         started_at = time.perf_counter()
         try:
@@ -145,29 +157,33 @@ class MetricsSource:
         self._search.close()
         self._link.close()
 
-    def _read(self) -> tuple[list[Sample], str]:
+    def _read(self) -> tuple[list[MetricSample], str]:
         """Query the server; return the samples, and the error's first word if INFO failed."""
         info_reply, databases = self._link.call_all(
             [("INFO", *server.SECTIONS), ("CONFIG", "GET", "databases")]
         )
         if not isinstance(info_reply, bytes):
-            return [], infos.bare(info_reply).decode().split(" ")[0]
+            return [], infos.format_raw(info_reply).decode().split(" ")[0]
         info = infos.parse(info_reply.decode(errors="replace"))
-        samples = list(server.samples(info, _number(databases)))
+        samples = list(server.collect_samples(info, _parse_database_count(databases)))
         if info.get("loading") == "0":
             samples += self._collect_queue_samples(info)
         return samples, ""
 
-    def _collect_queue_samples(self, info: Mapping[str, str]) -> list[Sample]:
+    def _collect_queue_samples(self, info: Mapping[str, str]) -> list[MetricSample]:
         self._search.start()
         queue_stats, now_ms = self._search.found(), clock.now_ms()
-        names = [stats.queue for stats in metrics_samples.chosen(queue_stats)]
+        names = [stats.queue for stats in metrics_samples.select_queues(queue_stats)]
         is_searched, examined = self._search.is_complete, self._search.examined
         try:
-            current = list(examine(self._link, list(look(self._link, names, now_ms)), now_ms))
+            current = list(
+                add_stuck_counts(
+                    self._link, list(read_queue_stats(self._link, names, now_ms)), now_ms
+                )
+            )
         except RefusedError:  # The user may not read the keys.
             current, is_searched, examined = [], False, 0
-        sizes = search.database_sizes(info)
+        sizes = search.parse_database_sizes(info)
         own_keys = sizes.pop(self._db, 0)
         unsearched = sum(sizes.values()) + (0 if is_searched else max(0, own_keys - examined))
         left_out = len(queue_stats) - len(names)
@@ -178,10 +194,10 @@ class MetricsSource:
         )
 
 
-def _number(databases: Reply) -> int:
+def _parse_database_count(databases: Reply) -> int:
     """Parse the reply to CONFIG GET databases; use the default if that was refused."""
     match databases:
         case (b"databases", bytes(number)):
             return int(number)
         case _:
-            return DATABASES
+            return DEFAULT_DATABASE_COUNT

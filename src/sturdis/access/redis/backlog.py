@@ -7,17 +7,17 @@ writes. They count against maxmemory, so they can make it evict jobs or refuse w
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from sturdis.model.replies import counted_memory, number
+from sturdis.model.replies import get_effective_memory_usage, get_int_field
 from sturdis.text.units import human_bytes
 
 RESERVE_BYTES = 1 << 20
 """Memory to keep free beyond the backlog, for application connections and writes."""
 
-SMALLEST_BYTES = 64 << 10
+MIN_BACKLOG_BYTES = 64 << 10
 """A smaller backlog is not worth suggesting: every reconnection would need a full snapshot."""
 
 
-class Shortfall(NamedTuple):
+class BacklogShortfall(NamedTuple):
     """A replication backlog that does not fit. Sizes are in bytes."""
 
     backlog: int
@@ -41,29 +41,29 @@ class Shortfall(NamedTuple):
         needed = self.maxmemory - self.free + self.backlog + 2 * RESERVE_BYTES
         raise_limit = f"raise maxmemory to at least {(needed >> 20) + 1}mb"
         smaller = (self.free - RESERVE_BYTES) // 2
-        if smaller < SMALLEST_BYTES:
+        if smaller < MIN_BACKLOG_BYTES:
             return raise_limit
         return f"{raise_limit}, or lower repl-backlog-size to {smaller >> 10}kb"
 
 
-def shortfall(info: Mapping[str, str]) -> Shortfall | None:
+def check_backlog_memory(info: Mapping[str, str]) -> BacklogShortfall | None:
     """Return the memory shortfall for a new replica, or None if it fits or sizes are unknown."""
-    maxmemory = number(info, "maxmemory")
-    backlog = number(info, "repl_backlog_size")
+    maxmemory = get_int_field(info, "maxmemory")
+    backlog = get_int_field(info, "repl_backlog_size")
     if not maxmemory or not backlog:
         return None
     if info.get("repl_backlog_active") == "1":  # all replicas share the backlog that it has
         return None
-    free = maxmemory - counted_memory(info)
+    free = maxmemory - get_effective_memory_usage(info)
     if free >= backlog + RESERVE_BYTES:
         return None
-    return Shortfall(backlog, free, maxmemory, info.get("maxmemory_policy", ""))
+    return BacklogShortfall(backlog, free, maxmemory, info.get("maxmemory_policy", ""))
 
 
-def size_within_memory(wanted: int, info: Mapping[str, str]) -> int:
+def clamp_backlog_size(wanted: int, info: Mapping[str, str]) -> int:
     """Return a size for the backlog that takes at most a quarter of the free memory."""
-    maxmemory = number(info, "maxmemory")
+    maxmemory = get_int_field(info, "maxmemory")
     if not maxmemory:
         return wanted
-    free = maxmemory - counted_memory(info)
-    return max(SMALLEST_BYTES, min(wanted, free // 4))
+    free = maxmemory - get_effective_memory_usage(info)
+    return max(MIN_BACKLOG_BYTES, min(wanted, free // 4))

@@ -5,14 +5,14 @@ import time
 from contextlib import suppress
 from typing import Any
 
-LONGEST_REPLY = 256 << 20
+MAX_REPLY_BYTES = 256 << 20
 """Maximum size of a reply. A list of a million jobs takes 40 MB."""
 
-REPLY_LIFE = 30.0
+MAX_REPLY_SECONDS = 30.0
 """Longest time from a reply's first byte to its last, in seconds."""
 
 
-PAUSE = 5.0
+MAX_STALL_SECONDS = 5.0
 """Maximum seconds of silence within a reply, for commands that may otherwise block forever."""
 
 
@@ -30,7 +30,11 @@ class BoundedSocket:
     """Approximate number of replies that this process has awaited, one for each command."""
 
     def __init__(
-        self, inner: socket.socket, *, longest: int = LONGEST_REPLY, seconds: float = REPLY_LIFE
+        self,
+        inner: socket.socket,
+        *,
+        longest: int = MAX_REPLY_BYTES,
+        seconds: float = MAX_REPLY_SECONDS,
     ) -> None:
         self.inner = inner
         self._max_bytes = longest
@@ -64,7 +68,7 @@ class BoundedSocket:
         timeout, remaining = self.inner.gettimeout(), max(0.001, end - time.monotonic())
         if timeout is not None and timeout <= remaining:
             return self.inner.recv_into(buffer)
-        self.inner.settimeout(min(remaining, PAUSE))
+        self.inner.settimeout(min(remaining, MAX_STALL_SECONDS))
         try:
             return self.inner.recv_into(buffer)
         except TimeoutError as error:

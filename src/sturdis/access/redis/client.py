@@ -18,29 +18,29 @@ import hiredis
 from sturdis.access.redis import budget, eviction, sockets, tls
 from sturdis.access.redis.bounded import BoundedSocket, UnboundedReplyError
 from sturdis.access.redis.connection_errors import (
-    PROTECTED,
-    TOO_MANY,
-    connection_closed,
-    connection_lost,
-    connection_refused,
-    login_refused,
-    not_heard,
-    quota_used_up,
+    MAX_CLIENTS_ERROR_PREFIX,
+    PROTECTED_MODE_PREFIX,
+    auth_failed_error,
+    connection_closed_error,
+    connection_lost_error,
+    quota_exceeded_error,
+    setup_rejected_error,
+    unresponsive_error,
 )
-from sturdis.access.redis.requests import request_log
+from sturdis.access.redis.requests import create_request_log
 from sturdis.errors import AccessError, SturdisError, TargetError
 from sturdis.model import providers
 from sturdis.model import replies as infos
 from sturdis.model.address import Address
 from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Unseen
-from sturdis.model.replies import CLIENT_NAME, Command, ErrorReply, Reply, command_name, text
-from sturdis.model.slots import tag_of
-from sturdis.text.units import printable
+from sturdis.model.facts import Unavailable
+from sturdis.model.replies import CLIENT_NAME, Command, ErrorReply, Reply, as_text, command_name
+from sturdis.model.slots import extract_hash_tag
+from sturdis.text.units import make_printable
 
 
-def sentinel(address: Address, commands: Commands) -> TargetError:
+def unexpected_sentinel_error(address: Address, commands: Commands) -> TargetError:
     """Build the error for an address that points to a Sentinel instead of a data server."""
     return TargetError(
         "target.sentinel",
@@ -51,7 +51,7 @@ def sentinel(address: Address, commands: Commands) -> TargetError:
     )
 
 
-def allowed(reply: Reply, refusal: str, do: str) -> Reply:
+def require_allowed(reply: Reply, refusal: str, do: str) -> Reply:
     """Return the reply, or raise an exception if it is an error.
 
     Raises:
@@ -62,10 +62,10 @@ def allowed(reply: Reply, refusal: str, do: str) -> Reply:
     return reply
 
 
-REPLY_SECONDS = 5.0
+REPLY_TIMEOUT_SECONDS = 5.0
 """Reply timeout for non-blocking commands."""
 
-LINK_SECONDS = 60.0
+MAX_CONNECTION_SECONDS = 60.0
 """Maximum lifetime in seconds of a connection of `verify`, however slowly replies arrive."""
 
 READ_BYTES = 64 << 10
@@ -74,14 +74,14 @@ READ_BYTES = 64 << 10
 INCOMPLETE = object()
 """Sentinel value that hiredis returns until a complete reply has arrived."""
 
-SET_NAME = ("HELLO", "2", "SETNAME", CLIENT_NAME)
+SET_NAME_COMMAND = ("HELLO", "2", "SETNAME", CLIENT_NAME)
 """Unlike CLIENT SETNAME, HELLO is open to every user."""
 
-LOGIN_REFUSED = ("NOAUTH", "WRONGPASS")
+AUTH_ERROR_PREFIXES = ("NOAUTH", "WRONGPASS")
 """Prefixes of authentication errors."""
 
 
-def packed(command: Command) -> bytes:
+def encode_command(command: Command) -> bytes:
     """Return a command encoded as RESP."""
     pack = cast("Callable[[Command], bytes]", hiredis.pack_command)  # its stub is too narrow
     try:
@@ -90,7 +90,7 @@ def packed(command: Command) -> bytes:
         return pack(tuple(to_bytes(arg) if isinstance(arg, str) else arg for arg in command))
 
 
-class Link(AbstractContextManager["Link"]):
+class RedisConnection(AbstractContextManager["RedisConnection"]):
     """A connection, opened on construction and used by one thread.
 
     Args:
@@ -109,7 +109,7 @@ class Link(AbstractContextManager["Link"]):
         self,
         address: Address,
         *,
-        reply_seconds: float | None = REPLY_SECONDS,
+        reply_seconds: float | None = REPLY_TIMEOUT_SECONDS,
         life_seconds: float | None = None,
     ) -> None:
         self._address = address
@@ -126,7 +126,7 @@ class Link(AbstractContextManager["Link"]):
         self._session: dict[str, Command] = {}
         """The last commands that changed the state of the connection, by name."""
         self._is_db_known = True
-        self._log = request_log(address)
+        self._log = create_request_log(address)
         self._open()
 
     def _open(self) -> None:
@@ -144,11 +144,13 @@ class Link(AbstractContextManager["Link"]):
             sock = self._socket = BoundedSocket(sockets.connect(self._address))
             if self._is_expired:
                 self._abort()
-            sock.settimeout(self._reply_seconds or REPLY_SECONDS)
+            sock.settimeout(self._reply_seconds or REPLY_TIMEOUT_SECONDS)
             self._log_in()
             if not isinstance(reply := self.call("PING"), ErrorReply) and reply != b"PONG":
-                raise not_heard(self._address, f"unexpected reply to PING: {text(reply)[:40]!r}")
-            self.call(*SET_NAME)
+                raise unresponsive_error(
+                    self._address, f"unexpected reply to PING: {as_text(reply)[:40]!r}"
+                )
+            self.call(*SET_NAME_COMMAND)
             sock.settimeout(self._reply_seconds)
         except SturdisError:
             self.close()
@@ -177,11 +179,11 @@ class Link(AbstractContextManager["Link"]):
             if isinstance(reply, ErrorReply) and "wrong number of arguments" in reply.text:
                 reply = self.call("AUTH", secret)  # before Redis 6 there are no users
             if isinstance(reply, ErrorReply):
-                raise login_refused(self._address, reply)
+                raise auth_failed_error(self._address, reply)
         if self._address.db:
             reply = self.call("SELECT", self._address.db)
             if isinstance(reply, ErrorReply):
-                raise connection_refused(self._address, reply)
+                raise setup_rejected_error(self._address, reply)
 
     @property
     def address(self) -> Address:
@@ -255,11 +257,11 @@ class Link(AbstractContextManager["Link"]):
         """Once NO-TOUCH is in use, turn it off before writes and on before reads; eviction.py."""
         if "NO-TOUCH" not in self._session or "MULTI" in self._session:
             return
-        mode = eviction.mode_for(commands)
+        mode = eviction.choose_touch_mode(commands)
         if mode is not None and mode != self._session["NO-TOUCH"]:
             reply = self.call(*mode)
             if mode == eviction.TOUCH:
-                allowed(reply, "cannot turn off CLIENT NO-TOUCH", "run the command again")
+                require_allowed(reply, "cannot turn off CLIENT NO-TOUCH", "run the command again")
 
     def call_many(self, commands: Sequence[tuple[bytes | int, ...]]) -> list[Any]:
         """Like `call_all`, but uses less CPU for thousands of commands with scalar replies.
@@ -295,7 +297,7 @@ class Link(AbstractContextManager["Link"]):
             TargetError: `target.silent` or `target.lost`.
         """
         self._switch_touch_mode(commands)
-        sent = b"".join(map(packed, commands))
+        sent = b"".join(map(encode_command, commands))
         if self._log:
             self._log.record_sent(commands)
         with self._translate_errors():
@@ -349,13 +351,13 @@ class Link(AbstractContextManager["Link"]):
         if self._log:
             self._log.record_received(reply)
         if isinstance(reply, ErrorReply):
-            if reply.text.startswith(LOGIN_REFUSED):
-                raise login_refused(self._address, reply)
-            if reply.text.startswith((TOO_MANY, PROTECTED)):
+            if reply.text.startswith(AUTH_ERROR_PREFIXES):
+                raise auth_failed_error(self._address, reply)
+            if reply.text.startswith((MAX_CLIENTS_ERROR_PREFIX, PROTECTED_MODE_PREFIX)):
                 raise ConnectionError(reply.text)
-            if providers.is_command_quota(reply.text):
-                raise quota_used_up(self._address, reply)
-        return _plain(reply)
+            if providers.is_command_quota_error(reply.text):
+                raise quota_exceeded_error(self._address, reply)
+        return _normalize_reply(reply)
 
     @property
     def _active_socket(self) -> BoundedSocket:
@@ -392,15 +394,15 @@ class Link(AbstractContextManager["Link"]):
         elif isinstance(error, TimeoutError):
             why = "timed out waiting for a reply"
         elif isinstance(error, hiredis.ProtocolError):
-            expects_tls = None if self._has_replied else tls.expected(self._address)
+            expects_tls = None if self._has_replied else tls.diagnose_missing_tls(self._address)
             if expects_tls:
                 return expects_tls
             why = "the server does not speak the Redis protocol"
         else:
             why = getattr(error, "strerror", None) or str(error)
-            make_error = connection_lost if self._has_replied else connection_closed
+            make_error = connection_lost_error if self._has_replied else connection_closed_error
             return make_error(self._address, why)
-        return not_heard(self._address, why)
+        return unresponsive_error(self._address, why)
 
     def close(self) -> None:
         """Close the connection."""
@@ -422,7 +424,7 @@ class Link(AbstractContextManager["Link"]):
         self.close()
 
 
-def admitted(address: Address) -> Address:
+def resolve_credentials(address: Address) -> Address:
     """Return the address with credentials that the server accepts.
 
     A password from the environment is dropped if the server has none. A lone word before the @ is
@@ -435,33 +437,37 @@ def admitted(address: Address) -> Address:
     """
     if address.lone_user and address.password is None:
         try:
-            return admitted(address.with_userinfo_as_password())
+            return resolve_credentials(address.with_userinfo_as_password())
         except AccessError as error:
             try:
-                Link(address, life_seconds=REPLY_SECONDS).close()  # a user without a password
+                RedisConnection(
+                    address, life_seconds=REPLY_TIMEOUT_SECONDS
+                ).close()  # a user without a password
             except AccessError:
                 raise error from None
             return address.with_userinfo_as_username()
     try:
-        Link(address, life_seconds=REPLY_SECONDS).close()
+        RedisConnection(address, life_seconds=REPLY_TIMEOUT_SECONDS).close()
     except AccessError as error:
         if not (address.password_offered and "without any password configured" in error.why):
             raise
         address = replace(address, password=None, password_offered=False)
-        Link(address, life_seconds=REPLY_SECONDS).close()
+        RedisConnection(address, life_seconds=REPLY_TIMEOUT_SECONDS).close()
     return address.with_userinfo_as_username()
 
 
-_PLAIN = frozenset({bytes, int, type(None), ErrorReply})
+_SCALAR_TYPES = frozenset({bytes, int, type(None), ErrorReply})
 
 
-def _plain(reply: object) -> Reply:
+def _normalize_reply(reply: object) -> Reply:
     if isinstance(reply, list):  # a server's settings have a thousand items
-        if _PLAIN.issuperset(map(type, reply)):
+        if _SCALAR_TYPES.issuperset(map(type, reply)):
             return tuple(reply)
-        return tuple([item if type(item) in _PLAIN else _plain(item) for item in reply])
+        return tuple(
+            [item if type(item) in _SCALAR_TYPES else _normalize_reply(item) for item in reply]
+        )
     if isinstance(reply, dict):  # a map of RESP3, which is a flat array in RESP2
-        return tuple(_plain(item) for pair in reply.items() for item in pair)
+        return tuple(_normalize_reply(item) for pair in reply.items() for item in pair)
     if reply is None or isinstance(reply, (bytes, int, ErrorReply)):
         return reply
     raise hiredis.ProtocolError(f"not a RESP2 reply: {type(reply)}")
@@ -470,7 +476,7 @@ def _plain(reply: object) -> Reply:
 Fact = TypeVar("Fact")
 
 
-AT_ONCE = 1_000
+MAX_PIPELINE_COMMANDS = 1_000
 """Maximum commands per pipeline. This blocks other clients for about 1 ms."""
 
 
@@ -478,18 +484,20 @@ class RefusedError(Exception):
     """The server refused a command. The message contains its error reply."""
 
 
-class NoRoomError(RefusedError):
+class ReplyTooLargeError(RefusedError):
     """A reply might not fit into the server's free memory, or exceeds its limit for replies."""
 
     def __init__(self, command: Command) -> None:
-        subject = "CLIENT LIST" if command[0] == "CLIENT" else printable(_key_of(command))
-        super().__init__(f"cannot read {subject}: {budget.NO_ROOM.text}")
+        subject = (
+            "CLIENT LIST" if command[0] == "CLIENT" else make_printable(_get_command_key(command))
+        )
+        super().__init__(f"cannot read {subject}: {budget.REPLY_TOO_LARGE.text}")
 
 
 Connection = budget.Connection
 
 
-def ask(
+def execute_pipeline(
     connection: Connection, commands: Iterable[Command], *, measure: bool = True
 ) -> list[Reply]:
     """Return the replies to any number of commands, within the server's budget for replies.
@@ -497,29 +505,29 @@ def ask(
     Pass `measure=False` if you have already checked that the replies fit.
 
     Raises:
-        RefusedError: As for `checked`.
+        RefusedError: As for `check_reply`.
     """
     replies: list[Reply] = []
     remaining = iter(commands)
-    while batch := tuple(islice(remaining, AT_ONCE)):
+    while batch := tuple(islice(remaining, MAX_PIPELINE_COMMANDS)):
         received = budget.call_all(connection, batch) if measure else budget.send(connection, batch)
         for command, reply in zip(batch, received, strict=True):
             is_refused = isinstance(reply, ErrorReply) and reply.is_command_unavailable
             if is_refused and command[0] == "ZMSCORE":  # new in Redis 6.2, and Azure runs 6.0
-                replies.append(_scores_one_by_one(connection, command))
+                replies.append(_emulate_zmscore(connection, command))
             else:
-                replies.append(checked(command, reply))
+                replies.append(check_reply(command, reply))
     return replies
 
 
-def _scores_one_by_one(connection: Connection, zmscore: Command) -> Reply:
+def _emulate_zmscore(connection: Connection, zmscore: Command) -> Reply:
     """Return what ZMSCORE would reply, including its single error for a key of another type."""
     commands = (("ZSCORE", zmscore[1], member) for member in zmscore[2:])
-    scores = tuple(ask(connection, commands, measure=False))
+    scores = tuple(execute_pipeline(connection, commands, measure=False))
     return next((score for score in scores if isinstance(score, ErrorReply)), scores)
 
 
-def checked(command: Command, reply: Reply) -> Reply:
+def check_reply(command: Command, reply: Reply) -> Reply:
     """Return a command's reply, raising an exception if the command failed.
 
     Raises:
@@ -527,14 +535,14 @@ def checked(command: Command, reply: Reply) -> Reply:
         RefusedError: It was refused, unless its key cannot be BullMQ's.
     """
     if isinstance(reply, ErrorReply) and not _is_foreign(command, reply):
-        if reply is budget.NO_ROOM:
-            raise NoRoomError(command)
+        if reply is budget.REPLY_TOO_LARGE:
+            raise ReplyTooLargeError(command)
         raise RefusedError(f"the server rejected {command[0]!s}: {reply.text}")
     return reply
 
 
-def _key_of(command: Command) -> str:
-    return text(command[1]) if isinstance(command[1], bytes) else str(command[1])
+def _get_command_key(command: Command) -> str:
+    return as_text(command[1]) if isinstance(command[1], bytes) else str(command[1])
 
 
 def _is_foreign(command: Command, reply: ErrorReply) -> bool:
@@ -543,48 +551,52 @@ def _is_foreign(command: Command, reply: ErrorReply) -> bool:
     It has another type, or is on another cluster node without a hash tag, which queues need.
     """
     if reply.text.startswith(("MOVED", "ASK")):
-        return not tag_of(_key_of(command))
+        return not extract_hash_tag(_get_command_key(command))
     return reply.text.startswith(("WRONGTYPE", "CROSSSLOT"))
 
 
-def ask_each(connection: Connection, batches: Iterable[Sequence[Command]]) -> list[list[Reply]]:
+def execute_batches(
+    connection: Connection, batches: Iterable[Sequence[Command]]
+) -> list[list[Reply]]:
     """Return the replies to several batches of commands, by batch.
 
     Raises:
-        RefusedError: As for `ask`.
+        RefusedError: As for `execute_pipeline`.
     """
     batches = tuple(batches)
-    replies = iter(ask(connection, chain.from_iterable(batches)))
+    replies = iter(execute_pipeline(connection, chain.from_iterable(batches)))
     return [list(islice(replies, len(batch))) for batch in batches]
 
 
-def info(connection: Link, *section: str) -> Mapping[str, str] | Unseen:
+def info(connection: RedisConnection, *section: str) -> Mapping[str, str] | Unavailable:
     """Return the fields of INFO, or of a section of it."""
     reply = connection.call("INFO", *section)
     if isinstance(reply, ErrorReply):
-        return Unseen(f"the server rejected INFO: {reply.text}")
-    return infos.parse(text(reply))
+        return Unavailable(f"the server rejected INFO: {reply.text}")
+    return infos.parse(as_text(reply))
 
 
-def seen(look: Callable[[], Fact]) -> Fact | Unseen:
-    """Return the result of `look`, or `Unseen` if the server refused a command."""
+def call_or_unavailable(look: Callable[[], Fact]) -> Fact | Unavailable:
+    """Return the result of `look`, or `Unavailable` if the server refused a command."""
     try:
         return look()
     except RefusedError as error:
-        return Unseen(str(error))
+        return Unavailable(str(error))
 
 
-KEYS_A_STEP = 1000
+DEFAULT_SCAN_COUNT = 1000
 """Default number of keys examined per SCAN call."""
 
 
-def steps(link: Connection, *words: str, at_once: int = KEYS_A_STEP) -> Iterator[list[bytes]]:
+def scan_batches(
+    link: Connection, *words: str, at_once: int = DEFAULT_SCAN_COUNT
+) -> Iterator[list[bytes]]:
     """Yield the keys of each SCAN call, possibly with duplicates. `words` are SCAN's options.
 
     Raises:
         TargetError: The server does not answer, or `target.refused`.
     """
-    cursor, at_once = b"0", budget.page(link, at_once)
+    cursor, at_once = b"0", budget.clamp_page_size(link, at_once)
     while True:
         (step,) = link.call_all([("SCAN", cursor, *words, "COUNT", at_once)])
         if isinstance(step, ErrorReply):

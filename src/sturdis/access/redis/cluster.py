@@ -4,14 +4,14 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from sturdis.access.redis.client import REPLY_SECONDS, Link
+from sturdis.access.redis.client import REPLY_TIMEOUT_SECONDS, RedisConnection
 from sturdis.model.address import Address
 from sturdis.model.replies import Command, ErrorReply, Reply
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-MOST_REDIRECTS = 5
+MAX_REDIRECTS = 5
 """After this many redirects, the redirect itself is returned as the reply."""
 
 
@@ -23,7 +23,7 @@ class Redirect(NamedTuple):
     is_ask: bool
 
 
-def redirect_of(reply: Reply) -> Redirect | None:
+def parse_redirect(reply: Reply) -> Redirect | None:
     """Parse a redirect such as `MOVED 3999 10.0.0.2:6379`, or return None for other replies."""
     if not isinstance(reply, ErrorReply):
         return None
@@ -41,7 +41,7 @@ def _is_open_after(command: Command, *, was_open: bool) -> bool:
     return name == b"MULTI" or (was_open and name not in (b"EXEC", b"DISCARD", b"RESET"))
 
 
-def units(commands: Sequence[Command]) -> Iterator[range]:
+def iter_atomic_ranges(commands: Sequence[Command]) -> Iterator[range]:
     """Yield the index range of each standalone command or MULTI/EXEC block."""
     start, in_transaction = 0, False
     for position, command in enumerate(commands):
@@ -51,8 +51,8 @@ def units(commands: Sequence[Command]) -> Iterator[range]:
             start = position + 1
 
 
-class ClusterLink(Link):
-    """A `Link` that follows Redis Cluster redirects in `call` and `call_all`.
+class ClusterLink(RedisConnection):
+    """A `RedisConnection` that follows Redis Cluster redirects in `call` and `call_all`.
 
     A redirected command has not run, so it is safe to send again; the same holds for a whole
     transaction within one `call_all`. Commands without keys, such as SCAN, stay on this node.
@@ -62,16 +62,16 @@ class ClusterLink(Link):
         self,
         address: Address,
         *,
-        reply_seconds: float | None = REPLY_SECONDS,
+        reply_seconds: float | None = REPLY_TIMEOUT_SECONDS,
         life_seconds: float | None = None,
     ) -> None:
-        self._nodes: dict[tuple[str, int], Link] = {}
+        self._nodes: dict[tuple[str, int], RedisConnection] = {}
         self._is_in_transaction = False
         """Whether an earlier call left a MULTI open. Queued commands must not be redirected."""
         super().__init__(address, reply_seconds=reply_seconds, life_seconds=life_seconds)
 
     @property
-    def other_nodes(self) -> list[Link]:
+    def other_nodes(self) -> list[RedisConnection]:
         """The connections to the nodes that commands have been redirected to."""
         return [*self._nodes.values()]
 
@@ -79,7 +79,7 @@ class ClusterLink(Link):
         """Return the replies to several commands, each from the node that serves its keys.
 
         Raises:
-            SturdisError: As for `Link`, also of another node.
+            SturdisError: As for `RedisConnection`, also of another node.
         """
         replies = list(super().call_all(commands))
         was_open = self._is_in_transaction
@@ -87,11 +87,11 @@ class ClusterLink(Link):
             self._is_in_transaction = _is_open_after(command, was_open=self._is_in_transaction)
         if was_open or not any(isinstance(reply, ErrorReply) for reply in replies):
             return tuple(replies)
-        for _ in range(MOST_REDIRECTS):
+        for _ in range(MAX_REDIRECTS):
             redirected: dict[Redirect, list[range]] = {}
-            for unit in units(commands):
+            for unit in iter_atomic_ranges(commands):
                 if redirect := next(
-                    filter(None, (redirect_of(replies[position]) for position in unit)), None
+                    filter(None, (parse_redirect(replies[position]) for position in unit)), None
                 ):
                     redirected.setdefault(redirect, []).append(unit)
             if not redirected:
@@ -118,10 +118,10 @@ class ClusterLink(Link):
             if position is not None:
                 replies[position] = reply
 
-    def _get_node_connection(self, redirect: Redirect) -> Link:
+    def _get_node_connection(self, redirect: Redirect) -> RedisConnection:
         host = redirect.host or self._address.host
         if (host, redirect.port) not in self._nodes:
-            self._nodes[host, redirect.port] = Link(
+            self._nodes[host, redirect.port] = RedisConnection(
                 replace(self._address, host=host, port=redirect.port, path=""),
                 reply_seconds=self._reply_seconds,
                 life_seconds=self._life_seconds,

@@ -7,19 +7,19 @@ from sturdis.model.address import Address
 from sturdis.model.replies import ErrorReply
 from sturdis.text.invocation import sturdis
 
-TOO_MANY = "ERR max number of clients"
+MAX_CLIENTS_ERROR_PREFIX = "ERR max number of clients"
 """Prefix of the error with which a server at `maxclients` rejects any connection."""
 
-PROTECTED = "DENIED"
+PROTECTED_MODE_PREFIX = "DENIED"
 """Prefix of the error with which a server in protected mode rejects a connection."""
 
-CONNECT_SECONDS = 3.0
+CONNECT_TIMEOUT_SECONDS = 3.0
 
 
-def unreachable(address: Address, error: OSError) -> TargetError:
+def unreachable_error(address: Address, error: OSError) -> TargetError:
     """Build the error for a connection that could not be established."""
     if isinstance(error, TimeoutError):
-        reason = f"the connection timed out after {CONNECT_SECONDS:.0f}s"
+        reason = f"the connection timed out after {CONNECT_TIMEOUT_SECONDS:.0f}s"
     else:
         reason = error.strerror or str(error)
     address_hint = "the socket's path and permissions" if address.path else "the host and port"
@@ -31,7 +31,7 @@ def unreachable(address: Address, error: OSError) -> TargetError:
     )
 
 
-def login_refused(address: Address, reply: ErrorReply) -> AccessError:
+def auth_failed_error(address: Address, reply: ErrorReply) -> AccessError:
     """Build the error for a rejected username or password."""
     user = "unix://USER@/PATH" if address.path else "redis://USER@HOST:PORT"
     return AccessError(
@@ -53,7 +53,7 @@ def _password_hint(password: str) -> str:
     return ""
 
 
-def connection_refused(address: Address, reply: ErrorReply) -> TargetError:
+def setup_rejected_error(address: Address, reply: ErrorReply) -> TargetError:
     """Build the error for a server that rejected the connection setup commands."""
     return TargetError(
         "target.refused",
@@ -66,17 +66,17 @@ def connection_refused(address: Address, reply: ErrorReply) -> TargetError:
     )
 
 
-def quota_used_up(address: Address, reply: ErrorReply) -> TargetError:
+def quota_exceeded_error(address: Address, reply: ErrorReply) -> TargetError:
     """Build the error for an exhausted provider command quota."""
     return TargetError(
         "target.quota",
         f"{address} is rejecting commands: your plan's quota is used up",
         why=reply.text,
-        do=providers.RAISE_QUOTA,
+        do=providers.RAISE_QUOTA_ADVICE,
     )
 
 
-def not_heard(address: Address, why: str) -> TargetError:
+def unresponsive_error(address: Address, why: str) -> TargetError:
     """Build the error for a peer that accepts connections but does not respond like Redis."""
     return TargetError(
         "target.silent",
@@ -88,9 +88,9 @@ def not_heard(address: Address, why: str) -> TargetError:
     )
 
 
-def connection_lost(address: Address, why: str) -> TargetError:
+def connection_lost_error(address: Address, why: str) -> TargetError:
     """Build the error for an established connection that was lost."""
-    if why.startswith(TOO_MANY):
+    if why.startswith(MAX_CLIENTS_ERROR_PREFIX):
         return TargetError(
             "target.lost",
             f"{address} has reached its connection limit (maxclients)",
@@ -99,7 +99,7 @@ def connection_lost(address: Address, why: str) -> TargetError:
             f"Then run `{sturdis()} doctor` to see which clients hold the remaining "
             "connections",
         )
-    if why.startswith(PROTECTED):
+    if why.startswith(PROTECTED_MODE_PREFIX):
         return TargetError(
             "target.lost",
             f"{address} does not accept clients from other machines",
@@ -116,8 +116,8 @@ def connection_lost(address: Address, why: str) -> TargetError:
     )
 
 
-def connection_closed(address: Address, why: str) -> TargetError:
+def connection_closed_error(address: Address, why: str) -> TargetError:
     """Build the error for a connection that the server closed before its first reply."""
     if address.tls is not None:
-        return tls.refused_certificate(address, why)
-    return tls.expected(address) or connection_lost(address, why)
+        return tls.client_cert_error(address, why)
+    return tls.diagnose_missing_tls(address) or connection_lost_error(address, why)

@@ -2,38 +2,46 @@
 
 from collections.abc import Mapping
 
-from sturdis.access.redis.client import Link, info
+from sturdis.access.redis.client import RedisConnection, info
 from sturdis.model import servers
-from sturdis.model.bullmq.queues import OURS
-from sturdis.model.facts import Unseen
-from sturdis.model.replies import text
+from sturdis.model.bullmq.queues import VERIFY_KEY_PREFIX
+from sturdis.model.facts import Unavailable
+from sturdis.model.replies import as_text
 
 
-def whole_info(link: Link) -> Mapping[str, str] | Unseen:
+def read_full_info(link: RedisConnection) -> Mapping[str, str] | Unavailable:
     """Return INFO including the persistence section, which Dragonfly omits by default."""
     fields = info(link)
-    if isinstance(fields, Unseen) or not servers.is_dragonfly(fields):
+    if isinstance(fields, Unavailable) or not servers.is_dragonfly(fields):
         return fields
     persistence = info(link, "persistence")
-    return fields if isinstance(persistence, Unseen) else {**fields, **persistence}
+    return fields if isinstance(persistence, Unavailable) else {**fields, **persistence}
 
 
-def emulates_cluster(link: Link) -> bool:
+def emulates_cluster(link: RedisConnection) -> bool:
     """Return whether a server that reports cluster mode is one Dragonfly with all the keys.
 
     INFO is the same for --cluster_mode=emulated and =yes, but only a real cluster refuses SELECT.
     """
     fields = info(link, "server")
-    if isinstance(fields, Unseen) or not servers.is_dragonfly(fields):
+    if isinstance(fields, Unavailable) or not servers.is_dragonfly(fields):
         return False
     selected, _back = link.call_all([("SELECT", 1), ("SELECT", link.db)])
-    return "cluster mode" not in text(selected)
+    return "cluster mode" not in as_text(selected)
 
 
-def needs_tags(link: Link) -> bool:
+def requires_hash_tags(link: RedisConnection) -> bool:
     """Return whether scripts may use undeclared keys only by a hash tag: --lock_on_hashtags."""
-    command = ("EVAL_RO", "return redis.call('EXISTS', ARGV[1])", 1, f"{OURS}{{tag}}:declared")
-    tagged, untagged = link.call_all(
-        [(*command, f"{OURS}{{tag}}:other"), (*command, f"{OURS}untagged")]
+    command = (
+        "EVAL_RO",
+        "return redis.call('EXISTS', ARGV[1])",
+        1,
+        f"{VERIFY_KEY_PREFIX}{{tag}}:declared",
     )
-    return isinstance(tagged, int) and "undeclared key" in text(untagged)
+    tagged, untagged = link.call_all(
+        [
+            (*command, f"{VERIFY_KEY_PREFIX}{{tag}}:other"),
+            (*command, f"{VERIFY_KEY_PREFIX}untagged"),
+        ]
+    )
+    return isinstance(tagged, int) and "undeclared key" in as_text(untagged)

@@ -11,15 +11,15 @@ changed should also count as used, so that it is not evicted next.
 from collections.abc import Iterable, Mapping
 
 from sturdis.model import servers
-from sturdis.model.replies import Command, command_name, counted_memory, number
+from sturdis.model.replies import Command, command_name, get_effective_memory_usage, get_int_field
 from sturdis.text.units import human_bytes
 
 NO_TOUCH: Command = ("CLIENT", "NO-TOUCH", "ON")
 TOUCH: Command = ("CLIENT", "NO-TOUCH", "OFF")
 
-NO_TOUCH_SINCE = (7, 2)
+MIN_NO_TOUCH_VERSION = (7, 2)
 
-NEARLY_FULL = 0.75
+NEARLY_FULL_RATIO = 0.75
 """Fraction of maxmemory above which evictions may start before the access order recovers."""
 
 _KEY_READS = frozenset({
@@ -31,15 +31,15 @@ _KEY_READS = frozenset({
     "ZRANK", "ZREVRANGE", "ZREVRANGEBYSCORE", "ZSCAN", "ZSCORE",
 })  # fmt: skip
 
-_WITHOUT_KEYS = frozenset({
+_KEYLESS_COMMANDS = frozenset({
     "ACL", "ASKING", "AUTH", "CLIENT", "CLUSTER", "COMMAND", "CONFIG", "DBSIZE", "HELLO", "INFO",
     "LATENCY", "PING", "PSUBSCRIBE", "PUBSUB", "SELECT", "SLOWLOG", "SUBSCRIBE", "TIME",
 })  # fmt: skip
 
 
-def mode_for(commands: Iterable[Command]) -> Command | None:
+def choose_touch_mode(commands: Iterable[Command]) -> Command | None:
     """Return `NO_TOUCH` if commands only read keys, `TOUCH` if they may write, or else None."""
-    names = set(map(command_name, commands)) - _WITHOUT_KEYS
+    names = set(map(command_name, commands)) - _KEYLESS_COMMANDS
     if not names:
         return None
     return NO_TOUCH if names <= _KEY_READS else TOUCH
@@ -51,23 +51,23 @@ def depends_on_reads(info: Mapping[str, str]) -> bool:
     return policy is None or policy.endswith(("-lru", "-lfu"))
 
 
-def may_have_no_touch(info: Mapping[str, str]) -> bool:
+def may_support_no_touch(info: Mapping[str, str]) -> bool:
     """Return whether a server is new enough for CLIENT NO-TOUCH, or hides its version."""
-    release = servers.release_of(*servers.told(info))
-    return release is None or release.version >= NO_TOUCH_SINCE
+    release = servers.parse_product_version(*servers.get_reported_version(info))
+    return release is None or release.version >= MIN_NO_TOUCH_VERSION
 
 
 def is_imminent(info: Mapping[str, str]) -> bool:
     """Return whether a server is about to evict the keys that were read least."""
-    limit = number(info, "maxmemory")
-    is_nearly_full = limit > 0 and counted_memory(info) >= NEARLY_FULL * limit
+    limit = get_int_field(info, "maxmemory")
+    is_nearly_full = limit > 0 and get_effective_memory_usage(info) >= NEARLY_FULL_RATIO * limit
     return is_nearly_full and "maxmemory_policy" in info and depends_on_reads(info)
 
 
-def warning(info: Mapping[str, str], reason: str) -> str:
+def format_warning(info: Mapping[str, str], reason: str) -> str:
     """Return the warning before a bulk read. `reason` says why CLIENT NO-TOUCH is unavailable."""
-    used = human_bytes(counted_memory(info))
-    limit = human_bytes(number(info, "maxmemory"))
+    used = human_bytes(get_effective_memory_usage(info))
+    limit = human_bytes(get_int_field(info, "maxmemory"))
     policy = info["maxmemory_policy"]
     at_risk = "waiting jobs" if policy.startswith("allkeys") else "the locks of running jobs"
     return (

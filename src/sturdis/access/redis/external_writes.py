@@ -2,7 +2,7 @@
 
 from contextlib import AbstractContextManager
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import TargetError
 from sturdis.model.address import Address
 from sturdis.model.replies import ErrorReply
@@ -10,7 +10,7 @@ from sturdis.model.replies import ErrorReply
 CHANNEL = "__redis__:invalidate"
 
 
-class ForeignChanges(AbstractContextManager["ForeignChanges"]):
+class ExternalWriteTracker(AbstractContextManager["ExternalWriteTracker"]):
     """Tracks other clients' writes through CLIENT TRACKING's invalidation messages.
 
     Args:
@@ -18,10 +18,10 @@ class ForeignChanges(AbstractContextManager["ForeignChanges"]):
         address: The server's address, for the subscriber's connection.
     """
 
-    def __init__(self, link: Link, address: Address) -> None:
+    def __init__(self, link: RedisConnection, address: Address) -> None:
         self._link = link
         self._writer = link.call("CLIENT", "ID")
-        self._listener = Link(address)
+        self._listener = RedisConnection(address)
         listener = self._listener.call("CLIENT", "ID")
         subscribed = self._listener.call("SUBSCRIBE", CHANNEL)
         tracking_on = ("CLIENT", "TRACKING", "ON", "BCAST", "NOLOOP", "REDIRECT")

@@ -5,16 +5,23 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 
 from sturdis.access.redis import budget, ranges
-from sturdis.access.redis.client import AT_ONCE, Connection, Link, RefusedError, ask, info
-from sturdis.model.facts import Unseen
-from sturdis.model.replies import ErrorReply, Reply, count, number, strings
+from sturdis.access.redis.client import (
+    MAX_PIPELINE_COMMANDS,
+    Connection,
+    RedisConnection,
+    RefusedError,
+    execute_pipeline,
+    info,
+)
+from sturdis.model.facts import Unavailable
+from sturdis.model.replies import ErrorReply, Reply, as_byte_strings, as_int, get_int_field
 
 Key = str | bytes
 
-ELEMENTS = 20
+SAMPLE_SIZE = 20
 """Number of elements sampled to estimate a key's size; enough for all fields of a job."""
 
-SMALL_HASH = 100
+MAX_HKEYS_FIELDS = 100
 """Maximum number of fields for which a hash's field names are read with a single HKEYS."""
 
 KEY_BYTES, ELEMENT_BYTES = 64, 4
@@ -34,14 +41,14 @@ def key_sizes(link: Connection, keys: Sequence[Key], samples: int = 5) -> list[i
     """
     usage = (("MEMORY", "USAGE", key, "SAMPLES", samples) for key in keys)
     try:
-        return [count(size) for size in ask(link, usage)]
+        return [as_int(size) for size in execute_pipeline(link, usage)]
     except RefusedError as error:
-        if not lacks_command(ErrorReply(str(error))):
+        if not is_command_unavailable(ErrorReply(str(error))):
             raise
-    return estimated_sizes(link, keys)
+    return estimate_key_sizes(link, keys)
 
 
-def lacks_command(reply: Reply) -> bool:
+def is_command_unavailable(reply: Reply) -> bool:
     """Return whether an error rejects the command itself rather than access to a key."""
     return (
         isinstance(reply, ErrorReply)
@@ -50,21 +57,21 @@ def lacks_command(reply: Reply) -> bool:
     )
 
 
-def estimated_sizes(link: Connection, keys: Sequence[Key]) -> list[int]:
+def estimate_key_sizes(link: Connection, keys: Sequence[Key]) -> list[int]:
     """Estimate each key's size in bytes by sampling its elements. Unreadable keys count as 0."""
     kinds = dict(zip(keys, link.call_all([("TYPE", key) for key in keys]), strict=True))
-    existing = [key for key, kind in kinds.items() if kind in LENGTHS]
-    lengths = link.call_all([(LENGTHS[kinds[key]], key) for key in existing])
+    existing = [key for key, kind in kinds.items() if kind in LENGTH_COMMANDS]
+    lengths = link.call_all([(LENGTH_COMMANDS[kinds[key]], key) for key in existing])
     samples = _field_sizes(link, [key for key in existing if kinds[key] == b"hash"])
     sizes = {}
-    for key, length in zip(existing, map(count, lengths), strict=True):
+    for key, length in zip(existing, map(as_int, lengths), strict=True):
         sample = samples.get(key) or _element_sizes(link, key, kinds[key])
         mean = ELEMENT_BYTES + sum(sample) / len(sample) if sample else 1
         sizes[key] = KEY_BYTES + len(key) + round(length * mean)
     return [sizes.get(key, 0) for key in keys]
 
 
-LENGTHS: Mapping[Reply, str] = {
+LENGTH_COMMANDS: Mapping[Reply, str] = {
     b"string": "STRLEN", b"hash": "HLEN", b"list": "LLEN", b"set": "SCARD", b"zset": "ZCARD",
     b"stream": "XLEN",
 }  # fmt: skip
@@ -77,19 +84,28 @@ def sample_fields(link: Connection, keys: Sequence[Key], most: int) -> list[Sequ
         RefusedError: The user may not read a key, or the server has no room for the reply.
     """
     try:
-        return [*map(strings, ask(link, (("HRANDFIELD", key, most) for key in keys)))]
+        return [
+            *map(
+                as_byte_strings, execute_pipeline(link, (("HRANDFIELD", key, most) for key in keys))
+            )
+        ]
     except RefusedError as error:
-        if not lacks_command(ErrorReply(str(error))):  # Redis 6.0 does not have it
+        if not is_command_unavailable(ErrorReply(str(error))):  # Redis 6.0 does not have it
             raise
     # HKEYS is preferred, because HSCAN also returns the values, which may be large.
-    lengths = ask(link, (("HLEN", key) for key in keys))
-    small = [key for key, size in zip(keys, lengths, strict=True) if count(size) <= SMALL_HASH]
+    lengths = execute_pipeline(link, (("HLEN", key) for key in keys))
+    small = [
+        key for key, size in zip(keys, lengths, strict=True) if as_int(size) <= MAX_HKEYS_FIELDS
+    ]
     fields_by_key: dict[Key, Sequence[bytes]] = {}
-    batch_size = max(1, budget.page(link, AT_ONCE, SMALL_HASH * budget.ENTRY_BYTES))
+    batch_size = max(
+        1,
+        budget.clamp_page_size(link, MAX_PIPELINE_COMMANDS, MAX_HKEYS_FIELDS * budget.ENTRY_BYTES),
+    )
     for start in range(0, len(small), batch_size):
         batch = small[start : start + batch_size]
-        replies = ask(link, (("HKEYS", key) for key in batch))
-        fields_by_key.update(zip(batch, map(strings, replies), strict=True))
+        replies = execute_pipeline(link, (("HKEYS", key) for key in batch))
+        fields_by_key.update(zip(batch, map(as_byte_strings, replies), strict=True))
     return [
         (fields_by_key[key] if key in fields_by_key else _scan_fields(link, key))[:most]
         for key in keys
@@ -100,23 +116,23 @@ def _scan_fields(link: Connection, key: Key) -> Sequence[bytes]:
     """Return the field names in the first page of HSCAN that is not empty."""
     cursor = b"0"
     while True:
-        (page,) = ask(link, [("HSCAN", key, cursor, "COUNT", 1)])
+        (page,) = execute_pipeline(link, [("HSCAN", key, cursor, "COUNT", 1)])
         cursor, entries = page if isinstance(page, tuple) else (b"0", ())
         if entries or cursor == b"0":
-            return strings(entries)[::2]
+            return as_byte_strings(entries)[::2]
 
 
 def _field_sizes(link: Connection, keys: Sequence[Key]) -> dict[Key, list[int]]:
     """Return the bytes of some fields of each hash. Their values may be too large to read."""
     try:
-        names = sample_fields(link, keys, ELEMENTS)
+        names = sample_fields(link, keys, SAMPLE_SIZE)
     except RefusedError:
         return {}
     fields = [(key, name) for key, sample in zip(keys, names, strict=True) for name in sample]
     lengths = link.call_all([("HSTRLEN", *field) for field in fields])
     sizes = defaultdict(list)
     for (key, name), length in zip(fields, lengths, strict=True):
-        sizes[key].append(ELEMENT_BYTES + len(name) + count(length))
+        sizes[key].append(ELEMENT_BYTES + len(name) + as_int(length))
     return sizes
 
 
@@ -124,29 +140,33 @@ def _element_sizes(link: Connection, key: Key, kind: Reply) -> list[int]:
     elements: Sequence[Reply] = ()
     with suppress(RefusedError):
         if kind == b"list":
-            elements = ranges.first_page(link, ("LRANGE", key, 0, ELEMENTS - 1)).entries
+            elements = ranges.read_first_page(link, ("LRANGE", key, 0, SAMPLE_SIZE - 1)).entries
         elif kind == b"stream":
-            elements = ranges.first_page(
-                link, ("XREVRANGE", key, "+", "-", "COUNT", ELEMENTS)
+            elements = ranges.read_first_page(
+                link, ("XREVRANGE", key, "+", "-", "COUNT", SAMPLE_SIZE)
             ).entries
         elif kind == b"set":
-            elements = strings(ask(link, [("SRANDMEMBER", key, ELEMENTS)])[0])
+            elements = as_byte_strings(
+                execute_pipeline(link, [("SRANDMEMBER", key, SAMPLE_SIZE)])[0]
+            )
         elif kind == b"zset":
-            elements = strings(ask(link, [("ZRANGE", key, 0, ELEMENTS - 1)])[0])
-    return [sum(map(len, _strings(element))) for element in elements]
+            elements = as_byte_strings(
+                execute_pipeline(link, [("ZRANGE", key, 0, SAMPLE_SIZE - 1)])[0]
+            )
+    return [sum(map(len, _flatten_strings(element))) for element in elements]
 
 
-def _strings(reply: Reply) -> Iterator[bytes]:
+def _flatten_strings(reply: Reply) -> Iterator[bytes]:
     if isinstance(reply, bytes):
         yield reply
     elif isinstance(reply, Sequence):
         for item in reply:
-            yield from _strings(item)
+            yield from _flatten_strings(item)
 
 
-def other_connections(link: Link) -> int | None:
+def count_other_connections(link: RedisConnection) -> int | None:
     """Return the number of other client connections, or None if INFO does not report it."""
     fields = info(link, "clients")
-    if isinstance(fields, Unseen) or "connected_clients" not in fields:
+    if isinstance(fields, Unavailable) or "connected_clients" not in fields:
         return None
-    return max(0, number(fields, "connected_clients") - 1)
+    return max(0, get_int_field(fields, "connected_clients") - 1)

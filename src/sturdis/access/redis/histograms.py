@@ -8,8 +8,8 @@ from collections.abc import Mapping
 
 from sturdis.access.redis.reply_limits import has_expiring_keys
 from sturdis.errors import TargetError
-from sturdis.model.replies import counted_memory, number
-from sturdis.model.target import ALLOW_EVICTION_VARIABLE, EvictionRisk
+from sturdis.model.replies import get_effective_memory_usage, get_int_field
+from sturdis.model.target import ALLOW_EVICTION_ENV_VAR, EvictionRisk
 from sturdis.text.units import human_bytes
 
 HISTOGRAM_BYTES = 25 << 10
@@ -23,7 +23,7 @@ USUAL_COMMANDS = (
 )  # fmt: skip
 """Commands used to inspect and export queues, as named in INFO latencystats."""
 
-FEW_HISTOGRAMS = 12
+MIN_MISSING_HISTOGRAMS = 12
 """If fewer histograms are missing, Sturdis has run before without needing those commands."""
 
 
@@ -35,21 +35,21 @@ class NearlyFullError(TargetError):
         self.info = info
 
 
-def may_not_fit(info: Mapping[str, str]) -> bool:
+def is_memory_low(info: Mapping[str, str]) -> bool:
     """Return whether the free memory is so low that new histograms could use it up."""
-    limit = number(info, "maxmemory")
-    free = limit - counted_memory(info)
+    limit = get_int_field(info, "maxmemory")
+    free = limit - get_effective_memory_usage(info)
     is_refusing_already = not _can_evict(info) and free <= 0
     return limit > 0 and free < HISTOGRAM_BYTES * len(USUAL_COMMANDS) and not is_refusing_already
 
 
-def risk(info: Mapping[str, str], latencystats: Mapping[str, str]) -> EvictionRisk:
+def assess_risk(info: Mapping[str, str], latencystats: Mapping[str, str]) -> EvictionRisk:
     """Assess whether allocating the missing histograms could exceed maxmemory."""
     if not latencystats:  # the server has no latency tracking, or it is off
         return EvictionRisk()
     missing = sum(f"latency_percentiles_usec_{name}" not in latencystats for name in USUAL_COMMANDS)
     needed = missing * HISTOGRAM_BYTES
-    free = max(0, number(info, "maxmemory") - counted_memory(info))
+    free = max(0, get_int_field(info, "maxmemory") - get_effective_memory_usage(info))
     if needed <= free:
         return EvictionRisk()
 
@@ -57,7 +57,7 @@ def risk(info: Mapping[str, str], latencystats: Mapping[str, str]) -> EvictionRi
         f"Redis has only {human_bytes(free)} of free memory, and allocates up to "
         f"{human_bytes(needed)} of latency statistics for the commands that Sturdis sends"
     )
-    enough_mb = ((counted_memory(info) + needed) >> 20) + 2
+    enough_mb = ((get_effective_memory_usage(info) + needed) >> 20) + 2
     fix = f"raise maxmemory to at least {enough_mb}mb"
     # Without the histograms, our connections and replies can still cause an eviction.
     if not _can_evict(info):
@@ -65,16 +65,16 @@ def risk(info: Mapping[str, str], latencystats: Mapping[str, str]) -> EvictionRi
 
     # A server that is already evicting keys must still be diagnosed, watched and backed up.
     refusal = None
-    if _can_evict(info) and not number(info, "evicted_keys"):
+    if _can_evict(info) and not get_int_field(info, "evicted_keys"):
         policy = info["maxmemory_policy"]
         at_risk = "jobs" if policy.startswith("allkeys") else "the locks of running jobs"
         refusal = NearlyFullError(
             f"Redis is nearly full, and this command could make it evict {at_risk}",
             why=f"{why}. Its maxmemory-policy is {policy}",
-            do=f"{fix}.\nTo accept the risk instead, set {ALLOW_EVICTION_VARIABLE}=1",
+            do=f"{fix}.\nTo accept the risk instead, set {ALLOW_EVICTION_ENV_VAR}=1",
             info=info,
         )
-    if missing < FEW_HISTOGRAMS and refusal is None:
+    if missing < MIN_MISSING_HISTOGRAMS and refusal is None:
         return EvictionRisk()
 
     effect = "evict keys, including jobs" if _can_evict(info) else "reject writes"

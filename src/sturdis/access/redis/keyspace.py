@@ -3,23 +3,23 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from sturdis.access.redis.client import Link, ask, info
-from sturdis.model.facts import Unseen
+from sturdis.access.redis.client import RedisConnection, execute_pipeline, info
+from sturdis.model.facts import Unavailable
 
 
-def databases(link: Link) -> list[int | None]:
+def list_databases(link: RedisConnection) -> list[int | None]:
     """Return the databases with keys. The connection's own comes first, as None.
 
     If INFO is rejected, only the connection's own database is returned.
     """
     keyspace_info = info(link, "keyspace")
-    names = () if isinstance(keyspace_info, Unseen) else keyspace_info
+    names = () if isinstance(keyspace_info, Unavailable) else keyspace_info
     numbers = (int(name.removeprefix("db")) for name in names if name.startswith("db"))
     return [None, *(number for number in numbers if number != link.db)]
 
 
 @contextmanager
-def selected(link: Link, db: int | None) -> Iterator[None]:
+def using_database(link: RedisConnection, db: int | None) -> Iterator[None]:
     """Select a database within the block; None keeps the connection's own.
 
     Raises:
@@ -28,7 +28,7 @@ def selected(link: Link, db: int | None) -> Iterator[None]:
     if db is None:
         yield
         return
-    ask(link, [("SELECT", db)])
+    execute_pipeline(link, [("SELECT", db)])
     try:
         yield
     finally:

@@ -5,15 +5,15 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
 from typing import TypeVar
 
-from sturdis.access.redis.client import Link, RefusedError, ask_each, info
+from sturdis.access.redis.client import RedisConnection, RefusedError, execute_batches, info
 from sturdis.access.redis.cluster import ClusterLink
 from sturdis.access.redis.dragonfly import emulates_cluster
-from sturdis.access.redis.keyspace import selected
-from sturdis.access.redis.topology import address_of, find_masters
+from sturdis.access.redis.keyspace import using_database
+from sturdis.access.redis.topology import find_masters, get_node_address
 from sturdis.errors import AccessError, TargetError
 from sturdis.model import slots
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.replies import Command, Reply
 
 _T = TypeVar("_T")
@@ -30,9 +30,9 @@ class Masters(AbstractContextManager["Masters"]):
         TargetError: The server behind `link` does not answer.
     """
 
-    def __init__(self, link: Link, *, one_node: bool = False) -> None:
+    def __init__(self, link: RedisConnection, *, one_node: bool = False) -> None:
         self.entry = link
-        self.links: dict[str, Link] = {}
+        self.links: dict[str, RedisConnection] = {}
         """Reachable masters by HOST:PORT. A standalone server uses an empty string as its key."""
         self.failures: dict[str, str] = {}
         """A message for each master that cannot be used, by HOST:PORT."""
@@ -54,7 +54,7 @@ class Masters(AbstractContextManager["Masters"]):
     def is_replica(self) -> bool:
         """Whether the only server is a replica, so that its clients are not the queues' workers."""
         fields = {} if self.is_cluster else info(self.entry, "replication")
-        return not isinstance(fields, Unseen) and fields.get("role") == "slave"
+        return not isinstance(fields, Unavailable) and fields.get("role") == "slave"
 
     @property
     def count(self) -> int:
@@ -74,7 +74,7 @@ class Masters(AbstractContextManager["Masters"]):
         """Return why a queue was left out by `split`."""
         return self.failures.get(self.get_master_name(queue)) or "; ".join(self.failures.values())
 
-    def get_connection(self, queue: Queue) -> Link:
+    def get_connection(self, queue: Queue) -> RedisConnection:
         """Return the connection to the master that has a queue's keys.
 
         Raises:
@@ -98,11 +98,13 @@ class Masters(AbstractContextManager["Masters"]):
         """
         by_master: dict[str, list[Queue]] = {name: [] for name in self.links}
         for queue in queues:
-            if not (self.is_cluster and self.failures) or slots.tag_of(queue.base):
+            if not (self.is_cluster and self.failures) or slots.extract_hash_tag(queue.base):
                 by_master.get(self.get_master_name(queue), []).append(queue)
         return by_master
 
-    def iter_queue_owners(self, queues: Iterable[Queue]) -> Iterator[tuple[str, Link, list[Queue]]]:
+    def iter_queue_owners(
+        self, queues: Iterable[Queue]
+    ) -> Iterator[tuple[str, RedisConnection, list[Queue]]]:
         """Yield name, connection and queues of each master that has some of these queues."""
         for name, master_queues in self.split(queues).items():
             if master_queues and name in self.links:
@@ -110,9 +112,9 @@ class Masters(AbstractContextManager["Masters"]):
 
     def group_by_location(
         self, values: Mapping[Queue, _T]
-    ) -> Iterator[tuple[Link, int | None, dict[Queue, _T]]]:
+    ) -> Iterator[tuple[RedisConnection, int | None, dict[Queue, _T]]]:
         """Yield the queues that share a master and a database. Raises as `get_connection` does."""
-        groups: dict[tuple[Link, int | None], dict[Queue, _T]] = {}
+        groups: dict[tuple[RedisConnection, int | None], dict[Queue, _T]] = {}
         for queue, value in values.items():
             groups.setdefault((self.get_connection(queue), queue.db), {})[queue] = value
         return ((link, db, group) for (link, db), group in groups.items())
@@ -127,12 +129,12 @@ class Masters(AbstractContextManager["Masters"]):
         """
         replies: dict[Queue, list[Reply]] = {}
         for link, db, group in self.group_by_location(commands):
-            with selected(link, db):
-                replies.update(zip(group, ask_each(link, group.values()), strict=True))
+            with using_database(link, db):
+                replies.update(zip(group, execute_batches(link, group.values()), strict=True))
         return replies
 
     @contextmanager
-    def use_master(self, name: str) -> Iterator[Link]:
+    def use_master(self, name: str) -> Iterator[RedisConnection]:
         """Yield a master's connection; in a cluster, a failure ends the block and drops the master.
 
         Raises:
@@ -147,7 +149,7 @@ class Masters(AbstractContextManager["Masters"]):
                 if isinstance(error, RefusedError) and self.failures:  # the cause of CLUSTERDOWN
                     raise RefusedError("; ".join((str(error), *self.failures.values()))) from error
                 raise
-            self.failures[name] = _describe(name, error)
+            self.failures[name] = _format_failure(name, error)
             del self.links[name]
             if link is not self.entry:
                 link.close()
@@ -156,7 +158,7 @@ class Masters(AbstractContextManager["Masters"]):
         entry_address = self.entry.address
         reached, unreached, self._slots = find_masters(entry_address)
         for node in self._slots.masters if self._slots else ():
-            address = address_of(entry_address, node)
+            address = get_node_address(entry_address, node)
             if why := unreached.pop(str(address.without_login()), ""):
                 self.failures[node.address] = f"cannot reach master {node.address} ({why})"
             elif address == entry_address or address not in reached:
@@ -165,22 +167,22 @@ class Masters(AbstractContextManager["Masters"]):
                 try:
                     self.links[node.address] = ClusterLink(address)
                 except (AccessError, TargetError) as error:
-                    self.failures[node.address] = _describe(node.address, error)
+                    self.failures[node.address] = _format_failure(node.address, error)
         self.unlisted = len(unreached)
         self.failures |= {part: f"{part}: {why}" for part, why in unreached.items()}
         if self._slots is None:
             self.links[""] = self.entry
 
 
-def _is_in_cluster(link: Link) -> bool:
+def _is_in_cluster(link: RedisConnection) -> bool:
     if isinstance(link, ClusterLink):
         return True
     fields = info(link, "cluster")
-    reports_cluster = not isinstance(fields, Unseen) and fields.get("cluster_enabled") == "1"
+    reports_cluster = not isinstance(fields, Unavailable) and fields.get("cluster_enabled") == "1"
     return reports_cluster and not emulates_cluster(link)
 
 
-def _describe(name: str, error: AccessError | RefusedError | TargetError) -> str:
+def _format_failure(name: str, error: AccessError | RefusedError | TargetError) -> str:
     if isinstance(error, RefusedError):
         return f"master {name}: {error}"
     return f"cannot reach master {name} ({error.why})"

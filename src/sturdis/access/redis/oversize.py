@@ -10,17 +10,17 @@ from typing import Protocol, runtime_checkable
 
 from sturdis.errors import SturdisError, TargetError
 from sturdis.model import replies as infos
-from sturdis.model.replies import Command, ErrorReply, Reply, command_name, number, text
+from sturdis.model.replies import Command, ErrorReply, Reply, as_text, command_name, get_int_field
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-NO_ROOM = ErrorReply(
+REPLY_TOO_LARGE = ErrorReply(
     "the server has too little free memory to send the reply, or it limits the size of replies"
 )
 """Stands for a reply that is too large: the command was not sent, or the server rejected it."""
 
-_READS = frozenset((
+_READ_ONLY_COMMANDS = frozenset((
     "EVAL_RO", "EXISTS", "GET", "HEXISTS", "HGET", "HGETALL", "HKEYS", "HLEN", "HMGET", "HSCAN",
     "HSTRLEN", "LINDEX", "LLEN", "LRANGE", "MGET", "PTTL", "SCARD", "SISMEMBER", "SSCAN", "TYPE",
     "XLEN", "XRANGE", "XREAD", "XREVRANGE", "ZCARD", "ZCOUNT", "ZMSCORE", "ZRANGE", "ZRANGEBYSCORE",
@@ -28,15 +28,17 @@ _READS = frozenset((
 ))  # fmt: skip
 """The commands that are safe to send twice."""
 
-_TOO_LARGE = re.compile(r"size (limit )?exceeded|exceeds? .*size|too (large|big)", re.IGNORECASE)
+_TOO_LARGE_PATTERN = re.compile(
+    r"size (limit )?exceeded|exceeds? .*size|too (large|big)", re.IGNORECASE
+)
 """Matches provider size-limit errors, such as Upstash's `max request size exceeded`."""
 
-_CLOSED_FOR_SIZE = ("evicted_clients", "client_output_buffer_limit_disconnections")
+_DISCONNECT_COUNTERS = ("evicted_clients", "client_output_buffer_limit_disconnections")
 """INFO counters of size-related disconnects. Redis before 7.2 lacks one or both."""
 
 
 class Connection(Protocol):
-    """A `Link` or a `ReconnectingLink`."""
+    """A `Link` or a `ReconnectingConnection`."""
 
     def call_all(self, commands: Sequence[Command]) -> Sequence[Reply]:
         """Return the replies to several commands."""
@@ -49,7 +51,7 @@ class _Reopenable(Connection, Protocol):
     def close(self) -> None: ...
 
 
-class Sender:
+class SplittingSender:
     """Sends commands on one connection, and splits those whose replies are too large.
 
     Args:
@@ -69,7 +71,7 @@ class Sender:
         self.was_too_large = False
 
     def send(self, commands: Sequence[Command], *, is_last_try: bool = False) -> list[Reply]:
-        """Return the replies, with `NO_ROOM` for each that is too large by itself.
+        """Return the replies, with `REPLY_TOO_LARGE` for each that is too large by itself.
 
         Raises:
             TargetError: The connection broke for another reason.
@@ -83,7 +85,7 @@ class Sender:
         results = [*replies]
         for index, reply in enumerate(replies):
             if _is_too_large(reply) and self._can_repeat([commands[index]]):
-                results[index] = NO_ROOM
+                results[index] = REPLY_TOO_LARGE
                 self.was_too_large = True
         return results
 
@@ -93,11 +95,12 @@ class Sender:
         link, before = self._link, self._info
         if not (isinstance(link, _Reopenable) and before.get("run_id")):
             raise error
-        self._info = _info_after_reopening(link)
+        self._info = _reconnect_and_read_info(link)
         # After a restart or a failover, the caller must learn that the data may have changed.
         is_same_process = self._info.get("run_id") == before["run_id"]
         is_confirmed = any(
-            number(self._info, counter) > number(before, counter) for counter in _CLOSED_FOR_SIZE
+            get_int_field(self._info, counter) > get_int_field(before, counter)
+            for counter in _DISCONNECT_COUNTERS
         )
         if not is_same_process or not (is_confirmed or self._may_be_large):
             link.close()
@@ -109,22 +112,24 @@ class Sender:
             return self.send(commands, is_last_try=True)
         self.was_too_large = True
         if len(commands) == 1:
-            return [NO_ROOM]
+            return [REPLY_TOO_LARGE]
         logger.debug("retrying %d commands in two parts: replies too large", len(commands))
         half = len(commands) // 2
         return [*self.send(commands[:half]), *self.send(commands[half:])]
 
     def _can_repeat(self, commands: Sequence[Command]) -> bool:
-        return self._only_reads or all(command_name(command) in _READS for command in commands)
+        return self._only_reads or all(
+            command_name(command) in _READ_ONLY_COMMANDS for command in commands
+        )
 
 
-def _info_after_reopening(link: _Reopenable) -> dict[str, str]:
+def _reconnect_and_read_info(link: _Reopenable) -> dict[str, str]:
     """Reconnect and return the INFO fields, or an empty dict on failure."""
     try:
-        return infos.parse(text(link.call_all([("INFO",)])[0])) if link.reopen() else {}
+        return infos.parse(as_text(link.call_all([("INFO",)])[0])) if link.reopen() else {}
     except SturdisError:
         return {}
 
 
 def _is_too_large(reply: Reply) -> bool:
-    return isinstance(reply, ErrorReply) and _TOO_LARGE.search(reply.text) is not None
+    return isinstance(reply, ErrorReply) and _TOO_LARGE_PATTERN.search(reply.text) is not None

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from sturdis.access.redis import budget
-from sturdis.access.redis.bounded import LONGEST_REPLY
-from sturdis.access.redis.client import Connection, NoRoomError, ask
+from sturdis.access.redis.bounded import MAX_REPLY_BYTES
+from sturdis.access.redis.client import Connection, ReplyTooLargeError, execute_pipeline
 from sturdis.access.redis.reply_limits import MAX_BYTES, MIN_BYTES
 from sturdis.model.replies import Command, ErrorReply, Reply
 
@@ -20,7 +20,7 @@ PAGE_BYTES = 256 << 10
 """Size limit per script call, to avoid blocking other clients. One entry may exceed it."""
 
 
-class Page(NamedTuple):
+class RangePage(NamedTuple):
     """The first entries of a range."""
 
     entries: Sequence[Reply]
@@ -28,7 +28,7 @@ class Page(NamedTuple):
     """Whether the key may have entries after these."""
 
 
-def first_page(link: Connection, command: Command) -> Page:
+def read_first_page(link: Connection, command: Command) -> RangePage:
     """Return the start of the reply to LRANGE, or to XRANGE or XREVRANGE with a COUNT.
 
     An event that is too large by itself has its values cut; see `Event.is_truncated`.
@@ -39,31 +39,33 @@ def first_page(link: Connection, command: Command) -> Page:
     """
     name, key, first, last = command[:4]
     max_entries = int(last) - int(first) + 1 if name == "LRANGE" else command[-1]
-    reply_budget = budget.of(link)
+    reply_budget = budget.get_budget(link)
     while reply_budget.script_commands:
-        limits = budget.room(link)
+        limits = budget.reply_limits(link)
         # The script holds a second copy of what it returns.
-        entry_bytes = int(min(LONGEST_REPLY, limits.item / 2, reply_budget.largest_entry))
+        entry_bytes = int(min(MAX_REPLY_BYTES, limits.item / 2, reply_budget.largest_entry))
         page_bytes = min(PAGE_BYTES, limits.batch, entry_bytes)
         arguments = (1, key, name, first, last, max_entries, page_bytes, entry_bytes)
         (page,) = budget.send(
             link, [(reply_budget.script_commands[0], SCRIPT, *arguments)], reads=True
         )
-        if page is budget.NO_ROOM:
+        if page is budget.REPLY_TOO_LARGE:
             if entry_bytes <= MIN_BYTES:
-                raise NoRoomError(command)
+                raise ReplyTooLargeError(command)
             reply_budget.largest_entry = min(entry_bytes, MAX_BYTES) / 2
             continue
         match page:
             case ((), 1):
-                raise NoRoomError(command)
+                raise ReplyTooLargeError(command)
             case (tuple(entries), has_more):
-                return Page(entries, bool(has_more))
+                return RangePage(entries, bool(has_more))
             case ErrorReply(text=error) if "WRONGTYPE" in error:
-                return Page((), has_more=False)
+                return RangePage((), has_more=False)
         reply_budget.script_commands = reply_budget.script_commands[1:]
     single = ("LINDEX", key, first) if name == "LRANGE" else (*command[:-1], 1)
-    (reply,) = ask(link, [single])
+    (reply,) = execute_pipeline(link, [single])
     if isinstance(reply, bytes):
         reply = (reply,)
-    return Page(reply, bool(reply)) if isinstance(reply, tuple) else Page((), has_more=False)
+    return (
+        RangePage(reply, bool(reply)) if isinstance(reply, tuple) else RangePage((), has_more=False)
+    )

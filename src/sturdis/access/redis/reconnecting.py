@@ -11,19 +11,19 @@ from sturdis.model.replies import Command, Reply
 from sturdis.text.logs import Logger
 
 if TYPE_CHECKING:
-    from sturdis.access.redis.client import Link
+    from sturdis.access.redis.client import RedisConnection
 
 logger = Logger(__name__)
 
 
-KEPT_REPLY_SECONDS = 1.0
+REPLY_TIMEOUT_SECONDS = 1.0
 """Reply timeout, kept well below the 10 s that Prometheus allows for a scrape."""
 
-AT_ONCE = 1_000
+MAX_PIPELINE_COMMANDS = 1_000
 """Maximum commands per pipeline. This blocks other clients for about 1 ms."""
 
 
-class ReconnectingLink:
+class ReconnectingConnection:
     """Connects at the first call, and reconnects if the connection broke since the last.
 
     The commands are then sent again, so they must only read.
@@ -31,7 +31,7 @@ class ReconnectingLink:
 
     def __init__(self, address: Address) -> None:
         self._address = address
-        self._link: Link | None = None
+        self._link: RedisConnection | None = None
         self._lock = threading.Lock()
 
     def call_all(self, commands: Sequence[Command]) -> list[Reply]:
@@ -42,9 +42,9 @@ class ReconnectingLink:
             AccessError: The server refuses the credentials.
         """
         replies: list[Reply] = []
-        for start in range(0, len(commands), AT_ONCE):
+        for start in range(0, len(commands), MAX_PIPELINE_COMMANDS):
             with self._lock:
-                replies += self._send(commands[start : start + AT_ONCE])
+                replies += self._send(commands[start : start + MAX_PIPELINE_COMMANDS])
         return replies
 
     def close(self) -> None:
@@ -53,12 +53,12 @@ class ReconnectingLink:
             self._disconnect()
 
     def _send(self, commands: Sequence[Command]) -> Sequence[Reply]:
-        from sturdis.access.redis.client import Link
+        from sturdis.access.redis.client import RedisConnection
 
         was_connected = self._link is not None
         try:
             if self._link is None:
-                self._link = Link(self._address, reply_seconds=KEPT_REPLY_SECONDS)
+                self._link = RedisConnection(self._address, reply_seconds=REPLY_TIMEOUT_SECONDS)
             return self._link.call_all(commands)
         except SturdisError as error:
             self._disconnect()
@@ -71,4 +71,4 @@ class ReconnectingLink:
         if self._link is not None:
             self._link.close()
         self._link = None
-        budget.forget(self)
+        budget.reset_budget(self)

@@ -11,11 +11,11 @@ if TYPE_CHECKING:
     from redis.asyncio import Redis
 
 
-def client(address: Address, **settings: Any) -> "Redis":
+def create_client(address: Address, **settings: Any) -> "Redis":
     """Return an asyncio client for an address, with further options."""
     from redis.asyncio import Redis, SSLConnection
 
-    connection = Redis(**options(address), **settings)
+    connection = Redis(**build_client_options(address), **settings)
     if address.tls is None or not (name := address.tls.server_name):
         return connection
 
@@ -27,8 +27,8 @@ def client(address: Address, **settings: Any) -> "Redis":
     return connection
 
 
-def options(address: Address) -> dict[str, Any]:
-    """Return redis-py's options for an address. The TLS server name needs `client`."""
+def build_client_options(address: Address) -> dict[str, Any]:
+    """Return redis-py's options for an address. The TLS server name needs `create_client`."""
     password = address.password
     settings: dict[str, Any] = {
         "db": address.db,
@@ -44,7 +44,9 @@ def options(address: Address) -> dict[str, Any]:
 
     return settings | {
         "ssl": True,
-        "ssl_exclude_verify_flags": [ssl.VERIFY_X509_STRICT],  # as in `certificates.relax`
+        "ssl_exclude_verify_flags": [
+            ssl.VERIFY_X509_STRICT
+        ],  # as in `certificates.relax_verification`
         "ssl_include_verify_flags": [ssl.VERIFY_X509_PARTIAL_CHAIN],
         "ssl_cert_reqs": "none" if address.tls.insecure else "required",
         "ssl_check_hostname": not address.tls.insecure,
@@ -54,7 +56,7 @@ def options(address: Address) -> dict[str, Any]:
     }
 
 
-def error_line(error: Exception) -> str:
+def format_error_reply(error: Exception) -> str:
     """Return the full error reply, restoring the error code that redis-py strips."""
     code = getattr(error, "status_code", None)
     text = str(error)

@@ -8,7 +8,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from sturdis.model.replies import counted_memory, number, parts
+from sturdis.model.replies import get_effective_memory_usage, get_int_field, parse_subfields
 
 MIN_BYTES = 16 << 10
 """Size of the reply buffer that the server allocates for every connection."""
@@ -16,31 +16,31 @@ MIN_BYTES = 16 << 10
 MAX_BYTES = 8 << 20
 """Upstash refuses a reply of 10 MB."""
 
-BATCH_SHARE = 1 / 6
+BATCH_MEMORY_FRACTION = 1 / 6
 """Fraction of free memory that a batch of items may use."""
 
-ITEM_SHARE = 1 / 3
+ITEM_MEMORY_FRACTION = 1 / 3
 """Fraction of free memory allowed for a single item that cannot be split.
 
 A second Sturdis process may ask for as much at the same time, and the allocator adds up to 25%.
 """
 
-CLIENT_BATCH_SHARE = 1 / 4
-CLIENT_ITEM_SHARE = 3 / 4
+CLIENT_BATCH_FRACTION = 1 / 4
+CLIENT_ITEM_FRACTION = 3 / 4
 """Usable fractions of the client buffer limit. Exceeding it only closes our connection."""
 
-FULL_BYTES = 256 << 10
+MIN_FREE_BYTES = 256 << 10
 """A server with less free memory counts as full, since a few new connections use this much."""
 
-LARGEST_ITEM = 32 << 20
+MAX_ITEM_BYTES = 32 << 20
 """The size that is assumed for an event or a log line that cannot be measured."""
 
 
-Purpose = Literal["look", "save", "change"]
+ReadPurpose = Literal["look", "save", "change"]
 """Why jobs are read. Saving them prevents a loss, and changing them is how memory is freed."""
 
 
-class Room(NamedTuple):
+class ReplyLimits(NamedTuple):
     """The limits for the replies of one server, in bytes."""
 
     item: float
@@ -53,12 +53,12 @@ class Room(NamedTuple):
     @property
     def fits_any_item(self) -> bool:
         """Whether an item may be read without measuring it."""
-        return min(self.used, LARGEST_ITEM) <= self.item
+        return min(self.used, MAX_ITEM_BYTES) <= self.item
 
 
-def room_of(
-    memory: Mapping[str, str], purpose: Purpose = "look", client_limit: float = math.inf
-) -> Room:
+def compute_reply_limits(
+    memory: Mapping[str, str], purpose: ReadPurpose = "look", client_limit: float = math.inf
+) -> ReplyLimits:
     """Return the limits for replies.
 
     Args:
@@ -66,32 +66,32 @@ def room_of(
         purpose: Why jobs are read.
         client_limit: The size of a reply at which the server closes the connection.
     """
-    limits = _room_in_memory(memory, purpose)
-    batch = max(MIN_BYTES, int(min(limits.batch, client_limit * CLIENT_BATCH_SHARE)))
-    item = max(batch, min(limits.item, client_limit * CLIENT_ITEM_SHARE))
-    return Room(item, batch, limits.used)
+    limits = _compute_memory_limits(memory, purpose)
+    batch = max(MIN_BYTES, int(min(limits.batch, client_limit * CLIENT_BATCH_FRACTION)))
+    item = max(batch, min(limits.item, client_limit * CLIENT_ITEM_FRACTION))
+    return ReplyLimits(item, batch, limits.used)
 
 
-def _room_in_memory(memory: Mapping[str, str], purpose: Purpose) -> Room:
-    used = number(memory, "used_memory") or math.inf
+def _compute_memory_limits(memory: Mapping[str, str], purpose: ReadPurpose) -> ReplyLimits:
+    used = get_int_field(memory, "used_memory") or math.inf
     if not memory:
-        return Room(math.inf, FULL_BYTES, used)
-    if not (limit := number(memory, "maxmemory")):
-        return Room(math.inf, MAX_BYTES, used)
-    free = limit - counted_memory(memory)
-    batch = min(MAX_BYTES, int(free * BATCH_SHARE))
+        return ReplyLimits(math.inf, MIN_FREE_BYTES, used)
+    if not (limit := get_int_field(memory, "maxmemory")):
+        return ReplyLimits(math.inf, MAX_BYTES, used)
+    free = limit - get_effective_memory_usage(memory)
+    batch = min(MAX_BYTES, int(free * BATCH_MEMORY_FRACTION))
     if _is_any_size_acceptable(memory, free, purpose):
-        return Room(math.inf, batch, used)
-    return Room(free * ITEM_SHARE, batch, used)
+        return ReplyLimits(math.inf, batch, used)
+    return ReplyLimits(free * ITEM_MEMORY_FRACTION, batch, used)
 
 
-def _is_any_size_acceptable(memory: Mapping[str, str], free: int, purpose: Purpose) -> bool:
+def _is_any_size_acceptable(memory: Mapping[str, str], free: int, purpose: ReadPurpose) -> bool:
     """Return whether a job may be read although it is larger than the free memory."""
     policy = memory.get("maxmemory_policy", "")
     if policy == "noeviction":
         # A full server already refuses writes, so leaving a job unread protects nothing.
         # And removing a large job, which first saves it, is how memory is freed.
-        return free < FULL_BYTES or purpose == "change"
+        return free < MIN_FREE_BYTES or purpose == "change"
     if policy.startswith("volatile"):
         # Such a server evicts the locks of running jobs. It refuses writes once none is left.
         return free < 0 and not has_expiring_keys(memory)
@@ -100,11 +100,11 @@ def _is_any_size_acceptable(memory: Mapping[str, str], free: int, purpose: Purpo
 
 def has_expiring_keys(info: Mapping[str, str]) -> bool:
     """Return whether any database has a key with a TTL."""
-    databases = (parts(text) for name, text in info.items() if name.startswith("db"))
-    return any(number(database, "expires") for database in databases)
+    databases = (parse_subfields(text) for name, text in info.items() if name.startswith("db"))
+    return any(get_int_field(database, "expires") for database in databases)
 
 
-def client_limit(settings: Mapping[str, str], maxmemory: int) -> float:
+def parse_client_limit(settings: Mapping[str, str], maxmemory: int) -> float:
     """Return the size of a reply at which the server closes a connection, given its settings."""
     limits = []
     all_clients = settings.get("maxmemory-clients", "")
@@ -118,7 +118,7 @@ def client_limit(settings: Mapping[str, str], maxmemory: int) -> float:
     return min((limit for limit in limits if limit), default=math.inf)  # 0 means no limit
 
 
-def batches(sizes: Sequence[float], limit: int) -> Iterator[slice]:
+def split_by_size(sizes: Sequence[float], limit: int) -> Iterator[slice]:
     """Split items into batches of at most `limit` bytes. A larger item gets its own batch."""
     start, total = 0, 0.0
     for index, size in enumerate(sizes):

@@ -55,7 +55,7 @@ class RequestLog:
             if not self._batches:
                 return
             batch = self._batches[0]
-            batch.outcomes[_outcome(batch.unanswered.popleft(), reply)] += 1
+            batch.outcomes[_format_outcome(batch.unanswered.popleft(), reply)] += 1
             if not batch.unanswered:
                 self._log(self._batches.popleft())
 
@@ -64,7 +64,9 @@ class RequestLog:
         while self._batches:
             batch = self._batches.popleft()
             for command in batch.unanswered:
-                batch.outcomes[f"{_name(command, is_accepted=False)} -> {reason}"] += 1
+                batch.outcomes[
+                    f"{_format_command_name(command, is_accepted=False)} -> {reason}"
+                ] += 1
             self._log(batch)
 
     def _log(self, batch: _Batch) -> None:
@@ -75,21 +77,21 @@ class RequestLog:
         logger.debug("%s %s (%.1fms)", self._server, ", ".join(parts), took_ms)
 
 
-def request_log(address: Address) -> RequestLog | None:
+def create_request_log(address: Address) -> RequestLog | None:
     """Return the log for a new connection; None unless debug logging is on."""
     return RequestLog(address) if logger.is_enabled else None
 
 
-def _outcome(command: Command, reply: object) -> str:
+def _format_outcome(command: Command, reply: object) -> str:
     if not isinstance(reply, ErrorReply):
-        return _name(command, is_accepted=True)
+        return _format_command_name(command, is_accepted=True)
     code = reply.text.partition(" ")[0]
     if code not in _ERROR_CODES:
         code = "ERR"
-    return f"{_name(command, is_accepted=code != 'ERR')} -> {code}"
+    return f"{_format_command_name(command, is_accepted=code != 'ERR')} -> {code}"
 
 
-def _name(command: Command, *, is_accepted: bool) -> str:
+def _format_command_name(command: Command, *, is_accepted: bool) -> str:
     name = command[0]
     if isinstance(name, bytes):
         # `sturdis cli` sends what was typed as bytes, which can be a password in the wrong place.

@@ -3,16 +3,16 @@
 import threading
 from collections.abc import Callable, Iterator
 
-from sturdis.access.redis.client import Link
-from sturdis.model.replies import text
+from sturdis.access.redis.client import RedisConnection
+from sturdis.model.replies import as_text
 
 POLL_SECONDS = 0.05
 
-Look = Callable[[], dict[str, str]]
+InfoReader = Callable[[], dict[str, str]]
 """Returns the fields of `INFO persistence`."""
 
 
-def under_way(look: Look) -> Iterator[dict[str, str]]:
+def poll_rewrite(look: InfoReader) -> Iterator[dict[str, str]]:
     """Yield the fields of INFO until no rewrite is running or scheduled."""
     pause = threading.Event()
     while True:
@@ -23,8 +23,10 @@ def under_way(look: Look) -> Iterator[dict[str, str]]:
         pause.wait(POLL_SECONDS)
 
 
-def anew(
-    link: Link, look: Look, tell: Callable[[dict[str, str]], None] = lambda _info: None
+def rewrite_and_wait(
+    link: RedisConnection,
+    look: InfoReader,
+    tell: Callable[[dict[str, str]], None] = lambda _info: None,
 ) -> str:
     """Rewrite the append-only file and wait; return why the server refuses, or an empty string.
 
@@ -36,20 +38,20 @@ def anew(
         look: Returns the fields of INFO.
         tell: Called with the fields of INFO while the rewrite runs.
     """
-    while "already in progress" in (reply := text(link.call("BGREWRITEAOF"))):
-        _await_end(look, tell)
+    while "already in progress" in (reply := as_text(link.call("BGREWRITEAOF"))):
+        _wait_for_rewrite(look, tell)
     if not reply.startswith("Background"):
         return reply
-    _await_end(look, tell)
+    _wait_for_rewrite(look, tell)
     return ""
 
 
-def _await_end(read_info: Look, on_progress: Callable[[dict[str, str]], None]) -> None:
-    for info in under_way(read_info):
+def _wait_for_rewrite(read_info: InfoReader, on_progress: Callable[[dict[str, str]], None]) -> None:
+    for info in poll_rewrite(read_info):
         on_progress(info)
 
 
-def failure(info: dict[str, str]) -> str:
+def get_rewrite_error(info: dict[str, str]) -> str:
     """Return the last rewrite's error from INFO, or an empty string if it succeeded."""
     status = info.get("aof_last_bgrewrite_status")
     return "" if status == "ok" else f"aof_last_bgrewrite_status is {status}"

@@ -8,28 +8,28 @@ from sturdis.access import certificates
 from sturdis.errors import TargetError, UsageError
 from sturdis.model.address import Address, Tls
 
-ASK_SECONDS = 2.0
+PROBE_TIMEOUT_SECONDS = 2.0
 """Timeout for probing whether the server uses TLS."""
 
 
-def context(tls: Tls) -> ssl.SSLContext:
+def create_context(tls: Tls) -> ssl.SSLContext:
     """Return the SSL context for these TLS options.
 
     Raises:
         UsageError: `usage.tls`: a file cannot be used.
     """
     try:
-        ssl_context = certificates.client_context(tls.ca)
+        ssl_context = certificates.create_client_context(tls.ca)
     except OSError as error:
-        raise _unusable("--tls-ca", tls.ca or "", error) from error
+        raise _invalid_file_error("--tls-ca", tls.ca or "", error) from error
     if tls.insecure:
         ssl_context.check_hostname = False
         ssl_context.verify_mode = ssl.CERT_NONE
     if tls.cert is not None:
         try:
-            ssl_context.load_cert_chain(tls.cert, tls.key, password=_no_pass_phrase)
+            ssl_context.load_cert_chain(tls.cert, tls.key, password=_reject_passphrase)
         except OSError as error:
-            raise _unusable("--tls-cert", tls.cert, error) from error
+            raise _invalid_file_error("--tls-cert", tls.cert, error) from error
     return ssl_context
 
 
@@ -44,14 +44,14 @@ def wrap(plain: socket.socket, context: ssl.SSLContext, address: Address) -> ssl
         return context.wrap_socket(plain, server_hostname=name or address.host)
     except OSError as error:
         plain.close()
-        raise refusal(address, error) from error
+        raise handshake_error(address, error) from error
 
 
-def _no_pass_phrase() -> bytes:
+def _reject_passphrase() -> bytes:
     raise OSError("the private key is protected by a passphrase")
 
 
-def _unusable(option: str, path: str, error: OSError) -> UsageError:
+def _invalid_file_error(option: str, path: str, error: OSError) -> UsageError:
     if isinstance(error, ssl.SSLError):
         why = f"expected a PEM certificate and its key: {error.reason or error}"
     else:
@@ -65,14 +65,14 @@ def _unusable(option: str, path: str, error: OSError) -> UsageError:
     )
 
 
-def refusal(address: Address, error: BaseException | None) -> TargetError:
+def handshake_error(address: Address, error: BaseException | None) -> TargetError:
     """Return the error for a TLS connection that failed with the library's `error`."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return _distrusted(address, error)
+        return _untrusted_cert_error(address, error)
     if isinstance(error, ssl.SSLError) and "ALERT" in (error.reason or ""):
-        return refused_certificate(address, str(error.reason))
-    if _speaks_plain(address):
-        return _other_scheme(address, "does not use TLS", "redis://")
+        return client_cert_error(address, str(error.reason))
+    if _accepts_plaintext(address):
+        return _wrong_scheme_error(address, "does not use TLS", "redis://")
     return TargetError(
         "target.tls",
         f"cannot establish a TLS connection to {address}",
@@ -81,18 +81,18 @@ def refusal(address: Address, error: BaseException | None) -> TargetError:
     )
 
 
-OTHER_NAME, SELF_SIGNED = (62, 64), (18, 19)
+HOST_MISMATCH_CODES, SELF_SIGNED_CODES = (62, 64), (18, 19)
 """OpenSSL's codes for a certificate without the host's name or IP, and for a self-signed chain."""
 
 
-def _distrusted(address: Address, error: ssl.SSLCertVerificationError) -> TargetError:
+def _untrusted_cert_error(address: Address, error: ssl.SSLCertVerificationError) -> TargetError:
     advice = (
         "connect with the hostname in the certificate, and pass its CA certificate with --tls-ca "
         "FILE"
     )
-    if error.verify_code in OTHER_NAME:
+    if error.verify_code in HOST_MISMATCH_CODES:
         advice = "pass --tls-server-name with a hostname that is listed in the certificate"
-    elif error.verify_code in SELF_SIGNED:
+    elif error.verify_code in SELF_SIGNED_CODES:
         advice = (
             "pass the certificate or its CA with --tls-ca FILE.\n"
             "If the certificate changes regularly, as on Heroku, use --tls-insecure to skip "
@@ -106,7 +106,7 @@ def _distrusted(address: Address, error: ssl.SSLCertVerificationError) -> Target
     )
 
 
-def refused_certificate(address: Address, why: str) -> TargetError:
+def client_cert_error(address: Address, why: str) -> TargetError:
     """Build the error for a disconnect during client certificate verification."""
     cert = address.tls.cert if address.tls else None
     cert_note = (
@@ -123,14 +123,14 @@ def refused_certificate(address: Address, why: str) -> TargetError:
     )
 
 
-def expected(address: Address) -> TargetError | None:
+def diagnose_missing_tls(address: Address) -> TargetError | None:
     """Return an error if the server requires TLS but the address does not use it, else None."""
     if address.tls is not None or address.path or not _speaks_tls(address):
         return None
-    return _other_scheme(address, "expects TLS", "rediss://")
+    return _wrong_scheme_error(address, "expects TLS", "rediss://")
 
 
-def _other_scheme(address: Address, what: str, scheme: str) -> TargetError:
+def _wrong_scheme_error(address: Address, what: str, scheme: str) -> TargetError:
     return TargetError(
         "target.tls",
         f"{address} {what}",
@@ -146,7 +146,7 @@ def _speaks_tls(address: Address) -> bool:
     context.verify_mode = ssl.CERT_NONE
     try:
         with (
-            _connected(address) as plain,
+            _open_socket(address) as plain,
             context.wrap_socket(plain, server_hostname=address.host),
         ):
             return True
@@ -156,13 +156,13 @@ def _speaks_tls(address: Address) -> bool:
         return False
 
 
-def _speaks_plain(address: Address) -> bool:
+def _accepts_plaintext(address: Address) -> bool:
     """Return whether a plaintext PING gets a Redis reply. No password is sent."""
-    with suppress(OSError), _connected(address) as plain:
+    with suppress(OSError), _open_socket(address) as plain:
         plain.sendall(b"PING\r\n")
         return plain.recv(64)[:1] in (b"+", b"-")
     return False
 
 
-def _connected(address: Address) -> socket.socket:
-    return socket.create_connection((address.host, address.port), ASK_SECONDS)
+def _open_socket(address: Address) -> socket.socket:
+    return socket.create_connection((address.host, address.port), PROBE_TIMEOUT_SECONDS)

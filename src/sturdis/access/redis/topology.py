@@ -4,14 +4,14 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from sturdis.access.redis import client
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import AccessError, TargetError
 from sturdis.model import slots
 from sturdis.model.address import Address
-from sturdis.model.replies import ErrorReply, text
-from sturdis.model.slots import SLOTS, Node, SlotMap
+from sturdis.model.replies import ErrorReply, as_text
+from sturdis.model.slots import SLOT_COUNT, ClusterNode, SlotMap
 
-AT_ONCE = 16
+MAX_CONCURRENT_PROBES = 16
 """Number of masters probed concurrently, as each unreachable one takes seconds."""
 
 
@@ -31,22 +31,22 @@ def find_masters(named: Address) -> Topology:
     """
     from concurrent.futures import ThreadPoolExecutor
 
-    with Link(named, life_seconds=client.LINK_SECONDS) as conn:
+    with RedisConnection(named, life_seconds=client.MAX_CONNECTION_SECONDS) as conn:
         reply = conn.call("CLUSTER", "NODES")
     if isinstance(reply, ErrorReply):
         why = f"the server rejected CLUSTER NODES: {reply.text}"
         return Topology((named,), {"the other masters": why}, None)
-    nodes = slots.parse(text(reply))
+    nodes = slots.parse(as_text(reply))
     masters = sorted(nodes.masters, key=lambda node: node.slots[0].start)
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        attempts = list(pool.map(lambda node: _try(named, node), masters))
+    with ThreadPoolExecutor(MAX_CONCURRENT_PROBES) as pool:
+        attempts = list(pool.map(lambda node: _probe_master(named, node), masters))
     unreached = {str(address.without_login()): why for address, why in attempts if why}
-    if missing := SLOTS - sum(len(part) for node in masters for part in node.slots):
+    if missing := SLOT_COUNT - sum(len(part) for node in masters for part in node.slots):
         unreached[f"{missing:,} slots"] = "not assigned to any master"
     return Topology(tuple(address for address, why in attempts if not why), unreached, nodes)
 
 
-def address_of(named: Address, node: Node) -> Address:
+def get_node_address(named: Address, node: ClusterNode) -> Address:
     """Return the address that a node announces, with the login of `named`."""
     host, _colon, port = node.address.rpartition(":")
     if named.tls is not None and node.hostname:  # certificates name hosts
@@ -54,21 +54,21 @@ def address_of(named: Address, node: Node) -> Address:
     return replace(named, host=host.strip("[]") or named.host, port=int(port or 0), path="")
 
 
-def _try(seed_address: Address, node: Node) -> tuple[Address, str]:
+def _probe_master(seed_address: Address, node: ClusterNode) -> tuple[Address, str]:
     """Return a master's working address; or its announced address and why that fails.
 
     The announced address is tried first, since `seed_address` may reach another node on each connection.
     """
-    announced = address_of(seed_address, node)
-    why = _trouble(announced, node)
-    if why and node.is_myself and not _trouble(seed_address, node):
+    announced = get_node_address(seed_address, node)
+    why = _diagnose_node(announced, node)
+    if why and node.is_myself and not _diagnose_node(seed_address, node):
         return seed_address, ""
     return announced, why
 
 
-def _trouble(address: Address, node: Node) -> str:
+def _diagnose_node(address: Address, node: ClusterNode) -> str:
     try:
-        with Link(address, life_seconds=client.REPLY_SECONDS) as conn:
+        with RedisConnection(address, life_seconds=client.REPLY_TIMEOUT_SECONDS) as conn:
             node_id = conn.call("CLUSTER", "MYID")
     except (AccessError, TargetError) as error:
         return error.why

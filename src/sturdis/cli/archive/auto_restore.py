@@ -12,20 +12,20 @@ from sturdis.cli.shared.output import Output
 from sturdis.data.restore.auto import decision
 from sturdis.data.restore.auto import server as live
 from sturdis.data.restore.auto.observer import find_last_write_ms
-from sturdis.data.restore.auto.restoring import Progress
-from sturdis.data.restore.auto.run import AutoRestorer, Notice, Warned
+from sturdis.data.restore.auto.restoring import AutoRestoreProgress
+from sturdis.data.restore.auto.run import AutoRestoreNotice, AutoRestorer, AutoRestoreWarning
 from sturdis.errors import TargetError
 from sturdis.model.target import TargetRequest
 from sturdis.text import units
 
-START_SECONDS = 180.0
+STARTUP_TIMEOUT_SECONDS = 180.0
 """How long to wait for a server that starts together with this process."""
 
 RETRY_SECONDS = 0.5
 
 
 @contextmanager
-def running(
+def run_auto_restorer(
     output: Output,
     target: TargetRequest,
     store: str,
@@ -38,7 +38,7 @@ def running(
     """
     limit_ms = decision.MAX_UNOBSERVED_MS if max_unobserved is None else 1000 * max_unobserved
     if limit_ms > decision.MAX_AGE_MS:
-        max_age = units.lasting(decision.MAX_AGE_MS / 1000)
+        max_age = units.format_duration(decision.MAX_AGE_MS / 1000)
         output.warning(
             f"--max-unobserved is limited to {max_age}. After a longer outage, nothing is restored "
             "automatically."
@@ -46,9 +46,11 @@ def running(
     # Without an earlier backup, a wrong address is likelier than a restart.
     if _is_starting(target) and find_last_write_ms(store):
         output.info(
-            f"archive: waiting up to {units.lasting(START_SECONDS)} for the server to start"
+            f"archive: waiting up to {units.format_duration(STARTUP_TIMEOUT_SECONDS)} for the server to start"
         )
-        clock.wait_for(lambda: not _is_starting(target), START_SECONDS, every=RETRY_SECONDS)
+        clock.wait_for(
+            lambda: not _is_starting(target), STARTUP_TIMEOUT_SECONDS, every=RETRY_SECONDS
+        )
     report = partial(_print_notice, output)
     restorer = AutoRestorer(
         server=at_address(target),
@@ -70,13 +72,13 @@ def _is_starting(target: TargetRequest) -> bool:
         return error.code in ("target.unreachable", "target.lost", "target.silent")
 
 
-def _print_notice(output: Output, notice: Notice) -> None:
-    if isinstance(notice, Warned):
+def _print_notice(output: Output, notice: AutoRestoreNotice) -> None:
+    if isinstance(notice, AutoRestoreWarning):
         fix = f"\nFix: {notice.do}" if notice.do else ""
         output.warning(f"{notice.what}.{fix}")
         return
     values = msgspec.to_builtins(notice)
-    if isinstance(notice, Progress):
+    if isinstance(notice, AutoRestoreProgress):
         text = "archive: reading the lost jobs from the backup"
         if notice.total:
             text = f"archive: restoring job {notice.restored:,} of {notice.total:,}"

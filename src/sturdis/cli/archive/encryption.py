@@ -7,25 +7,25 @@ from msgspec.structs import replace
 
 from sturdis.access.local import clock
 from sturdis.data.archive import keys, lease
-from sturdis.data.archive.layout import shown_time
+from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.stores import encryption, key_periods
-from sturdis.data.archive.stores.encryption import Coverage, EarlierKeys
+from sturdis.data.archive.stores.encryption import EncryptionCoverage, RotatedKeys
 from sturdis.data.archive.stores.store import Store
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text import units
 
 
-def values(store: Store) -> dict[str, object]:
+def encryption_to_dict(store: Store) -> dict[str, object]:
     """Return the `encryption` field of the JSON output."""
-    return {"encryption": msgspec.to_builtins(_coverage(store))}
+    return {"encryption": msgspec.to_builtins(_read_key_coverage(store))}
 
 
-def summary(store: Store) -> str:
+def format_summary(store: Store) -> str:
     """Format the encryption field of the status screen.
 
     Return an empty string if the backup is unencrypted and no key was provided.
     """
-    if (coverage := encryption.coverage(store)) is not None:
+    if (coverage := encryption.get_coverage(store)) is not None:
         return f"encrypted for {', '.join(coverage.recipients)}"
     is_expected = encryption.has_keys(store)
     return (
@@ -33,24 +33,26 @@ def summary(store: Store) -> str:
     )
 
 
-def notes(store: Store) -> Iterator[str]:
+def iter_notes(store: Store) -> Iterator[str]:
     """Yield the notes on unknown keys, earlier keys and unencrypted files."""
-    if (coverage := _coverage(store)) is None:
+    if (coverage := _read_key_coverage(store)) is None:
         return
     if coverage.not_given:
-        options = key_periods.options({*coverage.not_given, *keys.recipients()})
+        options = key_periods.format_recipient_options(
+            {*coverage.not_given, *keys.get_recipients()}
+        )
         yield (
             f"the backup lists the recipient {', '.join(coverage.not_given)}, which you did not "
             "pass. If that is not your key, somebody else has written to the backup.\n"
             f"If it is yours, add {options} to this command and to the suggested ones"
         )
-    yield from map(_earlier, coverage.earlier)
+    yield from map(_format_earlier_keys_note, coverage.earlier)
     if coverage.plain_objects:
-        yield _plain(coverage, str(store))
+        yield _format_unencrypted_note(coverage, str(store))
 
 
-def _coverage(store: Store) -> Coverage | None:
-    coverage = encryption.coverage(store)
+def _read_key_coverage(store: Store) -> EncryptionCoverage | None:
+    coverage = encryption.get_coverage(store)
     if coverage is None or not coverage.plain_objects:
         return coverage
     archiver = lease.read(store)
@@ -58,20 +60,22 @@ def _coverage(store: Store) -> Coverage | None:
     return replace(coverage, plain_until_ms=coverage.since_ms + keep_ms if keep_ms else None)
 
 
-def _earlier(period: EarlierKeys) -> str:
+def _format_earlier_keys_note(period: RotatedKeys) -> str:
     suffix = "" if period.is_given else ". It was not given, so they are neither checked nor pruned"
     keys = " or ".join(period.recipients)
-    return f"restore points before {shown_time(period.until_ms)} need the key of {keys}{suffix}"
+    return f"restore points before {format_time_ms(period.until_ms)} need the key of {keys}{suffix}"
 
 
-def _plain(coverage: Coverage, store: str) -> str:
+def _format_unencrypted_note(coverage: EncryptionCoverage, store: str) -> str:
     until = "you prune them, or `archive run --keep` does"
     if coverage.plain_until_ms is not None:
-        until = f"the first restore test after {shown_time(coverage.plain_until_ms)} prunes them"
+        until = (
+            f"the first restore test after {format_time_ms(coverage.plain_until_ms)} prunes them"
+        )
     keep = max(1, (clock.now_ms() - coverage.since_ms) // 1000)  # back to when encryption began
-    prune = PLAIN.sturdis("archive", "prune", "--keep", f"{keep}s", "--dry-run", store)
-    files = units.counted(coverage.plain_objects, "file")
+    prune = DEFAULT_COMMANDS.sturdis("archive", "prune", "--keep", f"{keep}s", "--dry-run", store)
+    files = units.pluralize(coverage.plain_objects, "file")
     return (
-        f"not encrypted: {files} from before {shown_time(coverage.since_ms)}, which stay until "
+        f"not encrypted: {files} from before {format_time_ms(coverage.since_ms)}, which stay until "
         f"{until}. To preview deleting those restore points now, run:\n  {prune}"
     )

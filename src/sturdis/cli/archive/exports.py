@@ -9,22 +9,33 @@ from typing import Any
 
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import ports, signals
-from sturdis.cli.archive.notices import cost_text, cost_values, printing
+from sturdis.cli.archive.notices import cost_to_dict, format_cost, make_notice_printer
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output
 from sturdis.data.archive import notices
 from sturdis.data.archive.exports import cost
-from sturdis.data.archive.exports.backup import content, describe_proof, limits, record_values
-from sturdis.data.archive.exports.run import Exported, Exporter, Lost, Missed, Notice
-from sturdis.data.archive.heartbeat import Beat, beating
+from sturdis.data.archive.exports.backup import (
+    describe_contents,
+    describe_coverage,
+    describe_restore_test,
+    record_to_dict,
+)
+from sturdis.data.archive.exports.run import (
+    ContinuousExporter,
+    EventsMissedNotice,
+    ExportStoredNotice,
+    JobsLostNotice,
+    Notice,
+)
+from sturdis.data.archive.heartbeat import HeartbeatSender, send_heartbeats
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stream.writer.maintenance import Policy
+from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy
 from sturdis.errors import SturdisError
 from sturdis.model.target import TargetRequest
 
 POLL_SECONDS = 0.2
 
-STOP_SECONDS = 5.0
+STOP_TIMEOUT_SECONDS = 5.0
 """How long to wait for a running request after a stop signal."""
 
 
@@ -35,38 +46,38 @@ def run(
     *,
     every: float | None,
     adopt: bool,
-    maintenance: Policy | None,
+    maintenance: MaintenancePolicy | None,
     metrics: tuple[str, int] | None,
     full_every: float | None = None,
-    beat: Beat | None = None,
+    beat: HeartbeatSender | None = None,
     listener: Callable[[object], None] = lambda _notice: None,
     **options: Any,
 ) -> None:
     """Back up a server in export mode until a stop signal is received.
 
     `metrics` is the host and port of the metrics endpoint. `listener` is called with each notice
-    after it is printed. `options` are passed to `Exporter`.
+    after it is printed. `options` are passed to `ContinuousExporter`.
     """
     store, server = open_store(address), at_address(target, reads_only=True)
-    stop, show = threading.Event(), _printing(output)
+    stop, show = threading.Event(), _make_export_printer(output)
 
     def notify(notice: Notice) -> None:
         show(notice)
         listener(notice)
 
-    exporter = Exporter(
+    exporter = ContinuousExporter(
         server, store, notify, every=every, full_every=full_every, adopt=adopt,
         maintenance=maintenance, **options,
     )  # fmt: skip
     with (
-        signals.stopping(stop),
-        _serving(output, exporter, *metrics) if metrics else nullcontext(),
-        beating(beat, exporter.is_healthy, notify),
+        signals.stop_on_signal(stop),
+        _serve_metrics(output, exporter, *metrics) if metrics else nullcontext(),
+        send_heartbeats(beat, exporter.is_healthy, notify),
     ):
         _run_in_thread(exporter, stop)
 
 
-def _run_in_thread(exporter: Exporter, stop: threading.Event) -> None:
+def _run_in_thread(exporter: ContinuousExporter, stop: threading.Event) -> None:
     """Run the exporter in a worker thread so that the main thread can handle signals.
 
     A request to an unresponsive bucket would block the signal handlers. Abandoning the request is
@@ -84,7 +95,7 @@ def _run_in_thread(exporter: Exporter, stop: threading.Event) -> None:
     thread.start()
     while thread.is_alive() and not stop.is_set():
         thread.join(POLL_SECONDS)
-    thread.join(STOP_SECONDS)
+    thread.join(STOP_TIMEOUT_SECONDS)
     if failures:
         raise failures[0]
     if not stop.is_set():  # the thread has printed its traceback
@@ -92,13 +103,15 @@ def _run_in_thread(exporter: Exporter, stop: threading.Event) -> None:
 
 
 @contextmanager
-def _serving(output: Output, exporter: Exporter, host: str, port: int) -> Iterator[None]:
+def _serve_metrics(
+    output: Output, exporter: ContinuousExporter, host: str, port: int
+) -> Iterator[None]:
     from sturdis.access.metrics.http import MetricsServer
 
     try:
         listener = socket.create_server((host, port))
     except OSError as error:
-        raise ports.refusal(port, error, option="--metrics", address=host) from error
+        raise ports.bind_error(port, error, option="--metrics", address=host) from error
     with MetricsServer(listener, exporter.samples) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         url = f"http://{host}:{listener.getsockname()[1]}/metrics"
@@ -109,37 +122,41 @@ def _serving(output: Output, exporter: Exporter, host: str, port: int) -> Iterat
             server.shutdown()
 
 
-def _printing(output: Output) -> Callable[[Notice], None]:
-    show_other = printing(output)
+def _make_export_printer(output: Output) -> Callable[[Notice], None]:
+    show_other = make_notice_printer(output)
 
     def show(notice: Notice) -> None:
         match notice:
-            case Exported(record=record, is_first=is_first) if output.json:
-                daily_cost = cost_values(cost.estimate(record)) if is_first else {}
+            case ExportStoredNotice(record=record, is_first=is_first) if output.json:
+                daily_cost = cost_to_dict(cost.estimate(record)) if is_first else {}
                 output.print_json(
-                    {"event": "archive-exported", **record_values(record), **daily_cost}
+                    {"event": "archive-exported", **record_to_dict(record), **daily_cost}
                 )
-            case Exported(record=record, is_first=is_first):
+            case ExportStoredNotice(record=record, is_first=is_first):
                 if is_first:
-                    headline = f"archive: an export is stored: {content(record)}"
-                    limits_text = screen.fields(limits(record), screen.INDENT)
-                    per_job = cost.OF_NEW_JOB if record.is_journaled else cost.OF_CHANGED_JOB
+                    headline = f"archive: an export is stored: {describe_contents(record)}"
+                    limits_text = screen.format_fields(describe_coverage(record), screen.INDENT)
+                    per_job = (
+                        cost.COMMANDS_PER_NEW_JOB
+                        if record.is_journaled
+                        else cost.COMMANDS_PER_CHANGED_JOB
+                    )
                     output.info(
-                        screen.lines(
-                            headline, limits_text, cost_text(cost.estimate(record), per_job)
+                        screen.join_lines(
+                            headline, limits_text, format_cost(cost.estimate(record), per_job)
                         )
                     )
-            case Lost(what=what) if output.json:
+            case JobsLostNotice(what=what) if output.json:
                 output.print_json({"event": "archive-lost", "what": what})
-            case Missed(what=what) if output.json:
+            case EventsMissedNotice(what=what) if output.json:
                 output.print_json({"event": "archive-gap", "what": what})
-            case Lost(what=what):
-                output.info(screen.advice(what, "warning:", stream=sys.stderr))
-            case Missed(what=what):
+            case JobsLostNotice(what=what):
+                output.info(screen.format_advice(what, "warning:", stream=sys.stderr))
+            case EventsMissedNotice(what=what):
                 output.warning(what)
-            case notices.Proven(proof=proof) if not output.json:
+            case notices.RestoreTestFinished(proof=proof) if not output.json:
                 verdict = "restore test " + ("failed: " if proof.differences else "passed: ")
-                output.info(f"archive: {verdict}{describe_proof(proof)}")
+                output.info(f"archive: {verdict}{describe_restore_test(proof)}")
             case _:
                 show_other(notice)
 

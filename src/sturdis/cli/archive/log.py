@@ -6,18 +6,18 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.archive.options import store_options
-from sturdis.cli.shared.help import FoldingCommand
+from sturdis.cli.shared.help import SturdisCommand
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.errors import UsageError
 from sturdis.text import units
 
 if TYPE_CHECKING:
-    from sturdis.data.archive.log import Logged
+    from sturdis.data.archive.log import LoggedCommand
     from sturdis.data.archive.stream.parsing import StreamCommand
 
 
-@click.command("log", cls=FoldingCommand)
+@click.command("log", cls=SturdisCommand)
 @click.option(
     "--accidents", is_flag=True, help="Show only bulk deletions, such as an obliterate or a flush."
 )
@@ -49,9 +49,9 @@ def log_command(
     you can pass to `restore --to`.
     """
     from sturdis.data.archive import log
-    from sturdis.data.archive.layout import shown_time
-    from sturdis.data.archive.stream.loss.deletions import Event
-    from sturdis.data.archive.stream.parsing import NOISE
+    from sturdis.data.archive.layout import format_time_ms
+    from sturdis.data.archive.stream.loss.deletions import DeletionEvent
+    from sturdis.data.archive.stream.parsing import NON_WRITE_COMMANDS
 
     wants_commands = raw or job is not None or name is not None
     if accidents and wants_commands:
@@ -66,7 +66,7 @@ def log_command(
 
     def matches_filters(command: "StreamCommand") -> bool:
         if name is None:
-            is_selected = command.name not in NOISE
+            is_selected = command.name not in NON_WRITE_COMMANDS
         else:
             is_selected = command.name == os.fsencode(name.upper())
         return (
@@ -75,18 +75,18 @@ def log_command(
             and (job is None or command.references_job(os.fsencode(job), queue_name))
         )
 
-    read = log.log if wants_commands or output.json else log.summarised
-    for entry in log.accidents(store) if accidents else read(store, matches_filters):
-        if not isinstance(entry, Event):
-            output.print_json(_logged_values(entry)) if output.json else output.text(
-                _logged_text(entry)
+    read = log.log if wants_commands or output.json else log.summarize_log
+    for entry in log.iter_bulk_deletions(store) if accidents else read(store, matches_filters):
+        if not isinstance(entry, DeletionEvent):
+            output.print_json(_entry_to_dict(entry)) if output.json else output.text(
+                _format_entry(entry)
             )
         elif not (queue and entry.base) or (b":" + entry.base).endswith(b":" + queue_name):
-            line = f"{shown_time(entry.time_ms)}  {entry.position:>21}  {entry}"
+            line = f"{format_time_ms(entry.time_ms)}  {entry.position:>21}  {entry}"
             output.print_json(entry.values()) if output.json else output.text(line)
 
 
-def _logged_values(entry: "Logged") -> dict[str, object]:
+def _entry_to_dict(entry: "LoggedCommand") -> dict[str, object]:
     args = [arg.decode(errors="backslashreplace") for arg in entry.command.words]
     return {
         "time_ms": entry.time_ms, "position": entry.position, "db": entry.command.db,
@@ -94,9 +94,9 @@ def _logged_values(entry: "Logged") -> dict[str, object]:
     }  # fmt: skip
 
 
-def _logged_text(entry: "Logged") -> str:
-    from sturdis.data.archive.layout import shown_time
+def _format_entry(entry: "LoggedCommand") -> str:
+    from sturdis.data.archive.layout import format_time_ms
 
     args = (arg.decode(errors="backslashreplace") for arg in entry.command.words)
-    command_line = " ".join(units.printable(arg) for arg in args)
-    return f"{shown_time(entry.time_ms)}  {entry.position:>21}  {command_line}"
+    command_line = " ".join(units.make_printable(arg) for arg in args)
+    return f"{format_time_ms(entry.time_ms)}  {entry.position:>21}  {command_line}"

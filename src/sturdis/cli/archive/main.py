@@ -6,25 +6,25 @@ import click
 
 from sturdis.cli.archive import missing as archive_missing
 from sturdis.cli.archive.log import log_command
-from sturdis.cli.archive.options import Source, source_options, store_options
+from sturdis.cli.archive.options import BackupSourceArgs, source_options, store_options
 from sturdis.cli.archive.run import run_command
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.durations import Days
-from sturdis.cli.shared.help import FoldingGroup
+from sturdis.cli.shared.help import SturdisGroup
 from sturdis.cli.shared.options import AGE, dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import show_copying
+from sturdis.cli.shared.progress import show_copy_progress
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import UsageError
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text import units
 
 if TYPE_CHECKING:
-    from sturdis.data.archive.prune import Expired
+    from sturdis.data.archive.prune import ExpiredObjects
 
 
-@click.group(cls=FoldingGroup)
+@click.group(cls=SturdisGroup)
 def command() -> None:
     """Back up continuously to a directory or a bucket.
 
@@ -43,7 +43,7 @@ command.add_command(run_command)
 @source_options()
 @json_option
 @click.pass_obj
-def status_command(output: Output, source: Source) -> int:
+def status_command(output: Output, source: BackupSourceArgs) -> int:
     """Check that the backup is current and can be restored.
 
     With TARGET, the backup is compared with that server. The command waits for recent writes for
@@ -64,7 +64,7 @@ def status_command(output: Output, source: Source) -> int:
     from sturdis.data.archive.kinds import open_backup
 
     target = source.resolve_optional_server(output, "status")
-    return backup.status(output, open_backup(source.store), target, source.store)
+    return backup.print_status(output, open_backup(source.store), target, source.store)
 
 
 @command.command("accept")
@@ -156,7 +156,7 @@ def verify_command(output: Output, store: str) -> int:
 @source_options(needs_store=True)
 @json_option
 @click.pass_obj
-def prove_command(output: Output, source: Source, server: str | None) -> int:
+def prove_command(output: Output, source: BackupSourceArgs, server: str | None) -> int:
     """Test a restore, and compare the result with the server.
 
     Restores the backup into a temporary Redis server. Then it compares the number of keys without
@@ -169,7 +169,7 @@ def prove_command(output: Output, source: Source, server: str | None) -> int:
     from sturdis.data.archive.kinds import open_backup
 
     target = source.server(output, "prove")
-    return backup.prove(output, open_backup(source.store), target, server)
+    return backup.run_restore_test(output, open_backup(source.store), target, server)
 
 
 @command.command("snapshot")
@@ -187,21 +187,21 @@ def snapshot_command(output: Output, store: str, server: str | None) -> None:
 
     The snapshot is built on this machine from the backup, without using the live server.
     """
-    from sturdis.data.archive.layout import shown_time
+    from sturdis.data.archive.layout import format_time_ms
     from sturdis.data.restore import snapshot
 
-    result = snapshot.make(store, server, show_copying)
+    result = snapshot.create_snapshot(store, server, show_copy_progress)
     if output.json:
         output.print_json(
             {"time_ms": result.time_ms, "size": result.size, "segments": result.segments}
         )
     elif result.segments:
         size = units.human_bytes(result.size)
-        text = f"Stored a snapshot of {size}, as of {shown_time(result.time_ms)}"
-        output.text(screen.headline(text, "green"))
+        text = f"Stored a snapshot of {size}, as of {format_time_ms(result.time_ms)}"
+        output.text(screen.format_headline(text, "green"))
     else:
         output.text(
-            screen.headline("No snapshot is needed: nothing was written since the last one")
+            screen.format_headline("No snapshot is needed: nothing was written since the last one")
         )
 
 
@@ -231,12 +231,12 @@ def prune_command(
 
     from sturdis.cli.archive import results as backup
     from sturdis.data.archive.kinds import open_backup
-    from sturdis.data.archive.layout import shown_time
+    from sturdis.data.archive.layout import format_time_ms
     from sturdis.data.archive.prune import DAY_MS
 
     if (keep is None) == (days is None) or keep == 0:
         why = "exactly one of --keep and --days is required, with a value greater than zero"
-        preview = PLAIN.sturdis("archive", "prune", "--keep", "30d", "--dry-run", store)
+        preview = DEFAULT_COMMANDS.sturdis("archive", "prune", "--keep", "30d", "--dry-run", store)
         advice = f"pass how long to keep restore points, for example:\n  {preview}"
         raise UsageError("usage", "the retention period is missing or invalid", why=why, do=advice)
     retention_option = (
@@ -245,24 +245,26 @@ def prune_command(
         else ("--keep", f"{keep:f}".rstrip("0").rstrip(".") + "s")
     )
 
-    def format_plan(expired: "Expired") -> str:
-        size, since = units.human_bytes(expired.size), shown_time(expired.since_ms)
+    def format_plan(expired: "ExpiredObjects") -> str:
+        size, since = units.human_bytes(expired.size), format_time_ms(expired.since_ms)
         if not expired.objects:
-            return screen.headline(
+            return screen.format_headline(
                 f"Nothing to remove: no restore point before {since} can be pruned"
             )
-        return screen.lines(
-            screen.headline(
-                f"{units.counted(len(expired.objects), 'file')} ({size}) will be removed"
+        return screen.join_lines(
+            screen.format_headline(
+                f"{units.pluralize(len(expired.objects), 'file')} ({size}) will be removed"
             ),
-            screen.paragraph(f"Only restore points before {since} need them."),
+            screen.wrap_paragraph(f"Only restore points before {since} need them."),
         )
 
-    def confirm(expired: "Expired") -> None:
+    def confirm(expired: "ExpiredObjects") -> None:
         output.info(format_plan(expired))
-        rerun_command = PLAIN.sturdis("archive", "prune", *retention_option, "--yes", store)
+        rerun_command = DEFAULT_COMMANDS.sturdis(
+            "archive", "prune", *retention_option, "--yes", store
+        )
         advice = f"to remove them without being asked, run:\n  {rerun_command}"
-        cli_output.ask("Remove them?", yes=yes, refused="nothing was removed", do=advice)
+        cli_output.confirm("Remove them?", yes=yes, refused="nothing was removed", do=advice)
 
     days = days or (keep or 0) * 1000 / DAY_MS
     expired = backup.prune(output, open_backup(store), days, confirm, dry_run=dry_run)
@@ -273,18 +275,18 @@ def prune_command(
             removed | {"since_ms": expired.since_ms, "dry_run": dry_run, "kept": retained_groups}
         )
         return
-    files, size = units.counted(len(expired.objects), "file"), units.human_bytes(expired.size)
-    removed_text = screen.headline(f"Removed {files} ({size})", "green")
+    files, size = units.pluralize(len(expired.objects), "file"), units.human_bytes(expired.size)
+    removed_text = screen.format_headline(f"Removed {files} ({size})", "green")
     notes = (
-        f"Kept {units.counted(len(group.objects), 'older file')}: {group.why}. "
+        f"Kept {units.pluralize(len(group.objects), 'older file')}: {group.why}. "
         "Use --json to list all."
         for group in expired.kept
     )
     output.text(
-        screen.sections(
+        screen.join_sections(
             removed_text if expired.objects and not dry_run else format_plan(expired),
-            screen.lines(*map(screen.paragraph, notes)),
-            screen.DRY_RUN if dry_run else "",
+            screen.join_lines(*map(screen.wrap_paragraph, notes)),
+            screen.DRY_RUN_MESSAGE if dry_run else "",
         )
     )
 

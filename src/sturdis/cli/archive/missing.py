@@ -10,34 +10,34 @@ from sturdis.access.local import clock
 from sturdis.cli.shared import in_cluster, screen
 from sturdis.cli.shared.options import (
     AGE,
-    ReachOptions,
+    ConnectionOptions,
+    connection_options,
     json_option,
     key_option,
-    loading_server_option,
-    reach_options,
+    server_binary_option,
     store_argument,
 )
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import show_copying
+from sturdis.cli.shared.progress import show_copy_progress
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import CHECK_FAILED, OK
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text import units
 from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from sturdis.data.archive.advice import Advice
-    from sturdis.data.restore.queues.missing import Group, Report
+    from sturdis.data.archive.advice import BackupCommandBuilder
+    from sturdis.data.restore.queues.missing import MissingJobsKey, MissingJobsReport
 
-SHOWN = 5
+MAX_IDS_SHOWN = 5
 """Maximum number of job IDs printed per state. JSON output is not truncated."""
 
-MOST_LINES = 12
+MAX_ROWS_SHOWN = 12
 """Maximum number of (queue, state) lines printed for each loss."""
 
-RAN = {"yes": "yes", "no": "no", "perhaps": "was active", "unknown": "unknown"}
+RUN_STATUS_LABELS = {"yes": "yes", "no": "no", "perhaps": "was active", "unknown": "unknown"}
 
 
 @click.command("missing", cls=TargetCommand)
@@ -69,10 +69,10 @@ RAN = {"yes": "yes", "no": "no", "perhaps": "was active", "unknown": "unknown"}
     is_flag=True,
     help="Save jobs that were active so that they run again (default: save them as failed).",
 )
-@loading_server_option
+@server_binary_option
 @in_cluster.cluster_options
 @key_option
-@reach_options
+@connection_options
 @json_option
 @store_argument
 @click.pass_obj
@@ -85,7 +85,7 @@ def command(
     target: str | None,
     export: Path | None,
     server: str | None,
-    reach: ReachOptions,
+    reach: ConnectionOptions,
     **flags: Any,
 ) -> int:
     """List the jobs that are in the backup but missing from Redis.
@@ -95,47 +95,49 @@ def command(
 
     The exit code is 1 if jobs or schedulers are missing, or if `status` reports a loss.
     """
-    from sturdis.access.bullmq.rules import Policy
+    from sturdis.access.bullmq.rules import RestorePolicy
     from sturdis.access.connect.server import at_address
     from sturdis.access.local import signals
     from sturdis.cli.restore.queues import wait_for_archiver
-    from sturdis.data.archive.advice import Advice
+    from sturdis.data.archive.advice import BackupCommandBuilder
     from sturdis.data.archive.kinds import open_backup
     from sturdis.data.restore.queues import missing, missing_exports
 
-    policy = Policy(flags["include_removed"], flags["new_ids"], flags["rerun_active"])
+    policy = RestorePolicy(flags["include_removed"], flags["new_ids"], flags["rerun_active"])
     request = missing.MissingRequest(store, clock.now_ms() - round(1000 * since), server, policy)
     uses_local_backup = (
         click.get_current_context().get_parameter_source("store") is ParameterSource.DEFAULT
     )
-    live_server, advice, backup = None, Advice(store), open_backup(store)
+    live_server, advice, backup = None, BackupCommandBuilder(store), open_backup(store)
     if target is not None or uses_local_backup:
         target_request = reach.server(output, target, "archive", "missing", store)
         live_server = at_address(target_request, reads_only=True)
-        advice = Advice.from_server(store, live_server)
-    with signals.unwinding():
+        advice = BackupCommandBuilder.from_server(store, live_server)
+    with signals.interrupt_on_signal():
         if backup.kind == "exports":
             report = missing_exports.search(backup.store, request, live_server, export)
         elif live_server is None:
-            report = missing.search(request, None, export, show_copying)
+            report = missing.search(request, None, export, show_copy_progress)
         else:
             live_server.require_one_server("archive missing", "omit the address")
             with live_server.link() as live:
                 wait_for_archiver(output, store, live)  # only the stream shows the latest deletions
-                report = missing.search(request, live, export, show_copying)
-    _print(output, report, export, advice)
+                report = missing.search(request, live, export, show_copy_progress)
+    _print_report(output, report, export, advice)
     return CHECK_FAILED if report.has_missing else OK
 
 
-def _print(output: Output, report: "Report", export: Path | None, advice: "Advice") -> None:
+def _print_report(
+    output: Output, report: "MissingJobsReport", export: Path | None, advice: "BackupCommandBuilder"
+) -> None:
     if output.json:
-        groups = [_values(group, ids) for group, ids in report.ids.items()]
-        output.print_json([*groups, *_unlisted(report)])
+        groups = [_group_to_dict(group, ids) for group, ids in report.ids.items()]
+        output.print_json([*groups, *_iter_unlisted_losses(report)])
     else:
-        output.text(_text(report, export, advice))
+        output.text(_format_report(report, export, advice))
 
 
-def _values(group: "Group", ids: list[str]) -> dict[str, object]:
+def _group_to_dict(group: "MissingJobsKey", ids: list[str]) -> dict[str, object]:
     queue = group.queue
     return {
         "since_ms": group.gap.since_ms, "until_ms": group.gap.until_ms, "prefix": queue.prefix,
@@ -144,7 +146,7 @@ def _values(group: "Group", ids: list[str]) -> dict[str, object]:
     }  # fmt: skip
 
 
-def _unlisted(report: "Report") -> "Iterator[dict[str, object]]":
+def _iter_unlisted_losses(report: "MissingJobsReport") -> "Iterator[dict[str, object]]":
     """Yield JSON entries for the losses that `status` reports but whose job ids are not listed.
 
     Those losses are older than `--since`, were added again, or concern keys outside queues.
@@ -163,63 +165,78 @@ def _unlisted(report: "Report") -> "Iterator[dict[str, object]]":
                 yield values | queue | {"jobs": jobs.jobs}
 
 
-def _text(report: "Report", export: Path | None, advice: "Advice") -> str:
-    from sturdis.cli.restore.queues import fate_lines
+def _format_report(
+    report: "MissingJobsReport", export: Path | None, advice: "BackupCommandBuilder"
+) -> str:
+    from sturdis.cli.restore.queues import describe_outcomes
 
     outcomes = report.found.outcomes if report.found else ()
     if jobs := sum(map(len, report.ids.values())):
-        headline = screen.headline(f"{units.counted(jobs, 'job is', 'jobs are')} missing", "red")
+        headline = screen.format_headline(
+            f"{units.pluralize(jobs, 'job is', 'jobs are')} missing", "red"
+        )
     elif report.has_missing:
-        headline = screen.headline("Data is missing", "red")
+        headline = screen.format_headline("Data is missing", "red")
     else:
         message = "No jobs are missing any more" if outcomes else "No jobs are missing"
-        headline = screen.headline(message, "green")
+        headline = screen.format_headline(message, "green")
     schedulers = (
-        f"Missing schedulers in {queue.short_name}: {_ids(names)}"
-        for queue, names in [*report.schedulers.items()][:MOST_LINES]
+        f"Missing schedulers in {queue.short_name}: {_format_ids(names)}"
+        for queue, names in [*report.schedulers.items()][:MAX_ROWS_SHOWN]
     )
     advice_args = (advice.store, advice.target, advice.options)
     losses = (f"{loss}: {loss.format_advice(*advice_args)}" for loss in report.losses)
     saved_hint = ""
     if report.saved is not None:
-        saved_hint = screen.suggestion(
-            f"Saved {units.counted(report.saved, 'job')}, with schedulers and settings. To restore "
+        saved_hint = screen.format_suggestion(
+            f"Saved {units.pluralize(report.saved, 'job')}, with schedulers and settings. To restore "
             "them, run:",
-            PLAIN.sturdis("queues", "restore", "--target", "ADDRESS", str(export)),
+            DEFAULT_COMMANDS.sturdis("queues", "restore", "--target", "ADDRESS", str(export)),
         )
-    return screen.sections(
+    return screen.join_sections(
         headline,
-        *_tables(report),
-        screen.lines(*map(screen.paragraph, schedulers)),
-        *(screen.advice(units.capitalized(problem)) for problem in (*report.problems, *losses)),
-        screen.lines(*map(screen.paragraph, fate_lines(outcomes) if export else ()), saved_hint),
+        *_format_tables(report),
+        screen.join_lines(*map(screen.wrap_paragraph, schedulers)),
+        *(
+            screen.format_advice(units.capitalize(problem))
+            for problem in (*report.problems, *losses)
+        ),
+        screen.join_lines(
+            *map(screen.wrap_paragraph, describe_outcomes(outcomes) if export else ()), saved_hint
+        ),
     )
 
 
-def _tables(report: "Report") -> "Iterator[str]":
+def _format_tables(report: "MissingJobsReport") -> "Iterator[str]":
     """Yield a table of the missing jobs for each loss."""
     from itertools import groupby
 
-    from sturdis.data.archive.layout import shown_time
+    from sturdis.data.archive.layout import format_time_ms
 
     for gap, groups in groupby(report.ids.items(), lambda pair: pair[0].gap):
-        since, until = shown_time(gap.since_ms), shown_time(gap.until_ms)
+        since, until = format_time_ms(gap.since_ms), format_time_ms(gap.until_ms)
         heading = f"Lost between {since} and {until}:"
         if gap.since_ms == gap.until_ms or gap.cause != "restart":
             heading = f"Lost in the {gap.cause} seen at {since}:"
         rows = [
-            (group.queue.short_name, group.state, f"{len(ids):,}", RAN[group.ran], _ids(ids))
+            (
+                group.queue.short_name,
+                group.state,
+                f"{len(ids):,}",
+                RUN_STATUS_LABELS[group.ran],
+                _format_ids(ids),
+            )
             for group, ids in groups
         ]
-        hidden_rows = units.counted(len(rows[MOST_LINES:]), "more row")
-        yield screen.lines(
-            screen.paragraph(heading),
-            screen.table(
-                ("queue", "state", "jobs", "ran", "IDs"), rows[:MOST_LINES], right={"jobs"}
+        hidden_rows = units.pluralize(len(rows[MAX_ROWS_SHOWN:]), "more row")
+        yield screen.join_lines(
+            screen.wrap_paragraph(heading),
+            screen.format_table(
+                ("queue", "state", "jobs", "ran", "IDs"), rows[:MAX_ROWS_SHOWN], right={"jobs"}
             ),
-            f"Not shown: {hidden_rows}. Use --json to list all." if rows[MOST_LINES:] else "",
+            f"Not shown: {hidden_rows}. Use --json to list all." if rows[MAX_ROWS_SHOWN:] else "",
         )
 
 
-def _ids(names: list[str]) -> str:
-    return units.listed([units.printable(name) for name in names], SHOWN)
+def _format_ids(names: list[str]) -> str:
+    return units.format_list([units.make_printable(name) for name in names], MAX_IDS_SHOWN)

@@ -11,9 +11,9 @@ from click.core import ParameterSource
 from sturdis.cli.shared.in_cluster import cluster_options
 from sturdis.cli.shared.options import (
     Command,
-    ReachOptions,
+    ConnectionOptions,
+    connection_options,
     key_option,
-    reach_options,
     store_argument,
 )
 from sturdis.cli.shared.output import Output
@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Source:
+class BackupSourceArgs:
     """The backup location and its source server, as given on the command line."""
 
     store: str
     target: str | None
-    reach: ReachOptions
+    reach: ConnectionOptions
     is_of_up: bool = False
     """Whether STORE was omitted and defaulted to the local server's backup."""
 
@@ -59,14 +59,18 @@ def source_options(
     def decorate(command: Command) -> Command:
         @functools.wraps(command)
         def wrapper(
-            *arguments: Any, store: str, target: str | None, reach: ReachOptions, **options: Any
+            *arguments: Any,
+            store: str,
+            target: str | None,
+            reach: ConnectionOptions,
+            **options: Any,
         ) -> Any:
             origin = click.get_current_context().get_parameter_source("store")
-            source = Source(store, target, reach, origin is ParameterSource.DEFAULT)
+            source = BackupSourceArgs(store, target, reach, origin is ParameterSource.DEFAULT)
             return command(*arguments, source=source, **options)
 
         argument = click.argument("store", metavar="STORE") if needs_store else store_argument
-        decorated = key_option(reach_options(argument(wrapper)))
+        decorated = key_option(connection_options(argument(wrapper)))
         return cluster_options(decorated) if in_cluster else decorated
 
     return decorate

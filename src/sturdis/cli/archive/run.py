@@ -8,36 +8,41 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from sturdis.cli.archive.options import Source, source_options
+from sturdis.cli.archive.options import BackupSourceArgs, source_options
 from sturdis.cli.shared.durations import Seconds
-from sturdis.cli.shared.expect import checked, expect_option
-from sturdis.cli.shared.options import AGE, json_option, listen_address
+from sturdis.cli.shared.expect import expect_option, load_queue_rules
+from sturdis.cli.shared.options import AGE, json_option, parse_listen_address
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.cli.shared.urls import heartbeat_url
+from sturdis.cli.shared.urls import read_heartbeat_url
 from sturdis.errors import ArchiveError, SturdisError, UsageError
 
 if TYPE_CHECKING:
-    from sturdis.data.archive.heartbeat import Beat
+    from sturdis.data.archive.heartbeat import HeartbeatSender
     from sturdis.data.archive.notices import Notice
-    from sturdis.data.archive.stream.writer.maintenance import Policy
+    from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy
     from sturdis.data.restore.auto.run import AutoRestorer
 
-LONGEST_WAIT_SECONDS = 60.0
+MAX_FLUSH_SECONDS = 60.0
 """The upper limit of `--every` for the replication stream."""
 
-THRIFTY_SECONDS = 15.0
+THRIFTY_FLUSH_SECONDS = 15.0
 
-PATIENCE_SECONDS = 180.0
+TAKEOVER_TIMEOUT_SECONDS = 180.0
 """How long to wait for another backup process to exit, since rolling deploys overlap."""
 
-HEARTBEAT_VARIABLE = "STURDIS_ARCHIVE_HEARTBEAT"
+HEARTBEAT_ENV_VAR = "STURDIS_ARCHIVE_HEARTBEAT"
 """Separate from the `watch` heartbeat, since a shared URL would hide a dead process."""
 
-UNSAFE_STREAM = ("archive.no_room", "archive.stale_snapshot")
+UNSAFE_REPLICATION_CODES = ("archive.no_room", "archive.stale_snapshot")
 """Error codes of a server that needs other settings before a replica can attach safely."""
 
-NO_STREAM = ("archive.refused", "archive.foreign", "target.cluster", *UNSAFE_STREAM)
+EXPORT_FALLBACK_CODES = (
+    "archive.refused",
+    "archive.foreign",
+    "target.cluster",
+    *UNSAFE_REPLICATION_CODES,
+)
 """Error codes that trigger a fallback to export mode.
 
 Either replication is unavailable or the existing backup already uses export mode."""
@@ -76,7 +81,7 @@ Either replication is unavailable or the existing backup already uses export mod
     "--heartbeat",
     metavar="URL",
     help="Ping this URL regularly while the backup is current. Also accepts @FILE (default: "
-    f"${HEARTBEAT_VARIABLE}).",
+    f"${HEARTBEAT_ENV_VAR}).",
 )
 @click.option(
     "--auto-restore",
@@ -95,7 +100,7 @@ Either replication is unavailable or the existing backup already uses export mod
 @expect_option
 @click.option(
     "--metrics",
-    callback=listen_address,
+    callback=parse_listen_address,
     metavar="[HOST:]PORT",
     help="In export mode, serve the backup's metrics on this port (default host: 127.0.0.1).",
 )
@@ -153,7 +158,9 @@ Either replication is unavailable or the existing backup already uses export mod
 @source_options(needs_store=True, in_cluster=False)
 @json_option
 @click.pass_obj
-def run_command(output: Output, /, source: Source, *, exports: bool, **options: Any) -> None:
+def run_command(
+    output: Output, /, source: BackupSourceArgs, *, exports: bool, **options: Any
+) -> None:
     """Back up a server continuously until you press Ctrl-C.
 
     By default, Sturdis connects as a replica and saves every write. After an interruption, it
@@ -168,32 +175,34 @@ def run_command(output: Output, /, source: Source, *, exports: bool, **options: 
     follows the queues' events, and saves each new job within a second. Such a backup can restore
     queues, but not other data.
     """
-    from sturdis.data.archive.stream.writer.maintenance import Policy
+    from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy
 
     ctx = click.get_current_context()
-    _refuse_ineffective(ctx.params)
-    policy = Policy(options.pop("keep"), options.pop("snapshot_every"), options.pop("server"))
+    _reject_ineffective_options(ctx.params)
+    policy = MaintenancePolicy(
+        options.pop("keep"), options.pop("snapshot_every"), options.pop("server")
+    )
     maintenance, metrics = None if options.pop("no_snapshots") else policy, options.pop("metrics")
     full_every, thrifty = options.pop("full_every"), options.pop("thrifty")
     is_default = ctx.get_parameter_source("every") is ParameterSource.DEFAULT
     every = options["every"] if exports and not is_default else None
     if thrifty and is_default:
-        options["every"] = THRIFTY_SECONDS
-    options["beat"] = _beat(options.pop("heartbeat"))
-    options["expect"] = checked(output, options["expect"])
+        options["every"] = THRIFTY_FLUSH_SECONDS
+    options["beat"] = _make_heartbeat(options.pop("heartbeat"))
+    options["expect"] = load_queue_rules(output, options["expect"])
     restorer_context: AbstractContextManager[AutoRestorer | None] = nullcontext()
     max_unobserved = options.pop("max_unobserved")
     if options.pop("auto_restore"):
         from sturdis.cli.archive import auto_restore
 
         target = source.server(output, "run")
-        restorer_context = auto_restore.running(
+        restorer_context = auto_restore.run_auto_restorer(
             output, target, source.store, program=policy.server, max_unobserved=max_unobserved
         )
     with restorer_context as restorer:
         listener = restorer.on_notice if restorer else lambda _notice: None
         options["listener"] = listener
-        if not exports and _follow_if_possible(output, source, maintenance, options):
+        if not exports and _try_replication_mode(output, source, maintenance, options):
             return
         from sturdis.cli.archive import exports as archive_exports
 
@@ -205,16 +214,19 @@ def run_command(output: Output, /, source: Source, *, exports: bool, **options: 
         )  # fmt: skip
 
 
-def _beat(option_value: str | None) -> "Beat | None":
-    if (url := heartbeat_url(option_value, HEARTBEAT_VARIABLE)) is None:
+def _make_heartbeat(option_value: str | None) -> "HeartbeatSender | None":
+    if (url := read_heartbeat_url(option_value, HEARTBEAT_ENV_VAR)) is None:
         return None
     from sturdis.health.watch.notify.delivery import Webhook
 
     return Webhook(url, "the URL of the heartbeat").send_heartbeat
 
 
-def _follow_if_possible(
-    output: Output, source: Source, policy: "Policy | None", options: Mapping[str, Any]
+def _try_replication_mode(
+    output: Output,
+    source: BackupSourceArgs,
+    policy: "MaintenancePolicy | None",
+    options: Mapping[str, Any],
 ) -> bool:
     """Run the backup in replication mode, or return False to fall back to export mode."""
     from sturdis.data.archive.exports import storage
@@ -222,9 +234,9 @@ def _follow_if_possible(
 
     needs_replica = options["serve"] is not None or options["max_loss"] is not None
     try:
-        _follow(output, source, policy, **options)
+        _run_replication_mode(output, source, policy, **options)
     except SturdisError as error:
-        if needs_replica or error.code not in NO_STREAM:
+        if needs_replica or error.code not in EXPORT_FALLBACK_CODES:
             raise
         store = open_store(source.store)
         try:
@@ -234,7 +246,7 @@ def _follow_if_possible(
         reason = f"{error.what} ({error.why})" if is_new else f"{store} is a backup in export mode"
         text = f"archive: {reason}, so only the queues are backed up, as with --exports"
         output.print_event({"event": "archive-kind", "kind": "exports", "why": reason}, text)
-        if is_new and error.code in UNSAFE_STREAM:
+        if is_new and error.code in UNSAFE_REPLICATION_CODES:
             output.info(f"archive: for replication mode, {error.do}, and use a new location")
         if click.get_current_context().get_parameter_source("every") is not ParameterSource.DEFAULT:
             output.warning(
@@ -244,10 +256,10 @@ def _follow_if_possible(
     return True
 
 
-def _follow(
+def _run_replication_mode(
     output: Output,
-    source: Source,
-    policy: "Policy | None",
+    source: BackupSourceArgs,
+    policy: "MaintenancePolicy | None",
     *,
     every: float,
     max_loss: float | None,
@@ -255,7 +267,7 @@ def _follow(
     serve: int | None,
     cluster_ca: Path | None,
     sentinel: str | None,
-    beat: "Beat | None",
+    beat: "HeartbeatSender | None",
     expect: Sequence[str],
     listener: Callable[[object], None],
 ) -> None:
@@ -264,19 +276,19 @@ def _follow(
     from sturdis.access.local import signals
     from sturdis.data.archive import run
 
-    if every > LONGEST_WAIT_SECONDS:
-        why = f"writes are buffered in memory for at most {LONGEST_WAIT_SECONDS:.0f}s"
+    if every > MAX_FLUSH_SECONDS:
+        why = f"writes are buffered in memory for at most {MAX_FLUSH_SECONDS:.0f}s"
         raise UsageError(
             "usage", "--every is too long", why=why, do="use a shorter interval, or add --exports"
         )
     stop = threading.Event()
     request, store = source.server(output, "run"), source.store
-    notify = _printing(output, every, listener)
-    with signals.stopping(stop):
+    notify = _make_stream_printer(output, every, listener)
+    with signals.stop_on_signal(stop):
         if serve is None:
             run.run(
                 request, store, notify, stop, every=every, adopt=adopt, max_loss=max_loss,
-                maintenance=policy, expect=expect, beat=beat, patience=PATIENCE_SECONDS,
+                maintenance=policy, expect=expect, beat=beat, patience=TAKEOVER_TIMEOUT_SECONDS,
                 refuse_stale_snapshot=max_loss is None,
             )  # fmt: skip
         else:
@@ -289,29 +301,29 @@ def _follow(
             )  # fmt: skip
 
 
-def _printing(
+def _make_stream_printer(
     output: Output, every: float, listener: Callable[[object], None]
 ) -> "Callable[[Notice], None]":
     """Return a callback that prints notices, plus a cost estimate when replication starts."""
-    from sturdis.cli.archive.notices import cost_text, cost_values, printing
+    from sturdis.cli.archive.notices import cost_to_dict, format_cost, make_notice_printer
     from sturdis.data.archive import cost
-    from sturdis.data.archive.notices import Followed
+    from sturdis.data.archive.notices import InSync
 
-    show, has_started = printing(output, segments=True), False
+    show, has_started = make_notice_printer(output, segments=True), False
 
     def notify(notice: "Notice") -> None:
         nonlocal has_started
         show(notice)
         listener(notice)
-        if isinstance(notice, Followed) and not has_started:
-            has_started, estimate = True, cost.of_stream(every)
-            values = {"event": "archive-cost", **cost_values(estimate)}
-            output.print_event(values, cost_text(estimate))
+        if isinstance(notice, InSync) and not has_started:
+            has_started, estimate = True, cost.estimate_replication_load(every)
+            values = {"event": "archive-cost", **cost_to_dict(estimate)}
+            output.print_event(values, format_cost(estimate))
 
     return notify
 
 
-NEEDS = {
+OPTION_DEPENDENCIES = {
     "cluster_ca": "serve",
     "sentinel": "serve",
     "metrics": "exports",
@@ -320,7 +332,7 @@ NEEDS = {
 }
 """Maps each option to the option it depends on."""
 
-EXCLUDES = {
+CONFLICTING_OPTIONS = {
     "exports": ("serve",),
     "serve": ("adopt", "snapshot_every", "no_snapshots", "server", "heartbeat", "auto_restore"),
     "no_snapshots": ("keep", "snapshot_every", "server"),
@@ -328,7 +340,7 @@ EXCLUDES = {
 """Maps an option to the options that it makes ineffective."""
 
 
-def _refuse_ineffective(values: Mapping[str, object]) -> None:
+def _reject_ineffective_options(values: Mapping[str, object]) -> None:
     passed_options = {
         name for name, value in values.items() if value is not None and value is not False
     }
@@ -341,19 +353,19 @@ def _refuse_ineffective(values: Mapping[str, object]) -> None:
             do="remove --max-loss, and use --every to set the time between exports",
         )
     reasons = {
-        option: f"it requires {_flag(required)}"
-        for option, required in NEEDS.items()
+        option: f"it requires {_format_flag(required)}"
+        for option, required in OPTION_DEPENDENCIES.items()
         if required not in passed_options
     }
-    for name in passed_options & EXCLUDES.keys():
-        reasons |= dict.fromkeys(EXCLUDES[name], f"{_flag(name)} was also given")
+    for name in passed_options & CONFLICTING_OPTIONS.keys():
+        reasons |= dict.fromkeys(CONFLICTING_OPTIONS[name], f"{_format_flag(name)} was also given")
     reasons |= {
         name: "its value is zero" for name in ("keep", "snapshot_every") if values[name] == 0
     }
     if ineffective := sorted(passed_options & reasons.keys()):
-        flag, why = _flag(ineffective[0]), reasons[ineffective[0]]
+        flag, why = _format_flag(ineffective[0]), reasons[ineffective[0]]
         raise UsageError("usage", f"{flag} would have no effect", why=why, do=f"remove {flag}")
 
 
-def _flag(name: str) -> str:
+def _format_flag(name: str) -> str:
     return f"--{name.replace('_', '-')}"

@@ -7,19 +7,19 @@ from msgspec.structs import replace
 from sturdis.access.local import clock
 from sturdis.cli.archive import encryption, loss_screen
 from sturdis.cli.shared import screen
-from sturdis.data.archive.advice import Advice
-from sturdis.data.archive.interface import Backup, Loss, Status
-from sturdis.data.archive.layout import Proof
+from sturdis.data.archive.advice import BackupCommandBuilder
+from sturdis.data.archive.interface import Backup, BackupStatus, OpenLoss
+from sturdis.data.archive.layout import RestoreTestResult
 from sturdis.model.auto_restore import AutoRestore
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text import units
 
-SHOWN_UNCERTAIN = 3
+MAX_UNCERTAIN_SHOWN = 3
 """Maximum number of uncertain losses that are printed."""
 
-_MODES = {"stream": "replication mode", "exports": "export mode"}
+_MODE_LABELS = {"stream": "replication mode", "exports": "export mode"}
 
-_STATES = {
+_FAULT_HEADLINES = {
     "empty": "is empty",
     "damaged": "is damaged",
     "no_archiver": "is not current",
@@ -32,13 +32,13 @@ _STATES = {
 """Headline text for each fault code, ordered from most to least severe."""
 
 
-def text(backup: Backup, status: Status, *, has_server: bool) -> str:
+def format_status(backup: Backup, status: BackupStatus, *, has_server: bool) -> str:
     """Format the backup status: a headline, summary fields, problems with fixes, and notes."""
     fields = (
-        ("Location", f"{status.advice.store} ({_MODES[backup.kind]})"),
+        ("Location", f"{status.advice.store} ({_MODE_LABELS[backup.kind]})"),
         *status.summary,
-        ("Restore test", _restore_test(status.proof)),
-        ("Encryption", encryption.summary(backup.store)),
+        ("Restore test", _format_restore_test(status.proof)),
+        ("Encryption", encryption.format_summary(backup.store)),
     )
     recent_restores = [
         record for record in status.auto_restores if record.is_recent(clock.now_ms())
@@ -55,99 +55,109 @@ def text(backup: Backup, status: Status, *, has_server: bool) -> str:
     resolved_restores = (
         replace(record, may_have_run=0) for record in recent_restores if record not in unrestored
     )
-    restore_notes = map(_auto_restore, resolved_restores)
+    restore_notes = map(_format_auto_restore, resolved_restores)
     notes = (
-        *encryption.notes(backup.store),
+        *encryption.iter_notes(backup.store),
         *restore_notes,
-        *_notes(status, has_server=has_server),
+        *_iter_notes(status, has_server=has_server),
     )
-    return screen.sections(
-        _headline(status, has_server=has_server),
-        screen.fields(fields),
-        loss_screen.faults_text(status.faults, "problem"),
-        *_losses(certain_losses, unrestored, status.advice),
-        loss_screen.stuck_text(status.stuck_problems),
-        *_uncertain([loss for loss in status.losses if not loss.is_certain], status.advice),
-        loss_screen.notes_text(notes),
+    return screen.join_sections(
+        _format_headline(status, has_server=has_server),
+        screen.format_fields(fields),
+        loss_screen.format_faults(status.faults, "problem"),
+        *_format_losses(certain_losses, unrestored, status.advice),
+        loss_screen.format_stuck_jobs(status.stuck_problems),
+        *_format_uncertain_losses(
+            [loss for loss in status.losses if not loss.is_certain], status.advice
+        ),
+        loss_screen.format_notes(notes),
     )
 
 
-def _headline(status: Status, *, has_server: bool) -> str:
+def _format_headline(status: BackupStatus, *, has_server: bool) -> str:
     codes = {fault.code for fault in status.faults}
     healthy = "is current" if has_server else "has no known problems"
-    state = next((label for code, label in _STATES.items() if code in codes), healthy)
+    state = next((label for code, label in _FAULT_HEADLINES.items() if code in codes), healthy)
     conjunction = "and" if codes else "but"
     if certain_losses := [loss for loss in status.losses if loss.is_certain]:
         state += f", {conjunction} Redis has lost {'jobs' if any(loss.jobs for loss in certain_losses) else 'data'}"
     elif status.stuck_problems:
         state += f", {conjunction} some jobs are stuck after a restore"
-    return screen.headline(f"The backup {state}", "red" if status.problems else "green")
+    return screen.format_headline(f"The backup {state}", "red" if status.problems else "green")
 
 
-def _restore_test(proof: Proof | None) -> str:
+def _format_restore_test(proof: RestoreTestResult | None) -> str:
     if proof is None:
         return "never run"
     if proof.damaged_chain and proof.differences:
         return "not run since damage was found"
     verdict = "failed" if proof.differences else "passed"
-    return f"{verdict} {_age(proof.time_ms)} ago"
+    return f"{verdict} {_format_age(proof.time_ms)} ago"
 
 
-def _age(time_ms: int) -> str:
-    return units.lasting(max(0, clock.now_ms() - time_ms) / 1000)
+def _format_age(time_ms: int) -> str:
+    return units.format_duration(max(0, clock.now_ms() - time_ms) / 1000)
 
 
-def _auto_restore(record: AutoRestore) -> str:
-    summary = f"{_age(record.time_ms)} ago, the backup process {record.summary}."
+def _format_auto_restore(record: AutoRestore) -> str:
+    summary = f"{_format_age(record.time_ms)} ago, the backup process {record.summary}."
     return "\n".join((summary, *record.details))
 
 
-def _losses(losses: Sequence[Loss], unrestored: Sequence[AutoRestore], advice: Advice) -> list[str]:
+def _format_losses(
+    losses: Sequence[OpenLoss], unrestored: Sequence[AutoRestore], advice: BackupCommandBuilder
+) -> list[str]:
     if not losses:
         return []
-    remarks = (*map(loss_screen.remark, losses), *map(_auto_restore, unrestored))
-    restore_commands = (_restore_command(loss, advice) for loss in losses)
+    remarks = (*map(loss_screen.format_note, losses), *map(_format_auto_restore, unrestored))
+    restore_commands = (_build_restore_command(loss, advice) for loss in losses)
     accept_commands = [
-        loss_screen.accept_command(loss, advice) for loss in losses if loss.is_recorded
+        loss_screen.format_accept_command(loss, advice) for loss in losses if loss.is_recorded
     ]
     return [
-        loss_screen.table(losses),
-        screen.lines(
-            *map(screen.paragraph, remarks),
-            screen.suggestion("Restore them:", *restore_commands),
-            screen.suggestion("If this was intended:", *accept_commands) if accept_commands else "",
+        loss_screen.format_table(losses),
+        screen.join_lines(
+            *map(screen.wrap_paragraph, remarks),
+            screen.format_suggestion("Restore them:", *restore_commands),
+            screen.format_suggestion("If this was intended:", *accept_commands)
+            if accept_commands
+            else "",
         ),
     ]
 
 
-def _restore_command(loss: Loss, advice: Advice) -> str:
+def _build_restore_command(loss: OpenLoss, advice: BackupCommandBuilder) -> str:
     if loss.queues:
-        return loss_screen.restore_command(loss, advice)
+        return loss_screen.format_restore_command(loss, advice)
     # Keys outside of queues come back only with a full restore.
-    return PLAIN.sturdis("restore", advice.store, "--to", loss.point, "--dry-run")
+    return DEFAULT_COMMANDS.sturdis("restore", advice.store, "--to", loss.point, "--dry-run")
 
 
-def _uncertain(losses: Sequence[Loss], advice: Advice) -> Iterator[str]:
-    if not (recent_losses := losses[-SHOWN_UNCERTAIN:]):
+def _format_uncertain_losses(
+    losses: Sequence[OpenLoss], advice: BackupCommandBuilder
+) -> Iterator[str]:
+    if not (recent_losses := losses[-MAX_UNCERTAIN_SHOWN:]):
         return
-    hidden = units.counted(len(losses) - len(recent_losses), "earlier deletion")
-    yield screen.lines(
-        screen.headline("Possible losses, which raise no alert", "yellow"),
-        loss_screen.table(recent_losses),
-        screen.paragraph(f"Not shown: {hidden}. Use --json to list all.")
+    hidden = units.pluralize(len(losses) - len(recent_losses), "earlier deletion")
+    yield screen.join_lines(
+        screen.format_headline("Possible losses, which raise no alert", "yellow"),
+        loss_screen.format_table(recent_losses),
+        screen.wrap_paragraph(f"Not shown: {hidden}. Use --json to list all.")
         if len(losses) > len(recent_losses)
         else "",
     )
-    restore_commands = (_restore_command(loss, advice) for loss in recent_losses)
-    accept_commands = (loss_screen.accept_command(loss, advice) for loss in recent_losses)
-    yield screen.lines(
-        *(screen.paragraph(loss_screen.remark(loss)) for loss in recent_losses),
-        screen.suggestion("The backup keeps these jobs. To restore them, run:", *restore_commands),
-        screen.suggestion("To let them be pruned, run:", *accept_commands),
+    restore_commands = (_build_restore_command(loss, advice) for loss in recent_losses)
+    accept_commands = (loss_screen.format_accept_command(loss, advice) for loss in recent_losses)
+    yield screen.join_lines(
+        *(screen.wrap_paragraph(loss_screen.format_note(loss)) for loss in recent_losses),
+        screen.format_suggestion(
+            "The backup keeps these jobs. To restore them, run:", *restore_commands
+        ),
+        screen.format_suggestion("To let them be pruned, run:", *accept_commands),
     )
 
 
-def _notes(status: Status, *, has_server: bool) -> Iterator[str]:
+def _iter_notes(status: BackupStatus, *, has_server: bool) -> Iterator[str]:
     yield from (*status.notes, *status.iter_drain_hints())
     advice, proof = status.advice, status.proof
     if not has_server:

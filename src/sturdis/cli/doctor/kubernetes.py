@@ -6,7 +6,7 @@ from sturdis.cli.doctor import plans
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import WaitingLine
+from sturdis.cli.shared.progress import KubernetesProgress
 from sturdis.errors import OK, UsageError
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from sturdis.model.target import ClusterRequest, TargetRequest
 
 
-def declare_off(
+def mark_node_off(
     output: Output,
     request: "TargetRequest | ClusterRequest",
     spec: "Spec | None",
@@ -26,40 +26,41 @@ def declare_off(
     dry_run: bool,
 ) -> int:
     """Run `--node-is-off`, and return the exit status."""
-    cluster = _cluster(request)
+    cluster = _require_cluster_request(request)
     from sturdis.health.doctor import run
 
-    line, confirmed_plans = WaitingLine(output), []
+    line, confirmed_plans = KubernetesProgress(output), []
 
     def confirm(plan: "NodeOffPlan") -> None:
-        _agree(output, plan, yes=yes or dry_run)
+        _confirm_node_off(output, plan, yes=yes or dry_run)
         confirmed_plans.append(plan)
         if dry_run:
-            raise run.PlanOnly
+            raise run.DryRunExit
 
     try:
-        moved_pod = run.declare_off(
+        moved_pod = run.mark_node_offline(
             cluster, spec, node=node, agree=confirm, waiting=line.show,
-            done=lambda step: plans.show_done(output, step),
+            done=lambda step: plans.print_completed_step(output, step),
         )  # fmt: skip
-    except run.PlanOnly:
+    except run.DryRunExit:
         return plans.report_dry_run(output, confirmed_plans[0].target, [str(confirmed_plans[0])])
     except KeyboardInterrupt:
         line.end()
         for plan in confirmed_plans:
             purpose = "The completed steps were not undone. To continue, run:"
-            output.info(screen.suggestion(purpose, plan.retry_command))
+            output.info(screen.format_suggestion(purpose, plan.retry_command))
         raise
     finally:
         line.end()
     undo_command = moved_pod.declared.commands.sturdis("doctor", "--node-returned", node)
     output.print_result(
-        _moved_values(moved_pod) | {"next": undo_command}, _moved_text(moved_pod, undo_command)
+        _moved_pod_to_dict(moved_pod) | {"next": undo_command},
+        _format_moved_pod(moved_pod, undo_command),
     )
     return OK
 
 
-def declare_returned(
+def mark_node_online(
     output: Output,
     request: "TargetRequest | ClusterRequest",
     spec: "Spec | None",
@@ -68,17 +69,19 @@ def declare_returned(
     dry_run: bool,
 ) -> int:
     """Run `--node-returned`, and return the exit status."""
-    cluster = _cluster(request)
+    cluster = _require_cluster_request(request)
     from sturdis.health.doctor import run
 
-    changed = run.declare_returned(cluster, spec, node=node, dry_run=dry_run)
+    changed = run.mark_node_online(cluster, spec, node=node, dry_run=dry_run)
     if dry_run and changed:
-        return _planned(output, cluster, f"Plan: remove the out-of-service taint from node {node}")
-    text = screen.headline(f"Nothing to change: node {node} is not marked as powered off")
+        return _report_dry_run(
+            output, cluster, f"Plan: remove the out-of-service taint from node {node}"
+        )
+    text = screen.format_headline(f"Nothing to change: node {node} is not marked as powered off")
     if changed:
-        text = screen.lines(
-            screen.headline(f"Node {node} accepts pods again", "green"),
-            screen.paragraph("The Redis pod stays on its current node."),
+        text = screen.join_lines(
+            screen.format_headline(f"Node {node} accepts pods again", "green"),
+            screen.wrap_paragraph("The Redis pod stays on its current node."),
         )
     output.print_result({"node": node, "changed": changed}, text)
     return OK
@@ -93,21 +96,21 @@ def promote(
     dry_run: bool,
 ) -> int:
     """Run `--promote`, and return the exit status."""
-    cluster = _cluster(request)
+    cluster = _require_cluster_request(request)
     from sturdis.health.doctor import run
 
     run.promote(cluster, spec, pod=pod, dry_run=dry_run)
     if dry_run:
-        return _planned(output, cluster, f"Plan: make {pod} the master")
-    text = screen.lines(
-        screen.headline(f"{pod} will become the master within a minute", "green"),
-        screen.paragraph("The other pods keep a copy of their current data."),
+        return _report_dry_run(output, cluster, f"Plan: make {pod} the master")
+    text = screen.join_lines(
+        screen.format_headline(f"{pod} will become the master within a minute", "green"),
+        screen.wrap_paragraph("The other pods keep a copy of their current data."),
     )
     output.print_result({"chosen": pod}, text)
     return OK
 
 
-def _cluster(request: "TargetRequest | ClusterRequest") -> "ClusterRequest":
+def _require_cluster_request(request: "TargetRequest | ClusterRequest") -> "ClusterRequest":
     """Return the request if it is for a Kubernetes cluster.
 
     Raises:
@@ -125,7 +128,7 @@ def _cluster(request: "TargetRequest | ClusterRequest") -> "ClusterRequest":
     )
 
 
-def _agree(output: Output, plan: "NodeOffPlan", *, yes: bool) -> None:
+def _confirm_node_off(output: Output, plan: "NodeOffPlan", *, yes: bool) -> None:
     """Print the plan, and ask the user to confirm that the node is off.
 
     Raises:
@@ -133,8 +136,8 @@ def _agree(output: Output, plan: "NodeOffPlan", *, yes: bool) -> None:
     """
     for warning in plan.warnings:
         output.warning(warning)
-    plans.show(output, plan.outline)
-    cli_output.ask(
+    plans.print_plan(output, plan.outline)
+    cli_output.confirm(
         f"Have you checked that {plan.node} is powered off?",
         yes=yes,
         refused=f"node {plan.node} was not marked as powered off",
@@ -142,12 +145,12 @@ def _agree(output: Output, plan: "NodeOffPlan", *, yes: bool) -> None:
     )
 
 
-def _planned(output: Output, request: "ClusterRequest", plan: str) -> int:
-    output.text(screen.headline(plan), err=True)
+def _report_dry_run(output: Output, request: "ClusterRequest", plan: str) -> int:
+    output.text(screen.format_headline(plan), err=True)
     return plans.report_dry_run(output, request.context or "", [plan])
 
 
-def _moved_values(moved: "MovedPod") -> dict[str, object]:
+def _moved_pod_to_dict(moved: "MovedPod") -> dict[str, object]:
     return {
         "node": moved.declared.node,
         "target": moved.declared.target,
@@ -157,17 +160,19 @@ def _moved_values(moved: "MovedPod") -> dict[str, object]:
     }
 
 
-def _moved_text(moved_pod: "MovedPod", undo: str) -> str:
+def _format_moved_pod(moved_pod: "MovedPod", undo: str) -> str:
     plan = moved_pod.declared
     headline = (
         f"Pod {plan.pod_name} is ready on node {moved_pod.node} (took {moved_pod.seconds:.1f}s)"
     )
     taint_hint = f"Node {plan.node} keeps its out-of-service taint. When it is back online, run:"
-    return screen.sections(
-        screen.headline(headline, "green"),
-        screen.paragraph(plan.clients),
-        screen.lines(
-            screen.suggestion("Check the state of your jobs:", plan.commands.sturdis("doctor")),
-            screen.suggestion(taint_hint, undo),
+    return screen.join_sections(
+        screen.format_headline(headline, "green"),
+        screen.wrap_paragraph(plan.clients),
+        screen.join_lines(
+            screen.format_suggestion(
+                "Check the state of your jobs:", plan.commands.sturdis("doctor")
+            ),
+            screen.format_suggestion(taint_hint, undo),
         ),
     )

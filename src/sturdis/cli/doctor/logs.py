@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from sturdis.cli.shared import screen
-from sturdis.cli.shared.ignore import with_spec
+from sturdis.cli.shared.ignore import collect_ignore_rules
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.terminal import is_terminal
 from sturdis.errors import UsageError
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import listed, printable
+from sturdis.text.units import format_list, make_printable
 
 if TYPE_CHECKING:
     from sturdis.health.doctor.diagnosis import Diagnoses
@@ -41,11 +41,11 @@ def diagnose(
 
     if isinstance(request, TargetRequest) and request.dotenv:
         purpose = f"Note: --logs ignores {request.dotenv}. To check a server too, pass its address:"
-        output.info(screen.suggestion(purpose, f"{sturdis()} doctor ADDRESS --logs FILE"))
+        output.info(screen.format_suggestion(purpose, f"{sturdis()} doctor ADDRESS --logs FILE"))
         request = replace(request, dotenv=None)
-    rules = with_spec(output, ignore, spec)
+    rules = collect_ignore_rules(output, ignore, spec)
     paths = list(dict.fromkeys(paths))
-    title = f"the log{'s' if paths[1:] else ''} {listed([_name(path) for path in paths], 3)}"
+    title = f"the log{'s' if paths[1:] else ''} {format_list([_display_name(path) for path in paths], 3)}"
     if paths == [STANDARD_INPUT]:
         title = "the log on standard input"
     spinner_label = "Reading the log"
@@ -53,12 +53,12 @@ def diagnose(
         output.info("Paste the log, then press Enter and Ctrl-D.")
         spinner_label = ""
     with spinner(spinner_label):
-        return run.examine(
-            _each_opened(paths), title, request, spec, store=store, ignore=rules, expect=expect
+        return run.examine_logs(
+            _open_logs(paths), title, request, spec, store=store, ignore=rules, expect=expect
         )
 
 
-def refuse_file_as_target(target: str | None) -> None:
+def reject_file_as_target(target: str | None) -> None:
     """Reject `--logs a.log b.log`, where the second file would be parsed as a host.
 
     Raises:
@@ -67,23 +67,23 @@ def refuse_file_as_target(target: str | None) -> None:
     if target and "." in target and os.path.isfile(target):  # noqa: PTH113  Path raises on a long URL
         raise UsageError(
             "usage",
-            f"{printable(target)} is a file, not a server",
+            f"{make_printable(target)} is a file, not a server",
             why="each log file needs its own --logs option",
             do=f"repeat the option:\n  {sturdis()} doctor --logs FILE --logs FILE",
         )
 
 
-def _name(path: str) -> str:
-    return "standard input" if path == STANDARD_INPUT else printable(path)
+def _display_name(path: str) -> str:
+    return "standard input" if path == STANDARD_INPUT else make_printable(path)
 
 
-def _each_opened(paths: Sequence[str]) -> Iterator[tuple[str, BufferedReader]]:
+def _open_logs(paths: Sequence[str]) -> Iterator[tuple[str, BufferedReader]]:
     for number, path in enumerate(paths, 1):
-        with _opened(path, f"file {number}" if paths[1:] else "the file") as file:
-            yield _name(path), file
+        with _open_log(path, f"file {number}" if paths[1:] else "the file") as file:
+            yield _display_name(path), file
 
 
-def _opened(path: str, label: str) -> BufferedReader:
+def _open_log(path: str, label: str) -> BufferedReader:
     try:
         return open(0, "rb", closefd=False) if path == STANDARD_INPUT else Path(path).open("rb")
     except OSError as error:

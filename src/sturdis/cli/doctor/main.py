@@ -10,20 +10,20 @@ import click
 from sturdis.cli.doctor import copies as doctor_copies
 from sturdis.cli.doctor import kubernetes as doctor_kubernetes
 from sturdis.cli.doctor import logs as doctor_logs
-from sturdis.cli.doctor import server_fixes as doctor_mend
-from sturdis.cli.shared.expect import expect_option, stated, warn_of_misspelled
-from sturdis.cli.shared.ignore import ignore_option, warn_of_unused, with_spec
+from sturdis.cli.doctor import server_fixes
+from sturdis.cli.shared.expect import collect_queue_rules, expect_option, warn_about_typos
+from sturdis.cli.shared.ignore import collect_ignore_rules, ignore_option, warn_about_unused_rules
 from sturdis.cli.shared.options import (
     ClusterOptions,
-    ReachOptions,
+    ConnectionOptions,
     cluster_options,
+    connection_options,
     dry_run_option,
     json_option,
     key_option,
-    named_spec,
-    reach_options,
+    load_explicit_spec,
+    make_command_builder,
     spec_option,
-    typed_spec,
     verbose_option,
     yes_option,
 )
@@ -104,7 +104,7 @@ if TYPE_CHECKING:
 )
 @yes_option
 @dry_run_option
-@reach_options
+@connection_options
 @verbose_option
 @json_option
 @click.pass_obj
@@ -122,7 +122,7 @@ def command(
     yes: bool,
     verbose: bool,
     target: str | None,
-    reach: ReachOptions,
+    reach: ConnectionOptions,
     promote: str | None = None,
     *,
     dry_run: bool = False,
@@ -147,18 +147,21 @@ def command(
     options.reject_conflicts(html=html is not None, target=target)
     if queues:
         options.validate_queue_filter(html=html is not None)
-    spec, commands = named_spec(spec_file, environment), typed_spec(spec_file, environment)
+    spec, commands = (
+        load_explicit_spec(spec_file, environment),
+        make_command_builder(spec_file, environment),
+    )
     request = (
-        _no_server()
+        _make_placeholder_target()
         if data
         else reach.build_request(output, target, where, "doctor", typed=commands)
     )
     if node_is_off is not None:
-        return doctor_kubernetes.declare_off(
+        return doctor_kubernetes.mark_node_off(
             output, request, spec, node_is_off, yes=yes, dry_run=dry_run
         )
     if node_returned is not None:
-        return doctor_kubernetes.declare_returned(
+        return doctor_kubernetes.mark_node_online(
             output, request, spec, node_returned, dry_run=dry_run
         )
     if promote is not None:
@@ -166,13 +169,13 @@ def command(
     if copies is not None:
         return doctor_copies.compare(output, request, spec, copies, yes=yes, dry_run=dry_run)
     if append_only or heal or free_memory:
-        return _mend(output, request, spec, options, yes=yes, dry_run=dry_run)
-    examine = partial(_examine, output, request, spec, options.folder(target, where), archive)
-    rules = stated(expect, spec)
+        return _run_fix(output, request, spec, options, yes=yes, dry_run=dry_run)
+    examine = partial(_run_diagnosis, output, request, spec, options.folder(target, where), archive)
+    rules = collect_queue_rules(expect, spec)
     return examine(ignore, rules, queues=queues, logs=logs, html=html, verbose=verbose, now=now)
 
 
-def _mend(
+def _run_fix(
     output: Output,
     request: "TargetRequest | ClusterRequest",
     spec: "Spec | None",
@@ -181,13 +184,13 @@ def _mend(
     yes: bool,
     dry_run: bool,
 ) -> int:
-    fix = doctor_mend.switch_on if options.switches else doctor_mend.free_memory
-    return (doctor_mend.heal if options.heal else fix)(
+    fix = server_fixes.enable_aof if options.switches else server_fixes.free_memory
+    return (server_fixes.repair_aof if options.heal else fix)(
         output, request, spec, yes=yes, dry_run=dry_run
     )
 
 
-def _examine(
+def _run_diagnosis(
     output: Output,
     request: "TargetRequest | ClusterRequest",
     spec: "Spec | None",
@@ -211,7 +214,7 @@ def _examine(
             output, request, spec, paths=logs, store=archive, ignore=ignore, expect=expect
         )
     else:
-        rules = with_spec(output, ignore, spec)
+        rules = collect_ignore_rules(output, ignore, spec)
         examine = partial(
             run.doctor, request, spec, data=data, store=archive, ignore=rules, expect=expect
         )
@@ -221,14 +224,16 @@ def _examine(
             else:
                 from sturdis.health.watch.page import snapshot
 
-                result, page = snapshot.examined(examine, None if data else request, spec, archive)
-    warn_of_unused(output, ignore, diagnoses.subjects(result))
-    warn_of_misspelled(output, expect, result)
+                result, page = snapshot.build_html_report(
+                    examine, None if data else request, spec, archive
+                )
+    warn_about_unused_rules(output, ignore, diagnoses.iter_ignore_subjects(result))
+    warn_about_typos(output, expect, result)
     if queues:
-        result = selection.only_queues(result, queues)
-    status = diagnoses.show(output, result, verbose=verbose, now=now)
+        result = selection.filter_by_queues(result, queues)
+    status = diagnoses.print_result(output, result, verbose=verbose, now=now)
     if html is not None:  # last, so that a write error does not hide the result
-        files.write_whole(html, page)
+        files.write_atomically(html, page)
         output.info(f"Saved the report to {html}")
     return status
 
@@ -270,7 +275,7 @@ class DoctorOptions:
             UsageError: `usage`.
         """
         if self.logs:
-            doctor_logs.refuse_file_as_target(target)
+            doctor_logs.reject_file_as_target(target)
         passed_options = self._get_passed_options(html=html)
         if len(passed_options) > 1:
             raise UsageError(
@@ -321,7 +326,7 @@ class DoctorOptions:
         return self.data
 
 
-def _no_server() -> "TargetRequest":
+def _make_placeholder_target() -> "TargetRequest":
     """Return a placeholder target for `--data`, which connects to no server."""
     from sturdis.model.target import TargetRequest
 

@@ -5,31 +5,31 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 
 from sturdis.cli.shared import screen
-from sturdis.cli.shared.terminal import paint
+from sturdis.cli.shared.terminal import colorize
 from sturdis.health.doctor import problems
-from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import (
-    OTHER_ERRORS,
-    UNKNOWN_ERRORS,
+    OTHER_ERRORS_ID,
+    UNKNOWN_ERRORS_ID,
     BackedUpLoss,
     Diagnoses,
     Diagnosis,
-    QueueState,
+    QueueTableRow,
 )
-from sturdis.health.doctor.problems import Problem
+from sturdis.health.doctor.problems import DiagnosedProblem
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.report import Severity
-from sturdis.text.units import capitalized, counted, lasting, listed
+from sturdis.text.units import capitalize, format_duration, format_list, pluralize
 
-ROWS = 20
+MAX_FULL_TABLE_ROWS = 20
 """Above this many queues, healthy queues are counted instead of listed."""
 
-MOST_ROWS = 50
+MAX_AFFECTED_ROWS = 50
 
-RECENT_SECONDS = 300
+RECENT_COMPLETION_SECONDS = 300
 """Jobs are being processed if one completed within this time."""
 
-JUST_NOW_SECONDS = 5
+RUNNING_WINDOW_SECONDS = 5
 """During a server problem, a queue counts as running if a job completed this recently."""
 
 UNSAFE_SETTINGS = frozenset(
@@ -37,10 +37,14 @@ UNSAFE_SETTINGS = frozenset(
     | {"cluster.claim", "memory.maxmemory", "memory.policy", "memory.room"}
 )
 
-_CONFIGURATION = ids_with(Trait.SETTING) | ids_with(Trait.RISK) | {"keys.leaked"}
+_CONFIG_FINDING_IDS = (
+    get_ids_with_trait(FindingTrait.SETTING)
+    | get_ids_with_trait(FindingTrait.RISK)
+    | {"keys.leaked"}
+)
 """IDs of findings that do not reflect the current state of a queue's jobs."""
 
-_STATUSES = {
+_STATUS_LABELS = {
     "jobs.aborted": "failing", "jobs.failed": "failing", "jobs.failing": "failing",
     "jobs.ignored": "adds ignored", "jobs.locked": "locked", "jobs.looping": "looping",
     "jobs.overlong": "long jobs", "jobs.retrying": "retrying", "jobs.stalled": "stalled",
@@ -51,7 +55,7 @@ _STATUSES = {
     "workers.busy": "long jobs", "workers.crashing": "crashing", "workers.none": "no workers",
 }  # fmt: skip
 
-_NOT_PICKED_UP = ids_with(Trait.NO_FETCH)
+_STUCK_FINDING_IDS = get_ids_with_trait(FindingTrait.NO_FETCH)
 
 _LOSS_CAUSES = {
     "flush": "a flush", "restart": "a restart", "rollback": "a rollback", "drain": "a drain",
@@ -59,22 +63,22 @@ _LOSS_CAUSES = {
 }  # fmt: skip
 
 
-class Answer:
+class ReportSummary:
     """A doctor result, split into current problems and warnings."""
 
     def __init__(self, result: Diagnoses) -> None:
         self.result = result
-        all_problems = problems.grouped(result.found)
+        all_problems = problems.group_by_cause(result.found)
         self.problems = [problem for problem in all_problems if problem.is_wrong_now]
         self.warnings = [problem for problem in all_problems if not problem.is_wrong_now]
-        self.statuses = _statuses(result)
+        self.statuses = _collect_queue_statuses(result)
         """The status of each queue that has a problem or needs attention, the worst first."""
         self._problem_queues = {
             finding.place for finding in result.found if finding.is_active_problem
         } - {""}
         queues = {*result.queues, *(state.queue for state in result.states)}
         self._queue_count = len({*map(str, queues), *self.statuses})
-        self._short_names = _short_names(queues)
+        self._short_names = _build_short_names(queues)
 
     def name(self, place: str) -> str:
         """Return a queue's display name, omitting the default prefix if unambiguous."""
@@ -86,14 +90,18 @@ class Answer:
             is_critical = any(
                 finding.severity is Severity.CRITICAL for finding in self.result.found
             )
-            return screen.headline(self._summarize_problems(), "red" if is_critical else "yellow")
+            return screen.format_headline(
+                self._summarize_problems(), "red" if is_critical else "yellow"
+            )
         opening, caveats = self._describe_job_status(), list(self._iter_caveats())
         if not caveats:
-            return screen.headline(opening, "green" if self.result.job_health == "ok" else "yellow")
+            return screen.format_headline(
+                opening, "green" if self.result.job_health == "ok" else "yellow"
+            )
         if opening and self.result.job_health == "ok":
-            return screen.headline(f"{opening}, but {', and '.join(caveats)}", "yellow")
-        statement = capitalized(", and ".join(caveats))
-        return screen.headline(". ".join(filter(None, (opening, statement))), "yellow")
+            return screen.format_headline(f"{opening}, but {', and '.join(caveats)}", "yellow")
+        statement = capitalize(", and ".join(caveats))
+        return screen.format_headline(". ".join(filter(None, (opening, statement))), "yellow")
 
     def _summarize_problems(self) -> str:
         first, others = self.problems[0].first, len(self.problems) - 1
@@ -101,18 +109,18 @@ class Answer:
             count = len(self._problem_queues)
             line = f"{self._format_queue_ratio(count)} {'has' if count == 1 else 'have'} a problem"
             if attention_count := len(self.statuses) - count:
-                line += f", and {counted(attention_count, 'more needs', 'more need')} attention"
+                line += f", and {pluralize(attention_count, 'more needs', 'more need')} attention"
             return line
         line = (
             self._summarize_losses(first.losses)
             if first.losses
             else self._summarize_server_problem(self.problems[0])
         )
-        return line + (f" (and {counted(others, 'other problem')})" if others else "")
+        return line + (f" (and {pluralize(others, 'other problem')})" if others else "")
 
-    def _summarize_server_problem(self, problem: Problem) -> str:
+    def _summarize_server_problem(self, problem: DiagnosedProblem) -> str:
         current = [finding for finding in self.result.found if finding.is_active_problem]
-        is_completing = (self.result.last_completion or math.inf) < JUST_NOW_SECONDS
+        is_completing = (self.result.last_completion or math.inf) < RUNNING_WINDOW_SECONDS
         if is_completing and all(finding.id.startswith("logs.") for finding in current):
             return f"Jobs are completing, but the log shows a problem: {problem.first.what}"
         # "Writes are refused" is more informative than its cause, full memory.
@@ -123,18 +131,18 @@ class Answer:
         return (
             f"{self.name(finding.place)}: {finding.what}"
             if finding.queue
-            else capitalized(finding.what)
+            else capitalize(finding.what)
         )
 
     def _summarize_losses(self, losses: Sequence[BackedUpLoss]) -> str:
         counts = [loss.jobs for loss in losses if loss.jobs]
         jobs = "Jobs were"
         if len(counts) == len(losses):
-            jobs = counted(sum(counts), "job was", "jobs were")
+            jobs = pluralize(sum(counts), "job was", "jobs were")
         latest = max(losses, key=lambda loss: loss.at)
         when = f"at {self.format_time(latest.at)} UTC"
         if self.result.examined_at:
-            when += f", {lasting(max(0, self.result.examined_at - latest.at))} ago"
+            when += f", {format_duration(max(0, self.result.examined_at - latest.at))} ago"
         if len(losses) > 1:
             return f"{jobs} lost on {len(losses)} occasions, most recently {when}"
         cause = f" in {_LOSS_CAUSES[latest.kind]}" if latest.kind in _LOSS_CAUSES else ""
@@ -147,7 +155,7 @@ class Answer:
         return f"{time:%H:%M:%S}" if time.date() == today else f"{time:%Y-%m-%d %H:%M:%S}"
 
     def _format_queue_ratio(self, count: int) -> str:
-        return f"{count:,} of {counted(self._queue_count, 'queue')}"
+        return f"{count:,} of {pluralize(self._queue_count, 'queue')}"
 
     def _describe_job_status(self) -> str:
         """Describe whether jobs are being processed when no current problem was found."""
@@ -156,12 +164,15 @@ class Answer:
             is_clean = not (result.found or result.unseen)
             return f"No problems found in {result.target}" if is_clean else ""
         if result.job_health == "ok":
-            if result.last_completion is not None and result.last_completion < RECENT_SECONDS:
+            if (
+                result.last_completion is not None
+                and result.last_completion < RECENT_COMPLETION_SECONDS
+            ):
                 return "Jobs are being processed"
             is_quiet = self.statuses or result.concerns or self._has_ignored_problem
             return "" if is_quiet else "No jobs are stuck"
         if result.doubtful:
-            names = listed([self.name(queue_name) for queue_name in result.doubtful], 2)
+            names = format_list([self.name(queue_name) for queue_name in result.doubtful], 2)
             return f"Jobs may be stuck in {names}"
         if result.coverage.is_complete and not result.queues:
             return "No BullMQ queues found on this server"
@@ -178,9 +189,9 @@ class Answer:
         if count := len(self.statuses.keys() - set(result.doubtful)):
             yield f"{self._format_queue_ratio(count)} {'needs' if count == 1 else 'need'} attention"
         if self.warnings:
-            yield _of_warnings(self.warnings)
+            yield _summarize_warnings(self.warnings)
         gaps = {name for gap in result.unseen for name in gap.ids}
-        if gaps & {OTHER_ERRORS, UNKNOWN_ERRORS}:
+        if gaps & {OTHER_ERRORS_ID, UNKNOWN_ERRORS_ID}:
             yield "the log has errors that Sturdis cannot explain"
         elif result.unseen and (result.job_health == "ok" or result.coverage is None):
             yield "not everything could be checked"
@@ -190,13 +201,13 @@ class Answer:
     def format_footer(self) -> str:
         """Format the footer with the checked target and the problem and warning counts."""
         result = self.result
-        parts = [counted(len(self.problems), "problem") if self.problems else "no problems found"]
+        parts = [pluralize(len(self.problems), "problem") if self.problems else "no problems found"]
         if attention := len(self.statuses.keys() - self._problem_queues):
-            parts.append(f"{counted(attention, 'queue needs', 'queues need')} attention")
+            parts.append(f"{pluralize(attention, 'queue needs', 'queues need')} attention")
         if server_concerns := {concern.status for concern in result.concerns if not concern.place}:
-            parts.append(counted(len(server_concerns), "possible problem"))
+            parts.append(pluralize(len(server_concerns), "possible problem"))
         if self.warnings:
-            parts.append(counted(len(self.warnings), "warning"))
+            parts.append(pluralize(len(self.warnings), "warning"))
         if result.unseen:
             parts.append(f"{len(result.unseen):,} unknown")
         if ignored := len(result.accepted) + len(result.accepted_unseen):
@@ -207,7 +218,7 @@ class Answer:
         target, coverage = result.target, result.coverage
         if coverage is not None and coverage.nodes > 1:
             target += f" ({coverage.nodes_searched} of {coverage.nodes} Redis Cluster masters)"
-        return screen.paragraph(f"Checked {target}: {', '.join(parts)}.")
+        return screen.wrap_paragraph(f"Checked {target}: {', '.join(parts)}.")
 
     def format_table(self) -> str:
         """Format the queue table, listing queues with problems first."""
@@ -217,32 +228,36 @@ class Answer:
             key=lambda state: (order.get(str(state.queue), len(order)), str(state.queue)),
         )
         affected = sum(str(state.queue) in order for state in states)
-        row_count = len(states) if len(states) <= ROWS else min(affected, MOST_ROWS)
+        row_count = (
+            len(states) if len(states) <= MAX_FULL_TABLE_ROWS else min(affected, MAX_AFFECTED_ROWS)
+        )
         headers = ("queue", "status", "waiting", "active", "delayed", "failed", "workers")
-        table = screen.table(headers, map(self._format_row, states[:row_count]), right=headers[2:])
+        table = screen.format_table(
+            headers, map(self._format_row, states[:row_count]), right=headers[2:]
+        )
         remarks = []
         if affected > row_count:
             remarks.append(
-                f"{counted(affected - row_count, 'more queue is', 'more queues are')} affected"
+                f"{pluralize(affected - row_count, 'more queue is', 'more queues are')} affected"
             )
         if healthy_count := len(states) - max(row_count, affected):
-            queues = counted(healthy_count, "other queue" if row_count else "queue")
+            queues = pluralize(healthy_count, "other queue" if row_count else "queue")
             remarks.append(f"No problem was found in {queues}")
         if not remarks:
             return table
         purpose = f"{'. '.join(remarks)}. To list all queues, run:"
-        return screen.lines(
-            table, screen.suggestion(purpose, self.result.commands.sturdis("queues"))
+        return screen.join_lines(
+            table, screen.format_suggestion(purpose, self.result.commands.sturdis("queues"))
         )
 
-    def _format_row(self, state: QueueState) -> list[str]:
+    def _format_row(self, state: QueueTableRow) -> list[str]:
         queue_name = str(state.queue)
         if any(
             queue_name in loss.places for finding in self.result.found for loss in finding.losses
         ):
-            status = paint("lost jobs", "red")
+            status = colorize("lost jobs", "red")
         elif queue_name in self.statuses:
-            status = paint(
+            status = colorize(
                 self.statuses[queue_name], "red" if queue_name in self._problem_queues else "yellow"
             )
         else:
@@ -251,7 +266,7 @@ class Answer:
         workers = "?" if state.workers is None else f"{state.workers:,}"
         return [self.name(queue_name), status, *(f"{count:,}" for count in counts), workers]
 
-    def _default_status(self, state: QueueState) -> str:
+    def _default_status(self, state: QueueTableRow) -> str:
         """Return the status of a queue with no findings, allowing for server-wide problems."""
         queue_name = str(state.queue)
         if any(
@@ -265,12 +280,14 @@ class Answer:
         has_server_concern = any(not concern.place for concern in self.result.concerns)
         if has_server_problem or has_server_concern:
             return (
-                "running" if (state.last_completion or math.inf) < JUST_NOW_SECONDS else "unknown"
+                "running"
+                if (state.last_completion or math.inf) < RUNNING_WINDOW_SECONDS
+                else "unknown"
             )
         return "ok"
 
 
-def _of_warnings(warnings: Sequence[Problem]) -> str:
+def _summarize_warnings(warnings: Sequence[DiagnosedProblem]) -> str:
     unsafe = [problem for problem in warnings if problem.first.id in UNSAFE_SETTINGS]
     others = [problem for problem in warnings if problem not in unsafe]
     # Mention an ongoing issue, such as growing memory usage, explicitly.
@@ -281,19 +298,19 @@ def _of_warnings(warnings: Sequence[Problem]) -> str:
     if not clauses:
         return f"there {'was 1 earlier problem' if len(others) == 1 else 'were earlier problems'}"
     rest = len(others) - len(current[:1])
-    return ", and ".join(clauses) + (f" (and {counted(rest, 'more warning')})" if rest else "")
+    return ", and ".join(clauses) + (f" (and {pluralize(rest, 'more warning')})" if rest else "")
 
 
-def _statuses(result: Diagnoses) -> dict[str, str]:
+def _collect_queue_statuses(result: Diagnoses) -> dict[str, str]:
     statuses: dict[str, str] = {}
     for finding in result.found:
         is_relevant = finding.is_active_problem or not (
-            finding.is_over or finding.id in _CONFIGURATION
+            finding.is_over or finding.id in _CONFIG_FINDING_IDS
         )
         if finding.queue and is_relevant:
             fallback = "problem" if finding.is_active_problem else "warning"
-            fallback = "stuck" if finding.id in _NOT_PICKED_UP else fallback
-            statuses.setdefault(finding.place, _STATUSES.get(finding.id, fallback))
+            fallback = "stuck" if finding.id in _STUCK_FINDING_IDS else fallback
+            statuses.setdefault(finding.place, _STATUS_LABELS.get(finding.id, fallback))
     for queue_name in result.doubtful:
         statuses.setdefault(queue_name, "may be stuck")
     ignored = {finding.place for finding in result.accepted if finding.is_active_problem}
@@ -303,7 +320,7 @@ def _statuses(result: Diagnoses) -> dict[str, str]:
     return statuses
 
 
-def _short_names(queues: set[Queue]) -> dict[str, str]:
+def _build_short_names(queues: set[Queue]) -> dict[str, str]:
     if any(queue.prefix != "bull" for queue in queues):
         return {}
     return {str(queue): str(queue).removeprefix("bull:") for queue in queues}

@@ -7,22 +7,22 @@ from sturdis.cli.doctor import plans
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import progress, screen
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.targets import announce
+from sturdis.cli.shared.targets import announce_server
 from sturdis.errors import CHECK_FAILED, OK
-from sturdis.text.units import counted, human_bytes
+from sturdis.text.units import human_bytes, pluralize
 
 if TYPE_CHECKING:
-    from sturdis.access.connect.connected_server import Reached
-    from sturdis.health.doctor.fixes.aof_activation import SwitchedOn
-    from sturdis.health.doctor.fixes.append_only import SwitchOnPlan
-    from sturdis.health.doctor.fixes.cleanup import CleanupPlan, Freed
-    from sturdis.health.doctor.fixes.heal import Healed, HealPlan
-    from sturdis.model.bullmq.coverage import Coverage
+    from sturdis.access.connect.connected_server import ConnectedServer
+    from sturdis.health.doctor.fixes.aof_activation import EnableAofResult
+    from sturdis.health.doctor.fixes.append_only import EnableAofPlan
+    from sturdis.health.doctor.fixes.cleanup import CleanupPlan, FreeMemoryResult
+    from sturdis.health.doctor.fixes.heal import HealPlan, HealResult
+    from sturdis.model.bullmq.coverage import SearchCoverage
     from sturdis.model.spec import Spec
     from sturdis.model.target import ClusterRequest, TargetRequest
 
 
-class Change(ExitStack):
+class FixSession(ExitStack):
     """Shows each plan and asks for confirmation; on exit, logs the confirmed plans.
 
     Args:
@@ -30,7 +30,7 @@ class Change(ExitStack):
         task: The name under which the change is logged.
         option: The `doctor` option that requested the change.
         yes: Whether to skip the confirmation prompt.
-        dry_run: Raise `PlanOnly` after showing a plan.
+        dry_run: Raise `DryRunExit` after showing a plan.
     """
 
     def __init__(
@@ -41,7 +41,7 @@ class Change(ExitStack):
         self.plans: list[str] = []
         """The plans printed during a dry run."""
         self._output, self._task, self._option, self._yes = output, task, option, yes
-        self._server: Reached | None = None
+        self._server: ConnectedServer | None = None
         self._details: dict[str, object] = {}
         """The log entry of the plan that is being carried out."""
         self._steps: list[str] = []
@@ -53,44 +53,44 @@ class Change(ExitStack):
         """Where the target came from, such as the command line or an environment variable."""
         return self._server.origin if self._server else ""
 
-    def on_connected(self, server: "Reached") -> None:
+    def on_connected(self, server: "ConnectedServer") -> None:
         """Record the server that the change applies to."""
         self._server = server
 
-    def on_scan_progress(self, coverage: "Coverage") -> None:
+    def on_scan_progress(self, coverage: "SearchCoverage") -> None:
         """Show the progress of the queue scan on a terminal."""
         progress.show("Looking for queues", coverage.keys_searched, coverage.keys, "keys")
 
-    def confirm(self, plan: "SwitchOnPlan | HealPlan | CleanupPlan") -> None:
+    def confirm(self, plan: "EnableAofPlan | HealPlan | CleanupPlan") -> None:
         """Show a plan and ask the user to confirm it.
 
         Raises:
             UsageError: `usage.not_agreed`.
         """
-        from sturdis.cli.queues.changes import logged, reporting_interrupt
+        from sturdis.cli.queues.changes import log_change, report_on_interrupt
 
         if self._server and not self._is_announced:
-            announce(self._output, self._server)
-        plans.show(self._output, plan.outline)
+            announce_server(self._output, self._server)
+        plans.print_plan(self._output, plan.outline)
         if self._dry_run:
-            from sturdis.health.doctor.run import PlanOnly
+            from sturdis.health.doctor.run import DryRunExit
 
             self._is_announced = True
             self.plans.append(str(plan))
-            raise PlanOnly
+            raise DryRunExit
         action = "deleted" if self._task == "clean" else "changed"
         decline_message = f"nothing was {action}" + (
             f" on {plan.target}" if self._is_announced else ""
         )
         self._is_announced = True
         advice = f"to continue without being asked, run:\n  {plan.agreed}"
-        cli_output.ask("Continue?", yes=self._yes, refused=decline_message, do=advice)
+        cli_output.confirm("Continue?", yes=self._yes, refused=decline_message, do=advice)
         self._steps = []
         self._details = {"command": f"doctor {self._option}", "origin": self.origin}
         if self._task == "clean":  # `cleanup.free_memory` writes the log itself
-            self.enter_context(reporting_interrupt(self._output, self._task, self._details, ""))
+            self.enter_context(report_on_interrupt(self._output, self._task, self._details, ""))
         else:
-            self.enter_context(logged(self._output, self._task, plan.target, self._details))
+            self.enter_context(log_change(self._output, self._task, plan.target, self._details))
 
     def report_dry_run(self) -> int:
         """Print the result of a dry run, and return the exit status."""
@@ -99,7 +99,7 @@ class Change(ExitStack):
 
     def on_step_done(self, step: str, label: str = "") -> None:
         """Show and log a completed step."""
-        plans.show_done(self._output, label + step)
+        plans.print_completed_step(self._output, label + step)
         self._steps.append(step)
         self._details["steps"] = self._steps
 
@@ -108,7 +108,7 @@ class Change(ExitStack):
         self._details.update(jobs=jobs, events=events)
 
 
-def switch_on(
+def enable_aof(
     output: Output,
     request: "TargetRequest | ClusterRequest",
     spec: "Spec | None",
@@ -119,16 +119,16 @@ def switch_on(
     """Run `--append-only`, and return the exit status."""
     from sturdis.health.doctor import run
 
-    with Change(output, "append-only", "--append-only", yes=yes, dry_run=dry_run) as change:
+    with FixSession(output, "append-only", "--append-only", yes=yes, dry_run=dry_run) as change:
         try:
-            result = run.switch_on(
+            result = run.enable_append_only(
                 request,
                 spec,
                 agree=change.confirm,
                 done=change.on_step_done,
                 reached=change.on_connected,
             )
-        except run.PlanOnly:
+        except run.DryRunExit:
             return change.report_dry_run()
     if output.json:
         output.print_json(
@@ -150,29 +150,31 @@ def switch_on(
             }
         )
         return OK
-    text = screen.lines(*map(_switched_on_text, result.nodes or (result,)))
+    text = screen.join_lines(*map(_format_aof_enabled, result.nodes or (result,)))
     restart_hint = "To see how to keep the append-only file enabled after a restart, run:"
     output.text(
-        screen.sections(
-            text, screen.suggestion(restart_hint, result.next) if result.seconds else ""
+        screen.join_sections(
+            text, screen.format_suggestion(restart_hint, result.next) if result.seconds else ""
         )
     )
     return OK
 
 
-def _switched_on_text(node: "SwitchedOn") -> str:
+def _format_aof_enabled(node: "EnableAofResult") -> str:
     target = node.facts.target
     if not node.seconds:
-        return screen.headline(
+        return screen.format_headline(
             f"Nothing to change: the append-only file is already enabled on {target}"
         )
-    return screen.lines(
-        screen.headline(f"Enabled the append-only file on {target}", "green"),
-        screen.paragraph(f"All data was written to {node.facts.place} in {node.seconds:.1f}s."),
+    return screen.join_lines(
+        screen.format_headline(f"Enabled the append-only file on {target}", "green"),
+        screen.wrap_paragraph(
+            f"All data was written to {node.facts.place} in {node.seconds:.1f}s."
+        ),
     )
 
 
-def heal(
+def repair_aof(
     output: Output,
     request: "TargetRequest | ClusterRequest",
     spec: "Spec | None",
@@ -183,7 +185,7 @@ def heal(
     """Run `--heal`, and return the exit status."""
     from sturdis.health.doctor import run
 
-    with Change(output, "heal", "--heal", yes=yes, dry_run=dry_run) as change:
+    with FixSession(output, "heal", "--heal", yes=yes, dry_run=dry_run) as change:
         try:
             result = run.heal(
                 request,
@@ -192,7 +194,7 @@ def heal(
                 reached=change.on_connected,
                 done=change.on_step_done,
             )
-        except run.PlanOnly:
+        except run.DryRunExit:
             return change.report_dry_run()
     if output.json:
         output.print_json(
@@ -208,16 +210,16 @@ def heal(
             }
         )
         return OK
-    output.text(screen.lines(*map(_healed_text, result.nodes or (result,))))
+    output.text(screen.join_lines(*map(_format_repair_result, result.nodes or (result,))))
     return OK
 
 
-def _healed_text(node: "Healed") -> str:
+def _format_repair_result(node: "HealResult") -> str:
     if not node.steps:
-        return screen.headline(f"Nothing to repair: {node.target} accepts writes")
-    return screen.lines(
-        screen.headline(f"Repaired the append-only file of {node.target}", "green"),
-        screen.paragraph(f"The server accepts writes. The repair took {node.seconds:.1f}s."),
+        return screen.format_headline(f"Nothing to repair: {node.target} accepts writes")
+    return screen.join_lines(
+        screen.format_headline(f"Repaired the append-only file of {node.target}", "green"),
+        screen.wrap_paragraph(f"The server accepts writes. The repair took {node.seconds:.1f}s."),
     )
 
 
@@ -232,32 +234,32 @@ def free_memory(
     """Run `--free-memory`, and return the exit status."""
     from sturdis.health.doctor import run
 
-    with Change(output, "clean", "--free-memory", yes=yes, dry_run=dry_run) as change:
+    with FixSession(output, "clean", "--free-memory", yes=yes, dry_run=dry_run) as change:
         try:
             result = run.free_memory(
                 request, spec, agree=change.confirm, reached=change.on_connected,
                 searching=change.on_scan_progress, deleted=change.on_deleted,
             )  # fmt: skip
-        except run.PlanOnly:
+        except run.DryRunExit:
             return change.report_dry_run()
     if output.json:
         output.print_json(
-            _freed_values(result)
+            _cleanup_result_to_dict(result)
             | {
                 "origin": change.origin,
                 "coverage": result.coverage.to_dict(),
-                "nodes": [_freed_values(node) for node in result.nodes],
+                "nodes": [_cleanup_result_to_dict(node) for node in result.nodes],
             }
         )
     else:
-        text = screen.lines(*map(_freed_text, result.nodes or (result,)))
+        text = screen.join_lines(*map(_format_cleanup_result, result.nodes or (result,)))
         retention = (
             "To keep memory from filling up again, set `removeOnComplete: { count: N }` on your "
             "workers."
         )
         output.text(
-            screen.sections(
-                text, screen.paragraph(retention) if result.jobs or result.events else ""
+            screen.join_sections(
+                text, screen.wrap_paragraph(retention) if result.jobs or result.events else ""
             )
         )
         if not result.coverage.is_complete:
@@ -269,7 +271,7 @@ def free_memory(
     )
 
 
-def _freed_values(result: "Freed") -> dict[str, object]:
+def _cleanup_result_to_dict(result: "FreeMemoryResult") -> dict[str, object]:
     return {
         "target": result.target,
         "jobs": result.jobs,
@@ -279,11 +281,13 @@ def _freed_values(result: "Freed") -> dict[str, object]:
     }
 
 
-def _freed_text(result: "Freed") -> str:
+def _format_cleanup_result(result: "FreeMemoryResult") -> str:
     title, color = f"Nothing can be deleted safely from {result.target}", "yellow"
     usage = f"Memory usage is {result.before}."
     if result.jobs or result.events:
-        deleted = f"{counted(result.jobs, 'completed job')} and {counted(result.events, 'event')}"
+        deleted = (
+            f"{pluralize(result.jobs, 'completed job')} and {pluralize(result.events, 'event')}"
+        )
         title = f"Deleted {deleted} from {result.target}"
         color = "green" if result.after.is_below_target else "yellow"
         usage = (
@@ -291,4 +295,4 @@ def _freed_text(result: "Freed") -> str:
         )
     elif result.before.is_below_target:
         title, color = f"Nothing to delete: the memory of {result.target} is not full", "bold"
-    return screen.lines(screen.headline(title, color), screen.paragraph(usage))
+    return screen.join_lines(screen.format_headline(title, color), screen.wrap_paragraph(usage))

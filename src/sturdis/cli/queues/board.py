@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from sturdis.cli.queues.options import Place, place_options
+from sturdis.cli.queues.options import ServerOptions, server_options
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
@@ -31,11 +31,11 @@ from sturdis.errors import TargetError
     metavar="DIR",
     help="Load bull-board from DIR/node_modules (default: the current directory).",
 )
-@place_options
+@server_options
 @json_option
 @click.pass_obj
 def board(
-    output: Output, port: int, writes: bool, modules: Path, target: str | None, place: Place
+    output: Output, port: int, writes: bool, modules: Path, target: str | None, place: ServerOptions
 ) -> None:
     """Browse queues and jobs in the bull-board web UI.
 
@@ -45,7 +45,7 @@ def board(
     from sturdis.access.connect import failover
     from sturdis.queues import board as serving
 
-    command = serving.command(modules)
+    command = serving.build_command(modules)
     with place.connect(output, target, "queues board", reads_only=not writes) as server:
         if server.unreached:
             raise TargetError(
@@ -56,7 +56,7 @@ def board(
                 f"  {server.commands.sturdis('queues')}",
             )
         group = server.sentinels if server.kind == "sentinel" else None
-        dashboard = serving.Board(
+        dashboard = serving.BullBoardProcess(
             command,
             server.address,
             port=port,
@@ -66,8 +66,8 @@ def board(
             nodes=server.masters if server.kind == "cluster" else (),
         )
         with dashboard, contextlib.suppress(KeyboardInterrupt):
-            text = screen.lines(
-                screen.suggestion(
+            text = screen.join_lines(
+                screen.format_suggestion(
                     f"Open this URL to browse the queues on {server.name}:", dashboard.url
                 ),
                 "Press Ctrl-C to stop.",

@@ -10,25 +10,25 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from sturdis.cli.queues.coverage import changing_status, gap_list, search_progress
-from sturdis.cli.queues.options import Place, place_options, queues_argument
+from sturdis.cli.queues.coverage import exit_code_for_write, format_gaps, search_progress
+from sturdis.cli.queues.options import ServerOptions, queues_argument, server_options
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import progress, screen
 from sturdis.cli.shared.options import AGE, Command, dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.model.commands import Commands
-from sturdis.text.units import counted, human_bytes, printable
+from sturdis.text.units import human_bytes, make_printable, pluralize
 
 if TYPE_CHECKING:
-    from sturdis.access.redis.client import Link
+    from sturdis.access.redis.client import RedisConnection
     from sturdis.model.bullmq.queues import Queue
-    from sturdis.queues.clean import Cleaned, CleanPlan, Part, Retention
+    from sturdis.queues.clean import CleanPlan, CleanupResult, PlannedDeletion, Retention
 
-SHOWN = 12
+MAX_ENTRIES_SHOWN = 12
 """Maximum number of entries that a plan lists, the largest first."""
 
-_DELETING = "Deleting jobs (Ctrl-C stops safely)"
+_DELETING_MESSAGE = "Deleting jobs (Ctrl-C stops safely)"
 
 
 @dataclass(frozen=True)
@@ -86,47 +86,49 @@ def change_options(command: Command, *, deletes: bool = True) -> Command:
     return functools.reduce(lambda inner, option: option(inner), reversed(options), wrapper)
 
 
-def ask(how: ChangeOptions, refused: str) -> None:
+def confirm_change(how: ChangeOptions, refused: str) -> None:
     """Ask the user to confirm the plan, unless `--yes` was given.
 
     Raises:
         UsageError: `usage.not_agreed`.
     """
-    cli_output.ask("Continue?", yes=how.yes, refused=refused, do="add --yes to the same command")
+    cli_output.confirm(
+        "Continue?", yes=how.yes, refused=refused, do="add --yes to the same command"
+    )
 
 
-def undo(commands: Commands, export: Path | None) -> str:
+def format_undo_hint(commands: Commands, export: Path | None) -> str:
     """Return a hint on how to restore the exported jobs, or an empty string if not exported."""
     if export is None:
         return ""
     restore = commands.sturdis("queues restore", str(export.absolute()))
-    return screen.suggestion("To restore the jobs, run:", restore)
+    return screen.format_suggestion("To restore the jobs, run:", restore)
 
 
-def queue_names(queue: "Queue") -> dict[str, object]:
+def queue_name_fields(queue: "Queue") -> dict[str, object]:
     """Return the fields that identify a queue in JSON output."""
     return {"prefix": queue.prefix, "name": queue.name, "queue": queue.base}
 
 
 @contextmanager
-def logged(
+def log_change(
     output: Output, task: str, target: str, details: dict[str, object], undoing: str = ""
 ) -> Iterator[None]:
     """Log `details` when the block exits. After Ctrl-C, also print how many jobs were changed.
 
-    `undoing` is the restore hint from `undo`.
+    `undoing` is the restore hint from `format_undo_hint`.
     """
     from sturdis.queues import log
 
     with (
-        log.recording(task, target, details, output.warning),
-        reporting_interrupt(output, task, details, undoing),
+        log.record_change(task, target, details, output.warning),
+        report_on_interrupt(output, task, details, undoing),
     ):
         yield
 
 
 @contextmanager
-def reporting_interrupt(
+def report_on_interrupt(
     output: Output, task: str, details: dict[str, object], undoing: str
 ) -> Iterator[None]:
     """Print the number of jobs changed so far if the block is interrupted by Ctrl-C."""
@@ -134,8 +136,8 @@ def reporting_interrupt(
         yield
     except KeyboardInterrupt:
         if job_count := details.get("jobs"):
-            jobs = counted(int(str(job_count)), "job")
-            output.info(screen.lines(f"Stopped {task} after at least {jobs}.", undoing))
+            jobs = pluralize(int(str(job_count)), "job")
+            output.info(screen.join_lines(f"Stopped {task} after at least {jobs}.", undoing))
         raise
 
 
@@ -156,7 +158,7 @@ def reporting_interrupt(
 @click.option(
     "--until-free", is_flag=True, help="Stop as soon as memory usage drops to 70% of maxmemory."
 )
-@place_options
+@server_options
 @change_options
 @json_option
 @queues_argument
@@ -168,7 +170,7 @@ def clean(
     until_free: bool,
     target: str | None,
     queues: tuple[str, ...],
-    place: Place,
+    place: ServerOptions,
     how: ChangeOptions,
 ) -> int:
     """Delete old completed jobs and events to free memory.
@@ -177,21 +179,21 @@ def clean(
     are saved to a file first. Unfinished jobs are never deleted. A child job is also kept if its
     parent is still waiting for it.
     """
-    from sturdis.model.bullmq.queues import named
+    from sturdis.model.bullmq.queues import parse_queue_name
     from sturdis.queues import clean as cleaning
 
-    names = [named(queue) for queue in queues]
+    names = [parse_queue_name(queue) for queue in queues]
     with place.open_connection(output, target, "queues clean", *queues) as (conn, name, commands):
         with search_progress(output, "Looking for old jobs") as on_progress:
             retention = cleaning.Retention(keep, keep_failed)
-            plan = cleaning.plan(conn, names, retention, progress=on_progress)
+            plan = cleaning.plan_cleanup(conn, names, retention, progress=on_progress)
         if how.dry_run or not plan.parts:
             _show_plan(output, name, plan, retention)
-            return changing_status(plan.coverage)
+            return exit_code_for_write(plan.coverage)
         file = how.get_export_path("clean")
-        output.text(_plan_text(name, plan, file) + "\n", err=True)
-        ask(how, "nothing was deleted")
-        undo_hint = undo(commands, file)
+        output.text(_format_plan(name, plan, file) + "\n", err=True)
+        confirm_change(how, "nothing was deleted")
+        undo_hint = format_undo_hint(commands, file)
         _clean(
             output,
             conn,
@@ -201,12 +203,12 @@ def clean(
             undo_hint=undo_hint,
             until_free=until_free,
         )
-    return changing_status(plan.coverage)
+    return exit_code_for_write(plan.coverage)
 
 
 def _clean(
     output: Output,
-    conn: "Link",
+    conn: "RedisConnection",
     target: str,
     plan: "CleanPlan",
     file: Path | None,
@@ -218,58 +220,58 @@ def _clean(
     from sturdis.access.redis.masters import Masters
     from sturdis.queues import clean as cleaning
     from sturdis.queues import memory
-    from sturdis.queues.undo_file import Export
+    from sturdis.queues.undo_file import UndoFile
 
     log_entry: dict[str, object] = {"jobs": 0, "events": 0, "export": file and str(file.absolute())}
     total_jobs = sum(part.count for part in plan.parts if part.kind != "events")
     with (
-        logged(output, task="clean", target=target, details=log_entry, undoing=undo_hint),
-        Export(file, server=target, db=conn.db, reason="clean") as export,
-        progress.task(output, _DELETING) as show,
+        log_change(output, task="clean", target=target, details=log_entry, undoing=undo_hint),
+        UndoFile(file, server=target, db=conn.db, reason="clean") as export,
+        progress.track_task(output, _DELETING_MESSAGE) as show,
     ):
 
-        def record_progress(totals: "Cleaned") -> None:
+        def record_progress(totals: "CleanupResult") -> None:
             log_entry.update(jobs=totals.jobs, events=totals.events)
-            show(_DELETING, totals.jobs, total_jobs, "jobs")
+            show(_DELETING_MESSAGE, totals.jobs, total_jobs, "jobs")
 
         cleaned = cleaning.clean(conn, plan, export, done=record_progress, until_free=until_free)
         record_progress(cleaned)
     with Masters(conn) as masters:
-        after = memory.total_use(masters)
+        after = memory.get_total_usage(masters)
     if output.json:
         memory_now = {"used": after.used, "maxmemory": after.limit}
         extra_fields = {"others": cleaned.others, **memory_now, "coverage": plan.coverage.to_dict()}
         output.print_json({"target": target, **log_entry, **extra_fields})
         return
     if cleaned.others:
-        entry_names = ", ".join(map(printable, cleaned.others[:SHOWN]))
-        others = counted(
+        entry_names = ", ".join(map(make_printable, cleaned.others[:MAX_ENTRIES_SHOWN]))
+        others = pluralize(
             len(cleaned.others), "entry that is not a job", "entries that are not jobs"
         )
         output.warning(f"skipped {others}: {entry_names}")
-    deleted = f"{counted(cleaned.jobs, 'job')} and {counted(cleaned.events, 'event')}"
+    deleted = f"{pluralize(cleaned.jobs, 'job')} and {pluralize(cleaned.events, 'event')}"
     usage_text = f"Memory usage is now {after}. Before, it was {human_bytes(plan.use.used)}."
     output.text(
-        screen.sections(
-            screen.lines(
-                screen.headline(f"Deleted {deleted} from {target}", "green"),
-                screen.paragraph(usage_text),
+        screen.join_sections(
+            screen.join_lines(
+                screen.format_headline(f"Deleted {deleted} from {target}", "green"),
+                screen.wrap_paragraph(usage_text),
             ),
-            _gaps(plan),
+            _format_coverage_gaps(plan),
             undo_hint if cleaned.jobs else "",
         )
     )
 
 
-def _gaps(plan: "CleanPlan") -> str:
-    return gap_list("Some queues may have been missed:", plan.coverage.gaps)
+def _format_coverage_gaps(plan: "CleanPlan") -> str:
+    return format_gaps("Some queues may have been missed:", plan.coverage.gaps)
 
 
 def _show_plan(output: Output, target: str, plan: "CleanPlan", retention: "Retention") -> None:
     if output.json:
         parts = [
             {
-                **queue_names(part.queue),
+                **queue_name_fields(part.queue),
                 "db": part.queue.db,
                 "kind": part.kind,
                 "count": part.count,
@@ -283,29 +285,33 @@ def _show_plan(output: Output, target: str, plan: "CleanPlan", retention: "Reten
             {"target": target, "bytes": plan.size, "parts": parts, "coverage": coverage}
         )
     elif plan.parts:
-        output.text(screen.sections(_plan_text(target, plan, None), screen.DRY_RUN))
+        output.text(screen.join_sections(_format_plan(target, plan, None), screen.DRY_RUN_MESSAGE))
     else:
-        output.text(screen.sections(_nothing_text(target, plan, retention), _gaps(plan)))
+        output.text(
+            screen.join_sections(
+                _format_empty_plan(target, plan, retention), _format_coverage_gaps(plan)
+            )
+        )
 
 
-def _nothing_text(target: str, plan: "CleanPlan", retention: "Retention") -> str:
-    from sturdis.model.bullmq.queues import EVENTS_KEPT
-    from sturdis.queues.clean import EVENTS_BYTES
+def _format_empty_plan(target: str, plan: "CleanPlan", retention: "Retention") -> str:
+    from sturdis.model.bullmq.queues import TRIMMED_STREAM_LENGTH
+    from sturdis.queues.clean import MIN_EVENTS_TRIM_BYTES
 
     where = target if plan.coverage.is_complete else f"the searched part of {target}"
     options = {"completed": "--keep", "failed": "--keep-failed"}
     reasons = [
-        f"No {state} jobs are older than {_period(seconds)} ({options[state]})."
+        f"No {state} jobs are older than {_format_exact_duration(seconds)} ({options[state]})."
         for state, seconds in retention.iter_max_ages()
     ]
-    size = human_bytes(EVENTS_BYTES)
-    reasons.append(f"No event stream exceeds both {EVENTS_KEPT:,} events and {size}.")
-    return screen.lines(
-        screen.headline(f"Nothing to clean on {where}"), *map(screen.paragraph, reasons)
+    size = human_bytes(MIN_EVENTS_TRIM_BYTES)
+    reasons.append(f"No event stream exceeds both {TRIMMED_STREAM_LENGTH:,} events and {size}.")
+    return screen.join_lines(
+        screen.format_headline(f"Nothing to clean on {where}"), *map(screen.wrap_paragraph, reasons)
     )
 
 
-def _period(seconds: float) -> str:
+def _format_exact_duration(seconds: float) -> str:
     """Format a duration in command-line syntax without rounding, such as 1h, 90m or 0.5s."""
     units = {"d": 86_400, "h": 3600, "m": 60}
     for unit, size in units.items():
@@ -314,28 +320,28 @@ def _period(seconds: float) -> str:
     return f"{seconds:.10g}s"
 
 
-def _plan_text(target: str, plan: "CleanPlan", file: Path | None) -> str:
-    rows = [*map(_row, plan.parts[:SHOWN])]
+def _format_plan(target: str, plan: "CleanPlan", file: Path | None) -> str:
+    rows = [*map(_format_row, plan.parts[:MAX_ENTRIES_SHOWN])]
     notes = [f"Memory usage is {plan.use}."]
-    if hidden_parts := plan.parts[SHOWN:]:
+    if hidden_parts := plan.parts[MAX_ENTRIES_SHOWN:]:
         count = sum(part.count for part in hidden_parts)
         notes.insert(
-            0, f"Not shown: {counted(count, 'more job or event', 'more jobs and events')}."
+            0, f"Not shown: {pluralize(count, 'more job or event', 'more jobs and events')}."
         )
     notes.append("After a job is deleted, a new job with the same jobId can be added.")
     if file:
         notes.append(
             f"The jobs will be saved to {file} first, which takes about as much disk space."
         )
-    return screen.sections(
-        screen.headline(f"Cleaning will free about {human_bytes(plan.size)} on {target}"),
-        screen.table(("queue", "delete", "count", "size"), rows, right={"count", "size"}),
-        screen.lines(*map(screen.paragraph, notes)),
-        _gaps(plan),
+    return screen.join_sections(
+        screen.format_headline(f"Cleaning will free about {human_bytes(plan.size)} on {target}"),
+        screen.format_table(("queue", "delete", "count", "size"), rows, right={"count", "size"}),
+        screen.join_lines(*map(screen.wrap_paragraph, notes)),
+        _format_coverage_gaps(plan),
     )
 
 
-def _row(part: "Part") -> tuple[str, ...]:
+def _format_row(part: "PlannedDeletion") -> tuple[str, ...]:
     size = "not measured" if part.size is None else human_bytes(part.size)
     error = f" ± {human_bytes(part.error)}" if part.error else ""
     what = "old events" if part.kind == "events" else f"{part.kind} jobs"

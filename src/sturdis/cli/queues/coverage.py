@@ -10,9 +10,9 @@ from sturdis.cli.shared.output import Output
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from sturdis.model.bullmq.coverage import Coverage
+    from sturdis.model.bullmq.coverage import SearchCoverage
 
-LOG_SECONDS = progress.LOG_SECONDS
+LOG_INTERVAL_SECONDS = progress.LOG_INTERVAL_SECONDS
 
 
 @contextmanager
@@ -20,16 +20,16 @@ def step_progress(
     output: Output, doing: str = "Checking queues"
 ) -> "Iterator[Callable[[str], None]]":
     """Yield a function that shows the current step on stderr; an empty step clears it."""
-    with progress.task(output, doing) as show:
+    with progress.track_task(output, doing) as show:
         yield lambda step: show(step) if step else progress.clear()
 
 
 @contextmanager
-def search_progress(output: Output, doing: str) -> "Iterator[Callable[[Coverage], None]]":
+def search_progress(output: Output, doing: str) -> "Iterator[Callable[[SearchCoverage], None]]":
     """Show the text `doing` during the block, and yield a callback that adds scan progress."""
-    with progress.task(output, doing) as show:
+    with progress.track_task(output, doing) as show:
 
-        def show_scan(coverage: "Coverage") -> None:
+        def show_scan(coverage: "SearchCoverage") -> None:
             # More work follows the scan, so clear the bar instead of leaving it at 100%.
             if coverage.keys_searched < coverage.keys:
                 show(doing, coverage.keys_searched, coverage.keys, "keys")
@@ -39,16 +39,20 @@ def search_progress(output: Output, doing: str) -> "Iterator[Callable[[Coverage]
         yield show_scan
 
 
-def gap_list(title: str, gaps: "Sequence[str]") -> str:
+def format_gaps(title: str, gaps: "Sequence[str]") -> str:
     """Format a scan's coverage gaps as a titled list, or an empty string if there are none."""
-    return screen.lines(screen.headline(title, "yellow"), screen.bullets(gaps)) if gaps else ""
+    return (
+        screen.join_lines(screen.format_headline(title, "yellow"), screen.format_bullets(gaps))
+        if gaps
+        else ""
+    )
 
 
-def reading_status(coverage: "Coverage") -> int:
+def exit_code_for_read(coverage: "SearchCoverage") -> int:
     """Return the exit code for a read-only command, which is 3 if a master was not scanned."""
     return errors.UNDETERMINED if coverage.has_missing_nodes else errors.OK
 
 
-def changing_status(coverage: "Coverage") -> int:
+def exit_code_for_write(coverage: "SearchCoverage") -> int:
     """Return the exit code for a bulk change, which is 3 if a master or database was missed."""
     return errors.UNDETERMINED if coverage.failures else errors.OK

@@ -7,42 +7,50 @@ from msgspec import to_builtins
 from msgspec.structs import asdict
 
 from sturdis.access.bullmq.failed import MAX_JOBS
-from sturdis.access.redis.client import Link, RefusedError
+from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.cli.shared import screen
 from sturdis.health.doctor.facts import QueueSample, QueueSamples
 from sturdis.health.doctor.observe import history as observe_history
-from sturdis.health.doctor.observe.outcomes import with_vitals
-from sturdis.health.doctor.rules.vitals import of_queue
-from sturdis.model.bullmq.failures import FailureGroup, left_out, not_read
-from sturdis.model.bullmq.problems import queue_argument
-from sturdis.model.commands import PLAIN, Commands
-from sturdis.queues.detail import LATEST, SHOWN, Detail, Scheduler
+from sturdis.health.doctor.observe.outcomes import add_sizes_and_schedulers
+from sturdis.health.doctor.rules.vitals import iter_queue_facts
+from sturdis.model.bullmq.failures import (
+    FailureGroup,
+    describe_omitted_groups,
+    describe_unread_jobs,
+)
+from sturdis.model.bullmq.problems import format_queue_argument
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
+from sturdis.queues.detail import MAX_JOBS_READ, MAX_ROWS_SHOWN, QueueDetail, SchedulerSummary
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import capitalized, counted, lasting, printable, shortened
+from sturdis.text.units import capitalize, format_duration, make_printable, pluralize, truncate
 
 
-def vitals(link: Link, detail: Detail) -> list[str]:
+def read_health_facts(link: RedisConnection, detail: QueueDetail) -> list[str]:
     """Return all health facts for a queue, including the normal ones that `doctor` omits."""
     sample = QueueSample(**asdict(detail.snapshot))
     with suppress(RefusedError):
-        history = observe_history.read(link, [sample]).get(sample.queue)
+        history = observe_history.read_histories(link, [sample]).get(sample.queue)
         samples = QueueSamples(sample, sample, history=history, is_examined=False)
-        return [fact for fact, _is_unusual in of_queue(with_vitals(link, samples))]
+        return [
+            fact for fact, _is_unusual in iter_queue_facts(add_sizes_and_schedulers(link, samples))
+        ]
     return []
 
 
-def text(found: Detail, commands: Commands = PLAIN, facts: Sequence[str] = ()) -> str:
+def format_queue(
+    found: QueueDetail, commands: Commands = DEFAULT_COMMANDS, facts: Sequence[str] = ()
+) -> str:
     """Return a queue's details as text."""
-    return screen.sections(
-        _summary(found, facts),
-        *_failures(found, commands),
-        _slowest(found),
-        _workers(found),
-        _schedulers(found),
+    return screen.join_sections(
+        _format_summary(found, facts),
+        *_format_failures(found, commands),
+        _format_slowest_jobs(found),
+        _format_workers(found),
+        _format_schedulers(found),
     )
 
 
-def _summary(detail: Detail, facts: Sequence[str]) -> str:
+def _format_summary(detail: QueueDetail, facts: Sequence[str]) -> str:
     snapshot = detail.snapshot
     states = ", ".join(f"{number:,} {state}" for state, number in snapshot.counts.items() if number)
     version = f" (BullMQ {snapshot.release})" if snapshot.release else ""
@@ -56,75 +64,85 @@ def _summary(detail: Detail, facts: Sequence[str]) -> str:
         notes.append(f"The queue uses BullMQ Pro groups. Run {check} to count the jobs in them.")
     if snapshot.is_limited:
         notes.append("The queue is currently rate limited.")
-    return screen.lines(
-        screen.headline(f"{snapshot.queue}{version}: {states or empty}"),
-        *map(screen.paragraph, notes),
-        screen.bullets(map(capitalized, facts)),
+    return screen.join_lines(
+        screen.format_headline(f"{snapshot.queue}{version}: {states or empty}"),
+        *map(screen.wrap_paragraph, notes),
+        screen.format_bullets(map(capitalize, facts)),
     )
 
 
-def _failures(detail: Detail, commands: Commands) -> Iterator[str]:
+def _format_failures(detail: QueueDetail, commands: Commands) -> Iterator[str]:
     """Yield a section for each group of failed jobs, and one for the jobs that are left out."""
-    title = screen.headline("Failed jobs, grouped by error")
-    for group in detail.failures[:SHOWN]:
-        retry = f"Latest job: {printable(group.newest)}. To retry this group, run:"
-        yield screen.lines(
+    title = screen.format_headline("Failed jobs, grouped by error")
+    for group in detail.failures[:MAX_ROWS_SHOWN]:
+        retry = f"Latest job: {make_printable(group.newest)}. To retry this group, run:"
+        yield screen.join_lines(
             title,
-            screen.paragraph(str(group), screen.INDENT),
-            screen.suggestion(retry, _retry(detail, group, commands), indent=screen.INDENT),
+            screen.wrap_paragraph(str(group), screen.INDENT),
+            screen.format_suggestion(
+                retry, _build_retry_command(detail, group, commands), indent=screen.INDENT
+            ),
         )
         title = ""
     notes = []
-    if hidden_groups := detail.failures[SHOWN:]:
-        notes.append(f"{capitalized(left_out(hidden_groups))}. Use --json to list all.")
-    if unread := _unread(detail):
-        notes.append(f"{not_read(unread)}.")
-    yield screen.lines(*(screen.paragraph(note, screen.INDENT) for note in notes))
+    if hidden_groups := detail.failures[MAX_ROWS_SHOWN:]:
+        notes.append(
+            f"{capitalize(describe_omitted_groups(hidden_groups))}. Use --json to list all."
+        )
+    if unread := _count_unread_failures(detail):
+        notes.append(f"{describe_unread_jobs(unread)}.")
+    yield screen.join_lines(*(screen.wrap_paragraph(note, screen.INDENT) for note in notes))
 
 
-def _slowest(detail: Detail) -> str:
+def _format_slowest_jobs(detail: QueueDetail) -> str:
     rows = [
         (
             f"{job.seconds:.1f}s" if job.seconds >= 1 else f"{1000 * job.seconds:.0f}ms",
-            printable(shortened(job.name, 30)),
-            printable(job.id),
+            make_printable(truncate(job.name, 30)),
+            make_printable(job.id),
         )
         for job in detail.slowest
     ]
     if not rows:
         return ""
-    sampled = min(LATEST, max(len(rows), detail.snapshot.counts.get("completed", 0)))
-    return screen.lines(
-        screen.headline(f"Slowest jobs (of the last {sampled:,} completed)"),
-        screen.table(("duration", "name", "id"), rows, right={"duration"}, indent=screen.INDENT),
+    sampled = min(MAX_JOBS_READ, max(len(rows), detail.snapshot.counts.get("completed", 0)))
+    return screen.join_lines(
+        screen.format_headline(f"Slowest jobs (of the last {sampled:,} completed)"),
+        screen.format_table(
+            ("duration", "name", "id"), rows, right={"duration"}, indent=screen.INDENT
+        ),
     )
 
 
-def _schedulers(detail: Detail) -> str:
+def _format_schedulers(detail: QueueDetail) -> str:
     if not detail.scheduled:
         return ""
-    rows = ((scheduler.label, _when(scheduler)) for scheduler in detail.schedulers)
-    return screen.lines(
-        screen.headline(counted(detail.scheduled, "scheduler") + _first_of(detail.scheduled)),
-        screen.table(("scheduler", "next run"), rows, indent=screen.INDENT),
+    rows = ((scheduler.label, _format_next_run(scheduler)) for scheduler in detail.schedulers)
+    return screen.join_lines(
+        screen.format_headline(
+            pluralize(detail.scheduled, "scheduler") + _format_truncation_note(detail.scheduled)
+        ),
+        screen.format_table(("scheduler", "next run"), rows, indent=screen.INDENT),
     )
 
 
-def _first_of(total: int) -> str:
-    return f" (showing the first {SHOWN})" if total > SHOWN else ""
+def _format_truncation_note(total: int) -> str:
+    return f" (showing the first {MAX_ROWS_SHOWN})" if total > MAX_ROWS_SHOWN else ""
 
 
-def _retry(detail: Detail, group: FailureGroup, commands: Commands) -> str:
+def _build_retry_command(detail: QueueDetail, group: FailureGroup, commands: Commands) -> str:
     queue = detail.snapshot.queue
-    return commands.sturdis("queues retry", queue_argument(queue), "--signature", group.signature)
+    return commands.sturdis(
+        "queues retry", format_queue_argument(queue), "--signature", group.signature
+    )
 
 
-def _unread(detail: Detail) -> int:
+def _count_unread_failures(detail: QueueDetail) -> int:
     return max(0, detail.snapshot.counts.get("failed", 0) - MAX_JOBS)
 
 
-def _when(scheduler: Scheduler) -> str:
-    span = lasting(abs(scheduler.seconds))
+def _format_next_run(scheduler: SchedulerSummary) -> str:
+    span = format_duration(abs(scheduler.seconds))
     if scheduler.status == "ended":
         return "none (ended)"
     if scheduler.status == "stopped":
@@ -134,28 +152,33 @@ def _when(scheduler: Scheduler) -> str:
     return f"in {span}" if scheduler.seconds >= 0 else f"due {span} ago"
 
 
-def _workers(detail: Detail) -> str:
+def _format_workers(detail: QueueDetail) -> str:
     if detail.workers is None:
-        return screen.paragraph(
+        return screen.wrap_paragraph(
             "Cannot list workers: this user is not allowed to list connections."
         )
     if not detail.workers:
-        return screen.headline("No workers connected")
+        return screen.format_headline("No workers connected")
     rows = (
         (
-            *(printable(cell) or "-" for cell in (worker.address, worker.own_name, worker.library)),
-            lasting(worker.age),
+            *(
+                make_printable(cell) or "-"
+                for cell in (worker.address, worker.own_name, worker.library)
+            ),
+            format_duration(worker.age),
         )
-        for worker in detail.workers[:SHOWN]
+        for worker in detail.workers[:MAX_ROWS_SHOWN]
     )
     total, headers = len(detail.workers), ("address", "name", "library", "connected for")
-    return screen.lines(
-        screen.headline(f"{counted(total, 'worker')} connected{_first_of(total)}"),
-        screen.table(headers, rows, right={"connected for"}, indent=screen.INDENT),
+    return screen.join_lines(
+        screen.format_headline(
+            f"{pluralize(total, 'worker')} connected{_format_truncation_note(total)}"
+        ),
+        screen.format_table(headers, rows, right={"connected for"}, indent=screen.INDENT),
     )
 
 
-def values(found: Detail, commands: Commands = PLAIN) -> dict[str, object]:
+def queue_to_dict(found: QueueDetail, commands: Commands = DEFAULT_COMMANDS) -> dict[str, object]:
     """Convert a queue's details to a JSON-serializable dict."""
     snapshot = found.snapshot
     workers = found.workers
@@ -169,10 +192,10 @@ def values(found: Detail, commands: Commands = PLAIN) -> dict[str, object]:
         "limited": snapshot.is_limited,
         "jobs": dict(snapshot.counts),
         "failures": [
-            to_builtins(group) | {"retry": _retry(found, group, commands)}
+            to_builtins(group) | {"retry": _build_retry_command(found, group, commands)}
             for group in found.failures
         ],
-        "failures_unread": _unread(found),
+        "failures_unread": _count_unread_failures(found),
         "slowest": [to_builtins(job) for job in found.slowest],
         "workers": None if workers is None else [worker._asdict() for worker in workers],
         "schedulers": [to_builtins(scheduler) for scheduler in found.schedulers],

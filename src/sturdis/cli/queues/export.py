@@ -7,21 +7,21 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis import errors
-from sturdis.cli.queues.coverage import gap_list
-from sturdis.cli.queues.options import Place, place_options, queues_argument
+from sturdis.cli.queues.coverage import format_gaps
+from sturdis.cli.queues.options import ServerOptions, queues_argument, server_options
 from sturdis.cli.shared import progress, screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.model.bullmq.text import escaped
-from sturdis.text.units import counted, human_bytes, listed, printable
+from sturdis.model.bullmq.text import escape_unprintable
+from sturdis.text.units import format_list, human_bytes, make_printable, pluralize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from sturdis.queues.export_run import Exported
+    from sturdis.queues.export_run import QueueExportResult
 
-SHOWN = 5
+MAX_QUEUES_SHOWN = 5
 """Maximum number of queues named in a warning."""
 
 
@@ -35,12 +35,12 @@ SHOWN = 5
     metavar="FILE",
     help="Write the export to this file, which must not exist yet.",
 )
-@place_options
+@server_options
 @json_option
 @queues_argument
 @click.pass_obj
 def export(
-    output: Output, file: Path, target: str | None, queues: tuple[str, ...], place: Place
+    output: Output, file: Path, target: str | None, queues: tuple[str, ...], place: ServerOptions
 ) -> int:
     """Export queues and their jobs to a file.
 
@@ -49,10 +49,10 @@ def export(
 
     Exit code: 3 if the export is incomplete because a master, database or job could not be read.
     """
-    from sturdis.model.bullmq.queues import named
+    from sturdis.model.bullmq.queues import parse_queue_name
     from sturdis.queues import export_run
 
-    names = [named(queue) for queue in queues]
+    names = [parse_queue_name(queue) for queue in queues]
     subcommand = ("queues export", *queues, "--output", str(file))
     with (
         place.open_connection(output, target, *subcommand, reads_only=True) as (
@@ -60,26 +60,26 @@ def export(
             server,
             _commands,
         ),
-        progress.task(output, "Exporting") as show,
+        progress.track_task(output, "Exporting") as show,
     ):
         export_result = export_run.export(
             link, file, names, server=server, skips_large=True,
             progress=lambda jobs: show("Exporting", jobs, unit="jobs"),
         )  # fmt: skip
-    for warning in _warnings(export_result):
+    for warning in _iter_warnings(export_result):
         output.warning(warning)
     if file.suffix == ".gz":
         output.warning(f"{file} is not compressed. Exports are always written as plain text.")
     if output.json:
         output.print_json(
-            {"target": server, "file": str(file.absolute()), **_values(export_result)}
+            {"target": server, "file": str(file.absolute()), **_result_to_dict(export_result)}
         )
     else:
-        output.text(_summary(server, file, export_result, is_search=not names))
+        output.text(_format_summary(server, file, export_result, is_search=not names))
     return errors.OK if export_result.coverage.is_complete else errors.UNDETERMINED
 
 
-def _values(export_result: "Exported") -> dict[str, object]:
+def _result_to_dict(export_result: "QueueExportResult") -> dict[str, object]:
     counts = export_result.tally
     states: dict[object, dict[str, int]] = {queue: {} for queue in export_result.queues}
     for (queue, state), number in counts.jobs.items():
@@ -95,15 +95,17 @@ def _values(export_result: "Exported") -> dict[str, object]:
         ],
         "unknown_keys": counts.unknown_keys.total() + unwritable,
         "unwritable_jobs": unwritable,
-        "children_outside": sorted(map(escaped, counts.outside)),
+        "children_outside": sorted(map(escape_unprintable, counts.outside)),
         "coverage": export_result.coverage.to_dict(),
     }
 
 
-def _summary(server: str, file: Path, export_result: "Exported", *, is_search: bool) -> str:
+def _format_summary(
+    server: str, file: Path, export_result: "QueueExportResult", *, is_search: bool
+) -> str:
     counts, coverage = export_result.tally, export_result.coverage
     count = len(export_result.queues)
-    queues = str(export_result.queues[0]) if count == 1 else counted(count, "queue")
+    queues = str(export_result.queues[0]) if count == 1 else pluralize(count, "queue")
     states: Counter[str] = Counter()
     for (_queue, state), number in counts.jobs.items():
         states[state] += number
@@ -114,31 +116,33 @@ def _summary(server: str, file: Path, export_result: "Exported", *, is_search: b
         ("File size", human_bytes(export_result.size)),
         ("Coverage", str(coverage) if is_search and coverage.is_complete else ""),
     )
-    result = f"Exported {counted(counts.jobs.total(), 'job')} from {queues} to {file}"
-    return screen.sections(
-        screen.headline(result, "green" if coverage.is_complete else "yellow"),
-        screen.fields(details),
-        gap_list("The export is incomplete:", coverage.gaps),
+    result = f"Exported {pluralize(counts.jobs.total(), 'job')} from {queues} to {file}"
+    return screen.join_sections(
+        screen.format_headline(result, "green" if coverage.is_complete else "yellow"),
+        screen.format_fields(details),
+        format_gaps("The export is incomplete:", coverage.gaps),
     )
 
 
-def _warnings(export_result: "Exported") -> "Iterator[str]":
+def _iter_warnings(export_result: "QueueExportResult") -> "Iterator[str]":
     counts = export_result.tally
     if counts.outside:
-        names = ", ".join(map(printable, sorted(counts.outside)[:SHOWN]))
+        names = ", ".join(map(make_printable, sorted(counts.outside)[:MAX_QUEUES_SHOWN]))
         yield f"some parent jobs have children in other queues. Export these queues too: {names}"
     if counts.unknown_keys:
-        names = ", ".join(str(queue) for queue, _keys in counts.unknown_keys.most_common(SHOWN))
-        yield f"skipped {counted(counts.unknown_keys.total(), 'unrecognized key')} in {names}"
-    for queue, ids in [*counts.unwritable.items()][:SHOWN]:
+        names = ", ".join(
+            str(queue) for queue, _keys in counts.unknown_keys.most_common(MAX_QUEUES_SHOWN)
+        )
+        yield f"skipped {pluralize(counts.unknown_keys.total(), 'unrecognized key')} in {names}"
+    for queue, ids in [*counts.unwritable.items()][:MAX_QUEUES_SHOWN]:
         names = ", ".join(sorted(job.decode() for job in ids))
         yield (
-            f"skipped {counted(len(ids), 'job')} in {queue}: {names}. These IDs collide with "
+            f"skipped {pluralize(len(ids), 'job')} in {queue}: {names}. These IDs collide with "
             "BullMQ's own key names, so they cannot be restored from an export"
         )
     if counts.unread:
-        keys = [printable(key.decode(errors="replace")) for key in sorted(counts.unread)]
-        yield f"skipped {listed(keys, SHOWN)}. Increase maxmemory, then export again"
+        keys = [make_printable(key.decode(errors="replace")) for key in sorted(counts.unread)]
+        yield f"skipped {format_list(keys, MAX_QUEUES_SHOWN)}. Increase maxmemory, then export again"
     if counts.idle_schedulers:
-        idle = counted(counts.idle_schedulers, "scheduler has", "schedulers have")
+        idle = pluralize(counts.idle_schedulers, "scheduler has", "schedulers have")
         yield f"{idle} no next job and will not fire"

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import click
 
 from sturdis.cli.shared import suggestions
-from sturdis.cli.shared.help import FoldingGroup
+from sturdis.cli.shared.help import SturdisGroup
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.targets import OPTION, TargetCommand
+from sturdis.cli.shared.targets import TARGET_FLAG, TargetCommand
 from sturdis.errors import SturdisError, TargetError, UsageError, closest
 from sturdis.model import address as addresses
-from sturdis.model.commands import PLAIN, Commands
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -32,14 +32,14 @@ SYNONYMS = {
 }
 """Names that other tools use for each subcommand."""
 
-_NAME = re.compile(r"[\w{}][\w{} .:-]*")
+_NAME_PATTERN = re.compile(r"[\w{}][\w{} .:-]*")
 """Matches a queue or subcommand name. Excludes `@` so that URLs with passwords never match."""
 
-_HOST_WORD = f"{__name__}.host_word"
+_HOST_ARG_KEY = f"{__name__}.host_word"
 """`Context.meta` key for the argument that was passed to `list` as its host."""
 
 
-class TaskGroup(FoldingGroup):
+class QueuesGroup(SturdisGroup):
     """A group that runs `list` if no subcommand is given."""
 
     aliases: ClassVar[Mapping[str, str]] = {"ls": "list", "rm": "remove"}
@@ -69,14 +69,14 @@ class TaskGroup(FoldingGroup):
         arg = args[first]
         if self.get_command(ctx, arg):
             return super().parse_args(ctx, [arg, *args[:first], *args[first + 1 :]])
-        if _NAME.fullmatch(arg) and not _is_address(arg) and not ctx.resilient_parsing:
+        if _NAME_PATTERN.fullmatch(arg) and not _is_address(arg) and not ctx.resilient_parsing:
             # `list` takes one server, so this cannot be a host if another argument or server is
             # given.
-            if len(arguments) > 1 or {OPTION, "--context"} & set(option_names.values()):
+            if len(arguments) > 1 or {TARGET_FLAG, "--context"} & set(option_names.values()):
                 ctx.ensure_object(Output).json |= "--json" in option_names.values()
-                hint = self._build_hint(ctx, arg, _same_server(args))
-                raise suggestions.no_such_command(ctx.command_path, arg, self.commands, hint)
-            ctx.meta[_HOST_WORD] = arg
+                hint = self._build_hint(ctx, arg, _commands_from_args(args))
+                raise suggestions.unknown_command_error(ctx.command_path, arg, self.commands, hint)
+            ctx.meta[_HOST_ARG_KEY] = arg
         return super().parse_args(ctx, ["list", *args])
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -88,7 +88,7 @@ class TaskGroup(FoldingGroup):
         try:
             return super().invoke(ctx)
         except SturdisError as error:
-            arg = ctx.meta.get(_HOST_WORD)
+            arg = ctx.meta.get(_HOST_ARG_KEY)
             if arg and (advice := self._explain_host_error(ctx, error, arg)):
                 error.do = advice
             raise
@@ -97,7 +97,7 @@ class TaskGroup(FoldingGroup):
         if isinstance(error, TargetError) and isinstance(error.__cause__, socket.gaierror):
             error.what = f"{arg!r} is neither a command of `queues` nor a known host"
             error.why = f"the DNS lookup failed: {error.why}"
-            return f"{self._build_hint(ctx, arg, PLAIN)}\nIf you meant a host, check its name"
+            return f"{self._build_hint(ctx, arg, DEFAULT_COMMANDS)}\nIf you meant a host, check its name"
         if isinstance(error, UsageError) and error.code == "usage.address":
             # Do not echo the argument: `host:secret` looks like `prefix:queue`.
             return f"{error.do}\nIf you meant a queue, run:\n  {ctx.command_path} show QUEUE"
@@ -125,11 +125,11 @@ def _is_address(arg: str) -> bool:
     return arg == "localhost" or re.fullmatch(r"(?:.*:)?[0-9.]+", arg) is not None
 
 
-def _same_server(args: list[str]) -> Commands:
+def _commands_from_args(args: list[str]) -> Commands:
     """Return a `Commands` for the address or the context in a command line."""
     tokens = [part for arg in args for part in (arg.split("=", 1) if arg[:2] == "--" else [arg])]
     values = dict(pairwise(tokens))
-    raw_address = values.get(OPTION) or next(filter(addresses.has_scheme, tokens), None)
+    raw_address = values.get(TARGET_FLAG) or next(filter(addresses.has_scheme, tokens), None)
     if raw_address is None:
         return Commands(context=values.get("--context"))
     address = addresses.parse(raw_address)

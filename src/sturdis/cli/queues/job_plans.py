@@ -5,14 +5,14 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from sturdis.cli.shared import screen
-from sturdis.model.bullmq.text import escaped
-from sturdis.text.units import counted, listed, printable, shortened
+from sturdis.model.bullmq.text import escape_unprintable
+from sturdis.text.units import format_list, make_printable, pluralize, truncate
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from sturdis.queues.change_rules import Plan
-    from sturdis.queues.find import Unevaluated
+    from sturdis.queues.change_rules import JobChangePlan
+    from sturdis.queues.find import UnevaluatedJobs
 
 STATES = (
     "waiting",
@@ -26,110 +26,123 @@ STATES = (
 )
 """States that can be searched."""
 
-REMOVABLE = STATES[:5]
+REMOVABLE_STATES = STATES[:5]
 
-CHANGEABLE = {"retry": ("failed", "completed"), "promote": ("delayed",), "remove": REMOVABLE}
+STATES_BY_ACTION = {
+    "retry": ("failed", "completed"),
+    "promote": ("delayed",),
+    "remove": REMOVABLE_STATES,
+}
 """Valid `--state` values for each action."""
 
-DONE = {"retry": "retried", "promote": "promoted", "remove": "removed"}
+ACTION_PAST_TENSE = {"retry": "retried", "promote": "promoted", "remove": "removed"}
 
-REASONS = 5
+MAX_REASONS_SHOWN = 5
 """Maximum number of errors, or of example job ids, that a plan lists."""
 
 
-def unevaluated_text(unevaluated: "Unevaluated") -> str:
+def format_unevaluated_jobs(unevaluated: "UnevaluatedJobs") -> str:
     """Summarize the jobs that could not be checked against the filters, if any."""
-    from sturdis.model.replies import text
+    from sturdis.model.replies import as_text
 
     if not unevaluated.reasons:
         return ""
-    first = islice(unevaluated.reasons.items(), REASONS)
-    jobs = counted(len(unevaluated.reasons), "job")
-    return screen.lines(
-        screen.paragraph(f"Skipped {jobs} that could not be checked against the filters:"),
-        screen.bullets(
-            f"job {printable(text(job))}: {shortened(escaped(why))}" for job, why in first
+    first = islice(unevaluated.reasons.items(), MAX_REASONS_SHOWN)
+    jobs = pluralize(len(unevaluated.reasons), "job")
+    return screen.join_lines(
+        screen.wrap_paragraph(f"Skipped {jobs} that could not be checked against the filters:"),
+        screen.format_bullets(
+            f"job {make_printable(as_text(job))}: {truncate(escape_unprintable(why))}"
+            for job, why in first
         ),
     )
 
 
-def _stayed_table(title: str, skip_reasons: Mapping[bytes, str]) -> str:
+def _format_skipped_table(title: str, skip_reasons: Mapping[bytes, str]) -> str:
     """Format a table of skip reasons with example job IDs, if any jobs were skipped."""
     ids: dict[str, list[str]] = {}
     for job, why in skip_reasons.items():
-        ids.setdefault(why, []).append(escaped(job.decode(errors="replace")))
-    rows = ((f"{len(jobs):,}", why, listed(jobs, REASONS)) for why, jobs in ids.items())
-    table = screen.table(("jobs", "reason", "job IDs"), rows, right={"jobs"}, indent=screen.INDENT)
-    return table and screen.lines(screen.paragraph(title), table)
+        ids.setdefault(why, []).append(escape_unprintable(job.decode(errors="replace")))
+    rows = (
+        (f"{len(jobs):,}", why, format_list(jobs, MAX_REASONS_SHOWN)) for why, jobs in ids.items()
+    )
+    table = screen.format_table(
+        ("jobs", "reason", "job IDs"), rows, right={"jobs"}, indent=screen.INDENT
+    )
+    return table and screen.join_lines(screen.wrap_paragraph(title), table)
 
 
-def plan_text(plan: "Plan", file: "Path | None") -> str:
+def format_plan(plan: "JobChangePlan", file: "Path | None") -> str:
     """Format a plan, including the jobs to change, the jobs to skip and the export path."""
     reasons = plan.selected.reasons
-    top_reasons = reasons.most_common(REASONS)
-    errors = [(f"{count:,}", printable(reason)) for reason, count in top_reasons]
+    top_reasons = reasons.most_common(MAX_REASONS_SHOWN)
+    errors = [(f"{count:,}", make_printable(reason)) for reason, count in top_reasons]
     if others := reasons.total() - sum(count for _reason, count in top_reasons):
         errors.append((f"{others:,}", "(other errors)"))
-    return screen.sections(
-        screen.headline(_plan_headline(plan)),
-        screen.table(("jobs", "error"), errors, right={"jobs"}),
-        _stayed_table(f"{counted(len(plan.stayed), 'job')} will be skipped:", plan.stayed),
-        unevaluated_text(plan.unevaluated),
-        screen.lines(*map(screen.paragraph, _plan_notes(plan, file))),
+    return screen.join_sections(
+        screen.format_headline(_format_plan_headline(plan)),
+        screen.format_table(("jobs", "error"), errors, right={"jobs"}),
+        _format_skipped_table(
+            f"{pluralize(len(plan.stayed), 'job')} will be skipped:", plan.stayed
+        ),
+        format_unevaluated_jobs(plan.unevaluated),
+        screen.join_lines(*map(screen.wrap_paragraph, _iter_plan_notes(plan, file))),
     )
 
 
-def _plan_headline(plan: "Plan") -> str:
+def _format_plan_headline(plan: "JobChangePlan") -> str:
     states = {state: len(positions) for state, positions in plan.selected.places.items()}
     if not plan.selected.count:
         cause = "" if plan.stayed else ": no matching jobs found"
         return f"Nothing to {plan.action} in {plan.queue}{cause}"
     if len(states) == 1:
-        jobs = counted(plan.selected.count, f"{next(iter(states))} job")
+        jobs = pluralize(plan.selected.count, f"{next(iter(states))} job")
     else:
         by_state = ", ".join(f"{number:,} {state}" for state, number in states.items())
-        jobs = f"{counted(plan.selected.count, 'job')} ({by_state})"
-    return f"{jobs} in {plan.queue} will be {DONE[plan.action]}"
+        jobs = f"{pluralize(plan.selected.count, 'job')} ({by_state})"
+    return f"{jobs} in {plan.queue} will be {ACTION_PAST_TENSE[plan.action]}"
 
 
-def _plan_notes(plan: "Plan", file: "Path | None") -> Iterator[str]:
+def _iter_plan_notes(plan: "JobChangePlan", file: "Path | None") -> Iterator[str]:
     from sturdis.queues import change_rules
 
     if not (plan.selected.count or plan.stayed):
-        yield _searched_text(plan)
+        yield _describe_searched_states(plan)
     elif "waiting" in plan.states and "prioritized" not in plan.states:
         # The table of queues counts them as waiting.
         yield "Prioritized jobs were not searched. To include them, add --state prioritized."
     if plan.resets_attempts and plan.selected.count:
         yield "The attempt counters will be reset."
     if plan.skipped:
-        yield f"Skipped: {change_rules.described(plan.skipped)}."
+        yield f"Skipped: {change_rules.describe_skipped_jobs(plan.skipped)}."
     if file:
         yield f"The jobs will be saved to {file} first."
 
 
-def _searched_text(plan: "Plan") -> str:
+def _describe_searched_states(plan: "JobChangePlan") -> str:
     searched = f"Only {', '.join(plan.states)} jobs were searched."
-    if others := [state for state in CHANGEABLE[plan.action] if state not in plan.states]:
+    if others := [state for state in STATES_BY_ACTION[plan.action] if state not in plan.states]:
         options = " ".join(f"--state {state}" for state in others)
         description = "the other states" if others[1:] else f"{others[0]} jobs"
         return f"{searched} To search {description}, add {options}"
-    return f"{searched} Jobs in other states cannot be {DONE[plan.action]}."
+    return f"{searched} Jobs in other states cannot be {ACTION_PAST_TENSE[plan.action]}."
 
 
-def result_text(plan: "Plan", changed: int, stayed: Mapping[bytes, str]) -> str:
+def format_result(plan: "JobChangePlan", changed: int, stayed: Mapping[bytes, str]) -> str:
     """Format the number of jobs changed and skipped."""
     others = {
         "did not exist or did not match": len(plan.skipped),
         "could not be checked against the filters": len(plan.unevaluated.reasons),
     }
-    result = f"{DONE[plan.action].capitalize()} {counted(changed, 'job')} in {plan.queue}"
-    return screen.lines(
-        screen.headline(result, "green" if changed else "yellow"),
+    result = (
+        f"{ACTION_PAST_TENSE[plan.action].capitalize()} {pluralize(changed, 'job')} in {plan.queue}"
+    )
+    return screen.join_lines(
+        screen.format_headline(result, "green" if changed else "yellow"),
         *(
-            screen.paragraph(f"Skipped {counted(number, 'job')} that {why}.")
+            screen.wrap_paragraph(f"Skipped {pluralize(number, 'job')} that {why}.")
             for why, number in others.items()
             if number
         ),
-        _stayed_table(f"Skipped {counted(len(stayed), 'job')}:", stayed),
+        _format_skipped_table(f"Skipped {pluralize(len(stayed), 'job')}:", stayed),
     )

@@ -12,41 +12,55 @@ import click
 
 from sturdis.cli.queues.changes import (
     ChangeOptions,
-    ask,
     change_options,
-    queue_names,
-    reporting_interrupt,
-    undo,
+    confirm_change,
+    format_undo_hint,
+    queue_name_fields,
+    report_on_interrupt,
 )
-from sturdis.cli.queues.coverage import gap_list, reading_status, search_progress
+from sturdis.cli.queues.coverage import exit_code_for_read, format_gaps, search_progress
 from sturdis.cli.queues.job_plans import (
-    CHANGEABLE,
-    DONE,
-    REASONS,
-    REMOVABLE,
+    ACTION_PAST_TENSE,
+    MAX_REASONS_SHOWN,
+    REMOVABLE_STATES,
     STATES,
-    plan_text,
-    result_text,
-    unevaluated_text,
+    STATES_BY_ACTION,
+    format_plan,
+    format_result,
+    format_unevaluated_jobs,
 )
-from sturdis.cli.queues.options import Place, place_options, queue_argument, release_option
+from sturdis.cli.queues.options import (
+    ServerOptions,
+    bullmq_version_option,
+    queue_argument,
+    server_options,
+)
 from sturdis.cli.shared import progress, screen
-from sturdis.cli.shared.durations import unix_time
+from sturdis.cli.shared.durations import parse_timestamp
 from sturdis.cli.shared.options import AGE, Command, json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import CHECK_FAILED, OK, UNDETERMINED
-from sturdis.model.bullmq.text import escaped
-from sturdis.text.units import counted, shortened
+from sturdis.model.bullmq.text import escape_unprintable
+from sturdis.text.units import pluralize, truncate
 
 if TYPE_CHECKING:
-    from sturdis.queues.change_rules import Plan
+    from sturdis.queues.change_rules import JobChangePlan
     from sturdis.queues.changes import Action
-    from sturdis.queues.find import Found, Search, Unevaluated
+    from sturdis.queues.find import JobMatch, JobSearch, UnevaluatedJobs
 
-__all__ = ["DONE", "REASONS", "REMOVABLE", "STATES", "find", "promote", "remove", "retry"]
+__all__ = [
+    "ACTION_PAST_TENSE",
+    "MAX_REASONS_SHOWN",
+    "REMOVABLE_STATES",
+    "STATES",
+    "find",
+    "promote",
+    "remove",
+    "retry",
+]
 
-SHOWN = 100
+DEFAULT_LIMIT = 100
 """The default `--limit` of `find`."""
 
 
@@ -70,80 +84,84 @@ class SearchOptions:
         """Whether there is any filter besides `--state`."""
         return self.to_search(()).has_filters
 
-    def to_search(self, default: Sequence[str], ids: Sequence[str] = ()) -> "Search":
-        """Build the `Search`; `default` gives the states to search without `--state`.
+    def to_search(self, default: Sequence[str], ids: Sequence[str] = ()) -> "JobSearch":
+        """Build the `JobSearch`; `default` gives the states to search without `--state`.
 
         Raises:
             UsageError: The condition is not valid.
         """
-        from sturdis.queues.data_filter import data_filter
-        from sturdis.queues.find import Search
-        from sturdis.queues.where import condition
+        from sturdis.queues.data_filter import parse_data_filter
+        from sturdis.queues.find import JobSearch
+        from sturdis.queues.where import compile_condition
 
-        where = condition(self.where) if self.where else None
-        return Search(
+        where = compile_condition(self.where) if self.where else None
+        return JobSearch(
             states=self.states or default, where=where, reason=self.reason, name=self.name, since=self.since,
-            data=[*map(data_filter, self.data)], contains=self.contains,
+            data=[*map(parse_data_filter, self.data)], contains=self.contains,
             ids=[*dict.fromkeys(map(os.fsencode, ids))], signature=self.signature,
             failed_after=self.failed_after, failed_before=self.failed_before,
         )  # fmt: skip
 
 
-def _not_empty(_ctx: click.Context, param: click.Parameter, value: object) -> object:
+def _validate_not_empty(_ctx: click.Context, param: click.Parameter, value: object) -> object:
     # An empty filter usually comes from an unset shell variable, and would match all jobs.
     if value == "" or (isinstance(value, tuple) and "" in value):
         raise click.BadParameter("the value must not be empty.", param=param)
     return value
 
 
-def _given_once(ctx: click.Context, parameter: click.Parameter, values: Sequence[Any]) -> Any:
+def _validate_single_value(
+    ctx: click.Context, parameter: click.Parameter, values: Sequence[Any]
+) -> Any:
     """Reject a repeated filter, since keeping only the last value would match more jobs."""
     if len(values) > 1:
         hint = "Combine the conditions with &&" if parameter.name == "where_" else "Pass only one"
         raise click.BadParameter(
             f"the option was given {len(values)} times. {hint}.", ctx, parameter
         )
-    return _not_empty(ctx, parameter, values[0] if values else None)
+    return _validate_not_empty(ctx, parameter, values[0] if values else None)
 
 
-criterion = functools.partial(click.option, callback=_not_empty)
-single_criterion = functools.partial(click.option, callback=_given_once, multiple=True)
+filter_option = functools.partial(click.option, callback=_validate_not_empty)
+single_filter_option = functools.partial(
+    click.option, callback=_validate_single_value, multiple=True
+)
 
-ids_argument = click.argument("ids", nargs=-1, metavar="[ID…]", callback=_not_empty)
+ids_argument = click.argument("ids", nargs=-1, metavar="[ID…]", callback=_validate_not_empty)
 
 
-def _filters() -> "Sequence[Callable[[Any], Any]]":
+def _build_filter_options() -> "Sequence[Callable[[Any], Any]]":
     return (
-        criterion(
+        filter_option(
             "--data",
             metavar="PATH=VALUE",
             multiple=True,
             help="Match jobs whose data has this value, such as customer.id=42. Can be repeated.",
         ),
-        criterion(
+        filter_option(
             "--contains",
             metavar="TEXT",
             multiple=True,
             help="Match jobs whose data contains this text.",
         ),
-        single_criterion(
+        single_filter_option(
             "--where",
             "where_",
             metavar="EXPRESSION",
             help='Match jobs with a CEL expression, such as data.customer == "42" && attempts > 2.',
         ),
-        single_criterion(
+        single_filter_option(
             "--reason",
             metavar="TEXT",
             help="Match jobs whose last error message contains this text.",
         ),
-        single_criterion(
+        single_filter_option(
             "--signature",
             metavar="ID",
             help="Match one group of failed jobs, by the signature that `queues show` or `doctor` "
             "prints.",
         ),
-        single_criterion("--name", metavar="NAME", help="Match jobs with this name."),
+        single_filter_option("--name", metavar="NAME", help="Match jobs with this name."),
         click.option(
             "--since",
             type=AGE,
@@ -151,16 +169,16 @@ def _filters() -> "Sequence[Callable[[Any], Any]]":
             help="Match jobs that finished (or, if unfinished, were added) within this period, "
             "such as 30m or 7d.",
         ),
-        single_criterion(
+        single_filter_option(
             "--failed-after",
-            type=unix_time,
+            type=parse_timestamp,
             metavar="TIME",
             help="Match jobs whose last attempt failed at or after this time, such as "
             "2026-03-01T14:30:00Z.",
         ),
-        single_criterion(
+        single_filter_option(
             "--failed-before",
-            type=unix_time,
+            type=parse_timestamp,
             metavar="TIME",
             help="Match jobs whose last attempt failed at or before this time.",
         ),
@@ -213,7 +231,7 @@ def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
                 help="Match only jobs in this state. Can be repeated.",
                 hidden=len(states) == 1,
             ),
-            *_filters(),
+            *_build_filter_options(),
         )
         return functools.reduce(lambda inner, option: option(inner), reversed(options), wrapper)
 
@@ -225,11 +243,11 @@ def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
 @click.option(
     "--limit",
     type=click.IntRange(1),
-    default=SHOWN,
+    default=DEFAULT_LIMIT,
     metavar="N",
-    help=f"Maximum number of jobs to show (default: {SHOWN}).",
+    help=f"Maximum number of jobs to show (default: {DEFAULT_LIMIT}).",
 )
-@place_options
+@server_options
 @json_option
 @click.argument("queue", required=False, metavar="[QUEUE]")
 @click.pass_obj
@@ -239,48 +257,53 @@ def find(
     limit: int,
     target: str | None,
     queue: str | None,
-    place: Place,
+    place: ServerOptions,
 ) -> int:
     """Search for jobs by data, error, name or age.
 
     Searches all queues unless you specify one. If you pass several filters, a job must match all
     of them. Use `queues show QUEUE ID` to see the details of a job.
     """
-    from sturdis.model.bullmq.queues import named
+    from sturdis.model.bullmq.queues import parse_queue_name
     from sturdis.queues import find as finding
     from sturdis.queues import undo_file
 
-    search, unevaluated = what.to_search(STATES), finding.Unevaluated()
+    search, unevaluated = what.to_search(STATES), finding.UnevaluatedJobs()
     if queue is None:
-        return _find_everywhere(output, search, limit, target=target, place=place)
+        return _find_in_all_queues(output, search, limit, target=target, place=place)
     with (
         place.open_connection(output, target, "queues find", queue, reads_only=True) as (
             link,
             _name,
             _commands,
         ),
-        _searching(output) as counter,
+        _track_search_progress(output) as counter,
     ):
-        jobs = finding.find(
+        jobs = finding.find_jobs(
             link,
-            queue=named(queue),
+            queue=parse_queue_name(queue),
             search=search,
             searched=counter.update,
             unevaluated=unevaluated,
         )
-        matches = finding.complete(link, named(queue), list(islice(jobs, limit)), unevaluated)
+        matches = finding.load_full_jobs(
+            link, parse_queue_name(queue), list(islice(jobs, limit)), unevaluated
+        )
     if output.json:
-        jobs_found = [undo_file.values(named(queue), match.state, match.job) for match in matches]
-        values = queue_names(named(queue)) | {
+        jobs_found = [
+            undo_file.serialize_job(parse_queue_name(queue), match.state, match.job)
+            for match in matches
+        ]
+        values = queue_name_fields(parse_queue_name(queue)) | {
             "queue": queue,
             "searched": counter.total,
             "jobs": jobs_found,
         }
-        output.print_json(values | _unevaluated_values(unevaluated))
+        output.print_json(values | _unevaluated_to_dict(unevaluated))
     else:
-        rows = [*map(_row, matches)]
+        rows = [*map(_format_row, matches)]
         output.text(
-            _found_text(
+            _format_matches(
                 headers=_COLUMNS,
                 rows=rows,
                 limit=limit,
@@ -292,15 +315,15 @@ def find(
     return UNDETERMINED if unevaluated.unread else OK
 
 
-def _find_everywhere(
-    output: Output, search: "Search", limit: int, target: str | None, place: Place
+def _find_in_all_queues(
+    output: Output, search: "JobSearch", limit: int, target: str | None, place: ServerOptions
 ) -> int:
     from sturdis.access.bullmq import discovery
     from sturdis.access.redis.masters import Masters
     from sturdis.queues import find as finding
     from sturdis.queues import undo_file
 
-    unevaluated = finding.Unevaluated()
+    unevaluated = finding.UnevaluatedJobs()
     with (
         place.open_connection(output, target, "queues find", reads_only=True) as (
             link,
@@ -310,22 +333,22 @@ def _find_everywhere(
         Masters(link) as masters,
     ):
         with search_progress(output, "looking for queues") as on_progress:
-            snapshots, coverage = discovery.find(masters, progress=on_progress)
+            snapshots, coverage = discovery.find_queues(masters, progress=on_progress)
         names = [snapshot.queue for snapshot in snapshots]
-        with _searching(output) as counter:
-            matches = finding.find_everywhere(
+        with _track_search_progress(output) as counter:
+            matches = finding.find_jobs_in_queues(
                 masters, names, search, limit, searched=counter.update, unevaluated=unevaluated
             )
     if output.json:
-        jobs = [undo_file.values(queue, match.state, match.job) for queue, match in matches]
+        jobs = [undo_file.serialize_job(queue, match.state, match.job) for queue, match in matches]
         values = {"target": server, "searched": counter.total, "jobs": jobs}
         output.print_json(
-            values | _unevaluated_values(unevaluated) | {"coverage": coverage.to_dict()}
+            values | _unevaluated_to_dict(unevaluated) | {"coverage": coverage.to_dict()}
         )
     else:
-        rows = [(queue.short_name, *_row(match)) for queue, match in matches]
-        where = names[0].short_name if len(names) == 1 else counted(len(names), "queue")
-        matches_text = _found_text(
+        rows = [(queue.short_name, *_format_row(match)) for queue, match in matches]
+        where = names[0].short_name if len(names) == 1 else pluralize(len(names), "queue")
+        matches_text = _format_matches(
             headers=("queue", *_COLUMNS),
             rows=rows,
             limit=limit,
@@ -333,59 +356,63 @@ def _find_everywhere(
             where=where,
             unevaluated=unevaluated,
         )
-        gaps_text = gap_list("Some queues may have been missed:", coverage.gaps)
-        output.text(screen.sections(matches_text, gaps_text))
-    return UNDETERMINED if unevaluated.unread else reading_status(coverage)
+        gaps_text = format_gaps("Some queues may have been missed:", coverage.gaps)
+        output.text(screen.join_sections(matches_text, gaps_text))
+    return UNDETERMINED if unevaluated.unread else exit_code_for_read(coverage)
 
 
 _COLUMNS = ("state", "id", "name", "error or data")
 
 
-def _found_text(
+def _format_matches(
     headers: Sequence[str],
     rows: Sequence[Sequence[str]],
     limit: int,
     total: int,
     where: str,
-    unevaluated: "Unevaluated",
+    unevaluated: "UnevaluatedJobs",
 ) -> str:
-    matches = counted(len(rows), "match", "matches") if rows else "No matches"
+    matches = pluralize(len(rows), "match", "matches") if rows else "No matches"
     limit_hint = (
         "There may be more matches. Increase --limit to see them." if len(rows) == limit else ""
     )
-    return screen.sections(
-        screen.headline(f"{matches} in {where} ({counted(total, 'job')} searched)"),
-        screen.table(headers, rows, right={"id"}),  # never wrapped, so that an ID can be copied
-        screen.paragraph(limit_hint),
-        unevaluated_text(unevaluated),
+    return screen.join_sections(
+        screen.format_headline(f"{matches} in {where} ({pluralize(total, 'job')} searched)"),
+        screen.format_table(
+            headers, rows, right={"id"}
+        ),  # never wrapped, so that an ID can be copied
+        screen.wrap_paragraph(limit_hint),
+        format_unevaluated_jobs(unevaluated),
     )
 
 
-def _unevaluated_values(unevaluated: "Unevaluated") -> dict[str, object]:
-    first = dict(islice(unevaluated.reasons.items(), SHOWN))
-    return {"unevaluated": len(unevaluated.reasons), "unevaluated_jobs": _reason_values(first)}
+def _unevaluated_to_dict(unevaluated: "UnevaluatedJobs") -> dict[str, object]:
+    first = dict(islice(unevaluated.reasons.items(), DEFAULT_LIMIT))
+    return {"unevaluated": len(unevaluated.reasons), "unevaluated_jobs": _serialize_reasons(first)}
 
 
-def _reason_values(reasons: Mapping[bytes, str]) -> list[dict[str, str]]:
+def _serialize_reasons(reasons: Mapping[bytes, str]) -> list[dict[str, str]]:
     return [{"id": os.fsdecode(job), "why": why} for job, why in reasons.items()]
 
 
-def _row(match: "Found") -> tuple[str, ...]:
-    from sturdis.model.bullmq.signature import headline
+def _format_row(match: "JobMatch") -> tuple[str, ...]:
+    from sturdis.model.bullmq.signature import extract_headline
 
     get = match.job.fields.get
     detail = get(b"failedReason") or get(b"data", b"")
-    preview = shortened(escaped(headline(detail.decode(errors="replace"))), 45)
-    name = shortened(escaped(get(b"name", b"").decode(errors="replace")), 12)
-    job = escaped(match.job.id.decode(errors="replace"))  # not shortened, so that it can be copied
+    preview = truncate(escape_unprintable(extract_headline(detail.decode(errors="replace"))), 45)
+    name = truncate(escape_unprintable(get(b"name", b"").decode(errors="replace")), 12)
+    job = escape_unprintable(
+        match.job.id.decode(errors="replace")
+    )  # not shortened, so that it can be copied
     return match.state, job, name, preview
 
 
 @dataclass
-class _Searched:
+class _SearchCounter:
     """Tracks and displays the number of jobs searched."""
 
-    show: progress.Show
+    show: progress.ProgressCallback
     total: int = 0
 
     def update(self, total: int) -> None:
@@ -394,21 +421,21 @@ class _Searched:
 
 
 @contextmanager
-def _searching(output: Output) -> Iterator[_Searched]:
-    with progress.task(output, "Searching") as show:
-        yield _Searched(show)
+def _track_search_progress(output: Output) -> Iterator[_SearchCounter]:
+    with progress.track_task(output, "Searching") as show:
+        yield _SearchCounter(show)
 
 
 @click.command("retry", cls=TargetCommand)
-@search_options(CHANGEABLE["retry"])
+@search_options(STATES_BY_ACTION["retry"])
 @click.option(
     "--reset-attempts",
     is_flag=True,
     help="Reset the attempt counters, so the jobs get all their attempts again.",
 )
-@place_options
+@server_options
 @functools.partial(change_options, deletes=False)
-@release_option
+@bullmq_version_option
 @json_option
 @queue_argument
 @ids_argument
@@ -418,7 +445,7 @@ def retry(
     what: SearchOptions,
     target: str | None,
     queue: str,
-    place: Place,
+    place: ServerOptions,
     how: ChangeOptions,
     release: int | None,
     ids: Sequence[str] = (),
@@ -431,7 +458,7 @@ def retry(
     retried and asks for confirmation first.
     """
     search = what.to_search((), ids)
-    return _change(
+    return _run_job_action(
         output,
         action="retry",
         name=queue,
@@ -445,10 +472,10 @@ def retry(
 
 
 @click.command("promote", cls=TargetCommand)
-@search_options(CHANGEABLE["promote"])
-@place_options
+@search_options(STATES_BY_ACTION["promote"])
+@server_options
 @functools.partial(change_options, deletes=False)
-@release_option
+@bullmq_version_option
 @json_option
 @queue_argument
 @ids_argument
@@ -458,7 +485,7 @@ def promote(
     what: SearchOptions,
     target: str | None,
     queue: str,
-    place: Place,
+    place: ServerOptions,
     how: ChangeOptions,
     release: int | None,
     ids: Sequence[str] = (),
@@ -468,7 +495,7 @@ def promote(
     Promotes all delayed jobs in the queue, unless you pass job IDs or filters. A scheduler's next
     job is skipped, and still runs at its scheduled time.
     """
-    return _change(
+    return _run_job_action(
         output,
         action="promote",
         name=queue,
@@ -481,8 +508,8 @@ def promote(
 
 
 @click.command("remove", cls=TargetCommand)
-@search_options(CHANGEABLE["remove"])
-@place_options
+@search_options(STATES_BY_ACTION["remove"])
+@server_options
 @change_options
 @json_option
 @queue_argument
@@ -493,7 +520,7 @@ def remove(
     what: SearchOptions,
     target: str | None,
     queue: str,
-    place: Place,
+    place: ServerOptions,
     how: ChangeOptions,
     ids: Sequence[str] = (),
 ) -> int:
@@ -503,7 +530,7 @@ def remove(
     apply only to failed jobs, unless you pass --state or job IDs. Child jobs whose parent is
     waiting for them are skipped, and so is a scheduler's next job.
     """
-    return _change(
+    return _run_job_action(
         output,
         action="remove",
         name=queue,
@@ -514,44 +541,47 @@ def remove(
     )
 
 
-def _change(
-    output: Output, action: "Action", name: str, search: "Search", target: str | None,
-    place: Place, options: ChangeOptions, version: int | None = None, *, resets: bool = False,
+def _run_job_action(
+    output: Output, action: "Action", name: str, search: "JobSearch", target: str | None,
+    place: ServerOptions, options: ChangeOptions, version: int | None = None, *, resets: bool = False,
 ) -> int:  # fmt: skip
     """Show the plan for an action, confirm and execute it, and return the exit code."""
     from msgspec.structs import replace
 
-    from sturdis.model.bullmq.queues import named
+    from sturdis.model.bullmq.queues import parse_queue_name
     from sturdis.queues import change_rules
 
-    queue, search = named(name), replace(search, states=change_rules.states_for(action, search))
+    queue, search = (
+        parse_queue_name(name),
+        replace(search, states=change_rules.get_search_states(action, search)),
+    )
     with place.open_connection(output, target, f"queues {action}", name) as (
         link,
         server,
         commands,
     ):
-        with _searching(output) as counter:
-            plan = change_rules.plan(
+        with _track_search_progress(output) as counter:
+            plan = change_rules.plan_change(
                 link, queue, action, search,
                 release=version, searched=counter.update, resets_attempts=resets,
             )  # fmt: skip
         if options.dry_run or not plan.selected.count:
             _show_plan(output, server, plan)
             return CHECK_FAILED if plan.selected.count < len(search.ids) else OK
-        change_rules.require_release(link, plan)
-        is_exported = change_rules.is_exported(action, is_requested=options.export is not None)
+        change_rules.require_known_version(link, plan)
+        is_exported = change_rules.should_export(action, is_requested=options.export is not None)
         file = options.get_export_path(action) if is_exported else None
-        output.text(plan_text(plan, file) + "\n", err=True)
-        ask(options, "no jobs were changed")
-        summary = queue_names(queue) | {"jobs": 0, "export": file and str(file.absolute())}
+        output.text(format_plan(plan, file) + "\n", err=True)
+        confirm_change(options, "no jobs were changed")
+        summary = queue_name_fields(queue) | {"jobs": 0, "export": file and str(file.absolute())}
         undo_hint, skip_reasons = (
-            undo(commands, file) if action == "remove" else "",
+            format_undo_hint(commands, file) if action == "remove" else "",
             {**plan.stayed},
         )
-        label = f"{_DOING[action]} jobs (Ctrl-C stops safely)"
+        label = f"{_PROGRESS_LABELS[action]} jobs (Ctrl-C stops safely)"
         with (
-            reporting_interrupt(output, action, summary, undo_hint),
-            progress.task(output, label) as bar,
+            report_on_interrupt(output, action, summary, undo_hint),
+            progress.track_task(output, label) as bar,
         ):
 
             def show(total: int) -> None:
@@ -568,27 +598,38 @@ def _change(
                 stayed=skip_reasons,
             )
     if output.json:
-        output.print_json({"target": server, **summary, **_left_out(plan, skip_reasons)})
+        output.print_json(
+            {"target": server, **summary, **_skipped_jobs_to_dict(plan, skip_reasons)}
+        )
     else:
         output.text(
-            screen.sections(result_text(plan, total, skip_reasons), undo_hint if total else "")
+            screen.join_sections(
+                format_result(plan, total, skip_reasons), undo_hint if total else ""
+            )
         )
     return CHECK_FAILED if total < len(search.ids) else OK
 
 
-_DOING = {"retry": "Retrying", "promote": "Promoting", "remove": "Removing"}
+_PROGRESS_LABELS = {"retry": "Retrying", "promote": "Promoting", "remove": "Removing"}
 
 
-def _left_out(plan: "Plan", skip_reasons: Mapping[bytes, str]) -> dict[str, object]:
-    reasons = {"skipped": _reason_values(plan.skipped), "stayed": _reason_values(skip_reasons)}
-    return _unevaluated_values(plan.unevaluated) | reasons
+def _skipped_jobs_to_dict(
+    plan: "JobChangePlan", skip_reasons: Mapping[bytes, str]
+) -> dict[str, object]:
+    reasons = {
+        "skipped": _serialize_reasons(plan.skipped),
+        "stayed": _serialize_reasons(skip_reasons),
+    }
+    return _unevaluated_to_dict(plan.unevaluated) | reasons
 
 
-def _show_plan(output: Output, server: str, plan: "Plan") -> None:
+def _show_plan(output: Output, server: str, plan: "JobChangePlan") -> None:
     states = {state: len(positions) for state, positions in plan.selected.places.items()}
-    values = {"target": server, **queue_names(plan.queue), "jobs": states}
-    values |= {"searched_states": plan.states, **_left_out(plan, plan.stayed)}
+    values = {"target": server, **queue_name_fields(plan.queue), "jobs": states}
+    values |= {"searched_states": plan.states, **_skipped_jobs_to_dict(plan, plan.stayed)}
     output.print_result(
         values,
-        screen.sections(plan_text(plan, None), screen.DRY_RUN if plan.selected.count else ""),
+        screen.join_sections(
+            format_plan(plan, None), screen.DRY_RUN_MESSAGE if plan.selected.count else ""
+        ),
     )

@@ -21,9 +21,9 @@ from sturdis.cli.queues import memory as queue_memory
 from sturdis.cli.queues import pause as queue_pause
 from sturdis.cli.queues import repair as queue_repair
 from sturdis.cli.queues import restore as queue_restore
-from sturdis.cli.queues.coverage import reading_status, search_progress
-from sturdis.cli.queues.group import TaskGroup
-from sturdis.cli.queues.options import Place, place_options, queue_argument
+from sturdis.cli.queues.coverage import exit_code_for_read, search_progress
+from sturdis.cli.queues.group import QueuesGroup
+from sturdis.cli.queues.options import ServerOptions, queue_argument, server_options
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
@@ -32,21 +32,21 @@ from sturdis.cli.shared.terminal import encode, is_terminal
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from sturdis.access.connect.connected_server import Reached
-    from sturdis.queues.run import Table
-    from sturdis.queues.table import Row
+    from sturdis.access.connect.connected_server import ConnectedServer
+    from sturdis.queues.run import QueueTable
+    from sturdis.queues.table import QueueRow
 
-LOOK_SECONDS = 1.0
+SAMPLE_INTERVAL_SECONDS = 1.0
 """Interval between the two readings from which the rates are computed."""
 
-WATCH_SECONDS = 2.0
+WATCH_INTERVAL_SECONDS = 2.0
 """Refresh interval of `--watch`."""
 
-SHOWN = 20
+MAX_QUEUES_SHOWN = 20
 """Maximum number of queues shown on a terminal without `--all`."""
 
 
-@click.group("queues", cls=TaskGroup)
+@click.group("queues", cls=QueuesGroup)
 def command() -> None:
     """List queues, and find, retry or remove their jobs.
 
@@ -70,11 +70,11 @@ for task in (
     is_flag=True,
     help="Search every key without a time limit, and show more than 20 queues.",
 )
-@place_options
+@server_options
 @json_option
 @click.pass_obj
 def list_queues(
-    output: Output, watch: bool, shows_all: bool, target: str | None, place: Place
+    output: Output, watch: bool, shows_all: bool, target: str | None, place: ServerOptions
 ) -> int:
     """List all queues, with problems first.
 
@@ -85,41 +85,47 @@ def list_queues(
     from sturdis.cli.queues import overview as queue_overview
     from sturdis.queues import run
 
-    seconds = math.inf if shows_all else run.SEARCH_SECONDS
+    seconds = math.inf if shows_all else run.SEARCH_TIMEOUT_SECONDS
     with place.connect(output, target, "queues", reads_only=True) as server:
         if watch:
-            on_interrupted = functools.partial(_retrying, output)
+            on_interrupted = functools.partial(_warn_about_retry, output)
             tables = run.watch_server(
-                server, every=WATCH_SECONDS, search_seconds=seconds, interrupted=on_interrupted
+                server,
+                every=WATCH_INTERVAL_SECONDS,
+                search_seconds=seconds,
+                interrupted=on_interrupted,
             )
             with contextlib.suppress(KeyboardInterrupt):
-                _follow(output, server, tables)
+                _print_live_tables(output, server, tables)
             return errors.OK
         with search_progress(output, "looking for queues") as progress:
             tables = run.watch_server(
-                server, every=LOOK_SECONDS, search_seconds=seconds, progress=progress
+                server, every=SAMPLE_INTERVAL_SECONDS, search_seconds=seconds, progress=progress
             )
             (overview,) = islice(tables, 1)
-    name, max_rows = server.name, None if shows_all or not is_terminal(sys.stdout) else SHOWN
+    name, max_rows = (
+        server.name,
+        None if shows_all or not is_terminal(sys.stdout) else MAX_QUEUES_SHOWN,
+    )
     if output.json:
-        output.print_json(_values(name, overview))
+        output.print_json(_overview_to_dict(name, overview))
     else:
-        output.text(queue_overview.text(name, overview, max_rows, server.commands))
-    return reading_status(overview.coverage)
+        output.text(queue_overview.format_overview(name, overview, max_rows, server.commands))
+    return exit_code_for_read(overview.coverage)
 
 
-def _retrying(output: Output, error: errors.TargetError) -> None:
+def _warn_about_retry(output: Output, error: errors.TargetError) -> None:
     output.warning(f"{error.what}. Waiting for a failover")
 
 
 @command.command("show", cls=TargetCommand)
-@place_options
+@server_options
 @json_option
 @queue_argument
 @click.argument("job", required=False, metavar="[ID]")
 @click.pass_obj
 def show(
-    output: Output, target: str | None, queue: str, place: Place, job: str | None = None
+    output: Output, target: str | None, queue: str, place: ServerOptions, job: str | None = None
 ) -> None:
     """Show the details of a queue or a job.
 
@@ -137,48 +143,52 @@ def show(
         commands,
     ):
         if job is not None:
-            job_info = lookup.look(link, queues.named(queue), os.fsencode(job))
+            job_info = lookup.inspect_job(link, queues.parse_queue_name(queue), os.fsencode(job))
             if output.json:
-                output.print_json(queue_job.values(job_info))
+                output.print_json(queue_job.job_to_dict(job_info))
             else:
-                output.text(queue_job.text(job_info))
+                output.text(queue_job.format_job(job_info))
             return
-        queue_info = detail.look(link, queues.named(queue))
-        facts = queue_detail.vitals(link, queue_info)
+        queue_info = detail.inspect_queue(link, queues.parse_queue_name(queue))
+        facts = queue_detail.read_health_facts(link, queue_info)
     if output.json:
-        output.print_json(queue_detail.values(queue_info, commands) | {"facts": facts})
+        output.print_json(queue_detail.queue_to_dict(queue_info, commands) | {"facts": facts})
     else:
-        output.text(queue_detail.text(queue_info, commands, facts))
+        output.text(queue_detail.format_queue(queue_info, commands, facts))
 
 
-def _follow(output: Output, server: "Reached", tables: "Iterator[Table]") -> None:
+def _print_live_tables(
+    output: Output, server: "ConnectedServer", tables: "Iterator[QueueTable]"
+) -> None:
     """Print each new table. On a terminal, it replaces the last one and is cut to fit."""
     from sturdis.cli.queues import overview as queue_overview
 
     for overview in tables:
         name = overview.server if server.kind == "sentinel" else server.name
-        render = functools.partial(queue_overview.text, name, overview, commands=server.commands)
+        render = functools.partial(
+            queue_overview.format_overview, name, overview, commands=server.commands
+        )
         if output.json:
-            output.print_json(_values(name, overview))
+            output.print_json(_overview_to_dict(name, overview))
         elif not is_terminal(sys.stdout):
             output.text(render(None))
         else:
             max_lines = shutil.get_terminal_size().lines - 1
-            max_rows = max(1, max_lines - AROUND)
+            max_rows = max(1, max_lines - MIN_RESERVED_LINES)
             while len(lines := render(max_rows).split("\n")) > max_lines and max_rows > 1:
                 max_rows = max(1, min(max_rows, len(overview.rows)) - (len(lines) - max_lines))
             frame = b"\x1b[K\n".join(encode(line, sys.stdout) for line in lines[:max_lines])
             output.text(b"\x1b[H" + frame + b"\x1b[K\x1b[J")
 
 
-AROUND = 5
+MIN_RESERVED_LINES = 5
 """Minimum number of terminal lines used by the headline, table header and totals."""
 
 
-def _values(target: str, overview: "Table") -> dict[str, object]:
+def _overview_to_dict(target: str, overview: "QueueTable") -> dict[str, object]:
     return {
         "target": target,
-        "queues": [_row_values(row) for row in overview.rows],
+        "queues": [_row_to_dict(row) for row in overview.rows],
         "seconds": round(overview.seconds, 3),
         "unreadable": overview.unreadable,
         "keys": overview.total,
@@ -187,7 +197,7 @@ def _values(target: str, overview: "Table") -> dict[str, object]:
     }
 
 
-def _row_values(row: "Row") -> dict[str, object]:
+def _row_to_dict(row: "QueueRow") -> dict[str, object]:
     return {
         "prefix": row.queue.prefix,
         "queue": row.queue.name,

@@ -4,28 +4,28 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.queues.coverage import gap_list, reading_status, step_progress
-from sturdis.cli.queues.options import Place, place_options
+from sturdis.cli.queues.coverage import exit_code_for_read, format_gaps, step_progress
+from sturdis.cli.queues.options import ServerOptions, server_options
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.text.units import counted, human_bytes
+from sturdis.text.units import human_bytes, pluralize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from sturdis.model.bullmq.queues import MemoryShare
     from sturdis.model.commands import Commands
-    from sturdis.queues.check.run import Report
+    from sturdis.queues.check.run import QueueCheckReport
 
 SAMPLED, MEASURED, SEARCH_SECONDS = 2_000, 200, 10.0
 """Deprecated sampling limits for `queues.memory.measure`."""
 
-SECONDS = 20.0
+SCAN_TIMEOUT_SECONDS = 20.0
 """Time limit of the scan without `--all`."""
 
-SHOWN = 30
+MAX_ROWS_SHOWN = 30
 """Maximum number of rows in the text output, the largest first."""
 
 
@@ -36,10 +36,12 @@ SHOWN = 30
     is_flag=True,
     help="Measure every key instead of a sample, without a time limit.",
 )
-@place_options
+@server_options
 @json_option
 @click.pass_obj
-def memory(output: Output, target: str | None, place: Place, *, reads_all: bool = False) -> int:
+def memory(
+    output: Output, target: str | None, place: ServerOptions, *, reads_all: bool = False
+) -> int:
     """Show what is using the server's memory.
 
     Breaks memory usage down by queue and job state, and includes leaked keys and keys that do not
@@ -50,7 +52,7 @@ def memory(output: Output, target: str | None, place: Place, *, reads_all: bool 
     from sturdis.queues import memory as measuring
     from sturdis.queues.check import run as check
 
-    budget = check.Budget() if reads_all else check.Budget(SECONDS)
+    budget = check.CheckBudget() if reads_all else check.CheckBudget(SCAN_TIMEOUT_SECONDS)
     with place.open_connection(output, target, "queues memory", reads_only=True) as (
         link,
         name,
@@ -58,65 +60,72 @@ def memory(output: Output, target: str | None, place: Place, *, reads_all: bool 
     ):
         with step_progress(output, "Measuring memory") as progress:
             report = check.check(link, budget, measure=True, progress=progress)
-        if not check.can_measure(link):
+        if not check.can_measure_memory(link):
             output.warning(
                 "the server rejected MEMORY USAGE, so sizes are estimated from the contents of "
                 "the keys"
             )
         with Masters(link) as masters:
-            usage = measuring.total_use(masters)
+            usage = measuring.get_total_usage(masters)
     coverage, shares = report.coverage, report.shares
     if output.json:
-        totals = {"used": usage.used, "maxmemory": usage.limit, "attributed": _total(shares)}
+        totals = {"used": usage.used, "maxmemory": usage.limit, "attributed": _sum_sizes(shares)}
         scan_fields = {"keys": report.keys, "keys_measured": report.keys_checked}
-        values = {"shares": [_values(share) for share in shares], "coverage": coverage.to_dict()}
+        values = {
+            "shares": [_share_to_dict(share) for share in shares],
+            "coverage": coverage.to_dict(),
+        }
         output.print_json({"target": name, **totals, **scan_fields, **values})
-        return reading_status(coverage)
-    rows = [(_size(share), f"{share.count:,}", share.what) for share in shares[:SHOWN]]
-    if hidden_shares := shares[SHOWN:]:
-        rest = counted(len(hidden_shares), "smaller category", "smaller categories")
+        return exit_code_for_read(coverage)
+    rows = [
+        (_format_size(share), f"{share.count:,}", share.what) for share in shares[:MAX_ROWS_SHOWN]
+    ]
+    if hidden_shares := shares[MAX_ROWS_SHOWN:]:
+        rest = pluralize(len(hidden_shares), "smaller category", "smaller categories")
         rows.append(
             (
-                human_bytes(_total(hidden_shares)),
+                human_bytes(_sum_sizes(hidden_shares)),
                 f"{sum(share.count for share in hidden_shares):,}",
                 rest,
             )
         )
     if coverage.nodes > 1:
-        name += f" (total of {counted(coverage.nodes_searched, 'master')})"
+        name += f" (total of {pluralize(coverage.nodes_searched, 'master')})"
     output.text(
-        screen.sections(
-            screen.headline(f"{name} is using {usage}"),
-            screen.table(("size", "count", "content"), rows, right={"size", "count"}),
-            screen.paragraph(f"Keys account for {human_bytes(_total(shares))} of the used memory."),
-            *_notes(report, commands),
+        screen.join_sections(
+            screen.format_headline(f"{name} is using {usage}"),
+            screen.format_table(("size", "count", "content"), rows, right={"size", "count"}),
+            screen.wrap_paragraph(
+                f"Keys account for {human_bytes(_sum_sizes(shares))} of the used memory."
+            ),
+            *_iter_notes(report, commands),
         )
     )
-    return reading_status(coverage)
+    return exit_code_for_read(coverage)
 
 
-def _total(shares: "Sequence[MemoryShare]") -> int:
+def _sum_sizes(shares: "Sequence[MemoryShare]") -> int:
     return sum(share.size for share in shares)
 
 
-def _notes(report: "Report", commands: "Commands") -> "Iterator[str]":
-    yield gap_list("Some queues may be missing, or counted as other keys:", report.coverage.gaps)
+def _iter_notes(report: "QueueCheckReport", commands: "Commands") -> "Iterator[str]":
+    yield format_gaps("Some queues may be missing, or counted as other keys:", report.coverage.gaps)
     if report.keys_checked < report.keys:
-        yield screen.paragraph(
+        yield screen.wrap_paragraph(
             f"Sizes are estimated from {report.keys_checked:,} of {report.keys:,} keys. "
             "Use --all to measure every key."
         )
     if leaked := [share for share in report.shares if share.kind.startswith("leak.")]:
-        purpose = f"Leaked keys use {human_bytes(_total(leaked))}. For details, run:"
-        yield screen.suggestion(purpose, commands.sturdis("queues check"))
+        purpose = f"Leaked keys use {human_bytes(_sum_sizes(leaked))}. For details, run:"
+        yield screen.format_suggestion(purpose, commands.sturdis("queues check"))
 
 
-def _size(share: "MemoryShare") -> str:
+def _format_size(share: "MemoryShare") -> str:
     error = f" ± {human_bytes(share.error)}" if share.error else ""
     return human_bytes(share.size) + error
 
 
-def _values(share: "MemoryShare") -> dict[str, object]:
+def _share_to_dict(share: "MemoryShare") -> dict[str, object]:
     queue = share.queue
     return {
         "what": share.what,

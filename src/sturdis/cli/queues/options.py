@@ -11,27 +11,27 @@ import click
 from sturdis.cli.shared.options import (
     ClusterOptions,
     Command,
-    ReachOptions,
+    ConnectionOptions,
     cluster_options,
-    named_spec,
-    reach_options,
+    connection_options,
+    load_explicit_spec,
+    make_command_builder,
     spec_option,
-    typed_spec,
 )
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.targets import announce
+from sturdis.cli.shared.targets import announce_server
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from sturdis.access.connect.connected_server import Reached
-    from sturdis.access.redis.client import Link
+    from sturdis.access.connect.connected_server import ConnectedServer
+    from sturdis.access.redis.client import RedisConnection
     from sturdis.model.commands import Commands
     from sturdis.model.spec import Spec
     from sturdis.model.target import ClusterRequest, TargetRequest
 
 
-release_option = click.option(
+bullmq_version_option = click.option(
     "--release",
     type=click.IntRange(3, 6),
     metavar="N",
@@ -40,24 +40,24 @@ release_option = click.option(
 
 
 @dataclass(frozen=True)
-class Place:
+class ServerOptions:
     """Command-line options that select the server."""
 
     spec_file: Path | None
     environment: str | None
     where: ClusterOptions
-    reach: ReachOptions
+    reach: ConnectionOptions
 
     @functools.cached_property
     def spec(self) -> "Spec | None":
         """The config selected by the options, if any. Cached because it may come from stdin."""
-        return named_spec(self.spec_file, self.environment)
+        return load_explicit_spec(self.spec_file, self.environment)
 
     def resolve_target(
         self, output: Output, target: str | None, *verb: str
     ) -> "TargetRequest | ClusterRequest":
-        """Resolve the target server, raising the same errors as `ReachOptions.build_request`."""
-        commands = typed_spec(self.spec_file, self.environment)
+        """Resolve the target server, raising the same errors as `ConnectionOptions.build_request`."""
+        commands = make_command_builder(self.spec_file, self.environment)
         return self.reach.build_request(output, target, self.where, *verb, typed=commands)
 
     def resolve_target_and_spec(
@@ -73,7 +73,7 @@ class Place:
     @contextmanager
     def connect(
         self, output: Output, target: str | None, *verb: str, reads_only: bool = False
-    ) -> "Iterator[Reached]":
+    ) -> "Iterator[ConnectedServer]":
         """Connect to the server and yield it. Takes the same arguments as `open_connection`.
 
         Unless `reads_only`, it must be a master, and its name is printed first.
@@ -81,13 +81,13 @@ class Place:
         Raises:
             SturdisError: The options do not go together, or the server cannot be reached.
         """
-        from sturdis.access.connect.server import reach
+        from sturdis.access.connect.server import open_server
 
         request, spec = self.resolve_target_and_spec(output, target, *verb)
-        with reach(request, spec, reads_only=reads_only) as server:
+        with open_server(request, spec, reads_only=reads_only) as server:
             if not reads_only:
                 server.require_master(verb[0])
-                announce(output, server)
+                announce_server(output, server)
             elif server.kind == "replica":
                 output.warning(
                     f"{server.name} is a replica of {server.replica_of or 'another server'}. Its "
@@ -98,7 +98,7 @@ class Place:
     @contextmanager
     def open_connection(
         self, output: Output, target: str | None, *verb: str, reads_only: bool = False
-    ) -> "Iterator[tuple[Link, str, Commands]]":
+    ) -> "Iterator[tuple[RedisConnection, str, Commands]]":
         """Yield a connection, the server's name, and a builder for suggested commands.
 
         Args:
@@ -115,18 +115,18 @@ class Place:
         with (
             self.connect(output, target, *verb, reads_only=reads_only) as server,
             server.link() as conn,
-            scripts.allowed(conn, f"cannot read the queues on {server.name}"),
+            scripts.translate_redis_errors(conn, f"cannot read the queues on {server.name}"),
         ):
             yield conn, server.name, server.commands
 
 
-def place_options(command: Command) -> Command:
-    """Add the options of `Place` to a command, which takes them as `place`."""
+def server_options(command: Command) -> Command:
+    """Add the options of `ServerOptions` to a command, which takes them as `place`."""
     spec = spec_option()
-    return cluster_options(spec(reach_options(as_place(command))))
+    return cluster_options(spec(connection_options(pass_server_options(command))))
 
 
-def as_place(command: Command) -> Command:
+def pass_server_options(command: Command) -> Command:
     """Bundle server options that a command declares itself into its `place` argument."""
 
     @functools.wraps(command)
@@ -135,10 +135,10 @@ def as_place(command: Command) -> Command:
         spec_file: Path | None,
         environment: str | None,
         where: ClusterOptions,
-        reach: ReachOptions,
+        reach: ConnectionOptions,
         **options: Any,
     ) -> Any:
-        server_opts = Place(spec_file, environment, where, reach)
+        server_opts = ServerOptions(spec_file, environment, where, reach)
         return command(*arguments, place=server_opts, **options)
 
     return wrapper

@@ -2,8 +2,13 @@
 
 import click
 
-from sturdis.cli.queues.changes import logged, queue_names
-from sturdis.cli.queues.options import Place, place_options, queue_argument, release_option
+from sturdis.cli.queues.changes import log_change, queue_name_fields
+from sturdis.cli.queues.options import (
+    ServerOptions,
+    bullmq_version_option,
+    queue_argument,
+    server_options,
+)
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
@@ -18,8 +23,8 @@ from sturdis.errors import CHECK_FAILED, OK
     metavar="TEXT",
     help="Record a reason for the pause, shown in the queue list.",
 )
-@release_option
-@place_options
+@bullmq_version_option
+@server_options
 @json_option
 @queue_argument
 @click.pass_obj
@@ -29,72 +34,81 @@ def pause(
     release: int | None,
     target: str | None,
     queue: str,
-    place: Place,
+    place: ServerOptions,
 ) -> None:
     """Pause a queue.
 
     Workers finish their active jobs, but fetch no new ones until you run `queues resume`.
     Producers can still add jobs.
     """
-    from sturdis.model.bullmq.queues import named
+    from sturdis.model.bullmq.queues import parse_queue_name
     from sturdis.queues import change_rules
 
-    parsed_queue = named(queue)
+    parsed_queue = parse_queue_name(queue)
     with place.open_connection(output, target, "queues pause", queue) as (link, server, commands):
         log_entry: dict[str, object] = {"queue": parsed_queue.base, "changed": False, "why": why}
-        with logged(output, "pause", server, log_entry):
+        with log_change(output, "pause", server, log_entry):
             log_entry["changed"] = change_rules.pause(link, parsed_queue, why, release)
     if output.json:
-        output.print_json({"target": server, **queue_names(parsed_queue), **log_entry})
+        output.print_json({"target": server, **queue_name_fields(parsed_queue), **log_entry})
     elif log_entry["changed"]:
         # Suggest our own resume: BullMQ 5 loses jobs when it resumes a queue to which BullMQ 6 has
         # added some.
         name = parsed_queue.base if queue.startswith("-") else queue
-        resume = screen.suggestion("To resume it, run:", commands.sturdis("queues resume", name))
-        output.text(screen.sections(screen.headline(f"Paused {parsed_queue}", "green"), resume))
+        resume = screen.format_suggestion(
+            "To resume it, run:", commands.sturdis("queues resume", name)
+        )
+        output.text(
+            screen.join_sections(screen.format_headline(f"Paused {parsed_queue}", "green"), resume)
+        )
     else:
-        output.text(screen.headline(f"{parsed_queue} is already paused"))
+        output.text(screen.format_headline(f"{parsed_queue} is already paused"))
 
 
 @click.command("resume", cls=TargetCommand)
 @click.option("--restored", is_flag=True, help="Resume all queues that were paused by a restore.")
-@place_options
+@server_options
 @json_option
 @click.argument("queue", metavar="[QUEUE]", required=False)
 @click.pass_obj
 def resume(
-    output: Output, target: str | None, queue: str | None, place: Place, *, restored: bool = False
+    output: Output,
+    target: str | None,
+    queue: str | None,
+    place: ServerOptions,
+    *,
+    restored: bool = False,
 ) -> int:
     """Resume a paused queue.
 
     Workers start fetching the queue's jobs again. Pass either a queue or --restored.
     """
-    from sturdis.model.bullmq.queues import named
+    from sturdis.model.bullmq.queues import parse_queue_name
     from sturdis.queues import change_rules
 
     if restored == (queue is not None):
         raise click.UsageError("Pass either a QUEUE or --restored.")
     if queue is None:
-        return _resume_restored(output, target, place)
-    parsed_queue = named(queue)
+        return _resume_restored_queues(output, target, place)
+    parsed_queue = parse_queue_name(queue)
     with place.open_connection(output, target, "queues resume", queue) as (link, server, _commands):
         log_entry: dict[str, object] = {"queue": parsed_queue.base, "changed": False}
-        with logged(output, "resume", server, log_entry):
+        with log_change(output, "resume", server, log_entry):
             log_entry["changed"] = change_rules.resume(link, parsed_queue)
     text = (
-        _resumed(parsed_queue)
+        _format_resumed_message(parsed_queue)
         if log_entry["changed"]
-        else screen.headline(f"{parsed_queue} is not paused")
+        else screen.format_headline(f"{parsed_queue} is not paused")
     )
-    output.print_result({"target": server, **queue_names(parsed_queue), **log_entry}, text)
+    output.print_result({"target": server, **queue_name_fields(parsed_queue), **log_entry}, text)
     return OK
 
 
-def _resumed(queue: object) -> str:
-    return screen.headline(f"Resumed {queue}", "green")
+def _format_resumed_message(queue: object) -> str:
+    return screen.format_headline(f"Resumed {queue}", "green")
 
 
-def _resume_restored(output: Output, target: str | None, place: Place) -> int:
+def _resume_restored_queues(output: Output, target: str | None, place: ServerOptions) -> int:
     from sturdis.access.bullmq import discovery, pausing
     from sturdis.access.redis import keyspace
     from sturdis.access.redis.masters import Masters
@@ -109,19 +123,24 @@ def _resume_restored(output: Output, target: str | None, place: Place) -> int:
         ),
         Masters(link) as masters,
     ):
-        snapshots, coverage = discovery.find(masters)
+        snapshots, coverage = discovery.find_queues(masters)
         for queue in (
             snapshot.queue for snapshot in snapshots if pausing.is_paused_by_restore(snapshot)
         ):
             log_entry: dict[str, object] = {"queue": queue.base, "changed": False}
             master = masters.get_connection(queue)
-            with logged(output, "resume", server, log_entry), keyspace.selected(master, queue.db):
+            with (
+                log_change(output, "resume", server, log_entry),
+                keyspace.using_database(master, queue.db),
+            ):
                 log_entry["changed"] = change_rules.resume(master, queue)
             resumed.append(queue)
     for gap in coverage.gaps:
         output.warning(f"more queues may be paused: {gap}")
-    names = [queue_names(queue) | {"db": queue.db or 0} for queue in resumed]
+    names = [queue_name_fields(queue) | {"db": queue.db or 0} for queue in resumed]
     values = {"target": server, "queues": names, "gaps": [*coverage.gaps]}
-    empty_message = screen.headline("Found no queues that were paused by a restore")
-    output.print_result(values, screen.lines(*map(_resumed, resumed)) or empty_message)
+    empty_message = screen.format_headline("Found no queues that were paused by a restore")
+    output.print_result(
+        values, screen.join_lines(*map(_format_resumed_message, resumed)) or empty_message
+    )
     return CHECK_FAILED if coverage.gaps else OK

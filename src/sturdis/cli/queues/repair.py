@@ -6,27 +6,32 @@ import click
 
 from sturdis import errors
 from sturdis.cli.queues import check as queue_check
-from sturdis.cli.queues.changes import ChangeOptions, ask, change_options, logged
-from sturdis.cli.queues.coverage import gap_list, step_progress
-from sturdis.cli.queues.options import Place, place_options, queues_argument, release_option
+from sturdis.cli.queues.changes import ChangeOptions, change_options, confirm_change, log_change
+from sturdis.cli.queues.coverage import format_gaps, step_progress
+from sturdis.cli.queues.options import (
+    ServerOptions,
+    bullmq_version_option,
+    queues_argument,
+    server_options,
+)
 from sturdis.cli.shared import progress as live_progress
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import counted
+from sturdis.text.units import pluralize
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
     from sturdis.model.commands import Commands
-    from sturdis.queues.check.run import Checked, Report
-    from sturdis.queues.repair.plan import Choices, Plan, Step
-    from sturdis.queues.repair.run import Outcome
+    from sturdis.queues.check.run import CheckSession, QueueCheckReport
+    from sturdis.queues.repair.plan import QueueRepairPlan, RepairChoices, RepairStep
+    from sturdis.queues.repair.run import RepairStepResult
 
-SHOWN = 12
+MAX_STEPS_SHOWN = 12
 """Maximum number of steps in the text output."""
 
 
@@ -70,8 +75,8 @@ SHOWN = 12
     "--abandoned", is_flag=True, help="Delete the given queues if they have been idle for a week."
 )
 @change_options
-@release_option
-@place_options
+@bullmq_version_option
+@server_options
 @json_option
 @queues_argument
 @click.pass_obj
@@ -80,7 +85,7 @@ def repair(
     /,
     target: str | None,
     queues: tuple[str, ...],
-    place: Place,
+    place: ServerOptions,
     how: ChangeOptions,
     release: int | None,
     **choices: Any,
@@ -93,37 +98,39 @@ def repair(
 
     Exit code: 1 if a problem remains.
     """
-    from sturdis.model.bullmq.queues import named
+    from sturdis.model.bullmq.queues import parse_queue_name
     from sturdis.queues.check import run as check
     from sturdis.queues.repair import effects as repair_effects
     from sturdis.queues.repair import plan as repair_plan
 
-    repair_choices = repair_plan.Choices(
+    repair_choices = repair_plan.RepairChoices(
         **{name: value for name, value in choices.items() if value}
     )
-    _require_names(repair_choices, queues)
-    names = [*map(named, queues)]
+    _require_queue_names(repair_choices, queues)
+    names = [*map(parse_queue_name, queues)]
     with (
         place.open_connection(output, target, "queues repair", *queues) as (link, server, commands),
         step_progress(output) as progress,
-        check.checking(
-            link, names=names, measure=check.can_measure(link), progress=progress
+        check.open_check_session(
+            link, names=names, measure=check.can_measure_memory(link), progress=progress
         ) as check_result,
     ):
         progress("")
-        plan = repair_plan.plan(
+        plan = repair_plan.plan_repair(
             check_result.report.problems, repair_choices, check_result.report.partial
         )
         outcomes = file = None
         if plan.steps and not how.dry_run:
             file = how.get_export_path("repair")
-            output.text(_plan_text(server, plan, file) + "\n", err=True)
-            ask(how, "nothing was changed")
-            outcomes = _apply(
+            output.text(_format_plan(server, plan, file) + "\n", err=True)
+            confirm_change(how, "nothing was changed")
+            outcomes = _apply_repairs(
                 output, check_result, plan, file, release=release, server_info=(server, commands)
             )
-            plan = plan._replace(stuck=tuple(repair_effects.stuck_parents(check_result, outcomes)))
-    _show(
+            plan = plan._replace(
+                stuck=tuple(repair_effects.find_stuck_parents(check_result, outcomes))
+            )
+    _print_result(
         output,
         check_result.report,
         plan,
@@ -136,7 +143,7 @@ def repair(
     return errors.OK if check_result.report.is_complete else errors.UNDETERMINED
 
 
-def _require_names(repair_choices: "Choices", queues: "Sequence[str]") -> None:
+def _require_queue_names(repair_choices: "RepairChoices", queues: "Sequence[str]") -> None:
     if repair_choices.abandoned and not queues:
         raise errors.UsageError(
             "usage",
@@ -163,67 +170,72 @@ def _require_names(repair_choices: "Choices", queues: "Sequence[str]") -> None:
         )
 
 
-def _apply(
+def _apply_repairs(
     output: Output,
-    check_result: "Checked",
-    plan: "Plan",
+    check_result: "CheckSession",
+    plan: "QueueRepairPlan",
     file: "Path | None",
     *,
     release: int | None,
     server_info: "tuple[str, Commands]",
-) -> "list[Outcome]":
+) -> "list[RepairStepResult]":
     from sturdis.queues.repair.run import repair as run
-    from sturdis.queues.undo_file import Export
+    from sturdis.queues.undo_file import UndoFile
 
     server, commands = server_info
     log_entry: dict[str, object] = {"jobs": 0, "export": file and str(file.absolute())}
     total = sum(step.problem.count for step in plan.steps)
     with (
-        logged(
+        log_change(
             output,
             task="repair",
             target=server,
             details=log_entry,
-            undoing=_undo(commands, file) if file else "",
+            undoing=_format_undo_hint(commands, file) if file else "",
         ),
-        Export(file, server=server, db=check_result.masters.entry.db, reason="repair") as export,
-        live_progress.task(output, _REPAIRING) as show,
+        UndoFile(file, server=server, db=check_result.masters.entry.db, reason="repair") as export,
+        live_progress.track_task(output, _REPAIRING_MESSAGE) as show,
     ):
 
         def record_progress(fixed: int) -> None:
             log_entry["jobs"] = fixed
-            show(_REPAIRING, fixed, total, "fixes")
+            show(_REPAIRING_MESSAGE, fixed, total, "fixes")
 
         return run(check_result, plan, export, release=release, done=record_progress)
 
 
-def _undo(commands: "Commands", file: "Path") -> str:
+def _format_undo_hint(commands: "Commands", file: "Path") -> str:
     restore = commands.sturdis("queues restore", str(file.absolute()))
-    return screen.suggestion("To undo the repair, run:", restore)
+    return screen.format_suggestion("To undo the repair, run:", restore)
 
 
-def _plan_text(server: str, plan: "Plan", file: "Path | None") -> str:
+def _format_plan(server: str, plan: "QueueRepairPlan", file: "Path | None") -> str:
     if not plan.steps:
         reason = " automatically" if plan.left else ""
-        return screen.headline(f"Nothing to repair{reason} on {server}")
-    rows = ((queue_check.headline(step.problem), step.description) for step in plan.steps[:SHOWN])
-    hidden_count = len(plan.steps[SHOWN:])
-    hidden = f"{counted(hidden_count, 'more repair is', 'more repairs are')} not shown."
-    return screen.sections(
-        screen.headline(f"{counted(len(plan.steps), 'repair')} planned on {server}"),
-        screen.table(("problem", "action"), rows),
-        screen.lines(
-            screen.paragraph(f"{hidden} Use --dry-run --json to list all.") if hidden_count else "",
-            screen.paragraph(f"Every change will be saved to {file} first.") if file else "",
+        return screen.format_headline(f"Nothing to repair{reason} on {server}")
+    rows = (
+        (queue_check.format_headline(step.problem), step.description)
+        for step in plan.steps[:MAX_STEPS_SHOWN]
+    )
+    hidden_count = len(plan.steps[MAX_STEPS_SHOWN:])
+    hidden = f"{pluralize(hidden_count, 'more repair is', 'more repairs are')} not shown."
+    return screen.join_sections(
+        screen.format_headline(f"{pluralize(len(plan.steps), 'repair')} planned on {server}"),
+        screen.format_table(("problem", "action"), rows),
+        screen.join_lines(
+            screen.wrap_paragraph(f"{hidden} Use --dry-run --json to list all.")
+            if hidden_count
+            else "",
+            screen.wrap_paragraph(f"Every change will be saved to {file} first.") if file else "",
         ),
     )
 
 
-def _show(
+def _print_result(
     output: Output,
-    report: "Report",
-    plan: "Plan",
-    outcomes: "Sequence[Outcome] | None",
+    report: "QueueCheckReport",
+    plan: "QueueRepairPlan",
+    outcomes: "Sequence[RepairStepResult] | None",
     file: "Path | None",
     *,
     server_info: "tuple[str, Commands]",
@@ -238,29 +250,33 @@ def _show(
             "target": server,
             "dry_run": outcomes is None and bool(plan.steps),
             "fixed": sum(fixed),
-            "steps": [_step_values(*row, commands) for row in zip(plan.steps, fixed, strict=True)],
-            "left": [queue_check.problem_values(problem, commands) for problem in plan.left],
-            "stuck": [queue_check.problem_values(problem, commands) for problem in plan.stuck],
+            "steps": [_step_to_dict(*row, commands) for row in zip(plan.steps, fixed, strict=True)],
+            "left": [queue_check.problem_to_dict(problem, commands) for problem in plan.left],
+            "stuck": [queue_check.problem_to_dict(problem, commands) for problem in plan.stuck],
             "exports": [str(path.absolute()) for path in exports],
             "gaps": report.gaps,
         })  # fmt: skip
         return
-    parts = [_plan_text(server, plan, None) if outcomes is None else _results(outcomes)]
-    parts += [_undo(commands, path) for path in exports]
+    parts = [_format_plan(server, plan, None) if outcomes is None else _format_outcomes(outcomes)]
+    parts += [_format_undo_hint(commands, path) for path in exports]
     for title, problems in (("Not repaired:", plan.left), ("Stuck after the repair:", plan.stuck)):
         if problems:
-            lines = queue_check.problem_lines(problems, commands)
-            parts.append("\n".join((screen.headline(title), *lines)).rstrip())
-    parts.append(gap_list(queue_check.INCOMPLETE, report.gaps))
-    output.text(screen.sections(*parts, screen.DRY_RUN if outcomes is None and plan.steps else ""))
+            lines = queue_check.format_problems(problems, commands)
+            parts.append("\n".join((screen.format_headline(title), *lines)).rstrip())
+    parts.append(format_gaps(queue_check.INCOMPLETE_MESSAGE, report.gaps))
+    output.text(
+        screen.join_sections(
+            *parts, screen.DRY_RUN_MESSAGE if outcomes is None and plan.steps else ""
+        )
+    )
 
 
-def _step_values(step: "Step", fixed: int, commands: "Commands") -> dict[str, object]:
-    values = queue_check.problem_values(step.problem, commands)
+def _step_to_dict(step: "RepairStep", fixed: int, commands: "Commands") -> dict[str, object]:
+    values = queue_check.problem_to_dict(step.problem, commands)
     return values | {"action": step.description, "fixed": fixed}
 
 
-def _results(outcomes: "Sequence[Outcome]") -> str:
+def _format_outcomes(outcomes: "Sequence[RepairStepResult]") -> str:
     total = sum(outcome.step.problem.count for outcome in outcomes)
     fixed = sum(outcome.fixed for outcome in outcomes)
     skipped = [
@@ -268,22 +284,24 @@ def _results(outcomes: "Sequence[Outcome]") -> str:
             f"{outcome.skipped:,}",
             outcome.step.problem.kind.value,
             str(outcome.step.problem.queue),
-            f"changed since the check{_WHY_SKIPPED.get(outcome.step.action, '')}",
+            f"changed since the check{_SKIP_REASONS.get(outcome.step.action, '')}",
         )
         for outcome in outcomes
         if outcome.skipped
     ]
-    return screen.sections(
-        screen.headline(
-            f"Fixed {fixed:,} of {counted(total, 'item')}", "yellow" if skipped else "green"
+    return screen.join_sections(
+        screen.format_headline(
+            f"Fixed {fixed:,} of {pluralize(total, 'item')}", "yellow" if skipped else "green"
         ),
-        screen.table(("skipped", "problem", "queue", "reason"), skipped[:SHOWN], right={"skipped"}),
+        screen.format_table(
+            ("skipped", "problem", "queue", "reason"), skipped[:MAX_STEPS_SHOWN], right={"skipped"}
+        ),
     )
 
 
-_REPAIRING = "Repairing (Ctrl-C stops safely)"
+_REPAIRING_MESSAGE = "Repairing (Ctrl-C stops safely)"
 
-_WHY_SKIPPED = {
+_SKIP_REASONS = {
     "delete": ", or in use (if it was partly deleted, restore the queue and repair it)",
     "drop": ", or a parent is waiting for it",
     "move": ", active, or part of a flow",

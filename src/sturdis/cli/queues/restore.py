@@ -5,19 +5,19 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from sturdis.cli.queues.options import Place, place_options, release_option
+from sturdis.cli.queues.options import ServerOptions, bullmq_version_option, server_options
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import UsageError
-from sturdis.model.bullmq.text import escaped
-from sturdis.text.units import counted, printable, shortened
+from sturdis.model.bullmq.text import escape_unprintable
+from sturdis.text.units import make_printable, pluralize, truncate
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from sturdis.access.bullmq.restore_file import Saved
+    from sturdis.access.bullmq.restore_file import ExportSummary
     from sturdis.model.bullmq.queues import Queue
 
 
@@ -43,8 +43,8 @@ if TYPE_CHECKING:
 )
 @dry_run_option
 @yes_option
-@release_option
-@place_options
+@bullmq_version_option
+@server_options
 @json_option
 @click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
 @click.pass_obj
@@ -57,7 +57,7 @@ def restore(
     yes: bool,
     target: str | None,
     file: Path,
-    place: Place,
+    place: ServerOptions,
     **options: Any,
 ) -> int:
     """Restore jobs from an export file.
@@ -71,8 +71,8 @@ def restore(
 
     Exit code: 1 if a clean, remove or repair could not be fully undone.
     """
-    from sturdis.access.bullmq.restore.targets import destinations
-    from sturdis.access.bullmq.restore_file import read
+    from sturdis.access.bullmq.restore.targets import map_destinations
+    from sturdis.access.bullmq.restore_file import read_summary
     from sturdis.cli.restore import jobs as restore_jobs
 
     allow_rerun, version, source_db = (
@@ -81,28 +81,32 @@ def restore(
         options["source_db"],
     )
     with spinner(f"reading {file}"):
-        export = read(file)
+        export = read_summary(file)
     with place.connect(output, target, "queues restore", str(file)) as server:
-        rerun_command = server.commands.sturdis("queues restore", str(file), *_typed(options))
+        rerun_command = server.commands.sturdis(
+            "queues restore", str(file), *_iter_rerun_args(options)
+        )
         if not skip_damaged:
-            _require_whole(file, export, rerun_command)
+            _require_intact_export(file, export, rerun_command)
         with server.link() as conn:
-            db_notes = [*_databases(export, destinations(conn, export, source_db), conn.db)]
-        origin = restore_jobs.Origin(
-            [*_heading(export)],
+            db_notes = [
+                *_iter_database_notes(export, map_destinations(conn, export, source_db), conn.db)
+            ]
+        origin = restore_jobs.RestoreOrigin(
+            [*_describe_export_origin(export)],
             {"gaps": export.gaps},
-            [*db_notes, *_notes(export, allow_rerun=allow_rerun)],
+            [*db_notes, *_iter_notes(export, allow_rerun=allow_rerun)],
             again=allow_rerun,
             saved=export,
             repeat=rerun_command + " --skip-damaged" * skip_damaged,
         )
-        choices = restore_jobs.Choices(
+        choices = restore_jobs.JobRestoreArgs(
             dry_run=dry_run, yes=yes, new_ids=new_ids, release=version, source_db=source_db
         )
         return restore_jobs.run(output, server, path=file, origin=origin, choices=choices)
 
 
-def _typed(options: "Mapping[str, Any]") -> "Iterator[str]":
+def _iter_rerun_args(options: "Mapping[str, Any]") -> "Iterator[str]":
     """Yield the options that a suggested command has to repeat."""
     if options["source_db"] is not None:
         yield from ("--source-db", str(options["source_db"]))
@@ -110,35 +114,40 @@ def _typed(options: "Mapping[str, Any]") -> "Iterator[str]":
         yield from ("--release", str(options["release"]))
 
 
-def _require_whole(file: Path, export: "Saved", rerun_command: str) -> None:
-    from sturdis.cli.restore.jobs import SHOWN, numbered_lines
+def _require_intact_export(file: Path, export: "ExportSummary", rerun_command: str) -> None:
+    from sturdis.cli.restore.jobs import MAX_IDS_SHOWN, format_line_numbers
 
-    readable = f"The file contains {counted(export.jobs.total(), 'readable job')}."
+    readable = f"The file contains {pluralize(export.jobs.total(), 'readable job')}."
     advice = f"to restore the readable jobs, run:\n  {rerun_command} --skip-damaged"
     if export.damaged:
         causes = [
-            f"line {n}: {shortened(escaped(export.causes[n]))}" for n in export.damaged[:SHOWN]
+            f"line {n}: {truncate(escape_unprintable(export.causes[n]))}"
+            for n in export.damaged[:MAX_IDS_SHOWN]
         ]
-        what = f"cannot read {numbered_lines(export.damaged)} of {file}, so nothing was restored"
+        what = (
+            f"cannot read {format_line_numbers(export.damaged)} of {file}, so nothing was restored"
+        )
         raise UsageError("usage", what, why="\n".join([*causes, readable]), do=advice)
     if export.gaps:
         what = f"{file} is an incomplete export, so nothing was restored"
         raise UsageError(
-            "usage", what, why="\n".join([*map(printable, export.gaps), readable]), do=advice
+            "usage", what, why="\n".join([*map(make_printable, export.gaps), readable]), do=advice
         )
 
 
-def _heading(export: "Saved") -> "Iterator[str]":
+def _describe_export_origin(export: "ExportSummary") -> "Iterator[str]":
     origin = [
-        *(f"by `queues {printable(reason)}`" for reason in sorted(export.reasons) if reason),
-        *(f"from {printable(name)}" for name in sorted(export.servers) if name),
-        *([f"at {printable(export.started)}"] if export.started else []),
+        *(f"by `queues {make_printable(reason)}`" for reason in sorted(export.reasons) if reason),
+        *(f"from {make_printable(name)}" for name in sorted(export.servers) if name),
+        *([f"at {make_printable(export.started)}"] if export.started else []),
     ]
     if origin:
         yield f"The file was written {' '.join(origin)}."
 
 
-def _databases(export: "Saved", destinations: "Mapping[Queue, Queue]", db: int) -> "Iterator[str]":
+def _iter_database_notes(
+    export: "ExportSummary", destinations: "Mapping[Queue, Queue]", db: int
+) -> "Iterator[str]":
     source_dbs = {queue.db or 0 for queue, target in destinations.items() if target.db is None} - {
         db
     }
@@ -153,12 +162,12 @@ def _databases(export: "Saved", destinations: "Mapping[Queue, Queue]", db: int) 
         )
 
 
-def _notes(export: "Saved", *, allow_rerun: bool) -> "Iterator[str]":
-    from sturdis.access.bullmq.export_format import STAYS_IN_QUEUE, WHOLE
+def _iter_notes(export: "ExportSummary", *, allow_rerun: bool) -> "Iterator[str]":
+    from sturdis.access.bullmq.export_format import FULL_EXPORT_REASON, NON_REMOVING_REASONS
 
-    if WHOLE in export.reasons:
+    if FULL_EXPORT_REASON in export.reasons:
         yield "Jobs that finished after the export and were then removed will run again."
-    if export.reasons.intersection(STAYS_IN_QUEUE):
+    if export.reasons.intersection(NON_REMOVING_REASONS):
         outcome = (
             "they may run twice" if allow_rerun else "they are skipped to avoid running them twice"
         )
@@ -166,6 +175,6 @@ def _notes(export: "Saved", *, allow_rerun: bool) -> "Iterator[str]":
     if export.is_cut:
         yield (
             "The file is truncated: its last job is incomplete. It contains "
-            f"{counted(export.jobs.total(), 'readable job')}."
+            f"{pluralize(export.jobs.total(), 'readable job')}."
         )
-    yield from (f"The export is incomplete: {printable(gap)}" for gap in export.gaps)
+    yield from (f"The export is incomplete: {make_printable(gap)}" for gap in export.gaps)

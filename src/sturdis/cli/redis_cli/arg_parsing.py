@@ -5,21 +5,21 @@ from collections.abc import Sequence
 import click
 
 from sturdis.cli.shared.targets import (
-    OPTION,
+    TARGET_FLAG,
     TargetCommand,
     is_option,
-    refuse_addresses,
-    several_targets,
+    multiple_targets_error,
+    reject_address_like_args,
 )
 from sturdis.errors import UsageError
 from sturdis.model import address as addresses
 from sturdis.text.invocation import sturdis
 
-DELETING = {"del", "hdel", "srem", "unlink", "zrem"}
+DELETE_COMMANDS = {"del", "hdel", "srem", "unlink", "zrem"}
 """Variadic delete commands, which would silently take a trailing address as one more argument."""
 
-NAMING_A_SERVER = {
-    OPTION, "-u", "-h", "-p", "--master-name", "--db", "-n", "--namespace", "--context", "--spec",
+SERVER_OPTIONS = {
+    TARGET_FLAG, "-u", "-h", "-p", "--master-name", "--db", "-n", "--namespace", "--context", "--spec",
     "--env",
 }  # fmt: skip
 """Options that select the server or database."""
@@ -44,15 +44,17 @@ class RedisCliCommand(TargetCommand):
         start = next((index for index in arguments if not addresses.has_scheme(args[index])), None)
         if start is None or ctx.resilient_parsing:
             return super().parse_args(ctx, args)
-        refuse_addresses(args[start : start + 1])
-        _refuse_late_target(args[start:])
+        reject_address_like_args(args[start : start + 1])
+        _reject_trailing_url(args[start:])
         names = {name for param in self.get_params(ctx) for name in param.opts if is_option(name)}
-        return super().parse_args(ctx, [*args[:start], "--", *_literal(args[start:], names)])
+        return super().parse_args(
+            ctx, [*args[:start], "--", *_extract_redis_command(args[start:], names)]
+        )
 
 
-def _refuse_late_target(args: Sequence[str]) -> None:
+def _reject_trailing_url(args: Sequence[str]) -> None:
     """Reject `del KEY redis://…`, which would delete KEY on the default server."""
-    if args[0].lower() in DELETING and args[2:] and addresses.has_scheme(args[-1]):
+    if args[0].lower() in DELETE_COMMANDS and args[2:] and addresses.has_scheme(args[-1]):
         raise UsageError(
             "usage",
             "the Redis URL must come before the Redis command, so nothing was sent",
@@ -64,14 +66,14 @@ def _refuse_late_target(args: Sequence[str]) -> None:
         )
 
 
-def _literal(args: Sequence[str], options: set[str]) -> list[str]:
+def _extract_redis_command(args: Sequence[str], options: set[str]) -> list[str]:
     """Return the Redis command, dropping any `--` used to escape option-like arguments."""
     option_indexes = [index for index, arg in enumerate(args) if arg.partition("=")[0] in options]
     if option_indexes and "--" in args[: option_indexes[0]]:
         index = args.index("--")
         return [*args[:index], *args[index + 1 :]]
     server_option_indexes = [
-        index for index in option_indexes if args[index].partition("=")[0] in NAMING_A_SERVER
+        index for index in option_indexes if args[index].partition("=")[0] in SERVER_OPTIONS
     ]
     if not server_option_indexes:
         return list(args)
@@ -87,7 +89,7 @@ def _literal(args: Sequence[str], options: set[str]) -> list[str]:
     )
 
 
-def named_target(
+def resolve_target_address(
     target: str | None, url: str | None, host: str | None, port: int | None
 ) -> str | None:
     """Return the address given by --target, -u, or -h and -p, or None if there is none.
@@ -102,10 +104,10 @@ def named_target(
                 "usage.address",
                 "-h requires a host",
                 why="the value may have come from an unset shell variable",
-                do=f"pass -h HOST or {OPTION} ADDRESS. To see all options, run:\n"
+                do=f"pass -h HOST or {TARGET_FLAG} ADDRESS. To see all options, run:\n"
                 f"  {sturdis()} cli --help",
             )
         candidates.append(addresses.from_host_and_port(host or "127.0.0.1", str(port or "")))
     if len(candidates) > 1:
-        raise several_targets(click.get_current_context())
+        raise multiple_targets_error(click.get_current_context())
     return candidates[0] if candidates else None

@@ -10,32 +10,32 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis import errors
-from sturdis.cli.queues.options import Place, place_options
-from sturdis.cli.redis_cli.arg_parsing import RedisCliCommand, named_target
+from sturdis.cli.queues.options import ServerOptions, server_options
+from sturdis.cli.redis_cli.arg_parsing import RedisCliCommand, resolve_target_address
 from sturdis.cli.shared.options import ClusterOptions, json_option
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.targets import announce
+from sturdis.cli.shared.targets import announce_server
 from sturdis.cli.shared.terminal import is_terminal
 from sturdis.errors import TargetError, UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from sturdis.access.connect.connected_server import Reached
-    from sturdis.access.redis.client import Link
+    from sturdis.access.connect.connected_server import ConnectedServer
+    from sturdis.access.redis.client import RedisConnection
     from sturdis.model.replies import Reply
     from sturdis.model.spec import Spec
     from sturdis.model.target import ClusterRequest, TargetRequest
 
-NOT_ONE_REPLY = {
+UNSUPPORTED_COMMANDS = {
     "hello", "monitor", "psubscribe", "psync", "replconf", "ssubscribe", "subscribe", "sync",
 }  # fmt: skip
 """Commands that stream replies or change the protocol."""
 
-PROSE = {"client", "cluster", "info", "latency", "lolwut", "memory"}
+TEXT_REPLY_COMMANDS = {"client", "cluster", "info", "latency", "lolwut", "memory"}
 """Commands that reply with multi-line text rather than values."""
 
-PER_NODE = {"dbsize", "flushall", "flushdb", "keys", "randomkey", "scan"}
+PER_NODE_COMMANDS = {"dbsize", "flushall", "flushdb", "keys", "randomkey", "scan"}
 """Commands that appear to cover all keys but only apply to one Redis Cluster node."""
 
 
@@ -63,7 +63,7 @@ PER_NODE = {"dbsize", "flushall", "flushdb", "keys", "randomkey", "scan"}
     metavar="N",
     help="Database number. You can also use -n N, as in redis-cli (default: from the URL, or 0).",
 )
-@place_options
+@server_options
 @json_option
 @click.argument("words", nargs=-1, type=click.UNPROCESSED, metavar="[COMMAND…]")
 @click.pass_obj
@@ -75,7 +75,7 @@ def command(
     url: str | None,
     db: int | None,
     words: tuple[str, ...],
-    place: Place,
+    place: ServerOptions,
 ) -> int:
     """Run a Redis command, or open an interactive prompt.
 
@@ -87,20 +87,20 @@ def command(
     """
     if not words and not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
         raise click.MissingParameter(param_hint="COMMAND…", param_type="argument")
-    _refuse_streams(words)
+    _reject_streaming_command(words)
     spec, where = place.spec, place.where
     if where.context is None and db is None and (where.namespace or "").isdecimal():
         db = int(where.namespace or 0)  # -n of redis-cli
         place = replace(place, where=ClusterOptions(None, None))
-    request = place.resolve_target(output, named_target(target, url, host, port), "cli")
+    request = place.resolve_target(output, resolve_target_address(target, url, host, port), "cli")
     return (
-        _send(output, request, spec, db=db, args=words)
+        _send_command(output, request, spec, db=db, args=words)
         if words
-        else _prompt(output, request, spec, db)
+        else _run_prompt(output, request, spec, db)
     )
 
 
-def _send(
+def _send_command(
     output: Output,
     request: "TargetRequest | ClusterRequest",
     spec: "Spec | None",
@@ -108,25 +108,25 @@ def _send(
     args: "Sequence[str]",
 ) -> int:
     """Send a command, print its reply and return the exit code."""
-    from sturdis.access.connect.command import receiver
+    from sturdis.access.connect.command import connect_for_command
 
     try:
         with (
-            receiver(args[0], request, spec) as server,
+            connect_for_command(args[0], request, spec) as server,
             server.link(server.address.with_db(db), reply_seconds=None) as conn,
         ):
             if is_terminal(sys.stderr) and not _is_read_only(conn, args):
-                announce(output, server)
-            _warn_of_one_node(output, server, args)
+                announce_server(output, server)
+            _warn_if_node_local(output, server, args)
             reply = conn.call(*map(os.fsencode, args))
     except TargetError as error:
         if args[0].lower() == "shutdown" and error.code == "target.lost":
             return errors.OK  # it shut down before it could reply
         raise
-    return _show(output, args, reply)
+    return _print_reply(output, args, reply)
 
 
-def _is_read_only(conn: "Link", args: "Sequence[str]") -> bool:
+def _is_read_only(conn: "RedisConnection", args: "Sequence[str]") -> bool:
     """Return whether the server flags a command as read-only."""
     if args[0].lower() in ("info", "ping"):
         return True
@@ -136,8 +136,8 @@ def _is_read_only(conn: "Link", args: "Sequence[str]") -> bool:
     return False
 
 
-def _warn_of_one_node(output: Output, server: "Reached", args: "Sequence[str]") -> None:
-    if server.kind == "cluster" and args[0].lower() in PER_NODE:
+def _warn_if_node_local(output: Output, server: "ConnectedServer", args: "Sequence[str]") -> None:
+    if server.kind == "cluster" and args[0].lower() in PER_NODE_COMMANDS:
         others = [str(master) for master in server.masters if str(master) != server.name]
         skipped = ", ".join((*others, *server.unreached))
         output.warning(
@@ -146,35 +146,35 @@ def _warn_of_one_node(output: Output, server: "Reached", args: "Sequence[str]") 
         )
 
 
-def _prompt(
+def _run_prompt(
     output: Output, request: "TargetRequest | ClusterRequest", spec: "Spec | None", db: int | None
 ) -> int:
     """Run an interactive prompt that sends each line to the server."""
-    from sturdis.access.connect.command import OF_A_SENTINEL, receiver
+    from sturdis.access.connect.command import SENTINEL_COMMANDS, connect_for_command
     from sturdis.cli.redis_cli import prompt
 
     with ExitStack() as stack:
-        server = stack.enter_context(receiver("sentinel", request, spec))
+        server = stack.enter_context(connect_for_command("sentinel", request, spec))
 
         @functools.cache
-        def connect_to_master() -> "Link":
-            master_server = stack.enter_context(receiver("", request, spec))
-            announce(output, master_server)
+        def connect_to_master() -> "RedisConnection":
+            master_server = stack.enter_context(connect_for_command("", request, spec))
+            announce_server(output, master_server)
             return stack.enter_context(
                 master_server.link(master_server.address.with_db(db), reply_seconds=None)
             )
 
-        def send(conn: "Link", args: "Sequence[str]") -> "Reply":
-            _refuse_streams(args)
-            _warn_of_one_node(output, server, args)
-            if server.kind == "sentinel itself" and args[0].lower() not in OF_A_SENTINEL:
+        def send(conn: "RedisConnection", args: "Sequence[str]") -> "Reply":
+            _reject_streaming_command(args)
+            _warn_if_node_local(output, server, args)
+            if server.kind == "sentinel itself" and args[0].lower() not in SENTINEL_COMMANDS:
                 conn = connect_to_master()
             try:
                 reply = conn.call(*map(os.fsencode, args))
             except (TargetError, KeyboardInterrupt):
                 connect_to_master.cache_clear()  # look the master up again, in case of a failover
                 raise
-            _show(output, args, reply)
+            _print_reply(output, args, reply)
             return reply
 
         address = server.address.with_db(None if server.kind == "sentinel itself" else db)
@@ -182,26 +182,28 @@ def _prompt(
     return errors.OK
 
 
-def _show(output: Output, args: "Sequence[str]", reply: "Reply") -> int:
+def _print_reply(output: Output, args: "Sequence[str]", reply: "Reply") -> int:
     """Print a reply, and return the exit status for it."""
     from sturdis.model import replies
 
     if output.json:
-        output.print_json(replies.jsonable(reply))
+        output.print_json(replies.to_jsonable(reply))
     elif is_terminal(sys.stdout):
-        output.text(replies.for_people(reply, prose=args[0].lower() in PROSE))
+        output.text(
+            replies.format_for_terminal(reply, prose=args[0].lower() in TEXT_REPLY_COMMANDS)
+        )
     else:
-        output.text(replies.bare(reply))
+        output.text(replies.format_raw(reply))
     return errors.CHECK_FAILED if isinstance(reply, replies.ErrorReply) else errors.OK
 
 
-def _refuse_streams(args: "Sequence[str]") -> None:
+def _reject_streaming_command(args: "Sequence[str]") -> None:
     """Reject commands that do not return exactly one reply.
 
     Raises:
         UsageError: `usage`.
     """
-    if args and not _is_answered_once(args):
+    if args and not _has_single_reply(args):
         raise UsageError(
             "usage",
             f"{' '.join(args[:3])} is not supported",
@@ -210,11 +212,11 @@ def _refuse_streams(args: "Sequence[str]") -> None:
         )
 
 
-def _is_answered_once(args: "Sequence[str]") -> bool:
+def _has_single_reply(args: "Sequence[str]") -> bool:
     """Return whether a command returns exactly one reply.
 
     `CLIENT REPLY` is also recognized when it is passed as a single argument.
     """
     name, *rest = " ".join(args).lower().split() or [""]
     silenced = (name, *rest[:1]) == ("client", "reply") and rest[1:2] != ["on"]
-    return name not in NOT_ONE_REPLY and not silenced
+    return name not in UNSUPPORTED_COMMANDS and not silenced

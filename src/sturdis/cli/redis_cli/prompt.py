@@ -9,28 +9,28 @@ import click
 
 from sturdis.access import system
 from sturdis.access.local import server_registry
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.cli.shared.output import Output
 from sturdis.errors import SturdisError, UsageError
 from sturdis.model.address import Address
 from sturdis.model.replies import ErrorReply, Reply
 
-LONGEST_HISTORY = 1000
+MAX_HISTORY_LINES = 1000
 """Maximum number of lines in the history file."""
 
-BEFORE_SECRETS = (
+SENSITIVE_KEYWORDS = (
     "auth", "auth2", "masterauth", "masteruser", "requirepass", "setuser", "tls-key-file-pass",
     "tls-client-key-file-pass", "primaryauth", "primaryuser", "auth-pass", "sentinel-pass",
 )  # fmt: skip
 """A line with one of these words may contain a password, and is kept out of the history."""
 
-Send = Callable[[Link, Sequence[str]], Reply]
+CommandSender = Callable[[RedisConnection, Sequence[str]], Reply]
 
 
 def has_secret(line: str) -> bool:
     """Return whether a line may contain a password."""
     words = line.lower().replace('"', " ").replace("'", " ").split()
-    return any(word in BEFORE_SECRETS for word in words)
+    return any(word in SENSITIVE_KEYWORDS for word in words)
 
 
 class Prompt:
@@ -41,7 +41,7 @@ class Prompt:
         address: The server.
         name: The server's name in the prompt.
         send: Sends one command, prints its reply and returns it.
-        connect: Opens a connection, as `Link` does.
+        connect: Opens a connection, as `RedisConnection` does.
 
     Raises:
         SturdisError: The server cannot be reached.
@@ -52,13 +52,13 @@ class Prompt:
         output: Output,
         address: Address,
         name: str,
-        send: Send,
+        send: CommandSender,
         *,
-        connect: Callable[..., Link] = Link,
+        connect: Callable[..., RedisConnection] = RedisConnection,
     ) -> None:
         self._connect = connect
         self._output, self._address, self._name, self._send = output, address, name, send
-        self._link: Link | None = connect(address, reply_seconds=None)
+        self._link: RedisConnection | None = connect(address, reply_seconds=None)
 
     def __str__(self) -> str:
         db = f"[{self._address.db}]" if self._address.db else ""
@@ -69,9 +69,9 @@ class Prompt:
 
         During a command, Ctrl-C abandons only that command.
         """
-        for line in _lines(self):
+        for line in _read_lines(self):
             try:
-                self._execute(_split(line))
+                self._execute(_split_command(line))
             except UsageError as error:
                 self._output.error(error)
             except SturdisError as error:
@@ -94,7 +94,7 @@ class Prompt:
         self._link = None
 
 
-def _split(line: str) -> list[str]:
+def _split_command(line: str) -> list[str]:
     try:
         return shlex.split(line)
     except ValueError as error:
@@ -103,9 +103,9 @@ def _split(line: str) -> list[str]:
         ) from error
 
 
-def _lines(prompt: Prompt) -> Iterator[str]:
+def _read_lines(prompt: Prompt) -> Iterator[str]:
     """Yield non-empty input lines until the user exits."""
-    with _history() as add_to_history:
+    with _open_history() as add_to_history:
         while True:
             try:
                 raw_line: str = click.prompt(
@@ -124,7 +124,7 @@ def _lines(prompt: Prompt) -> Iterator[str]:
 
 
 @contextlib.contextmanager
-def _history() -> Iterator[Callable[[str], None]]:
+def _open_history() -> Iterator[Callable[[str], None]]:
     """Load and save the readline history, and yield the function that adds a line to it."""
     try:
         import readline
@@ -141,7 +141,7 @@ def _history() -> Iterator[Callable[[str], None]]:
     try:
         yield readline.add_history
     finally:
-        readline.set_history_length(LONGEST_HISTORY)
+        readline.set_history_length(MAX_HISTORY_LINES)
         if path is not None:
             with contextlib.suppress(OSError):
                 readline.write_history_file(path)

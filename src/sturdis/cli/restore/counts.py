@@ -8,19 +8,27 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from sturdis.access.bullmq.restore.plan import Plan
+from sturdis.access.bullmq.restore.plan import JobRestorePlan
 from sturdis.cli.shared import screen
-from sturdis.data.restore.queues.outcomes import Outcome
-from sturdis.model.bullmq.queues import FINISHED, Queue, unfinished
-from sturdis.text.units import counted
+from sturdis.data.restore.queues.outcomes import QueueRestoreOutcome
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue, count_unfinished
+from sturdis.text.units import pluralize
 
 WAS_ACTIVE = "was active"
 
-_ORDER = ("waiting", "prioritized", "paused", "delayed", "waiting-children", "active", WAS_ACTIVE)
+_STATE_ORDER = (
+    "waiting",
+    "prioritized",
+    "paused",
+    "delayed",
+    "waiting-children",
+    "active",
+    WAS_ACTIVE,
+)
 
 
 @dataclass(frozen=True)
-class Counts:
+class RestoreJobCounts:
     """Job counts for a restore plan."""
 
     by_queue: Mapping[Queue, Counter[str]]
@@ -29,14 +37,16 @@ class Counts:
     """Number of jobs held back by `keepLastIfActive`, which are not counted as lost."""
 
     @classmethod
-    def from_plan(cls, plan: Plan, outcomes: Sequence[Outcome]) -> "Counts":
+    def from_plan(
+        cls, plan: JobRestorePlan, outcomes: Sequence[QueueRestoreOutcome]
+    ) -> "RestoreJobCounts":
         """Count the jobs in a plan, using `outcomes` to identify active and held-back jobs."""
         by_queue: dict[Queue, Counter[str]] = {}
         for (queue, state), number in (+plan.jobs).most_common():
             by_queue.setdefault(queue, Counter())[state] = number
         held_back = 0
         for queue, states in by_queue.items():
-            if outcome := _outcome_of(queue, outcomes):
+            if outcome := _find_outcome(queue, outcomes):
                 active = min(outcome.jobs["interrupted"], states["failed"])
                 held = min(outcome.held_back, states["waiting"])
                 states -= Counter(failed=active, waiting=held)
@@ -52,7 +62,7 @@ class Counts:
     @property
     def unfinished(self) -> int:
         """The number of jobs that had not finished."""
-        return unfinished(self.states)
+        return count_unfinished(self.states)
 
     @property
     def headline_count(self) -> int:
@@ -66,7 +76,7 @@ class Counts:
 
     def format_table(self, most: int) -> str:
         """Format the jobs counted in the headline as a table of up to `most` queues."""
-        hidden = FINISHED if self.unfinished else ()
+        hidden = FINISHED_STATES if self.unfinished else ()
         rows = {
             queue.short_name: visible_counts
             for queue, states in self.by_queue.items()
@@ -76,33 +86,33 @@ class Counts:
                 }
             )
         }
-        return states_table(rows, most)
+        return format_states_table(rows, most)
 
     def describe_extras(self, schedulers: int, *, has_settings: bool) -> str:
         """Describe the items restored in addition to the jobs counted in the headline."""
         parts = [*self._describe_extra_jobs()]
         if schedulers:
-            parts.append(counted(schedulers, "scheduler"))
+            parts.append(pluralize(schedulers, "scheduler"))
         if has_settings:
             parts.append("the queue settings")
         item_list = " and ".join(filter(None, (", ".join(parts[:-1]), *parts[-1:])))
         return f"Also restored: {item_list}." if parts else ""
 
     def _describe_extra_jobs(self) -> Iterator[str]:
-        for state in FINISHED if self.unfinished else ():
+        for state in FINISHED_STATES if self.unfinished else ():
             if number := self.states[state]:
-                yield counted(number, f"{state} job")
+                yield pluralize(number, f"{state} job")
         if self.held_back:
-            yield f"{counted(self.held_back, 'job')} held back by keepLastIfActive"
+            yield f"{pluralize(self.held_back, 'job')} held back by keepLastIfActive"
 
     def explain_difference(self, listed: int | None) -> str:
         """Explain why the restored job count differs from the `listed` size of the loss."""
         # A loss that raises no alert may count failed jobs too.
         if listed is None or listed in (self.headline_count, self.states.total()):
             return ""
-        start = f"The loss is listed with {counted(listed, 'job')}"
+        start = f"The loss is listed with {pluralize(listed, 'job')}"
         if listed > self.headline_count:
-            rest = counted(listed - self.headline_count, "is", "are")
+            rest = pluralize(listed - self.headline_count, "is", "are")
             return f"{start}, of which {rest} skipped or already on the server."
         return (
             f"{start}, which does not include {self.headline_count - listed:,} more, such as the next "
@@ -110,28 +120,28 @@ class Counts:
         )
 
 
-def _outcome_of(queue: Queue, outcomes: Sequence[Outcome]) -> Outcome | None:
+def _find_outcome(
+    queue: Queue, outcomes: Sequence[QueueRestoreOutcome]
+) -> QueueRestoreOutcome | None:
     # A plan omits the database if the address selects it.
     candidates = [outcome for outcome in outcomes if outcome.queue.base == queue.base]
     exact = [outcome for outcome in candidates if (outcome.queue.db or 0) == (queue.db or 0)]
     return next(iter(exact or candidates), None)
 
 
-def states_table(by_queue: Mapping[str, Mapping[str, int]], most: int) -> str:
+def format_states_table(by_queue: Mapping[str, Mapping[str, int]], most: int) -> str:
     """Format job counts as a table of up to `most` queues, with one column per state."""
     rows, hidden_queues = [*by_queue.items()][:most], [*by_queue.values()][most:]
     used_states = {state for _name, counts in rows for state, jobs in counts.items() if jobs}
     states = [
-        *(state for state in _ORDER if state in used_states),
-        *sorted(used_states.difference(_ORDER)),
+        *(state for state in _STATE_ORDER if state in used_states),
+        *sorted(used_states.difference(_STATE_ORDER)),
     ]
     states = states or ["waiting"]
     cells = ([name, *(f"{counts.get(state, 0):,}" for state in states)] for name, counts in rows)
-    jobs = counted(sum(sum(counts.values()) for counts in hidden_queues), "job")
-    hidden = (
-        f"Not shown: {jobs} in {counted(len(hidden_queues), 'more queue')}. Use --json to list all."
-    )
-    return screen.lines(
-        screen.table(("queue", *states), cells, right=states),
-        screen.paragraph(hidden) if hidden_queues else "",
+    jobs = pluralize(sum(sum(counts.values()) for counts in hidden_queues), "job")
+    hidden = f"Not shown: {jobs} in {pluralize(len(hidden_queues), 'more queue')}. Use --json to list all."
+    return screen.join_lines(
+        screen.format_table(("queue", *states), cells, right=states),
+        screen.wrap_paragraph(hidden) if hidden_queues else "",
     )

@@ -8,69 +8,69 @@ import click
 from sturdis.cli.archive import loss_screen
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import CancelledError, Output
-from sturdis.data.archive.interface import Loss, Status
-from sturdis.data.restore.queues.offer import Offer
+from sturdis.data.archive.interface import BackupStatus, OpenLoss
+from sturdis.data.restore.queues.offer import RestoreOffer
 from sturdis.errors import SturdisError
-from sturdis.model.address import without_passwords
+from sturdis.model.address import redact_passwords
 from sturdis.text import units
 
-MOST_IN_TURN = 5
+MAX_AUTO_SELECTED_LOSSES = 5
 """Maximum number of confirmed losses to offer one by one without a selection prompt."""
 
 
 @dataclass(frozen=True)
-class Listing:
+class LossListView:
     """Displays the losses that can be restored from a backup."""
 
-    status: Status
+    status: BackupStatus
     options: Sequence[str] = ()
     """Options from the command line, which each suggested command repeats."""
 
-    def build_command(self, loss: Loss) -> str:
+    def build_command(self, loss: OpenLoss) -> str:
         """Return the command that restores one loss."""
-        return loss_screen.restore_command(loss, self.status.advice, self.options)
+        return loss_screen.format_restore_command(loss, self.status.advice, self.options)
 
-    def format_losses(self, offer: Offer) -> str:
+    def format_losses(self, offer: RestoreOffer) -> str:
         """Return the losses with the command for each, and the backup's warnings."""
         certain_losses = [loss for loss in offer.losses if loss.is_certain]
         purpose = (
             "To restore a loss, run its command:" if certain_losses[1:] else "Restore the jobs:"
         )
-        return screen.sections(
-            _overview(offer, certain_losses),
-            screen.suggestion(purpose, *map(self.build_command, certain_losses))
+        return screen.join_sections(
+            _format_overview(offer, certain_losses),
+            screen.format_suggestion(purpose, *map(self.build_command, certain_losses))
             if certain_losses
             else "",
             self.format_uncertain_losses([loss for loss in offer.losses if not loss.is_certain]),
             self.format_warnings(offer),
         )
 
-    def format_uncertain_losses(self, losses: Sequence[Loss]) -> str:
+    def format_uncertain_losses(self, losses: Sequence[OpenLoss]) -> str:
         """Explain why each loss is not restored by default, and how to restore it anyway."""
-        return screen.lines(
+        return screen.join_lines(
             *(
-                screen.suggestion(
-                    f"{loss_screen.remark(loss)}\nTo restore it anyway, run:",
+                screen.format_suggestion(
+                    f"{loss_screen.format_note(loss)}\nTo restore it anyway, run:",
                     self.build_command(loss),
                 )
                 for loss in losses
             )
         )
 
-    def format_warnings(self, offer: Offer | None = None) -> str:
+    def format_warnings(self, offer: RestoreOffer | None = None) -> str:
         """Return the faults and notes of the backup."""
         notes = [*self.status.notes]
         if offer and offer.earlier:
-            earlier = units.counted(len(offer.earlier), "earlier deletion")
+            earlier = units.pluralize(len(offer.earlier), "earlier deletion")
             notes.append(f"{earlier} raised no alert either. Use --json to list all.")
-        faults = loss_screen.faults_text(self.status.faults, "warning")
-        return screen.sections(faults, loss_screen.notes_text(notes))
+        faults = loss_screen.format_faults(self.status.faults, "warning")
+        return screen.join_sections(faults, loss_screen.format_notes(notes))
 
-    def to_dict(self, offer: Offer) -> dict[str, object]:
+    def to_dict(self, offer: RestoreOffer) -> dict[str, object]:
         """Convert the losses and the backup's warnings to a JSON-serializable dict."""
         status = self.status
         losses = [
-            loss_screen.values(loss, status.advice, self.options)
+            loss_screen.loss_to_dict(loss, status.advice, self.options)
             for loss in (*offer.earlier, *offer.losses)
         ]
         warning_fields = {
@@ -79,7 +79,7 @@ class Listing:
         }
         return {"store": status.advice.store, "losses": losses, **warning_fields}
 
-    def print_without_restoring(self, output: Output, offer: Offer) -> int:
+    def print_without_restoring(self, output: Output, offer: RestoreOffer) -> int:
         """Print the command for each loss, and why nothing was restored; return the exit code."""
         error = offer.refusal
         assert error is not None  # noqa: S101  otherwise all data is restored
@@ -88,12 +88,14 @@ class Listing:
             output.info("")
         # Do not report a list of losses or an unsupported backup mode as an error.
         if not output.json and (offer.losses or error.code == "archive.foreign"):
-            output.info(_explained(error))
+            output.info(_format_error_as_prose(error))
         else:
             output.error(error, self.to_dict(offer))
         return error.exit_status
 
-    def print_dry_run(self, output: Output, offer: Offer, point: Mapping[str, object]) -> None:
+    def print_dry_run(
+        self, output: Output, offer: RestoreOffer, point: Mapping[str, object]
+    ) -> None:
         """Print the losses as the result of a dry run. `point` has further fields for JSON."""
         error = offer.refusal
         assert error is not None  # noqa: S101  otherwise all data would be restored
@@ -102,33 +104,35 @@ class Listing:
             output.error(error, {**point, **self.to_dict(offer)})
             return
         if offer.losses:
-            advice = screen.paragraph("To restore a loss, run its command without --dry-run.")
+            advice = screen.wrap_paragraph("To restore a loss, run its command without --dry-run.")
         else:
-            advice = _explained(error, "without --dry-run, this command fails: ")
+            advice = _format_error_as_prose(error, "without --dry-run, this command fails: ")
         output.text(
-            screen.sections(self.format_losses(offer), screen.lines(screen.DRY_RUN, advice))
+            screen.join_sections(
+                self.format_losses(offer), screen.join_lines(screen.DRY_RUN_MESSAGE, advice)
+            )
         )
 
     def select_losses(
-        self, output: Output, offer: Offer, *, is_dry_run: bool = False
-    ) -> list[Loss]:
+        self, output: Output, offer: RestoreOffer, *, is_dry_run: bool = False
+    ) -> list[OpenLoss]:
         """Show the losses and return the selected ones, prompting the user if necessary.
 
         Raises:
             CancelledError: `usage.not_agreed`: none was chosen, and this is not a dry run.
         """
         certain_losses = [loss for loss in offer.losses if loss.is_certain]
-        if 0 < len(certain_losses) <= MOST_IN_TURN:
+        if 0 < len(certain_losses) <= MAX_AUTO_SELECTED_LOSSES:
             uncertain = self.format_uncertain_losses(
                 [loss for loss in offer.losses if not loss.is_certain]
             )
-            text = screen.sections(
-                _overview(offer, certain_losses), uncertain, self.format_warnings(offer)
+            text = screen.join_sections(
+                _format_overview(offer, certain_losses), uncertain, self.format_warnings(offer)
             )
             output.text(f"{text}\n", err=True)
             return certain_losses
-        text = screen.sections(
-            _overview(offer, offer.losses, is_numbered=True), self.format_warnings(offer)
+        text = screen.join_sections(
+            _format_overview(offer, offer.losses, is_numbered=True), self.format_warnings(offer)
         )
         output.text(f"{text}\n", err=True)
         is_all = len(offer.default) == len(offer.losses) > 1
@@ -149,30 +153,36 @@ class Listing:
         return [offer.losses[number - 1] for number in numbers]
 
 
-def _overview(offer: Offer, annotated_losses: Sequence[Loss], *, is_numbered: bool = False) -> str:
+def _format_overview(
+    offer: RestoreOffer, annotated_losses: Sequence[OpenLoss], *, is_numbered: bool = False
+) -> str:
     """Format the headline, the table of losses, and notes on the given losses."""
     certain_losses = [loss for loss in offer.losses if loss.is_certain]
     if not offer.losses:
-        headline = screen.headline("No lost jobs found")
+        headline = screen.format_headline("No lost jobs found")
     elif not certain_losses:
-        headline = screen.headline("Redis may have lost jobs", "yellow")
+        headline = screen.format_headline("Redis may have lost jobs", "yellow")
     elif any(loss.jobs is None for loss in certain_losses):
-        headline = screen.headline("Redis has lost data that the backup contains", "red")
+        headline = screen.format_headline("Redis has lost data that the backup contains", "red")
     else:
-        jobs = units.counted(sum(loss.jobs or 0 for loss in certain_losses), "unfinished job")
-        headline = screen.headline(f"Redis has lost {jobs}", "red")
-    return screen.sections(
+        jobs = units.pluralize(sum(loss.jobs or 0 for loss in certain_losses), "unfinished job")
+        headline = screen.format_headline(f"Redis has lost {jobs}", "red")
+    return screen.join_sections(
         headline,
-        loss_screen.table(offer.losses, is_numbered=is_numbered),
-        screen.lines(*(screen.paragraph(loss_screen.remark(loss)) for loss in annotated_losses)),
+        loss_screen.format_table(offer.losses, is_numbered=is_numbered),
+        screen.join_lines(
+            *(screen.wrap_paragraph(loss_screen.format_note(loss)) for loss in annotated_losses)
+        ),
     )
 
 
-def _explained(error: SturdisError, prefix: str = "") -> str:
+def _format_error_as_prose(error: SturdisError, prefix: str = "") -> str:
     """Format an error as plain sentences, with passwords redacted."""
-    reason = without_passwords(f"{prefix}{error.what}: {error.why}")
-    steps = units.capitalized(without_passwords(error.do, keep_users=True))
-    return screen.lines(screen.paragraph(loss_screen.sentence(reason)), screen.advice(steps))
+    reason = redact_passwords(f"{prefix}{error.what}: {error.why}")
+    steps = units.capitalize(redact_passwords(error.do, keep_users=True))
+    return screen.join_lines(
+        screen.wrap_paragraph(loss_screen.format_sentence(reason)), screen.format_advice(steps)
+    )
 
 
 def parse_choice(answer: str, count: int) -> list[int]:

@@ -11,35 +11,44 @@ from click.core import ParameterSource
 
 from sturdis.access.local import clock
 from sturdis.cli.restore import replace as restore_replace
-from sturdis.cli.restore.restore_options import Typed
+from sturdis.cli.restore.restore_options import RestoreOptions
 from sturdis.cli.shared import in_cluster, screen
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.options import (
+    connection_options,
     dry_run_option,
     json_option,
     key_option,
-    loading_server_option,
-    reach_options,
+    server_binary_option,
     store_argument,
     yes_option,
 )
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import show_copying, spinner
-from sturdis.cli.shared.targets import TargetCommand, refuse_addresses, several_targets
+from sturdis.cli.shared.progress import show_copy_progress, spinner
+from sturdis.cli.shared.targets import (
+    TargetCommand,
+    multiple_targets_error,
+    reject_address_like_args,
+)
 from sturdis.errors import OK, SturdisError, UsageError
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
-    from sturdis.cli.restore.losses import Listing
-    from sturdis.cli.restore.recovery import Recovery
-    from sturdis.data.restore.plan import Wanted
-    from sturdis.data.restore.points import Resolved
-    from sturdis.data.restore.run import Destination, Restored
+    from sturdis.cli.restore.losses import LossListView
+    from sturdis.cli.restore.recovery import QueueRestoreSession
+    from sturdis.data.restore.plan import RequestedPoint
+    from sturdis.data.restore.points import ResolvedPoint
+    from sturdis.data.restore.run import RestoreDestination, RestoreResult
 
 _QUEUE_OPTIONS = ("include_removed", "new_ids", "rerun_active", "again", "release", "only")
 
-_ONLY_QUEUES = ("archive.foreign", "target.in_use", "target.not_allowed", "target.refused")
+_NO_FULL_RESTORE_CODES = (
+    "archive.foreign",
+    "target.in_use",
+    "target.not_allowed",
+    "target.refused",
+)
 """Error codes that rule out a restore of all data, but still allow restoring lost jobs."""
 
 
@@ -119,13 +128,13 @@ _ONLY_QUEUES = ("archive.foreign", "target.in_use", "target.not_allowed", "targe
     default=None,
     help="Pause the restored queues (default: only if a job may have run already).",
 )
-@loading_server_option
-@restore_replace.option
+@server_binary_option
+@restore_replace.replace_option
 @dry_run_option
 @yes_option
 @in_cluster.cluster_options
 @key_option
-@reach_options
+@connection_options
 @json_option
 @store_argument
 @click.pass_obj
@@ -146,34 +155,34 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
 
     ctx = click.get_current_context()
     if target is not None and place is not None:
-        raise several_targets(ctx)
+        raise multiple_targets_error(ctx)
     is_server = target is not None or "://" in (place or "")
     place, reach = place if target is None else target, options.pop("reach")
     # Cached, since it may warn, and ask for the password.
     request = cache(lambda: reach.server(output, place, "restore", options["store"]))
-    opts = Typed(place=place, is_server=is_server, target=request, **options)
+    opts = RestoreOptions(place=place, is_server=is_server, target=request, **options)
     requested_point = plan.parse_moment(opts.moment, clock.now_ms())
     has_point = ctx.get_parameter_source("moment") is ParameterSource.COMMANDLINE
     if opts.loss:
-        _refuse_with_loss(opts, has_point=has_point)
-        return _recovery(output, opts).restore_requested_losses()
+        _validate_loss_options(opts, has_point=has_point)
+        return _make_queue_restorer(output, opts).restore_requested_losses()
     if opts.queue or opts.all_queues:
-        return _recovery(output, opts).restore_queues(requested_point)
+        return _make_queue_restorer(output, opts).restore_queues(requested_point)
     if is_server and not (has_point or opts.replace):
         return _restore_all_or_losses(output, opts)
-    if error := _needs_queue(opts):
+    if error := _queue_required_error(opts):
         raise error
     _require_destination(opts)
     return _restore_all(output, opts, requested_point)
 
 
-def _recovery(output: Output, opts: Typed) -> "Recovery":
-    from sturdis.cli.restore.recovery import Recovery
+def _make_queue_restorer(output: Output, opts: RestoreOptions) -> "QueueRestoreSession":
+    from sturdis.cli.restore.recovery import QueueRestoreSession
 
-    return Recovery(output, opts)
+    return QueueRestoreSession(output, opts)
 
 
-def _refuse_with_loss(opts: Typed, *, has_point: bool) -> None:
+def _validate_loss_options(opts: RestoreOptions, *, has_point: bool) -> None:
     conflicts = {
         "--to": has_point,
         "--queue": opts.queue,
@@ -198,7 +207,7 @@ def _refuse_with_loss(opts: Typed, *, has_point: bool) -> None:
         )
 
 
-def _needs_queue(opts: Typed) -> UsageError | None:
+def _queue_required_error(opts: RestoreOptions) -> UsageError | None:
     """Return an error if a given option is not valid for a full restore, or None."""
     unused = [name for name in _QUEUE_OPTIONS if getattr(opts, name)]
     if not unused:
@@ -212,7 +221,7 @@ def _needs_queue(opts: Typed) -> UsageError | None:
     )
 
 
-def _restore_all_or_losses(output: Output, opts: Typed) -> int:
+def _restore_all_or_losses(output: Output, opts: RestoreOptions) -> int:
     """Run a full restore into an empty server, or offer to restore individual losses.
 
     Losses are offered if a full restore is not possible or there is no data to restore.
@@ -220,34 +229,42 @@ def _restore_all_or_losses(output: Output, opts: Typed) -> int:
     from sturdis.data.restore import plan
     from sturdis.data.restore.queues import offer
 
-    destination = _needs_queue(opts) or _destination(opts)
+    destination = _queue_required_error(opts) or _resolve_destination(opts)
     latest = None
     if isinstance(destination, SturdisError):
-        listing = _listing(output, opts, destination)
-        loss_offer = offer.plan(listing.status, destination, is_agreed=opts.yes)
+        listing = _find_losses(output, opts, destination)
+        loss_offer = offer.build_offer(listing.status, destination, is_agreed=opts.yes)
     else:
-        with _staged(output, opts, plan.Latest(), destination) as (restored, resolved, finish):
-            latest = _point_values(opts, restored, resolved)
+        with _stage_restore(output, opts, plan.Latest(), destination) as (
+            restored,
+            resolved,
+            finish,
+        ):
+            latest = _point_to_dict(opts, restored, resolved)
             if restored.keys or restored.libraries:
                 return finish()
-            listing = _listing(output, opts, None)
-            loss_offer = offer.plan(listing.status, None, is_agreed=opts.yes)
+            listing = _find_losses(output, opts, None)
+            loss_offer = offer.build_offer(listing.status, None, is_agreed=opts.yes)
             if loss_offer.refusal is None:
                 if loss_offer.losses:
                     output.info(listing.format_losses(loss_offer) + "\n")
                 return finish()
-    if not loss_offer.losses or opts.yes or output.json or not cli_output.can_ask():
+    if not loss_offer.losses or opts.yes or output.json or not cli_output.can_prompt():
         if not opts.dry_run:
             return listing.print_without_restoring(output, loss_offer)
         if output.json and latest is None:
-            latest = _latest_point_values(output, opts)
+            latest = _latest_point_to_dict(output, opts)
         listing.print_dry_run(output, loss_offer, latest or {})
         return OK
     selected_losses = listing.select_losses(output, loss_offer, is_dry_run=opts.dry_run)
-    return _recovery(output, opts).restore_losses(selected_losses) if selected_losses else OK
+    return (
+        _make_queue_restorer(output, opts).restore_losses(selected_losses)
+        if selected_losses
+        else OK
+    )
 
 
-def _latest_point_values(output: Output, opts: Typed) -> dict[str, object]:
+def _latest_point_to_dict(output: Output, opts: RestoreOptions) -> dict[str, object]:
     """Return the latest restore point for dry-run JSON, or an empty dict if loading fails."""
     from sturdis.data.archive.stores.opening import open_store
     from sturdis.data.archive.stream.damage import recording_damage
@@ -255,9 +272,9 @@ def _latest_point_values(output: Output, opts: Typed) -> dict[str, object]:
 
     try:
         with recording_damage(open_store(opts.store)):
-            resolved = _resolve(output, opts, plan.Latest())
+            resolved = _resolve_restore_point(output, opts, plan.Latest())
             request = run.RestoreRequest(opts.store, resolved.point, opts.server, opts.pause)
-            return _point_values(opts, run.look(request, show_copying), resolved)
+            return _point_to_dict(opts, run.preview_restore(request, show_copy_progress), resolved)
     except SturdisError as error:
         # Single queues may still be restorable, so the list of losses is worth printing.
         if error.code != "archive.foreign":  # a backup in export mode has no such point
@@ -265,43 +282,47 @@ def _latest_point_values(output: Output, opts: Typed) -> dict[str, object]:
         return {}
 
 
-def _destination(opts: Typed) -> "Destination | SturdisError":
+def _resolve_destination(opts: RestoreOptions) -> "RestoreDestination | SturdisError":
     """Return the destination for a full restore, or the error that prevents one."""
     from sturdis.data.archive import segments
     from sturdis.data.archive.stores.opening import open_store
     from sturdis.data.restore import run
 
     try:
-        segments.chains(open_store(opts.store))
-        return run.destination(opts.target())
+        segments.load_chains(open_store(opts.store))
+        return run.check_destination(opts.target())
     except SturdisError as error:
-        if error.code not in _ONLY_QUEUES:
+        if error.code not in _NO_FULL_RESTORE_CODES:
             raise
         return error
 
 
-def _listing(output: Output, opts: Typed, original_error: SturdisError | None) -> "Listing":
+def _find_losses(
+    output: Output, opts: RestoreOptions, original_error: SturdisError | None
+) -> "LossListView":
     """Find the losses, falling back to the original error if they cannot be listed."""
     from sturdis.access.connect.server import at_address
-    from sturdis.cli.restore.losses import Listing
-    from sturdis.data.archive.advice import Advice
+    from sturdis.cli.restore.losses import LossListView
+    from sturdis.data.archive.advice import BackupCommandBuilder
     from sturdis.data.archive.kinds import open_backup
 
     try:
         server = at_address(opts.target())
         with spinner("Looking for lost jobs"):
             status = open_backup(opts.store).status(
-                server, Advice.from_server(opts.store, server), "restore"
+                server, BackupCommandBuilder.from_server(opts.store, server), "restore"
             )
     except SturdisError as error:
         if original_error is None or original_error.code == "archive.foreign":
             raise
         output.warning(f"cannot list the losses: {error.what}")
         raise original_error from error
-    return Listing(status, opts.to_rerun_args())
+    return LossListView(status, opts.to_rerun_args())
 
 
-def _resolve(output: Output, opts: Typed, requested_point: "Wanted") -> "Resolved":
+def _resolve_restore_point(
+    output: Output, opts: RestoreOptions, requested_point: "RequestedPoint"
+) -> "ResolvedPoint":
     """Resolve the restore point for a full restore."""
     from msgspec.structs import replace
 
@@ -311,25 +332,25 @@ def _resolve(output: Output, opts: Typed, requested_point: "Wanted") -> "Resolve
     from sturdis.data.restore import points, run
 
     store = open_store(opts.store)
-    chains = segments.chains(store)
-    points.refuse_time_of_day(store, chains, opts.moment)
-    deleted_jobs = run.flush_check(opts.store, opts.server, show_copying)
+    chains = segments.load_chains(store)
+    points.reject_time_of_day(store, chains, opts.moment)
+    deleted_jobs = run.make_flush_checker(opts.store, opts.server, show_copy_progress)
     try:
         resolved = points.resolve(
             store,
             chains,
             wanted=requested_point,
             queues=(),
-            tell=show_copying,
+            tell=show_copy_progress,
             deleted_jobs=deleted_jobs,
         )
     except points.AmbiguousError as error:
-        resolved = point.ask_which(output, error, yes=opts.yes)
-    point.name_other_flushes(output, resolved)
+        resolved = point.prompt_for_deletion(output, error, yes=opts.yes)
+    point.warn_about_other_flushes(output, resolved)
     if resolved.doubt:
         output.warning(resolved.doubt)
-    point.warn_of_future(output, resolved.point, "this is the same as --to latest")
-    if earlier := points.shrinkage_before(store, chains, resolved.point):
+    point.warn_if_in_future(output, resolved.point, "this is the same as --to latest")
+    if earlier := points.find_earlier_key_loss(store, chains, resolved.point):
         output.warning(
             f"an earlier restore point has far more data: {earlier}",
             do=f"to restore that point, pass --to {earlier.position}",
@@ -338,7 +359,7 @@ def _resolve(output: Output, opts: Typed, requested_point: "Wanted") -> "Resolve
     return resolved
 
 
-def _require_destination(opts: Typed) -> None:
+def _require_destination(opts: RestoreOptions) -> None:
     if opts.replace and not opts.is_server:
         raise UsageError(
             "usage",
@@ -355,39 +376,44 @@ def _require_destination(opts: Typed) -> None:
             "--dry-run",
         )
     if opts.place is not None and not opts.is_server:
-        refuse_addresses([opts.place])
+        reject_address_like_args([opts.place])
 
 
-def _restore_all(output: Output, opts: Typed, requested_point: "Wanted") -> int:
+def _restore_all(output: Output, opts: RestoreOptions, requested_point: "RequestedPoint") -> int:
     from sturdis.cli.restore import point
     from sturdis.data.archive.stores.opening import open_store
     from sturdis.data.archive.stream.damage import recording_damage
     from sturdis.data.restore import run
 
     if opts.is_server and not opts.replace:
-        with _staged(output, opts, requested_point) as (_restored, _resolved, finish):
+        with _stage_restore(output, opts, requested_point) as (_restored, _resolved, finish):
             return finish()
     with recording_damage(open_store(opts.store)):
-        resolved = _resolve(output, opts, requested_point)
+        resolved = _resolve_restore_point(output, opts, requested_point)
         request = run.RestoreRequest(opts.store, resolved.point, opts.server, opts.pause)
 
-        def describe(planned: "Restored") -> str:
-            return point.text(planned, opts.store, resolved)
+        def describe(planned: "RestoreResult") -> str:
+            return point.format_plan(planned, opts.store, resolved)
 
         if opts.replace:
             choices = {"yes": opts.yes, "dry_run": opts.dry_run}
             restore_replace.run(output, request, opts.target(), describe, **choices)
         elif opts.dry_run or opts.place is None:
-            _print(output, opts, run.look(request, show_copying), resolved)
+            _print_result(output, opts, run.preview_restore(request, show_copy_progress), resolved)
         else:
-            _print(output, opts, run.restore(request, Path(opts.place), show_copying), resolved)
+            _print_result(
+                output, opts, run.restore(request, Path(opts.place), show_copy_progress), resolved
+            )
     return OK
 
 
 @contextmanager
-def _staged(
-    output: Output, opts: Typed, requested_point: "Wanted", destination: "Destination | None" = None
-) -> Iterator[tuple["Restored", "Resolved", Callable[[], int]]]:
+def _stage_restore(
+    output: Output,
+    opts: RestoreOptions,
+    requested_point: "RequestedPoint",
+    destination: "RestoreDestination | None" = None,
+) -> Iterator[tuple["RestoreResult", "ResolvedPoint", Callable[[], int]]]:
     """Stage a full restore without writing to the destination.
 
     Yield the staged data, its restore point, and a callback that confirms and writes it.
@@ -399,48 +425,54 @@ def _staged(
 
     def finish() -> int:
         if not opts.dry_run:
-            output.text(point.text(restored, opts.store, resolved) + "\n", err=True)
+            output.text(point.format_plan(restored, opts.store, resolved) + "\n", err=True)
             into_args = ("--into", str(opts.place))
-            rerun_command = PLAIN.sturdis(
+            rerun_command = DEFAULT_COMMANDS.sturdis(
                 "restore", opts.store, "--to", opts.moment, *into_args, "--yes"
             )
             advice = f"to restore without being asked, run:\n  {rerun_command}"
-            cli_output.ask(
+            cli_output.confirm(
                 "Restore this data?", yes=opts.yes, refused="nothing was written", do=advice
             )
             write()
-        _print(output, opts, restored, resolved)
+        _print_result(output, opts, restored, resolved)
         return OK
 
     with recording_damage(open_store(opts.store)):
-        resolved = _resolve(output, opts, requested_point)
+        resolved = _resolve_restore_point(output, opts, requested_point)
         request = run.RestoreRequest(opts.store, resolved.point, opts.server, opts.pause)
-        destination = destination or run.destination(opts.target())
-        with run.staged(request, destination, show_copying) as (restored, write):
+        destination = destination or run.check_destination(opts.target())
+        with run.stage_restore(request, destination, show_copy_progress) as (restored, write):
             yield restored, resolved, finish
 
 
-def _point_values(opts: Typed, restored: "Restored", resolved: "Resolved") -> dict[str, object]:
+def _point_to_dict(
+    opts: RestoreOptions, restored: "RestoreResult", resolved: "ResolvedPoint"
+) -> dict[str, object]:
     from msgspec.structs import replace
 
     from sturdis.cli.restore import point
 
     result = replace(restored, place="") if opts.dry_run else restored
-    return point.values(result, resolved, opts.store, is_server=opts.is_server)
+    return point.to_dict(result, resolved, opts.store, is_server=opts.is_server)
 
 
-def _print(output: Output, opts: Typed, restored: "Restored", resolved: "Resolved") -> None:
+def _print_result(
+    output: Output, opts: RestoreOptions, restored: "RestoreResult", resolved: "ResolvedPoint"
+) -> None:
     from sturdis.cli.restore import point
 
     if output.json:
-        output.print_json(_point_values(opts, restored, resolved))
+        output.print_json(_point_to_dict(opts, restored, resolved))
         return
     if opts.dry_run:
-        text = screen.sections(point.text(restored, opts.store, resolved), screen.DRY_RUN)
+        text = screen.join_sections(
+            point.format_plan(restored, opts.store, resolved), screen.DRY_RUN_MESSAGE
+        )
     elif opts.is_server:  # the plan was already printed before the prompt
-        text = point.result_text(restored, opts.server)
+        text = point.format_result(restored, opts.server)
     else:
-        text = point.result_text(
-            restored, opts.server, point.details(restored, opts.store, resolved)
+        text = point.format_result(
+            restored, opts.server, point.format_details(restored, opts.store, resolved)
         )
     output.text(text)

@@ -7,26 +7,26 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from sturdis.access.bullmq.rules import Policy
-from sturdis.access.connect.connected_server import Reached
+from sturdis.access.bullmq.rules import RestorePolicy
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.connect.server import at_address
 from sturdis.cli.archive import loss_screen
 from sturdis.cli.restore import point, queues
-from sturdis.cli.restore.jobs import Done
-from sturdis.cli.restore.losses import Listing
-from sturdis.cli.restore.restore_options import Typed
+from sturdis.cli.restore.jobs import RestoreOutput
+from sturdis.cli.restore.losses import LossListView
+from sturdis.cli.restore.restore_options import RestoreOptions
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import CancelledError, Output
-from sturdis.cli.shared.progress import show_copying, spinner
+from sturdis.cli.shared.progress import show_copy_progress, spinner
 from sturdis.data.archive import blocked
-from sturdis.data.archive.advice import Advice
-from sturdis.data.archive.interface import Loss, Status
+from sturdis.data.archive.advice import BackupCommandBuilder
+from sturdis.data.archive.interface import BackupStatus, OpenLoss
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.restore import plan, points
 from sturdis.data.restore.queues import by_loss
-from sturdis.data.restore.queues.other_databases import left_out
-from sturdis.data.restore.queues.outcomes import Options, Request
-from sturdis.data.restore.queues.run import source_of
+from sturdis.data.restore.queues.other_databases import find_skipped_losses
+from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, QueueRestoreRequest
+from sturdis.data.restore.queues.run import create_source
 from sturdis.errors import OK, USAGE, SturdisError, TargetError, UsageError
 from sturdis.text.invocation import sturdis
 
@@ -34,24 +34,26 @@ if TYPE_CHECKING:
     from sturdis.model.bullmq.queues import Queue
 
 
-SEARCHING_AGAIN = (
+SECOND_PASS_MESSAGE = (
     "A job ID counter was evicted, so new jobs could overwrite older ones until this restore "
     "raised it. Searching the backup again for such jobs."
 )
 
 
-class Recovery:
+class QueueRestoreSession:
     """Runs the queue restores for one command, then checks for stuck jobs."""
 
-    def __init__(self, output: Output, typed: Typed) -> None:
+    def __init__(self, output: Output, typed: RestoreOptions) -> None:
         self._output, self._opts = output, typed
         self._backup = open_backup(typed.store)
-        self._source = source_of(self._backup, typed.store)
+        self._source = create_source(self._backup, typed.store)
         self._validate_options()
-        self._server = _live_server(typed, is_needed=self._source.needs_server or not typed.dry_run)
-        policy = Policy(typed.include_removed, typed.new_ids, typed.rerun_active)
-        options = Options(policy, typed.pause, typed.release or 0, typed.again)
-        self._request = Request(
+        self._server = _connect_to_master(
+            typed, is_needed=self._source.needs_server or not typed.dry_run
+        )
+        policy = RestorePolicy(typed.include_removed, typed.new_ids, typed.rerun_active)
+        options = QueueRestoreOptions(policy, typed.pause, typed.release or 0, typed.again)
+        self._request = QueueRestoreRequest(
             store=typed.store,
             queues=(),
             wanted=plan.Latest(),
@@ -59,23 +61,23 @@ class Recovery:
             only=typed.only,
             server=typed.server,
         )
-        self._affected_queues: dict[str, tuple[Reached, set[Queue]]] = {}
+        self._affected_queues: dict[str, tuple[ConnectedServer, set[Queue]]] = {}
         """The queues to check, by the address through which they were restored."""
 
-    def restore_queues(self, wanted: plan.Wanted) -> int:
+    def restore_queues(self, wanted: plan.RequestedPoint) -> int:
         """Restore the queues selected by `--queue` or `--all-queues` and return the exit code."""
         output, opts, source = self._output, self._opts, self._source
         request = replace(self._request, wanted=wanted)
         with self._restore_context():
             request = source.prepare(request, opts.moment, self._server, output.warning)
-            point.warn_of_future(output, wanted, "nothing was deleted after it")
+            point.warn_if_in_future(output, wanted, "nothing was deleted after it")
             if opts.queue:
-                names = source.look_up(opts.queue, opts.server, show_copying)
+                names = source.look_up(opts.queue, opts.server, show_copy_progress)
                 request = replace(request, queues=names)
             try:
                 result = self._recover(request, self._server)
             except points.AmbiguousError as error:
-                selection = point.ask_which(output, error, yes=opts.yes)
+                selection = point.prompt_for_deletion(output, error, yes=opts.yes)
                 result = self._recover(
                     replace(request, wanted=selection.point, only=True), self._server
                 )
@@ -85,15 +87,19 @@ class Recovery:
     def restore_requested_losses(self) -> int:
         """Restore the losses that `--loss` selects, and return the exit code."""
         opts, server = self._opts, self._server
-        advice = Advice.from_server(opts.store, server) if server else Advice(opts.store)
+        advice = (
+            BackupCommandBuilder.from_server(opts.store, server)
+            if server
+            else BackupCommandBuilder(opts.store)
+        )
         with spinner("Looking for lost jobs"):
             status = self._backup.status(server, advice)
             # The search for deletions that raise no alert is slow, and stops at any damaged file.
-            ids = (name for name in opts.loss if name != by_loss.ALL)
+            ids = (name for name in opts.loss if name != by_loss.ALL_LOSSES)
             known_losses = [*status.losses, *filter(None, [status.suspected])]
             if not all(any(loss.has_id(name) for loss in known_losses) for name in ids):
                 status = self._backup.status(server, advice, "restore")
-        if losses := by_loss.selected(status, opts.loss):
+        if losses := by_loss.select_losses(status, opts.loss):
             return self.restore_losses(losses, in_all_databases=False)
         if self._output.json:
             problems = [str(fault) for fault in status.faults]
@@ -102,7 +108,7 @@ class Recovery:
             self._output.text(self._format_no_losses(status))
         return OK
 
-    def restore_losses(self, losses: Sequence[Loss], *, in_all_databases: bool = True) -> int:
+    def restore_losses(self, losses: Sequence[OpenLoss], *, in_all_databases: bool = True) -> int:
         """Confirm and restore each loss in turn, and return the exit code.
 
         `in_all_databases` overrides a database in the address, for losses chosen from a list.
@@ -127,25 +133,32 @@ class Recovery:
         self._finish(self._results_to_dict(results))
         return status
 
-    def _restore_loss(self, loss: Loss, *, in_all_databases: bool) -> Iterator[Done]:
+    def _restore_loss(self, loss: OpenLoss, *, in_all_databases: bool) -> Iterator[RestoreOutput]:
         server, databases = self._server, {queue.db or 0 for queue in loss.queues}
         if server and in_all_databases and databases != {server.address.db}:
             server = server.without_db()
         with self._restore_context():
-            request = by_loss.request_for(loss, self._request)
+            request = by_loss.build_loss_request(loss, self._request)
             request = self._source.prepare(request, loss.point, server, self._output.warning)
             result = self._recover(request, server, loss)
             yield result
             if result.needs_second_pass:
-                self._output.info(screen.sections("", screen.paragraph(SEARCHING_AGAIN)))
+                self._output.info(
+                    screen.join_sections("", screen.wrap_paragraph(SECOND_PASS_MESSAGE))
+                )
                 request = self._source.prepare(request, loss.point, server, self._output.warning)
                 second_result = self._recover(request, server, replace(loss, jobs=None))
                 if second_result.values["jobs"]:
                     yield second_result
 
-    def _recover(self, request: Request, server: Reached | None, loss: Loss | None = None) -> Done:
+    def _recover(
+        self,
+        request: QueueRestoreRequest,
+        server: ConnectedServer | None,
+        loss: OpenLoss | None = None,
+    ) -> RestoreOutput:
         output, opts = self._output, self._opts
-        find_left_out = partial(left_out, self._backup, request, server, output.warning)
+        find_left_out = partial(find_skipped_losses, self._backup, request, server, output.warning)
         result, affected = queues.recover(
             output, self._source, request, server, dry_run=opts.dry_run, yes=opts.yes,
             find_left_out=find_left_out, loss=loss,
@@ -194,16 +207,18 @@ class Recovery:
         output, stuck, gaps = self._output, list[dict[str, object]](), list[str]()
         for server, affected in self._affected_queues.values():
             check_result = self._find_stuck_jobs(server, affected)
-            stuck += map(loss_screen.stuck_values, check_result.stuck)
+            stuck += map(loss_screen.stuck_job_to_dict, check_result.stuck)
             gaps += check_result.gaps
             if check_result.stuck and not output.json:
-                problems = blocked.described(check_result.stuck, server.commands)
-                output.text("\n" + loss_screen.stuck_text(problems))
+                problems = blocked.describe_problems(check_result.stuck, server.commands)
+                output.text("\n" + loss_screen.format_stuck_jobs(problems))
         for gap in gaps:
             output.warning("it is unknown whether all parents and schedulers can run", why=gap)
         return {"stuck": stuck, "stuck_unknown": gaps}
 
-    def _find_stuck_jobs(self, server: Reached, affected: "set[Queue]") -> blocked.Checked:
+    def _find_stuck_jobs(
+        self, server: ConnectedServer, affected: "set[Queue]"
+    ) -> blocked.StuckCheckResult:
         check_result = None
         try:
             with spinner("Checking the restored queues"), server.link() as conn:
@@ -211,18 +226,18 @@ class Recovery:
                 blocked.record(self._backup.store, conn, check_result)
         except SturdisError as error:
             if check_result is None:
-                return blocked.Checked(gaps=[f"{error.what}: {error.why}"])
+                return blocked.StuckCheckResult(gaps=[f"{error.what}: {error.why}"])
             self._output.warning(
                 "cannot record the check of the queues, so `archive status` will not report it",
                 why=f"{error.what}: {error.why}",
             )
         return check_result
 
-    def _format_no_losses(self, status: Status) -> str:
-        listing = Listing(status, self._opts.to_rerun_args())
+    def _format_no_losses(self, status: BackupStatus) -> str:
+        listing = LossListView(status, self._opts.to_rerun_args())
         uncertain = [*status.losses, *filter(None, [status.suspected])]
-        return screen.sections(
-            screen.headline("No losses to restore"),
+        return screen.join_sections(
+            screen.format_headline("No losses to restore"),
             listing.format_uncertain_losses(uncertain),
             listing.format_warnings(),
         )
@@ -251,7 +266,7 @@ class Recovery:
             )
 
 
-def _live_server(opts: Typed, *, is_needed: bool) -> Reached | None:
+def _connect_to_master(opts: RestoreOptions, *, is_needed: bool) -> ConnectedServer | None:
     """Return the master that queues are restored into."""
     try:
         server = at_address(opts.target())

@@ -8,18 +8,18 @@ import click
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import show_copying
-from sturdis.model.commands import PLAIN
+from sturdis.cli.shared.progress import show_copy_progress
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text import units
 
 if TYPE_CHECKING:
     from sturdis.data.restore.replacing import Replacement
-    from sturdis.data.restore.run import Restored, RestoreRequest
+    from sturdis.data.restore.run import RestoreRequest, RestoreResult
     from sturdis.model.target import TargetRequest
 
-_TO_UNDO = "To undo this, run:"
+_UNDO_HINT = "To undo this, run:"
 
-option = click.option(
+replace_option = click.option(
     "--replace",
     is_flag=True,
     help="Replace all data on the running server that STORE is the backup of. --context implies "
@@ -31,7 +31,7 @@ def run(
     output: Output,
     request: "RestoreRequest",
     target: "TargetRequest",
-    describe: Callable[["Restored"], str],
+    describe: Callable[["RestoreResult"], str],
     *,
     yes: bool,
     dry_run: bool,
@@ -42,49 +42,65 @@ def run(
     """
     import msgspec
 
-    from sturdis.cli.restore.point import resume_text
+    from sturdis.cli.restore.point import format_resume_hint
     from sturdis.data.restore import replacing
 
     def build_command(position: str, *extra_args: str) -> str:
         target_args = ("--into", str(target.address), "--replace")
-        return PLAIN.sturdis("restore", request.store, "--to", position, *target_args, *extra_args)
+        return DEFAULT_COMMANDS.sturdis(
+            "restore", request.store, "--to", position, *target_args, *extra_args
+        )
 
     def confirm(replacement: "Replacement") -> bool:
         if not output.json:
-            text = screen.sections(describe(replacement.restored), _plan(replacement))
-            output.text(f"{text}\n\n{screen.DRY_RUN}" if dry_run else f"{text}\n", err=not dry_run)
+            text = screen.join_sections(describe(replacement.restored), _format_plan(replacement))
+            output.text(
+                f"{text}\n\n{screen.DRY_RUN_MESSAGE}" if dry_run else f"{text}\n", err=not dry_run
+            )
         if not dry_run:
             pause = {None: (), True: ("--pause",), False: ("--no-pause",)}[request.pause]
             rerun_command = build_command(replacement.restored.position, *pause, "--yes")
             advice = f"to replace the data without being asked, run:\n  {rerun_command}"
-            cli_output.ask("Replace its data?", yes=yes, refused="nothing was changed", do=advice)
+            cli_output.confirm(
+                "Replace its data?", yes=yes, refused="nothing was changed", do=advice
+            )
         return not dry_run
 
     def on_emptied(position: str) -> None:
         output.info(
-            screen.suggestion(f"The server was emptied. {_TO_UNDO}", build_command(position))
+            screen.format_suggestion(
+                f"The server was emptied. {_UNDO_HINT}", build_command(position)
+            )
         )
 
     result = replacing.replace_data(
-        request, target, agree=confirm, tell=show_copying, on_undo=on_emptied
+        request, target, agree=confirm, tell=show_copy_progress, on_undo=on_emptied
     )
     if output.json:
         values = msgspec.to_builtins(result)
         location_fields = {"target": result.restored.place, "store": request.store}
         output.print_json(values.pop("restored") | values | location_fields)
     elif not dry_run:
-        keys = units.counted(result.restored.keys, "key")
+        keys = units.pluralize(result.restored.keys, "key")
         undo = (
-            "" if result.undo is None else screen.suggestion(_TO_UNDO, build_command(result.undo))
+            ""
+            if result.undo is None
+            else screen.format_suggestion(_UNDO_HINT, build_command(result.undo))
         )
-        headline = screen.headline(f"Restored {keys} as of {result.restored.position}", "green")
-        output.text(screen.sections(headline, screen.lines(resume_text(result.restored), undo)))
+        headline = screen.format_headline(
+            f"Restored {keys} as of {result.restored.position}", "green"
+        )
+        output.text(
+            screen.join_sections(
+                headline, screen.join_lines(format_resume_hint(result.restored), undo)
+            )
+        )
 
 
-def _plan(replacement: "Replacement") -> str:
+def _format_plan(replacement: "Replacement") -> str:
     if not replacement.replaced_keys:
-        return screen.paragraph("The server is empty, so nothing is replaced.")
-    keys = units.counted(replacement.replaced_keys, "key")
+        return screen.wrap_paragraph("The server is empty, so nothing is replaced.")
+    keys = units.pluralize(replacement.replaced_keys, "key")
     lines = [
         (
             f"This replaces all data on the server ({keys}), "
@@ -97,4 +113,4 @@ def _plan(replacement: "Replacement") -> str:
             "The server is empty while the keys are copied, because the old and the new data "
             "do not both fit in maxmemory."
         )
-    return screen.paragraph("\n".join(lines))
+    return screen.wrap_paragraph("\n".join(lines))

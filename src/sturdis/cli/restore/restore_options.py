@@ -4,14 +4,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from sturdis.model.commands import option_words
+from sturdis.model.commands import options_to_args
 
 if TYPE_CHECKING:
     from sturdis.model.target import TargetRequest
 
 
 @dataclass(frozen=True, kw_only=True)
-class Typed:
+class RestoreOptions:
     """The parsed options of `restore`."""
 
     store: str
@@ -48,5 +48,5 @@ class Typed:
             "--dry-run": self.dry_run,
             "--yes": self.yes,
         }
-        values = option_words({"--release": str(self.release or ""), "--server": self.server})
+        values = options_to_args({"--release": str(self.release or ""), "--server": self.server})
         return [*values, *(flag for flag, is_set in flags.items() if is_set)]

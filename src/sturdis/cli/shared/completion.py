@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 
 Completer = Callable[[click.Context, click.Parameter, str], list[str]]
 
-VARIABLE = "_STURDIS_COMPLETE"
+COMPLETE_ENV_VAR = "_STURDIS_COMPLETE"
 """The completion scripts set this environment variable when they run Sturdis."""
 
 _PATH_PLACEHOLDERS = {"DIR", "DIR|ADDRESS", "FILE", "PATH", "STORE", "[STORE]"}
 
 
-class _PathText(click.types.StringParamType):
+class _PathParamType(click.types.StringParamType):
     def shell_complete(
         self, _ctx: click.Context, _param: click.Parameter, incomplete: str
     ) -> "list[CompletionItem]":
@@ -32,14 +32,14 @@ class _PathText(click.types.StringParamType):
         return [CompletionItem(incomplete, type="file")]
 
 
-def offer_paths(parameters: Iterable[click.Parameter]) -> None:
+def enable_path_completion(parameters: Iterable[click.Parameter]) -> None:
     """Enable filename completion for string parameters whose metavar denotes a path."""
     for parameter in parameters:
         if parameter.type is click.STRING and parameter.metavar in _PATH_PLACEHOLDERS:
-            parameter.type = _PathText()
+            parameter.type = _PathParamType()
 
 
-def _completer(names: Callable[[click.Context], Iterable[str]]) -> Completer:
+def _make_completer(names: Callable[[click.Context], Iterable[str]]) -> Completer:
     """Return a click completer that filters the result of `names` by the typed prefix."""
 
     def complete(ctx: click.Context, _parameter: click.Parameter, prefix: str) -> list[str]:
@@ -51,27 +51,27 @@ def _completer(names: Callable[[click.Context], Iterable[str]]) -> Completer:
     return complete
 
 
-def _drills(_ctx: click.Context) -> Iterable[str]:
+def _list_drills(_ctx: click.Context) -> Iterable[str]:
     from sturdis.drill import scenario_files
 
-    return (path.stem for path in scenario_files.FOLDER.glob("*.yaml"))
+    return (path.stem for path in scenario_files.SCENARIOS_DIR.glob("*.yaml"))
 
 
-def _environments(ctx: click.Context) -> Iterable[str]:
+def _list_environments(ctx: click.Context) -> Iterable[str]:
     from sturdis.model.spec import load
 
     spec_file = ctx.params.get("spec_file")
-    if str(spec_file) == load.STDIN:
+    if str(spec_file) == load.STDIN_PATH:
         return ()
     return load.load_spec_file(Path(spec_file) if spec_file else None).environments
 
 
-def _contexts(_ctx: click.Context) -> Iterable[str]:
+def _list_contexts(_ctx: click.Context) -> Iterable[str]:
     from sturdis.access.kubernetes import kubeconfig
 
-    return kubeconfig.contexts()
+    return kubeconfig.list_contexts()
 
 
-drills = _completer(_drills)
-environments = _completer(_environments)
-contexts = _completer(_contexts)
+complete_drills = _make_completer(_list_drills)
+complete_environments = _make_completer(_list_environments)
+complete_contexts = _make_completer(_list_contexts)

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from sturdis.cli.shared.output import Output
 
 
-class Cost(NamedTuple):
+class CommandCost(NamedTuple):
     """Upper estimate of the Redis commands a subcommand sends, verified by a test."""
 
     fixed: int
@@ -15,22 +15,22 @@ class Cost(NamedTuple):
     """Commands per key on the server, or 0 unless the subcommand reads every job."""
 
 
-COSTS: Mapping[str, Cost] = {
-    "verify": Cost(400, 50),
-    "doctor": Cost(700, 500),
-    "advise": Cost(500, 100),
-    "probe": Cost(100, 200),
-    "queues": Cost(50, 50),
-    "queues check": Cost(100, 100, 3),
-    "queues repair": Cost(100, 100, 3),
-    "queues memory": Cost(100, 150, 6),
-    "queues export": Cost(100, 100, 4),
-    "queues find": Cost(100, 50, 4),
-    "queues clean": Cost(100, 500, 6),
+COSTS: Mapping[str, CommandCost] = {
+    "verify": CommandCost(400, 50),
+    "doctor": CommandCost(700, 500),
+    "advise": CommandCost(500, 100),
+    "probe": CommandCost(100, 200),
+    "queues": CommandCost(50, 50),
+    "queues check": CommandCost(100, 100, 3),
+    "queues repair": CommandCost(100, 100, 3),
+    "queues memory": CommandCost(100, 150, 6),
+    "queues export": CommandCost(100, 100, 4),
+    "queues find": CommandCost(100, 50, 4),
+    "queues clean": CommandCost(100, 500, 6),
 }
 """Cost per subcommand. Unlisted subcommands send only a few commands per job."""
 
-KEYS_A_STEP = 1_000
+KEYS_PER_SCAN = 1_000
 """Keys covered by one SCAN call."""
 
 
@@ -39,7 +39,7 @@ def describe(provider: str, verb: str, keys: int | None) -> str | None:
     cost = COSTS.get(verb)
     if cost is None:
         return None
-    commands = cost.fixed + (cost.per_key + 2 / KEYS_A_STEP) * (keys or 0)
+    commands = cost.fixed + (cost.per_key + 2 / KEYS_PER_SCAN) * (keys or 0)
     variable_cost = f"{cost.per_queue} per queue"
     if keys is None and cost.per_key:
         variable_cost += f" and {cost.per_key:g} per key"
@@ -49,7 +49,7 @@ def describe(provider: str, verb: str, keys: int | None) -> str | None:
     )
 
 
-def announcer(output: Output, verb: Sequence[str]) -> Callable[[str, int | None], None]:
+def make_cost_reporter(output: Output, verb: Sequence[str]) -> Callable[[str, int | None], None]:
     """Return a callback that takes the provider and key count, and prints the cost once."""
     is_printed = False
 

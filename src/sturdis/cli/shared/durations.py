@@ -38,7 +38,7 @@ class Days(Seconds):
     unit_seconds = 86_400.0
 
 
-def unix_time(text: str) -> float:
+def parse_timestamp(text: str) -> float:
     """Convert an ISO 8601 time to Unix seconds, requiring a time zone to avoid ambiguity."""
     from datetime import datetime
 

@@ -4,20 +4,20 @@ import os
 from collections.abc import Sequence
 
 from sturdis.access.local import clock
-from sturdis.cli.shared.output import Output, can_ask
-from sturdis.model.target import ALLOW_EVICTION_VARIABLE, SWITCH, EvictionRisk
+from sturdis.cli.shared.output import Output, can_prompt
+from sturdis.model.target import ALLOW_EVICTION_ENV_VAR, BOOLEAN_ENV_VALUES, EvictionRisk
 
-BULK_READS = frozenset((
+BULK_READ_COMMANDS = frozenset((
     "archive missing", "archive run", "doctor", "migrate", "queues check", "queues clean",
     "queues export", "queues find", "queues memory", "queues promote", "queues remove",
     "queues repair", "queues retry", "restore", "verify", "watch",
 ))  # fmt: skip
 """The commands that may read many keys. Only these print the warning."""
 
-NEVER_STOPPED = frozenset(("cli", "connect", "copy"))
+EXEMPT_COMMANDS = frozenset(("cli", "connect", "copy"))
 """The commands that read no queues. `cli` is also how the user raises maxmemory."""
 
-CANCEL_SECONDS = 5
+CANCEL_DELAY_SECONDS = 5
 """How long a command in a terminal waits after the warning, so that the user can cancel it."""
 
 
@@ -27,10 +27,12 @@ class EvictionGuard:
     def __init__(self, output: Output, verb: Sequence[str]) -> None:
         words = " ".join(verb).split()
         names = {" ".join(words[:1]), " ".join(words[:2])}
-        is_allowed = SWITCH.get(os.environ.get(ALLOW_EVICTION_VARIABLE, "").lower(), False)
+        is_allowed = BOOLEAN_ENV_VALUES.get(
+            os.environ.get(ALLOW_EVICTION_ENV_VAR, "").lower(), False
+        )
         self._output = output
-        self._may_stop = not is_allowed and not names & NEVER_STOPPED
-        self._may_warn = bool(names & BULK_READS)
+        self._may_stop = not is_allowed and not names & EXEMPT_COMMANDS
+        self._may_warn = bool(names & BULK_READ_COMMANDS)
 
     def __call__(self, risk: EvictionRisk) -> None:
         """Stop the command, or print the warning once.
@@ -46,6 +48,6 @@ class EvictionGuard:
         if risk.warning and self._may_warn:
             self._may_warn = False
             self._output.warning(risk.warning)
-            if can_ask():
-                self._output.info(f"Continuing in {CANCEL_SECONDS} seconds.")
-                clock.sleep(CANCEL_SECONDS)
+            if can_prompt():
+                self._output.info(f"Continuing in {CANCEL_DELAY_SECONDS} seconds.")
+                clock.sleep(CANCEL_DELAY_SECONDS)

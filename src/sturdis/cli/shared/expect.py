@@ -31,29 +31,31 @@ expect_option = click.option(
 )
 
 
-def stated(typed: Sequence[str], named: "Spec | None") -> tuple[str, ...]:
+def collect_queue_rules(typed: Sequence[str], named: "Spec | None") -> tuple[str, ...]:
     """Return the per-queue rules from the config file, followed by the `--expect` rules.
 
     The default config is used if `named` is None.
     """
     from sturdis.model.spec.load import load_rules
 
-    return *(named or load_rules()[0]).expect, *typed  # `ignore.with_spec` reports errors
+    return *(
+        named or load_rules()[0]
+    ).expect, *typed  # `ignore.collect_ignore_rules` reports errors
 
 
-def checked(output: Output, typed: Sequence[str]) -> tuple[str, ...]:
+def load_queue_rules(output: Output, typed: Sequence[str]) -> tuple[str, ...]:
     """Load per-queue rules from the default config and `--expect`, warning about errors."""
-    from sturdis.cli.shared.ignore import with_spec
+    from sturdis.cli.shared.ignore import collect_ignore_rules
     from sturdis.model.bullmq import expectations
 
-    with_spec(output, (), None)  # warns if the config is invalid
-    statements = stated(typed, None)
+    collect_ignore_rules(output, (), None)  # warns if the config is invalid
+    statements = collect_queue_rules(typed, None)
     for warning in expectations.parse(statements).check_unknown_keys():
         output.warning(warning)
     return statements
 
 
-def warn_of_misspelled(output: Output, statements: Sequence[str], result: "Diagnoses") -> None:
+def warn_about_typos(output: Output, statements: Sequence[str], result: "Diagnoses") -> None:
     """Warn about unknown rule keys and, if the scan was complete, unknown queues."""
     from sturdis.model.bullmq import expectations
 

@@ -11,18 +11,18 @@ from rich.table import Table
 from rich.text import Text
 
 from sturdis.cli.shared import terminal
-from sturdis.text.units import human_bytes, lasting, visible
+from sturdis.text.units import escape_controls, format_duration, human_bytes
 
 if TYPE_CHECKING:
-    from sturdis.cli.shared.live import Step
+    from sturdis.cli.shared.live import ProgressStep
 
 BAR_WIDTH = 20
 
-FEWEST_BAR_COLUMNS = 70
+MIN_WIDTH_FOR_BAR = 70
 """Narrower terminals show the progress statistics without a bar."""
 
 
-class Frames:
+class FrameRenderer:
     """Measures the rate of the current step, and draws it."""
 
     def __init__(self, stream: TextIO) -> None:
@@ -36,17 +36,19 @@ class Frames:
         self._spinner = Spinner("dots" if self._is_unicode else "line", style="cyan")
         self._progress = Progress(console=self._console, auto_refresh=False, disable=True)
 
-    def draw(self, step: "Step", width: int) -> str:
+    def draw(self, step: "ProgressStep", width: int) -> str:
         """Return the line for a step, at most `width` columns wide."""
-        title = Text(visible(step.text).replace("\n", " "), no_wrap=True, overflow="ellipsis")
-        stats = Text(_figures(step, self._measure(step)))
-        has_bar = step.total > 0 and width >= FEWEST_BAR_COLUMNS
+        title = Text(
+            escape_controls(step.text).replace("\n", " "), no_wrap=True, overflow="ellipsis"
+        )
+        stats = Text(_format_stats(step, self._measure(step)))
+        has_bar = step.total > 0 and width >= MIN_WIDTH_FOR_BAR
         # Truncate the title rather than the statistics.
         reserved_width = 2 + (BAR_WIDTH + 1 if has_bar else 0) + (len(stats) + 1 if stats else 0)
         title.truncate(max(width - reserved_width, 1), overflow="ellipsis")
         cells = [self._spinner.render(self._console.get_time()), title]
         if has_bar:
-            cells.append(_bar(step))
+            cells.append(_build_bar(step))
         if stats:
             cells.append(stats)
         row = Table.grid(padding=(0, 1, 0, 0))
@@ -55,7 +57,7 @@ class Frames:
             self._console.print(row, width=width, no_wrap=True)
         return capture.get().partition("\n")[0]
 
-    def _measure(self, step: "Step") -> Task:
+    def _measure(self, step: "ProgressStep") -> Task:
         """Record a step's progress, resetting the rate if its text changes or progress drops."""
         for task in self._progress.tasks:
             if task.description != step.text or task.completed > step.done:
@@ -69,7 +71,7 @@ class Frames:
         return task
 
 
-def _bar(step: "Step") -> ProgressBar:
+def _build_bar(step: "ProgressStep") -> ProgressBar:
     return ProgressBar(
         step.total,
         step.done,
@@ -80,21 +82,21 @@ def _bar(step: "Step") -> ProgressBar:
     )
 
 
-def _figures(step: "Step", task: Task) -> str:
+def _format_stats(step: "ProgressStep", task: Task) -> str:
     """Format the progress, rate and remaining time, omitting unknown values."""
     parts = []
     if step.total:
         parts.append(f"{min(100, 100 * step.done // step.total):.0f}%")
     elif step.done and step.unit:
-        parts.append(_amount(step.done, step.unit))
+        parts.append(_format_amount(step.done, step.unit))
     if task.speed and step.unit:
-        parts.append(f"{_amount(task.speed, step.unit)}/s")
+        parts.append(f"{_format_amount(task.speed, step.unit)}/s")
     if step.total and task.time_remaining:
-        parts.append(f"{lasting(task.time_remaining)} left")
+        parts.append(f"{format_duration(task.time_remaining)} left")
     return ", ".join(parts)
 
 
-def _amount(number: float, unit: str) -> str:
+def _format_amount(number: float, unit: str) -> str:
     if unit == "bytes":
         return human_bytes(int(number))
     return f"{number:,.0f} {unit}" if number >= 10 else f"{number:.2g} {unit}"  # noqa: PLR2004

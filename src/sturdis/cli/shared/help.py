@@ -9,12 +9,12 @@ import click
 
 from sturdis.cli.shared import debug, suggestions
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.terminal import paint
-from sturdis.cli.shared.usage import Usage, usage_of, usages
+from sturdis.cli.shared.terminal import colorize
+from sturdis.cli.shared.usage import HelpEntry, get_command_usage, load_usage_entries
 from sturdis.errors import closest
 from sturdis.text.invocation import sturdis
 
-TOPIC = "targets"
+TARGETS_TOPIC = "targets"
 """`sturdis help targets` explains how a command finds its server."""
 
 
@@ -22,7 +22,7 @@ class SharedOption(click.Option):
     """A connection or authentication option that is shared across commands."""
 
 
-class PrintedHelp(click.Command):
+class StyledHelpCommand(click.Command):
     """A command that prints its help through `Output`, with colored headings."""
 
     def get_help_option(self, ctx: click.Context) -> click.Option | None:
@@ -35,7 +35,7 @@ class PrintedHelp(click.Command):
     def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the usage line."""
         pieces = " ".join((ctx.command_path, *self.collect_usage_pieces(ctx)))
-        formatter.write(f"{paint('Usage:', 'green')} {pieces}\n")
+        formatter.write(f"{colorize('Usage:', 'green')} {pieces}\n")
 
 
 def _print_help(ctx: click.Context, _option: click.Parameter, is_asked: bool) -> None:
@@ -44,20 +44,20 @@ def _print_help(ctx: click.Context, _option: click.Parameter, is_asked: bool) ->
         ctx.exit()
 
 
-class FoldingCommand(PrintedHelp):
+class SturdisCommand(StyledHelpCommand):
     """A command whose help includes examples, grouped options and a link to its guide."""
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         """Add `--debug`, in the way that click adds `--help`."""
         help_option = super().get_params(ctx)[len(self.params) :]
-        return [*self.params, debug.option(), *help_option]
+        return [*self.params, debug.debug_option(), *help_option]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments. During Tab completion, parameters that take a path offer files."""
         if ctx.resilient_parsing:
-            from sturdis.cli.shared.completion import offer_paths
+            from sturdis.cli.shared.completion import enable_path_completion
 
-            offer_paths(self.params)
+            enable_path_completion(self.params)
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -68,14 +68,14 @@ class FoldingCommand(PrintedHelp):
 
     def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the description and the examples."""
-        usage = usage_of(ctx)
+        usage = get_command_usage(ctx)
         formatter.write_paragraph()
-        formatter.write_text(description(self, usage))
+        formatter.write_text(format_description(self, usage))
         write_examples(formatter, ctx.command_path, usage.examples)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the options in sections: common, data-changing, rarely used and connection."""
-        usage = usage_of(ctx)
+        usage = get_command_usage(ctx)
         options = [param for param in self.get_params(ctx) if isinstance(param, click.Option)]
         by_name = {name: option for option in options for name in option.opts}
         common = [by_name[name] for name in usage.usual.split()]
@@ -96,17 +96,19 @@ class FoldingCommand(PrintedHelp):
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write links to further documentation."""
         write_heading(formatter, "Learn more")
-        formatter.write(f"  Guide: docs/{usage_of(ctx).guide} in the Sturdis repository\n")
+        formatter.write(f"  Guide: docs/{get_command_usage(ctx).guide} in the Sturdis repository\n")
         if any(
             isinstance(param, SharedOption) and "--target" in param.opts for param in self.params
         ):
-            formatter.write(f"  Redis URLs and defaults: {_command(f'{sturdis()} help {TOPIC}')}\n")
+            formatter.write(
+                f"  Redis URLs and defaults: {_highlight_command(f'{sturdis()} help {TARGETS_TOPIC}')}\n"
+            )
 
 
-class FoldingGroup(FoldingCommand, click.Group):
+class SturdisGroup(SturdisCommand, click.Group):
     """A command group whose help lists data-changing subcommands separately."""
 
-    command_class = FoldingCommand
+    command_class = SturdisCommand
 
     aliases: ClassVar[Mapping[str, str]] = {}
     """Maps aliases to subcommand names."""
@@ -128,24 +130,24 @@ class FoldingGroup(FoldingCommand, click.Group):
             ctx.ensure_object(Output).json |= "--json" in args
             similar = closest(name, list(self.commands))
             hint = suggestions.did_you_mean(ctx.command_path, similar) if similar else ""
-            raise suggestions.no_such_command(ctx.command_path, name, self.commands, hint)
+            raise suggestions.unknown_command_error(ctx.command_path, name, self.commands, hint)
         return super().resolve_command(ctx, [name, *args[1:]])
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the subcommands in the order of `usage.toml`, which has the usual ones first."""
         read_only: list[tuple[str, str]] = []
         mutating: list[tuple[str, str]] = []
-        for path, usage in usages().items():
+        for path, usage in load_usage_entries().items():
             parent, _, name = path.partition(" ")
             if parent == ctx.info_name and name:
                 summary = inspect.cleandoc(self.commands[name].help or "").partition("\n\n")[0]
-                row = with_aliases(name, self.aliases), summary
+                row = format_with_aliases(name, self.aliases), summary
                 (mutating if usage.changes_data else read_only).append(row)
         write_rows(formatter, "Commands", read_only)
         write_rows(formatter, "Commands that change data", mutating)
 
 
-def description(command: click.Command, usage: Usage) -> str:
+def format_description(command: click.Command, usage: HelpEntry) -> str:
     """Return a command's summary, whether it changes data, and its details."""
     summary, gap, details = inspect.cleandoc(command.help or "").partition("\n\n")
     if usage.changes_data:
@@ -153,18 +155,18 @@ def description(command: click.Command, usage: Usage) -> str:
     return summary + gap + details
 
 
-def with_aliases(name: str, aliases: Mapping[str, str]) -> str:
+def format_with_aliases(name: str, aliases: Mapping[str, str]) -> str:
     """Format a command name followed by its aliases, such as `list, ls`."""
     return ", ".join((name, *(alias for alias, target in aliases.items() if target == name)))
 
 
-def _command(text: str) -> str:
-    return paint(text, "command")
+def _highlight_command(text: str) -> str:
+    return colorize(text, "command")
 
 
 def write_heading(formatter: click.HelpFormatter, title: str) -> None:
     """Start a section."""
-    formatter.write(f"\n{paint(f'{title}:', 'green')}\n")
+    formatter.write(f"\n{colorize(f'{title}:', 'green')}\n")
 
 
 def write_examples(
@@ -173,7 +175,7 @@ def write_examples(
     """Write (purpose, arguments) examples, unwrapped so that they can be pasted."""
     write_heading(formatter, "Examples")
     for purpose, arguments in examples:
-        formatter.write(f"  # {purpose}\n  {_command(f'{path} {arguments}'.rstrip())}\n")
+        formatter.write(f"  # {purpose}\n  {_highlight_command(f'{path} {arguments}'.rstrip())}\n")
 
 
 def write_rows(formatter: click.HelpFormatter, title: str, rows: Sequence[tuple[str, str]]) -> None:
@@ -181,7 +183,7 @@ def write_rows(formatter: click.HelpFormatter, title: str, rows: Sequence[tuple[
     if rows:
         write_heading(formatter, title)
         with formatter.indentation():
-            formatter.write_dl([(paint(name, "bold"), text) for name, text in rows], col_max=24)
+            formatter.write_dl([(colorize(name, "bold"), text) for name, text in rows], col_max=24)
 
 
 def write_options(
@@ -191,23 +193,23 @@ def write_options(
     options: Iterable[click.Parameter],
 ) -> None:
     """Write a section of options, if there are any."""
-    write_rows(formatter, title, [row for option in options if (row := help_row(option, ctx))])
+    write_rows(formatter, title, [row for option in options if (row := get_help_row(option, ctx))])
 
 
-def help_row(option: click.Parameter, ctx: click.Context) -> tuple[str, str] | None:
+def get_help_row(option: click.Parameter, ctx: click.Context) -> tuple[str, str] | None:
     """Return an option's help record without click's range suffix, or None if hidden."""
     row = option.get_help_record(ctx)
     return row and (row[0], re.sub(r"  \[[\d.<=]*x[<>=][\d.<=]*\]$", "", row[1]))
 
 
-def help_text(root: click.Context, words: list[str]) -> str:
+def get_help_text(root: click.Context, words: list[str]) -> str:
     """Return the help for the command path in `words`, without parsing or running it.
 
     Raises:
         UsageError: `usage`, with a hint.
     """
-    if words == [TOPIC]:
-        return _targets_text(root)
+    if words == [TARGETS_TOPIC]:
+        return _format_targets_help(root)
     if words == ["skill"]:
         from importlib import resources
 
@@ -220,10 +222,10 @@ def help_text(root: click.Context, words: list[str]) -> str:
     return ctx.get_help()
 
 
-def _targets_text(ctx: click.Context) -> str:
-    from sturdis.cli.shared.targets import ABOUT_TARGETS, shared_options
+def _format_targets_help(ctx: click.Context) -> str:
+    from sturdis.cli.shared.targets import TARGETS_HELP, shared_options
 
     formatter = ctx.make_formatter()
-    formatter.write_text(ABOUT_TARGETS)
+    formatter.write_text(TARGETS_HELP)
     write_options(formatter, ctx, "Connection options", shared_options())
     return formatter.getvalue().rstrip("\n")

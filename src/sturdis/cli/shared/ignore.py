@@ -12,7 +12,7 @@ from sturdis.text.invocation import sturdis
 if TYPE_CHECKING:
     from sturdis.model.spec import Spec
 
-Subject = tuple[Sequence[str], str, str | None]
+IgnoreSubject = tuple[Sequence[str], str, str | None]
 """The ids, the queue and the prefix of a finding."""
 
 
@@ -35,7 +35,9 @@ ignore_option = click.option(
 )
 
 
-def with_spec(output: Output, typed: Sequence[str], named: "Spec | None") -> tuple[str, ...]:
+def collect_ignore_rules(
+    output: Output, typed: Sequence[str], named: "Spec | None"
+) -> tuple[str, ...]:
     """Combine the command-line rules with the rules from the given or default config."""
     from sturdis.model.spec.load import load_rules
 
@@ -48,7 +50,9 @@ def with_spec(output: Output, typed: Sequence[str], named: "Spec | None") -> tup
     return *typed, *spec.ignore
 
 
-def warn_of_unused(output: Output, typed: Sequence[str], findings: Iterable[Subject]) -> None:
+def warn_about_unused_rules(
+    output: Output, typed: Sequence[str], findings: Iterable[IgnoreSubject]
+) -> None:
     """Warn about `--ignore` rules that match no finding, since they may be misspelled."""
     if not typed:
         return
@@ -62,5 +66,5 @@ def warn_of_unused(output: Output, typed: Sequence[str], findings: Iterable[Subj
             suggestion = "" if rule.id in known_ids else closest(rule.id, sorted(known_ids))
             hint = f'. Did you mean "{suggestion}"?' if suggestion else ""
             output.warning(
-                f"--ignore {units.printable(str(rule))} does not match any finding{hint}"
+                f"--ignore {units.make_printable(str(rule))} does not match any finding{hint}"
             )

@@ -18,16 +18,16 @@ from sturdis.access import debug_log
 from sturdis.cli.shared import options
 from sturdis.cli.shared.options import ClusterOptions, Command
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.terminal import columns, is_terminal
+from sturdis.cli.shared.terminal import get_text_width, is_terminal
 from sturdis.errors import ClusterError, UsageError
 from sturdis.model.commands import Commands
-from sturdis.text.invocation import COMMAND, PLAIN_NAME, sturdis
+from sturdis.text.invocation import COMMAND_ENV_VAR, DEFAULT_COMMAND, sturdis
 
 if TYPE_CHECKING:
-    from sturdis.data.restore.in_cluster import Task
-    from sturdis.model.render.task_pod import Archived
+    from sturdis.data.restore.in_cluster import TaskPod
+    from sturdis.model.render.task_pod import BackupEndpoints
 
-OWN_OPTIONS = ("--context", "--namespace", "--spec", "--env")
+DEPLOYMENT_OPTIONS = ("--context", "--namespace", "--spec", "--env")
 """Options that select the deployment. They are not passed to the command in the pod."""
 
 LOCAL_OPTIONS = (
@@ -36,7 +36,7 @@ LOCAL_OPTIONS = (
 )  # fmt: skip
 """Options that specify a local file or a server and cannot be used with `--context`."""
 
-WITH_DATA_IN_OUTPUT = ("log",)
+RAW_OUTPUT_COMMANDS = ("log",)
 """Commands that print job data. Their stdout is relayed without rewriting suggested commands."""
 
 
@@ -50,7 +50,7 @@ def cluster_options(command: Command) -> Command:
     ) -> Any:  # fmt: skip
         ctx = click.get_current_context()
         if where.is_cluster_selected(ctx.params.get("target")):
-            return _run(ctx, where, spec_file, environment)
+            return _run_in_pod(ctx, where, spec_file, environment)
         if spec_file or environment:
             raise UsageError(
                 "usage",
@@ -73,7 +73,7 @@ def _make_store_optional(ctx: click.Context, _option: click.Parameter, name: str
     return name
 
 
-def _run(
+def _run_in_pod(
     ctx: click.Context, where: ClusterOptions, spec_file: Path | None, environment: str | None
 ) -> int:
     from sturdis.access.kubernetes.api import connect
@@ -82,27 +82,27 @@ def _run(
     from sturdis.model.spec.load import load_spec
     from sturdis.model.target import ClusterRequest
 
-    output, user_args = ctx.ensure_object(Output), typed_words(ctx)
-    commands = options.typed_spec(spec_file, environment)
+    output, user_args = ctx.ensure_object(Output), build_pod_args(ctx)
+    commands = options.make_command_builder(spec_file, environment)
     request = ClusterRequest(where.context, where.namespace, None, commands)
-    zone = posix_zone(os.environ.get("TZ", "/etc/localtime"))
-    environ = {"TZ": zone, "COLUMNS": str(columns(sys.stdout))}
-    environ |= {} if sturdis() == PLAIN_NAME else {COMMAND: sturdis()}
+    zone = to_posix_timezone(os.environ.get("TZ", "/etc/localtime"))
+    environ = {"TZ": zone, "COLUMNS": str(get_text_width(sys.stdout))}
+    environ |= {} if sturdis() == DEFAULT_COMMAND else {COMMAND_ENV_VAR: sturdis()}
     environ |= {"NO_COLOR": "1"} if os.environ.get("NO_COLOR") else {}
     # An older image would reject the option, but ignores the variable.
-    if debug_log.is_on():
-        environ[debug_log.VARIABLE] = "1"
+    if debug_log.is_enabled():
+        environ[debug_log.DEBUG_ENV_VAR] = "1"
     with contextlib.ExitStack() as stack:
         cluster, spec = stack.enter_context(connect(request, load_spec(spec_file, environment)))
         with spinner("Starting a pod to run the command"):
-            task_context = in_cluster.task(
+            task_context = in_cluster.start_task_pod(
                 cluster, spec, environ, with_server="server" in ctx.params
             )
             task = stack.enter_context(task_context)
-        relay = _Relay(task, cluster.commands, rewrites=ctx.info_name not in WITH_DATA_IN_OUTPUT)
+        relay = _PodRelay(task, cluster.commands, rewrites=ctx.info_name not in RAW_OUTPUT_COMMANDS)
         if ctx.info_name == "restore":
             stack.callback(_save_new_ids, output, task)  # also after Ctrl-C
-        status = relay.run([*user_args, *implied_words(ctx, task.archived)])
+        status = relay.run([*user_args, *iter_implied_args(ctx, task.archived)])
     if status == errors.USAGE and relay.saw_unknown_option:
         output.warning(
             f"{task.image} contains an older version of Sturdis",
@@ -111,11 +111,11 @@ def _run(
     return status
 
 
-def _save_new_ids(output: Output, task: "Task") -> None:
+def _save_new_ids(output: Output, task: "TaskPod") -> None:
     from sturdis.access.local.server_registry import state_folder
 
     try:
-        with _no_input() as stdin:
+        with _open_empty_stdin() as stdin:
             task.save_new_ids(state_folder(), stdin)
     except (ClusterError, OSError) as error:
         why = error.why if isinstance(error, ClusterError) else error.strerror
@@ -125,38 +125,40 @@ def _save_new_ids(output: Output, task: "Task") -> None:
         )
 
 
-def with_local_paths(text: str) -> str:
+def rewrite_pod_paths(text: str) -> str:
     """Replace in-pod `new-ids` file paths with the paths of the local copies."""
     from sturdis.access.local.server_registry import state_folder
-    from sturdis.model.render.task_pod import NEW_IDS
+    from sturdis.model.render.task_pod import NEW_IDS_PATH_PREFIX
 
-    if NEW_IDS in text:
+    if NEW_IDS_PATH_PREFIX in text:
         with contextlib.suppress(OSError):  # `_save_new_ids` reports it
-            return text.replace(NEW_IDS, str(state_folder() / Path(NEW_IDS).name))
+            return text.replace(
+                NEW_IDS_PATH_PREFIX, str(state_folder() / Path(NEW_IDS_PATH_PREFIX).name)
+            )
     return text
 
 
-def typed_words(ctx: click.Context) -> list[str]:
+def build_pod_args(ctx: click.Context) -> list[str]:
     """Return the subcommand and user-supplied options to run in the pod.
 
     Raises:
         UsageError: An option cannot be used in a pod; or `usage.moment`: `--to` is invalid.
     """
     json = ["--json"] if ctx.ensure_object(Output).json else []
-    return [*_verb(ctx), *_typed_options(ctx), *json]
+    return [*_get_subcommand_path(ctx), *_iter_explicit_options(ctx), *json]
 
 
-def _verb(ctx: click.Context) -> list[str]:
-    return [] if ctx.parent is None else [*_verb(ctx.parent), str(ctx.info_name)]
+def _get_subcommand_path(ctx: click.Context) -> list[str]:
+    return [] if ctx.parent is None else [*_get_subcommand_path(ctx.parent), str(ctx.info_name)]
 
 
-def _typed_options(ctx: click.Context) -> Iterator[str]:
+def _iter_explicit_options(ctx: click.Context) -> Iterator[str]:
     for option in ctx.command.params:
         name, flag = str(option.name), max(option.opts, key=len)
         is_explicit = ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE
         if not (is_explicit and isinstance(option, click.Option) and name in ctx.params):
             continue
-        if flag in OWN_OPTIONS:
+        if flag in DEPLOYMENT_OPTIONS:
             continue
         if flag in LOCAL_OPTIONS or isinstance(option.type, click.Path):
             raise UsageError(
@@ -171,30 +173,32 @@ def _typed_options(ctx: click.Context) -> Iterator[str]:
             yield flag if value else option.secondary_opts[0]
         else:
             values = value if option.multiple else (value,)
-            yield from (f"{flag}={_as_text(option, flag, item)}" for item in values)
+            yield from (f"{flag}={_format_option_value(option, flag, item)}" for item in values)
 
 
-def _as_text(option: click.Option, flag: str, value: object) -> str:
-    if isinstance(option.type, options.Age):
+def _format_option_value(option: click.Option, flag: str, value: object) -> str:
+    if isinstance(option.type, options.DurationParamType):
         return f"{value:f}s"
-    return _absolute(str(value)) if flag == "--to" else str(value)
+    return _to_absolute_time(str(value)) if flag == "--to" else str(value)
 
 
-def _absolute(point: str) -> str:
+def _to_absolute_time(point: str) -> str:
     """Convert a time to absolute UTC, since `10m ago` would drift while the pod starts."""
-    from sturdis.data.archive.layout import shown_time
+    from sturdis.data.archive.layout import format_time_ms
     from sturdis.data.restore import plan
 
     restore_point = plan.parse_moment(point, time.time_ns() // 1_000_000)
-    return shown_time(restore_point.time_ms) if isinstance(restore_point, plan.AtTime) else point
+    return (
+        format_time_ms(restore_point.time_ms) if isinstance(restore_point, plan.AtTime) else point
+    )
 
 
-def implied_words(ctx: click.Context, archived: "Archived") -> Iterator[str]:
+def iter_implied_args(ctx: click.Context, archived: "BackupEndpoints") -> Iterator[str]:
     """Yield the server binary, target and backup location arguments implied by `--context`."""
     from sturdis.model.render import task_pod
 
     if "server" in ctx.params:
-        yield f"--server={task_pod.SERVER}"
+        yield f"--server={task_pod.SERVER_BINARY_PATH}"
     if "target" in ctx.params:
         yield f"--target={archived.target}"
     is_queue_restore = any(ctx.params.get(name) for name in ("loss", "queue", "all_queues"))
@@ -204,7 +208,7 @@ def implied_words(ctx: click.Context, archived: "Archived") -> Iterator[str]:
     yield from ("--", ctx.params["store"] if is_explicit else archived.store)
 
 
-def posix_zone(name: str) -> str:
+def to_posix_timezone(name: str) -> str:
     """Convert a time zone to a POSIX TZ string, which works without zoneinfo files.
 
     Fall back to the current local UTC offset.
@@ -218,15 +222,15 @@ def posix_zone(name: str) -> str:
     return f"<{now.tm_zone}>{'-' if now.tm_gmtoff > 0 else ''}{hours}:{minutes:02}"
 
 
-_PROGRAM = re.compile(f"(?:{re.escape(sturdis())}|sturdis) ")
+_PROGRAM_PATTERN = re.compile(f"(?:{re.escape(sturdis())}|sturdis) ")
 """Matches the program name in the pod's suggested commands; older images always print `sturdis`."""
 
-_ADVICE = re.compile(
-    rf"{_PROGRAM.pattern}(restore|doctor|(?:archive|queues) (?!run)[a-z]+)\b([^\r\n`\";]*)"
+_SUGGESTION_PATTERN = re.compile(
+    rf"{_PROGRAM_PATTERN.pattern}(restore|doctor|(?:archive|queues) (?!run)[a-z]+)\b([^\r\n`\";]*)"
 )
 
 
-def localized(text: str, commands: Commands, implied: Sequence[str]) -> str:
+def rewrite_suggested_commands(text: str, commands: Commands, implied: Sequence[str]) -> str:
     """Rewrite suggested commands in the pod's output so that they can be run locally.
 
     Args:
@@ -244,19 +248,19 @@ def localized(text: str, commands: Commands, implied: Sequence[str]) -> str:
         rest = re.sub(rf" {option}redis://\S+", "", implied_pattern.sub("", match[2]))
         return commands.sturdis(match[1]) + rest
 
-    return _ADVICE.sub(rewrite, text)
+    return _SUGGESTION_PATTERN.sub(rewrite, text)
 
 
-class _Relay:
+class _PodRelay:
     """Connects the command in the pod to this process's input and output."""
 
-    def __init__(self, task: "Task", commands: Commands, *, rewrites: bool) -> None:
+    def __init__(self, task: "TaskPod", commands: Commands, *, rewrites: bool) -> None:
         from sturdis.model.render import task_pod
 
         self._task, self._rewrites = task, rewrites
         self._commands = commands
         self._has_terminal = all(map(is_terminal, (sys.stdin, sys.stdout, sys.stderr)))
-        self._implied = (task.archived.store, task.archived.target, task_pod.SERVER)
+        self._implied = (task.archived.store, task.archived.target, task_pod.SERVER_BINARY_PATH)
         self._partial_lines: dict[int, bytes] = {}
         """Incomplete lines buffered for rewriting, keyed by channel."""
         self.saw_unknown_option = False
@@ -264,7 +268,7 @@ class _Relay:
     def run(self, words: Sequence[str]) -> int:
         """Run Sturdis in the pod, interactively if this process has a terminal."""
         terminal = self._has_terminal
-        with _raw_terminal() if terminal else _no_input() as stdin:
+        with _raw_terminal() if terminal else _open_empty_stdin() as stdin:
             status = self._task.run(words, stdin, self._on_data, terminal=terminal)
             for channel, rest in self._partial_lines.items():
                 self._print(channel, rest)
@@ -275,7 +279,9 @@ class _Relay:
         last_line = data.rpartition(b"\n")[2]
         # Buffer an incomplete line so that it can be rewritten. On a terminal, prompts and progress
         # must appear at once, so only a line with a suggested command is buffered.
-        can_buffer = not self._has_terminal or _PROGRAM.search(last_line.decode(errors="replace"))
+        can_buffer = not self._has_terminal or _PROGRAM_PATTERN.search(
+            last_line.decode(errors="replace")
+        )
         if self._rewrites and can_buffer:
             data, self._partial_lines[channel] = data.removesuffix(last_line), last_line
         self._print(channel, data)
@@ -285,8 +291,10 @@ class _Relay:
 
         self.saw_unknown_option |= b"No such option" in data
         if self._rewrites or channel == STDERR:
-            text = localized(data.decode(errors="surrogateescape"), self._commands, self._implied)
-            data = with_local_paths(text).encode(errors="surrogateescape")
+            text = rewrite_suggested_commands(
+                data.decode(errors="surrogateescape"), self._commands, self._implied
+            )
+            data = rewrite_pod_paths(text).encode(errors="surrogateescape")
         click.echo(data, nl=False, err=channel == STDERR)
 
 
@@ -306,7 +314,7 @@ def _raw_terminal() -> Iterator[int]:
 
 
 @contextlib.contextmanager
-def _no_input() -> Iterator[int]:
+def _open_empty_stdin() -> Iterator[int]:
     """Yield a file descriptor that is at EOF, to use as standard input."""
     read_fd, write_fd = os.pipe()
     os.close(write_fd)

@@ -8,44 +8,48 @@ from sturdis.errors import SturdisError
 from sturdis.model.report import Finding, Report, Verdict
 from sturdis.text import units
 
-SUITE = "sturdis verify"
-CLASS = "sturdis.verify"
+SUITE_NAME = "sturdis verify"
+TEST_CLASS_NAME = "sturdis.verify"
 
-NOT_JUDGED = (Verdict.UNKNOWN, Verdict.NOT_APPLICABLE)
+SKIPPED_VERDICTS = (Verdict.UNKNOWN, Verdict.NOT_APPLICABLE)
 
-_NOT_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
+_INVALID_XML_PATTERN = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 """Characters that XML 1.0 forbids, even escaped: section 2.2, Char."""
 
 
-def of_report(report: Report) -> str:
+def render_report(report: Report) -> str:
     """Return a report as XML."""
     counts = Counter(finding.verdict for finding in report.findings if not finding.accepted)
-    skipped = sum(finding.accepted or finding.verdict in NOT_JUDGED for finding in report.findings)
-    suite = _suite(len(report.findings), counts[Verdict.FAIL], 0, skipped)
+    skipped = sum(
+        finding.accepted or finding.verdict in SKIPPED_VERDICTS for finding in report.findings
+    )
+    suite = _build_suite(len(report.findings), counts[Verdict.FAIL], 0, skipped)
     properties = _add_child(suite, "properties")
     _add_child(properties, "property", name="target", value=report.target)
     _add_child(properties, "property", name="verdict", value=report.verdict.value)
     for finding in report.findings:
-        _case(suite, finding)
-    return _text(suite)
+        _add_test_case(suite, finding)
+    return _serialize_suite(suite)
 
 
-def of_error(error: SturdisError) -> str:
+def render_error(error: SturdisError) -> str:
     """Return an error as XML, to replace the report of an earlier run."""
-    suite = _suite(1, 0, 1, 0)
-    case = _add_child(suite, "testcase", classname=CLASS, name="target")
+    suite = _build_suite(1, 0, 1, 0)
+    case = _add_child(suite, "testcase", classname=TEST_CLASS_NAME, name="target")
     element = _add_child(case, "error", type=error.code, message=error.what)
-    element.text = _xml_safe(f"Reason: {error.why}\nFix: {error.do}")
-    return _text(suite)
+    element.text = _sanitize_xml_text(f"Reason: {error.why}\nFix: {error.do}")
+    return _serialize_suite(suite)
 
 
-def _suite(tests: int, failures: int, errors: int, skipped: int) -> ET.Element:
+def _build_suite(tests: int, failures: int, errors: int, skipped: int) -> ET.Element:
     counts = {"tests": tests, "failures": failures, "errors": errors, "skipped": skipped}
-    return ET.Element("testsuite", {"name": SUITE} | {name: str(n) for name, n in counts.items()})
+    return ET.Element(
+        "testsuite", {"name": SUITE_NAME} | {name: str(n) for name, n in counts.items()}
+    )
 
 
-def _case(suite: ET.Element, finding: Finding) -> None:
-    case = _add_child(suite, "testcase", classname=CLASS, name=finding.check)
+def _add_test_case(suite: ET.Element, finding: Finding) -> None:
+    case = _add_child(suite, "testcase", classname=TEST_CLASS_NAME, name=finding.check)
     text = f"{finding.promise}\nObserved: {finding.seen}"
     if finding.verdict is not Verdict.PASS:
         text += f"\n{finding.why}\nFix: {finding.do}"
@@ -53,22 +57,22 @@ def _case(suite: ET.Element, finding: Finding) -> None:
         _add_child(case, "skipped", message=f"ignored: {finding.seen}")
     elif finding.verdict is Verdict.FAIL:
         failure = _add_child(case, "failure", type="fail", message=finding.seen)
-        failure.text = _xml_safe(text)
-    elif finding.verdict in NOT_JUDGED:
+        failure.text = _sanitize_xml_text(text)
+    elif finding.verdict in SKIPPED_VERDICTS:
         _add_child(case, "skipped", message=finding.seen)
-    _add_child(case, "system-out").text = _xml_safe(f"{finding.verdict.value}: {text}")
+    _add_child(case, "system-out").text = _sanitize_xml_text(f"{finding.verdict.value}: {text}")
 
 
 def _add_child(parent: ET.Element, tag: str, **attributes: str) -> ET.Element:
-    valid = {name: _xml_safe(value) for name, value in attributes.items()}
+    valid = {name: _sanitize_xml_text(value) for name, value in attributes.items()}
     return ET.SubElement(parent, tag, valid)
 
 
-def _xml_safe(text: str) -> str:
-    return units.visible(_NOT_XML.sub("\ufffd", text))
+def _sanitize_xml_text(text: str) -> str:
+    return units.escape_controls(_INVALID_XML_PATTERN.sub("\ufffd", text))
 
 
-def _text(suite: ET.Element) -> str:
+def _serialize_suite(suite: ET.Element) -> str:
     root = ET.Element("testsuites")
     root.append(suite)
     ET.indent(root)

@@ -1,6 +1,6 @@
 """Show a spinner or progress bar on the last line of the terminal.
 
-A thread redraws the line. All other output is written inside `paused`, so the two never collide.
+A thread redraws the line. All other output is written inside `suspend_display`, so the two never collide.
 """
 
 import contextlib
@@ -14,15 +14,15 @@ from typing import NamedTuple
 from sturdis.access import debug_log, system
 from sturdis.access.local import clock
 from sturdis.cli.shared import terminal
-from sturdis.text.units import capitalized
+from sturdis.text.units import capitalize
 
 FRAME_SECONDS = 0.1
 
-QUIET_SECONDS = 0.2
+INITIAL_DELAY_SECONDS = 0.2
 """Delay before showing progress, so that quick operations avoid importing rich."""
 
 
-class Step(NamedTuple):
+class ProgressStep(NamedTuple):
     """The description and progress of the current operation."""
 
     text: str
@@ -33,12 +33,12 @@ class Step(NamedTuple):
     """What `done` counts: "bytes", or a plural such as "jobs". Without one, no rate is shown."""
 
 
-class _Line:
+class _StatusLine:
     def __init__(self) -> None:
         self.lock = threading.RLock()
-        self.spinners: list[Step] = []
+        self.spinners: list[ProgressStep] = []
         """Stack of active `spinner` blocks. The innermost is shown when there is no step."""
-        self.step: Step | None = None
+        self.step: ProgressStep | None = None
         self.is_drawn = False
         self.has_thread = False
 
@@ -55,11 +55,11 @@ class _Line:
             self.is_drawn = False
             _write("\r\x1b[K")
 
-    def _get_current_step(self) -> Step | None:
+    def _get_current_step(self) -> ProgressStep | None:
         return self.step or next(reversed(self.spinners), None)
 
     def _animate(self) -> None:
-        delay, renderer = QUIET_SECONDS, None
+        delay, renderer = INITIAL_DELAY_SECONDS, None
         while True:
             clock.sleep(delay)
             delay = FRAME_SECONDS
@@ -75,12 +75,12 @@ class _Line:
                     _write(f"\r{frame}\x1b[K")
                     continue
             # Outside the lock: the main thread may print while it holds a module's import lock.
-            from sturdis.cli.shared.frames import Frames
+            from sturdis.cli.shared.frames import FrameRenderer
 
-            renderer, delay = Frames(sys.stderr), 0
+            renderer, delay = FrameRenderer(sys.stderr), 0
 
 
-_line = _Line()
+_line = _StatusLine()
 
 
 def _write(text: str) -> None:
@@ -95,10 +95,10 @@ def is_available() -> bool:
     The line is disabled during debug logging, because log messages would run into it.
     """
     is_dumb = os.environ.get("TERM") == "dumb"
-    return terminal.is_terminal(sys.stderr) and not is_dumb and not debug_log.is_on()
+    return terminal.is_terminal(sys.stderr) and not is_dumb and not debug_log.is_enabled()
 
 
-def show(step: Step) -> None:
+def show(step: ProgressStep) -> None:
     """Show a step until the next one, the next output, or `clear`."""
     if is_available():
         with _line.lock:
@@ -120,7 +120,7 @@ def spinner(text: str) -> Iterator[None]:
         yield
         return
     with _line.lock:
-        _line.spinners.append(Step(capitalized(text)))
+        _line.spinners.append(ProgressStep(capitalize(text)))
         _line.step = None
         _line.ensure_started()
     try:
@@ -132,7 +132,7 @@ def spinner(text: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def paused() -> Iterator[None]:
+def suspend_display() -> Iterator[None]:
     """Clear the line, and keep it clear while the block prints or prompts."""
     # Skip the lock if there is no progress line, so that a full pipe cannot block other threads.
     with _line.lock if is_available() else contextlib.nullcontext():

@@ -14,8 +14,8 @@ from sturdis.cli.shared.help import SharedOption
 from sturdis.cli.shared.output import Output
 from sturdis.errors import UsageError
 from sturdis.model import address as addresses
-from sturdis.model.address import NO_FILES, PASSWORD_VARIABLE, Tls
-from sturdis.model.commands import PLAIN, SAVED_JOBS, Commands, shell_command
+from sturdis.model.address import DEFAULT_TLS, PASSWORD_ENV_VAR, Tls
+from sturdis.model.commands import DEFAULT_COMMANDS, SAVED_JOBS_FILENAME, Commands, shell_command
 from sturdis.text import units
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 Command = Callable[..., Any]
 
-SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 if TYPE_CHECKING:
     _FloatParamType = click.ParamType[float]
@@ -35,7 +35,7 @@ else:  # ParamType is generic only from click 8.4.
     _FloatParamType = _StringParamType = click.ParamType
 
 
-class Age(_FloatParamType):
+class DurationParamType(_FloatParamType):
     """Parses a duration with a unit, such as 90s, 1h30m or 2 days, into seconds."""
 
     name = "age"
@@ -50,7 +50,7 @@ class Age(_FloatParamType):
             self.fail(f"{error}.", parameter, ctx)
 
 
-AGE = Age()
+AGE = DurationParamType()
 
 
 def json_option(command: Command) -> Command:
@@ -69,7 +69,7 @@ def json_option(command: Command) -> Command:
     )(command)
 
 
-def _named_server() -> str | None:
+def _get_server_argument() -> str | None:
     """Return the server address given as the target or with `--into`, if any."""
     params = click.get_current_context().params
     target, destination = params.get("target"), params.get("place")
@@ -78,16 +78,16 @@ def _named_server() -> str | None:
     return destination if isinstance(destination, str) and "://" in destination else None
 
 
-def _store_of_up() -> str | None:
+def _get_default_store() -> str | None:
     if click.get_current_context().resilient_parsing:
         return None
     from sturdis.access.local import archives
 
     # Click processes explicit parameters first, so the server is already known.
-    return archives.of_running_up(_named_server())
+    return archives.detect_backup_location(_get_server_argument())
 
 
-store_argument = click.argument("store", metavar="[STORE]", default=_store_of_up)
+store_argument = click.argument("store", metavar="[STORE]", default=_get_default_store)
 """The STORE argument, which defaults to the local server's backup location."""
 
 
@@ -105,8 +105,8 @@ def key_option(command: Command) -> Command:
         if uses_local_backup and not (key_files or keys.load(os.environ)):
             from sturdis.access.local import archives
 
-            key_files, local_recipients = archives.keys_of_running_up(_named_server())
-            recipients = (*local_recipients, *(recipients or keys.recipients()))
+            key_files, local_recipients = archives.detect_encryption_keys(_get_server_argument())
+            recipients = (*local_recipients, *(recipients or keys.get_recipients()))
         with keys.using_keys(*key_files, recipients=recipients):
             return command(*arguments, **kwargs)
 
@@ -129,7 +129,7 @@ def key_option(command: Command) -> Command:
     )(with_recipients)
 
 
-loading_server_option = click.option(
+server_binary_option = click.option(
     "--server",
     metavar="PATH",
     help="Redis or Valkey binary that loads the backup (default: an installed one).",
@@ -150,9 +150,9 @@ def _choose_spec(ctx: click.Context, _parameter: click.Parameter, path: Path | N
     if path is None and not ctx.resilient_parsing:
         from sturdis.model.spec import load
 
-        if warning := load.duplicate_warning():
+        if warning := load.get_duplicate_file_warning():
             ctx.ensure_object(Output).warning(warning)
-        return recorded_spec.for_command(ctx)
+        return recorded_spec.find_spec_file(ctx)
     return path
 
 
@@ -172,13 +172,13 @@ def spec_option(default: str = "./sturdis.yaml") -> Callable[[Command], Command]
         "environment",
         cls=SharedOption,
         metavar="NAME",
-        shell_complete=completion.environments,
+        shell_complete=completion.complete_environments,
         help="Environment to use from the config file (default: the top-level settings).",
     )
     return lambda command: spec(environment(command))
 
 
-def named_spec(spec_file: Path | None, environment: str | None) -> "Spec | None":
+def load_explicit_spec(spec_file: Path | None, environment: str | None) -> "Spec | None":
     """Load the config selected by `--spec` or `--env`, or return None if neither is set."""
     if not spec_file and not environment:
         return None
@@ -187,13 +187,17 @@ def named_spec(spec_file: Path | None, environment: str | None) -> "Spec | None"
     return load.load_spec(spec_file, environment)
 
 
-def typed_spec(spec_file: Path | None, environment: str | None) -> Commands:
+def make_command_builder(spec_file: Path | None, environment: str | None) -> Commands:
     """Return a `Commands` whose suggested commands repeat `--spec` and `--env`."""
     file = None if spec_file is None else str(spec_file)
-    return Commands(spec_file=file, environment=environment, saved_jobs=_free_name(SAVED_JOBS))
+    return Commands(
+        spec_file=file,
+        environment=environment,
+        saved_jobs=_find_unused_filename(SAVED_JOBS_FILENAME),
+    )
 
 
-def _free_name(preferred_name: str) -> str:
+def _find_unused_filename(preferred_name: str) -> str:
     """Return an unused file name for a suggested export.
 
     An export refuses an existing file, and restoring that file would bring back older jobs.
@@ -234,23 +238,25 @@ class ContextName(_StringParamType):
         """Return the contexts that start with `incomplete`."""
         from click.shell_completion import CompletionItem
 
-        return [CompletionItem(name) for name in completion.contexts(ctx, param, incomplete)]
+        return [
+            CompletionItem(name) for name in completion.complete_contexts(ctx, param, incomplete)
+        ]
 
 
 CONTEXT = ContextName()
 
 
 def _announce_unused_url(output: Output, request: "TargetRequest | ClusterRequest") -> None:
-    from sturdis.model.target import APPLICATION_VARIABLES
+    from sturdis.model.target import APPLICATION_ENV_VARS
 
-    if any(map(os.environ.get, APPLICATION_VARIABLES)):
+    if any(map(os.environ.get, APPLICATION_ENV_VARS)):
         from sturdis.cli.shared import unused_url
 
-        unused_url.announce(output, request)
+        unused_url.report_if_ignored(output, request)
 
 
 @dataclass(frozen=True)
-class ReachOptions:
+class ConnectionOptions:
     """Command-line options for authentication, TLS and Sentinel."""
 
     password_file: str | None
@@ -258,7 +264,7 @@ class ReachOptions:
     master_name: str | None = None
 
     def server(
-        self, output: Output, address: str | None, *verb: str, typed: Commands = PLAIN
+        self, output: Output, address: str | None, *verb: str, typed: Commands = DEFAULT_COMMANDS
     ) -> "TargetRequest":
         """Build the request for a server address, warning if its password is exposed.
 
@@ -266,7 +272,7 @@ class ReachOptions:
             output: Receives warnings.
             address: The address from the command line, if any.
             verb: The subcommand and its arguments, for use in suggested commands.
-            typed: The result of `typed_spec`.
+            typed: The result of `make_command_builder`.
 
         Raises:
             UsageError: `usage.address`.
@@ -279,7 +285,7 @@ class ReachOptions:
         if address is not None and addresses.parse(address).password is not None:
             output.warning(
                 "other users of this machine can see the password in the process list. Put it in "
-                f"{PASSWORD_VARIABLE} instead of the address."
+                f"{PASSWORD_ENV_VAR} instead of the address."
             )
         if self.tls.insecure:
             output.warning(
@@ -295,8 +301,8 @@ class ReachOptions:
             commands=commands,
             verb=verb,
             master_name=self.master_name,
-            on_billed=cost.announcer(output, verb),
-            dotenv=dotenv.find_with_server() if address is None else None,
+            on_billed=cost.make_cost_reporter(output, verb),
+            dotenv=dotenv.find_server_env_file() if address is None else None,
             on_dotenv=functools.cache(output.info),  # once
             on_eviction_risk=EvictionGuard(output, verb),
         )
@@ -318,7 +324,7 @@ class ReachOptions:
             address: The address from the command line, if any.
             where: The Kubernetes context and namespace options.
             verb: The subcommand and its arguments, for use in suggested commands.
-            typed: The result of `typed_spec`.
+            typed: The result of `make_command_builder`.
 
         Raises:
             UsageError: `usage.address`; `usage`: options that do not go together.
@@ -341,7 +347,7 @@ class ReachOptions:
         """
         from sturdis.model.target import ClusterRequest
 
-        if self.tls != NO_FILES:
+        if self.tls != DEFAULT_TLS:
             raise UsageError(
                 "usage",
                 "the --tls-* options cannot be combined with --context",
@@ -431,7 +437,7 @@ current_context_option = click.option(
 )
 """The `--context` option for Kubernetes-only subcommands."""
 
-REACH_OPTIONS = tuple(
+CONNECTION_OPTIONS = tuple(
     click.option(name, cls=SharedOption, metavar=metavar, is_flag=metavar is None, help=text)
     for name, metavar, text in (
         (
@@ -439,7 +445,7 @@ REACH_OPTIONS = tuple(
             "FILE",
             (
                 "Read the password from this file, or prompt for it with - (default: "
-                f"${PASSWORD_VARIABLE})."
+                f"${PASSWORD_ENV_VAR})."
             ),
         ),
         ("--tls-ca", "FILE", "Additional CA certificates to trust (PEM)."),
@@ -456,8 +462,8 @@ REACH_OPTIONS = tuple(
 )
 
 
-def reach_options(command: Command) -> Command:
-    """Add the options of `ReachOptions` to a command, which takes them as `reach`."""
+def connection_options(command: Command) -> Command:
+    """Add the options of `ConnectionOptions` to a command, which takes them as `reach`."""
 
     @functools.wraps(command)
     def wrapper(
@@ -478,13 +484,15 @@ def reach_options(command: Command) -> Command:
             server_name=tls_server_name,
             insecure=tls_insecure,
         )
-        reach = ReachOptions(password_file, tls, master_name)
+        reach = ConnectionOptions(password_file, tls, master_name)
         return command(*arguments, reach=reach, **options)
 
-    return functools.reduce(lambda inner, option: option(inner), reversed(REACH_OPTIONS), wrapper)
+    return functools.reduce(
+        lambda inner, option: option(inner), reversed(CONNECTION_OPTIONS), wrapper
+    )
 
 
-def listen_address(
+def parse_listen_address(
     _ctx: click.Context, _option: click.Parameter, value: str | None
 ) -> tuple[str, int] | None:
     """Return the host and port of `[HOST:]PORT`; the host is loopback by default."""

@@ -12,8 +12,8 @@ import click
 from sturdis.access import system
 from sturdis.cli.shared import live, screen, terminal
 from sturdis.errors import OutputError, SturdisError, UsageError
-from sturdis.model.address import without_passwords
-from sturdis.text.units import capitalized, visible
+from sturdis.model.address import redact_passwords
+from sturdis.text.units import capitalize, escape_controls
 
 
 class CancelledError(UsageError):
@@ -32,22 +32,24 @@ class Output:
         `more` adds extra JSON fields. Write errors are ignored, since the exit code still signals
         the failure.
         """
-        what, why = without_passwords(error.what), without_passwords(error.why)
-        advice = without_passwords(error.do, keep_users=True)
+        what, why = redact_passwords(error.what), redact_passwords(error.why)
+        advice = redact_passwords(error.do, keep_users=True)
         with contextlib.suppress(OutputError):
             if self.json:
                 values = {"code": error.code, "what": what, "why": why, "do": advice}
                 self.print_json({"error": values | {"exit": error.exit_status}, **(more or {})})
                 return
             if isinstance(error, CancelledError):
-                self.text(f"Cancelled. {capitalized(what)}.", err=True)
+                self.text(f"Cancelled. {capitalize(what)}.", err=True)
                 return
-            text = screen.problem("error", error.code, what, why=why, fix=advice, stream=sys.stderr)
+            text = screen.format_problem(
+                "error", error.code, what, why=why, fix=advice, stream=sys.stderr
+            )
             self.text(text, err=True)
 
     def warning(self, text: str, *, why: str = "", do: str = "") -> None:
         """Print a warning to stderr, even in JSON mode."""
-        self.info(screen.problem("warning", "", text, why=why, fix=do, stream=sys.stderr))
+        self.info(screen.format_problem("warning", "", text, why=why, fix=do, stream=sys.stderr))
 
     def info(self, text: str) -> None:
         """Print an informational message to stderr, ignoring write errors."""
@@ -71,7 +73,7 @@ class Output:
 
         line = json.dumps(value, ensure_ascii=False)
         # Use JSON's own escapes for control characters and lone surrogates from invalid UTF-8.
-        if visible(line) != line or re.search("[\ud800-\udfff]", line):
+        if escape_controls(line) != line or re.search("[\ud800-\udfff]", line):
             line = json.dumps(value)
         self.text(line, err=err)
 
@@ -89,17 +91,17 @@ class Output:
         # As bytes, so that a path that is not UTF-8 is shown as it is.
         data = terminal.encode(text, stream) if isinstance(text, str) else text
         try:
-            with live.paused():
+            with live.suspend_display():
                 click.echo(data, err=err)
         except OSError as error:
             if not system.is_closed_pipe(error):
-                raise lost(stream, error) from error
-            _print_no_more(stream)
+                raise handle_write_error(stream, error) from error
+            _redirect_to_devnull(stream)
 
 
-def lost(stream: TextIO, error: OSError) -> OutputError:
+def handle_write_error(stream: TextIO, error: OSError) -> OutputError:
     """Redirect `stream` to /dev/null after a failed write, and return the error to raise."""
-    _print_no_more(stream)
+    _redirect_to_devnull(stream)
     return OutputError(
         "output.lost",
         "cannot write the output",
@@ -108,7 +110,7 @@ def lost(stream: TextIO, error: OSError) -> OutputError:
     )
 
 
-def _print_no_more(stream: TextIO) -> None:
+def _redirect_to_devnull(stream: TextIO) -> None:
     """Discard buffered and future output, so that the flush at exit does not fail again."""
     null_fd = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null_fd, stream.fileno())
@@ -121,12 +123,14 @@ def labelled(label: str, text: str, indent: str = "") -> str:
     return head + text.replace("\n", "\n" + " " * len(head))
 
 
-def can_ask() -> bool:
+def can_prompt() -> bool:
     """Return whether stdin is a terminal, so that the user can be prompted."""
     return terminal.is_terminal(sys.stdin)
 
 
-def ask(question: str, *, yes: bool, refused: str, do: str, problems: Sequence[str] = ()) -> None:
+def confirm(
+    question: str, *, yes: bool, refused: str, do: str, problems: Sequence[str] = ()
+) -> None:
     """Ask for confirmation unless `yes` is set, and raise if it is not given.
 
     Args:
@@ -141,10 +145,10 @@ def ask(question: str, *, yes: bool, refused: str, do: str, problems: Sequence[s
     """
     if yes:
         return
-    if not can_ask():
+    if not can_prompt():
         why = "\n".join((*problems, "confirmation is required, but there is no terminal to ask on"))
         raise UsageError("usage.not_agreed", refused, why=why, do=do)
-    with live.paused():
+    with live.suspend_display():
         is_confirmed = click.confirm(question, err=True)
     if not is_confirmed:
         why = "\n".join((*problems, "the answer was no"))
@@ -153,5 +157,5 @@ def ask(question: str, *, yes: bool, refused: str, do: str, problems: Sequence[s
 
 def prompt(question: str, **options: Any) -> Any:
     """Prompt for a value on stderr, passing `options` to `click.prompt`."""
-    with live.paused():
+    with live.suspend_display():
         return click.prompt(question, err=True, **options)

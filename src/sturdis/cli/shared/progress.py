@@ -12,19 +12,28 @@ from typing import TYPE_CHECKING, Protocol
 from sturdis.cli.shared import live
 from sturdis.cli.shared.live import clear, spinner
 from sturdis.cli.shared.output import Output
-from sturdis.text.units import capitalized, human_bytes, lasting
+from sturdis.text.units import capitalize, format_duration, human_bytes
 
 if TYPE_CHECKING:
-    from sturdis.access.kubernetes.progress import Progress
+    from sturdis.access.kubernetes.progress import RolloutProgress
     from sturdis.model.aof.copying import CopyProgress
 
-__all__ = ["Show", "StageLine", "WaitingLine", "clear", "show", "show_copying", "spinner", "task"]
+__all__ = [
+    "KubernetesProgress",
+    "ProgressCallback",
+    "StageProgress",
+    "clear",
+    "show",
+    "show_copy_progress",
+    "spinner",
+    "track_task",
+]
 
-LOG_SECONDS = 10.0
+LOG_INTERVAL_SECONDS = 10.0
 """Interval between progress lines when stderr is not a terminal."""
 
 
-class Show(Protocol):
+class ProgressCallback(Protocol):
     """A progress callback with the same signature as `show`."""
 
     def __call__(self, text: str, done: float = 0, total: float = 0, unit: str = "") -> None:
@@ -40,28 +49,28 @@ def show(text: str, done: float = 0, total: float = 0, unit: str = "") -> None:
         total: How much there is to do. If that is unknown, a spinner replaces the bar.
         unit: What the numbers count: "bytes", or a plural such as "jobs".
     """
-    live.show(live.Step(capitalized(text), done, total, unit))
+    live.show(live.ProgressStep(capitalize(text), done, total, unit))
 
 
 @contextlib.contextmanager
-def task(output: Output, text: str) -> Iterator[Show]:
+def track_task(output: Output, text: str) -> Iterator[ProgressCallback]:
     """Show a spinner during the block and yield a progress callback.
 
-    Without a terminal, that function prints a line every `LOG_SECONDS`.
+    Without a terminal, that function prints a line every `LOG_INTERVAL_SECONDS`.
     """
-    next_log = time.monotonic() + LOG_SECONDS
+    next_log = time.monotonic() + LOG_INTERVAL_SECONDS
 
     def log(text: str, done: float = 0, total: float = 0, unit: str = "") -> None:
         nonlocal next_log
         if time.monotonic() >= next_log:
-            next_log = time.monotonic() + LOG_SECONDS
-            output.info(capitalized(text) + _amounts(done, total, unit))
+            next_log = time.monotonic() + LOG_INTERVAL_SECONDS
+            output.info(capitalize(text) + _format_amounts(done, total, unit))
 
     with spinner(text):
         yield show if live.is_available() else log
 
 
-def _amounts(done: float, total: float, unit: str) -> str:
+def _format_amounts(done: float, total: float, unit: str) -> str:
     if not (done or total):
         return ""
     amounts = [int(done), int(total)] if total else [int(done)]
@@ -71,7 +80,7 @@ def _amounts(done: float, total: float, unit: str) -> str:
 
 
 @dataclass
-class StageLine:
+class StageProgress:
     """Shows the current stage of a long operation.
 
     Without a terminal, a line is printed whenever the stage text changes, ignoring digits.
@@ -88,7 +97,7 @@ class StageLine:
         if live.is_available():
             show(stage)
         elif label != self.stage:
-            self.output.info(capitalized(stage))
+            self.output.info(capitalize(stage))
         self.stage = label
 
     def end(self) -> None:
@@ -97,7 +106,7 @@ class StageLine:
 
 
 @dataclass
-class WaitingLine:
+class KubernetesProgress:
     """Shows progress while waiting for Kubernetes, and warns once of each problem."""
 
     output: Output
@@ -106,13 +115,13 @@ class WaitingLine:
     line: object = None
     """Unused. Kept for backward compatibility of the constructor."""
 
-    def show(self, now: "Progress") -> None:
+    def show(self, now: "RolloutProgress") -> None:
         """Show the current stage, and each new problem."""
         for problem in now.troubles:
             if problem.about not in self.warned:
                 self.warned.add(problem.about)
                 self.output.warning(problem.what, why=problem.why, do=problem.do)
-        text = f"{capitalized(now.stage)} ({lasting(now.seconds)})"
+        text = f"{capitalize(now.stage)} ({format_duration(now.seconds)})"
         if live.is_available():
             show(text)
         elif now.stage != self.stage:
@@ -124,7 +133,7 @@ class WaitingLine:
         clear()
 
 
-def show_copying(step: "CopyProgress") -> None:
+def show_copy_progress(step: "CopyProgress") -> None:
     """Show the progress of a copy, a repair or a restore."""
     # These steps do not report completion, so clear the bar once it is full.
     if 0 < step.total <= step.done:

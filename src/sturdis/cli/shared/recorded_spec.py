@@ -15,7 +15,7 @@ They work on a cluster even without --context.
 """
 
 
-def for_command(ctx: click.Context) -> Path | None:
+def find_spec_file(ctx: click.Context) -> Path | None:
     """Return the config file to use without --spec, or None to let `load_spec` decide.
 
     Raises:
@@ -29,13 +29,13 @@ def for_command(ctx: click.Context) -> Path | None:
 
     if load.has_default_file():
         return None
-    from sturdis.deploy.gitops.recorded import recorded_specs
+    from sturdis.deploy.gitops.recorded import find_recorded_specs
 
-    specs = recorded_specs(Path())
+    specs = find_recorded_specs(Path())
     if not specs or Path(load.SPEC_FILE) in specs:  # the latter was rendered from the defaults
         return None
     if deploys or len(specs) > 1:
-        raise _choice_required(ctx, specs)
+        raise _spec_required_error(ctx, specs)
     spec = shell_command(str(specs[0]))
     ctx.ensure_object(Output).info(
         f"Using --spec {spec}, because the manifests in this directory were rendered from it."
@@ -43,7 +43,7 @@ def for_command(ctx: click.Context) -> Path | None:
     return specs[0]
 
 
-def _choice_required(ctx: click.Context, specs: list[Path]) -> UsageError:
+def _spec_required_error(ctx: click.Context, specs: list[Path]) -> UsageError:
     choices = " or ".join(shell_command("--spec", str(spec)) for spec in specs)
     return UsageError(
         "usage",

@@ -1,7 +1,7 @@
 """The building blocks of every command's output.
 
-Each function returns text for `Output` to print. Output starts with a `headline` that states the
-result, and its parts are joined with `sections`. Lines are wrapped only on a terminal.
+Each function returns text for `Output` to print. Output starts with a `format_headline` that states the
+result, and its parts are joined with `join_sections`. Lines are wrapped only on a terminal.
 """
 
 import shutil
@@ -9,18 +9,18 @@ import sys
 from collections.abc import Collection, Iterable, Sequence
 
 from sturdis.cli.shared import terminal
-from sturdis.cli.shared.terminal import paint
-from sturdis.text.pasteable import COMMAND_INDENT, advice_lines, with_period, wrapped
-from sturdis.text.units import visible
+from sturdis.cli.shared.terminal import colorize
+from sturdis.text.pasteable import COMMAND_INDENT, ensure_period, format_advice_lines, wrap_line
+from sturdis.text.units import escape_controls
 
 INDENT = "  "
 
 DASH = "- "
 
-GAP = 2
+COLUMN_GAP = 2
 """Spaces between two columns."""
 
-DRY_RUN = "Dry run: nothing was changed."
+DRY_RUN_MESSAGE = "Dry run: nothing was changed."
 
 _LABEL_COLORS = {
     **dict.fromkeys(("error", "critical", "fail", "jobs", "problem"), "red"),
@@ -28,65 +28,70 @@ _LABEL_COLORS = {
 }
 
 
-def sections(*parts: str) -> str:
+def join_sections(*parts: str) -> str:
     """Join the parts that are not empty, with a blank line between them."""
     return "\n\n".join(part for part in parts if part)
 
 
-def lines(*parts: str) -> str:
+def join_lines(*parts: str) -> str:
     """Join the parts that are not empty, each on its own line."""
     return "\n".join(part for part in parts if part)
 
 
-def headline(text: str, color: str = "bold") -> str:
+def format_headline(text: str, color: str = "bold") -> str:
     """Format a headline or section title in bold or in the given color."""
-    return "\n".join(paint(line, color) for line in _wrap(text))
+    return "\n".join(colorize(line, color) for line in _wrap(text))
 
 
-def paragraph(text: str, indent: str = "") -> str:
+def wrap_paragraph(text: str, indent: str = "") -> str:
     """Wrap and indent a paragraph, preserving existing line breaks."""
     return "\n".join(_wrap(text, indent, indent))
 
 
-def bullets(items: Iterable[str], indent: str = INDENT) -> str:
+def format_bullets(items: Iterable[str], indent: str = INDENT) -> str:
     """Format items as a bulleted list."""
     return "\n".join(line for item in items for line in _wrap(item, f"{indent}- ", f"{indent}  "))
 
 
-def fields(pairs: Iterable[tuple[str, str]], indent: str = "") -> str:
+def format_fields(pairs: Iterable[tuple[str, str]], indent: str = "") -> str:
     """Return labels with their values in a second column. Empty values are left out."""
     present = [(label, value) for label, value in pairs if value]
-    width = max((len(terminal.unpainted(label)) for label, _value in present), default=0) + GAP
+    width = (
+        max((len(terminal.strip_styles(label)) for label, _value in present), default=0)
+        + COLUMN_GAP
+    )
     rows = []
     for label, value in present:
-        padding = " " * (width - len(terminal.unpainted(label)))
+        padding = " " * (width - len(terminal.strip_styles(label)))
         rows += _wrap(value, indent + label + padding, indent + " " * width)
     return "\n".join(rows)
 
 
-def command(text: str, indent: str = "") -> str:
+def format_command(text: str, indent: str = "") -> str:
     """Format a command on its own line, unwrapped so that it can be copied."""
     start = indent + COMMAND_INDENT
-    return "\n".join(start + paint(line, "command") for line in text.split("\n"))
+    return "\n".join(start + colorize(line, "command") for line in text.split("\n"))
 
 
-def suggestion(purpose: str, *commands: str, indent: str = "") -> str:
+def format_suggestion(purpose: str, *commands: str, indent: str = "") -> str:
     """Format a lead-in such as "Retry them:", followed by the suggested commands."""
-    return lines(paragraph(purpose, indent), *(command(text, indent) for text in commands))
+    return join_lines(
+        wrap_paragraph(purpose, indent), *(format_command(text, indent) for text in commands)
+    )
 
 
-def advice(text: str, label: str = "", indent: str = "", stream: object = None) -> str:
+def format_advice(text: str, label: str = "", indent: str = "", stream: object = None) -> str:
     """Format the suggested fix for an error or finding, with each command on its own line."""
     rows = []
-    for line, is_command in advice_lines(text, label):
+    for line, is_command in format_advice_lines(text, label):
         if is_command:
-            rows.append(command(line, indent))
+            rows.append(format_command(line, indent))
         else:
             rows += _wrap(line, indent, indent, stream)
     return "\n".join(rows)
 
 
-def problem(
+def format_problem(
     label: str, code: str, what: str, *, why: str = "", fix: str = "", stream: object = None
 ) -> str:
     """Format a problem with its reason and fix.
@@ -96,22 +101,22 @@ def problem(
         code: The id to look it up by; it may be empty.
         what: What is wrong.
         why: The cause or the evidence.
-        fix: What to do, in the form that `pasteable.advice_lines` describes.
+        fix: What to do, in the form that `pasteable.format_advice_lines` describes.
         stream: Where it will be printed; by default stdout.
     """
     tag = f"{label}[{code}]:" if code else f"{label}:"
-    head = paint(tag, _LABEL_COLORS.get(label, "yellow"))
+    head = colorize(tag, _LABEL_COLORS.get(label, "yellow"))
     rows = _wrap(what, f"{head} ", INDENT, stream)
     if why:
         # Multi-line text is a list or a log excerpt, so do not add a period.
-        reason = why if "\n" in why else with_period(why)
+        reason = why if "\n" in why else ensure_period(why)
         rows += _wrap(reason, f"{INDENT}Reason: ", 2 * INDENT, stream)
     if fix:
-        rows.append(advice(fix, "Fix:", INDENT, stream))
+        rows.append(format_advice(fix, "Fix:", INDENT, stream))
     return "\n".join(rows)
 
 
-def finding(
+def format_finding(
     label: str,
     code: str,
     title: str,
@@ -129,40 +134,40 @@ def finding(
         title: What is wrong, after the queue's name if it is about one.
         seen: The evidence. Several lines are a list or a quoted log.
         why: Sentences on the cause and the effect. A line that begins with "- " is a list item.
-        fix: What to do, in the form that `pasteable.advice_lines` describes.
+        fix: What to do, in the form that `pasteable.format_advice_lines` describes.
         indent: Begins each line.
     """
-    head = paint(f"{label}[{code}]", _LABEL_COLORS.get(label, "yellow"))
+    head = colorize(f"{label}[{code}]", _LABEL_COLORS.get(label, "yellow"))
     inner = indent + INDENT
     rows = _wrap(title, f"{indent}{head} ", inner)
     if seen:
-        evidence = seen if "\n" in seen else with_period(seen)
+        evidence = seen if "\n" in seen else ensure_period(seen)
         rows += _wrap(evidence, f"{inner}Observed: ", inner + INDENT)
     for line in why.split("\n") if why else ():
         if line.startswith(DASH):
-            rows.append(bullets([line.removeprefix(DASH)], inner + INDENT))
+            rows.append(format_bullets([line.removeprefix(DASH)], inner + INDENT))
         else:
-            rows.append(paragraph(line, inner))
+            rows.append(wrap_paragraph(line, inner))
     if fix:
-        rows.append(advice(fix, "Fix:", inner))
+        rows.append(format_advice(fix, "Fix:", inner))
     return "\n".join(rows)
 
 
-def item(text: str) -> str:
+def format_list_item(text: str) -> str:
     """Format a list item, which may contain multiple lines, commands and a nested list."""
     inner = 2 * INDENT
     rows: list[str] = []
-    for line, is_command in advice_lines(text):
+    for line, is_command in format_advice_lines(text):
         if is_command:
-            rows.append(command(line, inner))
+            rows.append(format_command(line, inner))
         elif rows and line.startswith(DASH):
-            rows.append(bullets([line.removeprefix(DASH).removesuffix(".")], inner + INDENT))
+            rows.append(format_bullets([line.removeprefix(DASH).removesuffix(".")], inner + INDENT))
         else:
             rows += _wrap(line, inner if rows else INDENT + DASH, inner)
     return "\n".join(rows)
 
 
-def table(
+def format_table(
     headers: Sequence[str],
     rows: Iterable[Sequence[str]],
     *,
@@ -181,24 +186,24 @@ def table(
     """
     from sturdis.cli.shared import tables
 
-    cells = [[_one_line(cell) for cell in row] for row in rows]
+    cells = [[_escape_cell(cell) for cell in row] for row in rows]
     if not cells:
         return ""
-    titles = [paint(header.upper(), "bold") for header in headers]
+    titles = [colorize(header.upper(), "bold") for header in headers]
     is_right = [header in right for header in headers]
     width = None
     if terminal.is_terminal(sys.stdout):
         width = shutil.get_terminal_size().columns - len(indent)
     return "\n".join(
-        indent + line for line in tables.render([titles, *cells], is_right, width, GAP)
+        indent + line for line in tables.render([titles, *cells], is_right, width, COLUMN_GAP)
     )
 
 
-def _one_line(cell: str) -> str:
+def _escape_cell(cell: str) -> str:
     """Escape a cell before it is measured, so that no text can shift a column or forge a row."""
     return "".join(
-        paint(visible(part).replace("\n", "\\n").replace("\t", "\\t"), style)
-        for part, style in terminal.spans(cell)
+        colorize(escape_controls(part).replace("\n", "\\n").replace("\t", "\\t"), style)
+        for part, style in terminal.iter_spans(cell)
     )
 
 
@@ -211,17 +216,17 @@ def _wrap(
     for line in text.split("\n"):
         start = subsequent_indent if rows else initial_indent
         if terminal.is_terminal(stream):
-            rows += wrapped(
+            rows += wrap_line(
                 line,
-                width=terminal.columns(stream),
+                width=terminal.get_text_width(stream),
                 indent=subsequent_indent,
                 start=start,
-                measure=_width,
+                measure=_visible_width,
             )
         else:
             rows.append(start + line if line else start.rstrip())
     return rows
 
 
-def _width(text: str) -> int:
-    return len(terminal.unpainted(text))
+def _visible_width(text: str) -> int:
+    return len(terminal.strip_styles(text))

@@ -5,10 +5,10 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import click
 
-from sturdis.cli.shared.usage import usage_of
+from sturdis.cli.shared.usage import get_command_usage
 from sturdis.errors import UsageError, closest
 from sturdis.text.invocation import sturdis
-from sturdis.text.redaction import without_passwords
+from sturdis.text.redaction import redact_passwords
 
 HINTS: Mapping[tuple[str, ...], str] = {
     ("dump", "save", "snapshot"): (
@@ -71,10 +71,20 @@ HINTS: Mapping[tuple[str, ...], str] = {
 }
 """Maps command names from other tools to the equivalent Sturdis commands."""
 
-QUEUE_TASKS = ("board", "clean", "export", "find", "pause", "promote", "remove", "resume", "retry")
+QUEUE_SUBCOMMANDS = (
+    "board",
+    "clean",
+    "export",
+    "find",
+    "pause",
+    "promote",
+    "remove",
+    "resume",
+    "retry",
+)
 """Subcommands that users often run without the `queues` prefix."""
 
-_NEVER_SUGGESTED = ("--yes", "--no-export", "--adopt", "--tls-insecure")
+_UNSAFE_OPTIONS = ("--yes", "--no-export", "--adopt", "--tls-insecure")
 """Options that skip a safeguard."""
 
 _ADDRESS_OPTIONS = {
@@ -88,24 +98,24 @@ _TLS_OPTIONS = ("--tls", "--ssl")
 _PASSWORD_OPTIONS = ("--password", "--pass", "--auth", "-a")
 
 
-def unknown_command(word: str, known: list[str]) -> UsageError | None:
+def mistyped_command_error(word: str, known: list[str]) -> UsageError | None:
     """Return an error suggesting the intended command, or None if there is no close match."""
     hint = next((hint for words, hint in HINTS.items() if word in words), "")
     hint = hint.replace("  sturdis ", f"  {sturdis()} ")
-    if not hint and word in QUEUE_TASKS:
+    if not hint and word in QUEUE_SUBCOMMANDS:
         hint = did_you_mean(f"{sturdis()} queues", word)
     if not hint and (similar := closest(word, known)):
         hint = did_you_mean(sturdis(), similar)
     if not hint:
         return None
-    return no_such_command(sturdis(), word, known, hint)
+    return unknown_command_error(sturdis(), word, known, hint)
 
 
-def no_such_command(path: str, word: str, known: Iterable[str], hint: str = "") -> UsageError:
+def unknown_command_error(path: str, word: str, known: Iterable[str], hint: str = "") -> UsageError:
     """Return an error reporting that `word` is not a subcommand of `path`."""
     return UsageError(
         "usage",
-        f"unknown command {without_passwords(word, typed=[word])!r}",
+        f"unknown command {redact_passwords(word, typed=[word])!r}",
         why=f"the available commands are {', '.join(sorted(known))}",
         do=hint or f"to see what each command does, run:\n  {path} --help",
     )
@@ -123,42 +133,44 @@ def usage_error(error: click.UsageError, arguments: Sequence[str]) -> UsageError
     advice = f"to see the options and examples, run:\n  {path} --help"
     message = error.format_message()
     if isinstance(error, click.NoSuchOption) and ctx:
-        if connection_error := _connection_option(error.option_name, ctx, arguments):
+        if connection_error := _connection_option_error(error.option_name, ctx, arguments):
             return connection_error
         message = f"unknown option {error.option_name}"
-        if similar := closest(error.option_name, _harmless_options(ctx)):
+        if similar := closest(error.option_name, _list_safe_options(ctx)):
             advice = f"did you mean {similar}? To see all options, run:\n  {path} --help"
-    what = " ".join(without_passwords(message, typed=arguments).split()).removesuffix(".")
+    what = " ".join(redact_passwords(message, typed=arguments).split()).removesuffix(".")
     usage = " ".join((path, *ctx.command.collect_usage_pieces(ctx))) if ctx else f"{path} COMMAND"
     return UsageError(
         "usage", what[:1].lower() + what[1:], why=f"the usage is `{usage}`", do=advice
     )
 
 
-def _harmless_options(ctx: click.Context) -> list[str]:
-    unsafe = {*usage_of(ctx).changing.split(), *_NEVER_SUGGESTED}
-    return [name for name in _option_names(ctx) if name.startswith("--") and name not in unsafe]
+def _list_safe_options(ctx: click.Context) -> list[str]:
+    unsafe = {*get_command_usage(ctx).changing.split(), *_UNSAFE_OPTIONS}
+    return [
+        name for name in _iter_option_names(ctx) if name.startswith("--") and name not in unsafe
+    ]
 
 
-def _option_names(ctx: click.Context) -> Iterable[str]:
+def _iter_option_names(ctx: click.Context) -> Iterable[str]:
     for option in ctx.command.get_params(ctx):
         if isinstance(option, click.Option) and not option.hidden:
             yield from option.opts
 
 
-def _connection_option(
+def _connection_option_error(
     name: str, ctx: click.Context, arguments: Sequence[str]
 ) -> UsageError | None:
     """Return an error with the equivalent usage if `name` is another tool's connection option."""
-    from sturdis.model.address import PASSWORD_VARIABLE
+    from sturdis.model.address import PASSWORD_ENV_VAR
 
-    own_options = set(_option_names(ctx))
+    own_options = set(_iter_option_names(ctx))
     if "--password-file" in own_options and name in _PASSWORD_OPTIONS:
         return UsageError(
             "usage",
             f"unknown option {name}",
             why="other users of this machine could read a password on the command line",
-            do=f"set {PASSWORD_VARIABLE}, or pass --password-file FILE. "
+            do=f"set {PASSWORD_ENV_VAR}, or pass --password-file FILE. "
             "To be prompted for the password, pass --password-file -",
         )
     if "--target" not in own_options or name not in (
@@ -167,9 +179,11 @@ def _connection_option(
         *_TLS_OPTIONS,
     ):
         return None
-    url, other_args = _equivalent_url(arguments)
+    url, other_args = _build_equivalent_url(arguments)
     # Do not echo other arguments, which may be secrets or make the command change data.
-    is_complete = len(other_args) <= len(_command_names(ctx)) and not usage_of(ctx).changes_data
+    is_complete = (
+        len(other_args) <= len(_get_command_names(ctx)) and not get_command_usage(ctx).changes_data
+    )
     has_arguments = any(
         isinstance(parameter, click.Argument) and parameter.required
         for parameter in ctx.command.params
@@ -182,11 +196,11 @@ def _connection_option(
     return UsageError("usage", f"unknown option {name}", why=why, do=advice)
 
 
-def _command_names(ctx: click.Context) -> list[str]:
+def _get_command_names(ctx: click.Context) -> list[str]:
     return ctx.command_path.removeprefix(ctx.find_root().command_path).split()
 
 
-def _equivalent_url(arguments: Sequence[str]) -> tuple[str, list[str]]:
+def _build_equivalent_url(arguments: Sequence[str]) -> tuple[str, list[str]]:
     """Convert other tools' connection options to a URL, also returning the remaining args."""
     parts = {"host": "localhost", "port": "6379", "db": "", "user": ""}
     scheme, other_args = "redis", []
@@ -201,7 +215,7 @@ def _equivalent_url(arguments: Sequence[str]) -> tuple[str, list[str]]:
             value = value if equals else next(args, "")
         elif name in _ADDRESS_OPTIONS or name == "-h":
             part = _ADDRESS_OPTIONS.get(name, "host")
-            parts[part] = _checked(part, value if equals else next(args, ""))
+            parts[part] = _sanitize_url_part(part, value if equals else next(args, ""))
         else:
             other_args.append(arg)
     user = f"{parts['user']}@" if parts["user"] else ""
@@ -210,7 +224,7 @@ def _equivalent_url(arguments: Sequence[str]) -> tuple[str, list[str]]:
     return f"'{url}'" if "[" in url else url, other_args
 
 
-def _checked(part: str, value: str) -> str:
+def _sanitize_url_part(part: str, value: str) -> str:
     """Format an address component for a URL, or return a placeholder if it is malformed."""
     if part == "host" and re.fullmatch(r"[0-9a-fA-F]*(?::[0-9a-fA-F]*){2,}", value):
         return f"[{value}]"

@@ -1,4 +1,4 @@
-"""Lays out the cells of `screen.table` with rich."""
+"""Lays out the cells of `screen.format_table` with rich."""
 
 import io
 from collections.abc import Iterator, Sequence
@@ -7,7 +7,7 @@ from rich.cells import cell_len
 
 from sturdis.cli.shared import terminal
 
-NARROWEST_COLUMN = 12
+MIN_COLUMN_WIDTH = 12
 """Minimum width of a wrapped column. If the table still does not fit, lines overflow."""
 
 
@@ -15,13 +15,13 @@ def render(
     rows: Sequence[Sequence[str]], is_right: Sequence[bool], width: int | None, gap: int
 ) -> Iterator[str]:
     """Yield the lines of a table that is at most `width` wide, if that is given and possible."""
-    sizes = [[cell_len(terminal.unpainted(cell)) for cell in row] for row in rows]
+    sizes = [[cell_len(terminal.strip_styles(cell)) for cell in row] for row in rows]
     natural_widths = [max(column) for column in zip(*sizes, strict=True)]
-    widths = _fitted(natural_widths, is_right, width, gap)
+    widths = _fit_column_widths(natural_widths, is_right, width, gap)
     for row, row_sizes in zip(rows, sizes, strict=True):
         # rich needs a millisecond for each row, so it only gets the rows that must be wrapped.
         if any(size > column_width for size, column_width in zip(row_sizes, widths, strict=True)):
-            yield from _wrapped_row(row, widths, is_right, gap)
+            yield from _wrap_row(row, widths, is_right, gap)
             continue
         cells = []
         for cell, size, column_width, align_right in zip(
@@ -32,7 +32,7 @@ def render(
         yield (" " * gap).join(cells).rstrip()
 
 
-def _fitted(
+def _fit_column_widths(
     natural_widths: Sequence[int], is_right: Sequence[bool], width: int | None, gap: int
 ) -> list[int]:
     """Return the widths of the columns, after narrowing the widest text columns to fit."""
@@ -41,16 +41,16 @@ def _fitted(
         return widths
     text_columns = [index for index, align_right in enumerate(is_right) if not align_right]
     for index in text_columns:
-        widths[index] = min(widths[index], max(width, NARROWEST_COLUMN))
+        widths[index] = min(widths[index], max(width, MIN_COLUMN_WIDTH))
     while text_columns and sum(widths) + gap * (len(widths) - 1) > width:
         widest = max(text_columns, key=widths.__getitem__)
-        if widths[widest] <= NARROWEST_COLUMN:
+        if widths[widest] <= MIN_COLUMN_WIDTH:
             break
         widths[widest] -= 1
     return widths
 
 
-def _wrapped_row(
+def _wrap_row(
     row: Sequence[str], widths: Sequence[int], is_right: Sequence[bool], gap: int
 ) -> Iterator[str]:
     from rich.console import Console
@@ -67,7 +67,7 @@ def _wrapped_row(
     grid.add_row(
         *(
             Text.assemble(
-                *((part, Style(meta={"style": style})) for part, style in terminal.spans(cell))
+                *((part, Style(meta={"style": style})) for part, style in terminal.iter_spans(cell))
             )
             for cell in row
         )
@@ -75,7 +75,7 @@ def _wrapped_row(
     console = Console(file=io.StringIO(), width=sum(widths) + gap * len(widths), height=1)
     for line in console.render_lines(grid, pad=False):
         yield "".join(
-            terminal.paint(
+            terminal.colorize(
                 segment.text, segment.style.meta.get("style", "") if segment.style else ""
             )
             for segment in line

@@ -6,19 +6,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from sturdis.cli.shared.help import FoldingCommand, SharedOption
+from sturdis.cli.shared.help import SharedOption, SturdisCommand
 from sturdis.cli.shared.output import Output
 from sturdis.errors import UsageError
 from sturdis.model import address as addresses
 from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
-    from sturdis.access.connect.connected_server import Reached
+    from sturdis.access.connect.connected_server import ConnectedServer
 
-OPTION = "--target"
+TARGET_FLAG = "--target"
 
-ABOUT_TARGETS = (
-    f"TARGET is the address of a Redis server: {addresses.FORMS}.\n"
+TARGETS_HELP = (
+    f"TARGET is the address of a Redis server: {addresses.URL_FORMATS_HELP}.\n"
     "\n"
     "Without an address, a command uses $STURDIS_TARGET, and then the local server started by "
     f"`{sturdis()} up`. Read-only commands then also try $REDIS_URL, $REDIS_HOST, .env.local and "
@@ -34,7 +34,7 @@ ABOUT_TARGETS = (
 )
 
 
-class Positions(NamedTuple):
+class ArgPositions(NamedTuple):
     """The indexes of the options and the arguments in a command line."""
 
     options: list[int]
@@ -43,7 +43,7 @@ class Positions(NamedTuple):
     """The arguments after `--`."""
 
 
-class TargetCommand(FoldingCommand):
+class TargetCommand(SturdisCommand):
     """A command that accepts its target as either `--target` or a positional argument.
 
     If the command has other arguments, the target is the one with a Redis scheme before `--`. No
@@ -71,7 +71,7 @@ class TargetCommand(FoldingCommand):
         option_names = {args[index].partition("=")[0] for index in options}
         ctx.ensure_object(Output).json |= "--json" in option_names  # for the errors below
         if "--context" in option_names - {name for param in self.params for name in param.opts}:
-            raise _not_in_kubernetes(ctx)
+            raise _context_unsupported_error(ctx)
         argument_count = sum(isinstance(param, click.Argument) for param in self.params)
         if not ctx.allow_interspersed_args:
             arguments = list(takewhile(lambda index: addresses.has_scheme(args[index]), arguments))
@@ -82,17 +82,17 @@ class TargetCommand(FoldingCommand):
         elif self._needs_target and not targets and len(positionals) > argument_count:
             targets = positionals[:1]
         target_count = len(targets) + sum(
-            args[index].partition("=")[0] == OPTION for index in options
+            args[index].partition("=")[0] == TARGET_FLAG for index in options
         )
         if target_count > 1 and not ctx.resilient_parsing:
             # A misspelled option's value can look like a target: let click report that first.
             self.make_parser(ctx).parse_args([*args])
-            raise several_targets(ctx)
+            raise multiple_targets_error(ctx)
         if not target_count and not ctx.resilient_parsing:
-            refuse_addresses(args[index] for index in arguments)
+            reject_address_like_args(args[index] for index in arguments)
         other_args = (arg for index, arg in enumerate(args) if index not in targets)
         rest = super().parse_args(
-            ctx, [*(f"{OPTION}={args[index]}" for index in targets), *other_args]
+            ctx, [*(f"{TARGET_FLAG}={args[index]}" for index in targets), *other_args]
         )
         if self._needs_target and not (
             target_count or "--context" in option_names or ctx.resilient_parsing
@@ -100,11 +100,11 @@ class TargetCommand(FoldingCommand):
             raise click.MissingParameter(ctx=ctx, param_hint="'TARGET'", param_type="argument")
         return rest
 
-    def classify_args(self, ctx: click.Context, words: Sequence[str]) -> Positions:
+    def classify_args(self, ctx: click.Context, words: Sequence[str]) -> ArgPositions:
         """Return the indexes of options and positional arguments, skipping option values."""
         options = (param for param in self.get_params(ctx) if isinstance(param, click.Option))
         with_value = {name for param in options if not param.is_flag for name in param.opts}
-        positions, is_value = Positions([], [], []), False
+        positions, is_value = ArgPositions([], [], []), False
         for position, word in enumerate(words):
             if is_value:
                 is_value = False
@@ -119,7 +119,7 @@ class TargetCommand(FoldingCommand):
 
 def _target_option() -> SharedOption:
     return SharedOption(
-        [OPTION],
+        [TARGET_FLAG],
         metavar="ADDRESS",
         help="Address of the Redis server. This is the same as passing TARGET.",
     )
@@ -127,9 +127,9 @@ def _target_option() -> SharedOption:
 
 def shared_options() -> list[click.Parameter]:
     """Return the options that select a server and log in to it."""
-    from sturdis.cli.shared.options import cluster_options, reach_options, spec_option
+    from sturdis.cli.shared.options import cluster_options, connection_options, spec_option
 
-    command = click.command(cluster_options(spec_option()(reach_options(lambda: None))))
+    command = click.command(cluster_options(spec_option()(connection_options(lambda: None))))
     return [_target_option(), *command.params]
 
 
@@ -138,7 +138,7 @@ def is_option(word: str) -> bool:
     return word.startswith("-") and word != "-"
 
 
-def several_targets(ctx: click.Context) -> UsageError:
+def multiple_targets_error(ctx: click.Context) -> UsageError:
     """Return the error for a command line that specifies more than one server."""
     return UsageError(
         "usage",
@@ -149,7 +149,7 @@ def several_targets(ctx: click.Context) -> UsageError:
     )
 
 
-def refuse_addresses(words: Iterable[str]) -> None:
+def reject_address_like_args(words: Iterable[str]) -> None:
     """Reject an address passed where a name is expected.
 
     Otherwise the command would be sent to the default server.
@@ -167,7 +167,7 @@ def refuse_addresses(words: Iterable[str]) -> None:
         )
 
 
-def _not_in_kubernetes(ctx: click.Context) -> UsageError:
+def _context_unsupported_error(ctx: click.Context) -> UsageError:
     return UsageError(
         "usage",
         f"`{ctx.command_path}` does not support --context",
@@ -176,6 +176,6 @@ def _not_in_kubernetes(ctx: click.Context) -> UsageError:
     )
 
 
-def announce(output: Output, server: "Reached") -> None:
+def announce_server(output: Output, server: "ConnectedServer") -> None:
     """Print to stderr which server is about to be changed, and where its name came from."""
     output.info(f"Server: {server.description}")

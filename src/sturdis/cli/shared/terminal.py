@@ -6,9 +6,9 @@ import shutil
 import sys
 from collections.abc import Iterator
 
-from sturdis.text.units import visible
+from sturdis.text.units import escape_controls
 
-NARROWEST, USUAL, WIDEST = 40, 80, 100
+MIN_WIDTH, DEFAULT_WIDTH, MAX_WIDTH = 40, 80, 100
 """Minimum, default and maximum width of running text, in columns."""
 
 STYLES = {
@@ -23,8 +23,8 @@ STYLES = {
 
 # A job's error message can contain ANSI codes too. Ours end with a random number, which
 # `encode` removes. It escapes all others.
-_SECRET = str(int.from_bytes(os.urandom(6)))
-_MARK = re.compile(f"\x1b\\[([0-9;]+);{_SECRET}m")
+_STYLE_NONCE = str(int.from_bytes(os.urandom(6)))
+_STYLE_MARKER_PATTERN = re.compile(f"\x1b\\[([0-9;]+);{_STYLE_NONCE}m")
 _RESET = "0"
 
 
@@ -39,14 +39,14 @@ def has_color(stream: object) -> bool:
     return is_terminal(stream) and not is_disabled
 
 
-def columns(stream: object) -> int:
+def get_text_width(stream: object) -> int:
     """Return the width at which to wrap text written to `stream`."""
     if not is_terminal(stream):
-        return USUAL
-    return min(max(shutil.get_terminal_size().columns, NARROWEST), WIDEST)
+        return DEFAULT_WIDTH
+    return min(max(shutil.get_terminal_size().columns, MIN_WIDTH), MAX_WIDTH)
 
 
-def paint(text: str, style: str, stream: object = None) -> str:
+def colorize(text: str, style: str, stream: object = None) -> str:
     """Return `text` marked with a style of `STYLES`, for `Output` to print.
 
     Without `stream`, the result suits both stdout and stderr: `Output` drops the marks on a
@@ -55,18 +55,18 @@ def paint(text: str, style: str, stream: object = None) -> str:
     streams = (sys.stdout, sys.stderr) if stream is None else (stream,)
     if not text or style not in STYLES or not any(map(has_color, streams)):
         return text
-    return f"\x1b[{STYLES[style]};{_SECRET}m{text}\x1b[{_RESET};{_SECRET}m"
+    return f"\x1b[{STYLES[style]};{_STYLE_NONCE}m{text}\x1b[{_RESET};{_STYLE_NONCE}m"
 
 
-def unpainted(text: str) -> str:
-    """Remove the style markers added by `paint`."""
-    return _MARK.sub("", text)
+def strip_styles(text: str) -> str:
+    """Remove the style markers added by `colorize`."""
+    return _STYLE_MARKER_PATTERN.sub("", text)
 
 
-def spans(text: str) -> Iterator[tuple[str, str]]:
+def iter_spans(text: str) -> Iterator[tuple[str, str]]:
     """Split styled text into (text, style name) pairs. Unstyled text has an empty name."""
     style_names = {codes: name for name, codes in STYLES.items()}
-    first, *rest = _MARK.split(text)
+    first, *rest = _STYLE_MARKER_PATTERN.split(text)
     yield first, ""
     for codes, part in zip(rest[::2], rest[1::2], strict=True):
         yield part, style_names.get(codes, "")
@@ -78,9 +78,9 @@ def encode(text: str, stream: object) -> bytes:
     text = text.encode(errors="surrogateescape").decode(errors="surrogateescape")
     is_colored = has_color(stream)
     parts = []
-    for part, style in spans(text):
+    for part, style in iter_spans(text):
         if style and is_colored:
-            parts.append(f"\x1b[{STYLES[style]}m{visible(part)}\x1b[{_RESET}m")
+            parts.append(f"\x1b[{STYLES[style]}m{escape_controls(part)}\x1b[{_RESET}m")
         else:
-            parts.append(visible(part))
+            parts.append(escape_controls(part))
     return "".join(parts).encode(errors="surrogateescape")

@@ -8,72 +8,74 @@ from sturdis.access.local import server_registry
 from sturdis.cli.shared.output import Output
 from sturdis.errors import SturdisError
 from sturdis.model import target as targets
-from sturdis.model.address import TARGET_VARIABLE, URL_VARIABLE, Address
-from sturdis.model.target import ClusterRequest, RunningUp, TargetRequest
+from sturdis.model.address import TARGET_ENV_VAR, URL_ENV_VAR, Address
+from sturdis.model.target import ClusterRequest, RunningLocalServer, TargetRequest
 
 
-def announce(output: Output, request: TargetRequest | ClusterRequest) -> None:
+def report_if_ignored(output: Output, request: TargetRequest | ClusterRequest) -> None:
     """Explain why REDIS_URL is ignored, as a note for an explicit target or else a warning."""
     is_explicit = isinstance(request, ClusterRequest) or request.address is not None
     if text := explain(request, os.environ, () if is_explicit else server_registry.find()):
         output.info(f"Note: {text}") if is_explicit else output.warning(text)
 
 
-def warn_of_inherited(output: Output) -> None:
+def warn_about_inherited_env(output: Output) -> None:
     """Warn if the command run by `sturdis up` inherits variables for another server."""
-    variables = (targets.HOST_VARIABLE, targets.PORT_VARIABLE)
+    variables = (targets.HOST_ENV_VAR, targets.PORT_ENV_VAR)
     if names := [name for name in variables if os.environ.get(name)]:
         output.warning(
             f"the command inherits {' and '.join(names)}, which may point to another server. Make "
-            f"sure that it connects to ${URL_VARIABLE}."
+            f"sure that it connects to ${URL_ENV_VAR}."
         )
 
 
 def explain(
-    request: TargetRequest | ClusterRequest, environ: Mapping[str, str], found: Sequence[RunningUp]
+    request: TargetRequest | ClusterRequest,
+    environ: Mapping[str, str],
+    found: Sequence[RunningLocalServer],
 ) -> str:
     """Explain why the application's Redis environment variable is ignored.
 
     Return an empty string if it is unset, is used, or refers to the same server.
     """
-    variable = next((name for name in targets.APPLICATION_VARIABLES if environ.get(name)), None)
+    variable = next((name for name in targets.APPLICATION_ENV_VARS if environ.get(name)), None)
     if variable is None:
         return ""
     prefix = f"{variable} is ignored"
     if isinstance(request, ClusterRequest):
         return f"{prefix} because --context selects the server."
     try:
-        target = targets.choose(replace(request, fallbacks=()), environ, found)
+        target = targets.resolve_target(replace(request, fallbacks=()), environ, found)
     except SturdisError:  # either the variable is used as a fallback, or the command fails anyway
         return ""
-    env_address = _named(environ)
-    if env_address is not None and _is_same(env_address, target):
+    env_address = _address_from_env(environ)
+    if env_address is not None and _is_same_server(env_address, target):
         return ""
-    if target.origin == targets.TYPED:
+    if target.origin == targets.ORIGIN_COMMAND_LINE:
         # Under `up -- COMMAND`, the variable is ours, and only repeats STURDIS_TARGET.
-        is_ours = env_address is not None and environ.get(TARGET_VARIABLE) == str(
+        is_ours = env_address is not None and environ.get(TARGET_ENV_VAR) == str(
             env_address.without_login()
         )
         return "" if is_ours else f"{prefix} because the command line specifies another server."
     display_address = target.address.without_login()
-    example = f'"${URL_VARIABLE}"' if variable == URL_VARIABLE else "redis://HOST:PORT"
+    example = f'"${URL_ENV_VAR}"' if variable == URL_ENV_VAR else "redis://HOST:PORT"
     return (
         f"{prefix} because {target.origin} takes precedence, so this command uses {display_address}. To use "
-        f"the other server, set {TARGET_VARIABLE}={example}"
+        f"the other server, set {TARGET_ENV_VAR}={example}"
     )
 
 
-def _named(environ: Mapping[str, str]) -> Address | None:
+def _address_from_env(environ: Mapping[str, str]) -> Address | None:
     """Return the server address from the application's environment variables, or None."""
-    variables = {name: value for name, value in environ.items() if name != TARGET_VARIABLE}
-    request = TargetRequest(fallbacks=targets.APPLICATION_VARIABLES)
+    variables = {name: value for name, value in environ.items() if name != TARGET_ENV_VAR}
+    request = TargetRequest(fallbacks=targets.APPLICATION_ENV_VARS)
     try:
-        return targets.choose(request, variables, ()).address
+        return targets.resolve_target(request, variables, ()).address
     except SturdisError:
         return None
 
 
-def _is_same(env_address: Address, target: targets.ResolvedTarget) -> bool:
+def _is_same_server(env_address: Address, target: targets.ResolvedTarget) -> bool:
     target_address = target.address
     if env_address.db != target_address.db:
         return False

@@ -9,15 +9,15 @@ import click
 from sturdis.errors import UsageError
 
 
-def heartbeat_url(typed: str | None, variable: str) -> str | None:
-    """Return the heartbeat URL, or None if unset. Raises the same errors as `urls`."""
-    url_list = urls([typed] if typed is not None else [], variable)
+def read_heartbeat_url(typed: str | None, variable: str) -> str | None:
+    """Return the heartbeat URL, or None if unset. Raises the same errors as `read_urls`."""
+    url_list = read_urls([typed] if typed is not None else [], variable)
     if url_list[1:]:
         raise click.BadParameter("only one URL is allowed.", param_hint="'--heartbeat'")
     return next(iter(url_list), None)
 
 
-def urls(typed: Sequence[str], variable: str) -> list[str]:
+def read_urls(typed: Sequence[str], variable: str) -> list[str]:
     """Return the URLs from the command line, falling back to an environment variable.
 
     A value of the form `@FILE` is read as a file with one URL per line.
@@ -30,19 +30,19 @@ def urls(typed: Sequence[str], variable: str) -> list[str]:
         try:
             text = Path(value[1:]).read_text("utf-8-sig") if value.startswith("@") else value
         except (OSError, ValueError) as error:
-            raise _no_url(
+            raise _unreadable_url_error(
                 getattr(error, "strerror", None) or "the file is not a text file"
             ) from error
         lines = [line for line in map(str.strip, text.splitlines()) if line and line[0] != "#"]
         if not lines:
-            raise _no_url(
+            raise _unreadable_url_error(
                 "the value or file is empty, which can mean that an environment variable is not set"
             )
         url_list += lines
     return url_list
 
 
-def _no_url(why: str) -> UsageError:
+def _unreadable_url_error(why: str) -> UsageError:
     return UsageError(
         "usage",
         "cannot read a URL for --notify or --heartbeat",

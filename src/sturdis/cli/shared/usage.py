@@ -7,7 +7,7 @@ from typing import NamedTuple
 import click
 
 
-class Usage(NamedTuple):
+class HelpEntry(NamedTuple):
     """Help metadata for one command. The fields are documented in `usage.toml`."""
 
     guide: str = ""
@@ -18,16 +18,16 @@ class Usage(NamedTuple):
 
 
 @functools.cache
-def usages() -> Mapping[str, Usage]:
+def load_usage_entries() -> Mapping[str, HelpEntry]:
     """Load the usage entries, keyed by command path without the `sturdis` prefix."""
     import tomllib
     from importlib import resources
 
     text = resources.files(__package__).joinpath("usage.toml").read_text("utf-8")
-    return {path: Usage(**entry) for path, entry in tomllib.loads(text).items()}
+    return {path: HelpEntry(**entry) for path, entry in tomllib.loads(text).items()}
 
 
-def usage_of(ctx: click.Context) -> Usage:
+def get_command_usage(ctx: click.Context) -> HelpEntry:
     """Return the usage entry for the current command."""
     root = ctx.find_root().command_path
-    return usages().get(ctx.command_path.removeprefix(root).strip(), Usage())
+    return load_usage_entries().get(ctx.command_path.removeprefix(root).strip(), HelpEntry())

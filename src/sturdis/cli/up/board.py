@@ -5,30 +5,30 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from sturdis.cli.shared.output import Output
-from sturdis.cli.up.notices import NotifyBoth
+from sturdis.cli.up.notices import CombinedNoticeHandler
 from sturdis.data.archive.notices import Notice as ArchiveNotice
-from sturdis.deploy.up.supervisor import Notice, Ready
+from sturdis.deploy.up.supervisor import Notice, ServerReady
 from sturdis.model.address import Address
 from sturdis.queues import board
 
 
 @contextmanager
-def beside(
-    output: Output, password: str | None, notify: NotifyBoth, *, beside_command: bool
-) -> Iterator[NotifyBoth]:
+def attach_board(
+    output: Output, password: str | None, notify: CombinedNoticeHandler, *, beside_command: bool
+) -> Iterator[CombinedNoticeHandler]:
     """Wrap `notify` so that bull-board starts once the server is ready, and stops on exit.
 
     Raises:
         MachineError: `machine.no_board`, before any server starts if a package is missing.
     """
-    command = board.command(Path())
+    command = board.build_command(Path())
     with ExitStack() as stack:
 
         def notify_and_serve(notice: Notice | ArchiveNotice) -> None:
             notify(notice)
-            if isinstance(notice, Ready):
+            if isinstance(notice, ServerReady):
                 address = Address(notice.serving.host, notice.serving.port, password=password)
-                dashboard = stack.enter_context(board.Board(command, address))
+                dashboard = stack.enter_context(board.BullBoardProcess(command, address))
                 text = f"sturdis: bull-board is running at {dashboard.url}"
                 output.print_event(
                     {"event": "board", "url": dashboard.url}, text, err=beside_command

@@ -9,20 +9,20 @@ import click
 from click.core import ParameterSource
 
 from sturdis.cli.shared import screen
-from sturdis.cli.shared.help import FoldingCommand
+from sturdis.cli.shared.help import SturdisCommand
 from sturdis.cli.shared.options import AGE, json_option, key_option, spec_option
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import show_copying, spinner
+from sturdis.cli.shared.progress import show_copy_progress, spinner
 from sturdis.errors import OK, UsageError
 from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
     from sturdis.deploy.up.deployment import UpRequest
 
-PORT = click.IntRange(0, 65535)
+PORT_RANGE = click.IntRange(0, 65535)
 
 
-@click.command(cls=FoldingCommand, context_settings={"allow_interspersed_args": False})
+@click.command(cls=SturdisCommand, context_settings={"allow_interspersed_args": False})
 @spec_option()
 @click.option(
     "--data",
@@ -41,11 +41,14 @@ PORT = click.IntRange(0, 65535)
     "a tested version on PATH, then the embedded one).",
 )
 @click.option(
-    "--port", type=PORT, metavar="PORT", help="Port for Redis; 0 picks a free port (default: 6379)."
+    "--port",
+    type=PORT_RANGE,
+    metavar="PORT",
+    help="Port for Redis; 0 picks a free port (default: 6379).",
 )
 @click.option(
     "--metrics-port",
-    type=PORT,
+    type=PORT_RANGE,
     metavar="PORT",
     help="Port for Prometheus metrics; 0 picks a free port (default: 9121).",
 )
@@ -105,7 +108,7 @@ PORT = click.IntRange(0, 65535)
 )
 @click.option(
     "--watch-port",
-    type=PORT,
+    type=PORT_RANGE,
     metavar="PORT",
     help="Port for the --watch dashboard; 0 picks a free port (default: 9180).",
 )
@@ -147,24 +150,24 @@ def command(
     from sturdis.model.spec import load
 
     string_options = {"--data": data, "--server": server, "--bind": bind, "--archive": archive}
-    _refuse_contradictions(string_options, ephemeral=ephemeral, adopt=adopt)
-    _refuse_key_without_archive(archive)
-    dashboard_port = _page_port(watch_port, watch=watch, ephemeral=ephemeral)
+    _validate_options(string_options, ephemeral=ephemeral, adopt=adopt)
+    _reject_key_without_archive(archive)
+    dashboard_port = _resolve_dashboard_port(watch_port, watch=watch, ephemeral=ephemeral)
     if detach:
-        _refuse_input(command_line, password_file, spec_file)
-        _refuse_board(board)
-        return _detached(output, dashboard_port)
+        _reject_input_when_detached(command_line, password_file, spec_file)
+        _reject_board_when_detached(board)
+        return _run_detached(output, dashboard_port)
     spec, retention = load.load_with_retention(spec_file, environment)
     request = UpRequest(
         spec=spec, data=data, ephemeral=ephemeral, server=server, port=port, bind=bind, adopt=adopt,
         metrics_port=metrics_port, command=command_line, drills=drills, archive=archive,
-        password=_password(password_file), promote=promote,
+        password=_read_password(password_file), promote=promote,
         keep=retention if keep is None and archive and spec.archive.prove else keep,
     )  # fmt: skip
     return _run(output, request, board=board, dashboard_port=dashboard_port)
 
 
-def _page_port(watch_port: int | None, *, watch: bool, ephemeral: bool) -> int | None:
+def _resolve_dashboard_port(watch_port: int | None, *, watch: bool, ephemeral: bool) -> int | None:
     """Return the port for the `watch` dashboard, or None if `watch` is disabled."""
     if watch_port is not None or not watch:
         return watch_port
@@ -173,7 +176,7 @@ def _page_port(watch_port: int | None, *, watch: bool, ephemeral: bool) -> int |
     return 0 if ephemeral else PORT
 
 
-def _password(file: Path | None) -> str | None:
+def _read_password(file: Path | None) -> str | None:
     from sturdis.access.local import passwords
 
     return passwords.read_new_password(str(file)) if file else None
@@ -185,32 +188,34 @@ def _run(output: Output, request: "UpRequest", *, board: bool, dashboard_port: i
     from sturdis.cli.up import notices as up_notices
     from sturdis.deploy.up import deployment, run
 
-    deployment.refuse_for_several(request, board=board)
+    deployment.reject_single_server_options(request, board=board)
     if request.command:
-        unused_url.warn_of_inherited(output)
+        unused_url.warn_about_inherited_env(output)
     if request.keep is not None:
-        from sturdis.deploy.up.archiving import refuse_idle_keep
+        from sturdis.deploy.up.archiving import reject_unused_keep
 
-        refuse_idle_keep(request)
+        reject_unused_keep(request)
     _restore_if_empty(output, request)
     beside_command = bool(request.command)
-    notify = up_notices.printing(output, beside_command=beside_command)
+    notify = up_notices.make_notice_printer(output, beside_command=beside_command)
     with ExitStack() as stack:
         if board:
             from sturdis.cli.up import board as up_board
 
-            board_context = up_board.beside(
+            board_context = up_board.attach_board(
                 output, request.password, notify, beside_command=beside_command
             )
             notify = stack.enter_context(board_context)
         if dashboard_port is not None:
             from sturdis.cli.up import watch as up_watch
 
-            notify = stack.enter_context(up_watch.beside(output, request, dashboard_port, notify))
+            notify = stack.enter_context(
+                up_watch.attach_watcher(output, request, dashboard_port, notify)
+            )
         return run.up(request, notify)
 
 
-def _typed_options() -> Iterator[str]:
+def _iter_explicit_options() -> Iterator[str]:
     """Yield the options of this command line, except -d and --json."""
     ctx = click.get_current_context()
     for option in ctx.command.params:
@@ -223,26 +228,26 @@ def _typed_options() -> Iterator[str]:
                     yield f"{item:f}s" if option.type is AGE else str(item)
 
 
-def _detached(output: Output, dashboard_port: int | None) -> int:
+def _run_detached(output: Output, dashboard_port: int | None) -> int:
     """Start the server in the background and print its banner or startup error."""
     from sturdis.cli.up import notices as up_notices
     from sturdis.deploy.up import background
 
     with spinner("Starting Redis"):
-        result = background.start([*_typed_options(), *(["--json"] if output.json else [])])
-    if isinstance(result, background.NotStarted):
+        result = background.start([*_iter_explicit_options(), *(["--json"] if output.json else [])])
+    if isinstance(result, background.StartupFailure):
         output.text(result.printed, err=not output.json)
         return result.status
     if output.json:
-        output.print_json(up_notices.ready_values(result))
+        output.print_json(up_notices.build_ready_event(result))
     else:
-        stop = screen.suggestion("Stop the server:", f"{sturdis()} down")
+        stop = screen.format_suggestion("Stop the server:", f"{sturdis()} down")
         dashboard = f"http://127.0.0.1:{dashboard_port}" if dashboard_port else ""
-        output.text(up_notices.banner(result, stop, dashboard=dashboard))
+        output.text(up_notices.format_banner(result, stop, dashboard=dashboard))
     return OK
 
 
-def _refuse_input(command_line: tuple[str, ...], *files: Path | None) -> None:
+def _reject_input_when_detached(command_line: tuple[str, ...], *files: Path | None) -> None:
     """Reject a command or standard input when combined with -d.
 
     Raises:
@@ -259,7 +264,7 @@ def _refuse_input(command_line: tuple[str, ...], *files: Path | None) -> None:
         )
 
 
-def _refuse_key_without_archive(archive: str | None) -> None:
+def _reject_key_without_archive(archive: str | None) -> None:
     """Reject --key-file without --archive, since the key only encrypts the backup.
 
     Raises:
@@ -272,7 +277,7 @@ def _refuse_key_without_archive(archive: str | None) -> None:
         )
 
 
-def _refuse_board(board: bool) -> None:
+def _reject_board_when_detached(board: bool) -> None:
     """Reject --board with -d, since the bull-board URL would not be shown.
 
     Raises:
@@ -293,16 +298,16 @@ def _restore_if_empty(output: Output, request: "UpRequest") -> None:
     """Restore from the backup if one is configured and the data directory is empty."""
     if request.archive is None:
         return
-    from sturdis.data.archive.layout import shown_time
-    from sturdis.data.restore.startup_restore import heal, heal_group
-    from sturdis.deploy.up.deployment import folder_of
+    from sturdis.data.archive.layout import format_time_ms
+    from sturdis.data.restore.startup_restore import restore_group_if_empty, restore_if_empty
+    from sturdis.deploy.up.deployment import resolve_data_dir
 
-    restore = heal_group if request.spec.topology == "sentinel" else heal
-    result = restore(folder_of(request), request.archive, show_copying, request.server)
+    restore = restore_group_if_empty if request.spec.topology == "sentinel" else restore_if_empty
+    result = restore(resolve_data_dir(request), request.archive, show_copy_progress, request.server)
     if result and output.json:
         output.print_json({"event": "restored", "time_ms": result.time_ms, "keys": result.keys})
     elif result:
-        restore_time = shown_time(result.time_ms)
+        restore_time = format_time_ms(result.time_ms)
         output.info(
             f"sturdis: the data was missing, so it was restored from the backup as of {restore_time}"
         )
@@ -314,7 +319,7 @@ def _restore_if_empty(output: Output, request: "UpRequest") -> None:
             )
 
 
-def _refuse_contradictions(
+def _validate_options(
     string_options: Mapping[str, str | None], *, ephemeral: bool, adopt: bool
 ) -> None:
     """Reject empty option values and incompatible options.

@@ -8,17 +8,17 @@ from msgspec import structs
 
 from sturdis.cli.shared import live, progress, screen
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.terminal import paint
+from sturdis.cli.shared.terminal import colorize
 from sturdis.data.archive.notices import Notice as ArchiveNotice
 from sturdis.deploy.up import supervisor
 from sturdis.deploy.up.supervisor import Notice
 from sturdis.model.aof.guard import GuardResult
-from sturdis.model.target import UpServer
+from sturdis.model.target import LocalServerInfo
 from sturdis.text import units
 from sturdis.text.invocation import sturdis
 
-Notify = Callable[[Notice], None]
-NotifyBoth = Callable[[Notice | ArchiveNotice], None]
+ServerNoticeHandler = Callable[[Notice], None]
+CombinedNoticeHandler = Callable[[Notice | ArchiveNotice], None]
 """A callback for notices from both the server and the backup process."""
 
 SIGKILL = 9
@@ -26,18 +26,18 @@ SIGKILL = 9
 BAR_STEPS = 100
 """Loading progress is measured in percent."""
 
-PRINTED_STEP = 25
+LOG_STEP_PERCENT = 25
 """Without a terminal, loading progress is printed in steps of this many percent."""
 
 
-def printing(output: Output, *, beside_command: bool) -> NotifyBoth:
+def make_notice_printer(output: Output, *, beside_command: bool) -> CombinedNoticeHandler:
     """Return a callback that prints notices from the server and the backup process."""
     from sturdis.cli.archive import notices as archive_notices
 
-    print_server_notice = (json_notices if output.json else text_notices)(
+    print_server_notice = (make_json_printer if output.json else make_text_printer)(
         output, beside_command=beside_command
     )
-    print_backup_notice = archive_notices.printing(output, err=beside_command)
+    print_backup_notice = archive_notices.make_notice_printer(output, err=beside_command)
 
     def notify(notice: Notice | ArchiveNotice) -> None:
         if isinstance(notice, ArchiveNotice):
@@ -48,38 +48,41 @@ def printing(output: Output, *, beside_command: bool) -> NotifyBoth:
     return notify
 
 
-def json_notices(output: Output, *, beside_command: bool) -> Notify:
+def make_json_printer(output: Output, *, beside_command: bool) -> ServerNoticeHandler:
     """Return a callback that prints notices as JSON, to stderr if a child command is run."""
 
     def notify(notice: Notice) -> None:
-        output.print_json(_values(notice), err=beside_command)
+        output.print_json(_notice_to_dict(notice), err=beside_command)
 
     return notify
 
 
-def text_notices(output: Output, *, beside_command: bool) -> Notify:
+def make_text_printer(output: Output, *, beside_command: bool) -> ServerNoticeHandler:
     """Return a callback that prints the startup banner and logs other notices to stderr."""
     loading = _LoadingProgress(output)
 
     def notify(notice: Notice) -> None:
         match notice:
-            case supervisor.Loading(loaded=loaded, total=total):
+            case supervisor.LoadingNotice(loaded=loaded, total=total):
                 loading.show(loaded, total)
                 return
-            case supervisor.Ready(serving=serving) if not beside_command:
-                verify = screen.suggestion(
+            case supervisor.ServerReady(serving=serving) if not beside_command:
+                verify = screen.format_suggestion(
                     "Check that the server is safe for BullMQ, in another terminal:",
                     f"{sturdis()} verify",
                 )
-                footer = screen.sections(verify, "Press Ctrl-C to stop the server.")
-                text, to_stderr = banner(serving, footer), False
-            case supervisor.Ready(serving=serving):
+                footer = screen.join_sections(verify, "Press Ctrl-C to stop the server.")
+                text, to_stderr = format_banner(serving, footer), False
+            case supervisor.ServerReady(serving=serving):
                 headline = f"sturdis: Redis is running at {serving.url} ({serving.server})"
                 # With sentinels, the note is about the password.
-                notes = _notes(serving, "sturdis:") if serving.sentinels is None else ""
-                text, to_stderr = screen.lines(headline, notes), True
+                notes = _format_notes(serving, "sturdis:") if serving.sentinels is None else ""
+                text, to_stderr = screen.join_lines(headline, notes), True
             case _:
-                text, to_stderr = "\n".join(f"sturdis: {line}" for line in _lines(notice)), True
+                text, to_stderr = (
+                    "\n".join(f"sturdis: {line}" for line in _format_notice_lines(notice)),
+                    True,
+                )
         loading.finish()
         output.text(text, err=to_stderr)
 
@@ -97,7 +100,7 @@ class _LoadingProgress:
         percent = min(BAR_STEPS * loaded // max(total, 1), BAR_STEPS)
         if live.is_available():
             progress.show("Loading data", min(loaded, total), total, "bytes")
-        elif percent >= self._last_printed_percent + PRINTED_STEP:
+        elif percent >= self._last_printed_percent + LOG_STEP_PERCENT:
             self._last_printed_percent = percent
             self._output.info(f"sturdis: loading data: {percent}% of {units.human_bytes(total)}")
 
@@ -106,92 +109,96 @@ class _LoadingProgress:
         progress.clear()
 
 
-def _lines(notice: Notice) -> Iterator[str]:
+def _format_notice_lines(notice: Notice) -> Iterator[str]:
     match notice:
-        case supervisor.OfMember(member=member, notice=member_notice):
-            yield from (f"{member}: {line}" for line in _lines(member_notice))
-        case supervisor.Promoted(url=url, seconds=seconds):
+        case supervisor.MemberNotice(member=member, notice=member_notice):
+            yield from (f"{member}: {line}" for line in _format_notice_lines(member_notice))
+        case supervisor.MasterPromoted(url=url, seconds=seconds):
             after = f", {seconds:.1f}s after the previous master exited" if seconds else ""
-            yield f"{url} is now {paint('the master', 'green', sys.stderr)}{after}"
-        case supervisor.Elected(master=master, why=why, holdings=holdings):
+            yield f"{url} is now {colorize('the master', 'green', sys.stderr)}{after}"
+        case supervisor.MasterElected(master=master, why=why, holdings=holdings):
             yield f"starting {master} as master: {why}"
             yield from (f"  {line}" for line in holdings)
-        case supervisor.Kept(path=path, holds=holds, removed=removed):
+        case supervisor.DataBackedUp(path=path, holds=holds, removed=removed):
             yield f"this server may have data that the master does not have ({holds})"
             yield f"saved a copy of its data in {path}"
             yield from (f"deleted the older copy {name} to free up space" for name in removed)
-        case supervisor.Failed(what=what, why=why):
-            yield f"{paint('cannot start', 'red', sys.stderr)}, continuing without it: {what}"
+        case supervisor.MemberFailed(what=what, why=why):
+            yield f"{colorize('cannot start', 'red', sys.stderr)}, continuing without it: {what}"
             yield from why.splitlines()
-        case supervisor.TooBusy(seconds=seconds):
+        case supervisor.ScriptTimedOut(seconds=seconds):
             yield f"killed the server because it did not respond for over {seconds}s"
             yield "if a script or command takes that long, increase failover.longestScriptSeconds"
         case GuardResult():
-            yield from _repaired(notice)
+            yield from _describe_aof_repair(notice)
         case _:
-            yield _sentence(notice)
+            yield _format_notice(notice)
 
 
-def _sentence(notice: Notice) -> str:
+def _format_notice(notice: Notice) -> str:
     match notice:
-        case supervisor.Ended(status=status, wait=wait, last_words=log_tail):
-            exited = paint(f"the server {supervisor.exit_text(status)}", "red", sys.stderr)
+        case supervisor.ExitedUnexpectedly(status=status, wait=wait, last_words=log_tail):
+            exited = colorize(
+                f"the server {supervisor.describe_exit_status(status)}", "red", sys.stderr
+            )
             delay_text = f"in {wait:.0f}s" if wait else "now"
             # A killed server logs nothing, so its last log lines are unrelated.
             lines = [] if status == -SIGKILL else log_tail.splitlines()
             log = "".join(f"\n{screen.INDENT}{line}" for line in lines)
             return f"{exited}, restarting {delay_text}{log}"
-        case supervisor.ServesAgain(seconds=seconds):
-            return f"the server is {paint('ready again', 'green', sys.stderr)} after {seconds:.2f}s"
-        case supervisor.Silent(seconds=seconds):
+        case supervisor.Recovered(seconds=seconds):
+            return (
+                f"the server is {colorize('ready again', 'green', sys.stderr)} after {seconds:.2f}s"
+            )
+        case supervisor.Unresponsive(seconds=seconds):
             return f"the server has not responded for {seconds:.0f}s, restarting it"
-        case supervisor.Overdue(seconds=seconds):
+        case supervisor.RestartTimedOut(seconds=seconds):
             return f"the server was not ready within {seconds:.0f}s, restarting it"
-        case supervisor.Answers(reply="+PONG"):
+        case supervisor.PingReplyChanged(reply="+PONG"):
             return "the server is replying to PING with PONG again"
-        case supervisor.Answers(reply=reply):
+        case supervisor.PingReplyChanged(reply=reply):
             return f"the server replied to PING with {reply.removeprefix('-')}"
         case _:
             raise TypeError(f"no sentence for {notice}")
 
 
-def _repaired(result: GuardResult) -> Iterator[str]:
+def _describe_aof_repair(result: GuardResult) -> Iterator[str]:
     if cut := result.cut:
-        size = units.counted(cut.size, "byte")
+        size = units.pluralize(cut.size, "byte")
         yield f"truncated {cut.file} at byte {cut.offset}, removing {size}: {cut.tail.value}"
         yield f"the removed data is saved in {result.kept}"
     for name in result.removed:
         yield f"deleted the unused leftover file {name}"
 
 
-EVENTS: Mapping[type[Notice], str] = {
-    supervisor.Promoted: "promoted",
-    supervisor.Elected: "elected",
-    supervisor.Kept: "kept",
-    supervisor.Failed: "failed",
-    supervisor.TooBusy: "busy",
-    supervisor.Loading: "loading",
-    supervisor.Answers: "reply",
-    supervisor.Silent: "silent",
-    supervisor.Overdue: "overdue",
-    supervisor.Ended: "ended",
-    supervisor.ServesAgain: "serving",
+EVENT_NAMES: Mapping[type[Notice], str] = {
+    supervisor.MasterPromoted: "promoted",
+    supervisor.MasterElected: "elected",
+    supervisor.DataBackedUp: "kept",
+    supervisor.MemberFailed: "failed",
+    supervisor.ScriptTimedOut: "busy",
+    supervisor.LoadingNotice: "loading",
+    supervisor.PingReplyChanged: "reply",
+    supervisor.Unresponsive: "silent",
+    supervisor.RestartTimedOut: "overdue",
+    supervisor.ExitedUnexpectedly: "ended",
+    supervisor.Recovered: "serving",
 }
 """Maps each notice type to its JSON `event` name. The notice's fields supply the other keys."""
 
 
-def _values(notice: Notice) -> Mapping[str, object]:
-    if isinstance(notice, supervisor.Ready):
-        return ready_values(notice.serving)
-    if isinstance(notice, supervisor.OfMember):
-        return {"member": notice.member, **_values(notice.notice)}
+def _notice_to_dict(notice: Notice) -> Mapping[str, object]:
+    if isinstance(notice, supervisor.ServerReady):
+        return build_ready_event(notice.serving)
+    if isinstance(notice, supervisor.MemberNotice):
+        return {"member": notice.member, **_notice_to_dict(notice.notice)}
     if isinstance(notice, GuardResult):
         cut = notice.cut and structs.asdict(notice.cut) | {"tail": notice.cut.tail.name.lower()}
         return {"event": "mended", "cut": cut, "kept": notice.kept, "removed": notice.removed}
-    return {"event": EVENTS[type(notice)]} | structs.asdict(notice)
+    return {"event": EVENT_NAMES[type(notice)]} | structs.asdict(notice)
 
 
-def ready_values(serving: UpServer) -> dict[str, object]:
+def build_ready_event(serving: LocalServerInfo) -> dict[str, object]:
     """Return the JSON event `ready`."""
     return {
         "event": "ready",
@@ -216,7 +223,7 @@ def ready_values(serving: UpServer) -> dict[str, object]:
     }
 
 
-def banner(serving: UpServer, following: str, *, dashboard: str = "") -> str:
+def format_banner(serving: LocalServerInfo, following: str, *, dashboard: str = "") -> str:
     """Format the banner shown when the server is ready.
 
     Args:
@@ -229,7 +236,7 @@ def banner(serving: UpServer, following: str, *, dashboard: str = "") -> str:
     auth_note = " (password required)" if serving.password_required else ""
     sentinels = serving.sentinels
     facts = [
-        ("Ping", f"{paint('PONG', 'green')}{auth_note}"),
+        ("Ping", f"{colorize('PONG', 'green')}{auth_note}"),
         ("Server", f"{serving.server} ({serving.chosen}{untested})"),
         ("Binary", serving.server_path),
         ("Data", f"{serving.data}{temporary}"),
@@ -237,22 +244,22 @@ def banner(serving: UpServer, following: str, *, dashboard: str = "") -> str:
         ("Sentinels", f"{sentinels} (master name: {sentinels.master_name})" if sentinels else ""),
         ("Dashboard", dashboard),
     ]
-    drills = screen.suggestion(
+    drills = screen.format_suggestion(
         "Fault injection is allowed on this server. Run a drill:",
         f"{sturdis()} drill run kill-9 --target up",
     )
-    connect = screen.suggestion(
+    connect = screen.format_suggestion(
         "Print the connection code for your Node or Python workers:", f"{sturdis()} connect"
     )
-    return screen.sections(
-        screen.headline(f"Redis is running at {serving.url}", "green"),
-        screen.fields(facts),
-        _notes(serving, "Note:"),
-        screen.lines(drills if serving.drills else "", connect, following),
+    return screen.join_sections(
+        screen.format_headline(f"Redis is running at {serving.url}", "green"),
+        screen.format_fields(facts),
+        _format_notes(serving, "Note:"),
+        screen.join_lines(drills if serving.drills else "", connect, following),
     )
 
 
-def _notes(serving: UpServer, label: str) -> str:
+def _format_notes(serving: LocalServerInfo, label: str) -> str:
     """Return the server's notes. Each is one line, and may be followed by indented commands."""
     notes = re.split(r"\n(?! )", serving.note)
-    return screen.lines(*(screen.advice(note, label) for note in notes if note))
+    return screen.join_lines(*(screen.format_advice(note, label) for note in notes if note))

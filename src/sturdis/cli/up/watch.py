@@ -9,44 +9,46 @@ from functools import partial
 from pathlib import Path
 
 from sturdis.cli.shared.output import Output
-from sturdis.cli.up.notices import NotifyBoth
-from sturdis.cli.watch import deployment_of, destinations
+from sturdis.cli.up.notices import CombinedNoticeHandler
+from sturdis.cli.watch import build_deployment_info, resolve_destinations
 from sturdis.data.archive.notices import Notice as ArchiveNotice
 from sturdis.deploy.up.deployment import UpRequest
-from sturdis.deploy.up.supervisor import Notice, Ready
+from sturdis.deploy.up.supervisor import Notice, ServerReady
 from sturdis.errors import SturdisError
-from sturdis.health.watch.page.server import Page
-from sturdis.health.watch.run import Settings, View, Watcher
-from sturdis.health.watch.state import name_beside_up
-from sturdis.model.target import TargetRequest, UpServer
+from sturdis.health.watch.page.server import DashboardServer
+from sturdis.health.watch.run import Watcher, WatchSettings, WatchView
+from sturdis.health.watch.state import get_local_server_name
+from sturdis.model.target import LocalServerInfo, TargetRequest
 from sturdis.text import units
 
-LAST_ROUND_SECONDS = 10
+SHUTDOWN_TIMEOUT_SECONDS = 10
 """How long to wait on exit for an in-progress check, which may be sending an alert."""
 
 
 @contextmanager
-def beside(
-    output: Output, request: UpRequest, port: int, notify: NotifyBoth
-) -> Iterator[NotifyBoth]:
+def attach_watcher(
+    output: Output, request: UpRequest, port: int, notify: CombinedNoticeHandler
+) -> Iterator[CombinedNoticeHandler]:
     """Wrap `notify` so that `watch` starts once the server is ready, and stops on exit.
 
     Raises:
         UsageError: `usage`, before any server starts if a URL for messages is invalid.
     """
-    urls, heartbeat = destinations((), None)
+    urls, heartbeat = resolve_destinations((), None)
     interval = units.parse_duration(request.spec.monitoring.watch.every)
-    deployment = deployment_of(
+    deployment = build_deployment_info(
         request.spec, request.spec.monitoring.watch.name or request.spec.name
     )
-    settings = Settings(interval, urls, heartbeat, archive=request.archive, deployment=deployment)
+    settings = WatchSettings(
+        interval, urls, heartbeat, archive=request.archive, deployment=deployment
+    )
     settings.create_destinations()
     with ExitStack() as stack:
 
         def notify_and_watch(notice: Notice | ArchiveNotice) -> None:
             notify(notice)
-            if isinstance(notice, Ready):
-                watcher_context = _watching(
+            if isinstance(notice, ServerReady):
+                watcher_context = _run_watcher(
                     output, request, settings, server=notice.serving, port=port
                 )
                 try:
@@ -59,12 +61,12 @@ def beside(
 
 
 @contextmanager
-def _watching(
-    output: Output, request: UpRequest, settings: Settings, server: UpServer, port: int
+def _run_watcher(
+    output: Output, request: UpRequest, settings: WatchSettings, server: LocalServerInfo, port: int
 ) -> Iterator[None]:
     event = partial(output.print_event, err=bool(request.command))
 
-    def show(view: View) -> None:
+    def show(view: WatchView) -> None:
         if view.told:
             message = view.deployment.build_message(view.target, view.told)
             event({"event": "message", **message.to_dict()}, f"{message.body}\n")
@@ -73,13 +75,13 @@ def _watching(
         if server.ephemeral:
             state = stack.enter_context(tempfile.TemporaryDirectory(prefix="sturdis-watch-"))
             settings = replace(settings, state=Path(state))
-        watcher_settings = replace(settings, name=name_beside_up(server))
+        watcher_settings = replace(settings, name=get_local_server_name(server))
         address = str(server.sentinels.addresses[0]) if server.sentinels else server.url
         target = TargetRequest(address, request.password)
         watcher = stack.enter_context(
             Watcher(target, request.spec, watcher_settings, output.warning)
         )
-        dashboard = stack.enter_context(Page(watcher, "127.0.0.1", port))
+        dashboard = stack.enter_context(DashboardServer(watcher, "127.0.0.1", port))
         event(
             {"event": "watch", "url": dashboard.url},
             f"sturdis: the dashboard is running at {dashboard.url}",
@@ -91,4 +93,4 @@ def _watching(
             yield
         finally:
             stop.set()
-            thread.join(LAST_ROUND_SECONDS)
+            thread.join(SHUTDOWN_TIMEOUT_SECONDS)

@@ -4,14 +4,14 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from sturdis.model.commands import PLAIN, Commands
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.text.invocation import pod_namespace
 
 if TYPE_CHECKING:
-    from sturdis.access.connect.connected_server import Reached
+    from sturdis.access.connect.connected_server import ConnectedServer
 
 
-class Advice(Struct, frozen=True):
+class BackupCommandBuilder(Struct, frozen=True):
     """Builds suggested commands for a backup and its source server."""
 
     store: str
@@ -21,12 +21,12 @@ class Advice(Struct, frozen=True):
     """The connection options for the server, such as `--password-file`."""
 
     @classmethod
-    def from_server(cls, store: str, server: "Reached") -> "Advice":
+    def from_server(cls, store: str, server: "ConnectedServer") -> "BackupCommandBuilder":
         """Create a builder from a connected server's address and connection options."""
         return cls.from_commands(store, server.commands, server.name)
 
     @classmethod
-    def from_commands(cls, store: str, commands: Commands, name: str) -> "Advice":
+    def from_commands(cls, store: str, commands: Commands, name: str) -> "BackupCommandBuilder":
         """Create a builder from `commands`, using `name` as the fallback address."""
         target = "" if commands.context else commands.address or name
         return cls(store, target, commands.archive_options())
@@ -34,18 +34,20 @@ class Advice(Struct, frozen=True):
     def build_archive_command(self, task: str) -> str:
         """Return `sturdis archive TASK TARGET STORE`."""
         target = [self.target] if self.target else []
-        return PLAIN.sturdis("archive", task, *self.options, *target, self.store)
+        return DEFAULT_COMMANDS.sturdis("archive", task, *self.options, *target, self.store)
 
     def suggest_restore_test(self) -> str:
         """Return the fix for a restore test that has failed or is overdue."""
         return f"run a restore test now:\n  {self.build_archive_command('prove')}"
 
 
-def list_losses(advice: Advice) -> str:
+def build_list_losses_command(advice: BackupCommandBuilder) -> str:
     """Return the `restore` command that lists the losses and asks which to restore.
 
     It is empty in Kubernetes, where `restore --context` without queues would replace all data.
     """
     if not advice.target or pod_namespace():
         return ""
-    return PLAIN.sturdis("restore", advice.store, "--into", advice.target, *advice.options)
+    return DEFAULT_COMMANDS.sturdis(
+        "restore", advice.store, "--into", advice.target, *advice.options
+    )

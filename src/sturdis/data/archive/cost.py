@@ -13,12 +13,12 @@ from sturdis.data.archive.stream.writer import (
 )
 from sturdis.data.archive.stream.writer.maintenance import DAY_SECONDS
 
-UPLOAD_DOLLARS = 5e-6
-READ_DOLLARS = 0.4e-6
+UPLOAD_PRICE_USD = 5e-6
+READ_PRICE_USD = 0.4e-6
 """The prices of S3 Standard. A listing costs as much as an upload, and a deletion is free."""
 
-LEASE_READS = DAY_SECONDS / lease.POLL_SECONDS
-CHECKS = DAY_SECONDS / archiver.WATCH_SECONDS
+LEASE_READS_PER_DAY = DAY_SECONDS / lease.POLL_SECONDS
+CHECKS_PER_DAY = DAY_SECONDS / archiver.CHAIN_CHECK_SECONDS
 """Periodic checks of the chain per day."""
 
 READS_PER_SNAPSHOT_CHECK = 2
@@ -27,7 +27,7 @@ STEADY_BYTES_PER_SECOND = 10_000
 """Approximate replication throughput at three or four jobs per second."""
 
 
-class Cost(Struct, frozen=True):
+class DailyCount(Struct, frozen=True):
     """An estimated daily count under idle and busy load."""
 
     idle: int
@@ -36,7 +36,7 @@ class Cost(Struct, frozen=True):
     """The count when all queues are constantly busy, excluding per-job commands."""
 
     @classmethod
-    def from_estimates(cls, idle: float, busy: float) -> "Cost":
+    def from_estimates(cls, idle: float, busy: float) -> "DailyCount":
         """Return an estimate with two significant digits."""
         return cls(round_count(idle), round_count(busy))
 
@@ -46,7 +46,7 @@ def round_count(count: float) -> int:
     return int(float(f"{count:.2g}"))
 
 
-class Requests(Struct, frozen=True, kw_only=True):
+class StorageRequestCounts(Struct, frozen=True, kw_only=True):
     """Daily storage request counts by type."""
 
     uploads: float = 0.0
@@ -62,45 +62,53 @@ class Requests(Struct, frozen=True, kw_only=True):
     @property
     def monthly_dollars(self) -> float:
         """The estimated S3 cost in dollars for 30 days."""
-        return 30 * (UPLOAD_DOLLARS * (self.uploads + self.listings) + READ_DOLLARS * self.reads)
+        return 30 * (
+            UPLOAD_PRICE_USD * (self.uploads + self.listings) + READ_PRICE_USD * self.reads
+        )
 
 
-class Estimate(Struct, frozen=True):
+class BackupLoadEstimate(Struct, frozen=True):
     """Estimated daily Redis commands and storage requests for a backup."""
 
-    commands: Cost
-    idle: Requests
-    steady: Requests
+    commands: DailyCount
+    idle: StorageRequestCounts
+    steady: StorageRequestCounts
     """Requests at a few jobs per second, enough to trigger an upload in every interval."""
-    busy: Requests
+    busy: StorageRequestCounts
 
 
-def of_stream(every: float) -> Estimate:
+def estimate_replication_load(every: float) -> BackupLoadEstimate:
     """Estimate the daily load of replication mode, given its upload interval in seconds."""
     busy_interval = every / 2  # large segments are cut after half the time
-    is_steady_large = STEADY_BYTES_PER_SECOND * busy_interval >= session.BUSY_BYTES
+    is_steady_large = STEADY_BYTES_PER_SECOND * busy_interval >= session.BUSY_THRESHOLD_BYTES
     acknowledgements = DAY_SECONDS / session.ACK_SECONDS
     segment_commands = 2 * DAY_SECONDS / busy_interval  # an acknowledgement and an INFO
-    return Estimate(
-        commands=Cost.from_estimates(acknowledgements, acknowledgements + segment_commands),
+    return BackupLoadEstimate(
+        commands=DailyCount.from_estimates(acknowledgements, acknowledgements + segment_commands),
         # With few objects, every check lists the whole backup and also reads the lease.
-        idle=Requests(listings=CHECKS, reads=LEASE_READS + CHECKS),
+        idle=StorageRequestCounts(
+            listings=CHECKS_PER_DAY, reads=LEASE_READS_PER_DAY + CHECKS_PER_DAY
+        ),
         steady=_estimate_requests(busy_interval if is_steady_large else every),
         busy=_estimate_requests(busy_interval),
     )
 
 
-def _estimate_requests(interval: float) -> Requests:
+def _estimate_requests(interval: float) -> StorageRequestCounts:
     """Estimate the requests of replication mode with a segment every `interval` seconds."""
     segments = DAY_SECONDS / interval
-    objects = segments * (1 + 1 / merging.AT_ONCE)
-    bookkeeping = DAY_SECONDS / loss_watch.SAVE_SECONDS + segments / indexer.SAVE_SEGMENTS
-    objects_per_page = min(integrity.PAGE, merging.KEPT_SECONDS / interval)
-    skipped_share = min(1, integrity.RECENT_SHARE * archiver.WATCH_SECONDS / interval)
-    snapshot_checks = segments + CHECKS * (1 - skipped_share)
-    return Requests(
+    objects = segments * (1 + 1 / merging.BATCH_SIZE)
+    bookkeeping = (
+        DAY_SECONDS / loss_watch.SAVE_INTERVAL_SECONDS + segments / indexer.SAVE_INTERVAL_SEGMENTS
+    )
+    objects_per_page = min(integrity.PAGE_SIZE, merging.DELETE_DELAY_SECONDS / interval)
+    skipped_share = min(
+        1, integrity.RECENT_CHECK_FRACTION * archiver.CHAIN_CHECK_SECONDS / interval
+    )
+    snapshot_checks = segments + CHECKS_PER_DAY * (1 - skipped_share)
+    return StorageRequestCounts(
         uploads=objects + bookkeeping,
-        listings=DAY_SECONDS / (integrity.SECONDS_FOR_AN_OBJECT * objects_per_page),
-        reads=LEASE_READS + CHECKS + READS_PER_SNAPSHOT_CHECK * snapshot_checks,
+        listings=DAY_SECONDS / (integrity.LIST_SECONDS_PER_OBJECT * objects_per_page),
+        reads=LEASE_READS_PER_DAY + CHECKS_PER_DAY + READS_PER_SNAPSHOT_CHECK * snapshot_checks,
         deletions=objects,
     )

@@ -8,30 +8,30 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.data.archive.interface import Loss
-from sturdis.data.archive.layout import shown_time
+from sturdis.data.archive.interface import OpenLoss
+from sturdis.data.archive.layout import format_time_ms
 from sturdis.text import units
 
-IN_STREAM = "deletion or eviction"
+STREAM_EVICTION_KIND = "deletion or eviction"
 """The kind of loss in replication mode, where an eviction looks like a DEL."""
 
-KINDS = (IN_STREAM, "eviction")
+EVICTION_KINDS = (STREAM_EVICTION_KIND, "eviction")
 
 MAX_PAUSE_MS = 60_000
 """Keys that are evicted at most this far apart belong to the same eviction."""
 
-SHOWN_QUEUES = 5
+MAX_QUEUES_SHOWN = 5
 
 
-def is_eviction(loss: Loss) -> bool:
+def is_eviction(loss: OpenLoss) -> bool:
     """Return whether a loss was certainly caused by the deletion of single keys."""
-    return loss.is_certain and loss.kind in KINDS
+    return loss.is_certain and loss.kind in EVICTION_KINDS
 
 
-def joined(losses: Iterable[Loss]) -> list[Loss]:
+def merge_evictions(losses: Iterable[OpenLoss]) -> list[OpenLoss]:
     """Merge the parts of each eviction into one loss, at the position of the first part."""
-    groups: list[list[Loss]] = []
-    eviction: list[Loss] = []
+    groups: list[list[OpenLoss]] = []
+    eviction: list[OpenLoss] = []
     for loss in losses:
         if not is_eviction(loss):
             groups.append([loss])
@@ -40,10 +40,10 @@ def joined(losses: Iterable[Loss]) -> list[Loss]:
         else:
             eviction = [loss]
             groups.append(eviction)
-    return [_whole(parts) if parts[1:] else parts[0] for parts in groups]
+    return [_merge_parts(parts) if parts[1:] else parts[0] for parts in groups]
 
 
-def period(loss: Loss) -> range:
+def get_time_range(loss: OpenLoss) -> range:
     """Return the times, in Unix milliseconds, at which keys of an eviction may have been deleted.
 
     It is longer than the loss, since only deleted jobs count as a loss, and lists or schedulers
@@ -53,14 +53,14 @@ def period(loss: Loss) -> range:
     return range(loss.time_ms - MAX_PAUSE_MS, last.time_ms + MAX_PAUSE_MS + 1)
 
 
-def _whole(parts: Sequence[Loss]) -> Loss:
+def _merge_parts(parts: Sequence[OpenLoss]) -> OpenLoss:
     first = parts[0]
     queues = tuple(dict.fromkeys(queue for part in parts for queue in part.queues))
     jobs = sum(part.jobs or 0 for part in parts)
-    cause = "an eviction or a DEL" if first.kind == IN_STREAM else "an eviction"
-    names = units.listed([queue.short_name for queue in queues], SHOWN_QUEUES)
+    cause = "an eviction or a DEL" if first.kind == STREAM_EVICTION_KIND else "an eviction"
+    names = units.format_list([queue.short_name for queue in queues], MAX_QUEUES_SHOWN)
     description = (
-        f"{cause} that began at {shown_time(first.time_ms)} deleted "
-        f"{units.counted(jobs, 'job')} from {names}"
+        f"{cause} that began at {format_time_ms(first.time_ms)} deleted "
+        f"{units.pluralize(jobs, 'job')} from {names}"
     )
     return replace(first, queues=queues, jobs=jobs, description=description, parts=tuple(parts))

@@ -4,9 +4,9 @@ from typing import Literal
 
 from msgspec import Struct
 
-from sturdis.text.units import capitalized
+from sturdis.text.units import capitalize
 
-Code = Literal[
+FaultCode = Literal[
     "empty",  # nothing is stored yet
     "damaged",  # an object is corrupt or missing
     "other_server",  # the store has another server or database, or this one before a restart
@@ -18,13 +18,13 @@ Code = Literal[
 ]
 
 
-class Fault(Struct, frozen=True):
+class BackupFault(Struct, frozen=True):
     """A reason why `archive status` fails."""
 
-    code: Code
+    code: FaultCode
     message: str
     fix: str = ""
     """What to do, with any command on an indented line of its own."""
 
     def __str__(self) -> str:
-        return f"{self.message}. {capitalized(self.fix)}" if self.fix else self.message
+        return f"{self.message}. {capitalize(self.fix)}" if self.fix else self.message

@@ -7,27 +7,27 @@ from threading import Event, Thread
 
 from sturdis.data.archive.notices import HeartbeatFailed, Notice
 
-EVERY = 20.0
+INTERVAL_SECONDS = 20.0
 """Seconds between pings. Healthchecks accepts at most five per minute."""
 
 POLL_SECONDS = 0.5
 
-Beat = Callable[[], str]
+HeartbeatSender = Callable[[], str]
 """Pings the monitor and returns an error message, or an empty string on success."""
 
 
 @contextmanager
-def beating(
-    beat: Beat | None, is_current: Callable[[], bool], notify: Callable[[Notice], None]
+def send_heartbeats(
+    beat: HeartbeatSender | None, is_current: Callable[[], bool], notify: Callable[[Notice], None]
 ) -> Iterator[None]:
     """Call `beat`, if given, from a thread during the block. Each new failure is reported."""
     stop = Event()
 
-    def run(call: Beat) -> None:
+    def run(call: HeartbeatSender) -> None:
         due, last_failure = 0.0, ""
         while not stop.wait(POLL_SECONDS):
             if time.monotonic() >= due and is_current():
-                due, failure = time.monotonic() + EVERY, call()
+                due, failure = time.monotonic() + INTERVAL_SECONDS, call()
                 if failure and failure != last_failure:
                     notify(HeartbeatFailed(failure))
                 last_failure = failure

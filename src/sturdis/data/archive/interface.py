@@ -11,36 +11,36 @@ from typing import Literal, Protocol
 
 from msgspec import Struct
 
-from sturdis.access.connect.connected_server import Reached
-from sturdis.data.archive.advice import Advice
-from sturdis.data.archive.faults import Fault
-from sturdis.data.archive.layout import Proof
-from sturdis.data.archive.losses import CameBack, short_id
-from sturdis.data.archive.prune import Expired
-from sturdis.data.archive.restores import Stuck
+from sturdis.access.connect.connected_server import ConnectedServer
+from sturdis.data.archive.advice import BackupCommandBuilder
+from sturdis.data.archive.faults import BackupFault
+from sturdis.data.archive.layout import RestoreTestResult
+from sturdis.data.archive.losses import RestartDataState, short_id
+from sturdis.data.archive.prune import ExpiredObjects
+from sturdis.data.archive.restores import StuckItem
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.inventory import ArchivedChain
-from sturdis.data.archive.stream.loss.deletions import Event
+from sturdis.data.archive.stream.loss.deletions import DeletionEvent
 from sturdis.model.auto_restore import AutoRestore
-from sturdis.model.bullmq.expectations import EMPTYING
+from sturdis.model.bullmq.expectations import DRAIN_OPERATIONS
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import shell_command
 
-Kind = Literal["stream", "exports"]
+BackupKind = Literal["stream", "exports"]
 
-Values = Mapping[str, object]
+JsonFields = Mapping[str, object]
 
-Purpose = Literal["check", "routine", "restore"]
+StatusPurpose = Literal["check", "routine", "restore"]
 """Why the status was requested. A `routine` check leaves loss detection to the backup process."""
 
-MOST_HABITS = 3
+MAX_DRAIN_HINTS = 3
 
-KEPT_FOR_LOSS = "older restore points are kept, because"
+KEPT_FOR_LOSS_MESSAGE = "older restore points are kept, because"
 
-QUIET = "the jobs had failed, may have run, or were deleted on purpose"
+QUIET_LOSS_MESSAGE = "the jobs had failed, may have run, or were deleted on purpose"
 
 
-class Loss(Struct, frozen=True, kw_only=True):
+class OpenLoss(Struct, frozen=True, kw_only=True):
     """Backed-up jobs that are missing from the server and not yet restored or acknowledged."""
 
     time_ms: int
@@ -60,11 +60,11 @@ class Loss(Struct, frozen=True, kw_only=True):
     """The commands that restore or acknowledge the loss."""
     is_quiet: bool = False
     """Whether the loss results from normal use and is only listed during a restore."""
-    parts: "tuple[Loss, ...]" = ()
+    parts: "tuple[OpenLoss, ...]" = ()
     """For an eviction that was recorded as several losses, those losses, the oldest first."""
     noticed_ms: int = 0
     """For a restart, when the backup first saw the server without the jobs."""
-    came_back: CameBack = ""
+    came_back: RestartDataState = ""
     command: str = ""
     """The Redis command that caused it, if the backup has seen a flush."""
     is_recorded: bool = True
@@ -95,27 +95,27 @@ class Loss(Struct, frozen=True, kw_only=True):
         return () if self.is_of_all_queues else self.queues
 
 
-class Status(Struct, frozen=True, kw_only=True):
+class BackupStatus(Struct, frozen=True, kw_only=True):
     """Whether a backup is restorable and current, and which lost jobs it holds."""
 
     summary: Sequence[tuple[str, str]]
     """(label, value) pairs describing the backup's contents and lag."""
-    proof: Proof | None
-    faults: Sequence[Fault]
-    losses: Sequence[Loss]
+    proof: RestoreTestResult | None
+    faults: Sequence[BackupFault]
+    losses: Sequence[OpenLoss]
     """The open losses, oldest first."""
     notes: Sequence[str]
-    advice: Advice
-    values: Values
-    suspected: Loss | None = None
+    advice: BackupCommandBuilder
+    values: JsonFields
+    suspected: OpenLoss | None = None
     """A possible loss that the backup cannot confirm, such as a restart after its end."""
-    quiet: Sequence[Loss] = ()
+    quiet: Sequence[OpenLoss] = ()
     """Restorable bulk deletions that trigger no alert, oldest first. Only set for a restore."""
     stored_until_ms: int | None = None
     """The time up to which all jobs are backed up, or None if not measured."""
     auto_restores: Sequence[AutoRestore] = ()
     """What `--auto-restore` did after the last restarts, the oldest first."""
-    stuck: Sequence[Stuck] = ()
+    stuck: Sequence[StuckItem] = ()
     """The parents and schedulers that restores have left stuck; empty without a server."""
     stuck_problems: Sequence[tuple[str, str]] = ()
     """(problem, fix) pairs describing the entries in `stuck`."""
@@ -129,9 +129,9 @@ class Status(Struct, frozen=True, kw_only=True):
 
     def iter_drain_hints(self) -> Iterator[str]:
         """Yield advice for the queues that were emptied repeatedly."""
-        emptying = (loss for loss in self.losses if loss.kind in EMPTYING)
+        emptying = (loss for loss in self.losses if loss.kind in DRAIN_OPERATIONS)
         emptied = Counter(queue.base for loss in emptying for queue in loss.queues)
-        for base, times in emptied.most_common(MOST_HABITS):
+        for base, times in emptied.most_common(MAX_DRAIN_HINTS):
             if times > 1:
                 option = shell_command("--expect", f"{base}:drained=on-purpose")
                 yield (
@@ -140,12 +140,12 @@ class Status(Struct, frozen=True, kw_only=True):
                 )
 
 
-class Point(Struct, frozen=True, kw_only=True):
+class RestorePointInfo(Struct, frozen=True, kw_only=True):
     """An export, or a range of the stream, that can be restored."""
 
     columns: Mapping[str, str]
     """The table cells for this restore point, keyed by column title."""
-    values: Values
+    values: JsonFields
     problems: Sequence[str] = ()
     damage: Sequence[str] = ()
     """The damage found by reading it in full."""
@@ -155,7 +155,7 @@ class Point(Struct, frozen=True, kw_only=True):
     """The reason the restore point could not be read, leaving its integrity unknown."""
 
 
-class Ranges(Struct, frozen=True):
+class RestorableRanges(Struct, frozen=True):
     """The times that can be restored, the oldest first."""
 
     chains: Sequence[ArchivedChain] = ()
@@ -164,38 +164,38 @@ class Ranges(Struct, frozen=True):
     """The times of the exports, in Unix milliseconds."""
 
 
-class Deletions(Struct, frozen=True):
+class DeletionSearchResult(Struct, frozen=True):
     """Commands that deleted jobs in bulk, whether or not the jobs were restored."""
 
-    events: Sequence[Event] = ()
+    events: Sequence[DeletionEvent] = ()
     is_complete: bool = True
     """False if the search ran out of time."""
     range_end: str = ""
     """The last position of the chain that was current at the start of the searched period."""
 
 
-class Proven(Struct, frozen=True):
+class RestoreTestReport(Struct, frozen=True):
     """The result of a test restore."""
 
     differences: Sequence[str]
     """How the restored data differs from the expected; empty if the test passed."""
     description: str
     """A summary of what was restored, or the headline for `differences`."""
-    values: Values
+    values: JsonFields
 
 
-class Accepted(Struct, frozen=True):
+class AcknowledgedLosses(Struct, frozen=True):
     """The losses that were acknowledged as intentional."""
 
     lines: Sequence[str]
     """A description of each loss."""
-    values: Values
+    values: JsonFields
 
 
-class Pruned(Struct, frozen=True):
+class PruneResult(Struct, frozen=True):
     """The objects that pruning removed, or would remove in a dry run."""
 
-    expired: Expired
+    expired: ExpiredObjects
     warnings: Sequence[str]
     """Reasons why more was kept than requested, each optionally followed by lines of advice."""
 
@@ -204,7 +204,7 @@ class Backup(Protocol):
     """A store with the backup of one server. Every method may raise `ArchiveError`."""
 
     @property
-    def kind(self) -> Kind:
+    def kind(self) -> BackupKind:
         """How the server is backed up."""
 
     @property
@@ -212,17 +212,20 @@ class Backup(Protocol):
         """The store that contains the backup's objects."""
 
     def status(
-        self, server: Reached | None = None, advice: Advice | None = None, use: Purpose = "check"
-    ) -> Status:
+        self,
+        server: ConnectedServer | None = None,
+        advice: BackupCommandBuilder | None = None,
+        use: StatusPurpose = "check",
+    ) -> BackupStatus:
         """Compare the backup with `server`, or check only the store without one.
 
         `advice` builds suggested commands.
         """
 
-    def points(self, last: int = 0) -> tuple[int, Iterator[Point]]:
+    def points(self, last: int = 0) -> tuple[int, Iterator[RestorePointInfo]]:
         """Return the number of skipped points and the `last` points (all if 0), oldest first."""
 
-    def ranges(self) -> Ranges:
+    def ranges(self) -> RestorableRanges:
         """Return the times that can be restored."""
 
     def last_stored_ms(self) -> int:
@@ -231,19 +234,21 @@ class Backup(Protocol):
     def find_restart_points(self, since_ms: int) -> list[str]:
         """Return the restore point before each restart since `since_ms`, even without a loss."""
 
-    def verify(self, tell: Callable[[int, int], None]) -> Iterator[Point]:
+    def verify(self, tell: Callable[[int, int], None]) -> Iterator[RestorePointInfo]:
         """Read each restore point in full. `tell` gets the parts read so far and their total."""
 
-    def deletions(self, since_ms: int, seconds: float) -> Deletions:
+    def deletions(self, since_ms: int, seconds: float) -> DeletionSearchResult:
         """Find bulk deletions since `since_ms`, for at most `seconds`. Exports show none."""
 
-    def prune(self, days: float, agree: Callable[[Expired], None], *, dry_run: bool) -> Pruned:
+    def prune(
+        self, days: float, agree: Callable[[ExpiredObjects], None], *, dry_run: bool
+    ) -> PruneResult:
         """Remove the objects not needed to restore the last `days` days.
 
         `agree` is called first, and raises to cancel.
         """
 
-    def accept(self, queues: Sequence[str] = (), point: str | None = None) -> Accepted:
+    def accept(self, queues: Sequence[str] = (), point: str | None = None) -> AcknowledgedLosses:
         """Acknowledge losses as intentional, optionally only in `queues` or at `point`."""
 
     def recording_damage(self) -> AbstractContextManager[None]:

@@ -16,22 +16,22 @@ from sturdis.access import installation
 from sturdis.errors import MachineError, UsageError
 from sturdis.model import commands
 
-KEY_FILE_VARIABLE = "STURDIS_KEY_FILE"
+KEY_FILE_ENV_VAR = "STURDIS_KEY_FILE"
 """The paths of the key files, separated as in PATH."""
 
-KEY_VARIABLE = "STURDIS_KEY"
+KEY_ENV_VAR = "STURDIS_KEY"
 """Holds the content of a key file, for platforms that pass secrets in variables."""
 
-RECIPIENTS_VARIABLE = "STURDIS_RECIPIENTS"
+RECIPIENTS_ENV_VAR = "STURDIS_RECIPIENTS"
 """Holds more public keys to encrypt for, separated by commas or spaces."""
 
-LARGEST_FILE = 1 << 20
+MAX_KEY_FILE_BYTES = 1 << 20
 
-_MAKE_ONE = "pass a key file created with `age-keygen -o key`"
+_KEYGEN_HINT = "pass a key file created with `age-keygen -o key`"
 
 
 @dataclass(frozen=True)
-class Keys:
+class EncryptionKeys:
     """The encryption keys configured for this process."""
 
     secrets: Mapping[str, str] = field(repr=False)
@@ -51,15 +51,15 @@ def using_keys(*files: str | os.PathLike[str], recipients: Sequence[str] = ()) -
     Raises:
         UsageError: `usage.key`.
     """
-    values = {RECIPIENTS_VARIABLE: ",".join(recipients)} if recipients else {}
-    if paths := [_absolute(file) for file in files]:
-        values[KEY_FILE_VARIABLE] = os.pathsep.join(paths)
+    values = {RECIPIENTS_ENV_VAR: ",".join(recipients)} if recipients else {}
+    if paths := [_resolve_key_path(file) for file in files]:
+        values[KEY_FILE_ENV_VAR] = os.pathsep.join(paths)
     previous = {name: os.environ.get(name) for name in values}
     if values:
         load({**os.environ, **values})  # so that a mistake is found before anything has started
     os.environ.update(values)
     try:
-        with in_advice(paths, recipients):
+        with suggest_key_options(paths, recipients):
             yield
     finally:
         for name, value in previous.items():
@@ -70,13 +70,13 @@ def using_keys(*files: str | os.PathLike[str], recipients: Sequence[str] = ()) -
 
 
 @contextlib.contextmanager
-def in_advice(paths: Sequence[str], public_keys: Sequence[str] = ()) -> Iterator[None]:
+def suggest_key_options(paths: Sequence[str], public_keys: Sequence[str] = ()) -> Iterator[None]:
     """Add key files and recipients to the commands that are suggested during the block."""
     previous = [*commands.key_options]
     files = (("--key-file", path) for path in paths)
     # The variable may have been set for this command alone.
     recipient_options = (
-        ("--recipient", key) for key in (*public_keys, *(recipients() if paths else ()))
+        ("--recipient", key) for key in (*public_keys, *(get_recipients() if paths else ()))
     )
     commands.key_options[:] = dict.fromkeys((*previous, *files, *recipient_options))
     try:
@@ -85,40 +85,40 @@ def in_advice(paths: Sequence[str], public_keys: Sequence[str] = ()) -> Iterator
         commands.key_options[:] = previous
 
 
-def _absolute(file: str | os.PathLike[str]) -> str:
-    _refuse_secret("the name of the key file", os.fspath(file))
+def _resolve_key_path(file: str | os.PathLike[str]) -> str:
+    _reject_secret_key("the name of the key file", os.fspath(file))
     if not os.fspath(file):
-        raise _empty("--key-file")
+        raise _empty_value_error("--key-file")
     path = str(Path(file).expanduser().absolute())
     if os.pathsep in path:
-        raise _unusable(
+        raise _invalid_key_error(
             f"the key file {path}", f"its path contains a {os.pathsep!r}", "move the file"
         )
     return path
 
 
-def key_files(environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
+def get_key_files(environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
     """Return the key file paths set in the environment."""
-    paths = environ.get(KEY_FILE_VARIABLE, "").split(os.pathsep)
-    return tuple(_absolute(path) for path in paths if path)
+    paths = environ.get(KEY_FILE_ENV_VAR, "").split(os.pathsep)
+    return tuple(_resolve_key_path(path) for path in paths if path)
 
 
-def recipients(environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
+def get_recipients(environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
     """Return the recipient public keys set in the environment."""
-    return tuple(environ.get(RECIPIENTS_VARIABLE, "").replace(",", " ").split())
+    return tuple(environ.get(RECIPIENTS_ENV_VAR, "").replace(",", " ").split())
 
 
-def load(environ: Mapping[str, str]) -> Keys | None:
+def load(environ: Mapping[str, str]) -> EncryptionKeys | None:
     """Load the keys configured in the environment, or return None if there are none.
 
     Raises:
         UsageError: `usage.key`.
         MachineError: `machine.unsupported`.
     """
-    texts = {f"the key file {path}": _read(path) for path in key_files(environ)}
-    if environ.get(KEY_VARIABLE):
-        texts[KEY_VARIABLE] = environ[KEY_VARIABLE]
-    public_keys = recipients(environ)
+    texts = {f"the key file {path}": _read(path) for path in get_key_files(environ)}
+    if environ.get(KEY_ENV_VAR):
+        texts[KEY_ENV_VAR] = environ[KEY_ENV_VAR]
+    public_keys = get_recipients(environ)
     if (texts or public_keys) and importlib.util.find_spec("pyrage") is None:
         raise MachineError(
             "machine.unsupported",
@@ -126,16 +126,16 @@ def load(environ: Mapping[str, str]) -> Keys | None:
             why="pyrage has no prebuilt package for musl systems such as Alpine, so it is not "
             "installed there",
             do="use a system with glibc, such as Debian. To build pyrage instead, run `apk add "
-            f"build-base cargo`, and then {installation.install_beside('pyrage')}",
+            f"build-base cargo`, and then {installation.build_install_command('pyrage')}",
         )
     if texts:
         secrets: dict[str, str] = {}
         for source, text in texts.items():
-            secrets |= _secrets(source, text)
-        return Keys(secrets, frozenset(map(_recipient, public_keys)))
-    for name in (KEY_FILE_VARIABLE, KEY_VARIABLE):
+            secrets |= _parse_secret_keys(source, text)
+        return EncryptionKeys(secrets, frozenset(map(_parse_recipient, public_keys)))
+    for name in (KEY_FILE_ENV_VAR, KEY_ENV_VAR):
         if name in environ:  # a missing secret must not result in an unencrypted backup
-            raise _empty(name)
+            raise _empty_value_error(name)
     if public_keys:
         why = "the backup process must read its own backup to resume and to run restore tests"
         raise UsageError(
@@ -149,30 +149,29 @@ def _read(path: str) -> str:
     try:
         if not stat.S_ISREG(Path(path).stat().st_mode):
             why = "the key is read more than once, so it must be in a regular file"
-            raise _unusable(source, why, f"{_MAKE_ONE}, or put the key in {KEY_VARIABLE}")
+            raise _invalid_key_error(
+                source, why, f"{_KEYGEN_HINT}, or put the key in {KEY_ENV_VAR}"
+            )
         with Path(path).open("rb") as file:
-            return file.read(LARGEST_FILE).decode("utf-8-sig", errors="replace")
+            return file.read(MAX_KEY_FILE_BYTES).decode("utf-8-sig", errors="replace")
     except PermissionError as error:
-        raise _unusable(
+        raise _invalid_key_error(
             source, "permission denied", "give this user permission to read the file"
         ) from error
     except OSError as error:
-        raise _unusable(source, error.strerror or str(error)) from error
+        raise _invalid_key_error(source, error.strerror or str(error)) from error
 
 
-def _secrets(source: str, text: str) -> dict[str, str]:
+def _parse_secret_keys(source: str, text: str) -> dict[str, str]:
     """Parse an `age-keygen` file. Errors never quote its lines, which may be secret."""
     import pyrage
 
     if text.lstrip().startswith(("age-encryption.org/", "-----BEGIN AGE")):
         why = "the key is itself encrypted"
-        raise _unusable(
+        raise _invalid_key_error(
             source,
             why,
-            (
-                "decrypt it into the environment variable:\n"
-                f'  export {KEY_VARIABLE}="$(age -d FILE)"'
-            ),
+            (f'decrypt it into the environment variable:\n  export {KEY_ENV_VAR}="$(age -d FILE)"'),
         )
     by_public_key = {}
     for number, line in enumerate(map(str.strip, text.splitlines()), start=1):
@@ -186,38 +185,42 @@ def _secrets(source: str, text: str) -> dict[str, str]:
         except (pyrage.IdentityError, UnicodeError):
             kind = "a public key" if line.startswith("age1") else "unrecognized text"
             why = f"line {number} is {kind}, not a secret key (AGE-SECRET-KEY-1…)"
-            raise _unusable(source, why) from None
+            raise _invalid_key_error(source, why) from None
     if not by_public_key:
-        raise _unusable(source, "it does not contain a key")
+        raise _invalid_key_error(source, "it does not contain a key")
     return by_public_key
 
 
-def _recipient(text: str) -> str:
+def _parse_recipient(text: str) -> str:
     import pyrage
 
-    _refuse_secret("a recipient", text)
+    _reject_secret_key("a recipient", text)
     try:
         return str(pyrage.x25519.Recipient.from_str(text))
     except (pyrage.RecipientError, UnicodeError):
         advice = (
             "pass a public key. To print the public key of a key file, run:\n  age-keygen -y FILE"
         )
-        raise _unusable(f"the recipient {text}", "it is not a public key (age1…)", advice) from None
+        raise _invalid_key_error(
+            f"the recipient {text}", "it is not a public key (age1…)", advice
+        ) from None
 
 
-def _refuse_secret(source: str, text: str) -> None:
+def _reject_secret_key(source: str, text: str) -> None:
     if "AGE-SECRET-KEY-" in text.upper():
         advice = (
-            f"pass the secret key in a file or in {KEY_VARIABLE}. A recipient is a public key, "
+            f"pass the secret key in a file or in {KEY_ENV_VAR}. A recipient is a public key, "
             "which starts with age1"
         )
-        raise _unusable(source, "it is a secret key", advice)
+        raise _invalid_key_error(source, "it is a secret key", advice)
 
 
-def _empty(name: str) -> UsageError:
+def _empty_value_error(name: str) -> UsageError:
     why = "the value is empty, which can mean that an environment variable is not set"
-    return _unusable(name, why, "provide a value, or remove the setting for an unencrypted backup")
+    return _invalid_key_error(
+        name, why, "provide a value, or remove the setting for an unencrypted backup"
+    )
 
 
-def _unusable(source: str, why: str, advice: str = _MAKE_ONE) -> UsageError:
+def _invalid_key_error(source: str, why: str, advice: str = _KEYGEN_HINT) -> UsageError:
     return UsageError("usage.key", f"cannot use {source}", why=why, do=advice)

@@ -17,61 +17,61 @@ from sturdis.errors import ArchiveError
 from sturdis.text.invocation import sturdis
 
 VERSION = 1
-MARKER = "sturdis-archive.json"
+MARKER_FILENAME = "sturdis-archive.json"
 """Name of the object that identifies an archive and its format."""
 
 EXPORTS_MARKER = "sturdis-exports.json"
 """Name of the object that identifies a store of `archive run --exports`."""
 
-SEGMENT, SNAPSHOT, RECORD = ".aof.zst", ".rdb.zst", ".json.zst"
+SEGMENT_SUFFIX, SNAPSHOT_SUFFIX, RECORD_SUFFIX = ".aof.zst", ".rdb.zst", ".json.zst"
 """Name suffixes of a stream segment, a snapshot, and the record that completes a snapshot."""
 
-PROOFS = "proofs/"
+RESTORE_TESTS_PREFIX = "proofs/"
 """Key prefix of the results of test restores."""
 
-BEGUN = "begun"
+CHAIN_START_MARKER = "begun"
 """Name of a chain's first object. With no snapshot after it, some writes are not archived."""
 
-ACCEPTED = "accepted"
+ACCEPTED_MARKER = "accepted"
 """Name of the empty object that acknowledges a drop in key count before its chain.
 
 With a dash and a digest appended, it acknowledges the loss of jobs that exist only in that chain.
 """
 
-REVIEW = "lost-jobs.json.zst"
+LOST_JOBS_FILENAME = "lost-jobs.json.zst"
 """Name of the object that lists the lost jobs, and how far the archive was searched."""
 
-DAMAGED = "damaged.json"
+DAMAGE_FILENAME = "damaged.json"
 """Name of the object that says why the end of its chain cannot be restored."""
 
-ARCHIVER = "archiver.json.zst"
+LEASE_FILENAME = "archiver.json.zst"
 """Name of the lease object: which archiver writes to the store, and on which schedule."""
 
-RESTORES = "restores/"
+RESTORES_PREFIX = "restores/"
 """Key prefix of the records of automatic restores, and of the jobs that restores left stuck."""
 
-CLOCK_STEPS = "clock/"
+CLOCK_STEPS_PREFIX = "clock/"
 """Key prefix of the empty objects that record when the archiver's clock was set back."""
 
-ACCIDENTS = "accidents/"
+DELETION_INDEX_PREFIX = "accidents/"
 """Key prefix of the bulk deletion index, a cache that avoids rereading the stream."""
 
-HEAD = b"#STURDIS "
+HEADER_PREFIX = b"#STURDIS "
 """Prefix of a segment's header line, which servers skip as an AOF annotation."""
 
-LONGEST_HEAD = 1023
+MAX_HEADER_BYTES = 1023
 """Longest annotation line that servers skip, in bytes."""
 
 
-class Marker(Struct, frozen=True):
-    """The content of `MARKER`."""
+class ArchiveMarker(Struct, frozen=True):
+    """The content of `MARKER_FILENAME`."""
 
     format: int = VERSION
     server: str | UnsetType = UNSET
     """The only server that may be archived there; unset allows any."""
 
 
-class SegmentHead(Struct, frozen=True):
+class StreamSegmentHeader(Struct, frozen=True):
     """The header line of a segment."""
 
     number: int
@@ -97,7 +97,7 @@ class SegmentHead(Struct, frozen=True):
 
     def encode_line(self) -> bytes:
         """Return the encoded header line."""
-        return HEAD + msgspec.json.encode(self) + b"\r\n"
+        return HEADER_PREFIX + msgspec.json.encode(self) + b"\r\n"
 
 
 class SnapshotRecord(Struct, frozen=True):
@@ -137,7 +137,7 @@ class SnapshotRecord(Struct, frozen=True):
         return ChainEnd(self.offset, self.chained)
 
 
-class Proof(Struct, frozen=True):
+class RestoreTestResult(Struct, frozen=True):
     """The result of a test restore that was compared with the live server."""
 
     time_ms: int
@@ -162,10 +162,10 @@ class Proof(Struct, frozen=True):
     @property
     def name(self) -> str:
         """The name of its object; names sort by time."""
-        return f"{PROOFS}{compact(self.time_ms)}{RECORD}"
+        return f"{RESTORE_TESTS_PREFIX}{format_compact_time(self.time_ms)}{RECORD_SUFFIX}"
 
 
-class Place(Struct, frozen=True, order=True):
+class StreamPosition(Struct, frozen=True, order=True):
     """The start of a segment or the position of a snapshot, as encoded in object names."""
 
     number: int
@@ -175,60 +175,62 @@ class Place(Struct, frozen=True, order=True):
     """The time the last byte before this position was received."""
 
     def __str__(self) -> str:
-        return f"{self.number:08}-{self.offset:015}-{compact(self.time_ms)}"
+        return f"{self.number:08}-{self.offset:015}-{format_compact_time(self.time_ms)}"
 
 
-_CHAIN = r"\d{8}T\d{6}\.\d{3}Z-[0-9a-f]{8}"
-_BEGUN = re.compile(rf"({_CHAIN})/{BEGUN}")
-_NAME = re.compile(
-    rf"(?P<chain>{_CHAIN})/"
+_CHAIN_PATTERN = r"\d{8}T\d{6}\.\d{3}Z-[0-9a-f]{8}"
+_CHAIN_START_PATTERN = re.compile(rf"({_CHAIN_PATTERN})/{CHAIN_START_MARKER}")
+_OBJECT_NAME_PATTERN = re.compile(
+    rf"(?P<chain>{_CHAIN_PATTERN})/"
     r"(?P<number>\d{8,})-(?P<offset>\d{15,})-(?P<time>\d{8}T\d{6}\.\d{3}Z)"
     r"(?:\.(?P<count>\d{1,9}))?(?P<kind>\.aof\.zst|\.rdb\.zst|\.json\.zst)"
 )
 
 
-_INDEX = re.compile(rf"{ACCIDENTS}({_CHAIN})-(\d{{15,}})\.json\.zst")
+_INDEX_NAME_PATTERN = re.compile(
+    rf"{DELETION_INDEX_PREFIX}({_CHAIN_PATTERN})-(\d{{15,}})\.json\.zst"
+)
 
 
 def index_name(chain: str, offset: int) -> str:
     """Return the name of the part of a chain's index that begins at an offset."""
-    return f"{ACCIDENTS}{chain}-{offset:015}{RECORD}"
+    return f"{DELETION_INDEX_PREFIX}{chain}-{offset:015}{RECORD_SUFFIX}"
 
 
 def parse_index(name: str) -> tuple[str, int] | None:
     """Return the chain and offset in an index object's name; None for any other name."""
-    return (match[1], int(match[2])) if (match := _INDEX.fullmatch(name)) else None
+    return (match[1], int(match[2])) if (match := _INDEX_NAME_PATTERN.fullmatch(name)) else None
 
 
-def compact(time_ms: int) -> str:
+def format_compact_time(time_ms: int) -> str:
     """Return a time in the sortable form of object names."""
     utc = datetime.fromtimestamp(time_ms / 1000, UTC)
     return f"{utc:%Y%m%dT%H%M%S}.{time_ms % 1000:03}Z"
 
 
-def _milliseconds(compact: str) -> int:
+def _parse_compact_time(compact: str) -> int:
     utc = datetime.fromisoformat(compact[:15] + "Z")  # many times as fast as strptime
     return int(utc.timestamp()) * 1000 + int(compact[16:19])
 
 
 def chain_name(history: str, time_ms: int) -> str:
     """Return the name of a new chain; names sort by time."""
-    return f"{compact(time_ms)}-{history[:SHOWN_HISTORY]}"
+    return f"{format_compact_time(time_ms)}-{history[:SHORT_REPLID_LENGTH]}"
 
 
-SHOWN_HISTORY = 8
+SHORT_REPLID_LENGTH = 8
 """Length of the shortened replication ID in chain names and positions."""
 
 
-def position(history: str, offset: int) -> str:
+def format_position(history: str, offset: int) -> str:
     """Format a position for display and for `--to`, such as `3f9a1b2c:1234`.
 
     An offset alone is ambiguous: a restarted server gets a new replication ID.
     """
-    return f"{history[:SHOWN_HISTORY]}:{offset}"
+    return f"{history[:SHORT_REPLID_LENGTH]}:{offset}"
 
 
-def shown_time(time_ms: int) -> str:
+def format_time_ms(time_ms: int) -> str:
     """Format a timestamp for display and for `--to`."""
     utc = datetime.fromtimestamp(time_ms // 1000, UTC)
     return f"{utc:%Y-%m-%dT%H:%M:%S}.{time_ms % 1000:03}Z"
@@ -237,7 +239,7 @@ def shown_time(time_ms: int) -> str:
 class SegmentObject(Struct, frozen=True, order=True):
     """An object with one segment, or with several that were merged."""
 
-    place: Place
+    place: StreamPosition
     """The start of its first segment."""
     count: int = 1
     size: int = 0
@@ -254,14 +256,14 @@ class SegmentObject(Struct, frozen=True, order=True):
         return self.place.number + self.count
 
     def __str__(self) -> str:
-        return f"{self.place}{f'.{self.count}' if self.count > 1 else ''}{SEGMENT}"
+        return f"{self.place}{f'.{self.count}' if self.count > 1 else ''}{SEGMENT_SUFFIX}"
 
 
 class Chain(Struct, frozen=True):
     """A full resync and everything after it: its segments, and later snapshots."""
 
     name: str
-    snapshots: tuple[Place, ...]
+    snapshots: tuple[StreamPosition, ...]
     """The complete snapshots, in order."""
     segments: tuple[SegmentObject, ...]
     """The objects with segments, in order and without duplicates."""
@@ -269,7 +271,7 @@ class Chain(Struct, frozen=True):
     @property
     def started_ms(self) -> int:
         """The time of its full resync."""
-        return _milliseconds(self.name)
+        return _parse_compact_time(self.name)
 
     @property
     def history(self) -> str:
@@ -280,16 +282,16 @@ class Chain(Struct, frozen=True):
         """Return the name of an object with segments."""
         return f"{self.name}/{stored}"
 
-    def snapshot_name(self, place: Place) -> str:
+    def snapshot_name(self, place: StreamPosition) -> str:
         """Return the name of a snapshot's object."""
-        return f"{self.name}/{place}{SNAPSHOT}"
+        return f"{self.name}/{place}{SNAPSHOT_SUFFIX}"
 
-    def record_name(self, place: Place) -> str:
+    def record_name(self, place: StreamPosition) -> str:
         """Return the name of the object that describes a snapshot."""
-        return f"{self.name}/{place}{RECORD}"
+        return f"{self.name}/{place}{RECORD_SUFFIX}"
 
     @property
-    def last(self) -> Place:
+    def last(self) -> StreamPosition:
         """The latest position in an object name: a snapshot, or the start of a segment."""
         return max((*self.snapshots, *(stored.place for stored in self.segments)))
 
@@ -303,61 +305,72 @@ class Chain(Struct, frozen=True):
         return tuple(gaps)
 
 
-class Part(Struct, frozen=True):
+class ParsedObjectName(Struct, frozen=True):
     """The parsed name of an object in a chain."""
 
     chain: str
     kind: str
-    """`SEGMENT`, `SNAPSHOT`, `RECORD` or `BEGUN`."""
+    """`SEGMENT_SUFFIX`, `SNAPSHOT_SUFFIX`, `RECORD_SUFFIX` or `CHAIN_START_MARKER`."""
     stored: SegmentObject
 
 
-def parse(name: str, size: int = 0) -> Part | None:
+def parse(name: str, size: int = 0) -> ParsedObjectName | None:
     """Parse an object's name; None if it is not part of a chain."""
-    if start_match := _BEGUN.fullmatch(name):
-        return Part(start_match[1], BEGUN, SegmentObject(Place(0, 0, 0)))
-    if not (match := _NAME.fullmatch(name)):
+    if start_match := _CHAIN_START_PATTERN.fullmatch(name):
+        return ParsedObjectName(
+            start_match[1], CHAIN_START_MARKER, SegmentObject(StreamPosition(0, 0, 0))
+        )
+    if not (match := _OBJECT_NAME_PATTERN.fullmatch(name)):
         return None
-    place = Place(int(match["number"]), int(match["offset"]), _milliseconds(match["time"]))
-    return Part(match["chain"], match["kind"], SegmentObject(place, int(match["count"] or 1), size))
+    place = StreamPosition(
+        int(match["number"]), int(match["offset"]), _parse_compact_time(match["time"])
+    )
+    return ParsedObjectName(
+        match["chain"], match["kind"], SegmentObject(place, int(match["count"] or 1), size)
+    )
 
 
-def chains(objects: Iterable[tuple[str, int]]) -> tuple[Chain, ...]:
+def group_chains(objects: Iterable[tuple[str, int]]) -> tuple[Chain, ...]:
     """Group objects into chains, oldest first.
 
     Args:
         objects: Name and size of each, in any order. Other objects are ignored.
     """
-    by_chain: dict[str, list[Part]] = {}
+    by_chain: dict[str, list[ParsedObjectName]] = {}
     for name, size in objects:
         if part := parse(name, size):
             by_chain.setdefault(part.chain, []).append(part)
-    return tuple(_chain(name, by_chain[name]) for name in sorted(by_chain))
+    return tuple(_build_chain(name, by_chain[name]) for name in sorted(by_chain))
 
 
-def _chain(name: str, parts: Iterable[Part]) -> Chain:
+def _build_chain(name: str, parts: Iterable[ParsedObjectName]) -> Chain:
     """Return a chain from its first complete snapshot on; earlier segments are useless.
 
     Segments that are also in a merged object are left out.
     """
-    kinds: dict[str, list[SegmentObject]] = {SEGMENT: [], SNAPSHOT: [], RECORD: [], BEGUN: []}
+    kinds: dict[str, list[SegmentObject]] = {
+        SEGMENT_SUFFIX: [],
+        SNAPSHOT_SUFFIX: [],
+        RECORD_SUFFIX: [],
+        CHAIN_START_MARKER: [],
+    }
     for part in parts:
         kinds[part.kind].append(part.stored)
-    records = {stored.place for stored in kinds[RECORD]}
-    snapshots = sorted(stored.place for stored in kinds[SNAPSHOT] if stored.place in records)
+    records = {stored.place for stored in kinds[RECORD_SUFFIX]}
+    snapshots = sorted(stored.place for stored in kinds[SNAPSHOT_SUFFIX] if stored.place in records)
     next_number = snapshots[0].number if snapshots else 0
     segments: list[SegmentObject] = []
-    for stored in sorted(kinds[SEGMENT], key=lambda entry: (entry.number, -entry.count)):
+    for stored in sorted(kinds[SEGMENT_SUFFIX], key=lambda entry: (entry.number, -entry.count)):
         if stored.next_number > next_number:
             segments.append(stored)
             next_number = stored.next_number
     return Chain(name, tuple(snapshots), tuple(segments))
 
 
-class Segment(Struct, frozen=True):
+class StreamSegment(Struct, frozen=True):
     """A segment that was read: its header and its commands."""
 
-    head: SegmentHead
+    head: StreamSegmentHeader
     body: bytes
     """A SELECT, then the bytes of the replication stream from `start` to `end`."""
     sha256: str
@@ -368,7 +381,7 @@ class Segment(Struct, frozen=True):
         return len(self.body) - (self.head.end - self.head.start)
 
 
-def split(name: str, content: bytes) -> Iterator[tuple[SegmentHead, bytes, bytes]]:
+def split(name: str, content: bytes) -> Iterator[tuple[StreamSegmentHeader, bytes, bytes]]:
     """Yield each segment of an object: its header, its body, and the raw bytes of both.
 
     Raises:
@@ -378,7 +391,9 @@ def split(name: str, content: bytes) -> Iterator[tuple[SegmentHead, bytes, bytes
         yield head, body, line + body
 
 
-def split_stream(name: str, chunks: Iterable[bytes]) -> Iterator[tuple[bytes, SegmentHead, bytes]]:
+def split_stream(
+    name: str, chunks: Iterable[bytes]
+) -> Iterator[tuple[bytes, StreamSegmentHeader, bytes]]:
     """Yield the first line, the header and the body of each segment of an object.
 
     Raises:
@@ -391,25 +406,27 @@ def split_stream(name: str, chunks: Iterable[bytes]) -> Iterator[tuple[bytes, Se
             buffer.extend(chunk)
         return len(buffer)
 
-    while fill(LONGEST_HEAD) or not offset:
-        end = buffer.find(b"\r\n", 0, LONGEST_HEAD) + 2
-        if end < len(HEAD) or not buffer.startswith(HEAD):
-            raise damaged(name, f"no segment starts at byte {offset}")
+    while fill(MAX_HEADER_BYTES) or not offset:
+        end = buffer.find(b"\r\n", 0, MAX_HEADER_BYTES) + 2
+        if end < len(HEADER_PREFIX) or not buffer.startswith(HEADER_PREFIX):
+            raise corruption_error(name, f"no segment starts at byte {offset}")
         line = bytes(buffer[:end])
         try:
-            head = msgspec.json.decode(line[len(HEAD) :], type=SegmentHead)
+            head = msgspec.json.decode(line[len(HEADER_PREFIX) :], type=StreamSegmentHeader)
         except (msgspec.MsgspecError, UnicodeError) as error:
-            raise damaged(name, str(error)) from error
+            raise corruption_error(name, str(error)) from error
         size = end + head.size
         if head.size < 0 or fill(size) < size:
-            raise damaged(name, "it is truncated")
+            raise corruption_error(name, "it is truncated")
         body = bytes(memoryview(buffer)[end:size])
         del buffer[:size]
         offset += size
         yield line, head, body
 
 
-def require_successor(name: str, head: SegmentHead, number: int, before: "ChainEnd") -> None:
+def require_successor(
+    name: str, head: StreamSegmentHeader, number: int, before: "ChainEnd"
+) -> None:
     """Raise an error if a segment does not continue from the previous one.
 
     Raises:
@@ -421,17 +438,17 @@ def require_successor(name: str, head: SegmentHead, number: int, before: "ChainE
         ("predecessor", head.previous, before.sha256),
     ):
         if actual != expected:
-            raise damaged(name, f"its {field} is {actual}, not {expected}")
+            raise corruption_error(name, f"its {field} is {actual}, not {expected}")
 
 
-class Unopened(Struct, frozen=True):
+class UndecryptableRange(Struct, frozen=True):
     """The early part of an archive that cannot be decrypted with the given keys."""
 
     until_ms: int
     why: str
 
     def __str__(self) -> str:
-        return f"the backup before {shown_time(self.until_ms)} could not be checked: {self.why}"
+        return f"the backup before {format_time_ms(self.until_ms)} could not be checked: {self.why}"
 
 
 class ChainEnd(Struct, frozen=True):
@@ -445,7 +462,7 @@ Link = ChainEnd
 """The name of `ChainEnd` in earlier releases."""
 
 
-def damaged(name: str, why: str) -> ArchiveError:
+def corruption_error(name: str, why: str) -> ArchiveError:
     """Return the error for a corrupted object."""
     return ArchiveError(
         "archive.damaged",

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from sturdis.access.local import clock
 from sturdis.data.archive import layout, schedule, segments
 from sturdis.data.archive.notices import MaintenanceFailed
-from sturdis.data.archive.schedule import Schedule
+from sturdis.data.archive.schedule import RestoreTestSchedule
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, SturdisError, suppress_codes
@@ -26,7 +26,7 @@ from sturdis.model.bullmq import expectations
 POLL_SECONDS = 2.0
 """Seconds between reads of the lease. The GET requests cost about $0.50 per month."""
 
-ANSWER_POLL_SECONDS = 0.25
+CONFLICT_POLL_SECONDS = 0.25
 
 WATCH_SECONDS = 5.0
 """How long an archive must stay unchanged before a server that looks the same may continue it.
@@ -34,17 +34,17 @@ WATCH_SECONDS = 5.0
 A copy has the same replication ID, and `redis://redis:6379` differs in each namespace.
 """
 
-ANYONE = "*"
+ANY_ARCHIVER_ID = "*"
 """The value of `answers` when the other process's record is encrypted and its ID unknown."""
 
-RELEASE_SECONDS = 2.0
+RELEASE_TIMEOUT_SECONDS = 2.0
 """The maximum time to wait for an unresponsive store during shutdown."""
 
 
 class ArchiverRecord(Struct, frozen=True):
-    """The content of `layout.ARCHIVER`."""
+    """The content of `layout.LEASE_FILENAME`."""
 
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
     id: str = ""
     generation: int = 0
     """Incremented with each claim, so the lower generation identifies the earlier process."""
@@ -56,7 +56,7 @@ class ArchiverRecord(Struct, frozen=True):
     """The chain being written, or empty if there is none yet."""
     every_ms: int = 1000
     """The maximum time a write is buffered before it is stored."""
-    proofs: Schedule | None = None
+    proofs: RestoreTestSchedule | None = None
     target: str = ""
     """The exported server's address without its password, used in suggested commands."""
     unread: str = ""
@@ -76,8 +76,10 @@ def read(store: Store) -> ArchiverRecord | None:
         FormatError: `format.newer`.
     """
     try:
-        content = b"".join(segments.decompress(layout.ARCHIVER, store.read(layout.ARCHIVER)))
-        formats.require_readable(layout.ARCHIVER, content)
+        content = b"".join(
+            segments.decompress(layout.LEASE_FILENAME, store.read(layout.LEASE_FILENAME))
+        )
+        formats.require_readable(layout.LEASE_FILENAME, content)
         return formats.decode(content, ArchiverRecord)
     except ValueError:
         return None
@@ -89,7 +91,7 @@ def read(store: Store) -> ArchiverRecord | None:
         return None
 
 
-def expected(store: Store) -> expectations.Expectations:
+def read_queue_rules(store: Store) -> expectations.Expectations:
     """Return the backup process's per-queue rules. Raises the same errors as `read`."""
     with suppress_codes("archive.key"):  # it was written for a key that was replaced
         if record := read(store):
@@ -97,7 +99,7 @@ def expected(store: Store) -> expectations.Expectations:
     return expectations.Expectations()
 
 
-def other_writer(store: Store, why: str) -> ArchiveError:
+def other_writer_error(store: Store, why: str) -> ArchiveError:
     """Build the error raised when another backup process is writing to the store."""
     return ArchiveError(
         "archive.other_writer",
@@ -107,7 +109,7 @@ def other_writer(store: Store, why: str) -> ArchiveError:
     )
 
 
-def await_release(store: Store, stop: Event, seconds: float) -> None:
+def wait_for_release(store: Store, stop: Event, seconds: float) -> None:
     """Wait up to `seconds` for the current backup process to release the lease."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline and not stop.wait(POLL_SECONDS / 2):
@@ -116,7 +118,7 @@ def await_release(store: Store, stop: Event, seconds: float) -> None:
                 return
 
 
-REPLACING = (
+OVERWRITE_PERMISSION_HINT = (
     "allow overwriting objects. On Google Cloud Storage, that requires storage.objects.delete"
 )
 
@@ -138,7 +140,7 @@ class Lease:
         warn: Callable[[MaintenanceFailed], None] = lambda _notice: None,
         expect: Sequence[str] = (),
     ) -> None:
-        self._expect = expectations.of_drains(expect)
+        self._expect = expectations.filter_drain_rules(expect)
         self._store, self._is_able, self._warn = store, is_able, warn
         self._has_warned = False
         self._lock = RLock()
@@ -153,7 +155,7 @@ class Lease:
         return self._is_written and not self.is_lost
 
     @property
-    def restore_test_schedule(self) -> Schedule | None:
+    def restore_test_schedule(self) -> RestoreTestSchedule | None:
         """The schedule of test restores in the record."""
         return self._record.proofs if self._record else None
 
@@ -167,7 +169,7 @@ class Lease:
             yield
         finally:
             stop.set()
-            thread.join(RELEASE_SECONDS)
+            thread.join(RELEASE_TIMEOUT_SECONDS)
 
     def claim(self) -> bool:
         """Claim the lease once, and return whether the previous holder may still be running.
@@ -196,7 +198,7 @@ class Lease:
             ArchiveError: `archive.other_writer`.
         """
         deadline = time.monotonic() + WATCH_SECONDS
-        while time.monotonic() < deadline and not stop.wait(ANSWER_POLL_SECONDS):
+        while time.monotonic() < deadline and not stop.wait(CONFLICT_POLL_SECONDS):
             self.confirm()
 
     def confirm(self) -> None:
@@ -207,7 +209,7 @@ class Lease:
     def raise_if_lost(self) -> None:
         """Raise `archive.other_writer` if another process holds the lease."""
         if self.is_lost:
-            raise other_writer(
+            raise other_writer_error(
                 self._store, "the other process is still running, and continues the backup"
             )
 
@@ -222,7 +224,7 @@ class Lease:
         """Record the chain, the segment and restore test intervals, and the retention period."""
         with self._lock:
             if (record := self._record) is not None:
-                test_schedule = schedule.continued(
+                test_schedule = schedule.update_schedule(
                     record.proofs, proof_seconds, clock.now_ms(), keep
                 )
                 record = replace(record, chain=chain, every_ms=round(1000 * every), target=target)
@@ -236,7 +238,7 @@ class Lease:
             last = None
             if failure:
                 with suppress(ArchiveError):
-                    last = segments.last_proof(self._store)
+                    last = segments.last_restore_test(self._store)
             test_schedule = replace(self._record.proofs, took_ms=60_000 * int(seconds / 60))
             self._write(replace(self._record, proofs=test_schedule.with_failure(failure, last)))
 
@@ -273,11 +275,11 @@ class Lease:
             except ArchiveError as error:
                 if error.code == "archive.key" and self._is_able():
                     segments.require_readable(self._store)  # or the other has taken over already
-                    self._write(replace(record, answers=ANYONE), is_forced=True)
+                    self._write(replace(record, answers=ANY_ARCHIVER_ID), is_forced=True)
                 return
             if stored is None or stored == record:  # an emptied store must stay empty
                 return
-            if stored.id != record.id and stored.answers in (record.id, ANYONE):
+            if stored.id != record.id and stored.answers in (record.id, ANY_ARCHIVER_ID):
                 self.is_lost = True
             elif (stored.generation, stored.id) <= (record.generation, record.id):
                 self._write(record, is_forced=True)  # it was not stored, or was not seen
@@ -292,7 +294,9 @@ class Lease:
             return
         self._record = record
         try:
-            self._store.upload(layout.ARCHIVER, segments.SnapshotUpload((formats.encode(record),)))
+            self._store.upload(
+                layout.LEASE_FILENAME, segments.SnapshotUpload((formats.encode(record),))
+            )
             self._is_written = True
         except ArchiveError as error:
             self._warn_of_stale_record(error)
@@ -302,6 +306,6 @@ class Lease:
         with suppress(SturdisError):
             if not self._has_warned and read(self._store) is not None:
                 self._has_warned = True
-                what = f"{layout.ARCHIVER} could not be updated, but the backup continues"
+                what = f"{layout.LEASE_FILENAME} could not be updated, but the backup continues"
                 why = f"{error.why}. Until it is, the backup's status may show an old schedule"
-                self._warn(MaintenanceFailed(what, why, REPLACING))
+                self._warn(MaintenanceFailed(what, why, OVERWRITE_PERMISSION_HINT))

@@ -8,18 +8,23 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from msgspec import Struct
 
 from sturdis.data.archive import layout, segments
-from sturdis.data.archive.layout import Chain, Segment
+from sturdis.data.archive.layout import Chain, StreamSegment
 from sturdis.data.archive.stores import encryption, key_periods
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.loss import deletion_index, deletions
-from sturdis.data.archive.stream.loss.deletion_index import Index
-from sturdis.data.archive.stream.loss.deletions import ACCIDENTS, FLUSHES, Detector, Event
-from sturdis.data.archive.stream.parsing import StreamCommand, commands, units
+from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex
+from sturdis.data.archive.stream.loss.deletions import (
+    BULK_DELETION_KINDS,
+    FLUSH_KINDS,
+    DeletionDetector,
+    DeletionEvent,
+)
+from sturdis.data.archive.stream.parsing import StreamCommand, parse_commands, parse_units
 from sturdis.errors import ArchiveError
 
 
-class Logged(Struct, frozen=True):
+class LoggedCommand(Struct, frozen=True):
     """A command that a server executed."""
 
     time_ms: int
@@ -29,7 +34,7 @@ class Logged(Struct, frozen=True):
     command: StreamCommand
 
 
-def log(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterator[Logged]:
+def log(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterator[LoggedCommand]:
     """Yield the commands in a backup that match `wanted`, oldest first.
 
     Raises:
@@ -37,74 +42,90 @@ def log(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterator[Logge
         ArchiveError: `archive.none`, `archive.damaged`; `archive.store`.
     """
     store = open_store(address)
-    for chain in _openable(store, segments.chains(store)):
+    for chain in _iter_decryptable_chains(store, segments.load_chains(store)):
         for segment in segments.read_segments(store, chain, chain.segments):
-            yield from (entry for _offset, entry in _logged(segment) if wanted(entry.command))
+            yield from (
+                entry for _offset, entry in _iter_segment_commands(segment) if wanted(entry.command)
+            )
 
 
-def _openable(store: Store, chains: Sequence[Chain]) -> Iterator[Chain]:
+def _iter_decryptable_chains(store: Store, chains: Sequence[Chain]) -> Iterator[Chain]:
     """Yield the chains that can be decrypted, then raise if any cannot."""
-    yield from encryption.openable(store, chains)
+    yield from encryption.filter_decryptable(store, chains)
     for chain in chains:
-        if period := encryption.locked(store, chain.name):
-            why, advice = key_periods.lacking(period), key_periods.ADD_KEY
+        if period := encryption.find_locked_period(store, chain.name):
+            why, advice = key_periods.describe_missing_key(period), key_periods.ADD_KEY_HINT
             raise ArchiveError(
                 "archive.key", f"{chain.name} is missing from the log", why=why, do=advice
             )
 
 
-def _logged(segment: Segment) -> Iterator[tuple[int, Logged]]:
+def _iter_segment_commands(segment: StreamSegment) -> Iterator[tuple[int, LoggedCommand]]:
     head, prefix = segment.head, segment.prefix
-    for command in commands(segment.body):
+    for command in parse_commands(segment.body):
         if command.start >= prefix:
             offset = head.start + command.start - prefix
-            yield offset, Logged(head.time_ms, layout.position(head.history, offset), command)
+            yield (
+                offset,
+                LoggedCommand(head.time_ms, layout.format_position(head.history, offset), command),
+            )
 
 
 def find_events(
-    found: Iterable[Segment], kinds: Collection[str], bases: Collection[bytes] = (), start: int = 0
-) -> Iterator[Event]:
+    found: Iterable[StreamSegment],
+    kinds: Collection[str],
+    bases: Collection[bytes] = (),
+    start: int = 0,
+) -> Iterator[DeletionEvent]:
     """Yield a chain's events of these kinds: flushes, and those of `bases` or all queues.
 
     Writes before the offset `start` are ignored. The jobs of deleted states are not counted.
     """
-    traces = deletion_index.scan(found, Detector(bases), flushes_only={*kinds} <= {*FLUSHES})
-    events = deletions.grouped(trace for trace in traces if trace.offset >= start)
+    traces = deletion_index.scan(
+        found, DeletionDetector(bases), flushes_only={*kinds} <= {*FLUSH_KINDS}
+    )
+    events = deletions.group_traces(trace for trace in traces if trace.offset >= start)
     return (event for event in events if event.kind in kinds)
 
 
-def _accidents_of(index: Index, chain: Chain, read: deletion_index.Read) -> Iterator[Event]:
-    traces = index.add_job_counts(chain, index.iter_traces(chain, read), ACCIDENTS)
-    return (event for event in deletions.grouped(traces) if event.kind in ACCIDENTS)
+def _iter_chain_deletions(
+    index: DeletionIndex, chain: Chain, read: deletion_index.SegmentReader
+) -> Iterator[DeletionEvent]:
+    traces = index.add_job_counts(chain, index.iter_traces(chain, read), BULK_DELETION_KINDS)
+    return (event for event in deletions.group_traces(traces) if event.kind in BULK_DELETION_KINDS)
 
 
-def accidents(address: str) -> Iterator[Event]:
+def iter_bulk_deletions(address: str) -> Iterator[DeletionEvent]:
     """Yield a backup's bulk deletions, oldest first. Raises the same errors as `log`."""
     store = open_store(address)
-    chains, index = segments.chains(store), Index(store)
-    for chain in _openable(store, chains):
-        yield from _accidents_of(
+    chains, index = segments.load_chains(store), DeletionIndex(store)
+    for chain in _iter_decryptable_chains(store, chains):
+        yield from _iter_chain_deletions(
             index, chain, lambda part: segments.read_segments(store, part, part.segments)
         )
 
 
-def summarised(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterator[Logged | Event]:
+def summarize_log(
+    address: str, wanted: Callable[[StreamCommand], bool]
+) -> Iterator[LoggedCommand | DeletionEvent]:
     """Yield commands like `log`, but collapse each bulk deletion into a single event.
 
     A second reader runs ahead, since the kind of a deletion is only known once it ends.
     """
     store = open_store(address)
-    chains, index = segments.chains(store), Index(store)
-    for chain in _openable(store, chains):
-        upcoming = _accidents_of(index, chain, lambda part: segments.read_intact(store, part))
-        event, detector = next(upcoming, None), Detector()
+    chains, index = segments.load_chains(store), DeletionIndex(store)
+    for chain in _iter_decryptable_chains(store, chains):
+        upcoming = _iter_chain_deletions(
+            index, chain, lambda part: segments.read_intact(store, part)
+        )
+        event, detector = next(upcoming, None), DeletionDetector()
         for segment in segments.read_segments(store, chain, chain.segments):
             hidden = {
                 unit.offset
-                for unit in units(segment)
+                for unit in parse_units(segment)
                 if any(deletion.kind != "remove" for deletion in detector.find_deletions(unit))
             }
-            for offset, entry in _logged(segment):
+            for offset, entry in _iter_segment_commands(segment):
                 while event and event.offset <= offset:
                     hidden.add(event.offset)
                     yield event

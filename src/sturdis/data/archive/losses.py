@@ -13,43 +13,43 @@ from typing import Literal
 from msgspec import Struct, field
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.rollbacks import Cutoff
+from sturdis.data.archive.rollbacks import SnapshotCutoff
 from sturdis.errors import UsageError
 from sturdis.model import address, commands
-from sturdis.model.bullmq.changes import ended
+from sturdis.model.bullmq.changes import find_finished_jobs
 from sturdis.model.bullmq.events import Event
-from sturdis.model.bullmq.layout import SCHEDULED
-from sturdis.model.bullmq.queues import Queue, named
+from sturdis.model.bullmq.layout import SCHEDULED_JOB_PREFIX
+from sturdis.model.bullmq.queues import Queue, parse_queue_name
 from sturdis.model.bullmq.text import to_text
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text import units
 from sturdis.text.invocation import pod_namespace, sturdis
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-MARKS = b"sturdis:removed"
+RESTORE_MARKERS_SUFFIX = b"sturdis:removed"
 """Suffix of the hash in which a restore marks each job that it has put back."""
 
 EventId = tuple[int, ...]
 """A stream entry's id as a sortable tuple; empty if there is none."""
 
-Cause = Literal["restart", "flushall", "flushdb", "obliterate", "drain", "del"]
+LossCause = Literal["restart", "flushall", "flushdb", "obliterate", "drain", "del"]
 
-OF_ONE_QUEUE: tuple[Cause, ...] = ("obliterate", "drain", "del")
+SINGLE_QUEUE_CAUSES: tuple[LossCause, ...] = ("obliterate", "drain", "del")
 """The causes of loss that affect only one queue, unlike a flush or a restart."""
 
 Verdict = Literal["lost", "intact", "unknown"]
 
-CameBack = Literal["empty", "older", ""]
+RestartDataState = Literal["empty", "older", ""]
 """The state of a server's data after a restart or failover: empty or out of date.
 
 It is empty if neither is certain, for example because a queue may have been deleted meanwhile.
 """
 
 
-class Marks(Struct, omit_defaults=True):
-    """Follows the hash `MARKS`, in which a job goes from `staged` to `merging TOKEN` or `restored`.
+class RestoreMarkers(Struct, omit_defaults=True):
+    """Follows the hash `RESTORE_MARKERS_SUFFIX`, in which a job goes from `staged` to `merging TOKEN` or `restored`.
 
     A staged job has its hash, but is in no list yet. A field named TOKEN marks all jobs of that
     merge as restored.
@@ -62,7 +62,7 @@ class Marks(Struct, omit_defaults=True):
         """Process fields of the hash, and yield the id and timestamp of each restored job."""
         tokens = []
         for mark, value in fields:
-            if (job := marked_job(mark)) is None:
+            if (job := parse_restore_marker(mark)) is None:
                 tokens.append(mark)
             elif value in (b"restored", b"replaced"):  # replaced: by one with its deduplication id
                 self.staged.discard(job)
@@ -89,11 +89,11 @@ class LostQueue(Struct, omit_defaults=True):
     """Id and timestamp of the present jobs that share a timestamp with missing ones."""
     schedulers: set[bytes] = set()
     """The schedulers of lost jobs. A scheduler's loss ends when it adds any job again."""
-    marks: Marks = field(default_factory=Marks)
+    marks: RestoreMarkers = field(default_factory=RestoreMarkers)
     by_id: dict[bytes, int] = {}
     """Lost jobs' timestamps by id. Replaces `by_timestamp` if the queue kept other jobs."""
     has_older_marks: bool = False
-    """Whether the hash `MARKS` survived the loss, so its marks may be of an earlier restore."""
+    """Whether the hash `RESTORE_MARKERS_SUFFIX` survived the loss, so its marks may be of an earlier restore."""
 
     @property
     def jobs(self) -> int:
@@ -102,24 +102,24 @@ class LostQueue(Struct, omit_defaults=True):
 
     def add(self, job: bytes, timestamp: int) -> None:
         """Count a job as lost."""
-        if scheduler := scheduler_of(job):
+        if scheduler := get_scheduler_prefix(job):
             self.schedulers.add(scheduler)
         else:
             self.by_timestamp[timestamp] = self.by_timestamp.get(timestamp, 0) + 1
 
     def add_by_id(self, job: bytes, timestamp: int) -> None:
         """Count a job as lost by its id, independently of others with the same timestamp."""
-        if scheduler := scheduler_of(job):
+        if scheduler := get_scheduler_prefix(job):
             self.schedulers.add(scheduler)
         else:
-            self.by_id[saved_id(job, timestamp)] = timestamp
+            self.by_id[get_original_id(job, timestamp)] = timestamp
 
     def mark_present(self, job: bytes, timestamp: int) -> None:
         """Record that the server has a job, so that it is no longer missing."""
-        if scheduler := scheduler_of(job):
+        if scheduler := get_scheduler_prefix(job):
             self.schedulers.discard(scheduler)
             return
-        saved = (saved_id(job, timestamp), timestamp)
+        saved = (get_original_id(job, timestamp), timestamp)
         if saved in self.marks.staged:
             return
         if self.by_id.get(saved[0]) == timestamp:
@@ -132,7 +132,7 @@ class LostQueue(Struct, omit_defaults=True):
             del self.by_timestamp[timestamp]
 
     def apply_restore_markers(self, fields: Iterable[tuple[bytes, bytes]]) -> None:
-        """Process fields of the hash `MARKS`. Call it before `mark_present` for the same jobs."""
+        """Process fields of the hash `RESTORE_MARKERS_SUFFIX`. Call it before `mark_present` for the same jobs."""
         for job in self.marks.read(fields):
             self.mark_present(*job)
 
@@ -143,17 +143,17 @@ class LostQueue(Struct, omit_defaults=True):
         self.schedulers = set()
 
 
-def saved_id(job: bytes, timestamp: int) -> bytes:
+def get_original_id(job: bytes, timestamp: int) -> bytes:
     """Return a job's original id, without the `-TIMESTAMP` that a restore may append."""
     return job.removesuffix(b"-%d" % timestamp)
 
 
-def scheduler_of(job: bytes) -> bytes:
+def get_scheduler_prefix(job: bytes) -> bytes:
     """Return the `repeat:NAME` prefix of a scheduler's job id; empty for any other job."""
-    return job.rpartition(b":")[0] if job.startswith(SCHEDULED) else b""
+    return job.rpartition(b":")[0] if job.startswith(SCHEDULED_JOB_PREFIX) else b""
 
 
-def marked_job(mark: bytes) -> tuple[bytes, int] | None:
+def parse_restore_marker(mark: bytes) -> tuple[bytes, int] | None:
     """Return id and timestamp in `ID@TIMESTAMP` or `ID@TIMESTAMP@FILE`; an id may contain `@`."""
     prefix, _at, last = mark.rpartition(b"@")
     job, at, timestamp = prefix.rpartition(b"@")
@@ -163,10 +163,10 @@ def marked_job(mark: bytes) -> tuple[bytes, int] | None:
     return (prefix, int(last)) if prefix and last.isdigit() else None
 
 
-class Loss(Struct):
+class StreamLoss(Struct):
     """A point in the replication stream at which the server lost jobs."""
 
-    cause: Cause
+    cause: LossCause
     chain: str
     """The chain that has the jobs."""
     position: str
@@ -182,7 +182,7 @@ class Loss(Struct):
     unknown: str = ""
     """Why it is uncertain whether jobs were lost; empty if they certainly were."""
     is_partly_accepted: bool = False
-    came_back: CameBack = ""
+    came_back: RestartDataState = ""
 
     @property
     def offset(self) -> int:
@@ -202,12 +202,12 @@ class QuietLoss(Struct, frozen=True):
     jobs: int
 
 
-def file_of(history: str, offset: int) -> str:
+def compute_file_id(history: str, offset: int) -> str:
     """Return the restore file ID for a bulk deletion, given the last position before it."""
-    return hashlib.sha256(layout.position(history, offset).encode()).hexdigest()[:12]
+    return hashlib.sha256(layout.format_position(history, offset).encode()).hexdigest()[:12]
 
 
-class Events(Struct, frozen=True):
+class EventStreamSummary(Struct, frozen=True):
     """A summary of a queue's event stream after a reference entry."""
 
     has_entry: bool = False
@@ -219,9 +219,9 @@ class Events(Struct, frozen=True):
     """Whether a `clean` has removed jobs since; its event does not name them."""
 
 
-def events_since(
+def summarize_events_since(
     since: EventId, entries: Iterable[tuple[EventId, Mapping[bytes, bytes]]], *, is_untrimmed: bool
-) -> Events:
+) -> EventStreamSummary:
     """Summarize the stream entries after the id `since`.
 
     `entries` must begin at or before `since`, or else with the stream's oldest entry.
@@ -236,15 +236,17 @@ def events_since(
             kind = to_text(fields.get(b"event", b""))
             later_events.append(Event("-".join(map(str, entry)), kind, fields.get(b"jobId"), {}))
     was_cleaned = any(event.kind == "cleaned" for event in later_events)
-    return Events(has_entry, is_complete, ended(later_events if is_complete else ()), was_cleaned)
+    return EventStreamSummary(
+        has_entry, is_complete, find_finished_jobs(later_events if is_complete else ()), was_cleaned
+    )
 
 
-class Comparison(Struct, kw_only=True):
+class QueueGapComparison(Struct, kw_only=True):
     """A comparison of one queue before and after a gap in the archive."""
 
     exists: bool
     counter_fell: bool
-    events: Events | None
+    events: EventStreamSummary | None
     """Its events since the gap began; None if it had no event stream, as in Bull."""
     survivors: int = 0
     """The number of jobs that it has both before and after the gap."""
@@ -257,7 +259,7 @@ class Comparison(Struct, kw_only=True):
     """Whether all its jobs before the gap were completed or failed."""
     was_drained: bool = False
     """Whether its events are complete, and a job is gone without a final event."""
-    cutoff: Cutoff | None = None
+    cutoff: SnapshotCutoff | None = None
     """For a queue without events, the bounds on which jobs could have survived the restart."""
     lacks_newer_job: bool = False
     """With a `cutoff`, whether an unfinished job is gone that is newer than all survivors."""
@@ -283,7 +285,9 @@ class Comparison(Struct, kw_only=True):
         return not self.is_continuous and any(signs)
 
 
-def judge(queues: Mapping[Queue, Comparison], *, is_same_history: bool) -> dict[Queue, Verdict]:
+def evaluate_queues(
+    queues: Mapping[Queue, QueueGapComparison], *, is_same_history: bool
+) -> dict[Queue, Verdict]:
     """Determine for each queue whether its missing jobs were lost or removed normally.
 
     Args:
@@ -304,7 +308,7 @@ def judge(queues: Mapping[Queue, Comparison], *, is_same_history: bool) -> dict[
     )
     verdicts: dict[Queue, Verdict] = {}
     for queue, comparison in queues.items():
-        verdicts[queue], reason = _verdict(
+        verdicts[queue], reason = _evaluate_queue(
             comparison,
             is_done=queue in done,
             has_old_data=has_old_data,
@@ -314,8 +318,8 @@ def judge(queues: Mapping[Queue, Comparison], *, is_same_history: bool) -> dict[
     return verdicts
 
 
-def _verdict(
-    queue: Comparison, *, is_done: bool, has_old_data: bool, any_rolled_back: bool
+def _evaluate_queue(
+    queue: QueueGapComparison, *, is_done: bool, has_old_data: bool, any_rolled_back: bool
 ) -> tuple[Verdict, str]:
     """Return the verdict on one queue, and the reason for the debug log."""
     if queue.was_drained:
@@ -343,9 +347,9 @@ def _verdict(
     return "unknown", "no older data is left, but all jobs may have run"
 
 
-def came_back(
-    queues: Iterable[Comparison], *, is_same_history: bool, has_older_events: bool = False
-) -> CameBack:
+def classify_restart_data(
+    queues: Iterable[QueueGapComparison], *, is_same_history: bool, has_older_events: bool = False
+) -> RestartDataState:
     """Return whether the server was empty or had older data after a gap in the backup.
 
     `has_older_events` says that some queue has earlier events from the backup, but not the last.
@@ -359,7 +363,7 @@ def came_back(
     return "" if any(queue.survivors or queue.is_continuous for queue in comparisons) else "empty"
 
 
-def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
+def select_queues(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
     """Return the lost queues matching `names`. A name without a prefix matches any prefix.
 
     If nothing is lost, any name is allowed: a script may run `archive accept` after every drain.
@@ -370,11 +374,11 @@ def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
     queues = list(dict.fromkeys(lost))
     selected = set[Queue]()
     for name in names if queues else ():
-        base = named(name).base
+        base = parse_queue_name(name).base
         matches = [queue for queue in queues if queue.base == base]
         matches = matches or [queue for queue in queues if queue.name == name]
         if not matches:
-            queue_names = units.listed([queue.short_name for queue in queues], 8)
+            queue_names = units.format_list([queue.short_name for queue in queues], 8)
             raise UsageError(
                 "usage",
                 f"the backup has recorded no lost jobs for {name}, so nothing was acknowledged",
@@ -395,16 +399,16 @@ def require_point(point: str | None, points: Sequence[str]) -> None:
         raise UsageError(
             "usage",
             f"the backup has recorded no lost jobs at {point}, so nothing was acknowledged",
-            why=f"it only has lost jobs at {units.listed(points, 5)}"
+            why=f"it only has lost jobs at {units.format_list(points, 5)}"
             if points
             else "no loss was detected",
             do=f"pass --loss with an ID that `{sturdis()} archive status` lists",
         )
 
 
-def target_for(target: str, lost: Iterable[Queue]) -> str:
+def build_target_address(target: str, lost: Iterable[Queue]) -> str:
     """Return a target address that covers the databases of the lost queues."""
-    return address.covering(target, {queue.db or 0 for queue in lost})
+    return address.widen_url_to_databases(target, {queue.db or 0 for queue in lost})
 
 
 def digest(*words: object) -> str:
@@ -417,7 +421,7 @@ def short_id(point: str) -> str:
     return digest(point)[:8]
 
 
-def advice(
+def format_advice(
     store: str, point: str, target: str, only: Sequence[Queue] = (), options: Sequence[str] = ()
 ) -> str:
     """Return the commands that restore a loss, or acknowledge it.
@@ -426,14 +430,16 @@ def advice(
     does not cover all of them.
     """
     restore = loss_command(store, point, only, (target, *options))
-    return alternatives(restore, accept_command(store, point, only, target))
+    return format_alternatives(restore, accept_command(store, point, only, target))
 
 
 def accept_command(store: str, point: str, only: Sequence[Queue], target: str) -> str:
     """Return the command that acknowledges one loss."""
     if runs_in_cluster(target):
-        return PLAIN.sturdis("archive", "accept", store, "--to", point, *_queue_options(only))
-    return PLAIN.sturdis("archive", "accept", store, "--loss", short_id(point))
+        return DEFAULT_COMMANDS.sturdis(
+            "archive", "accept", store, "--to", point, *_queue_options(only)
+        )
+    return DEFAULT_COMMANDS.sturdis("archive", "accept", store, "--loss", short_id(point))
 
 
 def loss_command(
@@ -442,7 +448,9 @@ def loss_command(
     """Return the command that restores one loss. `into` is the target with its options."""
     if runs_in_cluster(into[0]):
         return restore_command(store, only, into, (point, "--only", *more))
-    return PLAIN.sturdis("restore", store, "--into", *into, "--loss", short_id(point), *more)
+    return DEFAULT_COMMANDS.sturdis(
+        "restore", store, "--into", *into, "--loss", short_id(point), *more
+    )
 
 
 def runs_in_cluster(target: str) -> bool:
@@ -459,7 +467,7 @@ def restore_command(
 ) -> str:
     """Build a restore command. `into` and `to` are the arguments for `--into` and `--to`."""
     queue_args = _queue_options(queues) or ["--all-queues"]
-    return commands.restore(store, queue_args, into, to)
+    return commands.build_restore_command(store, queue_args, into, to)
 
 
 def _queue_options(queues: Sequence[Queue]) -> list[str]:
@@ -467,6 +475,6 @@ def _queue_options(queues: Sequence[Queue]) -> list[str]:
     return [arg for base in bases for arg in ("--queue", base)]
 
 
-def alternatives(restore: str, accept: str) -> str:
+def format_alternatives(restore: str, accept: str) -> str:
     """Return two commands on a line each, so that pasting both runs only the first."""
     return f"{restore}\nor, if the loss is intended: {accept}"

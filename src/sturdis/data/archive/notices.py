@@ -2,10 +2,10 @@
 
 from msgspec import Struct
 
-from sturdis.data.archive.layout import Proof
+from sturdis.data.archive.layout import RestoreTestResult
 
 
-class Position(Struct, frozen=True):
+class ResumePosition(Struct, frozen=True):
     """The end of the stored stream, where the next segment continues."""
 
     chain: str
@@ -18,14 +18,14 @@ class Position(Struct, frozen=True):
     previous: str
 
 
-class SnapshotBegun(Struct, frozen=True):
+class SnapshotStarted(Struct, frozen=True):
     """A full resync has started; the archive lags until its snapshot is stored."""
 
     server: str
     keys: int
 
 
-class Unguarded(Struct, frozen=True):
+class AtomicCreateUnsupported(Struct, frozen=True):
     """The store has no atomic create, so two archivers could overwrite each other."""
 
     store: str
@@ -39,7 +39,7 @@ class RestoreLimited(Struct, frozen=True):
     do: str
 
 
-class Followed(Struct, frozen=True):
+class InSync(Struct, frozen=True):
     """The archiver is in sync: every write from now on is archived."""
 
     server: str
@@ -52,27 +52,27 @@ class Followed(Struct, frozen=True):
     """The server's run ID; empty if it reports none."""
 
 
-class Interrupted(Struct, frozen=True):
+class BackupInterrupted(Struct, frozen=True):
     """The archive lags because of an error that is being retried."""
 
     what: str
     why: str
 
 
-class Recovered(Struct, frozen=True):
+class BackupRecovered(Struct, frozen=True):
     """The archive has caught up after an interruption."""
 
     seconds: float
     """The length of the interruption."""
 
 
-class Stored(Struct, frozen=True):
+class SegmentStored(Struct, frozen=True):
     """A segment is stored."""
 
-    position: Position
+    position: ResumePosition
 
 
-class Failed(Struct, frozen=True):
+class ArchiverFailed(Struct, frozen=True):
     """The archiver has stopped because of an error that a retry does not fix."""
 
     what: str
@@ -91,13 +91,13 @@ class ServerRestored(Struct, frozen=True):
     """Whether its queues are paused: later writes were lost with its volume."""
 
 
-class Proven(Struct, frozen=True):
+class RestoreTestFinished(Struct, frozen=True):
     """The archive was restored and compared with the live server."""
 
-    proof: Proof
+    proof: RestoreTestResult
 
 
-class Renewed(Struct, frozen=True):
+class SnapshotRenewed(Struct, frozen=True):
     """A new snapshot is stored; restores start from it."""
 
     time_ms: int
@@ -105,7 +105,7 @@ class Renewed(Struct, frozen=True):
     size: int
 
 
-class Removed(Struct, frozen=True):
+class ObjectsPruned(Struct, frozen=True):
     """Objects older than the retention were pruned."""
 
     objects: int
@@ -114,7 +114,7 @@ class Removed(Struct, frozen=True):
     """All restore points from this time onward are kept."""
 
 
-class NotRenewed(Struct, frozen=True):
+class RenewalFailed(Struct, frozen=True):
     """Taking a snapshot or pruning failed after a restore test."""
 
     what: str
@@ -128,7 +128,7 @@ class RestoreFailed(Struct, frozen=True):
     why: str
 
 
-class Shrunk(Struct, frozen=True):
+class DataLossDetected(Struct, frozen=True):
     """The server lacks jobs that the archive holds, or came back with far fewer keys."""
 
     what: str
@@ -136,7 +136,7 @@ class Shrunk(Struct, frozen=True):
     do: str
 
 
-class Unbounded(Struct, frozen=True):
+class MaxLossNotEnforced(Struct, frozen=True):
     """The server has lost the settings that enforce `--max-loss`."""
 
     what: str
@@ -152,7 +152,7 @@ class StaleSnapshot(Struct, frozen=True):
     do: str
 
 
-class Scheduled(Struct, frozen=True):
+class PruningScheduled(Struct, frozen=True):
     """Maintenance will prune the archive."""
 
     every_seconds: float
@@ -167,7 +167,7 @@ class MaintenanceFailed(Struct, frozen=True):
     do: str
 
 
-class Waiting(Struct, frozen=True):
+class WaitingForLease(Struct, frozen=True):
     """This backup process is waiting for another one to release the store."""
 
     seconds: float
@@ -179,7 +179,7 @@ class HeartbeatFailed(Struct, frozen=True):
     why: str
 
 
-class Encrypted(Struct, frozen=True):
+class EncryptionEnabled(Struct, frozen=True):
     """The archiver encrypts what it stores."""
 
     recipients: tuple[str, ...]
@@ -189,26 +189,26 @@ class Encrypted(Struct, frozen=True):
 
 
 Notice = (
-    Unguarded
-    | Encrypted
+    AtomicCreateUnsupported
+    | EncryptionEnabled
     | RestoreLimited
-    | SnapshotBegun
-    | Followed
-    | Interrupted
-    | Recovered
-    | Stored
-    | Failed
+    | SnapshotStarted
+    | InSync
+    | BackupInterrupted
+    | BackupRecovered
+    | SegmentStored
+    | ArchiverFailed
     | ServerRestored
-    | Proven
-    | Renewed
-    | Removed
-    | NotRenewed
+    | RestoreTestFinished
+    | SnapshotRenewed
+    | ObjectsPruned
+    | RenewalFailed
     | RestoreFailed
-    | Shrunk
-    | Unbounded
+    | DataLossDetected
+    | MaxLossNotEnforced
     | StaleSnapshot
-    | Scheduled
+    | PruningScheduled
     | MaintenanceFailed
-    | Waiting
+    | WaitingForLease
     | HeartbeatFailed
 )

@@ -3,7 +3,7 @@
 from msgspec import Struct
 
 
-class Server(Struct, frozen=True):
+class ServerIdentity(Struct, frozen=True):
     """The identity of a server, taken from a backup or a live connection."""
 
     names: frozenset[str] = frozenset()
@@ -12,7 +12,7 @@ class Server(Struct, frozen=True):
     """The database number in the server's address, or None for all databases."""
 
 
-class Pairing(Struct, frozen=True):
+class DatabasePairing(Struct, frozen=True):
     """How the databases of a store correspond to those of a server."""
 
     is_source: bool
@@ -33,12 +33,14 @@ class Pairing(Struct, frozen=True):
         return self.into_db
 
 
-def pair(stored: Server, databases: set[int], server: Server) -> Pairing:
+def pair_databases(
+    stored: ServerIdentity, databases: set[int], server: ServerIdentity
+) -> DatabasePairing:
     """Pair a store whose queues are in `databases` with a server; see docs/restore.md#databases."""
     is_source = not stored.names.isdisjoint(server.names)
     has_backup = server.db in databases or (is_source and stored.db in (None, server.db))
     if server.db is None or has_backup:
-        return Pairing(is_source, server.db, server.db)
+        return DatabasePairing(is_source, server.db, server.db)
     if len(databases) == 1:  # the user must intend to restore into a different database
-        return Pairing(is_source, min(databases), server.db)
-    return Pairing(is_source, server.db, server.db, is_ambiguous=bool(databases))
+        return DatabasePairing(is_source, min(databases), server.db)
+    return DatabasePairing(is_source, server.db, server.db, is_ambiguous=bool(databases))

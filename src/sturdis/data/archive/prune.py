@@ -8,40 +8,40 @@ from sturdis.access.local import clock
 from sturdis.data.archive import layout, segments
 from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.stores import encryption, key_periods
-from sturdis.data.archive.stores.key_periods import UNREADABLE
+from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import retention
 from sturdis.data.archive.stream.loss import loss_detection, review
-from sturdis.data.archive.stream.loss.loss_detection import Shrinkage
+from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
 from sturdis.errors import suppress_codes
 
 DAY_MS = 86_400_000
 
 
-class Kept(Struct, frozen=True):
+class RetainedObjects(Struct, frozen=True):
     """Objects that are kept despite being older than the retention period."""
 
     why: str
     objects: tuple[str, ...]
 
 
-class Expired(Struct, frozen=True):
+class ExpiredObjects(Struct, frozen=True):
     """The objects that are not needed to restore any point within the retention period."""
 
     since_ms: int
     """All restore points from this time onward are kept."""
     objects: tuple[str, ...]
     size: int
-    held_by: Shrinkage | None = None
+    held_by: DetectedLoss | None = None
     """The earliest open loss that keeps older objects from being pruned, if any."""
-    kept: tuple[Kept, ...] = ()
+    kept: tuple[RetainedObjects, ...] = ()
     """Expired objects that are kept because they are unreadable or belong to another server."""
 
 
 def prune(
-    address: str, days: float, agree: Callable[[Expired], None], *, dry_run: bool = False
-) -> Expired:
+    address: str, days: float, agree: Callable[[ExpiredObjects], None], *, dry_run: bool = False
+) -> ExpiredObjects:
     """Remove the objects that are not needed to restore any point of the last `days` days.
 
     Args:
@@ -59,8 +59,8 @@ def prune(
 
 
 def remove_expired(
-    store: Store, since: int, agree: Callable[[Expired], None], *, dry_run: bool = False
-) -> Expired:
+    store: Store, since: int, agree: Callable[[ExpiredObjects], None], *, dry_run: bool = False
+) -> ExpiredObjects:
     """Remove the objects that are not needed to restore any point from `since` (Unix ms) on.
 
     Chains that are unreadable or belong to a server at another address are kept, as is the last
@@ -71,33 +71,38 @@ def remove_expired(
     """
     # Use one fresh listing throughout, so that only reviewed objects are removed.
     objects = store.objects()
-    chains, sizes = segments.chains(store, objects), dict(objects)
-    reviewed = loss_detection.reviewed(store, sizes)
-    all_losses = loss_detection.listed(store, chains, reviewed)
+    chains, sizes = segments.load_chains(store, objects), dict(objects)
+    reviewed = loss_detection.load_updated_review(store, sizes)
+    all_losses = loss_detection.list_open_losses(store, chains, reviewed)
     open_losses = [loss for loss in all_losses if loss.time_ms <= since]
     held_by = next(iter(open_losses), None)
     # Subtract 1 ms, because a snapshot with the same timestamp as a flush was taken after it.
     since = min((since, *(loss.time_ms - 1 for loss in open_losses if not loss.unknown)))
     encryption.require_current_key(store)
-    exempt = unreadable(store, retention.expired(tuple(sizes), chains, since))
-    chains = tuple(encryption.openable(store, chains))  # the snapshot that remains must be checked
+    exempt = group_undecryptable(store, retention.find_expired_objects(tuple(sizes), chains, since))
+    chains = tuple(
+        encryption.filter_decryptable(store, chains)
+    )  # the snapshot that remains must be checked
     oldest = retention.oldest_snapshot_to_keep(chains, since)
     if oldest is None:
-        return Expired(since_ms=since, objects=(), size=0, held_by=held_by, kept=exempt)
+        return ExpiredObjects(since_ms=since, objects=(), size=0, held_by=held_by, kept=exempt)
     chain, snapshot = oldest
     record = segments.read_record(store, chain, snapshot)
-    expired = retention.expired(tuple(sizes), chains, since)
+    expired = retention.find_expired_objects(tuple(sizes), chains, since)
     for candidate in chains:
-        if candidate.snapshots and (address := _address(store, candidate)) != record.address:
+        if (
+            candidate.snapshots
+            and (address := _read_server_address(store, candidate)) != record.address
+        ):
             why = f"is of another server, {address}" if address else "cannot be read"
             if foreign := tuple(name for name in expired if name.startswith(f"{candidate.name}/")):
-                exempt += (Kept(f"{candidate.name} {why}", foreign),)
+                exempt += (RetainedObjects(f"{candidate.name} {why}", foreign),)
     retained_names = {name for group in exempt for name in group.objects}
     uncertain = tuple(f"{loss.held_chain}/" for loss in open_losses if loss.unknown)
     names = tuple(
         name for name in expired if not (name in retained_names or name.startswith(uncertain))
     )
-    plan = Expired(
+    plan = ExpiredObjects(
         since_ms=since,
         objects=names,
         size=sum(map(sizes.__getitem__, names)),
@@ -108,27 +113,28 @@ def remove_expired(
         for _chunk in segments.read_snapshot(store, chain, snapshot, record):
             pass  # checks its hash
         agree(plan)
-        if reviewed.losses or reviewed.explained or layout.REVIEW in sizes:
+        if reviewed.losses or reviewed.explained or layout.LOST_JOBS_FILENAME in sizes:
             review.save(store, reviewed)  # the chains that it compared may be about to be removed
         for name in names:
             store.remove(name)
     return plan
 
 
-def unreadable(store: Store, names: Iterable[str]) -> tuple[Kept, ...]:
+def group_undecryptable(store: Store, names: Iterable[str]) -> tuple[RetainedObjects, ...]:
     """Group the objects that cannot be decrypted by the key that they need."""
     by_reason: dict[str, list[str]] = {}
     for name in names:
-        if period := encryption.locked(store, name):
-            by_reason.setdefault(key_periods.lacking(period), []).append(name)
+        if period := encryption.find_locked_period(store, name):
+            by_reason.setdefault(key_periods.describe_missing_key(period), []).append(name)
     return tuple(
-        Kept(f"they cannot be read, as {why}", (*group,)) for why, group in by_reason.items()
+        RetainedObjects(f"they cannot be read, as {why}", (*group,))
+        for why, group in by_reason.items()
     )
 
 
-def _address(store: Store, chain: Chain) -> str | None:
+def _read_server_address(store: Store, chain: Chain) -> str | None:
     """Return the address of a chain's server; None if no record of its snapshots can be read."""
     for position in chain.snapshots:
-        with suppress_codes(*UNREADABLE):
+        with suppress_codes(*UNREADABLE_ERROR_CODES):
             return segments.read_record(store, chain, position).address
     return None

@@ -20,16 +20,16 @@ from sturdis.model.bullmq.queues import Queue
 
 _R = TypeVar("_R")
 
-_AUTOMATIC = f"{layout.RESTORES}auto-"
+_AUTO_RESTORE_PREFIX = f"{layout.RESTORES_PREFIX}auto-"
 
-_TIMELINE = f"{layout.RESTORES}timeline{layout.RECORD}"
-_BLOCKED = f"{layout.RESTORES}blocked{layout.RECORD}"
+_TIMELINE_OBJECT = f"{layout.RESTORES_PREFIX}timeline{layout.RECORD_SUFFIX}"
+_STUCK_JOBS_OBJECT = f"{layout.RESTORES_PREFIX}blocked{layout.RECORD_SUFFIX}"
 
-KEPT = 20
+MAX_AUTO_RESTORE_RECORDS = 20
 """How many records of automatic restores are kept."""
 
 
-class Stuck(Struct, frozen=True):
+class StuckItem(Struct, frozen=True):
     """A parent job or a scheduler that can never run."""
 
     kind: Literal["parent", "scheduler"]
@@ -37,14 +37,14 @@ class Stuck(Struct, frozen=True):
     id: str
 
 
-class _Blocked(Struct, frozen=True):
+class _StuckItemsRecord(Struct, frozen=True):
     """The parent jobs and schedulers left stuck by the last restore of each queue."""
 
-    format: int = formats.FIRST
-    stuck: tuple[Stuck, ...] = ()
+    format: int = formats.FIRST_VERSION
+    stuck: tuple[StuckItem, ...] = ()
 
 
-class Contact(Struct, frozen=True, kw_only=True):
+class ServerContact(Struct, frozen=True, kw_only=True):
     """The state of a server process at the time of its last response."""
 
     run_id: str = ""
@@ -61,7 +61,7 @@ class Contact(Struct, frozen=True, kw_only=True):
 class Outage(Struct, frozen=True, kw_only=True):
     """The period between one server process's last response and its successor's first."""
 
-    last_contact: Contact = Contact()
+    last_contact: ServerContact = ServerContact()
     run_id: str = ""
     answered_ms: int
 
@@ -69,9 +69,9 @@ class Outage(Struct, frozen=True, kw_only=True):
 class Timeline(Struct, frozen=True, kw_only=True):
     """What `--auto-restore` has observed, so that the next backup process decides the same way."""
 
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
     polled_ms: int = 0
-    contact: Contact = Contact()
+    contact: ServerContact = ServerContact()
     outages: tuple[Outage, ...] = ()
     """The most recent outages, oldest first."""
 
@@ -82,23 +82,27 @@ class Timeline(Struct, frozen=True, kw_only=True):
 
 
 def load_timeline(store: Store) -> Timeline | None:
-    """Return the stored timeline; None if there is none. Errors as for `automatic`."""
-    return _read(store, _TIMELINE, Timeline) if stores.exists(store, _TIMELINE) else None
+    """Return the stored timeline; None if there is none. Errors as for `list_auto_restores`."""
+    return (
+        _read(store, _TIMELINE_OBJECT, Timeline) if stores.exists(store, _TIMELINE_OBJECT) else None
+    )
 
 
 def save_timeline(store: Store, timeline: Timeline) -> None:
     """Replace the stored timeline."""
-    store.upload(_TIMELINE, _content(timeline))
+    store.upload(_TIMELINE_OBJECT, _encode_record(timeline))
 
 
-def automatic(store: Store) -> list[AutoRestore]:
+def list_auto_restores(store: Store) -> list[AutoRestore]:
     """Return the record of each restart, the oldest first.
 
     Raises:
         ArchiveError: `archive.store`.
         FormatError: `format.newer`.
     """
-    records = (_read(store, name, AutoRestore) for name, _size in store.objects(_AUTOMATIC))
+    records = (
+        _read(store, name, AutoRestore) for name, _size in store.objects(_AUTO_RESTORE_PREFIX)
+    )
     by_run: dict[str, AutoRestore] = {}
     # One backup process may have skipped what another one restored.
     for record in sorted(filter(None, records), key=lambda record: record.state != "skipped"):
@@ -109,7 +113,7 @@ def automatic(store: Store) -> list[AutoRestore]:
 def claim(store: Store, record: AutoRestore) -> bool:
     """Store a record unless another process has, and return whether it was stored."""
     try:
-        store.create(_name(record), b"".join(_content(record)))
+        store.create(_build_object_name(record), b"".join(_encode_record(record)))
     except ExistsError:
         return False
     return True
@@ -117,31 +121,35 @@ def claim(store: Store, record: AutoRestore) -> bool:
 
 def update(store: Store, record: AutoRestore) -> None:
     """Replace a record, and delete the oldest ones if the credentials allow that."""
-    store.upload(_name(record), _content(record))
+    store.upload(_build_object_name(record), _encode_record(record))
     with suppress_codes("archive.store"):
-        for old in automatic(store)[:-KEPT]:
-            store.remove(_name(old))
+        for old in list_auto_restores(store)[:-MAX_AUTO_RESTORE_RECORDS]:
+            store.remove(_build_object_name(old))
 
 
-def stuck(store: Store) -> Sequence[Stuck]:
+def load_stuck(store: Store) -> Sequence[StuckItem]:
     """Return the items left stuck by restores. Some may have been fixed since."""
-    record = _read(store, _BLOCKED, _Blocked) if stores.exists(store, _BLOCKED) else None
+    record = (
+        _read(store, _STUCK_JOBS_OBJECT, _StuckItemsRecord)
+        if stores.exists(store, _STUCK_JOBS_OBJECT)
+        else None
+    )
     return record.stuck if record else ()
 
 
-def record_stuck(store: Store, found: Sequence[Stuck]) -> None:
+def record_stuck(store: Store, found: Sequence[StuckItem]) -> None:
     """Replace the stored list of stuck parent jobs and schedulers."""
-    store.upload(_BLOCKED, _content(_Blocked(stuck=tuple(found))))
+    store.upload(_STUCK_JOBS_OBJECT, _encode_record(_StuckItemsRecord(stuck=tuple(found))))
 
 
-def _name(record: AutoRestore) -> str:
+def _build_object_name(record: AutoRestore) -> str:
     # A process that skips a restart must not keep a better informed one from acting.
     # Jobs are only withheld by a restore that has started, whose record this one replaces.
     suffix = "-skipped" if record.state == "skipped" and not record.may_have_run else ""
-    return f"{_AUTOMATIC}{digest(record.run_id)}{suffix}{layout.RECORD}"
+    return f"{_AUTO_RESTORE_PREFIX}{digest(record.run_id)}{suffix}{layout.RECORD_SUFFIX}"
 
 
-def _content(record: Struct) -> segments.SnapshotUpload:
+def _encode_record(record: Struct) -> segments.SnapshotUpload:
     return segments.SnapshotUpload((formats.encode(record),))
 
 

@@ -13,9 +13,9 @@ from msgspec import Struct
 
 from sturdis.access.bullmq.export_format import JobLine
 from sturdis.model import replies
-from sturdis.model.bullmq.keys import ID_DIGITS
+from sturdis.model.bullmq.keys import MAX_COUNTER_DIGITS
 
-CLOCK_ERROR_MS = 5_000
+MAX_CLOCK_SKEW_MS = 5_000
 """A job's timestamp comes from its producer's clock."""
 
 MAX_UPTIME_SECONDS = 15 * 365 * 86_400
@@ -26,11 +26,11 @@ UPTIME_ERROR_MS = 2_000
 
 Presence = Literal["present", "id_reused", "missing"]
 
-Side = Literal["kept", "lost", "unknown"]
+JobSurvival = Literal["kept", "lost", "unknown"]
 """Whether a job was in the data that the server loaded after a restart."""
 
 
-class EarlierJob(NamedTuple):
+class PreRestartJob(NamedTuple):
     """A job from before the restart."""
 
     number: int
@@ -39,7 +39,7 @@ class EarlierJob(NamedTuple):
     presence: Presence
 
 
-class Cutoff(Struct, frozen=True):
+class SnapshotCutoff(Struct, frozen=True):
     """Bounds on the point at which the server's data was saved."""
 
     kept_number: int = 0
@@ -49,25 +49,25 @@ class Cutoff(Struct, frozen=True):
     lost_ms: float = math.inf
     """The lowest ID and timestamp among the jobs that were certainly added after that point."""
 
-    def locate(self, number: int, timestamp: int) -> Side:
+    def locate(self, number: int, timestamp: int) -> JobSurvival:
         """Return whether a missing job was added before or after the cutoff."""
         if number:
             is_later = number >= self.lost_number
             is_earlier = number < self.kept_number
         else:
             # Every job raises the counter, so data whose counter was zero had no job at all.
-            is_later = self.lost_number == 1 or timestamp > self.lost_ms + CLOCK_ERROR_MS
-            is_earlier = timestamp < self.kept_ms - CLOCK_ERROR_MS
+            is_later = self.lost_number == 1 or timestamp > self.lost_ms + MAX_CLOCK_SKEW_MS
+            is_earlier = timestamp < self.kept_ms - MAX_CLOCK_SKEW_MS
         if is_later:
             return "lost"
         return "kept" if is_earlier else "unknown"
 
-    def ignore_survivors(self) -> "Cutoff":
+    def ignore_survivors(self) -> "SnapshotCutoff":
         """Return the bounds for a queue in which a restore may have added old jobs at any time."""
-        return Cutoff(lost_number=self.lost_number, lost_ms=self.lost_ms)
+        return SnapshotCutoff(lost_number=self.lost_number, lost_ms=self.lost_ms)
 
 
-def find_cutoff(jobs: Iterable[EarlierJob], counter: int) -> Cutoff:
+def find_cutoff(jobs: Iterable[PreRestartJob], counter: int) -> SnapshotCutoff:
     """Return the bounds that follow from a queue's earlier jobs, and its current ID counter."""
     kept_number = 0
     kept_ms = 0
@@ -80,10 +80,10 @@ def find_cutoff(jobs: Iterable[EarlierJob], counter: int) -> Cutoff:
         elif job.number and (job.presence == "id_reused" or job.number > counter):
             lost_number = min(lost_number, job.number)
             lost_ms = min(lost_ms, job.timestamp)
-    return Cutoff(kept_number, kept_ms, lost_number, lost_ms)
+    return SnapshotCutoff(kept_number, kept_ms, lost_number, lost_ms)
 
 
-def fit_one_snapshot(cutoffs: Collection[Cutoff]) -> bool:
+def is_consistent_snapshot(cutoffs: Collection[SnapshotCutoff]) -> bool:
     """Return whether one snapshot can explain all queues. If not, a client has deleted jobs."""
     kept_ms = max((cutoff.kept_ms for cutoff in cutoffs), default=0)
     return all(cutoff.lost_ms >= kept_ms for cutoff in cutoffs)
@@ -120,7 +120,7 @@ def count_increments(info: Mapping[str, str], commandstats: Mapping[str, str]) -
     """Return the most any ID counter could have grown since startup, or None if unknown."""
     # A proxy may not count the commands inside of scripts. Unlike Redis, it reports no forks.
     is_reliable = commandstats and "rdb_last_cow_size" in info
-    return replies.calls(commandstats, "incr") if is_reliable else None
+    return replies.sum_command_stats(commandstats, "incr") if is_reliable else None
 
 
 def _was_replica(info: Mapping[str, str]) -> bool:
@@ -129,7 +129,7 @@ def _was_replica(info: Mapping[str, str]) -> bool:
 
 def identify_job(job: JobLine) -> tuple[int, int]:
     """Return the `number` and `timestamp` of an exported job."""
-    is_number = job.id.isdecimal() and len(job.id) <= ID_DIGITS
+    is_number = job.id.isdecimal() and len(job.id) <= MAX_COUNTER_DIGITS
     is_generated = is_number and '"jobId"' not in job.fields.get("opts", "")
     timestamp = job.fields["timestamp"]
     return int(job.id) if is_generated else 0, int(timestamp) if timestamp.isdecimal() else 0

@@ -9,45 +9,77 @@ from threading import Event
 from msgspec import structs
 
 from sturdis.access.connect import failover
-from sturdis.access.connect.server import Reached, at_address
+from sturdis.access.connect.server import ConnectedServer, at_address
 from sturdis.data.archive import lease, losses, segments
-from sturdis.data.archive.advice import Advice
-from sturdis.data.archive.heartbeat import Beat, beating
-from sturdis.data.archive.log import Logged, log
-from sturdis.data.archive.notices import Encrypted, Notice, Scheduled, Unguarded, Waiting
-from sturdis.data.archive.prune import DAY_MS, Expired, prune, remove_expired
+from sturdis.data.archive.advice import BackupCommandBuilder
+from sturdis.data.archive.heartbeat import HeartbeatSender, send_heartbeats
+from sturdis.data.archive.log import LoggedCommand, log
+from sturdis.data.archive.notices import (
+    AtomicCreateUnsupported,
+    EncryptionEnabled,
+    Notice,
+    PruningScheduled,
+    WaitingForLease,
+)
+from sturdis.data.archive.prune import DAY_MS, ExpiredObjects, prune, remove_expired
 from sturdis.data.archive.status import (
-    FOR_A_CLUSTER,
-    LOOK_SECONDS,
-    STORED_WITHIN,
-    Status,
+    CLUSTER_HINT,
+    MAX_STORE_DELAY_SECONDS,
+    POLL_SECONDS,
+    StreamStatus,
     status,
     stored_offset,
 )
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import stale_snapshot
-from sturdis.data.archive.stream.inventory import ArchivedChain, Verified, list_chains, verify
-from sturdis.data.archive.stream.limits import with_limits
+from sturdis.data.archive.stream.inventory import (
+    ArchivedChain,
+    ChainVerification,
+    list_chains,
+    verify,
+)
+from sturdis.data.archive.stream.limits import add_limit_notices
 from sturdis.data.archive.stream.loss import loss_detection
-from sturdis.data.archive.stream.loss.loss_detection import Shrinkage
-from sturdis.data.archive.stream.writer.archiver import EVERY, Archiver
-from sturdis.data.archive.stream.writer.maintenance import Maintenance, Policy
-from sturdis.data.archive.stream.writer.max_loss import require_bound, with_recheck
-from sturdis.data.archive.stream.writer.replicas import ReplicaChoice
+from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
+from sturdis.data.archive.stream.writer.archiver import SEGMENT_INTERVAL_SECONDS, Archiver
+from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy, MaintenanceScheduler
+from sturdis.data.archive.stream.writer.max_loss import (
+    add_settings_recheck,
+    require_max_loss_settings,
+)
+from sturdis.data.archive.stream.writer.replicas import ReplicaSelector
 from sturdis.errors import ArchiveError
 from sturdis.model.address import Address
 from sturdis.model.target import TargetRequest
 
 __all__ = [
-    "DAY_MS", "FOR_A_CLUSTER", "LOOK_SECONDS", "STORED_WITHIN", "ArchivedChain", "Expired",
-    "Logged", "Status", "Verified", "accept", "accept_losses", "age_seconds", "list_chains", "log",
-    "prune", "remove_expired", "require_bound", "run", "status", "stored_offset", "verify",
+    "CLUSTER_HINT",
+    "DAY_MS",
+    "MAX_STORE_DELAY_SECONDS",
+    "POLL_SECONDS",
+    "ArchivedChain",
+    "ChainVerification",
+    "ExpiredObjects",
+    "LoggedCommand",
+    "StreamStatus",
+    "accept",
+    "accept_losses",
+    "age_seconds",
+    "list_chains",
+    "log",
+    "prune",
+    "remove_expired",
+    "require_max_loss_settings",
+    "run",
+    "status",
+    "stored_offset",
+    "verify",
 ]  # fmt: skip
 
-_GREETINGS = (Encrypted, Scheduled, Unguarded)
+_STARTUP_NOTICES = (EncryptionEnabled, PruningScheduled, AtomicCreateUnsupported)
 
-CLAIM_SECONDS = 10.0
+CLAIM_INTERVAL_SECONDS = 10.0
 """How often a waiting process retries the lease, since a killed holder never releases it."""
 
 
@@ -57,12 +89,12 @@ def run(
     notify: Callable[[Notice], None],
     stop: Event,
     *,
-    every: float = EVERY,
+    every: float = SEGMENT_INTERVAL_SECONDS,
     adopt: bool = False,
     max_loss: float | None = None,
-    maintenance: Policy | None = None,
+    maintenance: MaintenancePolicy | None = None,
     expect: Sequence[str] = (),
-    beat: Beat | None = None,
+    beat: HeartbeatSender | None = None,
     patience: float = 0.0,
     refuse_stale_snapshot: bool = False,
 ) -> None:
@@ -90,24 +122,24 @@ def run(
         ArchiveError: The store or the server refuses, or another archiver writes there.
     """
     store, server = open_store(address), at_address(target, reads_only=True)
-    server.require_one_server("archive run", FOR_A_CLUSTER)
+    server.require_one_server("archive run", CLUSTER_HINT)
     if refuse_stale_snapshot:
-        stale_snapshot.refuse_new_backup(server.address, store)
-    find, notify = _server_finder(server, max_loss), with_limits(notify)
+        stale_snapshot.reject_unsafe_new_backup(server.address, store)
+    find, notify = _make_server_finder(server, max_loss), add_limit_notices(notify)
     if max_loss is not None:
-        require_bound(server.address, max_loss)
-        notify = with_recheck(notify, lambda: archiver.address, max_loss)
-    for attempt, may_wait in enumerate(_turns(store, stop, patience, notify)):
+        require_max_loss_settings(server.address, max_loss)
+        notify = add_settings_recheck(notify, lambda: archiver.address, max_loss)
+    for attempt, may_wait in enumerate(_iter_claim_attempts(store, stop, patience, notify)):
         archiver: Archiver = Archiver(
-            server.address, store, _without_greetings(notify) if attempt else notify, every=every,
-            claimed=_last_chain(store) if adopt else "", max_loss=max_loss, find_server=find,
-            advice=Advice.from_server(str(store), server), expect=expect,
+            server.address, store, _mute_startup_notices(notify) if attempt else notify, every=every,
+            claimed=_find_last_chain(store) if adopt else "", max_loss=max_loss, find_server=find,
+            advice=BackupCommandBuilder.from_server(str(store), server), expect=expect,
         )  # fmt: skip
-        if _has_run(archiver, stop, maintenance, beat, may_wait=may_wait):
+        if _try_run_archiver(archiver, stop, maintenance, beat, may_wait=may_wait):
             return
 
 
-def _turns(
+def _iter_claim_attempts(
     store: Store, stop: Event, timeout: float, notify: Callable[[Notice], None]
 ) -> Iterator[bool]:
     """Yield before each attempt to claim the store. The value is True if time remains."""
@@ -115,24 +147,31 @@ def _turns(
     while not stop.is_set():
         yield time.monotonic() < deadline
         if is_first:
-            notify(Waiting(timeout))
+            notify(WaitingForLease(timeout))
             is_first = False
-        lease.await_release(store, stop, min(CLAIM_SECONDS, deadline - time.monotonic()))
+        lease.wait_for_release(
+            store, stop, min(CLAIM_INTERVAL_SECONDS, deadline - time.monotonic())
+        )
 
 
-def _without_greetings(notify: Callable[[Notice], None]) -> Callable[[Notice], None]:
+def _mute_startup_notices(notify: Callable[[Notice], None]) -> Callable[[Notice], None]:
     """Wrap `notify` to drop the notices that every archiver sends at startup."""
-    return lambda notice: None if isinstance(notice, _GREETINGS) else notify(notice)
+    return lambda notice: None if isinstance(notice, _STARTUP_NOTICES) else notify(notice)
 
 
-def _has_run(
-    archiver: Archiver, stop: Event, policy: Policy | None, beat: Beat | None, *, may_wait: bool
+def _try_run_archiver(
+    archiver: Archiver,
+    stop: Event,
+    policy: MaintenancePolicy | None,
+    beat: HeartbeatSender | None,
+    *,
+    may_wait: bool,
 ) -> bool:
     """Run an archiver. If `may_wait` is set, return False when another one holds the lease."""
     try:
         with (
-            Maintenance(archiver, policy).running() if policy else nullcontext(),
-            beating(beat, lambda: archiver.is_healthy, archiver.tell),
+            MaintenanceScheduler(archiver, policy).running() if policy else nullcontext(),
+            send_heartbeats(beat, lambda: archiver.is_healthy, archiver.tell),
         ):
             archiver.run(stop)
     except ArchiveError:
@@ -142,12 +181,14 @@ def _has_run(
     return True
 
 
-def _last_chain(store: Store) -> str:
-    chains = segments.begin_archive(store)
+def _find_last_chain(store: Store) -> str:
+    chains = segments.open_for_writing(store)
     return next((chain.name for chain in reversed(chains) if chain.snapshots), "")
 
 
-def _server_finder(server: Reached, max_loss: float | None) -> Callable[[], Address] | None:
+def _make_server_finder(
+    server: ConnectedServer, max_loss: float | None
+) -> Callable[[], Address] | None:
     """Return a function that finds the server to follow, if a failover can change it."""
     if server.kind != "sentinel":
         return None
@@ -157,17 +198,17 @@ def _server_finder(server: Reached, max_loss: float | None) -> Callable[[], Addr
         server = replace(server, address=failover.current_address(server))
         return server.address
 
-    return find_master if max_loss else ReplicaChoice(find_master, only_if_counted=True)
+    return find_master if max_loss else ReplicaSelector(find_master, only_if_counted=True)
 
 
-def accept(address: str) -> Shrinkage | None:
+def accept(address: str) -> DetectedLoss | None:
     """Accept all losses like `accept_losses`, and return the latest one, if any."""
     return next(reversed(accept_losses(address)), None)
 
 
 def accept_losses(
     address: str, queues: Sequence[str] = (), point: str | None = None
-) -> list[Shrinkage]:
+) -> list[DetectedLoss]:
     """Acknowledge losses, optionally only in `queues` or at `point`, and return them.
 
     Raises:
@@ -175,12 +216,12 @@ def accept_losses(
         ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
     """
     store, accepted = open_store(address), []
-    open_losses = loss_detection.listed(
-        store, segments.chains(store), loss_detection.reviewed(store)
+    open_losses = loss_detection.list_open_losses(
+        store, segments.load_chains(store), loss_detection.load_updated_review(store)
     )
     losses.require_point(point, [loss.position for loss in open_losses])
     open_losses = [loss for loss in open_losses if point in (None, loss.position)]
-    selected_queues = losses.chosen(
+    selected_queues = losses.select_queues(
         (queue.name for loss in open_losses for queue in loss.queues), queues
     )
     for loss in open_losses:

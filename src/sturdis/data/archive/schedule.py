@@ -3,20 +3,22 @@
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.data.archive.layout import Proof, shown_time
+from sturdis.data.archive.layout import RestoreTestResult, format_time_ms
 from sturdis.errors import ServerError, SturdisError
 from sturdis.text import units
 
 GRACE_MS = 60_000
 
-TRANSIENT = ("archive.behind", "archive.store", "target.lost", "target.unreachable")
+TRANSIENT_ERROR_CODES = ("archive.behind", "archive.store", "target.lost", "target.unreachable")
 """Error codes that are not recorded, because `status` detects them and the test is retried."""
 
-_NO_SERVER = "install the server version that was backed up, or pass it to `archive run --server`"
-_NEEDING_A_SERVER = ("data.newer_server", "data.not_proven")
+_INSTALL_SERVER_HINT = (
+    "install the server version that was backed up, or pass it to `archive run --server`"
+)
+_SERVER_VERSION_ERROR_CODES = ("data.newer_server", "data.not_proven")
 
 
-class Schedule(Struct, frozen=True):
+class RestoreTestSchedule(Struct, frozen=True):
     """The restore test interval, and the reason the last attempt could not run."""
 
     every_ms: int
@@ -30,11 +32,11 @@ class Schedule(Struct, frozen=True):
     keep_ms: int = 0
     """The retention period applied after each restore test, or 0 to disable pruning."""
 
-    def with_failure(self, failure: str, last: Proof | None) -> "Schedule":
+    def with_failure(self, failure: str, last: RestoreTestResult | None) -> "RestoreTestSchedule":
         """Return a copy that records a failure after the restore test `last`."""
         return replace(self, failure=failure, failed_after_ms=last.time_ms if last else 0)
 
-    def describe_problem(self, last: Proof | None, now_ms: int) -> str:
+    def describe_problem(self, last: RestoreTestResult | None, now_ms: int) -> str:
         """Return the reason restore tests are not running, or an empty string if they are."""
         tested_ms = last.time_ms if last else 0
         if self.failure and tested_ms <= self.failed_after_ms:
@@ -44,31 +46,34 @@ class Schedule(Struct, frozen=True):
         if now_ms <= since_ms + 2 * (self.every_ms + self.took_ms) + GRACE_MS:
             return ""
         return (
-            f"a restore test is overdue: one is due every {units.lasting(self.every_ms / 1000)}, "
-            f"but none has run since {shown_time(since_ms)}. Read the log of the backup process"
+            f"a restore test is overdue: one is due every {units.format_duration(self.every_ms / 1000)}, "
+            f"but none has run since {format_time_ms(since_ms)}. Read the log of the backup process"
         )
 
 
-def continued(
-    before: Schedule | None, seconds: float | None, now_ms: int, keep: float | None = None
-) -> Schedule | None:
+def update_schedule(
+    before: RestoreTestSchedule | None,
+    seconds: float | None,
+    now_ms: int,
+    keep: float | None = None,
+) -> RestoreTestSchedule | None:
     """Return the schedule with a new test interval, or None if `seconds` is None."""
     if seconds is None:
         return None
     every_ms, keep_ms = round(1000 * seconds), round(1000 * (keep or 0))
-    before = before or Schedule(every_ms, now_ms)
+    before = before or RestoreTestSchedule(every_ms, now_ms)
     since_ms = min(before.since_ms, now_ms)
     return replace(before, every_ms=every_ms, since_ms=since_ms, keep_ms=keep_ms)
 
 
-def failure_of(error: SturdisError) -> str:
+def describe_failure(error: SturdisError) -> str:
     """Describe an error that prevents restore tests, or return an empty string if transient."""
-    if error.code in TRANSIENT:
+    if error.code in TRANSIENT_ERROR_CODES:
         return ""
     # This is stored, and the error's own advice may be a command that runs only where it arose.
     advice = "read the log of the backup process"
-    if isinstance(error, ServerError) or error.code in _NEEDING_A_SERVER:
-        advice = _NO_SERVER
+    if isinstance(error, ServerError) or error.code in _SERVER_VERSION_ERROR_CODES:
+        advice = _INSTALL_SERVER_HINT
     elif error.code == "target.not_allowed":
         advice = error.do  # lists the required permissions
-    return " ".join(f"{error.what}: {error.why}. {units.capitalized(advice)}".split())
+    return " ".join(f"{error.what}: {error.why}. {units.capitalize(advice)}".split())

@@ -17,57 +17,57 @@ from msgspec import UNSET
 
 from sturdis.data.archive import layout
 from sturdis.data.archive.layout import (
+    ArchiveMarker,
     Chain,
     ChainEnd,
-    Marker,
-    Place,
-    Proof,
-    Segment,
-    SegmentHead,
+    RestoreTestResult,
     SegmentObject,
     SnapshotRecord,
+    StreamPosition,
+    StreamSegment,
+    StreamSegmentHeader,
 )
 from sturdis.data.archive.stores import encryption, key_periods
 from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.store import ExistsError, Store
 from sturdis.errors import ArchiveError
 from sturdis.model import formats
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text import units
 from sturdis.text.invocation import sturdis
 
-LEVEL = 3
+COMPRESSION_LEVEL = 3
 """The zstd level. It compresses BullMQ's stream tenfold at about 300 MB/s per core."""
 
 
-SLICE = 8 << 10
+DECOMPRESS_SLICE_BYTES = 8 << 10
 """Compressed bytes to decompress per call, since a megabyte can expand to a gigabyte."""
 
-CHUNK = 1 << 20
+CHUNK_SIZE = 1 << 20
 
 
-def packed_segment(head: SegmentHead, body: bytes) -> tuple[bytes, str]:
+def pack_segment(head: StreamSegmentHeader, body: bytes) -> tuple[bytes, str]:
     """Return a compressed segment, and the hash that its successor refers to."""
     return compress_segment(head, (body,))
 
 
-def compress_segment(head: SegmentHead, body: Iterable[bytes]) -> tuple[bytes, str]:
-    """Like `packed_segment`, for a body in chunks, without joining them first."""
+def compress_segment(head: StreamSegmentHeader, body: Iterable[bytes]) -> tuple[bytes, str]:
+    """Like `pack_segment`, for a body in chunks, without joining them first."""
     stream = SnapshotUpload(itertools.chain((head.encode_line(),), body))
     return b"".join(stream), stream.sha256
 
 
-def packed_record(record: SnapshotRecord) -> bytes:
+def pack_record(record: SnapshotRecord) -> bytes:
     """Return a compressed snapshot record."""
     return _compress(msgspec.json.encode(record))
 
 
-def packed_marker(owner: str = "") -> bytes:
+def pack_marker(owner: str = "") -> bytes:
     """Return the marker object; `owner` is the only server that may be archived there."""
-    return msgspec.json.encode(Marker(server=owner or UNSET))
+    return msgspec.json.encode(ArchiveMarker(server=owner or UNSET))
 
 
-def store_proof(store: Store, proof: Proof) -> None:
+def save_restore_test(store: Store, proof: RestoreTestResult) -> None:
     """Store the result of a test restore.
 
     Raises:
@@ -76,33 +76,33 @@ def store_proof(store: Store, proof: Proof) -> None:
     store.create(proof.name, _compress(msgspec.json.encode(proof)))
 
 
-def last_proof(store: Store) -> Proof | None:
+def last_restore_test(store: Store) -> RestoreTestResult | None:
     """Return the result of the last test restore; None if there is none yet.
 
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
-    names = [name for name, _size in store.objects(layout.PROOFS)]
+    names = [name for name, _size in store.objects(layout.RESTORE_TESTS_PREFIX)]
     if not names:
         return None
     try:
         content = b"".join(decompress(names[-1], store.read(names[-1])))
-        return msgspec.json.decode(content, type=Proof)
+        return msgspec.json.decode(content, type=RestoreTestResult)
     except msgspec.MsgspecError as error:
-        raise layout.damaged(names[-1], str(error)) from error
+        raise layout.corruption_error(names[-1], str(error)) from error
 
 
 def _compress(content: bytes) -> bytes:
-    return zstandard.ZstdCompressor(LEVEL, write_checksum=True).compress(content)
+    return zstandard.ZstdCompressor(COMPRESSION_LEVEL, write_checksum=True).compress(content)
 
 
-def packed_together(contents: Iterable[bytes]) -> bytes:
+def merge_compressed(contents: Iterable[bytes]) -> bytes:
     """Return compressed segments as one compressed object."""
     chunks = (chunk for content in contents for chunk in decompress("a segment", (content,)))
     return b"".join(SnapshotUpload(chunks))
 
 
-def read_object(store: Store, chain: Chain, stored: SegmentObject) -> tuple[Segment, ...]:
+def read_object(store: Store, chain: Chain, stored: SegmentObject) -> tuple[StreamSegment, ...]:
     """Return the segments of an object.
 
     Raises:
@@ -112,7 +112,7 @@ def read_object(store: Store, chain: Chain, stored: SegmentObject) -> tuple[Segm
     return tuple(_parse_object(name, stored, store.read(name)))
 
 
-def read_last(store: Store, chain: Chain, stored: SegmentObject) -> Segment:
+def read_last(store: Store, chain: Chain, stored: SegmentObject) -> StreamSegment:
     """Return the last segment of an object, without holding the others in memory.
 
     Raises:
@@ -122,24 +122,26 @@ def read_last(store: Store, chain: Chain, stored: SegmentObject) -> Segment:
     return deque(_parse_object(name, stored, store.read(name)), maxlen=1)[0]
 
 
-def _parse_object(name: str, stored: SegmentObject, content: Iterable[bytes]) -> Iterator[Segment]:
+def _parse_object(
+    name: str, stored: SegmentObject, content: Iterable[bytes]
+) -> Iterator[StreamSegment]:
     count = 0
     for line, head, body in layout.split_stream(name, decompress(name, content)):
         digest = hashlib.sha256(line)
         digest.update(body)
         count += 1
-        yield Segment(head, body, digest.hexdigest())
+        yield StreamSegment(head, body, digest.hexdigest())
     if count != stored.count:
-        raise layout.damaged(name, f"it has {count} segments")
+        raise layout.corruption_error(name, f"it has {count} segments")
 
 
-AT_ONCE = 8
+DOWNLOAD_CONCURRENCY = 8
 """The number of concurrent downloads. Most objects are small, so latency dominates."""
 
-AHEAD_BYTES = 16 << 20
+MAX_PREFETCH_BYTES = 16 << 20
 """Compressed bytes that are downloaded ahead of the reader."""
 
-SMALL_OBJECT = 8 << 20
+MAX_SINGLE_PASS_BYTES = 8 << 20
 """The maximum uncompressed size of an object that is verified and read in one pass."""
 
 
@@ -147,14 +149,14 @@ def _download(
     store: Store, chain: Chain, objects: Sequence[SegmentObject]
 ) -> Iterator[tuple[SegmentObject, list[bytes]]]:
     """Yield each object with its compressed content, in order."""
-    pool = ThreadPoolExecutor(AT_ONCE, "segments")
+    pool = ThreadPoolExecutor(DOWNLOAD_CONCURRENCY, "segments")
     downloads: deque[tuple[SegmentObject, Future[list[bytes]]]] = deque()
     try:
         for stored in objects:
             downloads.append((stored, pool.submit(list, store.read(chain.segment_name(stored)))))
             while (
-                len(downloads) >= AT_ONCE
-                or sum(pending.size for pending, _ in downloads) > AHEAD_BYTES
+                len(downloads) >= DOWNLOAD_CONCURRENCY
+                or sum(pending.size for pending, _ in downloads) > MAX_PREFETCH_BYTES
             ):
                 first, content = downloads.popleft()
                 yield first, content.result()
@@ -166,7 +168,7 @@ def _download(
 
 def read_objects(
     store: Store, chain: Chain, objects: Sequence[SegmentObject]
-) -> Iterator[tuple[Segment, ...]]:
+) -> Iterator[tuple[StreamSegment, ...]]:
     """Yield the segments of each object. `read_segments` needs less memory.
 
     Raises:
@@ -178,7 +180,7 @@ def read_objects(
 
 def read_segments(
     store: Store, chain: Chain, objects: Sequence[SegmentObject]
-) -> Iterator[Segment]:
+) -> Iterator[StreamSegment]:
     """Yield the segments of objects, one in memory at a time.
 
     Raises:
@@ -190,7 +192,7 @@ def read_segments(
 
 def read_intact(
     store: Store, chain: Chain, skipped: Callable[[SegmentObject], None] = lambda _object: None
-) -> Iterator[Segment]:
+) -> Iterator[StreamSegment]:
     """Yield the segments of a chain; an object that is damaged is passed to `skipped`.
 
     Raises:
@@ -215,14 +217,16 @@ def read_intact(
             return
 
 
-def _parse_verified(name: str, stored: SegmentObject, content: list[bytes]) -> Iterator[Segment]:
+def _parse_verified(
+    name: str, stored: SegmentObject, content: list[bytes]
+) -> Iterator[StreamSegment]:
     """Yield segments only after the checksum at the end of their object has matched."""
     buffered, size = [], 0
     segments = _parse_object(name, stored, content)
     for segment in segments:
         buffered.append(segment)
         size += len(segment.body)
-        if size > SMALL_OBJECT and len(buffered) < stored.count:
+        if size > MAX_SINGLE_PASS_BYTES and len(buffered) < stored.count:
             deque(decompress(name, content), maxlen=0)
             break
     while buffered:
@@ -232,7 +236,7 @@ def _parse_verified(name: str, stored: SegmentObject, content: list[bytes]) -> I
 
 def read_chained(
     store: Store, chain: Chain, objects: Sequence[SegmentObject], number: int, before: ChainEnd
-) -> Iterator[Segment]:
+) -> Iterator[StreamSegment]:
     """Yield segments from a number on, each checked against the one before it.
 
     Args:
@@ -255,7 +259,7 @@ def read_chained(
             number += 1
 
 
-def read_record(store: Store, chain: Chain, place: Place) -> SnapshotRecord:
+def read_record(store: Store, chain: Chain, place: StreamPosition) -> SnapshotRecord:
     """Return the record of a snapshot.
 
     Raises:
@@ -267,11 +271,11 @@ def read_record(store: Store, chain: Chain, place: Place) -> SnapshotRecord:
             b"".join(decompress(name, store.read(name))), type=SnapshotRecord
         )
     except msgspec.MsgspecError as error:
-        raise layout.damaged(name, str(error)) from error
+        raise layout.corruption_error(name, str(error)) from error
 
 
 def read_snapshot(
-    store: Store, chain: Chain, place: Place, record: SnapshotRecord
+    store: Store, chain: Chain, place: StreamPosition, record: SnapshotRecord
 ) -> Iterator[bytes]:
     """Yield a snapshot, and raise at its end if its hash does not match.
 
@@ -283,31 +287,33 @@ def read_snapshot(
         digest.update(chunk)
         yield chunk
     if digest.hexdigest() != record.sha256:
-        raise layout.damaged(name, "its checksum does not match the recorded one")
+        raise layout.corruption_error(name, "its checksum does not match the recorded one")
 
 
 def decompress(name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the content of one zstd frame, in chunks of about `CHUNK` at most."""
+    """Yield the content of one zstd frame, in chunks of about `CHUNK_SIZE` at most."""
     decompressor = zstandard.ZstdDecompressor().decompressobj()
     try:
         for number, chunk in enumerate(chunks):
             if number == 0:
-                encryption.refuse_encrypted(name, chunk)
+                encryption.reject_encrypted(name, chunk)
             parts, size = [], 0
-            for offset in range(0, len(chunk), SLICE):
+            for offset in range(0, len(chunk), DECOMPRESS_SLICE_BYTES):
                 if decompressor.eof:
-                    raise layout.damaged(name, "it has trailing bytes")
-                parts.append(decompressor.decompress(chunk[offset : offset + SLICE]))
+                    raise layout.corruption_error(name, "it has trailing bytes")
+                parts.append(
+                    decompressor.decompress(chunk[offset : offset + DECOMPRESS_SLICE_BYTES])
+                )
                 size += len(parts[-1])
-                if size >= CHUNK or (size and offset + SLICE >= len(chunk)):
+                if size >= CHUNK_SIZE or (size and offset + DECOMPRESS_SLICE_BYTES >= len(chunk)):
                     yield b"".join(parts)
                     parts, size = [], 0
     except zstandard.ZstdError as error:
-        raise layout.damaged(name, str(error)) from error
+        raise layout.corruption_error(name, str(error)) from error
     if not decompressor.eof:
-        raise layout.damaged(name, "it is truncated")
+        raise layout.corruption_error(name, "it is truncated")
     if decompressor.unused_data:
-        raise layout.damaged(name, "it has trailing bytes")
+        raise layout.corruption_error(name, "it has trailing bytes")
 
 
 class SnapshotUpload:
@@ -319,7 +325,7 @@ class SnapshotUpload:
         self.size = 0
 
     def __iter__(self) -> Iterator[bytes]:
-        compressor = zstandard.ZstdCompressor(LEVEL, write_checksum=True).compressobj()
+        compressor = zstandard.ZstdCompressor(COMPRESSION_LEVEL, write_checksum=True).compressobj()
         for chunk in self._chunks:
             self._hash.update(chunk)
             self.size += len(chunk)
@@ -333,7 +339,9 @@ class SnapshotUpload:
         return self._hash.hexdigest()
 
 
-def chains(store: Store, objects: Sequence[tuple[str, int]] | None = None) -> tuple[Chain, ...]:
+def load_chains(
+    store: Store, objects: Sequence[tuple[str, int]] | None = None
+) -> tuple[Chain, ...]:
     """Return the chains of an archive, the oldest first, even if its marker is lost.
 
     `objects` is a listing of the whole store, if the caller has just made one.
@@ -342,9 +350,9 @@ def chains(store: Store, objects: Sequence[tuple[str, int]] | None = None) -> tu
         ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged`; `archive.store`.
     """
     objects = store.objects() if objects is None else objects
-    _refuse_exports(store, objects)
-    parsed = layout.chains(objects)
-    if any(name == layout.MARKER for name, _size in objects):
+    _reject_export_mode(store, objects)
+    parsed = layout.group_chains(objects)
+    if any(name == layout.MARKER_FILENAME for name, _size in objects):
         try:
             require_readable(store)
         except ArchiveError as error:
@@ -354,17 +362,19 @@ def chains(store: Store, objects: Sequence[tuple[str, int]] | None = None) -> tu
         raise ArchiveError(
             "archive.none",
             f"there is no backup at {store}",
-            why=f"the location does not contain {layout.MARKER}"
-            + (f", only {units.counted(len(objects), 'other file')}" if objects else ""),
+            why=f"the location does not contain {layout.MARKER_FILENAME}"
+            + (f", only {units.pluralize(len(objects), 'other file')}" if objects else ""),
             do="check the location. To start a new backup there, run:\n"
-            f"  {PLAIN.sturdis('archive', 'run', 'TARGET', str(store))}",
+            f"  {DEFAULT_COMMANDS.sturdis('archive', 'run', 'TARGET', str(store))}",
         )
     return parsed
 
 
-def _refuse_exports(store: Store, objects: Sequence[tuple[str, int]]) -> None:
+def _reject_export_mode(store: Store, objects: Sequence[tuple[str, int]]) -> None:
     if any(name == layout.EXPORTS_MARKER for name, _size in objects):
-        restore = PLAIN.sturdis("restore", str(store), "--queue", "QUEUE", "--into", "TARGET")
+        restore = DEFAULT_COMMANDS.sturdis(
+            "restore", str(store), "--queue", "QUEUE", "--into", "TARGET"
+        )
         raise ArchiveError(
             "archive.foreign",
             f"the backup at {store} is in export mode, but this command needs replication mode",
@@ -382,8 +392,8 @@ def require_readable(store: Store, owner: str = "") -> None:
         ArchiveError: `archive.foreign`, `archive.not_ours`, `archive.key`, `archive.damaged`;
             `archive.store`.
     """
-    content = b"".join(store.read(layout.MARKER))
-    supported_version = key_periods.known_format(content)
+    content = b"".join(store.read(layout.MARKER_FILENAME))
+    supported_version = key_periods.get_supported_format(content)
     if (version := formats.version_of(content)) > supported_version:
         raise ArchiveError(
             "archive.foreign",
@@ -392,10 +402,10 @@ def require_readable(store: Store, owner: str = "") -> None:
             do="upgrade Sturdis, and run the command again",
         )
     try:
-        marker = msgspec.json.decode(content, type=Marker)
+        marker = msgspec.json.decode(content, type=ArchiveMarker)
     except msgspec.MsgspecError as error:
-        raise layout.damaged(layout.MARKER, str(error)) from error
-    encryption.require_key(store, layout.MARKER, content)
+        raise layout.corruption_error(layout.MARKER_FILENAME, str(error)) from error
+    encryption.require_key(store, layout.MARKER_FILENAME, content)
     if marker.format != supported_version:
         raise ArchiveError(
             "archive.foreign",
@@ -426,19 +436,19 @@ def require_whole(store: Store, name: str) -> None:
     """
     for _attempt in range(2):  # a listing may overlap a prune
         try:
-            missing = first_missing(store.objects(), name)
+            missing = find_first_missing(store.objects(), name)
         except ArchiveError:
             return
         if not missing:
             return
-    raise stores.lacking(str(store), missing)
+    raise stores.missing_object_error(str(store), missing)
 
 
-def first_missing(objects: Sequence[tuple[str, int]], name: str, number: int = 0) -> str:
+def find_first_missing(objects: Sequence[tuple[str, int]], name: str, number: int = 0) -> str:
     """Name the first missing object of a chain, or "". Segments before `number` must exist."""
-    if not any(object_name == layout.MARKER for object_name, _size in objects):
-        return layout.MARKER
-    matching = layout.chains(entry for entry in objects if entry[0].startswith(name))
+    if not any(object_name == layout.MARKER_FILENAME for object_name, _size in objects):
+        return layout.MARKER_FILENAME
+    matching = layout.group_chains(entry for entry in objects if entry[0].startswith(name))
     if not matching or not matching[0].snapshots:
         return f"the snapshot of {name}"
     chain = matching[0]
@@ -449,7 +459,7 @@ def first_missing(objects: Sequence[tuple[str, int]], name: str, number: int = 0
     return f"segment {missing[0]} of {name}" if missing else ""
 
 
-def begin_archive(store: Store, owner: str = "") -> tuple[Chain, ...]:
+def open_for_writing(store: Store, owner: str = "") -> tuple[Chain, ...]:
     """Open an archive for writing and return its chains; an empty store gets a marker.
 
     Args:
@@ -461,25 +471,27 @@ def begin_archive(store: Store, owner: str = "") -> tuple[Chain, ...]:
             `archive.store`.
     """
     objects = store.objects()
-    _refuse_exports(store, objects)
+    _reject_export_mode(store, objects)
     if not objects:
         with contextlib.suppress(ExistsError):  # another archiver was faster
-            store.create(layout.MARKER, packed_marker(owner))
+            store.create(layout.MARKER_FILENAME, pack_marker(owner))
             return ()
         objects = store.objects()
     names = [name for name, _size in objects]
-    if layout.MARKER not in names:
+    if layout.MARKER_FILENAME not in names:
         raise ArchiveError(
             "archive.foreign",
             f"{store} already contains other data",
-            why=f"found {units.listed(names, 3)}, but no {layout.MARKER}",
+            why=f"found {units.format_list(names, 3)}, but no {layout.MARKER_FILENAME}",
             do="use an empty directory or bucket prefix",
         )
     require_readable(store, owner)
-    return layout.chains(objects)
+    return layout.group_chains(objects)
 
 
-def end_of(store: Store, chain: Chain) -> tuple[SegmentHead | SnapshotRecord, ChainEnd] | None:
+def read_chain_end(
+    store: Store, chain: Chain
+) -> tuple[StreamSegmentHeader | SnapshotRecord, ChainEnd] | None:
     """Return a chain's last header or record, and its end; None if it has no snapshot.
 
     Raises:
@@ -494,7 +506,7 @@ def end_of(store: Store, chain: Chain) -> tuple[SegmentHead | SnapshotRecord, Ch
     return record, record.chain_end
 
 
-def histories_at(store: Store, chain: Chain, offset: int) -> frozenset[str]:
+def read_replication_ids(store: Store, chain: Chain, offset: int) -> frozenset[str]:
     """Return the replication IDs of a chain at an offset: two where a replica was promoted.
 
     Raises:
@@ -519,7 +531,7 @@ def histories_at(store: Store, chain: Chain, offset: int) -> frozenset[str]:
     return frozenset(histories)
 
 
-def end_place(store: Store, chain: Chain) -> Place:
+def read_end_position(store: Store, chain: Chain) -> StreamPosition:
     """Return the position at which the chain's next segment would start.
 
     Raises:
@@ -528,4 +540,4 @@ def end_place(store: Store, chain: Chain) -> Place:
     if not chain.segments or chain.segments[-1].next_number <= chain.last.number:
         return chain.last
     head = read_last(store, chain, chain.segments[-1]).head
-    return Place(head.number + 1, head.end, head.time_ms)
+    return StreamPosition(head.number + 1, head.end, head.time_ms)

@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
 from sturdis.access.redis import backlog, client
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import layout, lease, segments
-from sturdis.data.archive.advice import Advice
-from sturdis.data.archive.faults import Fault
-from sturdis.data.archive.layout import Chain, Proof
+from sturdis.data.archive.advice import BackupCommandBuilder
+from sturdis.data.archive.faults import BackupFault
+from sturdis.data.archive.layout import Chain, RestoreTestResult
 from sturdis.data.archive.lease import ArchiverRecord
 from sturdis.data.archive.losses import QuietLoss
 from sturdis.data.archive.stores.opening import open_store
@@ -26,54 +26,61 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import damage, limits, stale_snapshot
 from sturdis.data.archive.stream.inventory import ArchivedChain, describe
 from sturdis.data.archive.stream.loss import loss_detection
-from sturdis.data.archive.stream.loss.loss_detection import Shrinkage
-from sturdis.data.archive.stream.primary import USE_EXPORTS, Continued, Primary, lost_master
-from sturdis.data.archive.stream.wire import NOISE_BYTES, Pending, StreamError
+from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
+from sturdis.data.archive.stream.primary import (
+    USE_EXPORTS_HINT,
+    PartialResync,
+    ReplicationConnection,
+    diagnose_master_link,
+)
+from sturdis.data.archive.stream.wire import MAX_NON_WRITE_BYTES, ReplicationBuffer, StreamError
 from sturdis.data.archive.stream.writer import replicas, stamps
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model import replies
 from sturdis.model.address import Address
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.target import TargetRequest
 
-STORED_WITHIN = 5.0
-"""Seconds within which a healthy archiver stores a write, with a wide margin; see `patience`."""
+MAX_STORE_DELAY_SECONDS = 5.0
+"""Seconds within which a healthy archiver stores a write, with a wide margin; see `get_store_timeout`."""
 
-LONGEST_EVERY = 60.0
+MAX_FLUSH_INTERVAL_SECONDS = 60.0
 """The maximum time any backup process buffers a write before storing it."""
 
-LOOK_SECONDS = 0.2
+POLL_SECONDS = 0.2
 
 PING_BYTES = len(b"*1\r\n$4\r\nPING\r\n")
 
-FOR_A_CLUSTER = f"{USE_EXPORTS}\nThis backs up the queues of all masters"
+CLUSTER_HINT = f"{USE_EXPORTS_HINT}\nThis backs up the queues of all masters"
 
-NO_ARCHIVER = "no backup process is connected to the server, so its writes are not backed up"
+NO_ARCHIVER_MESSAGE = (
+    "no backup process is connected to the server, so its writes are not backed up"
+)
 
 
-class Status(Struct, frozen=True):
+class StreamStatus(Struct, frozen=True):
     """Whether the archive of a server is restorable and current."""
 
     chain: ArchivedChain | None
     """The newest chain."""
     behind: int | None
     """Bytes that the server wrote and that are not stored; None if unknown."""
-    proof: Proof | None
+    proof: RestoreTestResult | None
     """The last test restore."""
     problems: tuple[str, ...]
     """Why the check fails; empty if the archive has no gap and has the server's last write."""
-    losses: tuple[Shrinkage, ...] = ()
+    losses: tuple[DetectedLoss, ...] = ()
     """Data that only the archive still holds. Certain losses are also in `problems`."""
     notes: tuple[str, ...] = ()
     """Remarks that do not fail the check."""
-    advice: Advice | None = None
-    faults: tuple[Fault, ...] = ()
+    advice: BackupCommandBuilder | None = None
+    faults: tuple[BackupFault, ...] = ()
     """The `problems` of the archive itself, with their codes."""
     of_failed_jobs: tuple[QuietLoss, ...] = ()
     """Recent flushes and restarts in which only failed jobs were lost."""
 
 
-class Coverage(Struct, frozen=True):
+class StreamCoverage(Struct, frozen=True):
     """How much of a server's replication stream a store had at some moment."""
 
     chains: tuple[Chain, ...]
@@ -84,7 +91,7 @@ class Coverage(Struct, frozen=True):
     """Why the store may lack writes although an archiver has acknowledged them."""
 
 
-def status(address: str, target: TargetRequest | None) -> Status:
+def status(address: str, target: TargetRequest | None) -> StreamStatus:
     """Return whether an archive is restorable and current.
 
     Args:
@@ -98,16 +105,22 @@ def status(address: str, target: TargetRequest | None) -> Status:
     """
     store = open_store(address)
     if target is None:
-        return status_of(store, None)
+        return check_status(store, None)
     server = at_address(target, reads_only=True)
-    server.require_one_server("archive status", FOR_A_CLUSTER)
-    with Link(server.address) as link:
-        return status_of(store, link, advice=Advice.from_server(str(store), server))
+    server.require_one_server("archive status", CLUSTER_HINT)
+    with RedisConnection(server.address) as link:
+        return check_status(
+            store, link, advice=BackupCommandBuilder.from_server(str(store), server)
+        )
 
 
-def status_of(
-    store: Store, link: Link | None, name: str = "TARGET", *, advice: Advice | None = None
-) -> Status:
+def check_status(
+    store: Store,
+    link: RedisConnection | None,
+    name: str = "TARGET",
+    *,
+    advice: BackupCommandBuilder | None = None,
+) -> StreamStatus:
     """Run `status` on an open store and connection. `advice` or `name` names the server.
 
     Raises:
@@ -115,53 +128,55 @@ def status_of(
     """
     info = None if link is None else client.info(link, "replication")
     archiver = lease.read(store)
-    lag_bytes, faults = None, list[Fault]()
+    lag_bytes, faults = None, list[BackupFault]()
     if link is not None and isinstance(info, Mapping):
-        coverage = await_coverage(store, link, info, patience(archiver))
-        lag_bytes, faults = _compare(info, coverage, patience(archiver))
+        coverage = wait_for_coverage(store, link, info, get_store_timeout(archiver))
+        lag_bytes, faults = _compare(info, coverage, get_store_timeout(archiver))
         if coverage.acknowledged is None:
-            faults += _backlog_faults(link)
+            faults += _check_backlog(link)
     else:
-        coverage = _coverage(store)
-    if isinstance(info, Unseen):
+        coverage = _read_coverage(store)
+    if isinstance(info, Unavailable):
         faults.append(
-            Fault("unknown", f"cannot check whether the backup is current: {info.reason}")
+            BackupFault("unknown", f"cannot check whether the backup is current: {info.reason}")
         )
     if advice is None:
-        advice = Advice(str(store), _archived(store, coverage.chains) if name == "TARGET" else name)
-    review = loss_detection.reviewed(store)
-    losses = loss_detection.listed(store, coverage.chains, review)
-    test_result, test_problems = proof_problems(store, archiver)
-    unreadable = limits.restore_problems(store, coverage.chains, test_result)
-    faults = [*_chain_faults(store, coverage, advice), *faults]
+        advice = BackupCommandBuilder(
+            str(store), _find_source_address(store, coverage.chains) if name == "TARGET" else name
+        )
+    review = loss_detection.load_updated_review(store)
+    losses = loss_detection.list_open_losses(store, coverage.chains, review)
+    test_result, test_problems = check_restore_tests(store, archiver)
+    unreadable = limits.find_restore_problems(store, coverage.chains, test_result)
+    faults = [*_check_newest_chain(store, coverage, advice), *faults]
     faults += (
-        Fault("unproven", problem, advice.suggest_restore_test()) for problem in test_problems
+        BackupFault("unproven", problem, advice.suggest_restore_test()) for problem in test_problems
     )
-    faults += (Fault("no_reader", problem) for problem in unreadable)
+    faults += (BackupFault("no_reader", problem) for problem in unreadable)
     problems = [str(fault) for fault in faults]
     advice_args = (advice.store, advice.target, advice.options)
     problems += (
         f"{loss}: {loss.format_advice(*advice_args)}" for loss in losses if not loss.unknown
     )
-    notes = list(_notes(coverage.newest, losses, archiver))
+    notes = list(_iter_notes(coverage.newest, losses, archiver))
     if link is not None and coverage.newest and (risk := stale_snapshot.read_risk(link.address)):
         notes.append(f"{risk.what}: {risk.why}. To fix this {risk.fix}")
-    return Status(
+    return StreamStatus(
         chain=coverage.newest, behind=lag_bytes, proof=test_result, problems=tuple(problems), losses=tuple(losses),
         notes=tuple(notes), advice=advice, faults=tuple(faults),
         of_failed_jobs=tuple(review.of_failed_jobs),
     )  # fmt: skip
 
 
-def _backlog_faults(link: Link) -> Iterator[Fault]:
+def _check_backlog(link: RedisConnection) -> Iterator[BackupFault]:
     """Yield a fault if the server lacks the memory for a backup process to attach."""
     info = client.info(link)
-    if not isinstance(info, Unseen) and (shortfall := backlog.shortfall(info)):
+    if not isinstance(info, Unavailable) and (shortfall := backlog.check_backlog_memory(info)):
         reason = f"the backup cannot attach: {shortfall.why}"
-        yield Fault("no_archiver", f"{reason}. To resume the backup, {shortfall.fix}")
+        yield BackupFault("no_archiver", f"{reason}. To resume the backup, {shortfall.fix}")
 
 
-def _archived(store: Store, chains: Sequence[Chain]) -> str:
+def _find_source_address(store: Store, chains: Sequence[Chain]) -> str:
     """Return the address of the server that was archived last, if a record of it can be read."""
     for chain in reversed(chains):
         for position in reversed(chain.snapshots):
@@ -170,11 +185,13 @@ def _archived(store: Store, chains: Sequence[Chain]) -> str:
     return "TARGET"
 
 
-def _chain_faults(store: Store, coverage: Coverage, advice: Advice) -> list[Fault]:
+def _check_newest_chain(
+    store: Store, coverage: StreamCoverage, advice: BackupCommandBuilder
+) -> list[BackupFault]:
     if coverage.newest is None:
-        return [Fault("empty", "nothing is stored yet")]
-    faults = [Fault("damaged", problem) for problem in coverage.newest.problems]
-    if faults and damage.recorded(store, coverage.chains[-1]):
+        return [BackupFault("empty", "nothing is stored yet")]
+    faults = [BackupFault("damaged", problem) for problem in coverage.newest.problems]
+    if faults and damage.read_damage_record(store, coverage.chains[-1]):
         fix = "wait for the backup process to take a new snapshot"
         if coverage.acknowledged is None:
             fix += f". If it is not running, start it:\n  {advice.build_archive_command('run')}"
@@ -182,7 +199,9 @@ def _chain_faults(store: Store, coverage: Coverage, advice: Advice) -> list[Faul
     return faults
 
 
-def proof_problems(store: Store, archiver: ArchiverRecord | None) -> tuple[Proof | None, list[str]]:
+def check_restore_tests(
+    store: Store, archiver: ArchiverRecord | None
+) -> tuple[RestoreTestResult | None, list[str]]:
     """Return the last restore test, and any problems with its result or schedule.
 
     Raises:
@@ -190,7 +209,7 @@ def proof_problems(store: Store, archiver: ArchiverRecord | None) -> tuple[Proof
     """
     test_result, problems = None, []
     try:
-        test_result = segments.last_proof(store)
+        test_result = segments.last_restore_test(store)
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise
@@ -205,12 +224,12 @@ def proof_problems(store: Store, archiver: ArchiverRecord | None) -> tuple[Proof
     return test_result, problems
 
 
-def _notes(
-    newest: ArchivedChain | None, losses: Sequence[Shrinkage], archiver: ArchiverRecord | None
+def _iter_notes(
+    newest: ArchivedChain | None, losses: Sequence[DetectedLoss], archiver: ArchiverRecord | None
 ) -> Iterator[str]:
     keep_ms = archiver.proofs.keep_ms if archiver and archiver.proofs else 0
     if losses and keep_ms and losses[0].time_ms < clock.now_ms() - keep_ms:
-        since = layout.shown_time(losses[0].time_ms)
+        since = layout.format_time_ms(losses[0].time_ms)
         yield (
             "restore points are kept beyond the retention period, until you restore or "
             f"acknowledge the loss at {since}"
@@ -222,17 +241,23 @@ def _notes(
         )
 
 
-def patience(archiver: ArchiverRecord | None) -> float:
+def get_store_timeout(archiver: ArchiverRecord | None) -> float:
     """Return the seconds within which an archiver stores a write, given its `--every`."""
-    return STORED_WITHIN + max(0.0, archiver.every_ms / 1000 - 1) if archiver else STORED_WITHIN
+    return (
+        MAX_STORE_DELAY_SECONDS + max(0.0, archiver.every_ms / 1000 - 1)
+        if archiver
+        else MAX_STORE_DELAY_SECONDS
+    )
 
 
-def _coverage(store: Store, acknowledged: int | None = None) -> Coverage:
-    chains = segments.chains(store)
-    return Coverage(chains, describe(store, chains[-1]) if chains else None, acknowledged)
+def _read_coverage(store: Store, acknowledged: int | None = None) -> StreamCoverage:
+    chains = segments.load_chains(store)
+    return StreamCoverage(chains, describe(store, chains[-1]) if chains else None, acknowledged)
 
 
-def await_coverage(store: Store, link: Link, info: Mapping[str, str], seconds: float) -> Coverage:
+def wait_for_coverage(
+    store: Store, link: RedisConnection, info: Mapping[str, str], seconds: float
+) -> StreamCoverage:
     """Wait until a store has the writes up to the offset in `info`, or no archiver will add them.
 
     An acknowledgement does not say which store has the write. So the store is read each time that
@@ -241,48 +266,49 @@ def await_coverage(store: Store, link: Link, info: Mapping[str, str], seconds: f
     Raises:
         ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
     """
-    end, deadline = replies.number(info, "master_repl_offset"), time.monotonic() + seconds
+    end, deadline = replies.get_int_field(info, "master_repl_offset"), time.monotonic() + seconds
     checked = 0
     while True:
-        offsets = _acknowledged(link, everywhere=checked > 0)
+        offsets = _read_acked_offsets(link, everywhere=checked > 0)
         done = sum(offset >= end for offset in offsets)
         is_last = not offsets or time.monotonic() > deadline or checked == done == len(offsets)
         if done > checked or is_last:
-            coverage, checked = _coverage(store, max(offsets, default=None)), done
-            if not done or coverage.newest is None or not is_of_server(coverage.newest, info):
+            coverage, checked = _read_coverage(store, max(offsets, default=None)), done
+            if not done or coverage.newest is None or not belongs_to_server(coverage.newest, info):
                 if is_last or done == len(offsets):
                     return coverage
                 continue
-            gap_reason = missing_tail(link.address, info, coverage.newest)
+            gap_reason = check_missing_writes(link.address, info, coverage.newest)
             if is_last or not gap_reason:
                 return replace(coverage, lacking=gap_reason)
         else:
             checked = done  # an archiver may have disconnected
-            clock.sleep(LOOK_SECONDS)
+            clock.sleep(POLL_SECONDS)
 
 
-def count_archivers(link: Link) -> int:
+def count_archivers(link: RedisConnection) -> int:
     """Count the backup processes attached to a server or, if there are none, its replicas."""
-    return len(_acknowledged(link))
+    return len(_read_acked_offsets(link))
 
 
-def _acknowledged(link: Link, *, everywhere: bool = False) -> list[int]:
+def _read_acked_offsets(link: RedisConnection, *, everywhere: bool = False) -> list[int]:
     """Return the offset that each archiver of a server or of its replicas has acknowledged."""
     info = client.info(link, "replication")
-    if isinstance(info, Unseen):
+    if isinstance(info, Unavailable):
         return []
-    archivers = replicas.archivers(info, link.address, everywhere=everywhere)
-    return [replies.number(archiver, "offset") for archiver in archivers]
+    archivers = replicas.find_archivers(info, link.address, everywhere=everywhere)
+    return [replies.get_int_field(archiver, "offset") for archiver in archivers]
 
 
 def stored_offset(info: Mapping[str, str]) -> int | None:
     """Return the archiver's acknowledged offset in INFO replication; None if none follows."""
     return max(
-        (replies.number(archiver, "offset") for archiver in replies.archivers(info)), default=None
+        (replies.get_int_field(archiver, "offset") for archiver in replies.find_archivers(info)),
+        default=None,
     )
 
 
-def await_stored(link: Link, offset: int, seconds: float) -> int | None:
+def wait_until_stored(link: RedisConnection, offset: int, seconds: float) -> int | None:
     """Wait until an archiver of the server or its replicas acknowledges `offset`.
 
     Return the last acknowledged offset, which is lower than `offset` after a timeout, or None if no
@@ -290,59 +316,59 @@ def await_stored(link: Link, offset: int, seconds: float) -> int | None:
     """
     deadline = time.monotonic() + seconds
     while True:
-        stored = max(_acknowledged(link), default=None)
+        stored = max(_read_acked_offsets(link), default=None)
         if stored is None or stored >= offset or time.monotonic() > deadline:
             return stored
-        clock.sleep(LOOK_SECONDS)
+        clock.sleep(POLL_SECONDS)
 
 
 def _compare(
-    info: Mapping[str, str], coverage: Coverage, seconds: float
-) -> tuple[int | None, list[Fault]]:
+    info: Mapping[str, str], coverage: StreamCoverage, seconds: float
+) -> tuple[int | None, list[BackupFault]]:
     """Return the lag in bytes, if it is known, and the faults."""
-    end = replies.number(info, "master_repl_offset")
+    end = replies.get_int_field(info, "master_repl_offset")
     newest, acknowledged, faults = coverage.newest, coverage.acknowledged, []
-    if cause := lost_master(info):
-        faults.append(Fault("behind", f"{cause}, so the master's writes are not backed up"))
-    if newest is not None and not is_of_server(newest, info):
+    if cause := diagnose_master_link(info):
+        faults.append(BackupFault("behind", f"{cause}, so the master's writes are not backed up"))
+    if newest is not None and not belongs_to_server(newest, info):
         message = (
             "the backup's last write is from another server, or from before this one restarted"
         )
-        faults.append(Fault("other_server", message))
+        faults.append(BackupFault("other_server", message))
     if acknowledged is None:
-        faults.append(Fault("no_archiver", NO_ARCHIVER))
+        faults.append(BackupFault("no_archiver", NO_ARCHIVER_MESSAGE))
     if faults or acknowledged is None or newest is None or newest.problems:
         return None, faults
     if acknowledged < end:
         return end - acknowledged, [
-            Fault("behind", f"a write was not backed up within {seconds:.0f}s")
+            BackupFault("behind", f"a write was not backed up within {seconds:.0f}s")
         ]
     if coverage.lacking:
-        return end - _end_offset(newest), [Fault("behind", coverage.lacking)]
+        return end - _end_offset(newest), [BackupFault("behind", coverage.lacking)]
     return 0, []
 
 
-def is_of_server(chain: ArchivedChain, info: Mapping[str, str]) -> bool:
+def belongs_to_server(chain: ArchivedChain, info: Mapping[str, str]) -> bool:
     """Return whether a chain ends within the replication history of the server."""
     if info.get("master_replid", "").startswith(chain.history):
         return True
-    promoted_at = replies.number(info, "second_repl_offset")
+    promoted_at = replies.get_int_field(info, "second_repl_offset")
     is_previous = info.get("master_replid2", "").startswith(chain.history)
     return is_previous and _end_offset(chain) < promoted_at
 
 
-def missing_tail(server: Address, info: Mapping[str, str], chain: ArchivedChain) -> str:
+def check_missing_writes(server: Address, info: Mapping[str, str], chain: ArchivedChain) -> str:
     """Return why a chain may lack writes up to the offset in `info`; empty if it lacks none.
 
     An archiver acknowledges PINGs without storing them, and it may write to another store. So the
     bytes between the end of the chain and that offset are read from the server's backlog.
     """
-    start, end = _end_offset(chain), replies.number(info, "master_repl_offset")
+    start, end = _end_offset(chain), replies.get_int_field(info, "master_repl_offset")
     if start >= end:
         return ""
-    end_message = f"the backup ends at {layout.shown_time(chain.end_ms)}"
+    end_message = f"the backup ends at {layout.format_time_ms(chain.end_ms)}"
     has_writes = _has_writes(server, info, start, end)
-    if has_writes is None and end - start <= NOISE_BYTES:
+    if has_writes is None and end - start <= MAX_NON_WRITE_BYTES:
         if (end - start) % PING_BYTES == 0:
             return ""
         return f"{end_message}. Checking for later writes requires the PSYNC permission"
@@ -361,24 +387,26 @@ def _end_offset(chain: ArchivedChain) -> int:
 def _has_writes(server: Address, info: Mapping[str, str], start: int, end: int) -> bool | None:
     """Return whether the backlog has writes between two offsets; None if it is unreadable."""
     # With a wide margin, since a PSYNC that misses the backlog makes the server fork.
-    max_bytes = min(replies.number(info, "repl_backlog_size") // 2, 4 * NOISE_BYTES)
-    if end - start > max_bytes or start + 1 < replies.number(
+    max_bytes = min(replies.get_int_field(info, "repl_backlog_size") // 2, 4 * MAX_NON_WRITE_BYTES)
+    if end - start > max_bytes or start + 1 < replies.get_int_field(
         info, "repl_backlog_first_byte_offset"
     ):
         return None
-    if not replies.archivers(info):  # an archiver must not connect to this master: ask its replica
-        server = next(iter(replicas.in_sync(info, server)), server)
-    with suppress(SturdisError, StreamError), Primary(server, Event()) as source:
-        first = replies.number(source.info, "repl_backlog_first_byte_offset")
+    if not replies.find_archivers(
+        info
+    ):  # an archiver must not connect to this master: ask its replica
+        server = next(iter(replicas.list_synced_replicas(info, server)), server)
+    with suppress(SturdisError, StreamError), ReplicationConnection(server, Event()) as source:
+        first = replies.get_int_field(source.info, "repl_backlog_first_byte_offset")
         history = info.get("master_replid", "")
-        is_held = first <= start + 1 <= replies.number(source.info, "master_repl_offset") + 1
+        is_held = first <= start + 1 <= replies.get_int_field(source.info, "master_repl_offset") + 1
         if not is_held or source.info.get("master_replid") != history:
             return None
-        if not isinstance(source.send_psync(history, start), Continued):
+        if not isinstance(source.send_psync(history, start), PartialResync):
             return None
-        pending = Pending(start, 0)
+        pending = ReplicationBuffer(start, 0)
         while remaining := end - start - len(pending):
-            if not (received := source.receive(STORED_WITHIN)):
+            if not (received := source.receive(MAX_STORE_DELAY_SECONDS)):
                 return None
             pending.feed(received[:remaining])
         return pending.has_data

@@ -8,10 +8,10 @@ from sturdis.access.connect.pod import Container
 from sturdis.access.kubernetes import streams
 from sturdis.errors import ClusterError
 
-CHUNK = 4 << 20
+CHUNK_BYTES = 4 << 20
 """Bytes read per exec. Each exec has a timeout, so a stalled connection ends the copy."""
 
-CHUNK_SECONDS = 120.0
+CHUNK_TIMEOUT_SECONDS = 120.0
 
 
 class PodFiles:
@@ -35,9 +35,9 @@ class PodFiles:
             ClusterError: Exec is denied, the file is unreadable, or the read was incomplete.
         """
         size = self.size(path)
-        for start in range(0, size, CHUNK):
-            expected_size = min(CHUNK, size - start)
-            dd_args = (f"bs={CHUNK}", f"skip={start // CHUNK}", "count=1")
+        for start in range(0, size, CHUNK_BYTES):
+            expected_size = min(CHUNK_BYTES, size - start)
+            dd_args = (f"bs={CHUNK_BYTES}", f"skip={start // CHUNK_BYTES}", "count=1")
             chunk = self._run("dd", f"if={os.fspath(path)}", *dd_args)[:expected_size]
             if len(chunk) < expected_size:
                 raise self._exec_error(
@@ -47,11 +47,11 @@ class PodFiles:
 
     def _run(self, *command: str) -> bytes:
         cluster, pod, name = self._container
-        result = streams.run_program(cluster, pod, name, command, seconds=CHUNK_SECONDS)
+        result = streams.exec_in_pod(cluster, pod, name, command, seconds=CHUNK_TIMEOUT_SECONDS)
         if result.status:
             raise self._exec_error(result.err.decode(errors="replace").strip())
         return result.out
 
     def _exec_error(self, why: str) -> ClusterError:
         cluster, pod, name = self._container
-        return streams.exec_failed(cluster.commands, pod, name, why)
+        return streams.exec_failed_error(cluster.commands, pod, name, why)

@@ -5,12 +5,12 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from sturdis.access.connect.server import reach
+from sturdis.access.connect.server import open_server
 from sturdis.access.local import signals
 from sturdis.data.copy.server import CopySource
-from sturdis.data.shared.copy_folder import CopyFolder
+from sturdis.data.shared.copy_folder import CopyDestination
 from sturdis.model.aof import copying
-from sturdis.model.aof.copying import Copied, CopyProgress
+from sturdis.model.aof.copying import AofCopyResult, CopyProgress
 from sturdis.model.spec import Spec
 from sturdis.model.target import ClusterRequest, TargetRequest
 
@@ -20,7 +20,7 @@ def copy(
     target: TargetRequest | ClusterRequest | str | None,
     tell: Callable[[CopyProgress], None],
     spec: Spec | None = None,
-) -> Copied:
+) -> AofCopyResult:
     """Copy the AOF of a server on this machine, or in a pod, into a new directory.
 
     The copy has every write that was acknowledged before the call.
@@ -37,21 +37,21 @@ def copy(
         AccessError: The server refuses the login.
         DataError: The directory cannot be written, or the copied files are damaged.
     """
-    with reach(target, spec, reads_only=True) as server:
+    with open_server(target, spec, reads_only=True) as server:
         server.require_one_server("copy", "take a snapshot of each master with BGSAVE")
-        files = CopyFolder(folder)
+        files = CopyDestination(folder)
         if server.container is not None:
             from sturdis.data.copy.pod import PodFiles
 
-            files = CopyFolder(folder, source=PodFiles(server.container))
+            files = CopyDestination(folder, source=PodFiles(server.container))
         result = _copy(CopySource(server.address, server.commands), files, tell)
     return replace(result, address=server.name)
 
 
 def _copy(
-    server: CopySource, files: CopyFolder, on_progress: Callable[[CopyProgress], None]
-) -> Copied:
-    with signals.unwinding():
+    server: CopySource, files: CopyDestination, on_progress: Callable[[CopyProgress], None]
+) -> AofCopyResult:
+    with signals.interrupt_on_signal():
         origin = server.locate_aof()
         old_manifest = files.read_manifest(origin)
         with files.open_work_dir(), server.preserve_aof_files():
@@ -59,5 +59,5 @@ def _copy(
             manifest = files.read_manifest(origin)
             copying.require_rewritten(origin, old_manifest, manifest)
             omitted = files.copy(origin, manifest, on_progress)
-            copying.require_kept(manifest, files.read_manifest(origin))
+            copying.ensure_no_files_deleted(manifest, files.read_manifest(origin))
             return files.finish(origin, manifest, omitted)

@@ -13,19 +13,19 @@ import msgspec
 from sturdis.access.local import files, server_registry, signals
 from sturdis.access.redis import client
 from sturdis.access.redis import rewrite as redis_rewrite
-from sturdis.access.redis.client import LINK_SECONDS, Link
-from sturdis.access.redis.connection_errors import not_heard
+from sturdis.access.redis.client import MAX_CONNECTION_SECONDS, RedisConnection
+from sturdis.access.redis.connection_errors import unresponsive_error
 from sturdis.errors import DataError, ServerError, TargetError, suppress_codes
 from sturdis.model import formats, replies, servers
 from sturdis.model.address import Address
 from sturdis.model.aof.copying import AofLocation, CopyProgress
-from sturdis.model.commands import PLAIN, Commands
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.replies import ErrorReply, Reply
-from sturdis.model.servers import Release, Server
+from sturdis.model.servers import ServerBinary, ServerVersion
 
 
 @dataclass(frozen=True)
-class CopyNote:
+class CopyStateFile:
     """A locked state file that remembers the original value of `aof-disable-auto-gc`."""
 
     path: Path
@@ -37,13 +37,13 @@ class CopyNote:
         self.path.unlink(missing_ok=True)
 
 
-class _StoredNote(msgspec.Struct, frozen=True):
+class _StoredCopyState(msgspec.Struct, frozen=True):
     before: str
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
 
 
 @contextlib.contextmanager
-def hold_note(run_id: str, setting: str, *, name: str) -> Iterator[CopyNote]:
+def lock_state_file(run_id: str, setting: str, *, name: str) -> Iterator[CopyStateFile]:
     """Lock the state file of a server process during the block, creating it if needed.
 
     If a killed copy left the file behind, its value is used instead of `setting`.
@@ -60,9 +60,9 @@ def hold_note(run_id: str, setting: str, *, name: str) -> Iterator[CopyNote]:
     try:
         path = server_registry.state_folder() / "copying" / run_id
     except OSError as error:
-        raise _not_writable(Path(error.filename), error) from error
+        raise _not_writable_error(Path(error.filename), error) from error
     try:
-        descriptor = _opened(path)
+        descriptor = _open_and_lock(path)
     except BlockingIOError as error:
         raise DataError(
             "data.locked",
@@ -71,14 +71,14 @@ def hold_note(run_id: str, setting: str, *, name: str) -> Iterator[CopyNote]:
             do="wait for it to finish, then try again",
         ) from error
     except OSError as error:
-        raise _not_writable(path, error) from error
+        raise _not_writable_error(path, error) from error
     try:
-        yield CopyNote(path, _read_or_store(descriptor, path, setting))
+        yield CopyStateFile(path, _load_or_save_setting(descriptor, path, setting))
     finally:
         os.close(descriptor)
 
 
-def _opened(path: Path) -> int:
+def _open_and_lock(path: Path) -> int:
     """Open and lock a file. Retry if its previous holder deleted it in between.
 
     Raises:
@@ -98,23 +98,23 @@ def _opened(path: Path) -> int:
         os.close(descriptor)
 
 
-def _read_or_store(descriptor: int, path: Path, setting: str) -> str:
-    content = os.pread(descriptor, files.LONGEST_SMALL, 0)
+def _load_or_save_setting(descriptor: int, path: Path, setting: str) -> str:
+    content = os.pread(descriptor, files.MAX_SMALL_FILE_BYTES, 0)
     if content in (b"yes", b"no"):  # earlier releases stored the bare setting
         return content.decode()
     formats.require_readable(str(path), content)
     with contextlib.suppress(msgspec.DecodeError):
-        return msgspec.json.decode(content, type=_StoredNote).before
+        return msgspec.json.decode(content, type=_StoredCopyState).before
     try:
         os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, msgspec.json.encode(_StoredNote(setting)), 0)
+        os.pwrite(descriptor, msgspec.json.encode(_StoredCopyState(setting)), 0)
     except OSError as error:
         path.unlink()
-        raise _not_writable(path, error) from error
+        raise _not_writable_error(path, error) from error
     return setting
 
 
-def _not_writable(path: Path, error: OSError) -> DataError:
+def _not_writable_error(path: Path, error: OSError) -> DataError:
     return DataError(
         "data.not_writable",
         f"cannot write a state file in {path.parent}",
@@ -124,8 +124,8 @@ def _not_writable(path: Path, error: OSError) -> DataError:
     )
 
 
-KEEP = "aof-disable-auto-gc"
-SETTINGS = ("appendonly", "dir", "appenddirname", "appendfilename", KEEP)
+DISABLE_AOF_GC_SETTING = "aof-disable-auto-gc"
+AOF_SETTINGS = ("appendonly", "dir", "appenddirname", "appendfilename", DISABLE_AOF_GC_SETTING)
 
 
 class CopySource:
@@ -136,7 +136,7 @@ class CopySource:
         commands: Builds suggested commands for this server.
     """
 
-    def __init__(self, address: Address, commands: Commands = PLAIN) -> None:
+    def __init__(self, address: Address, commands: Commands = DEFAULT_COMMANDS) -> None:
         self._address = address
         self._commands = commands
 
@@ -148,8 +148,8 @@ class CopySource:
             AccessError: The server refuses the login.
             ServerError: `server.too_old`.
         """
-        with Link(self._address, life_seconds=LINK_SECONDS) as conn:
-            config = {name: self._get_setting(conn, name) for name in SETTINGS}
+        with RedisConnection(self._address, life_seconds=MAX_CONNECTION_SECONDS) as conn:
+            config = {name: self._get_setting(conn, name) for name in AOF_SETTINGS}
             info = self._fetch_info(conn, "server")
         release = self._require_supported_version(info)
         if config["appendonly"] != "yes":
@@ -164,7 +164,7 @@ class CopySource:
             str(self._address),
             str(Path(config["dir"]) / config["appenddirname"]),
             f"{config['appendfilename']}.manifest",
-            Server(release.product, release.version, info.get("executable", "")),
+            ServerBinary(release.product, release.version, info.get("executable", "")),
         )
 
     @contextlib.contextmanager
@@ -178,17 +178,19 @@ class CopySource:
             TargetError: `target.not_allowed`; it cannot be reached.
             DataError: `data.locked`: another copy is running; `data.not_writable`: the state file.
         """
-        with Link(self._address, life_seconds=LINK_SECONDS) as conn:
+        with RedisConnection(self._address, life_seconds=MAX_CONNECTION_SECONDS) as conn:
             run_id = self._fetch_info(conn, "server").get("run_id", "")
             if not re.fullmatch("[0-9a-f]{40}", run_id):  # it becomes a file name
-                raise not_heard(self._address, f"INFO reports an invalid run_id: {run_id!r}")
-            setting = self._get_setting(conn, KEEP)
-        with hold_note(run_id, setting, name=str(self._address)) as state_file:
+                raise unresponsive_error(
+                    self._address, f"INFO reports an invalid run_id: {run_id!r}"
+                )
+            setting = self._get_setting(conn, DISABLE_AOF_GC_SETTING)
+        with lock_state_file(run_id, setting, name=str(self._address)) as state_file:
             try:
                 self._set_disable_aof_gc("yes")
                 yield
             finally:
-                with signals.ignored():  # a second Ctrl-C must not interrupt this
+                with signals.suppress_signals():  # a second Ctrl-C must not interrupt this
                     self._restore_setting(state_file)
 
     def rewrite(self, tell: Callable[[CopyProgress], None]) -> None:
@@ -200,22 +202,26 @@ class CopySource:
         Raises:
             TargetError: `target.rewrite_failed`; it cannot be reached any more.
         """
-        with Link(self._address) as conn:
-            rejection = redis_rewrite.anew(
-                conn, lambda: self._fetch_info(conn, "persistence"), lambda info: tell(_step(info))
+        with RedisConnection(self._address) as conn:
+            rejection = redis_rewrite.rewrite_and_wait(
+                conn,
+                lambda: self._fetch_info(conn, "persistence"),
+                lambda info: tell(_parse_rewrite_progress(info)),
             )
             if rejection:
                 raise self._rewrite_error(rejection)
-            if failure := redis_rewrite.failure(self._fetch_info(conn, "persistence")):
+            if failure := redis_rewrite.get_rewrite_error(self._fetch_info(conn, "persistence")):
                 raise self._rewrite_error(f"{failure}. See the server's log for details")
 
-    def _require_supported_version(self, info: dict[str, str]) -> Release:
-        product, version = servers.told(info)
-        release = servers.release_of(product, ".".join(version.split(".")[:3]))
+    def _require_supported_version(self, info: dict[str, str]) -> ServerVersion:
+        product, version = servers.get_reported_version(info)
+        release = servers.parse_product_version(product, ".".join(version.split(".")[:3]))
         if release is None:
-            raise not_heard(self._address, f"INFO reports an invalid version: {version!r}")
+            raise unresponsive_error(self._address, f"INFO reports an invalid version: {version!r}")
         if release.is_too_old:
-            archive_command = PLAIN.sturdis("archive", "run", str(self._address), "file:///DIR")
+            archive_command = DEFAULT_COMMANDS.sturdis(
+                "archive", "run", str(self._address), "file:///DIR"
+            )
             raise ServerError(
                 "server.too_old",
                 f"{release} at {self._address} is too old to copy",
@@ -225,25 +231,25 @@ class CopySource:
             )
         return release
 
-    def _restore_setting(self, state_file: CopyNote) -> None:
+    def _restore_setting(self, state_file: CopyStateFile) -> None:
         # An unreachable server has stopped, which resets the setting.
         with suppress_codes("target.unreachable"):
             self._set_disable_aof_gc(state_file.before)
         state_file.remove()
 
     def _set_disable_aof_gc(self, value: str) -> None:
-        with Link(self._address, life_seconds=LINK_SECONDS) as conn:
-            self._require_permission(conn.call("CONFIG", "SET", KEEP, value))
+        with RedisConnection(self._address, life_seconds=MAX_CONNECTION_SECONDS) as conn:
+            self._require_permission(conn.call("CONFIG", "SET", DISABLE_AOF_GC_SETTING, value))
 
-    def _get_setting(self, conn: Link, name: str) -> str:
+    def _get_setting(self, conn: RedisConnection, name: str) -> str:
         reply = self._require_permission(conn.call("CONFIG", "GET", name))
         return _as_text(reply[1]) if isinstance(reply, tuple) and reply else ""
 
-    def _fetch_info(self, conn: Link, section: str) -> dict[str, str]:
+    def _fetch_info(self, conn: RedisConnection, section: str) -> dict[str, str]:
         return replies.parse(_as_text(self._require_permission(conn.call("INFO", section))))
 
     def _require_permission(self, reply: Reply) -> Reply:
-        return client.allowed(
+        return client.require_allowed(
             reply,
             f"{self._address} does not allow the commands needed for a copy",
             do="connect as a user with permission to run CONFIG GET, CONFIG SET, INFO and "
@@ -260,7 +266,7 @@ class CopySource:
         )
 
 
-def _step(info: dict[str, str]) -> CopyProgress:
+def _parse_rewrite_progress(info: dict[str, str]) -> CopyProgress:
     done, total = (
         int(info.get(f"current_save_keys_{suffix}", 0)) for suffix in ("processed", "total")
     )

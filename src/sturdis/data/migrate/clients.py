@@ -5,8 +5,8 @@ import time
 from collections.abc import Callable, Sequence
 
 from sturdis.data.migrate import preflight
-from sturdis.data.migrate.server import CLIENT_NAME, MovingServer
-from sturdis.text.units import counted
+from sturdis.data.migrate.server import CLIENT_NAME, MigrationServer
+from sturdis.text.units import pluralize
 
 POLL_SECONDS = 0.2
 
@@ -14,7 +14,7 @@ WAIT_SECONDS = 600.0
 """Default timeout for all clients to disconnect from a server."""
 
 
-class LeavingClients:
+class ManualClientSwitch:
     """Waits for the user to stop and reconfigure clients, without disconnecting them.
 
     Args:
@@ -26,27 +26,27 @@ class LeavingClients:
         self._timeout = seconds
         self._on_progress = tell
 
-    def prepare(self, leader: MovingServer) -> None:
+    def prepare(self, leader: MigrationServer) -> None:
         """Wait until all clients have disconnected.
 
         Raises:
             MigrateError: `migrate.clients`.
         """
         deadline, pause = time.monotonic() + self._timeout, threading.Event()
-        while clients := preflight.clients(leader.list_clients(), CLIENT_NAME):
+        while clients := preflight.parse_clients(leader.list_clients(), CLIENT_NAME):
             if time.monotonic() > deadline:
-                raise preflight.connected(str(leader), clients)
+                raise preflight.clients_connected_error(str(leader), clients)
             self._on_progress(
-                f"waiting for {counted(len(clients), 'client')} to disconnect from {leader}"
+                f"waiting for {pluralize(len(clients), 'client')} to disconnect from {leader}"
             )
             pause.wait(POLL_SECONDS)
 
-    def hold(self, leader: MovingServer) -> None:
+    def hold(self, leader: MigrationServer) -> None:
         """Do nothing: all clients have already disconnected."""
 
-    def send_to(self, server: MovingServer) -> None:
+    def send_to(self, server: MigrationServer) -> None:
         """Do nothing: whoever operates the clients gives them the new address."""
 
-    def see_off(self, _server: MovingServer) -> Sequence[str]:
+    def see_off(self, _server: MigrationServer) -> Sequence[str]:
         """Return no addresses: all clients have already disconnected."""
         return ()

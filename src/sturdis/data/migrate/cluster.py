@@ -15,18 +15,18 @@ from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster, connect
 from sturdis.access.kubernetes.port_forward import PortForward
 from sturdis.access.redis import client
-from sturdis.data.migrate.cluster_environment import ClusterPlace
-from sturdis.data.migrate.old_pod import OldServer, ref_of_pod
-from sturdis.data.migrate.plan import AT_NEW, AT_OLD
+from sturdis.data.migrate.cluster_environment import ClusterEnvironment
+from sturdis.data.migrate.old_pod import OldServer, get_pod_ref
+from sturdis.data.migrate.plan import ON_NEW_SERVER_HINT, ON_OLD_SERVER_HINT
 from sturdis.data.migrate.sentinels import SentinelGroup
-from sturdis.data.migrate.server import MovingServer, Route
+from sturdis.data.migrate.server import MigrationServer, PodRoute
 from sturdis.errors import AccessError, ClusterError, MigrateError, TargetError
 from sturdis.model.address import Address
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.manifests import SERVICE, Ref
 from sturdis.model.render import metadata, objects
 from sturdis.model.render.objects import ClusterDeployment
-from sturdis.model.render.redis_conf import STURDIS
+from sturdis.model.render.redis_conf import STURDIS_USER
 from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
 from sturdis.model.spec import Spec
 from sturdis.model.target import ClusterRequest
@@ -34,9 +34,9 @@ from sturdis.text.invocation import sturdis
 
 
 @contextmanager
-def reached(
+def connect_in_cluster(
     source: Address, target: ClusterRequest, spec: Spec, *, forwards: bool
-) -> Iterator[ClusterPlace]:
+) -> Iterator[ClusterEnvironment]:
     """Connect to the old and the new server in Kubernetes, through port forwards.
 
     Args:
@@ -50,16 +50,16 @@ def reached(
     """
     with connect(target, spec) as (cluster, deployed_spec), ExitStack() as stack:
         old_pod = OldServer(cluster, source, deployed_spec.namespace)
-        _refuse_unfit(old_pod, deployed_spec, source)
-        login = kubernetes_pod.login(cluster, deployed_spec, target.password)
-        master = sentinel_pods.find_serving(cluster, deployed_spec, login).place
+        _validate_target(old_pod, deployed_spec, source)
+        login = kubernetes_pod.read_password(cluster, deployed_spec, target.password)
+        master = sentinel_pods.find_master_pod(cluster, deployed_spec, login).place
         old_socket = stack.enter_context(
-            PortForward(cluster, ref_of_pod(old_pod.pod), old_pod.port)
+            PortForward(cluster, get_pod_ref(old_pod.pod), old_pod.port)
         )
-        new_socket = stack.enter_context(PortForward(cluster, master.pod, _port(source)))
-        with _explained(old_socket, source):
-            old = stack.enter_context(_old_server(old_pod, source, old_socket))
-        new = _new_server(
+        new_socket = stack.enter_context(PortForward(cluster, master.pod, _choose_port(source)))
+        with _translate_forward_errors(old_socket, source):
+            old = stack.enter_context(_connect_old_server(old_pod, source, old_socket))
+        new = _connect_new_server(
             cluster,
             spec=deployed_spec,
             deployment=master,
@@ -69,9 +69,9 @@ def reached(
         )
         stack.enter_context(new)
         if metadata.is_replicated(deployed_spec):
-            new.sentinels = _sentinels(cluster, deployed_spec, new.usual, stack)
-        with _explained(old_socket, old), _explained(new_socket, new):
-            environment = ClusterPlace(
+            new.sentinels = _connect_sentinels(cluster, deployed_spec, new.usual, stack)
+        with _translate_forward_errors(old_socket, old), _translate_forward_errors(new_socket, new):
+            environment = ClusterEnvironment(
                 cluster=cluster,
                 spec=deployed_spec,
                 found=old_pod,
@@ -86,41 +86,41 @@ def reached(
             try:
                 yield environment
             except MigrateError as error:
-                error.do = _in_cluster(error.do, environment)
+                error.do = _adapt_advice_to_cluster(error.do, environment)
                 raise
 
 
-def _in_cluster(advice: str, environment: ClusterPlace) -> str:
+def _adapt_advice_to_cluster(advice: str, environment: ClusterEnvironment) -> str:
     """Rewrite the commands in an error's advice so that they reach servers in the cluster."""
     old, new, commands = str(environment.old), str(environment.new), environment.commands
     empty_target_commands = replace(commands, spec_file="EMPTY")
     list_pods_command = commands.kubectl("get", "pods", "-A", "-o", "wide", namespace="")
     replacements = {
-        PLAIN.sturdis("migrate", "--from", old, "--to", new): commands.sturdis(
+        DEFAULT_COMMANDS.sturdis("migrate", "--from", old, "--to", new): commands.sturdis(
             "migrate", "--from", old
         ),
-        PLAIN.sturdis("migrate", "--from", new, "--to", "EMPTY"): empty_target_commands.sturdis(
-            "migrate", "--from", new
-        ),
-        PLAIN.sturdis("cli", "--target", old, "client", "list"): list_pods_command,
-        AT_OLD: f"{AT_OLD}. To open a Redis prompt in its pod:\n  {environment.format_cli_command(environment.old)}",
-        AT_NEW: f"{AT_NEW}. To open a Redis prompt in its pod:\n  {environment.format_cli_command(environment.new)}",
+        DEFAULT_COMMANDS.sturdis(
+            "migrate", "--from", new, "--to", "EMPTY"
+        ): empty_target_commands.sturdis("migrate", "--from", new),
+        DEFAULT_COMMANDS.sturdis("cli", "--target", old, "client", "list"): list_pods_command,
+        ON_OLD_SERVER_HINT: f"{ON_OLD_SERVER_HINT}. To open a Redis prompt in its pod:\n  {environment.format_cli_command(environment.old)}",
+        ON_NEW_SERVER_HINT: f"{ON_NEW_SERVER_HINT}. To open a Redis prompt in its pod:\n  {environment.format_cli_command(environment.new)}",
     }
     for original, replacement in replacements.items():
         advice = advice.replace(original, replacement)
     return advice
 
 
-def _refuse_unfit(old_pod: OldServer, spec: Spec, source: Address) -> None:
+def _validate_target(old_pod: OldServer, spec: Spec, source: Address) -> None:
     """Check that the target is not the old server, and has TLS if clients use it.
 
     Raises:
         MigrateError: `migrate.not_suited`.
     """
-    new = objects.place(spec).pod
+    new = objects.build_cluster_deployment(spec).pod
     is_same_service = old_pod.service == Ref(SERVICE, spec.name, spec.namespace)
-    if is_same_service or ref_of_pod(old_pod.pod) in {
-        objects.place(spec, number).pod for number in metadata.pod_numbers(spec)
+    if is_same_service or get_pod_ref(old_pod.pod) in {
+        objects.build_cluster_deployment(spec, number).pod for number in metadata.pod_numbers(spec)
     }:
         raise MigrateError(
             "migrate.not_suited",
@@ -140,57 +140,63 @@ def _refuse_unfit(old_pod: OldServer, spec: Spec, source: Address) -> None:
         )
 
 
-def _port(source: Address) -> int:
+def _choose_port(source: Address) -> int:
     """Return the new server's TLS port if the old server uses TLS, else its plain port."""
     return REDIS_PORT if source.tls is None else TLS_PORT
 
 
-def _old_server(old_pod: OldServer, source: Address, socket: PortForward) -> MovingServer:
-    login = client.admitted(replace(source, path=socket.path))
-    client_address = replace(login, host=_host(old_pod.service), path="")
-    internal_endpoint = _host(old_pod.keeper), old_pod.port
-    return MovingServer(client_address, route=Route(socket.path, internal_endpoint, source.host))
+def _connect_old_server(
+    old_pod: OldServer, source: Address, socket: PortForward
+) -> MigrationServer:
+    login = client.resolve_credentials(replace(source, path=socket.path))
+    client_address = replace(login, host=_get_service_hostname(old_pod.service), path="")
+    internal_endpoint = _get_service_hostname(old_pod.keeper), old_pod.port
+    return MigrationServer(
+        client_address, route=PodRoute(socket.path, internal_endpoint, source.host)
+    )
 
 
-def _sentinels(cluster: Cluster, spec: Spec, login: Address, stack: ExitStack) -> SentinelGroup:
+def _connect_sentinels(
+    cluster: Cluster, spec: Spec, login: Address, stack: ExitStack
+) -> SentinelGroup:
     """Return a deployment's Sentinels, forwarding their ports until `stack` is closed."""
     addresses = {}
     for number in metadata.pod_numbers(spec):
-        pod = objects.place(spec, number).pod
+        pod = objects.build_cluster_deployment(spec, number).pod
         socket = stack.enter_context(PortForward(cluster, pod, SENTINEL_PORT))
         addresses[f"in {pod}"] = replace(login, tls=None, path=socket.path)
     return SentinelGroup(metadata.master_name(spec), addresses)
 
 
-def _new_server(  # noqa: PLR0917  one caller
+def _connect_new_server(  # noqa: PLR0917  one caller
     cluster: Cluster,
     spec: Spec,
     deployment: ClusterDeployment,
     password: str | None,
     source: Address,
     socket: PortForward,
-) -> MovingServer:
+) -> MigrationServer:
     """Connect to a deployment's master, as the `sturdis` user if it requires a password."""
     pod = kubernetes_pod.find_pod(cluster, deployment)
-    login = kubernetes_pod.login(cluster, spec, password)
+    login = kubernetes_pod.read_password(cluster, spec, password)
     if isinstance(login, ClusterError):
         raise login
-    user, port = STURDIS.name if login else None, _port(source)
-    host = _host(Ref(SERVICE, spec.name, spec.namespace))
+    user, port = STURDIS_USER.name if login else None, _choose_port(source)
+    host = _get_service_hostname(Ref(SERVICE, spec.name, spec.namespace))
     client_address = Address(host, port, username=user, password=login, tls=source.tls)
     internal_endpoint = (
         f"{deployment.pod.name}.{metadata.headless_name(spec)}.{spec.namespace}.svc",
         port,
     )
     try:
-        with _explained(socket, client_address):
+        with _translate_forward_errors(socket, client_address):
             # Connect by the name that clients use, so that the certificate must be valid for it.
-            return MovingServer(
-                client_address, route=Route(socket.path, internal_endpoint, source.host)
+            return MigrationServer(
+                client_address, route=PodRoute(socket.path, internal_endpoint, source.host)
             )
     except AccessError as error:
         has_password = password is not None
-        raise kubernetes_pod.denied(
+        raise kubernetes_pod.access_denied_error(
             place=deployment,
             pod=pod,
             spec=spec,
@@ -201,7 +207,9 @@ def _new_server(  # noqa: PLR0917  one caller
 
 
 @contextmanager
-def _explained(socket: PortForward, server: Address | MovingServer) -> Iterator[None]:
+def _translate_forward_errors(
+    socket: PortForward, server: Address | MigrationServer
+) -> Iterator[None]:
     """Replace the port forward's socket path in errors with the server's address.
 
     Raises:
@@ -219,5 +227,5 @@ def _explained(socket: PortForward, server: Address | MovingServer) -> Iterator[
         raise
 
 
-def _host(service: Ref) -> str:
+def _get_service_hostname(service: Ref) -> str:
     return f"{service.name}.{service.namespace}.svc"

@@ -6,36 +6,36 @@ from dataclasses import replace
 
 from sturdis.access.kubernetes import rbac
 from sturdis.access.kubernetes.api import Cluster
-from sturdis.access.kubernetes.rbac import Right
+from sturdis.access.kubernetes.rbac import Permission
 from sturdis.access.local import clock
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.migrate import preflight, services
-from sturdis.data.migrate.environment import Place
-from sturdis.data.migrate.forward import refuse_copying
-from sturdis.data.migrate.old_pod import OldServer, ref_of_pod
-from sturdis.data.migrate.plan import Goal
-from sturdis.data.migrate.server import CLIENT_NAME, MovingServer
-from sturdis.data.migrate.services import Former
+from sturdis.data.migrate.environment import MigrationEnvironment
+from sturdis.data.migrate.forward import require_replication
+from sturdis.data.migrate.old_pod import OldServer, get_pod_ref
+from sturdis.data.migrate.plan import MigrationGoal
+from sturdis.data.migrate.server import CLIENT_NAME, MigrationServer
+from sturdis.data.migrate.services import ServiceRouting
 from sturdis.errors import AccessError, MigrateError
 from sturdis.model.manifests import POD, SERVICE, Ref, is_ready
 from sturdis.model.render import metadata, objects
 from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import Spec
-from sturdis.text.units import listed
+from sturdis.text.units import format_list
 
-AUTHORITY = "tls-ca-cert-file"
+CA_CERT_SETTING = "tls-ca-cert-file"
 """The setting that a server needs in order to replicate from a master over TLS."""
 
-READY_SECONDS = 60.0
+READY_TIMEOUT_SECONDS = 60.0
 """Seconds to wait for a synced pod to become ready. Most Services route only to ready pods."""
 
 QUIET_SECONDS = 1.5
 """How long to wait for clients to reconnect. BullMQ reconnects after one second."""
 
-CUT_SECONDS = 30.0
+MAX_DISCONNECT_SECONDS = 30.0
 """Maximum seconds spent disconnecting clients that keep returning, while writes are paused."""
 
-LEARN_SECONDS = 1.2
+PROPAGATION_SECONDS = 1.2
 """Seconds for a Service change to reach the nodes, and for them to accept the next one.
 
 kube-proxy syncs at most once a second (--iptables-min-sync-period).
@@ -44,7 +44,7 @@ kube-proxy syncs at most once a second (--iptables-min-sync-period).
 POLL_SECONDS = 0.1
 
 
-class ClusterPlace(Place):
+class ClusterEnvironment(MigrationEnvironment):
     """The servers and Services involved in a migration within Kubernetes.
 
     Args:
@@ -62,8 +62,8 @@ class ClusterPlace(Place):
         cluster: Cluster,
         spec: Spec,
         found: OldServer,
-        old: MovingServer,
-        new: MovingServer,
+        old: MigrationServer,
+        new: MigrationServer,
         *,
         forwards: bool,
         pod: Ref | None = None,
@@ -71,33 +71,40 @@ class ClusterPlace(Place):
         self._cluster = cluster
         self._old_pod = found
         super().__init__(old, new)
-        self._pods = {old: ref_of_pod(found.pod), new: pod or objects.place(spec).pod}
+        self._pods = {
+            old: get_pod_ref(found.pod),
+            new: pod or objects.build_cluster_deployment(spec).pod,
+        }
         self.commands = cluster.commands
         self.pod = str(self._pods[old])
         self.origins = "the command line", "the config file"
         original_routing, port = found.before, old.usual.port
         labels = self._get_master_selector(spec, forwards=forwards)
-        self._closed_route = services.led_to(original_routing, labels, port, services.CLOSED)
+        self._closed_route = services.build_routing(
+            original_routing, labels, port, services.CLOSED_PORT
+        )
         target = "redis" if old.usual.tls is None else "redis-tls"
         self._routes = {
             old: original_routing,
-            new: services.led_to(original_routing, labels, port, target),
+            new: services.build_routing(original_routing, labels, port, target),
         }
         self._service, self._old_server_service = found.get_services()
         is_redirected = (
             self._old_server_service is not None
-            and services.change(self._service, original_routing) is not None
+            and services.build_routing_patch(self._service, original_routing) is not None
         )
         self.clients = self if forwards or is_redirected else None
         if forwards:
-            refuse_copying(old, new)
-            services.refuse_unmovable(self._service, found.service, self._pods[new])
+            require_replication(old, new)
+            services.require_redirectable(self._service, found.service, self._pods[new])
             self._check_client_credentials(spec)
             self._check_network_policy(spec)
-            other_services = services.others(
+            other_services = services.find_other_services(
                 cluster.list(SERVICE, found.service.namespace), found.service, found.pod
             )
-            self.warnings = tuple(services.warnings(self._service, found.service, other_services))
+            self.warnings = tuple(
+                services.iter_warnings(self._service, found.service, other_services)
+            )
 
     def _get_master_selector(self, spec: Spec, *, forwards: bool) -> Mapping[str, str]:
         """Return the pod selector that routes clients to the deployment's master.
@@ -120,7 +127,7 @@ class ClusterPlace(Place):
             )
         return dict(service_spec.get("selector") or metadata.selector(spec))
 
-    def format_cli_command(self, server: MovingServer) -> str:
+    def format_cli_command(self, server: MigrationServer) -> str:
         """Return a `kubectl exec` command that opens redis-cli on a server, bypassing Services."""
         pod = self._pods[server]
         args = ("exec", "-it", pod.name, "--", "redis-cli")
@@ -136,7 +143,7 @@ class ClusterPlace(Place):
             self.new.address, username=self.old.usual.username, password=self.old.usual.password
         )
         try:
-            Link(login).close()
+            RedisConnection(login).close()
         except AccessError as error:
             change = "set access.open to true in the config file"
             if login.password and spec.access.password_secret is None:
@@ -147,7 +154,7 @@ class ClusterPlace(Place):
             elif login.password:
                 change = (
                     f"add the old server's password to the Secret {spec.access.password_secret} "
-                    f"as {metadata.PREVIOUS_KEY}, so that both passwords are accepted"
+                    f"as {metadata.PREVIOUS_PASSWORD_KEY}, so that both passwords are accepted"
                 )
             raise MigrateError(
                 "migrate.clients",
@@ -170,7 +177,7 @@ class ClusterPlace(Place):
         """
         if not spec.access.network_policy:
             return
-        clients = preflight.clients(self.old.list_clients(), CLIENT_NAME)
+        clients = preflight.parse_clients(self.old.list_clients(), CLIENT_NAME)
         addresses = {client.address.rpartition(":")[0] for client in clients}
         addresses.add(self._old_pod.pod["status"]["podIP"])
         required_labels = metadata.client_label(spec).items()
@@ -184,7 +191,7 @@ class ClusterPlace(Place):
             (label,) = (f"{key}={value}" for key, value in required_labels)
             raise MigrateError(
                 "migrate.clients",
-                f"the NetworkPolicy of {spec.name} would block {listed(blocked_pods, 5)}",
+                f"the NetworkPolicy of {spec.name} would block {format_list(blocked_pods, 5)}",
                 why=f"client pods need the label {label}. The old server's pod also needs it for "
                 "a rollback",
                 do="label the pods:\n"
@@ -193,56 +200,61 @@ class ClusterPlace(Place):
                 "get it",
             )
 
-    def is_settled(self, goal: Goal) -> bool:
+    def is_settled(self, goal: MigrationGoal) -> bool:
         """Return whether the Kubernetes Services are already in the desired state."""
         service, old_server_service = self._old_pod.get_services()
-        if goal is not Goal.MOVE:
+        if goal is not MigrationGoal.MOVE:
             return old_server_service is None
-        return self.clients is None or services.change(service, self._routes[self.new]) is None
+        return (
+            self.clients is None
+            or services.build_routing_patch(service, self._routes[self.new]) is None
+        )
 
-    def changes(self, goal: Goal) -> Iterator[tuple[str, str]]:
+    def changes(self, goal: MigrationGoal) -> Iterator[tuple[str, str]]:
         """Yield each planned change in the cluster, as an action and a description."""
         service, old_server_service = self._old_pod.service, self._old_pod.keeper
-        if goal is Goal.MOVE and self._old_server_service is None:
+        if goal is MigrationGoal.MOVE and self._old_server_service is None:
             yield (
                 "create",
                 f"{old_server_service}, which will keep pointing to {self._pods[self.old]}",
             )
-        if goal is Goal.MOVE and self.clients:
+        if goal is MigrationGoal.MOVE and self.clients:
             yield "change", f"{service} to point to {self._pods[self.new]}"
-        if goal is Goal.ABORT and self.clients:
+        if goal is MigrationGoal.ABORT and self.clients:
             yield "change", f"{service} to point to {self._pods[self.old]} again"
-        if goal is not Goal.MOVE:
+        if goal is not MigrationGoal.MOVE:
             yield "delete", f"{old_server_service}"
 
-    def refuse_unallowed(self, goal: Goal) -> None:
+    def refuse_unallowed(self, goal: MigrationGoal) -> None:
         """Check that the user has the RBAC permissions for the planned changes.
 
         Raises:
             ClusterError: `cluster.forbidden`.
         """
-        verbs = ["create", "patch"] if goal is Goal.MOVE else ["patch", "delete"]
-        permissions = [Right(verb, SERVICE, self._old_pod.service.namespace) for verb in verbs]
-        permissions += [Right("watch", POD, pod.namespace) for pod in self._pods.values()]
-        rbac.refuse_unallowed(
+        verbs = ["create", "patch"] if goal is MigrationGoal.MOVE else ["patch", "delete"]
+        permissions = [Permission(verb, SERVICE, self._old_pod.service.namespace) for verb in verbs]
+        permissions += [Permission("watch", POD, pod.namespace) for pod in self._pods.values()]
+        rbac.require_permissions(
             self._cluster.find_missing_permissions(dict.fromkeys(permissions)), self.commands
         )
 
-    def begin(self, goal: Goal) -> None:
+    def begin(self, goal: MigrationGoal) -> None:
         """Create a Service that keeps pointing at the old server, and set the CA for TLS."""
-        if goal is Goal.MOVE and self._old_server_service is None:
+        if goal is MigrationGoal.MOVE and self._old_server_service is None:
             old_pod = self._old_pod
-            manifest = services.keeper(old_pod.service, old_pod.before, old_pod.pod, old_pod.port)
+            manifest = services.build_temp_service(
+                old_pod.service, old_pod.before, old_pod.pod, old_pod.port
+            )
             self._old_server_service = self._cluster.apply(manifest)
         if self.old.usual.tls is not None:
-            self.new.configure({AUTHORITY: f"{metadata.TLS_FOLDER}/ca.crt"})
+            self.new.configure({CA_CERT_SETTING: f"{metadata.TLS_FOLDER}/ca.crt"})
 
-    def end(self, goal: Goal) -> None:
+    def end(self, goal: MigrationGoal) -> None:
         """Delete the old server's Service after an abort or confirmation."""
-        if goal is not Goal.MOVE:
+        if goal is not MigrationGoal.MOVE:
             self._cluster.delete(self._old_pod.keeper)
 
-    def prepare(self, leader: MovingServer) -> None:
+    def prepare(self, leader: MigrationServer) -> None:
         """Wait until the pod that clients will be sent to is ready.
 
         Raises:
@@ -250,7 +262,7 @@ class ClusterPlace(Place):
         """
         pod = self._pods[self.new if leader is self.old else self.old]
         for manifest in self._cluster.watch(
-            POD, pod.namespace, name=pod.name, seconds=READY_SECONDS
+            POD, pod.namespace, name=pod.name, seconds=READY_TIMEOUT_SECONDS
         ):
             if is_ready(manifest):
                 return
@@ -262,36 +274,36 @@ class ClusterPlace(Place):
             + self.commands.kubectl("describe", "pod", pod.name, namespace=pod.namespace),
         )
 
-    def hold(self, _leader: MovingServer) -> None:
+    def hold(self, _leader: MigrationServer) -> None:
         """Point the clients' Service at a closed port, so that reconnecting clients keep retrying.
 
         Existing connections stay open, so clients are not stalled while the change propagates.
         """
         self._service, _old_server_service = self._old_pod.get_services()
         self._apply_routing(self._closed_route)
-        clock.sleep(LEARN_SECONDS)
+        clock.sleep(PROPAGATION_SECONDS)
 
-    def send_to(self, server: MovingServer) -> None:
+    def send_to(self, server: MigrationServer) -> None:
         """Point the clients' Service at a server."""
         self._apply_routing(self._routes[server])
 
-    def _apply_routing(self, routing: Former) -> None:
+    def _apply_routing(self, routing: ServiceRouting) -> None:
         """Patch the clients' Service, relative to its last known state."""
-        change = services.change(self._service, routing)
+        change = services.build_routing_patch(self._service, routing)
         if change is not None:
             self._service = self._cluster.patch(self._old_pod.service, change)
 
-    def see_off(self, server: MovingServer) -> Sequence[str]:
+    def see_off(self, server: MigrationServer) -> Sequence[str]:
         """Make sure that the Service points away from `server`, and disconnect its clients."""
         server.renew_pause()
         self._service, _old_server_service = (
             self._old_pod.get_services()
         )  # others may have changed it meanwhile
         self._apply_routing(self._routes[self.new if server is self.old else self.old])
-        return disconnect_until_gone(server)
+        return drain_clients(server)
 
 
-def disconnect_until_gone(server: MovingServer) -> Sequence[str]:
+def drain_clients(server: MigrationServer) -> Sequence[str]:
     """Disconnect clients repeatedly, and return the addresses that keep reconnecting.
 
     Clients return until their node has applied the change of the Service. Their writes stay paused
@@ -301,8 +313,8 @@ def disconnect_until_gone(server: MovingServer) -> Sequence[str]:
     while True:
         server.renew_pause()
         now = time.monotonic()
-        if clients := preflight.clients(server.list_clients(), CLIENT_NAME):
-            if now - started_at > CUT_SECONDS:
+        if clients := preflight.parse_clients(server.list_clients(), CLIENT_NAME):
+            if now - started_at > MAX_DISCONNECT_SECONDS:
                 return [client.address for client in clients]
             server.disconnect_clients()
             last_disconnect_at = time.monotonic()

@@ -8,78 +8,95 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link, ask, steps
+from sturdis.access.redis.client import RedisConnection, execute_pipeline, scan_batches
 from sturdis.data.shared import key_copy
-from sturdis.data.shared.key_copy import Dialect
-from sturdis.model.replies import Command, text
-from sturdis.text.units import printable
+from sturdis.data.shared.key_copy import CopyCapabilities
+from sturdis.model.replies import Command, as_text
+from sturdis.text.units import make_printable
 
-Key = tuple[int | None, bytes]
+DatabaseKey = tuple[int | None, bytes]
 """A database and a key in it."""
 
-COMMON = Dialect(before_7=True)
+COMMON_DIALECT = CopyCapabilities(before_7=True)
 """Restricts reads to commands from before Redis 7.0, so that both servers are read alike."""
 
-WORDS_OF_ELEMENT = {"HSET": 2, "ZADD": 2, "SADD": 1}
+ARGS_PER_ELEMENT = {"HSET": 2, "ZADD": 2, "SADD": 1}
 """Arguments per element, for write commands whose element order and batching may differ."""
 
 
-def suspects(leader: Link, follower: Link, tell: Callable[[int], None]) -> list[Key]:
+def scan_for_mismatches(
+    leader: RedisConnection, follower: RedisConnection, tell: Callable[[int], None]
+) -> list[DatabaseKey]:
     """Return the keys whose values differ, or that clients changed between the two reads.
 
     Raises:
         RefusedError: The user may not run a command.
     """
-    mismatches: list[Key] = []
+    mismatches: list[DatabaseKey] = []
     compared_count = 0
-    for db in keyspace.databases(leader):
-        with keyspace.selected(leader, db), keyspace.selected(follower, db):
-            for keys in steps(leader, at_once=key_copy.AT_ONCE):
-                mismatches += [(db, key) for key in _differing(leader, follower, keys)]
+    for db in keyspace.list_databases(leader):
+        with keyspace.using_database(leader, db), keyspace.using_database(follower, db):
+            for keys in scan_batches(leader, at_once=key_copy.BATCH_SIZE):
+                mismatches += [(db, key) for key in _find_differing_keys(leader, follower, keys)]
                 compared_count += len(keys)
                 tell(compared_count)
     return mismatches
 
 
-def difference(leader: Link, follower: Link, keys: Iterable[Key], seconds: float) -> str:
+def recheck_mismatches(
+    leader: RedisConnection, follower: RedisConnection, keys: Iterable[DatabaseKey], seconds: float
+) -> str:
     """Recheck keys while writes are paused; describe the first that differs, or return ""."""
     deadline = time.monotonic() + seconds
     for db, key in keys:
         if time.monotonic() > deadline:
             break
-        with keyspace.selected(leader, db), keyspace.selected(follower, db):
+        with keyspace.using_database(leader, db), keyspace.using_database(follower, db):
             # A key that expires between the two reads is gone from both the second time.
-            if _differing(leader, follower, [key]) and _differing(leader, follower, [key]):
-                name = printable(key.decode(errors="replace"))
+            if _find_differing_keys(leader, follower, [key]) and _find_differing_keys(
+                leader, follower, [key]
+            ):
+                name = make_printable(key.decode(errors="replace"))
                 return f"the key {name} in database {db or 0} has a different value on each server"
     return ""
 
 
-def _differing(leader: Link, follower: Link, keys: Sequence[bytes]) -> list[bytes]:
-    leader_digests, follower_digests = _digests(leader, keys), _digests(follower, keys)
+def _find_differing_keys(
+    leader: RedisConnection, follower: RedisConnection, keys: Sequence[bytes]
+) -> list[bytes]:
+    leader_digests, follower_digests = (
+        _read_value_digests(leader, keys),
+        _read_value_digests(follower, keys),
+    )
     return [key for key in keys if leader_digests.get(key) != follower_digests.get(key)]
 
 
-def _digests(conn: Link, keys: Sequence[bytes]) -> dict[bytes, object]:
+def _read_value_digests(conn: RedisConnection, keys: Sequence[bytes]) -> dict[bytes, object]:
     """Return a digest of each key's value. For an unsupported type, return only the type."""
-    kinds = dict(zip(keys, map(text, ask(conn, (("TYPE", key) for key in keys))), strict=True))
+    kinds = dict(
+        zip(
+            keys, map(as_text, execute_pipeline(conn, (("TYPE", key) for key in keys))), strict=True
+        )
+    )
     values = key_copy.read_values(
-        conn, [key for key in keys if kinds[key] in key_copy.FIRST], COMMON
+        conn, [key for key in keys if kinds[key] in key_copy.FIRST_PAGE_COMMANDS], COMMON_DIALECT
     )
     unsupported = {
-        key: kind for key, kind in kinds.items() if kind not in {*key_copy.FIRST, "none"}
+        key: kind
+        for key, kind in kinds.items()
+        if kind not in {*key_copy.FIRST_PAGE_COMMANDS, "none"}
     }
     return {
         **unsupported,
-        **{value.key: (value.expires, _digest(value.writes)) for value in values},
+        **{value.key: (value.expires, _compute_digest(value.writes)) for value in values},
     }
 
 
-def _digest(writes: Iterable[Command]) -> tuple[bytes, frozenset[int]]:
+def _compute_digest(writes: Iterable[Command]) -> tuple[bytes, frozenset[int]]:
     """Return a digest of the commands that rebuild a value, ignoring timestamps."""
     ordered, unordered = hashlib.sha256(), set[int]()
     for name, *args in writes:
-        if size := WORDS_OF_ELEMENT.get(str(name)):
+        if size := ARGS_PER_ELEMENT.get(str(name)):
             elements = zip(*(args[1 + index :: size] for index in range(size)), strict=True)
             if name == "ZADD":  # score formatting varies between versions
                 unordered.update(hash((float(score), member)) for score, member in elements)

@@ -5,13 +5,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from msgspec import Struct
 
 from sturdis.data.migrate import server_state
-from sturdis.data.migrate.server_state import Observed
+from sturdis.data.migrate.server_state import ServerState
 from sturdis.model import replies, servers
-from sturdis.model.facts import Unseen
-from sturdis.model.servers import DATABASES
-from sturdis.text.units import counted, listed
+from sturdis.model.facts import Unavailable
+from sturdis.model.servers import DEFAULT_DATABASE_COUNT
+from sturdis.text.units import format_list, pluralize
 
-MODULE_OF_TYPE = {
+MODULE_BY_KEY_TYPE = {
     "CMSk-TYPE": "bf",
     "MBbloom--": "bf",
     "MBbloomCF": "bf",
@@ -23,11 +23,11 @@ MODULE_OF_TYPE = {
 }
 """Maps each key type to the bundled Redis 8 module that provides it."""
 
-POD_MODULES = "Sturdis pods do not load the modules that are bundled with the Redis 8 image"
+POD_MODULES_MESSAGE = "Sturdis pods do not load the modules that are bundled with the Redis 8 image"
 """Added to messages about a module that a pod lacks; docs/decisions/migrate.md#modules."""
 
 
-class OtherKeys(Struct, frozen=True):
+class UnsupportedKeys(Struct, frozen=True):
     """The keys of one type that cannot be copied."""
 
     type: str
@@ -38,7 +38,7 @@ class OtherKeys(Struct, frozen=True):
 class Inventory(Struct, frozen=True):
     """Properties of a server's data that need a scan of its keys, since INFO lacks them."""
 
-    other_keys: tuple[OtherKeys, ...] = ()
+    other_keys: tuple[UnsupportedKeys, ...] = ()
     fields_expire: bool | None = None
     """Whether any hash field has an expiry; None if that was not checked."""
     has_expiry_encoding: bool = False
@@ -49,31 +49,33 @@ class Inventory(Struct, frozen=True):
     """The first hash that was found with an expiring field."""
 
 
-class Transfer(Struct, frozen=True):
+class DataTransfer(Struct, frozen=True):
     """A planned transfer of all data between two servers, in a migration or its rollback."""
 
-    sender: Observed
-    receiver: Observed
+    sender: ServerState
+    receiver: ServerState
     copies: bool
     inventory: Inventory = Inventory()
-    databases: int = DATABASES
+    databases: int = DEFAULT_DATABASE_COUNT
     """How many databases the receiver has."""
-    libraries: Mapping[bytes, bytes] | Unseen = {}
+    libraries: Mapping[bytes, bytes] | Unavailable = {}
     names: tuple[str, str] = ("old server", "new server")
     """The names of sender and receiver in messages."""
 
 
-def combined_advice(remedies: Iterable[str]) -> str:
+def join_advice(remedies: Iterable[str]) -> str:
     """Join several suggested fixes into one error hint, each on its own line."""
     return "\nAlso ".join(remedies)
 
 
-def objections(transfer: Transfer) -> Iterator[tuple[str, str]]:
+def find_incompatibilities(transfer: DataTransfer) -> Iterator[tuple[str, str]]:
     """Yield each reason why data would be lost in the transfer, with a remedy."""
     sender, receiver, (source, target) = transfer.sender, transfer.receiver, transfer.names
     has_expiring_fields = transfer.inventory.fields_expire
     has_expiring_fields = (
-        replies.fields_expire(sender.info) if has_expiring_fields is None else has_expiring_fields
+        replies.has_expiring_hash_fields(sender.info)
+        if has_expiring_fields is None
+        else has_expiring_fields
     )
     if has_expiring_fields and not receiver.supports_field_expiry:
         example = transfer.inventory.expiring_hash
@@ -89,14 +91,14 @@ def objections(transfer: Transfer) -> Iterator[tuple[str, str]]:
         yield (
             (
                 f"the {source} uses database {highest_db}, but the {target} has only "
-                f"{counted(transfer.databases, 'database')}"
+                f"{pluralize(transfer.databases, 'database')}"
             ),
             f"set `databases {highest_db + 1}` in the {target}'s configuration",
         )
     libraries = transfer.libraries
     has_functions = not (receiver.release.is_too_old or servers.is_dragonfly(receiver.info))
-    if not isinstance(libraries, Unseen) and libraries and not has_functions:
-        names = listed([name.decode(errors="replace") for name in libraries], 3)
+    if not isinstance(libraries, Unavailable) and libraries and not has_functions:
+        names = format_list([name.decode(errors="replace") for name in libraries], 3)
         yield (
             (
                 f"the {source} has function libraries ({names}), which {receiver.product} does not "
@@ -108,19 +110,21 @@ def objections(transfer: Transfer) -> Iterator[tuple[str, str]]:
             ),
         )
     for keys in transfer.inventory.other_keys:
-        yield from _other_keys(transfer, keys)
+        yield from _check_unsupported_keys(transfer, keys)
 
 
-def _other_keys(transfer: Transfer, keys: OtherKeys) -> Iterator[tuple[str, str]]:
+def _check_unsupported_keys(
+    transfer: DataTransfer, keys: UnsupportedKeys
+) -> Iterator[tuple[str, str]]:
     sender, receiver, (source, target) = transfer.sender, transfer.receiver, transfer.names
     problem = (
-        f"the {source} has {counted(keys.count, 'key')} of type {keys.type} (such as "
+        f"the {source} has {pluralize(keys.count, 'key')} of type {keys.type} (such as "
         f"{keys.example})"
     )
     delete_advice = f"delete these keys on the {source} (find them with `SCAN 0 TYPE {keys.type}`)"
-    module = MODULE_OF_TYPE.get(keys.type)
+    module = MODULE_BY_KEY_TYPE.get(keys.type)
     if module in sender.modules and module not in receiver.modules:
-        pod_note = f". {POD_MODULES}" if receiver.is_pod else ""
+        pod_note = f". {POD_MODULES_MESSAGE}" if receiver.is_pod else ""
         yield (
             f"{problem}, but the {target} does not have the {module} module{pod_note}",
             f"migrate to {sender.product} or later with that module, or {delete_advice}",
@@ -137,13 +141,13 @@ def _other_keys(transfer: Transfer, keys: OtherKeys) -> Iterator[tuple[str, str]
         )
 
 
-def warnings(transfer: Transfer) -> Iterator[str]:
+def iter_warnings(transfer: DataTransfer) -> Iterator[str]:
     """Yield warnings about non-key data and features that the receiver will lack."""
     sender, receiver, (source, target) = transfer.sender, transfer.receiver, transfer.names
     if missing := sorted(sender.modules.keys() - receiver.modules.keys() - {"lua", "vectorset"}):
-        pod_note = f". {POD_MODULES}" if receiver.is_pod else ""
+        pod_note = f". {POD_MODULES_MESSAGE}" if receiver.is_pod else ""
         yield (
-            f"the {target} is missing modules that the {source} has ({listed(missing, 6)}). Their "
+            f"the {target} is missing modules that the {source} has ({format_list(missing, 6)}). Their "
             "commands will fail, and any data they store outside of keys will not be "
             f"migrated{pod_note}"
         )
@@ -151,19 +155,21 @@ def warnings(transfer: Transfer) -> Iterator[str]:
         yield "search indexes are not copied, so you must recreate them after the migration"
     if transfer.copies and (streams := transfer.inventory.idempotent_streams):
         yield (
-            f"the idempotency records (XADD IDMP) of {counted(streams, 'stream')} are not copied. "
+            f"the idempotency records (XADD IDMP) of {pluralize(streams, 'stream')} are not copied. "
             "If a producer resends a message after the migration, it is added twice"
         )
 
 
-def why_copied(sender: Observed, receiver: Observed) -> str:
+def get_copy_reason(sender: ServerState, receiver: ServerState) -> str:
     """Return why replication is impossible, or an empty string if it is possible."""
     if server_state.can_load(receiver, sender):
         return ""
     if servers.is_dragonfly(sender.info):
         return "Dragonfly does not support PSYNC"
-    if missing := server_state.lacking_modules(receiver, sender):
-        return f"{receiver.product} cannot load data without these modules: {listed(missing, 5)}"
-    if servers.can_follow(receiver.release, sender.release, relaxed=True):
+    if missing := server_state.find_missing_modules(receiver, sender):
+        return (
+            f"{receiver.product} cannot load data without these modules: {format_list(missing, 5)}"
+        )
+    if servers.can_replicate(receiver.release, sender.release, relaxed=True):
         return f"{receiver.product} cannot load the expiring hash fields of {sender.product}"
     return f"{receiver.product} cannot replicate from {sender.product}"

@@ -9,19 +9,25 @@ from typing import NamedTuple
 
 from sturdis.access.bullmq.search import search_queues
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link, RefusedError, ask, ask_each, info
+from sturdis.access.redis.client import (
+    RedisConnection,
+    RefusedError,
+    execute_batches,
+    execute_pipeline,
+    info,
+)
 from sturdis.model import replies
 from sturdis.model.bullmq.keys import STATES
-from sturdis.model.bullmq.queues import SPARE_IDS, Queue, QueueSnapshot
-from sturdis.model.replies import Command, ErrorReply, Reply, count, texts
+from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN, Queue, QueueSnapshot
+from sturdis.model.replies import Command, ErrorReply, Reply, as_int, decode_strings
 
-AT_ONCE = 200
+BATCH_SIZE = 200
 """Maximum queues per script call, since a script blocks all clients."""
 
-ENDS = 1_000
+DIGEST_SAMPLE_SIZE = 1_000
 """Number of job IDs to hash from the head and from the tail of each job list."""
 
-DIGEST = """
+DIGEST_SCRIPT = """
 local found = {}
 for at, key in ipairs(KEYS) do
   local kind = redis.call('TYPE', key).ok
@@ -40,14 +46,14 @@ return found
 """
 """Lua script that returns `count:sha1` for each state key, hashing the ids at both ends."""
 
-RAISE = """
+INCREMENT_IDS_SCRIPT = """
 for _, key in ipairs(KEYS) do
   if redis.call('EXISTS', key) == 1 then redis.call('INCRBY', key, ARGV[1]) end
 end
 """
 
 
-def find_queues(link: Link) -> tuple[QueueSnapshot, ...]:
+def find_queues(link: RedisConnection) -> tuple[QueueSnapshot, ...]:
     """Return a snapshot of each queue in all databases.
 
     Raises:
@@ -59,12 +65,12 @@ def find_queues(link: Link) -> tuple[QueueSnapshot, ...]:
     return search.queues
 
 
-def names(link: Link) -> tuple[Queue, ...]:
+def list_queue_names(link: RedisConnection) -> tuple[Queue, ...]:
     """Return the names of all queues in all databases."""
     return tuple(snapshot.queue for snapshot in find_queues(link))
 
 
-class Question(NamedTuple):
+class DigestQuery(NamedTuple):
     """A prepared digest command for several queues of one database."""
 
     db: int | None
@@ -72,35 +78,41 @@ class Question(NamedTuple):
     command: Command
 
 
-def questions(queues: Sequence[Queue]) -> tuple[Question, ...]:
-    """Build the commands for `difference` up front, as this is slow with many queues."""
+def build_digest_queries(queues: Sequence[Queue]) -> tuple[DigestQuery, ...]:
+    """Build the commands for `find_difference` up front, as this is slow with many queues."""
     queries = []
-    for db, batch in _grouped(queues):
+    for db, batch in _batch_by_database(queues):
         keys = [queue.key(state.part) for queue in batch for state in STATES]
-        queries.append(Question(db, batch, ("EVAL_RO", DIGEST, len(keys), *keys, ENDS)))
+        queries.append(
+            DigestQuery(db, batch, ("EVAL_RO", DIGEST_SCRIPT, len(keys), *keys, DIGEST_SAMPLE_SIZE))
+        )
     return tuple(queries)
 
 
-def difference(one: Link, other: Link, asked: Sequence[Question]) -> str:
+def find_difference(
+    one: RedisConnection, other: RedisConnection, asked: Sequence[DigestQuery]
+) -> str:
     """Describe the first difference between two idle servers; empty if there is none.
 
     Both servers are queried concurrently.
     """
     for query in asked:
-        with keyspace.selected(one, query.db), keyspace.selected(other, query.db):
+        with keyspace.using_database(one, query.db), keyspace.using_database(other, query.db):
             one.send(query.command)
             other.send(query.command)
             responses = one.receive(), other.receive()
             digests, other_digests = (
-                _digest_without_script(link, query.queues) if _is_unknown(reply) else reply
+                _digest_without_script(link, query.queues) if _is_unknown_command(reply) else reply
                 for link, reply in zip((one, other), responses, strict=True)
             )
         for reply in (digests, other_digests):
             if isinstance(reply, ErrorReply):
                 raise RefusedError(f"the server rejected EVAL_RO: {reply.text}")
         if digests != other_digests:
-            return _first_difference(query.queues, texts(digests), texts(other_digests))
-    keys, other_keys = (lasting_keys(_fields(link)) for link in (one, other))
+            return _describe_first_difference(
+                query.queues, decode_strings(digests), decode_strings(other_digests)
+            )
+    keys, other_keys = (count_persistent_keys(_read_keyspace_info(link)) for link in (one, other))
     return (
         ""
         if keys == other_keys
@@ -108,31 +120,33 @@ def difference(one: Link, other: Link, asked: Sequence[Question]) -> str:
     )
 
 
-def _is_unknown(reply: Reply) -> bool:
+def _is_unknown_command(reply: Reply) -> bool:
     return isinstance(reply, ErrorReply) and reply.text.startswith("ERR unknown command")
 
 
-def _digest_without_script(link: Link, queues: Sequence[Queue]) -> Reply:
-    """Compute `DIGEST` without Lua: Redis 6.2 has no EVAL_RO, and a write pause blocks EVAL."""
+def _digest_without_script(link: RedisConnection, queues: Sequence[Queue]) -> Reply:
+    """Compute `DIGEST_SCRIPT` without Lua: Redis 6.2 has no EVAL_RO, and a write pause blocks EVAL."""
     states = [queue.key(state.part) for queue in queues for state in STATES]
-    kinds = dict(zip(states, ask(link, (("TYPE", key) for key in states)), strict=True))
+    kinds = dict(
+        zip(states, execute_pipeline(link, (("TYPE", key) for key in states)), strict=True)
+    )
     reads = {b"list": ("LLEN", "LRANGE"), b"zset": ("ZCARD", "ZRANGE")}
     commands_by_key = {
         key: reads[kind] for key, kind in kinds.items() if kind in (b"list", b"zset")
     }
     batches = (
-        [(size, key), (read, key, 0, ENDS - 1), (read, key, -ENDS, -1)]
+        [(size, key), (read, key, 0, DIGEST_SAMPLE_SIZE - 1), (read, key, -DIGEST_SAMPLE_SIZE, -1)]
         for key, (size, read) in commands_by_key.items()
     )
     digests = dict.fromkeys(states, b"0:")
-    for key, (size, *ends) in zip(commands_by_key, ask_each(link, batches), strict=True):
+    for key, (size, *ends) in zip(commands_by_key, execute_batches(link, batches), strict=True):
         ids = b"\n".join(b" ".join(end) for end in ends if isinstance(end, tuple))
         sha1 = hashlib.sha1(ids, usedforsecurity=False).hexdigest()
-        digests[key] = f"{count(size)}:{sha1}".encode()
+        digests[key] = f"{as_int(size)}:{sha1}".encode()
     return tuple(digests.values())
 
 
-def _first_difference(
+def _describe_first_difference(
     queues: Sequence[Queue], digests: Sequence[str], other_digests: Sequence[str]
 ) -> str:
     states = ((queue, state) for queue in queues for state in STATES)
@@ -146,57 +160,64 @@ def _first_difference(
     return ""
 
 
-def lasting_keys(fields: Mapping[str, str]) -> Mapping[str, int]:
+def count_persistent_keys(fields: Mapping[str, str]) -> Mapping[str, int]:
     """Return the number of keys without a TTL in each database, based on INFO."""
-    databases = {name: replies.parts(text) for name, text in fields.items() if name[:2] == "db"}
+    databases = {
+        name: replies.parse_subfields(text) for name, text in fields.items() if name[:2] == "db"
+    }
     sizes = {
-        name: replies.number(parts, "keys") - replies.number(parts, "expires")
+        name: replies.get_int_field(parts, "keys") - replies.get_int_field(parts, "expires")
         for name, parts in databases.items()
     }
     return {name: size for name, size in sizes.items() if size}
 
 
-def keys(link: Link) -> Mapping[str, int]:
+def count_keys(link: RedisConnection) -> Mapping[str, int]:
     """Return the number of keys by database."""
-    databases = {name: text for name, text in _fields(link).items() if name[:2] == "db"}
-    return {name: replies.number(replies.parts(text), "keys") for name, text in databases.items()}
+    databases = {name: text for name, text in _read_keyspace_info(link).items() if name[:2] == "db"}
+    return {
+        name: replies.get_int_field(replies.parse_subfields(text), "keys")
+        for name, text in databases.items()
+    }
 
 
-def _fields(link: Link) -> Mapping[str, str]:
+def _read_keyspace_info(link: RedisConnection) -> Mapping[str, str]:
     reply = info(link, "keyspace")
     if isinstance(reply, Mapping):
         return reply
     raise RefusedError(reply.reason)
 
 
-def added(link: Link, queues: Sequence[Queue]) -> int:
+def count_added_jobs(link: RedisConnection, queues: Sequence[Queue]) -> int:
     """Return the sum of the queues' job id counters, which is the number of jobs ever added."""
     total = 0
-    for db, batch in _grouped(queues):
-        with keyspace.selected(link, db):
-            (counters,) = ask(link, [("MGET", *(queue.key("id") for queue in batch))])
-            total += sum(map(count, counters if isinstance(counters, tuple) else ()))
+    for db, batch in _batch_by_database(queues):
+        with keyspace.using_database(link, db):
+            (counters,) = execute_pipeline(link, [("MGET", *(queue.key("id") for queue in batch))])
+            total += sum(map(as_int, counters if isinstance(counters, tuple) else ()))
     return total
 
 
-def raise_ids(link: Link, queues: Sequence[Queue]) -> None:
+def advance_job_ids(link: RedisConnection, queues: Sequence[Queue]) -> None:
     """Advance the job ID counters so that new IDs cannot clash with the other server's."""
-    for db, batch in _grouped(queues):
-        with keyspace.selected(link, db):
+    for db, batch in _batch_by_database(queues):
+        with keyspace.using_database(link, db):
             keys = [queue.key("id") for queue in batch]
-            ask(link, [("EVAL", RAISE, len(keys), *keys, SPARE_IDS)])
+            execute_pipeline(
+                link, [("EVAL", INCREMENT_IDS_SCRIPT, len(keys), *keys, ID_COUNTER_MARGIN)]
+            )
 
 
-def load_scripts(link: Link) -> None:
+def load_scripts(link: RedisConnection) -> None:
     """Preload BullMQ's scripts, for clients that retry a transaction with EVALSHA."""
     package = importlib.util.find_spec("bullmq")
     if package is not None and package.origin is not None:
         scripts = sorted(Path(package.origin).parent.joinpath("commands").glob("*.lua"))
-        ask(link, (("SCRIPT", "LOAD", script.read_bytes()) for script in scripts))
+        execute_pipeline(link, (("SCRIPT", "LOAD", script.read_bytes()) for script in scripts))
 
 
-def _grouped(queues: Iterable[Queue]) -> Iterator[tuple[int | None, tuple[Queue, ...]]]:
-    """Yield the queues of each database in batches of `AT_ONCE`."""
+def _batch_by_database(queues: Iterable[Queue]) -> Iterator[tuple[int | None, tuple[Queue, ...]]]:
+    """Yield the queues of each database in batches of `BATCH_SIZE`."""
     for db, group in groupby(queues, lambda queue: queue.db):
-        while batch := tuple(islice(group, AT_ONCE)):
+        while batch := tuple(islice(group, BATCH_SIZE)):
             yield db, batch

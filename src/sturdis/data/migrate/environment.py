@@ -2,23 +2,23 @@
 
 from collections.abc import Iterable
 
-from sturdis.data.migrate.handover import Clients
-from sturdis.data.migrate.plan import Goal
-from sturdis.data.migrate.server import MovingServer
-from sturdis.model.commands import PLAIN, Commands
+from sturdis.data.migrate.handover import ClientSwitch
+from sturdis.data.migrate.plan import MigrationGoal
+from sturdis.data.migrate.server import MigrationServer
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 
 
-class Place:
-    """A migration between two plain addresses. `ClusterPlace` adds the changes in Kubernetes.
+class MigrationEnvironment:
+    """A migration between two plain addresses. `ClusterEnvironment` adds the changes in Kubernetes.
 
     Args:
         old: The server to migrate from.
         new: The server to migrate to.
     """
 
-    commands: Commands = PLAIN
+    commands: Commands = DEFAULT_COMMANDS
     """Builds suggested commands with the options that select this environment."""
-    clients: Clients | None = None
+    clients: ClientSwitch | None = None
     """Switches clients between the servers, or None if they are reconfigured manually."""
     warnings: tuple[str, ...] = ()
     pod: str = ""
@@ -29,24 +29,24 @@ class Place:
     to: tuple[str, ...] = ()
     """CLI options that identify the new server after a failover, if its address is not enough."""
 
-    def __init__(self, old: MovingServer, new: MovingServer) -> None:
+    def __init__(self, old: MigrationServer, new: MigrationServer) -> None:
         self.old, self.new = old, new
         self.job_address = new.address
         """The address that the test job uses to connect to the new server."""
 
-    def is_settled(self, _goal: Goal) -> bool:
+    def is_settled(self, _goal: MigrationGoal) -> bool:
         """Return whether the environment is already in the desired state."""
         return True
 
-    def changes(self, _goal: Goal) -> Iterable[tuple[str, str]]:
+    def changes(self, _goal: MigrationGoal) -> Iterable[tuple[str, str]]:
         """Return each planned change outside the servers, as an action and a description."""
         return ()
 
-    def refuse_unallowed(self, goal: Goal) -> None:
+    def refuse_unallowed(self, goal: MigrationGoal) -> None:
         """Check that the user has permission to make the planned changes."""
 
-    def begin(self, goal: Goal) -> None:
+    def begin(self, goal: MigrationGoal) -> None:
         """Make the changes that are needed before the handover."""
 
-    def end(self, goal: Goal) -> None:
+    def end(self, goal: MigrationGoal) -> None:
         """Remove temporary resources once the goal is reached."""

@@ -13,17 +13,17 @@ import msgspec
 
 from sturdis.access.local import ports
 from sturdis.data.migrate import compatibility
-from sturdis.data.migrate.server import MovingServer
+from sturdis.data.migrate.server import MigrationServer
 from sturdis.errors import MigrateError, SturdisError
 from sturdis.model.address import Address
 
-CHUNK = 1 << 16
+CHUNK_BYTES = 1 << 16
 """Maximum number of bytes per socket read."""
 
 GRACE_SECONDS = 0.5
 """How long clients have to read their last replies when the forwarding ends."""
 
-WAITING = 512
+LISTEN_BACKLOG = 512
 
 Result = TypeVar("Result")
 
@@ -50,7 +50,7 @@ class Relay(AbstractContextManager["Relay"]):
         with ExitStack() as cleanup:
             cleanup.callback(self._stop)
             start_coroutine = asyncio.start_server(
-                self._handle_client, hosts, port, backlog=WAITING
+                self._handle_client, hosts, port, backlog=LISTEN_BACKLOG
             )
             self._server = self._run(start_coroutine)
             cleanup.pop_all()
@@ -102,10 +102,10 @@ class Relay(AbstractContextManager["Relay"]):
             replies, server = await self._connect_upstream()
             writers.append(server)
             async with asyncio.TaskGroup() as task_group:
-                request_task = task_group.create_task(_pass_on(requests, server))
+                request_task = task_group.create_task(_pipe_stream(requests, server))
                 self._request_tasks.add(request_task)
                 request_task.add_done_callback(self._request_tasks.discard)
-                task_group.create_task(_pass_on(replies, client))
+                task_group.create_task(_pipe_stream(replies, client))
         except* OSError:
             pass  # one side is gone, or the server is down
         finally:
@@ -120,8 +120,8 @@ class Relay(AbstractContextManager["Relay"]):
         return await asyncio.open_connection(self._destination.host, self._destination.port)
 
 
-async def _pass_on(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
-    while chunk := await source.read(CHUNK):
+async def _pipe_stream(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+    while chunk := await source.read(CHUNK_BYTES):
         sink.write(chunk)
         await sink.drain()
     with contextlib.suppress(OSError):
@@ -137,7 +137,7 @@ class ForwardedClients(AbstractContextManager["ForwardedClients"]):
         source: The old server, which runs on this machine.
     """
 
-    def __init__(self, source: MovingServer) -> None:
+    def __init__(self, source: MigrationServer) -> None:
         self._source = source
         self._relay: Relay | None = None
 
@@ -146,13 +146,13 @@ class ForwardedClients(AbstractContextManager["ForwardedClients"]):
         """How many clients use the old address."""
         return 0 if self._relay is None else self._relay.connection_count
 
-    def prepare(self, leader: MovingServer) -> None:
+    def prepare(self, leader: MigrationServer) -> None:
         """Record the old server's spare port in the marker, so a later run can find the server."""
         marker = leader.inspect().note
         if marker is not None and not marker.spare_port:
             leader.write_marker(msgspec.structs.replace(marker, spare_port=ports.free_port()))
 
-    def hold(self, leader: MovingServer) -> None:
+    def hold(self, leader: MigrationServer) -> None:
         """Accept connections at the old address, and let them wait.
 
         Raises:
@@ -167,9 +167,9 @@ class ForwardedClients(AbstractContextManager["ForwardedClients"]):
             self._relay = Relay(hosts, self._source.usual.port)
         except OSError as error:
             self._source.restore_port()
-            raise _cannot_listen(self._source.usual, error) from error
+            raise _listen_error(self._source.usual, error) from error
 
-    def send_to(self, server: MovingServer) -> None:
+    def send_to(self, server: MigrationServer) -> None:
         """Forward clients to a server. For the old server, stop the relay to free its port."""
         if server is self._source:
             self.__exit__()
@@ -179,7 +179,7 @@ class ForwardedClients(AbstractContextManager["ForwardedClients"]):
         if self._relay is not None:
             self._relay.send_to(server.address)
 
-    def see_off(self, _server: MovingServer) -> Sequence[str]:
+    def see_off(self, _server: MigrationServer) -> Sequence[str]:
         """Return no addresses: clients can reach the old address only through the relay."""
         return ()
 
@@ -189,7 +189,7 @@ class ForwardedClients(AbstractContextManager["ForwardedClients"]):
             self._relay = None
 
 
-def refuse_unlike(source: MovingServer, target: MovingServer) -> None:
+def require_compatible_access(source: MigrationServer, target: MigrationServer) -> None:
     """Check that forwarded clients could connect and authenticate to the new server.
 
     Raises:
@@ -197,19 +197,19 @@ def refuse_unlike(source: MovingServer, target: MovingServer) -> None:
     """
     old, new = source.address, target.address
     if old.path or (old.tls is None) is not (new.tls is None):
-        raise _not_forwarded(
+        raise _forwarding_error(
             "only one of the two addresses uses TLS, or the old address is a Unix socket"
         )
     try:
         login = replace(new, username=old.username, password=old.password)
-        MovingServer(login).link.close()
+        MigrationServer(login).link.close()
     except SturdisError as error:
-        raise _not_forwarded(
+        raise _forwarding_error(
             f"the new server rejects the clients' credentials: {error.why}"
         ) from error
 
 
-def refuse_copying(source: MovingServer, target: MovingServer) -> None:
+def require_replication(source: MigrationServer, target: MigrationServer) -> None:
     """Refuse to forward if keys must be copied, as clients would wait for the whole copy.
 
     Raises:
@@ -219,15 +219,15 @@ def refuse_copying(source: MovingServer, target: MovingServer) -> None:
     if new.note is None:
         source.take_inventory()
     old = source.inspect()
-    if new.note is None and (why := compatibility.why_copied(old, new)):
-        raise _not_forwarded(f"{why}, so clients would be blocked while all keys are copied")
+    if new.note is None and (why := compatibility.get_copy_reason(old, new)):
+        raise _forwarding_error(f"{why}, so clients would be blocked while all keys are copied")
     if new.note is not None and new.note.copying:
-        raise _not_forwarded(
+        raise _forwarding_error(
             "this migration copies keys, so clients would be blocked until the copy finishes"
         )
 
 
-def _cannot_listen(address: Address, error: OSError) -> MigrateError:
+def _listen_error(address: Address, error: OSError) -> MigrateError:
     return MigrateError(
         "migrate.clients",
         f"cannot listen on {address}, so clients were not switched",
@@ -237,7 +237,7 @@ def _cannot_listen(address: Address, error: OSError) -> MigrateError:
     )
 
 
-def _not_forwarded(why: str) -> MigrateError:
+def _forwarding_error(why: str) -> MigrateError:
     return MigrateError(
         "migrate.clients",
         "cannot forward clients from the old server to the new one",

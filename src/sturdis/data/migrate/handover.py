@@ -14,19 +14,33 @@ from msgspec.structs import replace
 
 from sturdis.access.local import clock
 from sturdis.access.redis import backlog
-from sturdis.access.redis.client import REPLY_SECONDS
-from sturdis.access.redis.external_writes import ForeignChanges
+from sturdis.access.redis.client import REPLY_TIMEOUT_SECONDS
+from sturdis.access.redis.external_writes import ExternalWriteTracker
 from sturdis.data.migrate import comparison, contents, inventory, rollback_preflight, server_state
-from sturdis.data.migrate.clients import WAIT_SECONDS, LeavingClients
-from sturdis.data.migrate.plan import Act, Goal, Note, Pair, Role, Side, Step
-from sturdis.data.migrate.replicas import await_replicas, resume_failovers
-from sturdis.data.migrate.server import BACKLOG, NOTE_KEY, RELAXED, SETTINGS, MovingServer
-from sturdis.data.migrate.server_state import Observed
+from sturdis.data.migrate.clients import WAIT_SECONDS, ManualClientSwitch
+from sturdis.data.migrate.plan import (
+    MigrationGoal,
+    MigrationMarker,
+    MigrationRole,
+    MigrationState,
+    MigrationStep,
+    Side,
+    StepKind,
+)
+from sturdis.data.migrate.replicas import resume_failovers, wait_for_replicas
+from sturdis.data.migrate.server import (
+    MARKER_KEY,
+    MAX_BACKLOG_BYTES,
+    MIGRATION_SETTINGS,
+    RDB_VERSION_CHECK_SETTING,
+    MigrationServer,
+)
+from sturdis.data.migrate.server_state import ServerState
 from sturdis.data.shared import functions, key_copy
 from sturdis.errors import MigrateError, SturdisError
-from sturdis.model.commands import PLAIN
-from sturdis.model.replies import number
-from sturdis.text.units import counted, human_bytes
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.replies import get_int_field
+from sturdis.text.units import human_bytes, pluralize
 
 if TYPE_CHECKING:
     from sturdis.model.bullmq.queues import Queue
@@ -34,20 +48,20 @@ if TYPE_CHECKING:
 GRACE_SECONDS = 0.5
 """Default time for clients to read their last replies before they are disconnected."""
 
-HOLD_SECONDS = 10.0
+MAX_PAUSE_SECONDS = 10.0
 """Timeout for the write pause, so that it expires if this process is killed."""
 
-SILENT_SECONDS = 60.0
+STALL_TIMEOUT_SECONDS = 60.0
 """How long to wait for progress while clients are not paused.
 
 The target is unresponsive while it resolves the source's name, where one lost DNS query takes 5 s.
 The source is unresponsive while it forks.
 """
 
-ATTEMPTS = 3
+MAX_SYNC_ATTEMPTS = 3
 """Maximum number of full syncs before the migration gives up."""
 
-REST_SECONDS = 5.0
+CATCH_UP_SECONDS = 5.0
 """Seconds to wait for the last writes to reach the replica."""
 
 RECHECK_SECONDS = 1.0
@@ -56,19 +70,19 @@ RECHECK_SECONDS = 1.0
 POLL_SECONDS = 0.1
 
 
-class Clients(Protocol):
+class ClientSwitch(Protocol):
     """Controls how clients are switched from one server to the other."""
 
-    def prepare(self, leader: MovingServer) -> None:
+    def prepare(self, leader: MigrationServer) -> None:
         """Wait until the switch may begin for the clients of `leader`."""
 
-    def hold(self, leader: MovingServer) -> None:
+    def hold(self, leader: MigrationServer) -> None:
         """Keep new connections away from both servers. The caller then closes existing ones."""
 
-    def send_to(self, server: MovingServer) -> None:
+    def send_to(self, server: MigrationServer) -> None:
         """Route clients to `server` only. Idempotent."""
 
-    def see_off(self, server: MovingServer) -> Sequence[str]:
+    def see_off(self, server: MigrationServer) -> Sequence[str]:
         """Wait for clients to leave the former master; return the addresses that remain."""
 
 
@@ -86,9 +100,9 @@ class Handover:
 
     def __init__(
         self,
-        source: MovingServer,
-        target: MovingServer,
-        clients: Clients,
+        source: MigrationServer,
+        target: MigrationServer,
+        clients: ClientSwitch,
         tell: Callable[[str], None] = lambda _text: None,
         *,
         grace: float = GRACE_SECONDS,
@@ -110,51 +124,51 @@ class Handover:
         """How many replicas of the new server must have all data."""
         self.paused = 0.0
         """How long writes were paused, in seconds."""
-        self.forgetful: tuple[MovingServer, ...] = ()
+        self.forgetful: tuple[MigrationServer, ...] = ()
         """Servers whose replication role will not survive a restart."""
         self.astray: tuple[str, ...] = ()
         """Addresses of clients that are still connected to the former master."""
         self.still_open = False
         """Whether the former master could not be made read-only."""
 
-    def inspect(self) -> Pair:
+    def inspect(self) -> MigrationState:
         """Return the current state of both servers."""
         with self._reply_timeouts():
             source, target = (server.inspect() for server in self._servers.values())
         can_load = not self._force_copy
-        pair = Pair(
-            server_state.standing(source, target, may_follow=can_load),
-            server_state.standing(target, source, may_follow=can_load),
+        pair = MigrationState(
+            server_state.evaluate_status(source, target, may_follow=can_load),
+            server_state.evaluate_status(target, source, may_follow=can_load),
             self._paused_side is not None,
             self._sent_to,
         )
-        if pair.source.can_resume and pair.source.role is Role.CLOSED:
-            can_resume = not rollback_preflight.writes_unknown_to(*self._servers.values())
+        if pair.source.can_resume and pair.source.role is MigrationRole.CLOSED:
+            can_resume = not rollback_preflight.find_unsupported_writes(*self._servers.values())
             pair = replace(pair, source=replace(pair.source, can_resume=can_resume))
         return pair if self._paused_side or not pair.has_switched else self._attach_job_count(pair)
 
     @contextmanager
     def _reply_timeouts(self) -> Iterator[None]:
         """Use a long reply timeout on both links, or the normal one while clients are paused."""
-        seconds = SILENT_SECONDS if self._paused_side is None else REPLY_SECONDS
+        seconds = STALL_TIMEOUT_SECONDS if self._paused_side is None else REPLY_TIMEOUT_SECONDS
         source, target = self._servers.values()
         with source.link.override_timeout(seconds), target.link.override_timeout(seconds):
             yield
 
-    def do(self, step: Step) -> None:
+    def do(self, step: MigrationStep) -> None:
         """Carry out one step."""
         handlers = {
-            Act.NOTE: self._create_marker,
-            Act.FOLLOW: self._start_replication,
-            Act.SYNC: self._wait_for_sync,
-            Act.RECEIVE: self._prepare_for_copy,
-            Act.HOLD: self._pause_and_compare,
-            Act.CLOSE: self._make_read_only,
-            Act.COPY: self._copy,
-            Act.PROMOTE: self._promote,
-            Act.SETTLE: self._record_switch,
-            Act.RELEASE: self._redirect_clients,
-            Act.FORGET: self._remove_marker,
+            StepKind.NOTE: self._create_marker,
+            StepKind.FOLLOW: self._start_replication,
+            StepKind.SYNC: self._wait_for_sync,
+            StepKind.RECEIVE: self._prepare_for_copy,
+            StepKind.HOLD: self._pause_and_compare,
+            StepKind.CLOSE: self._make_read_only,
+            StepKind.COPY: self._copy,
+            StepKind.PROMOTE: self._promote,
+            StepKind.SETTLE: self._record_switch,
+            StepKind.RELEASE: self._redirect_clients,
+            StepKind.FORGET: self._remove_marker,
         }
         with self._reply_timeouts():
             handlers[step.act](step.on)
@@ -168,15 +182,15 @@ class Handover:
         with suppress(SturdisError):  # `finish` reports it, unless there is another error already
             resume_failovers(*self._get_servers(Side.TARGET), self._on_progress)
 
-    def finish(self, goal: Goal) -> None:
+    def finish(self, goal: MigrationGoal) -> None:
         """Re-enable Sentinel failover, and wait until the new server's replicas are in sync.
 
         Raises:
             MigrateError: `migrate.not_synced`, or a sentinel cannot be configured.
         """
         resume_failovers(*self._get_servers(Side.TARGET), self._on_progress)
-        if goal is not Goal.ABORT:
-            await_replicas(self._servers[Side.TARGET], self.replicas, self._on_progress)
+        if goal is not MigrationGoal.ABORT:
+            wait_for_replicas(self._servers[Side.TARGET], self.replicas, self._on_progress)
 
     def _resume_paused_clients(self) -> None:
         if self._paused_side is None:
@@ -189,26 +203,28 @@ class Handover:
         if leader is self._servers[Side.SOURCE]:
             leader.restore_port()
 
-    def _get_servers(self, side: Side) -> tuple[MovingServer, MovingServer]:
+    def _get_servers(self, side: Side) -> tuple[MigrationServer, MigrationServer]:
         """Return both servers, starting with the one on the given side."""
         return self._servers[side], self._servers[side.other]
 
-    def _attach_job_count(self, pair: Pair) -> Pair:
+    def _attach_job_count(self, pair: MigrationState) -> MigrationState:
         """Add the former master's total job count to the pair, to detect jobs added there later."""
         old = pair.writer.other
         if self._added_job_count is None:
             link = self._servers[old].link
-            self._added_job_count = contents.added(link, contents.names(link))
+            self._added_job_count = contents.count_added_jobs(link, contents.list_queue_names(link))
         return replace(
             pair, **{old.value: replace(pair.get_server(old), added=self._added_job_count)}
         )
 
     def _create_marker(self, side: Side) -> None:
         source, target = self._get_servers(side)
-        original_settings = target.get_settings(*SETTINGS, RELAXED)
+        original_settings = target.get_settings(*MIGRATION_SETTINGS, RDB_VERSION_CHECK_SETTING)
         now = int(time.time())
         source.write_marker(
-            Note(uuid.uuid4().hex, str(source), str(target), now, settings=original_settings)
+            MigrationMarker(
+                uuid.uuid4().hex, str(source), str(target), now, settings=original_settings
+            )
         )
 
     def _start_replication(self, side: Side) -> None:
@@ -217,9 +233,9 @@ class Handover:
         observation, leader = server.inspect(), other.inspect()
         if (
             not server_state.can_resume(observation, leader)
-            or _current_note(other).failed_writes is None
+            or _read_marker(other).failed_writes is None
         ):
-            other.write_marker(_current_note(other, failed_writes=observation.failed_writes))
+            other.write_marker(_read_marker(other, failed_writes=observation.failed_writes))
         server.replicate_from(other)
 
     def _prepare_for_copy(self, side: Side) -> None:
@@ -227,7 +243,7 @@ class Handover:
         if not server.inspect().is_empty:
             server.discard_old_copy(other)
         server.promote()
-        server.write_marker(_current_note(other, copying=True, is_left=False))
+        server.write_marker(_read_marker(other, copying=True, is_left=False))
 
     def _wait_for_sync(self, side: Side) -> None:
         """Wait until the replica has completed its initial sync.
@@ -242,26 +258,26 @@ class Handover:
             follower.close()
             raise
 
-    def _monitor_sync(self, follower: MovingServer, leader: MovingServer) -> None:
+    def _monitor_sync(self, follower: MigrationServer, leader: MigrationServer) -> None:
         last_stage, last_progress_at = "", time.monotonic()
-        max_syncs = number(leader.inspect().info, "sync_full") + ATTEMPTS
+        max_syncs = get_int_field(leader.inspect().info, "sync_full") + MAX_SYNC_ATTEMPTS
         for observation, sender in self._poll_both(follower, leader):
-            if server_state.standing(observation, sender).is_synced:
+            if server_state.evaluate_status(observation, sender).is_synced:
                 return
             if observation.is_master:
-                raise _promoted(follower, leader)
-            stage = _sync_progress(observation, sender)
+                raise _unexpected_promotion_error(follower, leader)
+            stage = _format_sync_progress(observation, sender)
             self._on_progress(stage)
             if stage != last_stage:
                 last_stage, last_progress_at = stage, time.monotonic()
-            if time.monotonic() - last_progress_at > SILENT_SECONDS:
-                raise _not_synced(follower, leader, stage)
-            if number(sender.info, "sync_full") > max_syncs:
-                raise _too_many_syncs(follower, leader)
+            if time.monotonic() - last_progress_at > STALL_TIMEOUT_SECONDS:
+                raise _not_synced_error(follower, leader, stage)
+            if get_int_field(sender.info, "sync_full") > max_syncs:
+                raise _too_many_syncs_error(follower, leader)
 
     def _poll_both(
-        self, follower: MovingServer, leader: MovingServer, interval: float = POLL_SECONDS
-    ) -> Iterator[tuple[Observed, Observed]]:
+        self, follower: MigrationServer, leader: MigrationServer, interval: float = POLL_SECONDS
+    ) -> Iterator[tuple[ServerState, ServerState]]:
         while True:
             yield follower.inspect(), leader.inspect()
             clock.sleep(interval)
@@ -269,70 +285,74 @@ class Handover:
     def _pause_and_compare(self, side: Side) -> None:
         """Pause writes, wait until the follower has caught up, and compare both servers."""
         leader, follower = self._get_servers(side)
-        is_replicating = server_state.role_of(follower.inspect(), leader.inspect()) is Role.FOLLOWER
+        is_replicating = (
+            server_state.determine_role(follower.inspect(), leader.inspect())
+            is MigrationRole.FOLLOWER
+        )
         if is_replicating and side is Side.SOURCE:
-            await_replicas(self._servers[Side.TARGET], self.replicas, self._on_progress)
+            wait_for_replicas(self._servers[Side.TARGET], self.replicas, self._on_progress)
         mismatched_keys = (
             self._find_mismatched_keys() if is_replicating and side is Side.TARGET else ()
         )
         self._clients.prepare(leader)
-        self._queues = contents.names(leader.link)
+        self._queues = contents.list_queue_names(leader.link)
         contents.load_scripts(follower.link)
-        queries = contents.questions(self._queues)
+        queries = contents.build_digest_queries(self._queues)
         self._on_progress("pausing writes")
         if not is_replicating:
             self._wait_for_disconnect(leader)
             self._wait_for_disconnect(follower)  # Writes there would be overwritten by the copy.
             self._paused_side, self._paused_at = side, time.monotonic()
             return  # clients are gone, and keys are copied once the master is read-only
-        _require_complete(follower, leader)
+        _require_intact_replica(follower, leader)
         self._paused_side = side
         with self._reply_timeouts():  # Re-enter for the shorter timeout, now that clients wait.
             self._clients.hold(leader)
             self._paused_at = time.monotonic()
-            leader.pause_and_disconnect(HOLD_SECONDS, self._grace)
+            leader.pause_and_disconnect(MAX_PAUSE_SECONDS, self._grace)
             self._wait_for_catch_up(follower, leader)
-            _require_complete(follower, leader)
-            difference = contents.difference(leader.link, follower.link, queries)
-            difference = difference or comparison.difference(
+            _require_intact_replica(follower, leader)
+            difference = contents.find_difference(leader.link, follower.link, queries)
+            difference = difference or comparison.recheck_mismatches(
                 leader.link, follower.link, mismatched_keys, RECHECK_SECONDS
             )
             self._compared_offset = leader.inspect().replication_offset
-        if time.monotonic() - self._paused_at > HOLD_SECONDS + self._grace:
-            raise _too_slow(leader)
+        if time.monotonic() - self._paused_at > MAX_PAUSE_SECONDS + self._grace:
+            raise _catch_up_timeout_error(leader)
         if difference:
-            raise _different(leader, follower, difference)
+            raise _data_mismatch_error(leader, follower, difference)
 
-    def _find_mismatched_keys(self) -> Sequence[comparison.Key]:
+    def _find_mismatched_keys(self) -> Sequence[comparison.DatabaseKey]:
         """Return the keys whose values differ, if the servers run different versions."""
         old, new = self._get_servers(Side.SOURCE)
         if old.inspect().release == new.inspect().release:
             return ()
-        return comparison.suspects(
+        return comparison.scan_for_mismatches(
             new.link, old.link, lambda keys: self._on_progress(f"comparing keys: {keys:,} checked")
         )
 
-    def _wait_for_disconnect(self, server: MovingServer) -> None:
+    def _wait_for_disconnect(self, server: MigrationServer) -> None:
         """Wait for all clients to disconnect, since a copy cannot pause or forward them."""
         clients = self._clients
-        if not isinstance(clients, LeavingClients):
-            clients = LeavingClients(WAIT_SECONDS, self._on_progress)
+        if not isinstance(clients, ManualClientSwitch):
+            clients = ManualClientSwitch(WAIT_SECONDS, self._on_progress)
         clients.prepare(server)
 
-    def _wait_for_catch_up(self, follower: MovingServer, leader: MovingServer) -> None:
+    def _wait_for_catch_up(self, follower: MigrationServer, leader: MigrationServer) -> None:
         """Wait until the follower has reached the paused leader's replication offset."""
-        deadline = time.monotonic() + REST_SECONDS
+        deadline = time.monotonic() + CATCH_UP_SECONDS
         for observation, sender in self._poll_both(follower, leader, interval=0.002):
             has_same_replid = observation.info.get("master_replid") == sender.info.get(
                 "master_replid"
             )
             if (
                 has_same_replid
-                and server_state.received(observation, sender) >= sender.replication_offset
+                and server_state.get_applied_offset(observation, sender)
+                >= sender.replication_offset
             ):
                 return
             if not has_same_replid or time.monotonic() > deadline:
-                raise _not_synced(follower, leader, "the last writes were not replicated")
+                raise _not_synced_error(follower, leader, "the last writes were not replicated")
 
     def _make_read_only(self, side: Side) -> None:
         self._may_reopen = self._paused_side is side
@@ -345,7 +365,10 @@ class Handover:
         observation, other_state = server.inspect(), other.inspect()
         # A closed Redis 6.2 has dropped its replicas, so it no longer reports a Dragonfly's offset.
         is_compared = other_state.replication_offset == self._compared_offset
-        if server_state.role_of(observation, other_state) is Role.FOLLOWER and not is_compared:
+        if (
+            server_state.determine_role(observation, other_state) is MigrationRole.FOLLOWER
+            and not is_compared
+        ):
             self._wait_for_catch_up(server, other)
         self._may_reopen = False
         server.promote()
@@ -355,45 +378,45 @@ class Handover:
         server, source = self._get_servers(side)
         if source.inspect().is_master:  # clients may have reconnected
             self._wait_for_disconnect(source)
-        functions.copy(source.link, server.link)
-        total = sum(contents.keys(source.link).values())
-        with ForeignChanges(server.link, server.address) as external_changes:
+        functions.copy_libraries(source.link, server.link)
+        total = sum(contents.count_keys(source.link).values())
+        with ExternalWriteTracker(server.link, server.address) as external_changes:
 
             def on_progress(copied: int) -> None:
                 if changed_keys := external_changes.count_changed_keys():
-                    raise _used_already(server, source, changed_keys)
+                    raise _early_writes_error(server, source, changed_keys)
                 self._on_progress(f"copying keys: {copied:,} of {total:,}")
 
             key_copy.copy_all(
                 source.link,
                 server.link,
                 on_progress,
-                without=NOTE_KEY.encode(),
+                without=MARKER_KEY.encode(),
                 passing=external_changes.passing,
-                fields_expire=inventory.fields_expire(source.link, source.inspect()),
+                fields_expire=inventory.has_expiring_fields(source.link, source.inspect()),
             )
-        queries = contents.questions(contents.names(source.link))
-        if difference := contents.difference(source.link, server.link, queries):
-            raise _different(source, server, difference)
-        server.write_marker(_current_note(server, copying=False))
+        queries = contents.build_digest_queries(contents.list_queue_names(source.link))
+        if difference := contents.find_difference(source.link, server.link, queries):
+            raise _data_mismatch_error(source, server, difference)
+        server.write_marker(_read_marker(server, copying=False))
 
     def _record_switch(self, side: Side) -> None:
         """Advance the new master's job ID counters, and record the switch in its marker."""
         server, other = self._get_servers(side)
         self._added_job_count = None
-        marker = _current_note(server)
+        marker = _read_marker(server)
         if side is Side.TARGET:
-            size = backlog.size_within_memory(BACKLOG, server.inspect().info)
-            server.configure(SETTINGS | {"repl-backlog-size": str(size)})
-        queues = self._queues or contents.names(server.link)
-        old_job_count = contents.added(other.link, queues)
-        contents.raise_ids(server.link, queues)
+            size = backlog.clamp_backlog_size(MAX_BACKLOG_BYTES, server.inspect().info)
+            server.configure(MIGRATION_SETTINGS | {"repl-backlog-size": str(size)})
+        queues = self._queues or contents.list_queue_names(server.link)
+        old_job_count = contents.count_added_jobs(other.link, queues)
+        contents.advance_job_ids(server.link, queues)
         other_state = other.inspect()
         closed_at = "" if other_state.is_master else other_state.replication_position
         marker = replace(
             marker, turn=marker.turn + 1, writer=side, left=old_job_count, closed_at=closed_at
         )
-        unsupported_writes = inventory.unknown_writes(server.link, other.link)
+        unsupported_writes = inventory.count_unsupported_writes(server.link, other.link)
         marker = replace(
             marker, failed_writes=other_state.failed_writes, unknown_writes=unsupported_writes
         )
@@ -406,7 +429,7 @@ class Handover:
         self._clients.send_to(server)
         if side is Side.SOURCE:
             server.restore_port()
-        if server_state.role_of(other.inspect(), server.inspect()) is Role.CLOSED:
+        if server_state.determine_role(other.inspect(), server.inspect()) is MigrationRole.CLOSED:
             other.disconnect_clients()
         paused_side, self._paused_side = self._paused_side, None
         if paused_side is not None:
@@ -434,7 +457,7 @@ class Handover:
         server.write_marker(None)
 
 
-def _current_note(server: MovingServer, **changes: Any) -> Note:
+def _read_marker(server: MigrationServer, **changes: Any) -> MigrationMarker:
     """Read a server's migration marker, and return a copy with `changes` applied to its fields.
 
     Raises:
@@ -451,7 +474,7 @@ def _current_note(server: MovingServer, **changes: Any) -> Note:
     return replace(marker, **changes)
 
 
-def _require_complete(follower: MovingServer, leader: MovingServer) -> None:
+def _require_intact_replica(follower: MigrationServer, leader: MigrationServer) -> None:
     """Raise an error if the replica was promoted or has dropped writes.
 
     A replica that has dropped writes is also detached from its master.
@@ -461,7 +484,7 @@ def _require_complete(follower: MovingServer, leader: MovingServer) -> None:
     """
     observation, sender = follower.inspect(), leader.inspect()
     if observation.is_master:
-        raise _promoted(follower, leader)
+        raise _unexpected_promotion_error(follower, leader)
     if server_state.has_dropped_writes(observation, sender):
         follower.close()
         raise MigrateError(
@@ -474,7 +497,7 @@ def _require_complete(follower: MovingServer, leader: MovingServer) -> None:
         )
 
 
-def _promoted(follower: MovingServer, leader: MovingServer) -> MigrateError:
+def _unexpected_promotion_error(follower: MigrationServer, leader: MigrationServer) -> MigrateError:
     return MigrateError(
         "migrate.not_synced",
         f"{follower} stopped replicating from {leader}, so clients were not switched",
@@ -484,7 +507,7 @@ def _promoted(follower: MovingServer, leader: MovingServer) -> MigrateError:
     )
 
 
-def _different(old: MovingServer, new: MovingServer, why: str) -> MigrateError:
+def _data_mismatch_error(old: MigrationServer, new: MigrationServer, why: str) -> MigrateError:
     return MigrateError(
         "migrate.differs",
         f"{new} does not have the same jobs as {old}, so clients were not switched",
@@ -493,12 +516,14 @@ def _different(old: MovingServer, new: MovingServer, why: str) -> MigrateError:
     )
 
 
-def _used_already(server: MovingServer, source: MovingServer, key_count: int) -> MigrateError:
-    queues_command = PLAIN.sturdis("queues", str(server))
+def _early_writes_error(
+    server: MigrationServer, source: MigrationServer, key_count: int
+) -> MigrateError:
+    queues_command = DEFAULT_COMMANDS.sturdis("queues", str(server))
     return MigrateError(
         "migrate.clients",
         f"clients started writing to {server} before all keys were copied",
-        why=f"they changed {counted(key_count, 'key')}, which the copy would overwrite",
+        why=f"they changed {pluralize(key_count, 'key')}, which the copy would overwrite",
         do="stop these clients, and check which jobs they added:\n"
         f"  {queues_command}\n"
         f"Add those jobs to {source}, which accepts writes again.\n"
@@ -506,7 +531,7 @@ def _used_already(server: MovingServer, source: MovingServer, key_count: int) ->
     )
 
 
-def _sync_progress(follower: Observed, leader: Observed) -> str:
+def _format_sync_progress(follower: ServerState, leader: ServerState) -> str:
     """Describe the progress of a follower's full sync."""
     bytes_left = int(follower.info.get("master_sync_left_bytes", "-1"))
     if follower.info.get("master_sync_in_progress") == "1" and bytes_left > 0:
@@ -519,7 +544,7 @@ def _sync_progress(follower: Observed, leader: Observed) -> str:
     return f"preparing the data for replication ({replica.get('state', 'unknown')})"
 
 
-def _not_synced(follower: MovingServer, leader: MovingServer, why: str) -> MigrateError:
+def _not_synced_error(follower: MigrationServer, leader: MigrationServer, why: str) -> MigrateError:
     return MigrateError(
         "migrate.not_synced",
         f"{follower} did not receive all the data from {leader}, so clients were not switched",
@@ -529,11 +554,11 @@ def _not_synced(follower: MovingServer, leader: MovingServer, why: str) -> Migra
     )
 
 
-def _too_many_syncs(follower: MovingServer, leader: MovingServer) -> MigrateError:
+def _too_many_syncs_error(follower: MigrationServer, leader: MigrationServer) -> MigrateError:
     return MigrateError(
         "migrate.not_synced",
         (
-            f"the full sync from {leader} restarted more than {ATTEMPTS} times without finishing, "
+            f"the full sync from {leader} restarted more than {MAX_SYNC_ATTEMPTS} times without finishing, "
             f"so clients were not switched"
         ),
         why=f"writes during the sync overflow the replication buffer for {follower}, or the "
@@ -543,11 +568,11 @@ def _too_many_syncs(follower: MovingServer, leader: MovingServer) -> MigrateErro
     )
 
 
-def _too_slow(leader: MovingServer) -> MigrateError:
+def _catch_up_timeout_error(leader: MigrationServer) -> MigrateError:
     return MigrateError(
         "migrate.not_synced",
         (
-            f"the replica did not catch up with {leader} within {HOLD_SECONDS:.0f}s, so clients "
+            f"the replica did not catch up with {leader} within {MAX_PAUSE_SECONDS:.0f}s, so clients "
             f"were not switched"
         ),
         why="switching would have paused writes for too long",

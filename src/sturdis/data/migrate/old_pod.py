@@ -7,11 +7,11 @@ from sturdis.access.kubernetes import owners
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.access.kubernetes.port_forward import PortForward
 from sturdis.access.redis import client
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.migrate import services
 from sturdis.errors import ClusterError
 from sturdis.model.address import Address
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import POD, Manifest, Ref
 
 
@@ -24,10 +24,10 @@ class OldServer:
 
     def __init__(self, cluster: Cluster, address: Address, namespace: str) -> None:
         self._cluster = cluster
-        self.service = services.ref_of_host(address.host, namespace)
-        self.keeper = services.keeper_ref(self.service)
+        self.service = services.parse_service_host(address.host, namespace)
+        self.keeper = services.get_temp_service_ref(self.service)
         service, old_server_service = self.get_services()
-        self.before = services.former(service, old_server_service)
+        self.before = services.read_original_routing(service, old_server_service)
         port = self.before.port(address.port)
         if port is None or not self.before.selector:
             raise self._not_found_error(
@@ -40,7 +40,9 @@ class OldServer:
             else old_server_service["spec"]["selector"]
         )
         pods = [
-            pod for pod in cluster.list(POD, self.service.namespace, labels=labels) if _runs(pod)
+            pod
+            for pod in cluster.list(POD, self.service.namespace, labels=labels)
+            if _is_running(pod)
         ]
         if len(pods) > 1:
             pods = [pod for pod in pods if self._is_master(pod, port, address)]
@@ -50,7 +52,7 @@ class OldServer:
                 "a migration needs exactly one writable server",
             )
         self.pod = pods[0]
-        self.port = services.container_port(port, self.pod)
+        self.port = services.resolve_container_port(port, self.pod)
 
     def get_services(self) -> tuple[Manifest, Manifest | None]:
         """Return the clients' Service, and the old server's `-before-move` Service if it exists."""
@@ -63,7 +65,7 @@ class OldServer:
                 f"{self.service} does not exist in namespace {self.service.namespace}",
                 "--from must be the address that clients in the cluster use",
             )
-        if old_server_service is not None and not owners.is_ours(old_server_service):
+        if old_server_service is not None and not owners.is_managed_by_sturdis(old_server_service):
             raise ClusterError(
                 "cluster.foreign",
                 f"{self.keeper} already exists",
@@ -73,13 +75,15 @@ class OldServer:
         return service, old_server_service
 
     def _is_master(self, pod: Manifest, port: Mapping[str, object], address: Address) -> bool:
-        number = services.container_port(port, pod)
+        number = services.resolve_container_port(port, pod)
         with (
-            PortForward(self._cluster, ref_of_pod(pod), number) as forward,
-            Link(client.admitted(replace(address, path=forward.path))) as conn,
+            PortForward(self._cluster, get_pod_ref(pod), number) as forward,
+            RedisConnection(
+                client.resolve_credentials(replace(address, path=forward.path))
+            ) as conn,
         ):
             fields = client.info(conn, "replication")
-        return not isinstance(fields, Unseen) and fields.get("role") == "master"
+        return not isinstance(fields, Unavailable) and fields.get("role") == "master"
 
     def _not_found_error(self, what: str, why: str) -> ClusterError:
         list_command = self._cluster.commands.kubectl(
@@ -93,11 +97,11 @@ class OldServer:
         )
 
 
-def ref_of_pod(pod: Manifest) -> Ref:
+def get_pod_ref(pod: Manifest) -> Ref:
     """Return the reference to a pod."""
     return Ref(POD, pod["metadata"]["name"], pod["metadata"]["namespace"])
 
 
-def _runs(pod: Manifest) -> bool:
+def _is_running(pod: Manifest) -> bool:
     status = pod.get("status") or {}
     return status.get("phase") == "Running" and "deletionTimestamp" not in pod["metadata"]

@@ -27,21 +27,21 @@ from msgspec.structs import replace
 
 from sturdis.errors import MigrateError
 from sturdis.model import formats
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text.invocation import sturdis
 
-AT_OLD, AT_NEW = "directly on the old server", "directly on the new server"
+ON_OLD_SERVER_HINT, ON_NEW_SERVER_HINT = "directly on the old server", "directly on the new server"
 """Phrases that end a line of advice, and say on which server to run a Redis command.
 
 On Kubernetes, `cluster.py` adds a command that reaches that server's pod.
 The old address is unsafe there: it may lead to the new server, with the only copy of new writes.
 """
 
-EMPTYING = "REPLICAOF NO ONE, FLUSHALL and FUNCTION FLUSH"
+FLUSH_COMMANDS_TEXT = "REPLICAOF NO ONE, FLUSHALL and FUNCTION FLUSH"
 """The commands that empty a server, written as prose to prevent accidental pasting."""
 
 
-class Goal(Enum):
+class MigrationGoal(Enum):
     """The end state that the user asks for."""
 
     MOVE = "move"
@@ -68,7 +68,7 @@ class Side(Enum):
         return "old server" if self is Side.SOURCE else "new server"
 
 
-class Role(Enum):
+class MigrationRole(Enum):
     """A server's replication role in a migration."""
 
     PRIMARY = "accepts writes"
@@ -77,7 +77,7 @@ class Role(Enum):
     FOREIGN = "replicates a third server"
 
 
-class Note(Struct, frozen=True):
+class MigrationMarker(Struct, frozen=True):
     """The migration marker: a key that replication carries from one server to the other."""
 
     move: str
@@ -103,7 +103,7 @@ class Note(Struct, frozen=True):
     """The old server's temporary port during forwarding, or 0 if not forwarding."""
     settings: Mapping[str, str] = {}
     """The target's settings before the migration."""
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
     failed_writes: int | None = None
     """The other server's `unexpected_error_replies` count when its data was last known to be
     intact."""
@@ -112,14 +112,16 @@ class Note(Struct, frozen=True):
 
     def format_command(self, option: str) -> str:
         """Return the command line to `--abort` or `--confirm` this migration."""
-        return PLAIN.sturdis("migrate", "--from", self.source, "--to", self.target, option)
+        return DEFAULT_COMMANDS.sturdis(
+            "migrate", "--from", self.source, "--to", self.target, option
+        )
 
 
-class Standing(Struct, frozen=True):
+class MigrationServerStatus(Struct, frozen=True):
     """A server's role and capabilities in the migration."""
 
-    role: Role
-    note: Note | None = None
+    role: MigrationRole
+    note: MigrationMarker | None = None
     is_empty: bool = False
     """Whether it has no data other than a marker."""
     can_load: bool = True
@@ -138,17 +140,17 @@ class Standing(Struct, frozen=True):
     """Whether the user passed `--copy`, which allows overwriting a stale copy."""
 
 
-class Pair(Struct, frozen=True):
+class MigrationState(Struct, frozen=True):
     """The current state of both servers and of the client switchover."""
 
-    source: Standing
-    target: Standing
+    source: MigrationServerStatus
+    target: MigrationServerStatus
     held: bool = False
     """Whether this run has paused the clients."""
     sent_to: Side | None = None
     """The server to which this run has sent the clients, if any."""
 
-    def get_server(self, side: Side) -> Standing:
+    def get_server(self, side: Side) -> MigrationServerStatus:
         """Return the status of the server on the given side."""
         return self.source if side is Side.SOURCE else self.target
 
@@ -163,7 +165,7 @@ class Pair(Struct, frozen=True):
         """The server with the clients' latest writes, regardless of its current role."""
         target = self.target.note
         was_emptied = self.source.is_empty and self.source.note is None
-        was_emptied = was_emptied and self.target.role is Role.PRIMARY
+        was_emptied = was_emptied and self.target.role is MigrationRole.PRIMARY
         if target is None or not (self.is_same_migration or was_emptied):
             return Side.SOURCE
         source = self.source.note
@@ -174,7 +176,7 @@ class Pair(Struct, frozen=True):
         """Whether the source lost its marker after the switch, yet has data and accepts writes."""
         target = self.target
         has_switched = target.note is not None and target.note.writer is Side.TARGET
-        both_writable = target.role is self.source.role is Role.PRIMARY
+        both_writable = target.role is self.source.role is MigrationRole.PRIMARY
         return (
             has_switched and both_writable and self.source.note is None and not self.source.is_empty
         )
@@ -203,7 +205,7 @@ class Pair(Struct, frozen=True):
         return max(0, old.added - marker.left)
 
 
-class Act(Enum):
+class StepKind(Enum):
     """The kinds of step in a migration."""
 
     NOTE = "note the move"
@@ -219,14 +221,14 @@ class Act(Enum):
     FORGET = "remove the note"
 
 
-class Step(Struct, frozen=True):
+class MigrationStep(Struct, frozen=True):
     """An action to perform on one of the servers."""
 
-    act: Act
+    act: StepKind
     on: Side
 
 
-def next_step(goal: Goal, seen: Pair) -> Step | None:
+def next_step(goal: MigrationGoal, seen: MigrationState) -> MigrationStep | None:
     """Return the next step towards a goal, or None if the goal has been reached.
 
     Raises:
@@ -234,102 +236,116 @@ def next_step(goal: Goal, seen: Pair) -> Step | None:
             `migrate.not_suited`.
     """
     for side in Side:
-        if seen.get_server(side).role is Role.FOREIGN:
-            raise _unclear(f"the {side.server} is a replica of a third server")
-        if seen.get_server(side).role is Role.FOLLOWER and seen.get_server(side.other).note is None:
-            raise _replica_of_others(side)
+        if seen.get_server(side).role is MigrationRole.FOREIGN:
+            raise _unexpected_state_error(f"the {side.server} is a replica of a third server")
+        if (
+            seen.get_server(side).role is MigrationRole.FOLLOWER
+            and seen.get_server(side.other).note is None
+        ):
+            raise _existing_replication_error(side)
     if seen.has_lost_marker:
-        raise _forgotten()
-    if goal is Goal.CONFIRM:
-        return _confirm(seen)
-    return _hand_over(seen, Side.TARGET if goal is Goal.MOVE else Side.SOURCE)
+        raise _split_brain_error()
+    if goal is MigrationGoal.CONFIRM:
+        return _plan_confirmation(seen)
+    return _plan_handover(seen, Side.TARGET if goal is MigrationGoal.MOVE else Side.SOURCE)
 
 
-def is_reached(goal: Goal, seen: Pair) -> bool:
+def is_goal_reached(goal: MigrationGoal, seen: MigrationState) -> bool:
     """Return whether both servers are in the goal's state, assuming clients have been switched.
 
     Raises:
         MigrateError: As for `next_step`.
     """
-    side = Side.SOURCE if goal is Goal.ABORT else Side.TARGET
+    side = Side.SOURCE if goal is MigrationGoal.ABORT else Side.TARGET
     return next_step(goal, replace(seen, sent_to=side)) is None
 
 
-def _hand_over(pair: Pair, to: Side) -> Step | None:
+def _plan_handover(pair: MigrationState, to: Side) -> MigrationStep | None:
     """Return the next step towards making `to` the only server that accepts writes."""
     match pair.get_server(to).role, pair.get_server(to.other).role:
-        case Role.PRIMARY, Role.CLOSED:
-            return _finish(pair, to)
-        case Role.PRIMARY, Role.PRIMARY:
-            return _choose(pair, to)
-        case Role.PRIMARY, Role.FOLLOWER if to is pair.writer:
-            return Step(Act.CLOSE, to.other)
-        case Role.FOLLOWER, Role.PRIMARY:
-            return _take_over(pair, to)
-        case (Role.FOLLOWER, Role.CLOSED) | (Role.CLOSED, Role.FOLLOWER):
-            return Step(Act.PROMOTE, to)
-        case Role.CLOSED, Role.PRIMARY:
-            return _follow(pair, to)
-    raise _unclear("neither server accepts writes")
+        case MigrationRole.PRIMARY, MigrationRole.CLOSED:
+            return _plan_completion(pair, to)
+        case MigrationRole.PRIMARY, MigrationRole.PRIMARY:
+            return _plan_for_two_masters(pair, to)
+        case MigrationRole.PRIMARY, MigrationRole.FOLLOWER if to is pair.writer:
+            return MigrationStep(StepKind.CLOSE, to.other)
+        case MigrationRole.FOLLOWER, MigrationRole.PRIMARY:
+            return _plan_takeover(pair, to)
+        case (MigrationRole.FOLLOWER, MigrationRole.CLOSED) | (
+            MigrationRole.CLOSED,
+            MigrationRole.FOLLOWER,
+        ):
+            return MigrationStep(StepKind.PROMOTE, to)
+        case MigrationRole.CLOSED, MigrationRole.PRIMARY:
+            return _plan_data_transfer(pair, to)
+    raise _unexpected_state_error("neither server accepts writes")
 
 
-def _choose(pair: Pair, to: Side) -> Step | None:
+def _plan_for_two_masters(pair: MigrationState, to: Side) -> MigrationStep | None:
     """Return the next step when both are masters: before a migration, or after a restart."""
     marker = pair.get_server(to).note
     is_copying = marker is not None and marker.copying
     if pair.is_same_migration and (to is pair.writer or (pair.has_switched and not is_copying)):
-        return Step(Act.CLOSE, pair.writer.other)
-    return _finish(pair, to) if to is pair.writer else _follow(pair, to)
+        return MigrationStep(StepKind.CLOSE, pair.writer.other)
+    return _plan_completion(pair, to) if to is pair.writer else _plan_data_transfer(pair, to)
 
 
-def _take_over(pair: Pair, to: Side) -> Step:
+def _plan_takeover(pair: MigrationState, to: Side) -> MigrationStep:
     """Return the next step towards promoting a replica."""
     if not pair.get_server(to).is_synced:
-        return Step(Act.SYNC, to)
-    return Step(Act.CLOSE if pair.held else Act.HOLD, to.other)
+        return MigrationStep(StepKind.SYNC, to)
+    return MigrationStep(StepKind.CLOSE if pair.held else StepKind.HOLD, to.other)
 
 
-def _finish(pair: Pair, to: Side) -> Step | None:
+def _plan_completion(pair: MigrationState, to: Side) -> MigrationStep | None:
     """Return the next step once `to` is the only server that accepts writes."""
     marker = pair.get_server(to).note
     if marker is None and to is Side.TARGET:
-        raise _emptied() if pair.target.is_empty else _confirmed(pair)
+        raise _target_emptied_error() if pair.target.is_empty else _already_confirmed_error(pair)
     if marker is not None and marker.copying:
         if pair.get_server(to.other).is_open and not pair.get_server(to).is_empty:
-            raise _copied_in_part(marker)
-        return Step(Act.COPY, to)
+            raise _partial_copy_error(marker)
+        return MigrationStep(StepKind.COPY, to)
     if marker is not None and marker.writer is not to:
-        return Step(Act.SETTLE, to)
+        return MigrationStep(StepKind.SETTLE, to)
     if pair.held or pair.sent_to is not to:
-        return Step(Act.RELEASE, to)
-    return Step(Act.FORGET, to) if marker is not None and to is Side.SOURCE else None
+        return MigrationStep(StepKind.RELEASE, to)
+    return MigrationStep(StepKind.FORGET, to) if marker is not None and to is Side.SOURCE else None
 
 
-def _follow(pair: Pair, to: Side) -> Step:
+def _plan_data_transfer(pair: MigrationState, to: Side) -> MigrationStep:
     """Return the next step of the data transfer, or raise an error if it would lose data."""
     follower = pair.get_server(to)
     if to is Side.SOURCE and pair.target.note is None:
-        raise _emptied() if pair.target.is_empty else _confirmed(pair)
+        raise _target_emptied_error() if pair.target.is_empty else _already_confirmed_error(pair)
     if pair.writer is to and not follower.can_resume:
-        return Step(Act.PROMOTE, to)  # clients were never switched away
+        return MigrationStep(StepKind.PROMOTE, to)  # clients were never switched away
     can_reload = follower.can_load or (follower.may_overwrite and to is Side.SOURCE)
     can_replace = follower.can_replace and can_reload and to is not pair.writer
     if not (follower.is_empty or follower.can_resume or can_replace):
-        raise _not_empty(pair, to)
+        raise _not_empty_error(pair, to)
     if pair.writer is Side.SOURCE and pair.source.note is None:
-        return Step(Act.NOTE, Side.SOURCE)
+        return MigrationStep(StepKind.NOTE, Side.SOURCE)
     if follower.can_load or follower.can_resume:
-        return Step(Act.FOLLOW, to)
+        return MigrationStep(StepKind.FOLLOW, to)
     if not (pair.is_same_migration and follower.note is not None and follower.note.copying):
-        return Step(Act.RECEIVE, to)
-    return Step(Act.CLOSE if pair.held else Act.HOLD, to.other)
+        return MigrationStep(StepKind.RECEIVE, to)
+    return MigrationStep(StepKind.CLOSE if pair.held else StepKind.HOLD, to.other)
 
 
-def _confirm(pair: Pair) -> Step | None:
+def _plan_confirmation(pair: MigrationState) -> MigrationStep | None:
     source, target = pair.source, pair.target
-    if (source.role, target.role, target.note) == (Role.CLOSED, Role.PRIMARY, None):
+    if (source.role, target.role, target.note) == (
+        MigrationRole.CLOSED,
+        MigrationRole.PRIMARY,
+        None,
+    ):
         return None
-    if not (pair.is_same_migration and pair.writer is Side.TARGET and target.role is Role.PRIMARY):
+    if not (
+        pair.is_same_migration
+        and pair.writer is Side.TARGET
+        and target.role is MigrationRole.PRIMARY
+    ):
         raise MigrateError(
             "migrate.not_moved",
             "there is no completed migration to confirm",
@@ -338,12 +354,12 @@ def _confirm(pair: Pair) -> Step | None:
             do="start or resume the migration first:\n"
             f"  {sturdis()} migrate --from ADDRESS --to ADDRESS",
         )
-    if source.role is not Role.CLOSED:
-        return Step(Act.CLOSE, Side.SOURCE)
-    return Step(Act.FORGET, Side.TARGET)
+    if source.role is not MigrationRole.CLOSED:
+        return MigrationStep(StepKind.CLOSE, Side.SOURCE)
+    return MigrationStep(StepKind.FORGET, Side.TARGET)
 
 
-def _confirmed(pair: Pair) -> MigrateError:
+def _already_confirmed_error(pair: MigrationState) -> MigrateError:
     destination = "another server" if pair.source.note is None else pair.source.note.target
     return MigrateError(
         "migrate.unclear",
@@ -354,7 +370,7 @@ def _confirmed(pair: Pair) -> MigrateError:
     )
 
 
-def _emptied() -> MigrateError:
+def _target_emptied_error() -> MigrateError:
     return MigrateError(
         "migrate.unclear",
         "the old server is read-only, and the new server is empty",
@@ -362,11 +378,11 @@ def _emptied() -> MigrateError:
         "switch",
         do="restore the new server's data.\n"
         "Or, if you can afford to lose the jobs added since the switch, make the old server "
-        f"writable by running REPLICAOF NO ONE {AT_OLD}",
+        f"writable by running REPLICAOF NO ONE {ON_OLD_SERVER_HINT}",
     )
 
 
-def _forgotten() -> MigrateError:
+def _split_brain_error() -> MigrateError:
     return MigrateError(
         "migrate.unclear",
         "both servers accept writes, and it is not clear which one has the newest jobs",
@@ -377,7 +393,7 @@ def _forgotten() -> MigrateError:
     )
 
 
-def _replica_of_others(side: Side) -> MigrateError:
+def _existing_replication_error(side: Side) -> MigrateError:
     return MigrateError(
         "migrate.not_suited",
         (
@@ -389,7 +405,7 @@ def _replica_of_others(side: Side) -> MigrateError:
     )
 
 
-def _copied_in_part(marker: Note) -> MigrateError:
+def _partial_copy_error(marker: MigrationMarker) -> MigrateError:
     return MigrateError(
         "migrate.not_empty",
         "the new server contains some of the keys from an interrupted copy",
@@ -397,34 +413,36 @@ def _copied_in_part(marker: Note) -> MigrateError:
         "been deleted there since",
         do="cancel this attempt:\n"
         f"  {marker.format_command('--abort')}\n"
-        f"Then run {EMPTYING} {AT_NEW}\n"
+        f"Then run {FLUSH_COMMANDS_TEXT} {ON_NEW_SERVER_HINT}\n"
         "When it is empty, start the migration again",
     )
 
 
-def _not_empty(pair: Pair, side: Side) -> MigrateError:
+def _not_empty_error(pair: MigrationState, side: Side) -> MigrateError:
     if side is Side.SOURCE:
-        return _not_replaced(pair)
+        return _rollback_not_empty_error(pair)
     old_marker = pair.target.note
     if old_marker is not None and pair.source.is_empty:
-        return _forgotten()
+        return _split_brain_error()
     return MigrateError(
         "migrate.not_empty",
         "the new server is not empty",
         why="migrating would delete its data" if old_marker is None
         else f"it contains data left by a migration from {old_marker.source} to {old_marker.target}",
         do="pass an empty server to --to.\n"
-        f"Or, if you do not need any of its data, empty it by running {EMPTYING} {AT_NEW}",
+        f"Or, if you do not need any of its data, empty it by running {FLUSH_COMMANDS_TEXT} {ON_NEW_SERVER_HINT}",
     )  # fmt: skip
 
 
-def _not_replaced(pair: Pair) -> MigrateError:
+def _rollback_not_empty_error(pair: MigrationState) -> MigrateError:
     """Return the error for a rollback that would have to delete the old server's data."""
     marker = pair.target.note
     confirm_command = (
-        marker.format_command("--confirm") if marker else PLAIN.sturdis("migrate", "--confirm")
+        marker.format_command("--confirm")
+        if marker
+        else DEFAULT_COMMANDS.sturdis("migrate", "--confirm")
     )
-    migrate_command = PLAIN.sturdis(
+    migrate_command = DEFAULT_COMMANDS.sturdis(
         "migrate", "--from", "NEW" if marker is None else marker.target, "--to", "EMPTY"
     )
     if marker is not None and pair.source.can_replace:
@@ -449,13 +467,13 @@ def _not_replaced(pair: Pair) -> MigrateError:
         f"  {confirm_command}\n"
         "Then migrate to an empty server that runs the old version:\n"
         f"  {migrate_command}\n"
-        f"Or, if you do not need any data on the old server, empty it by running {EMPTYING} "
-        f"{AT_OLD}\n"
+        f"Or, if you do not need any data on the old server, empty it by running {FLUSH_COMMANDS_TEXT} "
+        f"{ON_OLD_SERVER_HINT}\n"
         "When it is empty, run the same command again",
     )
 
 
-def _unclear(why: str) -> MigrateError:
+def _unexpected_state_error(why: str) -> MigrateError:
     return MigrateError(
         "migrate.unclear",
         "the two servers are in an unexpected state for a migration",

@@ -6,64 +6,64 @@ from msgspec import Struct
 
 from sturdis.access.redis import backlog
 from sturdis.data.migrate import compatibility, server_state
-from sturdis.data.migrate.compatibility import Inventory, Transfer
-from sturdis.data.migrate.server_state import Observed
+from sturdis.data.migrate.compatibility import DataTransfer, Inventory
+from sturdis.data.migrate.server_state import ServerState
 from sturdis.errors import MigrateError
 from sturdis.model import replies, servers
-from sturdis.model.address import LOOPBACK
+from sturdis.model.address import LOOPBACK_HOSTS
 from sturdis.model.bullmq import bullmq_versions
 from sturdis.model.bullmq.queues import QueueSnapshot
-from sturdis.model.commands import PLAIN
-from sturdis.model.facts import Unseen
-from sturdis.model.providers import Provider
-from sturdis.model.servers import DATABASES
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.facts import Unavailable
+from sturdis.model.providers import RedisProvider
+from sturdis.model.servers import DEFAULT_DATABASE_COUNT
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import counted, human_bytes, listed
+from sturdis.text.units import format_list, human_bytes, pluralize
 
-ROOM = 1.1
+MEMORY_HEADROOM_FACTOR = 1.1
 """Required ratio of target memory to source usage, since encodings vary by version."""
 
-OLDEST_SOURCE = (6, 2, 0)
+MIN_SOURCE_VERSION = (6, 2, 0)
 """The first Redis version that supports CLIENT PAUSE WRITE."""
 
-WATCHING = (
+MONITORING_COMMANDS = (
     "auth", "client", "command", "config", "function", "hello", "info", "null", "ping", "role",
     "slowlog",
 )  # fmt: skip
 """Commands that identify monitoring clients, such as exporters, probes and redis-cli."""
 
-BEGINNING = ("auth", "client", "hello", "info")
+HANDSHAKE_COMMANDS = ("auth", "client", "hello", "info")
 """Handshake commands of client libraries.
 
 A connection that has been idle since its handshake belongs to an application that has not sent
 anything yet, such as a FlowProducer.
 """
 
-APPEND_FSYNC = ("no", "everysec", "always")
+FSYNC_POLICIES = ("no", "everysec", "always")
 """Values of appendfsync, the safest last."""
 
-SENTINEL = "sentinel-"
+SENTINEL_NAME_PREFIX = "sentinel-"
 """Prefix of the connection names that sentinels use."""
 
-WITHOUT_DATA = ("M", "S", "O")
+IGNORED_CLIENT_FLAGS = ("M", "S", "O")
 """CLIENT LIST flags of masters, replicas and MONITOR."""
 
 
-class Client(Struct, frozen=True):
+class ApplicationClient(Struct, frozen=True):
     """A connected client that may be a producer or worker."""
 
     address: str
     name: str
 
 
-class Survey(Struct, frozen=True):
+class PreflightFacts(Struct, frozen=True):
     """Facts about both servers and the source's clients, collected before a migration."""
 
-    source: Observed
-    target: Observed
+    source: ServerState
+    target: ServerState
     queues: tuple[QueueSnapshot, ...] = ()
-    clients: tuple[Client, ...] = ()
-    databases: int = DATABASES
+    clients: tuple[ApplicationClient, ...] = ()
+    databases: int = DEFAULT_DATABASE_COUNT
     """How many databases the target has."""
     asked_to_copy: bool = False
     watched: tuple[str, ...] = ()
@@ -72,19 +72,19 @@ class Survey(Struct, frozen=True):
     """The `save` and `appendfsync` settings of the source and target, if readable."""
     unknown_users: tuple[str, ...] = ()
     """Users of the source that the target does not have."""
-    libraries: Mapping[bytes, bytes] | Unseen = {}
+    libraries: Mapping[bytes, bytes] | Unavailable = {}
     """The function libraries loaded on the source."""
     inventory: Inventory = Inventory()
     """The scan of the source's keys; only taken before a migration begins."""
     replicas: tuple[int, int] = (0, 0)
     """The target's online and total replica counts, according to Sentinel."""
-    provider: Provider | None = None
+    provider: RedisProvider | None = None
     """The managed service that runs the target, if any."""
 
     @property
-    def transfer(self) -> Transfer:
+    def transfer(self) -> DataTransfer:
         """The transfer from source to target, for the compatibility checks."""
-        return Transfer(
+        return DataTransfer(
             sender=self.source,
             receiver=self.target,
             copies=self.uses_copy,
@@ -106,68 +106,72 @@ class Survey(Struct, frozen=True):
     @property
     def used_bytes(self) -> int:
         """Bytes of memory that the source uses."""
-        return replies.number(self.source.info, "used_memory")
+        return replies.get_int_field(self.source.info, "used_memory")
 
 
-UNLISTED = "unknown"
+UNKNOWN_ADDRESS = "unknown"
 """Placeholder client address for servers that block CLIENT LIST."""
 
 
-def clients(listed_clients: str, own_name: str) -> tuple[Client, ...]:
+def parse_clients(listed_clients: str, own_name: str) -> tuple[ApplicationClient, ...]:
     """Parse CLIENT LIST output, and return the possible producers and workers."""
     job_clients = []
     lines = listed_clients.splitlines()
     connections = [dict(word.partition("=")[::2] for word in line.split(" ")) for line in lines]
     data_ports = {
-        _port(connection) for connection in connections if connection.get("name") == own_name
+        _get_local_port(connection)
+        for connection in connections
+        if connection.get("name") == own_name
     }
     for fields in connections:
         # Dragonfly omits the last command. Its operator and metrics use another port or HTTP.
-        uses_other_port = "cmd" not in fields and data_ports and _port(fields) not in data_ports
+        uses_other_port = (
+            "cmd" not in fields and data_ports and _get_local_port(fields) not in data_ports
+        )
         if (
             fields.get("name") != own_name
             and not (uses_other_port or "http" in fields)
-            and not fields.get("name", "").startswith(SENTINEL)
-            and not _only_watches(fields)
-            and not set(fields.get("flags", "")).intersection(WITHOUT_DATA)
+            and not fields.get("name", "").startswith(SENTINEL_NAME_PREFIX)
+            and not _is_monitoring_client(fields)
+            and not set(fields.get("flags", "")).intersection(IGNORED_CLIENT_FLAGS)
         ):
-            job_clients.append(Client(fields.get("addr", ""), fields.get("name", "")))
+            job_clients.append(ApplicationClient(fields.get("addr", ""), fields.get("name", "")))
     return tuple(job_clients)
 
 
-def _port(fields: Mapping[str, str]) -> str:
+def _get_local_port(fields: Mapping[str, str]) -> str:
     return fields.get("laddr", "").rpartition(":")[2]
 
 
-def _only_watches(fields: Mapping[str, str]) -> bool:
+def _is_monitoring_client(fields: Mapping[str, str]) -> bool:
     command = fields.get("cmd", "").partition("|")[0].lower()
-    age, idle = (replies.number(fields, name) for name in ("age", "idle"))
-    is_idle_since_handshake = command in BEGINNING and idle > 0 and age - idle <= 1
+    age, idle = (replies.get_int_field(fields, name) for name in ("age", "idle"))
+    is_idle_since_handshake = command in HANDSHAKE_COMMANDS and idle > 0 and age - idle <= 1
     is_ours = fields.get("name") == replies.CLIENT_NAME
-    return command in WATCHING and (is_ours or not is_idle_since_handshake)
+    return command in MONITORING_COMMANDS and (is_ours or not is_idle_since_handshake)
 
 
-def is_watched(listed_clients: str) -> bool:
+def has_sentinel_client(listed_clients: str) -> bool:
     """Return whether a Sentinel is among the clients in the reply to CLIENT LIST."""
-    return f" name={SENTINEL}" in listed_clients
+    return f" name={SENTINEL_NAME_PREFIX}" in listed_clients
 
 
-def refuse_unsuited(survey: Survey) -> None:
+def validate_migration(survey: PreflightFacts) -> None:
     """Reject a migration that would fail, lose data or reduce durability.
 
     Raises:
         MigrateError: `migrate.not_suited`, with all reasons.
     """
-    if problems := tuple(_objections(survey)):
+    if problems := tuple(_find_blockers(survey)):
         raise MigrateError(
             "migrate.not_suited",
             "cannot migrate between these servers, so nothing was changed",
             why="\n".join(why for why, _advice in problems),
-            do=compatibility.combined_advice(advice for _why, advice in problems),
+            do=compatibility.join_advice(advice for _why, advice in problems),
         )
 
 
-def _objections(facts: Survey) -> Iterator[tuple[str, str]]:
+def _find_blockers(facts: PreflightFacts) -> Iterator[tuple[str, str]]:
     """Yield each reason to refuse the migration, with a remedy."""
     source, target = facts.source, facts.target
     if source.is_cluster_node or target.is_cluster_node:
@@ -175,7 +179,7 @@ def _objections(facts: Survey) -> Iterator[tuple[str, str]]:
             "a server in cluster mode cannot replicate from another server",
             "use servers that are not in cluster mode",
         )
-    is_local = [server.place[0] in LOOPBACK for server in (source, target)]
+    is_local = [server.place[0] in LOOPBACK_HOSTS for server in (source, target)]
     if is_local[0] != is_local[1] and not facts.uses_copy:
         yield (
             "one address is a loopback address, so the other server would connect to itself",
@@ -193,7 +197,7 @@ def _objections(facts: Survey) -> Iterator[tuple[str, str]]:
             ),
             copy_advice if name == "source" else sentinel_advice,
         )
-    if source.release.version < OLDEST_SOURCE:
+    if source.release.version < MIN_SOURCE_VERSION:
         yield (
             f"{source.release} is too old to migrate from",
             "upgrade the old server in place to Redis 6.2 first",
@@ -208,19 +212,19 @@ def _objections(facts: Survey) -> Iterator[tuple[str, str]]:
             "all replicas of the new server are down",
             f"start the replicas. To find out why they are down:\n  {sturdis()} doctor",
         )
-    if not facts.uses_copy and (shortfall := backlog.shortfall(source.info)):
+    if not facts.uses_copy and (shortfall := backlog.check_backlog_memory(source.info)):
         yield (
             f"the old server does not have enough free memory for replication: {shortfall.why}",
             f"add --copy, or on the old server, {shortfall.fix}",
         )
-    yield from _lesser_target(facts)
-    yield from compatibility.objections(facts.transfer)
+    yield from _check_target(facts)
+    yield from compatibility.find_incompatibilities(facts.transfer)
 
 
-def _lesser_target(facts: Survey) -> Iterator[tuple[str, str]]:
+def _check_target(facts: PreflightFacts) -> Iterator[tuple[str, str]]:
     """Yield a problem if the target evicts keys, is less durable, or is too small."""
     source, target, provider = facts.source.info, facts.target.info, facts.provider
-    policy, limit = target.get("maxmemory_policy", ""), replies.number(target, "maxmemory")
+    policy, limit = target.get("maxmemory_policy", ""), replies.get_int_field(target, "maxmemory")
     if policy not in {"noeviction", ""}:
         yield (
             (
@@ -243,9 +247,9 @@ def _lesser_target(facts: Survey) -> Iterator[tuple[str, str]]:
             if provider
             else "set `appendonly yes` in the new server's configuration",
         )
-    yield from _saves_less(facts)
-    capacity = limit or replies.number(target, "total_system_memory")
-    if capacity and facts.used_bytes * ROOM > capacity:
+    yield from _check_persistence(facts)
+    capacity = limit or replies.get_int_field(target, "total_system_memory")
+    if capacity and facts.used_bytes * MEMORY_HEADROOM_FACTOR > capacity:
         yield (
             (
                 f"the old server uses {human_bytes(facts.used_bytes)} of memory, and the new server has "
@@ -255,7 +259,7 @@ def _lesser_target(facts: Survey) -> Iterator[tuple[str, str]]:
         )
 
 
-def _saves_less(facts: Survey) -> Iterator[tuple[str, str]]:
+def _check_persistence(facts: PreflightFacts) -> Iterator[tuple[str, str]]:
     """Yield a problem if the target's persistence settings are weaker than the source's."""
     source_settings, target_settings = facts.saving
     has_aof = [server.info.get("aof_enabled") == "1" for server in (facts.source, facts.target)]
@@ -268,8 +272,8 @@ def _saves_less(facts: Survey) -> Iterator[tuple[str, str]]:
             "set `appendonly yes` in the new server's configuration",
         )
     policies = [settings.get("appendfsync", "") for settings in (source_settings, target_settings)]
-    if all(has_aof) and {*policies} <= {*APPEND_FSYNC}:
-        source_safety, target_safety = map(APPEND_FSYNC.index, policies)
+    if all(has_aof) and {*policies} <= {*FSYNC_POLICIES}:
+        source_safety, target_safety = map(FSYNC_POLICIES.index, policies)
         if target_safety < source_safety:
             source_policy = policies[0]
             yield (
@@ -281,9 +285,11 @@ def _saves_less(facts: Survey) -> Iterator[tuple[str, str]]:
             )
 
 
-def warnings(survey: Survey) -> Iterator[str]:
+def iter_warnings(survey: PreflightFacts) -> Iterator[str]:
     """Yield warnings about side effects of the migration, during it and afterwards."""
-    limits = [replies.number(server.info, "maxmemory") for server in (survey.source, survey.target)]
+    limits = [
+        replies.get_int_field(server.info, "maxmemory") for server in (survey.source, survey.target)
+    ]
     if 0 < limits[1] < limits[0]:
         source_limit, target_limit = map(human_bytes, limits)
         yield (
@@ -292,31 +298,31 @@ def warnings(survey: Survey) -> Iterator[str]:
         )
     if replica_count := len(survey.source.replicas):
         yield (
-            f"the old server has {counted(replica_count, 'replica')} that will not be migrated "
+            f"the old server has {pluralize(replica_count, 'replica')} that will not be migrated "
             "and will need a new master"
         )
     if survey.unknown_users:
         yield (
             "ACL users are not migrated, and these are missing on the new server: "
-            f"{listed(survey.unknown_users, 5)}. Create them before clients connect to it"
+            f"{format_list(survey.unknown_users, 5)}. Create them before clients connect to it"
         )
-    yield from compatibility.warnings(survey.transfer)
-    yield from _target_warnings(survey)
+    yield from compatibility.iter_warnings(survey.transfer)
+    yield from _iter_target_warnings(survey)
     has_functions = not (
         survey.source.release.is_too_old or servers.is_dragonfly(survey.source.info)
     )
-    if survey.uses_copy and has_functions and isinstance(survey.libraries, Unseen):
+    if survey.uses_copy and has_functions and isinstance(survey.libraries, Unavailable):
         yield (
             f"cannot check whether the old server has functions ({survey.libraries.reason}). If "
             "it does, they will not be copied"
         )
     queues_by_bug: dict[str, list[str]] = {}
     for snapshot in survey.queues:
-        for bug in bullmq_versions.defects(snapshot.release, by_sentinels=False):
+        for bug in bullmq_versions.find_worker_hang_bugs(snapshot.release, by_sentinels=False):
             text = f"with BullMQ {snapshot.release}, {bug.what} ({bug.reference})"
             queues_by_bug.setdefault(text, []).append(str(snapshot.queue))
     for text, queues in queues_by_bug.items():
-        yield f"{text}. Restart the workers for {listed(queues, 3)} after the migration"
+        yield f"{text}. Restart the workers for {format_list(queues, 3)} after the migration"
     if not survey.source.info.get("config_file"):
         event = (
             "its pod is replaced. A rollback with --abort would then need an empty server"
@@ -326,7 +332,7 @@ def warnings(survey: Survey) -> Iterator[str]:
         yield f"the old server has no configuration file, so it will accept writes again if {event}"
 
 
-def _target_warnings(facts: Survey) -> Iterator[str]:
+def _iter_target_warnings(facts: PreflightFacts) -> Iterator[str]:
     source, target = facts.source, facts.target
     if servers.is_dragonfly(target.info):
         yield (
@@ -360,25 +366,25 @@ def _target_warnings(facts: Survey) -> Iterator[str]:
         )
 
 
-def connected(address: str, found: Sequence[Client]) -> MigrateError:
+def clients_connected_error(address: str, found: Sequence[ApplicationClient]) -> MigrateError:
     """Build the error for clients that did not disconnect in time."""
-    if found[0].address == UNLISTED:
+    if found[0].address == UNKNOWN_ADDRESS:
         return MigrateError(
             "migrate.clients",
-            f"{counted(len(found), 'client is', 'clients are')} still connected to {address}",
+            f"{pluralize(len(found), 'client is', 'clients are')} still connected to {address}",
             why="INFO reports these connections, but the server does not allow CLIENT LIST to "
             "identify them",
             do="stop your clients, then run the same command again. If only your provider's "
             f"connections remain, move the jobs with `{sturdis()} queues export` and "
             f"`{sturdis()} queues restore`",
         )
-    addresses = listed([client.address for client in found], 5)
+    addresses = format_list([client.address for client in found], 5)
     return MigrateError(
         "migrate.clients",
-        f"{counted(len(found), 'client is', 'clients are')} still connected to {address}",
+        f"{pluralize(len(found), 'client is', 'clients are')} still connected to {address}",
         why=f"the connections come from {addresses}. No client was disconnected, and replication "
         "continues",
         do="find the remaining clients:\n"
-        f"  {PLAIN.sturdis('cli', '--target', address, 'client', 'list')}\n"
+        f"  {DEFAULT_COMMANDS.sturdis('cli', '--target', address, 'client', 'list')}\n"
         "Stop them, then run the same command again",
     )

@@ -4,17 +4,17 @@ import threading
 import time
 from collections.abc import Callable
 
-from sturdis.data.migrate.server import MovingServer
+from sturdis.data.migrate.server import MigrationServer
 from sturdis.errors import MigrateError
 
-SILENT_SECONDS = 60.0
+STALL_TIMEOUT_SECONDS = 60.0
 """Maximum time to wait without progress."""
 
 POLL_SECONDS = 0.1
 SENTINEL_POLL_SECONDS = 0.5
 
 
-def await_replicas(server: MovingServer, replicas: int, tell: Callable[[str], None]) -> None:
+def wait_for_replicas(server: MigrationServer, replicas: int, tell: Callable[[str], None]) -> None:
     """Wait until `replicas` replicas have acknowledged the server's current offset.
 
     Raises:
@@ -30,7 +30,7 @@ def await_replicas(server: MovingServer, replicas: int, tell: Callable[[str], No
         tell(stage)
         if any(replica.get("state") != "online" for replica in observation.replicas):
             last_progress_at = time.monotonic()  # the server's own repl-timeout limits a transfer
-        if time.monotonic() - last_progress_at > SILENT_SECONDS:
+        if time.monotonic() - last_progress_at > STALL_TIMEOUT_SECONDS:
             raise MigrateError(
                 "migrate.not_synced",
                 f"the migration is not complete: timed out {stage}",
@@ -40,7 +40,9 @@ def await_replicas(server: MovingServer, replicas: int, tell: Callable[[str], No
         pause.wait(POLL_SECONDS)
 
 
-def resume_failovers(new: MovingServer, old: MovingServer, tell: Callable[[str], None]) -> None:
+def resume_failovers(
+    new: MigrationServer, old: MigrationServer, tell: Callable[[str], None]
+) -> None:
     """Re-enable Sentinel failover, which was suspended while the group's master replicated.
 
     Raises:
@@ -51,7 +53,7 @@ def resume_failovers(new: MovingServer, old: MovingServer, tell: Callable[[str],
         return
     new.restore_replication_auth(old)
     new.persist_role()
-    deadline, pause = time.monotonic() + SILENT_SECONDS, threading.Event()
+    deadline, pause = time.monotonic() + STALL_TIMEOUT_SECONDS, threading.Event()
     while group.would_fail_over() and time.monotonic() < deadline:
         tell("waiting for the Sentinels to see the new master")
         pause.wait(SENTINEL_POLL_SECONDS)

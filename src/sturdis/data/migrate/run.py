@@ -6,46 +6,57 @@ from dataclasses import dataclass, replace
 
 from msgspec import structs
 
-from sturdis.access.connect.server import enter, locate
+from sturdis.access.connect.server import connect_resolved, locate
 from sturdis.access.local import clock, signals
 from sturdis.access.redis.client import RefusedError
 from sturdis.data.migrate import contents, inventory, plan, preflight, rollback_preflight, trial_job
-from sturdis.data.migrate.clients import WAIT_SECONDS, LeavingClients
-from sturdis.data.migrate.environment import Place
-from sturdis.data.migrate.forward import ForwardedClients, refuse_copying, refuse_unlike
-from sturdis.data.migrate.handover import GRACE_SECONDS, Clients, Handover
-from sturdis.data.migrate.plan import Act, Goal, Note, Pair, Role, Side
-from sturdis.data.migrate.preflight import Survey
+from sturdis.data.migrate.clients import WAIT_SECONDS, ManualClientSwitch
+from sturdis.data.migrate.environment import MigrationEnvironment
+from sturdis.data.migrate.forward import (
+    ForwardedClients,
+    require_compatible_access,
+    require_replication,
+)
+from sturdis.data.migrate.handover import GRACE_SECONDS, ClientSwitch, Handover
+from sturdis.data.migrate.plan import (
+    MigrationGoal,
+    MigrationMarker,
+    MigrationRole,
+    MigrationState,
+    Side,
+    StepKind,
+)
+from sturdis.data.migrate.preflight import PreflightFacts
 from sturdis.data.migrate.sentinels import SentinelGroup
-from sturdis.data.migrate.server import CLIENT_NAME, MovingServer
+from sturdis.data.migrate.server import CLIENT_NAME, MigrationServer
 from sturdis.data.shared import functions
 from sturdis.errors import MigrateError, TargetError
 from sturdis.model import address as addresses
 from sturdis.model import providers
-from sturdis.model.address import NO_FILES, Sentinels
-from sturdis.model.commands import PLAIN, Commands
+from sturdis.model.address import DEFAULT_TLS, Sentinels
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.spec import Spec
 from sturdis.model.spec.load import load_spec
 from sturdis.model.target import ClusterRequest, ResolvedTarget, TargetRequest
-from sturdis.text.units import counted
+from sturdis.text.units import pluralize
 
-FORWARDING_SECONDS = 1.0
+PROGRESS_INTERVAL_SECONDS = 1.0
 """Interval between progress messages about the forwarded connections."""
 
 
 @dataclass(frozen=True)
-class MovePlan:
+class MigrationPlan:
     """The plan of a migration run, shown for confirmation."""
 
-    goal: Goal
+    goal: MigrationGoal
     source: str
     target: str
-    seen: Pair
-    survey: Survey
+    seen: MigrationState
+    survey: PreflightFacts
     warnings: tuple[str, ...]
     is_done: bool
     """Whether there is nothing to do."""
-    commands: Commands = PLAIN
+    commands: Commands = DEFAULT_COMMANDS
     """Builds suggested commands, including the Kubernetes options if needed."""
     changes: tuple[tuple[str, str], ...] = ()
     """The planned Kubernetes changes, as (action, description) pairs."""
@@ -64,10 +75,10 @@ class MovePlan:
 
 
 @dataclass(frozen=True)
-class Moved:
+class MigrationResult:
     """The result of a migration run."""
 
-    plan: MovePlan
+    plan: MigrationPlan
     done: bool
     """Whether the plan was carried out."""
     paused: float = 0.0
@@ -87,20 +98,20 @@ class Moved:
 def migrate(
     source: TargetRequest | str,
     target: TargetRequest | ClusterRequest | str,
-    goal: Goal = Goal.MOVE,
+    goal: MigrationGoal = MigrationGoal.MOVE,
     *,
-    agree: Callable[[MovePlan], bool],
+    agree: Callable[[MigrationPlan], bool],
     tell: Callable[[str], None] = lambda _text: None,
     seconds: float = WAIT_SECONDS,
-    clients_of: Clients | None = None,
+    clients_of: ClientSwitch | None = None,
     grace: float = GRACE_SECONDS,
     copies: bool = False,
     forwards: bool = False,
     spec: Spec | None = None,
-) -> Moved:
+) -> MigrationResult:
     """Migrate all data to another server, or roll back or confirm a migration.
 
-    Call this again to resume an interrupted migration, or pass `Goal.ABORT` to roll it back.
+    Call this again to resume an interrupted migration, or pass `MigrationGoal.ABORT` to roll it back.
 
     Args:
         source: The old server. In Kubernetes, pass the address that clients use.
@@ -123,26 +134,33 @@ def migrate(
         MigrateError: The migration was rejected or stopped, leaving clients where they were.
     """
     connection = (
-        _in_cluster(source, target, spec, forwards=forwards)
+        _connect_in_cluster(source, target, spec, forwards=forwards)
         if isinstance(target, ClusterRequest)
-        else _both(source, target)
+        else _connect_servers(source, target)
     )
-    with signals.unwinding(), connection as environment, _alone(environment):
-        client_switch = clients_of or environment.clients or LeavingClients(seconds, tell)
+    with (
+        signals.interrupt_on_signal(),
+        connection as environment,
+        _exclusive_migration(environment),
+    ):
+        client_switch = clients_of or environment.clients or ManualClientSwitch(seconds, tell)
         handover = Handover(
             environment.old, environment.new, client_switch, tell, grace=grace, copies=copies
         )
-        return _carry_out(
-            _planned(goal, environment, handover, tell, copies=copies), handover, agree, environment
+        return _execute_plan(
+            _build_plan(goal, environment, handover, tell, copies=copies),
+            handover,
+            agree,
+            environment,
         )
 
 
-def forward(
+def migrate_and_forward(
     source: TargetRequest | str,
     target: TargetRequest | str,
     *,
-    agree: Callable[[MovePlan], bool],
-    done: Callable[[Moved], None],
+    agree: Callable[[MigrationPlan], bool],
+    done: Callable[[MigrationResult], None],
     tell: Callable[[str], None] = lambda _text: None,
     grace: float = GRACE_SECONDS,
 ) -> None:
@@ -162,51 +180,51 @@ def forward(
         MigrateError: `migrate.clients`: they cannot be forwarded. Other errors as for `migrate`.
     """
     with (
-        signals.unwinding(),
-        _both(source, target) as environment,
-        _alone(environment),
+        signals.interrupt_on_signal(),
+        _connect_servers(source, target) as environment,
+        _exclusive_migration(environment),
         ForwardedClients(environment.old) as clients,
     ):
         old, new = environment.old, environment.new
-        refuse_unlike(old, new)
-        refuse_copying(old, new)
+        require_compatible_access(old, new)
+        require_replication(old, new)
         handover = Handover(old, new, clients, tell, grace=grace)
-        migration_plan = replace(_planned(Goal.MOVE, environment, handover, tell), is_done=False)
-        result = _carry_out(migration_plan, handover, agree, environment)
+        migration_plan = replace(
+            _build_plan(MigrationGoal.MOVE, environment, handover, tell), is_done=False
+        )
+        result = _execute_plan(migration_plan, handover, agree, environment)
         done(replace(result, spare_port=old.port if result.done else 0))
         while result.done:
             connections = clients.connection_count
             tell(
-                f"forwarding {counted(connections, 'connection')} from {old} to {new}"
+                f"forwarding {pluralize(connections, 'connection')} from {old} to {new}"
                 if connections
                 else f"no clients are connected to {old}"
             )
-            clock.sleep(FORWARDING_SECONDS)
+            clock.sleep(PROGRESS_INTERVAL_SECONDS)
 
 
-def _carry_out(
-    migration_plan: MovePlan,
+def _execute_plan(
+    migration_plan: MigrationPlan,
     handover: Handover,
-    confirm: Callable[[MovePlan], bool],
-    environment: Place,
-) -> Moved:
+    confirm: Callable[[MigrationPlan], bool],
+    environment: MigrationEnvironment,
+) -> MigrationResult:
     if not migration_plan.is_done:
         environment.refuse_unallowed(migration_plan.goal)
     if migration_plan.is_done or not confirm(migration_plan):
-        return Moved(migration_plan, done=False)
+        return MigrationResult(migration_plan, done=False)
     if migration_plan.begins:  # The trial job writes, so it runs only after the plan is confirmed.
-        trial_job.require_completed(
-            environment.new.link, environment.job_address, migration_plan.survey
-        )
+        trial_job.run_test_job(environment.new.link, environment.job_address, migration_plan.survey)
     environment.begin(migration_plan.goal)
     handover.replicas = migration_plan.survey.replicas[0]
-    stray_count = hand_over(migration_plan.goal, handover)
+    stray_count = run_handover(migration_plan.goal, handover)
     handover.finish(migration_plan.goal)
     # Otherwise keep the old server's Service, through which its stray jobs are reached.
-    if migration_plan.goal is Goal.ABORT or not stray_count:
+    if migration_plan.goal is MigrationGoal.ABORT or not stray_count:
         environment.end(migration_plan.goal)
     unpersisted_servers = tuple(map(str, handover.forgetful))
-    return Moved(
+    return MigrationResult(
         migration_plan,
         done=True,
         paused=handover.paused,
@@ -217,53 +235,58 @@ def _carry_out(
     )
 
 
-def hand_over(goal: Goal, live: Handover) -> int:
+def run_handover(goal: MigrationGoal, live: Handover) -> int:
     """Run all steps; return the number of stray jobs that exist only on the former master."""
     stray_count = 0
     with ExitStack() as stack:
         try:
             while step := plan.next_step(goal, pair := live.inspect()):
                 stray_count = pair.stray_job_count
-                if step.act is Act.CLOSE and pair.get_server(step.on.other).role is Role.FOLLOWER:
+                if (
+                    step.act is StepKind.CLOSE
+                    and pair.get_server(step.on.other).role is MigrationRole.FOLLOWER
+                ):
                     # No server accepts writes until the promotion, so Ctrl-C must wait for it.
-                    stack.enter_context(signals.deferred())
+                    stack.enter_context(signals.defer_signals())
                 live.do(step)
         finally:
             live.clean_up()
     return stray_count
 
 
-def _in_cluster(
+def _connect_in_cluster(
     source: TargetRequest | str, target: ClusterRequest, spec: Spec | None, *, forwards: bool
-) -> AbstractContextManager[Place]:
+) -> AbstractContextManager[MigrationEnvironment]:
     """Connect to both servers in a cluster."""
     from sturdis.data.migrate import cluster  # slow import
 
-    address = _located(source).address
-    return cluster.reached(address, target, spec or load_spec(), forwards=forwards)
+    address = _resolve_target(source).address
+    return cluster.connect_in_cluster(address, target, spec or load_spec(), forwards=forwards)
 
 
 @contextmanager
-def _both(source: TargetRequest | str, target: TargetRequest | str) -> Iterator[Place]:
+def _connect_servers(
+    source: TargetRequest | str, target: TargetRequest | str
+) -> Iterator[MigrationEnvironment]:
     """Connect to both servers.
 
     Raises:
         MigrateError: `migrate.not_suited`: they are the same.
     """
-    old_target, new_target = _located(source), _located(target)
-    server = enter(new_target)
-    with MovingServer(server.address) as new, _old(old_target, new) as old:
-        environment = Place(old, new)
+    old_target, new_target = _resolve_target(source), _resolve_target(target)
+    server = connect_resolved(new_target)
+    with MigrationServer(server.address) as new, _connect_old_server(old_target, new) as old:
+        environment = MigrationEnvironment(old, new)
         environment.origins = old_target.origin, new_target.origin
         if server.sentinels is not None:
-            new.sentinels = _sentinels(new_target, server.sentinels)
+            new.sentinels = _build_sentinel_group(new_target, server.sentinels)
             environment.to = ("--to", next(iter(new.sentinels.addresses)))
             if new_target.master_name:
                 environment.to += ("--master-name", new_target.master_name)
         yield environment
 
 
-def _sentinels(target: ResolvedTarget, group: Sentinels) -> SentinelGroup:
+def _build_sentinel_group(target: ResolvedTarget, group: Sentinels) -> SentinelGroup:
     """Return the new server's Sentinels, using the same credentials as the server."""
     login = replace(target.address, path="", db=0, password_offered=True)
     addresses = (
@@ -273,7 +296,7 @@ def _sentinels(target: ResolvedTarget, group: Sentinels) -> SentinelGroup:
 
 
 @contextmanager
-def _alone(environment: Place) -> Iterator[None]:
+def _exclusive_migration(environment: MigrationEnvironment) -> Iterator[None]:
     """Reject concurrent migrations, and translate errors from denied commands.
 
     Raises:
@@ -294,11 +317,11 @@ def _alone(environment: Place) -> Iterator[None]:
         ) from error
 
 
-def _old(target: ResolvedTarget, new: MovingServer) -> MovingServer:
+def _connect_old_server(target: ResolvedTarget, new: MigrationServer) -> MigrationServer:
     """Connect to the old server, using its temporary port if its address is forwarded."""
     observation = new.inspect()
     try:
-        old = MovingServer(enter(target).address)
+        old = MigrationServer(connect_resolved(target).address)
     except TargetError:
         if observation.note is None or not observation.note.spare_port:
             raise
@@ -313,25 +336,25 @@ def _old(target: ResolvedTarget, new: MovingServer) -> MovingServer:
                 why="both report the same run_id",
                 do="pass a different, empty server to --to",
             )
-    return MovingServer(target.address, observation.note.spare_port)
+    return MigrationServer(target.address, observation.note.spare_port)
 
 
-def _located(request: TargetRequest | str) -> ResolvedTarget:
+def _resolve_target(request: TargetRequest | str) -> ResolvedTarget:
     resolved = request if isinstance(request, TargetRequest) else TargetRequest(request)
     if resolved.address is not None and addresses.parse(resolved.address).tls is None:
         # The TLS files given are meant for the other server.
-        resolved = replace(resolved, tls=NO_FILES)
+        resolved = replace(resolved, tls=DEFAULT_TLS)
     return locate(resolved)
 
 
-def _planned(
-    goal: Goal,
-    environment: Place,
+def _build_plan(
+    goal: MigrationGoal,
+    environment: MigrationEnvironment,
     handover: Handover,
     on_progress: Callable[[str], None],
     *,
     copies: bool = False,
-) -> MovePlan:
+) -> MigrationPlan:
     """Inspect both servers, run the preflight checks, and return the migration plan.
 
     Raises:
@@ -345,21 +368,25 @@ def _planned(
     if marker is not None and not (
         new.sentinels and pair.is_same_migration and marker.target != str(old)
     ):
-        _refuse_another_move(marker, str(old), str(new))
-    facts = _survey(old, new, asked_to_copy=copies)
-    is_new = goal is Goal.MOVE and marker is None and pair.target.role is Role.PRIMARY
-    warnings = rollback_preflight.check(old, new, pair) if goal is Goal.ABORT else ()
+        _reject_other_migration(marker, str(old), str(new))
+    facts = _collect_preflight_facts(old, new, asked_to_copy=copies)
+    is_new = (
+        goal is MigrationGoal.MOVE and marker is None and pair.target.role is MigrationRole.PRIMARY
+    )
+    warnings = (
+        rollback_preflight.check_rollback(old, new, pair) if goal is MigrationGoal.ABORT else ()
+    )
     if is_new:
         facts = structs.replace(facts, inventory=old.take_inventory())
-        preflight.refuse_unsuited(facts)
-        warnings = tuple(preflight.warnings(facts))
-    is_done = plan.is_reached(goal, pair) and _is_group_settled(goal, new, facts)
+        preflight.validate_migration(facts)
+        warnings = tuple(preflight.iter_warnings(facts))
+    is_done = plan.is_goal_reached(goal, pair) and _is_sentinel_group_ready(goal, new, facts)
     if is_new:
         for server in (old, new):
             server.require_permissions(replicates=not copies)
         if facts.uses_copy or facts.source.release.product != facts.target.release.product:
-            functions.refuse_unloadable(old.link, new.link)
-    return MovePlan(
+            functions.require_loadable_libraries(old.link, new.link)
+    return MigrationPlan(
         goal=goal,
         source=str(old),
         target=str(new),
@@ -379,16 +406,25 @@ def _planned(
 
 
 def _take_inventory(
-    goal: Goal, environment: Place, pair: Pair, on_progress: Callable[[str], None]
+    goal: MigrationGoal,
+    environment: MigrationEnvironment,
+    pair: MigrationState,
+    on_progress: Callable[[str], None],
 ) -> None:
     """Scan the sending server's keys, to choose between replication and copying."""
-    if goal is Goal.MOVE and pair.writer is Side.SOURCE and pair.target.role is Role.PRIMARY:
+    if (
+        goal is MigrationGoal.MOVE
+        and pair.writer is Side.SOURCE
+        and pair.target.role is MigrationRole.PRIMARY
+    ):
         environment.old.take_inventory(on_progress)
-    if goal is Goal.ABORT and pair.writer is Side.TARGET:
+    if goal is MigrationGoal.ABORT and pair.writer is Side.TARGET:
         environment.new.take_inventory(on_progress)
 
 
-def _is_group_settled(goal: Goal, new: MovingServer, facts: Survey) -> bool:
+def _is_sentinel_group_ready(
+    goal: MigrationGoal, new: MigrationServer, facts: PreflightFacts
+) -> bool:
     """Return whether Sentinel failover is enabled again and the new server's replicas follow it.
 
     True without sentinels. After an abort the replicas are not checked.
@@ -396,10 +432,10 @@ def _is_group_settled(goal: Goal, new: MovingServer, facts: Survey) -> bool:
     if new.sentinels is None:
         return True
     has_synced_replicas = facts.target.count_replicas_at(1) >= facts.replicas[0]
-    return (has_synced_replicas or goal is Goal.ABORT) and not new.sentinels.is_suspended()
+    return (has_synced_replicas or goal is MigrationGoal.ABORT) and not new.sentinels.is_suspended()
 
 
-def _refuse_another_move(marker: Note, old: str, new: str) -> None:
+def _reject_other_migration(marker: MigrationMarker, old: str, new: str) -> None:
     """Refuse if the source's migration marker shows that it is part of another migration.
 
     The source may be moving to a different target, or be the target of an unconfirmed migration.
@@ -426,20 +462,24 @@ def _refuse_another_move(marker: Note, old: str, new: str) -> None:
         )
 
 
-def _survey(old: MovingServer, new: MovingServer, *, asked_to_copy: bool) -> Survey:
+def _collect_preflight_facts(
+    old: MigrationServer, new: MigrationServer, *, asked_to_copy: bool
+) -> PreflightFacts:
     source, target, target_users = old.inspect(), new.inspect(), new.list_users()
     client_lists = {"source": old.list_clients(), "target": new.list_clients()}
-    return Survey(
+    return PreflightFacts(
         source=source,
         target=target,
         queues=contents.find_queues(old.link),
-        clients=preflight.clients(client_lists["source"], CLIENT_NAME),
+        clients=preflight.parse_clients(client_lists["source"], CLIENT_NAME),
         databases=inventory.count_databases(new.link, source.highest_database + 1),
         asked_to_copy=asked_to_copy,
-        watched=tuple(name for name, text in client_lists.items() if preflight.is_watched(text)),
+        watched=tuple(
+            name for name, text in client_lists.items() if preflight.has_sentinel_client(text)
+        ),
         saving=(old.get_settings("save", "appendfsync"), new.get_settings("save", "appendfsync")),
         unknown_users=tuple(sorted(old.list_users() - target_users)) if target_users else (),
-        libraries=functions.libraries(old.link),
+        libraries=functions.read_libraries(old.link),
         replicas=new.sentinels.count_replicas() if new.sentinels else (0, 0),
-        provider=providers.of(new.link.address, target.info),
+        provider=providers.detect_provider(new.link.address, target.info),
     )

@@ -8,21 +8,21 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from sturdis.access.redis import client, sentinels
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import MigrateError, SturdisError
 from sturdis.model import replies
 from sturdis.model.address import Address
 from sturdis.model.replies import ErrorReply, Reply
 
-DOWN_AFTER = "down-after-milliseconds"
+DOWN_AFTER_SETTING = "down-after-milliseconds"
 
-SUSPENDED_MS = 1_000_000_000
-"""Added to `DOWN_AFTER` to suspend failovers for 11 days.
+SUSPEND_OFFSET_MS = 1_000_000_000
+"""Added to `DOWN_AFTER_SETTING` to suspend failovers for 11 days.
 
 Subtracting it restores the setting, so no state is lost if a run is killed.
 """
 
-HARMLESS_MS = 5_000
+MAX_REPLICA_ROLE_MS = 5_000
 """Failover can safely resume if Sentinel has seen the master as a replica for at most this long.
 
 A sentinel polls the role every 10 s, and marks a master as down after 20 s as a replica. Within
@@ -46,16 +46,16 @@ class SentinelGroup:
     def suspend(self) -> None:
         """Keep the sentinels from promoting a replica."""
         for name in self.addresses:
-            if (down_after := self._get_down_after(name)) < SUSPENDED_MS:
-                self._set_down_after(name, down_after + SUSPENDED_MS)
+            if (down_after := self._get_down_after(name)) < SUSPEND_OFFSET_MS:
+                self._set_down_after(name, down_after + SUSPEND_OFFSET_MS)
 
     def resume(self) -> None:
         """Re-enable failover on every sentinel, even if some of them cannot be configured."""
         failures = []
         for name in self.addresses:
             try:
-                if (down_after := self._get_down_after(name)) > SUSPENDED_MS:
-                    self._set_down_after(name, down_after - SUSPENDED_MS)
+                if (down_after := self._get_down_after(name)) > SUSPEND_OFFSET_MS:
+                    self._set_down_after(name, down_after - SUSPEND_OFFSET_MS)
             except MigrateError as error:
                 failures.append(error)
         if failures:
@@ -68,15 +68,18 @@ class SentinelGroup:
 
     def is_suspended(self) -> bool:
         """Return whether failover is suspended on any reachable sentinel."""
-        masters = (sentinels.fields(reply) for reply in self._query_all("MASTER"))
-        return any(replies.number(master, DOWN_AFTER) > SUSPENDED_MS for master in masters)
+        masters = (sentinels.parse_fields(reply) for reply in self._query_all("MASTER"))
+        return any(
+            replies.get_int_field(master, DOWN_AFTER_SETTING) > SUSPEND_OFFSET_MS
+            for master in masters
+        )
 
     def would_fail_over(self) -> bool:
         """Return whether a Sentinel has seen the master as a replica long enough to fail over."""
-        masters = (sentinels.fields(reply) for reply in self._query_all("MASTER"))
+        masters = (sentinels.parse_fields(reply) for reply in self._query_all("MASTER"))
         return any(
             master.get("role-reported") == "slave"
-            and replies.number(master, "role-reported-time") > HARMLESS_MS
+            and replies.get_int_field(master, "role-reported-time") > MAX_REPLICA_ROLE_MS
             for master in masters
         )
 
@@ -85,7 +88,9 @@ class SentinelGroup:
         counts = [(0, 0)]
         for reply in self._query_all("REPLICAS"):
             replicas = (
-                [sentinels.fields(entry) for entry in reply] if isinstance(reply, tuple) else []
+                [sentinels.parse_fields(entry) for entry in reply]
+                if isinstance(reply, tuple)
+                else []
             )
             counts.append(
                 (sum("s_down" not in replica["flags"] for replica in replicas), len(replicas))
@@ -100,23 +105,25 @@ class SentinelGroup:
         return responses
 
     def _get_down_after(self, name: str) -> int:
-        return replies.number(sentinels.fields(self._call(name, "MASTER")), DOWN_AFTER)
+        return replies.get_int_field(
+            sentinels.parse_fields(self._call(name, "MASTER")), DOWN_AFTER_SETTING
+        )
 
     def _set_down_after(self, name: str, milliseconds: int) -> None:
-        self._call(name, "SET", DOWN_AFTER, milliseconds)
+        self._call(name, "SET", DOWN_AFTER_SETTING, milliseconds)
 
     def _call(self, name: str, subcommand: str, *args: str | int) -> Reply:
         try:
-            with Link(client.admitted(self.addresses[name])) as conn:
+            with RedisConnection(client.resolve_credentials(self.addresses[name])) as conn:
                 reply = conn.call("SENTINEL", subcommand, self.master_name, *args)
         except SturdisError as error:
-            raise _uncontrolled(name, error.why) from error
+            raise _sentinel_config_error(name, error.why) from error
         if isinstance(reply, ErrorReply):
-            raise _uncontrolled(name, reply.text)
+            raise _sentinel_config_error(name, reply.text)
         return reply
 
 
-def _uncontrolled(name: str, why: str) -> MigrateError:
+def _sentinel_config_error(name: str, why: str) -> MigrateError:
     return MigrateError(
         "migrate.not_suited",
         f"cannot configure the Sentinel {name} for the migration",

@@ -12,55 +12,55 @@ import msgspec
 from msgspec import Struct
 
 from sturdis.access.redis import fallbacks
-from sturdis.access.redis.client import Link, info
+from sturdis.access.redis.client import RedisConnection, info
 from sturdis.access.redis.dragonfly import emulates_cluster
 from sturdis.data.migrate import inventory, preflight, server_state, trial_job
 from sturdis.data.migrate.compatibility import Inventory
-from sturdis.data.migrate.plan import Note
-from sturdis.data.migrate.server_state import NOWHERE, Observed
+from sturdis.data.migrate.plan import MigrationMarker
+from sturdis.data.migrate.server_state import UNREACHABLE_MASTER, ServerState
 from sturdis.data.shared import functions
 from sturdis.errors import MigrateError, TargetError
 from sturdis.model import formats, servers
 from sturdis.model.address import Address
-from sturdis.model.facts import Unseen
-from sturdis.model.replies import ErrorReply, Reply, number, text, texts
+from sturdis.model.facts import Unavailable
+from sturdis.model.replies import ErrorReply, Reply, as_text, decode_strings, get_int_field
 
 if TYPE_CHECKING:
     from sturdis.data.migrate.sentinels import SentinelGroup
 
-NOTE_KEY = "sturdis:migrate"
+MARKER_KEY = "sturdis:migrate"
 """Key of the migration marker, in database 0."""
 
 CLIENT_NAME = "sturdis-migrate"
 """Connection name, used to detect concurrent migrations."""
 
-REST_SECONDS = 5.0
+LINGER_SECONDS = 5.0
 """Seconds for which a finished run's connection may linger behind a port forward."""
 
 POLL_SECONDS = 0.2
 
-REJOIN_SECONDS = 60.0
+REJOIN_TIMEOUT_SECONDS = 60.0
 """Maximum time to wait for replicas to reconnect after a promotion."""
 
 REJOIN_POLL_SECONDS = 0.01
 
-BACKLOG = 64 << 20
+MAX_BACKLOG_BYTES = 64 << 20
 """Maximum replication backlog that the target keeps for a rollback (about 40,000 jobs)."""
 
-SETTINGS = {"repl-backlog-size": str(BACKLOG), "repl-backlog-ttl": "0"}
+MIGRATION_SETTINGS = {"repl-backlog-size": str(MAX_BACKLOG_BYTES), "repl-backlog-ttl": "0"}
 """Settings applied to the target for the duration of a migration."""
 
-KEEPS_OLD = {"repl-diskless-load": "swapdb"}
+SWAPDB_SETTINGS = {"repl-diskless-load": "swapdb"}
 """Makes a replica keep its data until a full sync has loaded completely."""
 
-SERVES = "replica-serve-stale-data"
+SERVE_STALE_SETTING = "replica-serve-stale-data"
 """Lets a replica serve reads without a master, which the read-only former master needs."""
 
-RELAXED = "rdb-version-check"
+RDB_VERSION_CHECK_SETTING = "rdb-version-check"
 """A setting of Valkey 9 that lets it load the format of Redis 7.4 and 8.0."""
 
 
-class Route(Struct, frozen=True):
+class PodRoute(Struct, frozen=True):
     """Connection details for a server in Kubernetes."""
 
     socket: str
@@ -71,7 +71,7 @@ class Route(Struct, frozen=True):
     """The host name to verify in the server's certificate, if it uses TLS."""
 
 
-class MovingServer(AbstractContextManager["MovingServer"]):
+class MigrationServer(AbstractContextManager["MigrationServer"]):
     """A connection to the source or target server of a migration.
 
     Args:
@@ -84,12 +84,12 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         AccessError: Authentication failed.
     """
 
-    def __init__(self, address: Address, port: int = 0, route: Route | None = None) -> None:
+    def __init__(self, address: Address, port: int = 0, route: PodRoute | None = None) -> None:
         self.usual = address.with_db(0)
         self.port = port or address.port
         self._route = route
-        self._linger_seconds = 0.0 if route is None else REST_SECONDS
-        self.link = Link(self.address)
+        self._linger_seconds = 0.0 if route is None else LINGER_SECONDS
+        self.link = RedisConnection(self.address)
         self._original_auth_settings: Mapping[str, str] = {}
         self._modules: Mapping[str, int] | None = None
         self._inventory: Inventory | None = None
@@ -110,29 +110,29 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             return replace(self.usual, host=self._route.name, path=self._route.socket)
         return replace(self.usual, port=self.port)
 
-    def inspect(self) -> Observed:
+    def inspect(self) -> ServerState:
         """Return a snapshot of the server's INFO, marker and modules.
 
         Raises:
             FormatError: `format.newer` if a newer version of Sturdis started the migration.
         """
         fields = info(self.link)
-        if isinstance(fields, Unseen):
+        if isinstance(fields, Unavailable):
             raise self._not_allowed_error("INFO", fields.reason)
-        marker = self.link.call("GET", NOTE_KEY)
+        marker = self.link.call("GET", MARKER_KEY)
         if isinstance(marker, bytes):
-            formats.require_readable(f"the migration marker {NOTE_KEY} on {self}", marker)
+            formats.require_readable(f"the migration marker {MARKER_KEY} on {self}", marker)
         usual_endpoint = self._get_endpoint(fields)
         endpoint = (
             usual_endpoint if self.port == self.usual.port else (usual_endpoint[0], self.port)
         )
         if self._modules is None and fields.get("loading") != "1":
-            self._modules = inventory.modules(self.link)
-        observation = Observed(
+            self._modules = inventory.read_module_versions(self.link)
+        observation = ServerState(
             endpoint,
             usual_endpoint,
             fields,
-            _read(marker),
+            _parse_marker(marker),
             is_pod=self._route is not None,
             modules=self._modules or {},
             has_search_data=self._has_search_data(),
@@ -140,21 +140,23 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             is_watched=self.sentinels is not None,
             emulates_cluster=fields.get("cluster_enabled") == "1" and emulates_cluster(self.link),
         )
-        if observation.note is None and 0 < observation.key_counts.get(0, 0) <= len(trial_job.KEYS):
+        if observation.note is None and 0 < observation.key_counts.get(0, 0) <= len(
+            trial_job.TEST_JOB_KEYS
+        ):
             observation = msgspec.structs.replace(
-                observation, trial_keys=trial_job.count_left(self.link)
+                observation, trial_keys=trial_job.count_leftover_keys(self.link)
             )
         if not observation.is_empty:
             return observation
-        libraries = functions.libraries(self.link)  # a full sync would delete them
+        libraries = functions.read_libraries(self.link)  # a full sync would delete them
         return msgspec.structs.replace(
-            observation, has_functions=not isinstance(libraries, Unseen) and bool(libraries)
+            observation, has_functions=not isinstance(libraries, Unavailable) and bool(libraries)
         )
 
     def take_inventory(self, tell: Callable[[str], None] = lambda _text: None) -> Inventory:
         """Scan the keys for incompatible data. The result is cached, and `inspect` uses it."""
         if self._inventory is None:
-            self._inventory = inventory.take(self.link, self.inspect(), tell)
+            self._inventory = inventory.scan_key_types(self.link, self.inspect(), tell)
         return self._inventory
 
     def _has_search_data(self) -> bool:
@@ -175,17 +177,17 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         """Return CLIENT LIST. If it is refused, return a placeholder line per client in INFO."""
         reply = self.link.call("CLIENT", "LIST")
         if not isinstance(reply, ErrorReply):
-            return text(reply)
+            return as_text(reply)
         if (
             not reply.is_command_unavailable
-            or (other_count := fallbacks.other_connections(self.link)) is None
+            or (other_count := fallbacks.count_other_connections(self.link)) is None
         ):
             raise self._not_allowed_error("CLIENT LIST", reply.text)
-        return f"addr={preflight.UNLISTED} cmd=unknown\n" * other_count
+        return f"addr={preflight.UNKNOWN_ADDRESS} cmd=unknown\n" * other_count
 
     def list_users(self) -> frozenset[str]:
         """Return the names of all ACL users, or an empty set if access is denied."""
-        return frozenset(texts(self.link.call("ACL", "USERS")))
+        return frozenset(decode_strings(self.link.call("ACL", "USERS")))
 
     def reject_concurrent_run(self) -> None:
         """Raise an error if another migration is connected to this server.
@@ -195,7 +197,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         Raises:
             MigrateError: `migrate.running`.
         """
-        if fallbacks.lacks_command(self.link.call("CLIENT", "SETNAME", CLIENT_NAME)):
+        if fallbacks.is_command_unavailable(self.link.call("CLIENT", "SETNAME", CLIENT_NAME)):
             return  # a concurrent run is then waited for like any other client
         deadline, pause = time.monotonic() + self._linger_seconds, threading.Event()
         while len(runs := self._list_migration_clients()) > 1:
@@ -224,14 +226,14 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             MigrateError: `migrate.not_suited`.
         """
         self.execute(
-            "EVAL" if self.inspect().release.is_too_old else "EVAL_RO", "return 1", 1, NOTE_KEY
+            "EVAL" if self.inspect().release.is_too_old else "EVAL_RO", "return 1", 1, MARKER_KEY
         )
-        if self.get_settings(SERVES).get(SERVES) == "no":
+        if self.get_settings(SERVE_STALE_SETTING).get(SERVE_STALE_SETTING) == "no":
             raise MigrateError(
                 "migrate.not_suited",
                 f"{self} would reject reads once it is made read-only",
-                why=f"{SERVES} is set to no",
-                do=f"run `CONFIG SET {SERVES} yes` on that server, and keep the setting until "
+                why=f"{SERVE_STALE_SETTING} is set to no",
+                do=f"run `CONFIG SET {SERVE_STALE_SETTING} yes` on that server, and keep the setting until "
                 "you confirm the migration",
             )
         if not replicates:
@@ -240,7 +242,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             self.sentinels.require_configurable()
         self.execute("REPLICAOF", "NO", "ONE")
         self.execute("CLIENT", "PAUSE", 0, "WRITE")
-        for name, value in self.get_settings(*SETTINGS).items():
+        for name, value in self.get_settings(*MIGRATION_SETTINGS).items():
             self.execute("CONFIG", "SET", name, value)
 
     def get_replication_auth(self) -> dict[str, str]:
@@ -251,7 +253,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             "tls-replication": "no" if self.usual.tls is None else "yes",
         }
 
-    def restore_replication_auth(self, other: "MovingServer") -> None:
+    def restore_replication_auth(self, other: "MigrationServer") -> None:
         """Reset the credentials for replicating from `other`, even if an earlier run set them."""
         if self._original_auth_settings:
             self.configure(self._original_auth_settings)
@@ -265,7 +267,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
                 {name: local_auth[name] if self.sentinels else "" for name in auth_settings}
             )
 
-    def replicate_from(self, other: "MovingServer") -> None:
+    def replicate_from(self, other: "MigrationServer") -> None:
         """Start replicating from the other server, unless that would lose data.
 
         Stale data is kept until the new data has loaded completely.
@@ -279,11 +281,11 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             self.inspect(),
         )
         if server_state.can_replace(observation, leader):
-            auth_settings |= KEEPS_OLD
+            auth_settings |= SWAPDB_SETTINGS
         self._original_auth_settings = self.get_settings(*auth_settings)
         self.configure(auth_settings)
-        if not servers.can_follow(observation.release, leader.release):
-            self.configure({RELAXED: "relaxed"})
+        if not servers.can_replicate(observation.release, leader.release):
+            self.configure({RDB_VERSION_CHECK_SETTING: "relaxed"})
         observation = self.inspect()
         can_follow = server_state.can_resume(observation, leader) or server_state.can_replace(
             observation, leader
@@ -303,12 +305,14 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         observation = self.inspect()
         marker = observation.note
         stays_master = observation.is_watched or servers.is_dragonfly(observation.info)
-        if stays_master or (marker is not None and preflight.is_watched(self.list_clients())):
+        if stays_master or (
+            marker is not None and preflight.has_sentinel_client(self.list_clients())
+        ):
             self._stop_replicating(observation)
             if (marker := self.inspect().note) is not None:
                 self.write_marker(msgspec.structs.replace(marker, is_left=True))
             return
-        reply = self.link.call("REPLICAOF", *NOWHERE)
+        reply = self.link.call("REPLICAOF", *UNREACHABLE_MASTER)
         if isinstance(reply, ErrorReply):
             if marker is None or not reply.is_command_unavailable:
                 raise self._not_allowed_error("REPLICAOF", reply.text)
@@ -325,19 +329,21 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         if observation.note is not None and observation.note.is_left:
             self.write_marker(msgspec.structs.replace(observation.note, is_left=False))
 
-    def _stop_replicating(self, observation: Observed) -> None:
+    def _stop_replicating(self, observation: ServerState) -> None:
         """Become a master, and wait for the replicas that `min-replicas-to-write` requires."""
         if observation.is_master:
             return
         self.execute("REPLICAOF", "NO", "ONE")
-        min_replicas = number(self.get_settings("min-replicas-to-write"), "min-replicas-to-write")
-        deadline, pause = time.monotonic() + REJOIN_SECONDS, threading.Event()
+        min_replicas = get_int_field(
+            self.get_settings("min-replicas-to-write"), "min-replicas-to-write"
+        )
+        deadline, pause = time.monotonic() + REJOIN_TIMEOUT_SECONDS, threading.Event()
         while min_replicas and observation.is_watched and time.monotonic() < deadline:
-            if number(self.inspect().info, "min_slaves_good_slaves") >= min_replicas:
+            if get_int_field(self.inspect().info, "min_slaves_good_slaves") >= min_replicas:
                 return
             pause.wait(REJOIN_POLL_SECONDS)
 
-    def discard_old_copy(self, other: "MovingServer") -> None:
+    def discard_old_copy(self, other: "MigrationServer") -> None:
         """Delete all data, provided that it is only a stale copy of the other server's.
 
         Raises:
@@ -390,15 +396,15 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         if (
             isinstance(reply, ErrorReply) and not reply.is_command_unavailable
         ):  # Dragonfly lacks TYPE
-            clients = preflight.clients(self.list_clients(), CLIENT_NAME)
+            clients = preflight.parse_clients(self.list_clients(), CLIENT_NAME)
             self.link.call_all([("CLIENT", "KILL", "ADDR", client.address) for client in clients])
 
-    def write_marker(self, note: Note | None) -> None:
+    def write_marker(self, note: MigrationMarker | None) -> None:
         """Write the migration marker, or delete it if `note` is None."""
         if note is None:
-            self.execute("DEL", NOTE_KEY)
+            self.execute("DEL", MARKER_KEY)
         else:
-            self.execute("SET", NOTE_KEY, msgspec.json.encode(note).decode())
+            self.execute("SET", MARKER_KEY, msgspec.json.encode(note).decode())
 
     def get_settings(self, *names: str) -> dict[str, str]:
         """Return the values of the named settings, omitting those that the server lacks."""
@@ -406,7 +412,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         for name in names:
             reply = self.link.call("CONFIG", "GET", name)
             if isinstance(reply, tuple) and len(reply) > 1:
-                values[name] = text(reply[1])
+                values[name] = as_text(reply[1])
         return values
 
     def configure(self, settings: Mapping[str, str]) -> None:
@@ -453,8 +459,10 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         )
 
 
-def _read(reply: Reply) -> Note | None:
+def _parse_marker(reply: Reply) -> MigrationMarker | None:
     try:
-        return msgspec.json.decode(reply, type=Note) if isinstance(reply, bytes) else None
+        return (
+            msgspec.json.decode(reply, type=MigrationMarker) if isinstance(reply, bytes) else None
+        )
     except msgspec.MsgspecError:
         return None

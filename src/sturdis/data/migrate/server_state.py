@@ -5,11 +5,11 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from sturdis.data.migrate.plan import Note, Role, Standing
+from sturdis.data.migrate.plan import MigrationMarker, MigrationRole, MigrationServerStatus
 from sturdis.model import replies, servers
-from sturdis.model.servers import FIELDS_EXPIRE, Release
+from sturdis.model.servers import MIN_FIELD_EXPIRY_VERSIONS, ServerVersion
 
-NOWHERE = ("127.0.0.1", 0)
+UNREACHABLE_MASTER = ("127.0.0.1", 0)
 """A dummy REPLICAOF address that makes a server read-only without deleting its data.
 
 Nothing can listen on port 0, so no sync ever happens; docs/decisions/migrate.md#closed-servers.
@@ -20,17 +20,17 @@ BUILT_IN_MODULES = frozenset({"lua", "vectorset"})
 """Built-in features that are listed as modules, and store nothing outside of keys."""
 
 BUNDLED_MODULES = frozenset({"ReJSON", "bf", "search", "timeseries"})
-BUNDLED_SINCE = 80_000
+MIN_BUNDLED_MODULE_VERSION = 80_000
 """The first module version bundled with Redis 8. Unused bundled modules write no RDB data."""
 
-MOST_OF_BACKLOG = 0.75
+MAX_BACKLOG_FRACTION = 0.75
 """Share of the backlog within which a partial resync is expected to work.
 
 The rest is headroom for writes that arrive before the replica has connected.
 """
 
 
-class Observed(Struct, frozen=True):
+class ServerState(Struct, frozen=True):
     """A snapshot of a server's state."""
 
     place: tuple[str, int]
@@ -39,7 +39,7 @@ class Observed(Struct, frozen=True):
     """The server's original host and port, before `--forward` took over the port."""
     info: Mapping[str, str]
     """The fields of INFO."""
-    note: Note | None = None
+    note: MigrationMarker | None = None
     has_functions: bool = False
     added: int = 0
     """How many jobs were ever added to its queues, if that was counted."""
@@ -76,24 +76,24 @@ class Observed(Struct, frozen=True):
     @property
     def product(self) -> str:
         """The product and version for display. For Dragonfly, `release` is the emulated Redis."""
-        return servers.other_product(self.info) or str(self.release)
+        return servers.detect_other_product(self.info) or str(self.release)
 
     @property
     def supports_field_expiry(self) -> bool:
         """Whether the server supports a TTL on single hash fields."""
-        return self.release.version[:2] >= FIELDS_EXPIRE[self.release.product]
+        return self.release.version[:2] >= MIN_FIELD_EXPIRY_VERSIONS[self.release.product]
 
     @property
     def failed_writes(self) -> int:
         """Number of replicated commands that failed here. A replica skips them and continues."""
-        return replies.number(self.info, "unexpected_error_replies")
+        return replies.get_int_field(self.info, "unexpected_error_replies")
 
     @property
     def key_counts(self) -> Mapping[int, int]:
         """The number of keys in each non-empty database."""
         # Redis 8 also has fields such as db0_distrib_strings_sizes; Dragonfly lists an empty db0
         counts = {
-            int(name[2:]): replies.number(replies.parts(text), "keys")
+            int(name[2:]): replies.get_int_field(replies.parse_subfields(text), "keys")
             for name, text in self.info.items()
             if re.fullmatch(r"db\d+", name)
         }
@@ -105,12 +105,12 @@ class Observed(Struct, frozen=True):
         return max(self.key_counts, default=0)
 
     @property
-    def release(self) -> Release:
+    def release(self) -> ServerVersion:
         """The server's product and version."""
-        product, version = servers.told(self.info)
+        product, version = servers.get_reported_version(self.info)
         numbers = [int(part) for part in version.split(".") if part.isdigit()]
         major, minor, patch = (*numbers, 0, 0, 0)[:3]
-        return Release(product, (major, minor, patch))
+        return ServerVersion(product, (major, minor, patch))
 
     @property
     def is_empty(self) -> bool:
@@ -121,7 +121,7 @@ class Observed(Struct, frozen=True):
     @property
     def replication_offset(self) -> int:
         """The server's replication offset, in bytes."""
-        return replies.number(self.info, "master_repl_offset")
+        return replies.get_int_field(self.info, "master_repl_offset")
 
     @property
     def replication_position(self) -> str:
@@ -131,19 +131,21 @@ class Observed(Struct, frozen=True):
     @property
     def replicas(self) -> tuple[Mapping[str, str], ...]:
         """The fields of each `slaveN` line of INFO."""
-        count = replies.number(self.info, "connected_slaves")
-        return tuple(replies.parts(self.info.get(f"slave{index}", "")) for index in range(count))
+        count = replies.get_int_field(self.info, "connected_slaves")
+        return tuple(
+            replies.parse_subfields(self.info.get(f"slave{index}", "")) for index in range(count)
+        )
 
     def count_replicas_at(self, offset: int) -> int:
         """Count replicas that have acknowledged `offset`, excluding backup processes (port 0)."""
         return sum(
             replica.get("state") == "online"
             and replica.get("port") != "0"
-            and replies.number(replica, "offset") >= offset
+            and replies.get_int_field(replica, "offset") >= offset
             for replica in self.replicas
         )
 
-    def find_replica(self, follower: "Observed") -> Mapping[str, str] | None:
+    def find_replica(self, follower: "ServerState") -> Mapping[str, str] | None:
         """Return the INFO fields of a replica, matched by port; None if it is not connected.
 
         In Kubernetes all replicas may have the same port and appear with their node's address. If
@@ -155,7 +157,9 @@ class Observed(Struct, frozen=True):
         return min(matches, key=lambda replica: replica.get("state") == "online", default=None)
 
 
-def standing(server: Observed, other: Observed, *, may_follow: bool = True) -> Standing:
+def evaluate_status(
+    server: ServerState, other: ServerState, *, may_follow: bool = True
+) -> MigrationServerStatus:
     """Determine a server's role and capabilities relative to the other server.
 
     Args:
@@ -163,36 +167,36 @@ def standing(server: Observed, other: Observed, *, may_follow: bool = True) -> S
         other: The other server in the migration.
         may_follow: Whether to allow replication if the versions are compatible.
     """
-    role = role_of(server, other)
-    return Standing(
+    role = determine_role(server, other)
+    return MigrationServerStatus(
         role,
         server.note,
         is_empty=server.is_empty,
         can_load=may_follow and can_load(server, other),
-        is_synced=role is Role.FOLLOWER and _is_synced(server, other),
+        is_synced=role is MigrationRole.FOLLOWER and _is_synced(server, other),
         can_resume=may_follow and can_resume(server, other),
-        can_replace=role is Role.CLOSED and can_replace(server, other),
+        can_replace=role is MigrationRole.CLOSED and can_replace(server, other),
         may_overwrite=not may_follow,
-        is_open=role is Role.CLOSED and server.is_master,
+        is_open=role is MigrationRole.CLOSED and server.is_master,
         added=server.added,
     )
 
 
-def can_load(server: Observed, other: Observed) -> bool:
+def can_load(server: ServerState, other: ServerState) -> bool:
     """Return whether `server` can load the RDB that `other` sends in a full sync.
 
     Each product has a format of its own for hashes whose fields expire.
     """
-    if servers.is_dragonfly(other.info) or other.is_watched or lacking_modules(server, other):
+    if servers.is_dragonfly(other.info) or other.is_watched or find_missing_modules(server, other):
         return False
     is_compatible = server.release.product == other.release.product and server.supports_field_expiry
-    has_format = other.has_expiry_encoding or replies.fields_expire(other.info)
+    has_format = other.has_expiry_encoding or replies.has_expiring_hash_fields(other.info)
     if has_format and (not is_compatible or servers.is_dragonfly(server.info)):
         return False
-    return servers.can_follow(server.release, other.release, relaxed=True)
+    return servers.can_replicate(server.release, other.release, relaxed=True)
 
 
-def lacking_modules(server: Observed, other: Observed) -> list[str]:
+def find_missing_modules(server: ServerState, other: ServerState) -> list[str]:
     """Return the modules that `server` is missing and may need to load an RDB from `other`.
 
     A replica exits when it finds data of a module that it does not have.
@@ -202,27 +206,35 @@ def lacking_modules(server: Observed, other: Observed) -> list[str]:
         name
         for name, version in other.modules.items()
         if name not in {*server.modules, *BUILT_IN_MODULES}
-        and not (name in unused and version >= BUNDLED_SINCE)
+        and not (name in unused and version >= MIN_BUNDLED_MODULE_VERSION)
     )
 
 
-def has_dropped_writes(server: Observed, other: Observed) -> bool:
+def has_dropped_writes(server: ServerState, other: ServerState) -> bool:
     """Return whether commands replicated from `other` have failed since the last clean sync."""
     baseline = None if other.note is None else other.note.failed_writes
     return baseline is not None and server.failed_writes > baseline
 
 
-def role_of(server: Observed, other: Observed) -> Role:
+def determine_role(server: ServerState, other: ServerState) -> MigrationRole:
     """Return a server's replication role relative to the other server."""
     if server.is_master:
-        return Role.CLOSED if server.note is not None and server.note.is_left else Role.PRIMARY
-    master = server.info.get("master_host", ""), replies.number(server.info, "master_port")
-    if master == NOWHERE:
-        return Role.CLOSED
-    return Role.FOLLOWER if master in {other.place, other.usual_place} else Role.FOREIGN
+        return (
+            MigrationRole.CLOSED
+            if server.note is not None and server.note.is_left
+            else MigrationRole.PRIMARY
+        )
+    master = server.info.get("master_host", ""), replies.get_int_field(server.info, "master_port")
+    if master == UNREACHABLE_MASTER:
+        return MigrationRole.CLOSED
+    return (
+        MigrationRole.FOLLOWER
+        if master in {other.place, other.usual_place}
+        else MigrationRole.FOREIGN
+    )
 
 
-def _is_synced(follower: Observed, leader: Observed) -> bool:
+def _is_synced(follower: ServerState, leader: ServerState) -> bool:
     """Return whether a follower has completed its full sync.
 
     Its own INFO is not enough: Dragonfly reports `up` before it has received a key. The marker must
@@ -239,19 +251,19 @@ def _is_synced(follower: Observed, leader: Observed) -> bool:
     )
 
 
-def received(follower: Observed, leader: Observed) -> int:
+def get_applied_offset(follower: ServerState, leader: ServerState) -> int:
     """Return the replication offset that a follower has applied.
 
     Redis and Valkey report it themselves, without delay. For Dragonfly it is read from the leader,
     which learns it once a second.
     """
     if "dragonfly_version" not in follower.info:
-        return replies.number(follower.info, "slave_repl_offset")
+        return replies.get_int_field(follower.info, "slave_repl_offset")
     replica = leader.find_replica(follower) or {}
-    return replies.number(replica, "offset")
+    return replies.get_int_field(replica, "offset")
 
 
-def can_resume(server: Observed, other: Observed) -> bool:
+def can_resume(server: ServerState, other: ServerState) -> bool:
     """Return whether `server` can follow `other` by a partial resync, which deletes nothing.
 
     That implies that all its data came from the other's history, with no writes of its own since.
@@ -263,10 +275,10 @@ def can_resume(server: Observed, other: Observed) -> bool:
         return False
     has_shared_history = replication_id == other.info.get("master_replid") or (
         replication_id == other.info.get("master_replid2")
-        and offset < replies.number(other.info, "second_repl_offset")
+        and offset < replies.get_int_field(other.info, "second_repl_offset")
     )
-    backlog_start = replies.number(other.info, "repl_backlog_first_byte_offset")
-    max_lag = replies.number(other.info, "repl_backlog_size") * MOST_OF_BACKLOG
+    backlog_start = replies.get_int_field(other.info, "repl_backlog_first_byte_offset")
+    max_lag = replies.get_int_field(other.info, "repl_backlog_size") * MAX_BACKLOG_FRACTION
     return (
         has_shared_history
         and backlog_start <= offset + 1
@@ -274,10 +286,12 @@ def can_resume(server: Observed, other: Observed) -> bool:
     )
 
 
-def can_replace(server: Observed, other: Observed) -> bool:
+def can_replace(server: ServerState, other: ServerState) -> bool:
     """Return whether a server holds only stale data and has enough memory for a resync."""
-    limit = replies.number(server.info, "maxmemory")
-    capacity = limit or replies.number(server.info, "total_system_memory")
-    required_bytes = sum(replies.number(side.info, "used_memory") for side in (server, other))
+    limit = replies.get_int_field(server.info, "maxmemory")
+    capacity = limit or replies.get_int_field(server.info, "total_system_memory")
+    required_bytes = sum(
+        replies.get_int_field(side.info, "used_memory") for side in (server, other)
+    )
     is_stale_copy = other.note is not None and other.note.closed_at == server.replication_position
     return is_stale_copy and required_bytes < capacity

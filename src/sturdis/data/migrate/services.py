@@ -14,32 +14,32 @@ from msgspec import Struct
 from sturdis.access.kubernetes import owners
 from sturdis.errors import ClusterError, UsageError
 from sturdis.model import formats
-from sturdis.model.manifests import LAST_APPLIED, SERVICE, Manifest, Ref, selects
+from sturdis.model.manifests import LAST_APPLIED, SERVICE, Manifest, Ref, selects_pod
 from sturdis.model.render import metadata
-from sturdis.text.units import listed
+from sturdis.text.units import format_list
 
-SUFFIX = "-before-move"
+TEMP_SERVICE_SUFFIX = "-before-move"
 """Name suffix of the temporary Service that points to the old server."""
 
-LONGEST = 63
+MAX_NAME_LENGTH = 63
 """Maximum length of a Service name."""
 
-FORMER = "sturdis/former-service"
+ROUTING_ANNOTATION = "sturdis/former-service"
 """Annotation that stores the original selector and ports of the clients' Service as JSON."""
 
 COMPONENT = "move"
 
-CLOSED = 1
+CLOSED_PORT = 1
 """A port on which nothing listens, so that connections are refused at once.
 
 A Service without endpoints refuses only some, because the kernel rate-limits its rejections.
 """
 
-POD_NAME = "statefulset.kubernetes.io/pod-name"
+POD_NAME_LABEL = "statefulset.kubernetes.io/pod-name"
 """The label that identifies an individual pod in a StatefulSet."""
 
 
-def ref_of_host(host: str, namespace: str) -> Ref:
+def parse_service_host(host: str, namespace: str) -> Ref:
     """Parse a hostname of the form NAME[.NAMESPACE[.svc[.DOMAIN]]] into a Service reference.
 
     Args:
@@ -60,13 +60,13 @@ def ref_of_host(host: str, namespace: str) -> Ref:
     return Ref(SERVICE, name, rest[0] if rest else namespace)
 
 
-def keeper_ref(service: Ref) -> Ref:
+def get_temp_service_ref(service: Ref) -> Ref:
     """Return a reference to the temporary Service that points to the old server."""
-    name = service.name[: LONGEST - len(SUFFIX)].rstrip("-")
-    return Ref(SERVICE, f"{name}{SUFFIX}", service.namespace)
+    name = service.name[: MAX_NAME_LENGTH - len(TEMP_SERVICE_SUFFIX)].rstrip("-")
+    return Ref(SERVICE, f"{name}{TEMP_SERVICE_SUFFIX}", service.namespace)
 
 
-class Former(Struct, frozen=True):
+class ServiceRouting(Struct, frozen=True):
     """The routing of the clients' Service: its selector and ports."""
 
     selector: Mapping[str, str]
@@ -77,21 +77,25 @@ class Former(Struct, frozen=True):
         return next((port for port in self.ports if port["port"] == number), None)
 
 
-def former(service: Manifest, keeper: Manifest | None) -> Former:
+def read_original_routing(service: Manifest, keeper: Manifest | None) -> ServiceRouting:
     """Return the original routing of the clients' Service, using the saved copy if any.
 
     Raises:
         FormatError: `format.newer`.
     """
     annotations = (keeper or {"metadata": {}})["metadata"].get("annotations") or {}
-    if keeper is not None and FORMER in annotations:
-        name = f"the annotation {FORMER} of the Service {keeper['metadata']['name']}"
-        formats.require_readable(name, annotations[FORMER])
-    spec = json.loads(annotations[FORMER]) if FORMER in annotations else service["spec"]
-    return Former(spec.get("selector") or {}, spec.get("ports") or ())
+    if keeper is not None and ROUTING_ANNOTATION in annotations:
+        name = f"the annotation {ROUTING_ANNOTATION} of the Service {keeper['metadata']['name']}"
+        formats.require_readable(name, annotations[ROUTING_ANNOTATION])
+    spec = (
+        json.loads(annotations[ROUTING_ANNOTATION])
+        if ROUTING_ANNOTATION in annotations
+        else service["spec"]
+    )
+    return ServiceRouting(spec.get("selector") or {}, spec.get("ports") or ())
 
 
-def keeper(service: Ref, before: Former, pod: Manifest, port: int) -> Manifest:
+def build_temp_service(service: Ref, before: ServiceRouting, pod: Manifest, port: int) -> Manifest:
     """Build a temporary Service that routes to the old server's pod, even if not ready.
 
     Args:
@@ -100,15 +104,18 @@ def keeper(service: Ref, before: Former, pod: Manifest, port: int) -> Manifest:
         pod: The old server's pod.
         port: The old server's container port.
     """
-    ref, labels = keeper_ref(service), pod["metadata"].get("labels") or {}
-    pod_label = {POD_NAME: labels[POD_NAME]} if POD_NAME in labels else {}
-    original = {"format": formats.FIRST, "selector": before.selector, "ports": before.ports}
+    ref, labels = get_temp_service_ref(service), pod["metadata"].get("labels") or {}
+    pod_label = {POD_NAME_LABEL: labels[POD_NAME_LABEL]} if POD_NAME_LABEL in labels else {}
+    original = {"format": formats.FIRST_VERSION, "selector": before.selector, "ports": before.ports}
     return SERVICE.build_manifest(
         metadata={
             "name": ref.name,
             "namespace": ref.namespace,
-            "labels": {metadata.MANAGED_BY: metadata.MANAGER, metadata.COMPONENT: COMPONENT},
-            "annotations": {FORMER: json.dumps(original, sort_keys=True)},
+            "labels": {
+                metadata.MANAGED_BY_LABEL: metadata.FIELD_MANAGER,
+                metadata.COMPONENT_LABEL: COMPONENT,
+            },
+            "annotations": {ROUTING_ANNOTATION: json.dumps(original, sort_keys=True)},
         },
         spec={
             "type": "ClusterIP",
@@ -119,26 +126,28 @@ def keeper(service: Ref, before: Former, pod: Manifest, port: int) -> Manifest:
     )
 
 
-def led_to(before: Former, selector: Mapping[str, str], port: int, target: str | int) -> Former:
+def build_routing(
+    before: ServiceRouting, selector: Mapping[str, str], port: int, target: str | int
+) -> ServiceRouting:
     """Return the routing that points the clients' Service at the new server.
 
     Args:
         before: The original routing.
         selector: The labels of the new server's pod.
         port: The port that clients use.
-        target: The new server's port, or `CLOSED`.
+        target: The new server's port, or `CLOSED_PORT`.
     """
     ports = [
         {**entry, "targetPort": target} if entry["port"] == port else entry
         for entry in before.ports
     ]
-    return Former(selector, ports)
+    return ServiceRouting(selector, ports)
 
 
-def change(service: Manifest, wanted: Former) -> Manifest | None:
+def build_routing_patch(service: Manifest, wanted: ServiceRouting) -> Manifest | None:
     """Return a merge patch for the desired routing, or None if no change is needed."""
     spec = service["spec"]
-    current = Former(spec.get("selector") or {}, spec.get("ports") or ())
+    current = ServiceRouting(spec.get("selector") or {}, spec.get("ports") or ())
     if current == wanted:
         return None
     removed = dict.fromkeys(current.selector.keys() - wanted.selector.keys())
@@ -148,7 +157,7 @@ def change(service: Manifest, wanted: Former) -> Manifest | None:
     }
 
 
-def container_port(port: Mapping[str, Any], pod: Manifest) -> int:
+def resolve_container_port(port: Mapping[str, Any], pod: Manifest) -> int:
     """Resolve a Service port to a container port number, or 0 if there is no match."""
     target = port.get("targetPort") or port["port"]
     if isinstance(target, int):
@@ -162,7 +171,7 @@ def container_port(port: Mapping[str, Any], pod: Manifest) -> int:
     return next(numbers, 0)
 
 
-def refuse_unmovable(service: Manifest, ref: Ref, new: Ref) -> None:
+def require_redirectable(service: Manifest, ref: Ref, new: Ref) -> None:
     """Refuse `--forward` if the clients' Service cannot be repointed at the new server.
 
     Raises:
@@ -181,7 +190,7 @@ def refuse_unmovable(service: Manifest, ref: Ref, new: Ref) -> None:
             "the Service is headless, so clients would use the old pod's address until their DNS "
             "cache expires"
         )
-    elif owner := owners.controller(service):
+    elif owner := owners.get_controller(service):
         why = f"the Service is managed by {owner}, which would revert the change"
     if why:
         raise ClusterError(
@@ -193,14 +202,14 @@ def refuse_unmovable(service: Manifest, ref: Ref, new: Ref) -> None:
         )
 
 
-def others(found: Iterable[Manifest], service: Ref, pod: Manifest) -> tuple[str, ...]:
+def find_other_services(found: Iterable[Manifest], service: Ref, pod: Manifest) -> tuple[str, ...]:
     """Return the names of other Services that also select the old server's pod."""
-    excluded = {service.name, keeper_ref(service).name}
-    names = (candidate["metadata"]["name"] for candidate in found if selects(candidate, pod))
+    excluded = {service.name, get_temp_service_ref(service).name}
+    names = (candidate["metadata"]["name"] for candidate in found if selects_pod(candidate, pod))
     return tuple(name for name in names if name not in excluded)
 
 
-def warnings(service: Manifest, ref: Ref, others: Sequence[str]) -> Iterator[str]:
+def iter_warnings(service: Manifest, ref: Ref, others: Sequence[str]) -> Iterator[str]:
     """Yield warnings about ways in which clients could still reach the read-only old server.
 
     Args:
@@ -210,13 +219,13 @@ def warnings(service: Manifest, ref: Ref, others: Sequence[str]) -> Iterator[str
     """
     if others:
         yield (
-            f"{listed(others, 3)} will keep pointing to the old server, which will be read-only. "
+            f"{format_list(others, 3)} will keep pointing to the old server, which will be read-only. "
             f"Before you migrate, switch the affected clients to {ref.name}"
         )
     revert_message = f"would point {ref} back to the read-only old server"
-    if tool := owners.git_keeper(service, ()):
+    if tool := owners.detect_gitops_tool(service, ()):
         yield f"{tool} {revert_message}. Turn off its automatic sync before you migrate"
-    elif release := owners.helm_release(service):
+    elif release := owners.get_helm_release(service):
         yield (
             f"the next upgrade of the Helm release {release} {revert_message}, and uninstalling the "
             "release deletes that Service. Give your clients the new address before you do either"

@@ -7,43 +7,43 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from sturdis.access.local import signals
-from sturdis.access.redis.client import Link
-from sturdis.data.migrate.preflight import Survey
+from sturdis.access.redis.client import RedisConnection
+from sturdis.data.migrate.preflight import PreflightFacts
 from sturdis.errors import MigrateError, TargetError
 from sturdis.model import servers, slots
 from sturdis.model.address import Address
 from sturdis.model.bullmq import keys
-from sturdis.model.bullmq.queues import OURS
-from sturdis.model.facts import JobRun, Refused, Unseen
-from sturdis.model.replies import count
+from sturdis.model.bullmq.queues import VERIFY_KEY_PREFIX
+from sturdis.model.facts import JobRun, RefusedAttempt, Unavailable
+from sturdis.model.replies import as_int
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import listed
+from sturdis.text.units import format_list
 
-TAGGED, UNTAGGED = f"{OURS}{{migrate}}", f"{OURS}migrate"
+TAGGED_PREFIX, UNTAGGED_PREFIX = f"{VERIFY_KEY_PREFIX}{{migrate}}", f"{VERIFY_KEY_PREFIX}migrate"
 """Prefixes of the trial queue, with and without a hash tag.
 
 They are fixed, so that a later run can clean up after a killed one. Runs never overlap.
 """
 
-KEYS = tuple(
+TEST_JOB_KEYS = tuple(
     key
-    for prefix in (TAGGED, UNTAGGED)
-    for key in (*keys.of_queue(prefix, "probe"), *keys.of_job(prefix, "probe", "job"))
+    for prefix in (TAGGED_PREFIX, UNTAGGED_PREFIX)
+    for key in (*keys.get_queue_keys(prefix, "probe"), *keys.get_job_keys(prefix, "probe", "job"))
 )
 """All keys that the test job may create.
 
-This duplicates `bullmq_job.left_by` to avoid the slow BullMQ import."""
+This duplicates `bullmq_job.list_probe_keys` to avoid the slow BullMQ import."""
 
-SECONDS = 30.0
+JOB_TIMEOUT_SECONDS = 30.0
 """Timeout for the test job. In Kubernetes, each connection opens a new port forward."""
 
 
-def count_left(link: Link) -> int:
+def count_leftover_keys(link: RedisConnection) -> int:
     """Count the test job keys left behind by a killed run."""
-    return count(link.call("EXISTS", *KEYS))
+    return as_int(link.call("EXISTS", *TEST_JOB_KEYS))
 
 
-def require_completed(link: Link, address: Address, survey: Survey) -> None:
+def run_test_job(link: RedisConnection, address: Address, survey: PreflightFacts) -> None:
     """Add and process a job on the target, and remove its keys.
 
     If any source queue has no hash tag, the test queue has none either, because some servers only
@@ -60,30 +60,36 @@ def require_completed(link: Link, address: Address, survey: Survey) -> None:
     from sturdis.access.bullmq import bullmq_job  # BullMQ takes long to import
 
     untagged = [
-        str(snapshot.queue) for snapshot in survey.queues if not slots.tag_of(snapshot.queue.base)
+        str(snapshot.queue)
+        for snapshot in survey.queues
+        if not slots.extract_hash_tag(snapshot.queue.base)
     ]
-    link.call("DEL", *KEYS)
+    link.call("DEL", *TEST_JOB_KEYS)
     try:
-        outcome = bullmq_job.run(address, UNTAGGED if untagged else TAGGED, seconds=SECONDS)
+        outcome = bullmq_job.run_probe_job(
+            address, UNTAGGED_PREFIX if untagged else TAGGED_PREFIX, seconds=JOB_TIMEOUT_SECONDS
+        )
     finally:
-        with signals.deferred(), suppress(TargetError):
-            link.call("DEL", *KEYS)
+        with signals.defer_signals(), suppress(TargetError):
+            link.call("DEL", *TEST_JOB_KEYS)
     if isinstance(outcome, JobRun):
         if outcome.state == "completed" and outcome.returned == outcome.sent:
             return
-        outcome = Refused(
+        outcome = RefusedAttempt(
             f"the test job is in state {outcome.state} and returned {outcome.returned!r}"
         )
     raise MigrateError(
         "migrate.not_suited",
         "cannot run a BullMQ test job on the new server, so nothing was changed",
         why=outcome.reason,
-        do=_remedy(outcome, survey, untagged),
+        do=_suggest_fix(outcome, survey, untagged),
     )
 
 
-def _remedy(outcome: Refused | Unseen, facts: Survey, untagged: Sequence[str]) -> str:
-    if isinstance(outcome, Unseen):
+def _suggest_fix(
+    outcome: RefusedAttempt | Unavailable, facts: PreflightFacts, untagged: Sequence[str]
+) -> str:
+    if isinstance(outcome, Unavailable):
         return (
             "give the Redis user access to BullMQ's commands and to all keys, or use a server "
             "that supports these commands"
@@ -94,6 +100,6 @@ def _remedy(outcome: Refused | Unseen, facts: Survey, untagged: Sequence[str]) -
     if untagged:
         return (
             f"{advice}. Using --lock_on_hashtags is not enough, because these queues have no hash "
-            f"tag: {listed(untagged, 3)}"
+            f"tag: {format_list(untagged, 3)}"
         )
     return f"{advice}, or with --cluster_mode=emulated --lock_on_hashtags"

@@ -5,24 +5,24 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from sturdis.data.shared.job_states import (
-    FINISHED,
-    LISTS,
-    PENDING,
-    REMOVED,
-    Job,
-    JobLastSeen,
+    FINISHED_STATES,
+    LIST_STATES,
+    PENDING_STATES,
+    REMOVED_STATE,
+    CorrectiveCommand,
+    InferredJobState,
+    JobIdentity,
     QueueJobs,
-    QueueSurvey,
-    Resolution,
-    key_name,
+    QueueScan,
+    format_key_name,
 )
-from sturdis.model.bullmq.keys import Numbers
-from sturdis.model.bullmq.queues import SPARE_IDS
+from sturdis.model.bullmq.keys import HighestJobIds
+from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN
 
 if TYPE_CHECKING:
-    from sturdis.model.aof.resp import Words
+    from sturdis.model.aof.resp import CommandArgs
 
-LATEST = (
+STATE_PRECEDENCE = (
     b"completed", b"failed", b"active", b"waiting-children", b"delayed", b"prioritized", b"wait",
     b"paused",
 )  # fmt: skip
@@ -33,19 +33,19 @@ A job in two states keeps the later one, unless a surviving write shows which is
 
 
 @dataclass(frozen=True)
-class Resolved:
+class ConflictResolutions:
     """The corrective commands, and the cases left to the user."""
 
-    commands: tuple[Resolution, ...]
+    commands: tuple[CorrectiveCommand, ...]
     undecided: tuple[str, ...]
 
 
-def resolve(
-    before: QueueSurvey | None,
-    now: QueueSurvey,
-    told: Mapping[Job, JobLastSeen],
-    lost: Mapping[bytes, Numbers],
-) -> Resolved:
+def resolve_conflicts(
+    before: QueueScan | None,
+    now: QueueScan,
+    told: Mapping[JobIdentity, InferredJobState],
+    lost: Mapping[bytes, HighestJobIds],
+) -> ConflictResolutions:
     """Return the commands that make every queue consistent again.
 
     Args:
@@ -54,28 +54,28 @@ def resolve(
         told: Each job's last state according to the writes after the damage.
         lost: The highest job IDs in the lost bytes, by queue prefix.
     """
-    commands: list[Resolution] = []
+    commands: list[CorrectiveCommand] = []
     undecided: list[str] = []
     baseline_queues = {(queue.db, queue.base): queue for queue in before.queues} if before else {}
     for queue in now.queues:
         resolver = _QueueResolver(queue, baseline_queues.get((queue.db, queue.base)), told)
         commands.extend(resolver.iter_commands())
         undecided.extend(resolver.undecided)
-        id_numbers = (lost.get(queue.base, Numbers(0, 0)), Numbers.from_ids(queue.ids))
-        commands.append(_raise_counter(queue, max(numbers.given for numbers in id_numbers)))
+        id_numbers = (lost.get(queue.base, HighestJobIds(0, 0)), HighestJobIds.from_ids(queue.ids))
+        commands.append(_advance_id_counter(queue, max(numbers.given for numbers in id_numbers)))
         if oversized_id := max(numbers.beyond for numbers in id_numbers):
             undecided.append(
-                f"{key_name(queue.db, queue.base)}: the ID counter is not raised above job ID "
+                f"{format_key_name(queue.db, queue.base)}: the ID counter is not raised above job ID "
                 f"{oversized_id}, because BullMQ generates duplicate IDs from 10^14 upward"
             )
-    return Resolved(tuple(commands), tuple(undecided))
+    return ConflictResolutions(tuple(commands), tuple(undecided))
 
 
-def _raise_counter(queue: QueueJobs, highest_id: int) -> Resolution:
-    new_counter = max(queue.counter, highest_id) + SPARE_IDS
+def _advance_id_counter(queue: QueueJobs, highest_id: int) -> CorrectiveCommand:
+    new_counter = max(queue.counter, highest_id) + ID_COUNTER_MARGIN
     why = f"new jobs will get IDs above {new_counter}, so that no lost job's ID is reused"
     args = (b"INCRBY", queue.base + b":id", b"%d" % (new_counter - queue.counter))
-    return Resolution(queue.db, args, why)
+    return CorrectiveCommand(queue.db, args, why)
 
 
 def _is_in_state(state: bytes, state_counts: Mapping[bytes, int]) -> bool:
@@ -88,14 +88,17 @@ class _QueueResolver:
     """Resolves the conflicts of one queue."""
 
     def __init__(
-        self, queue: QueueJobs, earlier: QueueJobs | None, last_seen: Mapping[Job, JobLastSeen]
+        self,
+        queue: QueueJobs,
+        earlier: QueueJobs | None,
+        last_seen: Mapping[JobIdentity, InferredJobState],
     ) -> None:
         self._queue = queue
         self._baseline = earlier
         self._last_seen = last_seen
         self.undecided: list[str] = []
 
-    def iter_commands(self) -> Iterator[Resolution]:
+    def iter_commands(self) -> Iterator[CorrectiveCommand]:
         """Yield the queue's corrective commands."""
         for job_id, state_counts in sorted(self._queue.count_occurrences().items()):
             if not self._queue.is_marker(job_id):
@@ -106,24 +109,26 @@ class _QueueResolver:
 
     def _resolve_job(
         self, job_id: bytes, state_counts: Mapping[bytes, int]
-    ) -> Iterator[Resolution]:
+    ) -> Iterator[CorrectiveCommand]:
         """Yield the corrections for a job, given its number of entries in each state."""
         queue = self._queue
         if job_id not in queue.hashes:
             yield from self._remove(job_id, state_counts, None, "its hash was lost")
             return
-        if job_id in queue.without_data and (pending := state_counts.keys() & PENDING):
+        if job_id in queue.without_data and (pending := state_counts.keys() & PENDING_STATES):
             pending_counts = {part: state_counts[part] for part in pending}
             yield from self._remove(job_id, pending_counts, None, "its data was lost")
             self.undecided.append(f"{self._format_job_name(job_id)}: the job's data was lost")
             state_counts = {
                 part: count for part, count in state_counts.items() if part not in pending
             }
-        last_seen = self._last_seen.get(Job(queue.db, queue.base, job_id))
-        if last_seen is not None and last_seen.state == REMOVED:
+        last_seen = self._last_seen.get(JobIdentity(queue.db, queue.base, job_id))
+        if last_seen is not None and last_seen.state == REMOVED_STATE:
             yield from self._remove(job_id, state_counts, None, "it had been removed")
         elif (
-            last_seen is not None and last_seen.state in PENDING and state_counts.keys() & FINISHED
+            last_seen is not None
+            and last_seen.state in PENDING_STATES
+            and state_counts.keys() & FINISHED_STATES
         ):
             yield from self._keep_finished(job_id, state_counts, last_seen)
         elif (
@@ -136,7 +141,7 @@ class _QueueResolver:
             kept_state = (
                 last_seen.state
                 if last_seen and last_seen.state in state_counts
-                else next(state for state in LATEST if state in state_counts)
+                else next(state for state in STATE_PRECEDENCE if state in state_counts)
             )
             why = (
                 "according to its last surviving write"
@@ -148,10 +153,10 @@ class _QueueResolver:
             )
 
     def _keep_finished(
-        self, job_id: bytes, state_counts: Mapping[bytes, int], last_seen: JobLastSeen
-    ) -> Iterator[Resolution]:
+        self, job_id: bytes, state_counts: Mapping[bytes, int], last_seen: InferredJobState
+    ) -> Iterator[CorrectiveCommand]:
         """Keep a job in its finished state, since the later write may be stale or duplicated."""
-        kept_state = next(state for state in LATEST if state in state_counts)
+        kept_state = next(state for state in STATE_PRECEDENCE if state in state_counts)
         yield from self._remove(
             job_id,
             state_counts,
@@ -165,8 +170,8 @@ class _QueueResolver:
         )
 
     def _move(
-        self, job_id: bytes, state_counts: Mapping[bytes, int], last_seen: JobLastSeen
-    ) -> Iterator[Resolution]:
+        self, job_id: bytes, state_counts: Mapping[bytes, int], last_seen: InferredJobState
+    ) -> Iterator[CorrectiveCommand]:
         """Remove a job from its current states, and add it to its last seen state."""
         why = "according to its last surviving write"
         yield from self._remove(
@@ -174,17 +179,19 @@ class _QueueResolver:
         )
         yield self._add(job_id, last_seen, why)
 
-    def _add(self, job_id: bytes, state: JobLastSeen, why: str) -> Resolution:
+    def _add(self, job_id: bytes, state: InferredJobState, why: str) -> CorrectiveCommand:
         key = self._queue.base + b":" + state.state
         args = (
-            (b"LPUSH", key, job_id) if state.state in LISTS else (b"ZADD", key, state.score, job_id)
+            (b"LPUSH", key, job_id)
+            if state.state in LIST_STATES
+            else (b"ZADD", key, state.score, job_id)
         )
         reason = self._format_reason(job_id, f"it moves to {state.state.decode()}, {why}")
-        return Resolution(self._queue.db, args, reason)
+        return CorrectiveCommand(self._queue.db, args, reason)
 
     def _remove(
         self, job_id: bytes, state_counts: Mapping[bytes, int], kept_state: bytes | None, why: str
-    ) -> Iterator[Resolution]:
+    ) -> Iterator[CorrectiveCommand]:
         """Remove a job from all states, optionally keeping a single entry in one of them."""
         for part in sorted(state_counts):
             key, count = self._queue.base + b":" + part, state_counts[part]
@@ -192,16 +199,16 @@ class _QueueResolver:
                 count -= 1
             if count < 1:
                 continue
-            if part in LISTS:  # newer entries are at the head of a list
-                args: Words = (b"LREM", key, b"%d" % count, job_id)
+            if part in LIST_STATES:  # newer entries are at the head of a list
+                args: CommandArgs = (b"LREM", key, b"%d" % count, job_id)
             else:
                 args = (b"ZREM", key, job_id)
-            yield Resolution(self._queue.db, args, self._format_reason(job_id, why))
+            yield CorrectiveCommand(self._queue.db, args, self._format_reason(job_id, why))
 
-    def _resolve_orphan(self, job_id: bytes) -> Iterator[Resolution]:
+    def _resolve_orphan(self, job_id: bytes) -> Iterator[CorrectiveCommand]:
         queue = self._queue
-        last_seen = self._last_seen.get(Job(queue.db, queue.base, job_id))
-        if last_seen is not None and last_seen.state == REMOVED:
+        last_seen = self._last_seen.get(JobIdentity(queue.db, queue.base, job_id))
+        if last_seen is not None and last_seen.state == REMOVED_STATE:
             return
         state = last_seen or queue.by_hash.get(job_id)
         if job_id in queue.without_data:
@@ -217,7 +224,7 @@ class _QueueResolver:
             yield self._add(job_id, state, why)
 
     def _format_job_name(self, job_id: bytes) -> str:
-        return key_name(self._queue.db, self._queue.base + b":" + job_id)
+        return format_key_name(self._queue.db, self._queue.base + b":" + job_id)
 
     def _format_reason(self, job_id: bytes, why: str) -> str:
         return f"job {self._format_job_name(job_id)}: {why}"

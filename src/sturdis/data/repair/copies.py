@@ -13,7 +13,7 @@ from typing import BinaryIO
 
 from sturdis.access.local import data_folder, root_privileges
 from sturdis.access.local import files as local_files
-from sturdis.access.local.aof_guard import CHUNK
+from sturdis.access.local.aof_guard import CHUNK_BYTES
 from sturdis.errors import DataError
 from sturdis.model.aof import guard
 from sturdis.model.aof.copying import CopyProgress
@@ -32,7 +32,7 @@ def is_file(path: Path) -> bool:
     return False
 
 
-def copy_place_taken(keep: Path) -> DataError:
+def backup_exists_error(keep: Path) -> DataError:
     """Build the error for a backup path that already exists."""
     return DataError(
         "data.not_empty",
@@ -42,7 +42,7 @@ def copy_place_taken(keep: Path) -> DataError:
     )
 
 
-def require_disk_room(place: Path, wanted: int) -> None:
+def require_disk_space(place: Path, wanted: int) -> None:
     """Raise an error if the disk does not have enough free space.
 
     Raises:
@@ -60,7 +60,7 @@ def require_disk_room(place: Path, wanted: int) -> None:
         )
 
 
-def copy_differs(path: Path) -> DataError:
+def copy_mismatch_error(path: Path) -> DataError:
     """Build the error for a copy that does not match its source."""
     return DataError(
         "data.changed",
@@ -71,11 +71,11 @@ def copy_differs(path: Path) -> DataError:
     )
 
 
-ROOM = 16 << 20
+MIN_FREE_BYTES = 16 << 20
 """Bytes to leave free on the disk."""
 
 
-def free_copy_path(path: Path, before: str = "repair") -> Path:
+def choose_backup_path(path: Path, before: str = "repair") -> Path:
     """Return an unused backup path next to a folder, named for the operation and the time."""
     timestamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
     base_path = path.with_name(f"{path.name}.before-{before}-{timestamp}")
@@ -87,21 +87,21 @@ def free_copy_path(path: Path, before: str = "repair") -> Path:
     )
 
 
-def require_copy_room(path: Path, keep: Path, more: int) -> None:
+def require_backup_space(path: Path, keep: Path, more: int) -> None:
     """Check that there is enough disk space for the backup and the new files.
 
     Raises:
         DataError: `data.no_room`.
     """
-    size = sum(entry.stat().st_size for entry in _paths_to_copy(path, keep) if entry.is_file())
+    size = sum(entry.stat().st_size for entry in _iter_paths_to_copy(path, keep) if entry.is_file())
     backup_parent = next(parent for parent in keep.parents if parent.exists())
     is_same_disk = backup_parent.stat().st_dev == path.stat().st_dev
-    require_disk_room(backup_parent, size + (more if is_same_disk else 0) + ROOM)
+    require_disk_space(backup_parent, size + (more if is_same_disk else 0) + MIN_FREE_BYTES)
     if not is_same_disk:
-        require_disk_room(path, more + ROOM)
+        require_disk_space(path, more + MIN_FREE_BYTES)
 
 
-def make_copy(
+def create_backup(
     path: Path, keep: Path, tell: Callable[[CopyProgress], None], require_same: Callable[[], None]
 ) -> None:
     """Copy and verify the folder under a temporary name, then rename the copy to `keep`.
@@ -116,14 +116,14 @@ def make_copy(
         DataError: `data.not_writable`, `data.not_empty` or `data.changed`; no copy is left then.
     """
     partial_dir = keep.with_name(f"{keep.name}.partial")
-    error_context = data_folder.refusing(
+    error_context = data_folder.translate_os_errors(
         keep.parent,
         what="cannot write to the directory {}",
         do="choose a different location for the backup with --keep",
     )
     with error_context:
         if os.path.lexists(keep):
-            raise copy_place_taken(keep)
+            raise backup_exists_error(keep)
         for leftover in keep.parent.glob(f"{path.name}.before-*.partial"):
             shutil.rmtree(leftover, ignore_errors=True)  # left by a killed repair
         shutil.rmtree(partial_dir, ignore_errors=True)
@@ -137,9 +137,9 @@ def make_copy(
         local_files.sync_folder(keep.parent)
 
 
-def _paths_to_copy(path: Path, backup_dir: Path) -> Iterator[Path]:
+def _iter_paths_to_copy(path: Path, backup_dir: Path) -> Iterator[Path]:
     """Yield the paths to copy, parents first; `appendonlydir` may be a symlink."""
-    aof_folder = path / guard.FOLDER
+    aof_folder = path / guard.AOF_DIRNAME
     linked_paths = aof_folder.rglob("*") if aof_folder.is_symlink() else ()
     for entry in sorted({*path.rglob("*"), *linked_paths}):
         if not _is_excluded(entry, path, backup_dir):
@@ -149,15 +149,15 @@ def _paths_to_copy(path: Path, backup_dir: Path) -> Iterator[Path]:
 def _copy_all(
     path: Path, backup_dir: Path, partial_dir: Path, on_progress: Callable[[CopyProgress], None]
 ) -> None:
-    with root_privileges.of_owner(path):
-        paths = list(_paths_to_copy(path, backup_dir))
+    with root_privileges.run_as_owner(path):
+        paths = list(_iter_paths_to_copy(path, backup_dir))
     total = sum(entry.stat().st_size for entry in paths if entry.is_file())
     copied_bytes = 0
     partial_dir.mkdir(mode=0o700, parents=True)
     for entry in paths:
         relative = entry.relative_to(path)
         # Follow symlinks here, because the repair modifies their targets.
-        source = entry.resolve() if relative.parts[0] == guard.FOLDER else entry
+        source = entry.resolve() if relative.parts[0] == guard.AOF_DIRNAME else entry
         copied_bytes += _copy_entry(source, partial_dir / relative, path)
         on_progress(CopyProgress("copying", copied_bytes, total, "bytes"))
     for folder in (partial_dir, *(entry for entry in partial_dir.rglob("*") if entry.is_dir())):
@@ -167,7 +167,7 @@ def _copy_all(
 def _is_excluded(entry: Path, path: Path, backup_dir: Path) -> bool:
     """Return whether to skip a path: a lock, or a backup inside the folder."""
     top_name = entry.relative_to(path).parts[0]
-    if top_name in (data_folder.LOCK, data_folder.UP_LOCK):
+    if top_name in (data_folder.LOCK_FILENAME, data_folder.UP_LOCK_FILENAME):
         return True
     is_this_backup = backup_dir.parent == path and top_name.startswith(backup_dir.name)
     return is_this_backup or top_name.startswith(("before-repair", "before-undo"))
@@ -186,7 +186,7 @@ def _copy_entry(source: Path, destination: Path, path: Path) -> int:
         return 0
     if not is_file(source):
         return 0
-    with root_privileges.of_owner(path):
+    with root_privileges.run_as_owner(path):
         reader = source.open("rb")
     with reader:
         return copy_verified(reader, destination)
@@ -200,23 +200,23 @@ def copy_verified(reader: BinaryIO, to: Path) -> int:
     """
     checksum = read_back_checksum = 0
     with to.open("x+b") as file:
-        while chunk := reader.read(CHUNK):
+        while chunk := reader.read(CHUNK_BYTES):
             file.write(chunk)
             checksum = zlib.crc32(chunk, checksum)
         file.flush()
         os.fsync(file.fileno())
         file.seek(0)
-        while chunk := file.read(CHUNK):
+        while chunk := file.read(CHUNK_BYTES):
             read_back_checksum = zlib.crc32(chunk, read_back_checksum)
         if read_back_checksum != checksum:
-            raise copy_differs(to)
+            raise copy_mismatch_error(to)
         source_stat = os.fstat(reader.fileno())
         os.fchmod(file.fileno(), stat.S_IMODE(source_stat.st_mode))
         os.utime(file.fileno(), ns=(source_stat.st_atime_ns, source_stat.st_mtime_ns))
         return os.fstat(file.fileno()).st_size
 
 
-def give_to_owner(like: Path, *paths: Path) -> None:
+def copy_ownership(like: Path, *paths: Path) -> None:
     """Change the files' owner to match `like`, since a repair may run as root."""
     owner = like.stat()
     for path in paths:

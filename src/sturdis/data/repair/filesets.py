@@ -16,11 +16,11 @@ from typing import NamedTuple
 
 from sturdis.model.aof import consistency, guard
 from sturdis.model.aof import manifest as manifests
-from sturdis.model.aof.consistency import FileFacts
+from sturdis.model.aof.consistency import FileMetadata
 from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry, ManifestError
 from sturdis.model.bullmq.text import to_text
 
-_NAME = re.compile(
+_FILENAME_PATTERN = re.compile(
     r"(?P<stem>.+)\.(?P<number>[1-9][0-9]{0,17})\.(?:(?P<base>base)\.(?:rdb|aof)|incr\.aof)"
 )
 
@@ -43,32 +43,34 @@ class StoredFile:
     """Whether an RDB has the right checksum."""
 
 
-_TIMESTAMP = re.compile(rb"#TS:([0-9]{10})\r\n|\r\n([0-9]{10})[0-9]{3}-[0-9]{1,9}\r\n")
+_TIMESTAMP_PATTERN = re.compile(rb"#TS:([0-9]{10})\r\n|\r\n([0-9]{10})[0-9]{3}-[0-9]{1,9}\r\n")
 """A timestamp annotation or a stream entry ID: both carry the server's time."""
 
-WINDOW = 1 << 20
+TIMESTAMP_WINDOW_BYTES = 1 << 20
 """Number of bytes to search for timestamps at each end of an incremental file."""
 
 
-def write_times(name: bytes, text: bytes) -> tuple[int | None, int | None]:
+def find_write_time_range(name: bytes, text: bytes) -> tuple[int | None, int | None]:
     """Return the times of a file's first and last write; None if unknown.
 
     For a base file, only the leading annotation is used, since its events predate the file.
     """
-    entry = _entry_of(to_text(name))
+    entry = _parse_filename(to_text(name))
     if entry is not None and entry.kind is FileKind.BASE:
-        annotation = _TIMESTAMP.match(text)
+        annotation = _TIMESTAMP_PATTERN.match(text)
         return (
             (int(annotation[1]), int(annotation[1]))
             if annotation and annotation[1]
             else (None, None)
         )
-    ends = (text[:WINDOW], text[-WINDOW:])
-    head, tail = ([int(match[1] or match[2]) for match in _TIMESTAMP.finditer(end)] for end in ends)
+    ends = (text[:TIMESTAMP_WINDOW_BYTES], text[-TIMESTAMP_WINDOW_BYTES:])
+    head, tail = (
+        [int(match[1] or match[2]) for match in _TIMESTAMP_PATTERN.finditer(end)] for end in ends
+    )
     return (head[0], tail[-1]) if head and tail else (None, None)
 
 
-class Rank(NamedTuple):
+class FileSetRank(NamedTuple):
     """The penalties by which candidate file sets are sorted, the most serious first."""
 
     unread: int
@@ -81,7 +83,7 @@ class Rank(NamedTuple):
     """The number of skipped incremental files that may already be in the base file."""
 
 
-_NO_PENALTY = Rank(0, base_lost=False, holes=0, base_damaged=False, omitted=0)
+_NO_PENALTY = FileSetRank(0, base_lost=False, holes=0, base_damaged=False, omitted=0)
 
 
 @dataclass(frozen=True)
@@ -98,7 +100,7 @@ class FileSet:
     """Names of incremental files whose predecessor is missing."""
     undecided: tuple[str, ...] = ()
     """Notes on files that are loaded although they may not belong to the set."""
-    rank: Rank = _NO_PENALTY
+    rank: FileSetRank = _NO_PENALTY
 
     @property
     def loaded(self) -> tuple[ManifestEntry, ...]:
@@ -106,30 +108,32 @@ class FileSet:
         return (*((self.base,) if self.base else ()), *self.increments)
 
 
-def is_part(name: str) -> bool:
+def is_aof_filename(name: str) -> bool:
     """Return whether this is the name of a base or incremental file."""
-    return _entry_of(name) is not None
+    return _parse_filename(name) is not None
 
 
-def increment_number(name: str) -> int:
+def parse_increment_number(name: str) -> int:
     """Return the sequence number of an incremental file, or 0 for any other file."""
-    entry = _entry_of(name)
+    entry = _parse_filename(name)
     return entry.sequence if entry and entry.kind is FileKind.INCREMENT else 0
 
 
-def _entry_of(name: str) -> ManifestEntry | None:
+def _parse_filename(name: str) -> ManifestEntry | None:
     """Parse an AOF filename into a manifest entry, or return None if it is invalid."""
     encoded = name.encode(errors="surrogateescape")
-    if name == guard.SINGLE_FILE:  # Redis 7 adopts a legacy single-file AOF as its first base
+    if (
+        name == guard.LEGACY_AOF_FILENAME
+    ):  # Redis 7 adopts a legacy single-file AOF as its first base
         return ManifestEntry(encoded, 1, FileKind.BASE)
-    match = _NAME.fullmatch(name)
+    match = _FILENAME_PATTERN.fullmatch(name)
     if match is None:
         return None
     kind = FileKind.BASE if match["base"] else FileKind.INCREMENT
     return ManifestEntry(encoded, int(match["number"]), kind)
 
 
-def find(text: bytes | None, present: Collection[StoredFile]) -> tuple[FileSet, ...]:
+def find_file_sets(text: bytes | None, present: Collection[StoredFile]) -> tuple[FileSet, ...]:
     """Return every plausible file set, best first; empty if the folder has no AOF.
 
     Args:
@@ -138,26 +142,28 @@ def find(text: bytes | None, present: Collection[StoredFile]) -> tuple[FileSet, 
     """
     files = {file.name: file for file in present}
     manifest = _read_manifest(text, files)
-    entries = [entry for entry in map(_entry_of, map(to_text, files)) if entry]
+    entries = [entry for entry in map(_parse_filename, map(to_text, files)) if entry]
     bases = sorted(
-        (entry for entry in entries if entry.kind is FileKind.BASE), key=_number, reverse=True
+        (entry for entry in entries if entry.kind is FileKind.BASE), key=_get_sequence, reverse=True
     )
     increments = sorted(
-        (entry for entry in entries if entry.kind is FileKind.INCREMENT), key=_number
+        (entry for entry in entries if entry.kind is FileKind.INCREMENT), key=_get_sequence
     )
     file_sets: list[FileSet] = []
     problem = manifest if isinstance(manifest, str) else ""
     if isinstance(manifest, Manifest):
-        manifest_set = _with_rank(_by_manifest(manifest, files), bases, increments, files)
+        manifest_set = _rank_file_set(
+            _build_set_from_manifest(manifest, files), bases, increments, files
+        )
         # the manifest is trusted on which increments the base contains
         manifest_set = replace(manifest_set, rank=manifest_set.rank._replace(omitted=0))
         file_sets.append(manifest_set)
-        problem = f"{guard.MANIFEST} does not match the files: {_manifest_doubt(manifest_set)}"
+        problem = f"{guard.MANIFEST_FILENAME} does not match the files: {_describe_manifest_mismatch(manifest_set)}"
     possible_bases: list[ManifestEntry | None] = [*bases] or [None]
     for base in possible_bases:
-        for file_set in _by_names(base, increments, files, problem):
+        for file_set in _infer_sets_from_names(base, increments, files, problem):
             if file_set.loaded not in [existing.loaded for existing in file_sets]:
-                file_sets.append(_with_rank(file_set, bases, increments, files))
+                file_sets.append(_rank_file_set(file_set, bases, increments, files))
     return tuple(
         sorted(
             (candidate for candidate in file_sets if candidate.loaded),
@@ -169,34 +175,34 @@ def find(text: bytes | None, present: Collection[StoredFile]) -> tuple[FileSet, 
 def _read_manifest(text: bytes | None, files: Mapping[bytes, StoredFile]) -> Manifest | str:
     """Return the manifest, or what is wrong with it."""
     if text is None:
-        return f"{guard.MANIFEST} is missing"
+        return f"{guard.MANIFEST_FILENAME} is missing"
     try:
         manifest = manifests.parse(text)
     except ManifestError as error:
-        return f"{guard.MANIFEST} is invalid: {error}"
+        return f"{guard.MANIFEST_FILENAME} is invalid: {error}"
     for entry in manifest.entries:
-        if entry_problem := _entry_problem(entry, files):
-            return f"{guard.MANIFEST} is damaged: {entry_problem}"
+        if entry_problem := _check_entry(entry, files):
+            return f"{guard.MANIFEST_FILENAME} is damaged: {entry_problem}"
     if not manifest.increments:
-        return f"{guard.MANIFEST} does not list any incremental file"
+        return f"{guard.MANIFEST_FILENAME} does not list any incremental file"
     if all(entry.name in files for entry in manifest.active_files):
         may_be_first = manifest.base is None
         facts = {
-            name: FileFacts(
+            name: FileMetadata(
                 0 if may_be_first and file.is_empty else file.size,
                 int((file.modified or 0) * 1e9),
             )
             for name, file in files.items()
         }
         if problem := consistency.find_problem(manifest, facts):
-            return f"{guard.MANIFEST} does not match the files: {problem}"
+            return f"{guard.MANIFEST_FILENAME} does not match the files: {problem}"
     return manifest
 
 
-def _entry_problem(entry: ManifestEntry, files: Collection[bytes]) -> str:
+def _check_entry(entry: ManifestEntry, files: Collection[bytes]) -> str:
     """Describe any mismatch between a manifest entry and its filename, or return ""."""
     name = to_text(entry.name)
-    parsed_entry = _entry_of(name)
+    parsed_entry = _parse_filename(name)
     if parsed_entry is None:
         return "" if entry.name in files else f"it lists {name}, which is not a valid AOF file name"
     if parsed_entry.sequence != entry.sequence:
@@ -209,7 +215,7 @@ def _entry_problem(entry: ManifestEntry, files: Collection[bytes]) -> str:
     return ""
 
 
-def _by_manifest(manifest: Manifest, files: Collection[bytes]) -> FileSet:
+def _build_set_from_manifest(manifest: Manifest, files: Collection[bytes]) -> FileSet:
     """Return the file set that the manifest lists, without the files that are missing."""
     base = manifest.base
     base_lost = base is not None and base.name not in files
@@ -229,7 +235,7 @@ def _by_manifest(manifest: Manifest, files: Collection[bytes]) -> FileSet:
     )
 
 
-def _manifest_doubt(manifest_set: FileSet) -> str:
+def _describe_manifest_mismatch(manifest_set: FileSet) -> str:
     """Return why the manifest may list the wrong files."""
     if manifest_set.problem:
         return manifest_set.problem
@@ -237,7 +243,7 @@ def _manifest_doubt(manifest_set: FileSet) -> str:
     return f"the base file that it lists is {condition}"
 
 
-def _by_names(
+def _infer_sets_from_names(
     base: ManifestEntry | None,
     increments: Sequence[ManifestEntry],
     files: Mapping[bytes, StoredFile],
@@ -245,7 +251,7 @@ def _by_names(
 ) -> Iterator[FileSet]:
     """Yield the file sets implied by the filenames, starting from an optional base file."""
     if base is None:
-        yield _file_set(None, increments, problem, ())
+        yield _build_file_set(None, increments, problem, ())
         return
     in_base = [
         _base_contains(files[base.name], base, files[entry.name], entry) for entry in increments
@@ -265,12 +271,12 @@ def _by_names(
         f"{to_text(entry.name)} is kept, although the base file may already contain its writes"
         for entry in ambiguous
     )
-    yield _file_set(base, increments[first_kept:], description, notes)
+    yield _build_file_set(base, increments[first_kept:], description, notes)
     if ambiguous:
-        yield _file_set(base, increments[first_kept + len(ambiguous) :], description, ())
+        yield _build_file_set(base, increments[first_kept + len(ambiguous) :], description, ())
 
 
-APART = 1
+TIME_TOLERANCE_SECONDS = 1
 """Tolerance in seconds when comparing write times, which are rounded to seconds."""
 
 
@@ -285,20 +291,20 @@ def _base_contains(
         return True
     if base.first is not None:
         times = [time for time in (file.first, file.last, file.modified) if time is not None]
-        is_before = bool(times) and min(times) < base.first - APART
-        is_after = file.last is not None and file.last > base.first + APART
+        is_before = bool(times) and min(times) < base.first - TIME_TOLERANCE_SECONDS
+        is_after = file.last is not None and file.last > base.first + TIME_TOLERANCE_SECONDS
         if is_before != is_after:
             return is_before
     return False if base_entry.sequence == 1 else None
 
 
-def _file_set(
+def _build_file_set(
     base: ManifestEntry | None,
     increments: Sequence[ManifestEntry],
     problem: str,
     undecided: tuple[str, ...],
 ) -> FileSet:
-    numbers = [1 if base and base.sequence == 1 else None, *map(_number, increments)]
+    numbers = [1 if base and base.sequence == 1 else None, *map(_get_sequence, increments)]
     gaps = frozenset(
         entry.name
         for entry, previous in zip(increments, numbers, strict=False)
@@ -314,7 +320,7 @@ def _file_set(
     )
 
 
-def _with_rank(
+def _rank_file_set(
     file_set: FileSet,
     bases: Sequence[ManifestEntry],
     increments: Sequence[ManifestEntry],
@@ -324,7 +330,7 @@ def _with_rank(
     base = files[file_set.base.name] if file_set.base else None
     loaded = {entry.name for entry in file_set.loaded}
     latest = max((files[name].last or 0 for name in loaded), default=0)
-    max_sequence = max(map(_number, file_set.increments), default=0)
+    max_sequence = max(map(_get_sequence, file_set.increments), default=0)
     unread = omitted = 0
     for entry in increments:
         file = files[entry.name]
@@ -337,10 +343,12 @@ def _with_rank(
             unread += is_in_base is False
             omitted += is_in_base is None
         elif not is_in_base:
-            unread += not latest or file.last is None or file.last >= latest - APART
+            unread += (
+                not latest or file.last is None or file.last >= latest - TIME_TOLERANCE_SECONDS
+            )
     base_lost = file_set.base_lost or (file_set.base is None and bool(bases))
     base_damaged = base is not None and not base.is_whole
-    rank = Rank(
+    rank = FileSetRank(
         unread=unread,
         base_lost=base_lost,
         holes=len(file_set.gap_before),
@@ -350,7 +358,7 @@ def _with_rank(
     return replace(file_set, base_lost=base_lost, rank=rank)
 
 
-def renamed(
+def plan_renames(
     found: FileSet,
     changed: Collection[bytes],
     present: Collection[bytes],
@@ -367,7 +375,7 @@ def renamed(
         present: Names that are taken.
         snapshots: Names of the files that begin with an RDB.
     """
-    max_sequence = highest_number(found, present)
+    max_sequence = get_max_sequence(found, present)
     entries: dict[bytes, ManifestEntry] = {}
     if found.base is not None:
         entries[found.base.name] = found.base
@@ -383,17 +391,19 @@ def renamed(
     return entries
 
 
-def highest_number(found: FileSet, present: Collection[bytes]) -> int:
+def get_max_sequence(found: FileSet, present: Collection[bytes]) -> int:
     """Return the highest sequence number in use."""
-    matches = (_NAME.fullmatch(to_text(name)) for name in present)
+    matches = (_FILENAME_PATTERN.fullmatch(to_text(name)) for name in present)
     numbers = [int(match["number"]) for match in matches if match]
-    return max([*numbers, *map(_number, found.loaded)], default=0)
+    return max([*numbers, *map(_get_sequence, found.loaded)], default=0)
 
 
-def written_anew(found: FileSet, present: Collection[bytes]) -> tuple[ManifestEntry, ManifestEntry]:
+def build_rewrite_entries(
+    found: FileSet, present: Collection[bytes]
+) -> tuple[ManifestEntry, ManifestEntry]:
     """Return manifest entries for a new base and incremental file that replace all others."""
-    number = highest_number(found, present) + 1
-    stem = f"{guard.SINGLE_FILE}.{number}".encode()
+    number = get_max_sequence(found, present) + 1
+    stem = f"{guard.LEGACY_AOF_FILENAME}.{number}".encode()
     return (
         ManifestEntry(stem + b".base.rdb", number, FileKind.BASE),
         ManifestEntry(stem + b".incr.aof", number, FileKind.INCREMENT),
@@ -401,11 +411,11 @@ def written_anew(found: FileSet, present: Collection[bytes]) -> tuple[ManifestEn
 
 
 def _renumber(old: ManifestEntry, number: int, kind: str) -> ManifestEntry:
-    match = _NAME.fullmatch(to_text(old.name))
-    stem = match["stem"] if match else guard.SINGLE_FILE
+    match = _FILENAME_PATTERN.fullmatch(to_text(old.name))
+    stem = match["stem"] if match else guard.LEGACY_AOF_FILENAME
     name = f"{stem}.{number}.{kind}".encode(errors="surrogateescape")
     return ManifestEntry(name, number, old.kind)
 
 
-def _number(entry: ManifestEntry) -> int:
+def _get_sequence(entry: ManifestEntry) -> int:
     return entry.sequence

@@ -18,23 +18,23 @@ import msgspec
 
 from sturdis.access.local import data_folder, root_privileges
 from sturdis.access.local import files as local_files
-from sturdis.access.local.aof_guard import names_in
-from sturdis.access.local.folder_scan import survey
+from sturdis.access.local.aof_guard import list_names
+from sturdis.access.local.folder_scan import inspect_folder
 from sturdis.data.repair import copies, filesets, markers, snapshots
 from sturdis.data.repair.filesets import FileSet, StoredFile
-from sturdis.data.repair.markers import MARKER, REPAIRED, Marker
+from sturdis.data.repair.markers import MARKER_FILENAME, REPAIRED_FILENAME, RepairMarker
 from sturdis.errors import DataError
 from sturdis.model import servers
 from sturdis.model.aof import guard, legacy_formats
 from sturdis.model.aof.copying import CopyProgress
-from sturdis.model.aof.legacy_formats import FolderSurvey
-from sturdis.model.commands import PLAIN
-from sturdis.model.rdb.checksum import Verdict
+from sturdis.model.aof.legacy_formats import FolderScan
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.rdb.checksum import RdbCheckResult
 from sturdis.model.servers import ServerRecord
 from sturdis.text.invocation import sturdis
 
 
-def require_folder(path: Path) -> FolderSurvey:
+def require_folder(path: Path) -> FolderScan:
     """Check that the path is a directory with an AOF, and that no server is using it.
 
     Raises:
@@ -48,19 +48,23 @@ def require_folder(path: Path) -> FolderSurvey:
             why="repair needs the data directory, which contains appendonlydir/",
             do=f"pass the directory from the server's `dir` setting:\n  {sturdis()} repair DIR",
         )
-    if data_folder.is_group(path):
-        raise _sentinel_folder(path)
-    directory_scan = survey(path)
-    legacy_formats.refuse_running(directory_scan, PLAIN.sturdis("repair", str(path)))
-    if not (path / guard.FOLDER).is_dir():
-        legacy_formats.refuse_other_forms(directory_scan, PLAIN.sturdis("repair", str(path)))
-        raise no_append_only_file(path)
+    if data_folder.is_sentinel_dir(path):
+        raise _sentinel_folder_error(path)
+    directory_scan = inspect_folder(path)
+    legacy_formats.ensure_no_running_server(
+        directory_scan, DEFAULT_COMMANDS.sturdis("repair", str(path))
+    )
+    if not (path / guard.AOF_DIRNAME).is_dir():
+        legacy_formats.reject_legacy_formats(
+            directory_scan, DEFAULT_COMMANDS.sturdis("repair", str(path))
+        )
+        raise missing_aof_error(path)
     return directory_scan
 
 
-def _sentinel_folder(path: Path) -> DataError:
+def _sentinel_folder_error(path: Path) -> DataError:
     """Build the error for a Sentinel directory, whose servers must be repaired separately."""
-    doctor_command = PLAIN.sturdis("doctor", "--data", str(path))
+    doctor_command = DEFAULT_COMMANDS.sturdis("doctor", "--data", str(path))
     return DataError(
         "data.no_aof",
         f"{path} is the data directory of a Sentinel deployment",
@@ -68,25 +72,25 @@ def _sentinel_folder(path: Path) -> DataError:
         do="check the data of each server:\n"
         f"  {doctor_command}\n"
         "Then repair one server at a time:\n"
-        f"  {PLAIN.sturdis('repair', str(path / 'server-N'))}",
+        f"  {DEFAULT_COMMANDS.sturdis('repair', str(path / 'server-N'))}",
     )
 
 
-def no_append_only_file(path: Path) -> DataError:
+def missing_aof_error(path: Path) -> DataError:
     """Build the error for a directory that has no append-only file."""
-    listing = ", ".join(sorted(names_in(path))[: data_folder.NAMES_SHOWN]) or "nothing"
-    is_aof_folder = path.name == guard.FOLDER
+    listing = ", ".join(sorted(list_names(path))[: data_folder.MAX_NAMES_SHOWN]) or "nothing"
+    is_aof_folder = path.name == guard.AOF_DIRNAME
     return DataError(
         "data.no_aof",
         f"no Redis or Valkey append-only file found in {path}",
-        why=f"it has no {guard.FOLDER}/ with a base or incremental file. It contains {listing}",
-        do=f"pass the parent directory:\n  {PLAIN.sturdis('repair', str(path.parent))}"
+        why=f"it has no {guard.AOF_DIRNAME}/ with a base or incremental file. It contains {listing}",
+        do=f"pass the parent directory:\n  {DEFAULT_COMMANDS.sturdis('repair', str(path.parent))}"
         if is_aof_folder
         else f"pass the directory from the server's `dir` setting:\n  {sturdis()} repair DIR",
     )  # fmt: skip
 
 
-def refuse_used_folder(path: Path, *, but: int | None = None) -> None:
+def require_unused_folder(path: Path, *, but: int | None = None) -> None:
     """Raise an error if another process has locked the directory or has a file open in it.
 
     Args:
@@ -97,18 +101,18 @@ def refuse_used_folder(path: Path, *, but: int | None = None) -> None:
         DataError: `data.locked`.
     """
     if but is None:
-        for name in (data_folder.UP_LOCK, data_folder.LOCK):
-            if data_folder.is_held(path / name):
-                raise folder_in_use(path, f"another process has locked {path / name}")
+        for name in (data_folder.UP_LOCK_FILENAME, data_folder.LOCK_FILENAME):
+            if data_folder.is_locked(path / name):
+                raise folder_in_use_error(path, f"another process has locked {path / name}")
     user = _find_process_using(path.resolve(), but or os.getpid())
     if user is not None:
-        raise folder_in_use(path, f"process {user[0]} has {user[1]} open")
+        raise folder_in_use_error(path, f"process {user[0]} has {user[1]} open")
 
 
 def _find_process_using(path: Path, own_pid: int) -> tuple[str, str] | None:
     """Search /proc for an open file under `path`, and return the PID and filename."""
     prefix = f"{path}/"
-    processes = names_in(Path("/proc"))
+    processes = list_names(Path("/proc"))
     for process in processes:
         if not process.isdecimal() or process == str(own_pid):
             continue
@@ -122,7 +126,7 @@ def _find_process_using(path: Path, own_pid: int) -> tuple[str, str] | None:
     return None
 
 
-def folder_in_use(path: Path, why: str) -> DataError:
+def folder_in_use_error(path: Path, why: str) -> DataError:
     """Build the error for a directory that is in use by a server or another repair."""
     return DataError(
         "data.locked",
@@ -130,12 +134,12 @@ def folder_in_use(path: Path, why: str) -> DataError:
         why=why,
         do="stop the server that uses it (on Kubernetes, scale the StatefulSet to 0), then try "
         "again:\n"
-        "  " + PLAIN.sturdis("repair", str(path)),
+        "  " + DEFAULT_COMMANDS.sturdis("repair", str(path)),
     )
 
 
 @contextlib.contextmanager
-def unreadable(path: Path) -> Iterator[None]:
+def translate_read_errors(path: Path) -> Iterator[None]:
     """Convert an OSError inside the block into `data.not_readable`."""
     try:
         yield
@@ -150,15 +154,15 @@ def unreadable(path: Path) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def unwritable(
+def translate_write_errors(
     path: Path, do: str = "free some disk space, or check the directory's permissions"
 ) -> Iterator[None]:
     """Convert an OSError inside the block into `data.not_writable`."""
-    with data_folder.refusing(path, what="cannot write to the directory {}", do=do):
+    with data_folder.translate_os_errors(path, what="cannot write to the directory {}", do=do):
         yield
 
 
-def folder_read_only(path: Path) -> DataError:
+def read_only_folder_error(path: Path) -> DataError:
     """Build the error for a directory that is not writable."""
     return DataError(
         "data.not_writable",
@@ -170,21 +174,21 @@ def folder_read_only(path: Path) -> DataError:
     )
 
 
-def files_changed(path: Path) -> DataError:
+def files_changed_error(path: Path) -> DataError:
     """Build the error for files that changed after the repair was planned."""
     return DataError(
         "data.changed",
         f"{path} changed after the repair was planned",
         why="a file's size or modification time is different. A server may have used the "
         "directory in the meantime",
-        do=f"run the repair again to get a new plan:\n  {PLAIN.sturdis('repair', str(path))}",
+        do=f"run the repair again to get a new plan:\n  {DEFAULT_COMMANDS.sturdis('repair', str(path))}",
     )
 
 
-BESIDE = "temp-repair.manifest"
+TEMP_MANIFEST_NAME = "temp-repair.manifest"
 """The new manifest's temporary name. The startup AOF check deletes leftover `temp-` files."""
 
-Tell = Callable[[CopyProgress], None]
+ProgressCallback = Callable[[CopyProgress], None]
 
 
 @dataclass(frozen=True)
@@ -195,13 +199,13 @@ class FolderContents:
     """Candidate file sets, best first."""
     texts: Mapping[bytes, bytes]
     """The content of each file by name, mapped copy-on-write."""
-    verdicts: Mapping[bytes, Verdict]
+    verdicts: Mapping[bytes, RdbCheckResult]
     """The checksum verdict of each file that begins with an RDB."""
     record: ServerRecord | None
     """The server that last used the folder."""
 
     @property
-    def format(self) -> servers.Format | None:
+    def format(self) -> servers.RdbFormat | None:
         """The RDB format of the base; None if the base is missing or is not an RDB."""
         base = self.readings[0].base
         return self.verdicts[base.name].format if base and base.name in self.verdicts else None
@@ -217,8 +221,8 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
 
     def __init__(self, path: Path, keep: Path | None = None) -> None:
         self.path = path.absolute()
-        self.parts = self.path / guard.FOLDER
-        self.keep = keep.absolute() if keep else copies.free_copy_path(self.path)
+        self.parts = self.path / guard.AOF_DIRNAME
+        self.keep = keep.absolute() if keep else copies.choose_backup_path(self.path)
         self.newer = ""
         """A warning about newer data next to the AOF; empty if there is none."""
         self._mapped: list[mmap.mmap] = []
@@ -239,10 +243,10 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
             DataError: The folder has no AOF, is in use, or cannot be read.
             FormatError: `format.newer`.
         """
-        with unreadable(self.path):
+        with translate_read_errors(self.path):
             markers.require_readable(self.path)
-            self.newer = legacy_formats.newer_beside(require_folder(self.path))
-            refuse_used_folder(self.path)
+            self.newer = legacy_formats.describe_conflicting_data(require_folder(self.path))
+            require_unused_folder(self.path)
             self._file_stats = self._stat_files()
 
     def inspect(self) -> FolderContents:
@@ -252,7 +256,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
             DataError: The folder has no AOF, is in use, or cannot be read.
         """
         self.record_file_stats()
-        with unreadable(self.path), root_privileges.of_owner(self.path):
+        with translate_read_errors(self.path), root_privileges.run_as_owner(self.path):
             text = self.read_manifest()
             if text is None:
                 advice = (
@@ -261,15 +265,15 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
                     f"Then run `{sturdis()} repair` on the copy, and change the manifest's name "
                     "back"
                 )
-                guard.refuse_other_name(str(self.parts), names_in(self.parts), advice)
+                guard.reject_custom_filename(str(self.parts), list_names(self.parts), advice)
             marker = self.read_pending_marker()
-            leftovers = _superseded(marker, text) if marker else set()
+            leftovers = _find_superseded_files(marker, text) if marker else set()
             files = [path for path in self.parts.iterdir() if copies.is_file(path)]
             texts = {
                 os.fsencode(path.name): self._map_file(path)
                 for path in files
                 if path.name not in leftovers
-                and (filesets.is_part(path.name) or os.fsencode(path.name) in (text or b""))
+                and (filesets.is_aof_filename(path.name) or os.fsencode(path.name) in (text or b""))
             }
             return self._analyze_files(text, texts)
 
@@ -279,23 +283,27 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         verdicts = {
             name: snapshots.verify(text)
             for name, text in texts.items()
-            if snapshots.is_snapshot(os.fsdecode(name), text[: servers.HEAD_BYTES])
+            if snapshots.is_snapshot(os.fsdecode(name), text[: servers.RDB_HEADER_BYTES])
         }
         stored_files = [
             self._read_file_metadata(name, text, verdicts.get(name)) for name, text in texts.items()
         ]
-        file_sets = filesets.find(manifest, stored_files)
+        file_sets = filesets.find_file_sets(manifest, stored_files)
         if not file_sets:
-            raise no_append_only_file(self.path)
+            raise missing_aof_error(self.path)
         record = data_folder.read_record(self.path)
         return FolderContents(file_sets, texts, verdicts, record)
 
-    def _read_file_metadata(self, name: bytes, text: bytes, verdict: Verdict | None) -> StoredFile:
+    def _read_file_metadata(
+        self, name: bytes, text: bytes, verdict: RdbCheckResult | None
+    ) -> StoredFile:
         modified = self.get_file_path(name).stat().st_mtime
         if verdict is None:
-            return StoredFile(name, len(text), *filesets.write_times(name, text), modified)
-        created_at = servers.created(text[: servers.HEAD_BYTES])
-        is_empty = servers.is_empty(text[: servers.HEAD_BYTES])
+            return StoredFile(
+                name, len(text), *filesets.find_write_time_range(name, text), modified
+            )
+        created_at = servers.parse_rdb_creation_time(text[: servers.RDB_HEADER_BYTES])
+        is_empty = servers.is_empty_rdb(text[: servers.RDB_HEADER_BYTES])
         return StoredFile(
             name=name,
             size=len(text),
@@ -325,19 +333,19 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
 
     def read_manifest(self) -> bytes | None:
         """Return the manifest's content; None if it is missing."""
-        path = self.parts / guard.MANIFEST
+        path = self.parts / guard.MANIFEST_FILENAME
         with contextlib.suppress(FileNotFoundError):
             return local_files.read_small(path)
         return None
 
-    def read_pending_marker(self) -> Marker | None:
+    def read_pending_marker(self) -> RepairMarker | None:
         """Read the marker of an interrupted repair; None if there is none."""
-        return markers.read(self.path / MARKER)
+        return markers.read_marker(self.path / MARKER_FILENAME)
 
-    def read_last_repair(self) -> Marker | None:
+    def read_last_repair(self) -> RepairMarker | None:
         """Read the marker of the last repair; None if there was none, or it was undone."""
-        record = self.parts / REPAIRED
-        return markers.read(record) if markers.is_trusted(record) else None
+        record = self.parts / REPAIRED_FILENAME
+        return markers.read_marker(record) if markers.is_trusted(record) else None
 
     def require_writable(self) -> None:
         """Check that the folder is writable and the backup path free, before planning.
@@ -346,14 +354,14 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
             DataError: `data.not_writable` or `data.not_empty`.
         """
         if os.path.lexists(self.keep):
-            raise copies.copy_place_taken(self.keep)
+            raise copies.backup_exists_error(self.keep)
         for path in (self.path, self.parts):
             if not os.access(path, os.W_OK | os.X_OK) or os.statvfs(path).f_flag & os.ST_RDONLY:
-                raise folder_read_only(path)
+                raise read_only_folder_error(path)
 
     def has_interrupted_repair(self) -> bool:
         """Return whether an earlier repair was interrupted."""
-        return (self.path / MARKER).exists()
+        return (self.path / MARKER_FILENAME).exists()
 
     def acquire_locks(self) -> None:
         """Lock out servers and other repairs until the block ends; a second call does nothing.
@@ -364,22 +372,27 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         if self._locks:
             return
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
-        with unwritable(self.path), root_privileges.of_owner(self.path):
-            for name in (data_folder.UP_LOCK, data_folder.LOCK):
+        with translate_write_errors(self.path), root_privileges.run_as_owner(self.path):
+            for name in (data_folder.UP_LOCK_FILENAME, data_folder.LOCK_FILENAME):
                 lock = os.open(self.path / name, flags, 0o600)
                 self._locks.append(lock)
                 try:
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 except BlockingIOError as error:
-                    raise folder_in_use(self.path, f"another process has locked {name}") from error
-            locks = (self.path / data_folder.UP_LOCK, self.path / data_folder.LOCK)
-            copies.give_to_owner(self.path, *locks)
+                    raise folder_in_use_error(
+                        self.path, f"another process has locked {name}"
+                    ) from error
+            locks = (
+                self.path / data_folder.UP_LOCK_FILENAME,
+                self.path / data_folder.LOCK_FILENAME,
+            )
+            copies.copy_ownership(self.path, *locks)
             self._require_unchanged()
-        refuse_used_folder(self.path, but=os.getpid())
+        require_unused_folder(self.path, but=os.getpid())
 
     def _require_unchanged(self) -> None:
         if self._stat_files() != self._file_stats:
-            raise files_changed(self.path)
+            raise files_changed_error(self.path)
 
     def finish_or_roll_back(self) -> bool:
         """Finish an interrupted repair, or roll it back.
@@ -390,11 +403,11 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         marker = self.read_pending_marker()
         if marker is None:
             return False
-        is_ours = markers.is_trusted(self.path / MARKER)
-        with unwritable(self.path):
-            with root_privileges.of_owner(self.path):
+        is_ours = markers.is_trusted(self.path / MARKER_FILENAME)
+        with translate_write_errors(self.path):
+            with root_privileges.run_as_owner(self.path):
                 text = self.read_manifest()
-                for name in (*_superseded(marker, text), BESIDE):
+                for name in (*_find_superseded_files(marker, text), TEMP_MANIFEST_NAME):
                     (self.parts / name).unlink(missing_ok=True)
                     self._file_stats.pop(self.parts / name, None)
                 local_files.sync_folder(self.parts)
@@ -404,9 +417,9 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
             local_files.sync_folder(self.path)
         return is_new
 
-    def _retire_marker(self, finished_marker: Marker | None) -> None:
+    def _retire_marker(self, finished_marker: RepairMarker | None) -> None:
         """Remove the in-progress marker, saving it for `--undo` if the repair finished."""
-        record = self.parts / REPAIRED
+        record = self.parts / REPAIRED_FILENAME
         if finished_marker is not None and not finished_marker.undoes:
             record.unlink(missing_ok=True)  # another user may own it, and could change it
             local_files.write_durably(record, msgspec.json.encode(finished_marker))
@@ -415,7 +428,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         elif finished_marker is not None:
             record.unlink(missing_ok=True)
             self._file_stats.pop(record, None)
-        (self.path / MARKER).unlink()
+        (self.path / MARKER_FILENAME).unlink()
 
     def require_disk_space(self, more: int) -> None:
         """Check that there is enough disk space for the backup and the new files.
@@ -423,22 +436,22 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         Raises:
             DataError: `data.no_room`.
         """
-        copies.require_copy_room(self.path, self.keep, more)
+        copies.require_backup_space(self.path, self.keep, more)
 
-    def create_backup(self, tell: Tell) -> None:
+    def create_backup(self, tell: ProgressCallback) -> None:
         """Back up the whole folder.
 
         Raises:
             DataError: `data.not_writable`, `data.not_empty` or `data.changed`.
         """
-        copies.make_copy(self.path, self.keep, tell, self._require_unchanged)
+        copies.create_backup(self.path, self.keep, tell, self._require_unchanged)
 
     def swap_files(
         self,
         manifest: bytes | None,
         stay: Collection[str],
         new: Mapping[bytes, Path],
-        tell: Tell,
+        tell: ProgressCallback,
         *,
         undoes: bool = False,
     ) -> None:
@@ -455,11 +468,11 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
             DataError: `data.not_writable` or `data.changed`.
         """
         names = sorted(path.name for path in self.parts.iterdir())
-        old = [name for name in names if name not in stay and filesets.is_part(name)]
+        old = [name for name in names if name not in stay and filesets.is_aof_filename(name)]
         text = None if manifest is None else manifest.decode(errors="surrogateescape")
-        with unwritable(self.path):
+        with translate_write_errors(self.path):
             self._write_marker(
-                Marker(
+                RepairMarker(
                     keep=str(self.keep),
                     manifest=text,
                     new=[*map(os.fsdecode, new)],
@@ -468,11 +481,11 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
                 )
             )
             for number, (name, source) in enumerate(new.items()):
-                with self._open_source(source) as content, root_privileges.of_owner(self.path):
+                with self._open_source(source) as content, root_privileges.run_as_owner(self.path):
                     copies.copy_verified(content, self.get_file_path(name))
-                    copies.give_to_owner(self.path, self.get_file_path(name))
+                    copies.copy_ownership(self.path, self.get_file_path(name))
                 tell(CopyProgress("writing the new files", number + 1, len(new), "files"))
-            with root_privileges.of_owner(self.path):
+            with root_privileges.run_as_owner(self.path):
                 self._commit_manifest(manifest)
         self.finish_or_roll_back()
 
@@ -480,30 +493,30 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         """Open a new file's content; an unchanged file is a symlink back into this folder."""
         resolved = source.resolve()
         is_in_folder = resolved.is_relative_to(self.parts.resolve())
-        with root_privileges.of_owner(self.path if is_in_folder else resolved.parent):
+        with root_privileges.run_as_owner(self.path if is_in_folder else resolved.parent):
             return resolved.open("rb")
 
     def _commit_manifest(self, manifest: bytes | None) -> None:
         """Replace the manifest: the atomic commit point."""
         local_files.sync_folder(self.parts)
         if manifest is None:
-            (self.parts / guard.MANIFEST).unlink(missing_ok=True)
+            (self.parts / guard.MANIFEST_FILENAME).unlink(missing_ok=True)
         else:
-            local_files.write_durably(self.parts / BESIDE, manifest)
-            copies.give_to_owner(self.path, self.parts / BESIDE)
+            local_files.write_durably(self.parts / TEMP_MANIFEST_NAME, manifest)
+            copies.copy_ownership(self.path, self.parts / TEMP_MANIFEST_NAME)
             local_files.sync_folder(self.parts)
-            (self.parts / BESIDE).rename(self.parts / guard.MANIFEST)
+            (self.parts / TEMP_MANIFEST_NAME).rename(self.parts / guard.MANIFEST_FILENAME)
         local_files.sync_folder(self.parts)
 
-    def _write_marker(self, marker: Marker) -> None:
-        temporary = self.path / f"{MARKER}.new"
+    def _write_marker(self, marker: RepairMarker) -> None:
+        temporary = self.path / f"{MARKER_FILENAME}.new"
         temporary.unlink(missing_ok=True)  # another user may own a leftover, and could change it
         local_files.write_durably(temporary, msgspec.json.encode(marker))
-        temporary.rename(self.path / MARKER)
+        temporary.rename(self.path / MARKER_FILENAME)
         local_files.sync_folder(self.path)
 
 
-def _is_in_place(marker: Marker, manifest: bytes | None) -> bool:
+def _is_in_place(marker: RepairMarker, manifest: bytes | None) -> bool:
     """Return whether a repair's new files are active, even if a server has run on them since.
 
     Servers rewrite the manifest, so it suffices that it lists a file that only the new set has.
@@ -514,7 +527,7 @@ def _is_in_place(marker: Marker, manifest: bytes | None) -> bool:
     return is_identical or any(os.fsencode(name) in manifest for name in marker.new)
 
 
-def _superseded(marker: Marker, manifest: bytes | None) -> set[str]:
+def _find_superseded_files(marker: RepairMarker, manifest: bytes | None) -> set[str]:
     """Return the files of an interrupted repair that the manifest no longer lists."""
     names = marker.old if _is_in_place(marker, manifest) else marker.new
     manifest_text = manifest or b""

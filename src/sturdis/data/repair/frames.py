@@ -16,12 +16,12 @@ from sturdis.model.aof import resp
 _FRAMING_BYTES = b"\r\n*$0123456789"
 """The bytes that framing consists of."""
 
-_NEXT = re.compile(rb"\*[1-9][0-9]{0,9}\r\n\$|#|\Z")
+_NEXT_COMMAND_PATTERN = re.compile(rb"\*[1-9][0-9]{0,9}\r\n\$|#|\Z")
 """The start of the next command or annotation, or the end of the file."""
 
 
 @dataclass(frozen=True)
-class Correction:
+class FrameCorrection:
     """A corrected byte."""
 
     at: int
@@ -29,44 +29,45 @@ class Correction:
     right: int
 
 
-def correct(
+def correct_byte(
     text: mmap.mmap, start: int, fault: int, arities: Mapping[bytes, int]
-) -> Correction | None:
+) -> FrameCorrection | None:
     """Fix one byte in place and return the correction, or None if there is no unique fix.
 
     Args:
         text: A writable map; with `mmap.ACCESS_COPY` the file does not change.
         start: Offset of the command with the wrong byte.
         fault: Offset of the first invalid byte.
-        arities: The known commands, as for `model/aof/scan.run`.
+        arities: The known commands, as for `model/aof/scan.scan_valid_commands`.
     """
     if _is_valid(text, start, arities):  # valid by itself, but in the wrong place
         return None
     fixes = [
         (offset, byte)
-        for offset, replacements in _candidates(text, start, fault, arities)
+        for offset, replacements in _iter_candidate_fixes(text, start, fault, arities)
         for byte in replacements
-        if byte != text[offset] and _is_valid_with(text, start, arities, offset=offset, byte=byte)
+        if byte != text[offset]
+        and _is_valid_after_fix(text, start, arities, offset=offset, byte=byte)
     ]
     if len(fixes) != 1:
         return None
     offset, new_byte = fixes[0]
     old_byte, text[offset] = text[offset], new_byte
-    return Correction(offset, old_byte, new_byte)
+    return FrameCorrection(offset, old_byte, new_byte)
 
 
-def _candidates(
+def _iter_candidate_fixes(
     text: mmap.mmap, start: int, fault: int, arities: Mapping[bytes, int]
 ) -> Iterator[tuple[int, bytes]]:
     """Yield each offset that may be wrong, with the replacements to try."""
-    count = resp.COUNT.match(text, start)
+    count = resp.COUNT_PATTERN.match(text, start)
     offsets = {fault, fault - 1}
     if count is not None:
         offsets.update(range(*count.span(1)))
         offset, name = count.end(), None
         last = count
         for _ in range(int(count[1])):
-            length = resp.LENGTH.match(text, offset)
+            length = resp.LENGTH_PATTERN.match(text, offset)
             if length is None:
                 break
             last, offset = length, length.end() + int(length[1]) + len(resp.CRLF)
@@ -74,14 +75,14 @@ def _candidates(
             if text[offset - len(resp.CRLF) : offset] != resp.CRLF:
                 break
         offsets.update(range(*last.span(1)))
-        if name is not None and name[1] - name[0] < resp.SHORT_ARGUMENT:
-            yield from _name_candidates(name[0], text[slice(*name)].upper(), arities)
+        if name is not None and name[1] - name[0] < resp.MAX_SHORT_ARG_BYTES:
+            yield from _iter_name_fixes(name[0], text[slice(*name)].upper(), arities)
     yield from (
         (offset, _FRAMING_BYTES) for offset in sorted(offsets) if start <= offset < len(text)
     )
 
 
-def _name_candidates(
+def _iter_name_fixes(
     offset: int, name: bytes, arities: Mapping[bytes, int]
 ) -> Iterator[tuple[int, bytes]]:
     """Yield the offset and letter for each known name that differs from `name` in one byte."""
@@ -95,7 +96,7 @@ def _name_candidates(
                 yield offset + index, known_name[index : index + 1]
 
 
-def _is_valid_with(
+def _is_valid_after_fix(
     text: mmap.mmap, start: int, arities: Mapping[bytes, int], offset: int, byte: int
 ) -> bool:
     """Return whether the command at `start` would be valid after replacing one byte."""
@@ -107,12 +108,12 @@ def _is_valid_with(
 
 def _is_valid(text: mmap.mmap, start: int, arities: Mapping[bytes, int]) -> bool:
     """Return whether a known command is at `start`, followed by another or the end of the file."""
-    count = resp.COUNT.match(text, start)
+    count = resp.COUNT_PATTERN.match(text, start)
     if count is None:
         return False
     offset, name = count.end(), b""
     for _ in range(int(count[1])):
-        length = resp.LENGTH.match(text, offset)
+        length = resp.LENGTH_PATTERN.match(text, offset)
         if length is None:
             return False
         offset = length.end() + int(length[1])
@@ -122,4 +123,4 @@ def _is_valid(text: mmap.mmap, start: int, arities: Mapping[bytes, int]) -> bool
         offset += len(resp.CRLF)
     arity = arities.get(name, 0)
     matches_arity = int(count[1]) == arity or int(count[1]) >= -arity > 0
-    return matches_arity and _NEXT.match(text, offset) is not None
+    return matches_arity and _NEXT_COMMAND_PATTERN.match(text, offset) is not None

@@ -14,22 +14,27 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from sturdis.data.repair import regions
-from sturdis.data.repair.frames import Correction
-from sturdis.data.repair.regions import Databases, Gap, Regions, selected
-from sturdis.data.repair.units import Unit, units, written
+from sturdis.data.repair.frames import FrameCorrection
+from sturdis.data.repair.regions import (
+    DamagedRange,
+    DatabaseIndex,
+    FileRegions,
+    find_selected_databases,
+)
+from sturdis.data.repair.units import AtomicWrite, encode_command, iter_units
 from sturdis.data.shared import job_states
-from sturdis.data.shared.job_states import Job, JobLastSeen
-from sturdis.model.aof.resp import Span, Words
+from sturdis.data.shared.job_states import InferredJobState, JobIdentity
+from sturdis.model.aof.resp import CommandArgs, Span
 
-MOST_NOTES = 1_000
+MAX_NOTES = 1_000
 """Maximum number of dropped commands that are reported individually."""
 
-GAP_BYTES = 1 << 20
+MAX_GAP_SCAN_BYTES = 1 << 20
 """Bytes of each gap that are searched for key names."""
 
 
 @dataclass(frozen=True)
-class Increment:
+class IncrementalFile:
     """The name and content of an AOF file to repair."""
 
     name: str
@@ -43,7 +48,7 @@ class Increment:
 
 
 @dataclass(frozen=True)
-class Note:
+class CommandNote:
     """A command that is dropped or changed, and why."""
 
     file: str
@@ -52,7 +57,7 @@ class Note:
     why: str
 
 
-class Pieces:
+class PieceTable:
     """The content of a repaired file: ranges of the original, interleaved with new bytes.
 
     A 10 GiB file can have millions of pieces, so ranges are stored in an array of integers and all
@@ -103,19 +108,19 @@ class Pieces:
 
 
 @dataclass(frozen=True)
-class MendedFile:
+class RepairedFile:
     """The result of repairing a single file."""
 
     name: str
     size: int
     """Original size of its commands, in bytes."""
-    gaps: tuple[Gap, ...]
-    pieces: Pieces
+    gaps: tuple[DamagedRange, ...]
+    pieces: PieceTable
     units: int
     """The number of commands and transactions kept after the first damaged range."""
     kept: tuple[Span, ...] = ()
     """The intact regions of the original file."""
-    corrections: tuple[Correction, ...] = ()
+    corrections: tuple[FrameCorrection, ...] = ()
     """The corrected bytes."""
 
     @property
@@ -129,26 +134,26 @@ class MendedFile:
             if isinstance(piece, bytes):
                 yield piece
             else:
-                yield from regions.slices(text, piece)
+                yield from regions.iter_slices(text, piece)
 
 
 @dataclass
-class MendedFiles:
+class RepairedFiles:
     """The repaired incremental files, and the job states inferred from their commands."""
 
-    files: list[MendedFile] = field(default_factory=list)
-    told: dict[Job, JobLastSeen] = field(default_factory=dict)
+    files: list[RepairedFile] = field(default_factory=list)
+    told: dict[JobIdentity, InferredJobState] = field(default_factory=dict)
     """Each job's last known state, based on the commands after a damaged range."""
-    notes: list[Note] = field(default_factory=list)
+    notes: list[CommandNote] = field(default_factory=list)
     unnoted: int = 0
-    """The number of dropped commands beyond the first `MOST_NOTES`."""
+    """The number of dropped commands beyond the first `MAX_NOTES`."""
     explicit: int = 0
     """The number of pop commands that were rewritten to use an explicit job ID."""
     duplicates: int = 0
     """The number of duplicate commands and transactions."""
     lost: list[bytes] = field(default_factory=list)
-    """The beginning of each gap's bytes, up to `GAP_BYTES`."""
-    databases: Databases = field(default_factory=lambda: Databases({0}))
+    """The beginning of each gap's bytes, up to `MAX_GAP_SCAN_BYTES`."""
+    databases: DatabaseIndex = field(default_factory=lambda: DatabaseIndex({0}))
     """The database of each key prefix."""
 
     @property
@@ -156,18 +161,18 @@ class MendedFiles:
         """Whether anything is dropped or changed."""
         return any(file.gaps or file.changed for file in self.files)
 
-    def note(self, note: Note) -> None:
+    def note(self, note: CommandNote) -> None:
         """Record a dropped command."""
-        if len(self.notes) < MOST_NOTES:
+        if len(self.notes) < MAX_NOTES:
             self.notes.append(note)
         else:
             self.unnoted += 1
 
 
-_POPS = frozenset(b"LMOVE LPOP RPOP RPOPLPUSH ZPOPMAX ZPOPMIN".split())
+_POP_COMMANDS = frozenset(b"LMOVE LPOP RPOP RPOPLPUSH ZPOPMAX ZPOPMIN".split())
 """Commands that pop by position."""
 
-_EDITS = frozenset(b"APPEND BITFIELD LSET RENAME RENAMENX SETBIT SETRANGE".split())
+_EDIT_COMMANDS = frozenset(b"APPEND BITFIELD LSET RENAME RENAMENX SETBIT SETRANGE".split())
 """Commands that edit an existing value. If an earlier write is lost, they are dropped.
 
 Counter and list commands are not among them: without its INCRs an application would reuse IDs, and
@@ -177,40 +182,40 @@ without its RPOPs its workers would repeat every task.
 _QUEUE_KEY_SUFFIX = re.compile(rb":(?:events|marker|stalled-check)\r\n")
 """Suffixes of the keys that BullMQ and Bull write constantly."""
 
-LONGEST_BASE = 512
+MAX_PREFIX_BYTES = 512
 """Longest key prefix of a queue, in bytes."""
 
 
-def queues_in(text: bytes, start: int = 0) -> Iterator[bytes]:
+def find_queue_prefixes(text: bytes, start: int = 0) -> Iterator[bytes]:
     """Yield the queue's key prefix for each `events`, `marker` or `stalled-check` key in a file."""
     for end in _QUEUE_KEY_SUFFIX.finditer(text, start):
-        line_start = text.rfind(b"\r\n", max(0, end.start() - LONGEST_BASE), end.start())
+        line_start = text.rfind(b"\r\n", max(0, end.start() - MAX_PREFIX_BYTES), end.start())
         if line_start >= 0:
             yield text[line_start + 2 : end.start()]
 
 
-MOST_ASKED = 100_000
+MAX_MENTION_CACHE_SIZE = 100_000
 """Maximum number of cached results for key lookups in damaged data."""
 
 
-def mend(
-    increments: Sequence[Increment],
+def repair_increments(
+    increments: Sequence[IncrementalFile],
     arities: Mapping[bytes, int],
     *,
     deep: bool = False,
-) -> MendedFiles:
+) -> RepairedFiles:
     """Determine which parts of each incremental file to keep.
 
     Args:
         increments: In the order in which a server loads them.
-        arities: Commands that the server knows, as for `model/aof/scan.run`.
+        arities: Commands that the server knows, as for `model/aof/scan.scan_valid_commands`.
         deep: Examine the units before the first gap too, for damage that leaves all units valid.
     """
     all_regions = [
-        regions.part(file.text, arities, file.start, correcting=file.correcting)
+        regions.split_regions(file.text, arities, file.start, correcting=file.correcting)
         for file in increments
     ]
-    repairer = _Mender(deep=deep)
+    repairer = _IncrementRepairer(deep=deep)
     if (
         deep
         or any(file.gaps for file in all_regions)
@@ -222,40 +227,44 @@ def mend(
     return repairer.mending
 
 
-class _Mender:
+class _IncrementRepairer:
     """Processes incremental files in load order, and tracks the data lost so far."""
 
     def __init__(self, *, deep: bool) -> None:
-        self.mending = MendedFiles()
+        self.mending = RepairedFiles()
         self._after_loss = deep
         self._deep = deep
         self._queues: set[bytes] = set()
         """The key prefixes of BullMQ and Bull queues."""
         self._mention_cache: dict[tuple[int, bytes], bool] = {}
 
-    def index_files(self, increments: Sequence[Increment], all_regions: Sequence[Regions]) -> None:
+    def index_files(
+        self, increments: Sequence[IncrementalFile], all_regions: Sequence[FileRegions]
+    ) -> None:
         """Collect the queues, the databases, and the database of each key prefix."""
         for file in increments:
-            self._queues.update(queues_in(file.text, file.start))
-        selected_dbs = set[int]().union(*(selected(file.text) for file in increments))
-        self.mending.databases = Databases(selected_dbs)
+            self._queues.update(find_queue_prefixes(file.text, file.start))
+        selected_dbs = set[int]().union(
+            *(find_selected_databases(file.text) for file in increments)
+        )
+        self.mending.databases = DatabaseIndex(selected_dbs)
         if self.mending.databases.single_db is not None:
             return
         for increment, file_regions in zip(increments, all_regions, strict=True):
             self._index_databases(increment, file_regions)
 
-    def _index_databases(self, increment: Increment, file_regions: Regions) -> None:
+    def _index_databases(self, increment: IncrementalFile, file_regions: FileRegions) -> None:
         for span in file_regions.kept:
             db = 0 if span is file_regions.kept[0] else None
-            for unit in units(increment.text, span.start, span.end):
+            for unit in iter_units(increment.text, span.start, span.end):
                 for command in unit.commands:
                     db = _db_after_command(command.words, db)
                     if db is not None and len(command.words) > 1:
                         self.mending.databases.record_key(command.words[1], db)
 
-    def repair_file(self, increment: Increment, file_regions: Regions) -> None:
+    def repair_file(self, increment: IncrementalFile, file_regions: FileRegions) -> None:
         """Determine which parts of a file to keep."""
-        writer = _Writer(self, increment)
+        writer = _PieceWriter(self, increment)
         self._after_loss = self._after_loss or increment.lost_before
         for number, span in enumerate(file_regions.kept):
             is_first = number == 0
@@ -266,13 +275,13 @@ class _Mender:
             else:
                 writer.pieces.append_range(span.start, span.end)
             self.mending.lost.extend(
-                bytes(increment.text[gap.start : min(gap.end, gap.start + GAP_BYTES)])
+                bytes(increment.text[gap.start : min(gap.end, gap.start + MAX_GAP_SCAN_BYTES)])
                 for gap in file_regions.gaps
                 if gap.start == span.end
             )
         self._after_loss = self._after_loss or bool(file_regions.gaps)
         self.mending.files.append(
-            MendedFile(
+            RepairedFile(
                 name=increment.name,
                 size=file_regions.size - increment.start,
                 gaps=file_regions.gaps,
@@ -287,7 +296,7 @@ class _Mender:
         """Return whether a key name appears in the damaged data."""
         lost = self.mending.lost
         if (len(lost), key) not in self._mention_cache:
-            if len(self._mention_cache) >= MOST_ASKED:
+            if len(self._mention_cache) >= MAX_MENTION_CACHE_SIZE:
                 self._mention_cache.clear()
             self._mention_cache[len(lost), key] = any(key in chunk for chunk in lost)
         return self._mention_cache[len(lost), key]
@@ -297,25 +306,25 @@ class _Mender:
         return base in self._queues
 
 
-class _Writer:
+class _PieceWriter:
     """Assembles the repaired content of a file."""
 
-    def __init__(self, repairer: _Mender, increment: Increment) -> None:
+    def __init__(self, repairer: _IncrementRepairer, increment: IncrementalFile) -> None:
         self._repairer = repairer
         self._increment = increment
-        self.pieces = Pieces()
+        self.pieces = PieceTable()
         self.units = 0
 
     def process_region(self, span: Span, db: int | None, *, find_repeats: bool) -> None:
         """Process the commands in an intact region, inferring their database if `db` is None."""
         text, offset = self._increment.text, span.start
-        ranges = regions.repeats(text, span.start, span.end) if find_repeats else ()
+        ranges = regions.find_repeated_ranges(text, span.start, span.end) if find_repeats else ()
         repeats = [Span(*bounds) for bounds in ranges]
         if db is None:
             db = self._infer_database(span)
             if db is not None:
-                self.pieces.write(written(b"SELECT", b"%d" % db))
-        for unit in units(text, span.start, span.end):
+                self.pieces.write(encode_command(b"SELECT", b"%d" % db))
+        for unit in iter_units(text, span.start, span.end):
             while repeats and repeats[0].end <= unit.start:
                 repeats.pop(0)
             if repeats and repeats[0].start <= unit.start:
@@ -334,48 +343,52 @@ class _Writer:
         """Infer the database for the commands between a damaged range and the next SELECT."""
         keys: list[bytes] = []
         next_db = None
-        for unit in units(self._increment.text, span.start, span.end):
+        for unit in iter_units(self._increment.text, span.start, span.end):
             for command in unit.commands:
                 if (next_db := _db_after_command(command.words, None)) is not None:
                     break
                 if command.name != b"SELECT":
                     keys.append(command.words[1] if len(command.words) > 1 else b"")
-            if next_db is not None or len(keys) > MOST_NOTES:
+            if next_db is not None or len(keys) > MAX_NOTES:
                 break
         return self._repairer.mending.databases.infer(keys, next_db) if keys else 0
 
-    def _iter_edits(self, unit: Unit, db: int | None) -> Iterator[tuple[int, int, bytes]]:
+    def _iter_edits(self, unit: AtomicWrite, db: int | None) -> Iterator[tuple[int, int, bytes]]:
         """Yield (start, end, replacement) edits for a command or transaction."""
         if db is None and unit.commands and unit.commands[0].name != b"SELECT":
             self._record_dropped_command(
                 unit, 0, "its database is unknown, because the SELECT command was lost"
             )
-            yield unit.start, unit.end, _last_select(unit)
+            yield unit.start, unit.end, _encode_last_select(unit)
             return
         self.units += 1
-        kept_commands: list[Words] = []
+        kept_commands: list[CommandArgs] = []
         edits: list[tuple[int, int, bytes]] = []
         commands = [command.words for command in unit.commands]
         for number, (start, end, args, name) in enumerate(unit.commands):
             replacement = (
-                self._rewrite_command(unit, number, commands) if name in _POPS | _EDITS else None
+                self._rewrite_command(unit, number, commands)
+                if name in _POP_COMMANDS | _EDIT_COMMANDS
+                else None
             )
             if replacement is None:
                 kept_commands.append(args)
                 continue
             kept_commands.extend(replacement)
-            edits.append((start, end, b"".join(written(*new_args) for new_args in replacement)))
+            edits.append(
+                (start, end, b"".join(encode_command(*new_args) for new_args in replacement))
+            )
         self._record_job_states(db or 0, kept_commands)
         yield from edits if kept_commands else ((unit.start, unit.end, b""),)
 
     def _rewrite_command(
-        self, unit: Unit, number: int, commands: Sequence[Words]
-    ) -> tuple[Words, ...] | None:
+        self, unit: AtomicWrite, number: int, commands: Sequence[CommandArgs]
+    ) -> tuple[CommandArgs, ...] | None:
         """Return a command's replacements, an empty tuple to drop it, or None to keep it."""
         args = commands[number]
-        is_queue = self._repairer.is_queue(job_states.split(args[1])[0])
-        if is_queue and job_states.is_blind(args):
-            replacement = job_states.explicit(args, commands)
+        is_queue = self._repairer.is_queue(job_states.split_queue_key(args[1])[0])
+        if is_queue and job_states.is_positional_pop(args):
+            replacement = job_states.rewrite_positional_pop(args, commands)
             if replacement is None:
                 self._record_dropped_command(
                     unit,
@@ -388,44 +401,48 @@ class _Writer:
                 return ()
             self._repairer.mending.explicit += 1
             return replacement
-        if args[0].upper() in _EDITS and self._depends_on_lost_data(args, is_queue=is_queue):
+        if args[0].upper() in _EDIT_COMMANDS and self._depends_on_lost_data(
+            args, is_queue=is_queue
+        ):
             self._record_dropped_command(unit, number, "its result depends on lost data")
             return ()
         return None
 
-    def _depends_on_lost_data(self, args: Words, *, is_queue: bool) -> bool:
+    def _depends_on_lost_data(self, args: CommandArgs, *, is_queue: bool) -> bool:
         """Return whether the command's key appears in the damaged data.
 
         A queue's own keys are exempt, because BullMQ pauses a queue by renaming `wait`.
         """
-        is_state = is_queue and job_states.split(args[1])[1] in job_states.PARTS
+        is_state = (
+            is_queue and job_states.split_queue_key(args[1])[1] in job_states.QUEUE_KEY_SUFFIXES
+        )
         return not is_state and self._repairer.is_in_lost_bytes(args[1])
 
-    def _record_job_states(self, db: int, commands: Sequence[Words]) -> None:
-        pending: list[Words] = []
+    def _record_job_states(self, db: int, commands: Sequence[CommandArgs]) -> None:
+        pending: list[CommandArgs] = []
         last_seen = self._repairer.mending.told
         for args in commands:
             if args[0].upper() == b"SELECT":
-                last_seen.update(job_states.told(db, pending))
+                last_seen.update(job_states.infer_job_states(db, pending))
                 db, pending = _db_after_command(args, db) or 0, []
             else:
                 pending.append(args)
-        last_seen.update(job_states.told(db, pending))
+        last_seen.update(job_states.infer_job_states(db, pending))
 
-    def _record_dropped_command(self, unit: Unit, number: int, why: str) -> None:
+    def _record_dropped_command(self, unit: AtomicWrite, number: int, why: str) -> None:
         command = unit.commands[number]
         preview = b" ".join(arg[:60] for arg in command.words[:4]).decode(errors="replace")
-        self._repairer.mending.note(Note(self._increment.name, command.start, preview, why))
+        self._repairer.mending.note(CommandNote(self._increment.name, command.start, preview, why))
 
 
-def _db_after_command(args: Words, db: int | None) -> int | None:
+def _db_after_command(args: CommandArgs, db: int | None) -> int | None:
     """Return the selected database after a command; servers ignore an invalid SELECT."""
     if args[0].upper() == b"SELECT" and len(args) > 1 and args[1].isdigit():
         return int(args[1])
     return db
 
 
-def _db_after_unit(unit: Unit, db: int | None) -> int | None:
+def _db_after_unit(unit: AtomicWrite, db: int | None) -> int | None:
     """Return the selected database after a command or transaction."""
     for command in unit.commands:
         if command.name == b"SELECT":
@@ -433,7 +450,7 @@ def _db_after_unit(unit: Unit, db: int | None) -> int | None:
     return db
 
 
-def _last_select(unit: Unit) -> bytes:
+def _encode_last_select(unit: AtomicWrite) -> bytes:
     """Return the last SELECT in a transaction, which still applies to later commands."""
     selects = [command.words for command in unit.commands if command.name == b"SELECT"]
-    return written(*selects[-1]) if selects else b""
+    return encode_command(*selects[-1]) if selects else b""

@@ -7,19 +7,19 @@ from pathlib import Path
 import msgspec
 
 from sturdis.access.local import files as local_files
-from sturdis.access.local.aof_guard import names_in
+from sturdis.access.local.aof_guard import list_names
 from sturdis.data.repair import filesets
 from sturdis.model import formats
 from sturdis.model.aof import guard
 
-MARKER = "repair.json"
+MARKER_FILENAME = "repair.json"
 """Marker file that exists in the data directory while a repair is in progress."""
 
-REPAIRED = guard.REPAIRED
+REPAIRED_FILENAME = guard.REPAIR_RECORD_FILENAME
 """The marker of a finished repair, next to the files that it wrote; `--undo` reads it."""
 
 
-class Marker(msgspec.Struct, frozen=True):
+class RepairMarker(msgspec.Struct, frozen=True):
     """Records which files a repair replaces, for crash recovery and undo."""
 
     keep: str
@@ -32,10 +32,10 @@ class Marker(msgspec.Struct, frozen=True):
     """Names of the files that only the old set has."""
     undoes: bool = False
     """Whether the change undoes an earlier repair."""
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
 
 
-def read(path: Path) -> Marker | None:
+def read_marker(path: Path) -> RepairMarker | None:
     """Read a marker. Return None if it is missing, damaged, a symlink or unreadable.
 
     Raises:
@@ -44,7 +44,7 @@ def read(path: Path) -> Marker | None:
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         content = local_files.read_small(path, follow=False)
         formats.require_readable(str(path), content)
-        return msgspec.json.decode(content, type=Marker)
+        return msgspec.json.decode(content, type=RepairMarker)
     return None
 
 
@@ -54,8 +54,8 @@ def require_readable(folder: Path) -> None:
     Raises:
         FormatError: `format.newer`.
     """
-    read(folder / MARKER)
-    read(folder / guard.FOLDER / REPAIRED)
+    read_marker(folder / MARKER_FILENAME)
+    read_marker(folder / guard.AOF_DIRNAME / REPAIRED_FILENAME)
 
 
 def is_trusted(path: Path) -> bool:
@@ -65,21 +65,24 @@ def is_trusted(path: Path) -> bool:
     return False
 
 
-def unrecorded_copy(folder: Path) -> Path | None:
+def find_legacy_backup(folder: Path) -> Path | None:
     """Find the backup of the last repair, if that left no marker and was not undone.
 
     The first release left only the backup, whose name ends in the time of the repair. Every repair
     gives the last increment a higher sequence number, so the numbers show whether a repair was
     interrupted before its change, or undone.
     """
-    repair_backups, undo_backups = _copies(folder, "before-repair"), _copies(folder, "before-undo")
+    repair_backups, undo_backups = (
+        _list_backups(folder, "before-repair"),
+        _list_backups(folder, "before-undo"),
+    )
     if not repair_backups or (undo_backups and max(undo_backups) >= max(repair_backups)):
         return None
     backup = repair_backups[max(repair_backups)]
-    return backup if 0 <= _highest_number(backup) < _highest_number(folder) else None
+    return backup if 0 <= _get_max_sequence(backup) < _get_max_sequence(folder) else None
 
 
-def _copies(folder: Path, label: str) -> dict[str, Path]:
+def _list_backups(folder: Path, label: str) -> dict[str, Path]:
     """Return the backups next to a folder or inside it, by the time in their names."""
     backups = {}
     for parent, prefix in ((folder, label), (folder.parent, f"{folder.name}.{label}")):
@@ -91,7 +94,7 @@ def _copies(folder: Path, label: str) -> dict[str, Path]:
     return backups
 
 
-def _highest_number(folder: Path) -> int:
+def _get_max_sequence(folder: Path) -> int:
     """Return the highest incremental file number, or -1 if there are no files."""
-    parts = folder / guard.FOLDER
-    return max(map(filesets.increment_number, names_in(parts)), default=-1)
+    parts = folder / guard.AOF_DIRNAME
+    return max(map(filesets.parse_increment_number, list_names(parts)), default=-1)

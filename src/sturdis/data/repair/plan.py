@@ -9,22 +9,28 @@ from dataclasses import dataclass, field, replace
 
 from sturdis.data.repair import filesets, increment_repair, regions, snapshots
 from sturdis.data.repair.filesets import FileSet
-from sturdis.data.repair.increment_repair import Increment, MendedFiles, Note
-from sturdis.data.repair.readable import Readable
-from sturdis.data.repair.regions import Gap, GapKind
-from sturdis.data.repair.snapshots import BaseState, Snapshot
+from sturdis.data.repair.increment_repair import CommandNote, IncrementalFile, RepairedFiles
+from sturdis.data.repair.readable import ExpectedState
+from sturdis.data.repair.regions import DamagedRange, GapKind
+from sturdis.data.repair.snapshots import BaseState, RepairedSnapshot
 from sturdis.data.shared import job_states
-from sturdis.data.shared.job_states import REMOVED, Job, JobLastSeen, QueueSurvey, Resolution
+from sturdis.data.shared.job_states import (
+    REMOVED_STATE,
+    CorrectiveCommand,
+    InferredJobState,
+    JobIdentity,
+    QueueScan,
+)
 from sturdis.model.aof import guard
 from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry
 from sturdis.model.aof.resp import Span
-from sturdis.model.bullmq.keys import LONGEST_ID
+from sturdis.model.bullmq.keys import MAX_NUMERIC_ID_DIGITS
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.rdb import databases
-from sturdis.model.rdb.placement import Evidence, Stretch, key_prefix
-from sturdis.text.units import printable
+from sturdis.model.rdb.placement import DatabaseEvidence, KeySegment, key_prefix
+from sturdis.text.units import make_printable
 
-Counts = Mapping[str, Mapping[str, int]]
+JobCountsByQueue = Mapping[str, Mapping[str, int]]
 """Job counts by queue and state."""
 
 
@@ -35,7 +41,7 @@ class FilePlan:
     name: str
     becomes: str
     """Its name after the repair."""
-    gaps: tuple[Gap, ...]
+    gaps: tuple[DamagedRange, ...]
     kept: int
     """Bytes kept."""
     units: int
@@ -59,7 +65,7 @@ class UnplacedKeys:
 
 
 @dataclass(frozen=True)
-class Losses:
+class RepairLosses:
     """The lost jobs and keys that can be identified from the readable data."""
 
     jobs: Mapping[str, int] = field(default_factory=dict)
@@ -80,7 +86,7 @@ class Losses:
 
 
 @dataclass(frozen=True)
-class Plan:
+class RepairPlan:
     """The changes that a repair will make, verified by loading the result."""
 
     folder: str
@@ -92,12 +98,12 @@ class Plan:
     """The problem with the manifest; empty if there is none."""
     base: BaseState
     files: tuple[FilePlan, ...]
-    resolutions: tuple[Resolution, ...]
+    resolutions: tuple[CorrectiveCommand, ...]
     explicit: int
     """The number of pop commands that were rewritten to use an explicit job ID."""
     duplicates: int
     """The number of duplicate commands or transactions that were dropped."""
-    notes: tuple[Note, ...]
+    notes: tuple[CommandNote, ...]
     """Commands that were dropped because their effect depends on lost data."""
     unnoted: int
     """The number of further dropped commands, which `notes` does not list."""
@@ -107,13 +113,13 @@ class Plan:
     """Inconsistencies among the jobs once every intact write is applied."""
     refused: tuple[str, ...]
     """The server's log messages about commands that it rejected while loading."""
-    before: Counts
+    before: JobCountsByQueue
     """Job counts after truncating at the first damage."""
-    after: Counts
+    after: JobCountsByQueue
     keys_before: Mapping[int, int]
     keys_after: Mapping[int, int]
     """Keys in each database."""
-    losses: Losses = Losses()
+    losses: RepairLosses = RepairLosses()
     newer: str = ""
     """A warning about newer data next to the AOF; empty if there is none."""
     unread: str = ""
@@ -136,29 +142,29 @@ class Plan:
 
 
 @dataclass(frozen=True)
-class Repaired:
+class RepairResult:
     """The result of a repair."""
 
-    plan: Plan
+    plan: RepairPlan
     done: bool
     finished: bool = False
     """Whether this run cleaned up after a repair that was interrupted after its last change."""
 
 
-_LOADABLE = (BaseState.NONE, BaseState.WHOLE, BaseState.MENDED)
+_LOADABLE_STATES = (BaseState.NONE, BaseState.WHOLE, BaseState.MENDED)
 """Base conditions that a server may load without a repair."""
 
-Chunks = Callable[[], Iterator[bytes]]
+ChunkSource = Callable[[], Iterator[bytes]]
 
 
 @dataclass(frozen=True)
-class FolderParts:
+class FileSetContents:
     """One candidate file set of a folder, with the content of its files."""
 
     files: FileSet
     texts: Mapping[bytes, bytes]
     """The content of each file, by name."""
-    snapshot: Snapshot | None
+    snapshot: RepairedSnapshot | None
     """The RDB that the base begins with; None if the base is missing or is not an RDB."""
     correcting: bool = True
     """Whether to correct single wrong bytes in commands."""
@@ -167,17 +173,17 @@ class FolderParts:
 
 
 @dataclass(frozen=True)
-class Draft:
+class RepairDraft:
     """A candidate repair, not yet tested."""
 
-    parts: FolderParts
+    parts: FileSetContents
     base: BaseState
-    snapshot: Snapshot | None
+    snapshot: RepairedSnapshot | None
     """The RDB after the repair."""
-    mending: MendedFiles
+    mending: RepairedFiles
     manifest: Manifest
     """The manifest after the repair."""
-    contents: Mapping[bytes, Chunks | bytes]
+    contents: Mapping[bytes, ChunkSource | bytes]
     """Maps each new filename to its content, or to the old filename if unchanged."""
     former: Mapping[bytes, bytes]
     """The old name of each file, by its new name."""
@@ -206,7 +212,7 @@ class Draft:
         Servers ignore whatever follows the number in a count or length line.
         """
         kinds = {gap.kind for file in self.mending.files for gap in file.gaps}
-        can_start_loading = not self.parts.files.problem and self.base in _LOADABLE
+        can_start_loading = not self.parts.files.problem and self.base in _LOADABLE_STATES
         return can_start_loading and GapKind.CORRUPT in kinds and GapKind.DUPLICATE not in kinds
 
     @property
@@ -218,40 +224,42 @@ class Draft:
         return sum(gap.size for gap in gaps) + sum(loss.end - loss.start for loss in losses)
 
 
-def make_draft(parts: FolderParts, arities: Mapping[bytes, int], *, deep: bool = False) -> Draft:
+def make_draft(
+    parts: FileSetContents, arities: Mapping[bytes, int], *, deep: bool = False
+) -> RepairDraft:
     """Build the candidate repair for one file set.
 
     Args:
         parts: The file set, and the content of its files.
-        arities: Commands that the server knows, as for `model/aof/scan.run`.
+        arities: Commands that the server knows, as for `model/aof/scan.scan_valid_commands`.
         deep: Also look for damage that leaves the syntax valid, such as duplicated writes.
     """
     files = _ensure_increment(parts.files)
-    texts = list(_increments(files, parts))
-    repaired_files = increment_repair.mend(texts, arities, deep=deep)
+    texts = list(_iter_increments(files, parts))
+    repaired_files = increment_repair.repair_increments(texts, arities, deep=deep)
     snapshot = parts.snapshot
     changed = {to_bytes(file.name) for file in repaired_files.files if file.changed}
     rdbs: set[bytes] = set()
     if snapshot is not None and files.base is not None:
         rdbs.add(files.base.name)
-        snapshot = _settled(parts.texts[files.base.name], snapshot, parts, repaired_files)
+        snapshot = _resolve_databases(parts.texts[files.base.name], snapshot, parts, repaired_files)
         if snapshot.state is not BaseState.WHOLE:
             changed.add(files.base.name)
     elif _is_misnamed(files.base):
         changed.add(to_bytes(repaired_files.files[0].name))
     used_names = {*parts.texts, *(entry.name for entry in files.loaded)}
-    entries = filesets.renamed(files, changed | {files.increments[-1].name}, used_names, rdbs)
-    contents: dict[bytes, Chunks | bytes] = {}
+    entries = filesets.plan_renames(files, changed | {files.increments[-1].name}, used_names, rdbs)
+    contents: dict[bytes, ChunkSource | bytes] = {}
     for file, text in zip(repaired_files.files, texts, strict=True):
         name = to_bytes(file.name)
         head = snapshot if name in rdbs else None
         is_unchanged = name not in changed and name in parts.texts
-        content = name if is_unchanged else functools.partial(_chunks, head, file, text.text)
+        content = name if is_unchanged else functools.partial(_iter_chunks, head, file, text.text)
         contents[entries[name].name] = content
     old_names = {entry.name: old for old, entry in entries.items()}
-    base = _base_state(files, snapshot, repaired_files)
+    base = _determine_base_state(files, snapshot, repaired_files)
     manifest = Manifest(tuple(entries.values()))
-    return Draft(
+    return RepairDraft(
         parts=parts,
         base=base,
         snapshot=snapshot,
@@ -262,28 +270,30 @@ def make_draft(parts: FolderParts, arities: Mapping[bytes, int], *, deep: bool =
     )
 
 
-def _settled(
-    base: bytes, snapshot: Snapshot, parts: FolderParts, repaired_files: MendedFiles
-) -> Snapshot:
+def _resolve_databases(
+    base: bytes, snapshot: RepairedSnapshot, parts: FileSetContents, repaired_files: RepairedFiles
+) -> RepairedSnapshot:
     """Use the incremental files to infer the database of ambiguous keys in the base file."""
     if snapshot.found is None or not snapshot.found.doubtful:
         return snapshot
-    increments = Readable()
+    increments = ExpectedState()
     for file in repaired_files.files:
         increments.read(parts.texts.get(to_bytes(file.name), b""), file.kept)
-    evidence = Evidence(increments.keys, parts.database)
-    return snapshots.settled(base, snapshot, repaired_files.databases.seen, evidence=evidence)
+    evidence = DatabaseEvidence(increments.keys, parts.database)
+    return snapshots.assign_databases(
+        base, snapshot, repaired_files.databases.seen, evidence=evidence
+    )
 
 
-def _chunks(
-    head: Snapshot | None, file: increment_repair.MendedFile, text: bytes
+def _iter_chunks(
+    head: RepairedSnapshot | None, file: increment_repair.RepairedFile, text: bytes
 ) -> Iterator[bytes]:
     if head is not None:
         yield from head.iter_chunks(text)
     yield from file.iter_chunks(text)
 
 
-def _increments(files: FileSet, parts: FolderParts) -> Iterator[Increment]:
+def _iter_increments(files: FileSet, parts: FileSetContents) -> Iterator[IncrementalFile]:
     """Yield the commands of each file, in order."""
     lost = files.base_lost
     if files.base is not None:
@@ -291,7 +301,7 @@ def _increments(files: FileSet, parts: FolderParts) -> Iterator[Increment]:
         start = snapshot.end if snapshot else 0
         lost = snapshot is not None and snapshot.state.lacks_records
         text = parts.texts[files.base.name]
-        yield Increment(
+        yield IncrementalFile(
             name=to_text(files.base.name),
             text=text,
             lost_before=lost,
@@ -301,11 +311,11 @@ def _increments(files: FileSet, parts: FolderParts) -> Iterator[Increment]:
     for number, entry in enumerate(files.increments):
         follows_loss = (lost and number == 0) or entry.name in files.gap_before
         text = parts.texts.get(entry.name, b"")
-        yield Increment(to_text(entry.name), text, follows_loss, correcting=parts.correcting)
+        yield IncrementalFile(to_text(entry.name), text, follows_loss, correcting=parts.correcting)
 
 
-def _base_state(
-    files: FileSet, snapshot: Snapshot | None, repaired_files: MendedFiles
+def _determine_base_state(
+    files: FileSet, snapshot: RepairedSnapshot | None, repaired_files: RepairedFiles
 ) -> BaseState:
     if files.base is None:
         return BaseState.LOST if files.base_lost else BaseState.NONE
@@ -325,28 +335,30 @@ def _ensure_increment(files: FileSet) -> FileSet:
     if files.increments:
         return files
     number = files.base.sequence if files.base else 1
-    name = f"{guard.SINGLE_FILE}.{number}.incr.aof".encode()
+    name = f"{guard.LEGACY_AOF_FILENAME}.{number}.incr.aof".encode()
     return replace(files, increments=(ManifestEntry(name, number, FileKind.INCREMENT),))
 
 
-def safe_cut(draft: Draft) -> tuple[Manifest, Mapping[bytes, Chunks | bytes]] | None:
+def truncate_at_first_damage(
+    draft: RepairDraft,
+) -> tuple[Manifest, Mapping[bytes, ChunkSource | bytes]] | None:
     """Return the files truncated at the first damage; None if they would not load."""
     files, texts = draft.parts.files, draft.parts.texts
     if files.problem or draft.base.lacks_records or draft.base is BaseState.CORRECTED:
         return None
-    contents: dict[bytes, Chunks | bytes] = {}
+    contents: dict[bytes, ChunkSource | bytes] = {}
     for file in draft.mending.files:
         name = to_bytes(file.name)
         contents[name] = name
         if file.gaps:
             intact_prefix = Span(0, file.gaps[0].start)
-            contents[name] = functools.partial(regions.slices, texts[name], intact_prefix)
+            contents[name] = functools.partial(regions.iter_slices, texts[name], intact_prefix)
             break
     entries = tuple(entry for entry in files.loaded if entry.name in contents)
     return Manifest(entries), contents
 
 
-def file_plans(draft: Draft, sizes: Mapping[bytes, int]) -> Iterator[FilePlan]:
+def build_file_plans(draft: RepairDraft, sizes: Mapping[bytes, int]) -> Iterator[FilePlan]:
     """Yield a plan for each file, given the sizes of the new files in bytes."""
     new = {old: name for name, old in draft.former.items()}
     for file in draft.mending.files:
@@ -364,21 +376,21 @@ def file_plans(draft: Draft, sizes: Mapping[bytes, int]) -> Iterator[FilePlan]:
         )
 
 
-def but_torn_ends(draft: Draft) -> Mapping[bytes, Chunks | bytes]:
+def trim_incomplete_tails(draft: RepairDraft) -> Mapping[bytes, ChunkSource | bytes]:
     """Return the original files, without the incomplete tail of an interrupted write."""
-    contents: dict[bytes, Chunks | bytes] = {}
+    contents: dict[bytes, ChunkSource | bytes] = {}
     for file in draft.mending.files:
         name = to_bytes(file.name)
         text = draft.parts.texts.get(name, b"")
         last = file.gaps[-1] if file.gaps else None
         is_torn = last and last.end == len(text) and last.kind is not GapKind.CORRUPT
         end = last.start if last and is_torn else len(text)
-        read_intact = functools.partial(regions.slices, text, Span(0, end))
+        read_intact = functools.partial(regions.iter_slices, text, Span(0, end))
         contents[name] = read_intact if file.changed else name
     return contents
 
 
-def read_over(file: increment_repair.MendedFile, becomes: str) -> FilePlan:
+def build_rewrite_plan(file: increment_repair.RepairedFile, becomes: str) -> FilePlan:
     """Build the plan for a file whose corrupt bytes are ignored by the server."""
     dropped = tuple(gap for gap in file.gaps if gap.kind is not GapKind.CORRUPT)
     corrected = len(file.gaps) - len(dropped) + len(file.corrections)
@@ -393,16 +405,16 @@ def read_over(file: increment_repair.MendedFile, becomes: str) -> FilePlan:
     )
 
 
-_JOB_ID = re.compile(rb":([0-9]{1,%d})(?=\r\n|[:\"])" % LONGEST_ID)
+_JOB_ID_PATTERN = re.compile(rb":([0-9]{1,%d})(?=\r\n|[:\"])" % MAX_NUMERIC_ID_DIGITS)
 """A numeric job ID with its delimiter, so that a UUID's leading digits do not match."""
 
 
-def named_ids(lost: Sequence[bytes], bases: Sequence[bytes]) -> dict[bytes, set[bytes]]:
+def extract_job_ids(lost: Sequence[bytes], bases: Sequence[bytes]) -> dict[bytes, set[bytes]]:
     """Return the job IDs found in damaged data, grouped by queue prefix."""
     ids_by_queue: dict[bytes, set[bytes]] = {base: set() for base in bases}
     lengths = {len(base) for base in bases}
     for chunk in lost:
-        for match in _JOB_ID.finditer(chunk):
+        for match in _JOB_ID_PATTERN.finditer(chunk):
             for length in lengths:
                 base = chunk[max(0, match.start() - length) : match.start()]
                 if base in ids_by_queue:
@@ -410,16 +422,16 @@ def named_ids(lost: Sequence[bytes], bases: Sequence[bytes]) -> dict[bytes, set[
     return ids_by_queue
 
 
-NAMES = 1_000
+MAX_NAMES_LISTED = 1_000
 """Maximum number of lost keys that are listed by name."""
 
 
-def losses(
-    draft: Draft,
-    now: QueueSurvey,
+def count_losses(
+    draft: RepairDraft,
+    now: QueueScan,
     named: Mapping[bytes, set[bytes]],
-    told: Mapping[Job, JobLastSeen],
-) -> Losses:
+    told: Mapping[JobIdentity, InferredJobState],
+) -> RepairLosses:
     """Count the lost jobs and keys.
 
     Args:
@@ -429,10 +441,10 @@ def losses(
         told: Each job's last state according to the surviving writes.
     """
     salvaged = draft.snapshot.found if draft.snapshot else None
-    lost_keys = snapshots.lost_keys(salvaged.losses) if salvaged else {}
+    lost_keys = snapshots.collect_lost_keys(salvaged.losses) if salvaged else {}
     by_queue: dict[tuple[int, bytes], set[bytes]] = {}
     for db, key in lost_keys:
-        base, part = job_states.split(key)
+        base, part = job_states.split_queue_key(key)
         by_queue.setdefault((db, base), set()).add(part)
     lost: dict[str, int] = {}
     for queue in now.queues:
@@ -442,20 +454,23 @@ def losses(
         }
         in_lost_bytes = named.get(queue.base, set())
         in_lost_keys = by_queue.get((queue.db, queue.base), set())
-        for job in (in_lost_bytes | in_lost_keys) - {*queue.hashes, *job_states.PARTS}:
-            last_seen = told.get(Job(queue.db, queue.base, job))
-            if last_seen is None or last_seen.state != REMOVED:
+        for job in (in_lost_bytes | in_lost_keys) - {*queue.hashes, *job_states.QUEUE_KEY_SUFFIXES}:
+            last_seen = told.get(JobIdentity(queue.db, queue.base, job))
+            if last_seen is None or last_seen.state != REMOVED_STATE:
                 lost_ids.add(job)
         count = sum(not queue.is_marker(job) for job in lost_ids)
         if count:
-            lost[job_states.key_name(queue.db, queue.base)] = count
-    names = tuple(job_states.key_name(*db_key) for db_key in itertools.islice(lost_keys, NAMES))
+            lost[job_states.format_key_name(queue.db, queue.base)] = count
+    names = tuple(
+        job_states.format_key_name(*db_key)
+        for db_key in itertools.islice(lost_keys, MAX_NAMES_LISTED)
+    )
     if draft.snapshot is None or salvaged is None:
-        return Losses(lost)
+        return RepairLosses(lost)
     base_file = draft.parts.files.base
     text = draft.parts.texts[base_file.name] if base_file else b""
-    unplaced = tuple(_unplaced_keys(text, stretch) for stretch in salvaged.unplaced)
-    return Losses(
+    unplaced = tuple(_summarize_unplaced_keys(text, stretch) for stretch in salvaged.unplaced)
+    return RepairLosses(
         jobs=lost,
         keys=draft.snapshot.missing_key_counts,
         names=names,
@@ -464,11 +479,13 @@ def losses(
     )
 
 
-def _unplaced_keys(base: bytes, stretch: Stretch) -> UnplacedKeys:
+def _summarize_unplaced_keys(base: bytes, stretch: KeySegment) -> UnplacedKeys:
     prefixes = Counter(
-        printable(to_text(key_prefix(record.key or b"")))
+        make_printable(to_text(key_prefix(record.key or b"")))
         for run in stretch.runs
-        for record in databases.keys(base, run)
+        for record in databases.iter_key_records(base, run)
     )
     highest = None if stretch.below is None else stretch.below - 1
-    return UnplacedKeys(stretch.keys, dict(prefixes.most_common(NAMES)), stretch.lowest, highest)
+    return UnplacedKeys(
+        stretch.keys, dict(prefixes.most_common(MAX_NAMES_LISTED)), stretch.lowest, highest
+    )

@@ -14,26 +14,26 @@ from enum import Enum
 from msgspec.structs import replace
 
 from sturdis.data.repair import frames, units
-from sturdis.data.repair.frames import Correction
-from sturdis.data.repair.units import EXEC, Others
+from sturdis.data.repair.frames import FrameCorrection
+from sturdis.data.repair.units import EXEC_PATTERN, UnknownCommandFilter
 from sturdis.data.shared import job_states
 from sturdis.model.aof import resp, scan
 from sturdis.model.aof.resp import Span
-from sturdis.model.aof.scan import Run, Tail
+from sturdis.model.aof.scan import CommandScanResult, TailKind
 from sturdis.model.rdb.placement import key_prefix
 
-BEHIND = 4 << 20
+MAX_LOOKBACK_BYTES = 4 << 20
 """How far back to search for the original of a duplicated region, in bytes."""
 
-SAMPLE = 64
+SAMPLE_BYTES = 64
 """Size of the sample after a damaged range that is used to detect duplicated data."""
-TRIES = 16
+MAX_SAMPLE_MATCHES = 16
 """Maximum number of earlier occurrences of that sample that are compared in full."""
-STEP = 1 << 14
+COMPARE_CHUNK_BYTES = 1 << 14
 """Bytes that are compared at a time."""
 
 
-def end_of_copy(text: bytes, end: int, start: int, least: int) -> int | None:
+def find_duplicate_end(text: bytes, end: int, start: int, least: int) -> int | None:
     """Return the end offset of duplicated commands after a gap, or None if there are none.
 
     A copy of [a, b) inserted at b breaks the unit that spans b: units are intact up to `end`, and
@@ -46,20 +46,24 @@ def end_of_copy(text: bytes, end: int, start: int, least: int) -> int | None:
         start: Start of the intact units after it.
         least: Start of the intact region before the damage.
     """
-    sample = text[start : start + SAMPLE]
-    floor = max(least, start - BEHIND)
+    sample = text[start : start + SAMPLE_BYTES]
+    floor = max(least, start - MAX_LOOKBACK_BYTES)
     offset = end
-    for _try in range(TRIES):
+    for _try in range(MAX_SAMPLE_MATCHES):
         offset = text.rfind(sample, floor, offset + len(sample) - 1) if offset > floor else -1
         if offset < 0:
             return None
         shift = start - offset
-        if _same_before(text, start, shift) + _same_after(text, start, shift) >= shift:
+        if (
+            _count_matching_backward(text, start, shift)
+            + _count_matching_forward(text, start, shift)
+            >= shift
+        ):
             return start + (end - offset)
     return None
 
 
-def repeats(text: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
+def find_repeated_ranges(text: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
     """Yield the ranges in an intact region that duplicate the preceding commands.
 
     Event IDs are unique, so a repeated transaction that adds an event must be a duplicate.
@@ -67,28 +71,28 @@ def repeats(text: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
     first_offsets: dict[int, int] = {}
     bounds: list[int] = []
     repeat_end = start
-    for unit in units.units(text, start, end):
+    for unit in units.iter_units(text, start, end):
         bounds.append(unit.start)
         if unit.start < repeat_end or not unit.is_transaction:
             continue
-        if job_states.event([command.words for command in unit.commands]) is None:
+        if job_states.find_event_id([command.words for command in unit.commands]) is None:
             continue
         first = first_offsets.setdefault(hash(text[unit.start : unit.end]), unit.start)
         if first < unit.start:
             shift = unit.start - first
-            before = min(_same_before(text, unit.start, shift), unit.start - repeat_end)
-            latest = unit.start + _same_after(text, unit.start, shift) - shift
+            before = min(_count_matching_backward(text, unit.start, shift), unit.start - repeat_end)
+            latest = unit.start + _count_matching_forward(text, unit.start, shift) - shift
             repeat_start = max((bound for bound in bounds if bound <= latest), default=-1)
             if repeat_start >= unit.start - before:
                 repeat_end = repeat_start + shift
                 yield repeat_start, repeat_end
 
 
-def _same_before(text: bytes, start: int, shift: int) -> int:
+def _count_matching_backward(text: bytes, start: int, shift: int) -> int:
     """Count the bytes directly before `start` that equal those `shift` bytes earlier."""
     match_length = 0
     while match_length < shift and start - match_length - shift > 0:
-        size = min(STEP, shift - match_length, start - match_length - shift)
+        size = min(COMPARE_CHUNK_BYTES, shift - match_length, start - match_length - shift)
         later = text[start - match_length - size : start - match_length]
         earlier = text[start - match_length - size - shift : start - match_length - shift]
         if later != earlier:
@@ -98,11 +102,11 @@ def _same_before(text: bytes, start: int, shift: int) -> int:
     return match_length
 
 
-def _same_after(text: bytes, start: int, shift: int) -> int:
+def _count_matching_forward(text: bytes, start: int, shift: int) -> int:
     """Count the bytes from `start` on that equal those `shift` bytes earlier."""
     match_length = 0
     while match_length < shift and start + match_length < len(text):
-        size = min(STEP, shift - match_length, len(text) - start - match_length)
+        size = min(COMPARE_CHUNK_BYTES, shift - match_length, len(text) - start - match_length)
         later = text[start + match_length : start + match_length + size]
         earlier = text[start + match_length - shift : start + match_length - shift + size]
         if later != earlier:
@@ -112,20 +116,20 @@ def _same_after(text: bytes, start: int, shift: int) -> int:
     return match_length
 
 
-Text = bytes
+FileBuffer = bytes
 """A file's bytes: in memory, or an `mmap`, which is sliced and searched in the same way."""
 
-CHUNK = 1 << 20
-ENOUGH_UNITS = 8
+CHUNK_BYTES = 1 << 20
+MIN_VALID_COMMANDS = 8
 """Number of consecutive valid commands needed to accept a region as intact."""
 
-_CANDIDATE = re.compile(
+_CANDIDATE_PATTERN = re.compile(
     rb"\*[1-9][0-9]{0,6}\r\n\$[1-9][0-9]?\r\n[A-Za-z]|\$(?P<size>[0-9]{1,9})\r\n|#TS:"
 )
-_HEAD = re.compile(rb"\*[1-9][0-9]{0,9}\r\n|#[^\n\0]{0,1021}\n")
-_NEXT = re.compile(rb"\$[0-9]{1,9}\r\n|\*[0-9]{1,9}\r\n|#|\Z")
-_MULTI = re.compile(rb"\*1\r\n\$5\r\n(?i:MULTI)\r\n")
-_MULTI_REMAINS = re.compile(rb"\*1\r\n|\$5\r\n(?i:MULT)|(?i:ULTI)\r\n")
+_HEADER_PATTERN = re.compile(rb"\*[1-9][0-9]{0,9}\r\n|#[^\n\0]{0,1021}\n")
+_NEXT_TOKEN_PATTERN = re.compile(rb"\$[0-9]{1,9}\r\n|\*[0-9]{1,9}\r\n|#|\Z")
+_MULTI_PATTERN = re.compile(rb"\*1\r\n\$5\r\n(?i:MULTI)\r\n")
+_PARTIAL_MULTI_PATTERN = re.compile(rb"\*1\r\n|\$5\r\n(?i:MULT)|(?i:ULTI)\r\n")
 """The remains of a MULTI that is damaged at either end."""
 
 
@@ -140,7 +144,7 @@ class GapKind(Enum):
 
 
 @dataclass(frozen=True)
-class Gap:
+class DamagedRange:
     """A byte range that is dropped."""
 
     start: int
@@ -156,30 +160,30 @@ class Gap:
 
 
 @dataclass(frozen=True)
-class Regions:
+class FileRegions:
     """A file, split into intact regions and gaps."""
 
     size: int
     kept: tuple[Span, ...]
     """The intact regions in order; the first begins at the first command, and may be empty."""
-    gaps: tuple[Gap, ...]
-    corrections: tuple[Correction, ...] = ()
+    gaps: tuple[DamagedRange, ...]
+    corrections: tuple[FrameCorrection, ...] = ()
     """The corrected bytes."""
 
 
-def part(
-    text: Text, arities: Mapping[bytes, int], start: int = 0, *, correcting: bool = True
-) -> Regions:
+def split_regions(
+    text: FileBuffer, arities: Mapping[bytes, int], start: int = 0, *, correcting: bool = True
+) -> FileRegions:
     """Split the commands of a file, from `start` on, into intact regions and gaps.
 
     If `correcting` is set and `text` is an mmap, single wrong bytes are corrected in place.
     """
     size = len(text)
-    reader = _Reader(text, arities, Others(text, arities))
+    reader = _Reader(text, arities, UnknownCommandFilter(text, arities))
     run = reader.scan_from(start)
     kept = [Span(start, start + run.scan.safe_end)]
-    gaps: list[Gap] = []
-    corrections: list[Correction] = []
+    gaps: list[DamagedRange] = []
+    corrections: list[FrameCorrection] = []
     while (end := kept[-1].end) < size:
         correction = reader.correct(end, run) if correcting else None
         if correction is not None:
@@ -188,41 +192,43 @@ def part(
             run = reader.scan_from(start)
             kept[-1] = Span(kept[-1].start, start + run.scan.safe_end)
             continue
-        search = _Search(reader, end, run)
+        search = _ResyncSearch(reader, end, run)
         resumed = search.find_next()
         start, run = resumed or (size, run)
         kind = _classify_gap(text, Span(end, start), search.first)
-        gaps.append(Gap(end, start, kind, search.fault))
+        gaps.append(DamagedRange(end, start, kind, search.fault))
         if resumed is None:
             break
-        duplicate_end = end_of_copy(text, end, start, kept[-1].start)
+        duplicate_end = find_duplicate_end(text, end, start, kept[-1].start)
         intact_end = start + run.scan.safe_end
         # Damage that looks like an annotation can swallow the first line of the next unit. The
         # duplicate would then end inside a unit, so require that it parses completely.
         if (
             duplicate_end
             and duplicate_end <= intact_end
-            and not scan.scan(slices(text, Span(start, duplicate_end))).tail_size
+            and not scan.scan(iter_slices(text, Span(start, duplicate_end))).tail_size
         ):
-            gaps.append(Gap(start, duplicate_end, GapKind.DUPLICATE, start))
+            gaps.append(DamagedRange(start, duplicate_end, GapKind.DUPLICATE, start))
             start = duplicate_end
         kept.append(Span(start, intact_end))
-    return Regions(size, tuple(kept), tuple(gaps), tuple(corrections))
+    return FileRegions(size, tuple(kept), tuple(gaps), tuple(corrections))
 
 
 @dataclass(frozen=True)
 class _Reader:
     """Scans a file for valid commands."""
 
-    text: Text
+    text: FileBuffer
     arities: Mapping[bytes, int]
-    others: Others
+    others: UnknownCommandFilter
 
-    def scan_from(self, start: int) -> Run:
+    def scan_from(self, start: int) -> CommandScanResult:
         """Scan from an offset to the first invalid byte."""
-        run = scan.run(_chunks(self.text, start), self.arities, self.others)
+        run = scan.scan_valid_commands(
+            _iter_growing_chunks(self.text, start), self.arities, self.others
+        )
         end = start + run.scan.safe_end
-        if run.scan.tail is not Tail.CORRUPT or run.in_transaction or start + run.command > end:
+        if run.scan.tail is not TailKind.CORRUPT or run.in_transaction or start + run.command > end:
             return run
         damaged = self.others.find_corrupt_command(start, end)
         if damaged is None:
@@ -230,21 +236,25 @@ class _Reader:
         offset = damaged - start
         return replace(run, scan=replace(run.scan, safe_end=offset, fault=offset), command=offset)
 
-    def correct(self, end: int, run: Run) -> Correction | None:
+    def correct(self, end: int, run: CommandScanResult) -> FrameCorrection | None:
         """Fix the byte that stopped a scan, or return None if it is not a single-byte error."""
         text: object = self.text
-        if run.scan.tail is not Tail.CORRUPT or not isinstance(text, mmap.mmap):
+        if run.scan.tail is not TailKind.CORRUPT or not isinstance(text, mmap.mmap):
             return None
         base = end - run.scan.safe_end
-        return frames.correct(text, base + run.command, base + run.scan.fault, self.arities)
+        return frames.correct_byte(text, base + run.command, base + run.scan.fault, self.arities)
 
-    def get_resume_offset(self, end: int, run: Run, correction: Correction) -> int:
+    def get_resume_offset(
+        self, end: int, run: CommandScanResult, correction: FrameCorrection
+    ) -> int:
         """Return the offset at which to resume after a correction."""
         # a command whose argument count is too low seems complete, and ends early
         return end if correction.at >= end else end - run.scan.safe_end + run.command
 
 
-def put(text: Text, corrections: Sequence[Correction], *, right: bool) -> None:
+def apply_corrections(
+    text: FileBuffer, corrections: Sequence[FrameCorrection], *, right: bool
+) -> None:
     """Apply or revert byte corrections in place. Does nothing unless `text` is an mmap."""
     mapped: object = text
     if isinstance(mapped, mmap.mmap):
@@ -252,41 +262,41 @@ def put(text: Text, corrections: Sequence[Correction], *, right: bool) -> None:
             mapped[fix.at] = fix.right if right else fix.wrong
 
 
-def _chunks(text: Text, start: int) -> Iterator[bytes]:
+def _iter_growing_chunks(text: FileBuffer, start: int) -> Iterator[bytes]:
     """Yield growing chunks from `start`; most candidate offsets fail within a few bytes."""
-    step = CHUNK if start == 0 else 1 << 12
+    step = CHUNK_BYTES if start == 0 else 1 << 12
     while start < len(text):
         yield text[start : start + step]
         start += step
-        step = min(CHUNK, step * 4)
+        step = min(CHUNK_BYTES, step * 4)
 
 
-def slices(text: Text, span: Span) -> Iterator[bytes]:
-    """Yield the bytes of a span, `CHUNK` at a time."""
-    for offset in range(span.start, span.end, CHUNK):
-        yield text[offset : min(offset + CHUNK, span.end)]
+def iter_slices(text: FileBuffer, span: Span) -> Iterator[bytes]:
+    """Yield the bytes of a span, `CHUNK_BYTES` at a time."""
+    for offset in range(span.start, span.end, CHUNK_BYTES):
+        yield text[offset : min(offset + CHUNK_BYTES, span.end)]
 
 
-def _classify_gap(text: Text, gap: Span, run: Run) -> GapKind:
-    if not any(chunk.strip(b"\0") for chunk in slices(text, gap)):
+def _classify_gap(text: FileBuffer, gap: Span, run: CommandScanResult) -> GapKind:
+    if not any(chunk.strip(b"\0") for chunk in iter_slices(text, gap)):
         return GapKind.NULS
     if gap.end == len(text):
         kinds = {
-            Tail.TORN_COMMAND: GapKind.TORN,
-            Tail.OPEN_TRANSACTION: GapKind.OPEN,
-            Tail.NULS: GapKind.NULS,
+            TailKind.TORN_COMMAND: GapKind.TORN,
+            TailKind.OPEN_TRANSACTION: GapKind.OPEN,
+            TailKind.NULS: GapKind.NULS,
         }
         return kinds.get(run.scan.tail, GapKind.CORRUPT)
     return GapKind.CORRUPT
 
 
-class _Search:
+class _ResyncSearch:
     """Finds the next intact command or transaction after a damaged range.
 
     `run` is the scan that the damage stopped, and `end` the offset up to which the file is intact.
     """
 
-    def __init__(self, reader: _Reader, end: int, run: Run) -> None:
+    def __init__(self, reader: _Reader, end: int, run: CommandScanResult) -> None:
         self._reader = reader
         self._text = reader.text
         self._end = end
@@ -297,17 +307,17 @@ class _Search:
         self._exec_end: int | None = None
         """End of the last EXEC of a damaged transaction."""
 
-    def find_next(self) -> tuple[int, Run] | None:
+    def find_next(self) -> tuple[int, CommandScanResult] | None:
         """Return the offset and scan result of the next intact region, or None."""
         offset = self._get_start_offset()
-        while match := _CANDIDATE.search(self._text, offset):
+        while match := _CANDIDATE_PATTERN.search(self._text, offset):
             offset = match.start()
             if match["size"] is not None:
                 offset = self._find_argument_end(match) or offset + 1
                 continue
             run = self._reader.scan_from(offset)
             fault = offset + run.scan.fault
-            if run.scan.tail is Tail.CORRUPT and self._is_transaction_tail(offset, run):
+            if run.scan.tail is TailKind.CORRUPT and self._is_transaction_tail(offset, run):
                 offset = self._exec_end = self._find_exec_end(fault)
             elif self._is_command_boundary(offset, run):
                 return offset, run
@@ -318,10 +328,10 @@ class _Search:
     def _get_start_offset(self) -> int:
         """Return the offset to search from, skipping the start of the damaged transaction."""
         text, command = self._text, max(self._end, self._command)
-        if exec_ := EXEC.match(text, command):
+        if exec_ := EXEC_PATTERN.match(text, command):
             self._exec_end = exec_.end()
             return self._exec_end
-        if _MULTI.match(text, command) and self.first.in_transaction:
+        if _MULTI_PATTERN.match(text, command) and self.first.in_transaction:
             return command
         return command + 1
 
@@ -329,32 +339,34 @@ class _Search:
         """Return the end of the argument at `header`; None if it is not a complete argument."""
         end = header.end() + int(header["size"])
         text = self._text
-        is_complete = text[end : end + 2] == resp.CRLF and _NEXT.match(text, end + 2)
+        is_complete = text[end : end + 2] == resp.CRLF and _NEXT_TOKEN_PATTERN.match(text, end + 2)
         return end + 2 if is_complete else None
 
-    def _is_transaction_tail(self, start: int, run: Run) -> bool:
+    def _is_transaction_tail(self, start: int, run: CommandScanResult) -> bool:
         """Return whether the rest of a transaction follows: an EXEC without a MULTI."""
         stop_offset = start + run.command
-        return bool(EXEC.match(self._text, stop_offset)) and not self._has_multi(start, stop_offset)
+        return bool(EXEC_PATTERN.match(self._text, stop_offset)) and not self._has_multi(
+            start, stop_offset
+        )
 
     def _find_exec_end(self, offset: int) -> int:
-        match = EXEC.search(self._text, offset)
+        match = EXEC_PATTERN.search(self._text, offset)
         return match.end() if match else offset + 1
 
     def _has_multi(self, start: int, end: int) -> bool:
         """Return whether there is a MULTI between the offsets `start` and `end`."""
-        return _MULTI.search(self._text, start, end) is not None
+        return _MULTI_PATTERN.search(self._text, start, end) is not None
 
-    def _is_command_boundary(self, start: int, run: Run) -> bool:
+    def _is_command_boundary(self, start: int, run: CommandScanResult) -> bool:
         """Return whether `start` begins a real command rather than one embedded in a value."""
         end = start + run.scan.safe_end
         if end == start:
             return False
-        if run.scan.tail is not Tail.CORRUPT:
+        if run.scan.tail is not TailKind.CORRUPT:
             return True
         if not self._has_multi(start, end) and self._may_be_in_transaction(start):
             return False
-        if _HEAD.match(self._text, end):
+        if _HEADER_PATTERN.match(self._text, end):
             return True
         after = self._text[end : end + 3]
         return not after.startswith(b"\r\n") and self._has_enough_commands(start, end)
@@ -364,28 +376,28 @@ class _Search:
         if self._exec_end is None and self.first.in_transaction:
             return True
         search_start = self._end if self._exec_end is None else self._exec_end
-        return _MULTI_REMAINS.search(self._text, search_start, start) is not None
+        return _PARTIAL_MULTI_PATTERN.search(self._text, search_start, start) is not None
 
     def _has_enough_commands(self, start: int, end: int) -> bool:
-        text = self._text[start : min(end, start + CHUNK)]
-        return len(re.findall(rb"(?:\A|\r\n)(?=\*[1-9])", text)) >= ENOUGH_UNITS
+        text = self._text[start : min(end, start + CHUNK_BYTES)]
+        return len(re.findall(rb"(?:\A|\r\n)(?=\*[1-9])", text)) >= MIN_VALID_COMMANDS
 
 
-_SELECT = re.compile(rb"\$6\r\n(?i:SELECT)\r\n\$[0-9]{1,2}\r\n([0-9]{1,2})\r\n")
-MOST_KEYS = 200_000
+_SELECT_PATTERN = re.compile(rb"\$6\r\n(?i:SELECT)\r\n\$[0-9]{1,2}\r\n([0-9]{1,2})\r\n")
+MAX_TRACKED_PREFIXES = 200_000
 """Maximum number of key prefixes whose database is remembered."""
 
 
-def selected(text: bytes) -> set[int]:
+def find_selected_databases(text: bytes) -> set[int]:
     """Return every database that a file selects, in damaged regions too."""
-    return {int(match[1]) for match in _SELECT.finditer(text)}
+    return {int(match[1]) for match in _SELECT_PATTERN.finditer(text)}
 
 
-SEVERAL = -1
+AMBIGUOUS_DB = -1
 """Placeholder for a key prefix that appears in more than one database."""
 
 
-class Databases:
+class DatabaseIndex:
     """Records the database of each key prefix, to infer a lost SELECT."""
 
     def __init__(self, seen: Iterable[int]) -> None:
@@ -401,8 +413,8 @@ class Databases:
         """Remember that a key is in a database."""
         prefix = key_prefix(key)
         if self._db_by_prefix.setdefault(prefix, db) != db and self._db_by_prefix[prefix] >= 0:
-            self._db_by_prefix[prefix] = SEVERAL
-        elif len(self._db_by_prefix) > MOST_KEYS:
+            self._db_by_prefix[prefix] = AMBIGUOUS_DB
+        elif len(self._db_by_prefix) > MAX_TRACKED_PREFIXES:
             self._db_by_prefix.pop(prefix)
 
     def infer(self, keys: Iterable[bytes], following: int | None) -> int | None:
@@ -417,7 +429,7 @@ class Databases:
         known_dbs = {
             db
             for key in keys
-            if (db := self._db_by_prefix.get(key_prefix(key), SEVERAL)) != SEVERAL
+            if (db := self._db_by_prefix.get(key_prefix(key), AMBIGUOUS_DB)) != AMBIGUOUS_DB
         }
         if len(known_dbs) == 1:
             return None if following in known_dbs else known_dbs.pop()

@@ -7,29 +7,39 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from sturdis.access.temp_server import EndedError
+from sturdis.access.temp_server import ServerExitedError
 from sturdis.data.repair import conflicts, filesets, frames, readable, regions, snapshots, units
 from sturdis.data.repair import plan as repair_plan
-from sturdis.data.repair.conflicts import Resolved
+from sturdis.data.repair.conflicts import ConflictResolutions
 from sturdis.data.repair.filesets import FileSet
 from sturdis.data.repair.folder import FolderContents, RepairFolder
-from sturdis.data.repair.plan import Chunks, Draft, FolderParts, Losses, Plan
-from sturdis.data.repair.readable import Readable
-from sturdis.data.shared.job_states import QueueSurvey
-from sturdis.data.shared.scratch_server import Scratch, ScratchFolder, ScratchServer
+from sturdis.data.repair.plan import (
+    ChunkSource,
+    FileSetContents,
+    RepairDraft,
+    RepairLosses,
+    RepairPlan,
+)
+from sturdis.data.repair.readable import ExpectedState
+from sturdis.data.shared.job_states import QueueScan
+from sturdis.data.shared.scratch_server import (
+    LoadedTempServer,
+    TemporaryDataDir,
+    TemporaryWorkspace,
+)
 from sturdis.errors import DataError, suppress_codes
 from sturdis.model.aof import guard
 from sturdis.model.aof.copying import CopyProgress
 from sturdis.model.aof.manifest import Manifest
-from sturdis.model.bullmq.keys import Numbers
+from sturdis.model.bullmq.keys import HighestJobIds
 from sturdis.model.bullmq.text import to_text
 from sturdis.model.rdb import checksum
-from sturdis.model.rdb.checksum import Checksum
+from sturdis.model.rdb.checksum import ChecksumStatus
 from sturdis.text.invocation import sturdis
 
-Tell = Callable[[CopyProgress], None]
+ProgressCallback = Callable[[CopyProgress], None]
 
-ALIKE = 3
+MAX_TIED_CANDIDATES = 3
 """Maximum number of equally ranked file sets that are compared by their unreadable bytes."""
 
 _LOG_PREFIX = re.compile(r"[0-9]+:[A-Z] [0-9]{1,2} [A-Z][a-z]{2} [0-9]{4} [0-9:.]{12} [#*.-] ")
@@ -39,24 +49,24 @@ _UNKNOWN_COMMAND = "Unknown command"
 
 
 @dataclass(frozen=True)
-class ProvenPlan:
+class VerifiedPlan:
     """A repair plan, together with the verified files to install."""
 
-    plan: Plan
+    plan: RepairPlan
     manifest: Manifest
     new: Mapping[bytes, Path]
     """The path of each new file's tested content, by name."""
 
 
-class _Outcome(NamedTuple):
+class _RepairOutcome(NamedTuple):
     """The corrections to jobs, the losses, and the inconsistencies that were found."""
 
-    resolved: Resolved = Resolved((), ())
-    losses: Losses = Losses()
+    resolved: ConflictResolutions = ConflictResolutions((), ())
+    losses: RepairLosses = RepairLosses()
     signs: tuple[str, ...] = ()
 
 
-class Planner:
+class RepairPlanner:
     """Finds a candidate repair that loads, and the commands to make its queues consistent.
 
     Args:
@@ -71,25 +81,25 @@ class Planner:
         self,
         folder: RepairFolder,
         contents: FolderContents,
-        scratch: Scratch,
-        tell: Tell,
+        scratch: TemporaryWorkspace,
+        tell: ProgressCallback,
         database: int | None = None,
     ) -> None:
         self._database = database
         self._folder = folder
         self._contents = contents
         self._scratch = scratch
-        self._arities = units.KNOWN | scratch.read_command_arities()
+        self._arities = units.KNOWN_COMMANDS | scratch.read_command_arities()
         self._progress = tell
-        self._snapshots: dict[bytes, snapshots.Snapshot] = {}
-        self._corrections: dict[bytes, tuple[frames.Correction, ...]] = {}
+        self._snapshots: dict[bytes, snapshots.RepairedSnapshot] = {}
+        self._corrections: dict[bytes, tuple[frames.FrameCorrection, ...]] = {}
         """The corrected bytes of each file."""
         self._newer_format_cache: dict[bytes, str] = {}
-        """The cached result of `checksum.find_newer` for each base."""
+        """The cached result of `checksum.detect_newer_format` for each base."""
         self._rejected_commands: tuple[str, ...] = ()
         """The server's log messages about commands that it rejected in the last draft."""
 
-    def plan(self) -> ProvenPlan:
+    def plan(self) -> VerifiedPlan:
         """Return the plan of the first draft that passes the test.
 
         Raises:
@@ -97,7 +107,7 @@ class Planner:
         """
         self._report_step("reading the files")
         failures: list[DataError] = []
-        fallback_plan: ProvenPlan | None = None
+        fallback_plan: VerifiedPlan | None = None
         for draft in self._iter_drafts():
             try:
                 verified_plan = self._verify_best_variant(draft)
@@ -113,11 +123,13 @@ class Planner:
             return fallback_plan
         raise failures[0]
 
-    def _iter_drafts(self) -> Iterator[Draft]:
+    def _iter_drafts(self) -> Iterator[RepairDraft]:
         """Yield a draft for each of the best-ranked file sets, best first."""
         file_sets = self._contents.readings
         first = file_sets[0]
-        tied = [file_set for file_set in file_sets if file_set.rank == first.rank][:ALIKE]
+        tied = [file_set for file_set in file_sets if file_set.rank == first.rank][
+            :MAX_TIED_CANDIDATES
+        ]
         drafts = [self._build_draft(first)]
         while drafts[-1].lost_bytes and len(drafts) < len(tied):
             drafts.append(self._build_draft(tied[len(drafts)]))
@@ -128,12 +140,12 @@ class Planner:
             self._build_draft(other) for other in others if other.rank[:-1] == first.rank[:-1]
         )
         verdict = self._contents.verdicts.get(first.base.name) if first.base else None
-        if first.base and verdict and verdict.checksum is Checksum.ABSENT:
+        if first.base and verdict and verdict.checksum is ChecksumStatus.ABSENT:
             text = self._contents.texts[first.base.name]
-            self._snapshots[first.base.name] = snapshots.take_apart(text)
+            self._snapshots[first.base.name] = snapshots.salvage_records(text)
             yield self._build_draft(first)
 
-    def _verify_best_variant(self, draft: Draft) -> ProvenPlan:
+    def _verify_best_variant(self, draft: RepairDraft) -> VerifiedPlan:
         """Verify a candidate repair, retrying without byte corrections if it looks wrong.
 
         A truncated command can look like one with a wrong argument count.
@@ -143,14 +155,14 @@ class Planner:
         """
         if not any(file.corrections for file in draft.mending.files):
             return self._verify_draft(draft)
-        corrected: ProvenPlan | DataError
+        corrected: VerifiedPlan | DataError
         try:
             corrected = self._verify_draft(draft)
         except DataError as error:
             if error.code != "data.not_proven":
                 raise
             corrected = error
-        if isinstance(corrected, ProvenPlan) and not corrected.plan.signs:
+        if isinstance(corrected, VerifiedPlan) and not corrected.plan.signs:
             return corrected
         uncorrected = self._verify_uncorrected(draft.parts.files)
         if uncorrected and (isinstance(corrected, DataError) or not uncorrected.plan.signs):
@@ -159,7 +171,7 @@ class Planner:
             raise corrected
         return corrected
 
-    def _verify_uncorrected(self, files: FileSet) -> ProvenPlan | None:
+    def _verify_uncorrected(self, files: FileSet) -> VerifiedPlan | None:
         """Test the files without byte corrections; None if that fails."""
         try:
             return self._verify_draft(self._build_draft(files, correcting=False))
@@ -172,9 +184,13 @@ class Planner:
         """Reapply the byte corrections of the files, or revert them."""
         for entry in files.loaded:
             corrections = self._corrections.get(entry.name, ())
-            regions.put(self._contents.texts.get(entry.name, b""), corrections, right=right)
+            regions.apply_corrections(
+                self._contents.texts.get(entry.name, b""), corrections, right=right
+            )
 
-    def _build_draft(self, files: FileSet, *, deep: bool = False, correcting: bool = True) -> Draft:
+    def _build_draft(
+        self, files: FileSet, *, deep: bool = False, correcting: bool = True
+    ) -> RepairDraft:
         snapshot = None
         if files.base is not None and files.base.name in self._contents.verdicts:
             name = files.base.name
@@ -186,9 +202,9 @@ class Planner:
                 )
             snapshot = self._snapshots[name]
             if snapshot.found is not None and snapshot.found.newer:
-                raise guard.newer_base(str(self._folder.path), snapshot.found.newer)
+                raise guard.newer_base_error(str(self._folder.path), snapshot.found.newer)
         self._set_corrections(files, right=False)  # another draft may have read them, too
-        parts = FolderParts(
+        parts = FileSetContents(
             files=files,
             texts=self._contents.texts,
             snapshot=snapshot,
@@ -201,7 +217,7 @@ class Planner:
                 self._corrections[os.fsencode(file.name)] = file.corrections
         return draft
 
-    def _verify_draft(self, draft: Draft) -> ProvenPlan:
+    def _verify_draft(self, draft: RepairDraft) -> VerifiedPlan:
         """Test a draft, and return its plan.
 
         Raises:
@@ -221,20 +237,22 @@ class Planner:
             self._plan_deep_repair(draft, queue_scan, inconsistencies) if inconsistencies else None
         )
         return deep_plan or self._build_verified_plan(
-            draft, scratch, (queue_scan, queue_scan), _Outcome()
+            draft, scratch, (queue_scan, queue_scan), _RepairOutcome()
         )
 
-    def _plan_rewrite(self, draft: Draft) -> ProvenPlan | None:
+    def _plan_rewrite(self, draft: RepairDraft) -> VerifiedPlan | None:
         """Plan an AOF rewrite from the unmodified files, or return None if it would lose data."""
         self._report_step("loading the unmodified files")
         files = draft.parts.files
-        scratch = self._create_temp_folder(Manifest(files.loaded), repair_plan.but_torn_ends(draft))
+        scratch = self._create_temp_folder(
+            Manifest(files.loaded), repair_plan.trim_incomplete_tails(draft)
+        )
         rewritten = self._rewrite(draft, scratch)
         if rewritten is None:
             scratch.remove()
             return None
         manifest, queue_scan = rewritten
-        new_entries = filesets.written_anew(files, self._contents.texts)
+        new_entries = filesets.build_rewrite_entries(files, self._contents.texts)
         new_files = {
             entry.name: scratch.get_path(old.name)
             for entry, old in zip(new_entries, manifest.active_files, strict=True)
@@ -244,15 +262,17 @@ class Planner:
             for old in files.loaded
         }
         plans = (
-            repair_plan.read_over(file, new_names[file.name])
+            repair_plan.build_rewrite_plan(file, new_names[file.name])
             for file in draft.mending.files
             if file.changed
         )
-        plan = self._build_plan(draft, (self._scan_truncated(draft), queue_scan), _Outcome())
+        plan = self._build_plan(draft, (self._scan_truncated(draft), queue_scan), _RepairOutcome())
         plan = replace(plan, files=tuple(plans), explicit=0, notes=(), unnoted=0, refused=())
-        return ProvenPlan(plan, Manifest(new_entries), new_files)
+        return VerifiedPlan(plan, Manifest(new_entries), new_files)
 
-    def _rewrite(self, draft: Draft, scratch: ScratchFolder) -> tuple[Manifest, QueueSurvey] | None:
+    def _rewrite(
+        self, draft: RepairDraft, scratch: TemporaryDataDir
+    ) -> tuple[Manifest, QueueScan] | None:
         """Let a server load and rewrite the files; None if it fails or loses data."""
         try:
             with scratch.run_server() as server:
@@ -263,13 +283,13 @@ class Planner:
                 manifest = server.rewrite()
             with scratch.run_server() as server:
                 is_same = server.scan_queues().count_jobs() == queue_scan.count_jobs()
-        except (EndedError, DataError):
+        except (ServerExitedError, DataError):
             return None
         return (manifest, queue_scan) if manifest and is_same else None
 
     def _plan_deep_repair(
-        self, draft: Draft, queue_scan: QueueSurvey, inconsistencies: tuple[str, ...]
-    ) -> ProvenPlan | None:
+        self, draft: RepairDraft, queue_scan: QueueScan, inconsistencies: tuple[str, ...]
+    ) -> VerifiedPlan | None:
         """Try to plan a repair for syntactically valid damage, such as duplicated writes."""
         self._report_step("checking each command")
         deep = self._build_draft(draft.parts.files, deep=True)
@@ -285,69 +305,69 @@ class Planner:
 
     def _resolve_and_verify(
         self,
-        draft: Draft,
-        scratch: ScratchFolder,
-        queue_scan: QueueSurvey,
+        draft: RepairDraft,
+        scratch: TemporaryDataDir,
+        queue_scan: QueueScan,
         inconsistencies: tuple[str, ...],
-    ) -> ProvenPlan:
+    ) -> VerifiedPlan:
         """Resolve the job conflicts, and test the result."""
         before = self._scan_truncated(draft)
         last_seen = draft.mending.told
-        lost_ids = repair_plan.named_ids(
+        lost_ids = repair_plan.extract_job_ids(
             draft.mending.lost, [queue.base for queue in queue_scan.queues]
         )
-        highest_ids = {base: Numbers.from_ids(ids) for base, ids in lost_ids.items()}
-        resolutions = Resolved((), ())
+        highest_ids = {base: HighestJobIds.from_ids(ids) for base, ids in lost_ids.items()}
+        resolutions = ConflictResolutions((), ())
         if inconsistencies or not draft.is_complete:
-            resolutions = conflicts.resolve(before, queue_scan, last_seen, highest_ids)
-        losses = repair_plan.losses(draft, queue_scan, lost_ids, last_seen)
+            resolutions = conflicts.resolve_conflicts(before, queue_scan, last_seen, highest_ids)
+        losses = repair_plan.count_losses(draft, queue_scan, lost_ids, last_seen)
         try:
             after = self._verify_after_restart(draft, scratch, resolutions)
         except DataError:
             scratch.remove()  # free disk space for the next candidate
             raise
         return self._build_verified_plan(
-            draft, scratch, (before, after), _Outcome(resolutions, losses, inconsistencies)
+            draft, scratch, (before, after), _RepairOutcome(resolutions, losses, inconsistencies)
         )
 
-    def _load_draft(self, draft: Draft) -> tuple[ScratchFolder, QueueSurvey]:
+    def _load_draft(self, draft: RepairDraft) -> tuple[TemporaryDataDir, QueueScan]:
         self._report_step("loading the recovered data")
         scratch = self._create_temp_folder(draft.manifest, draft.contents)
         try:
             with scratch.run_server() as server:
                 self._rejected_commands = server.read_load_errors()
                 return scratch, server.scan_queues()
-        except EndedError as error:
+        except ServerExitedError as error:
             scratch.remove()
             if (unread := self._describe_newer_format(draft)) and _UNKNOWN_COMMAND not in str(
                 error
             ):
                 why = f"{unread}, and {self._scratch.server} cannot load it"
-                raise guard.newer_base(str(self._folder.path), why) from error
+                raise guard.newer_base_error(str(self._folder.path), why) from error
             raise self._load_error(str(error)) from error
 
-    def _describe_newer_format(self, draft: Draft) -> str:
+    def _describe_newer_format(self, draft: RepairDraft) -> str:
         """Describe any content of an intact base file that needs a newer server, or return ""."""
         base = draft.parts.files.base
         if base is None or base.name not in self._contents.verdicts:
             return ""
         if base.name not in self._newer_format_cache:
             text, verdict = self._contents.texts[base.name], self._contents.verdicts[base.name]
-            self._newer_format_cache[base.name] = checksum.find_newer(text, verdict)
+            self._newer_format_cache[base.name] = checksum.detect_newer_format(text, verdict)
         return self._newer_format_cache[base.name]
 
     def _create_temp_folder(
-        self, manifest: Manifest, contents: Mapping[bytes, Chunks | bytes]
-    ) -> ScratchFolder:
+        self, manifest: Manifest, contents: Mapping[bytes, ChunkSource | bytes]
+    ) -> TemporaryDataDir:
         sources = {
             name: self._folder.get_file_path(content) if isinstance(content, bytes) else content
             for name, content in contents.items()
         }
         return self._scratch.folder(manifest, sources)
 
-    def _scan_truncated(self, draft: Draft) -> QueueSurvey | None:
+    def _scan_truncated(self, draft: RepairDraft) -> QueueScan | None:
         """Scan the queues after truncating at the first damage, or return None if loading fails."""
-        truncated = repair_plan.safe_cut(draft)
+        truncated = repair_plan.truncate_at_first_damage(draft)
         if truncated is None:
             return None
         self._report_step("loading the truncated file")
@@ -355,14 +375,14 @@ class Planner:
         try:
             with scratch.run_server() as server:
                 return server.scan_queues()
-        except EndedError:
+        except ServerExitedError:
             return None
         finally:
             scratch.remove()
 
     def _verify_after_restart(
-        self, draft: Draft, scratch: ScratchFolder, resolutions: Resolved
-    ) -> QueueSurvey:
+        self, draft: RepairDraft, scratch: TemporaryDataDir, resolutions: ConflictResolutions
+    ) -> QueueScan:
         """Apply the corrections and a test write, then check that the jobs survive a restart.
 
         The result must also contain everything readable in the files. Afterwards the last file of
@@ -379,7 +399,7 @@ class Planner:
                 is_same = has_test_key and reloaded.count_jobs() == after.count_jobs()
                 if is_same:
                     self._require_readable(draft, server, reloaded)
-        except EndedError as error:
+        except ServerExitedError as error:
             raise self._load_error(str(error)) from error
         scratch.truncate_last_file(size)
         if duplicate_job := next(after.describe_duplicates(), None):
@@ -389,21 +409,21 @@ class Planner:
         return after
 
     def _require_readable(
-        self, draft: Draft, server: ScratchServer, queue_scan: QueueSurvey
+        self, draft: RepairDraft, server: LoadedTempServer, queue_scan: QueueScan
     ) -> None:
         """Check that the result contains everything readable in the files.
 
         Raises:
             DataError: `data.not_proven`.
         """
-        expected = Readable()
+        expected = ExpectedState()
         for file in draft.mending.files:
             expected.read(
                 self._contents.texts.get(file.name.encode(errors="surrogateescape"), b""), file.kept
             )
         base, snapshot = draft.parts.files.base, draft.snapshot
         records = (
-            readable.in_snapshot(self._contents.texts[base.name], snapshot)
+            readable.iter_snapshot_keys(self._contents.texts[base.name], snapshot)
             if (base and snapshot)
             else ()
         )
@@ -411,7 +431,7 @@ class Planner:
         rerun = list(expected.find_rerun_jobs(queue_scan))
         if not missing and not rerun:
             return
-        missing_by_queue = readable.by_queue(missing, queue_scan)
+        missing_by_queue = readable.count_by_queue(missing, queue_scan)
         differences = [
             f"{count:,} {'key' if count == 1 else 'keys'} of {name}"
             for name, count in missing_by_queue.items()
@@ -429,25 +449,28 @@ class Planner:
 
     def _build_verified_plan(
         self,
-        draft: Draft,
-        scratch: ScratchFolder,
-        queue_scans: tuple[QueueSurvey | None, QueueSurvey],
-        outcome: _Outcome,
-    ) -> ProvenPlan:
+        draft: RepairDraft,
+        scratch: TemporaryDataDir,
+        queue_scans: tuple[QueueScan | None, QueueScan],
+        outcome: _RepairOutcome,
+    ) -> VerifiedPlan:
         new_files = {name: scratch.get_path(name) for name in draft.new}
         sizes = {name: path.stat().st_size for name, path in new_files.items()}
         plan = self._build_plan(draft, queue_scans, outcome)
-        plan = replace(plan, files=tuple(repair_plan.file_plans(draft, sizes)))
-        return ProvenPlan(plan, draft.manifest, new_files)
+        plan = replace(plan, files=tuple(repair_plan.build_file_plans(draft, sizes)))
+        return VerifiedPlan(plan, draft.manifest, new_files)
 
     def _build_plan(
-        self, draft: Draft, queue_scans: tuple[QueueSurvey | None, QueueSurvey], outcome: _Outcome
-    ) -> Plan:
+        self,
+        draft: RepairDraft,
+        queue_scans: tuple[QueueScan | None, QueueScan],
+        outcome: _RepairOutcome,
+    ) -> RepairPlan:
         """Return the plan, without its file plans."""
         before, after = queue_scans
         resolutions, losses, inconsistencies = outcome
         repaired_files, files = draft.mending, draft.parts.files
-        return Plan(
+        return RepairPlan(
             folder=str(self._folder.path),
             server=str(self._scratch.server),
             keep=str(self._folder.keep),

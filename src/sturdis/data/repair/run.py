@@ -8,28 +8,28 @@ from pathlib import Path
 from sturdis.access.local import binaries, signals
 from sturdis.data.repair import original
 from sturdis.data.repair.folder import FolderContents, RepairFolder
-from sturdis.data.repair.plan import Plan, Repaired
-from sturdis.data.repair.repair_planner import Planner, ProvenPlan
-from sturdis.data.shared.scratch_server import Scratch
+from sturdis.data.repair.plan import RepairPlan, RepairResult
+from sturdis.data.repair.repair_planner import RepairPlanner, VerifiedPlan
+from sturdis.data.shared.scratch_server import TemporaryWorkspace
 from sturdis.errors import DataError, ServerError
 from sturdis.model import servers
 from sturdis.model.aof import guard
 from sturdis.model.aof.copying import CopyProgress
 from sturdis.model.rdb import newer_formats
-from sturdis.model.servers import Server
+from sturdis.model.servers import ServerBinary
 from sturdis.text.invocation import sturdis
 
 
 def repair(
     data: Path,
     *,
-    agree: Callable[[Plan], bool],
+    agree: Callable[[RepairPlan], bool],
     dry_run: bool = False,
     server: str | None = None,
     keep: Path | None = None,
     tell: Callable[[CopyProgress], None] = lambda _step: None,
     assume_database: int | None = None,
-) -> Repaired:
+) -> RepairResult:
     """Repair the append-only file in a stopped server's data directory.
 
     Args:
@@ -48,35 +48,35 @@ def repair(
         FormatError: `format.newer`.
         ServerError: There is no server to test the result with.
     """
-    with signals.unwinding(), RepairFolder(data, keep) as folder:
+    with signals.interrupt_on_signal(), RepairFolder(data, keep) as folder:
         contents = folder.inspect()
         binary = _choose_server(server, contents, data)
         if not dry_run:
             folder.require_writable()
-        with Scratch(binary) as scratch:
-            verified_plan = Planner(
+        with TemporaryWorkspace(binary) as scratch:
+            verified_plan = RepairPlanner(
                 folder=folder,
                 contents=contents,
                 scratch=scratch,
                 tell=tell,
                 database=assume_database,
             ).plan()
-            name = original.find(folder.path) if verified_plan.plan.is_needed else ""
+            name = original.find_source_file(folder.path) if verified_plan.plan.is_needed else ""
             repaired = original.rebuild(name, folder, verified_plan, scratch) if name else None
             plan = replace(verified_plan.plan, original=name, repairs_original=repaired is not None)
             if dry_run:
-                return Repaired(plan, done=False)
+                return RepairResult(plan, done=False)
             if not plan.is_needed:
-                return Repaired(plan, done=False, finished=_finish_interrupted(folder))
+                return RepairResult(plan, done=False, finished=_finish_interrupted(folder))
             if not agree(plan):
-                return Repaired(plan, done=False)
+                return RepairResult(plan, done=False)
             _install(folder, verified_plan, {name: repaired} if repaired else {}, tell)
-            return Repaired(plan, done=True)
+            return RepairResult(plan, done=True)
 
 
 def _install(
     folder: RepairFolder,
-    verified_plan: ProvenPlan,
+    verified_plan: VerifiedPlan,
     originals: Mapping[str, Path],
     on_progress: Callable[[CopyProgress], None],
 ) -> None:
@@ -88,7 +88,7 @@ def _install(
     folder.create_backup(on_progress)
     # Replace these first, because after the swap a rerun would find nothing to repair.
     for name, path in originals.items():
-        original.put(path, folder.path / name)
+        original.replace_file(path, folder.path / name)
     retained_names = {os.fsdecode(entry.name) for entry in verified_plan.manifest.entries}
     folder.swap_files(
         verified_plan.manifest.write(), retained_names, verified_plan.new, on_progress
@@ -103,7 +103,7 @@ def _finish_interrupted(folder: RepairFolder) -> bool:
     return folder.finish_or_roll_back()
 
 
-def _choose_server(requested: str | None, contents: FolderContents, data: Path) -> Server:
+def _choose_server(requested: str | None, contents: FolderContents, data: Path) -> ServerBinary:
     """Return the server that tests the result; it must be able to read the base.
 
     Raises:
@@ -111,24 +111,24 @@ def _choose_server(requested: str | None, contents: FolderContents, data: Path) 
         DataError: `data.newer_server`.
     """
     advice = f"use the server version that wrote the data:\n  {sturdis()} repair DIR --server PATH"
-    offers = binaries.offers(requested, contents.record, data, or_compatible=True)
+    offers = binaries.iter_candidates(requested, contents.record, data, or_compatible=True)
     if requested is None and contents.record is None:
         offers = (
             offer
             for offer in list(offers)
-            if contents.format is None or servers.reads(offer.server, contents.format)
+            if contents.format is None or servers.can_read_rdb(offer.server, contents.format)
         )
     try:
-        server = servers.choose(offers).server
+        server = servers.choose_server(offers).server
     except ServerError as error:
         if (
             requested is None
             and contents.record is None
-            and (fallback_server := _any_reader(contents.format))
+            and (fallback_server := _find_compatible_server(contents.format))
         ):
             return fallback_server
-        if reason := newer_formats.by_format(contents.format):
-            raise guard.newer_base(str(data), reason) from error
+        if reason := newer_formats.detect_by_format(contents.format):
+            raise guard.newer_base_error(str(data), reason) from error
         raise ServerError(
             error.code,
             error.what,
@@ -137,16 +137,20 @@ def _choose_server(requested: str | None, contents: FolderContents, data: Path) 
             do=advice,
         ) from error
     try:
-        servers.refuse_unreadable_base(server, contents.format, "the directory")
+        servers.require_readable_base(server, contents.format, "the directory")
     except DataError as error:
         raise DataError(error.code, error.what, why=error.why, do=advice) from error
     return server
 
 
-def _any_reader(base: servers.Format | None) -> Server | None:
+def _find_compatible_server(base: servers.RdbFormat | None) -> ServerBinary | None:
     """Return any installed server that reads this RDB format; None if there is none.
 
     An untested version is acceptable, because the repair is verified by loading its result.
     """
-    readers = (server for server in binaries.installed() if base and servers.reads(server, base))
+    readers = (
+        server
+        for server in binaries.list_installed()
+        if base and servers.can_read_rdb(server, base)
+    )
     return next(readers, None)

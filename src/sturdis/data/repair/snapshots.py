@@ -15,9 +15,9 @@ from sturdis.data.repair import regions
 from sturdis.model import servers
 from sturdis.model.aof.resp import Span
 from sturdis.model.rdb import checksum, correction, placement, salvage, writer
-from sturdis.model.rdb.checksum import Verdict
-from sturdis.model.rdb.placement import Evidence
-from sturdis.model.rdb.salvage import Loss, Salvage
+from sturdis.model.rdb.checksum import RdbCheckResult
+from sturdis.model.rdb.placement import DatabaseEvidence
+from sturdis.model.rdb.salvage import LostRange, SalvageResult
 
 
 class BaseState(Enum):
@@ -43,19 +43,19 @@ class BaseState(Enum):
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class RepairedSnapshot:
     """An RDB after the repair."""
 
     state: BaseState
     end: int
     """End offset of the RDB in the file; commands may follow it."""
-    found: Salvage | None = None
+    found: SalvageResult | None = None
     """The salvaged records; None if no salvage was needed."""
 
     def iter_chunks(self, text: bytes) -> Iterator[bytes]:
         """Yield the repaired content, given the original file."""
         if self.found is None:
-            return regions.slices(text, Span(0, self.end))
+            return regions.iter_slices(text, Span(0, self.end))
         return writer.write(text, self.found)
 
     @property
@@ -66,55 +66,55 @@ class Snapshot:
         return dict(self.found.announced - self.found.kept_key_counts)
 
 
-_PRODUCTS = (b"redis-ver", b"valkey-ver")
+_VERSION_AUX_FIELDS = (b"redis-ver", b"valkey-ver")
 """The names that an RDB's first AUX field can have."""
 
-_COMMANDS = re.compile(rb"\*[0-9]+\r\n|#TS:")
+_COMMAND_START_PATTERN = re.compile(rb"\*[0-9]+\r\n|#TS:")
 
 
 def is_snapshot(name: str, head: bytes) -> bool:
     """Return whether a file begins with an RDB, even a damaged one."""
-    if servers.format_of(head) is not None:
+    if servers.parse_rdb_format(head) is not None:
         return True
-    if _COMMANDS.match(head):
+    if _COMMAND_START_PATTERN.match(head):
         return False
-    return name.endswith(".rdb") or (any(product in head[:64] for product in _PRODUCTS))
+    return name.endswith(".rdb") or (any(product in head[:64] for product in _VERSION_AUX_FIELDS))
 
 
-def verify(text: bytes) -> Verdict:
+def verify(text: bytes) -> RdbCheckResult:
     """Verify an RDB. Commands after its end are a problem, even if the checksum matches."""
     verdict = checksum.verify(text)
-    if checksum.hides_commands(text, verdict):
+    if checksum.has_hidden_commands(text, verdict):
         return replace(verdict, problem="there are commands after the end of the RDB data")
     return verdict
 
 
-def examine(text: bytes, verdict: Verdict) -> Snapshot:
+def examine(text: bytes, verdict: RdbCheckResult) -> RepairedSnapshot:
     """Return an RDB's condition; if `text` is an mmap, correct it in place where possible."""
     if verdict.intact:
-        return Snapshot(BaseState.WHOLE, verdict.end)
+        return RepairedSnapshot(BaseState.WHOLE, verdict.end)
     mapped: object = text
     if isinstance(mapped, mmap.mmap) and correction.correct(mapped) is not None:
-        return Snapshot(BaseState.CORRECTED, checksum.verify(text).end)
-    return take_apart(text)
+        return RepairedSnapshot(BaseState.CORRECTED, checksum.verify(text).end)
+    return salvage_records(text)
 
 
-def take_apart(text: bytes) -> Snapshot:
+def salvage_records(text: bytes) -> RepairedSnapshot:
     """Salvage the readable records from an RDB that cannot be loaded."""
     salvaged = salvage.salvage(text)
     if not len(text):
-        return Snapshot(BaseState.LOST, 0, salvaged)
+        return RepairedSnapshot(BaseState.LOST, 0, salvaged)
     state = BaseState.SALVAGED if salvaged.runs or salvaged.doubtful else BaseState.DAMAGED
-    return Snapshot(state, salvaged.end, salvaged)
+    return RepairedSnapshot(state, salvaged.end, salvaged)
 
 
-def settled(
+def assign_databases(
     text: bytes,
-    snapshot: Snapshot,
+    snapshot: RepairedSnapshot,
     seen: Collection[int],
     *,
-    evidence: Evidence = placement.NO_EVIDENCE,
-) -> Snapshot:
+    evidence: DatabaseEvidence = placement.NO_EVIDENCE,
+) -> RepairedSnapshot:
     """Assign a database to the keys whose SELECTDB was lost, or count them as lost.
 
     Args:
@@ -128,9 +128,9 @@ def settled(
     written_keys = {
         database: keys for database, keys in evidence.written.items() if database in seen
     }
-    salvaged = salvage.placed(text, snapshot.found, replace(evidence, written=written_keys))
+    salvaged = salvage.apply_evidence(text, snapshot.found, replace(evidence, written=written_keys))
     omitted = (
-        Loss(
+        LostRange(
             start=run.start,
             end=run.end,
             database=run.database,
@@ -144,6 +144,6 @@ def settled(
     return replace(snapshot, found=replace(salvaged, losses=tuple(losses)))
 
 
-def lost_keys(losses: Sequence[Loss]) -> Counter[tuple[int, bytes]]:
+def collect_lost_keys(losses: Sequence[LostRange]) -> Counter[tuple[int, bytes]]:
     """Return the readable key names in lost regions, with their databases."""
     return Counter((loss.database, key) for loss in losses for key in loss.keys)

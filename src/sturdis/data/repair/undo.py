@@ -12,15 +12,15 @@ from pathlib import Path
 from sturdis.access.local import signals
 from sturdis.data.repair import copies, markers, original
 from sturdis.data.repair.folder import RepairFolder
-from sturdis.data.repair.markers import REPAIRED
+from sturdis.data.repair.markers import REPAIRED_FILENAME
 from sturdis.errors import DataError
 from sturdis.model.aof import guard
 from sturdis.model.aof.copying import CopyProgress
-from sturdis.model.commands import PLAIN, shell_command
+from sturdis.model.commands import DEFAULT_COMMANDS, shell_command
 
 
 @dataclass(frozen=True)
-class Undone:
+class UndoResult:
     """The plan or result of an undo."""
 
     folder: str
@@ -34,10 +34,10 @@ class Undone:
 def undo(
     data: Path,
     *,
-    agree: Callable[[Undone], bool],
+    agree: Callable[[UndoResult], bool],
     keep: Path | None = None,
     tell: Callable[[CopyProgress], None] = lambda _step: None,
-) -> Undone:
+) -> UndoResult:
     """Restore the backup of the last repair. A second call does nothing.
 
     Args:
@@ -50,57 +50,57 @@ def undo(
         DataError: The folder cannot be changed, or the copy is not there; nothing was changed.
         FormatError: `format.newer`.
     """
-    keep = keep or copies.free_copy_path(data.absolute(), "undo")
-    with signals.unwinding(), RepairFolder(data, keep) as folder:
+    keep = keep or copies.choose_backup_path(data.absolute(), "undo")
+    with signals.interrupt_on_signal(), RepairFolder(data, keep) as folder:
         folder.record_file_stats()
         folder.require_writable()
         if folder.has_interrupted_repair():
             folder.acquire_locks()
             folder.finish_or_roll_back()
-        backup = _last_backup(folder)
+        backup = _find_last_backup(folder)
         if backup is None:
-            return Undone(str(folder.path), "", str(keep))
-        source = _backup_aof(folder, backup)
+            return UndoResult(str(folder.path), "", str(keep))
+        source = _locate_backup_aof(folder, backup)
         files = {path.name: path for path in sorted(source.iterdir()) if copies.is_file(path)}
-        files.pop(REPAIRED, None)
-        manifest = files.pop(guard.MANIFEST, None)
-        new = {name: path for name, path in files.items() if _is_new(folder, name, path)}
-        plan = Undone(str(folder.path), str(source.parent), str(keep))
+        files.pop(REPAIRED_FILENAME, None)
+        manifest = files.pop(guard.MANIFEST_FILENAME, None)
+        new = {name: path for name, path in files.items() if _is_missing(folder, name, path)}
+        plan = UndoResult(str(folder.path), str(source.parent), str(keep))
         if not agree(plan):
             return plan
         folder.require_disk_space(sum(path.stat().st_size for path in new.values()))
         folder.acquire_locks()
         folder.create_backup(tell)
-        original.put_back(source.parent, folder.path)
+        original.restore_from_backup(source.parent, folder.path)
         content = manifest.read_bytes() if manifest else None
         sources = {os.fsencode(name): path for name, path in new.items()}
         folder.swap_files(content, set(files), sources, tell, undoes=True)
-        return Undone(plan.folder, plan.source, plan.keep, done=True)
+        return UndoResult(plan.folder, plan.source, plan.keep, done=True)
 
 
-def _last_backup(folder: RepairFolder) -> Path | None:
+def _find_last_backup(folder: RepairFolder) -> Path | None:
     """Return the last repair's backup; None if there is no repair to undo."""
-    if not os.path.lexists(folder.parts / REPAIRED):
-        return markers.unrecorded_copy(folder.path)
+    if not os.path.lexists(folder.parts / REPAIRED_FILENAME):
+        return markers.find_legacy_backup(folder.path)
     marker = folder.read_last_repair()
     return None if marker is None else Path(marker.keep)
 
 
-def _backup_aof(folder: RepairFolder, backup: Path) -> Path:
+def _locate_backup_aof(folder: RepairFolder, backup: Path) -> Path:
     """Return the AOF folder in the backup, which may have been moved along with the data."""
     for copy in (backup, folder.path.with_name(backup.name)):
-        if (copy / guard.FOLDER).is_dir():
-            return copy / guard.FOLDER
+        if (copy / guard.AOF_DIRNAME).is_dir():
+            return copy / guard.AOF_DIRNAME
     raise DataError(
         "data.no_copy",
         f"cannot find the backup from the repair of {folder.path}",
         why=f"{backup} was moved or deleted",
         do="move the backup back to that path, then try again:\n"
-        f"  {PLAIN.sturdis('repair', '--undo', str(folder.path))}",
+        f"  {DEFAULT_COMMANDS.sturdis('repair', '--undo', str(folder.path))}",
     )
 
 
-def _is_new(folder: RepairFolder, name: str, path: Path) -> bool:
+def _is_missing(folder: RepairFolder, name: str, path: Path) -> bool:
     """Return whether a file is missing from the data directory.
 
     Raises:

@@ -7,10 +7,10 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from sturdis.model.aof import resp
-from sturdis.model.aof.resp import Words
-from sturdis.model.aof.scan import NAME_BYTES
+from sturdis.model.aof.resp import CommandArgs
+from sturdis.model.aof.scan import MAX_NAME_BYTES
 
-_BLOCK = 1 << 16
+_BLOCK_BYTES = 1 << 16
 """Number of bytes to split into lines at a time."""
 
 _size_line = tuple(b"$%d" % size for size in range(4096)).__getitem__
@@ -22,12 +22,12 @@ class Command(NamedTuple):
 
     start: int
     end: int
-    words: Words
+    words: CommandArgs
     name: bytes
     """The name in upper case."""
 
 
-class Unit(NamedTuple):
+class AtomicWrite(NamedTuple):
     """An atomic write: one command, or a transaction without its MULTI and EXEC."""
 
     start: int
@@ -36,31 +36,31 @@ class Unit(NamedTuple):
     is_transaction: bool
 
 
-def units(text: bytes, start: int, end: int) -> Iterator[Unit]:
+def iter_units(text: bytes, start: int, end: int) -> Iterator[AtomicWrite]:
     """Yield the commands and transactions in an intact region, skipping annotations."""
     multi_start: int | None = None
     queued: list[Command] = []
-    for command in commands(text, start, end):
+    for command in iter_commands(text, start, end):
         if multi_start is None and command.name != b"MULTI":
-            yield Unit(command.start, command.end, (command,), is_transaction=False)
+            yield AtomicWrite(command.start, command.end, (command,), is_transaction=False)
         elif command.name == b"MULTI":
             multi_start = command.start
         elif command.name == b"EXEC":
-            yield Unit(multi_start or 0, command.end, tuple(queued), is_transaction=True)
+            yield AtomicWrite(multi_start or 0, command.end, tuple(queued), is_transaction=True)
             multi_start, queued = None, []
         else:
             queued.append(command)
 
 
-def commands(text: bytes, start: int, end: int) -> Iterator[Command]:
+def iter_commands(text: bytes, start: int, end: int) -> Iterator[Command]:
     """Yield the commands of an intact region."""
     offset = start
     while offset < end:
-        if batch := _parse_block(text[offset : min(end, offset + _BLOCK)], offset):
+        if batch := _parse_block(text[offset : min(end, offset + _BLOCK_BYTES)], offset):
             yield from batch
             offset = batch[-1].end
         if offset < end and text[offset : offset + 1] == b"#":
-            offset = _match_line(resp.ANNOTATION, text, offset).end()
+            offset = _match_line(resp.ANNOTATION_PATTERN, text, offset).end()
         elif offset < end:
             command = _parse_command(text, offset)
             yield command
@@ -95,17 +95,17 @@ def _parse_block(block: bytes, offset: int) -> list[Command]:
 
 def _parse_command(text: bytes, offset: int) -> Command:
     """Read one command, argument by argument."""
-    head = _match_line(resp.COUNT, text, offset)
+    head = _match_line(resp.COUNT_PATTERN, text, offset)
     args, command_end = [], head.end()
     for _ in range(int(head[1])):
-        length = _match_line(resp.LENGTH, text, command_end)
+        length = _match_line(resp.LENGTH_PATTERN, text, command_end)
         arg_start = length.end()
         command_end = arg_start + int(length[1]) + len(resp.CRLF)
         args.append(text[arg_start : command_end - len(resp.CRLF)])
     return Command(offset, command_end, args, args[0].upper())
 
 
-def written(*words: bytes) -> bytes:
+def encode_command(*words: bytes) -> bytes:
     """Encode a command in RESP, as servers write it."""
     return b"*%d\r\n" % len(words) + b"".join(
         b"$%d\r\n%b\r\n" % (len(word), word) for word in words
@@ -119,7 +119,7 @@ def _match_line(kind: re.Pattern[bytes], text: bytes, offset: int) -> re.Match[b
     return match
 
 
-MOST_OTHERS = 10_000
+MAX_CACHED_NAMES = 10_000
 """Maximum number of unknown command names that are cached."""
 
 ARITIES: tuple[tuple[int, str], ...] = (
@@ -184,24 +184,24 @@ An arity counts the name too, and is a minimum if negative. The values are COMMA
 8.8 and Valkey 8.1 and 9.1. PFCOUNT is included because it caches its result in the key.
 """
 
-KNOWN: dict[bytes, int] = {
+KNOWN_COMMANDS: dict[bytes, int] = {
     name.encode(): words for words, names in ARITIES for name in names.split()
 }
 
-_COMMAND_NAME = re.compile(rb"[A-Z][A-Z0-9._|-]+")
+_COMMAND_NAME_PATTERN = re.compile(rb"[A-Z][A-Z0-9._|-]+")
 """The form of server and module command names."""
 
-EXEC = re.compile(rb"\*1\r\n\$4\r\n(?i:EXEC)\r\n")
+EXEC_PATTERN = re.compile(rb"\*1\r\n\$4\r\n(?i:EXEC)\r\n")
 _MULTI_OR_EXEC = re.compile(rb"\*1\r\n\$(?:5\r\n(?i:MULTI)|4\r\n(?i:EXEC))\r\n")
 
-NEAR = 1 << 20
+MAX_LOOKBACK_BYTES = 1 << 20
 """How many bytes to search backward from damage for a corrupted command."""
 
-FEWEST = 2
+MIN_OCCURRENCES = 2
 """An unknown command that occurs this often is considered real, as bit flips do not repeat."""
 
 
-class Others:
+class UnknownCommandFilter:
     """Distinguishes corrupt command names from commands of modules or newer servers.
 
     Such commands are kept, or a module's data would be lost; a server that lacks them rejects the
@@ -211,7 +211,7 @@ class Others:
 
     Args:
         text: The file.
-        arities: The known commands, as for `model/aof/scan.run`.
+        arities: The known commands, as for `model/aof/scan.scan_valid_commands`.
     """
 
     def __init__(self, text: bytes, arities: Mapping[bytes, int]) -> None:
@@ -224,9 +224,9 @@ class Others:
     def __call__(self, name: bytes) -> bool:
         """Return whether an upper-case name is a command."""
         if name not in self._verdicts:
-            if len(self._verdicts) >= MOST_OTHERS:
+            if len(self._verdicts) >= MAX_CACHED_NAMES:
                 self._verdicts.clear()
-            self._verdicts[name] = bool(_COMMAND_NAME.fullmatch(name)) and (
+            self._verdicts[name] = bool(_COMMAND_NAME_PATTERN.fullmatch(name)) and (
                 not self._is_one_byte_off(name) or self._is_recurring(name)
             )
         if self._verdicts[name]:
@@ -243,13 +243,13 @@ class Others:
             end: Offset of the damage, outside any transaction.
         """
         name, self._last = self._last, None
-        if name is None or b"." in name or len(name) >= NAME_BYTES or self._is_recurring(name):
+        if name is None or b"." in name or len(name) >= MAX_NAME_BYTES or self._is_recurring(name):
             return None
-        floor = max(start, end - NEAR)
+        floor = max(start, end - MAX_LOOKBACK_BYTES)
         for head in self._find_headers(name, self._text[floor:end]):
             offset = floor + head.start()
-            command_end = next(commands(self._text, offset, end)).end
-            lost_its_multi = EXEC.match(self._text, end) and not _MULTI_OR_EXEC.search(
+            command_end = next(iter_commands(self._text, offset, end)).end
+            lost_its_multi = EXEC_PATTERN.match(self._text, end) and not _MULTI_OR_EXEC.search(
                 self._text, command_end, end
             )
             return offset if command_end == end or lost_its_multi else None
@@ -263,7 +263,7 @@ class Others:
 
     def _is_recurring(self, name: bytes) -> bool:
         heads = self._find_headers(name, self._text)
-        return len(list(itertools.islice(heads, FEWEST))) == FEWEST
+        return len(list(itertools.islice(heads, MIN_OCCURRENCES))) == MIN_OCCURRENCES
 
     def _find_headers(self, name: bytes, text: bytes) -> Iterator[re.Match[bytes]]:
         """Find the header of each command with this name."""

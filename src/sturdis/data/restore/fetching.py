@@ -17,49 +17,52 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.data.archive import layout, segments
-from sturdis.data.archive.layout import Segment, SnapshotRecord
+from sturdis.data.archive.layout import SnapshotRecord, StreamSegment
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import wire
 from sturdis.data.archive.stream.translation import Translator
 from sturdis.data.restore import plan
-from sturdis.data.restore.plan import Selection
+from sturdis.data.restore.plan import RestoreObjects
 from sturdis.errors import ArchiveError
 from sturdis.model.aof import guard, resp
 from sturdis.model.aof.copying import CopyProgress
 from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry
 
-BASE, INCREMENT = b"appendonly.aof.1.base.rdb", b"appendonly.aof.1.incr.aof"
+BASE_FILENAME, INCREMENT_FILENAME = b"appendonly.aof.1.base.rdb", b"appendonly.aof.1.incr.aof"
 MANIFEST = Manifest(
-    (ManifestEntry(BASE, 1, FileKind.BASE), ManifestEntry(INCREMENT, 1, FileKind.INCREMENT))
-)
-
-GATE = b"gate"
-LOADED = Manifest(
     (
-        ManifestEntry(BASE, 1, FileKind.BASE),
-        ManifestEntry(GATE, 1, FileKind.INCREMENT),
-        ManifestEntry(INCREMENT, 2, FileKind.INCREMENT),
+        ManifestEntry(BASE_FILENAME, 1, FileKind.BASE),
+        ManifestEntry(INCREMENT_FILENAME, 1, FileKind.INCREMENT),
     )
 )
-"""The manifest during the download. The server blocks on `GATE` until the AOF is complete."""
 
-FASTEST = 300_000_000
+GATE_FILENAME = b"gate"
+DOWNLOAD_MANIFEST = Manifest(
+    (
+        ManifestEntry(BASE_FILENAME, 1, FileKind.BASE),
+        ManifestEntry(GATE_FILENAME, 1, FileKind.INCREMENT),
+        ManifestEntry(INCREMENT_FILENAME, 2, FileKind.INCREMENT),
+    )
+)
+"""The manifest during the download. The server blocks on `GATE_FILENAME` until the AOF is complete."""
+
+MAX_LOAD_BYTES_PER_SECOND = 300_000_000
 """The assumed top speed, in bytes per second, at which a server loads a snapshot.
 
 Jobs of 1 kB load at 250 MB/s, larger ones faster. A server that overtakes the download is
 restarted, so a wrong guess only costs time.
 """
 
-HEAD_START = 1 << 25
+HEAD_START_BYTES = 1 << 25
 """Bytes to download before the server starts, since neither rate is steady."""
 
 FEED_BYTES = 1 << 14
 """Bytes fed to hiredis at once. It moves the rest of its buffer after each kilobyte parsed."""
 
-Tell = Callable[[CopyProgress], None]
+ProgressCallback = Callable[[CopyProgress], None]
 
 
-class Fetched(Struct, frozen=True):
+class DownloadResult(Struct, frozen=True):
     """The restore point that a download has reached."""
 
     record: SnapshotRecord
@@ -76,7 +79,7 @@ class Fetched(Struct, frozen=True):
     """Streams that were restored without their XADD IDMP records."""
 
 
-class Fetching:
+class RestoreDownload:
     """A download into files that a server can start to load before they are complete.
 
     Raises:
@@ -87,9 +90,9 @@ class Fetching:
     def __init__(
         self,
         store: Store,
-        selection: Selection,
+        selection: RestoreObjects,
         parts: Path,
-        tell: Tell,
+        tell: ProgressCallback,
         *,
         for_any_user: bool = False,
     ) -> None:
@@ -111,11 +114,11 @@ class Fetching:
             tell,
         )
         self.record = segments.read_record(store, selection.chain, selection.snapshot)
-        (parts / guard.MANIFEST).write_bytes(LOADED.write())
-        (parts / os.fsdecode(INCREMENT)).touch()  # the server looks for all files first
+        (parts / guard.MANIFEST_FILENAME).write_bytes(DOWNLOAD_MANIFEST.write())
+        (parts / os.fsdecode(INCREMENT_FILENAME)).touch()  # the server looks for all files first
         self._snapshot, started_at = self._write_snapshot(), time.monotonic()
         for done in self._snapshot:
-            if is_ahead(done, self.record.size, time.monotonic() - started_at):
+            if has_enough_head_start(done, self.record.size, time.monotonic() - started_at):
                 break
 
     @property
@@ -127,7 +130,7 @@ class Fetching:
         """Download the rest of the snapshot, and return its path."""
         for _done in self._snapshot:
             pass
-        return self._aof_dir / os.fsdecode(BASE)
+        return self._aof_dir / os.fsdecode(BASE_FILENAME)
 
     def translate(self) -> None:
         """Rewrite the snapshot for the embedded server; `finish` then translates the stream.
@@ -146,17 +149,17 @@ class Fetching:
                         CopyProgress("translating the snapshot", done, len(data), "bytes")
                     )
 
-    def finish(self) -> Fetched:
+    def finish(self) -> DownloadResult:
         """Download the rest of the snapshot, and the stream up to the restore point."""
         self.finish_snapshot()
         translator, total = self._translator, sum(part.count for part in self._selection.segments)
-        with (self._aof_dir / os.fsdecode(INCREMENT)).open("wb") as increment:
+        with (self._aof_dir / os.fsdecode(INCREMENT_FILENAME)).open("wb") as increment:
             increment.write(translator.get_field_expiry_commands() if translator else b"")
-            for body, fetched in follow(self._store, self._selection, self.record):
+            for body, fetched in iter_stream(self._store, self._selection, self.record):
                 if translator:
                     increment.write(translator.translate_stream(body))
                 else:
-                    increment.write(without_transactions(body) if self._for_any_user else body)
+                    increment.write(strip_transactions(body) if self._for_any_user else body)
                 self._on_progress(
                     CopyProgress("fetching later writes", fetched.segments, total, "segments")
                 )
@@ -168,7 +171,7 @@ class Fetching:
     def _write_snapshot(self) -> Iterator[int]:
         """Write the base file, and yield its size after each chunk."""
         chain, snapshot_position, done = self._selection.chain, self._selection.snapshot, 0
-        with (self._aof_dir / os.fsdecode(BASE)).open("xb") as base:
+        with (self._aof_dir / os.fsdecode(BASE_FILENAME)).open("xb") as base:
             for chunk in segments.read_snapshot(self._store, chain, snapshot_position, self.record):
                 base.write(chunk)
                 done += len(chunk)
@@ -178,7 +181,7 @@ class Fetching:
                 yield done
 
 
-def without_transactions(body: bytes) -> bytes:
+def strip_transactions(body: bytes) -> bytes:
     """Strip MULTI and EXEC from a part of the stream that holds only complete commands.
 
     When loading a transaction, the server skips commands that the `default` user is not allowed to
@@ -195,7 +198,7 @@ def without_transactions(body: bytes) -> bytes:
     return b"".join(commands)
 
 
-def is_ahead(done: int, size: int, seconds: float) -> bool:
+def has_enough_head_start(done: int, size: int, seconds: float) -> bool:
     """Return whether the download of a snapshot will end before a server could load it.
 
     Args:
@@ -203,11 +206,14 @@ def is_ahead(done: int, size: int, seconds: float) -> bool:
         size: Bytes in all.
         seconds: Time so far.
     """
-    return done >= HEAD_START and (size - done) * seconds / done <= size / FASTEST
+    return (
+        done >= HEAD_START_BYTES
+        and (size - done) * seconds / done <= size / MAX_LOAD_BYTES_PER_SECOND
+    )
 
 
 @contextlib.contextmanager
-def gate(path: Path) -> Iterator[Callable[[], None]]:
+def create_fifo_gate(path: Path) -> Iterator[Callable[[], None]]:
     """Block a server that opens `path` until the yielded function is called.
 
     The file is a FIFO with size 0, so the server treats it as an empty incremental file.
@@ -224,9 +230,9 @@ def gate(path: Path) -> Iterator[Callable[[], None]]:
     path.unlink(missing_ok=True)  # an AOF rewrite removes it
 
 
-def follow(
-    store: Store, selection: Selection, record: SnapshotRecord
-) -> Iterator[tuple[bytes, Fetched]]:
+def iter_stream(
+    store: Store, selection: RestoreObjects, record: SnapshotRecord
+) -> Iterator[tuple[bytes, DownloadResult]]:
     """Yield the stream from the snapshot to the restore point, with each part's position.
 
     The first part is empty, and ends at the snapshot.
@@ -234,8 +240,8 @@ def follow(
     Raises:
         ArchiveError: `archive.moment`: an object is damaged; the last point before it is named.
     """
-    position = layout.position(record.history, record.offset)
-    fetched = Fetched(
+    position = layout.format_position(record.history, record.offset)
+    fetched = DownloadResult(
         record=record,
         position=position,
         time_ms=record.time_ms,
@@ -243,14 +249,14 @@ def follow(
         is_latest=selection.reaches_end,
     )
     yield b"", fetched
-    for segment in _segments(store, selection, record):
-        body, fetched = _up_to_point(segment, selection, fetched)
+    for segment in _iter_segments(store, selection, record):
+        body, fetched = _truncate_segment(segment, selection, fetched)
         yield body, fetched
         if not fetched.is_latest and not body:
             return
 
 
-def rest(store: Store, selection: Selection) -> tuple[Segment, bytes]:
+def read_segment_remainder(store: Store, selection: RestoreObjects) -> tuple[StreamSegment, bytes]:
     """Return the segment that contains the restore point, and its bytes after that point.
 
     Args:
@@ -268,7 +274,9 @@ def rest(store: Store, selection: Selection) -> tuple[Segment, bytes]:
     return last, last.body[last.prefix + end_offset - last.head.start :]
 
 
-def _segments(store: Store, selection: Selection, record: SnapshotRecord) -> Iterator[Segment]:
+def _iter_segments(
+    store: Store, selection: RestoreObjects, record: SnapshotRecord
+) -> Iterator[StreamSegment]:
     chain, first = selection.chain, selection.snapshot
     last_ms = first.time_ms
     try:
@@ -280,12 +288,12 @@ def _segments(store: Store, selection: Selection, record: SnapshotRecord) -> Ite
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise
-        raise plan.before_damage(error, last_ms) from error
+        raise plan.after_damage_error(error, last_ms) from error
 
 
-def _up_to_point(
-    segment: Segment, selection: Selection, previous: Fetched
-) -> tuple[bytes, Fetched]:
+def _truncate_segment(
+    segment: StreamSegment, selection: RestoreObjects, previous: DownloadResult
+) -> tuple[bytes, DownloadResult]:
     """Return a segment up to the restore point, ending with a complete command or transaction."""
     head, end_offset = segment.head, selection.until_offset
     is_later = selection.until_ms is not None and head.time_ms > selection.until_ms
@@ -293,12 +301,12 @@ def _up_to_point(
         return b"", replace(previous, is_latest=False)
     body, end = segment.body, head.end
     if end_offset is not None and end_offset < head.end:
-        pending = wire.Pending(0, 0)
+        pending = wire.ReplicationBuffer(0, 0)
         pending.feed(body[: segment.prefix + end_offset - head.start])
         body, end = body[: pending.end], head.start + pending.end - segment.prefix
     is_latest = previous.is_latest and end == head.end
-    position = layout.position(head.history, end)
-    return body, Fetched(
+    position = layout.format_position(head.history, end)
+    return body, DownloadResult(
         record=previous.record,
         position=position,
         time_ms=head.time_ms,

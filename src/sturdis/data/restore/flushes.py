@@ -5,28 +5,28 @@ from functools import cache
 
 from msgspec import Struct
 
-from sturdis.data.archive.stream.loss.deletions import Event
-from sturdis.data.archive.stream.parsing import Unit, Write
+from sturdis.data.archive.stream.loss.deletions import DeletionEvent
+from sturdis.data.archive.stream.parsing import WriteCommand, WriteUnit
 
-Identity = tuple[str, int, int | None]
+FlushId = tuple[str, int, int | None]
 """The position of a flush and its database; a transaction may flush several."""
 
-_BETWEEN_DATABASES = (b"COPY", b"MOVE", b"SWAPDB")
+_CROSS_DB_COMMANDS = (b"COPY", b"MOVE", b"SWAPDB")
 
 
-class Passed(Struct, frozen=True):
+class SkippedFlush(Struct, frozen=True):
     """A flush that was not chosen."""
 
-    event: Event
+    event: DeletionEvent
     deleted_jobs: bool | None
     """Whether it deleted jobs; None if that was not checked."""
 
 
-def choose(
-    flushes: Sequence[Event],
-    deleted_jobs: Callable[[Event], bool],
-    known_empty: Callable[[], Iterable[Identity]],
-) -> tuple[int, list[Passed]]:
+def choose_flush(
+    flushes: Sequence[DeletionEvent],
+    deleted_jobs: Callable[[DeletionEvent], bool],
+    known_empty: Callable[[], Iterable[FlushId]],
+) -> tuple[int, list[SkippedFlush]]:
     """Return the index of the last flush that deleted jobs, and the flushes passed over.
 
     If none deleted jobs, the last flush is chosen.
@@ -47,13 +47,13 @@ def choose(
     match = next(filter(has_deleted_jobs, reversed(range(len(flushes)))), None) if last else last
     chosen_index = last if match is None else match
     return chosen_index, [
-        Passed(flush, False if match is None or index > match else None)
+        SkippedFlush(flush, False if match is None or index > match else None)
         for index, flush in enumerate(flushes)
         if index != chosen_index
     ]
 
 
-def of_empty_databases(units: Iterable[Unit]) -> Iterator[Identity]:
+def find_empty_flushes(units: Iterable[WriteUnit]) -> Iterator[FlushId]:
     """Yield flushes of databases that have received no jobs since an earlier flush."""
     flushed: set[int | None] = set()  # None: all databases
     refilled: set[int] = set()
@@ -69,13 +69,13 @@ def of_empty_databases(units: Iterable[Unit]) -> Iterator[Identity]:
                     yield unit.history, unit.offset, db
                 flushed.add(db)
                 refilled.discard(db)
-            elif name in _BETWEEN_DATABASES:
+            elif name in _CROSS_DB_COMMANDS:
                 flushed = set()
             elif _may_add_job(write):
                 refilled.add(db)
 
 
-def _may_add_job(write: Write) -> bool:
+def _may_add_job(write: WriteCommand) -> bool:
     """Return whether a write may create a job.
 
     All versions of Bull and BullMQ set `timestamp` in the hash of a new job.

@@ -13,28 +13,28 @@ from sturdis.access.local import clock, signals
 from sturdis.errors import ArchiveError, ClusterError
 from sturdis.model.manifests import DEPLOYMENT, POD, STATEFUL_SET, Manifest, Ref
 from sturdis.model.render import pod_scripts, task_pod
-from sturdis.model.render.task_pod import Archived
+from sturdis.model.render.task_pod import BackupEndpoints
 from sturdis.model.spec import Spec
-from sturdis.model.spec.rules import archive_advice
+from sturdis.model.spec.rules import get_enable_backup_advice
 
-START_SECONDS = 300.0
+START_TIMEOUT_SECONDS = 300.0
 """Pod startup timeout, long enough to start a new node and pull both images."""
 
 POLL_SECONDS = 0.2
 
-LIST_SECONDS = 30.0
+LIST_TIMEOUT_SECONDS = 30.0
 
-STARTING = ("ContainerCreating", "PodInitializing")
+STARTUP_REASONS = ("ContainerCreating", "PodInitializing")
 """Kubernetes waiting reasons that are normal while a container starts."""
 
 
 @dataclass(frozen=True)
-class Task:
+class TaskPod:
     """A temporary pod that is ready to run a Sturdis command."""
 
     cluster: Cluster
     pod: Ref
-    archived: Archived
+    archived: BackupEndpoints
     image: str
     """The Sturdis image that the pod runs."""
 
@@ -48,13 +48,13 @@ class Task:
     ) -> int:
         """Run `sturdis` in the pod and return its exit code.
 
-        See `attach_program` for the arguments.
+        See `exec_interactive` for the arguments.
 
         Raises:
             ClusterError: The user may not do that, or the connection broke.
         """
-        return streams.attach_program(
-            self.cluster, self.pod, task_pod.CONTAINER, task_pod.command(words),
+        return streams.exec_interactive(
+            self.cluster, self.pod, task_pod.CONTAINER_NAME, task_pod.build_command(words),
             given=stdin, wrote=wrote, last=b"", terminal=terminal,
         )  # fmt: skip
 
@@ -67,9 +67,13 @@ class Task:
             ClusterError: As for `run`, or a list cannot be read.
             OSError: A list cannot be written.
         """
-        list_command = ["sh", "-c", f"ls {task_pod.NEW_IDS}*"]
-        result = streams.run_program(
-            self.cluster, self.pod, task_pod.CONTAINER, list_command, seconds=LIST_SECONDS
+        list_command = ["sh", "-c", f"ls {task_pod.NEW_IDS_PATH_PREFIX}*"]
+        result = streams.exec_in_pod(
+            self.cluster,
+            self.pod,
+            task_pod.CONTAINER_NAME,
+            list_command,
+            seconds=LIST_TIMEOUT_SECONDS,
         )
         for path in result.out.decode().split():
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -82,19 +86,21 @@ class Task:
                 if channel == streams.STDOUT:
                     file.write(data)
 
-            status = streams.attach_program(
-                self.cluster, self.pod, task_pod.CONTAINER, ["cat", path],
+            status = streams.exec_interactive(
+                self.cluster, self.pod, task_pod.CONTAINER_NAME, ["cat", path],
                 given=stdin, wrote=write, last=b"", terminal=False,
             )  # fmt: skip
         if status:
             why = f"cannot read {path}"
-            raise streams.exec_failed(self.cluster.commands, self.pod, task_pod.CONTAINER, why)
+            raise streams.exec_failed_error(
+                self.cluster.commands, self.pod, task_pod.CONTAINER_NAME, why
+            )
 
 
 @contextmanager
-def task(
+def start_task_pod(
     cluster: Cluster, spec: Spec, environ: Mapping[str, str], *, with_server: bool
-) -> Iterator[Task]:
+) -> Iterator[TaskPod]:
     """Start a temporary pod based on the backup deployment, and delete it on exit.
 
     Args:
@@ -110,43 +116,46 @@ def task(
     name = pod_scripts.archive_name(spec)
     archiver = cluster.get(Ref(DEPLOYMENT, name, spec.namespace))
     if archiver is None:
-        raise _not_archived(cluster, spec, f"deployment/{name} does not exist")
+        raise _no_backup_error(cluster, spec, f"deployment/{name} does not exist")
     stateful_set = (
         cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace)) if with_server else None
     )
     if with_server and stateful_set is None:
-        raise _not_archived(cluster, spec, f"statefulset/{spec.name} does not exist")
+        raise _no_backup_error(cluster, spec, f"statefulset/{spec.name} does not exist")
     ref = Ref(POD, f"{name}-{secrets.token_hex(3)}", spec.namespace)
-    manifest = task_pod.pod(ref.name, archiver, stateful_set, environ)
+    manifest = task_pod.build_pod(ref.name, archiver, stateful_set, environ)
     try:
         cluster.apply(manifest)
         _await_running(cluster, ref)
         image = manifest["spec"]["containers"][0]["image"]
-        yield Task(cluster, ref, task_pod.archived_by(archiver), image)
+        yield TaskPod(cluster, ref, task_pod.extract_backup_endpoints(archiver), image)
     finally:
-        with signals.ignored(), suppress(ClusterError):  # if this fails, it exits in a few hours
+        with (
+            signals.suppress_signals(),
+            suppress(ClusterError),
+        ):  # if this fails, it exits in a few hours
             cluster.delete(ref)
 
 
 def _await_running(cluster: Cluster, ref: Ref) -> None:
-    deadline = time.monotonic() + START_SECONDS
-    while (pod := cluster.get(ref)) is not None and _phase(pod) != "Running":
-        if why := failure(pod):
-            raise _not_started(cluster, ref, why)
+    deadline = time.monotonic() + START_TIMEOUT_SECONDS
+    while (pod := cluster.get(ref)) is not None and _get_phase(pod) != "Running":
+        if why := get_startup_failure(pod):
+            raise _pod_start_error(cluster, ref, why)
         if time.monotonic() > deadline:
             conditions = (pod.get("status") or {}).get("conditions") or ()
             messages = (
                 condition["message"] for condition in conditions if condition.get("message")
             )
-            raise _not_started(
-                cluster, ref, next(messages, f"timed out after {START_SECONDS:.0f}s")
+            raise _pod_start_error(
+                cluster, ref, next(messages, f"timed out after {START_TIMEOUT_SECONDS:.0f}s")
             )
         clock.sleep(POLL_SECONDS)
     if pod is None:
-        raise _not_started(cluster, ref, "the pod was deleted")
+        raise _pod_start_error(cluster, ref, "the pod was deleted")
 
 
-def failure(pod: Manifest) -> str:
+def get_startup_failure(pod: Manifest) -> str:
     """Return why a pod failed to start, or an empty string if it has not failed."""
     status = pod.get("status") or {}
     for container in (
@@ -156,19 +165,23 @@ def failure(pod: Manifest) -> str:
         waiting, terminated = (
             container["state"].get(kind) or {} for kind in ("waiting", "terminated")
         )
-        if waiting.get("reason", STARTING[0]) not in STARTING or terminated.get("exitCode"):
+        if waiting.get("reason", STARTUP_REASONS[0]) not in STARTUP_REASONS or terminated.get(
+            "exitCode"
+        ):
             state = waiting or terminated
             return f"{container['name']}: {state.get('reason')}: {state.get('message', '')}".strip(
                 ": \n"
             )
-    return status.get("message", "it has ended") if _phase(pod) in ("Failed", "Succeeded") else ""
+    return (
+        status.get("message", "it has ended") if _get_phase(pod) in ("Failed", "Succeeded") else ""
+    )
 
 
-def _phase(pod: Manifest) -> str:
+def _get_phase(pod: Manifest) -> str:
     return str((pod.get("status") or {}).get("phase", ""))
 
 
-def _not_started(cluster: Cluster, ref: Ref, why: str) -> ClusterError:
+def _pod_start_error(cluster: Cluster, ref: Ref, why: str) -> ClusterError:
     return ClusterError(
         "cluster.refused",
         f"pod/{ref.name}, which runs this command, did not start, so nothing was changed",
@@ -177,12 +190,12 @@ def _not_started(cluster: Cluster, ref: Ref, why: str) -> ClusterError:
     )
 
 
-def _not_archived(cluster: Cluster, spec: Spec, why: str) -> ArchiveError:
+def _no_backup_error(cluster: Cluster, spec: Spec, why: str) -> ArchiveError:
     return ArchiveError(
         "archive.none",
         f"there is no deployment with a backup in namespace {spec.namespace} of {cluster.name}",
         why=why,
         do="if it is in another namespace, pass -n NAMESPACE. To set up a backup, "
-        f"{archive_advice(spec)}, and then run:\n"
+        f"{get_enable_backup_advice(spec)}, and then run:\n"
         f"  {cluster.commands.sturdis('apply')}",
     )

@@ -3,13 +3,13 @@
 from collections.abc import Iterable, Iterator
 
 from sturdis.access.bullmq import pausing
-from sturdis.data.shared.job_states import Resolution
-from sturdis.model.bullmq.queues import SPARE_IDS, Pause, QueueSnapshot
+from sturdis.data.shared.job_states import CorrectiveCommand
+from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN, PauseRecord, QueueSnapshot
 from sturdis.queues import log
 
-WHY = "jobs that were finished after the restore point would run again"
+PAUSE_REASON = "jobs that were finished after the restore point would run again"
 
-FORGET_MOVE = Resolution(
+DELETE_MIGRATION_MARKER = CorrectiveCommand(
     0, (b"DEL", b"sturdis:migrate"), "a migration in progress belonged to the archived server"
 )
 """Deletes the key of an unfinished migration.
@@ -18,16 +18,23 @@ Otherwise `migrate` would mistake the restored server for its source or target, 
 server read-only."""
 
 
-def drop_staging(databases: Iterable[int]) -> list[Resolution]:
+def drop_staging(databases: Iterable[int]) -> list[CorrectiveCommand]:
     """Return the commands that empty the databases in which `restore --replace` staged keys."""
-    return [Resolution(db, (b"FLUSHDB",), "its keys were never in use") for db in databases]
+    return [CorrectiveCommand(db, (b"FLUSHDB",), "its keys were never in use") for db in databases]
 
 
-def readied(queue: QueueSnapshot, db: int, *, pause: bool) -> Iterator[Resolution]:
+def prepare_queue(queue: QueueSnapshot, db: int, *, pause: bool) -> Iterator[CorrectiveCommand]:
     """Yield the commands that keep a queue from reusing ids and, with `pause`, pause it."""
     base = queue.queue.base_bytes
     why = "ids that were given out after the restore point are not given out again"
-    yield Resolution(db, (b"INCRBY", base + b":id", b"%d" % SPARE_IDS), why)
+    yield CorrectiveCommand(db, (b"INCRBY", base + b":id", b"%d" % ID_COUNTER_MARGIN), why)
     if pause and not queue.is_paused:
-        note = Pause(log.who(), f"{pausing.BY_RESTORE}an earlier point; {WHY}", log.now())
-        yield from (Resolution(db, args, WHY) for args in pausing.commands(queue, note))
+        note = PauseRecord(
+            log.get_username(),
+            f"{pausing.RESTORE_REASON_PREFIX}an earlier point; {PAUSE_REASON}",
+            log.format_current_time(),
+        )
+        yield from (
+            CorrectiveCommand(db, args, PAUSE_REASON)
+            for args in pausing.build_pause_commands(queue, note)
+        )

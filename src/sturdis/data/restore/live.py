@@ -5,25 +5,25 @@ from collections.abc import Callable, Sequence
 
 from sturdis.access.local import clock, signals
 from sturdis.access.redis import client, fallbacks, keyspace
-from sturdis.access.redis.client import Link, ask, steps
-from sturdis.access.redis.external_writes import ForeignChanges
+from sturdis.access.redis.client import RedisConnection, execute_pipeline, scan_batches
+from sturdis.access.redis.external_writes import ExternalWriteTracker
 from sturdis.data.restore.jobs import drop_staging
-from sturdis.data.restore.swap import MARK, STAGING, is_spare
-from sturdis.data.restore.transfer import KeyLog, Transfer, in_use, require
+from sturdis.data.restore.swap import LEGACY_MARKER_KEY, MARKER_KEY, is_spare
+from sturdis.data.restore.transfer import KeyLog, KeyTransfer, in_use_error, require_success
 from sturdis.data.shared import functions, key_copy
-from sturdis.data.shared.job_states import Resolution
-from sturdis.data.shared.key_copy import Dialect
+from sturdis.data.shared.job_states import CorrectiveCommand
+from sturdis.data.shared.key_copy import CopyCapabilities
 from sturdis.errors import TargetError
 from sturdis.model import replies, servers
 from sturdis.model.address import Address
 from sturdis.model.aof import stamp
 from sturdis.model.aof.copying import CopyProgress
-from sturdis.model.facts import Unseen
-from sturdis.model.replies import ErrorReply, text
-from sturdis.model.servers import FIELDS_EXPIRE, Release
-from sturdis.text.units import printable
+from sturdis.model.facts import Unavailable
+from sturdis.model.replies import ErrorReply, as_text
+from sturdis.model.servers import MIN_FIELD_EXPIRY_VERSIONS, ServerVersion
+from sturdis.text.units import make_printable
 
-AT_ONCE = 200
+DELETE_BATCH_SIZE = 200
 """Keys deleted per transaction when a failed copy is undone."""
 
 LINGER_SECONDS = 3.0
@@ -33,40 +33,42 @@ Proxies and port-forward are slow to pass on a disconnect.
 """
 
 
-def require_unused(link: Link, address: Address) -> None:
+def require_unused(link: RedisConnection, address: Address) -> None:
     """Check that a server has no keys, and no clients that could take jobs mid-restore.
 
     Raises:
         TargetError: `target.in_use`, `target.not_allowed`, `target.refused`.
     """
     keyspace_info = client.info(link, "keyspace")
-    if isinstance(keyspace_info, Unseen):
-        raise _not_visible(address, keyspace_info.reason)
-    other_clients = _other_clients(link, address)
+    if isinstance(keyspace_info, Unavailable):
+        raise _cannot_inspect_error(address, keyspace_info.reason)
+    other_clients = _count_other_clients(link, address)
     require_no_eviction(link, address)
     if databases := [name for name in keyspace_info if name[:2] == "db"]:
-        raise in_use(address, f"the server has keys in {', '.join(databases)}", "an empty server")
+        raise in_use_error(
+            address, f"the server has keys in {', '.join(databases)}", "an empty server"
+        )
     if count_libraries(link):
-        raise in_use(address, "the server has Redis functions", "an empty server")
+        raise in_use_error(address, "the server has Redis functions", "an empty server")
     deadline = time.monotonic() + LINGER_SECONDS
     while other_clients and time.monotonic() < deadline:
         clock.sleep(0.1)
-        other_clients = _other_clients(link, address)
+        other_clients = _count_other_clients(link, address)
     if other_clients:
         why = f"{other_clients} other client{'s are' if other_clients > 1 else ' is'} connected"
-        raise in_use(address, why, "all workers and producers stopped")
+        raise in_use_error(address, why, "all workers and producers stopped")
 
 
-def _other_clients(link: Link, address: Address) -> int:
+def _count_other_clients(link: RedisConnection, address: Address) -> int:
     clients = link.call("CLIENT", "LIST", "TYPE", "normal")
     if isinstance(clients, ErrorReply):
-        if (connection_count := fallbacks.other_connections(link)) is None:
-            raise _not_visible(address, clients.text)
+        if (connection_count := fallbacks.count_other_connections(link)) is None:
+            raise _cannot_inspect_error(address, clients.text)
         return connection_count
-    return max(0, sum(" name=sentinel-" not in line for line in text(clients).splitlines()) - 1)
+    return max(0, sum(" name=sentinel-" not in line for line in as_text(clients).splitlines()) - 1)
 
 
-def _not_visible(address: Address, why: str) -> TargetError:
+def _cannot_inspect_error(address: Address, why: str) -> TargetError:
     return TargetError(
         "target.not_allowed",
         f"cannot check whether {address} is empty and unused",
@@ -75,10 +77,10 @@ def _not_visible(address: Address, why: str) -> TargetError:
     )
 
 
-def require_no_eviction(link: Link, address: Address) -> None:
+def require_no_eviction(link: RedisConnection, address: Address) -> None:
     """Raise `target.refused` for a server that may evict keys."""
     memory = client.info(link, "memory")
-    fields = {} if isinstance(memory, Unseen) else memory
+    fields = {} if isinstance(memory, Unavailable) else memory
     policy = fields.get("maxmemory_policy", "noeviction")
     if policy != "noeviction" and fields.get("maxmemory", "0") != "0":
         raise TargetError(
@@ -90,87 +92,92 @@ def require_no_eviction(link: Link, address: Address) -> None:
         )
 
 
-def marked_databases(link: Link) -> dict[int, bool]:
+def find_marked_databases(link: RedisConnection) -> dict[int, bool]:
     """Map each database marked by `restore --replace` to whether it is a staging database."""
     marked_dbs = {}
-    for listed_db in keyspace.databases(link):
+    for listed_db in keyspace.list_databases(link):
         db = link.db if listed_db is None else listed_db
-        _selected, legacy_mark, mark = ask(
-            link, [("SELECT", db), ("EXISTS", STAGING), ("GET", MARK)]
+        _selected, legacy_mark, mark = execute_pipeline(
+            link, [("SELECT", db), ("EXISTS", LEGACY_MARKER_KEY), ("GET", MARKER_KEY)]
         )
         if legacy_mark or mark is not None:
             marked_dbs[db] = bool(legacy_mark) or (isinstance(mark, bytes) and is_spare(db, mark))
-    ask(link, [("SELECT", link.db)])
+    execute_pipeline(link, [("SELECT", link.db)])
     return marked_dbs
 
 
-def staging_databases(link: Link) -> set[int]:
+def find_staging_databases(link: RedisConnection) -> set[int]:
     """Return the databases in which `restore --replace` is, or was, staging keys."""
-    return {db for db, is_unused in marked_databases(link).items() if is_unused}
+    return {db for db, is_unused in find_marked_databases(link).items() if is_unused}
 
 
-def leftovers(link: Link) -> list[Resolution]:
+def build_cleanup_commands(link: RedisConnection) -> list[CorrectiveCommand]:
     """Return the commands that remove what an unfinished `restore --replace` has written."""
-    marked_dbs = marked_databases(link)
+    marked_dbs = find_marked_databases(link)
     in_use = [db for db, is_unused in marked_dbs.items() if not is_unused]
     unmark_commands = [
-        Resolution(db, (b"DEL", MARK), "it is no key of the application") for db in in_use
+        CorrectiveCommand(db, (b"DEL", MARKER_KEY), "it is no key of the application")
+        for db in in_use
     ]
     return [*drop_staging(marked_dbs.keys() - in_use), *unmark_commands]
 
 
-def count_libraries(link: Link) -> int:
+def count_libraries(link: RedisConnection) -> int:
     """Return the number of a server's function libraries, without Sturdis' position stamp."""
     libraries = link.call("FUNCTION", "LIST")
     return len(libraries) - _has_stamp(link) if isinstance(libraries, tuple) else 0
 
 
-def _has_stamp(link: Link) -> bool:
-    reply = link.call(*stamp.READ)
+def _has_stamp(link: RedisConnection) -> bool:
+    reply = link.call(*stamp.READ_STAMP_COMMAND)
     return isinstance(reply, tuple) and bool(reply)
 
 
-def release_at(link: Link) -> Release | None:
+def get_server_version(link: RedisConnection) -> ServerVersion | None:
     """Return the server's version, or None if INFO is denied or it only emulates Redis."""
     fields = client.info(link, "server")
-    if isinstance(fields, Unseen) or servers.other_product(fields):
+    if isinstance(fields, Unavailable) or servers.detect_other_product(fields):
         return None
-    return servers.release_of(*servers.told(fields))
+    return servers.parse_product_version(*servers.get_reported_version(fields))
 
 
-def dialect_for(source: Link, target: Release | None, address: Address) -> Dialect | None:
+def choose_dialect(
+    source: RedisConnection, target: ServerVersion | None, address: Address
+) -> CopyCapabilities | None:
     """Return the dialect for copying keys by value; None if DUMP and RESTORE will work.
 
     Raises:
         TargetError: `target.refused`: the target cannot hold something that the source has.
     """
-    release = release_at(source)
-    if target is None or release is None or servers.accepts_dump(target, release):
+    release = get_server_version(source)
+    if target is None or release is None or servers.can_restore_dump(target, release):
         return None
     keyspace_info = client.info(source, "keyspace")
-    fields_expire = not isinstance(keyspace_info, Unseen) and replies.fields_expire(keyspace_info)
-    if fields_expire and target.version[:2] < FIELDS_EXPIRE[target.product]:
-        raise _cannot_hold(
+    fields_expire = not isinstance(keyspace_info, Unavailable) and replies.has_expiring_hash_fields(
+        keyspace_info
+    )
+    if fields_expire and target.version[:2] < MIN_FIELD_EXPIRY_VERSIONS[target.product]:
+        raise _unsupported_data_error(
             address, f"the backup has hash fields with an expiry, which {target} does not support"
         )
     if target.is_too_old and count_libraries(source):
-        raise _cannot_hold(
+        raise _unsupported_data_error(
             address, f"the backup has Redis functions, which {target} does not support"
         )
-    for db in keyspace.databases(source):
-        with keyspace.selected(source, db):
-            for keys in steps(source):
-                kinds = map(text, ask(source, (("TYPE", key) for key in keys)))
+    for db in keyspace.list_databases(source):
+        with keyspace.using_database(source, db):
+            for keys in scan_batches(source):
+                kinds = map(as_text, execute_pipeline(source, (("TYPE", key) for key in keys)))
                 for key, kind in zip(keys, kinds, strict=True):
-                    if kind not in key_copy.FIRST and kind != "none":
-                        problem = f"{printable(text(key))} has the type {kind}"
-                        raise _cannot_hold(
+                    if kind not in key_copy.FIRST_PAGE_COMMANDS and kind != "none":
+                        problem = f"{make_printable(as_text(key))} has the type {kind}"
+                        raise _unsupported_data_error(
                             address, f"{problem}, which can only be copied with DUMP"
                         )
-    return Dialect(fields_expire, before_7=target.is_too_old)
+    return CopyCapabilities(fields_expire, before_7=target.is_too_old)
 
 
-def _cannot_hold(address: Address, why: str) -> TargetError:
+def _unsupported_data_error(address: Address, why: str) -> TargetError:
     return TargetError(
         "target.refused",
         f"{address} cannot store the data in this backup, so nothing was written",
@@ -180,7 +187,7 @@ def _cannot_hold(address: Address, why: str) -> TargetError:
     )
 
 
-class Copying:
+class ServerCopier:
     """Copies all keys and functions from one server to another.
 
     Args:
@@ -193,11 +200,11 @@ class Copying:
 
     def __init__(
         self,
-        source: Link,
-        target: Link,
+        source: RedisConnection,
+        target: RedisConnection,
         address: Address,
         tell: Callable[[CopyProgress], None],
-        dialect: Dialect | None = None,
+        dialect: CopyCapabilities | None = None,
     ) -> None:
         self._dialect = dialect
         self._source = source
@@ -211,7 +218,7 @@ class Copying:
         Raises:
             TargetError: `target.refused`; `target.in_use`; `target.lost`.
         """
-        with ForeignChanges(self._target, self._address) as external_changes, KeyLog() as log:
+        with ExternalWriteTracker(self._target, self._address) as external_changes, KeyLog() as log:
             is_handled = False
             try:
                 self._copy_all(databases, total, external_changes, log)
@@ -224,9 +231,13 @@ class Copying:
                     self._undo(external_changes, log)
 
     def _copy_all(
-        self, databases: Sequence[int], total: int, external_changes: ForeignChanges, log: KeyLog
+        self,
+        databases: Sequence[int],
+        total: int,
+        external_changes: ExternalWriteTracker,
+        log: KeyLog,
     ) -> None:
-        transfer = Transfer(
+        transfer = KeyTransfer(
             source=self._source,
             target=self._target,
             address=self._address,
@@ -235,23 +246,26 @@ class Copying:
         )
         keyspace_info = client.info(self._source, "keyspace")
         # An expiring hash field is reported like a change by another client.
-        can_detect = not (isinstance(keyspace_info, Unseen) or replies.fields_expire(keyspace_info))
+        can_detect = not (
+            isinstance(keyspace_info, Unavailable)
+            or replies.has_expiring_hash_fields(keyspace_info)
+        )
         for db in databases:
-            with signals.deferred():  # an unread reply would desynchronize the connection
+            with signals.defer_signals():  # an unread reply would desynchronize the connection
                 transfer.select(db, db)
             batches = transfer.scan_batches()
             is_last = False
             while not is_last:
-                with signals.deferred():
+                with signals.defer_signals():
                     keys = next(batches, ())
                     external_changes.passing.update(transfer.copy(keys))
                     changed_count = external_changes.count_changed_keys() if can_detect else 0
                 is_last = not keys
                 if changed_count:  # a worker would take jobs whose data is not there yet
                     why = f"other clients changed {changed_count} of its keys during the restore"
-                    raise in_use(self._address, why, "all workers and producers stopped")
+                    raise in_use_error(self._address, why, "all workers and producers stopped")
                 self._on_progress(CopyProgress("copying keys", log.count, total, "keys"))
-        with signals.deferred():
+        with signals.defer_signals():
             self._copy_functions()  # last and atomically, so that no function has to be undone
 
     def _copy_functions(self) -> None:
@@ -261,28 +275,30 @@ class Copying:
             self._load_functions()
         elif isinstance(payload := self._source.call("FUNCTION", "DUMP"), bytes):
             reply = self._target.call("FUNCTION", "RESTORE", payload, "APPEND")
-            require(reply, "the functions", self._address)
+            require_success(reply, "the functions", self._address)
 
     def _load_functions(self) -> None:
         """Load the libraries from their source code: all of them, or none."""
-        libraries = functions.libraries(self._source)
+        libraries = functions.read_libraries(self._source)
         loaded: list[bytes] = []
-        for name, code in () if isinstance(libraries, Unseen) else libraries.items():
+        for name, code in () if isinstance(libraries, Unavailable) else libraries.items():
             reply = self._target.call("FUNCTION", "LOAD", code)
             if isinstance(reply, ErrorReply):
-                ask(self._target, (("FUNCTION", "DELETE", library) for library in loaded))
-            require(reply, "the functions", self._address)
+                execute_pipeline(
+                    self._target, (("FUNCTION", "DELETE", library) for library in loaded)
+                )
+            require_success(reply, "the functions", self._address)
             loaded.append(name)
 
-    def _undo(self, external_changes: ForeignChanges, log: KeyLog) -> str:
+    def _undo(self, external_changes: ExternalWriteTracker, log: KeyLog) -> str:
         """Delete the copied keys that no client has changed, and return a status message."""
         remaining = log.count
         try:
             for db, keys in log:
                 self._target.call("SELECT", db)
-                for start in range(0, len(keys), AT_ONCE):
+                for start in range(0, len(keys), DELETE_BATCH_SIZE):
                     remaining -= self._delete_unchanged(
-                        keys[start : start + AT_ONCE], external_changes
+                        keys[start : start + DELETE_BATCH_SIZE], external_changes
                     )
         except TargetError:
             pass
@@ -290,7 +306,9 @@ class Copying:
             return f"keys that stay there, since others may have changed them: {remaining}"
         return "what was written there is removed again"
 
-    def _delete_unchanged(self, keys: Sequence[bytes], external_changes: ForeignChanges) -> int:
+    def _delete_unchanged(
+        self, keys: Sequence[bytes], external_changes: ExternalWriteTracker
+    ) -> int:
         """Delete the keys that no other client has changed, and return the count."""
         pending = list(keys)
         while pending:

@@ -10,15 +10,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.layout import Chain, Place, SegmentObject, shown_time
-from sturdis.data.archive.stream.loss.deletions import ACCIDENTS
+from sturdis.data.archive.layout import Chain, SegmentObject, StreamPosition, format_time_ms
+from sturdis.data.archive.stream.loss.deletions import BULK_DELETION_KINDS
 from sturdis.data.restore import times
 from sturdis.errors import ArchiveError, UsageError
 from sturdis.model import servers
-from sturdis.model.servers import Release, Server
+from sturdis.model.servers import ServerBinary, ServerVersion
 from sturdis.text.invocation import sturdis
 
-FORMS = (
+RESTORE_POINT_FORMATS = (
     "latest, a time such as 14:02 or '2026-12-17 14:02 UTC', '10m ago', epoch milliseconds, "
     "before:obliterate (drain, clean, del, flushdb, flushall), or a position"
 )
@@ -46,7 +46,7 @@ class AtOffset(Struct, frozen=True):
     """Replication ID prefix. May be empty if the offset is unambiguous."""
 
 
-class UpTo(Struct, frozen=True):
+class LiveOffset(Struct, frozen=True):
     """A server's current offset. It can lie past the chain's end if only pings followed."""
 
     offset: int
@@ -58,22 +58,22 @@ class BeforeFlush(Struct, frozen=True):
     """The point before the last FLUSHALL or FLUSHDB that deleted jobs."""
 
 
-class BeforeAccident(Struct, frozen=True):
+class BeforeBulkDeletion(Struct, frozen=True):
     """The point just before a bulk deletion."""
 
     kind: str = ""
-    """One of `deletions.ACCIDENTS`; empty matches any."""
+    """One of `deletions.BULK_DELETION_KINDS`; empty matches any."""
 
 
-Wanted = Latest | AtTime | AtOffset | UpTo | BeforeFlush | BeforeAccident
+RequestedPoint = Latest | AtTime | AtOffset | LiveOffset | BeforeFlush | BeforeBulkDeletion
 
-_POSITION = re.compile(r"(?:(?P<history>[0-9a-f]{4,40}):)?(?P<offset>[0-9]{1,18})")
+_POSITION_PATTERN = re.compile(r"(?:(?P<history>[0-9a-f]{4,40}):)?(?P<offset>[0-9]{1,18})")
 
-_LEADING_ZERO = re.compile(r"0[0-9]{1,13}")
+_LEADING_ZERO_PATTERN = re.compile(r"0[0-9]{1,13}")
 """Matches a zero-padded number that is shorter than the 15-digit offsets in object names."""
 
 
-def parse_moment(text: str, now_ms: int | None = None) -> Wanted:
+def parse_moment(text: str, now_ms: int | None = None) -> RequestedPoint:
     """Parse the value of `--to`. A bare number is initially treated as an offset.
 
     A time without a zone is local. An age, or a time without a date, needs `now_ms`.
@@ -84,12 +84,15 @@ def parse_moment(text: str, now_ms: int | None = None) -> Wanted:
     value = text.strip().lower()
     if value == "latest":
         return Latest()
-    if _LEADING_ZERO.fullmatch(value):
-        raise ambiguous_number(value)
-    if position := _POSITION.fullmatch(value):
+    if _LEADING_ZERO_PATTERN.fullmatch(value):
+        raise ambiguous_number_error(value)
+    if position := _POSITION_PATTERN.fullmatch(value):
         return AtOffset(int(position["offset"]), position["history"] or "")
-    if value.startswith("before:") and (kind := value.removeprefix("before:")) in ACCIDENTS:
-        return BeforeFlush() if kind == "flushall" else BeforeAccident(kind)
+    if (
+        value.startswith("before:")
+        and (kind := value.removeprefix("before:")) in BULK_DELETION_KINDS
+    ):
+        return BeforeFlush() if kind == "flushall" else BeforeBulkDeletion(kind)
     try:
         return AtTime(times.parse(text, now_ms))
     except (ValueError, OverflowError) as error:
@@ -97,22 +100,22 @@ def parse_moment(text: str, now_ms: int | None = None) -> Wanted:
             "usage.moment",
             f"cannot read {text!r} as a time",
             why=str(error),
-            do=f"set --to to {FORMS}",
+            do=f"set --to to {RESTORE_POINT_FORMATS}",
         ) from error
 
 
-def ambiguous_number(text: str) -> UsageError:
+def ambiguous_number_error(text: str) -> UsageError:
     """Build the error for a number that could be a time of day or an offset."""
     return UsageError(
         "usage.moment",
         f"{text} is ambiguous",
         why="the value could be a time or a replication offset",
-        do=f"for a time, pass --to {times.with_colons(text) or 'HH:MM'}. For an offset, pass "
+        do=f"for a time, pass --to {times.expand_compact_time(text) or 'HH:MM'}. For an offset, pass "
         f"--to ID:{int(text)}, using the replication ID from `{sturdis()} archive log`",
     )
 
 
-def number_as_point(number: int, *, is_held: bool, times_ms: range) -> AtOffset | AtTime:
+def parse_numeric_point(number: int, *, is_held: bool, times_ms: range) -> AtOffset | AtTime:
     """Interpret a bare number as an offset or as a Unix time.
 
     Args:
@@ -132,13 +135,13 @@ def number_as_point(number: int, *, is_held: bool, times_ms: range) -> AtOffset 
             f"{number} is ambiguous",
             why="in this backup, the value is valid both as a replication offset and as a Unix "
             "time",
-            do=f"pass --to {shown_time(time_ms)}, or the full position from `{sturdis()} archive "
+            do=f"pass --to {format_time_ms(time_ms)}, or the full position from `{sturdis()} archive "
             "log`",
         )
     return AtOffset(number) if is_held else AtTime(time_ms)
 
 
-class Gap(Struct, frozen=True):
+class ChainGap(Struct, frozen=True):
     """An interval between two backup chains during which nothing was backed up."""
 
     since_ms: int
@@ -148,11 +151,11 @@ class Gap(Struct, frozen=True):
     """Keys in the snapshot after it; None if its record is damaged."""
 
 
-class Selection(Struct, frozen=True):
+class RestoreObjects(Struct, frozen=True):
     """The objects that a restore point needs; the last one may extend past it."""
 
     chain: Chain
-    snapshot: Place
+    snapshot: StreamPosition
     segments: tuple[SegmentObject, ...]
     """The segment objects after the snapshot, in order."""
     reaches_end: bool
@@ -161,23 +164,23 @@ class Selection(Struct, frozen=True):
     """Writes after this time are left out; None means no limit."""
     until_offset: int | None = None
     """Writes after this replication offset are left out; None means no limit."""
-    gaps: tuple[Gap, ...] = ()
+    gaps: tuple[ChainGap, ...] = ()
     """Gaps after the matched deletion, newest first. They may hide later deletions."""
 
 
-EndOf = Callable[[Chain], Place]
+ChainEndLookup = Callable[[Chain], StreamPosition]
 """A callback that returns the position where a chain's next segment would start."""
 
-HistoriesAt = Callable[[Chain, int], Collection[str]]
+ReplicationIdLookup = Callable[[Chain, int], Collection[str]]
 """Returns the replication IDs that a chain has at an offset."""
 
 
-def select(
+def select_objects(
     chains: Sequence[Chain],
-    wanted: Latest | AtTime | AtOffset | UpTo,
-    end_of: EndOf,
-    histories_at: HistoriesAt,
-) -> Selection:
+    wanted: Latest | AtTime | AtOffset | LiveOffset,
+    end_of: ChainEndLookup,
+    histories_at: ReplicationIdLookup,
+) -> RestoreObjects:
     """Select the snapshot and the segments of a restore point.
 
     Raises:
@@ -185,51 +188,58 @@ def select(
     """
     restorable = [chain for chain in chains if chain.snapshots]
     if not restorable:
-        raise no_snapshot()
+        raise no_snapshot_error()
     match wanted:
         case Latest():
-            return _selection(
+            return _build_selection(
                 restorable[-1], restorable[-1].snapshots[-1], restorable[-1].segments, None
             )
         case AtTime(time_ms=time_ms):
-            return _at_time(restorable, time_ms, end_of)
+            return _select_by_time(restorable, time_ms, end_of)
         case AtOffset(offset=offset):
-            chain = _chain_with_position(restorable, wanted, end_of, histories_at)
-            return _at_offset(chain, offset, is_last=chain is restorable[-1])
-        case UpTo(offset=offset, histories=histories):
+            chain = _find_chain_by_position(restorable, wanted, end_of, histories_at)
+            return _select_by_offset(chain, offset, is_last=chain is restorable[-1])
+        case LiveOffset(offset=offset, histories=histories):
             for chain in reversed(restorable):
                 end = min(offset, end_of(chain).offset)
                 known_ids = tuple(histories_at(chain, end))  # truncated if only the name is intact
                 if any(history.startswith(known_ids) for history in histories):
-                    return _at_offset(chain, end, is_last=chain is restorable[-1])
-            raise no_moment(
+                    return _select_by_offset(chain, end, is_last=chain is restorable[-1])
+            raise point_not_found_error(
                 "the backup has no data from this server",
                 "pass the location of this server's backup",
             )
 
 
-def _at_time(restorable: Sequence[Chain], time_ms: int, end_of: EndOf) -> Selection:
+def _select_by_time(
+    restorable: Sequence[Chain], time_ms: int, end_of: ChainEndLookup
+) -> RestoreObjects:
     started_chains = [chain for chain in restorable if chain.snapshots[0].time_ms <= time_ms]
     if not started_chains:
-        first = shown_time(restorable[0].snapshots[0].time_ms)
-        raise no_moment(f"the backup starts at {first}", f"pass --to {first} or a later time")
+        first = format_time_ms(restorable[0].snapshots[0].time_ms)
+        raise point_not_found_error(
+            f"the backup starts at {first}", f"pass --to {first} or a later time"
+        )
     chain, is_last = started_chains[-1], started_chains[-1] is restorable[-1]
     snapshot = [candidate for candidate in chain.snapshots if candidate.time_ms <= time_ms][-1]
     objects = [segment for segment in chain.segments if segment.place.time_ms < time_ms]
     next_segment = next((entry for entry in chain.segments if entry.place.time_ms >= time_ms), None)
-    selection = _selection(chain, snapshot, objects, next_segment)
+    selection = _build_selection(chain, snapshot, objects, next_segment)
     if next_segment is None and not is_last and time_ms > (end := end_of(chain)).time_ms:
-        gap_end = shown_time(restorable[len(started_chains)].snapshots[0].time_ms)
-        gap_start = shown_time(end.time_ms)
-        raise no_moment(
+        gap_end = format_time_ms(restorable[len(started_chains)].snapshots[0].time_ms)
+        gap_start = format_time_ms(end.time_ms)
+        raise point_not_found_error(
             f"nothing was backed up between {gap_start} and {gap_end}",
             f"pass --to {gap_start} or --to {gap_end}",
         )
     return replace(selection, reaches_end=selection.reaches_end and is_last, until_ms=time_ms)
 
 
-def _chain_with_position(
-    restorable: Sequence[Chain], requested: AtOffset, end_of: EndOf, histories_at: HistoriesAt
+def _find_chain_by_position(
+    restorable: Sequence[Chain],
+    requested: AtOffset,
+    end_of: ChainEndLookup,
+    histories_at: ReplicationIdLookup,
 ) -> Chain:
     """Return the newest backup chain that contains the given position.
 
@@ -245,50 +255,53 @@ def _chain_with_position(
     ]
     if candidates and (requested.history or len(candidates) > 1):
         histories = {
-            chain.name: _with_prefix(histories_at(chain, offset), requested) for chain in candidates
+            chain.name: _filter_by_prefix(histories_at(chain, offset), requested)
+            for chain in candidates
         }
         candidates = [chain for chain in candidates if histories[chain.name]]
         if candidates and not set.intersection(*(histories[chain.name] for chain in candidates)):
             positions = sorted(
-                {layout.position(min(histories[chain.name]), offset) for chain in candidates}
+                {layout.format_position(min(histories[chain.name]), offset) for chain in candidates}
             )
-            raise no_moment(
+            raise point_not_found_error(
                 (f"offset {offset} occurs {len(positions)} times in the backup, due to restarts"),
                 "pass " + " or ".join(f"--to {position}" for position in positions),
             )
     if candidates:
         return candidates[-1]
     ranges = (
-        f"{layout.position(chain.history, chain.snapshots[0].offset)} to {chain.last.offset}"
+        f"{layout.format_position(chain.history, chain.snapshots[0].offset)} to {chain.last.offset}"
         for chain in restorable[-3:]
     )
     position = (
-        layout.position(requested.history, offset) if requested.history else f"offset {offset}"
+        layout.format_position(requested.history, offset)
+        if requested.history
+        else f"offset {offset}"
     )
-    raise no_moment(
+    raise point_not_found_error(
         f"{position} is not in the backup",
         f"use a position within the most recent ranges: {', '.join(ranges)}",
     )
 
 
-def _with_prefix(histories: Collection[str], requested: AtOffset) -> set[str]:
+def _filter_by_prefix(histories: Collection[str], requested: AtOffset) -> set[str]:
     return {history for history in histories if history.startswith(requested.history)}
 
 
-def _at_offset(chain: Chain, offset: int, *, is_last: bool) -> Selection:
+def _select_by_offset(chain: Chain, offset: int, *, is_last: bool) -> RestoreObjects:
     snapshot = [candidate for candidate in chain.snapshots if candidate.offset <= offset][-1]
     objects = [segment for segment in chain.segments if segment.place.offset < offset]
     next_segment = next((entry for entry in chain.segments if entry.place.offset >= offset), None)
-    selection = _selection(chain, snapshot, objects, next_segment)
+    selection = _build_selection(chain, snapshot, objects, next_segment)
     return replace(selection, reaches_end=selection.reaches_end and is_last, until_offset=offset)
 
 
-def _selection(
+def _build_selection(
     chain: Chain,
-    snapshot: Place,
+    snapshot: StreamPosition,
     objects: Sequence[SegmentObject],
     next_segment: SegmentObject | None,
-) -> Selection:
+) -> RestoreObjects:
     """Select a snapshot and the segments after it, checking that none is missing.
 
     Raises:
@@ -303,19 +316,21 @@ def _selection(
             why = f"segment {number} of {chain.name} is missing"
             raise AfterDamageError(why, last_intact.time_ms).about(chain.name)
         number, last_intact = segment.next_number, segment.place
-    return Selection(chain, snapshot, required_objects, reaches_end=next_segment is None)
+    return RestoreObjects(chain, snapshot, required_objects, reaches_end=next_segment is None)
 
 
 class AfterDamageError(ArchiveError):
     """A restore point needs a damaged or missing object. `last_ms` is the last intact point."""
 
     def __init__(self, why: str, last_ms: int) -> None:
-        error = no_moment(why, f"--to {shown_time(last_ms)} is the last point before it")
+        error = point_not_found_error(
+            why, f"--to {format_time_ms(last_ms)} is the last point before it"
+        )
         super().__init__(error.code, error.what, why=error.why, do=error.do)
         self.last_ms = last_ms
 
 
-def no_moment(why: str, do: str) -> ArchiveError:
+def point_not_found_error(why: str, do: str) -> ArchiveError:
     """Build the error for a restore point that is not in the backup."""
     return ArchiveError(
         "archive.moment",
@@ -325,14 +340,14 @@ def no_moment(why: str, do: str) -> ArchiveError:
     )
 
 
-def no_flush(gaps: Sequence[Gap]) -> ArchiveError:
+def flush_not_found_error(gaps: Sequence[ChainGap]) -> ArchiveError:
     """Build the error for a backup with no flush, mentioning any gap that may hide one."""
     if not gaps:
-        return no_moment(
+        return point_not_found_error(
             "the backup contains no FLUSHALL or FLUSHDB", "pass a time with --to instead"
         )
-    since, until = shown_time(gaps[0].since_ms), shown_time(gaps[0].until_ms)
-    return no_moment(
+    since, until = format_time_ms(gaps[0].since_ms), format_time_ms(gaps[0].until_ms)
+    return point_not_found_error(
         f"the backup contains no FLUSHALL or FLUSHDB, and has a gap between {since} and {until}",
         (
             f"if the flush happened during that gap, pass --to {since} to restore the last point "
@@ -341,42 +356,42 @@ def no_flush(gaps: Sequence[Gap]) -> ArchiveError:
     )
 
 
-def no_accident(sought: str, gaps: Sequence[Gap]) -> ArchiveError:
+def deletion_not_found_error(sought: str, gaps: Sequence[ChainGap]) -> ArchiveError:
     """Build the error for a deletion that was not found, mentioning any backup gap."""
     why = f"the backup contains no {sought}"
     if gaps:
-        since, until = shown_time(gaps[0].since_ms), shown_time(gaps[0].until_ms)
+        since, until = format_time_ms(gaps[0].since_ms), format_time_ms(gaps[0].until_ms)
         why += f", and has a gap between {since} and {until}"
-    return no_moment(
+    return point_not_found_error(
         why,
         (f"list the bulk deletions in the backup:\n  {sturdis()} archive log --accidents STORE"),
     )
 
 
-def no_snapshot() -> ArchiveError:
+def no_snapshot_error() -> ArchiveError:
     """Build the error for a backup that has no complete snapshot yet."""
-    return no_moment(
+    return point_not_found_error(
         "the backup has no complete snapshot yet", "wait until the first snapshot is saved"
     )
 
 
-def before_damage(error: ArchiveError, time_ms: int) -> ArchiveError:
+def after_damage_error(error: ArchiveError, time_ms: int) -> ArchiveError:
     """Build the error for a point beyond damaged data, given the last intact time."""
     return AfterDamageError(f"{error.what}: {error.why}", time_ms).about(error.object_name)
 
 
-def scratch_server(
-    able: Sequence[Server], archived: Release | None, target: Release | None
-) -> Server:
+def choose_temp_server(
+    able: Sequence[ServerBinary], archived: ServerVersion | None, target: ServerVersion | None
+) -> ServerBinary:
     """Choose the best of the servers that can read a snapshot. Ties go to the first.
 
     In order of priority, prefer a server that supports all commands of the backed-up version, whose
     DUMP format the target accepts, and that is in the same version series.
     """
 
-    def rank(server: Server) -> tuple[bool, bool, bool]:
+    def rank(server: ServerBinary) -> tuple[bool, bool, bool]:
         supports_commands = archived is not None and servers.can_read(server, archived)
-        is_accepted = target is None or servers.accepts_dump(target, server)
+        is_accepted = target is None or servers.can_restore_dump(target, server)
         is_same = archived is not None and supports_commands and servers.can_read(archived, server)
         return supports_commands, is_accepted, is_same
 

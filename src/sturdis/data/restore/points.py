@@ -13,53 +13,58 @@ from msgspec.structs import replace
 
 from sturdis.access.local import clock
 from sturdis.data.archive import segments
-from sturdis.data.archive.layout import Chain, Place, Segment, SegmentObject
+from sturdis.data.archive.layout import Chain, SegmentObject, StreamPosition, StreamSegment
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import wire
 from sturdis.data.archive.stream.loss import loss_detection
-from sturdis.data.archive.stream.loss.deletion_index import Index, between
-from sturdis.data.archive.stream.loss.deletions import ACCIDENTS, FLUSHES, Event, grouped
-from sturdis.data.archive.stream.loss.loss_detection import Shrinkage
-from sturdis.data.archive.stream.parsing import units
+from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex, slice_chain
+from sturdis.data.archive.stream.loss.deletions import (
+    BULK_DELETION_KINDS,
+    FLUSH_KINDS,
+    DeletionEvent,
+    group_traces,
+)
+from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
+from sturdis.data.archive.stream.parsing import parse_units
 from sturdis.data.restore import clock_steps, flushes, plan, times
-from sturdis.data.restore.fetching import Tell
+from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import (
     AtOffset,
     AtTime,
-    BeforeAccident,
+    BeforeBulkDeletion,
     BeforeFlush,
-    Gap,
+    ChainGap,
     Latest,
-    Selection,
-    UpTo,
-    Wanted,
+    LiveOffset,
+    RequestedPoint,
+    RestoreObjects,
 )
 from sturdis.errors import ArchiveError, UsageError, suppress_codes
 from sturdis.model.aof.copying import CopyProgress
 from sturdis.model.bullmq.queues import Queue
 from sturdis.text.invocation import sturdis
 
-Point = Latest | AtTime | AtOffset | UpTo
+ConcretePoint = Latest | AtTime | AtOffset | LiveOffset
 
-DeletedJobs = Callable[[Event], bool]
-"""A callback that returns whether a flush deleted jobs. See `run.flush_check`."""
+FlushPredicate = Callable[[DeletionEvent], bool]
+"""A callback that returns whether a flush deleted jobs. See `run.make_flush_checker`."""
 
-SHOWN = 10
+MAX_DELETIONS_SHOWN = 10
 """Maximum number of bulk deletions listed in an error message."""
 
 
-class Resolved(Struct, frozen=True):
+class ResolvedPoint(Struct, frozen=True):
     """A fully resolved restore point."""
 
-    point: Point
-    accident: Event | None = None
+    point: ConcretePoint
+    accident: DeletionEvent | None = None
     """The bulk deletion just after this point, if the user specified one."""
-    gaps: tuple[Gap, ...] = ()
+    gaps: tuple[ChainGap, ...] = ()
     """Gaps after that deletion, newest first. They may hide later deletions."""
-    earlier: Shrinkage | None = None
+    earlier: DetectedLoss | None = None
     """An earlier backup chain with far more keys, or None if not found or not checked."""
-    other_flushes: tuple[flushes.Passed, ...] = ()
+    other_flushes: tuple[flushes.SkippedFlush, ...] = ()
     """The flushes that `before:flushall` did not choose, oldest first."""
     doubt: str = ""
     """A warning if the point is ambiguous, for example after a clock jump or a partial search."""
@@ -68,14 +73,16 @@ class Resolved(Struct, frozen=True):
 class AmbiguousError(UsageError):
     """Raised when several bulk deletions match. `choices` lists them, oldest first."""
 
-    def __init__(self, choices: Sequence[Resolved], option: str = "") -> None:
+    def __init__(self, choices: Sequence[ResolvedPoint], option: str = "") -> None:
         deletions = [choice.accident for choice in choices if choice.accident]
         lines = [
-            f"--to {deletion.position}{option}  {times.shown(deletion.time_ms)}  {deletion}"
-            for deletion in deletions[-SHOWN:]
+            f"--to {deletion.position}{option}  {times.format_utc_and_local(deletion.time_ms)}  {deletion}"
+            for deletion in deletions[-MAX_DELETIONS_SHOWN:]
         ]
         footer = (
-            [f"`{sturdis()} archive log --accidents` lists all"] if len(deletions) > SHOWN else []
+            [f"`{sturdis()} archive log --accidents` lists all"]
+            if len(deletions) > MAX_DELETIONS_SHOWN
+            else []
         )
         super().__init__(
             "usage.moment",
@@ -89,12 +96,12 @@ class AmbiguousError(UsageError):
 def resolve(
     store: Store,
     chains: Sequence[Chain],
-    wanted: Wanted,
+    wanted: RequestedPoint,
     queues: Collection[Queue] = (),
-    tell: Tell = lambda _step: None,
+    tell: ProgressCallback = lambda _step: None,
     *,
-    deleted_jobs: DeletedJobs = lambda _flush: True,
-) -> Resolved:
+    deleted_jobs: FlushPredicate = lambda _flush: True,
+) -> ResolvedPoint:
     """Resolve a requested restore point, optionally considering only certain queues.
 
     Raises:
@@ -102,37 +109,42 @@ def resolve(
         UsageError: `usage.moment` if a number is valid as both an offset and a time.
         ArchiveError: `archive.moment` if no deletion matches, `archive.damaged` or `archive.store`.
     """
-    if isinstance(wanted, BeforeFlush | BeforeAccident):
-        restorable, unopened = encryption.searchable(store, chains)
-        with encryption.searching(unopened):
-            choices = _before(store, restorable, requested=wanted, queues=queues, on_progress=tell)
+    if isinstance(wanted, BeforeFlush | BeforeBulkDeletion):
+        restorable, unopened = encryption.find_searchable_chains(store, chains)
+        with encryption.annotate_search_errors(unopened):
+            choices = _find_pre_deletion_points(
+                store, restorable, requested=wanted, queues=queues, on_progress=tell
+            )
         choices = [replace(choice, doubt=str(unopened or "")) for choice in choices]
-        if isinstance(wanted, BeforeAccident):
+        if isinstance(wanted, BeforeBulkDeletion):
             if len(choices) > 1:
                 raise AmbiguousError(choices)
             return choices[0]
-        index, skipped_flushes = flushes.choose(
+        index, skipped_flushes = flushes.choose_flush(
             [choice.accident for choice in choices if choice.accident],
             deleted_jobs,
-            lambda: empty_flushes(store, restorable, tell),
+            lambda: iter_empty_flushes(store, restorable, tell),
         )
         return replace(choices[index], other_flushes=tuple(skipped_flushes))
     restorable = [chain for chain in chains if chain.snapshots]
     if isinstance(wanted, AtOffset) and not wanted.history and restorable:
         has_offset = any(
             chain.snapshots[0].offset <= wanted.offset
-            and (wanted.offset <= chain.last.offset or wanted.offset <= _end(store, chain).offset)
+            and (
+                wanted.offset <= chain.last.offset
+                or wanted.offset <= _get_chain_end(store, chain).offset
+            )
             for chain in restorable
         )
         time_range = range(restorable[0].snapshots[0].time_ms, clock.now_ms() + 1)
-        wanted = plan.number_as_point(wanted.offset, is_held=has_offset, times_ms=time_range)
+        wanted = plan.parse_numeric_point(wanted.offset, is_held=has_offset, times_ms=time_range)
     if isinstance(wanted, AtTime):
-        point, warning = clock_steps.correct(store, restorable, wanted)
-        return Resolved(point, doubt=warning)
-    return Resolved(wanted)
+        point, warning = clock_steps.adjust_for_clock_steps(store, restorable, wanted)
+        return ResolvedPoint(point, doubt=warning)
+    return ResolvedPoint(wanted)
 
 
-def refuse_time_of_day(store: Store, chains: Sequence[Chain], text: str) -> None:
+def reject_time_of_day(store: Store, chains: Sequence[Chain], text: str) -> None:
     """Reject a number like 1402 that looks like a time and is not a command boundary.
 
     Offsets copied from `archive log` or INFO always fall on a command boundary.
@@ -141,10 +153,10 @@ def refuse_time_of_day(store: Store, chains: Sequence[Chain], text: str) -> None
         UsageError: `usage.moment`.
         ArchiveError: `archive.damaged`; `archive.store`.
     """
-    if times.with_colons(text) and not any(
+    if times.expand_compact_time(text) and not any(
         _is_boundary(store, chain, int(text)) for chain in chains
     ):
-        raise plan.ambiguous_number(text)
+        raise plan.ambiguous_number_error(text)
 
 
 def _is_boundary(store: Store, chain: Chain, offset: int) -> bool:
@@ -155,18 +167,21 @@ def _is_boundary(store: Store, chain: Chain, offset: int) -> bool:
     ][-1:]
     for segment in segments.read_segments(store, chain, preceding):
         if segment.head.start < offset <= segment.head.end:
-            pending, size = wire.Pending(0, 0), segment.prefix + offset - segment.head.start
+            pending, size = (
+                wire.ReplicationBuffer(0, 0),
+                segment.prefix + offset - segment.head.start,
+            )
             pending.feed(segment.body[:size])
             return pending.end == size
     return False
 
 
-def choose(
+def select_restore_objects(
     store: Store,
     chains: Sequence[Chain],
-    wanted: Wanted,
-    deleted_jobs: DeletedJobs = lambda _flush: True,
-) -> Selection:
+    wanted: RequestedPoint,
+    deleted_jobs: FlushPredicate = lambda _flush: True,
+) -> RestoreObjects:
     """Return the objects that a restore point needs.
 
     Raises:
@@ -175,12 +190,15 @@ def choose(
 
     def histories_at(chain: Chain, offset: int) -> frozenset[str]:
         with suppress_codes("archive.damaged"):
-            return segments.histories_at(store, chain, offset)
+            return segments.read_replication_ids(store, chain, offset)
         return frozenset((chain.history,))  # fall back to the initial replication ID
 
     resolved = resolve(store, chains, wanted, deleted_jobs=deleted_jobs)
     select = partial(
-        plan.select, wanted=resolved.point, end_of=partial(_end, store), histories_at=histories_at
+        plan.select_objects,
+        wanted=resolved.point,
+        end_of=partial(_get_chain_end, store),
+        histories_at=histories_at,
     )
     try:
         selection = select(chains)
@@ -190,7 +208,7 @@ def choose(
             raise
         # After a key rotation, retry without the chains that cannot be decrypted.
         try:
-            selection = select(encryption.openable(store, chains))
+            selection = select(encryption.filter_decryptable(store, chains))
         except ArchiveError:
             raise error from None
         if selection.chain != [chain for chain in chains if chain.snapshots][-1]:
@@ -198,17 +216,21 @@ def choose(
     return replace(selection, gaps=resolved.gaps)
 
 
-def shrinkage_before(store: Store, chains: Sequence[Chain], point: Point) -> Shrinkage | None:
+def find_earlier_key_loss(
+    store: Store, chains: Sequence[Chain], point: ConcretePoint
+) -> DetectedLoss | None:
     """Find an earlier backup chain with far more keys than the one containing `point`.
 
     Raises:
-        SturdisError: As for `choose`.
+        SturdisError: As for `select_restore_objects`.
     """
-    name = choose(store, chains, point).chain.name
-    return loss_detection.find(store, [chain for chain in chains if chain.name <= name])
+    name = select_restore_objects(store, chains, point).chain.name
+    return loss_detection.find_last_restart_loss(
+        store, [chain for chain in chains if chain.name <= name]
+    )
 
 
-def hits(event: Event, queues: Collection[Queue]) -> bool:
+def affects_queues(event: DeletionEvent, queues: Collection[Queue]) -> bool:
     """Return whether an event may affect any of the queues. A `db` of None matches all."""
     return any(
         event.base in (b"", queue.base_bytes)
@@ -218,100 +240,114 @@ def hits(event: Event, queues: Collection[Queue]) -> bool:
 
 
 def with_progress(
-    found: Iterator[Segment], total: int, tell: Tell, doing: str
-) -> Iterator[Segment]:
+    found: Iterator[StreamSegment], total: int, tell: ProgressCallback, doing: str
+) -> Iterator[StreamSegment]:
     """Yield the segments, and report how many of `total` have been read."""
     for done, segment in enumerate(found):
         tell(CopyProgress(doing, done, total))
         yield segment
 
 
-def _before(
+def _find_pre_deletion_points(
     store: Store,
     restorable: Sequence[Chain],
-    requested: BeforeFlush | BeforeAccident,
+    requested: BeforeFlush | BeforeBulkDeletion,
     queues: Collection[Queue],
-    on_progress: Tell,
-) -> list[Resolved]:
+    on_progress: ProgressCallback,
+) -> list[ResolvedPoint]:
     """Return the point before each matching deletion, oldest first, or raise if none match."""
-    matches, damaged = search(
+    matches, damaged = search_deletions(
         store, whole=restorable, wanted=requested, queues=queues, tell=on_progress
     )
 
-    gaps_from = cache(lambda number: gaps_between(store, restorable[number:]))
+    gaps_from = cache(lambda number: find_chain_gaps(store, restorable[number:]))
 
-    def gaps_after(number: int, time_ms: int) -> tuple[Gap, ...]:
+    def gaps_after(number: int, time_ms: int) -> tuple[ChainGap, ...]:
         gaps = (*gaps_from(number), *(gap for gap in damaged if gap.since_ms >= time_ms))
         return tuple(sorted(gaps, key=lambda gap: -gap.since_ms))
 
     choices = [
-        Resolved(AtOffset(event.offset, event.history), event, gaps_after(number, event.time_ms))
+        ResolvedPoint(
+            AtOffset(event.offset, event.history), event, gaps_after(number, event.time_ms)
+        )
         for number, event in matches
     ]
     if not choices:
-        raise none_fits(requested, queues, gaps_after(0, 0))
+        raise no_match_error(requested, queues, gaps_after(0, 0))
     return choices
 
 
-def none_fits(
-    wanted: BeforeFlush | BeforeAccident, queues: Collection[Queue], gaps: Sequence[Gap]
+def no_match_error(
+    wanted: BeforeFlush | BeforeBulkDeletion, queues: Collection[Queue], gaps: Sequence[ChainGap]
 ) -> ArchiveError:
     """Build the error for when no deletion matches. `gaps` must be sorted newest first."""
     if isinstance(wanted, BeforeFlush):
-        return plan.no_flush(gaps)
+        return plan.flush_not_found_error(gaps)
     names = " or ".join(queue.base for queue in queues)
     kind = wanted.kind or "bulk deletion"
-    return plan.no_accident(f"{kind} of {names}" if names else kind, gaps)
+    return plan.deletion_not_found_error(f"{kind} of {names}" if names else kind, gaps)
 
 
-def search(
+def search_deletions(
     store: Store,
     whole: Sequence[Chain],
-    wanted: BeforeFlush | BeforeAccident,
+    wanted: BeforeFlush | BeforeBulkDeletion,
     queues: Collection[Queue],
-    tell: Tell,
-) -> tuple[list[tuple[int, Event]], list[Gap]]:
+    tell: ProgressCallback,
+) -> tuple[list[tuple[int, DeletionEvent]], list[ChainGap]]:
     """Return matching deletions with their chain indexes, and any damaged intervals."""
-    kinds: Collection[str] = FLUSHES
-    if isinstance(wanted, BeforeAccident):
-        kinds = (wanted.kind,) if wanted.kind else ACCIDENTS
+    kinds: Collection[str] = FLUSH_KINDS
+    if isinstance(wanted, BeforeBulkDeletion):
+        kinds = (wanted.kind,) if wanted.kind else BULK_DELETION_KINDS
     matches, damaged, bases = [], [], [queue.base_bytes for queue in queues]
-    index, flushes_only = Index(store), {*kinds} <= {*FLUSHES}
+    index, flushes_only = DeletionIndex(store), {*kinds} <= {*FLUSH_KINDS}
     for number, chain in enumerate(whole):
         skipped: list[SegmentObject] = []
-        read = partial(_read, store, skipped, tell, "searching the archive")
+        read = partial(_read_segments, store, skipped, tell, "searching the archive")
         traces = index.iter_traces(chain, read, bases, flushes_only=flushes_only)
         # A flush is not counted here: that would take as long as the restore.
-        events = grouped(index.add_job_counts(chain, traces, {"del"} & {*kinds}))
+        events = group_traces(index.add_job_counts(chain, traces, {"del"} & {*kinds}))
         matching_events = (event for event in events if event.kind in kinds)
         matches += [
-            (number, event) for event in matching_events if not queues or hits(event, queues)
+            (number, event)
+            for event in matching_events
+            if not queues or affects_queues(event, queues)
         ]
         for segment_object in dict.fromkeys(skipped):
             after = (
                 entry.place for entry in chain.segments if entry.number > segment_object.number
             )
             damaged.append(
-                Gap(segment_object.place.time_ms, next(after, segment_object.place).time_ms, None)
+                ChainGap(
+                    segment_object.place.time_ms, next(after, segment_object.place).time_ms, None
+                )
             )
     return matches, damaged
 
 
-def _read(
-    store: Store, skipped: list[SegmentObject], on_progress: Tell, description: str, chain: Chain
-) -> Iterator[Segment]:
+def _read_segments(
+    store: Store,
+    skipped: list[SegmentObject],
+    on_progress: ProgressCallback,
+    description: str,
+    chain: Chain,
+) -> Iterator[StreamSegment]:
     total = sum(segment_object.count for segment_object in chain.segments)
     return with_progress(
         segments.read_intact(store, chain, skipped.append), total, on_progress, description
     )
 
 
-def empty_flushes(store: Store, whole: Sequence[Chain], tell: Tell) -> Iterator[flushes.Identity]:
+def iter_empty_flushes(
+    store: Store, whole: Sequence[Chain], tell: ProgressCallback
+) -> Iterator[flushes.FlushId]:
     """Yield the flushes that deleted no jobs, according to the replication stream."""
-    index = Index(store)
+    index = DeletionIndex(store)
     for chain in whole:
         skipped: list[SegmentObject] = []
-        read = partial(_read, store, skipped, tell, "looking for the jobs that each flush deleted")
+        read = partial(
+            _read_segments, store, skipped, tell, "looking for the jobs that each flush deleted"
+        )
         traces = index.iter_traces(chain, read, flushes_only=True)
         offsets = [
             trace.offset
@@ -321,30 +357,36 @@ def empty_flushes(store: Store, whole: Sequence[Chain], tell: Tell) -> Iterator[
         if not offsets:
             continue
         # A database is only known to be empty after the first flush.
-        stream = read(between(chain, offsets[0], offsets[-1] + 1))
-        empty = [*flushes.of_empty_databases(unit for segment in stream for unit in units(segment))]
+        stream = read(slice_chain(chain, offsets[0], offsets[-1] + 1))
+        empty = [
+            *flushes.find_empty_flushes(unit for segment in stream for unit in parse_units(segment))
+        ]
         if not skipped:  # unreadable segments may have added jobs
             yield from empty
 
 
-def gaps_between(store: Store, whole: Sequence[Chain]) -> list[Gap]:
+def find_chain_gaps(store: Store, whole: Sequence[Chain]) -> list[ChainGap]:
     """Return the gaps between consecutive chains, each of which must have a snapshot."""
     return [
-        Gap(_end(store, chain).time_ms, after.snapshots[0].time_ms, _first_keys(store, after))
+        ChainGap(
+            _get_chain_end(store, chain).time_ms,
+            after.snapshots[0].time_ms,
+            _read_initial_key_count(store, after),
+        )
         for chain, after in pairwise(whole)
     ]
 
 
-def _end(store: Store, chain: Chain) -> Place:
+def _get_chain_end(store: Store, chain: Chain) -> StreamPosition:
     try:
-        return segments.end_place(store, chain)
+        return segments.read_end_position(store, chain)
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise
-        raise plan.before_damage(error, chain.last.time_ms) from error
+        raise plan.after_damage_error(error, chain.last.time_ms) from error
 
 
-def _first_keys(store: Store, chain: Chain) -> int | None:
+def _read_initial_key_count(store: Store, chain: Chain) -> int | None:
     with suppress_codes("archive.damaged"):
         return segments.read_record(store, chain, chain.snapshots[0]).keys
     return None

@@ -10,23 +10,23 @@ from msgspec.structs import replace
 from sturdis.access.bullmq import queues
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.access.redis.client import Link, RefusedError, ask
+from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
 from sturdis.data.archive import layout, lease, segments, status
-from sturdis.data.archive.layout import Chain, Place, Proof
+from sturdis.data.archive.layout import Chain, RestoreTestResult, StreamPosition
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import damage
 from sturdis.data.archive.stream.loss import loss_detection
-from sturdis.data.archive.stream.primary import lost_master
-from sturdis.data.restore.fetching import Tell
-from sturdis.data.restore.plan import UpTo
+from sturdis.data.archive.stream.primary import diagnose_master_link
+from sturdis.data.restore.fetching import ProgressCallback
+from sturdis.data.restore.plan import LiveOffset
 from sturdis.data.restore.run import (
     RestoreRequest,
-    Restoring,
-    as_it_was,
+    RestoreSession,
+    require_complete_data,
     require_loaded,
-    require_whole,
+    temporary_server_at,
 )
 from sturdis.errors import ArchiveError, DataError, TargetError
 from sturdis.model import replies
@@ -37,22 +37,22 @@ from sturdis.model.replies import Command, Reply
 from sturdis.model.target import TargetRequest
 from sturdis.text.invocation import sturdis
 
-MOST_QUEUES = 100
+MAX_QUEUES = 100
 """Maximum number of queues to count jobs in. The 800 commands block the server for 1 ms."""
 
-STORED_SECONDS = 60.0
+CATCH_UP_TIMEOUT_SECONDS = 60.0
 """How long to wait for the backup to reach the measured offset, on top of `--every`."""
 
-RIGHTS = ("+@read", "+@transaction", "+select", "+time", "~*")
+REQUIRED_ACL_RULES = ("+@read", "+@transaction", "+select", "+time", "~*")
 """The ACL rules that a test restore needs on the live server, beyond a replica's."""
 
-LOOK_SECONDS = 0.1
+POLL_SECONDS = 0.1
 
-DAMAGE = damage.CODES
+DAMAGE_ERROR_CODES = damage.DAMAGE_ERROR_CODES
 """Error codes that indicate a damaged backup object."""
 
 
-class Counted(Struct, frozen=True):
+class KeyAndJobCounts(Struct, frozen=True):
     """A server's key and job counts at a given replication offset."""
 
     lasting: Mapping[str, int]
@@ -61,12 +61,12 @@ class Counted(Struct, frozen=True):
     """Jobs by queue, then by state."""
 
 
-class Measured(Struct, frozen=True):
+class LiveMeasurement(Struct, frozen=True):
     """A live server's key and job counts, with the matching position in its backup."""
 
     queues: Sequence[Queue]
-    place: UpTo
-    counted: Counted
+    place: LiveOffset
+    counted: KeyAndJobCounts
     problems: tuple[str, ...] = ()
     """Problems that fail the restore test even if the counts match."""
     losses: tuple[str, ...] = ()
@@ -74,14 +74,17 @@ class Measured(Struct, frozen=True):
     chains: tuple[Chain, ...] = ()
     """The backup's chains, listed after the backup process acknowledged this position."""
 
-    def is_backup_valid(self, proof: Proof) -> bool:
+    def is_backup_valid(self, proof: RestoreTestResult) -> bool:
         """Return whether the test restore passed, apart from the server's own losses."""
         return proof.differences == self.losses
 
 
-def prove(
-    target: TargetRequest, address: str, server: str | None, tell: Tell = lambda _step: None
-) -> Proof:
+def run_restore_test(
+    target: TargetRequest,
+    address: str,
+    server: str | None,
+    tell: ProgressCallback = lambda _step: None,
+) -> RestoreTestResult:
     """Restore a backup to the server's current offset, compare them, and save the result.
 
     Args:
@@ -95,45 +98,50 @@ def prove(
         SturdisError: The server is unreachable, or the backup cannot be restored.
     """
     live_server = at_address(target, reads_only=True)
-    live_server.require_one_server("archive prove", status.FOR_A_CLUSTER)
+    live_server.require_one_server("archive prove", status.CLUSTER_HINT)
     encryption.require_key_early(open_store(address))
-    return prove_at(live_server.address, address, server, tell)
+    return run_restore_test_at(live_server.address, address, server, tell)
 
 
-def prove_at(
-    source: Address, address: str, server: str | None, tell: Tell = lambda _step: None
-) -> Proof:
+def run_restore_test_at(
+    source: Address, address: str, server: str | None, tell: ProgressCallback = lambda _step: None
+) -> RestoreTestResult:
     """Run a restore test against a server whose address and credentials are resolved.
 
     Raises:
-        SturdisError: As for `prove`.
+        SturdisError: As for `run_restore_test`.
     """
-    with Link(source) as link:
+    with RedisConnection(source) as link:
         measurement = measure(link, address)
     try:
         return restore_and_compare(measurement, address, server, tell)[0]
     except DataError as error:
         if error.code == "data.newer_server":  # `status` must not pass after that
             failed_result = replace(
-                _proof(measurement, (f"{error.what}: {error.why}",)), lacks_server=True
+                _build_result(measurement, (f"{error.what}: {error.why}",)), lacks_server=True
             )
             with suppress(ArchiveError):
-                _store(open_store(address), failed_result)
+                _save_result(open_store(address), failed_result)
         raise
 
 
 def restore_and_compare(
-    live: Measured, address: str, server: str | None, tell: Tell = lambda _step: None
-) -> tuple[Proof, Place]:
+    live: LiveMeasurement,
+    address: str,
+    server: str | None,
+    tell: ProgressCallback = lambda _step: None,
+) -> tuple[RestoreTestResult, StreamPosition]:
     """Finish a test restore after `measure`. Return its result and the snapshot it used.
 
     Raises:
-        SturdisError: As for `prove`.
+        SturdisError: As for `run_restore_test`.
     """
     try:
-        restore = Restoring(RestoreRequest(address, live.place, server), tell, chains=live.chains)
-        with as_it_was(restore, for_any_user=True) as (fetched, temp_server):
-            require_whole(fetched)
+        restore = RestoreSession(
+            RestoreRequest(address, live.place, server), tell, chains=live.chains
+        )
+        with temporary_server_at(restore, for_any_user=True) as (fetched, temp_server):
+            require_complete_data(fetched)
             require_loaded(temp_server)
             return compare(live, temp_server.link, restore.store), restore.selection.snapshot
     except ArchiveError as error:
@@ -142,19 +150,19 @@ def restore_and_compare(
         raise
 
 
-def record_failure(live: Measured, store: Store, error: ArchiveError) -> str:
+def record_failure(live: LiveMeasurement, store: Store, error: ArchiveError) -> str:
     """Record a failed test if the damage is confirmed, and return advice or an empty string."""
-    if (recheck := damage.recheck_after(store, error)) is None:
+    if (recheck := damage.recheck_after_error(store, error)) is None:
         return ""
     failed_result = replace(
-        _proof(live, (str(recheck.damage),)), damaged_chain=recheck.damage.chain
+        _build_result(live, (str(recheck.damage),)), damaged_chain=recheck.damage.chain
     )
     with suppress(ArchiveError):
-        _store(store, failed_result)
+        _save_result(store, failed_result)
     return recheck.advice
 
 
-def measure(link: Link, address: str, *, with_losses: bool = True) -> Measured:
+def measure(link: RedisConnection, address: str, *, with_losses: bool = True) -> LiveMeasurement:
     """Count a server's keys and jobs, and wait for the backup to reach that offset.
 
     If `with_losses` is false, job losses on the server do not fail the restore test.
@@ -164,33 +172,41 @@ def measure(link: Link, address: str, *, with_losses: bool = True) -> Measured:
         TargetError: `target.not_allowed`.
     """
     try:
-        counted_queues = _queues(link)
-        position, counts, info = _count(link, counted_queues)
+        counted_queues = _list_queues(link)
+        position, counts, info = _read_counts(link, counted_queues)
     except RefusedError as error:
         raise TargetError(
             "target.not_allowed",
             "cannot count the server's keys and jobs for the restore test",
             why=str(error),
-            do=f"give the backup's Redis user these permissions: {' '.join(RIGHTS)}",
+            do=f"give the backup's Redis user these permissions: {' '.join(REQUIRED_ACL_RULES)}",
         ) from error
-    if cause := lost_master(info):
-        raise _behind(address, cause, "fix the replica, or back up the master instead")
-    if status.await_stored(link, 0, 0) is None:
-        raise _behind(address, "no backup process is connected to the server")
+    if cause := diagnose_master_link(info):
+        raise _backup_behind_error(address, cause, "fix the replica, or back up the master instead")
+    if status.wait_until_stored(link, 0, 0) is None:
+        raise _backup_behind_error(address, "no backup process is connected to the server")
     store = open_store(address)
-    seconds = STORED_SECONDS + status.patience(lease.read(store)) - status.STORED_WITHIN
-    coverage = status.await_coverage(store, link, info, seconds)
+    seconds = (
+        CATCH_UP_TIMEOUT_SECONDS
+        + status.get_store_timeout(lease.read(store))
+        - status.MAX_STORE_DELAY_SECONDS
+    )
+    coverage = status.wait_for_coverage(store, link, info, seconds)
     if (lag_bytes := position.offset - (coverage.acknowledged or 0)) > 0:
-        raise _behind(address, f"{lag_bytes} bytes were not backed up within {seconds:.0f}s")
+        raise _backup_behind_error(
+            address, f"{lag_bytes} bytes were not backed up within {seconds:.0f}s"
+        )
     # Matching counts alone would miss a truncated backup or a server that has lost its keys.
-    key_loss = loss_detection.find(store, coverage.chains) if with_losses else None
+    key_loss = (
+        loss_detection.find_last_restart_loss(store, coverage.chains) if with_losses else None
+    )
     losses = (
         (f"{key_loss}: {key_loss.format_advice(str(store), str(link.address))}",)
         if key_loss
         else ()
     )
     problems = (coverage.lacking,) if coverage.lacking else ()
-    return Measured(
+    return LiveMeasurement(
         queues=counted_queues,
         place=position,
         counted=counts,
@@ -200,7 +216,7 @@ def measure(link: Link, address: str, *, with_losses: bool = True) -> Measured:
     )
 
 
-def _behind(address: str, why: str, do: str = "") -> ArchiveError:
+def _backup_behind_error(address: str, why: str, do: str = "") -> ArchiveError:
     return ArchiveError(
         "archive.behind",
         f"the backup at {address} is not receiving the server's writes",
@@ -213,7 +229,7 @@ def _behind(address: str, why: str, do: str = "") -> ArchiveError:
     )
 
 
-def earlier_clock(live: Link) -> int:
+def get_conservative_now_ms(live: RedisConnection) -> int:
     """Return the earlier of the local and server clocks, as Unix milliseconds.
 
     A clock that runs ahead would prune restore points that are within the retention.
@@ -225,28 +241,28 @@ def earlier_clock(live: Link) -> int:
     return local_ms
 
 
-def compare(live: Measured, restored: Link, store: Store) -> Proof:
+def compare(live: LiveMeasurement, restored: RedisConnection, store: Store) -> RestoreTestResult:
     """Compare a server that was restored to the measured offset, and store the result."""
-    _position, counts, _info = _count(restored, live.queues)
-    result = _proof(live, _differences(live.queues, live.counted, counts))
+    _position, counts, _info = _read_counts(restored, live.queues)
+    result = _build_result(live, _compare_counts(live.queues, live.counted, counts))
     if result.differences or not live.problems:  # `status` detects these problems directly
-        result = _store(store, result)
+        result = _save_result(store, result)
     return replace(result, differences=(*result.differences, *live.problems, *live.losses))
 
 
-def _store(store: Store, result: Proof) -> Proof:
+def _save_result(store: Store, result: RestoreTestResult) -> RestoreTestResult:
     """Store a result so that it sorts last, even if the previous one has a future time."""
     with suppress(ArchiveError):
-        if (last := segments.last_proof(store)) and last.time_ms >= result.time_ms:
+        if (last := segments.last_restore_test(store)) and last.time_ms >= result.time_ms:
             result = replace(result, time_ms=last.time_ms + 1)
-    segments.store_proof(store, result)
+    segments.save_restore_test(store, result)
     return result
 
 
-def _proof(live: Measured, differences: Sequence[str]) -> Proof:
-    position = layout.position(live.place.histories[0], live.place.offset)
+def _build_result(live: LiveMeasurement, differences: Sequence[str]) -> RestoreTestResult:
+    position = layout.format_position(live.place.histories[0], live.place.offset)
     keys, jobs = sum(live.counted.lasting.values()), sum(live.counted.jobs)
-    return Proof(
+    return RestoreTestResult(
         time_ms=clock.now_ms(),
         position=position,
         keys=keys,
@@ -256,43 +272,47 @@ def _proof(live: Measured, differences: Sequence[str]) -> Proof:
     )
 
 
-def _queues(link: Link) -> list[Queue]:
-    """Return up to `MOST_QUEUES` queues of all databases."""
-    all_queues = (queue for _db, names in queues.every_queue(link) for queue in names)
-    return list(islice(all_queues, MOST_QUEUES))
+def _list_queues(link: RedisConnection) -> list[Queue]:
+    """Return up to `MAX_QUEUES` queues of all databases."""
+    all_queues = (queue for _db, names in queues.iter_queues_by_db(link) for queue in names)
+    return list(islice(all_queues, MAX_QUEUES))
 
 
-def _count(link: Link, counted_queues: Sequence[Queue]) -> tuple[UpTo, Counted, Mapping[str, str]]:
+def _read_counts(
+    link: RedisConnection, counted_queues: Sequence[Queue]
+) -> tuple[LiveOffset, KeyAndJobCounts, Mapping[str, str]]:
     """Return the offset, the counts and INFO replication, all from one transaction."""
     count_commands: list[Command] = []
     for queue in counted_queues:
         count_commands.append(("SELECT", queue.db or 0))
         count_commands += [(state.count, queue.key(state.part)) for state in STATES]
     infos: list[Command] = [("INFO", "replication"), ("INFO", "keyspace")]
-    *_queued, results = ask(link, [("MULTI",), *infos, *count_commands, ("EXEC",)])
+    *_queued, results = execute_pipeline(link, [("MULTI",), *infos, *count_commands, ("EXEC",)])
     replication, keyspace, *counts = results if isinstance(results, tuple) else ()
-    ask(link, [("SELECT", link.db)])
-    parts = {name: replies.parts(value) for name, value in _fields(keyspace).items()}
+    execute_pipeline(link, [("SELECT", link.db)])
+    parts = {name: replies.parse_subfields(value) for name, value in _parse_info(keyspace).items()}
     persistent_keys = {
-        name: replies.number(fields, "keys") - replies.number(fields, "expires")
+        name: replies.get_int_field(fields, "keys") - replies.get_int_field(fields, "expires")
         for name, fields in parts.items()
     }
     jobs = tuple(count for count in counts if isinstance(count, int))
-    info = _fields(replication)
+    info = _parse_info(replication)
     histories = info.get("master_replid", ""), info.get("master_replid2", "")
-    position = UpTo(replies.number(info, "master_repl_offset"), histories)
+    position = LiveOffset(replies.get_int_field(info, "master_repl_offset"), histories)
     return (
         position,
-        Counted({name: count for name, count in persistent_keys.items() if count}, jobs),
+        KeyAndJobCounts({name: count for name, count in persistent_keys.items() if count}, jobs),
         info,
     )
 
 
-def _fields(reply: Reply) -> Mapping[str, str]:
-    return replies.parse(replies.text(reply))
+def _parse_info(reply: Reply) -> Mapping[str, str]:
+    return replies.parse(replies.as_text(reply))
 
 
-def _differences(counted_queues: Sequence[Queue], live: Counted, restored: Counted) -> list[str]:
+def _compare_counts(
+    counted_queues: Sequence[Queue], live: KeyAndJobCounts, restored: KeyAndJobCounts
+) -> list[str]:
     names = sorted({*live.lasting, *restored.lasting})
     differences = [
         f"{name}: {live.lasting.get(name, 0)} keys on the server, {restored.lasting.get(name, 0)} "

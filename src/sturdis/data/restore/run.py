@@ -12,47 +12,47 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import queues
-from sturdis.access.connect.connected_server import Reached
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import archives, binaries, signals
-from sturdis.access.local.aof_guard import chunks
+from sturdis.access.local.aof_guard import iter_chunks
 from sturdis.access.local.archives import KnownArchive
 from sturdis.access.local.temporary import temporary_folder
-from sturdis.access.redis.client import Link, RefusedError, ask
-from sturdis.access.temp_server import NO_DEFAULT_USER, EndedError
+from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
+from sturdis.access.temp_server import DISABLE_DEFAULT_USER_ARGS, ServerExitedError
 from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream import limits
 from sturdis.data.archive.stream.damage import recording_damage
-from sturdis.data.archive.stream.loss.deletions import Event
+from sturdis.data.archive.stream.loss.deletions import DeletionEvent
 from sturdis.data.restore import fetching, plan
 from sturdis.data.restore.fetching import (
-    BASE,
-    GATE,
-    INCREMENT,
-    LOADED,
+    BASE_FILENAME,
+    DOWNLOAD_MANIFEST,
+    GATE_FILENAME,
+    INCREMENT_FILENAME,
     MANIFEST,
-    Fetched,
-    Fetching,
-    Tell,
+    DownloadResult,
+    ProgressCallback,
+    RestoreDownload,
 )
-from sturdis.data.restore.jobs import FORGET_MOVE, readied
+from sturdis.data.restore.jobs import DELETE_MIGRATION_MARKER, prepare_queue
 from sturdis.data.restore.live import (
-    Copying,
+    ServerCopier,
+    build_cleanup_commands,
+    choose_dialect,
     count_libraries,
-    dialect_for,
-    leftovers,
-    release_at,
+    find_staging_databases,
+    get_server_version,
     require_unused,
-    staging_databases,
 )
-from sturdis.data.restore.plan import AtOffset, Gap, Wanted
-from sturdis.data.restore.points import DeletedJobs
-from sturdis.data.restore.points import choose as choose  # noqa: PLC0414  released here
-from sturdis.data.shared.copy_folder import CopyFolder, installed_server
-from sturdis.data.shared.job_states import Resolution
-from sturdis.data.shared.scratch_server import ScratchFolder, ScratchServer
+from sturdis.data.restore.plan import AtOffset, ChainGap, RequestedPoint
+from sturdis.data.restore.points import FlushPredicate
+from sturdis.data.restore.points import select_restore_objects as select_restore_objects  # noqa: PLC0414  released here
+from sturdis.data.shared.copy_folder import CopyDestination, find_installed_server
+from sturdis.data.shared.job_states import CorrectiveCommand
+from sturdis.data.shared.scratch_server import LoadedTempServer, TemporaryDataDir
 from sturdis.errors import DataError, TargetError
 from sturdis.model import servers
 from sturdis.model.aof import guard
@@ -60,12 +60,12 @@ from sturdis.model.aof.copying import AofLocation
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.rdb import checksum
 from sturdis.model.rdb.records import CHECKSUM_BYTES
-from sturdis.model.servers import Release, Server
+from sturdis.model.servers import ServerBinary, ServerVersion
 from sturdis.model.target import TargetRequest
 from sturdis.text.invocation import sturdis
 
 
-class Restored(Struct, frozen=True):
+class RestoreResult(Struct, frozen=True):
     """The result of a restore."""
 
     place: str
@@ -88,7 +88,7 @@ class Restored(Struct, frozen=True):
     keys: int
     libraries: int
     """The number of function libraries."""
-    gaps: tuple[Gap, ...] = ()
+    gaps: tuple[ChainGap, ...] = ()
     """Gaps in the backup that could hide a more recent bulk deletion."""
     server: str | None = None
     """The server binary that `sturdis up` would use, or None if `--server` is required."""
@@ -104,14 +104,16 @@ class RestoreRequest:
 
     store: str
     """The URL or path of the backup location."""
-    wanted: Wanted
+    wanted: RequestedPoint
     server: str | None = None
     """The binary for the temporary server, or None to use an installed or embedded one."""
     pause: bool | None = None
     """Whether to pause the queues; None pauses them if later writes are known to exist."""
 
 
-def restore(request: RestoreRequest, folder: Path, tell: Tell = lambda _step: None) -> Restored:
+def restore(
+    request: RestoreRequest, folder: Path, tell: ProgressCallback = lambda _step: None
+) -> RestoreResult:
     """Restore a backup into a new directory.
 
     All checksums are verified and the files are test-loaded before they are moved into place.
@@ -128,23 +130,27 @@ def restore(request: RestoreRequest, folder: Path, tell: Tell = lambda _step: No
             `data.newer_server`: no server here can hold all of it.
         ServerError: There is no server.
     """
-    session = Restoring(request, tell)
-    archives.recall(folder)  # fail early if a newer version wrote the record
-    files = CopyFolder(folder, f"{sturdis()} restore … --into DIR")
-    with signals.unwinding(), recording_damage(session.store), files.open_work_dir():
-        loading = session.load(files, *UNCHECKED, for_any_user=True, is_kept=True)
+    session = RestoreSession(request, tell)
+    archives.load_archive_record(folder)  # fail early if a newer version wrote the record
+    files = CopyDestination(folder, f"{sturdis()} restore … --into DIR")
+    with signals.interrupt_on_signal(), recording_damage(session.store), files.open_work_dir():
+        loading = session.load(files, *NO_CHECKSUM_ARGS, for_any_user=True, is_kept=True)
         with loading as (fetched, temp_server, binary):
             restored = session.prepare(fetched, temp_server)
         with files.translate_write_errors():
-            _sync(files.parts / os.fsdecode(INCREMENT))  # the server appended to it
-        origin = AofLocation(request.store, str(files.parts), guard.MANIFEST, binary)
+            _fsync_file(files.parts / os.fsdecode(INCREMENT_FILENAME))  # the server appended to it
+        origin = AofLocation(request.store, str(files.parts), guard.MANIFEST_FILENAME, binary)
         copied = files.finish(origin, MANIFEST, 0)
     source_archive = KnownArchive(str(session.store), session.last_chain, is_source=True)
-    archives.remember(Path(copied.folder), source_archive)  # so a server can resume that backup
-    return replace(restored, place=copied.folder, server=installed_server(Path(copied.folder)))
+    archives.save_archive_record(
+        Path(copied.folder), source_archive
+    )  # so a server can resume that backup
+    return replace(restored, place=copied.folder, server=find_installed_server(Path(copied.folder)))
 
 
-def look(request: RestoreRequest, tell: Tell = lambda _step: None) -> Restored:
+def preview_restore(
+    request: RestoreRequest, tell: ProgressCallback = lambda _step: None
+) -> RestoreResult:
     """Load a restore point into a temporary server and summarize its contents.
 
     Raises:
@@ -157,9 +163,9 @@ def look(request: RestoreRequest, tell: Tell = lambda _step: None) -> Restored:
 def restore_into(
     request: RestoreRequest,
     target: TargetRequest,
-    agree: Callable[[Restored], None],
-    tell: Tell = lambda _step: None,
-) -> Restored:
+    agree: Callable[[RestoreResult], None],
+    tell: ProgressCallback = lambda _step: None,
+) -> RestoreResult:
     """Restore an archive into a running server that is empty and has no clients.
 
     Args:
@@ -172,20 +178,20 @@ def restore_into(
         TargetError: `target.in_use`, `target.refused`; it cannot be reached.
         SturdisError: As for `restore`.
     """
-    with staged(request, destination(target), tell) as (restored, write):
+    with stage_restore(request, check_destination(target), tell) as (restored, write):
         agree(restored)
         write()
         return restored
 
 
-class Destination(Struct, frozen=True):
+class RestoreDestination(Struct, frozen=True):
     """An empty, unused server that can receive a full restore."""
 
-    server: Reached
-    release: Release | None
+    server: ConnectedServer
+    release: ServerVersion | None
 
 
-def destination(target: TargetRequest) -> Destination:
+def check_destination(target: TargetRequest) -> RestoreDestination:
     """Check that a server is empty and has no clients.
 
     Raises the same errors as `restore_into`.
@@ -193,28 +199,31 @@ def destination(target: TargetRequest) -> Destination:
     connected = at_address(target, redis_url=True)
     connected.require_one_server("restore", "restore into a single server, or pass --into DIR")
     connected.require_master("restore")
-    with Link(connected.address) as link:
+    with RedisConnection(connected.address) as link:
         require_unused(link, connected.address)
-        return Destination(connected, release_at(link))
+        return RestoreDestination(connected, get_server_version(link))
 
 
 @contextmanager
-def staged(
-    request: RestoreRequest, into: Destination, tell: Tell
-) -> Iterator[tuple[Restored, Callable[[], None]]]:
+def stage_restore(
+    request: RestoreRequest, into: RestoreDestination, tell: ProgressCallback
+) -> Iterator[tuple[RestoreResult, Callable[[], None]]]:
     """Load a restore point, and yield the plan and the function that writes it to a server."""
     address = into.server.address
-    with temporary_restore(request, tell, into.release) as (point, temp_server), about_target():
+    with (
+        temporary_restore(request, tell, into.release) as (point, temp_server),
+        wrap_target_errors(),
+    ):
         database_note = f" (keys keep their own databases, not {address.db})" if address.db else ""
         restored = replace(
             point, place=str(address), described=into.server.description + database_note
         )
-        dialect = dialect_for(temp_server.link, into.release, address)
+        dialect = choose_dialect(temp_server.link, into.release, address)
 
         def write() -> None:
-            with Link(address, reply_seconds=None) as link:
+            with RedisConnection(address, reply_seconds=None) as link:
                 require_unused(link, address)
-                copier = Copying(
+                copier = ServerCopier(
                     source=temp_server.link,
                     target=link,
                     address=address,
@@ -234,7 +243,7 @@ class _TargetFailedError(Exception):
 
 
 @contextmanager
-def about_target() -> Iterator[None]:
+def wrap_target_errors() -> Iterator[None]:
     """Wrap any `TargetError` so that it is not attributed to the temporary server."""
     try:
         yield
@@ -244,28 +253,31 @@ def about_target() -> Iterator[None]:
 
 @contextmanager
 def temporary_restore(
-    request: RestoreRequest, tell: Tell, target: Release | None = None
-) -> Iterator[tuple[Restored, ScratchServer]]:
+    request: RestoreRequest, tell: ProgressCallback, target: ServerVersion | None = None
+) -> Iterator[tuple[RestoreResult, LoadedTempServer]]:
     """Load a restore point into a temporary server, prepare its queues, and yield both.
 
     Raises:
         SturdisError: As for `restore`.
     """
-    session = Restoring(request, tell, target)
+    session = RestoreSession(request, tell, target)
     try:
-        with recording_damage(session.store), as_it_was(session) as (fetched, temp_server):
+        with (
+            recording_damage(session.store),
+            temporary_server_at(session) as (fetched, temp_server),
+        ):
             yield session.prepare(fetched, temp_server), temp_server
     except _TargetFailedError as wrapper:
         raise wrapper.error from wrapper.error.__cause__
 
 
 @contextmanager
-def as_it_was(
-    restoring: "Restoring", *, for_any_user: bool = False
-) -> Iterator[tuple[Fetched, ScratchServer]]:
+def temporary_server_at(
+    restoring: "RestoreSession", *, for_any_user: bool = False
+) -> Iterator[tuple[DownloadResult, LoadedTempServer]]:
     """Run a temporary server that holds the unmodified data of a restore point.
 
-    Anything listed in `Fetched.left_out` is omitted. That never includes queue data.
+    Anything listed in `DownloadResult.left_out` is omitted. That never includes queue data.
 
     Args:
         restoring: The restore point.
@@ -274,30 +286,32 @@ def as_it_was(
     Raises:
         SturdisError: As for `restore`.
     """
-    with signals.unwinding(), temporary_folder("restore") as folder:
-        files = CopyFolder(folder / "data")
-        loading = restoring.load(files, *UNCHECKED, *UNCOMPRESSED, for_any_user=for_any_user)
+    with signals.interrupt_on_signal(), temporary_folder("restore") as folder:
+        files = CopyDestination(folder / "data")
+        loading = restoring.load(
+            files, *NO_CHECKSUM_ARGS, *NO_COMPRESSION_ARGS, for_any_user=for_any_user
+        )
         with files.open_work_dir(), loading as (fetched, temp_server, _program):
             yield fetched, temp_server
 
 
-def flush_check(
-    store: str, server: str | None, tell: Tell, names: Collection[Queue] = ()
-) -> DeletedJobs:
+def make_flush_checker(
+    store: str, server: str | None, tell: ProgressCallback, names: Collection[Queue] = ()
+) -> FlushPredicate:
     """Return a function that checks whether a flush deleted jobs by loading the prior data.
 
     With `names`, only the jobs of those queues count.
     """
     bases = {queue.base for queue in names}
 
-    def has_deleted_jobs(flush: Event) -> bool:
+    def has_deleted_jobs(flush: DeletionEvent) -> bool:
         request = RestoreRequest(store, AtOffset(flush.offset, flush.history), server)
-        with as_it_was(Restoring(request, tell)) as (_fetched, temp_server):
-            staging = set(staging_databases(temp_server.link))
+        with temporary_server_at(RestoreSession(request, tell)) as (_fetched, temp_server):
+            staging = set(find_staging_databases(temp_server.link))
             temp_server.link.call("SELECT", 0)
             return any(
                 any(snapshot.counts.values())
-                for snapshot, db in every_snapshot(temp_server.link, is_alone=True)
+                for snapshot, db in iter_queue_snapshots(temp_server.link, is_alone=True)
                 if flush.db in (None, db) and db not in staging
                 if not bases or snapshot.queue.base in bases
             )
@@ -305,7 +319,7 @@ def flush_check(
     return has_deleted_jobs
 
 
-class Restoring:
+class RestoreSession:
     """The steps of one restore: select the objects, download them, prepare the queues.
 
     Args:
@@ -318,24 +332,28 @@ class Restoring:
     def __init__(
         self,
         request: RestoreRequest,
-        tell: Tell,
-        target: Release | None = None,
+        tell: ProgressCallback,
+        target: ServerVersion | None = None,
         chains: tuple[Chain, ...] = (),
     ) -> None:
         self._target = target
         self._request = request
         self._on_progress = tell
         self.store = open_store(request.store)
-        self._chains = chains or segments.chains(self.store)
-        deleted_jobs = flush_check(request.store, request.server, tell)
-        self.selection = choose(self.store, self._chains, request.wanted, deleted_jobs)
+        self._chains = chains or segments.load_chains(self.store)
+        deleted_jobs = make_flush_checker(request.store, request.server, tell)
+        self.selection = select_restore_objects(
+            self.store, self._chains, request.wanted, deleted_jobs
+        )
 
     @property
     def last_chain(self) -> str:
         """The name of the last chain that can be restored."""
         return [chain.name for chain in self._chains if chain.snapshots][-1]
 
-    def fetch(self, files: CopyFolder, *, for_any_user: bool = False) -> tuple[Fetching, Server]:
+    def fetch(
+        self, files: CopyDestination, *, for_any_user: bool = False
+    ) -> tuple[RestoreDownload, ServerBinary]:
         """Start the download, and return it with a server binary that can read the snapshot.
 
         Raises:
@@ -343,27 +361,29 @@ class Restoring:
             DataError: `data.newer_server`.
         """
         download = self._download(files, for_any_user=for_any_user)
-        with (files.parts / os.fsdecode(BASE)).open("rb") as base:
-            format_ = servers.format_of(base.read(servers.HEAD_BYTES))
-        source_version = servers.parse_release(download.record.server)
-        candidates = _candidates(self._request.server)
-        readers = [server for server in candidates if not format_ or servers.reads(server, format_)]
+        with (files.parts / os.fsdecode(BASE_FILENAME)).open("rb") as base:
+            format_ = servers.parse_rdb_format(base.read(servers.RDB_HEADER_BYTES))
+        source_version = servers.parse_server_version(download.record.server)
+        candidates = _find_candidate_servers(self._request.server)
+        readers = [
+            server for server in candidates if not format_ or servers.can_read_rdb(server, format_)
+        ]
         has_compatible_reader = any(
             not source_version or servers.can_read(server, source_version) for server in readers
         )
-        if not has_compatible_reader and (binary := limits.translating_server(candidates)):
-            _translate(files, download)
+        if not has_compatible_reader and (binary := limits.find_translation_server(candidates)):
+            _translate_snapshot(files, download)
             return download, binary
         if not readers:
             why = (
                 f"it uses format {format_}, and this machine has {', '.join(map(str, candidates))}"
             )
-            raise limits.no_reader(download.record.server, why)
-        return download, plan.scratch_server(readers, source_version, self._target)
+            raise limits.no_compatible_server_error(download.record.server, why)
+        return download, plan.choose_temp_server(readers, source_version, self._target)
 
-    def _download(self, files: CopyFolder, *, for_any_user: bool) -> Fetching:
+    def _download(self, files: CopyDestination, *, for_any_user: bool) -> RestoreDownload:
         with files.translate_write_errors():
-            return Fetching(
+            return RestoreDownload(
                 self.store,
                 self.selection,
                 files.parts,
@@ -373,95 +393,101 @@ class Restoring:
 
     @contextmanager
     def load(
-        self, files: CopyFolder, *settings: str, for_any_user: bool, is_kept: bool = False
-    ) -> Iterator[tuple[Fetched, ScratchServer, Server]]:
+        self, files: CopyDestination, *settings: str, for_any_user: bool, is_kept: bool = False
+    ) -> Iterator[tuple[DownloadResult, LoadedTempServer, ServerBinary]]:
         """Download the restore point and yield a temporary server that has loaded it.
 
         Raises:
-            SturdisError: As for `fetch` and `loaded`.
+            SturdisError: As for `fetch` and `load_while_downloading`.
         """
-        settings = (*settings, *(NO_DEFAULT_USER if for_any_user else ()))
+        settings = (*settings, *(DISABLE_DEFAULT_USER_ARGS if for_any_user else ()))
         download, program = self.fetch(files, for_any_user=for_any_user)
         with ExitStack() as stack:
             try:
                 running = stack.enter_context(
-                    loaded(files, download, program, *settings, is_kept=is_kept)
+                    load_while_downloading(files, download, program, *settings, is_kept=is_kept)
                 )
             except DataError as error:
                 # The version alone does not show which modules the original server had loaded.
-                fallback = limits.translating_server(_candidates(self._request.server))
+                fallback = limits.find_translation_server(
+                    _find_candidate_servers(self._request.server)
+                )
                 if error.code != "data.newer_server" or download.is_translated or not fallback:
                     raise
                 with files.translate_write_errors():
                     shutil.rmtree(files.parts)
                     files.parts.mkdir(mode=0o700)
                 download, program = self._download(files, for_any_user=for_any_user), fallback
-                _translate(files, download)
+                _translate_snapshot(files, download)
                 running = stack.enter_context(
-                    loaded(files, download, program, *settings, is_kept=is_kept)
+                    load_while_downloading(files, download, program, *settings, is_kept=is_kept)
                 )
             yield *running, program
 
-    def prepare(self, fetched: Fetched, life: ScratchServer) -> Restored:
+    def prepare(self, fetched: DownloadResult, life: LoadedTempServer) -> RestoreResult:
         """Prepare the queues on the temporary server for workers, and count their jobs.
 
         Raises:
             DataError: `data.newer_server`, `data.not_proven`.
         """
-        require_whole(fetched)
+        require_complete_data(fetched)
         require_loaded(life)
         last = self._chains[-1]
         unfinished_ms = last.started_ms if fetched.is_latest and not last.snapshots else None
         # Jobs that finished after the restore point would run again.
         is_old = not fetched.is_latest or unfinished_ms is not None
         pause = is_old if self._request.pause is None else self._request.pause
-        _apply(life.link, leftovers(life.link))
+        _apply_changes(life.link, build_cleanup_commands(life.link))
         life.link.call("SELECT", 0)
-        snapshots = list(every_snapshot(life.link, is_alone=True))
-        changes = [change for queue, db in snapshots for change in readied(queue, db, pause=pause)]
-        _apply(life.link, [FORGET_MOVE, *changes])
+        snapshots = list(iter_queue_snapshots(life.link, is_alone=True))
+        changes = [
+            change for queue, db in snapshots for change in prepare_queue(queue, db, pause=pause)
+        ]
+        _apply_changes(life.link, [DELETE_MIGRATION_MARKER, *changes])
         life.link.call("SELECT", 0)
-        counts = {str(queue.queue): _nonzero(queue.counts) for queue, _db in snapshots}
-        return Restored(
+        counts = {str(queue.queue): _drop_zero_counts(queue.counts) for queue, _db in snapshots}
+        return RestoreResult(
             place="", time_ms=fetched.time_ms, position=fetched.position, is_latest=fetched.is_latest, unfinished_ms=unfinished_ms, paused=pause,
             jobs=counts, keys=sum(life.keys().values()), libraries=count_libraries(life.link),
             gaps=self.selection.gaps, idempotent_streams=fetched.idempotent_streams,
         )  # fmt: skip
 
 
-def _translate(files: CopyFolder, download: Fetching) -> None:
+def _translate_snapshot(files: CopyDestination, download: RestoreDownload) -> None:
     with files.translate_write_errors():
-        _require_checksum(download.finish_snapshot())  # translation replaces the checksum
+        _verify_checksum(download.finish_snapshot())  # translation replaces the checksum
         try:
             download.translate()
         except (ValueError, IndexError) as error:
-            raise limits.no_reader(download.record.server, f"its snapshot: {error}") from error
+            raise limits.no_compatible_server_error(
+                download.record.server, f"its snapshot: {error}"
+            ) from error
 
 
-def require_whole(fetched: Fetched) -> None:
+def require_complete_data(fetched: DownloadResult) -> None:
     """Raise `data.newer_server` if data was omitted because the temporary server is too old."""
     if fetched.left_out:
-        raise limits.only_queues(fetched.record.server, fetched.left_out)
+        raise limits.unsupported_keys_error(fetched.record.server, fetched.left_out)
 
 
-def require_loaded(scratch: ScratchServer) -> None:
+def require_loaded(scratch: LoadedTempServer) -> None:
     """Raise `data.not_proven` if the server rejected any command while loading the files."""
     if refused := scratch.read_load_errors():
-        raise _not_loaded("\n".join(refused))
+        raise _load_failed_error("\n".join(refused))
 
 
-def _apply(link: Link, changes: Sequence[Resolution]) -> None:
+def _apply_changes(link: RedisConnection, changes: Sequence[CorrectiveCommand]) -> None:
     """Run the commands without a transaction, since AOF replay may skip transactions."""
     try:
-        ask(
+        execute_pipeline(
             link,
             (command for change in changes for command in (("SELECT", change.db), change.words)),
         )
     except RefusedError as error:
-        raise _not_loaded(str(error)) from error
+        raise _load_failed_error(str(error)) from error
 
 
-_UNKNOWN_CONTENT = (
+_UNSUPPORTED_DATA_PATTERN = (
     "Unknown (RDB encoding|object) type|foreign type|handle RDB format version"
     "|Unknown command|no matching module"
 )
@@ -469,17 +495,21 @@ _UNKNOWN_CONTENT = (
 
 These do not indicate corruption, because the hashes have already been verified."""
 
-UNCHECKED = ("--rdbchecksum", "no")
+NO_CHECKSUM_ARGS = ("--rdbchecksum", "no")
 """Server flags that skip the RDB checksum (a seventh of the load time). We check in parallel."""
 
-UNCOMPRESSED = ("--rdbcompression", "no")
+NO_COMPRESSION_ARGS = ("--rdbcompression", "no")
 """Server flags that keep DUMP from compressing, which takes longer than loading did."""
 
 
 @contextmanager
-def loaded(
-    files: CopyFolder, coming: Fetching, program: Server, *settings: str, is_kept: bool = False
-) -> Iterator[tuple[Fetched, ScratchServer]]:
+def load_while_downloading(
+    files: CopyDestination,
+    coming: RestoreDownload,
+    program: ServerBinary,
+    *settings: str,
+    is_kept: bool = False,
+) -> Iterator[tuple[DownloadResult, LoadedTempServer]]:
     """Finish a download while a temporary server loads it, then yield the running server.
 
     Args:
@@ -493,64 +523,71 @@ def loaded(
         ArchiveError: An object is damaged; `archive.moment` names the last point before it.
         DataError: `data.not_proven`, `data.not_writable`.
     """
-    folder, all_fetched = ScratchFolder(files.work, program, LOADED), list[Fetched]()
+    folder, all_fetched = (
+        TemporaryDataDir(files.work, program, DOWNLOAD_MANIFEST),
+        list[DownloadResult](),
+    )
 
     def fetch_rest() -> None:
         with files.translate_write_errors():
             all_fetched.append(coming.finish())
-            _require_checksum(folder.get_path(BASE))
+            _verify_checksum(folder.get_path(BASE_FILENAME))
             release()
-            for name in (BASE, INCREMENT) if is_kept else ():
-                _sync(folder.get_path(name))
+            for name in (BASE_FILENAME, INCREMENT_FILENAME) if is_kept else ():
+                _fsync_file(folder.get_path(name))
 
     try:
         with ExitStack() as stack:
             with files.translate_write_errors():
-                release = stack.enter_context(fetching.gate(folder.get_path(GATE)))
+                release = stack.enter_context(
+                    fetching.create_fifo_gate(folder.get_path(GATE_FILENAME))
+                )
             try:
                 temp_server = stack.enter_context(
                     folder.run_server(*settings, meanwhile=fetch_rest)
                 )
-            except EndedError:  # loading may have outrun the download, which has since finished
+            except (
+                ServerExitedError
+            ):  # loading may have outrun the download, which has since finished
                 temp_server = stack.enter_context(folder.run_server(*settings))
             yield all_fetched[0], temp_server
-    except EndedError as error:
-        if re.search(_UNKNOWN_CONTENT, str(error)):
+    except ServerExitedError as error:
+        if re.search(_UNSUPPORTED_DATA_PATTERN, str(error)):
             why = f"{program} exited with: {error}"
-            raise limits.no_reader(coming.record.server, why) from error
-        raise _not_loaded(str(error)) from error
+            raise limits.no_compatible_server_error(coming.record.server, why) from error
+        raise _load_failed_error(str(error)) from error
 
 
-def _require_checksum(base: Path) -> None:
+def _verify_checksum(base: Path) -> None:
     """Verify the RDB checksum, if present.
 
     The file is read in chunks because a memory-mapped file would stay resident.
     """
     crc, head, tail = 0, b"", b""
-    for chunk in chunks(base):
-        crc, head = checksum.crc64(chunk, crc), head or chunk[: servers.HEAD_BYTES]
+    for chunk in iter_chunks(base):
+        crc, head = checksum.crc64(chunk, crc), head or chunk[: servers.RDB_HEADER_BYTES]
         tail = (tail + chunk[-CHECKSUM_BYTES:])[-CHECKSUM_BYTES:]
     # Given only the head and tail, `fits` is true only for files written without a checksum.
-    if crc != 0 and not checksum.fits(head + tail):
-        raise _not_loaded("the snapshot's checksum does not match")
+    if crc != 0 and not checksum.passes_checksum(head + tail):
+        raise _load_failed_error("the snapshot's checksum does not match")
 
 
-def is_release(server: Server, wanted: str) -> bool:
+def matches_minor_version(server: ServerBinary, wanted: str) -> bool:
     """Return whether a binary matches a version such as `valkey 9.1.2`, ignoring the patch."""
     return str(server.release).rpartition(".")[0] == wanted.rpartition(".")[0]
 
 
-def _candidates(requested: str | None) -> list[Server]:
+def _find_candidate_servers(requested: str | None) -> list[ServerBinary]:
     """Return the requested server binary, or all installed binaries if none was requested.
 
     Raises:
         ServerError: There is none, or not the one asked for.
     """
-    installed = binaries.installed() if requested is None else []
-    return installed or [servers.choose(binaries.offers(requested, None)).server]
+    installed = binaries.list_installed() if requested is None else []
+    return installed or [servers.choose_server(binaries.iter_candidates(requested, None)).server]
 
 
-def _not_loaded(why: str) -> DataError:
+def _load_failed_error(why: str) -> DataError:
     return DataError(
         "data.not_proven",
         "the server cannot load this restore point",
@@ -559,20 +596,22 @@ def _not_loaded(why: str) -> DataError:
     )
 
 
-def every_snapshot(link: Link, *, is_alone: bool = False) -> Iterator[tuple[QueueSnapshot, int]]:
+def iter_queue_snapshots(
+    link: RedisConnection, *, is_alone: bool = False
+) -> Iterator[tuple[QueueSnapshot, int]]:
     """Yield a snapshot of each queue with its database number.
 
-    `is_alone` is passed to `every_queue`.
+    `is_alone` is passed to `list_all_queues`.
     """
-    for db, names in queues.every_queue(link, is_alone=is_alone):
-        for snapshot in queues.look(link, names):
+    for db, names in queues.iter_queues_by_db(link, is_alone=is_alone):
+        for snapshot in queues.snapshot_queues(link, names):
             yield snapshot, db
 
 
-def _nonzero(counts: Mapping[str, int]) -> dict[str, int]:
+def _drop_zero_counts(counts: Mapping[str, int]) -> dict[str, int]:
     return {state: count for state, count in counts.items() if count}
 
 
-def _sync(path: Path) -> None:
+def _fsync_file(path: Path) -> None:
     with path.open("rb") as file:
         os.fsync(file.fileno())

@@ -18,33 +18,33 @@ from typing import cast
 
 from sturdis.access.connect.server import locate
 from sturdis.access.redis import rewrite
-from sturdis.access.redis.client import Link, ask, packed
+from sturdis.access.redis.client import RedisConnection, encode_command, execute_pipeline
 from sturdis.data.archive import run as archive
 from sturdis.data.archive import segments
 from sturdis.data.archive.notices import (
     Notice,
-    NotRenewed,
-    Proven,
-    Removed,
-    Renewed,
+    ObjectsPruned,
+    RenewalFailed,
     RestoreFailed,
+    RestoreTestFinished,
     ServerRestored,
+    SnapshotRenewed,
 )
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import wire
 from sturdis.data.archive.stream.damage import recording_damage
-from sturdis.data.archive.stream.primary import Primary
+from sturdis.data.archive.stream.primary import ReplicationConnection
 from sturdis.data.archive.stream.writer import replicas
-from sturdis.data.archive.stream.writer.archiver import EVERY, Archiver
+from sturdis.data.archive.stream.writer.archiver import SEGMENT_INTERVAL_SECONDS, Archiver
 from sturdis.data.archive.stream.writer.maintenance import DAY_SECONDS
 from sturdis.data.restore import fetching, restore_testing, snapshot
-from sturdis.data.restore.fetching import Fetched
-from sturdis.data.restore.jobs import FORGET_MOVE, readied
-from sturdis.data.restore.live import leftovers
-from sturdis.data.restore.plan import Latest, Selection
-from sturdis.data.restore.run import choose, every_snapshot
-from sturdis.data.restore.snapshot import Made
+from sturdis.data.restore.fetching import DownloadResult
+from sturdis.data.restore.jobs import DELETE_MIGRATION_MARKER, prepare_queue
+from sturdis.data.restore.live import build_cleanup_commands
+from sturdis.data.restore.plan import Latest, RestoreObjects
+from sturdis.data.restore.run import iter_queue_snapshots, select_restore_objects
+from sturdis.data.restore.snapshot import SnapshotResult
 from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.model import address as addresses
 from sturdis.model import replies
@@ -52,15 +52,15 @@ from sturdis.model.address import Address
 from sturdis.model.target import TargetRequest
 from sturdis.text.invocation import sturdis
 
-SILENT_SECONDS = 60.0
+SOCKET_TIMEOUT_SECONDS = 60.0
 """The socket timeout. A server that is loading data sends a newline every few seconds."""
 
-LONGEST_WORD = 1 << 16
+MAX_ARGUMENT_BYTES = 1 << 16
 """Maximum size of a request argument, large enough for long passwords."""
 
-PROMOTE = ("REPLICAOF", "NO", "ONE")
+PROMOTE_COMMAND = ("REPLICAOF", "NO", "ONE")
 
-HISTORY = b"0" * 40
+PLACEHOLDER_REPLICATION_ID = b"0" * 40
 """The replication ID that we announce; the server makes its own when it is promoted."""
 
 
@@ -72,7 +72,7 @@ def run(
     *,
     port: int,
     authority: Path | None = None,
-    every: float = EVERY,
+    every: float = SEGMENT_INTERVAL_SECONDS,
     keep: float | None = None,
     max_loss: float | None = None,
     sentinel: str | None = None,
@@ -103,15 +103,15 @@ def run(
         AccessError: The server refuses the login.
     """
     server, store = locate(target, reads_only=True).address, open_store(address)
-    owner = owner_of(server, authority)
-    find_master = None if sentinel is None else _master_finder(server, sentinel)
+    owner = build_owner_id(server, authority)
+    find_master = None if sentinel is None else _make_master_resolver(server, sentinel)
     archiver = Archiver(
         server, store, notify, every=every, owner=owner, max_loss=max_loss,
-        find_server=None if find_master is None else replicas.ReplicaChoice(find_master),
+        find_server=None if find_master is None else replicas.ReplicaSelector(find_master),
         recorded_as=str(server.without_login()), expect=expect,
     )  # fmt: skip
-    on_proof = partial(_expect_proofs, archiver, keep)
-    source = Source(
+    on_proof = partial(_record_test_schedule, archiver, keep)
+    source = RestoreSource(
         store=store,
         owner=owner,
         login=server,
@@ -126,12 +126,12 @@ def run(
         archiver.run_with_retries(stop)
 
 
-def _master_finder(login: Address, sentinel: str) -> Callable[[], Address]:
+def _make_master_resolver(login: Address, sentinel: str) -> Callable[[], Address]:
     address = addresses.parse(sentinel)
-    return partial(replicas.named_master, replace(login, host=address.host, port=address.port))
+    return partial(replicas.discover_master, replace(login, host=address.host, port=address.port))
 
 
-def _expect_proofs(archiver: Archiver, keep: float | None) -> None:
+def _record_test_schedule(archiver: Archiver, keep: float | None) -> None:
     """Record a daily schedule of test restores in the store, for `archive status` to check.
 
     A CronJob starts them, so the archiver only learns of them when the first one begins.
@@ -140,7 +140,7 @@ def _expect_proofs(archiver: Archiver, keep: float | None) -> None:
     archiver.publish_schedule(archiver.known)
 
 
-def owner_of(server: Address, authority: Path | None) -> str:
+def build_owner_id(server: Address, authority: Path | None) -> str:
     """Return the identity of the only server that may write to the archive."""
     address = str(server.without_login())
     if authority is None:
@@ -149,7 +149,7 @@ def owner_of(server: Address, authority: Path | None) -> str:
 
 
 @dataclass(frozen=True)
-class Source:
+class RestoreSource:
     """The backup being served and the server it belongs to."""
 
     store: Store
@@ -177,7 +177,7 @@ class Source:
         Raises:
             ArchiveError: `archive.not_ours`, `archive.foreign`; `archive.store`.
         """
-        return any(chain.snapshots for chain in segments.begin_archive(self.store, self.owner))
+        return any(chain.snapshots for chain in segments.open_for_writing(self.store, self.owner))
 
     def is_valid_login(self, login: list[bytes]) -> bool:
         """Return whether the AUTH arguments contain the server's password."""
@@ -185,19 +185,21 @@ class Source:
         return hmac.compare_digest(login[-1], password.encode(errors="surrogateescape"))
 
 
-def _rewrite(conn: Link) -> None:
+def _rewrite_aof(conn: RedisConnection) -> None:
     """Make a restored server rewrite its AOF, so that it holds a snapshot and no transactions.
 
     On the next startup, transactions in the AOF would be checked against the ACL. If the rewrite
     fails, the files are left unchanged and the startup script unwraps the transactions.
     """
-    rewrite.anew(conn, lambda: replies.parse(replies.text(conn.call("INFO", "persistence"))))
+    rewrite.rewrite_and_wait(
+        conn, lambda: replies.parse(replies.as_text(conn.call("INFO", "persistence")))
+    )
 
 
 class _Listener(socketserver.ThreadingTCPServer):
     allow_reuse_address = daemon_threads = True
 
-    def __init__(self, port: int, source: Source) -> None:
+    def __init__(self, port: int, source: RestoreSource) -> None:
         super().__init__(("", port), _RequestHandler)
         self.source = source
 
@@ -217,12 +219,12 @@ class _Listener(socketserver.ThreadingTCPServer):
 class _RequestHandler(socketserver.StreamRequestHandler):
     """Handles one connection from a server or its startup script."""
 
-    timeout = SILENT_SECONDS
+    timeout = SOCKET_TIMEOUT_SECONDS
     _bytes_sent = 0
     """Bytes of the stream sent after the snapshot."""
 
     @property
-    def _source(self) -> Source:
+    def _source(self) -> RestoreSource:
         return cast("_Listener", self.server).source
 
     def handle(self) -> None:
@@ -263,7 +265,7 @@ class _RequestHandler(socketserver.StreamRequestHandler):
 
     def _read_argument(self) -> bytes:
         length = int(self.rfile.readline()[1:])
-        if length > LONGEST_WORD:
+        if length > MAX_ARGUMENT_BYTES:
             raise ValueError(length)
         return self.rfile.read(length + 2)[:length]
 
@@ -306,7 +308,7 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         """
         login = self._source.login
         try:
-            Link(login).close()
+            RedisConnection(login).close()
         except TargetError as error:
             if error.code == "target.unreachable":
                 return
@@ -322,23 +324,25 @@ class _RequestHandler(socketserver.StreamRequestHandler):
     def _restore(self, replica: Address) -> Notice:
         """Send the latest point, prepare its queues, and promote the server."""
         self._require_server_down()
-        Link(replica).close()  # the DNS name may still resolve to a deleted pod
-        chains = segments.chains(self._source.store)
+        RedisConnection(replica).close()  # the DNS name may still resolve to a deleted pod
+        chains = segments.load_chains(self._source.store)
         with recording_damage(self._source.store):
-            fetched = self._send(choose(self._source.store, chains, Latest()))
+            fetched = self._send(select_restore_objects(self._source.store, chains, Latest()))
         # A later snapshot was started, so any number of jobs may have finished since.
         is_old = not chains[-1].snapshots
-        with Link(replica) as conn:
-            snapshots = list(every_snapshot(conn))
+        with RedisConnection(replica) as conn:
+            snapshots = list(iter_queue_snapshots(conn))
             changes = [
-                change for queue, db in snapshots for change in readied(queue, db, pause=is_old)
+                change
+                for queue, db in snapshots
+                for change in prepare_queue(queue, db, pause=is_old)
             ]
-            for change in (FORGET_MOVE, *changes, *leftovers(conn)):
-                self._send_commands(wire.select(change.db) + packed(change.words))
+            for change in (DELETE_MIGRATION_MARKER, *changes, *build_cleanup_commands(conn)):
+                self._send_commands(wire.encode_select(change.db) + encode_command(change.words))
             self._wait_for_ack()
             if fetched.segments:
-                _rewrite(conn)
-            keys, _promoted = ask(conn, [("DBSIZE",), PROMOTE])
+                _rewrite_aof(conn)
+            keys, _promoted = execute_pipeline(conn, [("DBSIZE",), PROMOTE_COMMAND])
         return ServerRestored(keys if isinstance(keys, int) else 0, fetched.time_ms, is_old)
 
     def _run_restore_test(self, replica: Address) -> None:
@@ -349,26 +353,26 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         """
         store = self._source.store
         self._source.on_proof()
-        with Link(self._source.master()) as live:
+        with RedisConnection(self._source.master()) as live:
             baseline = restore_testing.measure(live, str(store))
-            now_ms = restore_testing.earlier_clock(live)
+            now_ms = restore_testing.get_conservative_now_ms(live)
         try:
-            selection = choose(store, baseline.chains, baseline.place)
+            selection = select_restore_objects(store, baseline.chains, baseline.place)
             self._send(selection)
         except ArchiveError as error:
             restore_testing.record_failure(baseline, store, error)
             raise
-        with Link(replica) as conn:
+        with RedisConnection(replica) as conn:
             result = restore_testing.compare(baseline, conn, store)
-        self._source.tell(Proven(result))
+        self._source.tell(RestoreTestFinished(result))
         is_renewed = baseline.is_backup_valid(result) and self._snapshot_and_prune(
             replica, selection, now_ms
         )
         is_done = is_renewed and not result.differences
-        with contextlib.suppress(TargetError), Link(replica) as conn:
-            conn.call(*(PROMOTE if is_done else ("SHUTDOWN", "NOSAVE")))
+        with contextlib.suppress(TargetError), RedisConnection(replica) as conn:
+            conn.call(*(PROMOTE_COMMAND if is_done else ("SHUTDOWN", "NOSAVE")))
 
-    def _snapshot_and_prune(self, replica: Address, selection: Selection, now_ms: int) -> bool:
+    def _snapshot_and_prune(self, replica: Address, selection: RestoreObjects, now_ms: int) -> bool:
         """Store the snapshot of a verified server, and prune the archive.
 
         The snapshot it was restored from has also been verified, and is always kept. Return False
@@ -379,37 +383,41 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         try:
             with source.renewing:
                 if selection.segments and (stored := self._take_snapshot(replica, selection)).size:
-                    source.tell(Renewed(stored.time_ms, stored.size))
+                    source.tell(SnapshotRenewed(stored.time_ms, stored.size))
                 is_stored = True
                 if source.keep is not None:
                     since = min(now_ms - round(1000 * source.keep), selection.snapshot.time_ms)
                     removed = archive.remove_expired(source.store, since, lambda _expired: None)
                     if removed.objects:
-                        source.tell(Removed(len(removed.objects), removed.size, removed.since_ms))
+                        source.tell(
+                            ObjectsPruned(len(removed.objects), removed.size, removed.since_ms)
+                        )
         except SturdisError as error:
-            source.tell(NotRenewed(error.what, error.why))
+            source.tell(RenewalFailed(error.what, error.why))
             return is_stored and error.code != "archive.damaged"
         return True
 
-    def _take_snapshot(self, replica: Address, selection: Selection) -> Made:
+    def _take_snapshot(self, replica: Address, selection: RestoreObjects) -> SnapshotResult:
         store, chain = self._source.store, selection.chain
-        last, tail = fetching.rest(store, selection)
+        last, tail = fetching.read_segment_remainder(store, selection)
         self._send_commands(tail)
         self._wait_for_ack()
         source_address = segments.read_record(store, chain, selection.snapshot).address
-        with Primary(replica, self._source.stop) as server:
-            return snapshot.take(server, store, chain, last=last, archived=source_address)
+        with ReplicationConnection(replica, self._source.stop) as server:
+            return snapshot.snapshot_replica(
+                server, store, chain, last=last, archived=source_address
+            )
 
-    def _send(self, selection: Selection) -> Fetched:
+    def _send(self, selection: RestoreObjects) -> DownloadResult:
         """Send a restore point, and return when the server has applied it."""
         store = self._source.store
         record = segments.read_record(store, selection.chain, selection.snapshot)
-        self._reply(b"+FULLRESYNC %b 0" % HISTORY)
+        self._reply(b"+FULLRESYNC %b 0" % PLACEHOLDER_REPLICATION_ID)
         self._reply(b"$%d" % record.size)
         for chunk in segments.read_snapshot(store, selection.chain, selection.snapshot, record):
             self.wfile.write(chunk)
         self._wait_for_ack()  # the server does not read from the socket while loading
-        for body, fetched in fetching.follow(store, selection, record):  # noqa: B007  the last is returned
+        for body, fetched in fetching.iter_stream(store, selection, record):  # noqa: B007  the last is returned
             self._send_commands(body)
         self._wait_for_ack()
         return fetched

@@ -10,30 +10,35 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from sturdis.access.local import signals
-from sturdis.access.local.aof_guard import chunks
+from sturdis.access.local.aof_guard import iter_chunks
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.data.archive import segments
-from sturdis.data.archive.layout import Chain, Place, Segment, SnapshotRecord
+from sturdis.data.archive.layout import Chain, SnapshotRecord, StreamPosition, StreamSegment
 from sturdis.data.archive.segments import SnapshotUpload
 from sturdis.data.archive.stores.store import Store, exists
-from sturdis.data.archive.stream.primary import Primary
-from sturdis.data.restore.fetching import Tell
+from sturdis.data.archive.stream.primary import ReplicationConnection
+from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import Latest
-from sturdis.data.restore.run import RestoreRequest, Restoring, is_release, loaded
-from sturdis.data.shared.copy_folder import CopyFolder
+from sturdis.data.restore.run import (
+    RestoreRequest,
+    RestoreSession,
+    load_while_downloading,
+    matches_minor_version,
+)
+from sturdis.data.shared.copy_folder import CopyDestination
 from sturdis.errors import DataError, ServerError
 from sturdis.model import servers
-from sturdis.model.servers import Server
+from sturdis.model.servers import ServerBinary
 from sturdis.text.invocation import sturdis
 
-KEEPS_EXPIRED = ("--replicaof", "127.0.0.1 0")
+NO_EXPIRY_ARGS = ("--replicaof", "127.0.0.1 0")
 """Server flags that disable key expiry by replicating from a nonexistent master.
 
 The data is from the past, and a later command may extend a key's life with PERSIST or EXPIRE.
 """
 
 
-class Made(Struct, frozen=True):
+class SnapshotResult(Struct, frozen=True):
     """A snapshot that was stored."""
 
     time_ms: int
@@ -46,12 +51,12 @@ class Made(Struct, frozen=True):
     """The replication offset of the snapshot."""
 
 
-def make(
+def create_snapshot(
     address: str,
     server: str | None,
-    tell: Tell = lambda _step: None,
+    tell: ProgressCallback = lambda _step: None,
     chains: tuple[Chain, ...] = (),
-) -> Made:
+) -> SnapshotResult:
     """Load the latest point of an archive, and store its snapshot after the last segment.
 
     Args:
@@ -64,17 +69,20 @@ def make(
         ServerError: `server.missing`: no program of that release is installed.
         SturdisError: As for `restore`.
     """
-    session = Restoring(RestoreRequest(address, Latest(), server), tell, chains=chains)
+    session = RestoreSession(RestoreRequest(address, Latest(), server), tell, chains=chains)
     store, selection = session.store, session.selection
     if not selection.segments:
-        return Made(selection.snapshot.time_ms, 0, 0, selection.snapshot.offset)
+        return SnapshotResult(selection.snapshot.time_ms, 0, 0, selection.snapshot.offset)
     (last,) = deque(segments.read_segments(store, selection.chain, selection.segments[-1:]), 1)
-    with signals.unwinding(), temporary_folder("snapshot") as folder:
-        files = CopyFolder(folder / "data")
+    with signals.interrupt_on_signal(), temporary_folder("snapshot") as folder:
+        files = CopyDestination(folder / "data")
         with files.open_work_dir():
             download, binary = session.fetch(files)
-            version = _snapshot_release(binary, download.record.server)
-            with loaded(files, download, binary, *KEEPS_EXPIRED) as (fetched, temp_server):
+            version = _resolve_snapshot_version(binary, download.record.server)
+            with load_while_downloading(files, download, binary, *NO_EXPIRY_ARGS) as (
+                fetched,
+                temp_server,
+            ):
                 keys, manifest = sum(temp_server.keys().values()), temp_server.rewrite()
             if manifest is None or manifest.base is None:
                 raise DataError(
@@ -84,13 +92,15 @@ def make(
                     do=f"pass a binary of {version}:\n"
                     f"  {sturdis()} archive snapshot --server PATH STORE",
                 )
-            content = chunks(files.parts / os.fsdecode(manifest.base.name))
-            origin = Origin(version, keys, fetched.record.address)
-            size = _store(store, selection.chain, last, origin=origin, content=content)
-    return Made(last.head.time_ms, size, fetched.segments, last.head.end)
+            content = iter_chunks(files.parts / os.fsdecode(manifest.base.name))
+            origin = SnapshotOrigin(version, keys, fetched.record.address)
+            size = _upload_snapshot(store, selection.chain, last, origin=origin, content=content)
+    return SnapshotResult(last.head.time_ms, size, fetched.segments, last.head.end)
 
 
-def take(server: Primary, store: Store, chain: Chain, last: Segment, archived: str) -> Made:
+def snapshot_replica(
+    server: ReplicationConnection, store: Store, chain: Chain, last: StreamSegment, archived: str
+) -> SnapshotResult:
     """Store the snapshot of a server that replicates the archive up to the end of a segment.
 
     Args:
@@ -105,12 +115,12 @@ def take(server: Primary, store: Store, chain: Chain, last: Segment, archived: s
         TargetError: It is not ready, or is gone.
     """
     server.send_psync("?", -1)
-    origin = Origin(server.server, server.keys, archived)
-    size = _store(store, chain, last, origin=origin, content=server.read_snapshot())
-    return Made(last.head.time_ms, size, 0, last.head.end)
+    origin = SnapshotOrigin(server.server, server.keys, archived)
+    size = _upload_snapshot(store, chain, last, origin=origin, content=server.read_snapshot())
+    return SnapshotResult(last.head.time_ms, size, 0, last.head.end)
 
 
-class Origin(Struct, frozen=True):
+class SnapshotOrigin(Struct, frozen=True):
     """The source of a snapshot."""
 
     server: str
@@ -120,15 +130,19 @@ class Origin(Struct, frozen=True):
     """The archived server's address."""
 
 
-def _store(
-    store: Store, chain: Chain, last: Segment, origin: Origin, content: Iterable[bytes]
+def _upload_snapshot(
+    store: Store,
+    chain: Chain,
+    last: StreamSegment,
+    origin: SnapshotOrigin,
+    content: Iterable[bytes],
 ) -> int:
     """Upload a snapshot for the end of a segment and return its size, or 0 if it exists.
 
     An existing snapshot is not overwritten, because it would no longer match its record.
     """
     head = last.head
-    position = Place(head.number + 1, head.end, head.time_ms)
+    position = StreamPosition(head.number + 1, head.end, head.time_ms)
     if exists(store, chain.record_name(position)):
         return 0
     upload = SnapshotUpload(content)
@@ -137,21 +151,21 @@ def _store(
         history=head.history, offset=head.end, time_ms=head.time_ms, server=origin.server, keys=origin.keys, size=upload.size,
         sha256=upload.sha256, chained=last.sha256, db=head.db, address=origin.address,
     )  # fmt: skip
-    store.create(chain.record_name(position), segments.packed_record(record))
+    store.create(chain.record_name(position), segments.pack_record(record))
     return upload.size
 
 
-def _snapshot_release(program: Server, wanted: str) -> str:
+def _resolve_snapshot_version(program: ServerBinary, wanted: str) -> str:
     """Return the server version to record for a snapshot written by `program`.
 
     Raise `server.missing` if the backed-up version, `wanted`, might not be able to read it.
     """
-    version, source_version = str(program.release), servers.parse_release(wanted)
+    version, source_version = str(program.release), servers.parse_server_version(wanted)
     if (
         source_version is not None and source_version.is_too_old
     ):  # such servers are restored by value anyway
         return version
-    if not is_release(program, wanted):
+    if not matches_minor_version(program, wanted):
         raise ServerError(
             "server.missing",
             (

@@ -6,21 +6,21 @@ from pathlib import Path
 from sturdis.access.local import archives, data_folder, members
 from sturdis.access.local.archives import KnownArchive
 from sturdis.data.archive import segments
-from sturdis.data.archive.layout import shown_time
+from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream import damage
 from sturdis.data.restore import run
 from sturdis.data.restore.plan import AfterDamageError, Latest
-from sturdis.data.restore.run import Restored, RestoreRequest
+from sturdis.data.restore.run import RestoreRequest, RestoreResult
 from sturdis.errors import ArchiveError
 from sturdis.model.aof import guard
 from sturdis.model.aof.copying import CopyProgress
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 
 
-def heal(
+def restore_if_empty(
     folder: Path, address: str, tell: Callable[[CopyProgress], None], server: str | None = None
-) -> Restored | None:
+) -> RestoreResult | None:
     """Restore the latest backup into a data directory, if the directory has no data.
 
     Args:
@@ -37,10 +37,10 @@ def heal(
             (`archive.none`), or is unreachable. Starting empty would hide the data loss.
         DataError: As for `restore`.
     """
-    if (folder / guard.FOLDER).exists():
+    if (folder / guard.AOF_DIRNAME).exists():
         return None
     store = open_store(address)
-    known_archive = archives.recall(folder)
+    known_archive = archives.load_archive_record(folder)
     if known_archive and known_archive.store == str(store) and not store.objects():
         raise ArchiveError(
             "archive.none",
@@ -49,12 +49,12 @@ def heal(
             do="mount the disk or put the backup back, and try again. To start over with no "
             "data, pass a different --archive",
         )
-    restorable = [chain.name for chain in segments.begin_archive(store) if chain.snapshots]
+    restorable = [chain.name for chain in segments.open_for_writing(store) if chain.snapshots]
     if not restorable:
         return None
     latest = KnownArchive(str(store), restorable[-1])
     if known_archive != latest:
-        raise _not_ours(
+        raise _foreign_backup_error(
             folder,
             address,
             was_here=known_archive is not None and known_archive.store == str(store),
@@ -62,26 +62,28 @@ def heal(
     try:
         result = run.restore(RestoreRequest(address, Latest(), server), folder, tell)
     except ArchiveError as error:
-        if error.code not in damage.CODES:
+        if error.code not in damage.DAMAGE_ERROR_CODES:
             raise
-        raise _damaged(folder, address, server, error) from error
-    archives.remember(folder, latest)
+        raise _damaged_backup_error(folder, address, server, error) from error
+    archives.save_archive_record(folder, latest)
     return result
 
 
-def heal_group(
+def restore_group_if_empty(
     folder: Path, address: str, tell: Callable[[CopyProgress], None], server: str | None = None
-) -> Restored | None:
-    """Run `heal` on the first server of a Sentinel group, if no server has data."""
+) -> RestoreResult | None:
+    """Run `restore_if_empty` on the first server of a Sentinel group, if no server has data."""
     servers = [folder / name for name in members.SERVERS]
-    if any((path / guard.FOLDER).exists() for path in (folder, *servers)):
+    if any((path / guard.AOF_DIRNAME).exists() for path in (folder, *servers)):
         return None
-    with data_folder.refusing(folder):
+    with data_folder.translate_os_errors(folder):
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    return heal(servers[0], address, tell, server)
+    return restore_if_empty(servers[0], address, tell, server)
 
 
-def _damaged(folder: Path, address: str, server: str | None, error: ArchiveError) -> ArchiveError:
+def _damaged_backup_error(
+    folder: Path, address: str, server: str | None, error: ArchiveError
+) -> ArchiveError:
     """Build the error for a damaged backup.
 
     An earlier point is never restored automatically, because its jobs may have run since.
@@ -89,16 +91,16 @@ def _damaged(folder: Path, address: str, server: str | None, error: ArchiveError
     target_args = ("--into", str(folder), *(("--server", server) if server else ()))
     if isinstance(error, AfterDamageError):
         why = error.why
-        restore_command = PLAIN.sturdis(
-            "restore", address, "--to", shown_time(error.last_ms), *target_args
+        restore_command = DEFAULT_COMMANDS.sturdis(
+            "restore", address, "--to", format_time_ms(error.last_ms), *target_args
         )
         advice = f"restore the last point before the damage:\n  {restore_command}"
     else:
         why = f"{error.what}: {error.why}"
-        restore_command = PLAIN.sturdis("restore", address, "--to", "TIME", *target_args)
+        restore_command = DEFAULT_COMMANDS.sturdis("restore", address, "--to", "TIME", *target_args)
         advice = (
             "check which parts are intact:\n"
-            f"  {PLAIN.sturdis('archive', 'verify', address)}\n"
+            f"  {DEFAULT_COMMANDS.sturdis('archive', 'verify', address)}\n"
             "Restore one of those points:\n"
             f"  {restore_command}"
         )
@@ -110,13 +112,13 @@ def _damaged(folder: Path, address: str, server: str | None, error: ArchiveError
     )
 
 
-def _not_ours(folder: Path, address: str, *, was_here: bool) -> ArchiveError:
-    restore_command = PLAIN.sturdis("restore", address, "--into", str(folder))
+def _foreign_backup_error(folder: Path, address: str, *, was_here: bool) -> ArchiveError:
+    restore_command = DEFAULT_COMMANDS.sturdis("restore", address, "--into", str(folder))
     advice = (
         f"use an empty backup location, or restore this backup explicitly:\n  {restore_command}"
     )
     if was_here:  # another server has written to the backup since
-        list_command = PLAIN.sturdis("archive", "list", address)
+        list_command = DEFAULT_COMMANDS.sturdis("archive", "list", address)
         advice = (
             f"use an empty backup location, or list the time range of each server:\n  {list_command}\n"
             f"Then restore the one you want:\n  {restore_command} --to TIME"

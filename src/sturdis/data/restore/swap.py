@@ -8,25 +8,25 @@ from collections.abc import Collection, Mapping
 from msgspec import Struct
 
 from sturdis.errors import TargetError
-from sturdis.model.aof.resp import OWN_FLUSH
+from sturdis.model.aof.resp import RESTORE_FLUSH_MARKER
 from sturdis.model.replies import Command
 from sturdis.text.units import human_bytes
 
-MARK = b"sturdis:restore:spare"
+MARKER_KEY = b"sturdis:restore:spare"
 """The key that marks a staging database. Its value names that database's number.
 
 The marker is only valid in the database that its value refers to. Keys in that database are not in
 use and are never restored. A single SWAPDB therefore activates one set of keys and retires the
 other."""
 
-STAGING = b"sturdis:restore:staging"
+LEGACY_MARKER_KEY = b"sturdis:restore:staging"
 """The marker key found in backups from version 0.1. It is valid in any database."""
 
-MEMORY_SHARE = 0.9
+MAX_MEMORY_FRACTION = 0.9
 """The fraction of maxmemory that old and new data may use, leaving space for new writes."""
 
 
-class Contents(Struct, frozen=True):
+class DatasetSize(Struct, frozen=True):
     """The key counts and memory usage of a server."""
 
     keys: Mapping[int, int]
@@ -37,7 +37,7 @@ class Contents(Struct, frozen=True):
     """Memory used by buffers and the replication backlog, in bytes."""
 
 
-class Swap(Struct, frozen=True):
+class SwapPlan(Struct, frozen=True):
     """A plan for replacing the data on a server."""
 
     spares: Mapping[int, int]
@@ -46,7 +46,9 @@ class Swap(Struct, frozen=True):
     """Whether the old data must go first, since both do not fit into memory."""
 
 
-def plan(live: Contents, restored: Contents, databases: int, maxmemory: int, name: str) -> Swap:
+def plan_swap(
+    live: DatasetSize, restored: DatasetSize, databases: int, maxmemory: int, name: str
+) -> SwapPlan:
     """Decide where the restored keys are staged.
 
     Args:
@@ -67,60 +69,64 @@ def plan(live: Contents, restored: Contents, databases: int, maxmemory: int, nam
             f"each restored database ({db_list}) needs an unused database for staging, but the "
             f"server has {len(free)} unused out of {databases}"
         )
-        raise _no_room(name, why, "increase the server's `databases` setting")
+        raise _capacity_error(name, why, "increase the server's `databases` setting")
     required_bytes = live.overhead + restored.memory
     if maxmemory and required_bytes > maxmemory:
         why = f"the data needs {human_bytes(required_bytes)}, but maxmemory is {human_bytes(maxmemory)}"
-        raise _no_room(name, why, "increase maxmemory")
-    both_fit = not maxmemory or required_bytes + live.memory <= MEMORY_SHARE * maxmemory
-    return Swap(dict(zip(needed, free, strict=False)), bool(live.keys) and not both_fit)
+        raise _capacity_error(name, why, "increase maxmemory")
+    both_fit = not maxmemory or required_bytes + live.memory <= MAX_MEMORY_FRACTION * maxmemory
+    return SwapPlan(dict(zip(needed, free, strict=False)), bool(live.keys) and not both_fit)
 
 
-def mark(spare: int, token: bytes) -> bytes:
-    """Return the value of `MARK`. The token distinguishes concurrent restores."""
+def encode_marker(spare: int, token: bytes) -> bytes:
+    """Return the value of `MARKER_KEY`. The token distinguishes concurrent restores."""
     return b"%d %b" % (spare, token)
 
 
 def is_spare(db: int, value: bytes) -> bool:
-    """Return whether a `MARK` value refers to the database that contains it."""
-    return value.startswith(mark(db, b""))
+    """Return whether a `MARKER_KEY` value refers to the database that contains it."""
+    return value.startswith(encode_marker(db, b""))
 
 
-def commands(swap: Swap, in_use: Collection[int]) -> list[Command]:
+def build_commands(swap: SwapPlan, in_use: Collection[int]) -> list[Command]:
     """Return the commands that put the staged keys in place, and drop all others.
 
     They must not run in a transaction: a restart would skip those that the user `default` may not
     run (docs/decisions/persistence.md#transactions-at-a-restart).
     """
-    return [*exchanges(swap), *cleanup(swap, in_use)]
+    return [*build_swapdb_commands(swap), *build_cleanup_commands(swap, in_use)]
 
 
-def exchanges(swap: Swap) -> list[Command]:
+def build_swapdb_commands(swap: SwapPlan) -> list[Command]:
     """Return the SWAPDB commands that activate the staged keys. A second run undoes them."""
     return [("SWAPDB", db, spare) for db, spare in swap.spares.items()]
 
 
-def cleanup(swap: Swap, in_use: Collection[int]) -> list[Command]:
+def build_cleanup_commands(swap: SwapPlan, in_use: Collection[int]) -> list[Command]:
     """Return the commands that drop the old keys and the marks after the exchange."""
     old = {*in_use, *swap.spares.values()} - set(swap.spares)
-    return [*flushes(old), *unmarks(swap.spares)]
+    return [*build_flush_commands(old), *build_unmark_commands(swap.spares)]
 
 
-def unmarks(databases: Collection[int]) -> list[Command]:
+def build_unmark_commands(databases: Collection[int]) -> list[Command]:
     """Return the commands that remove the marker keys from the given databases."""
     return [
-        command for db in sorted(databases) for command in (("SELECT", db), ("DEL", MARK, STAGING))
+        command
+        for db in sorted(databases)
+        for command in (("SELECT", db), ("DEL", MARKER_KEY, LEGACY_MARKER_KEY))
     ]
 
 
-def flushes(databases: Collection[int]) -> list[Command]:
+def build_flush_commands(databases: Collection[int]) -> list[Command]:
     """Return the commands that flush the given databases."""
     return [
-        command for db in sorted(databases) for command in (("SELECT", db), ("FLUSHDB", OWN_FLUSH))
+        command
+        for db in sorted(databases)
+        for command in (("SELECT", db), ("FLUSHDB", RESTORE_FLUSH_MARKER))
     ]
 
 
-def _no_room(name: str, why: str, advice: str) -> TargetError:
+def _capacity_error(name: str, why: str, advice: str) -> TargetError:
     return TargetError(
         "target.refused",
         f"{name} has no room for the restored keys, so nothing was written",

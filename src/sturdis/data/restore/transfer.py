@@ -8,20 +8,20 @@ from itertools import repeat
 import msgspec
 
 from sturdis.access.redis import client
-from sturdis.access.redis.client import Link, RefusedError, ask
+from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
 from sturdis.data.shared import key_copy
-from sturdis.data.shared.key_copy import Dialect
+from sturdis.data.shared.key_copy import CopyCapabilities
 from sturdis.errors import TargetError
 from sturdis.model import replies
 from sturdis.model.address import Address
-from sturdis.model.commands import PLAIN
-from sturdis.model.replies import ErrorReply, Reply, text
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.replies import ErrorReply, Reply, as_text
 
-FIRST_BATCH, LARGEST_BATCH = 50, 2000
+INITIAL_BATCH_SIZE, MAX_BATCH_SIZE = 50, 2000
 BATCH_BYTES = 1 << 20
 """Target batch size in bytes. The number of keys per batch is adjusted to match."""
 
-BY_VALUE_BATCH = 200
+BY_VALUE_BATCH_SIZE = 200
 """Keys per batch when sizes are not measured. A large job can be a megabyte."""
 
 _LENGTH_BYTES = 8
@@ -69,7 +69,7 @@ class KeyLog(AbstractContextManager["KeyLog"]):
         }
 
 
-class Transfer:
+class KeyTransfer:
     """Copies batches of keys, and never overwrites a key.
 
     Args:
@@ -81,11 +81,16 @@ class Transfer:
     """
 
     def __init__(
-        self, source: Link, target: Link, address: Address, log: KeyLog, dialect: Dialect | None
+        self,
+        source: RedisConnection,
+        target: RedisConnection,
+        address: Address,
+        log: KeyLog,
+        dialect: CopyCapabilities | None,
     ) -> None:
         self._source, self._target, self._address = source, target, address
         self._log, self._dialect = log, dialect
-        self._size = FIRST_BATCH if dialect is None else BY_VALUE_BATCH
+        self._size = INITIAL_BATCH_SIZE if dialect is None else BY_VALUE_BATCH_SIZE
         self._db, self._has_expiries = 0, True
 
     def select(self, source_db: int, target_db: int) -> None:
@@ -95,14 +100,16 @@ class Transfer:
             TargetError: `target.refused`.
         """
         self._source.call("SELECT", source_db)
-        require(self._target.call("SELECT", target_db), f"database {target_db}", self._address)
-        keyspace = replies.parse(text(self._source.call("INFO", "keyspace")))
-        sizes = replies.parts(keyspace.get(f"db{source_db}", ""))
+        require_success(
+            self._target.call("SELECT", target_db), f"database {target_db}", self._address
+        )
+        keyspace = replies.parse(as_text(self._source.call("INFO", "keyspace")))
+        sizes = replies.parse_subfields(keyspace.get(f"db{source_db}", ""))
         self._db, self._has_expiries = target_db, sizes.get("expires") != "0"
 
     def scan_batches(self) -> Iterator[list[bytes]]:
         """Yield the source keys in batches. SCAN may repeat keys if the hash table shrinks."""
-        for scanned in client.steps(self._source, at_once=LARGEST_BATCH):
+        for scanned in client.scan_batches(self._source, at_once=MAX_BATCH_SIZE):
             keys, start = list(dict.fromkeys(scanned)), 0
             while start < len(keys):
                 batch = keys[start : start + self._size]
@@ -120,7 +127,7 @@ class Transfer:
         deadlines = [0] * len(keys)
         if self._has_expiries:  # read TTLs first, or a key expiring in between would persist
             expiry_replies = self._source.call_many(list(zip(repeat(b"PEXPIRETIME"), keys)))
-            deadlines = [max(0, replies.count(reply)) for reply in expiry_replies]
+            deadlines = [max(0, replies.as_int(reply)) for reply in expiry_replies]
         payloads = self._source.call_many(list(zip(repeat(b"DUMP"), keys)))
         commands = [
             (b"RESTORE", key, deadline or b"0", payload, b"ABSTTL")
@@ -134,7 +141,7 @@ class Transfer:
             self._check_restore_replies(dict(zip(names, responses, strict=True)))
         size = sum(len(command[3]) for command in commands)
         ideal_size = BATCH_BYTES * len(keys) // max(size, 1)
-        self._size = max(1, min(ideal_size, 2 * self._size, LARGEST_BATCH))
+        self._size = max(1, min(ideal_size, 2 * self._size, MAX_BATCH_SIZE))
         if not self._has_expiries:
             return ()
         return [key for key, deadline in zip(keys, deadlines, strict=True) if deadline]
@@ -148,9 +155,9 @@ class Transfer:
         repeated = self._log.find_recorded(self._db, list(refused))
         for key, reply in refused.items():
             if key not in repeated:
-                require(reply, text(key), self._address)
+                require_success(reply, as_text(key), self._address)
 
-    def _copy_values(self, keys: Sequence[bytes], dialect: Dialect) -> Sequence[bytes]:
+    def _copy_values(self, keys: Sequence[bytes], dialect: CopyCapabilities) -> Sequence[bytes]:
         values = key_copy.read_values(self._source, keys, dialect)
         if self._count_existing([value.key for value in values]):
             repeated = self._log.find_recorded(self._db, keys)
@@ -158,26 +165,28 @@ class Transfer:
             # Unlike RESTORE, these commands would write over another client's key.
             if foreign_keys := self._count_existing([value.key for value in values]):
                 why = f"other clients created {foreign_keys} of its keys during the restore"
-                raise in_use(self._address, why, "all workers and producers stopped")
+                raise in_use_error(self._address, why, "all workers and producers stopped")
         self._log.add(self._db, [value.key for value in values])
         try:
-            ask(self._target, (command for value in values for command in value.writes))
+            execute_pipeline(
+                self._target, (command for value in values for command in value.writes)
+            )
         except RefusedError as error:
-            require(ErrorReply(str(error)), "a key", self._address)
+            require_success(ErrorReply(str(error)), "a key", self._address)
         return [value.key for value in values if value.expires]
 
     def _count_existing(self, keys: Sequence[bytes]) -> int:
         reply = self._target.call("EXISTS", *keys) if keys else 0
-        require(reply, "the keys", self._address)
-        return replies.count(reply)
+        require_success(reply, "the keys", self._address)
+        return replies.as_int(reply)
 
 
-def require(reply: Reply, what: str, address: Address) -> None:
+def require_success(reply: Reply, what: str, address: Address) -> None:
     """Raise `target.refused` if `reply` is an error. `what` describes the rejected write."""
     if isinstance(reply, ErrorReply):
         advice = (
             "restore into a directory instead, and then start a server on it:\n"
-            f"  {PLAIN.sturdis('up', '--data', 'DIR')}"
+            f"  {DEFAULT_COMMANDS.sturdis('up', '--data', 'DIR')}"
         )
         if reply.text.startswith("NOPERM"):
             advice = (
@@ -192,7 +201,7 @@ def require(reply: Reply, what: str, address: Address) -> None:
         )
 
 
-def in_use(address: Address, why: str, wanted: str) -> TargetError:
+def in_use_error(address: Address, why: str, wanted: str) -> TargetError:
     """Build a `target.in_use` error that suggests retrying with `wanted`."""
     return TargetError(
         "target.in_use",

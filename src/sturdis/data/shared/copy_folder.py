@@ -13,20 +13,20 @@ import msgspec
 
 from sturdis.access.local import binaries, binary_records, data_folder, root_privileges, signals
 from sturdis.access.local import files as local_files
-from sturdis.access.local.aof_guard import CHUNK, chunks, ends, verify_rdb
+from sturdis.access.local.aof_guard import CHUNK_BYTES, iter_chunks, read_head_and_tail, verify_rdb
 from sturdis.errors import DataError, ServerError
 from sturdis.model import servers
 from sturdis.model.aof import copying, guard, scan
-from sturdis.model.aof.copying import AofLocation, Copied, CopyProgress
+from sturdis.model.aof.copying import AofCopyResult, AofLocation, CopyProgress
 from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry
-from sturdis.model.aof.scan import Tail
+from sturdis.model.aof.scan import TailKind
 from sturdis.text.invocation import sturdis
 
-UNFINISHED = ".copying"
+WORK_DIR_NAME = ".copying"
 """The subdirectory that holds a copy in progress. `up` refuses a directory that has it."""
 
 
-class Files(Protocol):
+class SourceFiles(Protocol):
     """Read access to the source server's files."""
 
     def size(self, path: Path) -> int:
@@ -47,23 +47,23 @@ class LocalFiles:
         """Yield a file's content in chunks, up to its current size."""
         with path.open("rb") as reader:
             remaining = os.fstat(reader.fileno()).st_size
-            while remaining and (chunk := reader.read(min(CHUNK, remaining))):
+            while remaining and (chunk := reader.read(min(CHUNK_BYTES, remaining))):
                 remaining -= len(chunk)
                 yield chunk
 
 
-class CopyFolder:
+class CopyDestination:
     """The destination directory. The AOF is moved into place only when it is complete.
 
     Work files stay inside it, because it may be a volume's mount point.
     """
 
-    def __init__(self, path: Path, again: str = "", source: Files | None = None) -> None:
+    def __init__(self, path: Path, again: str = "", source: SourceFiles | None = None) -> None:
         self._source = source or LocalFiles()
         self._path = path.absolute()
         self._retry_command = again or f"{sturdis()} copy DIR"
         """The command to suggest after a failure, with DIR as the placeholder for a directory."""
-        self.work = self._path / UNFINISHED
+        self.work = self._path / WORK_DIR_NAME
         self.parts = self.work / data_folder.AOF_FOLDER
 
     @contextlib.contextmanager
@@ -76,12 +76,12 @@ class CopyFolder:
             DataError: `data.not_empty`, `data.locked` or `data.not_writable`.
             FormatError: `format.newer`: a newer Sturdis has recorded state for this path.
         """
-        binary_records.recall(self._path)
+        binary_records.load_last_binary(self._path)
         with self.translate_write_errors():
             is_new = not os.path.lexists(self._path)
             if not is_new:
                 self._require_empty()
-                if root_privileges.is_exposed(self._path):
+                if root_privileges.is_owned_by_other_user(self._path):
                     raise self._wrong_owner_error()
             self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.work.mkdir(mode=0o700, exist_ok=True)
@@ -97,7 +97,7 @@ class CopyFolder:
                     self.parts.mkdir(mode=0o700)
                 yield
             finally:
-                with signals.ignored():
+                with signals.suppress_signals():
                     shutil.rmtree(self.work, ignore_errors=True)
                     if is_new:
                         with contextlib.suppress(OSError):  # not empty if the copy finished
@@ -117,7 +117,7 @@ class CopyFolder:
             is_local = isinstance(self._source, LocalFiles)
             text = local_files.read_small(path) if is_local else b"".join(self._source.read(path))
         except OSError as error:
-            raise copying.files_elsewhere(origin, f"{path}: {error.strerror}") from error
+            raise copying.inaccessible_files_error(origin, f"{path}: {error.strerror}") from error
         return guard.read_manifest(str(path), text)
 
     def copy(
@@ -147,34 +147,36 @@ class CopyFolder:
             ]
         return sum(truncated_bytes)
 
-    def finish(self, origin: AofLocation, manifest: Manifest, left_out: int) -> Copied:
+    def finish(self, origin: AofLocation, manifest: Manifest, left_out: int) -> AofCopyResult:
         """Write the manifest and the server version, and move the copy into place.
 
         Raises:
             DataError: `data.not_writable`.
         """
-        record = binaries.record(origin.server)
-        program = binary_records.recall(Path(origin.folder).parent)
+        record = binaries.build_server_record(origin.server)
+        program = binary_records.load_last_binary(Path(origin.folder).parent)
         with self.translate_write_errors():
             local_files.write_durably(
-                self.parts / guard.MANIFEST, Manifest(manifest.active_files).write()
+                self.parts / guard.MANIFEST_FILENAME, Manifest(manifest.active_files).write()
             )
             content = msgspec.json.format(msgspec.json.encode(record))
-            local_files.write_durably(self.work / data_folder.RECORD, content)
+            local_files.write_durably(self.work / data_folder.RECORD_FILENAME, content)
             for folder in (self.parts, self.work):
                 local_files.sync_folder(folder)
-            with signals.ignored():
+            with signals.suppress_signals():
                 self.parts.rename(self._path / data_folder.AOF_FOLDER)
-                (self.work / data_folder.RECORD).rename(self._path / data_folder.RECORD)
+                (self.work / data_folder.RECORD_FILENAME).rename(
+                    self._path / data_folder.RECORD_FILENAME
+                )
             for folder in (self._path, self._path.parent):
                 local_files.sync_folder(folder)
             names = sorted(path.name for path in (self._path / data_folder.AOF_FOLDER).iterdir())
             files = [self._path / data_folder.AOF_FOLDER / name for name in names]
         size = sum(path.stat().st_size for path in files)
         if program:
-            binary_records.remember(self._path, program)
+            binary_records.save_last_binary(self._path, program)
         server = str(record.server)
-        return Copied(
+        return AofCopyResult(
             address=origin.address,
             folder=str(self._path),
             files=tuple(names),
@@ -186,24 +188,24 @@ class CopyFolder:
     def _verify_and_truncate(self, entry: ManifestEntry, *, last: bool) -> int:
         path = self.parts / os.fsdecode(entry.name)
         if entry.kind is FileKind.BASE:
-            is_rdb = servers.format_of(ends(path)[0]) is not None
+            is_rdb = servers.parse_rdb_format(read_head_and_tail(path)[0]) is not None
             if is_rdb and (verdict := verify_rdb(path)).problem:
-                raise guard.lost_base(str(path), verdict.problem)
+                raise guard.corrupt_base_error(str(path), verdict.problem)
             if is_rdb:
                 return 0
             if path.suffix == ".rdb":
-                raise guard.lost_base(str(path))
-        result = scan.scan(chunks(path))
-        if not last or result.tail is Tail.CORRUPT:
-            guard.decide(str(path), result, last=last)
+                raise guard.corrupt_base_error(str(path))
+        result = scan.scan(iter_chunks(path))
+        if not last or result.tail is TailKind.CORRUPT:
+            guard.plan_truncation(str(path), result, last=last)
         os.truncate(path, result.safe_end)
         local_files.sync_folder(path)
         return result.tail_size
 
     def _require_empty(self) -> None:
         names = {item.name for item in self._path.iterdir()} if self._path.is_dir() else {"a file"}
-        user_files = {name for name in names if not data_folder.is_of_the_system(name)}
-        if user_files - {UNFINISHED}:
+        user_files = {name for name in names if not data_folder.is_system_file(name)}
+        if user_files - {WORK_DIR_NAME}:
             raise DataError(
                 "data.not_empty",
                 f"{self._path} already exists and is not an empty directory",
@@ -233,21 +235,25 @@ class CopyFolder:
 
     def translate_write_errors(self) -> AbstractContextManager[None]:
         """Return a context manager that converts write failures to `data.not_writable`."""
-        return data_folder.refusing(
+        return data_folder.translate_os_errors(
             self._path,
             what="cannot write the copy to {}",
             do=f"free some disk space, or use a different directory:\n  {self._retry_command}",
         )
 
 
-def installed_server(folder: Path) -> str | None:
+def find_installed_server(folder: Path) -> str | None:
     """Return an installed server that matches the version of a copy, or None.
 
     The executable path that the copied server reports is never used.
     """
     record = data_folder.read_record(folder)
     with contextlib.suppress(ServerError):
-        return None if record is None else str(next(binaries.offers(None, record, folder)).server)
+        return (
+            None
+            if record is None
+            else str(next(binaries.iter_candidates(None, record, folder)).server)
+        )
     return None
 
 

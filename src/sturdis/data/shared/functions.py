@@ -6,45 +6,47 @@ versions.
 
 from collections.abc import Mapping
 
-from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.errors import MigrateError
 from sturdis.model.aof import stamp
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.replies import ErrorReply
 
-TRIAL = b"sturdis_migrate_trial"
+TEST_LIBRARY_NAME = b"sturdis_migrate_trial"
 """Temporary name used to test whether a library can be loaded."""
 
-POSITION = stamp.LIBRARY.encode()
+OFFSET_LIBRARY_NAME = stamp.LIBRARY_NAME.encode()
 """The library in which a Sentinel deployment records its replication offset. Never copied."""
 
 
-def libraries(link: Link) -> Mapping[bytes, bytes] | Unseen:
+def read_libraries(link: RedisConnection) -> Mapping[bytes, bytes] | Unavailable:
     """Return the source code of each library by its name."""
     reply = link.call("FUNCTION", "LIST", "WITHCODE")
     if isinstance(reply, ErrorReply):
-        return Unseen(reply.text)
+        return Unavailable(reply.text)
     entries = reply if isinstance(reply, tuple) else ()
     listing = [dict(zip(entry[::2], entry[1::2], strict=True)) for entry in entries]
     return {
         library[b"library_name"]: library[b"library_code"]
         for library in listing
-        if library[b"library_name"] != POSITION
+        if library[b"library_name"] != OFFSET_LIBRARY_NAME
     }
 
 
-def copy(source: Link, target: Link) -> None:
+def copy_libraries(source: RedisConnection, target: RedisConnection) -> None:
     """Copy all libraries from `source` to `target`, replacing any with the same name.
 
     Raises:
         RefusedError: The target refuses one.
     """
-    code_by_name = libraries(source)
-    if not isinstance(code_by_name, Unseen):
-        ask(target, (("FUNCTION", "LOAD", "REPLACE", code) for code in code_by_name.values()))
+    code_by_name = read_libraries(source)
+    if not isinstance(code_by_name, Unavailable):
+        execute_pipeline(
+            target, (("FUNCTION", "LOAD", "REPLACE", code) for code in code_by_name.values())
+        )
 
 
-def refuse_unloadable(source: Link, target: Link) -> None:
+def require_loadable_libraries(source: RedisConnection, target: RedisConnection) -> None:
     """Check that `target` can load every library from `source`.
 
     Each library is loaded and then deleted in a single transaction.
@@ -52,10 +54,10 @@ def refuse_unloadable(source: Link, target: Link) -> None:
     Raises:
         MigrateError: `migrate.not_suited`: one cannot be loaded there.
     """
-    code_by_name = libraries(source)
-    for name, code in () if isinstance(code_by_name, Unseen) else code_by_name.items():
-        renamed = code.replace(b"name=" + name, b"name=" + TRIAL, 1)
-        load, delete = ("FUNCTION", "LOAD", renamed), ("FUNCTION", "DELETE", TRIAL)
+    code_by_name = read_libraries(source)
+    for name, code in () if isinstance(code_by_name, Unavailable) else code_by_name.items():
+        renamed = code.replace(b"name=" + name, b"name=" + TEST_LIBRARY_NAME, 1)
+        load, delete = ("FUNCTION", "LOAD", renamed), ("FUNCTION", "DELETE", TEST_LIBRARY_NAME)
         *queued, executed = target.call_all([("MULTI",), load, delete, ("EXEC",)])
         results = (*queued, *(executed if isinstance(executed, tuple) else (executed,)))
         error_text = next((result.text for result in results if isinstance(result, ErrorReply)), "")

@@ -10,29 +10,29 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import NamedTuple
 
-from sturdis.model.aof.resp import Words
+from sturdis.model.aof.resp import CommandArgs
 from sturdis.model.bullmq import keys as bullmq_keys
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.keys import STATES, is_marker
-from sturdis.model.bullmq.queues import DELAY_UNIT
+from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER
 
-LISTS = frozenset(state.part.encode() for state in STATES if state.count == "LLEN")
-SETS = frozenset(state.part.encode() for state in STATES if state.count == "ZCARD")
-PARTS = frozenset(part.encode() for part in bullmq_keys.QUEUE_PARTS)
+LIST_STATES = frozenset(state.part.encode() for state in STATES if state.count == "LLEN")
+ZSET_STATES = frozenset(state.part.encode() for state in STATES if state.count == "ZCARD")
+QUEUE_KEY_SUFFIXES = frozenset(part.encode() for part in bullmq_keys.QUEUE_KEY_SUFFIXES)
 
-REMOVED = b""
+REMOVED_STATE = b""
 """Pseudo-state of a removed job."""
 
-_FLAGS = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
+_ZADD_FLAGS = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
 _STATE_COMMANDS = frozenset(b"DEL HMSET HSET LINSERT LPUSH RPUSH UNLINK ZADD".split())
 """Commands that can reveal a job's state."""
 
-_EVENT_ID = re.compile(rb"([0-9]+)-([0-9]+)")
-_MOVES = (b"RPOPLPUSH", b"LMOVE")
-_POPS = (b"ZPOPMIN", b"ZPOPMAX", b"LPOP", b"RPOP")
+_EVENT_ID_PATTERN = re.compile(rb"([0-9]+)-([0-9]+)")
+_MOVE_COMMANDS = (b"RPOPLPUSH", b"LMOVE")
+_POP_COMMANDS = (b"ZPOPMIN", b"ZPOPMAX", b"LPOP", b"RPOP")
 
 
-class Job(NamedTuple):
+class JobIdentity(NamedTuple):
     """Identifies a job by its database, queue and ID."""
 
     db: int
@@ -46,59 +46,64 @@ class Job(NamedTuple):
         return self.base + b":" + self.id
 
 
-class JobLastSeen(NamedTuple):
+class InferredJobState(NamedTuple):
     """A job's state after the last command that affected it."""
 
     state: bytes
-    """One of `LISTS` or `SETS`, or `REMOVED`."""
+    """One of `LIST_STATES` or `ZSET_STATES`, or `REMOVED_STATE`."""
     score: bytes = b""
     """The job's score, if the state is a sorted set."""
 
 
-_IN_LIST = {part: JobLastSeen(part) for part in LISTS}
-_GONE = JobLastSeen(REMOVED)
+_LIST_JOB_STATES = {part: InferredJobState(part) for part in LIST_STATES}
+_REMOVED_JOB_STATE = InferredJobState(REMOVED_STATE)
 """Shared instances, because there may be millions of jobs."""
 
 
-def told(db: int, commands: Sequence[Words]) -> Iterator[tuple[Job, JobLastSeen]]:
+def infer_job_states(
+    db: int, commands: Sequence[CommandArgs]
+) -> Iterator[tuple[JobIdentity, InferredJobState]]:
     """Yield the job states that one command or transaction implies, in order."""
     for args in commands:
         name = args[0].upper()
         if name in _STATE_COMMANDS and len(args) > 1:
-            yield from _states_from(name, db, args, commands)
+            yield from _infer_from_command(name, db, args, commands)
 
 
-def _states_from(
-    name: bytes, db: int, args: Words, transaction: Sequence[Words]
-) -> Iterator[tuple[Job, JobLastSeen]]:
+def _infer_from_command(
+    name: bytes, db: int, args: CommandArgs, transaction: Sequence[CommandArgs]
+) -> Iterator[tuple[JobIdentity, InferredJobState]]:
     if name in (b"DEL", b"UNLINK"):
         deleted = set(args[1:])
         for key in args[1:]:
-            job_key = layout.as_job_key(key)
+            job_key = layout.classify_job_key(key)
             # `ID:logs` belongs to job ID, and is not a job itself
             if not (job_key and job_key.owner in deleted):
-                yield from ((job, _GONE) for job in _jobs_at(db, key))
+                yield from ((job, _REMOVED_JOB_STATE) for job in _iter_candidate_jobs(db, key))
         return
-    base, part = split(args[1])
+    base, part = split_queue_key(args[1])
     if _sets_processed_on(args):
-        if _locks(transaction, args[1]):
-            yield from ((job, _IN_LIST[b"active"]) for job in _jobs_at(db, args[1]))
-    elif part in LISTS:
+        if _has_lock_command(transaction, args[1]):
+            yield from (
+                (job, _LIST_JOB_STATES[b"active"]) for job in _iter_candidate_jobs(db, args[1])
+            )
+    elif part in LIST_STATES:
         # BullMQ 3 inserts prioritized jobs with LINSERT
         added = {b"LPUSH": args[2:], b"RPUSH": args[2:], b"LINSERT": args[4:5]}.get(name, ())
-        yield from ((Job(db, _intern(base), arg), _IN_LIST[part]) for arg in added)
-    elif part in SETS and name == b"ZADD":
+        yield from ((JobIdentity(db, _intern(base), arg), _LIST_JOB_STATES[part]) for arg in added)
+    elif part in ZSET_STATES and name == b"ZADD":
         base, part = _intern(base), _intern(part)
         yield from (
-            (Job(db, base, job_id), JobLastSeen(part, score)) for score, job_id in _members(args)
+            (JobIdentity(db, base, job_id), InferredJobState(part, score))
+            for score, job_id in _parse_zadd_members(args)
         )
 
 
-def _jobs_at(db: int, key: bytes) -> Iterator[Job]:
+def _iter_candidate_jobs(db: int, key: bytes) -> Iterator[JobIdentity]:
     """Yield every job that `key` could belong to, since IDs and prefixes may contain colons."""
-    for base, suffix in layout.readings(key):
-        if suffix not in bullmq_keys.RESERVED:
-            yield Job(db, _intern(base), suffix)
+    for base, suffix in layout.iter_key_splits(key):
+        if suffix not in bullmq_keys.RESERVED_SUFFIXES:
+            yield JobIdentity(db, _intern(base), suffix)
 
 
 @lru_cache(maxsize=1 << 12)
@@ -107,54 +112,56 @@ def _intern(text: bytes) -> bytes:
     return text
 
 
-def _sets_processed_on(args: Words) -> bool:
+def _sets_processed_on(args: CommandArgs) -> bool:
     """Return whether a command sets a job's `processedOn`."""
     return args[0].upper() in (b"HSET", b"HMSET") and b"processedOn" in args[2::2]
 
 
-def _locks(transaction: Sequence[Words], key: bytes) -> bool:
+def _has_lock_command(transaction: Sequence[CommandArgs], key: bytes) -> bool:
     return key + b":lock" in (args[1] for args in transaction if len(args) > 1)
 
 
-def _members(args: Words) -> Iterator[tuple[bytes, bytes]]:
+def _parse_zadd_members(args: CommandArgs) -> Iterator[tuple[bytes, bytes]]:
     rest = list(args[2:])
-    while rest and rest[0].upper() in _FLAGS:
+    while rest and rest[0].upper() in _ZADD_FLAGS:
         rest.pop(0)
     return zip(rest[::2], rest[1::2], strict=False)
 
 
-def split(key: bytes) -> tuple[bytes, bytes]:
+def split_queue_key(key: bytes) -> tuple[bytes, bytes]:
     """Split a queue's key at its last colon: `bull:mails:wait` into `bull:mails` and `wait`."""
     base, _colon, part = key.rpartition(b":")
     return base, part
 
 
-def is_blind(words: Words) -> bool:
+def is_positional_pop(words: CommandArgs) -> bool:
     """Return whether a command pops a job by position rather than by ID."""
-    if len(words) < 2 or words[0].upper() not in (*_MOVES, *_POPS):  # noqa: PLR2004  a name, a key
+    if len(words) < 2 or words[0].upper() not in (*_MOVE_COMMANDS, *_POP_COMMANDS):  # noqa: PLR2004  a name, a key
         return False
-    return split(words[1])[1] in LISTS | SETS
+    return split_queue_key(words[1])[1] in LIST_STATES | ZSET_STATES
 
 
-def explicit(words: Words, unit: Sequence[Words]) -> tuple[Words, ...] | None:
+def rewrite_positional_pop(
+    words: CommandArgs, unit: Sequence[CommandArgs]
+) -> tuple[CommandArgs, ...] | None:
     """Rewrite a pop by position, such as RPOPLPUSH, into commands that name the job.
 
     Return None if the surrounding transaction, `unit`, does not identify the job.
     """
-    base, part = split(words[1])
-    job_id = _fetched_job(base, unit)
+    base, part = split_queue_key(words[1])
+    job_id = _find_fetched_job_id(base, unit)
     if job_id is None:
         return None
-    if part in SETS:
+    if part in ZSET_STATES:
         return ((b"ZREM", words[1], job_id),)
     removed = (b"LREM", words[1], b"-1", job_id)
-    if words[0].upper() not in _MOVES:
+    if words[0].upper() not in _MOVE_COMMANDS:
         return (removed,)
     pushes_right = words[0].upper() == b"LMOVE" and words[4].upper() == b"RIGHT"
     return removed, (b"RPUSH" if pushes_right else b"LPUSH", words[2], job_id)
 
 
-def _fetched_job(base: bytes, transaction: Sequence[Words]) -> bytes | None:
+def _find_fetched_job_id(base: bytes, transaction: Sequence[CommandArgs]) -> bytes | None:
     """Return the ID of the job that a transaction locks, or whose `processedOn` it sets."""
     for args in transaction:
         name, key = args[0].upper(), args[1] if len(args) > 1 else b""
@@ -168,27 +175,27 @@ def _fetched_job(base: bytes, transaction: Sequence[Words]) -> bytes | None:
     return None
 
 
-def event(commands: Sequence[Words]) -> tuple[int, int] | None:
+def find_event_id(commands: Sequence[CommandArgs]) -> tuple[int, int] | None:
     """Return the stream ID of the first XADD, or None. These IDs are increasing and unique."""
     for args in commands:
         if args[0].upper() == b"XADD":
             for arg in args[2:]:
-                if match := _EVENT_ID.fullmatch(arg):
+                if match := _EVENT_ID_PATTERN.fullmatch(arg):
                     return int(match[1]), int(match[2])
     return None
 
 
-ORPHAN = "orphaned"
+ORPHANED_STATE = "orphaned"
 """Pseudo-state of a job that has a hash but is in no state."""
 
 
-PENDING = frozenset(
+PENDING_STATES = frozenset(
     (b"active", b"delayed", b"paused", b"prioritized", b"wait", b"waiting-children")
 )
 """The states of unfinished jobs."""
 
 
-FINISHED = frozenset((b"completed", b"failed"))
+FINISHED_STATES = frozenset((b"completed", b"failed"))
 
 
 HASH_FIELDS = (
@@ -197,9 +204,9 @@ HASH_FIELDS = (
 """The fields of a job's hash from which its state can be inferred."""
 
 
-def state_by_hash(
+def infer_state_from_hash(
     fields: Sequence[bytes | None], *, waits: bool, has_priorities: bool
-) -> JobLastSeen:
+) -> InferredJobState:
     """Infer the state of an orphaned job from its hash.
 
     A job that was being processed becomes active: it has no lock, so workers soon retry it as
@@ -212,20 +219,20 @@ def state_by_hash(
     """
     timestamp, delay, priority, processed, finished, result = fields
     if finished:
-        return JobLastSeen(b"failed" if result is None else b"completed", finished)
+        return InferredJobState(b"failed" if result is None else b"completed", finished)
     if waits:
-        return JobLastSeen(b"waiting-children", timestamp or b"0")
+        return InferredJobState(b"waiting-children", timestamp or b"0")
     if processed:
-        return _IN_LIST[b"active"]
-    if _number(delay):
-        due = (_number(timestamp) + _number(delay)) * DELAY_UNIT
-        return JobLastSeen(b"delayed", b"%d" % due)
-    if _number(priority) and has_priorities:
-        return JobLastSeen(b"prioritized", b"%d" % (_number(priority) << 32))
-    return _IN_LIST[b"wait"]
+        return _LIST_JOB_STATES[b"active"]
+    if _parse_int(delay):
+        due = (_parse_int(timestamp) + _parse_int(delay)) * DELAY_SCORE_MULTIPLIER
+        return InferredJobState(b"delayed", b"%d" % due)
+    if _parse_int(priority) and has_priorities:
+        return InferredJobState(b"prioritized", b"%d" % (_parse_int(priority) << 32))
+    return _LIST_JOB_STATES[b"wait"]
 
 
-def _number(value: bytes | None) -> int:
+def _parse_int(value: bytes | None) -> int:
     return int(value) if value and value.isdigit() else 0
 
 
@@ -242,7 +249,7 @@ class QueueJobs:
     """IDs that have a hash."""
     without_data: frozenset[bytes]
     """IDs whose hash has no `data` field."""
-    by_hash: Mapping[bytes, JobLastSeen]
+    by_hash: Mapping[bytes, InferredJobState]
     """The inferred state of each orphaned job, excluding hashes that are not jobs."""
     counter: int
     """The value of the queue's ID counter."""
@@ -272,11 +279,11 @@ class QueueJobs:
     def count_by_state(self) -> dict[str, int]:
         """Count the jobs by state, omitting empty states."""
         counts = {part.decode(): len(ids) for part, ids in self.states.items() if ids}
-        return counts | ({ORPHAN: len(self.orphans)} if self.orphans else {})
+        return counts | ({ORPHANED_STATE: len(self.orphans)} if self.orphans else {})
 
 
 @dataclass(frozen=True)
-class QueueSurvey:
+class QueueScan:
     """The queues on a server and the number of keys in each database."""
 
     queues: tuple[QueueJobs, ...]
@@ -284,7 +291,9 @@ class QueueSurvey:
 
     def count_jobs(self) -> dict[str, dict[str, int]]:
         """Count jobs by queue and state. Outside database 0, the name includes the database."""
-        return {key_name(queue.db, queue.base): queue.count_by_state() for queue in self.queues}
+        return {
+            format_key_name(queue.db, queue.base): queue.count_by_state() for queue in self.queues
+        }
 
     def describe_duplicates(self) -> Iterator[str]:
         """Describe each job that appears more than once, in the same or different states."""
@@ -292,29 +301,29 @@ class QueueSurvey:
             for job_id, occurrences in queue.count_occurrences().items():
                 if occurrences.total() > 1 and not queue.is_marker(job_id):
                     states = ", ".join(sorted(part.decode() for part in occurrences.elements()))
-                    yield f"{key_name(queue.db, queue.base + b':' + job_id)} ({states})"
+                    yield f"{format_key_name(queue.db, queue.base + b':' + job_id)} ({states})"
 
     def describe_id_collisions(self) -> Iterator[str]:
         """Describe each job that the next new job would overwrite, by reusing its ID."""
         for queue in self.queues:
             next_id = b"%d" % (queue.counter + 1)
             if next_id in queue.hashes:
-                job = key_name(queue.db, queue.base + b":" + next_id)
+                job = format_key_name(queue.db, queue.base + b":" + next_id)
                 yield f"the next job to be added would overwrite {job}"
 
 
-def key_name(db: int, key: bytes) -> str:
+def format_key_name(db: int, key: bytes) -> str:
     """Format a key for messages, with its database unless that is 0."""
     text = key.decode(errors="backslashreplace")
     return f"{text} (database {db})" if db else text
 
 
 @dataclass(frozen=True)
-class Resolution:
+class CorrectiveCommand:
     """A corrective command to append, and its reason."""
 
     db: int
-    words: Words
+    words: CommandArgs
     why: str
 
     def __str__(self) -> str:

@@ -9,21 +9,21 @@ from itertools import chain
 from typing import NamedTuple
 
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link, ask, info, steps
+from sturdis.access.redis.client import RedisConnection, execute_pipeline, info, scan_batches
 from sturdis.errors import MigrateError
 from sturdis.model import servers
-from sturdis.model.facts import Unseen
-from sturdis.model.replies import Command, Reply, array, count, text
-from sturdis.text.units import printable
+from sturdis.model.facts import Unavailable
+from sturdis.model.replies import Command, Reply, as_array, as_int, as_text
+from sturdis.text.units import make_printable
 
-AT_ONCE = 1_000
+BATCH_SIZE = 1_000
 """Maximum number of elements per command, to avoid blocking either server for long."""
 
-LASTS, EXPIRED = -1, -2
+NO_EXPIRY, KEY_MISSING = -1, -2
 """PEXPIRETIME's special replies: no expiry, and no such key."""
 
 
-class Dialect(NamedTuple):
+class CopyCapabilities(NamedTuple):
     """The capabilities of both servers, which decide the commands that copy a key."""
 
     fields_expire: bool = False
@@ -39,7 +39,7 @@ class Dialect(NamedTuple):
         return not (self.before_7 or self.to_dragonfly)
 
 
-class Value(NamedTuple):
+class KeyWrites(NamedTuple):
     """A source key with the commands that rebuild it. Iterating them reads the source lazily."""
 
     key: bytes
@@ -48,22 +48,26 @@ class Value(NamedTuple):
     writes: Iterator[Command]
 
 
-def is_before_7(link: Link) -> bool:
+def is_older_than_redis_7(link: RedisConnection) -> bool:
     """Return whether the server reports a version older than Redis 7.0."""
     fields = info(link, "server")
-    version = None if isinstance(fields, Unseen) else servers.release_of(*servers.told(fields))
+    version = (
+        None
+        if isinstance(fields, Unavailable)
+        else servers.parse_product_version(*servers.get_reported_version(fields))
+    )
     return version is not None and version.is_too_old
 
 
-def is_dragonfly(link: Link) -> bool:
+def is_dragonfly(link: RedisConnection) -> bool:
     """Return whether the server identifies itself as Dragonfly."""
     fields = info(link, "server")
-    return not isinstance(fields, Unseen) and servers.is_dragonfly(fields)
+    return not isinstance(fields, Unavailable) and servers.is_dragonfly(fields)
 
 
 def copy_all(
-    source: Link,
-    target: Link,
+    source: RedisConnection,
+    target: RedisConnection,
     tell: Callable[[int], None],
     *,
     without: bytes,
@@ -84,88 +88,109 @@ def copy_all(
         RefusedError: A server refuses a command.
         MigrateError: `migrate.not_suited`: there is a key of a type that cannot be copied.
     """
-    before_7 = is_before_7(source) or is_before_7(target)
-    copied, dialect = 0, Dialect(fields_expire, before_7, is_dragonfly(target))
-    for db in keyspace.databases(source):
-        with keyspace.selected(source, db), keyspace.selected(target, db):
-            for keys in steps(source, at_once=AT_ONCE):
+    before_7 = is_older_than_redis_7(source) or is_older_than_redis_7(target)
+    copied, dialect = 0, CopyCapabilities(fields_expire, before_7, is_dragonfly(target))
+    for db in keyspace.list_databases(source):
+        with keyspace.using_database(source, db), keyspace.using_database(target, db):
+            for keys in scan_batches(source, at_once=BATCH_SIZE):
                 batch = [key for key in keys if db or key != without]
-                passing.update(_copy(source, target, batch, dialect))
+                passing.update(_copy_batch(source, target, batch, dialect))
                 copied += len(keys)
                 tell(copied)
 
 
-def _copy(source: Link, target: Link, keys: Sequence[bytes], dialect: Dialect) -> Sequence[bytes]:
+def _copy_batch(
+    source: RedisConnection,
+    target: RedisConnection,
+    keys: Sequence[bytes],
+    dialect: CopyCapabilities,
+) -> Sequence[bytes]:
     """Copy keys, and return those that expire or may have expiring fields."""
     values = read_values(source, keys, dialect)
     deletes = (("DEL", key) for key in keys)
-    ask(target, chain(deletes, *(value.writes for value in values)))
+    execute_pipeline(target, chain(deletes, *(value.writes for value in values)))
     return [value.key for value in values if value.expires]
 
 
-def read_values(source: Link, keys: Sequence[bytes], dialect: Dialect) -> list[Value]:
+def read_values(
+    source: RedisConnection, keys: Sequence[bytes], dialect: CopyCapabilities
+) -> list[KeyWrites]:
     """Return the commands needed to recreate each key, skipping expired keys.
 
     Raises:
         RefusedError: The source refuses a command.
         MigrateError: `migrate.not_suited`: a key has a type that cannot be copied.
     """
-    types = [text(kind) for kind in ask(source, (("TYPE", key) for key in keys))]
+    types = [as_text(kind) for kind in execute_pipeline(source, (("TYPE", key) for key in keys))]
     kinds = {key: kind for key, kind in zip(keys, types, strict=True) if kind != "none"}  # expired
     for key, kind in kinds.items():
-        if kind not in FIRST:
-            raise _unknown(key, kind)
+        if kind not in FIRST_PAGE_COMMANDS:
+            raise _unsupported_type_error(key, kind)
     # Read expiries before values. Otherwise a lock that expires in between would be copied without
     # a TTL.
-    expiries = _expiries(source, list(kinds), dialect)
-    first_pages = ask(source, (FIRST[kind](key) for key, kind in kinds.items()), measure=False)
+    expiries = _read_expiries(source, list(kinds), dialect)
+    first_pages = execute_pipeline(
+        source, (FIRST_PAGE_COMMANDS[kind](key) for key, kind in kinds.items()), measure=False
+    )
     return [
-        Value(
+        KeyWrites(
             key,
-            expiry != LASTS or (kind == "hash" and dialect.fields_expire),
-            _writes(source, key, kind, first=reply, expiry=expiry, dialect=dialect),
+            expiry != NO_EXPIRY or (kind == "hash" and dialect.fields_expire),
+            _iter_write_commands(source, key, kind, first=reply, expiry=expiry, dialect=dialect),
         )
         for (key, kind), reply, expiry in zip(kinds.items(), first_pages, expiries, strict=True)
-        if reply is not None and expiry != EXPIRED
+        if reply is not None and expiry != KEY_MISSING
     ]
 
 
-def _expiries(source: Link, keys: Sequence[bytes], dialect: Dialect) -> list[int]:
-    """Return each key's expiry time in Unix milliseconds, or `LASTS` or `EXPIRED`."""
+def _read_expiries(
+    source: RedisConnection, keys: Sequence[bytes], dialect: CopyCapabilities
+) -> list[int]:
+    """Return each key's expiry time in Unix milliseconds, or `NO_EXPIRY` or `KEY_MISSING`."""
     if not dialect.before_7:
-        return [count(reply) for reply in ask(source, (("PEXPIRETIME", key) for key in keys))]
-    *ttls, now = ask(source, [*(("PTTL", key) for key in keys), ("TIME",)])
-    seconds, micros = map(int, _words(now))
+        return [
+            as_int(reply)
+            for reply in execute_pipeline(source, (("PEXPIRETIME", key) for key in keys))
+        ]
+    *ttls, now = execute_pipeline(source, [*(("PTTL", key) for key in keys), ("TIME",)])
+    seconds, micros = map(int, _iter_bulk_strings(now))
     now_ms = seconds * 1000 + micros // 1000
-    return [ms if ms < 0 else now_ms + ms for ms in map(count, ttls)]
+    return [ms if ms < 0 else now_ms + ms for ms in map(as_int, ttls)]
 
 
-def _writes(  # noqa: PLR0917  all of them describe the key
-    source: Link, key: bytes, kind: str, first: Reply, expiry: int, dialect: Dialect
+def _iter_write_commands(  # noqa: PLR0917  all of them describe the key
+    source: RedisConnection,
+    key: bytes,
+    kind: str,
+    first: Reply,
+    expiry: int,
+    dialect: CopyCapabilities,
 ) -> Iterator[Command]:
-    for elements in _elements(source, key, kind, first):
-        yield from WRITES[kind](key, elements)
+    for elements in _iter_pages(source, key, kind, first):
+        yield from WRITE_COMMAND_BUILDERS[kind](key, elements)
         if kind == "hash" and dialect.fields_expire:
-            yield from _field_expiries(source, key, elements[::2], dialect)
+            yield from _iter_field_ttl_commands(source, key, elements[::2], dialect)
     if kind == "stream":
-        yield from _end_of_stream(source, key, dialect)
+        yield from _iter_stream_meta_commands(source, key, dialect)
     if expiry > 0:
         yield ("PEXPIREAT", key, expiry)
 
 
-FIRST: dict[str, Callable[[bytes], Command]] = {
+FIRST_PAGE_COMMANDS: dict[str, Callable[[bytes], Command]] = {
     "string": lambda key: ("GET", key),
-    "list": lambda key: ("LRANGE", key, 0, AT_ONCE - 1),
-    "zset": lambda key: ("ZRANGE", key, 0, AT_ONCE - 1, "WITHSCORES"),
-    "hash": lambda key: ("HSCAN", key, 0, "COUNT", AT_ONCE),
-    "set": lambda key: ("SSCAN", key, 0, "COUNT", AT_ONCE),
-    "stream": lambda key: ("XRANGE", key, "-", "+", "COUNT", AT_ONCE),
+    "list": lambda key: ("LRANGE", key, 0, BATCH_SIZE - 1),
+    "zset": lambda key: ("ZRANGE", key, 0, BATCH_SIZE - 1, "WITHSCORES"),
+    "hash": lambda key: ("HSCAN", key, 0, "COUNT", BATCH_SIZE),
+    "set": lambda key: ("SSCAN", key, 0, "COUNT", BATCH_SIZE),
+    "stream": lambda key: ("XRANGE", key, "-", "+", "COUNT", BATCH_SIZE),
 }
 """The command that reads the first elements of a key, by its type."""
 
 
-def _elements(source: Link, key: bytes, kind: str, reply: Reply) -> Iterator[Sequence[Reply]]:
-    """Yield a key's elements in pages. `reply` is the first page, from its `FIRST` command."""
+def _iter_pages(
+    source: RedisConnection, key: bytes, kind: str, reply: Reply
+) -> Iterator[Sequence[Reply]]:
+    """Yield a key's elements in pages. `reply` is the first page, from its `FIRST_PAGE_COMMANDS` command."""
     if kind == "string":
         yield (reply,)
         return
@@ -175,122 +200,134 @@ def _elements(source: Link, key: bytes, kind: str, reply: Reply) -> Iterator[Seq
         if kind in {"hash", "set"}:
             cursor, elements = reply
             if cursor != b"0":
-                command, _key, _cursor, *options = FIRST[kind](key)
-                next_command = (command, key, text(cursor), *options)
+                command, _key, _cursor, *options = FIRST_PAGE_COMMANDS[kind](key)
+                next_command = (command, key, as_text(cursor), *options)
         else:
             elements = reply
-            offset += AT_ONCE
-            if len(elements) >= AT_ONCE:
-                next_command = _next_range(key, kind, offset, elements)
+            offset += BATCH_SIZE
+            if len(elements) >= BATCH_SIZE:
+                next_command = _build_next_page_command(key, kind, offset, elements)
         if isinstance(elements, tuple) and elements:
             yield elements
         if next_command is None:
             return
-        (reply,) = ask(source, [next_command], measure=False)
+        (reply,) = execute_pipeline(source, [next_command], measure=False)
 
 
-def _next_range(key: bytes, kind: str, start: int, elements: Sequence[Reply]) -> Command:
+def _build_next_page_command(
+    key: bytes, kind: str, start: int, elements: Sequence[Reply]
+) -> Command:
     if kind == "stream":
         last = elements[-1]
-        after = text(last[0]) if isinstance(last, tuple) else "+"
-        return ("XRANGE", key, f"({after}", "+", "COUNT", AT_ONCE)
-    command, _key, _start, _end, *options = FIRST[kind](key)
-    return (command, key, start, start + AT_ONCE - 1, *options)
+        after = as_text(last[0]) if isinstance(last, tuple) else "+"
+        return ("XRANGE", key, f"({after}", "+", "COUNT", BATCH_SIZE)
+    command, _key, _start, _end, *options = FIRST_PAGE_COMMANDS[kind](key)
+    return (command, key, start, start + BATCH_SIZE - 1, *options)
 
 
-def _field_expiries(
-    source: Link, key: bytes, fields: Sequence[Reply], dialect: Dialect
+def _iter_field_ttl_commands(
+    source: RedisConnection, key: bytes, fields: Sequence[Reply], dialect: CopyCapabilities
 ) -> Iterator[Command]:
-    names = tuple(_words(fields))
+    names = tuple(_iter_bulk_strings(fields))
     read, write = ("HTTL", "HEXPIRE") if dialect.to_dragonfly else ("HPEXPIRETIME", "HPEXPIREAT")
-    (expiries,) = ask(source, [(read, key, "FIELDS", len(names), *names)])
-    for name, expiry in zip(names, array(expiries), strict=False):
-        if count(expiry) == EXPIRED:  # The field expired after its value was read.
+    (expiries,) = execute_pipeline(source, [(read, key, "FIELDS", len(names), *names)])
+    for name, expiry in zip(names, as_array(expiries), strict=False):
+        if as_int(expiry) == KEY_MISSING:  # The field expired after its value was read.
             yield ("HDEL", key, name)
-        elif count(expiry) != LASTS:
-            yield (write, key, count(expiry), "FIELDS", 1, name)
+        elif as_int(expiry) != NO_EXPIRY:
+            yield (write, key, as_int(expiry), "FIELDS", 1, name)
 
 
-def _write_scores(key: bytes, elements: Sequence[Reply]) -> list[Command]:
+def _build_zadd_commands(key: bytes, elements: Sequence[Reply]) -> list[Command]:
     pairs = zip(elements[1::2], elements[::2], strict=True)
-    return [("ZADD", key, *_words([item for pair in pairs for item in pair]))]
+    return [("ZADD", key, *_iter_bulk_strings([item for pair in pairs for item in pair]))]
 
 
-def _write_entries(key: bytes, entries: Sequence[Reply]) -> list[Command]:
+def _build_xadd_commands(key: bytes, entries: Sequence[Reply]) -> list[Command]:
     valid = (entry for entry in entries if isinstance(entry, tuple))
-    return [("XADD", key, *_words((entry[0],)), *_words(entry[1])) for entry in valid]
+    return [
+        ("XADD", key, *_iter_bulk_strings((entry[0],)), *_iter_bulk_strings(entry[1]))
+        for entry in valid
+    ]
 
 
-def _words(elements: Reply) -> Iterator[bytes]:
+def _iter_bulk_strings(elements: Reply) -> Iterator[bytes]:
     items = elements if isinstance(elements, tuple | list) else ()
     return (item for item in items if isinstance(item, bytes))
 
 
-WRITES: dict[str, Callable[[bytes, Sequence[Reply]], list[Command]]] = {
-    "string": lambda key, elements: [("SET", key, *_words(elements))],
-    "list": lambda key, elements: [("RPUSH", key, *_words(elements))],
-    "zset": _write_scores,
-    "hash": lambda key, elements: [("HSET", key, *_words(elements))],
-    "set": lambda key, elements: [("SADD", key, *_words(elements))],
-    "stream": _write_entries,
+WRITE_COMMAND_BUILDERS: dict[str, Callable[[bytes, Sequence[Reply]], list[Command]]] = {
+    "string": lambda key, elements: [("SET", key, *_iter_bulk_strings(elements))],
+    "list": lambda key, elements: [("RPUSH", key, *_iter_bulk_strings(elements))],
+    "zset": _build_zadd_commands,
+    "hash": lambda key, elements: [("HSET", key, *_iter_bulk_strings(elements))],
+    "set": lambda key, elements: [("SADD", key, *_iter_bulk_strings(elements))],
+    "stream": _build_xadd_commands,
 }
 """For each key type, a function that returns the commands to write a page of elements."""
 
 
-def _end_of_stream(source: Link, key: bytes, dialect: Dialect) -> Iterator[Command]:
+def _iter_stream_meta_commands(
+    source: RedisConnection, key: bytes, dialect: CopyCapabilities
+) -> Iterator[Command]:
     """Yield the commands that restore a stream's last id, counters and consumer groups."""
-    (reply,) = ask(source, [("XINFO", "STREAM", key)])
-    stream = fields_of(reply)
-    last_id = text(stream["last-generated-id"])
+    (reply,) = execute_pipeline(source, [("XINFO", "STREAM", key)])
+    stream = reply_to_dict(reply)
+    last_id = as_text(stream["last-generated-id"])
     if last_id == "0-0":  # XADD would use up an ID
         yield ("XGROUP", "CREATE", key, "", "0", "MKSTREAM")
         yield ("XGROUP", "DESTROY", key, "")
-    elif not count(stream.get("length")):
+    elif not as_int(stream.get("length")):
         yield ("XADD", key, last_id, "empty", "")
         yield ("XTRIM", key, "MAXLEN", 0)
-    added, deleted = count(stream.get("entries-added")), text(stream.get("max-deleted-entry-id"))
+    added, deleted = (
+        as_int(stream.get("entries-added")),
+        as_text(stream.get("max-deleted-entry-id")),
+    )
     counters = ("ENTRIESADDED", added, "MAXDELETEDID", deleted) if dialect.has_counters else ()
     yield ("XSETID", key, last_id, *counters)
-    if count(stream.get("groups")):
-        (groups,) = ask(source, [("XINFO", "GROUPS", key)])
-        for group in map(fields_of, array(groups)):
-            yield from _group(source, key, group, dialect)
+    if as_int(stream.get("groups")):
+        (groups,) = execute_pipeline(source, [("XINFO", "GROUPS", key)])
+        for group in map(reply_to_dict, as_array(groups)):
+            yield from _iter_group_commands(source, key, group, dialect)
 
 
-def _group(
-    source: Link, key: bytes, group: dict[str, Reply], dialect: Dialect
+def _iter_group_commands(
+    source: RedisConnection, key: bytes, group: dict[str, Reply], dialect: CopyCapabilities
 ) -> Iterator[Command]:
     """Yield the commands that recreate a consumer group, its consumers and pending entries."""
-    (name,) = _words((group["name"],))
+    (name,) = _iter_bulk_strings((group["name"],))
     entries_read = group.get("entries-read")
     counter = (
         ("ENTRIESREAD", entries_read)
         if isinstance(entries_read, int) and dialect.has_counters
         else ()
     )
-    yield ("XGROUP", "CREATE", key, name, text(group["last-delivered-id"]), *counter)
-    (consumers,) = ask(source, [("XINFO", "CONSUMERS", key, name)])
-    for consumer in map(fields_of, array(consumers)):
-        yield ("XGROUP", "CREATECONSUMER", key, name, *_words((consumer["name"],)))
+    yield ("XGROUP", "CREATE", key, name, as_text(group["last-delivered-id"]), *counter)
+    (consumers,) = execute_pipeline(source, [("XINFO", "CONSUMERS", key, name)])
+    for consumer in map(reply_to_dict, as_array(consumers)):
+        yield ("XGROUP", "CREATECONSUMER", key, name, *_iter_bulk_strings((consumer["name"],)))
     start = "-"
-    while pending := array(ask(source, [("XPENDING", key, name, start, "+", AT_ONCE)])[0]):
-        for entry, owner, idle, deliveries in map(array, pending):
+    while pending := as_array(
+        execute_pipeline(source, [("XPENDING", key, name, start, "+", BATCH_SIZE)])[0]
+    ):
+        for entry, owner, idle, deliveries in map(as_array, pending):
             # Dragonfly interprets the IDLE argument as a timestamp.
-            delivered = int(time.time() * 1000) - count(idle)
-            idle_args = ("TIME", delivered) if dialect.to_dragonfly else ("IDLE", count(idle))
-            state = (*idle_args, "RETRYCOUNT", count(deliveries), "FORCE", "JUSTID")
-            yield ("XCLAIM", key, name, *_words((owner,)), 0, text(entry), *state)
-            start = f"({text(entry)}"
+            delivered = int(time.time() * 1000) - as_int(idle)
+            idle_args = ("TIME", delivered) if dialect.to_dragonfly else ("IDLE", as_int(idle))
+            state = (*idle_args, "RETRYCOUNT", as_int(deliveries), "FORCE", "JUSTID")
+            yield ("XCLAIM", key, name, *_iter_bulk_strings((owner,)), 0, as_text(entry), *state)
+            start = f"({as_text(entry)}"
 
 
-def fields_of(reply: Reply) -> dict[str, Reply]:
+def reply_to_dict(reply: Reply) -> dict[str, Reply]:
     """Convert a flat list of names and values to a dict. An error reply gives an empty dict."""
-    items = array(reply)
-    return dict(zip(map(text, items[::2]), items[1::2], strict=True))
+    items = as_array(reply)
+    return dict(zip(map(as_text, items[::2]), items[1::2], strict=True))
 
 
-def _unknown(key: bytes, kind: str) -> MigrateError:
-    name = printable(key.decode(errors="replace"))
+def _unsupported_type_error(key: bytes, kind: str) -> MigrateError:
+    name = make_printable(key.decode(errors="replace"))
     return MigrateError(
         "migrate.not_suited",
         f"cannot copy the key {name} of type {kind}, so clients were not switched",

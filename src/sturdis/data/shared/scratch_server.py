@@ -12,77 +12,81 @@ from sturdis.access import temp_server
 from sturdis.access.bullmq import queues
 from sturdis.access.bullmq.queues import JobIds
 from sturdis.access.redis import client, rewrite
-from sturdis.access.redis.client import Link, ask
-from sturdis.access.temp_server import EndedError
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
+from sturdis.access.temp_server import ServerExitedError
 from sturdis.data.shared import job_states
-from sturdis.data.shared.job_states import JobLastSeen, QueueJobs, QueueSurvey, Resolution
+from sturdis.data.shared.job_states import CorrectiveCommand, InferredJobState, QueueJobs, QueueScan
 from sturdis.errors import DataError
 from sturdis.model import replies as infos
 from sturdis.model.aof import guard
 from sturdis.model.aof import manifest as manifests
 from sturdis.model.aof.manifest import Manifest
-from sturdis.model.aof.scan import NAME_BYTES
-from sturdis.model.bullmq.queues import Queue, at_base
-from sturdis.model.facts import Unseen
-from sturdis.model.replies import ErrorReply, Reply, array, text
-from sturdis.model.servers import Server
+from sturdis.model.aof.scan import MAX_NAME_BYTES
+from sturdis.model.bullmq.queues import Queue, queue_from_base
+from sturdis.model.facts import Unavailable
+from sturdis.model.replies import ErrorReply, Reply, as_array, as_text
+from sturdis.model.servers import ServerBinary
 from sturdis.text.invocation import sturdis
 
-_WRITING = {b"write", b"may_replicate"}
+_WRITE_FLAGS = {b"write", b"may_replicate"}
 """COMMAND flags of the commands that can occur in an AOF."""
 
-_FLAGS, _SUBCOMMANDS = 2, 9
+_FLAGS_INDEX, _SUBCOMMANDS_INDEX = 2, 9
 """Indexes in an entry of COMMAND's reply."""
 
 
-def write_commands(link: Link) -> dict[bytes, int]:
+def get_write_command_arities(link: RedisConnection) -> dict[bytes, int]:
     """Return the arity of each write command, by upper-case name.
 
     The arity counts the command name and its arguments. A negative value is a minimum.
     """
     arities: dict[bytes, int] = {}
-    for command in array(link.call("COMMAND")):
-        name, arity, *_rest = array(command) or (None, None)
-        if isinstance(name, bytes) and isinstance(arity, int) and _writes(command):
-            arities[name.upper()[:NAME_BYTES]] = arity
+    for command in as_array(link.call("COMMAND")):
+        name, arity, *_rest = as_array(command) or (None, None)
+        if isinstance(name, bytes) and isinstance(arity, int) and _is_write_command(command):
+            arities[name.upper()[:MAX_NAME_BYTES]] = arity
     return arities
 
 
-def _writes(command: Reply) -> bool:
-    parts = array(command)
-    if len(parts) > _FLAGS and _WRITING & {*array(parts[_FLAGS])}:
+def _is_write_command(command: Reply) -> bool:
+    parts = as_array(command)
+    if len(parts) > _FLAGS_INDEX and _WRITE_FLAGS & {*as_array(parts[_FLAGS_INDEX])}:
         return True
-    return len(parts) > _SUBCOMMANDS and any(map(_writes, array(parts[_SUBCOMMANDS])))
+    return len(parts) > _SUBCOMMANDS_INDEX and any(
+        map(_is_write_command, as_array(parts[_SUBCOMMANDS_INDEX]))
+    )
 
 
-def survey_queues(link: Link) -> QueueSurvey:
+def scan_all_queues(link: RedisConnection) -> QueueScan:
     """Read the queues in every database. Jobs must not change state during the scan."""
-    sizes = _key_counts(link)
+    sizes = _count_keys(link)
     all_queues: list[QueueJobs] = []
     for db in sorted(sizes):
-        ask(link, [("SELECT", db)])
-        all_queues.extend(_queues(link, db))
-    return QueueSurvey(tuple(all_queues), sizes)
+        execute_pipeline(link, [("SELECT", db)])
+        all_queues.extend(_read_queues(link, db))
+    return QueueScan(tuple(all_queues), sizes)
 
 
-def _key_counts(link: Link) -> dict[int, int]:
+def _count_keys(link: RedisConnection) -> dict[int, int]:
     """Return how many keys there are in each database."""
     info = client.info(link, "keyspace")
-    fields = {} if isinstance(info, Unseen) else info
+    fields = {} if isinstance(info, Unavailable) else info
     return {
-        int(name.removeprefix("db")): infos.number(infos.parts(value), "keys")
+        int(name.removeprefix("db")): infos.get_int_field(infos.parse_subfields(value), "keys")
         for name, value in fields.items()
         if name.startswith("db")
     }
 
 
-def _queues(link: Link, db: int) -> Iterator[QueueJobs]:
+def _read_queues(link: RedisConnection, db: int) -> Iterator[QueueJobs]:
     """Read the queues of the selected database, pipelining each query over all of them."""
-    split_keys = (job_states.split(key) for keys in client.steps(link) for key in keys)
-    bases = sorted({base for base, part in split_keys if part in job_states.PARTS})
-    names = [queue for queue in map(at_base, bases) if queue]
+    split_keys = (
+        job_states.split_queue_key(key) for keys in client.scan_batches(link) for key in keys
+    )
+    bases = sorted({base for base, part in split_keys if part in job_states.QUEUE_KEY_SUFFIXES})
+    names = [queue for queue in map(queue_from_base, bases) if queue]
     ids = dict(zip(names, queues.read_jobs(link, names), strict=True))
-    snapshots = queues.look(
+    snapshots = queues.snapshot_queues(
         link, names, jobs={name: job_ids.hashes for name, job_ids in ids.items()}
     )
     hashed_jobs = [
@@ -90,12 +94,16 @@ def _queues(link: Link, db: int) -> Iterator[QueueJobs]:
         for snapshot in snapshots
         for job in sorted(ids[snapshot.queue].hashes)
     ]
-    data = ask(link, (("HEXISTS", queue.key(job), "data") for queue, job in hashed_jobs))
+    data = execute_pipeline(
+        link, (("HEXISTS", queue.key(job), "data") for queue, job in hashed_jobs)
+    )
     without_data: dict[Queue, set[bytes]] = {snapshot.queue: set() for snapshot in snapshots}
     for (queue, job), has_data in zip(hashed_jobs, data, strict=True):
         if not has_data:
             without_data[queue].add(job)
-    by_hash = _orphan_states(link, {snapshot.queue: ids[snapshot.queue] for snapshot in snapshots})
+    by_hash = _infer_orphan_states(
+        link, {snapshot.queue: ids[snapshot.queue] for snapshot in snapshots}
+    )
     for snapshot in snapshots:
         job_ids = ids[snapshot.queue]
         yield QueueJobs(
@@ -109,36 +117,42 @@ def _queues(link: Link, db: int) -> Iterator[QueueJobs]:
         )
 
 
-def _orphan_states(
-    link: Link, ids_by_queue: Mapping[Queue, JobIds]
-) -> Mapping[Queue, Mapping[bytes, JobLastSeen]]:
+def _infer_orphan_states(
+    link: RedisConnection, ids_by_queue: Mapping[Queue, JobIds]
+) -> Mapping[Queue, Mapping[bytes, InferredJobState]]:
     """Infer the state of each orphaned job from its hash."""
     orphans = [
         (queue, job)
         for queue, ids in ids_by_queue.items()
         for job in sorted(ids.hashes.difference(*ids.states.values()))
     ]
-    hashes = ask(
+    hashes = execute_pipeline(
         link, (("HMGET", queue.key(job), *job_states.HASH_FIELDS) for queue, job in orphans)
     )
     dependencies = (("EXISTS", queue.key(job + b":dependencies")) for queue, job in orphans)
     priorities = (("EXISTS", queue.key("pc")) for queue, _job in orphans)
-    states: dict[Queue, dict[bytes, JobLastSeen]] = {queue: {} for queue in ids_by_queue}
-    rows = zip(orphans, hashes, ask(link, dependencies), ask(link, priorities), strict=True)
+    states: dict[Queue, dict[bytes, InferredJobState]] = {queue: {} for queue in ids_by_queue}
+    rows = zip(
+        orphans,
+        hashes,
+        execute_pipeline(link, dependencies),
+        execute_pipeline(link, priorities),
+        strict=True,
+    )
     for (queue, job), fields, has_dependencies, has_priorities in rows:
-        values = [value if isinstance(value, bytes) else None for value in array(fields)]
+        values = [value if isinstance(value, bytes) else None for value in as_array(fields)]
         if values[0] is None:  # not a job hash, since every job has a timestamp
             continue
-        states[queue][job] = job_states.state_by_hash(
+        states[queue][job] = job_states.infer_state_from_hash(
             values, waits=has_dependencies == 1, has_priorities=has_priorities == 1
         )
     return states
 
 
-MARK = "sturdis:repair:mark"
+TEST_KEY = "sturdis:repair:mark"
 """Key written to a temporary server to check that appended writes are loaded."""
 
-SETTINGS = (
+SERVER_ARGS = (
     "--save", "", "--appendonly", "yes", "--appendfsync", "no", "--aof-load-truncated", "no",
     "--auto-aof-rewrite-percentage", "0", "--maxmemory", "0", "--databases", "1024",
     "--rename-command", "MODULE", "",
@@ -148,18 +162,18 @@ SETTINGS = (
 MODULE is disabled because the AOF is untrusted, and could make the server load any library.
 """
 
-Content = Callable[[], Iterator[bytes]] | Path
+FileContent = Callable[[], Iterator[bytes]] | Path
 """The source of a file's content: a chunk generator, or the path of a file to read."""
 
 
-class Scratch:
+class TemporaryWorkspace:
     """A context manager that creates temporary data directories and deletes them on exit.
 
     Raises:
         DataError: `data.no_room`.
     """
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: ServerBinary) -> None:
         self.server = server
         self._root = Path()
         self._folder_count = 0
@@ -171,15 +185,17 @@ class Scratch:
     def __exit__(self, *_error: object) -> None:
         shutil.rmtree(self._root, ignore_errors=True)
 
-    def folder(self, manifest: Manifest, contents: Mapping[bytes, Content]) -> "ScratchFolder":
+    def folder(
+        self, manifest: Manifest, contents: Mapping[bytes, FileContent]
+    ) -> "TemporaryDataDir":
         """Write a set of files; the last is a real copy, the others may be symlinks.
 
         Raises:
             DataError: `data.no_room`.
         """
         self._folder_count += 1
-        folder = ScratchFolder(self._root / str(self._folder_count), self.server, manifest)
-        with _reporting_disk_errors(self._root):
+        folder = TemporaryDataDir(self._root / str(self._folder_count), self.server, manifest)
+        with _translate_disk_errors(self._root):
             folder.write(contents)
         return folder
 
@@ -190,24 +206,24 @@ class Scratch:
         candidate repair is loaded.
         """
         self._folder_count += 1
-        folder = ScratchFolder(self._root / str(self._folder_count), self.server, Manifest(()))
-        with _reporting_disk_errors(self._root):
+        folder = TemporaryDataDir(self._root / str(self._folder_count), self.server, Manifest(()))
+        with _translate_disk_errors(self._root):
             folder.path.mkdir()
-        with contextlib.suppress(EndedError), folder.run_server() as server:
+        with contextlib.suppress(ServerExitedError), folder.run_server() as server:
             return server.read_command_arities()
         return {}
 
 
-class ScratchFolder:
+class TemporaryDataDir:
     """A private, temporary data folder."""
 
-    def __init__(self, path: Path, server: Server, manifest: Manifest) -> None:
+    def __init__(self, path: Path, server: ServerBinary, manifest: Manifest) -> None:
         self.path = path
         self._server = server
         self._manifest = manifest
-        self._aof_dir = path / guard.FOLDER
+        self._aof_dir = path / guard.AOF_DIRNAME
 
-    def write(self, contents: Mapping[bytes, Content]) -> None:
+    def write(self, contents: Mapping[bytes, FileContent]) -> None:
         """Write the manifest, and the files that it lists."""
         self._aof_dir.mkdir(parents=True)
         last = self._manifest.active_files[-1].name if self._manifest.active_files else b""
@@ -220,7 +236,7 @@ class ScratchFolder:
             else:
                 with path.open("wb") as file:
                     file.writelines(content())
-        (self._aof_dir / guard.MANIFEST).write_bytes(self._manifest.write())
+        (self._aof_dir / guard.MANIFEST_FILENAME).write_bytes(self._manifest.write())
 
     def get_path(self, name: bytes) -> Path:
         """Return the path of a file in `appendonlydir`."""
@@ -233,7 +249,7 @@ class ScratchFolder:
 
     def read_manifest(self) -> Manifest:
         """Return the manifest as the server last wrote it."""
-        return manifests.parse((self._aof_dir / guard.MANIFEST).read_bytes())
+        return manifests.parse((self._aof_dir / guard.MANIFEST_FILENAME).read_bytes())
 
     def truncate_last_file(self, size: int) -> None:
         """Truncate the last file to `size` bytes."""
@@ -246,7 +262,7 @@ class ScratchFolder:
     @contextlib.contextmanager
     def run_server(
         self, *settings: str, meanwhile: Callable[[], None] = lambda: None
-    ) -> Iterator["ScratchServer"]:
+    ) -> Iterator["LoadedTempServer"]:
         """Start a server on the folder, wait until it has loaded, and kill it after the block.
 
         Args:
@@ -257,50 +273,52 @@ class ScratchFolder:
             EndedError: The server exited while loading, or during the block.
             DataError: `data.no_room`.
         """
-        arguments = (*SETTINGS, *settings)
+        arguments = (*SERVER_ARGS, *settings)
         with (
-            _reporting_disk_errors(self.path),
-            temp_server.serving(self._server.path, self.path, arguments, meanwhile) as (
+            _translate_disk_errors(self.path),
+            temp_server.run_temporary_server(
+                self._server.path, self.path, arguments, meanwhile
+            ) as (
                 link,
                 _address,
             ),
         ):
-            yield ScratchServer(link, self)
+            yield LoadedTempServer(link, self)
 
 
-class ScratchServer:
+class LoadedTempServer:
     """A server that has loaded its data."""
 
-    def __init__(self, link: Link, folder: ScratchFolder) -> None:
+    def __init__(self, link: RedisConnection, folder: TemporaryDataDir) -> None:
         self.link = link
         self._folder = folder
 
-    def scan_queues(self) -> QueueSurvey:
+    def scan_queues(self) -> QueueScan:
         """Read the queues of all databases."""
-        return survey_queues(self.link)
+        return scan_all_queues(self.link)
 
     def keys(self) -> dict[int, int]:
         """Return the number of keys in each non-empty database."""
-        return _key_counts(self.link)
+        return _count_keys(self.link)
 
     def filter_existing_keys(self, db: int, keys: Sequence[bytes]) -> frozenset[bytes]:
         """Return the subset of `keys` that exist in database `db`."""
-        _selected, count = ask(self.link, (("SELECT", db), ("EXISTS", *keys)))
+        _selected, count = execute_pipeline(self.link, (("SELECT", db), ("EXISTS", *keys)))
         if count == len(keys):
             return frozenset(keys)
-        replies = ask(self.link, (("EXISTS", key) for key in keys)) if count else []
+        replies = execute_pipeline(self.link, (("EXISTS", key) for key in keys)) if count else []
         return frozenset(key for key, exists in zip(keys, replies, strict=False) if exists)
 
     def read_command_arities(self) -> dict[bytes, int]:
         """Return the arity of each command that can appear in an AOF, for the AOF scanner."""
-        return write_commands(self.link)
+        return get_write_command_arities(self.link)
 
     def read_load_errors(self) -> tuple[str, ...]:
         """Return the log messages for commands that the server rejected while loading."""
-        lines = temp_server.last_words(self._folder.path).splitlines()
+        lines = temp_server.read_log_tail(self._folder.path).splitlines()
         return tuple(line.partition(" == ")[2] for line in lines if "== CRITICAL ==" in line)
 
-    def apply(self, resolutions: Sequence[Resolution]) -> int:
+    def apply(self, resolutions: Sequence[CorrectiveCommand]) -> int:
         """Run the corrections, one transaction per database, and return the last file's size.
 
         Raises:
@@ -327,22 +345,24 @@ class ScratchServer:
         """Rewrite the AOF, and return the new manifest; None if the rewrite failed."""
 
         def read_info() -> dict[str, str]:
-            return infos.parse(text(self.link.call("INFO", "persistence")))
+            return infos.parse(as_text(self.link.call("INFO", "persistence")))
 
-        failed = rewrite.anew(self.link, read_info) or rewrite.failure(read_info())
+        failed = rewrite.rewrite_and_wait(self.link, read_info) or rewrite.get_rewrite_error(
+            read_info()
+        )
         return None if failed else self._folder.read_manifest()
 
     def write_test_key(self) -> None:
         """Write a test key, to check that later appends load too."""
-        self.link.call_all([("SELECT", 0), ("SET", MARK, "1")])
+        self.link.call_all([("SELECT", 0), ("SET", TEST_KEY, "1")])
 
     def delete_test_key(self) -> bool:
         """Delete the test key, and return whether it existed."""
-        return self.link.call_all([("SELECT", 0), ("DEL", MARK)])[-1] == 1
+        return self.link.call_all([("SELECT", 0), ("DEL", TEST_KEY)])[-1] == 1
 
 
 @contextlib.contextmanager
-def _reporting_disk_errors(path: Path) -> Iterator[None]:
+def _translate_disk_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:

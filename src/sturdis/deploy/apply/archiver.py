@@ -10,61 +10,61 @@ from msgspec.structs import replace
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.access.kubernetes.pod_problems import (
+    DeploymentProblem,
     DeploymentState,
-    Trouble,
-    stopped_archiver,
-    troubles,
+    diagnose_stopped_archiver,
+    find_problems,
 )
-from sturdis.access.kubernetes.watch import archiver_pod
+from sturdis.access.kubernetes.watch import find_archiver_pod
 from sturdis.errors import ClusterError
 from sturdis.model.commands import Commands
-from sturdis.model.manifests import CRON_JOB, DEPLOYMENT, Manifest, Ref, ref_of
+from sturdis.model.manifests import CRON_JOB, DEPLOYMENT, Manifest, Ref, get_ref
 from sturdis.model.render import archive, metadata, pod_scripts
 from sturdis.model.spec import Spec
 
-SECONDS = 30.0
+STATUS_TIMEOUT_SECONDS = 30.0
 """How long to wait for the backup process, which tries twice before logging a failure."""
 
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 
-BEHIND = re.compile(
+FALLING_BEHIND_PATTERN = re.compile(
     r"(?:falling behind, retrying|falls behind, and tries again): "
     r"(?P<what>.*the (?:archive|backup) at .*)\n +(?:Reason|why): +(?P<why>.*)"
 )
-UP_TO_DATE = "up to date again"
+UP_TO_DATE_MESSAGE = "up to date again"
 """Patterns for the archiver's log messages, which cli/archive/notices.py writes.
 
-The alternatives in `BEHIND` also match the wording used by older images."""
+The alternatives in `FALLING_BEHIND_PATTERN` also match the wording used by older images."""
 
 
-class Archiving(Struct, frozen=True):
+class ArchiverHealth(Struct, frozen=True):
     """The health of a deployment's backup process."""
 
     is_known: bool
     """False if the pod has not yet logged anything or shown a problem."""
-    trouble: Trouble | None = None
+    trouble: DeploymentProblem | None = None
 
 
-def look(cluster: Cluster, spec: Spec) -> Archiving:
+def inspect_archiver(cluster: Cluster, spec: Spec) -> ArchiverHealth:
     """Return the state of a deployment's archiver.
 
     Raises:
         ClusterError: The API server does not answer.
     """
     try:
-        newest = archiver_pod(cluster, spec)
+        newest = find_archiver_pod(cluster, spec)
     except ClusterError as error:
         if error.code != "cluster.forbidden":
             raise
-        return Archiving(is_known=True)
+        return ArchiverHealth(is_known=True)
     if newest is None:
-        problem = _not_created(cluster, spec)
-        return Archiving(is_known=problem is not None, trouble=problem)
-    log = kubernetes_pod.log(cluster, newest, archive.COMPONENT)
-    return judge(spec, newest, log, cluster.commands)
+        problem = _diagnose_missing_pod(cluster, spec)
+        return ArchiverHealth(is_known=problem is not None, trouble=problem)
+    log = kubernetes_pod.read_container_log(cluster, newest, archive.COMPONENT)
+    return evaluate_archiver(spec, newest, log, cluster.commands)
 
 
-def _not_created(cluster: Cluster, spec: Spec) -> Trouble | None:
+def _diagnose_missing_pod(cluster: Cluster, spec: Spec) -> DeploymentProblem | None:
     """Return why the Deployment cannot create its pod, such as a missing ServiceAccount."""
     deployment = cluster.get(Ref(DEPLOYMENT, pod_scripts.archive_name(spec), spec.namespace))
     for condition in ((deployment or {}).get("status") or {}).get("conditions") or ():
@@ -72,13 +72,13 @@ def _not_created(cluster: Cluster, spec: Spec) -> Trouble | None:
             why, advice = condition.get("message", ""), "fix the quota or policy that rejects it"
             if "serviceaccount" in why.lower():
                 advice = f"create the ServiceAccount {spec.archive.service_account} and its role"
-            return Trouble("archive", "cannot create the backup pod", why, advice)
+            return DeploymentProblem("archive", "cannot create the backup pod", why, advice)
     return None
 
 
-def judge(spec: Spec, pod: Manifest, log: str, commands: Commands) -> Archiving:
+def evaluate_archiver(spec: Spec, pod: Manifest, log: str, commands: Commands) -> ArchiverHealth:
     """Return an archiver's state, given its pod and the end of its log."""
-    pod_problems = troubles(DeploymentState(pod=pod, logs={archive.COMPONENT: log}), commands)
+    pod_problems = find_problems(DeploymentState(pod=pod, logs={archive.COMPONENT: log}), commands)
     if pod_problems:
         first = pod_problems[0]
         if "secret" in first.why.lower():
@@ -95,30 +95,30 @@ def judge(spec: Spec, pod: Manifest, log: str, commands: Commands) -> Archiving:
                 else spec.archive.secret or spec.access.password_secret
             )
             first = replace(first, do=f"create the Secret {name} with the required keys")
-        return Archiving(is_known=True, trouble=first)
-    failures = list(BEHIND.finditer(log))
-    if not failures or UP_TO_DATE in log[failures[-1].end() :]:
-        return Archiving(is_known=bool(log))
+        return ArchiverHealth(is_known=True, trouble=first)
+    failures = list(FALLING_BEHIND_PATTERN.finditer(log))
+    if not failures or UP_TO_DATE_MESSAGE in log[failures[-1].end() :]:
+        return ArchiverHealth(is_known=bool(log))
     logs = commands.kubectl("logs", f"deployment/{pod_scripts.archive_name(spec)}")
     advice = (
         "check archive.store and the Secret in archive.secret. For details, read the backup "
         "pod's log:\n"
         f"  {logs}"
     )
-    problem = Trouble("archive", failures[-1]["what"], failures[-1]["why"], advice)
-    return Archiving(is_known=True, trouble=problem)
+    problem = DeploymentProblem("archive", failures[-1]["what"], failures[-1]["why"], advice)
+    return ArchiverHealth(is_known=True, trouble=problem)
 
 
 def wait_for_image(cluster: Cluster, spec: Spec) -> None:
-    """Wait until the archiver's image is pulled. Give up silently after `SECONDS`.
+    """Wait until the archiver's image is pulled. Give up silently after `STATUS_TIMEOUT_SECONDS`.
 
     Raises:
         ClusterError: `cluster.not_serving`: the image cannot be pulled.
     """
-    deadline, pause = time.monotonic() + SECONDS, threading.Event()
+    deadline, pause = time.monotonic() + STATUS_TIMEOUT_SECONDS, threading.Event()
     while time.monotonic() < deadline:
         try:
-            pod = archiver_pod(cluster, spec) or {}
+            pod = find_archiver_pod(cluster, spec) or {}
         except ClusterError as error:
             if error.code != "cluster.forbidden":
                 raise
@@ -126,7 +126,7 @@ def wait_for_image(cluster: Cluster, spec: Spec) -> None:
         for status in (pod.get("status") or {}).get("containerStatuses") or ():
             if pod["spec"]["containers"][0]["image"] != spec.tools.image:
                 continue  # the pod of an earlier attempt
-            cause = stopped_archiver(DeploymentState(archiver=pod), cluster.commands)
+            cause = diagnose_stopped_archiver(DeploymentState(archiver=pod), cluster.commands)
             if cause and cause.about.startswith("image"):
                 raise ClusterError(
                     "cluster.not_serving",
@@ -137,36 +137,36 @@ def wait_for_image(cluster: Cluster, spec: Spec) -> None:
                 )
             if cause or status.get("imageID"):
                 return
-        pause.wait(LOOK_SECONDS)
+        pause.wait(POLL_SECONDS)
 
 
-def wait(cluster: Cluster, spec: Spec) -> Trouble | None:
+def wait_until_healthy(cluster: Cluster, spec: Spec) -> DeploymentProblem | None:
     """Wait for the backup pod to become healthy, and return any problem left at the timeout.
 
     Raises:
         ClusterError: The API server does not answer.
     """
-    deadline, pause = time.monotonic() + SECONDS, threading.Event()
+    deadline, pause = time.monotonic() + STATUS_TIMEOUT_SECONDS, threading.Event()
     while True:
-        state = look(cluster, spec)
+        state = inspect_archiver(cluster, spec)
         is_healthy = state.is_known and state.trouble is None
         if is_healthy or time.monotonic() > deadline:
             return state.trouble
-        pause.wait(LOOK_SECONDS)
+        pause.wait(POLL_SECONDS)
 
 
-def start_first_proof(cluster: Cluster, spec: Spec) -> str:
+def start_first_restore_test(cluster: Cluster, spec: Spec) -> str:
     """Run the test restore's CronJob now if it has never run. Return a note, or an empty string.
 
     The backup image has no Redis server to test with. Running the job immediately reveals missing
     permissions before the first nightly run.
     """
     try:
-        cron_job = cluster.get(Ref(CRON_JOB, metadata.proof_name(spec), spec.namespace))
+        cron_job = cluster.get(Ref(CRON_JOB, metadata.restore_test_name(spec), spec.namespace))
         if cron_job is None or (cron_job.get("status") or {}).get("lastScheduleTime"):
             return ""
-        job = archive.first_proof(cron_job)
-        if cluster.get(ref_of(job)) is not None:
+        job = archive.build_first_restore_test(cron_job)
+        if cluster.get(get_ref(job)) is not None:
             return ""
         cluster.apply(job)
     except ClusterError as error:
@@ -174,4 +174,4 @@ def start_first_proof(cluster: Cluster, spec: Spec) -> str:
         return (
             f"could not start the first restore test: {error.what}. Run it manually:\n  {command}"
         )
-    return f"the first restore test of the backup will run within a minute, as {ref_of(job)}"
+    return f"the first restore test of the backup will run within a minute, as {get_ref(job)}"

@@ -7,24 +7,28 @@ from dataclasses import replace
 
 from sturdis.access.kubernetes import errors, logins, owners, streams
 from sturdis.access.kubernetes.api import Cluster, is_gone
-from sturdis.access.kubernetes.pod import nodes_of_servers
+from sturdis.access.kubernetes.pod import get_server_nodes
 from sturdis.access.kubernetes.pod_problems import DeploymentState
-from sturdis.access.kubernetes.progress import REVISION as REVISION_LABEL
-from sturdis.access.kubernetes.progress import Progress, TroubleTimer, is_observed
-from sturdis.access.kubernetes.rbac import Right
+from sturdis.access.kubernetes.progress import (
+    REVISION_LABEL,
+    ProblemTimer,
+    RolloutProgress,
+    is_observed,
+)
+from sturdis.access.kubernetes.rbac import Permission
 from sturdis.access.kubernetes.watch import DeploymentWatch
 from sturdis.deploy.apply import archiver as archiver_state
 from sturdis.deploy.apply import facts, rewrite, running_server, takeover, topology
-from sturdis.deploy.apply.facts import Facts, Persistence
-from sturdis.deploy.apply.hand_over import Group
+from sturdis.deploy.apply.facts import AofPersistenceState, ApplyFacts
+from sturdis.deploy.apply.hand_over import SentinelPodGroup
 from sturdis.deploy.apply.passwords import NewSecret
-from sturdis.deploy.apply.plan import Action, Step
-from sturdis.deploy.apply.proxy import proxy_troubles
-from sturdis.deploy.apply.takeover import OURS, SETTING
+from sturdis.deploy.apply.plan import Action, ApplyStep
+from sturdis.deploy.apply.proxy import diagnose_proxy_pods
+from sturdis.deploy.apply.takeover import DEFAULT_AOF_SETTINGS, SETTING_PREFIX
 from sturdis.errors import ClusterError, suppress_codes
 from sturdis.model import liveness, servers
 from sturdis.model import spec as specs
-from sturdis.model.facts import Login, Unseen
+from sturdis.model.facts import AclCredential, Unavailable
 from sturdis.model.manifests import (
     CLAIM,
     CONFIG_MAP,
@@ -41,104 +45,113 @@ from sturdis.model.manifests import (
     STORAGE_CLASS,
     Manifest,
     Ref,
-    class_of,
+    count_ready_pods,
+    get_ref,
+    get_storage_class,
     is_ready,
-    ready_pods,
-    ref_of,
 )
 from sturdis.model.render import dashboard, hand_over, metadata, objects, pod_scripts, workload
 from sturdis.model.render import watch as render_watch
-from sturdis.model.render.redis_conf import STURDIS
-from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, Server
+from sturdis.model.render.redis_conf import STURDIS_USER
+from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, ServerBinary
 from sturdis.model.spec import Spec
 
-SECONDS = 10.0
+EXEC_TIMEOUT_SECONDS = 10.0
 """Maximum time to wait for the server to respond."""
 
-SCRIPT = rf"""{takeover.LOGIN_WITH_INPUT}
+PERSISTENCE_SCRIPT = rf"""{takeover.STDIN_LOGIN_SCRIPT}
 "$cli" INFO persistence 2>&1
 "$cli" INFO server 2>&1
-for name in dir databases {" ".join(OURS)}; do
-  echo "{SETTING}$name:$("$cli" CONFIG GET $name 2>/dev/null | sed -n 2p)"
+for name in dir databases {" ".join(DEFAULT_AOF_SETTINGS)}; do
+  echo "{SETTING_PREFIX}$name:$("$cli" CONFIG GET $name 2>/dev/null | sed -n 2p)"
 done
 """
 """A script that prints a server's persistence state and file settings."""
 
-ENDED = ("Succeeded", "Failed")
+TERMINAL_POD_PHASES = ("Succeeded", "Failed")
 
 
-def ask_persistence(
+def query_persistence(
     cluster: Cluster, spec: Spec, pod: Manifest | None, live: Mapping[Ref, Manifest | None]
-) -> Persistence | Unseen | None:
+) -> AofPersistenceState | Unavailable | None:
     """Return the AOF state of a server not deployed by Sturdis, or None if there is none.
 
     Raises:
         ClusterError: The cluster does not answer.
     """
-    container = takeover.asked(live.get(Ref(STATEFUL_SET, spec.name, spec.namespace)), pod)
+    container = takeover.find_unmanaged_container(
+        live.get(Ref(STATEFUL_SET, spec.name, spec.namespace)), pod
+    )
     if container is None:
         return None
     ref = Ref(POD, metadata.pod_name(spec), spec.namespace)
     try:
-        password = running_server.secret_password(cluster, spec)
-        result = streams.run_program(
-            cluster, ref, container, ("sh", "-c", SCRIPT), seconds=SECONDS, line=password
+        password = running_server.read_secret_password(cluster, spec)
+        result = streams.exec_in_pod(
+            cluster,
+            ref,
+            container,
+            ("sh", "-c", PERSISTENCE_SCRIPT),
+            seconds=EXEC_TIMEOUT_SECONDS,
+            line=password,
         )
     except ClusterError as error:
-        return errors.because(error)
-    return takeover.parse((result.out or result.err).decode(errors="replace"))
+        return errors.to_unavailable(error)
+    return takeover.parse_persistence((result.out or result.err).decode(errors="replace"))
 
 
-def pods_of_services(
+def find_service_pods(
     cluster: Cluster, spec: Spec, live: Mapping[Ref, Manifest | None]
-) -> dict[Ref, tuple[str, ...] | Unseen]:
+) -> dict[Ref, tuple[str, ...] | Unavailable]:
     """For each Service that Sturdis did not create, return the other pods that it selects.
 
     Raises:
         ClusterError: The cluster does not answer.
     """
     return {
-        ref: _selected(cluster, spec, service["spec"]["selector"])
+        ref: _list_matching_pods(cluster, spec, service["spec"]["selector"])
         for ref, service in live.items()
         if service and ref.kind == SERVICE and service["spec"].get("selector")
-        if not owners.is_ours(service)
+        if not owners.is_managed_by_sturdis(service)
     }
 
 
-def _selected(
+def _list_matching_pods(
     cluster: Cluster, spec: Spec, selector: Mapping[str, str]
-) -> tuple[str, ...] | Unseen:
+) -> tuple[str, ...] | Unavailable:
     try:
         pods = cluster.list(POD, spec.namespace, labels=selector)
     except ClusterError as error:
         if error.code != "cluster.forbidden":
             raise
-        return errors.because(error)
-    alive = (pod for pod in pods if (pod.get("status") or {}).get("phase") not in ENDED)
+        return errors.to_unavailable(error)
+    alive = (
+        pod for pod in pods if (pod.get("status") or {}).get("phase") not in TERMINAL_POD_PHASES
+    )
     names = (str(item["metadata"]["name"]) for item in alive)
     return tuple(name for name in names if name != metadata.pod_name(spec))
 
 
-GONE_SECONDS = 60.0
+DELETE_TIMEOUT_SECONDS = 60.0
 """How long to wait for a deletion. The garbage collector must orphan the pod first."""
 
-SLICE_SECONDS = 1.0
+POLL_SECONDS = 1.0
 """The polling interval while waiting for a workload or a deletion."""
 
-VERSION = ("sh", "-c", "valkey-server --version 2>/dev/null || redis-server --version")
+VERSION_COMMAND = ("sh", "-c", "valkey-server --version 2>/dev/null || redis-server --version")
 """The command that prints the version. Valkey is tried first: it also ships `redis-server`."""
 
-VERSION_SECONDS = 10.0
+VERSION_TIMEOUT_SECONDS = 10.0
 """Timeout of the version command."""
 
-AVAILABLE_SECONDS = 180.0
+READY_TIMEOUT_SECONDS = 180.0
 """How long to wait for a Deployment's first pod, including the image pull."""
 
-ANYWHERE = "default"
+FALLBACK_NAMESPACE = "default"
 """The namespace used for dry runs when the deployment's namespace does not exist yet."""
 
 
-class Deployment:
+class LiveDeployment:
     """A deployment, and the cluster it is applied to."""
 
     def __init__(
@@ -148,7 +161,7 @@ class Deployment:
         secret: NewSecret | None = None,
         *,
         proxy_seconds: float | None = None,
-        waiting: Callable[[Progress], None] = lambda _progress: None,
+        waiting: Callable[[RolloutProgress], None] = lambda _progress: None,
     ) -> None:
         self.cluster = cluster
         self.spec = spec
@@ -156,7 +169,7 @@ class Deployment:
         self._proxy_seconds = proxy_seconds
         """Timeout for the proxy. None or 0 selects the default, since later steps need it."""
         self._on_progress = waiting
-        self._group = Group(cluster, spec)
+        self._group = SentinelPodGroup(cluster, spec)
         secrets = [secret.to_manifest(spec)] if secret else []
         rendered = list(objects.deployment(spec).values())
         namespaces = [item for item in rendered if item["kind"] == NAMESPACE.kind]
@@ -172,20 +185,20 @@ class Deployment:
         """
         return self.cluster.version()
 
-    def look(self) -> Facts:
+    def look(self) -> ApplyFacts:
         """Read the deployment's current state from the cluster.
 
         Raises:
             ClusterError: Access is denied, or the cluster is unreachable.
         """
         cluster, spec = self.cluster, self.spec
-        refs = [ref_of(item) for item in self.objects if item["kind"] != NAMESPACE.kind]
+        refs = [get_ref(item) for item in self.objects if item["kind"] != NAMESPACE.kind]
         kinds = {ref.kind for ref in refs}
         unserved = frozenset(kind for kind in kinds if not cluster.supports_kind(kind))
         pod = self._get_server_pod()
         live = {ref: cluster.get(ref) for ref in refs if ref.kind not in unserved}
         claim = cluster.get(Ref(CLAIM, metadata.claim_name(spec), spec.namespace))
-        return Facts(
+        return ApplyFacts(
             commands=cluster.commands,
             namespace=self._get_if_allowed(Ref(NAMESPACE, spec.namespace)),
             live=live,
@@ -202,12 +215,12 @@ class Deployment:
             page_secret_keys=self._read_secret_keys(spec.monitoring.board.password_secret),
             applications=self._list_argocd_applications(),
             server=self._query_server_version(pod),
-            persistence=ask_persistence(cluster, spec, pod, live),
-            service_pods=pods_of_services(cluster, spec, live),
+            persistence=query_persistence(cluster, spec, pod, live),
+            service_pods=find_service_pods(cluster, spec, live),
             logins=self._find_new_logins(pod),
         )
 
-    def add_topology_facts(self, found: Facts) -> Facts:
+    def add_topology_facts(self, found: ApplyFacts) -> ApplyFacts:
         """Add the facts needed for a restart or topology change, including unused objects.
 
         Raises:
@@ -216,27 +229,35 @@ class Deployment:
         spec = self.spec
         live = found.stateful_set(spec)
         if found.claim is not None:
-            found = replace(found, open_transaction=rewrite.look(self.cluster, found.pod))
+            found = replace(
+                found, open_transaction=rewrite.find_open_transaction(self.cluster, found.pod)
+            )
         if found.claim is not None or found.pod is not None:
-            found = replace(found, running=running_server.ask(self.cluster, spec, found))
+            found = replace(found, running=running_server.query_server(self.cluster, spec, found))
         if found.claim is not None and takeover.is_pending(spec, found):
             applies = running_server.applies_fs_group(self.cluster, found.claim)
             found = replace(found, applies_fs_group=applies)
         if live is None:
             return found
         watcher = (
-            Ref(kind, render_watch.name(spec), spec.namespace)
+            Ref(kind, render_watch.deployment_name(spec), spec.namespace)
             for kind in (NETWORK_POLICY, DEPLOYMENT)
         )
-        optional = (*topology.group_refs(spec), *watcher, *self._iter_unused_config_maps())
+        optional = (
+            *topology.list_sentinel_only_refs(spec),
+            *watcher,
+            *self._iter_unused_config_maps(),
+        )
         unwanted = (ref for ref in optional if ref not in found.live)
         found = replace(found, leftovers=self._fetch_existing(unwanted))
         if hand_over.has_sentinels(live):
-            nodes = nodes_of_servers(self.cluster, spec)
+            nodes = get_server_nodes(self.cluster, spec)
             found = replace(found, members=self._group.inspect_members(), nodes=nodes)
         if not topology.is_changed(spec, found):
             return found
-        names = (metadata.claim_name(spec, number) for number in range(1, metadata.SERVERS))
+        names = (
+            metadata.claim_name(spec, number) for number in range(1, metadata.SENTINEL_POD_COUNT)
+        )
         archiver = Ref(DEPLOYMENT, pod_scripts.archive_name(spec), spec.namespace)
         return replace(
             found,
@@ -251,10 +272,12 @@ class Deployment:
         spec = self.spec
         if not metadata.is_plain(spec):
             return
-        yield Ref(CONFIG_MAP, dashboard.name(spec), spec.namespace)
+        yield Ref(CONFIG_MAP, dashboard.config_map_name(spec), spec.namespace)
         # `apply` never removes a backup, and its restore test mounts the scripts.
-        if not self._fetch_existing([Ref(CRON_JOB, metadata.proof_name(spec), spec.namespace)]):
-            yield Ref(CONFIG_MAP, workload.name(spec), spec.namespace)
+        if not self._fetch_existing(
+            [Ref(CRON_JOB, metadata.restore_test_name(spec), spec.namespace)]
+        ):
+            yield Ref(CONFIG_MAP, workload.config_map_name(spec), spec.namespace)
 
     def _fetch_existing(self, refs: Iterable[Ref]) -> dict[Ref, Manifest]:
         """Fetch the given objects, skipping any that are missing or not readable."""
@@ -277,13 +300,13 @@ class Deployment:
         for number in metadata.pod_numbers(self.spec):
             yield Ref(POD, metadata.pod_name(self.spec, number), self.spec.namespace)
 
-    def _get_storage_class(self, claim: Manifest | None) -> Manifest | Unseen | None:
-        name = specs.storage_class(self.spec) or class_of(claim)
+    def _get_storage_class(self, claim: Manifest | None) -> Manifest | Unavailable | None:
+        name = specs.storage_class(self.spec) or get_storage_class(claim)
         if not name:
-            return Unseen("the cluster will use its default StorageClass for a new PVC")
+            return Unavailable("the cluster will use its default StorageClass for a new PVC")
         return self._get_if_allowed(Ref(STORAGE_CLASS, name))
 
-    def _find_new_logins(self, pod: Manifest | None) -> Sequence[Login]:
+    def _find_new_logins(self, pod: Manifest | None) -> Sequence[AclCredential]:
         """Return the Secret's passwords that a running server or sentinel does not accept yet.
 
         With replicas this matters even while a pod is down: its peers must accept it when it
@@ -296,20 +319,22 @@ class Deployment:
             dict.fromkeys(login for _endpoint, new in self._iter_missing_logins() for login in new)
         )
 
-    def _iter_missing_logins(self) -> Iterator[tuple[tuple[Ref, str, int], Sequence[Login]]]:
+    def _iter_missing_logins(
+        self,
+    ) -> Iterator[tuple[tuple[Ref, str, int], Sequence[AclCredential]]]:
         """Yield the pod, container, port and missing passwords of each server and sentinel."""
-        containers = {objects.CONTAINER: REDIS_PORT}
+        containers = {objects.SERVER_CONTAINER_NAME: REDIS_PORT}
         if metadata.is_replicated(self.spec):
-            containers[workload.SENTINEL] = SENTINEL_PORT
+            containers[workload.SENTINEL_CONTAINER_NAME] = SENTINEL_PORT
         for pod in self._iter_pod_refs():
             for container, port in containers.items():
-                missing = logins.unknown(
+                missing = logins.find_pending_passwords(
                     self.cluster, self.spec, pod, container=container, port=port
                 )
-                if not isinstance(missing, Unseen):
+                if not isinstance(missing, Unavailable):
                     yield (pod, container, port), missing
 
-    def template_of(self, pod: Manifest) -> Manifest | Unseen | None:
+    def template_of(self, pod: Manifest) -> Manifest | Unavailable | None:
         """Return the template a pod was created from, as stored in its ControllerRevision.
 
         Raises:
@@ -322,7 +347,7 @@ class Deployment:
         template: Manifest | None = ((revision.get("data") or {}).get("spec") or {}).get("template")
         return template
 
-    def missing(self, rights: Sequence[Right]) -> Sequence[Right]:
+    def missing(self, rights: Sequence[Permission]) -> Sequence[Permission]:
         """Return the given permissions that the user lacks.
 
         Raises:
@@ -330,7 +355,7 @@ class Deployment:
         """
         return self.cluster.find_missing_permissions(rights)
 
-    def dry_run(self, step: Step, *, has_namespace: bool) -> Manifest:
+    def dry_run(self, step: ApplyStep, *, has_namespace: bool) -> Manifest:
         """Dry-run a step, and return the object as the API server would store it.
 
         Args:
@@ -342,7 +367,7 @@ class Deployment:
         """
         manifest = step.manifest or {}
         if not has_namespace and step.ref.kind.namespaced:
-            return self.cluster.dry_run_create(manifest, ANYWHERE)
+            return self.cluster.dry_run_create(manifest, FALLBACK_NAMESPACE)
         if step.action is Action.RECREATE:
             return self.cluster.dry_run_create(manifest)
         return self.cluster.apply(manifest, dry_run=True, force=step.force)
@@ -359,7 +384,7 @@ class Deployment:
         """
         self.cluster.apply(manifest, force=force)
 
-    def admit(self, new: Sequence[Login]) -> None:
+    def admit(self, new: Sequence[AclCredential]) -> None:
         """Add passwords to the running servers' ACL users. Their old passwords stay valid.
 
         Raises:
@@ -367,11 +392,13 @@ class Deployment:
         """
         for (pod, container, port), unknown in self._iter_missing_logins():
             if to_add := [login for login in unknown if login in new]:
-                logins.learn(self.cluster, pod, container, logins=to_add, port=port)
-        sturdis_login = next((login for login in new if login.user == STURDIS.name), None)
+                logins.add_passwords(self.cluster, pod, container, logins=to_add, port=port)
+        sturdis_login = next((login for login in new if login.user == STURDIS_USER.name), None)
         if sturdis_login is not None and metadata.is_replicated(self.spec):
             for pod in self._iter_pod_refs():
-                logins.renew(self.cluster, pod, workload.SENTINEL, sturdis_login)
+                logins.rotate_peer_password(
+                    self.cluster, pod, workload.SENTINEL_CONTAINER_NAME, sturdis_login
+                )
 
     def rewrite(self, pod: Ref) -> None:
         """Have a server rewrite its append-only file.
@@ -379,7 +406,7 @@ class Deployment:
         Raises:
             ClusterError: The rewrite failed.
         """
-        rewrite.rewrite(self.cluster, pod)
+        rewrite.rewrite_aof(self.cluster, pod)
 
     def hand_over(self) -> None:
         """Promote the first server to master and suspend failover.
@@ -411,27 +438,31 @@ class Deployment:
             return
         is_proxy = ref.kind != STATEFUL_SET
         if is_proxy:
-            seconds = self._proxy_seconds or AVAILABLE_SECONDS
+            seconds = self._proxy_seconds or READY_TIMEOUT_SECONDS
         else:
-            seconds = AVAILABLE_SECONDS + liveness.start_budget(specs.maxmemory(self.spec))
+            seconds = READY_TIMEOUT_SECONDS + liveness.compute_start_timeout(
+                specs.maxmemory(self.spec)
+            )
         # Poll, because RBAC roles from earlier versions may not allow watching Deployments.
-        start, pause, timer = time.monotonic(), threading.Event(), TroubleTimer()
+        start, pause, timer = time.monotonic(), threading.Event(), ProblemTimer()
         while True:
             live = self.cluster.get(ref)
-            reason = _lacking(live, on_every_node=on_every_node)
+            reason = _get_unavailable_reason(live, on_every_node=on_every_node)
             if not reason:
                 return
-            problems = proxy_troubles(self.cluster, self.spec, live) if is_proxy else ()
+            problems = diagnose_proxy_pods(self.cluster, self.spec, live) if is_proxy else ()
             elapsed, stage = time.monotonic() - start, f"{ref} {reason}"
             if elapsed > seconds:
-                raise Progress(elapsed, "no cause was found", problems).timeout_error(
+                raise RolloutProgress(elapsed, "no cause was found", problems).timeout_error(
                     "cluster.not_serving",
                     f"{stage} after {seconds:g}s",
                     "check the pods and events:\n  "
                     + self.cluster.commands.kubectl("get", "pods,events"),
                 )
-            self._on_progress(Progress(elapsed, stage, timer.filter_persistent(problems, elapsed)))
-            pause.wait(SLICE_SECONDS)
+            self._on_progress(
+                RolloutProgress(elapsed, stage, timer.filter_persistent(problems, elapsed))
+            )
+            pause.wait(POLL_SECONDS)
 
     def merge(self, ref: Ref, changes: Manifest) -> None:
         """Merge changes into an object.
@@ -473,30 +504,34 @@ class Deployment:
         live = self.cluster.get(ref)
         return live is not None and live["metadata"]["uid"] == uid
 
-    def _get_if_allowed(self, ref: Ref) -> Manifest | Unseen | None:
+    def _get_if_allowed(self, ref: Ref) -> Manifest | Unavailable | None:
         try:
             return self.cluster.get(ref)
         except ClusterError as error:
             if error.code != "cluster.forbidden":
                 raise
-            return Unseen(error.why)
+            return Unavailable(error.why)
 
-    def _query_server_version(self, pod: Manifest | None) -> Server | None:
+    def _query_server_version(self, pod: Manifest | None) -> ServerBinary | None:
         """Query the running server's version if the config specifies a different image."""
-        image = takeover.serving_image(pod)
-        container = None if pod is None else takeover.server_container(pod["spec"])
+        image = takeover.get_running_image(pod)
+        container = None if pod is None else takeover.find_server_container(pod["spec"])
         if image in {None, specs.engine_image(self.spec)} or container is None:
             return None
         ref = Ref(POD, metadata.pod_name(self.spec), self.spec.namespace)
         try:
-            result = streams.run_program(
-                self.cluster, ref, container["name"], VERSION, seconds=VERSION_SECONDS
+            result = streams.exec_in_pod(
+                self.cluster,
+                ref,
+                container["name"],
+                VERSION_COMMAND,
+                seconds=VERSION_TIMEOUT_SECONDS,
             )
         except ClusterError:  # fall back to the image tag
             return None
         return servers.parse_version_line(result.out.decode(errors="replace"), str(image))
 
-    def _read_secret_keys(self, name: str | None) -> frozenset[str] | Unseen | None:
+    def _read_secret_keys(self, name: str | None) -> frozenset[str] | Unavailable | None:
         """Return the non-empty keys of a Secret; None if it is missing or `name` is None."""
         if name is None:
             return None
@@ -507,13 +542,13 @@ class Deployment:
 
     def _list_argocd_applications(self) -> frozenset[str]:
         with suppress_codes("cluster.forbidden"):
-            if self.cluster.supports_kind(facts.APPLICATION):
-                applications = self.cluster.list(facts.APPLICATION)
+            if self.cluster.supports_kind(facts.ARGOCD_APPLICATION):
+                applications = self.cluster.list(facts.ARGOCD_APPLICATION)
                 return frozenset(item["metadata"]["name"] for item in applications)
         return frozenset()
 
 
-def _lacking(workload: Manifest | None, *, on_every_node: bool) -> str:
+def _get_unavailable_reason(workload: Manifest | None, *, on_every_node: bool) -> str:
     """Return a phrase saying why a workload is unavailable, or an empty string if ready."""
     if workload is None or not is_observed(workload):
         return "has no pod"
@@ -521,7 +556,7 @@ def _lacking(workload: Manifest | None, *, on_every_node: bool) -> str:
         status = workload["status"]
         is_steady = status.get("availableReplicas") == workload["spec"]["replicas"]
         return "" if is_steady and status.get("updatedReplicas") else "has no new pod that is ready"
-    ready, desired = ready_pods(workload)
+    ready, desired = count_ready_pods(workload)
     if workload["kind"] == DAEMON_SET.kind and on_every_node and ready < desired:
         return f"is ready on only {ready} of {desired} nodes"
     return "" if ready else "has no ready pod"
@@ -533,18 +568,18 @@ def _wait_until_gone(cluster: Cluster, ref: Ref, uid: str) -> None:
     Raises:
         ClusterError: `cluster.lost`: it still exists after a minute.
     """
-    deadline = time.monotonic() + GONE_SECONDS
+    deadline = time.monotonic() + DELETE_TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         live = cluster.get(ref)
         if live is None or live["metadata"]["uid"] != uid:
             return
         # Watch only briefly, then check again: a watch misses a deletion that preceded it.
-        changes = cluster.watch(ref.kind, ref.namespace, name=ref.name, seconds=SLICE_SECONDS)
+        changes = cluster.watch(ref.kind, ref.namespace, name=ref.name, seconds=POLL_SECONDS)
         if any(item["metadata"]["uid"] != uid or is_gone(item) for item in changes):
             return
     raise ClusterError(
         "cluster.lost",
-        f"{ref} still exists {GONE_SECONDS:.0f}s after it was deleted",
+        f"{ref} still exists {DELETE_TIMEOUT_SECONDS:.0f}s after it was deleted",
         why="a finalizer is blocking it, or the garbage collector is not running",
         do=f"check its finalizers:\n  {cluster.commands.kubectl('get', str(ref), '-o', 'yaml')}",
     )

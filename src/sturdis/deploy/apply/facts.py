@@ -4,57 +4,57 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from sturdis.access.kubernetes import owners
-from sturdis.access.kubernetes.rbac import Right
-from sturdis.deploy.apply.members import Member
+from sturdis.access.kubernetes.rbac import Permission
+from sturdis.deploy.apply.members import SentinelPodState
 from sturdis.model import manifests
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Login, Unseen
-from sturdis.model.manifests import Kind, Manifest, Ref
-from sturdis.model.servers import DATABASES, Server
+from sturdis.model.facts import AclCredential, Unavailable
+from sturdis.model.manifests import Manifest, Ref, ResourceKind
+from sturdis.model.servers import DEFAULT_DATABASE_COUNT, ServerBinary
 from sturdis.model.spec import Spec
 
-APPLICATION = Kind("argoproj.io", "v1alpha1", "Application", "applications")
+ARGOCD_APPLICATION = ResourceKind("argoproj.io", "v1alpha1", "Application", "applications")
 """The Argo CD Application resource kind."""
 
-POD_LOG = Kind("", "v1", "Pod", "pods/log")
+POD_LOG = ResourceKind("", "v1", "Pod", "pods/log")
 
-Observed = Manifest | Unseen | None
-"""A live object; None if it does not exist, and `Unseen` if the user may not read it."""
+ObservedManifest = Manifest | Unavailable | None
+"""A live object; None if it does not exist, and `Unavailable` if the user may not read it."""
 
 
 @dataclass(frozen=True)
-class Facts:
+class ApplyFacts:
     """The current state of a deployment in the cluster."""
 
     commands: Commands
     """Builds the command lines suggested in messages about this deployment."""
-    namespace: Observed
+    namespace: ObservedManifest
     live: Mapping[Ref, Manifest | None]
     """Each of the deployment's objects, or None if it is missing.
 
     Kinds in `unserved` are omitted.
     """
-    unserved: frozenset[Kind]
+    unserved: frozenset[ResourceKind]
     """Resource kinds that the deployment uses but the API server does not support."""
     pod: Manifest | None
     claim: Manifest | None
-    storage_class: Observed
-    secret_keys: frozenset[str] | Unseen | None
+    storage_class: ObservedManifest
+    secret_keys: frozenset[str] | Unavailable | None
     """The non-empty keys of the Secret `access.passwordSecret`; None if it does not exist."""
-    page_secret_keys: frozenset[str] | Unseen | None = None
+    page_secret_keys: frozenset[str] | Unavailable | None = None
     """Like `secret_keys`, for the Secret `monitoring.board.passwordSecret`."""
     applications: frozenset[str] = frozenset()
     """Names of the Argo CD Applications visible to the user."""
-    server: Server | None = None
+    server: ServerBinary | None = None
     """The version reported by the running server, or None if unknown."""
 
-    persistence: "Persistence | Unseen | None" = None
+    persistence: "AofPersistenceState | Unavailable | None" = None
     """The AOF state of a server that Sturdis did not deploy; None if there is no such server."""
-    logins: Sequence[Login] = ()
+    logins: Sequence[AclCredential] = ()
     """Passwords in the Secret that the running server does not accept yet."""
-    service_pods: Mapping[Ref, Sequence[str] | Unseen] = field(default_factory=dict)
+    service_pods: Mapping[Ref, Sequence[str] | Unavailable] = field(default_factory=dict)
     """For each Service that Sturdis did not create, the other pods that it selects."""
-    members: Sequence[Member] = ()
+    members: Sequence[SentinelPodState] = ()
     """The state of each pod, if the StatefulSet runs sentinels."""
     leftovers: Mapping[Ref, Manifest] = field(default_factory=dict)
     """Sentinel, `watch` or full-profile objects that the config no longer includes."""
@@ -64,20 +64,22 @@ class Facts:
     """Whether an archiver is deployed. Read only when the topology changes."""
     nodes: Mapping[str, str] = field(default_factory=dict)
     """Maps each scheduled server pod to its node, if the StatefulSet runs sentinels."""
-    watch_secret_keys: frozenset[str] | Unseen | None = None
+    watch_secret_keys: frozenset[str] | Unavailable | None = None
     """Like `secret_keys`, for the Secret `monitoring.watch.secret`."""
-    open_transaction: str | Unseen = ""
+    open_transaction: str | Unavailable = ""
     """The unfinished transaction (no EXEC) in the pod's AOF, or an empty string."""
-    running: "RunningServer | Unseen | None" = None
+    running: "PodServerInfo | Unavailable | None" = None
     """The running server's state, or None if there is no data yet or it was not queried."""
-    applies_fs_group: bool | Unseen = True
+    applies_fs_group: bool | Unavailable = True
     """Whether Kubernetes applies fsGroup to the volume. Only checked for a takeover."""
 
     @property
     def adopt_command(self) -> str:
         """The command that adopts existing objects, or prepares them for a GitOps tool."""
         existing = filter(None, self.live.values())
-        is_in_git = any(owners.git_keeper(manifest, self.applications) for manifest in existing)
+        is_in_git = any(
+            owners.detect_gitops_tool(manifest, self.applications) for manifest in existing
+        )
         return self.commands.sturdis("apply", "--prepare" if is_in_git else "--adopt")
 
     def stateful_set(self, spec: Spec) -> Manifest | None:
@@ -91,7 +93,7 @@ class Facts:
         return self.live.get(ref)
 
 
-def required_rights(spec: Spec, facts: Facts) -> list[Right]:
+def required_permissions(spec: Spec, facts: ApplyFacts) -> list[Permission]:
     """Return the permissions required to apply the deployment.
 
     Args:
@@ -100,31 +102,31 @@ def required_rights(spec: Spec, facts: Facts) -> list[Right]:
     """
     namespace = spec.namespace
     missing = {ref.kind for ref, live in facts.live.items() if live is None}
-    permissions = [Right("create", manifests.NAMESPACE, "")] if facts.namespace is None else []
+    permissions = [Permission("create", manifests.NAMESPACE, "")] if facts.namespace is None else []
     for kind in dict.fromkeys(ref.kind for ref in facts.live):
-        permissions.append(Right("patch", kind, namespace))
-        permissions += [Right("create", kind, namespace)] if kind in missing else []
+        permissions.append(Permission("patch", kind, namespace))
+        permissions += [Permission("create", kind, namespace)] if kind in missing else []
     permissions += [
-        Right("watch", kind, namespace) for kind in (manifests.STATEFUL_SET, manifests.POD)
+        Permission("watch", kind, namespace) for kind in (manifests.STATEFUL_SET, manifests.POD)
     ]
     return permissions
 
 
-def optional_rights(spec: Spec) -> list[Right]:
+def optional_permissions(spec: Spec) -> list[Permission]:
     """Return the permissions that are only needed for more detailed reports."""
     namespace = spec.namespace
     return [
-        Right("watch", manifests.EVENT, namespace),
-        Right("watch", manifests.CLAIM, namespace),
-        Right("get", POD_LOG, namespace),
-        Right("get", manifests.STORAGE_CLASS, ""),
-        *([Right("list", manifests.POD, namespace)] if spec.archive.store else []),
-        *([Right("get", manifests.SECRET, namespace)] if spec.access.password_secret else []),
+        Permission("watch", manifests.EVENT, namespace),
+        Permission("watch", manifests.CLAIM, namespace),
+        Permission("get", POD_LOG, namespace),
+        Permission("get", manifests.STORAGE_CLASS, ""),
+        *([Permission("list", manifests.POD, namespace)] if spec.archive.store else []),
+        *([Permission("get", manifests.SECRET, namespace)] if spec.access.password_secret else []),
     ]
 
 
 @dataclass(frozen=True)
-class Persistence:
+class AofPersistenceState:
     """The AOF state reported by a server."""
 
     is_on: bool
@@ -136,7 +138,7 @@ class Persistence:
     """The `redis_version` from INFO, if any. Valkey reports a compatible Redis version."""
     settings: Mapping[str, str]
     """The values of `dir`, `appendfilename` and `appenddirname`, where available."""
-    databases: int = DATABASES
+    databases: int = DEFAULT_DATABASE_COUNT
     """The `databases` setting."""
 
 
@@ -151,10 +153,10 @@ class DataFile:
 
 
 @dataclass(frozen=True)
-class RunningServer:
+class PodServerInfo:
     """Information reported by the server running in the pod. Sizes are in bytes."""
 
-    used_memory: int | Unseen
+    used_memory: int | Unavailable
     maxmemory: int = 0
     """The memory limit, or 0 if there is none."""
     policy: str = ""

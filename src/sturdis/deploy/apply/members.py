@@ -7,11 +7,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from sturdis.model.render.hand_over import PREFERRED, SUSPENDED_DOWN_AFTER
+from sturdis.model.render.hand_over import PREFERRED_REPLICA_PRIORITY, SUSPENDED_DOWN_AFTER_MS
 from sturdis.model.render.sentinel_conf import QUORUM
 
-SECTION = "--- "
-"""The prefix of a section heading in the output of `hand_over.REPORT`."""
+SECTION_PREFIX = "--- "
+"""The prefix of a section heading in the output of `hand_over.STATUS_SCRIPT`."""
 
 
 @dataclass(frozen=True)
@@ -23,11 +23,11 @@ class SentinelState:
     is_failing_over: bool = False
     is_suspended: bool = False
     preferred: frozenset[str] = frozenset()
-    """Addresses of the replicas that this sentinel sees with priority `PREFERRED`."""
+    """Addresses of the replicas that this sentinel sees with priority `PREFERRED_REPLICA_PRIORITY`."""
 
 
 @dataclass(frozen=True)
-class Member:
+class SentinelPodState:
     """The state of one pod's server and sentinel."""
 
     name: str
@@ -53,51 +53,57 @@ class Member:
         return self.sentinel is not None and self.sentinel.is_suspended
 
 
-def parse(name: str, report: str) -> Member:
-    """Parse the output of `hand_over.REPORT` for one pod."""
+def parse(name: str, report: str) -> SentinelPodState:
+    """Parse the output of `hand_over.STATUS_SCRIPT` for one pod."""
     sections: dict[str, list[str]] = {}
     lines: list[str] = []
     for line in report.splitlines():
-        if line.startswith(SECTION):
-            lines = sections[line.removeprefix(SECTION)] = []
+        if line.startswith(SECTION_PREFIX):
+            lines = sections[line.removeprefix(SECTION_PREFIX)] = []
         else:
             lines.append(line)
     info = dict(line.split(":", 1) for line in sections.get("info", ()) if ":" in line)
-    config = dict(_pairs(sections.get("config", ())))
-    return Member(
+    config = dict(_iter_pairs(sections.get("config", ())))
+    return SentinelPodState(
         name,
         role=info.get("role", ""),
         address=config.get("replica-announce-ip", ""),
         is_alone=config.get("replica-announce-ip") == "",
         follows=info.get("master_host", "") if info.get("master_link_status") == "up" else "",
-        is_preferred=config.get("replica-priority") == str(PREFERRED),
+        is_preferred=config.get("replica-priority") == str(PREFERRED_REPLICA_PRIORITY),
         is_marked="marked" in sections,
-        sentinel=_sentinel(dict(_pairs(sections.get("master", ()))), sections.get("replicas", ())),
+        sentinel=_parse_sentinel_state(
+            dict(_iter_pairs(sections.get("master", ()))), sections.get("replicas", ())
+        ),
     )
 
 
-def _pairs(lines: Sequence[str]) -> Iterator[tuple[str, str]]:
+def _iter_pairs(lines: Sequence[str]) -> Iterator[tuple[str, str]]:
     return zip(lines[::2], lines[1::2], strict=False)
 
 
-def _sentinel(master: Mapping[str, str], replicas: Sequence[str]) -> SentinelState | None:
+def _parse_sentinel_state(
+    master: Mapping[str, str], replicas: Sequence[str]
+) -> SentinelState | None:
     if "ip" not in master:
         return None
     preferred, address = set(), ""
-    for key, value in _pairs(replicas):
+    for key, value in _iter_pairs(replicas):
         if key == "ip":
             address = value
-        elif key in {"slave-priority", "replica-priority"} and value == str(PREFERRED):
+        elif key in {"slave-priority", "replica-priority"} and value == str(
+            PREFERRED_REPLICA_PRIORITY
+        ):
             preferred.add(address)
     return SentinelState(
         master["ip"],
         is_failing_over="failover_in_progress" in master.get("flags", ""),
-        is_suspended=master.get("down-after-milliseconds") == str(SUSPENDED_DOWN_AFTER),
+        is_suspended=master.get("down-after-milliseconds") == str(SUSPENDED_DOWN_AFTER_MS),
         preferred=frozenset(preferred),
     )
 
 
-class Verb(Enum):
+class HandoverAction(Enum):
     """The next action in a master handover."""
 
     BLOCKED = "blocked"
@@ -112,50 +118,52 @@ class Verb(Enum):
 
 
 @dataclass(frozen=True)
-class Move:
+class HandoverStep:
     """One step of a master handover."""
 
-    verb: Verb
+    verb: HandoverAction
     pods: tuple[str, ...] = ()
     """The names of the pods to run the step on."""
     why: str = ""
     """Why the hand-over is waiting or blocked."""
 
 
-def next_move(members: Sequence[Member]) -> Move:
+def plan_next_step(members: Sequence[SentinelPodState]) -> HandoverStep:
     """Return the next step towards making the first pod master and suspending failover."""
     first = members[0]
-    if why := _obstacle(members):
-        return Move(Verb.BLOCKED, why=why)
+    if why := _find_blocker(members):
+        return HandoverStep(HandoverAction.BLOCKED, why=why)
     if any(member.sentinel and member.sentinel.is_failing_over for member in members):
-        return Move(Verb.WAIT, why="a failover is in progress")
+        return HandoverStep(HandoverAction.WAIT, why="a failover is in progress")
     masters = [member for member in members if member.role == "master"]
     if len(masters) != 1:
-        return Move(Verb.BLOCKED, why=f"{len(masters)} servers report that they are master")
+        return HandoverStep(
+            HandoverAction.BLOCKED, why=f"{len(masters)} servers report that they are master"
+        )
     if masters[0] is not first:
-        return _towards_switch(first, masters[0], members)
+        return _plan_switchover_step(first, masters[0], members)
     dissenting = [
         member for member in members if member.sentinel and member.sentinel.master != first.address
     ]
     if dissenting:
-        return _towards_agreement(first, dissenting, members)
-    return _towards_end(members)
+        return _plan_consensus_step(first, dissenting, members)
+    return _plan_final_step(members)
 
 
-def _towards_end(members: Sequence[Member]) -> Move:
+def _plan_final_step(members: Sequence[SentinelPodState]) -> HandoverStep:
     """Return the next step once all sentinels agree that the first pod is master."""
     if active := tuple(
         member.name for member in members if member.sentinel and not member.is_suspended
     ):
-        return Move(Verb.SUSPEND, active)
+        return HandoverStep(HandoverAction.SUSPEND, active)
     if unmarked := tuple(
         member.name for member in members if member.sentinel and not member.is_marked
     ):
-        return Move(Verb.MARK, unmarked)
-    return Move(Verb.DONE)
+        return HandoverStep(HandoverAction.MARK, unmarked)
+    return HandoverStep(HandoverAction.DONE)
 
 
-def _obstacle(members: Sequence[Member]) -> str:
+def _find_blocker(members: Sequence[SentinelPodState]) -> str:
     first = members[0]
     if not first.role:
         return f"cannot query the server in {first.name}: {first.trouble or 'no reply'}"
@@ -168,25 +176,33 @@ def _obstacle(members: Sequence[Member]) -> str:
     return ""
 
 
-def _towards_switch(first: Member, master: Member, members: Sequence[Member]) -> Move:
+def _plan_switchover_step(
+    first: SentinelPodState, master: SentinelPodState, members: Sequence[SentinelPodState]
+) -> HandoverStep:
     if not first.follows or first.follows != master.address:
-        return Move(Verb.BLOCKED, why=f"{first.name} is not fully synced with {master.name}")
+        return HandoverStep(
+            HandoverAction.BLOCKED, why=f"{first.name} is not fully synced with {master.name}"
+        )
     reported_masters = {member.sentinel.master for member in members if member.sentinel}
     if master.sentinel is None or reported_masters != {master.address}:
-        return Move(Verb.WAIT, why=f"not all sentinels agree that {master.name} is master")
+        return HandoverStep(
+            HandoverAction.WAIT, why=f"not all sentinels agree that {master.name} is master"
+        )
     if not first.is_preferred:
-        return Move(Verb.PREFER, (first.name,))
+        return HandoverStep(HandoverAction.PREFER, (first.name,))
     if first.address not in master.sentinel.preferred:
-        return Move(
-            Verb.WAIT,
+        return HandoverStep(
+            HandoverAction.WAIT,
             why=f"the sentinels have not seen the new replica priority of {first.name} yet",
         )
-    return Move(Verb.SWITCH, (master.name,))
+    return HandoverStep(HandoverAction.SWITCH, (master.name,))
 
 
-def _towards_agreement(
-    first: Member, dissenting: Sequence[Member], members: Sequence[Member]
-) -> Move:
+def _plan_consensus_step(
+    first: SentinelPodState,
+    dissenting: Sequence[SentinelPodState],
+    members: Sequence[SentinelPodState],
+) -> HandoverStep:
     """Return the next step when the first pod is master but some sentinels disagree."""
     if len(dissenting) == sum(member.sentinel is not None for member in members):
         for member in dissenting:
@@ -195,5 +211,7 @@ def _towards_agreement(
             stepped_down = member.sentinel and member.sentinel.master == member.address
             is_ready = member.sentinel and first.address in member.sentinel.preferred
             if stepped_down and is_ready and member.follows == first.address:
-                return Move(Verb.ANNOUNCE, (member.name,))
-    return Move(Verb.WAIT, why=f"not all sentinels agree that {first.name} is master")
+                return HandoverStep(HandoverAction.ANNOUNCE, (member.name,))
+    return HandoverStep(
+        HandoverAction.WAIT, why=f"not all sentinels agree that {first.name} is master"
+    )

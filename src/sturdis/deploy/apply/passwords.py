@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.model.manifests import POD, SECRET, STATEFUL_SET, Manifest, Ref
 from sturdis.model.render import metadata
-from sturdis.model.render.redis_conf import OWNERS
+from sturdis.model.render.redis_conf import SECRET_KEY_OWNERS
 from sturdis.model.spec import Spec
 
-BYTES = 24
+PASSWORD_BYTES = 24
 """Random bytes in a password. They are hex-encoded, so the password is safe in any URL."""
 
 
@@ -32,11 +32,11 @@ class NewSecret:
         """Return the Secret's manifest."""
         data = {key: b64encode(text.encode()).decode() for key, text in self.passwords.items()}
         return SECRET.build_manifest(
-            type="Opaque", metadata=metadata.meta(spec, self.name), data=data
+            type="Opaque", metadata=metadata.build_metadata(spec, self.name), data=data
         )
 
 
-def close(cluster: Cluster, spec: Spec) -> tuple[Spec, NewSecret | None]:
+def ensure_passwords(cluster: Cluster, spec: Spec) -> tuple[Spec, NewSecret | None]:
     """Password-protect a new deployment. Return its spec, and the Secret to create or None.
 
     An existing deployment without a password is left open, because its clients do not authenticate.
@@ -53,4 +53,6 @@ def close(cluster: Cluster, spec: Spec) -> tuple[Spec, NewSecret | None]:
     protected_spec = replace(spec, access=replace(spec.access, password_secret=name))
     if cluster.get(Ref(SECRET, name, spec.namespace)):  # reuse the Secret of an earlier deployment
         return protected_spec, None
-    return protected_spec, NewSecret(name, {key: secrets.token_hex(BYTES) for key in OWNERS})
+    return protected_spec, NewSecret(
+        name, {key: secrets.token_hex(PASSWORD_BYTES) for key in SECRET_KEY_OWNERS}
+    )

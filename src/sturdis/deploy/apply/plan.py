@@ -7,31 +7,31 @@ from typing import Any, Protocol
 
 from sturdis.access.kubernetes import owners
 from sturdis.access.kubernetes.progress import is_current
-from sturdis.access.kubernetes.rbac import Right
-from sturdis.deploy.apply.facts import Facts
+from sturdis.access.kubernetes.rbac import Permission
+from sturdis.deploy.apply.facts import ApplyFacts
 from sturdis.errors import ClusterError
 from sturdis.model import manifests
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Login, Unseen
+from sturdis.model.facts import AclCredential, Unavailable
 from sturdis.model.manifests import (
     NAMESPACE,
     POD,
     SERVICE,
     STATEFUL_SET,
-    Change,
+    FieldChange,
     Manifest,
     Ref,
-    ref_of,
+    get_ref,
 )
 from sturdis.model.render import metadata
-from sturdis.model.render.narrowing import narrowing_warnings
+from sturdis.model.render.narrowing import get_stricter_policy_warnings
 from sturdis.model.spec import Spec
 
-IMMUTABLE = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
+IMMUTABLE_FIELDS = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
 """Fields of a StatefulSet's spec that cannot be changed (Kubernetes API, StatefulSetSpec)."""
 
 
-FILLED_IN = {"podManagementPolicy": "OrderedReady"}
+API_SERVER_DEFAULTS = {"podManagementPolicy": "OrderedReady"}
 """Defaults that the API server fills in."""
 
 
@@ -55,23 +55,23 @@ class Action(Enum):
     SKIP = "skip"
 
 
-CHANGING = (
+MUTATING_ACTIONS = (
     Action.CREATE, Action.CHANGE, Action.RECREATE, Action.LABEL, Action.GROW, Action.REPLACE,
     Action.ADMIT, Action.HAND_OVER, Action.RESUME, Action.AWAIT, Action.REMOVE, Action.REWRITE,
 )  # fmt: skip
 
-MERGED = (Action.LABEL, Action.GROW)
+PATCH_ACTIONS = (Action.LABEL, Action.GROW)
 """Actions that patch an object which a controller owns, such as a pod or a PVC."""
 
-DELETING = (Action.RECREATE, Action.REPLACE, Action.REMOVE)
+DELETE_ACTIONS = (Action.RECREATE, Action.REPLACE, Action.REMOVE)
 """Actions that begin by deleting their object."""
 
-TRIED = (Action.CREATE, Action.CHANGE, Action.RECREATE)
+DRY_RUN_ACTIONS = (Action.CREATE, Action.CHANGE, Action.RECREATE)
 """Actions that a dry run can show in detail."""
 
 
 @dataclass(frozen=True)
-class Step:
+class ApplyStep:
     """One action on one object."""
 
     action: Action
@@ -80,26 +80,26 @@ class Step:
     """The manifest to apply, or the patch for a pod or PVC."""
     uid: str | None = None
     """The UID of the object to delete. A newer object of the same name is left alone."""
-    changes: Sequence[Change] = ()
+    changes: Sequence[FieldChange] = ()
     note: str = ""
     force: bool = False
     """Whether to take ownership of fields from other field managers."""
-    logins: Sequence[Login] = ()
+    logins: Sequence[AclCredential] = ()
     """The passwords to add to the running server's ACL users."""
 
     @property
     def is_change(self) -> bool:
         """Whether this step modifies the cluster."""
-        return self.action in CHANGING
+        return self.action in MUTATING_ACTIONS
 
 
 @dataclass(frozen=True)
-class Plan:
+class ApplyPlan:
     """The ordered steps needed to apply a deployment."""
 
     commands: Commands
     """Builds the command lines suggested in messages about this deployment."""
-    steps: Sequence[Step]
+    steps: Sequence[ApplyStep]
     warnings: Sequence[str] = ()
     """Warnings about the plan, including admission warnings from the API server."""
     downtime: str = ""
@@ -108,7 +108,7 @@ class Plan:
     """Requirements of the new pod that could not be checked. Also included in the warnings."""
 
     @property
-    def mutating_steps(self) -> Sequence[Step]:
+    def mutating_steps(self) -> Sequence[ApplyStep]:
         """The steps that change the cluster."""
         return [step for step in self.steps if step.is_change]
 
@@ -118,9 +118,9 @@ class Plan:
         return all(step.action is Action.CREATE for step in self.mutating_steps)
 
 
-def intend(
-    spec: Spec, objects: Sequence[Manifest], facts: Facts, *, adopt: bool
-) -> tuple[Step, ...]:
+def plan_initial_steps(
+    spec: Spec, objects: Sequence[Manifest], facts: ApplyFacts, *, adopt: bool
+) -> tuple[ApplyStep, ...]:
     """Return a preliminary step for each object, before any dry run.
 
     A dry run is needed to find out what a `CHANGE` step would actually modify.
@@ -128,65 +128,74 @@ def intend(
     Args:
         spec: The deployment.
         objects: Its objects, in the order in which they are applied.
-        facts: The state of the deployment, after `objections.refuse` has passed.
+        facts: The state of the deployment, after `preflight.run_preflight_checks` has passed.
         adopt: Whether to take over objects that others made.
     """
-    label = label_step(spec, facts)
-    steps = tuple(_object_step(manifest, facts, adopt=adopt) for manifest in objects)
+    label = plan_label_step(spec, facts)
+    steps = tuple(_plan_object_step(manifest, facts, adopt=adopt) for manifest in objects)
     # The label comes first, so that the Services and the StatefulSet never lose the pod.
     return (label, *steps) if label else steps
 
 
-def _object_step(manifest: Manifest, facts: Facts, *, adopt: bool) -> Step:
-    ref, live = ref_of(manifest), facts.live.get(ref_of(manifest))
+def _plan_object_step(manifest: Manifest, facts: ApplyFacts, *, adopt: bool) -> ApplyStep:
+    ref, live = get_ref(manifest), facts.live.get(get_ref(manifest))
     if ref.kind == NAMESPACE:
-        return _namespace_step(manifest, facts)
+        return _plan_namespace_step(manifest, facts)
     if ref.kind in facts.unserved:
-        return Step(Action.SKIP, ref, note=f"the {ref.kind.kind} CRD is not installed")
+        return ApplyStep(Action.SKIP, ref, note=f"the {ref.kind.kind} CRD is not installed")
     if live is None:
-        return Step(Action.CREATE, ref, manifest)
+        return ApplyStep(Action.CREATE, ref, manifest)
     if ref.kind == STATEFUL_SET:
-        return _stateful_set_step(manifest, live, adopt=adopt)
+        return _plan_stateful_set_step(manifest, live, adopt=adopt)
     if ref.kind == SERVICE and _is_headless(live) != _is_headless(manifest):
         note = "clusterIP cannot be changed, so the Service is briefly unavailable"
-        return Step(Action.RECREATE, ref, manifest, _uid(live), note=note)
-    return Step(Action.CHANGE, ref, manifest, force=adopt)
+        return ApplyStep(Action.RECREATE, ref, manifest, _get_uid(live), note=note)
+    return ApplyStep(Action.CHANGE, ref, manifest, force=adopt)
 
 
-def _namespace_step(manifest: Manifest, facts: Facts) -> Step:
-    ref, live = ref_of(manifest), facts.namespace
-    if isinstance(live, Unseen):
-        return Step(Action.KEEP, ref, note="no permission to read it; assuming that it exists")
+def _plan_namespace_step(manifest: Manifest, facts: ApplyFacts) -> ApplyStep:
+    ref, live = get_ref(manifest), facts.namespace
+    if isinstance(live, Unavailable):
+        return ApplyStep(Action.KEEP, ref, note="no permission to read it; assuming that it exists")
     if live is None:
-        return Step(Action.CREATE, ref, manifest)
-    if not owners.is_ours(live):
-        return Step(Action.KEEP, ref, note="already exists, and is not managed by Sturdis")
-    return Step(Action.CHANGE, ref, manifest)
+        return ApplyStep(Action.CREATE, ref, manifest)
+    if not owners.is_managed_by_sturdis(live):
+        return ApplyStep(Action.KEEP, ref, note="already exists, and is not managed by Sturdis")
+    return ApplyStep(Action.CHANGE, ref, manifest)
 
 
-def _stateful_set_step(manifest: Manifest, live: Manifest, *, adopt: bool) -> Step:
-    ref = ref_of(manifest)
-    immutable_fields = immutable_changes(manifest, live)
-    if immutable_fields or not owners.is_ours(live) or live["metadata"].get("deletionTimestamp"):
+def _plan_stateful_set_step(manifest: Manifest, live: Manifest, *, adopt: bool) -> ApplyStep:
+    ref = get_ref(manifest)
+    immutable_fields = find_immutable_changes(manifest, live)
+    if (
+        immutable_fields
+        or not owners.is_managed_by_sturdis(live)
+        or live["metadata"].get("deletionTimestamp")
+    ):
         why = f"{', '.join(immutable_fields)} cannot be changed. " if immutable_fields else ""
         note = (
             f"{why}The PVC is kept, and the pod keeps running until the new StatefulSet replaces it"
         )
-        return Step(Action.RECREATE, ref, manifest, _uid(live), note=note, force=adopt)
-    return Step(Action.CHANGE, ref, manifest, force=adopt)
+        return ApplyStep(Action.RECREATE, ref, manifest, _get_uid(live), note=note, force=adopt)
+    return ApplyStep(Action.CHANGE, ref, manifest, force=adopt)
 
 
-def immutable_changes(manifest: Manifest, live: Manifest) -> list[str]:
+def find_immutable_changes(manifest: Manifest, live: Manifest) -> list[str]:
     """Return the fields that differ and cannot be changed."""
-    desired, actual = FILLED_IN | manifest["spec"], FILLED_IN | live["spec"]
+    desired, actual = API_SERVER_DEFAULTS | manifest["spec"], API_SERVER_DEFAULTS | live["spec"]
     return [
         field
-        for field in IMMUTABLE
-        if any(manifests.drift(_bare(desired.get(field)), _bare(actual.get(field))))
+        for field in IMMUTABLE_FIELDS
+        if any(
+            manifests.find_drift(
+                _normalize_claim_templates(desired.get(field)),
+                _normalize_claim_templates(actual.get(field)),
+            )
+        )
     ]
 
 
-def _bare(value: Any) -> Any:
+def _normalize_claim_templates(value: Any) -> Any:
     """Reduce volumeClaimTemplates to their names and specs, for comparison.
 
     The API server never defaults `storageClassName` there, so a missing class counts as a value.
@@ -199,36 +208,36 @@ def _bare(value: Any) -> Any:
     ]
 
 
-def label_step(spec: Spec, facts: Facts) -> Step | None:
+def plan_label_step(spec: Spec, facts: ApplyFacts) -> ApplyStep | None:
     """Return the step that lets the new StatefulSet adopt the existing pod."""
     pod, live = facts.pod, facts.stateful_set(spec)
     if pod is None or metadata.is_replicated(spec):
         return None
-    if live is not None and owners.is_ours(live) and not _is_left_behind(spec, pod):
+    if live is not None and owners.is_managed_by_sturdis(live) and not _is_orphaned(spec, pod):
         return None
     desired, labels = metadata.pod_selector(spec), pod["metadata"].get("labels") or {}
     missing = {key: value for key, value in desired.items() if labels.get(key) != value}
     if not missing:
         return None
     changes = tuple(
-        Change(f"metadata.labels[{key}]", labels.get(key, manifests.ABSENT.value), value)
+        FieldChange(f"metadata.labels[{key}]", labels.get(key, manifests.ABSENT.value), value)
         for key, value in missing.items()
     )
     ref = Ref(POD, metadata.pod_name(spec), spec.namespace)
     note = "so that the new StatefulSet adopts it"
-    patch = {"metadata": {"labels": missing, "uid": _uid(pod)}}
-    return Step(
-        action=Action.LABEL, ref=ref, manifest=patch, uid=_uid(pod), changes=changes, note=note
+    patch = {"metadata": {"labels": missing, "uid": _get_uid(pod)}}
+    return ApplyStep(
+        action=Action.LABEL, ref=ref, manifest=patch, uid=_get_uid(pod), changes=changes, note=note
     )
 
 
-def _is_left_behind(spec: Spec, pod: Manifest) -> bool:
+def _is_orphaned(spec: Spec, pod: Manifest) -> bool:
     """Return whether a pod mounts the deployment's PVC but has no controller."""
-    has_claim = metadata.claim_name(spec) in manifests.claims_of(pod["spec"]).values()
-    return has_claim and not owners.controller(pod)
+    has_claim = metadata.claim_name(spec) in manifests.get_claim_names(pod["spec"]).values()
+    return has_claim and not owners.get_controller(pod)
 
 
-def tried(step: Step, live: Manifest | None, result: Manifest) -> Step:
+def merge_dry_run_result(step: ApplyStep, live: Manifest | None, result: Manifest) -> ApplyStep:
     """Return a step with the changes that a dry run showed.
 
     Args:
@@ -238,18 +247,18 @@ def tried(step: Step, live: Manifest | None, result: Manifest) -> Step:
     """
     if live is None or step.action is Action.CREATE:
         return step
-    foreign = not owners.is_ours(live)
+    foreign = not owners.is_managed_by_sturdis(live)
     changes = manifests.readable_differences(live, result, foreign=foreign)
     if step.action is not Action.CHANGE or changes:
         return replace(step, changes=changes)
-    if owners.is_ours(live):
-        return Step(Action.UNCHANGED, step.ref)
+    if owners.is_managed_by_sturdis(live):
+        return ApplyStep(Action.UNCHANGED, step.ref)
     return replace(step, note="only its owner changes")
 
 
-def untried(
-    step: Step, live: Manifest | None, refusal: ClusterError, *, has_namespace: bool
-) -> Step | None:
+def handle_dry_run_failure(
+    step: ApplyStep, live: Manifest | None, refusal: ClusterError, *, has_namespace: bool
+) -> ApplyStep | None:
     """Return a fallback for a step whose dry run was rejected, or None if that is fatal.
 
     Args:
@@ -260,10 +269,10 @@ def untried(
             namespace, which may have different policies.
     """
     if step.ref.kind == NAMESPACE and live is not None and refusal.code == "cluster.forbidden":
-        difference = next(manifests.drift(step.manifest, live), None)
+        difference = next(manifests.find_drift(step.manifest, live), None)
         if difference is None:
-            return Step(Action.UNCHANGED, step.ref)
-        return Step(Action.KEEP, step.ref, note=f"{difference}; no permission to change it")
+            return ApplyStep(Action.UNCHANGED, step.ref)
+        return ApplyStep(Action.KEEP, step.ref, note=f"{difference}; no permission to change it")
     used_fallback_namespace = step.ref.kind.namespaced and not has_namespace
     if used_fallback_namespace and refusal.code in {"cluster.forbidden", "cluster.refused"}:
         return replace(
@@ -272,12 +281,14 @@ def untried(
     return None
 
 
-def complete(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]:
+def append_pod_steps(
+    spec: Spec, facts: ApplyFacts, steps: Sequence[ApplyStep]
+) -> tuple[ApplyStep, ...]:
     """Append the steps that add new passwords, and replace a pod that would block the rollout."""
-    return (*steps, *_admitted(spec, facts), *_blocked(spec, facts, steps))
+    return (*steps, *_plan_password_update(spec, facts), *_plan_pod_replacement(spec, facts, steps))
 
 
-def _admitted(spec: Spec, facts: Facts) -> Iterator[Step]:
+def _plan_password_update(spec: Spec, facts: ApplyFacts) -> Iterator[ApplyStep]:
     """Yield the step that adds the Secret's new passwords to the running server."""
     if facts.logins:
         keys = ", ".join(login.key for login in facts.logins)
@@ -285,32 +296,36 @@ def _admitted(spec: Spec, facts: Facts) -> Iterator[Step]:
             f"adds {keys} from secret/{spec.access.password_secret}; the old passwords stay valid"
         )
         ref = Ref(POD, metadata.pod_name(spec), spec.namespace)
-        yield Step(Action.ADMIT, ref, note=f"{note} until the next restart", logins=facts.logins)
+        yield ApplyStep(
+            Action.ADMIT, ref, note=f"{note} until the next restart", logins=facts.logins
+        )
 
 
-def policy_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+def policy_warnings(spec: Spec, facts: ApplyFacts) -> Iterator[str]:
     """Yield warnings about clients that lose access when the NetworkPolicy is replaced."""
     for ref, live in facts.live.items():
         if (ref.kind.kind, ref.name) == ("NetworkPolicy", spec.name):
-            yield from narrowing_warnings(spec, live)
+            yield from get_stricter_policy_warnings(spec, live)
 
 
-def rights(steps: Sequence[Step]) -> list[Right]:
+def get_extra_permissions(steps: Sequence[ApplyStep]) -> list[Permission]:
     """Return the additional permissions that the given steps require."""
     needed = []
     for step in steps:
-        if step.action in DELETING:
-            needed.append(Right("delete", step.ref.kind, step.ref.namespace))
+        if step.action in DELETE_ACTIONS:
+            needed.append(Permission("delete", step.ref.kind, step.ref.namespace))
         if step.action is Action.RECREATE:
             needed += [
-                Right(verb, step.ref.kind, step.ref.namespace) for verb in ("create", "watch")
+                Permission(verb, step.ref.kind, step.ref.namespace) for verb in ("create", "watch")
             ]
-        if step.action in MERGED:
-            needed.append(Right("patch", step.ref.kind, step.ref.namespace))
+        if step.action in PATCH_ACTIONS:
+            needed.append(Permission("patch", step.ref.kind, step.ref.namespace))
     return needed
 
 
-def _blocked(spec: Spec, facts: Facts, steps: Sequence[Step]) -> Iterator[Step]:
+def _plan_pod_replacement(
+    spec: Spec, facts: ApplyFacts, steps: Sequence[ApplyStep]
+) -> Iterator[ApplyStep]:
     """Yield a step that replaces an unready pod, which would otherwise block the rollout.
 
     Kubernetes documents this as a known issue: StatefulSets, Forced rollback.
@@ -329,18 +344,18 @@ def _blocked(spec: Spec, facts: Facts, steps: Sequence[Step]) -> Iterator[Step]:
     if needs_rollout:
         ref = Ref(POD, pod["metadata"]["name"], spec.namespace)
         note = "the pod is not ready, and would block the rollout"
-        yield Step(Action.REPLACE, ref, uid=_uid(pod), note=note)
+        yield ApplyStep(Action.REPLACE, ref, uid=_get_uid(pod), note=note)
 
 
 def _is_headless(service: Manifest) -> bool:
     return bool(service["spec"].get("clusterIP") == "None")
 
 
-def _uid(manifest: Manifest) -> str:
+def _get_uid(manifest: Manifest) -> str:
     return str(manifest["metadata"]["uid"])
 
 
-class Writer(Protocol):
+class ClusterWriter(Protocol):
     """Interface for modifying cluster objects. All methods are idempotent."""
 
     def apply(self, manifest: Manifest, *, force: bool) -> None:
@@ -349,7 +364,7 @@ class Writer(Protocol):
     def merge(self, ref: Ref, changes: Manifest) -> None:
         """Merge changes into an object."""
 
-    def admit(self, logins: Sequence[Login]) -> None:
+    def admit(self, logins: Sequence[AclCredential]) -> None:
         """Add passwords to the running servers' ACL users."""
 
     def delete(self, ref: Ref, uid: str, *, orphan: bool) -> None:
@@ -368,7 +383,7 @@ class Writer(Protocol):
         """Wait until a workload has the pods that the next step needs."""
 
 
-def execute(plan: Plan, writer: Writer, done: Callable[[Step], None]) -> None:
+def execute(plan: ApplyPlan, writer: ClusterWriter, done: Callable[[ApplyStep], None]) -> None:
     """Execute the steps of a plan that modify the cluster.
 
     Args:
@@ -380,9 +395,9 @@ def execute(plan: Plan, writer: Writer, done: Callable[[Step], None]) -> None:
         ClusterError: A step was refused. The next plan continues from there.
     """
     for step in plan.mutating_steps:
-        if step.uid is not None and step.action in DELETING:
+        if step.uid is not None and step.action in DELETE_ACTIONS:
             writer.delete(step.ref, step.uid, orphan=step.ref.kind == STATEFUL_SET)
-        if step.manifest is not None and step.action in MERGED:
+        if step.manifest is not None and step.action in PATCH_ACTIONS:
             writer.merge(step.ref, step.manifest)
         elif step.manifest is not None:
             writer.apply(step.manifest, force=step.force)

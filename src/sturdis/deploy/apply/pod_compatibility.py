@@ -7,64 +7,66 @@ import math
 from collections.abc import Iterator
 
 from sturdis.deploy.apply import takeover
-from sturdis.deploy.apply.facts import DataFile, Facts, RunningServer
+from sturdis.deploy.apply.facts import ApplyFacts, DataFile, PodServerInfo
 from sturdis.errors import ClusterError
 from sturdis.model import spec as specs
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.render import metadata
-from sturdis.model.render.workload import USER
+from sturdis.model.render.workload import SERVER_UID
 from sturdis.model.spec import Spec
 from sturdis.text import units
 
-MOST_USED = 0.9
+MAX_MEMORY_USAGE_RATIO = 0.9
 """Maximum fraction of the new maxmemory that existing data may use."""
 
-ADVISED_USED = 0.7
+TARGET_MEMORY_USAGE_RATIO = 0.7
 """Memory usage that a recommended limit aims for, below the 80% alert threshold."""
 
-LIMIT_STEP = 64 << 20
+LIMIT_INCREMENT_BYTES = 64 << 20
 
 _READ_WRITE, _READ_WRITE_SEARCH = 0o6, 0o7
 
 
-def objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+def check_compatibility(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     """Yield an error for each reason the new pod would fail to start or reject clients."""
     server = facts.running
-    if isinstance(server, RunningServer):
-        yield from _wrong_password(spec, facts, server)
-        yield from _too_little_memory(spec, server)
-        yield from _unwritable_files(spec, facts, server)
+    if isinstance(server, PodServerInfo):
+        yield from _check_password(spec, facts, server)
+        yield from _check_memory(spec, server)
+        yield from _check_file_permissions(spec, facts, server)
 
 
-def unchecked(spec: Spec, facts: Facts) -> Iterator[str]:
+def describe_skipped_checks(spec: Spec, facts: ApplyFacts) -> Iterator[str]:
     """Yield a warning for each requirement of the new pod that could not be checked."""
     server = facts.running
     if server is None:
         return
     is_takeover = takeover.is_pending(spec, facts)
-    used_memory = server if isinstance(server, Unseen) else server.used_memory
-    if isinstance(used_memory, Unseen) and (is_takeover or _lowers_limit(spec, facts)):
+    used_memory = server if isinstance(server, Unavailable) else server.used_memory
+    if isinstance(used_memory, Unavailable) and (
+        is_takeover or _is_memory_limit_reduced(spec, facts)
+    ):
         maxmemory = units.human_bytes(specs.maxmemory(spec))
         yield f"could not check that the data fits in maxmemory ({maxmemory}): {used_memory.reason}"
     if not is_takeover:
         return
-    if isinstance(server, Unseen):
+    if isinstance(server, Unavailable):
         yield f"could not check the server's password and file permissions: {server.reason}"
         return
     if spec.access.password_secret and server.accepts_secret is None:
-        yield f"could not check that the server accepts the password in {_secret(spec)}"
-    if reason := _doubt_about_files(facts, server):
-        yield f"could not check that user {USER} will be able to write the data files: {reason}"
+        yield f"could not check that the server accepts the password in {_format_secret_name(spec)}"
+    if reason := _explain_unverified_files(facts, server):
+        yield f"could not check that user {SERVER_UID} will be able to write the data files: {reason}"
 
 
-def _doubt_about_files(facts: Facts, server: RunningServer) -> str:
+def _explain_unverified_files(facts: ApplyFacts, server: PodServerInfo) -> str:
     if facts.applies_fs_group is True:
         return ""
     if not server.files:
         return "the files could not be listed"
-    if server.user == USER and all(map(_is_writable, server.files)):
+    if server.user == SERVER_UID and all(map(_is_writable, server.files)):
         return ""
-    if isinstance(facts.applies_fs_group, Unseen):
+    if isinstance(facts.applies_fs_group, Unavailable):
         return f"it depends on whether the volume supports fsGroup: {facts.applies_fs_group.reason}"
     return (
         "the volume ignores fsGroup, and the running server creates new files as another user at "
@@ -73,25 +75,25 @@ def _doubt_about_files(facts: Facts, server: RunningServer) -> str:
     )
 
 
-def _lowers_limit(spec: Spec, facts: Facts) -> bool:
+def _is_memory_limit_reduced(spec: Spec, facts: ApplyFacts) -> bool:
     live = facts.stateful_set(spec)
-    container = takeover.server_container(live["spec"]["template"]["spec"]) if live else None
+    container = takeover.find_server_container(live["spec"]["template"]["spec"]) if live else None
     limit = (((container or {}).get("resources") or {}).get("limits") or {}).get("memory")
     return limit is not None and specs.memory_limit(spec) < units.parse_bytes(limit)
 
 
-def _secret(spec: Spec) -> str:
+def _format_secret_name(spec: Spec) -> str:
     return f"Secret {spec.access.password_secret}"
 
 
-def _wrong_password(spec: Spec, facts: Facts, server: RunningServer) -> Iterator[ClusterError]:
+def _check_password(spec: Spec, facts: ApplyFacts, server: PodServerInfo) -> Iterator[ClusterError]:
     what = f"the new server would reject the clients of statefulset/{spec.name}"
     if spec.access.password_secret and server.needs_password is False:
         yield ClusterError(
             "cluster.secret",
             what,
             why="the running server has no password, but the config file sets one in "
-            f"{_secret(spec)}",
+            f"{_format_secret_name(spec)}",
             do="remove access.passwordSecret for now, and add it back once all clients send the "
             "password",
         )
@@ -99,10 +101,10 @@ def _wrong_password(spec: Spec, facts: Facts, server: RunningServer) -> Iterator
         yield ClusterError(
             "cluster.secret",
             what,
-            why=f"the running server rejects the password in {_secret(spec)}",
-            do=store_password_advice(facts, spec.access.password_secret, exists=True),
+            why=f"the running server rejects the password in {_format_secret_name(spec)}",
+            do=format_password_advice(facts, spec.access.password_secret, exists=True),
         )
-    elif _drops_password(spec, server):
+    elif _would_remove_password(spec, server):
         yield ClusterError(
             "cluster.secret",
             f"adopting statefulset/{spec.name} would remove its password",
@@ -113,7 +115,7 @@ def _wrong_password(spec: Spec, facts: Facts, server: RunningServer) -> Iterator
         )
 
 
-def store_password_advice(facts: Facts, secret: str, *, exists: bool) -> str:
+def format_password_advice(facts: ApplyFacts, secret: str, *, exists: bool) -> str:
     """Return instructions for storing the server's password in a Secret without printing it."""
     kubectl, key = facts.commands.kubectl, metadata.PASSWORD_KEY
     print_command = 'printf %s "${REDISCLI_AUTH:?}"'
@@ -129,14 +131,17 @@ def store_password_advice(facts: Facts, secret: str, *, exists: bool) -> str:
     )
 
 
-def _drops_password(spec: Spec, server: RunningServer) -> bool:
+def _would_remove_password(spec: Spec, server: PodServerInfo) -> bool:
     return bool(server.needs_password) and not (spec.access.password_secret or spec.access.open)
 
 
-def _excess_memory(spec: Spec, server: RunningServer) -> int:
+def _get_usage_if_over_limit(spec: Spec, server: PodServerInfo) -> int:
     """Return the used memory if the new maxmemory leaves too little headroom, otherwise 0."""
     maxmemory = specs.maxmemory(spec)
-    if isinstance(server.used_memory, Unseen) or server.used_memory <= MOST_USED * maxmemory:
+    if (
+        isinstance(server.used_memory, Unavailable)
+        or server.used_memory <= MAX_MEMORY_USAGE_RATIO * maxmemory
+    ):
         return 0
     # A server that is already full must not block a change that keeps or raises maxmemory.
     if server.policy == "noeviction" and 0 < server.maxmemory <= maxmemory:
@@ -144,8 +149,8 @@ def _excess_memory(spec: Spec, server: RunningServer) -> int:
     return server.used_memory
 
 
-def _too_little_memory(spec: Spec, server: RunningServer) -> Iterator[ClusterError]:
-    if not (used := _excess_memory(spec, server)):
+def _check_memory(spec: Spec, server: PodServerInfo) -> Iterator[ClusterError]:
+    if not (used := _get_usage_if_over_limit(spec, server)):
         return
     limit = units.human_bytes(specs.memory_limit(spec))
     maxmemory = units.human_bytes(specs.maxmemory(spec))
@@ -154,40 +159,42 @@ def _too_little_memory(spec: Spec, server: RunningServer) -> Iterator[ClusterErr
     elif used >= specs.maxmemory(spec):
         effect = "The new server would reject all new jobs"
     else:
-        effect = (
-            f"The new server would be over {MOST_USED:.0%} full, and would soon reject new jobs"
-        )
+        effect = f"The new server would be over {MAX_MEMORY_USAGE_RATIO:.0%} full, and would soon reject new jobs"
     yield ClusterError(
         "cluster.memory",
         f"the data in statefulset/{spec.name} does not fit in the configured memory",
         why=f"Redis uses {units.human_bytes(used)}, but memory.limit is {limit} and maxmemory is "
         f"{maxmemory}. {effect}",
-        do=f"set {_memory_line(spec, used)} in sturdis.yaml, or delete some data first",
+        do=f"set {_format_memory_setting(spec, used)} in sturdis.yaml, or delete some data first",
     )
 
 
-def _advised_limit(spec: Spec, used: int) -> int:
-    needed = used / ADVISED_USED / (specs.MAXMEMORY_PERCENT / 100)
-    return max(specs.memory_limit(spec), math.ceil(needed / LIMIT_STEP) * LIMIT_STEP)
+def _recommend_memory_limit(spec: Spec, used: int) -> int:
+    needed = used / TARGET_MEMORY_USAGE_RATIO / (specs.MAXMEMORY_PERCENT / 100)
+    return max(
+        specs.memory_limit(spec), math.ceil(needed / LIMIT_INCREMENT_BYTES) * LIMIT_INCREMENT_BYTES
+    )
 
 
-def advised_maxmemory(spec: Spec, facts: Facts) -> int:
+def recommend_maxmemory(spec: Spec, facts: ApplyFacts) -> int:
     """Return the recommended maxmemory, or the configured value if it is large enough."""
-    if isinstance(facts.running, RunningServer) and (used := _excess_memory(spec, facts.running)):
-        return _advised_limit(spec, used) * specs.MAXMEMORY_PERCENT // 100
+    if isinstance(facts.running, PodServerInfo) and (
+        used := _get_usage_if_over_limit(spec, facts.running)
+    ):
+        return _recommend_memory_limit(spec, used) * specs.MAXMEMORY_PERCENT // 100
     return specs.maxmemory(spec)
 
 
-def _memory_line(spec: Spec, used: int) -> str:
-    limit = _advised_limit(spec, used)
+def _format_memory_setting(spec: Spec, used: int) -> str:
+    limit = _recommend_memory_limit(spec, used)
     default_maxmemory = "" if spec.memory.maxmemory is None else ", maxmemory: null"
     return f"memory: {{limit: {units.canonical_bytes(limit)}{default_maxmemory}}}"
 
 
 def _is_writable(file: DataFile) -> bool:
-    if file.owner == USER:
+    if file.owner == SERVER_UID:
         permissions = file.mode >> 6
-    elif file.group == USER:
+    elif file.group == SERVER_UID:
         permissions = file.mode >> 3
     else:
         permissions = file.mode
@@ -196,21 +203,23 @@ def _is_writable(file: DataFile) -> bool:
     return permissions & needed == needed
 
 
-def _unwritable_files(spec: Spec, facts: Facts, server: RunningServer) -> Iterator[ClusterError]:
+def _check_file_permissions(
+    spec: Spec, facts: ApplyFacts, server: PodServerInfo
+) -> Iterator[ClusterError]:
     unwritable = [file for file in server.files if not _is_writable(file)]
     if facts.applies_fs_group is not False or not unwritable or facts.pod is None:
         return
-    container = takeover.server_container(facts.pod["spec"]) or {}
+    container = takeover.find_server_container(facts.pod["spec"]) or {}
     folder, first = server.files[0].path, unwritable[0]
     if server.user == 0:
-        fix_command = ["chown", "-R", f"{USER}:{USER}", folder]
+        fix_command = ["chown", "-R", f"{SERVER_UID}:{SERVER_UID}", folder]
     else:  # only root can change file ownership
-        fix_command = ["chmod", "-R", "a+rwX", *_topmost(unwritable)]
+        fix_command = ["chmod", "-R", "a+rwX", *_find_top_level_paths(unwritable)]
     exec_args = ("exec", metadata.pod_name(spec), "-c", container["name"], "--")
-    yield takeover.refused(
+    yield takeover.cannot_adopt_error(
         spec,
         (
-            f"the new server runs as user {USER}, and would not be able to write {first.path} "
+            f"the new server runs as user {SERVER_UID}, and would not be able to write {first.path} "
             f"(owner {first.owner}:{first.group}, mode {first.mode:o}). The volume ignores "
             "fsGroup, so Kubernetes will not fix the permissions"
         ),
@@ -221,20 +230,20 @@ def _unwritable_files(spec: Spec, facts: Facts, server: RunningServer) -> Iterat
     )
 
 
-def _topmost(files: list[DataFile]) -> list[str]:
+def _find_top_level_paths(files: list[DataFile]) -> list[str]:
     """Return the paths that are not nested under another path in the list."""
     paths = [file.path for file in files]
     return [path for path in paths if not any(path.startswith(f"{other}/") for other in paths)]
 
 
-def matching_lines(spec: Spec, facts: Facts) -> Iterator[str]:
+def suggest_config_lines(spec: Spec, facts: ApplyFacts) -> Iterator[str]:
     """Yield the memory and password config lines needed to match the running server."""
     server = facts.running
-    if not isinstance(server, RunningServer):
+    if not isinstance(server, PodServerInfo):
         return
-    if used := _excess_memory(spec, server):
-        yield _memory_line(spec, used)
+    if used := _get_usage_if_over_limit(spec, server):
+        yield _format_memory_setting(spec, used)
     if spec.access.password_secret and server.needs_password is False:
         yield "access: {open: true}"
-    elif _drops_password(spec, server):
+    elif _would_remove_password(spec, server):
         yield f"access: {{passwordSecret: {metadata.secret_name(spec)}}}"

@@ -5,29 +5,29 @@ from collections.abc import Iterator, Sequence
 from sturdis.access.kubernetes import owners
 from sturdis.access.kubernetes.pod_problems import is_restoring
 from sturdis.deploy.apply import config_suggestions, pod_compatibility, takeover, topology
-from sturdis.deploy.apply.facts import Facts, RunningServer
+from sturdis.deploy.apply.facts import ApplyFacts, PodServerInfo
 from sturdis.errors import ClusterError, SturdisError
 from sturdis.model import spec as specs
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import (
     NAMESPACE,
     SERVICE,
     STATEFUL_SET,
     Manifest,
     Ref,
-    class_of,
+    get_storage_class,
     is_ready,
 )
 from sturdis.model.render import metadata, objects
-from sturdis.model.render.redis_conf import OWNERS, STURDIS
+from sturdis.model.render.redis_conf import SECRET_KEY_OWNERS, STURDIS_USER
 from sturdis.model.spec import Spec
 from sturdis.text import units
 
 
-def _owned_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+def _check_pod_owner(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     """Yield an error if another controller owns the pod, which then cannot be adopted."""
-    pod = _pod_without_set(spec, facts)
-    if pod is not None and (owner := owners.controller(pod)):
+    pod = _get_orphaned_pod(spec, facts)
+    if pod is not None and (owner := owners.get_controller(pod)):
         yield ClusterError(
             "cluster.foreign",
             f"pod/{metadata.pod_name(spec)} already exists and belongs to {owner}",
@@ -36,12 +36,12 @@ def _owned_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         )
 
 
-def _pod_without_set(spec: Spec, facts: Facts) -> Manifest | None:
+def _get_orphaned_pod(spec: Spec, facts: ApplyFacts) -> Manifest | None:
     """Return the server's pod if it exists without its StatefulSet; otherwise None."""
     return None if facts.stateful_set(spec) else facts.pod
 
 
-def _terminating_claim(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+def _check_pvc_not_terminating(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     if facts.claim is None or not facts.claim["metadata"].get("deletionTimestamp"):
         return
     read = ("tar", "-C", "/data", "-cf", "-", ".")
@@ -54,7 +54,7 @@ def _terminating_claim(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     )
 
 
-def _awaited_archive(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+def _check_pending_restore(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     """Yield an error if the config removes a backup that a pod is waiting to restore from."""
     live = facts.stateful_set(spec)
     if live is None or facts.pod is None or not is_restoring(facts.pod):
@@ -66,12 +66,12 @@ def _awaited_archive(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
             f"pod/{pod} has an empty volume, and is waiting to restore it from the backup",
             why="without archive.store in the config file, the server would start empty",
             do="check what the pod is waiting for:\n"
-            f"  {kubectl('logs', pod, '-c', metadata.RESTORING)}\n"
+            f"  {kubectl('logs', pod, '-c', metadata.RESTORE_CONTAINER_NAME)}\n"
             "To start empty anyway, set archive.store to a new prefix",
         )
 
 
-def refuse(spec: Spec, facts: Facts, *, adopt: bool) -> None:
+def run_preflight_checks(spec: Spec, facts: ApplyFacts, *, adopt: bool) -> None:
     """Raise an error if applying would fail, cause damage, or be reverted.
 
     Args:
@@ -83,49 +83,49 @@ def refuse(spec: Spec, facts: Facts, *, adopt: bool) -> None:
         ClusterError: A preflight check failed.
         DataError: `data.newer_server` if the new server could not read the data.
     """
-    error = next(_objections(spec, facts, adopt=adopt), None)
+    error = next(_iter_errors(spec, facts, adopt=adopt), None)
     if error is not None:
         raise error
 
 
-def _objections(spec: Spec, facts: Facts, *, adopt: bool) -> Iterator[SturdisError]:
+def _iter_errors(spec: Spec, facts: ApplyFacts, *, adopt: bool) -> Iterator[SturdisError]:
     existing = {
         ref: manifest for ref, manifest in facts.live.items() if manifest and ref.kind != NAMESPACE
     }
-    yield from _terminating_namespace(spec, facts)
-    yield from _managed_in_git(spec, existing, facts)
-    yield from _managed_by_controller(existing, facts)
-    yield from _owned_pod(spec, facts)
-    yield from _terminating_claim(spec, facts)
-    yield from _awaited_archive(spec, facts)
-    yield from takeover.bare_pod(spec, facts)
-    yield from topology.foreign_objections(spec, facts)
-    yield from topology.objections(spec, facts)
+    yield from _check_namespace_active(spec, facts)
+    yield from _check_gitops_ownership(spec, existing, facts)
+    yield from _check_controller_ownership(existing, facts)
+    yield from _check_pod_owner(spec, facts)
+    yield from _check_pvc_not_terminating(spec, facts)
+    yield from _check_pending_restore(spec, facts)
+    yield from takeover.check_bare_pod(spec, facts)
+    yield from topology.check_adoptable(spec, facts)
+    yield from topology.check_topology_change(spec, facts)
     if not adopt:
-        yield from _foreign(existing, facts)
-        yield from foreign_pod(spec, facts)
-    yield from to_new_pod(spec, facts)
-    yield from _page_without_password(spec, facts)
-    yield from _watch_without_urls(spec, facts)
+        yield from _check_unmanaged_objects(existing, facts)
+        yield from check_pod_adoptable(spec, facts)
+    yield from check_new_pod(spec, facts)
+    yield from _check_dashboard_secret(spec, facts)
+    yield from _check_watch_secret(spec, facts)
 
 
-def to_new_pod(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
+def check_new_pod(spec: Spec, facts: ApplyFacts) -> Iterator[SturdisError]:
     """Yield errors if the new pod would fail to start or to serve the existing data."""
-    for error in _to_new_pod(spec, facts):
-        yield config_suggestions.with_lines(error, spec, facts)
+    for error in _iter_new_pod_errors(spec, facts):
+        yield config_suggestions.add_config_suggestions(error, spec, facts)
 
 
-def _to_new_pod(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
-    yield from takeover.foreign_services(spec, facts)
-    yield from takeover.takeover_objections(spec, facts)
-    yield from takeover.persistence_objections(spec, facts)
-    yield from _claim_mismatch(spec, facts)
-    yield from takeover.server_objections(spec, facts)
-    yield from _incomplete_secret(spec, facts)
-    yield from pod_compatibility.objections(spec, facts)
+def _iter_new_pod_errors(spec: Spec, facts: ApplyFacts) -> Iterator[SturdisError]:
+    yield from takeover.check_unmanaged_services(spec, facts)
+    yield from takeover.check_data_location(spec, facts)
+    yield from takeover.check_persistence(spec, facts)
+    yield from _check_pvc(spec, facts)
+    yield from takeover.check_server_version(spec, facts)
+    yield from _check_password_secret(spec, facts)
+    yield from pod_compatibility.check_compatibility(spec, facts)
 
 
-def _terminating_namespace(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+def _check_namespace_active(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     if isinstance(facts.namespace, dict) and facts.namespace["metadata"].get("deletionTimestamp"):
         wait = facts.commands.kubectl("wait", "--for=delete", f"namespace/{spec.namespace}")
         yield ClusterError(
@@ -136,8 +136,8 @@ def _terminating_namespace(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         )
 
 
-def _managed_in_git(
-    spec: Spec, existing: dict[Ref, Manifest], facts: Facts
+def _check_gitops_ownership(
+    spec: Spec, existing: dict[Ref, Manifest], facts: ApplyFacts
 ) -> Iterator[ClusterError]:
     command = facts.commands.sturdis("render", "-o", "DIR")
     advice = f"render the manifests, and commit them to that repository:\n  {command}"
@@ -146,7 +146,7 @@ def _managed_in_git(
         prepare = facts.commands.sturdis("apply", "--prepare")
         advice = f"prepare the running servers:\n  {prepare}\nThen {advice}"
     for ref, manifest in existing.items():
-        if gitops_tool := owners.git_keeper(manifest, facts.applications):
+        if gitops_tool := owners.detect_gitops_tool(manifest, facts.applications):
             yield ClusterError(
                 "cluster.gitops",
                 f"{ref} is managed through GitOps",
@@ -155,9 +155,11 @@ def _managed_in_git(
             )
 
 
-def _managed_by_controller(existing: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterError]:
+def _check_controller_ownership(
+    existing: dict[Ref, Manifest], facts: ApplyFacts
+) -> Iterator[ClusterError]:
     for ref, manifest in existing.items():
-        if owner := owners.controller(manifest):
+        if owner := owners.get_controller(manifest):
             detach_command = facts.commands.kubectl("delete", owner.lower(), "--cascade=orphan")
             yield ClusterError(
                 "cluster.foreign",
@@ -170,38 +172,44 @@ def _managed_by_controller(existing: dict[Ref, Manifest], facts: Facts) -> Itera
             )
 
 
-def _foreign(existing: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterError]:
+def _check_unmanaged_objects(
+    existing: dict[Ref, Manifest], facts: ApplyFacts
+) -> Iterator[ClusterError]:
     foreign = [
-        (ref, manifest) for ref, manifest in existing.items() if not owners.is_ours(manifest)
+        (ref, manifest)
+        for ref, manifest in existing.items()
+        if not owners.is_managed_by_sturdis(manifest)
     ]
     # The error message shows the first object, so prefer a StatefulSet or Service.
     foreign.sort(key=lambda pair: pair[0].kind not in {STATEFUL_SET, SERVICE})
     if foreign:
-        yield applied_by_others(
+        yield unmanaged_object_error(
             foreign[0][0],
-            why=", ".join(f"{ref} (managed by {_makers(manifest)})" for ref, manifest in foreign),
+            why=", ".join(
+                f"{ref} (managed by {_describe_managers(manifest)})" for ref, manifest in foreign
+            ),
             do="use another name or namespace in sturdis.yaml. Or review the changes and take "
             "over the existing objects:\n"
             f"  {facts.adopt_command}",
         )
 
 
-def applied_by_others(ref: Ref, *, why: str, do: str) -> ClusterError:
+def unmanaged_object_error(ref: Ref, *, why: str, do: str) -> ClusterError:
     """Build the error for an existing object that `sturdis apply` did not create."""
     what = f"{ref} already exists, and was not created by `sturdis apply`"
     return ClusterError("cluster.foreign", what, why=why, do=do)
 
 
-def _makers(manifest: Manifest) -> str:
-    if release := owners.helm_release(manifest):
+def _describe_managers(manifest: Manifest) -> str:
+    if release := owners.get_helm_release(manifest):
         return f"Helm, release {release}"
-    return ", ".join(owners.owners(manifest)) or "someone"
+    return ", ".join(owners.get_other_managers(manifest)) or "someone"
 
 
-def foreign_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+def check_pod_adoptable(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     """Yield errors if a new StatefulSet could not adopt the existing pod."""
-    yield from _owned_pod(spec, facts)
-    pod = _pod_without_set(spec, facts)
+    yield from _check_pod_owner(spec, facts)
+    pod = _get_orphaned_pod(spec, facts)
     labels = {} if pod is None else pod["metadata"].get("labels") or {}
     if pod is not None and not metadata.selector(spec).items() <= labels.items():
         yield ClusterError(
@@ -212,7 +220,7 @@ def foreign_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         )
 
 
-def _claim_mismatch(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+def _check_pvc(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     name, claim = metadata.claim_name(spec), facts.claim
     if claim is None:
         if spec.storage.existing_claim:
@@ -235,17 +243,17 @@ def _claim_mismatch(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
                 f"  {classes}",
             )
         return
-    yield from wrong_storage_class(spec, claim)
+    yield from check_storage_class(spec, claim)
     requested = units.parse_bytes(claim["spec"]["resources"]["requests"]["storage"])
     if requested > specs.storage_size(spec):
-        yield claim_too_large(spec, requested)
+        yield claim_too_large_error(spec, requested)
     elif requested < specs.storage_size(spec):
-        yield _claim_too_small(spec, facts, requested)
+        yield _claim_too_small_error(spec, facts, requested)
 
 
-def wrong_storage_class(spec: Spec, claim: Manifest) -> Iterator[ClusterError]:
+def check_storage_class(spec: Spec, claim: Manifest) -> Iterator[ClusterError]:
     """Yield an error if the PVC's storage class differs from the configured one."""
-    actual, desired = class_of(claim), specs.storage_class(spec)
+    actual, desired = get_storage_class(claim), specs.storage_class(spec)
     if desired and actual != desired:
         yield ClusterError(
             "cluster.claim",
@@ -256,35 +264,35 @@ def wrong_storage_class(spec: Spec, claim: Manifest) -> Iterator[ClusterError]:
         )
 
 
-def claim_too_large(spec: Spec, has: int) -> ClusterError:
+def claim_too_large_error(spec: Spec, has: int) -> ClusterError:
     """Build the error for a PVC of `has` bytes that is larger than the configured size."""
     return ClusterError(
         "cluster.claim",
-        _sizes(spec, has),
+        _format_size_mismatch(spec, has),
         why="a volume cannot shrink",
         do=f"set storage.size: {units.canonical_bytes(has)} in sturdis.yaml",
     )
 
 
-def _claim_too_small(spec: Spec, facts: Facts, requested: int) -> ClusterError:
+def _claim_too_small_error(spec: Spec, facts: ApplyFacts, requested: int) -> ClusterError:
     live = facts.stateful_set(spec)
-    is_unmanaged = live is not None and not owners.is_ours(live)
-    grow = grow_claim_command(spec, facts) if is_unmanaged else facts.commands.sturdis("grow")
+    is_unmanaged = live is not None and not owners.is_managed_by_sturdis(live)
+    grow = build_pvc_resize_command(spec, facts) if is_unmanaged else facts.commands.sturdis("grow")
     return ClusterError(
         "cluster.claim",
-        _sizes(spec, requested),
+        _format_size_mismatch(spec, requested),
         why="a StatefulSet does not resize an existing PVC",
         do=f"expand the volume first, then apply again:\n  {grow}",
     )
 
 
-def _sizes(spec: Spec, requested: int) -> str:
+def _format_size_mismatch(spec: Spec, requested: int) -> str:
     desired = units.canonical_bytes(specs.storage_size(spec))
     name = metadata.claim_name(spec)
     return f"PVC {name} requests {units.canonical_bytes(requested)}, but storage.size is {desired}"
 
 
-def grow_claim_command(spec: Spec, facts: Facts) -> str:
+def build_pvc_resize_command(spec: Spec, facts: ApplyFacts) -> str:
     """Return a kubectl command that resizes the PVCs when `sturdis grow` cannot be used."""
     size = units.canonical_bytes(specs.storage_size(spec))
     patch = f'{{"spec":{{"resources":{{"requests":{{"storage":"{size}"}}}}}}}}'
@@ -292,53 +300,55 @@ def grow_claim_command(spec: Spec, facts: Facts) -> str:
     return facts.commands.kubectl("patch", "pvc", *claims, "--type=merge", "-p", patch)
 
 
-def _incomplete_secret(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+def _check_password_secret(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     secret, keys = spec.access.password_secret, facts.secret_keys
-    if secret is None or isinstance(keys, Unseen):
+    if secret is None or isinstance(keys, Unavailable):
         return
-    missing = [key for key in OWNERS if key not in (keys or ())]
+    missing = [key for key in SECRET_KEY_OWNERS if key not in (keys or ())]
     if missing:
-        create = _passwords_command(spec, facts, secret, missing, exists=keys is not None)
+        create = _build_password_command(spec, facts, secret, missing, exists=keys is not None)
         advice = f"generate random passwords:\n  {create}"
-        has_password = isinstance(facts.running, RunningServer) and facts.running.needs_password
+        has_password = isinstance(facts.running, PodServerInfo) and facts.running.needs_password
         if has_password and metadata.PASSWORD_KEY in missing:
-            advice = pod_compatibility.store_password_advice(facts, secret, exists=keys is not None)
+            advice = pod_compatibility.format_password_advice(
+                facts, secret, exists=keys is not None
+            )
         elif facts.pod and metadata.PASSWORD_KEY in missing:
             advice = f"if clients already use a password, store it in the key password. Otherwise, {advice}"
-        if recovery_command := _saved_secret_command(spec, facts):
+        if recovery_command := _build_secret_restore_command(spec, facts):
             advice = f"re-create the Secret from the running pod's passwords:\n  {recovery_command}"
         yield ClusterError(
             "cluster.secret",
-            _secret_problem(secret, keys, missing),
+            _describe_secret_problem(secret, keys, missing),
             why="the server cannot start without its passwords, which are never in the config file",
             do=advice,
         )
 
 
-def _secret_problem(secret: str, keys: object, missing: Sequence[str]) -> str:
+def _describe_secret_problem(secret: str, keys: object, missing: Sequence[str]) -> str:
     """Describe a Secret that is missing keys, or that does not exist if `keys` is None."""
     if keys is None:
         return f"Secret {secret} does not exist"
     return f"Secret {secret} is missing the {'keys' if missing[1:] else 'key'} {', '.join(missing)}"
 
 
-def _page_without_password(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+def _check_dashboard_secret(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     secret, keys = spec.monitoring.board.password_secret, facts.page_secret_keys
-    if secret is None or isinstance(keys, Unseen) or metadata.PASSWORD_KEY in (keys or ()):
+    if secret is None or isinstance(keys, Unavailable) or metadata.PASSWORD_KEY in (keys or ()):
         return
     key = metadata.PASSWORD_KEY
     yield ClusterError(
         "cluster.secret",
-        _secret_problem(secret, keys, [key]),
+        _describe_secret_problem(secret, keys, [key]),
         why="bull-board (monitoring.board) cannot start without its password",
         do="generate a random password:\n  "
-        + _passwords_command(spec, facts, secret, [key], exists=keys is not None),
+        + _build_password_command(spec, facts, secret, [key], exists=keys is not None),
     )
 
 
-def _watch_without_urls(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+def _check_watch_secret(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     secret, keys = spec.monitoring.watch.secret, facts.watch_secret_keys
-    if secret is None or isinstance(keys, Unseen) or "STURDIS_NOTIFY" in (keys or ()):
+    if secret is None or isinstance(keys, Unavailable) or "STURDIS_NOTIFY" in (keys or ()):
         return
     kubectl = facts.commands.kubectl
     create = kubectl("create", "secret", "generic", secret, "--from-env-file=watch.env")
@@ -346,7 +356,7 @@ def _watch_without_urls(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         create = f"{kubectl('create', 'namespace', spec.namespace)} && {create}"
     yield ClusterError(
         "cluster.secret",
-        _secret_problem(secret, keys, ["STURDIS_NOTIFY"]),
+        _describe_secret_problem(secret, keys, ["STURDIS_NOTIFY"]),
         why="monitoring.watch would have nowhere to send alerts",
         do="write STURDIS_NOTIFY=URL to a file named watch.env, then create the Secret:\n"
         f"  {create}"
@@ -355,7 +365,7 @@ def _watch_without_urls(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     )
 
 
-def _saved_secret_command(spec: Spec, facts: Facts) -> str:
+def _build_secret_restore_command(spec: Spec, facts: ApplyFacts) -> str:
     """Return the command that recreates a deleted Secret from the running pod's environment.
 
     That keeps the passwords that clients use. The result is empty if no ready pod has them.
@@ -367,18 +377,26 @@ def _saved_secret_command(spec: Spec, facts: Facts) -> str:
     for container in facts.pod["spec"]["containers"]:
         for variable in container.get("env") or ():
             variables.add(variable["name"])
-    if STURDIS.variable not in variables:
+    if STURDIS_USER.variable not in variables:
         return ""
-    lines = "".join(f"{key}=%s\\n" for key in OWNERS)
-    values = " ".join(f'"${user.variable}"' for user in OWNERS.values())
+    lines = "".join(f"{key}=%s\\n" for key in SECRET_KEY_OWNERS)
+    values = " ".join(f'"${user.variable}"' for user in SECRET_KEY_OWNERS.values())
     kubectl, script = facts.commands.kubectl, f'printf "{lines}" {values}'
-    arguments = (facts.pod["metadata"]["name"], "-c", objects.CONTAINER, "--", "sh", "-c", script)
+    arguments = (
+        facts.pod["metadata"]["name"],
+        "-c",
+        objects.SERVER_CONTAINER_NAME,
+        "--",
+        "sh",
+        "-c",
+        script,
+    )
     create = kubectl("create", "secret", "generic", name, "--from-env-file=/dev/stdin")
     return f"{kubectl('exec', *arguments)} | {create}"
 
 
-def _passwords_command(
-    spec: Spec, facts: Facts, name: str, keys: Sequence[str], *, exists: bool
+def _build_password_command(
+    spec: Spec, facts: ApplyFacts, name: str, keys: Sequence[str], *, exists: bool
 ) -> str:
     """Return a command that stores random passwords in a Secret without printing them.
 

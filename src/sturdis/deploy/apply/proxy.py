@@ -4,14 +4,21 @@ from msgspec.structs import replace
 
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster
-from sturdis.access.kubernetes.pod_problems import DeploymentState, Trouble, latest, troubles
+from sturdis.access.kubernetes.pod_problems import (
+    DeploymentProblem,
+    DeploymentState,
+    find_latest_event,
+    find_problems,
+)
 from sturdis.errors import ClusterError
 from sturdis.model.manifests import POD, Manifest, is_ready
 from sturdis.model.render import metadata
 from sturdis.model.spec import Spec
 
 
-def proxy_troubles(cluster: Cluster, spec: Spec, workload: Manifest | None) -> tuple[Trouble, ...]:
+def diagnose_proxy_pods(
+    cluster: Cluster, spec: Spec, workload: Manifest | None
+) -> tuple[DeploymentProblem, ...]:
     """Return the proxy pods' problems, one per kind.
 
     The result is empty if no cause is found or the user cannot list pods.
@@ -25,26 +32,26 @@ def proxy_troubles(cluster: Cluster, spec: Spec, workload: Manifest | None) -> t
         if error.code != "cluster.forbidden":
             raise
         return ()
-    events = kubernetes_pod.events(cluster, spec.namespace)
-    by_kind: dict[str, Trouble] = {}
+    events = kubernetes_pod.list_events(cluster, spec.namespace)
+    by_kind: dict[str, DeploymentProblem] = {}
     for pod in pods:
         if is_ready(pod) or pod["metadata"].get("deletionTimestamp"):
             continue
-        for problem in troubles(DeploymentState(pod=pod, events=events), cluster.commands):
-            kind, advice = f"proxy {problem.about}", _advice(cluster, spec, pod, problem)
+        for problem in find_problems(DeploymentState(pod=pod, events=events), cluster.commands):
+            kind, advice = f"proxy {problem.about}", _build_advice(cluster, spec, pod, problem)
             by_kind.setdefault(kind, replace(problem, about=kind, do=advice))
-    failure_event = latest(DeploymentState(events=events), workload, "FailedCreate")
+    failure_event = find_latest_event(DeploymentState(events=events), workload, "FailedCreate")
     if failure_event and not by_kind:
         advice = "fix the quota, policy or webhook that rejects it"
         return (
-            Trouble(
+            DeploymentProblem(
                 "proxy pod", "Kubernetes rejected a proxy pod", failure_event["message"], advice
             ),
         )
     return tuple(by_kind.values())
 
 
-def _advice(cluster: Cluster, spec: Spec, pod: Manifest, problem: Trouble) -> str:
+def _build_advice(cluster: Cluster, spec: Spec, pod: Manifest, problem: DeploymentProblem) -> str:
     """Return proxy-specific advice, since the default advice refers to server settings."""
     if problem.about.startswith("image"):
         return (

@@ -5,69 +5,73 @@ from collections.abc import Iterator
 from sturdis.access.kubernetes import open_transaction, streams
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.deploy.apply import takeover
-from sturdis.deploy.apply.facts import Facts
-from sturdis.deploy.apply.plan import Action, Step
+from sturdis.deploy.apply.facts import ApplyFacts
+from sturdis.deploy.apply.plan import Action, ApplyStep
 from sturdis.errors import ClusterError
-from sturdis.model.facts import Unseen
-from sturdis.model.manifests import POD, Manifest, Ref, ref_of
+from sturdis.model.facts import Unavailable
+from sturdis.model.manifests import POD, Manifest, Ref, get_ref
 from sturdis.model.render import metadata, workload
 from sturdis.model.spec import Spec
 
-SECONDS = 600.0
+REWRITE_TIMEOUT_SECONDS = 600.0
 """Maximum time to wait for an AOF rewrite."""
 
-SCRIPT = f"""{takeover.LOGIN}
+REWRITE_SCRIPT = f"""{takeover.LOGIN_SCRIPT}
 "$cli" BGREWRITEAOF 2>&1
 while "$cli" INFO persistence | grep -qE '^aof_rewrite_(in_progress|scheduled):1'; do sleep 1; done
 """
 
 
-def look(cluster: Cluster, pod: Manifest | None) -> str | Unseen:
+def find_open_transaction(cluster: Cluster, pod: Manifest | None) -> str | Unavailable:
     """Return the unfinished transaction in a pod's AOF.
 
     The result is empty if there is none, or if the pod checks its AOF at startup.
     """
     if pod is not None and workload.has_start_script(pod):
         return ""
-    container = None if pod is None else takeover.server_container(pod["spec"])
-    if pod is None or container is None or takeover.serving_image(pod) is None:
-        return Unseen("no server is running")
-    folder = takeover.data_folder(container, takeover.data_volume(pod["spec"]))
-    return open_transaction.find(cluster, ref_of(pod), container["name"], folder)
+    container = None if pod is None else takeover.find_server_container(pod["spec"])
+    if pod is None or container is None or takeover.get_running_image(pod) is None:
+        return Unavailable("no server is running")
+    folder = takeover.get_data_mount_path(container, takeover.find_data_volume(pod["spec"]))
+    return open_transaction.find(cluster, get_ref(pod), container["name"], folder)
 
 
-def steps(spec: Spec, facts: Facts) -> Iterator[Step]:
+def plan_steps(spec: Spec, facts: ApplyFacts) -> Iterator[ApplyStep]:
     """Yield a rewrite step if the AOF contains an unfinished transaction."""
     if isinstance(facts.open_transaction, str) and facts.open_transaction:
         note = (
             "the append-only file contains an unfinished transaction, which a restart would replay"
         )
-        yield Step(Action.REWRITE, Ref(POD, metadata.pod_name(spec), spec.namespace), note=note)
+        yield ApplyStep(
+            Action.REWRITE, Ref(POD, metadata.pod_name(spec), spec.namespace), note=note
+        )
 
 
-def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+def iter_warnings(spec: Spec, facts: ApplyFacts) -> Iterator[str]:
     """Yield a warning if an at-risk AOF could not be checked for unfinished transactions."""
     live = facts.stateful_set(spec)
-    is_unsafe = live is not None and not workload.survives_torn_write(live)
-    if is_unsafe and isinstance(facts.open_transaction, Unseen):
+    is_unsafe = live is not None and not workload.can_survive_torn_write(live)
+    if is_unsafe and isinstance(facts.open_transaction, Unavailable):
         yield (
             "could not check the append-only file for an unfinished transaction: "
             f"{facts.open_transaction.reason} (see docs/failures.md#pod-restart)"
         )
 
 
-def rewrite(cluster: Cluster, ref: Ref) -> None:
+def rewrite_aof(cluster: Cluster, ref: Ref) -> None:
     """Run BGREWRITEAOF in a pod and wait for it to finish.
 
     Raises:
         ClusterError: `cluster.refused`: the file may still have the open transaction.
     """
     pod, reply = cluster.get(ref), "the pod no longer exists"
-    if pod is not None and (container := takeover.server_container(pod["spec"])):
-        command = ("sh", "-c", SCRIPT)
-        result = streams.run_program(cluster, ref, container["name"], command, seconds=SECONDS)
+    if pod is not None and (container := takeover.find_server_container(pod["spec"])):
+        command = ("sh", "-c", REWRITE_SCRIPT)
+        result = streams.exec_in_pod(
+            cluster, ref, container["name"], command, seconds=REWRITE_TIMEOUT_SECONDS
+        )
         reply = result.out.decode(errors="replace").strip()
-    if look(cluster, pod) != "":
+    if find_open_transaction(cluster, pod) != "":
         raise ClusterError(
             "cluster.refused",
             f"{ref} did not rewrite its append-only file, so nothing was changed",

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 
 from sturdis.access.kubernetes import placement, progress, rbac, watch
 from sturdis.access.kubernetes.api import connect
-from sturdis.access.kubernetes.pod import nodes_of_servers
-from sturdis.access.kubernetes.pod_problems import DeploymentState, Trouble, troubles
-from sturdis.access.kubernetes.progress import Progress
+from sturdis.access.kubernetes.pod import get_server_nodes
+from sturdis.access.kubernetes.pod_problems import DeploymentProblem, DeploymentState, find_problems
+from sturdis.access.kubernetes.progress import RolloutProgress
 from sturdis.deploy.apply import (
     archiver,
     passwords,
@@ -20,15 +20,15 @@ from sturdis.deploy.apply import (
     topology,
 )
 from sturdis.deploy.apply import facts as apply_facts
-from sturdis.deploy.apply.deployment import Deployment
-from sturdis.deploy.apply.facts import Facts
+from sturdis.deploy.apply.deployment import LiveDeployment
+from sturdis.deploy.apply.facts import ApplyFacts
 from sturdis.deploy.apply.passwords import NewSecret
-from sturdis.deploy.apply.plan import Plan, Step
+from sturdis.deploy.apply.plan import ApplyPlan, ApplyStep
 from sturdis.errors import ClusterError
 from sturdis.model import liveness
 from sturdis.model import spec as specs
 from sturdis.model.render import hand_over, metadata
-from sturdis.model.render.network import access_warnings
+from sturdis.model.render.network import get_access_warnings
 from sturdis.model.render.proxy import workload_ref
 from sturdis.model.spec import Spec
 from sturdis.model.spec.load import load_spec
@@ -36,10 +36,10 @@ from sturdis.model.target import ClusterRequest
 
 
 @dataclass(frozen=True)
-class Applied:
+class ApplyResult:
     """The result of applying a deployment."""
 
-    plan: Plan
+    plan: ApplyPlan
     done: bool
     """Whether the plan was carried out."""
     serves: bool
@@ -48,7 +48,7 @@ class Applied:
     """The time from the first change until the deployment was ready."""
     secret: NewSecret | None = None
     """The generated passwords; None if none were needed."""
-    not_archived: Trouble | None = None
+    not_archived: DeploymentProblem | None = None
     """The problem preventing backups, or None if backups work or were not checked."""
     crowded: tuple[str, str] | None = None
     """Details and advice if a quorum of pods was found on one node, otherwise None."""
@@ -60,12 +60,12 @@ def apply(
     target: ClusterRequest | None = None,
     spec: Spec | None = None,
     *,
-    agree: Callable[[Plan], bool],
+    agree: Callable[[ApplyPlan], bool],
     adopt: bool = False,
     seconds: float | None = None,
-    done: Callable[[Step], None] = lambda _step: None,
-    waiting: Callable[[Progress], None] = lambda _progress: None,
-) -> Applied:
+    done: Callable[[ApplyStep], None] = lambda _step: None,
+    waiting: Callable[[RolloutProgress], None] = lambda _progress: None,
+) -> ApplyResult:
     """Deploy a spec to a cluster, and wait until the deployment is ready.
 
     Args:
@@ -83,32 +83,34 @@ def apply(
     """
     request = target or ClusterRequest()
     with connect(request, spec or load_spec(), helm_values=False) as (cluster, resolved):
-        desired_spec, secret = passwords.close(cluster, resolved)
-        deployment = Deployment(
+        desired_spec, secret = passwords.ensure_passwords(cluster, resolved)
+        deployment = LiveDeployment(
             cluster, desired_spec, secret, proxy_seconds=seconds, waiting=waiting
         )
-        apply_plan = _plan(deployment, adopt=adopt, waits=seconds != 0)
+        apply_plan = _build_plan(deployment, adopt=adopt, waits=seconds != 0)
         if not agree(apply_plan):
-            return Applied(apply_plan, done=False, serves=False, seconds=0.0)
+            return ApplyResult(apply_plan, done=False, serves=False, seconds=0.0)
         start = time.monotonic()
         plan.execute(apply_plan, deployment, done)
         if seconds is None:
-            seconds = _rollout_seconds(desired_spec)
+            seconds = _default_rollout_timeout(desired_spec)
         if seconds:
-            _wait(deployment, seconds, waiting)
+            _wait_for_rollout(deployment, seconds, waiting)
             _wait_for_group(deployment)
         elapsed = time.monotonic() - start
         problem = (
-            archiver.wait(cluster, desired_spec) if seconds and desired_spec.archive.store else None
+            archiver.wait_until_healthy(cluster, desired_spec)
+            if seconds and desired_spec.archive.store
+            else None
         )
         should_test_restore = (
             seconds and desired_spec.archive.store and desired_spec.archive.prove and not problem
         )
-        nodes = nodes_of_servers(cluster, desired_spec) if seconds else {}
-        return Applied(
+        nodes = get_server_nodes(cluster, desired_spec) if seconds else {}
+        return ApplyResult(
             apply_plan, done=True, serves=seconds > 0, seconds=elapsed, secret=secret,
-            not_archived=problem, crowded=placement.quorum_on_one_node(nodes, cluster.commands),
-            first_proof=archiver.start_first_proof(cluster, desired_spec) if should_test_restore else "",
+            not_archived=problem, crowded=placement.check_quorum_placement(nodes, cluster.commands),
+            first_proof=archiver.start_first_restore_test(cluster, desired_spec) if should_test_restore else "",
         )  # fmt: skip
 
 
@@ -116,9 +118,9 @@ def prepare(
     target: ClusterRequest | None = None,
     spec: Spec | None = None,
     *,
-    agree: Callable[[Plan], bool],
-    done: Callable[[Step], None] = lambda _step: None,
-) -> Applied:
+    agree: Callable[[ApplyPlan], bool],
+    done: Callable[[ApplyStep], None] = lambda _step: None,
+) -> ApplyResult:
     """Prepare the running servers for manifests that Argo CD, Flux or Helm will apply.
 
     This is needed for a topology change, after a partial AOF write, and when adopting a manually
@@ -129,18 +131,24 @@ def prepare(
         SpecError: `spec.topology`: something else must be changed first.
     """
     with connect(target or ClusterRequest(), spec or load_spec()) as (cluster, desired_spec):
-        deployment = Deployment(cluster, desired_spec)
+        deployment = LiveDeployment(cluster, desired_spec)
         facts = deployment.add_topology_facts(deployment.look())
-        topology.refuse_to_prepare(desired_spec, facts)
-        steps = [*rewrite.steps(desired_spec, facts), *topology.server_steps(desired_spec, facts)]
-        warnings = [*rewrite.warnings(desired_spec, facts), *topology.warnings(desired_spec, facts)]
+        topology.ensure_can_prepare(desired_spec, facts)
+        steps = [
+            *rewrite.plan_steps(desired_spec, facts),
+            *topology.plan_server_steps(desired_spec, facts),
+        ]
+        warnings = [
+            *rewrite.iter_warnings(desired_spec, facts),
+            *topology.iter_warnings(desired_spec, facts),
+        ]
         if takeover.is_pending(desired_spec, facts):
             _prepare_takeover(desired_spec, facts, steps, warnings)
-        for error in pod_compatibility.objections(desired_spec, facts):
+        for error in pod_compatibility.check_compatibility(desired_spec, facts):
             raise error
-        downtime = topology.downtime_notice(desired_spec, facts, steps)
-        unchecked = tuple(pod_compatibility.unchecked(desired_spec, facts))
-        apply_plan = Plan(
+        downtime = topology.describe_downtime(desired_spec, facts, steps)
+        unchecked = tuple(pod_compatibility.describe_skipped_checks(desired_spec, facts))
+        apply_plan = ApplyPlan(
             commands=cluster.commands,
             steps=tuple(steps),
             warnings=(*warnings, *unchecked),
@@ -148,24 +156,26 @@ def prepare(
             unchecked=unchecked,
         )
         if not agree(apply_plan):
-            return Applied(apply_plan, done=False, serves=False, seconds=0.0)
+            return ApplyResult(apply_plan, done=False, serves=False, seconds=0.0)
         start = time.monotonic()
         plan.execute(apply_plan, deployment, done)
-        return Applied(apply_plan, done=True, serves=False, seconds=time.monotonic() - start)
+        return ApplyResult(apply_plan, done=True, serves=False, seconds=time.monotonic() - start)
 
 
-def _prepare_takeover(spec: Spec, facts: Facts, steps: list[Step], warnings: list[str]) -> None:
+def _prepare_takeover(
+    spec: Spec, facts: ApplyFacts, steps: list[ApplyStep], warnings: list[str]
+) -> None:
     """Check that the new pod would find the existing jobs, then add the labeling step."""
     for error in (
-        *takeover.bare_pod(spec, facts),
-        *topology.foreign_objections(spec, facts),
-        *preflight.to_new_pod(spec, facts),
+        *takeover.check_bare_pod(spec, facts),
+        *topology.check_adoptable(spec, facts),
+        *preflight.check_new_pod(spec, facts),
     ):
         raise error
-    warnings += takeover.warnings(spec, facts)
-    label = plan.label_step(spec, facts)
+    warnings += takeover.iter_warnings(spec, facts)
+    label = plan.plan_label_step(spec, facts)
     is_handwritten = takeover.is_handwritten(spec, facts)
-    if label and takeover.is_unselected_by_our_labels(spec, facts):
+    if label and takeover.has_selector_conflict(spec, facts):
         warnings.append(
             "the pod was not labeled yet, because the new labels would remove it from the "
             "current Service\n"
@@ -178,67 +188,75 @@ def _prepare_takeover(spec: Spec, facts: Facts, steps: list[Step], warnings: lis
         next_steps = hand_over.takeover_steps(spec, facts.commands)
         warnings.append(
             "the sync will not complete on its own\n"
-            f"after you push, follow these steps:\n{hand_over.numbered(next_steps)}"
+            f"after you push, follow these steps:\n{hand_over.format_numbered_steps(next_steps)}"
         )
 
 
-def _rollout_seconds(spec: Spec) -> float:
+def _default_rollout_timeout(spec: Spec) -> float:
     """Return the default time limit of a rollout, which replaces the pods one by one."""
-    per_pod = liveness.start_budget(specs.maxmemory(spec)) + progress.SPARE_SECONDS
+    per_pod = (
+        liveness.compute_start_timeout(specs.maxmemory(spec)) + progress.STARTUP_MARGIN_SECONDS
+    )
     return per_pod * len(metadata.pod_numbers(spec))
 
 
-def _plan(deployment: Deployment, *, adopt: bool, waits: bool) -> Plan:
+def _build_plan(deployment: LiveDeployment, *, adopt: bool, waits: bool) -> ApplyPlan:
     """Run the preflight checks and build the plan without changing anything."""
     spec, commands = deployment.spec, deployment.cluster.commands
-    rbac.refuse_old(deployment.version())
+    rbac.require_supported_version(deployment.version())
     facts = deployment.add_topology_facts(deployment.look())
-    rbac.refuse_unallowed(deployment.missing(apply_facts.required_rights(spec, facts)), commands)
-    preflight.refuse(spec, facts, adopt=adopt)
-    initial_steps = plan.intend(spec, deployment.objects, facts, adopt=adopt)
-    steps = plan.complete(spec, facts, [_tried(step, facts, deployment) for step in initial_steps])
-    steps = (*rewrite.steps(spec, facts), *topology.arrange(spec, facts, steps))
+    rbac.require_permissions(
+        deployment.missing(apply_facts.required_permissions(spec, facts)), commands
+    )
+    preflight.run_preflight_checks(spec, facts, adopt=adopt)
+    initial_steps = plan.plan_initial_steps(spec, deployment.objects, facts, adopt=adopt)
+    steps = plan.append_pod_steps(
+        spec, facts, [_dry_run_step(step, facts, deployment) for step in initial_steps]
+    )
+    steps = (*rewrite.plan_steps(spec, facts), *topology.order_steps(spec, facts, steps))
     if waits:
-        steps = topology.spare_last_master(spec, facts, steps)
-        steps = topology.try_tools_image(spec, facts, steps)
-    rbac.refuse_unallowed(deployment.missing(plan.rights(steps)), commands)
-    missing = deployment.missing(apply_facts.optional_rights(spec))
-    unchecked = tuple(pod_compatibility.unchecked(spec, facts))
+        steps = topology.avoid_double_failover(spec, facts, steps)
+        steps = topology.add_image_pull_step(spec, facts, steps)
+    rbac.require_permissions(deployment.missing(plan.get_extra_permissions(steps)), commands)
+    missing = deployment.missing(apply_facts.optional_permissions(spec))
+    unchecked = tuple(pod_compatibility.describe_skipped_checks(spec, facts))
     warnings = (
         *unchecked,
-        *access_warnings(spec),
-        *topology.warnings(spec, facts),
+        *get_access_warnings(spec),
+        *topology.iter_warnings(spec, facts),
         *plan.policy_warnings(spec, facts),
-        *takeover.warnings(spec, facts),
-        *rewrite.warnings(spec, facts),
+        *takeover.iter_warnings(spec, facts),
+        *rewrite.iter_warnings(spec, facts),
         *deployment.take_warnings(),
         *(f"reports may be incomplete without permission to {right}" for right in missing),
     )
-    return Plan(
+    return ApplyPlan(
         commands=commands,
         steps=steps,
         warnings=warnings,
-        downtime=topology.downtime_notice(spec, facts, steps),
+        downtime=topology.describe_downtime(spec, facts, steps),
         unchecked=unchecked,
     )
 
 
-def _tried(step: Step, facts: Facts, deployment: Deployment) -> Step:
+def _dry_run_step(step: ApplyStep, facts: ApplyFacts, deployment: LiveDeployment) -> ApplyStep:
     """Return a step with the changes that a dry run shows."""
-    if step.action not in plan.TRIED or step.manifest is None:
+    if step.action not in plan.DRY_RUN_ACTIONS or step.manifest is None:
         return step
     existing, has_namespace = facts.find(step.ref), facts.namespace is not None
     try:
         result = deployment.dry_run(step, has_namespace=has_namespace)
     except ClusterError as error:
-        fallback_step = plan.untried(step, existing, error, has_namespace=has_namespace)
+        fallback_step = plan.handle_dry_run_failure(
+            step, existing, error, has_namespace=has_namespace
+        )
         if fallback_step is None:
             raise
         return fallback_step
-    return plan.tried(step, existing, result)
+    return plan.merge_dry_run_result(step, existing, result)
 
 
-def _wait_for_group(deployment: Deployment) -> None:
+def _wait_for_group(deployment: LiveDeployment) -> None:
     """Resume any suspended failover, and wait for the proxy that routes clients to the master."""
     spec = deployment.spec
     if metadata.is_replicated(spec):
@@ -247,20 +265,22 @@ def _wait_for_group(deployment: Deployment) -> None:
         deployment.wait_available(workload_ref(spec), on_every_node=False)  # a node may be down
 
 
-def _wait(deployment: Deployment, seconds: float, on_progress: Callable[[Progress], None]) -> None:
+def _wait_for_rollout(
+    deployment: LiveDeployment, seconds: float, on_progress: Callable[[RolloutProgress], None]
+) -> None:
     commands = deployment.cluster.commands
 
-    def explain(state: DeploymentState) -> tuple[str, tuple[Trouble, ...]]:
-        problems = troubles(state, commands)
+    def explain(state: DeploymentState) -> tuple[str, tuple[DeploymentProblem, ...]]:
+        problems = find_problems(state, commands)
         if (
             not problems and deployment.spec.archive.store
         ):  # a server without data waits for its archive
-            problem = archiver.look(deployment.cluster, deployment.spec).trouble
+            problem = archiver.inspect_archiver(deployment.cluster, deployment.spec).trouble
             problems = (problem,) if problem else ()
-        return progress.stage(state), problems
+        return progress.describe_stage(state), problems
 
     state = watch.wait(deployment.scenes(seconds), progress.is_available, explain, on_progress)
-    if isinstance(state, Progress):
+    if isinstance(state, RolloutProgress):
         raise state.timeout_error(
             "cluster.not_serving",
             f"statefulset/{deployment.spec.name} was applied, but is not ready after {seconds:g}s",

@@ -5,18 +5,18 @@ from base64 import b64decode
 from sturdis.access.kubernetes import errors, streams
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.deploy.apply import takeover
-from sturdis.deploy.apply.facts import DataFile, Facts, RunningServer
+from sturdis.deploy.apply.facts import ApplyFacts, DataFile, PodServerInfo
 from sturdis.errors import ClusterError
 from sturdis.model import replies
-from sturdis.model.facts import Unseen
-from sturdis.model.manifests import CSI_DRIVER, SECRET, VOLUME, Manifest, Ref, ref_of
+from sturdis.model.facts import Unavailable
+from sturdis.model.manifests import CSI_DRIVER, SECRET, VOLUME, Manifest, Ref, get_ref
 from sturdis.model.render import metadata
 from sturdis.model.spec import Spec
 
-SECONDS = 20.0
+SCRIPT_TIMEOUT_SECONDS = 20.0
 """Maximum time to wait for the script to finish."""
 
-MEMORY_SCRIPT = f"""{takeover.LOGIN_WITH_INPUT}
+MEMORY_SCRIPT = f"""{takeover.STDIN_LOGIN_SCRIPT}
 "$cli" INFO memory 2>&1
 """
 
@@ -32,7 +32,7 @@ stat -c 'file %u %g %a %n' "$1" "$1"/appendonlydir "$1"/appendonlydir/* 2>/dev/n
 """Extends `MEMORY_SCRIPT` to test the passwords and list the data directory given in $1."""
 
 
-def secret_password(cluster: Cluster, spec: Spec) -> bytes:
+def read_secret_password(cluster: Cluster, spec: Spec) -> bytes:
     """Return the client password from the configured Secret, or empty bytes if unavailable."""
     name = spec.access.password_secret
     try:
@@ -44,75 +44,77 @@ def secret_password(cluster: Cluster, spec: Spec) -> bytes:
     return b64decode(((secret or {}).get("data") or {}).get(metadata.PASSWORD_KEY, ""))
 
 
-def ask(cluster: Cluster, spec: Spec, facts: Facts) -> RunningServer | Unseen:
+def query_server(cluster: Cluster, spec: Spec, facts: ApplyFacts) -> PodServerInfo | Unavailable:
     """Return the state of the server in the pod."""
     pod = facts.pod
-    container = None if pod is None else takeover.server_container(pod["spec"])
-    if pod is None or container is None or takeover.serving_image(pod) is None:
-        return Unseen("no server is running")
+    container = None if pod is None else takeover.find_server_container(pod["spec"])
+    if pod is None or container is None or takeover.get_running_image(pod) is None:
+        return Unavailable("no server is running")
     # Failed logins show up in the server's metrics, so only test passwords during a takeover.
     is_takeover = takeover.is_pending(spec, facts)
     script = TAKEOVER_SCRIPT if is_takeover else MEMORY_SCRIPT
-    folder = takeover.data_folder(container, takeover.data_volume(pod["spec"]))
+    folder = takeover.get_data_mount_path(container, takeover.find_data_volume(pod["spec"]))
     try:
-        password = secret_password(cluster, spec) if is_takeover else b""
-        result = streams.run_program(
-            cluster, ref_of(pod), container["name"], ("sh", "-c", script, "sh", folder),
-            seconds=SECONDS, line=password,
+        password = read_secret_password(cluster, spec) if is_takeover else b""
+        result = streams.exec_in_pod(
+            cluster, get_ref(pod), container["name"], ("sh", "-c", script, "sh", folder),
+            seconds=SCRIPT_TIMEOUT_SECONDS, line=password,
         )  # fmt: skip
     except ClusterError as error:
-        return errors.because(error)
+        return errors.to_unavailable(error)
     return parse((result.out or result.err).decode(errors="replace"))
 
 
-def parse(text: str) -> RunningServer:
+def parse(text: str) -> PodServerInfo:
     """Parse the output of `MEMORY_SCRIPT` or `TAKEOVER_SCRIPT`."""
     fields = replies.parse(text)
-    used_memory: int | Unseen = replies.counted_memory(fields)
+    used_memory: int | Unavailable = replies.get_effective_memory_usage(fields)
     if "used_memory" not in fields:
-        used_memory = Unseen(
+        used_memory = Unavailable(
             text.strip().partition("\n")[0].strip() or "the server did not respond"
         )
     user = fields.get("server-user", "")
-    return RunningServer(
+    return PodServerInfo(
         used_memory,
-        maxmemory=replies.number(fields, "maxmemory"),
+        maxmemory=replies.get_int_field(fields, "maxmemory"),
         policy=fields.get("maxmemory_policy", ""),
-        needs_password=_is_refused(fields.get("without-password", "")),
-        accepts_secret=_is_accepted(fields.get("with-secret", "")),
+        needs_password=_is_auth_error(fields.get("without-password", "")),
+        accepts_secret=_is_login_accepted(fields.get("with-secret", "")),
         user=int(user) if user.isdecimal() else None,
-        files=tuple(_file(line) for line in text.splitlines() if line.startswith("file ")),
+        files=tuple(
+            _parse_stat_line(line) for line in text.splitlines() if line.startswith("file ")
+        ),
     )
 
 
-def _is_refused(reply: str) -> bool | None:
+def _is_auth_error(reply: str) -> bool | None:
     """Return whether a PING reply is an authentication error, or None if inconclusive."""
     if "NOAUTH" in reply or "WRONGPASS" in reply:
         return True
     return False if reply == "PONG" else None
 
 
-def _is_accepted(reply: str) -> bool | None:
-    is_refused = _is_refused(reply)
+def _is_login_accepted(reply: str) -> bool | None:
+    is_refused = _is_auth_error(reply)
     return None if is_refused is None else not is_refused
 
 
-def _file(line: str) -> DataFile:
+def _parse_stat_line(line: str) -> DataFile:
     _label, owner, group, mode, path = line.split(" ", 4)
     return DataFile(path, int(owner), int(group), int(mode, 8))
 
 
-def applies_fs_group(cluster: Cluster, claim: Manifest) -> bool | Unseen:
+def applies_fs_group(cluster: Cluster, claim: Manifest) -> bool | Unavailable:
     """Return whether Kubernetes changes the ownership of the files in a claim's volume."""
     name = claim["spec"].get("volumeName")
     try:
         volume = cluster.get(Ref(VOLUME, name)) if name else None
         if volume is None:
-            return Unseen("the PVC is not bound to a volume")
+            return Unavailable("the PVC is not bound to a volume")
         csi = volume["spec"].get("csi")
         driver = cluster.get(Ref(CSI_DRIVER, csi["driver"])) if csi else None
     except ClusterError as error:
-        return errors.because(error)
+        return errors.to_unavailable(error)
     return supports_fs_group(volume, driver)
 
 

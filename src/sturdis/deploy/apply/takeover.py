@@ -6,30 +6,30 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from sturdis.access.kubernetes import owners
-from sturdis.deploy.apply.facts import Facts, Persistence, RunningServer
+from sturdis.deploy.apply.facts import AofPersistenceState, ApplyFacts, PodServerInfo
 from sturdis.errors import ClusterError, DataError
 from sturdis.model import replies, servers
 from sturdis.model import spec as specs
-from sturdis.model.facts import Unseen
-from sturdis.model.manifests import SERVICE, Manifest, Ref, claims_of
+from sturdis.model.facts import Unavailable
+from sturdis.model.manifests import SERVICE, Manifest, Ref, get_claim_names
 from sturdis.model.render import metadata, workload
-from sturdis.model.servers import MoveVerdict, ServerMove
+from sturdis.model.servers import ServerChange, ServerChangeVerdict
 from sturdis.model.spec import Spec
 
-VOLUME = "data"
+DATA_VOLUME_NAME = "data"
 """Name of the volume claim template. The resulting PVC is `data-NAME-0`."""
 
-ELSEWHERE = ("--dir", "--appenddirname", "--appendfilename")
+DATA_PATH_OPTIONS = ("--dir", "--appenddirname", "--appendfilename")
 """Server options that move the data files away from where Sturdis expects them."""
 
 
-def is_handwritten(spec: Spec, facts: Facts) -> bool:
+def is_handwritten(spec: Spec, facts: ApplyFacts) -> bool:
     """Return whether the StatefulSet was neither applied nor rendered by Sturdis."""
     live = facts.stateful_set(spec)
     return live is not None and not metadata.is_rendered(live)
 
 
-def is_pending(spec: Spec, facts: Facts) -> bool:
+def is_pending(spec: Spec, facts: ApplyFacts) -> bool:
     """Return whether the deployment has yet to be adopted or still runs its old pod."""
     if is_handwritten(spec, facts):
         return True
@@ -39,30 +39,30 @@ def is_pending(spec: Spec, facts: Facts) -> bool:
     return not metadata.selector(spec).items() <= labels.items()
 
 
-def takeover_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+def check_data_location(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     """Yield errors if the new server would not find the existing StatefulSet's data."""
     live = facts.stateful_set(spec)
-    if live is None or owners.is_ours(live):
+    if live is None or owners.is_managed_by_sturdis(live):
         return
     if (live["spec"].get("replicas") or 0) > 1:
-        yield refused(
+        yield cannot_adopt_error(
             spec, f"it has {live['spec']['replicas']} replicas",
             f"scale it to 1 first, and keep the data on {metadata.pod_name(spec)}",
         )  # fmt: skip
     pod_spec = live["spec"]["template"]["spec"]
-    claim = data_claim(spec, live)
+    claim = find_data_claim(spec, live)
     if claim != metadata.claim_name(spec):
-        yield _other_claim(spec, facts, claim)
+        yield _claim_mismatch_error(spec, facts, claim)
         return
     mounts = [
         (container, mount)
         for container in pod_spec["containers"]
         for mount in container.get("volumeMounts") or ()
-        if mount["name"] == data_volume(pod_spec)
+        if mount["name"] == find_data_volume(pod_spec)
     ]
     for container, mount in mounts:
-        if why := _why_not_found(container, mount):
-            yield refused(
+        if why := _describe_path_mismatch(container, mount):
+            yield cannot_adopt_error(
                 spec,
                 why,
                 (
@@ -72,18 +72,20 @@ def takeover_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
             )
 
 
-def bare_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+def check_bare_pod(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     """Yield an error if a pod without a StatefulSet does not use the expected volume.
 
     The volumes of a pod cannot be changed, so the controller could never adopt it.
     """
     live = facts.stateful_set(spec)
-    if facts.pod is None or live is not None or owners.controller(facts.pod):
+    if facts.pod is None or live is not None or owners.get_controller(facts.pod):
         return
     desired_claim, pod = metadata.claim_name(spec), metadata.pod_name(spec)
-    claims = claims_of(facts.pod["spec"])
+    claims = get_claim_names(facts.pod["spec"])
     # A StatefulSet with a claim template adopts only a pod whose volume has the template's name.
-    volume = data_volume(facts.pod["spec"]) if spec.storage.existing_claim else VOLUME
+    volume = (
+        find_data_volume(facts.pod["spec"]) if spec.storage.existing_claim else DATA_VOLUME_NAME
+    )
     if claims.get(volume) != desired_claim:
         delete = facts.commands.kubectl("delete", "pod", pod)
         data_location = f"in PVC {', '.join(claims.values())}" if claims else "not in a PVC"
@@ -91,22 +93,22 @@ def bare_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
             "cluster.claim",
             f"cannot adopt the existing pod/{pod} with its data",
             why=f"its data is {data_location}, but the StatefulSet needs PVC {desired_claim} as the volume "
-            f"{VOLUME}. A pod's volumes cannot be changed",
+            f"{DATA_VOLUME_NAME}. A pod's volumes cannot be changed",
             do="use another name in sturdis.yaml. Or back up the pod's data, then delete the "
             "pod and apply again:\n"
             f"  {delete}",
         )
 
 
-def foreign_services(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+def check_unmanaged_services(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     """Yield an error if adopting a Service would cut its clients off from their data."""
     for ref, live in facts.live.items():
-        if ref.kind != SERVICE or live is None or owners.is_ours(live):
+        if ref.kind != SERVICE or live is None or owners.is_managed_by_sturdis(live):
             continue
         other_pods = facts.service_pods.get(ref, ())
         if not live["spec"].get("selector"):
             why = "it has no selector, so its endpoints are managed manually"
-        elif isinstance(other_pods, Unseen):
+        elif isinstance(other_pods, Unavailable):
             why = f"cannot list the pods that it selects: {other_pods.reason}"
         elif other_pods:
             why = (
@@ -119,20 +121,20 @@ def foreign_services(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
             "cluster.foreign",
             f"cannot adopt {ref}, because its clients would lose access to their data",
             why=why,
-            do=f"{_migration(spec, facts)}\n"
+            do=f"{_format_migration_advice(spec, facts)}\n"
             "Or, if their data is not needed, find and stop the pods that the Service "
             "selects:\n"
             f"  {facts.commands.kubectl('get', 'pods')}",
         )
 
 
-def _migration(spec: Spec, facts: Facts) -> str:
+def _format_migration_advice(spec: Spec, facts: ApplyFacts) -> str:
     """Return advice to migrate the jobs to a new deployment with another name."""
     migrate = facts.commands.sturdis("migrate", "--from", f"redis://{spec.name}")
     return f"deploy under another name in sturdis.yaml, then move the jobs:\n  {migrate}"
 
 
-def is_unselected_by_our_labels(spec: Spec, facts: Facts) -> bool:
+def has_selector_conflict(spec: Spec, facts: ApplyFacts) -> bool:
     """Return whether the client Service's selector conflicts with the labels Sturdis sets."""
     service = facts.live.get(Ref(SERVICE, spec.name, spec.namespace))
     selector = (service["spec"].get("selector") or {}) if service else {}
@@ -141,39 +143,39 @@ def is_unselected_by_our_labels(spec: Spec, facts: Facts) -> bool:
     )
 
 
-def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+def iter_warnings(spec: Spec, facts: ApplyFacts) -> Iterator[str]:
     """Yield all adoption, persistence and server version warnings."""
     yield from takeover_warnings(spec, facts)
     yield from persistence_warnings(spec, facts)
     yield from server_warnings(spec, facts)
 
 
-def takeover_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+def takeover_warnings(spec: Spec, facts: ApplyFacts) -> Iterator[str]:
     """Yield warnings about the side effects of adopting the existing StatefulSet."""
     live = facts.stateful_set(spec)
-    if live is None or owners.is_ours(live):
+    if live is None or owners.is_managed_by_sturdis(live):
         return
-    if release := owners.helm_release(live):
+    if release := owners.get_helm_release(live):
         yield (
             f"the StatefulSet belongs to the Helm release {release}, and the next Helm upgrade "
             "would revert this change"
         )
-    if old_name := _pod_domain(spec, facts, live):
+    if old_name := _find_obsolete_dns_service(spec, facts, live):
         pod = metadata.pod_name(spec)
         yield (
             f"the DNS name {pod}.{old_name} will stop working\n"
             f"if clients use it, switch them to the Service {spec.name} first"
         )
     containers = live["spec"]["template"]["spec"]["containers"]
-    args = [arg for container in containers for arg in _command_line(container)]
+    args = [arg for container in containers for arg in _get_command_line(container)]
     has_password = any("requirepass" in arg for arg in args)
-    if isinstance(facts.running, RunningServer) and facts.running.needs_password is not None:
+    if isinstance(facts.running, PodServerInfo) and facts.running.needs_password is not None:
         has_password = facts.running.needs_password
     if spec.access.password_secret is None and has_password:
         yield "the running server requires a password, but the new one will not"
 
 
-def _pod_domain(spec: Spec, facts: Facts, live: Manifest) -> str:
+def _find_obsolete_dns_service(spec: Spec, facts: ApplyFacts, live: Manifest) -> str:
     """Return the old pod's headless Service name if its DNS name will stop working."""
     name = str(live["spec"].get("serviceName") or "")
     service = facts.live.get(Ref(SERVICE, name, spec.namespace))
@@ -181,13 +183,13 @@ def _pod_domain(spec: Spec, facts: Facts, live: Manifest) -> str:
     return "" if has_cluster_ip or name == metadata.headless_name(spec) else name
 
 
-def _command_line(container: Mapping[str, Any]) -> list[str]:
+def _get_command_line(container: Mapping[str, Any]) -> list[str]:
     """Return the command line of a container."""
     return [*(container.get("command") or ()), *(container.get("args") or ())]
 
 
-def _why_not_found(container: Mapping[str, Any], mount: Mapping[str, Any]) -> str:
-    args = _command_line(container)
+def _describe_path_mismatch(container: Mapping[str, Any], mount: Mapping[str, Any]) -> str:
+    args = _get_command_line(container)
     if mount.get("subPath"):
         return (
             f"its data is in the subdirectory {mount['subPath']}, but Sturdis expects it in the "
@@ -195,15 +197,15 @@ def _why_not_found(container: Mapping[str, Any], mount: Mapping[str, Any]) -> st
         )
     for option, value in itertools.pairwise((*args, "")):
         is_volume_root = option == "--dir" and value.rstrip("/") == mount["mountPath"].rstrip("/")
-        if option in ELSEWHERE and not is_volume_root:
+        if option in DATA_PATH_OPTIONS and not is_volume_root:
             return f"it runs with {option} {value}, so the new server would not find its files"
     return ""
 
 
-def data_volume(pod_spec: Mapping[str, Any]) -> str:
+def find_data_volume(pod_spec: Mapping[str, Any]) -> str:
     """Return the name of the volume that holds a server's data, in a pod or a pod template."""
     declared = {volume["name"] for volume in pod_spec.get("volumes") or ()}
-    claims = claims_of(pod_spec)
+    claims = get_claim_names(pod_spec)
     # In a StatefulSet, a volume that is mounted but not declared comes from a claim template.
     persistent = [
         mount
@@ -214,35 +216,35 @@ def data_volume(pod_spec: Mapping[str, Any]) -> str:
     path_matches = [
         mount for mount in persistent if mount["mountPath"].rstrip("/") == metadata.DATA_FOLDER
     ]
-    name_matches = [mount for mount in persistent if mount["name"] == VOLUME]
+    name_matches = [mount for mount in persistent if mount["name"] == DATA_VOLUME_NAME]
     candidates = (*path_matches, *name_matches, *persistent)
-    return str(candidates[0]["name"]) if candidates else VOLUME
+    return str(candidates[0]["name"]) if candidates else DATA_VOLUME_NAME
 
 
-def data_claim(spec: Spec, stateful_set: Manifest) -> str:
+def find_data_claim(spec: Spec, stateful_set: Manifest) -> str:
     """Return the name of the first pod's data PVC, or an empty string if it has none."""
-    if template := data_template(stateful_set):
+    if template := find_claim_template(stateful_set):
         return f"{template['metadata']['name']}-{metadata.pod_name(spec)}"
     pod_spec = stateful_set["spec"]["template"]["spec"]
-    return claims_of(pod_spec).get(data_volume(pod_spec), "")
+    return get_claim_names(pod_spec).get(find_data_volume(pod_spec), "")
 
 
-def data_template(stateful_set: Manifest) -> Manifest | None:
+def find_claim_template(stateful_set: Manifest) -> Manifest | None:
     """Return the claim template of a StatefulSet's data volume, if it has one."""
-    volume = data_volume(stateful_set["spec"]["template"]["spec"])
+    volume = find_data_volume(stateful_set["spec"]["template"]["spec"])
     templates = stateful_set["spec"].get("volumeClaimTemplates") or ()
     return next((item for item in templates if item["metadata"]["name"] == volume), None)
 
 
-def _other_claim(spec: Spec, facts: Facts, claim: str) -> ClusterError:
+def _claim_mismatch_error(spec: Spec, facts: ApplyFacts, claim: str) -> ClusterError:
     desired_claim = metadata.claim_name(spec)
     if not claim:
         why = (
             "its data is not in a PVC, and is lost when the pod is replaced. The new server uses "
             f"PVC {desired_claim}"
         )
-        return refused(spec, why, _migration(spec, facts))
-    return refused(
+        return cannot_adopt_error(spec, why, _format_migration_advice(spec, facts))
+    return cannot_adopt_error(
         spec,
         (
             f"its data is in PVC {claim}, but the new server uses {desired_claim}, and a PVC cannot be "
@@ -251,68 +253,71 @@ def _other_claim(spec: Spec, facts: Facts, claim: str) -> ClusterError:
         (
             f"set storage.existingClaim: {claim} in sturdis.yaml. With that setting, you cannot "
             "use topology: sentinel.\n"
-            f"If you will need Sentinel, {_migration(spec, facts)}"
+            f"If you will need Sentinel, {_format_migration_advice(spec, facts)}"
         ),
     )
 
 
-def refused(spec: Spec, why: str, do: str) -> ClusterError:
+def cannot_adopt_error(spec: Spec, why: str, do: str) -> ClusterError:
     """Build the error for a StatefulSet that cannot be adopted with its data."""
     what = f"cannot adopt statefulset/{spec.name} with its data"
     return ClusterError("cluster.claim", what, why=why, do=do)
 
 
-def server_objections(spec: Spec, facts: Facts) -> Iterator[DataError]:
+def check_server_version(spec: Spec, facts: ApplyFacts) -> Iterator[DataError]:
     """Yield an error if the configured image cannot read the running server's data."""
-    old = serving_image(facts.pod)
+    old = get_running_image(facts.pod)
     if old is None:
         return
-    move = _judge_move(spec, facts, old)
-    if move.verdict is MoveVerdict.FORBIDDEN:
+    move = _evaluate_image_change(spec, facts, old)
+    if move.verdict is ServerChangeVerdict.FORBIDDEN:
         yield DataError(
             "data.newer_server",
             move.why,
             why=f"{spec.name}-0 runs {old}, and the config file specifies "
             f"{specs.engine_image(spec)}",
             do=f"set engine.image in sturdis.yaml to {old} or a newer version of it.\n"
-            f"Or {_migration(spec, facts)}",
+            f"Or {_format_migration_advice(spec, facts)}",
         )
 
 
-def server_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+def server_warnings(spec: Spec, facts: ApplyFacts) -> Iterator[str]:
     """Yield a warning if an upgrade is irreversible or may fail."""
     if facts.claim is None:
         return
-    old = serving_image(facts.pod)
+    old = get_running_image(facts.pod)
     if old is not None:
-        move = _judge_move(spec, facts, old)
+        move = _evaluate_image_change(spec, facts, old)
         if move.why:
             caveat = ". The pod will not start if it cannot read the data"
-            yield move.why + (caveat if move.verdict is MoveVerdict.UNKNOWN else "")
+            yield move.why + (caveat if move.verdict is ServerChangeVerdict.UNKNOWN else "")
         return
     live = facts.stateful_set(spec)
-    image = None if live is None else _image(live["spec"]["template"]["spec"])
-    if image is not None and _judge_move(spec, facts, image).verdict is MoveVerdict.FORBIDDEN:
+    image = None if live is None else _get_server_image(live["spec"]["template"]["spec"])
+    if (
+        image is not None
+        and _evaluate_image_change(spec, facts, image).verdict is ServerChangeVerdict.FORBIDDEN
+    ):
         yield (
             "no server is running, so Sturdis cannot tell which version wrote the data. If it "
             f"was {image}, {specs.engine_image(spec)} will not start"
         )
 
 
-def serving_image(pod: Manifest | None) -> str | None:
+def get_running_image(pod: Manifest | None) -> str | None:
     """Return the image of the running server; None if none is running."""
     if pod is None:
         return None
-    container = server_container(pod["spec"])
+    container = find_server_container(pod["spec"])
     statuses = (pod.get("status") or {}).get("containerStatuses") or ()
     name = None if container is None else container["name"]
     is_started = any(status["name"] == name and status.get("started") for status in statuses)
     return str(container["image"]) if container is not None and is_started else None
 
 
-def server_container(pod_spec: Mapping[str, Any]) -> Mapping[str, Any] | None:
+def find_server_container(pod_spec: Mapping[str, Any]) -> Mapping[str, Any] | None:
     """Return the container that mounts the data volume; None if there is none."""
-    volume = data_volume(pod_spec)
+    volume = find_data_volume(pod_spec)
     for container in pod_spec.get("containers") or ():
         mounts = container.get("volumeMounts") or ()
         if any(mount["name"] == volume for mount in mounts):
@@ -321,115 +326,117 @@ def server_container(pod_spec: Mapping[str, Any]) -> Mapping[str, Any] | None:
     return None
 
 
-def data_folder(container: Mapping[str, Any], volume: str = VOLUME) -> str:
+def get_data_mount_path(container: Mapping[str, Any], volume: str = DATA_VOLUME_NAME) -> str:
     """Return where the server's container mounts the data volume."""
     mounts = (mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] == volume)
     return str(next(mounts)).rstrip("/")
 
 
-def _image(pod_spec: Mapping[str, Any]) -> str | None:
-    container = server_container(pod_spec)
+def _get_server_image(pod_spec: Mapping[str, Any]) -> str | None:
+    container = find_server_container(pod_spec)
     return None if container is None else str(container["image"])
 
 
-def _judge_move(spec: Spec, facts: Facts, old: str) -> ServerMove:
-    return servers.judge(old, specs.engine_image(spec), running=facts.server)
+def _evaluate_image_change(spec: Spec, facts: ApplyFacts, old: str) -> ServerChange:
+    return servers.evaluate_image_change(old, specs.engine_image(spec), running=facts.server)
 
 
-START = ["sh", f"{metadata.CONFIG_FOLDER}/{workload.START}"]
+START_COMMAND = ["sh", f"{metadata.CONFIG_FOLDER}/{workload.START_SCRIPT_FILENAME}"]
 """The container command of a server deployed by Sturdis, which always has AOF enabled."""
 
-SETTING = "config-"
-"""The prefix of the lines with settings in the output of `deployment.SCRIPT`."""
+SETTING_PREFIX = "config-"
+"""The prefix of the lines with settings in the output of `deployment.PERSISTENCE_SCRIPT`."""
 
-MULTI_PART = 7
+MULTI_PART_AOF_VERSION = 7
 """The first major Redis version that uses a multi-part AOF with a manifest."""
 
-LOGIN = """\
+LOGIN_SCRIPT = """\
 [ -n "$REDISCLI_AUTH" ] || REDISCLI_AUTH=$REDIS_PASSWORD
 if [ -n "$REDISCLI_AUTH" ]; then export REDISCLI_AUTH; else unset REDISCLI_AUTH; fi
 cli=$(command -v redis-cli || echo valkey-cli)"""
 """Takes the password from the container's environment, where common Helm charts put it."""
 
-LOGIN_WITH_INPUT = f"""\
+STDIN_LOGIN_SCRIPT = f"""\
 IFS= read -r offered
-{LOGIN}
+{LOGIN_SCRIPT}
 if [ -n "$offered" ] && [ "$("$cli" PING 2>/dev/null)" != PONG ]; then
   export REDISCLI_AUTH="$offered"
 fi"""
-"""Like `LOGIN`, but falls back to the Secret's password, read from standard input."""
+"""Like `LOGIN_SCRIPT`, but falls back to the Secret's password, read from standard input."""
 
-OURS = {"appendfilename": "appendonly.aof", "appenddirname": "appendonlydir"}
+DEFAULT_AOF_SETTINGS = {"appendfilename": "appendonly.aof", "appenddirname": "appendonlydir"}
 """The AOF file and directory names that Sturdis expects."""
 
 
-def parse(text: str) -> Persistence | Unseen:
+def parse_persistence(text: str) -> AofPersistenceState | Unavailable:
     """Read `INFO persistence`, `INFO server`, and a line `config-NAME:VALUE` for each setting."""
     fields = replies.parse(text)
     if "aof_enabled" not in fields:
-        return Unseen(text.strip().partition("\n")[0].strip() or "the server did not respond")
+        return Unavailable(text.strip().partition("\n")[0].strip() or "the server did not respond")
     flags = ("aof_rewrite_in_progress", "aof_rewrite_scheduled")
-    settings = {key.removeprefix(SETTING): value for key, value in fields.items() if value}
-    return Persistence(
+    settings = {key.removeprefix(SETTING_PREFIX): value for key, value in fields.items() if value}
+    return AofPersistenceState(
         is_on=fields["aof_enabled"] == "1",
         is_rewriting=any(fields.get(flag, "0") != "0" for flag in flags),
         has_failed=fields.get("aof_last_bgrewrite_status", "ok") != "ok",
         version=fields.get("redis_version", ""),
         settings={
             key: settings[key]
-            for key in ("dir", *OURS)
-            if SETTING + key in fields and key in settings
+            for key in ("dir", *DEFAULT_AOF_SETTINGS)
+            if SETTING_PREFIX + key in fields and key in settings
         },
-        databases=replies.number(settings, "databases") or servers.DATABASES,
+        databases=replies.get_int_field(settings, "databases") or servers.DEFAULT_DATABASE_COUNT,
     )
 
 
-def asked(stateful_set: Manifest | None, pod: Manifest | None) -> str | None:
+def find_unmanaged_container(stateful_set: Manifest | None, pod: Manifest | None) -> str | None:
     """Return the server's container if Sturdis did not deploy the pod; otherwise None."""
-    if pod is None or not _is_foreign(stateful_set, pod["spec"]):
+    if pod is None or not _is_unmanaged(stateful_set, pod["spec"]):
         return None
-    container = server_container(pod["spec"])
+    container = find_server_container(pod["spec"])
     return None if container is None else str(container["name"])
 
 
-def persistence_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+def check_persistence(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     """Yield errors if replacing the running server would lose its data."""
-    pod_spec = _former_pod_spec(spec, facts)
+    pod_spec = _get_unmanaged_pod_spec(spec, facts)
     if pod_spec is None:
         return
-    container = server_container(pod_spec)
+    container = find_server_container(pod_spec)
     if container is None:
-        yield refused(
+        yield cannot_adopt_error(
             spec, "no container mounts a persistent volume, so its data is not in a PVC",
-            _migration(spec, facts),
+            _format_migration_advice(spec, facts),
         )  # fmt: skip
         return
-    if _has_single_file(facts, container):
-        yield _single_file(spec, facts, container)
-    if isinstance(facts.persistence, Persistence):
-        folder = data_folder(container, data_volume(pod_spec))
-        yield from _wrong_persistence(
+    if _has_legacy_aof(facts, container):
+        yield _legacy_aof_error(spec, facts, container)
+    if isinstance(facts.persistence, AofPersistenceState):
+        folder = get_data_mount_path(container, find_data_volume(pod_spec))
+        yield from _check_aof_state(
             spec, facts, container, persistence=facts.persistence, folder=folder
         )
-    elif not _is_on_by_arguments(container):
+    elif not _has_appendonly_argument(container):
         why = facts.persistence.reason if facts.persistence else "the server is not running"
-        yield refused(
+        yield cannot_adopt_error(
             spec,
             f"cannot check whether its data is in an append-only file: {why}",
             (
                 "start the server with --appendonly yes, or make sure that it is running and "
                 "replies PONG to this command. If it has a password, REDISCLI_AUTH must be set in "
                 "the container:\n"
-                f"  {_redis_cli(spec, facts, container, 'ping')}\n"
+                f"  {_build_redis_cli_command(spec, facts, container, 'ping')}\n"
                 "Then try again:\n"
                 f"  {facts.adopt_command}"
             ),
         )
 
 
-def persistence_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+def persistence_warnings(spec: Spec, facts: ApplyFacts) -> Iterator[str]:
     """Yield a warning if AOF persistence could only be inferred from the server's arguments."""
-    if _former_pod_spec(spec, facts) is None or isinstance(facts.persistence, Persistence):
+    if _get_unmanaged_pod_spec(spec, facts) is None or isinstance(
+        facts.persistence, AofPersistenceState
+    ):
         return
     why = facts.persistence.reason if facts.persistence else "the server is not running"
     yield (
@@ -438,7 +445,7 @@ def persistence_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
     )
 
 
-def _former_pod_spec(spec: Spec, facts: Facts) -> Mapping[str, Any] | None:
+def _get_unmanaged_pod_spec(spec: Spec, facts: ApplyFacts) -> Mapping[str, Any] | None:
     """Return the pod spec of a server that has data and was not deployed by Sturdis, or None."""
     live = facts.stateful_set(spec)
     if facts.pod is not None:
@@ -447,23 +454,27 @@ def _former_pod_spec(spec: Spec, facts: Facts) -> Mapping[str, Any] | None:
         pod_spec = live["spec"]["template"]["spec"]
     else:
         return None
-    return pod_spec if _is_foreign(live, pod_spec) else None
+    return pod_spec if _is_unmanaged(live, pod_spec) else None
 
 
-def _is_foreign(stateful_set: Manifest | None, pod_spec: Mapping[str, Any]) -> bool:
-    if stateful_set is not None and owners.is_ours(stateful_set):
+def _is_unmanaged(stateful_set: Manifest | None, pod_spec: Mapping[str, Any]) -> bool:
+    if stateful_set is not None and owners.is_managed_by_sturdis(stateful_set):
         return False
-    container = server_container(pod_spec)
-    return container is None or container.get("command") != START
+    container = find_server_container(pod_spec)
+    return container is None or container.get("command") != START_COMMAND
 
 
-def _wrong_persistence(
-    spec: Spec, facts: Facts, container: Mapping[str, Any], persistence: Persistence, folder: str
+def _check_aof_state(
+    spec: Spec,
+    facts: ApplyFacts,
+    container: Mapping[str, Any],
+    persistence: AofPersistenceState,
+    folder: str,
 ) -> Iterator[ClusterError]:
-    expected = {"dir": folder, **OURS}
+    expected = {"dir": folder, **DEFAULT_AOF_SETTINGS}
     for name, value in persistence.settings.items():
         if value.rstrip("/") != expected[name]:
-            yield refused(
+            yield cannot_adopt_error(
                 spec,
                 f"it runs with {name} {value}, but Sturdis expects {expected[name]}",
                 (
@@ -471,12 +482,12 @@ def _wrong_persistence(
                     "names"
                 ),
             )
-    cli = functools.partial(_redis_cli, spec, facts, container)
+    cli = functools.partial(_build_redis_cli_command, spec, facts, container)
     wait = f"wait until this reports aof_rewrite_in_progress:0:\n  {cli('info', 'persistence')}"
     retry_advice = f"try again:\n  {facts.adopt_command}"
     next_steps = f"Then {wait}\nThen {retry_advice}"
     if not persistence.is_on:
-        yield refused(
+        yield cannot_adopt_error(
             spec,
             "its append-only file is turned off (appendonly no), and the new server needs one",
             "if the volume contains an appendonlydir or appendonly.aof, back that up first, "
@@ -484,48 +495,52 @@ def _wrong_persistence(
             f"  {cli('config', 'set', 'appendonly', 'yes')}\n{next_steps}",
         )
     elif persistence.is_rewriting:
-        yield refused(
+        yield cannot_adopt_error(
             spec, "it is still rewriting its append-only file", f"{wait}\nThen {retry_advice}"
         )
     elif persistence.has_failed:
-        yield refused(
+        yield cannot_adopt_error(
             spec,
             "the last rewrite of its append-only file failed (aof_last_bgrewrite_status)",
             f"free up space on the volume, and start a rewrite:\n  {cli('bgrewriteaof')}\n{next_steps}",
         )
-    elif persistence.databases > servers.DATABASES:
-        yield refused(
+    elif persistence.databases > servers.DEFAULT_DATABASE_COUNT:
+        yield cannot_adopt_error(
             spec,
             (
                 f"it has {persistence.databases} databases, but the new server has "
-                f"{servers.DATABASES}. Commands in the append-only file for the extra databases "
+                f"{servers.DEFAULT_DATABASE_COUNT}. Commands in the append-only file for the extra databases "
                 "would be applied to the wrong databases"
             ),
-            f"move all data out of databases {servers.DATABASES} and higher, and start a rewrite:\n"
+            f"move all data out of databases {servers.DEFAULT_DATABASE_COUNT} and higher, and start a rewrite:\n"
             f"  {cli('bgrewriteaof')}\nThen {wait}\n"
-            f"Then restart the server with databases {servers.DATABASES}, and {retry_advice}",
+            f"Then restart the server with databases {servers.DEFAULT_DATABASE_COUNT}, and {retry_advice}",
         )
 
 
-def _has_single_file(facts: Facts, container: Mapping[str, Any]) -> bool:
-    if isinstance(facts.persistence, Persistence):
+def _has_legacy_aof(facts: ApplyFacts, container: Mapping[str, Any]) -> bool:
+    if isinstance(facts.persistence, AofPersistenceState):
         major = facts.persistence.version.partition(".")[0]
-        return major.isdecimal() and int(major) < MULTI_PART
-    server = servers.server_of(container["image"])
-    return server is not None and server.product == "redis" and server.version[0] < MULTI_PART
+        return major.isdecimal() and int(major) < MULTI_PART_AOF_VERSION
+    server = servers.parse_server_image(container["image"])
+    return (
+        server is not None
+        and server.product == "redis"
+        and server.version[0] < MULTI_PART_AOF_VERSION
+    )
 
 
-def _single_file(spec: Spec, facts: Facts, container: Mapping[str, Any]) -> ClusterError:
-    image = f"{container['name']}=redis:{MULTI_PART}.0"
+def _legacy_aof_error(spec: Spec, facts: ApplyFacts, container: Mapping[str, Any]) -> ClusterError:
+    image = f"{container['name']}=redis:{MULTI_PART_AOF_VERSION}.0"
     convert = facts.commands.kubectl("set", "image", f"statefulset/{spec.name}", image)
-    return refused(
+    return cannot_adopt_error(
         spec,
         (
-            f"it runs a Redis version older than {MULTI_PART}.0, which uses a single append-only "
+            f"it runs a Redis version older than {MULTI_PART_AOF_VERSION}.0, which uses a single append-only "
             "file"
         ),
         (
-            f"upgrade to Redis {MULTI_PART}.0, which converts the file:\n"
+            f"upgrade to Redis {MULTI_PART_AOF_VERSION}.0, which converts the file:\n"
             f"  {convert}\n"
             "When the server is ready, try again:\n"
             f"  {facts.adopt_command}"
@@ -533,14 +548,16 @@ def _single_file(spec: Spec, facts: Facts, container: Mapping[str, Any]) -> Clus
     )
 
 
-def _is_on_by_arguments(container: Mapping[str, Any]) -> bool:
-    args = [part for arg in _command_line(container) for part in arg.split()]
+def _has_appendonly_argument(container: Mapping[str, Any]) -> bool:
+    args = [part for arg in _get_command_line(container) for part in arg.split()]
     pairs = itertools.pairwise(args)
     values = [value for option, value in pairs if option == "--appendonly"]
     return values[-1:] == ["yes"]
 
 
-def _redis_cli(spec: Spec, facts: Facts, container: Mapping[str, Any], *args: str) -> str:
+def _build_redis_cli_command(
+    spec: Spec, facts: ApplyFacts, container: Mapping[str, Any], *args: str
+) -> str:
     """Return the command that runs redis-cli in the server's container."""
     exec_args = ("exec", metadata.pod_name(spec), "-c", container["name"], "--", "redis-cli")
     return facts.commands.kubectl(*exec_args, *args)

@@ -8,9 +8,9 @@ from msgspec import structs
 from sturdis.access.kubernetes import owners, placement
 from sturdis.access.kubernetes.pod_problems import container_statuses
 from sturdis.deploy.apply import members
-from sturdis.deploy.apply.facts import Facts
-from sturdis.deploy.apply.members import Verb
-from sturdis.deploy.apply.plan import Action, Step
+from sturdis.deploy.apply.facts import ApplyFacts
+from sturdis.deploy.apply.members import HandoverAction
+from sturdis.deploy.apply.plan import Action, ApplyStep
 from sturdis.errors import ClusterError, SpecError, SturdisError
 from sturdis.model import manifests
 from sturdis.model.manifests import (
@@ -37,46 +37,46 @@ from sturdis.model.spec import Access, Spec
 from sturdis.model.spec.proxy import Proxy
 
 
-def group_refs(spec: Spec) -> list[Ref]:
+def list_sentinel_only_refs(spec: Spec) -> list[Ref]:
     """Return references to the objects that only exist in a Sentinel deployment."""
     single = Spec(name=spec.name, namespace=spec.namespace, access=Access(network_policy=True))
     group = structs.replace(single, topology="sentinel")
-    shared = set(map(manifests.ref_of, objects.deployment(single).values()))
-    refs = map(manifests.ref_of, objects.deployment(group).values())
+    shared = set(map(manifests.get_ref, objects.deployment(single).values()))
+    refs = map(manifests.get_ref, objects.deployment(group).values())
     daemon_set = workload_ref(structs.replace(group, proxy=Proxy(every_node=True)))
     return [*(ref for ref in refs if ref not in shared), daemon_set]
 
 
-def scales_out(spec: Spec, facts: Facts) -> bool:
+def is_scale_out(spec: Spec, facts: ApplyFacts) -> bool:
     """Return whether the spec turns a single server into three with sentinels."""
     live = facts.stateful_set(spec)
     return live is not None and metadata.is_replicated(spec) and not hand_over.has_sentinels(live)
 
 
-def scales_in(spec: Spec, facts: Facts) -> bool:
+def is_scale_in(spec: Spec, facts: ApplyFacts) -> bool:
     """Return whether the spec turns three servers with sentinels into a single one."""
     live = facts.stateful_set(spec)
     return live is not None and not metadata.is_replicated(spec) and hand_over.has_sentinels(live)
 
 
-def is_changed(spec: Spec, facts: Facts) -> bool:
+def is_changed(spec: Spec, facts: ApplyFacts) -> bool:
     """Return whether the configured topology differs from the live StatefulSet's."""
-    return scales_out(spec, facts) or scales_in(spec, facts)
+    return is_scale_out(spec, facts) or is_scale_in(spec, facts)
 
 
-def foreign_objections(spec: Spec, facts: Facts) -> Iterator[SpecError]:
+def check_adoptable(spec: Spec, facts: ApplyFacts) -> Iterator[SpecError]:
     """Yield an error when adopting a StatefulSet if it or the config uses Sentinel."""
     live = facts.stateful_set(spec)
-    if live is None or owners.is_ours(live):
+    if live is None or owners.is_managed_by_sturdis(live):
         return
     if hand_over.has_sentinels(live):
-        yield _refusal(
+        yield _topology_error(
             spec,
             "it runs its own sentinels, and any of its servers may have the newest jobs",
             "deploy under another name in sturdis.yaml, then move the jobs (see docs/migrate.md)",
         )
     elif metadata.is_replicated(spec):
-        yield _refusal(
+        yield _topology_error(
             spec,
             "it was not created by `sturdis apply`",
             (
@@ -86,26 +86,30 @@ def foreign_objections(spec: Spec, facts: Facts) -> Iterator[SpecError]:
         )
 
 
-def objections(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
+def check_topology_change(spec: Spec, facts: ApplyFacts) -> Iterator[SturdisError]:
     """Yield the errors that currently prevent a topology change."""
     live = facts.stateful_set(spec)
     if live is None or not is_changed(spec, facts):
         return
     if metadata.is_plain(spec) or not workload.has_start_script(live):
-        yield _refusal(spec, plain.NO_TOPOLOGY_CHANGE, plain.CHANGE_IN_TWO_STEPS)
+        yield _topology_error(
+            spec, plain.UNSAFE_TOPOLOGY_CHANGE_MESSAGE, plain.TOPOLOGY_CHANGE_ADVICE
+        )
     if spec.storage.existing_claim or not live["spec"].get("volumeClaimTemplates"):
-        yield _refusal(
+        yield _topology_error(
             spec,
             f"with storage.existingClaim, {metadata.pod_name(spec)} would get a different volume",
             "deploy under another name in sturdis.yaml, then move the jobs (see docs/migrate.md)",
         )
-    if scales_in(spec, facts):
-        yield from _scale_in_objections(spec, facts)
-    elif not _refuses_its_volume(facts.pod):  # if it does, going back to three servers is the fix
-        yield from _scale_out_objections(spec, facts, live)
+    if is_scale_in(spec, facts):
+        yield from _check_scale_in(spec, facts)
+    elif not _is_stuck_after_scale_in(
+        facts.pod
+    ):  # if it does, going back to three servers is the fix
+        yield from _check_scale_out(spec, facts, live)
 
 
-def refuse_to_prepare(spec: Spec, facts: Facts) -> None:
+def ensure_can_prepare(spec: Spec, facts: ApplyFacts) -> None:
     """Raise an error if the running servers cannot be prepared for the new topology.
 
     Raises:
@@ -119,13 +123,13 @@ def refuse_to_prepare(spec: Spec, facts: Facts) -> None:
             why="--prepare only works on a running deployment",
             do="select the deployment's cluster with --context, and its environment with --env",
         )
-    if error := next(objections(spec, facts), None):
+    if error := next(check_topology_change(spec, facts), None):
         raise error
 
 
-def _scale_in_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
-    move = members.next_move(facts.members)
-    if move.verb is Verb.BLOCKED:
+def _check_scale_in(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
+    move = members.plan_next_step(facts.members)
+    if move.verb is HandoverAction.BLOCKED:
         yield ClusterError(
             "cluster.not_serving",
             f"cannot make {metadata.pod_name(spec)} the only server right now",
@@ -138,11 +142,11 @@ def _scale_in_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         )
 
 
-def _scale_out_objections(spec: Spec, facts: Facts, live: Manifest) -> Iterator[SturdisError]:
+def _check_scale_out(spec: Spec, facts: ApplyFacts, live: Manifest) -> Iterator[SturdisError]:
     commands, first = facts.commands, metadata.pod_name(spec)
-    secret = objects.closed(spec).access.password_secret
-    if hand_over.secret_of(live) != secret or facts.logins:
-        yield _refusal(
+    secret = objects.ensure_sentinel_password(spec).access.password_secret
+    if hand_over.get_password_secret(live) != secret or facts.logins:
+        yield _topology_error(
             spec,
             (
                 f"the new servers log in with the passwords in secret/{secret}, which {first} does "
@@ -159,7 +163,7 @@ def _scale_out_objections(spec: Spec, facts: Facts, live: Manifest) -> Iterator[
         consequence = (
             "the next apply creates one that follows a replica" if spec.archive.store else ""
         )
-        yield _refusal(
+        yield _topology_error(
             spec,
             (
                 f"{archiver} is still replicating from the server, and the sentinels would mistake "
@@ -192,7 +196,7 @@ def _scale_out_objections(spec: Spec, facts: Facts, live: Manifest) -> Iterator[
         )
 
 
-def _refuses_its_volume(pod: Manifest | None) -> bool:
+def _is_stuck_after_scale_in(pod: Manifest | None) -> bool:
     """Return whether a pod refuses to start because it was scaled in without a hand-over."""
     if pod is None or manifests.is_ready(pod):
         return False
@@ -202,29 +206,33 @@ def _refuses_its_volume(pod: Manifest | None) -> bool:
         for state in ("state", "lastState")
     )
     return any(
-        hand_over.MEMBER_VOLUME in termination.get("message", "") for termination in terminations
+        hand_over.MEMBER_VOLUME_MESSAGE in termination.get("message", "")
+        for termination in terminations
     )
 
 
-def _refusal(spec: Spec, why: str, advice: str) -> SpecError:
+def _topology_error(spec: Spec, why: str, advice: str) -> SpecError:
     what = f"cannot change statefulset/{spec.name} to topology: {spec.topology}"
     return SpecError("spec.topology", what, why=why, do=advice)
 
 
-def server_steps(spec: Spec, facts: Facts) -> Iterator[Step]:
+def plan_server_steps(spec: Spec, facts: ApplyFacts) -> Iterator[ApplyStep]:
     """Yield any handover or resume-failover step that must run before objects are changed."""
     first = Ref(POD, metadata.pod_name(spec), spec.namespace)
-    if scales_in(spec, facts) and members.next_move(facts.members).verb is not Verb.DONE:
+    if (
+        is_scale_in(spec, facts)
+        and members.plan_next_step(facts.members).verb is not HandoverAction.DONE
+    ):
         master = next(
             (member.name for member in facts.members if member.role == "master"), first.name
         )
         role = "stays master" if master == first.name else f"takes over from {master} as master"
-        yield Step(Action.HAND_OVER, first, note=f"this pod {role}, and failover is suspended")
+        yield ApplyStep(Action.HAND_OVER, first, note=f"this pod {role}, and failover is suspended")
     elif metadata.is_replicated(spec) and any(member.is_suspended for member in facts.members):
-        yield Step(Action.RESUME, first, note="failover was suspended for topology: single")
+        yield ApplyStep(Action.RESUME, first, note="failover was suspended for topology: single")
 
 
-def arrange(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]:
+def order_steps(spec: Spec, facts: ApplyFacts, steps: Sequence[ApplyStep]) -> tuple[ApplyStep, ...]:
     """Add the steps that a change of topology needs, and put all steps in a safe order.
 
     The clients' Service never routes to a replica, even if `apply` is interrupted between steps.
@@ -234,18 +242,29 @@ def arrange(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]
     stateful_set = Ref(STATEFUL_SET, spec.name, spec.namespace)
     if is_changed(spec, facts):
         # A restarted container would read the new scripts, which only work in the new pod.
-        _move(ordered, Ref(CONFIG_MAP, workload.name(spec), spec.namespace), stateful_set)
-    if scales_in(spec, facts):
-        _move(ordered, clients, stateful_set, after=True)
+        _move_step(
+            ordered, Ref(CONFIG_MAP, workload.config_map_name(spec), spec.namespace), stateful_set
+        )
+    if is_scale_in(spec, facts):
+        _move_step(ordered, clients, stateful_set, after=True)
     for index, step in enumerate(tuple(ordered)):
-        is_rerouted = _changes(step, "spec.selector", "spec.internalTrafficPolicy")
+        is_rerouted = _has_changes_under(step, "spec.selector", "spec.internalTrafficPolicy")
         if step.ref == clients and metadata.has_proxy(spec) and is_rerouted:
             proxy = workload_ref(spec)
-            ordered.insert(index, Step(Action.AWAIT, proxy, note="before clients are sent to it"))
-    return (*server_steps(spec, facts), *ordered, *_leftovers(facts), *_claims(spec, facts))
+            ordered.insert(
+                index, ApplyStep(Action.AWAIT, proxy, note="before clients are sent to it")
+            )
+    return (
+        *plan_server_steps(spec, facts),
+        *ordered,
+        *_plan_removal_steps(facts),
+        *_plan_pvc_steps(spec, facts),
+    )
 
 
-def try_tools_image(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]:
+def add_image_pull_step(
+    spec: Spec, facts: ApplyFacts, steps: Sequence[ApplyStep]
+) -> tuple[ApplyStep, ...]:
     """Reorder the steps so that the archiver's image is pulled before a new server is created.
 
     An empty server waits for the archiver, so a wrong image would leave it hanging.
@@ -255,13 +274,15 @@ def try_tools_image(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[St
     is_new = any(step.ref == stateful_set and step.action is Action.CREATE for step in steps)
     if is_new and spec.archive.store and facts.claim is None:  # only an empty server waits for it
         archiver = Ref(DEPLOYMENT, pod_scripts.archive_name(spec), spec.namespace)
-        _move(ordered, archiver, stateful_set)
-        wait_step = Step(Action.AWAIT, archiver, note="until its image is pulled")
+        _move_step(ordered, archiver, stateful_set)
+        wait_step = ApplyStep(Action.AWAIT, archiver, note="until its image is pulled")
         ordered.insert([step.ref for step in ordered].index(stateful_set), wait_step)
     return tuple(ordered)
 
 
-def spare_last_master(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]:
+def avoid_double_failover(
+    spec: Spec, facts: ApplyFacts, steps: Sequence[ApplyStep]
+) -> tuple[ApplyStep, ...]:
     """Add steps that avoid a second failover in a rollout when the last pod is master.
 
     Kubernetes replaces the last pod first. The first pod would become master, and fail over again
@@ -270,11 +291,13 @@ def spare_last_master(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[
     pod, roles = facts.pod, [member.role for member in facts.members]
     if pod is None or roles != ["slave", "slave", "master"]:
         return tuple(steps)
-    if not (manifests.is_ready(pod) and hand_over.hands_over(pod)):
+    if not (manifests.is_ready(pod) and hand_over.has_pre_stop_hook(pod)):
         return tuple(steps)
-    ordered: list[Step] = []
+    ordered: list[ApplyStep] = []
     for step in steps:
-        triggers_rollout = step.ref.kind == STATEFUL_SET and _changes(step, "spec.template")
+        triggers_rollout = step.ref.kind == STATEFUL_SET and _has_changes_under(
+            step, "spec.template"
+        )
         if triggers_rollout and step.action is Action.CHANGE and not is_changed(spec, facts):
             desired = step.manifest or {}
             paused_manifest = desired | {
@@ -284,8 +307,8 @@ def spare_last_master(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[
             note = "replaced first, so that the master changes only once"
             ordered += [
                 replace(step, manifest=paused_manifest, note="the rollout is paused"),
-                Step(Action.REPLACE, first, uid=pod["metadata"]["uid"], note=note),
-                Step(Action.AWAIT, step.ref, note=f"until {first.name} is ready"),
+                ApplyStep(Action.REPLACE, first, uid=pod["metadata"]["uid"], note=note),
+                ApplyStep(Action.AWAIT, step.ref, note=f"until {first.name} is ready"),
                 replace(step, changes=(), note="the rollout continues"),
             ]
         else:
@@ -293,72 +316,73 @@ def spare_last_master(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[
     return tuple(ordered)
 
 
-def _move(steps: list[Step], ref: Ref, anchor: Ref, *, after: bool = False) -> None:
+def _move_step(steps: list[ApplyStep], ref: Ref, anchor: Ref, *, after: bool = False) -> None:
     moved = steps.pop([step.ref for step in steps].index(ref))
     steps.insert([step.ref for step in steps].index(anchor) + after, moved)
 
 
-def _changes(step: Step, *paths: str) -> bool:
+def _has_changes_under(step: ApplyStep, *paths: str) -> bool:
     return step.is_change and any(change.path.startswith(paths) for change in step.changes)
 
 
-def _leftovers(facts: Facts) -> Iterator[Step]:
+def _plan_removal_steps(facts: ApplyFacts) -> Iterator[ApplyStep]:
     for ref, live in reversed(list(facts.leftovers.items())):
-        if owners.is_ours(live):
+        if owners.is_managed_by_sturdis(live):
             uid = live["metadata"]["uid"]
-            yield Step(Action.REMOVE, ref, uid=uid, note="no longer in the config file")
+            yield ApplyStep(Action.REMOVE, ref, uid=uid, note="no longer in the config file")
 
 
-def _claims(spec: Spec, facts: Facts) -> Iterator[Step]:
+def _plan_pvc_steps(spec: Spec, facts: ApplyFacts) -> Iterator[ApplyStep]:
     note = "its data is out of date, so it is set aside and the server syncs from the master"
-    if scales_in(spec, facts):
+    if is_scale_in(spec, facts):
         note = "no longer used; you can delete it"
     if is_changed(spec, facts):
-        yield from (Step(Action.KEEP, ref, note=note) for ref in facts.earlier_claims)
+        yield from (ApplyStep(Action.KEEP, ref, note=note) for ref in facts.earlier_claims)
 
 
-def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
+def iter_warnings(spec: Spec, facts: ApplyFacts) -> Iterator[str]:
     """Yield warnings about profile or topology changes, or a quorum of pods on one node."""
     live = facts.stateful_set(spec)
     if live is not None and workload.has_start_script(live) and metadata.is_plain(spec):
-        yield plain.SCRIPT_REMOVED
-    if placement_warning := placement.quorum_on_one_node(facts.nodes, facts.commands):
+        yield plain.SCRIPT_REMOVED_WARNING
+    if placement_warning := placement.check_quorum_placement(facts.nodes, facts.commands):
         yield "\n".join(placement_warning)
-    if scales_in(spec, facts):
+    if is_scale_in(spec, facts):
         yield hand_over.sentinel_clients_warning(spec)
-    elif scales_out(spec, facts) and not metadata.has_proxy(spec):
+    elif is_scale_out(spec, facts) and not metadata.has_proxy(spec):
         yield hand_over.plain_clients_warning(spec)
-    elif scales_out(spec, facts) and (notice := network.lost_node_notice(spec)):
+    elif is_scale_out(spec, facts) and (notice := network.get_node_failure_advice(spec)):
         yield notice
 
 
-def downtime_notice(spec: Spec, facts: Facts, steps: Sequence[Step]) -> str:
+def describe_downtime(spec: Spec, facts: ApplyFacts, steps: Sequence[ApplyStep]) -> str:
     """Describe how long the steps pause writes; empty if no server or proxy restarts."""
     notices = []
     if any(step.action is Action.HAND_OVER for step in steps) and facts.members[0].role != "master":
-        notices.append(downtime.switch_notice(spec))
-    updated_refs = {step.ref for step in steps if _changes(step, "spec.template")}
+        notices.append(downtime.switchover_notice(spec))
+    updated_refs = {step.ref for step in steps if _has_changes_under(step, "spec.template")}
     is_replaced = Ref(STATEFUL_SET, spec.name, spec.namespace) in updated_refs or any(
-        step.action is Action.REPLACE or (step.action is Action.CREATE and _adopts_pod(step, facts))
+        step.action is Action.REPLACE
+        or (step.action is Action.CREATE and _will_adopt_pod(step, facts))
         for step in steps
     )
-    if is_replaced and scales_out(spec, facts):
+    if is_replaced and is_scale_out(spec, facts):
         notices.append(downtime.scale_out_notice(spec))
     elif is_replaced:
-        hands_over = facts.pod is not None and hand_over.hands_over(facts.pod)
+        hands_over = facts.pod is not None and hand_over.has_pre_stop_hook(facts.pod)
         notices.append(downtime.restart_notice(spec, hands_over=hands_over))
-    elif workload_ref(spec) in updated_refs or _replaces_proxy(spec, steps):
+    elif workload_ref(spec) in updated_refs or _is_proxy_replaced(spec, steps):
         notices.append(downtime.PROXY_NOTICE)
     return ". Then ".join(notices)
 
 
-def _replaces_proxy(spec: Spec, steps: Sequence[Step]) -> bool:
+def _is_proxy_replaced(spec: Spec, steps: Sequence[ApplyStep]) -> bool:
     """Return whether the proxy switches between a Deployment and a DaemonSet."""
     proxy_steps = [step for step in steps if step.ref.name == metadata.proxy_name(spec)]
     removed = {step.ref.kind for step in proxy_steps if step.action is Action.REMOVE}
     return metadata.has_proxy(spec) and bool(removed & {manifests.DEPLOYMENT, manifests.DAEMON_SET})
 
 
-def _adopts_pod(step: Step, facts: Facts) -> bool:
+def _will_adopt_pod(step: ApplyStep, facts: ApplyFacts) -> bool:
     """Return whether a step concerns a StatefulSet that will adopt an existing pod."""
     return step.ref.kind == STATEFUL_SET and facts.pod is not None

@@ -12,9 +12,9 @@ from typing import Any
 
 import msgspec
 
-from sturdis.access.kubernetes.helm import RECORD
+from sturdis.access.kubernetes.helm import VALUES_COMMENT_PREFIX
 from sturdis.deploy.gitops.helm import skeleton, values
-from sturdis.deploy.gitops.tree import CHARTS, NOTE, SUMS, Tree
+from sturdis.deploy.gitops.tree import CHARTS_DIR, CHECKSUM_FILENAME, GENERATED_HEADER, FileTree
 from sturdis.model import formats, liveness
 from sturdis.model import spec as specs
 from sturdis.model.manifests import NAMESPACE, Manifest
@@ -31,13 +31,13 @@ from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import Spec, overrides, rules
 from sturdis.model.spec.file import SpecFile
 
-BASE = "base"
+BASE_ENVIRONMENT = "base"
 """The environment name used when the config defines no environments."""
 
-SERIES = "1.0.0"
+CHART_BASE_VERSION = "1.0.0"
 """Base version of every chart. A digest of the content is appended as build metadata."""
 
-TEMPLATE = """\
+OBJECTS_TEMPLATE = """\
 {{- /* Written by sturdis render --helm from the spec; edit the spec, not this file. */ -}}
 {{- $name := toString .Values.environment -}}
 {{- $wrong := printf "there is no environment %%q; there are: %(environments)s" $name -}}
@@ -59,7 +59,7 @@ TEMPLATE = """\
 {{- else }}{{ $rendered }}{{ end }}
 """
 
-ELSEWHERE = (
+NAMESPACE_MISMATCH_WARNING = (
     "{{ $d.name }} is installed into the spec's namespace {{ $d.namespace }}, not into the "
     "release's, {{ .Release.Namespace }}. All environments share it; for another, render a "
     "spec with that namespace into another folder."
@@ -68,7 +68,7 @@ ELSEWHERE = (
 
 This is not an error, because the chart may be a dependency of an application's chart."""
 
-NOTES = """\
+NOTES_TEMPLATE = """\
 Clients reach it at %(address)s
 {{- $d := dict "name" "%(name)s" "namespace" "%(namespace)s" }}
 {{- if not (has .Release.Namespace (list "default" $d.namespace)) }}
@@ -76,73 +76,79 @@ WARNING: %(elsewhere)s
 {{- end }}
 """
 
-HELPERS = ("rules.tpl", "units.tpl", "values.tpl")
+HELPER_TEMPLATES = ("rules.tpl", "units.tpl", "values.tpl")
 
-CONSTANTS = {
+TEMPLATE_CONSTANTS = {
     "maxmemoryPercent": specs.MAXMEMORY_PERCENT,
-    "mostPercent": rules.MOST_PERCENT,
-    "smallestLimit": rules.SMALLEST_LIMIT,
-    "smallestMaxmemory": rules.SMALLEST_MAXMEMORY,
-    "largestBacklog": redis_conf.LARGEST_BACKLOG,
-    "startMargin": liveness.START_MARGIN,
+    "mostPercent": rules.MAX_MAXMEMORY_PERCENT,
+    "smallestLimit": rules.MIN_MEMORY_LIMIT_BYTES,
+    "smallestMaxmemory": rules.MIN_MAXMEMORY_BYTES,
+    "largestBacklog": redis_conf.MAX_BACKLOG_BYTES,
+    "startMargin": liveness.LOAD_TIME_SAFETY_FACTOR,
     "loadBytesPerSecond": liveness.LOAD_BYTES_PER_SECOND,
-    "shortestStart": round(liveness.START_SECONDS),
+    "shortestStart": round(liveness.MIN_START_TIMEOUT_SECONDS),
     "longestStart": round(liveness.DAY_SECONDS),
-    "downAfter": sentinel_conf.DOWN_AFTER,
+    "downAfter": sentinel_conf.DOWN_AFTER_MS,
     "replTimeout": sentinel_conf.REPL_TIMEOUT,
-    "replyTimeout": haproxy_conf.REPLY_TIMEOUT,
+    "replyTimeout": haproxy_conf.REPLY_TIMEOUT_MS,
     "probeSeconds": round(liveness.PROBE_SECONDS),
-    "silentProbes": liveness.SILENT_PROBES,
-    "spareProbes": liveness.SPARE_PROBES,
-    "configDigest": workload.CONFIG_DIGEST,
-    "comments": workload.COMMENTS,
+    "silentProbes": liveness.PROBE_FAILURE_THRESHOLD,
+    "spareProbes": liveness.EXTRA_MISSED_PROBES,
+    "configDigest": workload.CONFIG_DIGEST_ANNOTATION,
+    "comments": workload.COMMENT_PATTERNS,
     "ownKeys": "|".join(
-        [f"^{re.escape(key)}$" for key in rules.OWN_LABELS]
-        + [f"^{re.escape(prefix)}" for prefix in rules.OWN_PREFIXES]
+        [f"^{re.escape(key)}$" for key in rules.RESERVED_LABELS]
+        + [f"^{re.escape(prefix)}" for prefix in rules.RESERVED_PREFIXES]
     ),
-    "record": RECORD,
+    "record": VALUES_COMMENT_PREFIX,
 }
 """Rendering and validation constants shared with the chart's templates."""
 
 
-def chart(file: SpecFile) -> Tree:
+def render_chart(file: SpecFile) -> FileTree:
     """Return the chart's files, sorted by path."""
     spec = file.base.spec
-    deployments = {name: item.spec for name, item in file.environments.items()} or {BASE: spec}
-    files = {f"environments/{name}.yaml": _objects(item) for name, item in deployments.items()}
-    files |= _templates(file, deployments)
-    files["values.schema.json"] = _json(values.schema())
-    digest = _digest("".join(files.values()))
-    files["Chart.yaml"] = yamltext.document(_chart_metadata(spec, digest), NOTE)
-    files["values.yaml"] = _values(
-        spec.gitops.environment if file.environments else BASE, deployments
-    )
-    files["templates/objects.yaml"] = TEMPLATE % {
-        "environments": ", ".join(deployments),
-        "elsewhere": ELSEWHERE,
+    deployments = {name: item.spec for name, item in file.environments.items()} or {
+        BASE_ENVIRONMENT: spec
     }
-    files["templates/NOTES.txt"] = NOTES % {
+    files = {
+        f"environments/{name}.yaml": _render_objects(item) for name, item in deployments.items()
+    }
+    files |= _render_templates(file, deployments)
+    files["values.schema.json"] = _to_json(values.build_schema())
+    digest = _compute_digest("".join(files.values()))
+    files["Chart.yaml"] = yamltext.dump_document(
+        _build_chart_metadata(spec, digest), GENERATED_HEADER
+    )
+    files["values.yaml"] = _render_values(
+        spec.gitops.environment if file.environments else BASE_ENVIRONMENT, deployments
+    )
+    files["templates/objects.yaml"] = OBJECTS_TEMPLATE % {
+        "environments": ", ".join(deployments),
+        "elsewhere": NAMESPACE_MISMATCH_WARNING,
+    }
+    files["templates/NOTES.txt"] = NOTES_TEMPLATE % {
         "address": f"{objects.client_host(spec)}:{REDIS_PORT}",
         "name": spec.name,
         "namespace": spec.namespace,
-        "elsewhere": ELSEWHERE,
+        "elsewhere": NAMESPACE_MISMATCH_WARNING,
     }
-    return {f"{CHARTS}/{spec.name}/{path}": text for path, text in sorted(files.items())}
+    return {f"{CHARTS_DIR}/{spec.name}/{path}": text for path, text in sorted(files.items())}
 
 
-def sums_path(file: SpecFile) -> str:
+def checksum_file_path(file: SpecFile) -> str:
     """Return the path of the chart's checksum file, relative to the output folder."""
-    return f"{CHARTS}/{file.base.spec.name}/{SUMS}"
+    return f"{CHARTS_DIR}/{file.base.spec.name}/{CHECKSUM_FILENAME}"
 
 
-def _templates(file: SpecFile, deployments: Mapping[str, Spec]) -> dict[str, str]:
+def _render_templates(file: SpecFile, deployments: Mapping[str, Spec]) -> dict[str, str]:
     """Return the named templates, and the data that they read.
 
     Helm shares one template namespace between a parent chart and its subcharts, which may come from
     other configs or Sturdis versions. Each name therefore includes a content digest.
     """
-    helpers = {name: _helper(name) for name in HELPERS}
-    prefix = f"sturdis.{_digest(''.join(helpers.values()))}"
+    helpers = {name: _load_helper(name) for name in HELPER_TEMPLATES}
+    prefix = f"sturdis.{_compute_digest(''.join(helpers.values()))}"
     files = {
         f"templates/_{name}": text.replace('"sturdis.', f'"{prefix}.')
         for name, text in helpers.items()
@@ -150,27 +156,31 @@ def _templates(file: SpecFile, deployments: Mapping[str, Spec]) -> dict[str, str
     template_names: dict[str, str] = {}
     environments = {}
     for name, spec in deployments.items():
-        shape = repr(skeleton.marked(spec))
+        shape = repr(skeleton.insert_placeholders(spec))
         if shape not in template_names:
-            text = skeleton.template(spec)
-            template_names[shape] = f"sturdis.{_digest(text)}"
+            text = skeleton.build_template(spec)
+            template_names[shape] = f"sturdis.{_compute_digest(text)}"
             files[f"templates/_objects-{name}.tpl"] = (
-                f'{{{{- /* {NOTE} */ -}}}}\n{{{{- define "{template_names[shape]}" }}}}\n{text}\n'
+                f'{{{{- /* {GENERATED_HEADER} */ -}}}}\n{{{{- define "{template_names[shape]}" }}}}\n{text}\n'
                 "{{- end }}\n"
             )
         options = f" --env {name}" if file.environments else ""
-        environments[name] = _deployment(file.base.spec, spec, options, template_names[shape])
-    data = {"format": formats.FIRST, "helpers": prefix, "constants": CONSTANTS}
+        environments[name] = _build_environment_entry(
+            file.base.spec, spec, options, template_names[shape]
+        )
+    data = {"format": formats.FIRST_VERSION, "helpers": prefix, "constants": TEMPLATE_CONSTANTS}
     return files | {
-        "deployments.yaml": yamltext.document(data | {"environments": environments}, NOTE)
+        "deployments.yaml": yamltext.dump_document(
+            data | {"environments": environments}, GENERATED_HEADER
+        )
     }
 
 
-def _helper(name: str) -> str:
+def _load_helper(name: str) -> str:
     return (pkgutil.get_data("sturdis.deploy.gitops.helm", name) or b"").decode()
 
 
-def _deployment(base: Spec, spec: Spec, options: str, template: str) -> dict[str, Any]:
+def _build_environment_entry(base: Spec, spec: Spec, options: str, template: str) -> dict[str, Any]:
     """Return an environment's entry in deployments.yaml.
 
     `options` is the `--env` argument to include in suggested commands.
@@ -182,16 +192,16 @@ def _deployment(base: Spec, spec: Spec, options: str, template: str) -> dict[str
         "pod": metadata.pod_name(spec),
         "volume": metadata.claim_name(spec),
         "open": spec.access.open,
-        "storageFactor": specs.STORAGE_FACTOR * (2 if metadata.is_replicated(spec) else 1),
+        "storageFactor": specs.MIN_STORAGE_FACTOR * (2 if metadata.is_replicated(spec) else 1),
         "options": options,
         "template": template,
-        "defaults": values.defaults(spec),
-        "differences": overrides.differences(base, spec),
-        "unused": dict(_unused(spec)),
+        "defaults": values.get_defaults(spec),
+        "differences": overrides.diff_settings(base, spec),
+        "unused": dict(_iter_unused_values(spec)),
     }
 
 
-def _unused(spec: Spec) -> Iterator[tuple[str, str]]:
+def _iter_unused_values(spec: Spec) -> Iterator[tuple[str, str]]:
     """Yield the values that are refused because they would have no effect, with the reason."""
     if spec.access.open:
         yield "access.passwordSecret", "the spec has access.open: true; remove that first"
@@ -211,47 +221,49 @@ def _unused(spec: Spec) -> Iterator[tuple[str, str]]:
             yield key, f"the spec uses the existing claim {claim}; sturdis grow enlarges it"
 
 
-def _values(environment: str, deployments: Mapping[str, Spec]) -> str:
+def _render_values(environment: str, deployments: Mapping[str, Spec]) -> str:
     """Return values.yaml. The defaults are comments, since each environment has its own."""
-    unused = dict(_unused(deployments[environment]))
-    defaults = values.defaults(deployments[environment])
-    nested_defaults = overrides.nested(
+    unused = dict(_iter_unused_values(deployments[environment]))
+    defaults = values.get_defaults(deployments[environment])
+    nested_defaults = overrides.unflatten_settings(
         {key: defaults[key] for key in defaults if key not in unused}
     )
-    comments = "".join(f"# {line}\n" for line in yamltext.document(nested_defaults).splitlines())
+    comments = "".join(
+        f"# {line}\n" for line in yamltext.dump_document(nested_defaults).splitlines()
+    )
     return (
-        yamltext.document({"environment": environment}, f"One of {', '.join(deployments)}.")
+        yamltext.dump_document({"environment": environment}, f"One of {', '.join(deployments)}.")
         + '\n# For the default StorageClass use class: ""; Helm drops a null in a parent chart.'
         + f"\n# These values override the spec, which has for {environment}:\n{comments}"
     )
 
 
-def _json(value: object) -> str:
+def _to_json(value: object) -> str:
     return f"{msgspec.json.format(msgspec.json.encode(value), indent=2).decode()}\n"
 
 
-def _digest(text: str) -> str:
+def _compute_digest(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
-def _chart_metadata(spec: Spec, digest: str) -> dict[str, str]:
+def _build_chart_metadata(spec: Spec, digest: str) -> dict[str, str]:
     return {
         "apiVersion": "v2",
         "name": spec.name,
         "description": f"{spec.engine.kind.capitalize()} for BullMQ, in namespace {spec.namespace}",
         "type": "application",
-        "version": f"{SERIES}+{digest}",
+        "version": f"{CHART_BASE_VERSION}+{digest}",
         "appVersion": specs.engine_image(spec).rpartition(":")[2],
         "kubeVersion": ">=1.27.0-0",
     }
 
 
-def _objects(spec: Spec) -> str:
-    return yamltext.stream(_installed(spec), compact=metadata.is_plain(spec))
+def _render_objects(spec: Spec) -> str:
+    return yamltext.dump_documents(_iter_manifests(spec), compact=metadata.is_plain(spec))
 
 
-def _installed(spec: Spec) -> Iterator[Manifest]:
+def _iter_manifests(spec: Spec) -> Iterator[Manifest]:
     """Yield every object except the Namespace, which Helm would delete along with its data."""
     for manifest in objects.deployment(spec).values():
         if manifest["kind"] != NAMESPACE.kind:
-            yield objects.for_helm(manifest)
+            yield objects.relabel_for_helm(manifest)

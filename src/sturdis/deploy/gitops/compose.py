@@ -12,53 +12,53 @@ import yaml
 from msgspec.structs import replace
 
 from sturdis.deploy.gitops import guards, previous_render
-from sturdis.deploy.gitops.tree import COMPOSE, LOADER, RenderPlan
+from sturdis.deploy.gitops.tree import COMPOSE_FILENAME, YAML_LOADER, RenderPlan
 from sturdis.errors import SpecError
 from sturdis.model import liveness
 from sturdis.model import spec as specs
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import archive, metadata, pod_scripts, task_pod, watch, workload, yamltext
-from sturdis.model.render.pod_scripts import ArchivePlace
-from sturdis.model.render.redis_conf import STURDIS
+from sturdis.model.render.pod_scripts import ArchiverEndpoint
+from sturdis.model.render.redis_conf import STURDIS_USER
 from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import Spec
 from sturdis.text import invocation, units
 
-SUMS = "compose.sha256"
+CHECKSUM_FILENAME = "compose.sha256"
 
-NOTE = "Written by {} from the spec; edit the spec, not this file."
+HEADER_TEMPLATE = "Written by {} from the spec; edit the spec, not this file."
 
-ENVIRONMENT = re.compile(r"# Written by sturdis render --as compose --env (\S+) ")
+ENVIRONMENT_PATTERN = re.compile(r"# Written by sturdis render --as compose --env (\S+) ")
 
-SHADOWED = ("compose.yml", "docker-compose.yaml", "docker-compose.yml")
+SHADOWED_FILENAMES = ("compose.yml", "docker-compose.yaml", "docker-compose.yml")
 """Files that Compose no longer reads once there is a compose.yaml beside them."""
 
 LOOPBACK = "127.0.0.1"
 
-PASSWORDS = {
+PASSWORD_ENV_VARS = {
     metadata.PASSWORD_KEY: "REDIS_PASSWORD",
     metadata.EXPORTER_KEY: "REDIS_EXPORTER_PASSWORD",
     metadata.STURDIS_KEY: "REDIS_STURDIS_PASSWORD",
-    metadata.PREVIOUS_KEY: "REDIS_PREVIOUS_PASSWORD",
+    metadata.PREVIOUS_PASSWORD_KEY: "REDIS_PREVIOUS_PASSWORD",
 }
 """Maps each key of the password Secret to the variable in .env that replaces it."""
 
-INSTALLATION = "REDIS_INSTALLATION"
+INSTALLATION_ENV_VAR = "REDIS_INSTALLATION"
 """Environment variable that identifies the host that owns the backup.
 
 It serves the same purpose as a cluster's CA certificate: a copy of the Compose file on a laptop
 cannot write to the production backup."""
 
-ARCHIVE_KEY = "STURDIS_KEY"
+ARCHIVE_KEY_ENV_VAR = "STURDIS_KEY"
 """The .env variable used instead of the `archive.keySecret` Secret."""
 
-BUCKET_VARIABLES = (
+S3_ENV_VARS = (
     "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION",
     "AWS_DEFAULT_REGION", "AWS_ENDPOINT_URL",
 )  # fmt: skip
 
-STORE_VARIABLES = {
-    "s3": BUCKET_VARIABLES,
+STORE_ENV_VARS = {
+    "s3": S3_ENV_VARS,
     "az": (
         "AZURE_STORAGE_CONNECTION_STRING", "AZURE_STORAGE_ACCOUNT", "AZURE_STORAGE_KEY",
         "AZURE_STORAGE_SAS_TOKEN",
@@ -67,10 +67,10 @@ STORE_VARIABLES = {
 }  # fmt: skip
 """Environment variables passed to the backup process, by URL scheme."""
 
-ROLE = "sturdis/role"
+ROLE_LABEL = "sturdis/role"
 """Service label used to find the server even after the deployment is renamed."""
 
-ADVICE = {
+ADVICE_REPLACEMENTS = {
     "then sturdis apply": "render again, then docker compose up --detach",
     "in that pod, with the claim at": "in that container, with the volume at",
     "give the Secret $secret a value for it, then delete the pod": (
@@ -82,7 +82,7 @@ ADVICE = {
 Service = dict[str, Any]
 
 
-def model(spec: Spec) -> dict[str, Any]:
+def build_document(spec: Spec) -> dict[str, Any]:
     """Return the content of the Compose file.
 
     The project name is omitted, because merging it into an application's Compose file would rename
@@ -91,42 +91,42 @@ def model(spec: Spec) -> dict[str, Any]:
     Raises:
         SpecError: `spec.invalid`: the spec has a setting that only a cluster provides.
     """
-    _require_possible(spec)
-    config = None if metadata.is_plain(spec) else workload.config_map(spec)
-    files = {} if config is None else _files(spec, config)
-    pod = workload.stateful_set(spec, config)["spec"]["template"]["spec"]
+    _require_supported(spec)
+    config = None if metadata.is_plain(spec) else workload.build_config_map(spec)
+    files = {} if config is None else _build_config_files(spec, config)
+    pod = workload.build_stateful_set(spec, config)["spec"]["template"]["spec"]
     server, exporter = pod["containers"]
     services = {
-        spec.name: _server(spec, server, files),
-        f"{spec.name}-exporter": _exporter(spec, exporter, files),
+        spec.name: _build_server_service(spec, server, files),
+        f"{spec.name}-exporter": _build_exporter_service(spec, exporter, files),
     }
-    configs = {
-        _config_name(spec, name): {"content": _escaped(text)} for name, text in files.items()
-    }
-    volumes: dict[str, Any] = {_volume(spec): {"name": f"{_unique_name(spec)}-data"}}
-    volumes |= {name: _in_memory() for name in _server_memory(spec)}
+    configs = {_config_name(spec, name): {"content": _escape(text)} for name, text in files.items()}
+    volumes: dict[str, Any] = {_data_volume_name(spec): {"name": f"{_container_name(spec)}-data"}}
+    volumes |= {name: _build_tmpfs_volume() for name in _server_tmpfs_mounts(spec)}
     if spec.archive.store:
-        services[pod_scripts.archive_name(spec)] = _archiver(spec, spec.archive.store)
-        configs |= {name: source for name, _target, source in _archiver_files(spec)}
+        services[pod_scripts.archive_name(spec)] = _build_archiver_service(spec, spec.archive.store)
+        configs |= {name: source for name, _target, source in _iter_archiver_files(spec)}
         if spec.archive.prove:
-            services[metadata.proof_name(spec)] = _proof(spec, server, files)
-            volumes |= {name: _in_memory() for name in _proof_memory(spec)}
-        services |= _tools(spec, server, services[pod_scripts.archive_name(spec)])
+            services[metadata.restore_test_name(spec)] = _build_restore_test_service(
+                spec, server, files
+            )
+            volumes |= {name: _build_tmpfs_volume() for name in _restore_test_mounts(spec)}
+        services |= _build_tool_services(spec, server, services[pod_scripts.archive_name(spec)])
         volumes[_engine_name(spec)] = {}
     if spec.monitoring.watch.secret:
-        services[watch.name(spec)] = _watcher(spec)
-        volumes[watch.name(spec)] = {}
+        services[watch.deployment_name(spec)] = _build_watch_service(spec)
+        volumes[watch.deployment_name(spec)] = {}
     return {"services": services, "volumes": volumes} | ({"configs": configs} if configs else {})
 
 
-def text(spec: Spec, environment: str | None = None) -> str:
+def render_yaml(spec: Spec, environment: str | None = None) -> str:
     """Render the Compose file as YAML, recording the environment in its header comment."""
     option = f" --env {environment}" if environment else ""
-    note = NOTE.format(f"sturdis render --as compose{option}")
-    return yamltext.document(model(spec), note, compact=metadata.is_plain(spec))
+    note = HEADER_TEMPLATE.format(f"sturdis render --as compose{option}")
+    return yamltext.dump_document(build_document(spec), note, compact=metadata.is_plain(spec))
 
 
-def warnings(spec: Spec) -> Iterator[str]:
+def iter_warnings(spec: Spec) -> Iterator[str]:
     """Yield warnings about a missing password, an outdated image or unsupported settings."""
     if spec.access.password_secret is None:
         yield (
@@ -134,7 +134,7 @@ def warnings(spec: Spec) -> Iterator[str]:
             f"to require a password, set access: {{passwordSecret: NAME}} in sturdis.yaml (see "
             "docs/compose.md)"
         )
-    yield from guards.too_old(spec)
+    yield from guards.check_image_versions(spec)
     ignored_settings = {
         "monitoring.board": spec.monitoring.board.image,
         "access.networkPolicy": spec.access.network_policy,
@@ -147,44 +147,46 @@ def warnings(spec: Spec) -> Iterator[str]:
 def shadowing_warning(name: str) -> str:
     """Return the warning for an existing Compose file that compose.yaml would shadow."""
     return (
-        f"Docker Compose will read {COMPOSE} instead of {name}\n"
-        f"to use both, render into another directory with -o DIR, delete this {COMPOSE}, and add "
-        f"include: [DIR/{COMPOSE}] to {name}"
+        f"Docker Compose will read {COMPOSE_FILENAME} instead of {name}\n"
+        f"to use both, render into another directory with -o DIR, delete this {COMPOSE_FILENAME}, and add "
+        f"include: [DIR/{COMPOSE_FILENAME}] to {name}"
     )
 
 
-def checked(plan: RenderPlan, spec: Spec, environment: str | None, existing: str) -> RenderPlan:
+def check_existing_file(
+    plan: RenderPlan, spec: Spec, environment: str | None, existing: str
+) -> RenderPlan:
     """Add problems and warnings to the plan by comparing the spec with the existing file."""
     try:
-        services = yaml.load(existing, Loader=LOADER)["services"]  # noqa: S506  a safe loader, in C
-        roles = {_role(service): service for service in services.values()}
+        services = yaml.load(existing, Loader=YAML_LOADER)["services"]  # noqa: S506  a safe loader, in C
+        roles = {_get_role(service): service for service in services.values()}
         name, image = roles["server"]["container_name"], str(roles["server"]["image"])
-    except previous_render.UNREADABLE:
+    except previous_render.PARSE_ERRORS:
         return plan  # missing, or edited by hand, which the plan already reports
     problems = []
-    if environment is None and (recorded := ENVIRONMENT.match(existing)):
+    if environment is None and (recorded := ENVIRONMENT_PATTERN.match(existing)):
         problems.append(
-            f"{COMPOSE} was rendered with --env {recorded[1]}, and would lose that environment's "
+            f"{COMPOSE_FILENAME} was rendered with --env {recorded[1]}, and would lose that environment's "
             "settings\n"
             f"pass --env {recorded[1]} again"
         )
-    if name != _unique_name(spec):
+    if name != _container_name(spec):
         problems.append(
             "the name or namespace has changed, so the server would start on a new, empty "
             "volume\n"
-            f"the jobs stay in the volume {name}-data, so {guards.MIGRATE}"
+            f"the jobs stay in the volume {name}-data, so {guards.MIGRATE_ADVICE}"
         )
     if "archiver" in roles and not spec.archive.store:
-        plan = replace(plan, warnings=(*plan.warnings, guards.ARCHIVER_REMOVED))
+        plan = replace(plan, warnings=(*plan.warnings, guards.ARCHIVER_REMOVED_WARNING))
     plan = replace(plan, problems=tuple(problems))
-    return guards.with_images_judged(plan, image, specs.engine_image(spec))
+    return guards.check_image_change(plan, image, specs.engine_image(spec))
 
 
-def _role(service: Service) -> str | None:
-    return labels.get(ROLE) if isinstance(labels := service.get("labels"), dict) else None
+def _get_role(service: Service) -> str | None:
+    return labels.get(ROLE_LABEL) if isinstance(labels := service.get("labels"), dict) else None
 
 
-def _require_possible(spec: Spec) -> None:
+def _require_supported(spec: Spec) -> None:
     reasons = {
         "topology: sentinel": (
             metadata.is_replicated(spec),
@@ -203,7 +205,7 @@ def _require_possible(spec: Spec) -> None:
             )
 
 
-def _unique_name(spec: Spec) -> str:
+def _container_name(spec: Spec) -> str:
     """Return the server's container name, which is also the prefix of its volume name.
 
     Neither depends on the project's folder, so the data survive a move. A second project with the
@@ -212,52 +214,59 @@ def _unique_name(spec: Spec) -> str:
     return f"sturdis-{spec.namespace}.{spec.name}"
 
 
-def _volume(spec: Spec) -> str:
+def _data_volume_name(spec: Spec) -> str:
     return f"{spec.name}-data"
 
 
-def _files(spec: Spec, config: Manifest) -> dict[str, str]:
+def _build_config_files(spec: Spec, config: Manifest) -> dict[str, str]:
     """Return the ConfigMap's files with addresses and error hints adapted for Compose."""
     files: dict[str, str] = dict(config["data"])
     offline = (
         f"docker compose stop {spec.name}, then docker compose run --rm --entrypoint sh {spec.name}"
     )
-    files[workload.START] = _reassigned(
-        files[workload.START], offline=offline, repair="sturdis repair (docs/compose.md)"
+    files[workload.START_SCRIPT_FILENAME] = _set_script_variables(
+        files[workload.START_SCRIPT_FILENAME],
+        offline=offline,
+        repair="sturdis repair (docs/compose.md)",
     )
     if spec.archive.store:
         archiver = pod_scripts.archive_name(spec)
-        place = ArchivePlace(archiver, workload.ARCHIVE_PORT, workload.RESTORE_PORT)
-        files[workload.RESTORE] = _reassigned(
-            pod_scripts.restore_script(spec, place), archive_log=f"docker compose logs {archiver}"
+        place = ArchiverEndpoint(archiver, workload.ARCHIVE_PORT, workload.RESTORE_PORT)
+        files[workload.RESTORE_SCRIPT_FILENAME] = _set_script_variables(
+            pod_scripts.render_restore_script(spec, place),
+            archive_log=f"docker compose logs {archiver}",
         )
-    for name in files.keys() & {workload.START, workload.RESTORE}:
-        for kubernetes_advice, advice in ADVICE.items():
+    for name in files.keys() & {workload.START_SCRIPT_FILENAME, workload.RESTORE_SCRIPT_FILENAME}:
+        for kubernetes_advice, advice in ADVICE_REPLACEMENTS.items():
             files[name] = files[name].replace(kubernetes_advice, advice)
     return files
 
 
-def _reassigned(script: str, **values: str) -> str:
+def _set_script_variables(script: str, **values: str) -> str:
     """Replace the values of variables defined at the top of a shell script."""
     for name, value in values.items():
         script = re.sub(rf"(?m)^{name}='.*'$", f"{name}='{value}'", script, count=1)
     return script
 
 
-def _escaped(text: str) -> str:
+def _escape(text: str) -> str:
     """Escape `$`, so that Compose does not interpolate the text."""
     return text.replace("$", "$$")
 
 
-def _required(variable: str) -> str:
+def _format_required_variable(variable: str) -> str:
     return f"${{{variable}:?set it in .env, see docs/compose.md}}"
 
 
-def _service(spec: Spec, container: Manifest, role: str, user: int = workload.USER) -> Service:
+def _build_base_service(
+    spec: Spec, container: Manifest, role: str, user: int = workload.SERVER_UID
+) -> Service:
     """Return the fields that all services share, derived from a Kubernetes container."""
     limits = container["resources"]["limits"]
     memory = units.parse_bytes(limits["memory"])
-    environment = {variable["name"]: _variable(variable) for variable in container.get("env", ())}
+    environment = {
+        variable["name"]: _convert_env_var(variable) for variable in container.get("env", ())
+    }
     return {
         "image": container["image"],
         "restart": "unless-stopped",
@@ -267,29 +276,29 @@ def _service(spec: Spec, container: Manifest, role: str, user: int = workload.US
         "security_opt": ["no-new-privileges:true"],
         "mem_limit": memory,
         "memswap_limit": memory,  # no swap
-        **({"cpus": specs.millicores(limits["cpu"]) / 1000} if "cpu" in limits else {}),
-        "labels": {ROLE: role, **spec.labels},
+        **({"cpus": specs.to_millicores(limits["cpu"]) / 1000} if "cpu" in limits else {}),
+        "labels": {ROLE_LABEL: role, **spec.labels},
         **({"environment": environment} if environment else {}),
     }
 
 
-def _variable(variable: Manifest) -> str:
+def _convert_env_var(variable: Manifest) -> str:
     if "value" in variable:
-        return _escaped(variable["value"])
+        return _escape(variable["value"])
     source = variable["valueFrom"]["secretKeyRef"]
-    name = PASSWORDS[source["key"]]
-    return f"${{{name}:-}}" if source.get("optional") else _required(name)
+    name = PASSWORD_ENV_VARS[source["key"]]
+    return f"${{{name}:-}}" if source.get("optional") else _format_required_variable(name)
 
 
 def _config_name(spec: Spec, file: str) -> str:
     return f"{spec.name}-{file}"
 
 
-def _with_files(spec: Spec, service: Service, files: Mapping[str, str]) -> Service:
+def _mount_files(spec: Spec, service: Service, files: Mapping[str, str]) -> Service:
     """Mount files into a service. Their digest is a label, so a change recreates the container."""
     if not files:
         return service
-    digest = {workload.CONFIG_DIGEST: workload.config_digest({"data": files})}
+    digest = {workload.CONFIG_DIGEST_ANNOTATION: workload.config_digest({"data": files})}
     configs = [
         {"source": _config_name(spec, name), "target": f"{metadata.CONFIG_FOLDER}/{name}"}
         for name in files
@@ -297,43 +306,48 @@ def _with_files(spec: Spec, service: Service, files: Mapping[str, str]) -> Servi
     return service | {"labels": service["labels"] | digest, "configs": configs}
 
 
-def _in_memory() -> dict[str, Any]:
+def _build_tmpfs_volume() -> dict[str, Any]:
     """Return a tmpfs volume owned by the server's user.
 
     A service-level `tmpfs` does not work: podman rejects `uid`, and runc before 1.1.8 drops `mode`
     when the container restarts, which prevents the server from starting.
     """
-    options = f"uid={workload.USER},gid={workload.USER},mode=0700"
+    options = f"uid={workload.SERVER_UID},gid={workload.SERVER_UID},mode=0700"
     return {"driver_opts": {"type": "tmpfs", "device": "tmpfs", "o": options}}
 
 
-def _memory_mounts(service: str, *folders: str) -> dict[str, str]:
+def _build_tmpfs_mounts(service: str, *folders: str) -> dict[str, str]:
     """Map the name of each of a service's tmpfs volumes to its mount specification."""
     names = {folder: f"{service}-tmpfs{folder.replace('/', '-')}" for folder in folders}
     return {name: f"{name}:{folder}" for folder, name in names.items()}
 
 
-def _server_memory(spec: Spec) -> dict[str, str]:
-    return {} if metadata.is_plain(spec) else _memory_mounts(spec.name, metadata.RUN_FOLDER)
+def _server_tmpfs_mounts(spec: Spec) -> dict[str, str]:
+    return {} if metadata.is_plain(spec) else _build_tmpfs_mounts(spec.name, metadata.RUN_FOLDER)
 
 
-def _proof_memory(spec: Spec) -> dict[str, str]:
-    return _memory_mounts(metadata.proof_name(spec), metadata.RUN_FOLDER, metadata.DATA_FOLDER)
+def _restore_test_mounts(spec: Spec) -> dict[str, str]:
+    return _build_tmpfs_mounts(
+        metadata.restore_test_name(spec), metadata.RUN_FOLDER, metadata.DATA_FOLDER
+    )
 
 
-def _server(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Service:
+def _build_server_service(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Service:
     command = container["command"]
     if spec.archive.store:  # in one container, since a restart of Docker ignores depends_on
-        restore = workload.restore_container(spec)["command"]
+        restore = workload.build_restore_container(spec)["command"]
         command = ["sh", "-c", f"{' '.join(restore)} && exec {' '.join(command)}"]
     readiness_probe, startup_probe = container["readinessProbe"], container["startupProbe"]
     address = f"${{REDIS_PUBLISH_ADDRESS:-{LOOPBACK}}}" if spec.access.password_secret else LOOPBACK
-    service = _service(spec, container, "server") | {
-        "container_name": _unique_name(spec),
-        "entrypoint": [_escaped(arg) for arg in command],
+    service = _build_base_service(spec, container, "server") | {
+        "container_name": _container_name(spec),
+        "entrypoint": [_escape(arg) for arg in command],
         "ports": [f"{address}:${{REDIS_PUBLISH_PORT:-{REDIS_PORT}}}:{REDIS_PORT}"],
-        "volumes": [f"{_volume(spec)}:{metadata.DATA_FOLDER}", *_server_memory(spec).values()],
-        "stop_grace_period": f"{round(liveness.STOP_SECONDS)}s",
+        "volumes": [
+            f"{_data_volume_name(spec)}:{metadata.DATA_FOLDER}",
+            *_server_tmpfs_mounts(spec).values(),
+        ],
+        "stop_grace_period": f"{round(liveness.STOP_GRACE_SECONDS)}s",
         "healthcheck": {
             "test": ["CMD", *readiness_probe["exec"]["command"]],
             "interval": f"{readiness_probe['periodSeconds']}s",
@@ -342,59 +356,65 @@ def _server(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Servic
             "start_period": f"{startup_probe['failureThreshold'] * startup_probe['periodSeconds']}s",
         },
     }
-    return _with_files(spec, service, files)
+    return _mount_files(spec, service, files)
 
 
-def _exporter(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Service:
+def _build_exporter_service(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Service:
     """Return the exporter service, published on loopback because it has no authentication."""
-    service = _service(spec, container, "exporter")
+    service = _build_base_service(spec, container, "exporter")
     service["environment"]["REDIS_ADDR"] = f"redis://{spec.name}:{REDIS_PORT}"
     published = spec.monitoring.exporter.port or ""
     service["ports"] = [f"{LOOPBACK}:{published}:{workload.exporter_port(spec)}"]
     scripts = {name: text for name, text in files.items() if name.endswith(".lua")}
-    return _with_files(spec, service, scripts)
+    return _mount_files(spec, service, scripts)
 
 
-def _archiver(spec: Spec, store: str) -> Service:
-    pod = archive.objects(spec, store)["archive.yaml"]["spec"]["template"]["spec"]
+def _build_archiver_service(spec: Spec, store: str) -> Service:
+    pod = archive.render_objects(spec, store)["archive.yaml"]["spec"]["template"]["spec"]
     (container,) = pod["containers"]
     *options, _server_in_the_cluster, _store = container["args"]
-    service = _with_archive(spec, _service(spec, container, "archiver", archive.USER), store)
-    return service | {"command": [*options, _address(spec), _escaped(store)]}
+    service = _add_archive_credentials(
+        spec, _build_base_service(spec, container, "archiver", archive.USER_ID), store
+    )
+    return service | {"command": [*options, _build_redis_url(spec), _escape(store)]}
 
 
-def _address(spec: Spec) -> str:
-    user = f"{STURDIS.name}@" if spec.access.password_secret else ""
+def _build_redis_url(spec: Spec) -> str:
+    user = f"{STURDIS_USER.name}@" if spec.access.password_secret else ""
     return f"redis://{user}{spec.name}:{REDIS_PORT}"
 
 
-def _with_archive(spec: Spec, service: Service, store: str) -> Service:
+def _add_archive_credentials(spec: Spec, service: Service, store: str) -> Service:
     """Add the environment variables and files that a service needs to access the backup."""
-    variables = STORE_VARIABLES.get(store.partition(":")[0], BUCKET_VARIABLES)
+    variables = STORE_ENV_VARS.get(store.partition(":")[0], S3_ENV_VARS)
     return service | {
         # A variable without a value is passed on if it is set.
         "environment": dict.fromkeys(variables) | service.get("environment", {}),
-        "configs": [{"source": name, "target": path} for name, path, _ in _archiver_files(spec)],
+        "configs": [
+            {"source": name, "target": path} for name, path, _ in _iter_archiver_files(spec)
+        ],
     }
 
 
-def _watcher(spec: Spec) -> Service:
+def _build_watch_service(spec: Spec) -> Service:
     """Return the `watch` service. Its status page needs a password: other containers reach it."""
-    service = _service(spec, watch.container(spec), "watch", archive.USER)
-    del service["environment"][invocation.POD_NAMESPACE]
+    service = _build_base_service(spec, watch.build_container(spec), "watch", archive.USER_ID)
+    del service["environment"][invocation.POD_NAMESPACE_ENV_VAR]
     service["environment"] |= {
-        "STURDIS_NOTIFY": _required("STURDIS_NOTIFY"),
+        "STURDIS_NOTIFY": _format_required_variable("STURDIS_NOTIFY"),
         "STURDIS_HEARTBEAT": None,
-        "STURDIS_WATCH_PASSWORD": _required("STURDIS_WATCH_PASSWORD"),
-        invocation.COMMAND: f"docker compose exec {watch.name(spec)} sturdis",
+        "STURDIS_WATCH_PASSWORD": _format_required_variable("STURDIS_WATCH_PASSWORD"),
+        invocation.COMMAND_ENV_VAR: f"docker compose exec {watch.deployment_name(spec)} sturdis",
     }
     if spec.archive.store:
-        service = _with_archive(spec, service, spec.archive.store)
-        service["environment"][invocation.COMMAND] = f"docker compose run --rm {spec.name}-tools"
+        service = _add_archive_credentials(spec, service, spec.archive.store)
+        service["environment"][invocation.COMMAND_ENV_VAR] = (
+            f"docker compose run --rm {spec.name}-tools"
+        )
     return service | {
-        "command": [*map(_escaped, watch.arguments(spec, _address(spec), "0.0.0.0"))],  # noqa: S104
+        "command": [*map(_escape, watch.build_args(spec, _build_redis_url(spec), "0.0.0.0"))],  # noqa: S104
         "ports": [f"{LOOPBACK}:${{WATCH_PUBLISH_PORT:-{watch.PORT}}}:{watch.PORT}"],
-        "volumes": [f"{watch.name(spec)}:{watch.STATE}"],
+        "volumes": [f"{watch.deployment_name(spec)}:{watch.STATE_DIR}"],
     }
 
 
@@ -402,7 +422,7 @@ def _engine_name(spec: Spec) -> str:
     return f"{spec.name}-engine"
 
 
-def _tools(spec: Spec, server: Manifest, archiver: Service) -> dict[str, Service]:
+def _build_tool_services(spec: Spec, server: Manifest, archiver: Service) -> dict[str, Service]:
     """Return the service for `docker compose run`, and one that copies the server binary for it.
 
     A restore loads the data into a temporary server, which needs the deployment's server version
@@ -410,59 +430,72 @@ def _tools(spec: Spec, server: Manifest, archiver: Service) -> dict[str, Service
     compose up`.
     """
     engine, on_demand = _engine_name(spec), {"profiles": ["tools"], "restart": "no"}
-    copy = _service(spec, server | {"env": ()}, "engine", user=0)  # a new volume belongs to root
+    copy = _build_base_service(
+        spec, server | {"env": ()}, "engine", user=0
+    )  # a new volume belongs to root
     copy |= on_demand | {
-        "entrypoint": ["sh", "-c", _escaped(pod_scripts.copy_server_script(task_pod.ENGINE))],
+        "entrypoint": [
+            "sh",
+            "-c",
+            _escape(pod_scripts.render_copy_server_script(task_pod.ENGINE_DIR)),
+        ],
         "network_mode": "none",
-        "volumes": [f"{engine}:{task_pod.ENGINE}"],
+        "volumes": [f"{engine}:{task_pod.ENGINE_DIR}"],
     }
     memory = copy["mem_limit"] + archiver["mem_limit"]
     tools = archiver | on_demand
     tools |= {
         "command": ["--help"],
-        "labels": archiver["labels"] | {ROLE: "tools"},
+        "labels": archiver["labels"] | {ROLE_LABEL: "tools"},
         "mem_limit": memory,
         "memswap_limit": memory,
         "depends_on": {engine: {"condition": "service_completed_successfully"}},
-        "volumes": [f"{engine}:{task_pod.ENGINE}:ro"],
+        "volumes": [f"{engine}:{task_pod.ENGINE_DIR}:ro"],
     }
     return {engine: copy, f"{spec.name}-tools": tools}
 
 
-def _archiver_files(spec: Spec) -> Iterator[tuple[str, str, dict[str, str]]]:
+def _iter_archiver_files(spec: Spec) -> Iterator[tuple[str, str, dict[str, str]]]:
     """Yield the name, container path and source of each file the backup process needs."""
-    owner = {"content": _required(INSTALLATION)}
-    yield _config_name(spec, "installation"), f"{archive.CLUSTER}/ca.crt", owner
+    owner = {"content": _format_required_variable(INSTALLATION_ENV_VAR)}
+    yield _config_name(spec, "installation"), f"{archive.CLUSTER_CA_DIR}/ca.crt", owner
     if name := spec.archive.ca_secret:
-        yield _config_name(spec, "store-ca"), f"{archive.STORE_CA}/ca.crt", {"file": f"{name}.crt"}
+        yield (
+            _config_name(spec, "store-ca"),
+            f"{archive.STORE_CA_DIR}/ca.crt",
+            {"file": f"{name}.crt"},
+        )
     if spec.archive.key_secret:
         # Use .env because age-keygen creates files with mode 0600, unreadable by the container
         # user.
         yield (
             _config_name(spec, "archive-key"),
             archive.KEY_FILE,
-            {"content": _required(ARCHIVE_KEY)},
+            {"content": _format_required_variable(ARCHIVE_KEY_ENV_VAR)},
         )
 
 
-def _proof(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Service:
+def _build_restore_test_service(
+    spec: Spec, container: Manifest, files: Mapping[str, str]
+) -> Service:
     """Return the nightly restore test service.
 
     Compose has no CronJob, so the service sleeps between runs. The first test runs shortly after
     startup.
     """
-    minute, hour = map(int, archive.PROOF_TIME.split()[:2])
+    minute, hour = map(int, archive.RESTORE_TEST_SCHEDULE.split()[:2])
     day = round(liveness.DAY_SECONDS)
     wait = f"{day} - ($(date +%s) - {3600 * hour + 60 * minute}) % {day}"
-    restore_command = " ".join(workload.restore_container(spec)["command"])
+    restore_command = " ".join(workload.build_restore_container(spec)["command"])
     loop = (
-        f"pause={archive.FIRST_PROOF_SECONDS}; while sleep $pause; do "
-        f"timeout {pod_scripts.PROOF_SECONDS} {restore_command} prove; pause=$(({wait})); done"
+        f"pause={archive.FIRST_TEST_DELAY_SECONDS}; while sleep $pause; do "
+        f"timeout {pod_scripts.RESTORE_TEST_TIMEOUT_SECONDS} {restore_command} prove; pause=$(({wait})); done"
     )
-    service = _service(spec, container, "proof")
+    service = _build_base_service(spec, container, "proof")
     service |= {
-        "entrypoint": ["sh", "-c", _escaped(loop)],
-        "environment": service.get("environment", {}) | {"POD_IP": metadata.proof_name(spec)},
-        "volumes": [*_proof_memory(spec).values()],
+        "entrypoint": ["sh", "-c", _escape(loop)],
+        "environment": service.get("environment", {})
+        | {"POD_IP": metadata.restore_test_name(spec)},
+        "volumes": [*_restore_test_mounts(spec).values()],
     }
-    return _with_files(spec, service, files)
+    return _mount_files(spec, service, files)

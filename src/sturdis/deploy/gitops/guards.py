@@ -12,24 +12,24 @@ from sturdis.model import servers
 from sturdis.model import spec as specs
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import hand_over, metadata, objects, plain, workload
-from sturdis.model.render.narrowing import narrowing_warnings
-from sturdis.model.servers import MoveVerdict
+from sturdis.model.render.narrowing import get_stricter_policy_warnings
+from sturdis.model.servers import ServerChangeVerdict
 from sturdis.model.spec import Spec
 from sturdis.model.spec.file import SpecFile
 from sturdis.text.invocation import sturdis
 
-MIGRATE = f"move them with `{sturdis()} migrate` (see docs/migrate.md)"
+MIGRATE_ADVICE = f"move them with `{sturdis()} migrate` (see docs/migrate.md)"
 
-ENVIRONMENT_FILE = re.compile(
+ENVIRONMENT_FILE_PATTERN = re.compile(
     r"/overlays/([^/]+)/kustomization\.yaml$|/environments/([^/]+)\.yaml$"
 )
 
-ARCHIVER_REMOVED = (
+ARCHIVER_REMOVED_WARNING = (
     "this change removes the backup process, so backups will stop\nset archive.store to keep it"
 )
 
 
-class _Server(Struct, frozen=True):
+class _StatefulSetSummary(Struct, frozen=True):
     """The StatefulSet settings that affect access to its data."""
 
     place: str
@@ -43,14 +43,16 @@ class _Server(Struct, frozen=True):
     is_plain: bool
 
 
-def checked(
-    plan: RenderPlan, file: SpecFile, found: Mapping[str, str], rendered: tree.Tree
+def check_environments(
+    plan: RenderPlan, file: SpecFile, found: Mapping[str, str], rendered: tree.FileTree
 ) -> RenderPlan:
     """Add problems and warnings to the plan by comparing each environment with its old files."""
-    name, is_chart = file.base.spec.name, plan.sums_path == chart.sums_path(file)
-    deployments = dict(file.environments) or {chart.BASE: file.base}
+    name, is_chart = file.base.spec.name, plan.sums_path == chart.checksum_file_path(file)
+    deployments = dict(file.environments) or {chart.BASE_ENVIRONMENT: file.base}
     pairs = [(environment, environment) for environment in deployments]
-    old, new = (previous_render.selected_environment(name, files) for files in (found, rendered))
+    old, new = (
+        previous_render.get_selected_environment(name, files) for files in (found, rendered)
+    )
     if old and new and old != new:
         pairs.append((old, new))
         warning = (
@@ -60,27 +62,33 @@ def checked(
         plan = replace(plan, warnings=(*plan.warnings, warning))
     for old, new in pairs:
         spec, label = deployments[new].spec, new if old == new else f"{old} to {new}"
-        before = _server(previous_render.stateful_set(name, old, found))
-        after = _server(objects.deployment(spec)["statefulset.yaml"]) if before else None
+        before = _summarize_stateful_set(previous_render.load_stateful_set(name, old, found))
+        after = (
+            _summarize_stateful_set(objects.deployment(spec)["statefulset.yaml"])
+            if before
+            else None
+        )
         if before and after:
-            plan = _with_data_checked(plan, label, before, after)
-            if is_chart or old != new:  # `tree.plan` already checked the overlay images
-                plan = with_images_judged(plan, before.image, after.image, f"{label}: ")
+            plan = _check_data_safety(plan, label, before, after)
+            if is_chart or old != new:  # `tree.plan_changes` already checked the overlay images
+                plan = check_image_change(plan, before.image, after.image, f"{label}: ")
         if before and is_chart:
-            policy = previous_render.of_chart(name, old, found).get("NetworkPolicy")
-            plan = replace(plan, warnings=(*plan.warnings, *narrowing_warnings(spec, policy)))
+            policy = previous_render.load_chart_objects(name, old, found).get("NetworkPolicy")
+            plan = replace(
+                plan, warnings=(*plan.warnings, *get_stricter_policy_warnings(spec, policy))
+            )
     return replace(plan, warnings=tuple(dict.fromkeys(plan.warnings)))
 
 
-def with_images_judged(plan: RenderPlan, old: str, new: str, prefix: str = "") -> RenderPlan:
+def check_image_change(plan: RenderPlan, old: str, new: str, prefix: str = "") -> RenderPlan:
     """Add a problem if the new image cannot read the old one's data, or a note if it is risky."""
-    move = servers.judge(old, new)
-    if move.verdict is MoveVerdict.FORBIDDEN:
+    move = servers.evaluate_image_change(old, new)
+    if move.verdict is ServerChangeVerdict.FORBIDDEN:
         return replace(plan, problems=(*plan.problems, f"{prefix}{move.why}"))
     return replace(plan, notes=(*plan.notes, f"{prefix}{move.why}")) if move.why else plan
 
 
-def renamed(plan: RenderPlan, origin: str, others: Mapping[str, str]) -> RenderPlan:
+def check_for_rename(plan: RenderPlan, origin: str, others: Mapping[str, str]) -> RenderPlan:
     """Add a problem to the plan if this config was previously rendered under another name.
 
     Args:
@@ -89,23 +97,25 @@ def renamed(plan: RenderPlan, origin: str, others: Mapping[str, str]) -> RenderP
         others: The checksum file's text of each sibling deployment, by its folder.
     """
     for folder, sums in others.items():
-        if origin and tree.origin_of(sums) == origin:
+        if origin and tree.parse_spec_path(sums) == origin:
             problem = (
                 f"this config file was previously rendered as {folder}. With a different name, a "
                 "second server starts on a new, empty volume\n"
-                f"the jobs stay on the first server, so {MIGRATE}"
+                f"the jobs stay on the first server, so {MIGRATE_ADVICE}"
             )
             plan = replace(plan, problems=(*plan.problems, problem))
-        elif not tree.origin_of(sums):
-            warning = f"if this replaces {folder}, the jobs stay on the old server\n{MIGRATE}"
+        elif not tree.parse_spec_path(sums):
+            warning = (
+                f"if this replaces {folder}, the jobs stay on the old server\n{MIGRATE_ADVICE}"
+            )
             plan = replace(plan, warnings=(*plan.warnings, warning))
     return plan
 
 
-def removed_environments(plan: RenderPlan) -> Iterator[str]:
+def check_removed_environments(plan: RenderPlan) -> Iterator[str]:
     """Yield a problem for each environment whose overlay, or file in the chart, is removed."""
     for change in plan.changes:
-        if change.new is None and (match := ENVIRONMENT_FILE.search(change.path)):
+        if change.new is None and (match := ENVIRONMENT_FILE_PATTERN.search(change.path)):
             name = match[1] or match[2]
             yield (
                 f"the environment {name} will be removed, because the config file does not list "
@@ -114,24 +124,28 @@ def removed_environments(plan: RenderPlan) -> Iterator[str]:
             )
 
 
-def too_old(*deployments: Spec) -> Iterator[str]:
+def check_image_versions(*deployments: Spec) -> Iterator[str]:
     """Yield a warning for each image that is too old to start."""
     for image in dict.fromkeys(map(specs.engine_image, deployments)):
-        if (server := servers.server_of(image)) and server.version < servers.OLDEST:
+        if (
+            server := servers.parse_server_image(image)
+        ) and server.version < servers.MIN_SUPPORTED_VERSION:
             yield (
                 f"{image} is too old and will not start\n"
                 "set engine.image to Redis 7.0 or newer, or to Valkey"
             )
 
 
-def _with_data_checked(plan: RenderPlan, label: str, before: _Server, after: _Server) -> RenderPlan:
+def _check_data_safety(
+    plan: RenderPlan, label: str, before: _StatefulSetSummary, after: _StatefulSetSummary
+) -> RenderPlan:
     if before.is_archived and not after.is_archived:
-        plan = replace(plan, warnings=(*plan.warnings, f"{label}: {ARCHIVER_REMOVED}"))
+        plan = replace(plan, warnings=(*plan.warnings, f"{label}: {ARCHIVER_REMOVED_WARNING}"))
     if before.has_sentinels != after.has_sentinels and before.is_plain != after.is_plain:
-        problem = f"{label}: {plain.NO_TOPOLOGY_CHANGE}\n{plain.CHANGE_IN_TWO_STEPS}"
+        problem = f"{label}: {plain.UNSAFE_TOPOLOGY_CHANGE_MESSAGE}\n{plain.TOPOLOGY_CHANGE_ADVICE}"
         plan = replace(plan, problems=(*plan.problems, problem))
     elif after.is_plain and not before.is_plain:
-        plan = replace(plan, warnings=(*plan.warnings, plain.SCRIPT_REMOVED))
+        plan = replace(plan, warnings=(*plan.warnings, plain.SCRIPT_REMOVED_WARNING))
     if before.place != after.place:
         change = f"{before.place} changes to {after.place}, so a sync would remove the server and"
     elif after.creates_claim and before.claim != after.claim:
@@ -140,12 +154,12 @@ def _with_data_checked(plan: RenderPlan, label: str, before: _Server, after: _Se
         return plan
     problem = (
         f"{label}: {change} start a new server on a different volume\n"
-        f"the jobs stay in the PVC {before.claim}, so {MIGRATE}"
+        f"the jobs stay in the PVC {before.claim}, so {MIGRATE_ADVICE}"
     )
     return replace(plan, problems=(*plan.problems, problem))
 
 
-def _server(stateful_set: Manifest | None) -> _Server | None:
+def _summarize_stateful_set(stateful_set: Manifest | None) -> _StatefulSetSummary | None:
     if stateful_set is None:
         return None
     try:
@@ -156,14 +170,14 @@ def _server(stateful_set: Manifest | None) -> _Server | None:
             if source := volume.get("persistentVolumeClaim"):
                 claims += [source["claimName"]]
         init_containers = [container["name"] for container in pod.get("initContainers", ())]
-        return _Server(
+        return _StatefulSetSummary(
             place=f"{meta['namespace']}/{meta['name']}",
             claim=claims[0],
             creates_claim=bool(templates),
             image=str(pod["containers"][0]["image"]),
             has_sentinels=hand_over.has_sentinels(stateful_set),
             is_plain=not workload.has_start_script(stateful_set),
-            is_archived=metadata.RESTORING in init_containers,
+            is_archived=metadata.RESTORE_CONTAINER_NAME in init_containers,
         )
-    except previous_render.UNREADABLE:
+    except previous_render.PARSE_ERRORS:
         return None

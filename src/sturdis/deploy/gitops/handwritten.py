@@ -7,18 +7,18 @@ import yaml
 
 from sturdis.deploy.gitops import previous_render, tree
 from sturdis.model.commands import Commands
-from sturdis.model.manifests import ref_of
+from sturdis.model.manifests import get_ref
 from sturdis.model.render import hand_over, objects
-from sturdis.model.render.metadata import MANAGED_BY, MANAGER
+from sturdis.model.render.metadata import FIELD_MANAGER, MANAGED_BY_LABEL
 from sturdis.model.spec import Spec
 
-DEPLOYERS = ("Application", "StatefulSet", "Deployment")
+DEPLOYMENT_KINDS = ("Application", "StatefulSet", "Deployment")
 """Kinds that indicate an existing deployment. An Application may point elsewhere."""
 
-NEVER_PRUNED = ("Application", "Namespace", "Kustomization")
+NEVER_PRUNED_KINDS = ("Application", "Namespace", "Kustomization")
 
 
-def problems(spec: Spec, texts: Iterable[str], commands: Commands) -> Iterator[str]:
+def find_problems(spec: Spec, texts: Iterable[str], commands: Commands) -> Iterator[str]:
     """Yield a problem with migration steps if syncing the new tree would disconnect clients.
 
     Args:
@@ -26,15 +26,17 @@ def problems(spec: Spec, texts: Iterable[str], commands: Commands) -> Iterator[s
         texts: The existing YAML files of the deployment's folder, and that of its Application.
         commands: Builds the command lines for that deployment.
     """
-    existing = list(_objects(texts))
-    deployment_labels = [labels for kind, _name, labels in existing if kind in DEPLOYERS]
+    existing = list(_parse_objects(texts))
+    deployment_labels = [labels for kind, _name, labels in existing if kind in DEPLOYMENT_KINDS]
     if not deployment_labels or any(
-        labels.get(MANAGED_BY) == MANAGER for labels in deployment_labels
+        labels.get(MANAGED_BY_LABEL) == FIELD_MANAGER for labels in deployment_labels
     ):
         return
-    rendered_refs = {str(ref_of(manifest)) for manifest in objects.deployment(spec).values()}
+    rendered_refs = {str(get_ref(manifest)) for manifest in objects.deployment(spec).values()}
     names = {
-        f"{kind.lower()}/{name}" for kind, name, _labels in existing if kind not in NEVER_PRUNED
+        f"{kind.lower()}/{name}"
+        for kind, name, _labels in existing
+        if kind not in NEVER_PRUNED_KINDS
     }
     steps = [
         f"check that the new server will find the jobs:\n  {commands.sturdis('apply', '--prepare')}"
@@ -46,21 +48,23 @@ def problems(spec: Spec, texts: Iterable[str], commands: Commands) -> Iterator[s
         steps.append(
             f"keep the sync from deleting these objects, including any PVC and its data:\n  {annotate_command}"
         )
-    apply_hint = f", then apply the Application:\n  kubectl apply -f {tree.APPS}/{spec.name}.yaml"
+    apply_hint = (
+        f", then apply the Application:\n  kubectl apply -f {tree.APPS_DIR}/{spec.name}.yaml"
+    )
     steps.append(f"render with --yes, commit and push{apply_hint * spec.gitops.application}")
     steps += hand_over.takeover_steps(spec, commands)
     yield (
-        f"{tree.APPS}/{spec.name} contains a deployment that Sturdis did not render. Kubernetes "
+        f"{tree.APPS_DIR}/{spec.name} contains a deployment that Sturdis did not render. Kubernetes "
         "cannot change its StatefulSet's selector, so a sync alone would disconnect its clients\n"
         "follow these steps, which restart the server once and keep its jobs:\n"
-        + hand_over.numbered(steps)
+        + hand_over.format_numbered_steps(steps)
     )
 
 
-def _objects(texts: Iterable[str]) -> Iterator[tuple[str, str, dict[str, str]]]:
+def _parse_objects(texts: Iterable[str]) -> Iterator[tuple[str, str, dict[str, str]]]:
     """Yield the kind, name and labels of each object."""
     for text in texts:
-        with suppress(*previous_render.UNREADABLE):  # also skips kustomizations and JSON patches
-            for document in filter(None, yaml.load_all(text, Loader=tree.LOADER)):
+        with suppress(*previous_render.PARSE_ERRORS):  # also skips kustomizations and JSON patches
+            for document in filter(None, yaml.load_all(text, Loader=tree.YAML_LOADER)):
                 meta = document["metadata"]
                 yield str(document["kind"]), str(meta["name"]), dict(meta.get("labels") or {})

@@ -11,52 +11,57 @@ import yaml
 from sturdis.deploy.gitops import chart, tree
 from sturdis.model.manifests import STATEFUL_SET, Manifest
 
-UNREADABLE = (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError)
+PARSE_ERRORS = (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError)
 
 
-def stateful_set(name: str, environment: str, found: Mapping[str, str]) -> Manifest | None:
+def load_stateful_set(name: str, environment: str, found: Mapping[str, str]) -> Manifest | None:
     """Return an environment's StatefulSet from the existing files; None if it cannot be read."""
-    root = f"{tree.APPS}/{name}"
+    root = f"{tree.APPS_DIR}/{name}"
     overlay = f"{root}/overlays/{environment}"
-    if environment != chart.BASE and f"{overlay}/{tree.KUSTOMIZATION}" not in found:
-        return of_chart(name, environment, found).get(STATEFUL_SET.kind)
+    if (
+        environment != chart.BASE_ENVIRONMENT
+        and f"{overlay}/{tree.KUSTOMIZATION_FILENAME}" not in found
+    ):
+        return load_chart_objects(name, environment, found).get(STATEFUL_SET.kind)
     try:
-        manifest: Manifest = _load(found[f"{root}/{tree.BASE}"])
-        for operation in _load(found.get(f"{overlay}/{tree.PATCH}", "[]")):
-            _patch(manifest, operation)
-    except UNREADABLE:
-        return of_chart(name, environment, found).get(STATEFUL_SET.kind)
+        manifest: Manifest = _load_yaml(found[f"{root}/{tree.BASE_STATEFUL_SET_PATH}"])
+        for operation in _load_yaml(found.get(f"{overlay}/{tree.PATCH_FILENAME}", "[]")):
+            _apply_patch(manifest, operation)
+    except PARSE_ERRORS:
+        return load_chart_objects(name, environment, found).get(STATEFUL_SET.kind)
     return manifest
 
 
-def of_chart(name: str, environment: str, found: Mapping[str, str]) -> dict[str, Manifest]:
+def load_chart_objects(
+    name: str, environment: str, found: Mapping[str, str]
+) -> dict[str, Manifest]:
     """Return the first object of each kind in an environment of the chart."""
-    text = found.get(f"{tree.CHARTS}/{name}/environments/{environment}.yaml", "")
+    text = found.get(f"{tree.CHARTS_DIR}/{name}/environments/{environment}.yaml", "")
     try:
         return {
             manifest["kind"]: manifest
-            for manifest in reversed([*yaml.load_all(text, Loader=tree.LOADER)])
+            for manifest in reversed([*yaml.load_all(text, Loader=tree.YAML_LOADER)])
         }
-    except UNREADABLE:
+    except PARSE_ERRORS:
         return {}
 
 
-def selected_environment(name: str, files: Mapping[str, str]) -> str | None:
+def get_selected_environment(name: str, files: Mapping[str, str]) -> str | None:
     """Return the environment that the chart's values or the Application select, if any."""
     try:
-        if text := files.get(f"{tree.CHARTS}/{name}/values.yaml"):
-            return str(_load(text)["environment"])
-        path = _load(files[f"{tree.APPS}/{name}.yaml"])["spec"]["source"]["path"]
+        if text := files.get(f"{tree.CHARTS_DIR}/{name}/values.yaml"):
+            return str(_load_yaml(text)["environment"])
+        path = _load_yaml(files[f"{tree.APPS_DIR}/{name}.yaml"])["spec"]["source"]["path"]
         return str(path.rpartition("/")[2])
-    except UNREADABLE:
+    except PARSE_ERRORS:
         return None
 
 
-def _load(text: str) -> Any:
-    return yaml.load(text, Loader=tree.LOADER)  # noqa: S506  a safe loader, in C
+def _load_yaml(text: str) -> Any:
+    return yaml.load(text, Loader=tree.YAML_LOADER)  # noqa: S506  a safe loader, in C
 
 
-def _patch(manifest: Manifest, operation: Manifest) -> None:
+def _apply_patch(manifest: Manifest, operation: Manifest) -> None:
     """Apply one JSON patch operation in place; supports only those that our overlays use."""
     *parents, last = (
         part.replace("~1", "/").replace("~0", "~") for part in operation["path"].split("/")[1:]

@@ -7,26 +7,26 @@ from sturdis.deploy.gitops import tree
 from sturdis.model.spec.load import SPEC_FILE
 
 
-def recorded_specs(root: Path) -> list[Path]:
+def find_recorded_specs(root: Path) -> list[Path]:
     """Return each spec file that a checksum file below `root` records, sorted by path.
 
     The default spec is recorded as sturdis.yaml, so that path is returned even if it is missing.
     Other missing files are left out, and so are checksum files that cannot be read.
     """
     specs = set()
-    for parent in (tree.APPS, tree.CHARTS):
-        for checksum_file in root.glob(f"{parent}/*/{tree.SUMS}"):
-            recorded = _recorded_path(checksum_file)
+    for parent in (tree.APPS_DIR, tree.CHARTS_DIR):
+        for checksum_file in root.glob(f"{parent}/*/{tree.CHECKSUM_FILENAME}"):
+            recorded = _read_recorded_path(checksum_file)
             exists = os.path.isfile(root / recorded)  # noqa: PTH113  Path raises for a long name
             if exists or recorded == SPEC_FILE:
                 specs.add(root / recorded)
     return sorted(specs)
 
 
-def _recorded_path(checksum_file: Path) -> str:
+def _read_recorded_path(checksum_file: Path) -> str:
     try:
         text = checksum_file.read_text(errors="replace") if checksum_file.is_file() else ""
     except OSError:
         return ""
-    path = tree.origin_of(text)
+    path = tree.parse_spec_path(text)
     return path if path.isprintable() else ""

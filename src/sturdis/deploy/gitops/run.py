@@ -16,12 +16,12 @@ from sturdis.model import formats
 from sturdis.model.commands import Commands, shell_command
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import objects, operators
-from sturdis.model.render.network import access_warnings
-from sturdis.model.render.objects import Source
+from sturdis.model.render.network import get_access_warnings
+from sturdis.model.render.objects import GitSource
 from sturdis.model.render.operators import OperatorResources
 from sturdis.model.spec import Spec
 from sturdis.model.spec.file import SpecFile
-from sturdis.model.spec.load import SHORT_SPEC_FILE, SPEC_FILE, STDIN, load_spec_file
+from sturdis.model.spec.load import ALTERNATE_SPEC_FILE, SPEC_FILE, STDIN_PATH, load_spec_file
 
 
 def rendered_objects(
@@ -40,13 +40,13 @@ def rendered_objects(
 def operator_resources(
     form: str, spec_file: Path | None = None, environment: str | None = None
 ) -> OperatorResources:
-    """Return the resources for an operator; `form` is a key of `operators.FORMS`.
+    """Return the resources for an operator; `form` is a key of `operators.RENDERERS`.
 
     Raises:
         SpecError: The spec cannot be read, or has problems.
         UsageError: `usage`: there is no such environment, or the operator lacks something.
     """
-    return operators.FORMS[form](load_spec_file(spec_file).get_deployment(environment).spec)
+    return operators.RENDERERS[form](load_spec_file(spec_file).get_deployment(environment).spec)
 
 
 def render(
@@ -78,41 +78,49 @@ def render(
     """
     file = load_spec_file(spec_file)
     if environment is not None:
-        file = _deploying(file, environment)
+        file = _select_environment(file, environment)
     if helm:
-        rendered, sums_path = chart.chart(file), chart.sums_path(file)
+        rendered, sums_path = chart.render_chart(file), chart.checksum_file_path(file)
     else:
-        rendered, sums_path = tree.tree(file, _source(file, folder)), tree.sums_path(file)
-    plan = _plan(folder, file, rendered, sums_path=sums_path, commands=commands or Commands())
+        rendered, sums_path = (
+            tree.render_tree(file, _find_git_source(file, folder)),
+            tree.checksum_file_path(file),
+        )
+    plan = _build_plan(folder, file, rendered, sums_path=sums_path, commands=commands or Commands())
     if agree is not None:
-        _carry_out(plan, folder, agree)
+        _execute_plan(plan, folder, agree)
     return plan
 
 
-def _plan(
-    folder: Path, file: SpecFile, rendered: tree.Tree, sums_path: str, commands: Commands
+def _build_plan(
+    folder: Path, file: SpecFile, rendered: tree.FileTree, sums_path: str, commands: Commands
 ) -> RenderPlan:
-    existing, origin = _existing(folder, rendered, sums_path), _origin(file, folder)
-    plan = tree.plan(
+    existing, origin = (
+        _read_existing_files(folder, rendered, sums_path),
+        _get_relative_spec_path(file, folder),
+    )
+    plan = tree.plan_changes(
         folder=str(folder), rendered=rendered, sums_path=sums_path, found=existing, origin=origin
     )
     # A chart may be replacing a Kustomize tree in the same directory.
-    policy_warnings = tree.narrowed_policies(file, _read(folder, tree.policy_paths(file)))
-    topology_warnings = topology.warnings(file, existing, commands) if plan.changes else ()
-    image_warnings = guards.too_old(
+    policy_warnings = tree.check_network_policies(
+        file, _read_files(folder, tree.policy_paths(file))
+    )
+    topology_warnings = topology.iter_warnings(file, existing, commands) if plan.changes else ()
+    image_warnings = guards.check_image_versions(
         *(deployment.spec for deployment in (file.base, *file.environments.values()))
     )
     plan = replace(
         plan,
         warnings=(
-            *access_warnings(file.base.spec),
+            *get_access_warnings(file.base.spec),
             *image_warnings,
             *policy_warnings,
             *topology_warnings,
         ),
     )
-    plan = replace(plan, problems=(*plan.problems, *guards.removed_environments(plan)))
-    recorded = tree.origin_of(existing.get(sums_path, ""))
+    plan = replace(plan, problems=(*plan.problems, *guards.check_removed_environments(plan)))
+    recorded = tree.parse_spec_path(existing.get(sums_path, ""))
     if plan.changes and origin and recorded not in ("", origin) and (folder / recorded).is_file():
         problem = (
             "these files were rendered from a different config file\n"
@@ -120,29 +128,35 @@ def _plan(
         )
         plan = replace(plan, problems=(*plan.problems, problem))
     if sums_path not in existing:
-        plan = guards.renamed(plan, origin, _neighbours(folder, sums_path))
-    if sums_path not in existing and sums_path == tree.sums_path(file):
-        plan = replace(plan, problems=(*plan.problems, *_takeover(folder, file, commands)))
-    return guards.checked(plan, file, existing, rendered) if plan.changes else plan
+        plan = guards.check_for_rename(plan, origin, _read_sibling_checksums(folder, sums_path))
+    if sums_path not in existing and sums_path == tree.checksum_file_path(file):
+        plan = replace(
+            plan, problems=(*plan.problems, *_find_takeover_problems(folder, file, commands))
+        )
+    return guards.check_environments(plan, file, existing, rendered) if plan.changes else plan
 
 
-def _takeover(folder: Path, file: SpecFile, commands: Commands) -> Iterable[str]:
+def _find_takeover_problems(folder: Path, file: SpecFile, commands: Commands) -> Iterable[str]:
     """Return the problems of rendering over a deployment that was written by hand."""
     environment = file.base.spec.gitops.environment if file.environments else None
-    spec, root = file.get_deployment(environment).spec, f"{tree.APPS}/{file.base.spec.name}"
+    spec, root = file.get_deployment(environment).spec, f"{tree.APPS_DIR}/{file.base.spec.name}"
     paths = (path.relative_to(folder).as_posix() for path in folder.glob(f"{root}/**/*.y*ml"))
     commands = dataclasses.replace(
         commands, environment=environment, namespace=spec.namespace, spec_namespace=spec.namespace
     )
-    return handwritten.problems(spec, _read(folder, [f"{root}.yaml", *paths]).values(), commands)
+    return handwritten.find_problems(
+        spec, _read_files(folder, [f"{root}.yaml", *paths]).values(), commands
+    )
 
 
-def _origin(file: SpecFile, folder: Path) -> str:
+def _get_relative_spec_path(file: SpecFile, folder: Path) -> str:
     """Return the config path relative to `folder`, or an empty string for piped input."""
     source = Path(file.source)
-    if file.source == STDIN or (source.exists() and not source.is_file()):
+    if file.source == STDIN_PATH or (source.exists() and not source.is_file()):
         return ""
-    if source.name == SHORT_SPEC_FILE or not source.exists():  # missing means the default config
+    if (
+        source.name == ALTERNATE_SPEC_FILE or not source.exists()
+    ):  # missing means the default config
         source = source.with_name(SPEC_FILE)
     try:
         path = Path(os.path.relpath(os.path.realpath(source), os.path.realpath(folder))).as_posix()
@@ -151,12 +165,12 @@ def _origin(file: SpecFile, folder: Path) -> str:
     return path if path.isprintable() else ""
 
 
-def _neighbours(folder: Path, sums_path: str) -> dict[str, str]:
+def _read_sibling_checksums(folder: Path, sums_path: str) -> dict[str, str]:
     """Map the directory of each sibling tree or chart to its checksum file's contents."""
     checksums = {}
-    for path in sorted(folder.glob(f"{Path(sums_path).parent.parent}/*/{tree.SUMS}")):
+    for path in sorted(folder.glob(f"{Path(sums_path).parent.parent}/*/{tree.CHECKSUM_FILENAME}")):
         with suppress(OutputError):  # ignore errors in other deployments
-            for text in _read(folder, [path.relative_to(folder).as_posix()]).values():
+            for text in _read_files(folder, [path.relative_to(folder).as_posix()]).values():
                 checksums[path.parent.relative_to(folder).as_posix()] = text
     return checksums
 
@@ -178,50 +192,52 @@ def render_compose(
         OutputError: `output.file`.
         FormatError: `format.newer`.
     """
-    rendered = {tree.COMPOSE: compose.text(spec, environment)}
-    existing = _existing(folder, rendered, compose.SUMS)
-    others = [name for name in compose.SHADOWED if os.path.lexists(folder / name)]
+    rendered = {tree.COMPOSE_FILENAME: compose.render_yaml(spec, environment)}
+    existing = _read_existing_files(folder, rendered, compose.CHECKSUM_FILENAME)
+    others = [name for name in compose.SHADOWED_FILENAMES if os.path.lexists(folder / name)]
     plan = replace(
-        tree.plan(str(folder), rendered, compose.SUMS, existing),
-        warnings=(*compose.warnings(spec), *map(compose.shadowing_warning, others)),
+        tree.plan_changes(str(folder), rendered, compose.CHECKSUM_FILENAME, existing),
+        warnings=(*compose.iter_warnings(spec), *map(compose.shadowing_warning, others)),
     )
-    plan = compose.checked(plan, spec, environment, existing.get(tree.COMPOSE, ""))
+    plan = compose.check_existing_file(
+        plan, spec, environment, existing.get(tree.COMPOSE_FILENAME, "")
+    )
     if agree is not None:
-        _carry_out(plan, folder, agree)
+        _execute_plan(plan, folder, agree)
     return plan
 
 
-def _existing(folder: Path, rendered: tree.Tree, sums_path: str) -> dict[str, str]:
+def _read_existing_files(folder: Path, rendered: tree.FileTree, sums_path: str) -> dict[str, str]:
     """Read the existing files that belong to the current or previous render."""
-    sums = _read(folder, [sums_path]).get(sums_path, "")
-    formats.require_known(str(folder / sums_path), tree.format_version(sums))
-    return _read(folder, tree.paths(rendered, sums_path, sums))
+    sums = _read_files(folder, [sums_path]).get(sums_path, "")
+    formats.require_known(str(folder / sums_path), tree.parse_format_version(sums))
+    return _read_files(folder, tree.list_managed_paths(rendered, sums_path, sums))
 
 
-def _carry_out(plan: RenderPlan, folder: Path, confirm: Callable[[RenderPlan], None]) -> None:
+def _execute_plan(plan: RenderPlan, folder: Path, confirm: Callable[[RenderPlan], None]) -> None:
     if plan.edited or plan.problems:
         confirm(plan)
     # Write the checksum file last, so that old files do not look edited after an interruption.
     for change in sorted(plan.changes, key=lambda change: change.path == plan.sums_path):
-        _write(folder, change)
+        _apply_change(folder, change)
 
 
-def _read(root: Path, paths: Iterable[str]) -> dict[str, str]:
+def _read_files(root: Path, paths: Iterable[str]) -> dict[str, str]:
     """Return the text of each existing file."""
     texts = {}
     for path in paths:
         file = root / path
-        _refuse_links(root, file)
+        _reject_symlinks(root, file)
         try:
             texts[path] = file.read_bytes().decode(errors="surrogateescape")
         except (FileNotFoundError, NotADirectoryError):
             continue
         except OSError as error:
-            raise _refused(file, "read", error) from error
+            raise _file_error(file, "read", error) from error
     return texts
 
 
-def _write(root: Path, change: FileChange) -> None:
+def _apply_change(root: Path, change: FileChange) -> None:
     """Write or remove one file as planned, atomically."""
     file = root / change.path
     try:
@@ -232,11 +248,11 @@ def _write(root: Path, change: FileChange) -> None:
             return
         file.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise _refused(file, "write", error) from error
-    files.write_whole(str(file), change.new)
+        raise _file_error(file, "write", error) from error
+    files.write_atomically(str(file), change.new)
 
 
-def _refuse_links(root: Path, file: Path) -> None:
+def _reject_symlinks(root: Path, file: Path) -> None:
     """Refuse symlinks in the tree: an untrusted branch could point them at any file.
 
     Raises:
@@ -256,7 +272,7 @@ def _refuse_links(root: Path, file: Path) -> None:
             )
 
 
-def _refused(file: Path, action: str, error: OSError) -> OutputError:
+def _file_error(file: Path, action: str, error: OSError) -> OutputError:
     return OutputError(
         "output.file",
         f"cannot {action} the file {str(file)!r}",
@@ -265,20 +281,20 @@ def _refused(file: Path, action: str, error: OSError) -> OutputError:
     )
 
 
-def _deploying(file: SpecFile, environment: str) -> SpecFile:
+def _select_environment(file: SpecFile, environment: str) -> SpecFile:
     file.get_deployment(environment)  # raises if there is none
     spec = file.base.spec
     gitops = replace(spec.gitops, environment=environment)
     return replace(file, base=replace(file.base, spec=replace(spec, gitops=gitops)))
 
 
-def _source(file: SpecFile, folder: Path) -> Source | None:
+def _find_git_source(file: SpecFile, folder: Path) -> GitSource | None:
     """Return the repository and folder for the Argo CD Application; None if none is wanted."""
     if not file.base.spec.gitops.application:
         return None
-    from sturdis.deploy.gitops.work_tree import work_tree_around
+    from sturdis.deploy.gitops.work_tree import find_work_tree
 
-    work_tree = work_tree_around(folder)
+    work_tree = find_work_tree(folder)
     address = file.base.spec.gitops.repo_url or (work_tree.get_origin_url() if work_tree else None)
     if address is None:
         raise SpecError(
@@ -290,4 +306,4 @@ def _source(file: SpecFile, folder: Path) -> Source | None:
             "remote add origin ADDRESS`. If you do not use Argo CD, set gitops: "
             "{application: false}",
         )
-    return Source(address, work_tree.folder if work_tree else "")
+    return GitSource(address, work_tree.folder if work_tree else "")

@@ -13,7 +13,7 @@ from sturdis.model.spec.file import SpecFile
 RUNBOOK = "docs/move-or-scale.md#with-git-and-argo-cd"
 
 
-def warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) -> Iterator[str]:
+def iter_warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) -> Iterator[str]:
     """Yield a warning for each previously rendered deployment that needs `apply --prepare`.
 
     Args:
@@ -21,13 +21,15 @@ def warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) -> It
         found: The existing files of the tree or the chart: path to text.
         commands: Builds the command lines that messages suggest for the spec.
     """
-    for name, deployment in (dict(file.environments) or {chart.BASE: file.base}).items():
-        before = previous_render.stateful_set(file.base.spec.name, name, found)
-        spec = objects.closed(deployment.spec)
+    for name, deployment in (
+        dict(file.environments) or {chart.BASE_ENVIRONMENT: file.base}
+    ).items():
+        before = previous_render.load_stateful_set(file.base.spec.name, name, found)
+        spec = objects.ensure_sentinel_password(deployment.spec)
         env_args = ("--env", name) if file.environments else ()
         prepare = commands.sturdis("apply", "--prepare", *env_args)
         with suppress(
-            *previous_render.UNREADABLE
+            *previous_render.PARSE_ERRORS
         ):  # edited by hand, which the plan already reports
             if before and metadata.is_rendered(before):
                 for warning in _deployment_warnings(spec, before, prepare):
@@ -35,7 +37,7 @@ def warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) -> It
 
 
 def _deployment_warnings(spec: Spec, before: Manifest, prepare: str) -> Iterator[str]:
-    if not workload.survives_torn_write(before):
+    if not workload.can_survive_torn_write(before):
         yield (
             "if this server was ever started after an interrupted write, restarting it could run "
             "finished jobs again\n"
@@ -44,7 +46,7 @@ def _deployment_warnings(spec: Spec, before: Manifest, prepare: str) -> Iterator
         )
     if hand_over.has_sentinels(before) == metadata.is_replicated(spec):
         return
-    secret_before = hand_over.secret_of(before)
+    secret_before = hand_over.get_password_secret(before)
     first, secret = metadata.pod_name(spec), spec.access.password_secret
     if metadata.is_replicated(spec):
         yield (
@@ -60,7 +62,7 @@ def _deployment_warnings(spec: Spec, before: Manifest, prepare: str) -> Iterator
             )
         if not metadata.has_proxy(spec):
             yield hand_over.plain_clients_warning(spec)
-        if notice := network.lost_node_notice(spec):
+        if notice := network.get_node_failure_advice(spec):
             yield notice
         return
     yield (

@@ -17,42 +17,42 @@ from sturdis.model import formats, manifests, servers
 from sturdis.model import spec as specs
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import metadata, objects, yamltext
-from sturdis.model.render.narrowing import narrowing_warnings
-from sturdis.model.render.objects import Source
-from sturdis.model.servers import MoveVerdict, ServerMove
+from sturdis.model.render.narrowing import get_stricter_policy_warnings
+from sturdis.model.render.objects import GitSource
+from sturdis.model.servers import ServerChange, ServerChangeVerdict
 from sturdis.model.spec.file import SpecFile
 
-APPS = "apps/infrastructure"
+APPS_DIR = "apps/infrastructure"
 """Directory that contains the Kustomize trees."""
 
-CHARTS = "charts"
+CHARTS_DIR = "charts"
 """Directory that contains the Helm charts."""
 
-COMPOSE = "compose.yaml"
+COMPOSE_FILENAME = "compose.yaml"
 
-SHARED = f"{APPS}/storage/"
+SHARED_DIR = f"{APPS_DIR}/storage/"
 """Folder for objects that all deployments share, such as the StorageClass."""
 
-NOTE = "Written by sturdis render from the spec; edit the spec, not this file."
+GENERATED_HEADER = "Written by sturdis render from the spec; edit the spec, not this file."
 
-KUSTOMIZATION = "kustomization.yaml"
+KUSTOMIZATION_FILENAME = "kustomization.yaml"
 
-SUMS = "rendered.sha256"
+CHECKSUM_FILENAME = "rendered.sha256"
 """Name of the sha256sum-format file used to detect manual edits."""
 
-FORMAT_LINE = f"# format: {formats.FIRST}\n"
+FORMAT_LINE = f"# format: {formats.FIRST_VERSION}\n"
 """First line of the checksum file: a comment that holds the tree's format version."""
 
-ORIGIN = re.compile(r"(?m)^# spec: (.*)\n")
+SPEC_PATH_PATTERN = re.compile(r"(?m)^# spec: (.*)\n")
 """Matches the config path in a checksum file, used to detect a renamed deployment."""
 
-POLICY = "networkpolicy.yaml"
+NETWORK_POLICY_FILENAME = "networkpolicy.yaml"
 
-Tree = Mapping[str, str]
+FileTree = Mapping[str, str]
 """Maps each relative path to the file's text."""
 
 
-def tree(file: SpecFile, source: Source | None) -> Tree:
+def render_tree(file: SpecFile, source: GitSource | None) -> FileTree:
     """Render all files of the GitOps tree, sorted by path.
 
     Args:
@@ -63,45 +63,47 @@ def tree(file: SpecFile, source: Source | None) -> Tree:
     deployments = (file.base, *file.environments.values())
     base = objects.deployment(file.base.spec)
     compact = metadata.is_plain(file.base.spec)
-    own_files = {f"base/{path}": text for path, text in _base(base, compact=compact)}
+    own_files = {f"base/{path}": text for path, text in _render_base(base, compact=compact)}
     for environment, deployment in file.environments.items():
         desired = objects.deployment(deployment.spec)
-        for path, text in _overlay(base, desired):
+        for path, text in _render_overlay(base, desired):
             own_files[f"overlays/{environment}/{path}"] = text
-    files = {f"{APPS}/{name}/{path}": text for path, text in own_files.items()}
+    files = {f"{APPS_DIR}/{name}/{path}": text for path, text in own_files.items()}
     if source is not None:
-        application = objects.application(file.base.spec, source, deployed_path(file))
-        files[f"{APPS}/{name}.yaml"] = _write(application)
-    if any(specs.storage_class(item.spec) == objects.NAME for item in deployments):
-        files[f"{SHARED}{objects.NAME}.yaml"] = _write(objects.storage_class())
+        application = objects.build_argocd_application(file.base.spec, source, deployed_path(file))
+        files[f"{APPS_DIR}/{name}.yaml"] = _dump_yaml(application)
+    if any(specs.storage_class(item.spec) == objects.STORAGE_CLASS_NAME for item in deployments):
+        files[f"{SHARED_DIR}{objects.STORAGE_CLASS_NAME}.yaml"] = _dump_yaml(
+            objects.build_storage_class()
+        )
     return dict(sorted(files.items()))
 
 
-def sums_path(file: SpecFile) -> str:
+def checksum_file_path(file: SpecFile) -> str:
     """Return the path of the checksum file, relative to the tree root."""
-    return f"{APPS}/{file.base.spec.name}/{SUMS}"
+    return f"{APPS_DIR}/{file.base.spec.name}/{CHECKSUM_FILENAME}"
 
 
-def sums_text(rendered: Tree) -> str:
+def format_checksums(rendered: FileTree) -> str:
     """Return the contents of the checksum file, with paths relative to the tree root.
 
     Shared files are left out, so that no deployment removes them.
     """
-    own_files = {path: text for path, text in rendered.items() if not path.startswith(SHARED)}
+    own_files = {path: text for path, text in rendered.items() if not path.startswith(SHARED_DIR)}
     return FORMAT_LINE + "".join(
         f"{file_digest(text)}  {path}\n" for path, text in own_files.items()
     )
 
 
-def format_version(sums: str) -> int:
+def parse_format_version(sums: str) -> int:
     """Return the format version of a tree, from the text of its checksum file."""
     match = re.search(r"(?m)^# format: ([0-9]{1,18})", sums)
-    return int(match[1]) if match else formats.FIRST
+    return int(match[1]) if match else formats.FIRST_VERSION
 
 
-def origin_of(sums: str) -> str:
+def parse_spec_path(sums: str) -> str:
     """Return the config path recorded in a checksum file, or an empty string."""
-    match = ORIGIN.search(sums)
+    match = SPEC_PATH_PATTERN.search(sums)
     return match[1] if match else ""
 
 
@@ -110,16 +112,16 @@ def file_digest(text: str) -> str:
     return hashlib.sha256(text.encode(errors="surrogateescape")).hexdigest()
 
 
-def read_sums(text: str) -> dict[str, str]:
+def parse_checksums(text: str) -> dict[str, str]:
     """Parse a checksum file into a mapping of path to SHA-256, skipping malformed lines."""
     lines = (line.partition("  ") for line in text.splitlines())
-    return {path: digest for digest, _two_blanks, path in lines if path and _stays_below(path)}
+    return {path: digest for digest, _two_blanks, path in lines if path and _is_inside_tree(path)}
 
 
-def _stays_below(path: str) -> bool:
+def _is_inside_tree(path: str) -> bool:
     """Return whether `path` is inside the tree: the file may have been tampered with."""
-    return path == COMPOSE or (
-        path.startswith((f"{APPS}/", f"{CHARTS}/"))
+    return path == COMPOSE_FILENAME or (
+        path.startswith((f"{APPS_DIR}/", f"{CHARTS_DIR}/"))
         and ".." not in path.split("/")
         and path.isprintable()
     )
@@ -130,16 +132,16 @@ def deployed_path(file: SpecFile) -> str:
     spec = file.base.spec
     environment = spec.gitops.environment
     has_overlay = environment in file.environments
-    return f"{APPS}/{spec.name}/" + (f"overlays/{environment}" if has_overlay else "base")
+    return f"{APPS_DIR}/{spec.name}/" + (f"overlays/{environment}" if has_overlay else "base")
 
 
-def _base(base: Mapping[str, Manifest], *, compact: bool) -> Iterator[tuple[str, str]]:
-    yield KUSTOMIZATION, _kustomization(resources=list(base))
+def _render_base(base: Mapping[str, Manifest], *, compact: bool) -> Iterator[tuple[str, str]]:
+    yield KUSTOMIZATION_FILENAME, _render_kustomization(resources=list(base))
     for path, manifest in base.items():
-        yield path, yamltext.document(manifest, NOTE, compact=compact)
+        yield path, yamltext.dump_document(manifest, GENERATED_HEADER, compact=compact)
 
 
-def _overlay(
+def _render_overlay(
     base: Mapping[str, Manifest], desired: Mapping[str, Manifest]
 ) -> Iterator[tuple[str, str]]:
     """Yield the files of an overlay: new objects, patches, and its kustomization."""
@@ -147,48 +149,48 @@ def _overlay(
     for path, manifest in desired.items():
         if path not in base:
             resources.append(path)
-            yield path, _write(manifest)
-        elif operations := manifests.patch(base[path], manifest):
+            yield path, _dump_yaml(manifest)
+        elif operations := manifests.build_json_patch(base[path], manifest):
             patch_path = path.replace(".yaml", ".patch.yaml")
-            patches.append({"path": patch_path, "target": _target(manifest)})
-            yield patch_path, _write(operations)
+            patches.append({"path": patch_path, "target": _build_patch_target(manifest)})
+            yield patch_path, _dump_yaml(operations)
     for path, manifest in base.items():
         if path not in desired:
-            patches.append({"patch": yamltext.document(_deletion(manifest))})
-    yield KUSTOMIZATION, _kustomization(resources=resources, patches=patches)
+            patches.append({"patch": yamltext.dump_document(_build_delete_patch(manifest))})
+    yield KUSTOMIZATION_FILENAME, _render_kustomization(resources=resources, patches=patches)
 
 
-def _kustomization(**lists: list[Any]) -> str:
+def _render_kustomization(**lists: list[Any]) -> str:
     head = {"apiVersion": "kustomize.config.k8s.io/v1beta1", "kind": "Kustomization"}
-    return _write(head | {key: value for key, value in lists.items() if value})
+    return _dump_yaml(head | {key: value for key, value in lists.items() if value})
 
 
-def _target(manifest: Manifest) -> dict[str, str]:
-    kind = manifests.kind_of(manifest)
+def _build_patch_target(manifest: Manifest) -> dict[str, str]:
+    kind = manifests.get_kind(manifest)
     target = {"version": kind.version, "kind": kind.kind, "name": manifest["metadata"]["name"]}
     return ({"group": kind.group} if kind.group else {}) | target
 
 
-def _deletion(manifest: Manifest) -> Manifest:
+def _build_delete_patch(manifest: Manifest) -> Manifest:
     meta = {key: manifest["metadata"][key] for key in ("name", "namespace")}
     head = {key: manifest[key] for key in ("apiVersion", "kind")}
     return head | {"metadata": meta, "$patch": "delete"}
 
 
-def _write(value: Mapping[str, Any] | list[Any]) -> str:
-    return yamltext.document(value, NOTE)
+def _dump_yaml(value: Mapping[str, Any] | list[Any]) -> str:
+    return yamltext.dump_document(value, GENERATED_HEADER)
 
 
-BASE = "base/statefulset.yaml"
-PATCH = "statefulset.patch.yaml"
-OVERLAY = re.compile(r"overlays/(?P<name>[^/]+)/kustomization\.yaml")
+BASE_STATEFUL_SET_PATH = "base/statefulset.yaml"
+PATCH_FILENAME = "statefulset.patch.yaml"
+OVERLAY_PATTERN = re.compile(r"overlays/(?P<name>[^/]+)/kustomization\.yaml")
 
-LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+YAML_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
-def server_moves(
+def find_image_changes(
     root: str, found: Mapping[str, str], rendered: Mapping[str, str]
-) -> Iterator[tuple[str, ServerMove]]:
+) -> Iterator[tuple[str, ServerChange]]:
     """Yield each folder whose server image changes, and whether the new one can read the data.
 
     Args:
@@ -196,38 +198,40 @@ def server_moves(
         found: The existing files: path to text.
         rendered: The new files.
     """
-    stateful_set_paths = [path for path in rendered if path.endswith((BASE, PATCH))]
+    stateful_set_paths = [
+        path for path in rendered if path.endswith((BASE_STATEFUL_SET_PATH, PATCH_FILENAME))
+    ]
     if all(found.get(path) == rendered[path] for path in stateful_set_paths):
         return  # avoid parsing YAML in the common case
-    before = images(root, found)
+    before = find_server_images(root, found)
     if not before:
         return
-    after = images(root, rendered)
+    after = find_server_images(root, rendered)
     for name, image in after.items():
         if name in before and before[name] != image:
-            yield name, servers.judge(before[name], image)
+            yield name, servers.evaluate_image_change(before[name], image)
 
 
-def images(root: str, tree: Mapping[str, str]) -> dict[str, str]:
+def find_server_images(root: str, tree: Mapping[str, str]) -> dict[str, str]:
     """Map the base and each overlay directory to its server image.
 
     Files that are invalid YAML or have an unexpected structure are ignored.
     """
-    index, base = _server_container(tree.get(f"{root}/{BASE}", ""))
+    index, base = _find_server_container(tree.get(f"{root}/{BASE_STATEFUL_SET_PATH}", ""))
     if base is None:
         return {}
     by_folder = {"base": base}
     for path in tree:
-        if match := OVERLAY.fullmatch(path.removeprefix(f"{root}/")):
-            patch = tree.get(f"{root}/overlays/{match['name']}/{PATCH}", "")
-            by_folder[f"overlays/{match['name']}"] = _patched_image(patch, index) or base
+        if match := OVERLAY_PATTERN.fullmatch(path.removeprefix(f"{root}/")):
+            patch = tree.get(f"{root}/overlays/{match['name']}/{PATCH_FILENAME}", "")
+            by_folder[f"overlays/{match['name']}"] = _find_patched_image(patch, index) or base
     return by_folder
 
 
-def _server_container(text: str) -> tuple[int, str | None]:
+def _find_server_container(text: str) -> tuple[int, str | None]:
     """Return the index and image of the server container, or (0, None) if not found."""
     try:
-        containers = _read(text)["spec"]["template"]["spec"]["containers"]
+        containers = _load_yaml(text)["spec"]["template"]["spec"]["containers"]
         for index, container in enumerate(containers):
             if container["name"] == "redis":
                 return index, str(container["image"])
@@ -236,44 +240,48 @@ def _server_container(text: str) -> tuple[int, str | None]:
     return 0, None
 
 
-def _patched_image(text: str, index: int) -> str | None:
+def _find_patched_image(text: str, index: int) -> str | None:
     path = f"/spec/template/spec/containers/{index}/image"
     try:
-        values = [item["value"] for item in _read(text) or () if item.get("path") == path]
+        values = [item["value"] for item in _load_yaml(text) or () if item.get("path") == path]
     except (KeyError, TypeError, AttributeError):
         return None
     return str(values[-1]) if values else None
 
 
-def _read(text: str) -> Any:
+def _load_yaml(text: str) -> Any:
     try:
-        return yaml.load(text, Loader=LOADER)  # noqa: S506  a safe loader, in C
+        return yaml.load(text, Loader=YAML_LOADER)  # noqa: S506  a safe loader, in C
     except yaml.YAMLError:
         return None
 
 
 def policy_paths(file: SpecFile) -> list[str]:
-    """Return the paths of the files that `narrowed_policies` needs."""
-    root = f"{APPS}/{file.base.spec.name}"
+    """Return the paths of the files that `check_network_policies` needs."""
+    root = f"{APPS_DIR}/{file.base.spec.name}"
     overlays = (f"{root}/overlays/{name}" for name in file.environments)
     overlay_paths = (
-        f"{overlay}/{name}" for overlay in overlays for name in (KUSTOMIZATION, POLICY)
+        f"{overlay}/{name}"
+        for overlay in overlays
+        for name in (KUSTOMIZATION_FILENAME, NETWORK_POLICY_FILENAME)
     )
-    return [f"{root}/base/{POLICY}", *overlay_paths]
+    return [f"{root}/base/{NETWORK_POLICY_FILENAME}", *overlay_paths]
 
 
-def narrowed_policies(file: SpecFile, found: Mapping[str, str]) -> tuple[str, ...]:
+def check_network_policies(file: SpecFile, found: Mapping[str, str]) -> tuple[str, ...]:
     """Return warnings for NetworkPolicies that are stricter than in the existing tree."""
-    root = f"{APPS}/{file.base.spec.name}"
-    base = found.get(f"{root}/base/{POLICY}", "")
+    root = f"{APPS_DIR}/{file.base.spec.name}"
+    base = found.get(f"{root}/base/{NETWORK_POLICY_FILENAME}", "")
     existing = [(file.base.spec, base)]
     for name, deployment in file.environments.items():
         overlay = f"{root}/overlays/{name}"
-        if f"{overlay}/{KUSTOMIZATION}" in found:
-            existing.append((deployment.spec, found.get(f"{overlay}/{POLICY}", base)))
+        if f"{overlay}/{KUSTOMIZATION_FILENAME}" in found:
+            existing.append(
+                (deployment.spec, found.get(f"{overlay}/{NETWORK_POLICY_FILENAME}", base))
+            )
     warnings: list[str] = []
     for spec, text in existing:
-        warnings += narrowing_warnings(spec, _read(text))
+        warnings += get_stricter_policy_warnings(spec, _load_yaml(text))
     return tuple(dict.fromkeys(warnings))
 
 
@@ -317,8 +325,8 @@ class RenderPlan(Struct, frozen=True):
         return tuple(change.path for change in self.changes if change.edited)
 
 
-def plan(
-    folder: str, rendered: Tree, sums_path: str, found: Mapping[str, str], origin: str = ""
+def plan_changes(
+    folder: str, rendered: FileTree, sums_path: str, found: Mapping[str, str], origin: str = ""
 ) -> RenderPlan:
     """Compare the rendered files with the existing ones and return the changes.
 
@@ -329,12 +337,12 @@ def plan(
         found: The text of each existing file, of those rendered now and before.
         origin: The path of the spec from the folder, to be recorded.
     """
-    before = read_sums(found.get(sums_path, ""))
-    sums = sums_text(rendered)
+    before = parse_checksums(found.get(sums_path, ""))
+    sums = format_checksums(rendered)
     text = f"{sums}# spec: {origin}\n" if origin else sums
     desired = {**rendered, sums_path: text}
     changes = [
-        _change(
+        _build_file_change(
             path,
             old=found.get(path),
             new=desired.get(path),
@@ -344,13 +352,13 @@ def plan(
         for path in sorted(desired.keys() | before.keys())
         if found.get(path) != desired.get(path)
     ]
-    recorded = ORIGIN.sub("", found.get(sums_path, ""))
+    recorded = SPEC_PATH_PATTERN.sub("", found.get(sums_path, ""))
     if [change.path for change in changes] == [sums_path] and sums in {
         recorded,
         FORMAT_LINE + recorded,
     }:
         changes = []  # ignore changes that only affect comments
-    problems, notes = _moves(sums_path, found, desired)
+    problems, notes = _check_image_changes(sums_path, found, desired)
     return RenderPlan(
         folder=folder,
         changes=tuple(changes),
@@ -361,25 +369,25 @@ def plan(
     )
 
 
-def _moves(
+def _check_image_changes(
     sums_path: str, existing: Mapping[str, str], desired: Mapping[str, str]
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the problems and the notes that changed server images cause."""
     problems: list[str] = []
     notes: list[str] = []
-    for name, move in server_moves(sums_path.rpartition("/")[0], existing, desired):
-        reasons = problems if move.verdict is MoveVerdict.FORBIDDEN else notes
+    for name, move in find_image_changes(sums_path.rpartition("/")[0], existing, desired):
+        reasons = problems if move.verdict is ServerChangeVerdict.FORBIDDEN else notes
         if move.why:
             reasons.append(f"{name}: {move.why}")
     return tuple(problems), tuple(notes)
 
 
-def paths(rendered: Tree, sums_path: str, sums: str) -> set[str]:
+def list_managed_paths(rendered: FileTree, sums_path: str, sums: str) -> set[str]:
     """Return the paths of all rendered files, plus the previous ones listed in `sums`."""
-    return {*rendered, sums_path, *read_sums(sums)}
+    return {*rendered, sums_path, *parse_checksums(sums)}
 
 
-def _change(
+def _build_file_change(
     path: str, old: str | None, new: str | None, recorded: str | None, sums_path: str
 ) -> FileChange:
     if old is None:
@@ -390,7 +398,7 @@ def _change(
     )
 
 
-def difference(plan: RenderPlan) -> Iterator[str]:
+def format_diff(plan: RenderPlan) -> Iterator[str]:
     """Yield the lines of a unified diff from the existing files to the rendered ones."""
     import difflib
 

@@ -8,13 +8,13 @@ from msgspec import Struct
 
 from sturdis.errors import SpecError
 
-SECONDS = 20.0
+GIT_TIMEOUT_SECONDS = 20.0
 """Timeout for Git commands, which only read a few local files."""
 
-OF_ANOTHER = ("GIT_COMMON_DIR", "GIT_DIR", "GIT_INDEX_FILE", "GIT_PREFIX", "GIT_WORK_TREE")
+GIT_HOOK_ENV_VARS = ("GIT_COMMON_DIR", "GIT_DIR", "GIT_INDEX_FILE", "GIT_PREFIX", "GIT_WORK_TREE")
 """Variables to unset: inside a Git hook they point every command to the hook's work tree."""
 
-NO_WORK_TREE = "not a git repository"
+NOT_A_REPOSITORY_MESSAGE = "not a git repository"
 """Part of Git's error message, in the C locale, outside a work tree."""
 
 
@@ -32,13 +32,13 @@ class WorkTree(Struct, frozen=True):
         Raises:
             SpecError: `spec.work_tree`: a Git command failed.
         """
-        if "origin" not in (_git(self.place, "remote") or "").split():
+        if "origin" not in (_run_git(self.place, "remote") or "").split():
             return None
-        address = _git(self.place, "remote", "get-url", "origin")
-        return _without_login(address) if address else None
+        address = _run_git(self.place, "remote", "get-url", "origin")
+        return _strip_credentials(address) if address else None
 
 
-def work_tree_around(folder: Path) -> WorkTree | None:
+def find_work_tree(folder: Path) -> WorkTree | None:
     """Return the Git work tree that contains `folder`, which need not exist yet.
 
     Return None if there is no work tree or Git is not installed.
@@ -53,35 +53,35 @@ def work_tree_around(folder: Path) -> WorkTree | None:
             return None  # skip the slower Git call
     except (OSError, RuntimeError):  # symlink loop or name too long, so writing will fail
         return None
-    prefix = _git(existing, "rev-parse", "--show-prefix")
+    prefix = _run_git(existing, "rev-parse", "--show-prefix")
     if prefix is None:
         return None
     path = Path(prefix) / folder.relative_to(existing)
     return WorkTree(existing, "" if path == Path() else path.as_posix())
 
 
-def _git(folder: Path, *arguments: str) -> str | None:
+def _run_git(folder: Path, *arguments: str) -> str | None:
     """Run Git and return its output, or None if Git or the work tree is missing."""
     import subprocess
 
-    environ = {key: value for key, value in os.environ.items() if key not in OF_ANOTHER}
+    environ = {key: value for key, value in os.environ.items() if key not in GIT_HOOK_ENV_VARS}
     try:
         result = subprocess.run(
             ["git", "-C", folder, *arguments], env=environ | {"LC_ALL": "C"}, capture_output=True,
-            encoding="utf-8", errors="surrogateescape", timeout=SECONDS, check=False,
+            encoding="utf-8", errors="surrogateescape", timeout=GIT_TIMEOUT_SECONDS, check=False,
         )  # fmt: skip
     except FileNotFoundError:
         return None
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise _git_failed(folder, str(error)) from error
+        raise _git_error(folder, str(error)) from error
     if result.returncode == 0:
         return result.stdout.rstrip("\n")
-    if NO_WORK_TREE in result.stderr:
+    if NOT_A_REPOSITORY_MESSAGE in result.stderr:
         return None
-    raise _git_failed(folder, result.stderr.strip().partition("\n")[0])
+    raise _git_error(folder, result.stderr.strip().partition("\n")[0])
 
 
-def _git_failed(folder: Path, why: str) -> SpecError:
+def _git_error(folder: Path, why: str) -> SpecError:
     return SpecError(
         "spec.work_tree",
         f"cannot inspect the Git repository that contains {str(folder)!r}",
@@ -91,7 +91,7 @@ def _git_failed(folder: Path, why: str) -> SpecError:
     )
 
 
-def _without_login(address: str) -> str:
+def _strip_credentials(address: str) -> str:
     """Remove the credentials from an HTTP URL, so that tokens are not committed to Git."""
     if not address.startswith(("http://", "https://")):
         return address

@@ -15,45 +15,57 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from sturdis.access.kubernetes import owners as kubernetes_owners
-from sturdis.access.kubernetes.pod_problems import DeploymentState, Trouble, latest
+from sturdis.access.kubernetes.pod_problems import (
+    DeploymentProblem,
+    DeploymentState,
+    find_latest_event,
+)
 from sturdis.access.kubernetes.progress import is_observed
-from sturdis.access.kubernetes.rbac import Right
+from sturdis.access.kubernetes.rbac import Permission
 from sturdis.deploy.apply import plan, preflight
-from sturdis.deploy.apply.facts import Facts
-from sturdis.deploy.apply.plan import Action, Plan, Step
-from sturdis.deploy.apply.takeover import VOLUME
+from sturdis.deploy.apply.facts import ApplyFacts
+from sturdis.deploy.apply.plan import Action, ApplyPlan, ApplyStep
+from sturdis.deploy.apply.takeover import DATA_VOLUME_NAME
 from sturdis.deploy.gitops import tree
 from sturdis.errors import ClusterError
 from sturdis.model import manifests
 from sturdis.model import spec as specs
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Unseen
-from sturdis.model.manifests import CLAIM, LAST_APPLIED, POD, STATEFUL_SET, Change, Manifest, Ref
+from sturdis.model.facts import Unavailable
+from sturdis.model.manifests import (
+    CLAIM,
+    LAST_APPLIED,
+    POD,
+    STATEFUL_SET,
+    FieldChange,
+    Manifest,
+    Ref,
+)
 from sturdis.model.render import metadata
 from sturdis.model.render.downtime import restart_notice
 from sturdis.model.spec import Spec
 from sturdis.model.spec.file import SpecFile
 from sturdis.text import units
 
-ON_A_NODE = "FileSystemResizePending"
+FS_RESIZE_PENDING_CONDITION = "FileSystemResizePending"
 """PVC condition set when the volume is expanded but its file system is not yet resized."""
 
-AT_THE_STORAGE = "Resizing"
+RESIZING_CONDITION = "Resizing"
 """PVC condition set while the volume is being expanded."""
 
 
-def asked_bytes(claim: Manifest) -> int:
+def get_requested_bytes(claim: Manifest) -> int:
     """Return the size that a PVC requests, in bytes."""
     return units.parse_bytes(claim["spec"]["resources"]["requests"]["storage"])
 
 
-def actual_bytes(claim: Manifest) -> int:
+def get_capacity_bytes(claim: Manifest) -> int:
     """Return a PVC's actual capacity in bytes; 0 if unknown."""
     capacity = (claim.get("status") or {}).get("capacity") or {}
     return units.parse_bytes(capacity.get("storage", "0"))
 
 
-def claim_conditions(claim: Manifest) -> Mapping[str, Manifest]:
+def get_active_conditions(claim: Manifest) -> Mapping[str, Manifest]:
     """Return the PVC conditions whose status is True, keyed by type."""
     conditions = (claim.get("status") or {}).get("conditions") or ()
     return {
@@ -63,29 +75,31 @@ def claim_conditions(claim: Manifest) -> Mapping[str, Manifest]:
     }
 
 
-def is_grown(claim: Manifest, pod: Manifest | None, wanted: int) -> bool:
+def is_expanded(claim: Manifest, pod: Manifest | None, wanted: int) -> bool:
     """Return whether a PVC has reached the desired size.
 
     If there is no pod, a pending file system resize counts as done, because it happens when the
     next pod starts.
     """
-    waits_for_a_pod = pod is None and ON_A_NODE in claim_conditions(claim)
-    return actual_bytes(claim) >= wanted or (asked_bytes(claim) >= wanted and waits_for_a_pod)
+    waits_for_a_pod = pod is None and FS_RESIZE_PENDING_CONDITION in get_active_conditions(claim)
+    return get_capacity_bytes(claim) >= wanted or (
+        get_requested_bytes(claim) >= wanted and waits_for_a_pod
+    )
 
 
-def template_size(stateful_set: Manifest) -> int:
+def get_template_size(stateful_set: Manifest) -> int:
     """Return the bytes that a StatefulSet's `data` claim template requests; 0 without one."""
     for template in stateful_set["spec"].get("volumeClaimTemplates") or ():
-        if template["metadata"]["name"] == VOLUME:
-            return asked_bytes(template)
+        if template["metadata"]["name"] == DATA_VOLUME_NAME:
+            return get_requested_bytes(template)
     return 0
 
 
-PATCH = "$patch"
+PATCH_DIRECTIVE_KEY = "$patch"
 """The key that a ControllerRevision adds to its pod template."""
 
 
-def grown_set(live: Manifest, wanted: int) -> Manifest:
+def build_resized_stateful_set(live: Manifest, wanted: int) -> Manifest:
     """Return a copy of a StatefulSet with a resized claim template, ready to apply.
 
     Args:
@@ -98,13 +112,15 @@ def grown_set(live: Manifest, wanted: int) -> Manifest:
     new_meta: Manifest = {"name": meta["name"], "namespace": meta["namespace"]}
     new_meta |= {"labels": meta["labels"]} if meta.get("labels") else {}
     new_meta |= {"annotations": annotations} if annotations else {}
-    spec: Manifest = _without_nulls(copy.deepcopy(live["spec"]))
+    spec: Manifest = _strip_nulls(copy.deepcopy(live["spec"]))
     if templates := spec.get("volumeClaimTemplates"):
-        spec["volumeClaimTemplates"] = [_claim(template, wanted) for template in templates]
+        spec["volumeClaimTemplates"] = [
+            _resize_claim_template(template, wanted) for template in templates
+        ]
     return {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": new_meta, "spec": spec}
 
 
-def restored_set(rendered: Manifest, template: Manifest | None) -> Manifest:
+def rebuild_stateful_set(rendered: Manifest, template: Manifest | None) -> Manifest:
     """Return the StatefulSet to create for a pod whose StatefulSet was deleted.
 
     Args:
@@ -113,11 +129,13 @@ def restored_set(rendered: Manifest, template: Manifest | None) -> Manifest:
     """
     if template is None:
         return rendered
-    pod_template = {key: value for key, value in _without_nulls(template).items() if key != PATCH}
+    pod_template = {
+        key: value for key, value in _strip_nulls(template).items() if key != PATCH_DIRECTIVE_KEY
+    }
     return rendered | {"spec": rendered["spec"] | {"template": pod_template}}
 
 
-def other_changes(rendered: Manifest, made: Manifest) -> tuple[str, ...]:
+def find_pod_template_changes(rendered: Manifest, made: Manifest) -> tuple[str, ...]:
     """Return the pod template fields that differ from the config and require `apply`.
 
     Args:
@@ -125,27 +143,27 @@ def other_changes(rendered: Manifest, made: Manifest) -> tuple[str, ...]:
         made: The StatefulSet that is applied.
     """
     desired, current = rendered["spec"]["template"], made["spec"]["template"]
-    return tuple(item.path for item in manifests.drift(desired, current, ("spec", "template")))
+    return tuple(item.path for item in manifests.find_drift(desired, current, ("spec", "template")))
 
 
-def _claim(template: Manifest, desired_size: int) -> Manifest:
+def _resize_claim_template(template: Manifest, desired_size: int) -> Manifest:
     """Return a claim template's metadata and spec. The `data` template gets the wanted size."""
     meta, spec = template["metadata"], copy.deepcopy(template["spec"])
-    if meta["name"] == VOLUME:
+    if meta["name"] == DATA_VOLUME_NAME:
         spec["resources"]["requests"]["storage"] = units.canonical_bytes(desired_size)
     return {"metadata": meta, "spec": spec}
 
 
-def _without_nulls(value: Any) -> Any:
+def _strip_nulls(value: Any) -> Any:
     """Return a value without the nulls that the API server adds."""
     if isinstance(value, dict):
-        return {key: _without_nulls(child) for key, child in value.items() if child is not None}
+        return {key: _strip_nulls(child) for key, child in value.items() if child is not None}
     if isinstance(value, list):
-        return [_without_nulls(item) for item in value]
+        return [_strip_nulls(item) for item in value]
     return value
 
 
-REQUEST = "spec.resources.requests.storage"
+STORAGE_REQUEST_PATH = "spec.resources.requests.storage"
 
 
 @dataclass(frozen=True)
@@ -156,16 +174,16 @@ class GrowPlan:
     """Builds the command lines suggested in messages about this deployment."""
     size: str
     """The desired volume size."""
-    claim: Step | None
+    claim: ApplyStep | None
     """The step that resizes the PVC; None if it already requests that size."""
     waits: bool
     """Whether the volume is still too small, so that `grow` must wait for it."""
-    stateful_set: Step | None
+    stateful_set: ApplyStep | None
     """The step that re-creates the StatefulSet; None if it is up to date or managed in Git."""
     keeper: str = ""
     """The GitOps tool or Helm release that must be given the new size; empty if none."""
     warnings: Sequence[str] = ()
-    other_claims: Sequence[Step] = ()
+    other_claims: Sequence[ApplyStep] = ()
     """The steps for the remaining PVCs when there are several servers."""
     downtime: str = ""
     """A description of how long writes will pause, or empty if no pod restarts."""
@@ -173,12 +191,12 @@ class GrowPlan:
     """The Helm release whose next upgrade must set the new size; empty if none, or under GitOps."""
 
     @property
-    def resize_steps(self) -> Sequence[Step]:
+    def resize_steps(self) -> Sequence[ApplyStep]:
         """The steps that resize PVCs."""
         return [*([self.claim] if self.claim else []), *self.other_claims]
 
     @property
-    def mutating_steps(self) -> Sequence[Step]:
+    def mutating_steps(self) -> Sequence[ApplyStep]:
         """The steps that change the cluster."""
         return [*self.resize_steps, *([self.stateful_set] if self.stateful_set else [])]
 
@@ -187,19 +205,19 @@ class GrowPlan:
         """Whether there is nothing left to change or wait for."""
         return not self.mutating_steps and not self.waits
 
-    def build_resize_plan(self) -> Plan:
+    def build_resize_plan(self) -> ApplyPlan:
         """Return the steps to run before waiting for the volume to expand."""
-        return Plan(self.commands, self.resize_steps)
+        return ApplyPlan(self.commands, self.resize_steps)
 
-    def build_recreate_plan(self) -> Plan:
+    def build_recreate_plan(self) -> ApplyPlan:
         """Return the steps to run once the volume has expanded."""
-        return Plan(self.commands, [self.stateful_set] if self.stateful_set else [])
+        return ApplyPlan(self.commands, [self.stateful_set] if self.stateful_set else [])
 
 
-def decide(
-    spec: Spec, rendered: Manifest, facts: Facts, former: Manifest | Unseen | None
+def plan_expansion(
+    spec: Spec, rendered: Manifest, facts: ApplyFacts, former: Manifest | Unavailable | None
 ) -> GrowPlan:
-    """Build the expansion plan. Call `refuse_growth` first.
+    """Build the expansion plan. Call `ensure_expandable` first.
 
     Args:
         spec: The deployment, with the wanted size.
@@ -208,30 +226,34 @@ def decide(
         former: The template of a pod whose StatefulSet is gone; None: not known.
     """
     claim, desired_size = facts.claim or {}, specs.storage_size(spec)
-    release = _helm_release(spec, facts)
-    manager = f"Helm, release {release}" if release else git_keeper_of(facts)
-    step = None if manager else _stateful_set_step(spec, rendered, facts, former)
+    release = _find_helm_release(spec, facts)
+    manager = f"Helm, release {release}" if release else find_gitops_tool(facts)
+    step = None if manager else _plan_stateful_set_step(spec, rendered, facts, former)
     return GrowPlan(
         commands=facts.commands,
         size=units.canonical_bytes(desired_size),
-        claim=_claim_step(spec, claim) if asked_bytes(claim) < desired_size else None,
-        waits=not is_grown(claim, facts.pod, desired_size),
+        claim=_plan_resize_step(spec, claim) if get_requested_bytes(claim) < desired_size else None,
+        waits=not is_expanded(claim, facts.pod, desired_size),
         stateful_set=step,
-        keeper="" if set_of(spec, facts) is not None and not _is_behind(spec, facts) else manager,
-        warnings=tuple(_warnings(spec, rendered, facts, old_template=former, step=step)),
-        downtime=_downtime(spec, former, step),
+        keeper=""
+        if get_stateful_set(spec, facts) is not None and not _is_template_outdated(spec, facts)
+        else manager,
+        warnings=tuple(_iter_warnings(spec, rendered, facts, old_template=former, step=step)),
+        downtime=_describe_downtime(spec, former, step),
         helm_release=release,
     )
 
 
-def _downtime(spec: Spec, old_template: Manifest | Unseen | None, step: Step | None) -> str:
+def _describe_downtime(
+    spec: Spec, old_template: Manifest | Unavailable | None, step: ApplyStep | None
+) -> str:
     """Describe the expected downtime. Pods only restart if the old template is unknown."""
     if step is None or step.action is not Action.CREATE or isinstance(old_template, dict):
         return ""
     return f"if the config file differs from the running pod, {restart_notice(spec)}"
 
 
-def with_members(spec: Spec, growth: GrowPlan, members: Sequence[Facts]) -> GrowPlan:
+def add_member_claims(spec: Spec, growth: GrowPlan, members: Sequence[ApplyFacts]) -> GrowPlan:
     """Extend the plan to cover the PVC of every server.
 
     Args:
@@ -246,91 +268,95 @@ def with_members(spec: Spec, growth: GrowPlan, members: Sequence[Facts]) -> Grow
     desired_size = specs.storage_size(spec)
     claims = [(member.claim, member) for member in members if member.claim is not None]
     for claim, member in claims:
-        if error := next(_claim_objections(spec, member, claim), None):
+        if error := next(_check_pvc(spec, member, claim), None):
             raise error
-    steps = [_claim_step(spec, claim) for claim, _ in claims if asked_bytes(claim) < desired_size]
-    waits = not all(is_grown(claim, member.pod, desired_size) for claim, member in claims)
+    steps = [
+        _plan_resize_step(spec, claim)
+        for claim, _ in claims
+        if get_requested_bytes(claim) < desired_size
+    ]
+    waits = not all(is_expanded(claim, member.pod, desired_size) for claim, member in claims)
     return replace(growth, claim=next(iter(steps), None), other_claims=steps[1:], waits=waits)
 
 
-def git_keeper_of(facts: Facts) -> str:
+def find_gitops_tool(facts: ApplyFacts) -> str:
     """Return the GitOps tool that manages the deployment; empty if none is visible."""
     tools = (
-        kubernetes_owners.git_keeper(manifest, facts.applications)
+        kubernetes_owners.detect_gitops_tool(manifest, facts.applications)
         for manifest in facts.live.values()
         if manifest
     )
     return next(filter(None, tools), "")
 
 
-def _helm_release(spec: Spec, facts: Facts) -> str:
+def _find_helm_release(spec: Spec, facts: ApplyFacts) -> str:
     """Return the Helm release of the deployment; empty if it has none, or is managed in Git."""
     # The Service stays while the StatefulSet is deleted for the upgrade.
     service = facts.live.get(Ref(manifests.SERVICE, metadata.headless_name(spec), spec.namespace))
     if service is None or service["spec"].get("selector") != metadata.selector(spec):
         return ""
-    return "" if git_keeper_of(facts) else kubernetes_owners.helm_release(service)
+    return "" if find_gitops_tool(facts) else kubernetes_owners.get_helm_release(service)
 
 
-def set_of(spec: Spec, facts: Facts) -> Manifest | None:
+def get_stateful_set(spec: Spec, facts: ApplyFacts) -> Manifest | None:
     """Return the deployment's live StatefulSet, or None if it does not exist."""
     return facts.stateful_set(spec)
 
 
-def is_orphaned(spec: Spec, facts: Facts) -> bool:
+def is_orphaned(spec: Spec, facts: ApplyFacts) -> bool:
     """Return whether the pod has no StatefulSet, as after an interrupted expansion."""
-    return facts.pod is not None and set_of(spec, facts) is None
+    return facts.pod is not None and get_stateful_set(spec, facts) is None
 
 
-def rights(spec: Spec, growth: GrowPlan) -> list[Right]:
+def required_permissions(spec: Spec, growth: GrowPlan) -> list[Permission]:
     """Return the permissions required to execute the plan."""
     namespace = spec.namespace
-    needed = plan.rights(growth.mutating_steps)
+    needed = plan.get_extra_permissions(growth.mutating_steps)
     if growth.stateful_set is not None:
-        needed += [Right(verb, STATEFUL_SET, namespace) for verb in ("create", "patch")]
+        needed += [Permission(verb, STATEFUL_SET, namespace) for verb in ("create", "patch")]
     if not growth.is_done:
-        needed += [Right("watch", kind, namespace) for kind in (CLAIM, STATEFUL_SET, POD)]
+        needed += [Permission("watch", kind, namespace) for kind in (CLAIM, STATEFUL_SET, POD)]
     return list(dict.fromkeys(needed))
 
 
-def _claim_step(spec: Spec, claim: Manifest) -> Step:
+def _plan_resize_step(spec: Spec, claim: Manifest) -> ApplyStep:
     size = units.canonical_bytes(specs.storage_size(spec))
     uid = claim["metadata"]["uid"]
     changes = {"metadata": {"uid": uid}, "spec": {"resources": {"requests": {"storage": size}}}}
-    before = units.canonical_bytes(asked_bytes(claim))
+    before = units.canonical_bytes(get_requested_bytes(claim))
     ref = Ref(CLAIM, claim["metadata"]["name"], spec.namespace)
-    return Step(
+    return ApplyStep(
         action=Action.GROW,
         ref=ref,
         manifest=changes,
         uid=uid,
-        changes=(Change(REQUEST, before, size),),
+        changes=(FieldChange(STORAGE_REQUEST_PATH, before, size),),
     )
 
 
-def _stateful_set_step(
-    spec: Spec, rendered: Manifest, facts: Facts, old_template: Manifest | Unseen | None
-) -> Step | None:
-    ref, live = Ref(STATEFUL_SET, spec.name, spec.namespace), set_of(spec, facts)
+def _plan_stateful_set_step(
+    spec: Spec, rendered: Manifest, facts: ApplyFacts, old_template: Manifest | Unavailable | None
+) -> ApplyStep | None:
+    ref, live = Ref(STATEFUL_SET, spec.name, spec.namespace), get_stateful_set(spec, facts)
     if live is None:
         if facts.pod is None:
             return None
         template = old_template if isinstance(old_template, dict) else None
         note = "the pod has no StatefulSet, because an earlier run was interrupted"
-        return Step(Action.CREATE, ref, restored_set(rendered, template), note=note)
-    if not _is_behind(spec, facts) and not live["metadata"].get("deletionTimestamp"):
+        return ApplyStep(Action.CREATE, ref, rebuild_stateful_set(rendered, template), note=note)
+    if not _is_template_outdated(spec, facts) and not live["metadata"].get("deletionTimestamp"):
         return None
-    desired_size, current = specs.storage_size(spec), template_size(live)
+    desired_size, current = specs.storage_size(spec), get_template_size(live)
     changes = (
-        Change(
-            f"spec.volumeClaimTemplates[data].{REQUEST}",
+        FieldChange(
+            f"spec.volumeClaimTemplates[data].{STORAGE_REQUEST_PATH}",
             units.canonical_bytes(current),
             units.canonical_bytes(desired_size),
         ),
     )
     note = "its volume claim template cannot be changed; the pod keeps running"
-    manifest = grown_set(live, desired_size)
-    return Step(
+    manifest = build_resized_stateful_set(live, desired_size)
+    return ApplyStep(
         action=Action.RECREATE,
         ref=ref,
         manifest=manifest,
@@ -340,28 +366,28 @@ def _stateful_set_step(
     )
 
 
-def _is_behind(spec: Spec, facts: Facts) -> bool:
+def _is_template_outdated(spec: Spec, facts: ApplyFacts) -> bool:
     """Return whether the claim template's size differs from the configured size."""
-    live = set_of(spec, facts)
+    live = get_stateful_set(spec, facts)
     if live is None or spec.storage.existing_claim:
         return False
-    return template_size(live) != specs.storage_size(spec)
+    return get_template_size(live) != specs.storage_size(spec)
 
 
-def _warnings(
+def _iter_warnings(
     spec: Spec,
     rendered: Manifest,
-    facts: Facts,
-    old_template: Manifest | Unseen | None,
-    step: Step | None,
+    facts: ApplyFacts,
+    old_template: Manifest | Unavailable | None,
+    step: ApplyStep | None,
 ) -> Iterator[str]:
-    if isinstance(facts.storage_class, Unseen):
+    if isinstance(facts.storage_class, Unavailable):
         yield (
-            f"cannot check whether StorageClass {manifests.class_of(facts.claim)} allows volume "
+            f"cannot check whether StorageClass {manifests.get_storage_class(facts.claim)} allows volume "
             "expansion: no permission to read it"
         )
     if step is None or step.manifest is None:
-        if facts.pod is None and set_of(spec, facts) is None:
+        if facts.pod is None and get_stateful_set(spec, facts) is None:
             yield (
                 "the StatefulSet does not exist\n"
                 "create it after the PVC has been expanded:\n"
@@ -374,7 +400,7 @@ def _warnings(
             "from the config file"
         )
         return
-    if changed_paths := other_changes(rendered, step.manifest):
+    if changed_paths := find_pod_template_changes(rendered, step.manifest):
         suffix = f" and {len(changed_paths) - 1} more" if len(changed_paths) > 1 else ""
         summary = f"{changed_paths[0]}{suffix}"
         yield (
@@ -384,60 +410,70 @@ def _warnings(
         )
 
 
-FAILED = ("ControllerResizeError", "NodeResizeError")
+RESIZE_ERROR_CONDITIONS = ("ControllerResizeError", "NodeResizeError")
 """PVC conditions that indicate a failed resize."""
 
 
-def grown(scene: DeploymentState, wanted: int) -> bool:
+def has_reached_size(scene: DeploymentState, wanted: int) -> bool:
     """Return whether the PVC has reached `wanted` bytes."""
-    return scene.claim is not None and is_grown(scene.claim, scene.pod, wanted)
+    return scene.claim is not None and is_expanded(scene.claim, scene.pod, wanted)
 
 
-def growth_stage(scene: DeploymentState, wanted: int) -> str:
+def describe_resize_progress(scene: DeploymentState, wanted: int) -> str:
     """Briefly describe the progress of a resize to `wanted` bytes."""
     if scene.claim is None:
         return "the PVC does not exist"
-    conditions, name = claim_conditions(scene.claim), scene.claim["metadata"]["name"]
-    if ON_A_NODE in conditions:
+    conditions, name = get_active_conditions(scene.claim), scene.claim["metadata"]["name"]
+    if FS_RESIZE_PENDING_CONDITION in conditions:
         return "the volume is expanded, and the node is resizing the file system"
-    if AT_THE_STORAGE in conditions:
+    if RESIZING_CONDITION in conditions:
         return "the storage driver is expanding the volume"
-    actual, size = (units.canonical_bytes(item) for item in (actual_bytes(scene.claim), wanted))
+    actual, size = (
+        units.canonical_bytes(item) for item in (get_capacity_bytes(scene.claim), wanted)
+    )
     return f"PVC {name} is at {actual} of {size}"
 
 
-def growth_troubles(scene: DeploymentState, commands: Commands) -> tuple[Trouble, ...]:
+def find_resize_problems(
+    scene: DeploymentState, commands: Commands
+) -> tuple[DeploymentProblem, ...]:
     """Return the problems reported by Kubernetes that block the PVC resize.
 
     Args:
         scene: The state of the deployment.
         commands: Builds the command lines that messages suggest for the deployment.
     """
-    return () if scene.claim is None else tuple(_troubles(scene, scene.claim, commands))
+    return () if scene.claim is None else tuple(_iter_resize_problems(scene, scene.claim, commands))
 
 
-def _troubles(state: DeploymentState, claim: Manifest, commands: Commands) -> Iterator[Trouble]:
+def _iter_resize_problems(
+    state: DeploymentState, claim: Manifest, commands: Commands
+) -> Iterator[DeploymentProblem]:
     name = claim["metadata"]["name"]
     describe = f"inspect the PVC:\n  {commands.kubectl('describe', 'pvc', name)}"
-    event = latest(state, claim, "VolumeResizeFailed")
-    failed = [condition for kind, condition in claim_conditions(claim).items() if kind in FAILED]
+    event = find_latest_event(state, claim, "VolumeResizeFailed")
+    failed = [
+        condition
+        for kind, condition in get_active_conditions(claim).items()
+        if kind in RESIZE_ERROR_CONDITIONS
+    ]
     if event is not None or failed:
         message = event["message"] if event is not None else failed[0].get("message", "")
-        yield Trouble(
+        yield DeploymentProblem(
             "growing", f"the storage driver failed to expand PVC {name}", message, describe
         )
         return
-    node_event = latest(state, state.pod, "FileSystemResizeFailed", "VolumeResizeFailed")
+    node_event = find_latest_event(state, state.pod, "FileSystemResizeFailed", "VolumeResizeFailed")
     if node_event is not None:
-        yield Trouble(
+        yield DeploymentProblem(
             "file system", f"resizing the file system of PVC {name} failed",
             node_event["message"], describe,
         )  # fmt: skip
-    elif ON_A_NODE in claim_conditions(claim):
-        pending = claim_conditions(claim)[ON_A_NODE].get("message", "")
+    elif FS_RESIZE_PENDING_CONDITION in get_active_conditions(claim):
+        pending = get_active_conditions(claim)[FS_RESIZE_PENDING_CONDITION].get("message", "")
         pod = name if state.pod is None else state.pod["metadata"]["name"]
         restart = commands.kubectl("delete", "pod", pod.removeprefix("data-"))
-        yield Trouble(
+        yield DeploymentProblem(
             "file system",
             f"the file system of PVC {name} has not been resized yet",
             pending or "the volume is already expanded",
@@ -446,9 +482,9 @@ def _troubles(state: DeploymentState, claim: Manifest, commands: Commands) -> It
                 f"  {restart}"
             ),
         )
-    elif AT_THE_STORAGE not in claim_conditions(claim):
-        expanding = latest(state, claim, "ExternalExpanding")
-        yield Trouble(
+    elif RESIZING_CONDITION not in get_active_conditions(claim):
+        expanding = find_latest_event(state, claim, "ExternalExpanding")
+        yield DeploymentProblem(
             "growing",
             f"the expansion of PVC {name} has not started",
             expanding["message"] if expanding is not None else "no resizer has reported anything",
@@ -459,7 +495,7 @@ def _troubles(state: DeploymentState, claim: Manifest, commands: Commands) -> It
         )
 
 
-def is_taken_over(scene: DeploymentState) -> bool:
+def is_pod_adopted(scene: DeploymentState) -> bool:
     """Return whether the StatefulSet has adopted the pod, or has no pod to adopt."""
     if scene.stateful_set is None or not is_observed(scene.stateful_set):
         return False
@@ -469,7 +505,7 @@ def is_taken_over(scene: DeploymentState) -> bool:
     return any(owner["uid"] == scene.stateful_set["metadata"]["uid"] for owner in owners)
 
 
-def refuse_growth(spec: Spec, facts: Facts) -> None:
+def ensure_expandable(spec: Spec, facts: ApplyFacts) -> None:
     """Raise an error if the resize would fail, shrink the volume, or be reverted.
 
     Args:
@@ -479,12 +515,12 @@ def refuse_growth(spec: Spec, facts: Facts) -> None:
     Raises:
         ClusterError: A preflight check failed.
     """
-    error = next(_objections(spec, facts), None)
+    error = next(_iter_preflight_errors(spec, facts), None)
     if error is not None:
         raise error
 
 
-def _objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+def _iter_preflight_errors(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     claim = facts.claim
     if claim is None:
         yield ClusterError(
@@ -495,28 +531,28 @@ def _objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
             f"  {facts.commands.sturdis('apply')}",
         )
         return
-    yield from _foreign_objects(spec, facts)
-    yield from preflight.wrong_storage_class(spec, claim)
-    yield from _claim_objections(spec, facts, claim)
+    yield from _check_ownership(spec, facts)
+    yield from preflight.check_storage_class(spec, claim)
+    yield from _check_pvc(spec, facts, claim)
 
 
-def _claim_objections(spec: Spec, facts: Facts, claim: Manifest) -> Iterator[ClusterError]:
-    if asked_bytes(claim) > specs.storage_size(spec):
-        error = preflight.claim_too_large(spec, asked_bytes(claim))
+def _check_pvc(spec: Spec, facts: ApplyFacts, claim: Manifest) -> Iterator[ClusterError]:
+    if get_requested_bytes(claim) > specs.storage_size(spec):
+        error = preflight.claim_too_large_error(spec, get_requested_bytes(claim))
         what = error.what.replace(metadata.claim_name(spec), claim["metadata"]["name"])
         yield ClusterError(error.code, what, why=error.why, do=error.do)
-    if is_grown(claim, facts.pod, specs.storage_size(spec)):
+    if is_expanded(claim, facts.pod, specs.storage_size(spec)):
         return
-    yield from _unbound(facts, claim)
-    if asked_bytes(claim) < specs.storage_size(spec):
-        yield from _class_objections(spec, facts)
+    yield from _check_pvc_bound(facts, claim)
+    if get_requested_bytes(claim) < specs.storage_size(spec):
+        yield from _check_storage_class(spec, facts)
 
 
-def _foreign_objects(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
-    live = set_of(spec, facts)
+def _check_ownership(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
+    live = get_stateful_set(spec, facts)
     if live is None:
-        yield from preflight.foreign_pod(spec, facts)
-    elif owner := kubernetes_owners.controller(live):
+        yield from preflight.check_pod_adoptable(spec, facts)
+    elif owner := kubernetes_owners.get_controller(live):
         yield ClusterError(
             "cluster.foreign",
             f"statefulset/{spec.name} belongs to {owner}",
@@ -525,10 +561,12 @@ def _foreign_objects(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
             f"  {facts.commands.kubectl('edit', owner.lower())}",
         )
     elif not (
-        git_keeper_of(facts) or _helm_release(spec, facts) or kubernetes_owners.is_ours(live)
+        find_gitops_tool(facts)
+        or _find_helm_release(spec, facts)
+        or kubernetes_owners.is_managed_by_sturdis(live)
     ):
-        patch = preflight.grow_claim_command(spec, facts)
-        yield preflight.applied_by_others(
+        patch = preflight.build_pvc_resize_command(spec, facts)
+        yield preflight.unmanaged_object_error(
             Ref(STATEFUL_SET, spec.name, spec.namespace),
             why="expanding the volume would re-create the StatefulSet",
             do="expand the PVC yourself:\n"
@@ -538,7 +576,7 @@ def _foreign_objects(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         )
 
 
-def _unbound(facts: Facts, claim: Manifest) -> Iterator[ClusterError]:
+def _check_pvc_bound(facts: ApplyFacts, claim: Manifest) -> Iterator[ClusterError]:
     name, phase = claim["metadata"]["name"], (claim.get("status") or {}).get("phase", "Pending")
     if phase != "Bound":
         describe = facts.commands.kubectl("describe", "pvc", name)
@@ -550,8 +588,8 @@ def _unbound(facts: Facts, claim: Manifest) -> Iterator[ClusterError]:
         )
 
 
-def _class_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
-    storage_class, name = facts.storage_class, manifests.class_of(facts.claim)
+def _check_storage_class(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
+    storage_class, name = facts.storage_class, manifests.get_storage_class(facts.claim)
     if storage_class is None:
         yield ClusterError(
             "cluster.storage_class",
@@ -574,7 +612,7 @@ def _class_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         )
 
 
-def files(file: SpecFile, environment: str | None) -> tuple[str, ...]:
+def list_affected_files(file: SpecFile, environment: str | None) -> tuple[str, ...]:
     """Return the rendered file that holds a deployment's volume size, and the checksum file.
 
     Args:
@@ -586,8 +624,8 @@ def files(file: SpecFile, environment: str | None) -> tuple[str, ...]:
     """
     base, spec = file.base.spec, file.get_deployment(environment).spec
     inherits = specs.storage_size(spec) == specs.storage_size(base)
-    folder = f"{tree.APPS}/{base.name}"
+    folder = f"{tree.APPS_DIR}/{base.name}"
     size_file = "base/statefulset.yaml"
     if environment is not None and not inherits:
         size_file = f"overlays/{environment}/statefulset.patch.yaml"
-    return (f"{folder}/{size_file}", tree.sums_path(file))
+    return (f"{folder}/{size_file}", tree.checksum_file_path(file))

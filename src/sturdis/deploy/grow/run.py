@@ -10,42 +10,42 @@ from msgspec import structs
 from sturdis.access.kubernetes import rbac, watch
 from sturdis.access.kubernetes.api import Cluster, connect
 from sturdis.access.kubernetes.pod_problems import DeploymentState
-from sturdis.access.kubernetes.progress import Progress
-from sturdis.access.kubernetes.rbac import Right
+from sturdis.access.kubernetes.progress import RolloutProgress
+from sturdis.access.kubernetes.rbac import Permission
 from sturdis.deploy.apply import deployment
-from sturdis.deploy.apply.facts import Facts
-from sturdis.deploy.apply.plan import Step, Writer, execute
+from sturdis.deploy.apply.facts import ApplyFacts
+from sturdis.deploy.apply.plan import ApplyStep, ClusterWriter, execute
 from sturdis.deploy.grow import plan
 from sturdis.deploy.grow.plan import GrowPlan
 from sturdis.errors import ClusterError
 from sturdis.model import spec as specs
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import metadata, objects
 from sturdis.model.spec import Spec
 from sturdis.model.spec.load import load_spec
 from sturdis.model.target import ClusterRequest
 
-GROW_SECONDS = 600.0
+RESIZE_TIMEOUT_SECONDS = 600.0
 """The default timeout for a volume to grow. Cloud storage can take minutes."""
 
-TAKEN_OVER_SECONDS = 60.0
+ADOPTION_TIMEOUT_SECONDS = 60.0
 """How long to wait for the new StatefulSet to adopt the pod, which is normally quick."""
 
 
-class Deployment(Writer, Protocol):
+class ResizableDeployment(ClusterWriter, Protocol):
     """A deployment in a cluster, real or simulated."""
 
     def version(self) -> tuple[int, int]:
         """Return the major and minor version of the API server."""
 
-    def look(self) -> Facts:
+    def look(self) -> ApplyFacts:
         """Read the deployment's current state from the cluster."""
 
-    def template_of(self, pod: Manifest) -> Manifest | Unseen | None:
+    def template_of(self, pod: Manifest) -> Manifest | Unavailable | None:
         """Return the template that a pod was created from."""
 
-    def missing(self, rights: Sequence[Right]) -> Sequence[Right]:
+    def missing(self, rights: Sequence[Permission]) -> Sequence[Permission]:
         """Return the given permissions that the user lacks."""
 
     def scenes(self, seconds: float) -> Iterator[DeploymentState]:
@@ -53,16 +53,16 @@ class Deployment(Writer, Protocol):
 
 
 @dataclass(frozen=True)
-class Member:
+class StatefulSetMember:
     """One server of a replicated deployment, with its own pod and PVC."""
 
     cluster: Cluster
     spec: Spec
     number: int
 
-    def gather_facts(self, facts: Facts) -> Facts:
+    def gather_facts(self, facts: ApplyFacts) -> ApplyFacts:
         """Return the deployment's facts with this server's pod and claim."""
-        refs = objects.place(self.spec, self.number)
+        refs = objects.build_cluster_deployment(self.spec, self.number)
         return replace(facts, pod=self.cluster.get(refs.pod), claim=self.cluster.get(refs.claim))
 
     def scenes(self, seconds: float) -> Iterator[DeploymentState]:
@@ -71,7 +71,7 @@ class Member:
 
 
 @dataclass(frozen=True)
-class Grown:
+class GrowResult:
     """The result of a volume expansion."""
 
     growth: GrowPlan
@@ -88,10 +88,10 @@ def grow(
     spec: Spec | None = None,
     *,
     agree: Callable[[GrowPlan], bool],
-    seconds: float = GROW_SECONDS,
-    done: Callable[[Step], None] = lambda _step: None,
-    waiting: Callable[[Progress], None] = lambda _progress: None,
-) -> Grown:
+    seconds: float = RESIZE_TIMEOUT_SECONDS,
+    done: Callable[[ApplyStep], None] = lambda _step: None,
+    waiting: Callable[[RolloutProgress], None] = lambda _progress: None,
+) -> GrowResult:
     """Expand a deployment's volume to the configured size while its pod keeps running.
 
     Args:
@@ -112,11 +112,11 @@ def grow(
         desired_spec = structs.replace(
             installed, storage=structs.replace(installed.storage, size=spec.storage.size)
         )
-        live = deployment.Deployment(cluster, desired_spec)
+        live = deployment.LiveDeployment(cluster, desired_spec)
         ordinals = (
             metadata.pod_numbers(desired_spec) if metadata.is_replicated(desired_spec) else ()
         )
-        members = [Member(cluster, desired_spec, number) for number in ordinals]
+        members = [StatefulSetMember(cluster, desired_spec, number) for number in ordinals]
         return grow_deployment(
             desired_spec, live, agree, done=done, waiting=waiting, seconds=seconds, members=members
         )
@@ -124,63 +124,74 @@ def grow(
 
 def grow_deployment(
     spec: Spec,
-    live: Deployment,
+    live: ResizableDeployment,
     agree: Callable[[GrowPlan], bool],
     *,
-    done: Callable[[Step], None] = lambda _step: None,
-    waiting: Callable[[Progress], None] = lambda _progress: None,
-    seconds: float = GROW_SECONDS,
-    members: Sequence[Member] = (),
-) -> Grown:
+    done: Callable[[ApplyStep], None] = lambda _step: None,
+    waiting: Callable[[RolloutProgress], None] = lambda _progress: None,
+    seconds: float = RESIZE_TIMEOUT_SECONDS,
+    members: Sequence[StatefulSetMember] = (),
+) -> GrowResult:
     """Expand the volume of `live`, or of each of its `members`. See `grow`."""
-    rbac.refuse_old(live.version())
+    rbac.require_supported_version(live.version())
     facts = live.look()
     member_facts = [member.gather_facts(facts) for member in members]
-    grow_plan = _prepare(spec, facts, live, member_facts)
+    grow_plan = _build_plan(spec, facts, live, member_facts)
     if not agree(grow_plan):
-        return Grown(grow_plan, done=False, seconds=0.0, ran_on=None)
+        return GrowResult(grow_plan, done=False, seconds=0.0, ran_on=None)
     start = time.monotonic()
     execute(grow_plan.build_resize_plan(), live, done)
-    servers: Sequence[Deployment | Member] = members or [live]
+    servers: Sequence[ResizableDeployment | StatefulSetMember] = members or [live]
     for server, state in zip(servers, member_facts or [facts], strict=True):
         if grow_plan.waits and state.claim is not None:
-            _wait(spec, live=server, growth=grow_plan, waiting=waiting, seconds=seconds)
+            _wait_for_resize(spec, live=server, growth=grow_plan, waiting=waiting, seconds=seconds)
     execute(grow_plan.build_recreate_plan(), live, done)
     old_pods = [state.pod for state in member_facts or [facts]]
     pods = (
-        [_kept_pod(server, grow_plan) for server in servers] if grow_plan.stateful_set else old_pods
+        [_wait_for_adoption(server, grow_plan) for server in servers]
+        if grow_plan.stateful_set
+        else old_pods
     )
-    same_pods = [_uid(old) == _uid(new) for old, new in zip(old_pods, pods, strict=True) if old]
+    same_pods = [
+        _get_uid(old) == _get_uid(new) for old, new in zip(old_pods, pods, strict=True) if old
+    ]
     kept_running = all(same_pods) if same_pods else None
-    return Grown(grow_plan, done=True, seconds=time.monotonic() - start, ran_on=kept_running)
+    return GrowResult(grow_plan, done=True, seconds=time.monotonic() - start, ran_on=kept_running)
 
 
-def _prepare(spec: Spec, facts: Facts, live: Deployment, members: Sequence[Facts]) -> GrowPlan:
-    plan.refuse_growth(spec, members[0] if members else facts)
+def _build_plan(
+    spec: Spec, facts: ApplyFacts, live: ResizableDeployment, members: Sequence[ApplyFacts]
+) -> GrowPlan:
+    plan.ensure_expandable(spec, members[0] if members else facts)
     orphan = facts.pod if plan.is_orphaned(spec, facts) else None
     template = None if orphan is None else live.template_of(orphan)
-    growth = plan.decide(spec, objects.deployment(spec)["statefulset.yaml"], facts, template)
+    growth = plan.plan_expansion(
+        spec, objects.deployment(spec)["statefulset.yaml"], facts, template
+    )
     if members:
-        growth = plan.with_members(spec, growth, members)
-    rbac.refuse_unallowed(live.missing(plan.rights(spec, growth)), facts.commands)
+        growth = plan.add_member_claims(spec, growth, members)
+    rbac.require_permissions(live.missing(plan.required_permissions(spec, growth)), facts.commands)
     return growth
 
 
-def _wait(
+def _wait_for_resize(
     spec: Spec,
-    live: Deployment | Member,
+    live: ResizableDeployment | StatefulSetMember,
     growth: GrowPlan,
-    waiting: Callable[[Progress], None],
+    waiting: Callable[[RolloutProgress], None],
     seconds: float,
 ) -> None:
     size, commands = specs.storage_size(spec), growth.commands
     state = watch.wait(
         live.scenes(seconds),
-        lambda state: plan.grown(state, size),
-        lambda state: (plan.growth_stage(state, size), plan.growth_troubles(state, commands)),
+        lambda state: plan.has_reached_size(state, size),
+        lambda state: (
+            plan.describe_resize_progress(state, size),
+            plan.find_resize_problems(state, commands),
+        ),
         waiting,
     )
-    if isinstance(state, Progress):
+    if isinstance(state, RolloutProgress):
         error = state.timeout_error(
             "cluster.not_grown",
             f"the PVC requests {growth.size}, but its volume was not expanded within {seconds:g}s",
@@ -190,19 +201,21 @@ def _wait(
         raise error
 
 
-def _kept_pod(live: Deployment | Member, growth: GrowPlan) -> Manifest | None:
+def _wait_for_adoption(
+    live: ResizableDeployment | StatefulSetMember, growth: GrowPlan
+) -> Manifest | None:
     """Wait until the new StatefulSet owns the pod, and return that pod."""
-    for state in live.scenes(TAKEN_OVER_SECONDS):
-        if plan.is_taken_over(state):
+    for state in live.scenes(ADOPTION_TIMEOUT_SECONDS):
+        if plan.is_pod_adopted(state):
             return state.pod
     raise ClusterError(
         "cluster.not_serving",
-        f"the new StatefulSet did not adopt its pod within {TAKEN_OVER_SECONDS:.0f}s",
+        f"the new StatefulSet did not adopt its pod within {ADOPTION_TIMEOUT_SECONDS:.0f}s",
         why="the StatefulSet controller has not processed the change",
         do="check the StatefulSet, its pods and the events:\n  "
         + growth.commands.kubectl("get", "statefulsets,pods,events"),
     )
 
 
-def _uid(pod: Manifest | None) -> str | None:
+def _get_uid(pod: Manifest | None) -> str | None:
     return None if pod is None else str(pod["metadata"]["uid"])

@@ -6,13 +6,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from sturdis.access.local import archives
-from sturdis.access.metrics.archive import ARCHIVE_HEALTHY, ARCHIVE_PROVEN, ARCHIVE_STORED
-from sturdis.access.metrics.samples import Sample
-from sturdis.data.archive.notices import Followed, Notice
+from sturdis.access.metrics.archive import (
+    ARCHIVE_HEALTHY,
+    LAST_RESTORE_POINT_TIME,
+    LAST_RESTORE_TEST_TIME,
+)
+from sturdis.access.metrics.samples import MetricSample
+from sturdis.data.archive.notices import InSync, Notice
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream.limits import with_limits
-from sturdis.data.archive.stream.writer.archiver import Archiver, beside
-from sturdis.data.archive.stream.writer.maintenance import Maintenance, Policy
+from sturdis.data.archive.stream.limits import add_limit_notices
+from sturdis.data.archive.stream.writer.archiver import Archiver, run_in_background
+from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy, MaintenanceScheduler
 from sturdis.errors import UsageError
 from sturdis.model import spec as specs
 from sturdis.model.address import Address
@@ -21,7 +25,7 @@ if TYPE_CHECKING:
     from sturdis.deploy.up.deployment import UpRequest
 
 
-def refuse_idle_keep(request: "UpRequest") -> None:
+def reject_unused_keep(request: "UpRequest") -> None:
     """Refuse `--keep` if it would have no effect.
 
     Raises:
@@ -40,7 +44,7 @@ def refuse_idle_keep(request: "UpRequest") -> None:
 
 
 @contextmanager
-def archiving(
+def run_archiver(
     request: "UpRequest",
     folder: Path,
     store: Store,
@@ -50,7 +54,7 @@ def archiving(
     program: str | None = None,
     find_server: Callable[[], Address] | None = None,
     recorded_as: str = "",
-) -> Iterator[Callable[[], list[Sample]]]:
+) -> Iterator[Callable[[], list[MetricSample]]]:
     """Back up a server in the background, and yield a function that returns backup metrics.
 
     Args:
@@ -64,36 +68,36 @@ def archiving(
         recorded_as: See `Archiver`.
     """
 
-    @with_limits
+    @add_limit_notices
     def on_notice(notice: Notice) -> None:
-        if isinstance(notice, Followed):
-            archives.remember(folder, archives.KnownArchive(str(store), notice.chain))
+        if isinstance(notice, InSync):
+            archives.save_archive_record(folder, archives.KnownArchive(str(store), notice.chain))
         notify(notice)
 
     known_chain = claimed_chain = ""
-    recorded = archives.recall(folder)
+    recorded = archives.load_archive_record(folder)
     if recorded is not None and recorded.store == str(store):
         known_chain, claimed_chain = (
             ("", recorded.chain) if recorded.is_source else (recorded.chain, "")
         )
     archiver = Archiver(
-        address, store, on_notice, known=known_chain, claimed=claimed_chain, max_loss=specs.max_loss(request.spec),
+        address, store, on_notice, known=known_chain, claimed=claimed_chain, max_loss=specs.max_loss_seconds(request.spec),
         find_server=find_server, recorded_as=recorded_as, expect=request.spec.expect,
     )  # fmt: skip
-    maintenance = Maintenance(archiver, Policy(request.keep, server=program))
+    maintenance = MaintenanceScheduler(archiver, MaintenancePolicy(request.keep, server=program))
     with ExitStack() as stack:
-        stack.enter_context(beside(archiver))
+        stack.enter_context(run_in_background(archiver))
         if request.spec.archive.prove:
             stack.enter_context(maintenance.running())
-        yield lambda: _samples(archiver, maintenance)
+        yield lambda: _collect_metrics(archiver, maintenance)
 
 
-def _samples(archiver: Archiver, maintenance: Maintenance) -> list[Sample]:
+def _collect_metrics(archiver: Archiver, maintenance: MaintenanceScheduler) -> list[MetricSample]:
     stored, last_test = archiver.stored, maintenance.last_proof
     test_failed = last_test is not None and last_test.has_failed_for(archiver.known)
     samples = [ARCHIVE_HEALTHY(int(archiver.is_healthy and not test_failed))]
     if stored is not None:
-        samples.append(ARCHIVE_STORED(stored.time_ms / 1000))
+        samples.append(LAST_RESTORE_POINT_TIME(stored.time_ms / 1000))
     if last_test is not None and not last_test.differences:
-        samples.append(ARCHIVE_PROVEN(last_test.time_ms / 1000))
+        samples.append(LAST_RESTORE_TEST_TIME(last_test.time_ms / 1000))
     return samples

@@ -13,26 +13,26 @@ from sturdis.access import system
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock, server_registry
 from sturdis.access.local.process import RUN_MODULE
-from sturdis.access.local.server_registry import UpProcess
+from sturdis.access.local.server_registry import LocalServerProcess
 from sturdis.access.redis import client
 from sturdis.errors import OutputError, SturdisError, UsageError
 from sturdis.model import address as addresses
 from sturdis.model import replies
 from sturdis.model import target as aims
-from sturdis.model.target import TargetRequest, UpServer
-from sturdis.text.invocation import COMMAND, sturdis
+from sturdis.model.target import LocalServerInfo, TargetRequest
+from sturdis.text.invocation import COMMAND_ENV_VAR, sturdis
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-EVERY = 0.05
+POLL_SECONDS = 0.05
 """Poll interval in seconds while a process starts or stops."""
 
-AFTER_SERVER = 5.0
+EXIT_TIMEOUT_SECONDS = 5.0
 """Seconds to wait for `up` to exit after it has stopped its server."""
 
 
-class NotStarted(Struct, frozen=True):
+class StartupFailure(Struct, frozen=True):
     """The result of a background process that exited before its server was ready."""
 
     status: int
@@ -48,7 +48,7 @@ def log_file() -> Path:
     return server_registry.state_folder() / "up.log"
 
 
-def _open_own_log() -> BinaryIO:
+def _open_exclusive_log() -> BinaryIO:
     """Open and lock the first log file that no other background server is using.
 
     A failed start prints its log, which must not contain another server's messages. The server
@@ -69,7 +69,7 @@ def _open_own_log() -> BinaryIO:
             return log
 
 
-def start(words: Sequence[str]) -> UpServer | NotStarted:
+def start(words: Sequence[str]) -> LocalServerInfo | StartupFailure:
     """Run `sturdis up` as a detached process and wait until the server is ready.
 
     Args:
@@ -79,7 +79,7 @@ def start(words: Sequence[str]) -> UpServer | NotStarted:
         OutputError: `output.file`: its messages cannot be kept.
     """
     try:
-        log = _open_own_log()
+        log = _open_exclusive_log()
     except OSError as error:
         raise OutputError(
             "output.file",
@@ -97,11 +97,14 @@ def start(words: Sequence[str]) -> UpServer | NotStarted:
             stdout=log,
             stderr=log,
             start_new_session=True,
-            env={**os.environ, COMMAND: sturdis()},  # so error hints use the caller's command name
+            env={
+                **os.environ,
+                COMMAND_ENV_VAR: sturdis(),
+            },  # so error hints use the caller's command name
         )
         result = None
         try:
-            result = _when_ready(process, Path(log.name), log_offset)
+            result = _wait_until_ready(process, Path(log.name), log_offset)
         finally:
             if result is None:  # interrupted
                 process.terminate()
@@ -109,20 +112,20 @@ def start(words: Sequence[str]) -> UpServer | NotStarted:
     return result
 
 
-def _when_ready(
+def _wait_until_ready(
     process: subprocess.Popen[bytes], log: Path, log_offset: int
-) -> UpServer | NotStarted:
+) -> LocalServerInfo | StartupFailure:
     while process.poll() is None:
-        for candidate in server_registry.processes():
+        for candidate in server_registry.list_processes():
             if candidate.pid == process.pid:
                 return candidate.up.at
-        clock.sleep(EVERY)
+        clock.sleep(POLL_SECONDS)
     with log.open("rb") as file:
         file.seek(log_offset)
-        return NotStarted(process.returncode, file.read().decode(errors="replace").rstrip())
+        return StartupFailure(process.returncode, file.read().decode(errors="replace").rstrip())
 
 
-def stop(address: str | None = None) -> UpServer | None:
+def stop(address: str | None = None) -> LocalServerInfo | None:
     """Stop a local server and wait for it to exit. Return None if none is running.
 
     Args:
@@ -132,23 +135,25 @@ def stop(address: str | None = None) -> UpServer | None:
         UsageError: `usage.address`, or `usage`: no `up` runs there.
         TargetError: `target.ambiguous`: several are running.
     """
-    processes = server_registry.processes()
+    processes = server_registry.list_processes()
     if not processes and address is None:
         return None
-    process = _process_at(address, processes)
+    process = _find_process(address, processes)
     os.kill(process.pid, signal.SIGTERM)
-    while any(remaining.pid == process.pid for remaining in server_registry.processes()):
-        clock.sleep(EVERY)
-    clock.wait_for(lambda: _is_gone(process), AFTER_SERVER, every=EVERY)
+    while any(remaining.pid == process.pid for remaining in server_registry.list_processes()):
+        clock.sleep(POLL_SECONDS)
+    clock.wait_for(lambda: _has_exited(process), EXIT_TIMEOUT_SECONDS, every=POLL_SECONDS)
     return process.up.at
 
 
-def _process_at(address: str | None, processes: Sequence[UpProcess]) -> UpProcess:
+def _find_process(
+    address: str | None, processes: Sequence[LocalServerProcess]
+) -> LocalServerProcess:
     """Return the process whose current master, initial master or sentinel is at `address`.
 
     Environment variables are ignored.
     """
-    target = aims.choose(
+    target = aims.resolve_target(
         TargetRequest(address, verb=("down",)), {}, [candidate.up for candidate in processes]
     )
     for process in processes:
@@ -167,7 +172,7 @@ def _process_at(address: str | None, processes: Sequence[UpProcess]) -> UpProces
     )
 
 
-def _is_gone(process: UpProcess) -> bool:
+def _has_exited(process: LocalServerProcess) -> bool:
     """Return whether a process has exited; a zombie that nobody reaps still counts as running."""
     try:
         os.kill(process.pid, 0)
@@ -176,10 +181,10 @@ def _is_gone(process: UpProcess) -> bool:
     return False
 
 
-class Status(Struct, frozen=True):
+class LocalServerStatus(Struct, frozen=True):
     """The status of a local server."""
 
-    at: UpServer
+    at: LocalServerInfo
     trouble: str = ""
     """Why the server could not be queried; empty if it answered."""
     seconds: int = 0
@@ -190,18 +195,18 @@ class Status(Struct, frozen=True):
     """The server's maxmemory in bytes."""
 
 
-def look() -> list[Status]:
+def list_statuses() -> list[LocalServerStatus]:
     """Return the status of every running local server, ordered by port."""
-    return [_status(process.up.at) for process in server_registry.processes()]
+    return [_query_status(process.up.at) for process in server_registry.list_processes()]
 
 
-def _status(server: UpServer) -> Status:
+def _query_status(server: LocalServerInfo) -> LocalServerStatus:
     try:
         with at_address(server.url).link() as conn:
             info = client.info(conn)
     except SturdisError as error:
-        return Status(server, f"{error.what}: {error.why}")
+        return LocalServerStatus(server, f"{error.what}: {error.why}")
     if not isinstance(info, dict):
-        return Status(server, "the server rejected the INFO command")
+        return LocalServerStatus(server, "the server rejected the INFO command")
     fields = ("uptime_in_seconds", "used_memory", "maxmemory")
-    return Status(server, "", *(replies.number(info, field) for field in fields))
+    return LocalServerStatus(server, "", *(replies.get_int_field(info, field) for field in fields))

@@ -10,7 +10,7 @@ from sturdis.access.local import process, signals
 from sturdis.errors import CommandError
 
 
-class CommandBeside:
+class UserCommand:
     """The user's command, which shares this program's terminal and process group.
 
     Args:
@@ -50,4 +50,4 @@ class CommandBeside:
     def close(self) -> None:
         """Stop the command with SIGTERM, and with SIGKILL if it does not exit in time."""
         if self._process is not None:
-            process.end(self._process)
+            process.stop_process(self._process)

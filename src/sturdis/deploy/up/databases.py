@@ -9,15 +9,15 @@ import re
 from pathlib import Path
 
 from sturdis.access.local import files
-from sturdis.access.local.data_folder import CONF, DataFolder, refusing
+from sturdis.access.local.data_folder import CONF_FILENAME, DataFolder, translate_os_errors
 from sturdis.model import servers
 from sturdis.model.aof import guard
 
-_SETTING = re.compile(rb"^databases ([0-9]+)$", re.MULTILINE)
-_SELECT = re.compile(rb"\$6\r\n(?i:SELECT)\r\n\$[0-9]\r\n([0-9]{1,6})\r\n")
+_DATABASES_PATTERN = re.compile(rb"^databases ([0-9]+)$", re.MULTILINE)
+_SELECT_PATTERN = re.compile(rb"\$6\r\n(?i:SELECT)\r\n\$[0-9]\r\n([0-9]{1,6})\r\n")
 
 
-def setting(folder: DataFolder) -> str:
+def databases_directive(folder: DataFolder) -> str:
     """Return the `databases` line for redis.conf; empty if the default is enough.
 
     A rewrite leaves no SELECT in the AOF, so the previous start's setting counts too. RDB files
@@ -28,19 +28,21 @@ def setting(folder: DataFolder) -> str:
     """
     if folder.is_fresh:
         return ""
-    with refusing(folder.path):
-        conf = folder.path / CONF
-        previous = _SETTING.search(files.read_small(conf)) if conf.exists() else None
-        aof_files = (folder.path / guard.FOLDER).glob("*.aof")
+    with translate_os_errors(folder.path):
+        conf = folder.path / CONF_FILENAME
+        previous = _DATABASES_PATTERN.search(files.read_small(conf)) if conf.exists() else None
+        aof_files = (folder.path / guard.AOF_DIRNAME).glob("*.aof")
         needed = max(
-            int(previous[1]) if previous else 0, *map(_needed, aof_files), servers.DATABASES
+            int(previous[1]) if previous else 0,
+            *map(_count_databases, aof_files),
+            servers.DEFAULT_DATABASE_COUNT,
         )
-    return f"databases {needed}\n" if needed > servers.DATABASES else ""
+    return f"databases {needed}\n" if needed > servers.DEFAULT_DATABASE_COUNT else ""
 
 
-def _needed(path: Path) -> int:
+def _count_databases(path: Path) -> int:
     """Return how many databases the commands in a file select."""
     if path.is_symlink() or not path.is_file() or not path.stat().st_size:
         return 0  # symlinks and pipes are rejected later
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-        return max((int(match[1]) + 1 for match in _SELECT.finditer(data)), default=0)
+        return max((int(match[1]) + 1 for match in _SELECT_PATTERN.finditer(data)), default=0)

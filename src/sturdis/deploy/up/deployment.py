@@ -22,23 +22,23 @@ from sturdis.access.local import (
 )
 from sturdis.access.local.data_folder import DataFolder
 from sturdis.access.metrics.endpoint import MetricsEndpoint
-from sturdis.data.archive.keys import key_files, recipients
+from sturdis.data.archive.keys import get_key_files, get_recipients
 from sturdis.data.archive.notices import Notice
 from sturdis.deploy.up import databases
-from sturdis.deploy.up.host import LocalHost
+from sturdis.deploy.up.host import ServerRunner
 from sturdis.errors import AccessError, CommandError, DataError, SpecError, UsageError
 from sturdis.model import address, replies, servers
-from sturdis.model.address import LOOPBACK, PASSWORD_VARIABLE, TARGET_VARIABLE, Address
-from sturdis.model.commands import PLAIN, shell_command
+from sturdis.model.address import LOOPBACK_HOSTS, PASSWORD_ENV_VAR, TARGET_ENV_VAR, Address
+from sturdis.model.commands import DEFAULT_COMMANDS, shell_command
 from sturdis.model.render import redis_conf
-from sturdis.model.servers import REDIS_PORT, Offer, OfferOrigin
+from sturdis.model.servers import REDIS_PORT, CandidateOrigin, ServerCandidate
 from sturdis.model.spec import Spec
-from sturdis.model.target import RunningUp, UpServer
+from sturdis.model.target import LocalServerInfo, RunningLocalServer
 from sturdis.text.invocation import sturdis
 from sturdis.text.units import human_bytes
 
 if TYPE_CHECKING:
-    from sturdis.access.metrics.samples import Sample
+    from sturdis.access.metrics.samples import MetricSample
     from sturdis.data.archive.stores.store import Store
 
 
@@ -75,24 +75,24 @@ class UpRequest:
     """Backup retention in seconds, or None to keep everything."""
 
 
-def refuse_open(request: UpRequest) -> None:
+def require_password_if_exposed(request: UpRequest) -> None:
     """Refuse to listen beyond loopback without a password.
 
     Raises:
         UsageError: `usage`.
     """
-    if request.bind is None or request.bind in LOOPBACK or request.password is not None:
+    if request.bind is None or request.bind in LOOPBACK_HOSTS or request.password is not None:
         return
     raise UsageError(
         "usage",
         f"listening on {request.bind} requires a password",
         why="anyone who can reach this machine could read and delete every job",
         do="write a password to a file, and pass it:\n  "
-        + PLAIN.sturdis("up", "--bind", request.bind, "--password-file", "FILE"),
+        + DEFAULT_COMMANDS.sturdis("up", "--bind", request.bind, "--password-file", "FILE"),
     )
 
 
-def refuse_for_several(request: UpRequest, *, board: bool = False) -> None:
+def reject_single_server_options(request: UpRequest, *, board: bool = False) -> None:
     """Reject options that are not supported by the configured topology.
 
     Args:
@@ -132,7 +132,7 @@ def refuse_for_several(request: UpRequest, *, board: bool = False) -> None:
             )
 
 
-def adopted_offer(folder: DataFolder) -> Offer:
+def adopted_binary(folder: DataFolder) -> ServerCandidate:
     """Return the binary of the running server to adopt, from the folder's record.
 
     Raises:
@@ -141,14 +141,14 @@ def adopted_offer(folder: DataFolder) -> Offer:
     """
     record = folder.load_record()
     if record is None:
-        raise _not_ours(
+        raise _foreign_server_error(
             folder, "the data directory has no record of which server binary is running"
         )
-    (recorded,) = binaries.offers(None, record, folder.path)
-    return Offer(OfferOrigin.ADOPTED, recorded.server)
+    (recorded,) = binaries.iter_candidates(None, record, folder.path)
+    return ServerCandidate(CandidateOrigin.ADOPTED, recorded.server)
 
 
-def adopted_address(folder: DataFolder, request: UpRequest) -> ports.ProbeAddress:
+def resolve_adopted_address(folder: DataFolder, request: UpRequest) -> ports.ProbeAddress:
     """Return the address of the server to adopt, after checking that it runs on this folder.
 
     Raises:
@@ -164,19 +164,21 @@ def adopted_address(folder: DataFolder, request: UpRequest) -> ports.ProbeAddres
         socket=folder.holder_socket,
     )
     try:
-        reply = ports.ping(probe_address, seconds=ports.REPLY_SECONDS)
+        reply = ports.ping(probe_address, seconds=ports.REPLY_TIMEOUT_SECONDS)
         if reply.startswith(("-NOAUTH", "-WRONGPASS", "-ERR AUTH")):
-            raise _denied(folder, reply)
+            raise _access_denied_error(folder, reply)
         info = ports.server_info(probe_address)
     except (OSError, ValueError) as error:
-        raise _not_ours(folder, f"it is not responding at {holder}: {error}") from error
+        raise _foreign_server_error(folder, f"it is not responding at {holder}: {error}") from error
     pid = info.get("process_id")
-    if pid != str(folder.left_behind) or not ports.runs_with(info, folder.conf):
-        raise _not_ours(folder, f"a different server (process {pid}) is listening at {holder}")
+    if pid != str(folder.left_behind) or not ports.uses_config_file(info, folder.conf):
+        raise _foreign_server_error(
+            folder, f"a different server (process {pid}) is listening at {holder}"
+        )
     return probe_address
 
 
-def _not_ours(folder: DataFolder, why: str) -> DataError:
+def _foreign_server_error(folder: DataFolder, why: str) -> DataError:
     return DataError(
         "data.locked",
         f"cannot adopt the server that uses {folder.path}",
@@ -187,7 +189,7 @@ def _not_ours(folder: DataFolder, why: str) -> DataError:
     )
 
 
-def _denied(folder: DataFolder, reply: str) -> AccessError:
+def _access_denied_error(folder: DataFolder, reply: str) -> AccessError:
     return AccessError(
         "access.denied",
         f"cannot authenticate with the server that uses {folder.path}",
@@ -198,33 +200,33 @@ def _denied(folder: DataFolder, reply: str) -> AccessError:
 
 
 @dataclass(frozen=True)
-class Deployment:
+class LocalDeployment:
     """A local deployment that is ready to start. Call `announce` once the server responds."""
 
-    host: LocalHost
-    planned: UpServer
+    host: ServerRunner
+    planned: LocalServerInfo
     request: UpRequest
     folder: DataFolder
-    offer: Offer
+    offer: ServerCandidate
     stack: ExitStack
     archived: "tuple[Store, Address] | None" = None
     """The archive's store, and the address at which the archiver reaches the server."""
-    more_metrics: "list[Callable[[], list[Sample]]]" = field(default_factory=list)
+    more_metrics: "list[Callable[[], list[MetricSample]]]" = field(default_factory=list)
     """Additional metrics sources, which the endpoint reads on each scrape."""
 
-    def announce(self, notify: Callable[[Notice], None]) -> UpServer:
+    def announce(self, notify: Callable[[Notice], None]) -> LocalServerInfo:
         """Record the server in its data folder, publish it, and return how to reach it.
 
         This also starts the backup process, if a backup was requested.
         """
-        remember(self.folder, self.offer)
+        record_server_binary(self.folder, self.offer)
         archive = "" if self.archived is None else self._start_archiver(*self.archived, notify)
-        entry = RunningUp(
+        entry = RunningLocalServer(
             self.planned,
             self.request.spec,
             archive=archive,
-            key_files=key_files(),
-            recipients=recipients(),
+            key_files=get_key_files(),
+            recipients=get_recipients(),
         )
         notes = [note for note in (self._get_memory_warning(), self.host.note) if note]
         if self.folder.is_accessible_to_others:
@@ -234,7 +236,7 @@ class Deployment:
                 f"  {chmod_command}"
             )
         try:
-            self.stack.enter_context(server_registry.announced(entry))
+            self.stack.enter_context(server_registry.register_server(entry))
         except OSError as error:
             notes.append(
                 "other commands cannot find this server automatically, so pass them its URL "
@@ -246,11 +248,11 @@ class Deployment:
         self, store: "Store", address: Address, notify: Callable[[Notice], None]
     ) -> str:
         """Start the archiver, and return the address of its store."""
-        from sturdis.deploy.up.archiving import archiving
+        from sturdis.deploy.up.archiving import run_archiver
 
         binary = self.offer.server.path
         samples = self.stack.enter_context(
-            archiving(
+            run_archiver(
                 self.request,
                 folder=self.folder.path,
                 store=store,
@@ -268,8 +270,8 @@ class Deployment:
             info = ports.server_info(self.host.place, "memory")
         except OSError:  # The server has just exited, which is reported elsewhere.
             return ""
-        limit = replies.number(info, "maxmemory")
-        used = replies.counted_memory(info)
+        limit = replies.get_int_field(info, "maxmemory")
+        used = replies.get_effective_memory_usage(info)
         if not limit or used < limit:
             return ""
         setting = "limit" if self.request.spec.memory.maxmemory is None else "maxmemory"
@@ -281,7 +283,7 @@ class Deployment:
 
 
 @contextmanager
-def prepare(request: UpRequest) -> Iterator[Deployment]:
+def prepare(request: UpRequest) -> Iterator[LocalDeployment]:
     """Acquire the resources for a local deployment, and release them on exit.
 
     Raises:
@@ -292,12 +294,12 @@ def prepare(request: UpRequest) -> Iterator[Deployment]:
         CommandError: There is no such command.
     """
     require_command(request)
-    with signals.unwinding(), ExitStack() as stack:
+    with signals.interrupt_on_signal(), ExitStack() as stack:
         folder = stack.enter_context(closing(_open_folder(request)))
         offer = choose_server(request, folder)
-        archive = _archive(request, folder)
+        archive = _open_archive_store(request, folder)
         metrics = stack.enter_context(closing(listen_for_metrics(request)))
-        probe_address = _place(request, folder)
+        probe_address = _prepare_address(request, folder)
         address = Address(
             probe_address.host,
             probe_address.port,
@@ -305,12 +307,12 @@ def prepare(request: UpRequest) -> Iterator[Deployment]:
             path=probe_address.socket,
         )
         metrics.serve(address)
-        server_info = describe(
+        server_info = build_server_info(
             request, folder, offer, port=probe_address.port, metrics_port=metrics.port
         )
         stack.callback(signals.ignore)
-        environ = environment(server_info, request.password)
-        host = LocalHost(
+        environ = build_command_env(server_info, request.password)
+        host = ServerRunner(
             server=offer.server,
             folder=folder,
             place=probe_address,
@@ -318,7 +320,7 @@ def prepare(request: UpRequest) -> Iterator[Deployment]:
             environ=environ,
         )
         archiver = None if archive is None else (archive, address)
-        yield Deployment(
+        yield LocalDeployment(
             host=host,
             planned=server_info,
             request=request,
@@ -330,7 +332,7 @@ def prepare(request: UpRequest) -> Iterator[Deployment]:
         )
 
 
-def _archive(request: UpRequest, folder: DataFolder) -> "Store | None":
+def _open_archive_store(request: UpRequest, folder: DataFolder) -> "Store | None":
     """Open the backup location, or return None if no backup was requested.
 
     A server with existing data starts even if the location is unavailable, since the backup process
@@ -346,30 +348,32 @@ def _archive(request: UpRequest, folder: DataFolder) -> "Store | None":
     from sturdis.data.archive.stores.opening import open_store
 
     store = open_store(request.archive)
-    archives.recall(folder.path)  # fail early if a newer version wrote the record
+    archives.load_archive_record(folder.path)  # fail early if a newer version wrote the record
     if folder.is_fresh:
-        segments.begin_archive(store)
+        segments.open_for_writing(store)
     return store
 
 
-def environment(at: UpServer, password: str | None) -> dict[str, str]:
+def build_command_env(at: LocalServerInfo, password: str | None) -> dict[str, str]:
     """Return the variables to add to the environment of the user's command."""
-    variables = {"REDIS_URL": at.build_url(password), TARGET_VARIABLE: at.url}
-    return variables if password is None else variables | {PASSWORD_VARIABLE: password}
+    variables = {"REDIS_URL": at.build_url(password), TARGET_ENV_VAR: at.url}
+    return variables if password is None else variables | {PASSWORD_ENV_VAR: password}
 
 
-def _place(request: UpRequest, folder: DataFolder) -> ports.ProbeAddress:
+def _prepare_address(request: UpRequest, folder: DataFolder) -> ports.ProbeAddress:
     """Return the server's address. Claim a port and write redis.conf, unless it is adopted."""
     if folder.left_behind is not None:
-        return adopted_address(folder, request)
+        return resolve_adopted_address(folder, request)
     port = _claim_redis_port(request)
-    listening = " ".join(ports.listening(request.bind))
-    socket = ports.private_socket(server_registry.folder(), port) if request.password else ""
+    listening = " ".join(ports.get_listen_addresses(request.bind))
+    socket = (
+        ports.choose_socket_path(server_registry.registry_dir(), port) if request.password else ""
+    )
     setup = redis_conf.ServerSetup(folder=str(folder.path), bind=listening, port=port, password=request.password, socket=socket,
         archived=request.archive is not None,
     )  # fmt: skip
-    conf = redis_conf.redis_conf(request.spec, setup)
-    folder.write_conf(conf + databases.setting(folder))
+    conf = redis_conf.render_redis_conf(request.spec, setup)
+    folder.write_conf(conf + databases.databases_directive(folder))
     return ports.ProbeAddress(
         host=ports.LOOPBACK, port=port, conf=folder.conf, password=request.password, socket=socket
     )
@@ -393,19 +397,19 @@ def require_command(request: UpRequest) -> None:
 def _open_folder(request: UpRequest) -> DataFolder:
     if request.ephemeral:
         return data_folder.open_temporary()
-    path = folder_of(request)
-    if data_folder.is_group(path):
+    path = resolve_data_dir(request)
+    if data_folder.is_sentinel_dir(path):
         raise SpecError(
             "spec.topology",
             f"{path} contains data from a Sentinel deployment",
             why="the config file does not set topology: sentinel",
             do=f"start it with a config file that sets topology: sentinel:\n"
-            f"  {data_folder.group_command(path)}",
+            f"  {data_folder.sentinel_start_command(path)}",
         )
     return data_folder.open_folder(path, adopt=request.adopt)
 
 
-def folder_of(request: UpRequest) -> Path:
+def resolve_data_dir(request: UpRequest) -> Path:
     """Return the data directory of a non-ephemeral deployment.
 
     Raises:
@@ -414,7 +418,7 @@ def folder_of(request: UpRequest) -> Path:
     """
     if request.data is not None:
         path = Path(request.data).absolute()
-        if group := data_folder.group_of(path):
+        if group := data_folder.find_sentinel_dir(path):
             copy = shell_command("cp", "-a", f"{path}/.", "NEW")
             raise SpecError(
                 "spec.topology",
@@ -424,7 +428,7 @@ def folder_of(request: UpRequest) -> Path:
                 do="to run this server on its own, use a copy of its data:\n"
                 f"  mkdir NEW && {copy} && {sturdis()} up --data NEW\n"
                 "Or start the whole deployment, where FILE sets topology: sentinel:\n"
-                f"  {data_folder.group_command(group)}",
+                f"  {data_folder.sentinel_start_command(group)}",
             )
         return path
     try:
@@ -438,7 +442,7 @@ def folder_of(request: UpRequest) -> Path:
         ) from error
 
 
-def choose_server(request: UpRequest, folder: DataFolder) -> Offer:
+def choose_server(request: UpRequest, folder: DataFolder) -> ServerCandidate:
     """Select the server binary to use for a data directory.
 
     Raises:
@@ -446,39 +450,39 @@ def choose_server(request: UpRequest, folder: DataFolder) -> Offer:
         ServerError: There is none, or not the one that wrote the data.
         FormatError: `format.newer`.
     """
-    binary_records.recall(folder.path)  # fail early if a newer version wrote the record
+    binary_records.load_last_binary(folder.path)  # fail early if a newer version wrote the record
     if folder.left_behind is not None:
-        return adopted_offer(folder)
-    data_folder.require_named_server(folder, request.server)
+        return adopted_binary(folder)
+    data_folder.require_known_server(folder, request.server)
     record = None if folder.is_fresh else folder.load_record()  # without data, any server will do
-    offers = binaries.offers(request.server, record, folder.path, or_compatible=True)
-    offer = servers.choose(offers)
+    offers = binaries.iter_candidates(request.server, record, folder.path, or_compatible=True)
+    offer = servers.choose_server(offers)
     if folder.is_fresh:
-        remember(folder, offer)
+        record_server_binary(folder, offer)
     else:
-        servers.refuse_unreadable(offer.server, record)
+        servers.require_readable_data(offer.server, record)
     return offer
 
 
-def remember(folder: DataFolder, offer: Offer) -> None:
+def record_server_binary(folder: DataFolder, offer: ServerCandidate) -> None:
     """Record in the data folder which server binary uses it."""
-    folder.save_record(binaries.record(offer.server))
+    folder.save_record(binaries.build_server_record(offer.server))
     if not folder.ephemeral:
-        binary_records.remember(folder.path, offer.server.path)
+        binary_records.save_last_binary(folder.path, offer.server.path)
 
 
 def _claim_redis_port(request: UpRequest) -> int:
     default = 0 if request.ephemeral else REDIS_PORT
     requested_port = default if request.port is None else request.port
-    return ports.claim(requested_port, option="--port", beside=request.bind)
+    return ports.ensure_available(requested_port, option="--port", beside=request.bind)
 
 
-def describe(
-    request: UpRequest, folder: DataFolder, offer: Offer, port: int, metrics_port: int
-) -> UpServer:
+def build_server_info(
+    request: UpRequest, folder: DataFolder, offer: ServerCandidate, port: int, metrics_port: int
+) -> LocalServerInfo:
     """Return the description of a server: its addresses, data folder and binary."""
-    return UpServer(
-        host=ports.shown(request.bind),
+    return LocalServerInfo(
+        host=ports.get_display_address(request.bind),
         port=port,
         metrics_url=f"http://{ports.LOOPBACK}:{metrics_port}/metrics",
         data=os.fsencode(folder.path).decode(errors="replace"),  # for display
@@ -503,4 +507,4 @@ def listen_for_metrics(request: UpRequest) -> MetricsEndpoint:
     try:
         return MetricsEndpoint(ports.LOOPBACK, requested_port)
     except OSError as error:
-        raise ports.refusal(requested_port, error, option="--metrics-port") from error
+        raise ports.bind_error(requested_port, error, option="--metrics-port") from error

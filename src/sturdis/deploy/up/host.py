@@ -16,45 +16,51 @@ from msgspec.structs import replace
 
 from sturdis.access.local import aof_guard, ports
 from sturdis.access.local import process as local_process
-from sturdis.access.local.data_folder import DataFolder, Holder
-from sturdis.access.local.ports import REPLY_SECONDS, ProbeAddress, ping, runs_with, server_info
-from sturdis.access.local.process import Adopted, ServerProcess
+from sturdis.access.local.data_folder import DataFolder, LockHolder
+from sturdis.access.local.ports import (
+    REPLY_TIMEOUT_SECONDS,
+    ProbeAddress,
+    ping,
+    server_info,
+    uses_config_file,
+)
+from sturdis.access.local.process import AdoptedProcess, ServerProcess
 from sturdis.access.local.signals import STOP_SIGNALS
 from sturdis.deploy.up import snapshot
-from sturdis.deploy.up.command import CommandBeside
+from sturdis.deploy.up.command import UserCommand
 from sturdis.deploy.up.supervisor import (
     Action,
     CommandExited,
-    Ended,
     Event,
+    ExitedUnexpectedly,
     KillServer,
-    Loaded,
+    LoadProgressEvent,
     Notice,
-    Replied,
-    RunCommand,
-    Schedule,
+    ProbeReply,
+    ProbeTimedOut,
+    Recovered,
+    ScheduleEvent,
     ServerExited,
-    ServesAgain,
     SignalCommand,
+    StartUserCommand,
     StopRequested,
     StopServer,
-    Unanswered,
 )
 from sturdis.errors import ServerError
 from sturdis.model import liveness
 from sturdis.model.aof.guard import GuardResult
 from sturdis.model.liveness import PROBE_SECONDS
-from sturdis.model.servers import Server
+from sturdis.model.servers import ServerBinary
 from sturdis.text.invocation import sturdis
 
-LOG_LINES = 3
+LOG_TAIL_LINES = 3
 """Number of lines to show from the end of the server log."""
 
-LOG_BYTES = 8192
+LOG_TAIL_BYTES = 8192
 """Number of bytes to read from the end of the server log."""
 
 
-class LocalHost:
+class ServerRunner:
     """Runs one server on a data directory, along with an optional user command.
 
     The server has a session of its own, so that Ctrl-C reaches only this program, which then stops
@@ -74,7 +80,7 @@ class LocalHost:
 
     def __init__(
         self,
-        server: Server,
+        server: ServerBinary,
         folder: DataFolder,
         place: ports.ProbeAddress,
         command: Sequence[str] = (),
@@ -87,7 +93,7 @@ class LocalHost:
         self._server = server
         self._folder = folder
         self.place = place
-        self.command = CommandBeside(command, environ)
+        self.command = UserCommand(command, environ)
         self._probe_interval = every
         self._arguments = arguments
         self._before_start = before_start or self._run_aof_guard
@@ -118,21 +124,28 @@ class LocalHost:
         self._stop_probing.set()  # Stops the probes of the previous start.
         self._stop_probing = threading.Event()
         orphan_pid = self._folder.left_behind
-        adopted = Adopted(orphan_pid) if orphan_pid is not None and life == 1 else None
+        adopted = AdoptedProcess(orphan_pid) if orphan_pid is not None and life == 1 else None
         repair_result = None if adopted else self._before_start(life)
         self._process = process = adopted or self._spawn_server(life)
         address = f"redis://{self.place.host}:{self.place.port}"
-        self._folder.write_lock_holder(Holder(os.getpid(), process.pid, address, self.place.socket))
-        _in_background(lambda: self.events.put(ServerExited(life, process.wait())))
-        _in_background(
-            watch, self.place, life, self._probe_interval, self.events.put, self._stop_probing
+        self._folder.write_lock_holder(
+            LockHolder(os.getpid(), process.pid, address, self.place.socket)
+        )
+        _start_thread(lambda: self.events.put(ServerExited(life, process.wait())))
+        _start_thread(
+            run_probe_loop,
+            self.place,
+            life,
+            self._probe_interval,
+            self.events.put,
+            self._stop_probing,
         )
         return repair_result
 
     def _run_aof_guard(self, start_count: int) -> GuardResult | None:
-        repair_result = aof_guard.make_safe(self._folder, self._server)
+        repair_result = aof_guard.check_and_repair(self._folder, self._server)
         if start_count == 1:
-            self.note = snapshot.compare(self._folder, self._server)
+            self.note = snapshot.check_for_newer_data(self._folder, self._server)
         return repair_result
 
     def _spawn_server(self, start_count: int) -> ServerProcess:
@@ -157,7 +170,7 @@ class LocalHost:
             CommandError: `command.not_found`.
         """
         match action:
-            case RunCommand():
+            case StartUserCommand():
                 self.command.start(lambda status: self.events.put(CommandExited(status)))
             case SignalCommand(signal=number):
                 self.command.forward_signal(number)
@@ -167,7 +180,7 @@ class LocalHost:
                     self._process.terminate()
             case KillServer() if self._process is not None:
                 self._process.kill()
-            case Schedule(seconds=seconds, event=event):
+            case ScheduleEvent(seconds=seconds, event=event):
                 timer = threading.Timer(seconds, self.events.put, (event,))
                 timer.daemon = True
                 timer.start()
@@ -183,15 +196,15 @@ class LocalHost:
 
     def handle_signals(self) -> AbstractContextManager[None]:
         """Return a context manager that turns SIGINT, SIGTERM and SIGHUP into stop requests."""
-        return emitted(self.events.put)
+        return handle_stop_signals(self.events.put)
 
     def enrich_notice(self, notice: Notice) -> Notice:
         """Add the server's log tail or downtime to a notice."""
         match notice:
-            case Ended():
+            case ExitedUnexpectedly():
                 self._exited_at = time.monotonic()
                 return replace(notice, last_words=self.read_log_tail())
-            case ServesAgain():
+            case Recovered():
                 return replace(notice, seconds=time.monotonic() - self._exited_at)
             case _:
                 return notice
@@ -200,88 +213,88 @@ class LocalHost:
         """Return the last lines of the server's log."""
         with contextlib.suppress(OSError):
             with self._folder.log.open("rb") as log:
-                log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_BYTES))
+                log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES))
                 lines = log.read().decode(errors="replace").splitlines()
-            return "\n".join([line for line in lines if line.strip()][-LOG_LINES:])
+            return "\n".join([line for line in lines if line.strip()][-LOG_TAIL_LINES:])
         return ""
 
     def close(self) -> None:
         """Stop all processes with SIGTERM, and with SIGKILL if they do not exit in time."""
         self.command.close()
         if self._process is not None:
-            local_process.end(self._process)
+            local_process.stop_process(self._process)
         self._stop_probing.set()
 
 
-def _in_background(target: Callable[..., None], *args: object) -> None:
+def _start_thread(target: Callable[..., None], *args: object) -> None:
     threading.Thread(target=target, args=args, daemon=True).start()
 
 
-INTERVAL = 0.01
+MIN_PROBE_SECONDS = 0.01
 """Seconds between the first probes of a starting server, which takes about 30 ms."""
 
 
-LONGEST_INTERVAL = 0.1
+MAX_PROBE_SECONDS = 0.1
 """Maximum seconds between probes while a server loads a large data set."""
 
 
-EmitProbe = Callable[[Replied | Unanswered | Loaded], None]
+ProbeCallback = Callable[[ProbeReply | ProbeTimedOut | LoadProgressEvent], None]
 
 
-def watch(
-    place: ProbeAddress, life: int, every: float, emit: EmitProbe, stop: threading.Event
+def run_probe_loop(
+    place: ProbeAddress, life: int, every: float, emit: ProbeCallback, stop: threading.Event
 ) -> None:
     """Probe the server with PING until `stop` is set. `life` is the server's start count.
 
     Probes are frequent until the server is ready. After that, `every` is both the probe interval
     and the reply timeout, in seconds.
     """
-    delay = INTERVAL
+    delay = MIN_PROBE_SECONDS
     while not (ready := _probe_start(place, life, emit)) and not stop.wait(delay):
-        delay = min(delay * 1.1, LONGEST_INTERVAL)
+        delay = min(delay * 1.1, MAX_PROBE_SECONDS)
     delay = every
     while ready and not stop.wait(delay):
         started_at = time.monotonic()
         try:
-            emit(Replied(life, ping(place, seconds=every)))
+            emit(ProbeReply(life, ping(place, seconds=every)))
         except OSError:
-            emit(Unanswered(life))
+            emit(ProbeTimedOut(life))
         delay = max(0.0, every - (time.monotonic() - started_at))
 
 
-def _probe_start(address: ProbeAddress, start_count: int, emit: EmitProbe) -> bool:
+def _probe_start(address: ProbeAddress, start_count: int, emit: ProbeCallback) -> bool:
     """Probe a starting server once; return whether it is ready."""
     try:
-        reply = ping(address, seconds=REPLY_SECONDS)
-        if not reply.startswith((*liveness.READY, liveness.LOADING)):
-            emit(Replied(start_count, reply))
+        reply = ping(address, seconds=REPLY_TIMEOUT_SECONDS)
+        if not reply.startswith((*liveness.READY_REPLY_PREFIXES, liveness.LOADING_REPLY_PREFIX)):
+            emit(ProbeReply(start_count, reply))
             return False
         info = server_info(address)
     except (OSError, ValueError):
         return False
-    if not runs_with(info, address.conf):
+    if not uses_config_file(info, address.conf):
         return False
     if total := int(info.get("loading_total_bytes", 0)):
-        emit(Loaded(start_count, int(info.get("loading_loaded_bytes", 0)), total))
-    emit(Replied(start_count, reply))
-    return liveness.ready(reply)
+        emit(LoadProgressEvent(start_count, int(info.get("loading_loaded_bytes", 0)), total))
+    emit(ProbeReply(start_count, reply))
+    return liveness.is_ready_reply(reply)
 
 
-ONE_REQUEST_SECONDS = 0.1
+SIGNAL_DEBOUNCE_SECONDS = 0.1
 """Repeated signals within this time count as one. Nobody presses Ctrl-C again so soon."""
 
-ONE_HANGUP_SECONDS = 5.0
+SIGHUP_DEBOUNCE_SECONDS = 5.0
 """Repeated SIGHUPs within this time count as one, since closing a terminal sends two."""
 
 
 @contextlib.contextmanager
-def emitted(
+def handle_stop_signals(
     emit: Callable[[StopRequested], None], now: Callable[[], float] = time.monotonic
 ) -> Iterator[None]:
     """Emit `StopRequested` for SIGINT, SIGTERM and SIGHUP while the block runs.
 
     timeout(1) sends each signal both to its child and to the child's process group, so the same
-    signal within `ONE_REQUEST_SECONDS` counts once.
+    signal within `SIGNAL_DEBOUNCE_SECONDS` counts once.
 
     Outside the main thread, where Python handles no signals, this does nothing.
     """
@@ -293,7 +306,7 @@ def emitted(
 
     def request_stop(number: int, _frame: FrameType | None) -> None:
         timestamp = now()
-        window = ONE_HANGUP_SECONDS if number == signal.SIGHUP else ONE_REQUEST_SECONDS
+        window = SIGHUP_DEBOUNCE_SECONDS if number == signal.SIGHUP else SIGNAL_DEBOUNCE_SECONDS
         is_new = timestamp - last_received.get(number, -math.inf) > window
         last_received[number] = timestamp
         if is_new:

@@ -8,23 +8,23 @@ from sturdis.access.local import aof_guard
 from sturdis.data.archive.notices import Notice as ArchiveNotice
 from sturdis.deploy.up import deployment, supervisor
 from sturdis.deploy.up.deployment import UpRequest
-from sturdis.deploy.up.host import LocalHost
+from sturdis.deploy.up.host import ServerRunner
 from sturdis.deploy.up.supervisor import (
     Action,
-    Announce,
+    AnnounceReady,
     EndReason,
     Notice,
-    Notify,
-    Ready,
     RunState,
+    SendNotice,
+    ServerReady,
     StartServer,
 )
 from sturdis.errors import DataError, PortError, ServerError, SturdisError, suppress_codes
 from sturdis.model import liveness, servers, spec
-from sturdis.model.commands import PLAIN
-from sturdis.model.liveness import Limits
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.liveness import ServerTimeouts
 
-IN_USE = "Address already in use"
+PORT_IN_USE_MESSAGE = "Address already in use"
 """What servers log when their port is taken: strerror(EADDRINUSE)."""
 
 __all__ = ["UpRequest", "up"]
@@ -38,7 +38,7 @@ def up(request: UpRequest, notify: Callable[[Notice | ArchiveNotice], None]) -> 
 
     Args:
         request: What to run.
-        notify: Called with everything that users should know, as it happens: `Ready` once, when
+        notify: Called with everything that users should know, as it happens: `ServerReady` once, when
             the server is ready. The archiver's notices come from another thread.
 
     Returns:
@@ -52,7 +52,7 @@ def up(request: UpRequest, notify: Callable[[Notice | ArchiveNotice], None]) -> 
         from sturdis.deploy.up.sentinel import run as several
 
         return several.up(request, notify)
-    deployment.refuse_open(request)
+    deployment.require_password_if_exposed(request)
     for _attempt in range(FREE_PORT_ATTEMPTS - 1):
         with suppress_codes("port.lost"):
             return _up_once(request, notify)
@@ -60,13 +60,18 @@ def up(request: UpRequest, notify: Callable[[Notice | ArchiveNotice], None]) -> 
 
 
 def _up_once(request: UpRequest, notify: Callable[[Notice | ArchiveNotice], None]) -> int:
-    limits = Limits(start=liveness.start_budget(spec.maxmemory(request.spec)))
+    limits = ServerTimeouts(start=liveness.compute_start_timeout(spec.maxmemory(request.spec)))
     with deployment.prepare(request) as prepared:
-        return run_server(prepared.host, limits, lambda: Ready(prepared.announce(notify)), notify)
+        return run_server(
+            prepared.host, limits, lambda: ServerReady(prepared.announce(notify)), notify
+        )
 
 
 def run_server(
-    host: LocalHost, limits: Limits, ready: Callable[[], Notice], notify: Callable[[Notice], None]
+    host: ServerRunner,
+    limits: ServerTimeouts,
+    ready: Callable[[], Notice],
+    notify: Callable[[Notice], None],
 ) -> int:
     """Run the server of `host` until a signal stops it or its command ends.
 
@@ -83,21 +88,21 @@ def run_server(
         ServerError: `server.not_ready` or `server.exited`.
         DataError: No server may start on the data, at the first start or a later one.
     """
-    state, actions = supervisor.begin(limits, command_wanted=bool(host.command.words))
+    state, actions = supervisor.start_run(limits, command_wanted=bool(host.command.words))
     try:
         with host.handle_signals():
-            _act(actions, host, ready, notify)
+            _perform_actions(actions, host, ready, notify)
             while not state.is_finished:
-                state, actions = supervisor.step(state, host.events.get())
-                _act(actions, host, ready, notify)
+                state, actions = supervisor.handle_event(state, host.events.get())
+                _perform_actions(actions, host, ready, notify)
     finally:
         host.close()
-    return _outcome(state, host, limits)
+    return _exit_status(state, host, limits)
 
 
-def _act(
+def _perform_actions(
     actions: Iterable[Action],
-    host: LocalHost,
+    host: ServerRunner,
     ready: Callable[[], Notice],
     notify: Callable[[Notice], None],
 ) -> None:
@@ -106,24 +111,26 @@ def _act(
             case StartServer(life=life):
                 if repaired := host.start_server(life):
                     notify(repaired)
-            case Announce():
+            case AnnounceReady():
                 notify(ready())
-            case Notify(notice=notice):
+            case SendNotice(notice=notice):
                 notify(host.enrich_notice(notice))
             case _:
                 host.perform_action(action)
 
 
-def _outcome(state: RunState, host: LocalHost, limits: Limits) -> int:
+def _exit_status(state: RunState, host: ServerRunner, limits: ServerTimeouts) -> int:
     unclean = state.reason is EndReason.ASKED and state.server_status != 0
     if unclean or state.reason in (EndReason.NOT_READY, EndReason.SERVER_EXITED):
-        raise _failure(
+        raise _build_exit_error(
             state, limits, host.read_log_tail() or "the server's log is empty", host.data
         )
     return 128 - state.status if state.status < 0 else state.status
 
 
-def _failure(state: RunState, limits: Limits, log_tail: str, data: str) -> SturdisError:
+def _build_exit_error(
+    state: RunState, limits: ServerTimeouts, log_tail: str, data: str
+) -> SturdisError:
     if state.reason is EndReason.NOT_READY:
         return ServerError(
             "server.not_ready",
@@ -132,14 +139,16 @@ def _failure(state: RunState, limits: Limits, log_tail: str, data: str) -> Sturd
             do="increase memory.limit in sturdis.yaml, which also extends this timeout, and "
             "start the server again",
         )
-    if state.reason is EndReason.SERVER_EXITED and IN_USE in log_tail:
+    if state.reason is EndReason.SERVER_EXITED and PORT_IN_USE_MESSAGE in log_tail:
         return PortError(
             "port.lost",
             "another process took the server's port during startup",
             why=log_tail,
             do="try again, or choose another port with --port",
         )
-    if state.reason is EndReason.SERVER_EXITED and re.search(servers.LOADING_FAILED, log_tail):
+    if state.reason is EndReason.SERVER_EXITED and re.search(
+        servers.LOAD_FAILURE_PATTERN, log_tail
+    ):
         # The AOF guard does not read the base file; only the server verifies its checksum.
         return aof_guard.newer_base_error(Path(data)) or DataError(
             "data.corrupt",
@@ -147,12 +156,12 @@ def _failure(state: RunState, limits: Limits, log_tail: str, data: str) -> Sturd
             why=log_tail,
             do="see how much of the data can be recovered (you are asked before anything is "
             "changed):\n"
-            f"  {PLAIN.sturdis('repair', data)}",
+            f"  {DEFAULT_COMMANDS.sturdis('repair', data)}",
         )
     suffix = " while shutting down" if state.reason is EndReason.ASKED else ""
     return ServerError(
         "server.exited",
-        f"the server {supervisor.exit_text(state.server_status)}{suffix}",
+        f"the server {supervisor.describe_exit_status(state.server_status)}{suffix}",
         why=log_tail,
         do="fix the problem shown in the log lines above, then start the server again",
     )

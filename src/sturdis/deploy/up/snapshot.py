@@ -11,25 +11,25 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from sturdis.access.local.data_folder import DataFolder
-from sturdis.access.local.folder_scan import survey
+from sturdis.access.local.folder_scan import inspect_folder
 from sturdis.model.aof import guard, legacy_formats
 from sturdis.model.aof import manifest as manifests
 from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry
-from sturdis.model.commands import PLAIN
-from sturdis.model.facts import Unseen
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.facts import Unavailable
 from sturdis.model.replies import Reply
-from sturdis.model.servers import Server
+from sturdis.model.servers import ServerBinary
 
 if TYPE_CHECKING:
-    from sturdis.access.redis.client import Link
+    from sturdis.access.redis.client import RedisConnection
 
-SETTINGS = (
+SERVER_ARGS = (
     "--save", "", "--appendfsync", "no", "--maxmemory", "0", "--auto-aof-rewrite-percentage", "0",
     "--databases", "1024", "--enable-debug-command", "yes", "--rename-command", "MODULE", "",
 )  # fmt: skip
 
 
-def compare(folder: DataFolder, server: Server) -> str:
+def check_for_newer_data(folder: DataFolder, server: ServerBinary) -> str:
     """Return a note about data newer than the (already checked) AOF; empty if there is none.
 
     The AOF and the snapshot are loaded in turn by temporary servers, which do not modify them.
@@ -39,62 +39,66 @@ def compare(folder: DataFolder, server: Server) -> str:
     """
     if folder.ephemeral or folder.is_fresh:
         return ""
-    contents = survey(folder.path)
-    if unloaded := legacy_formats.passed_over(contents):
-        doctor_command = PLAIN.sturdis("doctor", "--data", contents.folder)
+    contents = inspect_folder(folder.path)
+    if unloaded := legacy_formats.find_ignored_snapshot(contents):
+        doctor_command = DEFAULT_COMMANDS.sturdis("doctor", "--data", contents.folder)
         return (
             f"a server was previously started without loading the data in {unloaded.name}. "
             "Inspect it:\n"
             f"  {doctor_command}"
         )
-    note = legacy_formats.newer_beside(contents)
+    note = legacy_formats.describe_conflicting_data(contents)
     if not note or contents.newest is None or not contents.newest.is_snapshot:
         return note
     try:
         with tempfile.TemporaryDirectory(prefix="sturdis-") as temp_dir:
-            aof_digest = _digest(server, _linked_file(folder.path, Path(temp_dir, "file")), "yes")
+            aof_digest = _compute_digest(
+                server, _link_aof(folder.path, Path(temp_dir, "file")), "yes"
+            )
             snapshot = folder.path / contents.newest.name
-            snapshot_digest = _digest(
-                server, _linked_snapshot(snapshot, Path(temp_dir, "rdb")), "no"
+            snapshot_digest = _compute_digest(
+                server, _link_snapshot(snapshot, Path(temp_dir, "rdb")), "no"
             )
     except OSError:
         return note
     if aof_digest is None or snapshot_digest is None:
         return note
     if aof_digest != snapshot_digest:
-        raise legacy_formats.newer_snapshot(contents, contents.newest)
+        raise legacy_formats.newer_snapshot_error(contents, contents.newest)
     return ""
 
 
-def _linked_file(folder: Path, copy: Path) -> Path:
+def _link_aof(folder: Path, copy: Path) -> Path:
     """Make a folder with symlinks to the AOF, plus a new incremental file that takes all writes."""
-    parts = copy / guard.FOLDER
+    parts = copy / guard.AOF_DIRNAME
     parts.mkdir(parents=True)
-    loaded = manifests.parse((folder / guard.FOLDER / guard.MANIFEST).read_bytes()).active_files
+    loaded = manifests.parse(
+        (folder / guard.AOF_DIRNAME / guard.MANIFEST_FILENAME).read_bytes()
+    ).active_files
     for entry in loaded:
         name = os.fsdecode(entry.name)
-        (parts / name).symlink_to(folder.absolute() / guard.FOLDER / name)
+        (parts / name).symlink_to(folder.absolute() / guard.AOF_DIRNAME / name)
     last = max((entry.sequence for entry in loaded), default=0)
     scratch_entry = ManifestEntry(b"own.incr.aof", last + 1, FileKind.INCREMENT)
     (parts / "own.incr.aof").touch()
-    (parts / guard.MANIFEST).write_bytes(Manifest((*loaded, scratch_entry)).write())
+    (parts / guard.MANIFEST_FILENAME).write_bytes(Manifest((*loaded, scratch_entry)).write())
     return copy
 
 
-def _linked_snapshot(snapshot: Path, copy: Path) -> Path:
+def _link_snapshot(snapshot: Path, copy: Path) -> Path:
     copy.mkdir()
-    (copy / guard.SNAPSHOT).symlink_to(snapshot.absolute())
+    (copy / guard.SNAPSHOT_FILENAME).symlink_to(snapshot.absolute())
     return copy
 
 
-def _digest(server: Server, folder: Path, appendonly: str) -> Reply:
+def _compute_digest(server: ServerBinary, folder: Path, appendonly: str) -> Reply:
     """Load a folder and return the digest of its non-expiring keys; None if loading fails."""
     from sturdis.access import temp_server
 
-    settings = ("--appendonly", appendonly, *SETTINGS)
+    settings = ("--appendonly", appendonly, *SERVER_ARGS)
     with (
-        suppress(temp_server.EndedError),
-        temp_server.serving(server.path, folder, settings) as (link, _at),
+        suppress(temp_server.ServerExitedError),
+        temp_server.run_temporary_server(server.path, folder, settings) as (link, _at),
     ):
         _remove_expiring(link)
         digest = link.call("DEBUG", "DIGEST")
@@ -102,19 +106,19 @@ def _digest(server: Server, folder: Path, appendonly: str) -> Reply:
     return None
 
 
-def _remove_expiring(link: "Link") -> None:
+def _remove_expiring(link: "RedisConnection") -> None:
     """Delete keys with a TTL, such as locks, which might expire between the two digests."""
     from sturdis.access.redis import client
 
     info = client.info(link, "keyspace")
-    for name in {} if isinstance(info, Unseen) else info:
+    for name in {} if isinstance(info, Unavailable) else info:
         if name.startswith("db"):
-            client.ask(link, [("SELECT", name.removeprefix("db"))])
-            for keys in client.steps(link):
-                ttls = client.ask(link, (("PTTL", key) for key in keys))
-                expiring = [key for key, ttl in zip(keys, ttls, strict=True) if ttl != _NEVER]
-                client.ask(link, (("DEL", key) for key in expiring))
+            client.execute_pipeline(link, [("SELECT", name.removeprefix("db"))])
+            for keys in client.scan_batches(link):
+                ttls = client.execute_pipeline(link, (("PTTL", key) for key in keys))
+                expiring = [key for key, ttl in zip(keys, ttls, strict=True) if ttl != _NO_EXPIRY]
+                client.execute_pipeline(link, (("DEL", key) for key in expiring))
 
 
-_NEVER = -1
+_NO_EXPIRY = -1
 """PTTL's reply for a key without an expiry."""

@@ -7,42 +7,42 @@ from msgspec.structs import replace
 
 from sturdis.model import liveness
 from sturdis.model.aof.guard import GuardResult
-from sturdis.model.liveness import Limits
-from sturdis.model.target import UpServer
+from sturdis.model.liveness import ServerTimeouts
+from sturdis.model.target import LocalServerInfo
 
 
-class Ready(Struct, frozen=True):
+class ServerReady(Struct, frozen=True):
     """The server is ready for the first time."""
 
-    serving: UpServer
+    serving: LocalServerInfo
 
 
-class Loading(Struct, frozen=True):
+class LoadingNotice(Struct, frozen=True):
     """Progress of the server loading its data, in bytes."""
 
     loaded: int
     total: int
 
 
-class Answers(Struct, frozen=True):
+class PingReplyChanged(Struct, frozen=True):
     """The server's reply to PING has changed."""
 
     reply: str
 
 
-class Silent(Struct, frozen=True):
+class Unresponsive(Struct, frozen=True):
     """The server has not responded for `seconds` and is being restarted."""
 
     seconds: float
 
 
-class Overdue(Struct, frozen=True):
+class RestartTimedOut(Struct, frozen=True):
     """A restarted server was not ready within `seconds`, and is restarted again."""
 
     seconds: float
 
 
-class Ended(Struct, frozen=True):
+class ExitedUnexpectedly(Struct, frozen=True):
     """The server exited unexpectedly and will be restarted."""
 
     status: int
@@ -52,13 +52,13 @@ class Ended(Struct, frozen=True):
     last_words: str = ""
 
 
-class ServesAgain(Struct, frozen=True):
+class Recovered(Struct, frozen=True):
     """The server is ready again, `seconds` after it exited."""
 
     seconds: float = 0.0
 
 
-class Promoted(Struct, frozen=True):
+class MasterPromoted(Struct, frozen=True):
     """Sentinels have made another server the master."""
 
     url: str
@@ -66,7 +66,7 @@ class Promoted(Struct, frozen=True):
     """Seconds since the previous master went down, or 0 if it did not fail."""
 
 
-class Elected(Struct, frozen=True):
+class MasterElected(Struct, frozen=True):
     """All servers were stopped, and the one with the newest data starts as master."""
 
     master: str
@@ -75,7 +75,7 @@ class Elected(Struct, frozen=True):
     """A line for each server that describes its data."""
 
 
-class Kept(Struct, frozen=True):
+class DataBackedUp(Struct, frozen=True):
     """A server's data was backed up, since the master is not known to have all of it."""
 
     path: str
@@ -84,7 +84,7 @@ class Kept(Struct, frozen=True):
     """Older backups that were deleted to stay within the retention limits."""
 
 
-class Failed(Struct, frozen=True):
+class MemberFailed(Struct, frozen=True):
     """A server or sentinel failed to start, and the other members keep running."""
 
     code: str
@@ -92,52 +92,52 @@ class Failed(Struct, frozen=True):
     why: str
 
 
-class TooBusy(Struct, frozen=True):
+class ScriptTimedOut(Struct, frozen=True):
     """The master was killed for being busy longer than the configured script time limit."""
 
     seconds: int
     """The configured time limit."""
 
 
-OfServerNotice = (
+ServerNotice = (
     GuardResult
-    | TooBusy
-    | Ready
-    | Loading
-    | Answers
-    | Silent
-    | Overdue
-    | Ended
-    | ServesAgain
-    | Kept
-    | Failed
+    | ScriptTimedOut
+    | ServerReady
+    | LoadingNotice
+    | PingReplyChanged
+    | Unresponsive
+    | RestartTimedOut
+    | ExitedUnexpectedly
+    | Recovered
+    | DataBackedUp
+    | MemberFailed
 )
 
 
-class OfMember(Struct, frozen=True):
+class MemberNotice(Struct, frozen=True):
     """A notice about one server or sentinel of a Sentinel deployment."""
 
     member: str
-    notice: OfServerNotice
+    notice: ServerNotice
 
 
-Notice = OfServerNotice | Promoted | Elected | OfMember
+Notice = ServerNotice | MasterPromoted | MasterElected | MemberNotice
 
 
-class Replied(Struct, frozen=True):
+class ProbeReply(Struct, frozen=True):
     """The server replied to PING. `text` is the raw reply without the line terminator."""
 
     life: int
     text: str
 
 
-class Unanswered(Struct, frozen=True):
+class ProbeTimedOut(Struct, frozen=True):
     """A probe got no reply in time."""
 
     life: int
 
 
-class Loaded(Struct, frozen=True):
+class LoadProgressEvent(Struct, frozen=True):
     """How many bytes of its data the server has loaded."""
 
     life: int
@@ -152,19 +152,19 @@ class ServerExited(Struct, frozen=True):
     status: int
 
 
-class StartOverdue(Struct, frozen=True):
+class StartTimedOut(Struct, frozen=True):
     """The startup timeout has expired."""
 
     life: int
 
 
-class StopOverdue(Struct, frozen=True):
+class StopTimedOut(Struct, frozen=True):
     """The shutdown timeout has expired."""
 
     life: int
 
 
-class Steady(Struct, frozen=True):
+class ServerStable(Struct, frozen=True):
     """The server has been ready for long enough to reset the restart delay."""
 
     life: int
@@ -188,12 +188,19 @@ class StopRequested(Struct, frozen=True):
     signal: int
 
 
-OfServer = (
-    Replied | Unanswered | Loaded | ServerExited | StartOverdue | StopOverdue | Steady | RestartDue
+ServerEvent = (
+    ProbeReply
+    | ProbeTimedOut
+    | LoadProgressEvent
+    | ServerExited
+    | StartTimedOut
+    | StopTimedOut
+    | ServerStable
+    | RestartDue
 )
 """Events of one server process. Their `life` counts starts, so stale events can be ignored."""
 
-Event = OfServer | CommandExited | StopRequested
+Event = ServerEvent | CommandExited | StopRequested
 
 
 class StartServer(Struct, frozen=True):
@@ -210,17 +217,17 @@ class KillServer(Struct, frozen=True):
     """Kill the server (SIGKILL)."""
 
 
-class Announce(Struct, frozen=True):
+class AnnounceReady(Struct, frozen=True):
     """Report that the server is ready, and how to reach it."""
 
 
-class Notify(Struct, frozen=True):
+class SendNotice(Struct, frozen=True):
     """Send a notice to the user."""
 
     notice: Notice
 
 
-class RunCommand(Struct, frozen=True):
+class StartUserCommand(Struct, frozen=True):
     """Start the user's command."""
 
 
@@ -230,7 +237,7 @@ class SignalCommand(Struct, frozen=True):
     signal: int
 
 
-class Schedule(Struct, frozen=True):
+class ScheduleEvent(Struct, frozen=True):
     """Emit `event` after `seconds`."""
 
     seconds: float
@@ -241,11 +248,11 @@ Action = (
     StartServer
     | StopServer
     | KillServer
-    | Announce
-    | Notify
-    | RunCommand
+    | AnnounceReady
+    | SendNotice
+    | StartUserCommand
     | SignalCommand
-    | Schedule
+    | ScheduleEvent
 )
 
 
@@ -274,7 +281,7 @@ class EndReason(Enum):
 class RunState(Struct, frozen=True):
     """The state of a run."""
 
-    limits: Limits
+    limits: ServerTimeouts
     phase: RunPhase = RunPhase.STARTING
     life: int = 1
     """The number of times the server has been started."""
@@ -300,98 +307,100 @@ class RunState(Struct, frozen=True):
         return self.phase is RunPhase.ENDED
 
 
-Step = tuple[RunState, tuple[Action, ...]]
+Transition = tuple[RunState, tuple[Action, ...]]
 
 
-def begin(allowed: Limits, *, command_wanted: bool = False) -> Step:
+def start_run(allowed: ServerTimeouts, *, command_wanted: bool = False) -> Transition:
     """Return the state of a new run, and its first actions."""
     return _start(RunState(allowed, command_wanted=command_wanted), start_count=1)
 
 
-def step(state: RunState, event: Event) -> Step:
+def handle_event(state: RunState, event: Event) -> Transition:
     """Return the state and the actions that follow from `event`."""
     match event:
         case _ if state.is_finished:
             return state, ()
         case StopRequested(signal=signal):
-            return _stop_requested(state, signal)
+            return _on_stop_requested(state, signal)
         case CommandExited(status=status):
-            return _command_exited(state, status)
+            return _on_command_exited(state, status)
         case _ if event.life != state.life:
             return state, ()
         case ServerExited(status=status):
-            return _server_exited(state, status)
+            return _on_server_exited(state, status)
         case _:
-            return _of_living_server(state, event)
+            return _on_running_server_event(state, event)
 
 
-def _of_living_server(state: RunState, event: OfServer) -> Step:
+def _on_running_server_event(state: RunState, event: ServerEvent) -> Transition:
     match event, state.phase:
-        case Replied(text=text), RunPhase.STARTING if liveness.ready(text):
-            return _serve(state, text)
-        case Replied(text=text), RunPhase.STARTING | RunPhase.SERVING:
-            return _replied(replace(state, silent=0), text)
-        case Loaded(loaded=loaded, total=total), RunPhase.STARTING:
-            return state, (Notify(Loading(loaded, total)),)
-        case Unanswered(), RunPhase.SERVING:
-            return _unanswered(state)
-        case StartOverdue(), RunPhase.STARTING if not state.served:
+        case ProbeReply(text=text), RunPhase.STARTING if liveness.is_ready_reply(text):
+            return _on_ready(state, text)
+        case ProbeReply(text=text), RunPhase.STARTING | RunPhase.SERVING:
+            return _on_reply(replace(state, silent=0), text)
+        case LoadProgressEvent(loaded=loaded, total=total), RunPhase.STARTING:
+            return state, (SendNotice(LoadingNotice(loaded, total)),)
+        case ProbeTimedOut(), RunPhase.SERVING:
+            return _on_probe_timeout(state)
+        case StartTimedOut(), RunPhase.STARTING if not state.served:
             return _stop(state, EndReason.NOT_READY)
-        case StartOverdue(), RunPhase.STARTING:
-            return _restart(state, Notify(Overdue(state.limits.start)))
-        case StopOverdue(), RunPhase.STOPPING | RunPhase.REPLACING:
+        case StartTimedOut(), RunPhase.STARTING:
+            return _restart(state, SendNotice(RestartTimedOut(state.limits.start)))
+        case StopTimedOut(), RunPhase.STOPPING | RunPhase.REPLACING:
             return state, (KillServer(),)
-        case Steady(), RunPhase.SERVING:
+        case ServerStable(), RunPhase.SERVING:
             return replace(state, wait=None), ()
         case RestartDue(), RunPhase.WAITING:
             return _start(state, state.life + 1)
     return state, ()
 
 
-def _start(state: RunState, start_count: int) -> Step:
+def _start(state: RunState, start_count: int) -> Transition:
     starting = replace(state, phase=RunPhase.STARTING, life=start_count, reply="+PONG", silent=0)
     return starting, (
         StartServer(start_count),
-        Schedule(state.limits.start, StartOverdue(start_count)),
+        ScheduleEvent(state.limits.start, StartTimedOut(start_count)),
     )
 
 
-def _serve(state: RunState, reply: str) -> Step:
+def _on_ready(state: RunState, reply: str) -> Transition:
     is_first_start = not state.served
-    command = (RunCommand(),) if is_first_start and state.command_wanted else ()
+    command = (StartUserCommand(),) if is_first_start and state.command_wanted else ()
     new_state = replace(
         state,
         phase=RunPhase.SERVING,
         served=True,
         command_running=state.command_running or bool(command),
     )
-    ready: Action = Announce() if is_first_start else Notify(ServesAgain())
-    stable_timer = Schedule(liveness.steady_after(state.wait), Steady(state.life))
-    new_state, notices = _replied(new_state, reply)
+    ready: Action = AnnounceReady() if is_first_start else SendNotice(Recovered())
+    stable_timer = ScheduleEvent(
+        liveness.compute_min_stable_uptime(state.wait), ServerStable(state.life)
+    )
+    new_state, notices = _on_reply(new_state, reply)
     return new_state, (ready, *notices, *command, stable_timer)
 
 
-def _replied(state: RunState, reply: str) -> Step:
+def _on_reply(state: RunState, reply: str) -> Transition:
     """Report a PING reply that differs from the previous one, unless it is LOADING."""
-    if reply == state.reply or reply.startswith(liveness.LOADING):
+    if reply == state.reply or reply.startswith(liveness.LOADING_REPLY_PREFIX):
         return state, ()
-    return replace(state, reply=reply), (Notify(Answers(reply)),)
+    return replace(state, reply=reply), (SendNotice(PingReplyChanged(reply)),)
 
 
-def _unanswered(state: RunState) -> Step:
+def _on_probe_timeout(state: RunState) -> Transition:
     new_state = replace(state, silent=state.silent + 1)
     if new_state.silent < state.limits.silent_probes:
         return new_state, ()
     seconds = state.limits.probe * state.limits.silent_probes
-    return _restart(new_state, Notify(Silent(seconds)))
+    return _restart(new_state, SendNotice(Unresponsive(seconds)))
 
 
-def _restart(state: RunState, reason: Notify) -> Step:
-    stop_timer = Schedule(state.limits.stop, StopOverdue(state.life))
+def _restart(state: RunState, reason: SendNotice) -> Transition:
+    stop_timer = ScheduleEvent(state.limits.stop, StopTimedOut(state.life))
     return replace(state, phase=RunPhase.REPLACING), (reason, StopServer(), stop_timer)
 
 
-def _stop(state: RunState, reason: EndReason, status: int = 0) -> Step:
+def _stop(state: RunState, reason: EndReason, status: int = 0) -> Transition:
     """End the run once the server has exited, or immediately if it is not running."""
     new_state = replace(state, phase=RunPhase.STOPPING, reason=reason, status=status)
     match state.phase:
@@ -400,10 +409,13 @@ def _stop(state: RunState, reason: EndReason, status: int = 0) -> Step:
         case RunPhase.REPLACING:  # the server is being stopped already
             return new_state, ()
         case _:
-            return new_state, (StopServer(), Schedule(state.limits.stop, StopOverdue(state.life)))
+            return new_state, (
+                StopServer(),
+                ScheduleEvent(state.limits.stop, StopTimedOut(state.life)),
+            )
 
 
-def _stop_requested(state: RunState, signal: int) -> Step:
+def _on_stop_requested(state: RunState, signal: int) -> Transition:
     """Forward the signal to the command, or else stop the server. A second signal kills it.
 
     A command that never ran counts as ended by the signal.
@@ -415,13 +427,13 @@ def _stop_requested(state: RunState, signal: int) -> Step:
     return _stop(state, EndReason.ASKED, -signal if state.command_wanted else 0)
 
 
-def _command_exited(state: RunState, status: int) -> Step:
+def _on_command_exited(state: RunState, status: int) -> Transition:
     if not state.command_running:
         return state, ()
     return _stop(replace(state, command_running=False), EndReason.COMMAND_ENDED, status)
 
 
-def _server_exited(state: RunState, status: int) -> Step:
+def _on_server_exited(state: RunState, status: int) -> Transition:
     if state.phase is RunPhase.STOPPING:
         return replace(state, phase=RunPhase.ENDED, server_status=status), ()
     if not state.served:
@@ -430,15 +442,15 @@ def _server_exited(state: RunState, status: int) -> Step:
         return replace(final_state, server_status=status), ()
     if state.phase is RunPhase.WAITING:
         return state, ()
-    wait = liveness.next_wait(state.wait)
-    exit_notice = Notify(Ended(status, wait))
+    wait = liveness.next_backoff(state.wait)
+    exit_notice = SendNotice(ExitedUnexpectedly(status, wait))
     waiting = replace(state, phase=RunPhase.WAITING, wait=wait)
     if wait:
-        return waiting, (exit_notice, Schedule(wait, RestartDue(state.life)))
+        return waiting, (exit_notice, ScheduleEvent(wait, RestartDue(state.life)))
     new_state, actions = _start(waiting, state.life + 1)
     return new_state, (exit_notice, *actions)
 
 
-def exit_text(status: int) -> str:
+def describe_exit_status(status: int) -> str:
     """Describe how a process exited. A negative `status` is a signal number."""
     return f"was killed by signal {-status}" if status < 0 else f"exited with code {status}"

@@ -8,27 +8,27 @@ from dataclasses import dataclass
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.access.kubernetes.pod_problems import container_statuses
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill.cluster import hooks as cluster_hooks
-from sturdis.drill.cluster.hooks import Command, NodeServer
+from sturdis.drill.cluster.hooks import Command, HookContext
 from sturdis.drill.cluster.load_pods import LoadPods
 from sturdis.drill.journal import Journal
-from sturdis.drill.undo import RunCommand
+from sturdis.drill.undo import RunHookCommand
 from sturdis.errors import ClusterError, DrillError
 from sturdis.model import replies
 from sturdis.model.address import Address
 from sturdis.model.commands import shell_command
 from sturdis.model.manifests import POD, Manifest, Ref, is_ready
 from sturdis.model.render.objects import ClusterDeployment
-from sturdis.model.replies import Reply, text
+from sturdis.model.replies import Reply, as_text
 from sturdis.model.spec import Spec
 
-COMMAND_SECONDS = 180.0
+HOOK_TIMEOUT_SECONDS = 180.0
 """Timeout of a hook. It is long because a machine takes a while to turn off or on."""
 
 
 @dataclass(frozen=True)
-class BrokenDeployment:
+class DeploymentUnderTest:
     """The deployment under test, with the connections and tools that cluster faults use."""
 
     cluster: Cluster
@@ -60,10 +60,10 @@ class BrokenDeployment:
         statuses = container_statuses(pod)
         return next((status for status in statuses if status["name"] == self.place.container), {})
 
-    def server(self, pod: Manifest) -> NodeServer:
+    def server(self, pod: Manifest) -> HookContext:
         """Return the node, pod and container ids that fill the placeholders of hooks."""
         meta, container = pod["metadata"], self.get_container_status(pod).get("containerID", "")
-        return NodeServer(
+        return HookContext(
             node=pod["spec"].get("nodeName", ""),
             namespace=meta["namespace"],
             pod=meta["name"],
@@ -78,7 +78,7 @@ class BrokenDeployment:
             TargetError: The server does not answer.
             AccessError: Authentication failed.
         """
-        with Link(self.address) as conn:
+        with RedisConnection(self.address) as conn:
             return conn.call(*words)
 
     def info(self) -> dict[str, str]:
@@ -88,32 +88,34 @@ class BrokenDeployment:
             TargetError: The server does not answer.
             AccessError: Authentication failed.
         """
-        return replies.parse(text(self.call("INFO")))
+        return replies.parse(as_text(self.call("INFO")))
 
-    def run(self, command: Command, server: NodeServer) -> None:
+    def run(self, command: Command, server: HookContext) -> None:
         """Run a hook.
 
         Raises:
             DrillError: `drill.hook_failed`.
         """
-        argv = cluster_hooks.about(command, server)
+        argv = cluster_hooks.expand_placeholders(command, server)
         try:
             result = subprocess.run(
-                argv, capture_output=True, text=True, check=False, timeout=COMMAND_SECONDS
+                argv, capture_output=True, text=True, check=False, timeout=HOOK_TIMEOUT_SECONDS
             )
         except (OSError, subprocess.TimeoutExpired) as error:
-            raise _failed(argv, str(error)) from error
+            raise _hook_error(argv, str(error)) from error
         if result.returncode:
             why = result.stderr.strip() or f"it exited with code {result.returncode}"
-            raise _failed(argv, why)
+            raise _hook_error(argv, why)
 
-    def run_undoable(self, command: Command, counterpart: Command, server: NodeServer) -> int:
+    def run_undoable(self, command: Command, counterpart: Command, server: HookContext) -> int:
         """Journal the hook that undoes `command`, then run `command`. Return the step's number.
 
         Raises:
             DrillError: `drill.hook_failed`; or `drill.log_lost`, and it was not run.
         """
-        step = self.journal.note(RunCommand(cluster_hooks.about(counterpart, server)))
+        step = self.journal.note(
+            RunHookCommand(cluster_hooks.expand_placeholders(counterpart, server))
+        )
         self.run(command, server)
         return step
 
@@ -139,7 +141,7 @@ class BrokenDeployment:
         )
 
 
-def _failed(argv: Command, why: str) -> DrillError:
+def _hook_error(argv: Command, why: str) -> DrillError:
     return DrillError(
         "drill.hook_failed",
         f"the hook {argv[0]} failed",
@@ -148,11 +150,11 @@ def _failed(argv: Command, why: str) -> DrillError:
     )
 
 
-LABEL = "sturdis/drills"
-ALLOWED = "allowed"
+DRILLS_LABEL = "sturdis/drills"
+ALLOWED_LABEL_VALUE = "allowed"
 
 
-def refuse_unmarked(cluster: Cluster, ref: Ref) -> None:
+def require_drill_label(cluster: Cluster, ref: Ref) -> None:
     """Check that a namespace or node is labeled to allow drills.
 
     Raises:
@@ -164,16 +166,24 @@ def refuse_unmarked(cluster: Cluster, ref: Ref) -> None:
     except ClusterError as error:
         if error.code != "cluster.forbidden":
             raise
-        raise _not_marked(cluster, ref, f"cannot read its labels: {error.what}") from error
+        raise _missing_label_error(cluster, ref, f"cannot read its labels: {error.what}") from error
     labels = ((manifest or {}).get("metadata") or {}).get("labels") or {}
-    if labels.get(LABEL) != ALLOWED:
-        label = f"{LABEL}={labels[LABEL]}" if LABEL in labels else f"no {LABEL} label"
-        raise _not_marked(cluster, ref, f"it has {label}, and a drill can destroy its data")
+    if labels.get(DRILLS_LABEL) != ALLOWED_LABEL_VALUE:
+        label = (
+            f"{DRILLS_LABEL}={labels[DRILLS_LABEL]}"
+            if DRILLS_LABEL in labels
+            else f"no {DRILLS_LABEL} label"
+        )
+        raise _missing_label_error(
+            cluster, ref, f"it has {label}, and a drill can destroy its data"
+        )
 
 
-def _not_marked(cluster: Cluster, ref: Ref, why: str) -> DrillError:
+def _missing_label_error(cluster: Cluster, ref: Ref, why: str) -> DrillError:
     kind = ref.kind.kind.lower()
-    label = cluster.commands.kubectl("label", kind, ref.name, f"{LABEL}={ALLOWED}")
+    label = cluster.commands.kubectl(
+        "label", kind, ref.name, f"{DRILLS_LABEL}={ALLOWED_LABEL_VALUE}"
+    )
     return DrillError(
         "drill.not_marked",
         f"{kind} {ref.name} of {cluster.name} is not marked for drills",

@@ -9,26 +9,26 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
-from sturdis.access.kubernetes.rbac import Right
+from sturdis.access.kubernetes.rbac import Permission
 from sturdis.drill import fault_options
-from sturdis.drill.cluster.deployment import BrokenDeployment
-from sturdis.drill.cluster.undo import LastInfo, wait_until_back
-from sturdis.drill.events import Event, Killed, Served
+from sturdis.drill.cluster.deployment import DeploymentUnderTest
+from sturdis.drill.cluster.undo import InfoPoller, wait_for_node_ready
+from sturdis.drill.events import Event, ServerKilled, ServerRecovered
 from sturdis.drill.fault_options import Options
-from sturdis.drill.faults.memory import FullMemory
+from sturdis.drill.faults.memory import MemoryLimiter
 from sturdis.drill.local.server import CLOCK
-from sturdis.drill.scenario import Figures
-from sturdis.drill.stage import QUEUES
-from sturdis.drill.undo import SetPodConfiguration, TakeOffTaint
+from sturdis.drill.scenario import Measurements
+from sturdis.drill.stage import DRILL_QUEUES
+from sturdis.drill.undo import RemoveTaint, SetPodConfiguration
 from sturdis.errors import DrillError
 from sturdis.health.doctor.rules import nodes
 from sturdis.model.manifests import NODE, POD, Manifest, Ref
 from sturdis.model.servers import REDIS_PORT
 
-DEAD_SECONDS = 10.0
+KILL_TIMEOUT_SECONDS = 10.0
 """How long to wait, after the `kill` hook, for the server's connections to break."""
 
-SIGKILLED = 128 + 9
+SIGKILL_EXIT_CODE = 128 + 9
 """Exit code of a container that was killed with SIGKILL."""
 
 
@@ -44,13 +44,13 @@ class ClusterFault:
     hook: ClassVar[str] = ""
     """Name of the hook that injects the fault; empty if it needs no hook."""
 
-    def __init__(self, options: Any, on: BrokenDeployment) -> None:
+    def __init__(self, options: Any, on: DeploymentUnderTest) -> None:
         self.options = options
         self.on = on
         self.counts: Counter[str] = Counter()
 
     @staticmethod
-    def rights(namespace: str) -> Iterator[Right]:
+    def rights(namespace: str) -> Iterator[Permission]:
         """Return the RBAC permissions that this fault needs beyond those of every drill."""
         del namespace
         return iter(())
@@ -66,12 +66,12 @@ class ClusterFault:
         """Undo the fault, and wait up to `seconds` until the deployment serves again."""
         raise NotImplementedError
 
-    def figures(self) -> Figures:
+    def figures(self) -> Measurements:
         """Return the counters and measurements of all rounds."""
         return dict(self.counts)
 
 
-class PodDeleted(ClusterFault):
+class PodDeleteFault(ClusterFault):
     """Deletes the server's pod, so that it shuts down and the StatefulSet replaces it."""
 
     options: fault_options.PodDelete
@@ -80,9 +80,9 @@ class PodDeleted(ClusterFault):
     _max_downtime: float | None = None
 
     @staticmethod
-    def rights(namespace: str) -> Iterator[Right]:
+    def rights(namespace: str) -> Iterator[Permission]:
         """Yield the RBAC permission to delete pods."""
-        yield Right("delete", POD, namespace)
+        yield Permission("delete", POD, namespace)
 
     def inject(self, number: int) -> Sequence[Event]:
         """Delete the current pod by its UID, so that a replacement is never deleted."""
@@ -103,33 +103,33 @@ class PodDeleted(ClusterFault):
             self._uid = ""
         return ()
 
-    def figures(self) -> Figures:
+    def figures(self) -> Measurements:
         """Return the number of deleted pods, and the longest downtime in seconds."""
         return {"deleted": self.counts["deleted"], "longest_away": self._max_downtime}
 
 
-class ContainerKilled(ClusterFault):
+class ContainerKillFault(ClusterFault):
     """Sends SIGKILL to PID 1 of the server's container from the node."""
 
-    options: fault_options.Kill
+    options: fault_options.KillOptions
     hook = "kill"
     _container = ""
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Kill the server, and return a `Killed` event filled from its last INFO.
+        """Kill the server, and return a `ServerKilled` event filled from its last INFO.
 
         Raises:
             DrillError: `drill.hook_failed`, also if the server lives on.
         """
         pod = self.on.get_pod()
         container = self.on.get_container_status(pod).get("containerID", "")
-        with LastInfo(self.on.address, self.on.now) as watch:
+        with InfoPoller(self.on.address, self.on.now) as watch:
             self.on.run(self.on.hooks.kill, self.on.server(pod))
-            timestamp, info = watch.wait_for_final_info(DEAD_SECONDS)
+            timestamp, info = watch.wait_for_final_info(KILL_TIMEOUT_SECONDS)
         self._container = container
         delayed, pending = info.get("aof_delayed_fsync"), info.get("aof_pending_bio_fsync")
         return (
-            Killed(
+            ServerKilled(
                 timestamp, number, int(info.get("process_id", 0)),
                 delayed_fsyncs=None if delayed is None else int(delayed),
                 fsync_pending=None if pending is None else pending != "0",
@@ -142,22 +142,22 @@ class ContainerKilled(ClusterFault):
         if not self._container:  # the hook failed, so it may be the same container
             return ()
         last = (self.on.get_container_status(pod).get("lastState") or {}).get("terminated") or {}
-        self.counts["kills"] += last.get("exitCode") == SIGKILLED
+        self.counts["kills"] += last.get("exitCode") == SIGKILL_EXIT_CODE
         self._container = ""
         pid = int(self.on.info().get("process_id", 0))
-        return (Served(self.on.now(), number, pid),)
+        return (ServerRecovered(self.on.now(), number, pid),)
 
     def _has_new_container(self, pod: Manifest) -> bool:
         return bool(
             self.on.get_container_status(pod).get("containerID") not in {None, self._container}
         )
 
-    def figures(self) -> Figures:
+    def figures(self) -> Measurements:
         """Return the number of containers that died of SIGKILL. Clean shutdowns do not count."""
         return {"kills": self.counts["kills"]}
 
 
-class NodeCrashed(ClusterFault):
+class NodeCrashFault(ClusterFault):
     """Powers off the node, marks it out of service, and then powers it back on."""
 
     options: fault_options.NodeCrash
@@ -167,10 +167,10 @@ class NodeCrashed(ClusterFault):
     _max_move_seconds: float | None = None
 
     @staticmethod
-    def rights(namespace: str) -> Iterator[Right]:
+    def rights(namespace: str) -> Iterator[Permission]:
         """Yield the RBAC permissions to watch nodes, and to mark one as out of service."""
-        yield from (Right(verb, NODE, "") for verb in ("get", "watch"))
-        yield from nodes.rights(namespace)
+        yield from (Permission(verb, NODE, "") for verb in ("get", "watch"))
+        yield from nodes.get_required_permissions(namespace)
 
     def inject(self, number: int) -> Sequence[Event]:
         """Power the node off, and wait until the API server notices.
@@ -181,13 +181,13 @@ class NodeCrashed(ClusterFault):
         del number
         server = self.on.server(self.on.get_pod())
         # Steps are undone in reverse: the node is powered on before its taint is removed.
-        taint = self.on.journal.note(TakeOffTaint(self.on.cluster.name, server.node))
+        taint = self.on.journal.note(RemoveTaint(self.on.cluster.name, server.node))
         self._node, self._steps = server.node, [taint]
         hooks, timeout = self.on.hooks, self.options.silent_within
         power = self.on.run_undoable(hooks.node_crash, hooks.node_return, server)
         self._steps = [taint, power]
         reports = self.on.cluster.watch(NODE, "", name=server.node, seconds=timeout)
-        if any(map(nodes.is_silent, reports)):
+        if any(map(nodes.has_stopped_reporting, reports)):
             return ()
         raise DrillError(
             "drill.hook_failed",
@@ -204,7 +204,7 @@ class NodeCrashed(ClusterFault):
             return ()
         node, self._node = self._node, ""
         manifest = self.on.cluster.get(Ref(NODE, node))
-        if manifest is not None and nodes.is_silent(manifest):
+        if manifest is not None and nodes.has_stopped_reporting(manifest):
             started_at = time.monotonic()
             self.on.declare_off(node)
             self._max_move_seconds = max(
@@ -214,11 +214,11 @@ class NodeCrashed(ClusterFault):
         for step in reversed(self._steps):
             self.on.journal.undo(step)
         ready_pod = self.on.wait_until_ready(lambda _pod: True, seconds)
-        wait_until_back(self.on.cluster, node, seconds)
+        wait_for_node_ready(self.on.cluster, node, seconds)
         self.counts["returned"] += ready_pod["spec"].get("nodeName") != node
         return ()
 
-    def figures(self) -> Figures:
+    def figures(self) -> Measurements:
         """Return the number of times the pod was rescheduled and the longest time in seconds.
 
         `returned` counts the rounds in which the pod stayed on its new node after the old node came
@@ -228,17 +228,17 @@ class NodeCrashed(ClusterFault):
         return {**counts, "longest_move": self._max_move_seconds}
 
 
-class MemoryFilled(ClusterFault):
+class PodMemoryFullFault(ClusterFault):
     """Lowers `maxmemory` to the current usage until BullMQ's `clean` frees memory."""
 
     options: fault_options.MemoryFull
-    _memory: FullMemory
+    _memory: MemoryLimiter
     _step: int | None = None
     _restarts = 0
 
     def prepare(self) -> None:
         """Record the container's restart count as a baseline."""
-        self._memory = FullMemory(self.on, self.options.room)
+        self._memory = MemoryLimiter(self.on, self.options.room)
         self._restarts = self._restart_count()
 
     def inject(self, number: int) -> Sequence[Event]:
@@ -263,14 +263,14 @@ class MemoryFilled(ClusterFault):
         """Remove completed jobs with BullMQ until writes succeed, then restore the limit."""
         del number
         if self._step is not None:
-            self._memory.free([(self.on.prefix, queue) for queue in QUEUES])
+            self._memory.free([(self.on.prefix, queue) for queue in DRILL_QUEUES])
             self.on.journal.mark_undone(self._step)
             self._step = None
             self.on.wait_until_ready(lambda _pod: True, seconds)
         return ()
 
-    def figures(self) -> Figures:
-        """Return `FullMemory.figures()`, plus `unmet` and `restarts`.
+    def figures(self) -> Measurements:
+        """Return `MemoryLimiter.figures()`, plus `unmet` and `restarts`.
 
         `unmet` counts the rounds in which lowering `maxmemory` caused no OOM error in time, and
         `restarts` the restarts of the server's container since `prepare`.
@@ -282,7 +282,7 @@ class MemoryFilled(ClusterFault):
         return int(self.on.get_container_status(self.on.get_pod()).get("restartCount", 0))
 
 
-class PodPartitioned(ClusterFault):
+class PodPartitionFault(ClusterFault):
     """Drops all traffic to and from the server's pod at the node level."""
 
     options: fault_options.Partition
@@ -318,16 +318,16 @@ class PodPartitioned(ClusterFault):
             self.on.wait_until_ready(lambda _pod: True, seconds)
         return ()
 
-    def figures(self) -> Figures:
+    def figures(self) -> Measurements:
         """Return how often a pod connected despite the partition; None without load pods."""
         return {"unmet": self.counts["unmet"] if self.on.pods.languages else None}
 
 
 FAULTS: Mapping[type[Options], type[ClusterFault]] = {
-    fault_options.PodDelete: PodDeleted,
-    fault_options.Kill: ContainerKilled,
-    fault_options.NodeCrash: NodeCrashed,
-    fault_options.MemoryFull: MemoryFilled,
-    fault_options.Partition: PodPartitioned,
+    fault_options.PodDelete: PodDeleteFault,
+    fault_options.KillOptions: ContainerKillFault,
+    fault_options.NodeCrash: NodeCrashFault,
+    fault_options.MemoryFull: PodMemoryFullFault,
+    fault_options.Partition: PodPartitionFault,
 }
 """Maps each options class to its fault class. Only these faults can run in a cluster."""

@@ -13,23 +13,23 @@ import msgspec
 
 from sturdis import errors
 from sturdis.drill import scenario_files
-from sturdis.drill.scenario import Abilities, Ability
+from sturdis.drill.scenario import Capabilities, Capability
 from sturdis.errors import DrillError
 from sturdis.model.spec import document
-from sturdis.model.spec.yaml_lines import Problem, Text
+from sturdis.model.spec.yaml_lines import ParsedYaml, YamlProblem
 
 Command = tuple[str, ...]
 
-PLACES = ("node", "namespace", "pod", "pod-uid", "container-id")
+PLACEHOLDERS = ("node", "namespace", "pod", "pod-uid", "container-id")
 """The placeholders that a command may contain, in braces."""
 
-OF_SERVER = frozenset({"pod", "pod-uid", "container-id"})
+SERVER_PLACEHOLDERS = frozenset({"pod", "pod-uid", "container-id"})
 """Placeholders that identify the server itself, as opposed to its node."""
 
-BRACED = re.compile(r"\{([^{}]*)\}")
+PLACEHOLDER_PATTERN = re.compile(r"\{([^{}]*)\}")
 
 
-class Images(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class LoadImages(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Container images for the load pods."""
 
     python: str = ""
@@ -51,20 +51,20 @@ class Hooks(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="keb
     """Drop all packets to and from the server's pod; in effect once the command returns."""
     partition_end: Command = ()
     """End the partition; must be harmless if there is none."""
-    images: Images = Images()
+    images: LoadImages = LoadImages()
 
 
-PAIRS = (("node-crash", "node-return"), ("partition", "partition-end"))
+UNDO_HOOK_PAIRS = (("node-crash", "node-return"), ("partition", "partition-end"))
 """Pairs of a hook and its undo hook, which must be configured together."""
 
-NONE = Hooks()
+NO_HOOKS = Hooks()
 
-COMMANDS = ("kill", "node_crash", "node_return", "partition", "partition_end")
+COMMAND_FIELDS = ("kill", "node_crash", "node_return", "partition", "partition_end")
 """The fields of `Hooks` that are commands."""
 
 
 @dataclass(frozen=True)
-class NodeServer:
+class HookContext:
     """Identifies the server's node, pod and container, for the placeholders of hooks."""
 
     node: str
@@ -77,36 +77,40 @@ class NodeServer:
     def placeholder_values(self) -> Mapping[str, str]:
         """The value of each placeholder."""
         values = (self.node, self.namespace, self.pod, self.pod_uid, self.container_id)
-        return dict(zip(PLACES, values, strict=True))
+        return dict(zip(PLACEHOLDERS, values, strict=True))
 
 
-def about(command: Command, server: NodeServer) -> Command:
+def expand_placeholders(command: Command, server: HookContext) -> Command:
     """Replace the placeholders in a command with the server's values."""
     values = server.placeholder_values
-    return tuple(BRACED.sub(lambda match: values[match[1]], arg) for arg in command)
+    return tuple(PLACEHOLDER_PATTERN.sub(lambda match: values[match[1]], arg) for arg in command)
 
 
-def names_server(command: Command) -> bool:
+def is_pod_scoped(command: Command) -> bool:
     """Return whether a command targets the server's pod or container, not its whole node.
 
     A command without a pod or container placeholder affects everything on the node.
     """
-    return any(placeholder in OF_SERVER for arg in command for placeholder in BRACED.findall(arg))
+    return any(
+        placeholder in SERVER_PLACEHOLDERS
+        for arg in command
+        for placeholder in PLACEHOLDER_PATTERN.findall(arg)
+    )
 
 
-def abilities(hooks: Hooks) -> Abilities:
+def get_capabilities(hooks: Hooks) -> Capabilities:
     """Map each drill action to the reason it is unavailable, or to an empty string."""
 
     def explain_missing(command: Command, key: str) -> str:
         return "" if command else f"requires a `{key}` command in the --hooks file"
 
     return {
-        Ability.DELETE_POD: "",
-        Ability.RESTART: "",
-        Ability.SET_CONFIGURATION: "",
-        Ability.KILL: explain_missing(hooks.kill, "kill"),
-        Ability.NODE: explain_missing(hooks.node_crash, "node-crash"),
-        Ability.FIREWALL: explain_missing(hooks.partition, "partition"),
+        Capability.DELETE_POD: "",
+        Capability.RESTART: "",
+        Capability.SET_CONFIGURATION: "",
+        Capability.KILL: explain_missing(hooks.kill, "kill"),
+        Capability.NODE: explain_missing(hooks.node_crash, "node-crash"),
+        Capability.FIREWALL: explain_missing(hooks.partition, "partition"),
     }
 
 
@@ -119,36 +123,36 @@ def parse_hooks(text: str, path: str) -> Hooks:
     """
     parsed, parse_errors = document.read(text, "hooks file", source=path)
     if parse_errors:
-        raise _invalid(path, "\n".join(map(str, parse_errors)))
+        raise _invalid_hooks_error(path, "\n".join(map(str, parse_errors)))
     try:
         hooks = msgspec.convert(parsed.plain, Hooks)
     except msgspec.ValidationError as error:
-        raise _invalid(
-            path, _unquoted_words(parsed) or str(error) + _suggestion(parsed.plain)
+        raise _invalid_hooks_error(
+            path, _describe_unquoted_args(parsed) or str(error) + _suggest_key(parsed.plain)
         ) from error
-    if problems := "; ".join(_problems(hooks)):
-        raise _invalid(path, problems)
+    if problems := "; ".join(_find_problems(hooks)):
+        raise _invalid_hooks_error(path, problems)
     return hooks
 
 
-def _problems(hooks: Hooks) -> Iterator[str]:
-    commands = {name.replace("_", "-"): getattr(hooks, name) for name in COMMANDS}
-    for fault_hook, undo_hook in PAIRS:
+def _find_problems(hooks: Hooks) -> Iterator[str]:
+    commands = {name.replace("_", "-"): getattr(hooks, name) for name in COMMAND_FIELDS}
+    for fault_hook, undo_hook in UNDO_HOOK_PAIRS:
         if bool(commands[fault_hook]) != bool(commands[undo_hook]):
             present, missing = (
                 (fault_hook, undo_hook) if commands[fault_hook] else (undo_hook, fault_hook)
             )
             yield f"`{present}` requires `{missing}`"
     for key, command in commands.items():
-        for placeholder in (name for arg in command for name in BRACED.findall(arg)):
-            if placeholder not in PLACES:
+        for placeholder in (name for arg in command for name in PLACEHOLDER_PATTERN.findall(arg)):
+            if placeholder not in PLACEHOLDERS:
                 yield (
                     f"`{key}` uses the unknown placeholder {{{placeholder}}} (available: "
-                    f"{', '.join(PLACES)})"
+                    f"{', '.join(PLACEHOLDERS)})"
                 )
 
 
-def _unquoted_words(text: Text) -> str:
+def _describe_unquoted_args(text: ParsedYaml) -> str:
     """Describe each command argument that YAML does not parse as a string, such as -9."""
     commands = text.plain.items() if isinstance(text.plain, dict) else ()
     what = (
@@ -156,7 +160,7 @@ def _unquoted_words(text: Text) -> str:
         "or {{node}} as strings"
     )
     return "\n".join(
-        str(Problem(text.get_line_number((key, index)), what.format(index + 1, key)))
+        str(YamlProblem(text.get_line_number((key, index)), what.format(index + 1, key)))
         for key, command in commands
         if isinstance(command, list)
         for index, arg in enumerate(command)
@@ -164,7 +168,7 @@ def _unquoted_words(text: Text) -> str:
     )
 
 
-def _suggestion(plain: object) -> str:
+def _suggest_key(plain: object) -> str:
     valid_keys = tuple(field.encode_name for field in msgspec.structs.fields(Hooks))
     unknown = (
         [str(key) for key in plain if key not in valid_keys] if isinstance(plain, dict) else []
@@ -172,7 +176,7 @@ def _suggestion(plain: object) -> str:
     return f"; {errors.did_you_mean(unknown[0], valid_keys)}" if unknown else ""
 
 
-def _invalid(path: str, why: str) -> DrillError:
+def _invalid_hooks_error(path: str, why: str) -> DrillError:
     return DrillError(
         "drill.invalid",
         f"the hooks in {path} are invalid",
@@ -181,7 +185,7 @@ def _invalid(path: str, why: str) -> DrillError:
     )
 
 
-def read(path: Path | None) -> Hooks:
+def load_hooks(path: Path | None) -> Hooks:
     """Read the hooks from a file; without a path, return no hooks.
 
     Relative executable paths are resolved against the file's directory.
@@ -190,14 +194,14 @@ def read(path: Path | None) -> Hooks:
         DrillError: `drill.unreadable` or `drill.invalid`.
     """
     if path is None:
-        return NONE
+        return NO_HOOKS
     advice = "pass a UTF-8 YAML file. See docs/drills.md#in-a-cluster for an example"
     hooks = parse_hooks(scenario_files.read_yaml(path, "hooks file", do=advice), str(path))
     folder = path.resolve().parent
-    commands = {name: _resolved(getattr(hooks, name), folder) for name in COMMANDS}
+    commands = {name: _resolve_executable(getattr(hooks, name), folder) for name in COMMAND_FIELDS}
     return msgspec.structs.replace(hooks, **commands)
 
 
-def _resolved(command: Command, folder: Path) -> Command:
+def _resolve_executable(command: Command, folder: Path) -> Command:
     executable = command[0] if command else ""
     return (str(folder / executable), *command[1:]) if "/" in executable else command

@@ -18,27 +18,27 @@ from sturdis.access.kubernetes.api import Cluster
 from sturdis.access.kubernetes.streams import STDOUT
 from sturdis.drill.cluster import pod_load
 from sturdis.drill.journal import Journal
-from sturdis.drill.load.log import SUFFIX
+from sturdis.drill.load.log import EVENT_LOG_SUFFIX
 from sturdis.drill.load.plan import LoadPlan
 from sturdis.drill.load.process import LoadProcess
 from sturdis.drill.local.server import CLOCK
 from sturdis.drill.undo import DeleteObject
 from sturdis.errors import ClusterError, DrillError
 from sturdis.health.verify import cluster_target
-from sturdis.model.manifests import CONFIG_MAP, POD, Manifest, Ref, is_ready, ref_of
+from sturdis.model.manifests import CONFIG_MAP, POD, Manifest, Ref, get_ref, is_ready
 from sturdis.model.render import metadata
 from sturdis.model.spec import Spec
 
-PACKAGE = Path(__file__).parent.parent.parent
+PACKAGE_DIR = Path(__file__).parent.parent.parent
 """The root directory of the `sturdis` package."""
 
-PROGRAMS_FOLDER = "/programs"
+PROGRAMS_MOUNT_PATH = "/programs"
 """Mount path of the ConfigMap with the load programs."""
 
-LIBRARY = "library.zip"
+LIBRARY_ZIP_NAME = "library.zip"
 """ConfigMap key of the zip file with the Python load generator's modules."""
 
-SCRIPT = "load.mjs"
+NODE_SCRIPT_NAME = "load.mjs"
 """ConfigMap key and file name of the Node.js load generator."""
 
 LIBRARY_FILES = (
@@ -71,30 +71,30 @@ LIBRARY_FILES = (
 )
 """Modules imported by the Python load generator, whose image may not include Sturdis."""
 
-COMMANDS: Mapping[str, Sequence[str]] = {
+LOAD_COMMANDS: Mapping[str, Sequence[str]] = {
     "python": (
-        "env", f"PYTHONPATH={PROGRAMS_FOLDER}/{LIBRARY}", "python3", "-m",
+        "env", f"PYTHONPATH={PROGRAMS_MOUNT_PATH}/{LIBRARY_ZIP_NAME}", "python3", "-m",
         "sturdis.drill.load.python_bullmq",
     ),
-    "node": ("node", f"{PROGRAMS_FOLDER}/{SCRIPT}", "/app"),
+    "node": ("node", f"{PROGRAMS_MOUNT_PATH}/{NODE_SCRIPT_NAME}", "/app"),
 }  # fmt: skip
 """The command that runs the load in a pod, by language."""
 
-IDLE: Mapping[str, Sequence[str]] = {
+IDLE_COMMANDS: Mapping[str, Sequence[str]] = {
     "python": ("python3", "-c", "import signal; signal.pause()"),
     "node": ("node", "-e", "setInterval(() => {}, 1 << 30)"),
 }
 """The main process of a load pod, by language. It only keeps the pod alive for `exec`."""
 
-CLOCKS: Mapping[str, Sequence[str]] = {
+CLOCK_COMMANDS: Mapping[str, Sequence[str]] = {
     "python": ("python3", "-c", "import time; print(time.time_ns() // 10**6)"),
     "node": ("node", "-e", "console.log(Date.now())"),
 }
 """A command that prints the pod's time in milliseconds since 1970, by language."""
 
-CONNECTED = b"connected"
+CONNECTED_OUTPUT = b"connected"
 
-_PYTHON_CONNECTS = """
+_PYTHON_PROBE_SCRIPT = """
 import contextlib, socket, sys
 host, port, seconds = sys.argv[1:]
 with contextlib.suppress(OSError):
@@ -102,7 +102,7 @@ with contextlib.suppress(OSError):
     print("connected")
 """
 
-_NODE_CONNECTS = """
+_NODE_PROBE_SCRIPT = """
 const [host, port, seconds] = process.argv.slice(1);
 const one = require("net").connect({host, port: Number(port)});
 setTimeout(() => one.destroy(), seconds * 1000).unref();
@@ -110,22 +110,22 @@ one.on("error", () => {});
 one.on("connect", () => { console.log("connected"); one.destroy(); });
 """
 
-CONNECTS: Mapping[str, Sequence[str]] = {
-    "python": ("python3", "-c", _PYTHON_CONNECTS),
-    "node": ("node", "-e", _NODE_CONNECTS),
+TCP_PROBE_COMMANDS: Mapping[str, Sequence[str]] = {
+    "python": ("python3", "-c", _PYTHON_PROBE_SCRIPT),
+    "node": ("node", "-e", _NODE_PROBE_SCRIPT),
 }
-"""A TCP probe by language. Takes host, port and timeout, and prints `CONNECTED` on success."""
+"""A TCP probe by language. Takes host, port and timeout, and prints `CONNECTED_OUTPUT` on success."""
 
 
-def programs_config_map(name: str, namespace: str, labels: Mapping[str, str]) -> Manifest:
+def build_programs_config_map(name: str, namespace: str, labels: Mapping[str, str]) -> Manifest:
     """Return a ConfigMap with the Python and Node load programs."""
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as library:
-        for path in (PACKAGE / name for name in LIBRARY_FILES):
-            entry = zipfile.ZipInfo(str(path.relative_to(PACKAGE.parent)))  # without a date
+        for path in (PACKAGE_DIR / name for name in LIBRARY_FILES):
+            entry = zipfile.ZipInfo(str(path.relative_to(PACKAGE_DIR.parent)))  # without a date
             library.writestr(entry, path.read_bytes(), zipfile.ZIP_DEFLATED)
-    script = (PACKAGE / "drill/load" / SCRIPT).read_bytes()
-    data = {LIBRARY: buffer.getvalue(), SCRIPT: script}
+    script = (PACKAGE_DIR / "drill/load" / NODE_SCRIPT_NAME).read_bytes()
+    data = {LIBRARY_ZIP_NAME: buffer.getvalue(), NODE_SCRIPT_NAME: script}
     return CONFIG_MAP.build_manifest(
         metadata={"name": name, "namespace": namespace, "labels": dict(labels)},
         immutable=True,
@@ -133,24 +133,24 @@ def programs_config_map(name: str, namespace: str, labels: Mapping[str, str]) ->
     )
 
 
-READY_SECONDS = 180.0
+READY_TIMEOUT_SECONDS = 180.0
 """How long to wait for the pods to become ready, including image pulls."""
 
-LIFE_SECONDS = 4 * 3600
+MAX_LIFETIME_SECONDS = 4 * 3600
 """Deadline after which Kubernetes stops a load pod, even if the drill never cleans up."""
 
-MEMORY = "512Mi"
+MEMORY_LIMIT = "512Mi"
 """Memory limit per pod. A load generator needs about 100 MB."""
 
-ANSWER_SECONDS = 30.0
+EXEC_TIMEOUT_SECONDS = 30.0
 """Timeout for short commands run in a pod."""
 
-LOGS = "/ledger"
+LOG_MOUNT_PATH = "/ledger"
 """Mount path of the emptyDir to which a load pod writes its ledger logs."""
 
-CONTAINER = "load"
+CONTAINER_NAME = "load"
 COMPONENT = "drill"
-HOSTNAME = "kubernetes.io/hostname"
+HOSTNAME_LABEL = "kubernetes.io/hostname"
 CLOCK_SAMPLES = 3
 
 
@@ -192,9 +192,11 @@ class LoadPods(AbstractContextManager["LoadPods"]):
         """
         if not self._images:
             return self
-        config_map = programs_config_map(self._name, self._spec.namespace, self._build_labels())
+        config_map = build_programs_config_map(
+            self._name, self._spec.namespace, self._build_labels()
+        )
         for manifest in (config_map, *self._build_pod_manifests()):
-            ref = ref_of(manifest)
+            ref = get_ref(manifest)
             step = DeleteObject(self._cluster.name, ref.kind.kind, ref.name, ref.namespace)
             self._journal.note(step)
             self._cluster.apply(manifest)
@@ -215,8 +217,10 @@ class LoadPods(AbstractContextManager["LoadPods"]):
 
     def build_exec_command(self, writer: str) -> Sequence[str]:
         """Return a local command that runs the load generator in its pod via `exec`."""
-        argv = COMMANDS[writer]
-        return pod_load.exec_command(self._cluster.name, self.get_pod_ref(writer), CONTAINER, argv)
+        argv = LOAD_COMMANDS[writer]
+        return pod_load.exec_command(
+            self._cluster.name, self.get_pod_ref(writer), CONTAINER_NAME, argv
+        )
 
     def run(self, writer: str, command: Sequence[str]) -> bytes:
         """Run a command in the given language's pod and return its output.
@@ -226,7 +230,9 @@ class LoadPods(AbstractContextManager["LoadPods"]):
             DrillError: `drill.load_failed`: it failed.
         """
         pod = self.get_pod_ref(writer)
-        result = streams.run_program(self._cluster, pod, CONTAINER, command, seconds=ANSWER_SECONDS)
+        result = streams.exec_in_pod(
+            self._cluster, pod, CONTAINER_NAME, command, seconds=EXEC_TIMEOUT_SECONDS
+        )
         if result.status:
             why = result.err.decode(errors="replace").strip().splitlines()[-1:]
             raise self._failure(f"{command[0]} exited with code {result.status}", *why)
@@ -240,8 +246,8 @@ class LoadPods(AbstractContextManager["LoadPods"]):
             DrillError: `drill.load_failed`.
         """
         writer = next(iter(self._images))
-        argv = (*CONNECTS[writer], host, str(port), str(seconds))
-        return self.run(writer, argv).strip() == CONNECTED
+        argv = (*TCP_PROBE_COMMANDS[writer], host, str(port), str(seconds))
+        return self.run(writer, argv).strip() == CONNECTED_OUTPUT
 
     def measure_clock_offset(self) -> int:
         """Return how far the pods' clock is ahead of this machine's, in milliseconds.
@@ -256,7 +262,7 @@ class LoadPods(AbstractContextManager["LoadPods"]):
         """Return the round-trip time and the offset of the pods' clock, in milliseconds."""
         writer = next(iter(self._images))
         started_at = CLOCK.now()
-        pod_time = int(self.run(writer, CLOCKS[writer]))
+        pod_time = int(self.run(writer, CLOCK_COMMANDS[writer]))
         round_trip = CLOCK.now() - started_at
         offset = pod_time - started_at - round_trip // 2
         # Below the round-trip time, an offset may be measurement error.
@@ -264,22 +270,24 @@ class LoadPods(AbstractContextManager["LoadPods"]):
 
     def _build_labels(self) -> Mapping[str, str]:
         """Return labels that no Service of the deployment selects."""
-        name = {"app.kubernetes.io/name": self._name, metadata.COMPONENT: COMPONENT}
+        name = {"app.kubernetes.io/name": self._name, metadata.COMPONENT_LABEL: COMPONENT}
         return name | metadata.client_label(self._spec)
 
     def _build_pod_manifests(self) -> Iterator[Manifest]:
         for writer, image in self._images.items():
             mounts = [
-                {"name": "programs", "mountPath": PROGRAMS_FOLDER, "readOnly": True},
-                {"name": "ledger", "mountPath": LOGS},
+                {"name": "programs", "mountPath": PROGRAMS_MOUNT_PATH, "readOnly": True},
+                {"name": "ledger", "mountPath": LOG_MOUNT_PATH},
             ]
             container = {
-                "name": CONTAINER,
+                "name": CONTAINER_NAME,
                 "image": image,
-                "command": list(IDLE[writer]),
+                "command": list(IDLE_COMMANDS[writer]),
                 "volumeMounts": mounts,
             }
-            spec = cluster_target.confined([container], seconds=LIFE_SECONDS, memory=MEMORY)
+            spec = cluster_target.build_restricted_pod_spec(
+                [container], seconds=MAX_LIFETIME_SECONDS, memory=MEMORY_LIMIT
+            )
             spec["securityContext"]["fsGroup"] = spec["securityContext"]["runAsGroup"]
             spec["volumes"] = [
                 {"name": "programs", "configMap": {"name": self._name}},
@@ -298,21 +306,21 @@ class LoadPods(AbstractContextManager["LoadPods"]):
         if not is_first:
             same_node_term = {
                 "labelSelector": {"matchLabels": self._build_labels()},
-                "topologyKey": HOSTNAME,
+                "topologyKey": HOSTNAME_LABEL,
             }
-            affinity["podAffinity"] = _required([same_node_term])
+            affinity["podAffinity"] = _build_required_affinity([same_node_term])
         if self._excluded_node:
             excluded_node_term = {
-                "key": HOSTNAME,
+                "key": HOSTNAME_LABEL,
                 "operator": "NotIn",
                 "values": [self._excluded_node],
             }
             terms = {"nodeSelectorTerms": [{"matchExpressions": [excluded_node_term]}]}
-            affinity["nodeAffinity"] = _required(terms)
+            affinity["nodeAffinity"] = _build_required_affinity(terms)
         return affinity
 
     def _wait_until_ready(self) -> None:
-        deadline = time.monotonic() + READY_SECONDS
+        deadline = time.monotonic() + READY_TIMEOUT_SECONDS
         for writer in self._images:
             ref, pod = self.get_pod_ref(writer), {}
             remaining = max(1.0, deadline - time.monotonic())
@@ -320,7 +328,7 @@ class LoadPods(AbstractContextManager["LoadPods"]):
                 if is_ready(pod) or cluster_target.is_stuck(pod.get("status") or {}):
                     break
             if not is_ready(pod):
-                why = cluster_target.reason(pod.get("status") or {})
+                why = cluster_target.describe_pod_status(pod.get("status") or {})
                 raise self._failure(f"{ref} with image {self._images[writer]} did not start", why)
 
     def _failure(self, *why: str) -> DrillError:
@@ -335,18 +343,18 @@ class LoadPods(AbstractContextManager["LoadPods"]):
         )
 
 
-def _required(terms: object) -> Manifest:
+def _build_required_affinity(terms: object) -> Manifest:
     return {"requiredDuringSchedulingIgnoredDuringExecution": terms}
 
 
-PAUSE_SECONDS = 0.5
+RECONNECT_DELAY_SECONDS = 0.5
 """Delay before reconnecting to a pod whose log stream broke."""
 
-REST_SECONDS = 60.0
+LOG_FETCH_TIMEOUT_SECONDS = 60.0
 """Timeout for fetching the remainder of a log."""
 
 
-class FollowedLog(AbstractContextManager["FollowedLog"]):
+class PodLogFollower(AbstractContextManager["PodLogFollower"]):
     """A context manager that tails a file in a container into a local file.
 
     After a broken connection it reconnects and resumes at the same offset.
@@ -372,8 +380,8 @@ class FollowedLog(AbstractContextManager["FollowedLog"]):
         """
         self._stop()
         command = ["tail", "-c", f"+{self._size + 1}", self._remote_path]
-        result = streams.run_program(
-            self._cluster, self._pod, self._container, command, seconds=REST_SECONDS
+        result = streams.exec_in_pod(
+            self._cluster, self._pod, self._container, command, seconds=LOG_FETCH_TIMEOUT_SECONDS
         )
         self._append(STDOUT, result.out)
 
@@ -391,11 +399,11 @@ class FollowedLog(AbstractContextManager["FollowedLog"]):
         while not self._stopped.is_set():
             command = ["tail", "-c", f"+{self._size + 1}", "-f", self._remote_path]
             with suppress(ClusterError):
-                streams.attach_program(
+                streams.exec_interactive(
                     self._cluster, self._pod, self._container, command,
                     given=self._stdin.fileno(), wrote=self._append,
                 )  # fmt: skip
-            self._stopped.wait(PAUSE_SECONDS)
+            self._stopped.wait(RECONNECT_DELAY_SECONDS)
 
     def _append(self, channel: int, data: bytes) -> None:
         if channel == STDOUT:
@@ -404,7 +412,7 @@ class FollowedLog(AbstractContextManager["FollowedLog"]):
             self._size += len(data)
 
 
-class PodLoad(AbstractContextManager["PodLoad"]):
+class PodLoadGenerator(AbstractContextManager["PodLoadGenerator"]):
     """A load generator running in a pod, with its log streamed to a local directory.
 
     Raises:
@@ -412,18 +420,18 @@ class PodLoad(AbstractContextManager["PodLoad"]):
     """
 
     def __init__(self, cluster: Cluster, pods: LoadPods, plan: LoadPlan) -> None:
-        local_folder, pod_folder = Path(plan.folder), f"{LOGS}/{Path(plan.folder).name}"
-        name = f"{plan.writer}{SUFFIX}"
+        local_folder, pod_folder = Path(plan.folder), f"{LOG_MOUNT_PATH}/{Path(plan.folder).name}"
+        name = f"{plan.writer}{EVENT_LOG_SUFFIX}"
         with ExitStack() as stack:
             pod_plan = msgspec.structs.replace(plan, folder=pod_folder)
             process = LoadProcess(
                 pods.build_exec_command(plan.writer), pod_plan, errors_in=local_folder
             )
             self._process = stack.enter_context(process)
-            follower = FollowedLog(
+            follower = PodLogFollower(
                 cluster=cluster,
                 pod=pods.get_pod_ref(plan.writer),
-                container=CONTAINER,
+                container=CONTAINER_NAME,
                 there=f"{pod_folder}/{name}",
                 here=local_folder / name,
             )

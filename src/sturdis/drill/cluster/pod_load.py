@@ -13,11 +13,11 @@ from sturdis.access.kubernetes import streams
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.access.kubernetes.streams import STDOUT
 from sturdis.access.local.process import RUN_MODULE
-from sturdis.drill.load.plan import END
+from sturdis.drill.load.plan import END_COMMAND
 from sturdis.errors import ClusterError
 from sturdis.model.manifests import POD, Ref
 
-STANDARD = {STDOUT: 1}
+CHANNEL_FDS = {STDOUT: 1}
 """Local file descriptor for each exec channel. Other channels go to standard error."""
 
 
@@ -34,9 +34,9 @@ def main(arguments: Sequence[str]) -> int:
     context, namespace, pod, container, *command = arguments
     try:
         with Cluster(context or None) as cluster:
-            return streams.attach_program(
+            return streams.exec_interactive(
                 cluster, Ref(POD, pod, namespace), container, command,
-                given=0, wrote=_write, last=END,
+                given=0, wrote=_write, last=END_COMMAND,
             )  # fmt: skip
     except ClusterError as error:
         sys.stderr.write(f"{error.what}: {error.why}\n")
@@ -46,7 +46,7 @@ def main(arguments: Sequence[str]) -> int:
 def _write(channel: int, data: bytes) -> None:
     view = memoryview(data)
     while view:
-        view = view[os.write(STANDARD.get(channel, 2), view) :]
+        view = view[os.write(CHANNEL_FDS.get(channel, 2), view) :]
 
 
 if __name__ == "__main__":

@@ -10,41 +10,41 @@ from pathlib import Path
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes import rbac
 from sturdis.access.kubernetes.api import Cluster, connect
-from sturdis.access.kubernetes.rbac import Right
-from sturdis.access.redis.client import Link
+from sturdis.access.kubernetes.rbac import Permission
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill import scenario as scenarios
 from sturdis.drill.cluster import deployment
 from sturdis.drill.cluster import hooks as cluster_hooks
-from sturdis.drill.cluster.deployment import BrokenDeployment
+from sturdis.drill.cluster.deployment import DeploymentUnderTest
 from sturdis.drill.cluster.faults import FAULTS
 from sturdis.drill.cluster.hooks import Hooks
-from sturdis.drill.cluster.load_pods import LoadPods, PodLoad
-from sturdis.drill.fault_options import Kill, Moment, NodeCrash
+from sturdis.drill.cluster.load_pods import LoadPods, PodLoadGenerator
+from sturdis.drill.fault_options import KillOptions, KillTiming, NodeCrash
 from sturdis.drill.local.server import SystemClock
-from sturdis.drill.report import Choices
+from sturdis.drill.report import DrillOptions
 from sturdis.drill.scenario import Scenario
-from sturdis.drill.stage import DrillRun, Fault, Stage, run_parts
+from sturdis.drill.stage import DrillEnvironment, DrillRun, FaultInjector, open_run_resources
 from sturdis.errors import ClusterError, DrillError
 from sturdis.health.doctor import run as doctor_run
 from sturdis.health.verify.cluster_target import ClusterTarget
 from sturdis.model.address import Address
 from sturdis.model.commands import Commands
-from sturdis.model.manifests import CONFIG_MAP, NAMESPACE, NODE, POD, SECRET, Kind, Ref
+from sturdis.model.manifests import CONFIG_MAP, NAMESPACE, NODE, POD, SECRET, Ref, ResourceKind
 from sturdis.model.render import metadata, objects
 from sturdis.model.render.objects import ClusterDeployment
 from sturdis.model.spec import Spec
 from sturdis.model.spec.load import load_spec
 from sturdis.model.target import ClusterRequest
-from sturdis.text.units import capitalized
+from sturdis.text.units import capitalize
 
-NAME = 8
+MAX_RUN_NAME_LENGTH = 8
 """Number of characters of the run name to use in pod names."""
 
-POD_EXEC = Kind("", "v1", "Pod", "pods/exec")
-POD_PORT_FORWARD = Kind("", "v1", "Pod", "pods/portforward")
+POD_EXEC = ResourceKind("", "v1", "Pod", "pods/exec")
+POD_PORT_FORWARD = ResourceKind("", "v1", "Pod", "pods/portforward")
 
 
-class PodsClock(SystemClock):
+class LoadPodClock(SystemClock):
     """The clock of the load pods, so that all events in a ledger are timed by one clock."""
 
     ahead = 0
@@ -56,7 +56,7 @@ class PodsClock(SystemClock):
 
 
 @contextmanager
-def find(choices: Choices) -> "Iterator[ClusterDrillTarget]":
+def open_cluster_target(choices: DrillOptions) -> "Iterator[ClusterDrillTarget]":
     """Yield the configured Kubernetes deployment, provided that it is labeled for drills.
 
     Raises:
@@ -64,15 +64,15 @@ def find(choices: Choices) -> "Iterator[ClusterDrillTarget]":
         ClusterError: There is no such context, or no pod of the deployment.
         DrillError: `drill.unreadable` or `drill.invalid`: the file of hooks; `drill.not_marked`.
     """
-    hooks = cluster_hooks.read(Path(choices.hooks) if choices.hooks else None)
+    hooks = cluster_hooks.load_hooks(Path(choices.hooks) if choices.hooks else None)
     spec = load_spec(Path(choices.spec) if choices.spec else None, choices.environment)
     commands = Commands(spec_file=choices.spec, environment=choices.environment)
     request = ClusterRequest(choices.target, choices.namespace, commands=commands)
 
     def declare_off(node: str) -> None:
-        doctor_run.declare_off(request, spec, node=node, agree=lambda _plan: None)
+        doctor_run.mark_node_offline(request, spec, node=node, agree=lambda _plan: None)
 
-    objects.require_single(spec)
+    objects.require_single_server(spec)
     with connect(request, spec) as (cluster, deployed):
         target = ClusterDrillTarget(cluster, deployed, hooks, declare_off)
         target.require_drill_labels()
@@ -98,7 +98,7 @@ class ClusterDrillTarget:
     @cached_property
     def place(self) -> ClusterDeployment:
         """The names of the deployment's Kubernetes objects."""
-        return objects.place(self.spec)
+        return objects.build_cluster_deployment(self.spec)
 
     @property
     def server(self) -> str:
@@ -122,16 +122,18 @@ class ClusterDrillTarget:
             DrillError: `drill.not_marked`.
         """
         pod = kubernetes_pod.find_pod(self.cluster, self.place)
-        deployment.refuse_unmarked(self.cluster, Ref(NAMESPACE, self.spec.namespace))
+        deployment.require_drill_label(self.cluster, Ref(NAMESPACE, self.spec.namespace))
         if scenario is not None and affects_node(scenario, self.hooks):
             node = pod["spec"].get("nodeName", "")
-            deployment.refuse_unmarked(self.cluster, Ref(NODE, node))
+            deployment.require_drill_label(self.cluster, Ref(NODE, node))
 
     def lacking(self, scenario: Scenario) -> Sequence[str]:
         """Return the reasons why the drill cannot run here, if any. Changes nothing."""
-        if reason := _unfit(scenario):
+        if reason := _get_unsupported_reason(scenario):
             return [reason]
-        missing = scenarios.missing_abilities(scenario.needs, cluster_hooks.abilities(self.hooks))
+        missing = scenarios.find_missing_capabilities(
+            scenario.needs, cluster_hooks.get_capabilities(self.hooks)
+        )
         if scenario.load is not None and not self._get_load_images():
             missing.append(
                 "no image for the load generator pods (set tools.image in the config file, or an "
@@ -141,13 +143,13 @@ class ClusterDrillTarget:
             try:
                 self.require_drill_labels(scenario)
             except DrillError as error:
-                missing.append(f"{error.what}: {error.why}. {capitalized(error.do)}")
+                missing.append(f"{error.what}: {error.why}. {capitalize(error.do)}")
         return missing
 
     @contextmanager
     def stage(
-        self, run: DrillRun, fault: Callable[[BrokenDeployment], Fault] | None = None
-    ) -> Iterator[Stage]:
+        self, run: DrillRun, fault: Callable[[DeploymentUnderTest], FaultInjector] | None = None
+    ) -> Iterator[DrillEnvironment]:
         """Set up the load pods and the fault for a run, and remove them afterwards.
 
         Args:
@@ -164,15 +166,18 @@ class ClusterDrillTarget:
         options = run.scenario.fault
         make_fault = fault or functools.partial(FAULTS[type(options)], options)
         self.require_drill_labels(run.scenario)
-        required = needed_rights(run.scenario, self.spec)
-        rbac.refuse_unallowed(
+        required = required_permissions(run.scenario, self.spec)
+        rbac.require_permissions(
             self.cluster.find_missing_permissions(required), self.cluster.commands
         )
         with (
-            run_parts(run) as (journal, log, stack),
+            open_run_resources(run) as (journal, log, stack),
             ClusterTarget(self.cluster, self.spec, read_only=True) as server,
         ):
-            with server.translate_errors(), Link(server.address):  # before any pod is made
+            with (
+                server.translate_errors(),
+                RedisConnection(server.address),
+            ):  # before any pod is made
                 address = server.address
             node = self._get_server_node() if isinstance(options, NodeCrash) else None
             images = self._get_load_images() if run.scenario.load else {}
@@ -182,17 +187,17 @@ class ClusterDrillTarget:
                     spec=self.spec,
                     images=images,
                     journal=journal,
-                    name=run.name[:NAME],
+                    name=run.name[:MAX_RUN_NAME_LENGTH],
                     away_from=node,
                 )
             )
-            clock = PodsClock()
+            clock = LoadPodClock()
             clock.ahead = pods.measure_clock_offset() if images else 0
-            under_test = BrokenDeployment(
+            under_test = DeploymentUnderTest(
                 cluster=self.cluster, spec=self.spec, place=self.place, address=address, hooks=self.hooks, journal=journal, now=clock.now,
                 pods=pods, prefix=run.prefix, declare_off=self.declare_off,
             )  # fmt: skip
-            yield Stage(
+            yield DrillEnvironment(
                 run=run,
                 fault=make_fault(under_test),
                 find_server=lambda: address,
@@ -213,7 +218,9 @@ class ClusterDrillTarget:
         by_language = {"python": images.python or self.spec.tools.image or "", "node": images.node}
         return {language: image for language, image in by_language.items() if image}
 
-    def _start_loads(self, run: DrillRun, pods: LoadPods, stack: ExitStack) -> Sequence[PodLoad]:
+    def _start_loads(
+        self, run: DrillRun, pods: LoadPods, stack: ExitStack
+    ) -> Sequence[PodLoadGenerator]:
         """Start the load generators, using the same host name as regular clients.
 
         Raises:
@@ -222,22 +229,26 @@ class ClusterDrillTarget:
         """
         password, secret = None, self.spec.access.password_secret
         if secret is not None:
-            password = kubernetes_pod.secret_password(
+            password = kubernetes_pod.read_secret_password(
                 self.cluster, secret, self.spec.namespace, metadata.PASSWORD_KEY
             )
         entry = Address(self.place.host, password=password)
         return [
-            stack.enter_context(PodLoad(self.cluster, pods, plan))
+            stack.enter_context(PodLoadGenerator(self.cluster, pods, plan))
             for plan in run.build_load_plans(entry, tuple(pods.languages))
         ]
 
 
-def _unfit(scenario: Scenario) -> str:
+def _get_unsupported_reason(scenario: Scenario) -> str:
     """Return why the fault cannot be injected in any cluster; empty if it can."""
     fault = scenario.fault
-    if isinstance(fault, Kill) and fault.moment is not Moment.ANY:
-        return f"kill during {fault.moment.value}: {scenarios.NEVER}"
-    return "" if type(fault) in FAULTS else f"{fault.__struct_config__.tag}: {scenarios.NEVER}"
+    if isinstance(fault, KillOptions) and fault.moment is not KillTiming.ANY:
+        return f"kill during {fault.moment.value}: {scenarios.UNSUPPORTED_REASON}"
+    return (
+        ""
+        if type(fault) in FAULTS
+        else f"{fault.__struct_config__.tag}: {scenarios.UNSUPPORTED_REASON}"
+    )
 
 
 def affects_node(scenario: Scenario, hooks: Hooks) -> bool:
@@ -246,22 +257,22 @@ def affects_node(scenario: Scenario, hooks: Hooks) -> bool:
     if kind is None or not kind.hook:
         return False
     is_crash = isinstance(scenario.fault, NodeCrash)
-    return is_crash or not cluster_hooks.names_server(getattr(hooks, kind.hook))
+    return is_crash or not cluster_hooks.is_pod_scoped(getattr(hooks, kind.hook))
 
 
-def needed_rights(scenario: Scenario, spec: Spec) -> list[Right]:
+def required_permissions(scenario: Scenario, spec: Spec) -> list[Permission]:
     """Return the RBAC permissions needed to run a drill on the deployment of `spec`."""
-    return list(dict.fromkeys(_needed_rights(scenario, spec)))
+    return list(dict.fromkeys(_iter_permissions(scenario, spec)))
 
 
-def _needed_rights(scenario: Scenario, spec: Spec) -> Iterator[Right]:
+def _iter_permissions(scenario: Scenario, spec: Spec) -> Iterator[Permission]:
     namespace = spec.namespace
-    yield from (Right(verb, POD, namespace) for verb in ("get", "watch"))
-    yield Right("get", POD_PORT_FORWARD, namespace)
+    yield from (Permission(verb, POD, namespace) for verb in ("get", "watch"))
+    yield Permission("get", POD_PORT_FORWARD, namespace)
     if spec.access.password_secret is not None:
-        yield Right("get", SECRET, namespace)
+        yield Permission("get", SECRET, namespace)
     if scenario.load is not None:
         for kind in (CONFIG_MAP, POD):
-            yield from (Right(verb, kind, namespace) for verb in ("create", "patch", "delete"))
-        yield Right("get", POD_EXEC, namespace)
+            yield from (Permission(verb, kind, namespace) for verb in ("create", "patch", "delete"))
+        yield Permission("get", POD_EXEC, namespace)
     yield from FAULTS[type(scenario.fault)].rights(namespace)

@@ -9,7 +9,7 @@ from typing import Self
 from sturdis.access.kubernetes import pod
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.access.kubernetes.port_forward import PortForward
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill import undo as steps
 from sturdis.errors import ClusterError, DrillError, SturdisError, TargetError
 from sturdis.health.doctor.observe import cluster as observe_cluster
@@ -17,19 +17,19 @@ from sturdis.model import replies
 from sturdis.model.address import Address
 from sturdis.model.manifests import CONFIG_MAP, NODE, POD, Ref, is_ready
 from sturdis.model.render import metadata
-from sturdis.model.render.redis_conf import STURDIS
-from sturdis.model.replies import ErrorReply, text
+from sturdis.model.render.redis_conf import STURDIS_USER
+from sturdis.model.replies import ErrorReply, as_text
 from sturdis.model.servers import REDIS_PORT
 from sturdis.text.invocation import sturdis
 
 KINDS = {kind.kind: kind for kind in (POD, CONFIG_MAP)}
 """The kinds of objects that a drill creates in a cluster."""
 
-BACK_WITHIN = 120.0
+NODE_READY_TIMEOUT_SECONDS = 120.0
 """How long to wait for a node to become ready after it is powered on."""
 
 
-def undo(step: steps.InCluster) -> None:
+def undo(step: steps.ClusterUndoStep) -> None:
     """Undo one step; harmless if there is nothing to undo.
 
     Raises:
@@ -41,14 +41,14 @@ def undo(step: steps.InCluster) -> None:
         match step:
             case steps.DeleteObject(kind=kind, name=name, namespace=namespace):
                 cluster.delete(Ref(KINDS[kind], name, namespace), at_once=True)
-            case steps.TakeOffTaint(node=node):
-                wait_until_back(cluster, node, BACK_WITHIN)
+            case steps.RemoveTaint(node=node):
+                wait_for_node_ready(cluster, node, NODE_READY_TIMEOUT_SECONDS)
                 observe_cluster.remove_taint(cluster, node)
             case steps.SetPodConfiguration():
                 _config_set(cluster, step)
 
 
-def wait_until_back(cluster: Cluster, node: str, seconds: float) -> None:
+def wait_for_node_ready(cluster: Cluster, node: str, seconds: float) -> None:
     """Wait until a node is Ready. Return at once if the node does not exist.
 
     Raises:
@@ -73,11 +73,11 @@ def _config_set(cluster: Cluster, step: steps.SetPodConfiguration) -> None:
     password = None
     if step.secret:
         secret_ref = (step.secret, step.namespace, metadata.STURDIS_KEY)
-        password = pod.secret_password(cluster, *secret_ref)
-    user = STURDIS.name if password else None
+        password = pod.read_secret_password(cluster, *secret_ref)
+    user = STURDIS_USER.name if password else None
     with PortForward(cluster, Ref(POD, step.pod, step.namespace), REDIS_PORT) as forward:
         address = Address("", username=user, password=password, path=forward.path)
-        with Link(address) as conn:
+        with RedisConnection(address) as conn:
             reply = conn.call("CONFIG", "SET", step.name, step.value)
     if isinstance(reply, ErrorReply):
         raise TargetError(
@@ -88,7 +88,7 @@ def _config_set(cluster: Cluster, step: steps.SetPodConfiguration) -> None:
         )
 
 
-class LastInfo(AbstractContextManager["LastInfo"]):
+class InfoPoller(AbstractContextManager["InfoPoller"]):
     """Polls INFO in a thread until the server dies, to keep the last reply."""
 
     def __init__(self, address: Address, now: Callable[[], int]) -> None:
@@ -139,9 +139,9 @@ class LastInfo(AbstractContextManager["LastInfo"]):
 
     def _poll(self) -> None:
         try:
-            with Link(self._address) as conn:
+            with RedisConnection(self._address) as conn:
                 while not self._stopped.is_set():
-                    info = text(conn.call("INFO"))
+                    info = as_text(conn.call("INFO"))
                     self._last = self._now(), replies.parse(info)
                     self._polled.set()
         except SturdisError:

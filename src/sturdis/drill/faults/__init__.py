@@ -15,12 +15,12 @@ from sturdis.drill.faults import (
     process,
     version,
 )
-from sturdis.drill.faults.rig_fault import RigFault
+from sturdis.drill.faults.rig_fault import LocalServerFault
 
-FAULTS: Mapping[type[Options], type[RigFault]] = {
-    options.Kill: process.KillFault,
-    options.Stop: process.StopFault,
-    options.PowerCut: disk.PowerCutFault,
+FAULTS: Mapping[type[Options], type[LocalServerFault]] = {
+    options.KillOptions: process.KillFault,
+    options.FreezeOptions: process.StopFault,
+    options.PowerCutOptions: disk.PowerCutFault,
     options.SlowFsync: disk.SlowFsyncFault,
     options.FailedFsync: disk.FailedFsyncFault,
     options.DiskFull: disk.DiskFullFault,
@@ -33,12 +33,12 @@ FAULTS: Mapping[type[Options], type[RigFault]] = {
     options.TornMulti: files.TornMultiFault,
     options.VolumeLost: files.VolumeLostFault,
     options.MemoryFull: memory.MemoryFullFault,
-    options.MemoryKernel: memory.MemoryKernelFault,
+    options.KernelOomOptions: memory.KernelOomFault,
     options.CutConnections: network.CutConnectionsFault,
     options.SlowLink: network.SlowLinkFault,
     options.Partition: network.PartitionFault,
     options.ClientStorm: network.ClientStormFault,
-    options.Failover: failover.FailoverFault,
+    options.FailoverOptions: failover.FailoverFault,
     options.OperatorBug: operators.OperatorBugFault,
     options.ServerUpgrade: version.ServerUpgradeFault,
     options.ServerDowngrade: version.ServerDowngradeFault,

@@ -6,20 +6,20 @@ from collections.abc import Sequence
 
 from sturdis.access.local.clock import wait_for
 from sturdis.access.redis import client
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill import fault_options
 from sturdis.drill.events import Event
 from sturdis.drill.faults.disk import ShimFault
-from sturdis.drill.local.shim import SwitchWord
-from sturdis.model.replies import count
+from sturdis.drill.local.shim import ControlField
+from sturdis.model.replies import as_int
 
-FSYNC_WITHIN = 2.5
+FSYNC_TIMEOUT_SECONDS = 2.5
 """Seconds to wait for fsyncs. Under writes, `everysec` begins one each second."""
 
-TOLERANCE = 60.0
+CLOCK_TOLERANCE_SECONDS = 60.0
 """Allowed difference in seconds between the clock that was set and the server's TIME."""
 
-LATE = 60_000
+MAX_STALLED_CHECK_TTL_MS = 60_000
 """A `stalled-check` key with a longer TTL, in milliseconds, was set while the clock was ahead."""
 
 
@@ -55,7 +55,7 @@ class ClockStepFault(ShimFault):
         self.shim.set_clock(offset)
         self._clock_offset = offset
         self.counts["steps"] += 1
-        self.counts["unmet"] += abs(self._measure_clock_offset() - offset) > TOLERANCE
+        self.counts["unmet"] += abs(self._measure_clock_offset() - offset) > CLOCK_TOLERANCE_SECONDS
         if not self._wait_for_fsyncs(2):  # the first may have been due before the step
             self.counts["fsyncs_stopped_back" if is_backward else "fsyncs_stopped_ahead"] += 1
             self._force_fsync()
@@ -69,22 +69,27 @@ class ClockStepFault(ShimFault):
         return int(seconds) - time.time() if isinstance(seconds, bytes) else math.inf
 
     def _wait_for_fsyncs(self, number: int) -> bool:
-        """Return whether the server completes `number` more fsyncs within `FSYNC_WITHIN`."""
-        target_count = self.shim.count(SwitchWord.COMPLETED) + number
-        return wait_for(lambda: self.shim.count(SwitchWord.COMPLETED) >= target_count, FSYNC_WITHIN)
+        """Return whether the server completes `number` more fsyncs within `FSYNC_TIMEOUT_SECONDS`."""
+        target_count = self.shim.count(ControlField.COMPLETED) + number
+        return wait_for(
+            lambda: self.shim.count(ControlField.COMPLETED) >= target_count, FSYNC_TIMEOUT_SECONDS
+        )
 
     def _force_fsync(self) -> None:
         """Force one immediate fsync, after which the server schedules fsyncs by its new clock."""
-        with Link(self.rig.address) as conn:
+        with RedisConnection(self.rig.address) as conn:
             conn.call("CONFIG", "SET", "appendfsync", "always")
             conn.call("SET", "sturdis:drill:clock", 1, "PX", 1)
             conn.call("CONFIG", "SET", "appendfsync", "everysec")
 
     def _delete_stalled_check_keys(self) -> int:
         """Delete `stalled-check` keys that would keep BullMQ from looking for stalled jobs."""
-        with Link(self.rig.address) as conn:
-            batches = list(client.steps(conn, "MATCH", "*:stalled-check"))
+        with RedisConnection(self.rig.address) as conn:
+            batches = list(client.scan_batches(conn, "MATCH", "*:stalled-check"))
             stale_keys = [
-                key for keys in batches for key in keys if count(conn.call("PTTL", key)) > LATE
+                key
+                for keys in batches
+                for key in keys
+                if as_int(conn.call("PTTL", key)) > MAX_STALLED_CHECK_TTL_MS
             ]
             return sum(conn.call("DEL", key) == 1 for key in stale_keys)

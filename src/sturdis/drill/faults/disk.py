@@ -14,64 +14,69 @@ from typing import Any
 
 from sturdis.access.local.clock import wait_for
 from sturdis.access.redis import client
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill import fault_options
-from sturdis.drill.events import Destroyed, Event, PowerCut
-from sturdis.drill.fault_options import Moment
+from sturdis.drill.events import DataDestroyed, Event, PowerCutEvent
+from sturdis.drill.fault_options import KillTiming
 from sturdis.drill.faults import power_cut
 from sturdis.drill.faults.rig_fault import (
-    JOB_UUID,
-    RigFault,
-    jobs_written,
-    require,
-    temporary_files,
+    JOB_UUID_PATTERN,
+    LocalServerFault,
+    find_rewrite_temp_files,
+    read_jobs_in_aof,
+    wait_or_raise,
 )
-from sturdis.drill.local.rig import Rig, RigPlan, lacking, not_served
+from sturdis.drill.local.rig import (
+    RigConfig,
+    ServerRig,
+    missing_capability_error,
+    server_unavailable_error,
+)
 from sturdis.drill.local.server import CLOCK
-from sturdis.drill.local.shim import Shim, SwitchWord
-from sturdis.drill.scenario import Figures
+from sturdis.drill.local.shim import ControlField, Shim
+from sturdis.drill.scenario import Measurements
 
-FSYNC_WITHIN = 2.5
+FSYNC_TIMEOUT_SECONDS = 2.5
 """How long to wait for the next fsync. Under load, `everysec` starts one every second."""
 
-SINCE_FSYNC = (0.05, 0.85)
+POWER_CUT_DELAY_RANGE = (0.05, 0.85)
 """Range of seconds from an fsync to the power cut: after new adds, before the next fsync."""
 
-FSYNC_IN_REWRITE = (0.2, 0.5)
+REWRITE_FSYNC_DELAY_RANGE = (0.2, 0.5)
 """Range of fsync durations, in seconds, at the start of an AOF rewrite."""
 
-DELAYED_WITHIN = 30.0
+SLOW_FSYNC_TIMEOUT_SECONDS = 30.0
 """How long to wait for an fsync to delay a write or rewrite. Allows for several fsyncs."""
 
-HELD_BACK = (0.1, 1.0)
+KILL_DELAY_RANGE = (0.1, 1.0)
 """Range of seconds from a delayed write to the kill, while the server buffers new writes."""
 
-REFUSED_WITHIN = 15.0
+WRITE_ERROR_TIMEOUT_SECONDS = 15.0
 """Seconds to wait for writes to be refused, which the next fsync or write triggers."""
 
-RECOVERS_WITHIN = 2.5
+RECOVERY_TIMEOUT_SECONDS = 2.5
 """Time allowed for automatic recovery, enough for two `everysec` fsyncs."""
 
-HEALED_WITHIN = 10.0
-REWRITTEN_WITHIN = 30.0
-FREED_WITHIN = 10.0
+REPAIR_TIMEOUT_SECONDS = 10.0
+REWRITE_TIMEOUT_SECONDS = 30.0
+WRITE_RESUME_TIMEOUT_SECONDS = 10.0
 """Seconds to wait for writes to succeed again after the disk was freed."""
 
-EXPOSURE = 0.3
+FAULT_DURATION_SECONDS = 0.3
 """How long clients are exposed to a fault before the next step, in seconds."""
 
-CHUNK = 1 << 16
-PAGE = 4096
+CHUNK_SIZE = 1 << 16
+PAGE_SIZE = 4096
 MIB = 1 << 20
 
 
-class ShimFault(RigFault):
+class ShimFault(LocalServerFault):
     """A fault that needs the LD_PRELOAD shim, which intercepts the server's system calls."""
 
     _max_fsync_seconds = 0.0
 
     @staticmethod
-    def plan(options: Any, plan: RigPlan) -> RigPlan:
+    def plan(options: Any, plan: RigConfig) -> RigConfig:
         """Return the test server's setup, changed so that the server preloads the shim library."""
         del options
         return replace(plan, preload=True)
@@ -84,7 +89,9 @@ class ShimFault(RigFault):
             DrillError: `drill.lacking`.
         """
         if self.rig.shim is None:
-            raise lacking("the LD_PRELOAD library", "the drill's server was set up without it")
+            raise missing_capability_error(
+                "the LD_PRELOAD library", "the drill's server was set up without it"
+            )
         return self.rig.shim
 
     def longest_fsync(self) -> float:
@@ -92,7 +99,7 @@ class ShimFault(RigFault):
         self._max_fsync_seconds = max(self._max_fsync_seconds, self.shim.longest_fsync())
         return self._max_fsync_seconds
 
-    def figures(self) -> Figures:
+    def figures(self) -> Measurements:
         """Return the counts and the longest fsync."""
         return {**super().figures(), "longest_fsync": self.longest_fsync()}
 
@@ -104,21 +111,21 @@ class PowerCutFault(ShimFault):
     cut may leave both torn. No server loads that; the AOF guard refuses it, and it is repaired.
     """
 
-    options: fault_options.PowerCut
+    options: fault_options.PowerCutOptions
     figures_from_zero = ("repaired",)
 
     def inject(self, number: int) -> Sequence[Event]:
         """Cut the power."""
-        in_rewrite = self.options.moment is Moment.REWRITE
+        in_rewrite = self.options.moment is KillTiming.REWRITE
         has_started = self._start_slow_rewrite() if in_rewrite else self._wait_between_fsyncs()
         killed = self.kill(number)
         longest = self.longest_fsync()
         synced = self._get_last_fsync_time()
-        loss = power_cut.cut(self.rig.data, self.shim, self.dice)
+        loss = power_cut.simulate_power_cut(self.rig.data, self.shim, self.dice)
         self.counts["unmet"] += not (has_started and loss.at_stake)
         self.counts["lost_bytes"] += loss.lost
         self.counts["unsynced_bytes"] += loss.unsynced
-        cut = PowerCut(
+        cut = PowerCutEvent(
             at=killed.at, round=number, synced_at=synced, longest_fsync=round(longest * 1000),
             lost=loss.lost, unsynced=loss.unsynced, uuids=loss.jobs, at_stake=loss.at_stake,
         )  # fmt: skip
@@ -131,9 +138,9 @@ class PowerCutFault(ShimFault):
 
     def _wait_between_fsyncs(self) -> bool:
         """Wait for an fsync, then for a random delay so that new jobs are not yet synced."""
-        before = self.shim.count(SwitchWord.COMPLETED)
-        wait_for(lambda: self.shim.count(SwitchWord.COMPLETED) > before, FSYNC_WITHIN)
-        CLOCK.wait(self.dice.uniform(*SINCE_FSYNC))
+        before = self.shim.count(ControlField.COMPLETED)
+        wait_for(lambda: self.shim.count(ControlField.COMPLETED) > before, FSYNC_TIMEOUT_SECONDS)
+        CLOCK.wait(self.dice.uniform(*POWER_CUT_DELAY_RANGE))
         return True
 
     def _start_slow_rewrite(self) -> bool:
@@ -142,12 +149,12 @@ class PowerCutFault(ShimFault):
         Returns while the previous incremental AOF is still being fsynced.
         """
         before = self.rig.find_last_incremental_aof()
-        self.shim.set_fsync_delay(*FSYNC_IN_REWRITE, self.dice.getrandbits(60))
+        self.shim.set_fsync_delay(*REWRITE_FSYNC_DELAY_RANGE, self.dice.getrandbits(60))
         self.rig.call("BGREWRITEAOF")
         has_started = wait_for(
-            lambda: self.rig.find_last_incremental_aof() != before, DELAYED_WITHIN
+            lambda: self.rig.find_last_incremental_aof() != before, SLOW_FSYNC_TIMEOUT_SECONDS
         )
-        CLOCK.wait(self.dice.uniform(0, FSYNC_IN_REWRITE[1]))
+        CLOCK.wait(self.dice.uniform(0, REWRITE_FSYNC_DELAY_RANGE[1]))
         return has_started
 
     def _get_last_fsync_time(self) -> int | None:
@@ -168,9 +175,11 @@ class SlowFsyncFault(ShimFault):
 
     def inject(self, number: int) -> Sequence[Event]:
         """Kill the server during an fsync."""
-        require(self._has_delayed_fsync, DELAYED_WITHIN, "an fsync that delays a write")
-        CLOCK.wait(self.dice.uniform(*HELD_BACK))
-        require(self.shim.is_fsync_in_progress, DELAYED_WITHIN, "an fsync")
+        wait_or_raise(
+            self._has_delayed_fsync, SLOW_FSYNC_TIMEOUT_SECONDS, "an fsync that delays a write"
+        )
+        CLOCK.wait(self.dice.uniform(*KILL_DELAY_RANGE))
+        wait_or_raise(self.shim.is_fsync_in_progress, SLOW_FSYNC_TIMEOUT_SECONDS, "an fsync")
         killed = self.kill(number)
         in_progress = self.shim.is_fsync_in_progress()  # killed during the fsync
         self.longest_fsync()
@@ -210,8 +219,8 @@ class FailedFsyncFault(ShimFault):
         """Fail the next `options.errors` fsyncs in odd rounds, or a single one in even rounds."""
         self.shim.fail_next_fsyncs(self.options.errors if number % 2 else 1)
         self._failing = True
-        self.counts["unmet"] += not wait_for(self.is_rejecting_writes, REFUSED_WITHIN)
-        wait_for(lambda: not self.shim.count(SwitchWord.FAILURES), FSYNC_WITHIN)
+        self.counts["unmet"] += not wait_for(self.is_rejecting_writes, WRITE_ERROR_TIMEOUT_SECONDS)
+        wait_for(lambda: not self.shim.count(ControlField.FAILURES), FSYNC_TIMEOUT_SECONDS)
         self.counts["reads_refused"] += self.is_rejecting_reads()
         return ()
 
@@ -226,7 +235,7 @@ class FailedFsyncFault(ShimFault):
         self._max_recovery_seconds = max(self._max_recovery_seconds, time.monotonic() - started_at)
         return (self.kill(number), *super().undo(number, seconds))
 
-    def figures(self) -> Figures:
+    def figures(self) -> Measurements:
         """Return the counters, and the longest time in seconds until writes succeeded again."""
         return {**super().figures(), "longest_heal": self._max_recovery_seconds}
 
@@ -236,19 +245,19 @@ class FailedFsyncFault(ShimFault):
         Raises:
             DrillError: `drill.not_served`: nothing did.
         """
-        if wait_for(lambda: not self.is_rejecting_writes(), RECOVERS_WITHIN):
+        if wait_for(lambda: not self.is_rejecting_writes(), RECOVERY_TIMEOUT_SECONDS):
             return "itself"
         rewrite = self.rig.to_heal_target().rewrite()
         if not self.is_rejecting_writes():
             return "rewrite"
-        toggle = self.rig.to_heal_target().toggle_aof(HEALED_WITHIN)
+        toggle = self.rig.to_heal_target().toggle_aof(REPAIR_TIMEOUT_SECONDS)
         if not self.is_rejecting_writes():
             return "toggle"
         why = f"rewrite: {rewrite or 'done'}; toggle: {toggle or 'done'}"
-        raise not_served(why, "the server still rejected writes after a failed fsync")
+        raise server_unavailable_error(why, "the server still rejected writes after a failed fsync")
 
 
-class SmallDiskFault(RigFault):
+class SmallDiskFault(LocalServerFault):
     """Base of the faults that fill a small disk.
 
     After a rewrite, a server writes its incremental AOF without O_APPEND. A short write is then
@@ -259,7 +268,7 @@ class SmallDiskFault(RigFault):
     options: fault_options.DiskFull | fault_options.DiskFullRewrite
 
     @staticmethod
-    def plan(options: Any, plan: RigPlan) -> RigPlan:
+    def plan(options: Any, plan: RigConfig) -> RigConfig:
         """Return the test server's setup, changed to keep the data on a tmpfs of `options.size`."""
         return replace(plan, small_disk=options.size)
 
@@ -270,11 +279,11 @@ class SmallDiskFault(RigFault):
 
     def fill(self, room: int = 0) -> None:
         """Fill the disk, leaving `room` bytes free."""
-        self._write_until_full(CHUNK)
+        self._write_until_full(CHUNK_SIZE)
         if room:
             os.truncate(self._filler_path, max(0, self._filler_path.stat().st_size - room))
         else:
-            self._write_until_full(PAGE)
+            self._write_until_full(PAGE_SIZE)
 
     def free(self) -> None:
         """Delete the filler file."""
@@ -313,18 +322,21 @@ class DiskFullFault(SmallDiskFault):
         self.free()
         started_at = time.monotonic()
         self.counts["unhealed"] += not wait_for(
-            lambda: not self.is_rejecting_writes(), FREED_WITHIN
+            lambda: not self.is_rejecting_writes(), WRITE_RESUME_TIMEOUT_SECONDS
         )
         self._max_recovery_seconds = max(self._max_recovery_seconds, time.monotonic() - started_at)
-        CLOCK.wait(EXPOSURE)
+        CLOCK.wait(FAULT_DURATION_SECONDS)
         self._fill_disk_and_wait()
-        in_memory, buffer = jobs_held(self.rig), int(self.rig.info().get("aof_buffer_length", 0))
+        in_memory, buffer = (
+            read_jobs_in_memory(self.rig),
+            int(self.rig.info().get("aof_buffer_length", 0)),
+        )
         killed = self.kill(number)
-        unwritten = tuple(sorted(in_memory - jobs_written(self.rig)))
+        unwritten = tuple(sorted(in_memory - read_jobs_in_aof(self.rig)))
         self._max_unwritten_jobs = max(self._max_unwritten_jobs, len(unwritten))
-        return (killed, Destroyed(killed.at, number, buffer, unwritten))
+        return (killed, DataDestroyed(killed.at, number, buffer, unwritten))
 
-    def figures(self) -> Figures:
+    def figures(self) -> Measurements:
         """Return the counters, the longest recovery time and the peak count of unwritten jobs."""
         extra_metrics = {
             "longest_heal": self._max_recovery_seconds,
@@ -334,9 +346,9 @@ class DiskFullFault(SmallDiskFault):
 
     def _fill_disk_and_wait(self) -> None:
         self.fill()
-        self.counts["unmet"] += not wait_for(self.is_rejecting_writes, REFUSED_WITHIN)
+        self.counts["unmet"] += not wait_for(self.is_rejecting_writes, WRITE_ERROR_TIMEOUT_SECONDS)
         self.counts["reads_refused"] += self.is_rejecting_reads()
-        CLOCK.wait(EXPOSURE)
+        CLOCK.wait(FAULT_DURATION_SECONDS)
 
 
 class DiskFullRewriteFault(SmallDiskFault):
@@ -357,10 +369,10 @@ class DiskFullRewriteFault(SmallDiskFault):
         """Fill the disk until only half an AOF base fits, start a rewrite, and kill the server."""
         self.fill(self.options.ballast * MIB // 2)
         self.rig.call("BGREWRITEAOF")
-        self.counts["unmet"] += not wait_for(self._has_rewrite_failed, REWRITTEN_WITHIN)
+        self.counts["unmet"] += not wait_for(self._has_rewrite_failed, REWRITE_TIMEOUT_SECONDS)
         self.counts["reads_refused"] += self.is_rejecting_reads()
-        self.counts["temporary_files"] += len(temporary_files(self.rig.data))
-        wait_for(lambda: not self.is_rejecting_writes(), FREED_WITHIN)
+        self.counts["temporary_files"] += len(find_rewrite_temp_files(self.rig.data))
+        wait_for(lambda: not self.is_rejecting_writes(), WRITE_RESUME_TIMEOUT_SECONDS)
         self.counts["writes_refused"] += self.is_rejecting_writes()
         return (self.kill(number),)
 
@@ -369,7 +381,7 @@ class DiskFullRewriteFault(SmallDiskFault):
         was_down = self.down
         events = super().undo(number, seconds)
         if was_down:
-            self.counts["temporary_files_left"] += len(temporary_files(self.rig.data))
+            self.counts["temporary_files_left"] += len(find_rewrite_temp_files(self.rig.data))
             self.counts["rewrites_refused"] += bool(self.rig.to_heal_target().rewrite())
         return events
 
@@ -379,16 +391,16 @@ class DiskFullRewriteFault(SmallDiskFault):
         return ended and info.get("aof_last_bgrewrite_status") == "err"
 
 
-def jobs_held(rig: Rig) -> set[str]:
+def read_jobs_in_memory(rig: ServerRig) -> set[str]:
     """Return the UUIDs of all jobs in the server's memory.
 
     Raises:
         TargetError: The server does not answer.
     """
     job_uuids: set[str] = set()
-    with Link(rig.address) as conn:
-        for keys in client.steps(conn, "TYPE", "hash"):
+    with RedisConnection(rig.address) as conn:
+        for keys in client.scan_batches(conn, "TYPE", "hash"):
             for data in conn.call_all([("HGET", key, "data") for key in keys]):
-                uuids = JOB_UUID.findall(data) if isinstance(data, bytes) else ()
+                uuids = JOB_UUID_PATTERN.findall(data) if isinstance(data, bytes) else ()
                 job_uuids.update(uuid.decode() for uuid in uuids)
     return job_uuids

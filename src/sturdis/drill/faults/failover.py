@@ -13,18 +13,23 @@ from msgspec import structs
 
 from sturdis.deploy.up.sentinel import layout
 from sturdis.drill import fault_options, journal
-from sturdis.drill.events import Event, Killed, Served
-from sturdis.drill.faults.rig_fault import RECENT, RigFault, jobs_in, require
-from sturdis.drill.faults.sentinel_deployment import Deployed
-from sturdis.drill.local.bare import Workshop
-from sturdis.drill.local.rig import Rig
+from sturdis.drill.events import Event, ServerKilled, ServerRecovered
+from sturdis.drill.faults.rig_fault import (
+    RECENT_JOBS_WINDOW_MS,
+    LocalServerFault,
+    extract_job_uuids,
+    wait_or_raise,
+)
+from sturdis.drill.faults.sentinel_deployment import DrillSentinelDeployment
+from sturdis.drill.local.bare import ProcessLauncher
+from sturdis.drill.local.rig import ServerRig
 from sturdis.drill.local.server import CLOCK
 from sturdis.drill.undo import ResumeProcess
 from sturdis.errors import SturdisError
 from sturdis.model.address import Address
 from sturdis.model.aof import guard
 
-JOBS = """\
+READ_JOBS_SCRIPT = """\
 local found = {}
 for _, key in ipairs(redis.call('KEYS', '*')) do
     if redis.call('TYPE', key).ok == 'hash' then
@@ -35,27 +40,27 @@ return table.concat(found, ' ')
 """
 """Lua script that returns the data of all jobs. A drill has only a few thousand."""
 
-WINDOW = 5000
+MAX_REPLICA_LAG_MS = 5000
 """How long a master can keep acknowledging writes after its replicas stop responding."""
 
 
-class FailoverFault(RigFault):
+class FailoverFault(LocalServerFault):
     """Starts a local Sentinel deployment, then kills or freezes its master.
 
     `failovers`: rounds in which a replica took over, and the former master became its replica.
     """
 
-    options: fault_options.Failover
+    options: fault_options.FailoverOptions
     figures_from_zero = ("failovers",)
-    deployed: Deployed
+    deployed: DrillSentinelDeployment
     _old_master: Address
     """The master that was most recently killed or frozen."""
-    _pending_kill: Killed | None = None
+    _pending_kill: ServerKilled | None = None
     """The kill event with all recently added jobs, or None if no failover is pending."""
     _step: int | None = None
     """The undo journal's step that resumes a frozen master."""
 
-    def __init__(self, options: Any, rig: Rig, dice: Random, ledger: Path) -> None:
+    def __init__(self, options: Any, rig: ServerRig, dice: Random, ledger: Path) -> None:
         super().__init__(options, rig, dice, ledger)
         self._stack = ExitStack()
 
@@ -68,7 +73,9 @@ class FailoverFault(RigFault):
         """Start the deployment."""
         folder = self.rig.data.parent / "several"
         binary = self.rig.server.path
-        self.deployed = Deployed(Workshop(binary, folder, self.rig.journal, self._stack))
+        self.deployed = DrillSentinelDeployment(
+            ProcessLauncher(binary, folder, self.rig.journal, self._stack)
+        )
         self.sentinels = self.deployed.named
 
     def inject(self, number: int) -> Sequence[Event]:
@@ -77,15 +84,17 @@ class FailoverFault(RigFault):
         pid = int(self.deployed.info(self._old_master, "server")["process_id"])
         killed_at = CLOCK.now()
         if self.options.frozen:
-            self._step = self.rig.journal.note(ResumeProcess(pid, journal.started(pid)))
+            self._step = self.rig.journal.note(
+                ResumeProcess(pid, journal.get_process_start_time(pid))
+            )
         is_frozen = self.options.frozen or self.options.files != "whole"
         with suppress(ProcessLookupError):  # already exited, which also triggers a failover
             os.kill(pid, signal.SIGSTOP if is_frozen else signal.SIGKILL)
         if self.options.files != "whole":
             self._stop_all(pid)
-        recent_jobs = tuple(self._jobs_added_since(killed_at - RECENT))
-        self._pending_kill = Killed(
-            at=killed_at, round=number, pid=pid, delayed_fsyncs=None, fsync_pending=None, unwritten=recent_jobs, answered_at=killed_at, most_lag=WINDOW
+        recent_jobs = tuple(self._jobs_added_since(killed_at - RECENT_JOBS_WINDOW_MS))
+        self._pending_kill = ServerKilled(
+            at=killed_at, round=number, pid=pid, delayed_fsyncs=None, fsync_pending=None, unwritten=recent_jobs, answered_at=killed_at, most_lag=MAX_REPLICA_LAG_MS
         )  # fmt: skip
         return ()
 
@@ -93,7 +102,7 @@ class FailoverFault(RigFault):
         """Damage the frozen master's AOF, kill the replicas, and then kill the master."""
         try:
             number = [server.port for server in self.deployed.servers].index(self._old_master.port)
-            aof_folder = layout.server_folder(self.deployed.data, number) / guard.FOLDER
+            aof_folder = layout.server_folder(self.deployed.data, number) / guard.AOF_DIRNAME
             if self.options.files == "wiped":
                 shutil.rmtree(aof_folder)
             for increment in aof_folder.glob("*.incr.aof"):
@@ -136,20 +145,26 @@ class FailoverFault(RigFault):
             return ()
         kill_event, self._pending_kill = self._pending_kill, None
         if self.options.thaws:
-            require(self._is_replica_promoted, seconds, "a replica to be promoted")
-            if journal.started(kill_event.pid):
+            wait_or_raise(self._is_replica_promoted, seconds, "a replica to be promoted")
+            if journal.get_process_start_time(kill_event.pid):
                 with suppress(ProcessLookupError):
                     os.kill(kill_event.pid, signal.SIGCONT)
-        require(self._has_successor, seconds, "a replica to take over")
+        wait_or_raise(self._has_successor, seconds, "a replica to take over")
         master = self.address
         pid = int(self.deployed.info(master, "server")["process_id"])
-        recovery_event = Served(CLOCK.now(), number, pid)
-        present = jobs_in(self.deployed.call(master, "EVAL", JOBS, 0).encode())
+        recovery_event = ServerRecovered(CLOCK.now(), number, pid)
+        present = extract_job_uuids(
+            self.deployed.call(master, "EVAL", READ_JOBS_SCRIPT, 0).encode()
+        )
         missing = tuple(sorted(set(kill_event.unwritten).difference(present)))
-        require(lambda: not journal.started(kill_event.pid), seconds, "the former master to exit")
+        wait_or_raise(
+            lambda: not journal.get_process_start_time(kill_event.pid),
+            seconds,
+            "the former master to exit",
+        )
         if self._step is not None:
             self.rig.journal.mark_undone(self._step)
-        require(self.deployed.is_fully_synced, seconds, "the former master to resync")
+        wait_or_raise(self.deployed.is_fully_synced, seconds, "the former master to resync")
         self.counts["failovers"] += 1
         return structs.replace(kill_event, unwritten=missing, files_read=True), recovery_event
 

@@ -11,24 +11,28 @@ from pathlib import Path
 from typing import ClassVar
 
 from sturdis.access.local import data_folder
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill import fault_options
-from sturdis.drill.events import Destroyed, Event
+from sturdis.drill.events import DataDestroyed, Event
 from sturdis.drill.faults import trials
-from sturdis.drill.faults.rig_fault import RigFault, destroyed, last_unit_end
-from sturdis.drill.faults.trials import CopiesFault, Trial, TrialServer, WrittenFiles
+from sturdis.drill.faults.rig_fault import (
+    LocalServerFault,
+    find_last_complete_offset,
+    make_data_loss_event,
+)
+from sturdis.drill.faults.trials import AofCopyFault, AofTrial, GeneratedAof, TrialServer
 from sturdis.drill.local.server import CLOCK
 from sturdis.errors import DataError, DrillError, SturdisError
 from sturdis.model.aof import guard
-from sturdis.model.aof.resp import MULTI, Layout, Span, layout
-from sturdis.model.aof.scan import Tail, scan
-from sturdis.model.replies import strings
+from sturdis.model.aof.resp import MULTI, AofLayout, Span, parse_layout
+from sturdis.model.aof.scan import TailKind, scan
+from sturdis.model.replies import as_byte_strings
 
-TRIES = 100
+MAX_TRUNCATE_ATTEMPTS = 100
 """Attempts to pick an offset inside a command or transaction. About 90% of offsets are."""
 
 
-class DamageFault(RigFault):
+class AofCorruptionFault(LocalServerFault):
     """Base class for faults that kill the server and corrupt its last incremental AOF."""
 
     def inject(self, number: int) -> Sequence[Event]:
@@ -43,7 +47,7 @@ class DamageFault(RigFault):
         raise NotImplementedError
 
 
-class TornFault(DamageFault):
+class TornWriteFault(AofCorruptionFault):
     """Base class for faults that damage the end of the AOF, which must be removed on startup.
 
     `left_torn` counts the starts after which the torn part is still in the file, with later writes
@@ -59,12 +63,12 @@ class TornFault(DamageFault):
     ) -> Sequence[Event]:
         """Replace the file's content `before` with `left`, and return events for any lost data."""
         increment.write_bytes(left)
-        end = last_unit_end(left)
+        end = find_last_complete_offset(left)
         self._increment, self._intact_prefix = increment, left[:end]
         self.counts["bytes_behind_the_last_unit"] += len(left) - end
         if before == left[:end]:
             return ()
-        loss = destroyed(number, before[end:])
+        loss = make_data_loss_event(number, before[end:])
         self.counts["destroyed_bytes"] += loss.size
         self.counts["destroyed_jobs"] += len(loss.uuids)
         return (loss,)
@@ -90,32 +94,32 @@ class TornFault(DamageFault):
         return (
             content.startswith(self._intact_prefix)
             and tail_removed
-            and result.tail is not Tail.CORRUPT
+            and result.tail is not TailKind.CORRUPT
         )
 
 
-class TornTailFault(TornFault):
+class TornTailFault(TornWriteFault):
     """The incremental AOF is truncated inside a command or transaction."""
 
     options: fault_options.TornTail
-    figures_from_zero = (*TornFault.figures_from_zero, "unmet")
+    figures_from_zero = (*TornWriteFault.figures_from_zero, "unmet")
 
     def damage(self, number: int, increment: Path, content: bytes) -> Sequence[Event]:
         """Truncate the file inside a command or transaction; return events for the lost data."""
         lowest = max(0, len(content) - self.options.most)
-        for _try in range(TRIES if content else 0):
+        for _try in range(MAX_TRUNCATE_ATTEMPTS if content else 0):
             truncated = content[: self.dice.randrange(lowest, len(content))]
-            if last_unit_end(truncated) < len(truncated):
+            if find_last_complete_offset(truncated) < len(truncated):
                 return self.write_torn_file(number, increment, content, truncated)
         self.counts["unmet"] += 1
         return ()
 
 
-class NulTailFault(TornFault):
+class NulTailFault(TornWriteFault):
     """Zero bytes are appended to the incremental AOF; half of the time they overwrite its end."""
 
     options: fault_options.NulTail
-    figures_from_zero = (*TornFault.figures_from_zero, "overwritten")
+    figures_from_zero = (*TornWriteFault.figures_from_zero, "overwritten")
 
     def damage(self, number: int, increment: Path, content: bytes) -> Sequence[Event]:
         """Put zero bytes at the end of the file; return events for any data that they overwrite."""
@@ -128,11 +132,11 @@ class NulTailFault(TornFault):
         )
 
 
-SNAPSHOT = "dump.rdb"
+RDB_FILENAME = "dump.rdb"
 """Where a server without an append-only file keeps its data."""
 
 
-class VolumeLostFault(RigFault):
+class VolumeLostFault(LocalServerFault):
     """Deletes all data in the data directory."""
 
     options: fault_options.VolumeLost
@@ -142,30 +146,30 @@ class VolumeLostFault(RigFault):
         killed = self.rig.kill(number)
         self.down = True
         data = self.rig.data
-        snapshot = data / SNAPSHOT
-        files = (snapshot, *(data / guard.FOLDER).glob("*"))
+        snapshot = data / RDB_FILENAME
+        files = (snapshot, *(data / guard.AOF_DIRNAME).glob("*"))
         size = sum(path.stat().st_size for path in files if path.is_file())
         snapshot.unlink(missing_ok=True)
-        for folder in (guard.FOLDER, guard.CUT_FOLDER):
+        for folder in (guard.AOF_DIRNAME, guard.TRUNCATED_TAILS_DIRNAME):
             shutil.rmtree(data / folder, ignore_errors=True)
-        (data / data_folder.RECORD).unlink(missing_ok=True)
+        (data / data_folder.RECORD_FILENAME).unlink(missing_ok=True)
         self.counts["destroyed_bytes"] += size
-        return (killed, Destroyed(CLOCK.now(), number, size, everything=True))
+        return (killed, DataDestroyed(CLOCK.now(), number, size, everything=True))
 
 
-REFUSED_DATA = frozenset({"data.corrupt", "data.torn_earlier", "data.long_tail"})
+CORRUPTION_ERROR_CODES = frozenset({"data.corrupt", "data.torn_earlier", "data.long_tail"})
 """Error codes raised by the startup AOF check for a corrupt file."""
 
-REFUSED_FILE = "reading the append only file"
+CORRUPT_AOF_MESSAGE = "reading the append only file"
 """Log message of every supported server that exits because its AOF is damaged."""
 
 
-def is_about_damage(error: SturdisError) -> bool:
+def is_corruption_error(error: SturdisError) -> bool:
     """Return whether startup failed because of corrupt data rather than another cause."""
-    return error.code in REFUSED_DATA or REFUSED_FILE in error.why
+    return error.code in CORRUPTION_ERROR_CODES or CORRUPT_AOF_MESSAGE in error.why
 
 
-class BitFlipFault(DamageFault):
+class BitFlipFault(AofCorruptionFault):
     """Flips one bit of the RESP framing so that startup fails, then runs `sturdis repair`.
 
     `untold` counts the flips that neither the AOF guard nor the server reported. `cut_whole_units`
@@ -174,12 +178,12 @@ class BitFlipFault(DamageFault):
 
     options: fault_options.BitFlip
     figures_from_zero = ("untold", "repaired", "cut_whole_units", "unmet")
-    _layout = Layout((), ())
+    _layout = AofLayout((), ())
     _damaged_span = Span(0, 0)
 
     def damage(self, number: int, increment: Path, content: bytes) -> Sequence[Event]:
         """Flip a bit, which destroys the command or transaction that contains it."""
-        self._layout = layout(content)
+        self._layout = parse_layout(content)
         start = max(0, len(content) - self.options.among)
         # Servers skip line ends without checking them.
         frame = [
@@ -192,8 +196,12 @@ class BitFlipFault(DamageFault):
             return ()
         offset = self.dice.choice(frame)
         self._damaged_span = self._layout.unit_at(offset) or Span(offset, len(content))
-        increment.write_bytes(flipped(content, offset * 8 + self.dice.randrange(8)))
-        return (destroyed(number, content[self._damaged_span.start : self._damaged_span.end]),)
+        increment.write_bytes(flip_bit(content, offset * 8 + self.dice.randrange(8)))
+        return (
+            make_data_loss_event(
+                number, content[self._damaged_span.start : self._damaged_span.end]
+            ),
+        )
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Start the server, repairing the data and retrying if it is rejected as corrupt."""
@@ -203,7 +211,7 @@ class BitFlipFault(DamageFault):
         try:
             events = super().undo(number, seconds)
         except (DataError, DrillError) as error:
-            if not is_about_damage(error):
+            if not is_corruption_error(error):
                 raise
             self.rig.kill_process_group()
             self.down = True
@@ -212,29 +220,29 @@ class BitFlipFault(DamageFault):
         cuts = [result.cut for result in self.rig.guarded[before:] if result.cut]
         self.counts["untold"] += not cuts
         for cut in cuts:
-            self.counts["cut_whole_units"] += others_cut(
+            self.counts["cut_whole_units"] += count_discarded_commands(
                 self._layout, self._damaged_span, cut.offset
             )
         return events
 
 
-def others_cut(found: Layout, hit: Span, offset: int) -> int:
+def count_discarded_commands(found: AofLayout, hit: Span, offset: int) -> int:
     """Count the commands and transactions, other than `hit`, lost by truncating at `offset`."""
     return sum(unit.end > offset and unit != hit for unit in found.units)
 
 
-def flipped(content: bytes, bit: int) -> bytes:
+def flip_bit(content: bytes, bit: int) -> bytes:
     """Return `content` with one bit flipped."""
     changed = bytearray(content)
     changed[bit // 8] ^= 1 << bit % 8
     return bytes(changed)
 
 
-TOLD, HARMLESS, WRONG = "told", "harmless", "wrong"
+FLIP_DETECTED, FLIP_HARMLESS, SILENT_CORRUPTION = "told", "harmless", "wrong"
 """Outcomes of a flip: detected (start refused or tail cut), same data, or silently wrong data."""
 
 
-class BitFlipsFault(CopiesFault):
+class BitFlipsFault(AofCopyFault):
     """Flips random bits, each in its own copy of an AOF that BullMQ wrote.
 
     `wrong` counts the flips after which a server silently has different data. `untold_in_frame`
@@ -243,16 +251,16 @@ class BitFlipsFault(CopiesFault):
 
     options: fault_options.BitFlips
     figures_from_zero = (
-        "flips", TOLD, HARMLESS, WRONG, "frame_flips", "untold_in_frame", "unflipped_alike",
+        "flips", FLIP_DETECTED, FLIP_HARMLESS, SILENT_CORRUPTION, "frame_flips", "untold_in_frame", "unflipped_alike",
     )  # fmt: skip
     _expected_digests: Mapping[bytes, bytes]
 
     def prepare(self) -> None:
         """Generate an AOF with BullMQ, and record the digests of its undamaged data."""
         super().prepare()
-        baseline = Trial(self.written, self.written.increment, self.home, guarded=True)
+        baseline = AofTrial(self.written, self.written.increment, self.home, guarded=True)
         with baseline, baseline.run_server() as server:
-            self._expected_digests = _digests(server)
+            self._expected_digests = _read_key_digests(server)
 
     def inject(self, number: int) -> Sequence[Event]:
         """Flip up to `options.trials` random bits, each in a separate copy of the AOF."""
@@ -262,38 +270,44 @@ class BitFlipsFault(CopiesFault):
         outcomes: dict[int, str] = {}
 
         def flip(bit: int) -> bool:
-            outcomes[bit] = self._classify_outcome(flipped(content, bit))
+            outcomes[bit] = self._classify_outcome(flip_bit(content, bit))
             return True
 
-        trials.failed(self.dice.sample(bits, min(self.options.trials, len(bits))), flip)
-        self.counts["unflipped_alike"] += self._classify_outcome(content) == HARMLESS
+        trials.find_failing_offsets(
+            self.dice.sample(bits, min(self.options.trials, len(bits))), flip
+        )
+        self.counts["unflipped_alike"] += self._classify_outcome(content) == FLIP_HARMLESS
         self.counts["flips"] += len(outcomes)
-        frame = set(layout(content).get_framing_offsets(0))
+        frame = set(parse_layout(content).get_framing_offsets(0))
         frame_outcomes = Counter(outcome for bit, outcome in outcomes.items() if bit // 8 in frame)
         self.counts["frame_flips"] += frame_outcomes.total()
-        self.counts["untold_in_frame"] += frame_outcomes[WRONG]
-        for outcome in (TOLD, HARMLESS, WRONG):
+        self.counts["untold_in_frame"] += frame_outcomes[SILENT_CORRUPTION]
+        for outcome in (FLIP_DETECTED, FLIP_HARMLESS, SILENT_CORRUPTION):
             self.counts[outcome] += list(outcomes.values()).count(outcome)
         return ()
 
     def _classify_outcome(self, content: bytes) -> str:
         guarded = self.rig.plan.guarded
-        with Trial(self.written, content, self.home, guarded=guarded) as trial:
+        with AofTrial(self.written, content, self.home, guarded=guarded) as trial:
             try:
                 with trial.run_server() as server:
                     if trial.increment.stat().st_size < len(content):
-                        return TOLD
-                    return HARMLESS if _digests(server) == self._expected_digests else WRONG
+                        return FLIP_DETECTED
+                    return (
+                        FLIP_HARMLESS
+                        if _read_key_digests(server) == self._expected_digests
+                        else SILENT_CORRUPTION
+                    )
             except (DataError, DrillError) as error:
-                if is_about_damage(error):
-                    return TOLD
+                if is_corruption_error(error):
+                    return FLIP_DETECTED
                 raise
 
 
-def _digests(server: TrialServer) -> Mapping[bytes, bytes]:
+def _read_key_digests(server: TrialServer) -> Mapping[bytes, bytes]:
     """Map each key without a TTL to a digest of its value."""
-    with Link(server.address) as conn:
-        keys = strings(conn.call("KEYS", "*"))
+    with RedisConnection(server.address) as conn:
+        keys = as_byte_strings(conn.call("KEYS", "*"))
         ttls = conn.call_all([("PTTL", key) for key in keys])
         persistent_keys = [key for key, ttl in zip(keys, ttls, strict=True) if ttl == -1]
         digests = conn.call_all([("DEBUG", "DIGEST-VALUE", key) for key in persistent_keys])
@@ -304,19 +318,19 @@ def _digests(server: TrialServer) -> Mapping[bytes, bytes]:
     }
 
 
-LAST = "redis.call('set', 'a', '1'); redis.call('set', 'half', 'done')"
+LAST_WRITE_SCRIPT = "redis.call('set', 'a', '1'); redis.call('set', 'half', 'done')"
 """The last write. Its 89 bytes (MULTI 15, two commands 60, EXEC 14) allow 88 cuts."""
 
-LATER = "redis.call('set', 'lua', 'v'); redis.call('incr', 'n')"
+FOLLOW_UP_SCRIPT = "redis.call('set', 'lua', 'v'); redis.call('incr', 'n')"
 """A script run after the restart, which the server logs as a transaction."""
 
 
-def inside(written: WrittenFiles) -> range:
+def last_transaction_offsets(written: GeneratedAof) -> range:
     """Return the byte offsets inside the final transaction of the incremental AOF."""
     return range(written.increment.rindex(MULTI) + 1, len(written.increment))
 
 
-def keeps_later_writes(trial: Trial) -> bool:
+def check_writes_survive(trial: AofTrial) -> bool:
     """Return whether writes made after the first and second start survive until the third.
 
     Also False if the first start loads half of the torn transaction, or if a start is refused.
@@ -328,7 +342,7 @@ def keeps_later_writes(trial: Trial) -> bool:
                 first.call("SET", "plain", "v")
             with trial.run_server() as second:
                 plain = second.call("GET", "plain")
-                second.call("EVAL", LATER, 0)
+                second.call("EVAL", FOLLOW_UP_SCRIPT, 0)
             with trial.run_server() as third:
                 values = [plain, *(third.call("GET", name) for name in ("plain", "lua", "n"))]
                 return not half_done and values == [b"v", b"v", b"v", b"1"]
@@ -336,16 +350,16 @@ def keeps_later_writes(trial: Trial) -> bool:
             return False
 
 
-class TornMultiFault(CopiesFault):
+class TornMultiFault(AofCopyFault):
     """Truncates at every offset inside the last transaction; counts the cuts that lose data."""
 
     options: fault_options.TornMulti
-    last_script = LAST
+    last_script = LAST_WRITE_SCRIPT
 
     def inject(self, number: int) -> Sequence[Event]:
         """Truncate a copy at each offset of the last transaction; also pad some with zero bytes."""
         del number
-        cuts = inside(self.written)
+        cuts = last_transaction_offsets(self.written)
         padded_cuts = cuts[:: self.options.every]
         self.counts["cuts_with_nuls"] += len(padded_cuts)
         self.counts["lost_with_nuls"] += self._count_lossy_truncations(
@@ -361,6 +375,6 @@ class TornMultiFault(CopiesFault):
         def preserves_writes(cut: int) -> bool:
             torn = self.written.increment[:cut] + bytes(nuls)
             guarded = self.rig.plan.guarded
-            return keeps_later_writes(Trial(self.written, torn, self.home, guarded=guarded))
+            return check_writes_survive(AofTrial(self.written, torn, self.home, guarded=guarded))
 
-        return len(trials.failed(cuts, preserves_writes))
+        return len(trials.find_failing_offsets(cuts, preserves_writes))

@@ -8,40 +8,40 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from sturdis.access.local.clock import wait_for
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill import fault_options
 from sturdis.drill.events import Event
-from sturdis.drill.faults.rig_fault import RigFault
-from sturdis.drill.local.rig import RigPlan
-from sturdis.drill.scenario import Figures
+from sturdis.drill.faults.rig_fault import LocalServerFault
+from sturdis.drill.local.rig import RigConfig
+from sturdis.drill.scenario import Measurements
 from sturdis.errors import TargetError
 from sturdis.model import spec
 from sturdis.model.address import Address
-from sturdis.model.bullmq.queues import BATCH
-from sturdis.model.replies import ErrorReply, Reply, strings
+from sturdis.model.bullmq.queues import REMOVE_BATCH_SIZE
+from sturdis.model.replies import ErrorReply, Reply, as_byte_strings
 
-REFUSED_WITHIN = 10.0
+OOM_TIMEOUT_SECONDS = 10.0
 """How long to wait for the first rejected write."""
 
-FREED_WITHIN = 60.0
+CLEANUP_TIMEOUT_SECONDS = 60.0
 """Seconds to keep cleaning jobs until a write is accepted again."""
 
-REWRITTEN_WITHIN = 30.0
+REWRITE_TIMEOUT_SECONDS = 30.0
 """Maximum time to wait for an AOF rewrite."""
 
-FILLING = "sturdis:drill:filling:"
+FILLER_KEY_PREFIX = "sturdis:drill:filling:"
 """Prefix of the dummy keys that a drill writes to fill memory."""
 
-VALUE = b"x" * 10_000
+FILLER_VALUE = b"x" * 10_000
 """The value of each filler key."""
 
-KEYS_AT_ONCE = 100
+BATCH_SIZE = 100
 
-SAVE_DELAY = "100"
+SAVE_DELAY_MICROSECONDS = "100"
 """`rdb-key-save-delay` in microseconds. Slows the rewrite, so that all pages can be dirtied."""
 
 
-class ServerCalls(Protocol):
+class ServerClient(Protocol):
     """A server that accepts commands, whether local or in a cluster."""
 
     @property
@@ -55,10 +55,10 @@ class ServerCalls(Protocol):
         """Return the fields of INFO."""
 
 
-class FullMemory:
+class MemoryLimiter:
     """Lowers a server's `maxmemory` to its current usage plus `room` bytes."""
 
-    def __init__(self, server: ServerCalls, room: int) -> None:
+    def __init__(self, server: ServerClient, room: int) -> None:
         self._server = server
         self._headroom = room
         self._original_limit = ""
@@ -77,7 +77,9 @@ class FullMemory:
         self._initial_oom_count, self._filled_at = self._count_oom_errors(), time.monotonic()
         used = int(self._server.info()["used_memory"]) + self._headroom
         self._server.call("CONFIG", "SET", "maxmemory", used)
-        return wait_for(lambda: self._count_oom_errors() > self._initial_oom_count, REFUSED_WITHIN)
+        return wait_for(
+            lambda: self._count_oom_errors() > self._initial_oom_count, OOM_TIMEOUT_SECONDS
+        )
 
     def free(self, queues: Iterable[tuple[str, str]]) -> None:
         """Clean the (prefix, name) queues until writes succeed, then restore the limit.
@@ -91,12 +93,12 @@ class FullMemory:
         self._peak_oom_rate = max(self._peak_oom_rate, rate)
         queue_list = tuple(queues)
         self._failed_cleanups += not wait_for(
-            lambda: self._clean_and_test_write(queue_list), FREED_WITHIN
+            lambda: self._clean_and_test_write(queue_list), CLEANUP_TIMEOUT_SECONDS
         )
         self._server.call("CONFIG", "SET", "maxmemory", self._original_limit)
         self._original_limit = ""
 
-    def get_stats(self) -> Figures:
+    def get_stats(self) -> Measurements:
         """Return the counters.
 
         `refusals_per_second` is the peak rate of OOM errors. It far exceeds the add rate if workers
@@ -117,9 +119,9 @@ class FullMemory:
         replies: list[Reply] = []
 
         def write() -> None:
-            replies.append(self._server.call("SET", f"{FILLING}probe", "x", "PX", 1000))
+            replies.append(self._server.call("SET", f"{FILLER_KEY_PREFIX}probe", "x", "PX", 1000))
 
-        self._cleaned_jobs += clean(self._server.address, queues, write)
+        self._cleaned_jobs += clean_completed_jobs(self._server.address, queues, write)
         write()
         return any(not isinstance(reply, ErrorReply) for reply in replies)
 
@@ -130,7 +132,7 @@ class FullMemory:
         return sum(int(line.partition("count=")[2]) for line in oom_lines)
 
 
-def clean(
+def clean_completed_jobs(
     address: Address,
     queues: Iterable[tuple[str, str]],
     cleaned: Callable[[], None] = lambda: None,
@@ -157,7 +159,7 @@ async def _clean(
     for prefix, name in queues:
         queue = bullmq.Queue(name, {"connection": connect_bullmq(address), "prefix": prefix})
         try:
-            while batch := await queue.clean(0, BATCH, "completed"):
+            while batch := await queue.clean(0, REMOVE_BATCH_SIZE, "completed"):
                 deleted += len(batch)
                 on_batch()
         except OutOfMemoryError:  # without completed jobs the script only writes its event
@@ -167,15 +169,15 @@ async def _clean(
     return deleted
 
 
-class MemoryFullFault(RigFault):
-    """Lowers `maxmemory` to the current usage until BullMQ's `clean` frees memory."""
+class MemoryFullFault(LocalServerFault):
+    """Lowers `maxmemory` to the current usage until BullMQ's `clean_completed_jobs` frees memory."""
 
     options: fault_options.MemoryFull
-    _memory: FullMemory
+    _memory: MemoryLimiter
 
     def prepare(self) -> None:
         """Set up the counters."""
-        self._memory = FullMemory(self.rig, self.options.room)
+        self._memory = MemoryLimiter(self.rig, self.options.room)
 
     def inject(self, number: int) -> Sequence[Event]:
         """Lower `maxmemory`, so that writes fail with OOM."""
@@ -188,36 +190,36 @@ class MemoryFullFault(RigFault):
         self._memory.free(self._iter_queues())
         return super().undo(number, seconds)
 
-    def figures(self) -> Figures:
+    def figures(self) -> Measurements:
         """Return the counters and the peak rate of OOM errors."""
         return {**self.counts, **self._memory.get_stats()}
 
     def _iter_queues(self) -> Iterator[tuple[str, str]]:
         """Yield the prefix and name of each queue."""
-        for key in strings(self.rig.call("KEYS", "*:id")):
+        for key in as_byte_strings(self.rig.call("KEYS", "*:id")):
             prefix, name, _id = key.decode().rsplit(":", 2)
             yield prefix, name
 
 
-MOST_STARTS = 5
+MAX_RESTARTS = 5
 """Maximum number of restarts while the filler keys are deleted."""
 
 
-class MemoryKernelFault(RigFault):
+class KernelOomFault(LocalServerFault):
     """Memory is filled to `maxmemory`, and part of the data is overwritten during a rewrite.
 
     `kernel_kills` counts OOM-killed processes. `peak_of_limit` is the peak memory of the server and
     its rewrite child together, without page cache, as a share of the limit.
     """
 
-    options: fault_options.MemoryKernel
+    options: fault_options.KernelOomOptions
     figures_from_zero = ("failed_rewrites",)
     _key_count = 0
     _oom_kills: int | None = None
     _peak: float | None = None
 
     @staticmethod
-    def plan(options: Any, plan: RigPlan) -> RigPlan:
+    def plan(options: Any, plan: RigConfig) -> RigConfig:
         """Return the test server's setup with a cgroup memory limit and a matching `maxmemory`."""
         limit = options.limit
         maxmemory = str(limit * spec.MAXMEMORY_PERCENT // 100)
@@ -237,7 +239,7 @@ class MemoryKernelFault(RigFault):
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Restart the server if it was OOM-killed, and delete the filler keys."""
         events: list[Event] = []
-        for starts_left in reversed(range(MOST_STARTS)):
+        for starts_left in reversed(range(MAX_RESTARTS)):
             if not self.rig.info():
                 self.rig.kill_process_group()
                 self.down = True
@@ -251,55 +253,61 @@ class MemoryKernelFault(RigFault):
         return events
 
     def _delete_filler_keys(self) -> None:
-        with Link(self.rig.address) as conn:
+        with RedisConnection(self.rig.address) as conn:
             for keys in self._iter_key_batches():
                 conn.call("DEL", *keys)
         self._key_count = 0
 
-    def figures(self) -> Figures:
+    def figures(self) -> Measurements:
         """Return the counters, the OOM kills and the peak memory."""
         return {**self.counts, "kernel_kills": self._oom_kills, "peak_of_limit": self._peak}
 
     def _fill(self) -> None:
-        with Link(self.rig.address) as conn:
+        with RedisConnection(self.rig.address) as conn:
             is_full = False
             while not is_full:
-                keys = [f"{FILLING}{self._key_count + offset}" for offset in range(KEYS_AT_ONCE)]
-                replies = conn.call_all([("SET", key, VALUE) for key in keys])
+                keys = [
+                    f"{FILLER_KEY_PREFIX}{self._key_count + offset}" for offset in range(BATCH_SIZE)
+                ]
+                replies = conn.call_all([("SET", key, FILLER_VALUE) for key in keys])
                 is_full = any(isinstance(reply, ErrorReply) for reply in replies)
-                self._key_count += KEYS_AT_ONCE
+                self._key_count += BATCH_SIZE
 
     def _rewrite(self) -> None:
         """Overwrite keys during an AOF rewrite, to force copy-on-write."""
-        self.rig.call("CONFIG", "SET", "rdb-key-save-delay", SAVE_DELAY)
+        self.rig.call("CONFIG", "SET", "rdb-key-save-delay", SAVE_DELAY_MICROSECONDS)
         self.rig.call("BGREWRITEAOF")
-        with Link(self.rig.address) as conn:
+        with RedisConnection(self.rig.address) as conn:
             for keys in self._iter_key_batches(self.options.churn):
-                pairs = ((("DEL", key), ("SET", key, VALUE)) for key in keys)
+                pairs = ((("DEL", key), ("SET", key, FILLER_VALUE)) for key in keys)
                 conn.call_all([command for pair in pairs for command in pair])
                 self._measure()
-        wait_for(lambda: self.rig.info().get("aof_rewrite_in_progress") == "0", REWRITTEN_WITHIN)
+        wait_for(
+            lambda: self.rig.info().get("aof_rewrite_in_progress") == "0", REWRITE_TIMEOUT_SECONDS
+        )
         status = self.rig.info().get("aof_last_bgrewrite_status")
         self.counts["failed_rewrites"] += status != "ok"
 
     def _iter_key_batches(self, share: float = 1.0) -> Iterator[Sequence[str]]:
-        keys = [f"{FILLING}{number}" for number in range(int(self._key_count * share))]
-        return (keys[start : start + KEYS_AT_ONCE] for start in range(0, len(keys), KEYS_AT_ONCE))
+        keys = [f"{FILLER_KEY_PREFIX}{number}" for number in range(int(self._key_count * share))]
+        return (keys[start : start + BATCH_SIZE] for start in range(0, len(keys), BATCH_SIZE))
 
     def _measure(self) -> None:
         """Update OOM kills and peak memory from the cgroup's files, v1 or v2."""
         if (cgroup := self.rig.cgroup) is None:
             return
-        events = _fields(cgroup / "memory.events") or _fields(cgroup / "memory.oom_control")
+        events = _read_cgroup_stats(cgroup / "memory.events") or _read_cgroup_stats(
+            cgroup / "memory.oom_control"
+        )
         if "oom_kill" in events:
             self._oom_kills = int(events["oom_kill"])
-        used = _fields(cgroup / "memory.stat")
+        used = _read_cgroup_stats(cgroup / "memory.stat")
         if anonymous := used.get("anon") or used.get("rss"):
             share = round(int(anonymous) / self.options.limit, 2)
             self._peak = max(self._peak or 0.0, share)
 
 
-def _fields(path: Path) -> Mapping[str, str]:
+def _read_cgroup_stats(path: Path) -> Mapping[str, str]:
     """Parse a file of `name value` lines. Return an empty dict if it does not exist."""
     if not path.exists():
         return {}

@@ -13,22 +13,22 @@ from enum import Enum
 from typing import Any
 
 from sturdis.access.local.clock import wait_for
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill import fault_options
-from sturdis.drill.events import Acknowledged, Event
-from sturdis.drill.faults.proxy import Proxy
-from sturdis.drill.faults.rig_fault import RigFault
+from sturdis.drill.events import AddAcknowledged, Event
+from sturdis.drill.faults.proxy import FaultInjectingProxy
+from sturdis.drill.faults.rig_fault import LocalServerFault
 from sturdis.drill.journal import Journal
 from sturdis.drill.load import log
-from sturdis.drill.local.rig import RigPlan, lacking, not_served
+from sturdis.drill.local.rig import RigConfig, missing_capability_error, server_unavailable_error
 from sturdis.drill.local.server import CLOCK
 from sturdis.drill.undo import RemoveTable
 from sturdis.errors import SturdisError
 from sturdis.model.address import Address
 
-FAMILY = "inet"
+NFT_FAMILY = "inet"
 
-RULES = """
+NFT_RULES_TEMPLATE = """
 table inet {name} {{
     chain dropped {{
         type filter hook input priority -10; policy accept;
@@ -38,24 +38,24 @@ table inet {name} {{
 }}
 """
 
-SERVED_WITHIN = 10.0
+RESPONSE_TIMEOUT_SECONDS = 10.0
 """Seconds to wait until the server accepts new clients, or serves old ones during a storm."""
 
-REFUSED = b"-ERR max number of clients"
+MAX_CLIENTS_ERROR = b"-ERR max number of clients"
 
-CONNECT_SECONDS = 5.0
+CONNECT_TIMEOUT_SECONDS = 5.0
 
-ASKED_WITHIN = 2.0
+FIRST_REPLY_TIMEOUT_SECONDS = 2.0
 """How long to wait for the first dropped reply, since clients can be slow under load."""
 
-TOLERANCE = 0.9
+MIN_DELAY_RATIO = 0.9
 """Minimum fraction of the delay that a round trip must take, allowing for timing error."""
 
 
-class ProxyFault(RigFault):
+class ProxyFault(LocalServerFault):
     """A fault that is injected by a TCP proxy between the clients and the server."""
 
-    proxy: Proxy | None = None
+    proxy: FaultInjectingProxy | None = None
 
     @property
     def entry(self) -> Address:
@@ -67,8 +67,8 @@ class ProxyFault(RigFault):
         if self.proxy is not None:
             self.proxy.close()
 
-    def _get_proxy(self) -> Proxy:
-        self.proxy = self.proxy or Proxy(self.rig.address.port)
+    def _get_proxy(self) -> FaultInjectingProxy:
+        self.proxy = self.proxy or FaultInjectingProxy(self.rig.address.port)
         return self.proxy
 
 
@@ -87,7 +87,7 @@ class CutConnectionsFault(ProxyFault):
                 CLOCK.wait(self.options.pause / 1000)
             proxy.drop_replies()
             CLOCK.wait(self.options.swallow / 1000)
-            wait_for(lambda: proxy.swallowed > dropped_before, ASKED_WITHIN)
+            wait_for(lambda: proxy.swallowed > dropped_before, FIRST_REPLY_TIMEOUT_SECONDS)
             proxy.reset_connections()
         self.counts["swallowed_bytes"] += proxy.swallowed - dropped_before
         self.counts["cut_connections"] += proxy.cut_off - resets_before
@@ -105,9 +105,9 @@ class SlowLinkFault(ProxyFault):
         del number
         delay = self._get_proxy().delay = self.options.delay / 1000
         started_at = time.monotonic()
-        with Link(self.entry) as conn:
+        with RedisConnection(self.entry) as conn:
             conn.call("PING")
-        self.counts["unmet"] += time.monotonic() - started_at < TOLERANCE * 2 * delay
+        self.counts["unmet"] += time.monotonic() - started_at < MIN_DELAY_RATIO * 2 * delay
         CLOCK.wait(self.options.seconds)
         return ()
 
@@ -117,7 +117,7 @@ class SlowLinkFault(ProxyFault):
         return super().undo(number, seconds)
 
 
-class PartitionFault(RigFault):
+class PartitionFault(LocalServerFault):
     """The kernel drops all packets to and from the server."""
 
     options: fault_options.Partition
@@ -163,18 +163,21 @@ class Firewall:
         Raises:
             DrillError: `drill.lacking`: the kernel does not accept the rules.
         """
-        self._step = self._journal.note(RemoveTable(FAMILY, self.name))
-        rules = RULES.format(name=self.name, port=self._port)
+        self._step = self._journal.note(RemoveTable(NFT_FAMILY, self.name))
+        rules = NFT_RULES_TEMPLATE.format(name=self.name, port=self._port)
         result = subprocess.run(
             ["nft", "-f", "-"], input=rules, capture_output=True, text=True, check=False
         )
         if result.returncode:
-            raise lacking("firewall rules to drop packets", result.stderr.strip())
+            raise missing_capability_error("firewall rules to drop packets", result.stderr.strip())
 
     def count_dropped_packets(self) -> int:
         """Return the number of packets that were dropped."""
         result = subprocess.run(
-            ["nft", "list", "table", FAMILY, self.name], capture_output=True, text=True, check=False
+            ["nft", "list", "table", NFT_FAMILY, self.name],
+            capture_output=True,
+            text=True,
+            check=False,
         )
         tokens = result.stdout.split()
         return sum(
@@ -186,7 +189,7 @@ class Firewall:
         self._journal.undo(self._step)
 
 
-def firewall_missing() -> str:
+def check_firewall_support() -> str:
     """Return the reason nftables cannot be used, or an empty string if it can."""
     if os.geteuid() != 0:
         return "nftables rules require root"
@@ -196,7 +199,7 @@ def firewall_missing() -> str:
     return "" if result.returncode == 0 else f"nft failed: {result.stderr.strip()}"
 
 
-class Answer(Enum):
+class ConnectionOutcome(Enum):
     """The server's response to a new connection."""
 
     ACCEPTED = "accepted"
@@ -208,11 +211,11 @@ class Answer(Enum):
     """No reply within the timeout: the server hangs."""
 
 
-class ClientStormFault(RigFault):
+class ClientStormFault(LocalServerFault):
     """Opens connections until the server rejects new clients.
 
     `silent_connections` counts connections that were neither accepted nor rejected within
-    `CONNECT_SECONDS`, and `reset_connections` counts those closed without an error message.
+    `CONNECT_TIMEOUT_SECONDS`, and `reset_connections` counts those closed without an error message.
     `unserved` counts the storms during which no existing client could add a job.
     """
 
@@ -223,7 +226,7 @@ class ClientStormFault(RigFault):
     _clients: contextlib.ExitStack | None = None
 
     @staticmethod
-    def plan(options: Any, plan: RigPlan) -> RigPlan:
+    def plan(options: Any, plan: RigConfig) -> RigConfig:
         """Return the test server's setup, with its open files limited to `options.files`."""
         return replace(plan, file_limit=options.files)
 
@@ -231,22 +234,22 @@ class ClientStormFault(RigFault):
         """Open connections until `options.more` are refused, and hold them for a while."""
         del number
         self._clients = contextlib.ExitStack()
-        outcomes: Counter[Answer] = Counter()
+        outcomes: Counter[ConnectionOutcome] = Counter()
         for _client in range(self.options.files + self.options.more):
             client = socket.create_connection((self.rig.address.host, self.rig.address.port))
-            self._clients.enter_context(client).settimeout(CONNECT_SECONDS)
-            outcomes[answer(client)] += 1
-            refused = outcomes[Answer.REFUSED] + outcomes[Answer.RESET]
-            if outcomes[Answer.SILENT] or refused >= self.options.more:
+            self._clients.enter_context(client).settimeout(CONNECT_TIMEOUT_SECONDS)
+            outcomes[probe_connection(client)] += 1
+            refused = outcomes[ConnectionOutcome.REFUSED] + outcomes[ConnectionOutcome.RESET]
+            if outcomes[ConnectionOutcome.SILENT] or refused >= self.options.more:
                 break
-        self.counts["refused_connections"] += outcomes[Answer.REFUSED]
-        self.counts["reset_connections"] += outcomes[Answer.RESET]
-        self.counts["silent_connections"] += outcomes[Answer.SILENT]
-        self.counts["unmet"] += outcomes.total() == outcomes[Answer.ACCEPTED]
+        self.counts["refused_connections"] += outcomes[ConnectionOutcome.REFUSED]
+        self.counts["reset_connections"] += outcomes[ConnectionOutcome.RESET]
+        self.counts["silent_connections"] += outcomes[ConnectionOutcome.SILENT]
+        self.counts["unmet"] += outcomes.total() == outcomes[ConnectionOutcome.ACCEPTED]
         saturated_at = CLOCK.now()
         CLOCK.wait(self.options.seconds)
         self.counts["unserved"] += not wait_for(
-            lambda: self._has_acknowledged_add(saturated_at), SERVED_WITHIN
+            lambda: self._has_acknowledged_add(saturated_at), RESPONSE_TIMEOUT_SECONDS
         )
         return ()
 
@@ -258,16 +261,16 @@ class ClientStormFault(RigFault):
         """
         if self._clients is not None:
             self._clients.close()
-        if not wait_for(self._is_accepting_connections, min(seconds, SERVED_WITHIN)):
+        if not wait_for(self._is_accepting_connections, min(seconds, RESPONSE_TIMEOUT_SECONDS)):
             what = "the server does not accept connections after the connection storm"
-            raise not_served(f"timed out after {SERVED_WITHIN:g}s", what)
+            raise server_unavailable_error(f"timed out after {RESPONSE_TIMEOUT_SECONDS:g}s", what)
         self.counts["rejected_connections"] = int(self.rig.info().get("rejected_connections", "0"))
         return super().undo(number, seconds)
 
     def _has_acknowledged_add(self, since: int) -> bool:
         """Return whether a job was acknowledged after `since` (ms), or True if there is no load."""
-        events = log.read(self.ledger)
-        ack_times = [event.at for event in events if isinstance(event, Acknowledged)]
+        events = log.read_events(self.ledger)
+        ack_times = [event.at for event in events if isinstance(event, AddAcknowledged)]
         return not ack_times or max(ack_times) >= since
 
     def _is_accepting_connections(self) -> bool:
@@ -277,15 +280,15 @@ class ClientStormFault(RigFault):
             return False
 
 
-def answer(client: socket.socket) -> Answer:
+def probe_connection(client: socket.socket) -> ConnectionOutcome:
     """Send PING on a new socket and classify the result. The socket must have a timeout."""
     try:
         client.sendall(b"PING\r\n")
         reply = client.recv(100)
     except TimeoutError:
-        return Answer.SILENT
+        return ConnectionOutcome.SILENT
     except OSError:
-        return Answer.RESET
-    if reply.startswith(REFUSED):
-        return Answer.REFUSED
-    return Answer.ACCEPTED if reply else Answer.RESET
+        return ConnectionOutcome.RESET
+    if reply.startswith(MAX_CLIENTS_ERROR):
+        return ConnectionOutcome.REFUSED
+    return ConnectionOutcome.ACCEPTED if reply else ConnectionOutcome.RESET

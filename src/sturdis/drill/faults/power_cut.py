@@ -6,19 +6,19 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from sturdis.drill.faults.rig_fault import jobs_in, last_unit_end
-from sturdis.drill.local.shim import FsyncRecord, NameChange, NameChangeKind, Shim
+from sturdis.drill.faults.rig_fault import extract_job_uuids, find_last_complete_offset
+from sturdis.drill.local.shim import DirectoryChange, DirectoryChangeKind, FsyncRecord, Shim
 from sturdis.model.aof import guard, manifest
 
-ZEROS_SHARE = 1 / 3
+ZERO_FILL_PROBABILITY = 1 / 3
 """Share of cuts that leave trailing zeros, as on file systems that sync size before data."""
 
-INCREMENT = ".incr.aof"
+INCREMENTAL_AOF_SUFFIX = ".incr.aof"
 """File name suffix of incremental AOFs."""
 
 
 @dataclass(frozen=True)
-class FileRemains:
+class SurvivingData:
     """The content of a file after a power cut."""
 
     kept: int
@@ -27,7 +27,9 @@ class FileRemains:
     """Number of zero bytes after the intact part."""
 
 
-def remains(synced: int, size: int, rolls: tuple[float, float, float]) -> FileRemains:
+def compute_surviving_data(
+    synced: int, size: int, rolls: tuple[float, float, float]
+) -> SurvivingData:
     """Return how much of a file survives a power cut.
 
     Args:
@@ -37,10 +39,10 @@ def remains(synced: int, size: int, rolls: tuple[float, float, float]) -> FileRe
             and how many.
     """
     if size <= synced:
-        return FileRemains(size, 0)
+        return SurvivingData(size, 0)
     intact = synced + round(rolls[0] * (size - synced))
-    zeros = round(rolls[2] * (size - intact)) if rolls[1] < ZEROS_SHARE else 0
-    return FileRemains(intact, zeros)
+    zeros = round(rolls[2] * (size - intact)) if rolls[1] < ZERO_FILL_PROBABILITY else 0
+    return SurvivingData(intact, zeros)
 
 
 @dataclass(frozen=True)
@@ -57,7 +59,7 @@ class PowerCutLoss:
     """Number of jobs whose data was not yet fsynced."""
 
 
-def cut(data: Path, shim: Shim, dice: Random) -> PowerCutLoss:
+def simulate_power_cut(data: Path, shim: Shim, dice: Random) -> PowerCutLoss:
     """Simulate a power cut on a data directory whose server is stopped.
 
     File creations, renames and deletions since the directory's last fsync are rolled back from a
@@ -66,29 +68,33 @@ def cut(data: Path, shim: Shim, dice: Random) -> PowerCutLoss:
     a file are not simulated.
     """
     records = shim.read_fsync_records()
-    before = {path: path.read_bytes() for path in _files(data) if path.name.endswith(INCREMENT)}
-    synced = {path: _synced(path, records) for path in before}
+    before = {
+        path: path.read_bytes()
+        for path in _list_aof_files(data)
+        if path.name.endswith(INCREMENTAL_AOF_SUFFIX)
+    }
+    synced = {path: _get_synced_size(path, records) for path in before}
     changes = shim.read_unsynced_changes()
     for change in reversed(changes[dice.randint(0, len(changes)) :]):
         _undo_name_change(change, data)
     intact_sizes = {}
-    for path in (*_files(data), *data.glob("temp-*")):
-        synced_size = _synced(path, records)
+    for path in (*_list_aof_files(data), *data.glob("temp-*")):
+        synced_size = _get_synced_size(path, records)
         if synced_size is None:
             continue
         rolls = (dice.random(), dice.random(), dice.random())
-        remainder = remains(synced_size, path.stat().st_size, rolls)
+        remainder = compute_surviving_data(synced_size, path.stat().st_size, rolls)
         intact_sizes[path] = remainder.kept
         os.truncate(path, remainder.kept)
         os.truncate(path, remainder.kept + remainder.zeros)
     shim.refresh_records(durable=True)
     for path in before:
-        if not _is_loaded(path):
+        if not _would_be_loaded(path):
             intact_sizes[path] = 0  # no longer listed in the manifest
-    return _loss(before, synced, intact_sizes)
+    return _measure_loss(before, synced, intact_sizes)
 
 
-def _loss(
+def _measure_loss(
     before: Mapping[Path, bytes],
     synced: Mapping[Path, int | None],
     intact_sizes: Mapping[Path, int],
@@ -102,45 +108,45 @@ def _loss(
         durable_size = min(intact, len(content) if synced_size is None else synced_size)
         lost += len(content) - intact
         unsynced += max(0, len(content) - durable_size)
-        unsynced_jobs.update(jobs_in(content[durable_size:]))
-        lost_jobs.update(jobs_in(content[last_unit_end(content[:intact]) :]))
+        unsynced_jobs.update(extract_job_uuids(content[durable_size:]))
+        lost_jobs.update(extract_job_uuids(content[find_last_complete_offset(content[:intact]) :]))
     return PowerCutLoss(lost, unsynced, tuple(sorted(lost_jobs)), len(unsynced_jobs))
 
 
-def _is_loaded(path: Path) -> bool:
+def _would_be_loaded(path: Path) -> bool:
     """Return whether the manifest lists the file, or True if there is no manifest."""
     try:
-        parsed = manifest.parse(path.with_name(guard.MANIFEST).read_bytes())
+        parsed = manifest.parse(path.with_name(guard.MANIFEST_FILENAME).read_bytes())
     except FileNotFoundError:
         return True
     return os.fsencode(path.name) in {increment.name for increment in parsed.increments}
 
 
-def _synced(path: Path, records: Mapping[tuple[int, int], FsyncRecord]) -> int | None:
+def _get_synced_size(path: Path, records: Mapping[tuple[int, int], FsyncRecord]) -> int | None:
     """Return the number of fsynced bytes in a file, or None if the shim did not track it."""
     stat = path.stat()
     record = records.get((stat.st_dev, stat.st_ino))
     return record.synced if record else None
 
 
-def _undo_name_change(change: NameChange, data: Path) -> None:
+def _undo_name_change(change: DirectoryChange, data: Path) -> None:
     """Undo a creation, rename or deletion. One that was logged but never happened is skipped."""
     before, after = data / change.before, data / change.after
     match change.kind:
-        case NameChangeKind.MADE:
+        case DirectoryChangeKind.MADE:
             before.unlink(missing_ok=True)
-        case NameChangeKind.RENAMED if not before.exists() and after.exists():
+        case DirectoryChangeKind.RENAMED if not before.exists() and after.exists():
             after.rename(before)
             _restore(change, after)
-        case NameChangeKind.REMOVED if not before.exists():
+        case DirectoryChangeKind.REMOVED if not before.exists():
             _restore(change, before)
 
 
-def _restore(change: NameChange, path: Path) -> None:
+def _restore(change: DirectoryChange, path: Path) -> None:
     if change.kept is not None and change.kept.exists():
         path.hardlink_to(change.kept)
 
 
-def _files(data: Path) -> list[Path]:
+def _list_aof_files(data: Path) -> list[Path]:
     """Return the files in the AOF directory; empty if the AOF is off."""
-    return sorted(path for path in (data / guard.FOLDER).glob("*") if path.is_file())
+    return sorted(path for path in (data / guard.AOF_DIRNAME).glob("*") if path.is_file())

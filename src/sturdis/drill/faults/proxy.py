@@ -12,17 +12,17 @@ from typing import Any, TypeVar
 
 from sturdis.access.local.ports import LOOPBACK
 
-CHUNK = 1 << 16
-MOST_WAITING = 64
+CHUNK_SIZE = 1 << 16
+MAX_QUEUED_CHUNKS = 64
 """Maximum chunks queued per direction. Beyond that, the sender gets backpressure."""
 
-RESET = struct.pack("ii", 1, 0)
+LINGER_RESET = struct.pack("ii", 1, 0)
 """SO_LINGER: closing the socket resets the connection."""
 
 Result = TypeVar("Result")
 
 
-class Proxy(AbstractContextManager["Proxy"]):
+class FaultInjectingProxy(AbstractContextManager["FaultInjectingProxy"]):
     """A context manager that forwards a free loopback port to `port`.
 
     While the server is down, client connections are closed.
@@ -76,7 +76,7 @@ class Proxy(AbstractContextManager["Proxy"]):
             for writer in writers:
                 connection = writer.get_extra_info("socket")
                 with contextlib.suppress(OSError):  # one side may already be closed
-                    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
+                    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, LINGER_RESET)
                 writer.transport.abort()
         self._connections.clear()
         self._dropping_replies = False
@@ -110,10 +110,10 @@ class Proxy(AbstractContextManager["Proxy"]):
         self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, *, are_replies: bool = False
     ) -> None:
         """Forward each chunk after the delay, and then the end of the stream."""
-        pending: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(MOST_WAITING)
+        pending: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(MAX_QUEUED_CHUNKS)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(_send(pending, sink))
-            while chunk := await source.read(CHUNK):
+            while chunk := await source.read(CHUNK_SIZE):
                 if are_replies and self._dropping_replies:
                     self.swallowed += len(chunk)
                 else:

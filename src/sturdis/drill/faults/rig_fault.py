@@ -17,31 +17,31 @@ from msgspec import structs
 
 from sturdis.access.local.clock import POLL_SECONDS, wait_for
 from sturdis.access.local.process import RUN_MODULE
-from sturdis.drill.events import Destroyed, Event, Intent, Killed
+from sturdis.drill.events import AddAttempted, DataDestroyed, Event, ServerKilled
 from sturdis.drill.load import log
-from sturdis.drill.local.rig import Rig, RigPlan, not_served
+from sturdis.drill.local.rig import RigConfig, ServerRig, server_unavailable_error
 from sturdis.drill.local.server import CLOCK
-from sturdis.drill.scenario import Figures
+from sturdis.drill.scenario import Measurements
 from sturdis.errors import DataError, DrillError, TargetError
 from sturdis.health.doctor.fixes.heal import WriteState
 from sturdis.model.address import Address, Sentinels
 from sturdis.model.aof import guard
 from sturdis.model.aof.resp import EXEC
 from sturdis.model.aof.scan import scan
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 
-RECENT = 30_000
+RECENT_JOBS_WINDOW_MS = 30_000
 """Look-back for recently added jobs, in milliseconds. Exceeds every tolerated loss window."""
 
-REPAIRED_WITHIN = 300.0
+REPAIR_TIMEOUT_SECONDS = 300.0
 """Timeout for a repair, which takes about two seconds on an idle machine."""
 
-UUID = re.compile(rb"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
-JOB_UUID = re.compile(rb'"uuid" ?: ?"(' + UUID.pattern + rb')"')
+UUID_PATTERN = re.compile(rb"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
+JOB_UUID_PATTERN = re.compile(rb'"uuid" ?: ?"(' + UUID_PATTERN.pattern + rb')"')
 """Matches a job's UUID in its data, in the JSON of both Python and Node."""
 
 
-class RigFault:
+class LocalServerFault:
     """Base class for local server faults. One instance is used for all rounds of a drill.
 
     Args:
@@ -59,12 +59,12 @@ class RigFault:
     this counter, so that a drill cannot assert that it is 0."""
 
     @staticmethod
-    def plan(options: Any, plan: RigPlan) -> RigPlan:
+    def plan(options: Any, plan: RigConfig) -> RigConfig:
         """Return the test server's setup, adapted to this fault. By default it is unchanged."""
         del options
         return plan
 
-    def __init__(self, options: Any, rig: Rig, dice: Random, ledger: Path) -> None:
+    def __init__(self, options: Any, rig: ServerRig, dice: Random, ledger: Path) -> None:
         self.options = options
         self.rig = rig
         self.dice = dice
@@ -113,14 +113,14 @@ class RigFault:
         self.down = False
         return (self.rig.wait_until_ready(seconds),)
 
-    def figures(self) -> Figures:
+    def figures(self) -> Measurements:
         """Return the counters and measurements of all rounds."""
         return dict(self.counts)
 
     def close(self) -> None:
         """Stop any process or proxy that the fault started."""
 
-    def kill(self, number: int) -> Killed:
+    def kill(self, number: int) -> ServerKilled:
         """Kill the server, and find the recently added jobs that are missing from its AOF.
 
         A server delays writing acknowledged commands while an fsync is in progress or due. Without
@@ -129,9 +129,11 @@ class RigFault:
         killed = self.rig.kill(number)
         self.down = True
         self.counts["kills"] += 1
-        if not any((self.rig.data / guard.FOLDER).glob("*.incr.aof")):
+        if not any((self.rig.data / guard.AOF_DIRNAME).glob("*.incr.aof")):
             return killed
-        missing = self._jobs_added_since(killed.at - RECENT) - jobs_written(self.rig)
+        missing = self._jobs_added_since(killed.at - RECENT_JOBS_WINDOW_MS) - read_jobs_in_aof(
+            self.rig
+        )
         return structs.replace(killed, unwritten=tuple(sorted(missing)), files_read=True)
 
     def start_with_repair(self, number: int, seconds: float) -> Sequence[Event]:
@@ -147,7 +149,7 @@ class RigFault:
             self.repair(number)
             return self._start(seconds)
 
-    def repair(self, number: int, *, seconds: float = REPAIRED_WITHIN) -> None:
+    def repair(self, number: int, *, seconds: float = REPAIR_TIMEOUT_SECONDS) -> None:
         """Repair a copy of the data and swap it in, as the drill has the directory locked.
 
         Raises:
@@ -155,16 +157,18 @@ class RigFault:
                 too slow for it, or has no room for the copy.
         """
         copy = self.rig.data.parent / f"repair-{number}"
-        files = self.rig.data / guard.FOLDER
+        files = self.rig.data / guard.AOF_DIRNAME
         try:
-            shutil.copytree(files, copy / guard.FOLDER)
-            _repair(copy, self.rig.server.path, seconds)
+            shutil.copytree(files, copy / guard.AOF_DIRNAME)
+            _run_repair_command(copy, self.rig.server.path, seconds)
             shutil.rmtree(files)
-            shutil.move(copy / guard.FOLDER, files)  # the data may be on a disk of its own
+            shutil.move(copy / guard.AOF_DIRNAME, files)  # the data may be on a disk of its own
         except subprocess.TimeoutExpired as error:
-            raise _not_repaired(copy, f"the repair did not finish within {seconds:g}s") from error
+            raise _repair_failed_error(
+                copy, f"the repair did not finish within {seconds:g}s"
+            ) from error
         except OSError as error:
-            raise _not_repaired(copy, str(error)) from error
+            raise _repair_failed_error(copy, str(error)) from error
         if self.rig.shim is not None:
             self.rig.shim.refresh_records(durable=True)
         self.counts["repaired"] += 1
@@ -186,11 +190,13 @@ class RigFault:
         Raises:
             DrillError: `drill.log_damaged` or `drill.log_lost`.
         """
-        events = log.read(self.ledger)
-        return {event.uuid for event in events if isinstance(event, Intent) and event.at > since}
+        events = log.read_events(self.ledger)
+        return {
+            event.uuid for event in events if isinstance(event, AddAttempted) and event.at > since
+        }
 
 
-def _repair(folder: Path, server: str, seconds: float) -> None:
+def _run_repair_command(folder: Path, server: str, seconds: float) -> None:
     command = [*RUN_MODULE, "sturdis", "repair", str(folder), "--yes"]
     command += ["--server", server, "--keep", f"{folder}-kept"]
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=seconds)
@@ -200,11 +206,11 @@ def _repair(folder: Path, server: str, seconds: float) -> None:
             "cannot repair the damaged data",
             why=" ".join(result.stderr.split())[-300:],
             do="run the repair manually to see the details:\n  "
-            + PLAIN.sturdis("repair", str(folder), "--dry-run"),
+            + DEFAULT_COMMANDS.sturdis("repair", str(folder), "--dry-run"),
         )
 
 
-def _not_repaired(copy: Path, why: str) -> DrillError:
+def _repair_failed_error(copy: Path, why: str) -> DrillError:
     return DrillError(
         "drill.lacking",
         "cannot repair the damaged data on this machine",
@@ -213,7 +219,7 @@ def _not_repaired(copy: Path, why: str) -> DrillError:
     )
 
 
-def require(
+def wait_or_raise(
     condition: Callable[[], bool], seconds: float, what: str, *, every: float = POLL_SECONDS
 ) -> None:
     """Wait until `condition` holds.
@@ -222,31 +228,33 @@ def require(
         DrillError: `drill.not_served`: it did not within `seconds`.
     """
     if not wait_for(condition, seconds, every=every):
-        raise not_served(f"it did not happen within {seconds:g}s", f"timed out waiting for {what}")
+        raise server_unavailable_error(
+            f"it did not happen within {seconds:g}s", f"timed out waiting for {what}"
+        )
 
 
-def jobs_written(rig: Rig) -> set[str]:
+def read_jobs_in_aof(rig: ServerRig) -> set[str]:
     """Return the UUIDs of the jobs in complete transactions of the incremental AOFs.
 
     Every add is a transaction. The base file is not read: it is empty unless the AOF was rewritten
     since the load began.
     """
-    increments = (rig.data / guard.FOLDER).glob("*.incr.aof")
+    increments = (rig.data / guard.AOF_DIRNAME).glob("*.incr.aof")
     contents = (path.read_bytes().rpartition(EXEC)[0] for path in increments)
-    return {uuid.decode() for content in contents for uuid in UUID.findall(content)}
+    return {uuid.decode() for content in contents for uuid in UUID_PATTERN.findall(content)}
 
 
-def jobs_in(content: bytes) -> tuple[str, ...]:
+def extract_job_uuids(content: bytes) -> tuple[str, ...]:
     """Return the UUIDs of the jobs whose data is in these bytes."""
-    return tuple(sorted({uuid.decode() for uuid in JOB_UUID.findall(content)}))
+    return tuple(sorted({uuid.decode() for uuid in JOB_UUID_PATTERN.findall(content)}))
 
 
-def destroyed(number: int, content: bytes) -> Destroyed:
+def make_data_loss_event(number: int, content: bytes) -> DataDestroyed:
     """Return a data loss event for `content` in round `number`, with the current time."""
-    return Destroyed(CLOCK.now(), number, len(content), jobs_in(content))
+    return DataDestroyed(CLOCK.now(), number, len(content), extract_job_uuids(content))
 
 
-def last_unit_end(content: bytes) -> int:
+def find_last_complete_offset(content: bytes) -> int:
     """Return the offset after the last complete command or transaction, ignoring earlier damage.
 
     Scanning starts after the last EXEC. For a file that is intact up to there, the result equals
@@ -256,6 +264,6 @@ def last_unit_end(content: bytes) -> int:
     return start + scan([content[start:]]).safe_end
 
 
-def temporary_files(data: Path) -> list[Path]:
+def find_rewrite_temp_files(data: Path) -> list[Path]:
     """Return the temporary files left by unfinished AOF rewrites."""
     return sorted(data.rglob("temp-rewriteaof-*"))

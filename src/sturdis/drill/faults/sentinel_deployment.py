@@ -7,28 +7,28 @@ from dataclasses import replace
 
 from sturdis.access.local import files, folder_scan, ports
 from sturdis.access.local.process import RUN_MODULE
-from sturdis.access.redis.client import Link
-from sturdis.access.redis.sentinels import SentinelLinks
+from sturdis.access.redis.client import RedisConnection
+from sturdis.access.redis.sentinels import SentinelConnections
 from sturdis.deploy.up.sentinel import layout
-from sturdis.deploy.up.sentinel.layout import Parts
-from sturdis.drill.faults.rig_fault import require
-from sturdis.drill.local.bare import Workshop
+from sturdis.deploy.up.sentinel.layout import GroupLayout
+from sturdis.drill.faults.rig_fault import wait_or_raise
+from sturdis.drill.local.bare import ProcessLauncher
 from sturdis.errors import SturdisError
 from sturdis.model import replies
 from sturdis.model.address import Address, Sentinels
 
-WITHIN = 90.0
+TIMEOUT_SECONDS = 90.0
 """Timeout in seconds for a start, a sync or a failover."""
 
 
-class Deployed:
-    """A running Sentinel deployment. It is stopped when its `Workshop` closes.
+class DrillSentinelDeployment:
+    """A running Sentinel deployment. It is stopped when its `ProcessLauncher` closes.
 
     Raises:
         DrillError: `drill.not_served`: it did not get ready.
     """
 
-    def __init__(self, workshop: Workshop) -> None:
+    def __init__(self, workshop: ProcessLauncher) -> None:
         self.workshop = workshop
         self.data = workshop.folder / "up/data"
         workshop.folder.mkdir(parents=True, exist_ok=True)
@@ -43,15 +43,17 @@ class Deployed:
             [*env_prefix, *RUN_MODULE, "sturdis", "up", *args, *port_args], "up"
         )
         log = workshop.folder / "up/process.log"
-        require(lambda: b'"ready"' in log.read_bytes(), WITHIN, "the local server to start")
-        group_layout = files.read_value(self.data / layout.RECORD, Parts)
+        wait_or_raise(
+            lambda: b'"ready"' in log.read_bytes(), TIMEOUT_SECONDS, "the local server to start"
+        )
+        group_layout = files.read_json(self.data / layout.RECORD_FILENAME, GroupLayout)
         assert group_layout is not None  # noqa: S101  written before the servers started
-        password = (self.data / layout.PASSWORD).read_text().strip()
+        password = (self.data / layout.PASSWORD_FILENAME).read_text().strip()
         loopback = Address(ports.LOOPBACK, password=password)
         self.servers = [replace(loopback, port=port) for port in group_layout.servers]
         self.sentinels = [replace(loopback, port=peer.port) for peer in group_layout.sentinels]
         workshop.stack.callback(self._shutdown)
-        self._links = SentinelLinks(group_layout.master_name, self.sentinels)
+        self._links = SentinelConnections(group_layout.master_name, self.sentinels)
         workshop.stack.callback(self._links.close)
         self.named = Sentinels(
             group_layout.master_name, tuple(loopback.without_login() for loopback in self.sentinels)
@@ -60,8 +62,8 @@ class Deployed:
 
     def call(self, address: Address, *words: str | int) -> str:
         """Send a command and return the reply as text."""
-        with Link(address) as conn:
-            return replies.text(conn.call(*words))
+        with RedisConnection(address) as conn:
+            return replies.as_text(conn.call(*words))
 
     def info(self, address: Address, section: str) -> dict[str, str]:
         """Return the fields of a section of INFO."""
@@ -100,7 +102,7 @@ class Deployed:
                 self.kill(address)
         # A server may not be listening yet, or may have lost its port.
         for number in range(len(self.servers)):
-            pids, _hidden = folder_scan.servers_on(layout.server_folder(self.data, number))
+            pids, _hidden = folder_scan.find_server_pids(layout.server_folder(self.data, number))
             for pid in pids:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)

@@ -14,29 +14,29 @@ from sturdis.access.local import binaries, data_folder
 from sturdis.access.local.process import RUN_MODULE
 from sturdis.drill import fault_options
 from sturdis.drill.events import Event
-from sturdis.drill.faults.rig_fault import RigFault
-from sturdis.drill.local.rig import not_served
+from sturdis.drill.faults.rig_fault import LocalServerFault
+from sturdis.drill.local.rig import server_unavailable_error
 from sturdis.errors import DataError, DrillError
 from sturdis.model import servers
-from sturdis.model.servers import Server
+from sturdis.model.servers import ServerBinary
 
-UP_ENDS_WITHIN = 60.0
+UP_TIMEOUT_SECONDS = 60.0
 """Timeout for `sturdis up` to start or fail. It normally takes about a second."""
 
-REFUSED = "data.newer_server"
+NEWER_DATA_ERROR_CODE = "data.newer_server"
 """The error code for data written by a newer server version."""
 
-ERROR = re.compile(r"^error\[([a-z._]+)\]", re.MULTILINE)
+ERROR_CODE_PATTERN = re.compile(r"^error\[([a-z._]+)\]", re.MULTILINE)
 
 
-class VersionFault(RigFault):
+class VersionFault(LocalServerFault):
     """Base class for faults that restart the server with a different binary."""
 
     options: fault_options.ServerUpgrade | fault_options.ServerDowngrade
     wanted: ClassVar[str]
     """Describes the server that the drill needs, for the error "no server that ... CURRENT"."""
-    old: Server
-    other: Server
+    old: ServerBinary
+    other: ServerBinary
 
     def prepare(self) -> None:
         """Find the other server.
@@ -45,7 +45,7 @@ class VersionFault(RigFault):
             DrillError: `drill.lacking` if no suitable server is installed.
         """
         self.old = self.rig.server
-        installed_servers = (offer.server for offer in binaries.offers(None, None))
+        installed_servers = (offer.server for offer in binaries.iter_candidates(None, None))
         candidates = (
             [binaries.inspect(self.options.to)] if self.options.to else list(installed_servers)
         )
@@ -62,7 +62,7 @@ class VersionFault(RigFault):
             suitable, key=lambda server: (server.product == self.old.product, server.version)
         )
 
-    def suits(self, other: Server) -> bool:
+    def suits(self, other: ServerBinary) -> bool:
         """Return whether `other` is the kind of server that the drill needs."""
         raise NotImplementedError
 
@@ -75,7 +75,7 @@ class VersionFault(RigFault):
 class ServerUpgradeFault(VersionFault):
     """Upgrades the server, then rolls back if the old version can still read the data.
 
-    `not_loaded` counts the rounds in which the newer server failed to load data that `up` would
+    `not_loaded` counts the rounds in which the newer server failed to load data that `run_up_command` would
     allow. `unmet` counts those in which a server of another version answered.
     """
 
@@ -83,7 +83,7 @@ class ServerUpgradeFault(VersionFault):
     figures_from_zero = ("moved", "not_loaded", "unmet")
     wanted = "can read all data written by"
 
-    def suits(self, other: Server) -> bool:
+    def suits(self, other: ServerBinary) -> bool:
         """Return whether `other` is a different version that can load the current data."""
         same = (other.product, other.version[:2]) == (self.old.product, self.old.version[:2])
         return not same and servers.can_read(other, self.old)
@@ -103,7 +103,7 @@ class ServerUpgradeFault(VersionFault):
         self.down = False
         version = self.rig.info().get(f"{self.other.product}_version")
         self.counts["moved"] += 1
-        self.counts["unmet"] += version != servers.dotted(self.other.version)
+        self.counts["unmet"] += version != servers.format_version(self.other.version)
         return (served,)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
@@ -131,7 +131,7 @@ class ServerDowngradeFault(VersionFault):
     figures_from_zero = ("turned_away", "untold", "changed_files", "unmet")
     wanted = "cannot read all data written by"
 
-    def suits(self, other: Server) -> bool:
+    def suits(self, other: ServerBinary) -> bool:
         """Return whether `other` is unable to load the current server's data."""
         return not servers.can_read(other, self.old)
 
@@ -142,8 +142,8 @@ class ServerDowngradeFault(VersionFault):
         copy = self.rig.data.parent / f"asked-{number}"
         shutil.copytree(self.rig.data, copy)
         with self._track_file_changes(copy):
-            self._record_outcome(up(self.other.path, copy))
-        (self.rig.data / data_folder.RECORD).unlink()
+            self._record_outcome(run_up_command(self.other.path, copy))
+        (self.rig.data / data_folder.RECORD_FILENAME).unlink()
         with self._track_file_changes(self.rig.data):
             self._record_outcome(self._start_older_server())
         return ()
@@ -155,14 +155,14 @@ class ServerDowngradeFault(VersionFault):
         return super().undo(number, seconds)
 
     def _record_outcome(self, code: str) -> None:
-        metric = {REFUSED: "turned_away", "": "untold"}.get(code, "unmet")
+        metric = {NEWER_DATA_ERROR_CODE: "turned_away", "": "untold"}.get(code, "unmet")
         self.counts[metric] += 1
 
     @contextmanager
     def _track_file_changes(self, folder: Path) -> Iterator[None]:
-        before = files_in(folder)
+        before = snapshot_files(folder)
         yield
-        self.counts["changed_files"] += len({path for path, _ in before ^ files_in(folder)})
+        self.counts["changed_files"] += len({path for path, _ in before ^ snapshot_files(folder)})
 
     def _start_older_server(self) -> str:
         """Start the older server; return the error code, or an empty string if it started."""
@@ -175,7 +175,7 @@ class ServerDowngradeFault(VersionFault):
         return ""
 
 
-def up(server: str, data: Path) -> str:
+def run_up_command(server: str, data: Path) -> str:
     """Run `sturdis up` on a data directory; return its error code, or "" on success.
 
     Raises:
@@ -187,18 +187,18 @@ def up(server: str, data: Path) -> str:
     try:
         result = subprocess.run(
             command, cwd=data.parent, env=environ, capture_output=True, text=True, check=False,
-            timeout=UP_ENDS_WITHIN,
+            timeout=UP_TIMEOUT_SECONDS,
         )  # fmt: skip
     except subprocess.TimeoutExpired as error:
         what = f"the local server neither started nor reported an error for {data}"
-        raise not_served(f"timed out after {UP_ENDS_WITHIN:g}s", what) from error
-    if code := ERROR.search(result.stderr):
+        raise server_unavailable_error(f"timed out after {UP_TIMEOUT_SECONDS:g}s", what) from error
+    if code := ERROR_CODE_PATTERN.search(result.stderr):
         return code[1]
     return f"exit code {result.returncode}" if result.returncode else ""
 
 
-def files_in(folder: Path) -> set[tuple[str, bytes]]:
+def snapshot_files(folder: Path) -> set[tuple[str, bytes]]:
     """Return the path and content of each file in a data directory, except lock files."""
-    locks = {data_folder.LOCK, data_folder.UP_LOCK}
+    locks = {data_folder.LOCK_FILENAME, data_folder.UP_LOCK_FILENAME}
     files = (path for path in folder.rglob("*") if path.is_file() and path.name not in locks)
     return {(str(path.relative_to(folder)), path.read_bytes()) for path in files}

@@ -7,22 +7,22 @@ import msgspec
 
 from sturdis.access.bullmq.queues import JobIds, read_jobs
 from sturdis.access.local import clock
-from sturdis.access.redis.client import Link, RefusedError, ask
-from sturdis.drill.events import JobState, Survey, SurveyedJob
+from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
+from sturdis.drill.events import JobScan, JobState, ScannedJob
 from sturdis.errors import TargetError
 from sturdis.model.address import Address
-from sturdis.model.bullmq.queues import Queue, counted, unfinished
-from sturdis.model.replies import text
+from sturdis.model.bullmq.queues import Queue, count_unfinished, parse_job_counts
+from sturdis.model.replies import as_text
 
-FIELDS = ("data", "failedReason", "ats", "stc")
+JOB_HASH_FIELDS = ("data", "failedReason", "ats", "stc")
 """The fields read from a job's hash. The UUID is inside `data`."""
 
 
-class _Data(msgspec.Struct):
+class _JobData(msgspec.Struct):
     uuid: str = ""
 
 
-def pending(link: Link, prefix: str, names: Sequence[str]) -> int:
+def count_pending_jobs(link: RedisConnection, prefix: str, names: Sequence[str]) -> int:
     """Return the number of unfinished jobs in the queues, not counting orphans.
 
     One transaction counts all states, so a job that is changing state cannot be missed.
@@ -33,13 +33,13 @@ def pending(link: Link, prefix: str, names: Sequence[str]) -> int:
     count_commands = [Queue(prefix, name).build_count_commands() for name in names]
     *_queued, results = link.call_all([("MULTI",), *chain(*count_commands), ("EXEC",)])
     if not isinstance(results, tuple):
-        raise _refused(text(results))
+        raise _read_denied_error(as_text(results))
     sizes = iter(results)
-    counts = (counted([next(sizes) for _ in commands])[0] for commands in count_commands)
-    return sum(map(unfinished, counts))
+    counts = (parse_job_counts([next(sizes) for _ in commands])[0] for commands in count_commands)
+    return sum(map(count_unfinished, counts))
 
 
-def take(address: Address, prefix: str, names: Sequence[str]) -> Survey:
+def scan_jobs(address: Address, prefix: str, names: Sequence[str]) -> JobScan:
     """Read every job with a UUID in its data. The queues must be idle during the scan.
 
     Raises:
@@ -49,30 +49,32 @@ def take(address: Address, prefix: str, names: Sequence[str]) -> Survey:
     started_at = clock.now_ms()
     queues = [Queue(prefix, name) for name in names]
     try:
-        with Link(address) as link:
+        with RedisConnection(address) as link:
             jobs = [
                 job
                 for queue, ids in zip(queues, read_jobs(link, queues), strict=True)
-                for job in _jobs(link, queue, ids)
+                for job in _read_queue_jobs(link, queue, ids)
             ]
     except RefusedError as error:
-        raise _refused(str(error)) from error
-    return Survey(started_at, tuple(jobs))
+        raise _read_denied_error(str(error)) from error
+    return JobScan(started_at, tuple(jobs))
 
 
-def _jobs(link: Link, queue: Queue, ids: JobIds) -> Iterator[SurveyedJob]:
+def _read_queue_jobs(link: RedisConnection, queue: Queue, ids: JobIds) -> Iterator[ScannedJob]:
     state_by_id = {job: state for state in JobState for job in ids.states.get(state.value, ())}
     job_ids = sorted(job for job in ids.hashes if b":" not in job)
-    hashes = ask(link, (("HMGET", queue.key(job), *FIELDS) for job in job_ids))
+    hashes = execute_pipeline(
+        link, (("HMGET", queue.key(job), *JOB_HASH_FIELDS) for job in job_ids)
+    )
     for job, fields in zip(job_ids, hashes, strict=True):
         if not isinstance(fields, tuple):
             continue
-        data, reason, starts, stalls = ("" if field is None else text(field) for field in fields)
-        if uuid := _uuid(data):
+        data, reason, starts, stalls = ("" if field is None else as_text(field) for field in fields)
+        if uuid := _parse_uuid(data):
             state = state_by_id.get(job, JobState.ORPHAN)
-            yield SurveyedJob(
+            yield ScannedJob(
                 uuid=uuid,
-                job_id=text(job),
+                job_id=as_text(job),
                 state=state,
                 failed_reason=reason,
                 starts=int(starts or 0),
@@ -80,15 +82,15 @@ def _jobs(link: Link, queue: Queue, ids: JobIds) -> Iterator[SurveyedJob]:
             )
 
 
-def _uuid(data: str) -> str:
+def _parse_uuid(data: str) -> str:
     """Return the UUID in a job's data; empty if the job does not belong to a drill."""
     try:
-        return msgspec.json.decode(data or "{}", type=_Data).uuid
+        return msgspec.json.decode(data or "{}", type=_JobData).uuid
     except (msgspec.DecodeError, msgspec.ValidationError):
         return ""
 
 
-def _refused(why: str) -> TargetError:
+def _read_denied_error(why: str) -> TargetError:
     return TargetError(
         "target.refused",
         "the server did not allow the drill to read its jobs",

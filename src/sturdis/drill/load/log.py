@@ -18,13 +18,13 @@ from sturdis.drill.events import Event
 from sturdis.errors import DrillError
 from sturdis.model import formats
 
-SUFFIX = ".events.jsonl"
+EVENT_LOG_SUFFIX = ".events.jsonl"
 """File name suffix, after the writer's name."""
 
-NEW = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_EXCL
+OPEN_FLAGS = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_EXCL
 """Flags for opening a log. Exclusive, because two writers could tear each other's lines."""
 
-CHUNK = 1 << 20
+CHUNK_BYTES = 1 << 20
 """Bytes read at a time."""
 
 
@@ -40,13 +40,13 @@ class LedgerLog(AbstractContextManager["LedgerLog"]):
     """
 
     def __init__(self, folder: Path, writer: str) -> None:
-        self._path = folder / f"{writer}{SUFFIX}"
+        self._path = folder / f"{writer}{EVENT_LOG_SUFFIX}"
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            self._file = os.open(self._path, NEW, mode=0o600)
+            self._file = os.open(self._path, OPEN_FLAGS, mode=0o600)
             files.sync_folder(folder)  # A new file is durable only once its directory entry is.
         except OSError as error:
-            raise _lost(self._path, error) from error
+            raise _log_access_error(self._path, error) from error
         self._lines: list[bytes] = []
         self._batch_future: Future[None] = Future()
         self._wakeup = threading.Condition()
@@ -91,7 +91,7 @@ class LedgerLog(AbstractContextManager["LedgerLog"]):
                 _write_all(self._file, b"".join(lines))
                 os.fsync(self._file)
             except OSError as error:
-                durable.set_exception(_lost(self._path, error))
+                durable.set_exception(_log_access_error(self._path, error))
             else:
                 durable.set_result(None)
 
@@ -122,7 +122,7 @@ class LogFollower:
 
     def count(self, kind: type[Event]) -> int:
         """Return how many events of a kind were logged so far."""
-        for path in self._folder.glob(f"*{SUFFIX}"):
+        for path in self._folder.glob(f"*{EVENT_LOG_SUFFIX}"):
             with path.open("rb") as file:
                 file.seek(self._offsets.get(path, 0))
                 new_data = file.read()
@@ -133,7 +133,7 @@ class LogFollower:
         return self._counts[kind]
 
 
-def read(folder: Path) -> tuple[Event, ...]:
+def read_events(folder: Path) -> tuple[Event, ...]:
     """Return the events from all logs in `folder`. Safe to call during writes.
 
     An incomplete last line is skipped. It was never fsynced, so nothing depends on it.
@@ -144,12 +144,12 @@ def read(folder: Path) -> tuple[Event, ...]:
         FormatError: `format.newer`.
     """
     events: list[Event] = []
-    for path in sorted(folder.glob(f"*{SUFFIX}")):
-        for number, line in enumerate(_complete_lines(path), start=1):
+    for path in sorted(folder.glob(f"*{EVENT_LOG_SUFFIX}")):
+        for number, line in enumerate(_iter_complete_lines(path), start=1):
             event = drill_events.decode(line)
             if event is None:
                 require_readable(folder)
-                raise _damaged(path, number)
+                raise _damaged_log_error(path, number)
             events.append(event)
     return tuple(events)
 
@@ -161,24 +161,26 @@ def require_readable(folder: Path) -> None:
         FormatError: `format.newer`.
         DrillError: `drill.log_lost`.
     """
-    for path in sorted(folder.glob(f"*{SUFFIX}")):
-        newest = max(map(formats.version_of, _complete_lines(path)), default=formats.FIRST)
+    for path in sorted(folder.glob(f"*{EVENT_LOG_SUFFIX}")):
+        newest = max(
+            map(formats.version_of, _iter_complete_lines(path)), default=formats.FIRST_VERSION
+        )
         formats.require_known(f"the job log {path}", newest)
 
 
-def _complete_lines(path: Path) -> Iterator[bytes]:
+def _iter_complete_lines(path: Path) -> Iterator[bytes]:
     """Yield the newline-terminated lines of a file, reading it in chunks."""
     rest = b""
     try:
         with path.open("rb") as file:
-            while chunk := file.read(CHUNK):
+            while chunk := file.read(CHUNK_BYTES):
                 *lines, rest = (rest + chunk).split(b"\n")
                 yield from lines
     except OSError as error:
-        raise _lost(path, error) from error
+        raise _log_access_error(path, error) from error
 
 
-def _lost(path: Path, error: OSError) -> DrillError:
+def _log_access_error(path: Path, error: OSError) -> DrillError:
     return DrillError(
         "drill.log_lost",
         f"cannot access the job log {path}",
@@ -187,7 +189,7 @@ def _lost(path: Path, error: OSError) -> DrillError:
     )
 
 
-def _damaged(path: Path, number: int) -> DrillError:
+def _damaged_log_error(path: Path, number: int) -> DrillError:
     return DrillError(
         "drill.log_damaged",
         f"line {number} of the job log {path} is not a valid event",

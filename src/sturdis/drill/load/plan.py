@@ -24,7 +24,7 @@ class JobKind(Enum):
     """A parent that waits for its children."""
 
 
-DEFINITE = (
+REJECTION_PREFIXES = (
     "LOADING", "MASTERDOWN", "MISCONF", "NOAUTH", "NOPERM", "NOREPLICAS", "OOM", "READONLY",
 )  # fmt: skip
 """Error prefixes which guarantee that an add wrote nothing.
@@ -33,16 +33,16 @@ BullMQ's add scripts are refused at or before their first write; see `processCom
 `scriptCall` in Redis.
 """
 
-RETRY_AFTER = 50
+RETRY_BACKOFF_MS = 50
 """Backoff in milliseconds after a deliberate failure."""
 
-PRIORITIES = 10
+PRIORITY_LEVELS = 10
 """Number of priorities used, starting at 1. BullMQ allows up to 2^21."""
 
-CHILDREN = 2
+CHILDREN_PER_FLOW = 2
 """Number of child jobs in each flow."""
 
-END = b"end\n"
+END_COMMAND = b"end\n"
 """Input line that stops the load generator, since a pod's exec stream cannot send EOF."""
 
 
@@ -85,11 +85,11 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """BullMQ's `maxStalledCount`, with its default. A job that stalls more often fails."""
     settle: int = 10_000
     """How long to wait for outstanding adds at the end, before logging them as in doubt."""
-    definite: tuple[str, ...] = DEFINITE
+    definite: tuple[str, ...] = REJECTION_PREFIXES
     """Error prefixes which guarantee that nothing was written."""
 
 
-class JobOrder(msgspec.Struct, frozen=True):
+class PlannedJob(msgspec.Struct, frozen=True):
     """A job or flow to add."""
 
     kind: JobKind
@@ -100,7 +100,7 @@ class JobOrder(msgspec.Struct, frozen=True):
     failures: int = 0
 
 
-def order(plan: LoadPlan, number: int) -> JobOrder:
+def generate_job(plan: LoadPlan, number: int) -> PlannedJob:
     """Return the plan's `number`-th job to add; deterministic for a given seed and writer."""
     digest = hashlib.sha256(f"{plan.seed}:{plan.writer}:{number}".encode()).digest()
     kind = plan.mix[int.from_bytes(digest[:4]) % len(plan.mix)]
@@ -108,14 +108,14 @@ def order(plan: LoadPlan, number: int) -> JobOrder:
     random_value = int.from_bytes(digest[8:12])
     match kind:
         case JobKind.DELAYED:
-            return JobOrder(kind, queue, delay=1 + random_value % plan.longest_delay)
+            return PlannedJob(kind, queue, delay=1 + random_value % plan.longest_delay)
         case JobKind.PRIORITISED:
-            return JobOrder(kind, queue, priority=1 + random_value % PRIORITIES)
+            return PlannedJob(kind, queue, priority=1 + random_value % PRIORITY_LEVELS)
         case JobKind.RETRIED:
-            return JobOrder(kind, queue, failures=1 + random_value % plan.most_failures)
-    return JobOrder(kind, queue)
+            return PlannedJob(kind, queue, failures=1 + random_value % plan.most_failures)
+    return PlannedJob(kind, queue)
 
 
-def definite(reason: str, words: tuple[str, ...] = DEFINITE) -> bool:
+def is_definite_rejection(reason: str, words: tuple[str, ...] = REJECTION_PREFIXES) -> bool:
     """Return whether an error reply means that nothing was written."""
     return reason.partition(" ")[0] in words

@@ -18,17 +18,17 @@ from sturdis.drill.load.plan import LoadPlan
 from sturdis.errors import DrillError
 from sturdis.model.commands import shell_command
 
-PYTHON = (*RUN_MODULE, "sturdis.drill.load.python_bullmq")
+PYTHON_LOAD_COMMAND = (*RUN_MODULE, "sturdis.drill.load.python_bullmq")
 """Command that runs the Python load generator. BullMQ is a dependency of Sturdis."""
 
-READY_SECONDS = 180.0
+STARTUP_TIMEOUT_SECONDS = 180.0
 """Startup timeout. Importing the client takes 1s, or up to 60s on a busy machine."""
 
-END_SECONDS = 60.0
+EXIT_TIMEOUT_SECONDS = 60.0
 """Graceful exit timeout. Closing the workers takes 10s, or longer on a busy machine."""
 
 
-def node(modules: Path) -> Sequence[str]:
+def build_node_command(modules: Path) -> Sequence[str]:
     """Return the command for the Node.js load generator, using `modules`/node_modules.
 
     Raises:
@@ -51,7 +51,7 @@ def node(modules: Path) -> Sequence[str]:
     return (binary, str(Path(__file__).with_name("load.mjs")), str(modules.resolve()))
 
 
-def release(modules: Path) -> str:
+def read_bullmq_version(modules: Path) -> str:
     """Return the version of BullMQ in `modules`/node_modules; empty if unknown."""
     try:
         package = json.loads((modules / "node_modules/bullmq/package.json").read_text())
@@ -60,20 +60,22 @@ def release(modules: Path) -> str:
     return str(package.get("version", ""))
 
 
-def commands(modules: Path | None) -> Mapping[str, Sequence[str]]:
+def build_load_commands(modules: Path | None) -> Mapping[str, Sequence[str]]:
     """Return the load generator commands by name, including Node.js if `modules` is set.
 
     Raises:
         DrillError: `drill.load_failed`: there is no Node BullMQ in `modules`.
     """
-    return {"python": PYTHON} | ({"node": node(modules)} if modules else {})
+    return {"python": PYTHON_LOAD_COMMAND} | (
+        {"node": build_node_command(modules)} if modules else {}
+    )
 
 
 class LoadProcess(AbstractContextManager["LoadProcess"]):
     """A running load process. It is killed on exit from the context if it has not stopped.
 
     Args:
-        command: `PYTHON`, or the result of `node`.
+        command: `PYTHON_LOAD_COMMAND`, or the result of `build_node_command`.
         plan: Its configuration. Sent on standard input, since it may contain a password.
         errors_in: The local folder for its standard error; None for the plan's folder.
 
@@ -96,7 +98,7 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
         with ExitStack() as cleanup:
             cleanup.callback(self.kill)
             self._send(msgspec.json.encode(plan))
-            self._expect_line(b"ready", READY_SECONDS)
+            self._expect_line(b"ready", STARTUP_TIMEOUT_SECONDS)
             cleanup.pop_all()
 
     @property
@@ -129,9 +131,9 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
         """
         self._input.close()
         try:
-            status = self._process.wait(END_SECONDS)
+            status = self._process.wait(EXIT_TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired as error:
-            raise self._failure(f"it did not exit within {END_SECONDS:.0f}s") from error
+            raise self._failure(f"it did not exit within {EXIT_TIMEOUT_SECONDS:.0f}s") from error
         if status:
             raise self._failure(f"it exited with code {status}")
 

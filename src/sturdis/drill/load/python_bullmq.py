@@ -28,22 +28,22 @@ from redis.exceptions import RedisError
 
 from sturdis.access.redis import redis_py
 from sturdis.drill.events import (
-    Acknowledged,
-    Done,
-    FailedOnPurpose,
-    InDoubt,
-    Intent,
-    Rejected,
-    Started,
+    AddAcknowledged,
+    AddAttempted,
+    AddOutcomeUnknown,
+    AddRejected,
+    JobProcessed,
+    JobStarted,
+    PlannedJobFailure,
 )
 from sturdis.drill.load import plan as load_plan
 from sturdis.drill.load.log import LedgerLog
-from sturdis.drill.load.plan import END, JobKind, JobOrder, LoadPlan
+from sturdis.drill.load.plan import END_COMMAND, JobKind, LoadPlan, PlannedJob
 from sturdis.errors import DrillError
 from sturdis.model.address import Address, Sentinels
 from sturdis.model.bullmq import connection
 
-LEFT_AND_RETRIED = [
+RETRYABLE_ERRORS = [
     exceptions.BusyLoadingError,
     exceptions.ConnectionError,
     exceptions.ReadOnlyError,
@@ -52,7 +52,7 @@ LEFT_AND_RETRIED = [
 """Errors that make the recommended client reconnect and retry the command."""
 
 
-class MasterConnection(SentinelManagedConnection):
+class SentinelMasterConnection(SentinelManagedConnection):
     """Asks the sentinels for the master on every reconnect: docs/workers.md#sentinel."""
 
     async def send_packed_command(self, *command: Any, **options: Any) -> None:
@@ -70,38 +70,40 @@ def connect_bullmq(address: Address, sentinels: Sentinels | None = None) -> Redi
     """
     settings: dict[str, Any] = {
         "decode_responses": True,
-        "socket_connect_timeout": connection.CONNECT_SECONDS,
-        "socket_timeout": connection.SILENT_SECONDS,
-        "retry": Retry(ExponentialBackoff(cap=connection.RETRY_SECONDS, base=0.05), retries=-1),
-        "retry_on_error": list(LEFT_AND_RETRIED),
+        "socket_connect_timeout": connection.CONNECT_TIMEOUT_SECONDS,
+        "socket_timeout": connection.SOCKET_TIMEOUT_SECONDS,
+        "retry": Retry(
+            ExponentialBackoff(cap=connection.MAX_RETRY_DELAY_SECONDS, base=0.05), retries=-1
+        ),
+        "retry_on_error": list(RETRYABLE_ERRORS),
     }
     if sentinels is None:
-        return redis_py.client(address, **settings)
+        return redis_py.create_client(address, **settings)
     credentials: dict[str, Any] = {"password": address.password}
     sentinel_addresses = [(sentinel.host, sentinel.port) for sentinel in sentinels.addresses]
     # Otherwise a transaction sent to a demoted master would be retried there forever.
     settings["retry_on_error"].remove(exceptions.ReadOnlyError)
     sentinel_client = Sentinel(
         sentinel_addresses,
-        sentinel_kwargs=credentials | {"socket_timeout": connection.CONNECT_SECONDS},
+        sentinel_kwargs=credentials | {"socket_timeout": connection.CONNECT_TIMEOUT_SECONDS},
     )
-    settings["connection_class"] = MasterConnection
+    settings["connection_class"] = SentinelMasterConnection
     master: Redis = sentinel_client.master_for(sentinels.master_name, **credentials, **settings)
     return master
 
 
-def error_line(error: Exception) -> str:
+def format_error(error: Exception) -> str:
     """Return the server's full error reply, or the client's connection error message."""
     if isinstance(error, exceptions.RedisError):
-        return redis_py.error_line(error)
+        return redis_py.format_error_reply(error)
     return str(error) or type(error).__name__
 
 
-NEVER_SETTLED = "never settled"
+NO_REPLY_REASON = "never settled"
 """The reason logged for a job that is still awaiting a reply when the producer stops."""
 
 
-def now() -> int:
+def now_ms() -> int:
     """Return the time in milliseconds since 1970."""
     return time.time_ns() // 1_000_000
 
@@ -126,7 +128,7 @@ class Producer:
         self._flows = FlowProducer({"connection": self._create_client(), "prefix": plan.prefix})
         self._padding = {"filling": "x" * plan.filling} if plan.filling else {}
         self._slots = asyncio.Semaphore(plan.adds_at_once)
-        self._pending_adds: dict[asyncio.Task[None], Sequence[Intent]] = {}
+        self._pending_adds: dict[asyncio.Task[None], Sequence[AddAttempted]] = {}
 
     async def run(self) -> None:
         """Add jobs until cancelled. Requests already in flight keep running."""
@@ -134,8 +136,8 @@ class Producer:
         while True:
             await asyncio.sleep(started_at + number / self._plan.rate - time.monotonic())
             await self._slots.acquire()
-            order = load_plan.order(self._plan, number)
-            intents = _intents(order)
+            order = load_plan.generate_job(self._plan, number)
+            intents = _build_intents(order)
             add = asyncio.create_task(self._add(order, intents))
             self._pending_adds[add] = intents
             add.add_done_callback(self._on_add_done)
@@ -148,7 +150,7 @@ class Producer:
                 self._pending_adds, timeout=self._plan.settle / 1000
             )
             for add in open_adds:
-                self._log_in_doubt(self._pending_adds[add], NEVER_SETTLED)
+                self._log_in_doubt(self._pending_adds[add], NO_REPLY_REASON)
                 add.cancel()
             await asyncio.gather(*open_adds, return_exceptions=True)
         for queue in self._queues.values():
@@ -165,25 +167,27 @@ class Producer:
         if error and not self._failed.done():
             self._failed.set_exception(error)
 
-    async def _add(self, order: JobOrder, intents: Sequence[Intent]) -> None:
+    async def _add(self, order: PlannedJob, intents: Sequence[AddAttempted]) -> None:
         await asyncio.wrap_future(self._log.append(*intents))
         try:
             ids = await self._send(order, intents)
         except (RedisError, OSError) as error:
-            reason = error_line(error)
-            if load_plan.definite(reason, self._plan.definite):
-                timestamp = now()
-                self._log.append(*(Rejected(timestamp, intent.uuid, reason) for intent in intents))
+            reason = format_error(error)
+            if load_plan.is_definite_rejection(reason, self._plan.definite):
+                timestamp = now_ms()
+                self._log.append(
+                    *(AddRejected(timestamp, intent.uuid, reason) for intent in intents)
+                )
             else:
                 self._log_in_doubt(intents, reason)
         else:
-            timestamp = now()
+            timestamp = now_ms()
             pairs = zip(intents, ids, strict=True)
             self._log.append(
-                *(Acknowledged(timestamp, intent.uuid, job_id) for intent, job_id in pairs)
+                *(AddAcknowledged(timestamp, intent.uuid, job_id) for intent, job_id in pairs)
             )
 
-    async def _send(self, order: JobOrder, intents: Sequence[Intent]) -> list[str]:
+    async def _send(self, order: PlannedJob, intents: Sequence[AddAttempted]) -> list[str]:
         """Add the job, or the flow; return the job ids in the order of the intents."""
         first, *rest = intents
         if order.kind is JobKind.FLOW:
@@ -199,38 +203,40 @@ class Producer:
             options["priority"] = order.priority
         if order.failures:
             options["attempts"] = order.failures + 1
-            options["backoff"] = {"type": "fixed", "delay": load_plan.RETRY_AFTER}
+            options["backoff"] = {"type": "fixed", "delay": load_plan.RETRY_BACKOFF_MS}
         data = {"uuid": first.uuid, "failures": order.failures, **self._padding}
         job = await self._queues[order.queue].add(order.kind.value, data, options)
         return [job.id]
 
-    def _build_flow_node(self, intent: Intent) -> dict[str, object]:
+    def _build_flow_node(self, intent: AddAttempted) -> dict[str, object]:
         data = {"uuid": intent.uuid, "failures": 0, **self._padding}
         return {"name": intent.kind, "queueName": intent.queue, "data": data}
 
-    def _log_in_doubt(self, intents: Sequence[Intent], reason: str) -> None:
-        timestamp = now()
-        self._log.append(*(InDoubt(timestamp, intent.uuid, reason) for intent in intents))
+    def _log_in_doubt(self, intents: Sequence[AddAttempted], reason: str) -> None:
+        timestamp = now_ms()
+        self._log.append(*(AddOutcomeUnknown(timestamp, intent.uuid, reason) for intent in intents))
 
 
-def _intents(order: JobOrder) -> tuple[Intent, ...]:
-    """Return the `Intent` events to log before adding a job or flow."""
-    timestamp, kind = now(), order.kind.value
-    first = Intent(at=timestamp, uuid=str(uuid4()), queue=order.queue, kind=kind, delay=order.delay)
+def _build_intents(order: PlannedJob) -> tuple[AddAttempted, ...]:
+    """Return the `AddAttempted` events to log before adding a job or flow."""
+    timestamp, kind = now_ms(), order.kind.value
+    first = AddAttempted(
+        at=timestamp, uuid=str(uuid4()), queue=order.queue, kind=kind, delay=order.delay
+    )
     if order.kind is not JobKind.FLOW:
         return (first,)
     children = (
-        Intent(timestamp, str(uuid4()), order.queue, "child", parent=first.uuid)
-        for _ in range(load_plan.CHILDREN)
+        AddAttempted(timestamp, str(uuid4()), order.queue, "child", parent=first.uuid)
+        for _ in range(load_plan.CHILDREN_PER_FLOW)
     )
     return (first, *children)
 
 
-CLOSE_SECONDS = 10.0
+CLOSE_TIMEOUT_SECONDS = 10.0
 """Longest wait for running jobs when the workers are closed."""
 
 
-class FailureOnPurpose(Exception):  # noqa: N818  not an error of the drill
+class DeliberateFailure(Exception):  # noqa: N818  not an error of the drill
     """Raised by the processor of a retried job, so that BullMQ tries it again."""
 
 
@@ -290,22 +296,22 @@ class Workers:
     async def _close(self, worker: Worker) -> None:
         # Without force an idle worker takes up to 5 s to close.
         try:
-            await asyncio.wait_for(worker.close(force=not worker.jobs), CLOSE_SECONDS)
+            await asyncio.wait_for(worker.close(force=not worker.jobs), CLOSE_TIMEOUT_SECONDS)
         except TimeoutError:
             await worker.close(force=True)
 
     async def _process(self, job: Job, _token: str) -> str:
         uuid, failures = str(job.data["uuid"]), int(job.data["failures"])
         start = (uuid, str(job.id), self._plan.writer, job.attemptsStarted)
-        self._log.append(Started(now(), *start, attempts=job.attemptsMade))
+        self._log.append(JobStarted(now_ms(), *start, attempts=job.attemptsMade))
         await asyncio.sleep(self._plan.work / 1000)
         if job.attemptsMade < failures:
-            await self._write(FailedOnPurpose(now(), *start))
-            raise FailureOnPurpose("failed on purpose")
-        await self._write(Done(now(), *start))
+            await self._write(PlannedJobFailure(now_ms(), *start))
+            raise DeliberateFailure("failed on purpose")
+        await self._write(JobProcessed(now_ms(), *start))
         return "done"
 
-    async def _write(self, event: Done | FailedOnPurpose) -> None:
+    async def _write(self, event: JobProcessed | PlannedJobFailure) -> None:
         """Write an event, and return when it is on disk."""
         written = asyncio.wrap_future(self._log.append(event))
         await asyncio.wait([written])
@@ -315,7 +321,7 @@ class Workers:
 
 
 def _print_error(error: Exception, *_job: object) -> None:
-    sys.stderr.write(f"worker: {error_line(error)}\n")
+    sys.stderr.write(f"worker: {format_error(error)}\n")
 
 
 def main() -> int:
@@ -332,12 +338,12 @@ def main() -> int:
 
 
 async def _run() -> None:
-    lines = await _input()
+    lines = await _open_stdin()
     plan = msgspec.json.decode(await lines.readline(), type=LoadPlan)
     failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     with LedgerLog(Path(plan.folder), plan.writer) as log:
         workers = Workers(plan, log, failed)
-        load = asyncio.create_task(_follow_commands(lines, plan, Producer(plan, log, failed)))
+        load = asyncio.create_task(_handle_commands(lines, plan, Producer(plan, log, failed)))
         await asyncio.wait([load, failed], return_when=asyncio.FIRST_COMPLETED)
         if failed.done():
             load.cancel()
@@ -346,7 +352,7 @@ async def _run() -> None:
         await workers.close()
 
 
-async def _follow_commands(lines: asyncio.StreamReader, plan: LoadPlan, producer: Producer) -> None:
+async def _handle_commands(lines: asyncio.StreamReader, plan: LoadPlan, producer: Producer) -> None:
     """Add jobs until `stop adding`, and return at the end of the input."""
     producer_task = asyncio.create_task(producer.run() if plan.rate else asyncio.sleep(0))
     _print("ready")
@@ -356,11 +362,11 @@ async def _follow_commands(lines: asyncio.StreamReader, plan: LoadPlan, producer
         await producer_task
     await producer.drain_and_close()
     _print("added")
-    while line not in {b"", END}:
+    while line not in {b"", END_COMMAND}:
         line = await lines.readline()
 
 
-async def _input() -> asyncio.StreamReader:
+async def _open_stdin() -> asyncio.StreamReader:
     """Return a reader of standard input, without a thread that would outlast the load."""
     reader = asyncio.StreamReader()
     protocol = asyncio.StreamReaderProtocol(reader)

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from sturdis.access.local import ports, process
 from sturdis.access.local.process import ServerProcess
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill import journal as journals
 from sturdis.drill.journal import Journal
-from sturdis.drill.undo import EndProcess
+from sturdis.drill.undo import KillProcess
 from sturdis.errors import SturdisError
 from sturdis.model import replies
 from sturdis.model.address import Address
@@ -18,7 +18,7 @@ from sturdis.model.replies import ErrorReply, Reply
 
 
 @dataclass(frozen=True)
-class Workshop:
+class ProcessLauncher:
     """Starts a drill's helper processes below one folder, and kills them when its stack closes."""
 
     program: str
@@ -37,7 +37,7 @@ class Workshop:
         folder.mkdir(parents=True, exist_ok=True)
         with (folder / "process.log").open("ab") as log:
             child = process.start(command, folder, log, ())
-        step = self.journal.note(EndProcess(child.pid, journals.started(child.pid)))
+        step = self.journal.note(KillProcess(child.pid, journals.get_process_start_time(child.pid)))
         self.stack.callback(self.journal.mark_undone, step)
         self.stack.callback(child.wait)
         self.stack.callback(child.kill)
@@ -57,7 +57,7 @@ class BareServer:
 
     def __init__(
         self,
-        workshop: Workshop,
+        workshop: ProcessLauncher,
         name: str,
         *settings: str,
         port: int = 0,
@@ -82,7 +82,7 @@ class BareServer:
         Raises:
             SturdisError: It does not answer.
         """
-        with Link(self.address) as conn:
+        with RedisConnection(self.address) as conn:
             return conn.call(*words)
 
     def is_command_rejected(self, *words: str | int) -> bool:
@@ -91,15 +91,15 @@ class BareServer:
 
     def info(self, section: str) -> dict[str, str]:
         """Return the fields of a section of INFO."""
-        return replies.parse(replies.text(self.call("INFO", section)))
+        return replies.parse(replies.as_text(self.call("INFO", section)))
 
     def keys(self) -> int:
         """Return how many keys the server has."""
-        return replies.count(self.call("DBSIZE"))
+        return replies.as_int(self.call("DBSIZE"))
 
     def stop(self) -> None:
         """Shut the server down gracefully, and wait until it has exited."""
-        process.end(self._process)
+        process.stop_process(self._process)
 
     def kill(self) -> None:
         """Kill the server with SIGKILL."""

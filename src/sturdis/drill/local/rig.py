@@ -17,13 +17,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from sturdis.access.local import aof_guard, binaries, data_folder, ports, process
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill import journal as journals
-from sturdis.drill.events import Killed, Served
+from sturdis.drill.events import ServerKilled, ServerRecovered
 from sturdis.drill.journal import Journal
 from sturdis.drill.local.server import CLOCK, LocalServer
 from sturdis.drill.local.shim import Shim
-from sturdis.drill.undo import EndProcess, RemoveCgroup, ResumeProcess, Unmount
+from sturdis.drill.undo import KillProcess, RemoveCgroup, ResumeProcess, Unmount
 from sturdis.errors import DrillError, SturdisError
 from sturdis.health.doctor.fixes.heal import HealTarget
 from sturdis.model import servers
@@ -39,20 +39,20 @@ if TYPE_CHECKING:
     from sturdis.access.local.process import ServerProcess
     from sturdis.model.aof.guard import GuardResult
 
-CGROUPS = Path("/sys/fs/cgroup")
+CGROUP_ROOT = Path("/sys/fs/cgroup")
 
-SERVED_WITHIN = 60.0
+STARTUP_TIMEOUT_SECONDS = 60.0
 """How long to wait for the server to become ready."""
 
 POLL_SECONDS = 0.01
 """Polling interval during server startup, which takes about 30 ms."""
 
-LOG_CHARACTERS = 300
+LOG_TAIL_CHARS = 300
 """Number of characters from the end of the log to include in an error."""
 
 
 @dataclass(frozen=True)
-class RigPlan:
+class RigConfig:
     """The configuration of a drill's server."""
 
     server: str | None = None
@@ -71,7 +71,7 @@ class RigPlan:
     """The server's cgroup memory limit in bytes; None for no limit."""
 
 
-class Rig(AbstractContextManager["Rig"]):
+class ServerRig(AbstractContextManager["ServerRig"]):
     """A server configured by `plan`, with its data in `folder`. It is killed on exit.
 
     Start, kill and close it from the same thread, because the kernel kills the server when the
@@ -87,7 +87,7 @@ class Rig(AbstractContextManager["Rig"]):
         DrillError: `drill.lacking`: this machine cannot provide what the plan needs.
     """
 
-    def __init__(self, plan: RigPlan, folder: Path, journal: Journal) -> None:
+    def __init__(self, plan: RigConfig, folder: Path, journal: Journal) -> None:
         self.plan = plan
         self.journal = journal
         self.guarded: list[GuardResult] = []
@@ -103,7 +103,7 @@ class Rig(AbstractContextManager["Rig"]):
             self._folder = stack.enter_context(
                 contextlib.closing(data_folder.open_folder(self.data))
             )
-            self.server = servers.choose(binaries.offers(plan.server, None)).server
+            self.server = servers.choose_server(binaries.iter_candidates(plan.server, None)).server
             self.shim = Shim(folder / "shim", self.data) if plan.preload else None
             self.address = Address(ports.LOOPBACK, ports.free_port())
             self.configure()
@@ -114,7 +114,7 @@ class Rig(AbstractContextManager["Rig"]):
     def pid(self) -> int:
         """The process id of the most recently started server."""
         if self._process is None:
-            raise not_served("it was never started")
+            raise server_unavailable_error("it was never started")
         return self._process.pid
 
     def find_last_incremental_aof(self) -> Path:
@@ -123,12 +123,14 @@ class Rig(AbstractContextManager["Rig"]):
         Raises:
             DrillError: `drill.not_served`: there is none.
         """
-        folder = self.data / guard.FOLDER
+        folder = self.data / guard.AOF_DIRNAME
         try:
-            parsed = manifest.parse((folder / guard.MANIFEST).read_bytes())
+            parsed = manifest.parse((folder / guard.MANIFEST_FILENAME).read_bytes())
             return folder / os.fsdecode(parsed.increments[-1].name)
         except (OSError, IndexError, manifest.ManifestError) as error:
-            raise not_served(f"cannot find its incremental AOF file ({error})") from error
+            raise server_unavailable_error(
+                f"cannot find its incremental AOF file ({error})"
+            ) from error
 
     def set_binary(self, server: str) -> None:
         """Switch binaries for the next start, after the same version check as `sturdis up`.
@@ -137,8 +139,8 @@ class Rig(AbstractContextManager["Rig"]):
             ServerError: There is no such server.
             DataError: `data.newer_server`.
         """
-        candidate = servers.choose(binaries.offers(server, None)).server
-        servers.refuse_unreadable(candidate, self._folder.load_record())
+        candidate = servers.choose_server(binaries.iter_candidates(server, None)).server
+        servers.require_readable_data(candidate, self._folder.load_record())
         self.server = candidate
 
     def configure(self, **settings: str) -> None:
@@ -149,9 +151,9 @@ class Rig(AbstractContextManager["Rig"]):
         setup = redis_conf.ServerSetup(str(self.data), ports.LOOPBACK, self.address.port)
         overrides = {name.replace("_", "-"): value for name, value in settings.items()}
         lines = (f"{name} {value}\n" for name, value in {**self.plan.settings, **overrides}.items())
-        self._folder.write_conf(redis_conf.redis_conf(Spec(), setup) + "".join(lines))
+        self._folder.write_conf(redis_conf.render_redis_conf(Spec(), setup) + "".join(lines))
 
-    def start(self, *, wait: bool = True) -> Served:
+    def start(self, *, wait: bool = True) -> ServerRecovered:
         """Check the AOF, start the server, and wait until it has loaded its data.
 
         With `wait=False`, return immediately. The server may still be loading, or may exit.
@@ -162,23 +164,25 @@ class Rig(AbstractContextManager["Rig"]):
                 out. `drill.cut_too_far` if the check removed intact data.
         """
         if self.plan.guarded:
-            before = whole_units(self.data / guard.FOLDER)
-            if result := aof_guard.make_safe(self._folder, self.server):
+            before = read_intact_aof_data(self.data / guard.AOF_DIRNAME)
+            if result := aof_guard.check_and_repair(self._folder, self.server):
                 self.guarded.append(result)
-            require_whole_units(before)
+            require_aof_preserved(before)
         environ = self.shim.environ() if self.shim else {}
         if self.shim:
             self.shim.refresh_records(durable=False)
-        limits = _limits(self.cgroup, self.plan.file_limit, environ)
+        limits = _build_command_prefix(self.cgroup, self.plan.file_limit, environ)
         command = [*limits, self.server.path, str(self._folder.conf)]
         with self._folder.open_log(again=self._round > 0) as log:
             lock = self._folder.lock_for_server()
             self._process = process.start(command, self.data, log, [lock])
-        step = EndProcess(self.pid, journals.started(self.pid))
+        step = KillProcess(self.pid, journals.get_process_start_time(self.pid))
         self._process_step = self.journal.note(step)
-        return self.wait_until_ready() if wait else Served(CLOCK.now(), self._round, self.pid)
+        return (
+            self.wait_until_ready() if wait else ServerRecovered(CLOCK.now(), self._round, self.pid)
+        )
 
-    def wait_until_ready(self, seconds: float = SERVED_WITHIN) -> Served:
+    def wait_until_ready(self, seconds: float = STARTUP_TIMEOUT_SECONDS) -> ServerRecovered:
         """Wait until the most recently started server has loaded its data.
 
         Raises:
@@ -187,27 +191,29 @@ class Rig(AbstractContextManager["Rig"]):
         deadline = time.monotonic() + seconds
         while not self._is_ready():
             if time.monotonic() > deadline:
-                raise not_served(
+                raise server_unavailable_error(
                     f"it did not respond within {seconds:.0f}s: {self.read_log_tail()}"
                 )
             if (status := self._wait_for_exit(POLL_SECONDS)) is not None:
-                raise not_served(f"it exited with code {status}: {self.read_log_tail()}")
+                raise server_unavailable_error(
+                    f"it exited with code {status}: {self.read_log_tail()}"
+                )
         ready_at = CLOCK.now()
-        self._folder.save_record(binaries.record(self.server))
+        self._folder.save_record(binaries.build_server_record(self.server))
         if self._client is None:
             self._client = LocalServer(self.address, lambda: self.pid)
         elif self._client.pid != self.pid:
             self._client.wait_until_ready(self._round, seconds)
-        return Served(ready_at, self._round, self.pid)
+        return ServerRecovered(ready_at, self._round, self.pid)
 
-    def kill(self, number: int) -> Killed:
+    def kill(self, number: int) -> ServerKilled:
         """Simulate a container crash in round `number` by killing the server, then its children.
 
         Raises:
             DrillError: `drill.not_served` if the server had already exited.
         """
         if self._client is None:
-            raise not_served("it never responded")
+            raise server_unavailable_error("it never responded")
         killed = self._client.kill(number)
         self._round = number
         self.kill_process_group()
@@ -233,7 +239,7 @@ class Rig(AbstractContextManager["Rig"]):
 
     def freeze(self) -> int:
         """Send SIGSTOP, and return the number of the undo step that resumes the server."""
-        step = self.journal.note(ResumeProcess(self.pid, journals.started(self.pid)))
+        step = self.journal.note(ResumeProcess(self.pid, journals.get_process_start_time(self.pid)))
         os.kill(self.pid, signal.SIGSTOP)
         return step
 
@@ -243,7 +249,7 @@ class Rig(AbstractContextManager["Rig"]):
         Raises:
             TargetError: The server does not answer.
         """
-        with Link(self.address) as link:
+        with RedisConnection(self.address) as link:
             return link.call(*command)
 
     def info(self) -> dict[str, str]:
@@ -260,7 +266,7 @@ class Rig(AbstractContextManager["Rig"]):
             words = self._folder.log.read_bytes().decode(errors="replace").split()
         except OSError as error:
             return str(error)
-        return " ".join(words)[-LOG_CHARACTERS:]
+        return " ".join(words)[-LOG_TAIL_CHARS:]
 
     def __exit__(self, *_error: object) -> None:
         self._stack.close()
@@ -300,13 +306,13 @@ class Rig(AbstractContextManager["Rig"]):
             self.shim.close()
 
 
-def whole_units(folder: Path) -> Mapping[Path, bytes]:
+def read_intact_aof_data(folder: Path) -> Mapping[Path, bytes]:
     """Return the content of each incremental AOF up to its first torn or damaged command."""
     contents = {path: path.read_bytes() for path in folder.glob("*.incr.aof")}
     return {path: content[: scan([content]).safe_end] for path, content in contents.items()}
 
 
-def require_whole_units(before: Mapping[Path, bytes]) -> None:
+def require_aof_preserved(before: Mapping[Path, bytes]) -> None:
     """Check that the AOF guard preserved everything that was intact in `before`.
 
     Raises:
@@ -339,9 +345,9 @@ def _mount_small_disk(path: Path, mebibytes: int, journal: Journal) -> int:
     try:
         result = subprocess.run(command, capture_output=True, text=True, check=False)
     except OSError as error:
-        raise lacking("a small disk", error.strerror or str(error)) from error
+        raise missing_capability_error("a small disk", error.strerror or str(error)) from error
     if result.returncode:
-        raise lacking("a small disk", result.stderr.strip())
+        raise missing_capability_error("a small disk", result.stderr.strip())
     return step
 
 
@@ -366,25 +372,25 @@ def _make_cgroup(name: str, limit: int, journal: Journal) -> tuple[Path, int]:
     Raises:
         DrillError: `drill.lacking` if cgroups are not available to this user.
     """
-    root, setting = memory_controller()
+    root, setting = find_memory_controller()
     cgroup = root / name
     step = journal.note(RemoveCgroup(str(cgroup)))
     try:
         cgroup.mkdir()
         (cgroup / setting).write_text(str(limit), encoding="ascii")
     except OSError as error:
-        raise lacking("a memory limit", error.strerror or str(error)) from error
+        raise missing_capability_error("a memory limit", error.strerror or str(error)) from error
     return cgroup, step
 
 
-def memory_controller() -> tuple[Path, str]:
+def find_memory_controller() -> tuple[Path, str]:
     """Return the root directory for memory cgroups and the name of the limit file."""
-    if (CGROUPS / "cgroup.controllers").exists():
-        return CGROUPS, "memory.max"
-    return CGROUPS / "memory", "memory.limit_in_bytes"
+    if (CGROUP_ROOT / "cgroup.controllers").exists():
+        return CGROUP_ROOT, "memory.max"
+    return CGROUP_ROOT / "memory", "memory.limit_in_bytes"
 
 
-def _limits(
+def _build_command_prefix(
     cgroup: Path | None, file_limit: int | None, environ: Mapping[str, str]
 ) -> Sequence[str]:
     """Return the command prefix that applies these limits and environment variables.
@@ -403,7 +409,7 @@ def _limits(
     return args
 
 
-def lacking(what: str, why: str) -> DrillError:
+def missing_capability_error(what: str, why: str) -> DrillError:
     """Return the error for a drill prerequisite that this machine does not meet."""
     return DrillError(
         "drill.lacking",
@@ -413,7 +419,9 @@ def lacking(what: str, why: str) -> DrillError:
     )
 
 
-def not_served(why: str, what: str = "the drill's server is not available") -> DrillError:
+def server_unavailable_error(
+    why: str, what: str = "the drill's server is not available"
+) -> DrillError:
     """Return the error for a server that is not in the state the drill requires."""
     return DrillError(
         "drill.not_served",

@@ -11,11 +11,11 @@ from pathlib import Path
 import msgspec
 
 from sturdis.access.local import clock, data_folder, folder_scan, server_registry
-from sturdis.access.local.data_folder import Holder
-from sturdis.access.redis.client import Link
-from sturdis.access.redis.reconnecting import ReconnectingLink
+from sturdis.access.local.data_folder import LockHolder
+from sturdis.access.redis.client import RedisConnection
+from sturdis.access.redis.reconnecting import ReconnectingConnection
 from sturdis.drill import journal
-from sturdis.drill.events import Killed, Served
+from sturdis.drill.events import ServerKilled, ServerRecovered
 from sturdis.errors import DrillError, SturdisError
 from sturdis.model import replies
 from sturdis.model.address import Address
@@ -37,13 +37,13 @@ class SystemClock:
 
 CLOCK = SystemClock()
 
-SAMPLES = 500
+SAMPLE_COUNT = 500
 """Number of pipelined samples: half a second's worth, far longer than a kill takes."""
 
-REPLY_SECONDS = 2.0
+REPLY_TIMEOUT_SECONDS = 2.0
 """Timeout for the first sample. A server with a slow disk may reply late."""
 
-SAMPLE = """\
+SAMPLE_SCRIPT = """\
 local info = redis.call('INFO', 'persistence')
 return {
     info:match('aof_enabled:(%d)') or '',
@@ -68,17 +68,17 @@ class FsyncSample:
     """Server time of the sample (ms since 1970); None if unknown, or if the AOF is off."""
 
 
-class FsyncWatch(AbstractContextManager["FsyncWatch"]):
+class FsyncMonitor(AbstractContextManager["FsyncMonitor"]):
     """Samples a server's fsync state about every millisecond, until the server dies."""
 
     def __init__(self, address: Address) -> None:
-        self._link: Link | None = None
+        self._link: RedisConnection | None = None
         self._latest_sample = FsyncSample()
-        commands: list[Command] = [("EVAL", SAMPLE, 0), ("WAIT", 1, 1)]
+        commands: list[Command] = [("EVAL", SAMPLE_SCRIPT, 0), ("WAIT", 1, 1)]
         with suppress(SturdisError):
-            self._link = Link(address, reply_seconds=REPLY_SECONDS)
-            self._link.send(*commands * SAMPLES)
-            self._latest_sample = fsync_sample(self._link.receive())
+            self._link = RedisConnection(address, reply_seconds=REPLY_TIMEOUT_SECONDS)
+            self._link.send(*commands * SAMPLE_COUNT)
+            self._latest_sample = parse_fsync_sample(self._link.receive())
 
     def read_last_sample(self) -> FsyncSample:
         """Return the last sample before the server was killed.
@@ -94,10 +94,10 @@ class FsyncWatch(AbstractContextManager["FsyncWatch"]):
         if self._link is None:
             return FsyncSample()
         try:
-            for number in range(2 * SAMPLES - 1):
+            for number in range(2 * SAMPLE_COUNT - 1):
                 reply = self._link.receive()
                 if number % 2:
-                    self._latest_sample = fsync_sample(reply)
+                    self._latest_sample = parse_fsync_sample(reply)
         except SturdisError:
             return self._latest_sample
         return FsyncSample()
@@ -107,7 +107,7 @@ class FsyncWatch(AbstractContextManager["FsyncWatch"]):
             self._link.close()
 
 
-def fsync_sample(reply: Reply) -> FsyncSample:
+def parse_fsync_sample(reply: Reply) -> FsyncSample:
     """Parse one sampled reply: AOF enabled, delayed fsyncs, pending fsyncs, and TIME.
 
     A server with the AOF off counts as having no delayed or pending fsync.
@@ -120,10 +120,10 @@ def fsync_sample(reply: Reply) -> FsyncSample:
         return FsyncSample(0, pending=False)
     if not delayed or not pending:
         return FsyncSample()
-    return FsyncSample(int(delayed), pending=pending != "0", at=_milliseconds(time_reply))
+    return FsyncSample(int(delayed), pending=pending != "0", at=_parse_time_ms(time_reply))
 
 
-def _milliseconds(reply: Reply) -> int | None:
+def _parse_time_ms(reply: Reply) -> int | None:
     """Convert a TIME reply to milliseconds."""
     match reply:
         case (bytes(seconds), bytes(microseconds)):
@@ -151,7 +151,7 @@ class LocalServer(AbstractContextManager["LocalServer"]):
     def __init__(self, address: Address, owned: Callable[[], int | None]) -> None:
         self._address = address
         self._get_supervised_pid = owned
-        self._link = ReconnectingLink(address)
+        self._link = ReconnectingConnection(address)
         self._start_time = ""
         self._answered_at = 0
         self.pid = 0
@@ -162,7 +162,7 @@ class LocalServer(AbstractContextManager["LocalServer"]):
             self.close()
             raise
 
-    def kill(self, number: int) -> Killed:
+    def kill(self, number: int) -> ServerKilled:
         """Kill the server with SIGKILL, and return the event with its last fsync sample.
 
         Raises:
@@ -170,19 +170,21 @@ class LocalServer(AbstractContextManager["LocalServer"]):
                 `drill.not_ours` if its supervisor reports a different process.
         """
         if int(self.info().get("process_id", self.pid)) != self.pid:
-            raise _not_served(f"a different process responded before kill {number}")
-        with FsyncWatch(self._address) as monitor:
+            raise _server_unavailable_error(f"a different process responded before kill {number}")
+        with FsyncMonitor(self._address) as monitor:
             killed_at = CLOCK.now()
-            if journal.started(self.pid) != self._start_time:
-                raise _not_served(f"it exited unexpectedly before kill {number}")
+            if journal.get_process_start_time(self.pid) != self._start_time:
+                raise _server_unavailable_error(f"it exited unexpectedly before kill {number}")
             if self._get_supervised_pid() != self.pid:
-                raise _not_ours(self._address, self.pid)
+                raise _unowned_server_error(self._address, self.pid)
             try:
                 os.kill(self.pid, signal.SIGKILL)
             except ProcessLookupError as error:
-                raise _not_served(f"it exited unexpectedly before kill {number}") from error
+                raise _server_unavailable_error(
+                    f"it exited unexpectedly before kill {number}"
+                ) from error
             sample = monitor.read_last_sample()
-        return Killed(
+        return ServerKilled(
             at=killed_at, round=number, pid=self.pid, delayed_fsyncs=sample.delayed, fsync_pending=sample.pending,
             late_fsyncs=sample.late, fsyncs_seen_at=sample.at,
             answered_at=max(self._answered_at, sample.at or 0),
@@ -204,7 +206,7 @@ class LocalServer(AbstractContextManager["LocalServer"]):
         self._answered_at = CLOCK.now()
         return replies.parse(reply.decode(errors="replace")) if isinstance(reply, bytes) else {}
 
-    def wait_until_ready(self, number: int, seconds: float) -> Served:
+    def wait_until_ready(self, number: int, seconds: float) -> ServerRecovered:
         """Wait until a new server process answers and has loaded its data.
 
         Raises:
@@ -219,18 +221,20 @@ class LocalServer(AbstractContextManager["LocalServer"]):
             if (
                 is_ready
                 and self._get_supervised_pid() == pid
-                and (start_time := journal.started(pid))
+                and (start_time := journal.get_process_start_time(pid))
             ):
                 self.pid, self._start_time = pid, start_time
-                return Served(CLOCK.now(), number, pid)
+                return ServerRecovered(CLOCK.now(), number, pid)
             if time.monotonic() > deadline:
                 if is_ready:
-                    raise _not_ours(self._address, pid)
-                raise _not_served(f"it did not respond within {seconds:.0f}s after kill {number}")
+                    raise _unowned_server_error(self._address, pid)
+                raise _server_unavailable_error(
+                    f"it did not respond within {seconds:.0f}s after kill {number}"
+                )
             CLOCK.wait(POLL_SECONDS)
 
 
-def _not_served(reason: str) -> DrillError:
+def _server_unavailable_error(reason: str) -> DrillError:
     return DrillError(
         "drill.not_served",
         f"the server was not available for the drill: {reason}",
@@ -240,7 +244,7 @@ def _not_served(reason: str) -> DrillError:
     )
 
 
-def _not_ours(address: Address, pid: int) -> DrillError:
+def _unowned_server_error(address: Address, pid: int) -> DrillError:
     return DrillError(
         "drill.not_ours",
         f"cannot verify that the drill is allowed to kill the server at {address}",
@@ -250,7 +254,7 @@ def _not_ours(address: Address, pid: int) -> DrillError:
     )
 
 
-def server_of_up(address: Address) -> int | None:
+def find_drill_server_pid(address: Address) -> int | None:
     """Return the PID of the server at `address` if this user started it with `--drills`.
 
     Return None if there is no such local server, or if the process is not listening on the port.
@@ -258,13 +262,15 @@ def server_of_up(address: Address) -> int | None:
     """
     for instance in server_registry.find():
         if instance.at.drills and address.points_to(instance.at.host, instance.at.port):
-            pid = _last_server(Path(instance.at.data))
-            if pid is not None and folder_scan.listens(pid, instance.at.port):
+            pid = _read_server_pid(Path(instance.at.data))
+            if pid is not None and folder_scan.is_listening(pid, instance.at.port):
                 return pid
     return None
 
 
-def _last_server(data: Path) -> int | None:
+def _read_server_pid(data: Path) -> int | None:
     with suppress(OSError, msgspec.MsgspecError):
-        return msgspec.json.decode((data / data_folder.LOCK).read_bytes(), type=Holder).server
+        return msgspec.json.decode(
+            (data / data_folder.LOCK_FILENAME).read_bytes(), type=LockHolder
+        ).server
     return None

@@ -22,20 +22,24 @@ import platformdirs
 from sturdis.errors import DrillError
 from sturdis.text.invocation import sturdis
 
-SOURCE = Path(__file__).with_name("shim.c")
+SOURCE_PATH = Path(__file__).with_name("shim.c")
 
-HEADER = 16
-SLOTS, SLOT = 4096, struct.Struct("=QQqqqq")
-CHANGES, CHANGE = 512, struct.Struct("=qqq64s64s")
-WORD = struct.Struct("=q")
-SIZE = HEADER * WORD.size + SLOTS * SLOT.size + CHANGES * CHANGE.size
+HEADER_WORDS = 16
+SLOT_COUNT, SLOT_STRUCT = 4096, struct.Struct("=QQqqqq")
+MAX_CHANGES, CHANGE_STRUCT = 512, struct.Struct("=qqq64s64s")
+WORD_STRUCT = struct.Struct("=q")
+CONTROL_FILE_BYTES = (
+    HEADER_WORDS * WORD_STRUCT.size
+    + SLOT_COUNT * SLOT_STRUCT.size
+    + MAX_CHANGES * CHANGE_STRUCT.size
+)
 """The layout of `struct control` in shim.c."""
 
-SECOND = 10**9
-COMPILE_SECONDS = 60.0
+NS_PER_SECOND = 10**9
+COMPILE_TIMEOUT_SECONDS = 60.0
 
 
-class SwitchWord(IntEnum):
+class ControlField(IntEnum):
     """The 64-bit header fields of the control file, by position."""
 
     DICE = 0
@@ -52,7 +56,7 @@ class SwitchWord(IntEnum):
     LOADED = 11
 
 
-class NameChangeKind(IntEnum):
+class DirectoryChangeKind(IntEnum):
     """The kinds of change to a directory entry."""
 
     MADE = 1
@@ -75,10 +79,10 @@ class FsyncRecord:
 
 
 @dataclass(frozen=True)
-class NameChange:
+class DirectoryChange:
     """A file creation, rename or deletion since the last fsync of its directory."""
 
-    kind: NameChangeKind
+    kind: DirectoryChangeKind
     before: str
     after: str
     kept: Path | None
@@ -97,13 +101,13 @@ class Shim:
     """
 
     def __init__(self, folder: Path, data: Path) -> None:
-        self._library = library()
+        self._library = ensure_library()
         self._data = data.resolve()
         folder.mkdir(parents=True, exist_ok=True)
         self._path = folder.resolve() / "shim"
-        self._path.write_bytes(bytes(SIZE))
+        self._path.write_bytes(bytes(CONTROL_FILE_BYTES))
         with self._path.open("r+b") as file:
-            self._map = mmap.mmap(file.fileno(), SIZE)
+            self._map = mmap.mmap(file.fileno(), CONTROL_FILE_BYTES)
 
     def environ(self) -> Mapping[str, str]:
         """Return the environment variables that preload the shim into a server."""
@@ -115,27 +119,27 @@ class Shim:
 
     def set_fsync_delay(self, least: float, most: float, seed: int) -> None:
         """Delay each fsync by a random `least` to `most` seconds; two zeros turn this off."""
-        self._write_field(SwitchWord.DICE, seed & (1 << 62) - 1)
-        self._write_field(SwitchWord.LEAST_DELAY, round(least * SECOND))
-        self._write_field(SwitchWord.MOST_DELAY, round(most * SECOND))
+        self._write_field(ControlField.DICE, seed & (1 << 62) - 1)
+        self._write_field(ControlField.LEAST_DELAY, round(least * NS_PER_SECOND))
+        self._write_field(ControlField.MOST_DELAY, round(most * NS_PER_SECOND))
 
     def fail_next_fsyncs(self, count: int) -> None:
         """Make the next `count` fsyncs of incremental AOFs fail with EIO."""
-        self._write_field(SwitchWord.FAILURES, count)
+        self._write_field(ControlField.FAILURES, count)
 
     def set_clock(self, ahead: float) -> None:
         """Set the server's clock `ahead` seconds ahead of the machine's."""
-        self._write_field(SwitchWord.OFFSET, round(ahead * SECOND))
+        self._write_field(ControlField.OFFSET, round(ahead * NS_PER_SECOND))
 
-    def count(self, word: SwitchWord) -> int:
+    def count(self, word: ControlField) -> int:
         """Return a header field of the control file, such as the number of completed fsyncs."""
-        value: int = WORD.unpack_from(self._map, word * WORD.size)[0]
+        value: int = WORD_STRUCT.unpack_from(self._map, word * WORD_STRUCT.size)[0]
         return value
 
     @property
     def loaded(self) -> bool:
         """Whether any process has ever loaded the shim."""
-        return bool(self.count(SwitchWord.LOADED))
+        return bool(self.count(ControlField.LOADED))
 
     def longest_fsync(self) -> float:
         """Return the longest fsync duration in seconds, including any fsync in progress."""
@@ -145,7 +149,7 @@ class Shim:
         now = time.time()
         return max(
             [
-                self.count(SwitchWord.LONGEST) / SECOND,
+                self.count(ControlField.LONGEST) / NS_PER_SECOND,
                 *(now - started_at for started_at in start_times),
             ]
         )
@@ -160,33 +164,40 @@ class Shim:
         """Return the fsync state of each file, by device and inode."""
         records = {}
         for offset in self._iter_slot_offsets():
-            device, inode, synced, started_at, pending_since, increment = SLOT.unpack_from(
+            device, inode, synced, started_at, pending_since, increment = SLOT_STRUCT.unpack_from(
                 self._map, offset
             )
             if inode:
                 records[device, inode] = FsyncRecord(
                     max(0, synced),
-                    started_at / SECOND if started_at else None,
-                    pending_since / SECOND if pending_since else None,
+                    started_at / NS_PER_SECOND if started_at else None,
+                    pending_since / NS_PER_SECOND if pending_since else None,
                     bool(increment),
                 )
         return records
 
-    def read_unsynced_changes(self) -> list[NameChange]:
+    def read_unsynced_changes(self) -> list[DirectoryChange]:
         """Return the directory changes that are not yet fsynced, in order."""
-        last, durable = self.count(SwitchWord.CHANGES), self.count(SwitchWord.DURABLE)
-        first = HEADER * WORD.size + SLOTS * SLOT.size
+        last, durable = self.count(ControlField.CHANGES), self.count(ControlField.DURABLE)
+        first = HEADER_WORDS * WORD_STRUCT.size + SLOT_COUNT * SLOT_STRUCT.size
         changes = []
-        for number in range(max(durable, last - CHANGES), last):
-            offset = first + number % CHANGES * CHANGE.size
-            _when, kind, link_number, before, after = CHANGE.unpack_from(self._map, offset)
+        for number in range(max(durable, last - MAX_CHANGES), last):
+            offset = first + number % MAX_CHANGES * CHANGE_STRUCT.size
+            _when, kind, link_number, before, after = CHANGE_STRUCT.unpack_from(self._map, offset)
             if kind:
                 link = (
                     self._path.with_name(f"{self._path.name}.kept.{link_number}")
                     if link_number
                     else None
                 )
-                changes.append(NameChange(NameChangeKind(kind), _text(before), _text(after), link))
+                changes.append(
+                    DirectoryChange(
+                        DirectoryChangeKind(kind),
+                        _decode_c_string(before),
+                        _decode_c_string(after),
+                        link,
+                    )
+                )
         return changes
 
     def refresh_records(self, *, durable: bool) -> None:
@@ -203,18 +214,18 @@ class Shim:
                 stat = path.stat()
                 sizes[stat.st_dev, stat.st_ino] = stat.st_size
         for offset in self._iter_slot_offsets():
-            device, inode, synced, started_at, _under_way, increment = SLOT.unpack_from(
+            device, inode, synced, started_at, _under_way, increment = SLOT_STRUCT.unpack_from(
                 self._map, offset
             )
             if (size := sizes.get((device, inode))) is None:  # Deleted, so the inode may be reused.
                 synced, started_at, size = -1, 0, 0
             synced_now = size if durable else min(synced, size)
             if inode:
-                SLOT.pack_into(
+                SLOT_STRUCT.pack_into(
                     self._map, offset, device, inode, synced_now, started_at, 0, increment
                 )
         if durable:
-            self._write_field(SwitchWord.DURABLE, self.count(SwitchWord.CHANGES))
+            self._write_field(ControlField.DURABLE, self.count(ControlField.CHANGES))
             for link in self._path.parent.glob(f"{self._path.name}.kept.*"):
                 link.unlink()
 
@@ -223,20 +234,20 @@ class Shim:
         self._map.close()
 
     def _iter_slot_offsets(self) -> Iterator[int]:
-        first = HEADER * WORD.size
-        return iter(range(first, first + SLOTS * SLOT.size, SLOT.size))
+        first = HEADER_WORDS * WORD_STRUCT.size
+        return iter(range(first, first + SLOT_COUNT * SLOT_STRUCT.size, SLOT_STRUCT.size))
 
-    def _write_field(self, word: SwitchWord, value: int) -> None:
-        WORD.pack_into(self._map, word * WORD.size, value)
+    def _write_field(self, word: ControlField, value: int) -> None:
+        WORD_STRUCT.pack_into(self._map, word * WORD_STRUCT.size, value)
 
 
-def library() -> Path:
+def ensure_library() -> Path:
     """Return the path of the shim library, compiling and caching it on first use.
 
     Raises:
         DrillError: `drill.lacking`.
     """
-    source = SOURCE.read_bytes()
+    source = SOURCE_PATH.read_bytes()
     cache = platformdirs.user_cache_path("sturdis") / "shim"
     library_path = cache / f"{hashlib.sha256(source).hexdigest()[:16]}.so"
     if not library_path.exists():
@@ -251,16 +262,18 @@ def library() -> Path:
 def _compile(output: Path) -> None:
     compiler = shutil.which("cc")
     if compiler is None:
-        raise _lacking("cc is not on the PATH (on Debian: apt install gcc libc6-dev)")
-    command = [compiler, "-O2", "-shared", "-fPIC", "-o", str(output), str(SOURCE), "-ldl"]
+        raise _compile_error("cc is not on the PATH (on Debian: apt install gcc libc6-dev)")
+    command = [compiler, "-O2", "-shared", "-fPIC", "-o", str(output), str(SOURCE_PATH), "-ldl"]
     result = subprocess.run(
-        command, capture_output=True, text=True, check=False, timeout=COMPILE_SECONDS
+        command, capture_output=True, text=True, check=False, timeout=COMPILE_TIMEOUT_SECONDS
     )
     if result.returncode:
-        raise _lacking(f"cc failed: {result.stderr.strip().splitlines()[-1:] or result.returncode}")
+        raise _compile_error(
+            f"cc failed: {result.stderr.strip().splitlines()[-1:] or result.returncode}"
+        )
 
 
-def missing(server: str) -> str:
+def check_preload_support(server: str) -> str:
     """Return why the shim cannot be used with `server`, or an empty string if it can.
 
     This runs the binary with `--version`. A statically linked binary does not load the shim.
@@ -283,11 +296,11 @@ def missing(server: str) -> str:
     return "" if loaded else f"{server} is statically linked, or uses a different C library"
 
 
-def _text(name: bytes) -> str:
+def _decode_c_string(name: bytes) -> str:
     return os.fsdecode(name.partition(b"\0")[0])
 
 
-def _lacking(why: str) -> DrillError:
+def _compile_error(why: str) -> DrillError:
     return DrillError(
         "drill.lacking",
         "cannot compile the LD_PRELOAD library that injects disk and clock faults",

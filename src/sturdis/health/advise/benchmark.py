@@ -9,36 +9,36 @@ from pathlib import Path
 
 from sturdis.access import temp_server
 from sturdis.access.local import binaries, process
-from sturdis.access.redis.client import Link, ask
-from sturdis.access.temp_server import EndedError
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
+from sturdis.access.temp_server import ServerExitedError
 from sturdis.errors import ServerError
 from sturdis.health.advise.resource_headroom import Benchmark
 from sturdis.model import servers
 from sturdis.model.address import Address
-from sturdis.model.replies import count, parse, text
-from sturdis.model.servers import Server
+from sturdis.model.replies import as_int, as_text, parse
+from sturdis.model.servers import ServerBinary
 
-COPIED = (
+COPIED_SETTINGS = (
     "activerehashing", "aof-use-rdb-preamble", "appendfsync", "appendonly", "hz", "io-threads",
     "no-appendfsync-on-rewrite", "save",
 )  # fmt: skip
 """Settings that affect server performance."""
 
-_HARMLESS = re.compile(r"[a-z0-9 ]*")
+_SAFE_VALUE_PATTERN = re.compile(r"[a-z0-9 ]*")
 """Matches values that cannot inject configuration lines, even from a hostile server."""
 
-JOBS = 3_000
-SECONDS = 20.0
-"""The benchmark ends after `JOBS` jobs or this many seconds, whichever comes first."""
+MAX_JOBS = 3_000
+TIMEOUT_SECONDS = 20.0
+"""The benchmark ends after `MAX_JOBS` jobs or this many seconds, whichever comes first."""
 
 POLL_SECONDS = 0.1
 
-LOAD = "sturdis.health.advise.load"
-COMPLETED = "bull:advise:completed"
+LOAD_MODULE = "sturdis.health.advise.load"
+COMPLETED_KEY = "bull:advise:completed"
 """The load generator's module, and the key in which its completed jobs are counted."""
 
 
-def run(link: Link, data_bytes: int, asked: str | None = None) -> Benchmark:
+def run(link: RedisConnection, data_bytes: int, asked: str | None = None) -> Benchmark:
     """Measure CPU time per job on a temporary server configured like the connected one.
 
     Args:
@@ -50,12 +50,15 @@ def run(link: Link, data_bytes: int, asked: str | None = None) -> Benchmark:
         ServerError: No usable binary was found (such as `server.missing`), or the server
             exited or processed no jobs (`server.exited`).
     """
-    server = servers.choose(binaries.offers(asked, None)).server
-    settings = [arg for name, value in _settings(link) for arg in (f"--{name}", value)]
+    server = servers.choose_server(binaries.iter_candidates(asked, None)).server
+    settings = [arg for name, value in _read_settings(link) for arg in (f"--{name}", value)]
     with tempfile.TemporaryDirectory(prefix="sturdis-advise-") as name:
         folder = Path(name)
         try:
-            with temp_server.serving(server.path, folder, settings) as (temp_conn, address):
+            with temp_server.run_temporary_server(server.path, folder, settings) as (
+                temp_conn,
+                address,
+            ):
                 return _measure(
                     link=temp_conn,
                     address=address,
@@ -63,11 +66,11 @@ def run(link: Link, data_bytes: int, asked: str | None = None) -> Benchmark:
                     server=server,
                     data_bytes=data_bytes,
                 )
-        except (EndedError, OSError) as error:
-            raise _not_measured(server, str(error)) from error
+        except (ServerExitedError, OSError) as error:
+            raise _benchmark_error(server, str(error)) from error
 
 
-def _not_measured(server: Server, why: str) -> ServerError:
+def _benchmark_error(server: ServerBinary, why: str) -> ServerError:
     return ServerError(
         "server.exited",
         f"cannot benchmark {server}",
@@ -76,47 +79,47 @@ def _not_measured(server: Server, why: str) -> ServerError:
     )
 
 
-def _settings(link: Link) -> Iterator[tuple[str, str]]:
+def _read_settings(link: RedisConnection) -> Iterator[tuple[str, str]]:
     """Yield the settings to copy. If the server rejects CONFIG, the defaults are used."""
-    for name in COPIED:
+    for name in COPIED_SETTINGS:
         reply = link.call("CONFIG", "GET", name)
-        value = text(reply[1]) if isinstance(reply, tuple) and reply else None
-        if value is not None and _HARMLESS.fullmatch(value):
+        value = as_text(reply[1]) if isinstance(reply, tuple) and reply else None
+        if value is not None and _SAFE_VALUE_PATTERN.fullmatch(value):
             yield name, value
 
 
 def _measure(
-    link: Link, address: Address, folder: Path, server: Server, data_bytes: int
+    link: RedisConnection, address: Address, folder: Path, server: ServerBinary, data_bytes: int
 ) -> Benchmark:
-    before = _processor(link)
-    arguments = (address.path, str(JOBS), str(data_bytes))
+    before = _read_cpu_seconds(link)
+    arguments = (address.path, str(MAX_JOBS), str(data_bytes))
     with (folder / "load.log").open("wb") as log:
-        load = process.start([*process.RUN_MODULE, LOAD, *arguments], folder, log, ())
+        load = process.start([*process.RUN_MODULE, LOAD_MODULE, *arguments], folder, log, ())
         try:
-            completed = _wait(link)
+            completed = _wait_for_jobs(link)
         finally:
             load.kill()
             load.wait()
     if not completed:
         last_line = (folder / "load.log").read_text(errors="replace").strip().splitlines()[-1:]
-        raise _not_measured(
-            server, ": ".join((f"no job was completed in {SECONDS:.0f}s", *last_line))
+        raise _benchmark_error(
+            server, ": ".join((f"no job was completed in {TIMEOUT_SECONDS:.0f}s", *last_line))
         )
-    return Benchmark(str(server), completed, data_bytes, _processor(link) - before)
+    return Benchmark(str(server), completed, data_bytes, _read_cpu_seconds(link) - before)
 
 
-def _wait(link: Link) -> int:
+def _wait_for_jobs(link: RedisConnection) -> int:
     """Wait for all jobs to complete or time out, and return the number completed."""
-    deadline, pause = time.monotonic() + SECONDS, threading.Event()
+    deadline, pause = time.monotonic() + TIMEOUT_SECONDS, threading.Event()
     while True:
-        completed = count(link.call("ZCARD", COMPLETED))
-        if completed >= JOBS or time.monotonic() > deadline:
+        completed = as_int(link.call("ZCARD", COMPLETED_KEY))
+        if completed >= MAX_JOBS or time.monotonic() > deadline:
             return completed
         pause.wait(POLL_SECONDS)
 
 
-def _processor(link: Link) -> float:
+def _read_cpu_seconds(link: RedisConnection) -> float:
     """Return the server's CPU time in seconds, for the main thread if available."""
-    info: Mapping[str, str] = parse(text(ask(link, [("INFO", "cpu")])[0]))
+    info: Mapping[str, str] = parse(as_text(execute_pipeline(link, [("INFO", "cpu")])[0]))
     suffix = "_main_thread" if "used_cpu_user_main_thread" in info else ""
     return float(info[f"used_cpu_user{suffix}"]) + float(info[f"used_cpu_sys{suffix}"])

@@ -5,12 +5,12 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.health.advise.resource_headroom import Room
-from sturdis.health.advise.tuning import Tip
-from sturdis.health.advise.workload import CommandUse, Workload
+from sturdis.health.advise.resource_headroom import Headroom
+from sturdis.health.advise.tuning import TuningTip
+from sturdis.health.advise.workload import CommandUsage, Workload
 
 
-def total_load(loads: Sequence[Workload]) -> Workload:
+def combine_workloads(loads: Sequence[Workload]) -> Workload:
     """Sum the rates of all masters, taking CPU usage from the busiest one."""
     calls: Counter[str] = Counter()
     microseconds: Counter[str] = Counter()
@@ -26,18 +26,20 @@ def total_load(loads: Sequence[Workload]) -> Workload:
         kept=sum(load.kept for load in loads),
         commands=sum(load.commands for load in loads),
         growth=sum(load.growth for load in loads),
-        mix=tuple(CommandUse(name, calls[name], time) for name, time in microseconds.most_common()),
+        mix=tuple(
+            CommandUsage(name, calls[name], time) for name, time in microseconds.most_common()
+        ),
     )
 
 
-def tightest_rooms(rooms: Mapping[str, Sequence[Room]]) -> tuple[Room, ...]:
+def find_lowest_headroom(rooms: Mapping[str, Sequence[Headroom]]) -> tuple[Headroom, ...]:
     """Return each resource's lowest headroom, since a queue cannot span masters."""
     labeled_headrooms = (
         replace(headroom, seen=f"{master}: {headroom.seen}")
         for master in rooms
         for headroom in rooms[master]
     )
-    lowest_by_resource: dict[str, Room] = {}
+    lowest_by_resource: dict[str, Headroom] = {}
     for headroom in sorted(
         labeled_headrooms, key=lambda headroom: (headroom.times is None, headroom.times or 0.0)
     ):
@@ -45,9 +47,9 @@ def tightest_rooms(rooms: Mapping[str, Sequence[Room]]) -> tuple[Room, ...]:
     return tuple(lowest_by_resource.values())
 
 
-def all_tips(tips: Mapping[str, Sequence[Tip]]) -> tuple[Tip, ...]:
+def merge_tips(tips: Mapping[str, Sequence[TuningTip]]) -> tuple[TuningTip, ...]:
     """Deduplicate the tips, labeling each with the masters it applies to."""
-    masters: dict[Tip, list[str]] = {}
+    masters: dict[TuningTip, list[str]] = {}
     for master, master_tips in tips.items():
         for tip in master_tips:
             masters.setdefault(tip, []).append(master)

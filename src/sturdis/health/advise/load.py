@@ -12,9 +12,9 @@ from bullmq import Queue, Worker
 from bullmq.job import Job
 from redis.asyncio import Redis
 
-QUEUE = "advise"
+QUEUE_NAME = "advise"
 
-AT_ONCE = 50
+CONCURRENCY = 50
 """Number of jobs to add and process concurrently."""
 
 
@@ -27,12 +27,12 @@ async def run(socket: str, jobs: int, data_bytes: int) -> None:
     def connect() -> Redis:
         return Redis(unix_socket_path=socket, decode_responses=True)
 
-    queue = Queue(QUEUE, {"connection": connect()})
-    options = {"connection": connect(), "autorun": False, "concurrency": AT_ONCE}
-    worker_task = asyncio.ensure_future(Worker(QUEUE, process, options).run())
+    queue = Queue(QUEUE_NAME, {"connection": connect()})
+    options = {"connection": connect(), "autorun": False, "concurrency": CONCURRENCY}
+    worker_task = asyncio.ensure_future(Worker(QUEUE_NAME, process, options).run())
     data = {"data": "x" * data_bytes}
-    for _batch in range(0, jobs, AT_ONCE):
-        await asyncio.gather(*(queue.add("job", data) for _ in range(AT_ONCE)))
+    for _batch in range(0, jobs, CONCURRENCY):
+        await asyncio.gather(*(queue.add("job", data) for _ in range(CONCURRENCY)))
     await worker_task
 
 

@@ -7,52 +7,52 @@ from functools import partial
 
 from msgspec import Struct
 
-from sturdis.access.connect.server import Reached, reach
-from sturdis.access.redis.client import Link, RefusedError
+from sturdis.access.connect.server import ConnectedServer, open_server
+from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.errors import TargetError
 from sturdis.health.advise import benchmark as benchmarks
 from sturdis.health.advise import cluster, observe, resource_headroom, scaling, tuning
-from sturdis.health.advise.observe import Observed
-from sturdis.health.advise.resource_headroom import DOWNTIME_SECONDS, Benchmark, Room
-from sturdis.health.advise.scaling import Verdict
-from sturdis.health.advise.tuning import Tip
-from sturdis.health.advise.workload import Workload, between
+from sturdis.health.advise.observe import WorkloadSamples
+from sturdis.health.advise.resource_headroom import DEFAULT_DOWNTIME_SECONDS, Benchmark, Headroom
+from sturdis.health.advise.scaling import ScalingVerdict
+from sturdis.health.advise.tuning import TuningTip
+from sturdis.health.advise.workload import Workload, compute_workload
 from sturdis.health.verify.redis_target import RedisTarget
 from sturdis.model.address import Address
-from sturdis.model.bullmq.coverage import Coverage, of_nodes
+from sturdis.model.bullmq.coverage import SearchCoverage, merge_node_coverage
 from sturdis.model.facts import ServerFacts
 from sturdis.model.spec import Spec
 from sturdis.model.target import ClusterRequest, TargetRequest
 from sturdis.text.invocation import sturdis
 
-SECONDS = 10.0
+DEFAULT_SAMPLE_SECONDS = 10.0
 """Default duration of the measurement."""
 
 
-class Advice(Struct, frozen=True):
+class CapacityReport(Struct, frozen=True):
     """The measured workload, and the advice derived from it."""
 
     target: str
     load: Workload
-    rooms: Sequence[Room]
+    rooms: Sequence[Headroom]
     """The headroom of each resource, lowest first."""
-    tips: Sequence[Tip]
-    verdict: Verdict
+    tips: Sequence[TuningTip]
+    verdict: ScalingVerdict
     complete: bool
     """Whether all queues were found."""
     benchmark: Benchmark | None = None
-    coverage: Coverage = Coverage()
+    coverage: SearchCoverage = SearchCoverage()
 
 
 def advise(
     target: TargetRequest | ClusterRequest | str | None = None,
     spec: Spec | None = None,
     *,
-    seconds: float = SECONDS,
-    downtime: float = DOWNTIME_SECONDS,
+    seconds: float = DEFAULT_SAMPLE_SECONDS,
+    downtime: float = DEFAULT_DOWNTIME_SECONDS,
     measure: bool = False,
     server: str | None = None,
-) -> Advice:
+) -> CapacityReport:
     """Return a server's headroom, and what to do when it runs out.
 
     The server is not modified. In a Redis Cluster, all masters are measured concurrently.
@@ -69,35 +69,38 @@ def advise(
         SturdisError: As for `verify.run.call`; `target.not_allowed`: this user may not read the
             load; `server.…`, with `measure`.
     """
-    with reach(target, spec, reads_only=True) as connected_server:
+    with open_server(target, spec, reads_only=True) as connected_server:
         observations, failures = _observe_masters(connected_server, seconds)
         facts = {
-            master: _facts(master, connected_server, has_spec=spec is not None)
+            master: _collect_facts(master, connected_server, has_spec=spec is not None)
             for master in observations
         }
         benchmark = None
         if measure:
             first = next(iter(observations))
-            with Link(first) as conn:
+            with RedisConnection(first) as conn:
                 benchmark = benchmarks.run(conn, observations[first].data_bytes, server)
     loads, headroom_by_master, tips = [], {}, {}
     for master, observation in observations.items():
-        workload = between(observation.first, observation.last)
+        workload = compute_workload(observation.first, observation.last)
         loads.append(workload)
-        headroom_by_master[_name(master)] = resource_headroom.rooms(
+        headroom_by_master[_format_address(master)] = resource_headroom.estimate_headroom(
             facts[master], workload, downtime, benchmark
         )
-        tips[_name(master)] = tuning.tips(spec or Spec(), facts[master], workload)
+        tips[_format_address(master)] = tuning.collect_tips(spec or Spec(), facts[master], workload)
     if connected_server.kind == "cluster":
-        load = cluster.total_load(loads)
-        headroom, merged_tips = cluster.tightest_rooms(headroom_by_master), cluster.all_tips(tips)
+        load = cluster.combine_workloads(loads)
+        headroom, merged_tips = (
+            cluster.find_lowest_headroom(headroom_by_master),
+            cluster.merge_tips(tips),
+        )
     else:
         (load,), (headroom,), (merged_tips,) = loads, headroom_by_master.values(), tips.values()
-    coverage = _coverage(connected_server, observations, failures)
+    coverage = _combine_coverage(connected_server, observations, failures)
     complete = coverage.is_complete
     is_replica = any(node.last.info.get("role") == "slave" for node in observations.values())
-    verdict = scaling.judge(headroom, load, is_replica=is_replica, coverage=coverage)
-    return Advice(
+    verdict = scaling.evaluate_capacity(headroom, load, is_replica=is_replica, coverage=coverage)
+    return CapacityReport(
         target=connected_server.name,
         load=load,
         rooms=headroom,
@@ -109,22 +112,28 @@ def advise(
     )
 
 
-def _coverage(
-    server: Reached, observations: Mapping[Address, Observed], failures: Sequence[str]
-) -> Coverage:
+def _combine_coverage(
+    server: ConnectedServer,
+    observations: Mapping[Address, WorkloadSamples],
+    failures: Sequence[str],
+) -> SearchCoverage:
     unlisted = sum("://" not in part for part in server.unreached)
-    return of_nodes([node.coverage for node in observations.values()], failures, unlisted=unlisted)
+    return merge_node_coverage(
+        [node.coverage for node in observations.values()], failures, unlisted=unlisted
+    )
 
 
-def _facts(master: Address, server: Reached, *, has_spec: bool) -> ServerFacts:
+def _collect_facts(master: Address, server: ConnectedServer, *, has_spec: bool) -> ServerFacts:
     return RedisTarget(master, server.commands, read_only=True, has_spec=has_spec).observe()
 
 
-def _name(master: Address) -> str:
+def _format_address(master: Address) -> str:
     return f"{master.host}:{master.port}"
 
 
-def _observe_masters(server: Reached, seconds: float) -> tuple[dict[Address, Observed], list[str]]:
+def _observe_masters(
+    server: ConnectedServer, seconds: float
+) -> tuple[dict[Address, WorkloadSamples], list[str]]:
     """Measure all masters concurrently, and return the samples and any failure messages.
 
     Raises:
@@ -145,14 +154,14 @@ def _observe_masters(server: Reached, seconds: float) -> tuple[dict[Address, Obs
             stop_event.set()  # Wake the threads early on Ctrl-C.
     failures = [f"cannot reach {part} ({why})" for part, why in server.unreached.items()]
     if not observations:
-        raise _not_measured(server.name, next(iter(errors.values()), None), failures)
+        raise _measurement_error(server.name, next(iter(errors.values()), None), failures)
     reasons = {master: getattr(error, "why", str(error)) for master, error in errors.items()}
     return observations, failures + [
-        f"master {_name(master)}: {why}" for master, why in reasons.items()
+        f"master {_format_address(master)}: {why}" for master, why in reasons.items()
     ]
 
 
-def _not_measured(
+def _measurement_error(
     name: str, error: RefusedError | TargetError | None, failures: Sequence[str]
 ) -> TargetError:
     if isinstance(error, TargetError):

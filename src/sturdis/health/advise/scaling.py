@@ -5,13 +5,13 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from sturdis.health.advise import resource_headroom
-from sturdis.health.advise.resource_headroom import COMFORTABLE, Room
+from sturdis.health.advise.resource_headroom import MIN_SAFE_HEADROOM, Headroom
 from sturdis.health.advise.workload import Workload
-from sturdis.model.bullmq.coverage import WHOLE, Coverage
+from sturdis.model.bullmq.coverage import FULL_COVERAGE, SearchCoverage
 from sturdis.text.invocation import sturdis
 
 
-class Move(Struct, frozen=True):
+class ScalingOption(Struct, frozen=True):
     """An option for scaling a deployment."""
 
     to: str
@@ -24,8 +24,8 @@ class Move(Struct, frozen=True):
     """The effort that this option takes."""
 
 
-MOVES: Sequence[Move] = (
-    Move(
+SCALING_OPTIONS: Sequence[ScalingOption] = (
+    ScalingOption(
         to="a larger server",
         helps=frozenset({"memory", "disk", "connections"}),
         gain="More memory, more disk space or a faster core. Additional cores barely help.",
@@ -36,7 +36,7 @@ MOVES: Sequence[Move] = (
         ),
         work="Increase memory.limit and storage.size in sturdis.yaml.",
     ),
-    Move(
+    ScalingOption(
         to="several servers that split the queues",
         helps=frozenset(
             {"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}
@@ -48,7 +48,7 @@ MOVES: Sequence[Move] = (
             "server."
         ),
     ),
-    Move(
+    ScalingOption(
         to="Sentinel with two replicas",
         helps=frozenset({"restart"}),
         gain=(
@@ -64,7 +64,7 @@ MOVES: Sequence[Move] = (
             "three servers and three Sentinels. Clients keep the same address."
         ),
     ),
-    Move(
+    ScalingOption(
         to="Valkey or Redis Cluster",
         helps=frozenset(
             {"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}
@@ -80,7 +80,7 @@ MOVES: Sequence[Move] = (
             "flow must share one tag."
         ),
     ),
-    Move(
+    ScalingOption(
         to="Dragonfly",
         helps=frozenset({"fork"}),
         gain=(
@@ -101,7 +101,7 @@ MOVES: Sequence[Move] = (
 """The options that `advise` suggests. See docs/move-or-scale.md#alternatives for data."""
 
 
-class Verdict(Struct, frozen=True):
+class ScalingVerdict(Struct, frozen=True):
     """Whether the current server is enough, with the explanation."""
 
     stay: bool | None
@@ -109,7 +109,7 @@ class Verdict(Struct, frozen=True):
     text: str
 
 
-MORE_MASTERS = Move(
+ADD_MASTERS_OPTION = ScalingOption(
     to="more masters",
     helps=frozenset({"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}),
     gain=(
@@ -123,31 +123,37 @@ MORE_MASTERS = Move(
 """The option for scaling out a Redis Cluster."""
 
 
-def helping(found: Sequence[Room], *, is_cluster: bool = False) -> tuple[Move, ...]:
+def find_scaling_options(
+    found: Sequence[Headroom], *, is_cluster: bool = False
+) -> tuple[ScalingOption, ...]:
     """Return the scaling options that relieve the first bottleneck."""
-    bottleneck = resource_headroom.first(found)
-    moves = (MOVES[0], MORE_MASTERS) if is_cluster else MOVES
+    bottleneck = resource_headroom.find_bottleneck(found)
+    moves = (SCALING_OPTIONS[0], ADD_MASTERS_OPTION) if is_cluster else SCALING_OPTIONS
     return tuple(
         option for option in moves if bottleneck is not None and bottleneck.name in option.helps
     )
 
 
-def judge(
-    found: Sequence[Room], load: Workload, *, is_replica: bool, coverage: Coverage = WHOLE
-) -> Verdict:
+def evaluate_capacity(
+    found: Sequence[Headroom],
+    load: Workload,
+    *,
+    is_replica: bool,
+    coverage: SearchCoverage = FULL_COVERAGE,
+) -> ScalingVerdict:
     """Return whether the server has enough headroom, and otherwise what to do first."""
-    bottleneck = resource_headroom.first(found)
+    bottleneck = resource_headroom.find_bottleneck(found)
     if is_replica:
-        return Verdict(
+        return ScalingVerdict(
             None, "Cannot estimate capacity: this server is a replica. Measure its master instead."
         )
     if bottleneck is None or bottleneck.times is None:
-        return Verdict(
+        return ScalingVerdict(
             None,
             "Cannot estimate capacity: the server does not report any of the required metrics.",
         )
-    if coverage.has_missing_nodes and bottleneck.times >= COMFORTABLE:
-        return Verdict(
+    if coverage.has_missing_nodes and bottleneck.times >= MIN_SAFE_HEADROOM:
+        return ScalingVerdict(
             None,
             (
                 "Cannot estimate capacity: the masters that responded have spare capacity, but "
@@ -156,7 +162,7 @@ def judge(
         )
     if not load.added and not load.finished:
         scope = "" if coverage.is_complete else " in the queues that were found"
-        return Verdict(
+        return ScalingVerdict(
             None,
             (
                 "Cannot estimate capacity: no jobs were added or finished in "
@@ -164,16 +170,19 @@ def judge(
                 "longer with --seconds."
             ),
         )
-    options = helping(found, is_cluster=coverage.nodes > 1)
-    multiple, names = shown(bottleneck.times), ", or ".join(option.to for option in options)
-    if bottleneck.times >= COMFORTABLE:
-        return Verdict(
+    options = find_scaling_options(found, is_cluster=coverage.nodes > 1)
+    multiple, names = (
+        format_headroom(bottleneck.times),
+        ", or ".join(option.to for option in options),
+    )
+    if bottleneck.times >= MIN_SAFE_HEADROOM:
+        return ScalingVerdict(
             stay=True,
             text=f"No need to scale: capacity is {multiple} the current load (limiting resource: "
-            f"{bottleneck.name}). When capacity drops below {COMFORTABLE:.0f}x, switch to "
+            f"{bottleneck.name}). When capacity drops below {MIN_SAFE_HEADROOM:.0f}x, switch to "
             f"{names}.",
         )
-    return Verdict(
+    return ScalingVerdict(
         stay=False,
         text=f"Time to scale up, because capacity is only {multiple} the current load (limiting "
         f"resource: {bottleneck.name}). Apply any tuning tips first. If that is not enough, "
@@ -181,7 +190,7 @@ def judge(
     )
 
 
-def shown(times: float) -> str:
+def format_headroom(times: float) -> str:
     """Format headroom as a multiple of the current load: `2.5x`, `over 100x`."""
     max_shown, decimal_limit = 100, 10
     if times > max_shown:

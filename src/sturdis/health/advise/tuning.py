@@ -4,36 +4,36 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
-from sturdis.health.advise.workload import SCRIPTS, Workload
+from sturdis.health.advise.workload import SCRIPT_COMMANDS, Workload
 from sturdis.health.verify import checks
-from sturdis.health.verify.checks.settings import restarting
+from sturdis.health.verify.checks.settings import add_restart_warning
 from sturdis.model import servers
 from sturdis.model.facts import ServerFacts
-from sturdis.model.precautions import saving_first
+from sturdis.model.precautions import add_backup_steps
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Spec
-from sturdis.text.units import counted
+from sturdis.text.units import pluralize
 
-ABOUT_SIZE = ("bullmq.retention", "bullmq.events", "keys.expiry")
+MEMORY_USAGE_CHECKS = ("bullmq.retention", "bullmq.events", "keys.expiry")
 """The `verify` checks that detect wasted memory."""
 
-SLOW_MILLISECONDS = 10.0
+SLOW_COMMAND_MS = 10.0
 """Average duration at which a command delays other clients. BullMQ's take under 0.2 ms."""
 
-HALF = 0.5
+BOTTLENECK_CPU_SHARE = 0.5
 """CPU usage below which the server is not the bottleneck."""
 
-BUSY = 0.1
+MIN_BUSY_CPU_SHARE = 0.1
 """Share of a core below which nothing is worth tuning."""
 
-STARVED = 2
+CPU_STARVATION_RATIO = 2
 """Ratio of script wall time to CPU time above which the server is waiting for a core."""
 
-SCRIPTS_A_JOB = 10
+MAX_SCRIPTS_PER_JOB = 10
 """Script calls per job above which most calls are overhead. A job needs about three."""
 
 
-class Tip(Struct, frozen=True):
+class TuningTip(Struct, frozen=True):
     """A tuning recommendation."""
 
     about: str
@@ -42,29 +42,31 @@ class Tip(Struct, frozen=True):
     do: str
 
 
-def tips(spec: Spec, facts: ServerFacts, load: Workload) -> tuple[Tip, ...]:
+def collect_tips(spec: Spec, facts: ServerFacts, load: Workload) -> tuple[TuningTip, ...]:
     """Return the tips, the most useful last."""
     findings = checks.check(spec, facts).findings
     memory_tips = (
-        Tip(finding.check, finding.seen, finding.do)
+        TuningTip(finding.check, finding.seen, finding.do)
         for finding in findings
-        if finding.check in ABOUT_SIZE and finding.verdict in {Verdict.WARN, Verdict.FAIL}
+        if finding.check in MEMORY_USAGE_CHECKS and finding.verdict in {Verdict.WARN, Verdict.FAIL}
     )
     return (
-        *_sockets(facts, load),
-        *_scripts(load),
-        *_slow(facts, load),
+        *_check_network_overhead(facts, load),
+        *_check_script_overhead(load),
+        *_check_slow_commands(facts, load),
         *memory_tips,
-        *_core(load),
-        *_workers(load),
+        *_check_cpu_starvation(load),
+        *_check_worker_capacity(load),
     )
 
 
-def _core(load: Workload) -> Iterator[Tip]:
+def _check_cpu_starvation(load: Workload) -> Iterator[TuningTip]:
     used = load.processor
-    if used is None or load.script_time_share < max(2 * BUSY, STARVED * used):
+    if used is None or load.script_time_share < max(
+        2 * MIN_BUSY_CPU_SHARE, CPU_STARVATION_RATIO * used
+    ):
         return
-    yield Tip(
+    yield TuningTip(
         "processor",
         (
             f"the server is waiting for CPU: scripts ran for {100 * load.script_time_share:.0f}% of the "
@@ -78,14 +80,17 @@ def _core(load: Workload) -> Iterator[Tip]:
     )
 
 
-def _workers(load: Workload) -> Iterator[Tip]:
-    has_idle_cpu = load.processor is not None and max(load.processor, load.script_time_share) < HALF
+def _check_worker_capacity(load: Workload) -> Iterator[TuningTip]:
+    has_idle_cpu = (
+        load.processor is not None
+        and max(load.processor, load.script_time_share) < BOTTLENECK_CPU_SHARE
+    )
     if not load.waiting or not load.is_backlog_growing or not has_idle_cpu:
         return
-    yield Tip(
+    yield TuningTip(
         "workers",
         (
-            f"the backlog of {counted(load.waiting, 'job')} is growing by "
+            f"the backlog of {pluralize(load.waiting, 'job')} is growing by "
             f"{load.added - load.finished:.1f} per second while the server has idle CPU, so the "
             "workers or their rate limits are the bottleneck"
         ),
@@ -96,12 +101,14 @@ def _workers(load: Workload) -> Iterator[Tip]:
     )
 
 
-def _scripts(load: Workload) -> Iterator[Tip]:
-    calls = sum(command.calls for command in load.mix if command.name in SCRIPTS) / load.seconds
+def _check_script_overhead(load: Workload) -> Iterator[TuningTip]:
+    calls = (
+        sum(command.calls for command in load.mix if command.name in SCRIPT_COMMANDS) / load.seconds
+    )
     jobs = load.added + load.finished
-    if (load.processor or 0.0) < BUSY or calls <= SCRIPTS_A_JOB * max(jobs, 1):
+    if (load.processor or 0.0) < MIN_BUSY_CPU_SHARE or calls <= MAX_SCRIPTS_PER_JOB * max(jobs, 1):
         return
-    yield Tip(
+    yield TuningTip(
         "processor",
         (
             f"clients run {calls:.0f} scripts per second, but only {jobs:.1f} jobs per second are "
@@ -114,18 +121,18 @@ def _scripts(load: Workload) -> Iterator[Tip]:
     )
 
 
-def _slow(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
+def _check_slow_commands(facts: ServerFacts, load: Workload) -> Iterator[TuningTip]:
     slow_commands: Sequence[str] = [
         (
             f"{command.name} ({command.average_ms:.0f}ms each, "
-            f"{counted(command.calls, 'call')} in {load.seconds:.0f}s)"
+            f"{pluralize(command.calls, 'call')} in {load.seconds:.0f}s)"
         )
         for command in load.mix
-        if command.average_ms >= SLOW_MILLISECONDS and command.name != "info"
+        if command.average_ms >= SLOW_COMMAND_MS and command.name != "info"
     ]
     if slow_commands and not load.counts_waiting:
         slowlog = facts.commands.redis("slowlog", "get", "10")
-        yield Tip(
+        yield TuningTip(
             "processor",
             f"slow commands are blocking all clients: {', '.join(slow_commands[:3])}",
             (
@@ -136,22 +143,26 @@ def _slow(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
         )
 
 
-def _sockets(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
+def _check_network_overhead(facts: ServerFacts, load: Workload) -> Iterator[TuningTip]:
     info = facts.info_or_empty
     used = load.processor or 0.0
-    if used < 3 * BUSY or load.system < used / 2 or info.get("io_threads_active") == "1":
+    if (
+        used < 3 * MIN_BUSY_CPU_SHARE
+        or load.system < used / 2
+        or info.get("io_threads_active") == "1"
+    ):
         return
     if servers.is_dragonfly(info):  # Dragonfly has no io-threads setting.
         return
-    advice = restarting(
+    advice = add_restart_warning(
         facts,
         (
             "set `io-threads 4` in the server's configuration, if its machine has four free cores. "
             "This requires a restart, and the gain is hard to predict"
         ),
     )
-    yield Tip(
+    yield TuningTip(
         "processor",
         f"{100 * load.system / used:.0f}% of the server's CPU time is spent on network I/O",
-        saving_first(advice, facts.commands),
+        add_backup_steps(advice, facts.commands),
     )

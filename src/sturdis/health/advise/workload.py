@@ -8,13 +8,13 @@ from sturdis.model import replies, servers
 from sturdis.model.bullmq import queues
 from sturdis.model.bullmq.queues import Queue
 
-HOUR = 3600
+SECONDS_PER_HOUR = 3600
 
 
-SCRIPTS = frozenset({"eval", "evalsha", "fcall"})
+SCRIPT_COMMANDS = frozenset({"eval", "evalsha", "fcall"})
 """Commands that run Lua scripts, which BullMQ uses for almost everything."""
 
-LEAST_RISE = 0.1
+MIN_BACKLOG_GROWTH = 0.1
 """Share of added jobs that must remain unfinished to count as a growing backlog."""
 
 
@@ -29,7 +29,7 @@ class QueueSize(Struct, frozen=True):
     """Whether it is paused, or its rate limit is in effect."""
 
 
-class Sample(Struct, frozen=True):
+class WorkloadSample(Struct, frozen=True):
     """A snapshot of a server's statistics and queue sizes."""
 
     at: float
@@ -38,7 +38,7 @@ class Sample(Struct, frozen=True):
     queues: Mapping[Queue, QueueSize]
 
 
-class CommandUse(Struct, frozen=True):
+class CommandUsage(Struct, frozen=True):
     """Usage statistics for one command between two samples."""
 
     name: str
@@ -74,7 +74,7 @@ class Workload(Struct, frozen=True):
     """The average of `processor` since the server started; None within its first hour."""
     growth: float
     """Bytes by which the data grew."""
-    mix: Sequence[CommandUse]
+    mix: Sequence[CommandUsage]
     """The commands used, sorted by total time with the largest first."""
     threads: int = 1
     """How many threads run commands. With several, `processor` is their sum."""
@@ -86,30 +86,35 @@ class Workload(Struct, frozen=True):
         """Fraction of the time that scripts blocked the server, or 0 if unknown."""
         if self.counts_waiting:
             return 0.0
-        microseconds = sum(command.microseconds for command in self.mix if command.name in SCRIPTS)
+        microseconds = sum(
+            command.microseconds for command in self.mix if command.name in SCRIPT_COMMANDS
+        )
         return microseconds / 1e6 / self.seconds
 
     @property
     def is_backlog_growing(self) -> bool:
         """Whether jobs are being added significantly faster than they finish."""
-        return self.added - self.finished > max(1.0, LEAST_RISE * self.added)
+        return self.added - self.finished > max(1.0, MIN_BACKLOG_GROWTH * self.added)
 
 
-def between(first: Sample, last: Sample) -> Workload:
+def compute_workload(first: WorkloadSample, last: WorkloadSample) -> Workload:
     """Compute a server's workload from two samples."""
     seconds = max(last.at - first.at, 0.001)
     pairs = [(first.queues[queue], after) for queue, after in last.queues.items()]
     added = sum(max(0, after.counter - before.counter) for before, after in pairs)
     backlog_growth = sum(
-        queues.unfinished(after.counts) - queues.unfinished(before.counts)
+        queues.count_unfinished(after.counts) - queues.count_unfinished(before.counts)
         for before, after in pairs
     )
-    retained = sum(_ended(after) - _ended(before) for before, after in pairs)
+    retained = sum(_count_finished(after) - _count_finished(before) for before, after in pairs)
 
     def rate(name: str) -> float:
-        return max(0.0, _figure(last.info, name) - _figure(first.info, name)) / seconds
+        return (
+            max(0.0, _parse_info_float(last.info, name) - _parse_info_float(first.info, name))
+            / seconds
+        )
 
-    user, system = _processor_fields(last.info)
+    user, system = _get_cpu_field_names(last.info)
     has_cpu_stats = user in last.info
     is_dragonfly = servers.is_dragonfly(last.info)
     return Workload(
@@ -117,20 +122,20 @@ def between(first: Sample, last: Sample) -> Workload:
         queues=len(pairs),
         added=added / seconds,
         finished=max(0, added - backlog_growth) / seconds,
-        waiting=sum(_takeable(after) for _before, after in pairs),
+        waiting=sum(_count_runnable(after) for _before, after in pairs),
         kept=max(0, retained) / seconds,
         commands=rate("total_commands_processed"),
         processor=rate(user) + rate(system) if has_cpu_stats else None,
         system=rate(system),
-        lasting=_since_start(last.info, user, system) if has_cpu_stats else None,
+        lasting=_compute_average_cpu(last.info, user, system) if has_cpu_stats else None,
         growth=rate("used_memory" if is_dragonfly else "used_memory_dataset"),
-        mix=_mix(first.info, last.info),
-        threads=max(1, replies.number(last.info, "thread_count")) if is_dragonfly else 1,
+        mix=_compute_command_usage(first.info, last.info),
+        threads=max(1, replies.get_int_field(last.info, "thread_count")) if is_dragonfly else 1,
         counts_waiting=is_dragonfly,
     )
 
 
-def _figure(info: Mapping[str, str], name: str) -> float:
+def _parse_info_float(info: Mapping[str, str], name: str) -> float:
     value = info.get(name, "0")
     if name.startswith("used_cpu_") and servers.is_dragonfly(info):
         # Dragonfly does not zero-pad the microseconds, so 0.50310 means 0.050310s.
@@ -142,7 +147,7 @@ def _figure(info: Mapping[str, str], name: str) -> float:
         return 0.0
 
 
-def _processor_fields(info: Mapping[str, str]) -> tuple[str, str]:
+def _get_cpu_field_names(info: Mapping[str, str]) -> tuple[str, str]:
     """Return the INFO fields for user and system CPU time: the main thread's, if available."""
     main_thread = ("used_cpu_user_main_thread", "used_cpu_sys_main_thread")
     # Dragonfly reports whichever thread handles the request as its main thread.
@@ -150,32 +155,41 @@ def _processor_fields(info: Mapping[str, str]) -> tuple[str, str]:
     return main_thread if has_main_thread else ("used_cpu_user", "used_cpu_sys")
 
 
-def _since_start(info: Mapping[str, str], user: str, system: str) -> float | None:
+def _compute_average_cpu(info: Mapping[str, str], user: str, system: str) -> float | None:
     """Return the average CPU usage since startup.
 
     Return None during the first hour, when loading the data would skew the average.
     """
-    uptime = _figure(info, "uptime_in_seconds")
-    return (_figure(info, user) + _figure(info, system)) / uptime if uptime >= HOUR else None
+    uptime = _parse_info_float(info, "uptime_in_seconds")
+    return (
+        (_parse_info_float(info, user) + _parse_info_float(info, system)) / uptime
+        if uptime >= SECONDS_PER_HOUR
+        else None
+    )
 
 
-def _ended(size: QueueSize) -> int:
-    return sum(size.counts.get(state, 0) for state in queues.FINISHED)
+def _count_finished(size: QueueSize) -> int:
+    return sum(size.counts.get(state, 0) for state in queues.FINISHED_STATES)
 
 
-def _takeable(size: QueueSize) -> int:
+def _count_runnable(size: QueueSize) -> int:
     return 0 if size.is_held else size.counts.get("waiting", 0) + size.counts.get("prioritized", 0)
 
 
-def _mix(first: Mapping[str, str], last: Mapping[str, str]) -> tuple[CommandUse, ...]:
+def _compute_command_usage(
+    first: Mapping[str, str], last: Mapping[str, str]
+) -> tuple[CommandUsage, ...]:
     usages = []
     for field, value in last.items():
         if not field.startswith("cmdstat_"):
             continue
-        after, before = replies.parts(value), replies.parts(first.get(field, ""))
-        calls = replies.number(after, "calls") - replies.number(before, "calls")
-        microseconds = replies.number(after, "usec") - replies.number(before, "usec")
+        after, before = (
+            replies.parse_subfields(value),
+            replies.parse_subfields(first.get(field, "")),
+        )
+        calls = replies.get_int_field(after, "calls") - replies.get_int_field(before, "calls")
+        microseconds = replies.get_int_field(after, "usec") - replies.get_int_field(before, "usec")
         if calls > 0 and microseconds >= 0:
             name = field.removeprefix("cmdstat_").replace("|", " ")
-            usages.append(CommandUse(name, calls, microseconds))
+            usages.append(CommandUsage(name, calls, microseconds))
     return tuple(sorted(usages, key=lambda command: -command.microseconds))

@@ -7,44 +7,48 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from sturdis.access.connect.connected_server import Reached
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.redis import client
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import keys, status
-from sturdis.data.archive.advice import Advice, list_losses
-from sturdis.data.archive.faults import Fault
-from sturdis.data.archive.interface import Loss, Status
+from sturdis.data.archive.advice import BackupCommandBuilder, build_list_losses_command
+from sturdis.data.archive.faults import BackupFault
+from sturdis.data.archive.interface import BackupStatus, OpenLoss
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.stores.opening import is_bucket
-from sturdis.data.archive.stream.primary import lost_master
+from sturdis.data.archive.stream.primary import diagnose_master_link
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnoses, Diagnosis
-from sturdis.health.doctor.rules.advice import steps
+from sturdis.health.doctor.rules.advice import join_steps
 from sturdis.model import replies
 from sturdis.model.bullmq import expectations
 from sturdis.model.bullmq.expectations import Expectations
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import Manifest
-from sturdis.model.precautions import BEFORE_A_RESTART, RESTORE_FIRST, restoring_first
+from sturdis.model.precautions import (
+    RESTORE_BEFORE_RESTART_HINT,
+    RESTORE_FIRST_MESSAGE,
+    prepend_restore_advice,
+)
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
-from sturdis.model.spec.rules import archive_advice
+from sturdis.model.spec.rules import get_enable_backup_advice
 from sturdis.text import units
 
 if TYPE_CHECKING:
     from sturdis.access.kubernetes.api import Cluster
 
-NO_BACKUP = "there is no backup from which deleted jobs could be restored"
+NO_BACKUP_MESSAGE = "there is no backup from which deleted jobs could be restored"
 
-SHOWN_LOSSES = 3
+MAX_LOSSES_SHOWN = 3
 """Maximum number of recent losses to describe. `restore` lists all of them."""
 
 
-def with_archive(
+def add_backup_findings(
     found: Diagnoses,
-    server: Reached,
+    server: ConnectedServer,
     store: str | None = None,
     expect: Sequence[str] = (),
     *,
@@ -58,19 +62,19 @@ def with_archive(
     local_server = None if store else server.running
     address = store or (local_server.archive if local_server else "")
     with (
-        keys.in_advice(local_server.key_files, local_server.recipients)
+        keys.suggest_key_options(local_server.key_files, local_server.recipients)
         if local_server
-        else keys.in_advice(())
+        else keys.suggest_key_options(())
     ):
         try:
             if address:
-                return _with_store(found, server, address, expect, repeats=repeats)
-            return _with_info(found, server, repeats=repeats)
+                return _check_backup_location(found, server, address, expect, repeats=repeats)
+            return _check_backup_from_info(found, server, repeats=repeats)
         except SturdisError as error:
-            return _with_unseen(found, error.why)
+            return _mark_backup_unavailable(found, error.why)
 
 
-def with_deployed_archive(
+def add_backup_pod_findings(
     found: Diagnoses,
     cluster: "Cluster",
     spec: Spec,
@@ -85,22 +89,24 @@ def with_deployed_archive(
     from sturdis.data.archive import deployed
 
     if not spec.archive.store:
-        deploy_step = _how_to_deploy(cluster.commands, stateful_set)
+        deploy_step = _format_deploy_step(cluster.commands, stateful_set)
         return found.with_findings(
-            notes=[f"{NO_BACKUP}. To start one, {archive_advice(spec)}\n{deploy_step}"]
+            notes=[
+                f"{NO_BACKUP_MESSAGE}. To start one, {get_enable_backup_advice(spec)}\n{deploy_step}"
+            ]
         )
     if not archiver or not any(state.get("ready") for state in container_statuses(archiver)):
         return found  # Reported separately as `pod.archiver`.
     try:
-        result = deployed.status(cluster, archiver)
+        result = deployed.fetch_status(cluster, archiver)
     except SturdisError as error:
-        return _with_unseen(found, error.why)
-    if isinstance(result, Unseen):
-        return _with_unseen(found, result.reason)
-    return with_status(found, result)
+        return _mark_backup_unavailable(found, error.why)
+    if isinstance(result, Unavailable):
+        return _mark_backup_unavailable(found, result.reason)
+    return add_status_findings(found, result)
 
 
-def _how_to_deploy(commands: Commands, stateful_set: Manifest | None) -> str:
+def _format_deploy_step(commands: Commands, stateful_set: Manifest | None) -> str:
     """Return instructions for deploying a config change.
 
     `apply` cannot be used on a deployment that another tool manages.
@@ -109,16 +115,21 @@ def _how_to_deploy(commands: Commands, stateful_set: Manifest | None) -> str:
 
     # `render --env` would change which environment the Application deploys.
     render_commands = dataclasses.replace(commands, environment=None)
-    if stateful_set and owners.helm_release(stateful_set):
+    if stateful_set and owners.get_helm_release(stateful_set):
         render = render_commands.sturdis("render", "--helm")
         return f"Then render the chart, and upgrade the Helm release:\n  {render}"
-    if stateful_set and owners.git_keeper(stateful_set, ()):
+    if stateful_set and owners.detect_gitops_tool(stateful_set, ()):
         return f"Then render the manifests, commit and push:\n  {render_commands.sturdis('render')}"
     return f"Then apply the change:\n  {commands.sturdis('apply')}"
 
 
-def _with_store(
-    diagnoses: Diagnoses, server: Reached, address: str, expect: Sequence[str], *, repeats: bool
+def _check_backup_location(
+    diagnoses: Diagnoses,
+    server: ConnectedServer,
+    address: str,
+    expect: Sequence[str],
+    *,
+    repeats: bool,
 ) -> Diagnoses:
     expected = expectations.parse(expect)
     key_files = server.running.key_files if server.running else ()
@@ -130,30 +141,34 @@ def _with_store(
             raise  # The backup's state is unknown.
         if error.code == "archive.store" and is_bucket(address):
             raise  # This shell may lack the backup process's credentials.
-        fault = Fault("unknown", f"{error.what}: {error.why}")
-        return diagnoses.with_findings(_not_current([fault], Advice.from_server(address, server)))
-    losses = [loss for loss in result.losses if not _is_excused(loss, expected)]
-    return with_status(diagnoses, replace(result, losses=losses))
+        fault = BackupFault("unknown", f"{error.what}: {error.why}")
+        return diagnoses.with_findings(
+            _diagnose_backup_faults([fault], BackupCommandBuilder.from_server(address, server))
+        )
+    losses = [loss for loss in result.losses if not _is_expected_loss(loss, expected)]
+    return add_status_findings(diagnoses, replace(result, losses=losses))
 
 
-def _is_excused(loss: Loss, expected: Expectations) -> bool:
+def _is_expected_loss(loss: OpenLoss, expected: Expectations) -> bool:
     return bool(loss.queues) and all(
         expected.allows_deletion(loss.kind, queue) for queue in loss.queues
     )
 
 
-def with_status(found: Diagnoses, result: Status) -> Diagnoses:
+def add_status_findings(found: Diagnoses, result: BackupStatus) -> Diagnoses:
     """Add the findings and the notes of a backup's status."""
     if confirmed_losses := [loss for loss in result.losses if loss.is_certain]:
-        others = [replace(other, do=restoring_first(other.do)) for other in found.found]
+        others = [replace(other, do=prepend_restore_advice(other.do)) for other in found.found]
         found = replace(found, found=others).with_findings(
-            _after_eviction(_lost(confirmed_losses, result.advice), others)
+            _prepend_eviction_fix(_diagnose_losses(confirmed_losses, result.advice), others)
         )
     if result.faults:
-        found = found.with_findings(_not_current(result.faults, result.advice))
+        found = found.with_findings(_diagnose_backup_faults(result.faults, result.advice))
     possible_losses = [loss for loss in result.losses if not loss.is_certain]
     if newest := result.suspected or next(reversed(possible_losses), None):
-        command = list_losses(result.advice) or result.advice.build_archive_command("status")
+        command = build_list_losses_command(result.advice) or result.advice.build_archive_command(
+            "status"
+        )
         found = found.with_findings(
             notes=[f"jobs may have been lost: {newest.description}\nFor details, run:\n  {command}"]
         )
@@ -169,19 +184,21 @@ def with_status(found: Diagnoses, result: Status) -> Diagnoses:
     return found.with_findings(notes=[f"backup: {note}" for note in notes])
 
 
-def _with_info(diagnoses: Diagnoses, server: Reached, *, repeats: bool) -> Diagnoses:
-    advice = Advice.from_server("STORE", server)
+def _check_backup_from_info(
+    diagnoses: Diagnoses, server: ConnectedServer, *, repeats: bool
+) -> Diagnoses:
+    advice = BackupCommandBuilder.from_server("STORE", server)
     if server.kind == "cluster":  # Clusters use export mode, which INFO cannot show.
-        return diagnoses.with_findings(notes=[_no_backup(server, advice)])
-    with Link(server.address) as conn:
+        return diagnoses.with_findings(notes=[_format_no_backup_note(server, advice)])
+    with RedisConnection(server.address) as conn:
         problems = _check_server(conn)
         if problems:
-            faults = [Fault("behind", problem) for problem in problems]
-            return diagnoses.with_findings(_not_current(faults, advice))
+            faults = [BackupFault("behind", problem) for problem in problems]
+            return diagnoses.with_findings(_diagnose_backup_faults(faults, advice))
         if repeats:  # `watch` ignores notes.
             return diagnoses
         if problems is None and not status.count_archivers(conn):
-            return diagnoses.with_findings(notes=[_no_backup(server, advice)])
+            return diagnoses.with_findings(notes=[_format_no_backup_note(server, advice)])
     note = (
         "a backup process is connected, but the backup itself was not checked. To check it, run:\n"
         f"  {advice.build_archive_command('status')}"
@@ -189,9 +206,9 @@ def _with_info(diagnoses: Diagnoses, server: Reached, *, repeats: bool) -> Diagn
     return diagnoses.with_findings(notes=[note])
 
 
-def _no_backup(server: Reached, advice: Advice) -> str:
+def _format_no_backup_note(server: ConnectedServer, advice: BackupCommandBuilder) -> str:
     if server.running:
-        return f"{NO_BACKUP}. To start one, pass --archive STORE to `up`"
+        return f"{NO_BACKUP_MESSAGE}. To start one, pass --archive STORE to `up`"
     return (
         "no backup was detected. A backup in export mode is not visible on the server, so if you "
         "have one, pass its location with --archive STORE. To start a backup, run:\n"
@@ -199,25 +216,25 @@ def _no_backup(server: Reached, advice: Advice) -> str:
     )
 
 
-def _lost(losses: Sequence[Loss], advice: Advice) -> Diagnosis:
+def _diagnose_losses(losses: Sequence[OpenLoss], advice: BackupCommandBuilder) -> Diagnosis:
     newest_first = losses[::-1]
-    command = list_losses(advice)
+    command = build_list_losses_command(advice)
     command_hint = f". This command shows a plan, and asks first:\n  {command}" if command else ""
     fix = [f"restore the jobs{command_hint}"]
-    for loss in newest_first[:SHOWN_LOSSES]:
+    for loss in newest_first[:MAX_LOSSES_SHOWN]:
         time = datetime.fromtimestamp(loss.time_ms / 1000, UTC)
         fix.append(f"To restore only the loss at {time:%Y-%m-%d %H:%M:%S} UTC:\n{loss.advice}")
-    descriptions = [loss.description for loss in newest_first[:SHOWN_LOSSES]]
-    if older := newest_first[SHOWN_LOSSES:]:
-        descriptions.append(f"and {units.counted(len(older), 'earlier loss', 'earlier losses')}")
-    tracked_losses = tuple(map(_tracked, newest_first))
+    descriptions = [loss.description for loss in newest_first[:MAX_LOSSES_SHOWN]]
+    if older := newest_first[MAX_LOSSES_SHOWN:]:
+        descriptions.append(f"and {units.pluralize(len(older), 'earlier loss', 'earlier losses')}")
+    tracked_losses = tuple(map(_to_backed_up_loss, newest_first))
     return Diagnosis(
         id="archive",
         severity=Severity.SERIOUS,
         what="the server has lost data that the backup holds",
         seen="\n".join(descriptions),
         why="The backup keeps the lost jobs until you restore them or acknowledge the loss. "
-        f"{units.capitalized(BEFORE_A_RESTART)}.",
+        f"{units.capitalize(RESTORE_BEFORE_RESTART_HINT)}.",
         do="\n".join(fix),
         now=True,
         subjects=tuple(loss.subject for loss in tracked_losses),
@@ -225,18 +242,18 @@ def _lost(losses: Sequence[Loss], advice: Advice) -> Diagnosis:
     )
 
 
-def _after_eviction(diagnosis: Diagnosis, others: Sequence[Diagnosis]) -> Diagnosis:
+def _prepend_eviction_fix(diagnosis: Diagnosis, others: Sequence[Diagnosis]) -> Diagnosis:
     """Advise stopping any ongoing eviction first, since it would delete the restored jobs."""
     evictions = (
         other for other in others if other.id == "keys.evicted" and other.is_active_problem
     )
     if (eviction := next(evictions, None)) is None:
         return diagnosis
-    eviction_fix = eviction.do.partition(f"\n{units.capitalized(RESTORE_FIRST)}")[0]
-    return replace(diagnosis, do=steps(eviction_fix, f"then {diagnosis.do}"))
+    eviction_fix = eviction.do.partition(f"\n{units.capitalize(RESTORE_FIRST_MESSAGE)}")[0]
+    return replace(diagnosis, do=join_steps(eviction_fix, f"then {diagnosis.do}"))
 
 
-def _tracked(loss: Loss) -> BackedUpLoss:
+def _to_backed_up_loss(loss: OpenLoss) -> BackedUpLoss:
     queue_names = [str(queue) for queue in loss.queues]
     if loss.kind in ("flush", "restart", "rollback"):
         queue_names.append("")
@@ -249,7 +266,9 @@ def _tracked(loss: Loss) -> BackedUpLoss:
     )
 
 
-def _not_current(faults: Sequence[Fault], advice: Advice) -> Diagnosis:
+def _diagnose_backup_faults(
+    faults: Sequence[BackupFault], advice: BackupCommandBuilder
+) -> Diagnosis:
     return Diagnosis(
         id="archive",
         severity=Severity.SERIOUS,
@@ -261,24 +280,32 @@ def _not_current(faults: Sequence[Fault], advice: Advice) -> Diagnosis:
     )
 
 
-def _with_unseen(diagnoses: Diagnoses, reason: str) -> Diagnoses:
-    return replace(diagnoses, unseen=(*diagnoses.unseen, Unseen(f"backup: {reason}", ("archive",))))
+def _mark_backup_unavailable(diagnoses: Diagnoses, reason: str) -> Diagnoses:
+    return replace(
+        diagnoses, unseen=(*diagnoses.unseen, Unavailable(f"backup: {reason}", ("archive",)))
+    )
 
 
-def _check_server(conn: Link) -> tuple[str, ...] | None:
+def _check_server(conn: RedisConnection) -> tuple[str, ...] | None:
     """Return the backup problems visible in INFO, or None if no backup is connected."""
     info = client.info(conn, "replication")
-    if isinstance(info, Unseen) or not replies.archivers(info):
+    if isinstance(info, Unavailable) or not replies.find_archivers(info):
         return None
-    if cause := lost_master(info):
+    if cause := diagnose_master_link(info):
         return (cause,)
-    master_offset = replies.number(info, "master_repl_offset")
-    seconds = status.STORED_WITHIN
-    stored_offset = status.await_stored(conn, master_offset, seconds)
-    if stored_offset is not None and stored_offset < master_offset and _is_heard_from(conn):
+    master_offset = replies.get_int_field(info, "master_repl_offset")
+    seconds = status.MAX_STORE_DELAY_SECONDS
+    stored_offset = status.wait_until_stored(conn, master_offset, seconds)
+    if (
+        stored_offset is not None
+        and stored_offset < master_offset
+        and _is_archiver_responsive(conn)
+    ):
         # The upload interval is recorded only at the backup location, so assume the maximum.
-        stored_offset = status.await_stored(conn, master_offset, status.LONGEST_EVERY)
-        seconds += status.LONGEST_EVERY
+        stored_offset = status.wait_until_stored(
+            conn, master_offset, status.MAX_FLUSH_INTERVAL_SECONDS
+        )
+        seconds += status.MAX_FLUSH_INTERVAL_SECONDS
     if stored_offset is None or stored_offset >= master_offset:
         return ()
     return (
@@ -286,8 +313,11 @@ def _check_server(conn: Link) -> tuple[str, ...] | None:
     )
 
 
-def _is_heard_from(conn: Link) -> bool:
+def _is_archiver_responsive(conn: RedisConnection) -> bool:
     """Return whether a backup process is still sending its once-per-second acknowledgements."""
     info = client.info(conn, "replication")
-    archivers = () if isinstance(info, Unseen) else replies.archivers(info)
-    return any(replies.number(archiver, "lag") < status.STORED_WITHIN - 1 for archiver in archivers)
+    archivers = () if isinstance(info, Unavailable) else replies.find_archivers(info)
+    return any(
+        replies.get_int_field(archiver, "lag") < status.MAX_STORE_DELAY_SECONDS - 1
+        for archiver in archivers
+    )

@@ -9,16 +9,16 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
-from sturdis.health.doctor.diagnosis import OTHERWISE
-from sturdis.health.doctor.facts import Client, QueueSamples, ServerActivity
+from sturdis.health.doctor.diagnosis import FALLBACK_STEPS_HEADING
+from sturdis.health.doctor.facts import ClientConnection, QueueSamples, ServerActivity
 from sturdis.health.doctor.logs.kinds import Remedy
 from sturdis.health.doctor.rules import advice
 
-UNKNOWN = "unknown"
-OTHER = "other"
+UNKNOWN_CLIENT = "unknown"
+OTHER_CLIENT = "other"
 """A client library other than the ones listed below."""
 
-FALLBACKS: Mapping[str, tuple[str, ...]] = {
+CLIENT_FALLBACKS: Mapping[str, tuple[str, ...]] = {
     "n8n": ("node",),
     "bull": ("ioredis", "node"),
     "ioredis": ("node",),
@@ -26,12 +26,12 @@ FALLBACKS: Mapping[str, tuple[str, ...]] = {
     "glide": (),
     "bun": (),
     "python": (),
-    OTHER: (),
-    UNKNOWN: ("ioredis", "node"),
+    OTHER_CLIENT: (),
+    UNKNOWN_CLIENT: ("ioredis", "node"),
 }
-"""The clients to fall back to when `options.toml` has no advice for a given client."""
+"""The clients to fall back to when `load_client_options.toml` has no advice for a given client."""
 
-_SIGNS = {
+_CLIENT_MARKERS = {
     "n8n": (
         b"node_modules/n8n", b"n8n ready on", b"n8n worker", b"n8n-worker", b"n8n-1 ",
         b"initializing n8n", b"problem with execution", b"redis after trying to connect for",
@@ -49,7 +49,7 @@ _SIGNS = {
 }  # fmt: skip
 
 
-class Option(Struct, frozen=True, forbid_unknown_fields=True):
+class ClientOptionAdvice(Struct, frozen=True, forbid_unknown_fields=True):
     """Advice on one setting, by client. An empty text means that the client has no such setting."""
 
     environment: Mapping[str, str] = {}
@@ -57,47 +57,49 @@ class Option(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @cache
-def options() -> Mapping[str, Option]:
-    """Return the options of `options.toml` by name."""
+def load_client_options() -> Mapping[str, ClientOptionAdvice]:
+    """Return the options of `load_client_options.toml` by name."""
     source = (resources.files(__package__) / "options.toml").read_text("utf-8")
-    return msgspec.convert(tomllib.loads(source), dict[str, Option])
+    return msgspec.convert(tomllib.loads(source), dict[str, ClientOptionAdvice])
 
 
-def named_in(text: bytes) -> set[str]:
+def detect_clients_in_text(text: bytes) -> set[str]:
     """Return the clients whose markers appear in the lowercase `text`."""
     text = text.replace(b"\\", b"/")
     return {
-        client for client, markers in _SIGNS.items() if any(marker in text for marker in markers)
+        client
+        for client, markers in _CLIENT_MARKERS.items()
+        if any(marker in text for marker in markers)
     }
 
 
-def choose(*sources: set[str]) -> str:
-    """Pick the client from the first non-empty set of candidates; `UNKNOWN` if ambiguous."""
+def choose_client(*sources: set[str]) -> str:
+    """Pick the client from the first non-empty set of candidates; `UNKNOWN_CLIENT` if ambiguous."""
     candidates = next(filter(None, sources), set())
     # Each library wraps the next, and users configure the outermost one.
     layers = ("n8n", "bull", "ioredis")
     if candidates and candidates <= {*layers}:
         return next(client for client in layers if any(client in source for source in sources))
-    return next(iter(candidates)) if len(candidates) == 1 else UNKNOWN
+    return next(iter(candidates)) if len(candidates) == 1 else UNKNOWN_CLIENT
 
 
-def of_connections(connections: Sequence[Client]) -> str:
-    """Return the client that all these connections use; `UNKNOWN` if they differ."""
-    clients = set(map(_of_connection, connections))
-    return clients.pop() if len(clients) == 1 else UNKNOWN
+def detect_common_client(connections: Sequence[ClientConnection]) -> str:
+    """Return the client that all these connections use; `UNKNOWN_CLIENT` if they differ."""
+    clients = set(map(_detect_client, connections))
+    return clients.pop() if len(clients) == 1 else UNKNOWN_CLIENT
 
 
-def _of_connection(connection: Client) -> str:
+def _detect_client(connection: ClientConnection) -> str:
     if name := connection.library.partition("(")[0]:  # a framework may append a tag
-        return min(named_in(f"{name.lower()}/".encode()), default=OTHER)
+        return min(detect_clients_in_text(f"{name.lower()}/".encode()), default=OTHER_CLIENT)
     # ioredis versions that do not report a name only support RESP2.
-    return OTHER if connection.is_anonymous_resp3 else UNKNOWN
+    return OTHER_CLIENT if connection.is_anonymous_resp3 else UNKNOWN_CLIENT
 
 
-class Library(NamedTuple):
-    """The client of a queue's workers, as a key of `FALLBACKS`."""
+class ClientLibrary(NamedTuple):
+    """The client of a queue's workers, as a key of `CLIENT_FALLBACKS`."""
 
-    client: str = UNKNOWN
+    client: str = UNKNOWN_CLIENT
     may_be_n8n: bool = False
     """Whether this looks like an n8n queue, configurable only by environment variables."""
 
@@ -109,51 +111,55 @@ class Library(NamedTuple):
     @property
     def may_be_ioredis(self) -> bool:
         """Whether the client could be ioredis."""
-        return "ioredis" in (self.client, *FALLBACKS[self.client])
+        return "ioredis" in (self.client, *CLIENT_FALLBACKS[self.client])
 
     def steps(self, *remedies: Remedy) -> list[str]:
         """Return the steps for the given fixes, using this client's options."""
         steps = []
         for remedy in remedies:
             steps.append(remedy.do)
-            for option in (options()[name] for name in remedy.options):
+            for option in (load_client_options()[name] for name in remedy.options):
                 steps += self._build_option_steps(option)
             steps.append(remedy.code if self.client != "n8n" else "")
         return list(dict.fromkeys(filter(None, steps)))
 
     def format_option_advice(self, *names: str) -> str:
-        """Return the advice for the named options in `options.toml`."""
-        return advice.steps(*self.steps(Remedy(options=names)))
+        """Return the advice for the named options in `load_client_options.toml`."""
+        return advice.join_steps(*self.steps(Remedy(options=names)))
 
     def format_advice(self, causes: Sequence[Remedy], *then: str) -> str:
         """Return the first available fix, then the extra steps, then the remaining fixes."""
         fix = next(filter(None, map(self.steps, causes)), [])
         main_steps = dict.fromkeys((*fix, *then))
         fallback_steps = [step for step in self.steps(*causes) if step not in main_steps]
-        return advice.steps(*main_steps, *([OTHERWISE, *fallback_steps] if fallback_steps else ()))
+        return advice.join_steps(
+            *main_steps, *([FALLBACK_STEPS_HEADING, *fallback_steps] if fallback_steps else ())
+        )
 
-    def _build_option_steps(self, option: Option) -> list[str]:
+    def _build_option_steps(self, option: ClientOptionAdvice) -> list[str]:
         steps = [self._select_text(option.environment)]
         if self.may_be_n8n and "n8n" in option.environment:
             steps.append(f"if you use n8n, {option.environment['n8n']}")
         if self.client != "n8n" and (code := self._select_text(option.code)):
-            is_assumed = self.client == UNKNOWN and "ioredis" in option.code
+            is_assumed = self.client == UNKNOWN_CLIENT and "ioredis" in option.code
             steps.append(f"if you use ioredis, {code}" if is_assumed else code)
         return steps
 
     def _select_text(self, texts: Mapping[str, str]) -> str:
-        keys = (self.client, *FALLBACKS[self.client], "any")
+        keys = (self.client, *CLIENT_FALLBACKS[self.client], "any")
         return next((texts[key] for key in keys if key in texts), "")
 
 
-def library_of(queue: QueueSamples, activity: ServerActivity | None) -> Library:
+def detect_library(queue: QueueSamples, activity: ServerActivity | None) -> ClientLibrary:
     """Return the client of a queue's workers, or of the producers if no worker is connected."""
     if queue.after.is_bull:
-        return Library("bull", may_be_n8n=queue.queue.name == "jobs")
+        return ClientLibrary("bull", may_be_n8n=queue.queue.name == "jobs")
     if activity is None:
-        return Library()
+        return ClientLibrary()
     workers = activity.get_workers(queue.queue)
-    client = of_connections(workers or activity.script_clients)
+    client = detect_common_client(workers or activity.script_clients)
     # Before Redis 7.2 there is no lib-name, but Node encodes the queue's name and Python does not.
     names = {worker.name.partition(":w:")[0] for worker in workers}
-    return Library("python" if client == UNKNOWN and names == {queue.queue.base} else client)
+    return ClientLibrary(
+        "python" if client == UNKNOWN_CLIENT and names == {queue.queue.base} else client
+    )

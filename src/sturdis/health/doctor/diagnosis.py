@@ -7,18 +7,18 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import errors
-from sturdis.health.doctor.catalog import CATALOG, Trait, ids_with
+from sturdis.health.doctor.catalog import CATALOG, FindingTrait, get_ids_with_trait
 from sturdis.model.auto_restore import AutoRestore
-from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.commands import PLAIN, Commands
-from sturdis.model.facts import Unseen
-from sturdis.model.ignore import Rules
-from sturdis.model.precautions import MAY_EMPTY
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
+from sturdis.model.facts import Unavailable
+from sturdis.model.ignore import IgnoreRules
+from sturdis.model.precautions import DATA_LOSS_MARKER
 from sturdis.model.report import Finding, Severity
-from sturdis.text.units import printable
+from sturdis.text.units import make_printable
 
-RANKS = tuple(Severity)
+SEVERITY_ORDER = tuple(Severity)
 """The severities, the worst first."""
 
 FORMER_IDS: Mapping[str, tuple[str, ...]] = {
@@ -26,33 +26,33 @@ FORMER_IDS: Mapping[str, tuple[str, ...]] = {
 }
 """Maps each current finding ID to its IDs in earlier versions."""
 
-RISKS = ids_with(Trait.RISK)
+RISK_IDS = get_ids_with_trait(FindingTrait.RISK)
 
-OTHER = "other"
+FALLBACK_CHECK_ID = "other"
 """The ID that `--ignore` uses for an unavailable check that has no ID of its own."""
 
-OUTCOMES_UNKNOWN = "could not check whether jobs failed in"
+OUTCOMES_UNKNOWN_MESSAGE = "could not check whether jobs failed in"
 """Text that identifies the note on queues that may not keep their failed jobs. Healthy queues
 get that note too, so it does not affect the exit status."""
 
-OTHER_ERRORS = "logs.other"
+OTHER_ERRORS_ID = "logs.other"
 """The id of the entry in `Diagnoses.unseen` for logged errors that are not about Redis."""
 
-UNKNOWN_ERRORS = "logs.unknown"
+UNKNOWN_ERRORS_ID = "logs.unknown"
 """The ID for logged Redis or client errors that do not match any rule."""
 
-HIDES_TROUBLE = frozenset(
-    {"activity", "connection", "masters", "queues", "queues.all", "server", UNKNOWN_ERRORS}
+ESSENTIAL_CHECK_IDS = frozenset(
+    {"activity", "connection", "masters", "queues", "queues.all", "server", UNKNOWN_ERRORS_ID}
 )
 """IDs of the checks that are required to rule out stuck jobs."""
 
-POSSIBLE = "Possible cause"
+POSSIBLE_CAUSE_LABEL = "Possible cause"
 """Label in `Diagnosis.why` that introduces equally plausible causes."""
 
-LESS_LIKELY = "Less likely causes:"
+LESS_LIKELY_HEADING = "Less likely causes:"
 """Heading in `Diagnosis.why` that introduces the less likely causes."""
 
-OTHERWISE = "If that does not help:"
+FALLBACK_STEPS_HEADING = "If that does not help:"
 """Heading in `Diagnosis.do` that introduces the fixes for the other causes."""
 
 
@@ -117,28 +117,28 @@ class Diagnosis(Struct, frozen=True):
         if self.now is not None:
             return self.now
         if self.severity is Severity.SERIOUS:
-            return self.id not in RISKS
+            return self.id not in RISK_IDS
         return self.severity is Severity.CRITICAL
 
     @property
     def has_uncertain_cause(self) -> bool:
         """Whether the evidence favors none of the possible causes."""
-        return POSSIBLE in self.why
+        return POSSIBLE_CAUSE_LABEL in self.why
 
     def summarize(self) -> "Diagnosis":
         """Return a copy without the less likely causes and their fixes, if it has any."""
-        why, has_others, _others = self.why.partition(f"\n{LESS_LIKELY}\n")
+        why, has_others, _others = self.why.partition(f"\n{LESS_LIKELY_HEADING}\n")
         if not has_others:
             return self
-        fix = self.do.partition(f"\n{OTHERWISE}\n")[0]
+        fix = self.do.partition(f"\n{FALLBACK_STEPS_HEADING}\n")[0]
         # Keep all steps if one may empty the server, because the restore step comes last.
-        return replace(self, why=why, do=self.do if MAY_EMPTY in fix else fix)
+        return replace(self, why=why, do=self.do if DATA_LOSS_MARKER in fix else fix)
 
     @property
     def place(self) -> str:
         """The queue's display name, with prefix and database; empty if there is no queue."""
         if self.prefix is None:
-            return printable(self.queue)
+            return make_printable(self.queue)
         return str(Queue(self.prefix, self.queue, self.db))
 
     @property
@@ -166,7 +166,7 @@ class LoggedError(Struct, frozen=True):
     last: str
 
 
-class QueueState(Struct, frozen=True):
+class QueueTableRow(Struct, frozen=True):
     """A queue's row in doctor's table."""
 
     queue: Queue
@@ -190,7 +190,7 @@ class Concern(Struct, frozen=True):
     """A short table label for a queue, or a clause in the summary line for the server."""
 
 
-class Moment(Struct, frozen=True):
+class TimelineEntry(Struct, frozen=True):
     """An event on the report's timeline."""
 
     at: float
@@ -205,18 +205,18 @@ class Diagnoses(Struct, frozen=True):
 
     target: str
     found: Sequence[Diagnosis]
-    unseen: Sequence[Unseen]
+    unseen: Sequence[Unavailable]
     """Why some facts are missing."""
     notes: Sequence[str] = ()
     """Remarks on the examination's scope, and on unusual states that may be intended."""
 
     passed: Sequence[Finding] = ()
     """The checks of `verify` that passed."""
-    coverage: Coverage | None = None
+    coverage: SearchCoverage | None = None
     """How complete the search for queues was; None if no server was examined."""
     accepted: Sequence[Diagnosis] = ()
     """Problems that match an ignore rule. They are excluded from `found` and the exit code."""
-    accepted_unseen: Sequence[Unseen] = ()
+    accepted_unseen: Sequence[Unavailable] = ()
     """The checks that could not be made and match an ignore rule. They are not in `unseen`."""
     next_steps: Sequence[str] = ()
     """Steps to try if jobs are stuck even though no active problem was found."""
@@ -226,14 +226,14 @@ class Diagnoses(Struct, frozen=True):
     """The most frequent errors in the logs that are not about Redis."""
     facts: Sequence[tuple[str, str]] = ()
     """Unusual observations as (queue, text) pairs. Queues are named as in `Diagnosis.place`."""
-    commands: Commands = PLAIN
+    commands: Commands = DEFAULT_COMMANDS
     doubtful: Sequence[str] = ()
     """Queues with jobs waiting behind active jobs that may be hung or have no worker."""
     last_completion: float | None = None
     """Seconds since a job of any queue completed; None if none was seen."""
-    states: Sequence[QueueState] = ()
+    states: Sequence[QueueTableRow] = ()
     concerns: Sequence[Concern] = ()
-    timeline: Sequence[Moment] = ()
+    timeline: Sequence[TimelineEntry] = ()
     """The events of the server, its queues and the logs, in no particular order."""
     examined_at: float | None = None
     """The server's time when it was examined, in seconds since the epoch."""
@@ -244,14 +244,16 @@ class Diagnoses(Struct, frozen=True):
 
     def with_findings(self, *diagnoses: Diagnosis, notes: Iterable[str] = ()) -> "Diagnoses":
         """Return a copy with additional diagnoses, sorted by rank, and additional notes."""
-        return replace(self, found=ranked([*self.found, *diagnoses]), notes=(*self.notes, *notes))
+        return replace(
+            self, found=rank_diagnoses([*self.found, *diagnoses]), notes=(*self.notes, *notes)
+        )
 
     @property
     def job_health(self) -> str:
         """`trouble` if there is an active problem, `ok` if there is none, otherwise `unknown`."""
         if self.has_active_problem:
             return "trouble"
-        is_incomplete = any(HIDES_TROUBLE.intersection(gap.ids) for gap in self.unseen)
+        is_incomplete = any(ESSENTIAL_CHECK_IDS.intersection(gap.ids) for gap in self.unseen)
         return "unknown" if is_incomplete or self.doubtful or not self.queues else "ok"
 
     @property
@@ -282,30 +284,34 @@ class Diagnoses(Struct, frozen=True):
     @property
     def _problem_summary(self) -> str:
         if not self.found:
-            is_partial = self.unseen or any(OUTCOMES_UNKNOWN in note for note in self.notes)
+            is_partial = self.unseen or any(OUTCOMES_UNKNOWN_MESSAGE in note for note in self.notes)
             return "no problems" + (" found, but not everything was checked" if is_partial else "")
         counts = Counter(diagnosis.severity for diagnosis in self.found)
         if len(self.found) == 1:
             return f"1 problem ({self.found[0].severity.value})"
-        parts = (f"{counts[rank]} {rank.value}" for rank in RANKS if counts[rank])
+        parts = (f"{counts[rank]} {rank.value}" for rank in SEVERITY_ORDER if counts[rank])
         return f"{len(self.found)} problems ({', '.join(parts)})"
 
 
-def ranked(found: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
+def rank_diagnoses(found: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
     """Return distinct diagnoses: current problems, risks, then past errors, each by severity."""
 
     def rank(diagnosis: Diagnosis) -> tuple[bool, bool, int]:
-        return not diagnosis.is_active_problem, diagnosis.is_over, RANKS.index(diagnosis.severity)
+        return (
+            not diagnosis.is_active_problem,
+            diagnosis.is_over,
+            SEVERITY_ORDER.index(diagnosis.severity),
+        )
 
     return tuple(sorted(dict.fromkeys(found), key=rank))
 
 
-def ids_of(unseen: Unseen) -> tuple[str, ...]:
+def get_ignore_ids(unseen: Unavailable) -> tuple[str, ...]:
     """Return the ids by which `--ignore` matches a check that could not be made."""
-    return unseen.ids or (OTHER,)
+    return unseen.ids or (FALLBACK_CHECK_ID,)
 
 
-def accept(result: Diagnoses, rules: Rules) -> Diagnoses:
+def apply_ignore_rules(result: Diagnoses, rules: IgnoreRules) -> Diagnoses:
     """Move the findings and gaps that match ignore rules to `ignored` and `ignored_unavailable`.
 
     An unavailable check with several IDs stays in `unavailable` with only its unmatched IDs.
@@ -318,11 +324,15 @@ def accept(result: Diagnoses, rules: Rules) -> Diagnoses:
             remaining.append(diagnosis)
     unavailable, ignored_unavailable = [], list(result.accepted_unseen)
     for check in result.unseen:
-        ignored_ids = tuple(name for name in ids_of(check) if rules.should_ignore_unavailable(name))
+        ignored_ids = tuple(
+            name for name in get_ignore_ids(check) if rules.should_ignore_unavailable(name)
+        )
         if ignored_ids:
-            ignored_unavailable.append(Unseen(check.reason, ignored_ids))
-        if remaining_ids := tuple(name for name in ids_of(check) if name not in ignored_ids):
-            unavailable.append(Unseen(check.reason, remaining_ids))
+            ignored_unavailable.append(Unavailable(check.reason, ignored_ids))
+        if remaining_ids := tuple(
+            name for name in get_ignore_ids(check) if name not in ignored_ids
+        ):
+            unavailable.append(Unavailable(check.reason, remaining_ids))
     return replace(
         result,
         found=tuple(remaining),

@@ -7,25 +7,25 @@ from typing import NamedTuple
 
 from msgspec import DecodeError, Struct, json
 
-from sturdis.model.bullmq.layout import SCHEDULED
-from sturdis.model.replies import count, text
+from sturdis.model.bullmq.layout import SCHEDULED_JOB_PREFIX
+from sturdis.model.replies import as_int, as_text
 
-FIELDS = (b"name", b"data", b"opts", b"timestamp", b"parentKey")
+COMPARED_FIELDS = (b"name", b"data", b"opts", b"timestamp", b"parentKey")
 
-MAX_SECONDS = 10
+MAX_GAP_SECONDS = 10
 """Jobs added further apart than this are not considered duplicates."""
 
 MAX_COPIES = 5
 """A longer series of identical jobs is assumed to be an intentional batch."""
 
-PAUSE_FACTOR = 10
+MIN_GAP_RATIO = 10
 """Instances of a recurring job only count as duplicates if the gap between them is this many times
 shorter than the job's longest gap."""
 
-NO_DATA = (b"", b"{}", b"null", b"[]", b'""')
+EMPTY_PAYLOADS = (b"", b"{}", b"null", b"[]", b'""')
 
 
-class Add(NamedTuple):
+class JobFingerprint(NamedTuple):
     """The job attributes used to detect duplicates."""
 
     seconds: float
@@ -37,59 +37,66 @@ class Add(NamedTuple):
     has_data: bool = True
 
 
-class Twins(Struct, frozen=True):
+class DuplicateJobs(Struct, frozen=True):
     """The duplicates among a queue's newest jobs, and how many jobs were compared."""
 
     compared: int = 0
-    sets: Sequence[Sequence[Add]] = ()
+    sets: Sequence[Sequence[JobFingerprint]] = ()
     """Each group of identical jobs, the newest group first."""
 
 
-class _Options(Struct):
+class _JobOptions(Struct):
     delay: float | None = None
     repeat: object = None
 
 
-def add_of(job: bytes, fields: Mapping[bytes, bytes]) -> Add | None:
+def fingerprint_job(job: bytes, fields: Mapping[bytes, bytes]) -> JobFingerprint | None:
     """Fingerprint a job from its hash. Return None for malformed or scheduled jobs."""
     try:
-        options = json.decode(fields.get(b"opts", b"{}"), type=_Options)
+        options = json.decode(fields.get(b"opts", b"{}"), type=_JobOptions)
     except (DecodeError, RecursionError, UnicodeDecodeError):
         return None
-    added_ms, data = count(fields.get(b"timestamp")), fields.get(b"data", b"")
-    if job.startswith(SCHEDULED) or options.repeat or not added_ms:
+    added_ms, data = as_int(fields.get(b"timestamp")), fields.get(b"data", b"")
+    if job.startswith(SCHEDULED_JOB_PREFIX) or options.repeat or not added_ms:
         return None
     # Round to seconds, because a delay computed from a date differs slightly between calls.
     delay = f"{(options.delay or 0) / 1000:.0f}".encode()
     content = sha256(b"\0".join((delay, fields.get(b"parentKey", b""), data))).digest()
-    name = text(fields.get(b"name", b""))
-    return Add(added_ms / 1000, text(job), name, content, has_data=data not in NO_DATA)
+    name = as_text(fields.get(b"name", b""))
+    return JobFingerprint(
+        added_ms / 1000, as_text(job), name, content, has_data=data not in EMPTY_PAYLOADS
+    )
 
 
-def among(adds: Iterable[Add]) -> Twins:
+def find_duplicates(adds: Iterable[JobFingerprint]) -> DuplicateJobs:
     """Group the jobs that have equal name and data and were added close together."""
-    jobs_by_content: dict[tuple[str, bytes], list[Add]] = {}
+    jobs_by_content: dict[tuple[str, bytes], list[JobFingerprint]] = {}
     for job in sorted(adds):
         jobs_by_content.setdefault((job.name, job.content), []).append(job)
     groups = [
-        copies for jobs in jobs_by_content.values() if len(jobs) > 1 for copies in _sets(jobs)
+        copies
+        for jobs in jobs_by_content.values()
+        if len(jobs) > 1
+        for copies in _group_duplicates(jobs)
     ]
     groups.sort(key=lambda copies: -copies[0].seconds)
-    return Twins(sum(map(len, jobs_by_content.values())), groups)
+    return DuplicateJobs(sum(map(len, jobs_by_content.values())), groups)
 
 
-def _sets(jobs: Sequence[Add]) -> list[Sequence[Add]]:
+def _group_duplicates(jobs: Sequence[JobFingerprint]) -> list[Sequence[JobFingerprint]]:
     """Return the groups of duplicates among identical jobs, which must be sorted by time."""
-    if len(jobs) <= MAX_COPIES and jobs[-1].seconds - jobs[0].seconds <= MAX_SECONDS:
+    if len(jobs) <= MAX_COPIES and jobs[-1].seconds - jobs[0].seconds <= MAX_GAP_SECONDS:
         return [jobs] if jobs[0].has_data else []
     # This is a recurring job. A single timer adds it at regular intervals, while duplicate timers
     # add it in bursts.
     max_gap = max(next_job.seconds - job.seconds for job, next_job in pairwise(jobs))
     bursts = [[jobs[0]]]
     for job, next_job in pairwise(jobs):
-        if next_job.seconds - job.seconds > min(MAX_SECONDS, max_gap / PAUSE_FACTOR):
+        if next_job.seconds - job.seconds > min(MAX_GAP_SECONDS, max_gap / MIN_GAP_RATIO):
             bursts.append([])
         bursts[-1].append(next_job)
-    groups: list[Sequence[Add]] = [burst for burst in bursts if 1 < len(burst) <= MAX_COPIES]
+    groups: list[Sequence[JobFingerprint]] = [
+        burst for burst in bursts if 1 < len(burst) <= MAX_COPIES
+    ]
     is_regular = len(groups) > 1 and 2 * sum(map(len, groups)) > len(jobs)
     return groups if is_regular and max_gap >= 1 else []

@@ -3,24 +3,24 @@
 The text of a finding can quote a job's error, so only ids and numbers are logged.
 """
 
-from sturdis.health.doctor.diagnosis import Diagnoses, ids_of
+from sturdis.health.doctor.diagnosis import Diagnoses, get_ignore_ids
 from sturdis.health.doctor.facts import ServerActivity
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
 
-def log_queues(activity: ServerActivity | Unseen) -> None:
+def log_queues(activity: ServerActivity | Unavailable) -> None:
     """Log the values that the rules compare, for each queue."""
-    if not logger.is_enabled or isinstance(activity, Unseen):
+    if not logger.is_enabled or isinstance(activity, Unavailable):
         return
     for queue in activity.visible_queues:
         if not queue.is_examined:
             logger.debug("%s: only counted, so doctor's rules do not run on it", queue.name)
             continue
         workers: object = "unknown"
-        if not isinstance(activity.clients, Unseen):
+        if not isinstance(activity.clients, Unavailable):
             workers = len(activity.get_workers(queue.queue))
         logger.debug(
             "%s: jobs=%s workers=%s paused=%s rate_limited=%s at_concurrency=%s"
@@ -50,4 +50,4 @@ def log_result(result: Diagnoses) -> None:
         location = finding.place or "the server"
         logger.debug("%s on %s: not reported, because an ignore rule matches", finding.id, location)
     for check in (*result.unseen, *result.accepted_unseen):
-        logger.debug("could not be checked: %s", ", ".join(ids_of(check)))
+        logger.debug("could not be checked: %s", ", ".join(get_ignore_ids(check)))

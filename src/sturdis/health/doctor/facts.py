@@ -9,28 +9,28 @@ import msgspec
 from msgspec import Struct
 
 from sturdis.access.kubernetes.pod_problems import DeploymentState
-from sturdis.health.doctor.duplicate_jobs import Twins
-from sturdis.health.doctor.history import History
+from sturdis.health.doctor.duplicate_jobs import DuplicateJobs
+from sturdis.health.doctor.history import RecentQueueHistory
 from sturdis.model import replies
-from sturdis.model.bullmq.coverage import Coverage
-from sturdis.model.bullmq.expectations import Expectation
+from sturdis.model.bullmq.coverage import SearchCoverage
+from sturdis.model.bullmq.expectations import QueueExpectation
 from sturdis.model.bullmq.failures import FailedJob, FailureGroup
-from sturdis.model.bullmq.problems import Problem
+from sturdis.model.bullmq.problems import QueueProblem
 from sturdis.model.bullmq.queues import (
-    FINISHED,
-    WORKERS_WAIT_IN,
+    FINISHED_STATES,
+    WORKER_BLOCKING_COMMANDS,
     MemoryShare,
     Queue,
     QueueSnapshot,
-    of_connection,
+    queues_from_client_name,
 )
 from sturdis.model.bullmq.schedulers import Scheduler
 from sturdis.model.commands import Commands
-from sturdis.model.facts import ServerFacts, Unseen
-from sturdis.model.manifests import Kind, Manifest
+from sturdis.model.facts import ServerFacts, Unavailable
+from sturdis.model.manifests import Manifest, ResourceKind
 
 
-class Client(Struct, frozen=True):
+class ClientConnection(Struct, frozen=True):
     """A connection, from a line of CLIENT LIST."""
 
     address: str
@@ -62,7 +62,7 @@ class Client(Struct, frozen=True):
     @property
     def has_fetched(self) -> bool:
         """Whether the last command is a worker's blocking read, such as BZPOPMIN."""
-        return self.command in WORKERS_WAIT_IN
+        return self.command in WORKER_BLOCKING_COMMANDS
 
     @property
     def is_nameless_worker(self) -> bool:
@@ -78,15 +78,15 @@ class Client(Struct, frozen=True):
 class Reconnect(Struct, frozen=True):
     """A worker's blocking connection that was reopened after closing during its first read."""
 
-    client: Client
+    client: ClientConnection
     seconds: float
     """Seconds between opening the old connection and opening the new one."""
 
 
-class Departure(Struct, frozen=True):
+class ClosedConnection(Struct, frozen=True):
     """A named connection that was closed while `doctor` sampled the server."""
 
-    client: Client
+    client: ClientConnection
     opened: float
     """When it was opened. This and `closed` are in seconds before the end of the sample."""
     closed: float
@@ -132,14 +132,14 @@ An idle worker would fetch it immediately."""
 SETTLE_SECONDS = 10
 """A stall or backlog shorter than this may just be a worker restart or a burst of jobs."""
 
-SERVED_SECONDS = 600
+RECENT_WORK_SECONDS = 600
 """If a job ran within this time, missing workers may just be restarting."""
 
-BACKLOG_JOBS = 20
+MIN_BACKLOG_JOBS = 20
 """Minimum number of waiting jobs that can count as a backlog."""
 
 
-class Standstill(Struct, frozen=True):
+class StuckQueueTimes(Struct, frozen=True):
     """Ages and TTLs, in seconds, that help explain why a queue's jobs are not being fetched."""
 
     waited: float = 0.0
@@ -154,7 +154,7 @@ class Standstill(Struct, frozen=True):
     """TTL of the `limiter` key; infinite without an expiry, None if the key is missing."""
 
 
-class Failures(Struct, frozen=True):
+class FailureStats(Struct, frozen=True):
     """How many of a queue's jobs failed with no attempts left."""
 
     failed: int
@@ -166,7 +166,7 @@ class Failures(Struct, frozen=True):
     """The newest failure's error; empty if not read."""
 
 
-class Published(Struct, frozen=True):
+class PubSubOutcomes(Struct, frozen=True):
     """Job outcomes that a Bull queue published while `doctor` was subscribed."""
 
     seconds: float
@@ -182,15 +182,15 @@ class QueueSamples(Struct, frozen=True):
     orphans: frozenset[str] = frozenset()
     """Always empty, and kept for compatibility. `ServerActivity.check` reports orphaned jobs."""
     judged: int = 0
-    failures: Failures | None = None
+    failures: FailureStats | None = None
     """The failure rate; None if too few failed jobs are kept to compute one."""
-    standstill: Standstill = Standstill()
+    standstill: StuckQueueTimes = StuckQueueTimes()
     """Only observed if jobs wait and none was fetched, or active jobs have no lock."""
-    history: History | None = None
+    history: RecentQueueHistory | None = None
     """Recent events and sampled jobs; None if they were not read."""
     seconds: float = 0.0
     """Time between the two samples; 0 if unknown."""
-    expected: Expectation = Expectation()
+    expected: QueueExpectation = QueueExpectation()
     is_examined: bool = True
     """False if `watch` skipped the queue this round. `before` and `after` are then identical."""
     failed_groups: Sequence[FailureGroup] | None = None
@@ -198,8 +198,8 @@ class QueueSamples(Struct, frozen=True):
     read."""
     failed_in_events: Sequence[FailedJob] = ()
     """Failures from the whole events stream, read only if failed jobs may have been removed."""
-    published: Published | None = None
-    twins: Twins = Twins()
+    published: PubSubOutcomes | None = None
+    twins: DuplicateJobs = DuplicateJobs()
     largest: tuple[int, str, str] | None = None
     """The largest field among a few sampled jobs, as (bytes, field name, job)."""
     schedulers: Sequence[tuple[Scheduler, str]] = ()
@@ -238,7 +238,9 @@ class QueueSamples(Struct, frozen=True):
         An idle worker fetches the next job within milliseconds.
         """
         samples = self.before, self.after
-        finished = [[sample.counts.get(state, 0) for state in FINISHED] for sample in samples]
+        finished = [
+            [sample.counts.get(state, 0) for state in FINISHED_STATES] for sample in samples
+        ]
         added = self.after.counter - self.before.counter
         # A new job with lifo or a higher priority becomes the next one although none was fetched.
         only_grew = 0 < added == self.after.waiting - self.before.waiting
@@ -275,10 +277,10 @@ class QueueSamples(Struct, frozen=True):
             return False
         if not self.is_stuck:
             waits = (job.wait_seconds for job in (*history.waiting, *history.prioritized))
-            is_growing = after.waiting > max(BACKLOG_JOBS, self.before.waiting)
+            is_growing = after.waiting > max(MIN_BACKLOG_JOBS, self.before.waiting)
             return is_growing and max(waits, default=0) < SETTLE_SECONDS
         last_work_age = math.inf if history.last_activity_age is None else history.last_activity_age
-        had_workers = not self.is_stalled_check_missing or last_work_age < SERVED_SECONDS
+        had_workers = not self.is_stalled_check_missing or last_work_age < RECENT_WORK_SECONDS
         is_held = after.is_processing or after.is_limited
         return (
             had_workers
@@ -290,7 +292,7 @@ class QueueSamples(Struct, frozen=True):
 class KeyCheck(Struct, frozen=True):
     """The result of `queues check` on a sample of the keys."""
 
-    problems: Sequence[Problem] = ()
+    problems: Sequence[QueueProblem] = ()
     gaps: Sequence[str] = ()
     """Descriptions of the keys and lists that were not checked."""
     examined: Sequence[Queue] = ()
@@ -321,7 +323,7 @@ class DiskSample(Struct, frozen=True):
     """Whether an fsync is running."""
 
 
-class Denial(Struct, frozen=True):
+class AclDenial(Struct, frozen=True):
     """One entry of ACL LOG."""
 
     reason: str
@@ -352,7 +354,7 @@ class SlowCommand(Struct, frozen=True):
     host: str
 
 
-class Load(Struct, frozen=True):
+class ServerLoadSample(Struct, frozen=True):
     """INFO before and after a pause in which `doctor` adds almost no load of its own."""
 
     seconds: float
@@ -374,48 +376,48 @@ class ServerActivity(Struct, frozen=True, dict=True):
     """The fields of INFO in the second sample."""
     disk_samples: Sequence[DiskSample] = ()
     latencies: Mapping[str, Latency] = msgspec.field(default_factory=dict)
-    clients: Sequence[Client] | Unseen = ()
-    queues: Sequence[QueueSamples] | Unseen = ()
-    memory: Sequence[MemoryShare] | Unseen = ()
+    clients: Sequence[ClientConnection] | Unavailable = ()
+    queues: Sequence[QueueSamples] | Unavailable = ()
+    memory: Sequence[MemoryShare] | Unavailable = ()
     skipped: str = ""
     """Describes the queues and jobs skipped for lack of time; empty if none were."""
-    coverage: Coverage = Coverage()
+    coverage: SearchCoverage = SearchCoverage()
     """How complete the search for queues was."""
-    denials: Sequence[Denial] = ()
+    denials: Sequence[AclDenial] = ()
     """The newest entries of ACL LOG, if it may be read."""
     flushes: Mapping[str, int] = msgspec.field(default_factory=dict)
     """Calls of FLUSHALL and FLUSHDB since the server's statistics were reset."""
-    check: KeyCheck | Unseen = KeyCheck()
-    skipped_at_start: Sequence[Denial] | Unseen = ()
+    check: KeyCheck | Unavailable = KeyCheck()
+    skipped_at_start: Sequence[AclDenial] | Unavailable = ()
     """Entries of ACL LOG for commands that were denied while the server loaded its AOF."""
     denied_to_default: Sequence[str] = ()
     """BullMQ's writes that the user `default` may not run, so the next AOF load would skip them."""
     reconnects: Sequence[Reconnect] = ()
-    load: Load | None = None
+    load: ServerLoadSample | None = None
     """CPU and command statistics; None if not measured."""
-    departures: Sequence[Departure] = ()
+    departures: Sequence[ClosedConnection] = ()
     repeats: bool = False
     """Whether this is a periodic `watch` check, which records history instead of inferring it."""
 
     @property
     def visible_queues(self) -> Sequence[QueueSamples]:
         """The sampled queues, or empty if they could not be read."""
-        return () if isinstance(self.queues, Unseen) else self.queues
+        return () if isinstance(self.queues, Unavailable) else self.queues
 
     @property
-    def visible_clients(self) -> Sequence[Client]:
+    def visible_clients(self) -> Sequence[ClientConnection]:
         """The client connections, or empty if they could not be listed."""
-        return () if isinstance(self.clients, Unseen) else self.clients
+        return () if isinstance(self.clients, Unavailable) else self.clients
 
     @cached_property
-    def workers(self) -> Mapping[str, Sequence[Client]]:
+    def workers(self) -> Mapping[str, Sequence[ClientConnection]]:
         """All connections, keyed by their name without the per-worker `:w:` suffix."""
-        by_name: dict[str, list[Client]] = {}
+        by_name: dict[str, list[ClientConnection]] = {}
         for client in self.visible_clients:
             by_name.setdefault(client.name.partition(":w:")[0], []).append(client)
         return by_name
 
-    def get_workers(self, queue: Queue) -> list[Client]:
+    def get_workers(self, queue: Queue) -> list[ClientConnection]:
         """Return a queue's worker connections."""
         named_clients = (
             [] if queue in self.producer_only_queues else self._get_named_clients_in_db(queue)
@@ -430,11 +432,11 @@ class ServerActivity(Struct, frozen=True, dict=True):
         return [client for client in named_clients if client not in pooled_clients] or named_clients
 
     @cached_property
-    def script_clients(self) -> Sequence[Client]:
+    def script_clients(self) -> Sequence[ClientConnection]:
         """The connections whose last command was a script, as with producers and workers."""
         return [client for client in self.visible_clients if client.command in ("eval", "evalsha")]
 
-    def _get_named_clients_in_db(self, queue: Queue) -> list[Client]:
+    def _get_named_clients_in_db(self, queue: Queue) -> list[ClientConnection]:
         return [client for client in self.get_named_clients(queue) if client.db == queue.db]
 
     @cached_property
@@ -458,7 +460,7 @@ class ServerActivity(Struct, frozen=True, dict=True):
                 without_worker.add(queue.queue)
         return frozenset(without_worker)
 
-    def get_named_clients(self, queue: Queue) -> list[Client]:
+    def get_named_clients(self, queue: Queue) -> list[ClientConnection]:
         """Return the connections named after a queue, in any database."""
         return [client for name in queue.worker_names for client in self.workers.get(name, ())]
 
@@ -468,7 +470,7 @@ class ServerActivity(Struct, frozen=True, dict=True):
         queues: set[Queue] = set()
         for name, clients in self.workers.items():
             for client in () if name.endswith((":qe", ":qs")) else clients:
-                candidates = of_connection(name, client.db)
+                candidates = queues_from_client_name(name, client.db)
                 decoded = {
                     queue for queue in candidates if queue.base != name and queue.name.isprintable()
                 }
@@ -485,7 +487,7 @@ class ServerActivity(Struct, frozen=True, dict=True):
     @cached_property
     def has_unnamed_clients(self) -> bool:
         """Whether unidentified workers may exist: a connection is unnamed, or none is visible."""
-        return isinstance(self.clients, Unseen) or "" in self.workers
+        return isinstance(self.clients, Unavailable) or "" in self.workers
 
     @cached_property
     def has_sentinels(self) -> bool:
@@ -505,7 +507,7 @@ class ServerActivity(Struct, frozen=True, dict=True):
     @cached_property
     def script_errors(self) -> tuple[int, int]:
         """Failed script calls at each sample, excluding refusals such as OOM or NOSCRIPT."""
-        return _script_errors(self.before), _script_errors(self.after)
+        return _count_script_errors(self.before), _count_script_errors(self.after)
 
     def get_counter_delta(self, name: str) -> int:
         """Return the increase in an INFO counter, or 0 if it is not numeric or was reset."""
@@ -516,26 +518,32 @@ class ServerActivity(Struct, frozen=True, dict=True):
 
     def get_info_number(self, name: str) -> int:
         """Return a numeric INFO field from the second sample, or 0 if it is missing."""
-        return replies.number(self.after, name)
+        return replies.get_int_field(self.after, name)
 
 
-def _script_errors(info: Mapping[str, str]) -> int:
-    failed = replies.calls(info, "eval", "evalsha", counter="failed_calls")
+def _count_script_errors(info: Mapping[str, str]) -> int:
+    failed = replies.sum_command_stats(info, "eval", "evalsha", counter="failed_calls")
     rejection_codes = ("NOSCRIPT", "OOM", "READONLY", "MISCONF", "NOREPLICAS", "NOPERM")
-    unexplained = failed - sum(replies.errors(info, code) for code in rejection_codes)
-    return max(0, min(unexplained, replies.errors(info, "WRONGTYPE") + replies.errors(info, "ERR")))
+    unexplained = failed - sum(replies.get_error_count(info, code) for code in rejection_codes)
+    return max(
+        0,
+        min(
+            unexplained,
+            replies.get_error_count(info, "WRONGTYPE") + replies.get_error_count(info, "ERR"),
+        ),
+    )
 
 
-VOLUME_ATTACHMENT = Kind(
+VOLUME_ATTACHMENT = ResourceKind(
     "storage.k8s.io", "v1", "VolumeAttachment", "volumeattachments", namespaced=False
 )
 """Records which volume is attached to which node."""
 
 
-NO_POD = Unseen("there is no running pod")
+NO_POD = Unavailable("there is no running pod")
 """Placeholder for the server's and the container's facts when no pod is running."""
 
-NOT_SAMPLED = Unseen("the server's activity was not sampled")
+NOT_SAMPLED = Unavailable("the server's activity was not sampled")
 """Placeholder for the `ServerActivity` of a server that was not sampled."""
 
 
@@ -549,8 +557,8 @@ class Filesystem(Struct, frozen=True):
 class ContainerFacts(Struct, frozen=True):
     """Facts that can only be collected inside the server's container."""
 
-    disk: Filesystem | Unseen
-    stale: frozenset[str] | Unseen
+    disk: Filesystem | Unavailable
+    stale: frozenset[str] | Unavailable
     """Keys of the Secret whose password is not the one that the server was started with. They are
     compared by salted digests, and never shown."""
 
@@ -563,23 +571,23 @@ class DeploymentFacts(Struct, frozen=True):
     """Builds the command lines that messages suggest for the deployment."""
     now: datetime
     state: DeploymentState
-    node: Manifest | Unseen | None
+    node: Manifest | Unavailable | None
     """The pod's node; None if it has none, or that node does not exist."""
     is_set_seen: bool = True
     """Whether the StatefulSet could be looked up; False if it may exist although `state` has
     none."""
     declared: Sequence[Manifest] = ()
     """Nodes that have the out-of-service taint."""
-    attached: Sequence[Manifest] | Unseen = ()
+    attached: Sequence[Manifest] | Unavailable = ()
     """VolumeAttachments of the claim's volume."""
-    answers: bool | Unseen = False
+    answers: bool | Unavailable = False
     """Whether the pod still responds. Only checked if its node has stopped reporting."""
-    server: ServerFacts | Unseen = NO_POD
-    inside: ContainerFacts | Unseen = NO_POD
-    activity: ServerActivity | Unseen = NOT_SAMPLED
+    server: ServerFacts | Unavailable = NO_POD
+    inside: ContainerFacts | Unavailable = NO_POD
+    activity: ServerActivity | Unavailable = NOT_SAMPLED
     log: str = ""
     """The end of the running server's log."""
-    unseen: Sequence[Unseen] = ()
+    unseen: Sequence[Unavailable] = ()
     """Why other objects could not be read."""
     stranded: Sequence["DeploymentFacts"] = ()
     """The facts of the deployment's other pods that are on nodes which have stopped reporting."""

@@ -8,19 +8,19 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from sturdis.model.bullmq.failures import FailedJob
-from sturdis.model.bullmq.layout import SCHEDULED
+from sturdis.model.bullmq.layout import SCHEDULED_JOB_PREFIX
 
-LOCK_ERRORS = ("Missing lock for job ", "Lock mismatch for job ")
+LOCK_ERROR_PREFIXES = ("Missing lock for job ", "Lock mismatch for job ")
 
-WITHHELD = "[error text withheld]"
+REDACTED_ERROR_TEXT = "[error text withheld]"
 
 HOUR, DAY = 3600, 86_400
 
-FEW = 3
+MIN_PATTERN_JOBS = 3
 """Minimum number of jobs with the same outcome that counts as a pattern."""
 
 
-class Event(Struct, frozen=True):
+class HistoryEvent(Struct, frozen=True):
     """An entry of a queue's events stream."""
 
     age: float
@@ -37,7 +37,7 @@ class Event(Struct, frozen=True):
     """A hash of the failure's error with ids and numbers masked, for grouping similar errors."""
 
 
-class Job(Struct, frozen=True):
+class SampledJob(Struct, frozen=True):
     """Lifecycle data from a job's hash. Timestamps come from the clients' clocks."""
 
     id: str
@@ -81,7 +81,7 @@ class Job(Struct, frozen=True):
     @property
     def has_lock_error(self) -> bool:
         """Whether the job's error says that its worker did not hold the job's lock."""
-        return self.error.startswith(LOCK_ERRORS)
+        return self.error.startswith(LOCK_ERROR_PREFIXES)
 
     @property
     def wait_seconds(self) -> float:
@@ -97,10 +97,10 @@ class Job(Struct, frozen=True):
 
 def is_scheduled(job: str) -> bool:
     """Return whether a job ID belongs to a scheduled or repeatable job."""
-    return job.startswith(SCHEDULED.decode())
+    return job.startswith(SCHEDULED_JOB_PREFIX.decode())
 
 
-class Run(Struct, frozen=True):
+class CompletedAttempt(Struct, frozen=True):
     """The last attempt of a completed job."""
 
     age: float
@@ -108,7 +108,7 @@ class Run(Struct, frozen=True):
     seconds: float
 
 
-class Limits(Struct, frozen=True):
+class QueueLimits(Struct, frozen=True):
     """A queue's concurrency and rate limits, as far as Redis stores them."""
 
     concurrency: int = 0
@@ -134,26 +134,26 @@ class Limits(Struct, frozen=True):
         return self.is_manual or (self.rate is not None and self.used >= self.rate[0])
 
 
-class History(Struct, frozen=True):
+class RecentQueueHistory(Struct, frozen=True):
     """A queue's latest events and a sample of the first and last jobs in each state."""
 
-    events: Sequence[Event] = ()
+    events: Sequence[HistoryEvent] = ()
     """The newest events, in chronological order. Empty for Bull, which has no stream."""
-    active: Sequence[Job] = ()
+    active: Sequence[SampledJob] = ()
     """Sampled active jobs, the longest running first."""
-    waiting: Sequence[Job] = ()
+    waiting: Sequence[SampledJob] = ()
     """Sampled waiting jobs, in the order in which they will be fetched."""
-    prioritized: Sequence[Job] = ()
+    prioritized: Sequence[SampledJob] = ()
     """The jobs with the highest and the lowest priority."""
-    delayed: Sequence[Job] = ()
+    delayed: Sequence[SampledJob] = ()
     """The delayed jobs that are due first, and those that are due last."""
-    completed: Sequence[Job] = ()
+    completed: Sequence[SampledJob] = ()
     """Sampled completed jobs, newest first."""
-    failed: Sequence[Job] = ()
+    failed: Sequence[SampledJob] = ()
     """Sampled failed jobs, newest first."""
-    duplicated: Sequence[Job] = ()
+    duplicated: Sequence[SampledJob] = ()
     """Existing jobs that caused a new job with the same ID to be ignored."""
-    limits: Limits = Limits()
+    limits: QueueLimits = QueueLimits()
     checked: float | None = None
     """Seconds since a worker checked for stalled jobs, by the timestamp that it wrote to
     `stalled-check`; None if that key has expired."""
@@ -165,19 +165,19 @@ class History(Struct, frozen=True):
     """Total entries ever added to the stream, or None if not read or not supported."""
     read_ms: int = 0
     """The server's Unix time in milliseconds, which all ages are relative to."""
-    all_events: Sequence[Event] = ()
+    all_events: Sequence[HistoryEvent] = ()
     """The full event stream. Only read if jobs have stalled and `events` is incomplete."""
 
-    def time_ms(self, event: Event) -> int:
+    def time_ms(self, event: HistoryEvent) -> int:
         """Return an event's Unix time in ms, which unlike its age is the same on every read."""
         return self.read_ms - round(1000 * event.age)
 
-    def filter_events(self, *kinds: str) -> list[Event]:
+    def filter_events(self, *kinds: str) -> list[HistoryEvent]:
         """Return the events of the given kinds, oldest first."""
         return [event for event in self.events if event.kind in kinds]
 
     @property
-    def pending(self) -> Sequence[Job]:
+    def pending(self) -> Sequence[SampledJob]:
         """The sampled jobs that have not finished."""
         return (*self.active, *self.waiting, *self.prioritized, *self.delayed)
 
@@ -187,7 +187,7 @@ class History(Struct, frozen=True):
         return max((0, *(-job.due for job in self.delayed if job.due is not None)))
 
     @property
-    def jobs(self) -> Sequence[Job]:
+    def jobs(self) -> Sequence[SampledJob]:
         """All sampled jobs."""
         return (*self.pending, *self.completed, *self.failed)
 
@@ -222,10 +222,10 @@ class History(Struct, frozen=True):
         return sorted(failures.values(), key=lambda failure: failure.age)
 
     @property
-    def runs(self) -> list[Run]:
+    def runs(self) -> list[CompletedAttempt]:
         """Recently completed attempts, newest first, including removed jobs found in events."""
         runs = {
-            job.id: Run(job.finished, job.started - job.finished)
+            job.id: CompletedAttempt(job.finished, job.started - job.finished)
             for job in self.completed
             if job.started is not None and job.finished is not None
         }
@@ -234,7 +234,9 @@ class History(Struct, frozen=True):
             if event.kind == "active":
                 started[event.job] = event.age
             elif event.kind == "completed" and event.job in started:
-                runs.setdefault(event.job, Run(event.age, started[event.job] - event.age))
+                runs.setdefault(
+                    event.job, CompletedAttempt(event.age, started[event.job] - event.age)
+                )
         return sorted(runs.values(), key=lambda run: run.age)
 
     @property

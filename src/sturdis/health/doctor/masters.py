@@ -7,33 +7,33 @@ from typing import TypeVar
 
 from msgspec import structs
 
-from sturdis.access.connect.connected_server import Reached
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.errors import AccessError, DataError, TargetError
-from sturdis.health.doctor.diagnosis import Diagnoses, QueueState, ranked
+from sturdis.health.doctor.diagnosis import Diagnoses, QueueTableRow, rank_diagnoses
 from sturdis.health.doctor.facts import ServerActivity
 from sturdis.health.doctor.observe import server as observe_server
-from sturdis.health.doctor.observe.routine import Routine
-from sturdis.health.doctor.rules.server import RunningServer
+from sturdis.health.doctor.observe.routine import DoctorSession
+from sturdis.health.doctor.rules.server import InspectedServer
 from sturdis.health.verify.masters import (
-    OF_THE_CLUSTER,
-    commands_for,
-    node_name,
-    share_facts,
+    CLUSTER_WIDE_CHECK_IDS,
+    add_cluster_facts,
+    extract_host_port,
+    get_master_commands,
     sum_coverage,
 )
 from sturdis.model.address import Address
-from sturdis.model.bullmq.coverage import Coverage
-from sturdis.model.facts import Unseen
+from sturdis.model.bullmq.coverage import SearchCoverage
+from sturdis.model.facts import Unavailable
 
-AT_ONCE = 16
+MAX_PARALLEL_MASTERS = 16
 """Number of masters to sample in parallel, since each takes at least 2s."""
 
 Result = TypeVar("Result")
 
 
-def observe(
-    cluster: Reached, *, has_spec: bool, routine: Routine | None = None
-) -> tuple[list[RunningServer], dict[str, str]]:
+def sample_masters(
+    cluster: ConnectedServer, *, has_spec: bool, routine: DoctorSession | None = None
+) -> tuple[list[InspectedServer], dict[str, str]]:
     """Sample every master, and return the samples and the reasons for unreachable nodes.
 
     Raises:
@@ -42,41 +42,41 @@ def observe(
     """
     from concurrent.futures import ThreadPoolExecutor
 
-    def sample(master: Address) -> RunningServer | AccessError | TargetError:
-        node = _as_node(cluster, master)
+    def sample(master: Address) -> InspectedServer | AccessError | TargetError:
+        node = _make_node_target(cluster, master)
         try:
-            return observe_server.observe(node, has_spec=has_spec, routine=routine)
+            return observe_server.inspect_server(node, has_spec=has_spec, routine=routine)
         except (AccessError, TargetError) as error:
             return error
 
     masters = cluster.masters or (cluster.address,)
-    with ThreadPoolExecutor(AT_ONCE) as pool:
+    with ThreadPoolExecutor(MAX_PARALLEL_MASTERS) as pool:
         tasks = {str(node): pool.submit(copy_context().run, sample, node) for node in masters}
         results = {name: task.result() for name, task in tasks.items()}
-    nodes = [result for result in results.values() if isinstance(result, RunningServer)]
+    nodes = [result for result in results.values() if isinstance(result, InspectedServer)]
     failed = {
-        name: result for name, result in results.items() if not isinstance(result, RunningServer)
+        name: result for name, result in results.items() if not isinstance(result, InspectedServer)
     }
     if not nodes:
         raise next(iter(failed.values()))
     unreached = {**cluster.unreached, **{name: error.why for name, error in failed.items()}}
-    facts = share_facts([node.server for node in nodes], unreached)
+    facts = add_cluster_facts([node.server for node in nodes], unreached)
     return [
-        structs.replace(node, server=shared, activity=_with_workers(node.activity, nodes))
+        structs.replace(node, server=shared, activity=_add_remote_workers(node.activity, nodes))
         for node, shared in zip(nodes, facts, strict=True)
     ], unreached
 
 
-def _as_node(cluster: Reached, master: Address) -> Reached:
-    commands = commands_for(cluster.commands, master)
+def _make_node_target(cluster: ConnectedServer, master: Address) -> ConnectedServer:
+    commands = get_master_commands(cluster.commands, master)
     return replace(cluster, address=master, name=str(master), commands=commands)
 
 
-def _with_workers(
-    activity: ServerActivity | Unseen, nodes: Sequence[RunningServer]
-) -> ServerActivity | Unseen:
+def _add_remote_workers(
+    activity: ServerActivity | Unavailable, nodes: Sequence[InspectedServer]
+) -> ServerActivity | Unavailable:
     """Add workers listed only by other nodes: a cluster client sends CLIENT SETNAME to any node."""
-    if isinstance(activity, Unseen) or isinstance(activity.clients, Unseen):
+    if isinstance(activity, Unavailable) or isinstance(activity.clients, Unavailable):
         return activity
     activities = [node.activity for node in nodes if isinstance(node.activity, ServerActivity)]
     clients = [*activity.clients]
@@ -87,35 +87,40 @@ def _with_workers(
     return structs.replace(activity, clients=tuple(clients))
 
 
-def merge(target: str, nodes: Sequence[Diagnoses], unreached: Mapping[str, str]) -> Diagnoses:
+def merge_diagnoses(
+    target: str, nodes: Sequence[Diagnoses], unreached: Mapping[str, str]
+) -> Diagnoses:
     """Merge per-master results, labeling each node-specific finding with its master."""
-    named_nodes = [(node_name(node.target), node) for node in nodes]
+    named_nodes = [(extract_host_port(node.target), node) for node in nodes]
     cluster_findings, per_node = {}, []
     for name, node in named_nodes:
         for finding in node.found:
-            if finding.id in OF_THE_CLUSTER:
+            if finding.id in CLUSTER_WIDE_CHECK_IDS:
                 cluster_findings[finding.id] = finding
             else:
                 per_node.append(structs.replace(finding, node=name))
     unavailable = (
         *(
-            Unseen(f"{name}: {gap.reason}", gap.ids)
+            Unavailable(f"{name}: {gap.reason}", gap.ids)
             for name, node in named_nodes
             for gap in node.unseen
         ),
-        *(Unseen(f"{node_name(name)}: {why}", ("masters",)) for name, why in unreached.items()),
+        *(
+            Unavailable(f"{extract_host_port(name)}: {why}", ("masters",))
+            for name, why in unreached.items()
+        ),
     )
     return Diagnoses(
         target,
-        ranked([*cluster_findings.values(), *per_node]),
+        rank_diagnoses([*cluster_findings.values(), *per_node]),
         unavailable,
         tuple(f"{name}: {note}" for name, node in named_nodes for note in node.notes),
         coverage=sum_coverage(
-            {node.target: node.coverage or Coverage() for node in nodes}, unreached
+            {node.target: node.coverage or SearchCoverage() for node in nodes}, unreached
         ),
         queues=[queue for node in nodes for queue in node.queues],
         facts=[fact for node in nodes for fact in node.facts],
-        states=_merged_states(state for node in nodes for state in node.states),
+        states=_merge_queue_states(state for node in nodes for state in node.states),
         concerns=[concern for node in nodes for concern in node.concerns],
         timeline=[
             moment if moment.place else structs.replace(moment, event=f"{name}: {moment.event}")
@@ -128,14 +133,18 @@ def merge(target: str, nodes: Sequence[Diagnoses], unreached: Mapping[str, str])
     )
 
 
-def _merged_states(states: Iterable[QueueState]) -> list[QueueState]:
+def _merge_queue_states(states: Iterable[QueueTableRow]) -> list[QueueTableRow]:
     """Return one row per queue. A node may list a queue's workers without holding its keys."""
     by_size = sorted(states, key=lambda row: row.waiting + row.active + row.delayed + row.failed)
     return list({state.queue: state for state in by_size}.values())
 
 
-def mend_each(
-    server: Reached, option: str, mend: Callable[[Reached], Result], *, named_too: bool = False
+def repair_each_master(
+    server: ConnectedServer,
+    option: str,
+    mend: Callable[[ConnectedServer], Result],
+    *,
+    named_too: bool = False,
 ) -> list[Result]:
     """Call `mend` for every master of a Redis Cluster, or else for the server itself.
 
@@ -168,7 +177,7 @@ def mend_each(
     errors: list[DataError | TargetError] = []
     for node in nodes:
         try:
-            results.append(mend(_as_node(server, node)))
+            results.append(mend(_make_node_target(server, node)))
         except (DataError, TargetError) as error:
             errors.append(error)
     if errors:

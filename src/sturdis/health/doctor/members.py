@@ -6,31 +6,33 @@ from pathlib import Path
 from sturdis.access.local import data_folder, members, replication_position
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.model.aof import election
-from sturdis.model.aof.election import Holding
-from sturdis.model.commands import PLAIN, Commands
-from sturdis.model.facts import Unseen
+from sturdis.model.aof.election import MemberDataState
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
+from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
 
-PUT_BACK = "docs/repair.md#jobs-that-only-a-copy-has"
+RECOVER_JOBS_DOC = "docs/repair.md#jobs-that-only-a-copy-has"
 
 
-def examine(group: Path) -> Diagnoses:
+def diagnose_group(group: Path) -> Diagnoses:
     """Report each server's data and any problems for the deployment in `group`."""
     contents = [replication_position.read(group / name) for name in members.SERVERS]
     notes = members.describe(contents).splitlines()
     unavailable = [
-        Unseen(member_data.problem, ("files",))
+        Unavailable(member_data.problem, ("files",))
         for member_data in contents
         if member_data.state == "unseen"
     ]
     diagnoses = Diagnoses(str(group), (), unavailable, notes)
-    if _runs(group):  # files that are being replaced may look damaged, and no election is due
-        return with_running(diagnoses, group)
-    copies = _copies(group, PLAIN, is_running=False)
-    return diagnoses.with_findings(*_of_stopped(group, contents), notes=copies)
+    if _is_running(group):  # files that are being replaced may look damaged, and no election is due
+        return add_runtime_findings(diagnoses, group)
+    copies = _describe_saved_copies(group, DEFAULT_COMMANDS, is_running=False)
+    return diagnoses.with_findings(*_diagnose_stopped_group(group, contents), notes=copies)
 
 
-def with_running(found: Diagnoses, group: Path, commands: Commands = PLAIN) -> Diagnoses:
+def add_runtime_findings(
+    found: Diagnoses, group: Path, commands: Commands = DEFAULT_COMMANDS
+) -> Diagnoses:
     """Add findings on stopped members and deleted AOFs, and notes on AOFs kept before a resync."""
     stopped = [
         Diagnosis(
@@ -41,19 +43,21 @@ def with_running(found: Diagnoses, group: Path, commands: Commands = PLAIN) -> D
             why="The other members are still running, but one more failure takes the deployment down.",
             do="fix the error that the local server printed. It restarts the member automatically",
         )
-        for name in members.stopped(group)
+        for name in members.list_stopped(group)
     ]
-    return found.with_findings(*stopped, *_without_files(group), notes=_copies(group, commands))
+    return found.with_findings(
+        *stopped, *_diagnose_deleted_aofs(group), notes=_describe_saved_copies(group, commands)
+    )
 
 
-def _without_files(group: Path) -> Iterator[Diagnosis]:
+def _diagnose_deleted_aofs(group: Path) -> Iterator[Diagnosis]:
     """Yield the running servers whose append-only file was deleted."""
     for name in members.SERVERS:
-        if data_folder.is_served(group / name) and (
-            deleted_path := replication_position.deleted_file(group / name)
+        if data_folder.has_running_server(group / name) and (
+            deleted_path := replication_position.find_missing_aof_file(group / name)
         ):
-            port = members.port_of(group / name)
-            rewrite_command = PLAIN.sturdis(
+            port = members.read_port(group / name)
+            rewrite_command = DEFAULT_COMMANDS.sturdis(
                 "cli", "--target", f"redis://127.0.0.1:{port}", "bgrewriteaof"
             )
             yield Diagnosis(
@@ -66,11 +70,16 @@ def _without_files(group: Path) -> Iterator[Diagnosis]:
             )
 
 
-def _runs(group: Path) -> bool:
-    return any(data_folder.is_held(group / name / data_folder.UP_LOCK) for name in members.SERVERS)
+def _is_running(group: Path) -> bool:
+    return any(
+        data_folder.is_locked(group / name / data_folder.UP_LOCK_FILENAME)
+        for name in members.SERVERS
+    )
 
 
-def _of_stopped(group: Path, contents: Sequence[Holding]) -> Iterator[Diagnosis]:
+def _diagnose_stopped_group(
+    group: Path, contents: Sequence[MemberDataState]
+) -> Iterator[Diagnosis]:
     evidence = members.describe(contents)
     if election.elect(contents, None) is None:
         yield Diagnosis(
@@ -82,10 +91,10 @@ def _of_stopped(group: Path, contents: Sequence[Holding]) -> Iterator[Diagnosis]
                 "A server whose files are damaged or unreadable may have had newer data than the "
                 "others."
             ),
-            do=members.undecided(group, contents).do,
+            do=members.ambiguous_master_error(group, contents).do,
         )
         return
-    yield from _lacking(group, contents, evidence)
+    yield from _diagnose_missing_data(group, contents, evidence)
     for name, member_data in zip(members.SERVERS, contents, strict=True):
         if member_data.state == "damaged":
             yield Diagnosis(
@@ -97,14 +106,16 @@ def _of_stopped(group: Path, contents: Sequence[Holding]) -> Iterator[Diagnosis]
                     "You do not need to repair them. Another server becomes the master, and the "
                     "damaged files are kept."
                 ),
-                do=data_folder.group_start(group),
+                do=data_folder.sentinel_start_advice(group),
             )
 
 
-def _lacking(group: Path, contents: Sequence[Holding], evidence: str) -> Iterator[Diagnosis]:
+def _diagnose_missing_data(
+    group: Path, contents: Sequence[MemberDataState], evidence: str
+) -> Iterator[Diagnosis]:
     """Yield the members of a stopped deployment that have none of its data."""
-    start = data_folder.group_start(group)
-    for number in election.foreign(contents):
+    start = data_folder.sentinel_start_advice(group)
+    for number in election.find_foreign_members(contents):
         yield Diagnosis(
             id="member.foreign",
             severity=Severity.SERIOUS,
@@ -132,8 +143,10 @@ def _lacking(group: Path, contents: Sequence[Holding], evidence: str) -> Iterato
         )
 
 
-def _copies(group: Path, commands: Commands, *, is_running: bool = True) -> Iterator[str]:
-    copies = members.copies(group)
+def _describe_saved_copies(
+    group: Path, commands: Commands, *, is_running: bool = True
+) -> Iterator[str]:
+    copies = members.list_backups(group)
     yield from map(describe_copy, copies)
     if copies:
         first = "list" if is_running else "start the local server. Then list"
@@ -148,5 +161,5 @@ def describe_copy(path: str) -> str:
     """Return the note on an old AOF that was set aside before its server resynced."""
     return (
         f"{path} is a copy saved during a failover. It may contain jobs that the master does not "
-        f"have (see {PUT_BACK})"
+        f"have (see {RECOVER_JOBS_DOC})"
     )

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class Outline:
+class PlanSummary:
     """The summary of a plan, shown before asking for confirmation."""
 
     title: str
@@ -15,7 +15,7 @@ class Outline:
     """The data to delete, as (description, portion, size) tuples."""
     evidence: str = ""
     notes: Sequence[str] = ()
-    """Warnings and remarks, in the form that `pasteable.advice_lines` describes."""
+    """Warnings and remarks, in the form that `pasteable.format_advice_lines` describes."""
 
     def __str__(self) -> str:
         """Return the plan as plain text, as used in JSON output."""

@@ -9,13 +9,13 @@ from sturdis.errors import ClusterError, UsageError
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.members import describe_copy
 from sturdis.model.aof import election
-from sturdis.model.aof.election import Holding
+from sturdis.model.aof.election import MemberDataState
 from sturdis.model.commands import Commands
 from sturdis.model.render import metadata, objects, pod_scripts
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
 
-SECONDS = 15.0
+EXEC_TIMEOUT_SECONDS = 15.0
 """Timeout of the script that inspects a pod."""
 
 
@@ -23,14 +23,14 @@ SECONDS = 15.0
 class PodMember:
     """The state of the server in one pod."""
 
-    holding: Holding
+    holding: MemberDataState
     role: str = "none"
     """`master`, `slave`, `waiting` (the start script has not started the server), or `none`."""
     copies: Sequence[str] = ()
     container: str = ""
 
 
-def observe(cluster: Cluster, spec: Spec) -> dict[str, PodMember]:
+def inspect_members(cluster: Cluster, spec: Spec) -> dict[str, PodMember]:
     """Return each pod's server by pod name.
 
     A pod that cannot be queried gets the state `unseen`.
@@ -38,26 +38,30 @@ def observe(cluster: Cluster, spec: Spec) -> dict[str, PodMember]:
     pods = {}
     for number in metadata.pod_numbers(spec):
         try:
-            member = _ask(cluster, spec, number)
+            member = _run_member_script(cluster, spec, number)
         except ClusterError as error:
-            member = PodMember(Holding("unseen", problem=error.why))
+            member = PodMember(MemberDataState("unseen", problem=error.why))
         pods[metadata.pod_name(spec, number)] = member
     return pods
 
 
-def _ask(cluster: Cluster, spec: Spec, number: int, *args: str) -> PodMember:
-    deployment = objects.place(spec, number)
-    command = ["sh", "-c", pod_scripts.member_script(), "sh", *args]
-    result = streams.run_program(
-        cluster, deployment.pod, deployment.container, command, seconds=SECONDS
+def _run_member_script(cluster: Cluster, spec: Spec, number: int, *args: str) -> PodMember:
+    deployment = objects.build_cluster_deployment(spec, number)
+    command = ["sh", "-c", pod_scripts.render_member_script(), "sh", *args]
+    result = streams.exec_in_pod(
+        cluster, deployment.pod, deployment.container, command, seconds=EXEC_TIMEOUT_SECONDS
     )
     match result.out.decode(errors="replace").splitlines():
         case [role, data_line, *copies]:
-            return PodMember(election.parse_holding(data_line), role, copies, deployment.container)
-    return PodMember(Holding("unseen", problem=result.err.decode(errors="replace").strip()))
+            return PodMember(
+                election.parse_member_state(data_line), role, copies, deployment.container
+            )
+    return PodMember(MemberDataState("unseen", problem=result.err.decode(errors="replace").strip()))
 
 
-def with_members(found: Diagnoses, pods: Mapping[str, PodMember], commands: Commands) -> Diagnoses:
+def add_member_findings(
+    found: Diagnoses, pods: Mapping[str, PodMember], commands: Commands
+) -> Diagnoses:
     """Add notes on AOFs set aside before a resync, and a finding if no pod is master."""
     copies = []
     for name, pod in pods.items():
@@ -69,7 +73,7 @@ def with_members(found: Diagnoses, pods: Mapping[str, PodMember], commands: Comm
                 f"{describe_copy(f'{name}:{path}')}. To list those jobs, download the copy and "
                 f"compare it with the master:\n  {fetch} && {compare}"
             )
-    candidates = _loadable(pods)
+    candidates = _find_promotable_pods(pods)
     if not candidates or any(pod.role == "master" for pod in pods.values()):
         return found.with_findings(notes=copies)
     best = max(candidates, key=lambda name: pods[name].holding.position)
@@ -100,9 +104,9 @@ def promote(cluster: Cluster, spec: Spec, pod: str, *, dry_run: bool = False) ->
         UsageError: There is a master, or the pod has no data that a server can start with.
         ClusterError: No program can be run in the pod.
     """
-    pods = observe(cluster, spec) if metadata.is_replicated(spec) else {}
+    pods = inspect_members(cluster, spec) if metadata.is_replicated(spec) else {}
     masters = [name for name, member in pods.items() if member.role == "master"]
-    if masters or pod not in _loadable(pods):
+    if masters or pod not in _find_promotable_pods(pods):
         raise UsageError(
             "usage",
             f"{masters[0]} is already the master"
@@ -113,10 +117,10 @@ def promote(cluster: Cluster, spec: Spec, pod: str, *, dry_run: bool = False) ->
             f"  {cluster.commands.sturdis('doctor')}",
         )
     if not dry_run:
-        _ask(cluster, spec, list(pods).index(pod), "promote")
+        _run_member_script(cluster, spec, list(pods).index(pod), "promote")
 
 
-def _loadable(pods: Mapping[str, PodMember]) -> list[str]:
+def _find_promotable_pods(pods: Mapping[str, PodMember]) -> list[str]:
     return [name for name, pod in pods.items() if pod.holding.state in ("whole", "repaired")]
 
 

@@ -6,15 +6,15 @@ from msgspec import Struct
 
 from sturdis.health.doctor.diagnosis import Diagnosis
 
-_DAMAGED_QUEUES = (
+_QUEUE_DAMAGE_FINDINGS = (
     "deduplication.stale", "flows.orphaned", "flows.stuck", "ids.behind", "jobs.missing",
     "jobs.orphaned", "jobs.stalled", "jobs.twice", "keys.leaked", "schedulers.dead",
 )  # fmt: skip
 
-RELATED: Mapping[str, tuple[str, ...]] = {
+RELATED_FINDINGS: Mapping[str, tuple[str, ...]] = {
     "keys.evicted": (
         "jobs.stalling", "logs.eviction", "logs.job_missing", "logs.lock_lost", "memory.policy",
-        "memory.used", *_DAMAGED_QUEUES,
+        "memory.used", *_QUEUE_DAMAGE_FINDINGS,
     ),
     "keys.type": ("scripts.failing",),
     "logs.process_restarts": ("jobs.locked", "jobs.stalled", "jobs.stalling"),
@@ -29,26 +29,26 @@ RELATED: Mapping[str, tuple[str, ...]] = {
 """Maps each active problem to the findings on the same queue or server that are grouped under it.
 """
 
-RELATED_TO_LOSS: Mapping[str, tuple[str, ...]] = {
-    "flush": ("keys.flushed", *_DAMAGED_QUEUES),
+FINDINGS_BY_LOSS_KIND: Mapping[str, tuple[str, ...]] = {
+    "flush": ("keys.flushed", *_QUEUE_DAMAGE_FINDINGS),
     "restart": ("server.emptied", "persistence.appendonly", "persistence.loaded"),
-    "rollback": ("persistence.appendonly", *_DAMAGED_QUEUES),
+    "rollback": ("persistence.appendonly", *_QUEUE_DAMAGE_FINDINGS),
 }
 """Related findings for each kind of data loss recorded in the backup."""
 
-_RELATED_TO_DELETION = ("keys.evicted", *_DAMAGED_QUEUES)
+_DELETION_FINDINGS = ("keys.evicted", *_QUEUE_DAMAGE_FINDINGS)
 """Related findings for all other kinds of data loss. In the replication stream, an eviction looks
 like a DEL."""
 
-Fold = Sequence[Diagnosis]
+FindingGroup = Sequence[Diagnosis]
 """The same finding in one or more queues."""
 
 
-class Problem(Struct, frozen=True):
+class DiagnosedProblem(Struct, frozen=True):
     """A primary finding and the related findings that share its cause."""
 
-    main: Fold
-    related: Sequence[Fold] = ()
+    main: FindingGroup
+    related: Sequence[FindingGroup] = ()
 
     @property
     def first(self) -> Diagnosis:
@@ -66,30 +66,32 @@ class Problem(Struct, frozen=True):
         return any(finding.is_active_problem for finding in self.findings)
 
 
-def grouped(findings: Sequence[Diagnosis]) -> list[Problem]:
+def group_by_cause(findings: Sequence[Diagnosis]) -> list[DiagnosedProblem]:
     """Group ranked findings into problems, listing recoverable job losses first."""
-    causes = _Causes(findings)
+    causes = _CauseResolver(findings)
     by_main: dict[object, tuple[list[Diagnosis], list[Diagnosis]]] = {}
     for finding in sorted(findings, key=lambda finding: not finding.losses):
         root = causes.find_root_cause(finding)
-        main, related = by_main.setdefault(_fold_key(root), ([], []))
+        main, related = by_main.setdefault(_grouping_key(root), ([], []))
         (main if root is finding else related).append(finding)
-    return [Problem(main, folded(related)) for main, related in by_main.values()]
+    return [
+        DiagnosedProblem(main, group_by_headline(related)) for main, related in by_main.values()
+    ]
 
 
-def folded(findings: Sequence[Diagnosis]) -> list[Fold]:
+def group_by_headline(findings: Sequence[Diagnosis]) -> list[FindingGroup]:
     """Group findings that share a headline, preserving their order."""
     groups: dict[object, list[Diagnosis]] = {}
     for finding in findings:
-        groups.setdefault(_fold_key(finding), []).append(finding)
+        groups.setdefault(_grouping_key(finding), []).append(finding)
     return list(groups.values())
 
 
-def _fold_key(finding: Diagnosis) -> object:
+def _grouping_key(finding: Diagnosis) -> object:
     return finding.id, finding.what, finding.severity, finding.is_active_problem, finding.node
 
 
-class _Causes:
+class _CauseResolver:
     """Finds the cause of a finding among the findings of its queue and of the server."""
 
     def __init__(self, findings: Sequence[Diagnosis]) -> None:
@@ -110,11 +112,11 @@ class _Causes:
         for queue_name in dict.fromkeys(("", finding.place)):
             for other in self._by_queue.get(queue_name, ()):
                 is_same_node = other.node in ("", finding.node)
-                if other is not finding and is_same_node and _explains(other, finding):
+                if other is not finding and is_same_node and _is_cause_of(other, finding):
                     yield other
 
 
-def _explains(cause: Diagnosis, effect: Diagnosis) -> bool:
+def _is_cause_of(cause: Diagnosis, effect: Diagnosis) -> bool:
     if effect.caused_by == cause.id:
         return effect.is_over or not cause.is_over
     if effect.is_over or not cause.is_active_problem:
@@ -122,6 +124,6 @@ def _explains(cause: Diagnosis, effect: Diagnosis) -> bool:
     loss_related_ids = (
         name
         for loss in cause.losses
-        for name in RELATED_TO_LOSS.get(loss.kind, _RELATED_TO_DELETION)
+        for name in FINDINGS_BY_LOSS_KIND.get(loss.kind, _DELETION_FINDINGS)
     )
-    return effect.id in (*RELATED.get(cause.id, ()), *loss_related_ids)
+    return effect.id in (*RELATED_FINDINGS.get(cause.id, ()), *loss_related_ids)

@@ -8,37 +8,43 @@ from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
-from sturdis.access.connect.server import Reached, enter, locate, reach
+from sturdis.access.connect.server import ConnectedServer, connect_resolved, locate, open_server
 from sturdis.access.kubernetes import progress, rbac
-from sturdis.access.kubernetes.pod_problems import DeploymentState, troubles
-from sturdis.access.kubernetes.progress import Progress
-from sturdis.access.kubernetes.rbac import Right
+from sturdis.access.kubernetes.pod_problems import DeploymentState, find_problems
+from sturdis.access.kubernetes.progress import RolloutProgress
+from sturdis.access.kubernetes.rbac import Permission
 from sturdis.access.local import data_folder
 from sturdis.access.redis.histograms import NearlyFullError
 from sturdis.errors import TargetError, UsageError
 from sturdis.health.doctor import explain, masters, members, unreadable
-from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, accept, ids_of, ranked
+from sturdis.health.doctor.diagnosis import (
+    Diagnoses,
+    Diagnosis,
+    apply_ignore_rules,
+    get_ignore_ids,
+    rank_diagnoses,
+)
 from sturdis.health.doctor.facts import NOT_SAMPLED, DeploymentFacts, ServerActivity
-from sturdis.health.doctor.fixes.heal import Healed, HealPlan, HealTarget, heal_server
+from sturdis.health.doctor.fixes.heal import HealPlan, HealResult, HealTarget, heal_server
 from sturdis.health.doctor.observe import files as observe_files
 from sturdis.health.doctor.observe import server as observe_server
-from sturdis.health.doctor.observe.routine import Routine
+from sturdis.health.doctor.observe.routine import DoctorSession
 from sturdis.health.doctor.rules import jobs, nodes, queue_rules, restarts, timeline, vitals
 from sturdis.health.doctor.rules import pod as doctor_pod
 from sturdis.health.doctor.rules import server as doctor_server
 from sturdis.health.doctor.rules.data import DataFiles
 from sturdis.health.doctor.rules.nodes import NodeOffPlan
-from sturdis.health.doctor.rules.server import RunningServer
+from sturdis.health.doctor.rules.server import InspectedServer
 from sturdis.health.verify import checks
 from sturdis.health.verify.masters import merge_reports
 from sturdis.model import ignore as ignoring
 from sturdis.model.bullmq import expectations
-from sturdis.model.commands import PLAIN, Commands
-from sturdis.model.facts import NotVisible, ServerFacts, Unseen
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
+from sturdis.model.facts import NotVisible, ServerFacts, Unavailable
 from sturdis.model.manifests import NODE
 from sturdis.model.render import metadata
 from sturdis.model.report import Verdict
-from sturdis.model.spec import Spec, only_ignores
+from sturdis.model.spec import Spec, has_only_rules
 from sturdis.model.spec.load import load_spec
 from sturdis.model.target import ClusterRequest, TargetRequest
 from sturdis.text.invocation import sturdis
@@ -46,145 +52,167 @@ from sturdis.text.logs import Logger
 
 if TYPE_CHECKING:
     from sturdis.access.kubernetes.api import Cluster
-    from sturdis.health.doctor.fixes.aof_activation import SwitchedOn
-    from sturdis.health.doctor.fixes.append_only import SwitchOnPlan
-    from sturdis.health.doctor.fixes.cleanup import CleanupPlan, Freed
-    from sturdis.model.bullmq.coverage import Coverage
+    from sturdis.health.doctor.fixes.aof_activation import EnableAofResult
+    from sturdis.health.doctor.fixes.append_only import EnableAofPlan
+    from sturdis.health.doctor.fixes.cleanup import CleanupPlan, FreeMemoryResult
+    from sturdis.model.bullmq.coverage import SearchCoverage
 
 logger = Logger(__name__)
 
-EXPLAINS = {"probe.startup": "pod.crash", "disk.slow": "persistence.fsync"}
+SYMPTOM_BY_CAUSE = {"probe.startup": "pod.crash", "disk.slow": "persistence.fsync"}
 """Maps the id of a cause to the id of its symptom, which is dropped if both are found."""
 
-IN_THE_POD = NotVisible("the files are in the pod")
+FILES_IN_POD = NotVisible("the files are in the pod")
 
 
 _Result = TypeVar("_Result")
 
 
-class PlanOnly(Exception):  # noqa: N818  no error
+class DryRunExit(Exception):  # noqa: N818  no error
     """Raised by `agree` for a dry run. It propagates once every master has shown its plan."""
 
 
-def judge(spec: Spec, deployment: DeploymentFacts) -> Diagnoses:
+def diagnose_deployment(spec: Spec, deployment: DeploymentFacts) -> Diagnoses:
     """Return a Kubernetes deployment's problems, most severe first."""
-    activity = queue_rules.attach(deployment.activity, expectations.parse(spec.expect))
+    activity = queue_rules.attach_rules(deployment.activity, expectations.parse(spec.expect))
     deployment = replace(deployment, activity=activity)
-    objects = (Unseen(gap.reason, ("cluster",)) for gap in deployment.unseen)
-    unavailable = (*objects, *_unseen(spec, deployment, is_lost=_is_lost(deployment)))
-    diagnoses = _ranked(tuple(_found(spec, deployment)))
-    notes = doctor_server.running_notes(deployment.activity, deployment.commands)
-    result = Diagnoses(deployment.target, diagnoses, _distinct(unavailable), notes)
-    return _with_activity(result, deployment.server, activity, deployment.commands)
+    objects = (Unavailable(gap.reason, ("cluster",)) for gap in deployment.unseen)
+    unavailable = (
+        *objects,
+        *_iter_unavailable(spec, deployment, is_lost=_is_node_unresponsive(deployment)),
+    )
+    diagnoses = _rank_findings(tuple(_iter_findings(spec, deployment)))
+    notes = doctor_server.collect_activity_notes(deployment.activity, deployment.commands)
+    result = Diagnoses(deployment.target, diagnoses, _deduplicate_reasons(unavailable), notes)
+    return _add_queue_activity(result, deployment.server, activity, deployment.commands)
 
 
-def judge_server(spec: Spec, deployment: RunningServer) -> Diagnoses:
+def diagnose_server(spec: Spec, deployment: InspectedServer) -> Diagnoses:
     """Return a running server's problems, most severe first."""
     facts = deployment.server
-    activity = queue_rules.attach(deployment.activity, expectations.parse(spec.expect))
+    activity = queue_rules.attach_rules(deployment.activity, expectations.parse(spec.expect))
     diagnoses = (
-        *doctor_server.of_files(deployment.files, facts.commands),
-        *doctor_server.diagnose_cut_writes(facts, deployment.files, deployment.log),
+        *doctor_server.diagnose_files(deployment.files, facts.commands),
+        *doctor_server.diagnose_short_writes(facts, deployment.files, deployment.log),
         *doctor_server.diagnose_running(spec, facts, activity),
     )
     unavailable = (
-        *doctor_server.unseen_running(spec, facts, activity),
-        *doctor_server.unseen_files(deployment.files),
+        *doctor_server.iter_unavailable_facts(spec, facts, activity),
+        *doctor_server.iter_unread_file_reasons(deployment.files),
     )
     has_workers = isinstance(activity, ServerActivity) and activity.queues_with_workers
     notes = (
-        *(() if has_workers else doctor_server.cache_notes(facts)),
-        *doctor_server.running_notes(activity, facts.commands),
+        *(() if has_workers else doctor_server.collect_cache_notes(facts)),
+        *doctor_server.collect_activity_notes(activity, facts.commands),
     )
-    result = Diagnoses(deployment.target, _ranked(diagnoses), _distinct(unavailable), notes)
-    return _with_activity(result, facts, activity, facts.commands)
+    result = Diagnoses(
+        deployment.target, _rank_findings(diagnoses), _deduplicate_reasons(unavailable), notes
+    )
+    return _add_queue_activity(result, facts, activity, facts.commands)
 
 
-def _with_activity(
+def _add_queue_activity(
     result: Diagnoses,
-    facts: ServerFacts | Unseen,
-    activity: ServerActivity | Unseen,
+    facts: ServerFacts | Unavailable,
+    activity: ServerActivity | Unavailable,
     commands: Commands,
 ) -> Diagnoses:
     """Add queue states, statistics and the timeline to the result."""
     explain.log_queues(activity)
     result = replace(
         result,
-        coverage=doctor_server.coverage_of(facts, activity),
-        next_steps=jobs.next_steps(activity, commands),
+        coverage=doctor_server.get_queue_coverage(facts, activity),
+        next_steps=jobs.suggest_next_steps(activity, commands),
         commands=commands,
     )
-    if isinstance(activity, Unseen):
+    if isinstance(activity, Unavailable):
         return result
     affected_queues = {diagnosis.place for diagnosis in result.found if diagnosis.is_active_problem}
     failing = {diagnosis.place for diagnosis in result.found if diagnosis.id == "jobs.failing"}
     return replace(
         result,
         queues=[samples.queue for samples in activity.visible_queues],
-        states=tuple(vitals.states(activity)),
-        facts=tuple(vitals.unusual(activity, affected_queues, failing)),
-        concerns=(*restarts.concerns(activity), *vitals.concerns(activity)),
-        doubtful=tuple(vitals.doubtful(activity)),
-        last_completion=vitals.last_completion(activity.visible_queues),
-        timeline=() if activity.repeats else tuple(timeline.moments(activity)),
-        examined_at=timeline.now_of(activity),
+        states=tuple(vitals.iter_queue_rows(activity)),
+        facts=tuple(vitals.iter_unusual_facts(activity, affected_queues, failing)),
+        concerns=(*restarts.iter_restart_concerns(activity), *vitals.iter_queue_concerns(activity)),
+        doubtful=tuple(vitals.find_possibly_stuck_queues(activity)),
+        last_completion=vitals.get_last_completion_age(activity.visible_queues),
+        timeline=() if activity.repeats else tuple(timeline.iter_timeline_entries(activity)),
+        examined_at=timeline.get_server_time(activity),
     )
 
 
-def judge_files(target: str, files: DataFiles | NotVisible | Unseen) -> Diagnoses:
+def diagnose_files(target: str, files: DataFiles | NotVisible | Unavailable) -> Diagnoses:
     """Return a data directory's problems, most severe first."""
-    unavailable = [files] if isinstance(files, NotVisible) else doctor_server.unseen_files(files)
-    reasons = tuple(Unseen(missing.reason, ("files",)) for missing in unavailable)
+    unavailable = (
+        [files] if isinstance(files, NotVisible) else doctor_server.iter_unread_file_reasons(files)
+    )
+    reasons = tuple(Unavailable(missing.reason, ("files",)) for missing in unavailable)
     notes = files.notes if isinstance(files, DataFiles) else ()
-    return Diagnoses(target, _ranked(doctor_server.of_files(files, PLAIN)), reasons, notes)
+    return Diagnoses(
+        target,
+        _rank_findings(doctor_server.diagnose_files(files, DEFAULT_COMMANDS)),
+        reasons,
+        notes,
+    )
 
 
-def _ranked(diagnoses: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
+def _rank_findings(diagnoses: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
     ids = {diagnosis.id for diagnosis in diagnoses}
-    redundant = {effect for cause, effect in EXPLAINS.items() if cause in ids}
+    redundant = {effect for cause, effect in SYMPTOM_BY_CAUSE.items() if cause in ids}
     for name in redundant & ids:
         logger.debug("%s: not reported, because another finding has its cause", name)
-    return ranked([diagnosis for diagnosis in diagnoses if diagnosis.id not in redundant])
+    return rank_diagnoses([diagnosis for diagnosis in diagnoses if diagnosis.id not in redundant])
 
 
-def _found(spec: Spec, deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+def _iter_findings(spec: Spec, deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     yield from nodes.diagnose(deployment)
-    if _is_lost(deployment):  # the status of its containers is out of date
+    if _is_node_unresponsive(deployment):  # the status of its containers is out of date
         return
-    yield from nodes.hung_clients(deployment)
-    yield from doctor_pod.ended(deployment)
-    yield from doctor_pod.not_serving(deployment)
-    yield from doctor_pod.not_archived(deployment)
+    yield from nodes.diagnose_hung_clients(deployment)
+    yield from doctor_pod.diagnose_killed_containers(deployment)
+    yield from doctor_pod.diagnose_not_ready(deployment)
+    yield from doctor_pod.diagnose_stopped_archiver(deployment)
     yield from doctor_server.diagnose_in_cluster(deployment)
     if isinstance(deployment.server, ServerFacts):
-        yield from doctor_server.diagnose_cut_writes(deployment.server, IN_THE_POD, deployment.log)
+        yield from doctor_server.diagnose_short_writes(
+            deployment.server, FILES_IN_POD, deployment.log
+        )
         yield from doctor_server.diagnose_running(spec, deployment.server, deployment.activity)
 
 
-def _unseen(spec: Spec, deployment: DeploymentFacts, *, is_lost: bool) -> Iterator[Unseen]:
-    if isinstance(deployment.node, Unseen):
-        yield Unseen(deployment.node.reason, ("node",))
+def _iter_unavailable(
+    spec: Spec, deployment: DeploymentFacts, *, is_lost: bool
+) -> Iterator[Unavailable]:
+    if isinstance(deployment.node, Unavailable):
+        yield Unavailable(deployment.node.reason, ("node",))
     if not is_lost:
-        for missing in doctor_server.unseen_in_cluster(deployment):
-            yield Unseen(missing.reason, ("pod",))
+        for missing in doctor_server.iter_unavailable_pod_facts(deployment):
+            yield Unavailable(missing.reason, ("pod",))
         if isinstance(deployment.server, ServerFacts):
-            yield from doctor_server.unseen_running(spec, deployment.server, deployment.activity)
+            yield from doctor_server.iter_unavailable_facts(
+                spec, deployment.server, deployment.activity
+            )
 
 
-def _distinct(unavailable: Sequence[Unseen]) -> tuple[Unseen, ...]:
+def _deduplicate_reasons(unavailable: Sequence[Unavailable]) -> tuple[Unavailable, ...]:
     """Merge duplicate reasons, such as a denied CONFIG GET reported once per setting."""
     reasons = dict.fromkeys(missing.reason for missing in unavailable)
     distinct = []
     for reason in reasons:
         if not any(other != reason and other in reason for other in reasons):
-            ids = (name for gap in unavailable if reason in gap.reason for name in ids_of(gap))
-            distinct.append(Unseen(reason, tuple(dict.fromkeys(ids))))
+            ids = (
+                name for gap in unavailable if reason in gap.reason for name in get_ignore_ids(gap)
+            )
+            distinct.append(Unavailable(reason, tuple(dict.fromkeys(ids))))
     return tuple(distinct)
 
 
-def _is_lost(deployment: DeploymentFacts) -> bool:
+def _is_node_unresponsive(deployment: DeploymentFacts) -> bool:
     node = deployment.node
-    return bool(deployment.kubelet_error) or (isinstance(node, dict) and nodes.is_silent(node))
+    return bool(deployment.kubelet_error) or (
+        isinstance(node, dict) and nodes.has_stopped_reporting(node)
+    )
 
 
 def doctor(
@@ -195,7 +223,7 @@ def doctor(
     store: str | None = None,
     ignore: Sequence[str] = (),
     expect: Sequence[str] = (),
-    routine: Routine | None = None,
+    routine: DoctorSession | None = None,
 ) -> Diagnoses:
     """Diagnose a deployment without changing it. A Redis Cluster is checked as a whole.
 
@@ -226,8 +254,8 @@ def doctor(
     rules = ignoring.parse(ignore).with_rules(spec.ignore if spec else ())
     queue_rules = (expect,) if isinstance(expect, str) else tuple(expect)
     expectations.parse(queue_rules)
-    routine = routine or Routine(repeats=False)
-    result = accept(
+    routine = routine or DoctorSession(repeats=False)
+    result = apply_ignore_rules(
         _diagnose(target, spec, data, store=store, expect=queue_rules, routine=routine), rules
     )
     explain.log_result(result)
@@ -241,14 +269,18 @@ def _diagnose(
     store: str | None,
     expect: Sequence[str],
     *,
-    routine: Routine,
+    routine: DoctorSession,
 ) -> Diagnoses:
     if data is not None:
-        if group := data if data_folder.is_group(data) else data_folder.group_of(data):
-            return members.examine(group)
-        return judge_files(str(data), observe_files.look_into(data))
+        if (
+            group := data
+            if data_folder.is_sentinel_dir(data)
+            else data_folder.find_sentinel_dir(data)
+        ):
+            return members.diagnose_group(group)
+        return diagnose_files(str(data), observe_files.inspect_data_dir(data))
     if isinstance(target, ClusterRequest):
-        from sturdis.health.doctor.archive import with_deployed_archive
+        from sturdis.health.doctor.archive import add_backup_pod_findings
         from sturdis.health.doctor.observe.cluster import ClusterObserver
         from sturdis.health.verify.environment import connect_as_deployed
 
@@ -256,32 +288,33 @@ def _diagnose(
             deployment = ClusterObserver(cluster, resolved_spec, target.password).collect_facts(
                 routine
             )
-            diagnoses = judge(_expecting(resolved_spec, expect), deployment)
-            diagnoses = _with_passed(diagnoses, resolved_spec, deployment.server)
+            diagnoses = diagnose_deployment(_add_queue_rules(resolved_spec, expect), deployment)
+            diagnoses = _add_passed_checks(diagnoses, resolved_spec, deployment.server)
             # Checking the backup requires the server.
             if isinstance(deployment.server, ServerFacts):
                 state = deployment.state
-                diagnoses = with_deployed_archive(
+                diagnoses = add_backup_pod_findings(
                     found=diagnoses,
                     cluster=cluster,
                     spec=resolved_spec,
                     archiver=state.archiver,
                     stateful_set=state.stateful_set,
                 )
-            return accept(
-                _with_pods(diagnoses, cluster, resolved_spec), ignoring.parse(resolved_spec.ignore)
+            return apply_ignore_rules(
+                _add_pod_findings(diagnoses, cluster, resolved_spec),
+                ignoring.parse(resolved_spec.ignore),
             )
     resolved_target = locate(target, reads_only=True)
-    effective_spec = None if spec and only_ignores(spec) else spec
+    effective_spec = None if spec and has_only_rules(spec) else spec
     local_ignore_rules = ignoring.parse(
         resolved_target.running.spec.ignore if resolved_target.running and not spec else ()
     )
     if spec and not effective_spec:
         expect = (*spec.expect, *expect)
     try:
-        return accept(
-            _examine(
-                server=enter(resolved_target),
+        return apply_ignore_rules(
+            _examine_server(
+                server=connect_resolved(resolved_target),
                 spec=effective_spec,
                 store=store,
                 expect=expect,
@@ -292,44 +325,54 @@ def _diagnose(
     except NearlyFullError as error:
         if routine.repeats:  # `watch` alerts that it cannot monitor the server
             raise
-        return accept(unreadable.diagnose_info(resolved_target, error), local_ignore_rules)
+        return apply_ignore_rules(
+            unreadable.diagnose_info(resolved_target, error), local_ignore_rules
+        )
     except TargetError as error:
         if refusal := unreadable.diagnose_refusal(resolved_target, error):
             return refusal
         raise
 
 
-def _expecting(spec: Spec, expect: Sequence[str]) -> Spec:
+def _add_queue_rules(spec: Spec, expect: Sequence[str]) -> Spec:
     return replace(spec, expect=(*spec.expect, *expect))
 
 
-def _examine(
-    server: Reached, spec: Spec | None, store: str | None, expect: Sequence[str], routine: Routine
+def _examine_server(
+    server: ConnectedServer,
+    spec: Spec | None,
+    store: str | None,
+    expect: Sequence[str],
+    routine: DoctorSession,
 ) -> Diagnoses:
-    from sturdis.health.doctor.archive import with_archive
+    from sturdis.health.doctor.archive import add_backup_findings
 
     spec = spec or (server.running.spec if server.running else None)
     if server.kind == "cluster":
         diagnoses = _examine_masters(server, spec, expect, routine)
-        return with_archive(diagnoses, server, store, expect, repeats=routine.repeats)
-    server_state = observe_server.observe(server, has_spec=spec is not None, routine=routine)
-    effective_spec = _expecting(spec or Spec(), expect)
-    diagnoses = _with_passed(
-        _judge_with_files(effective_spec, server_state), effective_spec, server_state.server
+        return add_backup_findings(diagnoses, server, store, expect, repeats=routine.repeats)
+    server_state = observe_server.inspect_server(server, has_spec=spec is not None, routine=routine)
+    effective_spec = _add_queue_rules(spec or Spec(), expect)
+    diagnoses = _add_passed_checks(
+        _diagnose_server_and_files(effective_spec, server_state),
+        effective_spec,
+        server_state.server,
     )
-    diagnoses = with_archive(
+    diagnoses = add_backup_findings(
         diagnoses, server, store, effective_spec.expect, repeats=routine.repeats
     )
-    group = data_folder.group_of(Path(server.running.at.data)) if server.running else None
-    return members.with_running(diagnoses, group, server.commands) if group else diagnoses
+    group = data_folder.find_sentinel_dir(Path(server.running.at.data)) if server.running else None
+    return members.add_runtime_findings(diagnoses, group, server.commands) if group else diagnoses
 
 
-def _with_pods(diagnoses: Diagnoses, cluster: "Cluster", spec: Spec) -> Diagnoses:
+def _add_pod_findings(diagnoses: Diagnoses, cluster: "Cluster", spec: Spec) -> Diagnoses:
     if spec.topology != "sentinel":
         return diagnoses
     from sturdis.health.doctor import pod_members
 
-    return pod_members.with_members(diagnoses, pod_members.observe(cluster, spec), cluster.commands)
+    return pod_members.add_member_findings(
+        diagnoses, pod_members.inspect_members(cluster, spec), cluster.commands
+    )
 
 
 def promote(
@@ -348,46 +391,52 @@ def promote(
         pod_members.promote(cluster, resolved_spec, pod, dry_run=dry_run)
 
 
-def _judge_with_files(spec: Spec, server_state: RunningServer) -> Diagnoses:
-    notes = doctor_server.file_notes(server_state.server, server_state.files)
-    return judge_server(spec, server_state).with_findings(notes=notes)
+def _diagnose_server_and_files(spec: Spec, server_state: InspectedServer) -> Diagnoses:
+    notes = doctor_server.collect_file_notes(server_state.server, server_state.files)
+    return diagnose_server(spec, server_state).with_findings(notes=notes)
 
 
 def _examine_masters(
-    cluster: Reached, spec: Spec | None, expect: Sequence[str], routine: Routine
+    cluster: ConnectedServer, spec: Spec | None, expect: Sequence[str], routine: DoctorSession
 ) -> Diagnoses:
-    nodes, unreached = masters.observe(cluster, has_spec=spec is not None, routine=routine)
-    effective_spec = _expecting(spec or Spec(), expect)
-    diagnoses = [_judge_with_files(effective_spec, node) for node in nodes]
+    nodes, unreached = masters.sample_masters(cluster, has_spec=spec is not None, routine=routine)
+    effective_spec = _add_queue_rules(spec or Spec(), expect)
+    diagnoses = [_diagnose_server_and_files(effective_spec, node) for node in nodes]
     reports = [checks.check_and_log(effective_spec, node.server) for node in nodes]
     findings = merge_reports(cluster.name, reports, unreached).findings
     passed = [finding for finding in findings if finding.verdict is Verdict.PASS]
-    steps = jobs.next_steps(NOT_SAMPLED, cluster.commands)
-    merged = masters.merge(cluster.name, diagnoses, unreached)
+    steps = jobs.suggest_next_steps(NOT_SAMPLED, cluster.commands)
+    merged = masters.merge_diagnoses(cluster.name, diagnoses, unreached)
     return replace(merged, passed=passed, next_steps=steps, commands=cluster.commands)
 
 
-def _with_passed(diagnoses: Diagnoses, spec: Spec, server: ServerFacts | Unseen) -> Diagnoses:
-    if isinstance(server, Unseen):
+def _add_passed_checks(
+    diagnoses: Diagnoses, spec: Spec, server: ServerFacts | Unavailable
+) -> Diagnoses:
+    if isinstance(server, Unavailable):
         return diagnoses
     findings = checks.check_and_log(spec, server).findings
     passed = [finding for finding in findings if finding.verdict is Verdict.PASS]
     return replace(diagnoses, passed=passed)
 
 
-def _mend_each(
-    server: Reached, option: str, repair: Callable[[Reached], _Result], *, named_too: bool = False
+def _repair_each_node(
+    server: ConnectedServer,
+    option: str,
+    repair: Callable[[ConnectedServer], _Result],
+    *,
+    named_too: bool = False,
 ) -> list[_Result]:
-    def attempt(node: Reached) -> _Result | None:
+    def attempt(node: ConnectedServer) -> _Result | None:
         try:
             return repair(node)
-        except PlanOnly:
+        except DryRunExit:
             return None
 
-    results = masters.mend_each(server, option, attempt, named_too=named_too)
+    results = masters.repair_each_master(server, option, attempt, named_too=named_too)
     completed = [result for result in results if result is not None]
     if len(completed) < len(results):
-        raise PlanOnly
+        raise DryRunExit
     return completed
 
 
@@ -397,8 +446,8 @@ def heal(
     *,
     agree: Callable[[HealPlan], None],
     done: Callable[[str], None] = lambda _step: None,
-    reached: Callable[[Reached], None] = lambda _server: None,
-) -> Healed:
+    reached: Callable[[ConnectedServer], None] = lambda _server: None,
+) -> HealResult:
     """Make a server accept writes again after a failed fsync.
 
     Args:
@@ -415,26 +464,26 @@ def heal(
         ClusterError: There is no such cluster or pod, or the user may not reach its port.
     """
 
-    def repair(node: Reached) -> Healed:
+    def repair(node: ConnectedServer) -> HealResult:
         return heal_server(HealTarget(node.address, node.name), node.commands, agree, done)
 
-    with reach(target, spec, redis_url=True) as server:
+    with open_server(target, spec, redis_url=True) as server:
         reached(server)
-        results = _mend_each(server, "--heal", repair)
+        results = _repair_each_node(server, "--heal", repair)
     if server.kind != "cluster":
         return results[0]
     steps = tuple(f"{result.target}: {step}" for result in results for step in result.steps)
-    return Healed(server.name, steps, sum(result.seconds for result in results), tuple(results))
+    return HealResult(server.name, steps, sum(result.seconds for result in results), tuple(results))
 
 
-def switch_on(
+def enable_append_only(
     target: TargetRequest | ClusterRequest | str | None = None,
     spec: Spec | None = None,
     *,
-    agree: Callable[["SwitchOnPlan"], None],
+    agree: Callable[["EnableAofPlan"], None],
     done: Callable[[str], None] = lambda _step: None,
-    reached: Callable[[Reached], None] = lambda _server: None,
-) -> "SwitchedOn":
+    reached: Callable[[ConnectedServer], None] = lambda _server: None,
+) -> "EnableAofResult":
     """Enable a server's append-only file, backing up any existing AOF first.
 
     Args:
@@ -448,21 +497,20 @@ def switch_on(
         DataError: Another server runs in its folder, or the disk has no room.
         SturdisError: As for `heal`.
     """
-    from sturdis.health.doctor.fixes.aof_activation import SwitchedOn
-    from sturdis.health.doctor.fixes.aof_activation import switch_on as turn_on
+    from sturdis.health.doctor.fixes.aof_activation import EnableAofResult, enable_aof
 
-    def repair(node: Reached) -> SwitchedOn:
-        return turn_on(node.address, node.name, node.commands, agree, done)
+    def repair(node: ConnectedServer) -> EnableAofResult:
+        return enable_aof(node.address, node.name, node.commands, agree, done)
 
-    with reach(target, spec, redis_url=True) as server:
+    with open_server(target, spec, redis_url=True) as server:
         reached(server)
-        results = _mend_each(server, "--append-only", repair, named_too=True)
+        results = _repair_each_node(server, "--append-only", repair, named_too=True)
     if server.kind != "cluster":
         return results[0]
     backup_paths = tuple(path for result in results for path in result.kept)
     seconds = sum(result.seconds for result in results)
     verify = server.commands.sturdis("verify")
-    return SwitchedOn(
+    return EnableAofResult(
         facts=results[0].facts,
         kept=backup_paths,
         seconds=seconds,
@@ -476,10 +524,10 @@ def free_memory(
     spec: Spec | None = None,
     *,
     agree: Callable[["CleanupPlan"], None],
-    reached: Callable[[Reached], None] = lambda _server: None,
-    searching: Callable[["Coverage"], None] | None = None,
+    reached: Callable[[ConnectedServer], None] = lambda _server: None,
+    searching: Callable[["SearchCoverage"], None] | None = None,
     deleted: Callable[[int, int], None] = lambda _jobs, _events: None,
-) -> "Freed":
+) -> "FreeMemoryResult":
     """Delete completed jobs and old events until memory is no longer full.
 
     Args:
@@ -495,7 +543,7 @@ def free_memory(
     """
     from sturdis.health.doctor.fixes import cleanup
 
-    def repair(node: Reached) -> "Freed":
+    def repair(node: ConnectedServer) -> "FreeMemoryResult":
         return cleanup.free_memory(
             node.address,
             node.name,
@@ -506,11 +554,11 @@ def free_memory(
             origin=server.origin,
         )
 
-    with reach(target, spec, redis_url=True) as server:
+    with open_server(target, spec, redis_url=True) as server:
         server.require_master("doctor --free-memory")
         reached(server)
-        results = _mend_each(server, "--free-memory", repair)
-    return cleanup.sum_freed(server.name, results) if server.kind == "cluster" else results[0]
+        results = _repair_each_node(server, "--free-memory", repair)
+    return cleanup.sum_results(server.name, results) if server.kind == "cluster" else results[0]
 
 
 @dataclass(frozen=True)
@@ -524,14 +572,14 @@ class MovedPod:
     """Time from confirmation until the pod was ready."""
 
 
-def declare_off(
+def mark_node_offline(
     request: ClusterRequest,
     spec: Spec | None = None,
     *,
     node: str,
     agree: Callable[[NodeOffPlan], None],
     done: Callable[[str], None] = lambda _step: None,
-    waiting: Callable[[Progress], None] = lambda _progress: None,
+    waiting: Callable[[RolloutProgress], None] = lambda _progress: None,
 ) -> MovedPod:
     """Mark a node as powered off and wait until the pod is ready on another node.
 
@@ -549,9 +597,9 @@ def declare_off(
             a request was rejected, or the pod was not ready in time.
     """
     from sturdis.health.doctor.observe import cluster as observe_cluster
-    from sturdis.health.verify.cluster_target import restart_seconds
+    from sturdis.health.verify.cluster_target import compute_restart_timeout
     from sturdis.health.verify.environment import connect_as_deployed
-    from sturdis.model.render.network import lost_node_notice
+    from sturdis.model.render.network import get_node_failure_advice
 
     with connect_as_deployed(request, spec) as (cluster, resolved_spec):
         node_info = observe_cluster.find_node(cluster, node)
@@ -559,44 +607,48 @@ def declare_off(
             cluster, resolved_spec, request.password, on_node=node
         )
         facts = observer.collect_facts()
-        seconds = restart_seconds(resolved_spec) + progress.SPARE_SECONDS
-        plan = nodes.off(
-            node_info, facts, seconds, clients_hang=bool(lost_node_notice(resolved_spec))
+        seconds = compute_restart_timeout(resolved_spec) + progress.STARTUP_MARGIN_SECONDS
+        plan = nodes.plan_node_off(
+            node_info, facts, seconds, clients_hang=bool(get_node_failure_advice(resolved_spec))
         )
-        missing = cluster.find_missing_permissions(nodes.rights(resolved_spec.namespace))
-        rbac.refuse_unallowed(missing, cluster.commands)
+        missing = cluster.find_missing_permissions(
+            nodes.get_required_permissions(resolved_spec.namespace)
+        )
+        rbac.require_permissions(missing, cluster.commands)
         agree(plan)
         start = time.monotonic()
         if not plan.is_declared:
             observe_cluster.set_taint(cluster, node)
-            done(f"set the taint {nodes.SPELLED} on node {node}")
+            done(f"set the taint {nodes.TAINT_ARGUMENT} on node {node}")
         if plan.pod_uid is not None:
             # Don't wait for the pod garbage collector, which only runs every 20s.
             observe_cluster.delete_pod(cluster, resolved_spec, plan.pod_uid, plan.pod_name)
             done(f"deleted pod {plan.pod_name}")
         return MovedPod(
-            plan, _follow(cluster, resolved_spec, plan, waiting), time.monotonic() - start
+            plan,
+            _wait_for_reschedule(cluster, resolved_spec, plan, waiting),
+            time.monotonic() - start,
         )
 
 
-def _follow(
-    cluster: "Cluster", spec: Spec, plan: NodeOffPlan, waiting: Callable[[Progress], None]
+def _wait_for_reschedule(
+    cluster: "Cluster", spec: Spec, plan: NodeOffPlan, waiting: Callable[[RolloutProgress], None]
 ) -> str:
     """Wait until the pod is ready on another node, and return that node's name."""
     from sturdis.access.kubernetes import watch
 
     def has_moved(state: DeploymentState) -> bool:
-        return _node_of(state) != plan.node and progress.serves(state)
+        return _get_node_name(state) != plan.node and progress.is_serving(state)
 
     commands = cluster.commands
     member = int(plan.pod_name.rpartition("-")[2]) if metadata.is_replicated(spec) else None
     state = watch.wait(
         watch.DeploymentWatch(cluster, spec, plan.seconds, member).watch_states(),
         has_moved,
-        lambda state: (progress.stage(state), troubles(state, commands)),
+        lambda state: (progress.describe_stage(state), find_problems(state, commands)),
         waiting,
     )
-    if isinstance(state, Progress):
+    if isinstance(state, RolloutProgress):
         raise state.timeout_error(
             "cluster.not_serving",
             (
@@ -605,14 +657,14 @@ def _follow(
             ),
             commands.kubectl("get", "pods,pvc,events"),
         )
-    return _node_of(state)
+    return _get_node_name(state)
 
 
-def _node_of(state: DeploymentState) -> str:
+def _get_node_name(state: DeploymentState) -> str:
     return "" if state.pod is None else str(state.pod["spec"].get("nodeName", ""))
 
 
-def declare_returned(
+def mark_node_online(
     request: ClusterRequest, spec: Spec | None = None, *, node: str, dry_run: bool = False
 ) -> bool:
     """Remove a recovered node's out-of-service taint. Return False if it had none.
@@ -626,10 +678,12 @@ def declare_returned(
     from sturdis.health.doctor.observe import cluster as observe_cluster
 
     with connect(request, spec or load_spec()) as (cluster, _spec):
-        if not nodes.returned(observe_cluster.find_node(cluster, node), cluster.commands):
+        if not nodes.should_remove_taint(
+            observe_cluster.find_node(cluster, node), cluster.commands
+        ):
             return False
-        missing = cluster.find_missing_permissions([Right("patch", NODE, "")])
-        rbac.refuse_unallowed(missing, cluster.commands)
+        missing = cluster.find_missing_permissions([Permission("patch", NODE, "")])
+        rbac.require_permissions(missing, cluster.commands)
         if not dry_run:
             observe_cluster.remove_taint(cluster, node)
         return True

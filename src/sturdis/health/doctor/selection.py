@@ -6,10 +6,10 @@ from msgspec.structs import replace
 
 from sturdis.errors import UsageError, closest
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
-from sturdis.text.units import printable
+from sturdis.text.units import make_printable
 
 
-def only_queues(result: Diagnoses, names: Sequence[str]) -> Diagnoses:
+def filter_by_queues(result: Diagnoses, names: Sequence[str]) -> Diagnoses:
     """Restrict a result to the given queues, specified as `NAME` or `PREFIX:NAME`.
 
     Raises:
@@ -21,7 +21,7 @@ def only_queues(result: Diagnoses, names: Sequence[str]) -> Diagnoses:
     # After a loss the queue may be gone, and the findings of the server must still be shown.
     is_complete = result.coverage is not None and result.coverage.is_complete
     if missing and queues and is_complete and not _has_server_problem(result):
-        raise _no_such_queue(missing[0], existing, result)
+        raise _unknown_queue_error(missing[0], existing, result)
     excluded = {str(queue) for queue in queues if {queue.name, queue.base}.isdisjoint(names)}
     states = [state for state in result.states if str(state.queue) not in excluded]
 
@@ -31,7 +31,7 @@ def only_queues(result: Diagnoses, names: Sequence[str]) -> Diagnoses:
     notes = [note for note in result.notes if note.partition(": ")[0] not in excluded]
     has_search_failed = not queues and result.coverage is not None and result.coverage.failures
     if not has_search_failed:
-        notes += (f"no queue named {printable(name)} was found" for name in missing)
+        notes += (f"no queue named {make_printable(name)} was found" for name in missing)
     return replace(
         result,
         found=filter_findings(result.found),
@@ -55,12 +55,12 @@ def _has_server_problem(result: Diagnoses) -> bool:
     return any(finding.is_active_problem and not finding.queue for finding in result.found)
 
 
-def _no_such_queue(name: str, existing: set[str], result: Diagnoses) -> UsageError:
+def _unknown_queue_error(name: str, existing: set[str], result: Diagnoses) -> UsageError:
     suggestion = closest(name, sorted(existing))
-    hint = f'. Did you mean "{printable(suggestion)}"?' if suggestion else ""
+    hint = f'. Did you mean "{make_printable(suggestion)}"?' if suggestion else ""
     return UsageError(
         "usage",
-        f"there is no queue named {printable(name)} on {result.target}",
+        f"there is no queue named {make_printable(name)} on {result.target}",
         why=f"no key and no worker has that name{hint}",
         do=f"check all queues:\n  {result.commands.sturdis('doctor')}",
     )

@@ -2,12 +2,12 @@
 
 from sturdis.access.redis.histograms import NearlyFullError
 from sturdis.errors import TargetError
-from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, ranked
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, rank_diagnoses
 from sturdis.health.doctor.rules import client_errors
 from sturdis.health.doctor.rules.server import diagnose_check, diagnose_quota
 from sturdis.health.verify.checks import CHECKS
-from sturdis.health.verify.nearly_full import NOT_READ, check_info
-from sturdis.model.facts import Unseen, not_searched
+from sturdis.health.verify.nearly_full import SKIPPED_LOW_MEMORY, check_info
+from sturdis.model.facts import Unavailable, failed_search_coverage
 from sturdis.model.target import ResolvedTarget
 
 
@@ -17,12 +17,12 @@ def diagnose_refusal(target: ResolvedTarget, error: TargetError) -> Diagnoses | 
         problem = diagnose_quota(error.why)
         resource = "commands"
     elif client_errors.TOO_MANY_CLIENTS in error.why:
-        problem = client_errors.diagnose_full(error.why, target.commands)
+        problem = client_errors.diagnose_max_clients(error.why, target.commands)
         resource = "a connection"
     else:
         return None
-    gap = Unseen(f"nothing else could be checked without {resource}", ("connection",))
-    return Diagnoses(str(target.address), (problem,), (gap,), coverage=not_searched(gap))
+    gap = Unavailable(f"nothing else could be checked without {resource}", ("connection",))
+    return Diagnoses(str(target.address), (problem,), (gap,), coverage=failed_search_coverage(gap))
 
 
 def diagnose_info(target: ResolvedTarget, error: NearlyFullError) -> Diagnoses:
@@ -34,8 +34,8 @@ def diagnose_info(target: ResolvedTarget, error: NearlyFullError) -> Diagnoses:
         problems += diagnose_check(checks_by_id[finding.check], finding)
     return Diagnoses(
         target=report.target,
-        found=ranked(problems),
-        unseen=(Unseen(NOT_READ.reason, ("server",)),),
+        found=rank_diagnoses(problems),
+        unseen=(Unavailable(SKIPPED_LOW_MEMORY.reason, ("server",)),),
         coverage=report.coverage,
         commands=target.commands,
     )

@@ -9,14 +9,14 @@ from enum import Enum
 from msgspec import Struct
 
 from sturdis.model.bullmq import bullmq_versions, suggest
-from sturdis.model.bullmq.queues import FINISHED, Queue, QueueSnapshot
-from sturdis.text.units import capitalized, counted
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue, QueueSnapshot
+from sturdis.text.units import capitalize, pluralize
 
-REFUSALS = ("MISCONF", "NOREPLICAS", "OOM", "READONLY")
+WRITE_REJECTION_ERRORS = ("MISCONF", "NOREPLICAS", "OOM", "READONLY")
 """Errors returned when the server rejects writes, which also stops workers from fetching jobs."""
 
 
-class State(Enum):
+class ProbeStatus(Enum):
     """Whether a queue's jobs are being processed."""
 
     TAKEN = "ok"
@@ -24,11 +24,11 @@ class State(Enum):
     UNKNOWN = "unknown"
 
 
-class Verdict(Struct, frozen=True):
+class QueueProbeResult(Struct, frozen=True):
     """The probe result for one queue."""
 
     queue: str
-    state: State
+    state: ProbeStatus
     why: str
     exists: bool | None = None
     """Whether the queue exists, or None if it could not be read."""
@@ -36,7 +36,7 @@ class Verdict(Struct, frozen=True):
     """The closest matching queue, suggested if this queue does not exist."""
 
 
-class Sample(Struct, frozen=True):
+class ProbeSample(Struct, frozen=True):
     """The state of a queue at a point in time."""
 
     snapshot: QueueSnapshot
@@ -52,17 +52,19 @@ class Sample(Struct, frozen=True):
     @property
     def progress_marker(self) -> object:
         """A value that changes whenever a job is started or finished."""
-        return self.snapshot.next_jobs, [self.snapshot.counts.get(state) for state in FINISHED]
+        return self.snapshot.next_jobs, [
+            self.snapshot.counts.get(state) for state in FINISHED_STATES
+        ]
 
 
-def reason(first: Sample, now: Sample) -> str:
+def find_healthy_reason(first: ProbeSample, now: ProbeSample) -> str:
     """Return a reason to consider the workers healthy, or an empty string if there is none."""
     queue, waiting = now.snapshot, now.snapshot.waiting
     reasons = (
         (queue.is_paused, "the queue is paused"),
         (not waiting, "no jobs are waiting"),
-        (queue.is_limited, f"the queue is rate limited, with {counted(waiting, 'job')} waiting"),
-        (now.locked, f"{counted(now.locked, 'job')} active, {waiting:,} waiting"),
+        (queue.is_limited, f"the queue is rate limited, with {pluralize(waiting, 'job')} waiting"),
+        (now.locked, f"{pluralize(now.locked, 'job')} active, {waiting:,} waiting"),
         (
             now.is_busy,
             "a worker is connected, and the active job has lost its lock (the worker may be busy)",
@@ -75,19 +77,24 @@ def reason(first: Sample, now: Sample) -> str:
     return next((why for applies, why in reasons if applies), "")
 
 
-def missing(queue: Queue, nearest: Queue | None = None) -> Verdict:
+def report_missing_queue(queue: Queue, nearest: Queue | None = None) -> QueueProbeResult:
     """Return the result for a queue with no keys or workers, which may simply be unused."""
     why = "queue not found"
     if nearest:
-        why += f". {capitalized(suggest.question(nearest))}"
+        why += f". {capitalize(suggest.format_suggestion(nearest))}"
     elif queue.name.isdecimal() and queue.prefix != "bull":
         why += f". If this is a server address, write it as redis://{queue.base}"
-    return Verdict(queue.base, State.UNKNOWN, why, exists=False, nearest=nearest)
+    return QueueProbeResult(queue.base, ProbeStatus.UNKNOWN, why, exists=False, nearest=nearest)
 
 
-def conclude(
-    name: str, last: Sample, refused: Mapping[str, int], seconds: float, *, is_stale: bool = False
-) -> Verdict:
+def evaluate_stuck_queue(
+    name: str,
+    last: ProbeSample,
+    refused: Mapping[str, int],
+    seconds: float,
+    *,
+    is_stale: bool = False,
+) -> QueueProbeResult:
     """Return the result for a queue that made no progress during the probe.
 
     Args:
@@ -99,14 +106,16 @@ def conclude(
     """
     if is_stale:
         why = "this replica has lost its master, so it cannot show whether jobs are being processed"
-        return Verdict(name, State.UNKNOWN, why, exists=True)
+        return QueueProbeResult(name, ProbeStatus.UNKNOWN, why, exists=True)
     if refused:
         errors = ", ".join(sorted(refused))
         why = f"the server is rejecting writes ({errors}), so restarting the workers will not help"
-        return Verdict(name, State.UNKNOWN, why, exists=True)
-    waiting = counted(last.snapshot.waiting, "job is", "jobs are")
+        return QueueProbeResult(name, ProbeStatus.UNKNOWN, why, exists=True)
+    waiting = pluralize(last.snapshot.waiting, "job is", "jobs are")
     why = f"{waiting} waiting, and no job was picked up in {seconds:.0f}s"
     version = last.snapshot.release
-    known_bugs = bullmq_versions.defects(version, by_sentinels=False)
+    known_bugs = bullmq_versions.find_worker_hang_bugs(version, by_sentinels=False)
     upgrade = f", and upgrade BullMQ {version} to {known_bugs[0].better}" if known_bugs else ""
-    return Verdict(name, State.STUCK, f"{why}. Restart the workers{upgrade}", exists=True)
+    return QueueProbeResult(
+        name, ProbeStatus.STUCK, f"{why}. Restart the workers{upgrade}", exists=True
+    )

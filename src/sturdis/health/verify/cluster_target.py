@@ -8,8 +8,8 @@ from uuid import uuid4
 from msgspec.structs import replace
 
 from sturdis.access.bullmq.known_queues import KnownQueues
-from sturdis.access.connect.pod import ReachedPod
-from sturdis.access.connect.sentinel_pods import Serving
+from sturdis.access.connect.pod import PodConnection
+from sturdis.access.connect.sentinel_pods import MasterPod
 from sturdis.access.kubernetes import errors, longhorn, open_transaction
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster
@@ -21,40 +21,40 @@ from sturdis.health.verify.restart import RestartPlan, restart_server
 from sturdis.model import liveness, manifests
 from sturdis.model import spec as specs
 from sturdis.model.facts import (
-    NOT_TRIED,
+    SKIPPED_WRITE_CHECK,
     ClusterFacts,
+    HostFacts,
     LiveObject,
-    Machine,
-    NoScrape,
     NotVisible,
     PingFromPod,
-    Refused,
-    Restarted,
-    Scrape,
+    RefusedAttempt,
+    RestartTestResult,
+    ScrapeFailure,
+    ScrapeResult,
     ServerFacts,
-    Unseen,
-    not_searched,
+    Unavailable,
+    failed_search_coverage,
 )
-from sturdis.model.manifests import NAMESPACE, POD, SERVICE, Kind, Manifest, Ref, ref_of
+from sturdis.model.manifests import NAMESPACE, POD, SERVICE, Manifest, Ref, ResourceKind, get_ref
 from sturdis.model.render import metadata, objects, workload
-from sturdis.model.render.workload import USER
+from sturdis.model.render.workload import SERVER_UID
 from sturdis.model.spec import Spec
 
-RUN_SECONDS = 60
+POD_DEADLINE_SECONDS = 60
 """The test pod's activeDeadlineSeconds, which ends it even if Sturdis is killed."""
 
-LEFT_SECONDS = 5 * RUN_SECONDS
+STALE_POD_SECONDS = 5 * POD_DEADLINE_SECONDS
 """Age in seconds after which a test pod is a leftover of an interrupted run."""
 
 COMPONENT = "verify"
 
-ENDED = ("Succeeded", "Failed")
+TERMINAL_PHASES = ("Succeeded", "Failed")
 
 CONTAINER = "client"
 
 PROMETHEUS_KINDS = (
-    Kind("monitoring.coreos.com", "v1", "Prometheus", "prometheuses"),
-    Kind("monitoring.coreos.com", "v1alpha1", "PrometheusAgent", "prometheusagents"),
+    ResourceKind("monitoring.coreos.com", "v1", "Prometheus", "prometheuses"),
+    ResourceKind("monitoring.coreos.com", "v1alpha1", "PrometheusAgent", "prometheusagents"),
 )
 """The Prometheus Operator resource kinds that select ServiceMonitors."""
 
@@ -65,9 +65,9 @@ def ping_from_new_pod(
     image: str,
     host: str,
     *,
-    left_seconds: float = LEFT_SECONDS,
+    left_seconds: float = STALE_POD_SECONDS,
     port: int | None = None,
-) -> PingFromPod | Unseen:
+) -> PingFromPod | Unavailable:
     """PING `host` from a temporary pod, and clean up test pods left by earlier runs.
 
     Args:
@@ -80,58 +80,67 @@ def ping_from_new_pod(
     """
     try:
         if not cluster.is_allowed("delete", POD, spec.namespace):  # we could not clean up the pod
-            return Unseen("not tested from another pod: you do not have permission to delete pods")
-        _sweep(cluster, spec, left_seconds)
-        return _run_pod(cluster, _pod(spec, image, host, port or objects.client_port(spec)))
+            return Unavailable(
+                "not tested from another pod: you do not have permission to delete pods"
+            )
+        _delete_stale_pods(cluster, spec, left_seconds)
+        return _run_pod(
+            cluster, _build_test_pod(spec, image, host, port or objects.client_port(spec))
+        )
     except ClusterError as error:
-        return Unseen(f"not tested from another pod: {errors.because(error).reason}")
+        return Unavailable(f"not tested from another pod: {errors.to_unavailable(error).reason}")
 
 
-def _run_pod(cluster: Cluster, pod: Manifest) -> PingFromPod | Unseen:
-    ref = ref_of(pod)
+def _run_pod(cluster: Cluster, pod: Manifest) -> PingFromPod | Unavailable:
+    ref = get_ref(pod)
     try:
         cluster.apply(pod)
-        return _outcome(cluster, ref)
+        return _wait_for_ping_result(cluster, ref)
     finally:
         with suppress(ClusterError):  # the pod exits anyway, and the next run removes it
             cluster.delete(ref)
 
 
-def _outcome(cluster: Cluster, ref: Ref) -> PingFromPod | Unseen:
+def _wait_for_ping_result(cluster: Cluster, ref: Ref) -> PingFromPod | Unavailable:
     last: Manifest = {}
-    for last in cluster.watch(POD, ref.namespace, name=ref.name, seconds=RUN_SECONDS):
+    for last in cluster.watch(POD, ref.namespace, name=ref.name, seconds=POD_DEADLINE_SECONDS):
         status = last.get("status", {})
-        if status.get("phase") in ENDED or is_stuck(status):
+        if status.get("phase") in TERMINAL_PHASES or is_stuck(status):
             break
     status = last.get("status", {})
-    output = "\n".join(_message(container) for container in _containers(status))
+    output = "\n".join(
+        _get_termination_message(container) for container in _get_container_statuses(status)
+    )
     if "reply " not in output:
-        return Unseen(f"the test pod did not run: {reason(status)}")
+        return Unavailable(f"the test pod did not run: {describe_pod_status(status)}")
     lines = (line.split(" ", 1) for line in output.splitlines() if " " in line)
-    return kubernetes_pod.read_answer(dict(lines))
+    return kubernetes_pod.parse_ping_output(dict(lines))
 
 
-def _message(container: Manifest) -> str:
+def _get_termination_message(container: Manifest) -> str:
     terminated = container.get("state", {}).get("terminated") or {}
     return str(terminated.get("message", ""))
 
 
 def is_stuck(status: Manifest) -> bool:
     """Return whether a container waits for something that needs intervention."""
-    waiting = (container.get("state", {}).get("waiting", {}) for container in _containers(status))
+    waiting = (
+        container.get("state", {}).get("waiting", {})
+        for container in _get_container_statuses(status)
+    )
     return any(
         "Err" in state.get("reason", "") or "BackOff" in state.get("reason", "")
         for state in waiting
     )
 
 
-def _containers(status: Manifest) -> list[Manifest]:
+def _get_container_statuses(status: Manifest) -> list[Manifest]:
     return list(status.get("containerStatuses", ()))
 
 
-def reason(status: Manifest) -> str:
+def describe_pod_status(status: Manifest) -> str:
     """Return why a pod is not running, from its status."""
-    for container in _containers(status):
+    for container in _get_container_statuses(status):
         state = container.get("state", {})
         if details := state.get("waiting") or state.get("terminated"):
             return f"{details.get('reason', '')} {details.get('message', '')}".strip()
@@ -141,10 +150,10 @@ def reason(status: Manifest) -> str:
     return str(status.get("message") or status.get("phase") or "its status is empty")
 
 
-def _sweep(cluster: Cluster, spec: Spec, max_age_seconds: float) -> None:
+def _delete_stale_pods(cluster: Cluster, spec: Spec, max_age_seconds: float) -> None:
     """Delete test pods left behind by interrupted runs."""
     now = dt.datetime.now(dt.UTC)
-    for pod in cluster.list(POD, spec.namespace, labels=_labels(spec)):
+    for pod in cluster.list(POD, spec.namespace, labels=_build_labels(spec)):
         created_at = dt.datetime.fromisoformat(pod["metadata"]["creationTimestamp"])
         if (now - created_at).total_seconds() > max_age_seconds:
             ref = Ref(POD, pod["metadata"]["name"], spec.namespace)
@@ -152,36 +161,36 @@ def _sweep(cluster: Cluster, spec: Spec, max_age_seconds: float) -> None:
                 cluster.delete(ref, uid=pod["metadata"]["uid"])
 
 
-def _labels(spec: Spec) -> dict[str, str]:
+def _build_labels(spec: Spec) -> dict[str, str]:
     """Return labels that no Service of the deployment selects."""
-    return {"app.kubernetes.io/name": f"{spec.name}-verify", metadata.COMPONENT: COMPONENT}
+    return {"app.kubernetes.io/name": f"{spec.name}-verify", metadata.COMPONENT_LABEL: COMPONENT}
 
 
-def _pod(spec: Spec, image: str, host: str, port: int) -> Manifest:
-    script = f"{{ {kubernetes_pod.ASK}}} > /dev/termination-log"
+def _build_test_pod(spec: Spec, image: str, host: str, port: int) -> Manifest:
+    script = f"{{ {kubernetes_pod.PING_SCRIPT}}} > /dev/termination-log"
     return {
         "apiVersion": "v1",
         "kind": "Pod",
         "metadata": {
             "name": f"{spec.name}-verify-{uuid4().hex[:8]}",
             "namespace": spec.namespace,
-            "labels": _labels(spec) | metadata.client_label(spec),
+            "labels": _build_labels(spec) | metadata.client_label(spec),
         },
-        "spec": confined(
+        "spec": build_restricted_pod_spec(
             [
                 {
                     "name": CONTAINER,
                     "image": image,
                     "command": ["sh", "-c", script, "sh", host, "", str(port)],
-                    "env": _login(spec),
+                    "env": _build_password_env(spec),
                 }
             ]
         ),
     }
 
 
-def confined(
-    containers: Sequence[Manifest], *, seconds: int = RUN_SECONDS, memory: str = "64Mi"
+def build_restricted_pod_spec(
+    containers: Sequence[Manifest], *, seconds: int = POD_DEADLINE_SECONDS, memory: str = "64Mi"
 ) -> Manifest:
     """Return the spec of a short-lived pod that Pod Security `restricted` admits.
 
@@ -197,15 +206,19 @@ def confined(
         "terminationGracePeriodSeconds": 0,
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
-        "securityContext": workload.run_as(USER),
+        "securityContext": workload.build_pod_security_context(SERVER_UID),
         "containers": [
-            {**container, "securityContext": workload.confined(), "resources": limits}
+            {
+                **container,
+                "securityContext": workload.restricted_security_context(),
+                "resources": limits,
+            }
             for container in containers
         ],
     }
 
 
-def _login(spec: Spec) -> list[Manifest]:
+def _build_password_env(spec: Spec) -> list[Manifest]:
     """Return the environment through which the kubelet passes the password to the pod."""
     secret = spec.access.password_secret
     if secret is None:
@@ -214,7 +227,7 @@ def _login(spec: Spec) -> list[Manifest]:
     return [{"name": "REDISCLI_AUTH", "valueFrom": {"secretKeyRef": key}}]
 
 
-class ClusterTarget(ReachedPod):
+class ClusterTarget(PodConnection):
     """A Kubernetes deployment, accessed through the API server.
 
     Args:
@@ -238,7 +251,7 @@ class ClusterTarget(ReachedPod):
         *,
         metrics_url: str | None = None,
         read_only: bool = False,
-        serving: Serving | None = None,
+        serving: MasterPod | None = None,
         known: KnownQueues | None = None,
     ) -> None:
         super().__init__(cluster, spec, password, serving=serving)
@@ -252,7 +265,7 @@ class ClusterTarget(ReachedPod):
         Raises:
             ClusterError: The API server no longer answers.
         """
-        pod_view = kubernetes_pod.look_from_pod(
+        pod_view = kubernetes_pod.inspect_from_pod(
             self._cluster,
             self._pod,
             self._deployment.pod,
@@ -262,7 +275,9 @@ class ClusterTarget(ReachedPod):
             port=self._get_client_port(),
         )
         facts = self._inspect_server()
-        machine: Machine | Unseen = pod_view if isinstance(pod_view, Unseen) else pod_view.machine
+        machine: HostFacts | Unavailable = (
+            pod_view if isinstance(pod_view, Unavailable) else pod_view.machine
+        )
         scrape = self._scrape() if self._metrics_url is None else facts.scrape
         return replace(
             facts,
@@ -270,7 +285,7 @@ class ClusterTarget(ReachedPod):
             machine=machine,
             scrape=scrape,
             cluster=self._collect_cluster_facts(
-                pod_view if isinstance(pod_view, Unseen) else pod_view.asked
+                pod_view if isinstance(pod_view, Unavailable) else pod_view.asked
             ),
             sentinels=self._serving.sentinels,
         )
@@ -284,9 +299,9 @@ class ClusterTarget(ReachedPod):
             )
         how = "delete the pod. Its StatefulSet then creates a new pod"
         confirm_command = self._cluster.commands.sturdis("verify", "--restart", "--yes")
-        return RestartPlan(str(self), how, restart_seconds(self._spec), confirm_command)
+        return RestartPlan(str(self), how, compute_restart_timeout(self._spec), confirm_command)
 
-    def restart(self) -> Restarted | Refused | Unseen:
+    def restart(self) -> RestartTestResult | RefusedAttempt | Unavailable:
         """Restart the server, and return whether a marker survived.
 
         Raises:
@@ -295,9 +310,11 @@ class ClusterTarget(ReachedPod):
             ClusterError: The port cannot be reached.
         """
         with self.translate_errors():
-            return restart_server(self.address, self._delete_pod, restart_seconds(self._spec))
+            return restart_server(
+                self.address, self._delete_pod, compute_restart_timeout(self._spec)
+            )
 
-    def _delete_pod(self) -> Refused | Unseen | None:
+    def _delete_pod(self) -> RefusedAttempt | Unavailable | None:
         """Delete the pod, and return None on success or the reason for failure.
 
         Deleting by UID ensures that a replacement pod is never deleted.
@@ -306,11 +323,15 @@ class ClusterTarget(ReachedPod):
         try:
             live = self._cluster.get(pod)
             if live is None:
-                return Unseen(f"{pod} no longer exists")
+                return Unavailable(f"{pod} no longer exists")
             self._cluster.delete(pod, uid=live["metadata"]["uid"])
         except ClusterError as error:
             forbidden = error.code == "cluster.forbidden"
-            return errors.because(error) if forbidden else Refused(f"{error.what}: {error.why}")
+            return (
+                errors.to_unavailable(error)
+                if forbidden
+                else RefusedAttempt(f"{error.what}: {error.why}")
+            )
         return None
 
     def _inspect_server(self) -> ServerFacts:
@@ -326,9 +347,9 @@ class ClusterTarget(ReachedPod):
                     known=self._queue_cache,
                 ).observe()
         except (ClusterError, TargetError, AccessError) as error:
-            return self._build_unavailable_facts(errors.because(error))
+            return self._build_unavailable_facts(errors.to_unavailable(error))
 
-    def _build_unavailable_facts(self, reason: Unseen) -> ServerFacts:
+    def _build_unavailable_facts(self, reason: Unavailable) -> ServerFacts:
         return ServerFacts(
             address="",
             commands=self._cluster.commands,
@@ -344,15 +365,15 @@ class ClusterTarget(ReachedPod):
             features=reason,
             sample=reason,
             queues=reason,
-            coverage=not_searched(reason),
+            coverage=failed_search_coverage(reason),
         )
 
     def _is_guarded(self) -> bool:
         """Return whether the pod was started by the spec's start script."""
         config = self._get_live_object(self._deployment.config)
-        return objects.is_guarded(self._deployment, self._pod, config)
+        return objects.has_startup_aof_check(self._deployment, self._pod, config)
 
-    def _scrape(self) -> Scrape | NoScrape | Unseen:
+    def _scrape(self) -> ScrapeResult | ScrapeFailure | Unavailable:
         pod, port = self._deployment.pod, workload.exporter_port(self._spec)
         path = f"/api/v1/namespaces/{pod.namespace}/pods/{pod.name}:{port}/proxy/metrics"
         try:
@@ -360,24 +381,26 @@ class ClusterTarget(ReachedPod):
             if self._spec.access.network_policy:
                 with PortForward(self._cluster, pod, port) as forward:
                     forward.check_access()
-                    return http.fetch_through(forward.path, path)
-            return http.read(path, self._cluster.proxy_get(path))
+                    return http.fetch_via_socket(forward.path, path)
+            return http.parse_scrape(path, self._cluster.proxy_get(path))
         except ClusterError as error:
             if error.code in {"cluster.forbidden", "cluster.lost"}:
-                return errors.because(error)
-            return NoScrape(path, f"{error.what}: {error.why}")
+                return errors.to_unavailable(error)
+            return ScrapeFailure(path, f"{error.what}: {error.why}")
 
-    def _collect_cluster_facts(self, local_ping: PingFromPod | Unseen) -> ClusterFacts:
+    def _collect_cluster_facts(self, local_ping: PingFromPod | Unavailable) -> ClusterFacts:
         is_ready = manifests.is_ready(self._pod)
         return ClusterFacts(
-            events=() if is_ready else kubernetes_pod.events(self._cluster, self._spec.namespace),
-            logs={} if is_ready else kubernetes_pod.logs(self._cluster, self._pod),
+            events=()
+            if is_ready
+            else kubernetes_pod.list_events(self._cluster, self._spec.namespace),
+            logs={} if is_ready else kubernetes_pod.read_termination_logs(self._cluster, self._pod),
             commands=self._cluster.commands,
             pod=self._pod,
             claim=self._get_live_object(self._deployment.claim),
             host=self._deployment.host,
             wanted=self._deployment.wanted,
-            live={ref: self._get_live_object(ref) for ref in map(ref_of, self._deployment.wanted)},
+            live={ref: self._get_live_object(ref) for ref in map(get_ref, self._deployment.wanted)},
             services=self._list_services(),
             from_another_pod=self._ping_from_test_pod(),
             from_its_own_pod=local_ping,
@@ -388,45 +411,45 @@ class ClusterTarget(ReachedPod):
             open_transaction=self._find_open_transaction(),
         )
 
-    def _find_open_transaction(self) -> str | Unseen:
+    def _find_open_transaction(self) -> str | Unavailable:
         if workload.has_start_script(self._pod):
             return ""
         return open_transaction.find(
             self._cluster, self._deployment.pod, self._deployment.container
         )
 
-    def _get_node_down_policy(self) -> Manifest | NotVisible | Unseen:
+    def _get_node_down_policy(self) -> Manifest | NotVisible | Unavailable:
         if self._spec.pod.lost_node_seconds is None:
-            return Unseen("sturdis.yaml does not set pod.lostNodeSeconds")
+            return Unavailable("sturdis.yaml does not set pod.lostNodeSeconds")
         try:
             return _read_node_down_policy(self._cluster)
         except ClusterError as error:
-            return _unseen(error)
+            return _to_unavailable(error)
 
-    def _get_pod_nodes(self) -> dict[str, str] | Unseen:
+    def _get_pod_nodes(self) -> dict[str, str] | Unavailable:
         if not metadata.is_replicated(self._spec):
             return {}
         try:
-            return kubernetes_pod.nodes_of_servers(self._cluster, self._spec)
+            return kubernetes_pod.get_server_nodes(self._cluster, self._spec)
         except ClusterError as error:
-            return _unseen(error)
+            return _to_unavailable(error)
 
-    def _list_prometheus_objects(self) -> tuple[Manifest, ...] | Unseen:
+    def _list_prometheus_objects(self) -> tuple[Manifest, ...] | Unavailable:
         if not self._spec.monitoring.service_monitor:
-            return Unseen("sturdis.yaml does not define a ServiceMonitor")
+            return Unavailable("sturdis.yaml does not define a ServiceMonitor")
         try:
             available_kinds = filter(self._cluster.supports_kind, PROMETHEUS_KINDS)
             return tuple(
                 prometheus for kind in available_kinds for prometheus in self._cluster.list(kind)
             )
         except ClusterError as error:
-            return _unseen(error)
+            return _to_unavailable(error)
 
-    def _get_namespace_labels(self) -> dict[str, str] | Unseen:
+    def _get_namespace_labels(self) -> dict[str, str] | Unavailable:
         live = self._get_live_object(Ref(NAMESPACE, self._spec.namespace))
         if isinstance(live, dict):
             return dict(live["metadata"].get("labels") or {})
-        return Unseen(live.reason if live else "the namespace does not exist")
+        return Unavailable(live.reason if live else "the namespace does not exist")
 
     def _get_live_object(self, ref: Ref) -> LiveObject:
         try:
@@ -434,24 +457,24 @@ class ClusterTarget(ReachedPod):
             if live is None and ref.kind.group and not self._cluster.supports_kind(ref.kind):
                 return NotVisible(f"the cluster has no {ref.kind.kind} resource type")
         except ClusterError as error:
-            return _unseen(error)
+            return _to_unavailable(error)
         return live
 
-    def _list_services(self) -> tuple[Manifest, ...] | Unseen:
+    def _list_services(self) -> tuple[Manifest, ...] | Unavailable:
         try:
             return tuple(self._cluster.list(SERVICE, self._spec.namespace))
         except ClusterError as error:
-            return _unseen(error)
+            return _to_unavailable(error)
 
-    def _ping_from_test_pod(self) -> PingFromPod | Unseen:
+    def _ping_from_test_pod(self) -> PingFromPod | Unavailable:
         if self._read_only:
-            return NOT_TRIED
+            return SKIPPED_WRITE_CHECK
         images = {
             container["name"]: container["image"] for container in self._pod["spec"]["containers"]
         }
         image = images.get(self._deployment.container)
         if image is None:
-            return Unseen(f"the pod has no container {self._deployment.container}")
+            return Unavailable(f"the pod has no container {self._deployment.container}")
         host, port = self._deployment.host, self._get_client_port()
         return ping_from_new_pod(self._cluster, self._spec, image, host, port=port)
 
@@ -459,37 +482,45 @@ class ClusterTarget(ReachedPod):
         spec = self._spec
         if not metadata.has_proxy(spec):
             return objects.client_port(spec)
-        return objects.served_port(
+        return objects.get_service_port(
             spec, self._get_live_object(Ref(SERVICE, spec.name, spec.namespace))
         )
 
 
-def _unseen(error: ClusterError) -> Unseen:
-    """Convert an error from reading an object into an `Unseen` result.
+def _to_unavailable(error: ClusterError) -> Unavailable:
+    """Convert an error from reading an object into an `Unavailable` result.
 
     Raises:
         ClusterError: `error` itself, if the API server is unreachable or rejects the login.
     """
     if error.code in {"cluster.unreachable", "cluster.lost", "cluster.denied"}:
         raise error
-    return errors.because(error)
+    return errors.to_unavailable(error)
 
 
-def restart_seconds(spec: Spec) -> float:
+def compute_restart_timeout(spec: Spec) -> float:
     """Return how long it may take to replace a pod: to stop the old one and start the new one."""
-    return liveness.STOP_SECONDS + liveness.start_budget(specs.maxmemory(spec))
+    return liveness.STOP_GRACE_SECONDS + liveness.compute_start_timeout(specs.maxmemory(spec))
 
 
-def _read_node_down_policy(cluster: Cluster) -> Manifest | NotVisible | Unseen:
+def _read_node_down_policy(cluster: Cluster) -> Manifest | NotVisible | Unavailable:
     """Return Longhorn's Setting for pods on a lost node, from whichever namespace has it.
 
     Raises:
         ClusterError: The user may not read it, or the cluster does not answer.
     """
-    if not cluster.supports_kind(longhorn.SETTING):
+    if not cluster.supports_kind(longhorn.SETTING_KIND):
         return NotVisible("Longhorn is not installed in the cluster")
     # Reading one object needs fewer permissions than listing across all namespaces.
-    if setting := cluster.get(Ref(longhorn.SETTING, longhorn.POLICY, longhorn.NAMESPACE)):
+    if setting := cluster.get(
+        Ref(longhorn.SETTING_KIND, longhorn.POLICY_SETTING_NAME, longhorn.NAMESPACE)
+    ):
         return setting
-    matches = cluster.list(longhorn.SETTING, fields={"metadata.name": longhorn.POLICY})
-    return matches[0] if matches else Unseen(f"Longhorn has no setting {longhorn.POLICY}")
+    matches = cluster.list(
+        longhorn.SETTING_KIND, fields={"metadata.name": longhorn.POLICY_SETTING_NAME}
+    )
+    return (
+        matches[0]
+        if matches
+        else Unavailable(f"Longhorn has no setting {longhorn.POLICY_SETTING_NAME}")
+    )

@@ -11,7 +11,7 @@ from sturdis.access.kubernetes import owners
 from sturdis.access.kubernetes.api import Cluster, connect
 from sturdis.errors import ClusterError, SpecError
 from sturdis.model import manifests
-from sturdis.model.manifests import STATEFUL_SET, Manifest, Ref, ref_of
+from sturdis.model.manifests import STATEFUL_SET, Manifest, Ref, get_ref
 from sturdis.model.render import objects
 from sturdis.model.spec import Spec
 from sturdis.model.spec.file import SpecFile
@@ -30,9 +30,13 @@ def connect_as_deployed(
     """
     base = spec or load_spec()
     with connect(request, base) as (cluster, resolved_spec):
-        live = None if request.commands.environment else _kept_in_git(cluster, resolved_spec)
-        file = live and _file_of(base, request.commands.spec_file)
-        environment = closest(file, live) if file and live else None
+        live = (
+            None
+            if request.commands.environment
+            else _get_gitops_stateful_set(cluster, resolved_spec)
+        )
+        file = live and _find_spec_file(base, request.commands.spec_file)
+        environment = find_closest_environment(file, live) if file and live else None
         if not file or environment is None:
             yield cluster, resolved_spec
             return
@@ -41,27 +45,29 @@ def connect_as_deployed(
         yield connected
 
 
-def closest(file: SpecFile, live: Manifest) -> str | None:
+def find_closest_environment(file: SpecFile, live: Manifest) -> str | None:
     """Return the environment whose StatefulSet is closest to the live one; None for the base.
 
     On a tie `gitops.environment` wins, since the rendered Application deploys it, then the base.
     """
-    ref = ref_of(live)
+    ref = get_ref(live)
     preferred = [name for name in file.environments if name == file.base.spec.gitops.environment]
     differences: dict[str | None, int] = {}
     for name in (*preferred, None, *file.environments):
         spec = structs.replace(file.get_deployment(name).spec, namespace=ref.namespace)
         try:
             (desired,) = (
-                manifest for manifest in objects.place(spec).wanted if ref_of(manifest) == ref
+                manifest
+                for manifest in objects.build_cluster_deployment(spec).wanted
+                if get_ref(manifest) == ref
             )
         except SpecError:  # an environment that fails to render cannot be the deployed one
             continue
-        differences[name] = len([*manifests.drift(desired, live)])
+        differences[name] = len([*manifests.find_drift(desired, live)])
     return min(differences, key=differences.__getitem__, default=None)
 
 
-def _kept_in_git(cluster: Cluster, spec: Spec) -> Manifest | None:
+def _get_gitops_stateful_set(cluster: Cluster, spec: Spec) -> Manifest | None:
     """Return the live StatefulSet if Argo CD or Flux manages it, else None.
 
     A Helm release gives None too, because it records its own environment.
@@ -72,10 +78,14 @@ def _kept_in_git(cluster: Cluster, spec: Spec) -> Manifest | None:
         if error.code != "cluster.forbidden":
             raise
         return None
-    return live if live and owners.git_keeper(live, ()) and not owners.helm_release(live) else None
+    return (
+        live
+        if live and owners.detect_gitops_tool(live, ()) and not owners.get_helm_release(live)
+        else None
+    )
 
 
-def _file_of(base: Spec, spec_path: str | None) -> SpecFile | None:
+def _find_spec_file(base: Spec, spec_path: str | None) -> SpecFile | None:
     """Return the spec file that `base` was loaded from; None if it came from code or a pipe."""
     path = None if spec_path is None else Path(spec_path)
     if path is not None and not path.is_file():

@@ -10,14 +10,14 @@ from sturdis.access.bullmq.known_queues import KnownQueues
 from sturdis.access.bullmq.queues import FoundQueues
 from sturdis.access.bullmq.search import search_queues
 from sturdis.access.redis import budget, client, keyspace
-from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.model import providers, replies
-from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.queues import QueueSnapshot
-from sturdis.model.facts import KeySample, Unseen, not_searched
-from sturdis.text.units import printable
+from sturdis.model.facts import KeySample, Unavailable, failed_search_coverage
+from sturdis.text.units import make_printable
 
-SAMPLE = 500
+SAMPLE_SIZE = 500
 """The number of random keys that are sampled in each database."""
 
 SEARCH_SECONDS = 5.0
@@ -27,88 +27,96 @@ SEARCH_SECONDS = 5.0
 KEYS_PER_SCAN = 5_000
 """SCAN's COUNT, if the server has room for the reply. Such a call blocks for about 2 ms."""
 
-LOOK_SECONDS = 15.0
+READ_TIMEOUT_SECONDS = 15.0
 """Time limit for reading the queues that were found."""
 
-EXAMPLES = 3
+MAX_EXAMPLES = 3
 
-NEVER = -1
+PTTL_NO_EXPIRY = -1
 """The reply of PTTL for a key that never expires."""
 
 
-class Keys(NamedTuple):
+class KeySearchResult(NamedTuple):
     """The result of a key search. The fields correspond to `ServerFacts` fields."""
 
-    sample: KeySample | Unseen
-    queues: Sequence[QueueSnapshot] | Unseen
-    coverage: Coverage
+    sample: KeySample | Unavailable
+    queues: Sequence[QueueSnapshot] | Unavailable
+    coverage: SearchCoverage
 
 
 def read_keys(
-    link: Link, seconds: float = SEARCH_SECONDS, known: KnownQueues | None = None
-) -> Keys:
+    link: RedisConnection, seconds: float = SEARCH_SECONDS, known: KnownQueues | None = None
+) -> KeySearchResult:
     """Find queues and sample keys, searching for at most `seconds` and building on `known`.
 
     In a Redis Cluster, only the node of `link` is searched.
     """
-    sample = providers.sample_size(link.address, SAMPLE)
-    search = client.seen(
+    sample = providers.sample_size(link.address, SAMPLE_SIZE)
+    search = client.call_or_unavailable(
         lambda: search_queues(
             link,
             sample=sample,
             seconds=seconds,
-            look_seconds=LOOK_SECONDS,
+            look_seconds=READ_TIMEOUT_SECONDS,
             one_node=True,
             known=known,
-            least_step=0 if known else budget.page(link, KEYS_PER_SCAN),
+            least_step=0 if known else budget.clamp_page_size(link, KEYS_PER_SCAN),
         )
     )
-    if isinstance(search, Unseen):
-        return Keys(search, search, not_searched(search))
+    if isinstance(search, Unavailable):
+        return KeySearchResult(search, search, failed_search_coverage(search))
     cache = known.get_node_cache(link) if known else None
     if search.is_glance and cache and cache.key_sample is not None:
         estimated = [
             replace(queue, events_bytes=round(queue.events * cache.event_bytes.get(queue.queue, 0)))
             for queue in search.queues
         ]
-        return Keys(cache.key_sample, estimated, search.coverage)
-    keys = Keys(
-        client.seen(
-            lambda: _sum_samples([_sample(link, database) for database in search.databases])
+        return KeySearchResult(cache.key_sample, estimated, search.coverage)
+    keys = KeySearchResult(
+        client.call_or_unavailable(
+            lambda: _sum_samples([_measure_sample(link, database) for database in search.databases])
         ),
-        client.seen(
-            lambda: [queue for database in search.databases for queue in _queues(link, database)]
+        client.call_or_unavailable(
+            lambda: [
+                queue for database in search.databases for queue in _measure_queues(link, database)
+            ]
         ),
         search.coverage,
     )
-    if cache and not isinstance(keys.queues, Unseen):
-        cache.key_sample = _with_dataset_size(link, keys.sample)
+    if cache and not isinstance(keys.queues, Unavailable):
+        cache.key_sample = _add_dataset_size(link, keys.sample)
         streams = (queue for queue in keys.queues if queue.events)
         cache.event_bytes = {queue.queue: queue.events_bytes / queue.events for queue in streams}
     return keys
 
 
-def _with_dataset_size(link: Link, sample: KeySample | Unseen) -> KeySample | Unseen:
+def _add_dataset_size(
+    link: RedisConnection, sample: KeySample | Unavailable
+) -> KeySample | Unavailable:
     """Record the dataset size, so that later growth is not mistaken for unsampled keys."""
     memory = client.info(link, "memory")
-    if isinstance(sample, Unseen) or isinstance(memory, Unseen):
+    if isinstance(sample, Unavailable) or isinstance(memory, Unavailable):
         return sample
-    return replace(sample, dataset_bytes=replies.number(memory, "used_memory_dataset") or None)
+    return replace(
+        sample, dataset_bytes=replies.get_int_field(memory, "used_memory_dataset") or None
+    )
 
 
-def _queues(link: Link, database: FoundQueues) -> Sequence[QueueSnapshot]:
-    with keyspace.selected(link, database.db):
+def _measure_queues(link: RedisConnection, database: FoundQueues) -> Sequence[QueueSnapshot]:
+    with keyspace.using_database(link, database.db):
         return queues.measure_events(link, database.queues)
 
 
-def _sample(link: Link, database: FoundQueues) -> KeySample:
+def _measure_sample(link: RedisConnection, database: FoundQueues) -> KeySample:
     """Measure the sampled keys of a database; stray ones belong to no queue and never expire."""
     non_queue_keys = database.get_non_queue_keys()
-    with keyspace.selected(link, database.db):
-        expiries = ask(link, [("PTTL", key) for key in non_queue_keys])
+    with keyspace.using_database(link, database.db):
+        expiries = execute_pipeline(link, [("PTTL", key) for key in non_queue_keys])
         sizes = dict(zip(database.sample, queues.measure_keys(link, database.sample), strict=True))
     stray_keys = [
-        key for key, expiry in zip(non_queue_keys, expiries, strict=True) if expiry == NEVER
+        key
+        for key, expiry in zip(non_queue_keys, expiries, strict=True)
+        if expiry == PTTL_NO_EXPIRY
     ]
     stray_bytes = sum(sizes[key] for key in stray_keys)
     scale = database.total / max(1, len(database.sample))
@@ -118,7 +126,8 @@ def _sample(link: Link, database: FoundQueues) -> KeySample:
         stray=len(stray_keys),
         stray_bytes=round(scale * stray_bytes),
         examples=[
-            printable(key.decode(errors="backslashreplace")) for key in stray_keys[:EXAMPLES]
+            make_printable(key.decode(errors="backslashreplace"))
+            for key in stray_keys[:MAX_EXAMPLES]
         ],
         other_bytes=round(scale * (sum(sizes.values()) - stray_bytes)),
     )
@@ -130,6 +139,6 @@ def _sum_samples(samples: Sequence[KeySample]) -> KeySample:
         total=sum(sample.total for sample in samples),
         stray=sum(sample.stray for sample in samples),
         stray_bytes=sum(sample.stray_bytes for sample in samples),
-        examples=[name for sample in samples for name in sample.examples][:EXAMPLES],
+        examples=[name for sample in samples for name in sample.examples][:MAX_EXAMPLES],
         other_bytes=sum(sample.other_bytes for sample in samples),
     )

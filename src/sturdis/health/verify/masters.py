@@ -5,38 +5,46 @@ from dataclasses import replace
 
 from msgspec import structs
 
-from sturdis.health.verify.checks.advice import steps
+from sturdis.health.verify.checks.advice import join_steps
 from sturdis.health.verify.report import ServerReport
 from sturdis.model.address import Address
-from sturdis.model.bullmq.coverage import Coverage, of_nodes
+from sturdis.model.bullmq.coverage import SearchCoverage, merge_node_coverage
 from sturdis.model.commands import Commands
 from sturdis.model.facts import ServerFacts
 from sturdis.model.report import Finding, Verdict
 
-SHOWN = 5
+MAX_MASTERS_SHOWN = 5
 """Maximum number of masters whose evidence a finding shows; the rest are only named."""
 
-WORST_FIRST = (Verdict.FAIL, Verdict.UNKNOWN, Verdict.WARN, Verdict.NOT_APPLICABLE, Verdict.PASS)
+VERDICTS_BY_SEVERITY = (
+    Verdict.FAIL,
+    Verdict.UNKNOWN,
+    Verdict.WARN,
+    Verdict.NOT_APPLICABLE,
+    Verdict.PASS,
+)
 """Verdicts from worst to best. The cluster gets the worst verdict of any master."""
 
-SEE_UNREACHED = "see slots.reached"
+UNREACHABLE_ADVICE = "see slots.reached"
 """The advice for a check that passed on all reachable masters while some were unreachable."""
 
-OF_THE_CLUSTER = frozenset({"slots.served", "slots.reached"})
+CLUSTER_WIDE_CHECK_IDS = frozenset({"slots.served", "slots.reached"})
 """The cluster-wide checks, whose result is not listed per node."""
 
 
-def commands_for(commands: Commands, master: Address) -> Commands:
+def get_master_commands(commands: Commands, master: Address) -> Commands:
     """Return the builder of suggested commands for one master."""
     return replace(commands, address=str(master))
 
 
-def node_name(address: str) -> str:
+def extract_host_port(address: str) -> str:
     """Return HOST:PORT of an address that may have a scheme and a user."""
     return address.rpartition("://")[2].rpartition("@")[2]
 
 
-def share_facts(nodes: Sequence[ServerFacts], unreached: Mapping[str, str]) -> list[ServerFacts]:
+def add_cluster_facts(
+    nodes: Sequence[ServerFacts], unreached: Mapping[str, str]
+) -> list[ServerFacts]:
     """Add the unreachable nodes and the cluster-wide cache flag to each master's facts."""
     may_be_cache = not unreached and all(
         facts.coverage.is_complete and not facts.queues for facts in nodes
@@ -46,18 +54,22 @@ def share_facts(nodes: Sequence[ServerFacts], unreached: Mapping[str, str]) -> l
     ]
 
 
-def sum_coverage(nodes: Mapping[str, Coverage], unreached: Mapping[str, str]) -> Coverage:
+def sum_coverage(
+    nodes: Mapping[str, SearchCoverage], unreached: Mapping[str, str]
+) -> SearchCoverage:
     """Combine per-master coverage, keyed by address, into coverage for the cluster."""
     searched = [
         structs.replace(
-            part, failures=tuple(f"{node_name(address)}: {why}" for why in part.failures)
+            part, failures=tuple(f"{extract_host_port(address)}: {why}" for why in part.failures)
         )
         for address, part in nodes.items()
     ]
-    failures = [f"{node_name(name)}: {why}" for name, why in unreached.items()]
+    failures = [f"{extract_host_port(name)}: {why}" for name, why in unreached.items()]
     # An entry without an address stands for unassigned slots, or for masters that could not be
     # listed.
-    return of_nodes(searched, failures, unlisted=sum("://" not in name for name in unreached))
+    return merge_node_coverage(
+        searched, failures, unlisted=sum("://" not in name for name in unreached)
+    )
 
 
 def merge_reports(
@@ -67,21 +79,25 @@ def merge_reports(
     by_check: dict[str, dict[str, Finding]] = {}
     for report in nodes:
         for finding in report.findings:
-            by_check.setdefault(finding.check, {})[node_name(report.target)] = finding
+            by_check.setdefault(finding.check, {})[extract_host_port(report.target)] = finding
     findings = [_merge(by_node, is_partial=bool(unreached)) for by_node in by_check.values()]
     coverage = sum_coverage({report.target: report.coverage for report in nodes}, unreached)
     return ServerReport(target, tuple(findings), coverage, nodes=tuple(nodes))
 
 
 def _merge(by_node: Mapping[str, Finding], *, is_partial: bool) -> Finding:
-    ranked = sorted(by_node.items(), key=lambda item: WORST_FIRST.index(item[1].verdict))
+    ranked = sorted(by_node.items(), key=lambda item: VERDICTS_BY_SEVERITY.index(item[1].verdict))
     worst = ranked[0][1]
-    if worst.check in OF_THE_CLUSTER:
+    if worst.check in CLUSTER_WIDE_CHECK_IDS:
         return worst
     if worst.verdict is Verdict.PASS and is_partial:
         evidence = f"it passes on {', '.join(by_node)}, but the other masters could not be reached"
         return structs.replace(
-            worst, verdict=Verdict.UNKNOWN, seen=evidence, do=SEE_UNREACHED, cause="slots.reached"
+            worst,
+            verdict=Verdict.UNKNOWN,
+            seen=evidence,
+            do=UNREACHABLE_ADVICE,
+            cause="slots.reached",
         )
     is_ok = worst.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE)
     entries = [
@@ -90,10 +106,12 @@ def _merge(by_node: Mapping[str, Finding], *, is_partial: bool) -> Finding:
         if finding.verdict is worst.verdict
         or not (is_ok or finding.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE))
     ]
-    fixes = dict.fromkeys(finding.do for _node, finding in entries[:SHOWN] if finding.do)
+    fixes = dict.fromkeys(
+        finding.do for _node, finding in entries[:MAX_MASTERS_SHOWN] if finding.do
+    )
     merged = structs.replace(
         worst,
-        do=steps(*fixes),
+        do=join_steps(*fixes),
         cause=worst.cause if len(fixes) == 1 else "",
         loses_jobs=any(finding.loses_jobs for finding in by_node.values()),
     )
@@ -103,8 +121,8 @@ def _merge(by_node: Mapping[str, Finding], *, is_partial: bool) -> Finding:
         and len({result.seen for _node, result in entries}) == 1
     ):
         return merged
-    lines = [f"{node}: {finding.seen}" for node, finding in entries[:SHOWN]]
-    if remaining_nodes := [node for node, _finding in entries[SHOWN:]]:
+    lines = [f"{node}: {finding.seen}" for node, finding in entries[:MAX_MASTERS_SHOWN]]
+    if remaining_nodes := [node for node, _finding in entries[MAX_MASTERS_SHOWN:]]:
         lines.append(f"and {', '.join(remaining_nodes)}")
     # Keep per-queue parts only if every master has some. Otherwise ignoring those queues would hide
     # a master on which the check is unknown.

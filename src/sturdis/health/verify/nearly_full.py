@@ -10,17 +10,21 @@ from sturdis.access.redis.histograms import NearlyFullError
 from sturdis.health.verify import checks
 from sturdis.health.verify.report import ServerReport
 from sturdis.model import providers
-from sturdis.model.facts import ServerFacts, Unseen, not_searched
+from sturdis.model.facts import ServerFacts, Unavailable, failed_search_coverage
 from sturdis.model.report import Finding, Verdict
 from sturdis.model.spec import Spec
 from sturdis.model.target import ResolvedTarget
 
-NOT_READ = Unseen("only INFO was read, because further commands could make Redis evict keys")
+SKIPPED_LOW_MEMORY = Unavailable(
+    "only INFO was read, because further commands could make Redis evict keys"
+)
 
-MEMORY_USED = "memory.used"
+MEMORY_USED_CHECK_ID = "memory.used"
 """The check that explains why the others are unknown."""
 
-MAKE_ROOM_FIRST = f"resolve {MEMORY_USED} first, then run this command again to see the steps"
+FREE_MEMORY_ADVICE = (
+    f"resolve {MEMORY_USED_CHECK_ID} first, then run this command again to see the steps"
+)
 
 
 def check_info(
@@ -40,27 +44,27 @@ def _build_facts(
         address=str(target.address),
         commands=target.commands,
         info=error.info,
-        provider=providers.of(target.address, error.info),
+        provider=providers.detect_provider(target.address, error.info),
         guarded=target.running is not None,
         has_spec=False,
-        ping=NOT_READ,
-        config=NOT_READ,
-        machine=NOT_READ,
-        password_required=NOT_READ,
-        round_trip=NOT_READ,
-        scrape=NOT_READ,
-        job=NOT_READ,
-        features=NOT_READ,
-        sample=NOT_READ,
-        queues=NOT_READ,
-        restarted=NOT_READ if restart_requested else None,
-        coverage=not_searched(NOT_READ),
+        ping=SKIPPED_LOW_MEMORY,
+        config=SKIPPED_LOW_MEMORY,
+        machine=SKIPPED_LOW_MEMORY,
+        password_required=SKIPPED_LOW_MEMORY,
+        round_trip=SKIPPED_LOW_MEMORY,
+        scrape=SKIPPED_LOW_MEMORY,
+        job=SKIPPED_LOW_MEMORY,
+        features=SKIPPED_LOW_MEMORY,
+        sample=SKIPPED_LOW_MEMORY,
+        queues=SKIPPED_LOW_MEMORY,
+        restarted=SKIPPED_LOW_MEMORY if restart_requested else None,
+        coverage=failed_search_coverage(SKIPPED_LOW_MEMORY),
     )
 
 
 def _limit_to_info(finding: Finding, error: NearlyFullError) -> Finding:
     # Less than 1 MB is free, which is too little whatever its share of maxmemory.
-    if finding.check == MEMORY_USED:
+    if finding.check == MEMORY_USED_CHECK_ID:
         return replace(
             finding,
             verdict=Verdict.FAIL,
@@ -71,8 +75,12 @@ def _limit_to_info(finding: Finding, error: NearlyFullError) -> Finding:
         )
     # The usual fixes send further commands, which could evict keys too.
     if finding.verdict in (Verdict.FAIL, Verdict.WARN):
-        return replace(finding, do=MAKE_ROOM_FIRST)
+        return replace(finding, do=FREE_MEMORY_ADVICE)
     # Don't report a pass, since this may be only one node of a Redis Cluster.
     return replace(
-        finding, verdict=Verdict.UNKNOWN, seen=NOT_READ.reason, do=error.do, cause=MEMORY_USED
+        finding,
+        verdict=Verdict.UNKNOWN,
+        seen=SKIPPED_LOW_MEMORY.reason,
+        do=error.do,
+        cause=MEMORY_USED_CHECK_ID,
     )

@@ -6,20 +6,20 @@ from pathlib import Path
 
 from sturdis.access.local import folder_scan
 from sturdis.access.local.ports import LOOPBACK
-from sturdis.access.local.server_conf import reads
+from sturdis.access.local.server_conf import includes_file
 from sturdis.access.redis import client
-from sturdis.access.redis.client import REPLY_SECONDS, Link
+from sturdis.access.redis.client import REPLY_TIMEOUT_SECONDS, RedisConnection
 from sturdis.errors import SturdisError
-from sturdis.health.verify.checks.server import FILE_NAMES
+from sturdis.health.verify.checks.server import FILENAME_SETTINGS
 from sturdis.model import replies
 from sturdis.model.address import Address, parse
-from sturdis.model.facts import Neighbour, NotVisible
-from sturdis.model.replies import text
+from sturdis.model.facts import ColocatedServer, NotVisible
+from sturdis.model.replies import as_text
 
 
 def find_neighbours(
     server: int, config: Mapping[str, str], file: str, login: Address
-) -> tuple[Neighbour, ...] | NotVisible:
+) -> tuple[ColocatedServer, ...] | NotVisible:
     """Look for other servers that use the same files.
 
     Args:
@@ -29,7 +29,7 @@ def find_neighbours(
         login: Its address and password. The password is also tried on servers of the same OS user.
     """
     try:
-        in_folder, hidden = folder_scan.servers_on(Path(config["dir"]))
+        in_folder, hidden = folder_scan.find_server_pids(Path(config["dir"]))
     except OSError as error:
         return NotVisible(f"{config['dir']}: {error.strerror}")
     if inaccessible_pids := [str(pid) for pid in hidden if pid != server]:
@@ -37,49 +37,61 @@ def find_neighbours(
             "you do not have permission to see the working directory of process "
             f"{', '.join(inaccessible_pids)}"
         )
-    our_files = _files(config)
+    our_files = _get_data_file_paths(config)
     local_login = replace(login, path="", tls=None, db=0, password_offered=True)
 
-    def inspect(pid: int) -> Neighbour:
-        is_same_user = folder_scan.owner(pid) == folder_scan.owner(server)
-        return _neighbour(
+    def inspect(pid: int) -> ColocatedServer:
+        is_same_user = folder_scan.get_process_uid(pid) == folder_scan.get_process_uid(server)
+        return _inspect_other_server(
             pid, our_files, file, local_login if is_same_user else local_login.without_login()
         )
 
     neighbours = [inspect(pid) for pid in in_folder if pid != server]
     if file:  # a server in another folder counts only if it reads the same configuration file
-        other_pids = (pid for pid in folder_scan.all_servers() if pid not in {server, *in_folder})
+        other_pids = (
+            pid for pid in folder_scan.iter_server_pids() if pid not in {server, *in_folder}
+        )
         neighbours += [other for other in map(inspect, other_pids) if other.reads_config]
     return tuple(neighbours)
 
 
-def _neighbour(pid: int, our_files: set[str], file: str, login: Address) -> Neighbour:
+def _inspect_other_server(
+    pid: int, our_files: set[str], file: str, login: Address
+) -> ColocatedServer:
     try:
         process = folder_scan.describe(pid)
     except OSError:
-        return Neighbour(pid, "", None)
+        return ColocatedServer(pid, "", None)
     their_settings = None
     if process.address and not process.is_contained:
-        their_settings = _settings(replace(login, host=LOOPBACK, port=parse(process.address).port))
+        their_settings = _read_file_settings(
+            replace(login, host=LOOPBACK, port=parse(process.address).port)
+        )
     if their_settings is None:
-        return Neighbour(pid, process.address, None)
+        return ColocatedServer(pid, process.address, None)
     snapshot = str(Path(their_settings.get("dir", "/"), their_settings.get("dbfilename", "")))
-    their_files = {snapshot} if their_settings.get("appendonly") == "no" else _files(their_settings)
+    their_files = (
+        {snapshot}
+        if their_settings.get("appendonly") == "no"
+        else _get_data_file_paths(their_settings)
+    )
     files = tuple(sorted(our_files & their_files))
-    return Neighbour(
+    return ColocatedServer(
         pid,
         process.address,
         files,
-        bool(file) and reads(Path(their_settings["config_file"]), Path(file)),
+        bool(file) and includes_file(Path(their_settings["config_file"]), Path(file)),
         shares_only_aof=bool(files) and snapshot not in files,
     )
 
 
-def _settings(address: Address) -> Mapping[str, str] | None:
+def _read_file_settings(address: Address) -> Mapping[str, str] | None:
     """Return the settings that name a server's files; None if they cannot be read."""
-    names = ("dir", "appendonly", *FILE_NAMES)
+    names = ("dir", "appendonly", *FILENAME_SETTINGS)
     try:
-        with Link(client.admitted(address), life_seconds=REPLY_SECONDS) as connection:
+        with RedisConnection(
+            client.resolve_credentials(address), life_seconds=REPLY_TIMEOUT_SECONDS
+        ) as connection:
             info = connection.call("INFO", "server")
             results = connection.call_all([("CONFIG", "GET", name) for name in names])
     except SturdisError:
@@ -87,11 +99,11 @@ def _settings(address: Address) -> Mapping[str, str] | None:
     pairs = [reply for reply in results if isinstance(reply, tuple)]
     if len(pairs) < len(names):  # refused
         return None
-    settings = {text(pair[0]): text(pair[1]) for pair in pairs if pair}
-    return settings | {"config_file": replies.parse(text(info)).get("config_file", "")}
+    settings = {as_text(pair[0]): as_text(pair[1]) for pair in pairs if pair}
+    return settings | {"config_file": replies.parse(as_text(info)).get("config_file", "")}
 
 
-def _files(config: Mapping[str, str]) -> set[str]:
+def _get_data_file_paths(config: Mapping[str, str]) -> set[str]:
     """Return the paths of the RDB and the AOF. Before Redis 7.0 there is no `appenddirname`."""
     folder = Path(config.get("dir", "/"))
     parts = (config.get("appenddirname"), config.get("appendfilename"))

@@ -12,16 +12,16 @@ from msgspec import Struct
 
 from sturdis.model.slots import SlotMap
 
-PREFIX = "sturdis:verify"
+VERIFY_KEY_PREFIX = "sturdis:verify"
 """Each run only writes and deletes keys under this prefix followed by a run UUID."""
 
-REGISTER = f"{PREFIX}:runs"
+REGISTRY_KEY = f"{VERIFY_KEY_PREFIX}:runs"
 """The key of a hash that maps each writing run's UUID to its client ID and start time."""
 
-RUN_SECONDS = 300
+MAX_RUN_SECONDS = 300
 """Upper bound on a run's duration in seconds. All of its timeouts are shorter."""
 
-_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_UUID_PATTERN = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class VerifyRun(Struct, frozen=True):
@@ -36,46 +36,48 @@ class VerifyRun(Struct, frozen=True):
     @property
     def key_prefix(self) -> str:
         """The prefix of all keys of this run. Its hash tag keeps them in one slot."""
-        return mark(self.uuid)
+        return build_key_prefix(self.uuid)
 
     @property
     def entry(self) -> str:
-        """This run's value in the `REGISTER` hash."""
+        """This run's value in the `REGISTRY_KEY` hash."""
         return f"{self.client} {self.began}"
 
 
-def mark(uuid: str) -> str:
+def build_key_prefix(uuid: str) -> str:
     """Return the prefix of all keys of a run."""
-    return f"{PREFIX}:{{{uuid}}}"
+    return f"{VERIFY_KEY_PREFIX}:{{{uuid}}}"
 
 
 def new_uuid(slots: SlotMap | None) -> str:
     """Return a UUID for a new run. In a cluster, its keys hash to a slot of the connected node."""
     uuid = str(uuid4())
-    while slots is not None and slots.local_slots and not slots.is_local_key(mark(uuid)):
+    while (
+        slots is not None and slots.local_slots and not slots.is_local_key(build_key_prefix(uuid))
+    ):
         uuid = str(uuid4())
     return uuid
 
 
-def register(slots: SlotMap | None) -> str:
+def get_registry_key(slots: SlotMap | None) -> str:
     """Return the registry key. In a cluster, a suffix makes it hash to this node."""
-    if slots is None or not slots.local_slots or slots.is_local_key(REGISTER):
-        return REGISTER
-    names = (f"{REGISTER}:{number}" for number in count())
+    if slots is None or not slots.local_slots or slots.is_local_key(REGISTRY_KEY):
+        return REGISTRY_KEY
+    names = (f"{REGISTRY_KEY}:{number}" for number in count())
     return next(name for name in names if slots.is_local_key(name))
 
 
-def read_runs(entries: Iterable[tuple[str, str]]) -> tuple[VerifyRun, ...]:
+def parse_runs(entries: Iterable[tuple[str, str]]) -> tuple[VerifyRun, ...]:
     """Parse registry entries, skipping any that are malformed."""
     runs = []
     for uuid, entry in entries:
         numbers = re.fullmatch(r"(\d{1,19}) (\d{1,19})", entry, re.ASCII)
-        if numbers and _UUID.fullmatch(uuid):
+        if numbers and _UUID_PATTERN.fullmatch(uuid):
             runs.append(VerifyRun(uuid, int(numbers[1]), int(numbers[2])))
     return tuple(runs)
 
 
-def finished_runs(
+def find_finished_runs(
     runs: Iterable[VerifyRun], *, now: int, connected: Collection[int] | None
 ) -> tuple[VerifyRun, ...]:
     """Return the runs that have ended: their connection is closed, or they began too long ago.
@@ -88,6 +90,6 @@ def finished_runs(
     return tuple(
         run
         for run in runs
-        if abs(now - run.began) > RUN_SECONDS  # abs: the clock may have been set back
+        if abs(now - run.began) > MAX_RUN_SECONDS  # abs: the clock may have been set back
         or (connected is not None and run.client not in connected)
     )

@@ -2,33 +2,33 @@
 
 from collections.abc import Mapping
 
-from sturdis.access.bullmq.known_queues import KnownOnNode
-from sturdis.access.redis.client import Link
+from sturdis.access.bullmq.known_queues import NodeQueueCache
+from sturdis.access.redis.client import RedisConnection
 from sturdis.health.verify.checks import settings_to_read
-from sturdis.model.facts import NotVisible, Unseen
-from sturdis.model.replies import ErrorReply, text, texts
+from sturdis.model.facts import NotVisible, Unavailable
+from sturdis.model.replies import ErrorReply, as_text, decode_strings
 
-TEMPORARY = ("BUSY", "LOADING", "MASTERDOWN")
+TRANSIENT_ERROR_PREFIXES = ("BUSY", "LOADING", "MASTERDOWN")
 """Prefixes of errors that come from the server's state, not from a policy of its provider."""
 
 
 def read_config(
-    connection: Link, cache: KnownOnNode | None = None
-) -> Mapping[str, str] | NotVisible | Unseen:
+    connection: RedisConnection, cache: NodeQueueCache | None = None
+) -> Mapping[str, str] | NotVisible | Unavailable:
     """Return the settings that the checks need; `NotVisible` if the server shows none.
 
     Each is requested separately: managed servers answer for some, and decline others with an error
     or an empty reply.
     """
-    if cache and (config := _read_again(connection, cache)):
+    if cache and (config := _reread_settings(connection, cache)):
         return config
     names = settings_to_read()
     replies = connection.call_all([("CONFIG", "GET", name) for name in names])
     errors = [reply.text for reply in replies if isinstance(reply, ErrorReply)]
-    if temporary := [error for error in errors if error.startswith(TEMPORARY)]:
-        return Unseen(f"CONFIG GET is refused: {temporary[0]}")
+    if temporary := [error for error in errors if error.startswith(TRANSIENT_ERROR_PREFIXES)]:
+        return Unavailable(f"CONFIG GET is refused: {temporary[0]}")
     config = {
-        name: text(reply[1])
+        name: as_text(reply[1])
         for name, reply in zip(names, replies, strict=True)
         if isinstance(reply, tuple) and len(reply) > 1
     }
@@ -41,11 +41,11 @@ def read_config(
     )
 
 
-def _read_again(connection: Link, cache: KnownOnNode) -> Mapping[str, str]:
+def _reread_settings(connection: RedisConnection, cache: NodeQueueCache) -> Mapping[str, str]:
     """Re-read the previously visible settings in one CONFIG GET; empty if that does not work."""
     if not (cache.settings and cache.takes_many_settings):
         return {}
-    items = texts(connection.call("CONFIG", "GET", *cache.settings))
+    items = decode_strings(connection.call("CONFIG", "GET", *cache.settings))
     config = dict(zip(items[::2], items[1::2], strict=False))
     cache.takes_many_settings = config.keys() == set(cache.settings)  # from Redis 7 on
     return config if cache.takes_many_settings else {}

@@ -10,15 +10,19 @@ from uuid import uuid4
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.access.bullmq.known_queues import KnownOnNode, KnownQueues
+from sturdis.access.bullmq.known_queues import KnownQueues, NodeQueueCache
 from sturdis.access.local import machine
 from sturdis.access.redis import client as redis_client
 from sturdis.access.redis import dragonfly, sentinels
-from sturdis.access.redis.client import LINK_SECONDS, REPLY_SECONDS, Link
+from sturdis.access.redis.client import (
+    MAX_CONNECTION_SECONDS,
+    REPLY_TIMEOUT_SECONDS,
+    RedisConnection,
+)
 from sturdis.errors import AccessError, SturdisError, TargetError
 from sturdis.health.verify import key_sample, own_keys, server_state
-from sturdis.health.verify.checks.bullmq import UNDECLARED
-from sturdis.health.verify.checks.server_errors import PAUSED
+from sturdis.health.verify.checks.bullmq import UNDECLARED_KEYS_FEATURE
+from sturdis.health.verify.checks.server_errors import SKIPPED_DURING_PAUSE
 from sturdis.health.verify.key_sample import SEARCH_SECONDS, read_keys
 from sturdis.health.verify.neighbours import find_neighbours
 from sturdis.health.verify.own_keys import VerifyRun
@@ -26,70 +30,72 @@ from sturdis.health.verify.read_config import read_config
 from sturdis.health.verify.restart import RestartPlan, restart_server, shut_down
 from sturdis.health.verify.setting_changes import read_changes
 from sturdis.model import providers, servers
-from sturdis.model.address import LOOPBACK, Address, Sentinels
-from sturdis.model.commands import PLAIN, Commands
+from sturdis.model.address import LOOPBACK_HOSTS, Address, Sentinels
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.facts import (
-    NOT_TRIED,
-    Features,
+    SKIPPED_WRITE_CHECK,
+    FeatureSupport,
+    HostFacts,
     JobRun,
-    Machine,
-    NoScrape,
     NotVisible,
-    Pinged,
-    Refused,
-    Restarted,
+    PingResult,
+    RefusedAttempt,
+    RestartTestResult,
     RoundTrip,
-    Scrape,
+    ScrapeFailure,
+    ScrapeResult,
     ServerFacts,
     SettingChanges,
-    Unseen,
+    Unavailable,
 )
-from sturdis.model.liveness import START_SECONDS
-from sturdis.model.replies import Command, ErrorReply, Reply, text
+from sturdis.model.liveness import MIN_START_TIMEOUT_SECONDS
+from sturdis.model.replies import Command, ErrorReply, Reply, as_text
 from sturdis.model.slots import SlotMap
 from sturdis.model.slots import parse as parse_slots
 
-EXAMPLES, NEVER = key_sample.EXAMPLES, key_sample.NEVER
-SAMPLE = MEASURED = key_sample.SAMPLE
+EXAMPLES, NEVER = key_sample.MAX_EXAMPLES, key_sample.PTTL_NO_EXPIRY
+SAMPLE = MEASURED = key_sample.SAMPLE_SIZE
 """Aliases of names in `key_sample`, kept for compatibility."""
 
-KEY_SECONDS = 60
+TEST_KEY_TTL_SECONDS = 60
 """Test keys expire so that an interrupted run leaves nothing behind."""
 
-WAKE_UP_SECONDS = "1.5"
+BZPOPMIN_TIMEOUT_SECONDS = "1.5"
 """Timeout of the BZPOPMIN test. It is fractional, as BullMQ's timeouts are."""
 
-UNTAGGED = f"{own_keys.PREFIX}:untagged"
+UNTAGGED_KEY = f"{own_keys.VERIFY_KEY_PREFIX}:untagged"
 """A key without a hash tag, for testing cross-slot access from scripts. It is never written."""
 
-NO_SUCH_SCRIPT = "f" * 40
+UNKNOWN_SCRIPT_SHA = "f" * 40
 
-REFUSING = (
+WRITE_REJECTION_PREFIXES = (
     "OOM", "READONLY", "MISCONF", "LOADING", "NOREPLICAS", "BUSY", "MOVED", "CLUSTERDOWN",
     "MASTERDOWN",
 )  # fmt: skip
 """Error prefixes that mean that writes are refused for now, not that a feature is missing."""
 
 
-def keys_left_by(mark: str) -> tuple[str, ...]:
+def list_test_keys(mark: str) -> tuple[str, ...]:
     """Return every key that the write tests may leave under the prefix `mark`."""
     return (f"{mark}:roundtrip", *(f"{mark}:features:{part}" for part in _KEY_SUFFIXES))
 
 
-def write_read_delete(connection: Link, key: str) -> RoundTrip | Refused | Unseen:
+def run_round_trip(
+    connection: RedisConnection, key: str
+) -> RoundTrip | RefusedAttempt | Unavailable:
     """Write a key, read it back, and delete it."""
     written = str(uuid4())
     replies = connection.call_all(
-        [("SET", key, written, "EX", KEY_SECONDS), ("GET", key), ("DEL", key)]
+        [("SET", key, written, "EX", TEST_KEY_TTL_SECONDS), ("GET", key), ("DEL", key)]
     )
     for reply in replies:
         if isinstance(reply, ErrorReply):
-            return (Unseen if reply.is_command_unavailable else Refused)(reply.text)
+            return (Unavailable if reply.is_command_unavailable else RefusedAttempt)(reply.text)
     _set, read, deleted = replies
     return RoundTrip(
         key,
         written,
-        None if read is None else text(read),
+        None if read is None else as_text(read),
         deleted if isinstance(deleted, int) else 0,
     )
 
@@ -102,7 +108,9 @@ class _FeatureTest(Struct, frozen=True):
     works: Callable[[Reply], bool]
 
 
-def try_features(connection: Link, other: Link, mark: str) -> Features | Unseen:
+def probe_features(
+    connection: RedisConnection, other: RedisConnection, mark: str
+) -> FeatureSupport | Unavailable:
     """Test each server feature that BullMQ needs, then delete the test keys.
 
     All keys share the hash tag in the prefix `mark`, as the keys of a queue may. CLIENT and HELLO
@@ -110,38 +118,38 @@ def try_features(connection: Link, other: Link, mark: str) -> Features | Unseen:
 
     `other` is a second connection, for blocking commands.
     """
-    tests = (*_scripts(mark), *_collections(mark))
+    tests = (*_build_script_tests(mark), *_build_collection_tests(mark))
     replies = iter(connection.call_all([command for test in tests for command in test.commands]))
     results = [(test, [next(replies) for _command in test.commands]) for test in tests]
-    wake_up = _wake_up(connection, other, f"{mark}:marker")
-    _remove(connection, [f"{mark}:{part}" for part in _KEY_SUFFIXES])
+    wake_up = _probe_blocking_pop(connection, other, f"{mark}:marker")
+    _delete_keys(connection, [f"{mark}:{part}" for part in _KEY_SUFFIXES])
     for reply in (*(reply for _test, test_replies in results for reply in test_replies), wake_up):
         if isinstance(reply, ErrorReply) and _is_inconclusive(reply):
-            return Unseen(f"not tested: {reply.text}")
+            return Unavailable(f"not tested: {reply.text}")
     missing = {
-        test.feature: text(test_replies[-1])
+        test.feature: as_text(test_replies[-1])
         for test, test_replies in results
         if not test.works(test_replies[-1])
     }
     if not isinstance(wake_up, tuple):
-        missing[_WAKE_UP] = (
-            "the blocked client was not woken up" if wake_up is None else text(wake_up)
+        missing[_BZPOPMIN_FEATURE] = (
+            "the blocked client was not woken up" if wake_up is None else as_text(wake_up)
         )
-    return Features(
+    return FeatureSupport(
         missing,
         len(tests) + 1,
-        needs_tags=UNDECLARED not in missing and _needs_tags(connection, mark),
+        needs_tags=UNDECLARED_KEYS_FEATURE not in missing and _needs_tags(connection, mark),
     )
 
 
-def _needs_tags(connection: Link, key_prefix: str) -> bool:
+def _needs_tags(connection: RedisConnection, key_prefix: str) -> bool:
     """Return whether scripts are limited to keys that share the declared keys' hash tag."""
     script = "return redis.call('EXISTS', ARGV[1])"
-    reply = connection.call("EVAL", script, 1, key_prefix, UNTAGGED)
+    reply = connection.call("EVAL", script, 1, key_prefix, UNTAGGED_KEY)
     return isinstance(reply, ErrorReply) and not _is_inconclusive(reply)
 
 
-def _remove(connection: Link, keys: Sequence[str]) -> None:
+def _delete_keys(connection: RedisConnection, keys: Sequence[str]) -> None:
     if isinstance(connection.call("UNLINK", *keys), ErrorReply):  # denied or unsupported
         connection.call("DEL", *keys)
 
@@ -149,36 +157,36 @@ def _remove(connection: Link, keys: Sequence[str]) -> None:
 _KEY_SUFFIXES = ("string", "list", "moved", "stream", "marker")
 """The suffixes of the keys that the feature tests write."""
 
-_WAKE_UP = "BZPOPMIN with a fractional timeout, woken by a script"
+_BZPOPMIN_FEATURE = "BZPOPMIN with a fractional timeout, woken by a script"
 
 
 def _is_inconclusive(reply: ErrorReply) -> bool:
     """Return whether an error is caused by permissions or by the server's state."""
     return (
         reply.is_forbidden
-        or reply.text.startswith(REFUSING)
-        or providers.STORAGE_QUOTA in reply.text
+        or reply.text.startswith(WRITE_REJECTION_PREFIXES)
+        or providers.STORAGE_QUOTA_MESSAGE in reply.text
     )
 
 
-def _scripts(key_prefix: str) -> tuple[_FeatureTest, ...]:
+def _build_script_tests(key_prefix: str) -> tuple[_FeatureTest, ...]:
     pack = "return cjson.encode(cmsgpack.unpack(cmsgpack.pack({1, 2})))"
     undeclared = "redis.call('SET', ARGV[1], 'x', 'PX', ARGV[2]) return redis.call('GET', ARGV[1])"
-    key, milliseconds = f"{key_prefix}:string", 1000 * KEY_SECONDS
+    key, milliseconds = f"{key_prefix}:string", 1000 * TEST_KEY_TTL_SECONDS
     return (
         _FeatureTest(
             "EVALSHA, NOSCRIPT",
-            [("EVALSHA", NO_SUCH_SCRIPT, 1, key)],
+            [("EVALSHA", UNKNOWN_SCRIPT_SHA, 1, key)],
             lambda reply: isinstance(reply, ErrorReply) and reply.text.startswith("NOSCRIPT"),
         ),
         _FeatureTest(
-            "SCRIPT EXISTS", [("SCRIPT", "EXISTS", NO_SUCH_SCRIPT)], lambda reply: reply == (0,)
+            "SCRIPT EXISTS", [("SCRIPT", "EXISTS", UNKNOWN_SCRIPT_SHA)], lambda reply: reply == (0,)
         ),
         _FeatureTest(
             "cmsgpack and cjson", [("EVAL", pack, 1, key)], lambda reply: reply == b"[1,2]"
         ),
         _FeatureTest(
-            UNDECLARED,
+            UNDECLARED_KEYS_FEATURE,
             [("EVAL", undeclared, 1, f"{key_prefix}:marker", key, milliseconds)],
             lambda reply: reply == b"x",
         ),
@@ -193,9 +201,9 @@ def _scripts(key_prefix: str) -> tuple[_FeatureTest, ...]:
     )
 
 
-def _collections(key_prefix: str) -> tuple[_FeatureTest, ...]:
+def _build_collection_tests(key_prefix: str) -> tuple[_FeatureTest, ...]:
     key, moved, stream = (f"{key_prefix}:{part}" for part in ("list", "moved", "stream"))
-    expire = ("EXPIRE", key, KEY_SECONDS)
+    expire = ("EXPIRE", key, TEST_KEY_TTL_SECONDS)
     return (
         _FeatureTest(
             "LPOS", [("RPUSH", key, "a", "b"), expire, ("LPOS", key, "b")], lambda reply: reply == 1
@@ -204,35 +212,41 @@ def _collections(key_prefix: str) -> tuple[_FeatureTest, ...]:
         _FeatureTest("RPOPLPUSH", [("RPOPLPUSH", key, moved)], lambda reply: reply == b"c"),
         _FeatureTest(
             "XADD MAXLEN ~",
-            [("EXPIRE", moved, KEY_SECONDS), ("XADD", stream, "MAXLEN", "~", 10, "*", "a", "b")],
+            [
+                ("EXPIRE", moved, TEST_KEY_TTL_SECONDS),
+                ("XADD", stream, "MAXLEN", "~", 10, "*", "a", "b"),
+            ],
             lambda reply: isinstance(reply, bytes),
         ),
         _FeatureTest(
             "XREAD BLOCK",
-            [("EXPIRE", stream, KEY_SECONDS), ("XREAD", "BLOCK", 100, "STREAMS", stream, 0)],
+            [
+                ("EXPIRE", stream, TEST_KEY_TTL_SECONDS),
+                ("XREAD", "BLOCK", 100, "STREAMS", stream, 0),
+            ],
             lambda reply: isinstance(reply, tuple),
         ),
         _FeatureTest("XTRIM", [("XTRIM", stream, "MAXLEN", 0)], lambda reply: reply == 1),
     )
 
 
-def _wake_up(connection: Link, other: Link, key: str) -> Reply:
+def _probe_blocking_pop(connection: RedisConnection, other: RedisConnection, key: str) -> Reply:
     """Return the reply to a read that blocks on a sorted set until a script writes to it."""
     # Once PING is answered, the server has read the whole packet and the client is blocked.
-    other.send(("PING",), ("BZPOPMIN", key, WAKE_UP_SECONDS))
+    other.send(("PING",), ("BZPOPMIN", key, BZPOPMIN_TIMEOUT_SECONDS))
     other.receive()
     write = "redis.call('ZADD', KEYS[1], 0, '0') return redis.call('EXPIRE', KEYS[1], ARGV[1])"
-    written = connection.call("EVAL", write, 1, key, KEY_SECONDS)
+    written = connection.call("EVAL", write, 1, key, TEST_KEY_TTL_SECONDS)
     read = other.receive()
     return written if isinstance(written, ErrorReply) else read
 
 
-SWEPT = 100
+CLEANUP_BATCH_SIZE = 100
 """The HSCAN COUNT when cleaning up interrupted runs. Later runs handle the rest."""
 
 
 @contextmanager
-def registered_run(connection: Link, slots: SlotMap | None = None) -> Iterator[str]:
+def register_run(connection: RedisConnection, slots: SlotMap | None = None) -> Iterator[str]:
     """Register a run, and yield the key prefix under which it may write until the block ends.
 
     The keys of interrupted runs are deleted first, and this run's at the end. `connection` must
@@ -240,39 +254,43 @@ def registered_run(connection: Link, slots: SlotMap | None = None) -> Iterator[s
     registration, the run continues unregistered, and its checks report the refusal. In a Redis
     Cluster, `slots` is used to keep all keys on the connected node.
     """
-    uuid, registry_key = own_keys.new_uuid(slots), own_keys.register(slots)
+    uuid, registry_key = own_keys.new_uuid(slots), own_keys.get_registry_key(slots)
     run = _new_run(connection, uuid)
     if run is None:
-        yield own_keys.mark(uuid)
+        yield own_keys.build_key_prefix(uuid)
         return
-    _sweep(connection, run, registry_key)
+    _clean_up_stale_runs(connection, run, registry_key)
     connection.call("HSET", registry_key, run.uuid, run.entry)
     try:
         yield run.key_prefix
     finally:
         with suppress(SturdisError):
-            _remove_left(connection, run, registry_key)
+            _clean_up_run(connection, run, registry_key)
 
 
-def _new_run(connection: Link, uuid: str) -> VerifyRun | None:
+def _new_run(connection: RedisConnection, uuid: str) -> VerifyRun | None:
     client, time = connection.call("CLIENT", "ID"), connection.call("TIME")
     if isinstance(client, int) and isinstance(time, Sequence) and isinstance(time[0], bytes):
         return VerifyRun(uuid, client, int(time[0]))
     return None
 
 
-def _sweep(connection: Link, this_run: VerifyRun, registry_key: str) -> None:
-    reply = connection.call("HSCAN", registry_key, 0, "COUNT", SWEPT)
+def _clean_up_stale_runs(
+    connection: RedisConnection, this_run: VerifyRun, registry_key: str
+) -> None:
+    reply = connection.call("HSCAN", registry_key, 0, "COUNT", CLEANUP_BATCH_SIZE)
     if not isinstance(reply, tuple) or not reply[1]:
         return
     items = [word.decode(errors="replace") for word in reply[1] if isinstance(word, bytes)]
-    runs = own_keys.read_runs(zip(items[::2], items[1::2], strict=True))
-    connected = _connected(connection, runs)
-    for run in own_keys.finished_runs(runs, now=this_run.began, connected=connected):
-        _remove_left(connection, run, registry_key)
+    runs = own_keys.parse_runs(zip(items[::2], items[1::2], strict=True))
+    connected = _get_connected_ids(connection, runs)
+    for run in own_keys.find_finished_runs(runs, now=this_run.began, connected=connected):
+        _clean_up_run(connection, run, registry_key)
 
 
-def _connected(connection: Link, runs: Sequence[VerifyRun]) -> frozenset[int] | None:
+def _get_connected_ids(
+    connection: RedisConnection, runs: Sequence[VerifyRun]
+) -> frozenset[int] | None:
     """Return the client IDs of the runs that are still connected; None if CLIENT LIST fails."""
     client_list = connection.call("CLIENT", "LIST", "ID", *(run.client for run in runs))
     if not isinstance(client_list, bytes):
@@ -280,22 +298,26 @@ def _connected(connection: Link, runs: Sequence[VerifyRun]) -> frozenset[int] | 
     return frozenset(int(number) for number in re.findall(rb"(?m)^id=(\d+) ", client_list))
 
 
-def _remove_left(connection: Link, run: VerifyRun, registry_key: str) -> None:
+def _clean_up_run(connection: RedisConnection, run: VerifyRun, registry_key: str) -> None:
     """Delete a run's keys by name, then remove the run from the registry."""
     for command in ("UNLINK", "DEL"):  # an ACL may allow only DEL
-        if not isinstance(connection.call(command, *_left_by(run)), ErrorReply):
+        if not isinstance(connection.call(command, *_list_run_keys(run)), ErrorReply):
             connection.call("HDEL", registry_key, run.uuid)
             return
 
 
-def _left_by(run: VerifyRun) -> tuple[str, ...]:
+def _list_run_keys(run: VerifyRun) -> tuple[str, ...]:
     # BullMQ is slow to import and only needed for the write tests.
     from sturdis.access.bullmq import bullmq_job
 
-    return (*keys_left_by(run.key_prefix), *bullmq_job.left_by(run.key_prefix))
+    return (*list_test_keys(run.key_prefix), *bullmq_job.list_probe_keys(run.key_prefix))
 
 
-_WriteTests = tuple[RoundTrip | Refused | Unseen, Features | Unseen, JobRun | Refused | Unseen]
+_WriteTests = tuple[
+    RoundTrip | RefusedAttempt | Unavailable,
+    FeatureSupport | Unavailable,
+    JobRun | RefusedAttempt | Unavailable,
+]
 
 
 class RedisTarget:
@@ -317,13 +339,13 @@ class RedisTarget:
     def __init__(
         self,
         address: Address,
-        commands: Commands = PLAIN,
+        commands: Commands = DEFAULT_COMMANDS,
         *,
         metrics_url: str | None = None,
         guarded: bool = False,
         read_only: bool = False,
         has_spec: bool = True,
-        start_seconds: float = START_SECONDS,
+        start_seconds: float = MIN_START_TIMEOUT_SECONDS,
         watched_by: Sentinels | None = None,
         search_seconds: float = SEARCH_SECONDS,
         known: KnownQueues | None = None,
@@ -346,19 +368,19 @@ class RedisTarget:
             TargetError: No Redis answers at the address.
             AccessError: The server refuses the credentials.
         """
-        address = redis_client.admitted(self._address)
-        with Link(address, life_seconds=LINK_SECONDS) as connection:
+        address = redis_client.resolve_credentials(self._address)
+        with RedisConnection(address, life_seconds=MAX_CONNECTION_SECONDS) as connection:
             ping, changes = _ping(connection), read_changes(connection)
             cache = self._queue_cache.get_node_cache(connection) if self._queue_cache else None
-            config, info = read_config(connection, cache), dragonfly.whole_info(connection)
+            config, info = read_config(connection, cache), dragonfly.read_full_info(connection)
             if sentinels.is_sentinel(info):
-                raise redis_client.sentinel(self._address, self._commands)
+                raise redis_client.unexpected_sentinel_error(self._address, self._commands)
             # Do this right after INFO, because the process is identified by its uptime.
-            host = _machine(connection, info, config, changes=changes, cache=cache)
+            host = _inspect_machine(connection, info, config, changes=changes, cache=cache)
             # Sample before this run writes any test keys.
             keys = read_keys(connection, self._search_seconds, self._queue_cache)
-            fields = {} if isinstance(info, Unseen) else info
-            slots = _slots(connection, fields)
+            fields = {} if isinstance(info, Unavailable) else info
+            slots = _read_slot_map(connection, fields)
             paused = server_state.are_writes_paused(connection)
             round_trip, features, job = self._test_writes(connection, ping, slots, paused=paused)
             return ServerFacts(
@@ -366,10 +388,10 @@ class RedisTarget:
                 commands=self._commands,
                 ping=ping,
                 config=config,
-                info=_with_maxclients(connection, info, config),
+                info=_add_maxclients(connection, info, config),
                 guarded=self._guarded,
                 machine=host,
-                password_required=password_required(address),
+                password_required=is_password_required(address),
                 round_trip=round_trip,
                 scrape=self._scrape(),
                 features=features,
@@ -380,11 +402,14 @@ class RedisTarget:
                 changes=changes,
                 has_spec=self._has_spec,
                 slots=slots,
-                sentinels=sentinels.observe(self._sentinels, address),
+                sentinels=sentinels.query_all_sentinels(self._sentinels, address),
                 writes_paused=paused,
-                is_watched=server_state.is_watched(connection) if _replicates(fields) else None,
-                needs_tags=servers.is_dragonfly(fields) and dragonfly.needs_tags(connection),
-                provider=providers.of(address, fields),
+                is_watched=server_state.has_sentinels(connection)
+                if _uses_replication(fields)
+                else None,
+                needs_tags=servers.is_dragonfly(fields)
+                and dragonfly.requires_hash_tags(connection),
+                provider=providers.detect_provider(address, fields),
             )
 
     def plan_restart(self) -> RestartPlan | NotVisible:
@@ -395,7 +420,7 @@ class RedisTarget:
         confirm_command = self._commands.sturdis("verify", "--restart", "--yes")
         return RestartPlan(str(self._address), how, self._start_seconds, confirm_command)
 
-    def restart(self) -> Restarted | Refused | Unseen:
+    def restart(self) -> RestartTestResult | RefusedAttempt | Unavailable:
         """Restart the server, and return whether a marker survived.
 
         Raises:
@@ -407,26 +432,26 @@ class RedisTarget:
 
     def _test_writes(
         self,
-        connection: Link,
-        ping: Pinged | Unseen,
-        slots: SlotMap | Unseen | None,
+        connection: RedisConnection,
+        ping: PingResult | Unavailable,
+        slots: SlotMap | Unavailable | None,
         *,
         paused: bool,
     ) -> _WriteTests:
         if self._read_only:
-            return NOT_TRIED, NOT_TRIED, NOT_TRIED
+            return SKIPPED_WRITE_CHECK, SKIPPED_WRITE_CHECK, SKIPPED_WRITE_CHECK
         if paused:
-            return PAUSED, PAUSED, PAUSED
+            return SKIPPED_DURING_PAUSE, SKIPPED_DURING_PAUSE, SKIPPED_DURING_PAUSE
         address = connection.address
-        slot_map = None if isinstance(slots, Unseen) else slots
-        with registered_run(connection, slot_map) as key_prefix:
+        slot_map = None if isinstance(slots, Unavailable) else slots
+        with register_run(connection, slot_map) as key_prefix:
             return (
-                write_read_delete(connection, f"{key_prefix}:roundtrip"),
-                _features(address, connection, key_prefix),
-                _job(address, ping, key_prefix),
+                run_round_trip(connection, f"{key_prefix}:roundtrip"),
+                _run_feature_tests(address, connection, key_prefix),
+                _run_test_job(address, ping, key_prefix),
             )
 
-    def _scrape(self) -> Scrape | NoScrape | NotVisible:
+    def _scrape(self) -> ScrapeResult | ScrapeFailure | NotVisible:
         if self._metrics_url is None:
             return NotVisible("no metrics endpoint was specified for this server")
         from sturdis.access.metrics import http
@@ -434,87 +459,99 @@ class RedisTarget:
         return http.fetch(self._metrics_url)
 
 
-def _features(address: Address, connection: Link, key_prefix: str) -> Features | Unseen:
+def _run_feature_tests(
+    address: Address, connection: RedisConnection, key_prefix: str
+) -> FeatureSupport | Unavailable:
     try:
-        with Link(address, life_seconds=LINK_SECONDS) as other:
-            return try_features(connection, other, f"{key_prefix}:features")
+        with RedisConnection(address, life_seconds=MAX_CONNECTION_SECONDS) as other:
+            return probe_features(connection, other, f"{key_prefix}:features")
     except TargetError as error:
-        return Unseen(error.why)
+        return Unavailable(error.why)
 
 
-def _job(address: Address, ping: Pinged | Unseen, key_prefix: str) -> JobRun | Refused | Unseen:
-    if isinstance(ping, Pinged) and ping.text != "PONG":
-        return Unseen(f"not tested, because the server answered PING with {ping.text}")
+def _run_test_job(
+    address: Address, ping: PingResult | Unavailable, key_prefix: str
+) -> JobRun | RefusedAttempt | Unavailable:
+    if isinstance(ping, PingResult) and ping.text != "PONG":
+        return Unavailable(f"not tested, because the server answered PING with {ping.text}")
     from sturdis.access.bullmq import bullmq_job
 
-    return bullmq_job.run(address, key_prefix)
+    return bullmq_job.run_probe_job(address, key_prefix)
 
 
-def password_required(address: Address) -> bool | Unseen:
+def is_password_required(address: Address) -> bool | Unavailable:
     """Return whether the server refuses clients without a password."""
     try:
-        with Link(address.without_login(), life_seconds=REPLY_SECONDS) as connection:
+        with RedisConnection(
+            address.without_login(), life_seconds=REPLY_TIMEOUT_SECONDS
+        ) as connection:
             reply = connection.call("PING")
-            return Unseen(text(reply)) if _withheld(reply) else False
+            return Unavailable(as_text(reply)) if _is_command_denied(reply) else False
     except AccessError:
         return True
     except TargetError as error:
-        return Unseen(error.why)
+        return Unavailable(error.why)
 
 
-def _ping(connection: Link) -> Pinged | Unseen:
+def _ping(connection: RedisConnection) -> PingResult | Unavailable:
     started = time.perf_counter()
     reply = connection.call("PING")
     milliseconds = (time.perf_counter() - started) * 1000
-    return Unseen(text(reply)) if _withheld(reply) else Pinged(text(reply), milliseconds)
+    return (
+        Unavailable(as_text(reply))
+        if _is_command_denied(reply)
+        else PingResult(as_text(reply), milliseconds)
+    )
 
 
-def _with_maxclients(
-    connection: Link,
-    info: Mapping[str, str] | Unseen,
-    config: Mapping[str, str] | NotVisible | Unseen,
-) -> Mapping[str, str] | Unseen:
+def _add_maxclients(
+    connection: RedisConnection,
+    info: Mapping[str, str] | Unavailable,
+    config: Mapping[str, str] | NotVisible | Unavailable,
+) -> Mapping[str, str] | Unavailable:
     """Return INFO with `maxclients` added from CONFIG GET if it is missing, as on Redis 6.0."""
-    if isinstance(info, Unseen) or "maxclients" in info or servers.is_dragonfly(info):
+    if isinstance(info, Unavailable) or "maxclients" in info or servers.is_dragonfly(info):
         return info
     if not isinstance(config, Mapping):  # CONFIG GET would be refused again
         return info
     match connection.call("CONFIG", "GET", "maxclients"):
         case (_name, bytes() as limit):
-            return {**info, "maxclients": text(limit)}
+            return {**info, "maxclients": as_text(limit)}
     return info
 
 
-def _replicates(info: Mapping[str, str]) -> bool:
+def _uses_replication(info: Mapping[str, str]) -> bool:
     """Return whether the server has a master, or needs replicas for writes."""
     return "master_host" in info or "min_slaves_good_slaves" in info
 
 
-def _slots(connection: Link, info: Mapping[str, str]) -> SlotMap | Unseen | None:
+def _read_slot_map(
+    connection: RedisConnection, info: Mapping[str, str]
+) -> SlotMap | Unavailable | None:
     """Return the slot map of the server's Redis Cluster; None if it is not a cluster node."""
     if info.get("cluster_enabled") != "1" or dragonfly.emulates_cluster(connection):
         return None
     reply = connection.call("CLUSTER", "NODES")
     if isinstance(reply, ErrorReply):
-        return Unseen(f"CLUSTER NODES is refused: {reply.text}")
-    return parse_slots(text(reply))
+        return Unavailable(f"CLUSTER NODES is refused: {reply.text}")
+    return parse_slots(as_text(reply))
 
 
-def _machine(
-    connection: Link,
-    info: Mapping[str, str] | Unseen,
-    config: Mapping[str, str] | NotVisible | Unseen,
+def _inspect_machine(
+    connection: RedisConnection,
+    info: Mapping[str, str] | Unavailable,
+    config: Mapping[str, str] | NotVisible | Unavailable,
     changes: SettingChanges,
-    cache: KnownOnNode | None,
-) -> Machine | NotVisible | Unseen:
+    cache: NodeQueueCache | None,
+) -> HostFacts | NotVisible | Unavailable:
     address = connection.address
-    if not (address.path or address.host in LOOPBACK):
-        return machine.NOT_HERE
-    if isinstance(info, Unseen):
+    if not (address.path or address.host in LOOPBACK_HOSTS):
+        return machine.HOST_NOT_VISIBLE
+    if isinstance(info, Unavailable):
         return info
     if not isinstance(config, Mapping) or "dir" not in config:
-        return machine.of_server(info, {})
-    host = machine.of_server(info, config)
+        return machine.inspect_server_host(info, {})
+    host = machine.inspect_server_host(info, config)
     if isinstance(host, NotVisible):
         return host
     config_file = info.get("config_file", "") if changes.made else ""
@@ -525,5 +562,5 @@ def _machine(
     return replace(host, neighbours=by_server[server])
 
 
-def _withheld(reply: Reply) -> bool:
+def _is_command_denied(reply: Reply) -> bool:
     return isinstance(reply, ErrorReply) and reply.is_command_unavailable

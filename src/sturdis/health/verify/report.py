@@ -4,26 +4,26 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from sturdis.model.bullmq.coverage import Coverage
-from sturdis.model.ignore import Rules
-from sturdis.model.report import Finding, Report, accept
+from sturdis.model.bullmq.coverage import SearchCoverage
+from sturdis.model.ignore import IgnoreRules
+from sturdis.model.report import Finding, Report, apply_ignore_rules
 
 
 class ServerReport(Report, frozen=True):
     """All findings on a server, or on all masters of a Redis Cluster."""
 
-    coverage: Coverage = Coverage()
+    coverage: SearchCoverage = SearchCoverage()
     """How much of the keyspace the queue search covered."""
     origin: str = ""
     """Where the name of the target came from, such as `REDIS_URL`."""
     nodes: Sequence[Report] = ()
     """For a Redis Cluster, the report on each master that was reached."""
 
-    def apply_ignore_rules(self, rules: Rules) -> "ServerReport":
+    def apply_ignore_rules(self, rules: IgnoreRules) -> "ServerReport":
         """Return a copy in which the findings that match an ignore rule are marked as accepted."""
 
         def mark_ignored(report: Report) -> tuple[Finding, ...]:
-            return tuple(accept(finding, rules) for finding in report.findings)
+            return tuple(apply_ignore_rules(finding, rules) for finding in report.findings)
 
         nodes = tuple(replace(node, findings=mark_ignored(node)) for node in self.nodes)
         return replace(self, findings=mark_ignored(self), nodes=nodes)

@@ -8,12 +8,12 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from sturdis.access.connect.command import call
-from sturdis.access.connect.command import reach_as_released as reach
-from sturdis.access.connect.server import Reached, enter, locate
+from sturdis.access.connect.command import connect_legacy as reach
+from sturdis.access.connect.server import ConnectedServer, connect_resolved, locate
 from sturdis.access.redis.histograms import NearlyFullError
 from sturdis.errors import AccessError, TargetError
 from sturdis.health.verify import checks, masters, nearly_full, restart
-from sturdis.health.verify.checks.managed import used_up
+from sturdis.health.verify.checks.managed import report_exhausted_quota
 from sturdis.health.verify.redis_target import RedisTarget
 from sturdis.health.verify.report import ServerReport
 from sturdis.health.verify.restart import RestartPlan
@@ -24,30 +24,30 @@ from sturdis.model import spec as specs
 from sturdis.model.address import Address
 from sturdis.model.commands import Commands
 from sturdis.model.facts import (
-    NOT_TRIED,
+    SKIPPED_WRITE_CHECK,
     NotVisible,
-    Refused,
-    Restarted,
+    RefusedAttempt,
+    RestartTestResult,
     ServerFacts,
-    Unseen,
-    not_searched,
+    Unavailable,
+    failed_search_coverage,
 )
 from sturdis.model.spec import Spec
 from sturdis.model.target import ClusterRequest, ResolvedTarget, TargetRequest
 
-__all__ = ["Target", "call", "reach", "verify"]
+__all__ = ["VerifyTarget", "call", "reach", "verify"]
 
 
-class Target(Protocol):
+class VerifyTarget(Protocol):
     """A server to verify: at an address, or in a cluster."""
 
     def observe(self) -> ServerFacts:
-        """Collect the facts about the server. A fact that could not be read is `Unseen`."""
+        """Collect the facts about the server. A fact that could not be read is `Unavailable`."""
 
     def plan_restart(self) -> RestartPlan | NotVisible:
         """Return the restart plan, or the reason the server cannot be restarted."""
 
-    def restart(self) -> Restarted | Refused | Unseen:
+    def restart(self) -> RestartTestResult | RefusedAttempt | Unavailable:
         """Restart the server, and return whether a marker survived."""
 
 
@@ -97,38 +97,40 @@ def verify(
     rules = rules.with_rules(
         (spec or (resolved_target.running.spec if resolved_target.running else Spec())).ignore
     )
-    spec = None if spec and specs.only_ignores(spec) else spec
+    spec = None if spec and specs.has_only_rules(spec) else spec
     check = partial(_check_server, spec, url, agree, read_only=read_only, write=write)
     try:
-        report = _enter_and_check(resolved_target, check, announce if makes_changes else None)
+        report = _connect_and_check(resolved_target, check, announce if makes_changes else None)
     except NearlyFullError as error:
         report = nearly_full.check_info(resolved_target, error, restart_requested=agree is not None)
     return replace(report.apply_ignore_rules(rules), origin=resolved_target.origin)
 
 
-def _enter_and_check(
+def _connect_and_check(
     resolved_target: ResolvedTarget,
-    check: Callable[[Reached], ServerReport],
+    check: Callable[[ConnectedServer], ServerReport],
     announce: Callable[[str], None] | None,
 ) -> ServerReport:
     """Connect and check the server. An exhausted quota is reported as a finding."""
     try:
-        server = enter(resolved_target)
+        server = connect_resolved(resolved_target)
         if announce:
             announce(server.description)
         return check(server)
     except TargetError as error:
         if error.code != "target.quota":
             raise
-        coverage = not_searched(Unseen("the provider's command quota is used up"))
-        return ServerReport(str(resolved_target.address), (used_up(error.why),), coverage)
+        coverage = failed_search_coverage(Unavailable("the provider's command quota is used up"))
+        return ServerReport(
+            str(resolved_target.address), (report_exhausted_quota(error.why),), coverage
+        )
 
 
 def _check_server(
     spec: Spec | None,
     metrics_url: str | None,
     confirm: Callable[[RestartPlan], None] | None,
-    server: Reached,
+    server: ConnectedServer,
     *,
     read_only: bool,
     write: bool,
@@ -141,7 +143,7 @@ def _check_server(
         guarded=local_server is not None,
         read_only=read_only or not (write or local_server),
         has_spec=spec is not None or local_server is not None,
-        start_seconds=liveness.start_budget(specs.maxmemory(expected)),
+        start_seconds=liveness.compute_start_timeout(specs.maxmemory(expected)),
         watched_by=server.sentinels,
     )
     if server.kind == "cluster":
@@ -154,7 +156,7 @@ def _check_server(
 @contextmanager
 def _open_pod(
     target: ClusterRequest, spec: Spec | None, metrics_url: str | None, *, read_only: bool
-) -> Iterator[tuple[Spec, Target]]:
+) -> Iterator[tuple[Spec, VerifyTarget]]:
     """Yield the deployment's spec, and the pod to verify."""
     from sturdis.health.verify.cluster_target import ClusterTarget
     from sturdis.health.verify.environment import connect_as_deployed
@@ -169,20 +171,24 @@ def _open_pod(
 
 
 def _check(
-    spec: Spec, server: Target, confirm: Callable[[RestartPlan], None] | None, *, read_only: bool
+    spec: Spec,
+    server: VerifyTarget,
+    confirm: Callable[[RestartPlan], None] | None,
+    *,
+    read_only: bool,
 ) -> ServerReport:
     if confirm is None:
         return checks.check_and_log(spec, server.observe())
-    plan = NOT_TRIED if read_only else server.plan_restart()
+    plan = SKIPPED_WRITE_CHECK if read_only else server.plan_restart()
     if isinstance(plan, RestartPlan):
         confirm(plan)
-    return _check_restarted(spec, server, plan)
+    return _check_with_restart(spec, server, plan)
 
 
 def _check_masters(
     spec: Spec,
-    cluster: Reached,
-    open_node: Callable[[Address, Commands], Target],
+    cluster: ConnectedServer,
+    open_node: Callable[[Address, Commands], VerifyTarget],
     *,
     restarts: bool,
 ) -> ServerReport:
@@ -197,7 +203,7 @@ def _check_masters(
     for master in cluster.masters or (cluster.address,):
         try:
             nodes.append(
-                open_node(master, masters.commands_for(cluster.commands, master)).observe()
+                open_node(master, masters.get_master_commands(cluster.commands, master)).observe()
             )
         except (AccessError, TargetError) as error:
             failed[str(master)] = error
@@ -209,21 +215,21 @@ def _check_masters(
     )
     reports = [
         checks.check_and_log(spec, replace(facts, restarted=restarted))
-        for facts in masters.share_facts(nodes, unreached)
+        for facts in masters.add_cluster_facts(nodes, unreached)
     ]
     return masters.merge_reports(cluster.name, reports, unreached)
 
 
-def _check_restarted(
-    spec: Spec, server: Target, plan: RestartPlan | NotVisible | Unseen
+def _check_with_restart(
+    spec: Spec, server: VerifyTarget, plan: RestartPlan | NotVisible | Unavailable
 ) -> ServerReport:
     """Run all checks, then restart the server if the results show that it is safe."""
     facts = server.observe()
-    restarted: Restarted | Refused | NotVisible | Unseen
+    restarted: RestartTestResult | RefusedAttempt | NotVisible | Unavailable
     if not isinstance(plan, RestartPlan):
         restarted = plan
-    elif reason := restart.objection(checks.check(spec, facts)):
-        restarted = Unseen(reason)
+    elif reason := restart.find_restart_blocker(checks.check(spec, facts)):
+        restarted = Unavailable(reason)
     else:
         restarted = server.restart()
     return checks.check_and_log(spec, replace(facts, restarted=restarted))

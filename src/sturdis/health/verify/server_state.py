@@ -1,43 +1,45 @@
 """Read-only detection of write pauses and sentinels, which INFO does not report."""
 
 from sturdis.access.local import clock
-from sturdis.access.redis.client import LINK_SECONDS, Link
+from sturdis.access.redis.client import MAX_CONNECTION_SECONDS, RedisConnection
 from sturdis.errors import TargetError
-from sturdis.health.verify.own_keys import PREFIX
+from sturdis.health.verify.own_keys import VERIFY_KEY_PREFIX
 from sturdis.model import replies
 
-PAUSE_SECONDS = 1.0
+MIN_PAUSE_SECONDS = 1.0
 """Minimum length of a reported write pause. A shorter one is part of an orderly failover."""
 
 HELLO_CHANNEL = "__sentinel__:hello"
 """The channel that sentinels subscribe to on every server they monitor."""
 
 
-def are_writes_paused(connection: Link) -> bool:
+def are_writes_paused(connection: RedisConnection) -> bool:
     """Return whether writes are paused by CLIENT PAUSE WRITE or FAILOVER.
 
     The probe runs PFCOUNT on a nonexistent key. It changes nothing, but a write pause blocks it
     because it may update a cached count.
     """
     try:
-        with Link(connection.address, life_seconds=LINK_SECONDS) as probe:
+        with RedisConnection(connection.address, life_seconds=MAX_CONNECTION_SECONDS) as probe:
             # The first reply shows that the server has read the whole packet.
-            probe.send(("CLIENT", "ID"), ("PFCOUNT", f"{PREFIX}:paused"))
+            probe.send(("CLIENT", "ID"), ("PFCOUNT", f"{VERIFY_KEY_PREFIX}:paused"))
             client = probe.receive()
             if not isinstance(client, int) or not _is_blocked(connection, client):
                 return False
-            clock.sleep(PAUSE_SECONDS)
+            clock.sleep(MIN_PAUSE_SECONDS)
             return _is_blocked(connection, client)
     except TargetError:  # could not open a second connection
         return False
 
 
-def _is_blocked(connection: Link, client: int) -> bool:
+def _is_blocked(connection: RedisConnection, client: int) -> bool:
     client_list = connection.call("CLIENT", "LIST", "ID", client)
-    return "b" in replies.parts(replies.text(client_list), between=" ").get("flags", "")
+    return "b" in replies.parse_subfields(replies.as_text(client_list), between=" ").get(
+        "flags", ""
+    )
 
 
-def is_watched(connection: Link) -> bool | None:
+def has_sentinels(connection: RedisConnection) -> bool | None:
     """Return whether a sentinel is connected to the server; None if PUBSUB is refused."""
     match connection.call("PUBSUB", "NUMSUB", HELLO_CHANNEL):
         case (_channel, int() as subscribers):

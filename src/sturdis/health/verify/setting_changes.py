@@ -3,39 +3,41 @@
 from collections.abc import Mapping
 
 from sturdis.access.redis import client
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model import replies
-from sturdis.model.facts import SettingChanges, Unseen
+from sturdis.model.facts import SettingChanges, Unavailable
 
-SET, RESET = (f"cmdstat_config|{name}" for name in ("set", "resetstat"))
+CONFIG_SET_STAT, CONFIG_RESETSTAT_STAT = (f"cmdstat_config|{name}" for name in ("set", "resetstat"))
 """Fields of `INFO commandstats` from Redis 7.0 on."""
 
-PROMOTED = ("cmdstat_replicaof", "cmdstat_slaveof")
+ROLE_CHANGE_STATS = ("cmdstat_replicaof", "cmdstat_slaveof")
 """Counters of role changes. A server promoted by REPLICAOF may be a replica after a restart."""
 
-ALL = "cmdstat_config"
+LEGACY_CONFIG_STAT = "cmdstat_config"
 """The single CONFIG counter before Redis 7.0, which also counts CONFIG GET."""
 
 
-def read_changes(connection: Link) -> SettingChanges:
+def read_changes(connection: RedisConnection) -> SettingChanges:
     """Infer from `INFO commandstats` whether settings or the role were changed at run time.
 
     Call this before any CONFIG GET, which servers before 7.0 count together with CONFIG SET.
     """
     stats = client.info(connection, "commandstats")
-    if isinstance(stats, Unseen):
+    if isinstance(stats, Unavailable):
         return SettingChanges(made=True, counted=False)
-    is_set = ALL in stats or _succeeded(stats, SET)
-    has_new_role = any(_succeeded(stats, name) for name in PROMOTED)
+    is_set = LEGACY_CONFIG_STAT in stats or _has_successful_calls(stats, CONFIG_SET_STAT)
+    has_new_role = any(_has_successful_calls(stats, name) for name in ROLE_CHANGE_STATS)
     return SettingChanges(
         made=is_set or has_new_role,
-        counted=RESET not in stats,
-        is_certain=ALL not in stats,
+        counted=CONFIG_RESETSTAT_STAT not in stats,
+        is_certain=LEGACY_CONFIG_STAT not in stats,
         is_role_only=has_new_role and not is_set,
     )
 
 
-def _succeeded(stats: Mapping[str, str], command: str) -> bool:
-    counts = replies.parts(stats.get(command, ""))
-    failed = replies.number(counts, "rejected_calls") + replies.number(counts, "failed_calls")
-    return replies.number(counts, "calls") > failed
+def _has_successful_calls(stats: Mapping[str, str], command: str) -> bool:
+    counts = replies.parse_subfields(stats.get(command, ""))
+    failed = replies.get_int_field(counts, "rejected_calls") + replies.get_int_field(
+        counts, "failed_calls"
+    )
+    return replies.get_int_field(counts, "calls") > failed

@@ -14,7 +14,7 @@ ANY_ERROR = ""
 """Matches every error signature. Used for queues in which no job is allowed to fail."""
 
 
-class JobFigures(Struct, frozen=True):
+class JobStats(Struct, frozen=True):
     """Outcome counts and timings of a group of jobs."""
 
     completed: int = 0
@@ -33,12 +33,12 @@ class JobFigures(Struct, frozen=True):
     """Failed jobs that were given another run. Only `QueueActivity.recent` counts them."""
 
 
-class SchedulerFigures(Struct, frozen=True):
+class SchedulerStats(Struct, frozen=True):
     """A job scheduler or repeatable job, with the statistics of its jobs."""
 
     title: str
     """The ID and schedule formatted for display, such as `digest (every 5 min)`."""
-    jobs: JobFigures = JobFigures()
+    jobs: JobStats = JobStats()
     last_run: float | None = None
     """When its last job started; None if no run was observed."""
     next_run: float | None = None
@@ -50,15 +50,15 @@ class QueueActivity(Struct, frozen=True):
 
     since: float = 0.0
     """When the counting began."""
-    total: JobFigures = JobFigures()
+    total: JobStats = JobStats()
     """Cumulative counts. They never decrease, even across restarts of `watch`."""
-    recent: JobFigures = JobFigures()
+    recent: JobStats = JobStats()
     """Counts since the previous check."""
     started: int = 0
     """Number of jobs that workers have started since the previous check."""
-    names: Mapping[str, JobFigures] = {}
+    names: Mapping[str, JobStats] = {}
     """Statistics by job name, most frequent first. An ID within a name is replaced by `*`."""
-    schedulers: Sequence[SchedulerFigures] = ()
+    schedulers: Sequence[SchedulerStats] = ()
     wait: float = 0.0
     """How long the next job has been waiting, or 0 if no job is waiting."""
     is_complete: bool = False

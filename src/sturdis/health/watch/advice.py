@@ -2,18 +2,20 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from sturdis.health.doctor.rules.advice import steps
-from sturdis.text.pasteable import advice_steps
+from sturdis.health.doctor.rules.advice import join_steps
+from sturdis.text.pasteable import split_advice_steps
 
 
-def merged(remedies: Iterable[str]) -> str:
+def merge_advice(remedies: Iterable[str]) -> str:
     """Join several pieces of advice, keeping only the first occurrence of each step."""
-    return steps(*dict.fromkeys(step for remedy in remedies for step in advice_steps(remedy)))
+    return join_steps(
+        *dict.fromkeys(step for remedy in remedies for step in split_advice_steps(remedy))
+    )
 
 
-def without_repeats(remedies: Sequence[str]) -> Iterator[str]:
+def drop_repeated_steps(remedies: Sequence[str]) -> Iterator[str]:
     """Yield each piece of advice, omitting steps that appear again later."""
-    all_steps = [advice_steps(remedy) for remedy in remedies]
+    all_steps = [split_advice_steps(remedy) for remedy in remedies]
     for number, current_steps in enumerate(all_steps, start=1):
         later_steps = {step for others in all_steps[number:] for step in others}
         if unique_steps := [step for step in current_steps if step not in later_steps]:

@@ -7,27 +7,27 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.rules.advice import queue_task
+from sturdis.health.doctor.rules.advice import queue_command
 from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN
-from sturdis.health.watch.history import Figures
-from sturdis.health.watch.notices import key_of
-from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.history import RoundMetrics
+from sturdis.health.watch.notices import get_finding_key
+from sturdis.health.watch.rounds import CheckRound
 from sturdis.health.watch.stats.event_counts import MAX_NAMES
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
-from sturdis.text.units import listed, printable
+from sturdis.text.units import format_list, make_printable
 
-ID = "watch.digest"
+DIGEST_ID = "watch.digest"
 """The ID to pass to `--ignore` to disable the digest."""
 
-DUE_SECONDS = 9 * 3600
+SEND_TIME_SECONDS = 9 * 3600
 """When the digest is sent, in seconds after midnight in the watcher's time zone."""
 
-MAX_UNUSUAL = 200
+MAX_UNUSUAL_FINDINGS = 200
 
 
-class Outcomes(Struct):
+class QueueOutcomes(Struct):
     """The jobs of one queue that have finished since the last digest."""
 
     queue: Queue
@@ -42,20 +42,20 @@ class Digest(Struct):
     """The data collected for the next daily digest."""
 
     since: float = 0
-    outcomes: dict[str, Outcomes] = {}
+    outcomes: dict[str, QueueOutcomes] = {}
     unusual: dict[str, Diagnosis] = {}
 
     def add(
-        self, round_: Round, unusual: Iterable[Diagnosis], figures: Mapping[str, Figures]
+        self, round_: CheckRound, unusual: Iterable[Diagnosis], figures: Mapping[str, RoundMetrics]
     ) -> None:
         """Add a check's results. `figures` has estimates for queues with missed events."""
         self.since = self.since or round_.began
         for finding in unusual:
-            if len(self.unusual) < MAX_UNUSUAL or key_of(finding) in self.unusual:
+            if len(self.unusual) < MAX_UNUSUAL_FINDINGS or get_finding_key(finding) in self.unusual:
                 fact = finding.seen.removeprefix(f"{finding.place}: ")
                 dated_fact = f"at {datetime.fromtimestamp(round_.at, UTC):%H:%M} UTC: {fact}"
                 entry = replace(finding, severity=Severity.MINOR, seen=dated_fact)
-                self.unusual[key_of(finding)] = entry
+                self.unusual[get_finding_key(finding)] = entry
         for queue_name, activity in round_.activity.items():
             counts = (
                 figures[queue_name] if queue_name in figures and not activity.is_complete else None
@@ -64,7 +64,7 @@ class Digest(Struct):
             completed = max(activity.recent.completed, counts.completed if counts else 0)
             if failed or completed:
                 outcomes = self.outcomes.setdefault(
-                    queue_name, Outcomes(round_.queues[queue_name].queue)
+                    queue_name, QueueOutcomes(round_.queues[queue_name].queue)
                 )
                 outcomes.finished += failed + completed
                 outcomes.failed += failed
@@ -76,7 +76,7 @@ class Digest(Struct):
     def is_due(self, now: float) -> bool:
         """Return whether the daily send time has passed since collection started."""
         first, last = (
-            datetime.fromtimestamp(timestamp - DUE_SECONDS).date()
+            datetime.fromtimestamp(timestamp - SEND_TIME_SECONDS).date()
             for timestamp in (self.since, now)
         )  # noqa: DTZ006
         return last > first
@@ -88,10 +88,10 @@ class Digest(Struct):
             if not outcomes.failed:
                 break
             by_failure_count = sorted(outcomes.names.items(), key=lambda item: -item[1])
-            names = [f"{jobs:,} named {printable(name)}" for name, jobs in by_failure_count]
+            names = [f"{jobs:,} named {make_printable(name)}" for name, jobs in by_failure_count]
             counts = f"{outcomes.failed:,} of {outcomes.finished:,} finished jobs"
             if names:
-                counts += f" ({listed(names, MAX_NAMES_SHOWN)})"
+                counts += f" ({format_list(names, MAX_NAMES_SHOWN)})"
             if outcomes.retried:
                 counts += f". Retried since: {outcomes.retried:,}"
             entry = Diagnosis(
@@ -100,7 +100,7 @@ class Digest(Struct):
                 what="jobs failed after all attempts",
                 seen=f"{outcomes.queue}: {counts}",
                 why="A job that fails again after a manual retry is counted twice.",
-                do=f"list the errors:\n  {queue_task(commands, 'show', outcomes.queue)}",
+                do=f"list the errors:\n  {queue_command(commands, 'show', outcomes.queue)}",
                 since=self.since,
             )
             entries.append(entry.with_queue(outcomes.queue))

@@ -9,26 +9,26 @@ from typing import NamedTuple, TypeVar
 from sturdis.errors import OutputError
 from sturdis.health.doctor.facts import QueueSamples
 from sturdis.health.watch.activity import QueueActivity
-from sturdis.health.watch.alerting.events import Baseline, QueueMark
+from sturdis.health.watch.alerting.events import CounterBaseline, QueueCheckpoint
 from sturdis.health.watch.notices import Notice
-from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.rounds import CheckRound
 from sturdis.model import formats
-from sturdis.model.bullmq.queues import SPARE_IDS, unfinished
+from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN, count_unfinished
 
 HOUR, DAY, WEEK = 3600, 86_400, 7 * 86_400
 
-STEPS = {HOUR: 60, DAY: 300, WEEK: 3600}
+RESOLUTION_BY_SPAN = {HOUR: 60, DAY: 300, WEEK: 3600}
 """The resolution of each retained time span, in seconds per data point."""
 
-MOST_QUEUES = 2_000
+MAX_QUEUES = 2_000
 """Maximum number of queues recorded per round. Those with the most waiting jobs are kept."""
 
-MOST_NOTICES = 5_000
+MAX_NOTICES = 5_000
 
 _Point = TypeVar("_Point")
 
 SCHEMA = f"""
-PRAGMA user_version = {formats.FIRST};
+PRAGMA user_version = {formats.FIRST_VERSION};
 CREATE TABLE IF NOT EXISTS queues (
     span, at, name, waiting, oldest, completed, failed, seconds, workers,
     PRIMARY KEY (span, at, name)
@@ -37,7 +37,7 @@ CREATE TABLE IF NOT EXISTS memory (span, at, used, maximum, PRIMARY KEY (span, a
 CREATE TABLE IF NOT EXISTS notices (at, notice);
 """
 
-ADD_QUEUE = """
+UPSERT_QUEUE_SQL = """
 INSERT INTO queues VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (span, at, name) DO UPDATE SET
     waiting = max(waiting, excluded.waiting),
     oldest = max(oldest, excluded.oldest),
@@ -47,13 +47,13 @@ INSERT INTO queues VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (span, at, nam
     workers = coalesce(min(workers, excluded.workers), workers, excluded.workers)
 """
 
-ADD_MEMORY = """
+UPSERT_MEMORY_SQL = """
 INSERT INTO memory VALUES (?, ?, ?, ?) ON CONFLICT (span, at) DO UPDATE SET
     used = max(used, excluded.used), maximum = excluded.maximum
 """
 
 
-class Figures(NamedTuple):
+class RoundMetrics(NamedTuple):
     """A queue's metrics for one check.
 
     When checks are aggregated, gauges keep their worst value and counts are summed.
@@ -81,7 +81,7 @@ class Figures(NamedTuple):
         return 60 * self.failed / self.seconds if self.seconds else None
 
 
-class Memory(NamedTuple):
+class MemoryReading(NamedTuple):
     """Server memory usage in bytes. For a Redis Cluster, the fullest master is used."""
 
     used: int
@@ -89,20 +89,20 @@ class Memory(NamedTuple):
     """The value of maxmemory; 0 if there is no limit."""
 
 
-def figures_of(round_: Round, before: Baseline) -> dict[str, Figures]:
+def compute_queue_metrics(round_: CheckRound, before: CounterBaseline) -> dict[str, RoundMetrics]:
     """Return the metrics for each queue read during a check."""
     return {
-        name: Figures(
+        name: RoundMetrics(
             queue.after.held or queue.after.waiting,
-            _oldest(queue, round_.activity.get(name), round_.at),
-            *_finished(queue, round_.activity.get(name), before.queues.get(name), round_.at),
+            _get_longest_wait(queue, round_.activity.get(name), round_.at),
+            *_count_finished(queue, round_.activity.get(name), before.queues.get(name), round_.at),
             len(round_.get_workers(queue)) if round_.can_list_all_workers(queue) else None,
         )
         for name, queue in round_.queues.items()
     }
 
 
-def _oldest(queue: QueueSamples, activity: QueueActivity | None, now: float) -> int:
+def _get_longest_wait(queue: QueueSamples, activity: QueueActivity | None, now: float) -> int:
     if queue.history and (jobs := (*queue.history.waiting, *queue.history.prioritized)):
         return round(max(job.wait_seconds for job in jobs))
     if activity and activity.started:
@@ -110,8 +110,11 @@ def _oldest(queue: QueueSamples, activity: QueueActivity | None, now: float) -> 
     return max(0, round(now - queue.after.added_ms / 1000)) if queue.after.added_ms else 0
 
 
-def _finished(
-    queue: QueueSamples, activity: QueueActivity | None, previous: QueueMark | None, now: float
+def _count_finished(
+    queue: QueueSamples,
+    activity: QueueActivity | None,
+    previous: QueueCheckpoint | None,
+    now: float,
 ) -> tuple[int, int, float]:
     """Return the completed count, failed count and elapsed time since the previous check."""
     if previous is None or activity is None or now <= previous.ended:
@@ -122,17 +125,19 @@ def _finished(
     # Events were missed, so estimate from the ID counter: jobs that were added and are no longer
     # unfinished must have ended.
     added = queue.after.counter - previous.counter
-    if not 0 <= added < SPARE_IDS:  # the counter was reset, or raised by a restore or a move
+    if (
+        not 0 <= added < ID_COUNTER_MARGIN
+    ):  # the counter was reset, or raised by a restore or a move
         return 0, 0, 0.0
     failed = max(activity.recent.failed, queue.after.counts.get("failed", 0) - previous.failed)
-    decrease = previous.unfinished - unfinished(queue.after.counts)
+    decrease = previous.unfinished - count_unfinished(queue.after.counts)
     return max(activity.recent.completed, added + decrease - failed), failed, seconds
 
 
-def memory_of(round_: Round) -> Memory | None:
+def get_memory_reading(round_: CheckRound) -> MemoryReading | None:
     """Return the fullest master's memory usage, or None if it could not be read."""
     readings = (
-        Memory(master.get_info_number("used_memory"), master.get_info_number("maxmemory"))
+        MemoryReading(master.get_info_number("used_memory"), master.get_info_number("maxmemory"))
         for master in round_.masters
     )
     valid_readings = (memory for memory in readings if memory.used)
@@ -143,7 +148,7 @@ def memory_of(round_: Round) -> Memory | None:
     )
 
 
-class History:
+class HistoryDatabase:
     """The `history.db` database. Each call opens its own connection, so any thread can read.
 
     Args:
@@ -188,31 +193,31 @@ class History:
     def record(
         self,
         at: float,
-        queues: Mapping[str, Figures],
-        memory: Memory | None,
+        queues: Mapping[str, RoundMetrics],
+        memory: MemoryReading | None,
         notices: Sequence[Notice] = (),
     ) -> None:
         """Record the results of a check and delete expired data."""
-        busiest_queues = sorted(queues.items(), key=lambda item: -item[1].waiting)[:MOST_QUEUES]
+        busiest_queues = sorted(queues.items(), key=lambda item: -item[1].waiting)[:MAX_QUEUES]
         with self._connect() as database:
-            for span, step in STEPS.items():
+            for span, step in RESOLUTION_BY_SPAN.items():
                 start = int(at // step * step)
                 points = ((span, start, name, *metrics) for name, metrics in busiest_queues)
-                database.executemany(ADD_QUEUE, points)
+                database.executemany(UPSERT_QUEUE_SQL, points)
                 if memory:
-                    database.execute(ADD_MEMORY, (span, start, *memory))
+                    database.execute(UPSERT_MEMORY_SQL, (span, start, *memory))
                 database.execute("DELETE FROM queues WHERE span = ? AND at < ?", (span, at - span))
                 database.execute("DELETE FROM memory WHERE span = ? AND at < ?", (span, at - span))
             rows = ((notice.at, formats.encode(notice)) for notice in notices)
             database.executemany("INSERT INTO notices VALUES (?, ?)", rows)
             database.execute(
                 "DELETE FROM notices WHERE at < ? OR rowid <= (SELECT max(rowid) FROM notices) - ?",
-                (at - WEEK, MOST_NOTICES),
+                (at - WEEK, MAX_NOTICES),
             )
 
-    def queue(self, name: str, span: int, now: float) -> list[tuple[int, Figures | None]]:
+    def queue(self, name: str, span: int, now: float) -> list[tuple[int, RoundMetrics | None]]:
         """Return a queue's data points for a time span, oldest first. None marks a gap."""
-        step = STEPS[span]
+        step = RESOLUTION_BY_SPAN[span]
         starts = range(int((now - span) // step + 1) * step, int(now) + 1, step)
         # Rows are ordered by time for fast writes, so list each timestamp to let SQLite seek.
         query = (
@@ -220,15 +225,16 @@ class History:
         )
         with self._connect() as database:
             rows = database.execute(f"{query} ORDER BY at", (span, name, *starts)).fetchall()
-        return self._insert_gaps([(row[1], Figures(*row[3:])) for row in rows], step)
+        return self._insert_gaps([(row[1], RoundMetrics(*row[3:])) for row in rows], step)
 
-    def get_memory_series(self, span: int, now: float) -> list[tuple[int, Memory | None]]:
+    def get_memory_series(self, span: int, now: float) -> list[tuple[int, MemoryReading | None]]:
         """Return memory data points for a time span, oldest first. None marks a gap."""
         query = "SELECT at, used, maximum FROM memory WHERE span = ? AND at > ? ORDER BY at"
         with self._connect() as database:
             rows = database.execute(query, (span, now - span)).fetchall()
         return self._insert_gaps(
-            [(timestamp, Memory(*values)) for timestamp, *values in rows], STEPS[span]
+            [(timestamp, MemoryReading(*values)) for timestamp, *values in rows],
+            RESOLUTION_BY_SPAN[span],
         )
 
     def count_finished(self, since: float) -> dict[str, tuple[int, int]]:

@@ -7,71 +7,82 @@ from typing import Literal
 
 from msgspec import Struct
 
-from sturdis.health.doctor.catalog import Trait, ids_with
-from sturdis.health.doctor.diagnosis import RANKS, RISKS, Diagnosis
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
+from sturdis.health.doctor.diagnosis import RISK_IDS, SEVERITY_ORDER, Diagnosis
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.report import Severity
-from sturdis.text.pasteable import COMMAND_INDENT, advice_steps
+from sturdis.text.pasteable import COMMAND_INDENT, split_advice_steps
 
-Kind = Literal["event", "problem", "reminder", "resolved", "risk", "test", "digest"]
+NoticeKind = Literal["event", "problem", "reminder", "resolved", "risk", "test", "digest"]
 
-KINDS: Sequence[Kind] = ("event", "problem", "reminder", "resolved", "risk", "test", "digest")
+NOTICE_KINDS: Sequence[NoticeKind] = (
+    "event",
+    "problem",
+    "reminder",
+    "resolved",
+    "risk",
+    "test",
+    "digest",
+)
 """The kinds of notices, in the order in which a message lists them."""
 
-SETTINGS = ids_with(Trait.SETTING)
+SETTING_FINDING_IDS = get_ids_with_trait(FindingTrait.SETTING)
 
-WAITING, FAILING = "jobs wait", "jobs fail"
+WAITING_SYMPTOM, FAILING_SYMPTOM = "jobs wait", "jobs fail"
 
 _SYMPTOMS = {
-    **dict.fromkeys(ids_with(Trait.HOLDS_JOBS) | ids_with(Trait.NO_FETCH), WAITING),
-    **dict.fromkeys(ids_with(Trait.FAILS_JOBS), FAILING),
+    **dict.fromkeys(
+        get_ids_with_trait(FindingTrait.HOLDS_JOBS) | get_ids_with_trait(FindingTrait.NO_FETCH),
+        WAITING_SYMPTOM,
+    ),
+    **dict.fromkeys(get_ids_with_trait(FindingTrait.FAILS_JOBS), FAILING_SYMPTOM),
 }
 
-DELETED = "Jobs in this queue were deleted or lost, so the cause may not be fixed."
-NOT_FETCHED = "No worker was seen picking up a job, so the cause may not be fixed."
-NOT_COMPLETED = "No job has completed since, so the cause may not be fixed."
-STILL_PAUSED = "The queue is still paused."
-SETTLED = "The backup no longer lists these jobs as missing."
-LAPSED = "No recovery was seen. This has lasted so long that it is now treated as intended."
-STOPPED = "Any jobs that were deleted are still missing, unless you have restored them."
+JOBS_DELETED_NOTE = "Jobs in this queue were deleted or lost, so the cause may not be fixed."
+NOT_FETCHED_NOTE = "No worker was seen picking up a job, so the cause may not be fixed."
+NOT_COMPLETED_NOTE = "No job has completed since, so the cause may not be fixed."
+STILL_PAUSED_NOTE = "The queue is still paused."
+LOSS_CLEARED_NOTE = "The backup no longer lists these jobs as missing."
+EXPIRED_NOTE = "No recovery was seen. This has lasted so long that it is now treated as intended."
+STILL_MISSING_NOTE = "Any jobs that were deleted are still missing, unless you have restored them."
 
 # Values of the JSON `outcome` field. Other programs depend on them, so they must not change.
-RESOLVED = "Resolved"
-RESTORED_OR_ACKNOWLEDGED = "Restored or given up"
-ENDED_BY_LOSS = "Ended by a loss of jobs"
-EXPIRED = "No longer watched"
-UNCONFIRMED = "Ended, perhaps without a cure"
-DROPPED = "Over, but jobs may be lost"
-FAILED_LEFT = "Over, but failed jobs are left"
-REMOVED = "Over, but jobs were removed"
-IN_BACKOFF = "Over, but jobs are still in backoff"
-ANOTHER_IS_OPEN = "Over, but another problem is open"
+OUTCOME_RESOLVED = "Resolved"
+OUTCOME_LOSS_CLEARED = "Restored or given up"
+OUTCOME_JOBS_LOST = "Ended by a loss of jobs"
+OUTCOME_EXPIRED = "No longer watched"
+OUTCOME_UNCONFIRMED = "Ended, perhaps without a cure"
+OUTCOME_POSSIBLE_LOSS = "Over, but jobs may be lost"
+OUTCOME_FAILED_JOBS_REMAIN = "Over, but failed jobs are left"
+OUTCOME_JOBS_REMOVED = "Over, but jobs were removed"
+OUTCOME_IN_BACKOFF = "Over, but jobs are still in backoff"
+OUTCOME_PARTLY_RESOLVED = "Over, but another problem is open"
 
-DOUBTFUL_ENDS = {
-    SETTLED: RESTORED_OR_ACKNOWLEDGED,
-    DELETED: ENDED_BY_LOSS,
-    LAPSED: EXPIRED,
-    STOPPED: DROPPED,
-    **dict.fromkeys((NOT_FETCHED, NOT_COMPLETED, STILL_PAUSED), UNCONFIRMED),
+OUTCOMES_BY_NOTE = {
+    LOSS_CLEARED_NOTE: OUTCOME_LOSS_CLEARED,
+    JOBS_DELETED_NOTE: OUTCOME_JOBS_LOST,
+    EXPIRED_NOTE: OUTCOME_EXPIRED,
+    STILL_MISSING_NOTE: OUTCOME_POSSIBLE_LOSS,
+    **dict.fromkeys((NOT_FETCHED_NOTE, NOT_COMPLETED_NOTE, STILL_PAUSED_NOTE), OUTCOME_UNCONFIRMED),
 }
 """Maps a closing note to its outcome, for findings that end without a confirmed fix."""
 
-_OUTCOMES_OF_STORED_NOTES = {
-    "It ended when jobs of the queue were deleted or lost, so it may not be cured.": ENDED_BY_LOSS,
-    "No job is waiting any more, but no worker was seen to fetch one.": UNCONFIRMED,
-    "Doctor no longer finds it, but no job was seen to complete since.": UNCONFIRMED,
-    "No job is waiting any more, but the queue is still paused.": UNCONFIRMED,
-    "The jobs are back, or somebody has accepted their loss.": RESTORED_OR_ACKNOWLEDGED,
+_LEGACY_OUTCOMES_BY_NOTE = {
+    "It ended when jobs of the queue were deleted or lost, so it may not be cured.": OUTCOME_JOBS_LOST,
+    "No job is waiting any more, but no worker was seen to fetch one.": OUTCOME_UNCONFIRMED,
+    "Doctor no longer finds it, but no job was seen to complete since.": OUTCOME_UNCONFIRMED,
+    "No job is waiting any more, but the queue is still paused.": OUTCOME_UNCONFIRMED,
+    "The jobs are back, or somebody has accepted their loss.": OUTCOME_LOSS_CLEARED,
 }
 """Outcomes for resolved notices that earlier versions stored with only a note."""
 
-_LABELS = {
-    RESOLVED: "Resolved",
-    DROPPED: "Resolved, but jobs may be lost",
-    FAILED_LEFT: "Resolved, but failed jobs remain",
-    REMOVED: "Resolved, but jobs were removed",
-    IN_BACKOFF: "Resolved, but jobs are still in backoff",
-    ANOTHER_IS_OPEN: "Partly resolved",
+_OUTCOME_LABELS = {
+    OUTCOME_RESOLVED: "Resolved",
+    OUTCOME_POSSIBLE_LOSS: "Resolved, but jobs may be lost",
+    OUTCOME_FAILED_JOBS_REMAIN: "Resolved, but failed jobs remain",
+    OUTCOME_JOBS_REMOVED: "Resolved, but jobs were removed",
+    OUTCOME_IN_BACKOFF: "Resolved, but jobs are still in backoff",
+    OUTCOME_PARTLY_RESOLVED: "Partly resolved",
 }
 """The headline prefix for each outcome. All other outcomes use "Alert closed"."""
 
@@ -79,7 +90,7 @@ _LABELS = {
 class Notice(Struct, frozen=True):
     """An item to send: an event, an entry of the digest, or the start or end of a finding."""
 
-    kind: Kind
+    kind: NoticeKind
     at: float
     """When `watch` detected it, in seconds since the epoch."""
     finding: Diagnosis
@@ -104,12 +115,12 @@ class Notice(Struct, frozen=True):
     def resolution_headline(self) -> str:
         """The headline of a resolution, without its queue."""
         recovery = self.recovery or f"{self.finding.id} is no longer reported"
-        return f"{_LABELS.get(self.effective_outcome, 'Alert closed')}: {recovery}"
+        return f"{_OUTCOME_LABELS.get(self.effective_outcome, 'Alert closed')}: {recovery}"
 
     @property
     def key(self) -> str:
         """The key that identifies the finding across checks and messages."""
-        return self.incident or key_of(self.finding)
+        return self.incident or get_finding_key(self.finding)
 
     @property
     def effective_outcome(self) -> str:
@@ -119,20 +130,20 @@ class Notice(Struct, frozen=True):
         """
         if self.kind != "resolved":
             return ""
-        return self.outcome or _OUTCOMES_OF_STORED_NOTES.get(self.note, RESOLVED)
+        return self.outcome or _LEGACY_OUTCOMES_BY_NOTE.get(self.note, OUTCOME_RESOLVED)
 
     @property
     def needs_attention(self) -> bool:
         """Whether this is a resolution that still needs action, such as retrying jobs."""
-        return self.kind == "resolved" and self.effective_outcome != RESOLVED
+        return self.kind == "resolved" and self.effective_outcome != OUTCOME_RESOLVED
 
     def to_dict(self) -> dict[str, object]:
         """Return the notice as a JSON object."""
         finding = self.finding
         return {
             "kind": self.kind,
-            "at": shown_time(self.at),
-            "since": shown_time(finding.since or self.at),
+            "at": format_time_seconds(self.at),
+            "since": format_time_seconds(finding.since or self.at),
             "id": finding.id,
             "severity": finding.severity.value,
             "prefix": finding.prefix,
@@ -146,15 +157,15 @@ class Notice(Struct, frozen=True):
             "note": self.note or None,
             "key": fingerprint(self.key),
             "outcome": self.effective_outcome or None,
-            "retry": _commands_first(self.retry) or None,
+            "retry": _format_retry_field(self.retry) or None,
             "recovery": self.recovery or None,
         }
 
 
-def _commands_first(advice: str) -> str:
+def _format_retry_field(advice: str) -> str:
     """Format advice for the JSON `retry` field, with each command before its description."""
     lines = []
-    for step in advice_steps(advice):
+    for step in split_advice_steps(advice):
         purpose, *commands = step.split(f"\n{COMMAND_INDENT}")
         lines += [f"{command}    {purpose.removesuffix(':')}" for command in commands] or [step]
     return "\n".join(lines)
@@ -166,26 +177,26 @@ def is_problem(finding: Diagnosis) -> bool:
     Doctor classifies a stopped backup as a risk, since no job is affected yet. Here it counts as a
     problem, because something that used to work has broken.
     """
-    return finding.is_active_problem or finding.id not in SETTINGS
+    return finding.is_active_problem or finding.id not in SETTING_FINDING_IDS
 
 
-def is_alarm(finding: Diagnosis) -> bool:
+def should_alert(finding: Diagnosis) -> bool:
     """Return whether a finding needs an alert. Harmless findings go into the digest."""
     is_minor = finding.severity is Severity.MINOR and not finding.is_active_problem
-    return not is_minor or finding.id in SETTINGS | RISKS
+    return not is_minor or finding.id in SETTING_FINDING_IDS | RISK_IDS
 
 
-def symptom_of(finding: Diagnosis) -> str:
-    """Return `WAITING` or `FAILING` if either applies, or else the finding ID."""
+def get_symptom(finding: Diagnosis) -> str:
+    """Return `WAITING_SYMPTOM` or `FAILING_SYMPTOM` if either applies, or else the finding ID."""
     return _SYMPTOMS.get(finding.id, finding.id) if finding.queue else finding.id
 
 
-def urgency(finding: Diagnosis) -> int:
+def get_urgency(finding: Diagnosis) -> int:
     """Return the urgency: 1 to 3 for a configuration warning, and 4 to 6 for a problem."""
-    return len(RANKS) * (1 + is_problem(finding)) - RANKS.index(finding.severity)
+    return len(SEVERITY_ORDER) * (1 + is_problem(finding)) - SEVERITY_ORDER.index(finding.severity)
 
 
-def key_of(finding: Diagnosis) -> str:
+def get_finding_key(finding: Diagnosis) -> str:
     """Return the key that identifies a finding across checks.
 
     For a queue the key omits the node, since a queue may move to another master.
@@ -195,7 +206,7 @@ def key_of(finding: Diagnosis) -> str:
     return "\n".join((finding.id, finding.place or finding.node, variant))
 
 
-def short_place(finding: Diagnosis) -> str:
+def format_short_location(finding: Diagnosis) -> str:
     """Return a finding's short queue name or node, or an empty string if it has neither."""
     if finding.prefix is None:
         return finding.place or finding.node
@@ -207,6 +218,6 @@ def fingerprint(text: str) -> str:
     return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:32]
 
 
-def shown_time(seconds: float) -> str:
+def format_time_seconds(seconds: float) -> str:
     """Return a Unix time in UTC, as ISO 8601."""
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%SZ}"

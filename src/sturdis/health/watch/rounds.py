@@ -10,32 +10,32 @@ from functools import cached_property
 
 from msgspec import Struct
 
-from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
-from sturdis.health.doctor.facts import Client, KeyCheck, QueueSamples, ServerActivity
-from sturdis.health.doctor.rules.client_errors import STOPS_WRITES
+from sturdis.health.doctor.facts import ClientConnection, KeyCheck, QueueSamples, ServerActivity
+from sturdis.health.doctor.rules.client_errors import WRITE_BLOCKING_IDS
 from sturdis.health.watch.activity import AffectedJobs, QueueActivity
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 
-UNREACHABLE = "server.unreachable"
+UNREACHABLE_FINDING_ID = "server.unreachable"
 
-NEED_WHOLE_LISTS = ids_with(Trait.NEEDS_WHOLE_LISTS)
+FULL_LIST_FINDING_IDS = get_ids_with_trait(FindingTrait.NEEDS_WHOLE_LISTS)
 
-NEED_ALL_KEYS = ids_with(Trait.NEEDS_ALL_KEYS)
+FULL_KEY_SCAN_IDS = get_ids_with_trait(FindingTrait.NEEDS_ALL_KEYS)
 
-LONG_LIST = 2_000
+LIST_SAMPLING_THRESHOLD = 2_000
 """Lists at least this long are only sampled. This is one page in `access/bullmq/lists.py`."""
 
-SOME_KEYS, SOME_JOBS = "not all keys were checked", "its lists were not read"
+KEYS_SAMPLED_REASON, JOBS_SAMPLED_REASON = "not all keys were checked", "its lists were not read"
 
-SAMPLED = frozenset({SOME_KEYS, SOME_JOBS})
+SAMPLING_BLIND_SPOTS = frozenset({KEYS_SAMPLED_REASON, JOBS_SAMPLED_REASON})
 """Blind spots caused by sampling, which a full key scan eliminates."""
 
-ESTIMATES = frozenset({"keys.expiry"})
+ESTIMATED_CHECK_IDS = frozenset({"keys.expiry"})
 """Checks that extrapolate from random keys. On a healthy server they can be inconclusive."""
 
 
-class Round(Struct, frozen=True, dict=True):
+class CheckRound(Struct, frozen=True, dict=True):
     """The result of one run of doctor."""
 
     began: float
@@ -62,7 +62,7 @@ class Round(Struct, frozen=True, dict=True):
         """The queues that were read, keyed like `Diagnosis.place`."""
         return {queue.name: queue for master in self.masters for queue in master.visible_queues}
 
-    def get_workers(self, queue: QueueSamples) -> Sequence[Client]:
+    def get_workers(self, queue: QueueSamples) -> Sequence[ClientConnection]:
         """Return the connections of a queue's workers, on the master that has the most."""
         return max(
             (master.get_workers(queue.queue) for master in self.masters), key=len, default=()
@@ -71,7 +71,7 @@ class Round(Struct, frozen=True, dict=True):
     def can_list_all_workers(self, queue: QueueSamples) -> bool:
         """Return whether `get_workers` has all workers of a queue."""
         for master in self.masters:
-            if isinstance(master.clients, Unseen) or master.after.get("role") == "slave":
+            if isinstance(master.clients, Unavailable) or master.after.get("role") == "slave":
                 return False
         has_nameless = any(master.nameless_workers for master in self.masters)
         return bool(self.get_workers(queue)) or not has_nameless
@@ -80,14 +80,16 @@ class Round(Struct, frozen=True, dict=True):
     def has_all_queues(self) -> bool:
         """Whether `queues` is complete, so that a queue missing from it does not exist."""
         coverage = self.diagnoses.coverage
-        is_read = all(not isinstance(master.queues, Unseen) for master in self.masters)
+        is_read = all(not isinstance(master.queues, Unavailable) for master in self.masters)
         return bool(self.masters) and is_read and coverage is not None and coverage.is_complete
 
     @cached_property
     def _blind_spots(self) -> frozenset[str]:
         unavailable = (*self.diagnoses.unseen, *self.diagnoses.accepted_unseen)
         unavailable = tuple(
-            fact for fact in unavailable if not (fact.ids and ESTIMATES.issuperset(fact.ids))
+            fact
+            for fact in unavailable
+            if not (fact.ids and ESTIMATED_CHECK_IDS.issuperset(fact.ids))
         )
         # Numbers are masked, so that the same reason compares equal across rounds.
         spots = {re.sub(r"\d[\d,.]*", "N", fact.reason) for fact in unavailable}
@@ -98,7 +100,7 @@ class Round(Struct, frozen=True, dict=True):
     @cached_property
     def is_stopped(self) -> bool:
         """Whether the server rejects writes, which blocks all queues."""
-        return any(finding.id in STOPS_WRITES for finding in self.diagnoses.found)
+        return any(finding.id in WRITE_BLOCKING_IDS for finding in self.diagnoses.found)
 
     @cached_property
     def has_all_keys(self) -> bool:
@@ -120,7 +122,7 @@ class Round(Struct, frozen=True, dict=True):
         """Return the blind spots that did not prevent this check from detecting `finding`."""
         # Key sampling is the exception: the next sample has other keys, and may miss it.
         return self.get_blind_spots(finding) - (
-            {SOME_KEYS} if finding.id in NEED_ALL_KEYS else set()
+            {KEYS_SAMPLED_REASON} if finding.id in FULL_KEY_SCAN_IDS else set()
         )
 
     def _get_queue_blind_spots(self, finding: Diagnosis) -> set[str]:
@@ -128,8 +130,8 @@ class Round(Struct, frozen=True, dict=True):
         # While writes are refused, doctor reports only that, and not its symptoms in queues.
         if self.is_stopped:
             spots.add("writes are refused")
-        if (finding.kind or finding.id in NEED_ALL_KEYS) and not self.has_all_keys:
-            spots.add(SOME_KEYS)
+        if (finding.kind or finding.id in FULL_KEY_SCAN_IDS) and not self.has_all_keys:
+            spots.add(KEYS_SAMPLED_REASON)
         if queue := self.queues.get(finding.place):
             if queue.after.is_paused:
                 spots.add("the queue is paused")
@@ -138,8 +140,12 @@ class Round(Struct, frozen=True, dict=True):
             max_length = max(
                 queue.after.counts.get(name, 0) for name in ("waiting", "paused", "active")
             )
-            if finding.id in NEED_WHOLE_LISTS and max_length >= LONG_LIST and not self.has_all_keys:
-                spots.add(SOME_JOBS)
+            if (
+                finding.id in FULL_LIST_FINDING_IDS
+                and max_length >= LIST_SAMPLING_THRESHOLD
+                and not self.has_all_keys
+            ):
+                spots.add(JOBS_SAMPLED_REASON)
         elif not self.has_all_queues:
             spots.add("the queue was not read")
         return spots
@@ -151,7 +157,7 @@ class Round(Struct, frozen=True, dict=True):
             finding: The finding as it was last detected.
             known_spots: The blind spots despite which it was detected then.
         """
-        if finding.id == UNREACHABLE:
+        if finding.id == UNREACHABLE_FINDING_ID:
             return True
         if not finding.node and any(result.check == finding.id for result in self.diagnoses.passed):
             return True

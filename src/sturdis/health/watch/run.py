@@ -12,13 +12,13 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.access.connect.server import enter, locate
+from sturdis.access.connect.server import connect_resolved, locate
 from sturdis.access.redis.bounded import BoundedSocket
-from sturdis.data.archive.advice import Advice
-from sturdis.data.archive.keys import in_advice
+from sturdis.data.archive.advice import BackupCommandBuilder
+from sturdis.data.archive.keys import suggest_key_options
 from sturdis.errors import FormatError, OutputError, SpecError, SturdisError, UsageError
-from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, accept
-from sturdis.health.doctor.observe.routine import Routine
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, apply_ignore_rules
+from sturdis.health.doctor.observe.routine import DoctorSession
 from sturdis.health.doctor.run import doctor
 from sturdis.health.watch import digest
 from sturdis.health.watch.activity import QueueActivity
@@ -33,50 +33,56 @@ from sturdis.health.watch.alerting import (
     tracking,
     visibility,
 )
-from sturdis.health.watch.history import Figures, History, Memory, figures_of, memory_of
-from sturdis.health.watch.notices import Notice, is_alarm, urgency
-from sturdis.health.watch.notify.delivery import Destination, Webhook
-from sturdis.health.watch.notify.dispatch import Deployment, Dispatcher
+from sturdis.health.watch.history import (
+    HistoryDatabase,
+    MemoryReading,
+    RoundMetrics,
+    compute_queue_metrics,
+    get_memory_reading,
+)
+from sturdis.health.watch.notices import Notice, get_urgency, should_alert
+from sturdis.health.watch.notify.delivery import AlertDestination, Webhook
+from sturdis.health.watch.notify.dispatch import DeploymentLabels, Dispatcher
 from sturdis.health.watch.observe import backup
 from sturdis.health.watch.observe.backup import ArchiveView
-from sturdis.health.watch.observe.gauges import Gauges, gauges_of
-from sturdis.health.watch.observe.observer import Observer
-from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.state import State, StateFolder, default_folder
+from sturdis.health.watch.observe.gauges import Gauges, extract_gauges
+from sturdis.health.watch.observe.observer import QueueObserver
+from sturdis.health.watch.rounds import CheckRound
+from sturdis.health.watch.state import StateFolder, WatchState, default_state_dir
 from sturdis.model import ignore, providers
 from sturdis.model.bullmq import expectations
-from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.queues import QueueSnapshot
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
-from sturdis.model.target import FROM_UP, ClusterRequest, ResolvedTarget, TargetRequest
+from sturdis.model.target import ORIGIN_LOCAL_SERVER, ClusterRequest, ResolvedTarget, TargetRequest
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-EVERY, EVERY_IF_BILLED = 60.0, 900.0
+DEFAULT_INTERVAL_SECONDS, METERED_INTERVAL_SECONDS = 60.0, 900.0
 """Default seconds between rounds, and the default for providers that bill each command."""
 
-EVENTS_KEPT = 100
+MAX_STORED_EVENTS = 100
 
-SAME_LOSS_ROUNDS = 10
+LOSS_DEDUP_CHECKS = 10
 """Suppress the backup process's duplicate report of a data loss for this many checks."""
 
-FULL_CHECK_PAUSE, FUTILE_CHECK_PAUSE = 30, 360
+FULL_SCAN_COOLDOWN_ROUNDS, TIMEOUT_COOLDOWN_ROUNDS = 30, 360
 """Minimum rounds before the next full key scan, after a completed scan and after a timeout."""
 
-ARCHIVE_SECONDS = 600
+ARCHIVE_CACHE_SECONDS = 600
 """How long the archive's summary is cached. Any notice refreshes it."""
 
 
 @dataclass(frozen=True)
-class Settings:
+class WatchSettings:
     """The options of `watch`."""
 
     every: float | None = None
-    """The check interval in seconds. Defaults to `EVERY` or `EVERY_IF_BILLED`."""
+    """The check interval in seconds. Defaults to `DEFAULT_INTERVAL_SECONDS` or `METERED_INTERVAL_SECONDS`."""
     notify: Sequence[str] = field(default=(), repr=False)
     heartbeat: str | None = field(default=None, repr=False)
     state: Path | None = None
@@ -89,7 +95,7 @@ class Settings:
     error_texts: bool = False
     name: str = ""
     """The target's name in the state and in JSON; if empty, its address."""
-    deployment: Deployment = field(default_factory=Deployment)
+    deployment: DeploymentLabels = field(default_factory=DeploymentLabels)
     expect: Sequence[str] = ()
     """Per-queue rules as `QUEUE:KEY=VALUE`, in addition to the rules in the config file."""
     spec_error: str = ""
@@ -99,17 +105,17 @@ class Settings:
         """Return the heartbeat webhook, if configured. Raise `UsageError` for an invalid URL."""
         return Webhook(self.heartbeat, "the heartbeat URL") if self.heartbeat else None
 
-    def create_destinations(self) -> list[Destination]:
+    def create_destinations(self) -> list[AlertDestination]:
         """Create a destination for each distinct notification URL.
 
         Raises:
             UsageError: `usage`: a URL is invalid.
         """
         urls = enumerate(dict.fromkeys(self.notify), 1)
-        return [Destination(url, f"notification URL {number}") for number, url in urls]
+        return [AlertDestination(url, f"notification URL {number}") for number, url in urls]
 
 
-class View(Struct, frozen=True):
+class WatchView(Struct, frozen=True):
     """The watcher's results after a round. It is immutable, so any thread may read it."""
 
     target: str
@@ -121,24 +127,24 @@ class View(Struct, frozen=True):
     unconfirmed: frozenset[Diagnosis] = frozenset()
     """The open findings that this round did not detect."""
     unseen: Sequence[str] = ()
-    queues: Mapping[str, Figures] = {}
+    queues: Mapping[str, RoundMetrics] = {}
     """The metrics of each queue; empty while the server is unreachable."""
     counts: Mapping[str, Mapping[str, int]] = {}
     """The jobs of each queue by state."""
     snapshots: Sequence[QueueSnapshot] = ()
-    memory: Memory | None = None
+    memory: MemoryReading | None = None
     archive: ArchiveView | None = None
     commands: int = 0
     """The number of Redis commands that the round sent."""
     told: Sequence[Notice] = ()
     """The notices that this round queued for delivery."""
     is_delivered: bool = True
-    coverage: Coverage | None = None
+    coverage: SearchCoverage | None = None
     """How complete the search for queues was; None if none ran."""
     gauges: Gauges = Gauges()
     activity: Mapping[str, QueueActivity] = {}
     """The job statistics of each queue."""
-    deployment: Deployment = Deployment()
+    deployment: DeploymentLabels = DeploymentLabels()
     silenced_until: float | None = None
     is_heartbeat_lost: bool = False
     """Whether the heartbeat was called, and failed."""
@@ -170,7 +176,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         self,
         target: TargetRequest | ClusterRequest,
         spec: Spec | None,
-        settings: Settings,
+        settings: WatchSettings,
         warn: Callable[[str], None] = lambda _text: None,
     ) -> None:
         self._spec, self._settings, self._warn = spec, settings, warn
@@ -178,38 +184,42 @@ class Watcher(AbstractContextManager["Watcher"]):
             settings.create_destinations(),
             settings.create_heartbeat_webhook(),
         )
-        self._target = pinned(target, spec)
-        self._interval = settings.every or (EVERY_IF_BILLED if self._target.is_billed else EVERY)
+        self._target = resolve_watch_target(target, spec)
+        self._interval = settings.every or (
+            METERED_INTERVAL_SECONDS if self._target.is_billed else DEFAULT_INTERVAL_SECONDS
+        )
         self._ignore_rules = ignore.parse((*settings.ignore, *self._target.spec.ignore))
         self._queue_rules = expectations.parse((*self._target.spec.expect, *settings.expect))
-        self._config_findings = ids.diagnose_mistakes(
+        self._config_findings = ids.diagnose_invalid_rules(
             settings.spec_error, *self._queue_rules.check_unknown_keys()
         )
         name = settings.name or self._target.name
         with ExitStack() as stack:
-            self.folder = stack.enter_context(StateFolder(settings.state or default_folder(name)))
+            self.folder = stack.enter_context(
+                StateFolder(settings.state or default_state_dir(name))
+            )
             if (state := self.folder.load(name)) is None:
                 warn(f"the state in {self.folder.path} was damaged; open alerts are sent again")
-            self._state = state or State(name)
-            self.history = History(self.folder.path / "history.db", self._interval)
+            self._state = state or WatchState(name)
+            self.history = HistoryDatabase(self.folder.path / "history.db", self._interval)
             is_direct = not isinstance(target, ClusterRequest)
-            observer = Observer(
+            observer = QueueObserver(
                 self.folder.path, self._interval, self._queue_rules, warn, stays_connected=is_direct
             )
             self._observer = stack.enter_context(observer)
             self.folder.save(self._state)
             self._close = stack.pop_all().close
-        self._routine = Routine(error_texts=settings.error_texts, guide=observer)
+        self._routine = DoctorSession(error_texts=settings.error_texts, guide=observer)
         deployment = settings.deployment
         self._dispatcher = Dispatcher(
             destinations, heartbeat, deployment, folder=self.folder, state=self._state, warn=warn
         )
         self._critical_findings: list[Diagnosis] = []
         """Doctor's critical findings, before the rules have decided which raise an alert."""
-        self.view = View(name, self._interval, deployment=deployment)
+        self.view = WatchView(name, self._interval, deployment=deployment)
 
     @property
-    def _backup_advice(self) -> Advice | None:
+    def _backup_advice(self) -> BackupCommandBuilder | None:
         store = self._settings.archive or self._target.archive
         if store and "://" not in store:  # suggested commands must work from any folder
             store = str(Path(store).expanduser().absolute())
@@ -218,7 +228,9 @@ class Watcher(AbstractContextManager["Watcher"]):
     def __exit__(self, *_error: object) -> None:
         self._close()
 
-    def run(self, stop: threading.Event, done: Callable[[View], None] = lambda _view: None) -> None:
+    def run(
+        self, stop: threading.Event, done: Callable[[WatchView], None] = lambda _view: None
+    ) -> None:
         """Run checks until `stop` is set, calling `done` after each.
 
         Raises the same errors as a single check.
@@ -231,7 +243,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             gc.collect(1)
             self._observer.wait(stop, end)
 
-    def run_check(self) -> View:
+    def run_check(self) -> WatchView:
         """Examine the target once, and deliver the new notices and any that are still queued.
 
         Raises:
@@ -239,7 +251,10 @@ class Watcher(AbstractContextManager["Watcher"]):
         """
         replies_before, state = BoundedSocket.replies, self._state
         round_ = self._examine()
-        queue_stats, memory = figures_of(round_, state.baseline), memory_of(round_)
+        queue_stats, memory = (
+            compute_queue_metrics(round_, state.baseline),
+            get_memory_reading(round_),
+        )
         all_events, notices = self._evaluate_round(round_)
         notices += self._update_digest(round_, queue_stats)
         self._plan_full_check(round_)
@@ -252,9 +267,9 @@ class Watcher(AbstractContextManager["Watcher"]):
             self._warn(f"{error.what}: {error.why}")
         is_delivered = self._dispatcher.deliver()
         tracked = [entry for entry in state.findings.values() if entry.is_open]
-        tracked.sort(key=lambda entry: -urgency(entry.finding))
+        tracked.sort(key=lambda entry: -get_urgency(entry.finding))
         commands = BoundedSocket.replies - replies_before
-        self.view = View(
+        self.view = WatchView(
             state.target,
             self._interval,
             round_.at,
@@ -262,7 +277,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             unconfirmed=frozenset(old.finding for old in tracked if not old.consecutive_rounds),
             unseen=[
                 unavailable.reason
-                for unavailable in accept(round_.diagnoses, self._ignore_rules).unseen
+                for unavailable in apply_ignore_rules(round_.diagnoses, self._ignore_rules).unseen
             ],
             queues=queue_stats,
             counts={name: queue.after.counts for name, queue in round_.queues.items()},
@@ -273,7 +288,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             told=queued,
             is_delivered=is_delivered,
             coverage=round_.diagnoses.coverage,
-            gauges=gauges_of(round_),
+            gauges=extract_gauges(round_),
             activity=round_.activity,
             deployment=self._settings.deployment,
             silenced_until=self._dispatcher.silenced_until,
@@ -285,7 +300,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             self.view = replace(self.view, is_heartbeat_lost=True)
         return self.view
 
-    def _examine(self) -> Round:
+    def _examine(self) -> CheckRound:
         started_at, settings = time.time(), self._settings
         is_full_scan = self._observer.start_round(self._state.findings.values())
         self._routine.checks_all_keys = self._state.checks_all_keys
@@ -301,45 +316,47 @@ class Watcher(AbstractContextManager["Watcher"]):
         except SturdisError as error:
             if self.view.at is None and isinstance(error, UsageError | SpecError | FormatError):
                 raise
-            unavailable = Unseen("nothing could be checked without the server")
-            finding = outages.unreachable(error, has_answered=bool(self._state.baseline.nodes))
-            return Round(
+            unavailable = Unavailable("nothing could be checked without the server")
+            finding = outages.diagnose_unreachable(
+                error, has_answered=bool(self._state.baseline.nodes)
+            )
+            return CheckRound(
                 started_at, time.time(), Diagnoses(self._target.name, [finding], [unavailable])
             )
         self._target = self._target.resolve_username()
-        round_ = counters.dated(
-            Round(started_at, time.time(), diagnoses, masters), self._state.rises
+        round_ = counters.expire_counter_findings(
+            CheckRound(started_at, time.time(), diagnoses, masters), self._state.rises
         )
         round_ = self._observer.evaluate(round_, self._target.commands)
-        self._critical_findings = safety_net.critical(
+        self._critical_findings = safety_net.collect_critical_findings(
             round_, self._critical_findings, diagnoses.found
         )
         return round_
 
-    def _evaluate_round(self, round_: Round) -> tuple[list[Notice], list[Notice]]:
+    def _evaluate_round(self, round_: CheckRound) -> tuple[list[Notice], list[Notice]]:
         """Update the state with a round. Return all of its events, and the notices to send."""
         state, commands = self._state, self._target.commands
-        state.baseline, changes, emptied = events.compare(state.baseline, round_, commands)
+        state.baseline, changes, emptied = events.detect_events(state.baseline, round_, commands)
         changes = [change for change in changes if not self._is_intended(change)]
         findings = [change.finding for change in changes]
         if self._backup_advice:
-            with in_advice(self._target.key_files):
-                findings = backup.with_undo(
+            with suggest_key_options(self._target.key_files):
+                findings = backup.add_restore_advice(
                     changes, self._backup_advice, self._target.key_files, round_.diagnoses.found
                 )
         all_events, notices = [], []
         for event, change in zip(findings, changes, strict=True):
-            notice = events.worth_telling(event, round_.at, state.events, change.jobs)
+            notice = events.throttle_event(event, round_.at, state.events, change.jobs)
             all_events.append(notice or Notice("event", round_.at, event))
             notices += [notice] if notice else []
         records = round_.diagnoses.auto_restores
-        for notice in auto_restores.unsent(records, state.events, round_.at, commands):
+        for notice in auto_restores.iter_unsent_notices(records, state.events, round_.at, commands):
             if not self._is_ignored(notice.finding):
                 all_events.append(notice)
                 notices.append(notice)
-        state.events = [*state.events, *notices][-EVENTS_KEPT:]
-        has_sent_flush = any(sent.finding.id == events.FLUSHED for sent in state.events)
-        state.sight, visibility_findings, round_ = visibility.compare(
+        state.events = [*state.events, *notices][-MAX_STORED_EVENTS:]
+        has_sent_flush = any(sent.finding.id == events.FLUSHED_ID for sent in state.events)
+        state.sight, visibility_findings, round_ = visibility.compare_visibility(
             state.sight, round_, commands, has_store=bool(self._backup_advice)
         )
         detected = (*round_.diagnoses.found, *visibility_findings, *self._dispatcher.findings())
@@ -347,16 +364,16 @@ class Watcher(AbstractContextManager["Watcher"]):
         for finding in (*detected, *self._config_findings):
             if self._is_ignored(finding):
                 _log_not_sent(finding, "an ignore rule matches")
-            elif not is_alarm(finding):
+            elif not should_alert(finding):
                 _log_not_sent(finding, "it belongs in the digest")
             elif finding.id == "keys.flushed" and has_sent_flush:
                 _log_not_sent(finding, "the flush was already reported")
             else:
-                current.append(outages.with_affected_jobs(finding, state.baseline))
+                current.append(outages.add_last_job_counts(finding, state.baseline))
         notified = {subject for old in state.findings.values() for subject in old.notified_subjects}
         tracked = state.findings.items()
         active_findings = {key: old for key, old in tracked if not self._is_ignored(old.finding)}
-        state.findings, updates = tracking.advance(
+        state.findings, updates = tracking.update_tracked_findings(
             tracked=active_findings,
             round_=round_,
             findings=current,
@@ -364,63 +381,67 @@ class Watcher(AbstractContextManager["Watcher"]):
             emptied=emptied,
             commands=commands,
         )
-        window = SAME_LOSS_ROUNDS * max(self._interval, round_.at - round_.began)
+        window = LOSS_DEDUP_CHECKS * max(self._interval, round_.at - round_.began)
         for update in updates:
-            if events.is_known(update, state.events, window, notified):
+            if events.is_already_reported(update, state.events, window, notified):
                 _log_not_sent(update.finding, "the same loss was already reported")
             else:
                 notices.append(update)
         return all_events, notices
 
-    def _update_digest(self, round_: Round, queue_stats: Mapping[str, Figures]) -> list[Notice]:
+    def _update_digest(
+        self, round_: CheckRound, queue_stats: Mapping[str, RoundMetrics]
+    ) -> list[Notice]:
         """Add a round to the digest, and return its notices if it is due."""
         state = self._state
-        minor = (finding for finding in round_.diagnoses.found if not is_alarm(finding))
+        minor = (finding for finding in round_.diagnoses.found if not should_alert(finding))
         state.digest.add(round_, (*round_.unusual, *minor), queue_stats)
         if not state.digest.is_due(round_.at):
             return []
         notices = [Notice("digest", round_.at, finding) for finding in self._get_digest_findings()]
         state.digest = digest.Digest(round_.at)
-        return [] if self._ignore_rules.should_ignore((digest.ID,), "", None) else notices
+        return [] if self._ignore_rules.should_ignore((digest.DIGEST_ID,), "", None) else notices
 
-    def _find_unalerted(self, round_: Round, alerts: Sequence[Diagnosis]) -> list[Diagnosis]:
+    def _find_unalerted(self, round_: CheckRound, alerts: Sequence[Diagnosis]) -> list[Diagnosis]:
         critical = (*self._critical_findings, *round_.suspected) if round_.masters else ()
         unignored = (finding for finding in critical if not self._is_ignored(finding))
-        return safety_net.without_alert(unignored, alerts)
+        return safety_net.exclude_alerted(unignored, alerts)
 
-    def _estimate_command_count(self, round_: Round, commands: int) -> int:
+    def _estimate_command_count(self, round_: CheckRound, commands: int) -> int:
         """Estimate the load once, from the first round that reaches the server."""
         if self.view.expected_commands or not round_.masters:
             return self.view.expected_commands
-        return sampling.mean_commands(round_, commands)
+        return sampling.estimate_mean_commands(round_, commands)
 
     def _get_digest_findings(self) -> list[Diagnosis]:
         entries = self._state.digest.findings(self._target.commands)
         return [entry for entry in entries if not self._is_ignored(entry)]
 
-    def _is_intended(self, change: events.Event) -> bool:
+    def _is_intended(self, change: events.DetectedEvent) -> bool:
         """Return whether an event is ignored, or emptied a queue that is drained on purpose."""
         if self._is_ignored(change.finding):
             _log_not_sent(change.finding, "an ignore rule matches")
             return True
-        if change.finding.id != events.LOST:
+        if change.finding.id != events.JOBS_LOST_ID:
             return False
         rule_sets = [self._queue_rules]
         if self._backup_advice:
-            rule_sets.append(backup.expected(self._backup_advice, self._target.key_files))
+            rule_sets.append(backup.read_drain_rules(self._backup_advice, self._target.key_files))
         if any(expected.for_queue(change.lost[0]).is_drained_on_purpose for expected in rule_sets):
             _log_not_sent(change.finding, "a per-queue rule allows draining")
             return True
         return False
 
-    def _plan_full_check(self, round_: Round) -> None:
+    def _plan_full_check(self, round_: CheckRound) -> None:
         """Schedule a full key scan if an open finding cannot be resolved without one."""
         state = self._state
         state.full_check_in = max(0, state.full_check_in - 1)
         if state.checks_all_keys:
-            state.full_check_in = FULL_CHECK_PAUSE if round_.has_all_keys else FUTILE_CHECK_PAUSE
+            state.full_check_in = (
+                FULL_SCAN_COOLDOWN_ROUNDS if round_.has_all_keys else TIMEOUT_COOLDOWN_ROUNDS
+            )
         tracked = state.findings.values()
-        needs_full_check = any(tracking.awaits_full_check(entry, round_) for entry in tracked)
+        needs_full_check = any(tracking.needs_full_check(entry, round_) for entry in tracked)
         state.checks_all_keys = needs_full_check and not state.full_check_in
 
     def _is_ignored(self, finding: Diagnosis) -> bool:
@@ -429,14 +450,14 @@ class Watcher(AbstractContextManager["Watcher"]):
     def _get_archive_view(self, now: float, *, has_news: bool) -> ArchiveView | None:
         cached = self.view.archive
         if not self._backup_advice or (
-            cached and not has_news and now - cached.at < ARCHIVE_SECONDS
+            cached and not has_news and now - cached.at < ARCHIVE_CACHE_SECONDS
         ):
             return cached
-        return backup.view(self._backup_advice, self._target.key_files, now)
+        return backup.summarize_backup(self._backup_advice, self._target.key_files, now)
 
 
 @dataclass(frozen=True)
-class Target:
+class WatchTarget:
     """The monitored server, with settings from the config file or the local server."""
 
     request: TargetRequest | ClusterRequest
@@ -451,20 +472,20 @@ class Target:
     unconfirmed: ResolvedTarget | None = None
     """Set until a login shows whether the URL's only credential is a username or a password."""
 
-    def resolve_username(self) -> "Target":
+    def resolve_username(self) -> "WatchTarget":
         """Return a copy whose suggested commands include the username, or self if login fails."""
         if self.unconfirmed:
             with suppress(SturdisError):
-                commands = enter(self.unconfirmed).commands
+                commands = connect_resolved(self.unconfirmed).commands
                 return replace_fields(self, commands=commands, unconfirmed=None)
         return self
 
-    def build_advice(self, store: str) -> Advice:
+    def build_advice(self, store: str) -> BackupCommandBuilder:
         """Return the builder of suggested commands for its backup."""
-        return Advice.from_commands(store, self.commands, self.name)
+        return BackupCommandBuilder.from_commands(store, self.commands, self.name)
 
 
-def pinned(request: TargetRequest | ClusterRequest, spec: Spec | None) -> Target:
+def resolve_watch_target(request: TargetRequest | ClusterRequest, spec: Spec | None) -> WatchTarget:
     """Resolve a target once, so that its address stays fixed even if the local server exits."""
     if isinstance(request, ClusterRequest):
         from sturdis.access.kubernetes.api import connect
@@ -472,10 +493,12 @@ def pinned(request: TargetRequest | ClusterRequest, spec: Spec | None) -> Target
 
         with connect(request, spec or load_spec()) as (cluster, cluster_spec):
             name = f"{cluster_spec.name} in namespace {cluster_spec.namespace} of {cluster.name}"
-            return Target(request, name, cluster.commands, cluster_spec)
+            return WatchTarget(request, name, cluster.commands, cluster_spec)
     resolved_target = locate(request, reads_only=True)
     local_server = resolved_target.running
-    if resolved_target.origin == FROM_UP and not (local_server and local_server.at.sentinels):
+    if resolved_target.origin == ORIGIN_LOCAL_SERVER and not (
+        local_server and local_server.at.sentinels
+    ):
         request = replace_fields(request, address=str(resolved_target.address))
     spec = spec or (local_server.spec if local_server else Spec())
     archive, key_files = (
@@ -483,10 +506,10 @@ def pinned(request: TargetRequest | ClusterRequest, spec: Spec | None) -> Target
     )
     name, is_billed = (
         str(resolved_target.address),
-        providers.bills_commands(resolved_target.address),
+        providers.is_billed_per_command(resolved_target.address),
     )
     unconfirmed = resolved_target if resolved_target.address.lone_user else None
-    return Target(
+    return WatchTarget(
         request=request,
         name=name,
         commands=resolved_target.commands,
@@ -498,7 +521,7 @@ def pinned(request: TargetRequest | ClusterRequest, spec: Spec | None) -> Target
     )
 
 
-def send_test(settings: Settings, target: str) -> dict[str, str]:
+def send_test(settings: WatchSettings, target: str) -> dict[str, str]:
     """Send a test message to each destination, and a heartbeat.
 
     Return each one's error by its name; an empty string means success.

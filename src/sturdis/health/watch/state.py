@@ -9,36 +9,36 @@ from pathlib import Path
 from msgspec import Struct, field
 
 from sturdis.errors import DataError, OutputError
-from sturdis.health.watch.alerting.counters import Rises
-from sturdis.health.watch.alerting.events import Baseline
-from sturdis.health.watch.alerting.tracking import Tracked
-from sturdis.health.watch.alerting.visibility import Visibility
+from sturdis.health.watch.alerting.counters import CounterStates
+from sturdis.health.watch.alerting.events import CounterBaseline
+from sturdis.health.watch.alerting.tracking import TrackedFinding
+from sturdis.health.watch.alerting.visibility import VisibilityState
 from sturdis.health.watch.digest import Digest
 from sturdis.health.watch.notices import Notice
 from sturdis.model import formats
-from sturdis.model.target import UpServer
+from sturdis.model.target import LocalServerInfo
 
-FILE = "state.json"
+STATE_FILENAME = "state.json"
 
 
-class State(Struct):
+class WatchState(Struct):
     """The content of `state.json`."""
 
     target: str
-    format: int = formats.FIRST
-    findings: dict[str, Tracked] = {}
-    baseline: Baseline = Baseline()
+    format: int = formats.FIRST_VERSION
+    findings: dict[str, TrackedFinding] = {}
+    baseline: CounterBaseline = CounterBaseline()
     events: list[Notice] = []
     """The most recently notified events, used to limit repeats."""
     outbox: dict[str, list[Notice]] = {}
     """The undelivered notices of each destination, by the hash of its URL."""
-    sight: Visibility = Visibility()
+    sight: VisibilityState = VisibilityState()
     withheld: list[Notice] | None = None
     """The notices held back by the current silence; None outside a silence."""
     incidents: dict[str, dict[str, str]] = {}
     """The keys of possibly open incidents, by the hash of each pager's URL."""
     settled_rounds: int = 0
-    """The number of rounds that read all queues, capped at `dispatch.SETTLING_ROUNDS`."""
+    """The number of rounds that read all queues, capped at `dispatch.WARMUP_CHECKS`."""
     heartbeat_failure: str = ""
     """Why the last call of the heartbeat failed."""
     checks_all_keys: bool = False
@@ -46,10 +46,10 @@ class State(Struct):
     full_check_in: int = 0
     """Rounds until another check of all keys is allowed."""
     digest: Digest = field(default_factory=Digest)
-    rises: Rises = {}
+    rises: CounterStates = {}
 
 
-def default_folder(target: str) -> Path:
+def default_state_dir(target: str) -> Path:
     """Return a target's folder in the user's state directory.
 
     Raises:
@@ -60,19 +60,19 @@ def default_folder(target: str) -> Path:
     try:
         return state_folder() / "watch" / hashlib.sha256(target.encode()).hexdigest()[:16]
     except OSError as error:
-        raise _unusable("the default state directory", error) from error
+        raise _not_writable_error("the default state directory", error) from error
 
 
-def name_beside_up(server: UpServer) -> str:
+def get_local_server_name(server: LocalServerInfo) -> str:
     """Return the name under which `up --watch` identifies its server, based on the data folder."""
     # Use the data directory, since the port may change. With Sentinel, use its parent, since the
     # master may change too.
     return f"the server in {Path(server.data).parent if server.sentinels else server.data}"
 
 
-def is_used(folder: Path) -> bool:
+def has_saved_state(folder: Path) -> bool:
     """Return whether a watcher has ever kept its state in a folder."""
-    return os.access(folder / FILE, os.F_OK)
+    return os.access(folder / STATE_FILENAME, os.F_OK)
 
 
 class StateFolder(AbstractContextManager["StateFolder"]):
@@ -84,19 +84,19 @@ class StateFolder(AbstractContextManager["StateFolder"]):
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._file = path / FILE
+        self._file = path / STATE_FILENAME
         try:
             path.mkdir(0o700, parents=True, exist_ok=True)
             # SQLite's lock works on every system, and ends with the process.
             self._lock = sqlite3.connect(path / "lock", timeout=0, check_same_thread=False)
         except (OSError, sqlite3.Error) as error:
-            raise _unusable(str(path), error) from error
+            raise _not_writable_error(str(path), error) from error
         try:
             self._lock.execute("BEGIN EXCLUSIVE")
         except sqlite3.Error as error:
             self._lock.close()
             if error.sqlite_errorcode != sqlite3.SQLITE_BUSY:
-                raise _unusable(str(path), error) from error
+                raise _not_writable_error(str(path), error) from error
             raise DataError(
                 "data.locked",
                 f"another `sturdis watch` is using {path}",
@@ -107,7 +107,7 @@ class StateFolder(AbstractContextManager["StateFolder"]):
     def __exit__(self, *_error: object) -> None:
         self._lock.close()
 
-    def load(self, target: str) -> State | None:
+    def load(self, target: str) -> WatchState | None:
         """Return the state; None if it was damaged, and has been moved to `state.damaged`.
 
         Raises:
@@ -118,14 +118,14 @@ class StateFolder(AbstractContextManager["StateFolder"]):
             content = self._file.read_bytes()
             formats.require_readable(str(self._file), content)
             try:
-                state = formats.decode(content, State)
+                state = formats.decode(content, WatchState)
             except ValueError:
                 self._file.replace(self._file.with_suffix(".damaged"))
                 return None
         except FileNotFoundError:
-            return State(target)
+            return WatchState(target)
         except OSError as error:
-            raise _unusable(str(self.path), error) from error
+            raise _not_writable_error(str(self.path), error) from error
         if state.target != target:
             raise DataError(
                 "data.foreign",
@@ -135,7 +135,7 @@ class StateFolder(AbstractContextManager["StateFolder"]):
             )
         return state
 
-    def save(self, state: State) -> None:
+    def save(self, state: WatchState) -> None:
         """Replace the stored state atomically.
 
         Raises:
@@ -158,7 +158,7 @@ class StateFolder(AbstractContextManager["StateFolder"]):
             ) from error
 
 
-def _unusable(name: str, error: OSError | sqlite3.Error) -> DataError:
+def _not_writable_error(name: str, error: OSError | sqlite3.Error) -> DataError:
     return DataError(
         "data.not_writable",
         f"cannot save the state in {name}",

@@ -12,14 +12,14 @@ from msgspec import Struct
 
 from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry
 
-_NAME = re.compile(
+_AOF_FILENAME_PATTERN = re.compile(
     rb"appendonly\.aof\.(?P<number>[1-9][0-9]{0,17})\.(?P<kind>base|incr)\.(?:rdb|aof)"
 )
 _REDIS_6_BASE = b"appendonly.aof"
 """Name of the first base file in a folder upgraded from Redis 6."""
 
 
-class FileFacts(Struct, frozen=True):
+class FileMetadata(Struct, frozen=True):
     """Size and modification time of a file."""
 
     size: int
@@ -28,7 +28,7 @@ class FileFacts(Struct, frozen=True):
     """Modification time in nanoseconds."""
 
 
-class _Numbered(Struct, frozen=True):
+class _NumberedFile(Struct, frozen=True):
     """A file's kind and sequence number, taken from its name."""
 
     name: bytes
@@ -36,21 +36,21 @@ class _Numbered(Struct, frozen=True):
     number: int
 
 
-def find_problem(manifest: Manifest, files: Mapping[bytes, FileFacts]) -> str:
+def find_problem(manifest: Manifest, files: Mapping[bytes, FileMetadata]) -> str:
     """Return why a server that follows the manifest would lose data; empty if it would not.
 
     Args:
         manifest: The manifest to check.
         files: Every file in its folder by name, including those that are loaded.
     """
-    return next(_problems(manifest, files), "")
+    return next(_iter_problems(manifest, files), "")
 
 
-def _problems(manifest: Manifest, files: Mapping[bytes, FileFacts]) -> Iterator[str]:
+def _iter_problems(manifest: Manifest, files: Mapping[bytes, FileMetadata]) -> Iterator[str]:
     names = [entry.name for entry in manifest.active_files]
     for name in sorted(set(names)):
         if names.count(name) > 1:
-            yield f"it lists {_text(name)} twice"
+            yield f"it lists {_decode_name(name)} twice"
     state = _ServerView(manifest, files)
     for name in sorted(files):
         file = _parse_name(name, manifest)
@@ -59,20 +59,20 @@ def _problems(manifest: Manifest, files: Mapping[bytes, FileFacts]) -> Iterator[
         if name in names:
             if file.number > state.get_last_sequence(is_base=file.is_base):
                 yield (
-                    f"its sequence number for {_text(name)} is too low, so a server would "
+                    f"its sequence number for {_decode_name(name)} is too low, so a server would "
                     "overwrite the file"
                 )
         elif state.is_misnamed(file):
-            yield f"it lists a different file in place of {_text(name)}"
+            yield f"it lists a different file in place of {_decode_name(name)}"
         elif files[name].size and not state.is_superseded(file):
             why = "which contains data that a server would ignore or delete"
-            yield f"it does not list {_text(name)}, {why}"
+            yield f"it does not list {_decode_name(name)}, {why}"
 
 
 class _ServerView:
     """The manifest as a server interprets it."""
 
-    def __init__(self, manifest: Manifest, files: Mapping[bytes, FileFacts]) -> None:
+    def __init__(self, manifest: Manifest, files: Mapping[bytes, FileMetadata]) -> None:
         self._files = files
         self._base = manifest.base
         self._increments = manifest.increments
@@ -84,16 +84,19 @@ class _ServerView:
             return self._base.sequence if self._base else 0
         return self._increments[-1].sequence if self._increments else 0
 
-    def is_misnamed(self, file: _Numbered) -> bool:
+    def is_misnamed(self, file: _NumberedFile) -> bool:
         """Return whether the manifest lists this sequence number under another file's name."""
         entries = [self._base] if file.is_base else self._increments
-        return any(entry and entry.sequence == file.number != _number(entry) for entry in entries)
+        return any(
+            entry and entry.sequence == file.number != _get_file_sequence(entry)
+            for entry in entries
+        )
 
-    def is_superseded(self, file: _Numbered) -> bool:
+    def is_superseded(self, file: _NumberedFile) -> bool:
         """Return whether the loaded files already contain this file's data."""
         if self._base is None or file.number > self.get_last_sequence(is_base=file.is_base):
             return self._is_from_unfinished_rewrite(file)
-        base_sequence = _number(self._base)
+        base_sequence = _get_file_sequence(self._base)
         if file.is_base:
             return file.number < base_sequence
         first = self._increments[0].sequence
@@ -106,7 +109,7 @@ class _ServerView:
         )
         return file.number < first and file_mtime <= base_mtime
 
-    def _is_from_unfinished_rewrite(self, file: _Numbered) -> bool:
+    def _is_from_unfinished_rewrite(self, file: _NumberedFile) -> bool:
         """Return whether a rewrite was killed after renaming this file, before the new manifest.
 
         In that case the manifest already lists the increment that the rewrite opened.
@@ -117,22 +120,22 @@ class _ServerView:
         )
 
 
-def _parse_name(name: bytes, manifest: Manifest) -> _Numbered | None:
+def _parse_name(name: bytes, manifest: Manifest) -> _NumberedFile | None:
     """Return a file's number and kind; None if no server would read or remove it."""
-    if match := _NAME.fullmatch(name):
-        return _Numbered(name, match["kind"] == b"base", int(match["number"]))
+    if match := _AOF_FILENAME_PATTERN.fullmatch(name):
+        return _NumberedFile(name, match["kind"] == b"base", int(match["number"]))
     if name == _REDIS_6_BASE:
-        return _Numbered(name, is_base=True, number=1)
+        return _NumberedFile(name, is_base=True, number=1)
     entry = next((item for item in manifest.entries if item.name == name), None)
     if entry is None or entry.kind is not FileKind.HISTORY:
         return None
-    return _Numbered(name, is_base=False, number=entry.sequence)
+    return _NumberedFile(name, is_base=False, number=entry.sequence)
 
 
-def _number(entry: ManifestEntry) -> int:
-    match = _NAME.fullmatch(entry.name)
+def _get_file_sequence(entry: ManifestEntry) -> int:
+    match = _AOF_FILENAME_PATTERN.fullmatch(entry.name)
     return int(match["number"]) if match else entry.sequence
 
 
-def _text(name: bytes) -> str:
+def _decode_name(name: bytes) -> str:
     return name.decode(errors="backslashreplace")

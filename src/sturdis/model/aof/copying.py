@@ -4,7 +4,7 @@ from msgspec import Struct
 
 from sturdis.errors import DataError, TargetError
 from sturdis.model.aof.manifest import Manifest
-from sturdis.model.servers import Server
+from sturdis.model.servers import ServerBinary
 from sturdis.text.invocation import sturdis
 
 
@@ -17,7 +17,7 @@ class AofLocation(Struct, frozen=True):
     """The folder with the manifest and the files that it lists."""
     manifest: str
     """The manifest's file name."""
-    server: Server
+    server: ServerBinary
     """The server's version and the path of its binary."""
 
 
@@ -32,7 +32,7 @@ class CopyProgress(Struct, frozen=True):
     """What the numbers count: "bytes", or a plural such as "keys"."""
 
 
-class Copied(Struct, frozen=True):
+class AofCopyResult(Struct, frozen=True):
     """A finished, verified copy."""
 
     address: str
@@ -53,7 +53,7 @@ def require_rewritten(origin: AofLocation, before: Manifest, after: Manifest) ->
         TargetError: `target.files_elsewhere`.
     """
     if before == after:
-        raise files_elsewhere(
+        raise inaccessible_files_error(
             origin,
             (
                 "the server rewrote its append-only file, but the files in this directory did not "
@@ -62,7 +62,7 @@ def require_rewritten(origin: AofLocation, before: Manifest, after: Manifest) ->
         )
 
 
-def files_elsewhere(origin: AofLocation, why: str) -> TargetError:
+def inaccessible_files_error(origin: AofLocation, why: str) -> TargetError:
     """Return the error that the server's files are not accessible here."""
     return TargetError(
         "target.files_elsewhere",
@@ -73,7 +73,7 @@ def files_elsewhere(origin: AofLocation, why: str) -> TargetError:
     )
 
 
-def require_kept(copied: Manifest, now: Manifest) -> None:
+def ensure_no_files_deleted(copied: Manifest, now: Manifest) -> None:
     """Check that no file was deleted during the copy.
 
     A concurrent rewrite is harmless: the files that it replaces are kept until the copy is done.

@@ -14,22 +14,22 @@ from typing import Literal, TypeVar, get_args
 
 from msgspec import Struct, structs
 
-from sturdis.model.aof.stamp import Stamp
+from sturdis.model.aof.stamp import PositionStamp
 from sturdis.text import units
 
-State = Literal["whole", "empty", "repaired", "damaged", "unseen"]
+DataCondition = Literal["whole", "empty", "repaired", "damaged", "unseen"]
 
-Place = TypeVar("Place")
+AddressT = TypeVar("AddressT")
 
 MAJORITY = 2
 """How many members with intact data can elect a master without the third."""
 
 
-class Holding(Struct, frozen=True):
+class MemberDataState(Struct, frozen=True):
     """The state of one member's data. Only "whole" data has all writes up to its position."""
 
-    state: State
-    stamp: Stamp | None = None
+    state: DataCondition
+    stamp: PositionStamp | None = None
     """The last position stamp in its files; None if there is none."""
     after: int = 0
     """Bytes of writes in its increments after the stamp, or all of them if there is none."""
@@ -61,27 +61,27 @@ class Holding(Struct, frozen=True):
         return f"{self.state}, {position}{suffix}" + (f": {self.problem}" if self.problem else "")
 
 
-def parse_holding(line: str) -> Holding:
+def parse_member_state(line: str) -> MemberDataState:
     """Read a line of the pod scripts: STATE TERM SEQUENCE AFTER EXACT WRITTEN HISTORY."""
     word, *fields = line.split() or [""]
-    state = next((candidate for candidate in get_args(State) if candidate == word), None)
+    state = next((candidate for candidate in get_args(DataCondition) if candidate == word), None)
     match fields:
         case [*numbers, history] if state and all(map(str.isdecimal, numbers)):
             with suppress(ValueError):
                 term, sequence, after, exact, written = map(int, numbers)
-                stamp = Stamp(term, sequence, history) if sequence else None
-                return Holding(
+                stamp = PositionStamp(term, sequence, history) if sequence else None
+                return MemberDataState(
                     state=state, stamp=stamp, after=after, is_exact=bool(exact), written=written
                 )
-    return Holding("unseen", problem=f"unexpected output from the check script: {line!r}")
+    return MemberDataState("unseen", problem=f"unexpected output from the check script: {line!r}")
 
 
-def as_damaged(holding: Holding, problem: str) -> Holding:
+def mark_damaged(holding: MemberDataState, problem: str) -> MemberDataState:
     """Return a copy marked as damaged: no server loads it, and earlier writes may be missing."""
     return structs.replace(holding, state="damaged", problem=problem)
 
 
-def elect(holdings: Sequence[Holding], named: int | None) -> int | None:
+def elect(holdings: Sequence[MemberDataState], named: int | None) -> int | None:
     """Return the index of the member that is furthest along; None if that is uncertain.
 
     Args:
@@ -91,7 +91,7 @@ def elect(holdings: Sequence[Holding], named: int | None) -> int | None:
     non_empty = [index for index, holding in enumerate(holdings) if holding.state != "empty"]
     if not non_empty:
         return named or 0
-    foreign_members = foreign(holdings)
+    foreign_members = find_foreign_members(holdings)
     intact = [
         member
         for member in non_empty
@@ -101,16 +101,16 @@ def elect(holdings: Sequence[Holding], named: int | None) -> int | None:
         return (
             non_empty[0] if [holdings[index].state for index in non_empty] == ["repaired"] else None
         )
-    best = _furthest(holdings, intact, named)
+    best = _pick_most_up_to_date(holdings, intact, named)
     uncertain_members = foreign_members | {
-        member for member in non_empty if _may_be_further(holdings[member], holdings[best])
+        member for member in non_empty if _may_be_ahead(holdings[member], holdings[best])
     }
     return (
         best if not uncertain_members or len(set(intact) - uncertain_members) >= MAJORITY else None
     )
 
 
-def named_master(views: Sequence[tuple[int, Place]]) -> Place | None:
+def pick_reported_master(views: Sequence[tuple[int, AddressT]]) -> AddressT | None:
     """Return the master reported by the sentinels, or None if none of them reports one.
 
     The latest failover counts, even if only one sentinel knows of it yet. Within an epoch most
@@ -124,7 +124,7 @@ def named_master(views: Sequence[tuple[int, Place]]) -> Place | None:
     return max(views, key=lambda view: (view[0], views.count(view)))[1]
 
 
-def foreign(holdings: Sequence[Holding]) -> set[int]:
+def find_foreign_members(holdings: Sequence[MemberDataState]) -> set[int]:
     """Return the members whose data may come from another deployment.
 
     If lineages differ, that is every member outside the lineage that two intact members share.
@@ -141,9 +141,9 @@ def foreign(holdings: Sequence[Holding]) -> set[int]:
     return {index for index, lineage in lineages.items() if intact[lineage] < MAJORITY}
 
 
-def describe(holdings: Sequence[Holding]) -> list[str]:
+def describe(holdings: Sequence[MemberDataState]) -> list[str]:
     """Return a line for each member."""
-    foreign_members = foreign(holdings)
+    foreign_members = find_foreign_members(holdings)
     return [
         f"{holding}. Its data comes from a different deployment than another server's data"
         if index in foreign_members
@@ -152,8 +152,8 @@ def describe(holdings: Sequence[Holding]) -> list[str]:
     ]
 
 
-def _furthest(
-    states: Sequence[Holding], intact_members: Sequence[int], last_master: int | None
+def _pick_most_up_to_date(
+    states: Sequence[MemberDataState], intact_members: Sequence[int], last_master: int | None
 ) -> int:
     ranked = sorted(
         intact_members,
@@ -170,13 +170,13 @@ def _furthest(
     return max(ranked, key=lambda index: states[index].position)
 
 
-def _may_be_further(member: Holding, best: Holding) -> bool:
+def _may_be_ahead(member: MemberDataState, best: MemberDataState) -> bool:
     if member.state == "whole":
         return member.stamp is None and not member.is_exact and best.stamp is not None
     return member.stamp is None or member.position > best.position
 
 
-def covers(source: Stamp | None, member: Holding) -> bool:
+def contains_all_writes(source: PositionStamp | None, member: MemberDataState) -> bool:
     """Return whether intact data stamped `source` is known to have all writes of `member`."""
     if member.state == "empty":
         return True

@@ -9,11 +9,16 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from sturdis.errors import DataError
-from sturdis.model.aof.guard import FOLDER, MANIFEST, SINGLE_FILE, SNAPSHOT
-from sturdis.model.commands import PLAIN, Commands, shell_command
-from sturdis.text.units import counted
+from sturdis.model.aof.guard import (
+    AOF_DIRNAME,
+    LEGACY_AOF_FILENAME,
+    MANIFEST_FILENAME,
+    SNAPSHOT_FILENAME,
+)
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands, shell_command
+from sturdis.text.units import pluralize
 
-USUAL = f"{FOLDER}/{MANIFEST}"
+DEFAULT_MANIFEST_PATH = f"{AOF_DIRNAME}/{MANIFEST_FILENAME}"
 """Path of the manifest with the default appenddirname and appendfilename."""
 
 
@@ -54,7 +59,7 @@ class StoredData(Struct, frozen=True):
         return self.name.endswith(".manifest")
 
 
-class FolderSurvey(Struct, frozen=True):
+class FolderScan(Struct, frozen=True):
     """The contents of a data folder, and the server that runs on it."""
 
     folder: str
@@ -75,7 +80,7 @@ class FolderSurvey(Struct, frozen=True):
 
     def find_unused_copy_path(self, name: str) -> str:
         """Return a free path in the folder for a copy of the file `name`."""
-        free = next(copy for copy in copy_names(name) if copy not in self.names)
+        free = next(copy for copy in iter_copy_names(name) if copy not in self.names)
         return f"{self.folder.rstrip('/')}/{free}"
 
     def find(self, name: str) -> StoredData | None:
@@ -83,13 +88,13 @@ class FolderSurvey(Struct, frozen=True):
         return next((item for item in self.data if item.name == name), None)
 
 
-def copy_names(path: str) -> Iterator[str]:
+def iter_copy_names(path: str) -> Iterator[str]:
     """Yield an endless sequence of names for a copy next to `path`."""
     yield f"{path}.copy"
     yield from (f"{path}.copy-{number}" for number in itertools.count(2))
 
 
-def refuse_running(found: FolderSurvey, again: str) -> None:
+def ensure_no_running_server(found: FolderScan, again: str) -> None:
     """Fail if a server is using the directory. `again` is the retry command to suggest.
 
     Raises:
@@ -99,15 +104,15 @@ def refuse_running(found: FolderSurvey, again: str) -> None:
         raise DataError(
             "data.locked",
             f"{found.folder} is in use by a running server",
-            why=f"{describe(found)}. Data that is only in memory will be lost when the server "
+            why=f"{describe_server(found)}. Data that is only in memory will be lost when the server "
             "stops",
-            do=f"{save_first(found)}\nAfter you stop the server, run:\n  {again}",
+            do=f"{build_persist_advice(found)}\nAfter you stop the server, run:\n  {again}",
         )
 
 
-def describe(found: FolderSurvey) -> str:
+def describe_server(found: FolderScan) -> str:
     """Describe the server on the folder, and whether the snapshot there has more keys."""
-    server, snapshot = found.server, found.find(SNAPSHOT)
+    server, snapshot = found.server, found.find(SNAPSHOT_FILENAME)
     if server is None:
         return ""
     where = f" at {server.address}" if server.address else ""
@@ -117,7 +122,9 @@ def describe(found: FolderSurvey) -> str:
     description += " without an append-only file"
     if server.keys is None or snapshot is None or snapshot.keys is None:
         return description
-    description += f". It has {counted(server.keys, 'key')}, while {SNAPSHOT} has {snapshot.keys:,}"
+    description += (
+        f". It has {pluralize(server.keys, 'key')}, while {SNAPSHOT_FILENAME} has {snapshot.keys:,}"
+    )
     return (
         f"{description}, so it may have started empty"
         if server.keys < snapshot.keys
@@ -125,7 +132,7 @@ def describe(found: FolderSurvey) -> str:
     )
 
 
-def save_first(found: FolderSurvey) -> str:
+def build_persist_advice(found: FolderScan) -> str:
     """Return the commands that make the server persist all its data, without losing a file.
 
     With SAVE, a server that started empty would overwrite a good snapshot. Enabling the AOF keeps
@@ -156,10 +163,10 @@ def save_first(found: FolderSurvey) -> str:
     )
 
 
-def refuse_other_forms(found: FolderSurvey, then: str = "") -> None:
+def reject_legacy_formats(found: FolderScan, then: str = "") -> None:
     """Reject data in a format that a server would ignore or convert on startup.
 
-    Only for a folder without a manifest at `USUAL`: data in other forms is not used beside one.
+    Only for a folder without a manifest at `DEFAULT_MANIFEST_PATH`: data in other forms is not used beside one.
     `then` is what to type after the conversion; by default, `up`.
 
     Raises:
@@ -167,51 +174,55 @@ def refuse_other_forms(found: FolderSurvey, then: str = "") -> None:
             its append-only file other names.
     """
     newest = found.newest
-    if newest is None or not found.names & {SINGLE_FILE, SNAPSHOT}:
+    if newest is None or not found.names & {LEGACY_AOF_FILENAME, SNAPSHOT_FILENAME}:
         return
     if newest.is_multi_part:
         raise _custom_name_error(found, newest)
-    then = then or PLAIN.sturdis("up", "--data", found.folder, "--server", "PATH")
-    steps = f"{conversion(found.folder, newest)} && {then}"
-    advice = f"{look_first(found)}\n  {steps}\nThe converted data requires Redis 7 or later"
-    if newest.name == SNAPSHOT and SINGLE_FILE not in found.names:
+    then = then or DEFAULT_COMMANDS.sturdis("up", "--data", found.folder, "--server", "PATH")
+    steps = f"{build_conversion_command(found.folder, newest)} && {then}"
+    advice = f"{build_server_check_advice(found)}\n  {steps}\nThe converted data requires Redis 7 or later"
+    if newest.name == SNAPSHOT_FILENAME and LEGACY_AOF_FILENAME not in found.names:
         raise DataError(
             "data.rdb_only",
             f"{found.folder} contains a snapshot but no append-only file",
-            why=f"with appendonly yes, a server ignores {SNAPSHOT} and would start empty",
+            why=f"with appendonly yes, a server ignores {SNAPSHOT_FILENAME} and would start empty",
             do=advice,
         )
-    older = ", ".join(sorted(found.names & {SINGLE_FILE, SNAPSHOT} - {newest.name}))
+    older = ", ".join(
+        sorted(found.names & {LEGACY_AOF_FILENAME, SNAPSHOT_FILENAME} - {newest.name})
+    )
     raise DataError(
         "data.single_file",
         f"{found.folder} contains an append-only file in the format used before Redis 7.0",
-        why=f"{SINGLE_FILE} is a single file, but Redis 7.0 and later use several files and a "
+        why=f"{LEGACY_AOF_FILENAME} is a single file, but Redis 7.0 and later use several files and a "
         "manifest"
         + (f". Based on modification times, {newest.name} is newer than {older}" if older else ""),
         do=advice,
     )
 
 
-def _custom_name_error(scan: FolderSurvey, newest: StoredData) -> DataError:
+def _custom_name_error(scan: FolderScan, newest: StoredData) -> DataError:
     folder = scan.folder.rstrip("/")
     aof_directory, _, name = newest.name.partition("/")
-    copy = shell_command("cp", "-a", f"{folder}/{aof_directory}", f"{folder}/{FOLDER}")
-    if name != MANIFEST:
-        rename_command = shell_command("mv", f"{folder}/{FOLDER}/{name}", f"{folder}/{USUAL}")
+    copy = shell_command("cp", "-a", f"{folder}/{aof_directory}", f"{folder}/{AOF_DIRNAME}")
+    if name != MANIFEST_FILENAME:
+        rename_command = shell_command(
+            "mv", f"{folder}/{AOF_DIRNAME}/{name}", f"{folder}/{DEFAULT_MANIFEST_PATH}"
+        )
         copy = f"{copy} && {rename_command}"
     return DataError(
         "data.manifest",
         f"the append-only file in {scan.folder} has a custom name",
         why=f"{newest.name} is newer than "
-        f"{SNAPSHOT if SNAPSHOT in scan.names else SINGLE_FILE}, and was written by a "
+        f"{SNAPSHOT_FILENAME if SNAPSHOT_FILENAME in scan.names else LEGACY_AOF_FILENAME}, and was written by a "
         "server with a custom appenddirname or appendfilename",
-        do=f"{look_first(scan, 'copy the append-only file to the default name')}\n"
+        do=f"{build_server_check_advice(scan, 'copy the append-only file to the default name')}\n"
         f"  {copy}\n"
         "Then run this command again",
     )
 
 
-def look_first(found: FolderSurvey, action: str = "convert the data") -> str:
+def build_server_check_advice(found: FolderScan, action: str = "convert the data") -> str:
     """Return advice to rule out a hidden server. The command for `action` must follow it."""
     processes = ", ".join(map(str, found.hidden))
     other_user = f", or as another user (process {processes})" if found.hidden else ""
@@ -225,67 +236,71 @@ def look_first(found: FolderSurvey, action: str = "convert the data") -> str:
     )
 
 
-def conversion(folder: str, data: StoredData) -> str:
+def build_conversion_command(folder: str, data: StoredData) -> str:
     """Return the command that converts a snapshot or single-file AOF, and keeps the original."""
     folder = folder.rstrip("/")
-    base = f"{SINGLE_FILE}.1.base.{'rdb' if data.is_snapshot else 'aof'}"
-    copy = shell_command("cp", f"{folder}/{data.name}", f"{folder}/{FOLDER}/{base}")
-    line = f"echo 'file {base} seq 1 type b' > {shell_command(f'{folder}/{USUAL}')}"
-    return f"{shell_command('mkdir', f'{folder}/{FOLDER}')} && {copy} && {line}"
+    base = f"{LEGACY_AOF_FILENAME}.1.base.{'rdb' if data.is_snapshot else 'aof'}"
+    copy = shell_command("cp", f"{folder}/{data.name}", f"{folder}/{AOF_DIRNAME}/{base}")
+    line = f"echo 'file {base} seq 1 type b' > {shell_command(f'{folder}/{DEFAULT_MANIFEST_PATH}')}"
+    return f"{shell_command('mkdir', f'{folder}/{AOF_DIRNAME}')} && {copy} && {line}"
 
 
-def newer_beside(found: FolderSurvey) -> str:
+def describe_conflicting_data(found: FolderScan) -> str:
     """Return a warning if other data is newer than the AOF or has its own manifest, else "".
 
     A server with both enabled writes a snapshot at shutdown, which then equals the AOF.
     """
     newest = found.newest
-    if newest is None or found.find(USUAL) is None:
+    if newest is None or found.find(DEFAULT_MANIFEST_PATH) is None:
         return ""
-    if newest.name == USUAL:
-        manifests = (item.name for item in found.data if item.is_multi_part and item.name != USUAL)
+    if newest.name == DEFAULT_MANIFEST_PATH:
+        manifests = (
+            item.name
+            for item in found.data
+            if item.is_multi_part and item.name != DEFAULT_MANIFEST_PATH
+        )
         other_manifest = next(manifests, "")
         return other_manifest and (
             f"{other_manifest} lists other data files, written by a server with a different "
             "appendfilename"
         )
     return (
-        f"{newest.name} is newer than {FOLDER}. If the last server to use this directory wrote "
+        f"{newest.name} is newer than {AOF_DIRNAME}. If the last server to use this directory wrote "
         f"both, they contain the same data. If it ran with appendonly no, only {newest.name} has "
         "the latest writes"
     )
 
 
-def passed_over(found: FolderSurvey) -> StoredData | None:
+def find_ignored_snapshot(found: FolderScan) -> StoredData | None:
     """Return the snapshot that a server with `appendonly yes` ignored at its start, if any."""
-    file, snapshot = found.find(USUAL), found.find(SNAPSHOT)
+    file, snapshot = found.find(DEFAULT_MANIFEST_PATH), found.find(SNAPSHOT_FILENAME)
     if file is None or snapshot is None or not snapshot.keys:
         return None
     return snapshot if 0 < snapshot.written < file.began_empty else None
 
 
-def take_snapshot(found: FolderSurvey, snapshot: StoredData) -> str:
+def build_use_snapshot_command(found: FolderScan, snapshot: StoredData) -> str:
     """Return the command that replaces the AOF with a snapshot, and keeps the old AOF.
 
     No server may run on the folder.
     """
-    move_command = shell_command("mv", f"{found.folder.rstrip('/')}/{FOLDER}", found.copy)
-    return f"{move_command} && {conversion(found.folder, snapshot)}"
+    move_command = shell_command("mv", f"{found.folder.rstrip('/')}/{AOF_DIRNAME}", found.copy)
+    return f"{move_command} && {build_conversion_command(found.folder, snapshot)}"
 
 
-def newer_snapshot(found: FolderSurvey, snapshot: StoredData) -> DataError:
+def newer_snapshot_error(found: FolderScan, snapshot: StoredData) -> DataError:
     """Return the error that `snapshot` is newer than the AOF, with a command to choose either."""
     move_command = shell_command("mv", f"{found.folder.rstrip('/')}/{snapshot.name}", found.copy)
     return DataError(
         "data.newer_snapshot",
         f"{found.folder} contains two different versions of the data",
-        why=f"{snapshot.name} is newer than {FOLDER} and contains different data, because a "
+        why=f"{snapshot.name} is newer than {AOF_DIRNAME} and contains different data, because a "
         "server has since run with appendonly no. A server with appendonly yes would load "
         "the older data",
         do="choose one version, then run this command again. The other is kept as "
         f"{found.copy}.\n"
         "To use the newer snapshot:\n"
-        f"  {take_snapshot(found, snapshot)}\n"
+        f"  {build_use_snapshot_command(found, snapshot)}\n"
         "To use the older append-only file:\n"
         f"  {move_command}",
     )

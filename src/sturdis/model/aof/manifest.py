@@ -11,17 +11,17 @@ from enum import Enum
 
 from msgspec import Struct
 
-_WORD = re.compile(
+_WORD_PATTERN = re.compile(
     rb"""(?P<plain>[^ \n\r\t"']*)
          (?:"(?P<double>(?:\\.|[^"\\])*)"|'(?P<single>(?:\\'|[^'])*)')?
          (?=[ \n\r\t\v\f]|\Z)""",
     re.VERBOSE | re.DOTALL,
 )
-_BLANKS = re.compile(rb"[ \n\r\t\v\f]*")
-_ESCAPE = re.compile(rb"\\(?:x(?P<code>[0-9a-fA-F]{2})|(?P<letter>.))", re.DOTALL)
-_LETTERS = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
-_ESCAPED = {byte[0]: b"\\" + letter for letter, byte in _LETTERS.items()}
-_ESCAPED |= {ord('"'): b'\\"', ord("\\"): b"\\\\"}
+_WHITESPACE_PATTERN = re.compile(rb"[ \n\r\t\v\f]*")
+_ESCAPE_PATTERN = re.compile(rb"\\(?:x(?P<code>[0-9a-fA-F]{2})|(?P<letter>.))", re.DOTALL)
+_UNESCAPE_TABLE = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
+_ESCAPE_TABLE = {byte[0]: b"\\" + letter for letter, byte in _UNESCAPE_TABLE.items()}
+_ESCAPE_TABLE |= {ord('"'): b'\\"', ord("\\"): b"\\\\"}
 
 
 def split_words(line: bytes) -> list[bytes]:
@@ -33,10 +33,10 @@ def split_words(line: bytes) -> list[bytes]:
     words = []
     offset = _skip_blanks(line, 0)
     while offset < len(line):
-        word = _WORD.match(line, offset)
+        word = _WORD_PATTERN.match(line, offset)
         if word is None:
             raise ValueError("a quote is not closed, or is not followed by a space")
-        double = _ESCAPE.sub(_unescape, word["double"] or b"")
+        double = _ESCAPE_PATTERN.sub(_unescape, word["double"] or b"")
         single = (word["single"] or b"").replace(b"\\'", b"'")
         words.append(word["plain"] + double + single)
         offset = _skip_blanks(line, word.end())
@@ -51,7 +51,7 @@ def quote_word(word: bytes) -> bytes:
 
 
 def _skip_blanks(line: bytes, offset: int) -> int:
-    blanks = _BLANKS.match(line, offset)
+    blanks = _WHITESPACE_PATTERN.match(line, offset)
     return offset if blanks is None else blanks.end()
 
 
@@ -59,22 +59,22 @@ def _unescape(escape: re.Match[bytes]) -> bytes:
     if escape["code"] is not None:
         return bytes.fromhex(escape["code"].decode())
     letter: bytes = escape["letter"]
-    return _LETTERS.get(letter, letter)
+    return _UNESCAPE_TABLE.get(letter, letter)
 
 
 def _escape_byte(byte: int) -> bytes:
-    if byte in _ESCAPED:
-        return _ESCAPED[byte]
+    if byte in _ESCAPE_TABLE:
+        return _ESCAPE_TABLE[byte]
     return bytes((byte,)) if 0x20 <= byte <= 0x7E else b"\\x%02x" % byte  # noqa: PLR2004  printable
 
 
-LINE_BYTES = 1024
+MAX_LINE_BYTES = 1024
 """Size of a server's line buffer, newline included; the excess is read as another line."""
 
-KNOWN = (b"file", b"seq", b"type")
+REQUIRED_KEYS = (b"file", b"seq", b"type")
 
-_LINES = re.compile(rb"[^\n]{0,%d}\n|[^\n]{1,%d}" % (LINE_BYTES - 1, LINE_BYTES))
-_NUMBER = re.compile(rb"[ \n\r\t\v\f]*[+-]?[0-9]+")  # what atoll(3) reads
+_LINE_PATTERN = re.compile(rb"[^\n]{0,%d}\n|[^\n]{1,%d}" % (MAX_LINE_BYTES - 1, MAX_LINE_BYTES))
+_NUMBER_PATTERN = re.compile(rb"[ \n\r\t\v\f]*[+-]?[0-9]+")  # what atoll(3) reads
 
 
 class FileKind(Enum):
@@ -139,12 +139,12 @@ def parse(text: bytes) -> Manifest:
     if not text:
         raise ManifestError(1, "the manifest is empty")
     entries: list[ManifestEntry] = []
-    for number, line in enumerate(_LINES.findall(text), start=1):
+    for number, line in enumerate(_LINE_PATTERN.findall(text), start=1):
         if line.startswith(b"#"):
             continue
         try:
             entry = _parse_entry(line)
-            _refuse_out_of_order(entry, entries)
+            _validate_order(entry, entries)
         except ValueError as error:
             raise ManifestError(number, str(error)) from error
         entries.append(entry)
@@ -154,49 +154,49 @@ def parse(text: bytes) -> Manifest:
 def _parse_entry(line: bytes) -> ManifestEntry:
     if b"\n" not in line.partition(b"\0")[0]:
         raise ValueError(
-            f"the line is longer than {LINE_BYTES} bytes, is truncated, or contains a zero byte"
+            f"the line is longer than {MAX_LINE_BYTES} bytes, is truncated, or contains a zero byte"
         )
     fields = split_words(line.strip(b" \t\r\n"))
-    if len(fields) < 2 * len(KNOWN) or len(fields) % 2:
+    if len(fields) < 2 * len(REQUIRED_KEYS) or len(fields) % 2:
         raise ValueError("expected key-value pairs that include file, seq and type")
     pairs = tuple(
         (key.lower(), value) for key, value in zip(fields[::2], fields[1::2], strict=True)
     )
     values = dict(pairs)
-    missing = [key.decode() for key in KNOWN if not values.get(key)]
+    missing = [key.decode() for key in REQUIRED_KEYS if not values.get(key)]
     if missing:
         raise ValueError(
             f"{' and '.join(missing)} {'is' if len(missing) == 1 else 'are'} missing or empty"
         )
     return ManifestEntry(
-        _file_name(values[b"file"]),
-        _sequence(values[b"seq"]),
-        _kind(values[b"type"]),
-        tuple(pair for pair in pairs if pair[0] not in KNOWN),
+        _validate_file_name(values[b"file"]),
+        _parse_sequence(values[b"seq"]),
+        _parse_kind(values[b"type"]),
+        tuple(pair for pair in pairs if pair[0] not in REQUIRED_KEYS),
     )
 
 
-def _file_name(name: bytes) -> bytes:
+def _validate_file_name(name: bytes) -> bytes:
     if b"/" in name or b"\\" in name or b"\0" in name:
         raise ValueError("the file name is a path or contains a zero byte")
     return name
 
 
-def _sequence(text: bytes) -> int:
-    number = _NUMBER.match(text)
+def _parse_sequence(text: bytes) -> int:
+    number = _NUMBER_PATTERN.match(text)
     if number is None or not int(number[0]):
         raise ValueError("seq must be a nonzero number")
     return int(number[0])
 
 
-def _kind(text: bytes) -> FileKind:
+def _parse_kind(text: bytes) -> FileKind:
     try:
         return FileKind(text[:1].decode("latin-1"))
     except ValueError:
         raise ValueError("type must be b, h or i") from None
 
 
-def _refuse_out_of_order(entry: ManifestEntry, before: list[ManifestEntry]) -> None:
+def _validate_order(entry: ManifestEntry, before: list[ManifestEntry]) -> None:
     if entry.kind is FileKind.BASE and any(item.kind is FileKind.BASE for item in before):
         raise ValueError("only one base file is allowed")
     if entry.kind is FileKind.INCREMENT:
@@ -209,7 +209,7 @@ def _refuse_out_of_order(entry: ManifestEntry, before: list[ManifestEntry]) -> N
 
 def _format_entry(entry: ManifestEntry) -> bytes:
     sequence, kind = str(entry.sequence).encode(), entry.kind.value.encode()
-    required_pairs = zip(KNOWN, (entry.name, sequence, kind), strict=True)
+    required_pairs = zip(REQUIRED_KEYS, (entry.name, sequence, kind), strict=True)
     pairs = (
         b"%b %b" % (quote_word(key), quote_word(value))
         for key, value in (*required_pairs, *entry.others)

@@ -11,68 +11,68 @@ from functools import cache
 
 from msgspec import Struct
 
-Words = Sequence[bytes]
+CommandArgs = Sequence[bytes]
 """A command name followed by its arguments."""
 
 CRLF = b"\r\n"
 
-COUNT = re.compile(rb"\*([1-9][0-9]{0,9})\r\n")
-LENGTH = re.compile(rb"\$(0|[1-9][0-9]{0,18})\r\n")
-ANNOTATION = re.compile(rb"#[^\n\0]{0,1021}\n")
+COUNT_PATTERN = re.compile(rb"\*([1-9][0-9]{0,9})\r\n")
+LENGTH_PATTERN = re.compile(rb"\$(0|[1-9][0-9]{0,18})\r\n")
+ANNOTATION_PATTERN = re.compile(rb"#[^\n\0]{0,1021}\n")
 """A line that servers ignore, such as `#TS:` with the time of the writes after it. They read
 1023 bytes at a time, and take the excess for another line."""
 
-BEGINNINGS = {
-    COUNT: re.compile(rb"(?:\*(?:[1-9][0-9]{0,9}\r?)?)?"),
-    LENGTH: re.compile(rb"(?:\$(?:(?:0|[1-9][0-9]{0,18})\r?)?)?"),
-    ANNOTATION: re.compile(rb"(?:#[^\n\0]{0,1021})?"),
+PARTIAL_LINE_PATTERNS = {
+    COUNT_PATTERN: re.compile(rb"(?:\*(?:[1-9][0-9]{0,9}\r?)?)?"),
+    LENGTH_PATTERN: re.compile(rb"(?:\$(?:(?:0|[1-9][0-9]{0,18})\r?)?)?"),
+    ANNOTATION_PATTERN: re.compile(rb"(?:#[^\n\0]{0,1021})?"),
 }
 """For each line pattern, the pattern of its incomplete prefixes."""
 
-READ_COUNT = re.compile(rb"\*([1-9][0-9]{0,9})[^\n\x000-9]?\n")
-READ_LENGTH = re.compile(rb"\$(0|[1-9][0-9]{0,18})[^\n\x000-9]?\n")
+READ_COUNT_PATTERN = re.compile(rb"\*([1-9][0-9]{0,9})[^\n\x000-9]?\n")
+READ_LENGTH_PATTERN = re.compile(rb"\$(0|[1-9][0-9]{0,18})[^\n\x000-9]?\n")
 """The same lines as servers parse them: any byte may replace the CR."""
 
-BEGINNINGS |= {
-    READ_COUNT: re.compile(rb"(?:\*(?:[1-9][0-9]{0,9}[^\n\x000-9]?)?)?"),
-    READ_LENGTH: re.compile(rb"(?:\$(?:(?:0|[1-9][0-9]{0,18})[^\n\x000-9]?)?)?"),
+PARTIAL_LINE_PATTERNS |= {
+    READ_COUNT_PATTERN: re.compile(rb"(?:\*(?:[1-9][0-9]{0,9}[^\n\x000-9]?)?)?"),
+    READ_LENGTH_PATTERN: re.compile(rb"(?:\$(?:(?:0|[1-9][0-9]{0,18})[^\n\x000-9]?)?)?"),
 }
 
-READ_SEPARATOR = re.compile(rb"\r[^\0]|[^\0\n]\n", re.DOTALL)
+READ_SEPARATOR_PATTERN = re.compile(rb"\r[^\0]|[^\0\n]\n", re.DOTALL)
 """The terminator of an argument, which servers skip unchecked.
 
 One wrong byte is harmless. Two show that the argument's length is wrong, or that zeros follow.
 """
 
-COMMAND_INSIDE = re.compile(rb"\r\n\*[1-9][0-9]{0,9}\r\n\$[0-9]{1,19}\r\n")
+EMBEDDED_COMMAND_PATTERN = re.compile(rb"\r\n\*[1-9][0-9]{0,9}\r\n\$[0-9]{1,19}\r\n")
 """The start of a command that follows another."""
 
-NEVER_WRITTEN = (b"ACL", b"CONFIG", b"DEBUG", b"MIGRATE", b"MODULE", b"REPLICAOF", b"SLAVEOF")
+FORBIDDEN_COMMANDS = (b"ACL", b"CONFIG", b"DEBUG", b"MIGRATE", b"MODULE", b"REPLICAOF", b"SLAVEOF")
 """Commands that servers never write to an AOF, but would execute when loading one.
 
 They could grant access, run a program, or send the data elsewhere.
 """
 
 
-def is_never_written(name: bytes) -> bool:
+def is_forbidden_command(name: bytes) -> bool:
     """Return whether a server could interpret an uppercase name as a forbidden command.
 
     Servers compare names only up to a NUL byte, if their hashes collide.
     """
-    return name.partition(b"\0")[0] in NEVER_WRITTEN
+    return name.partition(b"\0")[0] in FORBIDDEN_COMMANDS
 
 
-_NOT_NEVER_WRITTEN = rb"(?!\$[0-9]+\r\n(?i:%b)[\r\0])" % b"|".join(NEVER_WRITTEN)
+_NOT_FORBIDDEN_LOOKAHEAD = rb"(?!\$[0-9]+\r\n(?i:%b)[\r\0])" % b"|".join(FORBIDDEN_COMMANDS)
 
-SHORT_ARGUMENT = 99
-"""Longest argument that `short_commands` matches, in bytes; keys with two UUIDs are shorter."""
+MAX_SHORT_ARG_BYTES = 99
+"""Longest argument that `compile_short_commands` matches, in bytes; keys with two UUIDs are shorter."""
 
-SHORT_COMMAND = 14
+MAX_SHORT_COMMAND_ARGS = 14
 """The maximum argument count of a short command, chosen to fit BullMQ's HMSET of a job."""
 
 
 @cache
-def short_commands(names: tuple[tuple[bytes, int], ...] | None = None) -> re.Pattern[bytes]:
+def compile_short_commands(names: tuple[tuple[bytes, int], ...] | None = None) -> re.Pattern[bytes]:
     """Return a pattern for a run of short commands with two or more arguments.
 
     That excludes MULTI and EXEC. A regular expression skips such commands several times faster than
@@ -80,18 +80,22 @@ def short_commands(names: tuple[tuple[bytes, int], ...] | None = None) -> re.Pat
     it takes about 20 ms.
 
     Args:
-        names: Upper-case command names with their arities; None allows all but `NEVER_WRITTEN`.
+        names: Upper-case command names with their arities; None allows all but `FORBIDDEN_COMMANDS`.
     """
-    argument = _short_argument()
+    argument = _build_short_arg_pattern()
     counts = (
         rb"%d\r\n%b(?>%b){%d}" % (n, first, argument, n - 1)
-        for n in range(2, SHORT_COMMAND + 1)
-        if (first := _NOT_NEVER_WRITTEN + argument if names is None else _names_pattern(names, n))
+        for n in range(2, MAX_SHORT_COMMAND_ARGS + 1)
+        if (
+            first := _NOT_FORBIDDEN_LOOKAHEAD + argument
+            if names is None
+            else _build_names_pattern(names, n)
+        )
     )
     return re.compile(rb"(?>\*(?:%b))*+" % b"|".join(counts), re.DOTALL)
 
 
-def _names_pattern(names: tuple[tuple[bytes, int], ...], count: int) -> bytes:
+def _build_names_pattern(names: tuple[tuple[bytes, int], ...], count: int) -> bytes:
     """Return the pattern for the names of commands whose arity allows `count` words."""
     by_length: dict[int, list[bytes]] = {}
     for name, arity in names:
@@ -104,25 +108,28 @@ def _names_pattern(names: tuple[tuple[bytes, int], ...], count: int) -> bytes:
     return rb"(?>\$(?:%b)\r\n)" % b"|".join(lengths) if by_length else b""
 
 
-def _short_argument() -> bytes:
+def _build_short_arg_pattern() -> bytes:
     """Return the pattern for one short argument, branching on each digit of its length."""
     branches = (
         rb"%d(?:%b)"
-        % (first_digit, b"|".join((rb"\r\n.{%d}" % first_digit, *_lengths_from(first_digit))))
+        % (
+            first_digit,
+            b"|".join((rb"\r\n.{%d}" % first_digit, *_build_two_digit_patterns(first_digit))),
+        )
         for first_digit in range(10)
     )
     return rb"\$(?:%b)\r\n" % b"|".join(branches)
 
 
-def _lengths_from(first_digit: int) -> list[bytes]:
-    if not 0 < first_digit <= SHORT_ARGUMENT // 10:
+def _build_two_digit_patterns(first_digit: int) -> list[bytes]:
+    if not 0 < first_digit <= MAX_SHORT_ARG_BYTES // 10:
         return []
     return [rb"%d\r\n.{%d}" % (number, 10 * first_digit + number) for number in range(10)]
 
 
 MULTI, EXEC = b"*1\r\n$5\r\nMULTI\r\n", b"*1\r\n$4\r\nEXEC\r\n"
 
-OWN_FLUSH = b"aSYNC"
+RESTORE_FLUSH_MARKER = b"aSYNC"
 """A distinctive spelling of ASYNC that marks flushes sent by `restore --replace`.
 
 Servers ignore the case but replicate it unchanged, so a reader of the stream can tell that the
@@ -136,7 +143,7 @@ class Span(Struct, frozen=True):
     end: int
 
 
-class Layout(Struct, frozen=True):
+class AofLayout(Struct, frozen=True):
     """The structure of the valid prefix of an incremental file."""
 
     units: tuple[Span, ...]
@@ -158,13 +165,13 @@ class Layout(Struct, frozen=True):
         ]
 
 
-def layout(content: bytes) -> Layout:
+def parse_layout(content: bytes) -> AofLayout:
     """Parse the valid prefix of an incremental file."""
     units: list[Span] = []
     frame: list[Span] = []
     offset = 0
     multi_start: int | None = None
-    while (end := _end_of_entry(content, offset, frame)) is not None:
+    while (end := _find_entry_end(content, offset, frame)) is not None:
         command = content[offset:end]
         if command == MULTI:
             multi_start = offset
@@ -174,31 +181,31 @@ def layout(content: bytes) -> Layout:
         elif multi_start is None and command[:1] == b"*":
             units.append(Span(offset, end))
         offset = end
-    return Layout(tuple(units), tuple(frame))
+    return AofLayout(tuple(units), tuple(frame))
 
 
-def _end_of_entry(content: bytes, offset: int, frame: list[Span]) -> int | None:
+def _find_entry_end(content: bytes, offset: int, frame: list[Span]) -> int | None:
     """Return the end of the command or annotation at `offset`; None if it is incomplete.
 
     The framing of a complete command is appended to `frame`.
     """
-    if annotation := ANNOTATION.match(content, offset):
+    if annotation := ANNOTATION_PATTERN.match(content, offset):
         return annotation.end()
-    spans = list(_frame_of_command(content, offset))
+    spans = list(_iter_command_framing(content, offset))
     if not spans or spans[-1] is None:
         return None
     frame.extend(span for span in spans if span)
     return max(span.end for span in spans if span)
 
 
-def _frame_of_command(content: bytes, offset: int) -> Iterator[Span | None]:
-    count = COUNT.match(content, offset)
+def _iter_command_framing(content: bytes, offset: int) -> Iterator[Span | None]:
+    count = COUNT_PATTERN.match(content, offset)
     if count is None:
         return
     yield Span(offset, count.end())
     offset = count.end()
     for _argument in range(int(count[1])):
-        length = LENGTH.match(content, offset)
+        length = LENGTH_PATTERN.match(content, offset)
         end = length.end() + int(length[1]) if length else 0
         if length is None or content[end : end + 2] != CRLF:
             yield None

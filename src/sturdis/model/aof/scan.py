@@ -14,15 +14,15 @@ from msgspec import Struct
 
 from sturdis.model.aof import resp
 
-FAST_FROM = 1 << 20
+MIN_FAST_PATH_BYTES = 1 << 20
 """File size in bytes from which compiling the fast pattern pays off."""
 
 
-NAME_BYTES = 20
+MAX_NAME_BYTES = 20
 """Bytes of a command's name that suffice to identify it."""
 
 
-class Tail(Enum):
+class TailKind(Enum):
     """The kind of bytes after the safe end."""
 
     NONE = "nothing"
@@ -32,12 +32,12 @@ class Tail(Enum):
     CORRUPT = "bytes that an interrupted write does not explain"
 
 
-class Scan(Struct, frozen=True):
+class AofScanResult(Struct, frozen=True):
     """The result of scanning one file. Offsets are in bytes from its start."""
 
     size: int
     safe_end: int
-    tail: Tail
+    tail: TailKind
     fault: int
     """Offset of the first invalid byte; the size, if the file is merely truncated."""
 
@@ -46,48 +46,50 @@ class Scan(Struct, frozen=True):
         """The number of bytes after the safe end."""
         return self.size - self.safe_end
 
-    def behind(self, start: int) -> "Scan":
+    def behind(self, start: int) -> "AofScanResult":
         """Return this result with its offsets shifted by `start` bytes."""
-        return Scan(start + self.size, start + self.safe_end, self.tail, start + self.fault)
+        return AofScanResult(
+            start + self.size, start + self.safe_end, self.tail, start + self.fault
+        )
 
 
-LONGEST = 512 << 20
+MAX_BULK_BYTES = 512 << 20
 """The default `proto-max-bulk-len`: the longest argument that servers accept, in bytes."""
 
 
-class Run(Struct, frozen=True):
+class CommandScanResult(Struct, frozen=True):
     """The result of scanning up to the first command that a server would reject."""
 
-    scan: Scan
+    scan: AofScanResult
     command: int
     """Offset of the command in which the scan stopped."""
     in_transaction: bool
     """Whether that command is inside a transaction."""
 
 
-def run(
+def scan_valid_commands(
     chunks: Iterable[bytes],
     arities: Mapping[bytes, int],
     is_other: Callable[[bytes], bool] = lambda _name: False,
-) -> Run:
+) -> CommandScanResult:
     """Scan like `scan`, but also check names and arities, and stop at the first invalid byte.
 
     Args:
         chunks: The content, in chunks of any size.
         arities: The arity of each upper-case command name, as COMMAND reports it: the number of
-            words, or its minimum if negative. An argument longer than `LONGEST` is invalid.
+            words, or its minimum if negative. An argument longer than `MAX_BULK_BYTES` is invalid.
         is_other: Returns whether a name that `arities` lacks is a command nevertheless. It gets the
-            first `NAME_BYTES` of the name, in upper case.
+            first `MAX_NAME_BYTES` of the name, in upper case.
     """
     scanner = _Scanner(arities, is_other)
     for chunk in chunks:
         scanner.feed(chunk)
         if scanner.stopped:
             break
-    return Run(scanner.finish(), scanner.command, scanner.in_transaction)
+    return CommandScanResult(scanner.finish(), scanner.command, scanner.in_transaction)
 
 
-def scan(chunks: Iterable[bytes], *, strict: bool = False) -> Scan:
+def scan(chunks: Iterable[bytes], *, strict: bool = False) -> AofScanResult:
     """Scan a file that arrives in chunks of any size.
 
     Memory use is two chunks, or the longest argument if that is larger.
@@ -102,7 +104,7 @@ def scan(chunks: Iterable[bytes], *, strict: bool = False) -> Scan:
     return scanner.finish()
 
 
-def torn_bytes(chunks: Iterable[bytes]) -> int:
+def count_torn_bytes(chunks: Iterable[bytes]) -> int:
     """Return the size of the incomplete command at the end of `chunks`."""
     scanner = _Scanner(strict=False)
     for chunk in chunks:
@@ -110,7 +112,7 @@ def torn_bytes(chunks: Iterable[bytes]) -> int:
     return scanner.torn_bytes
 
 
-class _FaultError(Exception):
+class _InvalidByteError(Exception):
     """An invalid byte at file offset `at`."""
 
     def __init__(self, at: int) -> None:
@@ -134,9 +136,9 @@ class _Scanner:
         *,
         strict: bool = True,
     ) -> None:
-        self._count_line = resp.COUNT if strict else resp.READ_COUNT
-        self._length_line = resp.LENGTH if strict else resp.READ_LENGTH
-        self._separator = None if strict else resp.READ_SEPARATOR
+        self._count_line = resp.COUNT_PATTERN if strict else resp.READ_COUNT_PATTERN
+        self._length_line = resp.LENGTH_PATTERN if strict else resp.READ_LENGTH_PATTERN
+        self._separator = None if strict else resp.READ_SEPARATOR_PATTERN
         self._arities = arities
         self._is_other = is_other
         self._fast_pattern: re.Pattern[bytes] | None = None
@@ -192,17 +194,17 @@ class _Scanner:
             self._buffer = [buffer[offset:]]
             self._bytes_needed = incomplete.wanted
             self._start += offset
-        except _FaultError as fault:
+        except _InvalidByteError as fault:
             self._buffer = []
             self._error_offset = fault.at
             self._only_nuls = not buffer[max(0, fault.at - self._start) :].strip(b"\0")
 
     def _skip_short_commands(self, buffer: bytes, offset: int) -> int:
-        if self._size < FAST_FROM:
+        if self._size < MIN_FAST_PATH_BYTES:
             return offset
         if self._fast_pattern is None:
             names = None if self._arities is None else tuple(self._arities.items())
-            self._fast_pattern = resp.short_commands(names)
+            self._fast_pattern = resp.compile_short_commands(names)
         match = self._fast_pattern.match(buffer, offset)
         end = offset if match is None else match.end()
         if end > offset:
@@ -212,7 +214,7 @@ class _Scanner:
     def _read_header(self, buffer: bytes, offset: int) -> int:
         """Consume an annotation, or the header of a command."""
         if buffer[offset : offset + 1] == b"#":
-            end = self._match_line(resp.ANNOTATION, buffer, offset).end()
+            end = self._match_line(resp.ANNOTATION_PATTERN, buffer, offset).end()
             if self.in_transaction and self._annotation_at is None:
                 self._annotation_at = self._start + offset
             self._advance_safe_end(end)
@@ -232,7 +234,7 @@ class _Scanner:
             ):
                 break
             if self._name is None:
-                name_end = min(end, length.end() + NAME_BYTES)
+                name_end = min(end, length.end() + MAX_NAME_BYTES)
                 self._name = buffer[length.end() : name_end].upper()
             offset = end + 2
             missing -= 1
@@ -248,18 +250,18 @@ class _Scanner:
             length = self._match_line(self._length_line, buffer, offset)
             end = length.end() + int(length[1])
             ending = buffer[end : end + 2]
-            if self._arities is not None and int(length[1]) > LONGEST:
-                raise _FaultError(self._start + offset)
+            if self._arities is not None and int(length[1]) > MAX_BULK_BYTES:
+                raise _InvalidByteError(self._start + offset)
             is_short = len(ending) == 1 and self._is_tolerated_terminator(ending + b"\n", 0)
             if is_short or resp.CRLF.startswith(ending):
                 raise _IncompleteError(end + 2 - offset)
-            raise _FaultError(self._start + end + (ending[:1] == b"\r"))
+            raise _InvalidByteError(self._start + end + (ending[:1] == b"\r"))
         is_known = self._arities is None or self._has_valid_arity(self._arities)
-        if not is_known or resp.is_never_written(self._name or b""):
-            raise _FaultError(self.command)
+        if not is_known or resp.is_forbidden_command(self._name or b""):
+            raise _InvalidByteError(self.command)
         if self._name in (b"MULTI", b"EXEC"):
             if self.in_transaction == (self._name == b"MULTI"):
-                raise _FaultError(self.command)
+                raise _InvalidByteError(self.command)
             self.in_transaction = not self.in_transaction
             self._annotation_at = None
         self._advance_safe_end(offset)
@@ -281,23 +283,23 @@ class _Scanner:
         match = pattern.match(buffer, offset)
         if match is not None:
             return match
-        beginning = resp.BEGINNINGS[pattern].match(buffer, offset)
+        beginning = resp.PARTIAL_LINE_PATTERNS[pattern].match(buffer, offset)
         valid_end = offset if beginning is None else beginning.end()
         if valid_end == len(buffer):
             raise _IncompleteError(valid_end - offset + 1)
-        raise _FaultError(self._start + valid_end)
+        raise _InvalidByteError(self._start + valid_end)
 
-    def finish(self) -> Scan:
+    def finish(self) -> AofScanResult:
         """Return the result, after the whole file was fed."""
         corrupt_at = self._find_corruption()
         if corrupt_at is not None:
-            return Scan(self._size, self._safe_end, Tail.CORRUPT, corrupt_at)
+            return AofScanResult(self._size, self._safe_end, TailKind.CORRUPT, corrupt_at)
         if self._error_offset is not None:
-            return Scan(self._size, self._safe_end, Tail.NULS, self._error_offset)
-        tail = Tail.OPEN_TRANSACTION if self.in_transaction else Tail.TORN_COMMAND
+            return AofScanResult(self._size, self._safe_end, TailKind.NULS, self._error_offset)
+        tail = TailKind.OPEN_TRANSACTION if self.in_transaction else TailKind.TORN_COMMAND
         if self._safe_end == self._size:
-            tail = Tail.NONE
-        return Scan(self._size, self._safe_end, tail, self._size)
+            tail = TailKind.NONE
+        return AofScanResult(self._size, self._safe_end, tail, self._size)
 
     def _find_corruption(self) -> int | None:
         """Return the offset of damage that an interrupted last write cannot explain, if any."""
@@ -306,6 +308,8 @@ class _Scanner:
         if self._error_offset is not None:
             return None if self._only_nuls else self._error_offset
         inside = (
-            resp.COMMAND_INSIDE.search(b"".join(self._buffer)) if self._remaining_args else None
+            resp.EMBEDDED_COMMAND_PATTERN.search(b"".join(self._buffer))
+            if self._remaining_args
+            else None
         )
         return None if inside is None else self._start + inside.start() + len(resp.CRLF)

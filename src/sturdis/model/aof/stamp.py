@@ -12,28 +12,32 @@ from msgspec import Struct, structs
 
 from sturdis.model import formats
 
-LIBRARY = "sturdis_position"
+LIBRARY_NAME = "sturdis_position"
 
-CODE = f"#!lua name={LIBRARY}\nredis.register_function('{LIBRARY}', function() return 1 end)"
+LIBRARY_CODE = (
+    f"#!lua name={LIBRARY_NAME}\nredis.register_function('{LIBRARY_NAME}', function() return 1 end)"
+)
 """The library without its stamp; a server refuses one that has no function."""
 
-PREFIX = f"-- sturdis-position {formats.FIRST}"
+STAMP_PREFIX = f"-- sturdis-position {formats.FIRST_VERSION}"
 """The prefix of the line that holds the stamp."""
 
-HISTORY_DIGITS = 12
+SHORT_REPLID_LENGTH = 12
 """Length of the shortened replication ID."""
 
-LIBRARY_BYTES = 256 << 10
+MAX_STAMP_SEARCH_BYTES = 256 << 10
 """How much of a base is searched for the stamp: function libraries precede all keys."""
 
 NO_PARENT = "0"
 
-READ = ("FUNCTION", "LIST", "LIBRARYNAME", LIBRARY, "WITHCODE")
+READ_STAMP_COMMAND = ("FUNCTION", "LIST", "LIBRARYNAME", LIBRARY_NAME, "WITHCODE")
 
-_LINE = re.compile(rb"%b (\d+) (\d+) ([0-9a-f.]+) ([0-9a-f.]+) (\d+)" % PREFIX.encode())
+_STAMP_PATTERN = re.compile(
+    rb"%b (\d+) (\d+) ([0-9a-f.]+) ([0-9a-f.]+) (\d+)" % STAMP_PREFIX.encode()
+)
 
 
-class Stamp(Struct, frozen=True, order=True):
+class PositionStamp(Struct, frozen=True, order=True):
     """A point in the replication history; the greater of two is further along."""
 
     term: int
@@ -55,15 +59,15 @@ class Stamp(Struct, frozen=True, order=True):
     @property
     def code(self) -> str:
         """The library with this stamp, for FUNCTION LOAD REPLACE."""
-        return f"{CODE}\n{PREFIX} {' '.join(map(str, structs.astuple(self)))}"
+        return f"{LIBRARY_CODE}\n{STAMP_PREFIX} {' '.join(map(str, structs.astuple(self)))}"
 
 
-def parse(text: bytes) -> Stamp | None:
+def parse(text: bytes) -> PositionStamp | None:
     """Return the first stamp in `text`; None if there is none."""
-    match = _LINE.search(text)
+    match = _STAMP_PATTERN.search(text)
     if match is None:
         return None
-    return Stamp(
+    return PositionStamp(
         term=int(match[1]),
         sequence=int(match[2]),
         history=match[3].decode(),
@@ -72,15 +76,15 @@ def parse(text: bytes) -> Stamp | None:
     )
 
 
-def advance(last: Stamp | None, replication_id: str, now: int) -> Stamp:
+def advance(last: PositionStamp | None, replication_id: str, now: int) -> PositionStamp:
     """Return the stamp that a master writes after `last`; `now` is the Unix time."""
-    short_id = replication_id[:HISTORY_DIGITS]
+    short_id = replication_id[:SHORT_REPLID_LENGTH]
     history = f"{last.history.partition('.')[0] if last else short_id}.{short_id}"
     if last is None:
-        return Stamp(now, 1, history)
+        return PositionStamp(now, 1, history)
     if last.history == history:
         return structs.replace(last, sequence=last.sequence + 1)
-    return Stamp(
+    return PositionStamp(
         term=max(now, last.term + 1),
         sequence=last.sequence + 1,
         history=history,

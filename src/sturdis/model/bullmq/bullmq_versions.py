@@ -8,7 +8,7 @@ from msgspec import Struct
 
 Version = tuple[int, int, int]
 
-_VERSION = re.compile(r"(\d{1,5})\.(\d{1,5})\.(\d{1,5})", re.ASCII)
+_VERSION_PATTERN = re.compile(r"(\d{1,5})\.(\d{1,5})\.(\d{1,5})", re.ASCII)
 
 
 class Symptom(Enum):
@@ -28,7 +28,7 @@ class Symptom(Enum):
     DEDUPLICATED = "a deduplication key has outlived its lost job"
 
 
-class Defect(Struct, frozen=True):
+class BullmqBug(Struct, frozen=True):
     """A known bug in a range of BullMQ versions for Node."""
 
     first: Version
@@ -45,18 +45,20 @@ class Defect(Struct, frozen=True):
     symptom: Symptom = Symptom.STOPPED
 
 
-_RESET = "after a connection reset, workers may stop fetching jobs permanently"
-_SENTINELS = "after a brief Sentinel outage, workers may stop fetching jobs permanently"
+_CONNECTION_RESET_MESSAGE = "after a connection reset, workers may stop fetching jobs permanently"
+_SENTINEL_OUTAGE_MESSAGE = (
+    "after a brief Sentinel outage, workers may stop fetching jobs permanently"
+)
 
-DEFECTS: Sequence[Defect] = (
-    Defect(
+WORKER_HANG_BUGS: Sequence[BullmqBug] = (
+    BullmqBug(
         first=(6, 0, 7), fixed=(6, 3, 3), better="6.3.3",
         what="after a Redis outage of more than 6s, workers stop fetching jobs permanently",
         reference="bullmq#4585",
     ),
-    Defect((6, 0, 0), (6, 0, 7), "6.3.3", _RESET, "bullmq#4479"),
-    Defect((5, 81, 3), (5, 81, 5), "5.81.5", _RESET, "bullmq#4479"),
-    Defect((5, 7, 14), (5, 81, 3), "5.81.5", _SENTINELS, "bullmq#4378", by_sentinels=True),
+    BullmqBug((6, 0, 0), (6, 0, 7), "6.3.3", _CONNECTION_RESET_MESSAGE, "bullmq#4479"),
+    BullmqBug((5, 81, 3), (5, 81, 5), "5.81.5", _CONNECTION_RESET_MESSAGE, "bullmq#4479"),
+    BullmqBug((5, 7, 14), (5, 81, 3), "5.81.5", _SENTINEL_OUTAGE_MESSAGE, "bullmq#4378", by_sentinels=True),
 )  # fmt: skip
 """Defects that stop workers. Any outage can trigger them, so `verify` warns of them:
 docs/decisions/checks.md#bullmq-releases."""
@@ -64,10 +66,10 @@ docs/decisions/checks.md#bullmq-releases."""
 _Row = tuple[Symptom, Version, Version, str, str]
 
 
-def _table(*rows: _Row) -> tuple[Defect, ...]:
+def _build_bug_table(*rows: _Row) -> tuple[BullmqBug, ...]:
     newest = {row[0]: row[2] for row in sorted(rows, key=lambda row: row[2])}
     return tuple(
-        Defect(
+        BullmqBug(
             first=first,
             fixed=fixed,
             better=".".join(map(str, newest[symptom])),
@@ -79,16 +81,16 @@ def _table(*rows: _Row) -> tuple[Defect, ...]:
     )
 
 
-SCHEDULERS = (5, 16, 0)
+MIN_SCHEDULERS_VERSION = (5, 16, 0)
 """The release that introduced job schedulers."""
 
-DEDUPLICATION, MAX_STARTED_ATTEMPTS = (5, 17, 0), (5, 59, 0)
+MIN_DEDUPLICATION_VERSION, STARTED_ATTEMPTS_VERSION = (5, 17, 0), (5, 59, 0)
 """The versions that introduced these options."""
 
-HEALS_DEDUPLICATION = (6, 3, 7)
+DEDUPLICATION_FIX_VERSION = (6, 3, 7)
 """The first version in which adding a job replaces an orphaned deduplication key."""
 
-OF_BULLMQ = _table(
+KNOWN_BUGS = _build_bug_table(
     (Symptom.NOT_RESUMED, (5, 40, 1), (5, 73, 5), "bullmq#3971",
      "worker.resume() has no effect when called soon after worker.pause(true)"),
     (Symptom.IDLE_IN_CLUSTER, (5, 66, 3), (5, 77, 5), "bullmq#4151",
@@ -97,19 +99,19 @@ OF_BULLMQ = _table(
      "on Redis before 7.0.8, a worker that is waiting for a delayed job may block forever"),
     (Symptom.BEHIND_LONG_JOB, (4, 14, 0), (5, 53, 3), "bullmq#3289",
      "a worker that hits its rate limit picks up no jobs until its active jobs have finished"),
-    (Symptom.EXTRA_RUN, SCHEDULERS, (5, 34, 1), "BullMQ 5.34.1",
+    (Symptom.EXTRA_RUN, MIN_SCHEDULERS_VERSION, (5, 34, 1), "BullMQ 5.34.1",
      "retrying a scheduler's job schedules the next job twice"),
-    (Symptom.EXTRA_RUN, SCHEDULERS, (5, 34, 6), "bullmq#2991",
+    (Symptom.EXTRA_RUN, MIN_SCHEDULERS_VERSION, (5, 34, 6), "bullmq#2991",
      "several upserts in quick succession each leave a delayed job behind"),
-    (Symptom.EXTRA_RUN, SCHEDULERS, (5, 34, 9), "bullmq#3001",
+    (Symptom.EXTRA_RUN, MIN_SCHEDULERS_VERSION, (5, 34, 9), "bullmq#3001",
      "a replaced schedule keeps creating jobs"),
-    (Symptom.EXTRA_RUN, SCHEDULERS, (5, 53, 1), "bullmq#3262",
+    (Symptom.EXTRA_RUN, MIN_SCHEDULERS_VERSION, (5, 53, 1), "bullmq#3262",
      "an upsert may leave the scheduler's previous job in place"),
     (Symptom.DEAD_SCHEDULER, (5, 12, 13), (5, 13, 2), "bullmq#2778",
      "adding a repeatable job again may delete its next run"),
-    (Symptom.DEAD_SCHEDULER, SCHEDULERS, (5, 58, 8), "bullmq#3446",
+    (Symptom.DEAD_SCHEDULER, MIN_SCHEDULERS_VERSION, (5, 58, 8), "bullmq#3446",
      "an upsert schedules nothing if an active or finished job already has the next job's ID"),
-    (Symptom.UNLISTED_NEXT_JOB, SCHEDULERS, (5, 53, 1), "bullmq#3272",
+    (Symptom.UNLISTED_NEXT_JOB, MIN_SCHEDULERS_VERSION, (5, 53, 1), "bullmq#3272",
      ("an upsert removes the next job from the queue but keeps its hash, which can stop the "
       "scheduler")),
     (Symptom.PARENT_NOT_FAILED, (5, 0, 0), (5, 42, 0), "bullmq#3098",
@@ -118,14 +120,14 @@ OF_BULLMQ = _table(
      "removeDependencyOnFailure is ignored when a child fails by stalling"),
     (Symptom.UNLISTED, (5, 66, 6), (5, 70, 2), "bullmq#3853",
      "removing jobs by age deletes their IDs but leaves their data behind"),
-    (Symptom.DEDUPLICATED, (5, 17, 0), HEALS_DEDUPLICATION, "BullMQ 6.3.7",
+    (Symptom.DEDUPLICATED, (5, 17, 0), DEDUPLICATION_FIX_VERSION, "BullMQ 6.3.7",
      "a deduplication key is never removed if its job is lost"),
 )  # fmt: skip
 
 
-def version_of(release: str) -> Version | None:
+def parse_version(release: str) -> Version | None:
     """Parse a version such as `6.3.0`, or return None if it is invalid."""
-    if not (match := _VERSION.fullmatch(release)):
+    if not (match := _VERSION_PATTERN.fullmatch(release)):
         return None
     major, minor, patch = match.groups()
     return int(major), int(minor), int(patch)
@@ -133,29 +135,33 @@ def version_of(release: str) -> Version | None:
 
 def is_at_least(release: str, first: Version) -> bool:
     """Return whether a version is known to be `first` or later. Old versions record none."""
-    return (version_of(release) or (0, 0, 0)) >= first
+    return (parse_version(release) or (0, 0, 0)) >= first
 
 
-def defects(release: str, *, by_sentinels: bool = True) -> tuple[Defect, ...]:
+def find_worker_hang_bugs(release: str, *, by_sentinels: bool = True) -> tuple[BullmqBug, ...]:
     """Return the known bugs in a version that stop its workers permanently.
 
     Args:
         release: The version; one that cannot be parsed has no known defects.
         by_sentinels: Whether clients may find the server through Sentinels.
     """
-    return tuple(bug for bug in _of(release, DEFECTS) if by_sentinels or not bug.by_sentinels)
+    return tuple(
+        bug
+        for bug in _filter_by_version(release, WORKER_HANG_BUGS)
+        if by_sentinels or not bug.by_sentinels
+    )
 
 
-def with_symptom(release: str, symptom: Symptom) -> tuple[Defect, ...]:
+def find_bugs_by_symptom(release: str, symptom: Symptom) -> tuple[BullmqBug, ...]:
     """Return the known bugs in a BullMQ version that cause a symptom."""
-    return tuple(bug for bug in _of(release, OF_BULLMQ) if bug.symptom is symptom)
+    return tuple(bug for bug in _filter_by_version(release, KNOWN_BUGS) if bug.symptom is symptom)
 
 
-def heals_deduplication(release: str) -> bool:
+def has_deduplication_fix(release: str) -> bool:
     """Return whether adding a job in this version replaces an orphaned deduplication key."""
-    return is_at_least(release, HEALS_DEDUPLICATION)
+    return is_at_least(release, DEDUPLICATION_FIX_VERSION)
 
 
-def _of(release: str, bugs: Sequence[Defect]) -> list[Defect]:
-    version = version_of(release)
+def _filter_by_version(release: str, bugs: Sequence[BullmqBug]) -> list[BullmqBug]:
+    version = parse_version(release)
     return [bug for bug in bugs if version and bug.first <= version < bug.fixed]

@@ -4,18 +4,18 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from sturdis.model.bullmq.events import ENDS, MOVES, Event, order
+from sturdis.model.bullmq.events import STATE_CHANGE_EVENTS, TERMINAL_EVENTS, Event, event_sort_key
 from sturdis.model.bullmq.text import to_bytes, to_text
 
 
-class Change(Struct, omit_defaults=True, gc=False):
+class JobChange(Struct, omit_defaults=True, gc=False):
     """The net effect of consecutive events on one job, and the job as it was read after them."""
 
     id: str
     event: str
     """The id of the last event."""
     state: str
-    """The kind of the last event, one of `events.MOVES`; or `prioritized`, if it was seen there."""
+    """The kind of the last event, one of `events.STATE_CHANGE_EVENTS`; or `prioritized`, if it was seen there."""
     added: str = ""
     """The id of the event that added the job, if included. In Bull it may be a retry."""
     detail: str = ""
@@ -27,47 +27,57 @@ class Change(Struct, omit_defaults=True, gc=False):
     """The job's score: empty for a list, or None if the job was not found in its state."""
 
 
-def fold(events: Iterable[Event], *, is_bull: bool = False, details: bool = True) -> list[Change]:
+def merge_events(
+    events: Iterable[Event], *, is_bull: bool = False, details: bool = True
+) -> list[JobChange]:
     """Merge events into one change per job, in the order of their last events.
 
     A new job that reuses an id gets its own change. `details` can be as large as the stream.
     """
-    changes: list[Change] = []
-    by_id: dict[bytes, Change] = {}
+    changes: list[JobChange] = []
+    by_id: dict[bytes, JobChange] = {}
     for event in events:
-        if event.job is None or not (event.kind in MOVES or event.kind in ("added", "stalled")):
+        if event.job is None or not (
+            event.kind in STATE_CHANGE_EVENTS or event.kind in ("added", "stalled")
+        ):
             continue
         change = by_id.get(event.job)
         is_added = event.kind == "added"
         if is_bull and event.kind in ("waiting", "delayed"):
-            is_added = change is None or change.state in ENDS
+            is_added = change is None or change.state in TERMINAL_EVENTS
         # A restore writes no `added`, and may use the id of a job that has just completed.
         has_completed = change is not None and change.state == "completed"
         if change is None or is_added or (has_completed and event.kind != "removed"):
-            change = Change(to_text(event.job), event.id, "waiting", event.id if is_added else "")
+            change = JobChange(
+                to_text(event.job), event.id, "waiting", event.id if is_added else ""
+            )
             by_id[event.job] = change
             changes.append(change)
         change.event = event.id
         if event.kind == "removed" and change.state == "completed":
             continue  # record that it ran, not that it was removed
-        change.state = event.kind if event.kind in MOVES else "waiting"
+        change.state = event.kind if event.kind in STATE_CHANGE_EVENTS else "waiting"
         change.detail = to_text(event.detail) if details else ""
-    return sorted(changes, key=lambda change: order(change.event))
+    return sorted(changes, key=lambda change: event_sort_key(change.event))
 
 
-def of_older_jobs(changes: Iterable[Change], until: str = "") -> tuple[dict[str, Change], set[str]]:
+def get_existing_job_changes(
+    changes: Iterable[JobChange], until: str = ""
+) -> tuple[dict[str, JobChange], set[str]]:
     """Return the last change of each job that existed at the event `until`, and the reused ids."""
-    last: dict[str, Change] = {}
+    last: dict[str, JobChange] = {}
     reused: set[str] = set()
     for change in changes:
-        if order(change.added) > order(until):
+        if event_sort_key(change.added) > event_sort_key(until):
             reused.add(change.id)
         elif change.id not in reused:
             last[change.id] = change
     return last, reused
 
 
-def ended(events: Iterable[Event]) -> frozenset[bytes]:
+def find_finished_jobs(events: Iterable[Event]) -> frozenset[bytes]:
     """Return the IDs of pre-existing jobs that finished or were removed in these events."""
-    last, _reused = of_older_jobs(fold(events, details=False))
-    return frozenset(to_bytes(job) for job, change in last.items() if change.state in ENDS)
+    last, _reused = get_existing_job_changes(merge_events(events, details=False))
+    return frozenset(
+        to_bytes(job) for job, change in last.items() if change.state in TERMINAL_EVENTS
+    )

@@ -10,40 +10,40 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from sturdis.model.address import (
-    APPLICATION_PASSWORD_VARIABLE,
-    MASTER_NAME_VARIABLE,
-    NO_FILES,
-    SENTINELS_VARIABLE,
-    URL_VARIABLE,
+    APP_PASSWORD_ENV_VAR,
+    DEFAULT_TLS,
+    MASTER_NAME_ENV_VAR,
+    SENTINELS_ENV_VAR,
+    URL_ENV_VAR,
     Address,
     Sentinels,
     Tls,
 )
 from sturdis.model.commands import shell_command
 
-RETRY_SECONDS = 0.5
+MAX_RETRY_DELAY_SECONDS = 0.5
 """Longest pause between two attempts to reconnect. BullMQ's own grows to 20 s."""
 
-CONNECT_SECONDS = 2
+CONNECT_TIMEOUT_SECONDS = 2
 """Connect timeout. The old address of a pod that has moved drops packets instead of refusing."""
 
-SILENT_SECONDS = 15
+SOCKET_TIMEOUT_SECONDS = 15
 """Socket timeout for a reply: docs/decisions/clients.md#silent-connections."""
 
-SCRIPT_MARGIN = 5
+SCRIPT_MARGIN_SECONDS = 5
 """Seconds that the socket timeout adds to the longest script that the sentinels tolerate."""
 
-COMPLETED_KEPT = 1_000
+MAX_COMPLETED_JOBS = 1_000
 """The `removeOnComplete` count in the generated code."""
 
-FAILED_KEPT_DAYS = 30
+FAILED_RETENTION_DAYS = 30
 """The `removeOnFail` age in the generated code. Someone may still want to retry a failed job."""
 
-USERNAME_VARIABLE = "REDIS_USERNAME"
+USERNAME_ENV_VAR = "REDIS_USERNAME"
 """The generated code reads the user name from this variable if it might really be a password."""
 
 
-class Login(Struct, frozen=True):
+class AppConnectionInfo(Struct, frozen=True):
     """The server that an application connects to. It never contains the password."""
 
     address: Address
@@ -67,7 +67,7 @@ class Login(Struct, frozen=True):
     @property
     def socket_timeout_seconds(self) -> int:
         """The socket timeout. It must outlast a script, or the client would send it again."""
-        return max(SILENT_SECONDS, self.longest_script + SCRIPT_MARGIN)
+        return max(SOCKET_TIMEOUT_SECONDS, self.longest_script + SCRIPT_MARGIN_SECONDS)
 
     @property
     def topology(self) -> str:
@@ -77,7 +77,7 @@ class Login(Struct, frozen=True):
         return "sentinel" if self.sentinels else "cluster" if self.cluster else "single"
 
 
-TYPESCRIPT = """\
+TYPESCRIPT_TEMPLATE = """\
 import {{ Queue, Worker }} from 'bullmq'; // {releases}
 
 const connection = {{
@@ -100,7 +100,7 @@ worker.on('error', console.error);
 """
 """Template of the Node code. Types come from default values, so it is valid JavaScript too."""
 
-CLUSTER_TYPESCRIPT = """\
+CLUSTER_TYPESCRIPT_TEMPLATE = """\
 import {{ Queue, Worker }} from 'bullmq'; // {releases}
 import {{ Cluster }} from 'ioredis';
 
@@ -128,24 +128,24 @@ const worker = new Worker('myqueue', async (job) => job.data, {{
 worker.on('error', console.error);
 """
 
-KEEP_HOST_NAMES = """
+DNS_LOOKUP_SNIPPET = """
   dnsLookup: (host, done) => done(null, host), // certificates match hostnames, not IP addresses"""
 
-DIRECTLY = {
+STANDALONE_TEMPLATE_VALUES = {
     "releases": "avoid 6.0.7 to 6.3.2: workers hang after an outage",
     "left": "reconnect and resend the command if the server has become read-only",
     "is_left": "error.message.includes('READONLY')",
 }
-"""Parts of `TYPESCRIPT` for one server."""
+"""Parts of `TYPESCRIPT_TEMPLATE` for one server."""
 
-BY_SENTINELS = {
+SENTINEL_TEMPLATE_VALUES = {
     "releases": "use 5.81.3+, but not 6.0.7 to 6.3.2 (workers hang)",
     "left": "reconnect and resend if the server is no longer the master or has no replica yet",
     "is_left": "/READONLY|NOREPLICAS/.test(error.message)",
 }
-"""Parts of `TYPESCRIPT` for a master behind Sentinel: docs/workers.md#sentinel."""
+"""Parts of `TYPESCRIPT_TEMPLATE` for a master behind Sentinel: docs/workers.md#sentinel."""
 
-PYTHON = """\
+PYTHON_TEMPLATE = """\
 from bullmq import Queue, Worker
 from redis.asyncio import Redis
 from redis.asyncio.retry import Retry
@@ -179,7 +179,7 @@ worker = Worker("myqueue", process, {{
 }})
 """
 
-CLUSTER_PYTHON = """\
+CLUSTER_PYTHON_TEMPLATE = """\
 from bullmq import Queue, Worker
 from redis.asyncio.cluster import ClusterNode, RedisCluster
 from redis.asyncio.retry import Retry
@@ -215,7 +215,7 @@ worker = Worker("myqueue", process, {{
 }})
 """
 
-OF_SENTINELS = """\
+SENTINEL_CLASS_TEMPLATE = """\
 
 class MasterConnection({base}):
     async def send_packed_command(self, *command, **options):
@@ -223,70 +223,72 @@ class MasterConnection({base}):
         await super().send_packed_command(*command, **options)
 
 """
-"""The connection class that `PYTHON` needs with Sentinel: docs/workers.md#sentinel."""
+"""The connection class that `PYTHON_TEMPLATE` needs with Sentinel: docs/workers.md#sentinel."""
 
 
-def typescript(login: Login) -> str:
+def render_typescript(login: AppConnectionInfo) -> str:
     """Return the connection for BullMQ 5 and 6 with ioredis: strict TypeScript and an ES module."""
     limits = {
-        "retry": round(1000 * RETRY_SECONDS),
-        "connect": 1000 * CONNECT_SECONDS,
+        "retry": round(1000 * MAX_RETRY_DELAY_SECONDS),
+        "connect": 1000 * CONNECT_TIMEOUT_SECONDS,
         "silent": 1000 * login.socket_timeout_seconds,
-        "completed": COMPLETED_KEPT,
-        "failed": FAILED_KEPT_DAYS,
+        "completed": MAX_COMPLETED_JOBS,
+        "failed": FAILED_RETENTION_DAYS,
     }
-    credentials = _node_credentials(login)
-    tls = login.address.tls or NO_FILES
+    credentials = _build_js_credentials(login)
+    tls = login.address.tls or DEFAULT_TLS
     reads_files = bool(tls.ca or tls.cert)
     head = "import { readFileSync } from 'node:fs';\n" if reads_files else ""
-    options = _endpoint_options(login, _js_string) | credentials
+    options = _build_endpoint_options(login, _js_string) | credentials
     if login.address.family is not None:
         options["family"] = str(login.address.family)
     if login.address.tls:
-        options["tls"] = _node_tls(login.address.tls)
+        options["tls"] = _render_js_tls(login.address.tls)
     if login.cluster:
-        return head + CLUSTER_TYPESCRIPT.format(
+        return head + CLUSTER_TYPESCRIPT_TEMPLATE.format(
             **limits,
-            releases=DIRECTLY["releases"],
-            nodes="\n".join(f"  {_node_endpoint(node)}," for node in login.cluster),
-            lookup=KEEP_HOST_NAMES if login.address.tls else "",
+            releases=STANDALONE_TEMPLATE_VALUES["releases"],
+            nodes="\n".join(f"  {_render_js_endpoint(node)}," for node in login.cluster),
+            lookup=DNS_LOOKUP_SNIPPET if login.address.tls else "",
             login="".join(f"\n    {name}: {value}," for name, value in options.items()),
         )
     if login.sentinels:
-        options = _node_sentinel_options(login.sentinels, login, credentials) | options
-    return head + TYPESCRIPT.format(
+        options = _build_js_sentinel_options(login.sentinels, login, credentials) | options
+    return head + TYPESCRIPT_TEMPLATE.format(
         **limits,
-        **BY_SENTINELS if login.sentinels else DIRECTLY,
+        **SENTINEL_TEMPLATE_VALUES if login.sentinels else STANDALONE_TEMPLATE_VALUES,
         place="\n".join(f"  {name}: {value}," for name, value in options.items()),
     )
 
 
-def javascript(login: Login) -> str:
+def render_javascript(login: AppConnectionInfo) -> str:
     """Return the connection code as JavaScript, without the defaults used only for typing."""
-    return typescript(login).replace("(times = 1)", "(times)").replace(" = new Error())", ")")
+    return (
+        render_typescript(login).replace("(times = 1)", "(times)").replace(" = new Error())", ")")
+    )
 
 
-def commonjs(login: Login) -> str:
+def render_commonjs(login: AppConnectionInfo) -> str:
     """Return the connection code as CommonJS, using `require` instead of `import`."""
     imports = re.compile(r"^import (\{.*?\}) from ('.*?');", re.MULTILINE)
-    return imports.sub(r"const \1 = require(\2);", javascript(login))
+    return imports.sub(r"const \1 = require(\2);", render_javascript(login))
 
 
-def _node_endpoint(address: Address) -> str:
+def _render_js_endpoint(address: Address) -> str:
     return f"{{ host: {_js_string(address.host)}, port: {address.port} }}"
 
 
-def _node_credentials(login: Login) -> dict[str, str]:
+def _build_js_credentials(login: AppConnectionInfo) -> dict[str, str]:
     options = {}
     if user := login.address.username:
         is_secret = login.address.lone_user
-        options["username"] = f"process.env.{USERNAME_VARIABLE}" if is_secret else _js_string(user)
+        options["username"] = f"process.env.{USERNAME_ENV_VAR}" if is_secret else _js_string(user)
     if login.needs_password:
-        options["password"] = f"process.env.{APPLICATION_PASSWORD_VARIABLE}"
+        options["password"] = f"process.env.{APP_PASSWORD_ENV_VAR}"
     return options
 
 
-def _node_tls(tls: Tls) -> str:
+def _render_js_tls(tls: Tls) -> str:
     files = {"ca": tls.ca, "cert": tls.cert, "key": tls.key or tls.cert}
     options = [f"{name}: readFileSync({_js_string(file)})" for name, file in files.items() if file]
     if tls.server_name:
@@ -296,90 +298,97 @@ def _node_tls(tls: Tls) -> str:
     return f"{{ {', '.join(options)} }}" if options else "{}"
 
 
-def _node_sentinel_options(
-    sentinels: Sentinels, login: Login, credentials: dict[str, str]
+def _build_js_sentinel_options(
+    sentinels: Sentinels, login: AppConnectionInfo, credentials: dict[str, str]
 ) -> dict[str, str]:
     """Return the ioredis Sentinel options, with JavaScript source as values."""
-    address_lines = "".join(f"    {_node_endpoint(node)},\n" for node in sentinels.addresses)
+    address_lines = "".join(f"    {_render_js_endpoint(node)},\n" for node in sentinels.addresses)
     options = {"sentinels": f"[\n{address_lines}  ]", "name": _js_string(sentinels.master_name)}
     if not login.open_sentinels:
         options |= {f"sentinel{name.title()}": value for name, value in credentials.items()}
     if login.address.tls:
-        options |= {"enableTLSForSentinelMode": "true", "sentinelTLS": _node_tls(login.address.tls)}
-    max_delay_ms = round(1000 * RETRY_SECONDS)
+        options |= {
+            "enableTLSForSentinelMode": "true",
+            "sentinelTLS": _render_js_tls(login.address.tls),
+        }
+    max_delay_ms = round(1000 * MAX_RETRY_DELAY_SECONDS)
     return options | {
         "sentinelRetryStrategy": f"(times = 1) => Math.min(times * 50, {max_delay_ms})"
     }
 
 
-ERRORS = ("BusyLoadingError", "ConnectionError", "TimeoutError")
+RETRYABLE_ERRORS = ("BusyLoadingError", "ConnectionError", "TimeoutError")
 """Errors that redis-py retries. It would retry ReadOnlyError at the same address, which
 is wrong after a failover by sentinels: docs/workers.md#sentinel."""
 
-OF_PYTHON = {"path": "unix_socket_path"}
+PYTHON_OPTION_NAMES = {"path": "unix_socket_path"}
 """Maps ioredis option names to their redis-py equivalents, where they differ."""
 
 
-def python(login: Login) -> str:
+def render_python(login: AppConnectionInfo) -> str:
     """Return the connection for the Python BullMQ 3."""
     limits = {
-        "retry": RETRY_SECONDS,
-        "connect": CONNECT_SECONDS,
+        "retry": MAX_RETRY_DELAY_SECONDS,
+        "connect": CONNECT_TIMEOUT_SECONDS,
         "silent": login.socket_timeout_seconds,
-        "completed": COMPLETED_KEPT,
-        "failed": FAILED_KEPT_DAYS,
+        "completed": MAX_COMPLETED_JOBS,
+        "failed": FAILED_RETENTION_DAYS,
     }
     options = (
-        _endpoint_options(login, _py_string)
-        | _python_credentials(login)
-        | _python_tls(login.address.tls)
+        _build_endpoint_options(login, _py_string)
+        | _build_python_credentials(login)
+        | _build_python_tls_options(login.address.tls)
     )
     if login.sentinels:
         options.pop("ssl", None)  # the class of the connection decides that
-    lines = [f"        {OF_PYTHON.get(name, name)}={value}," for name, value in options.items()]
+    lines = [
+        f"        {PYTHON_OPTION_NAMES.get(name, name)}={value}," for name, value in options.items()
+    ]
     if login.cluster:
         nodes = (
             f"            ClusterNode({_py_string(node.host)}, {node.port}),"
             for node in login.cluster
         )
         login_lines = "".join(f"\n{line}" for line in lines)
-        code = CLUSTER_PYTHON.format(**limits, nodes="\n".join(nodes), login=login_lines)
+        code = CLUSTER_PYTHON_TEMPLATE.format(**limits, nodes="\n".join(nodes), login=login_lines)
     else:
-        code = PYTHON.format(**limits, **_python_client(login), place="\n".join(lines))
+        code = PYTHON_TEMPLATE.format(
+            **limits, **_build_python_client_parts(login), place="\n".join(lines)
+        )
     return f"import os\n\n{code}" if "os.environ" in code else code
 
 
-def _python_client(login: Login) -> dict[str, str]:
-    """Return the parts of `PYTHON` that differ with sentinels."""
+def _build_python_client_parts(login: AppConnectionInfo) -> dict[str, str]:
+    """Return the parts of `PYTHON_TEMPLATE` that differ with sentinels."""
     if login.sentinels is None:
         return {
             "imports": "",
             "definitions": "",
             "client": "    return Redis(",
             "comment": "reconnects if the server has become read-only",
-            "errors": ", ".join(sorted((*ERRORS, "ReadOnlyError"))),
+            "errors": ", ".join(sorted((*RETRYABLE_ERRORS, "ReadOnlyError"))),
         }
     base = f"SentinelManaged{'SSL' if login.address.tls else ''}Connection"
     return {
         "imports": f"from redis.asyncio.sentinel import Sentinel, {base}\n",
-        "definitions": OF_SENTINELS.format(base=base),
-        "client": _sentinels_in_python(login.sentinels, login),
+        "definitions": SENTINEL_CLASS_TEMPLATE.format(base=base),
+        "client": _render_python_sentinel(login.sentinels, login),
         "comment": "asks the sentinels for the new master",
-        "errors": ", ".join(ERRORS),
+        "errors": ", ".join(RETRYABLE_ERRORS),
     }
 
 
-def _python_credentials(login: Login) -> dict[str, str]:
+def _build_python_credentials(login: AppConnectionInfo) -> dict[str, str]:
     options = {}
     if user := login.address.username:
-        variable = f'os.environ.get("{USERNAME_VARIABLE}")'
+        variable = f'os.environ.get("{USERNAME_ENV_VAR}")'
         options["username"] = variable if login.address.lone_user else _py_string(user)
     if login.needs_password:
-        options["password"] = f'os.environ["{APPLICATION_PASSWORD_VARIABLE}"]'
+        options["password"] = f'os.environ["{APP_PASSWORD_ENV_VAR}"]'
     return options
 
 
-def _python_tls(tls: Tls | None) -> dict[str, str]:
+def _build_python_tls_options(tls: Tls | None) -> dict[str, str]:
     if tls is None:
         return {}
     files = {"ssl_ca_certs": tls.ca, "ssl_certfile": tls.cert, "ssl_keyfile": tls.key}
@@ -391,13 +400,15 @@ def _python_tls(tls: Tls | None) -> dict[str, str]:
     return options
 
 
-def _sentinels_in_python(sentinels: Sentinels, login: Login) -> str:
+def _render_python_sentinel(sentinels: Sentinels, login: AppConnectionInfo) -> str:
     """Return the Python code that creates a Sentinel client, up to the connection options."""
     address_lines = "".join(
         f"        ({_py_string(node.host)}, {node.port}),\n" for node in sentinels.addresses
     )
-    settings = {} if login.open_sentinels else _python_credentials(login)
-    settings |= _python_tls(login.address.tls) | {"socket_timeout": str(CONNECT_SECONDS)}
+    settings = {} if login.open_sentinels else _build_python_credentials(login)
+    settings |= _build_python_tls_options(login.address.tls) | {
+        "socket_timeout": str(CONNECT_TIMEOUT_SECONDS)
+    }
     options = ", ".join(f'"{name}": {value}' for name, value in settings.items())
     return f"""\
     sentinels = [
@@ -408,7 +419,9 @@ def _sentinels_in_python(sentinels: Sentinels, login: Login) -> str:
         connection_class=MasterConnection,"""
 
 
-def _endpoint_options(login: Login, quoted: Callable[[str], str]) -> dict[str, str]:
+def _build_endpoint_options(
+    login: AppConnectionInfo, quoted: Callable[[str], str]
+) -> dict[str, str]:
     """Return the ioredis address and database options, with source code as values."""
     address = login.address
     if login.sentinels or login.cluster:
@@ -420,30 +433,28 @@ def _endpoint_options(login: Login, quoted: Callable[[str], str]) -> dict[str, s
     return endpoint | ({"db": str(address.db)} if address.db else {})
 
 
-def variables(login: Login) -> str:
+def render_env_vars(login: AppConnectionInfo) -> str:
     """Render the address as environment variables for a shell or a Kubernetes container."""
     if not login.secret:
-        lines = [f"{URL_VARIABLE}={shell_command(str(login.address))}"]
+        lines = [f"{URL_ENV_VAR}={shell_command(str(login.address))}"]
         if login.sentinels:
             name = shell_command(login.sentinels.master_name)
-            lines = [f"{SENTINELS_VARIABLE}={login.sentinels}", f"{MASTER_NAME_VARIABLE}={name}"]
+            lines = [f"{SENTINELS_ENV_VAR}={login.sentinels}", f"{MASTER_NAME_ENV_VAR}={name}"]
         if login.cluster:
             lines.insert(0, "# This is a Redis Cluster node, so you need a Cluster client.")
         if login.needs_password:
-            lines.append(
-                f'{APPLICATION_PASSWORD_VARIABLE}="$(cat FILE)"    # FILE contains the password'
-            )
+            lines.append(f'{APP_PASSWORD_ENV_VAR}="$(cat FILE)"    # FILE contains the password')
         return "\n".join(lines) + "\n"
-    endpoint = {URL_VARIABLE: str(login.address)}
+    endpoint = {URL_ENV_VAR: str(login.address)}
     if login.sentinels:
-        endpoint = {SENTINELS_VARIABLE: str(login.sentinels)}
-        endpoint[MASTER_NAME_VARIABLE] = login.sentinels.master_name
+        endpoint = {SENTINELS_ENV_VAR: str(login.sentinels)}
+        endpoint[MASTER_NAME_ENV_VAR] = login.sentinels.master_name
     entries = "".join(
         f"  - name: {name}\n    value: {_py_string(text)}\n" for name, text in endpoint.items()
     )
     return f"""\
 env:
-{entries}  - name: {APPLICATION_PASSWORD_VARIABLE}
+{entries}  - name: {APP_PASSWORD_ENV_VAR}
     valueFrom:
       secretKeyRef: {{name: {login.secret}, key: {login.secret_key}}}
 """

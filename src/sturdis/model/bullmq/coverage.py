@@ -4,10 +4,10 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-NO_ANSWER = "the server could not be read"
+UNREADABLE_SERVER_MESSAGE = "the server could not be read"
 
 
-class Coverage(Struct, frozen=True):
+class SearchCoverage(Struct, frozen=True):
     """The keys, databases and nodes that a search covered, and how many there are.
 
     Only a complete search shows that a queue does not exist. The default is that of a result that
@@ -51,7 +51,10 @@ class Coverage(Struct, frozen=True):
             "1 possible queue was" if self.unread == 1 else f"{self.unread:,} possible queues were"
         )
         gaps = (
-            (self.nodes_searched < self.nodes, masters if self.nodes > 1 else NO_ANSWER),
+            (
+                self.nodes_searched < self.nodes,
+                masters if self.nodes > 1 else UNREADABLE_SERVER_MESSAGE,
+            ),
             (self.keys_searched < self.keys, keys),
             (self.unread > 0, f"{names} not read"),
         )
@@ -80,13 +83,13 @@ class Coverage(Struct, frozen=True):
         }
 
 
-WHOLE = Coverage()
+FULL_COVERAGE = SearchCoverage()
 """The coverage of a result that leaves nothing out."""
 
 
-def of_nodes(
-    searched: Sequence[Coverage], failures: Sequence[str] = (), *, unlisted: int = 0
-) -> Coverage:
+def merge_node_coverage(
+    searched: Sequence[SearchCoverage], failures: Sequence[str] = (), *, unlisted: int = 0
+) -> SearchCoverage:
     """Combine the coverage of a cluster's nodes.
 
     Each failure counts as one unsearched node, except for `unlisted` of them, which describe parts
@@ -94,7 +97,7 @@ def of_nodes(
     """
     databases = max(node.databases for node in searched)
     unfinished = max(node.databases - node.databases_searched for node in searched)
-    return Coverage(
+    return SearchCoverage(
         keys=sum(node.keys for node in searched),
         keys_searched=sum(node.keys_searched for node in searched),
         databases=databases,

@@ -8,16 +8,16 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-KNOWN = (3, 4, 5, 6)
+KNOWN_MAJOR_VERSIONS = (3, 4, 5, 6)
 """Major releases whose scripts were compared with ours."""
 
-FIRST_TO_TELL = {3: 16, 4: 18, 5: 21}
+FIRST_VERSIONED_MINOR = {3: 16, 4: 18, 5: 21}
 """For each major version, the first Node minor version that records itself in the queue.
 
 A lower recorded version must therefore come from a port."""
 
 
-class Traces(Struct, frozen=True):
+class VersionHints(Struct, frozen=True):
     """Keys and fields that reveal which major release of BullMQ has worked on a queue."""
 
     has_marker: bool = False
@@ -36,22 +36,26 @@ class Traces(Struct, frozen=True):
     """Whether a paused queue keeps its jobs in `wait` (BullMQ 6 and later)."""
 
 
-def major_of(version: str) -> int:
+def parse_major_version(version: str) -> int:
     """Return the major release of a version; 0 if BullMQ for Node cannot have written it."""
     major, minor, *_patch = (*version.split("."), "")
-    if not major.isdecimal() or int(major) < KNOWN[0]:
+    if not major.isdecimal() or int(major) < KNOWN_MAJOR_VERSIONS[0]:
         return 0
-    return 0 if minor.isdecimal() and int(minor) < FIRST_TO_TELL.get(int(major), 0) else int(major)
+    return (
+        0
+        if minor.isdecimal() and int(minor) < FIRST_VERSIONED_MINOR.get(int(major), 0)
+        else int(major)
+    )
 
 
-def possible_releases(version: str, traces: Traces) -> tuple[int, ...]:
+def infer_major_versions(version: str, traces: VersionHints) -> tuple[int, ...]:
     """Return the major releases that may be working on a queue, the oldest first.
 
     Args:
         version: What follows `bullmq:` in the queue's `meta`.
         traces: What its keys show.
     """
-    recorded = major_of(version)
+    recorded = parse_major_version(version)
     is_overruled = recorded in {3, 4} and traces.has_short_fields and not traces.has_long_fields
     if recorded and not is_overruled:
         return (recorded,)
@@ -63,17 +67,19 @@ def possible_releases(version: str, traces: Traces) -> tuple[int, ...]:
         (traces.has_priority, {3}),
         (traces.has_priority_counter, {4, 5, 6}),
     )
-    possible = set(KNOWN).intersection(*(releases for is_seen, releases in signs if is_seen))
-    return tuple(sorted(possible)) or KNOWN  # several releases have worked on it
+    possible = set(KNOWN_MAJOR_VERSIONS).intersection(
+        *(releases for is_seen, releases in signs if is_seen)
+    )
+    return tuple(sorted(possible)) or KNOWN_MAJOR_VERSIONS  # several releases have worked on it
 
 
-def for_jobs(possible: Sequence[int], *, is_paused: bool) -> int:
+def select_job_layout_version(possible: Sequence[int], *, is_paused: bool) -> int:
     """Return a version whose job layout works for all `possible` versions, or 0."""
     if len(possible) == 1:
         return possible[0]
     return 6 if tuple(possible) == (5, 6) and not is_paused else 0
 
 
-def for_pausing(possible: Sequence[int]) -> int:
+def select_pause_version(possible: Sequence[int]) -> int:
     """Return a version whose pause mechanism works for all `possible` versions, or 0."""
-    return possible[0] if len(possible) == 1 or KNOWN[-1] not in possible else 0
+    return possible[0] if len(possible) == 1 or KNOWN_MAJOR_VERSIONS[-1] not in possible else 0

@@ -8,10 +8,10 @@ from msgspec import Struct
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import Reply
 
-ENDS = frozenset({"completed", "failed", "removed"})
+TERMINAL_EVENTS = frozenset({"completed", "failed", "removed"})
 """Events after which a job is not expected to run. Only a job's last attempt writes `failed`."""
 
-MOVES = ENDS | {"active", "delayed", "waiting", "waiting-children"}
+STATE_CHANGE_EVENTS = TERMINAL_EVENTS | {"active", "delayed", "waiting", "waiting-children"}
 """Events that say which state a job is in afterwards."""
 
 
@@ -45,24 +45,24 @@ class Event(Struct, frozen=True, gc=False):
         )
 
 
-def order(event: str) -> tuple[int, ...]:
+def event_sort_key(event: str) -> tuple[int, ...]:
     """Return the sort key of an event's id; an empty one comes first."""
     return tuple(map(int, filter(None, event.split("-"))))
 
 
-def just_before(event_id: str) -> str:
+def previous_stream_id(event_id: str) -> str:
     """Return the stream id just before `event_id`, for XREAD; `0-0` if `event_id` is empty."""
     if not event_id:
         return "0-0"
-    time_ms, number = order(event_id)
+    time_ms, number = event_sort_key(event_id)
     return f"{time_ms}-{number - 1}" if number else f"{time_ms - 1}-{2**64 - 1}"
 
 
-def just_after(event_id: str) -> str:
+def next_stream_id(event_id: str) -> str:
     """Return the stream id just after `event_id`; `-` if `event_id` is empty."""
     if not event_id:
         return "-"
-    time_ms, number = order(event_id)
+    time_ms, number = event_sort_key(event_id)
     return f"{time_ms}-{number + 1}"
 
 

@@ -9,27 +9,27 @@ from msgspec.structs import replace
 
 from sturdis.errors import UsageError, closest
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.ignore import Rule
-from sturdis.text.units import parse_duration, printable
+from sturdis.model.ignore import IgnoreRule
+from sturdis.text.units import make_printable, parse_duration
 
-KEYS = ("maxWait", "workers", "failures", "runsEvery", "drained")
+RULE_KEYS = ("maxWait", "workers", "failures", "runsEvery", "drained")
 
-CHOICES = {"workers": ("none", "on-demand"), "failures": ("none",), "drained": ("on-purpose",)}
+RULE_CHOICES = {"workers": ("none", "on-demand"), "failures": ("none",), "drained": ("on-purpose",)}
 """The allowed values for rules that do not take a duration."""
 
-START_SECONDS = 900
+ON_DEMAND_STARTUP_SECONDS = 900
 """How long a worker that starts on demand may take, unless `maxWait` says otherwise."""
 
-EMPTYING = ("drain", "obliterate")
+DRAIN_OPERATIONS = ("drain", "obliterate")
 """The bulk deletions that `drained=on-purpose` allows."""
 
 ANY_NAME = ""
 
-_WITH_JOB_NAME = re.compile(r"(?P<queue>.+?):(?P<key>runsEvery)\.(?P<name>.+)=(?P<value>[^=]+)")
-_PLAIN = re.compile(r"(?P<queue>.+):(?P<key>[^:=]+)(?P<name>)=(?P<value>[^=]+)")
+_JOB_RULE_PATTERN = re.compile(r"(?P<queue>.+?):(?P<key>runsEvery)\.(?P<name>.+)=(?P<value>[^=]+)")
+_RULE_PATTERN = re.compile(r"(?P<queue>.+):(?P<key>[^:=]+)(?P<name>)=(?P<value>[^=]+)")
 
 
-class Expectation(Struct, frozen=True):
+class QueueExpectation(Struct, frozen=True):
     """The combined expectations for one queue. Durations are in seconds."""
 
     max_wait: float | None = None
@@ -44,10 +44,10 @@ class Expectation(Struct, frozen=True):
         """Seconds that a job may wait without a finding; None if the user set no limit."""
         if self.max_wait is not None or self.workers == "always":
             return self.max_wait
-        return START_SECONDS if self.workers == "on-demand" else float("inf")
+        return ON_DEMAND_STARTUP_SECONDS if self.workers == "on-demand" else float("inf")
 
 
-class Statement(Struct, frozen=True):
+class QueueRule(Struct, frozen=True):
     """A single `QUEUE:KEY=VALUE` rule."""
 
     queue: str
@@ -58,9 +58,9 @@ class Statement(Struct, frozen=True):
 
     def matches_queue(self, queue: Queue) -> bool:
         """Return whether the rule's pattern matches this queue."""
-        return Rule("*", self.queue).matches([self.key], queue.name, queue.prefix)
+        return IgnoreRule("*", self.queue).matches([self.key], queue.name, queue.prefix)
 
-    def apply_to(self, expected: Expectation) -> Expectation:
+    def apply_to(self, expected: QueueExpectation) -> QueueExpectation:
         """Return `expected` with this rule applied. Unknown keys are ignored."""
         match self.key:
             case "maxWait":
@@ -80,11 +80,11 @@ class Statement(Struct, frozen=True):
 class Expectations(Struct, frozen=True):
     """A list of per-queue rules. Later rules override earlier ones for the same queue and key."""
 
-    statements: Sequence[Statement] = ()
+    statements: Sequence[QueueRule] = ()
 
-    def for_queue(self, queue: Queue) -> Expectation:
+    def for_queue(self, queue: Queue) -> QueueExpectation:
         """Return the combined rules for a queue."""
-        expected = Expectation()
+        expected = QueueExpectation()
         for rule in self.statements:
             if rule.matches_queue(queue):
                 expected = rule.apply_to(expected)
@@ -92,14 +92,14 @@ class Expectations(Struct, frozen=True):
 
     def allows_deletion(self, accident: str, queue: Queue) -> bool:
         """Return whether a kind of bulk deletion, such as `drain`, is allowed for a queue."""
-        return accident in EMPTYING and self.for_queue(queue).is_drained_on_purpose
+        return accident in DRAIN_OPERATIONS and self.for_queue(queue).is_drained_on_purpose
 
     def check_unknown_keys(self) -> Iterator[str]:
         """Yield a warning for each unknown key."""
         for key in dict.fromkeys(rule.key for rule in self.statements):
-            if key not in KEYS:
-                hint = _did_you_mean(key, KEYS) or f". Valid keys: {', '.join(KEYS)}"
-                yield f'ignoring the unknown per-queue rule "{printable(key)}"{hint}'
+            if key not in RULE_KEYS:
+                hint = _did_you_mean(key, RULE_KEYS) or f". Valid keys: {', '.join(RULE_KEYS)}"
+                yield f'ignoring the unknown per-queue rule "{make_printable(key)}"{hint}'
 
     def check_unknown_queues(self, queues: Collection[Queue]) -> Iterator[str]:
         """Yield a warning for each queue pattern that matches none of `queues`."""
@@ -109,39 +109,39 @@ class Expectations(Struct, frozen=True):
             if not any(map(rule.matches_queue, queues)):
                 hint = _did_you_mean(name, names)
                 yield (
-                    f'a per-queue rule refers to the queue "{printable(name)}", which does not '
+                    f'a per-queue rule refers to the queue "{make_printable(name)}", which does not '
                     f"exist{hint}"
                 )
 
 
 def _did_you_mean(word: str, words: Collection[str]) -> str:
     suggestion = closest(word, words)
-    return f'. Did you mean "{printable(suggestion)}"?' if suggestion else ""
+    return f'. Did you mean "{make_printable(suggestion)}"?' if suggestion else ""
 
 
-def _statement(text: str) -> Statement:
+def _parse_rule(text: str) -> QueueRule:
     """Parse one `QUEUE:KEY=VALUE`; raise `ValueError` with the reason if it is invalid."""
-    parts = _WITH_JOB_NAME.fullmatch(text) or _PLAIN.fullmatch(text)
+    parts = _JOB_RULE_PATTERN.fullmatch(text) or _RULE_PATTERN.fullmatch(text)
     if parts is None or "://" in text:
         raise ValueError("expected QUEUE:KEY=VALUE, such as mails:maxWait=10m")
     key, value = parts["key"], parts["value"]
-    if key in CHOICES:
-        if value not in CHOICES[key]:
-            raise ValueError(f"{key} must be {' or '.join(CHOICES[key])}")
-    elif key in KEYS and not parse_duration(value):
+    if key in RULE_CHOICES:
+        if value not in RULE_CHOICES[key]:
+            raise ValueError(f"{key} must be {' or '.join(RULE_CHOICES[key])}")
+    elif key in RULE_KEYS and not parse_duration(value):
         raise ValueError(f"{key} must be greater than 0")
-    return Statement(parts["queue"], key, value, parts["name"])
+    return QueueRule(parts["queue"], key, value, parts["name"])
 
 
-def of_drains(texts: Iterable[str]) -> tuple[str, ...]:
+def filter_drain_rules(texts: Iterable[str]) -> tuple[str, ...]:
     """Return only the `drained` rules, which affect the backup. All rules must be valid."""
-    return tuple(text for text in texts if _statement(text).key == "drained")
+    return tuple(text for text in texts if _parse_rule(text).key == "drained")
 
 
-def objection(text: str) -> str:
+def get_validation_error(text: str) -> str:
     """Return why a `QUEUE:KEY=VALUE` is invalid; empty if it is valid."""
     try:
-        _statement(text)
+        _parse_rule(text)
     except ValueError as error:
         return str(error)
     return ""
@@ -155,7 +155,7 @@ def parse(texts: Iterable[str]) -> Expectations:
             password.
     """
     try:
-        return Expectations(tuple(map(_statement, [texts] if isinstance(texts, str) else texts)))
+        return Expectations(tuple(map(_parse_rule, [texts] if isinstance(texts, str) else texts)))
     except ValueError as error:
         raise UsageError(
             "usage",

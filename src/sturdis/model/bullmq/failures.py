@@ -7,20 +7,20 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from sturdis.model.bullmq.signature import MAX_SIGNATURE, headline, signature_id
-from sturdis.model.bullmq.text import escaped
-from sturdis.text.pasteable import as_text
-from sturdis.text.units import counted, lasting, listed, printable, shortened
+from sturdis.model.bullmq.signature import MAX_SIGNATURE_LENGTH, extract_headline, signature_id
+from sturdis.model.bullmq.text import escape_unprintable
+from sturdis.text.pasteable import neutralize_commands
+from sturdis.text.units import format_duration, format_list, make_printable, pluralize, truncate
 
-NAMES_SHOWN = 3
+MAX_NAMES_SHOWN = 3
 
-REDACTION: ContextVar[Callable[[str], str]] = ContextVar("redaction", default=str)
+ERROR_REDACTOR: ContextVar[Callable[[str], str]] = ContextVar("redaction", default=str)
 """Redacts job errors in findings that will be shared, as errors can contain personal data."""
 
 
-def error_line(error: str, length: int = 60) -> str:
+def format_error_line(error: str, length: int = 60) -> str:
     """Redact and truncate a job's error for display. All readers must use this function."""
-    return shortened(REDACTION.get()(headline(error)), length)
+    return truncate(ERROR_REDACTOR.get()(extract_headline(error)), length)
 
 
 class FailedJob(NamedTuple):
@@ -35,12 +35,12 @@ class FailedJob(NamedTuple):
     """The `signature_id` of the full error, if `error` may be shortened; otherwise empty."""
 
 
-def failed_job(job: str, age: float, error: str, name: str = "") -> FailedJob:
+def build_failed_job(job: str, age: float, error: str, name: str = "") -> FailedJob:
     """Return a failed job that keeps only the headline and the signature of its error."""
     return FailedJob(
         job=job,
         age=age,
-        error=error_line(error, MAX_SIGNATURE),
+        error=format_error_line(error, MAX_SIGNATURE_LENGTH),
         name=name,
         signature=signature_id(error),
     )
@@ -64,14 +64,14 @@ class FailureGroup(Struct, frozen=True):
     """The value of `--signature` that selects them."""
 
     def __str__(self) -> str:
-        names = listed([*map(printable, self.names)], NAMES_SHOWN)
-        jobs = counted(self.jobs, "job") + (f" ({names})" if names else "")
-        first, last = lasting(self.first_seconds), lasting(self.seconds)
+        names = format_list([*map(make_printable, self.names)], MAX_NAMES_SHOWN)
+        jobs = pluralize(self.jobs, "job") + (f" ({names})" if names else "")
+        first, last = format_duration(self.first_seconds), format_duration(self.seconds)
         span = last if first == last else f"{first} to {last}"
-        return f"{jobs}, {span} ago: {as_text(escaped(self.reason)) or '(no error given)'}"
+        return f"{jobs}, {span} ago: {neutralize_commands(escape_unprintable(self.reason)) or '(no error given)'}"
 
 
-def grouped(failures: Iterable[FailedJob]) -> tuple[FailureGroup, ...]:
+def group_failures(failures: Iterable[FailedJob]) -> tuple[FailureGroup, ...]:
     """Return the groups of failed jobs, the largest first."""
     by_signature: dict[str, list[FailedJob]] = {}
     for failure in sorted(failures, key=lambda failure: failure.age):
@@ -96,15 +96,15 @@ def grouped(failures: Iterable[FailedJob]) -> tuple[FailureGroup, ...]:
     return tuple(sorted(groups, key=lambda group: -group.jobs))
 
 
-def left_out(groups: Iterable[FailureGroup]) -> str:
+def describe_omitted_groups(groups: Iterable[FailureGroup]) -> str:
     """Return how many jobs and errors there are in the groups that are not shown."""
     sizes = [group.jobs for group in groups]
-    return f"not shown: {counted(sum(sizes), 'job')} with {counted(len(sizes), 'other error')}"
+    return f"not shown: {pluralize(sum(sizes), 'job')} with {pluralize(len(sizes), 'other error')}"
 
 
-def not_read(jobs: int) -> str:
+def describe_unread_jobs(jobs: int) -> str:
     """Return a note about failed jobs that were not read and therefore not grouped."""
     return (
-        f"{counted(jobs, 'more failed job was', 'more failed jobs were')} not read. A retry also "
+        f"{pluralize(jobs, 'more failed job was', 'more failed jobs were')} not read. A retry also "
         "includes unread jobs with the same error"
     )

@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 from msgspec import DecodeError, json
 
-from sturdis.model.bullmq.keys import ID_DIGITS
-from sturdis.model.bullmq.problems import Kind
-from sturdis.model.bullmq.queues import FINISHED, Queue, at_base
+from sturdis.model.bullmq.keys import MAX_COUNTER_DIGITS
+from sturdis.model.bullmq.problems import ProblemKind
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue, queue_from_base
 from sturdis.model.bullmq.text import to_bytes
 
 REMNANT_FIELDS = frozenset({
@@ -29,9 +29,9 @@ REMNANT_FIELDS = frozenset({
 })  # fmt: skip
 """Fields that some release writes without checking that the job still exists."""
 
-_ID_IN_FLOW = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_FLOW_JOB_ID_PATTERN = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
-LEAKS = (Kind.FINISHED_ORPHAN, Kind.REMNANT, Kind.JOB_PARTS)
+LEAK_KINDS = (ProblemKind.FINISHED_ORPHAN, ProblemKind.REMNANT, ProblemKind.JOB_PARTS)
 """Kinds of orphaned keys that a repair deletes by default, if they provably belong to a job."""
 
 
@@ -94,67 +94,71 @@ class JobFacts(NamedTuple):
     """Whether one of its keys has a TTL or foreign content; read only for an apparent leak."""
 
 
-def judge_job(job: JobFacts) -> Kind | None:
+def diagnose_job(job: JobFacts) -> ProblemKind | None:
     """Return the invariant that the keys of a job id break, if any."""
     if job.states:
-        return _judge_listed(job)
+        return _diagnose_listed_job(job)
     if job.is_claimed or job.is_locked:
         return None
-    kind = _judge_unlisted(job) if job.is_job else _judge_leftovers(job)
-    if kind in LEAKS and job.has_foreign_keys:
-        return Kind.UNKNOWN_KEYS
-    return Kind.UNPROVEN if kind in LEAKS and job.is_unproven else kind
+    kind = _diagnose_unlisted_job(job) if job.is_job else _diagnose_leftovers(job)
+    if kind in LEAK_KINDS and job.has_foreign_keys:
+        return ProblemKind.UNKNOWN_KEYS
+    return ProblemKind.UNPROVEN if kind in LEAK_KINDS and job.is_unproven else kind
 
 
-def is_counted(job_id: bytes, counter: int) -> bool:
+def is_counter_assigned_id(job_id: bytes, counter: int) -> bool:
     """Return whether an ID is a number that the counter has already assigned."""
-    is_number = job_id.isdigit() and len(job_id) <= ID_DIGITS and not job_id.startswith(b"0")
+    is_number = (
+        job_id.isdigit() and len(job_id) <= MAX_COUNTER_DIGITS and not job_id.startswith(b"0")
+    )
     return is_number and int(job_id) <= counter
 
 
-def is_own_id(job_id: bytes, options: bytes) -> bool:
+def id_matches_options(job_id: bytes, options: bytes) -> bool:
     """Return whether an id fits a job's options: it is their `jobId`, or else auto-generated."""
     try:
         custom_id = json.decode(options, type=dict[str, object]).get("jobId")
     except (DecodeError, UnicodeDecodeError):
         return False
     if custom_id is None:
-        return is_counted(job_id, 10**ID_DIGITS) or bool(_ID_IN_FLOW.fullmatch(job_id))
+        return is_counter_assigned_id(job_id, 10**MAX_COUNTER_DIGITS) or bool(
+            _FLOW_JOB_ID_PATTERN.fullmatch(job_id)
+        )
     return str(custom_id).encode() == job_id
 
 
-def is_error_about(job_id: bytes, reason: bytes) -> bool:
+def is_missing_job_error(job_id: bytes, reason: bytes) -> bool:
     """Return whether this is the library's own error for a job of this id that was removed."""
     return bool(re.match(rb"Missing (key|lock) for job %s\.? " % re.escape(job_id), reason))
 
 
-def _judge_leftovers(job: JobFacts) -> Kind | None:
+def _diagnose_leftovers(job: JobFacts) -> ProblemKind | None:
     if job.is_foreign or not job.names <= REMNANT_FIELDS:
-        return Kind.UNKNOWN_KEYS
-    return Kind.REMNANT if job.names else Kind.JOB_PARTS if job.parts else None
+        return ProblemKind.UNKNOWN_KEYS
+    return ProblemKind.REMNANT if job.names else ProblemKind.JOB_PARTS if job.parts else None
 
 
-def _judge_listed(job: JobFacts) -> Kind | None:
-    is_finished = all(state in FINISHED for state in job.states)
+def _diagnose_listed_job(job: JobFacts) -> ProblemKind | None:
+    is_finished = all(state in FINISHED_STATES for state in job.states)
     if job.rival:
-        return Kind.JOB_SHARED if job.is_job else Kind.JOB_CONFLICT
+        return ProblemKind.JOB_SHARED if job.is_job else ProblemKind.JOB_CONFLICT
     if job.is_job:
         if len(job.states) > 1:
-            return Kind.JOB_TWICE
-        return Kind.PARENT_GONE if job.has_lost_parent and not is_finished else None
+            return ProblemKind.JOB_TWICE
+        return ProblemKind.PARENT_GONE if job.has_lost_parent and not is_finished else None
     if job.displaced_to:
-        return Kind.JOB_DISPLACED if job.are_rivals_known else None
+        return ProblemKind.JOB_DISPLACED if job.are_rivals_known else None
     if job.is_foreign or not job.names <= REMNANT_FIELDS - {b"data"}:
         return None
-    return Kind.DANGLING if is_finished else Kind.JOB_MISSING
+    return ProblemKind.DANGLING if is_finished else ProblemKind.JOB_MISSING
 
 
-def _judge_unlisted(job: JobFacts) -> Kind | None:
+def _diagnose_unlisted_job(job: JobFacts) -> ProblemKind | None:
     if job.fields.finishedOn:
-        return Kind.FAILED_ORPHAN if job.has_failed else Kind.FINISHED_ORPHAN
+        return ProblemKind.FAILED_ORPHAN if job.has_failed else ProblemKind.FINISHED_ORPHAN
     if job.fields.gid or job.has_groups:
-        return Kind.JOB_GROUPED
-    return Kind.JOB_LOST if job.are_lists_known else None
+        return ProblemKind.JOB_GROUPED
+    return ProblemKind.JOB_LOST if job.are_lists_known else None
 
 
 class ChildFacts(NamedTuple):
@@ -167,13 +171,13 @@ class ChildFacts(NamedTuple):
     """Whether its id has been reused by a job that will not report to this parent."""
 
 
-def judge_child(child: ChildFacts) -> Kind | None:
+def diagnose_child(child: ChildFacts) -> ProblemKind | None:
     """Return why a child will never unblock its parent, or None if it still can."""
     if not child.exists or child.has_other_parent:
-        return Kind.CHILD_GONE
+        return ProblemKind.CHILD_GONE
     if not child.is_finished:
         return None
-    return Kind.CHILD_COMPLETED if child.has_result else Kind.CHILD_FAILED
+    return ProblemKind.CHILD_COMPLETED if child.has_result else ProblemKind.CHILD_FAILED
 
 
 def may_outlive_parent(policy: bytes) -> bool:
@@ -193,11 +197,11 @@ def is_deduplication_stale(name: bytes, owner: JobFields, owner_name: bytes | No
     return not owner.timestamp or bool(owner.finishedOn) or owner_name not in (None, name)
 
 
-def unprefixed(queue: Queue) -> Iterator[Queue]:
+def iter_unprefixed_queues(queue: Queue) -> Iterator[Queue]:
     """Yield the names that a queue would have without a `keyPrefix` of ioredis.
 
     ioredis prefixes the keys of a script but not its arguments, from which job keys are built.
     """
     for start in range(1, len(queue.prefix)):
-        if other := at_base(to_bytes(queue.base[start:]), queue.db):
+        if other := queue_from_base(to_bytes(queue.base[start:]), queue.db):
             yield other

@@ -19,18 +19,18 @@ def is_marker(job_id: str | bytes) -> bool:
     if job_id[:2] not in ("0:", b"0:"):
         return False
     rest = job_id[2:]
-    return rest in ("0", b"0") or (rest.isdigit() and len(rest) >= ID_DIGITS)
+    return rest in ("0", b"0") or (rest.isdigit() and len(rest) >= MAX_COUNTER_DIGITS)
 
 
-ID_DIGITS = 13
+MAX_COUNTER_DIGITS = 13
 """Longer ids do not come from a counter. BullMQ's Lua formats numbers with `%.14g`, so that from
 10^14 on ids are no longer unique."""
 
-LONGEST_ID = 20
+MAX_NUMERIC_ID_DIGITS = 20
 """The maximum length of a numeric ID, which is the number of digits in 2^64."""
 
 
-class Numbers(NamedTuple):
+class HighestJobIds(NamedTuple):
     """The highest numeric job ids in a set of ids; 0 where there is none."""
 
     given: int
@@ -39,17 +39,17 @@ class Numbers(NamedTuple):
     """The highest ID outside the counter's range, which is either custom or corrupt."""
 
     @classmethod
-    def from_ids(cls, ids: Iterable[bytes]) -> "Numbers":
+    def from_ids(cls, ids: Iterable[bytes]) -> "HighestJobIds":
         """Find the highest numeric ids among `ids`."""
-        numbers = [int(job) for job in ids if job.isdigit() and len(job) <= LONGEST_ID]
-        bound = 10**ID_DIGITS
+        numbers = [int(job) for job in ids if job.isdigit() and len(job) <= MAX_NUMERIC_ID_DIGITS]
+        bound = 10**MAX_COUNTER_DIGITS
         return cls(
             max((number for number in numbers if number < bound), default=0),
             max((number for number in numbers if number >= bound), default=0),
         )
 
 
-class State(Struct, frozen=True):
+class JobStateInfo(Struct, frozen=True):
     """A job state and its representation in Redis."""
 
     name: str
@@ -61,14 +61,14 @@ class State(Struct, frozen=True):
 
 
 STATES = (
-    State("active", "active", "LLEN"),
-    State("completed", "completed", "ZCARD"),
-    State("delayed", "delayed", "ZCARD"),
-    State("failed", "failed", "ZCARD"),
-    State("paused", "paused", "LLEN"),
-    State("prioritized", "prioritized", "ZCARD"),
-    State("waiting", "wait", "LLEN"),
-    State("waiting-children", "waiting-children", "ZCARD"),
+    JobStateInfo("active", "active", "LLEN"),
+    JobStateInfo("completed", "completed", "ZCARD"),
+    JobStateInfo("delayed", "delayed", "ZCARD"),
+    JobStateInfo("failed", "failed", "ZCARD"),
+    JobStateInfo("paused", "paused", "LLEN"),
+    JobStateInfo("prioritized", "prioritized", "ZCARD"),
+    JobStateInfo("waiting", "wait", "LLEN"),
+    JobStateInfo("waiting-children", "waiting-children", "ZCARD"),
 )
 """All job states.
 
@@ -80,7 +80,7 @@ BullMQ 5 and older move the waiting jobs of a paused queue to `paused`. BullMQ 6
 RedisType = Literal["hash", "list", "set", "stream", "string", "zset"]
 
 
-class Role(Enum):
+class KeyRole(Enum):
     """What a key is for."""
 
     JOB = "job"
@@ -105,32 +105,32 @@ class Role(Enum):
 class KeyKind(NamedTuple):
     """A key's role, its Redis type, and its owner: a job, scheduler or deduplication id."""
 
-    role: Role
+    role: KeyRole
     type: RedisType | None
     owner: bytes = b""
 
 
 QUEUE_KEYS: Mapping[bytes, KeyKind] = {
     **{
-        state.part.encode(): KeyKind(Role.STATE, "list" if state.count == "LLEN" else "zset")
+        state.part.encode(): KeyKind(KeyRole.STATE, "list" if state.count == "LLEN" else "zset")
         for state in STATES
     },
-    b"meta": KeyKind(Role.SETTINGS, "hash"),
-    b"meta-paused": KeyKind(Role.SETTINGS, "string"),  # Bull
-    b"id": KeyKind(Role.COUNTER, "string"),
-    b"pc": KeyKind(Role.COUNTER, "string"),
-    b"repeat": KeyKind(Role.SCHEDULERS, "zset"),
-    b"events": KeyKind(Role.EVENTS, "stream"),
-    b"metrics:completed": KeyKind(Role.METRICS, "hash"),
-    b"metrics:completed:data": KeyKind(Role.METRICS, "list"),
-    b"metrics:failed": KeyKind(Role.METRICS, "hash"),
-    b"metrics:failed:data": KeyKind(Role.METRICS, "list"),
-    b"delay": KeyKind(Role.TRANSIENT, "stream"),  # BullMQ 1
-    b"limiter": KeyKind(Role.TRANSIENT, "string"),
-    b"marker": KeyKind(Role.TRANSIENT, "zset"),
-    b"priority": KeyKind(Role.TRANSIENT, "zset"),  # Bull and BullMQ 3
-    b"stalled": KeyKind(Role.TRANSIENT, "set"),
-    b"stalled-check": KeyKind(Role.TRANSIENT, "string"),
+    b"meta": KeyKind(KeyRole.SETTINGS, "hash"),
+    b"meta-paused": KeyKind(KeyRole.SETTINGS, "string"),  # Bull
+    b"id": KeyKind(KeyRole.COUNTER, "string"),
+    b"pc": KeyKind(KeyRole.COUNTER, "string"),
+    b"repeat": KeyKind(KeyRole.SCHEDULERS, "zset"),
+    b"events": KeyKind(KeyRole.EVENTS, "stream"),
+    b"metrics:completed": KeyKind(KeyRole.METRICS, "hash"),
+    b"metrics:completed:data": KeyKind(KeyRole.METRICS, "list"),
+    b"metrics:failed": KeyKind(KeyRole.METRICS, "hash"),
+    b"metrics:failed:data": KeyKind(KeyRole.METRICS, "list"),
+    b"delay": KeyKind(KeyRole.TRANSIENT, "stream"),  # BullMQ 1
+    b"limiter": KeyKind(KeyRole.TRANSIENT, "string"),
+    b"marker": KeyKind(KeyRole.TRANSIENT, "zset"),
+    b"priority": KeyKind(KeyRole.TRANSIENT, "zset"),  # Bull and BullMQ 3
+    b"stalled": KeyKind(KeyRole.TRANSIENT, "set"),
+    b"stalled-check": KeyKind(KeyRole.TRANSIENT, "string"),
 }
 """The fixed keys of a queue, by suffix."""
 
@@ -143,32 +143,32 @@ PART_TYPES: Mapping[str, RedisType] = {
 }
 """The keys `<job id>:<name>`. A child moves from `dependencies` to one of the three after it."""
 
-RESERVED = frozenset(QUEUE_KEYS) - {b"delay", b"limiter", b"meta-paused", b"priority"}
+RESERVED_SUFFIXES = frozenset(QUEUE_KEYS) - {b"delay", b"limiter", b"meta-paused", b"priority"}
 """Key suffixes that are never job ids.
 
 `delay`, `limiter`, `meta-paused` and `priority` can be job ids, if the queue lacks that key.
 """
 
-ONLY_OF_BULLMQ = frozenset(
+BULLMQ_ONLY_SUFFIXES = frozenset(
     {b"events", b"marker", b"meta", b"pc", b"prioritized", b"waiting-children"}
 )
 """Reserved suffixes that Bull does not use, and therefore accepts as job IDs."""
 
-QUEUE_PARTS = tuple(sorted(suffix.decode() for suffix in QUEUE_KEYS))
+QUEUE_KEY_SUFFIXES = tuple(sorted(suffix.decode() for suffix in QUEUE_KEYS))
 """The suffixes of `QUEUE_KEYS` as text."""
 
-JOB_PARTS = ("", *sorted(f":{name}" for name in (*PART_TYPES, "lock")))
+JOB_KEY_SUFFIXES = ("", *sorted(f":{name}" for name in (*PART_TYPES, "lock")))
 """Keys of a job, after `<prefix>:<queue>:<job id>`."""
 
 
-def of_queue(prefix: str, queue: str) -> tuple[str, ...]:
+def get_queue_keys(prefix: str, queue: str) -> tuple[str, ...]:
     """Return a queue's keys, excluding per-job keys."""
-    return tuple(f"{prefix}:{queue}:{part}" for part in QUEUE_PARTS)
+    return tuple(f"{prefix}:{queue}:{part}" for part in QUEUE_KEY_SUFFIXES)
 
 
-def of_job(prefix: str, queue: str, job_id: str) -> tuple[str, ...]:
+def get_job_keys(prefix: str, queue: str, job_id: str) -> tuple[str, ...]:
     """Return the keys of one job."""
-    return tuple(f"{prefix}:{queue}:{job_id}{part}" for part in JOB_PARTS)
+    return tuple(f"{prefix}:{queue}:{job_id}{part}" for part in JOB_KEY_SUFFIXES)
 
 
 def common_prefix(keys: Sequence[str]) -> str:

@@ -8,60 +8,72 @@ import hashlib
 import re
 from collections.abc import Iterable, Iterator, Mapping
 
-from sturdis.model.bullmq.keys import PART_TYPES, QUEUE_KEYS, KeyKind, RedisType, Role
+from sturdis.model.bullmq.keys import PART_TYPES, QUEUE_KEYS, KeyKind, KeyRole, RedisType
 from sturdis.model.bullmq.queues import Queue
 
 __all__ = [
-    "ENDED_CHILDREN", "JOB_PARTS", "QUEUE_KEYS", "SCHEDULED", "KeyKind", "Owners", "RedisType",
-    "Role", "as_job_key", "classify", "may_be_job_key", "next_job_ids", "readings", "scheduler_of",
+    "FINISHED_CHILD_SUFFIXES",
+    "JOB_PARTS",
+    "QUEUE_KEYS",
+    "SCHEDULED_JOB_PREFIX",
+    "KeyKind",
+    "KeyOwnerIndex",
+    "KeyRole",
+    "RedisType",
+    "classify",
+    "classify_job_key",
+    "extract_scheduler_id",
+    "iter_key_splits",
+    "may_be_job_key",
+    "next_job_ids",
 ]  # fmt: skip
 
 JOB_PARTS = PART_TYPES
 
-ENDED_CHILDREN = ("processed", "failed", "unsuccessful")
+FINISHED_CHILD_SUFFIXES = ("processed", "failed", "unsuccessful")
 """Suffixes of the keys in which a parent lists its finished children."""
 
-SCHEDULED = b"repeat:"
+SCHEDULED_JOB_PREFIX = b"repeat:"
 """Prefix of the ids of jobs that a scheduler or repeatable has added."""
 
-_FAMILIES: Mapping[bytes, KeyKind] = {
-    b"de": KeyKind(Role.DEDUPLICATION, "string"),
-    b"dn": KeyKind(Role.DEDUPLICATION, "hash"),
-    b"groups": KeyKind(Role.UNKNOWN, None),  # BullMQ Pro; a group may be named `logs`
-    b"repeat": KeyKind(Role.SCHEDULER, "hash"),
-    b"limiter": KeyKind(Role.TRANSIENT, None),  # rate limits of groups in Bull and BullMQ 1
-    b"sturdis": KeyKind(Role.TRANSIENT, None),
+_KEY_KINDS_BY_PREFIX: Mapping[bytes, KeyKind] = {
+    b"de": KeyKind(KeyRole.DEDUPLICATION, "string"),
+    b"dn": KeyKind(KeyRole.DEDUPLICATION, "hash"),
+    b"groups": KeyKind(KeyRole.UNKNOWN, None),  # BullMQ Pro; a group may be named `logs`
+    b"repeat": KeyKind(KeyRole.SCHEDULER, "hash"),
+    b"limiter": KeyKind(KeyRole.TRANSIENT, None),  # rate limits of groups in Bull and BullMQ 1
+    b"sturdis": KeyKind(KeyRole.TRANSIENT, None),
 }
 _JOB_KEYS: Mapping[bytes, KeyKind] = {
-    b"lock": KeyKind(Role.LOCK, "string"),
-    **{name.encode(): KeyKind(Role.JOB_PART, kind) for name, kind in JOB_PARTS.items()},
+    b"lock": KeyKind(KeyRole.LOCK, "string"),
+    **{name.encode(): KeyKind(KeyRole.JOB_PART, kind) for name, kind in JOB_PARTS.items()},
 }
 
 
 def classify(suffix: bytes) -> KeyKind:
     """Classify a key by its suffix alone. The result can be wrong if it contains a colon.
 
-    It may be the hash of a job, or of a scheduler named `x:failed`; see also `as_job_key`.
+    It may be the hash of a job, or of a scheduler named `x:failed`; see also `classify_job_key`.
     """
     if kind := QUEUE_KEYS.get(suffix):
         return kind
     first, colon, rest = suffix.partition(b":")
     if not colon:
-        return KeyKind(Role.JOB, "hash", suffix)
-    family, part = _FAMILIES.get(first), as_job_key(suffix)
-    if part and (family is None or (family.role is Role.SCHEDULER and part.owner != first)):
+        return KeyKind(KeyRole.JOB, "hash", suffix)
+    family, part = _KEY_KINDS_BY_PREFIX.get(first), classify_job_key(suffix)
+    if part and (family is None or (family.role is KeyRole.SCHEDULER and part.owner != first)):
         return part
-    return family._replace(owner=rest) if family else KeyKind(Role.UNKNOWN, None)
+    return family._replace(owner=rest) if family else KeyKind(KeyRole.UNKNOWN, None)
 
 
-def as_job_key(suffix: bytes) -> KeyKind | None:
+def classify_job_key(suffix: bytes) -> KeyKind | None:
     """Classify `<job id>:<part>` as a job's lock, log or flow key; None if it is none of them."""
     job, _colon, last = suffix.rpartition(b":")
     part = _JOB_KEYS.get(last)
     return part._replace(owner=job) if part and job and suffix not in QUEUE_KEYS else None
 
 
-def scheduler_of(job_id: bytes) -> bytes:
+def extract_scheduler_id(job_id: bytes) -> bytes:
     """Return the scheduler in a `repeat:<scheduler>:<time>` ID, or empty bytes otherwise."""
     match = re.fullmatch(rb"repeat:(.+):[0-9]{13,}", job_id, re.DOTALL)
     return match[1] if match else b""
@@ -72,14 +84,14 @@ def may_be_job_key(member: bytes) -> bool:
     return member.count(b":") > 1
 
 
-def readings(key: bytes) -> Iterator[tuple[bytes, bytes]]:
+def iter_key_splits(key: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield each way to split a key into `<prefix>:<queue>` and a suffix."""
     parts = key.split(b":")
     for length in range(2, len(parts)):
         yield b":".join(parts[:length]), b":".join(parts[length:])
 
 
-class Owners:
+class KeyOwnerIndex:
     """Finds the queue that a key belongs to. For nested queue names, the longest match wins."""
 
     def __init__(self, queues: Iterable[Queue]) -> None:

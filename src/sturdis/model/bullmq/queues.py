@@ -18,30 +18,30 @@ from sturdis.errors import UsageError
 from sturdis.model import formats
 from sturdis.model.address import has_scheme
 from sturdis.model.bullmq import dialects
-from sturdis.model.bullmq.events import just_after
+from sturdis.model.bullmq.events import next_stream_id
 from sturdis.model.bullmq.keys import STATES, is_marker
-from sturdis.model.bullmq.text import escaped, to_bytes, to_text
-from sturdis.model.replies import Command, Reply, count, text, texts
+from sturdis.model.bullmq.text import escape_unprintable, to_bytes, to_text
+from sturdis.model.replies import Command, Reply, as_int, as_text, decode_strings
 from sturdis.text.invocation import sturdis
 
-PATTERN = "*:[im][de]*"
+QUEUE_SCAN_PATTERN = "*:[im][de]*"
 """Pattern for SCAN that finds `:id` and `:meta` in one pass."""
 
-OURS = "sturdis:verify:"
+VERIFY_KEY_PREFIX = "sturdis:verify:"
 """Key prefix of the test queue that `verify` creates, which is not listed as a queue:
 docs/decisions/checks.md#own-keys."""
 
-DELAY_UNIT = 0x1000
+DELAY_SCORE_MULTIPLIER = 0x1000
 """Scores in `delayed` are the due time in ms times this, plus a counter."""
 
-EVENTS_LIMIT = 10_000
+DEFAULT_MAX_EVENTS = 10_000
 """Entries that BullMQ trims an events stream to by default."""
 
-LINES = ("wait", "paused")
+WAITING_LISTS = ("wait", "paused")
 """Lists of waiting jobs, the next one at the end; `paused` is used by BullMQ 5 and older."""
 
 
-WORKERS_WAIT_IN = ("bzpopmin", "brpoplpush", "blmove")
+WORKER_BLOCKING_COMMANDS = ("bzpopmin", "brpoplpush", "blmove")
 """Blocking commands used by BullMQ 5-6, by BullMQ 1-4 and Bull, and by some forks."""
 
 
@@ -64,7 +64,7 @@ class Queue(Struct, frozen=True):
         return to_bytes(self.base)
 
     def __str__(self) -> str:
-        name = escaped(self.base)
+        name = escape_unprintable(self.base)
         return name if self.db is None else f"{name} (database {self.db})"
 
     @property
@@ -80,7 +80,7 @@ class Queue(Struct, frozen=True):
 
     @property
     def short_name(self) -> str:
-        """The name for display, without the default prefix `bull`. `named` parses it back."""
+        """The name for display, without the default prefix `bull`. `parse_queue_name` parses it back."""
         rest = str(self).removeprefix("bull:")
         return str(self) if ":" in rest else rest
 
@@ -95,10 +95,10 @@ class Queue(Struct, frozen=True):
         return f"{self.base}:{part}"
 
     def build_count_commands(self) -> tuple[Command, ...]:
-        """Return the commands that count its jobs by state; `counted` parses the replies."""
+        """Return the commands that count its jobs by state; `parse_job_counts` parses the replies."""
         return (
             *((state.count, self.key(state.part)) for state in STATES),
-            *(("LRANGE", self.key(part), -2, -1) for part in LINES),
+            *(("LRANGE", self.key(part), -2, -1) for part in WAITING_LISTS),
         )
 
 
@@ -138,7 +138,7 @@ class QueueSnapshot(_KeywordFields, frozen=True):
     """Entries of its events stream."""
     events_bytes: int = 0
     """Size of the stream, if it was measured."""
-    events_limit: int = EVENTS_LIMIT
+    events_limit: int = DEFAULT_MAX_EVENTS
     """Entries that BullMQ trims the stream to, approximately."""
     older: tuple[str, ...] = ()
     """Descriptions of data that older releases of BullMQ or Bull left in the queue."""
@@ -146,7 +146,7 @@ class QueueSnapshot(_KeywordFields, frozen=True):
     @property
     def major(self) -> int:
         """The major release of BullMQ; 0 if unknown, as with BullMQ's ports to other languages."""
-        return dialects.major_of(self.release)
+        return dialects.parse_major_version(self.release)
 
     @property
     def is_bull(self) -> bool:
@@ -163,7 +163,7 @@ RECENT_SECONDS = 600
 """Age up to which a finished job is recent."""
 
 
-class QueueFigures(NamedTuple):
+class QueueStats(NamedTuple):
     """A queue's job counts and recent activity, for tables and metrics."""
 
     queue: Queue
@@ -190,25 +190,25 @@ class QueueFigures(NamedTuple):
     """The number of schedulers without a next job, or None if not checked."""
 
 
-FINISHED = ("completed", "failed")
+FINISHED_STATES = ("completed", "failed")
 """States of jobs that have ended."""
 
 
-def queue_values(queue: Queue) -> dict[str, object]:
+def queue_to_dict(queue: Queue) -> dict[str, object]:
     """Return a queue's identity as a JSON-serializable dict."""
     return {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
 
 
-def unfinished(counts: Mapping[str, int]) -> int:
+def count_unfinished(counts: Mapping[str, int]) -> int:
     """Return how many jobs have not ended."""
-    return sum(count for state, count in counts.items() if state not in FINISHED)
+    return sum(count for state, count in counts.items() if state not in FINISHED_STATES)
 
 
 PAUSE_FIELD = "sturdis:paused"
 """Field of a queue's `meta` that says who paused it. BullMQ leaves unknown fields alone."""
 
 
-class Pause(Struct, frozen=True):
+class PauseRecord(Struct, frozen=True):
     """Who paused a queue with Sturdis."""
 
     by: str
@@ -223,7 +223,7 @@ class Pause(Struct, frozen=True):
         """The XRANGE start ID for events after the pause, or an empty string if unknown."""
         try:
             if self.after:
-                return just_after(self.after)  # Redis 6.0 has no exclusive ranges
+                return next_stream_id(self.after)  # Redis 6.0 has no exclusive ranges
             # Earlier releases noted only the minute.
             minute = datetime.fromisoformat(self.at).replace(tzinfo=UTC)
         except ValueError:
@@ -232,27 +232,27 @@ class Pause(Struct, frozen=True):
 
     def __str__(self) -> str:
         who = f"by {self.by} at {self.at}"
-        return escaped(f"{who}: {self.why}" if self.why else who)
+        return escape_unprintable(f"{who}: {self.why}" if self.why else who)
 
 
-def pause_of(field: Reply) -> Pause | None:
+def parse_pause(field: Reply) -> PauseRecord | None:
     """Parse the value of `PAUSE_FIELD`, or return None if it is missing or unreadable."""
-    if not isinstance(field, bytes) or formats.version_of(field) > formats.FIRST:
+    if not isinstance(field, bytes) or formats.version_of(field) > formats.FIRST_VERSION:
         return None
     try:
-        return json.decode(field, type=Pause)
+        return json.decode(field, type=PauseRecord)
     except (DecodeError, UnicodeDecodeError):
         return None
 
 
-def paused_by(field: Reply) -> str:
+def describe_pause(field: Reply) -> str:
     """Describe the pause recorded in `PAUSE_FIELD` in one line; empty if there is none."""
-    if isinstance(field, bytes) and formats.version_of(field) > formats.FIRST:
+    if isinstance(field, bytes) and formats.version_of(field) > formats.FIRST_VERSION:
         return "by a newer version of Sturdis (upgrade to see the reason)"
-    return str(pause_of(field) or "")
+    return str(parse_pause(field) or "")
 
 
-def named(name: str) -> Queue:
+def parse_queue_name(name: str) -> Queue:
     """Parse a queue name such as `mails`, `{b}:mails` or `:mails`.
 
     BullMQ allows no colon in the name itself.
@@ -278,7 +278,7 @@ def named(name: str) -> Queue:
     return Queue(prefix if colon else "bull", rest)
 
 
-def at_base(base: bytes, db: int | None = None, *, any_bytes: bool = False) -> Queue | None:
+def queue_from_base(base: bytes, db: int | None = None, *, any_bytes: bool = False) -> Queue | None:
     """Return the queue whose keys would begin with `base`, such as `bull:mails`.
 
     A name that is not UTF-8 counts only with `any_bytes`, since metrics and reports cannot hold it.
@@ -287,17 +287,17 @@ def at_base(base: bytes, db: int | None = None, *, any_bytes: bool = False) -> Q
         prefix, colon, name = (to_text(base) if any_bytes else base.decode()).rpartition(":")
     except UnicodeDecodeError:
         return None
-    is_ours = f"{prefix}:".startswith(OURS)
+    is_ours = f"{prefix}:".startswith(VERIFY_KEY_PREFIX)
     return Queue(prefix, name, db) if colon and name and not is_ours else None
 
 
-def named_by(key: bytes, db: int | None = None, *, any_bytes: bool = False) -> Queue | None:
-    """Return the queue that a `meta` or `id` key would belong to; options as for `at_base`."""
+def queue_from_key(key: bytes, db: int | None = None, *, any_bytes: bool = False) -> Queue | None:
+    """Return the queue that a `meta` or `id` key would belong to; options as for `queue_from_base`."""
     base, _colon, part = key.rpartition(b":")
-    return at_base(base, db, any_bytes=any_bytes) if part in (b"meta", b"id") else None
+    return queue_from_base(base, db, any_bytes=any_bytes) if part in (b"meta", b"id") else None
 
 
-def of_connection(name: str, db: int | None = None) -> set[Queue]:
+def queues_from_client_name(name: str, db: int | None = None) -> set[Queue]:
     """Return the queues that a connection's name may stand for; the inverse of `worker_names`.
 
     `name` must not include a worker's `:w:` suffix. The `:qe` of QueueEvents is removed here.
@@ -307,19 +307,19 @@ def of_connection(name: str, db: int | None = None) -> set[Queue]:
     bases = {name.encode(), base.encode()}
     with suppress(ValueError):  # Python workers do not use base64 names
         bases.add(f"{prefix}:".encode() + b64decode(encoded, validate=True))
-    return {queue for option in bases if ":" in base and (queue := at_base(option, db))}
+    return {queue for option in bases if ":" in base and (queue := queue_from_base(option, db))}
 
 
-def holding(key: bytes, db: int | None = None) -> Iterator[Queue]:
+def iter_candidate_queues(key: bytes, db: int | None = None) -> Iterator[Queue]:
     """Yield each queue that a key could belong to: `a:b` and `a:b:c` for `a:b:c:7`."""
     parts = key.split(b":")
     for length in range(2, len(parts)):
-        if queue := at_base(b":".join(parts[:length]), db):
+        if queue := queue_from_base(b":".join(parts[:length]), db):
             yield queue
 
 
-def questions(queue: Queue, due_ms: int) -> tuple[Command, ...]:
-    """Return the commands that read a queue; `snapshot` parses the replies.
+def build_snapshot_commands(queue: Queue, due_ms: int) -> tuple[Command, ...]:
+    """Return the commands that read a queue; `parse_snapshot` parses the replies.
 
     Args:
         queue: The queue.
@@ -330,7 +330,7 @@ def questions(queue: Queue, due_ms: int) -> tuple[Command, ...]:
         ("HMGET", key("meta"), "version", "opts.maxLenEvents", "paused", PAUSE_FIELD),
         ("GET", key("meta-paused")),  # not EXISTS: a job may have this id, or the next
         ("GET", key("limiter")),
-        ("ZCOUNT", key("delayed"), "-inf", due_ms * DELAY_UNIT - 1),
+        ("ZCOUNT", key("delayed"), "-inf", due_ms * DELAY_SCORE_MULTIPLIER - 1),
         ("ZRANGE", key("prioritized"), 0, 0),
         ("GET", key("id")),
         ("XLEN", key("events")),
@@ -338,13 +338,13 @@ def questions(queue: Queue, due_ms: int) -> tuple[Command, ...]:
     )
 
 
-def snapshot(queue: Queue, replies: Sequence[Reply]) -> QueueSnapshot:
-    """Build a snapshot from the replies to `questions`."""
+def parse_snapshot(queue: Queue, replies: Sequence[Reply]) -> QueueSnapshot:
+    """Build a snapshot from the replies to `build_snapshot_commands`."""
     meta, bull_pause, limited, due, first, counter, events, *rest = replies
     version, limit, paused, pause = meta if isinstance(meta, tuple) else (None,) * 4
-    has_settings = limit is not None or text(version).startswith("bullmq")
-    has_bull_jobs = count(counter) > 0 and not (has_settings or count(events))
-    counts, next_waiting = counted(rest, has_markers=not has_bull_jobs)
+    has_settings = limit is not None or as_text(version).startswith("bullmq")
+    has_bull_jobs = as_int(counter) > 0 and not (has_settings or as_int(events))
+    counts, next_waiting = parse_job_counts(rest, has_markers=not has_bull_jobs)
     paused_by_bull = isinstance(bull_pause, bytes)
     is_paused = paused is not None or paused_by_bull
     note = pause if is_paused and isinstance(pause, bytes) else b""
@@ -356,22 +356,22 @@ def snapshot(queue: Queue, replies: Sequence[Reply]) -> QueueSnapshot:
         queue,
         counts,
         has_settings=has_settings,
-        release=escaped(text(version).partition("bullmq:")[2]),
+        release=escape_unprintable(as_text(version).partition("bullmq:")[2]),
         is_paused=is_paused,
-        paused_by=paused_by(note),
+        paused_by=describe_pause(note),
         is_limited=isinstance(limited, bytes),
-        due=count(due),
-        next_jobs=(*next_waiting, *texts(first)),
-        counter=count(counter),
-        events=count(events),
-        events_limit=count(limit) or EVENTS_LIMIT,
-        older=tuple(text.format(number) for number, text in older if count(number)),
-        is_idle_bull=paused_by_bull or (queue.prefix == "bull" and count(counter) > 0),
+        due=as_int(due),
+        next_jobs=(*next_waiting, *decode_strings(first)),
+        counter=as_int(counter),
+        events=as_int(events),
+        events_limit=as_int(limit) or DEFAULT_MAX_EVENTS,
+        older=tuple(text.format(number) for number, text in older if as_int(number)),
+        is_idle_bull=paused_by_bull or (queue.prefix == "bull" and as_int(counter) > 0),
         pause_note=note,
     )
 
 
-def counted(
+def parse_job_counts(
     replies: Sequence[Reply], *, has_markers: bool = True
 ) -> tuple[dict[str, int], tuple[str, ...]]:
     """Parse the replies to the count commands into job counts and the next job IDs.
@@ -382,9 +382,9 @@ def counted(
     counts = {state.name: size for state, size in sizes if isinstance(size, int)}
     next_jobs = []
     for state, ends in zip(("waiting", "paused"), replies[len(STATES) :], strict=True):
-        jobs = [job for job in texts(ends) if not (has_markers and is_marker(job))]
+        jobs = [job for job in decode_strings(ends) if not (has_markers and is_marker(job))]
         next_jobs += jobs[-1:]
-        if len(jobs) < len(texts(ends)):
+        if len(jobs) < len(decode_strings(ends)):
             counts[state] -= 1
     return counts, tuple(next_jobs)
 
@@ -406,13 +406,13 @@ class MemoryShare(Struct, frozen=True):
     """How many of the sampled jobs are children in a flow."""
 
 
-SPARE_IDS = 1_000_000
+ID_COUNTER_MARGIN = 1_000_000
 """How far the job ID counter is raised above the highest known ID.
 
 This avoids reusing IDs that were lost or that another server is still assigning."""
 
-BATCH = 1_000
+REMOVE_BATCH_SIZE = 1_000
 """Jobs that one call removes, since a long script blocks all clients."""
 
-EVENTS_KEPT = 1_000
+TRIMMED_STREAM_LENGTH = 1_000
 """Newest events that remain when a stream is trimmed to free memory."""

@@ -14,27 +14,29 @@ from typing import Any, NamedTuple
 
 from msgspec import DecodeError, json
 
-from sturdis.model.bullmq.problems import Kind
-from sturdis.text.units import lasting, printable
+from sturdis.model.bullmq.problems import ProblemKind
+from sturdis.text.units import format_duration, make_printable
 
 OVERDUE_MS = 60_000
 """A scheduler is overdue if its next job is still not started this long after it was due."""
 
-STORES_TEMPLATES = (5, 34)
+MIN_TEMPLATE_VERSION = (5, 34)
 """The oldest release that is known to keep the data of a scheduler's jobs in its hash."""
 
-STORES_LIMITS = (5, 56)
+MIN_STORED_LIMIT_VERSION = (5, 56)
 """The oldest version known to store `limit` in the scheduler, not just in its last job."""
 
-_LEGACY = re.compile(
+_LEGACY_ID_PATTERN = re.compile(
     rb"(?P<name>[^:]*):(?P<id>.*?):(?P<end>[^:]*):(?:(?P<every>\d+)|(?P<tz>[^:]*):(?P<cron>\S+ .*))"
 )
-_LEGACY_EVERY = re.compile(rb"(?P<name>[^:]*):(?P<id>.*?):(?P<end>[^:]*)::(?P<every>\d+)")
+_LEGACY_INTERVAL_PATTERN = re.compile(
+    rb"(?P<name>[^:]*):(?P<id>.*?):(?P<end>[^:]*)::(?P<every>\d+)"
+)
 
-_TIME = re.compile(rb"(?<![0-9a-f])1[5-9]\d{11}(?![0-9a-f])|\d{4}-\d\d-\d\dT[\d:.-]+")
+_TIMESTAMP_PATTERN = re.compile(rb"(?<![0-9a-f])1[5-9]\d{11}(?![0-9a-f])|\d{4}-\d\d-\d\dT[\d:.-]+")
 """Matches `Date.now()` or `toISOString()` output, which changes an ID on every startup."""
 
-_RANDOM = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_UUID_PATTERN = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 """Matches a UUID, which may be a stable tenant ID or generated on every startup."""
 
 
@@ -64,7 +66,10 @@ class Scheduler(NamedTuple):
         cls, member: bytes, due_ms: int, stored: Mapping[bytes, bytes], release: str = ""
     ) -> "Scheduler":
         """Return a scheduler from its hash, or from its legacy name `name:id:end:tz:pattern`."""
-        if not stored and (legacy := _LEGACY_EVERY.fullmatch(member) or _LEGACY.fullmatch(member)):
+        if not stored and (
+            legacy := _LEGACY_INTERVAL_PATTERN.fullmatch(member)
+            or _LEGACY_ID_PATTERN.fullmatch(member)
+        ):
             groups = legacy.groupdict(b"")
             stored = {
                 b"name": groups["name"], b"endDate": groups["end"], b"every": groups["every"],
@@ -80,7 +85,7 @@ class Scheduler(NamedTuple):
         has_template = is_scheduler or (
             bool(stored) and b":" not in member and not re.fullmatch(rb"[0-9a-f]{32,}", member)
         )
-        is_old = not count or () < _version(release) < STORES_LIMITS
+        is_old = not count or () < _parse_major_minor(release) < MIN_STORED_LIMIT_VERSION
         stores_limit = bool(limit) or (is_scheduler and not is_old)
         schedule = pattern, every, tz, end_ms, limit
         return cls(member, due_ms, name, *schedule, count, data, has_template, stores_limit)
@@ -88,12 +93,14 @@ class Scheduler(NamedTuple):
     def __str__(self) -> str:
         """Return `tick (every 3 s)`."""
         names = dict.fromkeys((self.id, self.name) if self.has_template else (self.name,))
-        name = printable((b": ".join(filter(None, names)) or self.id).decode(errors="replace"))
+        name = make_printable((b": ".join(filter(None, names)) or self.id).decode(errors="replace"))
         if self.every:
             seconds = self.every / 1000
-            return f"{name} (every {lasting(seconds) if seconds >= 1 else f'{self.every} ms'})"
+            return (
+                f"{name} (every {format_duration(seconds) if seconds >= 1 else f'{self.every} ms'})"
+            )
         schedule = b" ".join(filter(None, (self.pattern, self.tz))).decode(errors="replace")
-        return f"{name} ({printable(schedule)})" if schedule else name
+        return f"{name} ({make_printable(schedule)})" if schedule else name
 
 
 class ScheduledJob(NamedTuple):
@@ -114,37 +121,39 @@ class ScheduledJob(NamedTuple):
         return self._replace(is_finished=False, has_started=False)
 
 
-def judge(scheduler: Scheduler, job: ScheduledJob | None, now_ms: int) -> Kind | None:
+def diagnose_scheduler(
+    scheduler: Scheduler, job: ScheduledJob | None, now_ms: int
+) -> ProblemKind | None:
     """Return a scheduler's problem, or None. `job` is its current job; None if that is missing."""
     if job and not job.is_finished:
         is_late = now_ms - max(scheduler.due_ms, job.runs_at_ms) > OVERDUE_MS
-        return Kind.SCHEDULER_OVERDUE if is_late and not job.has_started else None
-    repeat = _repeat_options(job.options if job else b"")
-    limit = scheduler.limit or _number(repeat.get("limit"))
-    if limit and max(scheduler.runs, _number(repeat.get("count"))) >= limit:
+        return ProblemKind.SCHEDULER_OVERDUE if is_late and not job.has_started else None
+    repeat = _parse_repeat_options(job.options if job else b"")
+    limit = scheduler.limit or _int_or_zero(repeat.get("limit"))
+    if limit and max(scheduler.runs, _int_or_zero(repeat.get("count"))) >= limit:
         return None
     if scheduler.end_ms:
         if scheduler.end_ms <= max(now_ms, scheduler.due_ms + scheduler.every):
             return None
         if not scheduler.every and scheduler.due_ms <= now_ms:
-            return Kind.SCHEDULER_ENDING
+            return ProblemKind.SCHEDULER_ENDING
     if job or scheduler.stores_limit:
-        return Kind.SCHEDULER_DEAD
+        return ProblemKind.SCHEDULER_DEAD
     # A limit ends a scheduler only once its last job has been fetched.
     may_have_run = scheduler.due_ms <= now_ms if scheduler.has_run is None else scheduler.has_run
-    return Kind.SCHEDULER_STOPPED if may_have_run else Kind.SCHEDULER_DEAD
+    return ProblemKind.SCHEDULER_STOPPED if may_have_run else ProblemKind.SCHEDULER_DEAD
 
 
-def duplicates(
+def find_duplicates(
     running: Iterable[tuple[Scheduler, ScheduledJob]],
-) -> Iterator[tuple[Scheduler, Kind]]:
+) -> Iterator[tuple[Scheduler, ProblemKind]]:
     """Yield the schedulers that do the same work as another one.
 
     Schedulers with different custom ids are not duplicates: the id may name a tenant.
     """
     by_work: dict[tuple[bytes, int], list[tuple[bytes, Scheduler]]] = defaultdict(list)
     for scheduler, job in running:
-        entry = _chosen_id(scheduler, job), scheduler._replace(data=b"")
+        entry = _get_custom_id(scheduler, job), scheduler._replace(data=b"")
         by_work[scheduler.name, hash(job.data)].append(entry)
     for same_work in by_work.values():
         by_schedule: dict[tuple[bytes, int, bytes], dict[bytes, list[Scheduler]]] = {}
@@ -155,52 +164,54 @@ def duplicates(
         for by_id in by_schedule.values():
             # A repeatable without an id beside a single scheduler is left from an upgrade.
             is_leftover = b"" in by_id and len(by_id.keys() - {b""}) == 1
-            random_ids = {name for name in by_id if _RANDOM.search(name)}
+            random_ids = {name for name in by_id if _UUID_PATTERN.search(name)}
             for name, group in by_id.items():
                 has_other_schedule = schedule_counts[name] > 1 if name else len(by_schedule) > 1
                 if len(group) > 1 or is_leftover:
-                    yield from ((duplicate, Kind.SCHEDULER_DUPLICATE) for duplicate in group)
+                    yield from ((duplicate, ProblemKind.SCHEDULER_DUPLICATE) for duplicate in group)
                 elif name in random_ids and len(random_ids) > 1:
-                    yield group[0], Kind.SCHEDULER_RANDOM_IDS
+                    yield group[0], ProblemKind.SCHEDULER_RANDOM_IDS
                 elif has_other_schedule and not group[0].has_template:
-                    yield group[0], Kind.SCHEDULER_SIMILAR
+                    yield group[0], ProblemKind.SCHEDULER_SIMILAR
 
 
-def _chosen_id(scheduler: Scheduler, job: ScheduledJob) -> bytes:
+def _get_custom_id(scheduler: Scheduler, job: ScheduledJob) -> bytes:
     """Return the application's custom ID with timestamps masked, or empty bytes if none."""
     if scheduler.has_template:
         custom_id = scheduler.id
-    elif job_id := _repeat_options(job.options).get("jobId"):
+    elif job_id := _parse_repeat_options(job.options).get("jobId"):
         custom_id = str(job_id).encode(errors="replace")
-    elif legacy := _LEGACY_EVERY.fullmatch(scheduler.id) or _LEGACY.fullmatch(scheduler.id):
+    elif legacy := _LEGACY_INTERVAL_PATTERN.fullmatch(scheduler.id) or _LEGACY_ID_PATTERN.fullmatch(
+        scheduler.id
+    ):
         custom_id = legacy["id"]
     else:
         custom_id = b""
-    return _TIME.sub(b"TIME", custom_id)
+    return _TIMESTAMP_PATTERN.sub(b"TIME", custom_id)
 
 
-def time_of(job_id: bytes) -> int:
+def extract_due_time(job_id: bytes) -> int:
     """Return the timestamp in a scheduled job's ID, or 0 if it has none."""
     last = job_id.rpartition(b":")[2]
     return int(last[:18]) if last.isdigit() else 0
 
 
-def _repeat_options(options: bytes) -> Mapping[str, Any]:
+def _parse_repeat_options(options: bytes) -> Mapping[str, Any]:
     with suppress(DecodeError, UnicodeDecodeError):
         if isinstance(repeat := json.decode(options, type=dict[str, Any]).get("repeat"), dict):
             return repeat
     return {}
 
 
-def _version(release: str) -> tuple[int, ...]:
+def _parse_major_minor(release: str) -> tuple[int, ...]:
     return tuple(int(part) for part in release.split(".")[:2] if part.isdecimal())
 
 
-def _number(value: object) -> int:
+def _int_or_zero(value: object) -> int:
     return value if isinstance(value, int) else 0
 
 
-def restart_times(scheduler: Scheduler) -> Iterator[int]:
+def iter_restart_times(scheduler: Scheduler) -> Iterator[int]:
     """Yield candidate times for the id of the job that restarts a dead scheduler.
 
     The first candidates may already be taken by finished jobs.
@@ -208,11 +219,13 @@ def restart_times(scheduler: Scheduler) -> Iterator[int]:
     return itertools.count(scheduler.due_ms, scheduler.every or 1)
 
 
-def template_job(
+def build_job_from_template(
     scheduler: Scheduler, stored: Mapping[bytes, bytes], release: str
 ) -> dict[bytes, bytes]:
     """Build a job's name, data and options from a scheduler's hash; empty if that is incomplete."""
-    is_complete = scheduler.runs or b"data" in stored or _version(release) >= STORES_TEMPLATES
+    is_complete = (
+        scheduler.runs or b"data" in stored or _parse_major_minor(release) >= MIN_TEMPLATE_VERSION
+    )
     if not (scheduler.has_template and is_complete and (scheduler.every or scheduler.pattern)):
         return {}
     try:
@@ -229,16 +242,20 @@ def template_job(
     return fields | {b"opts": json.encode(options)}
 
 
-def next_job(like: Mapping[bytes, bytes], job_id: bytes, now_ms: int) -> dict[bytes, bytes]:
+def build_next_job(like: Mapping[bytes, bytes], job_id: bytes, now_ms: int) -> dict[bytes, bytes]:
     """Build a scheduler's next job hash from the hash `like`; empty if that is unreadable."""
-    due_ms = time_of(job_id)
+    due_ms = extract_due_time(job_id)
     delay = max(0, due_ms - now_ms)
     try:
         options = json.decode(like[b"opts"], type=dict[str, Any])
         options |= {"jobId": job_id.decode(), "delay": delay, "prevMillis": due_ms}
     except (DecodeError, KeyError, UnicodeDecodeError):
         return {}
-    numbers = {b"timestamp": now_ms, b"delay": delay, b"priority": _number(options.get("priority"))}
+    numbers = {
+        b"timestamp": now_ms,
+        b"delay": delay,
+        b"priority": _int_or_zero(options.get("priority")),
+    }
     fields = {name: like[name] for name in (b"name", b"data", b"rjk") if name in like}
     fields[b"opts"] = json.encode(options | {"timestamp": now_ms})
     return fields | {name: b"%d" % number for name, number in numbers.items()}

@@ -9,71 +9,73 @@ from hashlib import sha256
 
 MASK = "*"
 
-MAX_HEADLINE, MAX_SIGNATURE = 1_000, 200
+MAX_HEADLINE_LENGTH, MAX_SIGNATURE_LENGTH = 1_000, 200
 """Limits in characters. The first is larger, so that long ids do not change a signature."""
 
 ID_LENGTH = 8
 
-_STACK_FRAME = re.compile(r"at .*(?::\d+\)?|\))")
-_INTRODUCTIONS = (":", " invocation in")
+_STACK_FRAME_PATTERN = re.compile(r"at .*(?::\d+\)?|\))")
+_PREAMBLE_SUFFIXES = (":", " invocation in")
 
-_PASSWORD = re.compile(r"(://[^\s/:@]*:)[^\s/]+@")
-_URL = re.compile(r"(?<=\w://)(?:[^\s/@]*@)?([^\s/?#:'\"`)]*)[^\s'\"`)]*")
-_MONTH = "(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)[a-z]{0,6}"
-_VALUE = re.compile(
+_URL_PASSWORD_PATTERN = re.compile(r"(://[^\s/:@]*:)[^\s/]+@")
+_URL_PATTERN = re.compile(r"(?<=\w://)(?:[^\s/@]*@)?([^\s/?#:'\"`)]*)[^\s'\"`)]*")
+_MONTH_PATTERN = "(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)[a-z]{0,6}"
+_VARIABLE_VALUE_PATTERN = re.compile(
     r"(?<![\w.+-])[\w.+-]+@[\w-]+(?:\.[\w-]+)+"  # an email address
     r"|(?<![\w:/.-])[\w.-]*(?:/[\w.@%+-]+)+\.[A-Za-z]\w{0,4}\b"  # a file
     r"|(?<![\w:])\[?(?:[0-9a-f]{0,4}:){2,7}[0-9a-f]{1,4}\b\]?"  # an IPv6 address
     r"|\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b"
-    rf"|\b(?:(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun)[a-z]{{0,6}},? )?(?:\d\d? {_MONTH}|{_MONTH}) +\d+"
+    rf"|\b(?:(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun)[a-z]{{0,6}},? )?(?:\d\d? {_MONTH_PATTERN}|{_MONTH_PATTERN}) +\d+"
 )
-_WORD = re.compile(r"[A-Za-z0-9_-]+")
-_UNIT = re.compile(
+_WORD_PATTERN = re.compile(r"[A-Za-z0-9_-]+")
+_UNIT_PATTERN = re.compile(
     r"\* ?(?:[mµn]?s|(?:milli)?sec(?:ond)?s?|min(?:ute)?s?|h|hours?|days?|[ap]m"
     r"|bytes?|[kmg]?i?b)\b",
     re.IGNORECASE,
 )
-_MASKS = re.compile(r"\*(?:[ :.,/+=]{0,2}\*)+")
+_ADJACENT_MASKS_PATTERN = re.compile(r"\*(?:[ :.,/+=]{0,2}\*)+")
 
-_CODE = re.compile(
+_ERROR_CODE_PATTERN = re.compile(
     r"P[1-6]\d{3}|E\d{5}|TS\d{4}|(?:ORA|NJS)-\d+|AADSTS\d+|(?:ERR|ER)_[A-Z0-9_]+"
     r"|(?i:s3|ec2|utf-?8|base64|sha-?256|md5|ipv[46]|oauth2|http2|x509)"
 )
 """Codes of Prisma, MongoDB, TypeScript, Oracle, Entra, Node and MySQL, and terms with digits."""
 
-_BEFORE_CODE = re.compile(
+_CODE_PREFIX_PATTERN = re.compile(
     r"(?:(?<!zip )(?<!postal )(?<!promo )(?<!coupon )(?<!product )(?<!verification )code"
     r"|status|exit(?:ed)?(?: with)?|errno|sqlstate|signal|\bhttp(?:/[\d.]+)?)[\s\"':=(\[]*$",
     re.IGNORECASE,
 )
-_MAX_CODE = 5
+_MAX_CODE_LENGTH = 5
 """The length of an SQLSTATE. Longer tokens are treated as IDs, even after the word `code`."""
 
-_BEFORE_STATUS = re.compile(
+_STATUS_PREFIX_PATTERN = re.compile(
     r"(?:^|\b(?:returned|responded|response|replied|answered|received|got|with)|error|exception)"
     r"[\s:(\[]*$"
     r"|(?:\b(?:request|api|fetch|upstream|webhook|server)\b|http).*(?:failed|[:(\[>])\s*$",
     re.IGNORECASE,
 )
-_STATUS_WITH_PHRASE = re.compile(
+_STATUS_PHRASE_PATTERN = re.compile(
     r"(?:40[0-9]|41[035]|42[29]|50[0-4])[ :(-]+(?:Bad (?:Request|Gateway)|Unauthorized|Forbidden"
     r"|Payment Required|Not (?:Found|Acceptable|Implemented)|Method Not|Request Timeout|Conflict"
     r"|Gone|Payload Too|Unsupported Media|Unprocessable|Too Many|Internal Server"
     r"|Service Unavailable|Gateway Time)"
 )
-_STATUS = re.compile(r"[45][0-5]\d")
+_STATUS_CODE_PATTERN = re.compile(r"[45][0-5]\d")
 """Matches the 4xx and 5xx status codes of HTTP and SMTP."""
 
-_CONTEXT = 80
+_LOOKBEHIND_CHARS = 80
 """How many characters before a number are searched for a word that marks it as an error code."""
 
-_LETTERS_ONLY_ID = re.compile(r"[a-f]{7,}|[a-z]{21,}")
-_SYLLABLES = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
-_PRONOUNCEABLE = re.compile(r"(?=..)[^aeiouy]{0,3}(?:[aeiouy]+[^aeiouy]{0,4})++", re.IGNORECASE)
+_ALPHABETIC_ID_PATTERN = re.compile(r"[a-f]{7,}|[a-z]{21,}")
+_CAMEL_CASE_PART_PATTERN = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
+_PRONOUNCEABLE_PATTERN = re.compile(
+    r"(?=..)[^aeiouy]{0,3}(?:[aeiouy]+[^aeiouy]{0,4})++", re.IGNORECASE
+)
 _MIN_RANDOM_LENGTH, _MIN_RANDOM_SYLLABLES = 10, 4
 
 
-def headline(message: str) -> str:
+def extract_headline(message: str) -> str:
     """Return the line of an error that says what happened.
 
     That is the first line with text. If it only introduces the cause, as Prisma's does, the last
@@ -82,59 +84,68 @@ def headline(message: str) -> str:
     """
     lines = [line for line in map(str.strip, message.splitlines()) if line] or [""]
     first = lines[0]
-    rest = [line for line in lines[1:] if not _STACK_FRAME.fullmatch(line)]
+    rest = [line for line in lines[1:] if not _STACK_FRAME_PATTERN.fullmatch(line)]
     if first.endswith(("[", "{")):
         first = " ".join((first, *rest))
-    elif rest and first.endswith(_INTRODUCTIONS):
+    elif rest and first.endswith(_PREAMBLE_SUFFIXES):
         first = f"{first.removesuffix(' in').removesuffix(':')}: {rest[-1]}"
-    return _PASSWORD.sub(r"\1***@", first[: 2 * MAX_HEADLINE])[:MAX_HEADLINE]
+    return _URL_PASSWORD_PATTERN.sub(r"\1***@", first[: 2 * MAX_HEADLINE_LENGTH])[
+        :MAX_HEADLINE_LENGTH
+    ]
 
 
-def signature(message: str) -> str:
+def compute_signature(message: str) -> str:
     """Return an error's headline with `*` for its ids, numbers, times, files and addresses.
 
     HTTP statuses and error codes stay, and so does the host of a URL.
     """
-    return _masked(headline(message))
+    return _mask_variable_parts(extract_headline(message))
 
 
 def signature_id(message: str) -> str:
     """Return a short name for an error's signature, which needs no quotes in a shell."""
-    return sha256(signature(message).encode(errors="replace")).hexdigest()[:ID_LENGTH]
+    return sha256(compute_signature(message).encode(errors="replace")).hexdigest()[:ID_LENGTH]
 
 
 @lru_cache(maxsize=256)
-def _masked(line: str) -> str:
-    line = _VALUE.sub(MASK, _URL.sub(r"\1", " ".join(line.split())))
-    line = _WORD.sub(lambda word: MASK if _varies(word) else word[0], line)
-    return _MASKS.sub(MASK, _UNIT.sub(MASK, line))[:MAX_SIGNATURE]
+def _mask_variable_parts(line: str) -> str:
+    line = _VARIABLE_VALUE_PATTERN.sub(MASK, _URL_PATTERN.sub(r"\1", " ".join(line.split())))
+    line = _WORD_PATTERN.sub(lambda word: MASK if _is_variable_token(word) else word[0], line)
+    return _ADJACENT_MASKS_PATTERN.sub(MASK, _UNIT_PATTERN.sub(MASK, line))[:MAX_SIGNATURE_LENGTH]
 
 
-def _varies(match: re.Match[str]) -> bool:
+def _is_variable_token(match: re.Match[str]) -> bool:
     word = match[0]
     if any(map(str.isdigit, word)):
         return not _is_code(match)
-    return bool(_LETTERS_ONLY_ID.fullmatch(word)) or _is_random(word)
+    return bool(_ALPHABETIC_ID_PATTERN.fullmatch(word)) or _is_random(word)
 
 
 def _is_code(match: re.Match[str]) -> bool:
     word, line = match[0], match.string
-    if _CODE.fullmatch(word):
+    if _ERROR_CODE_PATTERN.fullmatch(word):
         return True
-    before, after = line[max(0, match.start() - _CONTEXT) : match.start()], line[match.end() :]
-    if len(word) > _MAX_CODE or re.match(r"[.,:]\d", after) or _UNIT.match(MASK + after):
+    before, after = (
+        line[max(0, match.start() - _LOOKBEHIND_CHARS) : match.start()],
+        line[match.end() :],
+    )
+    if (
+        len(word) > _MAX_CODE_LENGTH
+        or re.match(r"[.,:]\d", after)
+        or _UNIT_PATTERN.match(MASK + after)
+    ):
         return False
-    if _BEFORE_CODE.search(before):
+    if _CODE_PREFIX_PATTERN.search(before):
         return True
-    if _STATUS_WITH_PHRASE.match(line, match.start()):
+    if _STATUS_PHRASE_PATTERN.match(line, match.start()):
         return True
-    return bool(_STATUS.fullmatch(word) and _BEFORE_STATUS.search(before))
+    return bool(_STATUS_CODE_PATTERN.fullmatch(word) and _STATUS_PREFIX_PATTERN.search(before))
 
 
 def _is_random(word: str) -> bool:
     """Return whether letters of both cases are random, as in a nanoid, rather than camel case."""
     if len(word) < _MIN_RANDOM_LENGTH or word.islower() or word.isupper():
         return False
-    syllables = _SYLLABLES.findall(word)
-    odd = sum(not _PRONOUNCEABLE.fullmatch(syllable) for syllable in syllables)
+    syllables = _CAMEL_CASE_PART_PATTERN.findall(word)
+    odd = sum(not _PRONOUNCEABLE_PATTERN.fullmatch(syllable) for syllable in syllables)
     return len(syllables) >= _MIN_RANDOM_SYLLABLES and odd > 1 and 4 * odd >= len(syllables)

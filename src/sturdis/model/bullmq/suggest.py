@@ -4,32 +4,34 @@ from collections.abc import Iterable
 from difflib import SequenceMatcher
 
 from sturdis.model.bullmq.queues import Queue
-from sturdis.text.units import printable
+from sturdis.text.units import make_printable
 
-LEAST_SIMILARITY = 0.7
+MIN_SIMILARITY = 0.7
 """The minimum `SequenceMatcher` ratio for a suggestion; it allows one wrong letter in four."""
 
 
-def nearest(wanted: Queue, existing: Iterable[Queue]) -> Queue | None:
+def find_closest_queue(wanted: Queue, existing: Iterable[Queue]) -> Queue | None:
     """Return the queue with the most similar name, under any prefix and in any database."""
 
     def rank(queue: Queue) -> tuple[float, bool, float]:
-        similarity = max(_similar(wanted.name, queue.name), float(wanted.name == queue.base))
-        return similarity, queue.db == wanted.db, _similar(wanted.prefix, queue.prefix)
+        similarity = max(
+            _compute_similarity(wanted.name, queue.name), float(wanted.name == queue.base)
+        )
+        return similarity, queue.db == wanted.db, _compute_similarity(wanted.prefix, queue.prefix)
 
     best = max((queue for queue in existing if queue != wanted), key=rank, default=None)
-    return best if best and rank(best)[0] >= LEAST_SIMILARITY else None
+    return best if best and rank(best)[0] >= MIN_SIMILARITY else None
 
 
-def _similar(requested: str, candidate: str) -> float:
+def _compute_similarity(requested: str, candidate: str) -> float:
     """Return a similarity up to 1; case and the braces of a hash tag count for almost nothing."""
     first, second = (name.casefold().strip("{}") for name in (requested, candidate))
     return 1.0 if requested == candidate else 0.99 * SequenceMatcher(None, first, second).ratio()
 
 
-def question(queue: Queue) -> str:
+def format_suggestion(queue: Queue) -> str:
     """Return `did you mean mails?`, plus a hint on the address if it is in another database."""
-    name = printable(queue.name if queue.prefix == "bull" else queue.base)
+    name = make_printable(queue.name if queue.prefix == "bull" else queue.base)
     if queue.db is None:
         return f"did you mean {name}?"
     return f"did you mean {name} in database {queue.db} (add /{queue.db} to the URL)?"

@@ -11,7 +11,7 @@ def to_bytes(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")
 
 
-def escaped(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Escape unprintable characters, including newlines, without truncating the text."""
     if text.isprintable():
         return text

@@ -14,16 +14,16 @@ from typing import Any
 
 from sturdis.model import servers
 from sturdis.model.rdb import layouts, newer_formats, records
-from sturdis.model.rdb.records import CHECKSUM_BYTES, Data, Record, RecordError, UnknownTypeError
+from sturdis.model.rdb.records import CHECKSUM_BYTES, Data, RdbRecord, RecordError, UnknownTypeError
 
-_COMMANDS = re.compile(rb"\*2\r\n\$6\r\nSELECT\r\n")
+_AOF_START_PATTERN = re.compile(rb"\*2\r\n\$6\r\nSELECT\r\n")
 """The start of AOF commands after an RDB: Redis writes SELECT before the first."""
 
-_MISMATCH = "the checksum does not match"
+_MISMATCH_MESSAGE = "the checksum does not match"
 _NO_CHECKSUM = bytes((records.EOF, *bytes(CHECKSUM_BYTES)))
 
 
-class Checksum(Enum):
+class ChecksumStatus(Enum):
     """What the checksum says about the file."""
 
     RIGHT = "right"
@@ -32,12 +32,12 @@ class Checksum(Enum):
 
 
 @dataclass(frozen=True)
-class Verdict:
+class RdbCheckResult:
     """Whether an RDB is intact."""
 
-    format: servers.Format | None
+    format: servers.RdbFormat | None
     """The RDB format, corrected if the checksum shows a damaged header, or None if not an RDB."""
-    checksum: Checksum
+    checksum: ChecksumStatus
     end: int
     """The offset after the checksum, where commands may follow; else the file's size."""
     problem: str = ""
@@ -52,7 +52,7 @@ class Verdict:
 
 
 @cache
-def _crc64() -> Any:
+def _get_crc64_model() -> Any:
     import anycrc
 
     return anycrc.Model("CRC64-REDIS")
@@ -60,34 +60,34 @@ def _crc64() -> Any:
 
 def crc64(data: Data | memoryview, value: int = 0) -> int:
     """Return the CRC-64 of `data`, continuing from the running checksum `value`."""
-    crc: int = _crc64().calc(data, value)
+    crc: int = _get_crc64_model().calc(data, value)
     return crc
 
 
-def residue(data: Data, end: int) -> int:
+def compute_residue(data: Data, end: int) -> int:
     """Return the CRC-64 of the first `end` bytes, which is 0 if they end in a valid checksum."""
     with memoryview(data) as view, view[:end] as part:
         return crc64(part)
 
 
-def fits(data: Data) -> bool:
+def passes_checksum(data: Data) -> bool:
     """Return whether an RDB's checksum is correct or absent, as a server would check it."""
-    format_ = servers.format_of(data[: records.HEADER_BYTES])
+    format_ = servers.parse_rdb_format(data[: records.HEADER_BYTES])
     if not layouts.has_checksum(format_) or layouts.is_newer(format_):
         return True
-    return not any(data[-CHECKSUM_BYTES:]) or residue(data, len(data)) == 0
+    return not any(data[-CHECKSUM_BYTES:]) or compute_residue(data, len(data)) == 0
 
 
 def is_end(data: Data, end: int) -> bool:
     """Return whether an offset is at the end of the file or at the start of AOF commands."""
-    return end == len(data) or _COMMANDS.match(data, end) is not None
+    return end == len(data) or _AOF_START_PATTERN.match(data, end) is not None
 
 
-def possible_ends(data: Data) -> Iterator[int]:
+def iter_possible_ends(data: Data) -> Iterator[int]:
     """Yield the offsets where the RDB may end: with the file, or before commands."""
     yield len(data)
     first = None
-    for commands in _COMMANDS.finditer(data, records.HEADER_BYTES + CHECKSUM_BYTES):
+    for commands in _AOF_START_PATTERN.finditer(data, records.HEADER_BYTES + CHECKSUM_BYTES):
         end = commands.start()
         if data[end - CHECKSUM_BYTES - 1] == records.EOF:
             yield end
@@ -97,19 +97,19 @@ def possible_ends(data: Data) -> Iterator[int]:
         yield first
 
 
-def is_stored(data: Data) -> bool:
+def has_stored_checksum(data: Data) -> bool:
     """Return whether an RDB has a checksum, or had one before its end was damaged."""
-    format_ = servers.format_of(data[: records.HEADER_BYTES])
-    return layouts.has_checksum(format_) and _end_without_checksum(data) is None
+    format_ = servers.parse_rdb_format(data[: records.HEADER_BYTES])
+    return layouts.has_checksum(format_) and _find_end_without_checksum(data) is None
 
 
-def _end_without_checksum(data: Data) -> int | None:
+def _find_end_without_checksum(data: Data) -> int | None:
     """Return the end of an RDB written with `rdbchecksum no`; None for any other."""
-    ends = possible_ends(data)
+    ends = iter_possible_ends(data)
     return next((end for end in ends if data[end - len(_NO_CHECKSUM) : end] == _NO_CHECKSUM), None)
 
 
-def verify(data: Data, *, by_records: bool = False) -> Verdict:
+def verify(data: Data, *, by_records: bool = False) -> RdbCheckResult:
     """Verify an RDB. This takes 0.5s per GB, or 10s if the checksum is absent or wrong.
 
     A format that is newer than all known ones may have another checksum and other encodings. It is
@@ -120,33 +120,33 @@ def verify(data: Data, *, by_records: bool = False) -> Verdict:
         by_records: Whether its records must lead to its end too, 10 s for 1 GB: whoever writes a
             file can hide commands behind the RDB, and make the checksum fit them.
     """
-    format_ = servers.format_of(data[: records.HEADER_BYTES])
+    format_ = servers.parse_rdb_format(data[: records.HEADER_BYTES])
     if format_ is None:
-        return Verdict(None, Checksum.WRONG, len(data), "the file has no RDB header")
-    for end in possible_ends(data) if layouts.has_checksum(format_) else ():
-        if data[end - CHECKSUM_BYTES - 1] == records.EOF and residue(data, end) == 0:
-            problem = _hidden(data, end, format_) if by_records else ""
-            return Verdict(format_, Checksum.RIGHT, end, problem)
-    return _wrong_header(data, format_) or _verify_records(data, format_)
+        return RdbCheckResult(None, ChecksumStatus.WRONG, len(data), "the file has no RDB header")
+    for end in iter_possible_ends(data) if layouts.has_checksum(format_) else ():
+        if data[end - CHECKSUM_BYTES - 1] == records.EOF and compute_residue(data, end) == 0:
+            problem = _check_hidden_commands(data, end, format_) if by_records else ""
+            return RdbCheckResult(format_, ChecksumStatus.RIGHT, end, problem)
+    return _detect_damaged_header(data, format_) or _verify_records(data, format_)
 
 
-def _wrong_header(data: Data, format_: servers.Format) -> Verdict | None:
+def _detect_damaged_header(data: Data, format_: servers.RdbFormat) -> RdbCheckResult | None:
     """Return a verdict if the checksum shows that the header's version is damaged; else None."""
-    for end in possible_ends(data):
+    for end in iter_possible_ends(data):
         is_long_enough = end > records.HEADER_BYTES + CHECKSUM_BYTES
         if not is_long_enough or data[end - CHECKSUM_BYTES - 1] != records.EOF:
             continue
         if not any(data[end - CHECKSUM_BYTES : end]):
             continue
         with memoryview(data) as view, view[records.HEADER_BYTES : end] as body:
-            for candidate in layouts.with_checksums():
+            for candidate in layouts.list_checksummed_formats():
                 if crc64(body, crc64(str(candidate).encode())) == 0:
                     problem = f"the header says {format_}, but the checksum matches {candidate}"
-                    return Verdict(candidate, Checksum.WRONG, end, problem)
+                    return RdbCheckResult(candidate, ChecksumStatus.WRONG, end, problem)
     return None
 
 
-def _hidden(data: Data, end: int, format_: servers.Format) -> str:
+def _check_hidden_commands(data: Data, end: int, format_: servers.RdbFormat) -> str:
     """Return the problem if an RDB's records end before `end`; empty if they do not."""
     try:
         records_end = _read_to_end(data).end
@@ -160,53 +160,53 @@ def _hidden(data: Data, end: int, format_: servers.Format) -> str:
     )
 
 
-def hides_commands(data: Data, verdict: Verdict) -> bool:
+def has_hidden_commands(data: Data, verdict: RdbCheckResult) -> bool:
     """Return whether extra bytes lie between an RDB's end and a valid checksum. 10 s for 1 GB."""
     try:
-        return verdict.checksum is Checksum.RIGHT and _read_to_end(data).end < verdict.end
+        return verdict.checksum is ChecksumStatus.RIGHT and _read_to_end(data).end < verdict.end
     except RecordError:
         return False
 
 
-def _verify_records(data: Data, format_: servers.Format) -> Verdict:
+def _verify_records(data: Data, format_: servers.RdbFormat) -> RdbCheckResult:
     """Check an RDB whose checksum is absent or wrong."""
-    checksum = Checksum.WRONG if is_stored(data) else Checksum.ABSENT
-    presumed_end = _end_without_checksum(data) or len(data)
-    unchecked = newer_formats.by_format(format_)
+    checksum = ChecksumStatus.WRONG if has_stored_checksum(data) else ChecksumStatus.ABSENT
+    presumed_end = _find_end_without_checksum(data) or len(data)
+    unchecked = newer_formats.detect_by_format(format_)
     try:
         end = find_end(data)
     except RecordError as error:
         if unchecked:
-            return Verdict(format_, checksum, presumed_end, unchecked=unchecked)
+            return RdbCheckResult(format_, checksum, presumed_end, unchecked=unchecked)
         if not isinstance(error, UnknownTypeError):
-            return Verdict(format_, Checksum.WRONG, len(data), str(error))
-        if checksum is Checksum.WRONG:
-            return Verdict(format_, checksum, len(data), _MISMATCH)
-        unchecked = newer_formats.by_records(data, [error], has_checksum=False) or str(error)
-        return Verdict(format_, checksum, presumed_end, unchecked=unchecked)
+            return RdbCheckResult(format_, ChecksumStatus.WRONG, len(data), str(error))
+        if checksum is ChecksumStatus.WRONG:
+            return RdbCheckResult(format_, checksum, len(data), _MISMATCH_MESSAGE)
+        unchecked = newer_formats.detect_by_records(data, [error], has_checksum=False) or str(error)
+        return RdbCheckResult(format_, checksum, presumed_end, unchecked=unchecked)
     if not layouts.has_checksum(format_) or not any(data[end - CHECKSUM_BYTES : end]):
-        return Verdict(format_, Checksum.ABSENT, end)
-    return Verdict(
+        return RdbCheckResult(format_, ChecksumStatus.ABSENT, end)
+    return RdbCheckResult(
         format=format_,
-        checksum=Checksum.WRONG,
+        checksum=ChecksumStatus.WRONG,
         end=end,
-        problem="" if unchecked else _MISMATCH,
+        problem="" if unchecked else _MISMATCH_MESSAGE,
         unchecked=unchecked,
     )
 
 
-def find_newer(data: Data, verdict: Verdict) -> str:
+def detect_newer_format(data: Data, verdict: RdbCheckResult) -> str:
     """Describe what a newer server wrote in an intact RDB, or return "". 10 s for 1 GB."""
     if not verdict.intact:
         return ""
-    if reason := newer_formats.by_format(verdict.format):
+    if reason := newer_formats.detect_by_format(verdict.format):
         return reason
     try:
         _read_to_end(data)
     except UnknownTypeError as error:
-        if verdict.checksum is Checksum.RIGHT:
+        if verdict.checksum is ChecksumStatus.RIGHT:
             return newer_formats.describe(error)
-        return newer_formats.by_records(data, [error], has_checksum=False)
+        return newer_formats.detect_by_records(data, [error], has_checksum=False)
     except RecordError:
         pass
     return ""
@@ -224,7 +224,7 @@ def find_end(data: Data) -> int:
     return last.end
 
 
-def _read_to_end(data: Data) -> Record:
+def _read_to_end(data: Data) -> RdbRecord:
     """Read all records, and return the EOF record."""
     reader = records.Reader(data)
     record = reader.read(records.HEADER_BYTES)

@@ -20,7 +20,7 @@ from operator import xor
 from sturdis.model.rdb import checksum, records
 from sturdis.model.rdb.records import Data, RecordError, UnknownTypeError
 
-WIDTH = 3
+MAX_CORRECTED_BYTES = 3
 """The maximum number of damaged bytes that can be corrected.
 
 In a file of 1 GB, other damage looks like three bytes in 1 of 1,000 cases, like one byte in 1 of 60
@@ -28,19 +28,19 @@ million. The records must be readable afterwards as well.
 """
 
 _DEGREE = 64
-_P = 1 << _DEGREE | 0xAD93D23594C935A9
+_CRC_POLYNOMIAL = 1 << _DEGREE | 0xAD93D23594C935A9
 """P(x) of CRC-64/Jones, bit i for x^i."""
-_TAPS = tuple(power for power in range(1, _DEGREE + 1) if _P >> power & 1)
+_TAPS = tuple(power for power in range(1, _DEGREE + 1) if _CRC_POLYNOMIAL >> power & 1)
 
 _BLOCK_BITS = 1 << 18
 _ZEROS = bytes(4)
 """The search pattern for 40 zero bits in a row, which always include four whole zero bytes."""
-_OVERLAP = 16
+_OVERLAP_BYTES = 16
 """Overlap between two searched blocks, in bytes: enough for a zero run and the next 64 bits."""
 
 
 @dataclass(frozen=True)
-class Correction:
+class ByteCorrection:
     """Bytes that were restored."""
 
     offset: int
@@ -48,7 +48,7 @@ class Correction:
     restored: bytes
 
 
-def correct(data: mmap.mmap) -> Correction | None:
+def correct(data: mmap.mmap) -> ByteCorrection | None:
     """Correct up to three consecutive damaged bytes in place.
 
     Args:
@@ -59,7 +59,9 @@ def correct(data: mmap.mmap) -> Correction | None:
         records would still not be readable.
     """
     candidates = [
-        (end, *damage) for end in checksum.possible_ends(data) for damage in explain(data, end)
+        (end, *damage)
+        for end in checksum.iter_possible_ends(data)
+        for damage in iter_error_candidates(data, end)
     ]
     if len(candidates) != 1:
         return None
@@ -68,7 +70,7 @@ def correct(data: mmap.mmap) -> Correction | None:
     restored = bytes(map(xor, damaged, error))
     data[offset : offset + len(error)] = restored
     if _is_readable(data, end, certain=len(error) == 1):
-        return Correction(offset, damaged, restored)
+        return ByteCorrection(offset, damaged, restored)
     data[offset : offset + len(error)] = damaged
     return None
 
@@ -82,7 +84,7 @@ def _is_readable(data: Data, end: int, *, certain: bool) -> bool:
         return False
 
 
-def explain(data: Data, end: int) -> Iterator[tuple[int, bytes]]:
+def iter_error_candidates(data: Data, end: int) -> Iterator[tuple[int, bytes]]:
     """Yield each error of up to three consecutive bytes that explains a checksum mismatch.
 
     Args:
@@ -92,19 +94,19 @@ def explain(data: Data, end: int) -> Iterator[tuple[int, bytes]]:
     Yields:
         The offset of the damage, and what to XOR the bytes there with.
     """
-    remainder = checksum.residue(data, end)
+    remainder = checksum.compute_residue(data, end)
     if remainder == 0 or not any(data[end - records.CHECKSUM_BYTES : end]):
         return
-    for shift, error in _short_errors(remainder, 8 * end):
+    for shift, error in _iter_burst_errors(remainder, 8 * end):
         bits = error << shift % 8
         size = (bits.bit_length() + 7) // 8
         offset = end - shift // 8 - size
-        if size <= WIDTH and offset >= 0:
+        if size <= MAX_CORRECTED_BYTES and offset >= 0:
             reflected = (int(f"{byte:08b}"[::-1], 2) for byte in bits.to_bytes(size, "big"))
             yield offset, bytes(reflected)
 
 
-def _short_errors(remainder: int, size: int) -> Iterator[tuple[int, int]]:
+def _iter_burst_errors(remainder: int, size: int) -> Iterator[tuple[int, int]]:
     """Yield t and e(x) for each short e(x) with e(x)·x^t = D(x) and t below `size`.
 
     Args:
@@ -112,9 +114,9 @@ def _short_errors(remainder: int, size: int) -> Iterator[tuple[int, int]]:
         size: The number of bits in the file.
     """
     window, start = b"", 0
-    for block in _constant_terms(remainder):
-        window = window[-_OVERLAP:] + block
-        last = len(window) - _OVERLAP + len(_ZEROS) - 1
+    for block in _iter_constant_terms(remainder):
+        window = window[-_OVERLAP_BYTES:] + block
+        last = len(window) - _OVERLAP_BYTES + len(_ZEROS) - 1
         zeros = window.find(_ZEROS, 0, last)
         while zeros >= 0:
             offset = zeros + len(_ZEROS)
@@ -122,22 +124,22 @@ def _short_errors(remainder: int, size: int) -> Iterator[tuple[int, int]]:
                 offset += 1
             bits = int.from_bytes(window[offset : offset + 9], "little")
             first = (bits & -bits).bit_length() - 1
-            error = _polynomial(bits >> first)
-            if error < 1 << 8 * WIDTH:
+            error = _recover_polynomial(bits >> first)
+            if error < 1 << 8 * MAX_CORRECTED_BYTES:
                 yield start + 8 * offset + first - _DEGREE, error
             zeros = window.find(_ZEROS, offset, last)
-        start += 8 * (len(window) - _OVERLAP)
+        start += 8 * (len(window) - _OVERLAP_BYTES)
         if start >= size + _DEGREE:
             return
 
 
-def _constant_terms(remainder: int) -> Iterator[bytes]:
+def _iter_constant_terms(remainder: int) -> Iterator[bytes]:
     """Yield the constant terms of D·x^64, D·x^63, D·x^62 … without end, one bit each."""
     power = int(f"{remainder:0{_DEGREE}b}"[::-1], 2)
     blocks = []
     for _ in range(_DEGREE):
         blocks.append(power & 1)
-        power = (power ^ _P if power & 1 else power) >> 1
+        power = (power ^ _CRC_POLYNOMIAL if power & 1 else power) >> 1
     size = 1
     while size < _BLOCK_BITS:
         for _ in range(_DEGREE):
@@ -156,7 +158,9 @@ def _next_block(blocks: list[int]) -> int:
     return reduce(xor, [blocks[-tap] for tap in _TAPS])
 
 
-def _polynomial(terms: int) -> int:
+def _recover_polynomial(terms: int) -> int:
     """Return the polynomial whose repeated division by x has these constant terms."""
-    product = reduce(xor, (_P << power for power in range(_DEGREE) if terms >> power & 1))
+    product = reduce(
+        xor, (_CRC_POLYNOMIAL << power for power in range(_DEGREE) if terms >> power & 1)
+    )
     return product & (1 << _DEGREE) - 1

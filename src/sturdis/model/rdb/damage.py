@@ -8,43 +8,47 @@ import re
 from collections.abc import Collection
 
 from sturdis.model.rdb import values
-from sturdis.model.rdb.records import Data, Record, RecordError
+from sturdis.model.rdb.records import Data, RdbRecord, RecordError
 
-SECTOR = 512
+SECTOR_BYTES = 512
 """Disks lose or overwrite whole sectors of this many bytes, aligned within the file."""
 
-_PLAUSIBLE = 16
+_MAX_RANDOM_TEXT_BYTES = 16
 """How many bytes of random data may pass for text by chance."""
 
-_ZEROED = 8
+_MIN_ZERO_RUN_BYTES = 8
 """Neither an intact record nor random data starts with this many zero bytes."""
 
-_TEXT = 2
+_MIN_TEXT_PREFIX_BYTES = 2
 """The leading text bytes that mark a string as text. Compressed data may begin with one."""
 
-_JSON = (b"{", b"[", b'"')
+_JSON_START_BYTES = (b"{", b"[", b'"')
 """First bytes that mark a string as text on their own, because job data is JSON."""
 
-_JOB = frozenset({b"data", b"opts", b"timestamp"})
+_JOB_FIELDS = frozenset({b"data", b"opts", b"timestamp"})
 """The fields that identify a job's hash, all of whose values are text."""
 
 
-def holds_zeros(data: Data, record: Record) -> bool:
+def has_zeroed_sector(data: Data, record: RdbRecord) -> bool:
     """Return whether a record contains zeroed sectors, aligned with the file's sectors.
 
     Servers compress strings: no value has 512 zeros in a row, unless `rdbcompression` is off. Then
     bitmaps have many, but anywhere.
     """
     offset = record.start
-    while offset < record.end and (start := data.find(bytes(SECTOR), offset, record.end)) >= 0:
-        non_zero = _NOT_ZERO.search(data, start, record.end)
+    while (
+        offset < record.end and (start := data.find(bytes(SECTOR_BYTES), offset, record.end)) >= 0
+    ):
+        non_zero = _NONZERO_PATTERN.search(data, start, record.end)
         offset = non_zero.start() if non_zero else record.end
-        if -start % SECTOR <= _ZEROED and (non_zero is None or offset % SECTOR <= _ZEROED):
+        if -start % SECTOR_BYTES <= _MIN_ZERO_RUN_BYTES and (
+            non_zero is None or offset % SECTOR_BYTES <= _MIN_ZERO_RUN_BYTES
+        ):
             return True
     return False
 
 
-_NOT_ZERO = re.compile(rb"[^\0]")
+_NONZERO_PATTERN = re.compile(rb"[^\0]")
 
 
 def is_suspect(key: bytes, elements: Collection[bytes]) -> bool:
@@ -52,36 +56,36 @@ def is_suspect(key: bytes, elements: Collection[bytes]) -> bool:
 
     Some applications store such data, but where it is rare it is more likely damaged.
     """
-    if first_binary(key) is not None:
+    if find_first_binary_byte(key) is not None:
         return True
-    if first_binary(b"\n".join(elements)) is None:  # fast path for the common case
+    if find_first_binary_byte(b"\n".join(elements)) is None:  # fast path for the common case
         return False
-    is_job = _JOB.issubset(elements) or any(map(_holds_job_fields, elements))
-    text = 0 if is_job else _TEXT
+    is_job = _JOB_FIELDS.issubset(elements) or any(map(_contains_job_fields, elements))
+    text = 0 if is_job else _MIN_TEXT_PREFIX_BYTES
     return any(
-        (binary := first_binary(element)) is not None
-        and (binary >= text or element.startswith(_JSON))
+        (binary := find_first_binary_byte(element)) is not None
+        and (binary >= text or element.startswith(_JSON_START_BYTES))
         for element in elements
     )
 
 
-def _holds_job_fields(element: bytes) -> bool:
+def _contains_job_fields(element: bytes) -> bool:
     """Return whether a damaged length has made an element swallow the fields of a job."""
-    return all(bytes([len(field)]) + field in element for field in _JOB)
+    return all(bytes([len(field)]) + field in element for field in _JOB_FIELDS)
 
 
-def may_end_in_stale_sector(record: Record, error: RecordError) -> bool:
+def may_end_in_stale_sector(record: RdbRecord, error: RecordError) -> bool:
     """Return whether a record crosses into a sector where an unreadable record has a binary key.
 
     Old data in that sector can complete the record. Reading then continues in the middle of
     another value, which can pass for a type and a key, but not for text.
     """
-    sector = error.start - error.start % SECTOR
-    has_binary_key = error.key is not None and first_binary(error.key) is not None
+    sector = error.start - error.start % SECTOR_BYTES
+    has_binary_key = error.key is not None and find_first_binary_byte(error.key) is not None
     return has_binary_key and record.start <= sector < record.end
 
 
-def may_reach_into(data: Data, record: Record, error: RecordError) -> bool:
+def may_overlap_damage(data: Data, record: RdbRecord, error: RecordError) -> bool:
     """Return whether damage that was found may begin in an earlier record.
 
     Args:
@@ -90,35 +94,35 @@ def may_reach_into(data: Data, record: Record, error: RecordError) -> bool:
         error: What is wrong with the first record that cannot be read.
     """
     fault = error.start
-    if data[fault : fault + _ZEROED] == bytes(_ZEROED):
+    if data[fault : fault + _MIN_ZERO_RUN_BYTES] == bytes(_MIN_ZERO_RUN_BYTES):
         return not data[record.end - 1 : fault].strip(b"\0")
-    sector = fault - fault % SECTOR
+    sector = fault - fault % SECTOR_BYTES
     has_key = error.key is not None or _ends_in_key(data, fault)
-    if record.end > sector and (not has_key or fault - sector < _PLAUSIBLE):
+    if record.end > sector and (not has_key or fault - sector < _MAX_RANDOM_TEXT_BYTES):
         return True  # the damage starts before the fault, so at its sector's start
     if record.key is None:
         return False
-    texts = (record.key, *values.elements(data, record))
-    return any(first_binary(text) is not None for text in texts)
+    texts = (record.key, *values.iter_elements(data, record))
+    return any(find_first_binary_byte(text) is not None for text in texts)
 
 
-_CUT_KEY = re.compile(rb"[\x00-\x20](?:([\x01-\x3f])([ -~]{0,62}))?\Z")
+_TRUNCATED_KEY_PATTERN = re.compile(rb"[\x00-\x20](?:([\x01-\x3f])([ -~]{0,62}))?\Z")
 """A type, the length of a short key, and the text that is left of it at the end of the file."""
 
 
 def _ends_in_key(data: Data, start: int) -> bool:
     """Return whether the file was cut off in a record's key, which harms no earlier record."""
-    cut = _CUT_KEY.match(data, start)
+    cut = _TRUNCATED_KEY_PATTERN.match(data, start)
     return cut is not None and (cut[1] is None or len(cut[2]) < cut[1][0])
 
 
-_CONTROL = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1a\x1c-\x1f]")
+_CONTROL_CHAR_PATTERN = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1a\x1c-\x1f]")
 """Control characters, except ESC: job logs are often coloured."""
 
 
-def first_binary(text: bytes) -> int | None:
+def find_first_binary_byte(text: bytes) -> int | None:
     """Return the offset of the first control character or invalid UTF-8 byte, if any."""
-    control = _CONTROL.search(text)
+    control = _CONTROL_CHAR_PATTERN.search(text)
     try:
         text.decode()
     except UnicodeDecodeError as error:

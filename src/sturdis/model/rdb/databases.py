@@ -8,11 +8,11 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from sturdis.model.rdb import records
-from sturdis.model.rdb.records import Data, Record
+from sturdis.model.rdb.records import Data, RdbRecord
 
 
 @dataclass(frozen=True)
-class Run:
+class RecordRun:
     """Consecutive records of one database. Offsets are in bytes."""
 
     database: int
@@ -25,7 +25,7 @@ class Run:
     """How many of the keys have an expiry."""
 
 
-def keys(data: Data, run: Run) -> Iterator[Record]:
+def iter_key_records(data: Data, run: RecordRun) -> Iterator[RdbRecord]:
     """Yield the records of a run that hold keys."""
     reader, offset = records.Reader(data), run.start
     while offset < run.end:
@@ -35,17 +35,17 @@ def keys(data: Data, run: Run) -> Iterator[Record]:
             yield record
 
 
-def without(
-    data: Data, runs: Iterable[Run], starts: Collection[int]
-) -> tuple[list[Run], list[Run]]:
+def split_out_records(
+    data: Data, runs: Iterable[RecordRun], starts: Collection[int]
+) -> tuple[list[RecordRun], list[RecordRun]]:
     """Split the records at these offsets out of some runs. Return (the rest, those records)."""
     if not starts:
         return list(runs), []
-    remaining: list[Run] = []
-    dropped: list[Run] = []
+    remaining: list[RecordRun] = []
+    dropped: list[RecordRun] = []
     for run in runs:
-        part: Run | None = None
-        for record in keys(data, run):
+        part: RecordRun | None = None
+        for record in iter_key_records(data, run):
             expiring = int(record.expires)
             if record.start in starts:
                 dropped.append(
@@ -71,11 +71,11 @@ class _OpenRun:
     expiring: int = 0
 
 
-SMALLEST_RECORD = 6
+MIN_RECORD_BYTES = 6
 """The size of a minimal string record, used to bound the number of keys in a gap."""
 
 
-class Database:
+class DatabaseSection:
     """Collects the records after a SELECTDB opcode.
 
     Args:
@@ -100,7 +100,7 @@ class Database:
         self._first_uncertain: int | None = None
         """Index of the first run that may belong to a later database."""
 
-    def add(self, record: Record) -> None:
+    def add(self, record: RdbRecord) -> None:
         """Add the record of a key, or an opcode about the keys."""
         if record.kind == records.RESIZEDB:
             if record.start == self._start:
@@ -120,14 +120,14 @@ class Database:
 
         If the gaps could hold all remaining keys of this database, they may also hide a SELECTDB.
         """
-        self.most_hidden_keys += size // SMALLEST_RECORD
+        self.most_hidden_keys += size // MIN_RECORD_BYTES
         if self._first_after_gap is None:
             self._first_after_gap = len(self._runs)
         may_end_here = self.keys + self.most_hidden_keys >= self.announced
         if self._first_uncertain is None and may_end_here:
             self._first_uncertain = len(self._runs)
 
-    def iter_runs(self, following: int | None) -> Iterator[Run]:
+    def iter_runs(self, following: int | None) -> Iterator[RecordRun]:
         """Yield the runs between the gaps. Those that may belong elsewhere are not `certain`.
 
         Args:
@@ -137,7 +137,7 @@ class Database:
         for index, run in enumerate(self._runs):
             if run.keys:
                 certain = first_doubtful is None or index < first_doubtful
-                yield Run(
+                yield RecordRun(
                     database=self.number,
                     certain=certain,
                     start=run.start,

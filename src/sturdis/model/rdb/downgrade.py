@@ -8,26 +8,26 @@ from typing import NamedTuple
 
 from sturdis.model import servers
 from sturdis.model.rdb import checksum, layouts, packed, records, templates, values
-from sturdis.model.rdb.encoding import Data, length, skip_string, string
-from sturdis.model.rdb.records import CHECKSUM_BYTES, Reader, Record
-from sturdis.model.rdb.writer import encode_length, plain_value
-from sturdis.model.servers import Format
+from sturdis.model.rdb.encoding import Data, read_length, read_string, skip_string
+from sturdis.model.rdb.records import CHECKSUM_BYTES, RdbRecord, Reader
+from sturdis.model.rdb.writer import encode_length, encode_value
+from sturdis.model.servers import RdbFormat
 
-SHARED = Format("REDIS", servers.NEWEST_SHARED_RDB)
+SHARED_FORMAT = RdbFormat("REDIS", servers.MAX_SHARED_RDB_VERSION)
 
-NOBODY = b""
+UNOWNED_CONSUMER_NAME = b""
 """The consumer name for entries released by XNACK, matching what XPENDING reports."""
 
-_MODULE, _SHARED_STREAM, _LAST_SHARED_TYPE = 7, 21, 21
+_MODULE_TYPE, _SHARED_STREAM_TYPE, _LAST_SHARED_TYPE = 7, 21, 21
 _TIME_BYTES, _ENTRY_ID_BYTES = 8, 16
-_FIRST_OF_VALKEY = 80
+_FIRST_VALKEY_VERSION = 80
 _FOOTER_BYTES = 2 + CHECKSUM_BYTES
 """A DUMP ends with the version of its format, and a checksum."""
 
 _MODULE_LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 
 
-class Value(NamedTuple):
+class DowngradedValue(NamedTuple):
     """A value in the Redis 7.2 format, plus the details that this format cannot hold."""
 
     kind: int
@@ -44,107 +44,111 @@ class NewerType(NamedTuple):
     name: str
 
 
-def shared_format(format_: Format) -> Format:
+def get_compatible_format(format_: RdbFormat) -> RdbFormat:
     """Return the format, capped at the newest version that the embedded server can read.
 
     Relabelling is safe because the reader rejects every type and opcode that it does not know.
     """
-    newest = SHARED if format_.magic == "REDIS" else Format("VALKEY", layouts.NEWEST["VALKEY"])
+    newest = (
+        SHARED_FORMAT
+        if format_.magic == "REDIS"
+        else RdbFormat("VALKEY", layouts.NEWEST_VERSIONS["VALKEY"])
+    )
     return newest if format_.version > newest.version else format_
 
 
-def value_of(reader: Reader, record: Record) -> Value | NewerType | None:
+def downgrade_value(reader: Reader, record: RdbRecord) -> DowngradedValue | NewerType | None:
     """Convert a key's value to the Redis 7.2 format; None if it needs no conversion.
 
     Raises:
         ValueError: It is damaged; also `IndexError`.
     """
     data, kind = reader.data, record.kind
-    if kind == _MODULE:
-        return NewerType(f"module type {module_name(data, record.value)}")
+    if kind == _MODULE_TYPE:
+        return NewerType(f"module type {decode_module_name(data, record.value)}")
     if kind <= _LAST_SHARED_TYPE or (reader.format and reader.format.magic == "VALKEY"):
         return None
-    if kind in layouts.STREAMS:
-        return _stream(data, record)
+    if kind in layouts.STREAM_VERSIONS:
+        return _downgrade_stream(data, record)
     if kind in layouts.HASHES_WITH_TTLS or kind in templates.TYPES:
-        content = plain_value("hash", list(values.elements(data, record)))
-        return Value(layouts.HASH, content, list(_field_expiries(data, record)))
+        content = encode_value("hash", list(values.iter_elements(data, record)))
+        return DowngradedValue(layouts.HASH, content, list(_iter_field_expiries(data, record)))
     return NewerType("array" if kind == layouts.ARRAY else f"type {kind}")
 
 
-def has_metadata(data: Data, record: Record) -> bool:
+def has_metadata(data: Data, record: RdbRecord) -> bool:
     """Return whether a module has attached data to a key."""
-    return data[_after_usage(data, record.start)] != record.kind
+    return data[_skip_expiry_and_usage(data, record.start)] != record.kind
 
 
-def with_value(data: Data, record: Record, value: Value | None) -> bytes:
+def rebuild_record(data: Data, record: RdbRecord, value: DowngradedValue | None) -> bytes:
     """Return a key's record without module metadata. A `value` of None keeps the old one."""
     key = record.key or b""
     kind, content = value[:2] if value else (record.kind, data[record.value : record.end])
-    usage = data[record.start : _after_usage(data, record.start)]
+    usage = data[record.start : _skip_expiry_and_usage(data, record.start)]
     return b"".join((usage, bytes((kind,)), encode_length(len(key)), key, content))
 
 
-def _after_usage(data: Data, offset: int) -> int:
+def _skip_expiry_and_usage(data: Data, offset: int) -> int:
     """Skip the expiry, idle time and frequency of a key, which Redis writes before its metadata."""
     if data[offset] == records.EXPIRY_MS:
         offset += 1 + _TIME_BYTES
     if data[offset] == records.IDLE:
-        offset = length(data, offset + 1)[1]
+        offset = read_length(data, offset + 1)[1]
     return offset + 2 if data[offset] == records.FREQUENCY else offset
 
 
-def module_name(data: Data, at: int) -> str:
+def decode_module_name(data: Data, at: int) -> str:
     """Return the name in the id of a module's type: nine letters of six bits, then a version."""
-    number = length(data, at)[0]
+    number = read_length(data, at)[0]
     return "".join(_MODULE_LETTERS[number >> shift & 0x3F] for shift in range(58, 9, -6))
 
 
-def module_holds_data(data: Data, record: Record) -> bool:
+def module_holds_data(data: Data, record: RdbRecord) -> bool:
     """Return whether a module's auxiliary record holds more than counters.
 
     The image redis:8 loads modules that may write such a record although nobody uses them. Whatever
     a user creates, such as a search index, has a name.
     """
     strings: list[int] = []
-    layouts.skip_module_fields(data, length(data, record.start + 1)[1], strings)
+    layouts.skip_module_fields(data, read_length(data, record.start + 1)[1], strings)
     return bool(strings)
 
 
-def _dump_format(payload: bytes) -> Format:
+def _read_dump_format(payload: bytes) -> RdbFormat:
     version = int.from_bytes(payload[-_FOOTER_BYTES:-CHECKSUM_BYTES], "little")
-    return Format("VALKEY" if version >= _FIRST_OF_VALKEY else "REDIS", version)
+    return RdbFormat("VALKEY" if version >= _FIRST_VALKEY_VERSION else "REDIS", version)
 
 
-def read_dump(payload: bytes) -> tuple[Reader, Record]:
+def read_dump(payload: bytes) -> tuple[Reader, RdbRecord]:
     """Parse a RESTORE payload as a key record.
 
     Raises:
         RecordError: It is damaged, or of an unknown type.
     """
-    header = str(_dump_format(payload)).encode()
+    header = str(_read_dump_format(payload)).encode()
     reader = Reader(header + payload[:1] + b"\x01k" + payload[1:-_FOOTER_BYTES])
     return reader, reader.read(records.HEADER_BYTES)
 
 
-def as_dump(payload: bytes, value: Value | None = None) -> bytes:
+def downgrade_dump(payload: bytes, value: DowngradedValue | None = None) -> bytes:
     """Convert a DUMP or FUNCTION DUMP payload to a format that the embedded server reads.
 
     `value`, if given, replaces its content. A payload that it already reads is returned unchanged.
     """
-    source_format = _dump_format(payload)
-    if (target_format := shared_format(source_format)) == source_format:
+    source_format = _read_dump_format(payload)
+    if (target_format := get_compatible_format(source_format)) == source_format:
         return payload
     body = bytes((value.kind,)) + value.content if value else payload[:-_FOOTER_BYTES]
     body += target_format.version.to_bytes(2, "little")
     return body + checksum.crc64(body).to_bytes(CHECKSUM_BYTES, "little")
 
 
-def _field_expiries(data: Data, record: Record) -> Iterator[tuple[bytes, int]]:
+def _iter_field_expiries(data: Data, record: RdbRecord) -> Iterator[tuple[bytes, int]]:
     if record.kind in templates.TYPES:
         return
-    if record.kind in values.PACKED:
-        triples = packed.listpack(string(data, record.strings[0])[0])
+    if record.kind in values.PACKED_TYPES:
+        triples = packed.parse_listpack(read_string(data, record.strings[0])[0])
         for field, expiry in zip(triples[::3], map(int, triples[2::3]), strict=True):
             if expiry:
                 yield field, expiry
@@ -155,41 +159,41 @@ def _field_expiries(data: Data, record: Record) -> Iterator[tuple[bytes, int]]:
             int.from_bytes(data[offset : offset + _TIME_BYTES], "little") - 1,
             offset + _TIME_BYTES,
         )
-    count, offset = length(data, offset)
+    count, offset = read_length(data, offset)
     for _ in range(count):
-        expiry, offset = length(data, offset)
-        field, offset = string(data, offset)
+        expiry, offset = read_length(data, offset)
+        field, offset = read_string(data, offset)
         offset = skip_string(data, offset)
         if expiry:
             yield field, base + expiry
 
 
-def _stream(data: Data, record: Record) -> Value:
+def _downgrade_stream(data: Data, record: RdbRecord) -> DowngradedValue:
     """Return a stream without its idempotent producers, which follow the groups."""
     offset = layouts.skip_counted(data, record.value, [], each=2)
-    groups, offset = length(data, layouts.skip_numbers(data, offset, 8))
+    groups, offset = read_length(data, layouts.skip_numbers(data, offset, 8))
     parts = [data[record.value : offset]]
     for _ in range(groups):
-        group, offset = _group(data, offset, layouts.STREAMS[record.kind])
+        group, offset = _downgrade_group(data, offset, layouts.STREAM_VERSIONS[record.kind])
         parts.append(group)
-    producers, _end = length(data, layouts.skip_numbers(data, offset, 2))
-    return Value(_SHARED_STREAM, b"".join(parts), had_producers=producers > 0)
+    producers, _end = read_length(data, layouts.skip_numbers(data, offset, 2))
+    return DowngradedValue(_SHARED_STREAM_TYPE, b"".join(parts), had_producers=producers > 0)
 
 
-def _group(data: Data, start: int, version: int) -> tuple[bytes, int]:
+def _downgrade_group(data: Data, start: int, version: int) -> tuple[bytes, int]:
     """Return a consumer group in which every pending entry has an owner, and the offset after."""
     consumers_at = layouts.skip_to_consumers(data, start, [], version)
-    count, offset = length(data, consumers_at)
+    count, offset = read_length(data, consumers_at)
     consumers: dict[bytes, tuple[bytes, bytes]] = {}
     for _ in range(count):
-        name, times_at = string(data, offset)
-        pending_ids, offset = _entry_ids(data, times_at + 2 * _TIME_BYTES)
+        name, times_at = read_string(data, offset)
+        pending_ids, offset = _read_entry_ids(data, times_at + 2 * _TIME_BYTES)
         consumers[name] = data[times_at : times_at + 2 * _TIME_BYTES], pending_ids
-    if version >= layouts.WITH_NACKS:
-        released_ids, offset = _entry_ids(data, offset)
+    if version >= layouts.NACK_STREAM_VERSION:
+        released_ids, offset = _read_entry_ids(data, offset)
         if released_ids:
-            times, pending_ids = consumers.get(NOBODY, (bytes(2 * _TIME_BYTES), b""))
-            consumers[NOBODY] = times, pending_ids + released_ids
+            times, pending_ids = consumers.get(UNOWNED_CONSUMER_NAME, (bytes(2 * _TIME_BYTES), b""))
+            consumers[UNOWNED_CONSUMER_NAME] = times, pending_ids + released_ids
     parts = [data[start:consumers_at], encode_length(len(consumers))]
     for name, (times, pending_ids) in consumers.items():
         entries = encode_length(len(pending_ids) // _ENTRY_ID_BYTES)
@@ -197,7 +201,7 @@ def _group(data: Data, start: int, version: int) -> tuple[bytes, int]:
     return b"".join(parts), offset
 
 
-def _entry_ids(data: Data, offset: int) -> tuple[bytes, int]:
-    count, offset = length(data, offset)
+def _read_entry_ids(data: Data, offset: int) -> tuple[bytes, int]:
+    count, offset = read_length(data, offset)
     end = offset + _ENTRY_ID_BYTES * count
     return data[offset:end], end

@@ -10,17 +10,19 @@ from collections import Counter
 from collections.abc import Sequence
 
 from sturdis.model.rdb import databases
-from sturdis.model.rdb.databases import Run, keys
-from sturdis.model.rdb.records import Data, Record
+from sturdis.model.rdb.databases import RecordRun, iter_key_records
+from sturdis.model.rdb.records import Data, RdbRecord
 
-_PARTITIONS = 64
+_PARTITION_COUNT = 64
 """Keys are compared by hash, one partition at a time, to bound the memory."""
 
-_STALE = 0.5
+_STALE_DUPLICATE_RATIO = 0.5
 """A run is stale if this share of its keys occurs elsewhere, too."""
 
 
-def drop_duplicates(data: Data, runs: Sequence[Run]) -> tuple[list[Run], list[Run]]:
+def drop_duplicates(
+    data: Data, runs: Sequence[RecordRun]
+) -> tuple[list[RecordRun], list[RecordRun]]:
     """Return runs without duplicate keys, and the parts that were dropped.
 
     Stale runs are dropped whole: first those that may belong to another database, then the
@@ -32,26 +34,28 @@ def drop_duplicates(data: Data, runs: Sequence[Run]) -> tuple[list[Run], list[Ru
         return list(runs), []
     current, stale = [], []
     for run in sorted(runs, key=lambda run: (run.certain, run.end - run.start)):
-        hashes = [_hash(run, record) for record in keys(data, run)]
+        hashes = [_hash_key(run, record) for record in iter_key_records(data, run)]
         duplicates = [key for key in hashes if counts[key] > 1]
-        if len(duplicates) >= _STALE * run.keys:
+        if len(duplicates) >= _STALE_DUPLICATE_RATIO * run.keys:
             counts.subtract(duplicates)
             stale.append(run)
         else:
             current.append(run)
     current.sort(key=lambda run: run.start)
-    unique, dropped = databases.without(data, current, _superfluous(data, current, counts))
+    unique, dropped = databases.split_out_records(
+        data, current, _find_records_to_drop(data, current, counts)
+    )
     return unique, stale + dropped
 
 
-def _superfluous(data: Data, runs: Sequence[Run], counts: Counter[int]) -> set[int]:
+def _find_records_to_drop(data: Data, runs: Sequence[RecordRun], counts: Counter[int]) -> set[int]:
     """Return the offsets of the records to drop so that every key is unique."""
     occurrences: dict[int, list[tuple[bytes, int]]] = {}
     offsets_to_drop: set[int] = set()
     certain: set[int] = set()
     for run in sorted(runs, key=lambda run: not run.certain):
-        for record in keys(data, run):
-            key = _hash(run, record)
+        for record in iter_key_records(data, run):
+            key = _hash_key(run, record)
             if key in certain and not run.certain:
                 offsets_to_drop.add(record.start)
             elif counts[key] > 1:
@@ -65,17 +69,17 @@ def _superfluous(data: Data, runs: Sequence[Run], counts: Counter[int]) -> set[i
     return offsets_to_drop
 
 
-def _hash(run: Run, record: Record) -> int:
+def _hash_key(run: RecordRun, record: RdbRecord) -> int:
     return hash((run.database, record.key))
 
 
-def _count_duplicates(data: Data, runs: Sequence[Run]) -> Counter[int]:
+def _count_duplicates(data: Data, runs: Sequence[RecordRun]) -> Counter[int]:
     """Count the occurrences of each duplicate key, by key hash."""
-    partitions = [array("q") for _ in range(_PARTITIONS)]
+    partitions = [array("q") for _ in range(_PARTITION_COUNT)]
     for run in runs:
-        for record in keys(data, run):
-            key = _hash(run, record)
-            partitions[key % _PARTITIONS].append(key)
+        for record in iter_key_records(data, run):
+            key = _hash_key(run, record)
+            partitions[key % _PARTITION_COUNT].append(key)
     duplicates: Counter[int] = Counter()
     for hashes in partitions:
         if len(set(hashes)) < len(hashes):

@@ -7,29 +7,34 @@ from sturdis.model.rdb import lzf
 Data = bytes | mmap.mmap
 """The contents of an RDB, as bytes or a memory map."""
 
-BITS_6 = 0x40
-_BITS_14, _BITS_32, _BITS_64, _LZF = 0x80, 0x80, 0x81, 0xC3
+LENGTH_6BIT_LIMIT = 0x40
+_LENGTH_14BIT_LIMIT, _LENGTH_32BIT_MARKER, _LENGTH_64BIT_MARKER, _LZF_MARKER = (
+    0x80,
+    0x80,
+    0x81,
+    0xC3,
+)
 """First bytes of a length: below 0x40 it has 6 bits, below 0x80 it has 14."""
-_INTEGERS = {0xC0: 1, 0xC1: 2, 0xC2: 4}
+_INTEGER_WIDTHS = {0xC0: 1, 0xC1: 2, 0xC2: 4}
 """First bytes of a string that is stored as an integer, with its size in bytes."""
 
-ENCODED = frozenset((*_INTEGERS, _LZF))
+ENCODED_STRING_MARKERS = frozenset((*_INTEGER_WIDTHS, _LZF_MARKER))
 """The first bytes of integer-encoded and compressed strings."""
 
 
-def length(data: Data, at: int) -> tuple[int, int]:
+def read_length(data: Data, at: int) -> tuple[int, int]:
     """Return the length at an offset, and the offset after it.
 
     Raises:
         ValueError: There is none, or a server would have written it shorter.
     """
     first = data[at]
-    if first < BITS_6:
+    if first < LENGTH_6BIT_LIMIT:
         return first, at + 1
-    if first < _BITS_14:
+    if first < _LENGTH_14BIT_LIMIT:
         number, end, minimum = (first & 0x3F) << 8 | data[at + 1], at + 2, 1 << 6
-    elif first in {_BITS_32, _BITS_64}:
-        end, minimum = (at + 5, 1 << 14) if first == _BITS_32 else (at + 9, 1 << 32)
+    elif first in {_LENGTH_32BIT_MARKER, _LENGTH_64BIT_MARKER}:
+        end, minimum = (at + 5, 1 << 14) if first == _LENGTH_32BIT_MARKER else (at + 9, 1 << 32)
         number = int.from_bytes(data[at + 1 : end], "big")
     else:
         raise ValueError("invalid length")
@@ -45,33 +50,33 @@ def skip_string(data: Data, at: int) -> int:
         ValueError: There is none.
     """
     first = data[at]
-    if first < BITS_6:
+    if first < LENGTH_6BIT_LIMIT:
         return at + 1 + first
-    if first in _INTEGERS:
-        return at + 1 + _INTEGERS[first]
-    if first == _LZF:
-        size, at = length(data, at + 1)
-        return length(data, at)[1] + size
-    size, at = length(data, at)
+    if first in _INTEGER_WIDTHS:
+        return at + 1 + _INTEGER_WIDTHS[first]
+    if first == _LZF_MARKER:
+        size, at = read_length(data, at + 1)
+        return read_length(data, at)[1] + size
+    size, at = read_length(data, at)
     return at + size
 
 
-def string(data: Data, at: int) -> tuple[bytes, int]:
+def read_string(data: Data, at: int) -> tuple[bytes, int]:
     """Return the string at an offset, and the offset after it.
 
     Raises:
         ValueError: There is none, or it cannot be decompressed.
     """
     first = data[at]
-    if first < BITS_6:
+    if first < LENGTH_6BIT_LIMIT:
         end = at + 1 + first
         return data[at + 1 : end], end
-    if first in _INTEGERS:
-        end = at + 1 + _INTEGERS[first]
+    if first in _INTEGER_WIDTHS:
+        end = at + 1 + _INTEGER_WIDTHS[first]
         return b"%d" % int.from_bytes(data[at + 1 : end], "little", signed=True), end
-    if first == _LZF:
-        size, at = length(data, at + 1)
-        decompressed_size, at = length(data, at)
+    if first == _LZF_MARKER:
+        size, at = read_length(data, at + 1)
+        decompressed_size, at = read_length(data, at)
         return lzf.decompress(data[at : at + size], decompressed_size), at + size
-    size, at = length(data, at)
+    size, at = read_length(data, at)
     return data[at : at + size], at + size

@@ -7,14 +7,14 @@ file decides what 22 and the opcode 243 mean: docs/decisions/repair.md#formats.
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from sturdis.model.rdb.encoding import BITS_6, Data, length, skip_string
-from sturdis.model.servers import Format
+from sturdis.model.rdb.encoding import LENGTH_6BIT_LIMIT, Data, read_length, skip_string
+from sturdis.model.servers import RdbFormat
 
 STRING, SET, HASH, SORTED_SET = 0, 2, 4, 5
 ZIPMAP = 9
 VALKEY_HASH_WITH_TTLS, REDIS_HASH_WITH_TTLS = 22, 24
 ARRAY, GCRA = 28, 33
-STREAMS = {15: 1, 19: 2, 21: 3, 26: 4, 27: 5}
+STREAM_VERSIONS = {15: 1, 19: 2, 21: 3, 26: 4, 27: 5}
 """Types of streams, with the version of their layout."""
 HASHES_WITH_TTLS = frozenset((22, 23, 24, 25))
 """The RDB types of hashes whose fields may expire."""
@@ -24,56 +24,63 @@ PACKED_TEMPLATE_HASH, PACKED_TEMPLATE_REFERENCE, TEMPLATE_HASH, TEMPLATE_REFEREN
 HASH_TEMPLATE, KEY_METADATA, SLOT_IMPORT = 242, 243, 243
 """Opcodes: the first two are Redis', the third is Valkey's."""
 
-NEWEST = {"REDIS": 15, "VALKEY": 80}
+NEWEST_VERSIONS = {"REDIS": 15, "VALKEY": 80}
 """Newest formats whose types are all known here: those of Redis 8.10 and Valkey 9.1."""
 
-_FIRST_WITH_CHECKSUM = 5
+_MIN_CHECKSUM_VERSION = 5
 
-REDIS_SINCE = {
+MIN_VERSION_BY_TYPE = {
     245: 10, 16: 10, 17: 10, 18: 10, 19: 10, 20: 11, 21: 11, 22: 12, 23: 12, 24: 12, 25: 12,
     26: 13, KEY_METADATA: 13, 27: 14, ARRAY: 14,
     29: 15, 30: 15, 31: 15, 32: 15, GCRA: 15, HASH_TEMPLATE: 15,
 }  # fmt: skip
 """Types and opcodes that are newer than Redis 5, with the format that introduced them."""
 
-Skip = Callable[[Data, int, list[int]], int]
+ValueSkipper = Callable[[Data, int, list[int]], int]
 """Returns the offset after the value at an offset, and appends the offsets of its strings."""
 
 
-def is_newer(format_: Format | None) -> bool:
+def is_newer(format_: RdbFormat | None) -> bool:
     """Return whether a format is newer than any supported format."""
-    return format_ is not None and format_.version > NEWEST[format_.magic]
+    return format_ is not None and format_.version > NEWEST_VERSIONS[format_.magic]
 
 
-def with_checksums() -> list[Format]:
+def list_checksummed_formats() -> list[RdbFormat]:
     """Return the known formats that have a checksum."""
-    redis = range(_FIRST_WITH_CHECKSUM, NEWEST["REDIS"] + 1)
-    return [*(Format("REDIS", version) for version in redis), Format("VALKEY", NEWEST["VALKEY"])]
+    redis = range(_MIN_CHECKSUM_VERSION, NEWEST_VERSIONS["REDIS"] + 1)
+    return [
+        *(RdbFormat("REDIS", version) for version in redis),
+        RdbFormat("VALKEY", NEWEST_VERSIONS["VALKEY"]),
+    ]
 
 
-def has_checksum(format_: Format | None) -> bool:
+def has_checksum(format_: RdbFormat | None) -> bool:
     """Return whether eight bytes follow the EOF opcode; before Redis 2.6 none did."""
-    return format_ is None or format_.version >= _FIRST_WITH_CHECKSUM
+    return format_ is None or format_.version >= _MIN_CHECKSUM_VERSION
 
 
-def redis_has(format_: Format | None, kind: int) -> bool:
+def supports_redis_type(format_: RdbFormat | None, kind: int) -> bool:
     """Return whether a format has a Redis type or opcode. A lost header (None) allows all."""
-    return format_ is None or (format_.magic == "REDIS" and format_.version >= REDIS_SINCE[kind])
+    return format_ is None or (
+        format_.magic == "REDIS" and format_.version >= MIN_VERSION_BY_TYPE[kind]
+    )
 
 
-def value_types(format_: Format | None) -> dict[int, Skip]:
+def get_value_skippers(format_: RdbFormat | None) -> dict[int, ValueSkipper]:
     """Map each value type of a format to the function that skips such a value.
 
     Template hashes are left to `templates`. Types of later formats are left out, so that damage is
     less likely to be mistaken for a record.
     """
-    types = _SHARED | {kind: skip for kind, skip in _REDIS.items() if redis_has(format_, kind)}
+    types = _SHARED_SKIPPERS | {
+        kind: skip for kind, skip in _REDIS_SKIPPERS.items() if supports_redis_type(format_, kind)
+    }
     if format_ is None or is_newer(format_):
         types.pop(GCRA, None)  # it is numbered after all other types, so its number changes
-    return types | _VALKEY if format_ is None or format_.magic == "VALKEY" else types
+    return types | _VALKEY_SKIPPERS if format_ is None or format_.magic == "VALKEY" else types
 
 
-def _skip_one(data: Data, offset: int, strings: list[int], *, before: int = 0) -> int:
+def _skip_single_string(data: Data, offset: int, strings: list[int], *, before: int = 0) -> int:
     """Skip one string that follows `before` other bytes."""
     strings.append(offset + before)
     return skip_string(data, offset + before)
@@ -92,47 +99,47 @@ def skip_counted(
         after: Other bytes after them.
         numbered: Whether a number precedes them.
     """
-    count, at = count_at(data, at)
+    count, at = read_count(data, at)
     for _ in range(count):
         if numbered:
-            at = length(data, at)[1]
+            at = read_length(data, at)[1]
         for _ in range(each):
             strings.append(at)
             first = data[at]  # most strings are short, and this loop takes most of the time
-            at = at + 1 + first if first < BITS_6 else skip_string(data, at)
+            at = at + 1 + first if first < LENGTH_6BIT_LIMIT else skip_string(data, at)
         at += after
     return at
 
 
-def count_at(data: Data, at: int) -> tuple[int, int]:
+def read_count(data: Data, at: int) -> tuple[int, int]:
     """Return the number of elements at an offset, and the offset after it."""
-    count, at = length(data, at)
+    count, at = read_length(data, at)
     if count > len(data) - at:
         raise ValueError("the element count exceeds the remaining bytes")
     return count, at
 
 
 def _skip_text_scores(data: Data, offset: int, strings: list[int]) -> int:
-    count, offset = count_at(data, offset)
+    count, offset = read_count(data, offset)
     for _ in range(count):
         strings.append(offset)
         offset = skip_string(data, offset)
-        offset += 1 + (data[offset] if data[offset] < _NOT_FINITE else 0)
+        offset += 1 + (data[offset] if data[offset] < _MIN_NONFINITE_MARKER else 0)
     return offset
 
 
-_NOT_FINITE = 253
+_MIN_NONFINITE_MARKER = 253
 """Score lengths from this value on mean NaN or infinity, and no bytes follow."""
 
 
 def skip_module(data: Data, at: int, _strings: list[int]) -> int:
     """Skip the id of a module and its data."""
-    return skip_module_fields(data, length(data, at)[1], [])
+    return skip_module_fields(data, read_length(data, at)[1], [])
 
 
 def skip_key_metadata(data: Data, at: int) -> int:
     """Skip what modules attached to a key: for each class its id and its data."""
-    classes, at = count_at(data, at)
+    classes, at = read_count(data, at)
     for _ in range(classes):
         at = skip_module_fields(data, at + _CLASS_ID_BYTES, [])
     return at
@@ -144,7 +151,7 @@ _CLASS_ID_BYTES = 4
 def skip_module_fields(data: Data, at: int, strings: list[int]) -> int:
     """Skip the data of a module, which states the type of each of its fields."""
     while True:
-        field, at = length(data, at)
+        field, at = read_length(data, at)
         if field == 0:
             return at
         if field not in _MODULE_FIELDS:
@@ -155,8 +162,8 @@ def skip_module_fields(data: Data, at: int, strings: list[int]) -> int:
 
 
 _MODULE_FIELDS: Mapping[int, Callable[[Data, int], int]] = {
-    1: lambda data, offset: length(data, offset)[1],
-    2: lambda data, offset: length(data, offset)[1],
+    1: lambda data, offset: read_length(data, offset)[1],
+    2: lambda data, offset: read_length(data, offset)[1],
     3: lambda _data, offset: offset + 4,
     4: lambda _data, offset: offset + 8,
     5: skip_string,
@@ -168,38 +175,38 @@ def _skip_stream(data: Data, offset: int, strings: list[int], *, version: int) -
     """Skip a stream: its nodes and counters, its groups, and its idempotent producers."""
     offset = skip_counted(data, offset, strings, each=2)
     offset = skip_numbers(data, offset, 3 if version == 1 else 8)
-    groups, offset = count_at(data, offset)
+    groups, offset = read_count(data, offset)
     for _ in range(groups):
         offset = _skip_group(data, offset, strings, version)
-    return _skip_producers(data, offset) if version >= _WITH_PRODUCERS else offset
+    return _skip_producers(data, offset) if version >= _PRODUCERS_VERSION else offset
 
 
-_WITH_ACTIVE_TIME, _WITH_PRODUCERS, WITH_NACKS = 3, 4, 5
+_ACTIVE_TIME_VERSION, _PRODUCERS_VERSION, NACK_STREAM_VERSION = 3, 4, 5
 _ENTRY_ID_BYTES, _TIME_BYTES = 16, 8
 
 
 def _skip_group(data: Data, offset: int, strings: list[int], version: int) -> int:
     """Skip a consumer group: pending entries, consumers, and the entries that XNACK released."""
-    consumers, offset = count_at(data, skip_to_consumers(data, offset, strings, version))
+    consumers, offset = read_count(data, skip_to_consumers(data, offset, strings, version))
     for _ in range(consumers):
-        offset = _skip_one(data, offset, strings) + _TIME_BYTES * (
-            1 + (version >= _WITH_ACTIVE_TIME)
+        offset = _skip_single_string(data, offset, strings) + _TIME_BYTES * (
+            1 + (version >= _ACTIVE_TIME_VERSION)
         )
         offset = _skip_entry_ids(data, offset)
-    return _skip_entry_ids(data, offset) if version >= WITH_NACKS else offset
+    return _skip_entry_ids(data, offset) if version >= NACK_STREAM_VERSION else offset
 
 
 def skip_to_consumers(data: Data, at: int, strings: list[int], version: int) -> int:
     """Skip the name, the position and the pending entries of a consumer group."""
-    at = skip_numbers(data, _skip_one(data, at, strings), 2 if version == 1 else 3)
-    pending, at = count_at(data, at)
+    at = skip_numbers(data, _skip_single_string(data, at, strings), 2 if version == 1 else 3)
+    pending, at = read_count(data, at)
     for _ in range(pending):
-        at = length(data, at + _ENTRY_ID_BYTES + _TIME_BYTES)[1]  # its number of deliveries
+        at = read_length(data, at + _ENTRY_ID_BYTES + _TIME_BYTES)[1]  # its number of deliveries
     return at
 
 
 def _skip_entry_ids(data: Data, offset: int) -> int:
-    count, offset = count_at(data, offset)
+    count, offset = read_count(data, offset)
     return offset + _ENTRY_ID_BYTES * count
 
 
@@ -208,9 +215,9 @@ def _skip_producers(data: Data, offset: int) -> int:
 
     The ids are not among the strings of the value: those of IDMPAUTO are binary digests.
     """
-    producers, offset = count_at(data, skip_numbers(data, offset, 2))
+    producers, offset = read_count(data, skip_numbers(data, offset, 2))
     for _ in range(producers):
-        messages, offset = count_at(data, skip_string(data, offset))
+        messages, offset = read_count(data, skip_string(data, offset))
         for _ in range(messages):
             offset = skip_numbers(data, skip_string(data, offset), 2)
     return skip_numbers(data, offset, 2)
@@ -219,21 +226,21 @@ def _skip_producers(data: Data, offset: int) -> int:
 def skip_numbers(data: Data, at: int, count: int) -> int:
     """Return the offset after `count` lengths."""
     for _ in range(count):
-        at = length(data, at)[1]
+        at = read_length(data, at)[1]
     return at
 
 
 def _skip_array(data: Data, offset: int, strings: list[int]) -> int:
     """Skip an array: its cursor if it has one, then the index, tag and value of each element."""
-    count, offset = count_at(data, offset)
-    has_cursor, offset = length(data, offset)
+    count, offset = read_count(data, offset)
+    has_cursor, offset = read_length(data, offset)
     if not count or has_cursor > 1:
         raise ValueError("invalid array")
     offset = skip_numbers(data, offset, has_cursor)
     for _ in range(count):
-        tag, offset = length(data, length(data, offset)[1])
+        tag, offset = read_length(data, read_length(data, offset)[1])
         if tag in _ARRAY_STRINGS:
-            offset = _skip_one(data, offset, strings)
+            offset = _skip_single_string(data, offset, strings)
         elif tag in _ARRAY_NUMBERS:
             offset += 8
         else:
@@ -244,30 +251,32 @@ def _skip_array(data: Data, offset: int, strings: list[int]) -> int:
 _ARRAY_STRINGS, _ARRAY_NUMBERS = (0, 3), (1, 2)
 """Tags of long and short strings, and of integers and doubles."""
 
-_SHARED: dict[int, Skip] = {
-    STRING: _skip_one,
+_SHARED_SKIPPERS: dict[int, ValueSkipper] = {
+    STRING: _skip_single_string,
     1: partial(skip_counted, each=1),
     SET: partial(skip_counted, each=1),
     3: _skip_text_scores,
     HASH: partial(skip_counted, each=2),
     SORTED_SET: partial(skip_counted, each=1, after=8),
     7: skip_module,
-    **dict.fromkeys((ZIPMAP, 10, 11, 12, 13, 16, 17, 20), _skip_one),
+    **dict.fromkeys((ZIPMAP, 10, 11, 12, 13, 16, 17, 20), _skip_single_string),
     14: partial(skip_counted, each=1),
     18: partial(skip_counted, each=1, numbered=True),
-    **{kind: partial(_skip_stream, version=STREAMS[kind]) for kind in (15, 19, 21)},
+    **{kind: partial(_skip_stream, version=STREAM_VERSIONS[kind]) for kind in (15, 19, 21)},
 }
 
-_REDIS: dict[int, Skip] = {
+_REDIS_SKIPPERS: dict[int, ValueSkipper] = {
     22: partial(skip_counted, each=2, numbered=True),  # 22 and 23: release candidates of 7.4
-    23: _skip_one,
+    23: _skip_single_string,
     REDIS_HASH_WITH_TTLS: lambda data, offset, strings: skip_counted(
         data, offset + _TIME_BYTES, strings, each=2, numbered=True
     ),
-    25: partial(_skip_one, before=_TIME_BYTES),
-    **{kind: partial(_skip_stream, version=STREAMS[kind]) for kind in (26, 27)},
+    25: partial(_skip_single_string, before=_TIME_BYTES),
+    **{kind: partial(_skip_stream, version=STREAM_VERSIONS[kind]) for kind in (26, 27)},
     ARRAY: _skip_array,
-    GCRA: lambda data, offset, _strings: length(data, offset)[1],
+    GCRA: lambda data, offset, _strings: read_length(data, offset)[1],
 }
 
-_VALKEY: dict[int, Skip] = {VALKEY_HASH_WITH_TTLS: partial(skip_counted, each=2, after=8)}
+_VALKEY_SKIPPERS: dict[int, ValueSkipper] = {
+    VALKEY_HASH_WITH_TTLS: partial(skip_counted, each=2, after=8)
+}

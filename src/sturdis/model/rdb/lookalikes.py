@@ -9,19 +9,19 @@ from array import array
 
 from sturdis.model import servers
 from sturdis.model.rdb import damage, layouts, records, values
-from sturdis.model.rdb.databases import Database
-from sturdis.model.rdb.records import Data, Record
+from sturdis.model.rdb.databases import DatabaseSection
+from sturdis.model.rdb.records import Data, RdbRecord
 
 _OBSOLETE_TYPES = (1, 3)
 """A list and a sorted set as servers before Redis 4 wrote them. Here these bytes are TTLs."""
 
 
-def can_occur(format_: servers.Format | None) -> bool:
+def supports_field_expiry(format_: servers.RdbFormat | None) -> bool:
     """Return whether a format supports hash field expiry. Assume so if it is unknown."""
-    return layouts.redis_has(format_, layouts.REDIS_HASH_WITH_TTLS)
+    return layouts.supports_redis_type(format_, layouts.REDIS_HASH_WITH_TTLS)
 
 
-class Lookalikes:
+class HashFieldDetector:
     """Collects the records of one database that may be fields."""
 
     def __init__(self, data: Data) -> None:
@@ -40,7 +40,7 @@ class Lookalikes:
         self._open_series = array("q")
         self._series_near_gaps.append(self._open_series)
 
-    def add(self, record: Record) -> None:
+    def add(self, record: RdbRecord) -> None:
         """Add the record of a key."""
         if self._open_series is not None and may_be_field(self._data, record):
             self._open_series.append(record.start)
@@ -50,7 +50,7 @@ class Lookalikes:
         else:
             self._open_series = None
 
-    def find_suspect_offsets(self, database: Database, *, is_complete: bool) -> set[int]:
+    def find_suspect_offsets(self, database: DatabaseSection, *, is_complete: bool) -> set[int]:
         """Return the offsets of the records that must be dropped.
 
         Args:
@@ -74,15 +74,16 @@ class Lookalikes:
         return suspect_offsets
 
 
-def may_be_field(data: Data, record: Record) -> bool:
+def may_be_field(data: Data, record: RdbRecord) -> bool:
     """Return whether fields of a hash could have been misread as this record."""
     if data[record.start] != record.kind:  # an expiry or an idle time is not a valid TTL
         return False
     if record.kind == records.STRING or record.kind in _OBSOLETE_TYPES:
         return True
-    if record.kind in values.PACKED or record.kind in layouts.STREAMS:
+    if record.kind in values.PACKED_TYPES or record.kind in layouts.STREAM_VERSIONS:
         return False  # their inner structure was checked, and does not arise by chance
     # Fields that are read as another type end up in its elements, with their binary lengths.
     return any(
-        damage.first_binary(element) is not None for element in values.elements(data, record)
+        damage.find_first_binary_byte(element) is not None
+        for element in values.iter_elements(data, record)
     )

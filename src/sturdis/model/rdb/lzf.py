@@ -4,9 +4,9 @@ The input is a sequence of literals, `000LLLLL` followed by L + 1 bytes, and bac
 `LLLooooo [LLLLLLLL] oooooooo`, which copy L + 2 bytes from o + 1 bytes before.
 """
 
-_LITERAL = 0x20
+_LITERAL_CONTROL_LIMIT = 0x20
 """Control bytes below it start literals."""
-_LONG = 7
+_EXTENDED_LENGTH_MARKER = 7
 """Length of a back reference that continues in the next byte."""
 
 
@@ -22,13 +22,13 @@ def decompress(data: bytes, size: int) -> bytes:
         while offset < end:
             control = data[offset]
             offset += 1
-            if control < _LITERAL:
+            if control < _LITERAL_CONTROL_LIMIT:
                 stop = offset + control + 1
                 output += data[offset:stop]
                 offset = stop
                 continue
             length = control >> 5
-            if length == _LONG:
+            if length == _EXTENDED_LENGTH_MARKER:
                 length += data[offset]
                 offset += 1
             length += 2

@@ -9,26 +9,28 @@ from collections.abc import Sequence
 from sturdis.model.rdb import encoding, layouts
 from sturdis.model.rdb.encoding import Data
 from sturdis.model.rdb.records import UnknownTypeError
-from sturdis.model.servers import Format
+from sturdis.model.servers import RdbFormat
 
 _FIRST_OPCODE = 0xE0
 """Opcodes are numbered down from 255, and have reached 242."""
 
-_KEY_BYTES = range(1, 200)
+_PLAUSIBLE_KEY_LENGTHS = range(1, 200)
 
-_TEXT_RUN = 256
+_TEXT_RUN_BYTES = 256
 """If this many bytes from a supposed type byte are text, they belong to a value."""
 
 
-def by_format(format_: Format | None) -> str:
+def detect_by_format(format_: RdbFormat | None) -> str:
     """Return a message if a format is newer than all known ones; otherwise ""."""
     if format_ is None or not layouts.is_newer(format_):
         return ""
-    newest = Format(format_.magic, layouts.NEWEST[format_.magic])
+    newest = RdbFormat(format_.magic, layouts.NEWEST_VERSIONS[format_.magic])
     return f"its format is {format_}, but Sturdis only supports formats up to {newest}"
 
 
-def by_records(data: Data, unknown: Sequence[UnknownTypeError], *, has_checksum: bool) -> str:
+def detect_by_records(
+    data: Data, unknown: Sequence[UnknownTypeError], *, has_checksum: bool
+) -> str:
     """Describe the first unknown type that looks like a record; "" if all look like damage.
 
     Random bytes begin with an unknown type, too, but hardly ever go on with a key. An opcode or an
@@ -58,18 +60,20 @@ def describe(error: UnknownTypeError) -> str:
 
 
 def _is_opcode_or_encoded_key(data: Data, at: int) -> bool:
-    return data[at] >= _FIRST_OPCODE or not encoding.ENCODED.isdisjoint(data[at + 1 : at + 2])
+    return data[at] >= _FIRST_OPCODE or not encoding.ENCODED_STRING_MARKERS.isdisjoint(
+        data[at + 1 : at + 2]
+    )
 
 
 def has_text_key(data: Data, at: int) -> bool:
     """Return whether a plausible text key follows the supposed type byte at offset `at`."""
     try:
-        size, start = encoding.length(data, at + 1)
+        size, start = encoding.read_length(data, at + 1)
     except (IndexError, ValueError):
         return False
-    if size not in _KEY_BYTES or start + size >= len(data):
+    if size not in _PLAUSIBLE_KEY_LENGTHS or start + size >= len(data):
         return False
-    return _is_text(data[start : start + size]) and not _is_text(data[at : at + _TEXT_RUN])
+    return _is_text(data[start : start + size]) and not _is_text(data[at : at + _TEXT_RUN_BYTES])
 
 
 def _is_text(text: bytes) -> bool:

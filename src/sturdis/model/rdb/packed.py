@@ -5,26 +5,26 @@ They are validated entry by entry. A server that loads a damaged one exits, or c
 
 from itertools import pairwise
 
-_END = 0xFF
+_END_MARKER = 0xFF
 
-_INTSET_HEADER, _LISTPACK_HEADER, _ZIPLIST_HEADER = 8, 6, 10
+_INTSET_HEADER_BYTES, _LISTPACK_HEADER_BYTES, _ZIPLIST_HEADER_BYTES = 8, 6, 10
 _INTSET_WIDTHS = (2, 4, 8)
 
-_UNCOUNTED = 0xFFFF
+_UNKNOWN_COUNT = 0xFFFF
 """Stands for a number of entries that does not fit into two bytes."""
 
 
-def intset(data: bytes) -> list[bytes]:
+def parse_intset(data: bytes) -> list[bytes]:
     """Return the members of an intset, as text.
 
     Raises:
         ValueError: It is damaged.
     """
     width = int.from_bytes(data[:4], "little")
-    size = len(data) - _INTSET_HEADER
+    size = len(data) - _INTSET_HEADER_BYTES
     if width not in _INTSET_WIDTHS or int.from_bytes(data[4:8], "little") * width != size:
         raise ValueError("damaged intset: size mismatch")
-    offsets = range(_INTSET_HEADER, len(data), width)
+    offsets = range(_INTSET_HEADER_BYTES, len(data), width)
     members = [
         int.from_bytes(data[offset : offset + width], "little", signed=True) for offset in offsets
     ]
@@ -33,14 +33,14 @@ def intset(data: bytes) -> list[bytes]:
     return [b"%d" % member for member in members]
 
 
-def listpack(data: bytes) -> list[bytes]:
+def parse_listpack(data: bytes) -> list[bytes]:
     """Return the entries of a listpack, numbers as text.
 
     Raises:
         ValueError: It is damaged.
     """
-    _require_frame(data, _LISTPACK_HEADER, "listpack")
-    entries, offset, end = [], _LISTPACK_HEADER, len(data) - 1
+    _require_frame(data, _LISTPACK_HEADER_BYTES, "listpack")
+    entries, offset, end = [], _LISTPACK_HEADER_BYTES, len(data) - 1
     while offset < end:
         start, first = offset, data[offset]
         if first < 0x80:  # noqa: PLR2004  7-bit integer
@@ -49,13 +49,13 @@ def listpack(data: bytes) -> list[bytes]:
             offset += 1 + (first & 0x3F)
             entry = data[start + 1 : offset]
         else:
-            entry, offset = _long_listpack_entry(data, offset)
+            entry, offset = _read_long_listpack_entry(data, offset)
         size = offset - start
         if size < 0x80:  # noqa: PLR2004  the size fits into one byte
             stored_size = data[offset]
             offset += 1
         else:
-            stored_size, offset = _size_behind(data, offset, size)
+            stored_size, offset = _read_backlen(data, offset, size)
         if stored_size != size:
             raise ValueError("damaged listpack: entry size mismatch")
         entries.append(entry)
@@ -66,7 +66,7 @@ def listpack(data: bytes) -> list[bytes]:
 _LISTPACK_INTEGERS = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
 
 
-def _long_listpack_entry(data: bytes, offset: int) -> tuple[bytes, int]:
+def _read_long_listpack_entry(data: bytes, offset: int) -> tuple[bytes, int]:
     first = data[offset]
     if first < 0xE0:  # noqa: PLR2004  13-bit integer
         number = (first & 0x1F) << 8 | data[offset + 1]
@@ -85,7 +85,7 @@ def _long_listpack_entry(data: bytes, offset: int) -> tuple[bytes, int]:
     return data[start:end], end
 
 
-def _size_behind(data: bytes, offset: int, size: int) -> tuple[int, int]:
+def _read_backlen(data: bytes, offset: int, size: int) -> tuple[int, int]:
     """Read the size stored after an entry, which is big-endian with seven bits per byte."""
     width = 2 + (size >= 0x3FFF) + (size >= 0x1FFFFF) + (size >= 0xFFFFFFF)  # noqa: PLR2004  the most of each width
     stored_size = 0
@@ -94,14 +94,14 @@ def _size_behind(data: bytes, offset: int, size: int) -> tuple[int, int]:
     return stored_size, offset + width
 
 
-def ziplist(data: bytes) -> list[bytes]:
+def parse_ziplist(data: bytes) -> list[bytes]:
     """Return the entries of a ziplist, the listpack of servers before Redis 7.0.
 
     Raises:
         ValueError: It is damaged.
     """
-    _require_frame(data, _ZIPLIST_HEADER, "ziplist")
-    entries, offset, end, previous = [], _ZIPLIST_HEADER, len(data) - 1, 0
+    _require_frame(data, _ZIPLIST_HEADER_BYTES, "ziplist")
+    entries, offset, end, previous = [], _ZIPLIST_HEADER_BYTES, len(data) - 1, 0
     while offset < end:
         start = offset
         stored_size, offset = data[offset], offset + 1
@@ -109,7 +109,7 @@ def ziplist(data: bytes) -> list[bytes]:
             stored_size, offset = int.from_bytes(data[offset : offset + 4], "little"), offset + 4
         if stored_size != previous:
             raise ValueError("damaged ziplist: entry size mismatch")
-        entry, offset = _ziplist_entry(data, offset)
+        entry, offset = _read_ziplist_entry(data, offset)
         entries.append(entry)
         previous = offset - start
     _require_count(offset == end, len(entries), data[8:10], "ziplist")
@@ -119,7 +119,7 @@ def ziplist(data: bytes) -> list[bytes]:
 _ZIPLIST_INTEGERS = {0xC0: 2, 0xD0: 4, 0xE0: 8, 0xF0: 3, 0xFE: 1}
 
 
-def _ziplist_entry(data: bytes, offset: int) -> tuple[bytes, int]:
+def _read_ziplist_entry(data: bytes, offset: int) -> tuple[bytes, int]:
     first = data[offset]
     offset += 1
     if first in _ZIPLIST_INTEGERS:
@@ -138,7 +138,7 @@ def _ziplist_entry(data: bytes, offset: int) -> tuple[bytes, int]:
     return data[offset : offset + size], offset + size
 
 
-def zipmap(data: bytes) -> list[bytes]:
+def parse_zipmap(data: bytes) -> list[bytes]:
     """Return the fields and values of a zipmap, the small hash of servers before Redis 2.6.
 
     Raises:
@@ -146,7 +146,7 @@ def zipmap(data: bytes) -> list[bytes]:
     """
     entries: list[bytes] = []
     offset = 1
-    while data[offset] != _END:
+    while data[offset] != _END_MARKER:
         size, offset = data[offset], offset + 1
         if size == _ZIPMAP_LONG:
             size, offset = int.from_bytes(data[offset : offset + 4], "little"), offset + 4
@@ -165,10 +165,14 @@ _ZIPMAP_LONG = 254
 
 
 def _require_frame(data: bytes, header: int, name: str) -> None:
-    if len(data) <= header or data[-1] != _END or int.from_bytes(data[:4], "little") != len(data):
+    if (
+        len(data) <= header
+        or data[-1] != _END_MARKER
+        or int.from_bytes(data[:4], "little") != len(data)
+    ):
         raise ValueError(f"damaged {name}: size mismatch")
 
 
 def _require_count(ends_right: bool, count: int, stored_count: bytes, name: str) -> None:  # noqa: FBT001  a check, no option
-    if not ends_right or int.from_bytes(stored_count, "little") not in {count, _UNCOUNTED}:
+    if not ends_right or int.from_bytes(stored_count, "little") not in {count, _UNKNOWN_COUNT}:
         raise ValueError(f"damaged {name}: entry count mismatch")

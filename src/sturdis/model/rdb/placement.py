@@ -10,15 +10,15 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from sturdis.model.rdb import databases
-from sturdis.model.rdb.databases import Run
+from sturdis.model.rdb.databases import RecordRun
 from sturdis.model.rdb.records import Data
 
 
 @dataclass(frozen=True)
-class Stretch:
+class KeySegment:
     """A contiguous range of keys that all belong to the same, unknown database."""
 
-    runs: tuple[Run, ...]
+    runs: tuple[RecordRun, ...]
     lowest: int
     """The lowest database that the order of the file allows."""
     below: int | None
@@ -35,7 +35,7 @@ class Stretch:
 
 
 @dataclass(frozen=True)
-class Evidence:
+class DatabaseEvidence:
     """What is known about the databases from outside the RDB."""
 
     written: Mapping[int, Iterable[bytes]]
@@ -44,7 +44,7 @@ class Evidence:
     """The database that the user specified for the first keys without other evidence."""
 
 
-NO_EVIDENCE = Evidence({})
+NO_EVIDENCE = DatabaseEvidence({})
 
 
 def key_prefix(key: bytes) -> bytes:
@@ -53,13 +53,13 @@ def key_prefix(key: bytes) -> bytes:
     return b":".join(head) if head else key
 
 
-def place(
+def assign_databases(
     data: Data,
-    certain: Sequence[Run],
-    stretches: Sequence[Stretch],
+    certain: Sequence[RecordRun],
+    stretches: Sequence[KeySegment],
     announced: Mapping[int, int],
-    evidence: Evidence,
-) -> tuple[list[Run], list[Stretch]]:
+    evidence: DatabaseEvidence,
+) -> tuple[list[RecordRun], list[KeySegment]]:
     """Infer each segment's database. Return the assigned runs and the remaining segments.
 
     Args:
@@ -75,7 +75,7 @@ def place(
     known_keys.add(
         run for run in certain if any(part.may_be_in(run.database) for part in stretches)
     )
-    placed, unplaced = _place_by_names(stretches, known_keys)
+    placed, unplaced = _assign_by_key_prefix(stretches, known_keys)
     if evidence.stated is None:
         return placed, unplaced
 
@@ -90,17 +90,17 @@ def place(
         if runs is not None:
             known_keys.add(runs)
             others = [other for other in unplaced if other is not stretch]
-            similar, unplaced = _place_by_names(others, known_keys)
+            similar, unplaced = _assign_by_key_prefix(others, known_keys)
             return [*placed, *runs, *similar], unplaced
     return placed, unplaced
 
 
-def _place_by_names(
-    stretches: Sequence[Stretch], known_keys: "_KnownKeys"
-) -> tuple[list[Run], list[Stretch]]:
+def _assign_by_key_prefix(
+    stretches: Sequence[KeySegment], known_keys: "_KnownKeys"
+) -> tuple[list[RecordRun], list[KeySegment]]:
     """Assign each segment that fits exactly one database. Return the rest in file order."""
-    placed: list[Run] = []
-    unplaced: list[Stretch] = []
+    placed: list[RecordRun] = []
+    unplaced: list[KeySegment] = []
     # The longest goes first: a short one may be a stale page that repeats some of its keys.
     for stretch in sorted(stretches, key=lambda stretch: -stretch.keys):
         candidates = filter(stretch.may_be_in, known_keys.databases_with_similar_keys(stretch))
@@ -132,13 +132,13 @@ class _KnownKeys:
         for database, keys in written.items():
             self._prefixes[database].update(map(key_prefix, keys))
 
-    def add(self, runs: Iterable[Run]) -> None:
+    def add(self, runs: Iterable[RecordRun]) -> None:
         for run in runs:
             for key, start, end in self._iter_keys([run]):
                 self._prefixes[run.database].add(key_prefix(key))
                 self._contents[run.database][hash(key)] = hash(self._data[start:end])
 
-    def databases_with_similar_keys(self, stretch: Stretch) -> list[int]:
+    def databases_with_similar_keys(self, stretch: KeySegment) -> list[int]:
         prefixes = {key_prefix(key) for key, _start, _end in self._iter_keys(stretch.runs)}
         return [
             database
@@ -147,8 +147,8 @@ class _KnownKeys:
         ]
 
     def get_runs_to_add(
-        self, stretch: Stretch, database: int, *, may_repeat: bool = False
-    ) -> list[Run] | None:
+        self, stretch: KeySegment, database: int, *, may_repeat: bool = False
+    ) -> list[RecordRun] | None:
         """Return the runs that a stretch adds to a database; None if it cannot belong there.
 
         A key that the database already has with the same value may have been written twice. Or it
@@ -165,11 +165,11 @@ class _KnownKeys:
         total = len(contents) + stretch.keys - len(repeated)
         if 0 < self._announced.get(database, 0) < total:
             return None
-        runs, _repeats = databases.without(self._data, stretch.runs, repeated)
+        runs, _repeats = databases.split_out_records(self._data, stretch.runs, repeated)
         return [replace(run, database=database) for run in runs]
 
-    def _iter_keys(self, runs: Iterable[Run]) -> Iterator[tuple[bytes, int, int]]:
+    def _iter_keys(self, runs: Iterable[RecordRun]) -> Iterator[tuple[bytes, int, int]]:
         """Yield each key with the start and end of its record."""
         for run in runs:
-            for record in databases.keys(self._data, run):
+            for record in databases.iter_key_records(self._data, run):
                 yield record.key or b"", record.start, record.end

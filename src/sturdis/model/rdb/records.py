@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from sturdis.model import servers
 from sturdis.model.rdb import layouts, templates
-from sturdis.model.rdb.encoding import Data, length, skip_string, string
+from sturdis.model.rdb.encoding import Data, read_length, read_string, skip_string
 from sturdis.model.rdb.layouts import (
     HASH,
     REDIS_HASH_WITH_TTLS,
@@ -22,9 +22,21 @@ from sturdis.model.rdb.layouts import (
 from sturdis.model.rdb.templates import Fields
 
 __all__ = [
-    "HASH", "REDIS_HASH_WITH_TTLS", "SET", "SORTED_SET", "STRING", "VALKEY_HASH_WITH_TTLS", "Data",
-    "Reader", "Record", "RecordError", "UnknownTypeError", "length", "read", "skip_string",
-    "string",
+    "HASH",
+    "REDIS_HASH_WITH_TTLS",
+    "SET",
+    "SORTED_SET",
+    "STRING",
+    "VALKEY_HASH_WITH_TTLS",
+    "Data",
+    "RdbRecord",
+    "Reader",
+    "RecordError",
+    "UnknownTypeError",
+    "read",
+    "read_length",
+    "read_string",
+    "skip_string",
 ]  # fmt: skip
 
 HEADER_BYTES = 9
@@ -33,14 +45,14 @@ CHECKSUM_BYTES = 8
 SLOT_INFO, FUNCTION, MODULE_AUX, AUX, RESIZEDB, SELECTDB, EOF = 244, 245, 247, 250, 251, 254, 255
 IDLE, FREQUENCY, EXPIRY_MS, _EXPIRY_SECONDS = 248, 249, 252, 253
 
-_PREFIXES = {IDLE: 0, FREQUENCY: 1, EXPIRY_MS: 8, _EXPIRY_SECONDS: 4}
+_PREFIX_OPCODE_SIZES = {IDLE: 0, FREQUENCY: 1, EXPIRY_MS: 8, _EXPIRY_SECONDS: 4}
 """Opcodes that precede a key, with their argument's size in bytes; 0 means a length."""
 
-_STRINGS = {FUNCTION: 1, AUX: 2}
-_NUMBERS = {SELECTDB: 1, RESIZEDB: 2, SLOT_INFO: 3}
+_STRING_ARG_COUNTS = {FUNCTION: 1, AUX: 2}
+_NUMBER_ARG_COUNTS = {SELECTDB: 1, RESIZEDB: 2, SLOT_INFO: 3}
 """Opcodes with the number of their arguments."""
 
-_ZEROS = bytes(3)
+_ZEROED_RECORD = bytes(3)
 """A zeroed page parses as this record, with an empty key and an empty value."""
 
 
@@ -76,7 +88,7 @@ class UnknownTypeError(RecordError):
         """The offset of its type or opcode, after any expiry."""
 
 
-class Record(NamedTuple):
+class RdbRecord(NamedTuple):
     """One record or opcode. Offsets are in bytes from the beginning of the file."""
 
     kind: int
@@ -103,15 +115,15 @@ class Reader:
 
     def __init__(self, data: Data) -> None:
         self.data = data
-        self.format = format_ = servers.format_of(data[:HEADER_BYTES])
-        self._values = layouts.value_types(format_)
-        self._has_templates = layouts.redis_has(format_, layouts.HASH_TEMPLATE)
+        self.format = format_ = servers.parse_rdb_format(data[:HEADER_BYTES])
+        self._values = layouts.get_value_skippers(format_)
+        self._has_templates = layouts.supports_redis_type(format_, layouts.HASH_TEMPLATE)
         self._has_slot_imports = format_ is not None and format_.magic == "VALKEY"
-        self._prefixes = set(_PREFIXES)
-        if layouts.redis_has(format_, layouts.KEY_METADATA):
+        self._prefixes = set(_PREFIX_OPCODE_SIZES)
+        if layouts.supports_redis_type(format_, layouts.KEY_METADATA):
             self._prefixes.add(layouts.KEY_METADATA)
 
-    def read(self, start: int) -> Record:
+    def read(self, start: int) -> RdbRecord:
         """Return the record that begins at `start`.
 
         Raises:
@@ -123,9 +135,9 @@ class Reader:
             kind, offset, expires = self._skip_prefixes(start)
             strings: list[int] = []
             if (skip := self._values.get(kind)) is not None:
-                key, value = string(data, offset)
+                key, value = read_string(data, offset)
                 end = skip(data, value, strings)
-                record = Record(
+                record = RdbRecord(
                     kind=kind,
                     start=start,
                     end=end,
@@ -135,11 +147,11 @@ class Reader:
                     strings=strings,
                 )
             elif self._has_templates and kind in templates.TYPES:
-                key, value = string(data, offset)
+                key, value = read_string(data, offset)
                 fields, end = templates.skip_hash(
                     data, kind, at=value, strings=strings, templates=self._templates
                 )
-                record = Record(
+                record = RdbRecord(
                     kind=kind,
                     start=start,
                     end=end,
@@ -159,7 +171,7 @@ class Reader:
             raise RecordError(start, str(error), key) from None
         if record.end > len(data):
             raise RecordError(start, "the file ends in the middle of a record", key)
-        if kind == STRING and data[start : record.end] == _ZEROS:
+        if kind == STRING and data[start : record.end] == _ZEROED_RECORD:
             raise RecordError(start, "zero bytes")
         return record
 
@@ -172,11 +184,13 @@ class Reader:
                 offset = layouts.skip_key_metadata(data, offset + 1)
             else:
                 offset = (
-                    offset + 1 + _PREFIXES[kind] if _PREFIXES[kind] else length(data, offset + 1)[1]
+                    offset + 1 + _PREFIX_OPCODE_SIZES[kind]
+                    if _PREFIX_OPCODE_SIZES[kind]
+                    else read_length(data, offset + 1)[1]
                 )
         return kind, offset + 1, expires
 
-    def _read_opcode(self, start: int, kind: int, offset: int) -> Record:
+    def _read_opcode(self, start: int, kind: int, offset: int) -> RdbRecord:
         record = self._read_known_opcode(start, kind, offset)
         if record is None:
             raise UnknownTypeError(start, f"unknown type {kind}", type_at=offset - 1)
@@ -184,30 +198,32 @@ class Reader:
             raise ValueError("an expiration time has no key")
         return record
 
-    def _read_known_opcode(self, start: int, kind: int, offset: int) -> Record | None:
+    def _read_known_opcode(self, start: int, kind: int, offset: int) -> RdbRecord | None:
         data = self.data
         if kind == EOF:
-            return Record(kind, start, offset + CHECKSUM_BYTES * layouts.has_checksum(self.format))
+            return RdbRecord(
+                kind, start, offset + CHECKSUM_BYTES * layouts.has_checksum(self.format)
+            )
         if kind == MODULE_AUX:
-            return Record(kind, start, layouts.skip_module(data, offset, []))
+            return RdbRecord(kind, start, layouts.skip_module(data, offset, []))
         if kind == layouts.HASH_TEMPLATE and self._has_templates:
-            number, offset = length(data, offset)
+            number, offset = read_length(data, offset)
             fields, offset = templates.read_fields(data, offset)
-            return Record(kind, start, offset, numbers=(number,), fields=fields)
+            return RdbRecord(kind, start, offset, numbers=(number,), fields=fields)
         if kind == layouts.SLOT_IMPORT and self._has_slot_imports:
-            ranges, offset = layouts.count_at(
+            ranges, offset = layouts.read_count(
                 data, skip_string(data, offset)
             )  # after the job's name
-            return Record(kind, start, layouts.skip_numbers(data, offset, 2 * ranges))
-        if kind not in _STRINGS and kind not in _NUMBERS:
+            return RdbRecord(kind, start, layouts.skip_numbers(data, offset, 2 * ranges))
+        if kind not in _STRING_ARG_COUNTS and kind not in _NUMBER_ARG_COUNTS:
             return None
-        for _ in range(_STRINGS.get(kind, 0)):
+        for _ in range(_STRING_ARG_COUNTS.get(kind, 0)):
             offset = skip_string(data, offset)
         numbers = []
-        for _ in range(_NUMBERS.get(kind, 0)):
-            number, offset = length(data, offset)
+        for _ in range(_NUMBER_ARG_COUNTS.get(kind, 0)):
+            number, offset = read_length(data, offset)
             numbers.append(number)
-        return Record(kind, start, offset, numbers=tuple(numbers))
+        return RdbRecord(kind, start, offset, numbers=tuple(numbers))
 
     @cached_property
     def _templates(self) -> dict[int, Fields]:
@@ -225,6 +241,6 @@ class Reader:
         return by_id
 
 
-def read(data: Data, start: int) -> Record:
+def read(data: Data, start: int) -> RdbRecord:
     """Return one record, as `Reader.read` does; for many, a `Reader` is faster."""
     return Reader(data).read(start)

@@ -15,19 +15,19 @@ from sturdis.model.rdb import (
     placement,
     records,
 )
-from sturdis.model.rdb.databases import Database, Run, keys
+from sturdis.model.rdb.databases import DatabaseSection, RecordRun, iter_key_records
 from sturdis.model.rdb.duplicates import drop_duplicates
-from sturdis.model.rdb.lookalikes import Lookalikes
-from sturdis.model.rdb.placement import Evidence, Stretch
-from sturdis.model.rdb.records import Data, Record, RecordError, UnknownTypeError
-from sturdis.model.rdb.scan import FIELDS_LIKE_KEYS, Gap, scan
+from sturdis.model.rdb.lookalikes import HashFieldDetector
+from sturdis.model.rdb.placement import DatabaseEvidence, KeySegment
+from sturdis.model.rdb.records import Data, RdbRecord, RecordError, UnknownTypeError
+from sturdis.model.rdb.scan import MAX_MISREAD_FIELDS, UnreadableRange, scan
 
 Span = tuple[int, int]
 """The start and end offsets of a byte range."""
 
 
 @dataclass(frozen=True)
-class Loss:
+class LostRange:
     """A part of the file that cannot be kept."""
 
     start: int
@@ -40,14 +40,14 @@ class Loss:
 
 
 @dataclass(frozen=True)
-class Salvage:
+class SalvageResult:
     """The recoverable contents of a damaged RDB."""
 
-    format: servers.Format
+    format: servers.RdbFormat
     """The file's format, or the oldest that fits if its header is lost or has no checksum."""
-    runs: tuple[Run, ...]
+    runs: tuple[RecordRun, ...]
     """The keys that are kept."""
-    losses: tuple[Loss, ...]
+    losses: tuple[LostRange, ...]
     announced: Counter[int]
     """The key counts from RESIZEDB, by database. Damaged counts are left out."""
     head: tuple[Span, ...]
@@ -58,9 +58,9 @@ class Salvage:
     """The offset after the RDB, where commands may follow."""
     newer: str = ""
     """Describes what a newer server wrote, if anything. The losses may then be healthy data."""
-    doubtful: tuple[Stretch, ...] = ()
+    doubtful: tuple[KeySegment, ...] = ()
     """The keys whose SELECTDB may be lost. Those that evidence has placed are also in `runs`."""
-    unplaced: tuple[Stretch, ...] = ()
+    unplaced: tuple[KeySegment, ...] = ()
     """The keys that are dropped because their database could not be determined."""
     possible_fields: int = 0
     """The number of records that are left out because they may be fields of a damaged hash."""
@@ -76,41 +76,43 @@ class Salvage:
         return counts
 
 
-def salvage(data: Data) -> Salvage:
+def salvage(data: Data) -> SalvageResult:
     """Find the recoverable records of a damaged RDB. This takes two CPU minutes per GB."""
-    parts = _Parts(data)
+    parts = _RecordCollector(data)
     for item in scan(data):
         parts.add(item)
 
     fields = parts.find_possible_fields()
-    record_filter = _Sorter(data, fields, parts.get_suspect_offsets())
+    record_filter = _RecordFilter(data, fields, parts.get_suspect_offsets())
     certain = record_filter.drop_untrusted(parts.get_certain_runs())
     doubtful = [
         replace(part, runs=record_filter.drop_untrusted(part.runs))
         for part in parts.iter_uncertain_segments()
     ]
 
-    file_format = servers.format_of(data[: records.HEADER_BYTES])
-    result = Salvage(
+    file_format = servers.parse_rdb_format(data[: records.HEADER_BYTES])
+    result = SalvageResult(
         format=file_format
         if file_format and layouts.has_checksum(file_format)
-        else _oldest_format(parts.kinds),
+        else _infer_oldest_format(parts.kinds),
         runs=certain,
         losses=tuple(sorted((*parts.losses, *record_filter.losses), key=lambda loss: loss.start)),
         announced=parts.get_declared_key_counts(),
         head=tuple(parts.head),
         tail=tuple(parts.tail),
         end=parts.end,
-        newer=newer_formats.by_format(file_format)
-        or newer_formats.by_records(data, parts.unknown, has_checksum=checksum.is_stored(data)),
+        newer=newer_formats.detect_by_format(file_format)
+        or newer_formats.detect_by_records(
+            data, parts.unknown, has_checksum=checksum.has_stored_checksum(data)
+        ),
         doubtful=tuple(stretch for stretch in doubtful if stretch.runs),
         possible_fields=len(fields),
         lost_first_keys=parts.lost_first_keys,
     )
-    return placed(data, result, placement.NO_EVIDENCE)
+    return apply_evidence(data, result, placement.NO_EVIDENCE)
 
 
-def placed(data: Data, found: Salvage, evidence: Evidence) -> Salvage:
+def apply_evidence(data: Data, found: SalvageResult, evidence: DatabaseEvidence) -> SalvageResult:
     """Return a result in which `evidence` decides the database of the uncertain keys."""
     certain = [run for run in found.runs if run.certain]
     # The name of a lost key still shows which prefixes its database has.
@@ -119,30 +121,30 @@ def placed(data: Data, found: Salvage, evidence: Evidence) -> Salvage:
         written[database] = chain(written.get(database, ()), names)
     evidence = replace(evidence, written=written)
 
-    inferred, unplaced = placement.place(
+    inferred, unplaced = placement.assign_databases(
         data, certain, stretches=found.doubtful, announced=found.announced, evidence=evidence
     )
     runs = sorted((*certain, *inferred), key=lambda run: run.start)
     return replace(found, runs=tuple(runs), unplaced=tuple(unplaced))
 
 
-class _Sorter:
+class _RecordFilter:
     """Takes the records that cannot be trusted out of runs, and notes them as losses."""
 
     def __init__(self, data: Data, possible_fields: set[int], suspects: set[int]) -> None:
         self._data = data
         self._possible_fields = possible_fields
         self._suspects = suspects
-        self.losses: list[Loss] = []
+        self.losses: list[LostRange] = []
 
-    def drop_untrusted(self, runs: Sequence[Run]) -> tuple[Run, ...]:
+    def drop_untrusted(self, runs: Sequence[RecordRun]) -> tuple[RecordRun, ...]:
         data = self._data
-        runs, fields = databases.without(data, runs, self._possible_fields)
+        runs, fields = databases.split_out_records(data, runs, self._possible_fields)
         runs, duplicates = drop_duplicates(data, runs)
-        runs, suspects = databases.without(data, runs, self._suspects)
+        runs, suspects = databases.split_out_records(data, runs, self._suspects)
         for run in fields:  # without a name, since it may not be a key
             self.losses.append(
-                Loss(
+                LostRange(
                     start=run.start,
                     end=run.end,
                     database=run.database,
@@ -150,57 +152,63 @@ class _Sorter:
                     why="it may be a hash field",
                 )
             )
-        self.losses += (_loss(data, run, "its keys occur twice in the file") for run in duplicates)
-        self.losses += (_loss(data, run, "its text contains binary data") for run in suspects)
+        self.losses += (
+            _build_loss(data, run, "its keys occur twice in the file") for run in duplicates
+        )
+        self.losses += (_build_loss(data, run, "its text contains binary data") for run in suspects)
         return tuple(runs)
 
 
-_NAMED = 100
+_MAX_KEYS_REPORTED = 100
 """The maximum number of key names reported for one dropped run."""
 
 
-def _loss(data: Data, run: Run, why: str) -> Loss:
-    names = tuple(record.key for record in islice(keys(data, run), _NAMED) if record.key)
-    return Loss(start=run.start, end=run.end, database=run.database, keys=names, why=why)
+def _build_loss(data: Data, run: RecordRun, why: str) -> LostRange:
+    names = tuple(
+        record.key
+        for record in islice(iter_key_records(data, run), _MAX_KEYS_REPORTED)
+        if record.key
+    )
+    return LostRange(start=run.start, end=run.end, database=run.database, keys=names, why=why)
 
 
-_MOST_SUSPECTS = 10_000
+_MAX_SUSPECTS = 10_000
 """Beyond this many suspect records, binary data is taken as normal for the application."""
 
 
-_RARE = 3
+_MIN_SUSPECT_LIMIT = 3
 """Up to this many suspect records count as damage, however few keys there are."""
 
 
-_OUTSIDE_DATABASES = frozenset(
+_GLOBAL_OPCODES = frozenset(
     (records.AUX, records.FUNCTION, records.MODULE_AUX, layouts.HASH_TEMPLATE, layouts.SLOT_IMPORT)
 )
 
 
-class _Parts:
+class _RecordCollector:
     """Sorts the records and gaps of an RDB."""
 
     def __init__(self, data: Data) -> None:
         self._data = data
         self.head: list[Span] = []
         self.tail: list[Span] = []
-        self.losses: list[Loss] = []
+        self.losses: list[LostRange] = []
         self.lost_first_keys: dict[int, Sequence[bytes]] = {}
         self.kinds: set[int] = set()
         self.unknown: list[UnknownTypeError] = []
         self._suspects: list[int] = []
         self.end = records.HEADER_BYTES
-        self._databases = [Database(0, self.end, certain=False)]
+        self._databases = [DatabaseSection(0, self.end, certain=False)]
         """The first one holds the records before any SELECTDB."""
-        self._lookalikes = [Lookalikes(data)]
+        self._lookalikes = [HashFieldDetector(data)]
         """One for each of the databases."""
 
-    def add(self, item: Record | Gap) -> None:
+    def add(self, item: RdbRecord | UnreadableRange) -> None:
         self.end = item.end
         database = self._databases[-1]
-        if isinstance(item, Gap):
+        if isinstance(item, UnreadableRange):
             self.losses.append(
-                Loss(
+                LostRange(
                     start=item.start,
                     end=item.end,
                     database=database.number,
@@ -215,11 +223,11 @@ class _Parts:
             self.unknown += item.unknown
             return
         self.kinds.add(item.kind)
-        if item.suspect and len(self._suspects) <= _MOST_SUSPECTS:
+        if item.suspect and len(self._suspects) <= _MAX_SUSPECTS:
             self._suspects.append(item.start)
         if item.kind == records.SELECTDB:
             self._select(item)
-        elif item.kind in _OUTSIDE_DATABASES:
+        elif item.kind in _GLOBAL_OPCODES:
             is_head = len(self._databases) == 1 and not database.keys
             (self.head if is_head else self.tail).append((item.start, item.end))
         elif item.kind != records.EOF:
@@ -227,17 +235,17 @@ class _Parts:
             if item.key is not None:
                 self._lookalikes[-1].add(item)
 
-    def _select(self, opcode: Record) -> None:
+    def _select(self, opcode: RdbRecord) -> None:
         previous = self._databases[-1]
-        database = Database(opcode.numbers[0], opcode.end, certain=True)
+        database = DatabaseSection(opcode.numbers[0], opcode.end, certain=True)
         if len(self._databases) > 1 and database.number <= previous.number:
             # One of the two opcodes is misplaced, so neither says where the keys after a gap are.
             previous.is_out_of_order = True
             database.is_out_of_order = True
         self._databases.append(database)
-        self._lookalikes.append(Lookalikes(self._data))
+        self._lookalikes.append(HashFieldDetector(self._data))
 
-    def get_certain_runs(self) -> list[Run]:
+    def get_certain_runs(self) -> list[RecordRun]:
         return [
             run
             for database, following in self._pair_with_next_database()
@@ -245,17 +253,17 @@ class _Parts:
             if run.certain
         ]
 
-    def iter_uncertain_segments(self) -> Iterator[Stretch]:
+    def iter_uncertain_segments(self) -> Iterator[KeySegment]:
         for database, following in self._pair_with_next_database():
             for run in database.iter_runs(following):
                 if run.certain:
                     continue
                 if database.is_out_of_order:
-                    yield Stretch((run,), lowest=0, below=None)
+                    yield KeySegment((run,), lowest=0, below=None)
                 else:
-                    yield Stretch((run,), lowest=database.number, below=following)
+                    yield KeySegment((run,), lowest=database.number, below=following)
 
-    def _pair_with_next_database(self) -> Iterator[tuple[Database, int | None]]:
+    def _pair_with_next_database(self) -> Iterator[tuple[DatabaseSection, int | None]]:
         """Yield each database with the number of the next one in the file."""
         numbers = [database.number for database in self._databases[1:]]
         return zip(self._databases, [*numbers, None], strict=True)
@@ -263,18 +271,20 @@ class _Parts:
     def find_possible_fields(self) -> set[int]:
         """Return the offsets of the records that may be fields of a damaged hash."""
         offsets: set[int] = set()
-        if lookalikes.can_occur(servers.format_of(self._data[: records.HEADER_BYTES])):
+        if lookalikes.supports_field_expiry(
+            servers.parse_rdb_format(self._data[: records.HEADER_BYTES])
+        ):
             for database, candidates in zip(self._databases, self._lookalikes, strict=True):
                 is_complete = database is not self._databases[-1] or records.EOF in self.kinds
                 offsets |= candidates.find_suspect_offsets(database, is_complete=is_complete)
         for suspect in self.get_suspect_offsets():
-            offsets.update(_strings_after(self._data, suspect))
+            offsets.update(_iter_following_strings(self._data, suspect))
         return offsets
 
     def get_suspect_offsets(self) -> set[int]:
         """Return the offsets of suspect records; none if there are too many to be damage."""
         keys = sum(database.keys for database in self._databases)
-        rare = len(self._suspects) <= min(_MOST_SUSPECTS, _RARE + keys // 1000)
+        rare = len(self._suspects) <= min(_MAX_SUSPECTS, _MIN_SUSPECT_LIMIT + keys // 1000)
         return set(self._suspects) if rare else set()
 
     def get_declared_key_counts(self) -> Counter[int]:
@@ -287,11 +297,11 @@ class _Parts:
         )
 
 
-def _strings_after(data: Data, damaged_offset: int) -> Iterator[int]:
+def _iter_following_strings(data: Data, damaged_offset: int) -> Iterator[int]:
     """Yield the offsets of the strings after a damaged record, which may have ended too early."""
     reader = records.Reader(data)
     offset = reader.read(damaged_offset).end
-    for _field in range(FIELDS_LIKE_KEYS):
+    for _field in range(MAX_MISREAD_FIELDS):
         try:
             record = reader.read(offset)
         except RecordError:
@@ -303,8 +313,8 @@ def _strings_after(data: Data, damaged_offset: int) -> Iterator[int]:
         offset = record.end
 
 
-def _oldest_format(kinds: set[int]) -> servers.Format:
+def _infer_oldest_format(kinds: set[int]) -> servers.RdbFormat:
     if records.VALKEY_HASH_WITH_TTLS in kinds:
-        return servers.Format("VALKEY", 80)
-    since = (layouts.REDIS_SINCE.get(kind, 9) for kind in kinds)
-    return servers.Format("REDIS", max(since, default=9))
+        return servers.RdbFormat("VALKEY", 80)
+    since = (layouts.MIN_VERSION_BY_TYPE.get(kind, 9) for kind in kinds)
+    return servers.RdbFormat("REDIS", max(since, default=9))

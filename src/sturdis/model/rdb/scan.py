@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from itertools import islice
 
 from sturdis.model.rdb import checksum, damage, lookalikes, newer_formats, records, values
-from sturdis.model.rdb.records import Data, Reader, Record, RecordError, UnknownTypeError
+from sturdis.model.rdb.records import Data, RdbRecord, Reader, RecordError, UnknownTypeError
 
 
 @dataclass(frozen=True)
-class Gap:
+class UnreadableRange:
     """Bytes without a readable record."""
 
     start: int
@@ -27,21 +27,21 @@ class Gap:
     """Places in it where an unknown type follows intact records."""
 
 
-_RECENT = 3
+_LOOKBACK_RECORDS = 3
 """Records before damage that are checked again. Random data rarely passes for more than one."""
 
 
-def scan(data: Data) -> Iterator[Record | Gap]:
+def scan(data: Data) -> Iterator[RdbRecord | UnreadableRange]:
     """Yield the records of an RDB and the gaps between them, in order."""
     reader, offset = Reader(data), records.HEADER_BYTES
-    recent: deque[Record] = deque()
+    recent: deque[RdbRecord] = deque()
     suspects = 0
     while offset < len(data):
         try:
             record = _read_valid(reader, offset)
             suspects += record.suspect
-            if record.suspect and suspects <= _SEARCHED:
-                _require_no_records(reader, record)
+            if record.suspect and suspects <= _MAX_SUSPECTS_SEARCHED:
+                _reject_embedded_records(reader, record)
         except RecordError as error:
             gap = _find_gap(reader, list(recent), error)
             yield from (record for record in recent if record.start < gap.start)
@@ -55,31 +55,33 @@ def scan(data: Data) -> Iterator[Record | Gap]:
         offset = record.end
         if record.kind == records.EOF:
             break
-        if len(recent) > _RECENT:
+        if len(recent) > _LOOKBACK_RECORDS:
             yield recent.popleft()
     yield from recent
 
 
-_SEARCHED = 100
+_MAX_SUSPECTS_SEARCHED = 100
 """The maximum number of suspects checked for embedded records. More suggest normal data."""
 
 
-def _require_no_records(reader: Reader, suspect: Record) -> None:
-    if _holds_records(reader, suspect) or _EXPIRY.match(reader.data, suspect.end - _EXPIRY_BYTES):
+def _reject_embedded_records(reader: Reader, suspect: RdbRecord) -> None:
+    if _has_embedded_records(reader, suspect) or _EXPIRY_PATTERN.match(
+        reader.data, suspect.end - _EXPIRY_BYTES
+    ):
         raise RecordError(
             suspect.start, "its value contains the records of other keys", suspect.key
         )
 
 
-def _holds_records(reader: Reader, record: Record) -> bool:
+def _has_embedded_records(reader: Reader, record: RdbRecord) -> bool:
     """Return whether a damaged length has made a key or value swallow other records."""
     has_field_expiry = record.kind == records.REDIS_HASH_WITH_TTLS
-    for match in _BEGINNING.finditer(reader.data, record.start + 1, record.end):
+    for match in _RECORD_START_PATTERN.finditer(reader.data, record.start + 1, record.end):
         start = match.start()
         # In such a hash, each field without a TTL looks like a string.
         if has_field_expiry and reader.data[start] == records.STRING:
             continue
-        if not _records_follow(reader, start):
+        if not _has_valid_records_at(reader, start):
             continue
         inner = reader.read(start)
         if has_field_expiry and lookalikes.may_be_field(reader.data, inner):
@@ -90,18 +92,18 @@ def _holds_records(reader: Reader, record: Record) -> bool:
     return False
 
 
-def _read_valid(reader: Reader, offset: int) -> Record:
+def _read_valid(reader: Reader, offset: int) -> RdbRecord:
     """Return the record at an offset after validating its value.
 
     Raises:
         RecordError: There is none, or it is damaged.
     """
-    if _is_cut_off_end(reader.data, offset):
-        return Record(records.EOF, offset, len(reader.data))
+    if _is_truncated_eof(reader.data, offset):
+        return RdbRecord(records.EOF, offset, len(reader.data))
     record = reader.read(offset)
     if record.key is not None:
         elements = values.validate(reader.data, record)
-        if damage.holds_zeros(reader.data, record):
+        if damage.has_zeroed_sector(reader.data, record):
             end = record.end if record.kind == records.STRING else None
             raise RecordError(offset, "the value contains a zeroed disk sector", record.key, end)
         if damage.is_suspect(record.key, elements):
@@ -111,52 +113,58 @@ def _read_valid(reader: Reader, offset: int) -> Record:
     return record
 
 
-def _is_cut_off_end(data: Data, offset: int) -> bool:
+def _is_truncated_eof(data: Data, offset: int) -> bool:
     """Return whether the EOF opcode is at an offset, and the file ends inside its checksum."""
     return 0 < len(data) - offset <= records.CHECKSUM_BYTES and data[offset] == records.EOF
 
 
-def _is_proven_end(data: Data, offset: int) -> bool:
+def _is_verified_eof(data: Data, offset: int) -> bool:
     """Return whether the EOF opcode is at an offset, with the checksum of all that precedes it."""
     end = offset + 1 + records.CHECKSUM_BYTES
-    return end <= len(data) and data[offset] == records.EOF and checksum.residue(data, end) == 0
+    return (
+        end <= len(data)
+        and data[offset] == records.EOF
+        and checksum.compute_residue(data, end) == 0
+    )
 
 
-def _find_gap(reader: Reader, recent: list[Record], error: RecordError) -> Gap:
+def _find_gap(reader: Reader, recent: list[RdbRecord], error: RecordError) -> UnreadableRange:
     """Return the gap around damage, which may begin in one of the recent records."""
-    if error.end is not None and _records_follow(reader, error.end):
+    if error.end is not None and _has_valid_records_at(reader, error.end):
         # Only the value is damaged. It is not searched, as it may hold an RDB itself.
-        return Gap(error.start, error.end, _readable([error.key]), error.why)
-    if _is_proven_end(reader.data, error.start):  # no record before it can be damaged
-        return Gap(error.start, _resume(reader, error.start + 1), (), error.why)
+        return UnreadableRange(error.start, error.end, _filter_text_keys([error.key]), error.why)
+    if _is_verified_eof(reader.data, error.start):  # no record before it can be damaged
+        return UnreadableRange(
+            error.start, _find_resume_offset(reader, error.start + 1), (), error.why
+        )
     suspects = (
         index
         for index, record in enumerate(recent)
         if record.suspect or damage.may_end_in_stale_sector(record, error)
     )
     intact = next(suspects, len(recent))
-    while intact and damage.may_reach_into(reader.data, recent[intact - 1], error):
+    while intact and damage.may_overlap_damage(reader.data, recent[intact - 1], error):
         intact -= 1
     start = recent[intact].start if intact < len(recent) else error.start
-    keys = _readable([*(record.key for record in recent[intact:]), error.key])
-    end = _resume(reader, start + 1)
+    keys = _filter_text_keys([*(record.key for record in recent[intact:]), error.key])
+    end = _find_resume_offset(reader, start + 1)
     follows_intact = not recent[-1].suspect if recent else reader.format is not None
     first = (error,) if isinstance(error, UnknownTypeError) and follows_intact else ()
-    unknown = (*first, *islice(_unknown_records(reader, error.start + 1, end), 1))
-    return Gap(start=start, end=end, keys=keys, why=error.why, unknown=unknown)
+    unknown = (*first, *islice(_iter_unknown_records(reader, error.start + 1, end), 1))
+    return UnreadableRange(start=start, end=end, keys=keys, why=error.why, unknown=unknown)
 
 
-def _readable(keys: list[bytes | None]) -> tuple[bytes, ...]:
-    return tuple(key for key in keys if key and damage.first_binary(key) is None)
+def _filter_text_keys(keys: list[bytes | None]) -> tuple[bytes, ...]:
+    return tuple(key for key in keys if key and damage.find_first_binary_byte(key) is None)
 
 
-def _unknown_records(reader: Reader, start: int, end: int) -> Iterator[UnknownTypeError]:
+def _iter_unknown_records(reader: Reader, start: int, end: int) -> Iterator[UnknownTypeError]:
     """Yield the records of unknown types inside a gap, which a newer server may have written.
 
     Only those after a valid packed collection count, since damage does not produce one by chance.
     """
-    for match in _BEGINNING.finditer(reader.data, start, end):
-        if reader.data[match.start()] not in values.PACKED:
+    for match in _RECORD_START_PATTERN.finditer(reader.data, start, end):
+        if reader.data[match.start()] not in values.PACKED_TYPES:
             continue
         try:
             offset = _read_valid(reader, match.start()).end
@@ -172,7 +180,7 @@ def _unknown_records(reader: Reader, start: int, end: int) -> Iterator[UnknownTy
             pass
 
 
-_BEGINNING = re.compile(
+_RECORD_START_PATTERN = re.compile(
     rb"(?=[\x00\x02\x04\x05\x07\x0a-\x1c\x1e\x20]"
     rb"(?:(?:[\x01-\x3f]|[\x40-\x43].)[ -~\x80-\xff]|[\xc0-\xc2]|\xc3[\x01-\x43])"
     rb"|\xfc.{5}\x01\x00\x00[\x00-\x21\xf3\xf8\xf9]"
@@ -185,43 +193,47 @@ Keys that are numbers are stored as such, and long ones that repeat themselves a
 that Redis 4 and later do not write do not count.
 """
 
-_TORN_EXPIRY = b"\x01\x00\x00"
+_EXPIRY_SUFFIX = b"\x01\x00\x00"
 """The last bytes of an expiry in ms. A record found right after them has lost its TTL."""
 
 _EXPIRY_BYTES = 9
 
-_EXPIRY = re.compile(rb"\xfc.{5}\x01\x00\x00", re.DOTALL)
+_EXPIRY_PATTERN = re.compile(rb"\xfc.{5}\x01\x00\x00", re.DOTALL)
 """The nine bytes of an expiry. A record that ends with them has swallowed the next key's TTL."""
 
-FIELDS_LIKE_KEYS = 2
+MAX_MISREAD_FIELDS = 2
 """How many trailing fields of a damaged hash can be mistaken for string records."""
 
-_IN_A_ROW = 5
+_MIN_CONSECUTIVE_KEYS = 5
 """Keys that must be readable in a row before reading resumes."""
 
 
-def _resume(reader: Reader, offset: int) -> int:
+def _find_resume_offset(reader: Reader, offset: int) -> int:
     """Return the next offset where records follow; the end of the RDB if there is none."""
-    for match in _BEGINNING.finditer(reader.data, offset):
+    for match in _RECORD_START_PATTERN.finditer(reader.data, offset):
         start = match.start()
-        if _records_follow(reader, start):
-            unreliable_records = _doubtful(reader, start)
+        if _has_valid_records_at(reader, start):
+            unreliable_records = _find_unreliable_records(reader, start)
             resume_offset = unreliable_records[-1].end if unreliable_records else start
             candidates = (*unreliable_records, reader.read(resume_offset))
-            still_follow = not unreliable_records or _records_follow(reader, resume_offset)
-            if still_follow and not any(_holds_records(reader, record) for record in candidates):
+            still_follow = not unreliable_records or _has_valid_records_at(reader, resume_offset)
+            if still_follow and not any(
+                _has_embedded_records(reader, record) for record in candidates
+            ):
                 return resume_offset
     size = len(reader.data)
-    return next((end for end in checksum.possible_ends(reader.data) if offset <= end < size), size)
+    return next(
+        (end for end in checksum.iter_possible_ends(reader.data) if offset <= end < size), size
+    )
 
 
-def _doubtful(reader: Reader, start: int) -> list[Record]:
+def _find_unreliable_records(reader: Reader, start: int) -> list[RdbRecord]:
     """Return the first records after damage that may be artefacts of its bytes."""
     unreliable_records = []
     if _may_be_torn(reader, start) or _is_inside_expiry(reader, start):
         unreliable_records.append(reader.read(start))
         start = unreliable_records[-1].end
-    for _field in range(FIELDS_LIKE_KEYS):
+    for _field in range(MAX_MISREAD_FIELDS):
         if reader.data[start] == records.STRING:
             unreliable_records.append(reader.read(start))
             start = unreliable_records[-1].end
@@ -235,7 +247,7 @@ def _doubtful(reader: Reader, start: int) -> list[Record]:
 def _may_be_torn(reader: Reader, offset: int) -> bool:
     """Return whether a sector ends before a record's key, so its type or expiry may be damaged."""
     record = reader.read(offset)
-    sector_end = offset - offset % damage.SECTOR + damage.SECTOR
+    sector_end = offset - offset % damage.SECTOR_BYTES + damage.SECTOR_BYTES
     return record.key is not None and sector_end <= record.value - len(record.key)
 
 
@@ -246,22 +258,22 @@ def _is_inside_expiry(reader: Reader, offset: int) -> bool:
 
 
 def _lacks_expiry(data: Data, offset: int) -> bool:
-    return data[offset - len(_TORN_EXPIRY) : offset] == _TORN_EXPIRY
+    return data[offset - len(_EXPIRY_SUFFIX) : offset] == _EXPIRY_SUFFIX
 
 
-def _records_follow(reader: Reader, offset: int) -> bool:
+def _has_valid_records_at(reader: Reader, offset: int) -> bool:
     """Return whether several keys are readable from an offset on, or all up to the end."""
     if _lacks_expiry(reader.data, offset):
         return False
     readable_keys = 0
     try:
-        while readable_keys < _IN_A_ROW:
+        while readable_keys < _MIN_CONSECUTIVE_KEYS:
             record = _read_valid(reader, offset)
             offset = record.end
             if record.kind == records.EOF:
                 return True
             if record.key is not None:
-                if readable_keys == 0 and damage.first_binary(record.key) is not None:
+                if readable_keys == 0 and damage.find_first_binary_byte(record.key) is not None:
                     return False
                 readable_keys += 1
     except RecordError:

@@ -7,14 +7,14 @@ carry their own field names are written by DUMP, and servers load them from an R
 from collections.abc import Iterator, Mapping, Sequence
 
 from sturdis.model.rdb import layouts, packed
-from sturdis.model.rdb.encoding import Data, length, skip_string, string
+from sturdis.model.rdb.encoding import Data, read_length, read_string, skip_string
 
 Fields = tuple[bytes, ...]
 
-_PACKED = (layouts.PACKED_TEMPLATE_HASH, layouts.PACKED_TEMPLATE_REFERENCE)
+_PACKED_TYPES = (layouts.PACKED_TEMPLATE_HASH, layouts.PACKED_TEMPLATE_REFERENCE)
 """Types whose values are one listpack, which begins with the id of the template."""
 
-TYPES = frozenset((*_PACKED, layouts.TEMPLATE_HASH, layouts.TEMPLATE_REFERENCE))
+TYPES = frozenset((*_PACKED_TYPES, layouts.TEMPLATE_HASH, layouts.TEMPLATE_REFERENCE))
 
 _FIELDS_IN_LISTPACK, _FIELDS_AS_STRINGS = 0, 1
 
@@ -27,10 +27,10 @@ def read_fields(data: Data, at: int) -> tuple[Fields, int]:
     """
     strings: list[int] = []
     end = layouts.skip_counted(data, at, strings, each=1)
-    return _validated([string(data, start)[0] for start in strings]), end
+    return _validate_fields([read_string(data, start)[0] for start in strings]), end
 
 
-def _validated(fields: Sequence[bytes]) -> Fields:
+def _validate_fields(fields: Sequence[bytes]) -> Fields:
     if not fields or list(fields) != sorted(set(fields), key=lambda field: (len(field), field)):
         raise ValueError("damaged hash template: its fields are not in order")
     return tuple(fields)
@@ -52,42 +52,42 @@ def skip_hash(
         ValueError: It is damaged, or its template is lost.
     """
     if kind == layouts.PACKED_TEMPLATE_REFERENCE:
-        fields = _template(templates, int(packed.listpack(string(data, at)[0])[0]))
+        fields = _get_template(templates, int(packed.parse_listpack(read_string(data, at)[0])[0]))
     elif kind == layouts.TEMPLATE_REFERENCE:
-        number, at = length(data, at)
-        fields = _template(templates, number)
+        number, at = read_length(data, at)
+        fields = _get_template(templates, number)
     else:
-        fields, at = _own_fields(data, at)
-    for _ in range(1 if kind in _PACKED else len(fields)):
+        fields, at = _read_inline_fields(data, at)
+    for _ in range(1 if kind in _PACKED_TYPES else len(fields)):
         strings.append(at)
         at = skip_string(data, at)
     return fields, at
 
 
-def _template(templates: Mapping[int, Fields], number: int) -> Fields:
+def _get_template(templates: Mapping[int, Fields], number: int) -> Fields:
     if number not in templates:
         raise ValueError("the hash's template is missing")
     return templates[number]
 
 
-def _own_fields(data: Data, at: int) -> tuple[Fields, int]:
-    form, at = length(data, at)
+def _read_inline_fields(data: Data, at: int) -> tuple[Fields, int]:
+    form, at = read_length(data, at)
     if form == _FIELDS_AS_STRINGS:
         return read_fields(data, at)
     if form != _FIELDS_IN_LISTPACK:
         raise ValueError("damaged hash template: unknown encoding")
-    listpack, at = string(data, at)
-    return _validated(packed.listpack(listpack)), at
+    listpack, at = read_string(data, at)
+    return _validate_fields(packed.parse_listpack(listpack)), at
 
 
-def elements(data: Data, kind: int, fields: Fields, strings: Sequence[int]) -> Iterator[bytes]:
+def iter_elements(data: Data, kind: int, fields: Fields, strings: Sequence[int]) -> Iterator[bytes]:
     """Yield the fields and values of a hash in turn.
 
     Raises:
         ValueError: It has another number of values than of fields.
     """
-    values = [string(data, at)[0] for at in strings]
-    if kind in _PACKED:
-        values = packed.listpack(values[0])[1:]
+    values = [read_string(data, at)[0] for at in strings]
+    if kind in _PACKED_TYPES:
+        values = packed.parse_listpack(values[0])[1:]
     for pair in zip(fields, values, strict=True):
         yield from pair

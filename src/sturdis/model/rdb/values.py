@@ -4,37 +4,37 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 
 from sturdis.model.rdb import layouts, packed, records, templates
-from sturdis.model.rdb.records import Data, Record, RecordError
+from sturdis.model.rdb.records import Data, RdbRecord, RecordError
 
-_UNPACK: Mapping[int, Callable[[bytes], list[bytes]]] = {
-    layouts.ZIPMAP: packed.zipmap,
-    11: packed.intset,
-    **dict.fromkeys((10, 12, 13, 14), packed.ziplist),
-    **dict.fromkeys((16, 17, 18, 20, 23, 25), packed.listpack),
+_UNPACKERS: Mapping[int, Callable[[bytes], list[bytes]]] = {
+    layouts.ZIPMAP: packed.parse_zipmap,
+    11: packed.parse_intset,
+    **dict.fromkeys((10, 12, 13, 14), packed.parse_ziplist),
+    **dict.fromkeys((16, 17, 18, 20, 23, 25), packed.parse_listpack),
 }
 """Types whose strings are packed collections."""
 
-PACKED = frozenset(_UNPACK)
+PACKED_TYPES = frozenset(_UNPACKERS)
 
 _PACKED_SORTED_SETS = (12, 17)
 _PACKED_HASHES_WITH_TTLS = (23, 25)
 _QUICKLIST, _PLAIN_NODE = 18, 1
 
 _MODULES = (6, 7)
-_MAY_BE_EMPTY = (*layouts.STREAMS, *_MODULES, layouts.ARRAY, layouts.GCRA)
-"""Types for which `elements` may yield nothing. Servers delete empty keys of other types."""
+_EMPTY_ALLOWED_TYPES = (*layouts.STREAM_VERSIONS, *_MODULES, layouts.ARRAY, layouts.GCRA)
+"""Types for which `iter_elements` may yield nothing. Servers delete empty keys of other types."""
 
-_UNIQUE = {
+_UNIQUE_ELEMENT_STRIDES = {
     **dict.fromkeys((records.SET, 3, records.SORTED_SET, 11, 12, 17, 20), 1),
     **dict.fromkeys((records.HASH, layouts.ZIPMAP, 13, 16, *layouts.HASHES_WITH_TTLS), 2),
 }
 """Types in which every element, or every second one, must be unique."""
 
-_COMPARED = 1 << 20
+_MAX_ELEMENTS_COMPARED = 1 << 20
 """The maximum number of elements per value checked for duplicates, which uses 100 MB."""
 
 
-def elements(data: Data, record: Record) -> Iterator[bytes]:
+def iter_elements(data: Data, record: RdbRecord) -> Iterator[bytes]:
     """Yield the elements of a value, numbers as text.
 
     For a hash these are its fields and values in turn, for a sorted set the members without their
@@ -44,19 +44,19 @@ def elements(data: Data, record: Record) -> Iterator[bytes]:
     Raises:
         ValueError: The value is damaged.
     """
-    if record.kind in layouts.STREAMS:
-        yield from _stream_elements(data, record)
+    if record.kind in layouts.STREAM_VERSIONS:
+        yield from _iter_stream_elements(data, record)
         return
     if record.kind in templates.TYPES:
-        yield from templates.elements(data, record.kind, record.fields, record.strings)
+        yield from templates.iter_elements(data, record.kind, record.fields, record.strings)
         return
-    unpack = _UNPACK.get(record.kind)
+    unpack = _UNPACKERS.get(record.kind)
     for offset in record.strings:
-        text, _end = records.string(data, offset)
+        text, _end = records.read_string(data, offset)
         if unpack is None or (record.kind == _QUICKLIST and data[offset - 1] == _PLAIN_NODE):
             yield text
         elif record.kind in _PACKED_SORTED_SETS:
-            yield from _members(unpack(text))
+            yield from _extract_members(unpack(text))
         elif record.kind in _PACKED_HASHES_WITH_TTLS:
             triples = unpack(text)
             for field, value in zip(triples[::3], triples[1::3], strict=True):
@@ -65,23 +65,23 @@ def elements(data: Data, record: Record) -> Iterator[bytes]:
             yield from unpack(text)
 
 
-def _members(members_and_scores: list[bytes]) -> list[bytes]:
+def _extract_members(members_and_scores: list[bytes]) -> list[bytes]:
     for score in members_and_scores[1::2]:
         float(score)  # a hash whose type is damaged has other values
     return members_and_scores[::2]
 
 
-def _stream_elements(data: Data, record: Record) -> Iterator[bytes]:
-    nodes, _end = records.length(data, record.value)
+def _iter_stream_elements(data: Data, record: RdbRecord) -> Iterator[bytes]:
+    nodes, _end = records.read_length(data, record.value)
     for number, offset in enumerate(record.strings):
-        text, _end = records.string(data, offset)
+        text, _end = records.read_string(data, offset)
         if number >= 2 * nodes:
             yield text
         elif number % 2:  # the others are ids, in binary
-            yield from packed.listpack(text)
+            yield from packed.parse_listpack(text)
 
 
-def validate(data: Data, record: Record) -> list[bytes]:
+def validate(data: Data, record: RdbRecord) -> list[bytes]:
     """Check that a server would load the value of a record.
 
     Returns:
@@ -91,15 +91,15 @@ def validate(data: Data, record: Record) -> list[bytes]:
         RecordError: It would not.
     """
     try:
-        all_elements = elements(data, record)
-        sample = list(islice(all_elements, _COMPARED))
+        all_elements = iter_elements(data, record)
+        sample = list(islice(all_elements, _MAX_ELEMENTS_COMPARED))
         for _element in all_elements:
             pass
     except (IndexError, ValueError) as error:
         raise RecordError(record.start, str(error), record.key) from None
-    if not sample and record.kind not in _MAY_BE_EMPTY:
+    if not sample and record.kind not in _EMPTY_ALLOWED_TYPES:
         raise RecordError(record.start, "the value has no elements", record.key)
-    step = _UNIQUE.get(record.kind)
+    step = _UNIQUE_ELEMENT_STRIDES.get(record.kind)
     if step is not None:
         unique = sample[::step]
         if len(set(unique)) != len(unique) or len(sample) % step:

@@ -4,19 +4,19 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from sturdis.model.rdb import checksum, records
 from sturdis.model.rdb.records import Data
-from sturdis.model.rdb.salvage import Salvage, Span
+from sturdis.model.rdb.salvage import SalvageResult, Span
 
-_CHUNK = 1 << 20
+_CHUNK_BYTES = 1 << 20
 
 
 _TYPES = {"string": 0, "list": 1, "set": 2, "zset": 3, "hash": 4}
 """The plain encodings, which every release reads."""
 
-Added = Mapping[int, Sequence[bytes]]
+ExtraRecords = Mapping[int, Sequence[bytes]]
 """Records of further keys, by database."""
 
 
-def plain_record(kind: str, key: bytes, items: Sequence[bytes]) -> bytes:
+def encode_record(kind: str, key: bytes, items: Sequence[bytes]) -> bytes:
     """Return the record of a key without expiry.
 
     Args:
@@ -24,44 +24,44 @@ def plain_record(kind: str, key: bytes, items: Sequence[bytes]) -> bytes:
         key: Its name.
         items: The value, or the elements; each followed by its score or value, if it has one.
     """
-    return bytes((_TYPES[kind],)) + encode_length(len(key)) + key + plain_value(kind, items)
+    return bytes((_TYPES[kind],)) + encode_length(len(key)) + key + encode_value(kind, items)
 
 
-def plain_value(kind: str, items: Sequence[bytes]) -> bytes:
-    """Return the value part of a `plain_record`, which follows the key."""
+def encode_value(kind: str, items: Sequence[bytes]) -> bytes:
+    """Return the value part of a `encode_record`, which follows the key."""
     count = len(items) // 2 if kind in ("zset", "hash") else len(items)
     # A score is text after one byte of length, like any string below 64 bytes.
     strings = b"".join(encode_length(len(item)) + item for item in items)
     return (b"" if kind == "string" else encode_length(count)) + strings
 
 
-def write(data: Data, salvage: Salvage, added: Added | None = None) -> Iterator[bytes]:
+def write(data: Data, salvage: SalvageResult, added: ExtraRecords | None = None) -> Iterator[bytes]:
     """Yield an RDB with everything that was kept of `data`, and its checksum.
 
     Commands behind the damaged RDB are not included: they are `data[salvage.end:]`.
     """
     crc = 0
-    for chunk in _chunks(data, salvage, added or {}):
+    for chunk in _iter_chunks(data, salvage, added or {}):
         crc = checksum.crc64(chunk, crc)
         yield chunk
     yield crc.to_bytes(records.CHECKSUM_BYTES, "little")
 
 
-def _chunks(data: Data, salvage: Salvage, added: Added) -> Iterator[bytes]:
+def _iter_chunks(data: Data, salvage: SalvageResult, added: ExtraRecords) -> Iterator[bytes]:
     yield str(salvage.format).encode()
     yield from _copy(data, salvage.head)
     for database in sorted({*salvage.kept_key_counts, *added}):
         runs = [run for run in salvage.runs if run.database == database]
-        yield _opcode(records.SELECTDB, database)
+        yield _encode_opcode(records.SELECTDB, database)
         keys, expiring = sum(run.keys for run in runs), sum(run.expiring for run in runs)
-        yield _opcode(records.RESIZEDB, keys + len(added.get(database, ())), expiring)
+        yield _encode_opcode(records.RESIZEDB, keys + len(added.get(database, ())), expiring)
         yield from _copy(data, ((run.start, run.end) for run in runs))
         yield from added.get(database, ())
     yield from _copy(data, salvage.tail)
     yield bytes((records.EOF,))
 
 
-def _opcode(kind: int, *numbers: int) -> bytes:
+def _encode_opcode(kind: int, *numbers: int) -> bytes:
     return bytes((kind,)) + b"".join(map(encode_length, numbers))
 
 
@@ -77,5 +77,5 @@ def encode_length(number: int) -> bytes:
 
 def _copy(data: Data, spans: Iterable[Span]) -> Iterator[bytes]:
     for start, end in spans:
-        for offset in range(start, end, _CHUNK):
-            yield data[offset : min(offset + _CHUNK, end)]
+        for offset in range(start, end, _CHUNK_BYTES):
+            yield data[offset : min(offset + _CHUNK_BYTES, end)]

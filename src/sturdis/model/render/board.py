@@ -14,22 +14,22 @@ from sturdis.model.render import metadata, network, workload
 from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import Spec
 
-SCRIPT = "board.mjs"
+SCRIPT_FILENAME = "board.mjs"
 
-FOLDER = "/etc/board"
-PASSWORDS = "/etc/board-passwords"
+SCRIPT_DIR = "/etc/board"
+PASSWORDS_DIR = "/etc/board-passwords"
 """Mount paths of the script, and of the files with bull-board's and Redis' passwords."""
 
-PORT, PAGE_PORT = 80, 3000
+SERVICE_PORT, CONTAINER_PORT = 80, 3000
 """The Service's port, and the container's."""
 
-USER = 65532
+USER_ID = 65532
 """A user id that no account on a node is likely to have. bull-board owns no files."""
 
-CPU, CPU_LIMIT, MEMORY, MEMORY_LIMIT = "10m", "1", "96Mi", "768Mi"
+CPU_REQUEST, CPU_LIMIT, MEMORY_REQUEST, MEMORY_LIMIT = "10m", "1", "96Mi", "768Mi"
 """Requests and limits. bull-board uses 85 MB, and at most 500 MB with 5,000 queues."""
 
-KUBE_SCORE = (
+IGNORED_KUBE_SCORE_RULES = (
     "container-ephemeral-storage-request-and-limit",
     "container-image-pull-policy",
     "pod-networkpolicy",
@@ -37,83 +37,87 @@ KUBE_SCORE = (
 """Ignored kube-score rules. bull-board writes no files; the other reasons are as for Redis."""
 
 
-def name(spec: Spec) -> str:
+def resource_name(spec: Spec) -> str:
     """Return the name of bull-board's Kubernetes objects."""
     return f"{spec.name}-board"
 
 
-def objects(spec: Spec, image: str) -> dict[str, Manifest]:
+def render_objects(spec: Spec, image: str) -> dict[str, Manifest]:
     """Return bull-board's objects by file name, in the order in which they are applied."""
-    config = _config_map(spec)
-    by_file = {"board-configmap.yaml": config, "board-service.yaml": _service(spec)}
+    config = _build_config_map(spec)
+    by_file = {"board-configmap.yaml": config, "board-service.yaml": _build_service(spec)}
     if spec.access.network_policy:
-        by_file["board-networkpolicy.yaml"] = _network_policy(spec)
-    return by_file | {"board-deployment.yaml": _deployment(spec, image, config)}
+        by_file["board-networkpolicy.yaml"] = _build_network_policy(spec)
+    return by_file | {"board-deployment.yaml": _build_deployment(spec, image, config)}
 
 
-def _selector(spec: Spec) -> dict[str, str]:
+def _build_selector(spec: Spec) -> dict[str, str]:
     """Return the labels of bull-board's pods, which the server's Services do not match."""
-    return metadata.selector_of(name(spec))
+    return metadata.workload_selector(resource_name(spec))
 
 
-def _config_map(spec: Spec) -> Manifest:
-    script = (pkgutil.get_data("sturdis.model.render.scripts", SCRIPT) or b"").decode()
+def _build_config_map(spec: Spec) -> Manifest:
+    script = (pkgutil.get_data("sturdis.model.render.scripts", SCRIPT_FILENAME) or b"").decode()
     return manifests.CONFIG_MAP.build_manifest(
-        metadata=metadata.meta(spec, name(spec)),
-        data={SCRIPT: script},
+        metadata=metadata.build_metadata(spec, resource_name(spec)),
+        data={SCRIPT_FILENAME: script},
     )
 
 
-def _service(spec: Spec) -> Manifest:
-    port = network.port("http", PORT)
+def _build_service(spec: Spec) -> Manifest:
+    port = network.build_service_port("http", SERVICE_PORT)
     return manifests.SERVICE.build_manifest(
-        metadata=metadata.meta(spec, name(spec)),
-        spec={"type": "ClusterIP", "selector": _selector(spec), "ports": [port]},
+        metadata=metadata.build_metadata(spec, resource_name(spec)),
+        spec={"type": "ClusterIP", "selector": _build_selector(spec), "ports": [port]},
     )
 
 
-def _network_policy(spec: Spec) -> Manifest:
+def _build_network_policy(spec: Spec) -> Manifest:
     """Return the NetworkPolicy that admits the same clients to bull-board as to the server."""
     ports = [{"protocol": "TCP", "port": "http"}]
-    rule = {"from": network.clients(spec), "ports": ports}
-    return network.ingress_policy(metadata.meta(spec, name(spec)), _selector(spec), rule)
+    rule = {"from": network.build_client_peers(spec), "ports": ports}
+    return network.build_ingress_policy(
+        metadata.build_metadata(spec, resource_name(spec)), _build_selector(spec), rule
+    )
 
 
-def _deployment(spec: Spec, image: str, config: Manifest) -> Manifest:
-    digest = hashlib.sha256(config["data"][SCRIPT].encode()).hexdigest()
-    labels = _selector(spec) | metadata.client_label(spec) | spec.labels
+def _build_deployment(spec: Spec, image: str, config: Manifest) -> Manifest:
+    digest = hashlib.sha256(config["data"][SCRIPT_FILENAME].encode()).hexdigest()
+    labels = _build_selector(spec) | metadata.client_label(spec) | spec.labels
     return manifests.DEPLOYMENT.build_manifest(
-        metadata=metadata.meta(spec, name(spec), annotations=dict(_broken_rules(image))),
+        metadata=metadata.build_metadata(
+            spec, resource_name(spec), annotations=dict(_iter_scanner_exceptions(image))
+        ),
         spec={
             "replicas": 1,
-            "selector": {"matchLabels": _selector(spec)},
+            "selector": {"matchLabels": _build_selector(spec)},
             "template": {
                 "metadata": {
                     "labels": labels,
-                    "annotations": {workload.CONFIG_DIGEST: digest} | spec.annotations,
+                    "annotations": {workload.CONFIG_DIGEST_ANNOTATION: digest} | spec.annotations,
                 },
-                "spec": _pod(spec, image),
+                "spec": _build_pod_spec(spec, image),
             },
         },
     )
 
 
-def _pod(spec: Spec, image: str) -> Manifest:
+def _build_pod_spec(spec: Spec, image: str) -> Manifest:
     pod_settings = replace(spec.pod, affinity={}, priority_class=None)  # only for the server
     return {
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
-        "securityContext": workload.run_as(USER),
-        "containers": [_container(spec, image)],
+        "securityContext": workload.build_pod_security_context(USER_ID),
+        "containers": [_build_container(spec, image)],
         "volumes": [
-            {"name": "script", "configMap": {"name": name(spec)}},
-            {"name": "passwords", "projected": {"sources": [*_passwords(spec)]}},
+            {"name": "script", "configMap": {"name": resource_name(spec)}},
+            {"name": "passwords", "projected": {"sources": [*_iter_password_sources(spec)]}},
         ],
-        **workload.placement(pod_settings),
+        **workload.build_placement(pod_settings),
     }
 
 
-def _container(spec: Spec, image: str) -> Manifest:
+def _build_container(spec: Spec, image: str) -> Manifest:
     board = spec.monitoring.board
     redis = {
         "host": spec.name,
@@ -122,21 +126,21 @@ def _container(spec: Spec, image: str) -> Manifest:
     }
     path = urlsplit(board.url or "").path.rstrip("/")
     settings = {
-        "redis": redis, "port": PAGE_PORT, "path": path, "writes": board.write,
-        "passwords": PASSWORDS,
+        "redis": redis, "port": CONTAINER_PORT, "path": path, "writes": board.write,
+        "passwords": PASSWORDS_DIR,
     }  # fmt: skip
     return {
         "name": "board",
         "image": image,
         # The image's working folder has the packages.
-        "command": ["node", f"{FOLDER}/{SCRIPT}", "."],
+        "command": ["node", f"{SCRIPT_DIR}/{SCRIPT_FILENAME}", "."],
         "env": [{"name": "STURDIS_BOARD", "value": msgspec.json.encode(settings).decode()}],
-        "ports": [{"name": "http", "containerPort": PAGE_PORT}],
+        "ports": [{"name": "http", "containerPort": CONTAINER_PORT}],
         "resources": {
-            "requests": {"cpu": CPU, "memory": MEMORY},
+            "requests": {"cpu": CPU_REQUEST, "memory": MEMORY_REQUEST},
             "limits": {"cpu": CPU_LIMIT, "memory": MEMORY_LIMIT},
         },
-        "securityContext": workload.confined(),
+        "securityContext": workload.restricted_security_context(),
         "readinessProbe": {"tcpSocket": {"port": "http"}, "periodSeconds": 5},
         "livenessProbe": {
             "httpGet": {"path": "/healthz", "port": "http"},
@@ -145,14 +149,14 @@ def _container(spec: Spec, image: str) -> Manifest:
             "failureThreshold": 6,
         },
         "volumeMounts": [
-            {"name": "script", "mountPath": FOLDER, "readOnly": True},
-            {"name": "passwords", "mountPath": PASSWORDS, "readOnly": True},
+            {"name": "script", "mountPath": SCRIPT_DIR, "readOnly": True},
+            {"name": "passwords", "mountPath": PASSWORDS_DIR, "readOnly": True},
         ],
         "terminationMessagePolicy": "FallbackToLogsOnError",
     }
 
 
-def _passwords(spec: Spec) -> Iterator[Manifest]:
+def _iter_password_sources(spec: Spec) -> Iterator[Manifest]:
     """Yield the projected-volume sources for bull-board's password, and for the server's if any."""
     secrets = {"page": spec.monitoring.board.password_secret, "redis": spec.access.password_secret}
     for file, secret in secrets.items():
@@ -161,7 +165,7 @@ def _passwords(spec: Spec) -> Iterator[Manifest]:
             yield {"secret": {"name": secret, "items": items}}
 
 
-def _broken_rules(image: str) -> Iterator[tuple[str, str]]:
+def _iter_scanner_exceptions(image: str) -> Iterator[tuple[str, str]]:
     """Yield the annotations that make scanners skip rules, with the reasons."""
     yield (
         "checkov.io/skip1",
@@ -169,4 +173,4 @@ def _broken_rules(image: str) -> Iterator[tuple[str, str]]:
     )
     if "@" not in image:
         yield "checkov.io/skip2", "CKV_K8S_43=The image is yours; a digest is accepted."
-    yield "kube-score/ignore", ",".join(KUBE_SCORE)
+    yield "kube-score/ignore", ",".join(IGNORED_KUBE_SCORE_RULES)

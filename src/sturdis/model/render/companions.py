@@ -9,7 +9,7 @@ EVICTION_SECONDS = 10
 moving them early is safe."""
 
 
-def placement(spec: Spec, *avoided: tuple[int, dict[str, str]]) -> Manifest:
+def build_placement(spec: Spec, *avoided: tuple[int, dict[str, str]]) -> Manifest:
     """Return scheduling fields that avoid the server's node and evict quickly on node loss.
 
     Args:
@@ -17,12 +17,14 @@ def placement(spec: Spec, *avoided: tuple[int, dict[str, str]]) -> Manifest:
         avoided: The weight and labels of pods whose nodes it avoids; by default the server's.
     """
     anti_affinity = metadata.anti_affinity(*(avoided or [(100, metadata.selector(spec))]))
-    fields = workload.placement(spec.pod, lost_node_seconds=EVICTION_SECONDS)
+    fields = workload.build_placement(spec.pod, lost_node_seconds=EVICTION_SECONDS)
     fields.pop("affinity", None)
     return fields | {"affinity": anti_affinity}
 
 
-def one_pod(spec: Spec, meta: Manifest, selector: dict[str, str], pod: Manifest) -> Manifest:
+def build_singleton_deployment(
+    spec: Spec, meta: Manifest, selector: dict[str, str], pod: Manifest
+) -> Manifest:
     """Build a single-replica Deployment with the Recreate strategy for a Redis client."""
     labels = selector | metadata.client_label(spec) | spec.labels
     annotations = {"annotations": spec.annotations} if spec.annotations else {}

@@ -10,25 +10,25 @@ from msgspec import Struct
 from sturdis.model import manifests
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import metadata, monitoring
-from sturdis.model.render.monitoring import INTERVAL
+from sturdis.model.render.monitoring import SCRAPE_INTERVAL
 from sturdis.model.spec import Spec
 
-LABEL = {"grafana_dashboard": "1"}
+SIDECAR_LABEL = {"grafana_dashboard": "1"}
 """Label by which the sidecar of Grafana's and Prometheus' charts finds dashboards."""
 
-SCHEMA = 39
+SCHEMA_VERSION = 39
 """The dashboard schema version of Grafana 11, which newer versions also support."""
 
-WIDTH, HEIGHT = 8, 7
+PANEL_WIDTH, PANEL_HEIGHT = 8, 7
 """Size of a panel: three fit into a row of Grafana's 24 columns."""
 
-IN_A_ROW = 24 // WIDTH
+PANELS_PER_ROW = 24 // PANEL_WIDTH
 
-SOURCE = {"type": "prometheus", "uid": "${datasource}"}
-QUEUE = "${__field.labels.queue:percentencode}"
+DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
+QUEUE_VARIABLE = "${__field.labels.queue:percentencode}"
 """Grafana's variable for the queue of a series."""
 
-PER_SECOND = "[$__rate_interval]"
+RATE_INTERVAL = "[$__rate_interval]"
 
 
 class Panel(Struct, frozen=True):
@@ -47,166 +47,182 @@ class Panel(Struct, frozen=True):
     """The queue's part of a bull-board URL, to which each series links; empty for no link."""
 
 
-def name(spec: Spec) -> str:
+def config_map_name(spec: Spec) -> str:
     """Return the name of the dashboard's ConfigMap."""
     return f"{spec.name}-dashboard"
 
 
-def dashboard(spec: Spec) -> Manifest:
+def build_config_map(spec: Spec) -> Manifest:
     """Return the ConfigMap with the dashboard."""
-    encoded = msgspec.json.encode(model(spec), order="sorted")
+    encoded = msgspec.json.encode(build_dashboard_json(spec), order="sorted")
     text = msgspec.json.format(encoded, indent=2).decode()
     return manifests.CONFIG_MAP.build_manifest(
-        metadata=metadata.meta(spec, name(spec), more_labels=LABEL),
+        metadata=metadata.build_metadata(spec, config_map_name(spec), more_labels=SIDECAR_LABEL),
         # The sidecar copies the files of all namespaces into one folder.
         data={f"{spec.namespace}-{spec.name}.json": f"{text}\n"},
     )
 
 
-def model(spec: Spec) -> Manifest:
+def build_dashboard_json(spec: Spec) -> Manifest:
     """Return the dashboard as Grafana's JSON."""
     qualified_name = f"{spec.namespace}/{spec.name}"
     return {
-        "uid": _uid(spec),
+        "uid": _compute_uid(spec),
         "title": f"Redis {qualified_name}",
-        "tags": ["redis", "bullmq", metadata.MANAGER],
-        "schemaVersion": SCHEMA,
+        "tags": ["redis", "bullmq", metadata.FIELD_MANAGER],
+        "schemaVersion": SCHEMA_VERSION,
         "editable": False,
-        "refresh": INTERVAL,
+        "refresh": SCRAPE_INTERVAL,
         "time": {"from": "now-3h", "to": "now"},
         "timezone": "browser",
-        "templating": {"list": [_datasource()]},
+        "templating": {"list": [_build_datasource_variable()]},
         "annotations": {"list": []},
-        "panels": [*_arranged(spec)],
+        "panels": [*_arrange_panels(spec)],
     }
 
 
-def _uid(spec: Spec) -> str:
+def _compute_uid(spec: Spec) -> str:
     digest = hashlib.sha256(f"{spec.namespace}/{spec.name}".encode()).hexdigest()
     return f"sturdis-{digest[:12]}"
 
 
-def panels(spec: Spec) -> Iterator[Panel]:
+def iter_panels(spec: Spec) -> Iterator[Panel]:
     """Yield all panels in order."""
-    return chain.from_iterable(_sections(spec).values())
+    return chain.from_iterable(_build_sections(spec).values())
 
 
-def _sections(spec: Spec) -> Mapping[str, tuple[Panel, ...]]:
+def _build_sections(spec: Spec) -> Mapping[str, tuple[Panel, ...]]:
     return {
-        "Server": tuple(_server(spec)),
-        "Load": tuple(_load(spec)),
-        "Disk": (*_append_only_file(spec), *_archive(spec)),
-        "Queues": tuple(_queues(spec)),
+        "Server": tuple(_iter_server_panels(spec)),
+        "Load": tuple(_iter_load_panels(spec)),
+        "Disk": (*_iter_aof_panels(spec), *_iter_backup_panels(spec)),
+        "Queues": tuple(_iter_queue_panels(spec)),
     }
 
 
-def _server(spec: Spec) -> Iterator[Panel]:
+def _iter_server_panels(spec: Spec) -> Iterator[Panel]:
     yield Panel(
         "Up",
         "short",
         (
-            ("answering", monitoring.metric(spec, "redis_up")),
-            ("loading its data", monitoring.metric(spec, "redis_loading_dump_file")),
+            ("answering", monitoring.metric_selector(spec, "redis_up")),
+            ("loading its data", monitoring.metric_selector(spec, "redis_loading_dump_file")),
         ),
     )
-    uptime = monitoring.metric(spec, "redis_uptime_in_seconds")
+    uptime = monitoring.metric_selector(spec, "redis_uptime_in_seconds")
     yield Panel("Uptime", "s", (("{{instance}}", uptime),))
     yield Panel(
         "Memory",
         "bytes",
         (
-            ("used", monitoring.metric(spec, "redis_memory_used_bytes")),
-            ("maxmemory", monitoring.metric(spec, "redis_memory_max_bytes")),
-            ("resident", monitoring.metric(spec, "redis_memory_used_rss_bytes")),
+            ("used", monitoring.metric_selector(spec, "redis_memory_used_bytes")),
+            ("maxmemory", monitoring.metric_selector(spec, "redis_memory_max_bytes")),
+            ("resident", monitoring.metric_selector(spec, "redis_memory_used_rss_bytes")),
         ),
     )
 
 
-def _load(spec: Spec) -> Iterator[Panel]:
+def _iter_load_panels(spec: Spec) -> Iterator[Panel]:
     yield Panel(
-        "Commands per second", "ops", (_rate(spec, "redis_commands_processed_total", "commands"),)
+        "Commands per second",
+        "ops",
+        (_build_rate_query(spec, "redis_commands_processed_total", "commands"),),
     )
-    seconds = monitoring.metric(spec, "redis_commands_duration_seconds_total")
+    seconds = monitoring.metric_selector(spec, "redis_commands_duration_seconds_total")
     yield Panel(
         "Time by command",
         "percentunit",
-        (("{{cmd}}", f"topk(5, rate({seconds}{PER_SECOND}))"),),
+        (("{{cmd}}", f"topk(5, rate({seconds}{RATE_INTERVAL}))"),),
     )
     yield Panel(
         "Connections",
         "short",
         (
-            ("connected", monitoring.metric(spec, "redis_connected_clients")),
-            ("blocked", monitoring.metric(spec, "redis_blocked_clients")),
-            _rate(spec, "redis_rejected_connections_total", "rejected per second"),
+            ("connected", monitoring.metric_selector(spec, "redis_connected_clients")),
+            ("blocked", monitoring.metric_selector(spec, "redis_blocked_clients")),
+            _build_rate_query(spec, "redis_rejected_connections_total", "rejected per second"),
         ),
     )
-    errors = monitoring.metric(spec, "redis_errors_total")
-    yield Panel("Errors per second", "ops", (("{{err}}", f"rate({errors}{PER_SECOND})"),))
+    errors = monitoring.metric_selector(spec, "redis_errors_total")
+    yield Panel("Errors per second", "ops", (("{{err}}", f"rate({errors}{RATE_INTERVAL})"),))
     yield Panel(
         "Keys",
         "short",
         (
-            ("{{db}}", f"{monitoring.metric(spec, 'redis_db_keys')} > 0"),
-            ("{{db}} with an expiry", f"{monitoring.metric(spec, 'redis_db_keys_expiring')} > 0"),
-            _rate(spec, "redis_evicted_keys_total", "evicted per second"),
+            ("{{db}}", f"{monitoring.metric_selector(spec, 'redis_db_keys')} > 0"),
+            (
+                "{{db}} with an expiry",
+                f"{monitoring.metric_selector(spec, 'redis_db_keys_expiring')} > 0",
+            ),
+            _build_rate_query(spec, "redis_evicted_keys_total", "evicted per second"),
         ),
     )
     yield Panel(
         "CPU",
         "percentunit",
         (
-            _rate(spec, "redis_cpu_user_seconds_total", "server"),
-            _rate(spec, "redis_cpu_sys_seconds_total", "system"),
-            _rate(spec, "redis_cpu_user_children_seconds_total", "rewrites"),
+            _build_rate_query(spec, "redis_cpu_user_seconds_total", "server"),
+            _build_rate_query(spec, "redis_cpu_sys_seconds_total", "system"),
+            _build_rate_query(spec, "redis_cpu_user_children_seconds_total", "rewrites"),
         ),
     )
 
 
-def _append_only_file(spec: Spec) -> Iterator[Panel]:
+def _iter_aof_panels(spec: Spec) -> Iterator[Panel]:
     yield Panel(
         "Append-only file",
         "bytes",
         (
-            ("size", monitoring.metric(spec, "redis_aof_current_size_bytes")),
-            ("after the last rewrite", monitoring.metric(spec, "redis_aof_base_size_bytes")),
+            ("size", monitoring.metric_selector(spec, "redis_aof_current_size_bytes")),
+            (
+                "after the last rewrite",
+                monitoring.metric_selector(spec, "redis_aof_base_size_bytes"),
+            ),
         ),
     )
     yield Panel(
         "Append-only file health: 1 is good",
         "short",
         (
-            ("last write", monitoring.metric(spec, "redis_aof_last_write_status")),
-            ("last rewrite", monitoring.metric(spec, "redis_aof_last_bgrewrite_status")),
-            ("rewrite running", monitoring.metric(spec, "redis_aof_rewrite_in_progress")),
+            ("last write", monitoring.metric_selector(spec, "redis_aof_last_write_status")),
+            ("last rewrite", monitoring.metric_selector(spec, "redis_aof_last_bgrewrite_status")),
+            ("rewrite running", monitoring.metric_selector(spec, "redis_aof_rewrite_in_progress")),
         ),
     )
-    delayed = monitoring.metric(spec, "redis_aof_delayed_fsync")
+    delayed = monitoring.metric_selector(spec, "redis_aof_delayed_fsync")
     yield Panel(
         "Disk delays",
         "short",
         (
-            ("delayed writes", f"increase({delayed}{PER_SECOND})"),
-            ("pending fsyncs", monitoring.metric(spec, "redis_aof_pending_bio_fsync")),
+            ("delayed writes", f"increase({delayed}{RATE_INTERVAL})"),
+            ("pending fsyncs", monitoring.metric_selector(spec, "redis_aof_pending_bio_fsync")),
         ),
     )
     yield Panel(
         "Volume",
         "bytes",
         (
-            ("used", monitoring.of_volume(spec, "kubelet_volume_stats_used_bytes")),
-            ("size", monitoring.of_volume(spec, "kubelet_volume_stats_capacity_bytes")),
+            ("used", monitoring.volume_metric_selector(spec, "kubelet_volume_stats_used_bytes")),
+            (
+                "size",
+                monitoring.volume_metric_selector(spec, "kubelet_volume_stats_capacity_bytes"),
+            ),
         ),
     )
 
 
-def _queues(spec: Spec) -> Iterator[Panel]:
+def _iter_queue_panels(spec: Spec) -> Iterator[Panel]:
     """Yield the panels with job counts: for all queues, and for those in `monitoring.queues`."""
 
     def queue_panel(title: str, kind: str, alert: str, cause: str) -> Panel:
-        query = ("{{queue}}", monitoring.needing_attention(spec, kind))
+        query = ("{{queue}}", monitoring.build_job_count_query(spec, kind))
         return Panel(
-            title=title, unit="short", queries=(query,), alert=alert, cause=cause, queue=QUEUE
+            title=title,
+            unit="short",
+            queries=(query,),
+            alert=alert,
+            cause=cause,
+            queue=QUEUE_VARIABLE,
         )
 
     yield queue_panel("Waiting jobs", "waiting", "RedisQueueBehind", "CPU")
@@ -216,8 +232,8 @@ def _queues(spec: Spec) -> Iterator[Panel]:
     )
     yield queue_panel("Overdue delayed jobs", "overdue", "RedisDelayedJobsOverdue", "Connections")
     if spec.monitoring.queues:
-        waiting_query = ("{{queue}}", monitoring.waiting_jobs(spec))
-        title, queue = "Waiting jobs of named queues", f"bull%3A{QUEUE}"
+        waiting_query = ("{{queue}}", monitoring.build_waiting_jobs_query(spec))
+        title, queue = "Waiting jobs of named queues", f"bull%3A{QUEUE_VARIABLE}"
         yield Panel(
             title=title,
             unit="short",
@@ -228,35 +244,35 @@ def _queues(spec: Spec) -> Iterator[Panel]:
         )
 
 
-def _archive(spec: Spec) -> Iterator[Panel]:
+def _iter_backup_panels(spec: Spec) -> Iterator[Panel]:
     if not spec.archive.store:
         return
-    master_offset = monitoring.metric(spec, "redis_master_repl_offset")
-    stored = monitoring.stored_offset(spec)
+    master_offset = monitoring.metric_selector(spec, "redis_master_repl_offset")
+    stored = monitoring.archiver_offset_selector(spec)
     lag_query = f"max by (namespace) ({master_offset}) - max by (namespace) ({stored})"
-    write_rate = f"clamp_min(max by (namespace) (rate({master_offset}{PER_SECOND})), 1)"
+    write_rate = f"clamp_min(max by (namespace) (rate({master_offset}{RATE_INTERVAL})), 1)"
     alert = "RedisArchiveBehind"
     yield Panel("Not archived yet", "bytes", (("behind", lag_query),), alert)
     yield Panel(
         "Seconds not archived yet", "s", (("behind", f"({lag_query}) / {write_rate}"),), alert
     )
     if spec.archive.prove:
-        age_query = ("proven", monitoring.unproven_seconds(spec))
+        age_query = ("proven", monitoring.build_restore_test_age_query(spec))
         yield Panel("Since the archive was proven", "s", (age_query,), "RedisArchiveUnproven")
 
 
-def _rate(spec: Spec, counter: str, legend: str) -> tuple[str, str]:
-    return legend, f"rate({monitoring.metric(spec, counter)}{PER_SECOND})"
+def _build_rate_query(spec: Spec, counter: str, legend: str) -> tuple[str, str]:
+    return legend, f"rate({monitoring.metric_selector(spec, counter)}{RATE_INTERVAL})"
 
 
-def _arranged(spec: Spec) -> Iterator[Manifest]:
+def _arrange_panels(spec: Spec) -> Iterator[Manifest]:
     """Yield the panels in rows, each section below its heading."""
-    sections = _sections(spec)
-    titles = (panel.title for panel in panels(spec))
+    sections = _build_sections(spec)
+    titles = (panel.title for panel in iter_panels(spec))
     ids = {title: number for number, title in enumerate((*sections, *titles), 1)}
     top = 0
     for heading, section_panels in sections.items():
-        position = {"x": 0, "y": top, "w": IN_A_ROW * WIDTH, "h": 1}
+        position = {"x": 0, "y": top, "w": PANELS_PER_ROW * PANEL_WIDTH, "h": 1}
         yield {
             "id": ids[heading],
             "type": "row",
@@ -265,23 +281,28 @@ def _arranged(spec: Spec) -> Iterator[Manifest]:
             "panels": [],
         }
         top += 1
-        for start in range(0, len(section_panels), IN_A_ROW):
-            for column, panel in enumerate(section_panels[start : start + IN_A_ROW]):
-                position = {"x": column * WIDTH, "y": top, "w": WIDTH, "h": HEIGHT}
-                links = [*_links(spec, panel, ids)]
+        for start in range(0, len(section_panels), PANELS_PER_ROW):
+            for column, panel in enumerate(section_panels[start : start + PANELS_PER_ROW]):
+                position = {
+                    "x": column * PANEL_WIDTH,
+                    "y": top,
+                    "w": PANEL_WIDTH,
+                    "h": PANEL_HEIGHT,
+                }
+                links = [*_iter_panel_links(spec, panel, ids)]
                 yield _panel_json(spec, panel) | {
                     "id": ids[panel.title], "gridPos": position, "links": links
                 }  # fmt: skip
-            top += HEIGHT
+            top += PANEL_HEIGHT
 
 
-def _links(spec: Spec, panel: Panel, ids: Mapping[str, int]) -> Iterator[Manifest]:
+def _iter_panel_links(spec: Spec, panel: Panel, ids: Mapping[str, int]) -> Iterator[Manifest]:
     if panel.alert and spec.monitoring.runbook_url:
-        url = monitoring.runbook(panel.alert, spec.monitoring.runbook_url)
+        url = monitoring.build_runbook_link(panel.alert, spec.monitoring.runbook_url)
         yield {"title": f"What to do: {panel.alert}", "url": url, "targetBlank": True}
     if panel.cause:
         current_view = "${__url_time_range}&${__all_variables}"
-        url = f"/d/{_uid(spec)}?viewPanel={ids[panel.cause]}&{current_view}"
+        url = f"/d/{_compute_uid(spec)}?viewPanel={ids[panel.cause]}&{current_view}"
         yield {"title": f"Possible cause: {panel.cause}", "url": url}
 
 
@@ -302,13 +323,13 @@ def _panel_json(spec: Spec, panel: Panel) -> Manifest:
     return {
         "type": "timeseries",
         "title": panel.title,
-        "datasource": SOURCE,
+        "datasource": DATASOURCE,
         "fieldConfig": {"defaults": defaults, "overrides": []},
         "options": {"legend": {"displayMode": "list", "placement": "bottom"}},
         "targets": [
             {
                 "refId": chr(ord("A") + position),
-                "datasource": SOURCE,
+                "datasource": DATASOURCE,
                 "expr": query,
                 "legendFormat": _legend_per_pod(query, legend) if is_replicated else legend,
             }
@@ -317,7 +338,7 @@ def _panel_json(spec: Spec, panel: Panel) -> Manifest:
     }
 
 
-def _datasource() -> Manifest:
+def _build_datasource_variable() -> Manifest:
     return {
         "name": "datasource",
         "label": "Prometheus",

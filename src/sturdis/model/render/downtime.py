@@ -14,7 +14,7 @@ RESTART_SECONDS = 10
 FAILOVER_SECONDS = 10
 """Time from the master's exit until clients write to the new master."""
 
-SWITCH_SECONDS = 2
+SWITCHOVER_SECONDS = 2
 """Time from the start of a planned failover until clients write to the new master."""
 
 PROXY_NOTICE = "writes pause for about 1s while the proxy pods are replaced and clients reconnect"
@@ -28,13 +28,17 @@ def restart_notice(spec: Spec, *, hands_over: bool = False) -> str:
         hands_over: Whether the running pods are known to hand over before they stop.
     """
     if metadata.is_replicated(spec) and hands_over:
-        return f"writes pause for about {SWITCH_SECONDS}s while another pod takes over as master"
+        return (
+            f"writes pause for about {SWITCHOVER_SECONDS}s while another pod takes over as master"
+        )
     if metadata.is_replicated(spec):
         return (
             f"writes pause for about {FAILOVER_SECONDS}s each time the master's pod is replaced, "
-            f"up to {metadata.SERVERS} times"
+            f"up to {metadata.SENTINEL_POD_COUNT} times"
         )
-    return f"writes pause while {metadata.pod_name(spec)} restarts, for {_restart(spec)}"
+    return (
+        f"writes pause while {metadata.pod_name(spec)} restarts, for {_format_restart_time(spec)}"
+    )
 
 
 def scale_out_notice(spec: Spec) -> str:
@@ -45,14 +49,12 @@ def scale_out_notice(spec: Spec) -> str:
     )
 
 
-def switch_notice(spec: Spec) -> str:
+def switchover_notice(spec: Spec) -> str:
     """Describe how long writes pause while the first pod is promoted to master."""
-    return (
-        f"writes pause for about {SWITCH_SECONDS}s while {metadata.pod_name(spec)} becomes master"
-    )
+    return f"writes pause for about {SWITCHOVER_SECONDS}s while {metadata.pod_name(spec)} becomes master"
 
 
-def _restart(spec: Spec) -> str:
+def _format_restart_time(spec: Spec) -> str:
     rate = liveness.LOAD_BYTES_PER_SECOND
     max_seconds = RESTART_SECONDS + math.ceil(specs.maxmemory(spec) / rate)
     per_second = units.human_bytes(rate)

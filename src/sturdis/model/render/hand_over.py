@@ -5,23 +5,23 @@ from collections.abc import Iterable
 from sturdis.model.commands import Commands
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import metadata, pod_scripts
-from sturdis.model.render.redis_conf import PROMOTABLE, STURDIS
+from sturdis.model.render.redis_conf import DEFAULT_REPLICA_PRIORITY, STURDIS_USER
 from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT
 from sturdis.model.spec import Spec
-from sturdis.text.units import capitalized
+from sturdis.text.units import capitalize
 
-SUSPENDED_DOWN_AFTER = 2_000_000_000
+SUSPENDED_DOWN_AFTER_MS = 2_000_000_000
 """down-after-milliseconds of a sentinel that starts no failover: 23 days, which fits a C int."""
 
-MARKER = f"{metadata.DATA_FOLDER}/handed-over"
+HANDOVER_MARKER_PATH = f"{metadata.DATA_FOLDER}/handed-over"
 """Marker file, written to each volume once pod 0 is master and is to become the only server."""
 
-MEMBER_VOLUME = "that of one of several servers"
+MEMBER_VOLUME_MESSAGE = "that of one of several servers"
 """Part of the error with which a single server refuses the volume of a Sentinel pod that was not
 prepared for scaling in."""
 
 
-PREFERRED = 1
+PREFERRED_REPLICA_PRIORITY = 1
 """replica-priority of the replica that sentinels promote before all others."""
 
 CATCH_UP_MS = 5000
@@ -31,7 +31,7 @@ LINGER_SECONDS = 6
 """How long a demoted master keeps running, so that the proxies learn of the new master from the
 sentinels before they see this server disappear."""
 
-STOP = "stop.sh"
+PRE_STOP_SCRIPT_NAME = "stop.sh"
 """The name of the preStop script for server pods in a Sentinel deployment."""
 
 
@@ -43,8 +43,8 @@ def step_down_script() -> str:
     """
     return (
         f"server_port={REDIS_PORT} sentinel_port={SENTINEL_PORT}\n"
-        f"preferred={PREFERRED} promotable={PROMOTABLE} catch_up={CATCH_UP_MS}\n"
-        f"{pod_scripts.script_part('step_down.sh')}"
+        f"preferred={PREFERRED_REPLICA_PRIORITY} promotable={DEFAULT_REPLICA_PRIORITY} catch_up={CATCH_UP_MS}\n"
+        f"{pod_scripts.load_script_part('step_down.sh')}"
     )
 
 
@@ -56,34 +56,34 @@ def stop_script(spec: Spec) -> str:
     return f"""\
 # Written by sturdis; edit the spec, not this file.
 # Before its pod stops, a master hands over: docs/decisions/sentinel.md#hand-over
-[ ! -e {MARKER} ] || exit 0 # it is about to become the only server
+[ ! -e {HANDOVER_MARKER_PATH} ] || exit 0 # it is about to become the only server
 master_name={metadata.master_name(spec)}
 successors=$(echo "$ADDRESSES $ADDRESSES" | cut -d ' ' -f "$((${{POD##*-}} + 2))-")
 {step_down_script()}sleep {LINGER_SECONDS}
 """
 
 
-def _containers(stateful_set: Manifest) -> list[Manifest]:
+def _get_containers(stateful_set: Manifest) -> list[Manifest]:
     return list(stateful_set["spec"]["template"]["spec"]["containers"])
 
 
 def has_sentinels(stateful_set: Manifest) -> bool:
     """Return whether the pods of a StatefulSet run sentinels."""
-    return any(container["name"] == "sentinel" for container in _containers(stateful_set))
+    return any(container["name"] == "sentinel" for container in _get_containers(stateful_set))
 
 
-def hands_over(pod: Manifest) -> bool:
+def has_pre_stop_hook(pod: Manifest) -> bool:
     """Return whether a pod has a preStop hook. Pods from earlier versions do not."""
     return any(
         "preStop" in container.get("lifecycle", ()) for container in pod["spec"]["containers"]
     )
 
 
-def secret_of(stateful_set: Manifest) -> str | None:
+def get_password_secret(stateful_set: Manifest) -> str | None:
     """Return the name of the Secret with a StatefulSet's replication password, if any."""
-    for container in _containers(stateful_set):
+    for container in _get_containers(stateful_set):
         for variable in container.get("env") or ():
-            if variable["name"] == STURDIS.variable:
+            if variable["name"] == STURDIS_USER.variable:
                 source = variable.get("valueFrom") or {}
                 reference: dict[str, str] = source.get("secretKeyRef") or {}
                 return reference.get("name")
@@ -101,9 +101,9 @@ def takeover_steps(spec: Spec, commands: Commands) -> tuple[str, ...]:
     )
 
 
-def numbered(steps: Iterable[str]) -> str:
+def format_numbered_steps(steps: Iterable[str]) -> str:
     """Return steps as a numbered list, in the form of advice."""
-    return "\n".join(f"{number}. {capitalized(step)}" for number, step in enumerate(steps, 1))
+    return "\n".join(f"{number}. {capitalize(step)}" for number, step in enumerate(steps, 1))
 
 
 def sentinel_clients_warning(spec: Spec) -> str:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from sturdis.model import spec as specs
 from sturdis.model.render import metadata
-from sturdis.model.render.redis_conf import STURDIS
+from sturdis.model.render.redis_conf import STURDIS_USER
 from sturdis.model.render.sentinel_conf import QUORUM
 from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
 from sturdis.model.spec import Spec
@@ -12,32 +12,32 @@ from sturdis.model.spec import Spec
 HEALTH_PORT = 8404
 READY_PATH, ALIVE_PATH = "/ready", "/alive"
 
-INTERVAL = 1000
+CHECK_INTERVAL_MS = 1000
 """Milliseconds between two checks, and the longest wait for a check's connection."""
 
-REPLY_TIMEOUT = 1500
+REPLY_TIMEOUT_MS = 1500
 """Milliseconds of silence after which a check fails."""
 
-HANDOVER = 2 * INTERVAL + 500
+HANDOVER_DELAY_MS = 2 * CHECK_INTERVAL_MS + 500
 """Milliseconds for which a new master must pass its check before it gets clients, unless all other
 servers replicate from it. By then every proxy has dropped the old master: one check interval to see
 the sentinels' votes, and one to act."""
 
-BRIEF_CONNECT = 250
+SHORT_CONNECT_TIMEOUT_MS = 250
 """Connect timeout, in milliseconds, of the checks that keep running while a pod is down."""
 
-WARM_UP = 4
+WARMUP_SECONDS = 4
 """Seconds after its start in which HAProxy admits no clients, because it considers servers to be up
 until they are first checked."""
 
-SILENT_SECONDS = 20
+TCP_USER_TIMEOUT_SECONDS = 20
 """TCP user timeout towards a single server: without ACKs for this long, its connections close."""
 
 CONNECTIONS_PER_ROLE = 2.5
 """Upper bound on health-check connections per ROLE command. `doctor` uses it to tell the proxies'
 checks from client churn."""
 
-OWN_ADDRESS = "POD_IP"
+POD_IP_ENV_VAR = "POD_IP"
 """Environment variable with the address to listen on."""
 
 
@@ -52,22 +52,22 @@ def master_timeout(longest_script: int) -> int:
     That is less than the sentinels wait, so that a frozen master acknowledges nothing when it wakes
     after a failover.
     """
-    return REPLY_TIMEOUT + 1000 * longest_script
+    return REPLY_TIMEOUT_MS + 1000 * longest_script
 
 
 def haproxy_conf(spec: Spec) -> str:
     """Return the text of haproxy.cfg, which takes addresses and password from the environment."""
     if not metadata.is_replicated(spec):
-        return "\n".join((_PREAMBLE, *_single_server(spec)))
+        return "\n".join((_PREAMBLE, *_render_standalone_sections(spec)))
     sections = (
         _PREAMBLE,
-        *_frontends(spec),
-        _master(spec),
-        *(_votes(spec, number) for number in metadata.pod_numbers(spec)),
-        *(_settled(spec, number) for number in metadata.pod_numbers(spec)),
-        _sentinels(spec),
-        _listening(spec),
-        _refusing(spec),
+        *_render_frontends(spec),
+        _render_master_backend(spec),
+        *(_render_votes_backend(spec, number) for number in metadata.pod_numbers(spec)),
+        *(_render_settled_backend(spec, number) for number in metadata.pod_numbers(spec)),
+        _render_sentinel_backend(spec),
+        _render_listening_backend(spec),
+        _render_auth_failure_backend(spec),
     )
     return "\n".join(sections)
 
@@ -86,7 +86,7 @@ global
 defaults
   mode tcp
   timeout connect 2s
-  timeout check {REPLY_TIMEOUT}
+  timeout check {REPLY_TIMEOUT_MS}
   # Idle connections are normal with BullMQ; keepalives find those whose client is gone.
   timeout client 24d
   timeout server 24d
@@ -94,13 +94,13 @@ defaults
   timeout server-fin 10s
   option clitcpka
   clitcpka-idle 60s
-  default-server inter {INTERVAL} fall 1 rise 1
+  default-server inter {CHECK_INTERVAL_MS} fall 1 rise 1
 """
 
-_WARMING_UP = f"acl warming_up date,sub(proc.started) 0:{WARM_UP - 1}"
+_WARMUP_ACL = f"acl warming_up date,sub(proc.started) 0:{WARMUP_SECONDS - 1}"
 
 
-def _single_server(spec: Spec) -> Iterator[str]:
+def _render_standalone_sections(spec: Spec) -> Iterator[str]:
     """Yield the sections for one server, which needs no checks: the kernel notices a lost node."""
     listeners = {"clients": REDIS_PORT}
     if spec.access.tls_secret:
@@ -108,7 +108,7 @@ def _single_server(spec: Spec) -> Iterator[str]:
     for name, port in listeners.items():
         yield f"""\
 listen {name}
-  {_bind(port)}
+  {_render_bind(port)}
   # A lost node closes no connection. A busy server's kernel still acknowledges keepalives.
   option srvtcpka
   srvtcpka-idle 5s
@@ -116,18 +116,18 @@ listen {name}
   # New clients are held until the server is back, so that their backoff does not grow.
   retries 60
   option abortonclose
-  server {metadata.pod_name(spec)} {_pod_address(0, port)} tcp-ut {SILENT_SECONDS}s
+  server {metadata.pod_name(spec)} {_pod_address(0, port)} tcp-ut {TCP_USER_TIMEOUT_SECONDS}s
 """
     yield f"""\
 frontend health
   mode http
-  {_bind(HEALTH_PORT)}
+  {_render_bind(HEALTH_PORT)}
   timeout client 10s
   http-request return status 200
 """
 
 
-def _frontends(spec: Spec) -> Iterator[str]:
+def _render_frontends(spec: Spec) -> Iterator[str]:
     pods = (metadata.pod_name(spec, number) for number in metadata.pod_numbers(spec))
     absent = "".join(
         f"  http-request return status 404 if {{ path_beg /pod/{pod} }} "
@@ -136,8 +136,8 @@ def _frontends(spec: Spec) -> Iterator[str]:
     )
     yield f"""\
 frontend clients
-  {_bind(REDIS_PORT)}
-{_ADMISSION}
+  {_render_bind(REDIS_PORT)}
+{_ADMISSION_RULES}
   default_backend master
 """
     if spec.access.tls_secret:
@@ -149,22 +149,22 @@ frontend clients
         yield f"""\
 # TLS ends at the server.
 listen clients-tls
-  {_bind(TLS_PORT)}
-{_ADMISSION}
+  {_render_bind(TLS_PORT)}
+{_ADMISSION_RULES}
 {"".join(tracked)}"""
     yield f"""\
 frontend sentinel-clients
-  {_bind(SENTINEL_PORT)}
+  {_render_bind(SENTINEL_PORT)}
   default_backend sentinels
 
 # Ready without a master too: sentinels must be reachable during a failover.
 # Not alive if it has no master and its password is refused: a restart reads the Secret again.
 frontend health
   mode http
-  {_bind(HEALTH_PORT)}
+  {_render_bind(HEALTH_PORT)}
   timeout client 10s
 {absent}  http-request return status 200 if {{ path_beg /pod/ }}
-  {_WARMING_UP}
+  {_WARMUP_ACL}
   http-request return status 200 if warming_up {{ path {ALIVE_PATH} }}
   http-request return status 503 if warming_up
   acl locked_out nbsrv(refusing) gt 0
@@ -173,25 +173,25 @@ frontend health
 """
 
 
-_ADMISSION = f"""\
+_ADMISSION_RULES = f"""\
   # Without exactly one master a connection is held briefly, which slows the client's backoff.
   # Not `!warming_up`: HAProxy would wait out the delay to see whether that becomes true.
-  acl warm date,sub(proc.started) ge {WARM_UP}
+  acl warm date,sub(proc.started) ge {WARMUP_SECONDS}
   acl warm date,sub(proc.started) lt 0
   tcp-request inspect-delay 2s
   tcp-request content accept if warm {{ nbsrv(master) eq 1 }}
   tcp-request content reject if WAIT_END"""
 
 
-def _bind(port: int) -> str:
-    return f'bind "${{{OWN_ADDRESS}}}:{port}"'
+def _render_bind(port: int) -> str:
+    return f'bind "${{{POD_IP_ENV_VAR}}}:{port}"'
 
 
 def _pod_address(number: int, port: int) -> str:
     return f'"${{{address_variable(number)}}}:{port}"'
 
 
-def _servers(spec: Spec, port: int, options: str = "", suffix: str = "") -> str:
+def _render_server_lines(spec: Spec, port: int, options: str = "", suffix: str = "") -> str:
     return "".join(
         f"  server {metadata.pod_name(spec, number)}{suffix} "
         f"{_pod_address(number, port)} check{options}\n"
@@ -199,34 +199,34 @@ def _servers(spec: Spec, port: int, options: str = "", suffix: str = "") -> str:
     )
 
 
-_PASSWORD = f"env({STURDIS.variable})"
+_PASSWORD_EXPRESSION = f"env({STURDIS_USER.variable})"
 
 # As a RESP array, which takes any password.
-_AUTH = (
-    rf"tcp-check send-lf *3\r\n$4\r\nAUTH\r\n${len(STURDIS.name)}\r\n{STURDIS.name}\r\n"
-    rf"$%[{_PASSWORD},length]\r\n%[{_PASSWORD}]\r\n"
+_AUTH_CHECK = (
+    rf"tcp-check send-lf *3\r\n$4\r\nAUTH\r\n${len(STURDIS_USER.name)}\r\n{STURDIS_USER.name}\r\n"
+    rf"$%[{_PASSWORD_EXPRESSION},length]\r\n%[{_PASSWORD_EXPRESSION}]\r\n"
 )
 
-_CONNECT = rf"""  option tcp-check
-  tcp-check connect addr "${{{OWN_ADDRESS}}}" port {HEALTH_PORT}
+_CONNECT_CHECK = rf"""  option tcp-check
+  tcp-check connect addr "${{{POD_IP_ENV_VAR}}}" port {HEALTH_PORT}
   tcp-check send-lf GET\ /pod/%[srv_name]\ HTTP/1.0\r\n\r\n
   tcp-check expect min-recv 12 rstring ^HTTP/1..\ 200
   tcp-check connect default"""
 
-_LOGIN = f"""\
-{_CONNECT}
-  {_AUTH}
+_LOGIN_CHECK = f"""\
+{_CONNECT_CHECK}
+  {_AUTH_CHECK}
   tcp-check expect min-recv 1 string +OK"""
 
 
-def _is_master(spec: Spec) -> str:
-    return rf"""  timeout check {master_timeout(specs.longest_script(spec))}
-{_LOGIN}
+def _render_role_check(spec: Spec) -> str:
+    return rf"""  timeout check {master_timeout(specs.max_script_seconds(spec))}
+{_LOGIN_CHECK}
   tcp-check send ROLE\r\n
   tcp-check expect min-recv 1 string $6\r\nmaster\r\n"""
 
 
-def _election(spec: Spec) -> tuple[str, str]:
+def _build_vote_check(spec: Spec) -> tuple[str, str]:
     """Return the vote counts that a check sends with ECHO, and the regex that a master matches."""
     first, *others = (metadata.pod_name(spec, number) for number in metadata.pod_numbers(spec))
     rivals = "".join(f",%[nbsrv({other})]" for other in others)
@@ -237,82 +237,82 @@ def _election(spec: Spec) -> tuple[str, str]:
     )
 
 
-def _settled(spec: Spec, number: int) -> str:
-    pod, (counts, elected) = metadata.pod_name(spec, number), _election(spec)
+def _render_settled_backend(spec: Spec, number: int) -> str:
+    pod, (counts, elected) = metadata.pod_name(spec, number), _build_vote_check(spec)
     return rf"""# Up: {pod} has been master for so long that other proxies have left the former one.
 backend {pod}-settled
-{_is_master(spec)}
+{_render_role_check(spec)}
   tcp-check send-lf ECHO\ {counts}\r\n
   tcp-check expect min-recv 1 rstring {elected}
-  server {pod} {_pod_address(number, REDIS_PORT)} check rise 2 fastinter {HANDOVER}
+  server {pod} {_pod_address(number, REDIS_PORT)} check rise 2 fastinter {HANDOVER_DELAY_MS}
 """
 
 
-def _master(spec: Spec) -> str:
-    first, (counts, elected) = metadata.pod_name(spec), _election(spec)
+def _render_master_backend(spec: Spec) -> str:
+    first, (counts, elected) = metadata.pod_name(spec), _build_vote_check(spec)
     numbers = metadata.pod_numbers(spec)
     member = "|".join(f"${{{address_variable(number)}}}" for number in numbers)
     follower = f"ip=({member}),port=[0-9]+,state=online,offset=[0-9]+,lag=[01][^0-9][^@]*"
     followed = f"({follower}){{{len(numbers) - 1}}}"
     settled = "settled=%[srv_name,concat(-settled),nbsrv]"
-    options = f" downinter {INTERVAL // 2} on-marked-down shutdown-sessions"
+    options = f" downinter {CHECK_INTERVAL_MS // 2} on-marked-down shutdown-sessions"
     return rf"""# Up: a server that says that it is master, has settled, and that most sentinels
 # name; or a single server that they have not replaced; or a master that all other servers follow,
 # as after a hand-over. A check can only judge a reply, so the server echoes the counts; the backend
 # with a server's name counts its votes.
 backend master
-{_is_master(spec)}
+{_render_role_check(spec)}
   tcp-check send-lf ECHO\ {settled};{counts}\r\nINFO\ replication\r\n
   tcp-check expect min-recv 1 rstring "settled=1[^@]*({elected})|{followed}"
-{_servers(spec, REDIS_PORT, options)}
+{_render_server_lines(spec, REDIS_PORT, options)}
 # Up: the first pod runs a single server, as it does while the topology is being changed.
 backend single
-{_LOGIN}
+{_LOGIN_CHECK}
   tcp-check send CONFIG\ GET\ replica-announce-ip\r\n
   tcp-check expect min-recv 1 string \r\n$0\r\n
   server {first} {_pod_address(0, REDIS_PORT)} check
 """
 
 
-def _votes(spec: Spec, number: int) -> str:
+def _render_votes_backend(spec: Spec, number: int) -> str:
     pod = metadata.pod_name(spec, number)
     return rf"""# Up: the sentinels that name {pod} as master.
 backend {pod}
-{_LOGIN}
+{_LOGIN_CHECK}
   tcp-check send SENTINEL\ GET-MASTER-ADDR-BY-NAME\ {metadata.master_name(spec)}\r\n
   tcp-check expect min-recv 1 string "\r\n${{{address_variable(number)}}}\r\n"
-{_servers(spec, SENTINEL_PORT)}"""
+{_render_server_lines(spec, SENTINEL_PORT)}"""
 
 
-_RELAXED_CHECK = f" fall 3 downinter {2 * INTERVAL}"
+_RELAXED_CHECK = f" fall 3 downinter {2 * CHECK_INTERVAL_MS}"
 
 
-def _sentinels(spec: Spec) -> str:
+def _render_sentinel_backend(spec: Spec) -> str:
     return rf"""# Up: the sentinels that answer, if only with NOAUTH.
 backend sentinels
-  timeout connect {BRIEF_CONNECT}
+  timeout connect {SHORT_CONNECT_TIMEOUT_MS}
   option redispatch
   option tcp-check
   tcp-check send PING\r\n
   tcp-check expect rstring ^[-+]
-{_servers(spec, SENTINEL_PORT, f"{_RELAXED_CHECK} on-marked-down shutdown-sessions")}"""
+{_render_server_lines(spec, SENTINEL_PORT, f"{_RELAXED_CHECK} on-marked-down shutdown-sessions")}"""
 
 
-def _listening(spec: Spec) -> str:
+def _render_listening_backend(spec: Spec) -> str:
     return f"""\
 # Up: the servers that accept connections. A connection to a Service without a pod keeps HAProxy
 # busy until it times out, so the other checks ask the frontend `health` for this result first.
 backend listening
-  timeout connect {BRIEF_CONNECT}
-{_servers(spec, REDIS_PORT, _RELAXED_CHECK)}"""
+  timeout connect {SHORT_CONNECT_TIMEOUT_MS}
+{_render_server_lines(spec, REDIS_PORT, _RELAXED_CHECK)}"""
 
 
-def _refusing(spec: Spec) -> str:
-    slow_check = f" inter {2 * INTERVAL}"
+def _render_auth_failure_backend(spec: Spec) -> str:
+    slow_check = f" inter {2 * CHECK_INTERVAL_MS}"
     return f"""\
 # Up: the servers and sentinels that refuse the proxy's password.
 backend refusing
-{_CONNECT}
-  {_AUTH}
+{_CONNECT_CHECK}
+  {_AUTH_CHECK}
   tcp-check expect min-recv 1 string -WRONGPASS
-{_servers(spec, REDIS_PORT, slow_check)}{_servers(spec, SENTINEL_PORT, slow_check, "-sentinel")}"""
+{_render_server_lines(spec, REDIS_PORT, slow_check)}{_render_server_lines(spec, SENTINEL_PORT, slow_check, "-sentinel")}"""

@@ -5,16 +5,16 @@ from collections.abc import Mapping
 from sturdis.model.manifests import Manifest
 from sturdis.model.spec import Spec
 
-MANAGER = "sturdis"
-"""Field manager of server-side apply, and the value of `MANAGED_BY`."""
+FIELD_MANAGER = "sturdis"
+"""Field manager of server-side apply, and the value of `MANAGED_BY_LABEL`."""
 
-MANAGED_BY = "app.kubernetes.io/managed-by"
+MANAGED_BY_LABEL = "app.kubernetes.io/managed-by"
 
-COMPONENT = "app.kubernetes.io/component"
-HEADLESS = "headless"
+COMPONENT_LABEL = "app.kubernetes.io/component"
+HEADLESS_COMPONENT = "headless"
 """The component label of the headless Service, which is for Prometheus rather than clients."""
 
-MEMBER = "member"
+MEMBER_COMPONENT = "member"
 """Component label of a per-pod Service."""
 
 PASSWORD_KEY = "password"  # noqa: S105  a key's name
@@ -22,7 +22,7 @@ EXPORTER_KEY = "exporter-password"
 STURDIS_KEY = "sturdis-password"
 """Keys of the Secret `access.passwordSecret`: for the application, the exporter, and Sturdis."""
 
-PREVIOUS_KEY = "previous-password"
+PREVIOUS_PASSWORD_KEY = "previous-password"
 """Optional key of that Secret: the application's old password, still accepted during a rotation."""
 
 CONFIG_FOLDER = "/etc/redis"
@@ -38,26 +38,26 @@ def selector(spec: Spec) -> dict[str, str]:
 
     app.kubernetes.io/instance is not used, since Argo CD may overwrite it.
     """
-    return selector_of(spec.name)
+    return workload_selector(spec.name)
 
 
-def selector_of(name: str) -> dict[str, str]:
+def workload_selector(name: str) -> dict[str, str]:
     """Return the labels that select the pods of the workload with this name."""
-    return {"app.kubernetes.io/name": name, MANAGED_BY: MANAGER}
+    return {"app.kubernetes.io/name": name, MANAGED_BY_LABEL: FIELD_MANAGER}
 
 
 def is_rendered(stateful_set: Manifest) -> bool:
     """Return whether Sturdis rendered a StatefulSet, regardless of who applied it."""
     selected = (stateful_set["spec"].get("selector") or {}).get("matchLabels") or {}
-    return selected.get(MANAGED_BY) == MANAGER
+    return selected.get(MANAGED_BY_LABEL) == FIELD_MANAGER
 
 
-def labels(spec: Spec, component: str = "") -> dict[str, str]:
+def build_labels(spec: Spec, component: str = "") -> dict[str, str]:
     """Return the labels of an object of the deployment."""
-    return selector(spec) | ({COMPONENT: component} if component else {})
+    return selector(spec) | ({COMPONENT_LABEL: component} if component else {})
 
 
-def meta(
+def build_metadata(
     spec: Spec,
     name: str,
     *,
@@ -69,7 +69,7 @@ def meta(
     fields: Manifest = {
         "name": name,
         "namespace": spec.namespace,
-        "labels": labels(spec, component) | dict(more_labels or {}) | spec.labels,
+        "labels": build_labels(spec, component) | dict(more_labels or {}) | spec.labels,
     }
     all_annotations = dict(annotations or {}) | spec.annotations
     return fields | ({"annotations": all_annotations} if all_annotations else {})
@@ -92,10 +92,10 @@ def anti_affinity(*avoided: tuple[int, dict[str, str]]) -> Manifest:
 
 def headless_name(spec: Spec) -> str:
     """Return the name of the Service that gives the pod its own DNS name."""
-    return f"{spec.name}-{HEADLESS}"
+    return f"{spec.name}-{HEADLESS_COMPONENT}"
 
 
-SERVERS = 3
+SENTINEL_POD_COUNT = 3
 """Number of pods in a Sentinel deployment. Each runs a server and a sentinel."""
 
 
@@ -121,16 +121,16 @@ def proxy_name(spec: Spec) -> str:
 
 def proxy_selector(spec: Spec) -> dict[str, str]:
     """Return the labels of the proxy's pods, which no selector of the servers matches."""
-    return selector_of(proxy_name(spec))
+    return workload_selector(proxy_name(spec))
 
 
-RESTORING = "restore"
+RESTORE_CONTAINER_NAME = "restore"
 """Name of the init container that restores an empty volume from the archive."""
 
 
 def pod_numbers(spec: Spec) -> range:
     """Return the numbers of the deployment's pods."""
-    return range(SERVERS if is_replicated(spec) else 1)
+    return range(SENTINEL_POD_COUNT if is_replicated(spec) else 1)
 
 
 def pod_name(spec: Spec, number: int = 0) -> str:
@@ -163,7 +163,7 @@ def secret_name(spec: Spec) -> str:
     return f"{spec.name}-passwords"
 
 
-def proof_name(spec: Spec) -> str:
+def restore_test_name(spec: Spec) -> str:
     """Return the name of the CronJob that runs the archive's daily test restore."""
     return f"{spec.name}-proof"
 

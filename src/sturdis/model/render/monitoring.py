@@ -14,7 +14,7 @@ from sturdis.model.spec import Spec
 from sturdis.text import units
 
 
-def metric(spec: Spec, metric: str, matchers: str = "") -> str:
+def metric_selector(spec: Spec, metric: str, matchers: str = "") -> str:
     """Return the PromQL selector for a metric of the deployment's exporter.
 
     `matchers` adds extra label matchers, such as `err="OOM"`.
@@ -23,66 +23,68 @@ def metric(spec: Spec, metric: str, matchers: str = "") -> str:
     return f"{metric}{{{deployment}{f',{matchers}' if matchers else ''}}}"
 
 
-def of_volume(spec: Spec, metric: str) -> str:
+def volume_metric_selector(spec: Spec, metric: str) -> str:
     """Return the PromQL selector for a kubelet metric about the deployment's volumes."""
     claims = "|".join(metadata.claim_name(spec, number) for number in metadata.pod_numbers(spec))
     equals = "=~" if metadata.is_replicated(spec) else "="
     return f'{metric}{{namespace="{spec.namespace}",persistentvolumeclaim{equals}"{claims}"}}'
 
 
-def stored_offset(spec: Spec) -> str:
+def archiver_offset_selector(spec: Spec) -> str:
     """Return the selector for the backup process's replication offset.
 
     The backup process is the replica that announces port 0.
     """
-    return metric(spec, "redis_connected_slave_offset_bytes", 'slave_port="0"')
+    return metric_selector(spec, "redis_connected_slave_offset_bytes", 'slave_port="0"')
 
 
-def waiting_jobs(spec: Spec) -> str:
-    """Return the query for the waiting jobs by queue, as `queue_script` counts them.
+def build_waiting_jobs_query(spec: Spec) -> str:
+    """Return the query for the waiting jobs by queue, as `render_queue_script` counts them.
 
     The queue's name comes from a label, so that no name is ever part of a query.
     """
-    selector = metric(spec, "redis_script_values", f'filename!~".*{pod_scripts.EVERY_QUEUE}"')
+    selector = metric_selector(
+        spec, "redis_script_values", f'filename!~".*{pod_scripts.ALL_QUEUES_SCRIPT_FILENAME}"'
+    )
     relabeled = f'label_replace({selector}, "queue", "$1", "key", "(?s)(.*)")'
     return f"max by (namespace, job, queue) ({relabeled})"
 
 
-def needing_attention(spec: Spec, kind: str) -> str:
-    """Return the query for jobs of one kind by queue, as `every_queue_script` counts them."""
-    selector = metric(
+def build_job_count_query(spec: Spec, kind: str) -> str:
+    """Return the query for jobs of one kind by queue, as `load_all_queues_script` counts them."""
+    selector = metric_selector(
         spec,
         "redis_script_values",
-        f'filename=~".*{pod_scripts.EVERY_QUEUE}",key=~"(?s){kind} .*"',
+        f'filename=~".*{pod_scripts.ALL_QUEUES_SCRIPT_FILENAME}",key=~"(?s){kind} .*"',
     )
     relabeled = f'label_replace({selector}, "queue", "$1", "key", "(?s){kind} (.*)")'
     return f"max by (namespace, job, queue) ({relabeled})"
 
 
-RUNBOOKS = "docs/operations.md"
+RUNBOOK_PATH = "docs/operations.md"
 """Document with a section for each alert."""
 
 
-def runbook(alert: str, document: str) -> str:
+def build_runbook_link(alert: str, document: str) -> str:
     """Return the link to an alert's section in the runbook document."""
     return f"{document}#{alert.lower()}"
 
 
-WINDOW = "10m"
+COUNTER_WINDOW = "10m"
 """PromQL range for counters: long enough that the alert for a single burst is noticed."""
 
-RESTARTS, RESTART_WINDOW = 3, "30m"
+MAX_RESTARTS, RESTART_WINDOW = 3, "30m"
 """More restarts than this within the window count as a crash loop. With the kubelet's backoff of up
 to 5 minutes, a loop restarts about ten times, and planned work once or twice."""
 
-ARCHIVED_WINDOW = "1d"
+ARCHIVER_LOOKBACK_WINDOW = "1d"
 """How long the alert keeps firing after a backup process disconnects, if that process is not
 defined in the config file."""
 
-UNPROVEN_DAYS = 2
+MAX_RESTORE_TEST_AGE_DAYS = 2
 """Days without a successful test restore before the alert fires; one failed night is tolerated."""
 
-FREE_PERCENT = 20
+MIN_FREE_PERCENT = 20
 """Free space below which RedisVolumeFilling fires, in per cent. The smallest allowed volume, 3
 times maxmemory, reaches it during a rewrite at full memory."""
 
@@ -104,7 +106,11 @@ class Alert(Struct, frozen=True):
         Args:
             runbooks: URL of the runbook document; None names its path in the repository.
         """
-        link = {"runbook_url" if runbooks else "runbook": runbook(self.name, runbooks or RUNBOOKS)}
+        link = {
+            "runbook_url" if runbooks else "runbook": build_runbook_link(
+                self.name, runbooks or RUNBOOK_PATH
+            )
+        }
         return {
             "alert": self.name,
             "expr": self.expr,
@@ -118,49 +124,49 @@ class Alert(Struct, frozen=True):
         }
 
 
-def prometheus_rule(spec: Spec) -> Manifest:
+def build_prometheus_rule(spec: Spec) -> Manifest:
     """Return the PrometheusRule with all alerts of the deployment."""
-    rules = [alert.to_rule(spec.monitoring.runbook_url) for alert in alerts(spec)]
+    rules = [alert.to_rule(spec.monitoring.runbook_url) for alert in build_alerts(spec)]
     group = {"name": f"{spec.namespace}.{spec.name}", "rules": rules}
     return manifests.PROMETHEUS_RULE.build_manifest(
-        metadata=metadata.meta(spec, spec.name),
+        metadata=metadata.build_metadata(spec, spec.name),
         spec={"groups": [group]},
     )
 
 
-def alerts(spec: Spec) -> Iterator[Alert]:
+def build_alerts(spec: Spec) -> Iterator[Alert]:
     """Yield the deployment's alerts.
 
     RedisQueueDepthHigh is only included if the config file lists queues.
     """
-    for alert in _all_alerts(spec):
-        if alert.name in plain.ALERTS or not metadata.is_plain(spec):
+    for alert in _build_all_alerts(spec):
+        if alert.name in plain.ALERT_NAMES or not metadata.is_plain(spec):
             yield alert
 
 
-def _all_alerts(spec: Spec) -> Iterator[Alert]:
+def _build_all_alerts(spec: Spec) -> Iterator[Alert]:
     deployment_name = f"{spec.namespace}/{spec.name}"
-    yield from (_sentinel_availability if metadata.is_replicated(spec) else _single_availability)(
-        spec, deployment_name
-    )
-    yield _restart_loop(spec, deployment_name)
-    yield from _connections(spec, deployment_name)
-    yield from _append_only_file(spec, deployment_name)
-    yield from _memory(spec, deployment_name)
-    yield from _refusals(spec, deployment_name)
-    yield _volume(spec, deployment_name)
-    yield _archive(spec, deployment_name)
+    yield from (
+        _build_sentinel_alerts if metadata.is_replicated(spec) else _build_single_server_alerts
+    )(spec, deployment_name)
+    yield _build_restart_loop_alert(spec, deployment_name)
+    yield from _build_connection_alerts(spec, deployment_name)
+    yield from _build_aof_alerts(spec, deployment_name)
+    yield from _build_memory_alerts(spec, deployment_name)
+    yield from _build_write_error_alerts(spec, deployment_name)
+    yield _build_volume_alert(spec, deployment_name)
+    yield _build_backup_lag_alert(spec, deployment_name)
     if spec.archive.store and spec.archive.prove:
-        yield _unproven(spec, deployment_name)
-    yield from _every_queue(spec, deployment_name)
-    yield from _stopped_work(spec, deployment_name)
-    yield from _uncounted_queues(spec, deployment_name)
+        yield _build_restore_test_alert(spec, deployment_name)
+    yield from _build_queue_alerts(spec, deployment_name)
+    yield from _build_stuck_job_alerts(spec, deployment_name)
+    yield from _build_queue_coverage_alerts(spec, deployment_name)
     if spec.monitoring.queues:
-        yield _named_queues(spec, deployment_name)
+        yield _build_queue_depth_alert(spec, deployment_name)
 
 
-def _single_availability(spec: Spec, deployment_name: str) -> Iterator[Alert]:
-    up, loading = (metric(spec, f"redis_{item}") for item in ("up", "loading_dump_file"))
+def _build_single_server_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
+    up, loading = (metric_selector(spec, f"redis_{item}") for item in ("up", "loading_dump_file"))
     yield Alert(
         # Drop `instance` so the alert keeps firing when an unresponsive pod is deleted.
         name="RedisDown",
@@ -173,9 +179,9 @@ def _single_availability(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     )
 
 
-def _sentinel_availability(spec: Spec, deployment_name: str) -> Iterator[Alert]:
+def _build_sentinel_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     """Yield the alerts for a missing master, a missing replica, and a quorum on one node."""
-    master = metric(spec, "redis_instance_info", 'role="master"')
+    master = metric_selector(spec, "redis_instance_info", 'role="master"')
     yield Alert(
         name="RedisDown",
         expr=f"max by (namespace, job) (absent({master}))",
@@ -185,7 +191,10 @@ def _sentinel_availability(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         description="For a minute no server has been master, and the sentinels have not promoted one. No jobs "
         "are added or processed, unless only the exporters are down.",
     )
-    replicas, expected_replicas = metric(spec, "redis_connected_slaves"), metadata.SERVERS - 1
+    replicas, expected_replicas = (
+        metric_selector(spec, "redis_connected_slaves"),
+        metadata.SENTINEL_POD_COUNT - 1,
+    )
     yield Alert(
         name="RedisReplicaMissing",
         expr=f"max by (namespace, job) ({replicas}) < {expected_replicas}",
@@ -195,7 +204,7 @@ def _sentinel_availability(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         description=f"Replicas: {{{{ $value }}}} of {expected_replicas}. Without any, the master refuses new jobs, and "
         "nobody replaces it when it fails.",
     )
-    up_with_node = metric(spec, "redis_up", 'node!=""')
+    up_with_node = metric_selector(spec, "redis_up", 'node!=""')
     yield Alert(
         name="RedisQuorumOnOneNode",
         expr=f"count by (namespace, job, node) ({up_with_node}) >= {QUORUM}",
@@ -203,16 +212,16 @@ def _sentinel_availability(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         severity="warning",
         summary=f"most servers of {deployment_name} run on one node",
         description="Servers and sentinels on {{ $labels.node }}: {{ $value }} of "
-        f"{metadata.SERVERS}. If that node is lost, no server accepts writes.",
+        f"{metadata.SENTINEL_POD_COUNT}. If that node is lost, no server accepts writes.",
     )
 
 
-def _restart_loop(spec: Spec, deployment_name: str) -> Alert:
-    runs = f"last_over_time({metric(spec, 'redis_instance_info')}[{RESTART_WINDOW}])"
+def _build_restart_loop_alert(spec: Spec, deployment_name: str) -> Alert:
+    runs = f"last_over_time({metric_selector(spec, 'redis_instance_info')}[{RESTART_WINDOW}])"
     labels = "namespace, job, instance" if metadata.is_replicated(spec) else "namespace, job"
     return Alert(
         name="RedisRestartLoop",
-        expr=f"count by ({labels}) (count by ({labels}, run_id) ({runs})) > {RESTARTS + 1}",
+        expr=f"count by ({labels}) (count by ({labels}, run_id) ({runs})) > {MAX_RESTARTS + 1}",
         minutes=0,
         severity="critical",
         summary=f"{deployment_name} keeps restarting",
@@ -221,11 +230,11 @@ def _restart_loop(spec: Spec, deployment_name: str) -> Alert:
     )
 
 
-def _connections(spec: Spec, deployment_name: str) -> Iterator[Alert]:
+def _build_connection_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     threshold = spec.monitoring.thresholds.connections
     yield Alert(
         name="RedisConnectionsHigh",
-        expr=f"{metric(spec, 'redis_connected_clients')} > {threshold}",
+        expr=f"{metric_selector(spec, 'redis_connected_clients')} > {threshold}",
         minutes=5,
         severity="warning",
         summary=f"{deployment_name} has more than {threshold} connections",
@@ -234,19 +243,19 @@ def _connections(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     )
     yield Alert(
         name="RedisConnectionsRejected",
-        expr=_rises(metric(spec, "redis_rejected_connections_total")),
+        expr=_build_increase_query(metric_selector(spec, "redis_rejected_connections_total")),
         minutes=0,
         severity="warning",
         summary=f"{deployment_name} rejects connections",
         description="Connections rejected because of maxclients: about {{ $value | humanize }} within "
-        f"{WINDOW}. Rejected workers process no jobs.",
+        f"{COUNTER_WINDOW}. Rejected workers process no jobs.",
     )
 
 
-def _append_only_file(spec: Spec, deployment_name: str) -> Iterator[Alert]:
+def _build_aof_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     yield Alert(
         name="RedisAofDisabled",
-        expr=f"{metric(spec, 'redis_aof_enabled')} == 0",
+        expr=f"{metric_selector(spec, 'redis_aof_enabled')} == 0",
         minutes=1,
         severity="critical",
         summary=f"the append-only file of {deployment_name} is off",
@@ -254,7 +263,7 @@ def _append_only_file(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     )
     yield Alert(
         name="RedisAofWriteFailing",
-        expr=f"{metric(spec, 'redis_aof_last_write_status')} == 0",
+        expr=f"{metric_selector(spec, 'redis_aof_last_write_status')} == 0",
         minutes=1,
         severity="critical",
         summary=f"{deployment_name} cannot write its append-only file and refuses writes (MISCONF)",
@@ -263,7 +272,7 @@ def _append_only_file(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     )
     yield Alert(
         name="RedisAofRewriteFailing",
-        expr=f"{metric(spec, 'redis_aof_last_bgrewrite_status')} == 0",
+        expr=f"{metric_selector(spec, 'redis_aof_last_bgrewrite_status')} == 0",
         minutes=5,
         severity="warning",
         summary=f"{deployment_name} cannot rewrite its append-only file",
@@ -271,17 +280,17 @@ def _append_only_file(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     )
     yield Alert(
         name="RedisAofFsyncDelayed",
-        expr=_rises(metric(spec, "redis_aof_delayed_fsync")),
+        expr=_build_increase_query(metric_selector(spec, "redis_aof_delayed_fsync")),
         minutes=0,
         severity="warning",
         summary=f"{deployment_name} is waiting for its disk",
         description="Writes delayed by an fsync of more than 2 s: about {{ $value | humanize }} within "
-        f"{WINDOW}. A crash at such a moment loses up to 2 s, or the longest fsync plus 1 s.",
+        f"{COUNTER_WINDOW}. A crash at such a moment loses up to 2 s, or the longest fsync plus 1 s.",
     )
 
 
-def _memory(spec: Spec, deployment_name: str) -> Iterator[Alert]:
-    used, limit = (metric(spec, f"redis_memory_{item}_bytes") for item in ("used", "max"))
+def _build_memory_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
+    used, limit = (metric_selector(spec, f"redis_memory_{item}_bytes") for item in ("used", "max"))
     percent = spec.monitoring.thresholds.memory_percent
     yield Alert(
         # Division by a limit of 0 is +Inf, which is above any threshold.
@@ -291,7 +300,7 @@ def _memory(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         severity="warning",
         summary=f"{deployment_name} uses more than {percent} % of maxmemory",
         description="Used: {{ $value | humanizePercentage }} of maxmemory, which is "
-        f"{units.rounded_quantity(specs.maxmemory(spec))} in the spec. At 100 % every new job is "
+        f"{units.format_quantity(specs.maxmemory(spec))} in the spec. At 100 % every new job is "
         "refused.",
     )
     yield Alert(
@@ -304,20 +313,20 @@ def _memory(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     )
     yield Alert(
         name="RedisKeysEvicted",
-        expr=_rises(metric(spec, "redis_evicted_keys_total")),
+        expr=_build_increase_query(metric_selector(spec, "redis_evicted_keys_total")),
         minutes=0,
         severity="critical",
         summary=f"{deployment_name} deletes keys to stay below maxmemory",
         description="Keys evicted: about {{ $value | humanize }} within "
-        f"{WINDOW}. Jobs may be among "
+        f"{COUNTER_WINDOW}. Jobs may be among "
         "them: maxmemory-policy is no longer noeviction.",
     )
 
 
-def _refusals(spec: Spec, deployment_name: str) -> Iterator[Alert]:
+def _build_write_error_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     yield Alert(
         name="RedisOutOfMemoryErrors",
-        expr=_appears(metric(spec, "redis_errors_total", 'err="OOM"')),
+        expr=_build_new_errors_query(metric_selector(spec, "redis_errors_total", 'err="OOM"')),
         minutes=0,
         severity="critical",
         summary=f"{deployment_name} refuses writes: it is at maxmemory",
@@ -327,7 +336,7 @@ def _refusals(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         return
     yield Alert(
         name="RedisReadOnlyErrors",
-        expr=_appears(metric(spec, "redis_errors_total", 'err="READONLY"')),
+        expr=_build_new_errors_query(metric_selector(spec, "redis_errors_total", 'err="READONLY"')),
         minutes=0,
         severity="critical",
         summary=f"{deployment_name} refuses writes: it is a replica",
@@ -335,36 +344,37 @@ def _refusals(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     )
 
 
-def _volume(spec: Spec, deployment_name: str) -> Alert:
+def _build_volume_alert(spec: Spec, deployment_name: str) -> Alert:
     claim = metadata.claim_name(spec)
     if metadata.is_replicated(spec):
         claim = "{{ $labels.persistentvolumeclaim }}"
     free, size = (
-        of_volume(spec, f"kubelet_volume_stats_{item}_bytes") for item in ("available", "capacity")
+        volume_metric_selector(spec, f"kubelet_volume_stats_{item}_bytes")
+        for item in ("available", "capacity")
     )
     return Alert(
         name="RedisVolumeFilling",
-        expr=f"{free} / {size} < {FREE_PERCENT / 100}",
+        expr=f"{free} / {size} < {MIN_FREE_PERCENT / 100}",
         minutes=5,
         severity="warning",
-        summary=f"the volume of {deployment_name} has less than {FREE_PERCENT} % free",
+        summary=f"the volume of {deployment_name} has less than {MIN_FREE_PERCENT} % free",
         description="Free: {{ $value | humanizePercentage }} of the claim "
         f"{claim}. When it is full, writes are refused.",
     )
 
 
-def _archive(spec: Spec, deployment_name: str) -> Alert:
+def _build_backup_lag_alert(spec: Spec, deployment_name: str) -> Alert:
     """Return the alert for a lagging or disconnected backup process.
 
     A backup process is expected if `archive.store` is set, or if one was connected recently.
     """
-    stored = stored_offset(spec)
-    written = f"{metric(spec, 'redis_master_repl_offset')} offset 1m"
+    stored = archiver_offset_selector(spec)
+    written = f"{metric_selector(spec, 'redis_master_repl_offset')} offset 1m"
     now, before = (f"max by (namespace, job) ({offset})" for offset in (stored, written))
     expected = (
-        f"max by (namespace, job) ({metric(spec, 'redis_up')} == 1)"
+        f"max by (namespace, job) ({metric_selector(spec, 'redis_up')} == 1)"
         if spec.archive.store
-        else f"max by (namespace, job) (last_over_time({stored}[{ARCHIVED_WINDOW}]))"
+        else f"max by (namespace, job) (last_over_time({stored}[{ARCHIVER_LOOKBACK_WINDOW}]))"
     )
     return Alert(
         name="RedisArchiveBehind",
@@ -377,31 +387,31 @@ def _archive(spec: Spec, deployment_name: str) -> Alert:
     )
 
 
-def unproven_seconds(spec: Spec) -> str:
+def build_restore_test_age_query(spec: Spec) -> str:
     """Return PromQL for the age of the last successful test restore; needs kube-state-metrics."""
-    matchers = f'{{namespace="{spec.namespace}",cronjob="{metadata.proof_name(spec)}"}}'
+    matchers = f'{{namespace="{spec.namespace}",cronjob="{metadata.restore_test_name(spec)}"}}'
     last_success = f"kube_cronjob_status_last_successful_time{matchers}"
     return (
         f"time() - max by (namespace, cronjob) ({last_success} or kube_cronjob_created{matchers})"
     )
 
 
-def _unproven(spec: Spec, deployment_name: str) -> Alert:
+def _build_restore_test_alert(spec: Spec, deployment_name: str) -> Alert:
     return Alert(
         name="RedisArchiveUnproven",
-        expr=f"{unproven_seconds(spec)} > {UNPROVEN_DAYS * 86_400}",
+        expr=f"{build_restore_test_age_query(spec)} > {MAX_RESTORE_TEST_AGE_DAYS * 86_400}",
         minutes=5,
         severity="warning",
-        summary=f"no restore of {deployment_name} has been proven for {UNPROVEN_DAYS} days",
+        summary=f"no restore of {deployment_name} has been proven for {MAX_RESTORE_TEST_AGE_DAYS} days",
         description="Last proven {{ $value | humanizeDuration }} ago. Whether the archive could be restored is "
         "not known.",
     )
 
 
-def _every_queue(spec: Spec, deployment_name: str) -> Iterator[Alert]:
+def _build_queue_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     yield Alert(
         name="RedisQueueNotServed",
-        expr=f"{needing_attention(spec, 'untaken')} > 0",
+        expr=f"{build_job_count_query(spec, 'untaken')} > 0",
         minutes=5,
         severity="critical",
         summary=f"jobs are waiting in a queue of {deployment_name}, and nobody takes them",
@@ -410,7 +420,7 @@ def _every_queue(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     )
     yield Alert(
         name="RedisQueueBehind",
-        expr=f"{needing_attention(spec, 'waiting')} > 0",
+        expr=f"{build_job_count_query(spec, 'waiting')} > 0",
         minutes=60,
         severity="warning",
         summary=f"jobs have been waiting in a queue of {deployment_name} for an hour",
@@ -419,7 +429,7 @@ def _every_queue(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     )
     yield Alert(
         name="RedisQueueFailing",
-        expr=f"{needing_attention(spec, 'failing')} > 0",
+        expr=f"{build_job_count_query(spec, 'failing')} > 0",
         minutes=5,
         severity="warning",
         summary=f"most jobs in a queue of {deployment_name} fail",
@@ -428,7 +438,7 @@ def _every_queue(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     )
     yield Alert(
         name="RedisDelayedJobsOverdue",
-        expr=f"{needing_attention(spec, 'overdue')} > 0",
+        expr=f"{build_job_count_query(spec, 'overdue')} > 0",
         minutes=5,
         severity="warning",
         summary=f"delayed jobs in a queue of {deployment_name} are overdue",
@@ -437,10 +447,10 @@ def _every_queue(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     )
 
 
-def _stopped_work(spec: Spec, deployment_name: str) -> Iterator[Alert]:
+def _build_stuck_job_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     yield Alert(
         name="RedisFlowParentsStuck",
-        expr=f"{needing_attention(spec, 'stuck')} > 0",
+        expr=f"{build_job_count_query(spec, 'stuck')} > 0",
         minutes=5,
         severity="warning",
         summary=f"parents of flows in a queue of {deployment_name} will never run",
@@ -449,7 +459,7 @@ def _stopped_work(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     )
     yield Alert(
         name="RedisSchedulerDead",
-        expr=f"{needing_attention(spec, 'dead')} > 0",
+        expr=f"{build_job_count_query(spec, 'dead')} > 0",
         minutes=5,
         severity="warning",
         summary=f"a job scheduler in a queue of {deployment_name} has stopped",
@@ -457,8 +467,8 @@ def _stopped_work(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     )
 
 
-def _uncounted_queues(spec: Spec, deployment_name: str) -> Iterator[Alert]:
-    unsearched = metric(spec, "redis_script_values", 'key=~"unsearched|left out"')
+def _build_queue_coverage_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
+    unsearched = metric_selector(spec, "redis_script_values", 'key=~"unsearched|left out"')
     yield Alert(
         name="RedisQueuesNotWatched",
         expr=f"max by (namespace, job) ({unsearched}) > 0",
@@ -470,7 +480,7 @@ def _uncounted_queues(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     )
     yield Alert(
         name="RedisQueueDepthUnknown",
-        expr=f"min by (namespace, job) ({metric(spec, 'redis_script_result')}) == 0",
+        expr=f"min by (namespace, job) ({metric_selector(spec, 'redis_script_result')}) == 0",
         minutes=5,
         severity="warning",
         summary=f"the jobs of {deployment_name} cannot be counted",
@@ -478,11 +488,11 @@ def _uncounted_queues(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     )
 
 
-def _named_queues(spec: Spec, deployment_name: str) -> Alert:
+def _build_queue_depth_alert(spec: Spec, deployment_name: str) -> Alert:
     threshold = spec.monitoring.thresholds.waiting_jobs
     return Alert(
         name="RedisQueueDepthHigh",
-        expr=f"{waiting_jobs(spec)} > {threshold}",
+        expr=f"{build_waiting_jobs_query(spec)} > {threshold}",
         minutes=5,
         severity="warning",
         summary=f"more than {threshold} jobs are waiting in a queue of {deployment_name}",
@@ -491,26 +501,26 @@ def _named_queues(spec: Spec, deployment_name: str) -> Alert:
     )
 
 
-def _rises(counter: str) -> str:
-    return f"increase({counter}[{WINDOW}]) > 0"
+def _build_increase_query(counter: str) -> str:
+    return f"increase({counter}[{COUNTER_WINDOW}]) > 0"
 
 
-def _appears(counter: str) -> str:
+def _build_new_errors_query(counter: str) -> str:
     """Return a query that matches when a counter increases or first appears.
 
     `increase` needs two values, and so misses the first burst.
     """
-    return f"{_rises(counter)} or ({counter} unless {counter} offset {WINDOW}) > 0"
+    return f"{_build_increase_query(counter)} or ({counter} unless {counter} offset {COUNTER_WINDOW}) > 0"
 
 
-INTERVAL = "30s"
+SCRAPE_INTERVAL = "30s"
 """The scrape interval, which is half of the shortest `for` duration of any alert."""
 
-PORT = "metrics"
+METRICS_PORT_NAME = "metrics"
 """Name of the exporter's port in the headless Service."""
 
 
-def service_monitor(spec: Spec) -> Manifest:
+def build_service_monitor(spec: Spec) -> Manifest:
     """Return the ServiceMonitor. It selects the headless Service, which includes unready pods.
 
     `job` is set to the deployment name and `instance` to the pod name, so that series continue when
@@ -520,14 +530,14 @@ def service_monitor(spec: Spec) -> Manifest:
     if metadata.is_replicated(spec):
         source_labels["node"] = "__meta_kubernetes_pod_node_name"
     return manifests.SERVICE_MONITOR.build_manifest(
-        metadata=metadata.meta(spec, spec.name),
+        metadata=metadata.build_metadata(spec, spec.name),
         spec={
-            "selector": {"matchLabels": metadata.labels(spec, metadata.HEADLESS)},
+            "selector": {"matchLabels": metadata.build_labels(spec, metadata.HEADLESS_COMPONENT)},
             "endpoints": [
                 {
-                    "port": PORT,
+                    "port": METRICS_PORT_NAME,
                     "path": "/metrics",
-                    "interval": INTERVAL,
+                    "interval": SCRAPE_INTERVAL,
                     "relabelings": [
                         {"action": "replace", "targetLabel": "job", "replacement": spec.name},
                         *(

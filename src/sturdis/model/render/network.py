@@ -10,7 +10,7 @@ from sturdis.model.spec import Spec
 from sturdis.text.invocation import sturdis
 
 
-def namespace(spec: Spec) -> Manifest:
+def build_namespace(spec: Spec) -> Manifest:
     """Return the namespace, which enforces Pod Security `restricted`.
 
     Argo CD never deletes it, since it contains the claim with the data.
@@ -19,7 +19,7 @@ def namespace(spec: Spec) -> Manifest:
     return manifests.NAMESPACE.build_manifest(
         metadata={
             "name": spec.namespace,
-            "labels": {metadata.MANAGED_BY: metadata.MANAGER, **level, **spec.labels},
+            "labels": {metadata.MANAGED_BY_LABEL: metadata.FIELD_MANAGER, **level, **spec.labels},
             "annotations": {
                 **spec.annotations,
                 "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
@@ -28,7 +28,7 @@ def namespace(spec: Spec) -> Manifest:
     )
 
 
-def service(spec: Spec) -> Manifest:
+def build_client_service(spec: Spec) -> Manifest:
     """Return the Service for clients; its address does not change when the pod is replaced.
 
     It routes to the proxy if there is one. A replicated deployment without a proxy only exposes its
@@ -36,31 +36,35 @@ def service(spec: Spec) -> Manifest:
     """
     if not metadata.has_proxy(spec) and not metadata.is_replicated(spec):
         # Select by pod name only, so clients can also reach the pod of an adopted StatefulSet.
-        return _to_pod(spec, metadata.pod_name_selector(spec), spec.name)
+        return _build_direct_service(spec, metadata.pod_name_selector(spec), spec.name)
     routing: Manifest = {"selector": metadata.proxy_selector(spec), "ports": client_ports(spec)}
     if not metadata.has_proxy(spec):
         routing = {"publishNotReadyAddresses": True, "selector": metadata.selector(spec)}
-        routing["ports"] = [port("sentinel", SENTINEL_PORT)]
+        routing["ports"] = [build_service_port("sentinel", SENTINEL_PORT)]
     elif spec.proxy.every_node:
         routing["internalTrafficPolicy"] = "Local"
     elif spec.proxy.same_node:
         routing["trafficDistribution"] = "PreferSameNode"
     return manifests.SERVICE.build_manifest(
-        metadata=metadata.meta(spec, spec.name),
+        metadata=metadata.build_metadata(spec, spec.name),
         spec={"type": "ClusterIP", **routing},
     )
 
 
-def pod_service(spec: Spec, number: int) -> Manifest:
+def build_pod_service(spec: Spec, number: int) -> Manifest:
     """Return the Service of one pod, for the proxy and for the other servers.
 
     Its address is stable across pod replacements. Connections are refused while no pod exists.
     """
     selector = metadata.pod_selector(spec, number)
-    return _to_pod(spec, selector, metadata.pod_name(spec, number), metadata.MEMBER)
+    return _build_direct_service(
+        spec, selector, metadata.pod_name(spec, number), metadata.MEMBER_COMPONENT
+    )
 
 
-def _to_pod(spec: Spec, selector: dict[str, str], name: str, component: str = "") -> Manifest:
+def _build_direct_service(
+    spec: Spec, selector: dict[str, str], name: str, component: str = ""
+) -> Manifest:
     """Return a Service that routes to a single pod, even if the pod is not ready.
 
     A failing exporter makes the pod unready, but must not cut off clients. Also, replicated servers
@@ -69,7 +73,7 @@ def _to_pod(spec: Spec, selector: dict[str, str], name: str, component: str = ""
     # kube-score does not know the pod-name label that the StatefulSet controller adds.
     annotations = {} if metadata.is_plain(spec) else {"kube-score/ignore": "service-targets-pod"}
     return manifests.SERVICE.build_manifest(
-        metadata=metadata.meta(spec, name, component=component, annotations=annotations),
+        metadata=metadata.build_metadata(spec, name, component=component, annotations=annotations),
         spec={
             "type": "ClusterIP",
             "publishNotReadyAddresses": True,
@@ -79,18 +83,20 @@ def _to_pod(spec: Spec, selector: dict[str, str], name: str, component: str = ""
     )
 
 
-def headless_service(spec: Spec) -> Manifest:
+def build_headless_service(spec: Spec) -> Manifest:
     """Return the headless Service for pod DNS names and metrics. It includes unready pods."""
     return manifests.SERVICE.build_manifest(
-        metadata=metadata.meta(spec, metadata.headless_name(spec), component=metadata.HEADLESS),
+        metadata=metadata.build_metadata(
+            spec, metadata.headless_name(spec), component=metadata.HEADLESS_COMPONENT
+        ),
         spec={
             "type": "ClusterIP",
             "clusterIP": "None",
             "publishNotReadyAddresses": True,
             "selector": metadata.selector(spec),
             "ports": [
-                port("redis", REDIS_PORT),
-                port("metrics", workload.exporter_port(spec)),
+                build_service_port("redis", REDIS_PORT),
+                build_service_port("metrics", workload.exporter_port(spec)),
             ],
         },
     )
@@ -99,11 +105,11 @@ def headless_service(spec: Spec) -> Manifest:
 NAMESPACE_LABEL = "kubernetes.io/metadata.name"
 """The label in which Kubernetes stores every namespace's name."""
 
-PROMETHEUS = {"app.kubernetes.io/name": "prometheus"}
+PROMETHEUS_POD_LABELS = {"app.kubernetes.io/name": "prometheus"}
 """The label that the Prometheus operator gives to its pods."""
 
 
-def clients(spec: Spec) -> list[Manifest]:
+def build_client_peers(spec: Spec) -> list[Manifest]:
     """Return the NetworkPolicy peers: pods with the client label in the allowed namespaces."""
     client_pods = {"podSelector": {"matchLabels": metadata.client_label(spec)}}
     other_namespaces = (
@@ -113,30 +119,30 @@ def clients(spec: Spec) -> list[Manifest]:
     return [client_pods, *other_namespaces]
 
 
-def ingress_policy(meta: Manifest, pods: Mapping[str, str], *rules: Manifest) -> Manifest:
+def build_ingress_policy(meta: Manifest, pods: Mapping[str, str], *rules: Manifest) -> Manifest:
     """Return a NetworkPolicy that restricts ingress for the selected pods to `rules`."""
     policy = {"podSelector": {"matchLabels": pods}, "policyTypes": ["Ingress"]}
     ingress = {"ingress": list(rules)} if rules else {}
     return manifests.NETWORK_POLICY.build_manifest(metadata=meta, spec=policy | ingress)
 
 
-def network_policy(spec: Spec) -> Manifest:
+def build_network_policy(spec: Spec) -> Manifest:
     """Return the NetworkPolicy that allows client connections and Prometheus scrapes."""
-    peers = clients(spec)
+    peers = build_client_peers(spec)
     if metadata.is_replicated(spec):
         peers.append({"podSelector": {"matchLabels": metadata.selector(spec)}})
-    prometheus = {"namespaceSelector": {}, "podSelector": {"matchLabels": PROMETHEUS}}
+    prometheus = {"namespaceSelector": {}, "podSelector": {"matchLabels": PROMETHEUS_POD_LABELS}}
     ports = [{"protocol": "TCP", "port": entry["name"]} for entry in client_ports(spec)]
-    return ingress_policy(
-        metadata.meta(spec, spec.name),
+    return build_ingress_policy(
+        metadata.build_metadata(spec, spec.name),
         metadata.selector(spec),
         {"from": peers, "ports": ports},
         {"from": [prometheus], "ports": [{"protocol": "TCP", "port": "metrics"}]},
-        *([_from_archive(spec)] if spec.archive.store else []),
+        *([_build_restore_ingress_rule(spec)] if spec.archive.store else []),
     )
 
 
-def _from_archive(spec: Spec) -> Manifest:
+def _build_restore_ingress_rule(spec: Spec) -> Manifest:
     """Return the ingress rule that lets the backup process query a server during a restore."""
     return {
         "from": [{"podSelector": {"matchLabels": metadata.client_label(spec)}}],
@@ -144,7 +150,7 @@ def _from_archive(spec: Spec) -> Manifest:
     }
 
 
-def access_warnings(spec: Spec) -> Iterator[str]:
+def get_access_warnings(spec: Spec) -> Iterator[str]:
     """Yield a warning if the deployment has no password, or needs a Secret to be created."""
     if spec.access.password_secret is None and metadata.is_replicated(spec):
         keys = f"{metadata.PASSWORD_KEY}, {metadata.EXPORTER_KEY} and {metadata.STURDIS_KEY}"
@@ -162,7 +168,7 @@ def access_warnings(spec: Spec) -> Iterator[str]:
         )
 
 
-def lost_node_notice(spec: Spec) -> str:
+def get_node_failure_advice(spec: Spec) -> str:
     """Return advice on detecting node failures, or an empty string if the proxies handle it."""
     if metadata.has_proxy(spec) and spec.proxy.every_node:
         return ""
@@ -181,14 +187,14 @@ def lost_node_notice(spec: Spec) -> str:
 def client_ports(spec: Spec) -> list[Manifest]:
     """Return the ports that clients connect to."""
     # Target the port by number, since an adopted pod may not have a named port.
-    ports = [port("redis", REDIS_PORT) | {"targetPort": REDIS_PORT}]
+    ports = [build_service_port("redis", REDIS_PORT) | {"targetPort": REDIS_PORT}]
     if spec.access.tls_secret:
-        ports.append(port("redis-tls", TLS_PORT))
+        ports.append(build_service_port("redis-tls", TLS_PORT))
     if metadata.is_replicated(spec):
-        ports.append(port("sentinel", SENTINEL_PORT))
+        ports.append(build_service_port("sentinel", SENTINEL_PORT))
     return ports
 
 
-def port(name: str, number: int) -> Manifest:
+def build_service_port(name: str, number: int) -> Manifest:
     """Return a Service port that targets the container port of the same name."""
     return {"name": name, "protocol": "TCP", "port": number, "targetPort": name}

@@ -16,7 +16,7 @@ from sturdis.model.manifests import (
     STATEFUL_SET,
     Manifest,
     Ref,
-    ref_of,
+    get_ref,
 )
 from sturdis.model.render import (
     archive,
@@ -28,19 +28,19 @@ from sturdis.model.render import (
     watch,
     workload,
 )
-from sturdis.model.render.dashboard import dashboard
-from sturdis.model.render.monitoring import prometheus_rule, service_monitor
+from sturdis.model.render.dashboard import build_config_map
+from sturdis.model.render.monitoring import build_prometheus_rule, build_service_monitor
 from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT
 from sturdis.model.spec import Spec
 
 if TYPE_CHECKING:
     from sturdis.model.facts import LiveObject
 
-NOT_OURS = "default"
+SHARED_NAMESPACE = "default"
 """The namespace that is never rendered, since it always exists and is shared."""
 
 
-def require_single(spec: Spec) -> None:
+def require_single_server(spec: Spec) -> None:
     """Refuse a Sentinel deployment, for commands that support only a single server.
 
     Raises:
@@ -56,13 +56,13 @@ def require_single(spec: Spec) -> None:
         )
 
 
-def closed(spec: Spec) -> Spec:
+def ensure_sentinel_password(spec: Spec) -> Spec:
     """Return the spec, adding the default password Secret if Sentinel is used without one.
 
     Raises:
         SpecError: `spec.topology`: a setting is incompatible with Sentinel.
     """
-    replication.require_possible(spec)
+    replication.validate_sentinel_settings(spec)
     if not metadata.is_replicated(spec) or spec.access.password_secret:
         return spec
     access = structs.replace(spec.access, password_secret=metadata.secret_name(spec))
@@ -75,52 +75,52 @@ def deployment(spec: Spec) -> dict[str, Manifest]:
     Raises:
         SpecError: `spec.topology`.
     """
-    spec = closed(spec)
-    config = None if metadata.is_plain(spec) else workload.config_map(spec)
+    spec = ensure_sentinel_password(spec)
+    config = None if metadata.is_plain(spec) else workload.build_config_map(spec)
     by_file = {}
-    if spec.namespace != NOT_OURS:
-        by_file["namespace.yaml"] = network.namespace(spec)
+    if spec.namespace != SHARED_NAMESPACE:
+        by_file["namespace.yaml"] = network.build_namespace(spec)
     if config is not None:
         by_file["configmap.yaml"] = config
     if metadata.is_replicated(spec) or metadata.has_proxy(spec):
-        by_file |= _behind_the_service(spec)
-    by_file["service.yaml"] = network.service(spec)
-    by_file["service-headless.yaml"] = network.headless_service(spec)
+        by_file |= _build_backend_objects(spec)
+    by_file["service.yaml"] = network.build_client_service(spec)
+    by_file["service-headless.yaml"] = network.build_headless_service(spec)
     if spec.access.network_policy:
-        by_file["networkpolicy.yaml"] = network.network_policy(spec)
-    by_file["statefulset.yaml"] = workload.stateful_set(spec, config)
+        by_file["networkpolicy.yaml"] = network.build_network_policy(spec)
+    by_file["statefulset.yaml"] = workload.build_stateful_set(spec, config)
     if spec.archive.store:
-        by_file |= archive.objects(spec, spec.archive.store)
-    return by_file | _monitoring(spec)
+        by_file |= archive.render_objects(spec, spec.archive.store)
+    return by_file | _build_monitoring_objects(spec)
 
 
-def _monitoring(spec: Spec) -> dict[str, Manifest]:
+def _build_monitoring_objects(spec: Spec) -> dict[str, Manifest]:
     by_file = {}
     if spec.monitoring.service_monitor:
-        by_file["servicemonitor.yaml"] = service_monitor(spec)
+        by_file["servicemonitor.yaml"] = build_service_monitor(spec)
     if spec.monitoring.rules:
-        by_file["prometheusrule.yaml"] = prometheus_rule(spec)
+        by_file["prometheusrule.yaml"] = build_prometheus_rule(spec)
     if spec.monitoring.dashboard and not metadata.is_plain(spec):
-        by_file["dashboard.yaml"] = dashboard(spec)
+        by_file["dashboard.yaml"] = build_config_map(spec)
     if spec.monitoring.board.image:
-        by_file |= board.objects(spec, spec.monitoring.board.image)
+        by_file |= board.render_objects(spec, spec.monitoring.board.image)
     if spec.monitoring.watch.secret:
-        by_file |= watch.objects(spec)
+        by_file |= watch.build_objects(spec)
     return by_file
 
 
-def _behind_the_service(spec: Spec) -> dict[str, Manifest]:
+def _build_backend_objects(spec: Spec) -> dict[str, Manifest]:
     """Return the per-pod Services, followed by the proxy objects that depend on them."""
     by_file = {
-        f"service-{number}.yaml": network.pod_service(spec, number)
+        f"service-{number}.yaml": network.build_pod_service(spec, number)
         for number in metadata.pod_numbers(spec)
     }
     if metadata.is_replicated(spec):
-        by_file["poddisruptionbudget.yaml"] = replication.disruption_budget(spec)
-    return by_file | (proxy.objects(spec) if metadata.has_proxy(spec) else {})
+        by_file["poddisruptionbudget.yaml"] = replication.build_disruption_budget(spec)
+    return by_file | (proxy.build_objects(spec) if metadata.has_proxy(spec) else {})
 
 
-def for_helm(manifest: Manifest) -> Manifest:
+def relabel_for_helm(manifest: Manifest) -> Manifest:
     """Return a copy of a manifest with the managed-by label set to Helm, as Helm does.
 
     The ServiceMonitor finds its Service by that label.
@@ -130,18 +130,18 @@ def for_helm(manifest: Manifest) -> Manifest:
     if installed["kind"] == SERVICE_MONITOR.kind:
         label_sets.append(installed["spec"]["selector"]["matchLabels"])
     for labels in label_sets:
-        labels[metadata.MANAGED_BY] = "Helm"
+        labels[metadata.MANAGED_BY_LABEL] = "Helm"
     return installed
 
 
-NAME = "longhorn-replicated"
+STORAGE_CLASS_NAME = "longhorn-replicated"
 """Name of the rendered StorageClass."""
 
 
-def storage_class() -> Manifest:
+def build_storage_class() -> Manifest:
     """Return a StorageClass with three replicas, volume expansion and the Retain policy."""
     return manifests.STORAGE_CLASS.build_manifest(
-        metadata={"name": NAME},
+        metadata={"name": STORAGE_CLASS_NAME},
         provisioner="driver.longhorn.io",
         allowVolumeExpansion=True,
         reclaimPolicy="Retain",
@@ -155,11 +155,11 @@ def storage_class() -> Manifest:
     )
 
 
-NAMESPACE = "argocd"
+ARGOCD_NAMESPACE = "argocd"
 """The usual namespace of Argo CD and its Applications."""
 
 
-class Source(Struct, frozen=True):
+class GitSource(Struct, frozen=True):
     """The Git repository that contains the rendered manifests."""
 
     repo_url: str
@@ -167,7 +167,7 @@ class Source(Struct, frozen=True):
     """The manifest directory within the repository, or empty for the root."""
 
 
-def application(spec: Spec, source: Source, path: str) -> Manifest:
+def build_argocd_application(spec: Spec, source: GitSource, path: str) -> Manifest:
     """Return Argo CD's Application. It has no finalizer, so deleting it keeps the deployment.
 
     Args:
@@ -180,8 +180,8 @@ def application(spec: Spec, source: Source, path: str) -> Manifest:
         "kind": "Application",
         "metadata": {
             "name": spec.name,
-            "namespace": NAMESPACE,
-            "labels": metadata.labels(spec) | spec.labels,
+            "namespace": ARGOCD_NAMESPACE,
+            "labels": metadata.build_labels(spec) | spec.labels,
         },
         "spec": {
             "project": spec.gitops.project,
@@ -202,7 +202,7 @@ def application(spec: Spec, source: Source, path: str) -> Manifest:
     }
 
 
-CONTAINER = "redis"
+SERVER_CONTAINER_NAME = "redis"
 """The server's container in the pod."""
 
 
@@ -238,7 +238,7 @@ def client_port(spec: Spec) -> int:
     return SENTINEL_PORT if metadata.is_replicated(spec) else REDIS_PORT
 
 
-def served_port(spec: Spec, service: "LiveObject" = None) -> int:
+def get_service_port(spec: Spec, service: "LiveObject" = None) -> int:
     """Return the Service's Redis port if it exposes one, otherwise its Sentinel port.
 
     Args:
@@ -251,19 +251,19 @@ def served_port(spec: Spec, service: "LiveObject" = None) -> int:
     return REDIS_PORT if metadata.has_proxy(spec) and not is_direct else client_port(spec)
 
 
-def place(spec: Spec, number: int = 0) -> ClusterDeployment:
+def build_cluster_deployment(spec: Spec, number: int = 0) -> ClusterDeployment:
     """Return the object names and manifests of a deployment, for the pod at index `number`."""
     return ClusterDeployment(
         pod=Ref(POD, metadata.pod_name(spec, number), spec.namespace),
-        container=CONTAINER,
+        container=SERVER_CONTAINER_NAME,
         claim=Ref(CLAIM, metadata.claim_name(spec, number), spec.namespace),
-        config=Ref(CONFIG_MAP, workload.name(spec), spec.namespace),
+        config=Ref(CONFIG_MAP, workload.config_map_name(spec), spec.namespace),
         wanted=tuple(deployment(spec).values()),
         host=client_host(spec),
     )
 
 
-def is_guarded(place: ClusterDeployment, pod: Manifest, config: "LiveObject") -> bool:
+def has_startup_aof_check(place: ClusterDeployment, pod: Manifest, config: "LiveObject") -> bool:
     """Return whether a pod runs the spec's start script, which checks the AOF before each start.
 
     Args:
@@ -272,23 +272,26 @@ def is_guarded(place: ClusterDeployment, pod: Manifest, config: "LiveObject") ->
         config: The ConfigMap that is mounted into the pod.
     """
     desired_data = next(
-        (item["data"] for item in place.wanted if ref_of(item) == place.config), None
+        (item["data"] for item in place.wanted if get_ref(item) == place.config), None
     )
     if desired_data is None:  # the plain profile
         return False
     live_data = config.get("data", {}) if isinstance(config, dict) else {}
-    has_same_script = live_data.get(workload.START) == desired_data[workload.START]
+    has_same_script = (
+        live_data.get(workload.START_SCRIPT_FILENAME)
+        == desired_data[workload.START_SCRIPT_FILENAME]
+    )
     return bool(has_same_script and runs_rendered_command(place.wanted, pod))
 
 
 def runs_rendered_command(rendered: Iterable[Manifest], pod: Manifest) -> bool:
     """Return whether a pod's server has the same command as in the rendered StatefulSet."""
     (stateful_set,) = (item for item in rendered if item["kind"] == STATEFUL_SET.kind)
-    return _server_command(pod) == _server_command(stateful_set["spec"]["template"])
+    return _get_server_command(pod) == _get_server_command(stateful_set["spec"]["template"])
 
 
-def _server_command(pod: Manifest) -> list[str]:
+def _get_server_command(pod: Manifest) -> list[str]:
     for container in pod["spec"]["containers"]:
-        if container["name"] == CONTAINER:
+        if container["name"] == SERVER_CONTAINER_NAME:
             return list(container.get("command") or ())
     return []

@@ -17,7 +17,7 @@ from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import Spec
 from sturdis.text import units
 
-LONGEST_NAME = 40
+MAX_NAME_LENGTH = 40
 """Maximum length of the spec's name. Operators append up to 23 characters, and the limit is 63."""
 
 
@@ -28,15 +28,15 @@ class OperatorResources(Struct, frozen=True):
     objects: tuple[Manifest, ...]
 
 
-def _refuse_unsupported(spec: Spec, form: str) -> None:
+def _reject_unsupported_settings(spec: Spec, form: str) -> None:
     """Refuse a spec with settings that the operator's resources cannot express.
 
     Raises:
         UsageError: `usage`.
     """
     problems = {
-        f"the name {spec.name} has more than {LONGEST_NAME} characters": len(spec.name)
-        > LONGEST_NAME,
+        f"the name {spec.name} has more than {MAX_NAME_LENGTH} characters": len(spec.name)
+        > MAX_NAME_LENGTH,
         "access.tlsSecret is not supported": spec.access.tls_secret is not None,
         "storage.existingClaim is not supported": spec.storage.existing_claim is not None,
         "access.networkPolicy is not supported": spec.access.network_policy,
@@ -63,12 +63,12 @@ OPERATOR_LABELS = (
 its selectors, and dragonfly-operator creates nothing."""
 
 
-def _labels(spec: Spec) -> dict[str, str]:
+def _get_user_labels(spec: Spec) -> dict[str, str]:
     """Return the configured labels, excluding any that are reserved for the operators."""
     return {key: value for key, value in spec.labels.items() if key not in OPERATOR_LABELS}
 
 
-def _omissions(spec: Spec) -> Iterator[str]:
+def _iter_omission_warnings(spec: Spec) -> Iterator[str]:
     """Yield a warning for each part of the spec that is not rendered for an operator."""
     features = {
         "archive": spec.archive.store,
@@ -86,24 +86,29 @@ def _omissions(spec: Spec) -> Iterator[str]:
         yield "access.open is ignored: these servers always have a password"
 
 
-def _metadata(spec: Spec, name: str, annotations: Mapping[str, str] | None = None) -> Manifest:
+def _build_metadata(
+    spec: Spec, name: str, annotations: Mapping[str, str] | None = None
+) -> Manifest:
     """Return the metadata of an object.
 
     redis-operator copies its labels to the pods. With `metadata.selector` among them, the Service
     of a deployment in the same namespace would send its clients there.
     """
-    labels = {"app.kubernetes.io/part-of": spec.name, metadata.MANAGED_BY: metadata.MANAGER}
-    fields = {"name": name, "namespace": spec.namespace, "labels": labels | _labels(spec)}
+    labels = {
+        "app.kubernetes.io/part-of": spec.name,
+        metadata.MANAGED_BY_LABEL: metadata.FIELD_MANAGER,
+    }
+    fields = {"name": name, "namespace": spec.namespace, "labels": labels | _get_user_labels(spec)}
     all_annotations = {**spec.annotations, **(annotations or {})}
     return fields | ({"annotations": all_annotations} if all_annotations else {})
 
 
-def _secret(spec: Spec) -> str:
+def _get_secret_name(spec: Spec) -> str:
     """Return the name of the Secret with the password, which these deployments always have."""
     return spec.access.password_secret or f"{spec.name}-auth"
 
 
-def _claim(spec: Spec) -> Manifest:
+def _build_claim_spec(spec: Spec) -> Manifest:
     class_name = specs.storage_class(spec)
     return {
         "accessModes": ["ReadWriteOnce"],
@@ -112,14 +117,14 @@ def _claim(spec: Spec) -> Manifest:
     }
 
 
-def _resources(spec: Spec) -> Manifest:
+def _build_resources(spec: Spec) -> Manifest:
     memory = units.canonical_bytes(specs.memory_limit(spec))
-    cpu = f"{specs.millicores(spec.pod.cpu)}m"
+    cpu = f"{specs.to_millicores(spec.pod.cpu)}m"
     limits = {**workload.cpu_limit(spec, spec.pod.cpu_limit), "memory": memory}
     return {"requests": {"cpu": cpu, "memory": memory}, "limits": limits}
 
 
-def _unprivileged() -> Manifest:
+def _build_security_context() -> Manifest:
     """Return an unprivileged container security context.
 
     The root filesystem stays writable because the images modify their own files.
@@ -127,43 +132,43 @@ def _unprivileged() -> Manifest:
     return {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
 
 
-REDIS_OPERATOR = "redis.redis.opstreelabs.in/v1beta2"
+REDIS_OPERATOR_API_VERSION = "redis.redis.opstreelabs.in/v1beta2"
 SERVER_IMAGE = "quay.io/opstree/redis:v7.0.15"
 SENTINEL_IMAGE = "quay.io/opstree/redis-sentinel:v7.0.15"
 """The operator's own images. Other images ignore its configuration, so they would start without a
 password or an append-only file."""
 
-MEMBERS = 3
+CLUSTER_SIZE = 3
 """Number of servers, and also of Sentinels."""
 
-LAG_SECONDS = 10
+MAX_REPLICA_LAG_SECONDS = 10
 """How long a master keeps accepting writes after losing its replicas."""
 
 CONFIG_KEY = "redis-additional.conf"
 """The ConfigMap key from which the operator reads additional Redis settings."""
 
-OPERATOR_USER = 1000
+OPERATOR_UID = 1000
 """The user ID that owns the configuration files in the operator's images."""
 
-DOWN_SECONDS = 5
+DOWN_AFTER_SECONDS = 5
 FAILOVER_SECONDS = 10
 """Sentinel timeouts for an unresponsive master and for a failover."""
 
-JOIN_SECONDS = 60
+MIN_READY_SECONDS = 60
 """How long a new pod must be ready before an update replaces the next.
 
 A new pod starts as a standalone master. The operator makes it a replica within 30s. Within another
 15s it has either synced or become unready, which resets this timer. The Sentinels need up to 10s
 more to discover it."""
 
-_LOGIN = 'export REDISCLI_AUTH="$REDIS_PASSWORD"; '
+_AUTH_PREFIX = 'export REDISCLI_AUTH="$REDIS_PASSWORD"; '
 """Uses REDIS_PASSWORD, the only password variable set by redis-operator 0.25 and 0.26."""
 
-ALIVE = '[ -n "$(redis-cli -h 127.0.0.1 ping)" ]'
+LIVENESS_SCRIPT = '[ -n "$(redis-cli -h 127.0.0.1 ping)" ]'
 """Liveness probe that accepts any reply, also LOADING and NOAUTH. The operator's own probe keeps
 killing a server that needs more than 30 s to load."""
 
-READY = _LOGIN + (
+READINESS_SCRIPT = _AUTH_PREFIX + (
     '[ "$(redis-cli -h 127.0.0.1 ping)" = PONG ] || exit 1; '
     "set -- $(redis-cli -h 127.0.0.1 role); "
     'case "$1 $4" in master*|"slave connected") exit 0;; slave*) ;; *) exit 1;; esac; '
@@ -175,7 +180,7 @@ A replica whose master is gone counts as ready. An unready pod would keep redis-
 repairing replication, and the StatefulSet from recreating pods with higher ordinals.
 """
 
-SENTINEL_READY = _LOGIN + (
+SENTINEL_READINESS_SCRIPT = _AUTH_PREFIX + (
     'set -- $(redis-cli -h 127.0.0.1 -p "$SENTINEL_PORT" '
     'sentinel get-master-addr-by-name "$MASTER_GROUP_NAME"); '
     '[ "$2" = "$PORT" ] && [ "$1" != 0.0.0.0 ]'
@@ -186,12 +191,12 @@ A new Sentinel reports 0.0.0.0 until the operator configures it. The operator do
 all servers are ready.
 """
 
-SENTINEL_ALIVE = '[ -n "$(redis-cli -h 127.0.0.1 -p "$SENTINEL_PORT" ping)" ]'
+SENTINEL_LIVENESS_SCRIPT = '[ -n "$(redis-cli -h 127.0.0.1 -p "$SENTINEL_PORT" ping)" ]'
 """Sentinel liveness probe. The operator's default probe times out after only 1s and passes the
 password on the command line."""
 
 RESUME_KEY = "resume-sentinel.sh"
-RESUME = """\
+RESUME_SCRIPT = """\
 # The image's entry script appends to sentinel.conf, which outlives the container. With its master
 # listed twice a Sentinel never starts again, so a restarted one skips that script.
 if [ $$ = 1 ] && grep -qs '^sentinel monitor ' /etc/redis/sentinel.conf; then
@@ -205,7 +210,7 @@ CONFIG_FOLDER = "/etc/redis/external.conf.d"
 """Where the operator mounts the ConfigMap."""
 
 
-def additional_config(spec: Spec) -> str:
+def render_additional_config(spec: Spec) -> str:
     """Return the Redis settings that BullMQ needs on top of the operator's defaults."""
     return "\n".join(
         (
@@ -215,31 +220,35 @@ def additional_config(spec: Spec) -> str:
             f"appendfsync {spec.persistence.fsync}",
             'save ""',
             "min-replicas-to-write 1",
-            f"min-replicas-max-lag {LAG_SECONDS}",
+            f"min-replicas-max-lag {MAX_REPLICA_LAG_SECONDS}",
             "",
         )
     )
 
 
-def redis_operator(spec: Spec) -> OperatorResources:
+def render_redis_operator(spec: Spec) -> OperatorResources:
     """Return a RedisReplication and a RedisSentinel for the operator of OT-CONTAINER-KIT.
 
     Raises:
         UsageError: `usage`: the spec has something that the operator does not support.
     """
-    _refuse_unsupported(spec, "operator")
+    _reject_unsupported_settings(spec, "operator")
     name = f"{spec.name}-replication"
     config = manifests.CONFIG_MAP.build_manifest(
-        metadata=_metadata(spec, f"{name}-config"),
-        data={CONFIG_KEY: additional_config(spec), RESUME_KEY: RESUME},
+        metadata=_build_metadata(spec, f"{name}-config"),
+        data={CONFIG_KEY: render_additional_config(spec), RESUME_KEY: RESUME_SCRIPT},
     )
     return OperatorResources(
-        costs=_operator_costs(spec),
-        objects=(config, _replication(spec, name, config), _sentinel(spec, name, config)),
+        costs=_list_operator_drawbacks(spec),
+        objects=(
+            config,
+            _build_redis_replication(spec, name, config),
+            _build_redis_sentinel(spec, name, config),
+        ),
     )
 
 
-def _operator_costs(spec: Spec) -> tuple[str, ...]:
+def _list_operator_drawbacks(spec: Spec) -> tuple[str, ...]:
     sentinels = f"{spec.name}-sentinel.{spec.namespace}.svc.cluster.local"
     return (
         (
@@ -248,7 +257,7 @@ def _operator_costs(spec: Spec) -> tuple[str, ...]:
         ),
         f"it runs {SERVER_IMAGE}, which cannot read the data of Redis 8 or Valkey 9",
         (
-            f"a fail-over loses what no replica has: up to {LAG_SECONDS} s of jobs if the "
+            f"a fail-over loses what no replica has: up to {MAX_REPLICA_LAG_SECONDS} s of jobs if the "
             "master was cut off. Without any replica, all writes are refused"
         ),
         (
@@ -263,24 +272,24 @@ def _operator_costs(spec: Spec) -> tuple[str, ...]:
             f"clients must ask Sentinel: sentinels: [{{host: '{sentinels}', port: 26379}}], "
             f"name: '{spec.name}', and sentinelPassword as the password"
         ),
-        *_omissions(spec),
+        *_iter_omission_warnings(spec),
         (
-            f"the Secret {_secret(spec)} with the key {metadata.PASSWORD_KEY} must exist "
+            f"the Secret {_get_secret_name(spec)} with the key {metadata.PASSWORD_KEY} must exist "
             "first, without spaces or quotes in the password"
         ),
     )
 
 
-def _replication(spec: Spec, name: str, config: Manifest) -> Manifest:
+def _build_redis_replication(spec: Spec, name: str, config: Manifest) -> Manifest:
     # The operator copies annotations to the pods, so changed settings replace them.
-    digest = {workload.CONFIG_DIGEST: workload.config_digest(config)}
+    digest = {workload.CONFIG_DIGEST_ANNOTATION: workload.config_digest(config)}
     return {
-        "apiVersion": REDIS_OPERATOR,
+        "apiVersion": REDIS_OPERATOR_API_VERSION,
         "kind": "RedisReplication",
-        "metadata": _metadata(spec, name, digest),
+        "metadata": _build_metadata(spec, name, digest),
         "spec": {
-            "clusterSize": MEMBERS,
-            "kubernetesConfig": _kubernetes_config(spec, SERVER_IMAGE, _resources(spec))
+            "clusterSize": CLUSTER_SIZE,
+            "kubernetesConfig": _build_kubernetes_config(spec, SERVER_IMAGE, _build_resources(spec))
             | {
                 "persistentVolumeClaimRetentionPolicy": {
                     "whenDeleted": "Retain",
@@ -289,26 +298,26 @@ def _replication(spec: Spec, name: str, config: Manifest) -> Manifest:
                 # With OnDelete, currentRevision never advances, and the operator waits for that.
                 # Pods stay OrderedReady: older Kubernetes ignores minReadySeconds with Parallel.
                 "updateStrategy": {"type": "RollingUpdate"},
-                "minReadySeconds": JOIN_SECONDS,
+                "minReadySeconds": MIN_READY_SECONDS,
             },
             "redisConfig": {"additionalRedisConfig": config["metadata"]["name"]},
             "storage": {
                 "keepAfterDelete": True,
-                "volumeClaimTemplate": {"spec": _claim(spec)},
+                "volumeClaimTemplate": {"spec": _build_claim_spec(spec)},
             },
-            "redisExporter": _exporter(spec),
-            "livenessProbe": _probe(ALIVE, liveness.SILENT_PROBES),
+            "redisExporter": _build_exporter(spec),
+            "livenessProbe": _build_probe(LIVENESS_SCRIPT, liveness.PROBE_FAILURE_THRESHOLD),
             # Give Sentinel time to fail over first. redis-operator 0.26 points the replicas at the
             # master's replacement pod as soon as it is ready, even if its volume is empty.
-            "readinessProbe": _probe(READY, 3)
-            | {"initialDelaySeconds": DOWN_SECONDS + FAILOVER_SECONDS},
-            "terminationGracePeriodSeconds": round(liveness.STOP_SECONDS),
-            **_pod_settings(spec, name),
+            "readinessProbe": _build_probe(READINESS_SCRIPT, 3)
+            | {"initialDelaySeconds": DOWN_AFTER_SECONDS + FAILOVER_SECONDS},
+            "terminationGracePeriodSeconds": round(liveness.STOP_GRACE_SECONDS),
+            **_build_pod_settings(spec, name),
         },
     }
 
 
-def _exporter(spec: Spec) -> Manifest:
+def _build_exporter(spec: Spec) -> Manifest:
     """Return the exporter settings.
 
     The port stays at 9121, because the operator would only change it in the Services.
@@ -324,73 +333,75 @@ def _exporter(spec: Spec) -> Manifest:
         ],
         "resources": {
             "requests": {"cpu": workload.EXPORTER_CPU, "memory": workload.EXPORTER_MEMORY},
-            "limits": {**limits, "memory": workload.EXPORTER_LIMIT},
+            "limits": {**limits, "memory": workload.EXPORTER_MEMORY_LIMIT},
         },
-        "securityContext": workload.confined(),
+        "securityContext": workload.restricted_security_context(),
     }
 
 
-def _sentinel(spec: Spec, replication: str, config: Manifest) -> Manifest:
+def _build_redis_sentinel(spec: Spec, replication: str, config: Manifest) -> Manifest:
     resources = {
         "requests": {"cpu": "50m", "memory": "64Mi"},
         "limits": {**workload.cpu_limit(spec, "500m"), "memory": "128Mi"},
     }
     return {
-        "apiVersion": REDIS_OPERATOR,
+        "apiVersion": REDIS_OPERATOR_API_VERSION,
         "kind": "RedisSentinel",
-        "metadata": _metadata(spec, spec.name),
+        "metadata": _build_metadata(spec, spec.name),
         "spec": {
-            "clusterSize": MEMBERS,
-            "kubernetesConfig": _kubernetes_config(spec, SENTINEL_IMAGE, resources),
+            "clusterSize": CLUSTER_SIZE,
+            "kubernetesConfig": _build_kubernetes_config(spec, SENTINEL_IMAGE, resources),
             "redisSentinelConfig": {
                 "redisReplicationName": replication,
                 "redisReplicationPassword": {
-                    "secretKeyRef": {"name": _secret(spec), "key": metadata.PASSWORD_KEY}
+                    "secretKeyRef": {"name": _get_secret_name(spec), "key": metadata.PASSWORD_KEY}
                 },
                 "additionalSentinelConfig": config["metadata"]["name"],
                 # The default name, `myMaster`, would collide with other deployments.
                 "masterGroupName": spec.name,
                 "redisPort": str(REDIS_PORT),
-                "quorum": str(MEMBERS // 2 + 1),
+                "quorum": str(CLUSTER_SIZE // 2 + 1),
                 "parallelSyncs": "1",
-                "downAfterMilliseconds": str(DOWN_SECONDS * 1000),
+                "downAfterMilliseconds": str(DOWN_AFTER_SECONDS * 1000),
                 "failoverTimeout": str(FAILOVER_SECONDS * 1000),
                 # With hostnames enabled, Sentinels announce 0.0.0.0
                 "resolveHostnames": "no",
                 "announceHostnames": "no",
             },
             "env": [{"name": "BASH_ENV", "value": f"{CONFIG_FOLDER}/{RESUME_KEY}"}],
-            "livenessProbe": _probe(SENTINEL_ALIVE, liveness.SILENT_PROBES),
-            "readinessProbe": _probe(SENTINEL_READY, 3),
-            **_pod_settings(spec, f"{spec.name}-sentinel"),
+            "livenessProbe": _build_probe(
+                SENTINEL_LIVENESS_SCRIPT, liveness.PROBE_FAILURE_THRESHOLD
+            ),
+            "readinessProbe": _build_probe(SENTINEL_READINESS_SCRIPT, 3),
+            **_build_pod_settings(spec, f"{spec.name}-sentinel"),
         },
     }
 
 
-def _kubernetes_config(spec: Spec, image: str, resources: Manifest) -> Manifest:
-    secrets = workload.placement(spec.pod).get("imagePullSecrets")
+def _build_kubernetes_config(spec: Spec, image: str, resources: Manifest) -> Manifest:
+    secrets = workload.build_placement(spec.pod).get("imagePullSecrets")
     return {
         "image": image,
         "imagePullPolicy": "IfNotPresent",
         **({"imagePullSecrets": secrets} if secrets else {}),
-        "redisSecret": {"name": _secret(spec), "key": metadata.PASSWORD_KEY},
+        "redisSecret": {"name": _get_secret_name(spec), "key": metadata.PASSWORD_KEY},
         "resources": resources,
     }
 
 
-def _pod_settings(spec: Spec, app: str) -> Manifest:
+def _build_pod_settings(spec: Spec, app: str) -> Manifest:
     """Return the scheduling and security settings of the pods with the label `app`."""
-    placement = workload.placement(spec.pod)
+    placement = workload.build_placement(spec.pod)
     placement.pop("imagePullSecrets", None)  # part of kubernetesConfig
     return placement | {
         "pdb": {"enabled": True, "maxUnavailable": 1},
         "affinity": metadata.anti_affinity((100, {"app": app})) | spec.pod.affinity,
-        "podSecurityContext": workload.run_as(OPERATOR_USER, owns_volume=True),
-        "securityContext": _unprivileged(),
+        "podSecurityContext": workload.build_pod_security_context(OPERATOR_UID, owns_volume=True),
+        "securityContext": _build_security_context(),
     }
 
 
-def _probe(script: str, failures: int) -> Manifest:
+def _build_probe(script: str, failures: int) -> Manifest:
     seconds = round(liveness.PROBE_SECONDS)
     return {
         "exec": {"command": ["sh", "-c", script]},
@@ -403,31 +414,31 @@ def _probe(script: str, failures: int) -> Manifest:
 DRAGONFLY_IMAGE = "docker.dragonflydb.io/dragonflydb/dragonfly:v1.40.1"
 """The version that was benchmarked. See docs/move-or-scale.md#alternatives."""
 
-LEAST_MEMORY = 256 * 2**20
+MIN_DRAGONFLY_MEMORY_BYTES = 256 * 2**20
 """The minimum maxmemory that Dragonfly requires per thread."""
 
-DRAGONFLY_USER = 999
+DRAGONFLY_UID = 999
 """The ID of the image's `dfly` user. The image starts as root unless the pod sets a user."""
 
-ANSWERS = """\
+DRAGONFLY_LIVENESS_SCRIPT = """\
 #!/bin/sh
 # Any reply will do, also LOADING: a server that loads its data must not be killed.
 [ -n "$(redis-cli -h localhost -p "${HEALTHCHECK_PORT:-9999}" ping)" ]
 """
 
 
-def _refuse_unstartable(spec: Spec, name: str) -> None:
+def _validate_dragonfly_settings(spec: Spec, name: str) -> None:
     """Reject settings that would make Dragonfly exit on startup.
 
     Raises:
         UsageError: `usage`.
     """
-    if specs.maxmemory(spec) < LEAST_MEMORY:
+    if specs.maxmemory(spec) < MIN_DRAGONFLY_MEMORY_BYTES:
         raise UsageError(
             "usage",
             "the memory limit is too low for Dragonfly",
             why="Dragonfly does not start with a maxmemory below "
-            f"{units.rounded_quantity(LEAST_MEMORY)}",
+            f"{units.format_quantity(MIN_DRAGONFLY_MEMORY_BYTES)}",
             do="set memory: {limit: 512Mi} or more in sturdis.yaml",
         )
     if name.startswith("dfly-"):
@@ -440,15 +451,15 @@ def _refuse_unstartable(spec: Spec, name: str) -> None:
         )
 
 
-def dragonfly(spec: Spec) -> OperatorResources:
+def render_dragonfly(spec: Spec) -> OperatorResources:
     """Return the resources for the official Dragonfly operator.
 
     Raises:
         UsageError: `usage`: the spec has something that Dragonfly does not support.
     """
-    _refuse_unsupported(spec, "dragonfly")
+    _reject_unsupported_settings(spec, "dragonfly")
     name = f"{spec.name}-dragonfly"
-    _refuse_unstartable(spec, name)
+    _validate_dragonfly_settings(spec, name)
     probes = {"name": f"{name}-answers"}
     return OperatorResources(
         costs=(
@@ -465,21 +476,21 @@ def dragonfly(spec: Spec) -> OperatorResources:
                 "every pod may read and delete all jobs"
             ),
             f"clients connect to {name}.{spec.namespace}.svc.cluster.local:{REDIS_PORT}",
-            *_omissions(spec),
-            f"the Secret {_secret(spec)} with the key {metadata.PASSWORD_KEY} must exist first",
+            *_iter_omission_warnings(spec),
+            f"the Secret {_get_secret_name(spec)} with the key {metadata.PASSWORD_KEY} must exist first",
         ),
         objects=(
             manifests.CONFIG_MAP.build_manifest(
-                metadata=_metadata(spec, probes["name"]),
-                data={"liveness-check.sh": ANSWERS},
+                metadata=_build_metadata(spec, probes["name"]),
+                data={"liveness-check.sh": DRAGONFLY_LIVENESS_SCRIPT},
             ),
-            _client_policy(spec, name),
-            _dragonfly(spec, name, probes),
+            _build_client_policy(spec, name),
+            _build_dragonfly_resource(spec, name, probes),
         ),
     )
 
 
-def _client_policy(spec: Spec, name: str) -> Manifest:
+def _build_client_policy(spec: Spec, name: str) -> Manifest:
     """Return the NetworkPolicy that admits clients of all namespaces.
 
     The operator's policy only allows its own namespace, but is still needed to protect the admin
@@ -487,16 +498,16 @@ def _client_policy(spec: Spec, name: str) -> Manifest:
     """
     pods = {"app": name, "app.kubernetes.io/name": "dragonfly"}
     rule = {"ports": [{"protocol": "TCP", "port": REDIS_PORT}]}
-    return network.ingress_policy(_metadata(spec, f"{name}-clients"), pods, rule)
+    return network.build_ingress_policy(_build_metadata(spec, f"{name}-clients"), pods, rule)
 
 
-def _dragonfly(spec: Spec, name: str, probes: Mapping[str, str]) -> Manifest:
-    inherited = {"labels": _labels(spec), "annotations": spec.annotations}
+def _build_dragonfly_resource(spec: Spec, name: str, probes: Mapping[str, str]) -> Manifest:
+    inherited = {"labels": _get_user_labels(spec), "annotations": spec.annotations}
     inherited = {key: value for key, value in inherited.items() if value}
     return {
         "apiVersion": "dragonflydb.io/v1alpha1",
         "kind": "Dragonfly",
-        "metadata": _metadata(spec, name),
+        "metadata": _build_metadata(spec, name),
         "spec": {
             # With more replicas, an empty one may become the master after a restart
             "replicas": 1,
@@ -512,23 +523,25 @@ def _dragonfly(spec: Spec, name: str, probes: Mapping[str, str]) -> Manifest:
                 "--dbfilename=dump",  # the default adds new files until the volume is full
                 "--version_check=false",
             ],
-            "resources": _resources(spec),
+            "resources": _build_resources(spec),
             "authentication": {
-                "passwordFromSecret": {"name": _secret(spec), "key": metadata.PASSWORD_KEY}
+                "passwordFromSecret": {"name": _get_secret_name(spec), "key": metadata.PASSWORD_KEY}
             },
-            "snapshot": {"cron": "* * * * *", "persistentVolumeClaimSpec": _claim(spec)},
+            "snapshot": {"cron": "* * * * *", "persistentVolumeClaimSpec": _build_claim_spec(spec)},
             # The operator also uses this script as startup probe, which then accepts LOADING.
             "customLivenessProbeConfigMap": dict(probes),
-            "podSecurityContext": workload.run_as(DRAGONFLY_USER, owns_volume=True),
-            "containerSecurityContext": _unprivileged(),
-            **workload.placement(spec.pod),
+            "podSecurityContext": workload.build_pod_security_context(
+                DRAGONFLY_UID, owns_volume=True
+            ),
+            "containerSecurityContext": _build_security_context(),
+            **workload.build_placement(spec.pod),
             **({"podMetadata": inherited, "ownedObjectsMetadata": inherited} if inherited else {}),
         },
     }
 
 
-FORMS: Mapping[str, Callable[[Spec], OperatorResources]] = {
-    "operator": redis_operator,
-    "dragonfly": dragonfly,
+RENDERERS: Mapping[str, Callable[[Spec], OperatorResources]] = {
+    "operator": render_redis_operator,
+    "dragonfly": render_dragonfly,
 }
 """The rendering function for each value of `render --as`."""

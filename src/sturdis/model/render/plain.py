@@ -6,11 +6,17 @@ from msgspec import structs
 
 from sturdis.model import liveness
 from sturdis.model.render import redis_conf
-from sturdis.model.render.redis_conf import APPLICATION, EXPORTER, STURDIS, ServerSetup, User
+from sturdis.model.render.redis_conf import (
+    APPLICATION_USER,
+    EXPORTER_USER,
+    STURDIS_USER,
+    AclUser,
+    ServerSetup,
+)
 from sturdis.model.spec import MAXMEMORY_PERCENT, Spec
 from sturdis.text import units
 
-SETTINGS = {
+SETTING_COMMENTS = {
     "appendonly": "",
     "appendfsync": "",
     "maxmemory-policy": "",
@@ -27,32 +33,34 @@ SETTINGS = {
 }
 """The settings of redis.conf that become arguments, each with its comment in the manifest."""
 
-FIELDS = {
+FIELD_COMMENTS = {
     "publishNotReadyAddresses: true": "an exporter that is not ready must not cut clients off",
     "podManagementPolicy: Parallel": "so that a pod that cannot start does not block its repair",
     "- redis-server": "the script's $0",
 }
 """Other lines that need a comment."""
 
-ALERTS = ("RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh")
+ALERT_NAMES = ("RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh")
 
-SCRIPT_REMOVED = (
+SCRIPT_REMOVED_WARNING = (
     "profile: plain removes the startup check for damaged files, and most alerts (see "
     "docs/kubernetes.md#choose-a-profile)"
 )
 
-NO_TOPOLOGY_CHANGE = (
+UNSAFE_TOPOLOGY_CHANGE_MESSAGE = (
     "profile: plain does not include the startup script that makes a topology change safe"
 )
-CHANGE_IN_TWO_STEPS = "first deploy profile: full with topology: single, and wait until it is ready"
+TOPOLOGY_CHANGE_ADVICE = (
+    "first deploy profile: full with topology: single, and wait until it is ready"
+)
 
 USERS = (
     # When replaying a transaction, Redis skips commands that the default user may not run, and this
     # profile has no workaround. See docs/decisions/persistence.md#transactions-at-a-restart.
-    structs.replace(APPLICATION, rules=STURDIS.rules),
-    STURDIS,
+    structs.replace(APPLICATION_USER, rules=STURDIS_USER.rules),
+    STURDIS_USER,
     structs.replace(
-        EXPORTER,
+        EXPORTER_USER,
         rules=(
             "+ping", "+info", "+config|get", "+client|setname", "+slowlog|get", "+slowlog|len",
             "+latency|latest", "+latency|histogram", "+command|info",
@@ -62,9 +70,9 @@ USERS = (
 """The same users as in the full profile, so that both work with the same Secret."""
 
 
-SOCKET = "/dev/shm/first-load.sock"  # noqa: S108  the container's own, and writable on a full volume
+SOCKET_PATH = "/dev/shm/first-load.sock"  # noqa: S108  the container's own, and writable on a full volume
 
-START = """\
+START_SCRIPT_TEMPLATE = """\
 trap exit TERM
 # A server cuts a torn write off its file, but leaves the transaction open until its next load.
 # Later jobs would then be lost, or run twice. So a torn file is first loaded without clients,
@@ -83,34 +91,41 @@ serve "$@"
 """
 
 
-def command(spec: Spec, setup: ServerSetup) -> list[str]:
+def build_command(spec: Spec, setup: ServerSetup) -> list[str]:
     """Return the command of the server's container, with its settings."""
     kind = spec.engine.kind
     server = f"{kind}-server"
-    lines = {directive.name: directive.line for directive in redis_conf.directives(spec, setup)}
-    settings = [f"--{lines[name]}" for name in SETTINGS if name in lines]
+    lines = {
+        directive.name: directive.line for directive in redis_conf.iter_directives(spec, setup)
+    }
+    settings = [f"--{lines[name]}" for name in SETTING_COMMENTS if name in lines]
     script = f'serve() {{ exec {server} "$@"; }}\n'
     if spec.access.password_secret:
-        script = _with_users(server)
+        script = _render_serve_function(server)
     no_tls = " --tls-port 0" if setup.certificate else ""
-    script += START % {"kind": kind, "data": setup.folder, "socket": SOCKET, "no_tls": no_tls}
+    script += START_SCRIPT_TEMPLATE % {
+        "kind": kind,
+        "data": setup.folder,
+        "socket": SOCKET_PATH,
+        "no_tls": no_tls,
+    }
     return ["sh", "-c", script, server, *settings]
 
 
-def commented(text: str) -> str:
+def add_comments(text: str) -> str:
     """Return YAML with comments that explain its settings and probes."""
-    arguments = {f"- --{name} .*": comment for name, comment in SETTINGS.items() if comment}
-    for line, comment in (arguments | FIELDS).items():
+    arguments = {f"- --{name} .*": comment for name, comment in SETTING_COMMENTS.items() if comment}
+    for line, comment in (arguments | FIELD_COMMENTS).items():
         text = re.sub(rf"(?m)^ *{line}$", rf"\g<0>  # {comment}", text)
     if "\nkind: StatefulSet\n" in text:
-        text = _MAXMEMORY.sub(_with_maxmemory_comment, text)
-        text = _PROBE.sub(_with_probe_comments, text)
+        text = _MAXMEMORY_PATTERN.sub(_add_maxmemory_comment, text)
+        text = _PROBE_PATTERN.sub(_add_probe_comments, text)
     return text
 
 
-_MAXMEMORY = re.compile(r"(?m)^(?P<indent> *)- --maxmemory (?P<bytes>\d+)")
+_MAXMEMORY_PATTERN = re.compile(r"(?m)^(?P<indent> *)- --maxmemory (?P<bytes>\d+)")
 
-_PROBE = re.compile(
+_PROBE_PATTERN = re.compile(
     r"(?m)^(?P<indent> *)(?P<kind>startup|liveness|readiness)Probe:\n"
     r"(?P<action>(?:(?P=indent)  .*\n)+?)"
     r" *periodSeconds: (?P<period>\d+)\n"
@@ -129,18 +144,18 @@ _PING_COMMENTS = {
 """The comment lines above each probe that sends PING."""
 
 
-def _with_maxmemory_comment(argument: re.Match[str]) -> str:
-    size = units.rounded_quantity(int(argument["bytes"]))
+def _add_maxmemory_comment(argument: re.Match[str]) -> str:
+    size = units.format_quantity(int(argument["bytes"]))
     comment = f"maxmemory is {size}. By default it is {MAXMEMORY_PERCENT}% of the memory limit."
     return f"{argument['indent']}# {comment}\n{argument[0]}"
 
 
-def _with_probe_comments(probe: re.Match[str]) -> str:
+def _add_probe_comments(probe: re.Match[str]) -> str:
     seconds = int(probe["period"]) * int(probe["failures"])
     megabytes_per_second = liveness.LOAD_BYTES_PER_SECOND // 1_000_000
     threshold_comment = {
-        "startup": f"{seconds}s to load the data: {liveness.START_MARGIN} x maxmemory at "
-        f"{megabytes_per_second} MB/s, and at least {liveness.START_SECONDS:.0f}s",
+        "startup": f"{seconds}s to load the data: {liveness.LOAD_TIME_SAFETY_FACTOR} x maxmemory at "
+        f"{megabytes_per_second} MB/s, and at least {liveness.MIN_START_TIMEOUT_SECONDS:.0f}s",
         "liveness": f"restart the container after {seconds}s without a reply",
         "readiness": f"mark the pod as not ready after {seconds}s",
     }[probe["kind"]]
@@ -149,17 +164,17 @@ def _with_probe_comments(probe: re.Match[str]) -> str:
     return f"{header}{probe[0]}  # {threshold_comment}"
 
 
-def _with_users(server: str) -> str:
+def _render_serve_function(server: str) -> str:
     """Return a shell function that starts the server, passing the ACL users on stdin.
 
     Passwords are passed as hashes, so special characters need no quoting.
     """
     required = " ".join(f'"${{{user.variable}:?}}"' for user in USERS)
-    lines = {user.name: _user_line(user) for user in USERS}
+    lines = {user.name: _format_user_line(user) for user in USERS}
     helpers = ""
     if server == "valkey-server":  # no version of Redis has COMMANDLOG
         helpers = redis_conf.COMMANDLOG_RULE
-        lines[EXPORTER.name] += f"$(commandlog_rule {server})"
+        lines[EXPORTER_USER.name] += f"$(commandlog_rule {server})"
     users = "".join(f"{line}\n" for line in lines.values())
     return (
         "# Passwords go to standard input, where ps does not show them. None may be empty.\n"
@@ -172,14 +187,14 @@ def _with_users(server: str) -> str:
     )
 
 
-def _user_line(user: User) -> str:
+def _format_user_line(user: AclUser) -> str:
     passwords = f'#$(digest "${user.variable}")'
     if user.previous:
         passwords += f' ${{{user.previous}:+#$(digest "${user.previous}")}}'
     return f"user {user.name} on {passwords} {' '.join(user.rules)}"
 
 
-def probe(spec: Spec, what: str) -> list[str]:
+def build_probe_command(spec: Spec, what: str) -> list[str]:
     """Return the command that asks whether the server is `alive` or `ready`.
 
     The client exits with 0 on any reply, so a server that is loading its data is alive.
@@ -191,5 +206,5 @@ def probe(spec: Spec, what: str) -> list[str]:
         return ["sh", "-c", f"{cli} ping 2>&1 | grep -v 'Could not connect'"]
     if what == "alive":
         return [cli, "ping"]
-    replies = "|".join(reply.lstrip("+-") for reply in liveness.READY)
+    replies = "|".join(reply.lstrip("+-") for reply in liveness.READY_REPLY_PREFIXES)
     return ["sh", "-c", f"{cli} ping | grep -E '{replies}'"]

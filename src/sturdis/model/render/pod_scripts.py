@@ -12,14 +12,14 @@ from msgspec import Struct
 from sturdis.errors import FAMILIES, SpecError
 from sturdis.model import liveness, servers
 from sturdis.model.aof import guard, resp, stamp
-from sturdis.model.aof.scan import Tail
+from sturdis.model.aof.scan import TailKind
 from sturdis.model.render import metadata, redis_conf, sentinel_conf
-from sturdis.model.render.redis_conf import User
+from sturdis.model.render.redis_conf import AclUser
 from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT
 from sturdis.model.spec import Spec
 from sturdis.text.units import human_bytes
 
-REFUSALS = (
+START_ERROR_CODES = (
     "access.no_password",
     "data.corrupt",
     "data.foreign",
@@ -37,7 +37,7 @@ REFUSALS = (
 )
 """Error codes that the start script can report. Each code's family determines the exit code."""
 
-ANNOTATION_BYTES = 1024
+MAX_ANNOTATION_BYTES = 1024
 """Longest AOF annotation line, such as `#TS:`, that servers and redis-check-aof read."""
 
 
@@ -51,10 +51,10 @@ class ScriptPaths(Struct, frozen=True):
     sentinel_users: str = f"{metadata.RUN_FOLDER}/sentinel-users.acl"
 
 
-IN_A_POD = ScriptPaths()
+DEFAULT_POD_PATHS = ScriptPaths()
 
 
-_IN_EARLIER_POD = """\
+_STANDALONE_FALLBACK_TEMPLATE = """\
 # During the change to Sentinel, the pod of the single server already sees this script, but lacks
 # the variables of a group. If its container restarts, it must serve alone until it is replaced.
 if [ -z "${ADDRESSES+set}" ]; then
@@ -64,10 +64,10 @@ set -- --min-replicas-to-write 0
 """
 
 
-def start_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
+def render_start_script(spec: Spec, paths: ScriptPaths = DEFAULT_POD_PATHS) -> str:
     """Return the text of `start.sh`, in POSIX sh.
 
-    The script either execs the server, or prints an error from `REFUSALS` and exits with the
+    The script either execs the server, or prints an error from `START_ERROR_CODES` and exits with the
     matching exit code.
     """
     head = (
@@ -77,49 +77,55 @@ def start_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
         "# docs/decisions/persistence.md#start-script\n"
         "set -eu\n\n"
     )
-    values = _values(spec, paths)
-    users = f"{script_part('access.sh')}{_write_acl()}" if spec.access.password_secret else ""
-    parts = [*map(script_part, ("refuse.sh", "server.sh")), users]
-    parts += map(script_part, ("folder.sh", "guard.sh", "topology.sh"))
-    standalone_script = "".join(map(script_part, ("alone.sh", "start.sh")))
+    values = _iter_start_variables(spec, paths)
+    users = (
+        f"{load_script_part('access.sh')}{_render_acl_function()}"
+        if spec.access.password_secret
+        else ""
+    )
+    parts = [*map(load_script_part, ("refuse.sh", "server.sh")), users]
+    parts += map(load_script_part, ("folder.sh", "guard.sh", "topology.sh"))
+    standalone_script = "".join(map(load_script_part, ("alone.sh", "start.sh")))
     if metadata.is_replicated(spec):
-        values = chain(values, _sentinel_values(spec, paths))
-        parts.append(_IN_EARLIER_POD % standalone_script)
-        parts += map(script_part, ("addresses.sh", "left_over.sh", *OF_MEMBERS, "master.sh"))
+        values = chain(values, _iter_sentinel_variables(spec, paths))
+        parts.append(_STANDALONE_FALLBACK_TEMPLATE % standalone_script)
+        parts += map(
+            load_script_part, ("addresses.sh", "left_over.sh", *MEMBER_SCRIPT_FILES, "master.sh")
+        )
     else:
         parts.append(standalone_script)
-    return f"{head}{_assignments(values)}{''.join(parts)}"
+    return f"{head}{_format_assignments(values)}{''.join(parts)}"
 
 
-def sentinel_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
+def render_sentinel_script(spec: Spec, paths: ScriptPaths = DEFAULT_POD_PATHS) -> str:
     """Return `sentinel.sh`, the POSIX shell script that execs Sentinel."""
     values = (
-        ("exit_statuses", _exit_statuses()),
+        ("exit_statuses", _format_exit_statuses()),
         ("master_name", metadata.master_name(spec)),
         ("server_port", str(REDIS_PORT)),
         ("sentinel_port", str(SENTINEL_PORT)),
         ("data", paths.data),
-        ("parts", f"{paths.data}/{guard.FOLDER}"),
+        ("parts", f"{paths.data}/{guard.AOF_DIRNAME}"),
         ("conf", paths.conf),
         ("acl_file", paths.sentinel_users),
         ("secret", spec.access.password_secret or ""),
     )
-    users = f"{script_part('access.sh')}{_write_acl(redis_conf.SENTINEL_USERS)}"
-    rest = map(script_part, ("addresses.sh", "topology.sh", "left_over.sh", "sentinel.sh"))
-    parts = script_part("refuse.sh"), users, *rest
+    users = f"{load_script_part('access.sh')}{_render_acl_function(redis_conf.SENTINEL_USERS)}"
+    rest = map(load_script_part, ("addresses.sh", "topology.sh", "left_over.sh", "sentinel.sh"))
+    parts = load_script_part("refuse.sh"), users, *rest
     head = "# Written by sturdis; edit the spec, not this file.\nset -eu\n\n"
-    return f"{head}{_assignments(values)}{''.join(parts)}"
+    return f"{head}{_format_assignments(values)}{''.join(parts)}"
 
 
-def _assignments(values: Iterable[tuple[str, str]]) -> str:
-    return "".join(f"{name}={_quoted(value)}\n" for name, value in values)
+def _format_assignments(values: Iterable[tuple[str, str]]) -> str:
+    return "".join(f"{name}={_shell_quote(value)}\n" for name, value in values)
 
 
-PROOF_SECONDS = 6 * 3600
+RESTORE_TEST_TIMEOUT_SECONDS = 6 * 3600
 """Time limit for a restore test of the backup."""
 
 
-STORE_SECONDS = 600
+STORE_TIMEOUT_SECONDS = 600
 """How long a restoring server waits for the backup process to list or read the backup. This is much
 longer than the storage timeouts, or a slow connection would restart the download forever."""
 
@@ -129,7 +135,7 @@ def archive_name(spec: Spec) -> str:
     return f"{spec.name}-archive"
 
 
-class ArchivePlace(Struct, frozen=True):
+class ArchiverEndpoint(Struct, frozen=True):
     """The address of the backup process, used to restore a server with an empty volume."""
 
     host: str
@@ -138,176 +144,188 @@ class ArchivePlace(Struct, frozen=True):
     """The server's port during the restore, so that clients cannot reach incomplete data."""
 
 
-NEEDED = (
+RESTORE_SCRIPT_VARIABLES = (
     "data", "parts", "conf", "acl_file", "secret", "single_file", "snapshot", "oldest_release",
     "exit_statuses",
 )  # fmt: skip
 """The shell variables of `start.sh` that `restore.sh` also needs."""
 
 
-def restore_script(spec: Spec, archive: ArchivePlace, paths: ScriptPaths = IN_A_POD) -> str:
+def render_restore_script(
+    spec: Spec, archive: ArchiverEndpoint, paths: ScriptPaths = DEFAULT_POD_PATHS
+) -> str:
     """Return `restore.sh`, a POSIX shell script that exits once the server can start."""
     has_password = spec.access.password_secret is not None
-    values = [(name, value) for name, value in _values(spec, paths) if name in NEEDED]
+    values = [
+        (name, value)
+        for name, value in _iter_start_variables(spec, paths)
+        if name in RESTORE_SCRIPT_VARIABLES
+    ]
     values += [
         ("work", f"{paths.data}/restored"),
         ("archive", archive.host),
         ("archive_port", str(archive.port)),
         ("restore_port", str(archive.restore_port)),
-        ("archive_user", redis_conf.STURDIS.name),
-        ("proof_seconds", str(PROOF_SECONDS)),
-        ("store_seconds", str(STORE_SECONDS)),
+        ("archive_user", redis_conf.STURDIS_USER.name),
+        ("proof_seconds", str(RESTORE_TEST_TIMEOUT_SECONDS)),
+        ("store_seconds", str(STORE_TIMEOUT_SECONDS)),
         ("server_port", str(REDIS_PORT)),
         ("sentinel_port", str(SENTINEL_PORT)),
         ("master_name", metadata.master_name(spec) if metadata.is_replicated(spec) else ""),
         ("archive_log", f"kubectl -n {spec.namespace} logs deployment/{archive_name(spec)}"),
     ]
-    users = f"{script_part('access.sh')}{_write_acl()}" if has_password else ""
-    parts = (*map(script_part, ("refuse.sh", "server.sh")), users, script_part("restore.sh"))
+    users = f"{load_script_part('access.sh')}{_render_acl_function()}" if has_password else ""
+    parts = (
+        *map(load_script_part, ("refuse.sh", "server.sh")),
+        users,
+        load_script_part("restore.sh"),
+    )
     return (
         "# Written by sturdis; edit the spec, not this file.\n"
         "# Runs before start.sh: an empty volume gets back what the archive has:\n"
         "# docs/decisions/archive.md#a-lost-volume\n"
-        f"set -eu\n\n{_assignments(values)}{''.join(parts)}"
+        f"set -eu\n\n{_format_assignments(values)}{''.join(parts)}"
     )
 
 
-def copy_server_script(folder: str) -> str:
+def render_copy_server_script(folder: str) -> str:
     """Return a script that copies the server to `folder`/server so any image can run it."""
     values = (("folder", folder), ("program", f"{folder}/server"))
-    return f"set -eu\n{_assignments(values)}{script_part('copy-server.sh')}"
+    return f"set -eu\n{_format_assignments(values)}{load_script_part('copy-server.sh')}"
 
 
-_AWK = re.compile(r"'@(.+\.awk)@'")
+_AWK_PLACEHOLDER_PATTERN = re.compile(r"'@(.+\.awk)@'")
 """Placeholder for an awk program in a script."""
 
 
 @functools.cache
-def script_part(name: str) -> str:
+def load_script_part(name: str) -> str:
     """Read a file from `scripts/`, dropping the developer notes in its first paragraph."""
     text = (pkgutil.get_data("sturdis.model.render.scripts", name) or b"").decode()
-    return _AWK.sub(_quoted_awk, text[text.index("\n\n") + 1 :])
+    return _AWK_PLACEHOLDER_PATTERN.sub(_inline_awk_program, text[text.index("\n\n") + 1 :])
 
 
-def _quoted_awk(placeholder: re.Match[str]) -> str:
-    return f"'{textwrap.indent(script_part(placeholder[1]), '    ').rstrip()}'"
+def _inline_awk_program(placeholder: re.Match[str]) -> str:
+    return f"'{textwrap.indent(load_script_part(placeholder[1]), '    ').rstrip()}'"
 
 
-def _values(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str, str]]:
-    parts = f"{paths.data}/{guard.FOLDER}"
+def _iter_start_variables(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str, str]]:
+    parts = f"{paths.data}/{guard.AOF_DIRNAME}"
     secret = spec.access.password_secret
     yield "data", paths.data
     yield "parts", parts
-    yield "manifest", f"{parts}/{guard.MANIFEST}"
+    yield "manifest", f"{parts}/{guard.MANIFEST_FILENAME}"
     yield "conf", paths.conf
     yield "acl_file", paths.users if secret else ""
     if secret:
         yield "secret", secret
-    yield "single_file", guard.SINGLE_FILE
-    yield "snapshot", guard.SNAPSHOT
-    yield "cut_folder", guard.CUT_FOLDER
-    yield "max_cut", str(guard.MAX_CUT)
-    yield "annotation_bytes", str(ANNOTATION_BYTES)
-    yield "head_bytes", str(servers.HEAD_BYTES)
-    for tail in (Tail.NULS, Tail.OPEN_TRANSACTION, Tail.TORN_COMMAND):
+    yield "single_file", guard.LEGACY_AOF_FILENAME
+    yield "snapshot", guard.SNAPSHOT_FILENAME
+    yield "cut_folder", guard.TRUNCATED_TAILS_DIRNAME
+    yield "max_cut", str(guard.MAX_TRUNCATE_BYTES)
+    yield "annotation_bytes", str(MAX_ANNOTATION_BYTES)
+    yield "head_bytes", str(servers.RDB_HEADER_BYTES)
+    for tail in (TailKind.NULS, TailKind.OPEN_TRANSACTION, TailKind.TORN_COMMAND):
         yield f"tail_{tail.name.lower()}", tail.value
-    yield "never_written", b"|".join(resp.NEVER_WRITTEN).decode()
-    yield "oldest_release", str(_number(servers.OLDEST[:2]))
-    yield "rdb_of_releases", " ".join(_rdb_of_releases())
-    yield "newest_shared_rdb", str(servers.NEWEST_SHARED_RDB)
-    yield "exit_statuses", _exit_statuses()
-    yield "offline", _offline(spec)
+    yield "never_written", b"|".join(resp.FORBIDDEN_COMMANDS).decode()
+    yield "oldest_release", str(_version_to_int(servers.MIN_SUPPORTED_VERSION[:2]))
+    yield "rdb_of_releases", " ".join(_iter_rdb_versions())
+    yield "newest_shared_rdb", str(servers.MAX_SHARED_RDB_VERSION)
+    yield "exit_statuses", _format_exit_statuses()
+    yield "offline", _format_offline_instructions(spec)
     yield "repair", "sturdis repair (docs/repair.md, on Kubernetes)"
 
 
-def _sentinel_values(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str, str]]:
+def _iter_sentinel_variables(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str, str]]:
     """Yield the additional shell variables of the start script in a Sentinel deployment."""
     yield "master_name", metadata.master_name(spec)
     yield "sentinel_port", str(SENTINEL_PORT)
-    yield "patience", str(round(sentinel_conf.PATIENCE))
+    yield "patience", str(round(sentinel_conf.PROMOTION_TIMEOUT_SECONDS))
     yield "own_conf", f"{paths.data}/redis.conf"
-    yield "received", RECEIVED
+    yield "received", RECEIVED_RDB_FILENAME
     yield "doctor", "sturdis doctor --context CONTEXT shows what each one holds"
-    yield from _values_of_members(paths.data, paths.users.rpartition("/")[0])
+    yield from _iter_member_variables(paths.data, paths.users.rpartition("/")[0])
 
 
-def _values_of_members(
+def _iter_member_variables(
     data: str, run_folder: str, port: int = REDIS_PORT
 ) -> Iterator[tuple[str, str]]:
-    """Yield the shell variables that the scripts in `OF_MEMBERS` need."""
+    """Yield the shell variables that the scripts in `MEMBER_SCRIPT_FILES` need."""
     values = {
         "data": data,
-        "parts": f"{data}/{guard.FOLDER}",
-        "manifest_name": guard.MANIFEST,
-        "repaired": guard.REPAIRED,
+        "parts": f"{data}/{guard.AOF_DIRNAME}",
+        "manifest_name": guard.MANIFEST_FILENAME,
+        "repaired": guard.REPAIR_RECORD_FILENAME,
         "held": f"{data}/held",
-        "held_parts": f"{data}/held/{guard.FOLDER}",
-        "quick_bytes": QUICK_BYTES,
+        "held_parts": f"{data}/held/{guard.AOF_DIRNAME}",
+        "quick_bytes": STAMP_SEARCH_BYTES,
         "leading": f"{run_folder}/leading",
-        "kept_copies": f"{data}/{guard.KEPT_FOLDER}",
-        "most_kept": guard.MOST_KEPT,
-        "kept_share": guard.KEPT_SHARE,
-        "head_bytes": servers.HEAD_BYTES,
-        "library": stamp.LIBRARY,
-        "library_bytes": stamp.LIBRARY_BYTES,
-        "stamp_prefix": stamp.PREFIX,
+        "kept_copies": f"{data}/{guard.PRESYNC_BACKUPS_DIRNAME}",
+        "most_kept": guard.MAX_PRESYNC_BACKUPS,
+        "kept_share": guard.PRESYNC_DISK_DIVISOR,
+        "head_bytes": servers.RDB_HEADER_BYTES,
+        "library": stamp.LIBRARY_NAME,
+        "library_bytes": stamp.MAX_STAMP_SEARCH_BYTES,
+        "stamp_prefix": stamp.STAMP_PREFIX,
         "server_port": port,
-        "promotable": redis_conf.PROMOTABLE,
-        "chosen_priority": CHOSEN_PRIORITY,
+        "promotable": redis_conf.DEFAULT_REPLICA_PRIORITY,
+        "chosen_priority": MANUAL_PROMOTION_PRIORITY,
         "starting": f"{run_folder}/starting",
         "chosen": f"{run_folder}/chosen",
     }
     return ((name, str(value)) for name, value in values.items())
 
 
-OF_MEMBERS = ("position.sh", "kept.sh", "members.sh")
+MEMBER_SCRIPT_FILES = ("position.sh", "kept.sh", "members.sh")
 """Script files that the start script and the probe share in a Sentinel deployment."""
 
-CHOSEN_PRIORITY = 2
+MANUAL_PROMOTION_PRIORITY = 2
 """The `replica-priority` of a server that the user has chosen as master."""
 
-QUICK_BYTES = 8 << 20
+STAMP_SEARCH_BYTES = 8 << 20
 """How many bytes at the end of an incremental AOF the probe searches for the replication position
 (see `model/aof/stamp`)."""
 
-ABSENT_SECONDS = 5
+MISSING_SERVER_WAIT_SECONDS = 5
 """How long two replicas wait for the third server before electing a master."""
 
-QUIET_SECONDS = 10
+STAMP_IDLE_SECONDS = 10
 """How long a master keeps recording its position in the AOF after the last write."""
 
 
-def member_script(data: str = metadata.DATA_FOLDER, run_folder: str = metadata.RUN_FOLDER) -> str:
+def render_member_script(
+    data: str = metadata.DATA_FOLDER, run_folder: str = metadata.RUN_FOLDER
+) -> str:
     """Return a script that prints a pod's role, replication position and old AOFs, a line each.
 
     With the argument `promote`, it first makes the pod's server the user's choice for master.
     """
-    parts = map(script_part, ("position.sh", "members.sh", "inspect.sh"))
-    return f"{_assignments(_values_of_members(data, run_folder))}{''.join(parts)}"
+    parts = map(load_script_part, ("position.sh", "members.sh", "inspect.sh"))
+    return f"{_format_assignments(_iter_member_variables(data, run_folder))}{''.join(parts)}"
 
 
-def _quoted(value: str) -> str:
+def _shell_quote(value: str) -> str:
     return "'" + value.replace("'", "'\\''") + "'"
 
 
-def _rdb_of_releases() -> Iterator[str]:
+def _iter_rdb_versions() -> Iterator[str]:
     """Yield the product, version and newest RDB format of each server version, in order."""
-    for product, versions in servers.NEWEST_RDB.items():
+    for product, versions in servers.MAX_RDB_VERSIONS.items():
         for version, rdb_version in versions:
-            yield f"{product} {_number(version)} {rdb_version}"
+            yield f"{product} {_version_to_int(version)} {rdb_version}"
 
 
-def _number(version: tuple[int, ...]) -> int:
+def _version_to_int(version: tuple[int, ...]) -> int:
     major, minor = version
     return major * 1000 + minor
 
 
-def _exit_statuses() -> str:
-    families = sorted({code.partition(".")[0] for code in REFUSALS})
+def _format_exit_statuses() -> str:
+    families = sorted({code.partition(".")[0] for code in START_ERROR_CODES})
     return " ".join(f"{family}={FAMILIES[family].exit_status}" for family in families)
 
 
-def _offline(spec: Spec) -> str:
+def _format_offline_instructions(spec: Spec) -> str:
     count = len(metadata.pod_numbers(spec))
     claim = metadata.claim_name(spec) if count == 1 else "data-POD"
     return (
@@ -316,11 +334,11 @@ def _offline(spec: Spec) -> str:
     )
 
 
-def _write_acl(users: Iterable[User] = redis_conf.USERS) -> str:
+def _render_acl_function(users: Iterable[AclUser] = redis_conf.USERS) -> str:
     helpers, lines = "", ""
     for user in users:
         rules = f"'{' '.join(user.rules)}'"
-        if user is redis_conf.EXPORTER:
+        if user is redis_conf.EXPORTER_USER:
             helpers = f"\n{redis_conf.COMMANDLOG_RULE}"
             rules += '"$(commandlog_rule "$server")"'
         previous = f' "${{{user.previous}:-}}"' if user.previous else ""
@@ -328,25 +346,25 @@ def _write_acl(users: Iterable[User] = redis_conf.USERS) -> str:
     return f'{helpers}\nwrite_acl() {{\n  umask 077\n  : > "$acl_file"\n{lines}}}\n'
 
 
-KUBELET_MARGIN = 1
+KUBELET_MARGIN_SECONDS = 1
 """The probe times out this many seconds before the kubelet's `liveness.PROBE_SECONDS` limit."""
 
 
-RECEIVED = "received.rdb"
+RECEIVED_RDB_FILENAME = "received.rdb"
 """Name of the RDB file that a replica receives in a full sync, in the data folder."""
 
-STARTING = f"{metadata.RUN_FOLDER}/starting"
+STARTING_MARKER_PATH = f"{metadata.RUN_FOLDER}/starting"
 """Marker file that exists while the start script of a Sentinel pod runs, which may include waiting
 for the other pods."""
 
-PING = "\n# A server that hangs"
+PING_SECTION_MARKER = "\n# A server that hangs"
 """Text in probe.sh that starts the PING section. The certificate reload is inserted before it."""
 
-JUDGE = "\nfor reply in $ready_replies"
+REPLY_CHECK_MARKER = "\nfor reply in $ready_replies"
 """Text in probe.sh that starts the check of the reply. Sentinel's tasks are inserted before it."""
 
 
-def probe_script(
+def render_probe_script(
     port: int = REDIS_PORT,
     certificate: str = "",
     run_folder: str = metadata.RUN_FOLDER,
@@ -368,63 +386,67 @@ def probe_script(
             With sentinels, the script takes a port as an optional second argument.
         longest_script: Seconds for which the sentinels let a master be busy.
     """
-    script = script_part("probe.sh")
+    script = load_script_part("probe.sh")
     assignments = ""
     if certificate:
-        before, ping, rest = script.partition(PING)
-        script = f"{before}{script_part('certificate.sh')}{ping}{rest}"
+        before, ping, rest = script.partition(PING_SECTION_MARKER)
+        script = f"{before}{load_script_part('certificate.sh')}{ping}{rest}"
         assignments = f"certificate={certificate}\nread_certificate={run_folder}/certificate\n"
     if master_name:
-        before, loop, rest = script.partition(JUDGE)
-        parts = map(script_part, (*OF_MEMBERS, "duties.sh", "replica.sh"))
+        before, loop, rest = script.partition(REPLY_CHECK_MARKER)
+        parts = map(load_script_part, (*MEMBER_SCRIPT_FILES, "duties.sh", "replica.sh"))
         script = f"{before}{''.join(parts)}{loop}{rest}"
-        assignments += _assignments(_values_of_members(metadata.DATA_FOLDER, run_folder, port))
-        assignments += _assignments(_values_of_duties(master_name, run_folder, longest_script))
-    ready = " ".join(reply.lstrip("+-") for reply in liveness.READY)
+        assignments += _format_assignments(
+            _iter_member_variables(metadata.DATA_FOLDER, run_folder, port)
+        )
+        assignments += _format_assignments(
+            _iter_sentinel_task_variables(master_name, run_folder, longest_script)
+        )
+    ready = " ".join(reply.lstrip("+-") for reply in liveness.READY_REPLY_PREFIXES)
     return (
         "# Written by sturdis; edit the spec, not this file.\n"
         "# Tells the kubelet whether the server is alive or ready; see Sturdis' repository:\n"
         "# docs/decisions/supervision.md#probes\n"
         f"port={f'${{2:-{port}}}' if master_name else port}\n"
-        f"seconds={round(liveness.PROBE_SECONDS) - KUBELET_MARGIN}\n"
+        f"seconds={round(liveness.PROBE_SECONDS) - KUBELET_MARGIN_SECONDS}\n"
         f"ready_replies='{ready}'\n"
         f"{assignments}{script}"
     )
 
 
-def _values_of_duties(
+def _iter_sentinel_task_variables(
     master_name: str, run_folder: str, longest_script: int
 ) -> Iterator[tuple[str, str]]:
     yield "master_name", master_name
     yield "sentinel_port", str(SENTINEL_PORT)
-    yield "down_after_ended", str(sentinel_conf.DOWN_AFTER)
-    yield "down_after_busy", str(sentinel_conf.down_after(longest_script))
-    yield "suspended", str(sentinel_conf.SUSPENDED)
-    yield "received", f"{metadata.DATA_FOLDER}/{RECEIVED}"
+    yield "down_after_ended", str(sentinel_conf.DOWN_AFTER_MS)
+    yield "down_after_busy", str(sentinel_conf.compute_down_after_ms(longest_script))
+    yield "suspended", str(sentinel_conf.SUSPENDED_DOWN_AFTER_MS)
+    yield "received", f"{metadata.DATA_FOLDER}/{RECEIVED_RDB_FILENAME}"
     yield "stamped", f"{run_folder}/stamped"
-    yield "library_code", stamp.CODE
-    yield "history_digits", str(stamp.HISTORY_DIGITS)
-    yield "quiet_seconds", str(QUIET_SECONDS)
-    yield "absent_seconds", str(ABSENT_SECONDS)
+    yield "library_code", stamp.LIBRARY_CODE
+    yield "history_digits", str(stamp.SHORT_REPLID_LENGTH)
+    yield "quiet_seconds", str(STAMP_IDLE_SECONDS)
+    yield "absent_seconds", str(MISSING_SERVER_WAIT_SECONDS)
 
 
-FILE = "queues.lua"
+QUEUE_SCRIPT_FILENAME = "queues.lua"
 """Name of the script that counts jobs; the exporter finds it by REDIS_EXPORTER_SCRIPT."""
 
-EVERY_QUEUE = "every-queue.lua"
+ALL_QUEUES_SCRIPT_FILENAME = "every-queue.lua"
 """Name of the script that automatically discovers queues for the alerts."""
 
-PREFIX = "bull"
+DEFAULT_QUEUE_PREFIX = "bull"
 """BullMQ's default prefix."""
 
-WAITING = {"wait": "LLEN", "prioritized": "ZCARD", "paused": "LLEN"}
+WAITING_COUNT_COMMANDS = {"wait": "LLEN", "prioritized": "ZCARD", "paused": "LLEN"}
 """Keys of a queue with waiting jobs, and the commands that count them. BullMQ 5 and older use
 `paused` while the queue is paused."""
 
-MOST_BYTES = 512 << 10
+MAX_SCRIPT_BYTES = 512 << 10
 """Half of the ConfigMap size limit, which is enough for 1000 queue names of 256 characters."""
 
-_SCRIPT = """\
+_QUEUE_SCRIPT_TEMPLATE = """\
 #!lua flags=no-writes
 -- Written by sturdis from monitoring.queues; edit the spec, not this file.
 local queues = {%s}
@@ -444,32 +466,34 @@ return waiting
 """
 
 
-def queue_script(spec: Spec) -> str:
+def render_queue_script(spec: Spec) -> str:
     """Return the Lua script that counts the waiting jobs of `monitoring.queues`.
 
     Raises:
         SpecError: The script is too long for a ConfigMap.
     """
-    queues = "".join(f"\n  {_lua_quoted(queue)}," for queue in spec.monitoring.queues)
-    parts = ", ".join(f'{part} = "{count}"' for part, count in WAITING.items())
-    script = _SCRIPT % (f"{queues}\n" if queues else "", parts, PREFIX)
-    if len(script) > MOST_BYTES:
+    queues = "".join(f"\n  {_lua_quote(queue)}," for queue in spec.monitoring.queues)
+    parts = ", ".join(f'{part} = "{count}"' for part, count in WAITING_COUNT_COMMANDS.items())
+    script = _QUEUE_SCRIPT_TEMPLATE % (f"{queues}\n" if queues else "", parts, DEFAULT_QUEUE_PREFIX)
+    if len(script) > MAX_SCRIPT_BYTES:
         raise SpecError(
             "spec.invalid",
             f"monitoring.queues is too long ({len(spec.monitoring.queues):,} queue names)",
             why=f"the script that counts their jobs would be {human_bytes(len(script))}, and the "
-            f"maximum is {human_bytes(MOST_BYTES)}",
+            f"maximum is {human_bytes(MAX_SCRIPT_BYTES)}",
             do="list only the queues whose depth you want alerts for",
         )
     return script
 
 
-def every_queue_script() -> str:
+def load_all_queues_script() -> str:
     """Return the Lua script that finds all queues, and counts their jobs for the alerts."""
-    return (pkgutil.get_data("sturdis.model.render.scripts", EVERY_QUEUE) or b"").decode()
+    return (
+        pkgutil.get_data("sturdis.model.render.scripts", ALL_QUEUES_SCRIPT_FILENAME) or b""
+    ).decode()
 
 
-def _lua_quoted(text: str) -> str:
+def _lua_quote(text: str) -> str:
     """Return a string literal of Lua 5.1, with all but printable ASCII escaped."""
     plain = {byte for byte in range(0x20, 0x7F) if chr(byte) not in '"\\'}
     escaped_chars = (chr(byte) if byte in plain else f"\\{byte:03d}" for byte in text.encode())

@@ -7,20 +7,20 @@ from msgspec.structs import replace
 from sturdis.model import manifests
 from sturdis.model.manifests import Manifest, Ref
 from sturdis.model.render import companions, haproxy_conf, metadata, network, workload
-from sturdis.model.render.redis_conf import STURDIS
+from sturdis.model.render.redis_conf import STURDIS_USER
 from sturdis.model.spec import Spec
 
-CONTAINER = "haproxy"
-FOLDER, CONF = "/etc/haproxy", "haproxy.cfg"
+CONTAINER_NAME = "haproxy"
+CONFIG_DIR, CONFIG_FILENAME = "/etc/haproxy", "haproxy.cfg"
 
-USER = 65532
+PROXY_UID = 65532
 """A user id that no account on a node is likely to have. The proxy owns no files."""
 
-CPU, CPU_LIMIT, MEMORY, MEMORY_LIMIT = "50m", "1", "32Mi", "256Mi"
+CPU_REQUEST, CPU_LIMIT, MEMORY_REQUEST, MEMORY_LIMIT = "50m", "1", "32Mi", "256Mi"
 
 EVICTION_SECONDS = companions.EVICTION_SECONDS
 
-KUBE_SCORE = (
+IGNORED_KUBE_SCORE_RULES = (
     "container-ephemeral-storage-request-and-limit",
     "container-image-pull-policy",
     "container-resources",
@@ -28,12 +28,12 @@ KUBE_SCORE = (
 )
 """These kube-score rules are ignored for the same reasons as on the server pod."""
 
-PRUNED_LAST = {"argocd.argoproj.io/sync-options": "PruneLast=true"}
+PRUNE_LAST_ANNOTATION = {"argocd.argoproj.io/sync-options": "PruneLast=true"}
 """When `proxy.everyNode` changes, Argo CD removes the old proxies once the new ones are ready."""
 
 name = metadata.proxy_name
 selector = metadata.proxy_selector
-is_wanted = metadata.has_proxy
+is_enabled = metadata.has_proxy
 
 
 def workload_ref(spec: Spec) -> Ref:
@@ -42,48 +42,54 @@ def workload_ref(spec: Spec) -> Ref:
     return Ref(kind, name(spec), spec.namespace)
 
 
-def objects(spec: Spec) -> dict[str, Manifest]:
+def build_objects(spec: Spec) -> dict[str, Manifest]:
     """Return the proxy's objects by file name, in the order in which they are applied."""
-    config = _object(spec, manifests.CONFIG_MAP, data={CONF: haproxy_conf.haproxy_conf(spec)})
+    config = _build_object(
+        spec, manifests.CONFIG_MAP, data={CONFIG_FILENAME: haproxy_conf.haproxy_conf(spec)}
+    )
     by_file = {"proxy-configmap.yaml": config}
     if not spec.proxy.every_node:  # a drain leaves the pods of a DaemonSet alone
         # Not maxUnavailable: Kubernetes cannot compute that while a former DaemonSet has pods,
         # and Argo CD would then never remove the DaemonSet.
         min_available = spec.proxy.replicas - 1
         budget = {"minAvailable": min_available, "selector": {"matchLabels": selector(spec)}}
-        by_file["proxy-poddisruptionbudget.yaml"] = _object(
+        by_file["proxy-poddisruptionbudget.yaml"] = _build_object(
             spec, manifests.DISRUPTION_BUDGET, spec=budget
         )
     if spec.access.network_policy:
-        by_file["proxy-networkpolicy.yaml"] = _network_policy(spec)
-    return by_file | {f"proxy-{workload_ref(spec).kind.kind.lower()}.yaml": _workload(spec, config)}
+        by_file["proxy-networkpolicy.yaml"] = _build_network_policy(spec)
+    return by_file | {
+        f"proxy-{workload_ref(spec).kind.kind.lower()}.yaml": _build_workload(spec, config)
+    }
 
 
-def _object(spec: Spec, kind: manifests.Kind, /, **fields: Manifest) -> Manifest:
-    return kind.build_manifest(metadata=metadata.meta(spec, name(spec))) | fields
+def _build_object(spec: Spec, kind: manifests.ResourceKind, /, **fields: Manifest) -> Manifest:
+    return kind.build_manifest(metadata=metadata.build_metadata(spec, name(spec))) | fields
 
 
-def _network_policy(spec: Spec) -> Manifest:
+def _build_network_policy(spec: Spec) -> Manifest:
     """Return the NetworkPolicy that admits the same clients to the proxy as to the servers."""
     servers = {"podSelector": {"matchLabels": metadata.selector(spec)}}
     ports = [{"protocol": "TCP", "port": port["name"]} for port in network.client_ports(spec)]
-    rule = {"from": [*network.clients(spec), servers], "ports": ports}
-    return network.ingress_policy(metadata.meta(spec, name(spec)), selector(spec), rule)
+    rule = {"from": [*network.build_client_peers(spec), servers], "ports": ports}
+    return network.build_ingress_policy(
+        metadata.build_metadata(spec, name(spec)), selector(spec), rule
+    )
 
 
-def _workload(spec: Spec, config: Manifest) -> Manifest:
-    digest = {workload.CONFIG_DIGEST: workload.config_digest(config)}
+def _build_workload(spec: Spec, config: Manifest) -> Manifest:
+    digest = {workload.CONFIG_DIGEST_ANNOTATION: workload.config_digest(config)}
     pods: Manifest = {"replicas": spec.proxy.replicas}
     if spec.proxy.every_node:
         # Keep each node's old proxy until the new one is ready, and don't let a failed node block
         # the rollout.
         surge = {"maxSurge": "100%", "maxUnavailable": 0}
         pods = {"updateStrategy": {"type": "RollingUpdate", "rollingUpdate": surge}}
-    annotations = PRUNED_LAST | _scanner_annotations(spec)
-    return _object(
+    annotations = PRUNE_LAST_ANNOTATION | _build_scanner_annotations(spec)
+    return _build_object(
         spec,
         workload_ref(spec).kind,
-        metadata=metadata.meta(spec, name(spec), annotations=annotations),
+        metadata=metadata.build_metadata(spec, name(spec), annotations=annotations),
         spec={
             **pods,
             "selector": {"matchLabels": selector(spec)},
@@ -92,79 +98,82 @@ def _workload(spec: Spec, config: Manifest) -> Manifest:
                     "labels": selector(spec) | metadata.client_label(spec) | spec.labels,
                     "annotations": digest | spec.annotations,
                 },
-                "spec": _pod(spec),
+                "spec": _build_pod_spec(spec),
             },
         },
     )
 
 
-def _pod(spec: Spec) -> Manifest:
+def _build_pod_spec(spec: Spec) -> Manifest:
     return {
         "automountServiceAccountToken": False,
         "enableServiceLinks": True,
-        "securityContext": workload.run_as(USER),
-        "containers": [_container(spec)],
+        "securityContext": workload.build_pod_security_context(PROXY_UID),
+        "containers": [_build_container(spec)],
         "volumes": [{"name": "config", "configMap": {"name": name(spec)}}],
-        **_placement(spec),
+        **_build_placement(spec),
     }
 
 
-def _placement(spec: Spec) -> Manifest:
+def _build_placement(spec: Spec) -> Manifest:
     if not spec.proxy.every_node:
-        return companions.placement(spec, (100, selector(spec)), (20, metadata.selector(spec)))
+        return companions.build_placement(
+            spec, (100, selector(spec)), (20, metadata.selector(spec))
+        )
     # The DaemonSet must run on every node where a client may run, tainted or not.
     pod_without_affinity = replace(spec.pod, affinity={})
     linux = {"kubernetes.io/os": "linux"}
-    return workload.placement(pod_without_affinity) | {
+    return workload.build_placement(pod_without_affinity) | {
         "nodeSelector": linux,
         "tolerations": [{"operator": "Exists"}],
     }
 
 
-def _container(spec: Spec) -> Manifest:
+def _build_container(spec: Spec) -> Manifest:
     ports = [
         {"name": port["name"], "containerPort": port["port"]} for port in network.client_ports(spec)
     ]
     return {
-        "name": CONTAINER,
+        "name": CONTAINER_NAME,
         "image": spec.proxy.image,
-        "command": ["haproxy", "-db", "-f", f"{FOLDER}/{CONF}"],
-        "env": list(_variables(spec)),
+        "command": ["haproxy", "-db", "-f", f"{CONFIG_DIR}/{CONFIG_FILENAME}"],
+        "env": list(_iter_env_vars(spec)),
         "ports": [*ports, {"name": "health", "containerPort": haproxy_conf.HEALTH_PORT}],
         "resources": {
-            "requests": {"cpu": CPU, "memory": MEMORY},
+            "requests": {"cpu": CPU_REQUEST, "memory": MEMORY_REQUEST},
             "limits": {**workload.cpu_limit(spec, CPU_LIMIT), "memory": MEMORY_LIMIT},
         },
-        "securityContext": workload.confined(),
-        "readinessProbe": _probe(haproxy_conf.READY_PATH, period=1),
-        "livenessProbe": _probe(haproxy_conf.ALIVE_PATH, period=2) | {"initialDelaySeconds": 10},
-        "volumeMounts": [{"name": "config", "mountPath": FOLDER, "readOnly": True}],
+        "securityContext": workload.restricted_security_context(),
+        "readinessProbe": _build_probe(haproxy_conf.READY_PATH, period=1),
+        "livenessProbe": _build_probe(haproxy_conf.ALIVE_PATH, period=2)
+        | {"initialDelaySeconds": 10},
+        "volumeMounts": [{"name": "config", "mountPath": CONFIG_DIR, "readOnly": True}],
         "terminationMessagePolicy": "FallbackToLogsOnError",
     }
 
 
-def _probe(path: str, *, period: int) -> Manifest:
+def _build_probe(path: str, *, period: int) -> Manifest:
     request = {"path": path, "port": "health"}
     return {"httpGet": request, "periodSeconds": period, "timeoutSeconds": 5}
 
 
-def _variables(spec: Spec) -> Iterator[Manifest]:
+def _iter_env_vars(spec: Spec) -> Iterator[Manifest]:
     """Yield the environment variables for the addresses and the password.
 
     The kubelet fills in the addresses, so the proxy does not depend on DNS.
     """
     pod_ip = {"fieldRef": {"apiVersion": "v1", "fieldPath": "status.podIP"}}
-    yield {"name": haproxy_conf.OWN_ADDRESS, "valueFrom": pod_ip}
+    yield {"name": haproxy_conf.POD_IP_ENV_VAR, "valueFrom": pod_ip}
     for number in metadata.pod_numbers(spec):
         service = metadata.pod_name(spec, number).upper().replace("-", "_")
         yield {"name": haproxy_conf.address_variable(number), "value": f"$({service}_SERVICE_HOST)"}
     if metadata.is_replicated(spec):
         secret = spec.access.password_secret or metadata.secret_name(spec)
-        yield workload.from_secret(STURDIS.variable, secret, metadata.STURDIS_KEY)
+        yield workload.env_var_from_secret(STURDIS_USER.variable, secret, metadata.STURDIS_KEY)
 
 
-def _scanner_annotations(spec: Spec) -> dict[str, str]:
-    skipped_rules = [workload.PULLED_ONCE]
+def _build_scanner_annotations(spec: Spec) -> dict[str, str]:
+    skipped_rules = [workload.PULL_POLICY_EXEMPTION]
     if metadata.is_replicated(spec):
         skipped_rules.append(
             ("CKV_K8S_35", "HAProxy's checks can take a password only from the environment.")
@@ -177,4 +186,6 @@ def _scanner_annotations(spec: Spec) -> dict[str, str]:
         )
     if not spec.access.network_policy:
         skipped_rules.append(("CKV2_K8S_6", "Set access.networkPolicy to restrict access."))
-    return workload.scanner_annotations(skipped_rules) | {"kube-score/ignore": ",".join(KUBE_SCORE)}
+    return workload.build_scanner_annotations(skipped_rules) | {
+        "kube-score/ignore": ",".join(IGNORED_KUBE_SCORE_RULES)
+    }

@@ -14,7 +14,7 @@ from sturdis.model import liveness
 from sturdis.model import spec as specs
 from sturdis.model.render import metadata
 from sturdis.model.servers import TLS_PORT
-from sturdis.text.units import rounded_quantity
+from sturdis.text.units import format_quantity
 
 SHUTDOWN_TIMEOUT = 10
 """Seconds that a SIGTERM waits for lagging replicas; the server's default."""
@@ -27,14 +27,14 @@ COMMENT_WIDTH = 96
 """Longest line of a comment, in characters."""
 
 
-MOST_LAG = 2
+MAX_REPLICA_LAG_SECONDS = 2
 """`min-replicas-max-lag`: seconds without an ACK from any replica until writes are refused."""
 
-PROMOTABLE = 100
+DEFAULT_REPLICA_PRIORITY = 100
 """The server's default for `replica-priority`; with 0, sentinels never promote a replica."""
 
 
-class Replication(Struct, frozen=True):
+class ReplicationRole(Struct, frozen=True):
     """A server's role in a Sentinel group."""
 
     master: tuple[str, int] | None = None
@@ -56,12 +56,12 @@ class ServerSetup:
     """Directory containing tls.crt and tls.key, or empty to disable TLS."""
     archived: bool = False
     """Whether a backup process replicates from the server."""
-    replication: Replication | None = None
+    replication: ReplicationRole | None = None
     """The server's role in a Sentinel group; None for a single server."""
 
 
 @functools.cache
-def _wrapped(text: str) -> list[str]:
+def _wrap_comment(text: str) -> list[str]:
     return textwrap.wrap(text, COMMENT_WIDTH)
 
 
@@ -74,37 +74,37 @@ class Directive(Struct, frozen=True):
     source: str
 
     def __str__(self) -> str:
-        comment = [*_wrapped(self.reason), f"Source: {self.source}"]
+        comment = [*_wrap_comment(self.reason), f"Source: {self.source}"]
         return "".join(f"# {text}\n" for text in comment) + f"{self.line}\n"
 
     @property
     def line(self) -> str:
         """The directive as a line of redis.conf, without its comment."""
-        return " ".join((self.name, *map(quoted, self.arguments)))
+        return " ".join((self.name, *map(quote_argument, self.arguments)))
 
 
-HEAD = "# Written by sturdis from the spec; edit the spec, not this file.\n"
+FILE_HEADER = "# Written by sturdis from the spec; edit the spec, not this file.\n"
 
 
-def redis_conf(spec: specs.Spec, place: ServerSetup) -> str:
+def render_redis_conf(spec: specs.Spec, place: ServerSetup) -> str:
     """Return the text of redis.conf."""
-    return "\n".join((HEAD, *map(str, directives(spec, place))))
+    return "\n".join((FILE_HEADER, *map(str, iter_directives(spec, place))))
 
 
-def directives(spec: specs.Spec, place: ServerSetup) -> Iterator[Directive]:
+def iter_directives(spec: specs.Spec, place: ServerSetup) -> Iterator[Directive]:
     """Yield the directives in the order they appear in the file."""
-    yield from _network(place)
-    yield from _append_only_file(spec, place)
-    yield from _format_of_the_file()
-    yield from _snapshots_and_shutdown()
-    yield from _memory(spec)
+    yield from _iter_network_directives(place)
+    yield from _iter_aof_directives(spec, place)
+    yield from _iter_aof_format_directives()
+    yield from _iter_save_shutdown_directives()
+    yield from _iter_memory_directives(spec)
     if place.archived:
-        yield from _archiving(spec, is_replicated=place.replication is not None)
+        yield from _iter_backup_directives(spec, is_replicated=place.replication is not None)
     if place.replication is not None:
-        yield from _replication(place.replication, place.password)
+        yield from _iter_replication_directives(place.replication, place.password)
 
 
-def _network(setup: ServerSetup) -> Iterator[Directive]:
+def _iter_network_directives(setup: ServerSetup) -> Iterator[Directive]:
     yield Directive(
         "bind",
         tuple(setup.bind.split()),
@@ -139,7 +139,7 @@ def _network(setup: ServerSetup) -> Iterator[Directive]:
             "docs/decisions/clients.md#tls-and-passwords",
         )
     if setup.certificate:
-        yield from _tls(setup.certificate)
+        yield from _iter_tls_directives(setup.certificate)
     yield Directive(
         "timeout",
         ("0",),
@@ -154,7 +154,7 @@ def _network(setup: ServerSetup) -> Iterator[Directive]:
     )
 
 
-def _tls(folder: str) -> Iterator[Directive]:
+def _iter_tls_directives(folder: str) -> Iterator[Directive]:
     source = "docs/decisions/clients.md#tls-in-a-cluster; spec access.tlsSecret"
     yield Directive(
         "tls-port",
@@ -169,7 +169,7 @@ def _tls(folder: str) -> Iterator[Directive]:
     )
 
 
-def _append_only_file(spec: specs.Spec, setup: ServerSetup) -> Iterator[Directive]:
+def _iter_aof_directives(spec: specs.Spec, setup: ServerSetup) -> Iterator[Directive]:
     yield Directive(
         "dir",
         (setup.folder,),
@@ -186,7 +186,7 @@ def _append_only_file(spec: specs.Spec, setup: ServerSetup) -> Iterator[Directiv
     yield Directive(
         "appendfsync",
         (spec.persistence.fsync,),
-        _fsync_reason(spec.persistence.fsync),
+        _describe_fsync_policy(spec.persistence.fsync),
         "docs/decisions/persistence.md#append-only-file; spec persistence.fsync",
     )
     yield Directive(
@@ -204,7 +204,7 @@ def _append_only_file(spec: specs.Spec, setup: ServerSetup) -> Iterator[Directiv
     )
 
 
-def _format_of_the_file() -> Iterator[Directive]:
+def _iter_aof_format_directives() -> Iterator[Directive]:
     yield Directive(
         "aof-use-rdb-preamble",
         ("yes",),
@@ -219,7 +219,7 @@ def _format_of_the_file() -> Iterator[Directive]:
     )
 
 
-def _snapshots_and_shutdown() -> Iterator[Directive]:
+def _iter_save_shutdown_directives() -> Iterator[Directive]:
     yield Directive(
         "save",
         ("",),
@@ -235,12 +235,12 @@ def _snapshots_and_shutdown() -> Iterator[Directive]:
     )
 
 
-def _memory(spec: specs.Spec) -> Iterator[Directive]:
+def _iter_memory_directives(spec: specs.Spec) -> Iterator[Directive]:
     max_bytes, limit = specs.maxmemory(spec), specs.memory_limit(spec)
     yield Directive(
         "maxmemory",
         (str(max_bytes),),
-        f"{rounded_quantity(max_bytes)} of data in a limit of {rounded_quantity(limit)}: the rest is "
+        f"{format_quantity(max_bytes)} of data in a limit of {format_quantity(limit)}: the rest is "
         "for copy-on-write during a rewrite. Without maxmemory the server would grow until the "
         "kernel kills it.",
         "docs/decisions/persistence.md#memory-limit; spec memory.limit, memory.maxmemory",
@@ -253,18 +253,18 @@ def _memory(spec: specs.Spec) -> Iterator[Directive]:
     )
 
 
-LARGEST_BACKLOG = 64 << 20
+MAX_BACKLOG_BYTES = 64 << 20
 """Upper limit of `repl-backlog-size`, in bytes. BullMQ writes at most about 8 MB a second."""
 
 
-def _archiving(spec: specs.Spec, *, is_replicated: bool) -> Iterator[Directive]:
+def _iter_backup_directives(spec: specs.Spec, *, is_replicated: bool) -> Iterator[Directive]:
     yield Directive(
         "repl-backlog-size",
-        (str(min(specs.maxmemory(spec) // 10, LARGEST_BACKLOG)),),
+        (str(min(specs.maxmemory(spec) // 10, MAX_BACKLOG_BYTES)),),
         "An archiver that was away gets what it missed from here; else it needs all data again.",
         "docs/decisions/archive.md#following",
     )
-    if not is_replicated:  # else `_replication` sets it
+    if not is_replicated:  # else `_iter_replication_directives` sets it
         yield Directive(
             "repl-diskless-sync-delay",
             ("0",),
@@ -278,7 +278,7 @@ def _archiving(spec: specs.Spec, *, is_replicated: bool) -> Iterator[Directive]:
         "takes. By default 64 MB may wait for a minute; then the snapshot begins anew.",
         "docs/decisions/archive.md#following",
     )
-    if is_replicated or (max_loss := specs.max_loss(spec)) is None:
+    if is_replicated or (max_loss := specs.max_loss_seconds(spec)) is None:
         return
     source = "docs/decisions/archive.md#bounded-loss; spec archive.maxLoss"
     yield Directive(
@@ -289,13 +289,15 @@ def _archiving(spec: specs.Spec, *, is_replicated: bool) -> Iterator[Directive]:
     )
     yield Directive(
         "min-replicas-max-lag",
-        (str(liveness.most_lag(max_loss)),),
+        (str(liveness.compute_max_replica_lag(max_loss)),),
         "Seconds after which it counts as silent. It is silent early enough for the bound.",
         source,
     )
 
 
-def _replication(replication: Replication, password: str | None) -> Iterator[Directive]:
+def _iter_replication_directives(
+    replication: ReplicationRole, password: str | None
+) -> Iterator[Directive]:
     source = "docs/decisions/sentinel.md#lost-jobs"
     if replication.master is not None:
         host, port = replication.master
@@ -321,7 +323,7 @@ def _replication(replication: Replication, password: str | None) -> Iterator[Dir
     )
     yield Directive(
         "min-replicas-max-lag",
-        (str(MOST_LAG),),
+        (str(MAX_REPLICA_LAG_SECONDS),),
         "Seconds after which a silent replica no longer counts.",
         source,
     )
@@ -339,13 +341,13 @@ def _replication(replication: Replication, password: str | None) -> Iterator[Dir
     )
 
 
-def _fsync_reason(fsync: str) -> str:
+def _describe_fsync_policy(fsync: str) -> str:
     if fsync == "always":
         return "Every write waits for the disk: a power cut loses only what the disk itself loses."
     return "A power cut loses at most 2 s of writes, or the longest fsync plus 1 s if that is more."
 
 
-def quoted(argument: str) -> str:
+def quote_argument(argument: str) -> str:
     """Quote an argument for redis.conf, if necessary."""
     plain = argument and all(char.isalnum() or char in "./_:*-" for char in argument)
     if plain and argument.isascii():
@@ -354,7 +356,7 @@ def quoted(argument: str) -> str:
     return '"' + "".join(escapes.get(char, char) for char in argument) + '"'
 
 
-class User(Struct, frozen=True):
+class AclUser(Struct, frozen=True):
     """An ACL user of the server."""
 
     name: str
@@ -365,7 +367,7 @@ class User(Struct, frozen=True):
     """Environment variable with a second password during a rotation; empty if not supported."""
 
 
-LOST: tuple[tuple[str, str], ...] = (
+APPLICATION_ACL_RESTRICTIONS: tuple[tuple[str, str], ...] = (
     ("-flushall", "empties the server"),
     ("-flushdb", "empties the queues' database"),
     ("-swapdb", "puts another database in the queues' place"),
@@ -393,7 +395,7 @@ LOST: tuple[tuple[str, str], ...] = (
 )
 """ACL rules that restrict the application's user, with their reasons. The order matters."""
 
-EXPORTER_READS: tuple[str, ...] = (
+EXPORTER_ACL_RULES: tuple[str, ...] = (
     "+ping", "+info", "+config|get", "+slowlog|get", "+slowlog|len", "+latency|latest",
     "+latency|histogram", "+client|setname", "+client|list", "+cluster|info",
     "+select", "+scan", "+type", "+strlen", "+pfcount", "+llen", "+scard", "+zcard", "+hlen",
@@ -415,30 +417,32 @@ commandlog_rule() {
 """A shell function that prints an extra ACL rule for the exporter if the server binary `$1`
 supports it. The check runs in the pod because an image tag or digest may not reveal the version."""
 
-APPLICATION = User(
+APPLICATION_USER = AclUser(
     "default",
     "REDISCLI_AUTH",
-    ("~*", "&*", "+@all", *(rule for rule, _reason in LOST)),
+    ("~*", "&*", "+@all", *(rule for rule, _reason in APPLICATION_ACL_RESTRICTIONS)),
     previous="PREVIOUS_PASSWORD",
 )
 """The user for clients that do not specify a username. BullMQ needs access to all keys and
 channels."""
 
-EXPORTER = User("exporter", "EXPORTER_PASSWORD", ("%R~*", "resetchannels", *EXPORTER_READS))
+EXPORTER_USER = AclUser(
+    "exporter", "EXPORTER_PASSWORD", ("%R~*", "resetchannels", *EXPORTER_ACL_RULES)
+)
 
-STURDIS = User("sturdis", "STURDIS_PASSWORD", ("~*", "&*", "+@all"))
+STURDIS_USER = AclUser("sturdis", "STURDIS_PASSWORD", ("~*", "&*", "+@all"))
 """The ACL user that Sturdis connects as."""
 
-OWNERS = {
-    metadata.PASSWORD_KEY: APPLICATION,
-    metadata.EXPORTER_KEY: EXPORTER,
-    metadata.STURDIS_KEY: STURDIS,
+SECRET_KEY_OWNERS = {
+    metadata.PASSWORD_KEY: APPLICATION_USER,
+    metadata.EXPORTER_KEY: EXPORTER_USER,
+    metadata.STURDIS_KEY: STURDIS_USER,
 }
 """Maps each key of the Secret `access.passwordSecret` to the user whose password it holds."""
 
-USERS = tuple(OWNERS.values())
+USERS = tuple(SECRET_KEY_OWNERS.values())
 
-SENTINEL_LOST = (
+SENTINEL_ACL_RESTRICTIONS = (
     "-sentinel|config", "-sentinel|debug", "-sentinel|failover", "-sentinel|flushconfig",
     "-sentinel|monitor", "-sentinel|remove", "-sentinel|reset", "-sentinel|set",
     "-sentinel|simulate-failure", "-shutdown", "-acl", "+acl|whoami",
@@ -447,7 +451,7 @@ SENTINEL_LOST = (
 failover."""
 
 SENTINEL_USERS = (
-    structs.replace(APPLICATION, rules=("~*", "&*", "+@all", *SENTINEL_LOST)),
-    STURDIS,
+    structs.replace(APPLICATION_USER, rules=("~*", "&*", "+@all", *SENTINEL_ACL_RESTRICTIONS)),
+    STURDIS_USER,
 )
 """The ACL users of a sentinel. Servers and sentinels log in to each other as `sturdis`."""

@@ -7,12 +7,12 @@ from sturdis.errors import SpecError
 from sturdis.model import spec as specs
 from sturdis.model.manifests import DISRUPTION_BUDGET, Manifest
 from sturdis.model.render import metadata, sentinel_conf
-from sturdis.model.render.sentinel_conf import Peer, SentinelSetup
+from sturdis.model.render.sentinel_conf import SentinelPeer, SentinelSetup
 from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT
 from sturdis.model.spec import Spec
 
 
-def require_possible(spec: Spec) -> None:
+def validate_sentinel_settings(spec: Spec) -> None:
     """Refuse settings that are incompatible with Sentinel.
 
     Raises:
@@ -49,7 +49,7 @@ def require_possible(spec: Spec) -> None:
             )
 
 
-def variables(spec: Spec) -> list[Manifest]:
+def build_env_vars(spec: Spec) -> list[Manifest]:
     """Return environment variables for the pod name and the per-pod Service addresses.
 
     The kubelet fills them in.
@@ -65,7 +65,7 @@ def conf_name(number: int) -> str:
     return f"sentinel-{number}.conf"
 
 
-def sentinel_confs(spec: Spec) -> Iterator[tuple[str, str]]:
+def render_sentinel_confs(spec: Spec) -> Iterator[tuple[str, str]]:
     """Yield the file name and initial configuration of each Sentinel.
 
     The start script replaces the pod names in it with addresses. Leading comments record each
@@ -75,7 +75,10 @@ def sentinel_confs(spec: Spec) -> Iterator[tuple[str, str]]:
     hosts = [metadata.pod_name(spec, number) for number in numbers]
     address_comments = "".join(f"# address {number} {hosts[number]}\n" for number in numbers)
     servers = [(host, REDIS_PORT) for host in hosts]
-    peers = [(hosts[number], Peer(SENTINEL_PORT, _identity(spec, number))) for number in numbers]
+    peers = [
+        (hosts[number], SentinelPeer(SENTINEL_PORT, _derive_sentinel_id(spec, number)))
+        for number in numbers
+    ]
     for number in numbers:
         setup = SentinelSetup(
             folder=f"{metadata.DATA_FOLDER}/sentinel",
@@ -87,25 +90,25 @@ def sentinel_confs(spec: Spec) -> Iterator[tuple[str, str]]:
             replicas=servers[1:],
             users=f"{metadata.RUN_FOLDER}/sentinel-users.acl",
             announced=hosts[number],
-            longest_script=specs.longest_script(spec),
+            longest_script=specs.max_script_seconds(spec),
         )
-        yield conf_name(number), f"{address_comments}{sentinel_conf.sentinel_conf(setup)}"
+        yield conf_name(number), f"{address_comments}{sentinel_conf.render_sentinel_conf(setup)}"
 
 
-def _identity(spec: Spec, number: int) -> str:
+def _derive_sentinel_id(spec: Spec, number: int) -> str:
     """Return a stable Sentinel ID, so it is not counted twice after losing its volume."""
     text = f"{metadata.master_name(spec)}.{number}"
     return hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest()
 
 
-def disruption_budget(spec: Spec) -> Manifest:
+def build_disruption_budget(spec: Spec) -> Manifest:
     """Return a PodDisruptionBudget that lets node drains evict only one pod at a time."""
     return DISRUPTION_BUDGET.build_manifest(
-        metadata=metadata.meta(spec, spec.name),
+        metadata=metadata.build_metadata(spec, spec.name),
         spec={"maxUnavailable": 1, "selector": {"matchLabels": metadata.selector(spec)}},
     )
 
 
-def apart(spec: Spec) -> Manifest:
+def build_anti_affinity(spec: Spec) -> Manifest:
     """Return an anti-affinity rule that spreads the pods across nodes when possible."""
     return metadata.anti_affinity((100, metadata.selector(spec)))

@@ -15,26 +15,26 @@ from sturdis.model.render import redis_conf
 from sturdis.model.render.redis_conf import Directive, ServerSetup
 from sturdis.model.spec import Spec
 
-DOWN_AFTER = 2000
+DOWN_AFTER_MS = 2000
 """Base value of down-after-milliseconds, without the allowance for long scripts."""
 
-SUSPENDED = 1_000_000_000
+SUSPENDED_DOWN_AFTER_MS = 1_000_000_000
 """A down-after-milliseconds of at least this means that `apply` or `migrate` suspended failover."""
 
 REPL_TIMEOUT = 60
 """The server's default for `repl-timeout`, in seconds."""
 
-FAILOVER_TIMEOUT = 10_000
+FAILOVER_TIMEOUT_MS = 10_000
 """Milliseconds before a stalled failover is aborted and retried."""
 
-PATIENCE = 15.0
+PROMOTION_TIMEOUT_SECONDS = 15.0
 """Seconds to wait for the sentinels to promote a replica. They usually take 4."""
 
 QUORUM = 2
 """Sentinels that must agree that the master is down: a majority of three."""
 
 
-class Peer(Struct, frozen=True):
+class SentinelPeer(Struct, frozen=True):
     """The port and ID that identify a Sentinel to its peers."""
 
     port: int
@@ -49,8 +49,8 @@ class SentinelSetup:
     folder: str
     bind: str
     """Addresses to listen on, separated by spaces."""
-    me: Peer
-    peers: Sequence[tuple[str, Peer]]
+    me: SentinelPeer
+    peers: Sequence[tuple[str, SentinelPeer]]
     """The other sentinels, each with its host."""
     master_name: str
     master: tuple[str, int]
@@ -66,27 +66,30 @@ class SentinelSetup:
     """Seconds for which the master may be busy."""
 
 
-def down_after(longest_script: int) -> int:
+def compute_down_after_ms(longest_script: int) -> int:
     """Return the sentinels' down-after-milliseconds while the master may be running a script.
 
-    Once the master has exited, it is `DOWN_AFTER`: docs/decisions/sentinel.md#long-scripts.
+    Once the master has exited, it is `DOWN_AFTER_MS`: docs/decisions/sentinel.md#long-scripts.
     """
-    return DOWN_AFTER + 1000 * longest_script
+    return DOWN_AFTER_MS + 1000 * longest_script
 
 
-def server_conf(spec: Spec, setup: ServerSetup) -> str:
+def render_server_conf(spec: Spec, setup: ServerSetup) -> str:
     """Return redis.conf. With Sentinel, its timeouts allow for the longest expected script."""
-    text = redis_conf.redis_conf(spec, setup)
+    text = redis_conf.render_redis_conf(spec, setup)
     if setup.replication is None:
         return text
-    max_script_seconds = specs.longest_script(spec)
+    max_script_seconds = specs.max_script_seconds(spec)
     source = "docs/decisions/sentinel.md#long-scripts; spec failover.longestScriptSeconds"
     busy_reason = "Clients and the proxy's checks wait for a long script, instead of getting BUSY."
     limits = (
-        _directive(
-            "busy-reply-threshold", f"{down_after(max_script_seconds)}", busy_reason, source
+        _make_directive(
+            "busy-reply-threshold",
+            f"{compute_down_after_ms(max_script_seconds)}",
+            busy_reason,
+            source,
         ),
-        _directive(
+        _make_directive(
             "repl-timeout",
             f"{REPL_TIMEOUT + max_script_seconds}",
             "Replicas wait for it too.",
@@ -96,41 +99,45 @@ def server_conf(spec: Spec, setup: ServerSetup) -> str:
     return "\n".join((text, *map(str, limits)))
 
 
-def sentinel_conf(setup: SentinelSetup) -> str:
+def render_sentinel_conf(setup: SentinelSetup) -> str:
     """Return the text of a new sentinel.conf."""
     head = "# Written by sturdis once, and by the sentinel from then on. Do not edit it.\n"
-    return "\n".join((head, *map(str, directives(setup))))
+    return "\n".join((head, *map(str, iter_directives(setup))))
 
 
-def directives(setup: SentinelSetup) -> Iterator[Directive]:
+def iter_directives(setup: SentinelSetup) -> Iterator[Directive]:
     """Yield the directives in the order they appear in the file."""
-    yield from _access(setup)
-    yield from _failover(setup)
-    yield from _known(setup)
+    yield from _iter_access_directives(setup)
+    yield from _iter_failover_directives(setup)
+    yield from _iter_topology_directives(setup)
 
 
-def _access(setup: SentinelSetup) -> Iterator[Directive]:
+def _iter_access_directives(setup: SentinelSetup) -> Iterator[Directive]:
     source = "docs/decisions/sentinel.md#passwords-and-names"
     isolation = "Deployments with a password of their own can never take each other's servers."
     reason = "Where the clients and the other sentinels reach it."
     yield Directive("bind", tuple(setup.bind.split()), reason, "sentinel.conf")
-    yield _directive("port", f"{setup.me.port}", "Clients ask here who is master.", "sentinel.conf")
-    yield _directive(
+    yield _make_directive(
+        "port", f"{setup.me.port}", "Clients ask here who is master.", "sentinel.conf"
+    )
+    yield _make_directive(
         "dir", setup.folder, "A place to write, as the server demands.", "sentinel.conf"
     )
-    yield _directive("protected-mode", "no", "The password decides who may connect.", source)
+    yield _make_directive("protected-mode", "no", "The password decides who may connect.", source)
     if setup.users:
-        yield _directive("aclfile", setup.users, "Applications may ask, and order nothing.", source)
+        yield _make_directive(
+            "aclfile", setup.users, "Applications may ask, and order nothing.", source
+        )
     if setup.announced:
         reason = "An address that stays when the pod is replaced."
-        yield _directive("sentinel announce-ip", setup.announced, reason, "sentinel.conf")
-        yield _directive("sentinel announce-port", f"{setup.me.port}", reason, "sentinel.conf")
+        yield _make_directive("sentinel announce-ip", setup.announced, reason, "sentinel.conf")
+        yield _make_directive("sentinel announce-port", f"{setup.me.port}", reason, "sentinel.conf")
     if setup.password is not None:
-        yield _directive("requirepass", setup.password, isolation, source)
-        yield _directive("sentinel sentinel-pass", setup.password, isolation, source)
+        yield _make_directive("requirepass", setup.password, isolation, source)
+        yield _make_directive("sentinel sentinel-pass", setup.password, isolation, source)
 
 
-def _failover(setup: SentinelSetup) -> Iterator[Directive]:
+def _iter_failover_directives(setup: SentinelSetup) -> Iterator[Directive]:
     name, source = setup.master_name, "docs/decisions/sentinel.md#failover-time"
     host, port = setup.master
     yield Directive(
@@ -145,20 +152,22 @@ def _failover(setup: SentinelSetup) -> Iterator[Directive]:
         yield Directive("sentinel auth-pass", login, "The servers' password.", source)
     settings = {
         "down-after-milliseconds": (
-            f"{down_after(setup.longest_script)}",
+            f"{compute_down_after_ms(setup.longest_script)}",
             "A shorter silence may be a script. Sturdis lowers this when the master has ended.",
         ),
-        "failover-timeout": (f"{FAILOVER_TIMEOUT}", "A failover that hangs is tried again."),
+        "failover-timeout": (f"{FAILOVER_TIMEOUT_MS}", "A failover that hangs is tried again."),
         "parallel-syncs": ("1", "One replica at a time copies the new master."),
     }
     for setting, (value, reason) in settings.items():
         yield Directive(f"sentinel {setting}", (name, value), reason, source)
 
 
-def _known(setup: SentinelSetup) -> Iterator[Directive]:
+def _iter_topology_directives(setup: SentinelSetup) -> Iterator[Directive]:
     """Yield the sentinel's id, replicas and peers, which it cannot discover without a master."""
     name, source = setup.master_name, "docs/decisions/sentinel.md#who-is-master"
-    yield _directive("sentinel myid", setup.me.identity, "Its name among the sentinels.", source)
+    yield _make_directive(
+        "sentinel myid", setup.me.identity, "Its name among the sentinels.", source
+    )
     for host, port in setup.replicas:
         replica = (name, host, str(port))
         yield Directive("sentinel known-replica", replica, "May be promoted.", source)
@@ -167,7 +176,7 @@ def _known(setup: SentinelSetup) -> Iterator[Directive]:
         yield Directive("sentinel known-sentinel", sentinel, "Has a vote too.", source)
 
 
-def _directive(name: str, value: str, reason: str, source: str) -> Directive:
+def _make_directive(name: str, value: str, reason: str, source: str) -> Directive:
     return Directive(name, (value,), reason, source)
 
 
@@ -179,7 +188,7 @@ class KnownMaster(Struct, frozen=True, order=True):
     port: int
 
 
-def known_master(text: str, name: str) -> KnownMaster | None:
+def parse_known_master(text: str, name: str) -> KnownMaster | None:
     """Return the master recorded in a sentinel.conf, or None if there is none."""
     escaped_name = re.escape(name)
     monitor = re.search(rf"^sentinel monitor \"?{escaped_name}\"? \S+ (\d+) ", text, re.MULTILINE)
@@ -189,19 +198,21 @@ def known_master(text: str, name: str) -> KnownMaster | None:
     return KnownMaster(int(epoch[1]) if epoch else 0, int(monitor[1]))
 
 
-INTACT = ("^bind ", "^port ", "^sentinel monitor ", "^sentinel current-epoch ")
+REQUIRED_LINE_PATTERNS = ("^bind ", "^port ", "^sentinel monitor ", "^sentinel current-epoch ")
 """Patterns that a fully rewritten sentinel.conf must match. Sentinel writes the last line after the
 credentials, so a match means they are present too."""
 
 
 def is_intact(text: str) -> bool:
     """Return whether a sentinel.conf is neither empty nor cut off."""
-    return "\0" not in text and all(re.search(line, text, re.MULTILINE) for line in INTACT)
+    return "\0" not in text and all(
+        re.search(line, text, re.MULTILINE) for line in REQUIRED_LINE_PATTERNS
+    )
 
 
-def relocated(text: str, folder: str) -> str:
+def replace_dir_directive(text: str, folder: str) -> str:
     """Set `dir` to `folder` in a sentinel.conf that may have been moved or copied."""
     if f'dir "{folder}"' in text.splitlines():  # as the sentinel rewrites it
         return text
-    line = _directive("dir", folder, "", "").line
+    line = _make_directive("dir", folder, "", "").line
     return re.sub(r"(?m)^dir .*$", lambda _old: line, text)

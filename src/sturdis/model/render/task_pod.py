@@ -12,35 +12,35 @@ from sturdis.model.manifests import POD, Manifest
 from sturdis.model.render import archive, pod_scripts
 from sturdis.text import units
 
-CONTAINER = "task"
+CONTAINER_NAME = "task"
 
-ENGINE = "/engine"
-SERVER = f"{ENGINE}/server"
+ENGINE_DIR = "/engine"
+SERVER_BINARY_PATH = f"{ENGINE_DIR}/server"
 """Path in the task pod of the server binary, copied from the deployment's image."""
 
-TEMPORARY = "/tmp"  # noqa: S108  the pod's own volume
-STATE_HOME = f"{TEMPORARY}/state"
-NEW_IDS = f"{STATE_HOME}/sturdis/new-ids-"
+TEMP_DIR = "/tmp"  # noqa: S108  the pod's own volume
+STATE_HOME = f"{TEMP_DIR}/state"
+NEW_IDS_PATH_PREFIX = f"{STATE_HOME}/sturdis/new-ids-"
 """Path prefix of the files that list the jobs which were restored under new ids."""
 
-PID_FILE = f"{TEMPORARY}/task.pid"
+PID_FILE = f"{TEMP_DIR}/task.pid"
 
-STOP_SECONDS = 120
+GRACE_PERIOD_SECONDS = 120
 """Time for the command to clean up when the pod is deleted."""
 
-IDLE = f"""\
+IDLE_SCRIPT = f"""\
 stop() {{
   read -r pid < {PID_FILE} && kill "$pid" && while kill -0 "$pid"; do sleep 1; done
   exit 0
 }} 2>/dev/null
 trap stop TERM
-sleep {pod_scripts.PROOF_SECONDS} & wait
+sleep {pod_scripts.RESTORE_TEST_TIMEOUT_SECONDS} & wait
 """
 """Script of the pod's PID 1. It forwards SIGTERM to the command, since the kubelet does not signal
 processes started by `exec`."""
 
 
-class Archived(Struct, frozen=True):
+class BackupEndpoints(Struct, frozen=True):
     """The in-cluster addresses of a deployment's backup location and server."""
 
     store: str
@@ -48,21 +48,21 @@ class Archived(Struct, frozen=True):
     """The address of the server, or of its Sentinels if it is replicated."""
 
 
-def archived_by(archiver: Manifest) -> Archived:
+def extract_backup_endpoints(archiver: Manifest) -> BackupEndpoints:
     """Extract the backup location and server address from the backup Deployment's arguments."""
-    arguments = _container(archiver, archive.COMPONENT)["args"]
+    arguments = _find_container(archiver, archive.COMPONENT)["args"]
     *_, server, store = arguments
     if "--sentinel" in arguments:
         server = arguments[arguments.index("--sentinel") + 1]
-    return Archived(store, server)
+    return BackupEndpoints(store, server)
 
 
-def command(words: Sequence[str]) -> list[str]:
+def build_command(words: Sequence[str]) -> list[str]:
     """Return the command line that runs `sturdis` in the pod with the given arguments."""
     return ["sh", "-c", f'echo $$ > {PID_FILE} && exec sturdis "$@"', "sh", *words]
 
 
-def pod(
+def build_pod(
     name: str, archiver: Manifest, servers: Manifest | None, environ: Mapping[str, str]
 ) -> Manifest:
     """Return the manifest of the task pod.
@@ -74,26 +74,28 @@ def pod(
         environ: Additional environment variables.
     """
     template = archiver["spec"]["template"]
-    base = _container(archiver, archive.COMPONENT)
-    folders = {"temporary": TEMPORARY} | ({"engine": ENGINE} if servers else {})
+    base = _find_container(archiver, archive.COMPONENT)
+    folders = {"temporary": TEMP_DIR} | ({"engine": ENGINE_DIR} if servers else {})
     mounts = [{"name": volume, "mountPath": path} for volume, path in folders.items()]
     environ = {"XDG_STATE_HOME": STATE_HOME, **environ}
     variables = [{"name": key, "value": value} for key, value in environ.items()]
     inherited = ("image", "imagePullPolicy", "envFrom", "securityContext", "resources")
     task = {key: base[key] for key in inherited if key in base} | {
-        "name": CONTAINER,
-        "command": ["sh", "-c", IDLE],
+        "name": CONTAINER_NAME,
+        "command": ["sh", "-c", IDLE_SCRIPT],
         "env": [*base.get("env", ()), *variables],
         "volumeMounts": [*base.get("volumeMounts", ()), *mounts],
     }
     init_containers: Manifest = {}
     if servers is not None:
-        engine = _container(servers, "redis")
-        init_containers = {"initContainers": [_copy_server(task, engine["image"], mounts)]}
-        task["resources"] = _with_room_for(engine, base["resources"])
+        engine = _find_container(servers, "redis")
+        init_containers = {
+            "initContainers": [_build_copy_server_container(task, engine["image"], mounts)]
+        }
+        task["resources"] = _add_server_memory_limit(engine, base["resources"])
     volumes = [{"name": volume, "emptyDir": {}} for volume in folders]
     # The archiver's Service and ReplicaSet must not select it.
-    name_label = {"app.kubernetes.io/name": f"{archiver['metadata']['name']}-{CONTAINER}"}
+    name_label = {"app.kubernetes.io/name": f"{archiver['metadata']['name']}-{CONTAINER_NAME}"}
     return POD.build_manifest(
         metadata={
             "name": name,
@@ -105,17 +107,23 @@ def pod(
             "containers": [task],
             "volumes": [*template["spec"].get("volumes", ()), *volumes],
             "restartPolicy": "Never",
-            "terminationGracePeriodSeconds": STOP_SECONDS,
+            "terminationGracePeriodSeconds": GRACE_PERIOD_SECONDS,
         },
     )  # fmt: skip
 
 
-def _copy_server(task: Manifest, image: str, mounts: Sequence[Manifest]) -> Manifest:
+def _build_copy_server_container(
+    task: Manifest, image: str, mounts: Sequence[Manifest]
+) -> Manifest:
     return {
         "name": "server",
         "image": image,
         # The kubelet would read $( as a reference to a variable.
-        "command": ["sh", "-c", pod_scripts.copy_server_script(ENGINE).replace("$", "$$")],
+        "command": [
+            "sh",
+            "-c",
+            pod_scripts.render_copy_server_script(ENGINE_DIR).replace("$", "$$"),
+        ],
         "resources": task["resources"],
         "securityContext": task["securityContext"],
         "volumeMounts": mounts,
@@ -123,7 +131,7 @@ def _copy_server(task: Manifest, image: str, mounts: Sequence[Manifest]) -> Mani
     }
 
 
-def _with_room_for(engine: Manifest, resources: Manifest) -> Manifest:
+def _add_server_memory_limit(engine: Manifest, resources: Manifest) -> Manifest:
     """Add the server's memory limit to the task's. The request stays low, to ease scheduling."""
     limits = dict(resources.get("limits", {}))
     server_limit = engine.get("resources", {}).get("limits", {}).get("memory")
@@ -133,6 +141,6 @@ def _with_room_for(engine: Manifest, resources: Manifest) -> Manifest:
     return resources | {"limits": limits}
 
 
-def _container(workload: Manifest, name: str) -> Manifest:
+def _find_container(workload: Manifest, name: str) -> Manifest:
     containers: Sequence[Manifest] = workload["spec"]["template"]["spec"]["containers"]
     return next((container for container in containers if container["name"] == name), containers[0])

@@ -20,76 +20,82 @@ from sturdis.model.render import (
     replication,
     sentinel_conf,
 )
-from sturdis.model.render.pod_scripts import ArchivePlace, probe_script, start_script
-from sturdis.model.render.redis_conf import Replication, ServerSetup
+from sturdis.model.render.pod_scripts import (
+    ArchiverEndpoint,
+    render_probe_script,
+    render_start_script,
+)
+from sturdis.model.render.redis_conf import ReplicationRole, ServerSetup
 from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
 from sturdis.model.spec import Pod, Spec, Toleration
 from sturdis.text import units
 
 
-def _certificate(spec: Spec) -> str:
+def _get_certificate_dir(spec: Spec) -> str:
     """Return the TLS certificate directory, or an empty string if TLS is disabled."""
     return metadata.TLS_FOLDER if spec.access.tls_secret else ""
 
 
-def _setup(spec: Spec) -> ServerSetup:
+def _build_server_setup(spec: Spec) -> ServerSetup:
     """Return the server setup for a pod, listening on all IPv4 and available IPv6 addresses."""
     return ServerSetup(
         folder=metadata.DATA_FOLDER,
         bind="* -::*",
         port=REDIS_PORT,
-        certificate=_certificate(spec),
-        replication=Replication() if metadata.is_replicated(spec) else None,
+        certificate=_get_certificate_dir(spec),
+        replication=ReplicationRole() if metadata.is_replicated(spec) else None,
         archived=spec.archive.store is not None,
     )
 
 
-CONF = "redis.conf"
-START = "start.sh"
-PROBE = "probe.sh"
-SENTINEL = "sentinel"
+CONFIG_FILENAME = "redis.conf"
+START_SCRIPT_FILENAME = "start.sh"
+PROBE_SCRIPT_FILENAME = "probe.sh"
+SENTINEL_CONTAINER_NAME = "sentinel"
 """Name of the sentinel's container, and of its start script without `.sh`."""
-RESTORE = "restore.sh"
+RESTORE_SCRIPT_FILENAME = "restore.sh"
 
 ARCHIVE_PORT, RESTORE_PORT = 6390, 6391
 """The archiver's port for restores, and the server's port while it is being restored."""
 
 
-def name(spec: Spec) -> str:
+def config_map_name(spec: Spec) -> str:
     """Return the name of the ConfigMap."""
     return f"{spec.name}-config"
 
 
-def config_map(spec: Spec) -> Manifest:
+def build_config_map(spec: Spec) -> Manifest:
     """Return the ConfigMap with the containers' scripts and configuration files.
 
     Raises:
         SpecError: `monitoring.queues` is too long.
     """
     files = {
-        CONF: sentinel_conf.server_conf(spec, _setup(spec)),
-        START: start_script(spec),
-        PROBE: probe_script(
-            certificate=_certificate(spec),
+        CONFIG_FILENAME: sentinel_conf.render_server_conf(spec, _build_server_setup(spec)),
+        START_SCRIPT_FILENAME: render_start_script(spec),
+        PROBE_SCRIPT_FILENAME: render_probe_script(
+            certificate=_get_certificate_dir(spec),
             master_name=metadata.master_name(spec) if metadata.is_replicated(spec) else "",
-            longest_script=specs.longest_script(spec),
+            longest_script=specs.max_script_seconds(spec),
         ),
-        pod_scripts.EVERY_QUEUE: pod_scripts.every_queue_script(),
+        pod_scripts.ALL_QUEUES_SCRIPT_FILENAME: pod_scripts.load_all_queues_script(),
     }
     if metadata.is_replicated(spec):
-        files[f"{SENTINEL}.sh"] = pod_scripts.sentinel_script(spec)
-        files[hand_over.STOP] = hand_over.stop_script(spec)
-        files |= replication.sentinel_confs(spec)
+        files[f"{SENTINEL_CONTAINER_NAME}.sh"] = pod_scripts.render_sentinel_script(spec)
+        files[hand_over.PRE_STOP_SCRIPT_NAME] = hand_over.stop_script(spec)
+        files |= replication.render_sentinel_confs(spec)
     if spec.archive.store:
         host = f"{pod_scripts.archive_name(spec)}.{spec.namespace}.svc"
-        endpoint = ArchivePlace(host, ARCHIVE_PORT, RESTORE_PORT)
-        files[RESTORE] = pod_scripts.restore_script(spec, endpoint)
+        endpoint = ArchiverEndpoint(host, ARCHIVE_PORT, RESTORE_PORT)
+        files[RESTORE_SCRIPT_FILENAME] = pod_scripts.render_restore_script(spec, endpoint)
     if spec.monitoring.queues:
-        files[pod_scripts.FILE] = pod_scripts.queue_script(spec)
-    return manifests.CONFIG_MAP.build_manifest(metadata=metadata.meta(spec, name(spec)), data=files)
+        files[pod_scripts.QUEUE_SCRIPT_FILENAME] = pod_scripts.render_queue_script(spec)
+    return manifests.CONFIG_MAP.build_manifest(
+        metadata=metadata.build_metadata(spec, config_map_name(spec)), data=files
+    )
 
 
-COMMENTS = {
+COMMENT_PATTERNS = {
     ".sh": r"(?m)^ *(#.*)?\n| +# .*",
     # A queue's name may contain " -- ", but then a closing quote follows.
     ".lua": r'(?m)^ *(--.*)?\n| +-- [^"\n]*$',
@@ -98,9 +104,9 @@ COMMENTS = {
 """Patterns of comments and blank lines, by file extension. The Helm chart uses them too."""
 
 
-def without_comments(file_name: str, text: str) -> str:
+def strip_comments(file_name: str, text: str) -> str:
     """Return a file's text without comments and blank lines; unchanged for an unknown extension."""
-    pattern = COMMENTS.get(posixpath.splitext(file_name)[1])
+    pattern = COMMENT_PATTERNS.get(posixpath.splitext(file_name)[1])
     return re.sub(pattern, "", text) if pattern else text
 
 
@@ -108,44 +114,44 @@ def config_digest(config: Manifest) -> str:
     """Return a digest of a ConfigMap without its comments; the pod is replaced when it changes."""
     text = ""
     for file_name, content in sorted(config["data"].items()):
-        text += f"{file_name}\0{without_comments(file_name, content)}\0"
+        text += f"{file_name}\0{strip_comments(file_name, content)}\0"
     return hashlib.sha256(text.encode()).hexdigest()
 
 
-KUBE_SCORE = (
+IGNORED_KUBE_SCORE_RULES = (
     "container-ephemeral-storage-request-and-limit",
     "container-image-pull-policy",
     "container-resources",
     "container-security-context-user-group-id",
     "pod-networkpolicy",
 )
-"""Ignored kube-score rules. Its annotation takes no reasons; see `broken_rules` for them."""
+"""Ignored kube-score rules. Its annotation takes no reasons; see `iter_skipped_scanner_rules` for them."""
 
 
-def scanner_annotations(broken: Iterable[tuple[str, str]]) -> dict[str, str]:
+def build_scanner_annotations(broken: Iterable[tuple[str, str]]) -> dict[str, str]:
     """Return annotations that make scanners skip rules that are broken on purpose, with reasons."""
     checkov = {
         f"checkov.io/skip{number}": f"{rule}={reason}"
         for number, (rule, reason) in enumerate(broken, 1)
     }
     return checkov | {
-        "kube-score/ignore": ",".join(KUBE_SCORE),
+        "kube-score/ignore": ",".join(IGNORED_KUBE_SCORE_RULES),
         "sturdis/kube-score": "As for checkov; and only the volume and the log are written.",
     }
 
 
-PULLED_ONCE = (
+PULL_POLICY_EXEMPTION = (
     "CKV_K8S_15",
     "Tags are fixed, and the pod must start even if the registry is down.",
 )
 """The exception to checkov's rule that images are pulled at each start, with its reason."""
 
 
-def broken_rules(spec: Spec) -> Iterator[tuple[str, str]]:
+def iter_skipped_scanner_rules(spec: Spec) -> Iterator[tuple[str, str]]:
     """Yield (rule, reason) for each scanner rule that the server pod intentionally violates."""
     if spec.pod.cpu_limit is None:
         yield "CKV_K8S_11", "A CPU limit would throttle the server; it has a request instead."
-    yield PULLED_ONCE
+    yield PULL_POLICY_EXEMPTION
     yield "CKV_K8S_40", "999 is the user redis of the official images, and owns existing data."
     images = (specs.engine_image(spec), spec.monitoring.exporter.image)
     if any("@" not in image for image in images):
@@ -159,19 +165,19 @@ def broken_rules(spec: Spec) -> Iterator[tuple[str, str]]:
         yield "CKV2_K8S_6", "Set access.networkPolicy to restrict access; verify warns about it."
 
 
-USER = 999
+SERVER_UID = 999
 """User and group of the server's files: `redis` in the Debian images of Redis and Valkey."""
 
-EXPORTER_CPU, EXPORTER_MEMORY, EXPORTER_LIMIT = "10m", "32Mi", "128Mi"
+EXPORTER_CPU, EXPORTER_MEMORY, EXPORTER_MEMORY_LIMIT = "10m", "32Mi", "128Mi"
 """Requests and memory limit of the exporter: docs/decisions/kubernetes.md#pod."""
 
 EXPORTER_CPU_LIMIT = "200m"
 """The exporter's CPU limit. Set only with `pod.cpuLimit`: a quota needs one on every container."""
 
-START_PERIOD = 1
+STARTUP_PROBE_PERIOD_SECONDS = 1
 """Seconds between two startup probes."""
 
-UNREADY_PROBES = 3
+READINESS_FAILURE_THRESHOLD = 3
 """Consecutive probe failures before the pod is marked unready. This is more than 1 because `apply`
 replaces unready pods."""
 
@@ -179,16 +185,16 @@ EXPORTER_DEFAULT_PORT = 9121
 """The exporter port used in a pod when the configured port is 0 (any free port), which only works
 for local servers."""
 
-STEADY_SECONDS = 12
+MIN_READY_SECONDS = 12
 """`minReadySeconds` with Sentinel. Sentinels discover replicas every 10 s, so a replaced pod can be
 promoted before the rollout takes down the next one."""
 
-CONFIG_DIGEST = "sturdis/config-digest"
-STARTUP_BUDGET = "sturdis/startup-budget"
+CONFIG_DIGEST_ANNOTATION = "sturdis/config-digest"
+STARTUP_BUDGET_ANNOTATION = "sturdis/startup-budget"
 """Annotations: the digest of the pod's configuration, and how its startup timeout was computed."""
 
 
-def stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
+def build_stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
     """Return the StatefulSet.
 
     Args:
@@ -198,15 +204,15 @@ def stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
     annotations: dict[str, str] = {}
     pod_annotations = spec.annotations
     if config is not None:
-        annotations = {STARTUP_BUDGET: _budget_in_words(spec)} | scanner_annotations(
-            broken_rules(spec)
-        )
-        pod_annotations = {CONFIG_DIGEST: config_digest(config)} | pod_annotations
+        annotations = {
+            STARTUP_BUDGET_ANNOTATION: _describe_startup_timeout(spec)
+        } | build_scanner_annotations(iter_skipped_scanner_rules(spec))
+        pod_annotations = {CONFIG_DIGEST_ANNOTATION: config_digest(config)} | pod_annotations
     return manifests.STATEFUL_SET.build_manifest(
-        metadata=metadata.meta(spec, spec.name, annotations=annotations),
+        metadata=metadata.build_metadata(spec, spec.name, annotations=annotations),
         spec={
             "replicas": len(metadata.pod_numbers(spec)),
-            **({"minReadySeconds": STEADY_SECONDS} if metadata.is_replicated(spec) else {}),
+            **({"minReadySeconds": MIN_READY_SECONDS} if metadata.is_replicated(spec) else {}),
             "serviceName": metadata.headless_name(spec),
             "selector": {"matchLabels": metadata.selector(spec)},
             # with OrderedReady, a pod that cannot start would block the change that repairs it
@@ -218,33 +224,33 @@ def stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
             },
             "template": {
                 "metadata": {
-                    "labels": metadata.labels(spec) | spec.labels,
+                    "labels": metadata.build_labels(spec) | spec.labels,
                     **({"annotations": pod_annotations} if pod_annotations else {}),
                 },
-                "spec": _pod(spec, config),
+                "spec": _build_pod_spec(spec, config),
             },
-            **({} if spec.storage.existing_claim else _claim_templates(spec)),
+            **({} if spec.storage.existing_claim else _build_claim_templates(spec)),
         },
     )
 
 
 def has_start_script(manifest: Manifest) -> bool:
     """Return whether the server of a pod or StatefulSet is started by the full profile's script."""
-    script = f"{metadata.CONFIG_FOLDER}/{START}"
-    return any(script in arg for arg in _command_words(manifest))
+    script = f"{metadata.CONFIG_FOLDER}/{START_SCRIPT_FILENAME}"
+    return any(script in arg for arg in _iter_command_args(manifest))
 
 
-def loads_twice(manifest: Manifest) -> bool:
+def has_aof_preload_step(manifest: Manifest) -> bool:
     """Return whether a pod or StatefulSet preloads a truncated AOF before accepting clients."""
-    return any(plain.SOCKET in arg for arg in _command_words(manifest))
+    return any(plain.SOCKET_PATH in arg for arg in _iter_command_args(manifest))
 
 
-def survives_torn_write(manifest: Manifest) -> bool:
+def can_survive_torn_write(manifest: Manifest) -> bool:
     """Return whether a pod or StatefulSet recovers safely from a partly written transaction."""
-    return loads_twice(manifest) or has_start_script(manifest)
+    return has_aof_preload_step(manifest) or has_start_script(manifest)
 
 
-def _command_words(manifest: Manifest) -> Iterator[str]:
+def _iter_command_args(manifest: Manifest) -> Iterator[str]:
     for container in manifest["spec"].get("template", manifest)["spec"]["containers"]:
         yield from container.get("command") or ()
 
@@ -254,8 +260,8 @@ def exporter_port(spec: Spec) -> int:
     return spec.monitoring.exporter.port or EXPORTER_DEFAULT_PORT
 
 
-def _pod(spec: Spec, config: Manifest | None) -> Manifest:
-    volumes = [] if config is None else own_volumes(spec, config["metadata"]["name"])
+def _build_pod_spec(spec: Spec, config: Manifest | None) -> Manifest:
+    volumes = [] if config is None else build_config_volumes(spec, config["metadata"]["name"])
     if secret := spec.access.tls_secret:
         volumes.append({"name": "tls", "secret": {"secretName": secret, "defaultMode": 0o440}})
     if claim := spec.storage.existing_claim:
@@ -263,21 +269,25 @@ def _pod(spec: Spec, config: Manifest | None) -> Manifest:
     return {
         "automountServiceAccountToken": False,
         "enableServiceLinks": metadata.is_replicated(spec),
-        "terminationGracePeriodSeconds": round(liveness.STOP_SECONDS),
-        "securityContext": run_as(USER, owns_volume=True),
-        **({"initContainers": [restore_container(spec)]} if spec.archive.store else {}),
+        "terminationGracePeriodSeconds": round(liveness.STOP_GRACE_SECONDS),
+        "securityContext": build_pod_security_context(SERVER_UID, owns_volume=True),
+        **({"initContainers": [build_restore_container(spec)]} if spec.archive.store else {}),
         "containers": [
-            _redis(spec),
-            *([_sentinel(spec)] if metadata.is_replicated(spec) else []),
-            _exporter(spec),
+            _build_redis_container(spec),
+            *([_build_sentinel_container(spec)] if metadata.is_replicated(spec) else []),
+            _build_exporter_container(spec),
         ],
         **({"volumes": volumes} if volumes else {}),
-        **({"affinity": replication.apart(spec)} if metadata.is_replicated(spec) else {}),
-        **placement(spec.pod, lost_node_seconds=spec.pod.lost_node_seconds),
+        **(
+            {"affinity": replication.build_anti_affinity(spec)}
+            if metadata.is_replicated(spec)
+            else {}
+        ),
+        **build_placement(spec.pod, lost_node_seconds=spec.pod.lost_node_seconds),
     }
 
 
-def own_volumes(spec: Spec, config: str) -> list[Manifest]:
+def build_config_volumes(spec: Spec, config: str) -> list[Manifest]:
     """Return the volumes for the server's ConfigMap and, if needed, for its runtime files."""
     volumes: list[Manifest] = [{"name": "config", "configMap": {"name": config}}]
     if spec.access.password_secret or spec.access.tls_secret:
@@ -286,7 +296,7 @@ def own_volumes(spec: Spec, config: str) -> list[Manifest]:
     return volumes
 
 
-def run_as(user: int, *, owns_volume: bool = False) -> Manifest:
+def build_pod_security_context(user: int, *, owns_volume: bool = False) -> Manifest:
     """Return a pod security context that meets the `restricted` Pod Security standard."""
     # OnRootMismatch would skip files that another user wrote into a volume of the right group.
     # The volume has only a few files, so visiting them all costs nothing.
@@ -300,10 +310,10 @@ def run_as(user: int, *, owns_volume: bool = False) -> Manifest:
     }
 
 
-def placement(pod: Pod, *, lost_node_seconds: int | None = None) -> Manifest:
+def build_placement(pod: Pod, *, lost_node_seconds: int | None = None) -> Manifest:
     """Return a pod's scheduling fields, omitting any that are empty."""
     # If several tolerations match a taint, the first one wins.
-    tolerations = (*_lost_node_tolerations(lost_node_seconds), *pod.tolerations)
+    tolerations = (*_iter_lost_node_tolerations(lost_node_seconds), *pod.tolerations)
     fields = {
         "nodeSelector": pod.node_selector,
         "tolerations": [msgspec.to_builtins(toleration) for toleration in tolerations],
@@ -314,47 +324,49 @@ def placement(pod: Pod, *, lost_node_seconds: int | None = None) -> Manifest:
     return {key: value for key, value in fields.items() if value}
 
 
-UNREACHABLE = "node.kubernetes.io/unreachable"
+UNREACHABLE_TAINT = "node.kubernetes.io/unreachable"
 """The taint of a node that has stopped reporting."""
 
 
-def _lost_node_tolerations(seconds: int | None) -> Iterator[Toleration]:
+def _iter_lost_node_tolerations(seconds: int | None) -> Iterator[Toleration]:
     if seconds is not None:
-        for taint in ("node.kubernetes.io/not-ready", UNREACHABLE):
+        for taint in ("node.kubernetes.io/not-ready", UNREACHABLE_TAINT):
             yield Toleration(taint, "Exists", effect="NoExecute", toleration_seconds=seconds)
 
 
-def _cores(quantity: str | float) -> str:
+def _format_cpu_quantity(quantity: str | float) -> str:
     """Format a CPU quantity the way the API server does, to avoid false drift."""
-    cores, rest = divmod(specs.millicores(quantity), 1000)
-    return f"{specs.millicores(quantity)}m" if rest else str(cores)
+    cores, rest = divmod(specs.to_millicores(quantity), 1000)
+    return f"{specs.to_millicores(quantity)}m" if rest else str(cores)
 
 
 def cpu_limit(spec: Spec, cores: str | float | None) -> Manifest:
     """Return a container's CPU limit, or an empty dict unless `pod.cpuLimit` is set."""
-    return {} if spec.pod.cpu_limit is None or cores is None else {"cpu": _cores(cores)}
+    return (
+        {} if spec.pod.cpu_limit is None or cores is None else {"cpu": _format_cpu_quantity(cores)}
+    )
 
 
-def _redis(spec: Spec) -> Manifest:
+def _build_redis_container(spec: Spec) -> Manifest:
     limit = units.canonical_bytes(specs.memory_limit(spec))
     mounts: list[Manifest] = [{"name": "data", "mountPath": metadata.DATA_FOLDER}]
     is_plain = metadata.is_plain(spec)
     if is_plain:
-        command = plain.command(spec, _setup(spec))
+        command = plain.build_command(spec, _build_server_setup(spec))
     else:
-        command = ["sh", f"{metadata.CONFIG_FOLDER}/{START}"]
-        mounts.append(_config_mount())
+        command = ["sh", f"{metadata.CONFIG_FOLDER}/{START_SCRIPT_FILENAME}"]
+        mounts.append(_build_config_mount())
     ports = [{"name": "redis", "containerPort": REDIS_PORT}]
     if spec.access.tls_secret:
         mounts.append({"name": "tls", "mountPath": metadata.TLS_FOLDER, "readOnly": True})
         ports.append({"name": "redis-tls", "containerPort": TLS_PORT})
     if not is_plain and (spec.access.password_secret or spec.access.tls_secret):
         mounts.append({"name": "run", "mountPath": metadata.RUN_FOLDER})
-    variables = _passwords(spec)
+    variables = _build_password_env_vars(spec)
     hooks: Manifest = {}
     if metadata.is_replicated(spec):
-        variables += replication.variables(spec)
-        stop = ["sh", f"{metadata.CONFIG_FOLDER}/{hand_over.STOP}"]
+        variables += replication.build_env_vars(spec)
+        stop = ["sh", f"{metadata.CONFIG_FOLDER}/{hand_over.PRE_STOP_SCRIPT_NAME}"]
         hooks = {"lifecycle": {"preStop": {"exec": {"command": stop}}}}
     return {
         "name": "redis",
@@ -363,11 +375,11 @@ def _redis(spec: Spec) -> Manifest:
         **({"env": variables} if variables else {}),
         "ports": ports,
         "resources": {
-            "requests": {"cpu": _cores(spec.pod.cpu), "memory": limit},
+            "requests": {"cpu": _format_cpu_quantity(spec.pod.cpu), "memory": limit},
             "limits": {**cpu_limit(spec, spec.pod.cpu_limit), "memory": limit},
         },
-        "securityContext": confined(),
-        **_probes(spec),
+        "securityContext": restricted_security_context(),
+        **_build_probes(spec),
         **hooks,
         "volumeMounts": mounts,
         # so that `kubectl describe` shows why a start was refused
@@ -375,103 +387,114 @@ def _redis(spec: Spec) -> Manifest:
     }
 
 
-def _passwords(spec: Spec) -> list[Manifest]:
+def _build_password_env_vars(spec: Spec) -> list[Manifest]:
     secret = spec.access.password_secret
     if secret is None:
         return []
     return [
-        *(from_secret(user.variable, secret, key) for key, user in redis_conf.OWNERS.items()),
-        from_secret("PREVIOUS_PASSWORD", secret, metadata.PREVIOUS_KEY, optional=True),
+        *(
+            env_var_from_secret(user.variable, secret, key)
+            for key, user in redis_conf.SECRET_KEY_OWNERS.items()
+        ),
+        env_var_from_secret(
+            "PREVIOUS_PASSWORD", secret, metadata.PREVIOUS_PASSWORD_KEY, optional=True
+        ),
     ]
 
 
-def _sentinel(spec: Spec) -> Manifest:
+def _build_sentinel_container(spec: Spec) -> Manifest:
     """Return the container of a sentinel, whose configuration is on the server's volume."""
     period = round(liveness.PROBE_SECONDS)
     probes = {
-        what: {"exec": {"command": [*_probe(spec, what)["exec"]["command"], f"{SENTINEL_PORT}"]}}
+        what: {
+            "exec": {"command": [*_build_probe(spec, what)["exec"]["command"], f"{SENTINEL_PORT}"]}
+        }
         for what in ("alive", "ready")
     }
     return {
-        "name": SENTINEL,
+        "name": SENTINEL_CONTAINER_NAME,
         "image": specs.engine_image(spec),
-        "command": ["sh", f"{metadata.CONFIG_FOLDER}/{SENTINEL}.sh"],
-        "env": [*_passwords(spec), *replication.variables(spec)],
+        "command": ["sh", f"{metadata.CONFIG_FOLDER}/{SENTINEL_CONTAINER_NAME}.sh"],
+        "env": [*_build_password_env_vars(spec), *replication.build_env_vars(spec)],
         "ports": [{"name": "sentinel", "containerPort": SENTINEL_PORT}],
         "resources": {
             "requests": {"cpu": EXPORTER_CPU, "memory": EXPORTER_MEMORY},
-            "limits": {**cpu_limit(spec, EXPORTER_CPU_LIMIT), "memory": EXPORTER_LIMIT},
+            "limits": {**cpu_limit(spec, EXPORTER_CPU_LIMIT), "memory": EXPORTER_MEMORY_LIMIT},
         },
-        "securityContext": confined(),
+        "securityContext": restricted_security_context(),
         "readinessProbe": probes["ready"] | {"periodSeconds": 2, "timeoutSeconds": period},
         "livenessProbe": probes["alive"]
         | {"periodSeconds": period, "timeoutSeconds": period}
-        | {"failureThreshold": liveness.SILENT_PROBES},
+        | {"failureThreshold": liveness.PROBE_FAILURE_THRESHOLD},
         "volumeMounts": [
             {"name": "data", "mountPath": metadata.DATA_FOLDER},
-            _config_mount(),
+            _build_config_mount(),
             {"name": "run", "mountPath": metadata.RUN_FOLDER},
         ],
         "terminationMessagePolicy": "FallbackToLogsOnError",
     }
 
 
-def restore_container(spec: Spec) -> Manifest:
+def build_restore_container(spec: Spec) -> Manifest:
     """Return the init container that restores an empty volume from the archive."""
     inherited = ("image", "env", "resources", "securityContext", "volumeMounts")
-    server = {key: value for key, value in _redis(spec).items() if key in inherited}
+    server = {key: value for key, value in _build_redis_container(spec).items() if key in inherited}
     return {
-        "name": metadata.RESTORING,
-        "command": ["sh", f"{metadata.CONFIG_FOLDER}/{RESTORE}"],
+        "name": metadata.RESTORE_CONTAINER_NAME,
+        "command": ["sh", f"{metadata.CONFIG_FOLDER}/{RESTORE_SCRIPT_FILENAME}"],
         **server,
         "ports": [{"name": "restore", "containerPort": RESTORE_PORT}],
         "terminationMessagePolicy": "FallbackToLogsOnError",
     }
 
 
-def _probes(spec: Spec) -> Manifest:
+def _build_probes(spec: Spec) -> Manifest:
     """Return the startup, liveness and readiness probes, which check the server's reply.
 
     See docs/decisions/supervision.md#probes.
     """
     period = round(liveness.PROBE_SECONDS)
     timeout = {"timeoutSeconds": period}
-    attempts = math.ceil(_budget(spec) / START_PERIOD)
-    liveness_failures = liveness.silent_probes(specs.longest_script(spec))
+    attempts = math.ceil(_get_startup_timeout(spec) / STARTUP_PROBE_PERIOD_SECONDS)
+    liveness_failures = liveness.compute_failure_threshold(specs.max_script_seconds(spec))
     # A replica counts as started even while it has no master to sync from.
     startup_check, readiness_period = (
         ("alive", 2) if metadata.is_replicated(spec) else ("ready", period)
     )
     return {
-        "startupProbe": _probe(spec, startup_check)
-        | {"periodSeconds": START_PERIOD, **timeout, "failureThreshold": attempts},
-        "livenessProbe": _probe(spec, "alive")
+        "startupProbe": _build_probe(spec, startup_check)
+        | {"periodSeconds": STARTUP_PROBE_PERIOD_SECONDS, **timeout, "failureThreshold": attempts},
+        "livenessProbe": _build_probe(spec, "alive")
         | {"periodSeconds": period, **timeout, "failureThreshold": liveness_failures},
-        "readinessProbe": _probe(spec, "ready")
-        | {"periodSeconds": readiness_period, **timeout, "failureThreshold": UNREADY_PROBES},
+        "readinessProbe": _build_probe(spec, "ready")
+        | {
+            "periodSeconds": readiness_period,
+            **timeout,
+            "failureThreshold": READINESS_FAILURE_THRESHOLD,
+        },
     }
 
 
-def _probe(spec: Spec, check: str) -> Manifest:
+def _build_probe(spec: Spec, check: str) -> Manifest:
     if metadata.is_plain(spec):
-        return {"exec": {"command": plain.probe(spec, check)}}
-    script = f"{metadata.CONFIG_FOLDER}/{PROBE}"
+        return {"exec": {"command": plain.build_probe_command(spec, check)}}
+    script = f"{metadata.CONFIG_FOLDER}/{PROBE_SCRIPT_FILENAME}"
     return {"exec": {"command": ["sh", script, check]}}
 
 
-def _budget(spec: Spec) -> float:
-    return liveness.start_budget(specs.maxmemory(spec))
+def _get_startup_timeout(spec: Spec) -> float:
+    return liveness.compute_start_timeout(specs.maxmemory(spec))
 
 
-def _budget_in_words(spec: Spec) -> str:
+def _describe_startup_timeout(spec: Spec) -> str:
     return (
-        f"max({liveness.START_SECONDS:.0f} s, {liveness.START_MARGIN} x maxmemory "
+        f"max({liveness.MIN_START_TIMEOUT_SECONDS:.0f} s, {liveness.LOAD_TIME_SAFETY_FACTOR} x maxmemory "
         f"{specs.maxmemory(spec)} B / "
-        f"{liveness.LOAD_BYTES_PER_SECOND} B/s) = {math.ceil(_budget(spec))} s"
+        f"{liveness.LOAD_BYTES_PER_SECOND} B/s) = {math.ceil(_get_startup_timeout(spec))} s"
     )
 
 
-def _exporter(spec: Spec) -> Manifest:
+def _build_exporter_container(spec: Spec) -> Manifest:
     port = exporter_port(spec)
     variables: list[Manifest] = [
         {"name": "REDIS_ADDR", "value": f"redis://localhost:{REDIS_PORT}"},
@@ -482,13 +505,16 @@ def _exporter(spec: Spec) -> Manifest:
     ]
     has_scripts = not metadata.is_plain(spec)
     if has_scripts:
-        scripts = [pod_scripts.EVERY_QUEUE, *([pod_scripts.FILE] if spec.monitoring.queues else [])]
+        scripts = [
+            pod_scripts.ALL_QUEUES_SCRIPT_FILENAME,
+            *([pod_scripts.QUEUE_SCRIPT_FILENAME] if spec.monitoring.queues else []),
+        ]
         paths = ",".join(f"{metadata.CONFIG_FOLDER}/{script}" for script in scripts)
         variables.append({"name": "REDIS_EXPORTER_DISABLE_EXPORTING_KEY_VALUES", "value": "true"})
         variables.append({"name": "REDIS_EXPORTER_SCRIPT", "value": paths})
     if secret := spec.access.password_secret:
         variables.append({"name": "REDIS_USER", "value": "exporter"})
-        variables.append(from_secret("REDIS_PASSWORD", secret, metadata.EXPORTER_KEY))
+        variables.append(env_var_from_secret("REDIS_PASSWORD", secret, metadata.EXPORTER_KEY))
     return {
         "name": "redis-exporter",
         "image": spec.monitoring.exporter.image,
@@ -496,10 +522,10 @@ def _exporter(spec: Spec) -> Manifest:
         "ports": [{"name": "metrics", "containerPort": port}],
         "resources": {
             "requests": {"cpu": EXPORTER_CPU, "memory": EXPORTER_MEMORY},
-            "limits": {**cpu_limit(spec, EXPORTER_CPU_LIMIT), "memory": EXPORTER_LIMIT},
+            "limits": {**cpu_limit(spec, EXPORTER_CPU_LIMIT), "memory": EXPORTER_MEMORY_LIMIT},
         },
-        "securityContext": confined(),
-        **({"volumeMounts": [_config_mount()]} if has_scripts else {}),
+        "securityContext": restricted_security_context(),
+        **({"volumeMounts": [_build_config_mount()]} if has_scripts else {}),
         # Only checks that it listens: an exporter that hangs must not make the pod unready.
         "readinessProbe": {"tcpSocket": {"port": "metrics"}, "periodSeconds": 2},
         "livenessProbe": {
@@ -511,7 +537,7 @@ def _exporter(spec: Spec) -> Manifest:
     }
 
 
-def confined() -> Manifest:
+def restricted_security_context() -> Manifest:
     """Return a container's security context: no privileges, and a read-only root file system."""
     return {
         "allowPrivilegeEscalation": False,
@@ -520,17 +546,19 @@ def confined() -> Manifest:
     }
 
 
-def _config_mount() -> Manifest:
+def _build_config_mount() -> Manifest:
     return {"name": "config", "mountPath": metadata.CONFIG_FOLDER, "readOnly": True}
 
 
-def from_secret(variable: str, secret: str, key: str, *, optional: bool = False) -> Manifest:
+def env_var_from_secret(
+    variable: str, secret: str, key: str, *, optional: bool = False
+) -> Manifest:
     """Return an environment variable that takes its value from a Secret key."""
     source = {"name": secret, "key": key} | ({"optional": True} if optional else {})
     return {"name": variable, "valueFrom": {"secretKeyRef": source}}
 
 
-def _claim_templates(spec: Spec) -> Manifest:
+def _build_claim_templates(spec: Spec) -> Manifest:
     """Return the claim's template, with the defaults that Argo CD would otherwise see as drift."""
     class_name = specs.storage_class(spec)
     template = manifests.CLAIM.build_manifest(

@@ -12,53 +12,57 @@ import yaml
 
 from sturdis.model.render import plain
 
-_PLAIN = re.compile(r"[A-Za-z/][A-Za-z0-9_./@+-]*(:[A-Za-z0-9_./@+-]+)*")
-"""Words that are strings in every version of YAML, except for `_RESERVED`."""
+_PLAIN_SCALAR_PATTERN = re.compile(r"[A-Za-z/][A-Za-z0-9_./@+-]*(:[A-Za-z0-9_./@+-]+)*")
+"""Words that are strings in every version of YAML, except for `_RESERVED_WORDS`."""
 
-_RESERVED = frozenset({"y", "n", "yes", "no", "on", "off", "true", "false", "null", "nan", "inf"})
+_RESERVED_WORDS = frozenset(
+    {"y", "n", "yes", "no", "on", "off", "true", "false", "null", "nan", "inf"}
+)
 """Words, in lower case, that some version reads as a boolean, a number or null."""
 
-_ENDLESS = 1 << 30
+_UNLIMITED_WIDTH = 1 << 30
 """A line width large enough to disable folding, so that values stay searchable."""
 
 
 Dumper = type[yaml.SafeDumper] | type[yaml.CSafeDumper]
 
 
-def writer_of(dumper: Dumper) -> Dumper:
+def make_dumper_class(dumper: Dumper) -> Dumper:
     """Return a subclass that quotes strings as described above, and writes no aliases."""
 
     class Writer(dumper):  # type: ignore[misc, valid-type]
         def ignore_aliases(self, data: Any) -> bool:  # noqa: ARG002  the library's signature
             return True
 
-    Writer.add_representer(str, _string)
+    Writer.add_representer(str, _represent_string)
     return Writer
 
 
-def _string(writer: Any, text: str) -> yaml.ScalarNode:
+def _represent_string(writer: Any, text: str) -> yaml.ScalarNode:
     style = None
     if "\n" in text:
         style = "|"
-    elif not _PLAIN.fullmatch(text) or text.lower() in _RESERVED:
+    elif not _PLAIN_SCALAR_PATTERN.fullmatch(text) or text.lower() in _RESERVED_WORDS:
         style = '"'
     return cast("yaml.ScalarNode", writer.represent_scalar("tag:yaml.org,2002:str", text, style))
 
 
-_WRITER = writer_of(getattr(yaml, "CSafeDumper", yaml.SafeDumper))
+_DUMPER = make_dumper_class(getattr(yaml, "CSafeDumper", yaml.SafeDumper))
 """Uses libyaml if available: the same output in a tenth of the time."""
 
 
-_QUANTITY_OR_OPTION = re.compile(r'[0-9]+([KMGT]i|[ms])|--?[a-z][a-z-]*( [A-Za-z0-9_./"-]+)?')
+_QUANTITY_OR_OPTION_PATTERN = re.compile(
+    r'[0-9]+([KMGT]i|[ms])|--?[a-z][a-z-]*( [A-Za-z0-9_./"-]+)?'
+)
 """Further strings that need no quotes: `1Gi`, `30s`, `--appendonly yes`."""
 
-_INLINE_WIDTH = 60
+_MAX_INLINE_WIDTH = 60
 """Longest list or mapping of scalars that the compact style puts on one line, in characters."""
 
 
-def _compact_string(writer: Any, text: str) -> yaml.ScalarNode:
-    node = _string(writer, text)
-    if _QUANTITY_OR_OPTION.fullmatch(text):
+def _represent_compact_string(writer: Any, text: str) -> yaml.ScalarNode:
+    node = _represent_string(writer, text)
+    if _QUANTITY_OR_OPTION_PATTERN.fullmatch(text):
         node.style = None
     elif '"' in text and "'" not in text and text.isprintable():
         node.style = "'"
@@ -69,29 +73,29 @@ def _fits_one_line(items: list[Any]) -> bool:
     if any(isinstance(item, dict | list | tuple) for item in items):
         return False
     line = ", ".join(map(str, items))
-    return len(line) <= _INLINE_WIDTH and line.isprintable()
+    return len(line) <= _MAX_INLINE_WIDTH and line.isprintable()
 
 
-def _compact_list(writer: Any, items: list[Any]) -> Any:
+def _represent_compact_list(writer: Any, items: list[Any]) -> Any:
     return writer.represent_sequence("tag:yaml.org,2002:seq", items, _fits_one_line(items))
 
 
-def _compact_mapping(writer: Any, mapping: dict[str, Any]) -> Any:
+def _represent_compact_mapping(writer: Any, mapping: dict[str, Any]) -> Any:
     is_inline = _fits_one_line([*mapping, *mapping.values()])
     return writer.represent_mapping("tag:yaml.org,2002:map", mapping, is_inline)
 
 
-_COMPACT_WRITER = writer_of(_WRITER)
-_COMPACT_WRITER.add_representer(str, _compact_string)
-_COMPACT_WRITER.add_representer(list, _compact_list)
-_COMPACT_WRITER.add_representer(dict, _compact_mapping)
+_COMPACT_DUMPER = make_dumper_class(_DUMPER)
+_COMPACT_DUMPER.add_representer(str, _represent_compact_string)
+_COMPACT_DUMPER.add_representer(list, _represent_compact_list)
+_COMPACT_DUMPER.add_representer(dict, _represent_compact_mapping)
 
 
-def document(
+def dump_document(
     value: Mapping[str, Any] | list[Any],
     comment: str = "",
     *,
-    writer: Dumper = _WRITER,
+    writer: Dumper = _DUMPER,
     compact: bool = False,
 ) -> str:
     """Serialize a value as YAML, preserving key order, with an optional header comment.
@@ -99,16 +103,16 @@ def document(
     With `compact`, inline short collections, use fewer quotes and add explanatory comments.
     """
     if compact:
-        writer = _COMPACT_WRITER
+        writer = _COMPACT_DUMPER
     text = yaml.dump(
-        value, Dumper=writer, sort_keys=False, allow_unicode=True, width=_ENDLESS,
+        value, Dumper=writer, sort_keys=False, allow_unicode=True, width=_UNLIMITED_WIDTH,
         default_flow_style=False,
     )  # fmt: skip
     if compact:
-        text = plain.commented(text)
+        text = plain.add_comments(text)
     return f"# {comment}\n{text}" if comment else text
 
 
-def stream(values: Iterable[Mapping[str, Any]], *, compact: bool = False) -> str:
+def dump_documents(values: Iterable[Mapping[str, Any]], *, compact: bool = False) -> str:
     """Serialize values as a multi-document YAML stream for kubectl."""
-    return "---\n".join(document(value, compact=compact) for value in values)
+    return "---\n".join(dump_document(value, compact=compact) for value in values)

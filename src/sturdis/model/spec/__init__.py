@@ -17,15 +17,15 @@ from sturdis.model.spec.failover import Failover
 from sturdis.model.spec.gitops import GitOps as GitOps
 from sturdis.model.spec.proxy import Proxy
 from sturdis.model.spec.value_types import (
-    DNS_LABEL,
-    LABEL_VALUE,
-    QUEUE_NAME,
-    SHORT_NAME,
-    WEB_ADDRESS,
-    Bytes,
-    Cores,
+    DNS_LABEL_PATTERN,
+    HTTP_URL_PATTERN,
+    LABEL_VALUE_PATTERN,
+    QUEUE_NAME_PATTERN,
+    SHORT_NAME_PATTERN,
+    ByteQuantity,
+    CpuQuantity,
     Image,
-    Key,
+    LabelKey,
     Labels,
     StorageClass,
     Subdomain,
@@ -34,7 +34,7 @@ from sturdis.model.spec.value_types import Section as Section
 from sturdis.model.spec.watch import Watch
 from sturdis.text import units
 
-IMAGES = {"redis": "redis:8.2.10", "valkey": "valkey/valkey:9.1.2"}
+DEFAULT_IMAGES = {"redis": "redis:8.2.10", "valkey": "valkey/valkey:9.1.2"}
 """The default image for each engine: a maintained version with no known vulnerabilities. See
 docs/decisions/spec.md#default-images."""
 
@@ -72,7 +72,7 @@ class Storage(Section, frozen=True):
         ),
     ] = msgspec.field(default="longhorn-replicated", name="class")
     size: Annotated[
-        Bytes,
+        ByteQuantity,
         Meta(
             description="Size of the volume, in bytes. Default 10Gi; 5Gi in the stage environment "
             "and 20Gi in prod. It must be at least 3 times maxmemory, to leave room for an AOF "
@@ -132,7 +132,7 @@ class Access(Section, frozen=True):
         ),
     ] = False
     client_namespaces: Annotated[
-        tuple[Annotated[str, Meta(pattern=DNS_LABEL)], ...],
+        tuple[Annotated[str, Meta(pattern=DNS_LABEL_PATTERN)], ...],
         Meta(
             max_length=1000,
             description="Other namespaces from which `networkPolicy` allows pods with the client "
@@ -158,21 +158,22 @@ class Toleration(Section, frozen=True, omit_defaults=True):
     """A taint that the pod tolerates, as in Kubernetes."""
 
     key: Annotated[
-        Key | None, Meta(description="Taint key to match; omit it to match all taints.")
+        LabelKey | None, Meta(description="Taint key to match; omit it to match all taints.")
     ] = None
     operator: Annotated[
         Literal["Equal", "Exists"] | None,
         Meta(description="Equal (the default) matches `value`. Exists matches any value."),
     ] = None
     value: Annotated[
-        Annotated[str, Meta(pattern=LABEL_VALUE)] | None, Meta(description="Taint value to match.")
+        Annotated[str, Meta(pattern=LABEL_VALUE_PATTERN)] | None,
+        Meta(description="Taint value to match."),
     ] = None
     effect: Annotated[
         Literal["NoSchedule", "PreferNoSchedule", "NoExecute"] | None,
         Meta(description="Taint effect to match; omit it to match all effects."),
     ] = None
     toleration_seconds: Annotated[
-        Annotated[int, Meta(ge=0, le=units.MAX)] | None,
+        Annotated[int, Meta(ge=0, le=units.MAX_BYTES)] | None,
         Meta(description="Seconds until a NoExecute taint evicts the pod; by default, never."),
     ] = None
 
@@ -181,14 +182,14 @@ class Pod(Section, frozen=True):
     """Where the pod runs, and its processor."""
 
     cpu: Annotated[
-        Cores,
+        CpuQuantity,
         Meta(
             description="CPU request for the server, such as 250m, 0.5 or 2. Default 100m. BullMQ "
             "only keeps a server busy at thousands of jobs per second."
         ),
     ] = "100m"
     cpu_limit: Annotated[
-        Cores | None,
+        CpuQuantity | None,
         Meta(
             description="CPU limit for the server, for namespaces whose quota requires one. "
             "Default none, because a throttled server stalls all clients "
@@ -244,7 +245,7 @@ docs/decisions/persistence.md#memory-limit.
 """
 
 
-STORAGE_FACTOR = 3
+MIN_STORAGE_FACTOR = 3
 """Smallest volume, as a multiple of maxmemory: the AOF's base, its increment, and the next base.
 
 A rewrite starts when the file has doubled (auto-aof-rewrite-percentage 100), so this is enough for
@@ -257,14 +258,14 @@ class Memory(Section, frozen=True):
     """How much memory the server may use."""
 
     limit: Annotated[
-        Bytes,
+        ByteQuantity,
         Meta(
             description="Memory limit for the container, in bytes (1Gi, 512Mi, 1e9). Default 1Gi, "
             "which holds about 600 MiB of jobs and cache. The minimum is 32Mi."
         ),
     ] = "1Gi"
     maxmemory: Annotated[
-        Bytes | None,
+        ByteQuantity | None,
         Meta(
             description="Memory usage at which Redis rejects writes, in bytes. Default: 60% of the "
             "limit, because an AOF rewrite needs the rest for copy-on-write "
@@ -344,7 +345,7 @@ class Thresholds(Section, frozen=True):
         int,
         Meta(
             ge=1,
-            le=units.MAX,
+            le=units.MAX_BYTES,
             description="RedisQueueDepthHigh fires after 5 minutes above this many waiting jobs in "
             "any queue listed in `queues`. Default 1000. Set it to a backlog that your workers can "
             "clear in time.",
@@ -373,7 +374,7 @@ class Board(Section, frozen=True):
         bool, Meta(description="Whether bull-board can modify jobs and queues. Default false.")
     ] = False
     url: Annotated[
-        Annotated[str, Meta(pattern=WEB_ADDRESS, max_length=2048)] | None,
+        Annotated[str, Meta(pattern=HTTP_URL_PATTERN, max_length=2048)] | None,
         Meta(
             description="URL at which your team opens bull-board, through your own Ingress. "
             "Default none. If set, the Grafana dashboard links to each queue."
@@ -397,7 +398,7 @@ class Monitoring(Section, frozen=True):
         Meta(description="Whether to install the alerts as a PrometheusRule. Default true."),
     ] = True
     runbook_url: Annotated[
-        Annotated[str, Meta(pattern=WEB_ADDRESS, max_length=2048)] | None,
+        Annotated[str, Meta(pattern=HTTP_URL_PATTERN, max_length=2048)] | None,
         Meta(
             description="URL of your team's copy of docs/operations.md, used for each alert's "
             "runbook_url link. Default none, so alerts show the file's path instead of a "
@@ -409,7 +410,7 @@ class Monitoring(Section, frozen=True):
     ] = True
     board: Annotated[Board, Meta(description="The bull-board web UI for the queues.")] = Board()
     queues: Annotated[
-        tuple[Annotated[str, Meta(pattern=QUEUE_NAME, max_length=256)], ...],
+        tuple[Annotated[str, Meta(pattern=QUEUE_NAME_PATTERN, max_length=256)], ...],
         Meta(
             max_length=1000,
             description="Names of the BullMQ queues whose depth is monitored. Default none, "
@@ -426,7 +427,7 @@ class Spec(Section, frozen=True):
     name: Annotated[
         str,
         Meta(
-            pattern=SHORT_NAME,
+            pattern=SHORT_NAME_PATTERN,
             description="Name of the deployment: a DNS label of at most 52 characters, which "
             "leaves room for Kubernetes' suffixes. Default redis. Clients then connect to "
             "redis.redis.svc.cluster.local. For a local server, it is the name of the data "
@@ -436,7 +437,7 @@ class Spec(Section, frozen=True):
     namespace: Annotated[
         str,
         Meta(
-            pattern=DNS_LABEL,
+            pattern=DNS_LABEL_PATTERN,
             description="Namespace of the deployment: a DNS label. Default redis. It is part of "
             "the address that clients connect to.",
         ),
@@ -472,7 +473,7 @@ class Spec(Section, frozen=True):
         ),
     ] = msgspec.field(default_factory=dict)
     annotations: Annotated[
-        dict[Key, str],
+        dict[LabelKey, str],
         Meta(description="Extra annotations for every object and for the pod. Default none."),
     ] = msgspec.field(default_factory=dict)
     gitops: Annotated[GitOps, Meta(description="How Argo CD finds the deployment.")] = GitOps()
@@ -511,7 +512,7 @@ class Spec(Section, frozen=True):
     ] = "full"
 
 
-def only_ignores(spec: Spec) -> bool:
+def has_only_rules(spec: Spec) -> bool:
     """Return whether a config sets only `ignore` or `expect`, and no server settings."""
     rules_only = Spec(ignore=spec.ignore, expect=spec.expect)
     return bool(spec.ignore or spec.expect) and spec == rules_only
@@ -529,18 +530,18 @@ def maxmemory(spec: Spec) -> int:
     return memory_limit(spec) * MAXMEMORY_PERCENT // 100
 
 
-def longest_script(spec: Spec) -> int:
+def max_script_seconds(spec: Spec) -> int:
     """Return how many seconds a master may block before a failover, or 0 without Sentinel."""
     return spec.failover.longest_script_seconds if spec.topology == "sentinel" else 0
 
 
-def max_loss(spec: Spec) -> int | None:
+def max_loss_seconds(spec: Spec) -> int | None:
     """Return the maximum backup lag in seconds, or None if there is no limit."""
     bound = spec.archive.max_loss
     return None if bound is None else int(units.parse_duration(bound))
 
 
-def archive_keep(spec: Spec) -> str | None:
+def format_backup_retention(spec: Spec) -> str | None:
     """Format `archive.keep` so that any Sturdis version in `tools.image` can parse it.
 
     Return None if backups are kept forever.
@@ -565,7 +566,7 @@ def storage_class(spec: Spec) -> str | None:
     return None if spec.storage.existing_claim else spec.storage.storage_class
 
 
-def millicores(cores: str | float) -> int:
+def to_millicores(cores: str | float) -> int:
     """Convert a CPU quantity such as `250m` or 0.5 to millicores, rounded up."""
     text = str(cores)
     if text.endswith("m"):
@@ -575,4 +576,4 @@ def millicores(cores: str | float) -> int:
 
 def engine_image(spec: Spec) -> str:
     """Return the container image of the server."""
-    return spec.engine.image or IMAGES[spec.engine.kind]
+    return spec.engine.image or DEFAULT_IMAGES[spec.engine.kind]

@@ -5,11 +5,11 @@ from typing import Annotated
 from msgspec import Meta
 
 from sturdis.model.spec.value_types import (
-    AGE_RECIPIENT,
-    BUCKET_ADDRESS,
-    DNS_LABEL,
-    DURATION,
-    WEB_ADDRESS,
+    AGE_RECIPIENT_PATTERN,
+    BUCKET_URL_PATTERN,
+    DNS_LABEL_PATTERN,
+    DURATION_PATTERN,
+    HTTP_URL_PATTERN,
     Section,
     Subdomain,
 )
@@ -19,7 +19,7 @@ class Archive(Section, frozen=True):
     """Continuous backup to a bucket."""
 
     store: Annotated[
-        Annotated[str, Meta(pattern=BUCKET_ADDRESS, max_length=1024)] | None,
+        Annotated[str, Meta(pattern=BUCKET_URL_PATTERN, max_length=1024)] | None,
         Meta(
             description="Backup location: s3://BUCKET/PREFIX, or the same with az or gs. Default "
             "none. A separate pod continuously backs up every write there. Do not share the "
@@ -44,7 +44,7 @@ class Archive(Section, frozen=True):
         ),
     ] = True
     keep: Annotated[
-        Annotated[str, Meta(pattern=DURATION)] | None,
+        Annotated[str, Meta(pattern=DURATION_PATTERN)] | None,
         Meta(
             description="How long to keep backups, at least one day. Default 30d. Older data is "
             "deleted after each successful restore test, so nothing is deleted with "
@@ -52,7 +52,7 @@ class Archive(Section, frozen=True):
         ),
     ] = "30d"
     max_loss: Annotated[
-        Annotated[str, Meta(pattern=DURATION)] | None,
+        Annotated[str, Meta(pattern=DURATION_PATTERN)] | None,
         Meta(
             description="How far the backup can fall behind before the server rejects writes, at "
             "least 5s. Default none. The server also rejects writes while the backup process is "
@@ -69,11 +69,11 @@ class Archive(Section, frozen=True):
         ),
     ] = None
     region: Annotated[
-        Annotated[str, Meta(pattern=DNS_LABEL, max_length=63)] | None,
+        Annotated[str, Meta(pattern=DNS_LABEL_PATTERN, max_length=63)] | None,
         Meta(description="Region of the bucket, which overrides AWS_REGION. Default none."),
     ] = None
     endpoint: Annotated[
-        Annotated[str, Meta(pattern=WEB_ADDRESS, max_length=1024)] | None,
+        Annotated[str, Meta(pattern=HTTP_URL_PATTERN, max_length=1024)] | None,
         Meta(
             description="URL of an S3-compatible server, which overrides AWS_ENDPOINT_URL. Default "
             "none."
@@ -95,7 +95,7 @@ class Archive(Section, frozen=True):
         ),
     ] = None
     recipients: Annotated[
-        tuple[Annotated[str, Meta(pattern=AGE_RECIPIENT)], ...],
+        tuple[Annotated[str, Meta(pattern=AGE_RECIPIENT_PATTERN)], ...],
         Meta(
             description="Additional public keys to encrypt the backup for, such as an offline "
             "recovery key. Default none. Requires `keySecret`."

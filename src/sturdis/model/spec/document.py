@@ -7,15 +7,17 @@ import yaml
 
 from sturdis.model import formats
 from sturdis.model.spec import yaml_lines
-from sturdis.model.spec.yaml_lines import Problem, Text
+from sturdis.model.spec.yaml_lines import ParsedYaml, YamlProblem
 
-KEY = "format"
+FORMAT_KEY = "format"
 """The optional top-level key with the file's format version."""
 
-_UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_UTF_16_BOMS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
-_VERSION = "[1-9][0-9]{0,8}"
-_VERSION_LINE = re.compile(rf"^\ufeff?{KEY}: +({_VERSION})\s*(?:#.*)?$", re.MULTILINE)
+_VERSION_PATTERN = "[1-9][0-9]{0,8}"
+_VERSION_LINE_PATTERN = re.compile(
+    rf"^\ufeff?{FORMAT_KEY}: +({_VERSION_PATTERN})\s*(?:#.*)?$", re.MULTILINE
+)
 
 
 def decode(content: bytes) -> str:
@@ -24,7 +26,7 @@ def decode(content: bytes) -> str:
     Raises:
         ValueError: It is neither; the message names the line.
     """
-    encoding = "UTF-16" if content.startswith(_UTF_16_MARKS) else "UTF-8"
+    encoding = "UTF-16" if content.startswith(_UTF_16_BOMS) else "UTF-8"
     try:
         return content.decode(encoding)
     except UnicodeDecodeError as error:
@@ -33,7 +35,7 @@ def decode(content: bytes) -> str:
         raise ValueError(why) from error
 
 
-def read(text: str, kind: str, *, source: str) -> tuple[Text, list[Problem]]:
+def read(text: str, kind: str, *, source: str) -> tuple[ParsedYaml, list[YamlProblem]]:
     """Parse a YAML document, strip its `format` key, and return it with any problems found.
 
     Args:
@@ -45,25 +47,27 @@ def read(text: str, kind: str, *, source: str) -> tuple[Text, list[Problem]]:
         FormatError: `format.newer`, whatever else is wrong with the file for this release.
     """
     parsed, problems = yaml_lines.read(text, kind)
-    version = _version(parsed, text)
-    formats.require_known(f"the {kind} {source}", version or formats.FIRST)
-    if problems or not isinstance(parsed.plain, dict) or KEY not in parsed.plain:
+    version = _read_format_version(parsed, text)
+    formats.require_known(f"the {kind} {source}", version or formats.FIRST_VERSION)
+    if problems or not isinstance(parsed.plain, dict) or FORMAT_KEY not in parsed.plain:
         return parsed, problems
     if version is None:
         what = (
-            f"{KEY}: must be the version of the file format; set it to {formats.FIRST}, or remove "
+            f"{FORMAT_KEY}: must be the version of the file format; set it to {formats.FIRST_VERSION}, or remove "
             "it"
         )
-        return parsed, [Problem(parsed.get_line_number((KEY,)), what)]
-    return Text({key: value for key, value in parsed.plain.items() if key != KEY}, parsed.node), []
+        return parsed, [YamlProblem(parsed.get_line_number((FORMAT_KEY,)), what)]
+    return ParsedYaml(
+        {key: value for key, value in parsed.plain.items() if key != FORMAT_KEY}, parsed.node
+    ), []
 
 
-def _version(parsed: Text, text: str) -> int | None:
+def _read_format_version(parsed: ParsedYaml, text: str) -> int | None:
     """Return the file's declared format version, or None if it is missing or invalid."""
     if not isinstance(parsed.node, yaml.MappingNode):  # a newer format may allow more of YAML
-        line = _VERSION_LINE.search(text)
+        line = _VERSION_LINE_PATTERN.search(text)
         return int(line[1]) if line else None
     raw_version = next(
-        (str(value.value) for key, value in parsed.node.value if key.value == KEY), ""
+        (str(value.value) for key, value in parsed.node.value if key.value == FORMAT_KEY), ""
     )
-    return int(raw_version) if re.fullmatch(_VERSION, raw_version) else None
+    return int(raw_version) if re.fullmatch(_VERSION_PATTERN, raw_version) else None

@@ -16,28 +16,28 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from sturdis.model import formats
 from sturdis.model import spec as specs
 from sturdis.model.spec import Section, Spec, document, value_types
-from sturdis.model.spec.yaml_lines import Path, Text
+from sturdis.model.spec.yaml_lines import KeyPath, ParsedYaml
 
-Tree = Mapping[str, Any]
+ConfigTree = Mapping[str, Any]
 """Nested mappings, as parsed from YAML."""
 
-KEY = "environments"
+ENVIRONMENTS_KEY = "environments"
 
-DEFAULTS: Mapping[str, Tree] = {
+DEFAULT_ENVIRONMENTS: Mapping[str, ConfigTree] = {
     "stage": {"storage": {"size": "5Gi"}},
     "prod": {"storage": {"size": "20Gi"}},
 }
 """The environments to use when the file does not define any."""
 
-SAME_EVERYWHERE: Mapping[Path, str] = {
+NON_OVERRIDABLE_KEYS: Mapping[KeyPath, str] = {
     ("name",): "it is part of the address that clients connect to",
     ("namespace",): "it is part of the address that clients connect to",
     ("gitops", "environment"): "it selects the environment to deploy",
-    (KEY,): "environments cannot be nested",
+    (ENVIRONMENTS_KEY,): "environments cannot be nested",
 }
 """The keys that an environment cannot override, each with the reason."""
 
-NULL_IS_A_VALUE: frozenset[Path] = frozenset({("storage", "class"), ("archive", "keep")})
+EXPLICIT_NULL_KEYS: frozenset[KeyPath] = frozenset({("storage", "class"), ("archive", "keep")})
 """Keys for which null in an environment is a value, instead of removing the base's value."""
 
 DESCRIPTION = (
@@ -52,8 +52,8 @@ _FORMAT_DESCRIPTION = "Version of this file's format. If omitted, it is 1."
 class ValueOrigin(Struct, frozen=True):
     """The location in the config file where a value is set."""
 
-    path: Path
-    """The key path in the file. For an environment override, it starts with `environments`."""
+    path: KeyPath
+    """The key path in the file. For an environment override, it starts with `resolve_environments`."""
     line: int
     """Line number, from 1; 0 for an environment's default, which is not in the file."""
     environment: str = ""
@@ -64,16 +64,16 @@ class ValueOrigin(Struct, frozen=True):
             return f"from the base, line {self.line}"
         if not self.line:
             return f"default for {self.environment}"
-        return f"from {KEY}.{self.environment}, line {self.line}"
+        return f"from {ENVIRONMENTS_KEY}.{self.environment}, line {self.line}"
 
 
-class Deployment(Struct, frozen=True):
+class ResolvedSpec(Struct, frozen=True):
     """The resolved spec for the base or one environment, with the origin of each value."""
 
     spec: Spec
-    origins: Mapping[Path, ValueOrigin]
+    origins: Mapping[KeyPath, ValueOrigin]
 
-    def find_origin(self, path: Path) -> tuple[ValueOrigin, Path] | None:
+    def find_origin(self, path: KeyPath) -> tuple[ValueOrigin, KeyPath] | None:
         """Return the origin of the value at `path`, and the value's path in the file.
 
         A list item has the same origin as the list that contains it.
@@ -85,167 +85,173 @@ class Deployment(Struct, frozen=True):
         return None
 
 
-def base(text: Text) -> Deployment:
+def resolve_base(text: ParsedYaml) -> ResolvedSpec:
     """Resolve the base configuration.
 
     Raises:
-        msgspec.ValidationError: `text` does not match `whole`.
+        msgspec.ValidationError: `text` does not match `build_config_file_type`.
     """
-    explicit_values = _without(text.plain, KEY)
+    explicit_values = _omit_key(text.plain, ENVIRONMENTS_KEY)
     origins = {
         path: ValueOrigin(path, text.get_line_number(path))
-        for path, _value in leaves(explicit_values)
+        for path, _value in iter_leaves(explicit_values)
     }
-    return Deployment(msgspec.convert(explicit_values, Spec), origins)
+    return ResolvedSpec(msgspec.convert(explicit_values, Spec), origins)
 
 
-def environments(text: Text) -> Mapping[str, Deployment]:
+def resolve_environments(text: ParsedYaml) -> Mapping[str, ResolvedSpec]:
     """Resolve the configuration of each environment.
 
     Raises:
-        msgspec.ValidationError: `text` does not match `whole`.
+        msgspec.ValidationError: `text` does not match `build_config_file_type`.
     """
-    return {name: _environment(text, name) for name in names(text)}
+    return {name: _resolve_environment(text, name) for name in list_environment_names(text)}
 
 
-def names(text: Text) -> Sequence[str]:
+def list_environment_names(text: ParsedYaml) -> Sequence[str]:
     """Return the names of the environments."""
-    return tuple(text.plain.get(KEY, DEFAULTS))
+    return tuple(text.plain.get(ENVIRONMENTS_KEY, DEFAULT_ENVIRONMENTS))
 
 
-def overlay(text: Text, name: str) -> Tree:
+def build_overlay(text: ParsedYaml, name: str) -> ConfigTree:
     """Return an environment's overrides of the base, including its defaults."""
-    default = _unwritten(_defaults(text, name), text.plain)
-    return _merged(default, text.plain.get(KEY, {}).get(name, {}))
+    default = _drop_overridden_defaults(_get_environment_defaults(text, name), text.plain)
+    return _deep_merge(default, text.plain.get(ENVIRONMENTS_KEY, {}).get(name, {}))
 
 
-def _defaults(text: Text, name: str) -> Tree:
+def _get_environment_defaults(text: ParsedYaml, name: str) -> ConfigTree:
     """Return an environment's defaults, unless their storage is too small for maxmemory."""
-    default = DEFAULTS.get(name, {})
-    spec = msgspec.convert(_values(text, name, default), Spec)
+    default = DEFAULT_ENVIRONMENTS.get(name, {})
+    spec = msgspec.convert(_resolve_values(text, name, default), Spec)
     try:
-        is_enough = specs.storage_size(spec) >= specs.STORAGE_FACTOR * specs.maxmemory(spec)
+        is_enough = specs.storage_size(spec) >= specs.MIN_STORAGE_FACTOR * specs.maxmemory(spec)
     except ValueError:  # an invalid quantity, which `rules` reports with its line
         return default
     return default if is_enough else {}
 
 
-def _values(text: Text, name: str, default: Tree) -> Tree:
+def _resolve_values(text: ParsedYaml, name: str, default: ConfigTree) -> ConfigTree:
     """Return all values of an environment with these defaults."""
-    explicit_values: Tree = text.plain.get(KEY, {}).get(name, {})
-    return _merged(
-        _merged(default, _from_base(text, explicit_values)), _pruned(explicit_values, None)
+    explicit_values: ConfigTree = text.plain.get(ENVIRONMENTS_KEY, {}).get(name, {})
+    return _deep_merge(
+        _deep_merge(default, _get_inherited_values(text, explicit_values)),
+        _prune(explicit_values, None),
     )
 
 
-def _from_base(text: Text, explicit_values: Tree) -> Tree:
+def _get_inherited_values(text: ParsedYaml, explicit_values: ConfigTree) -> ConfigTree:
     """Return the values of the base that an environment does not remove."""
-    removed = {path for path, value in leaves(explicit_values) if value is None}
-    return _pruned(_without(text.plain, KEY), removed)
+    removed = {path for path, value in iter_leaves(explicit_values) if value is None}
+    return _prune(_omit_key(text.plain, ENVIRONMENTS_KEY), removed)
 
 
-def _environment(text: Text, name: str) -> Deployment:
-    explicit_values: Tree = text.plain.get(KEY, {}).get(name, {})
-    overrides, default = dict(leaves(explicit_values)), _defaults(text, name)
-    from_base = _from_base(text, explicit_values)
-    origins = {path: ValueOrigin(path, 0, name) for path, _value in leaves(default)}
+def _resolve_environment(text: ParsedYaml, name: str) -> ResolvedSpec:
+    explicit_values: ConfigTree = text.plain.get(ENVIRONMENTS_KEY, {}).get(name, {})
+    overrides, default = dict(iter_leaves(explicit_values)), _get_environment_defaults(text, name)
+    from_base = _get_inherited_values(text, explicit_values)
+    origins = {path: ValueOrigin(path, 0, name) for path, _value in iter_leaves(default)}
     origins |= {
-        path: ValueOrigin(path, text.get_line_number(path)) for path, _value in leaves(from_base)
+        path: ValueOrigin(path, text.get_line_number(path))
+        for path, _value in iter_leaves(from_base)
     }
     for path, value in overrides.items():
-        if value is not None or path in NULL_IS_A_VALUE:
-            whole_path = (KEY, name, *path)
+        if value is not None or path in EXPLICIT_NULL_KEYS:
+            whole_path = (ENVIRONMENTS_KEY, name, *path)
             origins[path] = ValueOrigin(whole_path, text.get_line_number(whole_path), name)
-    return Deployment(msgspec.convert(_values(text, name, default), Spec), origins)
+    return ResolvedSpec(msgspec.convert(_resolve_values(text, name, default), Spec), origins)
 
 
-def leaves(tree: Tree, path: Path = ()) -> Iterator[tuple[Path, Any]]:
+def iter_leaves(tree: ConfigTree, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
     """Yield (path, value) for every leaf in a tree, treating lists as leaves."""
     for key, value in tree.items():
         if isinstance(value, Mapping):
-            yield from leaves(value, (*path, key))
+            yield from iter_leaves(value, (*path, key))
         else:
             yield (*path, key), value
 
 
-def _merged(defaults: Tree, overrides: Tree) -> dict[str, Any]:
+def _deep_merge(defaults: ConfigTree, overrides: ConfigTree) -> dict[str, Any]:
     merged = dict(defaults)
     for key, value in overrides.items():
         inherited = merged.get(key)
         if isinstance(value, Mapping) and isinstance(inherited, Mapping):
-            merged[key] = _merged(inherited, value)
+            merged[key] = _deep_merge(inherited, value)
         else:
             merged[key] = value
     return merged
 
 
-def _unwritten(default: Tree, explicit_values: Tree) -> dict[str, Any]:
+def _drop_overridden_defaults(default: ConfigTree, explicit_values: ConfigTree) -> dict[str, Any]:
     """Return the defaults that the file does not override."""
     remaining = {}
     for key, value in default.items():
         if isinstance(value, Mapping):
-            remaining[key] = _unwritten(value, explicit_values.get(key, {}))
+            remaining[key] = _drop_overridden_defaults(value, explicit_values.get(key, {}))
         elif key not in explicit_values:
             remaining[key] = value
     return remaining
 
 
-def _pruned(tree: Tree, paths: set[Path] | None, path: Path = ()) -> dict[str, Any]:
+def _prune(tree: ConfigTree, paths: set[KeyPath] | None, path: KeyPath = ()) -> dict[str, Any]:
     """Return `tree` without the values at `paths`.
 
-    If `paths` is None, drop all nulls instead, except at the keys in `NULL_IS_A_VALUE`.
+    If `paths` is None, drop all nulls instead, except at the keys in `EXPLICIT_NULL_KEYS`.
     """
     remaining = {}
     for key, value in tree.items():
         key_path = (*path, key)
         if isinstance(value, Mapping):
-            remaining[key] = _pruned(value, paths, key_path)
+            remaining[key] = _prune(value, paths, key_path)
         elif paths is None:
-            if value is not None or key_path in NULL_IS_A_VALUE:
+            if value is not None or key_path in EXPLICIT_NULL_KEYS:
                 remaining[key] = value
         elif key_path not in paths:
             remaining[key] = value
     return remaining
 
 
-def _without(tree: Tree, key: str) -> dict[str, Any]:
+def _omit_key(tree: ConfigTree, key: str) -> dict[str, Any]:
     return {other: value for other, value in tree.items() if other != key}
 
 
 @cache
-def whole() -> type[msgspec.Struct]:
+def build_config_file_type() -> type[msgspec.Struct]:
     """Return the type of a sturdis.yaml: a spec with environments and a format version."""
-    name = Annotated[str, Meta(pattern=value_types.DNS_LABEL)]
-    by_name = GenericAlias(dict, (name, _overlay_of(Spec)))
-    description = Meta(description=DESCRIPTION, extra_json_schema={"default": DEFAULTS})
-    version = Meta(ge=formats.FIRST, le=formats.FIRST, description=_FORMAT_DESCRIPTION)
+    name = Annotated[str, Meta(pattern=value_types.DNS_LABEL_PATTERN)]
+    by_name = GenericAlias(dict, (name, _build_overlay_type(Spec)))
+    description = Meta(description=DESCRIPTION, extra_json_schema={"default": DEFAULT_ENVIRONMENTS})
+    version = Meta(
+        ge=formats.FIRST_VERSION, le=formats.FIRST_VERSION, description=_FORMAT_DESCRIPTION
+    )
     fields = [
-        (KEY, Annotated[by_name, description] | UnsetType, UNSET),
-        (document.KEY, Annotated[int, version] | UnsetType, UNSET),
+        (ENVIRONMENTS_KEY, Annotated[by_name, description] | UnsetType, UNSET),
+        (document.FORMAT_KEY, Annotated[int, version] | UnsetType, UNSET),
     ]
     return msgspec.defstruct(
         "Sturdis", fields, bases=(Spec,), frozen=True, forbid_unknown_fields=True
     )
 
 
-def _overlay_of(section: type[msgspec.Struct], path: Path = ()) -> type[msgspec.Struct]:
+def _build_overlay_type(section: type[msgspec.Struct], path: KeyPath = ()) -> type[msgspec.Struct]:
     """Build the override type for `section`, in which keys are optional and nullable."""
     fields = []
     for field in msgspec.structs.fields(section):
         key_path = (*path, field.encode_name)
-        if key_path in SAME_EVERYWHERE:
+        if key_path in NON_OVERRIDABLE_KEYS:
             continue
-        inner = section_of(field.type)
+        inner = get_section_type(field.type)
         field_meta = field.type.__metadata__[-1]
         kind = (
-            Annotated[_overlay_of(inner, key_path), field_meta] if inner else _or_null(field.type)
+            Annotated[_build_overlay_type(inner, key_path), field_meta]
+            if inner
+            else _make_nullable(field.type)
         )
         default = msgspec.field(default=UNSET, name=field.encode_name)
         fields.append((field.name, kind | UnsetType, default))
     return msgspec.defstruct(f"{section.__name__}Overlay", fields, bases=(Section,), frozen=True)
 
 
-def _or_null(annotated: Any) -> Any:
+def _make_nullable(annotated: Any) -> Any:
     """Make a field type nullable, including its values if it is a mapping."""
     kind = annotated.__origin__
     if get_origin(kind) is not dict:
@@ -254,7 +260,7 @@ def _or_null(annotated: Any) -> Any:
     return Annotated[GenericAlias(dict, (key, value | None)), *annotated.__metadata__] | None
 
 
-def section_of(annotated: Any) -> type[msgspec.Struct] | None:
+def get_section_type(annotated: Any) -> type[msgspec.Struct] | None:
     """Return the type of a field if it is a section, else None."""
     kind = annotated.__origin__
     return kind if isinstance(kind, type) and issubclass(kind, msgspec.Struct) else None

@@ -12,11 +12,11 @@ from sturdis import errors
 from sturdis.errors import SpecError, UsageError
 from sturdis.model.spec import Spec, document, rules, schema, yaml_lines
 from sturdis.model.spec import environments as spec_environments
-from sturdis.model.spec.environments import Deployment, Tree
-from sturdis.model.spec.rules import Broken
-from sturdis.model.spec.yaml_lines import Problem, Text
+from sturdis.model.spec.environments import ConfigTree, ResolvedSpec
+from sturdis.model.spec.rules import RuleViolation
+from sturdis.model.spec.yaml_lines import ParsedYaml, YamlProblem
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import counted
+from sturdis.text.units import pluralize
 
 MAX_BYTES = yaml_lines.MAX_BYTES
 """Maximum size of a config file, in bytes."""
@@ -27,12 +27,12 @@ class SpecFile(Struct, frozen=True):
 
     source: str
     """The name of the file in messages."""
-    base: Deployment
-    environments: Mapping[str, Deployment]
-    overlays: Mapping[str, Tree]
+    base: ResolvedSpec
+    environments: Mapping[str, ResolvedSpec]
+    overlays: Mapping[str, ConfigTree]
     """The differences of each environment from the base."""
 
-    def get_deployment(self, environment: str | None) -> Deployment:
+    def get_deployment(self, environment: str | None) -> ResolvedSpec:
         """Return the deployment for an environment, or the base if `environment` is None.
 
         Raises:
@@ -71,51 +71,53 @@ def read(text: str, *, source: str) -> SpecFile:
         FormatError: `format.newer`.
     """
     parsed, problems = document.read(text, "config file", source=source)
-    problems = problems or schema.problems(parsed)
+    problems = problems or schema.find_problems(parsed)
     if not problems:
         file = SpecFile(
             source,
-            spec_environments.base(parsed),
-            spec_environments.environments(parsed),
+            spec_environments.resolve_base(parsed),
+            spec_environments.resolve_environments(parsed),
             {
-                name: spec_environments.overlay(parsed, name)
-                for name in spec_environments.names(parsed)
+                name: spec_environments.build_overlay(parsed, name)
+                for name in spec_environments.list_environment_names(parsed)
             },
         )
-        problems = list(_broken_rules(file, parsed))
+        problems = list(_iter_rule_problems(file, parsed))
         if not problems:
             return file
-    count = counted(len(problems), "problem")
+    count = pluralize(len(problems), "problem")
     raise SpecError(
         "spec.invalid",
         f"{count} in {source}",
-        why="\n".join(map(str, sorted(problems)[: schema.MOST_PROBLEMS])),
+        why="\n".join(map(str, sorted(problems)[: schema.MAX_PROBLEMS_SHOWN])),
         do=f"edit {source}. To list every setting with its description, run:\n"
         f"  {sturdis()} spec show --spec /dev/null",
     )
 
 
-def _broken_rules(file: SpecFile, text: Text) -> Iterator[Problem]:
+def _iter_rule_problems(file: SpecFile, text: ParsedYaml) -> Iterator[YamlProblem]:
     """Yield the problems in the base config, then any that are specific to an environment."""
     names = tuple(file.environments)
     reported = set()
-    for violation in _broken(file.base, names):
+    for violation in _iter_violations(file.base, names):
         reported.add((violation.path, violation.what))
-        what = f"{yaml_lines.dotted(violation.path)}: {violation.what}"
-        yield Problem(_line(text, file.base, violation), what)
+        what = f"{yaml_lines.format_key_path(violation.path)}: {violation.what}"
+        yield YamlProblem(_find_violation_line(text, file.base, violation), what)
     for name, deployment in file.environments.items():
-        for violation in _broken(deployment, names):
+        for violation in _iter_violations(deployment, names):
             if (violation.path, violation.what) not in reported:
-                what = _in_environment(name, deployment, violation)
-                yield Problem(_line(text, deployment, violation), what)
+                what = _format_environment_violation(name, deployment, violation)
+                yield YamlProblem(_find_violation_line(text, deployment, violation), what)
 
 
-def _broken(deployment: Deployment, environments: tuple[str, ...]) -> Iterator[Broken]:
+def _iter_violations(
+    deployment: ResolvedSpec, environments: tuple[str, ...]
+) -> Iterator[RuleViolation]:
     """Yield rule violations, including enabling the dashboard with the plain profile."""
     spec = deployment.spec
-    yield from rules.broken(spec, environments)
+    yield from rules.find_violations(spec, environments)
     dashboard, profile = (
-        deployment.find_origin(rules.DASHBOARD),
+        deployment.find_origin(rules.DASHBOARD_PATH),
         deployment.find_origin(("profile",)),
     )
     if spec.profile == "plain" and spec.monitoring.dashboard and dashboard and profile:
@@ -123,18 +125,22 @@ def _broken(deployment: Deployment, environments: tuple[str, ...]) -> Iterator[B
         # default one.
         is_inherited = profile[0].environment and not dashboard[0].environment
         if not is_inherited:
-            yield rules.beyond_plain(rules.DASHBOARD, "the dashboard")
+            yield rules.build_plain_profile_violation(rules.DASHBOARD_PATH, "the dashboard")
 
 
-def _in_environment(name: str, deployment: Deployment, violation: Broken) -> str:
+def _format_environment_violation(
+    name: str, deployment: ResolvedSpec, violation: RuleViolation
+) -> str:
     """Return the message for a rule that an environment breaks, naming environment and key."""
     location = deployment.find_origin(violation.path)
     if location and location[0].environment:
-        return f"{yaml_lines.dotted(location[1])}: {violation.what}"
-    return f"in environment {name}, {yaml_lines.dotted(violation.path)}: {violation.what}"
+        return f"{yaml_lines.format_key_path(location[1])}: {violation.what}"
+    return f"in environment {name}, {yaml_lines.format_key_path(violation.path)}: {violation.what}"
 
 
-def _line(text: Text, deployment: Deployment, violation: Broken) -> int:
+def _find_violation_line(
+    text: ParsedYaml, deployment: ResolvedSpec, violation: RuleViolation
+) -> int:
     """Return the line of the first offending value, preferring environment overrides."""
     paths = (violation.path, *violation.others)
     locations = filter(None, map(deployment.find_origin, paths))

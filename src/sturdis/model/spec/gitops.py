@@ -5,7 +5,12 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from sturdis.model.spec.value_types import DNS_LABEL, ONE_WORD, Section, Subdomain
+from sturdis.model.spec.value_types import (
+    ASCII_TOKEN_PATTERN,
+    DNS_LABEL_PATTERN,
+    Section,
+    Subdomain,
+)
 
 
 class GitOps(Section, frozen=True):
@@ -19,7 +24,7 @@ class GitOps(Section, frozen=True):
         ),
     ] = True
     repo_url: Annotated[
-        Annotated[str, Meta(pattern=ONE_WORD, max_length=2048)] | None,
+        Annotated[str, Meta(pattern=ASCII_TOKEN_PATTERN, max_length=2048)] | None,
         Meta(
             description="URL of the Git repository that Argo CD reads, without a password. "
             "Default: the current repository's origin remote."
@@ -28,7 +33,7 @@ class GitOps(Section, frozen=True):
     revision: Annotated[
         str,
         Meta(
-            pattern=ONE_WORD,
+            pattern=ASCII_TOKEN_PATTERN,
             max_length=256,
             description="Branch, tag or commit that Argo CD tracks. Default main.",
         ),
@@ -39,7 +44,7 @@ class GitOps(Section, frozen=True):
     environment: Annotated[
         str,
         Meta(
-            pattern=DNS_LABEL,
+            pattern=DNS_LABEL_PATTERN,
             description="Environment that the Argo CD Application deploys. Default prod.",
         ),
     ] = "prod"

@@ -20,10 +20,10 @@ logger = Logger(__name__)
 SPEC_FILE = "sturdis.yaml"
 """The config file that is read from the current directory by default."""
 
-SHORT_SPEC_FILE = "sturdis.yml"
+ALTERNATE_SPEC_FILE = "sturdis.yml"
 """Alternative name of the default spec file."""
 
-SPEC_VARIABLE = "STURDIS_SPEC"
+SPEC_ENV_VAR = "STURDIS_SPEC"
 """Environment variable that holds the path of the config file."""
 
 
@@ -52,7 +52,7 @@ def load_with_retention(
     Raises:
         SturdisError: As for `load_spec`.
     """
-    path = path or _from_environment() or _in_this_folder()
+    path = path or _get_path_from_env() or _find_in_cwd()
     if path is None and environment is None:
         logger.debug("config: no file found, using the defaults")
         return Spec(), None  # the usual case, without importing YAML
@@ -61,7 +61,7 @@ def load_with_retention(
     return deployment.spec, None if keep is None else parse_duration(keep)
 
 
-STDIN = "-"
+STDIN_PATH = "-"
 """The path that stands for standard input."""
 
 
@@ -74,11 +74,11 @@ def load_spec_file(path: Path | None = None) -> "SpecFile":
     """
     from sturdis.model.spec import file as specfile
 
-    path = path or _from_environment() or _in_this_folder()
+    path = path or _get_path_from_env() or _find_in_cwd()
     if path is None:
         logger.debug("config: no file found, using the defaults")
         return specfile.read("", source="the default config")
-    logger.debug("config: %s, from %s", path, _origin(path))
+    logger.debug("config: %s, from %s", path, _describe_origin(path))
     return specfile.read(_read_text(path), source=str(path))
 
 
@@ -88,54 +88,54 @@ def load_rules() -> tuple[Spec, SpecError | FormatError | None]:
     A server specified by address is not compared with the config, so the valid rules still apply if
     the file has errors.
     """
-    if os.environ.get(SPEC_VARIABLE) == STDIN:  # it can be read only once
+    if os.environ.get(SPEC_ENV_VAR) == STDIN_PATH:  # it can be read only once
         return Spec(), None
     try:
         return load_spec(), None
     except FormatError as error:
         return Spec(), error
     except SpecError as error:
-        from sturdis.model.spec.salvage import salvage
+        from sturdis.model.spec.salvage import salvage_rules
 
         with suppress(SpecError):
-            if path := _from_environment() or _in_this_folder():
-                return salvage(_read_text(path)), error
+            if path := _get_path_from_env() or _find_in_cwd():
+                return salvage_rules(_read_text(path)), error
         return Spec(), error
 
 
 def has_default_file() -> bool:
     """Return whether STURDIS_SPEC or the current directory provides a spec file."""
-    return bool(_from_environment()) or any(map(os.path.lexists, (SPEC_FILE, SHORT_SPEC_FILE)))
+    return bool(_get_path_from_env()) or any(map(os.path.lexists, (SPEC_FILE, ALTERNATE_SPEC_FILE)))
 
 
-def duplicate_warning() -> str:
+def get_duplicate_file_warning() -> str:
     """Return a warning if both sturdis.yaml and sturdis.yml exist, or an empty string.
 
     Files that differ get no warning here: loading them is an error.
     """
-    if _from_environment() or not os.path.lexists(SHORT_SPEC_FILE):
+    if _get_path_from_env() or not os.path.lexists(ALTERNATE_SPEC_FILE):
         return ""
     try:
-        if _in_this_folder() != Path(SPEC_FILE) or Path(SPEC_FILE).samefile(SHORT_SPEC_FILE):
+        if _find_in_cwd() != Path(SPEC_FILE) or Path(SPEC_FILE).samefile(ALTERNATE_SPEC_FILE):
             return ""
     except SpecError:
         return ""
     return (
-        f"this directory contains both {SPEC_FILE} and an identical {SHORT_SPEC_FILE}. Remove one "
+        f"this directory contains both {SPEC_FILE} and an identical {ALTERNATE_SPEC_FILE}. Remove one "
         "of them"
     )
 
 
-def _in_this_folder() -> Path | None:
+def _find_in_cwd() -> Path | None:
     """Find the config file in the current directory, even if it is a broken symlink."""
-    paths = [Path(name) for name in (SPEC_FILE, SHORT_SPEC_FILE) if os.path.lexists(name)]
+    paths = [Path(name) for name in (SPEC_FILE, ALTERNATE_SPEC_FILE) if os.path.lexists(name)]
     if len(paths) > 1 and _read_text(paths[0]) != _read_text(paths[1]):
         raise SpecError(
             "spec.invalid",
-            f"this directory contains both {SPEC_FILE} and {SHORT_SPEC_FILE}",
+            f"this directory contains both {SPEC_FILE} and {ALTERNATE_SPEC_FILE}",
             why="their contents differ, so it is not clear which one to use",
             do=f"remove one of them, or select one with --spec {SPEC_FILE} or "
-            f"{SPEC_VARIABLE}={SPEC_FILE}",
+            f"{SPEC_ENV_VAR}={SPEC_FILE}",
         )
     return paths[0] if paths else None
 
@@ -145,32 +145,32 @@ def _read_text(path: Path) -> str:
     from sturdis.model.spec import file as specfile
 
     try:
-        with sys.stdin.buffer if str(path) == STDIN else path.open("rb") as file:
+        with sys.stdin.buffer if str(path) == STDIN_PATH else path.open("rb") as file:
             content = file.read(specfile.MAX_BYTES + 1)
     except OSError as error:
-        raise _unreadable(path, error.strerror or str(error)) from error
+        raise _unreadable_file_error(path, error.strerror or str(error)) from error
     if len(content) > specfile.MAX_BYTES:
-        raise _unreadable(path, f"it is larger than {specfile.MAX_BYTES >> 10} KiB")
+        raise _unreadable_file_error(path, f"it is larger than {specfile.MAX_BYTES >> 10} KiB")
     try:
         return document.decode(content)
     except ValueError as error:
-        raise _unreadable(path, str(error)) from error
+        raise _unreadable_file_error(path, str(error)) from error
 
 
-def _origin(path: Path) -> str:
-    if path == _from_environment():
-        return SPEC_VARIABLE
-    if str(path) in (SPEC_FILE, SHORT_SPEC_FILE):
+def _describe_origin(path: Path) -> str:
+    if path == _get_path_from_env():
+        return SPEC_ENV_VAR
+    if str(path) in (SPEC_FILE, ALTERNATE_SPEC_FILE):
         return "the current directory"
     return "--spec, the rendered manifests or the caller"
 
 
-def _from_environment() -> Path | None:
-    path = os.environ.get(SPEC_VARIABLE)
+def _get_path_from_env() -> Path | None:
+    path = os.environ.get(SPEC_ENV_VAR)
     return Path(path) if path else None
 
 
-def _unreadable(path: Path, why: str) -> SpecError:
+def _unreadable_file_error(path: Path, why: str) -> SpecError:
     return SpecError(
         "spec.unreadable",
         f"cannot read the config file {path}",

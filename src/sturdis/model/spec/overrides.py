@@ -11,27 +11,27 @@ Settings = Mapping[str, Any]
 """Maps dotted keys to JSON values. A mapping such as `labels` is one value."""
 
 
-def settings(spec: Spec) -> Settings:
+def flatten_settings(spec: Spec) -> Settings:
     """Return every setting of a spec."""
-    return dict(_settings(spec, ""))
+    return dict(_iter_settings(spec, ""))
 
 
-def _settings(section: Section, prefix: str) -> Iterator[tuple[str, Any]]:
+def _iter_settings(section: Section, prefix: str) -> Iterator[tuple[str, Any]]:
     for name, key in zip(section.__struct_fields__, section.__struct_encode_fields__, strict=True):
         value = getattr(section, name)
         if isinstance(value, Section):
-            yield from _settings(value, f"{prefix}{key}.")
+            yield from _iter_settings(value, f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}", msgspec.json.decode(msgspec.json.encode(value))
 
 
-def differences(base: Spec, other: Spec) -> Settings:
+def diff_settings(base: Spec, other: Spec) -> Settings:
     """Return the settings of `other` that differ from those of `base`."""
-    before = settings(base)
-    return {key: value for key, value in settings(other).items() if value != before[key]}
+    before = flatten_settings(base)
+    return {key: value for key, value in flatten_settings(other).items() if value != before[key]}
 
 
-def nested(flat: Settings) -> dict[str, Any]:
+def unflatten_settings(flat: Settings) -> dict[str, Any]:
     """Convert dotted keys to the nested mappings used in the config file."""
     tree: dict[str, Any] = {}
     for key, value in flat.items():
@@ -43,10 +43,10 @@ def nested(flat: Settings) -> dict[str, Any]:
     return tree
 
 
-def overridden(spec: Spec, changes: Settings) -> Spec:
+def apply_overrides(spec: Spec, changes: Settings) -> Spec:
     """Return the spec with some settings replaced.
 
     Raises:
         msgspec.ValidationError: A key is unknown, or a value has the wrong form.
     """
-    return msgspec.convert(nested({**settings(spec), **changes}), Spec)
+    return msgspec.convert(unflatten_settings({**flatten_settings(spec), **changes}), Spec)

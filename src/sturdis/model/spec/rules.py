@@ -13,158 +13,160 @@ from sturdis.model import ignore
 from sturdis.model.bullmq import expectations
 from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import (
-    STORAGE_FACTOR,
+    MIN_STORAGE_FACTOR,
     Board,
     Spec,
     Thresholds,
     Toleration,
     maxmemory,
     memory_limit,
-    millicores,
     storage_size,
+    to_millicores,
 )
 from sturdis.model.spec.proxy import Proxy
-from sturdis.model.spec.yaml_lines import Path
+from sturdis.model.spec.yaml_lines import KeyPath
 from sturdis.text import units
-from sturdis.text.units import rounded_quantity
+from sturdis.text.units import format_quantity
 
-SMALLEST_LIMIT = 32 << 20
+MIN_MEMORY_LIMIT_BYTES = 32 << 20
 """Lowest memory limit, in bytes: twice what an empty server needed for a `verify` and a rewrite.
 
 At most 14.8 MiB on the test matrix: `python -m bench.smallest`;
 docs/decisions/spec.md#rejected-values.
 """
 
-SMALLEST_MAXMEMORY = 4 << 20
+MIN_MAXMEMORY_BYTES = 4 << 20
 """Lowest maxmemory, in bytes: nearly twice what an empty server reports after a `verify`.
 
 At most 2.2 MiB on the test matrix: `python -m bench.smallest`;
 docs/decisions/spec.md#rejected-values.
 """
 
-MOST_PERCENT = 90
+MAX_MAXMEMORY_PERCENT = 90
 """Upper limit for maxmemory, as a percentage of the memory limit.
 
 The server itself needs memory beside its data, and a rewrite copies what changes:
 docs/decisions/persistence.md#memory-limit.
 """
 
-LONGEST_ARCHIVED = 46
+MAX_NAME_LENGTH_WITH_BACKUP = 46
 """Maximum deployment name length when backups are enabled. The CronJob name appends `-proof` and is
 limited to 52 characters."""
 
-KUBERNETES_OWN = ("kube-system", "kube-public", "kube-node-lease")
+SYSTEM_NAMESPACES = ("kube-system", "kube-public", "kube-node-lease")
 """Namespaces of Kubernetes' own components."""
 
 
-class Broken(Struct, frozen=True):
+class RuleViolation(Struct, frozen=True):
     """A violation of a config validation rule."""
 
-    path: Path
+    path: KeyPath
     """The path of the offending value."""
     what: str
-    others: tuple[Path, ...] = ()
+    others: tuple[KeyPath, ...] = ()
     """Other values that the rule depends on."""
 
 
-def broken(spec: Spec, environments: Collection[str] = ()) -> Iterator[Broken]:
+def find_violations(spec: Spec, environments: Collection[str] = ()) -> Iterator[RuleViolation]:
     """Yield the rule violations in `spec`, given the environments that its file defines."""
-    if spec.namespace in KUBERNETES_OWN:
+    if spec.namespace in SYSTEM_NAMESPACES:
         what = (
             f"{spec.namespace} is a system namespace. Its pods would violate the Pod Security rules"
         )
-        yield Broken(
+        yield RuleViolation(
             ("namespace",), f"{what} of this deployment, and be rejected when they restart"
         )
-    quantity_errors = list(_quantities(spec))
+    quantity_errors = list(_check_quantities(spec))
     yield from quantity_errors
-    yield from _profile(spec)
-    yield from _images(spec)
-    yield from _access(spec)
-    yield from _archive(spec)
-    yield from _durations(spec)
-    yield from _monitoring(spec)
-    yield from _pod(spec)
-    yield from _metadata(spec)
-    yield from _gitops(spec, environments)
+    yield from _check_profile(spec)
+    yield from _check_images(spec)
+    yield from _check_access(spec)
+    yield from _check_archive(spec)
+    yield from _check_durations(spec)
+    yield from _check_monitoring(spec)
+    yield from _check_pod(spec)
+    yield from _check_metadata(spec)
+    yield from _check_gitops(spec, environments)
     for position, rule in enumerate(spec.ignore):
-        if what := ignore.objection(rule):
-            yield Broken(("ignore", position), what)
+        if what := ignore.get_validation_error(rule):
+            yield RuleViolation(("ignore", position), what)
     for position, statement in enumerate(spec.expect):
-        if what := expectations.objection(statement):
-            yield Broken(("expect", position), what)
+        if what := expectations.get_validation_error(statement):
+            yield RuleViolation(("expect", position), what)
     if quantity_errors:
         return
-    yield from list(_memory(spec)) or _storage(spec)
+    yield from list(_check_memory(spec)) or _check_storage(spec)
 
 
-def _quantities(spec: Spec) -> Iterator[Broken]:
+def _check_quantities(spec: Spec) -> Iterator[RuleViolation]:
     quantities = {
-        LIMIT: spec.memory.limit, MAXMEMORY: spec.memory.maxmemory, SIZE: spec.storage.size,
+        MEMORY_LIMIT_PATH: spec.memory.limit, MAXMEMORY_PATH: spec.memory.maxmemory, STORAGE_SIZE_PATH: spec.storage.size,
     }  # fmt: skip
     for path, quantity in quantities.items():
         try:
             units.parse_bytes(quantity if quantity is not None else 0)
         except ValueError as error:
-            yield Broken(path, str(error))
+            yield RuleViolation(path, str(error))
 
 
-def _memory(spec: Spec) -> Iterator[Broken]:
+def _check_memory(spec: Spec) -> Iterator[RuleViolation]:
     max_bytes, limit = maxmemory(spec), memory_limit(spec)
-    offending_path = LIMIT if spec.memory.maxmemory is None else MAXMEMORY
+    offending_path = MEMORY_LIMIT_PATH if spec.memory.maxmemory is None else MAXMEMORY_PATH
     if max_bytes < 1:
-        yield Broken(offending_path, "maxmemory would be 0, which means no limit")
-    elif limit < SMALLEST_LIMIT:
-        yield Broken(
-            LIMIT,
+        yield RuleViolation(offending_path, "maxmemory would be 0, which means no limit")
+    elif limit < MIN_MEMORY_LIMIT_BYTES:
+        yield RuleViolation(
+            MEMORY_LIMIT_PATH,
             (
-                f"{rounded_quantity(limit)} is too low: even an empty server needs up to 15Mi for "
+                f"{format_quantity(limit)} is too low: even an empty server needs up to 15Mi for "
                 "an AOF rewrite; use at least 32Mi"
             ),
         )
     elif max_bytes > limit:
-        yield Broken(
-            offending_path, f"{max_bytes} bytes exceeds the memory limit of {limit} bytes", (LIMIT,)
+        yield RuleViolation(
+            offending_path,
+            f"{max_bytes} bytes exceeds the memory limit of {limit} bytes",
+            (MEMORY_LIMIT_PATH,),
         )
-    elif max_bytes * 100 > limit * MOST_PERCENT:
-        yield Broken(
+    elif max_bytes * 100 > limit * MAX_MAXMEMORY_PERCENT:
+        yield RuleViolation(
             offending_path,
             (
-                f"{rounded_quantity(max_bytes)} is {max_bytes * 100 / limit:.1f}% of the limit, so an AOF "
+                f"{format_quantity(max_bytes)} is {max_bytes * 100 / limit:.1f}% of the limit, so an AOF "
                 "rewrite would run out of memory and the kernel would kill the server; 60% is "
                 "recommended, and 90% is the maximum"
             ),
-            (LIMIT,),
+            (MEMORY_LIMIT_PATH,),
         )
-    elif max_bytes < SMALLEST_MAXMEMORY:
-        yield Broken(
+    elif max_bytes < MIN_MAXMEMORY_BYTES:
+        yield RuleViolation(
             offending_path,
             (
-                f"{rounded_quantity(max_bytes)} is too low: an empty server uses up to 2.2Mi; use at "
+                f"{format_quantity(max_bytes)} is too low: an empty server uses up to 2.2Mi; use at "
                 "least 4Mi"
             ),
-            (LIMIT,),
+            (MEMORY_LIMIT_PATH,),
         )
 
 
-def _storage(spec: Spec) -> Iterator[Broken]:
+def _check_storage(spec: Spec) -> Iterator[RuleViolation]:
     size, max_bytes = storage_size(spec), maxmemory(spec)
-    minimum, extra_need = max_bytes * STORAGE_FACTOR, ""
+    minimum, extra_need = max_bytes * MIN_STORAGE_FACTOR, ""
     if spec.topology == "sentinel":
         minimum, extra_need = 2 * minimum, ", in addition to the data of a former master"
     if size < minimum:
-        yield Broken(
-            SIZE,
+        yield RuleViolation(
+            STORAGE_SIZE_PATH,
             (
-                f"{rounded_quantity(size)} is too small for a maxmemory of "
-                f"{rounded_quantity(max_bytes)}: the volume must hold the old and new files during an "
-                f"AOF rewrite{extra_need}; use at least {_rounded_up(minimum)}"
+                f"{format_quantity(size)} is too small for a maxmemory of "
+                f"{format_quantity(max_bytes)}: the volume must hold the old and new files during an "
+                f"AOF rewrite{extra_need}; use at least {_round_up_quantity(minimum)}"
             ),
-            (MAXMEMORY, LIMIT),
+            (MAXMEMORY_PATH, MEMORY_LIMIT_PATH),
         )
 
 
-def _rounded_up(count: int) -> str:
+def _round_up_quantity(count: int) -> str:
     """Return `count` bytes as a quantity, rounded up to whole Mi or Gi."""
     for unit, step in (("Gi", 1 << 30), ("Mi", 1 << 20)):
         if count > step:
@@ -172,7 +174,7 @@ def _rounded_up(count: int) -> str:
     return str(count)
 
 
-def _profile(spec: Spec) -> Iterator[Broken]:
+def _check_profile(spec: Spec) -> Iterator[RuleViolation]:
     if spec.profile != "plain":
         return
     monitoring = spec.monitoring
@@ -197,25 +199,25 @@ def _profile(spec: Spec) -> Iterator[Broken]:
         ),
     ):
         if is_set:
-            yield beyond_plain(path, feature)
+            yield build_plain_profile_violation(path, feature)
     if spec.proxy.every_node and spec.proxy.image is None:
         what = "there is no proxy with proxy.image: null; remove one of the two keys"
-        yield Broken(("proxy", "everyNode"), what, (("proxy", "image"), ("profile",)))
+        yield RuleViolation(("proxy", "everyNode"), what, (("proxy", "image"), ("profile",)))
 
 
-def beyond_plain(path: Path, needed: str) -> Broken:
+def build_plain_profile_violation(path: KeyPath, needed: str) -> RuleViolation:
     """Return the violation for a setting that the plain profile does not support."""
     what = f"profile: plain does not include {needed}; remove this key, or use profile: full"
-    return Broken(path, what, (("profile",),))
+    return RuleViolation(path, what, (("profile",),))
 
 
-def archive_advice(spec: Spec) -> str:
+def get_enable_backup_advice(spec: Spec) -> str:
     """Return instructions for enabling backups in the config file."""
     keys = "profile: full and archive.store" if spec.profile == "plain" else "archive.store"
     return f"set {keys} in sturdis.yaml"
 
 
-def _images(spec: Spec) -> Iterator[Broken]:
+def _check_images(spec: Spec) -> Iterator[RuleViolation]:
     images = {
         ("engine", "image"): spec.engine.image,
         ("monitoring", "exporter", "image"): spec.monitoring.exporter.image,
@@ -232,31 +234,31 @@ def _images(spec: Spec) -> Iterator[Broken]:
                 f"{image} has no tag, so it means latest, and any restart could pull a different "
                 "version"
             )
-            yield Broken(path, f"{what}; add a tag or a digest")
+            yield RuleViolation(path, f"{what}; add a tag or a digest")
         elif tag == "latest":
             what = f"{image} changes with every new version"
-            yield Broken(path, f"{what}; use a version tag or a digest")
+            yield RuleViolation(path, f"{what}; use a version tag or a digest")
 
 
-def _access(spec: Spec) -> Iterator[Broken]:
+def _check_access(spec: Spec) -> Iterator[RuleViolation]:
     if spec.access.open and spec.access.password_secret:
         what = "cannot be true if access.passwordSecret is set"
-        yield Broken(("access", "open"), what, (("access", "passwordSecret"),))
+        yield RuleViolation(("access", "open"), what, (("access", "passwordSecret"),))
     if spec.access.client_namespaces and not spec.access.network_policy:
         what = "has no effect without networkPolicy: true"
-        yield Broken(("access", "clientNamespaces"), what)
+        yield RuleViolation(("access", "clientNamespaces"), what)
 
 
-def _archive(spec: Spec) -> Iterator[Broken]:
+def _check_archive(spec: Spec) -> Iterator[RuleViolation]:
     if spec.archive.store and spec.tools.image is None:
         what = "requires tools.image, the Sturdis image that runs the backup (docs/install.md)"
-        yield Broken(("archive", "store"), what, (("tools", "image"),))
-    if spec.archive.store and len(spec.name) > LONGEST_ARCHIVED:
+        yield RuleViolation(("archive", "store"), what, (("tools", "image"),))
+    if spec.archive.store and len(spec.name) > MAX_NAME_LENGTH_WITH_BACKUP:
         what = (
-            f"must be at most {LONGEST_ARCHIVED} characters with archive.store, because a "
+            f"must be at most {MAX_NAME_LENGTH_WITH_BACKUP} characters with archive.store, because a "
             "Kubernetes Job is named after it"
         )
-        yield Broken(("name",), what, (("archive", "store"),))
+        yield RuleViolation(("name",), what, (("archive", "store"),))
     store_keys = {
         "secret": spec.archive.secret,
         "serviceAccount": spec.archive.service_account,
@@ -268,24 +270,24 @@ def _archive(spec: Spec) -> Iterator[Broken]:
     is_s3 = (spec.archive.store or "").startswith("s3:")
     for key, value in store_keys.items():
         if value and not spec.archive.store:
-            yield Broken(("archive", key), "has no effect without store: s3://BUCKET/PREFIX")
+            yield RuleViolation(("archive", key), "has no effect without store: s3://BUCKET/PREFIX")
         elif value and key in ("region", "endpoint", "caSecret") and not is_s3:
-            yield Broken(
+            yield RuleViolation(
                 ("archive", key),
                 "only applies to s3://; set it in the Secret in archive.secret instead",
             )
     if spec.archive.recipients and not spec.archive.key_secret:
-        yield Broken(
+        yield RuleViolation(
             ("archive", "recipients"), "requires keySecret, the key for the backup process"
         )
     if "@" in (spec.archive.endpoint or ""):
-        yield Broken(
+        yield RuleViolation(
             ("archive", "endpoint"),
             "must not contain credentials; put them in the Secret in archive.secret",
         )
 
 
-def _durations(spec: Spec) -> Iterator[Broken]:
+def _check_durations(spec: Spec) -> Iterator[RuleViolation]:
     for path, duration, minimum, maximum in (
         (("archive", "keep"), spec.archive.keep, "1d", "9999d"),
         (("archive", "maxLoss"), spec.archive.max_loss, "5s", "999s"),
@@ -296,61 +298,61 @@ def _durations(spec: Spec) -> Iterator[Broken]:
         try:
             seconds = units.parse_duration(duration)
         except ValueError as error:
-            yield Broken(path, str(error))
+            yield RuleViolation(path, str(error))
             continue
         if not units.parse_duration(minimum) <= seconds <= units.parse_duration(maximum):
-            yield Broken(
+            yield RuleViolation(
                 path, f"{duration} is out of range; use a value from {minimum} to {maximum}"
             )
 
 
-def _monitoring(spec: Spec) -> Iterator[Broken]:
+def _check_monitoring(spec: Spec) -> Iterator[RuleViolation]:
     if spec.monitoring.exporter.port == REDIS_PORT:
         what = f"port {REDIS_PORT} is already used by the server in the same pod"
-        yield Broken(("monitoring", "exporter", "port"), what)
-    yield from _board(spec.monitoring.board)
+        yield RuleViolation(("monitoring", "exporter", "port"), what)
+    yield from _check_board(spec.monitoring.board)
     if spec.monitoring.watch.secret and spec.tools.image is None:
         what = "requires tools.image, the Sturdis image that runs `watch` (docs/install.md)"
-        yield Broken(("monitoring", "watch", "secret"), what, (("tools", "image"),))
+        yield RuleViolation(("monitoring", "watch", "secret"), what, (("tools", "image"),))
     seen = set()
     for position, queue in enumerate(spec.monitoring.queues):
         if queue in seen:
-            what = f'"{units.shortened(queue)}" is listed twice'
-            yield Broken(("monitoring", "queues", position), what)
+            what = f'"{units.truncate(queue)}" is listed twice'
+            yield RuleViolation(("monitoring", "queues", position), what)
         seen.add(queue)
 
 
-def _board(board: Board) -> Iterator[Broken]:
+def _check_board(board: Board) -> Iterator[RuleViolation]:
     path = ("monitoring", "board")
     if board.image and not board.password_secret:
         what = "required, because bull-board shows the data of all jobs"
-        yield Broken((*path, "passwordSecret"), what, ((*path, "image"),))
+        yield RuleViolation((*path, "passwordSecret"), what, ((*path, "image"),))
     if not board.image and board != Board():
         what = "required to deploy bull-board; see docs/board.md for how to build the image"
-        yield Broken((*path, "image"), what)
+        yield RuleViolation((*path, "image"), what)
 
 
-AFFINITIES = ("nodeAffinity", "podAffinity", "podAntiAffinity")
+AFFINITY_KEYS = ("nodeAffinity", "podAffinity", "podAntiAffinity")
 """The valid keys of an affinity (Kubernetes API, Affinity)."""
 
 
-def _pod(spec: Spec) -> Iterator[Broken]:
+def _check_pod(spec: Spec) -> Iterator[RuleViolation]:
     pod = spec.pod
     for key in pod.affinity:
-        if key not in AFFINITIES:
-            what = f'unknown key "{units.shortened(key)}"; {errors.did_you_mean(key, AFFINITIES)}'
-            yield Broken(("pod", "affinity"), what)
-    if millicores(pod.cpu) < 1:
-        yield Broken(("pod", "cpu"), "must be at least 1m")
-    elif pod.cpu_limit is not None and millicores(pod.cpu_limit) < millicores(pod.cpu):
+        if key not in AFFINITY_KEYS:
+            what = f'unknown key "{units.truncate(key)}"; {errors.did_you_mean(key, AFFINITY_KEYS)}'
+            yield RuleViolation(("pod", "affinity"), what)
+    if to_millicores(pod.cpu) < 1:
+        yield RuleViolation(("pod", "cpu"), "must be at least 1m")
+    elif pod.cpu_limit is not None and to_millicores(pod.cpu_limit) < to_millicores(pod.cpu):
         what = f"{pod.cpu_limit} is less than the CPU request of {pod.cpu}"
-        yield Broken(("pod", "cpuLimit"), what, (("pod", "cpu"),))
+        yield RuleViolation(("pod", "cpuLimit"), what, (("pod", "cpu"),))
     for position, toleration in enumerate(pod.tolerations):
-        if what := _wrong_toleration(toleration):
-            yield Broken(("pod", "tolerations", position), what)
+        if what := _check_toleration(toleration):
+            yield RuleViolation(("pod", "tolerations", position), what)
 
 
-def _wrong_toleration(toleration: Toleration) -> str:
+def _check_toleration(toleration: Toleration) -> str:
     """Return why Kubernetes would reject a toleration, or an empty string if it is valid."""
     if toleration.operator == "Exists" and toleration.value:
         return "value must be empty if operator is Exists"
@@ -361,40 +363,40 @@ def _wrong_toleration(toleration: Toleration) -> str:
     return ""
 
 
-OWN_LABELS = (
+RESERVED_LABELS = (
     "app.kubernetes.io/name",
     "app.kubernetes.io/managed-by",
     "app.kubernetes.io/component",
 )
 """Labels by which Kubernetes, Prometheus and Sturdis find the deployment."""
 
-OWN_PREFIXES = ("sturdis/", "pod-security.kubernetes.io/")
+RESERVED_PREFIXES = ("sturdis/", "pod-security.kubernetes.io/")
 
 
-def _metadata(spec: Spec) -> Iterator[Broken]:
+def _check_metadata(spec: Spec) -> Iterator[RuleViolation]:
     for section, entries in (("labels", spec.labels), ("annotations", spec.annotations)):
         for key in entries:
-            if key in OWN_LABELS or key.startswith(OWN_PREFIXES):
-                yield Broken((section, key), "this key is set by Sturdis; use another one")
+            if key in RESERVED_LABELS or key.startswith(RESERVED_PREFIXES):
+                yield RuleViolation((section, key), "this key is set by Sturdis; use another one")
 
 
-def _gitops(spec: Spec, environments: Collection[str]) -> Iterator[Broken]:
+def _check_gitops(spec: Spec, environments: Collection[str]) -> Iterator[RuleViolation]:
     address = (spec.gitops.repo_url or "").partition("://")[2].partition("/")[0]
     if ":" in address.rpartition("@")[0]:
         what = (
             "a password in the URL would be readable in Git; store it in an Argo CD Secret instead"
         )
-        yield Broken(("gitops", "repoURL"), what)
+        yield RuleViolation(("gitops", "repoURL"), what)
     if environments and spec.gitops.environment not in environments:
         what = f'"{spec.gitops.environment}" is not a defined environment'
-        yield Broken(
+        yield RuleViolation(
             ("gitops", "environment"),
             f"{what}; {errors.did_you_mean(spec.gitops.environment, environments)}",
             (("environments",),),
         )
 
 
-DASHBOARD: Path = ("monitoring", "dashboard")
-LIMIT: Path = ("memory", "limit")
-MAXMEMORY: Path = ("memory", "maxmemory")
-SIZE: Path = ("storage", "size")
+DASHBOARD_PATH: KeyPath = ("monitoring", "dashboard")
+MEMORY_LIMIT_PATH: KeyPath = ("memory", "limit")
+MAXMEMORY_PATH: KeyPath = ("memory", "maxmemory")
+STORAGE_SIZE_PATH: KeyPath = ("storage", "size")

@@ -4,7 +4,13 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from sturdis.model.spec.value_types import DISPLAY_NAME, DURATION, WEB_ADDRESS, Section, Subdomain
+from sturdis.model.spec.value_types import (
+    DISPLAY_NAME_PATTERN,
+    DURATION_PATTERN,
+    HTTP_URL_PATTERN,
+    Section,
+    Subdomain,
+)
 
 
 class Watch(Section, frozen=True):
@@ -19,18 +25,18 @@ class Watch(Section, frozen=True):
         ),
     ] = None
     every: Annotated[
-        Annotated[str, Meta(pattern=DURATION)],
+        Annotated[str, Meta(pattern=DURATION_PATTERN)],
         Meta(description="Interval between checks, also for `up --watch`. Default 1m."),
     ] = "1m"
     name: Annotated[
-        Annotated[str, Meta(pattern=DISPLAY_NAME, max_length=60)] | None,
+        Annotated[str, Meta(pattern=DISPLAY_NAME_PATTERN, max_length=60)] | None,
         Meta(
             description="Name for the deployment in alerts. Default none, so its address is used "
             "as the name."
         ),
     ] = None
     url: Annotated[
-        Annotated[str, Meta(pattern=WEB_ADDRESS, max_length=2048)] | None,
+        Annotated[str, Meta(pattern=HTTP_URL_PATTERN, max_length=2048)] | None,
         Meta(
             description="URL at which your team opens the dashboard, for the link in alerts. "
             "Default none."

@@ -16,22 +16,22 @@ from msgspec import Struct
 MAX_BYTES = 64 << 10
 """Maximum config file size. A file with every key and its comment is about 6 KiB."""
 
-DEEPEST = 16
+MAX_NESTING_DEPTH = 16
 """Maximum nesting depth. A config file uses five levels."""
 
-MOST_DIGITS = 19
+MAX_INT_DIGITS = 19
 """Digits of the largest 64-bit number."""
 
-Path = tuple[str | int, ...]
+KeyPath = tuple[str | int, ...]
 """The keys, and positions in lists, that lead to a value."""
 
 
-def dotted(path: Path) -> str:
+def format_key_path(path: KeyPath) -> str:
     """Format a path in dotted notation, such as monitoring.exporter.port."""
     return ".".join(map(str, path))
 
 
-class Problem(Struct, frozen=True, order=True):
+class YamlProblem(Struct, frozen=True, order=True):
     """A problem in a file, with a 1-based line number and a one-line message."""
 
     line: int
@@ -41,13 +41,13 @@ class Problem(Struct, frozen=True, order=True):
         return f"line {self.line}: {self.what}"
 
 
-class Text(Struct, frozen=True, dict=True):
+class ParsedYaml(Struct, frozen=True, dict=True):
     """A parsed YAML document, along with the node tree that holds its line numbers."""
 
     plain: Any
     node: yaml.Node | None = None
 
-    def get_line_number(self, path: Path, *, key: bool = False) -> int:
+    def get_line_number(self, path: KeyPath, *, key: bool = False) -> int:
         """Return the 1-based line number of the value at `path`, or of its key.
 
         If the path does not exist, use the nearest enclosing value.
@@ -59,47 +59,49 @@ class Text(Struct, frozen=True, dict=True):
         return _first_line(self.node) if self.node else 1
 
     @cached_property
-    def _lines(self) -> Mapping[Path, tuple[int, int]]:
+    def _lines(self) -> Mapping[KeyPath, tuple[int, int]]:
         """Maps each path to the line numbers of its key and value."""
-        return {} if self.node is None else dict(_lines(self.node, ()))
+        return {} if self.node is None else dict(_iter_line_numbers(self.node, ()))
 
 
-def _lines(node: yaml.Node, path: Path) -> Iterator[tuple[Path, tuple[int, int]]]:
+def _iter_line_numbers(node: yaml.Node, path: KeyPath) -> Iterator[tuple[KeyPath, tuple[int, int]]]:
     if isinstance(node, yaml.SequenceNode):
         for position, item in enumerate(node.value):
             yield (*path, position), (_first_line(item), _first_line(item))
-            yield from _lines(item, (*path, position))
+            yield from _iter_line_numbers(item, (*path, position))
     elif isinstance(node, yaml.MappingNode):
         for key, value in node.value:
             is_empty = value.start_mark == value.end_mark  # its line is that of the next key
             yield (*path, key.value), (_first_line(key), _first_line(key if is_empty else value))
-            yield from _lines(value, (*path, key.value))
+            yield from _iter_line_numbers(value, (*path, key.value))
 
 
-def read(text: str, kind: str = "spec") -> tuple[Text, list[Problem]]:
+def read(text: str, kind: str = "spec") -> tuple[ParsedYaml, list[YamlProblem]]:
     """Return the parsed text and its problems; `kind` names the type of file in messages."""
     if len(text) > MAX_BYTES:
-        return Text(None), [
-            Problem(1, f"the file is larger than {MAX_BYTES >> 10} KiB, the maximum for a {kind}")
+        return ParsedYaml(None), [
+            YamlProblem(
+                1, f"the file is larger than {MAX_BYTES >> 10} KiB, the maximum for a {kind}"
+            )
         ]
     try:
         loader = _Loader(text)
         node = loader.get_single_node()
-        problems = list(_node_problems(node)) if node else []
+        problems = list(_iter_node_problems(node)) if node else []
         plain = loader.construct_document(node) if node and not problems else None
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        problem = Problem(mark.line + 1 if mark else 1, _unreadable(error, kind))
-        return Text(None), [_pasting_problem(text, problem.line) or problem]
+        problem = YamlProblem(mark.line + 1 if mark else 1, _describe_yaml_error(error, kind))
+        return ParsedYaml(None), [_detect_paste_artifact(text, problem.line) or problem]
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         what = f"invalid YAML: the character U+{ord(text[error.position]):04X} is not allowed"
-        return Text(None), [Problem(line, what)]
+        return ParsedYaml(None), [YamlProblem(line, what)]
     else:
-        return Text({} if plain is None and not problems else plain, node), problems
+        return ParsedYaml({} if plain is None and not problems else plain, node), problems
 
 
-def _unreadable(error: yaml.MarkedYAMLError, kind: str) -> str:
+def _describe_yaml_error(error: yaml.MarkedYAMLError, kind: str) -> str:
     if isinstance(error, _AliasError):
         return "YAML aliases are not supported; repeat the value instead"
     reason = error.problem or error.context or "cannot parse the file"
@@ -110,13 +112,13 @@ def _unreadable(error: yaml.MarkedYAMLError, kind: str) -> str:
     return f"invalid YAML: {reason}"
 
 
-def _pasting_problem(text: str, up_to_line: int) -> Problem | None:
+def _detect_paste_artifact(text: str, up_to_line: int) -> YamlProblem | None:
     """Detect a code fence or no-break space from pasting, for which YAML's error is obscure."""
     for number, line in enumerate(text.split("\n")[:up_to_line], start=1):
         if line.lstrip("\ufeff ").startswith("```"):
-            return Problem(number, "``` is a Markdown code fence, not YAML; remove this line")
+            return YamlProblem(number, "``` is a Markdown code fence, not YAML; remove this line")
         if "\xa0" in line.partition("#")[0]:
-            return Problem(
+            return YamlProblem(
                 number, "found a no-break space (U+00A0); replace it with a normal space"
             )
     return None
@@ -140,75 +142,79 @@ class _Loader(yaml.SafeLoader):
             self._depth += 1
         elif isinstance(event, yaml.CollectionEndEvent):
             self._depth -= 1
-        if self._depth > DEEPEST:
+        if self._depth > MAX_NESTING_DEPTH:
             raise yaml.MarkedYAMLError(problem="nested too deeply", problem_mark=mark)
         return event
 
 
-def _node_problems(node: yaml.Node) -> Iterator[Problem]:
+def _iter_node_problems(node: yaml.Node) -> Iterator[YamlProblem]:
     """Yield the problems of all values, and of keys that are invalid or repeated."""
     if isinstance(node, yaml.SequenceNode):
         for item in node.value:
-            yield from _node_problems(item)
-    if what := _value_problem(node):
-        yield Problem(_first_line(node), what)
+            yield from _iter_node_problems(item)
+    if what := _check_value(node):
+        yield YamlProblem(_first_line(node), what)
     if not isinstance(node, yaml.MappingNode):
         return
     first_lines: dict[str, int] = {}
     for key, value in node.value:
         line = _first_line(key)
-        if what := _key_problem(key):
-            yield Problem(line, what)
+        if what := _check_key(key):
+            yield YamlProblem(line, what)
         elif key.value in first_lines:
-            yield Problem(
+            yield YamlProblem(
                 line, f'duplicate key "{key.value}", first defined on line {first_lines[key.value]}'
             )
         else:
             first_lines[key.value] = line
-        yield from _node_problems(value)
+        yield from _iter_node_problems(value)
 
 
-def _key_problem(key: yaml.Node) -> str:
-    if key.tag == _TAG + "merge":
+def _check_key(key: yaml.Node) -> str:
+    if key.tag == _TAG_PREFIX + "merge":
         return "merge keys (<<) are not supported; repeat the values instead"
-    if not isinstance(key, yaml.ScalarNode) or key.tag != _TAG + "str":
+    if not isinstance(key, yaml.ScalarNode) or key.tag != _TAG_PREFIX + "str":
         return "keys must be plain strings"
-    return _unprintable(key.value)
+    return _check_printable(key.value)
 
 
-def _value_problem(node: yaml.Node) -> str:
+def _check_value(node: yaml.Node) -> str:
     """Explain why YAML would misinterpret a value, or return an empty string if it is fine."""
-    kind = node.tag.removeprefix(_TAG)
+    kind = node.tag.removeprefix(_TAG_PREFIX)
     if not isinstance(node, yaml.ScalarNode):
         return "" if kind in ("map", "seq") else f"a {kind} is not allowed here"
-    if what := _unprintable(node.value):
+    if what := _check_printable(node.value):
         return what
-    excerpt = node.value if len(node.value) <= _LONGEST_SHOWN else node.value[:_LONGEST_SHOWN] + "…"
+    excerpt = (
+        node.value if len(node.value) <= _MAX_CHARS_SHOWN else node.value[:_MAX_CHARS_SHOWN] + "…"
+    )
     if kind not in _PLAIN_KINDS:
         return f"YAML reads {excerpt!r} as a {kind}, which is not allowed here; put it in quotes"
-    if kind != "str" and node.tag != _tag_of_plain(node.value):
+    if kind != "str" and node.tag != _resolve_implicit_tag(node.value):
         return f"{excerpt!r} is tagged as {kind}, but has another type; remove the tag"
-    return _number_problem(kind, node.value, excerpt)
+    return _check_number(kind, node.value, excerpt)
 
 
-def _tag_of_plain(value: str) -> str:
+def _resolve_implicit_tag(value: str) -> str:
     """Return the tag of a value without an explicit one such as !!float."""
     resolver = yaml.resolver.Resolver()
     return str(resolver.resolve(yaml.ScalarNode, value, (True, False)))  # type: ignore[no-untyped-call]  # types-PyYAML leaves it out
 
 
-def _number_problem(kind: str, value: str, excerpt: str) -> str:
-    if (kind == "int" and not _DECIMAL.fullmatch(value)) or (kind == "float" and ":" in value):
+def _check_number(kind: str, value: str, excerpt: str) -> str:
+    if (kind == "int" and not _DECIMAL_PATTERN.fullmatch(value)) or (
+        kind == "float" and ":" in value
+    ):
         return (
             f"YAML does not read {excerpt} as a decimal number; put it in quotes, or write it as a "
             "plain decimal"
         )
-    if kind == "int" and len(value.lstrip("+-")) > MOST_DIGITS:
+    if kind == "int" and len(value.lstrip("+-")) > MAX_INT_DIGITS:
         return f"{excerpt} does not fit in 64 bits"
     return ""
 
 
-def _unprintable(text: str) -> str:
+def _check_printable(text: str) -> str:
     """Return an error message if `text` has an unprintable character, or an empty string."""
     # Between letters of Persian and Indic scripts, a joiner is part of the spelling.
     for char in re.sub("(?<=[^\\x00-\\x7f])[\u200c\u200d](?=[^\\x00-\\x7f])", "", text):
@@ -225,7 +231,7 @@ def _first_line(node: yaml.Node) -> int:
     return node.start_mark.line + 1
 
 
-_TAG = "tag:yaml.org,2002:"
+_TAG_PREFIX = "tag:yaml.org,2002:"
 _PLAIN_KINDS = ("bool", "float", "int", "null", "str")
-_DECIMAL = re.compile(r"[-+]?(0|[1-9][0-9]*)")
-_LONGEST_SHOWN = 60
+_DECIMAL_PATTERN = re.compile(r"[-+]?(0|[1-9][0-9]*)")
+_MAX_CHARS_SHOWN = 60

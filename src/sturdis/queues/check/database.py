@@ -14,31 +14,41 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.local import clock
-from sturdis.access.redis.client import Link, NoRoomError, ask, steps
+from sturdis.access.redis.client import (
+    RedisConnection,
+    ReplyTooLargeError,
+    execute_pipeline,
+    scan_batches,
+)
 from sturdis.model.bullmq import invariants, layout
-from sturdis.model.bullmq.queues import Queue, QueueSnapshot, holding, unfinished
-from sturdis.model.replies import count
-from sturdis.queues.check import job_references as check_links
+from sturdis.model.bullmq.queues import (
+    Queue,
+    QueueSnapshot,
+    count_unfinished,
+    iter_candidate_queues,
+)
+from sturdis.model.replies import as_int
+from sturdis.queues.check import job_references
 from sturdis.queues.check import jobs as check_jobs
-from sturdis.queues.check.index import Finding, Index, Topic
-from sturdis.queues.check.keys import Census
+from sturdis.queues.check.index import CheckIndex, QueueFinding, SuspectKind
+from sturdis.queues.check.keys import KeyClassifier
 from sturdis.queues.check.states import CheckedQueue
 
 LAST_ROUND = 1
 
-ALWAYS_READ = 10
+MIN_QUEUES_READ = 10
 """This many of the busiest queues are read even if the budget is spent."""
 
-KEYS_A_STEP = 500
+SCAN_PAGE_SIZE = 500
 """Keys per SCAN page. The commands for one page delay other clients by about 1 ms."""
 
 SUSPECT_COST = 4
 """Inspecting a suspect twice takes about as long as scanning this many keys."""
 
-Progress = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 
 
-class Budget(Struct, frozen=True):
+class CheckBudget(Struct, frozen=True):
     """Limits on a check's time and keys.
 
     The first page of keys and of each state is always read.
@@ -51,7 +61,7 @@ class Budget(Struct, frozen=True):
     first_pages: bool = False
     """Whether to read only the first page of each state, regardless of the time left."""
 
-    def split(self, parts: int) -> "Budget":
+    def split(self, parts: int) -> "CheckBudget":
         """Return an equal share of the budget for one of `parts` databases."""
         return replace(self, seconds=self.seconds / parts, keys=self.keys / parts)
 
@@ -71,9 +81,9 @@ class DatabaseCheck:
 
     def __init__(
         self,
-        link: Link,
+        link: RedisConnection,
         db: int | None,
-        index: Index,
+        index: CheckIndex,
         snapshots: Sequence[QueueSnapshot],
         possible: Collection[Queue],
         *,
@@ -82,7 +92,7 @@ class DatabaseCheck:
     ) -> None:
         self.link, self.db, self.index = link, db, index
         self.measure, self.is_whole = measure, not names
-        busiest = sorted(snapshots, key=lambda snapshot: -unfinished(snapshot.counts))
+        busiest = sorted(snapshots, key=lambda snapshot: -count_unfinished(snapshot.counts))
         self.queues = {snapshot.queue: CheckedQueue(link, index, snapshot) for snapshot in busiest}
         bases = {name.base for name in names}
         self.chosen = {
@@ -90,7 +100,7 @@ class DatabaseCheck:
             for queue, checked_queue in self.queues.items()
             if not names or queue.base in bases
         }
-        self.census = Census(
+        self.census = KeyClassifier(
             link=link,
             db=db,
             queues=self.queues,
@@ -99,10 +109,10 @@ class DatabaseCheck:
             measure=measure,
         )
         self.total = self.scanned = 0
-        self._owners = layout.Owners(self.queues)
+        self._owners = layout.KeyOwnerIndex(self.queues)
         by_hash_location: dict[Queue, list[CheckedQueue]] = defaultdict(list)
         for queue, checked_queue in self.queues.items():
-            for name in (queue, *invariants.unprefixed(queue)):
+            for name in (queue, *invariants.iter_unprefixed_queues(queue)):
                 checked_queue.rivals[name] = by_hash_location[name]
                 by_hash_location[name].append(checked_queue)
         for queue, checked_queue in self.queues.items():
@@ -112,12 +122,14 @@ class DatabaseCheck:
                 if len(sharers) > 1
             }
             checked_queue.hosts += [(other, b"") for other in checked_queue.rivals.get(queue, ())]
-            for outer in filter(None, map(self.queues.get, holding(queue.base_bytes, db))):
+            for outer in filter(
+                None, map(self.queues.get, iter_candidate_queues(queue.base_bytes, db))
+            ):
                 checked_queue.hosts.append(
                     (outer, queue.key(b"").removeprefix(outer.queue.key(b"")))
                 )
 
-    def run(self, budget: Budget, tell: Progress) -> None:
+    def run(self, budget: CheckBudget, tell: ProgressCallback) -> None:
         """Walk the states, scan the keys, and inspect each suspect twice.
 
         Raises:
@@ -145,7 +157,7 @@ class DatabaseCheck:
             ):
                 yield queue
 
-    def _walk(self, deadline: float, paging_deadline: float, progress: Progress) -> None:
+    def _walk(self, deadline: float, paging_deadline: float, progress: ProgressCallback) -> None:
         entries = 0
 
         def step(batch_size: int) -> None:
@@ -153,10 +165,12 @@ class DatabaseCheck:
             entries += batch_size
             progress(f"reading job IDs: {entries:,}")
 
-        exists = ask(self.link, [("EXISTS", queue.key("repeat")) for queue in self.chosen])
+        exists = execute_pipeline(
+            self.link, [("EXISTS", queue.key("repeat")) for queue in self.chosen]
+        )
         pairs = zip(self.chosen.items(), exists, strict=True)
         for number, ((queue, checked_queue), has_schedulers) in enumerate(pairs):
-            if number >= ALWAYS_READ and time.monotonic() > deadline:
+            if number >= MIN_QUEUES_READ and time.monotonic() > deadline:
                 checked_queue.is_skipped = bool(has_schedulers) or any(
                     checked_queue.snapshot.counts.values()
                 )
@@ -166,9 +180,9 @@ class DatabaseCheck:
             checked_queue.samples_long_lists = not (paging_deadline or has_schedulers)
             checked_queue.walk(paging_deadline, step)
             if has_schedulers == 1 or next(self.index.iter_scheduled_jobs(queue, 0), None):
-                self.index.add_suspects(queue, Topic.SCHEDULERS, [(b"", 0)])
+                self.index.add_suspects(queue, SuspectKind.SCHEDULERS, [(b"", 0)])
             if checked_queue.snapshot.counts.get("paused") and not checked_queue.snapshot.is_paused:
-                self.index.add_suspects(queue, Topic.OWN_KEY, [(b"paused", 0)])
+                self.index.add_suspects(queue, SuspectKind.OWN_KEY, [(b"paused", 0)])
 
     def _flag_shared_ids(self, deadline: float) -> None:
         """Flag IDs whose hashes may belong to another queue that uses `keyPrefix`."""
@@ -178,14 +192,14 @@ class DatabaseCheck:
                 if other.queue not in walked:
                     walked.add(other.queue)
                     other.walk(deadline, lambda _entries: None)
-                for ids in self.index.iter_suspect_batches(other.queue, Topic.JOB, None):
+                for ids in self.index.iter_suspect_batches(other.queue, SuspectKind.JOB, None):
                     checked_queue.is_shared = True
-                    self.index.add_suspects(queue, Topic.JOB, [(job, 0) for job in ids])
+                    self.index.add_suspects(queue, SuspectKind.JOB, [(job, 0) for job in ids])
 
-    def _scan(self, budget: Budget, progress: Progress) -> None:
-        self.total = count(ask(self.link, [("DBSIZE",)])[0])
+    def _scan(self, budget: CheckBudget, progress: ProgressCallback) -> None:
+        self.total = as_int(execute_pipeline(self.link, [("DBSIZE",)])[0])
         started_at, is_over_budget = time.monotonic(), False
-        for keys in steps(self.link, at_once=int(min(KEYS_A_STEP, max(1, budget.keys)))):
+        for keys in scan_batches(self.link, at_once=int(min(SCAN_PAGE_SIZE, max(1, budget.keys)))):
             if is_over_budget:
                 self.total = max(self.total, self.scanned + 1)
                 return
@@ -197,7 +211,7 @@ class DatabaseCheck:
             is_over_budget = self.scanned >= budget.keys or seconds > budget.seconds / 2
         self.total = self.scanned
 
-    def _inspect(self, round_: int, budget: Budget, progress: Progress) -> int:
+    def _inspect(self, round_: int, budget: CheckBudget, progress: ProgressCallback) -> int:
         """Inspect all suspects (round 0) or the previous round's findings; count the findings."""
         previous_round = round_ - 1 if round_ else None
         deadline = 0 if budget.first_pages else time.monotonic() + budget.seconds / 8
@@ -205,10 +219,10 @@ class DatabaseCheck:
         end = time.monotonic() + budget.seconds / 2
         for number, (queue, checked_queue) in enumerate(self.chosen.items()):
             for topic in self.index.get_suspect_kinds(queue, previous_round):
-                if not round_ and number >= ALWAYS_READ and time.monotonic() > end:
+                if not round_ and number >= MIN_QUEUES_READ and time.monotonic() > end:
                     checked_queue.is_covered, checked_queue.is_skipped = False, True
                     break
-                if topic is Topic.JOB:
+                if topic is SuspectKind.JOB:
                     hosts = (host for host, _prefix in checked_queue.hosts)
                     neighbours = (checked_queue, *hosts, *chain(*checked_queue.rivals.values()))
                     for neighbour in {
@@ -223,7 +237,7 @@ class DatabaseCheck:
                         findings = [
                             *self._inspect_topic(checked_queue, topic, names, is_sample=is_sample)
                         ]
-                    except NoRoomError:
+                    except ReplyTooLargeError:
                         findings, checked_queue.is_covered = [], False
                     finding_count += self.index.record(round_, queue, topic, findings)
                     inspected += len(names)
@@ -234,21 +248,26 @@ class DatabaseCheck:
         return finding_count
 
     def _inspect_topic(
-        self, checked_queue: CheckedQueue, topic: Topic, names: Sequence[bytes], *, is_sample: bool
-    ) -> Iterable[Finding]:
+        self,
+        checked_queue: CheckedQueue,
+        topic: SuspectKind,
+        names: Sequence[bytes],
+        *,
+        is_sample: bool,
+    ) -> Iterable[QueueFinding]:
         now_ms = clock.now_ms()
         match topic:
-            case Topic.JOB:
-                return check_jobs.inspect(checked_queue, names, now_ms)
-            case Topic.HIGH_ID:
+            case SuspectKind.JOB:
+                return check_jobs.inspect_jobs(checked_queue, names, now_ms)
+            case SuspectKind.HIGH_ID:
                 return check_jobs.inspect_high_ids(checked_queue, names)
-            case Topic.PARENT:
-                return check_links.inspect_parents(
+            case SuspectKind.PARENT:
+                return job_references.inspect_parents(
                     checked_queue, names, self._owners, is_sample=is_sample
                 )
-            case Topic.DEDUPLICATION:
-                return check_links.inspect_deduplication(checked_queue, names)
-            case Topic.OWN_KEY:
-                return check_links.inspect_own_keys(checked_queue, names)
-            case Topic.SCHEDULERS:
-                return check_links.inspect_schedulers(checked_queue, now_ms, is_sample=is_sample)
+            case SuspectKind.DEDUPLICATION:
+                return job_references.inspect_deduplication(checked_queue, names)
+            case SuspectKind.OWN_KEY:
+                return job_references.inspect_queue_keys(checked_queue, names)
+            case SuspectKind.SCHEDULERS:
+                return job_references.inspect_schedulers(checked_queue, now_ms, is_sample=is_sample)

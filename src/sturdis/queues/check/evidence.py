@@ -6,47 +6,53 @@ from itertools import islice
 
 from sturdis.access.bullmq import events
 from sturdis.access.redis import fallbacks
-from sturdis.access.redis.client import RefusedError, ask, ask_each
+from sturdis.access.redis.client import RefusedError, execute_batches, execute_pipeline
 from sturdis.model.bullmq import invariants, layout
 from sturdis.model.bullmq.invariants import JobFacts
-from sturdis.model.replies import Command, count, strings
+from sturdis.model.replies import Command, as_byte_strings, as_int
 from sturdis.queues.check.states import CheckedQueue
 
 MAX_EVENTS = 20_000
 """Events to read: twice the 10,000 that BullMQ keeps by default."""
 
-_FIRST_MEMBER: dict[str, Command] = {
+_SAMPLE_MEMBER_COMMANDS: dict[str, Command] = {
     "set": ("SRANDMEMBER", 1),
     "zset": ("ZRANGE", 0, 0),
 }
 
 
-def weigh(checked: CheckedQueue, jobs: dict[bytes, JobFacts]) -> None:
+def flag_unsafe_leaks(checked: CheckedQueue, jobs: dict[bytes, JobFacts]) -> None:
     """Flag apparent leaks that are unsafe to delete.
 
     A leak is unsafe if nothing proves it was a job, or if it has keys that BullMQ did not write.
     """
-    ids = [job for job, facts in jobs.items() if invariants.judge_job(facts) in invariants.LEAKS]
+    ids = [
+        job
+        for job, facts in jobs.items()
+        if invariants.diagnose_job(facts) in invariants.LEAK_KINDS
+    ]
     if not ids:
         return
-    proven = known_ids(checked, ids)
-    proven.update(_self_named(checked, [job for job in ids if jobs[job].is_job]))
-    proven.update(_named_by_error(checked, [job for job in ids if jobs[job].names]))
-    foreign = {*_with_foreign_keys(checked, ids)}
+    proven = find_confirmed_job_ids(checked, ids)
+    proven.update(_confirm_ids_by_options(checked, [job for job in ids if jobs[job].is_job]))
+    proven.update(_confirm_ids_by_error(checked, [job for job in ids if jobs[job].names]))
+    foreign = {*_iter_ids_with_foreign_keys(checked, ids)}
     for job in ids:
         jobs[job] = jobs[job]._replace(
             is_unproven=job not in proven, has_foreign_keys=job in foreign
         )
 
 
-def known_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> set[bytes]:
+def find_confirmed_job_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> set[bytes]:
     """Return the IDs confirmed as jobs by the queue's events, ID counter or schedulers."""
     counter_before_events = _read_events(checked)
     confirmed_ids = checked.index.find_event_job_ids(checked.queue, ids)
-    confirmed_ids.update(job for job in ids if invariants.is_counted(job, counter_before_events))
-    runs = {job: owner for job in ids if (owner := layout.scheduler_of(job))}
+    confirmed_ids.update(
+        job for job in ids if invariants.is_counter_assigned_id(job, counter_before_events)
+    )
+    runs = {job: owner for job in ids if (owner := layout.extract_scheduler_id(job))}
     commands = [("ZSCORE", checked.queue.key("repeat"), owner) for owner in runs.values()]
-    for job, due in zip(runs, ask(checked.link, commands), strict=True):
+    for job, due in zip(runs, execute_pipeline(checked.link, commands), strict=True):
         if isinstance(due, bytes):
             confirmed_ids.add(job)
     return confirmed_ids
@@ -70,47 +76,51 @@ def _read_events(checked: CheckedQueue) -> int:
                 if name := event.fields.get(b"deduplicationId") or event.fields.get(b"debounceId"):
                     names.append(b"de:" + name)
                 checked.index.add_event_job_ids(checked.queue, names)
-            (counter,) = ask(checked.link, [("GET", checked.queue.key("id"))])
-            checked.counter_before_events = count(counter) - adds
+            (counter,) = execute_pipeline(checked.link, [("GET", checked.queue.key("id"))])
+            checked.counter_before_events = as_int(counter) - adds
     return checked.counter_before_events
 
 
-def _self_named(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
+def _confirm_ids_by_options(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
     """Yield the jobs whose options confirm the id in their key. A copied hash fails this test."""
-    replies = ask(checked.link, [("HGET", checked.queue.key(job), "opts") for job in ids])
+    replies = execute_pipeline(
+        checked.link, [("HGET", checked.queue.key(job), "opts") for job in ids]
+    )
     for job, options in zip(ids, replies, strict=True):
-        if isinstance(options, bytes) and invariants.is_own_id(job, options):
+        if isinstance(options, bytes) and invariants.id_matches_options(job, options):
             yield job
 
 
-def _named_by_error(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
+def _confirm_ids_by_error(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
     """Yield the ids of partial hashes whose `failedReason` is a worker's error about that id."""
-    replies = ask(checked.link, [("HGET", checked.queue.key(job), "failedReason") for job in ids])
+    replies = execute_pipeline(
+        checked.link, [("HGET", checked.queue.key(job), "failedReason") for job in ids]
+    )
     for job, reason in zip(ids, replies, strict=True):
-        if isinstance(reason, bytes) and invariants.is_error_about(job, reason):
+        if isinstance(reason, bytes) and invariants.is_missing_job_error(job, reason):
             yield job
 
 
-def _with_foreign_keys(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
+def _iter_ids_with_foreign_keys(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
     """Yield the ids with a key that BullMQ did not write: it has a TTL, or unexpected members."""
     link, key = checked.link, checked.queue.key
     parts = {b":" + name.encode(): kind for name, kind in layout.JOB_PARTS.items()}
     batches = ([("PTTL", key(job + suffix)) for suffix in (b"", *parts)] for job in ids)
     flow_keys: list[tuple[bytes, Command]] = []
     flow_hashes: list[tuple[bytes, bytes]] = []
-    for job, (hash_ttl, *part_ttls) in zip(ids, ask_each(link, batches), strict=True):
+    for job, (hash_ttl, *part_ttls) in zip(ids, execute_batches(link, batches), strict=True):
         if any(isinstance(ttl, int) and ttl >= 0 for ttl in (hash_ttl, *part_ttls)):
             yield job
             continue
         for (suffix, kind), ttl in zip(parts.items(), part_ttls, strict=True):
             if ttl == -1 and kind == "hash":
                 flow_hashes.append((job, key(job + suffix)))
-            elif ttl == -1 and kind in _FIRST_MEMBER:
-                command_name, *rest = _FIRST_MEMBER[kind]
+            elif ttl == -1 and kind in _SAMPLE_MEMBER_COMMANDS:
+                command_name, *rest = _SAMPLE_MEMBER_COMMANDS[kind]
                 flow_keys.append((job, (command_name, key(job + suffix), *rest)))
-    replies = ask(link, [command for _job, command in flow_keys])
+    replies = execute_pipeline(link, [command for _job, command in flow_keys])
     fields = fallbacks.sample_fields(link, [hash_key for _job, hash_key in flow_hashes], 1)
     jobs = [job for job, _key in (*flow_keys, *flow_hashes)]
-    for job, members in zip(jobs, (*map(strings, replies), *fields), strict=True):
+    for job, members in zip(jobs, (*map(as_byte_strings, replies), *fields), strict=True):
         if not all(map(layout.may_be_job_key, members)):
             yield job

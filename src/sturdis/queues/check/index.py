@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
-from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue
 
 SCHEMA = """
@@ -31,14 +31,14 @@ CREATE TABLE findings (
 CREATE INDEX by_subject ON findings (round, queue, topic, subject);
 """
 
-BATCH = 100
+BATCH_SIZE = 100
 """Number of suspects to read per batch."""
 
 _MAX_SQL_VARIABLES = 900
 """Older SQLite allows 999 in one statement."""
 
 
-class Topic(IntEnum):
+class SuspectKind(IntEnum):
     """The kinds of suspects, in order of inspection.
 
     Jobs come first, since they reveal whether the queue uses ioredis's `keyPrefix`.
@@ -53,14 +53,14 @@ class Topic(IntEnum):
     """All schedulers of a queue form one suspect, whose name is empty."""
 
 
-class Finding(NamedTuple):
+class QueueFinding(NamedTuple):
     """One instance of a problem.
 
     `stamp` is a fingerprint of the data. A finding is confirmed if a later read produces the same
     fingerprint.
     """
 
-    kind: Kind
+    kind: ProblemKind
     name: bytes
     stamp: bytes = b""
     evidence: str = ""
@@ -73,7 +73,7 @@ class Finding(NamedTuple):
     """The id of a failed child in that queue."""
 
 
-class Index:
+class CheckIndex:
     """Stores the list entries, suspects and findings of all checked queues in SQLite."""
 
     def __init__(self, database: sqlite3.Connection) -> None:
@@ -133,7 +133,9 @@ class Index:
         query, number = "SELECT 1 FROM named WHERE queue = ? AND id = ?", self._get_queue_id(queue)
         return {job for job in ids if self._database.execute(query, (number, job)).fetchone()}
 
-    def add_suspects(self, queue: Queue, topic: Topic, sizes: Iterable[tuple[bytes, int]]) -> int:
+    def add_suspects(
+        self, queue: Queue, topic: SuspectKind, sizes: Iterable[tuple[bytes, int]]
+    ) -> int:
         """Record suspects, each with its unattributed memory usage in bytes.
 
         Return how many were given.
@@ -146,14 +148,14 @@ class Index:
         )
         return len(rows)
 
-    def get_suspect_kinds(self, queue: Queue, found_in: int | None) -> list[Topic]:
+    def get_suspect_kinds(self, queue: Queue, found_in: int | None) -> list[SuspectKind]:
         """Return the topics with findings in round `found_in`; if None, those with suspects."""
         table, values = self._build_from_clause(queue, found_in)
         rows = self._database.execute(f"SELECT DISTINCT topic FROM {table}", values)  # noqa: S608
-        return sorted(Topic(topic) for (topic,) in rows)
+        return sorted(SuspectKind(topic) for (topic,) in rows)
 
     def iter_suspect_batches(
-        self, queue: Queue, topic: Topic, found_in: int | None
+        self, queue: Queue, topic: SuspectKind, found_in: int | None
     ) -> Iterator[list[bytes]]:
         """Yield the suspects of a topic in batches: all, or those with findings in a round."""
         table, values = self._build_from_clause(queue, found_in)
@@ -161,7 +163,7 @@ class Index:
         query = f"SELECT DISTINCT {column} FROM {table} AND topic = ? AND {column} >= ?"  # noqa: S608
         start = b""
         while rows := self._database.execute(
-            f"{query} ORDER BY {column} LIMIT {BATCH}", (*values, topic, start)
+            f"{query} ORDER BY {column} LIMIT {BATCH_SIZE}", (*values, topic, start)
         ).fetchall():
             yield [suspect for (suspect,) in rows]
             start = rows[-1][0] + b"\0"
@@ -172,7 +174,9 @@ class Index:
         table = "findings INDEXED BY by_subject WHERE round = ? AND queue = ?"
         return table, (found_in, self._get_queue_id(queue))
 
-    def record(self, round_: int, queue: Queue, topic: Topic, found: Iterable[Finding]) -> int:
+    def record(
+        self, round_: int, queue: Queue, topic: SuspectKind, found: Iterable[QueueFinding]
+    ) -> int:
         """Record findings and return how many were given.
 
         After round 0, only findings that the previous round also had are stored.
@@ -180,7 +184,7 @@ class Index:
         number = self._get_queue_id(queue)
         rows = []
         for finding in found:
-            subject = b"" if topic is Topic.SCHEDULERS else finding.name
+            subject = b"" if topic is SuspectKind.SCHEDULERS else finding.name
             rows.append((round_, number, finding.kind.value, *finding[1:], topic, subject))
         self._database.executemany(
             "INSERT OR IGNORE INTO findings"
@@ -191,7 +195,7 @@ class Index:
         )
         return len(rows)
 
-    def iter_totals(self, round_: int, queue: Queue) -> Iterator[tuple[Kind, int, int, int]]:
+    def iter_totals(self, round_: int, queue: Queue) -> Iterator[tuple[ProblemKind, int, int, int]]:
         """Yield per kind of finding: the count, the total bytes, and the sum of squared sizes."""
         rows = self._database.execute(
             "SELECT kind, SUM(count), TOTAL(size), TOTAL(1.0 * size * size) FROM findings AS f"
@@ -199,7 +203,9 @@ class Index:
             " WHERE round = ? AND f.queue = ? GROUP BY kind",
             (round_, self._get_queue_id(queue)),
         )
-        return ((Kind(kind), cases, int(size), int(square)) for kind, cases, size, square in rows)
+        return (
+            (ProblemKind(kind), cases, int(size), int(square)) for kind, cases, size, square in rows
+        )
 
     def get_suspect_totals(self, queue: Queue) -> tuple[int, int]:
         """Return the number of suspects with unattributed memory, and its total in bytes."""
@@ -207,20 +213,22 @@ class Index:
         number, size = self._database.execute(query, (self._get_queue_id(queue),)).fetchone()
         return number, int(size)
 
-    def findings(self, round_: int, queue: Queue, kind: Kind) -> Iterator[Finding]:
+    def findings(self, round_: int, queue: Queue, kind: ProblemKind) -> Iterator[QueueFinding]:
         """Yield the findings of one kind, sorting numeric IDs by value."""
         rows = self._database.execute(
             "SELECT name, stamp, evidence, label, related, count, child FROM findings"
             " WHERE round = ? AND queue = ? AND kind = ? ORDER BY length(name), name",
             (round_, self._get_queue_id(queue), kind.value),
         )
-        return (Finding(kind, *row) for row in rows)
+        return (QueueFinding(kind, *row) for row in rows)
 
-    def get_finding(self, round_: int, queue: Queue, kind: Kind, name: bytes) -> Finding | None:
+    def get_finding(
+        self, round_: int, queue: Queue, kind: ProblemKind, name: bytes
+    ) -> QueueFinding | None:
         """Return one finding."""
         row = self._database.execute(
             "SELECT name, stamp, evidence, label, related, count, child FROM findings"
             " WHERE round = ? AND queue = ? AND kind = ? AND name = ?",
             (round_, self._get_queue_id(queue), kind.value, name),
         ).fetchone()
-        return Finding(kind, *row) if row else None
+        return QueueFinding(kind, *row) if row else None

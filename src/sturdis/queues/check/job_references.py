@@ -4,41 +4,45 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from sturdis.access.bullmq import flows, schedulers
-from sturdis.access.bullmq.lists import without_markers
+from sturdis.access.bullmq.lists import strip_markers
 from sturdis.access.bullmq.reader import scan_members
 from sturdis.access.redis import budget
-from sturdis.access.redis.client import ask, ask_each
+from sturdis.access.redis.client import execute_batches, execute_pipeline
 from sturdis.model.bullmq import bullmq_versions, invariants, layout
 from sturdis.model.bullmq import schedulers as model
-from sturdis.model.bullmq.failures import error_line
+from sturdis.model.bullmq.failures import format_error_line
 from sturdis.model.bullmq.invariants import JobFields
-from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.schedulers import ScheduledJob, Scheduler
-from sturdis.model.replies import count, strings, text
+from sturdis.model.replies import as_byte_strings, as_int, as_text
 from sturdis.queues.check import evidence as check_evidence
-from sturdis.queues.check.index import BATCH, Finding
-from sturdis.queues.check.jobs import fields_command, to_fields
+from sturdis.queues.check.index import BATCH_SIZE, QueueFinding
+from sturdis.queues.check.jobs import build_fields_command, parse_job_fields
 from sturdis.queues.check.states import CheckedQueue
-from sturdis.text.units import lasting, printable
+from sturdis.text.units import format_duration, make_printable
 
-SAMPLED_SCHEDULERS = 1_000
+MAX_SAMPLED_SCHEDULERS = 1_000
 """Maximum number of schedulers read per queue when the check has a time limit."""
 
-EVENT_PAGES = 24
+MAX_EVENT_PAGES = 24
 """Pages of the events stream to read: enough for the 10,000 that BullMQ keeps by default."""
 
 
 def inspect_parents(
-    checked: CheckedQueue, ids: Sequence[bytes], owners: layout.Owners, *, is_sample: bool
-) -> Iterator[Finding]:
+    checked: CheckedQueue, ids: Sequence[bytes], owners: layout.KeyOwnerIndex, *, is_sample: bool
+) -> Iterator[QueueFinding]:
     """Yield one finding for each stuck parent and kind."""
-    first_child: dict[tuple[bytes, Kind], bytes] = {}
-    for dead_end in flows.dead_ends(checked.link, checked.queue, ids, first_page_only=is_sample):
+    first_child: dict[tuple[bytes, ProblemKind], bytes] = {}
+    for dead_end in flows.find_stuck_parents(
+        checked.link, checked.queue, ids, first_page_only=is_sample
+    ):
         first_child[dead_end.parent, dead_end.kind] = min(
             dead_end.child, first_child.get((dead_end.parent, dead_end.kind), dead_end.child)
         )
     key = checked.queue.key
-    timestamps = ask(checked.link, [("HGET", key(job), "timestamp") for job, _kind in first_child])
+    timestamps = execute_pipeline(
+        checked.link, [("HGET", key(job), "timestamp") for job, _kind in first_child]
+    )
     errors = [
         ("HGET", child or key(job), "failedReason") for (job, _), child in first_child.items()
     ]
@@ -50,24 +54,28 @@ def inspect_parents(
         if not isinstance(timestamp, bytes):
             continue  # reported as a job without data
         evidence = (
-            f"it is waiting for {printable(text(child))}" if child else "it has no dependencies"
+            f"it is waiting for {make_printable(as_text(child))}"
+            if child
+            else "it has no dependencies"
         )
-        if kind is Kind.CHILD_FAILED and isinstance(reason, bytes):
-            evidence += f", which failed: {printable(error_line(text(reason)))}"
+        if kind is ProblemKind.CHILD_FAILED and isinstance(reason, bytes):
+            evidence += f", which failed: {make_printable(format_error_line(as_text(reason)))}"
         location = owners.locate(child)
         base = location[0].base_bytes if location else child.rpartition(b":")[0]
-        failed_child_id = child[len(base) + 1 :] if kind is Kind.CHILD_FAILED else b""
-        yield Finding(kind, job, timestamp, evidence, related=base, child=failed_child_id)
+        failed_child_id = child[len(base) + 1 :] if kind is ProblemKind.CHILD_FAILED else b""
+        yield QueueFinding(kind, job, timestamp, evidence, related=base, child=failed_child_id)
 
 
-def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iterator[Finding]:
+def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iterator[QueueFinding]:
     """Yield findings for stale deduplication keys that no job will ever delete."""
     link, key = checked.link, checked.queue.key
-    replies = zip(names, ask(link, [("GET", key(b"de:" + name)) for name in names]), strict=True)
+    replies = zip(
+        names, execute_pipeline(link, [("GET", key(b"de:" + name)) for name in names]), strict=True
+    )
     owners = {name: job for name, job in replies if isinstance(job, bytes)}
     batches = (
         [
-            fields_command(key(job)),
+            build_fields_command(key(job)),
             ("HGET", key(job), "deid"),
             ("GET", key(b"de:" + name)),  # read after the job, since finishing deletes this key
             ("PTTL", key(b"de:" + name)),
@@ -75,25 +83,25 @@ def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iter
         for name, job in owners.items()
     )
     for (name, job), (reply, deid, current_owner, ttl) in zip(
-        owners.items(), ask_each(link, batches), strict=True
+        owners.items(), execute_batches(link, batches), strict=True
     ):
-        fields = to_fields(reply)
+        fields = parse_job_fields(reply)
         stored_name = deid if isinstance(deid, bytes) else None
         if (current_owner, ttl) == (job, -1) and invariants.is_deduplication_stale(
             name, fields, stored_name
         ):
-            replaces_stale_keys = bullmq_versions.heals_deduplication(checked.snapshot.release)
-            if replaces_stale_keys and ask(link, [("EXISTS", key(job))])[0] == 0:
+            replaces_stale_keys = bullmq_versions.has_deduplication_fix(checked.snapshot.release)
+            if replaces_stale_keys and execute_pipeline(link, [("EXISTS", key(job))])[0] == 0:
                 continue  # the next add replaces the key
             job_status = "has finished" if fields.finishedOn else "is gone"
-            evidence = f"its job {printable(text(job))} {job_status}"
+            evidence = f"its job {make_printable(as_text(job))} {job_status}"
             if stored_name == name or _was_deduplicated(checked, name, job, fields):
-                yield Finding(Kind.DEDUPLICATION_STALE, name, job, evidence)
+                yield QueueFinding(ProblemKind.DEDUPLICATION_STALE, name, job, evidence)
             else:
-                evidence = f"its value is {printable(text(job))}"
-                label = printable(text(b"de:" + name))
-                yield Finding(
-                    kind=Kind.DEDUPLICATION_UNPROVEN,
+                evidence = f"its value is {make_printable(as_text(job))}"
+                label = make_printable(as_text(b"de:" + name))
+                yield QueueFinding(
+                    kind=ProblemKind.DEDUPLICATION_UNPROVEN,
                     name=name,
                     stamp=job,
                     evidence=evidence,
@@ -106,31 +114,37 @@ def _was_deduplicated(checked: CheckedQueue, name: bytes, job: bytes, fields: Jo
 
     Either an event names the key, or its value is the id of a known job whose hash is gone.
     """
-    known_ids = check_evidence.known_ids(checked, [b"de:" + name, job])
+    known_ids = check_evidence.find_confirmed_job_ids(checked, [b"de:" + name, job])
     return b"de:" + name in known_ids or (job in known_ids and not fields.timestamp)
 
 
-def inspect_own_keys(checked: CheckedQueue, suffixes: Sequence[bytes]) -> Iterator[Finding]:
+def inspect_queue_keys(checked: CheckedQueue, suffixes: Sequence[bytes]) -> Iterator[QueueFinding]:
     """Yield findings for keys of the wrong type and for jobs stranded in the `paused` list."""
     link, key = checked.link, checked.queue.key
-    types = ask(link, [("TYPE", key(suffix)) for suffix in suffixes])
-    for suffix, actual in zip(suffixes, map(text, types), strict=True):
+    types = execute_pipeline(link, [("TYPE", key(suffix)) for suffix in suffixes])
+    for suffix, actual in zip(suffixes, map(as_text, types), strict=True):
         if actual not in ("none", expected := layout.QUEUE_KEYS[suffix].type):
-            yield Finding(Kind.KEY_TYPE, suffix, evidence=f"it is a {actual}, not a {expected}")
+            yield QueueFinding(
+                ProblemKind.KEY_TYPE, suffix, evidence=f"it is a {actual}, not a {expected}"
+            )
         elif suffix == b"paused":
             flags = [("HEXISTS", key("meta"), "paused"), ("EXISTS", key("meta-paused"))]
             reads = [*flags, ("LLEN", key(suffix)), ("LINDEX", key(suffix), -1), *flags]
-            *before, length, last, by_bullmq, by_bull = ask(link, reads)
-            ends_in_marker = isinstance(last, bytes) and not without_markers(
+            *before, length, last, by_bullmq, by_bull = execute_pipeline(link, reads)
+            ends_in_marker = isinstance(last, bytes) and not strip_markers(
                 link, checked.queue, [last]
             )
-            jobs = count(length) - ends_in_marker
+            jobs = as_int(length) - ends_in_marker
             if jobs and not any((*before, by_bullmq, by_bull)):
-                label = printable(text(last))
-                yield Finding(Kind.JOB_STRANDED, suffix, label.encode(), label=label, cases=jobs)
+                label = make_printable(as_text(last))
+                yield QueueFinding(
+                    ProblemKind.JOB_STRANDED, suffix, label.encode(), label=label, cases=jobs
+                )
 
 
-def inspect_schedulers(checked: CheckedQueue, now_ms: int, *, is_sample: bool) -> Iterator[Finding]:
+def inspect_schedulers(
+    checked: CheckedQueue, now_ms: int, *, is_sample: bool
+) -> Iterator[QueueFinding]:
     """Yield findings for a queue's schedulers and their jobs."""
     running: list[tuple[Scheduler, ScheduledJob]] = []
     jobless: list[tuple[Scheduler, ScheduledJob | None]] = []
@@ -140,60 +154,70 @@ def inspect_schedulers(checked: CheckedQueue, now_ms: int, *, is_sample: bool) -
         else:
             jobless.append((scheduler, job))
     matched_ids = {job.id for _scheduler, job in running}
-    (active,) = ask(checked.link, [("LRANGE", checked.queue.key("active"), 0, 999)])
-    is_adding = any(job.startswith(layout.SCHEDULED) for job in strings(active))
+    (active,) = execute_pipeline(checked.link, [("LRANGE", checked.queue.key("active"), 0, 999)])
+    is_adding = any(job.startswith(layout.SCHEDULED_JOB_PREFIX) for job in as_byte_strings(active))
     for scheduler, last in jobless:
         if not scheduler.has_template and is_adding and scheduler.due_ms > now_ms:
             continue  # older versions advance the time first and add the job in a second call
-        if job := _job_by_time(checked, scheduler, matched_ids):
+        if job := _find_job_by_due_time(checked, scheduler, matched_ids):
             running.append((scheduler, job))
-        elif kind := model.judge(scheduler, last, now_ms):
-            yield _finding(kind, scheduler, _why_dead(scheduler, last, now_ms))
+        elif kind := model.diagnose_scheduler(scheduler, last, now_ms):
+            yield _build_scheduler_finding(
+                kind, scheduler, _explain_dead_scheduler(scheduler, last, now_ms)
+            )
     for scheduler, job in running:
-        if (kind := model.judge(scheduler, job, now_ms)) and not checked.snapshot.is_paused:
-            delay = lasting((now_ms - scheduler.due_ms) / 1000)
-            yield _finding(kind, scheduler, f"its next job was due {delay} ago")
-    for scheduler, kind in model.duplicates(running):
+        if (
+            kind := model.diagnose_scheduler(scheduler, job, now_ms)
+        ) and not checked.snapshot.is_paused:
+            delay = format_duration((now_ms - scheduler.due_ms) / 1000)
+            yield _build_scheduler_finding(kind, scheduler, f"its next job was due {delay} ago")
+    for scheduler, kind in model.find_duplicates(running):
         # In backticks a key with a cron pattern stays on one line, so that it can be copied.
-        name = printable(text(scheduler.id))
+        name = make_printable(as_text(scheduler.id))
         key = "" if scheduler.has_template else f" with legacy key `{name}`"
-        yield Finding(kind, scheduler.id, label=f"{scheduler}{key}")
-    yield from _stray_jobs(checked, matched_ids, now_ms)
+        yield QueueFinding(kind, scheduler.id, label=f"{scheduler}{key}")
+    yield from _find_stray_jobs(checked, matched_ids, now_ms)
 
 
 def _read_schedulers(
     checked: CheckedQueue, *, is_sample: bool
 ) -> Iterator[tuple[Scheduler, ScheduledJob | None]]:
     visited: set[bytes] = set()
-    runs = schedulers.Runs(checked.link, checked.queue, EVENT_PAGES)
+    runs = schedulers.SchedulerRunHistory(checked.link, checked.queue, MAX_EVENT_PAGES)
     for page in scan_members(checked.link, checked.queue.key(b"repeat")):
-        if is_sample and len(visited) >= SAMPLED_SCHEDULERS:
+        if is_sample and len(visited) >= MAX_SAMPLED_SCHEDULERS:
             checked.is_covered = False
             return
         members = [member for member in page if member not in visited]
         visited.update(members)
-        for start in range(0, len(members), BATCH):
-            batch = members[start : start + BATCH]
-            for scheduler, job in schedulers.read(checked.link, checked.queue, batch, runs):
-                if job and job.is_finished and job.id in _pending_at(checked, scheduler.due_ms):
+        for start in range(0, len(members), BATCH_SIZE):
+            batch = members[start : start + BATCH_SIZE]
+            for scheduler, job in schedulers.read_schedulers(
+                checked.link, checked.queue, batch, runs
+            ):
+                if (
+                    job
+                    and job.is_finished
+                    and job.id in _iter_jobs_due_at(checked, scheduler.due_ms)
+                ):
                     yield scheduler, job.as_unfinished()  # deeper in a list than `read` looks
                 else:
                     yield scheduler, job
 
 
-def _pending_at(checked: CheckedQueue, due_ms: int) -> Iterator[bytes]:
+def _iter_jobs_due_at(checked: CheckedQueue, due_ms: int) -> Iterator[bytes]:
     """Yield the ids of schedulers' unfinished jobs that are due at exactly `due_ms`."""
     return checked.index.iter_scheduled_jobs(checked.queue, due_ms, due_ms)
 
 
-def _job_by_time(
+def _find_job_by_due_time(
     checked: CheckedQueue, scheduler: Scheduler, matched_ids: set[bytes]
 ) -> ScheduledJob | None:
     """Find a legacy repeatable's next job by its due time, where its id cannot be derived."""
     if scheduler.has_template:
         return None
-    same_time = _pending_at(checked, scheduler.due_ms)
-    ids = [*islice((job for job in same_time if job not in matched_ids), BATCH)]
+    same_time = _iter_jobs_due_at(checked, scheduler.due_ms)
+    ids = [*islice((job for job in same_time if job not in matched_ids), BATCH_SIZE)]
     for job in schedulers.read_jobs(checked.link, checked.queue, ids):
         if not job.is_finished:
             matched_ids.add(job.id)
@@ -201,8 +225,8 @@ def _job_by_time(
     return None
 
 
-def _why_dead(scheduler: Scheduler, last: ScheduledJob | None, now_ms: int) -> str:
-    span = lasting(abs(now_ms - scheduler.due_ms) / 1000)
+def _explain_dead_scheduler(scheduler: Scheduler, last: ScheduledJob | None, now_ms: int) -> str:
+    span = format_duration(abs(now_ms - scheduler.due_ms) / 1000)
     due = f"due in {span}" if scheduler.due_ms > now_ms else f"that was due {span} ago"
     if last:
         return f"the job {due} finished without scheduling the next run"
@@ -212,8 +236,10 @@ def _why_dead(scheduler: Scheduler, last: ScheduledJob | None, now_ms: int) -> s
     return f"the job {due} {never}does not exist"
 
 
-def _finding(kind: Kind, scheduler: Scheduler, evidence: str) -> Finding:
-    return Finding(
+def _build_scheduler_finding(
+    kind: ProblemKind, scheduler: Scheduler, evidence: str
+) -> QueueFinding:
+    return QueueFinding(
         kind=kind,
         name=scheduler.id,
         stamp=b"%d" % scheduler.due_ms,
@@ -222,7 +248,9 @@ def _finding(kind: Kind, scheduler: Scheduler, evidence: str) -> Finding:
     )
 
 
-def _stray_jobs(checked: CheckedQueue, matched_ids: set[bytes], now_ms: int) -> Iterator[Finding]:
+def _find_stray_jobs(
+    checked: CheckedQueue, matched_ids: set[bytes], now_ms: int
+) -> Iterator[QueueFinding]:
     """Yield findings for future scheduled jobs that do not match any scheduler's next run."""
     link, key = checked.link, checked.queue.key
     future = (
@@ -230,23 +258,27 @@ def _stray_jobs(checked: CheckedQueue, matched_ids: set[bytes], now_ms: int) -> 
         for job in checked.index.iter_scheduled_jobs(checked.queue, now_ms)
         if job not in matched_ids
     )
-    while ids := [*islice(future, BATCH)]:
+    while ids := [*islice(future, BATCH_SIZE)]:
         batches = (
             [
                 ("ZSCORE", key("delayed"), job),
                 ("HMGET", key(job), "timestamp", "processedOn", "rjk"),
-                ("ZCOUNT", key("repeat"), model.time_of(job), model.time_of(job)),
+                ("ZCOUNT", key("repeat"), model.extract_due_time(job), model.extract_due_time(job)),
             ]
             for job in ids
         )
-        for job, (score, fields, same_time) in zip(ids, ask_each(link, batches), strict=True):
+        for job, (score, fields, same_time) in zip(
+            ids, execute_batches(link, batches), strict=True
+        ):
             if not (score and isinstance(fields, tuple) and fields[0]) or fields[1]:
                 continue
             if fields[2]:
-                (due,) = ask(link, [("ZSCORE", key("repeat"), fields[2])])
-                is_stray = count(due) != model.time_of(job)
+                (due,) = execute_pipeline(link, [("ZSCORE", key("repeat"), fields[2])])
+                is_stray = as_int(due) != model.extract_due_time(job)
             else:
                 is_stray = same_time == 0
             if is_stray:
-                span = lasting((model.time_of(job) - now_ms) / 1000)
-                yield Finding(Kind.SCHEDULER_STRAY, job, fields[0], f"it is due in {span}")
+                span = format_duration((model.extract_due_time(job) - now_ms) / 1000)
+                yield QueueFinding(
+                    ProblemKind.SCHEDULER_STRAY, job, fields[0], f"it is due in {span}"
+                )

@@ -3,44 +3,46 @@
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from sturdis.access.redis.client import ask, ask_each
+from sturdis.access.redis.client import execute_batches, execute_pipeline
 from sturdis.model.bullmq import invariants, layout
 from sturdis.model.bullmq.invariants import JobFacts, JobFields
-from sturdis.model.bullmq.keys import RESERVED
-from sturdis.model.bullmq.problems import Kind
-from sturdis.model.replies import Command, Reply, count, strings, text
+from sturdis.model.bullmq.keys import RESERVED_SUFFIXES
+from sturdis.model.bullmq.problems import ProblemKind
+from sturdis.model.replies import Command, Reply, as_byte_strings, as_int, as_text
 from sturdis.queues.check import evidence as check_evidence
-from sturdis.queues.check.index import Finding
-from sturdis.queues.check.states import CheckedQueue, scored_states
-from sturdis.text.units import lasting, printable
+from sturdis.queues.check.index import QueueFinding
+from sturdis.queues.check.states import CheckedQueue, parse_zset_states
+from sturdis.text.units import format_duration, make_printable
 
-Jobs = dict[bytes, JobFacts]
+JobFactsById = dict[bytes, JobFacts]
 
 MAX_UNGROUPED_STATES = 2
 """If an id has more state entries than this, repeated ones are summarized with a count."""
 
 
-def inspect(checked: CheckedQueue, ids: Sequence[bytes], now_ms: int) -> Iterator[Finding]:
+def inspect_jobs(
+    checked: CheckedQueue, ids: Sequence[bytes], now_ms: int
+) -> Iterator[QueueFinding]:
     """Yield a finding for each of these job IDs that has a problem."""
-    jobs = _read_settled(checked, [job for job in ids if job not in RESERVED])
+    jobs = _read_stable_jobs(checked, [job for job in ids if job not in RESERVED_SUFFIXES])
     _read_hashes(checked, jobs)
     _read_parents(checked, jobs)
     _read_outcomes(checked, jobs)
     _find_displaced(checked, jobs)
     _find_rivals(checked, jobs)
-    _find_claims(checked, jobs)
-    check_evidence.weigh(checked, jobs)
+    _mark_claimed_jobs(checked, jobs)
+    check_evidence.flag_unsafe_leaks(checked, jobs)
     for job, facts in jobs.items():
         checked.is_covered &= facts.are_lists_known and facts.are_rivals_known
-        if kind := invariants.judge_job(facts):
-            checked.is_displaced |= kind in (Kind.JOB_DISPLACED, Kind.JOB_CONFLICT)
-            stamp, evidence = facts.fields.fingerprint, _evidence(kind, facts, now_ms)
-            if kind is Kind.JOB_DISPLACED:
+        if kind := invariants.diagnose_job(facts):
+            checked.is_displaced |= kind in (ProblemKind.JOB_DISPLACED, ProblemKind.JOB_CONFLICT)
+            stamp, evidence = facts.fields.fingerprint, _format_evidence(kind, facts, now_ms)
+            if kind is ProblemKind.JOB_DISPLACED:
                 stamp += b" " + facts.displaced_timestamp
-            elif kind is Kind.JOB_MISSING:
+            elif kind is ProblemKind.JOB_MISSING:
                 evidence += _key_prefix_hint(checked)
             other = facts.displaced_to or facts.rival
-            yield Finding(
+            yield QueueFinding(
                 kind=kind,
                 name=job,
                 stamp=stamp,
@@ -50,33 +52,33 @@ def inspect(checked: CheckedQueue, ids: Sequence[bytes], now_ms: int) -> Iterato
             )
 
 
-def fields_command(key: bytes) -> Command:
-    """Return the HMGET whose reply `to_fields` parses."""
+def build_fields_command(key: bytes) -> Command:
+    """Return the HMGET whose reply `parse_job_fields` parses."""
     return ("HMGET", key, *JobFields._fields)
 
 
-def to_fields(reply: Reply) -> JobFields:
-    """Parse the reply to `fields_command`. All fields are None if the hash does not exist."""
+def parse_job_fields(reply: Reply) -> JobFields:
+    """Parse the reply to `build_fields_command`. All fields are None if the hash does not exist."""
     return JobFields(*reply) if isinstance(reply, tuple) else JobFields()
 
 
-def _read_settled(checked: CheckedQueue, ids: Sequence[bytes]) -> Jobs:
+def _read_stable_jobs(checked: CheckedQueue, ids: Sequence[bytes]) -> JobFactsById:
     """Return the jobs that were the same before and after their states were read."""
     if not ids:
         return {}
-    hashes = [fields_command(checked.queue.key(job)) for job in ids]
+    hashes = [build_fields_command(checked.queue.key(job)) for job in ids]
     scores = checked.build_score_commands(ids)
-    first, score_replies, heads, second_score_replies, second = ask_each(
+    first, score_replies, heads, second_score_replies, second = execute_batches(
         checked.link, (hashes, scores, checked.build_list_commands(), scores, hashes)
     )
     states, second_states = (
-        scored_states(ids, score_replies),
-        scored_states(ids, second_score_replies),
+        parse_zset_states(ids, score_replies),
+        parse_zset_states(ids, second_score_replies),
     )
     list_states, is_known = checked.parse_list_states(ids, heads)
     return {
         job: JobFacts(
-            to_fields(before),
+            parse_job_fields(before),
             (*list_states[job], *states[job]),
             is_foreign=not isinstance(before, tuple),
             are_lists_known=is_known,
@@ -87,7 +89,7 @@ def _read_settled(checked: CheckedQueue, ids: Sequence[bytes]) -> Jobs:
     }
 
 
-def _read_hashes(checked: CheckedQueue, jobs: Jobs) -> None:
+def _read_hashes(checked: CheckedQueue, jobs: JobFactsById) -> None:
     """Classify each hash as a job, a partial hash or foreign; find leftover logs and flow keys."""
     conn, key = checked.link, checked.queue.key
     batches = []
@@ -100,30 +102,36 @@ def _read_hashes(checked: CheckedQueue, jobs: Jobs) -> None:
             commands.append(("HLEN", key(job)))
         batches.append(commands)
     small_hash_ids = []
-    for job, (lock, *types, last) in zip([*jobs], ask_each(conn, batches), strict=True):
+    for job, (lock, *types, last) in zip([*jobs], execute_batches(conn, batches), strict=True):
         facts = jobs[job]._replace(is_locked=lock == 1)
         if facts.fields.timestamp:
             jobs[job] = facts._replace(is_job=last == 1, is_foreign=last != 1)
             continue
         expected = zip(layout.JOB_PARTS.items(), types, strict=True)
         parts = tuple(part for (part, kind), actual in expected if actual == kind.encode())
-        is_large = count(last) > len(invariants.REMNANT_FIELDS)
+        is_large = as_int(last) > len(invariants.REMNANT_FIELDS)
         jobs[job] = facts._replace(parts=parts, is_foreign=facts.is_foreign or is_large)
-        if count(last) and not is_large:
+        if as_int(last) and not is_large:
             small_hash_ids.append(job)
     for job, names in zip(
-        small_hash_ids, ask(conn, [("HKEYS", key(job)) for job in small_hash_ids]), strict=True
+        small_hash_ids,
+        execute_pipeline(conn, [("HKEYS", key(job)) for job in small_hash_ids]),
+        strict=True,
     ):
-        if b"timestamp" in strings(names) or not names:  # the id is in use again
+        if b"timestamp" in as_byte_strings(names) or not names:  # the id is in use again
             del jobs[job]
         else:
-            jobs[job] = jobs[job]._replace(names=frozenset(strings(names)))
+            jobs[job] = jobs[job]._replace(names=frozenset(as_byte_strings(names)))
     for job, facts in [*jobs.items()]:
-        if facts.fields.timestamp and facts.is_foreign and ask(conn, [("EXISTS", key(job))]) == [0]:
+        if (
+            facts.fields.timestamp
+            and facts.is_foreign
+            and execute_pipeline(conn, [("EXISTS", key(job))]) == [0]
+        ):
             del jobs[job]
 
 
-def _read_parents(checked: CheckedQueue, jobs: Jobs) -> None:
+def _read_parents(checked: CheckedQueue, jobs: JobFactsById) -> None:
     children = {job: parent for job, facts in jobs.items() if (parent := facts.fields.parentKey)}
     commands: list[Command] = []
     for job, parent in children.items():
@@ -137,7 +145,7 @@ def _read_parents(checked: CheckedQueue, jobs: Jobs) -> None:
             jobs[job] = jobs[job]._replace(has_lost_parent=is_lost)
 
 
-def _read_outcomes(checked: CheckedQueue, jobs: Jobs) -> None:
+def _read_outcomes(checked: CheckedQueue, jobs: JobFactsById) -> None:
     """Determine which finished orphans failed. A completed job can have a `failedReason` too."""
     finished_ids = [
         job for job, facts in jobs.items() if facts.fields.finishedOn and not facts.states
@@ -146,14 +154,16 @@ def _read_outcomes(checked: CheckedQueue, jobs: Jobs) -> None:
         [("HEXISTS", checked.queue.key(job), name) for name in ("failedReason", "returnvalue")]
         for job in finished_ids
     )
-    for job, (reason, result) in zip(finished_ids, ask_each(checked.link, batches), strict=True):
+    for job, (reason, result) in zip(
+        finished_ids, execute_batches(checked.link, batches), strict=True
+    ):
         jobs[job] = jobs[job]._replace(has_failed=reason == 1 and result != 1)
 
 
-def _find_displaced(checked: CheckedQueue, jobs: Jobs) -> None:
+def _find_displaced(checked: CheckedQueue, jobs: JobFactsById) -> None:
     """Look for missing hashes where a `keyPrefix` would have put them."""
     missing = [job for job, facts in jobs.items() if facts.states and not facts.is_job]
-    for other in invariants.unprefixed(checked.queue) if missing else ():
+    for other in invariants.iter_unprefixed_queues(checked.queue) if missing else ():
         commands = [("HMGET", other.key(job), "timestamp", "opts") for job in missing]
         for job, reply in zip(missing, checked.link.call_all(commands), strict=True):
             match reply:
@@ -163,7 +173,7 @@ def _find_displaced(checked: CheckedQueue, jobs: Jobs) -> None:
                     )
 
 
-def _find_rivals(checked: CheckedQueue, jobs: Jobs) -> None:
+def _find_rivals(checked: CheckedQueue, jobs: JobFactsById) -> None:
     """Find other queues that claim the same job hash, as happens with ioredis's `keyPrefix`.
 
     Their ids collide because every queue's counter starts at 1.
@@ -176,9 +186,11 @@ def _find_rivals(checked: CheckedQueue, jobs: Jobs) -> None:
         ]
         for rival in rivals if ids else ():
             exists = [("HEXISTS", rival.queue.key(job), "opts") for job in ids]
-            before = ask(checked.link, exists)
+            before = execute_pipeline(checked.link, exists)
             listed_ids, is_known = rival.find_ids_in_any_state(ids)
-            for job, *has_own_hash in zip(ids, before, ask(checked.link, exists), strict=True):
+            for job, *has_own_hash in zip(
+                ids, before, execute_pipeline(checked.link, exists), strict=True
+            ):
                 if rival.queue != name and 1 in has_own_hash:
                     continue
                 if job in listed_ids:
@@ -198,7 +210,7 @@ def _key_prefix_hint(checked: CheckedQueue) -> str:
     return ""
 
 
-def _find_claims(checked: CheckedQueue, jobs: Jobs) -> None:
+def _mark_claimed_jobs(checked: CheckedQueue, jobs: JobFactsById) -> None:
     """Mark apparent orphans that another queue lists, or that belong to a nested queue name."""
     if not (unlisted := [job for job, facts in jobs.items() if not facts.states]):
         return
@@ -206,34 +218,40 @@ def _find_claims(checked: CheckedQueue, jobs: Jobs) -> None:
     for host, prefix in checked.hosts:
         listed_ids, is_known = host.find_ids_in_any_state([prefix + job for job in unlisted])
         ids = [job for job in unlisted if prefix + job in listed_ids or not is_known]
-        host_hashes = ask(checked.link, [("HEXISTS", host.queue.key(job), "opts") for job in ids])
+        host_hashes = execute_pipeline(
+            checked.link, [("HEXISTS", host.queue.key(job), "opts") for job in ids]
+        )
         claimed.update(
             job for job, exists in zip(ids, host_hashes, strict=True) if prefix or exists != 1
         )
-    nested = [job for job in unlisted if b":" in job and not job.startswith(layout.SCHEDULED)]
+    nested = [
+        job for job in unlisted if b":" in job and not job.startswith(layout.SCHEDULED_JOB_PREFIX)
+    ]
     stems = (checked.queue.key(job.rpartition(b":")[0]) for job in nested)
-    counters = ask(checked.link, [("EXISTS", stem + b":id", stem + b":meta") for stem in stems])
+    counters = execute_pipeline(
+        checked.link, [("EXISTS", stem + b":id", stem + b":meta") for stem in stems]
+    )
     claimed.update(job for job, exists in zip(nested, counters, strict=True) if exists != 0)
     for job in claimed:
         jobs[job] = jobs[job]._replace(is_claimed=True)
 
 
-def _counted(states: Sequence[str]) -> list[str]:
+def _summarize_states(states: Sequence[str]) -> list[str]:
     """Return a job's states, collapsing repeats into counts if the list is long."""
     if len(states) <= MAX_UNGROUPED_STATES:
         return list(states)
     return [f"{state} {n} times" if n > 1 else state for state, n in Counter(states).items()]
 
 
-def _evidence(kind: Kind, job: JobFacts, now_ms: int) -> str:
+def _format_evidence(kind: ProblemKind, job: JobFacts, now_ms: int) -> str:
     def format_age(at_ms: bytes | None) -> str:
-        return f"{lasting(max(0, now_ms - count(at_ms)) / 1000)} ago"
+        return f"{format_duration(max(0, now_ms - as_int(at_ms)) / 1000)} ago"
 
     fields = job.fields
-    if kind is Kind.PARENT_GONE:
-        return f"its parent {printable(text(fields.parentKey))} does not exist"
+    if kind is ProblemKind.PARENT_GONE:
+        return f"its parent {make_printable(as_text(fields.parentKey))} does not exist"
     if job.states:
-        description = f"it is in {' and '.join(_counted(job.states))}"
+        description = f"it is in {' and '.join(_summarize_states(job.states))}"
         if job.rival:
             description += f", and {job.rival} lists it too"
         elif job.displaced_to:
@@ -241,7 +259,7 @@ def _evidence(kind: Kind, job: JobFacts, now_ms: int) -> str:
         elif not job.is_job:
             description += ", but has no job hash"
         return description
-    if kind is Kind.UNKNOWN_KEYS:
+    if kind is ProblemKind.UNKNOWN_KEYS:
         return ""
     if fields.finishedOn and job.is_job:
         return f"it {'failed' if job.has_failed else 'finished'} {format_age(fields.finishedOn)}"
@@ -250,18 +268,20 @@ def _evidence(kind: Kind, job: JobFacts, now_ms: int) -> str:
             f", and last started {format_age(fields.processedOn)}" if fields.processedOn else ""
         )
         return f"it was added {format_age(fields.timestamp)}{started}"
-    names = sorted(map(text, job.names)) or job.parts
+    names = sorted(map(as_text, job.names)) or job.parts
     return f"it contains only {', '.join(names)}"
 
 
-def inspect_high_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[Finding]:
+def inspect_high_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[QueueFinding]:
     """Yield findings for jobs with auto-generated IDs that are ahead of the ID counter."""
     key = checked.queue.key
-    (counter,) = ask(checked.link, [("GET", key("id"))])
-    ids_above_counter = [job for job in ids if int(job) > count(counter)]
-    replies = ask(checked.link, [("HGET", key(job), "opts") for job in ids_above_counter])
+    (counter,) = execute_pipeline(checked.link, [("GET", key("id"))])
+    ids_above_counter = [job for job in ids if int(job) > as_int(counter)]
+    replies = execute_pipeline(
+        checked.link, [("HGET", key(job), "opts") for job in ids_above_counter]
+    )
     for job, options in zip(ids_above_counter, replies, strict=True):
         if isinstance(options, bytes) and b'"jobId"' not in options:
-            yield Finding(
-                Kind.COUNTER_BEHIND, job, evidence=f"the ID counter is at {count(counter)}"
+            yield QueueFinding(
+                ProblemKind.COUNTER_BEHIND, job, evidence=f"the ID counter is at {as_int(counter)}"
             )

@@ -6,34 +6,40 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from sturdis.access.redis import budget, fallbacks
-from sturdis.access.redis.client import Link, ask, ask_each
+from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline
 from sturdis.model.bullmq import invariants, layout
-from sturdis.model.bullmq.keys import ID_DIGITS, RESERVED
-from sturdis.model.bullmq.layout import KeyKind, Role
-from sturdis.model.bullmq.problems import Kind
-from sturdis.model.bullmq.queues import FINISHED, Queue, holding
-from sturdis.model.replies import Command, Reply, strings
-from sturdis.queues.check.index import Topic
-from sturdis.queues.check.states import CheckedQueue, scored_states
+from sturdis.model.bullmq.keys import MAX_COUNTER_DIGITS, RESERVED_SUFFIXES
+from sturdis.model.bullmq.layout import KeyKind, KeyRole
+from sturdis.model.bullmq.problems import ProblemKind
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue, iter_candidate_queues
+from sturdis.model.replies import Command, Reply, as_byte_strings
+from sturdis.queues.check.index import SuspectKind
+from sturdis.queues.check.states import CheckedQueue, parse_zset_states
 
-SAMPLES = 64
+MEMORY_USAGE_SAMPLES = 64
 """How many entries MEMORY USAGE samples per key. This covers all of a job's fields, but only part
 of a long list."""
 
-EXAMPLES = 5
+MAX_EXAMPLES = 5
 
-MOST_PREFIXES = 1_000
+MAX_PREFIXES = 1_000
 """Maximum number of prefixes by which keys outside queues are grouped."""
 
-OTHER = "other"
+OTHER_CATEGORY = "other"
 """The memory category for a queue's locks, schedulers, deduplication keys and settings."""
 
-VITAL = (Role.STATE, Role.SETTINGS, Role.COUNTER, Role.SCHEDULERS, Role.EVENTS)
+CRITICAL_ROLES = (
+    KeyRole.STATE,
+    KeyRole.SETTINGS,
+    KeyRole.COUNTER,
+    KeyRole.SCHEDULERS,
+    KeyRole.EVENTS,
+)
 """Roles of keys whose type BullMQ's scripts rely on."""
 
 
 @dataclass
-class Tally:
+class KeySizeStats:
     """Count and bytes of the scanned keys in one memory category."""
 
     count: int = 0
@@ -48,18 +54,18 @@ class Tally:
         if example is not None:
             is_largest = size * size > self.squares
             self.examples.insert(0 if is_largest else len(self.examples), example)
-            del self.examples[EXAMPLES:]
+            del self.examples[MAX_EXAMPLES:]
         self.count += 1
         self.size += size
         self.squares += size * size
 
 
-class _Key(NamedTuple):
+class _ScannedKey(NamedTuple):
     suffix: bytes
     size: int
 
 
-class _Owned(NamedTuple):
+class _JobKey(NamedTuple):
     """A key that belongs to a job id: its hash, its logs, or a flow key."""
 
     id: bytes
@@ -70,7 +76,7 @@ class _Owned(NamedTuple):
     is_finished: bool = False
 
 
-class Census:
+class KeyClassifier:
     """Sorts the keys from SCAN into memory categories (`shares`), and records the suspect ones.
 
     Args:
@@ -84,7 +90,7 @@ class Census:
 
     def __init__(
         self,
-        link: Link,
+        link: RedisConnection,
         db: int | None,
         queues: Mapping[Queue, CheckedQueue],
         chosen: Collection[Queue],
@@ -94,18 +100,18 @@ class Census:
     ) -> None:
         self._link, self._queues, self._chosen = link, queues, chosen
         self._candidate_queues, self._measure = possible, measure
-        self._owners = layout.Owners(queues)
+        self._owners = layout.KeyOwnerIndex(queues)
         self._db = db
         self._prefixes = {"bull", *(queue.prefix for queue in queues)}
         bases = {*self._prefixes, *(queue.prefix for queue in possible)}
         self._prefix_roots = {prefix.encode().partition(b":")[0] for prefix in bases}
-        self.shares: dict[tuple[Queue, str], Tally] = defaultdict(Tally)
-        self.remains: dict[Queue, Tally] = defaultdict(Tally)
+        self.shares: dict[tuple[Queue, str], KeySizeStats] = defaultdict(KeySizeStats)
+        self.remains: dict[Queue, KeySizeStats] = defaultdict(KeySizeStats)
         """Job hashes and logs under a name that is not an existing queue."""
         self.former: set[Queue] = set()
         """The names in `remains` that are known to be deleted queues, because they contain a
         complete job."""
-        self.outside: dict[bytes, Tally] = defaultdict(Tally)
+        self.outside: dict[bytes, KeySizeStats] = defaultdict(KeySizeStats)
         """Keys outside any queue, grouped by prefix (including the colon)."""
         self.suspects = 0
 
@@ -119,13 +125,13 @@ class Census:
             former_queue = None if location else self._find_deleted_queue(key)
             if measure_outside or location or former_queue:
                 relevant.append((key, location, former_queue))
-        by_queue: dict[Queue, list[_Key]] = defaultdict(list)
+        by_queue: dict[Queue, list[_ScannedKey]] = defaultdict(list)
         former = []
         for (key, location, queue), size in zip(
             relevant, self._measure_sizes(relevant), strict=True
         ):
             if location:
-                by_queue[location[0]].append(_Key(location[1], size))
+                by_queue[location[0]].append(_ScannedKey(location[1], size))
             elif queue:
                 former.append((key, queue, size))
             else:
@@ -137,17 +143,20 @@ class Census:
         if not self._measure:
             return [0] * len(keys)
         commands = [
-            (b"MEMORY", b"USAGE", key, b"SAMPLES", SAMPLES) for key, _location, _queue in keys
+            (b"MEMORY", b"USAGE", key, b"SAMPLES", MEMORY_USAGE_SAMPLES)
+            for key, _location, _queue in keys
         ]
-        sizes = _call(self._link, commands)
-        if sizes and fallbacks.lacks_command(sizes[0]):
-            return fallbacks.estimated_sizes(self._link, [key for key, _location, _queue in keys])
+        sizes = _execute_unchecked(self._link, commands)
+        if sizes and fallbacks.is_command_unavailable(sizes[0]):
+            return fallbacks.estimate_key_sizes(
+                self._link, [key for key, _location, _queue in keys]
+            )
         return [size if isinstance(size, int) else 0 for size in sizes]
 
     def _find_deleted_queue(self, key: bytes) -> Queue | None:
         if key.partition(b":")[0] not in self._prefix_roots:
             return None
-        names = holding(key, self._db)
+        names = iter_candidate_queues(key, self._db)
         return next(
             (
                 name
@@ -160,7 +169,7 @@ class Census:
     def _add_non_queue_key(self, key: bytes, size: int) -> None:
         prefix, colon, _rest = key.partition(b":")
         name = prefix + colon if colon else b""
-        is_named = name in self.outside or len(self.outside) < MOST_PREFIXES
+        is_named = name in self.outside or len(self.outside) < MAX_PREFIXES
         self.outside[name if is_named else b"*"].add(size)
 
     def _add_deleted_queue_keys(self, keys: Sequence[tuple[bytes, Queue, int]]) -> None:
@@ -169,7 +178,7 @@ class Census:
             for key, _queue, _size in keys
             for command in (("HMGET", key, "timestamp", "opts"), ("TYPE", key), ("PTTL", key))
         ]
-        replies = iter(_call(self._link, commands))
+        replies = iter(_execute_unchecked(self._link, commands))
         for (key, queue, size), fields, kind, ttl in zip(
             keys, replies, replies, replies, strict=True
         ):
@@ -180,26 +189,26 @@ class Census:
                 self._add_non_queue_key(key, size)
                 continue
             self.remains[queue].add(size, suffix)
-            if is_job and invariants.is_own_id(suffix, strings(fields)[1]):
+            if is_job and invariants.id_matches_options(suffix, as_byte_strings(fields)[1]):
                 self.former.add(queue)
 
-    def _add_queue_keys(self, by_queue: Mapping[Queue, Sequence[_Key]]) -> None:
+    def _add_queue_keys(self, by_queue: Mapping[Queue, Sequence[_ScannedKey]]) -> None:
         """Read the keys of all queues together, so that many small queues cost few round trips."""
         keys = [(queue, key) for queue, queue_keys in by_queue.items() for key in queue_keys]
         commands = [
             (b"HMGET", queue.key(key.suffix), b"timestamp", b"parentKey", b"finishedOn")
             for queue, key in keys
             # Reading a queue's fixed keys as jobs would increase the server's error counters.
-            if key.suffix not in RESERVED
+            if key.suffix not in RESERVED_SUFFIXES
         ]
-        hashes = iter(ask(self._link, commands))
-        job_keys: dict[Queue, list[_Owned]] = defaultdict(list)
+        hashes = iter(execute_pipeline(self._link, commands))
+        job_keys: dict[Queue, list[_JobKey]] = defaultdict(list)
         others = []
         for queue, key in keys:
-            fields = None if key.suffix in RESERVED else next(hashes)
+            fields = None if key.suffix in RESERVED_SUFFIXES else next(hashes)
             if isinstance(fields, tuple) and fields[0]:
                 job_keys[queue].append(
-                    _Owned(*key, is_job=True, parent=fields[1], is_finished=bool(fields[2]))
+                    _JobKey(*key, is_job=True, parent=fields[1], is_finished=bool(fields[2]))
                 )
             else:
                 others.append((queue, key))
@@ -208,7 +217,7 @@ class Census:
             for queue, key in others
             for command_name in ("TYPE", "PTTL")
         ]
-        replies = iter(ask(self._link, reads))
+        replies = iter(execute_pipeline(self._link, reads))
         for (queue, key), key_kind, kind, ttl in zip(
             others, self._classify(others), replies, replies, strict=True
         ):
@@ -219,18 +228,18 @@ class Census:
         ids = {
             queue: [*{key.id: None for key in queue_keys}] for queue, queue_keys in job_keys.items()
         }
-        scores = ask_each(
+        scores = execute_batches(
             self._link, (self._queues[queue].build_score_commands(ids[queue]) for queue in job_keys)
         )
         for (queue, queue_keys), reply in zip(job_keys.items(), scores, strict=True):
-            states = scored_states(ids[queue], reply)
+            states = parse_zset_states(ids[queue], reply)
             for job, list_states in (
                 self._queues[queue].index.get_list_states(queue, ids[queue]).items()
             ):
                 states[job] += list_states
             self._add_job_keys(queue, queue_keys, states)
 
-    def _classify(self, keys: Sequence[tuple[Queue, _Key]]) -> list[KeyKind]:
+    def _classify(self, keys: Sequence[tuple[Queue, _ScannedKey]]) -> list[KeyKind]:
         """Classify keys by name.
 
         For an ambiguous name, check whether its job or scheduler exists.
@@ -238,47 +247,47 @@ class Census:
         kinds = [layout.classify(key.suffix) for _queue, key in keys]
         lookups: list[tuple[int, KeyKind, Command]] = []
         for index, (queue, key) in enumerate(keys):
-            part = layout.as_job_key(key.suffix)
+            part = layout.classify_job_key(key.suffix)
             if part and part != kinds[index]:
                 lookups.append((index, part, ("HEXISTS", queue.key(part.owner), "opts")))
-            if key.suffix.startswith(layout.SCHEDULED):
-                member = key.suffix.removeprefix(layout.SCHEDULED)
-                scheduler = KeyKind(Role.SCHEDULER, "hash", member)
+            if key.suffix.startswith(layout.SCHEDULED_JOB_PREFIX):
+                member = key.suffix.removeprefix(layout.SCHEDULED_JOB_PREFIX)
+                scheduler = KeyKind(KeyRole.SCHEDULER, "hash", member)
                 lookups.append((index, scheduler, ("ZSCORE", queue.key("repeat"), member)))
-                if layout.scheduler_of(key.suffix):
-                    kinds[index] = KeyKind(Role.JOB, "hash", key.suffix)
-        replies = ask(self._link, [command for _index, _kind, command in lookups])
+                if layout.extract_scheduler_id(key.suffix):
+                    kinds[index] = KeyKind(KeyRole.JOB, "hash", key.suffix)
+        replies = execute_pipeline(self._link, [command for _index, _kind, command in lookups])
         for (index, kind, _command), reply in zip(lookups, replies, strict=True):
             if reply == 1 or isinstance(reply, bytes):
                 kinds[index] = kind
         return kinds
 
     def _add_auxiliary_key(
-        self, queue: Queue, key: _Key, key_kind: KeyKind, kind: Reply, *, expires: bool
-    ) -> _Owned | None:
+        self, queue: Queue, key: _ScannedKey, key_kind: KeyKind, kind: Reply, *, expires: bool
+    ) -> _JobKey | None:
         """Account for a key that is not a job's hash, or return it if it belongs to a job id."""
         role, expected, owner = key_kind
         is_expected = expected is None or kind == expected.encode()
-        if key.suffix in layout.QUEUE_KEYS and (is_expected or role in VITAL):
+        if key.suffix in layout.QUEUE_KEYS and (is_expected or role in CRITICAL_ROLES):
             if not is_expected:
-                self._add_suspects(queue, Topic.OWN_KEY, [(key.suffix, 0)])
-        elif role is Role.JOB_PART and is_expected:
-            return _Owned(owner, key.size)
-        elif key.suffix.partition(b":")[0] == b"groups" and role is not Role.LOCK:
+                self._add_suspects(queue, SuspectKind.OWN_KEY, [(key.suffix, 0)])
+        elif role is KeyRole.JOB_PART and is_expected:
+            return _JobKey(owner, key.size)
+        elif key.suffix.partition(b":")[0] == b"groups" and role is not KeyRole.LOCK:
             self._queues[queue].has_groups = True
-            self.shares[queue, Kind.UNKNOWN_KEYS.value].add(key.size, key.suffix)
-        elif kind == b"hash" and role in (Role.JOB, Role.UNKNOWN):
-            return _Owned(key.suffix, key.size, is_remnant=True)
-        elif role is Role.UNKNOWN or not is_expected:
-            self.shares[queue, Kind.UNKNOWN_KEYS.value].add(key.size, key.suffix)
+            self.shares[queue, ProblemKind.UNKNOWN_KEYS.value].add(key.size, key.suffix)
+        elif kind == b"hash" and role in (KeyRole.JOB, KeyRole.UNKNOWN):
+            return _JobKey(key.suffix, key.size, is_remnant=True)
+        elif role is KeyRole.UNKNOWN or not is_expected:
+            self.shares[queue, ProblemKind.UNKNOWN_KEYS.value].add(key.size, key.suffix)
         else:
-            self.shares[queue, OTHER].add(key.size)
-            if role is Role.DEDUPLICATION and kind == b"string" and not expires:
-                self._add_suspects(queue, Topic.DEDUPLICATION, [(owner, 0)])
+            self.shares[queue, OTHER_CATEGORY].add(key.size)
+            if role is KeyRole.DEDUPLICATION and kind == b"string" and not expires:
+                self._add_suspects(queue, SuspectKind.DEDUPLICATION, [(owner, 0)])
         return None
 
     def _add_job_keys(
-        self, queue: Queue, keys: Sequence[_Owned], states: Mapping[bytes, Sequence[str]]
+        self, queue: Queue, keys: Sequence[_JobKey], states: Mapping[bytes, Sequence[str]]
     ) -> None:
         checked = self._queues[queue]
         counter, unread = checked.snapshot.counter, checked.assumed_states
@@ -293,21 +302,25 @@ class Census:
             share.children += parent is not None
             if is_remnant or len(job_states) > 1:
                 suspects.append((job, 0))
-            if parent and job_states[0] not in FINISHED:
+            if parent and job_states[0] not in FINISHED_STATES:
                 children[parent].append(job)
-            if is_job and job.isdigit() and len(job) <= ID_DIGITS and int(job) > counter:
+            if is_job and job.isdigit() and len(job) <= MAX_COUNTER_DIGITS and int(job) > counter:
                 above_counter.append((job, 0))
-        exists = _call(self._link, [("EXISTS", parent) for parent in children])
+        exists = _execute_unchecked(self._link, [("EXISTS", parent) for parent in children])
         for ids, parent_exists in zip(children.values(), exists, strict=True):
             suspects += [(job, 0) for job in ids if parent_exists == 0]
-        self._add_suspects(queue, Topic.JOB, suspects)
-        self._add_suspects(queue, Topic.HIGH_ID, above_counter)
+        self._add_suspects(queue, SuspectKind.JOB, suspects)
+        self._add_suspects(queue, SuspectKind.HIGH_ID, above_counter)
 
-    def _add_suspects(self, queue: Queue, topic: Topic, sizes: Sequence[tuple[bytes, int]]) -> None:
+    def _add_suspects(
+        self, queue: Queue, topic: SuspectKind, sizes: Sequence[tuple[bytes, int]]
+    ) -> None:
         if sizes:
             self.suspects += self._queues[queue].index.add_suspects(queue, topic, sizes)
 
 
-def _call(link: Link, commands: Sequence[tuple[bytes | str | int, ...]]) -> Sequence[Reply]:
+def _execute_unchecked(
+    link: RedisConnection, commands: Sequence[tuple[bytes | str | int, ...]]
+) -> Sequence[Reply]:
     """Run commands without raising on errors: an ACL may deny keys outside the queues."""
     return budget.call_all(link, commands) if commands else ()

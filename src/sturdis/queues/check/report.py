@@ -9,81 +9,100 @@ from msgspec.structs import replace
 from sturdis.access.bullmq import events
 from sturdis.access.bullmq.queues import WorkerConnection
 from sturdis.access.local import clock
-from sturdis.access.redis.client import ask_each
+from sturdis.access.redis.client import execute_batches
 from sturdis.access.redis.fallbacks import key_sizes
 from sturdis.model.bullmq import invariants, layout
 from sturdis.model.bullmq.keys import STATES
-from sturdis.model.bullmq.problems import Kind, Problem
-from sturdis.model.bullmq.queues import DELAY_UNIT, FINISHED, MemoryShare, Queue, at_base
-from sturdis.model.bullmq.text import escaped, to_text
-from sturdis.model.replies import Reply, count, text
+from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
+from sturdis.model.bullmq.queues import (
+    DELAY_SCORE_MULTIPLIER,
+    FINISHED_STATES,
+    MemoryShare,
+    Queue,
+    queue_from_base,
+)
+from sturdis.model.bullmq.text import escape_unprintable, to_text
+from sturdis.model.replies import Reply, as_int, as_text
 from sturdis.queues.check.database import LAST_ROUND, DatabaseCheck
-from sturdis.queues.check.index import Finding
-from sturdis.queues.check.keys import EXAMPLES, OTHER, SAMPLES, Tally
-from sturdis.queues.memory import NORMAL
-from sturdis.text.units import lasting, printable
+from sturdis.queues.check.index import QueueFinding
+from sturdis.queues.check.keys import (
+    MAX_EXAMPLES,
+    MEMORY_USAGE_SAMPLES,
+    OTHER_CATEGORY,
+    KeySizeStats,
+)
+from sturdis.queues.memory import Z_SCORE_95
+from sturdis.text.units import format_duration, make_printable
 
-ABANDONED_MS = 7 * 86_400_000
+ABANDONED_AFTER_MS = 7 * 86_400_000
 
-MOVING = "moving"
+UNKNOWN_STATE_CATEGORY = "moving"
 """The memory category for jobs that moved during the check, or are in a partly read list."""
 
-_SHARES = {
-    OTHER: "locks, schedulers and other keys",
-    MOVING: "jobs whose state could not be determined",
-    Kind.JOB_LOST.value: "orphaned unfinished jobs",
-    Kind.FAILED_ORPHAN.value: "orphaned failed jobs",
-    Kind.FINISHED_ORPHAN.value: "leaked finished jobs",
-    Kind.REMNANT.value: "leaked data of removed jobs",
-    Kind.JOB_PARTS.value: "leaked logs and flow keys",
-    Kind.QUEUE_REMAINS.value: "leftover keys",
-    Kind.JOB_GROUPED.value: "jobs in BullMQ Pro groups",
-    Kind.UNPROVEN.value: "keys that belong to no known job",
-    Kind.UNKNOWN_KEYS.value: "unknown keys",
+_CATEGORY_LABELS = {
+    OTHER_CATEGORY: "locks, schedulers and other keys",
+    UNKNOWN_STATE_CATEGORY: "jobs whose state could not be determined",
+    ProblemKind.JOB_LOST.value: "orphaned unfinished jobs",
+    ProblemKind.FAILED_ORPHAN.value: "orphaned failed jobs",
+    ProblemKind.FINISHED_ORPHAN.value: "leaked finished jobs",
+    ProblemKind.REMNANT.value: "leaked data of removed jobs",
+    ProblemKind.JOB_PARTS.value: "leaked logs and flow keys",
+    ProblemKind.QUEUE_REMAINS.value: "leftover keys",
+    ProblemKind.JOB_GROUPED.value: "jobs in BullMQ Pro groups",
+    ProblemKind.UNPROVEN.value: "keys that belong to no known job",
+    ProblemKind.UNKNOWN_KEYS.value: "unknown keys",
 }
-_STATE_OF = {state.part.encode(): state.name for state in STATES}
+_STATE_BY_SUFFIX = {state.part.encode(): state.name for state in STATES}
 
 
-def problems_of(
+def iter_problems(
     check: DatabaseCheck, connected: Sequence[WorkerConnection] | None
-) -> Iterator[Problem]:
+) -> Iterator[QueueProblem]:
     """Yield the problems found in a database.
 
     `connected` lists the connected workers, or is None if they cannot be listed.
     """
     for queue in check.chosen:
-        by_kind: dict[Kind, Problem] = {}
+        by_kind: dict[ProblemKind, QueueProblem] = {}
         for kind, cases, size, _squares in check.index.iter_totals(LAST_ROUND, queue):
-            first = [*islice(check.index.findings(LAST_ROUND, queue, kind), EXAMPLES)]
+            first = [*islice(check.index.findings(LAST_ROUND, queue, kind), MAX_EXAMPLES)]
             by_kind[kind] = to_problem(queue, first, cases, size)
-        if unknown := check.census.shares.get((queue, Kind.UNKNOWN_KEYS.value)):
-            hashes = by_kind.get(Kind.UNKNOWN_KEYS, Problem(Kind.UNKNOWN_KEYS, queue, 0))
-            by_kind[Kind.UNKNOWN_KEYS] = replace(
+        if unknown := check.census.shares.get((queue, ProblemKind.UNKNOWN_KEYS.value)):
+            hashes = by_kind.get(
+                ProblemKind.UNKNOWN_KEYS, QueueProblem(ProblemKind.UNKNOWN_KEYS, queue, 0)
+            )
+            by_kind[ProblemKind.UNKNOWN_KEYS] = replace(
                 hashes,
                 count=hashes.count + unknown.count,
                 size=hashes.size + unknown.size,
-                examples=(*_names(unknown.examples), *hashes.examples)[:EXAMPLES],
+                examples=(*_format_suffixes(unknown.examples), *hashes.examples)[:MAX_EXAMPLES],
             )
         yield from by_kind.values()
-    for queue, stats in _remains(check) if check.is_whole else ():
-        examples = _names(stats.examples)
-        yield Problem(_kind_of_remains(check, queue), queue, stats.count, examples, size=stats.size)
+    for queue, stats in _find_leftover_keys(check) if check.is_whole else ():
+        examples = _format_suffixes(stats.examples)
+        yield QueueProblem(
+            _classify_leftover_keys(check, queue), queue, stats.count, examples, size=stats.size
+        )
     if connected is not None:
-        yield from _abandoned(check, connected)
+        yield from _find_abandoned_queues(check, connected)
 
 
-def to_problem(queue: Queue, first: Sequence[Finding], cases: int, size: int = 0) -> Problem:
+def to_problem(
+    queue: Queue, first: Sequence[QueueFinding], cases: int, size: int = 0
+) -> QueueProblem:
     """Return a problem with some of its findings as examples."""
     first_finding = first[0]
-    examples = tuple(finding.label or escaped(text(finding.name)) for finding in first)
+    examples = tuple(
+        finding.label or escape_unprintable(as_text(finding.name)) for finding in first
+    )
     children = (
         finding.child
         for finding in first
         if finding.child and finding.related == first_finding.related
     )
-    related, ids = at_base(first_finding.related, queue.db), tuple(map(to_text, children))
+    related, ids = queue_from_base(first_finding.related, queue.db), tuple(map(to_text, children))
     name = to_text(first_finding.name)
-    return Problem(
+    return QueueProblem(
         kind=first_finding.kind,
         queue=queue,
         count=cases,
@@ -96,23 +115,23 @@ def to_problem(queue: Queue, first: Sequence[Finding], cases: int, size: int = 0
     )
 
 
-def _names(suffixes: Iterable[bytes]) -> tuple[str, ...]:
-    return tuple(printable(text(suffix)) for suffix in suffixes)
+def _format_suffixes(suffixes: Iterable[bytes]) -> tuple[str, ...]:
+    return tuple(make_printable(as_text(suffix)) for suffix in suffixes)
 
 
-def _remains(check: DatabaseCheck) -> list[tuple[Queue, Tally]]:
+def _find_leftover_keys(check: DatabaseCheck) -> list[tuple[Queue, KeySizeStats]]:
     """Return statistics for the keys left behind by deleted queues.
 
     A name is skipped if a queue exists under it after all, or if ioredis's `keyPrefix` explains it.
     """
     if not check.census.remains:
         return []
-    hosted = {other for queue in check.queues for other in invariants.unprefixed(queue)}
+    hosted = {other for queue in check.queues for other in invariants.iter_unprefixed_queues(queue)}
     leftover = {
         queue: stats for queue, stats in check.census.remains.items() if queue not in hosted
     }
     parts = ("meta", "stalled-check", *(state.part for state in STATES))
-    exists = ask_each(
+    exists = execute_batches(
         check.link, ([("EXISTS", queue.key(part)) for part in parts] for queue in leftover)
     )
     return [
@@ -120,11 +139,13 @@ def _remains(check: DatabaseCheck) -> list[tuple[Queue, Tally]]:
     ]
 
 
-def _kind_of_remains(check: DatabaseCheck, queue: Queue) -> Kind:
-    return Kind.QUEUE_REMAINS if queue in check.census.former else Kind.UNPROVEN
+def _classify_leftover_keys(check: DatabaseCheck, queue: Queue) -> ProblemKind:
+    return ProblemKind.QUEUE_REMAINS if queue in check.census.former else ProblemKind.UNPROVEN
 
 
-def _abandoned(check: DatabaseCheck, connected: Sequence[WorkerConnection]) -> Iterator[Problem]:
+def _find_abandoned_queues(
+    check: DatabaseCheck, connected: Sequence[WorkerConnection]
+) -> Iterator[QueueProblem]:
     db = check.link.db if check.db is None else check.db
     names = {worker.name for worker in connected if worker.db == db}
     unshared = (queue for queue, checked in check.chosen.items() if not checked.is_shared)
@@ -133,75 +154,101 @@ def _abandoned(check: DatabaseCheck, connected: Sequence[WorkerConnection]) -> I
         [
             ("EXISTS", queue.key("stalled-check")),
             ("LINDEX", queue.key("wait"), 0),
-            *(("ZRANGE", queue.key(part), -1, -1, "WITHSCORES") for part in ("delayed", *FINISHED)),
+            *(
+                ("ZRANGE", queue.key(part), -1, -1, "WITHSCORES")
+                for part in ("delayed", *FINISHED_STATES)
+            ),
         ]
         for queue in idle
     )
     now_ms = clock.now_ms()
     for queue, latest, (has_worker, newest, delayed, *finished_replies) in zip(
-        idle, events.newest(check.link, idle, 1), ask_each(check.link, batches), strict=True
+        idle,
+        events.read_latest_events(check.link, idle, 1),
+        execute_batches(check.link, batches),
+        strict=True,
     ):
         event_ms = latest[0].time_ms if latest else 0
-        last_ms = max(event_ms, _score(delayed) // DELAY_UNIT, *map(_score, finished_replies))
-        if has_worker or latest is None or now_ms - last_ms < ABANDONED_MS:
+        last_ms = max(
+            event_ms,
+            _parse_score(delayed) // DELAY_SCORE_MULTIPLIER,
+            *map(_parse_score, finished_replies),
+        )
+        if has_worker or latest is None or now_ms - last_ms < ABANDONED_AFTER_MS:
             continue
         if isinstance(newest, bytes):
-            last_ms = max(last_ms, count(check.link.call("HGET", queue.key(newest), "timestamp")))
-        if last_ms and now_ms - last_ms >= ABANDONED_MS:
-            span = lasting((now_ms - last_ms) / 1000)
+            last_ms = max(last_ms, as_int(check.link.call("HGET", queue.key(newest), "timestamp")))
+        if last_ms and now_ms - last_ms >= ABANDONED_AFTER_MS:
+            span = format_duration((now_ms - last_ms) / 1000)
             evidence = f"no worker is connected, and the last activity was {span} ago"
-            yield Problem(Kind.QUEUE_ABANDONED, queue, 1, evidence=evidence)
+            yield QueueProblem(ProblemKind.QUEUE_ABANDONED, queue, 1, evidence=evidence)
 
 
-def _score(reply: Reply) -> int:
+def _parse_score(reply: Reply) -> int:
     match reply:
         case (_member, bytes() as score) if not score.endswith(b"inf"):
             return int(float(score))
     return 0
 
 
-def shares_of(check: DatabaseCheck) -> Iterator[MemoryShare]:
+def iter_memory_shares(check: DatabaseCheck) -> Iterator[MemoryShare]:
     """Yield a database's memory breakdown, extrapolating if the key scan was partial."""
     if not check.measure:
         return
     fraction = check.scanned / check.total if check.scanned else 1.0
-    yield from _own_keys(check)
+    yield from _measure_fixed_keys(check)
     for (queue, name), stats in check.census.shares.items():
-        share = _share(queue, name, stats, fraction)
-        yield share if name in _SHARES else replace(share, count=0)  # `_own_keys` has the count
+        share = _build_memory_share(queue, name, stats, fraction)
+        yield (
+            share if name in _CATEGORY_LABELS else replace(share, count=0)
+        )  # `_measure_fixed_keys` has the count
     for queue in check.chosen:
-        rest = Tally(*check.index.get_suspect_totals(queue))
+        rest = KeySizeStats(*check.index.get_suspect_totals(queue))
         for kind, cases, size, squares in check.index.iter_totals(LAST_ROUND, queue):
-            if size and kind.value in _SHARES:
-                yield _share(queue, kind.value, Tally(cases, size, squares), fraction)
+            if size and kind.value in _CATEGORY_LABELS:
+                yield _build_memory_share(
+                    queue, kind.value, KeySizeStats(cases, size, squares), fraction
+                )
                 rest.count, rest.size = rest.count - cases, rest.size - size
         if rest.size > 0:
-            yield _share(queue, MOVING, rest, fraction)
-    leftover = dict(_remains(check))
+            yield _build_memory_share(queue, UNKNOWN_STATE_CATEGORY, rest, fraction)
+    leftover = dict(_find_leftover_keys(check))
     for queue, stats in check.census.remains.items():
-        name = _kind_of_remains(check, queue).value if queue in leftover else MOVING
-        yield _share(queue, name, stats, fraction)
+        name = (
+            _classify_leftover_keys(check, queue).value
+            if queue in leftover
+            else UNKNOWN_STATE_CATEGORY
+        )
+        yield _build_memory_share(queue, name, stats, fraction)
     for prefix, stats in check.census.outside.items():
         label = {b"": "without a colon", b"*": "with less common prefixes"}.get(prefix)
-        what = f"other keys {label or printable(text(prefix)) + '*'}"
-        yield replace(_share(None, "keys", stats, fraction), what=what)
+        what = f"other keys {label or make_printable(as_text(prefix)) + '*'}"
+        yield replace(_build_memory_share(None, "keys", stats, fraction), what=what)
 
 
-def _own_keys(check: DatabaseCheck) -> Iterator[MemoryShare]:
+def _measure_fixed_keys(check: DatabaseCheck) -> Iterator[MemoryShare]:
     """Measure each queue's fixed keys (states, events, meta): a sample might miss a huge one."""
     keys = [queue.key(suffix) for queue in check.chosen for suffix in layout.QUEUE_KEYS]
-    sizes = iter(key_sizes(check.link, keys, SAMPLES))
+    sizes = iter(key_sizes(check.link, keys, MEMORY_USAGE_SAMPLES))
     for checked in check.chosen.values():
         counts = {**checked.snapshot.counts, "events": checked.snapshot.events}
         for suffix, size in zip(layout.QUEUE_KEYS, sizes, strict=False):  # this queue's sizes
             if size:
-                kind = "events" if suffix == b"events" else _STATE_OF.get(suffix, OTHER)
-                yield _share(checked.queue, kind, Tally(counts.get(kind, 1), size), 1.0)
+                kind = (
+                    "events"
+                    if suffix == b"events"
+                    else _STATE_BY_SUFFIX.get(suffix, OTHER_CATEGORY)
+                )
+                yield _build_memory_share(
+                    checked.queue, kind, KeySizeStats(counts.get(kind, 1), size), 1.0
+                )
 
 
-def _share(queue: Queue | None, kind: str, stats: Tally, fraction: float) -> MemoryShare:
-    what = _SHARES.get(kind) or (kind if kind == "events" else f"{kind} jobs")
-    error = NORMAL * math.sqrt(stats.squares * (1 - fraction)) / fraction
+def _build_memory_share(
+    queue: Queue | None, kind: str, stats: KeySizeStats, fraction: float
+) -> MemoryShare:
+    what = _CATEGORY_LABELS.get(kind) or (kind if kind == "events" else f"{kind} jobs")
+    error = Z_SCORE_95 * math.sqrt(stats.squares * (1 - fraction)) / fraction
     number, size = round(stats.count / fraction), round(stats.size / fraction)
     return MemoryShare(
         what=f"{what} in {queue}",

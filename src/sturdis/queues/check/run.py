@@ -12,45 +12,52 @@ from msgspec.structs import replace
 
 from sturdis import errors
 from sturdis.access.bullmq import discovery, queues, search
-from sturdis.access.bullmq.search import QueueSearch
-from sturdis.access.bullmq.spill import spill
+from sturdis.access.bullmq.search import QueueSearchResult
+from sturdis.access.bullmq.spill import temporary_database
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link, RefusedError
+from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
 from sturdis.model import ignore as ignoring
-from sturdis.model.bullmq.coverage import Coverage
-from sturdis.model.bullmq.problems import Kind, Problem, Severity
+from sturdis.model.bullmq.coverage import SearchCoverage
+from sturdis.model.bullmq.problems import ProblemKind, ProblemSeverity, QueueProblem
 from sturdis.model.bullmq.queues import MemoryShare, Queue, QueueSnapshot
 from sturdis.model.replies import ErrorReply
 from sturdis.queues.check import index as check_index
-from sturdis.queues.check.database import LAST_ROUND, Budget, DatabaseCheck, Progress
-from sturdis.queues.check.index import Finding, Index
-from sturdis.queues.check.report import merge_shares, problems_of, shares_of
-from sturdis.text.units import counted
+from sturdis.queues.check.database import LAST_ROUND, CheckBudget, DatabaseCheck, ProgressCallback
+from sturdis.queues.check.index import CheckIndex, QueueFinding
+from sturdis.queues.check.report import iter_memory_shares, iter_problems, merge_shares
+from sturdis.text.units import pluralize
 
-__all__ = ["Budget", "Checked", "Report", "can_measure", "check", "checking"]
+__all__ = [
+    "CheckBudget",
+    "CheckSession",
+    "QueueCheckReport",
+    "can_measure_memory",
+    "check",
+    "open_check_session",
+]
 
-UNLIMITED = Budget()
+UNLIMITED_BUDGET = CheckBudget()
 
-GAPS = "queues.keys"
+INCOMPLETE_CHECK_ID = "queues.keys"
 """The id to give to `--ignore` to accept an incomplete check."""
 
 
-class Report(Struct, frozen=True):
+class QueueCheckReport(Struct, frozen=True):
     """The result of a check."""
 
-    problems: tuple[Problem, ...]
+    problems: tuple[QueueProblem, ...]
     """Sorted by severity, worst first."""
     shares: tuple[MemoryShare, ...]
     """The memory breakdown, largest first; empty if memory was not measured."""
     queues: tuple[Queue, ...]
     keys: int
     keys_checked: int
-    coverage: Coverage
+    coverage: SearchCoverage
     """How complete the search for queues was."""
     partial: tuple[Queue, ...] = ()
     """Queues whose job lists were only partly read."""
-    accepted: tuple[Problem, ...] = ()
+    accepted: tuple[QueueProblem, ...] = ()
     """Problems that the user has ignored. These are excluded from `problems`."""
     accepts_gaps: bool = False
     """Whether the user has chosen to ignore an incomplete check."""
@@ -64,7 +71,7 @@ class Report(Struct, frozen=True):
         if self.keys_checked < self.keys:
             gaps.append(f"only {self.keys_checked:,} of {self.keys:,} keys were checked")
         if self.partial:
-            others = counted(len(self.partial) - 1, "other queue")
+            others = pluralize(len(self.partial) - 1, "other queue")
             more = f" and {others}" if self.partial[1:] else ""
             gaps.append(f"the job lists of {self.partial[0]}{more} were only partly read")
         return tuple(gaps)
@@ -77,7 +84,7 @@ class Report(Struct, frozen=True):
     @property
     def has_problems(self) -> bool:
         """Whether any problem is more severe than a note."""
-        return any(problem.severity is not Severity.NOTE for problem in self.problems)
+        return any(problem.severity is not ProblemSeverity.NOTE for problem in self.problems)
 
     @property
     def exit_status(self) -> int:
@@ -87,40 +94,40 @@ class Report(Struct, frozen=True):
         return errors.OK if self.is_complete or self.accepts_gaps else errors.UNDETERMINED
 
 
-class Checked(Struct, frozen=True):
+class CheckSession(Struct, frozen=True):
     """A check report together with the individual findings needed for a repair."""
 
-    report: Report
+    report: QueueCheckReport
     masters: Masters
-    index: Index
+    index: CheckIndex
     known: tuple[Queue, ...]
     """All queues, including unchecked ones."""
 
-    def findings(self, problem: Problem) -> Iterator[Finding]:
+    def findings(self, problem: QueueProblem) -> Iterator[QueueFinding]:
         """Yield the individual findings of a problem."""
         return self.index.findings(LAST_ROUND, problem.queue, problem.kind)
 
-    def get_finding(self, problem: Problem, name: bytes) -> Finding | None:
+    def get_finding(self, problem: QueueProblem, name: bytes) -> QueueFinding | None:
         """Return a problem's finding for this job id or name; None if there is none."""
         return self.index.get_finding(LAST_ROUND, problem.queue, problem.kind, name)
 
 
-def can_measure(link: Link) -> bool:
+def can_measure_memory(link: RedisConnection) -> bool:
     """Return whether MEMORY USAGE is available. Some managed services disable it."""
     return not isinstance(link.call("MEMORY", "USAGE", "bull:sturdis:meta"), ErrorReply)
 
 
 def check(
-    link: Link,
-    budget: Budget = UNLIMITED,
+    link: RedisConnection,
+    budget: CheckBudget = UNLIMITED_BUDGET,
     names: Sequence[Queue] = (),
     *,
-    found: QueueSearch | None = None,
+    found: QueueSearchResult | None = None,
     one_node: bool = False,
     measure: bool = False,
-    progress: Progress | None = None,
+    progress: ProgressCallback | None = None,
     ignore: Sequence[str] = (),
-) -> Report:
+) -> QueueCheckReport:
     """Check the queues of all databases and masters.
 
     Args:
@@ -140,15 +147,15 @@ def check(
         TargetError: A server stopped answering.
     """
     rules = ignoring.parse(ignore)
-    with checking(
+    with open_check_session(
         link, budget, names, found=found, one_node=one_node, measure=measure, progress=progress
     ) as checked:
-        return _accept(checked.report, rules)
+        return _apply_ignore_rules(checked.report, rules)
 
 
-def _accept(report: Report, rules: ignoring.Rules) -> Report:
-    problems: list[Problem] = []
-    accepted: list[Problem] = []
+def _apply_ignore_rules(report: QueueCheckReport, rules: ignoring.IgnoreRules) -> QueueCheckReport:
+    problems: list[QueueProblem] = []
+    accepted: list[QueueProblem] = []
     for problem in report.problems:
         is_accepted = rules.should_ignore(problem.ids, problem.queue.name, problem.queue.prefix)
         (accepted if is_accepted else problems).append(problem)
@@ -156,31 +163,37 @@ def _accept(report: Report, rules: ignoring.Rules) -> Report:
         report,
         problems=tuple(problems),
         accepted=tuple(accepted),
-        accepts_gaps=not report.is_complete and rules.should_ignore_unavailable(GAPS),
+        accepts_gaps=not report.is_complete
+        and rules.should_ignore_unavailable(INCOMPLETE_CHECK_ID),
     )
 
 
 @contextmanager
-def checking(
-    link: Link,
-    budget: Budget = UNLIMITED,
+def open_check_session(
+    link: RedisConnection,
+    budget: CheckBudget = UNLIMITED_BUDGET,
     names: Sequence[Queue] = (),
     *,
-    found: QueueSearch | None = None,
+    found: QueueSearchResult | None = None,
     one_node: bool = False,
     measure: bool = False,
-    progress: Progress | None = None,
-) -> Iterator[Checked]:
+    progress: ProgressCallback | None = None,
+) -> Iterator[CheckSession]:
     """Run `check`, and keep the individual findings available until the block ends."""
     on_progress: Callable[[str], None] = progress or (lambda _message: None)
-    with Masters(link, one_node=one_node) as masters, spill(check_index.SCHEMA) as database:
-        index = Index(database)
-        databases, coverage = _known(found) if found else _search(masters, budget, on_progress)
-        _add_named(databases, names)
+    with (
+        Masters(link, one_node=one_node) as masters,
+        temporary_database(check_index.SCHEMA) as database,
+    ):
+        index = CheckIndex(database)
+        databases, coverage = (
+            _unpack_search_result(found) if found else _search(masters, budget, on_progress)
+        )
+        _add_requested_queues(databases, names)
         parts = [(name, db) for db in databases for name in masters.links]
-        workers = search.workers(masters)
+        workers = search.list_workers(masters)
         checks: list[DatabaseCheck] = []
-        problems: list[Problem] = []
+        problems: list[QueueProblem] = []
         shares: list[MemoryShare] = []
         for name, db in parts:
             if name not in masters.links:
@@ -189,7 +202,7 @@ def checking(
             on_master = [
                 snapshot for snapshot in snapshots if masters.owns_queue(name, snapshot.queue)
             ]
-            with masters.use_master(name) as master, keyspace.selected(master, db):
+            with masters.use_master(name) as master, keyspace.using_database(master, db):
                 db_check = DatabaseCheck(
                     link=master,
                     db=db,
@@ -200,12 +213,12 @@ def checking(
                     measure=measure,
                 )
                 db_check.run(budget.split(len(parts)), on_progress)
-                problems += problems_of(db_check, workers)
-                shares += shares_of(db_check)
+                problems += iter_problems(db_check, workers)
+                shares += iter_memory_shares(db_check)
                 checks.append(db_check)
         _require_keys(link, names, checks)
-        report = _report(checks, problems, shares, search.updated(coverage, masters))
-        yield Checked(
+        report = _build_report(checks, problems, shares, search.update_coverage(coverage, masters))
+        yield CheckSession(
             report, masters, index, tuple(queue for db_check in checks for queue in db_check.queues)
         )
 
@@ -214,14 +227,16 @@ _Databases = dict[int | None, tuple[list[QueueSnapshot], frozenset[Queue]]]
 """Per database: its queues, and the other names that have an `id` or `meta` key."""
 
 
-def _known(result: QueueSearch) -> tuple[_Databases, Coverage]:
+def _unpack_search_result(result: QueueSearchResult) -> tuple[_Databases, SearchCoverage]:
     return {
         database.db: ([*database.queues], frozenset()) for database in result.databases
     }, result.coverage
 
 
-def _search(masters: Masters, budget: Budget, progress: Progress) -> tuple[_Databases, Coverage]:
-    def report_progress(coverage: Coverage) -> None:
+def _search(
+    masters: Masters, budget: CheckBudget, progress: ProgressCallback
+) -> tuple[_Databases, SearchCoverage]:
+    def report_progress(coverage: SearchCoverage) -> None:
         progress(
             f"looking for queues: searched {coverage.keys_searched:,} of {coverage.keys:,} keys"
         )
@@ -238,19 +253,21 @@ def _search(masters: Masters, budget: Budget, progress: Progress) -> tuple[_Data
     for db, candidates in result.databases.items():
         snapshots: list[QueueSnapshot] = []
         for name, link, on_master in masters.iter_queue_owners(candidates.names):
-            with masters.use_master(name), keyspace.selected(link, db):
+            with masters.use_master(name), keyspace.using_database(link, db):
                 snapshots += _read_permitted(link, on_master, unread)
         databases[db] = (
             snapshots,
             frozenset(candidates.names) - {snapshot.queue for snapshot in snapshots},
         )
-    return databases, search.updated(result.coverage, masters, unread=len(unread))
+    return databases, search.update_coverage(result.coverage, masters, unread=len(unread))
 
 
-def _read_permitted(link: Link, names: Sequence[Queue], unread: list[Queue]) -> list[QueueSnapshot]:
+def _read_permitted(
+    link: RedisConnection, names: Sequence[Queue], unread: list[Queue]
+) -> list[QueueSnapshot]:
     """Return the queues that this user may read, and add the other names to `unread`."""
     try:
-        return queues.look(link, names)
+        return queues.snapshot_queues(link, names)
     except RefusedError as error:
         if not ErrorReply(str(error)).is_command_unavailable:
             raise
@@ -260,7 +277,7 @@ def _read_permitted(link: Link, names: Sequence[Queue], unread: list[Queue]) -> 
     return [snapshot for name in names for snapshot in _read_permitted(link, [name], unread)]
 
 
-def _add_named(databases: _Databases, names: Sequence[Queue]) -> None:
+def _add_requested_queues(databases: _Databases, names: Sequence[Queue]) -> None:
     """Add requested queues that no longer exist as empty ones, to check their leftover keys."""
     for db, (snapshots, _possible) in databases.items():
         known_bases = {snapshot.queue.base for snapshot in snapshots}
@@ -269,22 +286,24 @@ def _add_named(databases: _Databases, names: Sequence[Queue]) -> None:
                 snapshots.append(QueueSnapshot(Queue(name.prefix, name.name, db)))
 
 
-def _require_keys(link: Link, names: Sequence[Queue], checks: Sequence[DatabaseCheck]) -> None:
+def _require_keys(
+    link: RedisConnection, names: Sequence[Queue], checks: Sequence[DatabaseCheck]
+) -> None:
     existing = {queue.base for db_check in checks for queue in db_check.iter_nonempty_queues()}
     for name in names:
         if name.base not in existing:
-            discovery.existing(link, name)
+            discovery.require_queue(link, name)
 
 
-def _report(
+def _build_report(
     checks: Sequence[DatabaseCheck],
-    problems: Sequence[Problem],
+    problems: Sequence[QueueProblem],
     shares: Sequence[MemoryShare],
-    coverage: Coverage,
-) -> Report:
-    order = [*Kind]
+    coverage: SearchCoverage,
+) -> QueueCheckReport:
+    order = [*ProblemKind]
     checked_queues = [checked for db_check in checks for checked in db_check.chosen.values()]
-    return Report(
+    return QueueCheckReport(
         tuple(sorted(problems, key=lambda problem: (order.index(problem.kind), -problem.count))),
         merge_shares(shares),
         tuple(queue for db_check in checks for queue in db_check.iter_nonempty_queues()),

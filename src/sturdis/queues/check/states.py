@@ -9,17 +9,17 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from sturdis.access.bullmq import flows, reader
-from sturdis.access.bullmq.export_format import SCORED
-from sturdis.access.bullmq.lists import PAGE, ListWalk
-from sturdis.access.redis.client import Link, ask
+from sturdis.access.bullmq.export_format import SORTED_SET_STATES
+from sturdis.access.bullmq.lists import PAGE_SIZE, ListScanner
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.model.bullmq import layout, schedulers
 from sturdis.model.bullmq.keys import is_marker
-from sturdis.model.bullmq.queues import FINISHED, Queue, QueueSnapshot
-from sturdis.model.replies import Command, Reply, strings
-from sturdis.queues.check.index import Index, Topic
-from sturdis.queues.export_jobs import LISTS
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue, QueueSnapshot
+from sturdis.model.replies import Command, Reply, as_byte_strings
+from sturdis.queues.check.index import CheckIndex, SuspectKind
+from sturdis.queues.export_jobs import LIST_KEY_SUFFIXES
 
-SHORT = 1_000
+LIST_HEAD_SIZE = 1_000
 """List entries that one LRANGE reads when a suspect is inspected. Longer lists are paged."""
 
 SAMPLE_PAGE_SIZE = 100
@@ -33,8 +33,8 @@ A larger sample could not prove that a job is absent either.
 class CheckedQueue:
     """Per-queue state tracked during a check."""
 
-    link: Link
-    index: Index
+    link: RedisConnection
+    index: CheckIndex
     snapshot: QueueSnapshot
     hosts: list[tuple["CheckedQueue", bytes]] = field(default_factory=list)
     """Other queues whose job hashes may lie under this queue's name, each with its id prefix."""
@@ -65,19 +65,21 @@ class CheckedQueue:
     def assumed_states(self) -> tuple[str, ...]:
         """The state to assume for unindexed jobs: the longest list, or none if all were read."""
         counts = self.snapshot.counts
-        longest = max(LISTS, key=lambda state: counts.get(state, 0))
+        longest = max(LIST_KEY_SUFFIXES, key=lambda state: counts.get(state, 0))
         return () if self.is_walked or not counts.get(longest) else (longest,)
 
     def walk(self, deadline: float, step: Callable[[int], None]) -> None:
         """Index the lists; record ids without a hash, and stuck parents, as suspects."""
         counts = self.snapshot.counts
         self.is_walked = True
-        if any(counts.get(state) for state in LISTS):
+        if any(counts.get(state) for state in LIST_KEY_SUFFIXES):
             for state, ids in self._iter_list_pages(deadline):
                 self._check_entries(state, ids)
                 step(len(ids))
         self.is_covered = self.is_walked
-        for state in sorted(filter(counts.get, SCORED), key=lambda state: state in FINISHED):
+        for state in sorted(
+            filter(counts.get, SORTED_SET_STATES), key=lambda state: state in FINISHED_STATES
+        ):
             pages = reader.scan_members(self.link, self.queue.key(state.encode()))
             for page, ids in enumerate(pages):
                 if page and time.monotonic() > deadline:
@@ -87,31 +89,35 @@ class CheckedQueue:
                 step(len(ids))
                 if state == "waiting-children":
                     is_sample = deadline < float("inf")
-                    stuck = flows.dead_ends(self.link, self.queue, ids, first_page_only=is_sample)
+                    stuck = flows.find_stuck_parents(
+                        self.link, self.queue, ids, first_page_only=is_sample
+                    )
                     parents = {dead_end.parent: 0 for dead_end in stuck}
-                    self.index.add_suspects(self.queue, Topic.PARENT, parents.items())
+                    self.index.add_suspects(self.queue, SuspectKind.PARENT, parents.items())
                 # Past the deadline, do not fetch a second page only to discard it.
-                has_more = not page and reader.PAGE <= len(ids) < counts[state]
+                has_more = not page and reader.PAGE_SIZE <= len(ids) < counts[state]
                 if has_more and time.monotonic() > deadline:
                     self.is_covered = False
                     break
 
     def refresh(self, deadline: float) -> None:
         """Index the lists again if one may be too long for a single LRANGE."""
-        lengths = ask(self.link, [("LLEN", self.queue.key(part)) for part in LISTS.values()])
+        lengths = execute_pipeline(
+            self.link, [("LLEN", self.queue.key(part)) for part in LIST_KEY_SUFFIXES.values()]
+        )
         self.is_walked = False
-        if any(isinstance(length, int) and length >= SHORT // 2 for length in lengths):
+        if any(isinstance(length, int) and length >= LIST_HEAD_SIZE // 2 for length in lengths):
             for _page in self._iter_list_pages(deadline):
                 pass
 
     def _iter_list_pages(self, deadline: float) -> Iterator[tuple[str, Sequence[bytes]]]:
         self.index.clear_list_entries(self.queue)
         paused = [("EXISTS", self.queue.key("paused"))]  # pausing renames `wait`, until BullMQ 6
-        before, is_complete = ask(self.link, paused), True
-        for state, part in LISTS.items():
-            is_sampled = self.samples_long_lists and self.snapshot.counts.get(state, 0) >= PAGE
-            walk = ListWalk(
-                self.link, self.queue.key(part), SAMPLE_PAGE_SIZE if is_sampled else PAGE
+        before, is_complete = execute_pipeline(self.link, paused), True
+        for state, part in LIST_KEY_SUFFIXES.items():
+            is_sampled = self.samples_long_lists and self.snapshot.counts.get(state, 0) >= PAGE_SIZE
+            walk = ListScanner(
+                self.link, self.queue.key(part), SAMPLE_PAGE_SIZE if is_sampled else PAGE_SIZE
             )
             for entries in walk:
                 self.index.add_list_entries(self.queue, state, entries)  # Bull allows the id `0:0`
@@ -120,32 +126,37 @@ class CheckedQueue:
                 if time.monotonic() > deadline:
                     break
             is_complete &= walk.is_complete
-        self.is_walked = is_complete and before == ask(self.link, paused)
+        self.is_walked = is_complete and before == execute_pipeline(self.link, paused)
 
     def _check_entries(self, state: str, ids: Sequence[bytes]) -> None:
         if not ids:
             return
         base = self.queue.key(b"")
         keys = [base + job for job in ids]
-        (existing,) = ask(self.link, [("EXISTS", *keys)])
+        (existing,) = execute_pipeline(self.link, [("EXISTS", *keys)])
         if existing != len(keys):
-            replies = zip(ids, ask(self.link, [("EXISTS", key) for key in keys]), strict=True)
-            self.index.add_suspects(
-                self.queue, Topic.JOB, [(job, 0) for job, exists in replies if exists == 0]
+            replies = zip(
+                ids, execute_pipeline(self.link, [("EXISTS", key) for key in keys]), strict=True
             )
-        if state not in FINISHED:
-            scheduled = (job for job in ids if job.startswith(layout.SCHEDULED))
+            self.index.add_suspects(
+                self.queue, SuspectKind.JOB, [(job, 0) for job, exists in replies if exists == 0]
+            )
+        if state not in FINISHED_STATES:
+            scheduled = (job for job in ids if job.startswith(layout.SCHEDULED_JOB_PREFIX))
             self.index.add_scheduled(
-                self.queue, ((schedulers.time_of(job), job) for job in scheduled)
+                self.queue, ((schedulers.extract_due_time(job), job) for job in scheduled)
             )
 
     def build_score_commands(self, ids: Sequence[bytes]) -> list[Command]:
-        """Return the ZMSCORE commands whose replies `scored_states` parses."""
-        return [("ZMSCORE", self.queue.key(state), *ids) for state in SCORED]
+        """Return the ZMSCORE commands whose replies `parse_zset_states` parses."""
+        return [("ZMSCORE", self.queue.key(state), *ids) for state in SORTED_SET_STATES]
 
     def build_list_commands(self) -> list[Command]:
         """Return the LRANGE commands whose replies `parse_list_states` parses."""
-        return [("LRANGE", self.queue.key(part), 0, SHORT - 1) for part in LISTS.values()]
+        return [
+            ("LRANGE", self.queue.key(part), 0, LIST_HEAD_SIZE - 1)
+            for part in LIST_KEY_SUFFIXES.values()
+        ]
 
     def parse_list_states(
         self, ids: Sequence[bytes], heads: Sequence[Reply]
@@ -153,12 +164,12 @@ class CheckedQueue:
         """Return the lists that contain each id, and whether all lists were read completely."""
         states: dict[bytes, list[str]] = defaultdict(list)
         is_known = True
-        for state, head in zip(LISTS, map(strings, heads), strict=True):
+        for state, head in zip(LIST_KEY_SUFFIXES, map(as_byte_strings, heads), strict=True):
             occurrences = Counter(head)
             indexed_states = (
-                self.index.get_list_states(self.queue, ids) if len(head) == SHORT else {}
+                self.index.get_list_states(self.queue, ids) if len(head) == LIST_HEAD_SIZE else {}
             )
-            is_known &= len(head) < SHORT or self.is_walked
+            is_known &= len(head) < LIST_HEAD_SIZE or self.is_walked
             for job in ids:
                 states[job] += [state] * max(
                     occurrences[job], indexed_states.get(job, []).count(state)
@@ -167,16 +178,18 @@ class CheckedQueue:
 
     def find_ids_in_any_state(self, ids: Sequence[bytes]) -> tuple[set[bytes], bool]:
         """Return the ids that are in any state, and whether all lists were read completely."""
-        replies = ask(self.link, [*self.build_score_commands(ids), *self.build_list_commands()])
-        zset_states = scored_states(ids, replies[: len(SCORED)])
-        list_states, is_known = self.parse_list_states(ids, replies[len(SCORED) :])
+        replies = execute_pipeline(
+            self.link, [*self.build_score_commands(ids), *self.build_list_commands()]
+        )
+        zset_states = parse_zset_states(ids, replies[: len(SORTED_SET_STATES)])
+        list_states, is_known = self.parse_list_states(ids, replies[len(SORTED_SET_STATES) :])
         return {job for job in ids if zset_states[job] or list_states[job]}, is_known
 
 
-def scored_states(ids: Sequence[bytes], replies: Sequence[Reply]) -> dict[bytes, list[str]]:
+def parse_zset_states(ids: Sequence[bytes], replies: Sequence[Reply]) -> dict[bytes, list[str]]:
     """Map each job ID to the sorted sets that contain it."""
     states: dict[bytes, list[str]] = defaultdict(list)
-    for state, scores in zip(SCORED, replies, strict=True):
+    for state, scores in zip(SORTED_SET_STATES, replies, strict=True):
         if isinstance(scores, tuple) and any(scores):
             for job, score in zip(ids, scores, strict=True):
                 if score is not None:

@@ -9,21 +9,21 @@ from itertools import chain, islice
 from msgspec import Struct, field
 
 from sturdis.access.bullmq import flows, reader
-from sturdis.access.bullmq.export_format import SCORED, SavedKey, to_bytes, to_text
-from sturdis.access.redis.client import Link, ask, ask_each
+from sturdis.access.bullmq.export_format import SORTED_SET_STATES, SavedKey, to_bytes, to_text
+from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline
 from sturdis.model.bullmq import invariants, layout, schedulers
 from sturdis.model.bullmq.layout import RedisType
-from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.replies import mapping, text
-from sturdis.queues.check.index import Finding
+from sturdis.model.replies import as_mapping, as_text
+from sturdis.queues.check.index import QueueFinding
 
-CHILDREN_AT_ONCE = 50
+CHILD_BATCH_SIZE = 50
 
 _REMNANT_FIELDS = frozenset(map(to_text, invariants.REMNANT_FIELDS))
 
 
-class Case(Struct):
+class RepairCase(Struct):
     """The input for one fix, and the data needed to undo it."""
 
     name: bytes
@@ -35,15 +35,19 @@ class Case(Struct):
     undo_details: Sequence[bytes] = ()
 
 
-def leftovers(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
+def build_leftover_cases(
+    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
+) -> list[RepairCase]:
     """Return cases for ids without a complete job, with their partial hashes and other keys."""
-    cases = with_keys(link, queue, found)
-    return [case for case in cases if _REMNANT_FIELDS.issuperset(_field_names(case))]
+    cases = build_cases_with_keys(link, queue, found)
+    return [case for case in cases if _REMNANT_FIELDS.issuperset(_get_field_names(case))]
 
 
-def with_keys(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
+def build_cases_with_keys(
+    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
+) -> list[RepairCase]:
     """Return a case per finding, with the job's hash, logs and flow keys saved in it."""
-    cases = [Case(finding.name, finding.stamp) for finding in found]
+    cases = [RepairCase(finding.name, finding.stamp) for finding in found]
     _add_keys(link, queue, "hash", [(case, case.name) for case in cases])
     for part, kind in layout.JOB_PARTS.items():
         _add_keys(
@@ -51,102 +55,123 @@ def with_keys(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
         )
     for case in cases:
         job_id = to_text(case.name)
-        case.keys = [key for key in case.keys if key.suffix == job_id or _is_part(key)]
+        case.keys = [key for key in case.keys if key.suffix == job_id or _is_log_or_flow_key(key)]
         parts = [key.suffix.rpartition(":")[2] for key in case.keys if key.suffix != job_id]
-        case.details = deletion(len(_field_names(case)), parts)
+        case.details = build_deletion_args(len(_get_field_names(case)), parts)
     return cases
 
 
-def deletion(fields: int, parts: Iterable[str]) -> list[bytes | int | str]:
+def build_deletion_args(fields: int, parts: Iterable[str]) -> list[bytes | int | str]:
     """Return the fix.lua arguments that limit a deletion to the exported fields and keys."""
     return [fields, "".join(f":{part}" for part in parts)]
 
 
-def _field_names(case: Case) -> Sequence[str]:
+def _get_field_names(case: RepairCase) -> Sequence[str]:
     job_id = to_text(case.name)
     return next((key.values[::2] for key in case.keys if key.suffix == job_id), ())
 
 
-def _is_part(key: SavedKey) -> bool:
+def _is_log_or_flow_key(key: SavedKey) -> bool:
     """Return whether a key's content is consistent with a job's log or flow key."""
     members = key.values if key.type == "set" else key.values[::2]
     return key.type == "list" or all(layout.may_be_job_key(to_bytes(member)) for member in members)
 
 
-def expiring(link: Link, queue: Queue, found: Sequence[Finding]) -> set[bytes]:
+def find_expiring_ids(
+    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
+) -> set[bytes]:
     """Return the ids that have a key with a TTL."""
     suffixes = [b"", *(b":" + part.encode() for part in layout.JOB_PARTS)]
     batches = (
         [("PTTL", queue.key(finding.name + suffix)) for suffix in suffixes] for finding in found
     )
-    pairs = zip(found, ask_each(link, batches), strict=True)
-    return {finding.name for finding, ttls in pairs if any(map(reader.expiry, ttls))}
+    pairs = zip(found, execute_batches(link, batches), strict=True)
+    return {finding.name for finding, ttls in pairs if any(map(reader.ttl_to_expiry_ms, ttls))}
 
 
-def whole_jobs(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
+def build_full_job_cases(
+    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
+) -> list[RepairCase]:
     """Return cases that save jobs key by key. Unlike an ordinary job line, that keeps TTLs."""
-    cases = with_keys(link, queue, found)
+    cases = build_cases_with_keys(link, queue, found)
     _add_deduplication(link, queue, cases)
     return cases
 
 
 def _add_keys(
-    link: Link, queue: Queue, kind: RedisType, requested_keys: Sequence[tuple[Case, bytes]]
+    link: RedisConnection,
+    queue: Queue,
+    kind: RedisType,
+    requested_keys: Sequence[tuple[RepairCase, bytes]],
 ) -> None:
-    types = ask(link, [("TYPE", queue.key(suffix)) for _case, suffix in requested_keys])
+    types = execute_pipeline(
+        link, [("TYPE", queue.key(suffix)) for _case, suffix in requested_keys]
+    )
     present = [
         entry
         for entry, actual in zip(requested_keys, types, strict=True)
         if actual == kind.encode()
     ]
     keys = [queue.key(suffix) for _case, suffix in present]
-    expiries = [*map(reader.expiry, ask(link, [("PTTL", key) for key in keys]))]
+    expiries = [
+        *map(reader.ttl_to_expiry_ms, execute_pipeline(link, [("PTTL", key) for key in keys]))
+    ]
     contents = reader.read_keys(link, kind, keys)
     for (case, suffix), values, expires in zip(present, contents, expiries, strict=True):
         if values:
             case.keys.append(SavedKey(to_text(suffix), kind, values, expires))
 
 
-def add_entries(link: Link, queue: Queue, cases: Sequence[Case], parts: Sequence[str]) -> None:
+def add_entries(
+    link: RedisConnection, queue: Queue, cases: Sequence[RepairCase], parts: Sequence[str]
+) -> None:
     """Record in each case its job's scores in the sorted sets `parts`."""
     names = [case.name for case in cases]
-    replies = ask(link, [("ZMSCORE", queue.key(part), *names) for part in parts if names])
+    replies = execute_pipeline(
+        link, [("ZMSCORE", queue.key(part), *names) for part in parts if names]
+    )
     for part, scores in zip(parts, replies, strict=False):
         for case, score in zip(cases, scores if isinstance(scores, tuple) else (), strict=False):
             if score is not None:
-                case.entries.append((part, text(score)))
+                case.entries.append((part, as_text(score)))
 
 
-def listed_twice(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
+def build_duplicate_cases(
+    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
+) -> list[RepairCase]:
     """Return cases for jobs that are listed more than once, with their state entries."""
-    cases = [Case(finding.name, finding.stamp) for finding in found]
-    add_entries(link, queue, cases, SCORED)
+    cases = [RepairCase(finding.name, finding.stamp) for finding in found]
+    add_entries(link, queue, cases, SORTED_SET_STATES)
     for part in ("wait", "paused"):
-        replies = ask(link, [("LPOS", queue.key(part), case.name, "COUNT", 0) for case in cases])
+        replies = execute_pipeline(
+            link, [("LPOS", queue.key(part), case.name, "COUNT", 0) for case in cases]
+        )
         for case, positions in zip(cases, replies, strict=True):
             case.entries += [(part, "")] * (len(positions) if isinstance(positions, tuple) else 0)
     return cases
 
 
-def parents(link: Link, queue: Queue, found: Sequence[Finding], *, fails: bool) -> Iterator[Case]:
+def build_stuck_parent_cases(
+    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding], *, fails: bool
+) -> Iterator[RepairCase]:
     """Yield cases for stuck parents and the children that block them.
 
     A parent with many such children gets several cases.
     """
     children: dict[bytes, list[bytes]] = {finding.name: [] for finding in found}
-    for dead_end in flows.dead_ends(link, queue, [*children]):
+    for dead_end in flows.find_stuck_parents(link, queue, [*children]):
         if dead_end.child and dead_end.kind is found[0].kind:
             children[dead_end.parent].append(dead_end.child)
-    cases = [Case(finding.name, finding.stamp) for finding in found]
+    cases = [RepairCase(finding.name, finding.stamp) for finding in found]
     add_entries(link, queue, cases, ["waiting-children"])
     if fails:
         _add_deduplication(link, queue, cases)
     for case in cases:
         blocking = children[case.name][: 1 if fails else None]
-        if case.entries and (blocking or found[0].kind is Kind.NO_CHILDREN):
-            for start in range(0, len(blocking) or 1, CHILDREN_AT_ONCE):
-                batch = blocking[start : start + CHILDREN_AT_ONCE]
-                yield Case(
+        if case.entries and (blocking or found[0].kind is ProblemKind.NO_CHILDREN):
+            for start in range(0, len(blocking) or 1, CHILD_BATCH_SIZE):
+                batch = blocking[start : start + CHILD_BATCH_SIZE]
+                yield RepairCase(
                     name=case.name,
                     stamp=case.stamp,
                     details=batch,
@@ -156,12 +181,12 @@ def parents(link: Link, queue: Queue, found: Sequence[Finding], *, fails: bool) 
                 )
 
 
-def _add_deduplication(link: Link, queue: Queue, cases: Sequence[Case]) -> None:
-    names = ask(link, [("HGET", queue.key(case.name), "deid") for case in cases])
+def _add_deduplication(link: RedisConnection, queue: Queue, cases: Sequence[RepairCase]) -> None:
+    names = execute_pipeline(link, [("HGET", queue.key(case.name), "deid") for case in cases])
     for case, name in zip(cases, names, strict=True):
         if isinstance(name, bytes):
             key = queue.key(b"de:" + name)
-            if ask(link, [("GET", key), ("PTTL", key)]) == [case.name, -1]:
+            if execute_pipeline(link, [("GET", key), ("PTTL", key)]) == [case.name, -1]:
                 case.keys.append(_deduplication_key(name, case.name))
 
 
@@ -169,55 +194,71 @@ def _deduplication_key(name: bytes, job: bytes) -> SavedKey:
     return SavedKey(to_text(b"de:" + name), "string", [to_text(job)])
 
 
-def deduplication_keys(found: Sequence[Finding]) -> list[Case]:
+def build_deduplication_cases(found: Sequence[QueueFinding]) -> list[RepairCase]:
     """Return a case for each stale deduplication key. A finding's `stamp` is the key's value."""
     return [
-        Case(finding.name, finding.stamp, (), [_deduplication_key(finding.name, finding.stamp)])
+        RepairCase(
+            finding.name, finding.stamp, (), [_deduplication_key(finding.name, finding.stamp)]
+        )
         for finding in found
     ]
 
 
-def dead_schedulers(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
+def build_dead_scheduler_cases(
+    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
+) -> list[RepairCase]:
     """Return cases for dead schedulers, with their hashes and possible next job IDs."""
     cases = [
-        Case(finding.name, finding.stamp, [*layout.next_job_ids(finding.name, int(finding.stamp))])
+        RepairCase(
+            finding.name, finding.stamp, [*layout.next_job_ids(finding.name, int(finding.stamp))]
+        )
         for finding in found
     ]
-    _add_keys(link, queue, "hash", [(case, layout.SCHEDULED + case.name) for case in cases])
+    _add_keys(
+        link, queue, "hash", [(case, layout.SCHEDULED_JOB_PREFIX + case.name) for case in cases]
+    )
     add_entries(link, queue, cases, ["repeat"])
     return cases
 
 
-def restarts(link: Link, queue: Queue, found: Sequence[Finding], now_ms: int) -> Iterator[Case]:
+def build_restart_cases(
+    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding], now_ms: int
+) -> Iterator[RepairCase]:
     """Yield a new next job per dead scheduler, copied from its last job or else its template."""
-    (version,) = ask(link, [("HGET", queue.key("meta"), "version")])
+    (version,) = execute_pipeline(link, [("HGET", queue.key("meta"), "version")])
     for finding in found:
         ids = [*layout.next_job_ids(finding.name, int(finding.stamp))]
-        keys = (queue.key(suffix) for suffix in (layout.SCHEDULED + finding.name, *ids))
-        scheduler_fields, *jobs = map(mapping, ask(link, [("HGETALL", key) for key in keys]))
+        keys = (queue.key(suffix) for suffix in (layout.SCHEDULED_JOB_PREFIX + finding.name, *ids))
+        scheduler_fields, *jobs = map(
+            as_mapping, execute_pipeline(link, [("HGETALL", key) for key in keys])
+        )
         scheduler = schedulers.Scheduler.from_hash(
             finding.name, int(finding.stamp), scheduler_fields
         )
-        template = schedulers.template_job(
-            scheduler, scheduler_fields, text(version).partition("bullmq:")[2]
+        template = schedulers.build_job_from_template(
+            scheduler, scheduler_fields, as_text(version).partition("bullmq:")[2]
         )
         existing = ((job, fields) for job, fields in zip(ids, jobs, strict=True) if fields)
         last_id, source_fields = next(existing, (ids[0], template))
         stem = last_id.rpartition(b":")[0]
-        new_ids = [b"%s:%d" % (stem, ms) for ms in islice(schedulers.restart_times(scheduler), 100)]
-        exists_replies = ask(link, [("EXISTS", queue.key(job)) for job in new_ids])
+        new_ids = [
+            b"%s:%d" % (stem, ms) for ms in islice(schedulers.iter_restart_times(scheduler), 100)
+        ]
+        exists_replies = execute_pipeline(link, [("EXISTS", queue.key(job)) for job in new_ids])
         new_id = next(
             (job for job, exists in zip(new_ids, exists_replies, strict=True) if not exists), b""
         )
-        if new_id and (fields := schedulers.next_job(source_fields, new_id, now_ms)):
+        if new_id and (fields := schedulers.build_next_job(source_fields, new_id, now_ms)):
             details = [new_id, last_id, *chain(*fields.items())]
-            yield Case(finding.name, finding.stamp, details, undo_details=[new_id])
+            yield RepairCase(finding.name, finding.stamp, details, undo_details=[new_id])
 
 
-def displaced(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
+def build_displaced_job_cases(
+    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
+) -> list[RepairCase]:
     """Return cases for hashes that `keyPrefix` misplaced, saving any partial hash they replace."""
     bases = {finding.name: finding.related + b":" for finding in found}
-    cases = leftovers(link, queue, found)
+    cases = build_leftover_cases(link, queue, found)
     for case in cases:
         case.stamp, _space, timestamp = case.stamp.rpartition(b" ")
         case.details = case.undo_details = [bases[case.name], timestamp]

@@ -5,21 +5,23 @@ from collections.abc import Iterator, Sequence
 
 from sturdis.access.redis import keyspace
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.problems import Kind, Problem
+from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
-from sturdis.queues.check import job_references as check_links
-from sturdis.queues.check.index import BATCH, Finding
-from sturdis.queues.check.keys import EXAMPLES
+from sturdis.queues.check import job_references
+from sturdis.queues.check.index import BATCH_SIZE, QueueFinding
+from sturdis.queues.check.keys import MAX_EXAMPLES
 from sturdis.queues.check.report import to_problem
-from sturdis.queues.check.run import Checked
+from sturdis.queues.check.run import CheckSession
 from sturdis.queues.check.states import CheckedQueue
-from sturdis.queues.repair.run import Outcome
+from sturdis.queues.repair.run import RepairStepResult
 
 
-def stuck_parents(checked: Checked, outcomes: Sequence[Outcome]) -> Iterator[Problem]:
+def find_stuck_parents(
+    checked: CheckSession, outcomes: Sequence[RepairStepResult]
+) -> Iterator[QueueProblem]:
     """Yield the current problems of parents whose children the repair failed or deleted."""
     for db in {outcome.step.problem.queue.db for outcome in outcomes if outcome.parents}:
-        owners = layout.Owners(queue for queue in checked.known if queue.db == db)
+        owners = layout.KeyOwnerIndex(queue for queue in checked.known if queue.db == db)
         keys = {
             key
             for outcome in outcomes
@@ -30,21 +32,21 @@ def stuck_parents(checked: Checked, outcomes: Sequence[Outcome]) -> Iterator[Pro
         for queue, job in filter(None, map(owners.locate, sorted(keys))):
             parents[queue].append(job)
         for queue, ids in parents.items():
-            yield from _problems(checked, queue, ids, owners)
+            yield from _iter_parent_problems(checked, queue, ids, owners)
 
 
-def _problems(
-    checked: Checked, queue: Queue, ids: Sequence[bytes], owners: layout.Owners
-) -> Iterator[Problem]:
+def _iter_parent_problems(
+    checked: CheckSession, queue: Queue, ids: Sequence[bytes], owners: layout.KeyOwnerIndex
+) -> Iterator[QueueProblem]:
     link = checked.masters.get_connection(queue)
     checked_queue = CheckedQueue(link, checked.index, QueueSnapshot(queue))
-    by_kind: dict[Kind, list[Finding]] = defaultdict(list)
-    with keyspace.selected(link, queue.db):
-        for start in range(0, len(ids), BATCH):
-            batch = ids[start : start + BATCH]
-            for finding in check_links.inspect_parents(
+    by_kind: dict[ProblemKind, list[QueueFinding]] = defaultdict(list)
+    with keyspace.using_database(link, queue.db):
+        for start in range(0, len(ids), BATCH_SIZE):
+            batch = ids[start : start + BATCH_SIZE]
+            for finding in job_references.inspect_parents(
                 checked_queue, batch, owners, is_sample=False
             ):
                 by_kind[finding.kind].append(finding)
     for findings in by_kind.values():
-        yield to_problem(queue, findings[:EXAMPLES], len(findings))
+        yield to_problem(queue, findings[:MAX_EXAMPLES], len(findings))

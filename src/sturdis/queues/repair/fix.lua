@@ -7,7 +7,7 @@ local fixes = {}
 -- A script that has written may go on writing when memory is full, and DEL always passes.
 call("DEL", base .. "sturdis:spare")
 
--- Short lists are searched whole. Longer ones only at their ends: `ListWatch` has just read the rest.
+-- Short lists are searched whole. Longer ones only at their ends: `ListWatcher` has just read the rest.
 local SEARCHED_WHOLE, END_ENTRIES, at_ends, short = 5000, 500, nil, {}
 local function is_in_a_list(id)
   if not at_ends then

@@ -11,49 +11,54 @@ from pathlib import Path
 from msgspec import Struct, field
 
 from sturdis.access.bullmq import queues, reader, scripts, version_detection
-from sturdis.access.bullmq.export_format import FIX, ORPHANED, SCORED, to_text
-from sturdis.access.bullmq.lists import ListCursor, ListWatch
+from sturdis.access.bullmq.export_format import FIX_KIND, ORPHANED, SORTED_SET_STATES, to_text
+from sturdis.access.bullmq.lists import ListCursor, ListWatcher
 from sturdis.access.local import clock
 from sturdis.access.redis import budget, keyspace
-from sturdis.access.redis.client import Link, ask
-from sturdis.model.bullmq.invariants import LEAKS
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
+from sturdis.model.bullmq.invariants import LEAK_KINDS
 from sturdis.model.bullmq.layout import JOB_PARTS
-from sturdis.model.bullmq.problems import Kind
-from sturdis.model.bullmq.queues import SPARE_IDS, Queue
-from sturdis.model.replies import count
-from sturdis.queues.check.index import Finding
-from sturdis.queues.check.run import Checked
-from sturdis.queues.export_jobs import LISTS
+from sturdis.model.bullmq.problems import ProblemKind
+from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN, Queue
+from sturdis.model.replies import as_int
+from sturdis.queues.check.index import QueueFinding
+from sturdis.queues.check.run import CheckSession
+from sturdis.queues.export_jobs import LIST_KEY_SUFFIXES
 from sturdis.queues.repair import abandoned as repair_abandoned
 from sturdis.queues.repair import cases as repair_cases
-from sturdis.queues.repair.cases import Case
-from sturdis.queues.repair.plan import Plan, Step
-from sturdis.queues.undo_file import Export
+from sturdis.queues.repair.cases import RepairCase
+from sturdis.queues.repair.plan import QueueRepairPlan, RepairStep
+from sturdis.queues.undo_file import UndoFile
 
-SAVED_AT_ONCE = 100
+EXPORT_BATCH_SIZE = 100
 """Fixes that are exported per fsync."""
 
-AT_ONCE = 12
+SCRIPT_BATCH_SIZE = 12
 """Number of fixes (or child jobs) per script call. Each call blocks other clients for about 2 ms.
 """
 
-COMPARISONS = 100_000
+MAX_LIST_COMPARISONS = 100_000
 """Maximum list entries searched per script call, unless a single fix needs more."""
 
-SLACK = 200
+OFFSET_MARGIN = 200
 """Margin around a job's list offset, since workers shift the list after it is read."""
 
-UNLISTED = (Kind.JOB_LOST, Kind.FAILED_ORPHAN, Kind.FINISHED_ORPHAN, Kind.UNPROVEN)
+ORPHAN_KINDS = (
+    ProblemKind.JOB_LOST,
+    ProblemKind.FAILED_ORPHAN,
+    ProblemKind.FINISHED_ORPHAN,
+    ProblemKind.UNPROVEN,
+)
 """Kinds of problems in which a complete job hash may be in no state."""
 
-REPEATED = ("collect", "fail", "release", "unlist")
+MULTI_FIX_ACTIONS = ("collect", "fail", "release", "unlist")
 """Actions that may need several fixes for one id, as for a parent with many children."""
 
 
-class Outcome(Struct):
+class RepairStepResult(Struct):
     """The progress of one repair step."""
 
-    step: Step
+    step: RepairStep
     fixed: int = 0
     export: Path | None = None
     """The file to which a deleted queue was exported."""
@@ -67,13 +72,13 @@ class Outcome(Struct):
 
 
 def repair(
-    checked: Checked,
-    plan: Plan,
-    export: Export,
+    checked: CheckSession,
+    plan: QueueRepairPlan,
+    export: UndoFile,
     *,
     release: int | None = None,
     done: Callable[[int], None] = lambda _fixed: None,
-) -> list[Outcome]:
+) -> list[RepairStepResult]:
     """Apply a repair plan.
 
     Args:
@@ -88,21 +93,23 @@ def repair(
         TargetError: `target.not_allowed`: the server refused a fix.
         UsageError: `usage`: a queue is of a newer BullMQ.
     """
-    outcomes: list[Outcome] = []
-    now_ms, ledger = clock.now_ms(), _Ledger(export)
+    outcomes: list[RepairStepResult] = []
+    now_ms, ledger = clock.now_ms(), _SkippedFixTracker(export)
     for step in plan.steps:
         queue = step.problem.queue
         link = checked.masters.get_connection(queue)
-        budget.of(link).purpose = "change"
-        outcomes.append(outcome := Outcome(step))
+        budget.get_budget(link).purpose = "change"
+        outcomes.append(outcome := RepairStepResult(step))
         if step.action == "delete":
             outcome.export = repair_abandoned.export_path(export.path, len(outcomes))
-            outcome.fixed = repair_abandoned.delete(checked, queue, outcome.export)
+            outcome.fixed = repair_abandoned.delete_queue(checked, queue, outcome.export)
             done(sum(result.fixed for result in outcomes))
             continue
-        with keyspace.selected(link, queue.db):
-            is_queue = bool(queues.look(link, [queue]))
-            major = version_detection.release_of(link, queue, release) if is_queue else release or 0
+        with keyspace.using_database(link, queue.db):
+            is_queue = bool(queues.snapshot_queues(link, [queue]))
+            major = (
+                version_detection.detect_version(link, queue, release) if is_queue else release or 0
+            )
             fixer = _Fixer(
                 link=link,
                 checked=checked,
@@ -119,13 +126,15 @@ def repair(
     return outcomes
 
 
-def cases_per_script(link: Link, queue: Queue) -> int:
+def compute_batch_size(link: RedisConnection, queue: Queue) -> int:
     """Return how many fixes fit into one script call, if each has to search the queue's lists."""
-    lengths = ask(link, [("LLEN", queue.key(part)) for part in LISTS.values()])
-    return max(1, min(AT_ONCE, COMPARISONS // max(1, sum(map(count, lengths)))))
+    lengths = execute_pipeline(
+        link, [("LLEN", queue.key(part)) for part in LIST_KEY_SUFFIXES.values()]
+    )
+    return max(1, min(SCRIPT_BATCH_SIZE, MAX_LIST_COMPARISONS // max(1, sum(map(as_int, lengths)))))
 
 
-class _Ledger:
+class _SkippedFixTracker:
     """Records in the export which saved fixes were not applied, so that an undo skips them.
 
     Skipped fixes are recorded by ID, which would also mask an applied fix with the same ID. For
@@ -133,93 +142,103 @@ class _Ledger:
     it is not written and the undo relies on the server's data.
     """
 
-    def __init__(self, export: Export) -> None:
+    def __init__(self, export: UndoFile) -> None:
         self._export = export
         self._applied: dict[tuple[Queue, str], set[bytes]] = defaultdict(set)
         self._skipped: dict[tuple[Queue, str], set[bytes]] = defaultdict(set)
 
     def add(self, queue: Queue, action: str, made: set[bytes], unmade: set[bytes]) -> None:
-        if action in REPEATED:
+        if action in MULTI_FIX_ACTIONS:
             self._applied[queue, action] |= made
             self._skipped[queue, action] |= unmade
         else:
-            self._export.mark_unchanged(queue, f"{FIX} {action}", unmade)
+            self._export.mark_unchanged(queue, f"{FIX_KIND} {action}", unmade)
 
     def close(self) -> None:
         for (queue, action), skipped_ids in self._skipped.items():
             self._export.mark_unchanged(
-                queue, f"{FIX} {action}", skipped_ids - self._applied[queue, action]
+                queue, f"{FIX_KIND} {action}", skipped_ids - self._applied[queue, action]
             )
 
 
 class _Fixer(Struct, frozen=True):
-    link: Link
-    checked: Checked
-    step: Step
-    export: Export
+    link: RedisConnection
+    checked: CheckSession
+    step: RepairStep
+    export: UndoFile
     release: int
     now_ms: int
-    ledger: _Ledger
+    ledger: _SkippedFixTracker
 
     @property
     def queue(self) -> Queue:
         return self.step.problem.queue
 
     def run(self, parents: set[bytes]) -> Iterator[int]:
-        """Fix all cases, yield how many each batch has fixed, and collect `Outcome.parents`."""
+        """Fix all cases, yield how many each batch has fixed, and collect `RepairStepResult.parents`."""
         problem, action = self.step
         findings = self.checked.findings(problem)
         if action == "raise":
             highest = max(int(finding.name) for finding in findings)
-            case = Case(b"%d" % highest, b"", [highest + SPARE_IDS])
+            case = RepairCase(b"%d" % highest, b"", [highest + ID_COUNTER_MARGIN])
             yield problem.count if self._apply([case]) else 0
             return
-        if problem.kind in (Kind.JOB_MISSING, Kind.JOB_CONFLICT):
-            for part in LISTS.values():
+        if problem.kind in (ProblemKind.JOB_MISSING, ProblemKind.JOB_CONFLICT):
+            for part in LIST_KEY_SUFFIXES.values():
                 yield from self._remove_from_list(part)
-        size = cases_per_script(self.link, self.queue) if action == "single" else SAVED_AT_ONCE
-        lists = ListWatch(self.link, [self.queue.key(part) for part in LISTS.values()], self)
+        size = (
+            compute_batch_size(self.link, self.queue) if action == "single" else EXPORT_BATCH_SIZE
+        )
+        lists = ListWatcher(
+            self.link, [self.queue.key(part) for part in LIST_KEY_SUFFIXES.values()], self
+        )
         while batch := [*islice(findings, size)]:
-            if problem.kind in UNLISTED:
+            if problem.kind in ORPHAN_KINDS:
                 listed_ids = lists.poll_seen_ids()
                 batch = [finding for finding in batch if finding.name not in listed_ids]
-            if action == "fail" or (action == "drop" and problem.kind is Kind.JOB_LOST):
+            if action == "fail" or (action == "drop" and problem.kind is ProblemKind.JOB_LOST):
                 commands = [
                     ("HGET", self.queue.key(finding.name), "parentKey") for finding in batch
                 ]
-                parents.update(key for key in ask(self.link, commands) if isinstance(key, bytes))
+                parents.update(
+                    key for key in execute_pipeline(self.link, commands) if isinstance(key, bytes)
+                )
             if batch and action == "drop":
                 yield self._drop(batch)
             else:
                 yield len(self._save_and_apply(self._build_cases(batch)))
 
-    def _build_cases(self, findings: Sequence[Finding]) -> Sequence[Case]:
+    def _build_cases(self, findings: Sequence[QueueFinding]) -> Sequence[RepairCase]:
         link, queue, action = self.link, self.queue, self.step.action
-        cases: Iterable[Case]
+        cases: Iterable[RepairCase]
         match action:
             case "unlist":
-                cases = self._split_by_sorted_set(repair_cases.leftovers(link, queue, findings))
+                cases = self._split_by_sorted_set(
+                    repair_cases.build_leftover_cases(link, queue, findings)
+                )
             case "single":
-                cases = repair_cases.listed_twice(link, queue, findings)
+                cases = repair_cases.build_duplicate_cases(link, queue, findings)
             case "collect" | "release" | "fail":
-                cases = repair_cases.parents(link, queue, findings, fails=action == "fail")
+                cases = repair_cases.build_stuck_parent_cases(
+                    link, queue, findings, fails=action == "fail"
+                )
             case "forget":
-                cases = repair_cases.deduplication_keys(findings)
+                cases = repair_cases.build_deduplication_cases(findings)
             case "unschedule":
-                cases = repair_cases.dead_schedulers(link, queue, findings)
+                cases = repair_cases.build_dead_scheduler_cases(link, queue, findings)
             case "restart":
-                cases = repair_cases.restarts(link, queue, findings, self.now_ms)
+                cases = repair_cases.build_restart_cases(link, queue, findings, self.now_ms)
             case "move":
-                cases = repair_cases.displaced(link, queue, findings)
+                cases = repair_cases.build_displaced_job_cases(link, queue, findings)
             case _:
-                cases = (Case(finding.name, finding.stamp) for finding in findings)
+                cases = (RepairCase(finding.name, finding.stamp) for finding in findings)
         return [*cases]
 
-    def _split_by_sorted_set(self, cases: Sequence[Case]) -> Iterator[Case]:
-        repair_cases.add_entries(self.link, self.queue, cases, SCORED)
+    def _split_by_sorted_set(self, cases: Sequence[RepairCase]) -> Iterator[RepairCase]:
+        repair_cases.add_entries(self.link, self.queue, cases, SORTED_SET_STATES)
         for case in cases:
             for entry in case.entries:
-                yield Case(
+                yield RepairCase(
                     name=case.name,
                     stamp=case.stamp,
                     details=[*case.details, entry[0]],
@@ -235,53 +254,58 @@ class _Fixer(Struct, frozen=True):
         """Remove dangling ids from a list in one pass from its tail; yield each batch's count."""
         cursor = ListCursor(self.link, self.queue.key(part))
         while not cursor.is_at_end:
-            offsets = cursor.read(self, AT_ONCE)
+            offsets = cursor.read(self, SCRIPT_BATCH_SIZE)
             findings = [
                 finding
                 for job in offsets
                 if (finding := self.checked.get_finding(self.step.problem, job))
             ]
-            cases = repair_cases.leftovers(self.link, self.queue, findings)
+            cases = repair_cases.build_leftover_cases(self.link, self.queue, findings)
             for case in cases:
-                window = max(0, min(offsets.values()) - SLACK), max(offsets.values()) + SLACK
+                window = (
+                    max(0, min(offsets.values()) - OFFSET_MARGIN),
+                    max(offsets.values()) + OFFSET_MARGIN,
+                )
                 case.details, case.entries = [*case.details, part, *window], [(part, "")]
             fixed = self._save_and_apply(cases)
             cursor.advance(fixed)
             yield len(fixed)
 
-    def _drop(self, findings: Sequence[Finding]) -> int:
+    def _drop(self, findings: Sequence[QueueFinding]) -> int:
         """Delete jobs and leftover keys.
 
         A leak that has gained a TTL since the check is skipped.
         """
         link, queue = self.link, self.queue
-        expiring = repair_cases.expiring(link, queue, findings)
+        expiring = repair_cases.find_expiring_ids(link, queue, findings)
         persistent = [finding for finding in findings if finding.name not in expiring]
         # A stamp begins with the job's timestamp, which a partial hash lacks.
         partial = [finding for finding in persistent if finding.stamp.startswith(b"|")]
-        cases = repair_cases.leftovers(link, queue, partial)
-        if self.step.problem.kind not in (*LEAKS, Kind.UNPROVEN):
+        cases = repair_cases.build_leftover_cases(link, queue, partial)
+        if self.step.problem.kind not in (*LEAK_KINDS, ProblemKind.UNPROVEN):
             with_ttl = [finding for finding in findings if finding.name in expiring]
-            cases += repair_cases.whole_jobs(link, queue, with_ttl)
+            cases += repair_cases.build_full_job_cases(link, queue, with_ttl)
         complete_jobs = [finding for finding in persistent if not finding.stamp.startswith(b"|")]
         return len(self._save_and_apply(cases)) + (
             self._drop_jobs(complete_jobs) if complete_jobs else 0
         )
 
-    def _drop_jobs(self, findings: Sequence[Finding]) -> int:
+    def _drop_jobs(self, findings: Sequence[QueueFinding]) -> int:
         """Export complete jobs as ordinary job lines, and delete them."""
         stamps, cases = {finding.name: finding.stamp for finding in findings}, []
-        for jobs in reader.read(self.link, self.queue, dict.fromkeys(stamps, b"")):
+        for jobs in reader.read_raw_jobs(self.link, self.queue, dict.fromkeys(stamps, b"")):
             self.export.save(self.queue, ORPHANED, jobs, self.release)
             for job in jobs:
-                details = repair_cases.deletion(len(job.fields), JOB_PARTS.keys() & job.more.keys())
-                cases.append(Case(job.id, stamps[job.id], details))
+                details = repair_cases.build_deletion_args(
+                    len(job.fields), JOB_PARTS.keys() & job.more.keys()
+                )
+                cases.append(RepairCase(job.id, stamps[job.id], details))
         self.export.sync()
         fixed = self._apply(cases)
         self.export.mark_unchanged(self.queue, ORPHANED, {case.name for case in cases} - fixed)
         return len(fixed)
 
-    def _save_and_apply(self, cases: Sequence[Case]) -> set[bytes]:
+    def _save_and_apply(self, cases: Sequence[RepairCase]) -> set[bytes]:
         if not cases:
             return set()
         action = self.step.action
@@ -293,7 +317,7 @@ class _Fixer(Struct, frozen=True):
         self.ledger.add(self.queue, action, fixed, {case.name for case in cases} - fixed)
         return fixed
 
-    def _serialize_case(self, case: Case) -> dict[str, object]:
+    def _serialize_case(self, case: RepairCase) -> dict[str, object]:
         return {
             "action": self.step.action,
             "id": to_text(case.name),
@@ -304,26 +328,28 @@ class _Fixer(Struct, frozen=True):
             "keys": case.keys,
         }
 
-    def _apply(self, cases: Sequence[Case]) -> set[bytes]:
+    def _apply(self, cases: Sequence[RepairCase]) -> set[bytes]:
         """Run the script, and return the names of the cases that it has fixed."""
         fixed: set[bytes] = set()
-        for batch in _batches(cases):
+        for batch in _iter_batches(cases):
             arguments = chain(
                 *((case.name, case.stamp, len(case.details), *case.details) for case in batch)
             )
             args = (self.step.action, self.now_ms, *arguments)
-            applied = scripts.run_cases(self.link, "repair", self.queue, self.release, *args)
+            applied = scripts.run_repair_script(
+                self.link, "repair", self.queue, self.release, *args
+            )
             fixed.update(case.name for case, done in zip(batch, applied, strict=True) if done)
         return fixed
 
 
-def _batches(cases: Sequence[Case]) -> Iterator[list[Case]]:
-    batch: list[Case] = []
+def _iter_batches(cases: Sequence[RepairCase]) -> Iterator[list[RepairCase]]:
+    batch: list[RepairCase] = []
     weight = 0
     for case in cases:
         batch.append(case)
         weight += max(1, len(case.undo_details))
-        if weight >= AT_ONCE:
+        if weight >= SCRIPT_BATCH_SIZE:
             yield batch
             batch, weight = [], 0
     if batch:

@@ -5,21 +5,21 @@ from itertools import chain, groupby, islice
 
 from sturdis.access.bullmq import scripts
 from sturdis.access.bullmq.export_format import FixLine, to_bytes
-from sturdis.access.bullmq.restore.destination import REPLY_SECONDS, Destination
-from sturdis.access.bullmq.restore_file import queue_of
+from sturdis.access.bullmq.restore.destination import SCRIPT_TIMEOUT_SECONDS, DestinationQueue
+from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.access.redis import keyspace
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.bullmq.text import escaped
-from sturdis.queues.repair.run import cases_per_script
+from sturdis.model.bullmq.text import escape_unprintable
+from sturdis.queues.repair.run import compute_batch_size
 
-_WHY_NOT = dict.fromkeys(
+_UNDO_FAILURE_REASONS = dict.fromkeys(
     ("drop", "forget", "move", "unlist", "unschedule"), "its keys have changed since the repair"
 )
 
 
 def undo(
     fixes: Iterable[FixLine],
-    targets: Mapping[Queue, Destination],
+    targets: Mapping[Queue, DestinationQueue],
     failed: list[str] | None = None,
 ) -> int:
     """Undo fixes in order, skipping any that are not in effect, and return the count.
@@ -33,32 +33,34 @@ def undo(
         TargetError: `target.not_allowed`: the server refused it.
     """
     undone = 0
-    for (queue, action), group in groupby(fixes, key=lambda fix: (queue_of(fix), fix.action)):
+    for (queue, action), group in groupby(fixes, key=lambda fix: (get_line_queue(fix), fix.action)):
         target = targets[queue]
         with (
-            keyspace.selected(target.link, target.queue.db),
-            target.link.override_timeout(REPLY_SECONDS),
+            keyspace.using_database(target.link, target.queue.db),
+            target.link.override_timeout(SCRIPT_TIMEOUT_SECONDS),
         ):
             is_large = action in ("drop", "release", "collect")  # logs or children
-            size = 5 if is_large else cases_per_script(target.link, target.queue)
+            size = 5 if is_large else compute_batch_size(target.link, target.queue)
             while batch := [*islice(group, size)]:
-                args = (action, *chain(*map(_arguments, batch)))
+                args = (action, *chain(*map(_iter_script_args, batch)))
                 flags = iter(
-                    scripts.run_cases(target.link, "undo", target.queue, target.release, *args)
+                    scripts.run_repair_script(
+                        target.link, "undo", target.queue, target.release, *args
+                    )
                 )
                 for fix, has_written, is_complete in zip(batch, flags, flags, strict=True):
                     undone += has_written and is_complete
                     if not is_complete and failed is not None:
-                        why = _WHY_NOT.get(
+                        why = _UNDO_FAILURE_REASONS.get(
                             action, "the job has run or was removed since the repair"
                         )
                         failed.append(
-                            f"cannot undo {action} of {escaped(fix.id)} in {target.queue}: {why}"
+                            f"cannot undo {action} of {escape_unprintable(fix.id)} in {target.queue}: {why}"
                         )
     return undone
 
 
-def _arguments(fix: FixLine) -> Iterator[bytes | int | str]:
+def _iter_script_args(fix: FixLine) -> Iterator[bytes | int | str]:
     yield from (to_bytes(fix.id), to_bytes(fix.stamp), fix.at, len(fix.details))
     yield from map(to_bytes, fix.details)
     yield len(fix.entries)

@@ -9,8 +9,15 @@ from msgspec.structs import replace
 
 from sturdis.access.connect.server import at_address
 from sturdis.data.archive.exports import cost, export_creation, storage
-from sturdis.data.archive.exports.changes import Baseline
-from tests.support.export_sites import HOUR_MS, MANAGED, Site, application, plant, waiting
+from sturdis.data.archive.exports.changes import ExportBaseline
+from tests.support.export_sites import (
+    HOUR_MS,
+    MANAGED,
+    ExportBackupEnv,
+    application,
+    get_waiting_ids,
+    seed_jobs,
+)
 from tests.support.servers import start_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -18,16 +25,16 @@ pytestmark = pytest.mark.tier("embedded")
 node = pytest.mark.tier("node")
 
 
-class Exports(Site):
+class Exports(ExportBackupEnv):
     """A test environment in which each export builds on the previous export."""
 
     def __init__(self, server, folder, baseline):
         super().__init__(server, folder / "store")
-        self.baseline, self.full = baseline, Site(server, folder / "full")
+        self.baseline, self.full = baseline, ExportBackupEnv(server, folder / "full")
         self.last, self._reached = None, at_address(self.url)
 
     def export(self, checkpoint=lambda: None):
-        self.last = export_creation.take(
+        self.last = export_creation.create_export(
             self._reached, self.store, 60_000, checkpoint,
             previous=self.last, baseline=self.baseline,
         )  # fmt: skip
@@ -41,7 +48,7 @@ class Exports(Site):
 
     def compare(self, after=""):
         ours, full = self.export(), self.full.export()
-        actual, expected = content(self.store, ours), content(self.full.store, full)
+        actual, expected = read_export(self.store, ours), read_export(self.full.store, full)
         for name in actual.keys() | expected.keys():
             assert actual.get(name) == expected.get(name), after
         assert [queue.counts for queue in ours.queues] == [queue.counts for queue in full.queues], (
@@ -49,7 +56,7 @@ class Exports(Site):
         )
 
 
-def content(store, record):
+def read_export(store, record):
     """Return an export's lines keyed by identity, without nondeterministic fields."""
     lines = {}
     for line in map(json.loads, b"".join(storage.read(store, record)).splitlines()[1:-1]):
@@ -69,7 +76,7 @@ def content(store, record):
 def backup_env(tmp_path):
     with (
         start_server(tmp_path / "live", *MANAGED) as server,
-        closing(Baseline(HOUR_MS)) as baseline,
+        closing(ExportBaseline(HOUR_MS)) as baseline,
     ):
         yield Exports(server, tmp_path, baseline)
 
@@ -161,7 +168,7 @@ def test_export_under_load_misses_no_job_and_keeps_flows_consistent(backup_env):
         for number in range(1, 9):
             app("await add('mails', { delay: 3600000 });")
             app("for (let n = 0; n < 3; n++) await addFlow('mails', 'parts');")
-            lines = content(backup_env.store, backup_env.export()).values()
+            lines = read_export(backup_env.store, backup_env.export()).values()
             jobs = {f"bull:{line['queue']}:{line['id']}": line for line in lines if "state" in line}
             assert backup_env.last.queues[1].counts["delayed"] == number
             for child in (key for job in jobs.values() for key in job["dependencies"]):
@@ -182,32 +189,34 @@ def test_bull_has_no_events_and_is_always_read(backup_env):
 
 @pytest.mark.slow
 def test_command_count_follows_changes_and_matches_the_estimate(backup_env):
-    plant(backup_env.server, "mails", 600)
-    plant(backup_env.server, "other", 5)
+    seed_jobs(backup_env.server, "mails", 600)
+    seed_jobs(backup_env.server, "other", 5)
     full, first = backup_env.commands(), backup_env.last
     assert full > 2 * 600
     assert first.commands == pytest.approx(full, abs=10)
     idle = backup_env.commands()
     assert idle <= 30
-    assert cost.of_a_day(first).idle == pytest.approx(24 * full + 1416 * idle, rel=0.2)
-    plant(backup_env.server, "mails", 1)
+    assert cost.estimate_daily_commands(first).idle == pytest.approx(
+        24 * full + 1416 * idle, rel=0.2
+    )
+    seed_jobs(backup_env.server, "mails", 1)
     single_job_commands = backup_env.commands()
-    assert cost.of_a_day(first).busy >= 24 * full + 1416 * single_job_commands
-    plant(backup_env.server, "mails", 50)
+    assert cost.estimate_daily_commands(first).busy >= 24 * full + 1416 * single_job_commands
+    seed_jobs(backup_env.server, "mails", 50)
     assert backup_env.commands() <= single_job_commands + 3 * 50
     assert backup_env.last.jobs == 656
-    assert cost.of_a_day(replace(first, full_every_ms=0)).idle == pytest.approx(
+    assert cost.estimate_daily_commands(replace(first, full_every_ms=0)).idle == pytest.approx(
         1440 * full, rel=0.1
     )
 
 
 def test_a_change_without_an_event_waits_for_the_next_full_export(backup_env):
     def export_job_data():
-        return content(backup_env.store, backup_env.export())[0, "mails", None, "1", None][
+        return read_export(backup_env.store, backup_env.export())[0, "mails", None, "1", None][
             "fields"
         ]["data"]
 
-    plant(backup_env.server, "mails", 2)
+    seed_jobs(backup_env.server, "mails", 2)
     first = backup_env.export()
     backup_env.server.call("HSET", "bull:mails:1", "data", '{"new":1}')
     assert (export_job_data(), backup_env.last.full_ms) == ("{}", first.time_ms)
@@ -217,29 +226,29 @@ def test_a_change_without_an_event_waits_for_the_next_full_export(backup_env):
 
 @pytest.mark.slow
 def test_jobs_that_are_written_or_moved_without_an_event_are_exported(backup_env):
-    plant(backup_env.server, "mails", 3)
+    seed_jobs(backup_env.server, "mails", 3)
     backup_env.export()
     backup_env.server.call("COPY", "bull:mails:1", "bull:mails:silent")
     backup_env.server.call("RPUSH", "bull:mails:wait", "silent")
     backup_env.compare("a new job")
     backup_env.server.call("DEL", "bull:mails:wait")
     backup_env.compare("a deleted list")
-    plant(backup_env.server, "mails", 1)
+    seed_jobs(backup_env.server, "mails", 1)
     backup_env.compare("orphans beside a new job")
     backup_env.server.call("LPUSH", "bull:mails:wait", "2")
     backup_env.compare("an orphan that is listed again")
-    assert waiting(backup_env.server) == ["4", "2"]
+    assert get_waiting_ids(backup_env.server) == ["4", "2"]
 
 
 def test_includes_child_added_to_an_idle_queue_during_export(backup_env):
-    plant(backup_env.server, "mails", 1)
-    plant(backup_env.server, "parts", 1)
+    seed_jobs(backup_env.server, "mails", 1)
+    seed_jobs(backup_env.server, "parts", 1)
     backup_env.export()
-    plant(backup_env.server, "mails", 1)
+    seed_jobs(backup_env.server, "mails", 1)
 
     def add_child():
         if backup_env.server.call("SADD", "bull:mails:2:dependencies", "bull:parts:2"):
-            plant(backup_env.server, "parts", 1)
+            seed_jobs(backup_env.server, "parts", 1)
 
     _mails, parts = backup_env.export(add_child).queues
     assert (parts.jobs, parts.progress.last_id) == (2, 2)

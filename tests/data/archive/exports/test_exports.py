@@ -19,25 +19,25 @@ from sturdis.access.connect.server import at_address
 from sturdis.access.local import binaries, clock
 from sturdis.data.archive import notices
 from sturdis.data.archive.exports import export_creation, inventory, records
-from sturdis.data.archive.exports.run import Exported, Exporter, Lost
-from sturdis.data.archive.layout import shown_time
-from sturdis.data.archive.stream.writer.maintenance import Policy
+from sturdis.data.archive.exports.run import ContinuousExporter, ExportStoredNotice, JobsLostNotice
+from sturdis.data.archive.layout import format_time_ms
+from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy
 from sturdis.errors import SturdisError
 from sturdis.model import slots
-from sturdis.model.replies import text
+from sturdis.model.replies import as_text
 from tests.support import buckets
-from tests.support.clusters import clustered, owner
+from tests.support.clusters import find_key_owner, running_cluster
 from tests.support.export_sites import (
     HOUR_MS,
     MANAGED,
-    Site,
-    add,
+    ExportBackupEnv,
     application,
-    finish,
-    plant,
-    waiting,
+    build_add_script,
+    build_finish_script,
+    get_waiting_ids,
+    seed_jobs,
 )
-from tests.support.running import error_code, sturdis, type_line
+from tests.support.running import error_code, run_printed_command, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
@@ -50,7 +50,7 @@ STURDIS = Path(sys.executable).with_name("sturdis")
 @pytest.fixture
 def backup_env(tmp_path):
     with start_server(tmp_path / "live", *MANAGED) as server:
-        yield Site(server, tmp_path / "store")
+        yield ExportBackupEnv(server, tmp_path / "store")
 
 
 def is_paused(server, base="bull:mails"):
@@ -58,10 +58,10 @@ def is_paused(server, base="bull:mails"):
 
 
 @contextmanager
-def exporting(backup_env, **options):
+def run_exporter(backup_env, **options):
     """Run an exporter; yield it, and a function that returns its next notice of a kind."""
     notice_queue, stop = SimpleQueue(), threading.Event()
-    exporter = Exporter(
+    exporter = ContinuousExporter(
         at_address(backup_env.url), backup_env.store, notice_queue.put, every=0.05, **options
     )
     thread = threading.Thread(target=exporter.run, args=(stop,))
@@ -81,7 +81,7 @@ def exporting(backup_env, **options):
 
 @pytest.mark.slow
 def test_exports_work_with_a_read_only_user(backup_env):
-    plant(backup_env.server, "mails", 3)
+    seed_jobs(backup_env.server, "mails", 3)
     result = sturdis("archive", "run", "--max-loss", "10", backup_env.url, backup_env.address)
     assert result.returncode != 0  # exports would not keep that promise
     bounded = sturdis(
@@ -130,20 +130,20 @@ def test_a_signal_ends_the_wait_for_a_silent_bucket(backup_env):
 
 @pytest.mark.slow
 def test_the_advice_resumes_a_queue_of_another_database(backup_env):
-    plant(backup_env.server, "mails", 2)
+    seed_jobs(backup_env.server, "mails", 2)
     backup_env.server.call("SWAPDB", 0, 3)
     backup_env.export()
     backup_env.server.call("FLUSHALL")
-    type_line(
+    run_printed_command(
         backup_env.try_restore("--queue", "mails").stdout.partition("workers continue, run:\n")[2]
     )
     backup_env.server.call("SWAPDB", 0, 3)
-    assert (waiting(backup_env.server), is_paused(backup_env.server)) == (["1", "2"], False)
+    assert (get_waiting_ids(backup_env.server), is_paused(backup_env.server)) == (["1", "2"], False)
 
 
 @pytest.mark.slow
 def test_rejects_unsupported_operations(backup_env, tmp_path):
-    plant(backup_env.server, "mails", 3)
+    seed_jobs(backup_env.server, "mails", 3)
     backup_env.export()
     for command in (("archive", "log"), ("archive", "snapshot"), ("restore", "--dry-run")):
         result = sturdis(*command, backup_env.address)
@@ -157,14 +157,14 @@ def test_rejects_unsupported_operations(backup_env, tmp_path):
     assert "it contains mails" in backup_env.try_restore("--queue", "mail").stderr
 
     with start_server(tmp_path / "other") as server:
-        other = Site(server, backup_env.address)
+        other = ExportBackupEnv(server, backup_env.address)
         with pytest.raises(SturdisError, match="another server"):
             other.export()
         assert "not from this server" in other.archive("status", status=1)["problems"][0]
     with pytest.raises(SturdisError, match="already contains other data"):
-        Site(backup_env.server, tmp_path).export()
+        ExportBackupEnv(backup_env.server, tmp_path).export()
     backup_env.store.upload(
-        records.object_name(backup_env.times()[0], records.RECORD), [b'{"format": 2}']
+        records.object_name(backup_env.times()[0], records.RECORD_SUFFIX), [b'{"format": 2}']
     )
     assert error_code(sturdis("archive", "status", backup_env.address)) == "format.newer"
 
@@ -173,15 +173,15 @@ def test_rejects_unsupported_operations(backup_env, tmp_path):
 @pytest.mark.parametrize("package", ["bullmq-5", "bullmq"])
 def test_events_identify_finished_jobs_after_a_drain(backup_env, package):
     with application(backup_env, package) as app:
-        app(add(10))
+        app(build_add_script(10))
         backup_env.export()
-        app(finish(3) + "await queue('mails').remove('6');")
+        app(build_finish_script(3) + "await queue('mails').remove('6');")
         app("await new library.Worker('mails', null, { connection }).getNextJob('token');")
-        app("await queue('mails').drain();" + add(1))
+        app("await queue('mails').drain();" + build_add_script(1))
         backup_env.server.call("DEL", "bull:mails:4", "bull:mails:active")
 
         summary = backup_env.restore()
-    assert waiting(backup_env.server) == ["5", "7", "8", "9", "10", "11"]
+    assert get_waiting_ids(backup_env.server) == ["5", "7", "8", "9", "10", "11"]
     assert backup_env.server.call("ZRANGE", "bull:mails:failed", 0, -1) == (b"4",)
     assert summary["since_export"][0]["jobs"] == {
         "ran": 3,
@@ -197,25 +197,25 @@ def test_events_identify_finished_jobs_after_a_drain(backup_env, package):
 @node
 def test_detects_drain_although_the_queue_is_refilled(backup_env):
     with application(backup_env) as app:
-        app(add(8))
+        app(build_add_script(8))
         backup_env.export()
-        app(finish(3))
+        app(build_finish_script(3))
         first = backup_env.export()
         assert error_code(backup_env.try_restore("--queue", "mails")) == "archive.moment"
-        app(finish(1) + "await queue('mails').drain();" + add(9))
+        app(build_finish_script(1) + "await queue('mails').drain();" + build_add_script(9))
         backup_env.export()
         second = backup_env.export()
         assert backup_env.restore("--dry-run")["export_ms"] == first.time_ms
         assert backup_env.restore("--to", "before:drain", "--dry-run")["jobs"] == 4
 
-        app("await queue('mails').drain();" + add(20))
+        app("await queue('mails').drain();" + build_add_script(20))
         backup_env.export()
     result = backup_env.try_restore("--queue", "mails", "--to", "before:drain")
     assert error_code(result) == "archive.moment"
     stderr = " ".join(result.stderr.split())
-    assert f"{shown_time(second.time_ms)} (drain: 9 jobs)" in stderr
-    assert f"{shown_time(first.time_ms)} (drain: 4 jobs)" in stderr
-    assert backup_env.restore("--to", shown_time(second.time_ms))["jobs"] == 9
+    assert f"{format_time_ms(second.time_ms)} (drain: 9 jobs)" in stderr
+    assert f"{format_time_ms(first.time_ms)} (drain: 4 jobs)" in stderr
+    assert backup_env.restore("--to", format_time_ms(second.time_ms))["jobs"] == 9
     assert not is_paused(backup_env.server)
 
 
@@ -224,15 +224,15 @@ def test_detects_drain_although_the_queue_is_refilled(backup_env):
 @pytest.mark.parametrize("which", [("--queue", "mails"), ("--all-queues", "--only")], ids=" ".join)
 def test_bull_jobs_missing_after_a_gap_are_listed_and_restorable(backup_env, which):
     with application(backup_env, "bull") as app:
-        app(add(4))
+        app(build_add_script(4))
         before = backup_env.export()
-        app("await queue('mails').empty();" + add(1))
+        app("await queue('mails').empty();" + build_add_script(1))
         last = backup_env.export()
     backup_env.server.call("FLUSHALL")
     backup_env.export()
 
     def restore(*options):
-        result = backup_env.try_restore(*which, "--to", shown_time(before.time_ms), *options)
+        result = backup_env.try_restore(*which, "--to", format_time_ms(before.time_ms), *options)
         assert result.returncode == 0, result.stderr
         return result.stdout
 
@@ -240,26 +240,28 @@ def test_bull_jobs_missing_after_a_gap_are_listed_and_restorable(backup_env, whi
     assert json.loads(restore("--dry-run", "--json", "--include-removed"))["jobs"] == 5
     summary = json.loads(restore("--json"))
     assert sorted(job["id"] for job in summary["vanished"]) == ["1", "2", "3", "4"]
-    assert (summary["exports_ms"], waiting(backup_env.server)) == ([last.time_ms], ["5"])
+    assert (summary["exports_ms"], get_waiting_ids(backup_env.server)) == ([last.time_ms], ["5"])
     for _again in range(2):
         restore("--include-removed")
-        assert sorted(waiting(backup_env.server)) == ["1", "2", "3", "4", "5"]
+        assert sorted(get_waiting_ids(backup_env.server)) == ["1", "2", "3", "4", "5"]
     assert is_paused(backup_env.server) or backup_env.server.call(
         "EXISTS", "bull:mails:meta-paused"
     )
 
 
 def test_comparison_export_restores_no_settings_and_may_be_damaged(backup_env):
-    plant(backup_env.server, "mails", 2)
+    seed_jobs(backup_env.server, "mails", 2)
     backup_env.server.call("HSET", "bull:mails:meta", "concurrency", 1)
     before = backup_env.export()
     backup_env.server.call("HSET", "bull:mails:meta", "concurrency", 9)
     backup_env.export()
     for is_damaged in (False, True):
         if is_damaged:
-            backup_env.store.upload(records.object_name(before.time_ms, records.DATA), [b"damaged"])
+            backup_env.store.upload(
+                records.object_name(before.time_ms, records.DATA_SUFFIX), [b"damaged"]
+            )
         backup_env.server.call("FLUSHALL")
-        assert backup_env.restore("--to", shown_time(before.time_ms))["jobs"] == 2
+        assert backup_env.restore("--to", format_time_ms(before.time_ms))["jobs"] == 2
         assert backup_env.server.call("HGET", "bull:mails:meta", "concurrency") == b"9"
 
 
@@ -267,16 +269,16 @@ def test_comparison_export_restores_no_settings_and_may_be_damaged(backup_env):
 @node
 def test_jobs_lost_twice_are_restored_twice(backup_env):
     with application(backup_env) as app:
-        app(add(5))
+        app(build_add_script(5))
         backup_env.export()
         app("await queue('mails').obliterate();")
         backup_env.restore("--no-pause")
-        app(finish(2) + "await queue('mails').drain();")
+        app(build_finish_script(2) + "await queue('mails').drain();")
         assert backup_env.restore("--no-pause")["since_export"][0]["jobs"] == {
             "ran": 2,
             "unknown": 3,
         }
-        assert waiting(backup_env.server) == ["3", "4", "5"]
+        assert get_waiting_ids(backup_env.server) == ["3", "4", "5"]
 
         app("await queue('mails').drain();")
     backup_env.server.call("XTRIM", "bull:mails:events", "MAXLEN", 0)
@@ -296,7 +298,7 @@ def test_after_an_obliterate_the_queue_returns_paused(backup_env, package):
     with application(backup_env, package) as app:
         app("await fill('mails'); await add('other');")
         counts = app("return queue('mails').getJobCounts()")
-        before, order = backup_env.export(), waiting(backup_env.server)
+        before, order = backup_env.export(), get_waiting_ids(backup_env.server)
         app("await queue('mails').obliterate({ force: true });")
         backup_env.export()  # the newest export lacks the queue
         assert backup_env.archive("prove", status=1)["jobs"] == 1
@@ -311,7 +313,7 @@ def test_after_an_obliterate_the_queue_returns_paused(backup_env, package):
         assert not app("return queue('other').isPaused()")
         app("await queue('mails').resume();")
         assert app("return queue('mails').getJobCounts()") == counts
-        assert [job for job in waiting(backup_env.server) if not job.startswith("0:")] == [
+        assert [job for job in get_waiting_ids(backup_env.server) if not job.startswith("0:")] == [
             job for job in order if not job.startswith("0:")
         ]
         assert summary["schedulers"] == 1
@@ -326,13 +328,17 @@ def test_after_an_obliterate_the_queue_returns_paused(backup_env, package):
 @node
 def test_events_of_a_recreated_queue_do_not_apply_to_exported_jobs(backup_env):
     with application(backup_env) as app:
-        app(add(3) + add(1, "{ jobId: 'order-7' }"))
+        app(build_add_script(3) + build_add_script(1, "{ jobId: 'order-7' }"))
         backup_env.export()
         app("await queue('mails').obliterate();")
-        app(add(5) + add(1, "{ jobId: 'order-7', removeOnComplete: true }") + finish(6))
+        app(
+            build_add_script(5)
+            + build_add_script(1, "{ jobId: 'order-7', removeOnComplete: true }")
+            + build_finish_script(6)
+        )
 
         summary = backup_env.restore("--no-pause")
-    assert waiting(backup_env.server) == ["1", "2", "3"]
+    assert get_waiting_ids(backup_env.server) == ["1", "2", "3"]
     assert summary["since_export"][0]["jobs"] == {"unknown": 3, "reused": 1}
     assert not is_paused(backup_env.server)
 
@@ -340,24 +346,24 @@ def test_events_of_a_recreated_queue_do_not_apply_to_exported_jobs(backup_env):
 @pytest.mark.slow
 @node
 def test_readded_deduplicated_job_is_not_duplicated(backup_env):
-    once = add(1, "{ deduplication: { id: 'once' } }")
+    once = build_add_script(1, "{ deduplication: { id: 'once' } }")
     with application(backup_env) as app:
-        app(once + add(1))
+        app(once + build_add_script(1))
         backup_env.export()
         app("await queue('mails').drain();" + once)
     assert backup_env.restore()["since_export"][0]["jobs"] == {"reused": 1, "lost": 1}
-    assert waiting(backup_env.server) == ["2", "3"]
+    assert get_waiting_ids(backup_env.server) == ["2", "3"]
 
 
 @pytest.mark.slow
 @node
 def test_a_trimmed_stream_leaves_the_earlier_jobs_unknown(backup_env):
     with application(backup_env) as app:
-        app(add(6))
+        app(build_add_script(6))
         backup_env.export()
-        app(finish(2) + "await queue('mails').trimEvents(0);")
+        app(build_finish_script(2) + "await queue('mails').trimEvents(0);")
         backup_env.server.call("XTRIM", "bull:mails:events", "MAXLEN", 0)
-        app(finish(1) + "await queue('mails').drain();")
+        app(build_finish_script(1) + "await queue('mails').drain();")
         assert backup_env.restore()["since_export"][0]["jobs"] == {"unknown": 5, "ran": 1}
     assert is_paused(backup_env.server)
 
@@ -371,31 +377,31 @@ def test_a_parent_gets_the_result_of_a_child_that_ran_since(backup_env):
         flow = f"{{ name: 'parent', queueName: 'mails', children: [{child}, {child}] }}"
         parent = app(f"return (await flows.add({flow})).job.id")
         backup_env.export()
-        app(finish(1) + "await queue('mails').drain();")
+        app(build_finish_script(1) + "await queue('mails').drain();")
 
         summary = backup_env.restore()
         assert (summary["jobs"], summary["stuck_parents"]) == (2, 0)
-        app(finish(1))
-        assert waiting(backup_env.server) == [parent]
+        app(build_finish_script(1))
+        assert get_waiting_ids(backup_env.server) == [parent]
         values = app(f"return (await queue('mails').getJob('{parent}')).getChildrenValues()")
     assert [*values.values()] == ["done", "done"]
 
 
 @pytest.mark.slow
 def test_last_export_before_an_empty_restart_outlives_retention(backup_env):
-    plant(backup_env.server, "mails", 20)
+    seed_jobs(backup_env.server, "mails", 20)
     backup_env.export()
     good = backup_env.export()
     backup_env.server.call("FLUSHALL")
     assert "has lost 20 jobs of mails" in backup_env.archive("status", status=1)["problems"][0]
 
-    with exporting(backup_env, maintenance=Policy(keep=0.001, every=0.001)) as (
+    with run_exporter(backup_env, maintenance=MaintenancePolicy(keep=0.001, every=0.001)) as (
         exporter,
         next_notice,
     ):
-        assert "20 jobs" in next_notice(Lost).what
+        assert "20 jobs" in next_notice(JobsLostNotice).what
         for _round in range(3):
-            next_notice(notices.Removed)
+            next_notice(notices.ObjectsPruned)
         assert exporter.samples()[0].value == 0
     backup_env.archive("prune", "--keep", "1ms", "--yes")
     assert backup_env.times()[:-1] == (good.time_ms,)
@@ -410,24 +416,27 @@ def test_last_export_before_an_empty_restart_outlives_retention(backup_env):
 
 
 def test_nothing_is_pruned_without_a_retention_and_an_outage_is_survived(backup_env):
-    plant(backup_env.server, "mails", 1)
-    with exporting(backup_env, maintenance=Policy(every=0.001)) as (exporter, next_notice):
-        first = next_notice(Exported).record.time_ms
-        next_notice(notices.Proven)
+    seed_jobs(backup_env.server, "mails", 1)
+    with run_exporter(backup_env, maintenance=MaintenancePolicy(every=0.001)) as (
+        exporter,
+        next_notice,
+    ):
+        first = next_notice(ExportStoredNotice).record.time_ms
+        next_notice(notices.RestoreTestFinished)
         backup_env.server.call("ACL", "SETUSER", "default", "-scan")
-        next_notice(notices.Interrupted)
+        next_notice(notices.BackupInterrupted)
         assert exporter.samples()[0].value == 0
         backup_env.server.call("ACL", "SETUSER", "default", "+scan")
-        next_notice(notices.Recovered)
-        next_notice(notices.Proven)
+        next_notice(notices.BackupRecovered)
+        next_notice(notices.RestoreTestFinished)
     assert backup_env.times()[0] == first
 
 
 @pytest.mark.slow
 def test_damage_fails_the_checks_and_stops_pruning(backup_env):
-    plant(backup_env.server, "mails", 3)
+    seed_jobs(backup_env.server, "mails", 3)
     backup_env.export()
-    name = records.object_name(backup_env.export().time_ms, records.DATA)
+    name = records.object_name(backup_env.export().time_ms, records.DATA_SUFFIX)
     backup_env.store.upload(name, [b"".join(backup_env.store.read(name))[:-9]])
 
     assert [bool(export["problems"]) for export in backup_env.archive("verify", status=1)] == [
@@ -444,18 +453,18 @@ def test_damage_fails_the_checks_and_stops_pruning(backup_env):
 
 
 def test_an_export_is_taken_again_if_a_queue_is_deleted_meanwhile(backup_env):
-    plant(backup_env.server, "mails", 3)
+    seed_jobs(backup_env.server, "mails", 3)
     steps = []
 
     def recreate_once():
         if not steps:
             backup_env.server.call("FLUSHALL")
-            plant(backup_env.server, "mails", 1)
-            plant(backup_env.server, "other", 1)
+            seed_jobs(backup_env.server, "mails", 1)
+            seed_jobs(backup_env.server, "other", 1)
         steps.append(1)
 
     assert (
-        export_creation.take(
+        export_creation.create_export(
             at_address(backup_env.url), backup_env.store, HOUR_MS, recreate_once
         ).jobs
         == 2
@@ -463,16 +472,16 @@ def test_an_export_is_taken_again_if_a_queue_is_deleted_meanwhile(backup_env):
 
 
 def test_short_lived_queues_do_not_prevent_an_export(backup_env):
-    plant(backup_env.server, "mails", 3)
+    seed_jobs(backup_env.server, "mails", 3)
     numbers = itertools.count()
 
     def replace_temporary_queue():
         for key in backup_env.server.call("KEYS", "bull:temporary-*"):
             backup_env.server.call("DEL", key)
-        plant(backup_env.server, f"temporary-{next(numbers)}", 1)
+        seed_jobs(backup_env.server, f"temporary-{next(numbers)}", 1)
 
     replace_temporary_queue()
-    record = export_creation.take(
+    record = export_creation.create_export(
         at_address(backup_env.url), backup_env.store, HOUR_MS, replace_temporary_queue
     )
     assert [(queue.queue, queue.jobs) for queue in record.queues] == [("mails", 3)]
@@ -481,17 +490,17 @@ def test_short_lived_queues_do_not_prevent_an_export(backup_env):
 @pytest.mark.slow
 def test_a_cluster_is_exported_whole_or_not_at_all(tmp_path):
     names = [f"{{{letter}}}" for letter in "abcd"]
-    with clustered(tmp_path, binaries.find_embedded()) as servers:
-        backup_env, homes = Site(servers[0], tmp_path / "store"), {}
+    with running_cluster(tmp_path, binaries.find_embedded()) as servers:
+        backup_env, homes = ExportBackupEnv(servers[0], tmp_path / "store"), {}
         for name in names:
-            homes[name] = owner(servers, name)
-            plant(homes[name], name, 10)
+            homes[name] = find_key_owner(servers, name)
+            seed_jobs(homes[name], name, 10)
         record = backup_env.export()
         assert (record.masters, record.jobs) == (2, 40)
-        assert Site(servers[1], backup_env.address).archive("prove")["jobs"] == 40
+        assert ExportBackupEnv(servers[1], backup_env.address).archive("prove")["jobs"] == 40
 
         far = next(name for name in names if homes[name] is servers[1])
-        slot, me = slots.slot_of(far), text(servers[0].call("CLUSTER", "MYID"))
+        slot, me = slots.get_key_slot(far), as_text(servers[0].call("CLUSTER", "MYID"))
         servers[1].call("CLUSTER", "SETSLOT", slot, "MIGRATING", me)
         with pytest.raises(SturdisError):
             backup_env.export()
@@ -500,7 +509,7 @@ def test_a_cluster_is_exported_whole_or_not_at_all(tmp_path):
         servers[1].call("FLUSHALL")
         assert "has lost" in backup_env.archive("status", status=1)["problems"][0]
         assert backup_env.restore(queue=far)["jobs"] == 10
-        assert len(waiting(servers[1], f"bull:{far}")) == 10
+        assert len(get_waiting_ids(servers[1], f"bull:{far}")) == 10
 
         servers[1].call("ACL", "SETUSER", "default", "-scan")
         with pytest.raises(SturdisError, match="only some of the queues"):
@@ -511,9 +520,9 @@ def test_a_cluster_is_exported_whole_or_not_at_all(tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier("s3")
 def test_a_bucket_holds_exports(backup_env, tmp_path):
-    plant(backup_env.server, "mails", 3)
+    seed_jobs(backup_env.server, "mails", 3)
     with buckets.s3_server(tmp_path / "s3"):  # sets the credentials and a loopback endpoint
-        bucket = Site(backup_env.server, f"s3://{buckets.BUCKET}/backup")
+        bucket = ExportBackupEnv(backup_env.server, f"s3://{buckets.BUCKET}/backup")
         bucket.export()
         last = bucket.export()
         wait_until(lambda: clock.now_ms() > last.time_ms + 1, "the clock has advanced")

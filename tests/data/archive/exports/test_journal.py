@@ -13,14 +13,14 @@ from sturdis.access.local import clock
 from sturdis.data.archive import notices
 from sturdis.data.archive.exports import records, storage
 from sturdis.data.archive.exports.journal import segments
-from sturdis.data.archive.exports.run import Exported, Lost, Missed
+from sturdis.data.archive.exports.run import EventsMissedNotice, ExportStoredNotice, JobsLostNotice
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stores.store import unavailable
+from sturdis.data.archive.stores.store import unavailable_error
 from tests.support import dragonfly
-from tests.support.journals import Journaled, node_application
+from tests.support.journals import JournalBackup, node_application
 from tests.support.keys import Key
-from tests.support.running import error_code, sturdis, type_line
+from tests.support.running import error_code, run_printed_command, sturdis
 from tests.support.sentinels import sentinel
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
@@ -41,7 +41,7 @@ def server(tmp_path):
 
 @pytest.fixture
 def backup_env(server, tmp_path):
-    return Journaled(server.port, tmp_path / "store")
+    return JournalBackup(server.port, tmp_path / "store")
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def finish(number):
     )
 
 
-def numbers(app, queue="mails"):
+def get_job_numbers(app, queue="mails"):
     """Return the serial numbers of a queue's unfinished jobs."""
     states = "['waiting', 'paused', 'delayed', ...(isBull ? [] : ['prioritized'])]"
     jobs = f"(await queue('{queue}').getJobs({states})).filter(Boolean)"
@@ -90,16 +90,16 @@ def test_restores_new_jobs_but_not_finished_ones(server, backup_env, app, accide
     with backup_env.running():
         app(add(8) + add(3, LATER) + finish(5) + add(1, "{ priority: 2 }"))
         backup_env.await_change("16")
-        expected = numbers(app)
+        expected = get_job_numbers(app)
         if accident == "flush":
             server.call("FLUSHALL")
         else:
             app(ACCIDENTS[accident])
-        assert "11 jobs" in backup_env.next(Lost).what or accident == "flush"
+        assert "11 jobs" in backup_env.next(JobsLostNotice).what or accident == "flush"
         assert backup_env.losses() == [(accident, 11 + (accident == "flush"))]
 
         summary = backup_env.restore("--all-queues")
-        assert numbers(app) == expected
+        assert get_job_numbers(app) == expected
         assert not any(queue["paused"] for queue in summary["since_export"])
         assert backup_env.losses() == []
         assert backup_env.restore("--all-queues")["jobs"] == 0
@@ -108,7 +108,7 @@ def test_restores_new_jobs_but_not_finished_ones(server, backup_env, app, accide
 @pytest.mark.slow
 def test_a_rollback_loses_only_the_jobs_after_the_snapshot(tmp_path):
     with start_server(tmp_path / "live", "--appendonly", "no") as first:
-        backup_env, port = Journaled(first.port, tmp_path / "store"), first.port
+        backup_env, port = JournalBackup(first.port, tmp_path / "store"), first.port
         with node_application(port) as app:
             app(add(3))
             with backup_env.running():
@@ -121,7 +121,7 @@ def test_a_rollback_loses_only_the_jobs_after_the_snapshot(tmp_path):
                     assert backup_env.losses() == [("rollback", 4)], backup_env.status()
                     assert "went back to an earlier state" in backup_env.status().notes[-1]
                     backup_env.restore("--all-queues", "--no-pause")
-                    assert numbers(app) == [*range(1, 13)]
+                    assert get_job_numbers(app) == [*range(1, 13)]
                     assert backup_env.losses() == []
 
 
@@ -161,7 +161,7 @@ def test_bull_queue_keeps_its_format_after_a_flush(server, backup_env, app):
     app(add(1, LATER))
     with backup_env.running():
         server.call("FLUSHALL")
-        backup_env.next(Lost)
+        backup_env.next(JobsLostNotice)
         app(add(4, LATER) + add(1))
         backup_env.await_change("5")
         app("for (const id of [1, 2, 3]) await (await queue('mails').getJob(id)).remove();")
@@ -180,7 +180,7 @@ def test_the_jobs_are_offered_to_a_replacement_server(server, backup_env, app, t
         assert "only if that server is gone" in " ".join(result.stdout.split())
         assert "replication mode" not in result.stderr
         (command,) = (line for line in result.stdout.splitlines() if " --loss " in line)
-        type_line(f"{command} --yes")
+        run_printed_command(f"{command} --yes")
         assert new.call("ZCARD", "bull:mails:delayed") == 3
 
 
@@ -216,7 +216,7 @@ def test_burst_records_a_gap_and_triggers_an_export(server, backup_env, app):
         server.call("XTRIM", "bull:mails:events", "MAXLEN", 0)
         server.call("XADD", "bull:mails:events", "*", "event", "drained")
         server.call("XTRIM", "bull:mails:events", "MAXLEN", 0)
-        assert "gap in mails" in backup_env.next(Missed).what
+        assert "gap in mails" in backup_env.next(EventsMissedNotice).what
         wait_until(lambda: backup_env.newest().jobs == 2001, "the burst is exported")
         assert "gap in mails" in backup_env.status().notes[0]
         server.call("FLUSHALL")
@@ -245,7 +245,7 @@ def test_a_new_archiver_continues_where_the_last_ended(server, backup_env, app):
     with backup_env.running():
         assert (backup_env.losses(), backup_env.status().notes) == ([("drain", 1)], ())
     backup_env.restore("--all-queues")
-    assert numbers(app) == [4]
+    assert get_job_numbers(app) == [4]
 
 
 @pytest.mark.slow
@@ -271,7 +271,7 @@ def test_finished_job_restored_under_a_used_id_is_not_lost_again(server, backup_
     assert backup_env.restore("--all-queues", "--no-pause")["jobs"] == 3
     app(finish(3))
     assert backup_env.losses() == []
-    assert numbers(app) == []
+    assert get_job_numbers(app) == []
 
 
 class StoreWithoutExports(FolderStore):
@@ -281,7 +281,7 @@ class StoreWithoutExports(FolderStore):
 
     def upload(self, name, chunks):
         if self.is_stalled and name.startswith("exports/"):
-            raise unavailable(str(self), "it takes no exports")
+            raise unavailable_error(str(self), "it takes no exports")
         super().upload(name, chunks)
 
 
@@ -292,19 +292,19 @@ def test_flush_after_a_restore_loses_only_unfinished_jobs(server, backup_env, ap
     store = StoreWithoutExports(backup_env.address)
     with backup_env.running(store):
         server.call("FLUSHALL")
-        backup_env.next(Lost)
+        backup_env.next(JobsLostNotice)
         store.is_stalled = True
         app(add(5, LATER) * (ids == "taken"))
         backup_env.restore("--all-queues", "--no-pause")
         app(finish(2) + add(1, "{ jobId: 'last', delay: 86400000 }"))
         backup_env.await_change("last")
-        expected = numbers(app)
+        expected = get_job_numbers(app)
     server.call("FLUSHALL")
     assert backup_env.losses() == [("flush", len(expected))]
     with backup_env.running():
         assert backup_env.losses() == [("flush", len(expected))]
     backup_env.restore("--all-queues", "--to", "1h ago", "--no-pause")
-    assert numbers(app) == expected
+    assert get_job_numbers(app) == expected
 
 
 @pytest.mark.slow
@@ -312,9 +312,9 @@ def test_an_undone_loss_stays_undone_after_the_next_flush(server, backup_env, ap
     app(add(2))
     with backup_env.running():
         server.call("FLUSHALL")
-        backup_env.next(Lost)
+        backup_env.next(JobsLostNotice)
         backup_env.restore("--all-queues")
-        while not backup_env.next(Exported).record.losses[0].is_made_up:
+        while not backup_env.next(ExportStoredNotice).record.losses[0].is_made_up:
             pass
         app(add(1, LATER) + finish(2))
         backup_env.await_change("2", "completed")
@@ -325,7 +325,7 @@ def test_an_undone_loss_stays_undone_after_the_next_flush(server, backup_env, ap
 @pytest.mark.slow
 def test_reports_eviction(tmp_path):
     with start_server(tmp_path / "live") as server, node_application(server.port) as app:
-        backup_env = Journaled(server.port, tmp_path / "store")
+        backup_env = JournalBackup(server.port, tmp_path / "store")
         app(add(3, LATER))
         with backup_env.running():
             server.call("EXPIRE", "bull:mails:2", 86400)
@@ -335,7 +335,7 @@ def test_reports_eviction(tmp_path):
         assert [(loss.kind, loss.jobs) for loss in status.held] == [("eviction", 1)]
         assert "evicted 1 key" in status.notes[0]
         backup_env.restore("--all-queues")
-        assert numbers(app) == [1, 2, 3]
+        assert get_job_numbers(app) == [1, 2, 3]
 
 
 @pytest.mark.slow
@@ -349,13 +349,13 @@ def test_damage_to_the_newest_objects_loses_no_older_job(server, backup_env, app
         app(add(1, LATER))
         backup_env.await_change("6")
     newest = backup_env.newest().time_ms
-    names = [records.object_name(newest, records.DATA)]
-    for name in names if damaged == "export" else segments.stored_since(backup_env.store, newest):
+    names = [records.object_name(newest, records.DATA_SUFFIX)]
+    for name in names if damaged == "export" else segments.list_since(backup_env.store, newest):
         backup_env.store.upload(name, [b"damaged"])
     assert sturdis("archive", "verify", backup_env.address).returncode == 1
     server.call("FLUSHALL")
     backup_env.restore("--all-queues")
-    assert numbers(app) == [*range(1, 7 if damaged == "export" else 6)]
+    assert get_job_numbers(app) == [*range(1, 7 if damaged == "export" else 6)]
 
 
 class StoreThatFails(FolderStore):
@@ -365,7 +365,7 @@ class StoreThatFails(FolderStore):
 
     def create(self, name, content):
         if self.is_away:
-            raise unavailable(str(self), "it is away")
+            raise unavailable_error(str(self), "it is away")
         super().create(name, content)
 
 
@@ -376,7 +376,7 @@ def test_journal_catches_up_after_a_store_outage(server, backup_env, app):
     with backup_env.running(store) as exporter:
         store.is_away = True
         app(add(3, LATER))
-        backup_env.next(notices.Interrupted)
+        backup_env.next(notices.BackupInterrupted)
         assert exporter.samples()[0].value == 0
         store.is_away = False
         backup_env.await_change("4")
@@ -390,24 +390,24 @@ def test_a_user_without_xread_still_gets_exports(server, backup_env, app):
     server.call("ACL", "SETUSER", "r", "on", ">pw", "~*", "+@all", "-xread")
     backup_env.url = backup_env.url.replace("//", "//r:pw@")
     with backup_env.running():
-        assert "cannot be followed" in backup_env.next(Missed).what
+        assert "cannot be followed" in backup_env.next(EventsMissedNotice).what
         assert not backup_env.newest().is_journaled
 
 
 @pytest.mark.slow
 def test_the_stand_in_for_dragonfly_is_followed(tmp_path):
     with dragonfly.with_backend(tmp_path / "live") as (address, backend):
-        backup_env = Journaled(backend.port, tmp_path / "store", address)
+        backup_env = JournalBackup(backend.port, tmp_path / "store", address)
         with node_application(backend.port) as app:
             app(add(2))
             with backup_env.running():
                 app(add(4) + finish(3) + add(1, LATER))
                 backup_env.await_change("7")
-                expected = numbers(app)
+                expected = get_job_numbers(app)
                 backend.call("FLUSHALL")
                 assert backup_env.losses() == [("flush", 4)]
                 backup_env.restore("--all-queues")
-            assert numbers(app) == expected
+            assert get_job_numbers(app) == expected
 
 
 def run_until_stored(*args):
@@ -432,7 +432,7 @@ def test_a_server_without_replication_gets_exports_only_in_a_new_store(
             0,
             ["archive-kind", "archive-exported"],
         )
-    assert len(storage.listing(backup_env.store).times) == 2
+    assert len(storage.list_objects(backup_env.store).times) == 2
 
     stream = tmp_path / "stream"
     args = (
@@ -466,7 +466,7 @@ def test_the_journal_follows_a_failover_of_sentinel(tmp_path):
         stack.enter_context(node_application(old.port))(add(2, LATER))
         wait_until(lambda: new.call("ZCARD", "bull:mails:delayed") == 2, "it has replicated")
         watcher = stack.enter_context(sentinel(tmp_path / "sentinel", jobs=old.port))
-        backup_env = Journaled(watcher.port, tmp_path / "store")
+        backup_env = JournalBackup(watcher.port, tmp_path / "store")
         with backup_env.running():
             wait_until(lambda: watcher.call("SENTINEL", "FAILOVER", "jobs") == b"OK", "it begins")
             master_query = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "jobs")
@@ -485,7 +485,7 @@ def test_the_journal_follows_a_failover_of_sentinel(tmp_path):
             backup_env.await_change("4")
             new.call("FLUSHALL")
             backup_env.restore("--all-queues")
-        assert numbers(app) == [1, 1, 2, 2]
+        assert get_job_numbers(app) == [1, 1, 2, 2]
 
 
 @pytest.mark.slow
@@ -497,7 +497,7 @@ def test_with_a_key_the_journal_and_the_lost_jobs_are_encrypted(server, backup_e
         app(add(1, LATER))
         backup_env.await_change("2")
         server.call("FLUSHALL")
-        backup_env.next(Lost)
+        backup_env.next(JobsLostNotice)
     stored = [
         *Path(backup_env.address).glob("journal/*"),
         *Path(backup_env.address).glob("exports/*.gone.*"),

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.data.archive.layout import shown_time
-from sturdis.data.restore.queues.choice import SEARCHED_EXPORTS
-from tests.support.backup_sites import HOUR_MS, Exports, add, finish
+from sturdis.data.archive.layout import format_time_ms
+from sturdis.data.restore.queues.choice import MAX_SEARCHED_EXPORTS
+from tests.support.backup_sites import HOUR_MS, ExportsEnv, build_add_script, build_finish_script
 from tests.support.running import sturdis
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node")]
@@ -22,7 +22,7 @@ DRAIN = "await queue('mails').drain(true);"
 @pytest.fixture
 def backup_env(tmp_path):
     with ExitStack() as stack:
-        yield Exports(tmp_path, stack)
+        yield ExportsEnv(tmp_path, stack)
 
 
 def restore_as_old(backup_env, *options):
@@ -42,24 +42,24 @@ def restore_as_old(backup_env, *options):
 
 @pytest.mark.slow
 def test_an_old_drain_is_found(backup_env):
-    backup_env.app(add("mails", 3, LATER))
+    backup_env.app(build_add_script("mails", 3, LATER))
     record = backup_env.export()
     backup_env.app(DRAIN)
-    for _export in range(SEARCHED_EXPORTS + 5):
+    for _export in range(MAX_SEARCHED_EXPORTS + 5):
         record = backup_env.export(record)
     assert restore_as_old(backup_env, "--all-queues")["jobs"] == 3
 
 
 @pytest.mark.slow
 def test_a_drain_is_found_although_the_events_are_trimmed(backup_env):
-    backup_env.app(add("mails", 12, LATER))
+    backup_env.app(build_add_script("mails", 12, LATER))
     before = backup_env.export()
-    backup_env.app(DRAIN + add("mails", 20) + finish("mails", 19))
+    backup_env.app(DRAIN + build_add_script("mails", 20) + build_finish_script("mails", 19))
     backup_env.export()
-    backup_env.app(finish("mails", 1))
+    backup_env.app(build_finish_script("mails", 1))
     backup_env.server.call("XTRIM", "bull:mails:events", "MAXLEN", 1)
     backup_env.export()
-    summary = restore_as_old(backup_env, "--all-queues", "--to", shown_time(before.time_ms))
+    summary = restore_as_old(backup_env, "--all-queues", "--to", format_time_ms(before.time_ms))
     assert (summary["jobs"], backup_env.unfinished("mails"), summary["may_have_run"]) == (
         12,
         12,
@@ -69,12 +69,12 @@ def test_a_drain_is_found_although_the_events_are_trimmed(backup_env):
 
 @pytest.mark.slow
 def test_a_rollback_is_found_although_more_jobs_were_added(backup_env):
-    backup_env.app(add("mails", 4, LATER))
+    backup_env.app(build_add_script("mails", 4, LATER))
     saved = backup_env.save()
-    backup_env.app(add("mails", 3, LATER))
+    backup_env.app(build_add_script("mails", 3, LATER))
     backup_env.export()
     backup_env.restart(saved)
-    backup_env.app(add("mails", 5, LATER))
+    backup_env.app(build_add_script("mails", 5, LATER))
     backup_env.export()
     assert restore_as_old(backup_env, "--all-queues")["accidents"][0]["accident"] == "rollback"
     assert backup_env.unfinished("mails") == 12

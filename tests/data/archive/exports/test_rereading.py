@@ -5,20 +5,20 @@ from contextlib import closing
 
 import pytest
 
-from sturdis.access.bullmq.follow import Follower
+from sturdis.access.bullmq.follow import EventFollower
 from sturdis.access.connect.server import at_address
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import export_creation, storage
-from sturdis.data.archive.exports.journal.capture import Reading
-from sturdis.data.archive.exports.journal.recorder import USUAL, Recorder
-from sturdis.data.archive.exports.journal.rereader import Rereader
-from sturdis.data.archive.exports.journal.segments import Block
-from sturdis.data.archive.exports.run import Missed
+from sturdis.data.archive.exports.journal.capture import QueueEventBatch
+from sturdis.data.archive.exports.journal.recorder import DEFAULT_INTERVALS, JournalRecorder
+from sturdis.data.archive.exports.journal.rereader import ChangeReader
+from sturdis.data.archive.exports.journal.segments import JournalBlock
+from sturdis.data.archive.exports.run import EventsMissedNotice
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.model.bullmq.queues import Queue
 from tests import matrix
-from tests.support.journals import Journaled, node_application
+from tests.support.journals import JournalBackup, node_application
 from tests.support.servers import LOOPBACK, TcpProxy, start_server
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
@@ -74,15 +74,17 @@ await queue('mails').upsertJobScheduler('tick', { pattern: '0 1 29 2 *' }, { nam
 """
 
 
-def lost_in_a_flush(server, app, store, requests):
+def flush_during_reread(server, app, store, requests):
     """Flush before a request of the journal. Return the lost lines; None if it sends fewer."""
     server.call("FLUSHALL")
     app(BEFORE.replace("\n", " "))
     direct = at_address(f"redis://{LOOPBACK}:{server.port}")
     with Flushing(server) as proxy:
         behind_proxy = at_address(f"redis://{LOOPBACK}:{proxy.port}")
-        with closing(Recorder(behind_proxy, store, lambda _notice: None, USUAL)) as journal:
-            export_creation.take(direct, store, HOUR_MS, journal=journal)
+        with closing(
+            JournalRecorder(behind_proxy, store, lambda _notice: None, DEFAULT_INTERVALS)
+        ) as journal:
+            export_creation.create_export(direct, store, HOUR_MS, journal=journal)
             journal.sync()
             proxy.is_open.clear()
             app(MEANWHILE.replace("\n", " "))
@@ -91,13 +93,17 @@ def lost_in_a_flush(server, app, store, requests):
             journal.sync()
             if proxy.requests_left > 0:
                 return None
-            (loss,) = export_creation.take(direct, store, HOUR_MS, journal=journal).losses
-    return [line for line, _content in storage.lines(store, storage.record_of(store, loss))]
+            (loss,) = export_creation.create_export(direct, store, HOUR_MS, journal=journal).losses
+    return [
+        line for line, _content in storage.read_lines(store, storage.read_loss_record(store, loss))
+    ]
 
 
 def test_a_read_that_meets_a_flush_never_replaces_a_good_copy(server, app, tmp_path):
     for requests in range(1, 100):
-        lines = lost_in_a_flush(server, app, open_store(str(tmp_path / str(requests))), requests)
+        lines = flush_during_reread(
+            server, app, open_store(str(tmp_path / str(requests))), requests
+        )
         if lines is None:
             break
         mails = [line for line in lines if line.queue == "mails"]
@@ -111,7 +117,7 @@ def test_a_read_that_meets_a_flush_never_replaces_a_good_copy(server, app, tmp_p
     assert 10 < requests < 99
 
 
-class CountingLink(Link):
+class CountingLink(RedisConnection):
     round_trips = 0
     settings_reads = 0
 
@@ -129,18 +135,19 @@ def test_more_queues_take_no_more_round_trips(server, app):
         names = [Queue("bull", f"q{number}") for number in numbers]
         for queue in names:
             app(f"await add('{queue.name}');")
-        with CountingLink(address) as conn, Masters(conn) as masters, Follower() as follower:
+        with CountingLink(address) as conn, Masters(conn) as masters, EventFollower() as follower:
             for queue in names:
                 follower.follow(queue)
             follower.read(masters)
             for queue in names:
                 app(f"await addFlow('{queue.name}'); await add('{queue.name}', {{ delay: 1e7 }});")
             conn.round_trips = 0
-            rereader = Rereader(new_block, lambda _block: None, pytest.fail)
+            rereader = ChangeReader(new_block, lambda _block: None, pytest.fail)
             with rereader.relatives:
                 batches = follower.read(masters)
                 readings = {
-                    batch.queue: Reading(new_block(batch.queue), batch.events) for batch in batches
+                    batch.queue: QueueEventBatch(new_block(batch.queue), batch.events)
+                    for batch in batches
                 }
                 rereader.read(masters, readings)
                 rereader.poll(masters, names, follower.cursors)
@@ -155,7 +162,7 @@ def test_more_queues_take_no_more_round_trips(server, app):
             return conn.round_trips
 
     def new_block(queue):
-        return Block(queue.prefix, queue.name, 0, 0)
+        return JournalBlock(queue.prefix, queue.name, 0, 0)
 
     address = at_address(f"redis://{LOOPBACK}:{server.port}").address
     assert round_trips(range(1)) == round_trips(range(1, 13))
@@ -174,7 +181,7 @@ def test_a_job_that_has_run_without_its_data_is_offered(
 ):
     is_certain = is_exported or retention == "undefined"  # otherwise no trace of it is left
     restored = [2, 4] if is_certain else [1, 2, 3, 4, 5]
-    backup_env = Journaled(server.port, tmp_path / "store")
+    backup_env = JournalBackup(server.port, tmp_path / "store")
     app("for (let n = 0; n < 5; n++) await add('mails');")
     with backup_env.running():
         pass
@@ -202,13 +209,15 @@ def test_a_job_that_has_run_without_its_data_is_offered(
 def test_an_export_of_bull_reads_only_the_jobs_that_have_changed(server, app, tmp_path):
     app("for (let n = 0; n < 200; n++) await add('mails', { delay: n % 2 && 3600000 });")
     target, store = at_address(f"redis://{LOOPBACK}:{server.port}"), open_store(str(tmp_path / "s"))
-    with closing(Recorder(target, store, lambda _notice: None, USUAL)) as journal:
-        options = {"journal": journal, "baseline": export_creation.Baseline(HOUR_MS)}
+    with closing(
+        JournalRecorder(target, store, lambda _notice: None, DEFAULT_INTERVALS)
+    ) as journal:
+        options = {"journal": journal, "baseline": export_creation.ExportBaseline(HOUR_MS)}
         with closing(options["baseline"]):
-            full = export_creation.take(target, store, HOUR_MS, **options)
+            full = export_creation.create_export(target, store, HOUR_MS, **options)
             app("await (await queue('mails').getJob(2)).remove(); await add('mails');")
-            changed = export_creation.take(target, store, HOUR_MS, **options)
-            idle = export_creation.take(target, store, HOUR_MS, **options)
+            changed = export_creation.create_export(target, store, HOUR_MS, **options)
+            idle = export_creation.create_export(target, store, HOUR_MS, **options)
     assert [record.queues[0].counts["delayed"] for record in (full, changed, idle)] == [100, 99, 99]
     assert idle.commands < changed.commands < full.commands / 4
 
@@ -218,11 +227,11 @@ def test_an_export_of_bull_reads_only_the_jobs_that_have_changed(server, app, tm
 def test_without_psubscribe_the_backup_of_bull_says_what_it_can_lose(server, app, tmp_path):
     app("await add('mails');")
     server.call("ACL", "SETUSER", "r", "on", ">pw", "~*", "+@all", "-psubscribe")
-    backup_env = Journaled(
+    backup_env = JournalBackup(
         server.port, tmp_path / "store", f"redis://r:pw@{LOOPBACK}:{server.port}"
     )
     with backup_env.running():
-        assert "until the next export, every 60s" in backup_env.next(Missed).what
+        assert "until the next export, every 60s" in backup_env.next(EventsMissedNotice).what
     record = backup_env.newest()
     assert (record.is_journaled, record.every_ms) == (False, 60_000)
 
@@ -238,6 +247,10 @@ def test_a_new_stream_has_no_gap_where_the_server_does_not_count_entries(tmp_pat
                 "XADD", queue.key("events"), "MAXLEN", kept, "*", "event", "added", "jobId", job
             )
         address = at_address(f"redis://{LOOPBACK}:{server.port}").address
-        with Link(address) as conn, Masters(conn) as masters, Follower() as follower:
+        with (
+            RedisConnection(address) as conn,
+            Masters(conn) as masters,
+            EventFollower() as follower,
+        ):
             follower.follow(queue)
             assert [batch.gap for batch in follower.read(masters)] == [gap]

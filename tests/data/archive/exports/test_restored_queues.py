@@ -2,8 +2,8 @@
 
 import pytest
 
-from sturdis.data.archive.layout import shown_time
-from tests.support.journals import Journaled, node_application
+from sturdis.data.archive.layout import format_time_ms
+from tests.support.journals import JournalBackup, node_application
 from tests.support.servers import start_server
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("node"), pytest.mark.tier("embedded")]
@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.tier("node"), pytest.mark.tier("embe
 def restored(tmp_path):
     """Yield a server with restored jobs, its stopped backup, and the time of the first flush."""
     with start_server(tmp_path / "data") as server:
-        backup = Journaled(server.port, tmp_path / "backup")
+        backup = JournalBackup(server.port, tmp_path / "backup")
         with node_application(server.port) as application:
             application("for (let n = 0; n < 16; n++) await add('mails');")
         server.call_all([
@@ -29,7 +29,7 @@ def restored(tmp_path):
         with backup.running():
             assert backup.losses() == []
         assert server.call("KEYS", "*:events") == ()
-        yield server, backup, shown_time(loss.export_ms)
+        yield server, backup, format_time_ms(loss.export_ms)
 
 
 def test_repeating_an_old_restore_does_not_hide_a_second_flush(restored):

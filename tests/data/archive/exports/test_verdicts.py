@@ -4,32 +4,41 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.data.archive.exports.ledger.verdicts import Absence, Gap, Silence, explain, judge
-from sturdis.model.bullmq.changes import fold
-from sturdis.model.bullmq.events import MOVES, Event
+from sturdis.data.archive.exports.ledger.verdicts import (
+    AbsentJob,
+    QueueEventGap,
+    SilentLossEvidence,
+    classify_silent_loss,
+    diagnose_missing_job,
+)
+from sturdis.model.bullmq.changes import merge_events
+from sturdis.model.bullmq.events import STATE_CHANGE_EVENTS, Event
 
 pytestmark = pytest.mark.pure
 
-SEEN_RESET, BLIND_RESET = Gap("reset", 5, 0, is_blind=False), Gap("reset", 5, 0, is_blind=True)
-TRIMMED = Gap("trimmed", 3, 0, is_blind=True)
+SEEN_RESET, BLIND_RESET = (
+    QueueEventGap("reset", 5, 0, is_blind=False),
+    QueueEventGap("reset", 5, 0, is_blind=True),
+)
+TRIMMED = QueueEventGap("trimmed", 3, 0, is_blind=True)
 
 
 @pytest.mark.parametrize(
     ("job", "gaps", "expected"),
     [
-        (Absence(1, is_due=True), [], ("silent", False)),
-        (Absence(1, is_due=True, is_removed=True), [SEEN_RESET], ("removed", False)),
-        (Absence(1, is_due=True), [SEEN_RESET], ("reset", False)),
-        (Absence(1, is_due=True), [BLIND_RESET], ("reset", True)),
-        (Absence(1, is_due=False), [BLIND_RESET], ("reset", False)),
-        (Absence(6, is_due=True), [BLIND_RESET], ("silent", False)),
-        (Absence(1, is_due=True), [TRIMMED], ("unseen", True)),
-        (Absence(1, is_due=True), [TRIMMED, SEEN_RESET], ("reset", True)),
-        (Absence(4, is_due=True), [TRIMMED, SEEN_RESET], ("reset", False)),
+        (AbsentJob(1, is_due=True), [], ("silent", False)),
+        (AbsentJob(1, is_due=True, is_removed=True), [SEEN_RESET], ("removed", False)),
+        (AbsentJob(1, is_due=True), [SEEN_RESET], ("reset", False)),
+        (AbsentJob(1, is_due=True), [BLIND_RESET], ("reset", True)),
+        (AbsentJob(1, is_due=False), [BLIND_RESET], ("reset", False)),
+        (AbsentJob(6, is_due=True), [BLIND_RESET], ("silent", False)),
+        (AbsentJob(1, is_due=True), [TRIMMED], ("unseen", True)),
+        (AbsentJob(1, is_due=True), [TRIMMED, SEEN_RESET], ("reset", True)),
+        (AbsentJob(4, is_due=True), [TRIMMED, SEEN_RESET], ("reset", False)),
     ],
 )
 def test_only_gaps_after_its_last_event_put_a_job_in_doubt(job, gaps, expected):
-    assert judge(job, gaps) == expected
+    assert diagnose_missing_job(job, gaps) == expected
 
 
 @pytest.mark.parametrize(
@@ -48,18 +57,21 @@ def test_only_gaps_after_its_last_event_put_a_job_in_doubt(job, gaps, expected):
 )
 def test_jobs_that_left_without_an_event_are_explained(signs, kind):
     usual = {"jobs": 4, "has_older_survivor": False, "hides_removals": False}
-    assert explain(Silence(**usual | signs)) == kind
+    assert classify_silent_loss(SilentLossEvidence(**usual | signs)) == kind
 
 
 @pytest.mark.slow
 @given(
     st.lists(
-        st.tuples(st.sampled_from(["added", *sorted(MOVES - {"removed"})]), st.sampled_from("abc"))
+        st.tuples(
+            st.sampled_from(["added", *sorted(STATE_CHANGE_EVENTS - {"removed"})]),
+            st.sampled_from("abc"),
+        )
     )
 )
 def test_folding_keeps_each_new_job_and_each_last_state(history):
     events = [Event(f"{n}-0", kind, job.encode(), {}) for n, (kind, job) in enumerate(history, 1)]
-    changes = fold(events)
+    changes = merge_events(events)
     assert sorted(change.added for change in changes if change.added) == sorted(
         event.id for event in events if event.kind == "added"
     )

@@ -7,15 +7,15 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests import tiers
-from tests.data.restore.live.ledger import IDLE_QUEUE, PAUSED_QUEUE, Stored
-from tests.support.servers import PATIENCE
+from tests.data.restore.live.ledger import IDLE_QUEUE, PAUSED_QUEUE, StoredJob
+from tests.support.servers import WAIT_TIMEOUT_SECONDS
 
 QUEUES = ("emails", "invoices", "albums", "photos", "syncs")
 """The busy queues."""
 
 ALL_QUEUES = (*QUEUES, IDLE_QUEUE, PAUSED_QUEUE)
 
-SURVEY = """
+LIST_JOBS_SCRIPT = """
 local found = {}
 local lists = {wait = true, paused = true, active = true}
 local states = {"wait", "paused", "active", "delayed", "prioritized", "waiting-children", "failed"}
@@ -40,7 +40,9 @@ class Application:
     def call(self, action, *arguments):
         """Run an action of application.mjs, and return its result."""
         print(json.dumps([action, *arguments]), file=self._process.stdin, flush=True)
-        assert select.select([self._process.stdout], [], [], PATIENCE)[0], f"{action} hangs"
+        assert select.select([self._process.stdout], [], [], WAIT_TIMEOUT_SECONDS)[0], (
+            f"{action} hangs"
+        )
         line = self._process.stdout.readline()
         assert line, "the application has exited; see application.log"
         return json.loads(line)
@@ -51,7 +53,7 @@ class Application:
 
 
 @contextmanager
-def running(port, seed, directory, library):
+def run_application(port, seed, directory, library):
     ledger = directory / "ledger.jsonl"
     script = Path(__file__).with_suffix(".mjs")
     command = [tiers.program("node"), script, str(port), str(seed), ledger, library]
@@ -66,16 +68,16 @@ def running(port, seed, directory, library):
             process.kill()
 
 
-def survey(server):
+def list_unfinished_jobs(server):
     """Return the jobs on the server that have not completed."""
     jobs = []
-    for row in server.call("EVAL", SURVEY, 0, *ALL_QUEUES):
+    for row in server.call("EVAL", LIST_JOBS_SCRIPT, 0, *ALL_QUEUES):
         queue, job_id, state, data = (field.decode() for field in row)
         scheduler = job_id.split(":")[1] if job_id.startswith("repeat:") else ""
         values = json.loads(data)
         scheduler = values.get("scheduler", scheduler)  # Bull has only a hash of it in the ID
         jobs.append(
-            Stored(
+            StoredJob(
                 queue=queue, id=job_id, state=state, uid=values.get("uid", ""), scheduler=scheduler
             )
         )

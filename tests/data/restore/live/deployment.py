@@ -26,7 +26,7 @@ FIRST_BACKUP_EVENTS = ("archive-following", "archive-exported")
 LOCAL_DIRECTORIES = ("HOME", "XDG_STATE_HOME", "XDG_CACHE_HOME", "XDG_DATA_HOME", "TMPDIR")
 
 
-class Answer(NamedTuple):
+class CommandResult(NamedTuple):
     exit_code: int
     values: dict[str, Any]
 
@@ -103,7 +103,7 @@ class Deployment:
         result = sturdis(*arguments, "--json", env=self._environment, cwd=self.directory)
         values = json.loads(result.stdout or "{}")
         self.note(f"exit code {result.returncode}: {json.dumps(values)}\n{result.stderr}")
-        return Answer(result.returncode, values)
+        return CommandResult(result.returncode, values)
 
 
 def _stop(backup, signal_number=signal.SIGTERM):

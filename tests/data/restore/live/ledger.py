@@ -43,7 +43,7 @@ EVICTED_RESULTS = "results evicted without their parent"
 OBLITERATE_PAUSED = "queue paused by the obliterate"
 
 
-class Stored(NamedTuple):
+class StoredJob(NamedTuple):
     """A job on the server."""
 
     queue: str
@@ -77,17 +77,17 @@ class Facts:
     evicted: list[str] = field(default_factory=list)
     may_have_run: int = 0
     """The jobs that the automatic restore left as an open loss."""
-    after_auto_restore: list[Stored] = field(default_factory=list)
+    after_auto_restore: list[StoredJob] = field(default_factory=list)
     restore_began: int = 0
     """When the manual restore began, if there was one."""
     restore_ended: int = 0
     restored_jobs: int = 0
-    before_restore: list[Stored] = field(default_factory=list)
+    before_restore: list[StoredJob] = field(default_factory=list)
     retried: list[str] = field(default_factory=list)
     """The failed children that the restore said to retry."""
     paused: list[str] = field(default_factory=list)
     """The queues that were still paused after all that the restore said to do."""
-    remaining: list[Stored] = field(default_factory=list)
+    remaining: list[StoredJob] = field(default_factory=list)
     """The jobs at the end, after the workers have stopped."""
     alerts: dict[str, bool] = field(default_factory=dict)
     """Whether `archive status` alerted "before" the loss, "after" it, and at the "end"."""

@@ -46,14 +46,14 @@ def rollback(trial):
 
 
 def obliterate(trial):
-    trial.application.call("obliterate", _some_queues(trial))
+    trial.application.call("obliterate", _pick_queues(trial))
 
 
 def drain(trial):
-    trial.application.call("drain", _some_queues(trial))
+    trial.application.call("drain", _pick_queues(trial))
 
 
-def _some_queues(trial):
+def _pick_queues(trial):
     queues = trial.random.choice([QUEUES, ("emails", "photos"), ("emails", "albums", "syncs")])
     trial.deployment.note(f"queues: {queues}")
     return queues

@@ -3,20 +3,20 @@
 import pytest
 
 from tests.data.restore.live import ledger
-from tests.data.restore.live.ledger import Facts, Stored
+from tests.data.restore.live.ledger import Facts, StoredJob
 
 pytestmark = pytest.mark.pure
 
 EARLY, RECENT, LOSS, BETWEEN, RESTORE, LATE = 1_000, 9_000, 10_000, 12_000, 15_000, 20_000
 
-NEXT_JOBS = [Stored("q", name, "delayed", scheduler=name) for name in ledger.SCHEDULERS]
+NEXT_JOBS = [StoredJob("q", name, "delayed", scheduler=name) for name in ledger.SCHEDULERS]
 
 
-def added(time):
+def make_add_events(time):
     return [{"event": "added", "uid": "a", "sent": time, "time": time}]
 
 
-def ran(began, ended=None, *, is_confirmed=True, missing=()):
+def make_run_events(began, ended=None, *, is_confirmed=True, missing=()):
     run = {"uid": "a", "run": began, "time": ended or began}
     return [
         {**run, "event": "started", "time": began, "fetched": began, "queue": "q", "id": "1"},
@@ -25,11 +25,11 @@ def ran(began, ended=None, *, is_confirmed=True, missing=()):
     ]
 
 
-def left_in(state):
-    return [*NEXT_JOBS, Stored("q", "1", state, "a")]
+def make_remaining_jobs(state):
+    return [*NEXT_JOBS, StoredJob("q", "1", state, "a")]
 
 
-def judged(events, **changes):
+def evaluate(events, **changes):
     """Return the faults and the excuses, after a restart in replication mode by default."""
     facts = {
         "mode": "stream", "loss": "restart", "stored_until": LOSS, "loss_began": LOSS,
@@ -41,60 +41,74 @@ def judged(events, **changes):
 
 
 def test_a_job_that_ran_once_is_fine():
-    assert judged(added(EARLY) + ran(LATE)) == ([], [])
+    assert evaluate(make_add_events(EARLY) + make_run_events(LATE)) == ([], [])
 
 
 def test_only_a_job_that_the_backup_may_have_missed_may_be_lost():
-    assert judged(added(RECENT)) == ([], [ledger.RECENT_LOST])
-    assert judged(added(EARLY), stored_until=EARLY) == ([], [ledger.RECENT_LOST])
-    assert judged(added(EARLY)) == (["never ran"], [])
-    assert judged(added(BETWEEN)) == (["never ran"], [])
-    assert judged(added(RECENT), loss="none") == (["never ran"], [])
+    assert evaluate(make_add_events(RECENT)) == ([], [ledger.RECENT_LOST])
+    assert evaluate(make_add_events(EARLY), stored_until=EARLY) == ([], [ledger.RECENT_LOST])
+    assert evaluate(make_add_events(EARLY)) == (["never ran"], [])
+    assert evaluate(make_add_events(BETWEEN)) == (["never ran"], [])
+    assert evaluate(make_add_events(RECENT), loss="none") == (["never ran"], [])
 
 
 def test_a_finished_job_runs_again_only_if_the_backup_may_have_missed_its_run():
-    recent = added(EARLY) + ran(RECENT) + ran(LATE)
-    assert judged(recent) == ([], [ledger.RECENT_REPEATED])
-    assert judged(recent, loss="flushall") == (["ran twice"], [])
-    assert judged(recent, loss="flushall", mode="exports") == ([], [ledger.RECENT_REPEATED])
-    assert judged(added(EARLY) + ran(EARLY) + ran(LATE)) == (["ran twice"], [])
-    assert judged(added(EARLY) + ran(BETWEEN) + ran(LATE)) == (["ran twice"], [])
+    recent = make_add_events(EARLY) + make_run_events(RECENT) + make_run_events(LATE)
+    assert evaluate(recent) == ([], [ledger.RECENT_REPEATED])
+    assert evaluate(recent, loss="flushall") == (["ran twice"], [])
+    assert evaluate(recent, loss="flushall", mode="exports") == ([], [ledger.RECENT_REPEATED])
+    assert evaluate(make_add_events(EARLY) + make_run_events(EARLY) + make_run_events(LATE)) == (
+        ["ran twice"],
+        [],
+    )
+    assert evaluate(make_add_events(EARLY) + make_run_events(BETWEEN) + make_run_events(LATE)) == (
+        ["ran twice"],
+        [],
+    )
 
 
 def test_a_rollback_excuses_only_the_jobs_in_its_snapshot():
-    events = added(EARLY) + ran(EARLY + 500) + ran(BETWEEN)
-    assert judged(events, snapshot=(EARLY + 1, EARLY + 2)) == ([], [ledger.ROLLED_BACK])
-    assert judged(events, snapshot=(EARLY - 2, EARLY - 1)) == (["ran twice"], [])
+    events = make_add_events(EARLY) + make_run_events(EARLY + 500) + make_run_events(BETWEEN)
+    assert evaluate(events, snapshot=(EARLY + 1, EARLY + 2)) == ([], [ledger.ROLLED_BACK])
+    assert evaluate(events, snapshot=(EARLY - 2, EARLY - 1)) == (["ran twice"], [])
 
 
 def test_an_active_job_comes_back_as_failed_unless_the_restore_is_automatic():
-    active = added(EARLY) + ran(EARLY, BETWEEN, is_confirmed=False)
-    failed = left_in("failed")
-    assert judged(active, remaining=failed) == ([], [ledger.ACTIVE_FAILED])
-    assert judged(active, remaining=failed, auto=True) == (["ran, but is in failed"], [])
-    assert judged(added(EARLY), remaining=failed) == (["never ran, is in failed"], [])
+    active = make_add_events(EARLY) + make_run_events(EARLY, BETWEEN, is_confirmed=False)
+    failed = make_remaining_jobs("failed")
+    assert evaluate(active, remaining=failed) == ([], [ledger.ACTIVE_FAILED])
+    assert evaluate(active, remaining=failed, auto=True) == (["ran, but is in failed"], [])
+    assert evaluate(make_add_events(EARLY), remaining=failed) == (["never ran, is in failed"], [])
 
-    assert judged(active + ran(LATE)) == (["ran twice"], [])
-    assert judged(active + ran(LATE), auto=True) == ([], [ledger.ACTIVE_REPEATED])
-    assert judged(active + ran(LATE), retried=["a"]) == ([], [ledger.ACTIVE_REPEATED])
+    assert evaluate(active + make_run_events(LATE)) == (["ran twice"], [])
+    assert evaluate(active + make_run_events(LATE), auto=True) == ([], [ledger.ACTIVE_REPEATED])
+    assert evaluate(active + make_run_events(LATE), retried=["a"]) == ([], [ledger.ACTIVE_REPEATED])
 
 
 def test_a_parent_must_run_with_all_results_unless_the_loss_released_it():
     fault = (["parent ran without all results"], [])
-    early = added(EARLY) + ran(BETWEEN, missing=["child"])
-    assert judged(early, loss="drain") == ([], [ledger.RELEASED_PARENT])
-    assert judged(early) == fault
-    assert judged(added(EARLY) + ran(RESTORE + 1, missing=["child"]), loss="drain") == fault
-    assert judged(added(RECENT), remaining=left_in("waiting-children")) == (["parent hangs"], [])
+    early = make_add_events(EARLY) + make_run_events(BETWEEN, missing=["child"])
+    assert evaluate(early, loss="drain") == ([], [ledger.RELEASED_PARENT])
+    assert evaluate(early) == fault
+    assert (
+        evaluate(
+            make_add_events(EARLY) + make_run_events(RESTORE + 1, missing=["child"]), loss="drain"
+        )
+        == fault
+    )
+    assert evaluate(make_add_events(RECENT), remaining=make_remaining_jobs("waiting-children")) == (
+        ["parent hangs"],
+        [],
+    )
 
 
 def test_a_held_job_may_be_lost_only_if_it_or_its_key_was_evicted():
-    started, *ended = ran(EARLY)
-    events = [started | {"followUp": "b"}, *ended, added(EARLY)[0] | {"uid": "b"}]
+    started, *ended = make_run_events(EARLY)
+    events = [started | {"followUp": "b"}, *ended, make_add_events(EARLY)[0] | {"uid": "b"}]
     held = "bull:syncs:dn:a"
-    assert judged(events, evicted=[held]) == ([], [ledger.EVICTED_HELD_JOB])
-    assert judged(events, evicted=["bull:q:1"]) == (["never ran"], [])
-    assert judged(events) == (["never ran"], [])
+    assert evaluate(events, evicted=[held]) == ([], [ledger.EVICTED_HELD_JOB])
+    assert evaluate(events, evicted=["bull:q:1"]) == (["never ran"], [])
+    assert evaluate(events) == (["never ran"], [])
 
 
 @pytest.mark.parametrize(
@@ -112,12 +126,12 @@ def test_a_held_job_may_be_lost_only_if_it_or_its_key_was_evicted():
     ],
 )
 def test_faults_of_schedulers_queues_and_commands_are_found(changes, fault):
-    assert judged([], **changes) == ([fault], [])
+    assert evaluate([], **changes) == ([fault], [])
 
 
 ALL_NEXT_JOBS = [
     *NEXT_JOBS,
-    *(Stored("q", name, "delayed", scheduler=name) for name in ledger.SLOW_SCHEDULERS),
+    *(StoredJob("q", name, "delayed", scheduler=name) for name in ledger.SLOW_SCHEDULERS),
 ]
 
 RAN_TWICE = (["ran twice"], [])
@@ -133,18 +147,23 @@ def judge_restart(events, **changes):
         "after_auto_restore": ALL_NEXT_JOBS,
         "remaining": ALL_NEXT_JOBS,
     }
-    return judged(events, **facts | changes)
+    return evaluate(events, **facts | changes)
 
 
 def test_a_restart_excuses_nothing_that_the_backup_had_stored():
-    assert judge_restart(added(RECENT)) == ([], [ledger.RECENT_LOST])
-    assert judge_restart(added(RECENT - 1)) == (["never ran"], [])
-    assert judge_restart(added(EARLY) + ran(RECENT) + ran(LATE)) == ([], [ledger.RECENT_REPEATED])
-    assert judge_restart(added(EARLY) + ran(RECENT - 1) + ran(LATE)) == RAN_TWICE
+    assert judge_restart(make_add_events(RECENT)) == ([], [ledger.RECENT_LOST])
+    assert judge_restart(make_add_events(RECENT - 1)) == (["never ran"], [])
+    assert judge_restart(
+        make_add_events(EARLY) + make_run_events(RECENT) + make_run_events(LATE)
+    ) == ([], [ledger.RECENT_REPEATED])
+    assert (
+        judge_restart(make_add_events(EARLY) + make_run_events(RECENT - 1) + make_run_events(LATE))
+        == RAN_TWICE
+    )
 
 
 def test_only_a_manual_restore_repeats_jobs_after_a_long_unobserved_period():
-    events = added(EARLY) + ran(RECENT) + ran(LATE)
+    events = make_add_events(EARLY) + make_run_events(RECENT) + make_run_events(LATE)
     excused = ([], [ledger.UNOBSERVED_REPEATED])
     long_period = {"loss_began": EARLY, "backup_stopped": EARLY}
     assert judge_restart(events, loss_began=RECENT, backup_stopped=RECENT) == excused
@@ -153,7 +172,7 @@ def test_only_a_manual_restore_repeats_jobs_after_a_long_unobserved_period():
 
 
 def test_a_job_of_the_snapshot_runs_only_once_on_the_new_server():
-    events = added(EARLY) + ran(BETWEEN) + ran(LATE)
+    events = make_add_events(EARLY) + make_run_events(BETWEEN) + make_run_events(LATE)
     rollback = {"loss": "snapshot", "snapshot": (EARLY + 1, EARLY + 2)}
     assert judge_restart(events, **rollback, library="bull") == RAN_TWICE
     manual = rollback | {"restore_began": RESTORE}
@@ -171,8 +190,10 @@ def test_a_job_of_the_snapshot_runs_only_once_on_the_new_server():
     ],
 )
 def test_a_job_that_is_not_due_comes_back_automatically(states, faults):
-    events = [event | {"uid": "reminder-1"} for event in added(EARLY) + ran(LATE)]
-    jobs = [Stored("q", "1", state, "reminder-1") for state in states]
+    events = [
+        event | {"uid": "reminder-1"} for event in make_add_events(EARLY) + make_run_events(LATE)
+    ]
+    jobs = [StoredJob("q", "1", state, "reminder-1") for state in states]
     assert judge_restart(events, after_auto_restore=ALL_NEXT_JOBS + jobs) == (faults, [])
 
 

@@ -62,7 +62,9 @@ def run(scenario, seed, directory, delay_ms=0):
             delay_ms=delay_ms,
         )
         port = deployment.application_port
-        app = stack.enter_context(application.running(port, seed, directory, scenario.library))
+        app = stack.enter_context(
+            application.run_application(port, seed, directory, scenario.library)
+        )
         trial_class = RestartTrial if scenario.loss in RESTARTS else Trial
         trial = trial_class(scenario, seed, deployment, app)
         trial.prepare()
@@ -105,7 +107,7 @@ class Trial:
         self.facts = ledger.Facts(*scenario)
 
     def survey(self):
-        return application.survey(self.deployment.server)
+        return application.list_unfinished_jobs(self.deployment.server)
 
     def list_paused_queues(self):
         return application.paused_queues(self.deployment.server, self.facts.library)

@@ -7,7 +7,7 @@ import shutil
 import pytest
 from bullmq import FlowProducer, Queue, Worker
 
-from sturdis.data.archive.notices import Followed, Interrupted
+from sturdis.data.archive.notices import BackupInterrupted, InSync
 from sturdis.data.archive.stores.opening import open_store
 from tests.support.archives import SETTINGS, archiving, wait_until_stored
 from tests.support.running import sturdis
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.tier("embedded")
 ON_DISK = (*SETTINGS, "--appendonly", "yes", "--appendfsync", "always")
 
 
-def url(server):
+def get_url(server):
     return f"redis://{LOOPBACK}:{server.port}"
 
 
@@ -27,7 +27,7 @@ def add(server, *names, queue="mails", **options):
     """Add jobs, and return their ids."""
 
     async def run():
-        mails = Queue(queue, {"connection": url(server)})
+        mails = Queue(queue, {"connection": get_url(server)})
         jobs = [await mails.add(name, {"to": name}, options) for name in names]
         await mails.close()
         return [job.id for job in jobs]
@@ -39,7 +39,7 @@ def add_flow(server):
     """Add a job that waits for another."""
 
     async def run():
-        flows = FlowProducer({"connection": url(server)})
+        flows = FlowProducer({"connection": get_url(server)})
         child = {"name": "child", "queueName": "mails", "data": {}}
         await flows.add({"name": "parent", "queueName": "mails", "data": {}, "children": [child]})
         await flows.close()
@@ -61,7 +61,7 @@ def work(server, count, *, leaves_one=False):
             names.append(job.name)
             return "sent"
 
-        worker = Worker("mails", process, {"connection": url(server)})
+        worker = Worker("mails", process, {"connection": get_url(server)})
         worker.on("completed", lambda *_event: finished.set() if len(names) == count else None)
         await (done if leaves_one else finished).wait()
         await worker.close(force=True)
@@ -70,9 +70,11 @@ def work(server, count, *, leaves_one=False):
     return asyncio.run(run())
 
 
-def missing(server, store, *options):
+def list_missing(server, store, *options):
     """Return what is missing, by queue and state: the ids, and whether they have run."""
-    result = sturdis("archive", "missing", str(store), "--target", url(server), "--json", *options)
+    result = sturdis(
+        "archive", "missing", str(store), "--target", get_url(server), "--json", *options
+    )
     assert result.returncode in {0, 1}, result.stdout + result.stderr
     groups = json.loads(result.stdout)
     assert result.returncode == bool(groups)
@@ -83,7 +85,7 @@ def missing(server, store, *options):
 def test_jobs_lost_to_a_power_cut_are_listed_and_restored_once(tmp_path):
     store, live = open_store((tmp_path / "archive").as_uri()), tmp_path / "live"
     with start_server(live, *ON_DISK) as server, archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         assert add(server, "kept") == ["1"]
         add(server, "elsewhere", queue="quiet")
         shutil.copytree(live, tmp_path / "disk")
@@ -92,13 +94,13 @@ def test_jobs_lost_to_a_power_cut_are_listed_and_restored_once(tmp_path):
         assert work(server, 2, leaves_one=True) == ["kept", "done"]
         wait_until_stored(server)
         server.kill()
-        archiver.next(Interrupted)
+        archiver.next(BackupInterrupted)
         with start_server(tmp_path / "disk", *ON_DISK, port=server.port) as back:
             assert add(back, "new") == ["2"]  # the counter went back, too
             add(back, "order", queue="orders", jobId="order-A")  # the same job once more
-            archiver.next(Followed)
+            archiver.next(InSync)
             saved = tmp_path / "saved.jsonl"
-            groups = missing(back, store, "--export", str(saved), "--rerun-active")
+            groups = list_missing(back, store, "--export", str(saved), "--rerun-active")
             (done,), ran = groups.pop(("mails", "completed"))
             assert done.startswith("2-")
             assert ran == "yes"
@@ -106,21 +108,21 @@ def test_jobs_lost_to_a_power_cut_are_listed_and_restored_once(tmp_path):
             assert groups.pop(("orders", "unknown")) == ([], "unknown")  # as `status` has it
             assert groups == {("mails", "waiting"): (["4"], "no")}
             assert sturdis("archive", "accept", str(store), "--queue", "orders").returncode == 0
-            restored = sturdis("queues", "restore", "--yes", "--target", url(back), str(saved))
+            restored = sturdis("queues", "restore", "--yes", "--target", get_url(back), str(saved))
             assert restored.returncode == 0, restored.stderr
-            assert missing(back, store) == {}
+            assert list_missing(back, store) == {}
             lines = sturdis("archive", "missing", str(store)).stdout.splitlines()
             assert lines[2].startswith("Lost between 20")
             assert "mails active 1 was active 3" in [" ".join(line.split()) for line in lines]
             assert sorted(work(back, 4)) == ["begun", "kept", "lost", "new"]
-            assert missing(back, store) == {}
+            assert list_missing(back, store) == {}
 
 
 @pytest.mark.parametrize("flush", ["FLUSHALL", "FLUSHDB"])
 def test_flushed_jobs_are_missing_until_restored(tmp_path, flush):
     store, saved = open_store((tmp_path / "archive").as_uri()), tmp_path / "saved.jsonl"
     with start_server(tmp_path / "live", *SETTINGS) as server, archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         add(server, "given up", queue="spam")
         server.call(flush)
         wait_until_stored(server)
@@ -128,31 +130,31 @@ def test_flushed_jobs_are_missing_until_restored(tmp_path, flush):
         add(server, "first", "second")
         server.call(flush)
         wait_until_stored(server)
-        too_old = missing(server, store, "--since", "0s")
+        too_old = list_missing(server, store, "--since", "0s")
         assert too_old == {("mails", "unknown"): ([], "unknown")}
-        groups = missing(server, store, "--export", str(saved))
+        groups = list_missing(server, store, "--export", str(saved))
         assert groups == {("mails", "waiting"): (["1", "2"], "no")}
-        restored = sturdis("queues", "restore", "--yes", "--target", url(server), str(saved))
+        restored = sturdis("queues", "restore", "--yes", "--target", get_url(server), str(saved))
         assert restored.returncode == 0, restored.stderr
-        assert missing(server, store) == {}
+        assert list_missing(server, store) == {}
 
 
 @pytest.mark.slow
 def test_a_parent_waits_again_for_its_children(tmp_path):
     store = open_store((tmp_path / "archive").as_uri())
     with start_server(tmp_path / "live", *SETTINGS) as server, archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         add_flow(server)
         wait_until_stored(server)
         server.kill()
-        archiver.next(Interrupted)
+        archiver.next(BackupInterrupted)
         with start_server(tmp_path / "empty", *SETTINGS, port=server.port) as back:
-            archiver.next(Followed)
+            archiver.next(InSync)
             add(back, "new")
             saved = tmp_path / "saved.jsonl"
-            groups = missing(back, store, "--export", str(saved))
+            groups = list_missing(back, store, "--export", str(saved))
             assert {state for _queue, state in groups} == {"waiting", "waiting-children"}
-            restored = sturdis("queues", "restore", "--yes", "--target", url(back), str(saved))
+            restored = sturdis("queues", "restore", "--yes", "--target", get_url(back), str(saved))
             assert restored.returncode == 0, restored.stderr
             done = work(back, 3)
             assert done.index("child") < done.index("parent")
@@ -163,11 +165,11 @@ def test_jobs_finished_during_an_archive_gap_are_not_missing(tmp_path):
     store, live = open_store((tmp_path / "archive").as_uri()), tmp_path / "live"
     with start_server(live, *ON_DISK) as server:
         with archiving(server, store) as archiver:
-            archiver.next(Followed)
+            archiver.next(InSync)
             add(server, "done", removeOnComplete=True)
             wait_until_stored(server)
         assert work(server, 1) == ["done"]
     with start_server(live, *ON_DISK, port=server.port) as restarted:
         with archiving(restarted, store, known=True) as archiver:
-            assert archiver.next(Followed).anew
-        assert missing(restarted, store) == {}
+            assert archiver.next(InSync).anew
+        assert list_missing(restarted, store) == {}

@@ -8,7 +8,7 @@ import pytest
 from sturdis.access.connect.server import at_address
 from sturdis.data.archive.exports import export_creation, inventory
 from sturdis.errors import ArchiveError
-from tests.support.backup_sites import HOUR_MS, Exports, Stream
+from tests.support.backup_sites import HOUR_MS, ExportsEnv, StreamEnv
 from tests.support.running import error_code, sturdis
 from tests.support.sentinels import sentinel
 from tests.support.servers import LOOPBACK
@@ -27,21 +27,21 @@ def stack():
 
 @pytest.fixture
 def backup_env(tmp_path, stack):
-    return filled(Exports(tmp_path, stack))
+    return fill_databases(ExportsEnv(tmp_path, stack))
 
 
 @pytest.fixture
 def other(tmp_path_factory, stack):
-    return Exports(tmp_path_factory.mktemp("other"), stack)
+    return ExportsEnv(tmp_path_factory.mktemp("other"), stack)
 
 
-def filled(backup_env, second="mails"):
+def fill_databases(backup_env, second="mails"):
     backup_env.plant("mails", 3, 0)
     backup_env.plant(second, 2, 1)
     return backup_env
 
 
-def jobs(backup_env):
+def count_jobs(backup_env):
     return [
         backup_env.unfinished("mails", db) + backup_env.unfinished("bills", db) for db in range(3)
     ]
@@ -52,7 +52,7 @@ def flush(backup_env, db):
 
 
 def export(backup_env, url, **options):
-    return export_creation.take(at_address(url), backup_env.store, HOUR_MS, **options)
+    return export_creation.create_export(at_address(url), backup_env.store, HOUR_MS, **options)
 
 
 def restore(backup_env, url, *options):
@@ -60,7 +60,7 @@ def restore(backup_env, url, *options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [Stream, Exports])
+@pytest.mark.parametrize("kind", [StreamEnv, ExportsEnv])
 @pytest.mark.parametrize(
     ("second", "flushed", "database", "host"),
     [("mails", 0, "/0", LOOPBACK), ("bills", 1, "/1", OTHER_NAME), ("mails", 1, "", OTHER_NAME)],
@@ -68,13 +68,13 @@ def restore(backup_env, url, *options):
 def test_flush_is_undone_only_in_its_database(
     *, kind, second, flushed, database, host, tmp_path, stack
 ):
-    backup_env = filled(kind(tmp_path, stack), second)
+    backup_env = fill_databases(kind(tmp_path, stack), second)
     url = backup_env.url.replace(LOOPBACK, host)
     with backup_env.backed_up():
         flush(backup_env, flushed)
-        before, intact = jobs(backup_env), f"{url}/{1 - flushed}"
+        before, intact = count_jobs(backup_env), f"{url}/{1 - flushed}"
         result = restore(backup_env, intact)
-        assert (error_code(result), jobs(backup_env)) == ("archive.moment", before)
+        assert (error_code(result), count_jobs(backup_env)) == ("archive.moment", before)
         assert f"(database {flushed})" in result.stderr
         listed = json.loads(
             sturdis("restore", backup_env.address, "--into", intact, "--json").stdout
@@ -82,8 +82,11 @@ def test_flush_is_undone_only_in_its_database(
         (loss,) = listed["losses"]
         assert ([queue["db"] for queue in loss["queues"]], listed["problems"]) == ([flushed], [])
         planned = json.loads(restore(backup_env, url + database, "--dry-run", "--json").stdout)
-        assert (len(planned["queues"]), jobs(backup_env)) == (1, before)
-        assert (restore(backup_env, url + database).returncode, jobs(backup_env)) == (0, [3, 2, 0])
+        assert (len(planned["queues"]), count_jobs(backup_env)) == (1, before)
+        assert (restore(backup_env, url + database).returncode, count_jobs(backup_env)) == (
+            0,
+            [3, 2, 0],
+        )
 
 
 def test_recorded_loss_is_not_copied_into_another_database(backup_env):
@@ -91,7 +94,7 @@ def test_recorded_loss_is_not_copied_into_another_database(backup_env):
     with backup_env.backed_up():
         flush(backup_env, 1)
     assert "(database 1)" in restore(backup_env, f"{backup_env.url}/0").stderr
-    assert jobs(backup_env) == [0, 0, 0]
+    assert count_jobs(backup_env) == [0, 0, 0]
 
 
 @pytest.mark.slow
@@ -99,19 +102,22 @@ def test_backup_of_one_database_moves_only_lost_jobs(backup_env):
     export(backup_env, f"{backup_env.url}/1")
     partial = ("the exports cover only database 1 of this server",)
     for database, expected in {"": ((), partial), "/0": (partial, ()), "/1": ((), ())}.items():
-        status = inventory.status(backup_env.store, at_address(backup_env.url + database))
+        status = inventory.check_status(backup_env.store, at_address(backup_env.url + database))
         assert (status.problems, status.notes) == expected
     assert error_code(restore(backup_env, f"{backup_env.url}/2")) == "archive.moment"
     flush(backup_env, 1)
     restore(backup_env, f"{backup_env.url}/2")
-    assert jobs(backup_env) == [3, 0, 2]
+    assert count_jobs(backup_env) == [3, 0, 2]
 
 
 def test_databases_are_not_merged_on_another_server(backup_env, other):
     backup_env.export()
-    assert (error_code(restore(backup_env, f"{other.url}/2")), jobs(other)) == ("usage", [0, 0, 0])
+    assert (error_code(restore(backup_env, f"{other.url}/2")), count_jobs(other)) == (
+        "usage",
+        [0, 0, 0],
+    )
     assert "bull:mails (database 0)" in restore(backup_env, f"{other.url}/1").stderr
-    assert jobs(other) == [0, 2, 0]
+    assert count_jobs(other) == [0, 2, 0]
 
 
 @pytest.mark.slow
@@ -138,4 +144,4 @@ def test_sentinel_name_identifies_a_restarted_source(backup_env, tmp_path):
         export(backup_env, url)
         backup_env.restart(backup_env.save())
         assert error_code(restore(backup_env, f"{url}/0")) == "archive.moment"
-    assert jobs(backup_env) == [0, 2, 0]
+    assert count_jobs(backup_env) == [0, 2, 0]

@@ -9,8 +9,8 @@ import pytest
 
 from sturdis.access.connect.server import at_address
 from sturdis.data.archive.exports import export_creation
-from tests.support.backup_sites import HOUR_MS, Exports, Stream
-from tests.support.running import STURDIS, sturdis, type_line
+from tests.support.backup_sites import HOUR_MS, ExportsEnv, StreamEnv
+from tests.support.running import STURDIS, run_printed_command, sturdis
 from tests.support.servers import LOOPBACK
 
 pytestmark = pytest.mark.tier("embedded")
@@ -32,7 +32,7 @@ def flush_three_databases(backup_env):
         backup_env.server.call("FLUSHALL")
 
 
-def waiting(backup_env):
+def count_waiting(backup_env):
     return [backup_env.unfinished("mails", db) for db in DATABASES]
 
 
@@ -41,7 +41,7 @@ def restore_command(text):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [Stream, Exports])
+@pytest.mark.parametrize("kind", [StreamEnv, ExportsEnv])
 def test_restore_into_one_database_names_the_command_for_the_others(kind, tmp_path, stack):
     backup_env = kind(tmp_path, stack)
     flush_three_databases(backup_env)
@@ -54,16 +54,16 @@ def test_restore_into_one_database_names_the_command_for_the_others(kind, tmp_pa
             in sturdis("restore", backup_env.address, "--into", url).stdout
         )
         result = sturdis(*advised.replace(backup_env.url, url).split()[1:], "--yes", "--no-pause")
-        assert (result.returncode, waiting(backup_env)) == (0, [0, 20, 0]), result.stderr
+        assert (result.returncode, count_waiting(backup_env)) == (0, [0, 20, 0]), result.stderr
         assert "bull:mails (database 0), bull:mails (database 5)" in result.stderr
         assert "Some lost jobs were not restored" in result.stdout
-        type_line(f"{restore_command(result.stderr)} --yes")
-    assert waiting(backup_env) == [20, 20, 20]
+        run_printed_command(f"{restore_command(result.stderr)} --yes")
+    assert count_waiting(backup_env) == [20, 20, 20]
 
 
 @pytest.mark.slow
 def test_restore_of_a_queue_points_to_its_loss_in_another_database(tmp_path, stack):
-    backup_env = Stream(tmp_path, stack)
+    backup_env = StreamEnv(tmp_path, stack)
     with backup_env.backed_up():
         backup_env.plant("mails", 20, 5)
         backup_env.server.call_all([("SELECT", 5), ("FLUSHDB",)])
@@ -82,16 +82,16 @@ def test_restore_of_a_queue_points_to_its_loss_in_another_database(tmp_path, sta
         assert advised.split()[-1] == loss["loss"]
         result = sturdis(*command, "--to", loss["to"], "--only")
         assert "was deleted from bull:mails of database 3" in result.stdout
-        type_line(f"{restore_command(result.stdout)} --yes")
-    assert waiting(backup_env) == [0, 0, 20]
+        run_printed_command(f"{restore_command(result.stdout)} --yes")
+    assert count_waiting(backup_env) == [0, 0, 20]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("database", ["/3", ""])
 def test_exports_of_one_database_restore_only_that_one(database, tmp_path, stack):
-    backup_env = Exports(tmp_path, stack)
+    backup_env = ExportsEnv(tmp_path, stack)
     url = f"{backup_env.url}/3"
-    backup_env.export = lambda previous=None: export_creation.take(
+    backup_env.export = lambda previous=None: export_creation.create_export(
         at_address(url), backup_env.store, HOUR_MS, previous=previous
     )
     flush_three_databases(backup_env)
@@ -100,12 +100,15 @@ def test_exports_of_one_database_restore_only_that_one(database, tmp_path, stack
     result = sturdis(
         *advised.replace(url, backup_env.url + database).split()[1:], "--yes", "--json"
     )
-    assert (json.loads(result.stdout)["other_databases"], waiting(backup_env)) == ([], [0, 20, 0])
+    assert (json.loads(result.stdout)["other_databases"], count_waiting(backup_env)) == (
+        [],
+        [0, 20, 0],
+    )
 
 
 @pytest.mark.slow
 def test_archiver_advises_with_its_login_and_a_proof_names_the_loss(tmp_path, stack):
-    backup_env, password = Stream(tmp_path, stack), tmp_path / "password"
+    backup_env, password = StreamEnv(tmp_path, stack), tmp_path / "password"
     password.write_text("secret")
     backup_env.server.call("ACL", "SETUSER", "bk", "on", ">secret", "~*", "&*", "+@all")
     url = f"redis://bk@{LOOPBACK}:{backup_env.server.port}"
@@ -134,7 +137,7 @@ def test_archiver_advises_with_its_login_and_a_proof_names_the_loss(tmp_path, st
 
 @pytest.mark.slow
 def test_reports_bull_jobs_named_like_bullmq_keys(tmp_path, stack):
-    backup_env = Stream(tmp_path, stack)
+    backup_env = StreamEnv(tmp_path, stack)
     with backup_env.backed_up():
         backup_env.app(
             "for (const jobId of ['events', 'marker', 'meta', 'a']) await add('old', { jobId });",

@@ -13,16 +13,16 @@ import pytest
 
 from sturdis.cli.restore.losses import parse_choice
 from sturdis.errors import ArchiveError, TargetError
-from tests.support.backup_sites import Exports, Stream
-from tests.support.running import STURDIS, sturdis, type_line
-from tests.support.servers import PATIENCE
+from tests.support.backup_sites import ExportsEnv, StreamEnv
+from tests.support.running import STURDIS, run_printed_command, sturdis
+from tests.support.servers import WAIT_TIMEOUT_SECONDS
 
 embedded = pytest.mark.tier("embedded")
 
 WHICH, CONFIRM = "Restore which?", "Restore them?"
 
 
-@pytest.fixture(params=[Stream, Exports])
+@pytest.fixture(params=[StreamEnv, ExportsEnv])
 def backup_env(request, tmp_path):
     with ExitStack() as stack:
         yield request.param(tmp_path, stack)
@@ -45,15 +45,15 @@ def restore(backup_env, *options):
     return sturdis("restore", backup_env.address, "--into", backup_env.url, *options)
 
 
-def listed(screen):
+def parse_losses(screen):
     return re.findall(r"^[0-9a-f]{8} .* (\d+)  (\w+)$", screen, re.MULTILINE)
 
 
-def unfinished(backup_env):
+def count_unfinished(backup_env):
     return [backup_env.unfinished(queue) for queue in ("orders", "mails", "newer")]
 
 
-def on_terminal(backup_env, dialogue, *options):
+def restore_on_terminal(backup_env, dialogue, *options):
     """Run the restore on a pty, answer each question, and return its status and the screen."""
     leader, follower = pty.openpty()
     command = [*STURDIS, "restore", backup_env.address, "--into", backup_env.url, *options]
@@ -64,7 +64,9 @@ def on_terminal(backup_env, dialogue, *options):
             os.fdopen(leader, "r+b", buffering=0) as terminal,
             suppress(OSError),
         ):  # EIO: it has ended
-            while select.select([terminal], [], [], PATIENCE)[0] and (chunk := terminal.read(4096)):
+            while select.select([terminal], [], [], WAIT_TIMEOUT_SECONDS)[0] and (
+                chunk := terminal.read(4096)
+            ):
                 screen += chunk.decode(errors="replace")
                 if pending and pending[0][0] in screen[answered:]:
                     answered = len(screen)
@@ -77,23 +79,23 @@ def on_terminal(backup_env, dialogue, *options):
 @embedded
 def test_prints_a_command_for_each_loss_without_a_terminal(backup_env):
     lose_twice(backup_env)
-    refusal = TargetError if isinstance(backup_env, Stream) else ArchiveError
+    refusal = TargetError if isinstance(backup_env, StreamEnv) else ArchiveError
     for options in ((), ("--yes",)):
         result = restore(backup_env, *options)
         assert result.returncode == refusal.exit_status
         assert "error[" not in result.stderr
         assert result.stderr.endswith("choose a loss.\n")
-        assert listed(result.stdout) == [
+        assert parse_losses(result.stdout) == [
             ("30", "orders"),
             ("5", "mails"),
         ]
-        assert unfinished(backup_env) == [0, 0, 2]
+        assert count_unfinished(backup_env) == [0, 0, 2]
     code = json.loads(restore(backup_env, "--json").stdout)["error"]["code"]
     assert code in ("target.in_use", "archive.foreign")
     orders, _mails = re.findall(r"sturdis restore .*", result.stdout)
     with backup_env.backed_up():
-        type_line(orders)
-    assert unfinished(backup_env) == [30, 0, 2]
+        run_printed_command(orders)
+    assert count_unfinished(backup_env) == [30, 0, 2]
 
     (loss,) = json.loads(restore(backup_env, "--json").stdout)["losses"]
     assert (loss["jobs"], loss["certain"]) == (5, True)
@@ -110,12 +112,12 @@ def test_dry_run_lists_the_losses_and_succeeds(backup_env, options):
     lose_twice(backup_env)
     result = restore(backup_env, "--dry-run", *options)
     assert (result.returncode, "error" in result.stderr) == (0, False), result.stderr
-    assert listed(result.stdout) == [
+    assert parse_losses(result.stdout) == [
         ("30", "orders"),
         ("5", "mails"),
     ]
     assert "Dry run: nothing was changed." in result.stdout
-    assert unfinished(backup_env) == [0, 0, 2]
+    assert count_unfinished(backup_env) == [0, 0, 2]
 
 
 @pytest.mark.slow
@@ -133,14 +135,14 @@ def test_dry_run_has_the_json_fields_of_the_losses_and_of_the_point(backup_env, 
     assert [loss["jobs"] for loss in dry_run["losses"]] == [30]
     assert dry_run["error"]["code"] == real["error"]["code"]
     assert dry_run["error"]["exit"] == rejected.returncode != 0
-    if isinstance(backup_env, Stream):
+    if isinstance(backup_env, StreamEnv):
         point = json.loads(sturdis("restore", backup_env.address, "--dry-run", "--json").stdout)
         assert point.keys() <= dry_run.keys()
         for field in ("jobs", "keys", "place", "position", "store", "target"):
             assert dry_run[field] == point[field]
     else:
         assert (dry_run.keys(), result.stderr) == (real.keys(), rejected.stderr)
-    assert unfinished(backup_env) == [0, 0, 0 if is_server_empty else 2]
+    assert count_unfinished(backup_env) == [0, 0, 0 if is_server_empty else 2]
 
 
 @pytest.mark.slow
@@ -159,7 +161,7 @@ def test_dry_run_without_losses_succeeds_and_says_that_a_restore_would_fail(back
 @embedded
 def test_dry_run_lists_the_losses_if_the_latest_point_cannot_be_loaded(tmp_path):
     with ExitStack() as stack:
-        backup_env = Stream(tmp_path, stack)
+        backup_env = StreamEnv(tmp_path, stack)
         lose_twice(backup_env)
         result = restore(
             backup_env, "--dry-run", "--json", "--server", str(tmp_path / "no-such-binary")
@@ -183,9 +185,9 @@ def test_dry_run_fails_if_the_server_is_down(backup_env):
 def test_dry_run_on_a_terminal_shows_each_plan(backup_env):
     lose_twice(backup_env)
     with backup_env.backed_up():
-        status, screen = on_terminal(backup_env, [], "--dry-run")
+        status, screen = restore_on_terminal(backup_env, [], "--dry-run")
     assert re.findall(r"(\d+) jobs will be restored", screen) == ["5", "30"]
-    assert (status, unfinished(backup_env)) == (0, [0, 0, 2]), screen
+    assert (status, count_unfinished(backup_env)) == (0, [0, 0, 2]), screen
 
 
 @pytest.mark.slow
@@ -193,10 +195,10 @@ def test_dry_run_on_a_terminal_shows_each_plan(backup_env):
 def test_terminal_undoes_only_the_chosen_loss(backup_env):
     lose_twice(backup_env)
     with backup_env.backed_up():
-        status, screen = on_terminal(backup_env, [(CONFIRM, "n"), (CONFIRM, "")])
-        assert (status, unfinished(backup_env)) == (2, [0, 0, 2]), screen
-        status, screen = on_terminal(backup_env, [(CONFIRM, "n"), (CONFIRM, "y")])
-    assert (status, unfinished(backup_env)) == (2, [30, 0, 2]), screen
+        status, screen = restore_on_terminal(backup_env, [(CONFIRM, "n"), (CONFIRM, "")])
+        assert (status, count_unfinished(backup_env)) == (2, [0, 0, 2]), screen
+        status, screen = restore_on_terminal(backup_env, [(CONFIRM, "n"), (CONFIRM, "y")])
+    assert (status, count_unfinished(backup_env)) == (2, [30, 0, 2]), screen
 
 
 @pytest.mark.slow
@@ -207,11 +209,11 @@ def test_terminal_asks_which_of_many_losses(backup_env):
     with backup_env.backed_up():
         backup_env.plant("newer", 2)
     with backup_env.backed_up():
-        status, screen = on_terminal(backup_env, [(WHICH, "9"), (WHICH, "none")])
+        status, screen = restore_on_terminal(backup_env, [(WHICH, "9"), (WHICH, "none")])
         assert (status, "[all]" in screen) == (2, True), screen
-        status, screen = on_terminal(backup_env, [(WHICH, "none")], "--dry-run")
+        status, screen = restore_on_terminal(backup_env, [(WHICH, "none")], "--dry-run")
         assert status == 0, screen
-        status, screen = on_terminal(backup_env, [(WHICH, "1"), (CONFIRM, "y")])
+        status, screen = restore_on_terminal(backup_env, [(WHICH, "1"), (CONFIRM, "y")])
     assert (status, [backup_env.unfinished(f"queue{n}") for n in range(2)]) == (0, [3, 0]), screen
 
 
@@ -219,13 +221,13 @@ def test_terminal_asks_which_of_many_losses(backup_env):
 @embedded
 def test_terminal_undoes_a_loss_in_all_its_databases(tmp_path):
     with ExitStack() as stack:
-        backup_env = Stream(tmp_path, stack)
+        backup_env = StreamEnv(tmp_path, stack)
         with backup_env.backed_up():
             backup_env.plant("orders", 3, db=3)
             backup_env.plant("orders", 5, db=5)
             backup_env.server.call("FLUSHALL")
             backup_env.url += "/3"
-            status, screen = on_terminal(backup_env, [(CONFIRM, "y")])
+            status, screen = restore_on_terminal(backup_env, [(CONFIRM, "y")])
         assert (status, [backup_env.unfinished("orders", db) for db in (3, 5)]) == (0, [3, 5]), (
             screen
         )
@@ -237,8 +239,8 @@ def test_terminal_undoes_all_losses_with_the_typed_options(backup_env):
     lose_twice(backup_env)
     with backup_env.backed_up():
         dialogue = [(CONFIRM, "y"), (CONFIRM, "y")]
-        status, screen = on_terminal(backup_env, dialogue, "--rerun-active", "--no-pause")
-    assert (status, unfinished(backup_env)) == (0, [30, 5, 2]), screen
+        status, screen = restore_on_terminal(backup_env, dialogue, "--rerun-active", "--no-pause")
+    assert (status, count_unfinished(backup_env)) == (0, [30, 5, 2]), screen
     assert not backup_env.server.call("HEXISTS", "bull:orders:meta", "paused")
 
 
@@ -247,8 +249,8 @@ def test_terminal_undoes_all_losses_with_the_typed_options(backup_env):
 def test_offers_the_loss_when_a_flush_has_left_the_server_empty(backup_env):
     lose(backup_env, "orders", 30)
     with backup_env.backed_up():
-        assert listed(restore(backup_env).stdout) == [("30", "orders")]
-        status, screen = on_terminal(backup_env, [(CONFIRM, "y")])
+        assert parse_losses(restore(backup_env).stdout) == [("30", "orders")]
+        status, screen = restore_on_terminal(backup_env, [(CONFIRM, "y")])
     assert (status, backup_env.unfinished("orders")) == (0, 30), screen
 
 
@@ -260,8 +262,8 @@ def test_offers_a_restart_that_the_backup_has_missed(backup_env):
     backup_env.restart()
     backup_env.plant("newer", 2)
     (loss,) = json.loads(restore(backup_env, "--json", "--yes").stdout)["losses"]
-    type_line(loss["command"])
-    assert unfinished(backup_env) == [30, 0, 2]
+    run_printed_command(loss["command"])
+    assert count_unfinished(backup_env) == [30, 0, 2]
 
 
 @pytest.mark.slow
@@ -271,11 +273,11 @@ def test_pauses_only_with_named_jobs_that_may_have_run(backup_env):
     backup_env.plant("newer", 2)
     with backup_env.backed_up():
         (loss,) = json.loads(restore(backup_env, "--json").stdout)["losses"]
-        plan = type_line(f"{loss['command']} --dry-run")
-        result = json.loads(type_line(f"{loss['command']} --yes --json"))
+        plan = run_printed_command(f"{loss['command']} --dry-run")
+        result = json.loads(run_printed_command(f"{loss['command']} --yes --json"))
     doubtful = [job["id"] for job in result["may_have_run"]]
     is_paused = bool(backup_env.server.call("HEXISTS", "bull:orders:meta", "paused"))
-    if isinstance(backup_env, Stream):
+    if isinstance(backup_env, StreamEnv):
         assert (doubtful, is_paused) == ([], False)
     else:  # the flush took the events that would tell
         assert (sorted(doubtful), is_paused) == (["1", "2", "3"], True)

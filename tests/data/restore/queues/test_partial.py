@@ -13,12 +13,12 @@ from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.connect.server import at_address
 from sturdis.data.archive import evictions
 from sturdis.data.archive.exports import export_creation
-from sturdis.data.archive.exports.changes import Baseline
-from sturdis.data.archive.interface import Loss
+from sturdis.data.archive.exports.changes import ExportBaseline
+from sturdis.data.archive.interface import OpenLoss
 from sturdis.model.bullmq.queues import Queue
 from tests import tiers
 from tests.support import SUPPORT
-from tests.support.backup_sites import HOUR_MS, Exports, Journal, Stream
+from tests.support.backup_sites import HOUR_MS, ExportsEnv, JournalEnv, StreamEnv
 from tests.support.running import sturdis
 from tests.support.servers import wait_until
 
@@ -26,18 +26,20 @@ ALL_JOBS = {f"{kind}-{number}" for kind in ("plain", "own", "report") for number
 ALL_JOBS |= {f"part-{number}-{part}" for number in range(6) for part in range(2)}
 
 
-@pytest.fixture(params=[Stream, Journal])
+@pytest.fixture(params=[StreamEnv, JournalEnv])
 def backup_env(request, tmp_path):
     with ExitStack() as stack:
         yield request.param(tmp_path, stack)
 
 
-def node(backup_env, task):
+def build_node_command(backup_env, task):
     return [tiers.program("node"), SUPPORT / "partial.mjs", str(backup_env.server.port), task]
 
 
-def app(backup_env, task):
-    output = subprocess.run(node(backup_env, task), check=True, stdout=subprocess.PIPE).stdout
+def run_app(backup_env, task):
+    output = subprocess.run(
+        build_node_command(backup_env, task), check=True, stdout=subprocess.PIPE
+    ).stdout
     return json.loads(output or "[]")
 
 
@@ -90,12 +92,12 @@ def has_next_job(backup_env, scheduler):
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("seed", range(3))
 def test_every_job_runs_once_after_an_eviction(backup_env, seed):
-    app(backup_env, "add")
+    run_app(backup_env, "add")
     keys = sorted(backup_env.server.call("KEYS", "bull:*"))
     evicted = random.Random(seed).sample(keys, len(keys) // 3)  # noqa: S311  a seed
     with backup_env.backed_up():
         evict(backup_env, evicted)
-        runs = app(backup_env, "work")
+        runs = run_app(backup_env, "work")
         await_loss(backup_env)
         offered = sturdis(
             "restore", backup_env.address, "--into", backup_env.url, "--dry-run", "--json"
@@ -103,7 +105,7 @@ def test_every_job_runs_once_after_an_eviction(backup_env, seed):
         assert sum(loss["certain"] for loss in json.loads(offered.stdout)["losses"]) == 1
         restore(backup_env)
         requeue_stalled(backup_env)
-        runs += app(backup_env, "work")
+        runs += run_app(backup_env, "work")
         backup_env.catch_up()
         assert not backup_env.status()["problems"]
 
@@ -118,29 +120,29 @@ def test_every_job_runs_once_after_an_eviction(backup_env, seed):
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
-@pytest.mark.parametrize("backup_env", [Exports], indirect=True)
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize(
     ("queue", "pattern"),
     [("parts", "part-?-?"), ("reports", "report-?"), ("reports", "report-?:dependencies")],
 )
 def test_an_export_finds_the_evicted_jobs_of_an_idle_queue(backup_env, queue, pattern, seed):
-    app(backup_env, "add")
+    run_app(backup_env, "add")
     keys = sorted(backup_env.server.call("KEYS", f"bull:{queue}:{pattern}"))
     rng = random.Random(seed)  # noqa: S311  a seed
     evicted = rng.sample(keys, rng.randint(1, len(keys)))
     server = at_address(backup_env.url)
-    with closing(Baseline(HOUR_MS)) as baseline:
-        first = export_creation.take(server, backup_env.store, HOUR_MS, baseline=baseline)
+    with closing(ExportBaseline(HOUR_MS)) as baseline:
+        first = export_creation.create_export(server, backup_env.store, HOUR_MS, baseline=baseline)
         evict(backup_env, evicted)
-        second = export_creation.take(
+        second = export_creation.create_export(
             server, backup_env.store, HOUR_MS, baseline=baseline, previous=first
         )
     assert second.full_ms == first.time_ms, "the second export reads only changes"
     assert [(loss.kind, loss.jobs) for loss in second.losses] == [("eviction", len(evicted))]
     restore(backup_env)
     backup_env.restart(backup_env.save())
-    tags = Counter(run["tag"] for run in app(backup_env, "work") if run["tag"] != "tick")
+    tags = Counter(run["tag"] for run in run_app(backup_env, "work") if run["tag"] != "tick")
     assert tags == dict.fromkeys(ALL_JOBS, 1), evicted
     assert not backup_env.status()["open_losses"]
 
@@ -148,7 +150,7 @@ def test_an_export_finds_the_evicted_jobs_of_an_idle_queue(backup_env, queue, pa
 @pytest.mark.slow
 @pytest.mark.tier("node")
 def test_status_fails_while_a_restored_parent_can_never_run(backup_env):
-    app(backup_env, "add")
+    run_app(backup_env, "add")
     parents = backup_env.server.call("ZRANGE", "bull:reports:waiting-children", 0, -1)
     child = backup_env.server.call("SRANDMEMBER", b"bull:reports:%b:dependencies" % parents[0])
     backup_env.server.call("DEL", child)  # before the backup begins, so nothing has it
@@ -174,7 +176,7 @@ def test_status_fails_while_a_restored_parent_can_never_run(backup_env):
 )
 def test_a_job_that_was_held_back_is_restored(backup_env, options, expected):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(node(backup_env, "hold"), **pipes) as holding:
+    with subprocess.Popen(build_node_command(backup_env, "hold"), **pipes) as holding:
         holding.stdout.readline()
         with backup_env.backed_up():
             holding.communicate(b"go\n")
@@ -182,7 +184,7 @@ def test_a_job_that_was_held_back_is_restored(backup_env, options, expected):
             backup_env.server.call("FLUSHALL")
             await_loss(backup_env)
             restore(backup_env, *options)
-    assert [run["tag"] for run in app(backup_env, "work")] == expected
+    assert [run["tag"] for run in run_app(backup_env, "work")] == expected
 
 
 @pytest.mark.slow
@@ -190,24 +192,28 @@ def test_a_job_that_was_held_back_is_restored(backup_env, options, expected):
 def test_a_held_job_does_not_overwrite_the_new_job_with_its_id(backup_env):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with backup_env.backed_up():
-        with subprocess.Popen(node(backup_env, "hold"), **pipes) as holding:
+        with subprocess.Popen(build_node_command(backup_env, "hold"), **pipes) as holding:
             holding.stdout.readline()
             holding.communicate(b"go\n")
         backup_env.catch_up()
         backup_env.server.call("FLUSHALL")
-        app(backup_env, "add")
+        run_app(backup_env, "add")
         await_loss(backup_env)
         restore(backup_env, "--rerun-active")
-    assert {run["tag"] for run in app(backup_env, "work")} == ALL_JOBS | {"first", "held", "tick"}
+    assert {run["tag"] for run in run_app(backup_env, "work")} == ALL_JOBS | {
+        "first",
+        "held",
+        "tick",
+    }
 
 
 @pytest.mark.pure
 def test_only_an_active_job_with_a_stored_successor_holds_one_back():
     fields = {"timestamp": "5", "processedOn": "7"}
     job = JobLine(prefix="bull", queue="q", state="active", id="1", place="", fields=fields)
-    assert rules.held_back(job) is None
+    assert rules.extract_deferred_job(job) is None
     job.deduplication = ["page", "-1", "name", "sync", "data", "{}", "opts", "{}", "jid", "2"]
-    held = rules.held_back(job)
+    held = rules.extract_deferred_job(job)
     assert (held.id, held.state, held.fields["name"]) == ("2", "waiting", "sync")
     assert held.deduplication == ["page", "-1"]
 
@@ -218,7 +224,7 @@ def test_joining_evictions_keeps_every_loss_once(seed):
     rng = random.Random(seed)  # noqa: S311  a seed
     times = sorted(rng.sample(range(10 * evictions.MAX_PAUSE_MS), 12))
     losses = [
-        Loss(
+        OpenLoss(
             time_ms=time_ms,
             point=str(time_ms),
             kind=rng.choice(["eviction", "eviction", "drain"]),
@@ -231,14 +237,14 @@ def test_joining_evictions_keeps_every_loss_once(seed):
         )
         for time_ms in times
     ]
-    joined = evictions.joined(losses)
+    joined = evictions.merge_evictions(losses)
     assert sum(loss.jobs for loss in joined) == sum(loss.jobs for loss in losses)
     for loss in losses:
         (merged,) = (other for other in joined if other.has_id(loss.short_id))
         assert set(loss.queues) <= set(merged.queues)
         if evictions.is_eviction(loss):
             periods = [
-                evictions.period(merged_loss)
+                evictions.get_time_range(merged_loss)
                 for merged_loss in joined
                 if evictions.is_eviction(merged_loss)
             ]

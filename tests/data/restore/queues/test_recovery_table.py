@@ -13,9 +13,9 @@ from itertools import count
 import pytest
 
 from sturdis.access.connect.server import at_address
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive.exports import export_creation
-from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.model.address import Address
 from sturdis.queues import export_run
@@ -112,9 +112,9 @@ def newest(tmp_path_factory):
         yield Twins(tmp_path_factory.mktemp("twins"), "bullmq", stack)
 
 
-def content(server, path):
+def read_queues(server, path):
     """Return what an application can tell of each queue. Jobs are known by their data."""
-    with Link(Address(LOOPBACK, server.port)) as conn:
+    with RedisConnection(Address(LOOPBACK, server.port)) as conn:
         export_run.export(conn, path)
     lines = [json.loads(line) for line in path.read_text().splitlines()[1:-1]]
     jobs = {f"bull:{line['queue']}:{line['id']}": line for line in lines if "state" in line}
@@ -161,14 +161,14 @@ class Backup:
         if self.archiver:
             wait_until_stored(self._twins.live)
         else:
-            export_creation.take(at_address(self._twins.url), self.store, 3_600_000)
+            export_creation.create_export(at_address(self._twins.url), self.store, 3_600_000)
         now = time.time_ns() // 1_000_000 + 1
         wait_until(lambda: time.time_ns() // 1_000_000 > now, "the clock has advanced")
         return str(now)
 
     def restore(self, *options, status=0):
         args = ("restore", str(self.store), "--into", self._twins.url, "--yes", "--no-pause")
-        return succeed(*args, *options, status=status)
+        return run_checked(*args, *options, status=status)
 
 
 @contextmanager
@@ -178,11 +178,11 @@ def backed_up(twins, folder, source):
         yield Backup(twins, store, None)
         return
     with archiving(twins.live, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         yield Backup(twins, store, archiver)
 
 
-def succeed(*args, status=0):
+def run_checked(*args, status=0):
     result = sturdis(*args)
     assert result.returncode == status, result.stdout + result.stderr
     return result
@@ -203,7 +203,7 @@ def test_restored_queues_match_a_server_without_the_accident(twins, tmp_path, ac
         elif accident == "empty restart":
             twins.restart_empty()
             if backup.archiver:
-                backup.archiver.next(Followed)
+                backup.archiver.next(InSync)
         else:
             twins.run(CALLS[accident])
         twins.run(AFTER)
@@ -212,25 +212,27 @@ def test_restored_queues_match_a_server_without_the_accident(twins, tmp_path, ac
 
         if source == "missing":
             file = str(tmp_path / "missing.jsonl")
-            succeed("archive", "missing", twins.url, str(store), "--export", file, status=1)
-            plan = succeed("queues", "restore", twins.url, file, "--yes").stderr
+            run_checked("archive", "missing", twins.url, str(store), "--export", file, status=1)
+            plan = run_checked("queues", "restore", twins.url, file, "--yes").stderr
         else:
             one_queue = ("--queue", f"mails{twins.number}", "--to", before)
             if source == "exports":  # the export after the accident must hide nothing
                 one_queue += ("--only",)
             which = ("--all-queues",) if accident in DISASTERS else one_queue
             plan = backup.restore(*which).stderr
-    assert content(twins.live, tmp_path / "live") == content(twins.twin, tmp_path / "twin"), plan
+    assert read_queues(twins.live, tmp_path / "live") == read_queues(
+        twins.twin, tmp_path / "twin"
+    ), plan
     if source == "exports":
         assert "Jobs added after that export may not be restored" in plan
         assert accident not in ("obliterate", *DISASTERS) or "may have run already" in plan
 
 
-def adding(*numbers, queue="mails"):
+def build_add_script(*numbers, queue="mails"):
     return f"for (const number of {[*numbers]}) await queue({queue}).add('job', {{ number }});"
 
 
-def waiting(server, base):
+def list_waiting(server, base):
     """Return the numbers of the waiting jobs, the next one first."""
     ids = reversed(server.call("LRANGE", f"{base}:wait", 0, -1))
     return [
@@ -246,23 +248,23 @@ each_store = pytest.mark.parametrize("source", ["stream", "exports"])
 def test_time_undoes_all_later_accidents_and_name_only_one(newest, tmp_path, source):
     newest.begin()
     mails = f"mails{newest.number}"
-    newest.run(adding(1))
+    newest.run(build_add_script(1))
     with backed_up(newest, tmp_path, source) as backup:
         since = backup.catch_up()
-        newest.run(adding(2))  # after the time, and before the accident
+        newest.run(build_add_script(2))  # after the time, and before the accident
         backup.catch_up()
-        newest.run("await queue(mails).obliterate();" + adding(3, 4, 5))
+        newest.run("await queue(mails).obliterate();" + build_add_script(3, 4, 5))
         backup.catch_up()
-        newest.run("await queue(mails).drain();" + adding(6))
+        newest.run("await queue(mails).drain();" + build_add_script(6))
         backup.catch_up()
 
         planned = backup.restore("--queue", mails, "--to", since, "--only", "--dry-run", "--json")
         assert json.loads(planned.stdout)["jobs"] == 2
         assert len(json.loads(planned.stdout)["other_accidents"]) == 1
         backup.restore("--queue", mails, "--to", "before:obliterate")
-        assert waiting(newest.live, f"bull:{mails}") == [1, 2, 6]
+        assert list_waiting(newest.live, f"bull:{mails}") == [1, 2, 6]
         backup.restore("--queue", mails, "--to", since)
-        assert sorted(waiting(newest.live, f"bull:{mails}")) == [1, 2, 3, 4, 5, 6]
+        assert sorted(list_waiting(newest.live, f"bull:{mails}")) == [1, 2, 3, 4, 5, 6]
 
 
 @pytest.mark.slow
@@ -284,7 +286,7 @@ def test_a_name_is_looked_up_in_the_store_whatever_its_prefix(newest, tmp_path, 
         )
         assert "one:twice" in backup.restore("--queue", "twice", status=2).stderr
         backup.restore("--queue", "billing", "--to", since)
-    assert waiting(newest.live, "{app}:billing") == [1]
+    assert list_waiting(newest.live, "{app}:billing") == [1]
     assert not newest.live.call("EXISTS", "one:twice:wait")
 
 
@@ -293,33 +295,36 @@ def test_a_name_is_looked_up_in_the_store_whatever_its_prefix(newest, tmp_path, 
 def test_restores_queues_of_the_last_flush_once_and_no_others(newest, tmp_path, source):
     newest.begin()
     mails, reports = (f"bull:{queue_name}{newest.number}" for queue_name in ("mails", "reports"))
-    newest.run(adding(*range(20)))
+    newest.run(build_add_script(*range(20)))
     with backed_up(newest, tmp_path, source) as backup:
         backup.catch_up()
         newest.live.call("FLUSHALL")
-        newest.run(adding(21) + adding(22, queue="reports"))
+        newest.run(build_add_script(21) + build_add_script(22, queue="reports"))
         backup.catch_up()
         newest.live.call("FLUSHALL")
-        newest.run(adding(23))
+        newest.run(build_add_script(23))
         result = json.loads(backup.restore("--all-queues", "--json").stdout)
-        assert (waiting(newest.live, mails), waiting(newest.live, reports)) == ([21, 23], [22])
+        assert (list_waiting(newest.live, mails), list_waiting(newest.live, reports)) == (
+            [21, 23],
+            [22],
+        )
         assert json.loads(backup.restore("--all-queues", "--json").stdout)["jobs"] == 0
         (earlier,) = result["other_accidents"]
         backup.restore("--all-queues", "--to", earlier["to"], "--only")
-    assert sorted(waiting(newest.live, mails)) == [*range(20), 21, 23]
+    assert sorted(list_waiting(newest.live, mails)) == [*range(20), 21, 23]
 
 
 @pytest.mark.slow
 def test_restores_all_queues_after_server_and_archiver_crash(newest, tmp_path):
     newest.begin()
-    newest.run(adding(1, 2) + adding(3, queue="reports"))
+    newest.run(build_add_script(1, 2) + build_add_script(3, queue="reports"))
     with backed_up(newest, tmp_path, "stream") as backup:
         backup.catch_up()
     newest.restart_empty()
-    newest.run(adding(4))
+    newest.run(build_add_script(4))
     assert "Lost jobs that ran in one run again" in backup.restore("--all-queues").stderr
-    assert waiting(newest.live, f"bull:mails{newest.number}") == [1, 2, 4]
-    assert waiting(newest.live, f"bull:reports{newest.number}") == [3]
+    assert list_waiting(newest.live, f"bull:mails{newest.number}") == [1, 2, 4]
+    assert list_waiting(newest.live, f"bull:reports{newest.number}") == [3]
 
 
 @pytest.mark.slow
@@ -351,21 +356,25 @@ def test_reports_parent_whose_active_child_is_restored_as_failed(
     for output in (result.stderr, result.stdout):
         assert f"1 parent (bull:{reports}:top)" in output
         assert retry in output
-    assert "flow.child_failed" in succeed("queues", "check", newest.url, "--json", status=1).stdout
+    assert (
+        "flow.child_failed" in run_checked("queues", "check", newest.url, "--json", status=1).stdout
+    )
     if cure == "retry":
-        succeed(*shlex.split(retry)[1:], "--yes")
+        run_checked(*shlex.split(retry)[1:], "--yes")
     else:
         undo = ("--export", str(tmp_path / "undo.jsonl"))
-        succeed("queues", "repair", newest.url, reports, "--stuck-parents", cure, "--yes", *undo)
+        run_checked(
+            "queues", "repair", newest.url, reports, "--stuck-parents", cure, "--yes", *undo
+        )
     assert newest.run("return queue(reports).getJobState('top')") == state
-    succeed("queues", "check", newest.url)
+    run_checked("queues", "check", newest.url)
 
 
 @pytest.mark.slow
 def test_plan_notes_a_time_before_the_first_export(newest, tmp_path):
     newest.begin()
     mails = ("--queue", f"mails{newest.number}", "--dry-run")
-    newest.run(adding(1))
+    newest.run(build_add_script(1))
     with backed_up(newest, tmp_path, "exports") as backup:
         since = backup.catch_up()
         newest.run("await queue(mails).drain();")
@@ -379,16 +388,16 @@ def test_plan_notes_a_time_before_the_first_export(newest, tmp_path):
 def test_each_choice_among_several_accidents_in_exports_runs_as_printed(newest, tmp_path):
     newest.begin()
     mails = ("--queue", f"mails{newest.number}")
-    newest.run(adding(1, 2))
+    newest.run(build_add_script(1, 2))
     with backed_up(newest, tmp_path, "exports") as backup:
         backup.catch_up()
-        newest.run("await queue(mails).drain();" + adding(3))
+        newest.run("await queue(mails).drain();" + build_add_script(3))
         backup.catch_up()
         newest.run("await queue(mails).drain();")
         backup.catch_up()
         stderr = backup.restore(*mails, "--to", "before:drain", "--only", status=19).stderr
         second, first = map(str.split, re.findall(r"--to \S+ --only$", stderr, re.MULTILINE))
         backup.restore(*mails, *first)
-        assert waiting(newest.live, f"bull:{mails[1]}") == [1, 2]
+        assert list_waiting(newest.live, f"bull:{mails[1]}") == [1, 2]
         backup.restore(*mails, *second)
-        assert sorted(waiting(newest.live, f"bull:{mails[1]}")) == [1, 2, 3]
+        assert sorted(list_waiting(newest.live, f"bull:{mails[1]}")) == [1, 2, 3]

@@ -9,13 +9,18 @@ import random
 import pytest
 
 from sturdis.access.bullmq.export_format import JobLine
-from sturdis.access.bullmq.rules import Policy
-from sturdis.access.redis.client import packed
-from sturdis.data.archive.layout import Segment, SegmentHead
+from sturdis.access.bullmq.rules import RestorePolicy
+from sturdis.access.redis.client import encode_command
+from sturdis.data.archive.layout import StreamSegment, StreamSegmentHeader
 from sturdis.data.archive.stream.loss import deletions
-from sturdis.data.archive.stream.loss.deletions import Detector
-from sturdis.data.archive.stream.parsing import StreamCommand, Unit, commands, units
-from sturdis.data.restore.queues.history import History
+from sturdis.data.archive.stream.loss.deletions import DeletionDetector
+from sturdis.data.archive.stream.parsing import (
+    StreamCommand,
+    WriteUnit,
+    parse_commands,
+    parse_units,
+)
+from sturdis.data.restore.queues.history import QueueReplayState
 from sturdis.data.restore.queues.lost_jobs import LostJobs
 from sturdis.model.bullmq.queues import Queue
 
@@ -25,7 +30,7 @@ BASE = "bull:mails"
 PARTS = ("", ":logs", ":dependencies", ":processed", ":failed", ":unsuccessful")
 
 
-def key(suffix):
+def make_key(suffix):
     return f"{BASE}:{suffix}"
 
 
@@ -42,29 +47,29 @@ class Application:
         self.clock += 10_000
         encoded = [[str(word).encode() for word in command] for command in unit]
         writes = [(0, command[0], command) for command in encoded]
-        self.units.append(Unit("ab" * 20, len(self.units), self.clock, writes))
+        self.units.append(WriteUnit("ab" * 20, len(self.units), self.clock, writes))
 
     def event(self, name, job=("",)):
-        return "XADD", key("events"), "1-0", "event", name, "jobId", job[0]
+        return "XADD", make_key("events"), "1-0", "event", name, "jobId", job[0]
 
     def delete(self, jobs):
-        return [("DEL", *(key(job[0] + part) for part in PARTS)) for job in jobs]
+        return [("DEL", *(make_key(job[0] + part) for part in PARTS)) for job in jobs]
 
     def put(self, job, *more, push="LPUSH"):
         self.waiting.insert(len(self.waiting) if push == "LPUSH" else 0, job)
-        content = ("HMSET", key(job[0]), "data", job[1], "timestamp", job[1])
-        self.emit(*more, content, (push, key("wait"), job[0]))
+        content = ("HMSET", make_key(job[0]), "data", job[1], "timestamp", job[1])
+        self.emit(*more, content, (push, make_key("wait"), job[0]))
 
     def add(self):
         self.counter += 1
         job, push = (str(self.counter), self.clock), self.random.choice(["LPUSH"] * 3 + ["RPUSH"])
-        self.put(job, ("INCR", key("id")), self.event("added", job), push=push)
+        self.put(job, ("INCR", make_key("id")), self.event("added", job), push=push)
 
     def start(self):
         if self.waiting:
             self.active.append(job := self.waiting.pop(0))
-            move = ("RPOPLPUSH", key("wait"), key("active"))
-            self.emit(move, ("HMSET", key(job[0]), "processedOn", self.clock))
+            move = ("RPOPLPUSH", make_key("wait"), make_key("active"))
+            self.emit(move, ("HMSET", make_key(job[0]), "processedOn", self.clock))
 
     def finish(self):
         if self.active:
@@ -72,14 +77,16 @@ class Application:
             end = self.delete([job])
             if self.random.random() < 0.5:
                 self.completed.append(job)
-                end = [("ZADD", key("completed"), self.clock, job[0])]
-            self.emit(("LREM", key("active"), -1, job[0]), *end, self.event("completed", job))
+                end = [("ZADD", make_key("completed"), self.clock, job[0])]
+            self.emit(("LREM", make_key("active"), -1, job[0]), *end, self.event("completed", job))
 
     def remove(self):
         if self.waiting:
             job = self.waiting.pop(self.random.randrange(len(self.waiting)))
             self.removed.add(job[1])
-            self.emit(("LREM", key("wait"), 1, job[0]), *self.delete([job]), self.event("removed"))
+            self.emit(
+                ("LREM", make_key("wait"), 1, job[0]), *self.delete([job]), self.event("removed")
+            )
 
     def restore(self):
         """Another run puts a lost job back, under a new id."""
@@ -95,22 +102,24 @@ class Application:
 
     def drain(self):
         if self.waiting:
-            self.emit(*self.delete(self.waiting), ("LTRIM", key("wait"), len(self.waiting), -1))
+            self.emit(
+                *self.delete(self.waiting), ("LTRIM", make_key("wait"), len(self.waiting), -1)
+            )
             self.lose("drain", waiting=self.waiting)
 
     def clean(self):
         if self.completed:
             ids = [job[0] for job in self.completed]
-            end = ("ZREM", key("completed"), *ids), self.event("cleaned")
+            end = ("ZREM", make_key("completed"), *ids), self.event("cleaned")
             self.emit(*self.delete(self.completed), *end)
             self.lose("clean", completed=self.completed)
 
     def obliterate(self):
-        self.emit(("HSET", key("meta"), "paused", 1), self.event("paused"))
+        self.emit(("HSET", make_key("meta"), "paused", 1), self.event("paused"))
         for job in (*self.active, *self.completed, *self.waiting):
-            lock = [("DEL", key(f"{job[0]}:lock"))] if job in self.active else []
-            self.emit(*lock, *self.delete([job]), ("LTRIM", key("wait"), 1, -1))
-        self.emit(("DEL", *map(key, ("events", "delay", "id", "meta"))))
+            lock = [("DEL", make_key(f"{job[0]}:lock"))] if job in self.active else []
+            self.emit(*lock, *self.delete([job]), ("LTRIM", make_key("wait"), 1, -1))
+        self.emit(("DEL", *map(make_key, ("events", "delay", "id", "meta"))))
         self.lose_all("obliterate")
 
     def flush(self):
@@ -123,7 +132,10 @@ class Application:
 
 
 def follow(stream, policy):
-    history, detector = History(undo_removals=policy.removed), Detector([BASE.encode()])
+    history, detector = (
+        QueueReplayState(undo_removals=policy.removed),
+        DeletionDetector([BASE.encode()]),
+    )
     for unit in stream:
         writes = detector.group_by_queue(unit).get((0, BASE.encode()), [])
         match detector.find_deletions(unit):
@@ -144,13 +156,13 @@ def test_restores_exactly_the_lost_jobs_in_their_last_state(first_seed):
         app = Application(seed)
         for step in app.random.choices([*weights], [*weights.values()], k=120):
             getattr(app, step)()
-        history, lines = follow(app.units, Policy())
+        history, lines = follow(app.units, RestorePolicy())
         actual = sorted((int(line.fields["data"]), line.state) for line in lines)
         assert actual == sorted((job[1], state) for job, state in app.lost.items()), seed
         assert len({line.id for line in lines}) == len(lines), seed
         removed = {int(loss.job.timestamp) for loss in history.losses if loss.fate == "removed"}
         assert removed == app.removed, seed
-        kinds = [event.kind for event in deletions.events(app.units, Detector())]
+        kinds = [event.kind for event in deletions.iter_events(app.units, DeletionDetector())]
         assert [kind for kind in kinds if kind != "remove"] == app.accidents, seed
 
 
@@ -160,16 +172,16 @@ def test_drained_jobs_return_in_their_order():
         app.add()
     order = [job[0] for job in app.waiting]
     app.drain()
-    _history, lines = follow(app.units, Policy())
+    _history, lines = follow(app.units, RestorePolicy())
     assert [(line.place, line.id) for line in lines] == [*zip(["", *order], order, strict=False)]
 
 
 def test_unit_offsets_are_valid_restore_points():
     value = b"*1\r\n$4\r\nEXEC\r\n" * 2_000
-    select = packed(("SELECT", 3))
+    select = encode_command(("SELECT", 3))
     stream = [("PING",), ("SET", "a", value), ("MULTI",), ("SELECT", 1), ("DEL", "a"), ("EXEC",)]
-    body = select + b"".join(map(packed, stream))
-    head = SegmentHead(
+    body = select + b"".join(map(encode_command, stream))
+    head = StreamSegmentHeader(
         number=1,
         history="ab",
         start=500,
@@ -179,8 +191,10 @@ def test_unit_offsets_are_valid_restore_points():
         previous="",
         size=len(body),
     )
-    actual = [(unit.offset, unit.writes[0][:2]) for unit in units(Segment(head, body, ""))]
-    writes = [write for write in commands(body) if write.name in (b"SET", b"DEL")]
+    actual = [
+        (unit.offset, unit.writes[0][:2]) for unit in parse_units(StreamSegment(head, body, ""))
+    ]
+    writes = [write for write in parse_commands(body) if write.name in (b"SET", b"DEL")]
     assert actual == [(500 + write.start - len(select), (write.db, write.name)) for write in writes]
 
 

@@ -10,10 +10,10 @@ from contextlib import contextmanager
 import pytest
 from msgspec.structs import replace
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import log, segments
-from sturdis.data.archive.layout import Place, SegmentObject
-from sturdis.data.archive.notices import Followed
+from sturdis.data.archive.layout import SegmentObject, StreamPosition
+from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue
@@ -59,7 +59,7 @@ class Site:
     def content(self, name="mails"):
         """Return the jobs, schedulers and settings of a queue, with the order of its list."""
         path = self._folder / "content.jsonl"
-        with Link(Address(LOOPBACK, self.server.port)) as conn:
+        with RedisConnection(Address(LOOPBACK, self.server.port)) as conn:
             export_run.export(conn, path, [Queue("bull", name)])
         lines = [json.loads(line) for line in path.read_text().splitlines()[1:-1]]
         path.unlink()
@@ -74,10 +74,10 @@ class Site:
 
 
 @contextmanager
-def site_of(folder, package="bullmq"):
+def start_backup_env(folder, package="bullmq"):
     store = open_store(f"file://{folder}/store")
     with start_server(folder / "live", *SETTINGS) as server, archiving(server, store) as archiver:
-        archiver.next(Followed)
+        archiver.next(InSync)
         command = [tiers.program("node"), SUPPORT / "undo.mjs", str(server.port), package]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         with subprocess.Popen(command, **pipes) as node:
@@ -86,14 +86,14 @@ def site_of(folder, package="bullmq"):
 
 @pytest.fixture
 def backup_env(tmp_path):
-    with site_of(tmp_path) as env:
+    with start_backup_env(tmp_path) as env:
         yield env
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("package", PACKAGES)
 def test_each_accident_is_found_by_its_effects_and_undone(tmp_path, package):
-    with site_of(tmp_path, package) as backup_env:
+    with start_backup_env(tmp_path, package) as backup_env:
         backup_env.app("await fill('mails'); await fill('other')")
         accidents = {
             "obliterate": "await queue('mails').obliterate({ count: 3 })",
@@ -239,12 +239,12 @@ def test_a_deletion_that_the_archive_may_have_missed_is_unknown(tmp_path):
         )
         server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10_000)
         with archiving(server, store) as archiver:
-            archiver.next(Followed)
+            archiver.next(InSync)
             assert "Nothing was deleted" in backup_env.try_restore(*undo).stdout
         after_end = backup_env.try_restore(*undo)
         server.call("DEBUG", "CHANGE-REPL-ID")
         with archiving(server, store, known=True) as archiver:
-            archiver.next(Followed)
+            archiver.next(InSync)
             in_gap = backup_env.try_restore(*undo)
     for result, why in ((after_end, "the backup ends at"), (in_gap, "nothing was backed up")):
         assert (result.returncode, result.stdout) == (19, "")
@@ -295,7 +295,7 @@ def test_restore_points_to_a_much_larger_earlier_chain(tmp_path):
         server.call_all([("SET", number, 1) for number in range(50)])
         for is_known in (False, True):
             with archiving(server, store, known=is_known) as archiver:
-                archiver.next(Followed)
+                archiver.next(InSync)
             server.call_all([("FLUSHALL",), ("DEBUG", "CHANGE-REPL-ID")])  # as an empty restart
     result = sturdis("restore", str(store), "--dry-run", "--json")
     position = json.loads(result.stdout)["earlier"]["position"]
@@ -315,7 +315,7 @@ def test_job_restored_and_run_during_a_gap_is_not_restored_again(tmp_path):
             server.call_all([("LPUSH", "bull:mails:wait", job), ("INCR", "bull:mails:id")])
 
         with archiving(server, store) as archiver:
-            archiver.next(Followed)
+            archiver.next(InSync)
             add(1)
             sturdis("queues", "export", url, "--output", file)
             add(2)
@@ -324,7 +324,7 @@ def test_job_restored_and_run_during_a_gap_is_not_restored_again(tmp_path):
         assert sturdis("queues", "restore", url, file, "--yes").returncode == 0
         server.call("DEBUG", "CHANGE-REPL-ID")
         with archiving(server, store, known=True) as archiver:
-            archiver.next(Followed)
+            archiver.next(InSync)
             take = ("RPOPLPUSH", "bull:mails:wait", "bull:mails:active")
             finish = ("LREM", "bull:mails:active", -1, 1), ("DEL", "bull:mails:1")
             server.call_all([take, ("MULTI",), *finish, ("EXEC",)])
@@ -355,8 +355,8 @@ def test_old_damage_does_not_end_the_search_for_an_accident(backup_env):
         backup_env.app(code)
         wait_until_stored(backup_env.server)
     store = open_store(backup_env.store)
-    (chain,) = segments.chains(store)
-    skipped, damaged = [], SegmentObject(Place(0, 0, 0))  # listed, and gone
+    (chain,) = segments.load_chains(store)
+    skipped, damaged = [], SegmentObject(StreamPosition(0, 0, 0))  # listed, and gone
     read = segments.read_intact(
         store, replace(chain, segments=(damaged, *chain.segments)), skipped.append
     )

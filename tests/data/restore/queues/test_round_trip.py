@@ -35,7 +35,7 @@ OLDER = [
 ]
 
 
-def cases(trials, *marks):
+def make_cases(trials, *marks):
     """Return cases that run beside each other, since each mostly waits."""
     return [
         pytest.param(trial, id=str(trial), marks=[*marks, pytest.mark.xdist_group(str(trial))])
@@ -46,16 +46,16 @@ def cases(trials, *marks):
 @pytest.mark.parametrize(
     "trial",
     [
-        *cases(MAIN),
-        *cases(OTHERS, pytest.mark.slow),
-        *cases(OLDER, pytest.mark.slow, pytest.mark.tier("older-bullmq")),
+        *make_cases(MAIN),
+        *make_cases(OTHERS, pytest.mark.slow),
+        *make_cases(OLDER, pytest.mark.slow, pytest.mark.tier("older-bullmq")),
     ],
 )
 def test_programs_come_back_as_they_were(trial):
     first = PROGRAMS * [*MAIN, *OTHERS, *OLDER].index(trial)
     failures, jobs = round_trip.run(trial, [Program(first + seed) for seed in range(PROGRAMS)])
     if failures:
-        pytest.fail(str(round_trip.shortest(trial, failures[0])), pytrace=False)
+        pytest.fail(str(round_trip.shrink_failure(trial, failures[0])), pytrace=False)
     assert jobs > 5 * PROGRAMS
 
 
@@ -63,6 +63,6 @@ def test_programs_come_back_as_they_were(trial):
 def test_a_program_that_does_not_come_back_is_shown_in_its_shortest_form():
     without_backup = Trial("control", "flush")
     (failure,), _jobs = round_trip.run(without_backup, [Program(1, (0, 1, 2))])
-    shortest = round_trip.shortest(without_backup, failure)
+    shortest = round_trip.shrink_failure(without_backup, failure)
     assert (shortest.program.steps, shortest.calls) == ((), [])
     assert "job 1" in str(shortest)

@@ -15,8 +15,8 @@ import zstandard
 
 from sturdis.errors import UsageError
 from sturdis.health.doctor.logs import files, findings
-from sturdis.health.doctor.logs.scan import scan_all
-from tests.support.answers import screen_of
+from sturdis.health.doctor.logs.scan import scan_logs
+from tests.support.answers import render_output
 from tests.support.running import sturdis
 
 pytestmark = pytest.mark.pure
@@ -32,11 +32,11 @@ ENTRIES = [
 ]
 
 
-def judged(content: bytes):
-    return findings.judge("log", scan_all(files.unpack(io.BytesIO(content), "log")))
+def diagnose_log(content: bytes):
+    return findings.diagnose_logs("log", scan_logs(files.unpack(io.BytesIO(content), "log")))
 
 
-def zipped(content: bytes, name: str = "worker.log") -> bytes:
+def make_zip(content: bytes, name: str = "worker.log") -> bytes:
     file = io.BytesIO()
     with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive:
         archive.writestr(name, content)
@@ -44,7 +44,7 @@ def zipped(content: bytes, name: str = "worker.log") -> bytes:
     return file.getvalue()
 
 
-def tarred(content: bytes) -> bytes:
+def make_tar(content: bytes) -> bytes:
     file, member, rotated = io.BytesIO(), tarfile.TarInfo("a.log.gz"), gzip.compress(content)
     member.size = len(rotated)
     with tarfile.open(fileobj=file, mode="w:gz") as archive:
@@ -52,45 +52,45 @@ def tarred(content: bytes) -> bytes:
     return file.getvalue()
 
 
-def two_zstd_frames(content: bytes) -> bytes:
+def make_two_zstd_frames(content: bytes) -> bytes:
     return zstandard.compress(content[:9]) + zstandard.compress(content[9:])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "pack", [gzip.compress, bz2.compress, lzma.compress, two_zstd_frames, zipped, tarred]
+    "pack", [gzip.compress, bz2.compress, lzma.compress, make_two_zstd_frames, make_zip, make_tar]
 )
 def test_reads_compressed_logs_and_refuses_truncated_ones(pack):
-    result = judged(pack(LOG))
+    result = diagnose_log(pack(LOG))
     assert "3,000 times, first in line 2, last in line 6000" in result.found[0].seen
     assert not result.unseen
     with pytest.raises(UsageError):
-        judged(pack(LOG)[:-30])
+        diagnose_log(pack(LOG)[:-30])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-16", "utf-32"])
 def test_reads_mixed_encodings(encoding):
-    assert "3,000 times" in judged(b"up\n" + LOG.decode().encode(encoding)).found[0].seen
-    assert "3,000 times" in judged("up\n".encode(encoding) + LOG).found[0].seen
+    assert "3,000 times" in diagnose_log(b"up\n" + LOG.decode().encode(encoding)).found[0].seen
+    assert "3,000 times" in diagnose_log("up\n".encode(encoding) + LOG).found[0].seen
 
 
 def test_binary_data_never_passes():
     for content in (shake_128().digest(5000), bytes(99), b"up\n" * 9999 + gzip.compress(LOG)):
-        assert judged(content).exit_status == 3
-        assert "no problems" not in screen_of(judged(content)).lower()
-    for content in (b"%PDF-1.7 text", b"REDIS0011", zipped(b"", "[Content_Types].xml")):
+        assert diagnose_log(content).exit_status == 3
+        assert "no problems" not in render_output(diagnose_log(content)).lower()
+    for content in (b"%PDF-1.7 text", b"REDIS0011", make_zip(b"", "[Content_Types].xml")):
         with pytest.raises(UsageError):
-            judged(content)
+            diagnose_log(content)
 
 
-def iso(second: int) -> str:
+def format_timestamp(second: int) -> str:
     return f"2026-03-01T12:00:0{second}Z"
 
 
 def as_csv(entries, delimiter=","):
     file = io.StringIO()
-    rows = [(message, "web", iso(second)) for second, message in entries]
+    rows = [(message, "web", format_timestamp(second)) for second, message in entries]
     csv.writer(file, delimiter=delimiter).writerows([("Message", "Service", "Date"), *rows])
     return file.getvalue()
 
@@ -99,7 +99,8 @@ EXPORTS = {
     "csv": as_csv,
     "spreadsheet": lambda entries: "\ufeffLogs\n\n" + as_csv(entries, ";"),
     "array": lambda entries: json.dumps(
-        [{"textPayload": text, "timestamp": iso(second)} for second, text in entries], indent=2
+        [{"textPayload": text, "timestamp": format_timestamp(second)} for second, text in entries],
+        indent=2,
     ),
     "pasted": lambda entries: f"```json\n{EXPORTS['array'](entries)}\n```",
     "wrapped": lambda entries: json.dumps(
@@ -113,32 +114,37 @@ EXPORTS = {
         {"result": [{"values": [[f"{START + second}000000000", text] for second, text in entries]}]}
     ),
     "lines": lambda entries: "\n".join(
-        json.dumps({"log": text, "time": iso(second)}) for second, text in entries
+        json.dumps({"log": text, "time": format_timestamp(second)}) for second, text in entries
     ),
-    "text": lambda entries: "\n".join(f"{iso(second)} {text}" for second, text in entries),
+    "text": lambda entries: "\n".join(
+        f"{format_timestamp(second)} {text}" for second, text in entries
+    ),
 }
 
 
 @pytest.mark.parametrize("step", [1, -1], ids=["oldest first", "newest first"])
 @pytest.mark.parametrize("form", EXPORTS)
 def test_exports_give_the_same_result_in_either_order(form, step):
-    result = judged(EXPORTS[form](ENTRIES[::step]).encode())
+    result = diagnose_log(EXPORTS[form](ENTRIES[::step]).encode())
     assert {finding.id: finding.since for finding in result.found} == {
         "logs.reset": START,
         "logs.thrown": START + 2,
     }
-    assert findings.UNATTRIBUTED not in result.found[0].why
+    assert findings.UNATTRIBUTED_NOTE not in result.found[0].why
     (error,) = result.other_errors
     assert (error.signature, error.count) == ('TypeError: no "price", in order *', 2)
 
 
 def test_positions_refer_to_the_original_file():
-    assert judged(as_csv(ENTRIES[::-1]).encode()).other_errors[0].first == "line 5 of log"
-    assert judged(EXPORTS["array"](ENTRIES[::-1]).encode()).other_errors[0].last == "entry 1 of log"
+    assert diagnose_log(as_csv(ENTRIES[::-1]).encode()).other_errors[0].first == "line 5 of log"
+    assert (
+        diagnose_log(EXPORTS["array"](ENTRIES[::-1]).encode()).other_errors[0].last
+        == "entry 1 of log"
+    )
 
 
 def test_truncated_export_is_undetermined():
-    assert judged(b'[{"message": "up"}, {"mess').unseen[0].ids == ("logs.export",)
+    assert diagnose_log(b'[{"message": "up"}, {"mess').unseen[0].ids == ("logs.export",)
 
 
 @pytest.mark.slow

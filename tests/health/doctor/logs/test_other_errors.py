@@ -4,7 +4,7 @@ import pytest
 
 from sturdis.cli.doctor import diagnoses
 from sturdis.health.doctor.logs import findings
-from sturdis.health.doctor.logs.scan import scan
+from sturdis.health.doctor.logs.scan import scan_log
 
 pytestmark = pytest.mark.pure
 
@@ -38,12 +38,12 @@ DelayedError: bullmq:movedToDelayed
 """
 
 
-def judged(log: str):
-    return findings.judge("log", scan([log.encode()]))
+def diagnose_log(log: str):
+    return findings.diagnose_logs("log", scan_log([log.encode()]))
 
 
 def test_healthy_lines_raise_nothing():
-    assert [line for line in HEALTHY.splitlines() if judged(line).exit_status] == []
+    assert [line for line in HEALTHY.splitlines() if diagnose_log(line).exit_status] == []
 
 
 @pytest.mark.parametrize(
@@ -67,15 +67,15 @@ def test_healthy_lines_raise_nothing():
     ],
 )
 def test_reports_application_errors_by_signature(line, signature):
-    result = judged(f"{HEALTHY}{line}\n")
+    result = diagnose_log(f"{HEALTHY}{line}\n")
     assert [error.signature for error in result.other_errors] == [signature]
     assert result.exit_status == 3
-    assert "no problems" not in diagnoses.text(result, verbose=False).lower()
+    assert "no problems" not in diagnoses.format_report(result, verbose=False).lower()
 
 
 def test_most_frequent_errors_come_first():
     statuses = [400, 401, 403, 404, 500, 502, 429, 429]
-    result = judged(
+    result = diagnose_log(
         "".join(f"Error: status {code} for user {n}\n" for n, code in enumerate(statuses))
     )
     _heading, first, *_others, last = result.unseen[0].reason.splitlines()
@@ -93,7 +93,7 @@ def test_most_frequent_errors_come_first():
     ],
 )  # fmt: skip
 def test_masks_secrets(secret):
-    result = judged(f"Error: rejected {secret}\nError: odd {secret}\n    at {WORKER}")
+    result = diagnose_log(f"Error: rejected {secret}\nError: odd {secret}\n    at {WORKER}")
     assert (len(result.found), len(result.other_errors)) == (1, 1)
     assert "hunter" not in repr(result)
 
@@ -111,7 +111,7 @@ def test_masks_secrets(secret):
     ],
 )
 def test_innermost_frame_decides_who_threw(frame, is_bullmq):
-    result = judged(f"Error: odd\n    at {frame}\n    at {WORKER}")
+    result = diagnose_log(f"Error: odd\n    at {frame}\n    at {WORKER}")
     assert [finding.id for finding in result.found] == ["logs.thrown"] * is_bullmq
     assert len(result.other_errors) == (not is_bullmq)
 
@@ -119,8 +119,8 @@ def test_innermost_frame_decides_who_threw(frame, is_bullmq):
 def test_python_traceback_ends_with_the_thrower():
     library = '  File "/lib/site-packages/bullmq/worker.py", line 1, in run\n    go()\n'
     own = '  File "/app/mail.py", line 1, in send\n    go()\n'
-    assert judged(f"{own}{library}KeyError: 'a'").exit_status == 1
-    assert judged(f"{library}{own}KeyError: 'a'").exit_status == 3
+    assert diagnose_log(f"{own}{library}KeyError: 'a'").exit_status == 1
+    assert diagnose_log(f"{library}{own}KeyError: 'a'").exit_status == 3
 
 
 @pytest.mark.parametrize(
@@ -133,4 +133,4 @@ def test_python_traceback_ends_with_the_thrower():
     ],
 )
 def test_adjacent_lines_assign_an_error_to_another_service(log, is_ours):
-    assert judged(log).exit_status == (1 if is_ours else 3)
+    assert diagnose_log(log).exit_status == (1 if is_ours else 3)

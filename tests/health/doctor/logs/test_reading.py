@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sturdis.health.doctor.logs import findings, text
-from sturdis.health.doctor.logs.scan import scan
-from tests.support.running import commands_in
+from sturdis.health.doctor.logs.scan import scan_log
+from tests.support.running import extract_commands
 
 pytestmark = pytest.mark.pure
 
@@ -22,12 +22,12 @@ AGGREGATE = """AggregateError [ECONNREFUSED]:
     Error: connect ECONNREFUSED ::1:6379"""
 
 
-def judged(log: str | bytes):
-    return findings.judge("log", scan([log.encode() if isinstance(log, str) else log]))
+def diagnose_log(log: str | bytes):
+    return findings.diagnose_logs("log", scan_log([log.encode() if isinstance(log, str) else log]))
 
 
-def ids(log: str | bytes) -> list[str]:
-    return [finding.id.removeprefix("logs.") for finding in judged(log).found]
+def get_finding_ids(log: str | bytes) -> list[str]:
+    return [finding.id.removeprefix("logs.") for finding in diagnose_log(log).found]
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ def ids(log: str | bytes) -> list[str]:
     ],
 )
 def test_counts_an_error_once_in_any_format(log):
-    (finding,) = judged(log).found
+    (finding,) = diagnose_log(log).found
     assert finding.id == "logs.readonly"
     assert "once" in finding.seen
 
@@ -87,7 +87,7 @@ def test_counts_an_error_once_in_any_format(log):
     ],
 )  # fmt: skip
 def test_ranks_causes_before_symptoms(log, expected):
-    assert ids(log) == expected
+    assert get_finding_ids(log) == expected
 
 
 @pytest.mark.parametrize(
@@ -112,23 +112,23 @@ def test_ranks_causes_before_symptoms(log, expected):
     ],
 )
 def test_does_not_blame_redis_for_other_lines(log):
-    result = judged(log)
+    result = diagnose_log(log)
     assert not result.found
     assert {gap.ids for gap in result.unseen} <= {("logs.other",)}
 
 
 def test_marks_errors_without_a_service_as_uncertain():
-    (finding,) = judged(RESET).found
-    assert finding.why.startswith(findings.UNATTRIBUTED)
-    beside_a_database = judged(f"{RESET}\nError: connect ECONNREFUSED 10.0.0.1:5432")
+    (finding,) = diagnose_log(RESET).found
+    assert finding.why.startswith(findings.UNATTRIBUTED_NOTE)
+    beside_a_database = diagnose_log(f"{RESET}\nError: connect ECONNREFUSED 10.0.0.1:5432")
     assert not beside_a_database.found
     assert "read ECONNRESET" in beside_a_database.unseen[0].reason
 
 
 def test_attributes_errors_at_the_target_port_to_redis():
     log = b"Error: connect ECONNREFUSED 10.0.0.1:4000"
-    assert not scan([log]).certain
-    assert list(scan([log], ("cache", 4000)).certain) == ["refused"]
+    assert not scan_log([log]).certain
+    assert list(scan_log([log], ("cache", 4000)).certain) == ["refused"]
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_attributes_errors_at_the_target_port_to_redis():
     ],
 )
 def test_a_finding_has_its_count_and_times(form, shown, since):
-    (finding,) = judged("".join(f"{form.format(n)} {READONLY}\n" for n in (1, 2, 3))).found
+    (finding,) = diagnose_log("".join(f"{form.format(n)} {READONLY}\n" for n in (1, 2, 3))).found
     assert (
         f"3 times, first at {shown} (line 1), last at {shown.replace(':01', ':03')}" in finding.seen
     )
@@ -166,29 +166,34 @@ def test_a_finding_has_its_count_and_times(form, shown, since):
     ],
 )
 def test_passwords_and_job_data_are_not_shown(log):
-    result = judged(log)
+    result = diagnose_log(log)
     assert result.exit_status
     assert "hunter" not in repr(result)
 
 
 def test_unknown_redis_errors_are_undetermined():
-    result = judged("ReplyError: ERR the moon is full\n" * 2 + "TypeError: x is undefined")
+    result = diagnose_log("ReplyError: ERR the moon is full\n" * 2 + "TypeError: x is undefined")
     unknown, _of_application = result.unseen
     assert '"err the moon is full": 2 times' in unknown.reason
     assert result.exit_status == 3
-    assert judged("TypeError: a\n  at b (/app/node_modules/bull/lib/job.js:1:1)").exit_status == 1
-    assert judged("").exit_status == 3
+    assert (
+        diagnose_log("TypeError: a\n  at b (/app/node_modules/bull/lib/job.js:1:1)").exit_status
+        == 1
+    )
+    assert diagnose_log("").exit_status == 3
 
 
 @pytest.mark.slow
 @settings(max_examples=40, derandomize=True, deadline=None)
 @given(
-    st.integers(text.BLOCK - 150, text.BLOCK + 10), st.sampled_from("\n "), st.integers(999, 99999)
+    st.integers(text.BLOCK_SIZE - 150, text.BLOCK_SIZE + 10),
+    st.sampled_from("\n "),
+    st.integers(999, 99999),
 )
 def test_finds_errors_across_block_boundaries(offset, gap, size):
     error = "Error: read ECONNRESET\n    at Socket (/node_modules/ioredis/built/Redis.js:1:1)\n"
     log = ("x" * offset + gap + error + "y\n" * 9000).encode()
-    result = scan(log[start : start + size] for start in range(0, len(log), size))
+    result = scan_log(log[start : start + size] for start in range(0, len(log), size))
     tally = result.certain["reset"]
     assert (tally.count, tally.first.number) == (1, 1 + (gap == "\n"))
     assert result.lines == log.count(b"\n")
@@ -196,24 +201,26 @@ def test_finds_errors_across_block_boundaries(offset, gap, size):
 
 @pytest.mark.slow
 def test_memory_is_bounded_for_long_lines():
-    scan([READONLY.encode()])
+    scan_log([READONLY.encode()])
     tracemalloc.start()
     try:
-        scan(b"x" * text.BLOCK for _ in range(200))
+        scan_log(b"x" * text.BLOCK_SIZE for _ in range(200))
         _now, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak < 20 * text.BLOCK
+    assert peak < 20 * text.BLOCK_SIZE
 
 
 @pytest.mark.parametrize("end", ['"', '")'])
 def test_ignores_lua_source_printed_by_node(end):
     source = f"""        '        "job stalled more than allowable limit{end}\\n' +"""
-    assert ids(f"{READONLY}\n{source}") == ["readonly"]
-    assert ids("  stack: 'Error: job stalled more than allowable limit\\n' +") == ["stalled"]
+    assert get_finding_ids(f"{READONLY}\n{source}") == ["readonly"]
+    assert get_finding_ids("  stack: 'Error: job stalled more than allowable limit\\n' +") == [
+        "stalled"
+    ]
 
 
 def test_dns_advice_mentions_server_restarts():
-    (finding,) = judged("Redis error: getaddrinfo ENOTFOUND cache").found
+    (finding,) = diagnose_log("Redis error: getaddrinfo ENOTFOUND cache").found
     assert "OOMKilled" in finding.do
-    assert "sturdis doctor" in commands_in(finding.do)
+    assert "sturdis doctor" in extract_commands(finding.do)

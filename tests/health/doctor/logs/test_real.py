@@ -12,7 +12,7 @@ import redis
 
 from sturdis.access.local import binaries, ports
 from sturdis.health.doctor.logs import findings, kinds, run
-from sturdis.health.doctor.logs.scan import scan
+from sturdis.health.doctor.logs.scan import scan_log
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.running import sturdis, with_sturdis
@@ -25,12 +25,12 @@ READONLY = "ReplyError: READONLY You can't write against a read only replica."
 OOM = "ReplyError: OOM command not allowed when used memory > 'maxmemory'."
 
 
-def judged(log: str):
-    return findings.judge("log", scan([log.encode()]))
+def diagnose_log(log: str):
+    return findings.diagnose_logs("log", scan_log([log.encode()]))
 
 
-def ids(log: str) -> list[str]:
-    return [finding.id.removeprefix("logs.") for finding in judged(log).found]
+def get_finding_ids(log: str) -> list[str]:
+    return [finding.id.removeprefix("logs.") for finding in diagnose_log(log).found]
 
 
 @pytest.mark.slow
@@ -59,7 +59,7 @@ def test_diagnoses_node_mistakes_and_the_fixes_work(tmp_path):
         command = [tiers.program("node"), SUPPORT / "logged_errors.mjs", json.dumps(where)]
         results = json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
     assert len(results) > 25
-    first = {kind: ids(result["log"])[:1] for kind, result in results.items()}
+    first = {kind: get_finding_ids(result["log"])[:1] for kind, result in results.items()}
     # Whether the server's close arrives as a reset is up to the kernel.
     assert first.pop("reset") in (["reset"], ["gave_up"])
     assert not {kind: results[kind]["log"] for kind in first if first[kind] != [kind]}
@@ -69,7 +69,7 @@ def test_diagnoses_node_mistakes_and_the_fixes_work(tmp_path):
     everything = "\n".join(result["log"] for result in results.values())
     assert "private-job-data" in everything
     assert "private-wrong" in everything
-    assert "private-" not in repr(judged(everything))
+    assert "private-" not in repr(diagnose_log(everything))
 
 
 def test_recognizes_redis_py_errors(tmp_path):
@@ -79,7 +79,7 @@ def test_recognizes_redis_py_errors(tmp_path):
             pytest.raises(redis.RedisError) as exc_info,
         ):
             client.execute_command(*command)
-        return ids("".join(traceback.format_exception(exc_info.value)))[:1]
+        return get_finding_ids("".join(traceback.format_exception(exc_info.value)))[:1]
 
     closed = ports.free_port()
     assert diagnose_command(closed, "PING") == ["loopback"]
@@ -114,29 +114,31 @@ def test_explains_failed_server_starts(tmp_path):
 
     with start_server(tmp_path, "--appendonly", "yes") as server:
         server.call_all([("SET", "a", "b" * 100), ("SAVE",)])
-        assert ids(failed_start("--port", str(server.port))) == ["port_taken"]
+        assert get_finding_ids(failed_start("--port", str(server.port))) == ["port_taken"]
     healthy = (tmp_path / "server.log").read_text()
-    assert judged(healthy).exit_status == 0
-    assert ids(failed_start("--requirepass")) == ["config"]
+    assert diagnose_log(healthy).exit_status == 0
+    assert get_finding_ids(failed_start("--requirepass")) == ["config"]
 
     snapshot = (tmp_path / "dump.rdb").read_bytes()
     (tmp_path / "dump.rdb").write_bytes(b"REDIS0079" + snapshot[9:])
-    assert ids(failed_start())[0] == "data_newer"
+    assert get_finding_ids(failed_start())[0] == "data_newer"
     (tmp_path / "dump.rdb").write_bytes(snapshot[:-20])
-    assert ids(failed_start()) == ["data_damaged"]
+    assert get_finding_ids(failed_start()) == ["data_damaged"]
     next(tmp_path.glob("appendonlydir/*.incr.aof")).write_bytes(b"damaged\r\n")
     damaged = failed_start("--appendonly", "yes")
-    assert ids(damaged) == ["data_damaged"]
-    assert judged(healthy + damaged).has_active_problem
-    assert judged(damaged + healthy).has_active_problem  # the times decide, not the order
+    assert get_finding_ids(damaged) == ["data_damaged"]
+    assert diagnose_log(healthy + damaged).has_active_problem
+    assert diagnose_log(damaged + healthy).has_active_problem  # the times decide, not the order
     with start_server(tmp_path / "later"):
-        assert not judged(damaged + (tmp_path / "later/server.log").read_text()).has_active_problem
+        assert not diagnose_log(
+            damaged + (tmp_path / "later/server.log").read_text()
+        ).has_active_problem
 
 
 def test_the_server_confirms_or_rules_out_a_cause(tmp_path):
     def compare_with_server(port: int):
         log = io.BufferedReader(io.BytesIO(f"{READONLY}\n{OOM}\n".encode()))
-        result = run.examine([("log", log)], "log", f"redis://{LOOPBACK}:{port}")
+        result = run.examine_logs([("log", log)], "log", f"redis://{LOOPBACK}:{port}")
         return result, {finding.id: finding for finding in result.found}
 
     with start_server(tmp_path, "--maxmemory", "100mb") as server:
@@ -166,7 +168,7 @@ def test_merges_log_and_server_findings(tmp_path):
             with pytest.raises(redis.ResponseError) as exc_info:
                 redis.Redis(LOOPBACK, server.port).set("a", 1)
             log = io.BufferedReader(io.BytesIO(f"ReplyError: {exc_info.value}".encode()))
-            report = run.examine(
+            report = run.examine_logs(
                 [("log", log)], "log", f"redis://{LOOPBACK}:{server.port}", ignore=ignore
             )
             return [
@@ -186,8 +188,12 @@ def test_merges_log_and_server_findings(tmp_path):
 
 def test_merge_table_names_existing_findings():
     documented = (SUPPORT.parents[1] / "docs/findings.md").read_text()
-    assert findings.ON_SERVER.keys() <= kinds.load().keys()
-    names = {name.split()[0] for server_ids in findings.ON_SERVER.values() for name in server_ids}
+    assert findings.SERVER_FINDINGS_BY_KIND.keys() <= kinds.load_kinds().keys()
+    names = {
+        name.split()[0]
+        for server_ids in findings.SERVER_FINDINGS_BY_KIND.values()
+        for name in server_ids
+    }
     assert [name for name in names if f"`{name}`" not in documented] == []
 
 
@@ -210,11 +216,11 @@ def test_the_command_reads_a_pipe_or_a_file_without_a_server(tmp_path):
     assert "private" not in missing.stderr
 
 
-def examined(log: str, target: str):
-    return run.examine([("log", io.BufferedReader(io.BytesIO(log.encode())))], "log", target)
+def examine_log(log: str, target: str):
+    return run.examine_logs([("log", io.BufferedReader(io.BytesIO(log.encode())))], "log", target)
 
 
-def node(code: str, *flags: str) -> str:
+def run_node(code: str, *flags: str) -> str:
     command = [tiers.program("node"), *flags, "-e", f"(async () => {{ {code}; process.exit() }})()"]
     result = subprocess.run(
         command,
@@ -235,7 +241,7 @@ def test_acl_log_selects_the_cause_of_wrongpass(tmp_path, user, cause):
         server.call_all([("ACL", "SETUSER", "old", ">a"), ("ACL", "SETUSER", "app", "on", ">b")])
         with pytest.raises(redis.RedisError) as exc_info:
             redis.Redis(LOOPBACK, server.port, username=user, password="a", retry=None).ping()
-        finding = examined(str(exc_info.value), f"redis://{LOOPBACK}:{server.port}").found[0]
+        finding = examine_log(str(exc_info.value), f"redis://{LOOPBACK}:{server.port}").found[0]
     assert re.fullmatch(rf"Likely cause: .*{cause}.*", finding.why), "the only cause"
     assert "private" not in repr(finding)
 
@@ -250,13 +256,15 @@ def test_bull_ignores_rediss_and_the_advised_option_connects(tmp_path):
     ) as tls:
 
         def add_job(options: str) -> str:
-            return node(f"""
+            return run_node(f"""
                 const queue = new (require('bull'))('a', 'rediss://{LOOPBACK}:{tls.port}',
                     {{ redis: {{ {options} }} }});
                 queue.on('error', (error) => (console.error(error), process.exit()));
                 await queue.add({{}}).then((job) => console.log(job.id), console.error)""")
 
-        assert "Bull 3 needs the option `redis: { tls: {} }`" in judged(add_job("")).found[0].do
+        assert (
+            "Bull 3 needs the option `redis: { tls: {} }`" in diagnose_log(add_job("")).found[0].do
+        )
         ca = f"require('fs').readFileSync('{authority.ca}')"
         assert add_job(f"tls: {{ ca: {ca}, servername: 'redis.test' }}").startswith("1\n")
 
@@ -266,7 +274,7 @@ def test_bull_ignores_rediss_and_the_advised_option_connects(tmp_path):
 @pytest.mark.tier("older-bullmq")
 def test_tells_errors_of_bullmq_from_those_of_processors(tmp_path):
     with start_server(tmp_path) as server:
-        log = node(f"""
+        log = run_node(f"""
             const {{ Queue, QueueEvents, Worker }} = require('bullmq-5');
             const connection = {{ host: '{LOOPBACK}', port: {server.port} }};
             const queue = new Queue('a', {{ connection }});
@@ -283,7 +291,7 @@ def test_tells_errors_of_bullmq_from_those_of_processors(tmp_path):
             const job = await bull.add({{}});
             await job.finished().catch(console.error);
             await job.finished().catch(console.error)""")
-    result = judged(log)
+    result = diagnose_log(log)
     assert [(error.signature, error.count) for error in result.other_errors] == [
         ("Error: no stock", 4)
     ], log

@@ -6,10 +6,10 @@ from datetime import UTC, datetime
 import pytest
 
 from sturdis.health.doctor.logs import findings
-from sturdis.health.doctor.logs.confirm import ServerNow
-from sturdis.health.doctor.logs.scan import scan
-from sturdis.model.commands import PLAIN
-from tests.support.answers import screen_of
+from sturdis.health.doctor.logs.confirm import CurrentServerState
+from sturdis.health.doctor.logs.scan import scan_log
+from sturdis.model.commands import DEFAULT_COMMANDS
+from tests.support.answers import render_output
 
 pytestmark = pytest.mark.pure
 
@@ -18,43 +18,48 @@ SHUTDOWN = "* User requested shutdown..."
 NOW = 1_790_000_000
 
 
-def server_line(seconds, message, prefix=""):
+def make_server_line(seconds, message, prefix=""):
     return f"{prefix}1:M {datetime.fromtimestamp(seconds, UTC):%d %b %Y %H:%M:%S}.000 {message}\n"
 
 
-def judged(lines, server=None):
-    return findings.judge("log", scan(["".join(lines).encode()]), server)
+def diagnose_log(lines, server=None):
+    return findings.diagnose_logs("log", scan_log(["".join(lines).encode()]), server)
 
 
-def ids(lines, server=None):
-    return [finding.id for finding in judged(lines, server).found]
+def get_finding_ids(lines, server=None):
+    return [finding.id for finding in diagnose_log(lines, server).found]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_only_three_close_starts_without_a_shutdown_are_a_loop(seed):
     rng = random.Random(seed)  # noqa: S311
-    lines, time, last_crash, series = [server_line(NOW, START)], NOW, NOW, 0
+    lines, time, last_crash, series = [make_server_line(NOW, START)], NOW, NOW, 0
     for _restart in range(rng.randrange(8)):
         time += rng.choice([5, 60, 900, 86_400])
         if rng.random() < 0.25:
-            lines.append(server_line(time, SHUTDOWN))
+            lines.append(make_server_line(time, SHUTDOWN))
         else:
             series = series + 1 if time - last_crash <= 3600 else 1
             last_crash = time
-        lines.append(server_line(time, START))
-    assert ids(lines) == ["logs.server_restarts"] * (series >= 3)
+        lines.append(make_server_line(time, START))
+    assert get_finding_ids(lines) == ["logs.server_restarts"] * (series >= 3)
 
 
 def test_starts_of_different_servers_are_no_loop():
-    assert ids(server_line(NOW, START, f"redis-{number}  | ") for number in range(6)) == []
+    assert (
+        get_finding_ids(make_server_line(NOW, START, f"redis-{number}  | ") for number in range(6))
+        == []
+    )
 
 
 @pytest.mark.parametrize(("uptime", "is_over"), [(20, False), (7200, True)])
 def test_loop_is_over_once_the_server_stays_up(uptime, is_over):
     local_time = NOW - uptime + 19_800
-    lines = [server_line(local_time - 30 * age, START) for age in range(5, -1, -1)]
-    result = judged(lines, ServerNow({"uptime_in_seconds": str(uptime)}, PLAIN, NOW))
+    lines = [make_server_line(local_time - 30 * age, START) for age in range(5, -1, -1)]
+    result = diagnose_log(
+        lines, CurrentServerState({"uptime_in_seconds": str(uptime)}, DEFAULT_COMMANDS, NOW)
+    )
     assert [finding.is_over for finding in result.found] == [is_over]
     assert [moment.at for moment in result.timeline] == [NOW - uptime - 120, NOW - uptime]
 
@@ -72,15 +77,15 @@ def test_loop_is_over_once_the_server_stays_up(uptime, is_over):
     ],
 )
 def test_process_that_keeps_exiting(line, is_crash):
-    assert ids([f"{line}\n"] * 3) == ["logs.process_restarts"] * is_crash
-    assert ids([f"{line}\n"] * 2) == []
+    assert get_finding_ids([f"{line}\n"] * 3) == ["logs.process_restarts"] * is_crash
+    assert get_finding_ids([f"{line}\n"] * 2) == []
 
 
 @pytest.mark.parametrize("times", [1, 5])
 def test_unknown_error_of_the_server_is_quoted_if_it_repeats(times):
     message = "Error condition on socket for SYNC: No route to host"
-    result = judged([server_line(NOW, f"# {message}")] * times)
-    assert (message in screen_of(result)) == (times > 1)
+    result = diagnose_log([make_server_line(NOW, f"# {message}")] * times)
+    assert (message in render_output(result)) == (times > 1)
 
 
 @pytest.mark.parametrize(
@@ -90,7 +95,11 @@ def test_unknown_error_of_the_server_is_quoted_if_it_repeats(times):
 def test_failover_is_over_once_all_workers_run_on_the_master(worker_age, last_completion, is_over):
     time = datetime.fromtimestamp(NOW - 30, UTC).isoformat()
     line = f"{time} ReplyError: READONLY You can't write against a read only replica.\n"
-    server = ServerNow(
-        {"role": "master"}, PLAIN, NOW, worker_ages=(worker_age,), last_completion=last_completion
+    server = CurrentServerState(
+        {"role": "master"},
+        DEFAULT_COMMANDS,
+        NOW,
+        worker_ages=(worker_age,),
+        last_completion=last_completion,
     )
-    assert [finding.is_over for finding in judged([line], server).found] == [is_over]
+    assert [finding.is_over for finding in diagnose_log([line], server).found] == [is_over]

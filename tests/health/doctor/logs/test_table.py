@@ -8,11 +8,11 @@ import redis
 
 from sturdis.health.doctor import clients
 from sturdis.health.doctor.logs import confirm, evidence, findings, kinds, timeline
-from sturdis.health.doctor.logs.scan import scan
-from sturdis.health.verify.checks.server_errors import REFUSALS
+from sturdis.health.doctor.logs.scan import scan_log
+from sturdis.health.verify.checks.server_errors import ADVICE_BY_ERROR
 from sturdis.model import providers, servers
 from tests.documents import ROOT
-from tests.support.answers import logged
+from tests.support.answers import build_log_entry
 
 pytestmark = pytest.mark.pure
 
@@ -23,44 +23,48 @@ MODULES = ROOT / "tests/bullmq/node_modules"
 def test_each_message_is_found_as_its_kind():
     missed = [
         message.text
-        for message in kinds.messages()
-        if message.kind.id not in scan([logged(message)]).certain
+        for message in kinds.load_messages()
+        if message.kind.id not in scan_log([build_log_entry(message)]).certain
     ]
     assert not missed
 
 
 def test_each_problem_has_a_cause_and_a_cure():
-    for message in {message.kind.id: message for message in kinds.messages()}.values():
-        for finding in findings.judge("log", scan([logged(message)])).found:
+    for message in {message.kind.id: message for message in kinds.load_messages()}.values():
+        for finding in findings.diagnose_logs("log", scan_log([build_log_entry(message)])).found:
             assert all((finding.what, finding.why, finding.do)), finding.id
             assert not re.search(r"\{(?!bull)\w+\}", finding.do), finding.id
 
 
 def test_references_to_kinds_are_valid():
-    table = kinds.load()
-    referenced = {*kinds.CONNECTION, *confirm.COMPARISONS, *timeline.SERVER_EVENTS}
-    referenced |= timeline.BLOCKING | timeline.SPORADIC | timeline.REFUSALS
+    table = kinds.load_kinds()
+    referenced = {*kinds.CONNECTION_ERROR_KINDS, *confirm.SERVER_CHECKS, *timeline.SERVER_EVENTS}
+    referenced |= (
+        timeline.BLOCKING_KINDS | timeline.INTERMITTENT_KINDS | timeline.REJECTED_COMMAND_KINDS
+    )
     for kind in table.values():
         referenced |= {*kind.follows, *kind.echoes, *kind.only_with, kind.narrows}
     assert referenced - table.keys() == {"", "connection"}
 
 
 def test_table_covers_the_errors_of_other_commands():
-    table = kinds.load()
-    assert REFUSALS.keys() - {kind.refusal for kind in table.values()} == {"READONLY"}
-    damaged = [message.text for message in kinds.messages() if message.kind.id == "data_damaged"]
-    for phrase in servers.LOADING_FAILED.split("|"):
+    table = kinds.load_kinds()
+    assert ADVICE_BY_ERROR.keys() - {kind.refusal for kind in table.values()} == {"READONLY"}
+    damaged = [
+        message.text for message in kinds.load_messages() if message.kind.id == "data_damaged"
+    ]
+    for phrase in servers.LOAD_FAILURE_PATTERN.split("|"):
         assert any(phrase.removeprefix("RDB (?:").strip(")") in text for text in damaged), phrase
-    for message in kinds.messages():
+    for message in kinds.load_messages():
         if message.kind.id == "quota":
-            assert providers.is_command_quota(f"ERR {message.text}")
+            assert providers.is_command_quota_error(f"ERR {message.text}")
 
 
 @pytest.mark.slow
 @pytest.mark.tier("older-bullmq")
 def test_messages_match_client_sources():
     checked = 0
-    for message in kinds.messages():
+    for message in kinds.load_messages():
         package, _, path = message.source.partition(" ")
         file = (Path(redis.__file__).parent if package == "redis-py" else MODULES / package) / path
         # redis-py's utils.py composes its messages, and loggers add the class of an error.
@@ -81,28 +85,28 @@ def test_ignores_logged_lua_source():
     scripts += MODULES.glob("bull/lib/commands/*.lua")
     assert len(scripts) > 100
     for script in {path.read_text(): path for path in scripts}.values():
-        assert not scan([repr(script.read_text()).encode()]).certain, script
+        assert not scan_log([repr(script.read_text()).encode()]).certain, script
 
 
 def test_the_manual_lists_every_kind():
     documented = re.findall(r"`logs\.([a-z0-9_]+)`", (ROOT / "docs/logs.md").read_text())
-    problems = {kind.id for kind in kinds.load().values() if kind.severity}
+    problems = {kind.id for kind in kinds.load_kinds().values() if kind.severity}
     assert set(documented) == problems
 
 
 def test_causes_name_only_declared_facts_and_options():
-    table = kinds.load()
+    table = kinds.load_kinds()
     causes = [cause for kind in table.values() for cause in kind.causes]
     facts = {name for cause in causes for name in (*cause.shown_by, *cause.ruled_out_by)}
-    assert facts - {f"logs.{name}" for name in table} == evidence.FACTS.keys()
+    assert facts - {f"logs.{name}" for name in table} == evidence.FACT_DESCRIPTIONS.keys()
     used = {name for remedy in (*causes, *table.values()) for name in remedy.options}
     rules = "".join(
         path.read_text() for path in (ROOT / "src/sturdis/health/doctor/rules").glob("*.py")
     )
     used |= set(re.findall(r"""\.change\(["'](\w+)""", rules))
-    assert used == clients.options().keys()
-    for option in clients.options().values():
-        assert {*option.code, *option.environment} <= {*clients.FALLBACKS, "node", "any"}
+    assert used == clients.load_client_options().keys()
+    for option in clients.load_client_options().values():
+        assert {*option.code, *option.environment} <= {*clients.CLIENT_FALLBACKS, "node", "any"}
 
 
 @pytest.mark.parametrize("client", ["n8n", "node-redis", "glide", "bun", "python"])
@@ -112,8 +116,8 @@ def test_other_clients_get_no_options_of_ioredis(client):
         r"|enableReadyCheck|Redis\.Cluster|new Redis\(|sentinelTLS|lazyConnect|ioredis"
     )
     only_with_ioredis = {"retries_option", "bull_client", "no_ioredis"}
-    for kind in kinds.load().values():
+    for kind in kinds.load_kinds().values():
         if kind.id not in only_with_ioredis:
             assert not ioredis_pattern.search(
-                clients.Library(client).format_advice([*kind.causes, kind])
+                clients.ClientLibrary(client).format_advice([*kind.causes, kind])
             ), kind.id

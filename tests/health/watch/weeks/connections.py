@@ -5,7 +5,7 @@ from random import Random
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import ServerActivity
 from sturdis.health.watch.alerting import counters, tracking
-from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.rounds import CheckRound
 from sturdis.model.report import Severity
 from tests.health.watch.weeks.traffic import DAY, HOUR, START, WEEK
 from tests.health.watch.weeks.world import Incident
@@ -31,7 +31,7 @@ def _round(minute, rejected, *, is_full):
         finding = Diagnosis(
             id="clients", severity=Severity.CRITICAL, what="no connections", seen="", why="", do=""
         )
-        return Round(timestamp, timestamp, Diagnoses("", [finding], ()))
+        return CheckRound(timestamp, timestamp, Diagnoses("", [finding], ()))
     info = {"rejected_connections": str(rejected), "maxclients": "100", "connected_clients": "9"}
     finding = Diagnosis(
         id="clients",
@@ -43,7 +43,7 @@ def _round(minute, rejected, *, is_full):
         is_over=True,
     )
     diagnoses = Diagnoses("", [finding] if rejected else [], ())
-    return Round(timestamp, timestamp, diagnoses, [ServerActivity(2.0, info, info)])
+    return CheckRound(timestamp, timestamp, diagnoses, [ServerActivity(2.0, info, info)])
 
 
 def watch_server(incidents):
@@ -57,6 +57,8 @@ def watch_server(incidents):
     for minute in sorted(minutes):
         is_full = any(incident.start <= minute < incident.end for incident in incidents)
         rejected += is_full
-        round_ = counters.dated(_round(minute, rejected, is_full=is_full), rises)
-        tracked, notices = tracking.advance(tracked, round_, round_.diagnoses.found, 4 * 3600)
+        round_ = counters.expire_counter_findings(_round(minute, rejected, is_full=is_full), rises)
+        tracked, notices = tracking.update_tracked_findings(
+            tracked, round_, round_.diagnoses.found, 4 * 3600
+        )
         yield from ((minute, notice) for notice in notices)

@@ -12,7 +12,7 @@ from functools import partial
 from statistics import fmean, median
 from typing import NamedTuple
 
-from sturdis.health.watch.notices import FAILING, symptom_of
+from sturdis.health.watch.notices import FAILING_SYMPTOM, get_symptom
 from tests.health.watch.weeks import connections
 from tests.health.watch.weeks.traffic import HOUR, START, WEEK
 from tests.health.watch.weeks.watching import watch
@@ -26,7 +26,7 @@ MANY_JOBS = 20
 TOTAL = ("all fail", "workers gone")
 
 
-class Told(NamedTuple):
+class IncidentOutcome(NamedTuple):
     incident: Incident
     delay: float | None
     """Minutes until its first alarm; None if none came by 15 minutes after its end."""
@@ -43,11 +43,11 @@ class Told(NamedTuple):
 class Score(NamedTuple):
     false_alarms: list[tuple[int, str]]
     """Each with its week, from 0."""
-    incidents: list[Told]
+    incidents: list[IncidentOutcome]
     digest_entries: int
 
 
-def alarms_among(notices):
+def filter_alerts(notices):
     return [
         (minute, notice.finding)
         for minute, notice in notices
@@ -60,7 +60,7 @@ def trial(application, seed, weeks=WEEKS):
     for queue, healthy, troubled, absences in generate(application, seed, weeks):
         notices, _next_digest = watch(healthy, absences, end)
         entries += sum(notice.kind == "digest" for _at, notice in notices)
-        false = alarms_among(notices)
+        false = filter_alerts(notices)
         false_alarms += (
             ((minute - START) // WEEK, f"{queue}: {alarm.what}: {alarm.seen}")
             for minute, alarm in false
@@ -68,11 +68,11 @@ def trial(application, seed, weeks=WEEKS):
         # An alarm that the healthy weeks also have tells no incident.
         anyway = {(minute, alarm.id) for minute, alarm in false}
         notices, _next_digest = watch(troubled, absences, end)
-        alarms = alarms_among(notices)
+        alarms = filter_alerts(notices)
         ends = [
             minute
             for minute, notice in notices
-            if notice.kind == "resolved" and symptom_of(notice.finding) == FAILING
+            if notice.kind == "resolved" and get_symptom(notice.finding) == FAILING_SYMPTOM
         ]
         for incident in (incident for incident in troubled.incidents if incident.harmed):
             own = [
@@ -89,7 +89,7 @@ def trial(application, seed, weeks=WEEKS):
             has_ended = bool(own) and any(own[0][0] < minute < incident.end for minute in ends)
             ends_early = has_ended and incident.kind in OF_ONE_NAME
             incidents.append(
-                Told(
+                IncidentOutcome(
                     incident=incident, delay=delay, alarms=texts, queue=queue, ends_early=ends_early
                 )
             )
@@ -99,14 +99,16 @@ def trial(application, seed, weeks=WEEKS):
 
 def server_trial(seed, weeks):
     outages = [*connections.outages(seed, weeks)]
-    alarms = alarms_among(connections.watch_server(outages))
+    alarms = filter_alerts(connections.watch_server(outages))
     for outage in outages:
         delays = [
             minute - outage.start
             for minute, _alarm in alarms
             if outage.start <= minute < outage.end
         ]
-        yield Told(outage, min(delays, default=None), [f"{delay}m" for delay in delays], "")
+        yield IncidentOutcome(
+            outage, min(delays, default=None), [f"{delay}m" for delay in delays], ""
+        )
 
 
 def reported_by_kind(scores):

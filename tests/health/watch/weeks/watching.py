@@ -6,27 +6,27 @@ from math import ceil
 
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import (
-    Client,
+    ClientConnection,
     QueueSample,
     QueueSamples,
     ServerActivity,
-    Standstill,
+    StuckQueueTimes,
 )
-from sturdis.health.doctor.history import History
+from sturdis.health.doctor.history import RecentQueueHistory
 from sturdis.health.watch.alerting import rules, sampling, tracking
 from sturdis.health.watch.digest import Digest
 from sturdis.health.watch.notices import Notice
-from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.state import State
-from sturdis.health.watch.stats.event_counts import Tally
-from sturdis.health.watch.stats.record import Record
+from sturdis.health.watch.rounds import CheckRound
+from sturdis.health.watch.state import WatchState
+from sturdis.health.watch.stats.event_counts import QueueEventCounter
+from sturdis.health.watch.stats.record import QueueStatsRecord
 from sturdis.model import formats
-from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.events import Event
-from sturdis.model.bullmq.expectations import Expectation, Expectations
-from sturdis.model.bullmq.queues import EVENTS_LIMIT, Queue
+from sturdis.model.bullmq.expectations import Expectations, QueueExpectation
+from sturdis.model.bullmq.queues import DEFAULT_MAX_EVENTS, Queue
 from sturdis.model.bullmq.schedulers import Scheduler
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.report import Severity
 from tests.health.watch.weeks.traffic import START
 
@@ -34,7 +34,7 @@ EPOCH = 20_003 * 86_400
 """A Monday's midnight."""
 
 QUEUE = Queue("bull", "queue")
-WORKER = Client("10.0.0.1:1", QUEUE.worker_names[0], 0, "bzpopmin", "b", "", 0, age=3600)
+WORKER = ClientConnection("10.0.0.1:1", QUEUE.worker_names[0], 0, "bzpopmin", "b", "", 0, age=3600)
 
 IDLE_MINUTES = 15
 """To save time, a queue in which nothing happens gets a round only this often."""
@@ -147,12 +147,16 @@ class Watcher:
     """The parts of `run.Watcher` that decide, for one queue."""
 
     def __init__(self, server):
-        self._server, self.state = server, State("")
-        self._tally = Tally(Record.create(seconds(START), seconds(START)), EVERY)
+        self._server, self.state = server, WatchState("")
+        self._tally = QueueEventCounter(
+            QueueStatsRecord.create(seconds(START), seconds(START)), EVERY
+        )
 
     def restart(self):
-        self.state = formats.decode(formats.encode(self.state), State)
-        self._tally = Tally(formats.decode(formats.encode(self._tally.record), Record), EVERY)
+        self.state = formats.decode(formats.encode(self.state), WatchState)
+        self._tally = QueueEventCounter(
+            formats.decode(formats.encode(self._tally.record), QueueStatsRecord), EVERY
+        )
 
     def _read(self, minute):
         server, tally, now = self._server, self._tally, seconds(minute)
@@ -168,9 +172,9 @@ class Watcher:
             if job.scheduler not in tally.record.schedules
         ]
         tally.update_schedulers(now, due, new, is_all=True)
-        if len(events := server.events_until(minute)) > EVENTS_LIMIT:
+        if len(events := server.events_until(minute)) > DEFAULT_MAX_EVENTS:
             tally.mark_events_missed(now)
-            events = events[-EVENTS_LIMIT:]
+            events = events[-DEFAULT_MAX_EVENTS:]
         tally.count(
             events, {job: server.names[job] for job in tally.find_unnamed_jobs(events)}, room=10_000
         )
@@ -186,9 +190,11 @@ class Watcher:
         sample, has_workers = server.sample(minute), server.has_workers(minute)
         is_examined = any(
             entry.is_open for entry in state.findings.values()
-        ) or sampling.is_troubled(sample, self._tally, Expectation(), now, has_workers=has_workers)
-        history = History() if is_examined else None
-        standstill = Standstill(limited=server.limited_seconds(minute) or None)
+        ) or sampling.should_always_sample(
+            sample, self._tally, QueueExpectation(), now, has_workers=has_workers
+        )
+        history = RecentQueueHistory() if is_examined else None
+        standstill = StuckQueueTimes(limited=server.limited_seconds(minute) or None)
         queues = [
             QueueSamples(
                 sample, sample, standstill=standstill, history=history, is_examined=is_examined
@@ -196,20 +202,22 @@ class Watcher:
         ]
         master = ServerActivity(2.0, {}, {}, clients=[WORKER] * has_workers, queues=queues)
         diagnoses = Diagnoses(
-            "", server.diagnose(minute) if is_examined else (), (), coverage=Coverage()
+            "", server.diagnose(minute) if is_examined else (), (), coverage=SearchCoverage()
         )
         notified = [entry.finding for entry in state.findings.values() if entry.notified_urgency]
         tallies = {str(QUEUE): (self._tally, now)}
-        round_ = Round(now, now, diagnoses, [master])
-        round_ = rules.judge_round(
-            round_, tallies, notified, expectations=Expectations(), commands=PLAIN
+        round_ = CheckRound(now, now, diagnoses, [master])
+        round_ = rules.apply_alert_rules(
+            round_, tallies, notified, expectations=Expectations(), commands=DEFAULT_COMMANDS
         )
-        state.findings, notices = tracking.advance(
+        state.findings, notices = tracking.update_tracked_findings(
             state.findings, round_, round_.diagnoses.found, REPEAT
         )
         state.digest.add(round_, round_.unusual, {})
         if state.digest.is_due(now):
-            notices += (Notice("digest", now, entry) for entry in state.digest.findings(PLAIN))
+            notices += (
+                Notice("digest", now, entry) for entry in state.digest.findings(DEFAULT_COMMANDS)
+            )
             state.digest = Digest(now)
         return notices
 
@@ -235,4 +243,4 @@ def watch(world, absences, end):
                 watcher.restart()
             was_away = False
             notices += ((minute, notice) for notice in watcher.round(minute))
-    return notices, watcher.state.digest.findings(PLAIN)
+    return notices, watcher.state.digest.findings(DEFAULT_COMMANDS)

@@ -7,15 +7,15 @@ from operator import attrgetter
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from sturdis.access.bullmq.export_format import LISTED, JobLine, KeyLine
-from sturdis.access.bullmq.restore_file import queue_of
+from sturdis.access.bullmq.export_format import LIST_STATES, JobLine, KeyLine
+from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.queues import Queue
 
 JobKey = tuple[int | None, str]
 """A job's database (None for 0 or unknown), and the key of its hash."""
 
-_get_children = attrgetter("dependencies", *layout.ENDED_CHILDREN)
+_get_children = attrgetter("dependencies", *layout.FINISHED_CHILD_SUFFIXES)
 
 
 class Conflict(Struct, frozen=True):
@@ -30,7 +30,7 @@ class Conflict(Struct, frozen=True):
     @classmethod
     def from_job(cls, job: JobLine) -> "Conflict":
         """Create a conflict record for a saved job."""
-        return cls(queue_of(job), job.id, f"{job.id}-{job.fields['timestamp']}", job.state)
+        return cls(get_line_queue(job), job.id, f"{job.id}-{job.fields['timestamp']}", job.state)
 
     @property
     def key(self) -> JobKey:
@@ -38,9 +38,9 @@ class Conflict(Struct, frozen=True):
         return self.queue.db, self.queue.key(self.id)
 
 
-def key_of(job: JobLine) -> JobKey:
+def get_job_key(job: JobLine) -> JobKey:
     """Return the key of a job."""
-    queue = queue_of(job)
+    queue = get_line_queue(job)
     return queue.db, queue.key(job.id)
 
 
@@ -54,7 +54,9 @@ def has_generated_id(job: JobLine) -> bool:
         return True
 
 
-def flow_members(conflicts: Iterable[Conflict], jobs: Iterable[JobLine]) -> set[JobKey]:
+def find_conflicting_flow_jobs(
+    conflicts: Iterable[Conflict], jobs: Iterable[JobLine]
+) -> set[JobKey]:
     """Return all jobs of each flow that has a conflicting job which is not completed.
 
     If they were restored, a parent could get the result of the unrelated job with its child's id.
@@ -65,7 +67,7 @@ def flow_members(conflicts: Iterable[Conflict], jobs: Iterable[JobLine]) -> set[
     parents: dict[JobKey, JobKey] = {}
     for job in jobs:
         if parent := job.fields.get("parentKey"):
-            key = key_of(job)
+            key = get_job_key(job)
             parents[key] = (key[0], parent)
 
     def find_root(key: JobKey) -> JobKey:
@@ -79,7 +81,7 @@ def flow_members(conflicts: Iterable[Conflict], jobs: Iterable[JobLine]) -> set[
     return {key for key in (*parents, *parents.values()) if find_root(key) in roots}
 
 
-class Renames(Struct, frozen=True):
+class JobIdMapper(Struct, frozen=True):
     """Replaces conflicting job IDs in every line that refers to them."""
 
     conflicts: Mapping[JobKey, Conflict] = field(default_factory=dict)
@@ -92,8 +94,8 @@ class Renames(Struct, frozen=True):
         """
         if not self.conflicts:
             return job
-        queue = queue_of(job)
-        place = self._map_id(queue, job.place) if job.state in LISTED else job.place
+        queue = get_line_queue(job)
+        place = self._map_id(queue, job.place) if job.state in LIST_STATES else job.place
         job = replace(job, id=self._map_id(queue, job.id), place=place)
         if "parentKey" not in job.fields and not any(_get_children(job)):
             return job
@@ -101,8 +103,8 @@ class Renames(Struct, frozen=True):
         if parent := self.conflicts.get((queue.db, fields.get("parentKey", ""))):
             fields["parentKey"] = parent.queue.key(parent.new_id)
             if "parent" in fields:
-                fields["parent"] = _with_id(fields["parent"], parent.new_id)
-        ended = {name: [*getattr(job, name)] for name in layout.ENDED_CHILDREN}
+                fields["parent"] = _replace_parent_id(fields["parent"], parent.new_id)
+        ended = {name: [*getattr(job, name)] for name in layout.FINISHED_CHILD_SUFFIXES}
         for pairs in ended.values():
             pairs[::2] = [self._map_key(queue, child) for child in pairs[::2]]
         return replace(
@@ -116,7 +118,7 @@ class Renames(Struct, frozen=True):
         """Point a deduplication key at its job's new id. Other keys are returned unchanged."""
         if not line.key.startswith("de:"):
             return line
-        return replace(line, values=[self._map_id(queue_of(line), line.values[0])])
+        return replace(line, values=[self._map_id(get_line_queue(line), line.values[0])])
 
     def _map_id(self, queue: Queue, job: str) -> str:
         conflict = self.conflicts.get((queue.db, queue.key(job)))
@@ -127,7 +129,7 @@ class Renames(Struct, frozen=True):
         return conflict.queue.key(conflict.new_id) if conflict else key
 
 
-def _with_id(parent: str, new_id: str) -> str:
+def _replace_parent_id(parent: str, new_id: str) -> str:
     try:
         return json.dumps(json.loads(parent) | {"id": new_id}, separators=(",", ":"))
     except (ValueError, TypeError, RecursionError):  # BullMQ cannot read it either

@@ -10,37 +10,37 @@ from msgspec import Struct
 
 from sturdis.access.bullmq import scripts
 from sturdis.access.bullmq.export_format import (
-    LISTED,
+    FULL_EXPORT_REASON,
+    LIST_STATES,
     ORPHANED,
-    WHOLE,
     JobLine,
     KeyLine,
     QueueLine,
     SchedulerLine,
     to_bytes,
 )
-from sturdis.access.bullmq.reader import DEDUPLICATION, MORE
-from sturdis.access.bullmq.restore_file import priority_of, queue_of
+from sturdis.access.bullmq.reader import DEDUPLICATION, EXTRA_KEY_SUFFIXES
+from sturdis.access.bullmq.restore_file import get_line_queue, get_priority
 from sturdis.access.local import clock
 from sturdis.access.redis import budget, keyspace
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.queues import FINISHED, Queue
-from sturdis.model.replies import Command, ErrorReply, Reply, count, text, texts
-from sturdis.model.slots import tag_of
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.replies import Command, ErrorReply, Reply, as_int, as_text, decode_strings
+from sturdis.model.slots import extract_hash_tag
 
-BATCH = 60
+BATCH_SIZE = 60
 """Number of jobs restored per script call. This blocks other clients for about 3 ms."""
 
 BATCH_BYTES = 1 << 20
 
-CHECK_BATCH = 2 * BATCH
+CHECK_BATCH_SIZE = 2 * BATCH_SIZE
 
 BATCH_SECONDS = 0.003
 
 MAX_PIPELINE_DEPTH = 16
 
-REPLY_SECONDS = 120.0
+SCRIPT_TIMEOUT_SECONDS = 120.0
 """The timeout is generous because a single job can be as large as 1 GiB."""
 
 Action = Literal["head", "tail", "search", "stage", "note"]
@@ -50,14 +50,14 @@ Action = Literal["head", "tail", "search", "stage", "note"]
 `stage` writes their keys but does not list them yet. `note` only records jobs that need no restore.
 """
 
-_NOT_KEYS = {name: name.encode() for name in (DEDUPLICATION, "expiries")}
+_METADATA_PARTS = {name: name.encode() for name in (DEDUPLICATION, "expiries")}
 
-_PARTS = MORE | _NOT_KEYS
+_PARTS = EXTRA_KEY_SUFFIXES | _METADATA_PARTS
 _get_parts = attrgetter(*_PARTS)
 
 _JOBS_SHA = hashlib.sha1(scripts.SCRIPTS["restore"], usedforsecurity=False).hexdigest()
 
-_COARSE = {
+_SIMPLIFIED_VERDICTS = {
     "childless": "present",
     "renamed": "present",
     "unmarked": "before",
@@ -81,13 +81,13 @@ class SavedJob(Struct, frozen=True):
     @classmethod
     def from_line(cls, line: JobLine) -> "SavedJob":
         """Convert a line of an export file."""
-        keys = {b"": _flat(line.fields.items())}
+        keys = {b"": _flatten_pairs(line.fields.items())}
         for name, end in _PARTS.items():
             if values := getattr(line, name):
                 keys[end] = [*map(to_bytes, values)]
         job, place, file = map(to_bytes, (line.id, line.place, line.file))
         return cls(
-            queue=queue_of(line),
+            queue=get_line_queue(line),
             state=line.state,
             release=line.major or line.release or 0,
             id=job,
@@ -111,17 +111,17 @@ class SavedJob(Struct, frozen=True):
     @property
     def mark(self) -> bytes:
         """`ID@TIMESTAMP`, the field that records this job as restored; empty if it is finished."""
-        return b"" if self.state in FINISHED else self.id + b"@" + self.fields[b"timestamp"]
+        return b"" if self.state in FINISHED_STATES else self.id + b"@" + self.fields[b"timestamp"]
 
 
-class Entry(Struct, frozen=True):
+class RestoreEntry(Struct, frozen=True):
     """A job prepared for the restore scripts."""
 
     line: JobLine
     """The job's line, with any new ids for itself, its parent and its children."""
     saved_id: str
     stamp: str = ""
-    """For an orphaned hash, its timestamps when it was inspected. Also one of `stuck.KINDS`."""
+    """For an orphaned hash, its timestamps when it was inspected. Also one of `stuck.STUCK_KINDS`."""
     has_not_run: bool = False
     """Whether it is known not to have run, although the server did not record its removal."""
 
@@ -129,10 +129,10 @@ class Entry(Struct, frozen=True):
     def mark(self) -> bytes:
         """Like `SavedJob.mark`. A full export adds its file id: a job can be lost twice."""
         line = self.line
-        if line.state in FINISHED or line.state == ORPHANED:
+        if line.state in FINISHED_STATES or line.state == ORPHANED:
             return b""
         mark = f"{self.saved_id}@{line.fields['timestamp']}"
-        return to_bytes(f"{mark}@{line.file}" if line.reason == WHOLE else mark)
+        return to_bytes(f"{mark}@{line.file}" if line.reason == FULL_EXPORT_REASON else mark)
 
     def build_identity_args(self) -> list[bytes | str]:
         """Return the arguments by which jobs.lua recognises the job."""
@@ -143,7 +143,7 @@ class Entry(Struct, frozen=True):
     def build_content_args(self) -> list[bytes | int | str]:
         """Return the job's state, place, priority and keys, as arguments for jobs.lua."""
         job = self.line
-        part = "wait" if job.state in LISTED else "" if job.state == ORPHANED else job.state
+        part = "wait" if job.state in LIST_STATES else "" if job.state == ORPHANED else job.state
         keys: list[bytes | int | str] = [b"", 2 * len(job.fields)]
         for pair in job.fields.items():
             keys += pair
@@ -153,24 +153,24 @@ class Entry(Struct, frozen=True):
                 if values:
                     keys += (suffix, len(values), *values)
                     key_count += 1
-        return [part, job.place, priority_of(job), key_count, *keys]
+        return [part, job.place, get_priority(job), key_count, *keys]
 
 
-def size_of(job: JobLine) -> int:
+def estimate_job_bytes(job: JobLine) -> int:
     """Estimate a job's share of a batch in bytes. Each child link costs an extra command."""
     entries = len(job.dependencies) + len(job.unsuccessful)
     return sum(map(len, [*job.fields.values(), *job.logs, *job.processed])) + 2_000 * entries
 
 
-def batches(
-    entries: Iterable[Entry], most: int, most_bytes: int = BATCH_BYTES
-) -> Iterator[list[Entry]]:
+def batch_entries(
+    entries: Iterable[RestoreEntry], most: int, most_bytes: int = BATCH_BYTES
+) -> Iterator[list[RestoreEntry]]:
     """Yield entries in batches limited to `most` jobs and roughly `most_bytes` bytes."""
-    batch: list[Entry] = []
+    batch: list[RestoreEntry] = []
     size = 0
     for entry in entries:
         batch.append(entry)
-        size += size_of(entry.line)
+        size += estimate_job_bytes(entry.line)
         if len(batch) >= most or size >= most_bytes:
             yield batch
             batch, size = [], 0
@@ -178,10 +178,10 @@ def batches(
         yield batch
 
 
-class Destination(Struct, frozen=True):
+class DestinationQueue(Struct, frozen=True):
     """A queue on the server. Every method raises TargetError if the server refuses."""
 
-    link: Link
+    link: RedisConnection
     """The connection to the queue's master."""
     queue: Queue
     release: int
@@ -198,22 +198,27 @@ class Destination(Struct, frozen=True):
 
         The server holds a request up to three times: as received, as arguments, and in Lua.
         """
-        return min(BATCH_BYTES, budget.room(self.link).batch // 3)
+        return min(BATCH_BYTES, budget.reply_limits(self.link).batch // 3)
 
     @property
     def pipeline_depth(self) -> int:
         """Number of batches to pipeline, limited to about one round trip of server time."""
         return max(1, int(min(MAX_PIPELINE_DEPTH, self.link.round_trip_seconds / BATCH_SECONDS)))
 
-    def run(self, name: scripts.Name, *arguments: str | bytes | int) -> Reply:
+    def run(self, name: scripts.ScriptName, *arguments: str | bytes | int) -> Reply:
         """Run a script on the queue and return its reply."""
-        with keyspace.selected(self.link, self.queue.db), self.link.override_timeout(REPLY_SECONDS):
+        with (
+            keyspace.using_database(self.link, self.queue.db),
+            self.link.override_timeout(SCRIPT_TIMEOUT_SECONDS),
+        ):
             reply = scripts.run(self.link, name, self.queue, self.release, *arguments)
         return self._require_success(reply)
 
     def _require_success(self, reply: Reply) -> Reply:
         if isinstance(reply, ErrorReply):
-            error = scripts.refused(self.link, f"restore jobs into {self.queue}", self.queue, reply)
+            error = scripts.script_rejected_error(
+                self.link, f"restore jobs into {self.queue}", self.queue, reply
+            )
             if "OOM" in error.why:  # the usual advice, to clean, might delete restored jobs
                 error.do = (
                     "increase maxmemory, then run the command again to continue where it stopped"
@@ -229,13 +234,13 @@ class Destination(Struct, frozen=True):
         """Return the key that waiting jobs belong in."""
         return self._run_jobs("check", ())[0]
 
-    def check(self, entries: Sequence[Entry]) -> Sequence[str]:
+    def check(self, entries: Sequence[RestoreEntry]) -> Sequence[str]:
         """Return the verdict that `write` would give each job, or "staged". Writes nothing."""
         arguments = chain(*((*entry.build_identity_args(), b"", b"-1") for entry in entries))
         verdicts = (reply.partition(" ")[0] for reply in self._run_jobs("check", arguments)[1:])
-        return [_COARSE.get(verdict, verdict) for verdict in verdicts]
+        return [_SIMPLIFIED_VERDICTS.get(verdict, verdict) for verdict in verdicts]
 
-    def inspect(self, entries: Sequence[Entry]) -> Sequence[str]:
+    def inspect(self, entries: Sequence[RestoreEntry]) -> Sequence[str]:
         """Return verdicts like `check`, plus these more detailed ones.
 
         - `childless`: it waits for children, but its set of children is gone.
@@ -244,28 +249,28 @@ class Destination(Struct, frozen=True):
         - `unmarked`: the server knows its file, but has no record of its removal.
         - `unscored STAMP LOCKED COMPLETED`: its hash exists, but it is in no sorted set.
         """
-        results = self._run_batches("check", entries, CHECK_BATCH)
+        results = self._run_batches("check", entries, CHECK_BATCH_SIZE)
         return [verdict for _batch, verdicts in results for verdict in verdicts]
 
-    def write(self, action: Action, entries: Sequence[Entry]) -> Sequence[str]:
+    def write(self, action: Action, entries: Sequence[RestoreEntry]) -> Sequence[str]:
         """Restore jobs, and return a `survey.Verdict` for each, such as "back" or "present"."""
         return self._run_jobs(action, self._build_arguments(action, entries))[1:]
 
     def write_batches(
-        self, action: Action, entries: Iterable[Entry], batch_size: int
-    ) -> Iterator[tuple[Sequence[Entry], Sequence[str]]]:
+        self, action: Action, entries: Iterable[RestoreEntry], batch_size: int
+    ) -> Iterator[tuple[Sequence[RestoreEntry], Sequence[str]]]:
         """Restore jobs in order, and yield each batch with a `survey.Verdict` for each job."""
-        for group in batches(entries, batch_size * self.pipeline_depth, self.batch_bytes):
+        for group in batch_entries(entries, batch_size * self.pipeline_depth, self.batch_bytes):
             # These jobs may have marks from an earlier restore, which cannot order a pipeline.
             if self.again or any(entry.stamp for entry in group):
-                for batch in batches(group, batch_size):
+                for batch in batch_entries(group, batch_size):
                     yield batch, self.write(action, batch)
             else:
                 yield from self._run_batches(action, group, batch_size)
 
     def _run_batches(
-        self, action: str, entries: Sequence[Entry], size: int
-    ) -> Iterator[tuple[Sequence[Entry], Sequence[str]]]:
+        self, action: str, entries: Sequence[RestoreEntry], size: int
+    ) -> Iterator[tuple[Sequence[RestoreEntry], Sequence[str]]]:
         """Run jobs.lua in a pipeline. Batches that it did not run are then sent one by one."""
         pending = [entries[start : start + size] for start in range(0, len(entries), size)]
         replies = self._send_pipeline(action, pending) if pending[1:] else ()
@@ -273,13 +278,17 @@ class Destination(Struct, frozen=True):
             if reply is None or _is_unsupported(reply):
                 yield batch, self._run_jobs(action, self._build_arguments(action, batch))[1:]
             else:
-                yield batch, texts(self._require_success(reply))[1:]
+                yield batch, decode_strings(self._require_success(reply))[1:]
 
-    def _send_pipeline(self, action: str, pending: Sequence[Sequence[Entry]]) -> Sequence[Reply]:
+    def _send_pipeline(
+        self, action: str, pending: Sequence[Sequence[RestoreEntry]]
+    ) -> Sequence[Reply]:
         """Pipeline the batches, preventing runnable jobs from overtaking a rejected batch."""
         queue = self.queue
         # `scripts.run` explains these keys.
-        keys = (queue.key("meta"), queue.key("sturdis:spare")) if tag_of(queue.base) else ()
+        keys = (
+            (queue.key("meta"), queue.key("sturdis:spare")) if extract_hash_tag(queue.base) else ()
+        )
         script = ("EVALSHA", _JOBS_SHA, len(keys), *keys, queue.key(""), self.release)
         commands: list[Command] = []
         required_mark = b""
@@ -289,13 +298,18 @@ class Destination(Struct, frozen=True):
             if action in ("head", "tail", "search"):
                 marks = (entry.mark for entry in reversed(batch))
                 required_mark = next(filter(None, marks), required_mark)
-        with keyspace.selected(self.link, queue.db), self.link.override_timeout(REPLY_SECONDS):
+        with (
+            keyspace.using_database(self.link, queue.db),
+            self.link.override_timeout(SCRIPT_TIMEOUT_SECONDS),
+        ):
             return self.link.call_all(commands)
 
     def _build_header(self, action: str, required_mark: bytes = b"") -> Command:
         return action, clock.now_ms(), int(self.again), required_mark
 
-    def _build_arguments(self, action: str, entries: Sequence[Entry]) -> list[bytes | int | str]:
+    def _build_arguments(
+        self, action: str, entries: Sequence[RestoreEntry]
+    ) -> list[bytes | int | str]:
         arguments: list[bytes | int | str] = []
         for entry in entries:
             is_unique = entry.line.deduplication and entry.mark and not self.new_ids
@@ -307,7 +321,7 @@ class Destination(Struct, frozen=True):
         return arguments
 
     def _run_jobs(self, action: str, arguments: Iterable[str | bytes | int]) -> Sequence[str]:
-        return texts(self.run("restore", *self._build_header(action), *arguments))
+        return decode_strings(self.run("restore", *self._build_header(action), *arguments))
 
     def write_settings(self, last_id: int, last_priority: int, line: QueueLine | None) -> bool:
         """Raise the queue's counters, and add its missing settings.
@@ -320,7 +334,7 @@ class Destination(Struct, frozen=True):
         self, last_id: int, last_priority: int, line: QueueLine | None
     ) -> str:
         """Return what `write_settings` would restore: "pause", "settings", or "" for nothing."""
-        return text(self._run_settings_script("plan settings", last_id, last_priority, line))
+        return as_text(self._run_settings_script("plan settings", last_id, last_priority, line))
 
     def _run_settings_script(
         self, action: str, last_id: int, priority: int, line: QueueLine | None
@@ -329,7 +343,7 @@ class Destination(Struct, frozen=True):
         if line is not None and line.is_paused:
             pause = "lost" if line.must_pause else "saved"
         numbers = (last_id, priority, pause)
-        settings = _flat(line.settings.items()) if line else []
+        settings = _flatten_pairs(line.settings.items()) if line else []
         return self.run("restore_queue", action, *numbers, *settings)
 
     def write_schedulers(self, lines: Sequence[SchedulerLine]) -> int:
@@ -337,13 +351,13 @@ class Destination(Struct, frozen=True):
         arguments: list[str | bytes | int] = []
         for line in lines:
             arguments += [to_bytes(line.id), line.next, 2 * len(line.fields)]
-            arguments += _flat(line.fields.items())
-        return count(self.run("restore_queue", self._format_action("schedulers"), *arguments))
+            arguments += _flatten_pairs(line.fields.items())
+        return as_int(self.run("restore_queue", self._format_action("schedulers"), *arguments))
 
     def find_superseded_jobs(self, lines: Sequence[SchedulerLine]) -> Iterator[bytes]:
         """Yield the IDs of saved jobs that their scheduler has since replaced."""
         commands = [("ZSCORE", self.queue.key("repeat"), to_bytes(line.id)) for line in lines]
-        with keyspace.selected(self.link, self.queue.db):
+        with keyspace.using_database(self.link, self.queue.db):
             for line, score in zip(lines, self.link.call_all(commands), strict=True):
                 name, saved = to_bytes(line.id), int(float(line.next))
                 if isinstance(score, bytes) and (due := int(float(score))) != saved:
@@ -360,7 +374,7 @@ class Destination(Struct, frozen=True):
             if ttl_ms:
                 arguments += [suffix, layout.classify(suffix).type or "", ttl_ms]
                 arguments += [len(line.values), *map(to_bytes, line.values)]
-        return count(self.run("restore_queue", self._format_action("keys"), *arguments))
+        return as_int(self.run("restore_queue", self._format_action("keys"), *arguments))
 
     def repair_references(
         self, action: Literal["unlist", "link"], jobs: Sequence[Sequence[bytes]]
@@ -372,7 +386,7 @@ class Destination(Struct, frozen=True):
         """
         verdicts: list[str] = []
         while remaining := jobs[len(verdicts) :]:
-            verdicts += texts(
+            verdicts += decode_strings(
                 self.run("restore_remnants", self._format_action(action), *chain(*remaining))
             )
         return verdicts
@@ -390,5 +404,5 @@ def _is_unsupported(reply: Reply) -> bool:
     )
 
 
-def _flat(pairs: Iterable[tuple[str, str]]) -> list[bytes]:
+def _flatten_pairs(pairs: Iterable[tuple[str, str]]) -> list[bytes]:
     return [*map(to_bytes, chain.from_iterable(pairs))]

@@ -5,13 +5,13 @@ file that those jobs were unchanged.
 """
 
 from sturdis.access.bullmq import events, history
-from sturdis.access.bullmq.export_format import SCORED, JobLine, to_bytes
-from sturdis.access.bullmq.restore.destination import Destination, Entry
+from sturdis.access.bullmq.export_format import SORTED_SET_STATES, JobLine, to_bytes
+from sturdis.access.bullmq.restore.destination import DestinationQueue, RestoreEntry
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import ask
-from sturdis.model.bullmq.changes import fold
+from sturdis.access.redis.client import execute_pipeline
+from sturdis.model.bullmq.changes import merge_events
 
-_STATES = {
+_STATES_BY_EVENT = {
     "waiting": ("waiting", "paused", "prioritized"),
     "delayed": ("delayed",),
     "failed": ("failed",),
@@ -20,13 +20,13 @@ _STATES = {
 """Maps each event after which a job can be removed to the job's possible states."""
 
 
-class Witness:
+class RemovalEvidence:
     """Determines whether missing jobs were deleted, reading the event stream only once."""
 
-    def __init__(self, to: Destination) -> None:
+    def __init__(self, to: DestinationQueue) -> None:
         self._destination = to
-        with keyspace.selected(to.link, to.queue.db):
-            changes = fold(events.read(to.link, to.queue), details=False)
+        with keyspace.using_database(to.link, to.queue.db):
+            changes = merge_events(events.read(to.link, to.queue), details=False)
         self._last_events = {change.id: change.state for change in changes}
 
     def was_deleted(self, job: JobLine) -> bool | None:
@@ -36,12 +36,12 @@ class Witness:
         link = self._destination.link
         queue = self._destination.queue
         name = to_bytes(job.id)
-        with keyspace.selected(link, queue.db):
-            state = queue.key(job.state if job.state in SCORED else "delayed")
-            read_marker = ("HGET", queue.key(history.KEY), Entry(job, job.id).mark)
-            progress, score = ask(link, [read_marker, ("ZSCORE", state, name)])
+        with keyspace.using_database(link, queue.db):
+            state = queue.key(job.state if job.state in SORTED_SET_STATES else "delayed")
+            read_marker = ("HGET", queue.key(history.HISTORY_KEY), RestoreEntry(job, job.id).mark)
+            progress, score = execute_pipeline(link, [read_marker, ("ZSCORE", state, name)])
         if progress == b"removed" or score is not None:  # a worker would have removed the id
             return True
         # Trimming drops the oldest events, so if any event for a job remains, its latest does too.
         last = self._last_events.get(job.id)
-        return None if last is None else job.state in _STATES.get(last, ())
+        return None if last is None else job.state in _STATES_BY_EVENT.get(last, ())

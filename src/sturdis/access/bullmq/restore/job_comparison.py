@@ -16,25 +16,30 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq import restore_file
 from sturdis.access.bullmq.export_format import (
-    LISTED,
+    FULL_EXPORT_REASON,
+    LIST_STATES,
+    NON_REMOVING_REASONS,
     ORPHANED,
-    SCORED,
-    STAYS_IN_QUEUE,
-    WHOLE,
+    SORTED_SET_STATES,
     JobLine,
-    QueuePart,
+    QueueRecord,
     SchedulerLine,
     to_bytes,
 )
-from sturdis.access.bullmq.lists import ListWalk
+from sturdis.access.bullmq.lists import ListScanner
 from sturdis.access.bullmq.restore import evidence, stuck
-from sturdis.access.bullmq.restore.conflicts import Conflict, Renames
-from sturdis.access.bullmq.restore.destination import CHECK_BATCH, Destination, Entry, batches
-from sturdis.access.bullmq.restore_file import Saved, queue_of
-from sturdis.access.bullmq.spill import spill
+from sturdis.access.bullmq.restore.conflicts import Conflict, JobIdMapper
+from sturdis.access.bullmq.restore.destination import (
+    CHECK_BATCH_SIZE,
+    DestinationQueue,
+    RestoreEntry,
+    batch_entries,
+)
+from sturdis.access.bullmq.restore_file import ExportSummary, get_line_queue
+from sturdis.access.bullmq.spill import temporary_database
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import ask
-from sturdis.model.bullmq.queues import FINISHED, Queue
+from sturdis.access.redis.client import execute_pipeline
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 
 Verdict = Literal[
     "back", "staged", "unplaced", "present", "before", "conflict", "duplicate", "kept", "uncertain"
@@ -50,9 +55,9 @@ Verdict = Literal[
 - `uncertain`: the file says `kept`, but it is gone for an unknown reason.
 """
 
-_ON_FAILURE = re.compile(r'"(fpof|cpof|idof|rdof)":true')
+_FAILURE_OPTION_PATTERN = re.compile(r'"(fpof|cpof|idof|rdof)":true')
 
-RETURNING = "verdict IN ('back', 'staged', 'unplaced')"
+RESTORABLE_CONDITION = "verdict IN ('back', 'staged', 'unplaced')"
 
 _ENTRY_COLUMNS = "offset, verdict, is_renamed, is_doubted, details"
 
@@ -66,8 +71,8 @@ CREATE INDEX ids ON jobs (queue, id);
 """Schema of the jobs table. The less obvious columns are:
 
 - `is_doubted`: the file or the server says that the job may never have been removed.
-- `details`: the rest of the `unscored` verdict from jobs.lua, or one of `stuck.KINDS`.
-- `place`, `mark`: `JobLine.place` and `Entry.mark`, as the job was saved.
+- `details`: the rest of the `unscored` verdict from jobs.lua, or one of `stuck.STUCK_KINDS`.
+- `place`, `mark`: `JobLine.place` and `RestoreEntry.mark`, as the job was saved.
 - `list`, `position`: the list that holds the job's id, and the index from its head.
 """
 
@@ -80,31 +85,35 @@ hash. With `active` first and last, a job that is in any list is seen.
 
 
 @contextmanager
-def surveyed(
-    path: Path, saved: Saved, targets: Mapping[Queue, Destination], schema: str = ""
-) -> Iterator["Survey"]:
+def compare_with_server(
+    path: Path, saved: ExportSummary, targets: Mapping[Queue, DestinationQueue], schema: str = ""
+) -> Iterator["JobComparison"]:
     """Compare a file's jobs with the server. `schema` defines any extra database tables.
 
     Raises:
         TargetError: `target.not_allowed`: the server refused it.
         OutputError: `output.file`: there is no room for the table.
     """
-    with spill(_SCHEMA + schema) as database, restore_file.opened(path) as file:
-        comparison = Survey(database=database, file=file, path=path, saved=saved, targets=targets)
+    with temporary_database(_SCHEMA + schema) as database, restore_file.open_export(path) as file:
+        comparison = JobComparison(
+            database=database, file=file, path=path, saved=saved, targets=targets
+        )
         comparison.populate()
         yield comparison
 
 
-def verdicts(path: Path, targets: Mapping[Queue, Destination]) -> Iterator[tuple[int, Verdict]]:
+def iter_verdicts(
+    path: Path, targets: Mapping[Queue, DestinationQueue]
+) -> Iterator[tuple[int, Verdict]]:
     """Yield the file offset and verdict of each exported job of the queues in `targets`.
 
-    They come in file order, after all were checked on the server. Errors as for `surveyed`.
+    They come in file order, after all were checked on the server. Errors as for `compare_with_server`.
     """
-    with surveyed(path, Saved(), targets) as comparison:
+    with compare_with_server(path, ExportSummary(), targets) as comparison:
         yield from comparison.select_rows("offset, verdict", "1 ORDER BY offset")
 
 
-class Survey:
+class JobComparison:
     """A SQLite table of saved jobs and their verdicts, queried with SQL fragments."""
 
     def __init__(
@@ -112,8 +121,8 @@ class Survey:
         database: sqlite3.Connection,
         file: BinaryIO,
         path: Path,
-        saved: Saved,
-        targets: Mapping[Queue, Destination],
+        saved: ExportSummary,
+        targets: Mapping[Queue, DestinationQueue],
     ) -> None:
         self.database = database
         self._file = file
@@ -124,7 +133,7 @@ class Survey:
         """The queues, indexed by their numbers in the table."""
         self._non_job_offsets = array("q")
         """The offsets of the lines that are not jobs."""
-        self.renames = Renames()
+        self.renames = JobIdMapper()
         """The new ids by which `read_entry` refers to parents, children and the job ahead."""
         self._results: dict[int, list[str]] = {}
         """Results of completed and removed children, keyed by the parent's file offset."""
@@ -145,26 +154,26 @@ class Survey:
 
     def read_job(self, offset: int) -> JobLine:
         """Read the unmodified job at a file offset."""
-        return restore_file.job_at(self._file, offset, self.path)
+        return restore_file.read_job_at(self._file, offset, self.path)
 
-    def iter_non_job_lines(self) -> Iterator[QueuePart]:
+    def iter_non_job_lines(self) -> Iterator[QueueRecord]:
         """Yield the lines about the chosen queues that are not jobs."""
         return (
-            restore_file.line_at(self._file, offset, self.path, QueuePart)
+            restore_file.read_line_at(self._file, offset, self.path, QueueRecord)
             for offset in self._non_job_offsets
         )
 
-    def read_entry(self, offset: int) -> Entry:
+    def read_entry(self, offset: int) -> RestoreEntry:
         """Read the job at a file offset and prepare it for restoring."""
         (row,) = self.select_rows(_ENTRY_COLUMNS, "offset = ?", offset)
         return self._build_entry(row)
 
-    def read_entries(self, condition: str, *values: object) -> Iterator[tuple[int, Entry]]:
+    def read_entries(self, condition: str, *values: object) -> Iterator[tuple[int, RestoreEntry]]:
         """Yield the offset and restore entry of each job that matches a condition."""
         for row in self.select_rows(_ENTRY_COLUMNS, condition, *values):
             yield row[0], self._build_entry(row)
 
-    def _build_entry(self, row: Sequence[Any]) -> Entry:
+    def _build_entry(self, row: Sequence[Any]) -> RestoreEntry:
         offset, verdict, is_renamed, is_doubted, details = row
         saved = self.read_job(offset)
         job = self.renames.apply(saved)
@@ -172,12 +181,12 @@ class Survey:
         job = replace(job, id=Conflict.from_job(saved).new_id if is_renamed else saved.id)
         if results := self._results.get(offset):
             job = replace(job, processed=[*job.processed, *results])
-        if details in stuck.KINDS:
+        if details in stuck.STUCK_KINDS:
             stamp = details
         elif verdict == "unplaced":
-            job = _in_live_state(job, details) or job
+            job = _infer_live_state(job, details) or job
             stamp = details.split()[0]
-        return Entry(job, saved.id, stamp, has_not_run=bool(is_doubted))
+        return RestoreEntry(job, saved.id, stamp, has_not_run=bool(is_doubted))
 
     def populate(self) -> None:
         """Compare all jobs with the server, and fill the table with their verdicts.
@@ -185,7 +194,7 @@ class Survey:
         Lists are read last, so a job that was in a list is either found there or has run by then.
         """
         numbers = {queue: number for number, queue in enumerate(self.queues)}
-        for queue, group in groupby(self._iter_jobs(), key=lambda pair: queue_of(pair[1])):
+        for queue, group in groupby(self._iter_jobs(), key=lambda pair: get_line_queue(pair[1])):
             self._inspect(numbers[queue], group)
         for number, destination in enumerate(self.targets.values()):
             if any(self.select_rows("1", "queue = ? LIMIT 1", number)):
@@ -199,20 +208,25 @@ class Survey:
 
     def _find_spent_jobs(self) -> None:
         """Select the next jobs that ran while their schedulers were missing, to run them again."""
-        condition = f"queue = ? AND id = ? AND verdict = 'present' AND state NOT IN {FINISHED}"
+        condition = (
+            f"queue = ? AND id = ? AND verdict = 'present' AND state NOT IN {FINISHED_STATES}"
+        )
         for line in self.iter_non_job_lines():
             if isinstance(line, SchedulerLine):
-                queue = queue_of(line)
+                queue = get_line_queue(line)
                 number = self.queues.index(queue)
-                rows = [(number, job) for job in stuck.spent_jobs(self.targets[queue], line)]
+                rows = [
+                    (number, job)
+                    for job in stuck.find_finished_next_jobs(self.targets[queue], line)
+                ]
                 self.update(f"verdict = 'unplaced', details = '{stuck.SPENT}'", condition, rows)
 
     def _find_results(self) -> None:
         """Look up the children that completed, and were removed, while their parents were gone."""
-        completions = stuck.Completions()
-        for offset in self.select_offsets(f"is_parent AND {RETURNING}"):
+        completions = stuck.ChildResultFinder()
+        for offset in self.select_offsets(f"is_parent AND {RESTORABLE_CONDITION}"):
             parent = self.read_job(offset)
-            queue = queue_of(parent)
+            queue = get_line_queue(parent)
             children = [
                 child for child in parent.dependencies if not self._is_restorable(queue.db, child)
             ]
@@ -229,8 +243,8 @@ class Survey:
         )
 
     def _iter_jobs(self) -> Iterator[tuple[int, JobLine]]:
-        for offset, line in restore_file.lines(self.path):
-            if queue_of(line) not in self.targets:
+        for offset, line in restore_file.iter_queue_lines(self.path):
+            if get_line_queue(line) not in self.targets:
                 continue
             if isinstance(line, JobLine):
                 yield offset, line
@@ -242,18 +256,20 @@ class Survey:
         offsets = list[int]()
         destination = self.targets[queue]
 
-        def entries() -> Iterator[Entry]:
+        def entries() -> Iterator[RestoreEntry]:
             for offset, job in jobs:
                 offsets.append(offset)
-                yield Entry(job, job.id)
+                yield RestoreEntry(job, job.id)
 
-        batch_size = CHECK_BATCH * destination.pipeline_depth
-        for batch in batches(entries(), batch_size, destination.batch_bytes):
+        batch_size = CHECK_BATCH_SIZE * destination.pipeline_depth
+        for batch in batch_entries(entries(), batch_size, destination.batch_bytes):
             replies = [*destination.inspect(batch)]
             if renamed := [index for index, reply in enumerate(replies) if reply == "renamed"]:
                 for index in renamed:
                     job = batch[index].line
-                    batch[index] = Entry(replace(job, id=Conflict.from_job(job).new_id), job.id)
+                    batch[index] = RestoreEntry(
+                        replace(job, id=Conflict.from_job(job).new_id), job.id
+                    )
                 for index, reply in zip(
                     renamed, destination.inspect([batch[index] for index in renamed]), strict=True
                 ):
@@ -265,12 +281,14 @@ class Survey:
             self.database.executemany(f"INSERT INTO jobs VALUES ({'?, ' * 14}NULL, NULL)", rows)  # noqa: S608
             offsets.clear()
 
-    def _build_row(self, number: int, offset: int, entry: Entry, reply: str) -> tuple[object, ...]:
+    def _build_row(
+        self, number: int, offset: int, entry: RestoreEntry, reply: str
+    ) -> tuple[object, ...]:
         job = entry.line
         queue = self.queues[number]
         verdict, _space, details = reply.partition(" ")
         if verdict == stuck.CHILDLESS:
-            knows_children = job.reason == WHOLE and stuck.knows_children(job)
+            knows_children = job.reason == FULL_EXPORT_REASON and stuck.has_saved_children(job)
             verdict, details = ("unplaced", verdict) if knows_children else ("present", "")
         is_kept = offset < self.saved.kept_at.get((queue, to_bytes(entry.saved_id)), 0)
         is_doubted = is_kept or verdict == "unmarked"
@@ -278,10 +296,14 @@ class Survey:
         is_in_no_state = verdict in ("staged", "unscored")
         if is_kept and not is_gone and not is_in_no_state:
             verdict = "kept"
-        elif job.reason in STAYS_IN_QUEUE and not self.targets[queue].again and not is_in_no_state:
+        elif (
+            job.reason in NON_REMOVING_REASONS
+            and not self.targets[queue].again
+            and not is_in_no_state
+        ):
             # The saved job never left its queue, so it would run twice.
             verdict = "before"
-        score = float(job.place) if job.state in SCORED else None
+        score = float(job.place) if job.state in SORTED_SET_STATES else None
         # sqlite3 binds an int several times as fast as a bool.
         return (
             offset, number, to_bytes(job.id), to_bytes(job.fields["timestamp"]), job.state, score,
@@ -289,20 +311,20 @@ class Survey:
             int(job.id != entry.saved_id), details, to_bytes(job.place), entry.mark,
         )  # fmt: skip
 
-    def _walk_lists(self, number: int, destination: Destination) -> bool:
+    def _walk_lists(self, number: int, destination: DestinationQueue) -> bool:
         """Record which list holds each id, and return whether all lists were read completely."""
         # Until BullMQ 6, pausing renames `wait`, which would hide its jobs from the walk.
         paused = [("EXISTS", destination.queue.key("paused"))]
-        with keyspace.selected(destination.link, destination.queue.db):
-            before = ask(destination.link, paused)
+        with keyspace.using_database(destination.link, destination.queue.db):
+            before = execute_pipeline(destination.link, paused)
             is_complete = True
             for name in _LISTS:
-                walk = ListWalk(destination.link, destination.queue.key(name))
+                walk = ListScanner(destination.link, destination.queue.key(name))
                 ids = enumerate(job for page in walk for job in page)
                 rows = ((name, position, number, job) for position, job in ids)
                 self.update("list = ?, position = ?", "queue = ? AND id = ?", rows)
                 is_complete &= walk.is_complete
-            return is_complete and before == ask(destination.link, paused)
+            return is_complete and before == execute_pipeline(destination.link, paused)
 
     def _find_orphaned_jobs(self, number: int, *, are_lists_whole: bool) -> None:
         unscored = f"queue = {number} AND verdict = 'unscored'"
@@ -310,23 +332,23 @@ class Survey:
             for offset, details in self.select_rows(
                 "offset, details", f"{unscored} AND list IS NULL"
             ):
-                if job := _in_live_state(self.read_job(offset), details):
+                if job := _infer_live_state(self.read_job(offset), details):
                     changes = "verdict = 'unplaced', state = ?, is_child = is_child AND ?"
                     # A child that the restore fails has not reported to its parent.
                     is_failed_now = job.state == "failed" and not details.split("/")[1]
-                    is_awaited = job.state not in FINISHED or is_failed_now
+                    is_awaited = job.state not in FINISHED_STATES or is_failed_now
                     self.update(changes, "offset = ?", [(job.state, is_awaited, offset)])
         self.update("verdict = CASE WHEN is_doubted THEN 'kept' ELSE 'present' END", unscored)
         # After an interrupted restore, `queues repair` may have put staged jobs into a list.
         self.update("verdict = 'present'", f"queue = {number} AND verdict = 'staged' AND list > ''")
 
-    def _classify_missing_jobs(self, number: int, destination: Destination) -> None:
+    def _classify_missing_jobs(self, number: int, destination: DestinationQueue) -> None:
         """Classify jobs that are missing but were not recorded as removed."""
         is_missing = "queue = ? AND is_doubted AND verdict IN ('back', 'unmarked')"
         uncertain_rows = [*self.select_rows("offset, verdict, list", is_missing, number)]
         if not uncertain_rows or destination.again:
             return
-        detector = evidence.Witness(destination)
+        detector = evidence.RemovalEvidence(destination)
         for offset, verdict, list_name in uncertain_rows:
             job = self.read_job(offset)
             is_kept = offset < self.saved.kept_at.get((self.queues[number], to_bytes(job.id)), 0)
@@ -362,10 +384,10 @@ class Survey:
 
 
 def _waits_for_saved_children(job: JobLine) -> bool:
-    if not job.dependencies or job.state in FINISHED:
+    if not job.dependencies or job.state in FINISHED_STATES:
         return False
     # After `remove`, the children of a waiting parent are still on the server.
-    return job.reason == WHOLE or job.state not in LISTED
+    return job.reason == FULL_EXPORT_REASON or job.state not in LIST_STATES
 
 
 def _is_awaited(job: JobLine) -> bool:
@@ -375,10 +397,12 @@ def _is_awaited(job: JobLine) -> bool:
     if "finishedOn" not in job.fields:
         return True
     # A parent keeps waiting for a failed child, unless an option of the child says otherwise.
-    return job.state == "failed" and not _ON_FAILURE.search(job.fields.get("parent", ""))
+    return job.state == "failed" and not _FAILURE_OPTION_PATTERN.search(
+        job.fields.get("parent", "")
+    )
 
 
-def _in_live_state(job: JobLine, details: str) -> JobLine | None:
+def _infer_live_state(job: JobLine, details: str) -> JobLine | None:
     """Infer the state of an orphaned job from its hash. Return None to leave it alone."""
     stamp, is_locked, is_completed = details.split()
     started, finished, _placed = stamp.split("/")
@@ -391,10 +415,10 @@ def _in_live_state(job: JobLine, details: str) -> JobLine | None:
     if has_run_since and is_locked == "1":
         return None
     # It has finished since it was saved.
-    if finished and (job.state not in FINISHED or finished != job.fields.get("finishedOn")):
+    if finished and (job.state not in FINISHED_STATES or finished != job.fields.get("finishedOn")):
         state = "completed" if is_completed == "1" else "failed"
         return replace(job, state=state, place=finished)
     # It was retried since it was saved.
-    if not finished and has_run_since and job.state in FINISHED:
+    if not finished and has_run_since and job.state in FINISHED_STATES:
         return replace(job, state="waiting", place="")
     return job

@@ -3,7 +3,7 @@
 The invariant: a restore never overwrites a job on the server. If a job has to be left out for that
 reason, the rest of its flow is left out too.
 
-Each saved job has a verdict in the `Survey`. A conflict is a saved job whose ID belongs to another
+Each saved job has a verdict in the `JobComparison`. A conflict is a saved job whose ID belongs to another
 job on the server.
 """
 
@@ -18,35 +18,44 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from sturdis.access.bullmq.export_format import (
-    WHOLE,
+    FULL_EXPORT_REASON,
     JobLine,
     KeyLine,
-    QueuePart,
+    QueueRecord,
     SchedulerLine,
     to_bytes,
 )
 from sturdis.access.bullmq.restore.conflicts import (
     Conflict,
+    JobIdMapper,
     JobKey,
-    Renames,
-    flow_members,
+    find_conflicting_flow_jobs,
+    get_job_key,
     has_generated_id,
-    key_of,
 )
-from sturdis.access.bullmq.restore.destination import BATCH, Destination, Entry, batches
-from sturdis.access.bullmq.restore.job_comparison import RETURNING, Survey, surveyed
-from sturdis.access.bullmq.restore.targets import Options, targets
-from sturdis.access.bullmq.restore_file import Saved, queue_of
-from sturdis.access.redis.client import Link
+from sturdis.access.bullmq.restore.destination import (
+    BATCH_SIZE,
+    DestinationQueue,
+    RestoreEntry,
+    batch_entries,
+)
+from sturdis.access.bullmq.restore.job_comparison import (
+    RESTORABLE_CONDITION,
+    JobComparison,
+    compare_with_server,
+)
+from sturdis.access.bullmq.restore.targets import JobRestoreOptions, resolve_destinations
+from sturdis.access.bullmq.restore_file import ExportSummary, get_line_queue
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.model.bullmq.queues import Queue
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-_L = TypeVar("_L", bound=QueuePart)
+_L = TypeVar("_L", bound=QueueRecord)
 
-LOST = (WHOLE, "missing")
+DATA_LOSS_REASONS = (FULL_EXPORT_REASON, "missing")
 """The `reason` values of files used to recover from data loss.
 
 Other files undo a command, and no command removes a child from a waiting parent.
@@ -63,10 +72,10 @@ class FailedChild(Struct, frozen=True):
     """The parent's key."""
 
 
-class Plan(Struct):
+class JobRestorePlan(Struct):
     """What restoring a file would do to the server now."""
 
-    saved: Saved
+    saved: ExportSummary
     jobs: Counter[tuple[Queue, str]] = field(default_factory=Counter)
     """The number of jobs to restore, by queue and state."""
     present: int = 0
@@ -109,22 +118,26 @@ class Plan(Struct):
         return [conflict for conflict in self.conflicts if conflict not in renamed]
 
 
-def plan(link: Link, path: Path, saved: Saved, options: Options) -> Plan:
+def plan_restore(
+    link: RedisConnection, path: Path, saved: ExportSummary, options: JobRestoreOptions
+) -> JobRestorePlan:
     """Return what `run.restore` would do; it changes nothing, and raises the same errors."""
     with Masters(link) as masters:
-        destinations = targets(masters, saved, options)
+        destinations = resolve_destinations(masters, saved, options)
         dry_targets = {
             queue: replace(destination, is_plan=True) for queue, destination in destinations.items()
         }
-        with surveyed(path, saved, dry_targets) as comparison:
-            restore_plan = decide(comparison, options)
+        with compare_with_server(path, saved, dry_targets) as comparison:
+            restore_plan = build_job_plan(comparison, options)
             restore_plan.parents_gone_on = link_children(comparison)
-            restore_plan.failed_children = failed_children(comparison, restore_plan.parents_gone_on)
-            for destination, schedulers in lines_of(comparison, SchedulerLine):
+            restore_plan.failed_children = find_failed_children(
+                comparison, restore_plan.parents_gone_on
+            )
+            for destination, schedulers in iter_line_batches(comparison, SchedulerLine):
                 restore_plan.schedulers += destination.write_schedulers(schedulers)
             incomplete_queues = {
                 destination.queue
-                for destination, keys in free_keys(comparison, restore_plan)
+                for destination, keys in iter_restorable_keys(comparison, restore_plan)
                 if destination.write_keys(keys)
             }
         for queue, destination in dry_targets.items():
@@ -137,14 +150,16 @@ def plan(link: Link, path: Path, saved: Saved, options: Options) -> Plan:
     return restore_plan
 
 
-def decide(survey: Survey, options: Options) -> Plan:
+def build_job_plan(survey: JobComparison, options: JobRestoreOptions) -> JobRestorePlan:
     """Resolve ID conflicts and return the restore plan for the jobs."""
-    restore_plan = Plan(survey.saved, again=options.again)
-    for destination, schedulers in lines_of(survey, SchedulerLine):
+    restore_plan = JobRestorePlan(survey.saved, again=options.again)
+    for destination, schedulers in iter_line_batches(survey, SchedulerLine):
         # The application has registered these schedulers again: both next jobs would run.
-        number = survey.queues.index(queue_of(schedulers[0]))
+        number = survey.queues.index(get_line_queue(schedulers[0]))
         rows = [(number, job) for job in destination.find_superseded_jobs(schedulers)]
-        survey.update("verdict = 'present'", f"queue = ? AND id = ? AND {RETURNING}", rows)
+        survey.update(
+            "verdict = 'present'", f"queue = ? AND id = ? AND {RESTORABLE_CONDITION}", rows
+        )
     _resolve_conflicts(survey, restore_plan, new_ids=options.new_ids)
     count_query = "queue, state, verdict, count(*)", "1 GROUP BY queue, state, verdict"
     for number, state, verdict, jobs in survey.select_rows(*count_query):
@@ -157,18 +172,20 @@ def decide(survey: Survey, options: Options) -> Plan:
         elif verdict == "in flow":
             restore_plan.in_flows += jobs
         logger.debug("%s: state=%s verdict=%s jobs=%d", survey.queues[number], state, verdict, jobs)
-    restore_plan.uncertain = _named(survey, "verdict = 'uncertain'")
+    restore_plan.uncertain = _select_conflicts(survey, "verdict = 'uncertain'")
     return restore_plan
 
 
-def _named(comparison: Survey, condition: str) -> list[Conflict]:
+def _select_conflicts(comparison: JobComparison, condition: str) -> list[Conflict]:
     return [
         Conflict.from_job(comparison.read_job(offset))
         for offset in comparison.select_offsets(condition)
     ]
 
 
-def _resolve_conflicts(comparison: Survey, restore_plan: Plan, *, new_ids: bool) -> None:
+def _resolve_conflicts(
+    comparison: JobComparison, restore_plan: JobRestorePlan, *, new_ids: bool
+) -> None:
     """Give new ids to conflicts with generated ids. Leave out the rest, with their flows."""
     conflicts = {}
     renamed = set()
@@ -179,10 +196,12 @@ def _resolve_conflicts(comparison: Survey, restore_plan: Plan, *, new_ids: bool)
         if new_ids or has_generated_id(job):
             renamed.add(offset)
     restore_plan.conflicts = [*conflicts.values()]
-    restore_plan.duplicates = _named(comparison, "verdict = 'duplicate'")
+    restore_plan.duplicates = _select_conflicts(comparison, "verdict = 'duplicate'")
     skipped = [conflict for offset, conflict in conflicts.items() if offset not in renamed]
     skipped += restore_plan.duplicates
-    flows = flow_members(skipped, map(comparison.read_job, comparison.select_offsets("1")))
+    flows = find_conflicting_flow_jobs(
+        skipped, map(comparison.read_job, comparison.select_offsets("1"))
+    )
     restore_plan.left_out = {conflict.key for conflict in skipped} | flows
 
     def update(changes: str, offsets: Iterable[int]) -> None:
@@ -190,56 +209,70 @@ def _resolve_conflicts(comparison: Survey, restore_plan: Plan, *, new_ids: bool)
 
     update("verdict = 'back', is_renamed = 1", renamed)
     if flows:
-        restored_offsets = comparison.select_offsets(RETURNING)
+        restored_offsets = comparison.select_offsets(RESTORABLE_CONDITION)
         members = [
-            offset for offset in restored_offsets if key_of(comparison.read_job(offset)) in flows
+            offset
+            for offset in restored_offsets
+            if get_job_key(comparison.read_job(offset)) in flows
         ]
         update("verdict = 'in flow', is_renamed = 0", members)
         update("verdict = 'conflict'", renamed.intersection(members))
-    restore_plan.renamed = _named(comparison, f"is_renamed AND {RETURNING}")
-    comparison.renames = Renames(
-        {conflict.key: conflict for conflict in _named(comparison, "is_renamed")}
+    restore_plan.renamed = _select_conflicts(comparison, f"is_renamed AND {RESTORABLE_CONDITION}")
+    comparison.renames = JobIdMapper(
+        {conflict.key: conflict for conflict in _select_conflicts(comparison, "is_renamed")}
     )
 
 
-def link_children(survey: Survey) -> list[str]:
+def link_children(survey: JobComparison) -> list[str]:
     """Make live parents wait for their restored children. Return the parents that cannot."""
     is_rewritten = "verdict = 'back' OR (is_parent AND verdict = 'unplaced')"
     restored_offsets = survey.select_offsets(
         f"(is_parent OR state = 'failed') AND ({is_rewritten})"
     )
-    parents = {key_of(survey.read_entry(offset).line) for offset in restored_offsets}
+    parents = {get_job_key(survey.read_entry(offset).line) for offset in restored_offsets}
     missing_parents: dict[str, None] = {}
     for number, (queue, destination) in enumerate(survey.targets.items()):
-        offsets = survey.select_offsets(f"queue = ? AND is_child AND {RETURNING}", number)
+        offsets = survey.select_offsets(
+            f"queue = ? AND is_child AND {RESTORABLE_CONDITION}", number
+        )
         unlinked = (
             child
             for child in map(survey.read_entry, offsets)
-            if child.line.reason in LOST
+            if child.line.reason in DATA_LOSS_REASONS
             and (queue.db, child.line.fields["parentKey"]) not in parents
         )
-        for batch in batches(unlinked, BATCH):
+        for batch in batch_entries(unlinked, BATCH_SIZE):
             for child, reply in zip(
-                batch, destination.repair_references("link", [*map(_link_of, batch)]), strict=True
+                batch,
+                destination.repair_references("link", [*map(_build_link_args, batch)]),
+                strict=True,
             ):
                 if reply == "gone":
                     missing_parents[child.line.fields["parentKey"]] = None
     return [*missing_parents]
 
 
-def failed_children(survey: Survey, parents_gone_on: Iterable[str]) -> list[FailedChild]:
+def find_failed_children(
+    survey: JobComparison, parents_gone_on: Iterable[str]
+) -> list[FailedChild]:
     """Return the children that are restored as failed while their parents still wait."""
     children = []
     missing_parents = set(parents_gone_on)
-    for offset in survey.select_offsets(f"is_child AND state = 'failed' AND {RETURNING}"):
+    for offset in survey.select_offsets(
+        f"is_child AND state = 'failed' AND {RESTORABLE_CONDITION}"
+    ):
         job = survey.read_entry(offset).line
         parent = job.fields["parentKey"]
-        if "finishedOn" not in job.fields and job.reason in LOST and parent not in missing_parents:
-            children.append(FailedChild(survey.targets[queue_of(job)].queue, job.id, parent))
+        if (
+            "finishedOn" not in job.fields
+            and job.reason in DATA_LOSS_REASONS
+            and parent not in missing_parents
+        ):
+            children.append(FailedChild(survey.targets[get_line_queue(job)].queue, job.id, parent))
     return children
 
 
-def _link_of(child: Entry) -> list[bytes]:
+def _build_link_args(child: RestoreEntry) -> list[bytes]:
     """Return the arguments of remnants.lua for linking a child to its parent."""
     job = child.line
     values = job.id, child.saved_id, job.fields["timestamp"], job.fields["parentKey"]
@@ -254,20 +287,24 @@ def _parent_base(job: JobLine) -> str:
         return job.fields["parentKey"].rpartition(":")[0] + ":"
 
 
-def lines_of(survey: Survey, kind: type[_L]) -> Iterator[tuple[Destination, list[_L]]]:
+def iter_line_batches(
+    survey: JobComparison, kind: type[_L]
+) -> Iterator[tuple[DestinationQueue, list[_L]]]:
     """Yield the non-job lines of the given type, batched by queue."""
     lines = (line for line in survey.iter_non_job_lines() if isinstance(line, kind))
-    for queue, group in groupby(lines, key=queue_of):
-        while batch := [*islice(group, BATCH)]:
+    for queue, group in groupby(lines, key=get_line_queue):
+        while batch := [*islice(group, BATCH_SIZE)]:
             yield survey.targets[queue], batch
 
 
-def free_keys(survey: Survey, planned: Plan) -> Iterator[tuple[Destination, list[KeyLine]]]:
+def iter_restorable_keys(
+    survey: JobComparison, planned: JobRestorePlan
+) -> Iterator[tuple[DestinationQueue, list[KeyLine]]]:
     """Yield the metrics, and the deduplication keys of the jobs that are not left out."""
-    for destination, lines in lines_of(survey, KeyLine):
+    for destination, lines in iter_line_batches(survey, KeyLine):
         keys = []
         for line in lines:
-            queue = queue_of(line)
+            queue = get_line_queue(line)
             owner = queue.db, queue.key(line.values[0])
             if not (line.key.startswith("de:") and owner in planned.left_out):
                 keys.append(survey.renames.apply_to_key(line))

@@ -8,21 +8,30 @@ from pathlib import Path
 from msgspec import Struct, field
 
 from sturdis.access.bullmq import version_detection
-from sturdis.access.bullmq.export_format import LISTED, JobLine, SchedulerLine, to_bytes
+from sturdis.access.bullmq.export_format import LIST_STATES, JobLine, SchedulerLine, to_bytes
 from sturdis.access.bullmq.restore import plan, wait_list
 from sturdis.access.bullmq.restore.conflicts import Conflict
-from sturdis.access.bullmq.restore.destination import BATCH, Action, Destination, Entry
-from sturdis.access.bullmq.restore.job_comparison import RETURNING, Survey, surveyed
-from sturdis.access.bullmq.restore.targets import Options
-from sturdis.access.bullmq.restore_file import Saved, queue_of
+from sturdis.access.bullmq.restore.destination import (
+    BATCH_SIZE,
+    Action,
+    DestinationQueue,
+    RestoreEntry,
+)
+from sturdis.access.bullmq.restore.job_comparison import (
+    RESTORABLE_CONDITION,
+    JobComparison,
+    compare_with_server,
+)
+from sturdis.access.bullmq.restore.targets import JobRestoreOptions
+from sturdis.access.bullmq.restore_file import ExportSummary, get_line_queue
 from sturdis.access.redis import keyspace
 from sturdis.model.bullmq.queues import Queue
 
-_FINISHED = "state IN ('completed', 'failed')"
-_LISTED = f"state IN {LISTED}"
+_FINISHED_CONDITION = "state IN ('completed', 'failed')"
+_IN_LIST_CONDITION = f"state IN {LIST_STATES}"
 
 
-class Restored(Struct):
+class JobRestoreResult(Struct):
     """The result of restoring a file."""
 
     back: int = 0
@@ -59,7 +68,7 @@ class Restored(Struct):
     """Queues that were paused again."""
 
     @classmethod
-    def from_plan(cls, planned: plan.Plan) -> "Restored":
+    def from_plan(cls, planned: plan.JobRestorePlan) -> "JobRestoreResult":
         """Return the initial result, which counts only the jobs that the plan leaves out."""
         refused = planned.skipped_conflicts
         return cls(
@@ -74,13 +83,13 @@ class Restored(Struct):
 
 def restore(
     path: Path,
-    saved: Saved,
-    targets: Mapping[Queue, Destination],
-    options: Options,
+    saved: ExportSummary,
+    targets: Mapping[Queue, DestinationQueue],
+    options: JobRestoreOptions,
     done: Callable[[int], None],
     *,
-    batch: int = BATCH,
-) -> Restored:
+    batch: int = BATCH_SIZE,
+) -> JobRestoreResult:
     """Restore a file without overwriting anything that the server has.
 
     Each waiting job is placed behind its original predecessor, or at the front if that job is gone.
@@ -111,19 +120,23 @@ def restore(
             paused.append(destination.queue)
         if destination.write_settings(*counters, settings):
             not_paused.append(destination.queue)
-    with surveyed(path, saved, targets, wait_list.SCHEMA) as comparison:
-        run = _Run(comparison, plan.decide(comparison, options), done, batch)
+    with compare_with_server(path, saved, targets, wait_list.SCHEMA) as comparison:
+        run = _JobRestorer(comparison, plan.build_job_plan(comparison, options), done, batch)
         run.result.not_paused = not_paused
         run.result.paused = paused
         run.write_all()
         return run.result
 
 
-class _Run:
+class _JobRestorer:
     """One restore. It writes dependencies first, so that workers can keep running throughout."""
 
     def __init__(
-        self, comparison: Survey, planned: plan.Plan, done: Callable[[int], None], batch: int
+        self,
+        comparison: JobComparison,
+        planned: plan.JobRestorePlan,
+        done: Callable[[int], None],
+        batch: int,
     ) -> None:
         self._comparison, self._plan, self._on_progress, self._batch_size = (
             comparison,
@@ -132,7 +145,7 @@ class _Run:
             batch,
         )
         self._targets = comparison.targets
-        self.result = Restored.from_plan(planned)
+        self.result = JobRestoreResult.from_plan(planned)
 
     def write_all(self) -> None:
         """Write finished jobs, schedulers, parents, the other jobs, and deduplication keys.
@@ -143,26 +156,28 @@ class _Run:
         """
         comparison, result = self._comparison, self.result
         self._remove_dangling_ids()
-        self._write(f"{RETURNING} AND {_FINISHED} ORDER BY offset")
-        for destination, schedulers in plan.lines_of(comparison, SchedulerLine):
+        self._write(f"{RESTORABLE_CONDITION} AND {_FINISHED_CONDITION} ORDER BY offset")
+        for destination, schedulers in plan.iter_line_batches(comparison, SchedulerLine):
             result.schedulers += destination.write_schedulers(schedulers)
-        unfinished = f"{RETURNING} AND NOT {_FINISHED}"
+        unfinished = f"{RESTORABLE_CONDITION} AND NOT {_FINISHED_CONDITION}"
         result.parents_gone_on = plan.link_children(comparison)
-        result.failed_children = plan.failed_children(comparison, result.parents_gone_on)
+        result.failed_children = plan.find_failed_children(comparison, result.parents_gone_on)
         # Children are saved first. A waiting parent enters its list with the other jobs.
-        self._write(f"{unfinished} AND is_parent AND {_LISTED}", "stage")
-        self._write(f"{unfinished} AND is_parent AND NOT {_LISTED} ORDER BY offset DESC")
-        self._write_lists(f"{unfinished} AND {_LISTED}")
+        self._write(f"{unfinished} AND is_parent AND {_IN_LIST_CONDITION}", "stage")
+        self._write(f"{unfinished} AND is_parent AND NOT {_IN_LIST_CONDITION} ORDER BY offset DESC")
+        self._write_lists(f"{unfinished} AND {_IN_LIST_CONDITION}")
         self._write(
-            f"{unfinished} AND NOT is_parent AND NOT {_LISTED} ORDER BY queue, state DESC, score"
+            f"{unfinished} AND NOT is_parent AND NOT {_IN_LIST_CONDITION} ORDER BY queue, state DESC, score"
         )
         # Mark these as settled, so that a later restore does not bring them back once they are
         # gone.
         settled = "verdict = 'duplicate' OR (verdict = 'present' AND is_parent AND NOT is_doubted)"
         self._write(settled, "note")
-        for destination, keys in plan.free_keys(comparison, self._plan):
+        for destination, keys in plan.iter_restorable_keys(comparison, self._plan):
             destination.write_keys(keys)
-        parents = comparison.select_offsets(f"is_parent AND ({RETURNING} OR verdict = 'present')")
+        parents = comparison.select_offsets(
+            f"is_parent AND ({RESTORABLE_CONDITION} OR verdict = 'present')"
+        )
         result.stuck_parents = sum(
             self._is_stuck(comparison.read_entry(offset).line) for offset in parents
         )
@@ -180,10 +195,10 @@ class _Run:
         for number, (queue, destination) in enumerate(self._targets.items()):
             self._record_list(number, f"queue = {number} AND {condition}")
             has_priorities = queue in comparison.saved.in_turn and destination.release in (
-                version_detection.BULL,
+                version_detection.LEGACY_BULL_VERSION,
                 3,
             )
-            lists = wait_list.WaitList(
+            lists = wait_list.WaitListRestorer(
                 database=comparison.database,
                 to=destination,
                 load=comparison.read_entry,
@@ -198,7 +213,7 @@ class _Run:
         if comparison.renames.conflicts or any(comparison.select_rows("1", is_unplaced)):
             entries = comparison.read_entries(condition)
             while batch := [*islice(entries, self._batch_size)]:
-                self.result.in_use += len(batch) - wait_list.record(
+                self.result.in_use += len(batch) - wait_list.record_jobs(
                     comparison.database, number, batch
                 )
         else:
@@ -206,11 +221,11 @@ class _Run:
             self.result.in_use += total - wait_list.record_unchanged(comparison.database, condition)
 
     def _is_stuck(self, parent: JobLine) -> bool:
-        destination = self._targets[queue_of(parent)]
+        destination = self._targets[get_line_queue(parent)]
         dependencies_key = destination.queue.key(to_bytes(f"{parent.id}:dependencies"))
         children = iter(map(to_bytes, parent.dependencies))
-        with keyspace.selected(destination.link, destination.queue.db):
-            while batch := [*islice(children, 5 * BATCH)]:
+        with keyspace.using_database(destination.link, destination.queue.db):
+            while batch := [*islice(children, 5 * BATCH_SIZE)]:
                 exists = destination.link.call_all([("EXISTS", child) for child in batch])
                 gone = [child for child, count in zip(batch, exists, strict=True) if count == 0]
                 if gone and 1 in destination.link.call_all(
@@ -221,25 +236,27 @@ class _Run:
 
     def _write(self, condition: str, action: Action = "search") -> None:
         entries = (entry for _offset, entry in self._comparison.read_entries(condition))
-        for queue, group in groupby(entries, key=lambda entry: queue_of(entry.line)):
+        for queue, group in groupby(entries, key=lambda entry: get_line_queue(entry.line)):
             for batch, verdicts in self._targets[queue].write_batches(
                 action, group, self._batch_size
             ):
                 if action == "search":  # the other actions put no job into its state
                     self._report_progress(batch, verdicts)
 
-    def _report_progress(self, entries: Sequence[Entry], verdicts: Sequence[str]) -> None:
+    def _report_progress(self, entries: Sequence[RestoreEntry], verdicts: Sequence[str]) -> None:
         for entry, verdict in zip(entries, verdicts, strict=True):
             self._record_verdict(entry, verdict)
         self._on_progress(self.result.back)
 
-    def _record_verdict(self, entry: Entry, verdict: str) -> None:
+    def _record_verdict(self, entry: RestoreEntry, verdict: str) -> None:
         job, result = entry.line, self.result
         if verdict == "back":
             result.back += 1
             result.by_state[job.state] += 1
             if job.id != entry.saved_id:
-                result.renamed.append(Conflict(queue_of(job), entry.saved_id, job.id, job.state))
+                result.renamed.append(
+                    Conflict(get_line_queue(job), entry.saved_id, job.id, job.state)
+                )
         elif verdict == "before":
             result.before += 1
         else:

@@ -8,13 +8,18 @@ from typing import TYPE_CHECKING
 
 from sturdis.access.bullmq import events
 from sturdis.access.bullmq.export_format import JobLine, SchedulerLine, to_bytes
-from sturdis.access.bullmq.restore.destination import Destination
+from sturdis.access.bullmq.restore.destination import DestinationQueue
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link, RefusedError, ask, ask_each
+from sturdis.access.redis.client import (
+    RedisConnection,
+    RefusedError,
+    execute_batches,
+    execute_pipeline,
+)
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.changes import Change, fold
-from sturdis.model.bullmq.events import order
-from sturdis.model.bullmq.queues import Queue, at_base
+from sturdis.model.bullmq.changes import JobChange, merge_events
+from sturdis.model.bullmq.events import event_sort_key
+from sturdis.model.bullmq.queues import Queue, queue_from_base
 
 if TYPE_CHECKING:
     from sturdis.model.replies import Command
@@ -25,78 +30,88 @@ CHILDLESS = "childless"
 SPENT = "spent"
 """A scheduler's next job that ran while the scheduler was missing, and so added no successor."""
 
-KINDS = (CHILDLESS, SPENT)
+STUCK_KINDS = (CHILDLESS, SPENT)
 
 
-def knows_children(parent: JobLine) -> bool:
+def has_saved_children(parent: JobLine) -> bool:
     """Return whether a saved job was waiting for children or had just stopped waiting."""
     if parent.state == "waiting-children":
         return bool(parent.dependencies or parent.processed)
     return parent.state == "waiting" and bool(parent.processed)
 
 
-def due_times(link: Link, queue: Queue, schedulers: Sequence[SchedulerLine]) -> list[int | None]:
+def read_due_times(
+    link: RedisConnection, queue: Queue, schedulers: Sequence[SchedulerLine]
+) -> list[int | None]:
     """Return when saved schedulers are due on the server; None if one or its template is gone.
 
     The queue's database must be selected.
     """
     reads: list[list[Command]] = []
     for name in (to_bytes(scheduler.id) for scheduler in schedulers):
-        template = queue.key(layout.SCHEDULED + name)
+        template = queue.key(layout.SCHEDULED_JOB_PREFIX + name)
         reads.append([("ZSCORE", queue.key("repeat"), name), ("HEXISTS", template, "name")])
     times: list[int | None] = []
-    for scheduler, (score, has_name) in zip(schedulers, ask_each(link, reads), strict=True):
+    for scheduler, (score, has_name) in zip(schedulers, execute_batches(link, reads), strict=True):
         has_template = has_name == 1 or "name" not in scheduler.fields
         times.append(int(float(score)) if isinstance(score, bytes) and has_template else None)
     return times
 
 
-def spent_jobs(destination: Destination, scheduler: SchedulerLine) -> Iterator[bytes]:
+def find_finished_next_jobs(
+    destination: DestinationQueue, scheduler: SchedulerLine
+) -> Iterator[bytes]:
     """Yield the id of a missing scheduler's next job, if that job has finished."""
     link, queue = destination.link, destination.queue
     ids = [*layout.next_job_ids(to_bytes(scheduler.id), int(float(scheduler.next)))]
-    with keyspace.selected(link, queue.db):
-        if due_times(link, queue, [scheduler]) != [None]:
+    with keyspace.using_database(link, queue.db):
+        if read_due_times(link, queue, [scheduler]) != [None]:
             return
-        finished = ask(link, [("HEXISTS", queue.key(job), "finishedOn") for job in ids])
+        finished = execute_pipeline(
+            link, [("HEXISTS", queue.key(job), "finishedOn") for job in ids]
+        )
     yield from (job for job, is_finished in zip(ids, finished, strict=True) if is_finished == 1)
 
 
-class Completions:
+class ChildResultFinder:
     """Finds the results of removed children in their queues' events, which it reads once."""
 
     def __init__(self) -> None:
-        self._streams: dict[Queue, tuple[int, Mapping[str, Change]]] = {}
+        self._streams: dict[Queue, tuple[int, Mapping[str, JobChange]]] = {}
 
-    def find_results(self, of: Destination, parent: JobLine, children: Sequence[str]) -> list[str]:
+    def find_results(
+        self, of: DestinationQueue, parent: JobLine, children: Sequence[str]
+    ) -> list[str]:
         """Return the children that completed and are gone, each followed by its return value."""
         results: list[str] = []
         if not children:
             return results
-        with keyspace.selected(of.link, of.queue.db):
+        with keyspace.using_database(of.link, of.queue.db):
             counts = of.link.call_all([("EXISTS", to_bytes(child)) for child in children])
             for child in (key for key, count in zip(children, counts, strict=True) if count == 0):
                 base, _colon, job = child.rpartition(":")
-                if queue := at_base(to_bytes(base), of.queue.db):
+                if queue := queue_from_base(to_bytes(base), of.queue.db):
                     first_ms, changes = self._load_changes(of.link, queue)
                     change = changes.get(job)
-                    if change and _is_result(change, first_ms, parent):
+                    if change and _is_child_completion(change, first_ms, parent):
                         results += (child, change.detail)
         return results
 
-    def _load_changes(self, link: Link, queue: Queue) -> tuple[int, Mapping[str, Change]]:
+    def _load_changes(
+        self, link: RedisConnection, queue: Queue
+    ) -> tuple[int, Mapping[str, JobChange]]:
         """Return the time of a queue's first change, and the last change of each job."""
         if queue not in self._streams:
             try:
-                changes = fold(events.read(link, queue))
+                changes = merge_events(events.read(link, queue))
             except RefusedError:  # the user may read only the parent's queue
                 changes = []
-            times = (order(change.added or change.event)[0] for change in changes)
+            times = (event_sort_key(change.added or change.event)[0] for change in changes)
             self._streams[queue] = min(times, default=0), {change.id: change for change in changes}
         return self._streams[queue]
 
 
-def _is_result(change: Change, first_ms: int, parent: JobLine) -> bool:
+def _is_child_completion(change: JobChange, first_ms: int, parent: JobLine) -> bool:
     # If the queue was deleted after the parent was added, a generated id is now another job's.
     added = parent.fields["timestamp"]
     is_queue_newer = not added.isdecimal() or first_ms > int(added)

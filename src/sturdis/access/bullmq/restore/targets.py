@@ -3,16 +3,16 @@
 from msgspec import Struct
 
 from sturdis.access.bullmq import history, queues, version_detection
-from sturdis.access.bullmq.restore.destination import Destination
-from sturdis.access.bullmq.restore_file import Saved
+from sturdis.access.bullmq.restore.destination import DestinationQueue
+from sturdis.access.bullmq.restore_file import ExportSummary
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import UsageError
 from sturdis.model.bullmq.queues import Queue
 
 
-class Options(Struct, frozen=True):
+class JobRestoreOptions(Struct, frozen=True):
     """The user's choices for a plan or a restore."""
 
     again: bool = False
@@ -25,7 +25,9 @@ class Options(Struct, frozen=True):
     """Restore only the queues from this database."""
 
 
-def destinations(link: Link, saved: Saved, source_db: int | None = None) -> dict[Queue, Queue]:
+def map_destinations(
+    link: RedisConnection, saved: ExportSummary, source_db: int | None = None
+) -> dict[Queue, Queue]:
     """Map each saved queue to its destination: its own database, unless the target names one.
 
     With `source_db`, the queues of all other databases are left out.
@@ -55,47 +57,53 @@ def destinations(link: Link, saved: Saved, source_db: int | None = None) -> dict
     return {queue: Queue(queue.prefix, queue.name) for queue in chosen}
 
 
-def targets(masters: Masters, saved: Saved, options: Options) -> dict[Queue, Destination]:
+def resolve_destinations(
+    masters: Masters, saved: ExportSummary, options: JobRestoreOptions
+) -> dict[Queue, DestinationQueue]:
     """Validate and return the destination for each saved queue.
 
     Raises:
-        UsageError: `usage`: a queue is of an unknown release; as for `destinations`.
+        UsageError: `usage`: a queue is of an unknown release; as for `map_destinations`.
         TargetError: `target.not_allowed`: the server refused it.
         FormatError: `format.newer`, of a queue's record of removed jobs.
     """
     by_source = {}
-    for source, queue in destinations(masters.entry, saved, options.source_db).items():
+    for source, queue in map_destinations(masters.entry, saved, options.source_db).items():
         link = masters.get_connection(queue)
-        with keyspace.selected(link, queue.db):
+        with keyspace.using_database(link, queue.db):
             history.require_readable(link, queue)
-            major = _release(link, queue, source, saved=saved, requested_version=options.release)
-        by_source[source] = Destination(
+            major = _resolve_version(
+                link, queue, source, saved=saved, requested_version=options.release
+            )
+        by_source[source] = DestinationQueue(
             link=link, queue=queue, release=major, again=options.again, new_ids=options.new_ids
         )
         by_source[source].get_wait_list_key()
     return by_source
 
 
-def _release(link: Link, queue: Queue, source: Queue, saved: Saved, requested_version: int) -> int:
+def _resolve_version(
+    link: RedisConnection, queue: Queue, source: Queue, saved: ExportSummary, requested_version: int
+) -> int:
     """Return the live queue's BullMQ version, or the saved one if the queue shows none."""
-    snapshots = queues.look(link, [queue])
+    snapshots = queues.snapshot_queues(link, [queue])
     detected_version = (
-        version_detection.release_of(link, queue)
+        version_detection.detect_version(link, queue)
         if snapshots and snapshots[0].major
         else saved.releases[source]
     )
     version = requested_version or detected_version
-    if version > version_detection.NEWEST:
+    if version > version_detection.MAX_SUPPORTED_VERSION:
         raise UsageError(
             "usage",
             f"cannot restore the jobs in {queue}: BullMQ {version} is not supported",
-            why=f"Sturdis supports Bull and BullMQ 3 to {version_detection.NEWEST}",
+            why=f"Sturdis supports Bull and BullMQ 3 to {version_detection.MAX_SUPPORTED_VERSION}",
             do="upgrade Sturdis, then run the command again",
         )
     if version:
         return version
     if source in saved.in_turn:
-        raise version_detection.unknown_release(
+        raise version_detection.unknown_version_error(
             queue, "each version stores the order of prioritized jobs differently"
         )
     was_paused = source in saved.settings and saved.settings[source].is_paused
@@ -106,5 +114,5 @@ def _release(link: Link, queue: Queue, source: Queue, saved: Saved, requested_ve
             "with the wrong version, jobs restored into a paused queue could be lost when it is "
             "resumed"
         )
-        raise version_detection.unknown_release(queue, why)
+        raise version_detection.unknown_version_error(queue, why)
     return 0

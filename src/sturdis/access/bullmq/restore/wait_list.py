@@ -12,11 +12,16 @@ import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from sturdis.access.bullmq.export_format import to_bytes, to_text
-from sturdis.access.bullmq.lists import ListWalk
-from sturdis.access.bullmq.restore.destination import Action, Destination, Entry, batches
+from sturdis.access.bullmq.lists import ListScanner
+from sturdis.access.bullmq.restore.destination import (
+    Action,
+    DestinationQueue,
+    RestoreEntry,
+    batch_entries,
+)
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import ask
-from sturdis.model.replies import Reply, count, strings
+from sturdis.access.redis.client import execute_pipeline
+from sturdis.model.replies import Reply, as_byte_strings, as_int
 
 SCHEMA = """
 CREATE TABLE saved (queue, id, ahead, mark, offset, PRIMARY KEY (queue, id)) WITHOUT ROWID;
@@ -31,7 +36,7 @@ CREATE TABLE copied (at INTEGER PRIMARY KEY, id);
 is an entry's index in the copy.
 """
 
-_RESOLVE = """
+_RESOLVE_RUNS_SQL = """
 WITH RECURSIVE chain (offset, id, mark, anchor, run, step) AS (
   SELECT offset, id, mark, ahead, offset, 0 FROM saved AS job WHERE queue = ?1
     AND NOT EXISTS (SELECT 1 FROM saved WHERE queue = ?1 AND id = job.ahead)
@@ -40,30 +45,32 @@ WITH RECURSIVE chain (offset, id, mark, anchor, run, step) AS (
     FROM chain JOIN saved AS job INDEXED BY followers ON job.queue = ?1 AND job.ahead = chain.id
 ) INSERT INTO runs SELECT *, NULL, NULL FROM chain
 """
-_ADD_CYCLES = """
+_ADD_CYCLES_SQL = """
 INSERT OR IGNORE INTO runs SELECT offset, id, mark, x'', offset, 0, NULL, NULL
   FROM saved WHERE queue = ?
 """
-_RUNS_LAST_FIRST = "ORDER BY run DESC, step DESC"
-_LAST_FIRST = "ORDER BY position IS NULL, position, run DESC, step DESC"
+_ORDER_BY_RUN_DESC = "ORDER BY run DESC, step DESC"
+_ORDER_HEAD_TO_TAIL = "ORDER BY position IS NULL, position, run DESC, step DESC"
 
-COMPARISONS = 100_000
+MAX_COMPARISONS = 100_000
 """Maximum list entries searched per script call (about 3 ms). Larger restores use a merge."""
 
-MERGES = 3
+MAX_MERGE_ATTEMPTS = 3
 """Number of merge attempts before falling back to inserting jobs individually."""
 
-STAGED_AT_ONCE, ENTRIES_AT_ONCE = 120, 1_500
+STAGED_BATCH_SIZE, ENTRY_BATCH_SIZE = 120, 1_500
 
-COMPARED_AT_ONCE = 400
+TAIL_CHECK_SIZE = 400
 """Number of tail entries checked per merge step to see whether workers consumed them."""
 
-Tell = Callable[[Sequence[Entry], Sequence[str]], None]
+BatchCallback = Callable[[Sequence[RestoreEntry], Sequence[str]], None]
 """A progress callback that receives each batch with its verdicts."""
 
 
-def record(database: sqlite3.Connection, queue: int, jobs: Iterable[tuple[int, Entry]]) -> int:
-    """Record jobs and their offsets for `WaitList.restore`. Return how many were new."""
+def record_jobs(
+    database: sqlite3.Connection, queue: int, jobs: Iterable[tuple[int, RestoreEntry]]
+) -> int:
+    """Record jobs and their offsets for `WaitListRestorer.restore`. Return how many were new."""
     rows = [
         (queue, to_bytes(entry.line.id), to_bytes(entry.line.place), entry.mark, offset)
         for offset, entry in jobs
@@ -72,12 +79,12 @@ def record(database: sqlite3.Connection, queue: int, jobs: Iterable[tuple[int, E
 
 
 def record_unchanged(database: sqlite3.Connection, condition: str) -> int:
-    """Like `record`, but copy jobs with unchanged IDs and positions without reading the file."""
+    """Like `record_jobs`, but copy jobs with unchanged IDs and positions without reading the file."""
     jobs = f"SELECT queue, id, place, mark, offset FROM jobs WHERE {condition}"  # noqa: S608
     return database.execute(f"INSERT OR IGNORE INTO saved {jobs}").rowcount
 
 
-class WaitList:
+class WaitListRestorer:
     """Restores the recorded jobs of one queue. After each step the list is valid and in order.
 
     Args:
@@ -91,9 +98,9 @@ class WaitList:
     def __init__(
         self,
         database: sqlite3.Connection,
-        to: Destination,
-        load: Callable[[int], Entry],
-        tell: Tell,
+        to: DestinationQueue,
+        load: Callable[[int], RestoreEntry],
+        tell: BatchCallback,
         batch: int,
     ) -> None:
         self._database, self._destination, self._load, self._on_batch = database, to, load, tell
@@ -102,8 +109,8 @@ class WaitList:
     def restore(self, queue: int, *, may_merge: bool) -> None:
         """Restore the jobs that were recorded for a queue's number."""
         self._database.execute("DELETE FROM runs")
-        self._database.execute(_RESOLVE, (queue,))
-        if not self._database.execute(_ADD_CYCLES, (queue,)).rowcount and not self._count("1"):
+        self._database.execute(_RESOLVE_RUNS_SQL, (queue,))
+        if not self._database.execute(_ADD_CYCLES_SQL, (queue,)).rowcount and not self._count("1"):
             return
         length = self._locate_anchors()
         if not length:  # workers can begin at once, in the right order
@@ -111,24 +118,26 @@ class WaitList:
             return
         searches = self._count("position IS NOT NULL")
         # Workers take whatever is at the tail, so the jobs have to arrive in a single step.
-        is_one_step = self._count("1") <= self._batch_size and searches * length <= COMPARISONS
+        is_one_step = self._count("1") <= self._batch_size and searches * length <= MAX_COMPARISONS
         if is_one_step or not (may_merge and self._stage_and_merge()):
             batch_size = (
-                max(1, min(self._batch_size, COMPARISONS // length))
+                max(1, min(self._batch_size, MAX_COMPARISONS // length))
                 if searches
                 else self._batch_size
             )
             self._write(
-                "search", f"1 {_LAST_FIRST}", self._batch_size if is_one_step else batch_size
+                "search",
+                f"1 {_ORDER_HEAD_TO_TAIL}",
+                self._batch_size if is_one_step else batch_size,
             )
 
     def _locate_anchors(self) -> int:
         """Record where the anchors are, and return the length of the list."""
         link, key, position = self._destination.link, self._destination.get_wait_list_key(), 0
-        with keyspace.selected(link, self._destination.queue.db):
+        with keyspace.using_database(link, self._destination.queue.db):
             if not self._count("anchor != x''"):
-                return count(ask(link, [("LLEN", key)])[0])
-            for page in ListWalk(link, key):
+                return as_int(execute_pipeline(link, [("LLEN", key)])[0])
+            for page in ListScanner(link, key):
                 rows = enumerate(page, start=position)
                 self._database.executemany("UPDATE runs SET position = ? WHERE anchor = ?", rows)
                 position += len(page)
@@ -138,7 +147,7 @@ class WaitList:
         query = f"SELECT count(*) FROM runs WHERE {condition}"  # noqa: S608  our own conditions
         return int(self._database.execute(query).fetchone()[0])
 
-    def _read_entries(self, condition: str) -> Iterator[Entry]:
+    def _read_entries(self, condition: str) -> Iterator[RestoreEntry]:
         query = f"SELECT offset, anchor, position FROM runs WHERE {condition}"  # noqa: S608
         for offset, anchor, position in self._database.execute(query):
             entry = self._load(offset)
@@ -162,18 +171,18 @@ class WaitList:
                     rejected_ids.append((to_bytes(entry.line.id),))
             self._on_batch((), ())
         self._database.executemany("DELETE FROM runs WHERE id = ?", rejected_ids)
-        for _attempt in range(MERGES):
-            if _Merge(self._database, self._destination).run():
-                for batch in batches(self._read_entries("1"), self._batch_size):
+        for _attempt in range(MAX_MERGE_ATTEMPTS):
+            if _WaitListMerge(self._database, self._destination).run():
+                for batch in batch_entries(self._read_entries("1"), self._batch_size):
                     self._on_batch(batch, ["back"] * len(batch))
                 return True
         return False
 
 
-class _Merge:
+class _WaitListMerge:
     """One attempt to swap the wait list for a copy with the staged jobs. See merge.lua."""
 
-    def __init__(self, database: sqlite3.Connection, to: Destination) -> None:
+    def __init__(self, database: sqlite3.Connection, to: DestinationQueue) -> None:
         self._database, self._destination, self._token = database, to, secrets.token_hex(6)
         self._head = self._end = 0
         """The indexes of the copy's ends. The head goes negative as entries are prepended."""
@@ -195,31 +204,33 @@ class _Merge:
             else:
                 staged += (job, mark)
             entries.append(job)
-            if len(staged) >= 2 * STAGED_AT_ONCE or len(entries) >= ENTRIES_AT_ONCE:
+            if len(staged) >= 2 * STAGED_BATCH_SIZE or len(entries) >= ENTRY_BATCH_SIZE:
                 if not self._append(staged, entries, live):
                     return False
                 staged, entries, live = [], [], []
         return self._append(staged, entries, live)
 
     def _iter_merged_entries(self) -> Iterator[tuple[bytes, bytes | None]]:
-        """Yield the new list's ids from head to tail, each with `Entry.mark` if it is staged."""
+        """Yield the new list's ids from head to tail, each with `RestoreEntry.mark` if it is staged."""
         execute, token = self._database.execute, self._token
         untaken = "SELECT id, mark FROM runs WHERE token IS NOT ?"
         key = self._destination.get_wait_list_key()
-        pages = iter(ListWalk(self._destination.link, key))
+        pages = iter(ListScanner(self._destination.link, key))
         while (page := self._next_page(pages)) is not None:
             for anchor in page:
                 has_followers = False
-                for row in execute(f"{untaken} AND anchor = ? {_RUNS_LAST_FIRST}", (token, anchor)):
+                for row in execute(
+                    f"{untaken} AND anchor = ? {_ORDER_BY_RUN_DESC}", (token, anchor)
+                ):
                     has_followers = True
                     yield row
                 if has_followers:
                     execute("UPDATE runs SET token = ? WHERE anchor = ?", (token, anchor))
                 yield anchor, None
-        yield from execute(f"{untaken} {_LAST_FIRST}", (token,))
+        yield from execute(f"{untaken} {_ORDER_HEAD_TO_TAIL}", (token,))
 
     def _next_page(self, pages: Iterator[Sequence[bytes]]) -> Sequence[bytes] | None:
-        with keyspace.selected(
+        with keyspace.using_database(
             self._destination.link, self._destination.queue.db
         ):  # each script selects anew
             return next(pages, None)
@@ -239,9 +250,9 @@ class _Merge:
         execute = self._database.execute
         last = "SELECT id, at FROM copied ORDER BY at DESC LIMIT ?"
         # Bounded, since producers that are faster than these steps would keep it going for ever.
-        for _step in range(100 + self._live // COMPARED_AT_ONCE):
+        for _step in range(100 + self._live // TAIL_CHECK_SIZE):
             (first,) = execute("SELECT id FROM copied ORDER BY at LIMIT 1").fetchone() or (b"",)
-            tail = execute(last, (COMPARED_AT_ONCE,)).fetchall()
+            tail = execute(last, (TAIL_CHECK_SIZE,)).fetchall()
             pairs = [value for job, index in reversed(tail) for value in (job, index - self._head)]
             match self._run_step("replace", self._tombstones, self._live, first, *pairs):
                 case (b"more", int(taken), pushed):
@@ -251,7 +262,7 @@ class _Merge:
                     self._tombstones += taken
                     pushed_entries = [
                         (self._head - distance, job)
-                        for distance, job in enumerate(strings(pushed), start=1)
+                        for distance, job in enumerate(as_byte_strings(pushed), start=1)
                     ]
                     self._head -= len(pushed_entries)
                     self._record_copied(pushed_entries)

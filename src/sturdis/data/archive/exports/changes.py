@@ -17,46 +17,52 @@ from msgspec.structs import replace
 from sturdis.access.bullmq import events, lists
 from sturdis.access.bullmq.export_file import ExportFile
 from sturdis.access.bullmq.export_format import (
-    SCORED,
+    SORTED_SET_STATES,
     BadLineError,
     JobLine,
     KeyLine,
-    QueuePart,
+    QueueRecord,
     SchedulerLine,
 )
-from sturdis.access.bullmq.reader import BATCH, DEDUPLICATION, MORE, READ_BYTES, ReadJob
-from sturdis.access.bullmq.schedulers import due_times
-from sturdis.access.bullmq.spill import spill
+from sturdis.access.bullmq.reader import (
+    BATCH_SIZE,
+    DEDUPLICATION,
+    EXTRA_KEY_SUFFIXES,
+    MAX_READ_BYTES,
+    DecodedJob,
+)
+from sturdis.access.bullmq.schedulers import read_due_times
+from sturdis.access.bullmq.spill import temporary_database
 from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import ask
+from sturdis.access.redis.client import execute_pipeline
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import previous_export_index
-from sturdis.data.archive.exports.live import Pulse
-from sturdis.data.archive.exports.previous_export_index import EarlierExport
-from sturdis.data.archive.exports.records import QueueState
+from sturdis.data.archive.exports.live import QueueFingerprint
+from sturdis.data.archive.exports.previous_export_index import PreviousExportIndex
+from sturdis.data.archive.exports.records import ExportQueueState
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.layout import Role
+from sturdis.model.bullmq.layout import KeyRole
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes
 from sturdis.queues import export_index, export_run
-from sturdis.queues.export_index import Index, Ranked
-from sturdis.queues.export_jobs import LISTS, JobExporter, Tally
+from sturdis.queues.export_index import ExportJobIndex, RankedIds
+from sturdis.queues.export_jobs import LIST_KEY_SUFFIXES, JobExporter, QueueExportStats
 
-KEYS_A_STEP = 5_000
+KEYS_PER_SCAN = 5_000
 """Keys per SCAN call, sized to block other clients about as long as a batch of jobs does."""
 
 
-class Sighting(Struct, frozen=True):
+class QueueObservation(Struct, frozen=True):
     """A queue's state and change indicators, as read during one export."""
 
-    state: QueueState
-    pulse: Pulse
+    state: ExportQueueState
+    pulse: QueueFingerprint
     major: int
     """The queue's BullMQ major version, as written to the export file."""
 
 
-class Baseline:
+class ExportBaseline:
     """The last export of this process, from which the next one copies unchanged jobs.
 
     Args:
@@ -67,7 +73,7 @@ class Baseline:
         self.full_every_ms = full_every_ms
         self.file: BinaryIO | None = None
         """The export file, open but unlinked; None if the next export must be a full one."""
-        self.queues: Mapping[Queue, Sighting] = {}
+        self.queues: Mapping[Queue, QueueObservation] = {}
         self.published: Mapping[Queue, Collection[bytes]] = {}
         """IDs of jobs with Bull pub/sub events since the last export, per subscribed queue."""
         self.has_evictions = False
@@ -89,7 +95,7 @@ class Baseline:
         )
         return None
 
-    def update(self, path: Path, found: Mapping[Queue, Sighting]) -> None:
+    def update(self, path: Path, found: Mapping[Queue, QueueObservation]) -> None:
         """Make an export file the baseline. The file is held open, so the caller may delete it."""
         self.close()
         if self.full_every_ms:
@@ -102,11 +108,11 @@ class Baseline:
         self.file, self.queues = None, {}
 
 
-class Changes(Struct, frozen=True):
+class QueueChanges(Struct, frozen=True):
     """Current and previous queue states, keyed by queue name on the server."""
 
-    now: Mapping[Queue, Sighting]
-    before: Mapping[Queue, Sighting]
+    now: Mapping[Queue, QueueObservation]
+    before: Mapping[Queue, QueueObservation]
     idle: Collection[Queue]
     """The queues that have not changed, and are copied without reading their jobs."""
     published: Mapping[Queue, Collection[bytes]] = {}
@@ -115,33 +121,36 @@ class Changes(Struct, frozen=True):
 
 def write(
     masters: Masters,
-    changes: Changes,
+    changes: QueueChanges,
     previous: BinaryIO,
     file: ExportFile,
     checkpoint: Callable[[], None],
-) -> tuple[Tally, set[Queue]]:
+) -> tuple[QueueExportStats, set[Queue]]:
     """Write all queues. Return the counts written, and the queues copied without a read.
 
     Raises:
         OutputError: `output.file`.
         RefusedError: The user may not read a queue.
     """
-    counts, copied = Tally(), set[Queue]()
+    counts, copied = QueueExportStats(), set[Queue]()
     states = {
         queue: observation.state
         for queue, observation in changes.before.items()
         if queue in changes.now and observation.pulse.is_continued_by(changes.now[queue].pulse)
     }
     majors = {queue: observation.major for queue, observation in changes.now.items()}
-    with spill(previous_export_index.SCHEMA) as earlier_database:
+    with temporary_database(previous_export_index.SCHEMA) as earlier_database:
         try:
-            previous_export = EarlierExport(earlier_database, previous, states)
+            previous_export = PreviousExportIndex(earlier_database, previous, states)
         except BadLineError:  # a key that only looks like a job; copying would drop its line
-            previous_export, states = EarlierExport(earlier_database, previous, {}), {}
+            previous_export, states = PreviousExportIndex(earlier_database, previous, {}), {}
         for link, db, local_majors in masters.group_by_location(majors):
-            with keyspace.selected(link, db), spill(export_index.SCHEMA) as database:
-                index = Index(database, local_majors)
-                exporter = _ChangeExporter(
+            with (
+                keyspace.using_database(link, db),
+                temporary_database(export_index.SCHEMA) as database,
+            ):
+                index = ExportJobIndex(database, local_majors)
+                exporter = _IncrementalExporter(
                     link=link,
                     majors=local_majors,
                     index=index,
@@ -155,16 +164,16 @@ def write(
     return counts, copied
 
 
-class _ChangeExporter(JobExporter):
+class _IncrementalExporter(JobExporter):
     """An exporter that copies unchanged jobs from the previous export."""
 
-    _previous_export: EarlierExport
+    _previous_export: PreviousExportIndex
     _reusable_queues: set[Queue]
     """The queues that can be copied from the previous export."""
     _idle_queues: set[Queue]
     _db: int
 
-    def run(self, changes: Changes, old: EarlierExport, known: set[Queue]) -> set[Queue]:
+    def run(self, changes: QueueChanges, old: PreviousExportIndex, known: set[Queue]) -> set[Queue]:
         """Write the queues, and return the idle ones, which were copied without a read."""
         self._previous_export, self._reusable_queues = old, known
         self._idle_queues = {queue for queue in known if queue in changes.idle}
@@ -172,7 +181,7 @@ class _ChangeExporter(JobExporter):
         for queue in self._idle_queues:
             self._record_idle(queue)
         if changed := [queue for queue in self.majors if queue not in self._idle_queues]:
-            self.scan(changed, KEYS_A_STEP)
+            self.scan(changed, KEYS_PER_SCAN)
         # Compare all queues before writing, since a changed child in any queue invalidates its
         # parent.
         for queue in known - self._idle_queues:
@@ -188,12 +197,12 @@ class _ChangeExporter(JobExporter):
     def _record_idle(self, queue: Queue) -> None:
         self._previous_export.mark_all_unmoved(queue)
         for rank, (job, state) in enumerate(self._previous_export.iter_jobs(queue)):
-            if state in LISTS:
+            if state in LIST_KEY_SUFFIXES:
                 self.index.record_ranks(queue, state, [(job, rank)])
             else:
                 self.index.add(queue, [job])
         self.index.add_names(
-            queue, Role.DEDUPLICATION.value, self._get_deduplication_offsets(queue)
+            queue, KeyRole.DEDUPLICATION.value, self._get_deduplication_offsets(queue)
         )
 
     def _get_deduplication_offsets(self, queue: Queue) -> dict[bytes, int]:
@@ -216,21 +225,21 @@ class _ChangeExporter(JobExporter):
             if self._previous_export.has_job(queue, suffix):
                 self.record_jobs(queue, [suffix])
             elif self._previous_export.get_offset(queue, "key", suffix) is not None:
-                self.index.add_names(queue, Role.DEDUPLICATION.value, [suffix])
+                self.index.add_names(queue, KeyRole.DEDUPLICATION.value, [suffix])
             elif not self._previous_export.has_part(queue, suffix):
                 unknown_suffixes.append(suffix)
         # A job's first log line or first child creates a key but no event.
-        parts = filter(None, map(layout.as_job_key, unknown_suffixes))
+        parts = filter(None, map(layout.classify_job_key, unknown_suffixes))
         self._mark_changed(queue, [part.owner for part in parts])
         super().record_ambiguous(queue, unknown_suffixes)
 
     def _mark_changed(self, queue: Queue, ids: Collection[bytes]) -> None:
         self._previous_export.mark_changed(self._db, [queue.key(job) for job in ids])
 
-    def _detect_changed_jobs(self, queue: Queue, changes: Changes) -> None:
+    def _detect_changed_jobs(self, queue: Queue, changes: QueueChanges) -> None:
         """Mark the jobs of a queue that have a new event, or a new state or score."""
 
-        def record(state: str, ranked: Ranked) -> None:
+        def record(state: str, ranked: RankedIds) -> None:
             pairs = [*ranked]
             self.index.record_ranks(queue, state, pairs)
             self._previous_export.record_current_state(
@@ -244,29 +253,33 @@ class _ChangeExporter(JobExporter):
         if not (self.walk_lists(queue, record) and has_all_events):
             self._previous_export.mark_all_changed(queue)
             return
-        for state in (name for name in SCORED if current.counts.get(name)):
-            for page in lists.places(self.link, queue, state, lists.PAGE):
+        for state in (name for name in SORTED_SET_STATES if current.counts.get(name)):
+            for page in lists.iter_job_positions(self.link, queue, state, lists.PAGE_SIZE):
                 self._previous_export.record_current_state(
                     queue, state, [(job, float(page[job])) for job in page]
                 )
         self._compare_deduplication(queue)
 
-    def _read_events(self, queue: Queue, before: QueueState, last: str) -> bool:
+    def _read_events(self, queue: Queue, before: ExportQueueState, last: str) -> bool:
         """Mark jobs with new events as changed. Return False if any events were trimmed."""
         boundary_ids = (before.before.last_event, before.progress.last_event)
-        if not events.holds(self.link, queue, *boundary_ids):
+        if not events.has_events(self.link, queue, *boundary_ids):
             return False
         for event in events.read(self.link, queue, before.before.last_event, last):
             if event.job is not None:
                 self._mark_changed(queue, [event.job])
-        return events.holds(self.link, queue, *boundary_ids)  # it may have been trimmed meanwhile
+        return events.has_events(
+            self.link, queue, *boundary_ids
+        )  # it may have been trimmed meanwhile
 
     def _compare_deduplication(self, queue: Queue) -> None:
         """Mark the jobs that have lost their deduplication key, which leaves no event."""
         keys = [*self._get_deduplication_offsets(queue).items()]
-        for start in range(0, len(keys), lists.PAGE):
-            page = keys[start : start + lists.PAGE]
-            (reply,) = ask(self.link, [("MGET", *(queue.key(suffix) for suffix, _offset in page))])
+        for start in range(0, len(keys), lists.PAGE_SIZE):
+            page = keys[start : start + lists.PAGE_SIZE]
+            (reply,) = execute_pipeline(
+                self.link, [("MGET", *(queue.key(suffix) for suffix, _offset in page))]
+            )
             owners = reply if isinstance(reply, tuple) else (None,) * len(page)
             for (_suffix, offset), owner in zip(page, owners, strict=True):
                 if owner != (
@@ -279,7 +292,7 @@ class _ChangeExporter(JobExporter):
         if queue not in self._reusable_queues:
             super().rank_lists(queue)
 
-    def read_jobs(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
+    def read_jobs(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[DecodedJob]]:
         """Yield the jobs in the order of `ids`, and read only those that may have changed."""
         is_known = queue in self._reusable_queues
         offsets = [
@@ -289,24 +302,24 @@ class _ChangeExporter(JobExporter):
         changed_ids = [job for job, offset in zip(ids, offsets, strict=True) if offset is None]
         fresh_jobs = chain.from_iterable(self._reread_jobs(queue, changed_ids))
         next_job = next(fresh_jobs, None)
-        batch: list[ReadJob] = []
+        batch: list[DecodedJob] = []
         size = 0
         for job, offset in zip(ids, offsets, strict=True):
             if offset is not None:
-                batch.append(_as_read(self._previous_export.read_line(offset, JobLine)))
+                batch.append(_job_from_line(self._previous_export.read_line(offset, JobLine)))
             elif next_job is not None and next_job.id == job:
                 batch.append(next_job)
                 next_job = next(fresh_jobs, None)
             else:  # the job was deleted meanwhile
                 continue
             size += sum(map(len, batch[-1].fields.values()))
-            if size >= READ_BYTES or len(batch) >= BATCH:
+            if size >= MAX_READ_BYTES or len(batch) >= BATCH_SIZE:
                 yield batch
                 batch, size = [], 0
         if batch:
             yield batch
 
-    def _reread_jobs(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
+    def _reread_jobs(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[DecodedJob]]:
         if ids:  # e.g. a flow's child that was added during the export
             self._idle_queues.discard(queue)
         self._mark_changed(queue, ids)
@@ -318,24 +331,26 @@ class _ChangeExporter(JobExporter):
     def _copy_references(self, queue: Queue) -> None:
         for kind in ("scheduler", "key", "queue"):
             for offset in self._previous_export.get_offsets(queue, kind).values():
-                self._copy(self._previous_export.read_line(offset, QueuePart))
+                self._copy(self._previous_export.read_line(offset, QueueRecord))
 
-    def _copy(self, line: QueuePart) -> None:
+    def _copy(self, line: QueueRecord) -> None:
         self.file.write([replace(line, file=self.file.name)])
         self.tally.schedulers += isinstance(line, SchedulerLine)
 
-    def _copy_unchanged(self, queue: Queue, role: Role, names: Sequence[bytes]) -> Sequence[bytes]:
+    def _copy_unchanged(
+        self, queue: Queue, role: KeyRole, names: Sequence[bytes]
+    ) -> Sequence[bytes]:
         """Copy the schedulers or deduplication keys of unchanged jobs, and return the others."""
         if queue not in self._reusable_queues:
             return names
-        is_scheduler = role is Role.SCHEDULER
-        due = due_times(self.link, queue, names) if is_scheduler else {}
+        is_scheduler = role is KeyRole.SCHEDULER
+        due = read_due_times(self.link, queue, names) if is_scheduler else {}
         uncopied = []
         for name in names:
             offset = self._previous_export.get_offset(
                 queue, "scheduler" if is_scheduler else "key", name
             )
-            line = None if offset is None else self._previous_export.read_line(offset, QueuePart)
+            line = None if offset is None else self._previous_export.read_line(offset, QueueRecord)
             jobs: list[bytes] = []
             if isinstance(line, SchedulerLine) and line.next == str(due.get(name)):
                 jobs = [*layout.next_job_ids(name, due[name])]
@@ -352,9 +367,13 @@ class _ChangeExporter(JobExporter):
         return uncopied
 
 
-def _as_read(line: JobLine) -> ReadJob:
-    parts = {name: values for name in (*MORE, DEDUPLICATION) if (values := getattr(line, name))}
-    state, score = ("", "") if line.state in LISTS else (line.state, line.place)
-    return ReadJob(
+def _job_from_line(line: JobLine) -> DecodedJob:
+    parts = {
+        name: values
+        for name in (*EXTRA_KEY_SUFFIXES, DEDUPLICATION)
+        if (values := getattr(line, name))
+    }
+    state, score = ("", "") if line.state in LIST_KEY_SUFFIXES else (line.state, line.place)
+    return DecodedJob(
         id=to_bytes(line.id), fields=dict(line.fields), parts=parts, state=state, score=score
     )

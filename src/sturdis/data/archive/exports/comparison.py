@@ -6,49 +6,61 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import discovery, scripts
-from sturdis.access.connect.connected_server import Reached
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import live, losses, retention
 from sturdis.data.archive.exports.ledger import bulk_deletions, lag
-from sturdis.data.archive.exports.ledger.lag import Coverage
-from sturdis.data.archive.exports.ledger.recording import Findings
-from sturdis.data.archive.exports.records import Listing, Loss, MissedEvents, Record
-from sturdis.data.archive.faults import Fault
+from sturdis.data.archive.exports.ledger.lag import BackupCoverage
+from sturdis.data.archive.exports.ledger.recording import LossFindings
+from sturdis.data.archive.exports.records import (
+    ExportListing,
+    ExportRecord,
+    MissedEvents,
+    RecordedLoss,
+)
+from sturdis.data.archive.faults import BackupFault
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError
-from sturdis.model.bullmq.queues import Queue, unfinished
+from sturdis.model.bullmq.queues import Queue, count_unfinished
 
 
-class Comparison(Struct):
+class ServerComparison(Struct):
     """The result of comparing a backup with the live server."""
 
-    losses: Sequence[Loss]
+    losses: Sequence[RecordedLoss]
     """Unacknowledged losses, both recorded and newly detected."""
-    faults: list[Fault] = []
+    faults: list[BackupFault] = []
     notes: list[str] = []
     missed: Sequence[MissedEvents] = ()
-    coverage: Coverage = Coverage()
-    lacking: Loss | None = None
+    coverage: BackupCoverage = BackupCoverage()
+    lacking: RecordedLoss | None = None
     """Backed-up jobs missing from a different server, which may be a replacement."""
 
 
 def compare(
-    store: Store, listing: Listing, newest: Record, server: Reached, *, is_routine: bool
-) -> Comparison:
-    """Compare the newest export and its journal with a server; see `inventory.status`."""
-    result = Comparison(retention.recorded(newest, listing))
+    store: Store,
+    listing: ExportListing,
+    newest: ExportRecord,
+    server: ConnectedServer,
+    *,
+    is_routine: bool,
+) -> ServerComparison:
+    """Compare the newest export and its journal with a server; see `inventory.check_status`."""
+    result = ServerComparison(retention.list_recorded_losses(newest, listing))
     with (
         server.link() as conn,
-        scripts.allowed(conn, f"{server.name} refuses to show its queues"),
+        scripts.translate_redis_errors(conn, f"{server.name} refuses to show its queues"),
         Masters(conn) as masters,
     ):
-        paired_server = live.pair_with(masters, server.sentinels, newest)
+        paired_server = live.pair_server(masters, server.sentinels, newest)
         if not paired_server.pairing.is_source:
             message = f"the exports are from {newest.sources[0]}, not from this server"
-            result.faults.append(Fault("other_server", message))
-            missing_losses = () if is_routine else _since(store, newest, paired_server, []).losses
+            result.faults.append(BackupFault("other_server", message))
+            missing_losses = (
+                () if is_routine else _find_recent_losses(store, newest, paired_server, []).losses
+            )
             open_losses = (
                 loss for loss in missing_losses if not (loss.is_made_up or loss.is_finished)
             )
@@ -59,42 +71,53 @@ def compare(
             if server.address.explicit_db is None:
                 result.notes.append(message)
             else:
-                result.faults.append(Fault("other_server", message))
+                result.faults.append(BackupFault("other_server", message))
         live.require_complete([*masters.failures.values()])
-        findings = Findings() if is_routine else _since(store, newest, paired_server, result.faults)
-        checked_losses = losses.with_returns(store, listing, newest, paired_server)
+        findings = (
+            LossFindings()
+            if is_routine
+            else _find_recent_losses(store, newest, paired_server, result.faults)
+        )
+        checked_losses = losses.mark_restored_queues(store, listing, newest, paired_server)
         updated_record = replace(
             newest, losses=findings.reconcile_losses(checked_losses, checked_losses)
         )
-        result.losses = retention.recorded(updated_record, listing, findings.losses)
+        result.losses = retention.list_recorded_losses(updated_record, listing, findings.losses)
         result.missed = findings.missed
         if findings.coverage.compared_ms:
-            result.coverage = _with_new_queues(findings.coverage, newest, masters)
+            result.coverage = _add_new_queue_lags(findings.coverage, newest, masters)
     return result
 
 
-def _since(store: Store, newest: Record, server: live.Paired, faults: list[Fault]) -> Findings:
+def _find_recent_losses(
+    store: Store, newest: ExportRecord, server: live.PairedServer, faults: list[BackupFault]
+) -> LossFindings:
     """Return the losses since the newest export. Damage in the store is added to `faults`."""
     try:
         with temporary_folder("status") as folder:
-            return bulk_deletions.until_now(store, newest, server, into=FolderStore(str(folder)))
+            return bulk_deletions.record_since_export(
+                store, newest, server, into=FolderStore(str(folder))
+            )
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise
-        faults.append(Fault("damaged", f"cannot check for lost jobs, because {error.what}"))
-        return Findings()
+        faults.append(BackupFault("damaged", f"cannot check for lost jobs, because {error.what}"))
+        return LossFindings()
 
 
-def _with_new_queues(coverage: Coverage, newest: Record, masters: Masters) -> Coverage:
+def _add_new_queue_lags(
+    coverage: BackupCoverage, newest: ExportRecord, masters: Masters
+) -> BackupCoverage:
     """Add lag entries for queues that have unfinished jobs but are not backed up yet."""
     new_snapshots = []
-    for snapshot in discovery.find(masters)[0]:
+    for snapshot in discovery.find_queues(masters)[0]:
         queue = snapshot.queue
         db = masters.entry.db if queue.db is None else queue.db
         is_stored = Queue(queue.prefix, queue.name, db or None) in coverage.queues
-        if not is_stored and newest.server.db in (None, db) and unfinished(snapshot.counts):
+        if not is_stored and newest.server.db in (None, db) and count_unfinished(snapshot.counts):
             new_snapshots.append(snapshot)
     lags = [
-        lag.of_new_queue(state, newest) for state in live.states_of(masters, new_snapshots).values()
+        lag.measure_new_queue_lag(state, newest)
+        for state in live.read_snapshot_states(masters, new_snapshots).values()
     ]
     return replace(coverage, lags=[*coverage.lags, *lags])

@@ -11,60 +11,65 @@ from msgspec.structs import asdict, replace
 
 from sturdis.access.bullmq import discovery, restore_file, scripts
 from sturdis.access.bullmq.export_file import ExportFile
-from sturdis.access.bullmq.export_format import Source
-from sturdis.access.connect.connected_server import Reached
+from sturdis.access.bullmq.export_format import ExportSource
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import client, keyspace
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import changes, live, losses, retention, storage
-from sturdis.data.archive.exports.changes import Baseline, Changes, Sighting
-from sturdis.data.archive.exports.journal.recorder import Recorder
+from sturdis.data.archive.exports.changes import ExportBaseline, QueueChanges, QueueObservation
+from sturdis.data.archive.exports.journal.recorder import JournalRecorder
 from sturdis.data.archive.exports.ledger import bulk_deletions
-from sturdis.data.archive.exports.ledger.recording import Findings, LaterState
-from sturdis.data.archive.exports.live import Paired, Pulse
-from sturdis.data.archive.exports.records import Listing, Loss, MissedEvents, Record
+from sturdis.data.archive.exports.ledger.recording import LossFindings, ObservedServerState
+from sturdis.data.archive.exports.live import PairedServer, QueueFingerprint
+from sturdis.data.archive.exports.records import (
+    ExportListing,
+    ExportRecord,
+    MissedEvents,
+    RecordedLoss,
+)
 from sturdis.data.archive.layout import EXPORTS_MARKER
-from sturdis.data.archive.pairing import Pairing
+from sturdis.data.archive.pairing import DatabasePairing
 from sturdis.data.archive.stores import encryption, key_periods
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream.primary import lost_master
+from sturdis.data.archive.stream.primary import diagnose_master_link
 from sturdis.errors import ArchiveError, OutputError, TargetError, suppress_codes
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.queues import export_run
-from sturdis.queues.export_jobs import Tally
+from sturdis.queues.export_jobs import QueueExportStats
 from sturdis.text import units
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-ATTEMPTS = 3
+MAX_ATTEMPTS = 3
 """An export starts again if a queue is deleted while it is read."""
 
-MAX_ACCIDENTS = 10
+MAX_DELETIONS_PER_EXPORT = 10
 """The maximum number of bulk deletions per export. Each reserves 1 ms for its name."""
 
-MISSED_KEPT = 20
+MAX_GAPS_RECORDED = 20
 
-CHUNK = 1 << 20
+CHUNK_SIZE = 1 << 20
 
 Checkpoint = Callable[[], None]
 """A callback invoked between the steps of a long operation. It raises to cancel."""
 
 
-def take(
-    server: Reached,
+def create_export(
+    server: ConnectedServer,
     store: Store,
     every_ms: int | Callable[[], int],
     checkpoint: Checkpoint = lambda: None,
     *,
     adopt: bool = False,
-    previous: Record | None = None,
-    baseline: Baseline | None = None,
-    journal: Recorder | None = None,
-) -> Record:
+    previous: ExportRecord | None = None,
+    baseline: ExportBaseline | None = None,
+    journal: JournalRecorder | None = None,
+) -> ExportRecord:
     """Export all queues, store any jobs lost since the last export, and return the record.
 
     With `previous`, the record that the last call returned, a large store need not be listed.
@@ -76,19 +81,22 @@ def take(
         TargetError: Not all queues could be read.
         OutputError: `output.file`.
     """
-    listing, previous = _last_export(store, previous)
-    base, previous_ms = baseline or Baseline(0), previous.time_ms if previous else 0
+    listing, previous = _find_last_export(store, previous)
+    base, previous_ms = baseline or ExportBaseline(0), previous.time_ms if previous else 0
     with temporary_folder("export") as folder:
         path = folder / "export.jsonl"
-        with server.link() as conn, scripts.allowed(conn, f"{server.name} cannot be exported"):
+        with (
+            server.link() as conn,
+            scripts.translate_redis_errors(conn, f"{server.name} cannot be exported"),
+        ):
             with Masters(conn) as masters:
-                sources, count = live.sources(server, masters), masters.count
-                counters = live.counters(masters)
-                paired = _pair(
+                sources, count = live.list_source_addresses(server, masters), masters.count
+                counters = live.read_counters(masters)
+                paired = _pair_server(
                     store, previous, server, masters=masters, run_ids=counters.run_ids, adopt=adopt
                 )
-                started_ms = _begin(store, listing, previous, base=base, journal=journal)
-                known_losses = _with_returns(
+                started_ms = _start_export(store, listing, previous, base=base, journal=journal)
+                known_losses = _refresh_losses(
                     store, listing, previous, paired=paired, checkpoint=checkpoint
                 )
             base.has_evictions = bool(previous and counters.evictions_since(previous.counters))
@@ -99,56 +107,59 @@ def take(
             states = {
                 observation.state.name: observation.state for observation in observations.values()
             }
-            later = LaterState(
+            later = ObservedServerState(
                 time_ms=started_ms,
                 end_ms=max(started_ms, clock.now_ms()),
                 queues=states,
                 counters=counters,
                 previous_ms=previous_ms,
             )
-            findings = _compare(
+            findings = _compare_with_previous(
                 store, previous, later, path=path, paired=paired, journal=journal, check=checkpoint
             )
-        size, sha256 = storage.upload(store, started_ms, _chunks(path, checkpoint))
+        size, sha256 = storage.upload(store, started_ms, _read_chunks(path, checkpoint))
         base.update(path, observations)
     every_ms = every_ms() if callable(every_ms) else every_ms
-    record = Record(
+    record = ExportRecord(
         time_ms=started_ms, took_ms=max(0, clock.now_ms() - started_ms), every_ms=every_ms, sources=sources,
         masters=count, size=size, sha256=sha256, queues=tuple(states.values()), losses=known_losses,
         full_ms=full_ms, full_every_ms=base.full_every_ms, commands=commands + conn.sent,
         journal_ms=journal.window_ms if journal else 0, **asdict(counters),
     )  # fmt: skip
-    storage.complete(store, record := _with_history(record, previous, findings, listing))
+    storage.write_record(store, record := _merge_history(record, previous, findings, listing))
     return record
 
 
-def _with_history(
-    record: Record, previous: Record | None, findings: Findings, listing: Listing
-) -> Record:
+def _merge_history(
+    record: ExportRecord,
+    previous: ExportRecord | None,
+    findings: LossFindings,
+    listing: ExportListing,
+) -> ExportRecord:
     """Add the previous record's losses and gaps to a record, and the new findings."""
     if previous is None:
         return replace(record, compared_since_ms=record.time_ms)
     record = replace(record, losses=findings.reconcile_losses(previous.losses, record.losses))
     return replace(
         record,
-        losses=retention.recorded(record, listing, findings.losses),
-        missed=(*previous.missed, *findings.missed)[-MISSED_KEPT:],
+        losses=retention.list_recorded_losses(record, listing, findings.losses),
+        missed=(*previous.missed, *findings.missed)[-MAX_GAPS_RECORDED:],
         compared_since_ms=previous.compared_since_ms or previous.time_ms,
     )
 
 
-def _begin(
+def _start_export(
     store: Store,
-    listing: Listing,
-    previous: Record | None,
-    base: Baseline,
-    journal: Recorder | None,
+    listing: ExportListing,
+    previous: ExportRecord | None,
+    base: ExportBaseline,
+    journal: JournalRecorder | None,
 ) -> int:
     """Choose a new export's time. Journal segments after that time belong to it."""
     # The newest export must still sort last if the clock is set back.
-    after_ms = max(clock.now_ms(), max(listing.times, default=0) + MAX_ACCIDENTS)
+    after_ms = max(clock.now_ms(), max(listing.times, default=0) + MAX_DELETIONS_PER_EXPORT)
     if EXPORTS_MARKER not in listing.sizes:
-        storage.mark(store)
+        storage.write_marker(store)
     encryption.adopt_keys(store, EXPORTS_MARKER, after_ms)
     if journal is None:
         return after_ms
@@ -157,33 +168,33 @@ def _begin(
     return uploader.next_timestamp(after_ms)
 
 
-def _compare(
+def _compare_with_previous(
     store: Store,
-    previous: Record | None,
-    later: LaterState,
+    previous: ExportRecord | None,
+    later: ObservedServerState,
     path: Path,
-    paired: Paired,
+    paired: PairedServer,
     *,
-    journal: Recorder | None,
+    journal: JournalRecorder | None,
     check: Checkpoint,
-) -> Findings:
+) -> LossFindings:
     """Record the bulk deletions between the previous export and the export at `path`."""
     if journal:
         journal.load_job_relations(path, later.time_ms)
     if previous is None:
-        return Findings()
+        return LossFindings()
     followed = (journal and journal.sync()) or ()
     cached = journal.uploader.store if journal and journal.uploader else store
     with Masters(paired.masters.entry) as masters:  # slots may have moved during the export
         # A flush during the export must count for this comparison, and for the next.
-        now = replace(later, counters=live.counters(masters))
+        now = replace(later, counters=live.read_counters(masters))
         paired = replace(paired, masters=masters)
         if paired.pairing.is_source:  # jobs of databases that are no longer exported are not lost
             now = replace(now, only_db=paired.pairing.into_db)
 
-        def compare(base: Record) -> Findings:
-            lines = (line for _offset, line in restore_file.lines(path))
-            return bulk_deletions.until_export(
+        def compare(base: ExportRecord) -> LossFindings:
+            lines = (line for _offset, line in restore_file.iter_queue_lines(path))
+            return bulk_deletions.record_between_exports(
                 store=cached,
                 base=base,
                 later=now,
@@ -194,52 +205,60 @@ def _compare(
                 checkpoint=check,
             )
 
-        with suppress_codes(*key_periods.UNREADABLE):
-            return bulk_deletions.since_intact_export(store, previous, compare)
-        return Findings(missed=[MissedEvents(previous.time_ms, later.end_ms, "damaged")])
+        with suppress_codes(*key_periods.UNREADABLE_ERROR_CODES):
+            return bulk_deletions.compare_with_fallback(store, previous, compare)
+        return LossFindings(missed=[MissedEvents(previous.time_ms, later.end_ms, "damaged")])
 
 
-def _last_export(store: Store, previous: Record | None) -> tuple[Listing, Record | None]:
-    if previous and (listing := storage.listing_for(store, previous)):
+def _find_last_export(
+    store: Store, previous: ExportRecord | None
+) -> tuple[ExportListing, ExportRecord | None]:
+    if previous and (listing := storage.list_required_objects(store, previous)):
         return listing, previous
     listing = storage.require_usable(store)
-    return listing, next(storage.newest_first(store, listing.times), None)
+    return listing, next(storage.iter_newest_records(store, listing.times), None)
 
 
-def _with_returns(
-    store: Store, listing: Listing, previous: Record | None, paired: Paired, checkpoint: Checkpoint
-) -> tuple[Loss, ...]:
+def _refresh_losses(
+    store: Store,
+    listing: ExportListing,
+    previous: ExportRecord | None,
+    paired: PairedServer,
+    checkpoint: Checkpoint,
+) -> tuple[RecordedLoss, ...]:
     """Return the previous record's losses, with `back` set to the queues restored by now.
 
     This runs before the export, so that a loss is closed only once an export has its jobs again.
     """
     return (
-        losses.with_returns(store, listing, newest=previous, server=paired, checkpoint=checkpoint)
+        losses.mark_restored_queues(
+            store, listing, newest=previous, server=paired, checkpoint=checkpoint
+        )
         if previous
         else ()
     )
 
 
-def _pair(
+def _pair_server(
     store: Store,
-    previous: Record | None,
-    server: Reached,
+    previous: ExportRecord | None,
+    server: ConnectedServer,
     masters: Masters,
     run_ids: Sequence[str],
     *,
     adopt: bool,
-) -> Paired:
+) -> PairedServer:
     """Pair the store with the server. Without `adopt`, refuse another server or database."""
     if previous is None:
-        return Paired(masters, Pairing(is_source=True, from_db=None, into_db=None))
-    paired = live.pair_with(masters, server.sentinels, previous, known_run_ids=run_ids)
+        return PairedServer(masters, DatabasePairing(is_source=True, from_db=None, into_db=None))
+    paired = live.pair_server(masters, server.sentinels, previous, known_run_ids=run_ids)
     is_same = paired.pairing.is_source and previous.server.db == server.address.explicit_db
     if not (is_same or adopt):
-        sources = live.sources(server, masters)
+        sources = live.list_source_addresses(server, masters)
         raise ArchiveError(
             "archive.not_ours",
             f"the backup at {store} belongs to another server or database",
-            why=f"the last export came from {units.listed(previous.sources, 3)}, but the server "
+            why=f"the last export came from {units.format_list(previous.sources, 3)}, but the server "
             f"you are backing up now is {sources[0]}",
             do="use an empty directory or bucket prefix. If this server has replaced the old "
             "one, add --adopt",
@@ -248,30 +267,30 @@ def _pair(
 
 
 def _export(
-    conn: Link, name: str, path: Path, baseline: Baseline, checkpoint: Checkpoint
-) -> tuple[dict[Queue, Sighting], int]:
+    conn: RedisConnection, name: str, path: Path, baseline: ExportBaseline, checkpoint: Checkpoint
+) -> tuple[dict[Queue, QueueObservation], int]:
     """Write the export, and return its queues and the command count for other masters."""
     commands = 0
-    for attempts_left in reversed(range(ATTEMPTS)):
-        logger.debug("export, attempt %d of %d", ATTEMPTS - attempts_left, ATTEMPTS)
+    for attempts_left in reversed(range(MAX_ATTEMPTS)):
+        logger.debug("export, attempt %d of %d", MAX_ATTEMPTS - attempts_left, MAX_ATTEMPTS)
         path.unlink(missing_ok=True)
         with Masters(conn) as masters:
             _require_current(conn)
             queue_changes = _find_changes(masters, baseline)
-            live.require_complete([*live.moving(masters, [*queue_changes.now])])
+            live.require_complete([*live.describe_migrating_queues(masters, [*queue_changes.now])])
             try:
-                with ExportFile(path, Source(name, conn.db)) as file:
+                with ExportFile(path, ExportSource(name, conn.db)) as file:
                     export_counts, copied = _write(
                         masters, queue_changes, baseline, file=file, checkpoint=checkpoint
                     )
                     file.finish()
             except OutputError as error:
-                raise storage.no_room(error.why) from error
-            live.require_complete([*live.moving(masters, [*queue_changes.now])])
-            after = _exported(masters, queue_changes.now, export_counts, copied)
+                raise storage.temp_file_error(error.why) from error
+            live.require_complete([*live.describe_migrating_queues(masters, [*queue_changes.now])])
+            after = _collect_exported_queues(masters, queue_changes.now, export_counts, copied)
             deleted = {*queue_changes.now} - {*after}
             if deleted and not attempts_left:  # some applications delete queues all the time
-                deleted &= {*live.survey(masters)}
+                deleted &= {*live.scan_queues(masters)}
             commands += sum(
                 master_link.sent
                 for master_link in masters.links.values()
@@ -281,19 +300,19 @@ def _export(
             return after, commands
     raise TargetError(
         "target.refused",
-        f"the queues of {name} changed during each of {ATTEMPTS} attempts to export them",
+        f"the queues of {name} changed during each of {MAX_ATTEMPTS} attempts to export them",
         why=f"{min(map(str, deleted))} was deleted or created during the export",
         do="run the command again",
     )
 
 
-def _find_changes(masters: Masters, baseline: Baseline) -> Changes:
+def _find_changes(masters: Masters, baseline: ExportBaseline) -> QueueChanges:
     """Find all queues, and read the state of those that changed since the baseline."""
     live.require_complete([*masters.failures.values()])
 
-    def pulse(queue: Queue, earlier: Pulse | None = None) -> Pulse:
-        with keyspace.selected(conn := masters.get_connection(queue), queue.db):
-            return live.pulse(conn, queue, earlier)
+    def pulse(queue: Queue, earlier: QueueFingerprint | None = None) -> QueueFingerprint:
+        with keyspace.using_database(conn := masters.get_connection(queue), queue.db):
+            return live.read_fingerprint(conn, queue, earlier)
 
     before = baseline.queues
     pulses = {queue: pulse(queue, observation.pulse) for queue, observation in before.items()}
@@ -314,14 +333,16 @@ def _find_changes(masters: Masters, baseline: Baseline) -> Changes:
     }
     idle = {*now}
     snapshots, coverage = (
-        discovery.find_again(masters, before, idle) if before else discovery.find(masters)
+        discovery.rediscover_queues(masters, before, idle)
+        if before
+        else discovery.find_queues(masters)
     )
     live.require_complete(coverage.gaps)
-    states = live.states_of(masters, snapshots)
+    states = live.read_snapshot_states(masters, snapshots)
     for snapshot in snapshots:
         fingerprint = pulses.get(snapshot.queue) or pulse(snapshot.queue)
-        now[snapshot.queue] = Sighting(
-            states[snapshot.queue], fingerprint, export_run.major_of(snapshot)
+        now[snapshot.queue] = QueueObservation(
+            states[snapshot.queue], fingerprint, export_run.get_major_version(snapshot)
         )
     published = baseline.published
     if any(_was_deleted(observation, now.get(queue)) for queue, observation in before.items()):
@@ -330,20 +351,22 @@ def _find_changes(masters: Masters, baseline: Baseline) -> Changes:
         published = {queue: jobs for queue, jobs in published.items() if queue in idle}
         tracked_queues = {queue: tracked_queues[queue] for queue in tracked_queues.keys() - stale}
     sorted_queues = sorted(now, key=lambda queue: (queue.db or 0, queue.prefix, queue.name))
-    return Changes({queue: now[queue] for queue in sorted_queues}, tracked_queues, idle, published)
+    return QueueChanges(
+        {queue: now[queue] for queue in sorted_queues}, tracked_queues, idle, published
+    )
 
 
-def _was_deleted(before: Sighting, now: Sighting | None) -> bool:
+def _was_deleted(before: QueueObservation, now: QueueObservation | None) -> bool:
     return now is None or retention.was_deleted(before.state.progress, now.state.progress)
 
 
 def _write(
     masters: Masters,
-    queue_changes: Changes,
-    baseline: Baseline,
+    queue_changes: QueueChanges,
+    baseline: ExportBaseline,
     file: ExportFile,
     checkpoint: Checkpoint,
-) -> tuple[Tally, Collection[Queue]]:
+) -> tuple[QueueExportStats, Collection[Queue]]:
     """Write the queues. Return the counts written, and the queues copied without a read."""
     if baseline.file is not None:
         return changes.write(
@@ -353,9 +376,9 @@ def _write(
     return export_run.write_queues(masters, majors, file, lambda _jobs: checkpoint()), ()
 
 
-def _require_current(conn: Link) -> None:
+def _require_current(conn: RedisConnection) -> None:
     info = client.info(conn, "replication")
-    if not isinstance(info, Unseen) and (cause := lost_master(info)):
+    if not isinstance(info, Unavailable) and (cause := diagnose_master_link(info)):
         raise TargetError(
             "target.replica",
             "the export would contain stale data",
@@ -364,12 +387,12 @@ def _require_current(conn: Link) -> None:
         )
 
 
-def _exported(
+def _collect_exported_queues(
     masters: Masters,
-    before: Mapping[Queue, Sighting],
-    export_counts: Tally,
+    before: Mapping[Queue, QueueObservation],
+    export_counts: QueueExportStats,
     copied: Collection[Queue],
-) -> dict[Queue, Sighting]:
+) -> dict[Queue, QueueObservation]:
     """Return the queues with their counts in the file, without those deleted during the export."""
     counts: dict[Queue, dict[str, int]] = {}
     for (queue, state), number in export_counts.jobs.items():
@@ -378,16 +401,16 @@ def _exported(
     for queue, observation in before.items():
         now = observation.state.progress
         if queue not in copied:
-            with keyspace.selected(conn := masters.get_connection(queue), queue.db):
-                now = live.progress(conn, queue)
+            with keyspace.using_database(conn := masters.get_connection(queue), queue.db):
+                now = live.read_progress(conn, queue)
         if not retention.was_deleted(observation.state.progress, now):
             exported = replace(observation.state, counts=counts.get(queue, {}), progress=now)
             observations[queue] = replace(observation, state=exported)
     return observations
 
 
-def _chunks(path: Path, checkpoint: Checkpoint) -> Iterator[bytes]:
+def _read_chunks(path: Path, checkpoint: Checkpoint) -> Iterator[bytes]:
     with path.open("rb") as file:
-        while chunk := file.read(CHUNK):
+        while chunk := file.read(CHUNK_SIZE):
             checkpoint()
             yield chunk

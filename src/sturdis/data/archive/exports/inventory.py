@@ -1,4 +1,4 @@
-"""Implement `archive list`, `verify`, `status`, `prune` and `accept` for export mode.
+"""Implement `archive list`, `verify`, `check_status`, `prune` and `accept` for export mode.
 
 An export's record is its metadata. The journal logs job changes between two exports, in segments. A
 bulk deletion file holds the jobs removed by a single deletion, such as a flush.
@@ -12,113 +12,113 @@ from contextlib import contextmanager, suppress
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.access.connect.connected_server import Reached
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.data.archive import lease, segments
 from sturdis.data.archive import losses as lost_jobs
-from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.exports import records, retention, storage
-from sturdis.data.archive.exports.comparison import Comparison, compare
+from sturdis.data.archive.exports.comparison import ServerComparison, compare
 from sturdis.data.archive.exports.journal import segments as journal
-from sturdis.data.archive.exports.ledger.lag import Coverage
+from sturdis.data.archive.exports.ledger.lag import BackupCoverage
 from sturdis.data.archive.exports.records import (
-    ACCEPTED,
-    DAMAGED,
-    DATA,
-    Listing,
-    Loss,
+    ACCEPTED_SUFFIX,
+    DAMAGED_SUFFIX,
+    DATA_SUFFIX,
+    ExportListing,
+    ExportRecord,
     MissedEvents,
-    Record,
+    RecordedLoss,
 )
-from sturdis.data.archive.faults import Fault
-from sturdis.data.archive.layout import Proof, shown_time
+from sturdis.data.archive.faults import BackupFault
+from sturdis.data.archive.layout import RestoreTestResult, format_time_ms
 from sturdis.data.archive.lease import ArchiverRecord
-from sturdis.data.archive.prune import Expired, unreadable
+from sturdis.data.archive.prune import ExpiredObjects, group_undecryptable
 from sturdis.data.archive.stores import encryption, key_periods
 from sturdis.data.archive.stores.store import ExistsError, Store, exists
 from sturdis.errors import ArchiveError
 from sturdis.text import units
 
-NOTED_MS = 86_400_000
-"""How long `status` keeps reporting a gap in the journal or an eviction."""
+GAP_REPORT_WINDOW_MS = 86_400_000
+"""How long `check_status` keeps reporting a gap in the journal or an eviction."""
 
-JOINED_MS = 60_000
+GAP_MERGE_WINDOW_MS = 60_000
 """Gaps that are at most this far apart are reported as one."""
 
-RESTART_MS = 30_000
+RESTART_GRACE_MS = 30_000
 
-_EMPTY = Fault("empty", "no export is stored yet")
+_EMPTY_BACKUP_FAULT = BackupFault("empty", "no export is stored yet")
 
-GRACE_MS = 15_000
+OVERDUE_GRACE_MS = 15_000
 """How long after its expected time an export counts as overdue."""
 
 
-class Stored(Struct, frozen=True):
+class StoredExport(Struct, frozen=True):
     """Metadata and integrity status of a stored export."""
 
     time_ms: int
     size: int
     """Compressed size in bytes."""
-    record: Record | None
+    record: ExportRecord | None
     problems: tuple[str, ...]
     unknown: str = ""
     """Why the export could not be read and verified, such as a missing encryption key."""
 
 
-class Status(Struct, frozen=True):
+class ExportBackupStatus(Struct, frozen=True):
     """Whether the exports of a server are restorable and current."""
 
-    newest: Record | None
-    proof: Proof | None
+    newest: ExportRecord | None
+    proof: RestoreTestResult | None
     problems: tuple[str, ...]
-    held: tuple[Loss, ...] = ()
+    held: tuple[RecordedLoss, ...] = ()
     """Losses whose exports outlive the retention period. Major ones are also in `problems`."""
-    advice: Advice | None = None
+    advice: BackupCommandBuilder | None = None
     notes: tuple[str, ...] = ()
     """Recent journal gaps and evictions, for which the backup may lack jobs."""
-    lacking: Loss | None = None
+    lacking: RecordedLoss | None = None
     """Backed-up jobs missing from a different server, which may be a replacement."""
-    faults: tuple[Fault, ...] = ()
+    faults: tuple[BackupFault, ...] = ()
     """The `problems` of the backup itself, with their codes."""
-    quiet: tuple[Loss, ...] = ()
-    coverage: Coverage = Coverage()
+    quiet: tuple[RecordedLoss, ...] = ()
+    coverage: BackupCoverage = BackupCoverage()
     reported_ms: int = 0
     """When the backup process last wrote to the backup."""
 
 
-def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterator[Stored]:
+def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterator[StoredExport]:
     """Yield the `last` exports, or all of them if `last` is 0, oldest first.
 
     If `verify` is set, each export is read in full.
     """
-    listing = storage.listing(store)
+    listing = storage.list_objects(store)
     times = listing.times[-last:]
 
-    def describe(time_ms: int) -> Stored:
-        name = records.object_name(time_ms, DATA)
-        if period := encryption.locked(store, name):
-            reason = key_periods.lacking(period)
-            return Stored(
+    def describe(time_ms: int) -> StoredExport:
+        name = records.object_name(time_ms, DATA_SUFFIX)
+        if period := encryption.find_locked_period(store, name):
+            reason = key_periods.describe_missing_key(period)
+            return StoredExport(
                 time_ms=time_ms,
                 size=listing.sizes.get(name, 0),
                 record=None,
                 problems=(reason,),
                 unknown=reason,
             )
-        return _describe(store, listing, time_ms, verify=verify)
+        return _inspect_export(store, listing, time_ms, verify=verify)
 
     if verify:
         yield from map(describe, times)
-        yield from _damaged_since_exports(store, storage.openable(store, listing))
+        yield from _find_damaged_change_files(store, storage.filter_decryptable(store, listing))
         return
-    pool = ThreadPoolExecutor(segments.AT_ONCE)
+    pool = ThreadPoolExecutor(segments.DOWNLOAD_CONCURRENCY)
     try:
         yield from pool.map(describe, times)
     finally:
         pool.shutdown(wait=False, cancel_futures=True)
 
 
-def _damaged_since_exports(store: Store, listing: Listing) -> Iterator[Stored]:
+def _find_damaged_change_files(store: Store, listing: ExportListing) -> Iterator[StoredExport]:
     """Yield the damaged bulk deletion files and change log segments."""
     for time_ms in listing.deletion_times:
         try:
@@ -126,14 +126,18 @@ def _damaged_since_exports(store: Store, listing: Listing) -> Iterator[Stored]:
         except ArchiveError as error:
             if error.code != "archive.damaged":
                 raise
-            yield Stored(time_ms, 0, None, (f"{error.what}: {error.why}",))
-    for segment in journal.read(store, journal.since(listing.sizes, max(listing.times, default=0))):
+            yield StoredExport(time_ms, 0, None, (f"{error.what}: {error.why}",))
+    for segment in journal.read(
+        store, journal.filter_since(listing.sizes, max(listing.times, default=0))
+    ):
         if segment.header is None and exists(store, segment.name):
-            yield Stored(segment.time_ms, 0, None, (f"{segment.name} is damaged",))
+            yield StoredExport(segment.time_ms, 0, None, (f"{segment.name} is damaged",))
 
 
-def _describe(store: Store, listing: Listing, time_ms: int, *, verify: bool = False) -> Stored:
-    name, record = records.object_name(time_ms, DATA), None
+def _inspect_export(
+    store: Store, listing: ExportListing, time_ms: int, *, verify: bool = False
+) -> StoredExport:
+    name, record = records.object_name(time_ms, DATA_SUFFIX), None
     problems = [] if listing.sizes.get(name) else [f"{name} is missing"]
     try:
         record = storage.read_record(store, time_ms)
@@ -143,7 +147,7 @@ def _describe(store: Store, listing: Listing, time_ms: int, *, verify: bool = Fa
         if error.code != "archive.damaged":
             raise
         problems.append(f"{error.what}: {error.why}")
-    damage_marker = records.object_name(time_ms, DAMAGED)
+    damage_marker = records.object_name(time_ms, DAMAGED_SUFFIX)
     with suppress(ArchiveError):  # the backup location may be read-only
         if verify and problems:
             store.create(damage_marker, b"")
@@ -151,11 +155,11 @@ def _describe(store: Store, listing: Listing, time_ms: int, *, verify: bool = Fa
             store.remove(damage_marker)
         elif damage_marker in listing.sizes and not problems:
             problems.append(f"{name} was found damaged")
-    return Stored(time_ms, listing.sizes.get(name, 0), record, tuple(problems))
+    return StoredExport(time_ms, listing.sizes.get(name, 0), record, tuple(problems))
 
 
 @contextmanager
-def recording_damage(store: Store) -> Iterator[None]:
+def record_damage_on_error(store: Store) -> Iterator[None]:
     """Mark an export as damaged if the block raises a damage error for it.
 
     `archive status` then fails until the next export is stored.
@@ -163,14 +167,16 @@ def recording_damage(store: Store) -> Iterator[None]:
     try:
         yield
     except ArchiveError as error:
-        time_ms = records.time_of(error.object_name)
+        time_ms = records.parse_object_time(error.object_name)
         if error.code == "archive.damaged" and time_ms is not None:
             with suppress(ArchiveError):
-                _describe(store, storage.listing(store), time_ms, verify=True)
+                _inspect_export(store, storage.list_objects(store), time_ms, verify=True)
         raise
 
 
-def status(store: Store, server: Reached | None = None, *, is_routine: bool = False) -> Status:
+def check_status(
+    store: Store, server: ConnectedServer | None = None, *, is_routine: bool = False
+) -> ExportBackupStatus:
     """Check that the newest export is stored, is recent, and was taken from `server`.
 
     Unless `is_routine` is set, also compare the backed-up jobs with the server's jobs.
@@ -179,89 +185,103 @@ def status(store: Store, server: Reached | None = None, *, is_routine: bool = Fa
         ArchiveError: `archive.store`.
         TargetError: Not all queues of the server can be read.
     """
-    listing, restore_test = storage.listing(store), segments.last_proof(store)
-    newest = _describe(store, listing, listing.times[-1]) if listing.times else None
-    faults = [Fault("damaged", problem) for problem in newest.problems] if newest else [_EMPTY]
+    listing, restore_test = storage.list_objects(store), segments.last_restore_test(store)
+    newest = _inspect_export(store, listing, listing.times[-1]) if listing.times else None
+    faults = (
+        [BackupFault("damaged", problem) for problem in newest.problems]
+        if newest
+        else [_EMPTY_BACKUP_FAULT]
+    )
     if newest is None or (record := newest.record) is None:
-        return Status(
+        return ExportBackupStatus(
             None, restore_test, tuple(fault.message for fault in faults), faults=tuple(faults)
         )
     exporter = lease.read(store) or ArchiverRecord()
     target = exporter.target or "TARGET"
-    hints = Advice.from_server(str(store), server) if server else Advice(str(store), target)
-    comparison = Comparison(retention.recorded(record, listing))
+    hints = (
+        BackupCommandBuilder.from_server(str(store), server)
+        if server
+        else BackupCommandBuilder(str(store), target)
+    )
+    comparison = ServerComparison(retention.list_recorded_losses(record, listing))
     if server is not None:
         comparison = compare(store, listing, record, server, is_routine=is_routine)
-    last_segments = journal.stored_since(store, record.time_ms)
-    last_ms = journal.time_of(max(last_segments, default="")) or 0
+    last_segments = journal.list_since(store, record.time_ms)
+    last_ms = journal.parse_timestamp(max(last_segments, default="")) or 0
     reported_ms = max(record.time_ms + record.took_ms, last_ms)
     has_stopped = journal.has_stopped(store, last_segments)
-    delay = _delay(record, reported_ms, comparison.coverage, has_stopped=has_stopped)
+    delay = _diagnose_backup_lag(record, reported_ms, comparison.coverage, has_stopped=has_stopped)
     faults += (
         *filter(None, [delay]),
         *comparison.faults,
-        *_failures(record, restore_test, exporter, hints),
+        *_iter_failure_faults(record, restore_test, exporter, hints),
     )
-    open_losses = retention.undecided(comparison.losses, listing)
+    open_losses = retention.filter_unresolved(comparison.losses, listing)
     problems = [str(fault) for fault in faults]
     major_losses = (loss for loss in open_losses if loss.is_major)
     problems += (describe_loss(loss, store, hints.target, hints.options) for loss in major_losses)
-    notes = (*comparison.notes, *_recent_gaps((*record.missed, *comparison.missed)))
-    return Status(
+    notes = (*comparison.notes, *_describe_recent_gaps((*record.missed, *comparison.missed)))
+    return ExportBackupStatus(
         newest=record, proof=restore_test, problems=tuple(problems), held=open_losses, advice=hints, notes=notes, lacking=comparison.lacking, faults=tuple(faults),
-        quiet=retention.quiet_parts(comparison.losses, listing), coverage=comparison.coverage, reported_ms=reported_ms,
+        quiet=retention.extract_quiet_losses(comparison.losses, listing), coverage=comparison.coverage, reported_ms=reported_ms,
     )  # fmt: skip
 
 
-def _delay(
-    newest: Record, reported_ms: int, coverage: Coverage, *, has_stopped: bool
-) -> Fault | None:
+def _diagnose_backup_lag(
+    newest: ExportRecord, reported_ms: int, coverage: BackupCoverage, *, has_stopped: bool
+) -> BackupFault | None:
     """Return the most serious fault showing that new jobs are not backed up, or None."""
     if is_overdue(newest, clock.now_ms()):
-        due = shown_time(newest.time_ms + newest.window_ms)
+        due = format_time_ms(newest.time_ms + newest.window_ms)
         message = f"the next export was due by {due}, but the backup process has not stored it"
-        return Fault("no_archiver", message)
+        return BackupFault("no_archiver", message)
     # Allow time for the backup process to restart, unless jobs have arrived in the meantime.
-    is_restarting = not coverage.lags and clock.now_ms() < reported_ms + RESTART_MS
+    is_restarting = not coverage.lags and clock.now_ms() < reported_ms + RESTART_GRACE_MS
     if (has_stopped and not is_restarting) or (
         newest.is_journaled and journal.is_overdue(reported_ms)
     ):
         reason = "the backup process was stopped" if has_stopped else "the change log ends"
-        return Fault(
-            "no_archiver", f"{reason} at {shown_time(reported_ms)}, so later jobs are not backed up"
+        return BackupFault(
+            "no_archiver",
+            f"{reason} at {format_time_ms(reported_ms)}, so later jobs are not backed up",
         )
     if late_queues := [lag.queue.short_name for lag in coverage.lags if lag.is_late]:
-        message = f"the events of {units.listed(late_queues, 3)} are not being backed up"
-        return Fault(
+        message = f"the events of {units.format_list(late_queues, 3)} are not being backed up"
+        return BackupFault(
             "behind", message, "check that the backup process is running, and read its log"
         )
     return None
 
 
-def _failures(
-    newest: Record, restore_test: Proof | None, exporter: ArchiverRecord, hints: Advice
-) -> Iterator[Fault]:
+def _iter_failure_faults(
+    newest: ExportRecord,
+    restore_test: RestoreTestResult | None,
+    exporter: ArchiverRecord,
+    hints: BackupCommandBuilder,
+) -> Iterator[BackupFault]:
     """Yield faults for incomplete or failed exports, and failed or overdue restore tests."""
     if exporter.unread:
         message = f"not all jobs are backed up, because {exporter.unread}. Raise maxmemory"
-        yield Fault("behind", message)
+        yield BackupFault("behind", message)
     if exporter.failure and exporter.failed_ms > newest.time_ms:
-        yield Fault("behind", f"the last export failed: {exporter.failure}")
+        yield BackupFault("behind", f"the last export failed: {exporter.failure}")
     if exporter.proofs and (
         test_problem := exporter.proofs.describe_problem(restore_test, clock.now_ms())
     ):
-        yield Fault("unproven", test_problem, hints.suggest_restore_test())
+        yield BackupFault("unproven", test_problem, hints.suggest_restore_test())
     if restore_test is not None and restore_test.differences:
-        yield Fault("unproven", f"the last restore test failed: {restore_test.differences[0]}")
+        yield BackupFault(
+            "unproven", f"the last restore test failed: {restore_test.differences[0]}"
+        )
 
 
-def _recent_gaps(missed: Sequence[MissedEvents]) -> Iterator[str]:
+def _describe_recent_gaps(missed: Sequence[MissedEvents]) -> Iterator[str]:
     """Describe the gaps of the last 24 hours, merging consecutive gaps in the same queue."""
     merged: list[MissedEvents] = []
     latest: dict[object, int] = {}
-    for gap in (gap for gap in missed if gap.until_ms > clock.now_ms() - NOTED_MS):
+    for gap in (gap for gap in missed if gap.until_ms > clock.now_ms() - GAP_REPORT_WINDOW_MS):
         index = latest.get((gap.queue, gap.cause))
-        if index is not None and gap.since_ms - merged[index].until_ms < JOINED_MS:
+        if index is not None and gap.since_ms - merged[index].until_ms < GAP_MERGE_WINDOW_MS:
             previous = merged[index]
             merged[index] = replace(gap, since_ms=previous.since_ms, keys=previous.keys + gap.keys)
         else:
@@ -276,72 +296,76 @@ def drop_journal(store: Store, before_ms: int, checkpoint: Callable[[], None]) -
     Raises:
         ArchiveError: `archive.store`.
     """
-    names = journal.stored_since(store, 0)
-    for name in sorted({*names} - {*journal.since(names, before_ms)}):
+    names = journal.list_since(store, 0)
+    for name in sorted({*names} - {*journal.filter_since(names, before_ms)}):
         checkpoint()
-        if not encryption.locked(store, name):
+        if not encryption.find_locked_period(store, name):
             store.remove(name)
 
 
-def is_overdue(newest: Record, now_ms: int) -> bool:
+def is_overdue(newest: ExportRecord, now_ms: int) -> bool:
     """Return whether the next export is overdue, allowing it twice the previous duration."""
-    return now_ms > newest.time_ms + newest.window_ms + newest.took_ms + GRACE_MS
+    return now_ms > newest.time_ms + newest.window_ms + newest.took_ms + OVERDUE_GRACE_MS
 
 
 def describe_loss(
-    loss: Loss, store: Store, target: str = "TARGET", options: Sequence[str] = ()
+    loss: RecordedLoss, store: Store, target: str = "TARGET", options: Sequence[str] = ()
 ) -> str:
     """Describe a loss, with the commands to restore it into `target` or acknowledge it."""
-    return f"{loss}: {advice(loss, store, target, options)}"
+    return f"{loss}: {format_loss_advice(loss, store, target, options)}"
 
 
-def advice(loss: Loss, store: Store, target: str, options: Sequence[str] = ()) -> str:
+def format_loss_advice(
+    loss: RecordedLoss, store: Store, target: str, options: Sequence[str] = ()
+) -> str:
     """Return the commands to restore a loss into `target` or acknowledge it."""
     queue_filter = loss.queues if loss.is_partly_accepted or not loss.is_major else ()
-    target = lost_jobs.target_for(target, loss.queues)
-    return lost_jobs.advice(
+    target = lost_jobs.build_target_address(target, loss.queues)
+    return lost_jobs.format_advice(
         store=str(store),
-        point=shown_time(loss.export_ms),
+        point=format_time_ms(loss.export_ms),
         target=target,
         only=queue_filter,
         options=options,
     )
 
 
-def accept(store: Store, queues: Sequence[str] = (), point: str | None = None) -> Sequence[Loss]:
+def accept(
+    store: Store, queues: Sequence[str] = (), point: str | None = None
+) -> Sequence[RecordedLoss]:
     """Acknowledge recorded losses, optionally limited to `queues` or a restore `point`.
 
     Raises:
         UsageError: `usage`: a queue has lost no jobs.
     """
-    listing, accepted = storage.listing(store), []
-    newest = next(storage.newest_first(store, listing.times), None)
-    recorded_losses = [*retention.recorded(newest, listing)] if newest else []
-    lost_jobs.require_point(point, [shown_time(loss.export_ms) for loss in recorded_losses])
+    listing, accepted = storage.list_objects(store), []
+    newest = next(storage.iter_newest_records(store, listing.times), None)
+    recorded_losses = [*retention.list_recorded_losses(newest, listing)] if newest else []
+    lost_jobs.require_point(point, [format_time_ms(loss.export_ms) for loss in recorded_losses])
     recorded_losses = [
-        loss for loss in recorded_losses if point in (None, shown_time(loss.export_ms))
+        loss for loss in recorded_losses if point in (None, format_time_ms(loss.export_ms))
     ]
-    missing = [(loss, retention.missing(loss, listing)) for loss in recorded_losses]
-    requested_queues = lost_jobs.chosen(
+    missing = [(loss, retention.get_missing_queues(loss, listing)) for loss in recorded_losses]
+    requested_queues = lost_jobs.select_queues(
         (queue for _loss, names in missing for queue in names), queues
     )
     for loss, missing_queues in missing:
         selected = [queue for queue in missing_queues if queue in requested_queues or not queues]
-        for suffix in map(records.acceptance, selected) if queues else (ACCEPTED,):
+        for suffix in map(records.get_accepted_suffix, selected) if queues else (ACCEPTED_SUFFIX,):
             with suppress(ExistsError):
                 store.create(records.object_name(loss.export_ms, suffix), b"")
         if selected:
-            accepted.append(retention.narrowed(loss, selected, listing))
+            accepted.append(retention.restrict_to_queues(loss, selected, listing))
     return accepted
 
 
 def prune(
     store: Store,
     since_ms: int,
-    agree: Callable[[Expired], None] = lambda _plan: None,
+    agree: Callable[[ExpiredObjects], None] = lambda _plan: None,
     *,
     dry_run: bool = False,
-) -> tuple[Expired, tuple[Loss, ...]]:
+) -> tuple[ExpiredObjects, tuple[RecordedLoss, ...]]:
     """Delete the exports that no restore to `since_ms` or later needs.
 
     Return the deleted objects, and the losses that keep an older export. Nothing is deleted unless
@@ -350,18 +374,24 @@ def prune(
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
-    listing = storage.listing(store)
-    undecryptable = unreadable(store, retention.expired(listing, since_ms, ()))
-    listing = storage.openable(store, listing)
+    listing = storage.list_objects(store)
+    undecryptable = group_undecryptable(
+        store, retention.find_expired_objects(listing, since_ms, ())
+    )
+    listing = storage.filter_decryptable(store, listing)
     older_times = [time_ms for time_ms in listing.times if time_ms <= since_ms]
     if not older_times:
-        return Expired(since_ms, (), 0, kept=undecryptable), ()
-    open_losses = retention.held(storage.read_record(store, listing.times[-1]), listing)
+        return ExpiredObjects(since_ms, (), 0, kept=undecryptable), ()
+    open_losses = retention.list_unresolved_losses(
+        storage.read_record(store, listing.times[-1]), listing
+    )
     pinning_losses = tuple(loss for loss in open_losses if loss.export_ms < older_times[-1])
-    names = retention.expired(listing, since_ms, [loss.export_ms for loss in pinning_losses])
-    needed_segments = journal.since(listing.sizes, older_times[-1])
-    names += tuple(sorted({*journal.since(listing.sizes, 0)}.difference(needed_segments)))
-    expired = Expired(
+    names = retention.find_expired_objects(
+        listing, since_ms, [loss.export_ms for loss in pinning_losses]
+    )
+    needed_segments = journal.filter_since(listing.sizes, older_times[-1])
+    names += tuple(sorted({*journal.filter_since(listing.sizes, 0)}.difference(needed_segments)))
+    expired = ExpiredObjects(
         since_ms, names, sum(listing.sizes[name] for name in names), kept=undecryptable
     )
     if names and not dry_run:

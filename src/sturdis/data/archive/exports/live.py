@@ -7,29 +7,38 @@ from msgspec import Struct
 
 from sturdis.access.bullmq import discovery, events, queues
 from sturdis.access.bullmq.reader import to_fields
-from sturdis.access.connect.connected_server import Reached
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link, ask, info
+from sturdis.access.redis.client import RedisConnection, execute_pipeline, info
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive.exports.records import Counters, Progress, QueueState, Record
-from sturdis.data.archive.losses import MARKS
-from sturdis.data.archive.pairing import Pairing, Server, pair
+from sturdis.data.archive.exports.records import (
+    ExportQueueState,
+    ExportRecord,
+    QueueCounters,
+    ServerCounters,
+)
+from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX
+from sturdis.data.archive.pairing import DatabasePairing, ServerIdentity, pair_databases
 from sturdis.errors import TargetError
 from sturdis.model import slots
 from sturdis.model.address import Sentinels
 from sturdis.model.bullmq.keys import STATES
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
-from sturdis.model.facts import Unseen
-from sturdis.model.replies import Command, Reply, calls, count, number, text
+from sturdis.model.facts import Unavailable
+from sturdis.model.replies import Command, Reply, as_int, as_text, get_int_field, sum_command_stats
 from sturdis.text.invocation import sturdis
 
-_MARKS = MARKS.decode()
+_RESTORE_MARKERS_KEY = RESTORE_MARKERS_SUFFIX.decode()
 
-_COUNTED = {**{state.part: state.count for state in STATES}, "repeat": "ZCARD", _MARKS: "HLEN"}
+_SIZE_COMMANDS = {
+    **{state.part: state.count for state in STATES},
+    "repeat": "ZCARD",
+    _RESTORE_MARKERS_KEY: "HLEN",
+}
 """Keys whose sizes reveal eventless changes such as a drain, with the command for each size."""
 
 
-class Pulse(Struct, frozen=True):
+class QueueFingerprint(Struct, frozen=True):
     """A cheap fingerprint of a queue. While it is unchanged, no job has moved."""
 
     last_event: str
@@ -37,71 +46,75 @@ class Pulse(Struct, frozen=True):
     """The id and priority counters. Only the latter reveals `changePriority`."""
     settings: Mapping[str, str]
     sizes: Mapping[str, int]
-    """The sizes of the non-empty keys in `_COUNTED`."""
+    """The sizes of the non-empty keys in `_SIZE_COMMANDS`."""
 
-    def is_continued_by(self, later: "Pulse") -> bool:
+    def is_continued_by(self, later: "QueueFingerprint") -> bool:
         """Return whether events cover all changes since. A restore writes jobs without events."""
-        return self.sizes.get(_MARKS) == later.sizes.get(_MARKS)
+        return self.sizes.get(_RESTORE_MARKERS_KEY) == later.sizes.get(_RESTORE_MARKERS_KEY)
 
-    def is_idle_until(self, later: "Pulse") -> bool:
+    def is_idle_until(self, later: "QueueFingerprint") -> bool:
         """Return whether nothing has changed since. A running job changes without events."""
         return self == later and "active" not in self.sizes
 
 
-def pulse(link: Link, queue: Queue, earlier: Pulse | None = None) -> Pulse:
+def read_fingerprint(
+    link: RedisConnection, queue: Queue, earlier: QueueFingerprint | None = None
+) -> QueueFingerprint:
     """Read a queue's fingerprint from the selected database. `earlier` saves commands."""
-    filled = [*(earlier.sizes if earlier else _COUNTED)]
-    empty = [part for part in _COUNTED if part not in filled]
+    filled = [*(earlier.sizes if earlier else _SIZE_COMMANDS)]
+    empty = [part for part in _SIZE_COMMANDS if part not in filled]
     commands: list[Command] = [
         ("MGET", queue.key("id"), queue.key("pc")),
         ("HGETALL", queue.key("meta")),
-        *((_COUNTED[part], queue.key(part)) for part in filled),
+        *((_SIZE_COMMANDS[part], queue.key(part)) for part in filled),
     ]
     if empty:
         commands.append(("EXISTS", *map(queue.key, empty)))
-    last_event = events.last_id(link, queue)
-    counters, meta, *sizes = ask(link, commands)
+    last_event = events.read_last_id(link, queue)
+    counters, meta, *sizes = execute_pipeline(link, commands)
     if empty and sizes.pop() != 0:
-        sizes += ask(link, [(_COUNTED[part], queue.key(part)) for part in empty])
-    size_by_part = {part: count(size) for part, size in zip((*filled, *empty), sizes, strict=False)}
+        sizes += execute_pipeline(link, [(_SIZE_COMMANDS[part], queue.key(part)) for part in empty])
+    size_by_part = {
+        part: as_int(size) for part, size in zip((*filled, *empty), sizes, strict=False)
+    }
     existing = {part: size for part, size in size_by_part.items() if size}
-    return Pulse(last_event, counters, to_fields(meta), existing)
+    return QueueFingerprint(last_event, counters, to_fields(meta), existing)
 
 
-class Paired(Struct, frozen=True):
+class PairedServer(Struct, frozen=True):
     """Connections to a server, and the mapping between the backup and that server."""
 
     masters: Masters
-    pairing: Pairing
+    pairing: DatabasePairing
 
     @contextmanager
-    def select(self, exported: Queue) -> Iterator[tuple[Link, Queue]]:
+    def select(self, exported: Queue) -> Iterator[tuple[RedisConnection, Queue]]:
         """Select the database for an exported queue, and yield the connection and live queue."""
         db = self.pairing.get_comparison_db(exported.db or 0)
         queue = Queue(exported.prefix, exported.name, None if db == self.masters.entry.db else db)
-        with keyspace.selected(link := self.masters.get_connection(queue), queue.db):
+        with keyspace.using_database(link := self.masters.get_connection(queue), queue.db):
             yield link, queue
 
 
-def pair_with(
+def pair_server(
     masters: Masters,
     sentinels: Sentinels | None,
-    newest: Record,
+    newest: ExportRecord,
     chosen: Sequence[Queue] = (),
     known_run_ids: Sequence[str] = (),
-) -> Paired:
+) -> PairedServer:
     """Pair a server with the `chosen` queues, which default to the newest export's queues."""
     names = {
-        *_addresses(masters),
-        *_sentinel_names(sentinels),
-        *(known_run_ids or run_ids(masters)),
+        *_list_addresses(masters),
+        *_list_sentinel_names(sentinels),
+        *(known_run_ids or read_run_ids(masters)),
     }
-    server = Server(frozenset(names), masters.entry.address.explicit_db)
+    server = ServerIdentity(frozenset(names), masters.entry.address.explicit_db)
     databases = {queue.db or 0 for queue in chosen or newest.queue_names}
-    return Paired(masters, pair(newest.server, databases, server))
+    return PairedServer(masters, pair_databases(newest.server, databases, server))
 
 
-def survey(masters: Masters) -> dict[Queue, QueueState]:
+def scan_queues(masters: Masters) -> dict[Queue, ExportQueueState]:
     """Return the state of every queue, by its name on these connections.
 
     Raises:
@@ -109,31 +122,40 @@ def survey(masters: Masters) -> dict[Queue, QueueState]:
         RefusedError: The user may not read a queue.
     """
     require_complete([*masters.failures.values()])
-    snapshots, coverage = discovery.find(masters)
+    snapshots, coverage = discovery.find_queues(masters)
     require_complete(coverage.gaps)
-    return states_of(masters, snapshots)
+    return read_snapshot_states(masters, snapshots)
 
 
-def states_of(masters: Masters, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, QueueState]:
+def read_snapshot_states(
+    masters: Masters, snapshots: Sequence[QueueSnapshot]
+) -> dict[Queue, ExportQueueState]:
     """Return the states of queues that were just found."""
-    by_queue: dict[Queue, QueueState] = {}
+    by_queue: dict[Queue, ExportQueueState] = {}
     for snapshot in snapshots:
-        with keyspace.selected(link := masters.get_connection(snapshot.queue), snapshot.queue.db):
-            by_queue[snapshot.queue] = _state(
+        with keyspace.using_database(
+            link := masters.get_connection(snapshot.queue), snapshot.queue.db
+        ):
+            by_queue[snapshot.queue] = _read_state(
                 link, snapshot, masters.get_master_name(snapshot.queue)
             )
     return by_queue
 
 
-def states(link: Link, names: Sequence[Queue], master: str = "") -> dict[Queue, QueueState]:
+def read_states(
+    link: RedisConnection, names: Sequence[Queue], master: str = ""
+) -> dict[Queue, ExportQueueState]:
     """Return the states of the named queues that exist in the selected database."""
-    return {snapshot.queue: _state(link, snapshot, master) for snapshot in queues.look(link, names)}
+    return {
+        snapshot.queue: _read_state(link, snapshot, master)
+        for snapshot in queues.snapshot_queues(link, names)
+    }
 
 
-def _state(link: Link, snapshot: QueueSnapshot, master: str) -> QueueState:
-    queue, now = snapshot.queue, progress(link, snapshot.queue)
+def _read_state(link: RedisConnection, snapshot: QueueSnapshot, master: str) -> ExportQueueState:
+    queue, now = snapshot.queue, read_progress(link, snapshot.queue)
     db = link.db if queue.db is None else queue.db
-    return QueueState(
+    return ExportQueueState(
         prefix=queue.prefix,
         queue=queue.name,
         db=db,
@@ -161,12 +183,15 @@ def require_complete(gaps: Sequence[str]) -> None:
         )
 
 
-def progress(link: Link, queue: Queue) -> Progress:
+def read_progress(link: RedisConnection, queue: Queue) -> QueueCounters:
     """Read a queue's counters. Its database must already be selected."""
-    (counter,), extent = ask(link, [("GET", queue.key("id"))]), events.extent(link, queue)
+    (counter,), extent = (
+        execute_pipeline(link, [("GET", queue.key("id"))]),
+        events.read_extent(link, queue),
+    )
     is_untrimmed = extent.is_untrimmed and bool(extent.first)
-    return Progress(
-        last_id=count(counter),
+    return QueueCounters(
+        last_id=as_int(counter),
         first_event=extent.first,
         last_event=extent.last,
         events_added=extent.added,
@@ -174,26 +199,26 @@ def progress(link: Link, queue: Queue) -> Progress:
     )
 
 
-def run_ids(masters: Masters) -> tuple[str, ...]:
+def read_run_ids(masters: Masters) -> tuple[str, ...]:
     """Return the `run_id` of each master that reports one."""
-    return _run_ids(infos(masters, "server"))
+    return _extract_run_ids(read_master_info(masters, "server"))
 
 
-def _run_ids(master_infos: Sequence[Mapping[str, str]]) -> tuple[str, ...]:
+def _extract_run_ids(master_infos: Sequence[Mapping[str, str]]) -> tuple[str, ...]:
     return tuple(fields["run_id"] for fields in master_infos if "run_id" in fields)
 
 
-def counters(masters: Masters) -> Counters:
+def read_counters(masters: Masters) -> ServerCounters:
     """Read the INFO counters that reveal a restart, a flush, an eviction or a clean."""
-    stats = infos(masters)  # the default sections include the run ID
-    commands = infos(masters, "commandstats")
+    stats = read_master_info(masters)  # the default sections include the run ID
+    commands = read_master_info(masters, "commandstats")
     evictions = flushes = removals = None
     if all("evicted_keys" in fields for fields in stats):
-        evictions = sum(number(fields, "evicted_keys") for fields in stats)
+        evictions = sum(get_int_field(fields, "evicted_keys") for fields in stats)
     if all(commands):
-        flushes = sum(calls(fields, "flushall", "flushdb") for fields in commands)
-        removals = sum(calls(fields, "lrem", "lset") for fields in commands)
-    return Counters(_run_ids(stats), flushes, evictions, removals)
+        flushes = sum(sum_command_stats(fields, "flushall", "flushdb") for fields in commands)
+        removals = sum(sum_command_stats(fields, "lrem", "lset") for fields in commands)
+    return ServerCounters(_extract_run_ids(stats), flushes, evictions, removals)
 
 
 def may_evict_jobs(fields: Mapping[str, str]) -> bool:
@@ -205,38 +230,38 @@ def may_evict_jobs(fields: Mapping[str, str]) -> bool:
     return not fields.get("maxmemory_policy", "").startswith("volatile")
 
 
-def infos(masters: Masters, *sections: str) -> list[Mapping[str, str]]:
+def read_master_info(masters: Masters, *sections: str) -> list[Mapping[str, str]]:
     """Return each master's INFO fields, or an empty mapping if the command is denied."""
     replies = (info(link, *sections) for link in masters.links.values())
-    return [{} if isinstance(fields, Unseen) else fields for fields in replies]
+    return [{} if isinstance(fields, Unavailable) else fields for fields in replies]
 
 
-def moving(masters: Masters, names: Sequence[Queue]) -> Iterator[str]:
+def describe_migrating_queues(masters: Masters, names: Sequence[Queue]) -> Iterator[str]:
     """Yield a message for each queue whose slot is migrating, so a scan may miss its keys."""
     if not masters.is_cluster:
         return
     for master, link, local_queues in masters.iter_queue_owners(names):
-        (reply,) = ask(link, [("CLUSTER", "NODES")])
-        nodes, slot_map = text(reply), slots.parse(text(reply))
-        for queue in (name for name in local_queues if slots.tag_of(name.base)):
+        (reply,) = execute_pipeline(link, [("CLUSTER", "NODES")])
+        nodes, slot_map = as_text(reply), slots.parse(as_text(reply))
+        for queue in (name for name in local_queues if slots.extract_hash_tag(name.base)):
             key = queue.key("meta")
-            if f"[{slots.slot_of(key)}-" in nodes or not slot_map.is_local_key(key):
+            if f"[{slots.get_key_slot(key)}-" in nodes or not slot_map.is_local_key(key):
                 yield f"{queue} is moving from {master} to another master"
 
 
-def sources(server: Reached, masters: Masters) -> tuple[str, ...]:
+def list_source_addresses(server: ConnectedServer, masters: Masters) -> tuple[str, ...]:
     """Return the server's addresses. At least one survives a failover or resharding."""
-    names = _sentinel_names(server.sentinels) or _addresses(masters)
+    names = _list_sentinel_names(server.sentinels) or _list_addresses(masters)
     scope = f" (database {masters.entry.db})" if masters.entry.has_explicit_db else ""
     return tuple(f"{name}{scope}" for name in dict.fromkeys(names))
 
 
-def _addresses(masters: Masters) -> list[str]:
+def _list_addresses(masters: Masters) -> list[str]:
     links = (masters.entry, *masters.links.values())
     return [str(link.address.without_login()).partition("://")[2] for link in links]
 
 
-def _sentinel_names(group: Sentinels | None) -> list[str]:
+def _list_sentinel_names(group: Sentinels | None) -> list[str]:
     if group is None:
         return []
     return [f"{group.master_name} of {address.host}:{address.port}" for address in group.addresses]

@@ -5,33 +5,39 @@ from collections.abc import Callable, Iterator, Sequence
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import events, history
-from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueuePart, SchedulerLine
+from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueueRecord, SchedulerLine
 from sturdis.access.bullmq.restore import stuck
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import ask
+from sturdis.access.redis.client import execute_pipeline
 from sturdis.data.archive import losses
 from sturdis.data.archive.exports import live, retention, storage
-from sturdis.data.archive.exports.ledger.partial import childless_parents, is_stub
-from sturdis.data.archive.exports.live import Paired
-from sturdis.data.archive.exports.records import Listing, Loss, QueueState, Record, event_order
-from sturdis.data.archive.losses import MARKS, Marks
+from sturdis.data.archive.exports.ledger.partial import find_childless_parents, is_stub
+from sturdis.data.archive.exports.live import PairedServer
+from sturdis.data.archive.exports.records import (
+    ExportListing,
+    ExportQueueState,
+    ExportRecord,
+    RecordedLoss,
+    event_order,
+)
+from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX, RestoreMarkers
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import suppress_codes
-from sturdis.model.bullmq.changes import ended
+from sturdis.model.bullmq.changes import find_finished_jobs
 from sturdis.model.bullmq.layout import next_job_ids
-from sturdis.model.bullmq.queues import FINISHED, Queue
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes
 
-AT_ONCE = 500
+BATCH_SIZE = 500
 
 
-def with_returns(
+def mark_restored_queues(
     store: Store,
-    listing: Listing,
-    newest: Record,
-    server: Paired,
+    listing: ExportListing,
+    newest: ExportRecord,
+    server: PairedServer,
     checkpoint: Callable[[], None] = lambda: None,
-) -> tuple[Loss, ...]:
+) -> tuple[RecordedLoss, ...]:
     """Return an export's unacknowledged losses, with `back` set to the restored queues.
 
     Raises:
@@ -39,8 +45,8 @@ def with_returns(
         RefusedError: The user may not read a queue.
     """
     checked = []
-    for loss in retention.recorded(newest, listing):
-        states = [*_live_states(server, retention.missing(loss, listing), loss)]
+    for loss in retention.list_recorded_losses(newest, listing):
+        states = [*_iter_live_states(server, retention.get_missing_queues(loss, listing), loss)]
         checks = (
             _check_queues(store, loss, server, states=states, checkpoint=checkpoint)
             if states
@@ -53,40 +59,48 @@ def with_returns(
             for name, jobs in zip(loss.queues, loss.counts, strict=False)
         )
         updated = replace(loss, back=(*loss.back, *restored), counts=counts)
-        checked.append(replace(updated, is_made_up=not retention.missing(updated, listing)))
+        checked.append(
+            replace(updated, is_made_up=not retention.get_missing_queues(updated, listing))
+        )
     return tuple(checked)
 
 
-def _live_states(server: Paired, names: Sequence[Queue], loss: Loss) -> Iterator[QueueState]:
+def _iter_live_states(
+    server: PairedServer, names: Sequence[Queue], loss: RecordedLoss
+) -> Iterator[ExportQueueState]:
     for name in names:
         with server.select(name) as (link, queue):
             # Some applications delete queues all day: read their files only after a restore.
             if name in loss.quiet:
-                may_be_restored = history.has_file(link, queue, loss.file)
+                may_be_restored = history.is_file_restored(link, queue, loss.file)
             else:
-                may_be_restored = loss.is_major or ask(link, [("EXISTS", queue.key(MARKS))]) == [1]
+                may_be_restored = loss.is_major or execute_pipeline(
+                    link, [("EXISTS", queue.key(RESTORE_MARKERS_SUFFIX))]
+                ) == [1]
             if may_be_restored:
-                for state in live.states(link, [queue]).values():
+                for state in live.read_states(link, [queue]).values():
                     yield replace(state, db=name.db or 0)
 
 
 def _check_queues(
     store: Store,
-    loss: Loss,
-    server: Paired,
-    states: Sequence[QueueState],
+    loss: RecordedLoss,
+    server: PairedServer,
+    states: Sequence[ExportQueueState],
     checkpoint: Callable[[], None],
-) -> "list[_Check]":
+) -> "list[_QueueRestoreCheck]":
     """Check which lost jobs have been restored to the queues in `states`."""
     with suppress_codes("archive.damaged"):  # `verify` reports damage
-        record = storage.record_of(store, loss)
+        record = storage.read_loss_record(store, loss)
         exported = {state.name: state for state in record.queues}
         checks = {
-            (state.prefix, state.queue, state.db): _Check(server, state, exported[state.name], loss)
+            (state.prefix, state.queue, state.db): _QueueRestoreCheck(
+                server, state, exported[state.name], loss
+            )
             for state in states
         }
         pending = set(checks)
-        for line, _content in storage.lines(store, record, checkpoint):
+        for line, _content in storage.read_lines(store, record, checkpoint):
             if (name := (line.prefix, line.queue, line.db or 0)) in pending:
                 checks[name].add(line)
                 if checks[name].lacks_one and not checks[name].is_partly_restored:
@@ -99,7 +113,7 @@ def _check_queues(
     return []
 
 
-class _Check:
+class _QueueRestoreCheck:
     """Checks whether a live queue has the jobs of an export.
 
     An unfinished job counts as restored if the queue has it, has run it, or has a restore's mark
@@ -107,7 +121,13 @@ class _Check:
     no unfinished jobs, and then one is enough.
     """
 
-    def __init__(self, server: Paired, now: QueueState, exported: QueueState, loss: Loss) -> None:
+    def __init__(
+        self,
+        server: PairedServer,
+        now: ExportQueueState,
+        exported: ExportQueueState,
+        loss: RecordedLoss,
+    ) -> None:
         self.name = now.name
         self._live = now
         self._file = loss.file
@@ -120,7 +140,7 @@ class _Check:
         self._batch: list[JobLine | SchedulerLine] = []
         self._scheduled: dict[bytes, JobLine] = {}
         """The unfinished jobs of schedulers, which come before the schedulers in a file."""
-        self._marks = Marks()
+        self._marks = RestoreMarkers()
         self._restored: set[tuple[bytes, int]] | None = None
         self._ran: frozenset[bytes] = frozenset()
         self._had_finished = self._has_restored_job = self.lacks_one = False
@@ -137,16 +157,16 @@ class _Check:
         """Whether some, but not all, of the jobs have been restored."""
         return self.lacks_one and bool(self._restored)
 
-    def add(self, line: QueuePart) -> None:
+    def add(self, line: QueueRecord) -> None:
         if isinstance(line, SchedulerLine) or (  # a scheduler stands in for its jobs
             isinstance(line, JobLine)
             and line.doubt not in ("removed", "reused")
-            and not losses.scheduler_of(to_bytes(line.id))
+            and not losses.get_scheduler_prefix(to_bytes(line.id))
         ):
             self._batch.append(line)
-        elif isinstance(line, JobLine) and not line.doubt and line.state not in FINISHED:
+        elif isinstance(line, JobLine) and not line.doubt and line.state not in FINISHED_STATES:
             self._scheduled[to_bytes(line.id)] = line
-        if len(self._batch) >= AT_ONCE:
+        if len(self._batch) >= BATCH_SIZE:
             self._check_batch()
 
     def finish(self) -> None:
@@ -155,8 +175,10 @@ class _Check:
             self._check_batch()
         # Retention may have removed the finished jobs again.
         if not self.lacks_one and not self.is_restored:
-            with keyspace.selected(self._link, self._queue.db):
-                self._has_restored_job = history.has_file(self._link, self._queue, self._file)
+            with keyspace.using_database(self._link, self._queue.db):
+                self._has_restored_job = history.is_file_restored(
+                    self._link, self._queue, self._file
+                )
 
     def _check_batch(self) -> None:
         batch = self._batch
@@ -164,17 +186,17 @@ class _Check:
         link = self._link
         queue = self._queue
         jobs = [line for line in batch if isinstance(line, JobLine)]
-        finished = [job for job in jobs if job.state in (*FINISHED, ORPHANED)]
-        unfinished = [job for job in jobs if job.state not in (*FINISHED, ORPHANED)]
+        finished = [job for job in jobs if job.state in (*FINISHED_STATES, ORPHANED)]
+        unfinished = [job for job in jobs if job.state not in (*FINISHED_STATES, ORPHANED)]
         schedulers = [line for line in batch if isinstance(line, SchedulerLine)]
-        with keyspace.selected(link, queue.db):
-            due_times = stuck.due_times(link, queue, schedulers)
+        with keyspace.using_database(link, queue.db):
+            due_times = stuck.read_due_times(link, queue, schedulers)
             unfinished += self._iter_scheduled_jobs(schedulers, due_times)
             self.missing += due_times.count(None) + len(self._find_missing_jobs(unfinished))
             self.lacks_one |= self.missing > 0
             if self._is_eviction:  # A parent can keep its hash, and lose only its set of children.
                 parents = [to_bytes(job.id) for job in unfinished if job.dependencies]
-                self.lacks_one |= bool(childless_parents(link, queue, parents))
+                self.lacks_one |= bool(find_childless_parents(link, queue, parents))
             self._had_finished |= bool(finished)
             self._has_restored_job |= bool(unfinished)
             if not self._has_restored_job:
@@ -188,7 +210,7 @@ class _Check:
             ids = next_job_ids(to_bytes(scheduler.id), due) if due else ()
             for job in filter(None, map(self._scheduled.get, ids)):
                 key = self._queue.key(to_bytes(job.id))
-                (timestamp,) = ask(self._link, [("HGET", key, "timestamp")])
+                (timestamp,) = execute_pipeline(self._link, [("HGET", key, "timestamp")])
                 # Registering a scheduler again adds a job with the same ID and a new timestamp.
                 if timestamp in (None, to_bytes(job.fields["timestamp"])):
                     yield job
@@ -196,7 +218,7 @@ class _Check:
     def _exclude_stubs(self, jobs: Sequence[bytes]) -> set[bytes]:
         """Drop the jobs that a worker ran without their data."""
         fields = [("HMGET", self._queue.key(job), "timestamp", "processedOn") for job in jobs]
-        hashes = zip(jobs, ask(self._link, fields), strict=True)
+        hashes = zip(jobs, execute_pipeline(self._link, fields), strict=True)
         return {job for job, values in hashes if not is_stub(values)}
 
     def _find_missing_jobs(self, lines: Sequence[JobLine]) -> list[tuple[bytes, bytes]]:
@@ -211,7 +233,7 @@ class _Check:
         staged = [job for job in jobs if marked[job] in self._marks.staged]
         for new_id in (False, True):
             keys = (self._queue.key(b"-".join(job) if new_id else job[0]) for job in jobs)
-            timestamps = ask(self._link, [("HGET", key, "timestamp") for key in keys])
+            timestamps = execute_pipeline(self._link, [("HGET", key, "timestamp") for key in keys])
             jobs = [
                 job for job, timestamp in zip(jobs, timestamps, strict=True) if timestamp != job[1]
             ]
@@ -220,12 +242,14 @@ class _Check:
     def _read_history(self, file: str) -> set[tuple[bytes, int]]:
         """Read once which jobs were restored from the export, and which have run since it."""
         if self._restored is None:
-            fields = history.marks_of_file(self._link, self._queue, file)
+            fields = history.read_restore_markers(self._link, self._queue, file)
             self._restored = set(self._marks.read(fields.items()))
             if since := self._since:
                 now = self._live.progress
                 entry = event_order(since)
                 is_complete = now.is_untrimmed or event_order(now.first_event) <= entry
                 if is_complete and now.last_event:
-                    self._ran = ended(events.read(self._link, self._queue, since, now.last_event))
+                    self._ran = find_finished_jobs(
+                        events.read(self._link, self._queue, since, now.last_event)
+                    )
         return self._restored

@@ -7,14 +7,14 @@ from typing import BinaryIO, TypeVar
 from sturdis.access.bullmq import export_format
 from sturdis.access.bullmq.export_format import (
     ORPHANED,
-    SCORED,
+    SORTED_SET_STATES,
     JobLine,
     KeyLine,
-    QueuePart,
+    QueueRecord,
     SchedulerLine,
 )
-from sturdis.access.bullmq.reader import MORE
-from sturdis.data.archive.exports.records import QueueState
+from sturdis.access.bullmq.reader import EXTRA_KEY_SUFFIXES
+from sturdis.data.archive.exports.records import ExportQueueState
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes
@@ -35,7 +35,7 @@ CREATE INDEX jobs_of_queue ON jobs (queue, at);
 `parts` lists keys that are known not to be jobs: scheduler hashes, job logs and the like.
 """
 
-_UNCHANGED = """
+_UNCHANGED_JOB_QUERY = """
 SELECT at FROM jobs WHERE db = ?1 AND key = ?2 AND has_key AND is_in_place AND NOT has_changed
 AND NOT EXISTS (
     SELECT 1 FROM children LEFT JOIN jobs AS child ON child.db = ?1 AND child.key = children.child
@@ -44,10 +44,10 @@ AND NOT EXISTS (
 )
 """
 
-_Line = TypeVar("_Line", bound=QueuePart)
+_Line = TypeVar("_Line", bound=QueueRecord)
 
 
-class EarlierExport:
+class PreviousExportIndex:
     """An index of an export file. A job counts as changed until it is seen in its old state.
 
     Args:
@@ -60,7 +60,7 @@ class EarlierExport:
     """
 
     def __init__(
-        self, database: sqlite3.Connection, file: BinaryIO, states: Mapping[Queue, QueueState]
+        self, database: sqlite3.Connection, file: BinaryIO, states: Mapping[Queue, ExportQueueState]
     ) -> None:
         self._database, self._execute, self._file = database, database.execute, file
         self._queue_ids = {queue: number for number, queue in enumerate(states)}
@@ -69,20 +69,20 @@ class EarlierExport:
         offset = file.seek(0)
         for content in file if names else ():
             line = export_format.decode(content, "the previous export")
-            if isinstance(line, QueuePart) and (
+            if isinstance(line, QueueRecord) and (
                 queue := names.get((line.prefix, line.queue, line.db or 0))
             ):
                 self._add(queue, line, offset)
             offset += len(content)
 
-    def _add(self, queue: Queue, line: QueuePart, offset: int) -> None:
+    def _add(self, queue: Queue, line: QueueRecord, offset: int) -> None:
         if isinstance(line, JobLine):
             self._add_job(queue, line, offset)
             return
         name = b""
         if isinstance(line, SchedulerLine):
             name = to_bytes(line.id)
-            self._add_part(queue, layout.SCHEDULED + name)
+            self._add_part(queue, layout.SCHEDULED_JOB_PREFIX + name)
         elif isinstance(line, KeyLine):
             name = to_bytes(line.key)
         row = (self._queue_ids[queue], line.kind, name, offset)
@@ -91,14 +91,14 @@ class EarlierExport:
     def _add_job(self, queue: Queue, job: JobLine, offset: int) -> None:
         name = to_bytes(job.id)
         db, key = self._make_key(queue, name)
-        score = float(job.place) if job.state in SCORED else None
+        score = float(job.place) if job.state in SORTED_SET_STATES else None
         # A running job updates its data and writes its log without an event.
         flags = (job.state == ORPHANED, job.state == "active")
         row = (db, key, self._queue_ids[queue], name, offset, job.state, score, *flags)
         self._execute(
             "INSERT OR REPLACE INTO jobs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, 0, ?)", (*row, job.rank)
         )
-        for part, suffix in MORE.items():
+        for part, suffix in EXTRA_KEY_SUFFIXES.items():
             if getattr(job, part):
                 self._add_part(queue, name + suffix)
         for child in job.dependencies:
@@ -161,7 +161,7 @@ class EarlierExport:
 
     def get_unchanged_offset(self, queue: Queue, job: bytes) -> int | None:
         """Return a job's file offset, or None if the job or a child may have changed."""
-        row = self._execute(_UNCHANGED, self._make_key(queue, job)).fetchone()
+        row = self._execute(_UNCHANGED_JOB_QUERY, self._make_key(queue, job)).fetchone()
         return int(row[0]) if row else None
 
     def get_offset(self, queue: Queue, kind: str, name: bytes) -> int | None:

@@ -11,34 +11,34 @@ from datetime import UTC, datetime
 from msgspec import Struct
 
 from sturdis.data.archive import layout, losses
-from sturdis.data.archive.losses import CameBack
-from sturdis.data.archive.pairing import Server
+from sturdis.data.archive.losses import RestartDataState
+from sturdis.data.archive.pairing import ServerIdentity
 from sturdis.model import formats
 from sturdis.model.bullmq import events
 from sturdis.model.bullmq.expectations import Expectations
 from sturdis.model.bullmq.queues import Queue
 from sturdis.text import units
 
-VERSION = formats.FIRST
+VERSION = formats.FIRST_VERSION
 
-FOLDER = "exports/"
+EXPORTS_PREFIX = "exports/"
 
-DATA, RECORD, ACCEPTED = ".jsonl.zst", ".json", ".accepted"
+DATA_SUFFIX, RECORD_SUFFIX, ACCEPTED_SUFFIX = ".jsonl.zst", ".json", ".accepted"
 """Name suffixes: an export file, its record, and the marker of an accepted loss."""
 
-GONE = ".gone"
-"""Inserted before `DATA` and `RECORD` in the object names of a bulk deletion."""
+DELETION_SUFFIX = ".gone"
+"""Inserted before `DATA_SUFFIX` and `RECORD_SUFFIX` in the object names of a bulk deletion."""
 
-DAMAGED = ".damaged"
+DAMAGED_SUFFIX = ".damaged"
 """Name suffix of the empty object that marks an export as damaged."""
 
-_NAME = re.compile(
-    rf"{FOLDER}(\d{{8}}T\d{{6}}\.\d{{3}})Z"
+_OBJECT_NAME_PATTERN = re.compile(
+    rf"{EXPORTS_PREFIX}(\d{{8}}T\d{{6}}\.\d{{3}})Z"
     r"((\.gone)?(\.jsonl\.zst|\.json)|\.damaged|\.accepted(-\w+)?)"
 )
 
 
-class Progress(Struct, frozen=True):
+class QueueCounters(Struct, frozen=True):
     """A queue's id counter and event stream bounds. They decrease only if data is lost."""
 
     last_id: int = 0
@@ -54,10 +54,10 @@ class Progress(Struct, frozen=True):
     @property
     def created_ms(self) -> int:
         """The time of the queue's first job, or 0 if its events have been trimmed."""
-        return events.order(self.first_event)[0] if self.is_untrimmed else 0
+        return events.event_sort_key(self.first_event)[0] if self.is_untrimmed else 0
 
 
-class QueueState(Struct, frozen=True):
+class ExportQueueState(Struct, frozen=True):
     """A queue in an export, or on the live server."""
 
     prefix: str
@@ -66,9 +66,9 @@ class QueueState(Struct, frozen=True):
     master: str
     """HOST:PORT in a Redis Cluster, else empty."""
     counts: Mapping[str, int]
-    progress: Progress
+    progress: QueueCounters
     """The counters after the queue's jobs were read."""
-    before: Progress
+    before: QueueCounters
     """The counters before the jobs were read. The journal continues from this last event."""
 
     @property
@@ -82,7 +82,7 @@ class QueueState(Struct, frozen=True):
         return sum(self.counts.values())
 
 
-class Loss(Struct, frozen=True):
+class RecordedLoss(Struct, frozen=True):
     """Jobs that the server no longer has."""
 
     export_ms: int
@@ -114,31 +114,33 @@ class Loss(Struct, frozen=True):
     """Queues that trigger no alert, because their jobs had failed or were removed normally."""
     file: str = ""
     """The id of the file with its jobs, which a restore records on the server."""
-    came_back: CameBack = ""
+    came_back: RestartDataState = ""
 
     def __str__(self) -> str:
-        names = units.listed([queue.short_name for queue in self.queues], 5)
+        names = units.format_list([queue.short_name for queue in self.queues], 5)
         verb = "has lost" if self.is_major else "may have lost"
         jobs = f"{self.jobs:,} job{'s' * (self.jobs != 1)}"
         if not self.noticed_ms:
-            when = layout.shown_time(self.export_ms)
+            when = layout.format_time_ms(self.export_ms)
             return f"the server {verb} {names}, with {jobs} in the export of {when}"
-        cause = f", probably by {_ACCIDENTS[self.kind]}" if self.kind in _ACCIDENTS else ""
-        when = layout.shown_time(self.noticed_ms)
+        cause = (
+            f", probably by {_DELETION_LABELS[self.kind]}" if self.kind in _DELETION_LABELS else ""
+        )
+        when = layout.format_time_ms(self.noticed_ms)
         return f"the server {verb} {jobs} of {names}{cause}, noticed at {when}"
 
 
-_ACCIDENTS = {
+_DELETION_LABELS = {
     "flush": "a flush", "restart": "a restart", "obliterate": "an obliterate", "drain": "a drain",
     "rollback": "a rollback", "eviction": "eviction",
 }  # fmt: skip
 
 
-class Accident(Struct, frozen=True, kw_only=True):
+class DeletionDetails(Struct, frozen=True, kw_only=True):
     """Details of a deletion that removed jobs before they completed."""
 
     kind: str
-    """A `ledger.verdicts.Kind`, such as "flush" or "drain"."""
+    """A `ledger.verdicts.DeletionKind`, such as "flush" or "drain"."""
     base_ms: int
     """The time of the last export before the deletion."""
     noticed_ms: int
@@ -154,16 +156,16 @@ class MissedEvents(Struct, frozen=True):
     since_ms: int
     until_ms: int
     cause: str
-    """A `follow.Gap` such as "trimmed", or "unsaved", "evicted", "set back" or "damaged"."""
+    """A `follow.EventGapReason` such as "trimmed", or "unsaved", "evicted", "set back" or "damaged"."""
     queue: Queue | None = None
     keys: int = 0
 
     def __str__(self) -> str:
-        when = f"between {layout.shown_time(self.since_ms)} and {layout.shown_time(self.until_ms)}"
+        when = f"between {layout.format_time_ms(self.since_ms)} and {layout.format_time_ms(self.until_ms)}"
         if self.cause == "damaged":
             return f"cannot check for jobs lost {when}, because the earlier exports are unreadable"
         if self.queue is None:
-            keys = units.counted(self.keys, "key")
+            keys = units.pluralize(self.keys, "key")
             return (
                 f"the server evicted {keys} {when}. A job whose key was evicted runs without data"
             )
@@ -179,7 +181,7 @@ class MissedEvents(Struct, frozen=True):
         return f"{gap}, so a restore may miss or repeat jobs from that time"
 
 
-class Counters(Struct, frozen=True):
+class ServerCounters(Struct, frozen=True):
     """INFO counters of all masters. A count is None if the server does not report it."""
 
     run_ids: tuple[str, ...] = ()
@@ -187,25 +189,27 @@ class Counters(Struct, frozen=True):
     evictions: int | None = None
     removals: int | None = None
 
-    def removals_since(self, before: "Counters") -> int | None:
+    def removals_since(self, before: "ServerCounters") -> int | None:
         """Return the number of LREM and LSET calls since an earlier reading."""
         return self._compute_delta(before, before.removals, self.removals)
 
-    def flushes_since(self, before: "Counters") -> int | None:
+    def flushes_since(self, before: "ServerCounters") -> int | None:
         """Return the number of FLUSHALL and FLUSHDB calls since an earlier reading."""
         return self._compute_delta(before, before.flushes, self.flushes)
 
-    def evictions_since(self, before: "Counters") -> int | None:
+    def evictions_since(self, before: "ServerCounters") -> int | None:
         """Return the number of keys evicted since an earlier reading."""
         return self._compute_delta(before, before.evictions, self.evictions)
 
-    def _compute_delta(self, before: "Counters", old: int | None, new: int | None) -> int | None:
+    def _compute_delta(
+        self, before: "ServerCounters", old: int | None, new: int | None
+    ) -> int | None:
         if old is None or new is None:
             return None
         return new if before.run_ids != self.run_ids or new < old else new - old
 
 
-class Record(Struct, frozen=True, kw_only=True):
+class ExportRecord(Struct, frozen=True, kw_only=True):
     """Metadata for an export or a bulk deletion, written after its data file."""
 
     format: int = VERSION
@@ -220,8 +224,8 @@ class Record(Struct, frozen=True, kw_only=True):
     size: int
     """The file's uncompressed size in bytes."""
     sha256: str
-    queues: tuple[QueueState, ...]
-    losses: tuple[Loss, ...] = ()
+    queues: tuple[ExportQueueState, ...]
+    losses: tuple[RecordedLoss, ...] = ()
     """All losses noticed up to this export, oldest first."""
     run_ids: tuple[str, ...] = ()
     """The `run_id` of each master that reports one. It changes with each restart."""
@@ -234,24 +238,24 @@ class Record(Struct, frozen=True, kw_only=True):
     flushes: int | None = None
     evictions: int | None = None
     removals: int | None = None
-    """The server's totals, as in `Counters`; None if it does not report them."""
+    """The server's totals, as in `ServerCounters`; None if it does not report them."""
     journal_ms: int = 0
     """The maximum delay before a new job is in the change log, or 0 if there is no log."""
     compared_since_ms: int | None = None
     """The time of the export since which deletions are recorded. None in older versions."""
     missed: tuple[MissedEvents, ...] = ()
     """The most recent journal gaps and evictions."""
-    accident: Accident | None = None
+    accident: DeletionDetails | None = None
 
     @property
-    def server(self) -> Server:
+    def server(self) -> ServerIdentity:
         """The exported server. Each of `sources` ends with its database, if one was named."""
         names, db = set(self.run_ids), None
         for source in self.sources:
             name, _, scope = source.partition(" (database ")
             names.add(name)
             db = int(scope.removesuffix(")")) if scope else None
-        return Server(frozenset(names), db)
+        return ServerIdentity(frozenset(names), db)
 
     @property
     def queue_names(self) -> set[Queue]:
@@ -260,9 +264,9 @@ class Record(Struct, frozen=True, kw_only=True):
         return lost | {state.name for state in self.queues}
 
     @property
-    def counters(self) -> Counters:
+    def counters(self) -> ServerCounters:
         """The server's INFO counters at this export."""
-        return Counters(self.run_ids, self.flushes, self.evictions, self.removals)
+        return ServerCounters(self.run_ids, self.flushes, self.evictions, self.removals)
 
     @property
     def is_journaled(self) -> bool:
@@ -285,7 +289,7 @@ class Record(Struct, frozen=True, kw_only=True):
         return self.next_ms - self.time_ms + self.took_ms
 
 
-class Listing(Struct, frozen=True):
+class ExportListing(Struct, frozen=True):
     """The objects at an export-mode backup location."""
 
     sizes: Mapping[str, int]
@@ -295,21 +299,27 @@ class Listing(Struct, frozen=True):
     """The configured rules for queues that are drained intentionally."""
 
     @classmethod
-    def from_objects(cls, objects: Iterable[tuple[str, int]]) -> "Listing":
+    def from_objects(cls, objects: Iterable[tuple[str, int]]) -> "ExportListing":
         """Build a listing from (name, size) pairs."""
         sizes = dict(objects)
-        times = (time_of(name) for name in sizes if name.endswith(f"Z{RECORD}"))
+        times = (parse_object_time(name) for name in sizes if name.endswith(f"Z{RECORD_SUFFIX}"))
         return cls(sizes, tuple(sorted(time_ms for time_ms in times if time_ms is not None)))
 
     @property
     def deletion_times(self) -> list[int]:
         """The timestamps of the recorded bulk deletions, oldest first."""
-        times = (time_of(name) for name in self.sizes if name.endswith(GONE + RECORD))
+        times = (
+            parse_object_time(name)
+            for name in self.sizes
+            if name.endswith(DELETION_SUFFIX + RECORD_SUFFIX)
+        )
         return sorted(time_ms for time_ms in times if time_ms is not None)
 
-    def has_loss_record(self, loss: Loss) -> bool:
+    def has_loss_record(self, loss: RecordedLoss) -> bool:
         """Return whether the store has the record for a loss's jobs."""
-        return self.has_object(loss.export_ms, GONE + RECORD if loss.noticed_ms else RECORD)
+        return self.has_object(
+            loss.export_ms, DELETION_SUFFIX + RECORD_SUFFIX if loss.noticed_ms else RECORD_SUFFIX
+        )
 
     def has_object(self, time_ms: int, ending: str) -> bool:
         """Return whether the store has the object with this time and name suffix."""
@@ -318,17 +328,17 @@ class Listing(Struct, frozen=True):
 
 def object_name(time_ms: int, ending: str) -> str:
     """Return the name of an object of an export; names sort by time."""
-    return f"{FOLDER}{layout.compact(time_ms)}{ending}"
+    return f"{EXPORTS_PREFIX}{layout.format_compact_time(time_ms)}{ending}"
 
 
-def acceptance(queue: Queue) -> str:
+def get_accepted_suffix(queue: Queue) -> str:
     """Return the name suffix of the marker that accepts a loss for one queue."""
-    return f"{ACCEPTED}-{losses.digest(queue.base, queue.db)}"
+    return f"{ACCEPTED_SUFFIX}-{losses.digest(queue.base, queue.db)}"
 
 
-def time_of(name: str) -> int | None:
+def parse_object_time(name: str) -> int | None:
     """Return the time in the name of an export's object; None for any other name."""
-    match = _NAME.fullmatch(name)
+    match = _OBJECT_NAME_PATTERN.fullmatch(name)
     return parse_time(match[1]) if match else None
 
 
@@ -341,4 +351,4 @@ def parse_time(text: str) -> int | None:
     return round(moment.timestamp() * 1000)
 
 
-event_order = events.order
+event_order = events.event_sort_key

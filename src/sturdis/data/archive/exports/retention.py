@@ -11,26 +11,26 @@ from msgspec.structs import replace
 
 from sturdis.data.archive import layout
 from sturdis.data.archive.exports.records import (
-    ACCEPTED,
-    RECORD,
-    Listing,
-    Loss,
-    Progress,
-    Record,
-    acceptance,
+    ACCEPTED_SUFFIX,
+    RECORD_SUFFIX,
+    ExportListing,
+    ExportRecord,
+    QueueCounters,
+    RecordedLoss,
     event_order,
-    time_of,
+    get_accepted_suffix,
+    parse_object_time,
 )
 from sturdis.model.bullmq.queues import Queue
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-MINOR_LOSSES, QUIET_LOSSES = 50, 20
+MAX_MINOR_LOSSES, MAX_QUIET_LOSSES = 50, 20
 """Limits on the number of losses tracked, since some applications delete queues often."""
 
 
-def was_deleted(before: Progress, after: Progress) -> bool:
+def was_deleted(before: QueueCounters, after: QueueCounters) -> bool:
     """Return whether a queue was deleted or rolled back between two readings."""
     last, added = event_order(before.last_event), after.events_added
     return (
@@ -41,59 +41,67 @@ def was_deleted(before: Progress, after: Progress) -> bool:
     )
 
 
-def recorded(record: Record, listing: Listing, later: Sequence[Loss] = ()) -> tuple[Loss, ...]:
+def list_recorded_losses(
+    record: ExportRecord, listing: ExportListing, later: Sequence[RecordedLoss] = ()
+) -> tuple[RecordedLoss, ...]:
     """Return a record's unaccepted losses whose jobs are still stored, plus `later` ones."""
     losses = [
-        classified(loss, listing)
+        classify_loss(loss, listing)
         for loss in (*filter(listing.has_loss_record, record.losses), *later)
-        if not listing.has_object(loss.export_ms, ACCEPTED)
+        if not listing.has_object(loss.export_ms, ACCEPTED_SUFFIX)
     ]
     minor = [loss for loss in losses if not (loss.is_major or loss.is_finished)]
     quiet = [loss for loss in losses if loss.is_finished]
-    remembered = (*minor[-MINOR_LOSSES:], *quiet[-QUIET_LOSSES:])
+    remembered = (*minor[-MAX_MINOR_LOSSES:], *quiet[-MAX_QUIET_LOSSES:])
     return tuple(loss for loss in losses if loss.is_major or loss in remembered)
 
 
-def classified(loss: Loss, listing: Listing) -> Loss:
+def classify_loss(loss: RecordedLoss, listing: ExportListing) -> RecordedLoss:
     """Return the loss, marked as quiet if none of its missing queues warrants an alert."""
     intended = (
         queue for queue in loss.queues if listing.expected.allows_deletion(loss.kind, queue)
     )
-    quiet, queues = tuple(dict.fromkeys((*loss.quiet, *intended))), missing(loss, listing)
+    quiet, queues = (
+        tuple(dict.fromkeys((*loss.quiet, *intended))),
+        get_missing_queues(loss, listing),
+    )
     loss = replace(loss, quiet=quiet, is_made_up=not queues)
     if queues and {*queues} <= {*quiet}:
         return replace(loss, is_major=False, is_finished=True)
     return loss
 
 
-def missing(loss: Loss, listing: Listing) -> tuple[Queue, ...]:
+def get_missing_queues(loss: RecordedLoss, listing: ExportListing) -> tuple[Queue, ...]:
     """Return the queues of a loss that are neither restored nor accepted."""
     restored = set(loss.back)
     return tuple(
         queue
         for queue in loss.queues
-        if queue not in restored and not listing.has_object(loss.export_ms, acceptance(queue))
+        if queue not in restored
+        and not listing.has_object(loss.export_ms, get_accepted_suffix(queue))
     )
 
 
-def undecided(found: Sequence[Loss], listing: Listing) -> tuple[Loss, ...]:
+def filter_unresolved(
+    found: Sequence[RecordedLoss], listing: ExportListing
+) -> tuple[RecordedLoss, ...]:
     """Return the losses whose exports are never pruned, each with only its missing queues."""
     losses = []
     for loss in found:
         _log_decisions(loss, listing)
-        queues = {*missing(loss, listing)} - {*loss.quiet}
+        queues = {*get_missing_queues(loss, listing)} - {*loss.quiet}
         if queues and (loss.is_major or not loss.is_finished):
-            losses.append(narrowed(loss, queues, listing))
+            losses.append(restrict_to_queues(loss, queues, listing))
     return tuple(losses)
 
 
-def _log_decisions(loss: Loss, listing: Listing) -> None:
+def _log_decisions(loss: RecordedLoss, listing: ExportListing) -> None:
     if not logger.is_enabled:
         return
     for queue in loss.queues:
         if queue in loss.back:
             decision = "closed, because its jobs are restored"
-        elif listing.has_object(loss.export_ms, acceptance(queue)):
+        elif listing.has_object(loss.export_ms, get_accepted_suffix(queue)):
             decision = "closed, because it was acknowledged"
         elif listing.expected.allows_deletion(loss.kind, queue):
             decision = "no alert, because a per-queue rule allows it"
@@ -106,17 +114,21 @@ def _log_decisions(loss: Loss, listing: Listing) -> None:
         logger.debug("%s: %s after %d: %s", queue, loss.kind or "loss", loss.export_ms, decision)
 
 
-def quiet_parts(losses: Sequence[Loss], listing: Listing) -> tuple[Loss, ...]:
+def extract_quiet_losses(
+    losses: Sequence[RecordedLoss], listing: ExportListing
+) -> tuple[RecordedLoss, ...]:
     """Return the parts of the given losses that are restorable but trigger no alert."""
     parts = []
     for loss in losses:
-        queues = {*missing(loss, listing)} & {*loss.quiet}
+        queues = {*get_missing_queues(loss, listing)} & {*loss.quiet}
         if queues:
-            parts.append(replace(narrowed(loss, queues, listing), is_major=False))
+            parts.append(replace(restrict_to_queues(loss, queues, listing), is_major=False))
     return tuple(parts)
 
 
-def narrowed(loss: Loss, queues: Collection[Queue], listing: Listing) -> Loss:
+def restrict_to_queues(
+    loss: RecordedLoss, queues: Collection[Queue], listing: ExportListing
+) -> RecordedLoss:
     """Return a copy of a loss that covers only these queues."""
     selected = set(queues)
     counts = tuple(
@@ -128,16 +140,22 @@ def narrowed(loss: Loss, queues: Collection[Queue], listing: Listing) -> Loss:
         jobs=sum(counts) or loss.jobs,
         counts=counts,
         is_partly_accepted=bool(loss.quiet)
-        or any(listing.has_object(loss.export_ms, acceptance(queue)) for queue in loss.queues),
+        or any(
+            listing.has_object(loss.export_ms, get_accepted_suffix(queue)) for queue in loss.queues
+        ),
     )
 
 
-def held(record: Record, listing: Listing) -> tuple[Loss, ...]:
+def list_unresolved_losses(
+    record: ExportRecord, listing: ExportListing
+) -> tuple[RecordedLoss, ...]:
     """Return a record's losses that are neither restored nor accepted."""
-    return undecided(recorded(record, listing), listing)
+    return filter_unresolved(list_recorded_losses(record, listing), listing)
 
 
-def expired(listing: Listing, since_ms: int, kept: Sequence[int]) -> tuple[str, ...]:
+def find_expired_objects(
+    listing: ExportListing, since_ms: int, kept: Sequence[int]
+) -> tuple[str, ...]:
     """Return the objects not needed to restore from `since_ms` onward, records first.
 
     Args:
@@ -151,11 +169,19 @@ def expired(listing: Listing, since_ms: int, kept: Sequence[int]) -> tuple[str, 
     older_names = (
         name
         for name in listing.sizes
-        if (time_ms := time_of(name)) is not None and time_ms < first and time_ms not in kept
+        if (time_ms := parse_object_time(name)) is not None
+        and time_ms < first
+        and time_ms not in kept
     )
-    names = sorted(older_names, key=lambda name: not name.endswith(RECORD))
-    restore_tests = sorted(name for name in listing.sizes if name.startswith(layout.PROOFS))
+    names = sorted(older_names, key=lambda name: not name.endswith(RECORD_SUFFIX))
+    restore_tests = sorted(
+        name for name in listing.sizes if name.startswith(layout.RESTORE_TESTS_PREFIX)
+    )
     return (
         *names,
-        *(name for name in restore_tests[:-1] if name < layout.PROOFS + layout.compact(first)),
+        *(
+            name
+            for name in restore_tests[:-1]
+            if name < layout.RESTORE_TESTS_PREFIX + layout.format_compact_time(first)
+        ),
     )

@@ -14,20 +14,32 @@ from threading import Event
 from msgspec import Struct
 
 from sturdis.access.connect import failover
-from sturdis.access.connect.connected_server import Reached
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
-from sturdis.access.metrics.archive import ARCHIVE_HEALTHY, ARCHIVE_PROVEN, ARCHIVE_STORED
-from sturdis.access.metrics.samples import Sample
+from sturdis.access.metrics.archive import (
+    ARCHIVE_HEALTHY,
+    LAST_RESTORE_POINT_TIME,
+    LAST_RESTORE_TEST_TIME,
+)
+from sturdis.access.metrics.samples import MetricSample
 from sturdis.data.archive import notices, schedule
-from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.exports import export_creation, inventory, restore_testing
-from sturdis.data.archive.exports.changes import Baseline
-from sturdis.data.archive.exports.journal.recorder import BILLED, USUAL, Recorder
-from sturdis.data.archive.exports.records import Record
+from sturdis.data.archive.exports.changes import ExportBaseline
+from sturdis.data.archive.exports.journal.recorder import (
+    DEFAULT_INTERVALS,
+    METERED_INTERVALS,
+    JournalRecorder,
+)
+from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.lease import Lease
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream.writer.maintenance import DAY_SECONDS, RETRY_SECONDS, Policy
+from sturdis.data.archive.stream.writer.maintenance import (
+    DAY_SECONDS,
+    RETRY_SECONDS,
+    MaintenancePolicy,
+)
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model import providers
 from sturdis.text import units
@@ -35,53 +47,53 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-EVERY = 60.0
+EXPORT_INTERVAL_SECONDS = 60.0
 """Default seconds between two exports where the events cannot be followed."""
 
-JOURNALED_EVERY, JOURNALED_EVERY_IF_BILLED = 600.0, 3600.0
+JOURNALED_INTERVAL_SECONDS, METERED_INTERVAL_SECONDS = 600.0, 3600.0
 """Default seconds between exports with a journal, and on providers that bill per command."""
 
-PROMPT_EXPORTS = 6
-"""The most exports that the journal can trigger within `EVERY` seconds.
+MAX_TRIGGERED_EXPORTS = 6
+"""The most exports that the journal can trigger within `EXPORT_INTERVAL_SECONDS` seconds.
 
 Further ones are delayed. Exports after a restore do not count.
 """
 
-GAP_EXPORTS = 4
+MAX_GAP_EXPORTS = 4
 """A lower limit for exports triggered by gaps, so that frequent gaps cannot delay an alert."""
 
 POLL_SECONDS = 0.1
 
-FULL_EVERY, FULL_EVERY_IF_BILLED = 3600.0, 6 * 3600.0
+FULL_EXPORT_SECONDS, METERED_FULL_EXPORT_SECONDS = 3600.0, 6 * 3600.0
 """Default seconds between full exports, and the same on providers that bill per command."""
 
 RETRY_EXPORT_SECONDS = 10.0
 
-FATAL = ("archive.key", "archive.foreign", "format.newer")
+FATAL_ERROR_CODES = ("archive.key", "archive.foreign", "format.newer")
 """Error codes that retrying cannot fix."""
 
 
-class Exported(Struct, frozen=True):
+class ExportStoredNotice(Struct, frozen=True):
     """Notice that an export was stored."""
 
-    record: Record
+    record: ExportRecord
     is_first: bool
     """Whether it is the first export of this process."""
 
 
-class Lost(Struct, frozen=True):
+class JobsLostNotice(Struct, frozen=True):
     """Notice that the server has lost jobs since the previous export."""
 
     what: str
 
 
-class Missed(Struct, frozen=True):
+class EventsMissedNotice(Struct, frozen=True):
     """Notice that the journal missed events, or that the server evicted keys."""
 
     what: str
 
 
-Notice = Exported | Lost | Missed | notices.Notice
+Notice = ExportStoredNotice | JobsLostNotice | EventsMissedNotice | notices.Notice
 
 
 class _StoppedError(Exception):
@@ -92,7 +104,7 @@ class _PostponedError(Exception):
     """Cancels a test restore, which is repeated after the next export."""
 
 
-class Exporter:
+class ContinuousExporter:
     """Exports a server, and follows its events, until it is stopped.
 
     Args:
@@ -110,35 +122,39 @@ class Exporter:
 
     def __init__(
         self,
-        server: Reached,
+        server: ConnectedServer,
         store: Store,
         notify: Callable[[Notice], None],
         *,
         every: float | None = None,
         adopt: bool = False,
-        maintenance: Policy | None = None,
+        maintenance: MaintenancePolicy | None = None,
         full_every: float | None = None,
         thrifty: bool | None = None,
         expect: Sequence[str] = (),
         is_restoring: Callable[[], bool] = lambda: False,
     ) -> None:
         self._is_restoring = is_restoring
-        is_billed = providers.bills_commands(server.address) if thrifty is None else thrifty
+        is_billed = providers.is_billed_per_command(server.address) if thrifty is None else thrifty
         self._is_billed = is_billed
         if full_every is None:
-            full_every = FULL_EVERY_IF_BILLED if is_billed else FULL_EVERY
-        self._default_interval = JOURNALED_EVERY_IF_BILLED if is_billed else JOURNALED_EVERY
-        is_incremental = full_every > (every or EVERY)
-        self._baseline = Baseline(round(1000 * full_every) if is_incremental else 0)
-        self._journal = Recorder(server, store, notify, BILLED if is_billed else USUAL)
-        self._start_times: deque[float] = deque(maxlen=PROMPT_EXPORTS)
+            full_every = METERED_FULL_EXPORT_SECONDS if is_billed else FULL_EXPORT_SECONDS
+        self._default_interval = (
+            METERED_INTERVAL_SECONDS if is_billed else JOURNALED_INTERVAL_SECONDS
+        )
+        is_incremental = full_every > (every or EXPORT_INTERVAL_SECONDS)
+        self._baseline = ExportBaseline(round(1000 * full_every) if is_incremental else 0)
+        self._journal = JournalRecorder(
+            server, store, notify, METERED_INTERVALS if is_billed else DEFAULT_INTERVALS
+        )
+        self._start_times: deque[float] = deque(maxlen=MAX_TRIGGERED_EXPORTS)
         """When the last exports began."""
         self._reported_refusal = ""
         self._server, self._store, self._notify = server, store, notify
         self._requested_interval, self._adopt, self._policy = every, adopt, maintenance
         self._stop = Event()
-        self._newest: Record | None = None
-        self._last_restore_test: notices.Proven | None = None
+        self._newest: ExportRecord | None = None
+        self._last_restore_test: notices.RestoreTestFinished | None = None
         self._failing_since: float | None = None
         self._maintenance_due = -math.inf
         self._has_postponed = False
@@ -149,16 +165,18 @@ class Exporter:
     def _interval(self) -> float:
         # Jobs removed from a Bull queue can only be detected by an export.
         is_blind = self._journal.refusal or (self._journal.has_bull and not self._is_billed)
-        return self._requested_interval or (EVERY if is_blind else self._default_interval)
+        return self._requested_interval or (
+            EXPORT_INTERVAL_SECONDS if is_blind else self._default_interval
+        )
 
     def run(self, stop: Event) -> None:
         """Export until `stop` is set. After the first export, failures are reported and retried.
 
         Raises:
-            SturdisError: As for `export_creation.take`.
+            SturdisError: As for `export_creation.create_export`.
         """
         self._stop = stop
-        encryption.announce(self._store, self._notify)
+        encryption.report_recipients(self._store, self._notify)
         with closing(self._baseline), closing(self._journal):
             self._export_until(stop)
 
@@ -182,13 +200,13 @@ class Exporter:
                     return
                 if error.code == "target.no_room" and self._journal.has_export:
                     self._lease.record_unread(error.what)  # the journal saves all other jobs
-                elif self._newest is None or error.code in FATAL:
+                elif self._newest is None or error.code in FATAL_ERROR_CODES:
                     raise
-                elif error.code not in schedule.TRANSIENT:
+                elif error.code not in schedule.TRANSIENT_ERROR_CODES:
                     self._lease.record_failure(f"{error.what}: {error.why}")
                 logger.debug("retrying the export after %s", error)
                 self._failing_since = self._failing_since or started_at
-                self._notify(notices.Interrupted(error.what, error.why))
+                self._notify(notices.BackupInterrupted(error.what, error.why))
                 stop.wait(
                     max(min(self._interval, RETRY_EXPORT_SECONDS), time.monotonic() - started_at)
                 )
@@ -206,17 +224,21 @@ class Exporter:
             elif self._journal.restore_seen.is_set():
                 due = earliest
             elif self._journal.loss_suspected.is_set():
-                due = min(due, self._get_next_allowed_time(PROMPT_EXPORTS))
+                due = min(due, self._get_next_allowed_time(MAX_TRIGGERED_EXPORTS))
             elif self._journal.export_wanted.is_set():
-                due = min(due, self._get_next_allowed_time(GAP_EXPORTS))
+                due = min(due, self._get_next_allowed_time(MAX_GAP_EXPORTS))
             remaining = max(due, earliest) - time.monotonic()
             if remaining <= 0 or self._stop.wait(min(remaining, POLL_SECONDS)):
                 return
 
     def _get_next_allowed_time(self, exports: int) -> float:
-        """Return when the next export may begin, with at most this many in `EVERY` seconds."""
+        """Return when the next export may begin, with at most this many in `EXPORT_INTERVAL_SECONDS` seconds."""
         exports = 1 if self._is_billed else exports
-        return self._start_times[-exports] + EVERY if len(self._start_times) >= exports else 0
+        return (
+            self._start_times[-exports] + EXPORT_INTERVAL_SECONDS
+            if len(self._start_times) >= exports
+            else 0
+        )
 
     def is_healthy(self) -> bool:
         """Return whether the backup is up to date and has no open loss. Thread-safe."""
@@ -234,7 +256,7 @@ class Exporter:
             and not ((restore_tests := self._lease.restore_test_schedule) and restore_tests.failure)
         )
 
-    def samples(self) -> list[Sample]:
+    def samples(self) -> list[MetricSample]:
         """Return the archive's metrics; any thread may call this."""
         newest, test_result = (
             self._newest,
@@ -242,9 +264,11 @@ class Exporter:
         )
         samples = [ARCHIVE_HEALTHY(int(self.is_healthy()))]
         if newest is not None:
-            samples.append(ARCHIVE_STORED(max(newest.time_ms, self._journal.stored_ms) / 1000))
+            samples.append(
+                LAST_RESTORE_POINT_TIME(max(newest.time_ms, self._journal.stored_ms) / 1000)
+            )
         if test_result is not None and not test_result.differences:
-            samples.append(ARCHIVE_PROVEN(test_result.time_ms / 1000))
+            samples.append(LAST_RESTORE_TEST_TIME(test_result.time_ms / 1000))
         return samples
 
     def _checkpoint(self) -> None:
@@ -257,19 +281,19 @@ class Exporter:
         if self._journal.loss_suspected.is_set() and not self._has_postponed:
             raise _PostponedError
 
-    def _export(self) -> Record:
+    def _export(self) -> ExportRecord:
         server = self._server = replace(
             self._server, address=failover.current_address(self._server)
         )
         previous = self._newest
         adopt = self._adopt and previous is None
-        record = self._newest = export_creation.take(
+        record = self._newest = export_creation.create_export(
             server, self._store, lambda: round(1000 * self._interval), self._checkpoint, adopt=adopt,
             previous=previous, baseline=self._baseline, journal=self._journal,
         )  # fmt: skip
-        self._notify(Exported(record, is_first=previous is None))
+        self._notify(ExportStoredNotice(record, is_first=previous is None))
         if self._failing_since is not None:
-            self._notify(notices.Recovered(time.monotonic() - self._failing_since))
+            self._notify(notices.BackupRecovered(time.monotonic() - self._failing_since))
             self._failing_since = None
         self._report(record, previous)
         open_losses = [loss for loss in record.losses if not loss.is_made_up]
@@ -281,23 +305,25 @@ class Exporter:
                 inventory.drop_journal(self._store, previous.time_ms, self._checkpoint)
         return record
 
-    def _report(self, record: Record, previous: Record | None) -> None:
+    def _report(self, record: ExportRecord, previous: ExportRecord | None) -> None:
         reported_times = {loss.export_ms for loss in previous.losses} if previous else set()
         for loss in record.losses:
             if loss.is_major and not loss.is_made_up and loss.export_ms not in reported_times:
-                advice = Advice.from_server(str(self._store), self._server)
+                advice = BackupCommandBuilder.from_server(str(self._store), self._server)
                 what = inventory.describe_loss(loss, self._store, advice.target, advice.options)
-                self._notify(Lost(what))
+                self._notify(JobsLostNotice(what))
         for missed in record.missed:
             if missed not in previous.missed if previous else missed.until_ms >= record.time_ms:
-                self._notify(Missed(str(missed)))
+                self._notify(EventsMissedNotice(str(missed)))
         if (refusal := self._journal.refusal) and refusal != self._reported_refusal:
-            interval = units.lasting(self._interval)
+            interval = units.format_duration(self._interval)
             effect = f"so jobs can be lost until the next export, every {interval}"
-            self._notify(Missed(f"the queues' events cannot be followed, {effect}: {refusal}"))
+            self._notify(
+                EventsMissedNotice(f"the queues' events cannot be followed, {effect}: {refusal}")
+            )
         self._reported_refusal = refusal
 
-    def _run_maintenance(self, record: Record) -> None:
+    def _run_maintenance(self, record: ExportRecord) -> None:
         """Run a test restore if one is due, and prune only after it has passed."""
         policy = self._policy
         interval = policy.every or min(DAY_SECONDS, policy.keep or DAY_SECONDS) if policy else 0
@@ -315,11 +341,11 @@ class Exporter:
         started_at, test_result = time.monotonic(), None
         self._maintenance_due = time.monotonic() + min(interval, RETRY_SECONDS)
         try:
-            test_result = restore_testing.prove(
+            test_result = restore_testing.run_restore_test(
                 self._store, record, policy.server, self._postpone_on_suspected_loss
             )
             self._has_postponed = False
-            self._last_restore_test = notices.Proven(test_result)
+            self._last_restore_test = notices.RestoreTestFinished(test_result)
             self._lease.record_restore_test("", time.monotonic() - started_at)
             self._notify(self._last_restore_test)
             if not test_result.differences:
@@ -330,7 +356,7 @@ class Exporter:
             self._maintenance_due = -math.inf
         except SturdisError as error:
             self._checkpoint()
-            if test_result is None and (failure := schedule.failure_of(error)):
+            if test_result is None and (failure := schedule.describe_failure(error)):
                 self._lease.record_restore_test(failure)
             self._notify(notices.MaintenanceFailed(error.what, error.why, error.do))
 
@@ -338,4 +364,6 @@ class Exporter:
         if keep is not None:
             expired, _losses = inventory.prune(self._store, clock.now_ms() - round(1000 * keep))
             if expired.objects:
-                self._notify(notices.Removed(len(expired.objects), expired.size, expired.since_ms))
+                self._notify(
+                    notices.ObjectsPruned(len(expired.objects), expired.size, expired.since_ms)
+                )

@@ -9,7 +9,7 @@ from threading import Thread
 
 import pyrage
 
-AT_ONCE = 1 << 20
+BATCH_BYTES = 1 << 20
 """Streams smaller than this are processed in one call. Larger ones need a thread."""
 
 
@@ -17,7 +17,7 @@ class NoMatchingKeyError(Exception):
     """No key decrypts the header: the object is for other keys, or is damaged."""
 
 
-class CorruptError(Exception):
+class CorruptStreamError(Exception):
     """The encrypted stream is damaged or was tampered with."""
 
 
@@ -33,9 +33,9 @@ def is_public_key(text: str) -> bool:
 def encrypt(chunks: Iterable[bytes], recipients: Sequence[str]) -> Iterator[bytes]:
     """Encrypt a stream for the given public keys, and yield the encrypted chunks."""
     public_keys = [pyrage.x25519.Recipient.from_str(recipient) for recipient in recipients]
-    batches = _batches(chunks)
+    batches = _iter_batches(chunks)
     first = next(batches, b"")
-    if len(first) < AT_ONCE:
+    if len(first) < BATCH_BYTES:
         yield pyrage.encrypt(first, public_keys)
     else:
         pipe = _Pipe(lambda file: pyrage.encrypt_io(file, file, public_keys))
@@ -55,10 +55,10 @@ class Decryptor:
             NoMatchingKeyError: None of the keys decrypts the header.
             CorruptError: The stream is damaged.
         """
-        batches = _batches(chunks)
+        batches = _iter_batches(chunks)
         first = next(batches, b"")
         try:
-            if len(first) < AT_ONCE:
+            if len(first) < BATCH_BYTES:
                 yield pyrage.decrypt(first, self._identities)
             else:
                 pipe = _Pipe(lambda file: pyrage.decrypt_io(file, file, self._identities))
@@ -66,16 +66,16 @@ class Decryptor:
         except (pyrage.DecryptError, OSError) as error:  # a store raises its own errors
             if "no matching keys" in str(error).lower():
                 raise NoMatchingKeyError from error
-            raise CorruptError(str(error)) from error
+            raise CorruptStreamError(str(error)) from error
 
 
-def _batches(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Regroup chunks into batches of at least `AT_ONCE` bytes, except for the last."""
+def _iter_batches(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Regroup chunks into batches of at least `BATCH_BYTES` bytes, except for the last."""
     pending, size = [], 0
     for chunk in chunks:
         pending.append(chunk)
         size += len(chunk)
-        if size >= AT_ONCE:
+        if size >= BATCH_BYTES:
             yield b"".join(pending)
             pending, size = [], 0
     if size:

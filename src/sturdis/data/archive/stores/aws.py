@@ -27,19 +27,19 @@ from sturdis.data.archive.stores.bucket_settings import (
 if TYPE_CHECKING:
     from obstore.store import S3Credential
 
-PROCESS_SECONDS = 60.0
+PROCESS_TIMEOUT_SECONDS = 60.0
 """The timeout for an external credential process."""
 
 DEFAULT_REGION = "us-east-1"
 """The region that obstore assumes if none is configured."""
 
-_ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
-_CREDENTIAL_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE")
-_WEB_IDENTITY = ("web_identity_token_file", "role_arn", "role_session_name")
+_ENDPOINT_ENV_VARS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+_CREDENTIAL_ENV_VARS = ("AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE")
+_WEB_IDENTITY_KEYS = ("web_identity_token_file", "role_arn", "role_session_name")
 
 
 @dataclass(frozen=True)
-class Settings:
+class AwsSettings:
     """S3 client settings that obstore cannot read from the environment."""
 
     config: Mapping[str, str]
@@ -53,7 +53,7 @@ class Settings:
     """The region that requests are signed for."""
 
 
-def settings(environ: Mapping[str, str]) -> Settings:
+def load_settings(environ: Mapping[str, str]) -> AwsSettings:
     """Load settings from the AWS profile and the environment, which takes precedence.
 
     Raises:
@@ -61,30 +61,30 @@ def settings(environ: Mapping[str, str]) -> Settings:
     """
     check_variables(environ, "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
     name = environ.get("AWS_PROFILE") or environ.get("AWS_DEFAULT_PROFILE")
-    has_credentials = any(map(environ.get, _CREDENTIAL_VARIABLES))
+    has_credentials = any(map(environ.get, _CREDENTIAL_ENV_VARS))
     # If the environment has credentials, the default profile may be for another provider.
     profile = {} if has_credentials and not name else _read_profile(environ, name)
     config = {}
     endpoint = ""
     if variable := next(
-        (candidate for candidate in _ENDPOINT_VARIABLES if candidate in environ), None
+        (candidate for candidate in _ENDPOINT_ENV_VARS if candidate in environ), None
     ):
         check_variables(environ, variable)
         endpoint = check_endpoint(variable, environ[variable])
     if not endpoint and (endpoint := _profile_endpoint(profile)):
         config["endpoint"] = check_endpoint("endpoint_url of the profile", endpoint)
-    config |= _region(environ, profile, has_endpoint=bool(endpoint))
+    config |= _resolve_region(environ, profile, has_endpoint=bool(endpoint))
     if environ.get("AWS_SESSION_TOKEN"):
         check_variables(environ, "AWS_SESSION_TOKEN")
     credentials = None
     if not has_credentials and "web_identity_token_file" in profile:
-        config |= {key: profile[key] for key in _WEB_IDENTITY if key in profile}
+        config |= {key: profile[key] for key in _WEB_IDENTITY_KEYS if key in profile}
     elif not has_credentials:
-        credentials = _provider(name or "default", profile)
+        credentials = _make_credential_provider(name or "default", profile)
     ca = _read_ca(environ.get("AWS_CA_BUNDLE") or profile.get("ca_bundle"))
     region = config.get("region") or environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION")
     allow_http = endpoint.startswith("http://")
-    return Settings(
+    return AwsSettings(
         config=config,
         allow_http=allow_http,
         ca=ca,
@@ -94,7 +94,7 @@ def settings(environ: Mapping[str, str]) -> Settings:
     )
 
 
-def _region(
+def _resolve_region(
     environ: Mapping[str, str], profile: Mapping[str, str], *, has_endpoint: bool
 ) -> dict[str, str]:
     """Return an explicit region setting if obstore would otherwise use the wrong region."""
@@ -156,7 +156,9 @@ def _read_ca(path: str | None) -> bytes | None:
     return content
 
 
-def _provider(name: str, profile: Mapping[str, str]) -> "Callable[[], S3Credential] | None":
+def _make_credential_provider(
+    name: str, profile: Mapping[str, str]
+) -> "Callable[[], S3Credential] | None":
     if profile.keys() & {"role_arn", "sso_session", "sso_start_url", "login_session"}:
         if shutil.which("aws") is None:
             raise SettingsError(
@@ -198,7 +200,7 @@ def _run_process(name: str, command: Sequence[str]) -> "S3Credential":
     """Return the credentials that a program prints. Its output is never shown."""
     try:
         result = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROCESS_SECONDS,
+            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROCESS_TIMEOUT_SECONDS,
             check=True,
         )  # fmt: skip
         return msgspec.json.decode(result.stdout, type=_Credentials).to_obstore()

@@ -18,12 +18,12 @@ from sturdis.data.archive.stores.bucket_settings import (
     check_variables,
 )
 from sturdis.data.archive.stores.bucket_store import BucketStore
-from sturdis.data.archive.stores.failures import Provider
+from sturdis.data.archive.stores.failures import StorageProvider
 
 if TYPE_CHECKING:
     from obstore.store import AzureConfig, ClientConfig, RetryConfig
 
-CONNECTION_STRING = "AZURE_STORAGE_CONNECTION_STRING"
+CONNECTION_STRING_ENV_VAR = "AZURE_STORAGE_CONNECTION_STRING"
 
 _SETTINGS = {
     "account_name": ("AccountName", "AZURE_STORAGE_ACCOUNT", "AZURE_STORAGE_ACCOUNT_NAME"),
@@ -37,17 +37,17 @@ _SETTINGS = {
 class AzureStore(BucketStore):
     """A `Store` at az://CONTAINER/PREFIX."""
 
-    provider = Provider(
+    provider = StorageProvider(
         "az",
-        credentials=f"{CONNECTION_STRING}, AZURE_STORAGE_KEY or the managed identity",
-        settings=f"{CONNECTION_STRING}, or AZURE_STORAGE_ACCOUNT and AZURE_STORAGE_KEY",
+        credentials=f"{CONNECTION_STRING_ENV_VAR}, AZURE_STORAGE_KEY or the managed identity",
+        settings=f"{CONNECTION_STRING_ENV_VAR}, or AZURE_STORAGE_ACCOUNT and AZURE_STORAGE_KEY",
         right_to_delete="deleting blobs",
         endpoint="the storage account",
         bucket="container",
     )
 
     def _open(self, options: "ClientConfig", retries: "RetryConfig") -> Container:
-        config = settings(os.environ)
+        config = load_settings(os.environ)
         options["allow_http"] = config.get("endpoint", "").startswith("http://")
         return Container(
             self._name,
@@ -58,14 +58,14 @@ class AzureStore(BucketStore):
         )
 
 
-def settings(environ: Mapping[str, str]) -> dict[str, str]:
+def load_settings(environ: Mapping[str, str]) -> dict[str, str]:
     """Return obstore's settings; the connection string wins over other variables.
 
     Raises:
         SettingsError: The account is not named, or a value cannot be used.
     """
-    check_variables(environ, CONNECTION_STRING)
-    pairs = (part.partition("=") for part in environ.get(CONNECTION_STRING, "").split(";"))
+    check_variables(environ, CONNECTION_STRING_ENV_VAR)
+    pairs = (part.partition("=") for part in environ.get(CONNECTION_STRING_ENV_VAR, "").split(";"))
     fields = {key.strip().lower(): value.strip() for key, _equals, value in pairs}
     config = {}
     for setting, (field, *variables) in _SETTINGS.items():

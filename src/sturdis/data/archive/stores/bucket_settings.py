@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
-_ENDPOINT = re.compile(
+_ENDPOINT_PATTERN = re.compile(
     r"https?://([\w.-]+|\[[0-9a-f:.]+\])(:\d*)?(/[\w./~%-]*)?", re.ASCII | re.IGNORECASE
 )
 
@@ -45,7 +45,7 @@ def check_endpoint(name: str, url: str) -> str:
     """
     try:
         parts = urlsplit(url)
-        is_valid = _ENDPOINT.fullmatch(url) and parts.port != 0
+        is_valid = _ENDPOINT_PATTERN.fullmatch(url) and parts.port != 0
         # A host that ends in a number is read as an IPv4 address.
         if is_valid and (parts.hostname or "").rpartition(".")[2].isdigit():
             ip_address(parts.hostname or "")

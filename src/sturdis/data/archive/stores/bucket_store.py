@@ -17,7 +17,7 @@ from sturdis.access.local import clock
 from sturdis.access.timing import TimedRequest
 from sturdis.data.archive.stores import failures, store
 from sturdis.data.archive.stores.bucket_settings import SettingsError
-from sturdis.data.archive.stores.failures import Provider
+from sturdis.data.archive.stores.failures import StorageProvider
 from sturdis.data.archive.stores.store import ExistsError
 from sturdis.errors import ArchiveError
 from sturdis.text.logs import Logger
@@ -28,34 +28,34 @@ if TYPE_CHECKING:
 
 logger = Logger(__name__)
 
-REQUEST_SECONDS = 15
+READ_TIMEOUT_SECONDS = 15
 """The idle timeout for a request. There is no limit on total download time."""
 
 RETRY_SECONDS = 5
 """How long obstore retries a request that fails immediately."""
 
-ATTEMPTS = 3
+MAX_ATTEMPTS = 3
 """The maximum number of attempts when a connection drops or times out."""
 
-RESUME_SILENCES = 8
-"""A download is abandoned after this many `REQUEST_SECONDS` periods without data."""
+MAX_RESUME_TIMEOUTS = 8
+"""A download is abandoned after this many `READ_TIMEOUT_SECONDS` periods without data."""
 
-USUAL_UPLOAD, SLOWEST_UPLOAD = 1 << 20, 32 << 10
+TYPICAL_UPLOAD_RATE, SLOW_UPLOAD_RATE = 1 << 20, 32 << 10
 """The upload rates in bytes per second that timeouts assume, as obstore reports no progress.
 
 A first attempt that is cheap to repeat assumes the usual rate, and any other the slowest.
 """
 
-PART = 8 << 20
+PART_SIZE = 8 << 20
 """Part size of a multipart upload. S3 allows 10,000 parts, which makes 80 GB."""
 
-PARTS_AT_ONCE = 2
+MAX_CONCURRENT_PARTS = 2
 """Parts that are uploaded concurrently, and so held in memory."""
 
-CHUNK = 32 << 10
+MIN_CHUNK_SIZE = 32 << 10
 """The smallest chunk that a download yields. A broken download resumes after the last one."""
 
-_NEVER = timedelta(days=30)
+_NO_TIMEOUT = timedelta(days=30)
 
 Result = TypeVar("Result")
 
@@ -63,13 +63,13 @@ Result = TypeVar("Result")
 class BucketStore(ABC):
     """A `Store` below a prefix of a bucket; `silence` is the timeout in seconds."""
 
-    provider: ClassVar[Provider]
+    provider: ClassVar[StorageProvider]
 
-    def __init__(self, bucket: str, prefix: str, *, silence: float = REQUEST_SECONDS) -> None:
+    def __init__(self, bucket: str, prefix: str, *, silence: float = READ_TIMEOUT_SECONDS) -> None:
         self._address = f"{self.provider.scheme}://{bucket}/{prefix}".rstrip("/")
         self._name, self._prefix, self._read_timeout = bucket, prefix, silence
         self._clients: dict[tuple[float, float], Bucket] = {}
-        self._upload_rate: float = SLOWEST_UPLOAD
+        self._upload_rate: float = SLOW_UPLOAD_RATE
         self._is_slow = False
         self.is_atomic = True
         """False once the store has rejected a conditional create as not implemented."""
@@ -110,13 +110,13 @@ class BucketStore(ABC):
 
     def _put(self, name: str, content: bytes, *, only_new: bool) -> None:
         mode: PutMode = "create" if only_new else "overwrite"
-        rates = iter(() if self._is_slow else (USUAL_UPLOAD,))
+        rates = iter(() if self._is_slow else (TYPICAL_UPLOAD_RATE,))
 
         def attempt() -> None:
             started_at = time.monotonic()
             with self._upload_client(len(content), next(rates, self._upload_rate)) as client:
                 obstore.put(client, name, content, mode=mode, use_multipart=False)
-            if len(content) > SLOWEST_UPLOAD:
+            if len(content) > SLOW_UPLOAD_RATE:
                 self._is_slow = time.monotonic() - started_at > self._read_timeout / 2
 
         self._retry(attempt)
@@ -124,15 +124,17 @@ class BucketStore(ABC):
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
         """See `Store.upload`."""
         source, first = iter(chunks), bytearray()
-        while len(first) < PART and (chunk := next(source, None)) is not None:
+        while len(first) < PART_SIZE and (chunk := next(source, None)) is not None:
             first += chunk
         with self._request("upload", name):
-            if len(first) < PART:
+            if len(first) < PART_SIZE:
                 self._put(name, bytes(first), only_new=False)
                 return
             parts = itertools.chain(_drain(first), source)
-            with self._upload_client(PART, self._upload_rate, retries_timeouts=True) as client:
-                obstore.put(client, name, parts, chunk_size=PART, max_concurrency=PARTS_AT_ONCE)
+            with self._upload_client(PART_SIZE, self._upload_rate, retries_timeouts=True) as client:
+                obstore.put(
+                    client, name, parts, chunk_size=PART_SIZE, max_concurrency=MAX_CONCURRENT_PARTS
+                )
 
     def read(self, name: str) -> Iterator[bytes]:
         """See `Store.read`. Interrupted or stalled downloads are resumed."""
@@ -146,16 +148,19 @@ class BucketStore(ABC):
                         options: GetOptions = {"range": {"offset": bytes_read}}
                         result = obstore.get(self._bucket, name, options=options)
                         if (result.meta["size"], result.meta["e_tag"]) != (size, version):
-                            raise store.unavailable(
+                            raise store.unavailable_error(
                                 str(self), f"{name} changed while it was being read"
                             )
-                    for chunk in result.stream(CHUNK):
+                    for chunk in result.stream(MIN_CHUNK_SIZE):
                         bytes_read += len(chunk)
                         yield bytes(chunk)
                         waiting_since, retries = time.monotonic(), 0
                 except exceptions.GenericError as error:
                     waited = time.monotonic() - waiting_since
-                    if not _is_transient(error) or waited > RESUME_SILENCES * self._read_timeout:
+                    if (
+                        not _is_transient(error)
+                        or waited > MAX_RESUME_TIMEOUTS * self._read_timeout
+                    ):
                         raise
                     logger.debug("retrying the download of %s from byte %d", name, bytes_read)
                     clock.sleep(min(retries / 2, RETRY_SECONDS))
@@ -190,12 +195,15 @@ class BucketStore(ABC):
             except exceptions.PermissionDeniedError as error:
                 why = "the credentials do not have permission to delete objects"
                 advice = f"grant {self.provider.right_to_delete}, or prune with other credentials"
-                raise store.unavailable(self._address, why, advice) from error
+                raise store.unavailable_error(self._address, why, advice) from error
 
     def _get_client(self, timeout: float, retry_seconds: float = RETRY_SECONDS) -> Bucket:
         """Return a client that waits `timeout` for a reply, and for each further byte of it."""
         if (key := (timeout, retry_seconds)) not in self._clients:
-            options: ClientConfig = {"timeout": _NEVER, "read_timeout": timedelta(seconds=timeout)}
+            options: ClientConfig = {
+                "timeout": _NO_TIMEOUT,
+                "read_timeout": timedelta(seconds=timeout),
+            }
             retries: RetryConfig = {
                 "max_retries": 3,
                 "retry_timeout": timedelta(seconds=retry_seconds),
@@ -203,7 +211,7 @@ class BucketStore(ABC):
             try:
                 self._clients[key] = self._open(options, retries)
             except ValueError as error:
-                raise SettingsError(failures.summary(str(error))) from error
+                raise SettingsError(failures.summarize_error(str(error))) from error
         return self._clients[key]
 
     @abstractmethod
@@ -227,19 +235,19 @@ class BucketStore(ABC):
         try:
             yield self._get_client(timeout, 2 * timeout if retries_timeouts else RETRY_SECONDS)
         except exceptions.GenericError as error:
-            if _timed_out(error) and timeout > self._read_timeout and rate <= SLOWEST_UPLOAD:
-                self._upload_rate = max(self._upload_rate / 2, SLOWEST_UPLOAD / 16)
+            if _is_timeout(error) and timeout > self._read_timeout and rate <= SLOW_UPLOAD_RATE:
+                self._upload_rate = max(self._upload_rate / 2, SLOW_UPLOAD_RATE / 16)
             raise
 
     def _retry(self, request: Callable[[], Result]) -> Result:
         """Retry an idempotent request, since obstore gives up on timeouts and broken replies."""
-        for _attempt in range(ATTEMPTS - 1):
+        for _attempt in range(MAX_ATTEMPTS - 1):
             try:
                 return request()
             except exceptions.GenericError as error:
                 if not _is_transient(error):
                     raise
-                logger.debug("retrying after HTTP status %s", _status(error) or "none")
+                logger.debug("retrying after HTTP status %s", _get_http_status(error) or "none")
         return request()
 
     @contextlib.contextmanager
@@ -257,22 +265,22 @@ class BucketStore(ABC):
             raise self._access_error(error) from error
         except SettingsError as error:
             advice = error.do or f"check {self.provider.settings}"
-            raise store.unavailable(self._address, str(error), advice) from error
+            raise store.unavailable_error(self._address, str(error), advice) from error
         except exceptions.BaseError as error:
             raise self._failure(error) from error
 
     def _access_error(self, error: Exception) -> ArchiveError:
-        why, advice = failures.of_refusal(str(error), self.provider)
-        return store.unavailable(self._address, self._why_no_credentials() or why, advice)
+        why, advice = failures.explain_access_error(str(error), self.provider)
+        return store.unavailable_error(self._address, self._why_no_credentials() or why, advice)
 
     def _failure(self, error: Exception) -> ArchiveError:
-        why, advice = failures.of_request(str(error), self.provider, self._name)
-        return store.unavailable(self._address, self._why_no_credentials() or why, advice)
+        why, advice = failures.explain_request_error(str(error), self.provider, self._name)
+        return store.unavailable_error(self._address, self._why_no_credentials() or why, advice)
 
     def _not_found_error(self, name: str, error: Exception) -> ArchiveError:
         """Return the error for a 404, which may be about an object, a bucket or a user."""
-        if failures.error_code(str(error)) in ("", "NoSuchKey", "BlobNotFound"):
-            return store.lacking(self._address, name)
+        if failures.parse_error_code(str(error)) in ("", "NoSuchKey", "BlobNotFound"):
+            return store.missing_object_error(self._address, name)
         return self._failure(error)
 
 
@@ -286,20 +294,20 @@ def _drain(buffer: bytearray) -> Iterator[bytes]:
 
 def is_not_implemented(error: Exception) -> bool:
     """Return whether the server rejected a request as not implemented."""
-    return _status(error) == "501" or "<Code>NotImplemented<" in str(error)
+    return _get_http_status(error) == "501" or "<Code>NotImplemented<" in str(error)
 
 
-def _status(error: Exception) -> str:
+def _get_http_status(error: Exception) -> str:
     """Return the HTTP status of an error; empty if no reply came."""
-    return failures.http_status(str(error))
+    return failures.parse_http_status(str(error))
 
 
-def _timed_out(error: Exception) -> bool:
+def _is_timeout(error: Exception) -> bool:
     return "TimedOut" in str(error)
 
 
 def _is_transient(error: Exception) -> bool:
     """Return whether another attempt may succeed."""
-    if status := _status(error):
+    if status := _get_http_status(error):
         return status in ("408", "429", "500", "502", "503", "504")
     return "InvalidCertificate" not in str(error)

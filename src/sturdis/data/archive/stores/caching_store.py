@@ -9,7 +9,7 @@ from sturdis.data.archive.stores.store import Store
 
 MAX_BYTES = 4 << 20
 
-ENTRY_BYTES = 250
+ENTRY_OVERHEAD_BYTES = 250
 """The memory that a cached object takes beside its content."""
 
 
@@ -37,7 +37,7 @@ class CachingStore:
         with self._lock:
             self._evict(name)
             self._contents[name] = content
-            self._free_bytes -= len(content) + ENTRY_BYTES
+            self._free_bytes -= len(content) + ENTRY_OVERHEAD_BYTES
             while self._free_bytes < 0:
                 self._evict(next(iter(self._contents)))
 
@@ -65,4 +65,4 @@ class CachingStore:
 
     def _evict(self, name: str) -> None:
         if name in self._contents:
-            self._free_bytes += len(self._contents.pop(name)) + ENTRY_BYTES
+            self._free_bytes += len(self._contents.pop(name)) + ENTRY_OVERHEAD_BYTES

@@ -11,17 +11,17 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.keys import Keys
+from sturdis.data.archive.keys import EncryptionKeys
 from sturdis.data.archive.stores import age, key_periods
 from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.key_periods import MAGIC, KeyPeriod
 from sturdis.data.archive.stores.store import ExistsError, Store
 from sturdis.errors import ArchiveError, suppress_codes
 
-MARKERS = (layout.EXPORTS_MARKER, layout.MARKER)
+MARKERS = (layout.EXPORTS_MARKER, layout.MARKER_FILENAME)
 """The marker names, by precedence: a store of exports may have a leftover archive marker."""
 
-_REVEALING = re.compile(r"(.*\baccepted-)[0-9a-f]+")
+_SENSITIVE_NAME_PATTERN = re.compile(r"(.*\baccepted-)[0-9a-f]+")
 """Matches names ending in a hash of a queue name, which could be used to guess that name."""
 
 
@@ -33,7 +33,7 @@ class EncryptedStore:
     that this process was not given. Sizes are those of the stored objects.
     """
 
-    def __init__(self, plain: Store, keys: Keys) -> None:
+    def __init__(self, plain: Store, keys: EncryptionKeys) -> None:
         self._plain, self._keys = plain, keys
         self._decryptor = age.Decryptor(keys.secrets.values())
         self._periods: tuple[KeyPeriod, ...] | None = None
@@ -56,14 +56,14 @@ class EncryptedStore:
         """See `Store.create`. A new marker makes the store an encrypted one."""
         if name in MARKERS:
             periods = self._periods or (KeyPeriod(0, self._compute_recipients(())),)
-            self._plain.create(name, key_periods.in_marker(content, periods))
+            self._plain.create(name, key_periods.update_marker(content, periods))
             self._periods = periods
-        elif not content and not _REVEALING.fullmatch(name):
+        elif not content and not _SENSITIVE_NAME_PATTERN.fullmatch(name):
             self.require_current_key()
             self._plain.create(name, content)
-        elif name.startswith(stores.PROBE) or not (recipients := self._get_recipients()):
+        elif name.startswith(stores.PROBE_NAME) or not (recipients := self._get_recipients()):
             self._plain.create(name, content)
-        elif not content and (match := _REVEALING.fullmatch(name)):
+        elif not content and (match := _SENSITIVE_NAME_PATTERN.fullmatch(name)):
             if not self.exists(name):
                 hidden = b"".join(age.encrypt((name.encode(),), recipients))
                 self._plain.create(match[1] + secrets.token_hex(8), hidden)
@@ -77,7 +77,7 @@ class EncryptedStore:
 
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
         """See `Store.upload`."""
-        recipients = () if name.startswith(stores.PROBE) else self._get_recipients()
+        recipients = () if name.startswith(stores.PROBE_NAME) else self._get_recipients()
         self._plain.upload(name, age.encrypt(chunks, recipients) if recipients else chunks)
 
     def read(self, name: str) -> Iterator[bytes]:
@@ -96,19 +96,21 @@ class EncryptedStore:
         self._has_decrypted = True
         try:
             yield from self._decryptor.decrypt(content)
-        except age.CorruptError as error:
-            raise layout.damaged(name, f"it cannot be decrypted: {error}") from error
+        except age.CorruptStreamError as error:
+            raise layout.corruption_error(name, f"it cannot be decrypted: {error}") from error
         except age.NoMatchingKeyError as error:
             # A flipped bit in the header looks like another key; only the marker tells them apart.
             self._read_marker()
-            period = key_periods.period_of(name, self._periods or ())
+            period = key_periods.find_period(name, self._periods or ())
             if period is not None and period.has_any_recipient(self._keys.secrets):
-                raise layout.damaged(name, "its header cannot be decrypted with its key") from error
-            raise key_periods.wrong_key(name, period, self._keys.secrets) from error
+                raise layout.corruption_error(
+                    name, "its header cannot be decrypted with its key"
+                ) from error
+            raise key_periods.wrong_key_error(name, period, self._keys.secrets) from error
 
     def exists(self, name: str) -> bool:
         """Return whether an object exists."""
-        if match := _REVEALING.fullmatch(name):
+        if match := _SENSITIVE_NAME_PATTERN.fullmatch(name):
             return name in dict(self.objects(match[1]))
         return stores.exists(self._plain, name)
 
@@ -118,7 +120,7 @@ class EncryptedStore:
         hidden = {
             name
             for name, size in listing
-            if "accepted-" in name and size and _REVEALING.match(name)
+            if "accepted-" in name and size and _SENSITIVE_NAME_PATTERN.match(name)
         }
         if not hidden:
             return listing
@@ -146,14 +148,16 @@ class EncryptedStore:
         Raises:
             ArchiveError: `archive.key`, `archive.damaged`.
         """
-        periods = key_periods.of_marker(name, marker)
+        periods = key_periods.parse_marker(name, marker)
         for period in periods:
             if not (period.recipients and all(map(age.is_public_key, period.recipients))):
-                raise layout.damaged(name, "it lists an invalid public key")
+                raise layout.corruption_error(name, "it lists an invalid public key")
         if periods and not any(
             candidate.has_any_recipient(self._keys.secrets) for candidate in periods
         ):
-            raise key_periods.wrong_key(f"the backup at {self}", periods[-1], self._keys.secrets)
+            raise key_periods.wrong_key_error(
+                f"the backup at {self}", periods[-1], self._keys.secrets
+            )
         if not self._is_archiver:
             self._periods = periods
 
@@ -216,9 +220,9 @@ class EncryptedStore:
             content = b"".join(self._plain.read(marker))
             self.require_key(marker, content)  # rejects a damaged marker
             # Re-encrypt these first: the new keys alone must open the store-wide objects.
-            for name in _summaries(self._plain.objects()):
+            for name in _list_summary_objects(self._plain.objects()):
                 self._reencrypt(name, periods[-1])
-            self._plain.upload(marker, (key_periods.in_marker(content, periods),))
+            self._plain.upload(marker, (key_periods.update_marker(content, periods),))
             self._periods = periods
         self._is_archiver = True
 
@@ -232,7 +236,7 @@ class EncryptedStore:
         self._plain.upload(name, age.encrypt((content,), period.recipients))
 
     def _compute_recipients(self, periods: tuple[KeyPeriod, ...]) -> tuple[str, ...]:
-        return key_periods.recipients_for(self._keys, periods)
+        return key_periods.select_recipients(self._keys, periods)
 
     def _get_recipients(self) -> tuple[str, ...]:
         """Return the recipients for new objects; empty only if the marker says it is plain.
@@ -247,14 +251,16 @@ class EncryptedStore:
             )
         self.require_current_key()
         if unknown := self.get_unknown_recipients() - self._dropped:
-            raise key_periods.not_given(str(self), unknown, self._keys)
+            raise key_periods.unknown_recipient_error(str(self), unknown, self._keys)
         current = self.public_keys.intersection(periods[-1].recipients)
         return tuple(sorted(current | self._keys.recipients))
 
     def require_current_key(self) -> None:
         """Raise an error if only outdated keys were provided."""
         if (periods := self.periods()) and not periods[-1].has_any_recipient(self._keys.secrets):
-            raise key_periods.wrong_key(f"the backup at {self}", periods[-1], self._keys.secrets)
+            raise key_periods.wrong_key_error(
+                f"the backup at {self}", periods[-1], self._keys.secrets
+            )
 
     def _read_marker(self) -> None:
         name = next((marker for marker in MARKERS if stores.exists(self._plain, marker)), None)
@@ -265,13 +271,17 @@ class EncryptedStore:
             self.require_key(name, content)
 
 
-def _summaries(objects: Iterable[tuple[str, int]]) -> list[str]:
+def _list_summary_objects(objects: Iterable[tuple[str, int]]) -> list[str]:
     """List the store-wide objects, the loss acknowledgements and the last restore test."""
     names = [
-        name for name, size in objects if size and not name.startswith((*MARKERS, stores.PROBE))
+        name
+        for name, size in objects
+        if size and not name.startswith((*MARKERS, stores.PROBE_NAME))
     ]
-    restore_tests = [name for name in names if name.startswith(layout.PROOFS)]
+    restore_tests = [name for name in names if name.startswith(layout.RESTORE_TESTS_PREFIX)]
     store_wide = (
-        name for name in names if not key_periods.has_time(name) or _REVEALING.fullmatch(name)
+        name
+        for name in names
+        if not key_periods.has_time(name) or _SENSITIVE_NAME_PATTERN.fullmatch(name)
     )
     return [*store_wide, *restore_tests[-1:]]

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, cast
 from msgspec import Struct
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.layout import Chain, Unopened
-from sturdis.data.archive.notices import Encrypted
+from sturdis.data.archive.layout import Chain, UndecryptableRange
+from sturdis.data.archive.notices import EncryptionEnabled
 from sturdis.data.archive.stores import key_periods
 from sturdis.data.archive.stores.key_periods import KeyPeriod
 from sturdis.data.archive.stores.store import Store
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from sturdis.data.archive.stores.encrypted_store import EncryptedStore
 
 
-def _with_keys(store: Store) -> "EncryptedStore | None":
+def _as_encrypted_store(store: Store) -> "EncryptedStore | None":
     return cast("EncryptedStore", store) if hasattr(store, "adopt_keys") else None
 
 
@@ -34,10 +34,10 @@ def require_key(store: Store, name: str, marker: bytes) -> None:
     Raises:
         ArchiveError: `archive.key`; `archive.damaged`.
     """
-    if (encrypted := _with_keys(store)) is not None:
+    if (encrypted := _as_encrypted_store(store)) is not None:
         encrypted.require_key(name, marker)
-    elif periods := key_periods.of_marker(name, marker):
-        raise key_periods.no_key(f"the backup at {store}", periods[-1])
+    elif periods := key_periods.parse_marker(name, marker):
+        raise key_periods.missing_key_error(f"the backup at {store}", periods[-1])
 
 
 def require_key_early(store: Store) -> None:
@@ -47,7 +47,7 @@ def require_key_early(store: Store) -> None:
         ArchiveError: `archive.key`.
     """
     try:
-        require_key(store, layout.MARKER, b"".join(store.read(layout.MARKER)))
+        require_key(store, layout.MARKER_FILENAME, b"".join(store.read(layout.MARKER_FILENAME)))
     except ArchiveError as error:
         if error.code == "archive.key":
             raise
@@ -59,18 +59,18 @@ def require_current_key(store: Store) -> None:
     Raises:
         ArchiveError: `archive.key`; `archive.store`.
     """
-    if (encrypted := _with_keys(store)) is not None:
+    if (encrypted := _as_encrypted_store(store)) is not None:
         encrypted.require_current_key()
 
 
-def refuse_encrypted(name: str, start: bytes) -> None:
+def reject_encrypted(name: str, start: bytes) -> None:
     """Reject encrypted content, which is seen if the marker is lost and no key was given.
 
     Raises:
         ArchiveError: `archive.key`.
     """
     if start.startswith(key_periods.MAGIC):
-        raise key_periods.no_key(name)
+        raise key_periods.missing_key_error(name)
 
 
 def needs_new_chain(store: Store, chains: Sequence[Chain]) -> bool:
@@ -79,7 +79,7 @@ def needs_new_chain(store: Store, chains: Sequence[Chain]) -> bool:
     Raises:
         ArchiveError: `archive.key`; `archive.store`.
     """
-    if (encrypted := _with_keys(store)) is None:
+    if (encrypted := _as_encrypted_store(store)) is None:
         return False
     if encrypted.has_changed_recipients():
         return True
@@ -88,7 +88,7 @@ def needs_new_chain(store: Store, chains: Sequence[Chain]) -> bool:
         chains and chains[-1].started_ms < since_ms
     ):  # the last archiver ended right after the change
         return True
-    encrypted.adopt_keys(layout.MARKER, since_ms)
+    encrypted.adopt_keys(layout.MARKER_FILENAME, since_ms)
     return False
 
 
@@ -98,83 +98,85 @@ def adopt_keys(store: Store, marker: str, since_ms: int) -> None:
     Raises:
         ArchiveError: `archive.key`, `archive.damaged`; `archive.store`.
     """
-    if (encrypted := _with_keys(store)) is not None:
+    if (encrypted := _as_encrypted_store(store)) is not None:
         encrypted.adopt_keys(marker, since_ms)
 
 
 def has_keys(store: Store) -> bool:
     """Return whether a store was opened with keys."""
-    return _with_keys(store) is not None
+    return _as_encrypted_store(store) is not None
 
 
-def locked(store: Store, name: str) -> KeyPeriod | None:
+def find_locked_period(store: Store, name: str) -> KeyPeriod | None:
     """Return the key period of an object or chain if no given key decrypts it; else None.
 
     Raises:
         ArchiveError: `archive.key`; `archive.store`.
     """
-    if (encrypted := _with_keys(store)) is None:
+    if (encrypted := _as_encrypted_store(store)) is None:
         return None
-    period = key_periods.period_of(name, encrypted.periods())
+    period = key_periods.find_period(name, encrypted.periods())
     return period if period and not period.has_any_recipient(encrypted.public_keys) else None
 
 
-def openable(store: Store, chains: Sequence[Chain]) -> list[Chain]:
-    """Return the chains that can be decrypted. Raises the same errors as `locked`."""
-    return [chain for chain in chains if not locked(store, chain.name)]
+def filter_decryptable(store: Store, chains: Sequence[Chain]) -> list[Chain]:
+    """Return the chains that can be decrypted. Raises the same errors as `find_locked_period`."""
+    return [chain for chain in chains if not find_locked_period(store, chain.name)]
 
 
-def unopened(store: Store, times_ms: Sequence[int]) -> Unopened | None:
+def find_undecryptable_range(store: Store, times_ms: Sequence[int]) -> UndecryptableRange | None:
     """Return the early part that cannot be decrypted, given chains' or exports' start times.
 
     The newest chain or export is never skipped, or jobs that have since run would be reported as
     lost.
     """
     for time_ms, after in reversed([*pairwise(times_ms)]):
-        if period := locked(store, layout.compact(time_ms)):
-            return Unopened(after, key_periods.lacking(period))
+        if period := find_locked_period(store, layout.format_compact_time(time_ms)):
+            return UndecryptableRange(after, key_periods.describe_missing_key(period))
     return None
 
 
-def searchable(store: Store, chains: Sequence[Chain]) -> tuple[list[Chain], Unopened | None]:
+def find_searchable_chains(
+    store: Store, chains: Sequence[Chain]
+) -> tuple[list[Chain], UndecryptableRange | None]:
     """Return the restorable chains after the last undecryptable one, and the part left out."""
     restorable = [chain for chain in chains if chain.snapshots]
-    skipped = unopened(store, [chain.started_ms for chain in restorable])
+    skipped = find_undecryptable_range(store, [chain.started_ms for chain in restorable])
     return [
         chain for chain in restorable if not skipped or chain.started_ms >= skipped.until_ms
     ], skipped
 
 
 @contextmanager
-def searching(rest: Unopened | None) -> Iterator[None]:
+def annotate_search_errors(rest: UndecryptableRange | None) -> Iterator[None]:
     """Add a note to "not found" errors that an undecryptable range was not searched."""
     try:
         yield
     except ArchiveError as error:
         if rest and error.code == "archive.moment":
             error.why = f"in the part that could be decrypted, {error.why}\n{rest}"
-            error.do = f"{error.do}\nAlternatively, {key_periods.ADD_KEY}"
+            error.do = f"{error.do}\nAlternatively, {key_periods.ADD_KEY_HINT}"
         raise
 
 
-def announce(store: Store, tell: Callable[[Encrypted], None]) -> None:
+def report_recipients(store: Store, tell: Callable[[EncryptionEnabled], None]) -> None:
     """Report the recipients that a starting archiver will encrypt for, if it has keys.
 
     Raises:
         ArchiveError: `archive.key`; `archive.store`.
     """
-    if (encrypted := _with_keys(store)) is not None:
+    if (encrypted := _as_encrypted_store(store)) is not None:
         recipients = encrypted.select_recipients()
         previous = encrypted.periods()[-1].recipients if encrypted.periods() else ()
         tell(
-            Encrypted(
+            EncryptionEnabled(
                 recipients,
                 tuple(recipient for recipient in previous if recipient not in recipients),
             )
         )
 
 
-class EarlierKeys(Struct, frozen=True):
+class RotatedKeys(Struct, frozen=True):
     """Keys that were replaced, and that some stored points still need."""
 
     until_ms: int
@@ -182,14 +184,14 @@ class EarlierKeys(Struct, frozen=True):
     is_given: bool
 
 
-class Coverage(Struct, frozen=True):
+class EncryptionCoverage(Struct, frozen=True):
     """Which keys the objects of an encrypted store need, and which need none."""
 
     recipients: tuple[str, ...]
     """The public keys that new objects are encrypted for."""
     since_ms: int
     """When encryption was turned on; 0 if the store was always encrypted."""
-    earlier: tuple[EarlierKeys, ...]
+    earlier: tuple[RotatedKeys, ...]
     plain_objects: int
     plain_until_ms: int | None = None
     """When the last plain object leaves the retention period; None if that is unknown."""
@@ -197,13 +199,13 @@ class Coverage(Struct, frozen=True):
     """Recipients in the marker that this process was not given. The marker can be forged."""
 
 
-def coverage(store: Store) -> Coverage | None:
+def get_coverage(store: Store) -> EncryptionCoverage | None:
     """Return which keys a store needs, judging by its object names; None if it is plain.
 
     Raises:
         ArchiveError: `archive.key`; `archive.store`.
     """
-    encrypted = _with_keys(store)
+    encrypted = _as_encrypted_store(store)
     if encrypted is None or not (periods := encrypted.periods()):
         return None
     names: list[str] = []
@@ -211,21 +213,21 @@ def coverage(store: Store) -> Coverage | None:
         names = [name for name, size in store.objects() if size]
     # The last restore test before each key change was re-encrypted.
     restore_tests = {
-        key_periods.period_of(name, periods): name
+        key_periods.find_period(name, periods): name
         for name in names
-        if name.startswith(layout.PROOFS)
+        if name.startswith(layout.RESTORE_TESTS_PREFIX)
     }
     counts = Counter(
-        key_periods.period_of(name, periods) for name in {*names} - {*restore_tests.values()}
+        key_periods.find_period(name, periods) for name in {*names} - {*restore_tests.values()}
     )
     earlier = (
-        EarlierKeys(
+        RotatedKeys(
             after.since_ms, period.recipients, period.has_any_recipient(encrypted.public_keys)
         )
         for period, after in pairwise(periods)
         if counts[period] and not {*periods[-1].recipients} <= {*period.recipients}
     )
-    return Coverage(
+    return EncryptionCoverage(
         periods[-1].recipients,
         periods[0].since_ms,
         tuple(earlier),

@@ -4,10 +4,10 @@ import errno
 import re
 from dataclasses import dataclass
 
-_ERROR = re.compile(r"<Code>(\w+)</Code>")
-_MESSAGE = re.compile(r"<Message>([^<]+)</Message>")
-_STATUS = re.compile(r"status code: (\d{3})")
-_URL = re.compile(
+_ERROR_CODE_PATTERN = re.compile(r"<Code>(\w+)</Code>")
+_MESSAGE_PATTERN = re.compile(r"<Message>([^<]+)</Message>")
+_STATUS_PATTERN = re.compile(r"status code: (\d{3})")
+_URL_PATTERN = re.compile(
     r"Error performing \w+ https?://(?:[^/@\s]*@)?(?P<host>[^/\s?]+)(?P<path>[^\s?]*)"
 )
 
@@ -19,18 +19,18 @@ _METADATA_PATHS = (
 )
 """Instance metadata paths, which the client only queries when it has no credentials."""
 
-_WRONG_KEY = (
+_INVALID_KEY_CODES = (
     "AuthenticationFailed", "InvalidAccessKeyId", "InvalidAuthenticationInfo", "InvalidSecurity",
     "InvalidToken", "SignatureDoesNotMatch",
 )  # fmt: skip
-_EXPIRED = ("ExpiredToken", "TokenRefreshRequired")
-_DENIED = (
+_EXPIRED_TOKEN_CODES = ("ExpiredToken", "TokenRefreshRequired")
+_ACCESS_DENIED_CODES = (
     "AccessDenied", "AllAccessDisabled", "AuthorizationPermissionMismatch",
 )  # fmt: skip
-_NO_BUCKET = ("NoSuchBucket", "ContainerNotFound", "InvalidBucketName")
-_FULL = ("QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded")
+_MISSING_BUCKET_CODES = ("NoSuchBucket", "ContainerNotFound", "InvalidBucketName")
+_QUOTA_EXCEEDED_CODES = ("QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded")
 
-_NETWORK = {
+_NETWORK_ERRORS = {
     "dns error": "its host name cannot be resolved",
     "ConnectionRefused": "connection refused",
     "NetworkUnreachable": "the network is unreachable",
@@ -41,7 +41,7 @@ _NETWORK = {
 
 
 @dataclass(frozen=True)
-class Provider:
+class StorageProvider:
     """A provider's URL scheme, and the names of its settings for error messages."""
 
     scheme: str
@@ -54,64 +54,72 @@ class Provider:
     bucket: str = "bucket"
 
 
-def error_code(message: str) -> str:
+def parse_error_code(message: str) -> str:
     """Return the provider's code in an error; empty if it has none."""
-    match = _ERROR.search(message)
+    match = _ERROR_CODE_PATTERN.search(message)
     return match[1] if match else ""
 
 
-def http_status(message: str) -> str:
+def parse_http_status(message: str) -> str:
     """Return the HTTP status of an error; empty if no reply came."""
-    match = _STATUS.search(message)
+    match = _STATUS_PATTERN.search(message)
     return match[1] if match else ""
 
 
-def summary(message: str) -> str:
+def summarize_error(message: str) -> str:
     """Return the server's own error, or the client's without its debug output."""
-    code, text = error_code(message), _MESSAGE.search(message)
+    code, text = parse_error_code(message), _MESSAGE_PATTERN.search(message)
     if not code:
         return message.partition("\n\nDebug source:")[0].strip()[:500]
     return f"{code}: {text[1].splitlines()[0]}" if text else code
 
 
-def of_refusal(message: str, provider: Provider) -> tuple[str, str]:
+def explain_access_error(message: str, provider: StorageProvider) -> tuple[str, str]:
     """Return the reason and the fix for the HTTP status 401 or 403."""
-    code, status = error_code(message), http_status(message)
-    detail = f" ({summary(message)})" if code else f" (HTTP {status})" if status else ""
-    if code in _WRONG_KEY:
+    code, status = parse_error_code(message), parse_http_status(message)
+    detail = f" ({summarize_error(message)})" if code else f" (HTTP {status})" if status else ""
+    if code in _INVALID_KEY_CODES:
         return f"the credentials are refused as invalid{detail}", f"check {provider.credentials}"
-    if code in _EXPIRED:
+    if code in _EXPIRED_TOKEN_CODES:
         return f"the credentials have expired{detail}", "log in again, or renew the session token"
     if code == "RequestTimeTooSkewed":
         return f"this machine's clock is wrong{detail}", "correct the clock, then try again"
-    why = "access is denied" if code in _DENIED else "the credentials are refused"
+    why = "access is denied" if code in _ACCESS_DENIED_CODES else "the credentials are refused"
     advice = f"check {provider.credentials}, and that they have read, write and list permissions"
     return why + detail, advice
 
 
-def of_request(message: str, provider: Provider, bucket: str) -> tuple[str, str]:
+def explain_request_error(message: str, provider: StorageProvider, bucket: str) -> tuple[str, str]:
     """Return the reason and the fix for any failed request. The fix is empty if it is unknown."""
-    code, status, url = error_code(message), http_status(message), _URL.search(message)
+    code, status, url = (
+        parse_error_code(message),
+        parse_http_status(message),
+        _URL_PATTERN.search(message),
+    )
     if url and url["path"].startswith(_METADATA_PATHS):
         why = "no credentials were found, and this machine's metadata service did not provide any"
         return why, f"provide credentials through {provider.credentials}"
-    if code in _NO_BUCKET:
-        why = f"the {provider.bucket} {bucket} does not exist ({summary(message)})"
+    if code in _MISSING_BUCKET_CODES:
+        why = f"the {provider.bucket} {bucket} does not exist ({summarize_error(message)})"
         return why, f"check its name and {provider.endpoint}, or create the {provider.bucket}"
-    if status in ("401", "403") or code in (*_WRONG_KEY, *_EXPIRED):
-        return of_refusal(message, provider)
-    if code in _FULL or status == "507":
-        why = f"the {provider.bucket} is full ({summary(message)})"
+    if status in ("401", "403") or code in (*_INVALID_KEY_CODES, *_EXPIRED_TOKEN_CODES):
+        return explain_access_error(message, provider)
+    if code in _QUOTA_EXCEEDED_CODES or status == "507":
+        why = f"the {provider.bucket} is full ({summarize_error(message)})"
         return why, "raise its quota, or delete old restore points with `archive prune`"
     if status in ("429", "500", "502", "503", "504"):
-        detail = summary(message) if code else f"HTTP {status}"
+        detail = summarize_error(message) if code else f"HTTP {status}"
         return f"the storage service is failing or overloaded ({detail})", "try again later"
     if status or code:
-        return summary(message), ""
-    return _of_connection(message, provider, url["host"] if url else "the storage service")
+        return summarize_error(message), ""
+    return _explain_connection_error(
+        message, provider, url["host"] if url else "the storage service"
+    )
 
 
-def _of_connection(message: str, provider: Provider, host: str) -> tuple[str, str]:
+def _explain_connection_error(
+    message: str, provider: StorageProvider, host: str
+) -> tuple[str, str]:
     if "InvalidCertificate" in message:
         variable = provider.private_ca
         advice = f"check the endpoint's host name. For a private CA, set {variable} to its PEM file"
@@ -120,13 +128,13 @@ def _of_connection(message: str, provider: Provider, host: str) -> tuple[str, st
         why = f"the TLS handshake with {host} failed, because it does not use TLS"
         return why, f"check the scheme (http or https) and the port of {provider.endpoint}"
     advice = f"check {provider.endpoint}, your network and any proxy, then try again"
-    for pattern, cause in _NETWORK.items():
+    for pattern, cause in _NETWORK_ERRORS.items():
         if pattern in message:
             return f"cannot reach {host}: {cause}", advice
-    return summary(message), ""
+    return summarize_error(message), ""
 
 
-def of_disk(error: OSError, root: str) -> tuple[str, str]:
+def explain_disk_error(error: OSError, root: str) -> tuple[str, str]:
     """Return the reason and the fix for an error in a directory."""
     detail = f"{error.strerror}: {error.filename or root}"
     if error.errno in (errno.ENOSPC, errno.EDQUOT):

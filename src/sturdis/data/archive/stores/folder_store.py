@@ -14,8 +14,8 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-CHUNK = 1 << 20
-UNFINISHED = ".part-"
+CHUNK_SIZE = 1 << 20
+TEMP_FILE_PREFIX = ".part-"
 """Name prefix of temporary files; a killed writer leaves one behind."""
 
 
@@ -50,7 +50,7 @@ class FolderStore:
     def read(self, name: str) -> Iterator[bytes]:
         """See `Store.read`."""
         with self._request("read", name), (self._root / name).open("rb") as file:
-            while chunk := file.read(CHUNK):
+            while chunk := file.read(CHUNK_SIZE):
                 yield chunk
 
     def exists(self, name: str) -> bool:
@@ -69,7 +69,7 @@ class FolderStore:
                 for file in files:
                     path = Path(folder, file)
                     name = path.relative_to(self._root).as_posix()
-                    if name.startswith(below) and not file.startswith(UNFINISHED):
+                    if name.startswith(below) and not file.startswith(TEMP_FILE_PREFIX):
                         with contextlib.suppress(FileNotFoundError):  # removed meanwhile
                             listing.append((name, path.stat().st_size))
         return sorted(listing)
@@ -90,7 +90,9 @@ class FolderStore:
         if not path.parent.is_dir():
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             sync_folder(path.parent.parent)
-        descriptor, temp_path = tempfile.mkstemp(prefix=UNFINISHED, dir=path.parent)  # mode 0600
+        descriptor, temp_path = tempfile.mkstemp(
+            prefix=TEMP_FILE_PREFIX, dir=path.parent
+        )  # mode 0600
         try:
             with os.fdopen(descriptor, "wb") as file:
                 file.writelines(chunks)
@@ -104,7 +106,7 @@ class FolderStore:
     def _require_root(self) -> None:
         # Never recreate a root that has vanished: its disk may have been unmounted.
         if self._has_existed and not self._root.is_dir():
-            raise store.unavailable(
+            raise store.unavailable_error(
                 str(self),
                 f"{self._root} no longer exists",
                 "mount its disk, or put the directory back",
@@ -121,6 +123,8 @@ class FolderStore:
             yield
         except FileNotFoundError as error:
             self._require_root()
-            raise store.lacking(str(self), name) from error
+            raise store.missing_object_error(str(self), name) from error
         except OSError as error:
-            raise store.unavailable(str(self), *failures.of_disk(error, str(self._root))) from error
+            raise store.unavailable_error(
+                str(self), *failures.explain_disk_error(error, str(self._root))
+            ) from error

@@ -17,14 +17,16 @@ from obstore.store import GCSStore
 from sturdis.data.archive.stores import contract, store
 from sturdis.data.archive.stores.bucket_settings import SettingsError, check_variables
 from sturdis.data.archive.stores.bucket_store import BucketStore
-from sturdis.data.archive.stores.failures import Provider
+from sturdis.data.archive.stores.failures import StorageProvider
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, RetryConfig
 
-_CREDENTIALS = "GOOGLE_APPLICATION_CREDENTIALS, GOOGLE_SERVICE_ACCOUNT_KEY or the workload identity"
+_CREDENTIALS_HINT = (
+    "GOOGLE_APPLICATION_CREDENTIALS, GOOGLE_SERVICE_ACCOUNT_KEY or the workload identity"
+)
 
-_KEY_FILE_VARIABLES = ("GOOGLE_SERVICE_ACCOUNT", "GOOGLE_APPLICATION_CREDENTIALS")
+_KEY_FILE_ENV_VARS = ("GOOGLE_SERVICE_ACCOUNT", "GOOGLE_APPLICATION_CREDENTIALS")
 _GCLOUD_LOGIN_FILE = "~/.config/gcloud/application_default_credentials.json"
 
 _UNSUPPORTED_CREDENTIALS = {
@@ -35,11 +37,11 @@ _UNSUPPORTED_CREDENTIALS = {
 """Types of credentials files that obstore cannot use, with the feature that issues each."""
 
 
-class _Untried(BucketStore):
-    provider = Provider(
+class _BaseGoogleStore(BucketStore):
+    provider = StorageProvider(
         "gs",
-        credentials=_CREDENTIALS,
-        settings=_CREDENTIALS,
+        credentials=_CREDENTIALS_HINT,
+        settings=_CREDENTIALS_HINT,
         right_to_delete="storage.objects.delete",
     )
 
@@ -59,7 +61,7 @@ class _Untried(BucketStore):
 
 def _credentials_error(environ: Mapping[str, str]) -> SettingsError:
     """Return why obstore rejected the credentials, without quoting them."""
-    for source, credentials_type in _credentials_types(environ):
+    for source, credentials_type in _iter_credential_types(environ):
         if feature := _UNSUPPORTED_CREDENTIALS.get(credentials_type):
             return SettingsError(
                 (
@@ -75,26 +77,26 @@ def _credentials_error(environ: Mapping[str, str]) -> SettingsError:
     return SettingsError("cannot read the service account's key")
 
 
-def _credentials_types(environ: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+def _iter_credential_types(environ: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     """Yield each credentials source (variable or file) and its `type` field."""
     if key := environ.get("GOOGLE_SERVICE_ACCOUNT_KEY"):
-        yield "GOOGLE_SERVICE_ACCOUNT_KEY", _type_field(key)
-    paths = {name: environ[name] for name in _KEY_FILE_VARIABLES if name in environ}
+        yield "GOOGLE_SERVICE_ACCOUNT_KEY", _parse_credential_type(key)
+    paths = {name: environ[name] for name in _KEY_FILE_ENV_VARS if name in environ}
     if "GOOGLE_APPLICATION_CREDENTIALS" not in paths:
         paths[_GCLOUD_LOGIN_FILE] = _GCLOUD_LOGIN_FILE
     for source, path in paths.items():
         with contextlib.suppress(OSError, RuntimeError):  # the latter: no home directory
-            yield source, _type_field(Path(path).expanduser().read_bytes())
+            yield source, _parse_credential_type(Path(path).expanduser().read_bytes())
 
 
-def _type_field(credentials: str | bytes) -> str:
+def _parse_credential_type(credentials: str | bytes) -> str:
     try:
         return str(json.loads(credentials)["type"])
     except (KeyError, TypeError, ValueError):
         return ""
 
 
-class GoogleStore(_Untried):
+class GoogleStore(_BaseGoogleStore):
     """A `Store` at gs://BUCKET/PREFIX."""
 
     _is_verified = False
@@ -112,12 +114,12 @@ class GoogleStore(_Untried):
     def _verify_contract(self) -> None:
         if self._is_verified:
             return
-        if violation := contract.breach(
-            _Untried(self._name, self._prefix, silence=self._read_timeout)
+        if violation := contract.find_violation(
+            _BaseGoogleStore(self._name, self._prefix, silence=self._read_timeout)
         ):
             advice = (
                 "access the bucket as s3:// with an HMAC key and AWS_ENDPOINT_URL, or use "
                 "another backup location"
             )
-            raise store.unavailable(str(self), f"in a test, {violation}", advice)
+            raise store.unavailable_error(str(self), f"in a test, {violation}", advice)
         self._is_verified = True

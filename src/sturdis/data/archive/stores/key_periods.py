@@ -10,28 +10,28 @@ import msgspec
 from msgspec import Struct
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.keys import KEY_FILE_VARIABLE, KEY_VARIABLE, Keys
+from sturdis.data.archive.keys import KEY_ENV_VAR, KEY_FILE_ENV_VAR, EncryptionKeys
 from sturdis.errors import ArchiveError
 from sturdis.text import units
 
-ENCRYPTED = 2
+ENCRYPTED_FORMAT = 2
 """The marker format of an encrypted store. Versions without encryption support reject it."""
 
 MAGIC = b"age-encryption.org/v1\n"
 """The first bytes of an encrypted object."""
 
-UNREADABLE = ("archive.damaged", "archive.key")
+UNREADABLE_ERROR_CODES = ("archive.damaged", "archive.key")
 """Error codes on which a comparison with older objects is skipped instead of failing.
 
 After a key rotation, the new key alone must be enough for the points of its own period.
 """
 
-ADD_KEY = (
+ADD_KEY_HINT = (
     "pass that key with another --key-file, or add it to the key file. To print the public key "
     "of a key file, run `age-keygen -y FILE`"
 )
 
-_TIME = re.compile(r"\d{8}T\d{6}\.\d{3}Z")
+_TIMESTAMP_PATTERN = re.compile(r"\d{8}T\d{6}\.\d{3}Z")
 
 
 class KeyPeriod(Struct, frozen=True):
@@ -51,7 +51,7 @@ class _Marker(Struct):
     encryption: tuple[KeyPeriod, ...] = ()
 
 
-def of_marker(name: str, content: bytes) -> tuple[KeyPeriod, ...]:
+def parse_marker(name: str, content: bytes) -> tuple[KeyPeriod, ...]:
     """Return the periods in a marker, the oldest first; none if the store is plain.
 
     Raises:
@@ -60,21 +60,21 @@ def of_marker(name: str, content: bytes) -> tuple[KeyPeriod, ...]:
     try:
         return msgspec.json.decode(content, type=_Marker).encryption
     except (msgspec.MsgspecError, UnicodeError) as error:
-        raise layout.damaged(name, str(error)) from error
+        raise layout.corruption_error(name, str(error)) from error
 
 
-def known_format(content: bytes) -> int:
+def get_supported_format(content: bytes) -> int:
     """Return the newest marker format that this release accepts. Format 2 must list keys."""
-    return ENCRYPTED if b'"encryption"' in content else layout.VERSION
+    return ENCRYPTED_FORMAT if b'"encryption"' in content else layout.VERSION
 
 
-def in_marker(content: bytes, periods: Sequence[KeyPeriod]) -> bytes:
+def update_marker(content: bytes, periods: Sequence[KeyPeriod]) -> bytes:
     """Return the marker with its key periods replaced and its other fields preserved."""
     fields = msgspec.json.decode(content)
-    return msgspec.json.encode(fields | {"format": ENCRYPTED, "encryption": periods})
+    return msgspec.json.encode(fields | {"format": ENCRYPTED_FORMAT, "encryption": periods})
 
 
-def recipients_for(keys: Keys, periods: Sequence[KeyPeriod]) -> tuple[str, ...]:
+def select_recipients(keys: EncryptionKeys, periods: Sequence[KeyPeriod]) -> tuple[str, ...]:
     """Return the recipients to encrypt for, given the available keys.
 
     A key that is new to the store replaces the others, which are then only used for decryption. Key
@@ -89,53 +89,57 @@ def recipients_for(keys: Keys, periods: Sequence[KeyPeriod]) -> tuple[str, ...]:
 
 def has_time(name: str) -> bool:
     """Return whether an object's name contains a time, which assigns it to a key period."""
-    return _TIME.search(name) is not None
+    return _TIMESTAMP_PATTERN.search(name) is not None
 
 
-def period_of(name: str, periods: Sequence[KeyPeriod]) -> KeyPeriod | None:
+def find_period(name: str, periods: Sequence[KeyPeriod]) -> KeyPeriod | None:
     """Return an object's key period by the time in its name; None if it predates all.
 
     An object without a time is written anew when the keys change.
     """
-    match = _TIME.search(name)
+    match = _TIMESTAMP_PATTERN.search(name)
     started_periods = [
-        period for period in periods if not match or layout.compact(period.since_ms) <= match[0]
+        period
+        for period in periods
+        if not match or layout.format_compact_time(period.since_ms) <= match[0]
     ]
     return started_periods[-1] if started_periods else None
 
 
-def no_key(what: str, period: KeyPeriod | None = None) -> ArchiveError:
+def missing_key_error(what: str, period: KeyPeriod | None = None) -> ArchiveError:
     """Build the error for encrypted data when no key was provided."""
-    needed = f"the key for {_either(period)}" if period else "a key"
+    needed = f"the key for {_format_recipients(period)}" if period else "a key"
     return ArchiveError(
         "archive.key",
         f"{what} is encrypted, and no key was given",
-        why=f"it needs {needed} from --key-file, {KEY_FILE_VARIABLE} or {KEY_VARIABLE}",
+        why=f"it needs {needed} from --key-file, {KEY_FILE_ENV_VAR} or {KEY_ENV_VAR}",
         do="add --key-file FILE. For a deployment, set archive.keySecret in sturdis.yaml",
     )
 
 
-def wrong_key(what: str, period: KeyPeriod | None, given: Collection[str]) -> ArchiveError:
+def wrong_key_error(what: str, period: KeyPeriod | None, given: Collection[str]) -> ArchiveError:
     """Build the error for data that none of the `given` keys can decrypt."""
     needed = (
-        f"it needs the key for {_either(period)}"
+        f"it needs the key for {_format_recipients(period)}"
         if period
         else "it is encrypted for other recipients"
     )
     return ArchiveError(
         "archive.key",
         f"{what} is encrypted with a different key",
-        why=f"{needed}, but you passed the key for {units.listed(sorted(given), 3)}",
-        do=ADD_KEY,
+        why=f"{needed}, but you passed the key for {units.format_list(sorted(given), 3)}",
+        do=ADD_KEY_HINT,
     )
 
 
-def lacking(period: KeyPeriod) -> str:
+def describe_missing_key(period: KeyPeriod) -> str:
     """Return why the objects of a period were not read."""
-    return f"the key of {_either(period)} was not given"
+    return f"the key of {_format_recipients(period)} was not given"
 
 
-def not_given(store: str, unknown: Collection[str], keys: Keys) -> ArchiveError:
+def unknown_recipient_error(
+    store: str, unknown: Collection[str], keys: EncryptionKeys
+) -> ArchiveError:
     """Build the error for a marker that lists recipients this process was not given."""
     return ArchiveError(
         "archive.key",
@@ -144,17 +148,17 @@ def not_given(store: str, unknown: Collection[str], keys: Keys) -> ArchiveError:
         "have added that recipient. But if it is your recovery key, dropping it would make "
         "that key useless",
         do="only if you know that this key is yours, add "
-        f"{options({*unknown, *keys.recipients})} (or set archive.recipients in "
+        f"{format_recipient_options({*unknown, *keys.recipients})} (or set archive.recipients in "
         "sturdis.yaml).\n"
         "To keep that key from decrypting any new data, add a new key with `age-keygen >> "
         "KEY_FILE` and restart the backup process",
     )
 
 
-def options(recipients: Collection[str]) -> str:
+def format_recipient_options(recipients: Collection[str]) -> str:
     """Return a `--recipient` option for each key. These override the environment variable."""
     return " ".join(f"--recipient {recipient}" for recipient in sorted(recipients))
 
 
-def _either(period: KeyPeriod) -> str:
+def _format_recipients(period: KeyPeriod) -> str:
     return " or ".join(period.recipients)

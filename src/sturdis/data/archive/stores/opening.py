@@ -12,10 +12,12 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-FORMS = "a directory (./PATH or file:///PATH), or a bucket (s3://, az:// or gs://BUCKET/PREFIX)"
+ADDRESS_FORMATS_HELP = (
+    "a directory (./PATH or file:///PATH), or a bucket (s3://, az:// or gs://BUCKET/PREFIX)"
+)
 """Help text listing the supported backup location formats."""
 
-_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:|[^/]*[@:]")
+_SCHEME_PATTERN = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:|[^/]*[@:]")
 
 
 def open_store(address: str, key_files: Sequence[str] = ()) -> Store:
@@ -30,7 +32,7 @@ def open_store(address: str, key_files: Sequence[str] = ()) -> Store:
     """
     store, encryption_keys = _open_plain(address), keys.load(os.environ)
     if encryption_keys is None and key_files:
-        encryption_keys = keys.load({keys.KEY_FILE_VARIABLE: os.pathsep.join(key_files)})
+        encryption_keys = keys.load({keys.KEY_FILE_ENV_VAR: os.pathsep.join(key_files)})
     logger.debug("backup location: %s, encryption key: %s", store, encryption_keys is not None)
     if encryption_keys is None:
         return store
@@ -40,20 +42,20 @@ def open_store(address: str, key_files: Sequence[str] = ()) -> Store:
 
 
 def _open_plain(address: str) -> Store:
-    if address and not _SCHEME.match(address):
+    if address and not _SCHEME_PATTERN.match(address):
         return _open_folder(os.path.abspath(os.path.expanduser(address)))  # noqa: PTH100, PTH111
     try:
         parts = urlsplit(address)
         path = unquote(parts.path)
     except ValueError as error:
-        raise _refusal("it is not a valid URL") from error
+        raise _invalid_location_error("it is not a valid URL") from error
     if parts.username or parts.password:
-        raise _refusal(
+        raise _invalid_location_error(
             "the URL contains a password. Put credentials in environment variables, such as "
             "AWS_ACCESS_KEY_ID"
         )
     if parts.query or parts.fragment:
-        raise _refusal(
+        raise _invalid_location_error(
             "the URL cannot have a query or a fragment. In a path, write ? as %3F and # as %23"
         )
     is_local = parts.scheme == "file" and parts.netloc in ("", "localhost")
@@ -61,7 +63,7 @@ def _open_plain(address: str) -> Store:
         return _open_folder(path)
     if is_bucket(address) and parts.hostname:
         return _open_bucket(parts.scheme, parts.netloc, path.strip("/"))
-    raise _refusal("it is neither a path nor a bucket URL")
+    raise _invalid_location_error("it is neither a path nor a bucket URL")
 
 
 def is_bucket(address: str) -> bool:
@@ -71,7 +73,7 @@ def is_bucket(address: str) -> bool:
 
 def _open_bucket(scheme: str, bucket: str, prefix: str) -> Store:
     if not re.fullmatch(r"[\w.-]+", bucket, re.ASCII):
-        raise _refusal(
+        raise _invalid_location_error(
             "a bucket name can contain only letters, digits, dots and hyphens, and cannot have a "
             "port"
         )
@@ -92,9 +94,11 @@ def _open_folder(path: str) -> Store:
     from sturdis.data.archive.stores.folder_store import FolderStore
 
     if not path.strip("/"):
-        raise _refusal("the root directory cannot be used")
+        raise _invalid_location_error("the root directory cannot be used")
     return FolderStore(path)
 
 
-def _refusal(why: str) -> UsageError:
-    return UsageError("usage.store", "the backup location is not valid", why=why, do=f"use {FORMS}")
+def _invalid_location_error(why: str) -> UsageError:
+    return UsageError(
+        "usage.store", "the backup location is not valid", why=why, do=f"use {ADDRESS_FORMATS_HELP}"
+    )

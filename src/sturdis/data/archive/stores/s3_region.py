@@ -6,13 +6,13 @@ import urllib.request
 from urllib.parse import quote, urlsplit
 
 from sturdis.access import certificates
-from sturdis.data.archive.stores.aws import Settings
-from sturdis.model.address import LOOPBACK
+from sturdis.data.archive.stores.aws import AwsSettings
+from sturdis.model.address import LOOPBACK_HOSTS
 
 _GLOBAL_ENDPOINT = "https://s3.amazonaws.com"
 
 
-def find_region(bucket: str, settings: Settings, timeout: float) -> str:
+def find_region(bucket: str, settings: AwsSettings, timeout: float) -> str:
     """Return the region of a bucket, or an empty string if the service does not say.
 
     The request needs no credentials: S3 includes the region in a redirect or a refusal too.
@@ -20,20 +20,20 @@ def find_region(bucket: str, settings: Settings, timeout: float) -> str:
     url = f"{(settings.endpoint or _GLOBAL_ENDPOINT).rstrip('/')}/{quote(bucket)}"
     request = urllib.request.Request(url, method="HEAD")  # noqa: S310  the endpoint is http(s)
     try:
-        with _opener(url, settings.ca).open(request, timeout=timeout) as response:
+        with _build_opener(url, settings.ca).open(request, timeout=timeout) as response:
             region: str = response.headers.get("x-amz-bucket-region", "")
     except (OSError, ValueError, http.client.HTTPException):
         return ""
     return region if re.fullmatch(r"[a-z0-9-]{1,40}", region) else ""
 
 
-def _opener(url: str, ca: bytes | None) -> urllib.request.OpenerDirector:
+def _build_opener(url: str, ca: bytes | None) -> urllib.request.OpenerDirector:
     """Return an opener that returns every response as it is, and follows no redirect."""
     opener = urllib.request.OpenerDirector()
-    is_local = urlsplit(url).hostname in LOOPBACK
+    is_local = urlsplit(url).hostname in LOOPBACK_HOSTS
     opener.add_handler(urllib.request.ProxyHandler({} if is_local else None))
     opener.add_handler(urllib.request.HTTPHandler())
-    context = certificates.client_context()
+    context = certificates.create_client_context()
     if ca is not None:  # comments in a bundle may have other characters, which `cadata` rejects
         context.load_verify_locations(cadata=ca.decode("ascii", errors="ignore"))
     opener.add_handler(urllib.request.HTTPSHandler(context=context))

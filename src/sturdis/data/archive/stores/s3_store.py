@@ -11,17 +11,17 @@ from obstore.store import S3Store as Bucket
 from sturdis.data.archive.stores import aws, store
 from sturdis.data.archive.stores.bucket_settings import SettingsError
 from sturdis.data.archive.stores.bucket_store import (
-    REQUEST_SECONDS,
+    READ_TIMEOUT_SECONDS,
     BucketStore,
     is_not_implemented,
 )
-from sturdis.data.archive.stores.failures import Provider
+from sturdis.data.archive.stores.failures import StorageProvider
 from sturdis.errors import ArchiveError
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, RetryConfig, S3Config, S3Credential
 
-_WRONG_REGION = re.compile(
+_WRONG_REGION_PATTERN = re.compile(
     r"redirect without LOCATION|<Code>PermanentRedirect<|the region '[^']*' is wrong"
 )
 """How obstore and S3 report a request that was sent to, or signed for, another region."""
@@ -33,7 +33,7 @@ class S3Store(BucketStore):
     Every upload carries a checksum, which Object Lock requires, unless the provider refuses it.
     """
 
-    provider = Provider(
+    provider = StorageProvider(
         "s3",
         credentials="AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE or the role",
         settings="AWS_PROFILE, AWS_CA_BUNDLE and the files in ~/.aws",
@@ -42,8 +42,8 @@ class S3Store(BucketStore):
         endpoint="AWS_ENDPOINT_URL",
     )
 
-    def __init__(self, bucket: str, prefix: str, *, silence: float = REQUEST_SECONDS) -> None:
-        self._settings: aws.Settings | None = None
+    def __init__(self, bucket: str, prefix: str, *, silence: float = READ_TIMEOUT_SECONDS) -> None:
+        self._settings: aws.AwsSettings | None = None
         self._credentials_error = ""
         """Why the profile gave no credentials. obstore would report that as a plain refusal."""
         checksum_mode = os.environ.get("AWS_REQUEST_CHECKSUM_CALCULATION", "")
@@ -85,7 +85,7 @@ class S3Store(BucketStore):
         self._clients = {}
 
     def _open(self, options: "ClientConfig", retries: "RetryConfig") -> Bucket:
-        settings = self._settings = self._settings or aws.settings(os.environ)
+        settings = self._settings = self._settings or aws.load_settings(os.environ)
         options["allow_http"] = settings.allow_http
         if settings.ca is not None:
             options["root_certificate"] = settings.ca
@@ -117,7 +117,7 @@ class S3Store(BucketStore):
         return provide
 
     def _failure(self, error: Exception) -> ArchiveError:
-        if self._settings is None or not _WRONG_REGION.search(str(error)):
+        if self._settings is None or not _WRONG_REGION_PATTERN.search(str(error)):
             return super()._failure(error)
         from sturdis.data.archive.stores.s3_region import find_region  # urllib costs memory
 
@@ -131,7 +131,7 @@ class S3Store(BucketStore):
             advice = (
                 "set AWS_REGION to the bucket's region, and check AWS_ENDPOINT_URL if it is set"
             )
-        return store.unavailable(self._address, why, advice)
+        return store.unavailable_error(self._address, why, advice)
 
     def _why_no_credentials(self) -> str:
         return self._credentials_error

@@ -11,7 +11,7 @@ from typing import Protocol
 from sturdis.errors import ArchiveError
 from sturdis.text.invocation import sturdis
 
-PROBE = "probe"
+PROBE_NAME = "probe"
 """Name of the object used to test conditional creates. Left behind if deletion is denied."""
 
 
@@ -61,7 +61,7 @@ def exists(store: Store, name: str) -> bool:
     return name in dict(store.objects(name))
 
 
-def is_guarded(store: Store) -> bool:
+def supports_atomic_create(store: Store) -> bool:
     """Return whether a store creates objects atomically, as S3 does with If-None-Match.
 
     Without that, two archivers can overwrite each other's segments.
@@ -71,16 +71,16 @@ def is_guarded(store: Store) -> bool:
     """
     try:
         for _attempt in range(2):
-            store.create(PROBE, secrets.token_bytes(8))
+            store.create(PROBE_NAME, secrets.token_bytes(8))
     except ExistsError:
         return getattr(store, "is_atomic", True)
     finally:
         with contextlib.suppress(ArchiveError):  # backups do not require delete permission
-            store.remove(PROBE)
+            store.remove(PROBE_NAME)
     return False
 
 
-def unavailable(address: str, why: str, do: str = "") -> ArchiveError:
+def unavailable_error(address: str, why: str, do: str = "") -> ArchiveError:
     """Build the error for a store that is unreachable or denies access."""
     return ArchiveError(
         "archive.store",
@@ -90,7 +90,7 @@ def unavailable(address: str, why: str, do: str = "") -> ArchiveError:
     )
 
 
-def lacking(address: str, name: str) -> ArchiveError:
+def missing_object_error(address: str, name: str) -> ArchiveError:
     """Build the error for a missing object."""
     return ArchiveError(
         "archive.damaged",

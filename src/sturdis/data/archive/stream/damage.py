@@ -21,21 +21,21 @@ from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model import formats
 from sturdis.text.invocation import sturdis
 
-CODES = ("archive.damaged", "archive.moment")
+DAMAGE_ERROR_CODES = ("archive.damaged", "archive.moment")
 """Error codes raised when a restore encounters a damaged object."""
 
-RECORDED = (
+RECORDED_HINT = (
     "the backup process now takes a new snapshot. If it is not running, start "
     f"`{sturdis()} archive run`"
 )
-NOT_RECORDED = (
+NOT_RECORDED_HINT = (
     "the damage could not be recorded, so the backup process does not know about it. To make it "
     f"take a new snapshot, run `{sturdis()} archive verify` with write permission, and with the "
     "same --recipient options as the backup process"
 )
 
 
-class Damage(Struct, frozen=True):
+class DamageRecord(Struct, frozen=True):
     """Why a restore from a snapshot does not reach the end of its chain."""
 
     chain: str
@@ -43,49 +43,49 @@ class Damage(Struct, frozen=True):
     """The number of the snapshot that the restore starts from. A later one avoids the damage."""
     what: str
     why: str
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
 
     def __str__(self) -> str:
         return f"{self.what}: {self.why}"
 
 
-class Finding(Struct, frozen=True):
+class DamageFinding(Struct, frozen=True):
     """Damage that was just confirmed."""
 
-    damage: Damage
+    damage: DamageRecord
     is_recorded: bool
 
     @property
     def advice(self) -> str:
         """Advice on how to make the latest point restorable again."""
-        return RECORDED if self.is_recorded else NOT_RECORDED
+        return RECORDED_HINT if self.is_recorded else NOT_RECORDED_HINT
 
 
-def is_marked(store: Store, chain: str) -> bool:
+def has_damage_record(store: Store, chain: str) -> bool:
     """Return whether a chain has a damage record, even an outdated one. One small request.
 
     Raises:
         ArchiveError: `archive.store`.
     """
-    return stores.exists(store, _name(chain))
+    return stores.exists(store, _build_record_name(chain))
 
 
-def recorded(store: Store, chain: Chain) -> Damage | None:
+def read_damage_record(store: Store, chain: Chain) -> DamageRecord | None:
     """Return the recorded damage that keeps the end of a chain from being restored.
 
     Raises:
         ArchiveError: `archive.store`.
         FormatError: `format.newer`.
     """
-    if not chain.snapshots or not is_marked(store, chain.name):
+    if not chain.snapshots or not has_damage_record(store, chain.name):
         return None
-    name, newest = _name(chain.name), chain.snapshots[-1].number
+    name, newest = _build_record_name(chain.name), chain.snapshots[-1].number
     try:
         content = b"".join(store.read(name))
         formats.require_readable(name, content)
-        record = msgspec.json.decode(content, type=Damage)
+        record = msgspec.json.decode(content, type=DamageRecord)
     except (msgspec.MsgspecError, UnicodeError):
-        return Damage(chain.name, newest, f"{chain.name} is damaged", f"{name} says so")
+        return DamageRecord(chain.name, newest, f"{chain.name} is damaged", f"{name} says so")
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise
@@ -93,7 +93,7 @@ def recorded(store: Store, chain: Chain) -> Damage | None:
     return record if record.snapshot >= newest else None
 
 
-def recheck(store: Store, name: str = "") -> Finding | None:
+def recheck(store: Store, name: str = "") -> DamageFinding | None:
     """Verify a chain from its last snapshot on, and write or remove its damage record.
 
     The store is listed again, since a missing object may only have been merged or pruned.
@@ -106,32 +106,34 @@ def recheck(store: Store, name: str = "") -> Finding | None:
         ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
     """
     chains = [
-        chain for chain in segments.chains(store) if chain.snapshots and name in ("", chain.name)
+        chain
+        for chain in segments.load_chains(store)
+        if chain.snapshots and name in ("", chain.name)
     ]
     if not chains:
         return None
     damage = _read_to_end(store, chains[-1])
     if damage is None:
         with suppress(ArchiveError):
-            if is_marked(store, chains[-1].name):
-                store.remove(_name(chains[-1].name))
+            if has_damage_record(store, chains[-1].name):
+                store.remove(_build_record_name(chains[-1].name))
         return None
     try:
-        if recorded(store, chains[-1]) != damage:
-            store.upload(_name(damage.chain), (msgspec.json.encode(damage),))
+        if read_damage_record(store, chains[-1]) != damage:
+            store.upload(_build_record_name(damage.chain), (msgspec.json.encode(damage),))
     except ArchiveError:
-        return Finding(damage, is_recorded=False)
-    return Finding(damage, is_recorded=True)
+        return DamageFinding(damage, is_recorded=False)
+    return DamageFinding(damage, is_recorded=True)
 
 
-def recheck_after(store: Store, error: SturdisError) -> Finding | None:
+def recheck_after_error(store: Store, error: SturdisError) -> DamageFinding | None:
     """Recheck the newest chain if an error may mean damage. Return None if none is confirmed.
 
     An earlier chain that the error names is rechecked too, so that `archive list` shows its damage.
     """
-    if isinstance(error, ArchiveError) and error.code in CODES:
+    if isinstance(error, ArchiveError) and error.code in DAMAGE_ERROR_CODES:
         with suppress(ArchiveError):
-            restorable = [chain.name for chain in segments.chains(store) if chain.snapshots]
+            restorable = [chain.name for chain in segments.load_chains(store) if chain.snapshots]
             if (chain_name := error.object_name.partition("/")[0]) in restorable[:-1]:
                 recheck(store, chain_name)
             return recheck(store)
@@ -145,12 +147,12 @@ def recording_damage(store: Store) -> Iterator[None]:
         yield
     except ArchiveError as error:
         is_new = error.object_name and not error.is_recorded
-        if is_new and (finding := recheck_after(store, error)):
+        if is_new and (finding := recheck_after_error(store, error)):
             error.do, error.is_recorded = f"{error.do}\n{finding.advice}", True
         raise
 
 
-def _read_to_end(store: Store, chain: Chain) -> Damage | None:
+def _read_to_end(store: Store, chain: Chain) -> DamageRecord | None:
     snapshot = chain.snapshots[-1]
     later_segments = [stored for stored in chain.segments if stored.next_number > snapshot.number]
     try:
@@ -169,9 +171,9 @@ def _read_to_end(store: Store, chain: Chain) -> Damage | None:
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise
-        return Damage(chain.name, snapshot.number, error.what, error.why)
+        return DamageRecord(chain.name, snapshot.number, error.what, error.why)
     return None
 
 
-def _name(chain: str) -> str:
-    return f"{chain}/{layout.DAMAGED}"
+def _build_record_name(chain: str) -> str:
+    return f"{chain}/{layout.DAMAGE_FILENAME}"

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator
 from msgspec import Struct
 
 from sturdis.data.archive import layout, segments
-from sturdis.data.archive.layout import Chain, ChainEnd, Place, SegmentObject
+from sturdis.data.archive.layout import Chain, ChainEnd, SegmentObject, StreamPosition
 from sturdis.data.archive.stores import encryption, key_periods
-from sturdis.data.archive.stores.key_periods import UNREADABLE
+from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import damage
@@ -47,15 +47,15 @@ def list_chains(address: str) -> tuple[ArchivedChain, ...]:
         ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
     """
     store = open_store(address)
-    return tuple(describe(store, chain) for chain in segments.chains(store))
+    return tuple(describe(store, chain) for chain in segments.load_chains(store))
 
 
 def describe(store: Store, chain: Chain) -> ArchivedChain:
     """Summarize a chain from its object names, first snapshot record and last segment."""
     size = sum(stored.size for stored in chain.segments)
     count = sum(stored.count for stored in chain.segments)
-    first = chain.snapshots[0] if chain.snapshots else Place(1, 0, chain.started_ms)
-    start_position = layout.position(chain.history, first.offset)
+    first = chain.snapshots[0] if chain.snapshots else StreamPosition(1, 0, chain.started_ms)
+    start_position = layout.format_position(chain.history, first.offset)
     if not chain.snapshots:
         why = (
             "its snapshot is incomplete, because it is still being saved or the backup process "
@@ -80,24 +80,28 @@ def describe(store: Store, chain: Chain) -> ArchivedChain:
     record = None
     try:
         record = segments.read_record(store, chain, first)
-        if chain_end := segments.end_of(store, chain):
+        if chain_end := segments.read_chain_end(store, chain):
             head, link = chain_end
             end_ms, offset, history = head.time_ms, link.offset, head.history
     except ArchiveError as error:
-        if error.code not in UNREADABLE:
+        if error.code not in UNREADABLE_ERROR_CODES:
             raise
         problems.append(f"{error.what}: {error.why}")
-    damage_record = None if encryption.locked(store, chain.name) else damage.recorded(store, chain)
+    damage_record = (
+        None
+        if encryption.find_locked_period(store, chain.name)
+        else damage.read_damage_record(store, chain)
+    )
     if damage_record and str(damage_record) not in problems:
         problems.append(str(damage_record))
     return ArchivedChain(
-        name=chain.name, begin_ms=first.time_ms, end_ms=end_ms, positions=(start_position, layout.position(history, offset)), history=history,
+        name=chain.name, begin_ms=first.time_ms, end_ms=end_ms, positions=(start_position, layout.format_position(history, offset)), history=history,
         server=record.server if record else "", keys=record.keys if record else 0, segments=count, size=size,
         problems=tuple(problems),
     )  # fmt: skip
 
 
-class Verified(Struct, frozen=True):
+class ChainVerification(Struct, frozen=True):
     """The result of reading a whole chain."""
 
     chain: ArchivedChain
@@ -111,7 +115,7 @@ class Verified(Struct, frozen=True):
     """Why the chain was not read, such as a missing encryption key. Its integrity is unknown."""
 
 
-def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[Verified]:
+def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[ChainVerification]:
     """Read every object of an archive, and check each by its hash and its neighbours.
 
     Damage that affects the end of a chain is recorded in the store, if that may be written.
@@ -125,11 +129,13 @@ def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[Verified]
         ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
     """
     store = open_store(address)
-    chains = segments.chains(store)
+    chains = segments.load_chains(store)
     newest = next((chain for chain in reversed(chains) if chain.snapshots), None)
     for chain in chains:
-        if period := encryption.locked(store, chain.name):
-            yield Verified(describe(store, chain), 0, (), unknown=key_periods.lacking(period))
+        if period := encryption.find_locked_period(store, chain.name):
+            yield ChainVerification(
+                describe(store, chain), 0, (), unknown=key_periods.describe_missing_key(period)
+            )
             continue
         verifier = _ChainVerifier(store, chain)
         for place in chain.snapshots:
@@ -137,10 +143,12 @@ def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[Verified]
         for number, stored in enumerate(chain.segments, start=1):
             tell(number, len(chain.segments))
             verifier.verify_segments(stored)
-        is_suspect = verifier.damage or damage.is_marked(store, chain.name)
+        is_suspect = verifier.damage or damage.has_damage_record(store, chain.name)
         finding = damage.recheck(store, chain.name) if is_suspect else None
         advice = finding.advice if finding and chain is newest else ""
-        yield Verified(describe(store, chain), verifier.size, tuple(verifier.damage), advice)
+        yield ChainVerification(
+            describe(store, chain), verifier.size, tuple(verifier.damage), advice
+        )
 
 
 class _ChainVerifier:
@@ -156,7 +164,7 @@ class _ChainVerifier:
         self.size = 0
         self.damage: list[str] = []
 
-    def verify_snapshot(self, place: Place) -> None:
+    def verify_snapshot(self, place: StreamPosition) -> None:
         """Read a snapshot."""
         try:
             record = segments.read_record(self._store, self._chain, place)

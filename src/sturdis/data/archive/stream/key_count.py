@@ -10,31 +10,31 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from msgspec import UNSET, UnsetType
 
 from sturdis.access.redis import client
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.primary import count_keys
 from sturdis.errors import SturdisError
 from sturdis.model.address import Address
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 
 WAIT_SECONDS = 0.05
 """How long a segment waits for a fresh key count before it uses the previous one."""
 
-LEAST_LOST = 10
+MIN_LOST_KEYS = 10
 """The smallest significant drop in key count. Keys such as locks expire in any restart."""
 
 TAIL_OBJECTS = 3
 """Objects at the end of a chain that are searched for a key count; the end marker has none."""
 
 
-def is_far_less(after: int, before: int) -> bool:
+def is_large_drop(after: int, before: int) -> bool:
     """Return whether a key count has fallen to zero, or to less than half."""
-    return 2 * after < before and (not after or before - after >= LEAST_LOST)
+    return 2 * after < before and (not after or before - after >= MIN_LOST_KEYS)
 
 
-def keys_at_end(store: Store, chain: Chain) -> tuple[int, bool]:
+def read_last_key_count(store: Store, chain: Chain) -> tuple[int, bool]:
     """Return the last recorded key count of a chain, and whether no write followed it."""
     snapshot, is_at_end = chain.snapshots[-1], True
     later_segments = [stored for stored in chain.segments if stored.next_number > snapshot.number]
@@ -48,13 +48,13 @@ def keys_at_end(store: Store, chain: Chain) -> tuple[int, bool]:
     return keys, is_at_end and len(later_segments) <= TAIL_OBJECTS
 
 
-class KeyCount:
+class KeyCountSampler:
     """Polls the key count of the process `run_id` on its own connection, every `seconds`."""
 
     def __init__(self, address: Address, run_id: str | None, seconds: float) -> None:
         self._address, self._run_id, self._seconds = address, run_id, seconds
         self._thread = ThreadPoolExecutor(1, "key-count")
-        self._link: Link | None = None
+        self._link: RedisConnection | None = None
         self._request: Future[None] | None = None
         self._next = 0.0
         self._keys: int | UnsetType = UNSET
@@ -75,7 +75,7 @@ class KeyCount:
     def _poll(self) -> None:
         was_open = self._link is not None
         try:
-            self._link = self._link or Link(self._address)
+            self._link = self._link or RedisConnection(self._address)
             info = client.info(self._link)
         except SturdisError:
             self._disconnect()
@@ -83,7 +83,7 @@ class KeyCount:
                 self._poll()
             return
         # After a restart or while loading, the server's key count does not apply to this chain.
-        if isinstance(info, Unseen) or info.get("run_id") != self._run_id:
+        if isinstance(info, Unavailable) or info.get("run_id") != self._run_id:
             return
         if info.get("loading", "0") == "0":
             self._keys = count_keys(info)

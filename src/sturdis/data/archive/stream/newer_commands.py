@@ -7,9 +7,9 @@ can be left out: docs/decisions/servers.md#newer-archives.
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 
-Words = Sequence[bytes]
+CommandArgs = Sequence[bytes]
 
-SHARED = frozenset(
+SUPPORTED_COMMANDS = frozenset(
     b"""APPEND BITFIELD BITOP BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH BZMPOP BZPOPMAX BZPOPMIN COPY
     DECR DECRBY DEL DELIFEQ EVAL EVALSHA EXPIRE EXPIREAT FLUSHALL FLUSHDB FUNCTION GEOADD GEORADIUS
     GEORADIUSBYMEMBER GEOSEARCHSTORE GETDEL GETEX GETSET HDEL HEXPIRE HEXPIREAT HGETDEL HGETEX
@@ -23,7 +23,7 @@ SHARED = frozenset(
 )
 """Replicated commands that the embedded server knows, though not always with every option."""
 
-_TYPES = {
+_UNSUPPORTED_TYPES = {
     **dict.fromkeys((b"ARDEL", b"ARDELRANGE", b"ARINSERT", b"ARMSET", b"ARRING"), "array"),
     **dict.fromkeys((b"ARSEEK", b"ARSET"), "array"),
     **dict.fromkeys((b"VADD", b"VREM", b"VSETATTR"), "vector set"),
@@ -38,7 +38,7 @@ _TYPES = {
 }
 """Maps command names or prefixes to the data types that the embedded server lacks."""
 
-_KEY_IN_EVERY_THIRD_WORD = (b"JSON.MSET", b"TS.MADD")
+_KEY_TRIPLET_COMMANDS = (b"JSON.MSET", b"TS.MADD")
 
 STREAM_SCRIPT = b"""
 local key, action, policy = KEYS[1], ARGV[1], ARGV[2]
@@ -106,7 +106,7 @@ _STREAM_SCRIPT_ID = hashlib.sha1(STREAM_SCRIPT, usedforsecurity=False).hexdigest
 
 _KEEP_REFERENCES = b"KEEPREF"
 _POLICIES = (_KEEP_REFERENCES, b"DELREF", b"ACKED")
-_MOST_DELIVERIES = b"%d" % ((1 << 63) - 1)
+_MAX_DELIVERIES = b"%d" % ((1 << 63) - 1)
 
 _STREAM_OPTIONS = {
     **dict.fromkeys((*_POLICIES, b"NOMKSTREAM"), 0),
@@ -119,7 +119,7 @@ _SET_CONDITIONS = (b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE")
 _SHARED_BIT_OPERATIONS = (b"AND", b"OR", b"XOR", b"NOT")
 
 
-def translate(name: bytes, words: Words) -> Sequence[Words]:
+def translate(name: bytes, words: CommandArgs) -> Sequence[CommandArgs]:
     """Return equivalent commands for the embedded server. `name` is the upper-case name.
 
     Raises:
@@ -127,39 +127,41 @@ def translate(name: bytes, words: Words) -> Sequence[Words]:
     """
     if translation := _TRANSLATIONS.get(name):
         return translation(words)
-    if name in SHARED:
+    if name in SUPPORTED_COMMANDS:
         return (words,)
     raise ValueError("unknown command")
 
 
-def newer_type(name: bytes, words: Words) -> tuple[str, Words]:
+def get_unsupported_type(name: bytes, words: CommandArgs) -> tuple[str, CommandArgs]:
     """Return the unsupported type that a command writes and its keys, or ("", ())."""
-    if name in SHARED or not (kind := _TYPES.get(name) or _TYPES.get(name.partition(b".")[0])):
+    if name in SUPPORTED_COMMANDS or not (
+        kind := _UNSUPPORTED_TYPES.get(name) or _UNSUPPORTED_TYPES.get(name.partition(b".")[0])
+    ):
         return "", ()
-    return kind, words[1::3] if name in _KEY_IN_EVERY_THIRD_WORD else words[1:2]
+    return kind, words[1::3] if name in _KEY_TRIPLET_COMMANDS else words[1:2]
 
 
-def is_about_producers(name: bytes, words: Words) -> bool:
+def is_idempotency_command(name: bytes, words: CommandArgs) -> bool:
     """Return whether a command records an idempotent message, or sets how long those are kept."""
     if name == b"XADD":
-        return not _stream_options(words)[0].keys().isdisjoint((b"IDMP", b"IDMPAUTO"))
+        return not _parse_stream_options(words)[0].keys().isdisjoint((b"IDMP", b"IDMPAUTO"))
     return name in (b"XCFGSET", b"XIDMPRECORD")
 
 
-def _set(args: Words) -> Sequence[Words]:
+def _translate_set(args: CommandArgs) -> Sequence[CommandArgs]:
     for index in range(3, len(args)):
         if args[index].upper() in _SET_CONDITIONS:
             return ((*args[:index], *args[index + 2 :]),)
     return (args,)
 
 
-def _msetex(args: Words) -> Sequence[Words]:
+def _translate_msetex(args: CommandArgs) -> Sequence[CommandArgs]:
     end = 2 + 2 * int(args[1])
     expiry = [arg for arg in args[end:] if arg.upper() not in (b"NX", b"XX")]
     return [(b"SET", args[index], args[index + 1], *expiry) for index in range(2, end, 2)]
 
 
-def _fields_last(args: Words) -> Sequence[Words]:
+def _move_fields_last(args: CommandArgs) -> Sequence[CommandArgs]:
     """Reorder a command such as HSETEX so that FIELDS comes last; Redis 8.4 takes any order."""
     name = args[0].upper()
     start = [arg.upper() for arg in args].index(b"FIELDS", 2)
@@ -171,7 +173,7 @@ def _fields_last(args: Words) -> Sequence[Words]:
     return ((name, args[1], *supported, *args[start:end]),)
 
 
-def _stream_options(args: Words) -> tuple[dict[bytes, bytes], int]:
+def _parse_stream_options(args: CommandArgs) -> tuple[dict[bytes, bytes], int]:
     """Parse XADD or XTRIM options. Return each one's last argument, and the next index."""
     options, index = {}, 2
     while index < len(args) and (option := args[index].upper()) in _STREAM_OPTIONS:
@@ -183,22 +185,22 @@ def _stream_options(args: Words) -> tuple[dict[bytes, bytes], int]:
     return options, index
 
 
-def _add_or_trim(args: Words) -> Sequence[Words]:
-    key, (options, end) = args[1], _stream_options(args)
+def _translate_xadd_or_xtrim(args: CommandArgs) -> Sequence[CommandArgs]:
+    key, (options, end) = args[1], _parse_stream_options(args)
     entry = args[end:]
     if entry and entry[0] == b"*":  # it got no id: a duplicate of an idempotent message
         return ()
-    commands: list[Words] = [(b"XADD", key, *entry)] if entry else []
+    commands: list[CommandArgs] = [(b"XADD", key, *entry)] if entry else []
     policy = next((policy for policy in _POLICIES if policy in options), _KEEP_REFERENCES)
     for strategy in options.keys() & (b"MAXLEN", b"MINID"):
         if policy == _KEEP_REFERENCES:
             commands.append((b"XTRIM", key, strategy, options[strategy]))
         else:
-            commands.append(_script(key, strategy, policy, options[strategy]))
+            commands.append(_build_script_call(key, strategy, policy, options[strategy]))
     return commands
 
 
-def _on_entries(args: Words) -> Sequence[Words]:
+def _translate_entry_command(args: CommandArgs) -> Sequence[CommandArgs]:
     """Translate XDELEX, XACKDEL or XNACK, whose options may stand on either side of IDS."""
     name, key = args[0].upper(), args[1]
     group, arguments = (b"", args[2:]) if name == b"XDELEX" else (args[2], args[3:])
@@ -209,37 +211,39 @@ def _on_entries(args: Words) -> Sequence[Words]:
     policy = options[0] if options else _KEEP_REFERENCES
     if name == b"XDELEX" and policy == _KEEP_REFERENCES:
         return ((b"XDEL", key, *ids),)
-    deliveries = _MOST_DELIVERIES if policy == b"FATAL" else b""
+    deliveries = _MAX_DELIVERIES if policy == b"FATAL" else b""
     if b"RETRYCOUNT" in options:
         deliveries = options[options.index(b"RETRYCOUNT") + 1]
     force = b"FORCE" if b"FORCE" in options else b""
-    return (_script(key, name, policy, group, deliveries, force, *ids),)
+    return (_build_script_call(key, name, policy, group, deliveries, force, *ids),)
 
 
-def _script(key: bytes, *arguments: bytes) -> Words:
+def _build_script_call(key: bytes, *arguments: bytes) -> CommandArgs:
     return (b"EVALSHA", _STREAM_SCRIPT_ID, b"1", key, *arguments)
 
 
-def _bitop(args: Words) -> Sequence[Words]:
+def _translate_bitop(args: CommandArgs) -> Sequence[CommandArgs]:
     if args[1].upper() not in _SHARED_BIT_OPERATIONS:
         raise ValueError("unknown operation")
     return (args,)
 
 
-def _combine_sorted_sets(args: Words) -> Sequence[Words]:
+def _translate_zset_store(args: CommandArgs) -> Sequence[CommandArgs]:
     if any(arg.upper() == b"COUNT" for arg in args[3 + int(args[2]) :]):
         raise ValueError("unknown aggregation")
     return (args,)
 
 
-_TRANSLATIONS: Mapping[bytes, Callable[[Words], Sequence[Words]]] = {
-    b"SET": _set,
+_TRANSLATIONS: Mapping[bytes, Callable[[CommandArgs], Sequence[CommandArgs]]] = {
+    b"SET": _translate_set,
     b"DELEX": lambda args: ((b"DEL", args[1]),),
-    b"MSETEX": _msetex,
-    b"BITOP": _bitop,
-    **dict.fromkeys((b"HPEXPIREAT", b"HSETEX"), _fields_last),
-    **dict.fromkeys((b"XADD", b"XTRIM"), _add_or_trim),
-    **dict.fromkeys((b"XACKDEL", b"XDELEX", b"XNACK"), _on_entries),
-    **dict.fromkeys((b"XCFGSET", b"XIDMPRECORD"), lambda _words: ()),  # see `is_about_producers`
-    **dict.fromkeys((b"ZINTERSTORE", b"ZUNIONSTORE"), _combine_sorted_sets),
+    b"MSETEX": _translate_msetex,
+    b"BITOP": _translate_bitop,
+    **dict.fromkeys((b"HPEXPIREAT", b"HSETEX"), _move_fields_last),
+    **dict.fromkeys((b"XADD", b"XTRIM"), _translate_xadd_or_xtrim),
+    **dict.fromkeys((b"XACKDEL", b"XDELEX", b"XNACK"), _translate_entry_command),
+    **dict.fromkeys(
+        (b"XCFGSET", b"XIDMPRECORD"), lambda _words: ()
+    ),  # see `is_idempotency_command`
+    **dict.fromkeys((b"ZINTERSTORE", b"ZUNIONSTORE"), _translate_zset_store),
 }

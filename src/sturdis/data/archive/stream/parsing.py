@@ -7,20 +7,20 @@ import hiredis
 from msgspec import Struct
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.layout import Segment
+from sturdis.data.archive.layout import StreamSegment
 from sturdis.model.aof import resp
 from sturdis.model.bullmq.layout import JOB_PARTS
 
-NOISE = frozenset((b"PING", b"PUBLISH", b"REPLCONF", b"SELECT", b"SPUBLISH"))
+NON_WRITE_COMMANDS = frozenset((b"PING", b"PUBLISH", b"REPLCONF", b"SELECT", b"SPUBLISH"))
 """Commands that change no data. They are stored only together with one that does."""
 
-DELETES = frozenset((b"DEL", b"UNLINK"))
+DELETE_COMMANDS = frozenset((b"DEL", b"UNLINK"))
 
-_MOVES = frozenset((b"LMOVE", b"RENAME", b"RENAMENX", b"RPOPLPUSH"))
-_FRAMING = NOISE | {b"MULTI", b"EXEC"}
-_JOB_PARTS = b"|".join(name.encode() for name in (*JOB_PARTS, "lock"))
+_MOVE_COMMANDS = frozenset((b"LMOVE", b"RENAME", b"RENAMENX", b"RPOPLPUSH"))
+_FRAMING_COMMANDS = NON_WRITE_COMMANDS | {b"MULTI", b"EXEC"}
+_JOB_SUFFIX_PATTERN = b"|".join(name.encode() for name in (*JOB_PARTS, "lock"))
 
-_MEMBERS = {
+_MEMBER_ARG_SLICES = {
     **dict.fromkeys((b"LPUSH", b"RPUSH", b"SADD", b"SREM", b"ZREM"), slice(2, None)),
     b"LINSERT": slice(4, None),
     b"LREM": slice(3, None),
@@ -31,7 +31,7 @@ _MEMBERS = {
 _FEED_BYTES = 1 << 13
 """hiredis moves its whole buffer as it consumes it, so it is fed in small pieces."""
 
-_FLUSH = re.compile(rb"\r\nFLUSH(?:ALL|DB)\r\n", re.IGNORECASE)
+_FLUSH_PATTERN = re.compile(rb"\r\nFLUSH(?:ALL|DB)\r\n", re.IGNORECASE)
 
 
 class StreamError(Exception):
@@ -56,37 +56,45 @@ class StreamCommand(Struct, frozen=True):
 
     def affects_queue(self, queue: bytes) -> bool:
         """Return whether it writes a key of a queue, given as `name` or `prefix:name`."""
-        return any(b":%b:" % queue in b":" + key for key in keys_of(self.name, self.words))
+        return any(b":%b:" % queue in b":" + key for key in extract_keys(self.name, self.words))
 
     def references_job(self, job: bytes, queue: bytes = b"") -> bool:
         """Return whether a key, a member or an event refers to a job; values never match."""
         owner = rb"(.*:)?%b" % re.escape(queue) if queue else rb".*:.*"
-        job_key = re.compile(rb"%b:%b(:(%b))?" % (owner, re.escape(job), _JOB_PARTS), re.DOTALL)
+        job_key = re.compile(
+            rb"%b:%b(:(%b))?" % (owner, re.escape(job), _JOB_SUFFIX_PATTERN), re.DOTALL
+        )
         name, args = self.name, self.words
-        if any(map(job_key.fullmatch, keys_of(name, args))):
+        if any(map(job_key.fullmatch, extract_keys(name, args))):
             return True
         if name == b"XADD":
             return (b"jobId", job) in zip(args[-2::-2], args[::-2], strict=False)
-        if name not in _MEMBERS or args[1].endswith((b":logs", b":data", b":marker")):
+        if name not in _MEMBER_ARG_SLICES or args[1].endswith((b":logs", b":data", b":marker")):
             return False
-        return any(arg == job or job_key.fullmatch(arg) for arg in members_of(name, args))
+        return any(arg == job or job_key.fullmatch(arg) for arg in extract_members(name, args))
 
 
-def keys_of(name: bytes, words: Sequence[bytes]) -> Sequence[bytes]:
+def extract_keys(name: bytes, words: Sequence[bytes]) -> Sequence[bytes]:
     """Return the keys of a command that Bull or BullMQ may write."""
-    return words[1:] if name in DELETES else words[1:3] if name in _MOVES else words[1:2]
+    return (
+        words[1:]
+        if name in DELETE_COMMANDS
+        else words[1:3]
+        if name in _MOVE_COMMANDS
+        else words[1:2]
+    )
 
 
-def members_of(name: bytes, words: Sequence[bytes]) -> Sequence[bytes]:
+def extract_members(name: bytes, words: Sequence[bytes]) -> Sequence[bytes]:
     """Return the members that a command adds to or removes from a list, set or sorted set."""
-    return words[_MEMBERS[name]] if name in _MEMBERS else ()
+    return words[_MEMBER_ARG_SLICES[name]] if name in _MEMBER_ARG_SLICES else ()
 
 
-Write = tuple[int, bytes, Sequence[bytes]]
+WriteCommand = tuple[int, bytes, Sequence[bytes]]
 """A command as (database, uppercase name, full argument list)."""
 
 
-class Unit(Struct, frozen=True, gc=False):
+class WriteUnit(Struct, frozen=True, gc=False):
     """The writes of one transaction or script, or a single write."""
 
     history: str
@@ -95,39 +103,39 @@ class Unit(Struct, frozen=True, gc=False):
     """The replication offset just before this unit."""
     time_ms: int
     """When its segment ended: at most the archiver's `--every` after the write."""
-    writes: Sequence[Write]
+    writes: Sequence[WriteCommand]
 
     @property
     def position(self) -> str:
         """The position just before this unit, in the format accepted by `restore --to`."""
-        return layout.position(self.history, self.offset)
+        return layout.format_position(self.history, self.offset)
 
 
-def units(segment: Segment) -> Iterator[Unit]:
-    """Yield the units of a segment that change data; several times as fast as `commands`."""
+def parse_units(segment: StreamSegment) -> Iterator[WriteUnit]:
+    """Yield the units of a segment that change data; several times as fast as `parse_commands`."""
     head, body, reader = segment.head, segment.body, hiredis.Reader()
     offset = start = head.start - segment.prefix
     db, in_transaction = 0, False
-    writes: list[Write] = []
+    writes: list[WriteCommand] = []
     for pos in range(0, len(body), _FEED_BYTES):
         reader.feed(body[pos : pos + _FEED_BYTES])
         while args := reader.gets():
             offset += len(hiredis.pack_command(tuple(args)))
             name = args[0].upper()
-            if name not in _FRAMING:
+            if name not in _FRAMING_COMMANDS:
                 writes.append((db, name, args))
             elif name == b"SELECT":
                 db = int(args[1])
-            elif name not in NOISE:
+            elif name not in NON_WRITE_COMMANDS:
                 in_transaction = name == b"MULTI"
             if not in_transaction:
                 if writes:
-                    yield Unit(head.history, start, head.time_ms, writes)
+                    yield WriteUnit(head.history, start, head.time_ms, writes)
                     writes = []
                 start = offset
 
 
-def commands(body: bytes) -> Iterator[StreamCommand]:
+def parse_commands(body: bytes) -> Iterator[StreamCommand]:
     """Yield the commands of whole units, which begin with a SELECT.
 
     Raises:
@@ -137,12 +145,12 @@ def commands(body: bytes) -> Iterator[StreamCommand]:
     in_transaction = False
     while pos < len(body):
         start, args = pos, []
-        count = resp.COUNT.match(body, pos)
+        count = resp.COUNT_PATTERN.match(body, pos)
         if count is None:
             raise StreamError(pos)
         pos = count.end()
         for _index in range(int(count[1])):
-            length = resp.LENGTH.match(body, pos)
+            length = resp.LENGTH_PATTERN.match(body, pos)
             if length is None:
                 raise StreamError(pos)
             pos = length.end() + int(length[1]) + 2
@@ -158,14 +166,16 @@ def commands(body: bytes) -> Iterator[StreamCommand]:
 
 def has_flush(body: bytes) -> bool:
     """Return whether a segment may have a flush; a hundred times as fast as parsing it."""
-    return _FLUSH.search(body) is not None
+    return _FLUSH_PATTERN.search(body) is not None
 
 
-def last_flush(body: bytes) -> int | None:
+def find_last_flush(body: bytes) -> int | None:
     """Return the offset of the last flush or its transaction; None if there is no flush."""
     if not has_flush(body):
         return None
     flushes = [
-        command.start for command in commands(body) if command.name in (b"FLUSHALL", b"FLUSHDB")
+        command.start
+        for command in parse_commands(body)
+        if command.name in (b"FLUSHALL", b"FLUSHDB")
     ]
     return flushes[-1] if flushes else None

@@ -9,7 +9,7 @@ from threading import Event
 from msgspec import Struct
 
 from sturdis.access.redis import backlog, client, connection_errors
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.timing import TimedRequest
 from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.model import replies, servers
@@ -19,38 +19,40 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-CHUNK = 1 << 18
-MARK = 40
+CHUNK_SIZE = 1 << 18
+EOF_MARK_LENGTH = 40
 """Length of the mark that ends a diskless snapshot."""
 
-LOOK_SECONDS = 0.2
+POLL_SECONDS = 0.2
 """Poll interval for the stop event."""
 
-OVERFLOW = (
+BUFFER_OVERFLOW_MESSAGE = (
     "before its snapshot was complete: either it stopped, or more was written meanwhile than its "
     "client-output-buffer-limit for replicas allows"
 )
 """Likely causes of a disconnect during a snapshot, since the server gives no reason."""
 
-SYNC_SECONDS = 60.0
+SYNC_TIMEOUT_SECONDS = 60.0
 """The idle timeout of the connection, matching a replica's default `repl-timeout`."""
 
-QUIET_SECONDS = 15.0
+IDLE_CHECK_SECONDS = 15.0
 """Idle time before the link is checked on a second connection. Masters send PING every 10s."""
 
-RDB_HEAD = 1024
+RDB_HEADER_BYTES = 1024
 """Bytes at the start of a snapshot that hold its auxiliary fields."""
 
-USE_EXPORTS = (
+USE_EXPORTS_HINT = (
     "use export mode, which backs up the queues without replication:\n"
     f"  {sturdis()} archive run --exports TARGET STORE"
 )
 """Advice for a server that cannot be archived through replication."""
 
-_STREAM_DB = re.compile(rb"\xfa\x0erepl-stream-db(?:\xc0(.)|\xc1(..)|\xc2(....))", re.DOTALL)
+_STREAM_DB_PATTERN = re.compile(
+    rb"\xfa\x0erepl-stream-db(?:\xc0(.)|\xc1(..)|\xc2(....))", re.DOTALL
+)
 
 
-class Continued(Struct, frozen=True):
+class PartialResync(Struct, frozen=True):
     """The server accepted a partial resync."""
 
     history: str
@@ -72,30 +74,30 @@ def count_keys(info: Mapping[str, str]) -> int:
     return replies.key_count(info) or 0
 
 
-def stream_db(rdb_head: bytes) -> int:
+def parse_stream_db(rdb_head: bytes) -> int:
     """Return the database that is selected after a snapshot: a replica sends no SELECT there."""
-    match = _STREAM_DB.search(rdb_head)
+    match = _STREAM_DB_PATTERN.search(rdb_head)
     return (
         max(0, int.from_bytes(b"".join(match.groups(b"")), "little", signed=True)) if match else 0
     )
 
 
-def lost_master(info: Mapping[str, str]) -> str:
+def diagnose_master_link(info: Mapping[str, str]) -> str:
     """Return why a replica does not get its master's writes; empty if it does, or is a master."""
     if info.get("role") != "slave":
         return ""
     master = f"{info.get('master_host')}:{info.get('master_port')}"
     if info.get("master_link_status") != "up":
         return f"the server is a replica, and its link to the master {master} is down"
-    idle_seconds = replies.number(info, "master_last_io_seconds_ago")
-    if idle_seconds > QUIET_SECONDS:
+    idle_seconds = replies.get_int_field(info, "master_last_io_seconds_ago")
+    if idle_seconds > IDLE_CHECK_SECONDS:
         return (
             f"the server is a replica, and its master {master} has been silent for {idle_seconds}s"
         )
     return ""
 
 
-class Primary(AbstractContextManager["Primary"]):
+class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
     """A connection on which the server treats us as its replica.
 
     Raises:
@@ -106,7 +108,7 @@ class Primary(AbstractContextManager["Primary"]):
     def __init__(self, address: Address, stop: Event) -> None:
         self._stop = stop
         self._address = address
-        self._link = Link(address)
+        self._link = RedisConnection(address)
         info = client.info(self._link)  # Redis 6.2 takes one section at most
         self.info = info if isinstance(info, dict) else {}
         self._socket = self._link.detach()
@@ -121,7 +123,7 @@ class Primary(AbstractContextManager["Primary"]):
     @property
     def server(self) -> str:
         """Product and version, such as `valkey 9.1.2`; empty if INFO is refused."""
-        return " ".join(servers.told(self.info)) if self.info else ""
+        return " ".join(servers.get_reported_version(self.info)) if self.info else ""
 
     @property
     def replication_ids(self) -> tuple[str, ...]:
@@ -140,7 +142,7 @@ class Primary(AbstractContextManager["Primary"]):
         Raises:
             ArchiveError: `archive.no_room`.
         """
-        if shortfall := backlog.shortfall(self.info):
+        if shortfall := backlog.check_backlog_memory(self.info):
             raise ArchiveError(
                 "archive.no_room",
                 f"{self._address} has too little free memory for a replication backup",
@@ -148,7 +150,7 @@ class Primary(AbstractContextManager["Primary"]):
                 do=shortfall.fix,
             )
 
-    def send_psync(self, history: str, offset: int) -> Continued | FullResync:
+    def send_psync(self, history: str, offset: int) -> PartialResync | FullResync:
         """Request the stream after `offset` with PSYNC. Pass `?` and -1 for a full resync.
 
         Raises:
@@ -160,17 +162,17 @@ class Primary(AbstractContextManager["Primary"]):
                 f"{self._address} is a Dragonfly server",
                 "Dragonfly does not support PSYNC, so Sturdis cannot replicate from it",
             )
-            raise ArchiveError("archive.refused", headline, why=why, do=USE_EXPORTS)
+            raise ArchiveError("archive.refused", headline, why=why, do=USE_EXPORTS_HINT)
         if self.info.get("cluster_enabled") == "1":
             raise ArchiveError(
                 "archive.refused",
                 f"{self._address} is a node of a Redis Cluster",
                 why="its replication stream contains only some of the keys",
-                do=USE_EXPORTS,
+                do=USE_EXPORTS_HINT,
             )
         self._execute(b"REPLCONF", b"capa", b"eof", b"capa", b"psync2")
-        product, version = servers.told(self.info)
-        if product == "valkey" and replies.fields_expire(self.info):
+        product, version = servers.get_reported_version(self.info)
+        if product == "valkey" and replies.has_expiring_hash_fields(self.info):
             # Valkey aborts a snapshot with expiring fields unless the replica states its version.
             self._execute(b"REPLCONF", b"version", version.encode())
         psync_offset = offset if offset < 0 else offset + 1
@@ -179,12 +181,12 @@ class Primary(AbstractContextManager["Primary"]):
             case [b"+FULLRESYNC", new_history, start]:
                 return FullResync(new_history.decode(), int(start))
             case [b"+CONTINUE", *new_history]:
-                return Continued(new_history[0].decode() if new_history else history)
+                return PartialResync(new_history[0].decode() if new_history else history)
         if reply.startswith((b"-NOMASTERLINK", b"-LOADING", b"-MASTERDOWN")):
             raise TargetError(
                 "target.refused",
                 f"{self._address} is not ready for replication yet",
-                why=lost_master(self.info) or reply[1:].decode(errors="replace"),
+                why=diagnose_master_link(self.info) or reply[1:].decode(errors="replace"),
                 do="wait until the server has loaded its data",
             )
         raise self._refused_error(reply)
@@ -195,7 +197,7 @@ class Primary(AbstractContextManager["Primary"]):
             f"{self._address} does not allow replication",
             why=reply[1:].decode(errors="replace"),
             do="connect as a user with permission for PSYNC, REPLCONF, PING and INFO.\n"
-            "On a managed server, " + USE_EXPORTS,
+            "On a managed server, " + USE_EXPORTS_HINT,
         )
 
     def read_snapshot(self) -> Iterator[bytes]:
@@ -207,14 +209,14 @@ class Primary(AbstractContextManager["Primary"]):
         head = b""
         try:
             for chunk in self._read_snapshot_chunks():
-                if len(head) < RDB_HEAD:
-                    head += chunk[: RDB_HEAD - len(head)]
-                    self.stream_db = stream_db(head)
+                if len(head) < RDB_HEADER_BYTES:
+                    head += chunk[: RDB_HEADER_BYTES - len(head)]
+                    self.stream_db = parse_stream_db(head)
                 yield chunk
         except TargetError as error:
             if self._stop.is_set():
                 raise
-            raise self._connection_lost_error(f"{error.why}, {OVERFLOW}") from error
+            raise self._connection_lost_error(f"{error.why}, {BUFFER_OVERFLOW_MESSAGE}") from error
 
     def _read_snapshot_chunks(self) -> Iterator[bytes]:
         head = self._read_line()
@@ -233,10 +235,10 @@ class Primary(AbstractContextManager["Primary"]):
     def _read_until(self, mark: bytes) -> Iterator[bytes]:
         buffer = b""
         while (index := buffer.find(mark)) < 0:
-            yield buffer[:-MARK]
-            buffer = buffer[-MARK:] + self._receive_more()
+            yield buffer[:-EOF_MARK_LENGTH]
+            buffer = buffer[-EOF_MARK_LENGTH:] + self._receive_more()
         yield buffer[:index]
-        self._unread = buffer[index + MARK :]
+        self._unread = buffer[index + EOF_MARK_LENGTH :]
 
     def receive(self, seconds: float) -> bytes:
         """Return the bytes that arrive within `seconds`, if any.
@@ -249,7 +251,7 @@ class Primary(AbstractContextManager["Primary"]):
             return unread
         self._socket.settimeout(seconds)
         try:
-            received = self._socket.recv(CHUNK)
+            received = self._socket.recv(CHUNK_SIZE)
         except TimeoutError:
             return b""
         except OSError as error:
@@ -269,17 +271,17 @@ class Primary(AbstractContextManager["Primary"]):
             TargetError: `target.lost`.
         """
         try:
-            with Link(self._address) as conn:
+            with RedisConnection(self._address) as conn:
                 info = client.info(conn, "replication")
         except SturdisError as error:
             why = f"and a new connection fails too: {error.why}"
         else:
             if not isinstance(info, Mapping):
-                why = "and INFO is refused" if silence >= SYNC_SECONDS else ""
-            elif cause := lost_master(info):
+                why = "and INFO is refused" if silence >= SYNC_TIMEOUT_SECONDS else ""
+            elif cause := diagnose_master_link(info):
                 why = f"because {cause}"
             else:
-                is_ahead = replies.number(info, "master_repl_offset") != received
+                is_ahead = replies.get_int_field(info, "master_repl_offset") != received
                 why = "although the server has sent more" if is_ahead else ""
         if why:
             self._unread = self.receive(1.0)  # a PING may have been sent just now
@@ -305,7 +307,7 @@ class Primary(AbstractContextManager["Primary"]):
 
     def _send(self, *args: bytes) -> None:
         try:
-            self._socket.sendall(client.packed(args))
+            self._socket.sendall(client.encode_command(args))
         except OSError as error:
             raise self._connection_lost_error(error.strerror or str(error)) from error
 
@@ -318,14 +320,14 @@ class Primary(AbstractContextManager["Primary"]):
         return line.rstrip(b"\r")
 
     def _receive_more(self) -> bytes:
-        """Return the next bytes, or raise after `SYNC_SECONDS`."""
-        end = time.monotonic() + SYNC_SECONDS
+        """Return the next bytes, or raise after `SYNC_TIMEOUT_SECONDS`."""
+        end = time.monotonic() + SYNC_TIMEOUT_SECONDS
         while time.monotonic() < end:
             if self._stop.is_set():
                 raise self._connection_lost_error("it was asked to stop")
-            if received := self.receive(LOOK_SECONDS):
+            if received := self.receive(POLL_SECONDS):
                 return received
-        raise self._connection_lost_error(f"the server was silent for {SYNC_SECONDS:.0f}s")
+        raise self._connection_lost_error(f"the server was silent for {SYNC_TIMEOUT_SECONDS:.0f}s")
 
     def _connection_lost_error(self, why: str) -> TargetError:
-        return connection_errors.connection_lost(self._address, why)
+        return connection_errors.connection_lost_error(self._address, why)

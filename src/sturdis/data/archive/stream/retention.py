@@ -3,10 +3,12 @@
 from collections.abc import Sequence
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.layout import BEGUN, RECORD, Chain, Place
+from sturdis.data.archive.layout import CHAIN_START_MARKER, RECORD_SUFFIX, Chain, StreamPosition
 
 
-def oldest_snapshot_to_keep(chains: Sequence[Chain], until_ms: int) -> tuple[Chain, Place] | None:
+def oldest_snapshot_to_keep(
+    chains: Sequence[Chain], until_ms: int
+) -> tuple[Chain, StreamPosition] | None:
     """Return the snapshot that a restore to `until_ms` starts from; None if all are later."""
     candidates = [
         chain for chain in chains if chain.snapshots and chain.snapshots[0].time_ms <= until_ms
@@ -21,7 +23,9 @@ needed = oldest_snapshot_to_keep
 """The name of `oldest_snapshot_to_keep` in earlier releases."""
 
 
-def expired(names: Sequence[str], chains: Sequence[Chain], until_ms: int) -> tuple[str, ...]:
+def find_expired_objects(
+    names: Sequence[str], chains: Sequence[Chain], until_ms: int
+) -> tuple[str, ...]:
     """Return the objects not needed to restore from `until_ms` onward, in deletion order.
 
     Records come first: a half-removed snapshot must not look restorable.
@@ -34,24 +38,27 @@ def expired(names: Sequence[str], chains: Sequence[Chain], until_ms: int) -> tup
     if (oldest := oldest_snapshot_to_keep(chains, until_ms)) is None:
         return ()
     first, snapshot = oldest
-    restore_tests = [name for name in names if name.startswith(layout.PROOFS)]
-    end = f"{layout.PROOFS}{layout.compact(until_ms)}"
+    restore_tests = [name for name in names if name.startswith(layout.RESTORE_TESTS_PREFIX)]
+    end = f"{layout.RESTORE_TESTS_PREFIX}{layout.format_compact_time(until_ms)}"
     removed = [name for name in restore_tests[:-1] if name < end]
-    removed += _expired_index(names, first.name, snapshot.offset)
+    removed += _find_expired_index_parts(names, first.name, snapshot.offset)
     for name in names:
         part = layout.parse(name)
         chain, _slash, leaf = name.partition("/")
-        if leaf.partition("-")[0] in (layout.ACCEPTED, layout.DAMAGED) and chain < first.name:
+        if (
+            leaf.partition("-")[0] in (layout.ACCEPTED_MARKER, layout.DAMAGE_FILENAME)
+            and chain < first.name
+        ):
             removed.append(name)
         if part is None or part.chain > first.name:
             continue
-        is_before = part.kind != BEGUN and part.stored.next_number <= snapshot.number
+        is_before = part.kind != CHAIN_START_MARKER and part.stored.next_number <= snapshot.number
         if part.chain < first.name or is_before:
             removed.append(name)
-    return tuple(sorted(removed, key=lambda name: not name.endswith(RECORD)))
+    return tuple(sorted(removed, key=lambda name: not name.endswith(RECORD_SUFFIX)))
 
 
-def _expired_index(names: Sequence[str], chain: str, offset: int) -> list[str]:
+def _find_expired_index_parts(names: Sequence[str], chain: str, offset: int) -> list[str]:
     """Return the deletion index objects that end before the given offset in a chain."""
     parts = {name: start for name in names if (start := layout.parse_index(name))}
     candidates = [name for name, start in parts.items() if start <= (chain, offset)]

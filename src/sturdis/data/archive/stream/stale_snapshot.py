@@ -9,20 +9,20 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from sturdis.access.redis import client
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import layout
 from sturdis.data.archive.notices import StaleSnapshot
-from sturdis.data.archive.stores.store import PROBE, Store
+from sturdis.data.archive.stores.store import PROBE_NAME, Store
 from sturdis.errors import AccessError, ArchiveError, TargetError
 from sturdis.model import replies, servers
 from sturdis.model.address import Address
 
-SETTINGS = ("save", "repl-diskless-sync", "rdb-del-sync-files", "dbfilename")
+CONFIG_KEYS = ("save", "repl-diskless-sync", "rdb-del-sync-files", "dbfilename")
 
-DISKLESS_BY_DEFAULT = (7, 0, 0)
+DISKLESS_DEFAULT_VERSION = (7, 0, 0)
 
 
-class Risk(NamedTuple):
+class StaleSnapshotRisk(NamedTuple):
     """A snapshot that replication leaves behind. It is certain if the settings could be read."""
 
     is_certain: bool
@@ -67,28 +67,28 @@ class Risk(NamedTuple):
         return StaleSnapshot(self.what, self.why, self.fix)
 
 
-def assess_risk(info: Mapping[str, str], config: Mapping[str, str]) -> Risk | None:
+def assess_risk(info: Mapping[str, str], config: Mapping[str, str]) -> StaleSnapshotRisk | None:
     """Assess the risk of a stale snapshot from INFO and the readable config settings."""
     if info.get("aof_enabled") == "1" or config.get("save"):
         return None
     if "yes" in (config.get("repl-diskless-sync"), config.get("rdb-del-sync-files")):
         return None
     if "save" in config and "repl-diskless-sync" in config:
-        return Risk(is_certain=True, filename=config.get("dbfilename", "dump.rdb"))
-    release = servers.release_of(*servers.told(info))
-    if release is not None and release.version < DISKLESS_BY_DEFAULT:
-        return Risk(is_certain=False)
+        return StaleSnapshotRisk(is_certain=True, filename=config.get("dbfilename", "dump.rdb"))
+    release = servers.parse_product_version(*servers.get_reported_version(info))
+    if release is not None and release.version < DISKLESS_DEFAULT_VERSION:
+        return StaleSnapshotRisk(is_certain=False)
     return None
 
 
-def read_risk(address: Address) -> Risk | None:
+def read_risk(address: Address) -> StaleSnapshotRisk | None:
     """Return the risk of a server; None if it has none, or cannot be reached or replicated.
 
     This takes a separate connection, because a proxy may close one that sends CONFIG.
     """
     info: Mapping[str, str] = {}
     config: dict[str, str] = {}
-    with suppress(AccessError, TargetError), Link(address) as conn:
+    with suppress(AccessError, TargetError), RedisConnection(address) as conn:
         reply = client.info(conn)
         if not isinstance(reply, Mapping):
             return None
@@ -99,18 +99,20 @@ def read_risk(address: Address) -> Risk | None:
         is_restricted = address.username not in (None, "", "default")
         is_safe_by_default = assess_risk(info, {}) is None
         if info.get("aof_enabled") != "1" and not (is_restricted and is_safe_by_default):
-            settings = conn.call_all([("CONFIG", "GET", name) for name in SETTINGS])
-            config = {pair[0]: pair[1] for pair in map(replies.texts, settings) if pair[1:]}
+            settings = conn.call_all([("CONFIG", "GET", name) for name in CONFIG_KEYS])
+            config = {
+                pair[0]: pair[1] for pair in map(replies.decode_strings, settings) if pair[1:]
+            }
     return assess_risk(info, config)
 
 
-def refuse_new_backup(address: Address, store: Store) -> None:
+def reject_unsafe_new_backup(address: Address, store: Store) -> None:
     """Refuse to start a backup in an unused location if that leaves a stale snapshot.
 
     Raises:
         ArchiveError: `archive.stale_snapshot`; `archive.store`.
     """
     names = {name for name, _size in store.objects()}
-    is_unused = names <= {layout.MARKER, layout.ARCHIVER, PROBE}
+    is_unused = names <= {layout.MARKER_FILENAME, layout.LEASE_FILENAME, PROBE_NAME}
     if is_unused and (risk := read_risk(address)):
         raise ArchiveError("archive.stale_snapshot", risk.what, why=risk.why, do=risk.prevention)

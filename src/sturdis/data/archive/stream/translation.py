@@ -8,26 +8,26 @@ from collections.abc import Iterable, Iterator, Sequence
 import hiredis
 
 from sturdis.data.archive.stream import newer_commands
-from sturdis.data.archive.stream.newer_commands import Words
-from sturdis.data.archive.stream.parsing import DELETES, NOISE
+from sturdis.data.archive.stream.newer_commands import CommandArgs
+from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, NON_WRITE_COMMANDS
 from sturdis.model.rdb import checksum, downgrade, records
-from sturdis.model.rdb.downgrade import NewerType, Value
+from sturdis.model.rdb.downgrade import DowngradedValue, NewerType
 from sturdis.model.rdb.encoding import Data
 from sturdis.model.rdb.layouts import HASH_TEMPLATE
-from sturdis.model.rdb.records import Reader, Record
-from sturdis.text.units import printable
+from sturdis.model.rdb.records import RdbRecord, Reader
+from sturdis.text.units import make_printable
 
 Key = tuple[int, bytes]
 """A database number and a key name."""
 
-_CHUNK = 1 << 20
+_CHUNK_SIZE = 1 << 20
 _FEED_BYTES = 1 << 13
 """hiredis moves its whole buffer as it consumes it, so it is fed in small pieces."""
 
-_WITHOUT_EFFECT = (NOISE | {b"MULTI", b"EXEC"}) - {b"SELECT"}
+_DROPPED_COMMANDS = (NON_WRITE_COMMANDS | {b"MULTI", b"EXEC"}) - {b"SELECT"}
 """Commands to drop. MULTI and EXEC are needless, as no client sees a loading server."""
 
-_KEEP_FIRST_WORD = frozenset(
+_TYPE_PRESERVING_COMMANDS = frozenset(
     (
         b"PEXPIREAT", b"PEXPIRE", b"EXPIREAT", b"EXPIRE", b"PERSIST",
         b"BITOP", b"EVAL", b"EVALSHA", b"FUNCTION", b"SCRIPT", b"SELECT", b"XGROUP",
@@ -51,12 +51,14 @@ class Translator:
 
     def list_omitted(self) -> tuple[str, ...]:
         """Return the keys and other data that only a newer server can hold at this point."""
-        keys = (f"{_shown(key)} ({kind})" for key, kind in sorted(self._unsupported_keys.items()))
+        keys = (
+            f"{_format_key(key)} ({kind})" for key, kind in sorted(self._unsupported_keys.items())
+        )
         return (*keys, *self._untranslated)
 
     def idempotent_streams(self) -> tuple[str, ...]:
         """Return the streams that keep their entries but lose their idempotency state."""
-        return tuple(map(_shown, sorted(self._idempotent)))
+        return tuple(map(_format_key, sorted(self._idempotent)))
 
     def translate_snapshot(self, data: Data) -> Iterator[bytes]:
         """Yield the translated snapshot. The stream then begins with `get_field_expiry_commands`.
@@ -80,14 +82,14 @@ class Translator:
         for offset in range(0, len(body), _FEED_BYTES):
             reader.feed(body[offset : offset + _FEED_BYTES])
             while args := reader.gets():
-                if (name := args[0].upper()) not in _WITHOUT_EFFECT:
-                    translated.append(_packed(self._translate_command(name, args)))
+                if (name := args[0].upper()) not in _DROPPED_COMMANDS:
+                    translated.append(_pack_commands(self._translate_command(name, args)))
         return b"".join(translated)
 
     def _translate_records(self, reader: Reader) -> Iterator[bytes]:
         if reader.format is None:
             raise ValueError("it is not an RDB")
-        yield str(downgrade.shared_format(reader.format)).encode()
+        yield str(downgrade.get_compatible_format(reader.format)).encode()
         copied = offset = records.HEADER_BYTES
         while (record := reader.read(offset)).kind != records.EOF:
             offset = record.end
@@ -98,36 +100,36 @@ class Translator:
             if replacement is not None:
                 yield reader.data[copied : record.start] + replacement
                 copied = offset
-            elif offset - copied >= _CHUNK:
+            elif offset - copied >= _CHUNK_SIZE:
                 yield reader.data[copied:offset]
                 copied = offset
         yield reader.data[copied : record.start + 1]
 
-    def _translate_opcode(self, reader: Reader, record: Record) -> bytes | None:
+    def _translate_opcode(self, reader: Reader, record: RdbRecord) -> bytes | None:
         """Return the replacement for an opcode's record; None to keep it unchanged."""
         if record.kind == records.SELECTDB:
             self._db = record.numbers[0]
         elif record.kind == records.MODULE_AUX and downgrade.module_holds_data(reader.data, record):
-            module = downgrade.module_name(reader.data, record.start + 1)
+            module = downgrade.decode_module_name(reader.data, record.start + 1)
             self._untranslated[f"data of the module {module}"] = None
         is_dropped = record.kind in (records.MODULE_AUX, records.SLOT_INFO, HASH_TEMPLATE)
         return b"" if is_dropped else None
 
-    def _translate_key(self, reader: Reader, record: Record, name: bytes) -> bytes | None:
+    def _translate_key(self, reader: Reader, record: RdbRecord, name: bytes) -> bytes | None:
         """Return the replacement for a key's record; None to keep it unchanged."""
-        value = downgrade.value_of(reader, record)
+        value = downgrade.downgrade_value(reader, record)
         if isinstance(value, NewerType):
             self._unsupported_keys[self._db, name] = value.name
             return b""
         if downgrade.has_metadata(reader.data, record):
-            self._untranslated[f"{_shown((self._db, name))} (metadata of a module)"] = None
+            self._untranslated[f"{_format_key((self._db, name))} (metadata of a module)"] = None
         elif value is None:
             return None
         if value is not None and (commands := self._build_expiry_commands(name, value)):
-            self._field_expiries += _packed([(b"SELECT", b"%d" % self._db), *commands])
-        return downgrade.with_value(reader.data, record, value)
+            self._field_expiries += _pack_commands([(b"SELECT", b"%d" % self._db), *commands])
+        return downgrade.rebuild_record(reader.data, record, value)
 
-    def _build_expiry_commands(self, name: bytes, value: Value) -> list[Words]:
+    def _build_expiry_commands(self, name: bytes, value: DowngradedValue) -> list[CommandArgs]:
         """Return the commands that set a value's field expiries, and note dropped IDMP state."""
         if value.had_producers:
             self._idempotent.add((self._db, name))
@@ -136,34 +138,36 @@ class Translator:
             for field, expiry in value.field_expiries
         ]
 
-    def _translate_command(self, name: bytes, args: Words) -> Sequence[Words]:
-        kind, keys = newer_commands.newer_type(name, args)
+    def _translate_command(self, name: bytes, args: CommandArgs) -> Sequence[CommandArgs]:
+        kind, keys = newer_commands.get_unsupported_type(name, args)
         if kind:
             self._unsupported_keys.update(((self._db, key), kind) for key in keys)
             return ()
         try:
-            if newer_commands.is_about_producers(name, args):
+            if newer_commands.is_idempotency_command(name, args):
                 self._idempotent.add((self._db, args[1]))
             if name in (b"RESTORE", b"RESTORE-ASKING"):
                 return self._translate_restore(args)
             commands = newer_commands.translate(name, args)
         except (ValueError, IndexError):  # also a form that no known release writes
             key = b"".join(args[2:3] if name == b"BITOP" else args[1:2])
-            self._untranslated[f"{_shown((self._db, key))} (written by {_text(name)})"] = None
+            self._untranslated[
+                f"{_format_key((self._db, key))} (written by {_decode_printable(name)})"
+            ] = None
             return ()
         return [step for command in commands for step in self._track_command(command)]
 
-    def _translate_restore(self, args: Words) -> Sequence[Words]:
+    def _translate_restore(self, args: CommandArgs) -> Sequence[CommandArgs]:
         _name, key, expiry, payload, *options = args
-        value = downgrade.value_of(*downgrade.read_dump(payload))
+        value = downgrade.downgrade_value(*downgrade.read_dump(payload))
         self._forget([key])
         if isinstance(value, NewerType):
             self._unsupported_keys[self._db, key] = value.name
             return ((b"DEL", key),)
-        restore = (b"RESTORE", key, expiry, downgrade.as_dump(payload, value), *options)
+        restore = (b"RESTORE", key, expiry, downgrade.downgrade_dump(payload, value), *options)
         return (restore, *(self._build_expiry_commands(key, value) if value else ()))
 
-    def _track_command(self, args: Words) -> Sequence[Words]:
+    def _track_command(self, args: CommandArgs) -> Sequence[CommandArgs]:
         """Track a command's effect on the omitted keys, and return the commands to emit for it."""
         name = args[0].upper()
         if name == b"SELECT":
@@ -172,14 +176,14 @@ class Translator:
             self._has_script = True
             return ((b"SCRIPT", b"LOAD", newer_commands.STREAM_SCRIPT), args)
         elif name == b"FUNCTION" and args[1].upper() == b"RESTORE":
-            return ((*args[:2], downgrade.as_dump(args[2]), *args[3:]),)
+            return ((*args[:2], downgrade.downgrade_dump(args[2]), *args[3:]),)
         elif name in (b"FLUSHALL", b"FLUSHDB", b"SWAPDB"):
             self._track_database_command(name, args)
         elif name in (b"RENAME", b"RENAMENX", b"MOVE", b"COPY"):
             return self._track_key_transfer(name, args)
-        elif name in DELETES:
+        elif name in DELETE_COMMANDS:
             self._forget(args[1:])
-        elif self._unsupported_keys and name not in _KEEP_FIRST_WORD:
+        elif self._unsupported_keys and name not in _TYPE_PRESERVING_COMMANDS:
             # It would have failed on a newer type, unless it replaces the key.
             for key in args[1::2] if name in (b"MSET", b"MSETNX") else args[1:2]:
                 self._unsupported_keys.pop((self._db, key), None)
@@ -190,7 +194,7 @@ class Translator:
             self._unsupported_keys.pop((self._db, name), None)
             self._idempotent.discard((self._db, name))
 
-    def _track_database_command(self, name: bytes, args: Words) -> None:
+    def _track_database_command(self, name: bytes, args: CommandArgs) -> None:
         if name == b"FLUSHALL":
             self._unsupported_keys, self._untranslated, self._idempotent = {}, {}, set()
         elif name == b"FLUSHDB":
@@ -205,7 +209,7 @@ class Translator:
             }
             self._idempotent = {(swapped.get(db, db), key) for db, key in self._idempotent}
 
-    def _track_key_transfer(self, name: bytes, args: Words) -> Sequence[Words]:
+    def _track_key_transfer(self, name: bytes, args: CommandArgs) -> Sequence[CommandArgs]:
         source, target = (self._db, args[1]), (self._db, args[2])
         options = [arg.upper() for arg in args[3:]]
         if name == b"MOVE":
@@ -224,15 +228,15 @@ class Translator:
         return ((b"SELECT", b"%d" % target[0]), (b"DEL", target[1]), (b"SELECT", b"%d" % self._db))
 
 
-def _packed(commands: Iterable[Words]) -> bytes:
-    # Not `redis.client.packed`: this module is pure, and may not import the client.
+def _pack_commands(commands: Iterable[CommandArgs]) -> bytes:
+    # Not `redis.client.encode_command`: this module is pure, and may not import the client.
     return b"".join(hiredis.pack_command(tuple(args)) for args in commands)  # type: ignore[arg-type]  # its stub allows one word
 
 
-def _shown(key: Key) -> str:
+def _format_key(key: Key) -> str:
     db, name = key
-    return f"{_text(name)} in database {db}" if db else _text(name)
+    return f"{_decode_printable(name)} in database {db}" if db else _decode_printable(name)
 
 
-def _text(arg: bytes) -> str:
-    return printable(arg.decode(errors="backslashreplace"))
+def _decode_printable(arg: bytes) -> str:
+    return make_printable(arg.decode(errors="backslashreplace"))

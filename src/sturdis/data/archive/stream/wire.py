@@ -3,30 +3,30 @@
 import re
 
 from sturdis.data.archive.stream.parsing import (
-    NOISE,
+    NON_WRITE_COMMANDS,
     StreamCommand,
     StreamError,
-    commands,
-    last_flush,
+    find_last_flush,
+    parse_commands,
 )
 from sturdis.model.aof import resp
 
-NOISE_BYTES = 256 << 10
+MAX_NON_WRITE_BYTES = 256 << 10
 """A segment is cut after this many bytes, even if they are only PING, PUBLISH and the like."""
 
 __all__ = [
-    "NOISE",
-    "NOISE_BYTES",
-    "Pending",
+    "MAX_NON_WRITE_BYTES",
+    "NON_WRITE_COMMANDS",
+    "ReplicationBuffer",
     "StreamCommand",
     "StreamError",
-    "commands",
-    "last_flush",
-    "select",
+    "encode_select",
+    "find_last_flush",
+    "parse_commands",
 ]
 
 
-class Pending:
+class ReplicationBuffer:
     """Buffer of replication bytes that are not uploaded yet.
 
     Args:
@@ -84,16 +84,16 @@ class Pending:
         """Skip the rest of the current command; return whether it is complete."""
         buffer, offset = self._buffer, self._parse_offset
         if not self._remaining_args:
-            count = resp.COUNT.match(buffer, offset)
+            count = resp.COUNT_PATTERN.match(buffer, offset)
             if count is None:
-                self._require_prefix(resp.COUNT, offset)
+                self._require_prefix(resp.COUNT_PATTERN, offset)
                 return False
             self._remaining_args, self._args, offset = int(count[1]), [], count.end()
-        missing, match_length, size = self._remaining_args, resp.LENGTH.match, len(buffer)
+        missing, match_length, size = self._remaining_args, resp.LENGTH_PATTERN.match, len(buffer)
         while missing:
             length = match_length(buffer, offset)
             if length is None:
-                self._require_prefix(resp.LENGTH, offset)
+                self._require_prefix(resp.LENGTH_PATTERN, offset)
                 break
             start = length.end()
             end = start + int(length[1])
@@ -107,7 +107,7 @@ class Pending:
         return not missing
 
     def _require_prefix(self, kind: re.Pattern[bytes], offset: int) -> None:
-        match = resp.BEGINNINGS[kind].match(self._buffer, offset)
+        match = resp.PARTIAL_LINE_PATTERNS[kind].match(self._buffer, offset)
         if match is None or match.end() != len(self._buffer):
             raise StreamError(self.start + offset)
 
@@ -122,14 +122,14 @@ class Pending:
             name = b"" if self._transaction_has_data else b"PING"
             self._transaction_has_data = False
         elif self._in_transaction:
-            self._transaction_has_data |= name not in NOISE
+            self._transaction_has_data |= name not in NON_WRITE_COMMANDS
         if not self._in_transaction:
             self._complete, self.db = self._parse_offset, self._next_db
-            self.has_data |= name not in NOISE
+            self.has_data |= name not in NON_WRITE_COMMANDS
             self.is_awaited = name == b"REPLCONF"
 
 
-def select(db: int) -> bytes:
+def encode_select(db: int) -> bytes:
     """Return the command that selects a database."""
     number = b"%d" % db
     return b"*2\r\n$6\r\nSELECT\r\n$%d\r\n%b\r\n" % (len(number), number)

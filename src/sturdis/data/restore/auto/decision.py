@@ -10,10 +10,10 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.data.archive.interface import Loss
-from sturdis.data.archive.losses import CameBack
+from sturdis.data.archive.interface import OpenLoss
+from sturdis.data.archive.losses import RestartDataState
 from sturdis.data.archive.restores import Outage
-from sturdis.data.archive.rollbacks import CLOCK_ERROR_MS, UPTIME_ERROR_MS
+from sturdis.data.archive.rollbacks import MAX_CLOCK_SKEW_MS, UPTIME_ERROR_MS
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.text import units
 
@@ -24,28 +24,28 @@ MAX_AGE_MS = 15 * 60_000
 """Older losses are skipped: the server may have been merely unreachable, or fixed manually."""
 
 MAX_RESTARTS = 2
-RESTARTS_MS = 10 * 60_000
+CRASH_LOOP_WINDOW_MS = 10 * 60_000
 """Time window for detecting a crash loop, which the restored jobs may be causing."""
 
 MAX_OVERLAP_MS = 10 * 60_000
 """How long a platform may run a new server before it stops the old one."""
 
-BACKED_UP_MS = 60_000
+BACKUP_CATCH_UP_MS = 60_000
 """How long the backup may take to reflect which jobs a restore skipped."""
 
-KEYS_OF_IDLE_QUEUE = 6
+MAX_IDLE_QUEUE_KEYS = 6
 """Maximum number of keys in a Bull queue that has no backlog."""
 
 EMPTY_AOF_BYTES = 1024
 """An append-only file without keys still has a header."""
 
-MEMORY_PER_BYTE = 2
+MEMORY_OVERHEAD_FACTOR = 2
 """Approximate upper bound on a job's memory usage relative to its exported size."""
 
-FULL_PERCENT = 90
+MAX_MEMORY_PERCENT = 90
 
 
-class Contents(Struct, frozen=True):
+class KeySampleSummary(Struct, frozen=True):
     """The result of sampling a server's keys."""
 
     has_older_data: bool = True
@@ -56,7 +56,7 @@ class Contents(Struct, frozen=True):
     has_restored_jobs: bool = False
 
 
-class ServerFacts(Struct, frozen=True, kw_only=True):
+class ServerProcessInfo(Struct, frozen=True, kw_only=True):
     """Information about a server process, read from INFO."""
 
     run_id: str
@@ -82,20 +82,20 @@ class ServerFacts(Struct, frozen=True, kw_only=True):
     evicted_keys: int = 0
     used_memory: int = 0
     maxmemory: int = 0
-    contents: Contents = Contents()
+    contents: KeySampleSummary = KeySampleSummary()
 
     def has_started_after(self, time_ms: int) -> bool:
         """Return whether the server started after the given time, based on its uptime."""
         return self.started_ms is not None and self.started_ms + UPTIME_ERROR_MS > time_ms
 
 
-class Situation(Struct, frozen=True, kw_only=True):
+class DecisionContext(Struct, frozen=True, kw_only=True):
     """The inputs to an auto-restore decision, read from the backup and the server."""
 
-    server: ServerFacts
+    server: ServerProcessInfo
     outages: Sequence[Outage]
     """Recent outages, oldest first. `server` is the process seen after the latest outage."""
-    losses: Mapping[Loss, Outage]
+    losses: Mapping[OpenLoss, Outage]
     """Maps each unresolved loss that has not been declined to the outage that caused it."""
     points: Sequence[str] = ()
     """The restore points before the newest outage, even if it lost no unfinished job."""
@@ -104,18 +104,18 @@ class Situation(Struct, frozen=True, kw_only=True):
     now_ms: int
 
 
-def decide(situation: Situation, max_unobserved_ms: int) -> AutoRestore:
+def decide(situation: DecisionContext, max_unobserved_ms: int) -> AutoRestore:
     """Decide whether to restore, and return a `started` or `skipped` record."""
     server = situation.server
     newest_outage = situation.outages[-1]
     losses = situation.losses
     outages = {newest_outage, *losses.values()}
-    startup_state = find_state(situation)
+    startup_state = classify_startup_state(situation)
     restarts_ms = {record.run_id: record.time_ms for record in situation.records}
     restarts_ms |= {outage.run_id: outage.answered_ms for outage in situation.outages}
     current_ms = min(outage.last_contact.current_ms for outage in outages)
     reason = (
-        deletion_since_start(server)
+        check_flush_or_eviction(server)
         or _find_other_explanation(startup_state, server, newest_outage)
         or _check_timing(current_ms, [*restarts_ms.values()], situation.now_ms)
     )
@@ -139,18 +139,20 @@ def decide(situation: Situation, max_unobserved_ms: int) -> AutoRestore:
     )
     for previous in situation.records:
         if previous.run_id == newest_outage.last_contact.run_id:
-            record = _inherit(record, previous, newest_outage)
+            record = _carry_over_unfinished(record, previous, newest_outage)
     return record
 
 
-def _inherit(record: AutoRestore, previous: AutoRestore, outage: Outage) -> AutoRestore:
+def _carry_over_unfinished(
+    record: AutoRestore, previous: AutoRestore, outage: Outage
+) -> AutoRestore:
     """Carry over unfinished work from the restore into the previous server process."""
     is_interrupted = previous.state == "started"
     if is_interrupted:
         points = tuple(dict.fromkeys((*record.points, *previous.points)))
         record = replace(record, points=points, is_resumed=True)
     # Jobs that it has withheld may be part of the new loss, and must be withheld again.
-    is_recent = outage.last_contact.current_ms - previous.time_ms < BACKED_UP_MS
+    is_recent = outage.last_contact.current_ms - previous.time_ms < BACKUP_CATCH_UP_MS
     if is_interrupted or (previous.may_have_run and is_recent):
         record = replace(
             record,
@@ -161,12 +163,12 @@ def _inherit(record: AutoRestore, previous: AutoRestore, outage: Outage) -> Auto
     return record
 
 
-def conclude(record: AutoRestore) -> AutoRestore:
+def finalize_record(record: AutoRestore) -> AutoRestore:
     """Return the record of a finished restore, which is `skipped` if it withheld every job."""
     if not record.may_have_run:
         return record
     if record.doubtful_until_ms:
-        period = units.lasting(record.unobserved_ms / 1000)
+        period = units.format_duration(record.unobserved_ms / 1000)
         reason = f"they may have run while the server was not backed up for {period}"
     else:
         reason = "it is unknown whether they have run since: their queue has no events to show it"
@@ -175,7 +177,7 @@ def conclude(record: AutoRestore) -> AutoRestore:
     return replace(record, state="skipped", jobs=record.may_have_run, reason=reason)
 
 
-def find_cause(server: ServerFacts, outage: Outage) -> Literal["restart", "failover"]:
+def find_cause(server: ServerProcessInfo, outage: Outage) -> Literal["restart", "failover"]:
     """Return whether the server process changed because of a restart or a failover.
 
     It was a failover if the new process was running as a replica before the outage.
@@ -184,7 +186,7 @@ def find_cause(server: ServerFacts, outage: Outage) -> Literal["restart", "failo
     return "failover" if server.inherited_id and not is_new else "restart"
 
 
-def find_state(situation: Situation) -> CameBack:
+def classify_startup_state(situation: DecisionContext) -> RestartDataState:
     """Return whether the server came back empty, or with an older state of its own data."""
     server = situation.server
     outage = situation.outages[-1]
@@ -209,13 +211,13 @@ def find_state(situation: Situation) -> CameBack:
     return "older" if _has_only_idle_bull_queues(server) else "empty"
 
 
-def _has_only_idle_bull_queues(server: ServerFacts) -> bool:
+def _has_only_idle_bull_queues(server: ServerProcessInfo) -> bool:
     """Return whether the server holds nothing but idle Bull queues.
 
     Such queues cannot identify the server, but have no data to conflict with either.
     """
     contents = server.contents
-    is_small = 0 < (server.loaded_keys or 0) <= KEYS_OF_IDLE_QUEUE * contents.queues
+    is_small = 0 < (server.loaded_keys or 0) <= MAX_IDLE_QUEUE_KEYS * contents.queues
     return is_small and not (contents.has_older_data or contents.has_other_keys)
 
 
@@ -225,14 +227,16 @@ def _check_timing(current_ms: int, restarts_ms: Sequence[int], now_ms: int) -> s
     The reason is worded to follow "because".
     """
     if now_ms - current_ms > MAX_AGE_MS:
-        return f"the backup was last current {units.lasting((now_ms - current_ms) / 1000)} ago"
-    restarts = sum(now_ms - time_ms <= RESTARTS_MS for time_ms in restarts_ms)
+        return (
+            f"the backup was last current {units.format_duration((now_ms - current_ms) / 1000)} ago"
+        )
+    restarts = sum(now_ms - time_ms <= CRASH_LOOP_WINDOW_MS for time_ms in restarts_ms)
     if restarts > MAX_RESTARTS:
-        return f"the server restarted {restarts} times in {units.lasting(RESTARTS_MS / 1000)}"
+        return f"the server restarted {restarts} times in {units.format_duration(CRASH_LOOP_WINDOW_MS / 1000)}"
     return ""
 
 
-def deletion_since_start(server: ServerFacts) -> str:
+def check_flush_or_eviction(server: ServerProcessInfo) -> str:
     """Describe any flush or eviction since startup, which may be intentional or recur."""
     if server.flushes:
         return "a client has also called FLUSHALL or FLUSHDB"
@@ -241,7 +245,9 @@ def deletion_since_start(server: ServerFacts) -> str:
     return ""
 
 
-def _is_stranger(startup_state: CameBack, server: ServerFacts, outage: Outage) -> bool:
+def _is_unrelated_server(
+    startup_state: RestartDataState, server: ServerProcessInfo, outage: Outage
+) -> bool:
     """Return whether a server was in use elsewhere before it got this address."""
     last_ms = outage.last_contact.answered_ms
     if server.has_started_after(last_ms):
@@ -252,21 +258,23 @@ def _is_stranger(startup_state: CameBack, server: ServerFacts, outage: Outage) -
     return startup_state != "older" and server.contents.has_older_data
 
 
-def _find_other_explanation(startup_state: CameBack, server: ServerFacts, outage: Outage) -> str:
+def _find_other_explanation(
+    startup_state: RestartDataState, server: ServerProcessInfo, outage: Outage
+) -> str:
     """Return a possible cause of the loss other than a restart, or an empty string.
 
     The cause is worded to follow "because".
     """
     if not startup_state:
         return "a client may have deleted them, or this may be another server"
-    if startup_state == "empty" and (reason := _doubt_empty_start(server, outage)):
+    if startup_state == "empty" and (reason := _check_empty_start(server, outage)):
         return reason
-    if _is_stranger(startup_state, server, outage):
+    if _is_unrelated_server(startup_state, server, outage):
         return "another server answers at this address"
     return ""
 
 
-def _doubt_empty_start(server: ServerFacts, outage: Outage) -> str:
+def _check_empty_start(server: ServerProcessInfo, outage: Outage) -> str:
     # An unobserved deletion would be in the incremental part of the AOF.
     is_unobserved = outage.last_contact.unobserved_ms > 0
     aof_bytes = max(server.aof_bytes, server.aof_current_bytes if is_unobserved else 0)
@@ -280,19 +288,19 @@ def _doubt_empty_start(server: ServerFacts, outage: Outage) -> str:
     return ""
 
 
-def later_deletion(outage: Outage, newest_job_ms: int) -> str:
+def check_later_deletion(outage: Outage, newest_job_ms: int) -> str:
     """Return the reason why the restart cannot explain the loss, or an empty string."""
-    if newest_job_ms > outage.answered_ms + CLOCK_ERROR_MS:
+    if newest_job_ms > outage.answered_ms + MAX_CLOCK_SKEW_MS:
         return "some of them were added after the restart, so a client has deleted them"
     return ""
 
 
-def lack_of_memory(server: ServerFacts, file_bytes: int) -> str:
+def check_free_memory(server: ServerProcessInfo, file_bytes: int) -> str:
     """Return a message if the exported jobs will not fit in memory, or an empty string."""
-    required_bytes = MEMORY_PER_BYTE * file_bytes
+    required_bytes = MEMORY_OVERHEAD_FACTOR * file_bytes
     if (
         not server.maxmemory
-        or server.used_memory + required_bytes <= server.maxmemory * FULL_PERCENT // 100
+        or server.used_memory + required_bytes <= server.maxmemory * MAX_MEMORY_PERCENT // 100
     ):
         return ""
     return (

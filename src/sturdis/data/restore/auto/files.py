@@ -7,17 +7,17 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import export_format, restore_file
-from sturdis.access.bullmq.export_file import OTHER_TMPDIR, reported
-from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueueLine, QueuePart
-from sturdis.access.bullmq.restore.conflicts import key_of
-from sturdis.access.bullmq.restore_file import queue_of
+from sturdis.access.bullmq.export_file import TMPDIR_ADVICE, translate_write_errors
+from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueueLine, QueueRecord
+from sturdis.access.bullmq.restore.conflicts import get_job_key
+from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.data.archive.rollbacks import identify_job
 from sturdis.data.restore.auto import jobs
-from sturdis.data.restore.queues.pauses import PAUSE_WITH_LIST
-from sturdis.model.bullmq.queues import FINISHED, Queue
+from sturdis.data.restore.queues.pauses import DEFAULT_PAUSE_VERSION
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 
 
-class Split(Struct):
+class SplitExport(Struct):
     """The two parts of a split export file, with their job counts."""
 
     urgent: Path
@@ -32,21 +32,21 @@ class Split(Struct):
     """When the newest lost job was added."""
 
 
-def split(source: Path, doubts: jobs.Doubts, *, with_unfinished: bool) -> Split:
+def split_export(source: Path, doubts: jobs.RerunRisk, *, with_unfinished: bool) -> SplitExport:
     """Split `source` into an urgent file and a history file in the same directory.
 
     Raises:
         OutputError: `output.file`.
     """
-    result = Split(source.with_suffix(".urgent"), source.with_suffix(".history"))
+    result = SplitExport(source.with_suffix(".urgent"), source.with_suffix(".history"))
 
-    def read_lines() -> Iterator[QueuePart]:
-        return (line for _offset, line in restore_file.lines(source))
+    def read_lines() -> Iterator[QueueRecord]:
+        return (line for _offset, line in restore_file.iter_queue_lines(source))
 
     withheld = jobs.select_withheld(read_lines, doubts) if with_unfinished else set()
     last_ids: dict[Queue, int] = {}
     with (
-        reported(result.urgent, "nothing was restored", OTHER_TMPDIR),
+        translate_write_errors(result.urgent, "nothing was restored", TMPDIR_ADVICE),
         source.open("rb") as lines,
         result.urgent.open("wb") as urgent,
         result.history.open("wb") as history,
@@ -55,23 +55,23 @@ def split(source: Path, doubts: jobs.Doubts, *, with_unfinished: bool) -> Split:
             line = export_format.decode(content, source.name)
             if isinstance(line, JobLine):
                 number, timestamp = identify_job(line)
-                queue = queue_of(line)
+                queue = get_line_queue(line)
                 last_ids[queue] = max(last_ids.get(queue, 0), number)
                 result.newest_ms = max(result.newest_ms, timestamp)
                 if jobs.is_history(line):
                     history.write(content)
                     result.jobs += 1
-                elif withheld and key_of(line) in withheld:
+                elif withheld and get_job_key(line) in withheld:
                     result.withheld += _counts_as_lost(line)
                 elif with_unfinished:
                     urgent.write(content)
                     result.jobs += 1
             elif isinstance(line, QueueLine):
                 # Keep new jobs from reusing the IDs of jobs that are yet to be restored.
-                last_id = max(line.last_id, last_ids.get(queue_of(line), 0))
+                last_id = max(line.last_id, last_ids.get(get_line_queue(line), 0))
                 urgent.write(export_format.encode(replace(line, last_id=last_id)))
                 history.write(export_format.encode(_strip_settings(line)))
-            elif with_unfinished and isinstance(line, QueuePart):
+            elif with_unfinished and isinstance(line, QueueRecord):
                 urgent.write(content)
     return result
 
@@ -81,9 +81,9 @@ def _counts_as_lost(job: JobLine) -> bool:
 
     This matches the list of losses, which counts the scheduler instead of its jobs.
     """
-    return job.state not in (*FINISHED, ORPHANED) and not job.id.startswith("repeat:")
+    return job.state not in (*FINISHED_STATES, ORPHANED) and not job.id.startswith("repeat:")
 
 
 def _strip_settings(line: QueueLine) -> QueueLine:
     """Strip the queue's settings, keeping only the version that a paused queue requires."""
-    return replace(line, settings={}, is_paused=False, major=line.major or PAUSE_WITH_LIST)
+    return replace(line, settings={}, is_paused=False, major=line.major or DEFAULT_PAUSE_VERSION)

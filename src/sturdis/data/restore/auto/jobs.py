@@ -8,20 +8,20 @@ from sturdis.access.bullmq.export_format import (
     ORPHANED,
     JobLine,
     QueueLine,
-    QueuePart,
+    QueueRecord,
     SchedulerLine,
     to_bytes,
 )
-from sturdis.access.bullmq.restore.conflicts import Conflict, JobKey, flow_members
-from sturdis.access.bullmq.restore_file import queue_of
+from sturdis.access.bullmq.restore.conflicts import Conflict, JobKey, find_conflicting_flow_jobs
+from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.queues import DELAY_UNIT, FINISHED, Queue
+from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES, Queue
 
 WORKER_CLOCK_ERROR_MS = 2_000
 """Workers decide by their own clocks whether a job is due."""
 
 
-class Doubts(Struct, frozen=True):
+class RerunRisk(Struct, frozen=True):
     """Conditions under which lost jobs may have run without the backup recording it."""
 
     until_ms: int = 0
@@ -30,9 +30,9 @@ class Doubts(Struct, frozen=True):
     """Whether the new server may have started with some of the jobs, and run them since."""
 
 
-def may_have_run(job: JobLine, doubts: Doubts, *, is_paused: bool) -> bool:
+def may_have_run(job: JobLine, doubts: RerunRisk, *, is_paused: bool) -> bool:
     """Return whether a worker may have picked up a job, ignoring the rest of its flow."""
-    if job.state in (*FINISHED, ORPHANED, "waiting-children"):
+    if job.state in (*FINISHED_STATES, ORPHANED, "waiting-children"):
         return False
     if job.is_untraced and doubts.had_data:
         return True
@@ -42,11 +42,13 @@ def may_have_run(job: JobLine, doubts: Doubts, *, is_paused: bool) -> bool:
     if is_paused and job.state != "active":
         return False
     if job.state == "delayed":
-        return float(job.place) / DELAY_UNIT <= doubts.until_ms + WORKER_CLOCK_ERROR_MS
+        return float(job.place) / DELAY_SCORE_MULTIPLIER <= doubts.until_ms + WORKER_CLOCK_ERROR_MS
     return True
 
 
-def select_withheld(read_lines: Callable[[], Iterable[QueuePart]], doubts: Doubts) -> set[JobKey]:
+def select_withheld(
+    read_lines: Callable[[], Iterable[QueueRecord]], doubts: RerunRisk
+) -> set[JobKey]:
     """Return the jobs of an export that are not restored automatically."""
     if not (doubts.until_ms or doubts.had_data):
         return set()
@@ -54,10 +56,10 @@ def select_withheld(read_lines: Callable[[], Iterable[QueuePart]], doubts: Doubt
     next_jobs: set[tuple[Queue, bytes]] = set()
     for line in read_lines():
         if isinstance(line, QueueLine) and line.is_paused:
-            paused.add(queue_of(line))
+            paused.add(get_line_queue(line))
         elif isinstance(line, SchedulerLine):
             ids = layout.next_job_ids(to_bytes(line.id), int(float(line.next)))
-            next_jobs.update((queue_of(line), job_id) for job_id in ids)
+            next_jobs.update((get_line_queue(line), job_id) for job_id in ids)
 
     def read_jobs() -> Iterable[JobLine]:
         return (line for line in read_lines() if isinstance(line, JobLine))
@@ -65,15 +67,17 @@ def select_withheld(read_lines: Callable[[], Iterable[QueuePart]], doubts: Doubt
     uncertain_jobs = [
         Conflict.from_job(job)
         for job in read_jobs()
-        if may_have_run(job, doubts, is_paused=queue_of(job) in paused)
+        if may_have_run(job, doubts, is_paused=get_line_queue(job) in paused)
         # A scheduler never fires again without its next job, so one run may be repeated.
-        and (queue_of(job), to_bytes(job.id)) not in next_jobs
+        and (get_line_queue(job), to_bytes(job.id)) not in next_jobs
     ]
     # Half a flow cannot finish: a parent needs its children, and a child its parent.
-    return {job.key for job in uncertain_jobs} | flow_members(uncertain_jobs, read_jobs())
+    return {job.key for job in uncertain_jobs} | find_conflicting_flow_jobs(
+        uncertain_jobs, read_jobs()
+    )
 
 
 def is_history(job: JobLine) -> bool:
     """Return whether a job has finished and is in no flow, so that nothing waits for it."""
     has_children = job.dependencies or job.processed or job.failed or job.unsuccessful
-    return job.state in FINISHED and not has_children and "parentKey" not in job.fields
+    return job.state in FINISHED_STATES and not has_children and "parentKey" not in job.fields

@@ -6,9 +6,9 @@ from contextlib import suppress
 from threading import Event
 
 from sturdis.access.connect import failover
-from sturdis.access.connect.connected_server import Reached
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import restores
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.restores import Timeline
@@ -19,16 +19,16 @@ from sturdis.errors import SturdisError, suppress_codes
 
 POLL_SECONDS = 2.0
 
-SUSPENDED_MS = 5_000
+MAX_POLL_GAP_MS = 5_000
 """A longer gap between polls means that this process was suspended or stalled."""
 
-SAVE_MS = 60_000
+SAVE_INTERVAL_MS = 60_000
 """How often to save the timeline when nothing has changed."""
 
 SAVE_CHECK_SECONDS = 0.25
 
 
-class Observer:
+class RestartObserver:
     """Tracks server restarts. Other threads may read its attributes.
 
     Args:
@@ -40,15 +40,17 @@ class Observer:
         ArchiveError: `archive.store`.
     """
 
-    def __init__(self, server: Reached, address: str, on_new_process: Callable[[], None]) -> None:
+    def __init__(
+        self, server: ConnectedServer, address: str, on_new_process: Callable[[], None]
+    ) -> None:
         self.server = server
-        self.facts: decision.ServerFacts | None = None
+        self.facts: decision.ServerProcessInfo | None = None
         """The server process at the last poll; None if it did not answer."""
         self.is_attached = False
         """Whether this process is writing the backup, rather than waiting to take over."""
         self._on_new_process = on_new_process
         self._store = open_store(address)
-        self._link: Link | None = None
+        self._link: RedisConnection | None = None
         last_write_ms = find_last_write_ms(address)
         self.is_current = not last_write_ms
         """Whether the backup is up to date. A new backup always counts as up to date."""
@@ -58,8 +60,8 @@ class Observer:
     def run_poll_loop(self, stop: Event) -> None:
         """Poll until `stop` is set."""
         while not stop.wait(POLL_SECONDS if self.facts else POLL_SECONDS / 4):
-            if clock.now_ms() - self.timeline.polled_ms > SUSPENDED_MS:
-                self.timeline = timeline.skip_to(self.timeline, clock.now_ms())
+            if clock.now_ms() - self.timeline.polled_ms > MAX_POLL_GAP_MS:
+                self.timeline = timeline.record_gap(self.timeline, clock.now_ms())
             self.poll()
         self._disconnect()
 
@@ -70,8 +72,8 @@ class Observer:
             if self._link is None:
                 address = failover.current_address(self.server)
                 self.server = dataclasses.replace(self.server, address=address)
-                self._link = Link(address)
-            facts = live.facts(self._link)
+                self._link = RedisConnection(address)
+            facts = live.read_process_info(self._link)
         except SturdisError:
             facts = None
         if facts is None or not facts.is_ready:
@@ -108,7 +110,7 @@ def _is_outdated(saved: Timeline, current: Timeline) -> bool:
     return (
         saved.contact.run_id != current.contact.run_id
         or saved.is_current != current.is_current
-        or current.polled_ms - saved.polled_ms >= SAVE_MS
+        or current.polled_ms - saved.polled_ms >= SAVE_INTERVAL_MS
     )
 
 

@@ -7,20 +7,20 @@ from threading import Event, Thread
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.access.connect.connected_server import Reached
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.data.archive import blocked, notices, restores
-from sturdis.data.archive.advice import Advice
-from sturdis.data.archive.exports.run import Exported, Lost
-from sturdis.data.archive.interface import Backup, Loss
+from sturdis.data.archive.advice import BackupCommandBuilder
+from sturdis.data.archive.exports.run import ExportStoredNotice, JobsLostNotice
+from sturdis.data.archive.interface import Backup, OpenLoss
 from sturdis.data.archive.kinds import open_backup
-from sturdis.data.archive.losses import loss_command, target_for
+from sturdis.data.archive.losses import build_target_address, loss_command
 from sturdis.data.archive.restores import Outage
 from sturdis.data.restore.auto import decision, restoring, timeline
 from sturdis.data.restore.auto import server as live
-from sturdis.data.restore.auto.decision import ServerFacts
-from sturdis.data.restore.auto.observer import POLL_SECONDS, Observer
-from sturdis.data.restore.auto.restoring import Progress
+from sturdis.data.restore.auto.decision import ServerProcessInfo
+from sturdis.data.restore.auto.observer import POLL_SECONDS, RestartObserver
+from sturdis.data.restore.auto.restoring import AutoRestoreProgress
 from sturdis.errors import SturdisError
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.text import units
@@ -28,28 +28,28 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-TAKE_OVER_MS = 60_000
+TAKEOVER_DELAY_MS = 60_000
 """How long to wait before taking over a restore that another process started."""
 
 MAX_ATTEMPTS = 3
 
-STOP_SECONDS = 5.0
+STOP_TIMEOUT_SECONDS = 5.0
 
-REPORT_MS = 2_000
+REPORT_DELAY_MS = 2_000
 KEYS_PER_MS = 2
 """Used to estimate when the backup will report a loss. Searching sooner duplicates its work."""
 
 RESTART_KINDS = ("restart", "rollback")
 
 
-class Warned(Struct, frozen=True):
+class AutoRestoreWarning(Struct, frozen=True):
     """Notice of a problem with an automatic restore."""
 
     what: str
     do: str = ""
 
 
-Notice = AutoRestore | Progress | Warned
+AutoRestoreNotice = AutoRestore | AutoRestoreProgress | AutoRestoreWarning
 
 
 class _StoppedError(Exception):
@@ -72,21 +72,21 @@ class AutoRestorer:
 
     def __init__(
         self,
-        server: Reached,
+        server: ConnectedServer,
         address: str,
-        report: Callable[[Notice], None],
+        report: Callable[[AutoRestoreNotice], None],
         program: str | None = None,
         max_unobserved_ms: int = decision.MAX_UNOBSERVED_MS,
     ) -> None:
         live.require_usable(server)
         self._address = address
         self._report = report
-        self._request = restoring.request(address, program)
+        self._request = restoring.build_request(address, program)
         self._max_unobserved_ms = max_unobserved_ms
         self._started_ms = clock.now_ms()
         self._wake = Event()
         self._stop = Event()
-        self._observer = Observer(server, address, self._wake.set)
+        self._observer = RestartObserver(server, address, self._wake.set)
         self._synced_ms = 0
         self._synced_run_ids: tuple[str, ...] = ()
         """Run IDs of the server processes that were most recently replicated or exported."""
@@ -100,16 +100,20 @@ class AutoRestorer:
 
     def on_notice(self, notice: object) -> None:
         """Handle a notification from the backup process. May be called from any thread."""
-        if isinstance(notice, notices.Interrupted):
+        if isinstance(notice, notices.BackupInterrupted):
             self._observer.is_current = False
-        elif isinstance(notice, notices.Followed | notices.Recovered | Exported):
+        elif isinstance(notice, notices.InSync | notices.BackupRecovered | ExportStoredNotice):
             self._observer.is_attached = True
             self._observer.is_current = True
-        elif isinstance(notice, notices.Shrunk | Lost):
+        elif isinstance(notice, notices.DataLossDetected | JobsLostNotice):
             self._reported_ms = clock.now_ms()
             self._wake.set()
-        if isinstance(notice, notices.Followed | Exported):
-            run_ids = notice.record.run_ids if isinstance(notice, Exported) else (notice.process,)
+        if isinstance(notice, notices.InSync | ExportStoredNotice):
+            run_ids = (
+                notice.record.run_ids
+                if isinstance(notice, ExportStoredNotice)
+                else (notice.process,)
+            )
             if run_ids != self._synced_run_ids:
                 self._synced_ms = clock.now_ms()
                 self._synced_run_ids = run_ids
@@ -129,7 +133,7 @@ class AutoRestorer:
             self._stop.set()
             self._wake.set()
             for thread in threads:
-                thread.join(STOP_SECONDS)
+                thread.join(STOP_TIMEOUT_SECONDS)
 
     def _run_restore_loop(self, stop: Event) -> None:
         while not stop.is_set():
@@ -157,7 +161,7 @@ class AutoRestorer:
         if outage and not self._has_backup_caught_up(outage):
             return
         backup = open_backup(self._address)
-        records = restores.automatic(backup.store)
+        records = restores.list_auto_restores(backup.store)
         record = next((record for record in records if record.run_id == run_id), None)
         if record and record.state == "started":
             # Version 0.5.0 stored no timeline.
@@ -175,12 +179,12 @@ class AutoRestorer:
         """Return whether the backup has compared the new server process with the old one."""
         if outage.run_id not in self._synced_run_ids:
             return False
-        timeout_ms = REPORT_MS + outage.last_contact.keys // KEYS_PER_MS
+        timeout_ms = REPORT_DELAY_MS + outage.last_contact.keys // KEYS_PER_MS
         return self._reported_ms >= self._synced_ms or clock.now_ms() > self._synced_ms + timeout_ms
 
     def _find_losses(
-        self, backup: Backup, server: ServerFacts, records: Sequence[AutoRestore]
-    ) -> dict[Loss, Outage]:
+        self, backup: Backup, server: ServerProcessInfo, records: Sequence[AutoRestore]
+    ) -> dict[OpenLoss, Outage]:
         """Return unresolved losses from known outages, except those needing manual action."""
         declined_ids = {
             loss for record in records if record.needs_manual_action for loss in record.losses
@@ -204,7 +208,7 @@ class AutoRestorer:
 
     def _decide(self, backup: Backup, outage: Outage, records: Sequence[AutoRestore]) -> None:
         with self._observer.server.link() as conn:
-            server = live.facts(conn, with_flushes=True)
+            server = live.read_process_info(conn, with_flushes=True)
             if server is None or server.run_id != outage.run_id:
                 return  # the next poll shows another outage
             losses = self._find_losses(backup, server, records)
@@ -214,7 +218,7 @@ class AutoRestorer:
                 self._handled_run_id = server.run_id
                 return
             server = replace(server, contents=live.sample_contents(conn, outage))
-        situation = decision.Situation(
+        situation = decision.DecisionContext(
             server=server,
             outages=self._observer.timeline.outages,
             losses=losses,
@@ -239,7 +243,7 @@ class AutoRestorer:
         """Continue a restore after an error, or after its process has crashed."""
         age_ms = clock.now_ms() - record.time_ms
         is_ours = self._claimed_run_id == record.run_id or record.time_ms < self._started_ms
-        if not is_ours and age_ms < TAKE_OVER_MS:
+        if not is_ours and age_ms < TAKEOVER_DELAY_MS:
             return
         if age_ms > decision.MAX_AGE_MS:
             reason = "the backup process was stopped before it had finished"
@@ -250,10 +254,10 @@ class AutoRestorer:
         self._restore(backup, losses, replace(record, is_resumed=True), outage)
 
     def _restore(
-        self, backup: Backup, losses: Sequence[Loss], started: AutoRestore, outage: Outage
+        self, backup: Backup, losses: Sequence[OpenLoss], started: AutoRestore, outage: Outage
     ) -> None:
         server = self._observer.server
-        attempt = restoring.Restoring(
+        attempt = restoring.AutoRestoreAttempt(
             backup=backup,
             request=self._request,
             server=server,
@@ -269,7 +273,9 @@ class AutoRestorer:
             if live.is_running(server, started.run_id):
                 self._failures += 1
             if self._failures < MAX_ATTEMPTS:
-                self._report(Warned(f"the restore was interrupted, and will resume: {cause}"))
+                self._report(
+                    AutoRestoreWarning(f"the restore was interrupted, and will resume: {cause}")
+                )
                 raise
             record = replace(started, state="failed", reason=cause)
         finally:
@@ -281,21 +287,23 @@ class AutoRestorer:
             try:
                 stuck = attempt.check(record).stuck
             except SturdisError as error:
-                self._report(Warned(f"could not check the restored queues: {error.what}"))
+                self._report(
+                    AutoRestoreWarning(f"could not check the restored queues: {error.what}")
+                )
                 return
-            for problem, fix in blocked.described(stuck, server.commands):
-                self._report(Warned(problem, fix))
+            for problem, fix in blocked.describe_problems(stuck, server.commands):
+                self._report(AutoRestoreWarning(problem, fix))
 
-    def _report_open_losses(self, record: AutoRestore, losses: Sequence[Loss]) -> None:
-        advice = Advice.from_server(self._address, self._observer.server)
-        target_args = (target_for(advice.target, record.queues), *advice.options)
+    def _report_open_losses(self, record: AutoRestore, losses: Sequence[OpenLoss]) -> None:
+        advice = BackupCommandBuilder.from_server(self._address, self._observer.server)
+        target_args = (build_target_address(advice.target, record.queues), *advice.options)
         commands = dict.fromkeys(
             f"\n  {loss_command(advice.store, loss.point, loss.named_queues, target_args)}"
             for loss in losses
         )
-        jobs = units.counted(record.may_have_run, "job")
+        jobs = units.pluralize(record.may_have_run, "job")
         fix = f"if running such a job twice is safe, restore it:{''.join(commands)}"
-        self._report(Warned(f"the server still lacks {jobs} that may have run", fix))
+        self._report(AutoRestoreWarning(f"the server still lacks {jobs} that may have run", fix))
 
     def _finish(self, backup: Backup, record: AutoRestore) -> None:
         self._handled_run_id = record.run_id

@@ -3,129 +3,132 @@
 from collections.abc import Mapping, Sequence
 
 from sturdis.access.bullmq import discovery, scripts
-from sturdis.access.bullmq.restore.destination import Destination
-from sturdis.access.connect.connected_server import Reached
+from sturdis.access.bullmq.restore.destination import DestinationQueue
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.redis import client, keyspace
-from sturdis.access.redis.client import Link, RefusedError
+from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import rollbacks
-from sturdis.data.archive.losses import MARKS
+from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX
 from sturdis.data.archive.restores import Outage
-from sturdis.data.restore.auto.decision import Contents, ServerFacts
+from sturdis.data.restore.auto.decision import KeySampleSummary, ServerProcessInfo
 from sturdis.errors import SturdisError, TargetError, UsageError
 from sturdis.model import replies
-from sturdis.model.bullmq.layout import SCHEDULED, Owners
+from sturdis.model.bullmq.layout import SCHEDULED_JOB_PREFIX, KeyOwnerIndex
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 
-ANY_QUEUE = Queue("bull", "sturdis")
+PLACEHOLDER_QUEUE = Queue("bull", "sturdis")
 """Used for the permission check when the server has no queues yet."""
 
 
-PERMISSIONS = (
+RESTORE_ACL_RULES = (
     "+eval +evalsha +del +expire +hdel +hset +hsetnx +linsert +lpush +lrem +lset +persist +pexpire "
     "+rename +renamenx +rpush +sadd +set +srem +zadd +zrem"
 )
 """The ACL permissions that a restore needs in addition to those for backups."""
 
-SAMPLED_KEYS = 1_000
+KEY_SAMPLE_SIZE = 1_000
 
 
-def facts(link: Link, *, with_flushes: bool = False) -> ServerFacts | None:
+def read_process_info(
+    link: RedisConnection, *, with_flushes: bool = False
+) -> ServerProcessInfo | None:
     """Read details of the server process from INFO, or return None if it has no run ID."""
     info = client.info(link)
-    if isinstance(info, Unseen) or not info.get("run_id"):
+    if isinstance(info, Unavailable) or not info.get("run_id"):
         return None
     loaded = info.get("rdb_last_load_keys_loaded", "")
     inherited_id = info.get("master_replid2", "")
-    return ServerFacts(
+    return ServerProcessInfo(
         run_id=info["run_id"],
         started_ms=rollbacks.find_start_ms(info, clock.now_ms()),
         is_ready=info.get("loading", "0") == "0" and info.get("role", "master") == "master",
         replication_id=info.get("master_replid", ""),
-        offset=replies.number(info, "master_repl_offset"),
+        offset=replies.get_int_field(info, "master_repl_offset"),
         inherited_id=inherited_id if inherited_id.strip("0") else "",
-        inherited_offset=replies.number(info, "second_repl_offset") - 1,
+        inherited_offset=replies.get_int_field(info, "second_repl_offset") - 1,
         started_empty=rollbacks.has_started_empty(info),
         keys=replies.key_count(info) or 0,
         loaded_keys=int(loaded) if loaded.isdecimal() else None,
-        aof_bytes=replies.number(info, "aof_base_size"),
-        aof_current_bytes=replies.number(info, "aof_current_size"),
-        flushes=_flushes(link) if with_flushes else None,
-        evicted_keys=replies.number(info, "evicted_keys"),
-        used_memory=replies.counted_memory(info),
-        maxmemory=replies.number(info, "maxmemory"),
+        aof_bytes=replies.get_int_field(info, "aof_base_size"),
+        aof_current_bytes=replies.get_int_field(info, "aof_current_size"),
+        flushes=_count_flushes(link) if with_flushes else None,
+        evicted_keys=replies.get_int_field(info, "evicted_keys"),
+        used_memory=replies.get_effective_memory_usage(info),
+        maxmemory=replies.get_int_field(info, "maxmemory"),
     )
 
 
-def _flushes(link: Link) -> int | None:
+def _count_flushes(link: RedisConnection) -> int | None:
     calls = client.info(link, "commandstats")
     if isinstance(calls, Mapping) and calls:
-        return replies.calls(calls, "flushall", "flushdb")
+        return replies.sum_command_stats(calls, "flushall", "flushdb")
     return None
 
 
-def is_loading(server: Reached) -> bool:
+def is_loading(server: ConnectedServer) -> bool:
     """Return whether a server is still loading its data."""
     with server.link() as link:
         info = client.info(link)
-    return not isinstance(info, Unseen) and info.get("loading") == "1"
+    return not isinstance(info, Unavailable) and info.get("loading") == "1"
 
 
-def is_running(server: Reached, run_id: str) -> bool:
+def is_running(server: ConnectedServer, run_id: str) -> bool:
     """Return whether the server process with this run ID is still responding."""
     try:
         with server.link() as link:
-            process = facts(link)
+            process = read_process_info(link)
     except SturdisError:
         return False
     return process is not None and process.run_id == run_id
 
 
-def sample_contents(link: Link, outage: Outage) -> Contents:
+def sample_contents(link: RedisConnection, outage: Outage) -> KeySampleSummary:
     """Sample the server's keys for data that predates an outage."""
     since_ms = outage.last_contact.answered_ms - rollbacks.UPTIME_ERROR_MS
     has_older_data = False
     try:
         with Masters(link) as masters:
-            snapshots, _coverage = discovery.find(masters)
+            snapshots, _coverage = discovery.find_queues(masters)
             queues = [snapshot.queue for snapshot in snapshots]
             marks = masters.execute_per_queue(
-                {queue: [("EXISTS", queue.key(MARKS))] for queue in queues}
+                {queue: [("EXISTS", queue.key(RESTORE_MARKERS_SUFFIX))] for queue in queues}
             )
-        owners = Owners(queues)
+        owners = KeyOwnerIndex(queues)
         has_other_keys = not all(snapshot.is_bull for snapshot in snapshots)
-        for db in [None] if link.has_explicit_db else keyspace.databases(link):
-            with keyspace.selected(link, db):
-                (page,) = client.ask(link, [("SCAN", 0, "COUNT", SAMPLED_KEYS)])
+        for db in [None] if link.has_explicit_db else keyspace.list_databases(link):
+            with keyspace.using_database(link, db):
+                (page,) = client.execute_pipeline(link, [("SCAN", 0, "COUNT", KEY_SAMPLE_SIZE)])
                 locations = {
-                    key: owners.locate(key) for key in replies.strings(replies.array(page)[1])
+                    key: owners.locate(key)
+                    for key in replies.as_byte_strings(replies.as_array(page)[1])
                 }
                 other_keys = [key for key, location in locations.items() if location is None]
                 # A new instance of the application may have registered its schedulers early.
                 job_keys = [
                     key
                     for key, location in locations.items()
-                    if location and not location[1].startswith(SCHEDULED)
+                    if location and not location[1].startswith(SCHEDULED_JOB_PREFIX)
                 ]
                 has_other_keys |= bool(other_keys)
                 has_older_data |= _has_older_job(link, job_keys, since_ms)
                 has_older_data |= _has_older_key(link, other_keys, since_ms)
     except RefusedError:
-        return Contents()
+        return KeySampleSummary()
     has_restored_jobs = any(exists == 1 for (exists,) in marks.values())
-    return Contents(has_older_data, has_other_keys, len(queues), has_restored_jobs)
+    return KeySampleSummary(has_older_data, has_other_keys, len(queues), has_restored_jobs)
 
 
-def _has_older_job(link: Link, keys: Sequence[bytes], time_ms: int) -> bool:
+def _has_older_job(link: RedisConnection, keys: Sequence[bytes], time_ms: int) -> bool:
     timestamps = link.call_all([("HGET", key, "timestamp") for key in keys])
     return any(
         isinstance(text, bytes) and text.isdigit() and int(text) < time_ms for text in timestamps
     )
 
 
-def _has_older_key(link: Link, keys: Sequence[bytes], time_ms: int) -> bool:
+def _has_older_key(link: RedisConnection, keys: Sequence[bytes], time_ms: int) -> bool:
     """Return whether any key has been idle since before `time_ms`, or has no idle time."""
     idle_times = link.call_all([("OBJECT", "IDLETIME", key) for key in keys])
     age_seconds = (clock.now_ms() - time_ms) / 1000
@@ -133,7 +136,7 @@ def _has_older_key(link: Link, keys: Sequence[bytes], time_ms: int) -> bool:
     return any(not isinstance(seconds, int) or seconds > age_seconds for seconds in existing)
 
 
-def require_usable(server: Reached) -> None:
+def require_usable(server: ConnectedServer) -> None:
     """Check that restarts of a server can be detected, and that jobs may be restored into it.
 
     Raises:
@@ -143,19 +146,19 @@ def require_usable(server: Reached) -> None:
     server.require_one_server("--auto-restore", "remove --auto-restore")
     server.require_master("--auto-restore")
     try:
-        with server.link() as link, scripts.allowed(link, "cannot read the queues"):
-            is_identified = facts(link) is not None
+        with server.link() as link, scripts.translate_redis_errors(link, "cannot read the queues"):
+            is_identified = read_process_info(link) is not None
             with Masters(link) as masters:
-                snapshots, _coverage = discovery.find(masters)
-            for queue in [snapshot.queue for snapshot in snapshots] or [ANY_QUEUE]:
-                Destination(link, queue, release=0, again=False).require_permissions()
+                snapshots, _coverage = discovery.find_queues(masters)
+            for queue in [snapshot.queue for snapshot in snapshots] or [PLACEHOLDER_QUEUE]:
+                DestinationQueue(link, queue, release=0, again=False).require_permissions()
     except TargetError as error:
         if error.code == "target.not_allowed":
             error.what = "--auto-restore needs a Redis user that may write the queues"
             user = server.address.username or "default"
             error.do = (
                 "give the user write access to the queues' keys, and allow these commands:\n"
-                f"  ACL SETUSER {user} {PERMISSIONS}\n"
+                f"  ACL SETUSER {user} {RESTORE_ACL_RULES}\n"
                 "Or remove --auto-restore, since the backup itself only reads"
             )
         raise

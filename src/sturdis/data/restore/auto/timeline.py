@@ -6,8 +6,8 @@ while the backup is behind, or if no backup process is polling.
 
 from msgspec.structs import replace
 
-from sturdis.data.archive.restores import Contact, Outage, Timeline
-from sturdis.data.restore.auto.decision import MAX_RESTARTS, ServerFacts
+from sturdis.data.archive.restores import Outage, ServerContact, Timeline
+from sturdis.data.restore.auto.decision import MAX_RESTARTS, ServerProcessInfo
 
 
 def resume(stored: Timeline | None, last_write_ms: int, now_ms: int) -> Timeline:
@@ -26,10 +26,10 @@ def resume(stored: Timeline | None, last_write_ms: int, now_ms: int) -> Timeline
     if timeline.is_current and timeline.polled_ms < last_write_ms:
         contact = replace(contact, current_ms=last_write_ms, answered_ms=last_write_ms)
         timeline = replace(timeline, contact=contact, polled_ms=last_write_ms)
-    return skip_to(timeline, now_ms)
+    return record_gap(timeline, now_ms)
 
 
-def skip_to(timeline: Timeline, now_ms: int) -> Timeline:
+def record_gap(timeline: Timeline, now_ms: int) -> Timeline:
     """Record that no backup process has run since the last poll."""
     # Clock skew between machines must not shorten the period.
     unobserved_ms = timeline.contact.unobserved_ms + abs(now_ms - timeline.polled_ms)
@@ -38,7 +38,7 @@ def skip_to(timeline: Timeline, now_ms: int) -> Timeline:
 
 
 def record_poll(
-    timeline: Timeline, now_ms: int, server: ServerFacts | None, *, is_current: bool
+    timeline: Timeline, now_ms: int, server: ServerProcessInfo | None, *, is_current: bool
 ) -> Timeline:
     """Add a poll result to the timeline.
 
@@ -55,7 +55,7 @@ def record_poll(
         outages = (*outages[-MAX_RESTARTS - 1 :], outage)
     else:
         unobserved_ms += now_ms - timeline.polled_ms
-    contact = Contact(
+    contact = ServerContact(
         run_id=server.run_id,
         answered_ms=now_ms,
         current_ms=now_ms if is_current else last.current_ms,
@@ -67,7 +67,7 @@ def record_poll(
     return Timeline(polled_ms=now_ms, contact=contact, outages=outages)
 
 
-def _is_another_process(server: ServerFacts, last: Contact) -> bool:
+def _is_another_process(server: ServerProcessInfo, last: ServerContact) -> bool:
     if last.run_id:
         return server.run_id != last.run_id
     # The backup has run without --auto-restore so far, so only the uptime can show a restart.

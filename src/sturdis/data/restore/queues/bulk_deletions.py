@@ -12,23 +12,23 @@ from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.loss import loss_detection
-from sturdis.data.archive.stream.loss.deletions import BATCH_GAP_MS, Event
+from sturdis.data.archive.stream.loss.deletions import BATCH_GAP_MS, DeletionEvent
 from sturdis.data.restore import flushes, points, run
-from sturdis.data.restore.fetching import Tell
-from sturdis.data.restore.plan import AtOffset, BeforeAccident, BeforeFlush, Gap, Latest
-from sturdis.data.restore.queues.outcomes import Scope
+from sturdis.data.restore.fetching import ProgressCallback
+from sturdis.data.restore.plan import AtOffset, BeforeBulkDeletion, BeforeFlush, ChainGap, Latest
+from sturdis.data.restore.queues.outcomes import RestoreScope
 
 
-class Restart(Event):
+class RestartEvent(DeletionEvent):
     """A pseudo-event for a restart that lost data, at a chain's end. It acts like a flush."""
 
     @classmethod
-    def from_chain_end(cls, store: Store, chain: Chain) -> "Restart":
+    def from_chain_end(cls, store: Store, chain: Chain) -> "RestartEvent":
         """Return the restart at the end of a chain that has a snapshot."""
-        chain_end = segments.end_of(store, chain)
+        chain_end = segments.read_chain_end(store, chain)
         assert chain_end is not None  # noqa: S101
         # the time at which the gap begins
-        (last, end), time_ms = chain_end, segments.end_place(store, chain).time_ms
+        (last, end), time_ms = chain_end, segments.read_end_position(store, chain).time_ms
         return cls(
             kind="flushall",
             db=None,
@@ -47,14 +47,14 @@ class Restart(Event):
         return "a restart that lost data"
 
 
-def is_one_accident(first: Event, other: Event) -> bool:
+def is_same_deletion(first: DeletionEvent, other: DeletionEvent) -> bool:
     """Return whether two events come from one operation that affected several queues."""
     is_other_queue = (first.db, first.base) != (other.db, other.base)
     is_near = abs(other.time_ms - first.time_ms) <= BATCH_GAP_MS
     return first.kind == other.kind and is_other_queue and is_near
 
 
-class Chooser:
+class StreamDeletionFinder:
     """Searches the backup for bulk deletions that may have affected the given queues.
 
     Args:
@@ -64,52 +64,59 @@ class Chooser:
         tell: Called with progress updates.
     """
 
-    def __init__(self, address: str, scope: Scope, server: str | None, tell: Tell) -> None:
+    def __init__(
+        self, address: str, scope: RestoreScope, server: str | None, tell: ProgressCallback
+    ) -> None:
         self._store, self._scope, self._on_progress = open_store(address), scope, tell
-        self._restorable, _rest = encryption.searchable(self._store, segments.chains(self._store))
-        self._flush_check = run.flush_check(address, server, tell, scope.queues)
-        self._damaged: list[Gap] = []
+        self._restorable, _rest = encryption.find_searchable_chains(
+            self._store, segments.load_chains(self._store)
+        )
+        self._flush_check = run.make_flush_checker(address, server, tell, scope.queues)
+        self._damaged: list[ChainGap] = []
 
-    def choose(self, wanted: Latest | BeforeFlush | BeforeAccident) -> tuple[Event, list[Event]]:
+    def choose(
+        self, wanted: Latest | BeforeFlush | BeforeBulkDeletion
+    ) -> tuple[DeletionEvent, list[DeletionEvent]]:
         """Return the requested deletion, along with earlier matching flushes and restarts.
 
         Raises:
             SturdisError: As for `points.resolve`.
         """
-        restarts = [] if isinstance(wanted, BeforeAccident) else [*self._iter_lossy_restarts()]
+        restarts = [] if isinstance(wanted, BeforeBulkDeletion) else [*self._iter_lossy_restarts()]
         is_flush = isinstance(wanted, BeforeFlush)
         if is_flush or (isinstance(wanted, Latest) and not self._scope.queues):
             matches = sorted(
                 (*restarts, *self._search(BeforeFlush())), key=lambda event: event.time_ms
             )
             if matches:
-                index, skipped = flushes.choose(
+                index, skipped = flushes.choose_flush(
                     matches, self._has_deleted_jobs, self._iter_empty_flushes
                 )
                 if is_flush or self._has_deleted_jobs(matches[index]):
                     return matches[index], [
                         flush.event for flush in skipped if flush.deleted_jobs is None
                     ]
-        criterion = BeforeAccident() if isinstance(wanted, Latest) else wanted
+        criterion = BeforeBulkDeletion() if isinstance(wanted, Latest) else wanted
         matches = [] if is_flush else self._deduplicate([*restarts, *self._search(criterion)])
         if len(matches) > 1:
             choices = [
-                points.Resolved(AtOffset(event.offset, event.history), event) for event in matches
+                points.ResolvedPoint(AtOffset(event.offset, event.history), event)
+                for event in matches
             ]
             raise points.AmbiguousError(choices, " --only")
         if not matches and isinstance(wanted, Latest) and self._restorable[1:]:
             matches = [
-                Restart.from_chain_end(self._store, self._restorable[-2])
+                RestartEvent.from_chain_end(self._store, self._restorable[-2])
             ]  # key counts miss a small loss
         if not matches:
-            gaps = (*points.gaps_between(self._store, self._restorable), *self._damaged)
+            gaps = (*points.find_chain_gaps(self._store, self._restorable), *self._damaged)
             newest_first = sorted(gaps, key=lambda gap: -gap.since_ms)
-            raise points.none_fits(criterion, self._scope.queues, newest_first)
+            raise points.no_match_error(criterion, self._scope.queues, newest_first)
         return matches[0], []
 
-    def _search(self, wanted: BeforeFlush | BeforeAccident) -> list[Event]:
+    def _search(self, wanted: BeforeFlush | BeforeBulkDeletion) -> list[DeletionEvent]:
         queues = self._scope.queues
-        matches, self._damaged = points.search(
+        matches, self._damaged = points.search_deletions(
             self._store,
             whole=self._restorable,
             wanted=wanted,
@@ -119,19 +126,19 @@ class Chooser:
         return [event for _chain, event in matches if self._scope.covers(event.db, event.base)]
 
     @staticmethod
-    def _deduplicate(events: Sequence[Event]) -> list[Event]:
-        distinct: list[Event] = []
+    def _deduplicate(events: Sequence[DeletionEvent]) -> list[DeletionEvent]:
+        distinct: list[DeletionEvent] = []
         for event in sorted(events, key=lambda event: event.time_ms):
-            if not (distinct and is_one_accident(distinct[-1], event)):
+            if not (distinct and is_same_deletion(distinct[-1], event)):
                 distinct.append(event)
         return distinct
 
-    def _iter_lossy_restarts(self) -> Iterator[Event]:
-        for chain in loss_detection.restarts_with_less(self._store, self._restorable):
-            yield Restart.from_chain_end(self._store, chain)
+    def _iter_lossy_restarts(self) -> Iterator[DeletionEvent]:
+        for chain in loss_detection.find_chains_before_loss(self._store, self._restorable):
+            yield RestartEvent.from_chain_end(self._store, chain)
 
-    def _has_deleted_jobs(self, event: Event) -> bool:
-        return isinstance(event, Restart) or self._flush_check(event)
+    def _has_deleted_jobs(self, event: DeletionEvent) -> bool:
+        return isinstance(event, RestartEvent) or self._flush_check(event)
 
-    def _iter_empty_flushes(self) -> Iterator[flushes.Identity]:
-        return points.empty_flushes(self._store, self._restorable, self._on_progress)
+    def _iter_empty_flushes(self) -> Iterator[flushes.FlushId]:
+        return points.iter_empty_flushes(self._store, self._restorable, self._on_progress)

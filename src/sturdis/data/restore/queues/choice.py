@@ -11,50 +11,50 @@ from itertools import chain, islice, pairwise
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import live, retention, storage
 from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.ledger import bulk_deletions
-from sturdis.data.archive.exports.ledger.recording import Findings, LaterState
+from sturdis.data.archive.exports.ledger.recording import LossFindings, ObservedServerState
 from sturdis.data.archive.exports.records import (
-    ACCEPTED,
-    Listing,
-    Loss,
-    QueueState,
-    Record,
-    acceptance,
+    ACCEPTED_SUFFIX,
+    ExportListing,
+    ExportQueueState,
+    ExportRecord,
+    RecordedLoss,
+    get_accepted_suffix,
 )
-from sturdis.data.archive.layout import shown_time
-from sturdis.data.archive.pairing import Pairing
+from sturdis.data.archive.layout import format_time_ms
+from sturdis.data.archive.pairing import DatabasePairing
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore import plan
 from sturdis.data.restore.queues import selection
-from sturdis.data.restore.queues.exports import Part
-from sturdis.data.restore.queues.outcomes import OtherAccident
-from sturdis.data.restore.queues.selection import Candidate, Selection
+from sturdis.data.restore.queues.exports import ExportPart
+from sturdis.data.restore.queues.outcomes import UnrestoredDeletion
+from sturdis.data.restore.queues.selection import DeletionCandidate, DeletionSelection
 from sturdis.errors import ArchiveError, UsageError
 from sturdis.model.address import Sentinels
-from sturdis.model.bullmq.queues import Queue, unfinished
-from sturdis.model.commands import PLAIN
+from sturdis.model.bullmq.queues import Queue, count_unfinished
+from sturdis.model.commands import DEFAULT_COMMANDS
 
-DRAINING = ("drain", "clean")
+DRAIN_KINDS = ("drain", "clean")
 """Deletion kinds that leave the queue's counters and events intact, unlike a flush."""
 
-SEARCHED_EXPORTS, SEARCHED_BYTES = 120, 64 << 20
+MAX_SEARCHED_EXPORTS, MAX_SEARCHED_BYTES = 120, 64 << 20
 """Limits on the search for unrecorded deletions when no time is specified."""
 
 
-class Choice(Struct, frozen=True):
+class ExportChoice(Struct, frozen=True):
     """The files to restore from, newest first, and the deletions that are not restored."""
 
-    parts: Sequence[Part]
-    others: Sequence[OtherAccident] = ()
+    parts: Sequence[ExportPart]
+    others: Sequence[UnrestoredDeletion] = ()
     since_ms: int | None = None
     """The time specified by the user."""
 
 
-class Chooser:
+class ExportDeletionFinder:
     """Finds bulk deletions in a backup in export mode.
 
     Every method raises `ArchiveError`: `archive.moment`, `archive.damaged`, `archive.store`;
@@ -71,7 +71,7 @@ class Chooser:
     def __init__(
         self,
         store: Store,
-        link: Link,
+        link: RedisConnection,
         names: Sequence[Queue],
         scratch: Store,
         sentinels: Sentinels | None = None,
@@ -81,25 +81,25 @@ class Chooser:
         self._names = names
         self._temp_store = scratch
         self._sentinels = sentinels
-        self.listing = storage.openable(store, require_listing(store))
+        self.listing = storage.filter_decryptable(store, require_listing(store))
         self._unsearched_ms = 0
         """Legacy exports older than this time were not searched."""
 
-    def choose(self, wanted: plan.Wanted, *, only: bool = False) -> Choice:
+    def choose(self, wanted: plan.RequestedPoint, *, only: bool = False) -> ExportChoice:
         """Select all deletions after a time, or the one matching `latest` or `before:KIND`."""
         if isinstance(wanted, plan.AtOffset) and not wanted.history:
-            wanted = plan.number_as_point(wanted.offset, is_held=False, times_ms=range(0))
-        if isinstance(wanted, plan.AtOffset | plan.UpTo):
+            wanted = plan.parse_numeric_point(wanted.offset, is_held=False, times_ms=range(0))
+        if isinstance(wanted, plan.AtOffset | plan.LiveOffset):
             why = "only backups in replication mode record positions"
-            raise _not_in_store(
+            raise _not_in_backup_error(
                 self._store, "a backup in export mode cannot be restored to a position", why
             )
         if isinstance(wanted, plan.AtTime):
-            return _choice(self._select_after(wanted.time_ms, only=only), wanted.time_ms)
-        kind = wanted.kind if isinstance(wanted, plan.BeforeAccident) else "flush"
-        return _choice(self._select_single("" if isinstance(wanted, plan.Latest) else kind))
+            return _build_choice(self._select_after(wanted.time_ms, only=only), wanted.time_ms)
+        kind = wanted.kind if isinstance(wanted, plan.BeforeBulkDeletion) else "flush"
+        return _build_choice(self._select_single("" if isinstance(wanted, plan.Latest) else kind))
 
-    def choose_eviction(self, period: range) -> Choice:
+    def choose_eviction(self, period: range) -> ExportChoice:
         """Choose the evictions that were noticed in a period, and have not been acknowledged."""
         evictions = [
             deletion
@@ -108,15 +108,17 @@ class Chooser:
             and deletion.noticed_ms in period
             and not deletion.is_accepted
         ]
-        return _choice(Selection(evictions))
+        return _build_choice(DeletionSelection(evictions))
 
-    def get_loss_part(self, loss: Loss) -> Part:
+    def get_loss_part(self, loss: RecordedLoss) -> ExportPart:
         """Return the export file for an unresolved loss, limited to the queues still missing."""
         for deletion in self._list_candidates(loss.export_ms, is_searching=False):
             if deletion.time_ms == loss.export_ms and (part := deletion.part):
                 missing = [state for state in part.queues if state.name in loss.queues]
                 return replace(part, queues=missing)
-        return Part(storage.record_of(self._store, loss), ())  # the loss is in another database
+        return ExportPart(
+            storage.read_loss_record(self._store, loss), ()
+        )  # the loss is in another database
 
     def find_last_export_before(self, time_ms: int) -> int | None:
         """Return the start time of the last export complete at `time_ms`; None if none was."""
@@ -125,46 +127,48 @@ class Chooser:
         ):
             # An export that was still running may be missing the deleted jobs, so use it only if it
             # was explicitly requested.
-            for record in storage.newest_first(self._store, [started_ms]):
+            for record in storage.iter_newest_records(self._store, [started_ms]):
                 if started_ms == time_ms or started_ms + record.took_ms <= time_ms:
                     return started_ms
         return None
 
-    def _select_after(self, time_ms: int, *, only: bool) -> Selection:
+    def _select_after(self, time_ms: int, *, only: bool) -> DeletionSelection:
         base_ms = self.find_last_export_before(time_ms)
         is_export = time_ms in self.listing.times
-        later = selection.all_after(
+        later = selection.select_all_after(
             self._list_candidates(base_ms or 0), time_ms, is_export=is_export,
             names_queues=bool(self._names),
         )  # fmt: skip
         if base_ms is None and not later.chosen:
-            what = f"no export was complete at {shown_time(time_ms)}"
-            why = f"the oldest export started at {shown_time(self.listing.times[0])}"
-            raise _not_in_store(self._store, what, why)
+            what = f"no export was complete at {format_time_ms(time_ms)}"
+            why = f"the oldest export started at {format_time_ms(self.listing.times[0])}"
+            raise _not_in_backup_error(self._store, what, why)
         if only:
-            return selection.only_first(later, self._list_candidates(None, is_searching=False))
+            return selection.select_first(later, self._list_candidates(None, is_searching=False))
         return later
 
-    def _select_single(self, kind: str) -> Selection:
+    def _select_single(self, kind: str) -> DeletionSelection:
         # Older versions recorded only deleted queues, and searching for other deletions is slow.
-        is_searching = kind in (*DRAINING, "del")
+        is_searching = kind in (*DRAIN_KINDS, "del")
         candidates = self._list_candidates(None, is_searching=is_searching)
-        has_open = any(deletion.is_open for deletion in selection.fitting(candidates, kind))
+        has_open = any(
+            deletion.is_open for deletion in selection.find_best_matches(candidates, kind)
+        )
         if not (is_searching or has_open):
             candidates = self._list_candidates(None)
-        if selected := selection.single(candidates, kind, names_queues=bool(self._names)):
+        if selected := selection.select_single(candidates, kind, names_queues=bool(self._names)):
             return selected
         what = f"no {kind or 'bulk deletion'} was found, so nothing was restored"
-        raise _not_in_store(self._store, what, self._describe_search())
+        raise _not_in_backup_error(self._store, what, self._describe_search())
 
     def _describe_search(self) -> str:
-        since = shown_time(self._unsearched_ms or self.listing.times[0])
+        since = format_time_ms(self._unsearched_ms or self.listing.times[0])
         caveat = ". Earlier exports were not searched" if self._unsearched_ms else ""
         return f"the exports and events since {since} show no matching deletion{caveat}"
 
     @cached_property
-    def _newest_export(self) -> Record:
-        newest = next(storage.newest_first(self._store, self.listing.times), None)
+    def _newest_export(self) -> ExportRecord:
+        newest = next(storage.iter_newest_records(self._store, self.listing.times), None)
         return newest or storage.read_record(self._store, self.listing.times[-1])
 
     @property
@@ -173,11 +177,13 @@ class Chooser:
         return self._newest_export.is_journaled
 
     @cached_property
-    def _pairing(self) -> Pairing:
-        newest_and_journal = islice(stored_queues(self._store), 2)
+    def _pairing(self) -> DatabasePairing:
+        newest_and_journal = islice(iter_stored_queues(self._store), 2)
         stored = [*filter(self._is_chosen, chain.from_iterable(newest_and_journal))]
         with Masters(self._link) as masters:
-            pairing = live.pair_with(masters, self._sentinels, self._newest_export, stored).pairing
+            pairing = live.pair_server(
+                masters, self._sentinels, self._newest_export, stored
+            ).pairing
         if pairing.is_ambiguous:
             raise UsageError(
                 "usage",
@@ -194,23 +200,23 @@ class Chooser:
     def _is_chosen(self, queue: Queue) -> bool:
         return not self._names or any(queue.base == name.base for name in self._names)
 
-    def _filter_queues(self, record: Record) -> list[QueueState]:
+    def _filter_queues(self, record: ExportRecord) -> list[ExportQueueState]:
         """Return the record's queues that match the requested names and databases."""
         states_in_scope = (state for state in record.queues if self._is_chosen(state.name))
         return [state for state in states_in_scope if self._pairing.should_restore(state.db)]
 
     @cached_property
-    def _recent_findings(self) -> Findings:
+    def _recent_findings(self) -> LossFindings:
         """The deletions detected since the newest export."""
         with Masters(self._link) as masters:
-            server = live.Paired(masters, self._pairing)
-            return bulk_deletions.until_now(
+            server = live.PairedServer(masters, self._pairing)
+            return bulk_deletions.record_since_export(
                 self._store, self._newest_export, server, into=self._temp_store
             )
 
     def _list_candidates(
         self, since_ms: int | None, *, is_searching: bool = True
-    ) -> list[Candidate]:
+    ) -> list[DeletionCandidate]:
         """Return deletions since `since_ms`, or recent ones if it is None, oldest first."""
         newest = self._newest_export
         current_losses = self._recent_findings.reconcile_losses(newest.losses, newest.losses)
@@ -219,7 +225,7 @@ class Chooser:
         }
         stored = [time_ms for time_ms in self.listing.deletion_times if time_ms < newest.time_ms]
         if since_ms is None:
-            stored = sorted({*stored[-SEARCHED_EXPORTS:], *losses.keys() & {*stored}})
+            stored = sorted({*stored[-MAX_SEARCHED_EXPORTS:], *losses.keys() & {*stored}})
         candidates = []
         for time_ms in (time_ms for time_ms in stored if time_ms >= (since_ms or 0)):
             record = storage.read_record(self._store, time_ms, of_accident=True)
@@ -239,7 +245,7 @@ class Chooser:
         ]
         return sorted(affected, key=lambda candidate: candidate.time_ms)
 
-    def _candidates_from_findings(self, findings: Findings) -> list[Candidate]:
+    def _candidates_from_findings(self, findings: LossFindings) -> list[DeletionCandidate]:
         losses = {loss.export_ms: loss for loss in findings.losses}
         return [
             self._candidate_from_record(record, losses.get(record.time_ms), self._temp_store)
@@ -247,16 +253,16 @@ class Chooser:
         ]
 
     def _candidate_from_record(
-        self, record: Record, loss: Loss | None, store: Store | None
-    ) -> Candidate:
+        self, record: ExportRecord, loss: RecordedLoss | None, store: Store | None
+    ) -> DeletionCandidate:
         assert record.accident is not None  # noqa: S101
-        part = Part(record, self._filter_queues(record), store=store)
+        part = ExportPart(record, self._filter_queues(record), store=store)
         deletion = record.accident
         return self._build_candidate(
             part, loss, deletion.kind, base_ms=deletion.base_ms, noticed_ms=deletion.noticed_ms
         )
 
-    def _candidate_from_legacy_loss(self, loss: Loss) -> Candidate:
+    def _candidate_from_legacy_loss(self, loss: RecordedLoss) -> DeletionCandidate:
         """Build a candidate from a legacy loss record, which refers to the preceding export."""
         record = storage.read_record(self._store, loss.export_ms)
         affected = set(loss.queues)
@@ -268,34 +274,38 @@ class Chooser:
             ):
                 affected.add(state.name)
         later = [time_ms for time_ms in self.listing.times if time_ms > loss.export_ms][:1]
-        next_export = next(storage.newest_first(self._store, later), None)
+        next_export = next(storage.iter_newest_records(self._store, later), None)
         states = [state for state in self._filter_queues(record) if state.name in affected]
-        part = Part(record, states, next_export)
+        part = ExportPart(record, states, next_export)
         return self._build_candidate(
             part,
             loss,
-            kind=selection.DELETION,
+            kind=selection.LEGACY_DELETION_KIND,
             base_ms=loss.export_ms,
             noticed_ms=max(later, default=0),
         )
 
     def _build_candidate(
-        self, part: Part, loss: Loss | None, kind: str, base_ms: int, noticed_ms: int
-    ) -> Candidate:
+        self, part: ExportPart, loss: RecordedLoss | None, kind: str, base_ms: int, noticed_ms: int
+    ) -> DeletionCandidate:
         time_ms = part.record.time_ms
         names = {state.name for state in part.queues}
-        accepted = {name for name in names if self.listing.has_object(time_ms, acceptance(name))}
-        is_accepted = self.listing.has_object(time_ms, ACCEPTED) or accepted == names
+        accepted = {
+            name for name in names if self.listing.has_object(time_ms, get_accepted_suffix(name))
+        }
+        is_accepted = self.listing.has_object(time_ms, ACCEPTED_SUFFIX) or accepted == names
         if not is_accepted:
             part = replace(
                 part, queues=[state for state in part.queues if state.name not in accepted]
             )
-        loss = loss and retention.classified(loss, self.listing)
+        loss = loss and retention.classify_loss(loss, self.listing)
         quiet = names & {*loss.quiet} if loss else set()
         lost = (names & {*loss.queues}) - quiet if loss else set()
-        missing = retention.missing(loss, self.listing) if loss and not is_accepted else ()
-        open_jobs = sum(unfinished(state.counts) for state in part.queues)
-        return Candidate(
+        missing = (
+            retention.get_missing_queues(loss, self.listing) if loss and not is_accepted else ()
+        )
+        open_jobs = sum(count_unfinished(state.counts) for state in part.queues)
+        return DeletionCandidate(
             time_ms, open_jobs, sum(state.jobs for state in part.queues) - open_jobs,
             is_deletion=bool(lost), is_major=bool(loss and lost and loss.is_major),
             is_open=not lost.isdisjoint(missing), is_quiet=bool(quiet), is_accepted=is_accepted,
@@ -305,22 +315,22 @@ class Chooser:
 
     def _compare_legacy_exports(
         self, since_ms: int | None, known_times: set[int]
-    ) -> list[Candidate]:
+    ) -> list[DeletionCandidate]:
         """Detect deletions by comparing legacy exports, which did not record them."""
         until_ms = self._newest_export.compared_since_ms or self._newest_export.time_ms
         times = [
             time_ms for time_ms in self.listing.times if (since_ms or 0) <= time_ms <= until_ms
         ]
-        candidates = list[Candidate]()
+        candidates = list[DeletionCandidate]()
         size = 0
         compared_count = 0
         with Masters(self._link) as masters:
-            server = live.Paired(masters, self._pairing)
+            server = live.PairedServer(masters, self._pairing)
             db = self._pairing.from_db
-            for after, before in pairwise(storage.newest_first(self._store, times)):
+            for after, before in pairwise(storage.iter_newest_records(self._store, times)):
                 states = {state.name: state for state in after.queues}
                 end_ms = after.time_ms + after.took_ms
-                later = LaterState(
+                later = ObservedServerState(
                     time_ms=after.time_ms,
                     end_ms=end_ms,
                     queues=states,
@@ -334,15 +344,15 @@ class Chooser:
                 ):
                     continue
                 if since_ms is None and (
-                    compared_count >= SEARCHED_EXPORTS or size > SEARCHED_BYTES
+                    compared_count >= MAX_SEARCHED_EXPORTS or size > MAX_SEARCHED_BYTES
                 ):
                     self._unsearched_ms = after.time_ms
                     break
                 size += before.size
                 compared_count += 1
-                lines = (line for line, _content in storage.lines(self._store, after))
+                lines = (line for line, _content in storage.read_lines(self._store, after))
                 try:
-                    findings = bulk_deletions.until_export(
+                    findings = bulk_deletions.record_between_exports(
                         self._store,
                         base=before,
                         later=later,
@@ -359,43 +369,43 @@ class Chooser:
         return candidates
 
 
-def _choice(selected: Selection, since_ms: int | None = None) -> Choice:
+def _build_choice(selected: DeletionSelection, since_ms: int | None = None) -> ExportChoice:
     parts = [
         replace(candidate.part, is_named=candidate is selected.named)
         for candidate in sorted(selected.chosen, key=lambda candidate: -candidate.time_ms)
         if candidate.part
     ]
     other_deletions = [
-        OtherAccident(deletion.noticed_ms, deletion.what, shown_time(deletion.time_ms))
+        UnrestoredDeletion(deletion.noticed_ms, deletion.what, format_time_ms(deletion.time_ms))
         for deletion in selected.left
     ]
-    return Choice(parts, other_deletions, since_ms)
+    return ExportChoice(parts, other_deletions, since_ms)
 
 
-def require_listing(store: Store) -> Listing:
+def require_listing(store: Store) -> ExportListing:
     """List the backup's contents, and raise `archive.moment` if there are no exports."""
-    listing = storage.listing(store)
+    listing = storage.list_objects(store)
     if not listing.times:
-        raise _not_in_store(
+        raise _not_in_backup_error(
             store, "the backup has no export yet", "the first export has not finished"
         )
     return listing
 
 
-def stored_queues(store: Store) -> Iterator[set[Queue]]:
+def iter_stored_queues(store: Store) -> Iterator[set[Queue]]:
     """Yield queue names from each export (newest first), its losses and the change log."""
-    listing = storage.openable(store, require_listing(store))
-    for number, record in enumerate(storage.newest_first(store, listing.times)):
+    listing = storage.filter_decryptable(store, require_listing(store))
+    for number, record in enumerate(storage.iter_newest_records(store, listing.times)):
         names = {state.name for state in record.queues}
         for loss in filter(listing.has_loss_record, record.losses):
             names.update(loss.queues)
         yield names
         if number == 0:
-            journal = segments.read(store, segments.since(listing.sizes, record.time_ms))
+            journal = segments.read(store, segments.filter_since(listing.sizes, record.time_ms))
             yield {block.name for segment in journal for block in segment.blocks}
 
 
-def _not_in_store(store: Store, what: str, why: str) -> ArchiveError:
-    listing = PLAIN.sturdis("archive", "list", str(store))
+def _not_in_backup_error(store: Store, what: str, why: str) -> ArchiveError:
+    listing = DEFAULT_COMMANDS.sturdis("archive", "list", str(store))
     advice = f"pass a time with --to. To list the exports, run:\n  {listing}"
     return ArchiveError("archive.moment", what, why=why, do=advice)

@@ -6,12 +6,12 @@ from sturdis.access.bullmq import events as streams
 from sturdis.access.bullmq import rules
 from sturdis.access.bullmq.export_format import ORPHANED, JobLine
 from sturdis.access.local import clock
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive.exports import live, retention
-from sturdis.data.archive.exports.records import QueueState
+from sturdis.data.archive.exports.records import ExportQueueState
 from sturdis.model.bullmq import changes
-from sturdis.model.bullmq.events import Event, order
-from sturdis.model.bullmq.queues import DELAY_UNIT, FINISHED, Queue
+from sturdis.model.bullmq.events import Event, event_sort_key
+from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES, Queue
 
 
 class LastEvent(Struct, frozen=True):
@@ -26,7 +26,7 @@ class LastEvent(Struct, frozen=True):
     """Whether a new job has taken its id since. The new job's events are ignored."""
 
 
-class Evidence(Struct, frozen=True):
+class EventCoverage(Struct, frozen=True):
     """How completely a queue's event stream covers the time since the export."""
 
     is_complete: bool
@@ -35,11 +35,13 @@ class Evidence(Struct, frozen=True):
     now_ms: int
 
 
-def interpret(job: JobLine, last: LastEvent, seen: Evidence) -> tuple[rules.Knowledge, JobLine]:
+def explain_missing_job(
+    job: JobLine, last: LastEvent, seen: EventCoverage
+) -> tuple[rules.MissingJobFacts, JobLine]:
     """Explain a missing job from its last event. Also return the job in its last state."""
-    had_ended = job.state in FINISHED or job.state == ORPHANED
+    had_ended = job.state in FINISHED_STATES or job.state == ORPHANED
     has_ended = had_ended or last.kind == "failed"
-    explanation: rules.Fate | None = None
+    explanation: rules.RestoreDecision | None = None
     if last.kind == "removed":
         explanation = "removed"
     elif last.kind == "completed" and job.state != "completed":
@@ -53,17 +55,17 @@ def interpret(job: JobLine, last: LastEvent, seen: Evidence) -> tuple[rules.Know
         # It failed after the export, so it must not come back as waiting.
         job = rules.as_failed(job, last.detail, last.time_ms)
 
-    is_not_due = job.state == "delayed" and float(job.place) / DELAY_UNIT > seen.now_ms
-    job_facts = rules.Knowledge(
+    is_not_due = job.state == "delayed" and float(job.place) / DELAY_SCORE_MULTIPLIER > seen.now_ms
+    job_facts = rules.MissingJobFacts(
         explanation,
-        is_added_again=last.is_reused and rules.names_its_work(job.id),
+        is_added_again=last.is_reused and rules.is_custom_job_id(job.id),
         was_running=not has_ended and (last.kind or job.state) == "active",
         may_have_run=not (has_ended or seen.is_complete or is_not_due),
     )
     return job_facts, job
 
 
-class Events:
+class QueueEventLog:
     """The events of one queue since an export, read when the object is created.
 
     Args:
@@ -72,28 +74,30 @@ class Events:
         exported: Its state in the export.
     """
 
-    def __init__(self, link: Link, queue: Queue, exported: QueueState) -> None:
-        progress = live.progress(link, queue)
+    def __init__(self, link: RedisConnection, queue: Queue, exported: ExportQueueState) -> None:
+        progress = live.read_progress(link, queue)
         self.was_deleted = retention.was_deleted(exported.progress, progress)
         self._was_cleaned = False
         job_changes = []
         # A recreated queue reuses IDs, so only `added` events distinguish new jobs from old ones.
         if progress.last_event and (progress.is_untrimmed or not self.was_deleted):
             new_events = streams.read(link, queue, exported.before.last_event, progress.last_event)
-            job_changes = changes.fold(map(self._track_clean_event, new_events))
-        self._last, self._reused = changes.of_older_jobs(job_changes, exported.progress.last_event)
+            job_changes = changes.merge_events(map(self._track_clean_event, new_events))
+        self._last, self._reused = changes.get_existing_job_changes(
+            job_changes, exported.progress.last_event
+        )
         ends = (exported.before.last_event, exported.progress.last_event)
         # Checked last, since the stream is trimmed while it is read.
-        is_complete = streams.holds(link, queue, *ends)
+        is_complete = streams.has_events(link, queue, *ends)
         self.covers_restores = is_complete or progress.is_untrimmed
         """Whether the stream has every event since jobs of the export were first restored."""
-        self.evidence = Evidence(is_complete, self._was_cleaned, clock.now_ms())
+        self.evidence = EventCoverage(is_complete, self._was_cleaned, clock.now_ms())
 
     def get_last_event(self, job: str) -> LastEvent:
         """Return the last event of an exported job."""
         if change := self._last.get(job):
             return LastEvent(
-                change.state, change.detail, order(change.event)[0], job in self._reused
+                change.state, change.detail, event_sort_key(change.event)[0], job in self._reused
             )
         return LastEvent(is_reused=job in self._reused)
 

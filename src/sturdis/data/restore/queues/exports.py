@@ -15,38 +15,38 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import restore_file, rules
-from sturdis.access.bullmq.export_file import OTHER_TMPDIR, ExportFile
+from sturdis.access.bullmq.export_file import TMPDIR_ADVICE, ExportFile
 from sturdis.access.bullmq.export_format import (
-    LISTED,
+    LIST_STATES,
     ORPHANED,
+    ExportSource,
     JobLine,
     QueueLine,
-    QueuePart,
+    QueueRecord,
     SchedulerLine,
-    Source,
     to_bytes,
     to_text,
 )
 from sturdis.access.bullmq.restore import job_comparison, stuck
 from sturdis.access.bullmq.restore.conflicts import Conflict
-from sturdis.access.bullmq.restore.destination import Destination
-from sturdis.access.bullmq.restore_file import queue_of
-from sturdis.access.bullmq.spill import spill
+from sturdis.access.bullmq.restore.destination import DestinationQueue
+from sturdis.access.bullmq.restore_file import get_line_queue
+from sturdis.access.bullmq.spill import temporary_database
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import storage
-from sturdis.data.archive.exports.ledger.verdicts import OF_ALL_QUEUES
-from sturdis.data.archive.exports.records import QueueState, Record
-from sturdis.data.archive.losses import scheduler_of
+from sturdis.data.archive.exports.ledger.verdicts import SERVER_WIDE_KINDS
+from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord
+from sturdis.data.archive.losses import get_scheduler_prefix
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore.queues import events, pauses
-from sturdis.data.restore.queues.events import Events
-from sturdis.data.restore.queues.outcomes import Options, Outcome
+from sturdis.data.restore.queues.events import QueueEventLog
+from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, QueueRestoreOutcome
 from sturdis.errors import ArchiveError, OutputError
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.queues import FINISHED, Queue
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -55,12 +55,12 @@ SCHEMA = "CREATE TABLE verdicts (at INTEGER PRIMARY KEY, verdict TEXT);"
 """Stores the status of jobs that need special handling, keyed by file offset."""
 
 
-class Part(Struct, frozen=True):
+class ExportPart(Struct, frozen=True):
     """A saved deletion or export, and the queues to restore from it."""
 
-    record: Record
-    queues: Sequence[QueueState]
-    following: Record | None = None
+    record: ExportRecord
+    queues: Sequence[ExportQueueState]
+    following: ExportRecord | None = None
     """The next export, or None for a saved deletion. Jobs that appear in it were not lost."""
     store: Store | None = None
     """Temporary storage for the file, if the backup has not recorded the deletion yet."""
@@ -69,7 +69,7 @@ class Part(Struct, frozen=True):
     undone: frozenset[Queue] = frozenset()
     """The queues into which these jobs were restored before."""
 
-    def get_queues_to_restore(self, policy: rules.Policy) -> set[Queue]:
+    def get_queues_to_restore(self, policy: rules.RestorePolicy) -> set[Queue]:
         """Return the queues to restore from this part. Other queues' jobs are only counted."""
         deletion = self.record.accident
         if deletion and not policy.removed:
@@ -110,14 +110,18 @@ class SeenJobs:
         return to_bytes(f"{line.db}:{line.prefix}:{line.queue}:{line.id}@{timestamp}")
 
 
-def destination(link: Link, queue: Queue) -> Queue:
+def get_destination_queue(link: RedisConnection, queue: Queue) -> Queue:
     """Return the queue to restore to, in its original database unless the URL sets one."""
     return queue if link.address.explicit_db is None else Queue(queue.prefix, queue.name)
 
 
-def find(
-    store: Store, parts: Sequence[Part], link: Link, path: Path, options: Options
-) -> list[Outcome]:
+def export_lost_jobs(
+    store: Store,
+    parts: Sequence[ExportPart],
+    link: RedisConnection,
+    path: Path,
+    options: QueueRestoreOptions,
+) -> list[QueueRestoreOutcome]:
     """Write missing jobs that have not run to a new file, without modifying the server.
 
     Parts are ordered newest first, and the newest takes precedence if a job is in several.
@@ -128,22 +132,26 @@ def find(
         UsageError: `usage`: the release of BullMQ matters, and is not known.
         RefusedError: The user may not read the queues.
     """
-    outcomes: dict[Queue, Outcome] = {}
-    with temporary_folder("undo") as folder, Masters(link) as masters, spill(SeenJobs.SCHEMA) as db:
+    outcomes: dict[Queue, QueueRestoreOutcome] = {}
+    with (
+        temporary_folder("undo") as folder,
+        Masters(link) as masters,
+        temporary_database(SeenJobs.SCHEMA) as db,
+    ):
         newer = SeenJobs(db)
         output_paths = list[Path]()
         for number, part in enumerate(parts):
             output = folder / f"{number}.jsonl"
             is_needed = bool(part.get_queues_to_restore(options.policy))
             if part.following:
-                _remember(newer, _fetch(store, part.following, folder))
+                _mark_seen(newer, _fetch(store, part.following, folder))
             try:
                 source = _fetch(part.store or store, part.record, folder)
             except ArchiveError as error:
                 if is_needed or error.code != "archive.damaged":
                     raise
                 continue  # `verify` reports the damage, and other exports can still be restored
-            with spill(SCHEMA) as database:
+            with temporary_database(SCHEMA) as database:
                 comparison = _Comparison(
                     masters, database, part, options, newer=newer, outcomes=outcomes
                 )
@@ -151,10 +159,10 @@ def find(
             if is_needed:
                 output_paths.append(output)
             if part is not parts[-1] and is_needed:
-                _remember(newer, source, {state.name for state in part.queues})
+                _mark_seen(newer, source, {state.name for state in part.queues})
         # Each file keeps its id, which the server's restore marks refer to. Older jobs go first.
         storage.write_file(
-            path, (chunk for file in reversed(output_paths) for chunk in _chunks(file))
+            path, (chunk for file in reversed(output_paths) for chunk in _read_chunks(file))
         )
     for name, outcome in outcomes.items():
         logger.debug("%s: jobs by fate: %s", name, dict(outcome.jobs))
@@ -162,7 +170,7 @@ def find(
 
 
 def save(source: Path, path: Path) -> None:
-    """Copy the output of `find` to a new file that only its owner can read.
+    """Copy the output of `export_lost_jobs` to a new file that only its owner can read.
 
     Raises:
         OutputError: `output.file`.
@@ -177,24 +185,26 @@ def save(source: Path, path: Path) -> None:
         raise OutputError("output.file", what, why=why, do=advice) from error
 
 
-def _fetch(store: Store, record: Record, folder: Path) -> Path:
+def _fetch(store: Store, record: ExportRecord, folder: Path) -> Path:
     path = folder / "stored.jsonl"
     path.unlink(missing_ok=True)
     storage.write_file(path, storage.read(store, record))
     return path
 
 
-def _remember(seen: SeenJobs, path: Path, names: set[Queue] | None = None) -> None:
-    for _offset, line in restore_file.lines(path):
+def _mark_seen(seen: SeenJobs, path: Path, names: set[Queue] | None = None) -> None:
+    for _offset, line in restore_file.iter_queue_lines(path):
         if isinstance(line, JobLine) and line.state == ORPHANED:
             continue  # orphaned by a deletion, so only an older export has its state
-        if isinstance(line, JobLine | SchedulerLine) and (names is None or queue_of(line) in names):
+        if isinstance(line, JobLine | SchedulerLine) and (
+            names is None or get_line_queue(line) in names
+        ):
             seen.add(line)
 
 
-def _chunks(path: Path) -> Iterator[bytes]:
+def _read_chunks(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
-        while chunk := file.read(restore_file.CHUNK):
+        while chunk := file.read(restore_file.CHUNK_BYTES):
             yield chunk
 
 
@@ -205,11 +215,11 @@ class _Comparison:
         self,
         masters: Masters,
         database: sqlite3.Connection,
-        part: Part,
-        options: Options,
+        part: ExportPart,
+        options: QueueRestoreOptions,
         *,
         newer: SeenJobs,
-        outcomes: dict[Queue, Outcome],
+        outcomes: dict[Queue, QueueRestoreOutcome],
     ) -> None:
         self._masters = masters
         self._database = database
@@ -220,8 +230,10 @@ class _Comparison:
         self._exported_queues = {state.name: state for state in part.queues}
         self._restored = part.get_queues_to_restore(options.policy)
         for name in self._exported_queues:
-            outcomes.setdefault(name, Outcome(destination(masters.entry, name)))
-        self._events: dict[Queue, Events] = {}
+            outcomes.setdefault(
+                name, QueueRestoreOutcome(get_destination_queue(masters.entry, name))
+            )
+        self._events: dict[Queue, QueueEventLog] = {}
         self._schedulers: dict[tuple[Queue, str], SchedulerLine] = {}
         self._next_jobs: dict[tuple[Queue, str], bool] = {}
         """Whether the next job of a scheduler is needed to make it fire again."""
@@ -241,7 +253,7 @@ class _Comparison:
         self._compare(source)
         self._read_events()
         self._compare_schedulers()
-        with ExportFile(path, Source(), self._file, OTHER_TMPDIR) as file:
+        with ExportFile(path, ExportSource(), self._file, TMPDIR_ADVICE) as file:
             file.write(
                 filter(None, (self._line_to_restore(*pair) for pair in self._iter_lines(source)))
             )
@@ -253,27 +265,29 @@ class _Comparison:
         targets = {}
         for name in self._exported_queues:
             queue = self._outcomes[name].queue
-            targets[name] = Destination(self._masters.get_connection(queue), queue, 0, again=False)
-        rows = (row for row in job_comparison.verdicts(source, targets) if row[1] != "back")
+            targets[name] = DestinationQueue(
+                self._masters.get_connection(queue), queue, 0, again=False
+            )
+        rows = (row for row in job_comparison.iter_verdicts(source, targets) if row[1] != "back")
         self._database.executemany("INSERT INTO verdicts VALUES (?, ?)", rows)
         for _offset, line in self._iter_lines(source):
             self._file = line.file
             if isinstance(line, SchedulerLine):
-                self._schedulers[queue_of(line), line.id] = line
+                self._schedulers[get_line_queue(line), line.id] = line
             elif (
                 isinstance(line, JobLine)
-                and line.state in LISTED
-                and restore_file.priority_of(line)
+                and line.state in LIST_STATES
+                and restore_file.get_priority(line)
             ):
-                self._prioritized_queues.add(queue_of(line))
+                self._prioritized_queues.add(get_line_queue(line))
 
     def _read_events(self) -> None:
         for name, exported in self._exported_queues.items():
             outcome = self._outcomes[name]
-            with keyspace.selected(
+            with keyspace.using_database(
                 link := self._masters.get_connection(outcome.queue), outcome.queue.db
             ):
-                queue_events = Events(link, outcome.queue, exported)
+                queue_events = QueueEventLog(link, outcome.queue, exported)
             self._events[name] = queue_events
             if name not in self._restored:
                 continue
@@ -294,10 +308,10 @@ class _Comparison:
             outcome = self._outcomes[name]
             member = to_bytes(scheduler)
             due_ms = int(float(line.next))
-            with keyspace.selected(
+            with keyspace.using_database(
                 link := self._masters.get_connection(outcome.queue), outcome.queue.db
             ):
-                (score,) = stuck.due_times(link, outcome.queue, [line])
+                (score,) = stuck.read_due_times(link, outcome.queue, [line])
             if score is not None:
                 # The scheduler exists. It needs the saved job only if it has not moved on.
                 is_needed = score == due_ms
@@ -315,10 +329,10 @@ class _Comparison:
             for job in layout.next_job_ids(member, due_ms):
                 self._next_jobs[name, to_text(job)] = is_needed
                 if score is not None:
-                    self._live_schedulers.add((name, scheduler_of(job)))
+                    self._live_schedulers.add((name, get_scheduler_prefix(job)))
 
-    def _line_to_restore(self, offset: int, line: QueuePart) -> QueuePart | None:
-        name = queue_of(line)
+    def _line_to_restore(self, offset: int, line: QueueRecord) -> QueueRecord | None:
+        name = get_line_queue(line)
         if isinstance(line, JobLine):
             return self._process_job(name, offset, line)
         if name not in self._restored:
@@ -329,9 +343,9 @@ class _Comparison:
             outcome = self._outcomes[name]
             has_priorities = name in self._prioritized_queues
             outcome.major = line.major
-            pauses.plan(self._masters, outcome, self._options, has_priorities=has_priorities)
+            pauses.plan_pause(self._masters, outcome, self._options, has_priorities=has_priorities)
             deletion = self._part.record.accident
-            if deletion and deletion.kind in OF_ALL_QUEUES and line.is_paused:
+            if deletion and deletion.kind in SERVER_WIDE_KINDS and line.is_paused:
                 # Only after a rollback does the queue have events from before the loss.
                 lost_ms = deletion.noticed_ms if deletion.kind == "rollback" else 0
                 link = self._masters.get_connection(outcome.queue)
@@ -357,69 +371,73 @@ class _Comparison:
         job_facts, job = self._collect_job_facts(name, saved, verdict)
         if is_in_newer and not job_facts.explained:
             # The next export still had it, so a later deletion took it.
-            job_facts = rules.Knowledge("later")
+            job_facts = rules.MissingJobFacts("later")
         elif self._was_restored(name) and verdict == "back":
             # A later deletion has erased the marks of the earlier restore.
-            job_facts = rules.Knowledge("restored_before")
+            job_facts = rules.MissingJobFacts("restored_before")
 
-        fate = rules.fate_of(job_facts, self._options.policy)
+        fate = rules.classify_missing_job(job_facts, self._options.policy)
         outcome = self._outcomes[name]
         outcome.record_job(job.id, fate)
         if fate == "reused":
             outcome.added_again.append((job.id, job.fields["timestamp"], job.file))
-        if fate == "interrupted" and (held_job := rules.held_back(job)):
+        if fate == "interrupted" and (held_job := rules.extract_deferred_job(job)):
             outcome.held_back += 1
             self._held_back.append(held_job)
-        if fate in rules.RESTORED:
-            job = rules.returning(job, fate, self._events[name].evidence.now_ms)
+        if fate in rules.RESTORABLE_DECISIONS:
+            job = rules.prepare_for_restore(job, fate, self._events[name].evidence.now_ms)
             outcome.files.add(job.file)
             if verdict == "before":
                 outcome.has_repeats = True
-            if "deid" in job.fields and job.state not in FINISHED:
+            if "deid" in job.fields and job.state not in FINISHED_STATES:
                 outcome.deduplicated += 1
-        if saved.state in LISTED:
+        if saved.state in LIST_STATES:
             job = self._keep_order(name, job, saved.place, fate)
-        return job if fate in rules.RESTORED else None
+        return job if fate in rules.RESTORABLE_DECISIONS else None
 
-    def _keep_order(self, name: Queue, job: JobLine, ahead: str, fate: rules.Fate) -> JobLine:
+    def _keep_order(
+        self, name: Queue, job: JobLine, ahead: str, fate: rules.RestoreDecision
+    ) -> JobLine:
         """Preserve list order by linking a job to its nearest remaining predecessor."""
         left_out, ahead_of_left_out = self._last_omitted.get(name, (None, ""))
         if ahead == left_out:
             ahead = ahead_of_left_out
-        if job.state in LISTED and fate in (*rules.RESTORED, "present"):
+        if job.state in LIST_STATES and fate in (*rules.RESTORABLE_DECISIONS, "present"):
             return replace(job, place=ahead)
         self._last_omitted[name] = (job.id, ahead)
         return job
 
     def _collect_job_facts(
         self, name: Queue, job: JobLine, verdict: str
-    ) -> tuple[rules.Knowledge, JobLine]:
+    ) -> tuple[rules.MissingJobFacts, JobLine]:
         """Return the facts about a job from the live server, and its last known state."""
         queue_events = self._events[name]
         last_event = queue_events.get_last_event(job.id)
         if verdict == "present":
-            return rules.Knowledge("present"), job
+            return rules.MissingJobFacts("present"), job
 
         # None means that it is not the next job of a scheduler.
         is_needed_by_scheduler = self._next_jobs.get((name, job.id))
         # The application has registered the scheduler again, and the backup has that newer state.
-        is_unstarted = job.state not in ("active", *FINISHED) and "processedOn" not in job.fields
-        is_scheduled = (name, scheduler_of(to_bytes(job.id))) in self._live_schedulers
+        is_unstarted = (
+            job.state not in ("active", *FINISHED_STATES) and "processedOn" not in job.fields
+        )
+        is_scheduled = (name, get_scheduler_prefix(to_bytes(job.id))) in self._live_schedulers
         if is_needed_by_scheduler is None and is_unstarted and is_scheduled:
-            return rules.Knowledge("back"), job
+            return rules.MissingJobFacts("back"), job
         # Its scheduler has moved on, or is not restored.
         if is_needed_by_scheduler is False:
-            return rules.Knowledge("removed" if last_event.kind == "removed" else "ran"), job
+            return rules.MissingJobFacts("removed" if last_event.kind == "removed" else "ran"), job
 
         if self._part.record.accident:
             job_facts, latest_job = self._evaluate_deleted_job(job, last_event, verdict)
         else:
-            job = rules.with_results(job, dict(self._iter_child_results(name, job)))
+            job = rules.apply_child_results(job, dict(self._iter_child_results(name, job)))
             evidence = queue_events.evidence
             # Retention leaves no hash behind, so it cannot explain this job.
             if verdict == "unplaced":
                 evidence = replace(evidence, was_cleaned=True)
-            job_facts, latest_job = events.interpret(job, last_event, evidence)
+            job_facts, latest_job = events.explain_missing_job(job, last_event, evidence)
 
         # Restore the job in its saved state, regardless of later events.
         if is_needed_by_scheduler:
@@ -433,15 +451,15 @@ class _Comparison:
 
     def _evaluate_deleted_job(
         self, job: JobLine, last_event: events.LastEvent, verdict: str
-    ) -> tuple[rules.Knowledge, JobLine]:
+    ) -> tuple[rules.MissingJobFacts, JobLine]:
         """Return the facts and last known state for a job saved from a bulk deletion."""
         doubt, job = job.doubt, replace(job, doubt="")
         if verdict != "before":  # never restored, so events with this ID belong to another job
             last_event = events.LastEvent(is_reused=last_event.is_reused)
         is_certain = doubt not in ("may_have_run", "vanished")
         noticed_ms = self._part.record.accident.noticed_ms if self._part.record.accident else 0
-        evidence = events.Evidence(is_complete=is_certain, was_cleaned=True, now_ms=noticed_ms)
-        job_facts, job = events.interpret(job, last_event, evidence)
+        evidence = events.EventCoverage(is_complete=is_certain, was_cleaned=True, now_ms=noticed_ms)
+        job_facts, job = events.explain_missing_job(job, last_event, evidence)
         if doubt == "reused":
             job_facts = replace(job_facts, is_added_again=True)
         elif doubt == "removed" or (doubt == "vanished" and not self._part.is_named):
@@ -449,18 +467,18 @@ class _Comparison:
         return job_facts, job
 
     def _evaluate_restored_job(
-        self, queue_events: Events, job: JobLine, job_facts: rules.Knowledge
-    ) -> rules.Knowledge:
+        self, queue_events: QueueEventLog, job: JobLine, job_facts: rules.MissingJobFacts
+    ) -> rules.MissingJobFacts:
         """Return the facts for a job that was restored earlier and is missing again."""
-        if queue_events.get_last_event(Conflict.from_job(job).new_id).kind in FINISHED:
-            return rules.Knowledge("ran")
+        if queue_events.get_last_event(Conflict.from_job(job).new_id).kind in FINISHED_STATES:
+            return rules.MissingJobFacts("ran")
         # If the ID was reused, its events belong to another job, and this job may exist as
         # `new_id`.
         if queue_events.covers_restores and not queue_events.get_last_event(job.id).is_reused:
             return job_facts
         if self._options.again:
             return replace(job_facts, may_have_run=True)
-        return rules.Knowledge(job_facts.explained or "restored_before")
+        return rules.MissingJobFacts(job_facts.explained or "restored_before")
 
     def _iter_child_results(self, name: Queue, parent: JobLine) -> Iterator[tuple[str, str]]:
         """Yield the awaited children that have completed since, with their return values."""
@@ -476,9 +494,9 @@ class _Comparison:
                     if last_event.kind == "completed":
                         yield child, last_event.detail
 
-    def _iter_lines(self, source: Path) -> Iterator[tuple[int, QueuePart]]:
+    def _iter_lines(self, source: Path) -> Iterator[tuple[int, QueueRecord]]:
         return (
             pair
-            for pair in restore_file.lines(source)
-            if queue_of(pair[1]) in self._exported_queues
+            for pair in restore_file.iter_queue_lines(source)
+            if get_line_queue(pair[1]) in self._exported_queues
         )

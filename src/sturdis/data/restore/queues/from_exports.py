@@ -9,26 +9,31 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
-from sturdis.access.bullmq.version_detection import BULL
-from sturdis.access.connect.connected_server import Reached
+from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.local.temporary import temporary_folder
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive.exports import storage
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore import points, times
-from sturdis.data.restore.fetching import Tell
+from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.queues import choice, exports, names
-from sturdis.data.restore.queues.outcomes import SHOWN, Found, Request, left_out
-from sturdis.model.bullmq.queues import Queue, queue_values
+from sturdis.data.restore.queues.outcomes import (
+    MAX_ITEMS_SHOWN,
+    QueueRestoreRequest,
+    SearchResult,
+    get_unsearched_range,
+)
+from sturdis.model.bullmq.queues import Queue, queue_to_dict
 from sturdis.text import units
 
 
 @dataclass(frozen=True)
 class ExportsSource:
-    """Implements `run.Source` for backups in export mode."""
+    """Implements `run.LostJobSource` for backups in export mode."""
 
     store: Store
     needs_server: ClassVar[bool] = True
@@ -38,45 +43,58 @@ class ExportsSource:
     }
 
     def prepare(
-        self, request: Request, moment: str, server: Reached | None, warn: Callable[[str], None]
-    ) -> Request:
-        """See `Source.prepare`."""
-        points.refuse_time_of_day(self.store, (), moment)
+        self,
+        request: QueueRestoreRequest,
+        moment: str,
+        server: ConnectedServer | None,
+        warn: Callable[[str], None],
+    ) -> QueueRestoreRequest:
+        """See `LostJobSource.prepare`."""
+        points.reject_time_of_day(self.store, (), moment)
         return replace(request, sentinels=server.sentinels if server else None)
 
-    def look_up(self, typed: Sequence[str], program: str | None, tell: Tell) -> list[Queue]:
-        """See `Source.look_up`."""
+    def look_up(
+        self, typed: Sequence[str], program: str | None, tell: ProgressCallback
+    ) -> list[Queue]:
+        """See `LostJobSource.look_up`."""
         export_times = choice.require_listing(self.store).times
-        unopened = encryption.unopened(self.store, export_times)
-        with encryption.searching(unopened):
-            queue_batches = choice.stored_queues(self.store)
-            return names.look_up(
+        unopened = encryption.find_undecryptable_range(self.store, export_times)
+        with encryption.annotate_search_errors(unopened):
+            queue_batches = choice.iter_stored_queues(self.store)
+            return names.resolve_queue_names(
                 typed, queue_batches, unopened.until_ms if unopened else export_times[0]
             )
 
-    def find(self, request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
-        """See `Source.find`."""
+    def find(
+        self,
+        request: QueueRestoreRequest,
+        link: RedisConnection | None,
+        path: Path,
+        tell: ProgressCallback,
+    ) -> SearchResult:
+        """See `LostJobSource.find`."""
         if link is None:
             raise ValueError("exports are compared with a live server")
         store = self.store
-        unopened = left_out(
-            encryption.unopened(store, storage.listing(store).times), request.wanted
+        unopened = get_unsearched_range(
+            encryption.find_undecryptable_range(store, storage.list_objects(store).times),
+            request.wanted,
         )
         with temporary_folder("accidents") as folder:
             temp_store = FolderStore(str(folder))
-            chooser = choice.Chooser(
+            chooser = choice.ExportDeletionFinder(
                 store=store,
                 link=link,
                 names=request.queues,
                 scratch=temp_store,
                 sentinels=request.sentinels,
             )
-            with encryption.searching(unopened):
+            with encryption.annotate_search_errors(unopened):
                 if request.eviction:
                     selection = chooser.choose_eviction(request.eviction)
                 else:
                     selection = chooser.choose(request.wanted, only=request.only)
-            outcomes = exports.find(
+            outcomes = exports.export_lost_jobs(
                 store, selection.parts, link, path=path, options=request.options
             )
         records = [
@@ -84,7 +102,7 @@ class ExportsSource:
             for part in selection.parts
             if part.get_queues_to_restore(request.options.policy)
         ]
-        return Found(
+        return SearchResult(
             outcomes=outcomes,
             others=selection.others,
             since_ms=selection.since_ms,
@@ -100,49 +118,49 @@ class ExportsSource:
         )
 
     def require_coverage(
-        self, request: Request, found: Found, what: str, *, has_server: bool
+        self, request: QueueRestoreRequest, found: SearchResult, what: str, *, has_server: bool
     ) -> None:
-        """See `Source.require_coverage`. The live server was compared, so nothing was missed."""
+        """See `LostJobSource.require_coverage`. The live server was compared, so nothing was missed."""
 
-    def causes(self, found: Found) -> Iterator[str]:
-        """See `Source.causes`."""
-        for deletion in found.accidents[:SHOWN]:
+    def causes(self, found: SearchResult) -> Iterator[str]:
+        """See `LostJobSource.causes`."""
+        for deletion in found.accidents[:MAX_ITEMS_SHOWN]:
             kind = deletion.kind or "an unknown cause"
-            yield f"Deleted by {kind}, noticed at {times.shown(deletion.noticed_ms)}."
-        if len(found.accidents) > SHOWN:
-            yield f"Not shown: {len(found.accidents) - SHOWN:,} more. Use --json to list all."
+            yield f"Deleted by {kind}, noticed at {times.format_utc_and_local(deletion.noticed_ms)}."
+        if len(found.accidents) > MAX_ITEMS_SHOWN:
+            yield f"Not shown: {len(found.accidents) - MAX_ITEMS_SHOWN:,} more. Use --json to list all."
 
-    def heading(self, found: Found) -> Iterator[str]:
-        """See `Source.heading`."""
+    def heading(self, found: SearchResult) -> Iterator[str]:
+        """See `LostJobSource.heading`."""
         if unsaved_count := sum(deletion.unsaved for deletion in found.accidents):
             yield (
-                f"Cannot restore {units.counted(unsaved_count, 'job')} whose data was not yet backed up."
+                f"Cannot restore {units.pluralize(unsaved_count, 'job')} whose data was not yet backed up."
             )
         bull_queues = [
             str(outcome.queue)
             for outcome in found.outcomes
-            if outcome.major == BULL and outcome.jobs["lost"]
+            if outcome.major == LEGACY_BULL_VERSION and outcome.jobs["lost"]
         ]
         if bull_queues and found.exports:
-            since = times.shown(max(found.exports))
+            since = times.format_utc_and_local(max(found.exports))
             yield (
-                f"It is unknown which jobs of {units.listed(bull_queues, SHOWN)} were removed since "
+                f"It is unknown which jobs of {units.format_list(bull_queues, MAX_ITEMS_SHOWN)} were removed since "
                 f"{since}."
             )
             yield "Bull does not report removals, so jobs cancelled since then are restored too."
         if found.exports and (not found.is_journaled or len(found.accidents) < len(found.exports)):
             time_ms = min(found.exports)
-            age = units.lasting((clock.now_ms() - time_ms) / 1000)
-            yield f"Using the export from {times.shown(time_ms)} ({age} ago)."
+            age = units.format_duration((clock.now_ms() - time_ms) / 1000)
+            yield f"Using the export from {times.format_utc_and_local(time_ms)} ({age} ago)."
             yield "Jobs added after that export may not be restored."
         if found.since_ms is not None and found.since_ms < found.start_ms:
-            yield f"The backup starts at {times.shown(found.start_ms)}, after the requested time."
+            yield f"The backup starts at {times.format_utc_and_local(found.start_ms)}, after the requested time."
             yield "Jobs that were deleted before that cannot be restored."
 
-    def values(self, found: Found) -> dict[str, object]:
-        """See `Source.values`."""
+    def values(self, found: SearchResult) -> dict[str, object]:
+        """See `LostJobSource.values`."""
         since_export = [
-            queue_values(outcome.queue)
+            queue_to_dict(outcome.queue)
             | {"jobs": dict(outcome.jobs), "removed_schedulers": outcome.removed_schedulers}
             | {"has_all_events": outcome.has_all_events, "paused": bool(outcome.pause_as)}
             for outcome in found.outcomes

@@ -7,47 +7,47 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
-from sturdis.access.connect.connected_server import Reached
-from sturdis.access.redis.client import Link
+from sturdis.access.connect.connected_server import ConnectedServer
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import segments
-from sturdis.data.archive.layout import shown_time
-from sturdis.data.archive.pairing import Server, pair
-from sturdis.data.archive.status import status_of
+from sturdis.data.archive.layout import format_time_ms
+from sturdis.data.archive.pairing import ServerIdentity, pair_databases
+from sturdis.data.archive.status import check_status
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream.loss.deletions import Event
+from sturdis.data.archive.stream.loss.deletions import DeletionEvent
 from sturdis.data.restore import points, times
-from sturdis.data.restore.fetching import Tell
+from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import (
     AtOffset,
     AtTime,
-    BeforeAccident,
+    BeforeBulkDeletion,
     BeforeFlush,
     Latest,
-    no_snapshot,
+    no_snapshot_error,
 )
 from sturdis.data.restore.queues import bulk_deletions, names, pauses, stream
 from sturdis.data.restore.queues.outcomes import (
-    SHOWN,
-    Found,
-    OtherAccident,
-    Request,
-    Scope,
-    left_out,
+    MAX_ITEMS_SHOWN,
+    QueueRestoreRequest,
+    RestoreScope,
+    SearchResult,
+    UnrestoredDeletion,
+    get_unsearched_range,
 )
 from sturdis.errors import ArchiveError
-from sturdis.model.bullmq.queues import Queue, named
-from sturdis.model.commands import PLAIN
+from sturdis.model.bullmq.queues import Queue, parse_queue_name
+from sturdis.model.commands import DEFAULT_COMMANDS
 
-CATCH_UP = (
+CATCH_UP_ADVICE = (
     "If the backup process is stopped, start it, and repeat this command once it has caught up"
 )
 
 
 @dataclass(frozen=True)
 class StreamSource:
-    """Implements `run.Source` for backups in replication mode."""
+    """Implements `run.LostJobSource` for backups in replication mode."""
 
     store: Store
     address: str
@@ -59,17 +59,21 @@ class StreamSource:
     }
 
     def prepare(
-        self, request: Request, moment: str, server: Reached | None, warn: Callable[[str], None]
-    ) -> Request:
-        """See `Source.prepare`."""
+        self,
+        request: QueueRestoreRequest,
+        moment: str,
+        server: ConnectedServer | None,
+        warn: Callable[[str], None],
+    ) -> QueueRestoreRequest:
+        """See `LostJobSource.prepare`."""
         if server:
             server.require_one_server(
                 "restore --queue", "pass the single server that was backed up"
             )
             with server.link() as link:
                 request = replace(request, is_current=wait_for_archiver(self.store, link, warn))
-        chains = segments.chains(self.store)
-        points.refuse_time_of_day(self.store, chains, moment)
+        chains = segments.load_chains(self.store)
+        points.reject_time_of_day(self.store, chains, moment)
         if isinstance(request.wanted, AtTime | AtOffset):
             resolved = points.resolve(self.store, chains, request.wanted)
             if resolved.doubt:
@@ -77,28 +81,44 @@ class StreamSource:
                 request = replace(request, wanted=resolved.point)
         return request
 
-    def look_up(self, typed: Sequence[str], program: str | None, tell: Tell) -> list[Queue]:
-        """See `Source.look_up`."""
-        restorable, unopened = encryption.searchable(self.store, segments.chains(self.store))
+    def look_up(
+        self, typed: Sequence[str], program: str | None, tell: ProgressCallback
+    ) -> list[Queue]:
+        """See `LostJobSource.look_up`."""
+        restorable, unopened = encryption.find_searchable_chains(
+            self.store, segments.load_chains(self.store)
+        )
         if not restorable:
-            raise no_snapshot()
+            raise no_snapshot_error()
         start_ms = min(chain.snapshots[0].time_ms for chain in restorable)
-        queue_batches = stream.stored_queues(self.address, [*map(named, typed)], program, tell)
-        with encryption.searching(unopened):
-            return names.look_up(typed, queue_batches, unopened.until_ms if unopened else start_ms)
+        queue_batches = stream.iter_stored_queues(
+            self.address, [*map(parse_queue_name, typed)], program, tell
+        )
+        with encryption.annotate_search_errors(unopened):
+            return names.resolve_queue_names(
+                typed, queue_batches, unopened.until_ms if unopened else start_ms
+            )
 
-    def find(self, request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
-        """See `Source.find`."""
+    def find(
+        self,
+        request: QueueRestoreRequest,
+        link: RedisConnection | None,
+        path: Path,
+        tell: ProgressCallback,
+    ) -> SearchResult:
+        """See `LostJobSource.find`."""
         # The stream does not list its databases, so they are never remapped.
-        db = pair(Server(), set(), Server(db=link.address.explicit_db if link else None)).from_db
+        db = pair_databases(
+            ServerIdentity(), set(), ServerIdentity(db=link.address.explicit_db if link else None)
+        ).from_db
         queues = [
             queue if db is None else Queue(queue.prefix, queue.name, db) for queue in request.queues
         ]
         store, unarchived_server = self.store, None if request.is_current else link
-        chains = segments.chains(store)
-        restorable, unopened = encryption.searchable(store, chains)
+        chains = segments.load_chains(store)
+        restorable, unopened = encryption.find_searchable_chains(store, chains)
 
-        def search_since(since: AtTime | AtOffset, *, only: bool) -> Found:
+        def search_since(since: AtTime | AtOffset, *, only: bool) -> SearchResult:
             path.unlink(missing_ok=True)
             policy, server = request.options.policy, request.server
             undo_request = stream.UndoRequest(
@@ -112,14 +132,14 @@ class StreamSource:
                 eviction=request.eviction,
                 started_empty=request.started_empty,
             )
-            return stream.find(
+            return stream.export_lost_jobs(
                 request=undo_request, path=path, tell=tell, live=unarchived_server, target=link
             )
 
-        result, earlier_events, requested = None, list[Event](), request.wanted
+        result, earlier_events, requested = None, list[DeletionEvent](), request.wanted
         if request.eviction:
             result = search_since(AtTime(request.eviction.start), only=False)
-        elif not isinstance(requested, Latest | BeforeFlush | BeforeAccident):
+        elif not isinstance(requested, Latest | BeforeFlush | BeforeBulkDeletion):
             since = points.resolve(store, chains, requested).point
             assert isinstance(since, AtTime | AtOffset)  # noqa: S101  nothing else can be typed
             if unopened and isinstance(since, AtTime):
@@ -130,39 +150,44 @@ class StreamSource:
             else:
                 result = search_since(since, only=request.only)
         else:
-            if unarchived_server and restorable and not isinstance(requested, BeforeAccident):
+            if unarchived_server and restorable and not isinstance(requested, BeforeBulkDeletion):
                 # The backup process may have gone down with the server and missed the loss.
-                end = bulk_deletions.Restart.from_chain_end(store, restorable[-1])
+                end = bulk_deletions.RestartEvent.from_chain_end(store, restorable[-1])
                 result = search_since(AtOffset(end.offset, end.history), only=True)
             if not (result and result.events):
-                chooser = bulk_deletions.Chooser(
-                    request.store, Scope(queues, db), request.server, tell
+                chooser = bulk_deletions.StreamDeletionFinder(
+                    request.store, RestoreScope(queues, db), request.server, tell
                 )
-                with encryption.searching(unopened):
+                with encryption.annotate_search_errors(unopened):
                     deletion, earlier_events = chooser.choose(requested)
                 result = search_since(AtOffset(deletion.offset, deletion.history), only=True)
         if link and request.options.pause:
             with Masters(link) as masters:
                 for outcome in result.outcomes:
-                    pauses.plan(masters, outcome, request.options)
-        other_deletions = [*map(OtherAccident.from_event, earlier_events), *result.others]
-        return replace(result, others=other_deletions, unopened=left_out(unopened, requested))
+                    pauses.plan_pause(masters, outcome, request.options)
+        other_deletions = [*map(UnrestoredDeletion.from_event, earlier_events), *result.others]
+        return replace(
+            result, others=other_deletions, unopened=get_unsearched_range(unopened, requested)
+        )
 
     def require_coverage(
-        self, request: Request, found: Found, what: str, *, has_server: bool
+        self, request: QueueRestoreRequest, found: SearchResult, what: str, *, has_server: bool
     ) -> None:
-        """See `Source.require_coverage`."""
+        """See `LostJobSource.require_coverage`."""
         is_after_end = found.since_ms is not None and found.since_ms > found.end_ms
         if not request.is_current or (is_after_end and not has_server):
             last_ms = found.end_ms
-            why = f"the backup ends at {times.shown(last_ms)}, and the server may have newer writes"
+            why = f"the backup ends at {times.format_utc_and_local(last_ms)}, and the server may have newer writes"
         elif found.gaps:
-            last_ms, until = found.gaps[0].since_ms, times.shown(found.gaps[0].until_ms)
-            why = f"nothing was backed up between {times.shown(last_ms)} and {until}"
+            last_ms, until = (
+                found.gaps[0].since_ms,
+                times.format_utc_and_local(found.gaps[0].until_ms),
+            )
+            why = f"nothing was backed up between {times.format_utc_and_local(last_ms)} and {until}"
         else:
             return
-        restore_command = PLAIN.sturdis(
-            "restore", request.store, "--to", shown_time(last_ms), "--into", "DIR"
+        restore_command = DEFAULT_COMMANDS.sturdis(
+            "restore", request.store, "--to", format_time_ms(last_ms), "--into", "DIR"
         )
         advice = (
             "restore the jobs as they were before that time. Some of them may have run since:\n"
@@ -177,28 +202,28 @@ class StreamSource:
             else "add --into redis://HOST:PORT to compare the backup with the server",
         )
 
-    def causes(self, found: Found) -> Iterator[str]:
-        """See `Source.causes`."""
+    def causes(self, found: SearchResult) -> Iterator[str]:
+        """See `LostJobSource.causes`."""
         if found.since_ms is not None:
-            yield f"Searched the backup from {times.shown(found.since_ms)}."
+            yield f"Searched the backup from {times.format_utc_and_local(found.since_ms)}."
         deletions = [event for event in found.events if event.kind != "remove"]
-        for event in deletions[:SHOWN]:
-            yield f"Deleted at {times.shown(event.time_ms)}: {event}"
-        if len(deletions) > SHOWN:
-            yield f"Not shown: {len(deletions) - SHOWN:,} more. Use --json to list all."
+        for event in deletions[:MAX_ITEMS_SHOWN]:
+            yield f"Deleted at {times.format_utc_and_local(event.time_ms)}: {event}"
+        if len(deletions) > MAX_ITEMS_SHOWN:
+            yield f"Not shown: {len(deletions) - MAX_ITEMS_SHOWN:,} more. Use --json to list all."
 
-    def heading(self, found: Found) -> Iterator[str]:
-        """See `Source.heading`."""
-        for gap in found.gaps[:SHOWN]:
-            yield f"Gap in the backup: {times.shown(gap.since_ms)} to {times.shown(gap.until_ms)}"
+    def heading(self, found: SearchResult) -> Iterator[str]:
+        """See `LostJobSource.heading`."""
+        for gap in found.gaps[:MAX_ITEMS_SHOWN]:
+            yield f"Gap in the backup: {times.format_utc_and_local(gap.since_ms)} to {times.format_utc_and_local(gap.until_ms)}"
         if found.gaps:
             yield "Jobs added during a gap are not backed up. Lost jobs that ran in one run again."
         if found.since_ms is not None and found.since_ms < found.start_ms:
-            yield f"The backup starts at {times.shown(found.start_ms)}."
-        yield f"The backup ends at {times.shown(found.end_ms)}."
+            yield f"The backup starts at {times.format_utc_and_local(found.start_ms)}."
+        yield f"The backup ends at {times.format_utc_and_local(found.end_ms)}."
 
-    def values(self, found: Found) -> dict[str, object]:
-        """See `Source.values`."""
+    def values(self, found: SearchResult) -> dict[str, object]:
+        """See `LostJobSource.values`."""
         return {
             "accidents": [event.values() for event in found.events if event.kind != "remove"],
             "archive_end_ms": found.end_ms,
@@ -206,14 +231,14 @@ class StreamSource:
         }
 
 
-def wait_for_archiver(store: Store, link: Link, warn: Callable[[str], None]) -> bool:
+def wait_for_archiver(store: Store, link: RedisConnection, warn: Callable[[str], None]) -> bool:
     """Wait for the backup to catch up with the server, or warn and return False."""
-    status = status_of(store, link)
+    status = check_status(store, link)
     if status.behind != 0:
         reason = status.faults[0].message if status.faults else status.problems[0]
         warn(
             f"the backup may be missing the latest writes: {reason}. Later deletions may be "
             f"missed, and a job that was restored in another way since may run again. "
-            f"{CATCH_UP}"
+            f"{CATCH_UP_ADVICE}"
         )
     return status.behind == 0

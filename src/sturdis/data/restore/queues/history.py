@@ -1,6 +1,6 @@
 """Tracks a queue's jobs through the replication stream to determine which were lost.
 
-Every job that a deletion removes from its state is recorded as a `Loss`. The loss is resolved when
+Every job that a deletion removes from its state is recorded as a `DeletedJob`. The loss is resolved when
 the stream puts the job back into a state, or shows that the application added an equivalent job.
 
 It starts from an export of the queue. Lists and sorted sets are not simulated: every command that
@@ -14,48 +14,48 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from msgspec.structs import replace
 
 from sturdis.access.bullmq.export_format import (
-    LISTED,
+    LIST_STATES,
     ORPHANED,
-    SCORED,
+    SORTED_SET_STATES,
     JobLine,
     KeyLine,
     QueueLine,
-    QueuePart,
+    QueueRecord,
     SchedulerLine,
     to_bytes,
     to_text,
 )
-from sturdis.access.bullmq.rules import names_its_work
+from sturdis.access.bullmq.rules import is_custom_job_id
 from sturdis.data.archive.stream.loss.deletions import Kind
-from sturdis.data.archive.stream.parsing import DELETES, Write, members_of
+from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand, extract_members
 from sturdis.data.restore.queues.job_records import (
-    Fate,
-    Job,
-    Loss,
-    Scheduler,
-    Words,
-    scored_members,
+    CommandArgs,
+    DeletedJob,
+    LossStatus,
+    TrackedJob,
+    TrackedScheduler,
+    parse_zadd_members,
     update_hash,
 )
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.keys import ONLY_OF_BULLMQ, RESERVED
-from sturdis.model.bullmq.layout import Role
-from sturdis.model.bullmq.queues import FINISHED
+from sturdis.model.bullmq.keys import BULLMQ_ONLY_SUFFIXES, RESERVED_SUFFIXES
+from sturdis.model.bullmq.layout import KeyRole
+from sturdis.model.bullmq.queues import FINISHED_STATES
 
-_STATES = {b"wait": "waiting", b"paused": "waiting", b"active": "active"} | {
-    name.encode(): name for name in SCORED
+_STATE_BY_KEY = {b"wait": "waiting", b"paused": "waiting", b"active": "active"} | {
+    name.encode(): name for name in SORTED_SET_STATES
 }
-_MERGE = b"sturdis:merge:"
+_MERGE_KEY_PREFIX = b"sturdis:merge:"
 """Prefix of the temporary list in which a restore merges its jobs with the wait list."""
-_BULL = 2
+_BULL_MAJOR_VERSION = 2
 """The `major` value that identifies Bull in an export."""
 _HASH_WRITES = (b"HSET", b"HMSET")
-_PARTS_OF_PARENT = (b"dependencies", b"processed")
+_PARENT_KEY_SUFFIXES = (b"dependencies", b"processed")
 
-_NEVER_JOBS = (Role.DEDUPLICATION, Role.METRICS, Role.SETTINGS, Role.TRANSIENT)
+_NON_JOB_ROLES = (KeyRole.DEDUPLICATION, KeyRole.METRICS, KeyRole.SETTINGS, KeyRole.TRANSIENT)
 
 
-class History:
+class QueueReplayState:
     """Tracks a queue's jobs, schedulers and settings, including those lost to deletions.
 
     Args:
@@ -66,14 +66,14 @@ class History:
         self._undo_removals = undo_removals
         self.keeps_content = True
         """Whether to record writes to jobs. Off after the last deletion, to save memory."""
-        self.jobs: dict[bytes, Job] = {}
-        self.losses: list[Loss] = []
-        self._losses_by_id: dict[bytes, list[Loss]] = {}
-        self._deduplicated: dict[bytes, list[Loss]] = {}
+        self.jobs: dict[bytes, TrackedJob] = {}
+        self.losses: list[DeletedJob] = []
+        self._losses_by_id: dict[bytes, list[DeletedJob]] = {}
+        self._deduplicated: dict[bytes, list[DeletedJob]] = {}
         """Unfinished lost jobs, keyed by deduplication ID."""
-        self._schedulers: dict[bytes, Scheduler] = {}
-        self.lost_schedulers: dict[bytes, Scheduler] = {}
-        self.lost_templates: dict[bytes, Scheduler] = {}
+        self._schedulers: dict[bytes, TrackedScheduler] = {}
+        self.lost_schedulers: dict[bytes, TrackedScheduler] = {}
+        self.lost_templates: dict[bytes, TrackedScheduler] = {}
         """The schedulers that still exist, but whose hash with the job's template was deleted."""
         self.removed_schedulers: set[bytes] = set()
         self._settings: dict[str, str] = {}
@@ -87,7 +87,7 @@ class History:
         self.lost_deduplication: dict[bytes, tuple[bytes, bytes]] = {}
         """The job and the expiry of each deduplication key; the expiry is -1 if it has none."""
         self._merges: dict[bytes, deque[bytes]] = {}
-        """The ids in each `_MERGE` list, from its head to its tail."""
+        """The ids in each `_MERGE_KEY_PREFIX` list, from its head to its tail."""
         self._unwritable: set[bytes] = set()
         self.lost_unwritable: set[bytes] = set()
         """The ids of lost Bull jobs that collide with BullMQ's key names. Their data is unknown."""
@@ -106,13 +106,13 @@ class History:
         """Whether any lost job or scheduler has not been restored yet."""
         return bool(self.lost_schedulers) or any(loss.fate == "lost" for loss in self.losses)
 
-    def get_orphaned_next_jobs(self) -> list[Loss]:
+    def get_orphaned_next_jobs(self) -> list[DeletedJob]:
         """Return the upcoming jobs of deleted schedulers, as of the time of deletion."""
         stopped = (self.lost_templates | self.lost_schedulers).values()
         next_jobs = filter(None, (scheduler.next_job for scheduler in stopped))
         return [loss for loss in next_jobs if loss.job.id not in self._losses_by_id]
 
-    def load_export(self, lines: Iterable[tuple[int, QueuePart]]) -> None:
+    def load_export(self, lines: Iterable[tuple[int, QueueRecord]]) -> None:
         """Reset the state from an export's (reference, line) pairs, keeping recorded losses."""
         previous_jobs = self.jobs
         self.jobs = {}
@@ -145,7 +145,7 @@ class History:
 
     def resume(
         self,
-        lines: Callable[[], Iterable[tuple[int, QueuePart]]],
+        lines: Callable[[], Iterable[tuple[int, QueueRecord]]],
         time_ms: int,
         done: Collection[bytes],
         *,
@@ -170,16 +170,16 @@ class History:
         self.load_export(lines())
 
         missing_jobs = [
-            job for job in old_jobs.values() if not _is_same(job, self.jobs.get(job.id))
+            job for job in old_jobs.values() if not _is_same_job(job, self.jobs.get(job.id))
         ]
         missing_jobs = [job for job in missing_jobs if job.id not in done]
         # A generated ID can only be reused if the counter went backward.
         if any(job.id.isdigit() and job.id in self.jobs for job in missing_jobs):
             went_back = True
-        fate: Fate = "lost" if went_back or self._undo_removals else "vanished"
+        fate: LossStatus = "lost" if went_back or self._undo_removals else "vanished"
 
         for job in self._exclude_rescheduled(missing_jobs, old_schedulers):
-            loss = Loss(job, fate, time_ms, was_locked=True, has_hash=False, is_of_gap=True)
+            loss = DeletedJob(job, fate, time_ms, was_locked=True, has_hash=False, is_of_gap=True)
             loss.may_have_run = job.id in may_have_run
             self._record_loss(job, loss)
 
@@ -214,33 +214,33 @@ class History:
         return bool(lost)
 
     def _exclude_rescheduled(
-        self, missing_jobs: list[Job], previous: dict[bytes, Scheduler]
-    ) -> list[Job]:
+        self, missing_jobs: list[TrackedJob], previous: dict[bytes, TrackedScheduler]
+    ) -> list[TrackedJob]:
         """Exclude upcoming jobs whose scheduler still exists and has replaced them."""
         rescheduled: set[bytes] = set()
         for name in previous.keys() & self._schedulers.keys():
             rescheduled.update(layout.next_job_ids(name, int(float(previous[name].next or 0))))
         return [job for job in missing_jobs if job.id not in rescheduled]
 
-    def _load_job(self, reference: int, line: JobLine, previous_job: Job | None) -> None:
+    def _load_job(self, reference: int, line: JobLine, previous_job: TrackedJob | None) -> None:
         job = self._create_job(to_bytes(line.id), to_bytes(line.fields["timestamp"]))
         job.source = reference
         job.deduplication_id = to_bytes(line.fields.get("deid", ""))
         if job.timestamp.isdigit():  # an export also has jobs that are older than the loss
             self._replace_duplicates(job, before_ms=int(job.timestamp))
         self.has_paused_list |= line.state == "paused"
-        if line.state in LISTED:
+        if line.state in LIST_STATES:
             self._set_state(job, "active" if line.state == "active" else "waiting")
             job.rank = self._rank_before_export + line.rank
         elif line.state != ORPHANED:
             self._set_state(job, line.state, to_bytes(line.place))
-        if previous_job and _is_same(job, previous_job) and job.state == previous_job.state:
+        if previous_job and _is_same_job(job, previous_job) and job.state == previous_job.state:
             job.rank = previous_job.rank  # keeps its place among the lost jobs
 
-    def write(self, writes: Sequence[Write]) -> None:
-        """Apply one command or transaction of normal processing, from `Detector.group_by_queue`."""
+    def write(self, writes: Sequence[WriteCommand]) -> None:
+        """Apply one command or transaction of normal processing, from `DeletionDetector.group_by_queue`."""
         for _db, name, args in writes:
-            if name in DELETES:
+            if name in DELETE_COMMANDS:
                 for suffix in args[1:]:
                     self._delete_key(suffix)
             else:
@@ -251,13 +251,13 @@ class History:
             elif name in _HASH_WRITES and args[1].startswith(b"dn:"):
                 self._record_held_job(args)
 
-    def _record_held_job(self, args: Words) -> None:
+    def _record_held_job(self, args: CommandArgs) -> None:
         """Record the job that `keepLastIfActive` stores behind an active one."""
         owner, _expires = self._deduplication.get(b"de:" + args[1][3:], (b"", b""))
         if job := self.jobs.get(owner):
             job.writes += ((b"HSET", b"dn", *args[2:]),)
 
-    def _write_deduplication(self, name: bytes, args: Words) -> None:
+    def _write_deduplication(self, name: bytes, args: CommandArgs) -> None:
         key = args[1]
         options = args[3:]
         owner, expires = self._deduplication.get(key, (b"", b"-1"))
@@ -276,17 +276,17 @@ class History:
             job.writes += ((b"SET", b"de", key[3:], expires),)
 
     def apply_deletion(
-        self, kind: Kind, writes: Sequence[Write], time_ms: int, *, is_undone: bool = True
+        self, kind: Kind, writes: Sequence[WriteCommand], time_ms: int, *, is_undone: bool = True
     ) -> None:
         """Apply a command or transaction that deletes jobs or keys, or flushes the database."""
-        fate: Fate = "lost"
+        fate: LossStatus = "lost"
         if not is_undone:
             fate = "later"
         elif kind == "remove" and not self._undo_removals:
             fate = "removed"
 
         deleted_keys = [
-            suffix for _db, name, args in writes if name in DELETES for suffix in args[1:]
+            suffix for _db, name, args in writes if name in DELETE_COMMANDS for suffix in args[1:]
         ]
         if kind in ("flushall", "flushdb"):
             deleted_keys = [*self.jobs, *self._unwritable, b"repeat", b"meta", b"id"]
@@ -296,7 +296,7 @@ class History:
 
         if kind == "del" and fate == "lost":
             self._save_stopped_schedulers(keys, time_ms)
-        schedulers = [*self._schedulers] if b"repeat" in keys else _removed_schedulers(writes)
+        schedulers = [*self._schedulers] if b"repeat" in keys else _find_removed_schedulers(writes)
         for name in schedulers:
             self._record_lost_scheduler(name, fate)
         if b"meta" in keys or b"meta-paused" in keys:
@@ -309,10 +309,15 @@ class History:
             del self._deduplication[key]
         # The other writes release parents. If the children are restored, the parents must wait.
         if fate != "lost":
-            self.write([write for write in writes if write[1] not in DELETES])
+            self.write([write for write in writes if write[1] not in DELETE_COMMANDS])
 
     def _record_lost_jobs(
-        self, kind: Kind, deleted_keys: Sequence[bytes], keys: set[bytes], fate: Fate, time_ms: int
+        self,
+        kind: Kind,
+        deleted_keys: Sequence[bytes],
+        keys: set[bytes],
+        fate: LossStatus,
+        time_ms: int,
     ) -> None:
         """Record the jobs whose hash or whose state was deleted. `keys` is `deleted_keys` as a set."""
         missing_jobs = [self.jobs.pop(suffix) for suffix in deleted_keys if suffix in self.jobs]
@@ -320,11 +325,11 @@ class History:
         hides_locks = kind in ("del", "flushall", "flushdb")
         for job in missing_jobs:
             was_locked = hides_locks or job.id + b":lock" in keys
-            self._record_loss(job, Loss(job, fate, time_ms, was_locked, has_hash=False))
+            self._record_loss(job, DeletedJob(job, fate, time_ms, was_locked, has_hash=False))
 
         # These jobs keep their hashes, but no worker will ever find them.
         orphans = []
-        if states := {_STATES[suffix] for suffix in keys & _STATES.keys()}:
+        if states := {_STATE_BY_KEY[suffix] for suffix in keys & _STATE_BY_KEY.keys()}:
             orphans = [job for job in self.jobs.values() if job.state in states]
         elif kind == "drain":
             orphans = self._find_trimmed_jobs(missing_jobs)
@@ -333,36 +338,36 @@ class History:
                 job for job in self._find_broken_parents(deleted_keys) if job not in orphans
             )
         for job in orphans:
-            loss = Loss(job, fate, time_ms, was_locked=True, has_hash=True)
+            loss = DeletedJob(job, fate, time_ms, was_locked=True, has_hash=True)
             self._record_loss(job, loss)
-            self.jobs[job.id] = Job(
+            self.jobs[job.id] = TrackedJob(
                 job.id, job.timestamp, undoes=loss, deduplication_id=job.deduplication_id
             )
 
-    def _find_broken_parents(self, deleted_keys: Sequence[bytes]) -> list[Job]:
+    def _find_broken_parents(self, deleted_keys: Sequence[bytes]) -> list[TrackedJob]:
         """Return the waiting parents whose set of children, or whose results, were deleted."""
         parts = (suffix.rpartition(b":") for suffix in deleted_keys)
-        owners = {owner for owner, _colon, part in parts if part in _PARTS_OF_PARENT}
+        owners = {owner for owner, _colon, part in parts if part in _PARENT_KEY_SUFFIXES}
         jobs = filter(None, map(self.jobs.get, sorted(owners)))
         return [job for job in jobs if job.state == "waiting-children"]
 
     def _save_stopped_schedulers(self, keys: set[bytes], time_ms: int) -> None:
         """Save the templates and upcoming jobs of schedulers affected by deleting `keys`."""
         for name, scheduler in self._schedulers.items():
-            loses_template = layout.SCHEDULED + name in keys
+            loses_template = layout.SCHEDULED_JOB_PREFIX + name in keys
             if not scheduler.next or not (loses_template or b"repeat" in keys):
                 continue
             ids = layout.next_job_ids(name, int(float(scheduler.next)))
             for job in filter(None, map(self.jobs.get, ids)):
-                if job.state and job.state not in FINISHED:
+                if job.state and job.state not in FINISHED_STATES:
                     job_copy = replace(job)
-                    scheduler.next_job = Loss(
+                    scheduler.next_job = DeletedJob(
                         job_copy, "lost", time_ms, was_locked=False, has_hash=True
                     )
             if loses_template:
                 self.lost_templates[name] = replace(scheduler, fields=dict(scheduler.fields))
 
-    def _find_trimmed_jobs(self, drained: Sequence[Job]) -> list[Job]:
+    def _find_trimmed_jobs(self, drained: Sequence[TrackedJob]) -> list[TrackedJob]:
         """Return the waiting scheduler jobs that a drain trimmed from the list.
 
         BullMQ 5 and 6 spare their hashes, but then trim the list by count, from its newest end.
@@ -375,17 +380,17 @@ class History:
         surviving_jobs = filter(None, map(self.jobs.get, ids))
         return [job for job in surviving_jobs if job.state == "waiting" and job.rank > oldest]
 
-    def _record_loss(self, job: Job, loss: Loss) -> None:
+    def _record_loss(self, job: TrackedJob, loss: DeletedJob) -> None:
         if job.state:
             self.losses.append(loss)
             self._losses_by_id.setdefault(job.id, []).append(loss)
-            if job.deduplication_id and job.state not in FINISHED:
+            if job.deduplication_id and job.state not in FINISHED_STATES:
                 self._deduplicated.setdefault(job.deduplication_id, []).append(loss)
         elif job.undoes:
             # It had already lost its state, and now its hash is gone too.
             job.undoes.has_hash = False
 
-    def _record_lost_scheduler(self, name: bytes, fate: Fate) -> None:
+    def _record_lost_scheduler(self, name: bytes, fate: LossStatus) -> None:
         if (scheduler := self._schedulers.pop(name, None)) is None or not scheduler.next:
             return
         without_template = self.lost_templates.pop(name, None)
@@ -418,16 +423,16 @@ class History:
         elif key := self._deduplication.pop(suffix, None):
             if job := self.jobs.get(key[0]):
                 job.writes += ((b"DEL", b"de"),)
-        elif scheduler := self._schedulers.get(suffix.removeprefix(layout.SCHEDULED)):
+        elif scheduler := self._schedulers.get(suffix.removeprefix(layout.SCHEDULED_JOB_PREFIX)):
             scheduler.fields = {}
         else:
             self._write_job(b"DEL", (b"DEL", suffix))
 
-    def _write(self, name: bytes, args: Words) -> None:
+    def _write(self, name: bytes, args: CommandArgs) -> None:
         suffix = args[1]
-        if suffix in ONLY_OF_BULLMQ and name in _HASH_WRITES and b"timestamp" in args[2::2]:
+        if suffix in BULLMQ_ONLY_SUFFIXES and name in _HASH_WRITES and b"timestamp" in args[2::2]:
             self._unwritable.add(suffix)
-        elif state := _STATES.get(suffix):
+        elif state := _STATE_BY_KEY.get(suffix):
             if suffix == b"paused" or (name == b"RENAME" and b"paused" in args[2:3]):
                 self.has_paused_list = True
             self._write_state(state, name, args)
@@ -435,16 +440,16 @@ class History:
             number = int(args[-1]) if args[-1].isdigit() else 1
             self._set_counter(number if name == b"SET" else self._counter + number)
         elif suffix == b"repeat" and name == b"ZADD":
-            for member, score in scored_members(args):
+            for member, score in parse_zadd_members(args):
                 self._schedule(member, score)
         elif suffix in (b"meta", b"meta-paused"):
             self._write_settings(name, args)
-        elif suffix.startswith(_MERGE):
+        elif suffix.startswith(_MERGE_KEY_PREFIX):
             self._write_merge(name, args)
-        elif suffix not in RESERVED:
+        elif suffix not in RESERVED_SUFFIXES:
             self._write_job(name, args)
 
-    def _write_merge(self, name: bytes, args: Words) -> None:
+    def _write_merge(self, name: bytes, args: CommandArgs) -> None:
         merged_ids = self._merges.setdefault(args[1], deque())
         if name == b"RPUSH":
             merged_ids.extend(args[2:])
@@ -455,23 +460,23 @@ class History:
                 if job.state in ("", "waiting"):  # else a worker took it while it was copied
                     self._set_state(job, "waiting")
 
-    def _write_settings(self, name: bytes, args: Words) -> None:
+    def _write_settings(self, name: bytes, args: CommandArgs) -> None:
         if args[1] == b"meta-paused":
             self._was_paused = "paused" in self._settings
             self._settings["paused"] = "1"
             return
         # Bull 4 sets the field after its own key, which has recorded the pause already.
-        if name == b"HSET" and args[2] == b"paused" and self.major != _BULL:
+        if name == b"HSET" and args[2] == b"paused" and self.major != _BULL_MAJOR_VERSION:
             self._was_paused = "paused" in self._settings
         update_hash(self._settings, name, args)
 
-    def _write_state(self, state: str, name: bytes, args: Words) -> None:
+    def _write_state(self, state: str, name: bytes, args: CommandArgs) -> None:
         if name == b"ZADD":
-            for member, score in scored_members(args):
+            for member, score in parse_zadd_members(args):
                 if job := self.jobs.get(member):
                     self._set_state(job, state, score)
         elif name in (b"LPUSH", b"RPUSH", b"LINSERT"):
-            for job in filter(None, map(self.jobs.get, members_of(name, args))):
+            for job in filter(None, map(self.jobs.get, extract_members(name, args))):
                 self._set_state(job, state)
                 # Workers take jobs from the right end, so further left means later.
                 if name == b"RPUSH":
@@ -481,19 +486,21 @@ class History:
                     is_later = args[2].upper() == b"BEFORE"
                     job.rank = pivot.rank + (0.5 if is_later else -0.5)
 
-    def _write_job(self, name: bytes, args: Words) -> None:
+    def _write_job(self, name: bytes, args: CommandArgs) -> None:
         suffix = args[1]
         names = args[2::2] if name in _HASH_WRITES else ()
         job = self.jobs.get(suffix)
         part = b""
         # Some keys of a queue, such as `limiter`, are legal ids where the queue does not use them.
         if b"timestamp" in names and (
-            suffix in layout.QUEUE_KEYS or layout.classify(suffix).role not in _NEVER_JOBS
+            suffix in layout.QUEUE_KEYS or layout.classify(suffix).role not in _NON_JOB_ROLES
         ):
             timestamp = args[3 + 2 * names.index(b"timestamp")]
             if job is None or job.timestamp != timestamp:
-                if job and self.counter_lost_ms and job.state not in FINISHED:
-                    loss = Loss(job, "lost", self.counter_lost_ms, was_locked=True, has_hash=False)
+                if job and self.counter_lost_ms and job.state not in FINISHED_STATES:
+                    loss = DeletedJob(
+                        job, "lost", self.counter_lost_ms, was_locked=True, has_hash=False
+                    )
                     self._record_loss(job, loss)
                 job = self._create_job(suffix, timestamp)
         elif job and b"processedOn" in names:
@@ -508,16 +515,16 @@ class History:
         if job:
             if self.keeps_content:
                 job.writes += ((name, part, *args[2:]),)
-        elif suffix.startswith(layout.SCHEDULED):
-            scheduler = self._schedulers.get(suffix.removeprefix(layout.SCHEDULED))
+        elif suffix.startswith(layout.SCHEDULED_JOB_PREFIX):
+            scheduler = self._schedulers.get(suffix.removeprefix(layout.SCHEDULED_JOB_PREFIX))
             if scheduler:
                 update_hash(scheduler.fields, name, args)
             if b"name" in names:
-                self.lost_templates.pop(suffix.removeprefix(layout.SCHEDULED), None)
+                self.lost_templates.pop(suffix.removeprefix(layout.SCHEDULED_JOB_PREFIX), None)
 
-    def _create_job(self, name: bytes, timestamp: bytes) -> Job:
+    def _create_job(self, name: bytes, timestamp: bytes) -> TrackedJob:
         self._highest_rank += 1
-        job = self.jobs[name] = Job(name, timestamp, rank=self._highest_rank)
+        job = self.jobs[name] = TrackedJob(name, timestamp, rank=self._highest_rank)
         saved_id = name.removesuffix(b"-" + timestamp)  # strip the suffix added by `--new-ids`
         open_losses = [
             loss for job_id in {name, saved_id} for loss in self._losses_by_id.get(job_id, ())
@@ -529,12 +536,14 @@ class History:
                 # A restore is writing the lost job. It is back once it has a state.
                 job.undoes = loss
                 loss.new_id = b"" if name == loss.job.id else name
-            elif loss.fate == "lost" and name == loss.job.id and names_its_work(to_text(name)):
+            elif loss.fate == "lost" and name == loss.job.id and is_custom_job_id(to_text(name)):
                 # The application has added an equivalent job.
-                loss.fate = "back" if name.startswith(layout.SCHEDULED) else "added again"
+                loss.fate = (
+                    "back" if name.startswith(layout.SCHEDULED_JOB_PREFIX) else "added again"
+                )
         return job
 
-    def _replace_duplicates(self, job: Job, before_ms: float = math.inf) -> None:
+    def _replace_duplicates(self, job: TrackedJob, before_ms: float = math.inf) -> None:
         """Mark lost jobs as added again if a new job has their deduplication id."""
         if job.undoes:
             return
@@ -542,7 +551,7 @@ class History:
             if loss.fate == "lost" and loss.time_ms <= before_ms:
                 loss.fate = "added again"
 
-    def _set_state(self, job: Job, state: str, score: bytes = b"") -> None:
+    def _set_state(self, job: TrackedJob, state: str, score: bytes = b"") -> None:
         if loss := job.undoes:
             # The hash survived, so the restore did not write the job's content again.
             if loss.has_hash and job.source is None and not loss.new_id:
@@ -557,14 +566,14 @@ class History:
             job.rank = self._highest_rank
 
     def _schedule(self, name: bytes, due: bytes) -> None:
-        scheduler = self._schedulers.setdefault(name, Scheduler())
+        scheduler = self._schedulers.setdefault(name, TrackedScheduler())
         previous = self.lost_schedulers.pop(name, scheduler)
         if previous.next and float(previous.next) != float(due):
             self._supersede(name, previous, "back")
         scheduler.next = due
         self.removed_schedulers.discard(name)
 
-    def _supersede(self, name: bytes, scheduler: Scheduler, fate: Fate) -> None:
+    def _supersede(self, name: bytes, scheduler: TrackedScheduler, fate: LossStatus) -> None:
         """Drop a scheduler's lost next job, which would run in addition to its successor."""
         if not self._losses_by_id:
             return
@@ -578,7 +587,7 @@ class History:
         self.last_id = max(self.last_id, value)
 
 
-def _removed_schedulers(writes: Sequence[Write]) -> list[bytes]:
+def _find_removed_schedulers(writes: Sequence[WriteCommand]) -> list[bytes]:
     members: list[bytes] = []
     for _db, name, args in writes:
         if name == b"ZREM" and args[1] == b"repeat":
@@ -586,5 +595,5 @@ def _removed_schedulers(writes: Sequence[Write]) -> list[bytes]:
     return members
 
 
-def _is_same(job: Job, other: Job | None) -> bool:
+def _is_same_job(job: TrackedJob, other: TrackedJob | None) -> bool:
     return other is not None and other.timestamp == job.timestamp

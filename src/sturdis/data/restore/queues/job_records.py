@@ -7,17 +7,17 @@ from msgspec import Struct, field
 
 from sturdis.model.bullmq.text import to_text
 
-Fate = Literal["lost", "removed", "back", "added again", "later", "vanished"]
-"""As in `rules.Fate`, with two differences.
+LossStatus = Literal["lost", "removed", "back", "added again", "later", "vanished"]
+"""As in `rules.RestoreDecision`, with two differences.
 
 `back` also covers a job whose scheduler has moved on. `added again` means that the application
 added a job with the same custom id, or with the deduplication id of an unfinished lost job.
 """
 
-Words = Sequence[bytes]
+CommandArgs = Sequence[bytes]
 
 
-class Job(Struct, gc=False):
+class TrackedJob(Struct, gc=False):
     """A job, represented by its exported line plus all later writes."""
 
     id: bytes
@@ -29,18 +29,18 @@ class Job(Struct, gc=False):
     score: bytes = b""
     rank: float = 0
     """For waiting jobs, the position in line, lowest first. For others, the creation order."""
-    writes: tuple[Words, ...] = ()
+    writes: tuple[CommandArgs, ...] = ()
     """Commands since the export. The key is replaced by its suffix, such as `logs`."""
-    undoes: "Loss | None" = None
+    undoes: "DeletedJob | None" = None
     """The earlier loss of this job, which counts as restored once the job is in a state again."""
     deduplication_id: bytes = b""
 
 
-class Loss(Struct, gc=False):
+class DeletedJob(Struct, gc=False):
     """A job's state at the time it was deleted."""
 
-    job: Job
-    fate: Fate
+    job: TrackedJob
+    fate: LossStatus
     time_ms: int
     was_locked: bool
     """Whether a worker may have been running it."""
@@ -54,23 +54,23 @@ class Loss(Struct, gc=False):
     """Whether the job may have survived a restart and run since."""
 
 
-class Scheduler(Struct):
+class TrackedScheduler(Struct):
     """A job scheduler from the `repeat` set, with its job template."""
 
     next: bytes = b""
     fields: dict[str, str] = field(default_factory=dict)
-    next_job: Loss | None = None
+    next_job: DeletedJob | None = None
     """The upcoming job when the scheduler was lost. Running it will not schedule another."""
 
 
-def scored_members(words: Words) -> Iterable[tuple[bytes, bytes]]:
+def parse_zadd_members(words: CommandArgs) -> Iterable[tuple[bytes, bytes]]:
     """Return the members of a ZADD with their scores, whatever flags precede them."""
     flags = (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR")
     start = next(index for index in range(2, len(words)) if words[index].upper() not in flags)
     return zip(words[start + 1 :: 2], words[start::2], strict=True)
 
 
-def update_hash(fields: dict[str, str], name: bytes, words: Words) -> None:
+def update_hash(fields: dict[str, str], name: bytes, words: CommandArgs) -> None:
     """Apply a command to the fields of a hash."""
     texts = [*map(to_text, words[2:])]
     if name in (b"HSET", b"HMSET", b"HSETNX"):  # HSETNX replicates only if it has set the field

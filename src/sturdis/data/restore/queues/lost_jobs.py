@@ -1,4 +1,4 @@
-"""Converts the lost jobs in a `History` to export lines."""
+"""Converts the lost jobs in a `QueueReplayState` to export lines."""
 
 from collections.abc import Callable, Iterator, Mapping
 from itertools import chain
@@ -8,37 +8,45 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq import rules
 from sturdis.access.bullmq.export_format import (
-    WHOLE,
-    WHOLE_FORMAT,
+    FULL_EXPORT_FORMAT,
+    FULL_EXPORT_REASON,
     JobLine,
     KeyLine,
     QueueLine,
-    QueuePart,
+    QueueRecord,
     SchedulerLine,
     to_text,
 )
-from sturdis.access.bullmq.rules import Policy
-from sturdis.data.restore.queues.history import History
-from sturdis.data.restore.queues.job_records import Job, Loss, Words, scored_members, update_hash
-from sturdis.data.restore.queues.outcomes import Outcome
+from sturdis.access.bullmq.rules import RestorePolicy
+from sturdis.data.restore.queues.history import QueueReplayState
+from sturdis.data.restore.queues.job_records import (
+    CommandArgs,
+    DeletedJob,
+    TrackedJob,
+    parse_zadd_members,
+    update_hash,
+)
+from sturdis.data.restore.queues.outcomes import QueueRestoreOutcome
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.queues import Queue
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-Load = Callable[[int], QueuePart]
-"""Returns the exported line for a reference that was passed to `History.load_export`."""
+LineLoader = Callable[[int], QueueRecord]
+"""Returns the exported line for a reference that was passed to `QueueReplayState.load_export`."""
 
 
-_NO_JOB = JobLine(format=WHOLE_FORMAT, prefix="", queue="", state="", id="", fields={}, place="")
+_EMPTY_JOB_LINE = JobLine(
+    format=FULL_EXPORT_FORMAT, prefix="", queue="", state="", id="", fields={}, place=""
+)
 """The content of a job before its first write."""
 
 
 class LostJobs:
     """Decides which of a queue's lost jobs are restored, and builds their export lines."""
 
-    def __init__(self, queue: Queue, history: History, policy: Policy) -> None:
+    def __init__(self, queue: Queue, history: QueueReplayState, policy: RestorePolicy) -> None:
         self.queue = queue
         self.history = history
         self._policy = policy
@@ -51,17 +59,17 @@ class LostJobs:
             for name, scheduler in self._schedulers.items()
             for job in layout.next_job_ids(name, int(float(scheduler.next)))
         }
-        self.outcome = Outcome(queue, major=history.major)
+        self.outcome = QueueRestoreOutcome(queue, major=history.major)
         self.outcome.has_lost_counter = bool(history.counter_lost_ms)
         self.outcome.removed_schedulers += sorted(map(to_text, history.removed_schedulers))
         self.outcome.unwritable += sorted(map(to_text, history.lost_unwritable))
-        self.restored: list[Loss] = []
-        self.reused: list[Loss] = []
+        self.restored: list[DeletedJob] = []
+        self.reused: list[DeletedJob] = []
         """Jobs that are skipped because the application has added them again."""
         for loss in losses:
             fate = self.decide_outcome(loss)
             self.outcome.record_job(to_text(loss.job.id), fate)
-            if fate in rules.RESTORED:
+            if fate in rules.RESTORABLE_DECISIONS:
                 self.restored.append(loss)
             elif fate == "reused":
                 self.reused.append(loss)
@@ -72,51 +80,57 @@ class LostJobs:
         """Whether there is nothing to restore for this queue."""
         return not (self.restored or self._schedulers or self.history.lost_settings)
 
-    def decide_outcome(self, loss: Loss) -> rules.Fate:
+    def decide_outcome(self, loss: DeletedJob) -> rules.RestoreDecision:
         """Decide whether a lost job is restored, and if not, why."""
         job = loss.job
         if loss.fate != "lost" and loss.fate != "added again":  # noqa: PLR1714  narrows the type
-            return rules.fate_of(rules.Knowledge(explained=loss.fate), self._policy)
+            return rules.classify_missing_job(
+                rules.MissingJobFacts(explained=loss.fate), self._policy
+            )
         # Lost jobs with the same custom ID are duplicates, so only the newest is restored.
-        is_older = self._newest.get(job.id) is not loss and rules.names_its_work(to_text(job.id))
-        job_facts = rules.Knowledge(
+        is_older = self._newest.get(job.id) is not loss and rules.is_custom_job_id(to_text(job.id))
+        job_facts = rules.MissingJobFacts(
             is_added_again=loss.fate == "added again" or is_older,
             was_running=job.state == "active" and loss.was_locked,
             may_have_run=loss.may_have_run,
             drives_scheduler=job.id in self._next_jobs and not is_older,
         )
-        return rules.fate_of(job_facts, self._policy)
+        return rules.classify_missing_job(job_facts, self._policy)
 
-    def is_interrupted(self, loss: Loss) -> bool:
+    def is_interrupted(self, loss: DeletedJob) -> bool:
         """Return whether a job was active when it was lost, and is restored as failed."""
         return loss.job.state == "active" and self.decide_outcome(loss) == "interrupted"
 
-    def iter_pending_children(self, load: Load) -> Iterator[str]:
+    def iter_pending_children(self, load: LineLoader) -> Iterator[str]:
         """Yield the keys of the children that the restored jobs were waiting for."""
         for loss in self.restored:
             if loss.job.state == "waiting-children":
                 saved_line = None if loss.job.source is None else load(loss.job.source)
-                line = saved_line if isinstance(saved_line, JobLine) else _NO_JOB
-                yield from _with_writes(line, loss.job).dependencies
+                line = saved_line if isinstance(saved_line, JobLine) else _EMPTY_JOB_LINE
+                yield from _apply_writes(line, loss.job).dependencies
 
-    def iter_lines(self, load: Load, file: str) -> Iterator[QueuePart]:
+    def iter_lines(self, load: LineLoader, file: str) -> Iterator[QueueRecord]:
         """Yield the lines of an export named `file`, with children before their parents."""
         history = self.history
         queue = self.queue
-        common_fields: dict[str, Any] = {"format": WHOLE_FORMAT, "file": file, "reason": WHOLE}
+        common_fields: dict[str, Any] = {
+            "format": FULL_EXPORT_FORMAT,
+            "file": file,
+            "reason": FULL_EXPORT_REASON,
+        }
         common_fields |= {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
         predecessors = self._map_predecessors()
         self.outcome.files.add(file)
-        for loss in sorted(self.restored, key=_file_order):
-            saved_line = _NO_JOB if loss.job.source is None else load(loss.job.source)
-            line = _with_writes(
-                saved_line if isinstance(saved_line, JobLine) else _NO_JOB, loss.job
+        for loss in sorted(self.restored, key=_export_sort_key):
+            saved_line = _EMPTY_JOB_LINE if loss.job.source is None else load(loss.job.source)
+            line = _apply_writes(
+                saved_line if isinstance(saved_line, JobLine) else _EMPTY_JOB_LINE, loss.job
             )
             line = replace(
                 line, id=self._get_restored_id(loss), major=history.major, **common_fields
             )
             yield self._set_state_and_position(line, loss, predecessors)
-            if self.is_interrupted(loss) and (held_job := rules.held_back(line)):
+            if self.is_interrupted(loss) and (held_job := rules.extract_deferred_job(line)):
                 self.outcome.held_back += 1
                 yield held_job
         for name, scheduler in self._schedulers.items():
@@ -142,7 +156,7 @@ class LostJobs:
             **common_fields,
         )
 
-    def _get_restored_id(self, loss: Loss) -> str:
+    def _get_restored_id(self, loss: DeletedJob) -> str:
         job = loss.job
         # Of several lost jobs with one id, only the newest can keep it.
         if self._newest[job.id] is loss:
@@ -162,7 +176,7 @@ class LostJobs:
         return {entry[-1]: name for entry, name in zip(order, names, strict=False)}
 
     def _set_state_and_position(
-        self, line: JobLine, loss: Loss, predecessors: Mapping[int, str]
+        self, line: JobLine, loss: DeletedJob, predecessors: Mapping[int, str]
     ) -> JobLine:
         state = loss.job.state
         place = predecessors.get(id(loss), to_text(loss.job.score))
@@ -170,10 +184,10 @@ class LostJobs:
         if state == "waiting" and is_paused and self.history.has_paused_list:
             state = "paused"
         line = replace(line, state=state, place=place, is_untraced=loss.may_have_run)
-        return rules.returning(line, self.decide_outcome(loss), loss.time_ms)
+        return rules.prepare_for_restore(line, self.decide_outcome(loss), loss.time_ms)
 
 
-def _file_order(loss: Loss) -> tuple[bool, float]:
+def _export_sort_key(loss: DeletedJob) -> tuple[bool, float]:
     """Sort key that puts children before parents, although a flow is added parent first."""
     job = loss.job
     is_parent = job.state == "waiting-children"
@@ -183,14 +197,14 @@ def _file_order(loss: Loss) -> tuple[bool, float]:
     return is_parent, job.rank
 
 
-def _with_writes(line: JobLine, job: Job) -> JobLine:
+def _apply_writes(line: JobLine, job: TrackedJob) -> JobLine:
     """Return the content of a job after the writes that followed its export."""
     if not job.writes:
         return line
     logs = list(line.logs)
     deduplication = line.deduplication
     parts = {b"": dict(line.fields), b"dependencies": dict.fromkeys(line.dependencies, "")}
-    for name in layout.ENDED_CHILDREN:
+    for name in layout.FINISHED_CHILD_SUFFIXES:
         pairs = getattr(line, name)
         parts[name.encode()] = dict(zip(pairs[::2], pairs[1::2], strict=True))
     for args in job.writes:
@@ -205,7 +219,7 @@ def _with_writes(line: JobLine, job: Job) -> JobLine:
         else:
             _update_collection(parts[args[1]], args)
     finished_children = {
-        name: [*chain(*parts[name.encode()].items())] for name in layout.ENDED_CHILDREN
+        name: [*chain(*parts[name.encode()].items())] for name in layout.FINISHED_CHILD_SUFFIXES
     }
     return replace(
         line,
@@ -217,7 +231,7 @@ def _with_writes(line: JobLine, job: Job) -> JobLine:
     )
 
 
-def _update_list(entries: list[str], args: Words) -> list[str]:
+def _update_list(entries: list[str], args: CommandArgs) -> list[str]:
     if args[0] == b"RPUSH":
         entries += map(to_text, args[2:])
     elif args[0] == b"LTRIM":
@@ -225,7 +239,7 @@ def _update_list(entries: list[str], args: Words) -> list[str]:
     return [] if args[0] == b"DEL" else entries
 
 
-def _update_collection(members: dict[str, str], args: Words) -> None:
+def _update_collection(members: dict[str, str], args: CommandArgs) -> None:
     """Apply a command to a hash, set or sorted set that is represented as a dict."""
     match args[0]:
         case b"DEL":
@@ -234,7 +248,7 @@ def _update_collection(members: dict[str, str], args: Words) -> None:
             members.update(dict.fromkeys(map(to_text, args[2:]), ""))
         case b"ZADD":
             members.update(
-                (to_text(member), to_text(score)) for member, score in scored_members(args)
+                (to_text(member), to_text(score)) for member, score in parse_zadd_members(args)
             )
         case name:
             update_hash(members, b"HDEL" if name in (b"SREM", b"ZREM") else name, args)

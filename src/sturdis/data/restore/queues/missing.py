@@ -12,31 +12,31 @@ from pathlib import Path
 from msgspec import Struct
 
 from sturdis.access.bullmq.export_format import to_text
-from sturdis.access.bullmq.rules import RESTORED, Policy, names_its_work
+from sturdis.access.bullmq.rules import RESTORABLE_DECISIONS, RestorePolicy, is_custom_job_id
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.data.archive import segments
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.loss import loss_detection
-from sturdis.data.archive.stream.loss.deletions import Event
-from sturdis.data.archive.stream.loss.loss_detection import Shrinkage
-from sturdis.data.restore.fetching import Tell
+from sturdis.data.archive.stream.loss.deletions import DeletionEvent
+from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
+from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import AtTime
 from sturdis.data.restore.queues import stream
-from sturdis.data.restore.queues.bulk_deletions import Restart
-from sturdis.data.restore.queues.job_records import Loss
+from sturdis.data.restore.queues.bulk_deletions import RestartEvent
+from sturdis.data.restore.queues.job_records import DeletedJob
 from sturdis.data.restore.queues.lost_jobs import LostJobs
-from sturdis.data.restore.queues.outcomes import Found
+from sturdis.data.restore.queues.outcomes import SearchResult
 from sturdis.model.bullmq.queues import Queue
 
-AT_ONCE = 1000
+BATCH_SIZE = 1000
 
-RAN = {"completed": "yes", "failed": "yes", "active": "perhaps"}
+RUN_STATUS_BY_STATE = {"completed": "yes", "failed": "yes", "active": "perhaps"}
 """Maps a job's last backed-up state to whether it has run. Other states map to "no"."""
 
 
-class Gap(Struct, frozen=True):
+class LossInterval(Struct, frozen=True):
     """The time interval in which a restart or deletion changed the server's data."""
 
     since_ms: int
@@ -55,30 +55,30 @@ class MissingRequest(Struct, frozen=True):
     """Gaps that ended earlier are left out."""
     server: str | None = None
     """The temporary server's binary, or None to use a compatible installed one."""
-    policy: Policy = Policy()
+    policy: RestorePolicy = RestorePolicy()
 
 
-class Group(Struct, frozen=True):
+class MissingJobsKey(Struct, frozen=True):
     """Identifies a group of missing jobs by loss interval, queue and last known state."""
 
-    gap: Gap
+    gap: LossInterval
     queue: Queue
     state: str
     ran: str
     """"yes", "no", "perhaps" (they were active) or "unknown" (they may have run in the gap)."""
 
 
-class Report(Struct, frozen=True):
+class MissingJobsReport(Struct, frozen=True):
     """The jobs and schedulers that the server has lost."""
 
-    ids: dict[Group, list[str]]
+    ids: dict[MissingJobsKey, list[str]]
     """Job ids by group. If a live job has taken an id, the new id for a restore is given."""
     schedulers: dict[Queue, list[str]]
-    found: Found | None = None
+    found: SearchResult | None = None
     """The details of the search; None if the archive has no gap and no loss."""
     saved: int | None = None
     """The number of jobs in the export file; None if no file was written."""
-    losses: Sequence[Shrinkage] = ()
+    losses: Sequence[DetectedLoss] = ()
     """All losses that fail `archive status`, including those older than the search."""
     problems: Sequence[str] = ()
     """In export mode, a description of each loss with suggested actions."""
@@ -89,7 +89,9 @@ class Report(Struct, frozen=True):
         return bool(self.ids or self.schedulers or self.losses or self.problems)
 
 
-def search(request: MissingRequest, live: Link | None, path: Path | None, tell: Tell) -> Report:
+def search(
+    request: MissingRequest, live: RedisConnection | None, path: Path | None, tell: ProgressCallback
+) -> MissingJobsReport:
     """Report the jobs and schedulers that a server has lost, oldest loss first.
 
     Args:
@@ -103,8 +105,10 @@ def search(request: MissingRequest, live: Link | None, path: Path | None, tell: 
         SturdisError: As for `restore`; `output.file`.
     """
     store = open_store(request.store)
-    chains = segments.chains(store)
-    all_losses = loss_detection.listed(store, chains, loss_detection.reviewed(store))
+    chains = segments.load_chains(store)
+    all_losses = loss_detection.list_open_losses(
+        store, chains, loss_detection.load_updated_review(store)
+    )
     losses = [loss for loss in all_losses if not loss.unknown]
     deletions = [
         loss for loss in losses if loss.cause != "restart" and loss.time_ms >= request.since_ms
@@ -114,13 +118,13 @@ def search(request: MissingRequest, live: Link | None, path: Path | None, tell: 
         if following_chain.snapshots[0].time_ms >= request.since_ms:
             starts_ms.append(chain.snapshots[0].time_ms)
     if not starts_ms:
-        return Report({}, {}, losses=losses)
+        return MissingJobsReport({}, {}, losses=losses)
     since = AtTime(min(starts_ms))
     undo_request = stream.UndoRequest(
         store=request.store, since=since, queues=(), policy=request.policy, server=request.server
     )
     with temporary_folder("missing") as folder:
-        replay = stream.Search(undo_request, folder, tell)
+        replay = stream.LostJobSearch(undo_request, folder, tell)
         lost, saved_count = (
             replay.find_losses(positions={loss.position for loss in deletions}),
             None,
@@ -129,9 +133,11 @@ def search(request: MissingRequest, live: Link | None, path: Path | None, tell: 
             replay.write(lost, path, "pass another file with --export FILE")
             saved_count = sum(len(jobs.restored) for jobs in lost)
     result = replay.found(lost)
-    schedulers = {jobs.queue: names for jobs in lost if (names := _lost_schedulers(live, jobs))}
-    return Report(
-        ids=_by_group(live, lost, result),
+    schedulers = {
+        jobs.queue: names for jobs in lost if (names := _list_lost_schedulers(live, jobs))
+    }
+    return MissingJobsReport(
+        ids=_group_missing_ids(live, lost, result),
         schedulers=schedulers,
         found=result,
         saved=saved_count,
@@ -139,61 +145,79 @@ def search(request: MissingRequest, live: Link | None, path: Path | None, tell: 
     )
 
 
-def _by_group(live: Link | None, lost: Sequence[LostJobs], result: Found) -> dict[Group, list[str]]:
+def _group_missing_ids(
+    live: RedisConnection | None, lost: Sequence[LostJobs], result: SearchResult
+) -> dict[MissingJobsKey, list[str]]:
     """Return the ids of the missing jobs, the oldest loss first."""
-    gaps = {gap.since_ms: Gap(gap.since_ms, gap.until_ms) for gap in result.gaps}
-    deletions = [event for event in result.events if not isinstance(event, Restart)]
-    ids: dict[Group, list[str]] = {}
+    gaps = {gap.since_ms: LossInterval(gap.since_ms, gap.until_ms) for gap in result.gaps}
+    deletions = [event for event in result.events if not isinstance(event, RestartEvent)]
+    ids: dict[MissingJobsKey, list[str]] = {}
     for jobs in lost:
-        for loss, name in _still_missing(live, jobs):
-            gap = gaps[loss.time_ms] if loss.is_of_gap else _cause(loss, jobs.queue, deletions)
-            run_status = "unknown" if loss.fate == "vanished" else RAN.get(loss.job.state, "no")
+        for loss, name in _iter_missing_jobs(live, jobs):
+            gap = gaps[loss.time_ms] if loss.is_of_gap else _find_cause(loss, jobs.queue, deletions)
+            run_status = (
+                "unknown"
+                if loss.fate == "vanished"
+                else RUN_STATUS_BY_STATE.get(loss.job.state, "no")
+            )
             if gap is not None:
-                ids.setdefault(Group(gap, jobs.queue, loss.job.state, run_status), []).append(name)
+                ids.setdefault(
+                    MissingJobsKey(gap, jobs.queue, loss.job.state, run_status), []
+                ).append(name)
     return dict(sorted(ids.items(), key=lambda pair: pair[0].gap.since_ms))
 
 
-def _cause(loss: Loss, queue: Queue, deletions: Sequence[Event]) -> Gap | None:
+def _find_cause(
+    loss: DeletedJob, queue: Queue, deletions: Sequence[DeletionEvent]
+) -> LossInterval | None:
     """Return the most recent deletion that could have removed a job."""
     for event in reversed(deletions):
         affects_queue = event.db in (None, queue.db or 0) and event.base in (b"", queue.base_bytes)
         if affects_queue and event.time_ms <= loss.time_ms:
-            return Gap(event.time_ms, event.time_ms, event.kind)
+            return LossInterval(event.time_ms, event.time_ms, event.kind)
     return None
 
 
-def _still_missing(live: Link | None, lost: LostJobs) -> Iterator[tuple[Loss, str]]:
+def _iter_missing_jobs(
+    live: RedisConnection | None, lost: LostJobs
+) -> Iterator[tuple[DeletedJob, str]]:
     """Yield lost jobs and their IDs, skipping any found on the live server if one is given."""
     losses = [loss for loss in lost.history.losses if loss.is_of_gap or loss.fate == "lost"]
     if live is None:
         yield from ((loss, to_text(loss.job.id)) for loss in losses)
         return
-    losses = [loss for loss in losses if lost.decide_outcome(loss) in (*RESTORED, "vanished")]
-    for start in range(0, len(losses), AT_ONCE):
-        yield from _lacking(live, lost.queue, losses[start : start + AT_ONCE])
+    losses = [
+        loss for loss in losses if lost.decide_outcome(loss) in (*RESTORABLE_DECISIONS, "vanished")
+    ]
+    for start in range(0, len(losses), BATCH_SIZE):
+        yield from _filter_missing(live, lost.queue, losses[start : start + BATCH_SIZE])
 
 
-def _lacking(live: Link, queue: Queue, losses: Sequence[Loss]) -> Iterator[tuple[Loss, str]]:
+def _filter_missing(
+    live: RedisConnection, queue: Queue, losses: Sequence[DeletedJob]
+) -> Iterator[tuple[DeletedJob, str]]:
     names = [(loss.job.id, loss.job.id + b"-" + loss.job.timestamp) for loss in losses]
     commands = [("HGET", queue.key(name), "timestamp") for ids in names for name in ids]
-    with keyspace.selected(live, queue.db or 0):
-        replies = iter(ask(live, commands))
+    with keyspace.using_database(live, queue.db or 0):
+        replies = iter(execute_pipeline(live, commands))
     for loss, (old_id, new_id), old_timestamp, new_timestamp in zip(
         losses, names, replies, replies, strict=True
     ):
         if old_timestamp is None and new_timestamp is None:
             yield loss, to_text(old_id)
-        elif loss.job.timestamp not in (old_timestamp, new_timestamp) and not names_its_work(
+        elif loss.job.timestamp not in (old_timestamp, new_timestamp) and not is_custom_job_id(
             to_text(old_id)
         ):
             yield loss, to_text(new_id)
 
 
-def _lost_schedulers(live: Link | None, lost: LostJobs) -> list[str]:
+def _list_lost_schedulers(live: RedisConnection | None, lost: LostJobs) -> list[str]:
     names = sorted(lost.history.lost_schedulers)
     if live and names:
         queue = lost.queue
-        with keyspace.selected(live, queue.db or 0):
-            scores = ask(live, [("ZSCORE", queue.key("repeat"), name) for name in names])
+        with keyspace.using_database(live, queue.db or 0):
+            scores = execute_pipeline(
+                live, [("ZSCORE", queue.key("repeat"), name) for name in names]
+            )
         names = [name for name, score in zip(names, scores, strict=True) if score is None]
     return [*map(to_text, names)]

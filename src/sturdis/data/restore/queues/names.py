@@ -5,14 +5,14 @@ from collections.abc import Collection, Iterable, Sequence
 from sturdis.data.restore import times
 from sturdis.errors import ArchiveError, UsageError
 from sturdis.model.bullmq import suggest
-from sturdis.model.bullmq.queues import Queue, named
+from sturdis.model.bullmq.queues import Queue, parse_queue_name
 from sturdis.text import units
 
-SHOWN = 8
+MAX_QUEUES_SHOWN = 8
 """Maximum number of queues listed in an error message."""
 
 
-def look_up(
+def resolve_queue_names(
     typed: Sequence[str], stored: Iterable[Collection[Queue]], start_ms: int
 ) -> list[Queue]:
     """Resolve queue names. A name without a prefix matches any prefix, preferring `bull`.
@@ -29,37 +29,37 @@ def look_up(
     known_queues: set[Queue] = set()
     for batch in stored:
         known_queues.update(Queue(queue.prefix, queue.name) for queue in batch)
-        if all(_matches(name, known_queues) for name in typed):
+        if all(_find_matches(name, known_queues) for name in typed):
             break
-    return [*dict.fromkeys(_single_match(name, known_queues, start_ms) for name in typed)]
+    return [*dict.fromkeys(_require_single_match(name, known_queues, start_ms) for name in typed)]
 
 
-def _matches(name: str, seen: Collection[Queue]) -> list[Queue]:
-    if (exact := named(name)) in seen:
+def _find_matches(name: str, seen: Collection[Queue]) -> list[Queue]:
+    if (exact := parse_queue_name(name)) in seen:
         return [exact]
     return sorted((queue for queue in seen if queue.name == name), key=str)
 
 
-def _single_match(name: str, seen: Collection[Queue], start_ms: int) -> Queue:
-    matches, display_name = _matches(name, seen), units.printable(name)
+def _require_single_match(name: str, seen: Collection[Queue], start_ms: int) -> Queue:
+    matches, display_name = _find_matches(name, seen), units.make_printable(name)
     if len(matches) > 1:
         raise UsageError(
             "usage",
             f"the backup has several queues named {display_name}, so nothing was restored",
-            why=f"it contains {units.listed([*map(str, matches)], SHOWN)}",
+            why=f"it contains {units.format_list([*map(str, matches)], MAX_QUEUES_SHOWN)}",
             do=f"include the prefix, as in --queue {matches[0]}",
         )
     if not matches:
-        nearest = suggest.nearest(named(name), seen)
-        queue_list = units.listed(sorted(queue.short_name for queue in seen), SHOWN)
+        nearest = suggest.find_closest_queue(parse_queue_name(name), seen)
+        queue_list = units.format_list(sorted(queue.short_name for queue in seen), MAX_QUEUES_SHOWN)
         raise ArchiveError(
             "archive.moment",
             (
                 f"the backup has no queue {display_name} at any time since its oldest restore point "
-                f"({times.shown(start_ms)}), so nothing was restored"
+                f"({times.format_utc_and_local(start_ms)}), so nothing was restored"
             ),
             why=f"it contains {queue_list or 'no queues'}",
-            do=suggest.question(nearest)
+            do=suggest.format_suggestion(nearest)
             if nearest
             else "pass one of those queues, or --all-queues",
         )

@@ -4,20 +4,20 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from sturdis.data.archive.interface import Loss, Status
+from sturdis.data.archive.interface import BackupStatus, OpenLoss
 from sturdis.data.archive.losses import restore_command
 from sturdis.errors import SturdisError, UsageError
 
-SHOWN_QUIET = 3
+MAX_QUIET_LOSSES_SHOWN = 3
 """Maximum number of non-alerting deletions in text output. JSON output includes all."""
 
 
-class Offer(Struct, frozen=True):
+class RestoreOffer(Struct, frozen=True):
     """The restore choices to present to the user, which are the same in a dry run."""
 
-    losses: Sequence[Loss] = ()
+    losses: Sequence[OpenLoss] = ()
     """The losses that the user can choose to restore, in display order."""
-    earlier: Sequence[Loss] = ()
+    earlier: Sequence[OpenLoss] = ()
     """Older deletions that trigger no alert and appear only in JSON output."""
     default: Sequence[int] = ()
     """The numbers of the losses that are restored unless the user chooses others."""
@@ -25,7 +25,9 @@ class Offer(Struct, frozen=True):
     """The error to raise if no loss is selected, or None for a full restore."""
 
 
-def plan(status: Status, obstacle: SturdisError | None, *, is_agreed: bool) -> Offer:
+def build_offer(
+    status: BackupStatus, obstacle: SturdisError | None, *, is_agreed: bool
+) -> RestoreOffer:
     """Plan a restore when the latest point is empty or cannot be fully restored.
 
     Args:
@@ -34,7 +36,7 @@ def plan(status: Status, obstacle: SturdisError | None, *, is_agreed: bool) -> O
         is_agreed: Whether the user passed --yes.
     """
     # List losses last, closest to the prompt.
-    quiet_losses = status.quiet[-SHOWN_QUIET:]
+    quiet_losses = status.quiet[-MAX_QUIET_LOSSES_SHOWN:]
     losses = [*quiet_losses, *status.losses, *filter(None, [status.suspected])]
     numbers = range(len(quiet_losses) + 1, len(losses) + 1)
     default_numbers = [number for number in numbers if losses[number - 1].is_certain]
@@ -47,11 +49,15 @@ def plan(status: Status, obstacle: SturdisError | None, *, is_agreed: bool) -> O
         obstacle = UsageError(
             "usage.not_agreed", what, why=why, do="choose an earlier point with --to"
         )
-    error = obstacle and _refusal(obstacle, status, has_losses=bool(losses))
-    return Offer(losses, status.quiet[:-SHOWN_QUIET], default_numbers or [*numbers[-1:]], error)
+    error = obstacle and _no_selection_error(obstacle, status, has_losses=bool(losses))
+    return RestoreOffer(
+        losses, status.quiet[:-MAX_QUIET_LOSSES_SHOWN], default_numbers or [*numbers[-1:]], error
+    )
 
 
-def _refusal(obstacle: SturdisError, status: Status, *, has_losses: bool) -> SturdisError:
+def _no_selection_error(
+    obstacle: SturdisError, status: BackupStatus, *, has_losses: bool
+) -> SturdisError:
     """Build the error to raise if no loss is selected, keeping the original error code."""
     what, why, hint = obstacle.what, obstacle.why, obstacle.do
     # Export mode can never restore a whole server, so that error is not worth showing.

@@ -4,17 +4,17 @@ from collections.abc import Callable, Collection, Sequence
 
 from msgspec import Struct
 
-from sturdis.access.connect.connected_server import Reached
-from sturdis.data.archive.advice import Advice
-from sturdis.data.archive.interface import Backup, Loss
+from sturdis.access.connect.connected_server import ConnectedServer
+from sturdis.data.archive.advice import BackupCommandBuilder
+from sturdis.data.archive.interface import Backup, OpenLoss
 from sturdis.data.archive.losses import loss_command
-from sturdis.data.restore.queues.outcomes import SHOWN, Request
+from sturdis.data.restore.queues.outcomes import MAX_ITEMS_SHOWN, QueueRestoreRequest
 from sturdis.errors import SturdisError
-from sturdis.model.bullmq.queues import Queue, queue_values
+from sturdis.model.bullmq.queues import Queue, queue_to_dict
 from sturdis.text import units
 
 
-class LeftOut(Struct, frozen=True):
+class OtherDatabaseLoss(Struct, frozen=True):
     """The part of a loss that is in other databases."""
 
     queues: Sequence[Queue]
@@ -23,20 +23,20 @@ class LeftOut(Struct, frozen=True):
 
     def __str__(self) -> str:
         names = [str(Queue(queue.prefix, queue.name, queue.db or 0)) for queue in self.queues]
-        return f"the lost jobs of {units.listed(names, SHOWN)}"
+        return f"the lost jobs of {units.format_list(names, MAX_ITEMS_SHOWN)}"
 
     def to_dict(self) -> dict[str, object]:
         """Return the JSON fields."""
-        return {"queues": [*map(queue_values, self.queues)], "command": self.command}
+        return {"queues": [*map(queue_to_dict, self.queues)], "command": self.command}
 
 
-def left_out(
+def find_skipped_losses(
     backup: Backup,
-    request: Request,
-    server: Reached | None,
+    request: QueueRestoreRequest,
+    server: ConnectedServer | None,
     warn: Callable[[str], None],
     restored: Collection[Queue],
-) -> list[LeftOut]:
+) -> list[OtherDatabaseLoss]:
     """Return the requested queues' losses in databases other than the target's, newest first.
 
     Queues in `restored` are skipped, since the restore moves them into the target's database.
@@ -44,7 +44,7 @@ def left_out(
     if server is None or not server.address.is_of_db:
         return []
     whole_server = server.without_db()
-    advice = Advice.from_server(request.store, whole_server)
+    advice = BackupCommandBuilder.from_server(request.store, whole_server)
     try:
         # Replication mode records every loss, but export mode needs the server for recent ones.
         status = backup.status(whole_server if backup.kind == "exports" else None, advice)
@@ -64,10 +64,16 @@ def left_out(
             and queue not in restored
         ]
         if queues:
-            parts.append(LeftOut(queues, _command(loss, queues if bases else (), advice)))
+            parts.append(
+                OtherDatabaseLoss(
+                    queues, _format_restore_command(loss, queues if bases else (), advice)
+                )
+            )
     return parts
 
 
-def _command(loss: Loss, queues: Sequence[Queue], advice: Advice) -> str:
+def _format_restore_command(
+    loss: OpenLoss, queues: Sequence[Queue], advice: BackupCommandBuilder
+) -> str:
     target_args = (advice.target, *advice.options)
     return loss_command(advice.store, loss.point, queues or loss.named_queues, target_args)

@@ -8,22 +8,28 @@ from collections.abc import Collection, Sequence
 
 from msgspec import Struct, field
 
-from sturdis.access.bullmq.rules import Fate, Policy
-from sturdis.data.archive.exports.records import Accident
-from sturdis.data.archive.layout import Unopened
-from sturdis.data.archive.stream.loss.deletions import Event
-from sturdis.data.restore.plan import AtOffset, AtTime, Gap, Wanted
+from sturdis.access.bullmq.rules import RestoreDecision, RestorePolicy
+from sturdis.data.archive.exports.records import DeletionDetails
+from sturdis.data.archive.layout import UndecryptableRange
+from sturdis.data.archive.stream.loss.deletions import DeletionEvent
+from sturdis.data.restore.plan import AtOffset, AtTime, ChainGap, RequestedPoint
 from sturdis.model.address import Sentinels
 from sturdis.model.bullmq.queues import Queue
 
-SHOWN = 8
+MAX_ITEMS_SHOWN = 8
 """Maximum number of events or IDs printed in a plan. JSON output includes all."""
 
-NAMED: tuple[Fate, ...] = ("interrupted", "removed", "restored_before", "reused", "vanished")
+OVERRIDABLE_OUTCOMES: tuple[RestoreDecision, ...] = (
+    "interrupted",
+    "removed",
+    "restored_before",
+    "reused",
+    "vanished",
+)
 """Job outcomes that the user can override, and for which job IDs are recorded."""
 
 
-class Scope(Struct, frozen=True):
+class RestoreScope(Struct, frozen=True):
     """The queues to recover."""
 
     queues: Sequence[Queue] = ()
@@ -41,10 +47,10 @@ class Scope(Struct, frozen=True):
         )
 
 
-class Options(Struct, frozen=True):
+class QueueRestoreOptions(Struct, frozen=True):
     """User options for a queue restore."""
 
-    policy: Policy = Policy()
+    policy: RestorePolicy = RestorePolicy()
     pause: bool | None = None
     """Whether to pause the restored queues; None pauses those whose jobs may have run."""
     release: int = 0
@@ -53,15 +59,15 @@ class Options(Struct, frozen=True):
     """Also restore jobs that were restored before, where no event shows whether they ran."""
 
 
-class Request(Struct, frozen=True):
+class QueueRestoreRequest(Struct, frozen=True):
     """The queues, restore point and options of a recovery."""
 
     store: str
     queues: Sequence[Queue]
-    """The queues from `Source.look_up`; empty selects all."""
-    wanted: Wanted
+    """The queues from `LostJobSource.look_up`; empty selects all."""
+    wanted: RequestedPoint
     """A time or position selects all later deletions. Other forms select a single deletion."""
-    options: Options = Options()
+    options: QueueRestoreOptions = QueueRestoreOptions()
     only: bool = False
     """Whether to restore only the first deletion after the given time or position."""
     server: str | None = None
@@ -76,7 +82,7 @@ class Request(Struct, frozen=True):
     """Whether the server is known to have come back from the restart without any data."""
 
 
-class Outcome(Struct):
+class QueueRestoreOutcome(Struct):
     """The outcomes for a queue's lost jobs, and whether to pause the queue."""
 
     queue: Queue
@@ -84,11 +90,11 @@ class Outcome(Struct):
     pause_as: int = 0
     """The BullMQ major version whose pause format to use; 0 if the queue is not paused."""
     jobs: Counter[str] = field(default_factory=Counter)
-    """The number of jobs for each `rules.Fate`."""
+    """The number of jobs for each `rules.RestoreDecision`."""
     has_repeats: bool = False
     """Whether any job is being restored for a second time."""
     examples: dict[str, list[str]] = field(default_factory=dict)
-    """Job IDs for each outcome in `NAMED`, and for jobs that may have run."""
+    """Job IDs for each outcome in `OVERRIDABLE_OUTCOMES`, and for jobs that may have run."""
     removed_schedulers: list[str] = field(default_factory=list)
     was_deleted: bool = False
     """Whether its events were deleted after the export."""
@@ -109,14 +115,14 @@ class Outcome(Struct):
     added_again: list[tuple[str, str, str]] = field(default_factory=list)
     """The ID, timestamp and file of each job whose outcome is `reused`."""
 
-    def record_job(self, job: str, fate: Fate) -> None:
+    def record_job(self, job: str, fate: RestoreDecision) -> None:
         """Record the outcome for a job."""
         self.jobs[fate] += 1
-        if fate in NAMED or fate == "unknown":
+        if fate in OVERRIDABLE_OUTCOMES or fate == "unknown":
             self.examples.setdefault(fate, []).append(job)
 
 
-class OtherAccident(Struct, frozen=True):
+class UnrestoredDeletion(Struct, frozen=True):
     """A bulk deletion that is not included in this restore."""
 
     time_ms: int
@@ -125,37 +131,39 @@ class OtherAccident(Struct, frozen=True):
     """The `--to` value that would restore these jobs."""
 
     @classmethod
-    def from_event(cls, event: Event) -> "OtherAccident":
+    def from_event(cls, event: DeletionEvent) -> "UnrestoredDeletion":
         """Create an instance from a deletion event in the replication stream."""
         return cls(event.time_ms, str(event), event.position)
 
 
-class Found(Struct, frozen=True, kw_only=True):
+class SearchResult(Struct, frozen=True, kw_only=True):
     """The result of a search for lost jobs, which describes the export file written."""
 
-    outcomes: Sequence[Outcome] = ()
-    others: Sequence[OtherAccident] = ()
+    outcomes: Sequence[QueueRestoreOutcome] = ()
+    others: Sequence[UnrestoredDeletion] = ()
     since_ms: int | None = None
     """The time specified by the user."""
     start_ms: int
     end_ms: int
     """The end of the period that the backup covers."""
-    events: Sequence[Event] = ()
+    events: Sequence[DeletionEvent] = ()
     """In replication mode, the bulk deletions being restored and any single-job removals."""
-    gaps: Sequence[Gap] = ()
+    gaps: Sequence[ChainGap] = ()
     """In replication mode, the gaps in the backup after the restore point."""
     exports: Sequence[int] = ()
     """In export mode, the times of the exports that contain the jobs, newest first."""
-    accidents: Sequence[Accident] = ()
+    accidents: Sequence[DeletionDetails] = ()
     """In export mode, the bulk deletions being restored."""
     exported_queues: Collection[Queue] = ()
     """In export mode, the queues that were read, with their original databases."""
     is_journaled: bool = False
-    unopened: Unopened | None = None
+    unopened: UndecryptableRange | None = None
     """The part of the backup that was not searched because its encryption key is missing."""
 
 
-def left_out(rest: Unopened | None, wanted: Wanted) -> Unopened | None:
+def get_unsearched_range(
+    rest: UndecryptableRange | None, wanted: RequestedPoint
+) -> UndecryptableRange | None:
     """Return the backup's undecryptable range, or None if the restore does not need it."""
     is_later = rest and isinstance(wanted, AtTime) and wanted.time_ms >= rest.until_ms
     return None if is_later or isinstance(wanted, AtOffset) else rest

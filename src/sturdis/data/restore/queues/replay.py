@@ -1,4 +1,4 @@
-"""Replays the backed-up replication stream into each queue's `History`.
+"""Replays the backed-up replication stream into each queue's `QueueReplayState`.
 
 The initial state is read from a temporary server that has loaded the backup. A chain is a snapshot
 plus the continuous replication stream after it.
@@ -21,45 +21,45 @@ from sturdis.access.bullmq import (
     restore_file,
     version_detection,
 )
-from sturdis.access.bullmq.export_format import QueuePart
+from sturdis.access.bullmq.export_format import QueueRecord
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import rollbacks
 from sturdis.data.archive.exports import live, retention
-from sturdis.data.archive.exports.records import Progress, event_order
-from sturdis.data.archive.layout import Segment
-from sturdis.data.archive.losses import MARKS
-from sturdis.data.archive.stream.loss.deletions import Deletion, Detector, Event
-from sturdis.data.archive.stream.parsing import Unit, Write, units
-from sturdis.data.restore.live import staging_databases
+from sturdis.data.archive.exports.records import QueueCounters, event_order
+from sturdis.data.archive.layout import StreamSegment
+from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX
+from sturdis.data.archive.stream.loss.deletions import Deletion, DeletionDetector, DeletionEvent
+from sturdis.data.archive.stream.parsing import WriteCommand, WriteUnit, parse_units
+from sturdis.data.restore.live import find_staging_databases
 from sturdis.data.restore.plan import AtOffset
-from sturdis.data.restore.queues.history import History
-from sturdis.data.restore.queues.outcomes import Scope
-from sturdis.data.restore.queues.untraced import Untraced, judge_missing_jobs
+from sturdis.data.restore.queues.history import QueueReplayState
+from sturdis.data.restore.queues.outcomes import RestoreScope
+from sturdis.data.restore.queues.untraced import UntracedJobs, classify_missing_jobs
 from sturdis.errors import UsageError
-from sturdis.model.bullmq.changes import ended
-from sturdis.model.bullmq.queues import Queue, at_base
+from sturdis.model.bullmq.changes import find_finished_jobs
+from sturdis.model.bullmq.queues import Queue, queue_from_base
 from sturdis.queues import export_run
 
-Scratch = Callable[[AtOffset], AbstractContextManager[Link]]
+TempServerFactory = Callable[[AtOffset], AbstractContextManager[RedisConnection]]
 """Starts a temporary server for reading the data as of a given position."""
 
-_REPLACING = (b"RESTORE", b"SWAPDB")
+_OPAQUE_COMMANDS = (b"RESTORE", b"SWAPDB")
 """Commands whose effect on a queue cannot be read from the stream."""
 
-_OF_BULLMQ = ("clean", "drain", "obliterate")
+_BULLMQ_DELETION_KINDS = ("clean", "drain", "obliterate")
 """Deletion kinds that also detach the deleted jobs from their parents."""
 
-_FILE_UNIT = 1 << 48
+_FILE_REF_MULTIPLIER = 1 << 48
 """A line reference is encoded as file number * this value + byte offset."""
 
 
 @dataclass
-class _Crossing:
+class _GapComparison:
     """A queue's state before and after a gap in the backup."""
 
-    progress: Progress
+    progress: QueueCounters
     """Its counters before the gap."""
     went_back: bool | None
     has_marks: bool
@@ -70,32 +70,32 @@ class _Crossing:
     export_after: int | None = None
 
 
-class Replay:
+class StreamReplay:
     """Replays the history of a set of queues. Queues in database 0 have a `db` of None.
 
     Args:
         scope: The queues to track. If empty, tracks all existing and deleted queues.
         scratch: Starts the temporary server.
         folder: The directory for temporary files.
-        undo_removals: As for `History`.
+        undo_removals: As for `QueueReplayState`.
     """
 
     def __init__(
-        self, scope: Scope, scratch: Scratch, folder: Path, *, undo_removals: bool
+        self, scope: RestoreScope, scratch: TempServerFactory, folder: Path, *, undo_removals: bool
     ) -> None:
         self._scope, self._start_temp_server = scope, scratch
         self._folder, self._undo_removals = folder, undo_removals
         self._bases = {queue.base_bytes for queue in scope.queues}
-        self._detector = Detector(self._bases)
+        self._detector = DeletionDetector(self._bases)
         self._export_count = 0
         self._unwritable: dict[int | None, set[bytes]] = {}
         """The job ids that each export could not hold, by the export's file number."""
         self._open_file: BinaryIO | None = None
         self._open_file_number = 0
-        self.histories: dict[Queue, History] = {}
+        self.histories: dict[Queue, QueueReplayState] = {}
 
     def replay_segments(
-        self, found: Iterable[Segment], start: int, undone: Sequence[Event]
+        self, found: Iterable[StreamSegment], start: int, undone: Sequence[DeletionEvent]
     ) -> None:
         """Replay a chain's segments from an offset. Only deletions in `undone` count as losses."""
         self._add_bases(event.base for event in undone if event.base)
@@ -103,14 +103,16 @@ class Replay:
         bulk_deletions = [event for event in undone if event.kind != "remove"]
         flushes = {event.offset for event in bulk_deletions if not event.base}
         needs_export = True
-        stream = (unit for segment in found for unit in units(segment) if unit.offset >= start)
+        stream = (
+            unit for segment in found for unit in parse_units(segment) if unit.offset >= start
+        )
         for unit in stream:
             writes = self._detector.group_by_queue(unit)
             deletions = {
                 (deletion.db, deletion.base): deletion
                 for deletion in self._detector.find_deletions(unit)
             }
-            if any(name in _REPLACING for _db, name, _args in unit.writes):
+            if any(name in _OPAQUE_COMMANDS for _db, name, _args in unit.writes):
                 known_dbs = {queue.db or 0 for queue in self.histories}  # not a staging database
                 needs_export |= any(db in known_dbs for db, _base in writes)
                 needs_export |= any(name == b"SWAPDB" for _db, name, _args in unit.writes)
@@ -131,10 +133,10 @@ class Replay:
 
     def _apply(
         self,
-        unit: Unit,
-        writes: Mapping[tuple[int, bytes], Sequence[Write]],
+        unit: WriteUnit,
+        writes: Mapping[tuple[int, bytes], Sequence[WriteCommand]],
         deletions: Mapping[tuple[int | None, bytes], Deletion],
-        bulk_deletions: Sequence[Event],
+        bulk_deletions: Sequence[DeletionEvent],
         *,
         keeps_content: bool,
     ) -> None:
@@ -142,10 +144,12 @@ class Replay:
         undone = [
             queue_key
             for queue_key in deletions
-            if _is_part(deletions[queue_key], unit, bulk_deletions)
+            if _is_selected_deletion(deletions[queue_key], unit, bulk_deletions)
         ]
         # Parents in other queues keep waiting, since their children will be restored.
-        spares_parents = any(deletions[queue_key].kind in _OF_BULLMQ for queue_key in undone)
+        spares_parents = any(
+            deletions[queue_key].kind in _BULLMQ_DELETION_KINDS for queue_key in undone
+        )
         for queue_key, queue_writes in writes.items():
             if history := self._get_history(*queue_key):
                 history.keeps_content = keeps_content
@@ -160,7 +164,7 @@ class Replay:
     def compare_across_gap(
         self,
         end: AtOffset,
-        start: AtOffset | Link,
+        start: AtOffset | RedisConnection,
         period_ms: range,
         hit: Collection[Queue],
         *,
@@ -177,10 +181,12 @@ class Replay:
         comparisons = {}
         with self._start_temp_server(end) as link:
             for queue in self._find_queues(link, discover_queues=not self._scope.queues):
-                with keyspace.selected(link, queue.db):
-                    progress = live.progress(link, queue)
+                with keyspace.using_database(link, queue.db):
+                    progress = live.read_progress(link, queue)
                 went_back = queue in hit or (went_back_whole and not progress.last_event)
-                comparisons[queue] = _Crossing(progress, went_back or None, _has_marks(link, queue))
+                comparisons[queue] = _GapComparison(
+                    progress, went_back or None, _has_restore_marks(link, queue)
+                )
                 # Loading the chain again would take longer than a needless export.
                 if went_back or went_back_whole:
                     comparisons[queue].export_before = self._load(link, queue)
@@ -209,10 +215,12 @@ class Replay:
             has_lost |= self._resume(self.histories[queue], comparison, period_ms)
         return has_lost
 
-    def _read_after_gap(self, link: Link, comparisons: Mapping[Queue, _Crossing]) -> None:
+    def _read_after_gap(
+        self, link: RedisConnection, comparisons: Mapping[Queue, _GapComparison]
+    ) -> None:
         existing = set(self._find_queues(link, discover_queues=False))
         for queue, comparison in comparisons.items():
-            comparison.went_back = comparison.went_back or _went_back(
+            comparison.went_back = comparison.went_back or _was_rolled_back(
                 link, queue, comparison.progress
             )
             if comparison.went_back is False:
@@ -220,17 +228,19 @@ class Replay:
             # In this order: a job that runs meanwhile on a live server must show in its events.
             if queue in existing:
                 comparison.export_after = self._export(link, queue)
-                comparison.is_untraced = _is_untraced(link, queue, comparison.progress)
-                comparison.has_marks |= _has_marks(link, queue)
-            comparison.done = _done_since(link, queue, comparison.progress)
+                comparison.is_untraced = _has_incomplete_events(link, queue, comparison.progress)
+                comparison.has_marks |= _has_restore_marks(link, queue)
+            comparison.done = _find_finished_since(link, queue, comparison.progress)
 
-    def _resume(self, history: History, comparison: _Crossing, period_ms: range) -> bool:
+    def _resume(
+        self, history: QueueReplayState, comparison: _GapComparison, period_ms: range
+    ) -> bool:
         """Continue a history after a gap, and return whether the queue has lost anything."""
         lines = partial(self._iter_lines, comparison.export_after)
         went_back = bool(comparison.went_back)
-        untraced = Untraced()
+        untraced = UntracedJobs()
         if went_back and comparison.is_untraced:
-            untraced = judge_missing_jobs(
+            untraced = classify_missing_jobs(
                 (line for _reference, line in self._iter_lines(comparison.export_before)),
                 (line for _reference, line in lines()),
                 period_ms.stop,
@@ -243,16 +253,16 @@ class Replay:
         unwritable = self._unwritable.get(comparison.export_after, set())
         return history.track_unexportable(unwritable, is_loss=went_back) or has_lost
 
-    def load(self, reference: int) -> QueuePart:
+    def load(self, reference: int) -> QueueRecord:
         """Return an exported line."""
-        number, offset = divmod(reference, _FILE_UNIT)
+        number, offset = divmod(reference, _FILE_REF_MULTIPLIER)
         if self._open_file is None or self._open_file_number != number:
             self.close()  # one at a time: there may be thousands of queues
             self._open_file = self._get_export_path(number).open("rb")
             self._open_file_number = number
         self._open_file.seek(offset)
         line = export_format.decode(self._open_file.readline(), self._open_file.name)
-        assert isinstance(line, QueuePart)  # noqa: S101  `restore_file.lines` has yielded it
+        assert isinstance(line, QueueRecord)  # noqa: S101  `restore_file.iter_queue_lines` has yielded it
         return line
 
     def close(self) -> None:
@@ -262,28 +272,29 @@ class Replay:
 
     def _add_bases(self, bases: Iterable[bytes]) -> None:
         self._bases.update(bases)
-        self._detector = Detector(self._bases)
+        self._detector = DeletionDetector(self._bases)
 
-    def _get_history(self, db: int, base: bytes) -> History | None:
-        queue = at_base(base, db or None, any_bytes=True)
+    def _get_history(self, db: int, base: bytes) -> QueueReplayState | None:
+        queue = queue_from_base(base, db or None, any_bytes=True)
         if queue is None or base not in self._bases or not self._scope.covers(db, queue.base_bytes):
             return None
         if queue not in self.histories:
-            self.histories[queue] = History(undo_removals=self._undo_removals)
+            self.histories[queue] = QueueReplayState(undo_removals=self._undo_removals)
         return self.histories[queue]
 
-    def _find_queues(self, link: Link, *, discover_queues: bool) -> list[Queue]:
+    def _find_queues(self, link: RedisConnection, *, discover_queues: bool) -> list[Queue]:
         """Return the tracked queues that exist on a server."""
         if discover_queues:
-            self._add_bases(queue.base_bytes for queue in every_queue(link))
+            self._add_bases(queue.base_bytes for queue in list_all_queues(link))
         existing: list[Queue] = []
-        for db in _databases(link):
+        for db in _list_databases(link):
             names = filter(
-                None, (at_base(base, db or None, any_bytes=True) for base in sorted(self._bases))
+                None,
+                (queue_from_base(base, db or None, any_bytes=True) for base in sorted(self._bases)),
             )
-            with keyspace.selected(link, db):
+            with keyspace.using_database(link, db):
                 in_scope = [queue for queue in names if self._scope.covers(db, queue.base_bytes)]
-                existing += (snapshot.queue for snapshot in queues.look(link, in_scope))
+                existing += (snapshot.queue for snapshot in queues.snapshot_queues(link, in_scope))
         return existing
 
     def _reset_histories(self, position: AtOffset, *, discover_queues: bool) -> None:
@@ -296,18 +307,20 @@ class Replay:
             for queue in existing:
                 self._load(link, queue)
 
-    def _load(self, link: Link, queue: Queue) -> int:
+    def _load(self, link: RedisConnection, queue: Queue) -> int:
         """Start a queue's history from a server, and return the number of its export."""
-        history = self.histories.setdefault(queue, History(undo_removals=self._undo_removals))
+        history = self.histories.setdefault(
+            queue, QueueReplayState(undo_removals=self._undo_removals)
+        )
         number = self._export(link, queue)
         history.load_export(self._iter_lines(number))
         history.track_unexportable(self._unwritable[number], is_loss=False)
         # If the restore needs the BullMQ version and it is unknown, the restore reports that.
-        with keyspace.selected(link, queue.db), suppress(UsageError):
-            history.major = version_detection.release_of(link, queue) or history.major
+        with keyspace.using_database(link, queue.db), suppress(UsageError):
+            history.major = version_detection.detect_version(link, queue) or history.major
         return number
 
-    def _export(self, link: Link, queue: Queue) -> int:
+    def _export(self, link: RedisConnection, queue: Queue) -> int:
         """Export a queue, and return the number of the file."""
         self._export_count += 1
         path = self._get_export_path(self._export_count)
@@ -315,30 +328,32 @@ class Replay:
         self._unwritable[self._export_count] = set().union(*exported.tally.unwritable.values())
         return self._export_count
 
-    def _iter_lines(self, number: int | None) -> Iterator[tuple[int, QueuePart]]:
+    def _iter_lines(self, number: int | None) -> Iterator[tuple[int, QueueRecord]]:
         if number is not None:
-            for offset, line in restore_file.lines(self._get_export_path(number)):
-                yield number * _FILE_UNIT + offset, line
+            for offset, line in restore_file.iter_queue_lines(self._get_export_path(number)):
+                yield number * _FILE_REF_MULTIPLIER + offset, line
 
     def _get_export_path(self, number: int) -> Path:
         return self._folder / f"{number}.jsonl"
 
 
-def every_queue(link: Link) -> list[Queue]:
+def list_all_queues(link: RedisConnection) -> list[Queue]:
     """Return all queues on a temporary server."""
     with Masters(link, one_node=True) as masters:
-        snapshots, _coverage = discovery.find(masters)
+        snapshots, _coverage = discovery.find_queues(masters)
     return [snapshot.queue for snapshot in snapshots]
 
 
-def _databases(link: Link) -> list[int]:
+def _list_databases(link: RedisConnection) -> list[int]:
     """Return the databases with keys, without those that `restore --replace` has staged."""
-    staging = staging_databases(link)
-    nonempty_dbs = (link.db if db is None else db for db in keyspace.databases(link))
+    staging = find_staging_databases(link)
+    nonempty_dbs = (link.db if db is None else db for db in keyspace.list_databases(link))
     return [db for db in nonempty_dbs if db not in staging]
 
 
-def _is_part(deletion: Deletion, unit: Unit, bulk_deletions: Sequence[Event]) -> bool:
+def _is_selected_deletion(
+    deletion: Deletion, unit: WriteUnit, bulk_deletions: Sequence[DeletionEvent]
+) -> bool:
     """Return whether a deletion is a single-job removal or belongs to a selected event."""
     return deletion.kind == "remove" or any(
         (event.db, event.base) == (deletion.db, deletion.base)
@@ -347,17 +362,17 @@ def _is_part(deletion: Deletion, unit: Unit, bulk_deletions: Sequence[Event]) ->
     )
 
 
-def _went_back(link: Link, queue: Queue, before: Progress) -> bool | None:
+def _was_rolled_back(link: RedisConnection, queue: Queue, before: QueueCounters) -> bool | None:
     """Return whether a queue was rolled back or deleted since `before`; None if unknown.
 
     If the stream still has the last event of `before`, the queue continued from there, and its
     missing jobs were finished or removed in the meantime.
     """
     last = before.last_event
-    with keyspace.selected(link, queue.db or 0):
-        if events.holds(link, queue, last):
+    with keyspace.using_database(link, queue.db or 0):
+        if events.has_events(link, queue, last):
             return False
-        current = live.progress(link, queue)
+        current = live.read_progress(link, queue)
     is_emptied = current.last_event and not current.first_event  # as by trimEvents(0)
     is_event_missing = (
         last and not is_emptied and event_order(current.first_event) <= event_order(last)
@@ -365,33 +380,35 @@ def _went_back(link: Link, queue: Queue, before: Progress) -> bool | None:
     return True if is_event_missing or retention.was_deleted(before, current) else None
 
 
-def _is_untraced(link: Link, queue: Queue, before: Progress) -> bool:
+def _has_incomplete_events(link: RedisConnection, queue: Queue, before: QueueCounters) -> bool:
     """Return whether a queue had no events before a gap, or later events were trimmed."""
     if not before.last_event:
         return True
-    with keyspace.selected(link, queue.db or 0):
-        current = live.progress(link, queue)
+    with keyspace.using_database(link, queue.db or 0):
+        current = live.read_progress(link, queue)
     is_trimmed = current.events_added is not None and not current.is_untrimmed
     return is_trimmed and event_order(current.first_event) > event_order(before.last_event)
 
 
-def _has_marks(link: Link, queue: Queue) -> bool:
-    with keyspace.selected(link, queue.db or 0):
-        return ask(link, [("EXISTS", queue.key(MARKS))]) == [1]
+def _has_restore_marks(link: RedisConnection, queue: Queue) -> bool:
+    with keyspace.using_database(link, queue.db or 0):
+        return execute_pipeline(link, [("EXISTS", queue.key(RESTORE_MARKERS_SUFFIX))]) == [1]
 
 
-def _done_since(link: Link, queue: Queue, before: Progress) -> Collection[bytes]:
+def _find_finished_since(
+    link: RedisConnection, queue: Queue, before: QueueCounters
+) -> Collection[bytes]:
     """Return the ids of the jobs that ended since `before`, or that a rollback holds back."""
     last = before.last_event
-    with keyspace.selected(link, queue.db or 0):
-        current = live.progress(link, queue)
+    with keyspace.using_database(link, queue.db or 0):
+        current = live.read_progress(link, queue)
         # With incomplete events, a new job with a reused ID could be mistaken for the lost job.
         if not (last and current.first_event) or event_order(current.first_event) > event_order(
             last
         ):
             return ()
-        done = ended(events.read(link, queue, last, current.last_event))
-        if events.holds(link, queue, last):
+        done = find_finished_jobs(events.read(link, queue, last, current.last_event))
+        if events.has_events(link, queue, last):
             return done
         earlier_events = events.read(link, queue, "", last)
         return done.union(

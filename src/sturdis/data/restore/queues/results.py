@@ -8,41 +8,41 @@ from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.access.bullmq.export_format import JobLine, QueuePart, to_bytes, to_text
-from sturdis.data.archive.layout import Segment
-from sturdis.data.archive.stream.parsing import DELETES, Unit, units
+from sturdis.access.bullmq.export_format import JobLine, QueueRecord, to_bytes, to_text
+from sturdis.data.archive.layout import StreamSegment
+from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteUnit, parse_units
 
-Child = tuple[int, bytes]
+ChildKey = tuple[int, bytes]
 """A job's database and key."""
 
-_EVENTS = b":events"
+_EVENTS_SUFFIX = b":events"
 
-MAX_SEARCHED = 100
+MAX_SEARCHED_IDS = 100
 """Up to this many ids, searching a segment for them is faster than parsing it."""
 
 
-class Results:
+class ChildResults:
     """Collects the return values of child jobs."""
 
-    def __init__(self, children: Collection[Child]) -> None:
+    def __init__(self, children: Collection[ChildKey]) -> None:
         self._awaited = set(children)
-        self._deleted: set[Child] = set()
+        self._deleted: set[ChildKey] = set()
         """Child jobs whose data was deleted, so any later return value is invalid."""
-        self._values: dict[Child, bytes] = {}
+        self._values: dict[ChildKey, bytes] = {}
 
     @property
     def is_waiting(self) -> bool:
         """Whether any child job has yet to complete."""
         return bool(self._awaited)
 
-    def read(self, segment: Segment) -> None:
+    def read(self, segment: StreamSegment) -> None:
         """Scan the next segment for changes to the child jobs."""
         ids = (key.rpartition(b":")[2] for _db, key in self._awaited)
-        if len(self._awaited) > MAX_SEARCHED or any(job in segment.body for job in ids):
-            for unit in units(segment):
+        if len(self._awaited) > MAX_SEARCHED_IDS or any(job in segment.body for job in ids):
+            for unit in parse_units(segment):
                 self._apply(unit)
 
-    def add_to(self, line: QueuePart) -> QueuePart:
+    def add_to(self, line: QueueRecord) -> QueueRecord:
         """Return an export line with the results of its child jobs added.
 
         The children stay in its `dependencies`, since one may have been retried. The restore uses
@@ -56,13 +56,13 @@ class Results:
                 processed += (child, to_text(value))
         return replace(line, processed=processed)
 
-    def _apply(self, unit: Unit) -> None:
+    def _apply(self, unit: WriteUnit) -> None:
         # Events come first: the script that completes a job may also delete it.
         for db, name, args in unit.writes:
-            if name == b"XADD" and args[1].endswith(_EVENTS) and b"event" in args:
+            if name == b"XADD" and args[1].endswith(_EVENTS_SUFFIX) and b"event" in args:
                 self._apply_event(db, args)
         for db, name, args in unit.writes:
-            if name in DELETES:
+            if name in DELETE_COMMANDS:
                 self._deleted |= self._awaited & {(db, key) for key in args[1:]}
             elif name in (b"HSET", b"HMSET") and b"timestamp" in args[2::2]:
                 self._deleted.discard((db, args[1]))
@@ -71,7 +71,7 @@ class Results:
         start = args.index(b"event")
         fields = dict(zip(args[start::2], args[start + 1 :: 2], strict=False))
         job = fields.get(b"jobId", b"")
-        child = db, args[1].removesuffix(_EVENTS) + b":" + job
+        child = db, args[1].removesuffix(_EVENTS_SUFFIX) + b":" + job
         if child not in self._awaited:
             return
         if fields[b"event"] == b"completed" and child not in self._deleted:

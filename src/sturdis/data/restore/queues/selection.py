@@ -7,32 +7,32 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from sturdis.data.archive.layout import shown_time
-from sturdis.data.restore.queues.exports import Part
+from sturdis.data.archive.layout import format_time_ms
+from sturdis.data.restore.queues.exports import ExportPart
 from sturdis.errors import ArchiveError
 from sturdis.text import units
 
-SHOWN = 5
+MAX_DELETIONS_SHOWN = 5
 """Maximum number of bulk deletions listed in an error message."""
 
-DELETION = "deletion"
+LEGACY_DELETION_KIND = "deletion"
 """The kind used for losses from older versions of Sturdis, which did not record a cause."""
 
-_FITTING = {
-    "flush": (("flush", "restart", DELETION), ("obliterate",)),
-    "obliterate": (("obliterate", DELETION), ("flush", "restart")),
+_MATCHING_KINDS = {
+    "flush": (("flush", "restart", LEGACY_DELETION_KIND), ("obliterate",)),
+    "obliterate": (("obliterate", LEGACY_DELETION_KIND), ("flush", "restart")),
     "drain": (("drain",), ("eviction", "")),
     "clean": (("clean",), ("",)),
-    "del": (("del", "eviction"), ("drain", "obliterate", DELETION, "")),
+    "del": (("del", "eviction"), ("drain", "obliterate", LEGACY_DELETION_KIND, "")),
 }
 """Maps each `before:KIND` to its exact and fallback deletion kinds."""
 
 
-class Candidate(Struct, frozen=True):
+class DeletionCandidate(Struct, frozen=True):
     """A bulk deletion that affected at least one of the selected queues."""
 
     time_ms: int
-    """The timestamp that identifies the deletion, like `Loss.export_ms`."""
+    """The timestamp that identifies the deletion, like `DeletedJob.export_ms`."""
     unfinished: int = 0
     finished: int = 0
     """The number of finished jobs deleted from the selected queues."""
@@ -47,7 +47,7 @@ class Candidate(Struct, frozen=True):
     kind: str = ""
     base_ms: int = 0
     noticed_ms: int = 0
-    part: Part | None = None
+    part: ExportPart | None = None
 
     @property
     def is_certain(self) -> bool:
@@ -62,25 +62,25 @@ class Candidate(Struct, frozen=True):
     @property
     def what(self) -> str:
         """The deletion's kind and job count, for messages."""
-        jobs = units.counted(self.unfinished + self.finished, "job")
+        jobs = units.pluralize(self.unfinished + self.finished, "job")
         return f"{self.kind or 'unknown cause'}: {jobs}"
 
     def __str__(self) -> str:
-        return f"{shown_time(self.time_ms)} ({self.what})"
+        return f"{format_time_ms(self.time_ms)} ({self.what})"
 
 
-class Selection(Struct, frozen=True):
+class DeletionSelection(Struct, frozen=True):
     """The deletions to restore, and other deletions to report to the user."""
 
-    chosen: Sequence[Candidate]
-    named: Candidate | None = None
+    chosen: Sequence[DeletionCandidate]
+    named: DeletionCandidate | None = None
     """The deletion that the user requested. Its uncertain jobs are also restored."""
-    left: Sequence[Candidate] = ()
+    left: Sequence[DeletionCandidate] = ()
 
 
-def all_after(
-    accidents: Sequence[Candidate], time_ms: int, *, is_export: bool, names_queues: bool
-) -> Selection:
+def select_all_after(
+    accidents: Sequence[DeletionCandidate], time_ms: int, *, is_export: bool, names_queues: bool
+) -> DeletionSelection:
     """Select every deletion after the given time.
 
     Args:
@@ -101,10 +101,12 @@ def all_after(
     has_certain = any(deletion.is_certain for deletion in chosen)
     if names_queues and not (requested or has_certain):  # fall back to unexplained losses
         requested = next((deletion for deletion in chosen if not deletion.kind), None)
-    return Selection(chosen, requested)
+    return DeletionSelection(chosen, requested)
 
 
-def only_first(later: Selection, recent: Sequence[Candidate]) -> Selection:
+def select_first(
+    later: DeletionSelection, recent: Sequence[DeletionCandidate]
+) -> DeletionSelection:
     """Narrow a selection to one deletion, and list other unresolved losses separately."""
     certain = [deletion for deletion in later.chosen if deletion.is_certain]
     first = later.named or next(iter(certain), None)
@@ -114,34 +116,38 @@ def only_first(later: Selection, recent: Sequence[Candidate]) -> Selection:
     remaining |= {deletion.time_ms: deletion for deletion in certain if deletion.may_need_restore}
     remaining.pop(first.time_ms, None)
     before = [deletion for deletion in later.chosen if deletion.base_ms <= first.base_ms]
-    return Selection(
-        _with_doubtful(first, before), later.named, [*map(remaining.__getitem__, sorted(remaining))]
+    return DeletionSelection(
+        _include_uncertain(first, before),
+        later.named,
+        [*map(remaining.__getitem__, sorted(remaining))],
     )
 
 
-def fitting(accidents: Sequence[Candidate], kind: str) -> list[Candidate]:
+def find_best_matches(accidents: Sequence[DeletionCandidate], kind: str) -> list[DeletionCandidate]:
     """Return the deletions that best match `kind`, or the most severe if it is empty."""
-    ranks = [(_rank(deletion, kind), deletion) for deletion in accidents]
+    ranks = [(_rank_match(deletion, kind), deletion) for deletion in accidents]
     ranked = [((deletion.is_accepted, rank), deletion) for rank, deletion in ranks if rank]
     best = min((rank for rank, _deletion in ranked), default=None)
     return [deletion for rank, deletion in ranked if rank == best]
 
 
-def _rank(deletion: Candidate, kind: str) -> int:
+def _rank_match(deletion: DeletionCandidate, kind: str) -> int:
     """Rank how well a deletion matches `kind`, where 1 is best and 0 is no match."""
     if kind:
-        matching, similar = _FITTING[kind]
+        matching, similar = _MATCHING_KINDS[kind]
         if deletion.kind in matching:
             return 1 if deletion.is_deletion else 2
         return 3 if deletion.kind in similar else 0
-    if deletion.is_major or deletion.kind == DELETION:
+    if deletion.is_major or deletion.kind == LEGACY_DELETION_KIND:
         return 1
     if deletion.is_deletion:
         return 2
     return 3 if deletion.unfinished and deletion.kind != "remove" else 4
 
 
-def single(accidents: Sequence[Candidate], kind: str, *, names_queues: bool) -> Selection | None:
+def select_single(
+    accidents: Sequence[DeletionCandidate], kind: str, *, names_queues: bool
+) -> DeletionSelection | None:
     """Select the deletion for `before:KIND`, or for `latest` if `kind` is empty.
 
     Return None if no deletion matches.
@@ -149,37 +155,39 @@ def single(accidents: Sequence[Candidate], kind: str, *, names_queues: bool) -> 
     Raises:
         ArchiveError: `archive.moment` if several deletions match.
     """
-    matches = fitting(accidents, kind)
+    matches = find_best_matches(accidents, kind)
     if not matches:
         return None
     unresolved = [deletion for deletion in matches if deletion.may_need_restore]
     if kind == "flush" or not (kind or names_queues):
         chosen = matches[-1]  # even if already restored, so that reruns are idempotent
     elif len(unresolved) > 1:
-        raise _several_fit(unresolved)
+        raise _multiple_matches_error(unresolved)
     else:
         chosen = (unresolved or matches)[-1]
     nearby = [deletion for deletion in accidents if deletion.base_ms == chosen.base_ms]
     losses = (deletion for deletion in accidents if deletion.is_open and deletion.is_certain)
     remaining = [deletion for deletion in losses if deletion is not chosen]
-    return Selection(
-        _with_doubtful(chosen, nearby), chosen if names_queues or kind else None, remaining
+    return DeletionSelection(
+        _include_uncertain(chosen, nearby), chosen if names_queues or kind else None, remaining
     )
 
 
-def _with_doubtful(chosen: Candidate, nearby: Sequence[Candidate]) -> list[Candidate]:
+def _include_uncertain(
+    chosen: DeletionCandidate, nearby: Sequence[DeletionCandidate]
+) -> list[DeletionCandidate]:
     """Add nearby removals and unexplained losses, so that the plan can count them."""
     uncertain = (deletion for deletion in nearby if not deletion.is_certain)
     return [chosen, *(deletion for deletion in uncertain if deletion is not chosen)]
 
 
-def _several_fit(candidates: Sequence[Candidate]) -> ArchiveError:
+def _multiple_matches_error(candidates: Sequence[DeletionCandidate]) -> ArchiveError:
     newest_first = sorted(candidates, key=lambda deletion: -deletion.time_ms)
-    points = [*dict.fromkeys(shown_time(deletion.time_ms) for deletion in newest_first)]
-    options = "".join(f"\n  --to {point} --only" for point in points[:SHOWN])
+    points = [*dict.fromkeys(format_time_ms(deletion.time_ms) for deletion in newest_first)]
+    options = "".join(f"\n  --to {point} --only" for point in points[:MAX_DELETIONS_SHOWN])
     return ArchiveError(
         "archive.moment",
         "several bulk deletions match, so nothing was restored",
-        why=f"the matches are {units.listed([*map(str, newest_first)], SHOWN)}",
+        why=f"the matches are {units.format_list([*map(str, newest_first)], MAX_DELETIONS_SHOWN)}",
         do=f"run the command again, and replace any --to option with one of these:{options}",
     )

@@ -16,40 +16,40 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.access.bullmq.export_file import OTHER_TMPDIR, ExportFile
+from sturdis.access.bullmq.export_file import TMPDIR_ADVICE, ExportFile
 from sturdis.access.bullmq.export_format import (
+    ExportSource,
     JobLine,
     QueueLine,
-    QueuePart,
-    Source,
+    QueueRecord,
     to_bytes,
     to_text,
 )
-from sturdis.access.bullmq.restore.conflicts import Conflict, Renames
-from sturdis.access.bullmq.rules import Policy
+from sturdis.access.bullmq.restore.conflicts import Conflict, JobIdMapper
+from sturdis.access.bullmq.rules import RestorePolicy
 from sturdis.access.local import clock
 from sturdis.access.local.temporary import temporary_folder
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import layout, losses, segments
-from sturdis.data.archive.layout import Chain, Segment
+from sturdis.data.archive.layout import Chain, StreamSegment
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.loss import loss_detection, review, unrecorded
-from sturdis.data.archive.stream.loss.deletion_index import Index, scan
-from sturdis.data.archive.stream.loss.deletions import Detector, Event, grouped
+from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex, scan
+from sturdis.data.archive.stream.loss.deletions import DeletionDetector, DeletionEvent, group_traces
 from sturdis.data.restore import plan, points, run
-from sturdis.data.restore.fetching import Tell
+from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import AtOffset, AtTime
 from sturdis.data.restore.queues import pauses
-from sturdis.data.restore.queues.bulk_deletions import Restart, is_one_accident
+from sturdis.data.restore.queues.bulk_deletions import RestartEvent, is_same_deletion
 from sturdis.data.restore.queues.lost_jobs import LostJobs
-from sturdis.data.restore.queues.outcomes import Found, OtherAccident, Scope
-from sturdis.data.restore.queues.replay import Replay, Scratch, every_queue
-from sturdis.data.restore.queues.results import Results
-from sturdis.model.bullmq.queues import Queue, at_base
+from sturdis.data.restore.queues.outcomes import RestoreScope, SearchResult, UnrestoredDeletion
+from sturdis.data.restore.queues.replay import StreamReplay, TempServerFactory, list_all_queues
+from sturdis.data.restore.queues.results import ChildResults
+from sturdis.model.bullmq.queues import Queue, queue_from_base
 
-_QUEUE_KEY = re.compile(rb":(?:id|meta|wait)\r\n")
+_QUEUE_KEY_PATTERN = re.compile(rb":(?:id|meta|wait)\r\n")
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ class UndoRequest:
     since: AtTime | AtOffset
     queues: Sequence[Queue]
     """Empty selects all queues. A `db` of None matches the name in every database."""
-    policy: Policy = field(default_factory=Policy)
+    policy: RestorePolicy = field(default_factory=RestorePolicy)
     server: str | None = None
     """The temporary server's binary, or None to use a compatible installed one."""
     only: bool = False
@@ -73,14 +73,14 @@ class UndoRequest:
     """Whether the server is known to have restarted with no data."""
 
 
-class _Span(Struct, frozen=True):
+class _ChainSpan(Struct, frozen=True):
     """The segments of a chain that end after both `offset` and `time_ms`."""
 
     chain: Chain
     offset: int = 0
     time_ms: int = 0
 
-    def read(self, store: Store, tell: Tell, doing: str) -> Iterator[Segment]:
+    def read(self, store: Store, tell: ProgressCallback, doing: str) -> Iterator[StreamSegment]:
         """Yield the segments in this span, verifying that each follows the previous one."""
         all_objects = self.chain.segments
         skipped_count = sum(
@@ -103,7 +103,7 @@ class _Span(Struct, frozen=True):
             previous = segment
 
 
-class Search:
+class LostJobSearch:
     """Searches for lost jobs from a restore point to the end of the backup.
 
     Every method raises `SturdisError` as `run.restore` does.
@@ -116,20 +116,26 @@ class Search:
     """
 
     def __init__(
-        self, request: UndoRequest, folder: Path, tell: Tell, scratch: Scratch | None = None
+        self,
+        request: UndoRequest,
+        folder: Path,
+        tell: ProgressCallback,
+        scratch: TempServerFactory | None = None,
     ) -> None:
         self._request, self._on_progress, self._store = request, tell, open_store(request.store)
-        self._chains = segments.chains(self._store)
-        self._spans = _spans(self._store, self._chains, request.since)
-        scratch = scratch or local_scratch(request.store, request.server, tell)
-        self._scope = Scope(request.queues, request.db)
-        self.replay = Replay(self._scope, scratch, folder, undo_removals=request.policy.removed)
-        self.gaps = points.gaps_between(self._store, [span.chain for span in self._spans])
-        self._selected_events: list[Event] = []
-        self._skipped_events: list[Event] = []
+        self._chains = segments.load_chains(self._store)
+        self._spans = _build_spans(self._store, self._chains, request.since)
+        scratch = scratch or make_temp_server_factory(request.store, request.server, tell)
+        self._scope = RestoreScope(request.queues, request.db)
+        self.replay = StreamReplay(
+            self._scope, scratch, folder, undo_removals=request.policy.removed
+        )
+        self.gaps = points.find_chain_gaps(self._store, [span.chain for span in self._spans])
+        self._selected_events: list[DeletionEvent] = []
+        self._skipped_events: list[DeletionEvent] = []
 
     def find_losses(
-        self, live: Link | None = None, *, positions: Collection[str] | None = None
+        self, live: RedisConnection | None = None, *, positions: Collection[str] | None = None
     ) -> list[LostJobs]:
         """Return the losses of each queue.
 
@@ -149,21 +155,21 @@ class Search:
             if any(history.has_losses for history in self.replay.histories.values()):
                 replay_span = span  # replay it all, as lost jobs may have been restored
             elif events:
-                replay_span = _Span(span.chain, min(event.offset for event in events))
+                replay_span = _ChainSpan(span.chain, min(event.offset for event in events))
             else:
                 continue
             segment_iter = replay_span.read(self._store, self._on_progress, "following the jobs")
             self.replay.replay_segments(segment_iter, replay_span.offset, events)
         if live and self._detect_gap_loss(self._spans[-1].chain, live):
-            self.gaps.append(plan.Gap(self._selected_events[-1].time_ms, clock.now_ms(), None))
+            self.gaps.append(plan.ChainGap(self._selected_events[-1].time_ms, clock.now_ms(), None))
         return [LostJobs(*pair, self._request.policy) for pair in self.replay.histories.items()]
 
     def write(
         self,
         lost: Sequence[LostJobs],
         path: Path,
-        advice: str = OTHER_TMPDIR,
-        target: Link | None = None,
+        advice: str = TMPDIR_ADVICE,
+        target: RedisConnection | None = None,
     ) -> None:
         """Write the restorable jobs to a new export file. `advice` is shown if writing fails."""
         earlier_renames = (
@@ -173,14 +179,14 @@ class Search:
             if loss.new_id and loss.fate == "back"
         )
         renames, name = (
-            Renames({conflict.key: conflict for conflict in earlier_renames}),
-            _file_name(self._selected_events),
+            JobIdMapper({conflict.key: conflict for conflict in earlier_renames}),
+            _make_file_id(self._selected_events),
         )
         for jobs in lost:
             jobs.outcome.added_again = [
                 (to_text(loss.job.id), to_text(loss.job.timestamp), name) for loss in jobs.reused
             ]
-        with closing(self.replay), ExportFile(path, Source(), name, advice) as file:
+        with closing(self.replay), ExportFile(path, ExportSource(), name, advice) as file:
             results = self._collect_child_results(lost)
             for jobs in (jobs for jobs in lost if not jobs.is_empty):
                 lines = (results.add_to(line) for line in jobs.iter_lines(self.replay.load, name))
@@ -191,10 +197,10 @@ class Search:
                         else line
                         for line in lines
                     )
-                file.write(_relinked(line, renames) for line in lines)
+                file.write(_update_references(line, renames) for line in lines)
             file.finish()
 
-    def _collect_child_results(self, lost: Sequence[LostJobs]) -> Results:
+    def _collect_child_results(self, lost: Sequence[LostJobs]) -> ChildResults:
         """Find the children that survived their parents, and have completed since."""
         awaited: set[tuple[int, bytes]] = set()
         restored: set[tuple[int, bytes]] = set()
@@ -203,17 +209,17 @@ class Search:
             children = jobs.iter_pending_children(self.replay.load)
             awaited.update((db, to_bytes(child)) for child in children)
             restored.update((db, jobs.queue.key(loss.job.id)) for loss in jobs.restored)
-        results = Results(awaited - restored)
+        results = ChildResults(awaited - restored)
         for span in self._spans if results.is_waiting else ():
             for segment in span.read(self._store, self._on_progress, "following the children"):
                 results.read(segment)
         return results
 
-    def found(self, lost: Sequence[LostJobs]) -> Found:
+    def found(self, lost: Sequence[LostJobs]) -> SearchResult:
         """Summarize the search and its losses."""
         since = self._request.since
         is_user_time = self._request.eviction is None
-        return Found(
+        return SearchResult(
             outcomes=[
                 jobs.outcome
                 for jobs in lost
@@ -222,25 +228,25 @@ class Search:
                 or jobs.outcome.removed_schedulers
                 or jobs.outcome.unwritable
             ],
-            others=[*map(OtherAccident.from_event, self._skipped_events)],
+            others=[*map(UnrestoredDeletion.from_event, self._skipped_events)],
             since_ms=since.time_ms if isinstance(since, AtTime) and is_user_time else None,
             start_ms=min(chain.snapshots[0].time_ms for chain in self._chains if chain.snapshots),
-            end_ms=segments.end_place(self._store, self._spans[-1].chain).time_ms,
+            end_ms=segments.read_end_position(self._store, self._spans[-1].chain).time_ms,
             events=self._selected_events,
             gaps=self.gaps,
         )
 
-    def _detect_gap_loss(self, before: Chain, after: Chain | Link) -> bool:
+    def _detect_gap_loss(self, before: Chain, after: Chain | RedisConnection) -> bool:
         """Return whether the server lost anything in the gap after a chain."""
         if self._request.eviction or (self._request.only and self._get_first_deletion()):
             return False
-        restart = Restart.from_chain_end(self._store, before)
+        restart = RestartEvent.from_chain_end(self._store, before)
         end = AtOffset(restart.offset, restart.history)
-        start: AtOffset | Link
+        start: AtOffset | RedisConnection
         went_back_whole = self._request.started_empty
         affected: set[Queue] = set()
         if isinstance(after, Chain):
-            start = _start_of(self._store, after)
+            start = _get_chain_start(self._store, after)
             until_ms = after.snapshots[0].time_ms
             for loss in self._confirmed_restart_losses:
                 if loss.chain == before.name:
@@ -261,25 +267,29 @@ class Search:
         return True
 
     @cached_property
-    def _confirmed_restart_losses(self) -> list[losses.Loss]:
+    def _confirmed_restart_losses(self) -> list[losses.StreamLoss]:
         """Unresolved losses that are known to have occurred during a backup gap."""
-        open_losses = loss_detection.reviewed(self._store).losses
+        open_losses = loss_detection.load_updated_review(self._store).losses
         return [loss for loss in open_losses if loss.cause == "restart" and not loss.unknown]
 
-    def _scan_events(self, span: _Span) -> Iterator[Event]:
+    def _scan_events(self, span: _ChainSpan) -> Iterator[DeletionEvent]:
         segment_iter = span.read(self._store, self._on_progress, "searching the archive")
         bases = [queue.base_bytes for queue in self._request.queues]
         traces = (
-            trace for trace in scan(segment_iter, Detector(bases)) if trace.offset >= span.offset
+            trace
+            for trace in scan(segment_iter, DeletionDetector(bases))
+            if trace.offset >= span.offset
         )
-        events = grouped(Index(self._store).add_job_counts(span.chain, traces, ("del",)))
+        events = group_traces(
+            DeletionIndex(self._store).add_job_counts(span.chain, traces, ("del",))
+        )
         return (event for event in events if self._scope.covers(event.db, event.base))
 
-    def _select_events(self, events: Iterator[Event], chain: Chain) -> list[Event]:
+    def _select_events(self, events: Iterator[DeletionEvent], chain: Chain) -> list[DeletionEvent]:
         """Select and return the deletion events to restore."""
         start = len(self._selected_events)
         if period := self._request.eviction:
-            acknowledged = review.Acknowledged(self._store, chain.name)
+            acknowledged = review.AcknowledgedDeletions(self._store, chain.name)
             self._selected_events += (
                 event
                 for event in events
@@ -297,45 +307,45 @@ class Search:
                 if self._request.only and event.kind != "remove"
                 else None
             )
-            is_undone = first is None or is_one_accident(first, event)
+            is_undone = first is None or is_same_deletion(first, event)
             (self._selected_events if is_undone else self._skipped_events).append(event)
         return self._selected_events[start:]
 
-    def _get_first_deletion(self) -> Event | None:
+    def _get_first_deletion(self) -> DeletionEvent | None:
         return next((event for event in self._selected_events if event.kind != "remove"), None)
 
 
-def find(
+def export_lost_jobs(
     request: UndoRequest,
     path: Path,
-    tell: Tell,
-    live: Link | None = None,
-    target: Link | None = None,
-) -> Found:
-    """Write the jobs deleted after a point to a new export file. Raises as `Search` does."""
+    tell: ProgressCallback,
+    live: RedisConnection | None = None,
+    target: RedisConnection | None = None,
+) -> SearchResult:
+    """Write the jobs deleted after a point to a new export file. Raises as `LostJobSearch` does."""
     with temporary_folder("undo") as folder:
-        search = Search(request, folder, tell)
+        search = LostJobSearch(request, folder, tell)
         lost = search.find_losses(live)
         search.write(lost, path, target=target)
     return search.found(lost)
 
 
-def stored_queues(
-    address: str, expected: Sequence[Queue], server: str | None, tell: Tell
+def iter_stored_queues(
+    address: str, expected: Sequence[Queue], server: str | None, tell: ProgressCallback
 ) -> Iterator[set[Queue]]:
     """Yield the queues found in the backup's stream and in each chain's first snapshot.
 
     The stream is searched first because it needs no temporary server, and is sufficient if it
     contains all `expected` queues.
     """
-    store, scratch = open_store(address), local_scratch(address, server, tell)
-    restorable, _unopened = encryption.searchable(store, segments.chains(store))
+    store, scratch = open_store(address), make_temp_server_factory(address, server, tell)
+    restorable, _unopened = encryption.find_searchable_chains(store, segments.load_chains(store))
     if not restorable:
-        raise plan.no_snapshot()
+        raise plan.no_snapshot_error()
     bases: set[bytes] = set()
 
     def get_seen_queues() -> set[Queue]:
-        return {*filter(None, map(at_base, bases))}
+        return {*filter(None, map(queue_from_base, bases))}
 
     for chain in reversed(restorable):
         segment_iter, total = (
@@ -343,56 +353,66 @@ def stored_queues(
             sum(entry.count for entry in chain.segments),
         )
         for segment in points.with_progress(segment_iter, total, tell, "looking for the queue"):
-            ends = (match.start() for match in _QUEUE_KEY.finditer(segment.body))
+            ends = (match.start() for match in _QUEUE_KEY_PATTERN.finditer(segment.body))
             bases.update(segment.body[segment.body.rfind(b"\n", 0, end) + 1 : end] for end in ends)
             if all(queue.base_bytes in bases for queue in expected):
                 yield get_seen_queues()
     for chain in reversed(restorable):
-        with scratch(_start_of(store, chain)) as conn:
-            initial_queues = {*every_queue(conn)}
+        with scratch(_get_chain_start(store, chain)) as conn:
+            initial_queues = {*list_all_queues(conn)}
         yield get_seen_queues() | initial_queues
 
 
-def local_scratch(store: str, server: str | None, tell: Tell) -> Scratch:
+def make_temp_server_factory(
+    store: str, server: str | None, tell: ProgressCallback
+) -> TempServerFactory:
     """Return a function that starts a temporary server on this machine."""
 
     @contextmanager
-    def scratch(position: AtOffset) -> Iterator[Link]:
-        restore = run.Restoring(run.RestoreRequest(store, position, server), tell)
-        with run.as_it_was(restore) as (_fetched, temp_server):
+    def scratch(position: AtOffset) -> Iterator[RedisConnection]:
+        restore = run.RestoreSession(run.RestoreRequest(store, position, server), tell)
+        with run.temporary_server_at(restore) as (_fetched, temp_server):
             yield temp_server.link
 
     return scratch
 
 
-def _start_of(store: Store, chain: Chain) -> AtOffset:
+def _get_chain_start(store: Store, chain: Chain) -> AtOffset:
     first = chain.snapshots[0]
     return AtOffset(first.offset, segments.read_record(store, chain, first).history)
 
 
-def _spans(store: Store, chains: Sequence[Chain], since: AtTime | AtOffset) -> list[_Span]:
+def _build_spans(
+    store: Store, chains: Sequence[Chain], since: AtTime | AtOffset
+) -> list[_ChainSpan]:
     restorable = [chain for chain in chains if chain.snapshots]
     if isinstance(since, AtOffset):
-        first = _Span(points.choose(store, chains, since).chain, offset=since.offset)
+        first = _ChainSpan(
+            points.select_restore_objects(store, chains, since).chain, offset=since.offset
+        )
     elif restorable:
         started_chains = [
             chain for chain in restorable if chain.snapshots[0].time_ms <= since.time_ms
         ]
-        first = _Span(
+        first = _ChainSpan(
             started_chains[-1] if started_chains else restorable[0], time_ms=since.time_ms
         )
     else:
-        raise plan.no_snapshot()
-    return [first, *(_Span(chain) for chain in restorable if chain.name > first.chain.name)]
+        raise plan.no_snapshot_error()
+    return [first, *(_ChainSpan(chain) for chain in restorable if chain.name > first.chain.name)]
 
 
-def _file_name(events: Sequence[Event]) -> str:
+def _make_file_id(events: Sequence[DeletionEvent]) -> str:
     """Return a stable file ID for a deletion, so that restore markers match on reruns."""
     last = ([event for event in events if event.kind != "remove"] or events)[-1:]
-    return losses.file_of(last[0].history, last[0].end) if last else losses.file_of("", 0)
+    return (
+        losses.compute_file_id(last[0].history, last[0].end)
+        if last
+        else losses.compute_file_id("", 0)
+    )
 
 
-def _relinked(line: QueuePart, renames: Renames) -> QueuePart:
+def _update_references(line: QueueRecord, renames: JobIdMapper) -> QueueRecord:
     """Update a job's references to parents and children that an earlier restore gave new ids."""
     if isinstance(line, JobLine) and renames.conflicts:
         return replace(renames.apply(line), id=line.id, place=line.place)

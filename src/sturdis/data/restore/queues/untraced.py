@@ -4,14 +4,14 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from sturdis.access.bullmq.export_format import JobLine, QueueLine, QueuePart, to_bytes
+from sturdis.access.bullmq.export_format import JobLine, QueueLine, QueueRecord, to_bytes
 from sturdis.data.archive import rollbacks
-from sturdis.data.archive.losses import scheduler_of
-from sturdis.data.archive.rollbacks import EarlierJob, Presence, identify_job
-from sturdis.model.bullmq.queues import DELAY_UNIT, FINISHED
+from sturdis.data.archive.losses import get_scheduler_prefix
+from sturdis.data.archive.rollbacks import PreRestartJob, Presence, identify_job
+from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES
 
 
-class Untraced(Struct):
+class UntracedJobs(Struct):
     """IDs of missing jobs that may have survived the rollback."""
 
     kept: set[bytes] = set()
@@ -19,9 +19,13 @@ class Untraced(Struct):
     may_have_run: set[bytes] = set()
 
 
-def judge_missing_jobs(
-    before: Iterable[QueuePart], after: Iterable[QueuePart], until_ms: int, *, trust_survivors: bool
-) -> Untraced:
+def classify_missing_jobs(
+    before: Iterable[QueueRecord],
+    after: Iterable[QueueRecord],
+    until_ms: int,
+    *,
+    trust_survivors: bool,
+) -> UntracedJobs:
     """Compare a queue's exports from before and after a gap that ended at `until_ms`."""
     timestamps: dict[str, str] = {}
     counter = 0
@@ -33,24 +37,24 @@ def judge_missing_jobs(
             counter = line.last_id
             is_paused = line.is_paused
 
-    jobs: dict[bytes, EarlierJob] = {}
+    jobs: dict[bytes, PreRestartJob] = {}
     runnable: set[bytes] = set()
     for line in before:
-        if not isinstance(line, JobLine) or scheduler_of(to_bytes(line.id)):
+        if not isinstance(line, JobLine) or get_scheduler_prefix(to_bytes(line.id)):
             continue
         presence: Presence = "missing"
         if line.id in timestamps:
             is_same = timestamps[line.id] == line.fields["timestamp"]
             presence = "present" if is_same else "id_reused"
-        jobs[to_bytes(line.id)] = EarlierJob(*identify_job(line), presence)
-        is_due = line.state != "delayed" or float(line.place) / DELAY_UNIT <= until_ms
-        if is_due and not is_paused and line.state not in FINISHED:
+        jobs[to_bytes(line.id)] = PreRestartJob(*identify_job(line), presence)
+        is_due = line.state != "delayed" or float(line.place) / DELAY_SCORE_MULTIPLIER <= until_ms
+        if is_due and not is_paused and line.state not in FINISHED_STATES:
             runnable.add(to_bytes(line.id))
 
     cutoff = rollbacks.find_cutoff(jobs.values(), counter)
     if not trust_survivors:
         cutoff = cutoff.ignore_survivors()
-    result = Untraced()
+    result = UntracedJobs()
     for job_id, job in jobs.items():
         side = cutoff.locate(job.number, job.timestamp)
         if job.presence != "present" and side == "kept":

@@ -28,51 +28,53 @@ from sturdis.model.spec import Memory, Pod, Spec, Thresholds, Toleration
 from sturdis.model.spec.failover import Failover
 from sturdis.text import units
 
-LIMIT, MAXMEMORY, SIZE = 1_234_567_891, 612_745_679, 9_876_543_211
-CPU, CPU_LIMIT = "4091m", "4093m"
-LONGEST_SCRIPT, LOST_NODE = 7_364_519, 8_475_621
-THRESHOLDS = Thresholds(connections=918_273, memory_percent=9173, waiting_jobs=564_738_291)
+LIMIT_MARKER, MAXMEMORY_MARKER, SIZE_MARKER = 1_234_567_891, 612_745_679, 9_876_543_211
+CPU_MARKER, CPU_LIMIT_MARKER = "4091m", "4093m"
+SCRIPT_TIMEOUT_MARKER, NODE_TIMEOUT_MARKER = 7_364_519, 8_475_621
+THRESHOLD_MARKERS = Thresholds(connections=918_273, memory_percent=9173, waiting_jobs=564_738_291)
 """Unique numbers that stand for Helm values in the rendered text. Numbers derived from them stay
 below every cap, so they are unique too."""
 
-_START_SECONDS = math.ceil(liveness.start_budget(MAXMEMORY))
+_START_SECONDS = math.ceil(liveness.compute_start_timeout(MAXMEMORY_MARKER))
 
-NUMBERS = {
-    f"{LIMIT}": "<<value:limit>>",
-    f"{MAXMEMORY}": "<<value:maxmemory>>",
-    f"{MAXMEMORY // 10}": "<<value:backlog>>",
-    f"{SIZE}": "<<value:size>>",
-    units.rounded_quantity(MAXMEMORY): "<<value:maxmemoryText>>",
-    units.rounded_quantity(LIMIT): "<<value:limitText>>",
+NUMBER_PLACEHOLDERS = {
+    f"{LIMIT_MARKER}": "<<value:limit>>",
+    f"{MAXMEMORY_MARKER}": "<<value:maxmemory>>",
+    f"{MAXMEMORY_MARKER // 10}": "<<value:backlog>>",
+    f"{SIZE_MARKER}": "<<value:size>>",
+    units.format_quantity(MAXMEMORY_MARKER): "<<value:maxmemoryText>>",
+    units.format_quantity(LIMIT_MARKER): "<<value:limitText>>",
     f"= {_START_SECONDS} s": "= <<value:startSeconds>> s",
     f"failureThreshold: {_START_SECONDS}": "failureThreshold: <<value:startSeconds>>",
-    f"{LOST_NODE}": "<<value:lostNodeSeconds>>",
-    CPU: "<<value:cpu>>",
-    CPU_LIMIT: "<<value:cpuLimit>>",
-    f"{THRESHOLDS.connections}": "<<value:connections>>",
-    f"{THRESHOLDS.memory_percent} %": "<<value:memoryPercent>> %",
-    f"> {THRESHOLDS.memory_percent / 100}": "> <<value:memoryShare>>",
-    f"{THRESHOLDS.waiting_jobs}": "<<value:waitingJobs>>",
-    f"{sentinel_conf.down_after(LONGEST_SCRIPT)}": "<<value:downAfter>>",
-    f"{sentinel_conf.REPL_TIMEOUT + LONGEST_SCRIPT}": "<<value:replTimeout>>",
-    f"{haproxy_conf.master_timeout(LONGEST_SCRIPT)}": "<<value:masterTimeout>>",
-    f"{liveness.silent_probes(LONGEST_SCRIPT)}": "<<value:silentProbes>>",
+    f"{NODE_TIMEOUT_MARKER}": "<<value:lostNodeSeconds>>",
+    CPU_MARKER: "<<value:cpu>>",
+    CPU_LIMIT_MARKER: "<<value:cpuLimit>>",
+    f"{THRESHOLD_MARKERS.connections}": "<<value:connections>>",
+    f"{THRESHOLD_MARKERS.memory_percent} %": "<<value:memoryPercent>> %",
+    f"> {THRESHOLD_MARKERS.memory_percent / 100}": "> <<value:memoryShare>>",
+    f"{THRESHOLD_MARKERS.waiting_jobs}": "<<value:waitingJobs>>",
+    f"{sentinel_conf.compute_down_after_ms(SCRIPT_TIMEOUT_MARKER)}": "<<value:downAfter>>",
+    f"{sentinel_conf.REPL_TIMEOUT + SCRIPT_TIMEOUT_MARKER}": "<<value:replTimeout>>",
+    f"{haproxy_conf.master_timeout(SCRIPT_TIMEOUT_MARKER)}": "<<value:masterTimeout>>",
+    f"{liveness.compute_failure_threshold(SCRIPT_TIMEOUT_MARKER)}": "<<value:silentProbes>>",
 }
-_NUMBER = re.compile(rf"(?<![\w.])(?:{'|'.join(map(re.escape, NUMBERS))})(?!\w)")
+_NUMBER_PATTERN = re.compile(
+    rf"(?<![\w.])(?:{'|'.join(map(re.escape, NUMBER_PLACEHOLDERS))})(?!\w)"
+)
 
-_FIELD = re.compile(r"<<value:(\w+)>>@?")
+_FIELD_PATTERN = re.compile(r"<<value:(\w+)>>@?")
 """Matches the placeholder of a Helm value. A trailing @ marks an image pinned by digest."""
 
-_OPTIONAL = re.compile(r'( *\w+:) "<<value:(\w+)\?>>"')
+_OPTIONAL_LINE_PATTERN = re.compile(r'( *\w+:) "<<value:(\w+)\?>>"')
 """Matches a line that is omitted when its field is empty."""
 
-_ITEMS = re.compile(r'( *-) key: "<<value:(\w+)\*>>"')
+_LIST_ITEMS_PATTERN = re.compile(r'( *-) key: "<<value:(\w+)\*>>"')
 """Matches a placeholder line that expands to the items of a list."""
 
-_COMMENT = re.compile(r"( *# )(<<value:maxmemoryText>>.*)")
+_MAXMEMORY_COMMENT_PATTERN = re.compile(r"( *# )(<<value:maxmemoryText>>.*)")
 """The comment on maxmemory in redis.conf, whose line breaks depend on the numbers in it."""
 
-PLACEMENT = {
+POD_FIELD_MARKERS = {
     "nodeSelector": {"<<value:nodeSelector>>": ""},
     "tolerations": [{"key": "<<value:tolerations*>>"}],
     "affinity": {"<<value:affinity>>": ""},
@@ -87,7 +89,7 @@ OPTIONAL_OBJECTS = {
 }
 
 
-def marked(spec: Spec, on: Variant = frozenset()) -> Spec:
+def insert_placeholders(spec: Spec, on: Variant = frozenset()) -> Spec:
     """Return the spec with a placeholder for each Helm value; `on` names the options that are set.
 
     Environments that give the same result can share one template.
@@ -98,51 +100,53 @@ def marked(spec: Spec, on: Variant = frozenset()) -> Spec:
     has_password = "passwordSecret" in on or metadata.is_replicated(spec)
     secret = "<<value:passwordSecret>>" if has_password else None
     pod = Pod(
-        cpu=CPU,
-        cpu_limit=CPU_LIMIT if "cpuLimit" in on else None,
+        cpu=CPU_MARKER,
+        cpu_limit=CPU_LIMIT_MARKER if "cpuLimit" in on else None,
         node_selector={"<<value:nodeSelector>>": ""},
         tolerations=(Toleration(key="<<value:tolerations*>>"),),
         affinity={"<<value:affinity>>": ""} if "affinity" in on else {},
         priority_class="<<value:priorityClass?>>",
         pull_secrets=("<<value:imagePullSecrets>>",),
-        lost_node_seconds=LOST_NODE if "lostNodeSeconds" in on else None,
+        lost_node_seconds=NODE_TIMEOUT_MARKER if "lostNodeSeconds" in on else None,
     )
     monitoring = replace(
         spec.monitoring,
         exporter=replace(spec.monitoring.exporter, image=f"<<value:exporterImage>>{server}"),
-        service_monitor=True, rules=True, dashboard=True, thresholds=THRESHOLDS,
+        service_monitor=True, rules=True, dashboard=True, thresholds=THRESHOLD_MARKERS,
     )  # fmt: skip
     return replace(
         spec,
         engine=replace(spec.engine, image=f"<<value:engineImage>>{server}"),
         tools=replace(spec.tools, image=f"<<value:toolsImage>>{tools}"),
         proxy=replace(spec.proxy, image=spec.proxy.image and f"<<value:proxyImage>>{proxy}"),
-        memory=Memory(limit=LIMIT, maxmemory=MAXMEMORY),
-        storage=replace(spec.storage, storage_class="<<value:storageClass?>>", size=SIZE),
+        memory=Memory(limit=LIMIT_MARKER, maxmemory=MAXMEMORY_MARKER),
+        storage=replace(spec.storage, storage_class="<<value:storageClass?>>", size=SIZE_MARKER),
         access=replace(spec.access, password_secret=secret),
-        failover=Failover(LONGEST_SCRIPT),
+        failover=Failover(SCRIPT_TIMEOUT_MARKER),
         pod=pod, monitoring=monitoring, labels={}, annotations={},
     )  # fmt: skip
 
 
-def template(spec: Spec) -> str:
+def build_template(spec: Spec) -> str:
     """Return the template of a deployment's objects, without the user's labels and annotations."""
     rendered = {
-        variant: objects.deployment(marked(spec, variant))
-        for variant in variants.every_variant(list(_switches(spec)))
+        variant: objects.deployment(insert_placeholders(spec, variant))
+        for variant in variants.list_variants(list(_iter_switches(spec)))
     }
     lines: list[str] = []
     for name, manifest in rendered[frozenset()].items():
         if manifest["kind"] == NAMESPACE.kind:
             continue
-        texts = _texts({variant: by_file[name] for variant, by_file in rendered.items()}, spec)
-        document = ["---", *variants.merge(texts, _fill)]
+        texts = _render_variants(
+            {variant: by_file[name] for variant, by_file in rendered.items()}, spec
+        )
+        document = ["---", *variants.merge(texts, _to_template_line)]
         switch = OPTIONAL_OBJECTS.get(name)
         lines += [f"{{{{- if .{switch} }}}}", *document, "{{- end }}"] if switch else document
     return "\n".join(lines)
 
 
-def _switches(spec: Spec) -> Iterator[str]:
+def _iter_switches(spec: Spec) -> Iterator[str]:
     """Yield the template fields that add or remove parts of the objects when they are set."""
     yield from ("cpuLimit", "affinity", "serverDigest", "lostNodeSeconds")
     if not metadata.is_replicated(spec):
@@ -153,48 +157,52 @@ def _switches(spec: Spec) -> Iterator[str]:
         yield "toolsDigest"
 
 
-def _texts(manifests: Mapping[Variant, Manifest], spec: Spec) -> dict[Variant, str]:
+def _render_variants(manifests: Mapping[Variant, Manifest], spec: Spec) -> dict[Variant, str]:
     """Return the YAML for each variant of an object, rendering identical variants only once."""
     distinct = {repr(manifest): manifest for manifest in manifests.values()}
-    texts = {key: _text(manifest, spec) for key, manifest in distinct.items()}
+    texts = {key: _render_manifest(manifest, spec) for key, manifest in distinct.items()}
     return {variant: texts[repr(manifest)] for variant, manifest in manifests.items()}
 
 
-def _text(manifest: Manifest, spec: Spec) -> str:
-    manifest = objects.for_helm(manifest)
-    if workload.CONF in manifest.get("data", ()):
-        manifest["data"][workload.CONF] = _unwrapped(manifest["data"][workload.CONF], spec)
+def _render_manifest(manifest: Manifest, spec: Spec) -> str:
+    manifest = objects.relabel_for_helm(manifest)
+    if workload.CONFIG_FILENAME in manifest.get("data", ()):
+        manifest["data"][workload.CONFIG_FILENAME] = _unwrap_maxmemory_comment(
+            manifest["data"][workload.CONFIG_FILENAME], spec
+        )
     owner = manifest.get("spec", {}).get("jobTemplate", manifest)
     if pod := owner.get("spec", {}).get("template"):
-        for field, marker in PLACEMENT.items():
+        for field, marker in POD_FIELD_MARKERS.items():
             if pod["spec"].get(field) == marker:
                 pod["spec"][field] = f"<<value:{field}?>>"
         is_proxy = manifest["metadata"]["name"] == metadata.proxy_name(spec)
         has_scripts = manifest["kind"] == STATEFUL_SET.kind and not metadata.is_plain(spec)
         if has_scripts or is_proxy:  # values.tpl computes the digest
-            pod["metadata"]["annotations"][workload.CONFIG_DIGEST] = ""
-    return yamltext.document(manifest)
+            pod["metadata"]["annotations"][workload.CONFIG_DIGEST_ANNOTATION] = ""
+    return yamltext.dump_document(manifest)
 
 
-def _unwrapped(conf: str, spec: Spec) -> str:
+def _unwrap_maxmemory_comment(conf: str, spec: Spec) -> str:
     """Return redis.conf with the maxmemory comment joined into a single line."""
-    directives = redis_conf.directives(marked(spec), redis_conf.ServerSetup("", "", 0))
+    directives = redis_conf.iter_directives(
+        insert_placeholders(spec), redis_conf.ServerSetup("", "", 0)
+    )
     directive = next(candidate for candidate in directives if candidate.name == "maxmemory")
     wrapped = str(directive).partition("# Source:")[0]
     return conf.replace(wrapped, f"# {directive.reason}\n")
 
 
-def _fill(line: str) -> str:
+def _to_template_line(line: str) -> str:
     """Return a line of YAML as template text."""
-    line = _NUMBER.sub(lambda number: NUMBERS[number[0]], line)
-    if match := _OPTIONAL.fullmatch(line):
+    line = _NUMBER_PATTERN.sub(lambda number: NUMBER_PLACEHOLDERS[number[0]], line)
+    if match := _OPTIONAL_LINE_PATTERN.fullmatch(line):
         return f"{{{{- with .{match[2]} }}}}\n{match[1]} {{{{ toJson . }}}}\n{{{{- end }}}}"
-    if match := _ITEMS.fullmatch(line):
+    if match := _LIST_ITEMS_PATTERN.fullmatch(line):
         return f"{{{{- range .{match[2]} }}}}\n{match[1]} {{{{ toJson . }}}}\n{{{{- end }}}}"
-    if match := _COMMENT.fullmatch(line):
-        fields = " ".join(f".{field}" for field in _FIELD.findall(match[2]))
-        text = f'printf "{_FIELD.sub("%s", match[2])}" {fields}'
+    if match := _MAXMEMORY_COMMENT_PATTERN.fullmatch(line):
+        fields = " ".join(f".{field}" for field in _FIELD_PATTERN.findall(match[2]))
+        text = f'printf "{_FIELD_PATTERN.sub("%s", match[2])}" {fields}'
         return f'{match[1]}{{{{ {text} | wrapWith {redis_conf.COMMENT_WIDTH} "\\n{match[1]}" }}}}'
-    line = _FIELD.sub(r"{{ .\1 }}", re.sub(r"\{(?=\{|<<)", '{{ "{" }}', line))
+    line = _FIELD_PATTERN.sub(r"{{ .\1 }}", re.sub(r"\{(?=\{|<<)", '{{ "{" }}', line))
     # Stop a following `{{-` from trimming significant whitespace in scripts or blank lines.
     return line if line and not line[-1].isspace() else f'{line}{{{{ "" }}}}'

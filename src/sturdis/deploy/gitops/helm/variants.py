@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 Variant = frozenset[str]
 """A combination of boolean template fields (switches), as the set of those that are true."""
 
-Line = tuple[str, frozenset[Variant]]
+VariantLine = tuple[str, frozenset[Variant]]
 """A line of text and the set of variants that contain it."""
 
 
-def every_variant(switches: Sequence[str]) -> list[Variant]:
+def list_variants(switches: Sequence[str]) -> list[Variant]:
     """Return all combinations of switches."""
     choices = itertools.product((False, True), repeat=len(switches))
     return [frozenset(itertools.compress(switches, choice)) for choice in choices]
@@ -25,21 +25,21 @@ def merge(texts: Mapping[Variant, str], fill: Callable[[str], str]) -> Iterator[
         fill: Turns a line of text into template text, which must not end in white space.
     """
     all_variants = frozenset(texts)
-    for matching, lines in itertools.groupby(_aligned(texts), key=lambda line: line[1]):
+    for matching, lines in itertools.groupby(_align_lines(texts), key=lambda line: line[1]):
         filled = [fill(text) for text, _matching in lines]
         if matching == all_variants:
             yield from filled
         else:
             yield from (
-                f"{{{{- if {_condition(matching, all_variants)} }}}}",
+                f"{{{{- if {_build_condition(matching, all_variants)} }}}}",
                 *filled,
                 "{{- end }}",
             )
 
 
-def _aligned(texts: Mapping[Variant, str]) -> list[Line]:
+def _align_lines(texts: Mapping[Variant, str]) -> list[VariantLine]:
     """Return a common supersequence of the texts' lines."""
-    merged: list[Line] = []
+    merged: list[VariantLine] = []
     for text in dict.fromkeys(texts.values()):
         matching = frozenset(variant for variant in texts if texts[variant] == text)
         lines, before, merged = text.splitlines(), merged, []
@@ -55,7 +55,7 @@ def _aligned(texts: Mapping[Variant, str]) -> list[Line]:
     return merged
 
 
-def _condition(matching: frozenset[Variant], all_variants: frozenset[Variant]) -> str:
+def _build_condition(matching: frozenset[Variant], all_variants: frozenset[Variant]) -> str:
     """Return a Go template condition that is true for exactly the variants in `matching`."""
     relevant = [
         switch
@@ -63,11 +63,13 @@ def _condition(matching: frozenset[Variant], all_variants: frozenset[Variant]) -
         if any(variant ^ {switch} not in matching for variant in matching)
     ]
     terms = {
-        _joined("and", [f".{name}" if name in variant else f"(not .{name})" for name in relevant])
+        _join_operands(
+            "and", [f".{name}" if name in variant else f"(not .{name})" for name in relevant]
+        )
         for variant in matching
     }
-    return _joined("or", sorted(terms))
+    return _join_operands("or", sorted(terms))
 
 
-def _joined(function: str, operands: Sequence[str]) -> str:
+def _join_operands(function: str, operands: Sequence[str]) -> str:
     return operands[0] if len(operands) == 1 else f"({function} {' '.join(operands)})"

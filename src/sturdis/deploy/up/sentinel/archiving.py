@@ -5,14 +5,14 @@ from contextlib import ExitStack
 
 from sturdis.access.local import archives, members
 from sturdis.access.local.data_folder import AOF_FOLDER
-from sturdis.access.metrics.samples import Sample
+from sturdis.access.metrics.samples import MetricSample
 from sturdis.data.archive import segments
 from sturdis.data.archive.notices import Notice
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stream.writer.replicas import ReplicaChoice
-from sturdis.deploy.up.archiving import archiving
+from sturdis.data.archive.stream.writer.replicas import ReplicaSelector
+from sturdis.deploy.up.archiving import run_archiver
 from sturdis.deploy.up.deployment import UpRequest
-from sturdis.deploy.up.sentinel.group import Group, Site
+from sturdis.deploy.up.sentinel.group import GroupContext, LocalSentinelGroup
 from sturdis.model.address import Address
 
 
@@ -27,30 +27,30 @@ class GroupArchive:
     """
 
     def __init__(
-        self, request: UpRequest, address: str, site: Site, notify: Callable[[Notice], None]
+        self, request: UpRequest, address: str, site: GroupContext, notify: Callable[[Notice], None]
     ) -> None:
         self._request, self._notify = request, notify
         self._folder = site.path / members.SERVERS[0]
         self._exit_stack = ExitStack()
-        self._samples: Callable[[], list[Sample]] | None = None
+        self._samples: Callable[[], list[MetricSample]] | None = None
         self.store = open_store(address)
-        archives.recall(self._folder)  # refuses a newer record before a server starts
+        archives.load_archive_record(self._folder)  # refuses a newer record before a server starts
         if not any((site.path / name / AOF_FOLDER).exists() for name in members.SERVERS):
-            segments.begin_archive(self.store)
+            segments.open_for_writing(self.store)
 
-    def start(self, group: Group, find_master: Callable[[], Address]) -> None:
+    def start(self, group: LocalSentinelGroup, find_master: Callable[[], Address]) -> None:
         """Start the backup process if it is not already running."""
         if self._samples is not None:
             return
         first = group.get_address(group.servers[0])
-        running = archiving(
+        running = run_archiver(
             self._request, self._folder, self.store, address=first, notify=self._notify,
-            program=group.program, find_server=ReplicaChoice(find_master),
+            program=group.program, find_server=ReplicaSelector(find_master),
             recorded_as=str(first.without_login()),
         )  # fmt: skip
         self._samples = self._exit_stack.enter_context(running)
 
-    def collect_metrics(self) -> list[Sample]:
+    def collect_metrics(self) -> list[MetricSample]:
         """Return the archive's metrics."""
         return [] if self._samples is None else self._samples()
 

@@ -15,61 +15,61 @@ from msgspec import structs
 from sturdis.access.local import data_folder, members, ports, presync_backups
 from sturdis.access.local.data_folder import DataFolder
 from sturdis.access.local.ports import LOOPBACK, ProbeAddress
-from sturdis.access.local.process import Adopted
-from sturdis.access.redis.sentinels import SentinelLinks
+from sturdis.access.local.process import AdoptedProcess
+from sturdis.access.redis.sentinels import SentinelConnections
 from sturdis.deploy.up import deployment
 from sturdis.deploy.up.deployment import UpRequest
-from sturdis.deploy.up.host import LocalHost
+from sturdis.deploy.up.host import ServerRunner
 from sturdis.deploy.up.sentinel import cold_start, layout
-from sturdis.deploy.up.sentinel.cold_start import ElectedData, Outcome
-from sturdis.deploy.up.sentinel.layout import Parts
-from sturdis.deploy.up.sentinel.member import GroupEvent, Member
+from sturdis.deploy.up.sentinel.cold_start import ElectedData, ElectionResult
+from sturdis.deploy.up.sentinel.layout import GroupLayout
+from sturdis.deploy.up.sentinel.member import GroupEvent, SupervisedMember
 from sturdis.deploy.up.sentinel.server import ReplicatedServer
-from sturdis.deploy.up.sentinel.watch import MasterWatch
-from sturdis.deploy.up.supervisor import Elected, Failed, Notice, OfMember
+from sturdis.deploy.up.sentinel.watch import MasterWatchdog
+from sturdis.deploy.up.supervisor import MasterElected, MemberFailed, MemberNotice, Notice
 from sturdis.errors import DataError, PortError, SturdisError
 from sturdis.model import liveness
 from sturdis.model import spec as specs
 from sturdis.model.address import Address, Sentinels
-from sturdis.model.liveness import Limits
+from sturdis.model.liveness import ServerTimeouts
 from sturdis.model.render import sentinel_conf
 from sturdis.model.render.redis_conf import ServerSetup
-from sturdis.model.render.sentinel_conf import Peer, SentinelSetup
-from sturdis.model.servers import REDIS_PORT, Offer
+from sturdis.model.render.sentinel_conf import SentinelPeer, SentinelSetup
+from sturdis.model.servers import REDIS_PORT, ServerCandidate
 
-ASKED_EVERY = 1.0
+SIGTERM_RETRY_SECONDS = 1.0
 """Seconds between repeated SIGTERMs to an orphaned process."""
 
 
 @dataclass(frozen=True)
-class Group:
+class LocalSentinelGroup:
     """The servers and sentinels of a local deployment, prepared but not yet started."""
 
-    servers: Sequence[Member]
-    sentinels: Sequence[Member]
-    master: Member
+    servers: Sequence[SupervisedMember]
+    sentinels: Sequence[SupervisedMember]
+    master: SupervisedMember
     """The master at the start; a failover may change it."""
     addresses: Sentinels
-    links: SentinelLinks
+    links: SentinelConnections
     password: str
     password_file: Path
     events: "SimpleQueue[GroupEvent]"
     stopping: threading.Event
     """Set on shutdown, so that stopped servers do not wait for a new master."""
-    watch: MasterWatch = field(default_factory=lambda: MasterWatch(Address(LOOPBACK)))
+    watch: MasterWatchdog = field(default_factory=lambda: MasterWatchdog(Address(LOOPBACK)))
     program: str | None = None
     """The path of the server binary."""
     longest_script: int = 0
     """Maximum time in seconds that a script may keep the master busy."""
     elected_for: ElectedData | None = None
 
-    def get_address(self, member: Member) -> Address:
+    def get_address(self, member: SupervisedMember) -> Address:
         """Return a member's address, including the password."""
         return Address(member.at.host, member.at.port, password=self.password)
 
 
 @dataclass(frozen=True)
-class Site:
+class GroupContext:
     """State that is preserved when all members restart to elect a new master."""
 
     path: Path
@@ -83,7 +83,9 @@ class Site:
     """Closing this stack unlocks the data folders."""
 
 
-def prepare(request: UpRequest, stack: ExitStack, site: Site | None = None, why: str = "") -> Group:
+def prepare(
+    request: UpRequest, stack: ExitStack, site: GroupContext | None = None, why: str = ""
+) -> LocalSentinelGroup:
     """Elect a master and prepare all members; `stack` releases them.
 
     For an election in the middle of a run, pass that run's `site` and the reason `why`.
@@ -92,29 +94,29 @@ def prepare(request: UpRequest, stack: ExitStack, site: Site | None = None, why:
         SturdisError: As `deployment.prepare`; `data.undecided`; `spec.topology`: the folder has the
             data of a single server.
     """
-    site = site or Site(folder_of(request, stack), locks=stack)
+    site = site or GroupContext(resolve_data_dir(request, stack), locks=stack)
     default_port = 0 if request.ephemeral else REDIS_PORT
     requested_port = default_port if request.port is None else request.port
-    parts = layout.open_parts(site.path, request.spec.name, requested_port)
-    password = layout.open_password(site.path, request.password)
+    parts = layout.open_layout(site.path, request.spec.name, requested_port)
+    password = layout.get_or_create_password(site.path, request.password)
     folders, errors = _open_members(site, parts)
     for name, error in errors.items():
-        site.notify(OfMember(name, Failed(error.code, error.what, error.why)))
+        site.notify(MemberNotice(name, MemberFailed(error.code, error.what, error.why)))
     outcome = cold_start.elect(
         site.path, parts, absent=errors, unloadable=site.unloadable, promote=request.promote
     )
     if why or outcome.surprise:
         lines = tuple(members.describe(outcome.holdings).splitlines())
-        site.notify(Elected(members.SERVERS[outcome.master], why or outcome.surprise, lines))
+        site.notify(MasterElected(members.SERVERS[outcome.master], why or outcome.surprise, lines))
     offer = _choose_server(request, folders, members.SERVERS[outcome.source])
     addresses = Sentinels(
         parts.master_name, tuple(Address(LOOPBACK, peer.port) for peer in parts.sentinels)
     )
-    links = SentinelLinks(
+    links = SentinelConnections(
         parts.master_name, [replace(address, password=password) for address in addresses.addresses]
     )
     stack.callback(links.close)
-    watch = MasterWatch(Address(LOOPBACK, parts.servers[outcome.master], password=password))
+    watch = MasterWatchdog(Address(LOOPBACK, parts.servers[outcome.master], password=password))
     factory = _MemberFactory(
         request=request,
         site=site,
@@ -130,23 +132,23 @@ def prepare(request: UpRequest, stack: ExitStack, site: Site | None = None, why:
         factory.create_sentinel(folders[name]) for name in members.SENTINELS if name in folders
     ]
     master = next(member for member in servers if member.at.port == watch.master.port)
-    return Group(
-        servers=servers, sentinels=sentinels, master=master, addresses=addresses, links=links, password=password, password_file=site.path / layout.PASSWORD,
-        events=site.events, stopping=factory.stopping, watch=watch, program=offer.server.path, longest_script=specs.longest_script(request.spec),
+    return LocalSentinelGroup(
+        servers=servers, sentinels=sentinels, master=master, addresses=addresses, links=links, password=password, password_file=site.path / layout.PASSWORD_FILENAME,
+        events=site.events, stopping=factory.stopping, watch=watch, program=offer.server.path, longest_script=specs.max_script_seconds(request.spec),
         elected_for=outcome.data,
     )  # fmt: skip
 
 
-def folder_of(request: UpRequest, stack: ExitStack) -> Path:
+def resolve_data_dir(request: UpRequest, stack: ExitStack) -> Path:
     """Return the deployment's directory. An ephemeral one is removed when `stack` closes."""
     if request.ephemeral:
-        with data_folder.refusing(Path(tempfile.gettempdir())):
+        with data_folder.translate_os_errors(Path(tempfile.gettempdir())):
             return Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="sturdis-")))
-    return deployment.folder_of(request)
+    return deployment.resolve_data_dir(request)
 
 
 def _open_members(
-    site: Site, parts: Parts
+    site: GroupContext, parts: GroupLayout
 ) -> tuple[dict[str, DataFolder], dict[str, SturdisError]]:
     """Return the members' open folders, and the errors of members that cannot run, by name.
 
@@ -161,9 +163,9 @@ def _open_members(
             if name in site.folders:
                 site.folders[name].recreate()
             else:
-                site.folders[name] = _opened(site.path / name, site.locks)
+                site.folders[name] = _open_member_folder(site.path / name, site.locks)
             folders[name] = site.folders[name]
-            ports.claim(port, option="--port and a new --data")
+            ports.ensure_available(port, option="--port and a new --data")
         except (DataError, PortError) as error:
             if error.code == "data.locked":
                 raise
@@ -174,7 +176,9 @@ def _open_members(
     return folders, errors
 
 
-def _choose_server(request: UpRequest, folders: Mapping[str, DataFolder], source: str) -> Offer:
+def _choose_server(
+    request: UpRequest, folders: Mapping[str, DataFolder], source: str
+) -> ServerCandidate:
     """Return the binary that wrote the data of `source`, falling back to another server's."""
     open_folders = [folders[name] for name in (source, *members.SERVERS) if name in folders]
     folders_with_data = (
@@ -188,26 +192,26 @@ def _choose_server(request: UpRequest, folders: Mapping[str, DataFolder], source
     return offer
 
 
-def _opened(path: Path, stack: ExitStack) -> DataFolder:
+def _open_member_folder(path: Path, stack: ExitStack) -> DataFolder:
     """Open a member's directory, first stopping any orphaned process that uses it.
 
     Sentinels are handled first, so that they cannot promote a server that is being stopped.
     """
     folder = data_folder.open_folder(path, adopt=True)
     if folder.left_behind is not None:
-        _terminate(Adopted(folder.left_behind))
+        _terminate(AdoptedProcess(folder.left_behind))
         folder.close()
         folder = data_folder.open_folder(path)
     return stack.enter_context(closing(folder))
 
 
-def _terminate(process: Adopted) -> None:
+def _terminate(process: AdoptedProcess) -> None:
     """Stop a process, repeating SIGTERM: a replica ignores it while writing its first AOF."""
-    deadline = time.monotonic() + liveness.STOP_SECONDS
+    deadline = time.monotonic() + liveness.STOP_GRACE_SECONDS
     while time.monotonic() < deadline:
         process.terminate()
         with suppress(subprocess.TimeoutExpired):
-            process.wait(ASKED_EVERY)
+            process.wait(SIGTERM_RETRY_SECONDS)
             return
     process.kill()
     process.wait()
@@ -218,16 +222,18 @@ class _MemberFactory:
     """Creates the servers and sentinels of a deployment."""
 
     request: UpRequest
-    site: Site
-    parts: Parts
+    site: GroupContext
+    parts: GroupLayout
     password: str
-    links: SentinelLinks
-    watch: MasterWatch
-    offer: Offer
+    links: SentinelConnections
+    watch: MasterWatchdog
+    offer: ServerCandidate
     troubles: Mapping[str, SturdisError]
     stopping: threading.Event = field(default_factory=threading.Event)
 
-    def create_servers(self, folders: Mapping[str, DataFolder], outcome: Outcome) -> list[Member]:
+    def create_servers(
+        self, folders: Mapping[str, DataFolder], outcome: ElectionResult
+    ) -> list[SupervisedMember]:
         """Return the servers, after backing up any data that the master may lack."""
         servers = []
         for number, name in enumerate(members.SERVERS):
@@ -243,16 +249,16 @@ class _MemberFactory:
                     raise
         return servers
 
-    def _configure(self, server: ReplicatedServer, number: int, outcome: Outcome) -> None:
+    def _configure(self, server: ReplicatedServer, number: int, outcome: ElectionResult) -> None:
         is_master = number == outcome.master
         if not outcome.covers(number):
             server.back_up_data(outcome.holdings[number])
         if is_master and number != outcome.source:
-            with data_folder.refusing(server.folder.path):
+            with data_folder.translate_os_errors(server.folder.path):
                 source = layout.server_folder(self.site.path, outcome.source)
                 presync_backups.copy_data(source, server.folder.path)
         server.configure_replication(None if is_master else (LOOPBACK, self.watch.master.port))
-        deployment.remember(server.folder, self.offer)
+        deployment.record_server_binary(server.folder, self.offer)
         server.elected.set()
 
     def _make_replicated_server(self, folder: DataFolder, port: int) -> ReplicatedServer:
@@ -260,47 +266,51 @@ class _MemberFactory:
         setup = ServerSetup(str(folder.path), LOOPBACK, port, self.password, archived=archived)
         return ReplicatedServer(
             spec=self.request.spec, server=self.offer.server, folder=folder, setup=setup, sentinels=self.links, stopping=self.stopping,
-            watch=self.watch, on_kept=lambda copy: self.site.notify(OfMember(folder.path.name, copy)),
+            watch=self.watch, on_kept=lambda copy: self.site.notify(MemberNotice(folder.path.name, copy)),
         )  # fmt: skip
 
-    def _create_server_member(self, server: ReplicatedServer) -> Member:
+    def _create_server_member(self, server: ReplicatedServer) -> SupervisedMember:
         folder = server.folder
         probe_address = ProbeAddress(LOOPBACK, server.setup.port, folder.conf, self.password)
-        host = LocalHost(self.offer.server, folder, probe_address, before_start=server.before_start)
-        limits = Limits(
-            start=liveness.start_budget(specs.maxmemory(self.request.spec)),
-            silent_probes=liveness.silent_probes(specs.longest_script(self.request.spec)),
+        host = ServerRunner(
+            self.offer.server, folder, probe_address, before_start=server.before_start
+        )
+        limits = ServerTimeouts(
+            start=liveness.compute_start_timeout(specs.maxmemory(self.request.spec)),
+            silent_probes=liveness.compute_failure_threshold(
+                specs.max_script_seconds(self.request.spec)
+            ),
         )
         return self._create_member(folder, host, limits)
 
-    def create_sentinel(self, folder: DataFolder) -> Member:
-        folder = replace(folder, conf_name=layout.CONF)
+    def create_sentinel(self, folder: DataFolder) -> SupervisedMember:
+        folder = replace(folder, conf_name=layout.SENTINEL_CONF_FILENAME)
         identity = self.parts.sentinels[members.SENTINELS.index(folder.path.name)]
 
         def write_conf(life: int) -> None:
             # Without its config, a sentinel would listen on all interfaces with no password.
             if folder.recreate() or life == 1 or not self._is_intact(folder.conf):
-                deployment.remember(folder, self.offer)
+                deployment.record_server_binary(folder, self.offer)
                 folder.write_conf(
-                    sentinel_conf.sentinel_conf(self._build_sentinel_setup(folder, identity))
+                    sentinel_conf.render_sentinel_conf(self._build_sentinel_setup(folder, identity))
                 )
 
         probe_address = ProbeAddress(LOOPBACK, identity.port, folder.conf, self.password)
-        host = LocalHost(
+        host = ServerRunner(
             self.offer.server,
             folder,
             probe_address,
             arguments=("--sentinel",),
             before_start=write_conf,
         )
-        return self._create_member(folder, host, Limits())
+        return self._create_member(folder, host, ServerTimeouts())
 
     def _is_intact(self, conf: Path) -> bool:
         with suppress(OSError):
             return sentinel_conf.is_intact(conf.read_text(errors="replace"))
         return False
 
-    def _build_sentinel_setup(self, folder: DataFolder, identity: Peer) -> SentinelSetup:
+    def _build_sentinel_setup(self, folder: DataFolder, identity: SentinelPeer) -> SentinelSetup:
         master = self.watch.master.port
         # Omit ports that a foreign process holds: Sentinel would make it a replica, or even the
         # master.
@@ -317,15 +327,17 @@ class _MemberFactory:
             master=(LOOPBACK, master),
             replicas=[(LOOPBACK, port) for port in replicas],
             password=self.password,
-            longest_script=specs.longest_script(self.request.spec),
+            longest_script=specs.max_script_seconds(self.request.spec),
         )
 
-    def _create_member(self, folder: DataFolder, host: LocalHost, limits: Limits) -> Member:
-        description = deployment.describe(
+    def _create_member(
+        self, folder: DataFolder, host: ServerRunner, limits: ServerTimeouts
+    ) -> SupervisedMember:
+        description = deployment.build_server_info(
             self.request, folder, self.offer, port=host.place.port, metrics_port=0
         )
         description = structs.replace(description, password_required=True)
-        member = Member(
+        member = SupervisedMember(
             name=folder.path.name, at=description, host=host, limits=limits, events=self.site.events
         )
         if error := self.troubles.get(member.name):

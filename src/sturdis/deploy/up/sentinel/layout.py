@@ -20,34 +20,34 @@ from sturdis.deploy.up.sentinel.first_master import Evidence
 from sturdis.errors import AccessError, DataError, SpecError
 from sturdis.model import formats, servers
 from sturdis.model.aof import guard, manifest
-from sturdis.model.commands import PLAIN, shell_command
-from sturdis.model.render.sentinel_conf import Peer
+from sturdis.model.commands import DEFAULT_COMMANDS, shell_command
+from sturdis.model.render.sentinel_conf import SentinelPeer
 from sturdis.text.invocation import sturdis
 
-RECORD = data_folder.GROUP_RECORD
-PASSWORD = "password"  # noqa: S105  a file's name
-CONF = "sentinel.conf"
+RECORD_FILENAME = data_folder.SENTINEL_RECORD_FILENAME
+PASSWORD_FILENAME = "password"  # noqa: S105  a file's name
+SENTINEL_CONF_FILENAME = "sentinel.conf"
 
-SERVERS = 3
-SENTINELS = 3
+SERVER_COUNT = 3
+SENTINEL_COUNT = 3
 
-SENTINEL_PORTS = 20_000
+SENTINEL_PORT_OFFSET = 20_000
 """Offset from a server's port to its sentinel's port, as in 6379 and 26379."""
 
-IS_REPLICA = replication_position.IS_REPLICA
+REPLICAOF_PATTERN = replication_position.REPLICAOF_PATTERN
 
-FORMER_MASTER = "former-master"
+FORMER_MASTER_DIR = "former-master"
 """Subfolder in which earlier releases kept the data of a demoted master."""
 
 
-class Parts(Struct, frozen=True):
+class GroupLayout(Struct, frozen=True):
     """The master name and ports of a deployment. They never change, as sentinels store them."""
 
     master_name: str
     servers: tuple[int, ...]
     """The servers' ports."""
-    sentinels: tuple[Peer, ...]
-    format: int = formats.FIRST
+    sentinels: tuple[SentinelPeer, ...]
+    format: int = formats.FIRST_VERSION
 
 
 def server_folder(path: Path, number: int) -> Path:
@@ -60,7 +60,7 @@ def sentinel_folder(path: Path, number: int) -> Path:
     return path / f"sentinel-{number + 1}"
 
 
-def open_parts(path: Path, name: str, port: int) -> Parts:
+def open_layout(path: Path, name: str, port: int) -> GroupLayout:
     """Read the ports and master name of the deployment in `path`; assign them if it is new.
 
     Args:
@@ -74,26 +74,28 @@ def open_parts(path: Path, name: str, port: int) -> Parts:
         PortError: A port is taken.
         FormatError: `format.newer`.
     """
-    members = (server_folder(path, number) / data_folder.RECORD for number in range(SERVERS))
-    data_folder.refuse_newer(path / RECORD, *members)
-    group_layout = files.read_value(path / RECORD, Parts)
+    members = (
+        server_folder(path, number) / data_folder.RECORD_FILENAME for number in range(SERVER_COUNT)
+    )
+    data_folder.reject_newer_format(path / RECORD_FILENAME, *members)
+    group_layout = files.read_json(path / RECORD_FILENAME, GroupLayout)
     if group_layout is not None:
         return group_layout
-    with data_folder.refusing(path):
+    with data_folder.translate_os_errors(path):
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        _require_new(path)
-        group_layout = _arranged(name, port)
-        temp_path = path / f"{RECORD}.new"
+        _require_unused_directory(path)
+        group_layout = _assign_ports(name, port)
+        temp_path = path / f"{RECORD_FILENAME}.new"
         files.write_durably(
             temp_path, msgspec.json.format(msgspec.json.encode(group_layout)), private=True
         )
-        temp_path.replace(path / RECORD)
+        temp_path.replace(path / RECORD_FILENAME)
     return group_layout
 
 
-def _require_new(path: Path) -> None:
-    names = {item.name for item in path.iterdir() if not data_folder.is_of_the_system(item.name)}
-    if names & {AOF_FOLDER, data_folder.RECORD}:
+def _require_unused_directory(path: Path) -> None:
+    names = {item.name for item in path.iterdir() if not data_folder.is_system_file(item.name)}
+    if names & {AOF_FOLDER, data_folder.RECORD_FILENAME}:
         new_path = path.with_name(f"{path.name}-sentinel")
         first = str(server_folder(new_path, 0))
         copy_command = shell_command("cp", "-a", str(path), first)
@@ -104,58 +106,63 @@ def _require_new(path: Path) -> None:
             "each server",
             do="copy the data to a new directory, and start from the copy:\n"
             f"  mkdir {shell_command(str(new_path))} && {copy_command}\n"
-            f"  {PLAIN.sturdis('up', '--data', str(new_path))}",
+            f"  {DEFAULT_COMMANDS.sturdis('up', '--data', str(new_path))}",
         )
     if sentinel_folder(path, 0).name in names:
         new_path = path.with_name(f"{path.name}-new")
-        sources = (path / PASSWORD, *(server_folder(path, number) for number in range(SERVERS)))
+        sources = (
+            path / PASSWORD_FILENAME,
+            *(server_folder(path, number) for number in range(SERVER_COUNT)),
+        )
         copy_command = shell_command(
             "cp", "-aH", *(str(source) for source in sources if source.exists()), str(new_path)
         )
         raise DataError(
             "data.foreign",
-            f"{path / RECORD} is missing or damaged",
+            f"{path / RECORD_FILENAME} is missing or damaged",
             why="this file records the addresses of the servers and sentinels. The servers' data "
             "is still there",
             do="copy the data to a new directory:\n"
             f"  mkdir -m 700 {shell_command(str(new_path))} && {copy_command}\n"
             "Then start from the copy, where FILE sets topology: sentinel. The newest data "
             "is used:\n"
-            f"  {data_folder.group_command(new_path)}",
+            f"  {data_folder.sentinel_start_command(new_path)}",
         )
-    expected = {RECORD, f"{RECORD}.new", PASSWORD}
-    expected |= {server_folder(path, number).name for number in range(SERVERS)}
+    expected = {RECORD_FILENAME, f"{RECORD_FILENAME}.new", PASSWORD_FILENAME}
+    expected |= {server_folder(path, number).name for number in range(SERVER_COUNT)}
     if unexpected := sorted(names - expected):
         raise DataError(
             "data.foreign",
             f"{path} contains unrelated files",
-            why=f"found {', '.join(unexpected[: data_folder.NAMES_SHOWN])}",
+            why=f"found {', '.join(unexpected[: data_folder.MAX_NAMES_SHOWN])}",
             do=f"use a new or empty directory:\n  {sturdis()} up --data DIR",
         )
 
 
-def _arranged(name: str, port: int) -> Parts:
+def _assign_ports(name: str, port: int) -> GroupLayout:
     if port:
-        server_ports = [port + number for number in range(SERVERS)]
-        all_ports = [*server_ports, *(number + SENTINEL_PORTS for number in server_ports)]
+        server_ports = [port + number for number in range(SERVER_COUNT)]
+        all_ports = [*server_ports, *(number + SENTINEL_PORT_OFFSET for number in server_ports)]
         for requested_port in all_ports:
-            ports.claim(requested_port, option="--port")
+            ports.ensure_available(requested_port, option="--port")
     else:
-        all_ports = sorted(ports.free_port() for _ in range(SERVERS + SENTINELS))
-    peers = (Peer(number, secrets.token_hex(20)) for number in all_ports[SERVERS:])
-    return Parts(f"{name}-{secrets.token_hex(3)}", tuple(all_ports[:SERVERS]), tuple(peers))
+        all_ports = sorted(ports.free_port() for _ in range(SERVER_COUNT + SENTINEL_COUNT))
+    peers = (SentinelPeer(number, secrets.token_hex(20)) for number in all_ports[SERVER_COUNT:])
+    return GroupLayout(
+        f"{name}-{secrets.token_hex(3)}", tuple(all_ports[:SERVER_COUNT]), tuple(peers)
+    )
 
 
-def open_password(path: Path, wanted: str | None) -> str:
+def get_or_create_password(path: Path, wanted: str | None) -> str:
     """Return the stored password, initializing it to `wanted` or a random value if missing.
 
     Raises:
         AccessError: `access.denied`: it has another than `wanted`. `access.unreadable`.
         DataError: `data.not_writable`.
     """
-    file = path / PASSWORD
+    file = path / PASSWORD_FILENAME
     if not file.exists():
-        with data_folder.refusing(path):
+        with data_folder.translate_os_errors(path):
             new = wanted or secrets.token_urlsafe(24)
             files.write_durably(file, f"{new}\n".encode(errors="surrogateescape"), private=True)
     password = passwords.read_new_password(str(file))
@@ -176,7 +183,7 @@ def evidence(folder: Path) -> Evidence:
     """
     aof_dir = folder / AOF_FOLDER
     try:
-        parsed = manifest.parse((aof_dir / guard.MANIFEST).read_bytes())
+        parsed = manifest.parse((aof_dir / guard.MANIFEST_FILENAME).read_bytes())
         increments = [aof_dir / os.fsdecode(entry.name) for entry in parsed.increments]
         base = None if parsed.base is None else aof_dir / os.fsdecode(parsed.base.name)
         aof_files = increments if base is None else [*increments, base]
@@ -193,13 +200,13 @@ def evidence(folder: Path) -> Evidence:
 def last_role(folder: Path) -> Literal["master", "replica"] | None:
     """Return a server's role at its last run; None if its redis.conf cannot be read."""
     try:
-        conf = (folder / data_folder.CONF).read_text(errors="replace")
+        conf = (folder / data_folder.CONF_FILENAME).read_text(errors="replace")
     except OSError:
         return None
-    return "replica" if IS_REPLICA.search(conf) else "master"
+    return "replica" if REPLICAOF_PATTERN.search(conf) else "master"
 
 
-def set_aside(folder: Path) -> None:
+def move_data_aside(folder: Path) -> None:
     """Move a former master's data aside, so that it can start as an empty replica.
 
     Data that was set aside earlier is deleted.
@@ -207,8 +214,8 @@ def set_aside(folder: Path) -> None:
     Raises:
         DataError: `data.not_writable`.
     """
-    parts, backup = folder / AOF_FOLDER, folder / FORMER_MASTER
-    with data_folder.refusing(folder):
+    parts, backup = folder / AOF_FOLDER, folder / FORMER_MASTER_DIR
+    with data_folder.translate_os_errors(folder):
         if parts.exists():
             shutil.rmtree(backup, ignore_errors=True)
             backup.mkdir(mode=0o700)
@@ -221,8 +228,8 @@ def hand_over(giver: Path, taker: Path) -> None:
     Raises:
         DataError: `data.not_writable`.
     """
-    set_aside(taker)
-    with data_folder.refusing(taker):
-        if (giver / data_folder.RECORD).exists():
-            shutil.copy2(giver / data_folder.RECORD, taker)
+    move_data_aside(taker)
+    with data_folder.translate_os_errors(taker):
+        if (giver / data_folder.RECORD_FILENAME).exists():
+            shutil.copy2(giver / data_folder.RECORD_FILENAME, taker)
         (giver / AOF_FOLDER).rename(taker / AOF_FOLDER)

@@ -7,11 +7,17 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from sturdis.deploy.up import run
-from sturdis.deploy.up.host import LocalHost
-from sturdis.deploy.up.supervisor import CommandExited, KillServer, Notice, Ready, StopRequested
+from sturdis.deploy.up.host import ServerRunner
+from sturdis.deploy.up.supervisor import (
+    CommandExited,
+    KillServer,
+    Notice,
+    ServerReady,
+    StopRequested,
+)
 from sturdis.errors import SturdisError
-from sturdis.model.liveness import Limits
-from sturdis.model.target import UpServer
+from sturdis.model.liveness import ServerTimeouts
+from sturdis.model.target import LocalServerInfo
 
 if TYPE_CHECKING:
     from queue import SimpleQueue
@@ -21,24 +27,24 @@ class StartCancelledError(Exception):
     """The deployment ended while a member waited to start."""
 
 
-class Reported(Struct, frozen=True):
+class MemberReported(Struct, frozen=True):
     """A notice from a member's supervisor."""
 
-    member: "Member"
+    member: "SupervisedMember"
     notice: Notice
 
 
-class Over(Struct, frozen=True):
+class MemberExited(Struct, frozen=True):
     """A member's supervisor has exited, perhaps with an error."""
 
-    member: "Member"
+    member: "SupervisedMember"
     error: SturdisError | None
 
 
-GroupEvent = Reported | Over | StopRequested | CommandExited
+GroupEvent = MemberReported | MemberExited | StopRequested | CommandExited
 
 
-class Member:
+class SupervisedMember:
     """A supervised server or sentinel process.
 
     Args:
@@ -52,9 +58,9 @@ class Member:
     def __init__(
         self,
         name: str,
-        at: UpServer,
-        host: LocalHost,
-        limits: Limits,
+        at: LocalServerInfo,
+        host: ServerRunner,
+        limits: ServerTimeouts,
         events: "SimpleQueue[GroupEvent]",
     ) -> None:
         self.name = name
@@ -100,13 +106,13 @@ class Member:
     def _run(self) -> None:
         error = None
         try:
-            run.run_server(self._host, self._limits, lambda: Ready(self.at), self._notify)
+            run.run_server(self._host, self._limits, lambda: ServerReady(self.at), self._notify)
         except SturdisError as failure:
             error = failure
         except StartCancelledError:
             pass
         finally:
-            self._events.put(Over(self, error))
+            self._events.put(MemberExited(self, error))
 
     def _notify(self, notice: Notice) -> None:
-        self._events.put(Reported(self, notice))
+        self._events.put(MemberReported(self, notice))

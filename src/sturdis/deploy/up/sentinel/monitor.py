@@ -12,37 +12,43 @@ from pathlib import Path
 
 from sturdis.access.local import ports
 from sturdis.access.redis import sentinels
-from sturdis.access.redis.reconnecting import ReconnectingLink
-from sturdis.deploy.up.sentinel.group import Group
-from sturdis.deploy.up.sentinel.member import Member, Reported
+from sturdis.access.redis.reconnecting import ReconnectingConnection
+from sturdis.deploy.up.sentinel.group import LocalSentinelGroup
+from sturdis.deploy.up.sentinel.member import MemberReported, SupervisedMember
 from sturdis.deploy.up.sentinel.watch import find_stamp
-from sturdis.deploy.up.supervisor import TooBusy
+from sturdis.deploy.up.supervisor import ScriptTimedOut
 from sturdis.errors import PortError, SturdisError
 from sturdis.model import replies
 from sturdis.model.address import Address
 from sturdis.model.aof import stamp as stamps
-from sturdis.model.render.redis_conf import PROMOTABLE
-from sturdis.model.render.sentinel_conf import DOWN_AFTER, PATIENCE, QUORUM, SUSPENDED, down_after
+from sturdis.model.render.redis_conf import DEFAULT_REPLICA_PRIORITY
+from sturdis.model.render.sentinel_conf import (
+    DOWN_AFTER_MS,
+    PROMOTION_TIMEOUT_SECONDS,
+    QUORUM,
+    SUSPENDED_DOWN_AFTER_MS,
+    compute_down_after_ms,
+)
 from sturdis.model.replies import Reply
 
 
-class Monitor:
+class FailoverMonitor:
     """Monitors a deployment's replication and failovers, from one election to the next."""
 
-    def __init__(self, group: Group) -> None:
+    def __init__(self, group: LocalSentinelGroup) -> None:
         self._group = group
         self._links = {
-            member: ReconnectingLink(group.get_address(member))
+            member: ReconnectingConnection(group.get_address(member))
             for member in (*group.servers, *group.sentinels)
         }
         self.master = group.master
-        self._lost_at: dict[Member, float] = {}
+        self._lost_at: dict[SupervisedMember, float] = {}
         """Monotonic time at which the master exited or was fenced."""
         self._master_exited = False
 
     def start(self) -> None:
         """Start the thread that writes position stamps to the master and fences it if it hangs."""
-        self._group.watch.down_after = down_after(self._group.longest_script) / 1000
+        self._group.watch.down_after = compute_down_after_ms(self._group.longest_script) / 1000
         self._group.watch.start(self._fence, lambda: self.master.cpu_ticks())  # noqa: PLW0108  it changes
 
     def close(self) -> None:
@@ -63,7 +69,7 @@ class Monitor:
         master, group = self.master, self._group
         if master.at.port == unresponsive.port:
             if master not in self._lost_at and not group.watch.is_idle:
-                group.events.put(Reported(master, TooBusy(group.longest_script)))
+                group.events.put(MemberReported(master, ScriptTimedOut(group.longest_script)))
             master.fence()
             self._lost_at.setdefault(master, time.monotonic())
 
@@ -73,9 +79,9 @@ class Monitor:
         if data is None or data.is_in(folder):
             return True
         # A server may rewrite its AOF immediately after loading a large incremental file.
-        info = replies.parse(replies.text(self._call(self.master, "INFO", "persistence") or b""))
-        stamp = find_stamp(self._call(self.master, *stamps.READ))
-        return replies.number(info, "aof_rewrites") > 0 and stamp == data.holding.stamp
+        info = replies.parse(replies.as_text(self._call(self.master, "INFO", "persistence") or b""))
+        stamp = find_stamp(self._call(self.master, *stamps.READ_STAMP_COMMAND))
+        return replies.get_int_field(info, "aof_rewrites") > 0 and stamp == data.holding.stamp
 
     def is_replicated(self) -> bool:
         """Return whether every runnable replica is fully synced and eligible for promotion."""
@@ -84,21 +90,21 @@ class Monitor:
             for member in self._get_replicas()
             if not member.trouble
         ]
-        return all(_has_all_data(info) and info.get("slave_priority") != "0" for info in infos)
+        return all(_is_fully_synced(info) and info.get("slave_priority") != "0" for info in infos)
 
     def has_sentinel_quorum(self) -> bool:
         """Return whether the runnable sentinels have discovered each other (CKQUORUM)."""
         runnable = [member for member in self._group.sentinels if not member.trouble]
         command = ("SENTINEL", "CKQUORUM", self._group.addresses.master_name)
-        responses = (replies.text(self._call(member, *command)) for member in runnable)
+        responses = (replies.as_text(self._call(member, *command)) for member in runnable)
         return len(runnable) < QUORUM or all(response.startswith("OK") for response in responses)
 
     def allow_promotion(self) -> None:
         """Make fully synced replicas eligible for promotion."""
         for member in self._get_replicas():
             info = self._get_replication_info(member)
-            if _has_all_data(info) and info.get("slave_priority") == "0":
-                self._call(member, "CONFIG", "SET", "replica-priority", PROMOTABLE)
+            if _is_fully_synced(info) and info.get("slave_priority") == "0":
+                self._call(member, "CONFIG", "SET", "replica-priority", DEFAULT_REPLICA_PRIORITY)
 
     def follow_failover(self) -> float | None:
         """Switch to the master reported by the sentinels.
@@ -126,15 +132,17 @@ class Monitor:
         """Set `down-after-milliseconds`: long enough for scripts, but short for a lost master."""
         name, setting = self._group.addresses.master_name, "down-after-milliseconds"
         desired = (
-            DOWN_AFTER if self.master in self._lost_at else down_after(self._group.longest_script)
+            DOWN_AFTER_MS
+            if self.master in self._lost_at
+            else compute_down_after_ms(self._group.longest_script)
         )
         settings = []
         for member in self._group.sentinels:
-            view = sentinels.fields(self._call(member, "SENTINEL", "MASTER", name))
+            view = sentinels.parse_fields(self._call(member, "SENTINEL", "MASTER", name))
             if setting not in view:
                 continue
-            current = replies.number(view, setting)
-            if current != desired and current < SUSPENDED:
+            current = replies.get_int_field(view, setting)
+            if current != desired and current < SUSPENDED_DOWN_AFTER_MS:
                 self._call(member, "SENTINEL", "SET", name, setting, desired)
                 current = desired
             settings.append(current)
@@ -150,10 +158,10 @@ class Monitor:
             return "the master went down, and no running replica had its latest writes"
         if self._master_exited and not is_port_free(self.master):
             return "the master went down, and another process took its port"
-        if time.monotonic() - lost_at > PATIENCE:
+        if time.monotonic() - lost_at > PROMOTION_TIMEOUT_SECONDS:
             return (
                 "the master went down, and the sentinels did not promote a replica within "
-                f"{PATIENCE:.0f}s"
+                f"{PROMOTION_TIMEOUT_SECONDS:.0f}s"
             )
         return ""
 
@@ -163,31 +171,31 @@ class Monitor:
             if not self._get_replication_info(member):
                 member.kill()
 
-    def _can_take_over(self, member: Member) -> bool:
+    def _can_take_over(self, member: SupervisedMember) -> bool:
         info = self._get_replication_info(member)
         if not info or info.get("slave_priority") == "0":
             return False
         master_stamp = self._group.watch.stamp
-        replica_stamp = find_stamp(self._call(member, *stamps.READ))
+        replica_stamp = find_stamp(self._call(member, *stamps.READ_STAMP_COMMAND))
         return master_stamp is None or (replica_stamp is not None and replica_stamp >= master_stamp)
 
-    def _master_from_sentinels(self) -> Member | None:
+    def _master_from_sentinels(self) -> SupervisedMember | None:
         """Return the current master according to the sentinels."""
         name = self._group.addresses.master_name
         views = (
-            sentinels.ask_master(partial(self._call, sentinel), name)
+            sentinels.query_master(partial(self._call, sentinel), name)
             for sentinel in self._group.sentinels
         )
-        port = replies.number(sentinels.choose_master(views), "port")
+        port = replies.get_int_field(sentinels.choose_master(views), "port")
         return next((member for member in self._group.servers if member.at.port == port), None)
 
-    def _get_replicas(self) -> list[Member]:
+    def _get_replicas(self) -> list[SupervisedMember]:
         return [member for member in self._group.servers if member is not self.master]
 
-    def _get_replication_info(self, member: Member) -> Mapping[str, str]:
-        return replies.parse(replies.text(self._call(member, "INFO", "replication") or b""))
+    def _get_replication_info(self, member: SupervisedMember) -> Mapping[str, str]:
+        return replies.parse(replies.as_text(self._call(member, "INFO", "replication") or b""))
 
-    def _call(self, member: Member, *args: str | int) -> Reply:
+    def _call(self, member: SupervisedMember, *args: str | int) -> Reply:
         """Send a command to a member and return the reply, or None if it is unavailable."""
         if member.is_over:  # Another program may be listening on its port.
             return None
@@ -198,16 +206,16 @@ class Monitor:
         return reply
 
 
-def is_port_free(member: Member) -> bool:
+def is_port_free(member: SupervisedMember) -> bool:
     """Return whether a stopped member's port is available."""
     try:
-        ports.claim(member.at.port, option="--port")
+        ports.ensure_available(member.at.port, option="--port")
     except PortError:
         return False
     return True
 
 
-def _has_all_data(info: Mapping[str, str]) -> bool:
+def _is_fully_synced(info: Mapping[str, str]) -> bool:
     """Return whether a replica has completed its sync and is connected to its master.
 
     This checks the link status, because `master_sync_in_progress` is also 0 before a sync starts.

@@ -7,18 +7,18 @@ from msgspec import structs
 
 from sturdis.access.local import members, server_registry
 from sturdis.access.local.ports import LOOPBACK
-from sturdis.data.archive.keys import key_files, recipients
+from sturdis.data.archive.keys import get_key_files, get_recipients
 from sturdis.deploy.up import deployment
 from sturdis.deploy.up.deployment import UpRequest
-from sturdis.deploy.up.sentinel.group import Group
-from sturdis.deploy.up.sentinel.member import Member
-from sturdis.model.target import RunningUp, UpServer
+from sturdis.deploy.up.sentinel.group import LocalSentinelGroup
+from sturdis.deploy.up.sentinel.member import SupervisedMember
+from sturdis.model.target import LocalServerInfo, RunningLocalServer
 
 if TYPE_CHECKING:
     from sturdis.deploy.up.sentinel.archiving import GroupArchive
 
 
-class Publication:
+class MasterPublisher:
     """Manages the master's metrics endpoint and its entry in the local server registry.
 
     Raises:
@@ -32,11 +32,11 @@ class Publication:
         if archive is not None:
             self._metrics.more.append(archive.collect_metrics)
         self._entry = ExitStack()
-        self._last_published: UpServer | None = None
+        self._last_published: LocalServerInfo | None = None
 
-    def publish(self, group: Group, master: Member) -> UpServer:
+    def publish(self, group: LocalSentinelGroup, master: SupervisedMember) -> LocalServerInfo:
         """Publish `master` in place of the previous one, and return its description."""
-        copies = ", ".join(members.copies(group.password_file.parent))
+        copies = ", ".join(members.list_backups(group.password_file.parent))
         server = structs.replace(
             master.at,
             metrics_url=f"http://{LOOPBACK}:{self._metrics.port}/metrics",
@@ -54,15 +54,15 @@ class Publication:
         if self._last_published is not None and self._last_published.port == server.port:
             self._entry.close()
         store = "" if self.archive is None else str(self.archive.store)
-        entry = RunningUp(
+        entry = RunningLocalServer(
             server,
             self._request.spec,
             archive=store,
-            key_files=key_files(),
-            recipients=recipients(),
+            key_files=get_key_files(),
+            recipients=get_recipients(),
         )
         with self._entry.pop_all(), suppress(OSError):  # other commands then need the address
-            self._entry.enter_context(server_registry.announced(entry))
+            self._entry.enter_context(server_registry.register_server(entry))
         self._last_published = server
         self._metrics.serve(group.get_address(master))
         return server

@@ -10,42 +10,47 @@ from queue import Empty
 from sturdis.access.local import signals
 from sturdis.data.archive.notices import Notice as ArchiveNotice
 from sturdis.deploy.up import deployment, host
-from sturdis.deploy.up.command import CommandBeside
+from sturdis.deploy.up.command import UserCommand
 from sturdis.deploy.up.deployment import UpRequest
 from sturdis.deploy.up.sentinel import group as groups
-from sturdis.deploy.up.sentinel.group import Group, Site
-from sturdis.deploy.up.sentinel.member import GroupEvent, Member, Over, Reported
-from sturdis.deploy.up.sentinel.monitor import Monitor, is_port_free
-from sturdis.deploy.up.sentinel.publication import Publication
+from sturdis.deploy.up.sentinel.group import GroupContext, LocalSentinelGroup
+from sturdis.deploy.up.sentinel.member import (
+    GroupEvent,
+    MemberExited,
+    MemberReported,
+    SupervisedMember,
+)
+from sturdis.deploy.up.sentinel.monitor import FailoverMonitor, is_port_free
+from sturdis.deploy.up.sentinel.publication import MasterPublisher
 from sturdis.deploy.up.supervisor import (
     CommandExited,
-    Elected,
-    Ended,
-    Failed,
-    Loading,
+    ExitedUnexpectedly,
+    LoadingNotice,
+    MasterElected,
+    MasterPromoted,
+    MemberFailed,
+    MemberNotice,
     Notice,
-    OfMember,
-    Promoted,
-    Ready,
-    ServesAgain,
+    Recovered,
+    ServerReady,
     StopRequested,
 )
 from sturdis.errors import SturdisError
-from sturdis.model.address import MASTER_NAME_VARIABLE, SENTINELS_VARIABLE
+from sturdis.model.address import MASTER_NAME_ENV_VAR, SENTINELS_ENV_VAR
 
-Notify = Callable[[Notice | ArchiveNotice], None]
+NotifyCallback = Callable[[Notice | ArchiveNotice], None]
 
 RETRY_SECONDS = 5.0
 """Delay before retrying a member that failed to start."""
 
-STARTING_EVERY = 0.1
+STARTUP_POLL_SECONDS = 0.1
 """Poll interval in seconds during startup, until all replicas are in sync."""
 
-EVERY = 0.5
+POLL_SECONDS = 0.5
 """Poll interval in seconds after startup."""
 
 
-def up(request: UpRequest, notify: Notify) -> int:
+def up(request: UpRequest, notify: NotifyCallback) -> int:
     """Run the deployment on this machine until a signal stops it or its command ends.
 
     Returns:
@@ -55,11 +60,11 @@ def up(request: UpRequest, notify: Notify) -> int:
         UsageError: An option does not apply to several servers.
         SturdisError: As `deploy/up/run.up`, `spec.topology` and `data.undecided`.
     """
-    deployment.refuse_for_several(request)
+    deployment.reject_single_server_options(request)
     deployment.require_command(request)
-    notify = _serialized(notify)
-    with signals.unwinding(), ExitStack() as stack:
-        site = Site(groups.folder_of(request, stack), notify=notify, locks=stack)
+    notify = _make_thread_safe(notify)
+    with signals.interrupt_on_signal(), ExitStack() as stack:
+        site = GroupContext(groups.resolve_data_dir(request, stack), notify=notify, locks=stack)
         archive = None
         if request.archive is not None:
             from sturdis.deploy.up.sentinel.archiving import GroupArchive
@@ -67,17 +72,17 @@ def up(request: UpRequest, notify: Notify) -> int:
             archive = GroupArchive(request, request.archive, site, notify)
         members_stack = stack.enter_context(ExitStack())
         group = groups.prepare(request, members_stack, site)
-        publication = stack.enter_context(closing(Publication(request, archive)))
+        publication = stack.enter_context(closing(MasterPublisher(request, archive)))
         if archive is not None:
             stack.callback(archive.close)  # after the members, whose last writes it stores
         stack.callback(signals.ignore)
 
-        def elect(why: str) -> Group:
+        def elect(why: str) -> LocalSentinelGroup:
             members_stack.close()
             return groups.prepare(replace(request, promote=None), members_stack, site, why)
 
-        with host.emitted(site.events.put):
-            return _Run(
+        with host.handle_stop_signals(site.events.put):
+            return _GroupRunner(
                 group=group,
                 publication=publication,
                 command=request.command,
@@ -86,7 +91,7 @@ def up(request: UpRequest, notify: Notify) -> int:
             ).run()
 
 
-def _serialized(notify: Notify) -> Notify:
+def _make_thread_safe(notify: NotifyCallback) -> NotifyCallback:
     lock = threading.Lock()
 
     def notify_with_lock(notice: Notice | ArchiveNotice) -> None:
@@ -96,24 +101,24 @@ def _serialized(notify: Notify) -> Notify:
     return notify_with_lock
 
 
-class _Run:
+class _GroupRunner:
     """Runs a Sentinel deployment, calling `elect` to rebuild the group after stopping it."""
 
     def __init__(
         self,
-        group: Group,
-        publication: Publication,
+        group: LocalSentinelGroup,
+        publication: MasterPublisher,
         command: Sequence[str],
-        site: Site,
-        elect: Callable[[str], Group],
+        site: GroupContext,
+        elect: Callable[[str], LocalSentinelGroup],
     ) -> None:
         self._group = group
-        self._monitor = Monitor(group)
+        self._monitor = FailoverMonitor(group)
         self._publication = publication
         self._site = site
         self._notify = site.notify
         self._elect = elect
-        self._command = CommandBeside(command, {})
+        self._command = UserCommand(command, {})
         self._has_served = False
         self._command_running = False
         """Whether the user's command is running."""
@@ -122,7 +127,7 @@ class _Run:
         self._error: SturdisError | None = None
         self._election_reason = ""
         """The reason for a pending election, or empty if none is needed."""
-        self._retries: dict[Member, float] = {}
+        self._retries: dict[SupervisedMember, float] = {}
         """Monotonic time of the next retry for each member that failed to start."""
 
     def run(self) -> int:
@@ -137,7 +142,7 @@ class _Run:
                 self._stop_all()
                 if self._status is None:
                     self._group = self._elect(self._election_reason)
-                    self._monitor, self._election_reason = Monitor(self._group), ""
+                    self._monitor, self._election_reason = FailoverMonitor(self._group), ""
                     self._error, self._retries = None, {}
                     self._serve()
         finally:
@@ -169,12 +174,12 @@ class _Run:
         self._site.unloadable.clear()
         server_info = self._publication.publish(group, monitor.master)
         if self._has_served:
-            self._notify(Promoted(server_info.url, 0.0))
+            self._notify(MasterPromoted(server_info.url, 0.0))
         else:
             self._has_served = True
-            self._notify(Ready(server_info))
+            self._notify(ServerReady(server_info))
             self._start_command()
-        self._wait_until(lambda: False, EVERY)
+        self._wait_until(lambda: False, POLL_SECONDS)
 
     def _check_master(self) -> None:
         """Request a new election if the master lacks the expected data, before replicas sync."""
@@ -191,7 +196,7 @@ class _Run:
     def _should_continue(self) -> bool:
         return self._status is None and not self._election_reason
 
-    def _start(self, members: Sequence[Member]) -> None:
+    def _start(self, members: Sequence[SupervisedMember]) -> None:
         for member in members if self._should_continue else ():
             if member.trouble:
                 self._retries[member] = time.monotonic() + RETRY_SECONDS
@@ -203,11 +208,11 @@ class _Run:
         if not self._command.words:
             return
         group = self._group
-        environ = deployment.environment(self._monitor.master.at, group.password) | {
-            SENTINELS_VARIABLE: str(group.addresses),
-            MASTER_NAME_VARIABLE: group.addresses.master_name,
+        environ = deployment.build_command_env(self._monitor.master.at, group.password) | {
+            SENTINELS_ENV_VAR: str(group.addresses),
+            MASTER_NAME_ENV_VAR: group.addresses.master_name,
         }
-        self._command = CommandBeside(self._command.words, environ)
+        self._command = UserCommand(self._command.words, environ)
         self._command.start(lambda status: group.events.put(CommandExited(status)))
         self._command_running = True
 
@@ -224,12 +229,12 @@ class _Run:
         self._stop([master])
         self._stop([member for member in group.servers if member is not master])
 
-    def _stop(self, members: Sequence[Member]) -> None:
+    def _stop(self, members: Sequence[SupervisedMember]) -> None:
         for member in members:
             member.request_stop()
         while not all(member.is_over for member in members):
             match event := self._group.events.get():
-                case Over(member=over, error=error):
+                case MemberExited(member=over, error=error):
                     over.is_over = True
                     if not self._election_reason and not over.trouble:
                         self._error = self._error or error
@@ -239,7 +244,9 @@ class _Run:
                 case StopRequested() | CommandExited():
                     self._handle(event)
 
-    def _wait_until(self, condition: Callable[[], bool], interval: float = STARTING_EVERY) -> None:
+    def _wait_until(
+        self, condition: Callable[[], bool], interval: float = STARTUP_POLL_SECONDS
+    ) -> None:
         """Process events until the condition is met, an election is due, or the run ends."""
         while self._should_continue and not condition():
             try:
@@ -255,17 +262,17 @@ class _Run:
                 self._status = -number if self._command.words else 0
             case CommandExited(status=status):
                 self._command_running, self._status = False, status
-            case Over(member=member, error=error):
+            case MemberExited(member=member, error=error):
                 member.is_over = True
                 self._handle_member_failure(member, error)
-            case Reported(member=member, notice=Ready()):
+            case MemberReported(member=member, notice=ServerReady()):
                 if member.trouble:
-                    self._notify(OfMember(member.name, ServesAgain()))
+                    self._notify(MemberNotice(member.name, Recovered()))
                 member.is_ready, member.trouble = True, ""
-            case Reported(member=member, notice=notice):
+            case MemberReported(member=member, notice=notice):
                 self._report(member, notice)
 
-    def _handle_member_failure(self, member: Member, error: SturdisError | None) -> None:
+    def _handle_member_failure(self, member: SupervisedMember, error: SturdisError | None) -> None:
         """Schedule a retry for a failed member, unless it is a master that never became ready."""
         if error is None:
             self._status = 0
@@ -278,19 +285,19 @@ class _Run:
                 self._status, self._error = 0, error
             return
         if member.trouble != error.code:
-            self._notify(OfMember(member.name, Failed(error.code, error.what, error.why)))
+            self._notify(MemberNotice(member.name, MemberFailed(error.code, error.what, error.why)))
         member.trouble = error.code
         self._retries[member] = time.monotonic() + RETRY_SECONDS
 
-    def _report(self, member: Member, notice: Notice) -> None:
+    def _report(self, member: SupervisedMember, notice: Notice) -> None:
         is_master = member is self._monitor.master
-        if is_master and isinstance(notice, Ended):
+        if is_master and isinstance(notice, ExitedUnexpectedly):
             self._monitor.record_master_exit()
-        if isinstance(notice, Loading):
+        if isinstance(notice, LoadingNotice):
             if is_master:  # The replicas load the same data.
                 self._notify(notice)
-        elif not isinstance(notice, Promoted | Elected | OfMember):
-            self._notify(OfMember(member.name, notice))
+        elif not isinstance(notice, MasterPromoted | MasterElected | MemberNotice):
+            self._notify(MemberNotice(member.name, notice))
 
     def _poll(self) -> None:
         """Publish the new master after a failover, and retry failed members.
@@ -304,7 +311,7 @@ class _Run:
         monitor.set_down_after()
         if seconds is not None and self._has_served:
             self._publication.publish(self._group, monitor.master)
-            self._notify(Promoted(monitor.master.at.url, seconds))
+            self._notify(MasterPromoted(monitor.master.at.url, seconds))
         self._election_reason = monitor.get_election_reason()
         for member, due in list(self._retries.items()):
             if time.monotonic() >= due and is_port_free(member):

@@ -18,27 +18,27 @@ from sturdis.access.local import (
     replication_position,
 )
 from sturdis.access.local.data_folder import DataFolder
-from sturdis.access.redis.client import Link
-from sturdis.access.redis.sentinels import SentinelLinks
-from sturdis.deploy.up.host import LOG_LINES
+from sturdis.access.redis.client import RedisConnection
+from sturdis.access.redis.sentinels import SentinelConnections
+from sturdis.deploy.up.host import LOG_TAIL_LINES
 from sturdis.deploy.up.sentinel.member import StartCancelledError
-from sturdis.deploy.up.sentinel.watch import MasterWatch, find_stamp
-from sturdis.deploy.up.supervisor import Kept
+from sturdis.deploy.up.sentinel.watch import MasterWatchdog, find_stamp
+from sturdis.deploy.up.supervisor import DataBackedUp
 from sturdis.errors import SturdisError
 from sturdis.model.address import Address
 from sturdis.model.aof import election
 from sturdis.model.aof import stamp as stamps
-from sturdis.model.aof.election import Holding
+from sturdis.model.aof.election import MemberDataState
 from sturdis.model.aof.guard import GuardResult
 from sturdis.model.render import sentinel_conf
-from sturdis.model.render.redis_conf import Replication, ServerSetup
-from sturdis.model.servers import LOADING_FAILED, Server
+from sturdis.model.render.redis_conf import ReplicationRole, ServerSetup
+from sturdis.model.servers import LOAD_FAILURE_PATTERN, ServerBinary
 from sturdis.model.spec import Spec
 
-EVERY = 0.1
+POLL_SECONDS = 0.1
 """Seconds between polls for the current master."""
 
-PROOF_SECONDS = 1.0
+STAMP_TIMEOUT_SECONDS = 1.0
 """How long to wait for a stamp confirming that the master has all of this server's data."""
 
 
@@ -51,15 +51,15 @@ class ReplicatedServer:
     """
 
     spec: Spec
-    server: Server
+    server: ServerBinary
     folder: DataFolder
     setup: ServerSetup
     """The server's settings, excluding replication."""
-    sentinels: SentinelLinks
+    sentinels: SentinelConnections
     stopping: threading.Event
     """Set to cancel the wait for a master."""
-    watch: MasterWatch | None = None
-    on_kept: Callable[[Kept], None] = lambda _kept: None
+    watch: MasterWatchdog | None = None
+    on_kept: Callable[[DataBackedUp], None] = lambda _kept: None
     elected: threading.Event = field(default_factory=threading.Event)
     """Set when an election has already configured the next start."""
 
@@ -69,18 +69,18 @@ class ReplicatedServer:
         Raises:
             DataError: `data.not_writable`.
         """
-        setup = replace(self.setup, replication=Replication(master))
-        self.folder.write_conf(sentinel_conf.server_conf(self.spec, setup))
+        setup = replace(self.setup, replication=ReplicationRole(master))
+        self.folder.write_conf(sentinel_conf.render_server_conf(self.spec, setup))
 
-    def back_up_data(self, holding: Holding) -> None:
+    def back_up_data(self, holding: MemberDataState) -> None:
         """Back up this server's data files, which `holding` describes, and notify the user.
 
         Raises:
             DataError: `data.not_writable`.
         """
-        if result := presync_backups.keep(self.folder.path, holding):
+        if result := presync_backups.create_backup(self.folder.path, holding):
             path, removed = result
-            self.on_kept(Kept(path, str(holding), removed))
+            self.on_kept(DataBackedUp(path, str(holding), removed))
 
     def before_start(self, life: int) -> GuardResult | None:  # noqa: ARG002  the host passes it
         """Prepare the server for startup and return any repairs made to its data.
@@ -92,36 +92,38 @@ class ReplicatedServer:
         if not self.elected.is_set():
             self._rejoin()
         self.elected.clear()
-        return aof_guard.make_safe(self.folder, self.server)
+        return aof_guard.check_and_repair(self.folder, self.server)
 
     def _rejoin(self) -> None:
         if self.folder.recreate():
-            self.folder.save_record(binaries.record(self.server))
+            self.folder.save_record(binaries.build_server_record(self.server))
         holding = replication_position.read(self.folder.path)
         if self._has_load_error():
-            holding = election.as_damaged(holding, "the server cannot load it")
+            holding = election.mark_damaged(holding, "the server cannot load it")
         master, is_covered = self._wait_for_master(holding)
         if not is_covered:
             self.back_up_data(holding)
         self.configure_replication((master.host, master.port))
 
     def _has_load_error(self) -> bool:
-        last_lines = data_folder.end(self.folder.path).splitlines()[-LOG_LINES:]
-        return any(re.search(LOADING_FAILED, line) for line in last_lines)
+        last_lines = data_folder.read_log_tail(self.folder.path).splitlines()[-LOG_TAIL_LINES:]
+        return any(re.search(LOAD_FAILURE_PATTERN, line) for line in last_lines)
 
-    def _wait_for_master(self, holding: Holding) -> tuple[Address, bool]:
+    def _wait_for_master(self, holding: MemberDataState) -> tuple[Address, bool]:
         """Wait for a master; return it, and whether it has all the data described by `holding`."""
         deadline = None
-        while not self.stopping.wait(EVERY):
+        while not self.stopping.wait(POLL_SECONDS):
             master = self._find_master()
             if master is None or master.port == self.setup.port:
                 continue
             try:
-                with Link(master, reply_seconds=PROOF_SECONDS) as conn:
-                    is_covered = election.covers(find_stamp(conn.call(*stamps.READ)), holding)
+                with RedisConnection(master, reply_seconds=STAMP_TIMEOUT_SECONDS) as conn:
+                    is_covered = election.contains_all_writes(
+                        find_stamp(conn.call(*stamps.READ_STAMP_COMMAND)), holding
+                    )
             except SturdisError:
                 continue
-            deadline = deadline or time.monotonic() + PROOF_SECONDS
+            deadline = deadline or time.monotonic() + STAMP_TIMEOUT_SECONDS
             if is_covered or holding.was_master or time.monotonic() > deadline:
                 return master, is_covered
             if self.watch is not None:

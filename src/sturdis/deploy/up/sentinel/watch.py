@@ -8,39 +8,39 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import SturdisError
 from sturdis.model import replies
 from sturdis.model.address import Address
 from sturdis.model.aof import stamp as stamps
-from sturdis.model.aof.stamp import Stamp
-from sturdis.model.render.sentinel_conf import DOWN_AFTER, SUSPENDED
+from sturdis.model.aof.stamp import PositionStamp
+from sturdis.model.render.sentinel_conf import DOWN_AFTER_MS, SUSPENDED_DOWN_AFTER_MS
 from sturdis.model.replies import Reply
 
-EVERY = 0.1
+POLL_SECONDS = 0.1
 """Seconds between polls of the master."""
 
-STAMP_EVERY = 0.5
+STAMP_INTERVAL_SECONDS = 0.5
 """Seconds between two stamps while there are writes."""
 
-HEAD_START = 0.2
+FENCE_MARGIN_SECONDS = 0.2
 """How long before the sentinels' timeout an unresponsive master is fenced, in seconds."""
 
-REPLY_SECONDS = DOWN_AFTER / 1000 - HEAD_START
+REPLY_TIMEOUT_SECONDS = DOWN_AFTER_MS / 1000 - FENCE_MARGIN_SECONDS
 """Maximum time to wait for a reply from the master."""
 
-LAST_PAUSE = 10_000
+FINAL_PAUSE_MS = 10_000
 """How long writes are paused after the final stamp, in milliseconds."""
 
 
-def find_stamp(reply: Reply) -> Stamp | None:
-    """Return the stamp in a reply to `stamp.READ`."""
+def find_stamp(reply: Reply) -> PositionStamp | None:
+    """Return the stamp in a reply to `stamp.READ_STAMP_COMMAND`."""
     if isinstance(reply, tuple):
         return next(filter(None, map(find_stamp, reply)), None)
     return stamps.parse(reply) if isinstance(reply, bytes) else None
 
 
-def must_fence(silent: float, down_after: float, *, is_idle: bool) -> bool:
+def should_fence(silent: float, down_after: float, *, is_idle: bool) -> bool:
     """Return whether a master that has just missed a poll must be fenced.
 
     Args:
@@ -49,21 +49,21 @@ def must_fence(silent: float, down_after: float, *, is_idle: bool) -> bool:
         is_idle: Whether the master used no CPU time during the last poll, which rules out
             a running script.
     """
-    if silent < REPLY_SECONDS or down_after >= SUSPENDED / 1000:
+    if silent < REPLY_TIMEOUT_SECONDS or down_after >= SUSPENDED_DOWN_AFTER_MS / 1000:
         return False
     # Waiting for one more poll would let the sentinels fail over first.
-    return is_idle or silent + DOWN_AFTER / 1000 >= down_after
+    return is_idle or silent + DOWN_AFTER_MS / 1000 >= down_after
 
 
-class MasterWatch:
+class MasterWatchdog:
     """A thread with a connection to the master; only this thread writes stamps."""
 
     def __init__(self, master: Address) -> None:
         self.master = master
         """The master to watch. The monitor replaces it after a failover."""
-        self.stamp: Stamp | None = None
+        self.stamp: PositionStamp | None = None
         """The last stamp that a master has acknowledged."""
-        self.down_after = DOWN_AFTER / 1000
+        self.down_after = DOWN_AFTER_MS / 1000
         """The sentinels' `down-after-milliseconds` setting, converted to seconds."""
         self.wanted = threading.Event()
         """Set to request a stamp even if there were no writes."""
@@ -95,13 +95,16 @@ class MasterWatch:
 
     def _run(self, fence: Callable[[Address], None], cpu_ticks: Callable[[], int | None]) -> None:
         watched, polled_at, is_answered = self.master, time.monotonic(), True
-        while not self._closing.wait(EVERY):
+        while not self._closing.wait(POLL_SECONDS):
             if watched != self.master:
                 watched, polled_at = self.master, time.monotonic()
             ticks = cpu_ticks()
-            with suppress(SturdisError), Link(watched, reply_seconds=REPLY_SECONDS) as conn:
+            with (
+                suppress(SturdisError),
+                RedisConnection(watched, reply_seconds=REPLY_TIMEOUT_SECONDS) as conn,
+            ):
                 while watched == self.master:
-                    is_last = self._closing.wait(EVERY)
+                    is_last = self._closing.wait(POLL_SECONDS)
                     ticks = cpu_ticks()
                     if is_answered:
                         polled_at, is_answered = time.monotonic(), False
@@ -112,19 +115,19 @@ class MasterWatch:
                         ticks = None
                         break
             self.is_idle = ticks is not None and ticks == cpu_ticks()
-            if must_fence(time.monotonic() - polled_at, self.down_after, is_idle=self.is_idle):
+            if should_fence(time.monotonic() - polled_at, self.down_after, is_idle=self.is_idle):
                 fence(watched)
 
-    def _write_stamp(self, conn: Link, *, is_last: bool) -> bool:
+    def _write_stamp(self, conn: RedisConnection, *, is_last: bool) -> bool:
         """Write a stamp if one is due; return False if a script keeps the master from answering."""
-        reply = replies.text(conn.call("INFO", "replication", "persistence"))
+        reply = replies.as_text(conn.call("INFO", "replication", "persistence"))
         if reply.startswith("BUSY"):
             return False
         info = replies.parse(reply)
         if info.get("role") != "master" or info.get("min_slaves_good_slaves") == "0":
             return True
         replication_id = info["master_replid"]
-        changes = replies.number(info, "rdb_changes_since_last_save")
+        changes = replies.get_int_field(info, "rdb_changes_since_last_save")
         is_due = (
             replication_id,
             changes,
@@ -132,14 +135,14 @@ class MasterWatch:
         if not (is_due or is_last or self.wanted.is_set()):
             return True
         stamp = stamps.advance(
-            find_stamp(conn.call(*stamps.READ)), replication_id, int(time.time())
+            find_stamp(conn.call(*stamps.READ_STAMP_COMMAND)), replication_id, int(time.time())
         )
-        pause = [("CLIENT", "PAUSE", LAST_PAUSE, "WRITE")] if is_last else []
+        pause = [("CLIENT", "PAUSE", FINAL_PAUSE_MS, "WRITE")] if is_last else []
         load_reply, *_ = conn.call_all([("FUNCTION", "LOAD", "REPLACE", stamp.code), *pause])
         if (
-            replies.text(load_reply) == stamps.LIBRARY
+            replies.as_text(load_reply) == stamps.LIBRARY_NAME
         ):  # Otherwise the master is refusing all writes.
             self.stamp, self._last_stamped_state = stamp, (replication_id, changes + 1)
-        self._next_stamp_at = time.monotonic() + STAMP_EVERY
+        self._next_stamp_at = time.monotonic() + STAMP_INTERVAL_SECONDS
         self.wanted.clear()
         return True

@@ -3,14 +3,14 @@
 from dataclasses import dataclass
 
 from sturdis.errors import DataError
-from sturdis.health.doctor.outline import Outline
+from sturdis.health.doctor.outline import PlanSummary
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Neighbour, NotVisible, OldSnapshot
+from sturdis.model.facts import ColocatedServer, NotVisible, OldSnapshot
 from sturdis.text.units import human_bytes
 
 
 @dataclass(frozen=True)
-class OldFile:
+class ExistingAof:
     """An old AOF that the server did not load, and that enabling the AOF would overwrite."""
 
     path: str
@@ -18,7 +18,7 @@ class OldFile:
 
 
 @dataclass(frozen=True)
-class SwitchOnFacts:
+class EnableAofFacts:
     """The state of a server and its files before the AOF is enabled."""
 
     target: str
@@ -27,7 +27,7 @@ class SwitchOnFacts:
     """The path at which the server will create its AOF, replacing anything there."""
     data: int
     """Bytes of data in memory."""
-    old: OldFile | None
+    old: ExistingAof | None
     """The old AOF at `place`; None if there is none."""
     snapshot: OldSnapshot | None
     """An RDB file that the running process did not write; None if there is none."""
@@ -35,7 +35,7 @@ class SwitchOnFacts:
     """Number of keys in the server's first non-empty database."""
     free: int | None
     """Free disk space in bytes, or None if unknown."""
-    neighbours: tuple[Neighbour, ...] | NotVisible = ()
+    neighbours: tuple[ColocatedServer, ...] | NotVisible = ()
 
     @property
     def snapshot_may_have_more_keys(self) -> bool:
@@ -45,10 +45,10 @@ class SwitchOnFacts:
 
 
 @dataclass(frozen=True)
-class SwitchOnPlan:
+class EnableAofPlan:
     """The planned steps for `--append-only`."""
 
-    facts: SwitchOnFacts
+    facts: EnableAofFacts
     agreed: str
     """The command line that runs this plan without confirmation."""
 
@@ -58,7 +58,7 @@ class SwitchOnPlan:
         return self.facts.target
 
     @property
-    def outline(self) -> Outline:
+    def outline(self) -> PlanSummary:
         """The summary shown before asking for confirmation."""
         steps, notes, facts = [], [], self.facts
         if facts.old:
@@ -82,14 +82,16 @@ class SwitchOnPlan:
                 f"checked: {facts.neighbours.reason}"
             )
         notes.append("Do not restart the server until this is done. Ctrl-C cancels the change.")
-        return Outline(f"Plan: enable the append-only file on {facts.target}", steps, notes=notes)
+        return PlanSummary(
+            f"Plan: enable the append-only file on {facts.target}", steps, notes=notes
+        )
 
     def __str__(self) -> str:
         """Return the plan as plain text."""
         return str(self.outline)
 
 
-def switch_on_plan(seen: SwitchOnFacts, commands: Commands) -> SwitchOnPlan | None:
+def plan_enable_aof(seen: EnableAofFacts, commands: Commands) -> EnableAofPlan | None:
     """Return the plan, or None if the AOF is already enabled.
 
     Raises:
@@ -117,4 +119,4 @@ def switch_on_plan(seen: SwitchOnFacts, commands: Commands) -> SwitchOnPlan | No
             "free. Redis refuses writes when its disk is full",
             do=f"free some disk space, and then run:\n  {retry_command}",
         )
-    return SwitchOnPlan(seen, f"{retry_command} --yes")
+    return EnableAofPlan(seen, f"{retry_command} --yes")

@@ -8,28 +8,28 @@ from dataclasses import dataclass, field
 
 from sturdis.access.bullmq import scripts
 from sturdis.access.bullmq.search import Progress
-from sturdis.access.redis.client import Link
-from sturdis.health.doctor.outline import Outline
+from sturdis.access.redis.client import RedisConnection
+from sturdis.health.doctor.outline import PlanSummary
 from sturdis.health.doctor.rules import memory
 from sturdis.health.verify.masters import sum_coverage
 from sturdis.model.address import Address
 from sturdis.model.bullmq import queues
-from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.queues import MemoryShare
-from sturdis.model.commands import PLAIN, Commands
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.queues import clean, log
-from sturdis.queues.clean import Part, Retention
-from sturdis.queues.memory import ENOUGH_PERCENT, MemoryUse, memory_use
-from sturdis.queues.undo_file import Export
-from sturdis.text.units import counted, human_bytes
+from sturdis.queues.clean import PlannedDeletion, Retention
+from sturdis.queues.memory import TARGET_USAGE_PERCENT, MemoryUsage, get_memory_usage
+from sturdis.queues.undo_file import UndoFile
+from sturdis.text.units import human_bytes, pluralize
 
-ALWAYS = 1 << 53
+FAR_FUTURE_MS = 1 << 53
 """A timestamp later than any job timestamp."""
 
-SAVING = ("queues clean", "--keep", "0s", "--until-free")
+CLEAN_WITH_EXPORT_ARGS = ("queues clean", "--keep", "0s", "--until-free")
 """The equivalent command that exports the jobs before it deletes them."""
 
-SHOWN = 12
+MAX_ENTRIES_SHOWN = 12
 """Maximum number of entries that a plan lists, the largest first."""
 
 
@@ -38,7 +38,7 @@ class CleanupPlan:
     """The jobs and events that `--free-memory` will delete."""
 
     target: str
-    use: MemoryUse
+    use: MemoryUsage
     shares: Sequence[MemoryShare]
     agreed: str
     """The command line that runs this plan without confirmation."""
@@ -46,10 +46,10 @@ class CleanupPlan:
     """The command line that deletes the same jobs, but exports them first."""
 
     @property
-    def outline(self) -> Outline:
+    def outline(self) -> PlanSummary:
         """The summary shown before asking for confirmation."""
         usage = (
-            f"Memory usage is {self.use}. Deleting stops when it drops to {ENOUGH_PERCENT}% of "
+            f"Memory usage is {self.use}. Deleting stops when it drops to {TARGET_USAGE_PERCENT}% of "
             "maxmemory."
         )
         retention_note = (
@@ -58,50 +58,56 @@ class CleanupPlan:
         )
         warning = (
             "This cannot be undone. To save the jobs to a file first, run this instead:\n"
-            f"  {self.saving or PLAIN.sturdis(*SAVING)}"
+            f"  {self.saving or DEFAULT_COMMANDS.sturdis(*CLEAN_WITH_EXPORT_ARGS)}"
         )
         notes = [usage, retention_note, warning]
-        if hidden_count := len(self.shares[SHOWN:]):
+        if hidden_count := len(self.shares[MAX_ENTRIES_SHOWN:]):
             notes.insert(
-                0, f"Not shown: {counted(hidden_count, 'smaller entry', 'smaller entries')}."
+                0, f"Not shown: {pluralize(hidden_count, 'smaller entry', 'smaller entries')}."
             )
         title = f"Plan: delete completed jobs and old events from {self.target}"
-        return Outline(title, rows=[*map(_row, self.shares[:SHOWN])], notes=notes)
+        return PlanSummary(
+            title, rows=[*map(_format_row, self.shares[:MAX_ENTRIES_SHOWN])], notes=notes
+        )
 
     def __str__(self) -> str:
         """Return the plan as plain text."""
         return str(self.outline)
 
 
-def _row(share: MemoryShare) -> tuple[str, str, str]:
+def _format_row(share: MemoryShare) -> tuple[str, str, str]:
     size = human_bytes(share.size) if share.size else "not measured"
     if share.kind == "events":
-        return share.what, f"all but the newest {queues.EVENTS_KEPT:,} of {share.count:,}", size
+        return (
+            share.what,
+            f"all but the newest {queues.TRIMMED_STREAM_LENGTH:,} of {share.count:,}",
+            size,
+        )
     return share.what, f"up to {share.count:,}, oldest first", size
 
 
 @dataclass(frozen=True)
-class Freed:
+class FreeMemoryResult:
     """The result of `--free-memory`."""
 
     target: str
-    before: MemoryUse
-    after: MemoryUse
+    before: MemoryUsage
+    after: MemoryUsage
     jobs: int = 0
     events: int = 0
-    coverage: Coverage = field(default_factory=Coverage)
+    coverage: SearchCoverage = field(default_factory=SearchCoverage)
     """How complete the search for queues was. There is no search unless memory is full."""
-    nodes: "tuple[Freed, ...]" = ()
+    nodes: "tuple[FreeMemoryResult, ...]" = ()
     """Per-master results for a Redis Cluster. The other fields then hold the totals."""
 
 
-def sum_freed(target: str, nodes: Sequence[Freed]) -> Freed:
+def sum_results(target: str, nodes: Sequence[FreeMemoryResult]) -> FreeMemoryResult:
     """Add up the results of a Redis Cluster's masters."""
 
-    def total(uses: Sequence[MemoryUse]) -> MemoryUse:
-        return MemoryUse(sum(use.used for use in uses), sum(use.limit for use in uses))
+    def total(uses: Sequence[MemoryUsage]) -> MemoryUsage:
+        return MemoryUsage(sum(use.used for use in uses), sum(use.limit for use in uses))
 
-    return Freed(
+    return FreeMemoryResult(
         target=target,
         before=total([node.before for node in nodes]),
         after=total([node.after for node in nodes]),
@@ -121,7 +127,7 @@ def free_memory(
     searching: Progress | None = None,
     deleted: Callable[[int, int], None] = lambda _jobs, _events: None,
     origin: str = "",
-) -> Freed:
+) -> FreeMemoryResult:
     """Delete completed jobs and old events, if memory is full and there are any.
 
     Args:
@@ -138,48 +144,48 @@ def free_memory(
         AccessError: The server refuses the credentials.
     """
     what = f"cannot find out what is using the memory of {name}"
-    with Link(address) as conn, scripts.allowed(conn, what):
-        before = memory_use(conn)
+    with RedisConnection(address) as conn, scripts.translate_redis_errors(conn, what):
+        before = get_memory_usage(conn)
         if before.is_below_target:
-            return Freed(name, before, before)
-        retention = Retention(completed=-ALWAYS / 1000)  # even if a worker's clock is ahead
-        plan = clean.plan(conn, (), retention, progress=searching, whole_node=True)
-        if plan.size < memory.WORTH_CLEANING:
-            return Freed(name, before, before, coverage=plan.coverage)
+            return FreeMemoryResult(name, before, before)
+        retention = Retention(completed=-FAR_FUTURE_MS / 1000)  # even if a worker's clock is ahead
+        plan = clean.plan_cleanup(conn, (), retention, progress=searching, whole_node=True)
+        if plan.size < memory.MIN_CLEANUP_BYTES:
+            return FreeMemoryResult(name, before, before, coverage=plan.coverage)
         confirm_command = commands.sturdis("doctor", "--free-memory", "--yes")
-        shares = [*map(_share, plan.parts)]
+        shares = [*map(_to_memory_share, plan.parts)]
         agree(
             CleanupPlan(
                 target=name,
                 use=before,
                 shares=shares,
                 agreed=confirm_command,
-                saving=commands.sturdis(*SAVING),
+                saving=commands.sturdis(*CLEAN_WITH_EXPORT_ARGS),
             )
         )
         entry: dict[str, object] = {"jobs": 0, "events": 0, "export": None}
         entry |= {"command": "doctor --free-memory", "origin": origin}
 
-        def record_progress(cleaned: clean.Cleaned) -> None:
+        def record_progress(cleaned: clean.CleanupResult) -> None:
             entry.update(jobs=cleaned.jobs, events=cleaned.events)
             deleted(cleaned.jobs, cleaned.events)
 
-        with log.recording("clean", name, entry):
-            result = clean.clean(conn, plan, Export(None), done=record_progress, until_free=True)
+        with log.record_change("clean", name, entry):
+            result = clean.clean(conn, plan, UndoFile(None), done=record_progress, until_free=True)
             record_progress(result)
-        return Freed(
+        return FreeMemoryResult(
             target=name,
             before=before,
-            after=memory_use(conn),
+            after=get_memory_usage(conn),
             jobs=result.jobs,
             events=result.events,
             coverage=plan.coverage,
         )
 
 
-def _share(part: Part) -> MemoryShare:
+def _to_memory_share(part: PlannedDeletion) -> MemoryShare:
     if part.kind == "events":
-        what, count = f"events of {part.queue}", part.count + queues.EVENTS_KEPT
+        what, count = f"events of {part.queue}", part.count + queues.TRIMMED_STREAM_LENGTH
     else:
         what, count = f"{part.kind} jobs of {part.queue}", part.count
     return MemoryShare(

@@ -19,45 +19,45 @@ from sturdis.access import temp_server
 from sturdis.access.bullmq import restore_file
 from sturdis.access.bullmq.restore import plan
 from sturdis.access.bullmq.restore.conflicts import Conflict
-from sturdis.access.bullmq.restore.job_comparison import surveyed
-from sturdis.access.bullmq.restore.targets import Options, targets
-from sturdis.access.connect.connected_server import Reached
+from sturdis.access.bullmq.restore.job_comparison import compare_with_server
+from sturdis.access.bullmq.restore.targets import JobRestoreOptions, resolve_destinations
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import binaries, data_folder, members
 from sturdis.access.redis import budget, client, keyspace
-from sturdis.access.redis.client import Link, RefusedError
+from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
-from sturdis.deploy.up.snapshot import SETTINGS
+from sturdis.deploy.up.snapshot import SERVER_ARGS
 from sturdis.errors import SturdisError, UsageError
 from sturdis.model.aof import guard, manifest, stamp
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes
-from sturdis.model.replies import Command, Reply, text
+from sturdis.model.replies import Command, Reply, as_text
 from sturdis.queues.export_run import export
 from sturdis.text.invocation import sturdis
 
-MOVING = (
+JOB_STATE_KEYS = (
     "wait", "paused", "active", "delayed", "prioritized", "priority", "waiting-children", "stalled",
     "marker", "events", "id", "pc",
 )  # fmt: skip
 """Queue keys that change as jobs are processed. The jobs themselves are compared instead."""
 
-EXPIRING = (b":lock", b":stalled-check", b":limiter")
+EXPIRING_KEY_SUFFIXES = (b":lock", b":stalled-check", b":limiter")
 """Suffixes of a queue's short-lived keys, which are not compared."""
 
-ANY_RELEASE = 5
+FALLBACK_MAJOR_VERSION = 5
 """The BullMQ major version to assume if a queue records none. The value does not matter because
 nothing is written."""
 
-READS: dict[str, Command] = {
+READ_COMMANDS_BY_TYPE: dict[str, Command] = {
     "string": ("GET",), "hash": ("HGETALL",), "set": ("SMEMBERS",),
     "zset": ("ZRANGE", 0, -1, "WITHSCORES"), "list": ("LRANGE", 0, -1),
 }  # fmt: skip
 
-AT_ONCE = 1000
+BATCH_SIZE = 1000
 """Maximum number of elements per command. Must be even, because some elements come in pairs."""
 
 
-class Compared(Struct, frozen=True):
+class CopyComparison(Struct, frozen=True):
     """The result of comparing a pre-sync backup with the master."""
 
     path: Path
@@ -74,96 +74,106 @@ class Compared(Struct, frozen=True):
         return not (self.jobs or self.keys or self.unknown)
 
 
-def find(folder: Path) -> list[Path]:
+def find_copies(folder: Path) -> list[Path]:
     """Return the pre-sync backups in a data directory, or the directory if it is a backup.
 
     Raises:
         UsageError: `usage`: the path is not a Sentinel data directory or a pre-sync backup.
     """
-    if data_folder.is_group(folder):
-        return [*map(Path, members.copies(folder))]
-    if not (folder / guard.FOLDER).is_dir() or data_folder.is_served(folder):
+    if data_folder.is_sentinel_dir(folder):
+        return [*map(Path, members.list_backups(folder))]
+    if not (folder / guard.AOF_DIRNAME).is_dir() or data_folder.has_running_server(folder):
         raise UsageError(
             "usage",
             (
                 f"{folder} is neither a copy saved during a failover nor the data directory of a "
                 "Sentinel deployment"
             ),
-            why=f"a saved copy contains {guard.FOLDER}/, and is not in use by a server",
+            why=f"a saved copy contains {guard.AOF_DIRNAME}/, and is not in use by a server",
             do=f"list the saved copies:\n  {sturdis()} doctor",
         )
     return [folder]
 
 
-def is_kept_by(server: Reached, copy: Path) -> bool:
+def is_owned_by_server(server: ConnectedServer, copy: Path) -> bool:
     """Return whether a copy belongs to the running local deployment of this master."""
-    group = data_folder.group_of(Path(server.running.at.data)) if server.running else None
-    backup_dirs = [group / name / guard.KEPT_FOLDER for name in members.SERVERS] if group else []
+    group = data_folder.find_sentinel_dir(Path(server.running.at.data)) if server.running else None
+    backup_dirs = (
+        [group / name / guard.PRESYNC_BACKUPS_DIRNAME for name in members.SERVERS] if group else []
+    )
     return any(copy.resolve().parent == backup_dir.resolve() for backup_dir in backup_dirs)
 
 
-def remove(copy: Path) -> None:
+def remove_copy(copy: Path) -> None:
     """Delete a copy, renaming it first so that a partial deletion cannot look valid.
 
     Raises:
         DataError: `data.not_writable`.
     """
-    with data_folder.refusing(copy):
+    with data_folder.translate_os_errors(copy):
         shutil.rmtree(copy.resolve().rename(copy.resolve().with_name(f"removed-{copy.name}")))
 
 
-def compare(copy: Path, master: Link, work: Path) -> Compared:
+def compare_copy(copy: Path, master: RedisConnection, work: Path) -> CopyComparison:
     """Compare a saved copy with the master, using the empty directory `work` to load it."""
     reason = "no Redis or Valkey binary is installed"
     try:
         # A copy taken from a pod does not record which server version wrote it.
-        for server in binaries.installed():
+        for server in binaries.list_installed():
             try:
-                return _compare_with(server.path, copy, master, work / "data")
-            except temp_server.EndedError as error:
+                return _load_and_compare(server.path, copy, master, work / "data")
+            except temp_server.ServerExitedError as error:
                 reason = str(error).strip().rpartition("\n")[2]
                 shutil.rmtree(work / "data")
     except (SturdisError, RefusedError, OSError, ValueError) as error:
-        return Compared(copy, unknown=str(error))
-    return Compared(copy, unknown=f"no server on this machine can load the copy: {reason}")
+        return CopyComparison(copy, unknown=str(error))
+    return CopyComparison(copy, unknown=f"no server on this machine can load the copy: {reason}")
 
 
-def _compare_with(binary: str, copy: Path, master: Link, folder: Path) -> Compared:
-    shutil.copytree(copy / guard.FOLDER, folder / guard.FOLDER)
-    settings = ("--appendonly", "yes", "--aof-load-truncated", "no", *SETTINGS)
-    with temp_server.serving(binary, folder, settings) as (conn, _address):
+def _load_and_compare(
+    binary: str, copy: Path, master: RedisConnection, folder: Path
+) -> CopyComparison:
+    shutil.copytree(copy / guard.AOF_DIRNAME, folder / guard.AOF_DIRNAME)
+    settings = ("--appendonly", "yes", "--aof-load-truncated", "no", *SERVER_ARGS)
+    with temp_server.run_temporary_server(binary, folder, settings) as (conn, _address):
         exported = export(conn, folder / "export.jsonl")
-        jobs, gaps = _lacking_jobs(master, folder / "export.jsonl")
-        keys = [*_lacking_keys(conn, master, exported.queues)]
-        return Compared(copy, jobs, keys, ". ".join((*gaps, *_not_compared(copy, conn))))
+        jobs, gaps = _find_missing_jobs(master, folder / "export.jsonl")
+        keys = [*_find_missing_keys(conn, master, exported.queues)]
+        return CopyComparison(
+            copy, jobs, keys, ". ".join((*gaps, *_describe_skipped_parts(copy, conn)))
+        )
 
 
-def _not_compared(copy: Path, conn: Link) -> Iterator[str]:
+def _describe_skipped_parts(copy: Path, conn: RedisConnection) -> Iterator[str]:
     """Yield a message for each part of a copy that is not compared: extra files and functions."""
-    aof_dir = copy / guard.FOLDER
-    entries = manifest.parse((aof_dir / guard.MANIFEST).read_bytes()).active_files
+    aof_dir = copy / guard.AOF_DIRNAME
+    entries = manifest.parse((aof_dir / guard.MANIFEST_FILENAME).read_bytes()).active_files
     expected_paths = {
         aof_dir,
-        copy / data_folder.POSITION,
-        copy / data_folder.RECORD,
-        aof_dir / guard.MANIFEST,
+        copy / data_folder.POSITION_FILENAME,
+        copy / data_folder.RECORD_FILENAME,
+        aof_dir / guard.MANIFEST_FILENAME,
     }
     expected_paths |= {aof_dir / os.fsdecode(entry.name) for entry in entries}
     for path in sorted({*copy.iterdir(), *aof_dir.iterdir()} - expected_paths):
         yield f"{path.relative_to(copy)} was not compared"
-    if conn.call("FUNCTION", "LIST") != conn.call("FUNCTION", "LIST", "LIBRARYNAME", stamp.LIBRARY):
+    if conn.call("FUNCTION", "LIST") != conn.call(
+        "FUNCTION", "LIST", "LIBRARYNAME", stamp.LIBRARY_NAME
+    ):
         yield "Function libraries were not compared"
 
 
-def _lacking_jobs(master: Link, file: Path) -> tuple[list[Conflict], list[str]]:
+def _find_missing_jobs(master: RedisConnection, file: Path) -> tuple[list[Conflict], list[str]]:
     """Return the exported jobs missing from the master, and any gaps in the export."""
-    export_info = restore_file.read(file)
-    options = Options(release=0 if all(export_info.releases.values()) else ANY_RELEASE)
+    export_info = restore_file.read_summary(file)
+    options = JobRestoreOptions(
+        release=0 if all(export_info.releases.values()) else FALLBACK_MAJOR_VERSION
+    )
     with Masters(master) as masters:
-        by_queue = targets(masters, export_info, options)
+        by_queue = resolve_destinations(masters, export_info, options)
         dry_run = {queue: replace(target, is_plan=True) for queue, target in by_queue.items()}
-        with surveyed(file, export_info, dry_run) as job_index:
-            plan.decide(job_index, options)
+        with compare_with_server(file, export_info, dry_run) as job_index:
+            plan.build_job_plan(job_index, options)
             jobs = [
                 Conflict.from_job(job_index.read_job(offset))
                 for offset in job_index.select_offsets("verdict != 'present'")
@@ -171,35 +181,47 @@ def _lacking_jobs(master: Link, file: Path) -> tuple[list[Conflict], list[str]]:
     return jobs, [*export_info.gaps, *export_info.causes.values()]
 
 
-def _lacking_keys(copy: Link, master: Link, copy_queues: Sequence[Queue]) -> Iterator[bytes]:
+def _find_missing_keys(
+    copy: RedisConnection, master: RedisConnection, copy_queues: Sequence[Queue]
+) -> Iterator[bytes]:
     """Yield the keys in a copy that contain data missing from the master."""
-    (keyspace_info,) = client.ask(copy, [("INFO", "keyspace")])
-    for db in map(int, re.findall(r"^db(\d+):", text(keyspace_info), re.MULTILINE)):
+    (keyspace_info,) = client.execute_pipeline(copy, [("INFO", "keyspace")])
+    for db in map(int, re.findall(r"^db(\d+):", as_text(keyspace_info), re.MULTILINE)):
         db_queues = [queue for queue in copy_queues if (queue.db or 0) == db]
-        state_keys = {to_bytes(queue.key(name)) for queue in db_queues for name in MOVING}
+        state_keys = {to_bytes(queue.key(name)) for queue in db_queues for name in JOB_STATE_KEYS}
         prefixes = tuple(to_bytes(queue.key("")) for queue in db_queues)
-        with keyspace.selected(copy, db), keyspace.selected(master, db):
-            for page in client.steps(copy):
-                ttls = client.ask(copy, (("PTTL", key) for key in page))
+        with keyspace.using_database(copy, db), keyspace.using_database(master, db):
+            for page in client.scan_batches(copy):
+                ttls = client.execute_pipeline(copy, (("PTTL", key) for key in page))
                 locks = {
                     key
                     for key, ttl in zip(page, ttls, strict=True)
-                    if ttl != -1 and key.startswith(prefixes) and key.endswith(EXPIRING)
+                    if ttl != -1
+                    and key.startswith(prefixes)
+                    and key.endswith(EXPIRING_KEY_SUFFIXES)
                 }
-                yield from _differing(copy, master, sorted({*page} - state_keys - locks))
+                yield from _find_differing_keys(copy, master, sorted({*page} - state_keys - locks))
 
 
-def _differing(copy: Link, master: Link, keys: Sequence[bytes]) -> Iterator[bytes]:
-    kinds = dict(zip(keys, client.ask(copy, (("TYPE", key) for key in keys)), strict=True))
-    reads = {key: READS[text(kind)] for key, kind in kinds.items() if text(kind) in READS}
+def _find_differing_keys(
+    copy: RedisConnection, master: RedisConnection, keys: Sequence[bytes]
+) -> Iterator[bytes]:
+    kinds = dict(
+        zip(keys, client.execute_pipeline(copy, (("TYPE", key) for key in keys)), strict=True)
+    )
+    reads = {
+        key: READ_COMMANDS_BY_TYPE[as_text(kind)]
+        for key, kind in kinds.items()
+        if as_text(kind) in READ_COMMANDS_BY_TYPE
+    }
     yield from (key for key in keys if key not in reads)
-    values = client.ask(
+    values = client.execute_pipeline(
         copy, ((read[0], key, *read[1:]) for key, read in reads.items()), measure=False
     )
     checks = [
         (key, command, expected)
         for key, value in zip(reads, values, strict=True)
-        for command, expected in _questions(key, kinds[key], value)
+        for command, expected in _build_value_checks(key, kinds[key], value)
     ]
     replies = budget.call_all(master, [command for _key, command, _expected in checks])
     results = zip(checks, replies, strict=True)
@@ -208,13 +230,13 @@ def _differing(copy: Link, master: Link, keys: Sequence[bytes]) -> Iterator[byte
     )
 
 
-def _questions(key: bytes, kind: Reply, value: Reply) -> Iterator[tuple[Command, object]]:
+def _build_value_checks(key: bytes, kind: Reply, value: Reply) -> Iterator[tuple[Command, object]]:
     """Yield read commands, each with the reply expected if the master contains this value."""
     if isinstance(value, bytes) or not isinstance(value, Sequence):
         yield ("GET", key), value
         return
-    for start in range(0, len(value), AT_ONCE):
-        part = tuple(item for item in value[start : start + AT_ONCE] if isinstance(item, bytes))
+    for start in range(0, len(value), BATCH_SIZE):
+        part = tuple(item for item in value[start : start + BATCH_SIZE] if isinstance(item, bytes))
         if kind == b"list":
             yield ("LRANGE", key, start, start + len(part) - 1), part
         elif kind == b"set":

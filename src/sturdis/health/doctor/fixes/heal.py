@@ -9,30 +9,30 @@ from enum import Enum
 from sturdis.access.local import clock
 from sturdis.access.redis import client
 from sturdis.access.redis import rewrite as redis_rewrite
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import TargetError
-from sturdis.health.doctor.outline import Outline
+from sturdis.health.doctor.outline import PlanSummary
 from sturdis.health.doctor.rules import server as doctor_server
 from sturdis.health.verify import own_keys
-from sturdis.health.verify.own_keys import PREFIX
+from sturdis.health.verify.own_keys import VERIFY_KEY_PREFIX
 from sturdis.model import replies, servers, slots
 from sturdis.model.address import Address
 from sturdis.model.commands import Commands
-from sturdis.model.replies import ErrorReply, Reply, text
-from sturdis.text.units import counted
+from sturdis.model.replies import ErrorReply, Reply, as_text
+from sturdis.text.units import pluralize
 
-SECONDS = 10.0
+DEFAULT_PAUSE_SECONDS = 10.0
 """Time limit of the write pause. It is raised to twice a rewrite's duration if that is longer."""
 
-LONGEST_SECONDS = 120.0
+MAX_PAUSE_SECONDS = 120.0
 """Upper bound on the write pause, however long a rewrite takes."""
 
-OF_THE_FILE = re.compile(r"MISCONF .*\bAOF\b")
+AOF_MISCONF_PATTERN = re.compile(r"MISCONF .*\bAOF\b")
 """Matches the error for a failed AOF write (Redis 7.0 to 8.0, Valkey 8.1 to 9.1). The MISCONF
 prefix is not enough, because failed snapshots use it too."""
 
 
-CUT_SHORT = (
+INTERRUPTED_WRITE_MESSAGE = (
     "the server rejected writes earlier, and now accepts them again. If a full disk interrupted "
     "a write, the file contains zero bytes and the server cannot restart from it"
 )
@@ -47,7 +47,7 @@ class WriteState(Enum):
 
 
 @dataclass(frozen=True)
-class RefusedWrites:
+class WriteProbeResult:
     """The result of sending a test write to a server."""
 
     target: str
@@ -74,7 +74,7 @@ class HealPlan:
     """Whether writes are being rejected. If False, the file only needs a rewrite."""
 
     @property
-    def outline(self) -> Outline:
+    def outline(self) -> PlanSummary:
         """The summary shown before asking for confirmation."""
         title = f"Plan: repair the append-only file of {self.target}"
         rewrite = (
@@ -86,17 +86,17 @@ class HealPlan:
             warning = (
                 "Writes continue during the repair. Do not restart the server until it is done."
             )
-            return Outline(title, (rewrite,), evidence=self.seen, notes=(warning,))
+            return PlanSummary(title, (rewrite,), evidence=self.seen, notes=(warning,))
         toggle = (
             "Only if writes are still rejected (as on Redis 7.0): pause all writes with CLIENT "
             "PAUSE, turn appendonly off and on again, and wait for the rewrite. The pause lasts up "
-            f"to {SECONDS:.0f}s, or twice as long as step 1 took if that is longer."
+            f"to {DEFAULT_PAUSE_SECONDS:.0f}s, or twice as long as step 1 took if that is longer."
         )
         crash = (
             "If the server crashes while appendonly is off, it loads the file from step 1. No "
             "acknowledged write is lost, because clients wait during the pause."
         )
-        return Outline(title, (rewrite, toggle), evidence=self.seen, notes=(crash,))
+        return PlanSummary(title, (rewrite, toggle), evidence=self.seen, notes=(crash,))
 
     def __str__(self) -> str:
         """Return the plan as plain text."""
@@ -104,23 +104,23 @@ class HealPlan:
 
 
 @dataclass(frozen=True)
-class Healed:
+class HealResult:
     """The result of `--heal`."""
 
     target: str
     steps: tuple[str, ...]
     """The steps performed. Empty if no repair was needed."""
     seconds: float
-    nodes: "tuple[Healed, ...]" = ()
+    nodes: "tuple[HealResult, ...]" = ()
     """Per-master results for a Redis Cluster."""
 
 
-def longest_hold(rewrite_seconds: float) -> float:
+def compute_pause_limit(rewrite_seconds: float) -> float:
     """Return the longest pause of writes in seconds, given how long a rewrite took."""
-    return min(max(SECONDS, 2 * rewrite_seconds), LONGEST_SECONDS)
+    return min(max(DEFAULT_PAUSE_SECONDS, 2 * rewrite_seconds), MAX_PAUSE_SECONDS)
 
 
-def heal_plan(seen: RefusedWrites, commands: Commands) -> HealPlan | None:
+def plan_heal(seen: WriteProbeResult, commands: Commands) -> HealPlan | None:
     """Return the repair plan, or None if writes succeed and the AOF appears intact.
 
     Raises:
@@ -128,7 +128,9 @@ def heal_plan(seen: RefusedWrites, commands: Commands) -> HealPlan | None:
     """
     confirm_command = commands.sturdis("doctor", "--heal", "--yes")
     if seen.state is WriteState.TAKES:
-        rewrite = HealPlan(seen.target, CUT_SHORT, confirm_command, is_refusing=False)
+        rewrite = HealPlan(
+            seen.target, INTERRUPTED_WRITE_MESSAGE, confirm_command, is_refusing=False
+        )
         return rewrite if seen.is_cut_short else None
     if seen.state is WriteState.OTHER or not seen.is_on:
         why = seen.reply if seen.is_on else f"{seen.reply}. Its append-only file is off"
@@ -141,7 +143,7 @@ def heal_plan(seen: RefusedWrites, commands: Commands) -> HealPlan | None:
     return HealPlan(seen.target, seen.reply, confirm_command)
 
 
-def is_stubborn(product: str, version: tuple[int, ...]) -> bool:
+def needs_aof_toggle(product: str, version: tuple[int, ...]) -> bool:
     """Return whether a server version still rejects writes after a successful rewrite.
 
     In tests, Redis 7.0 does, while Redis 8.0, Valkey 8.1 and Valkey 9.1 do not. Versions in between
@@ -150,7 +152,7 @@ def is_stubborn(product: str, version: tuple[int, ...]) -> bool:
     return version < ((8, 1) if product == "valkey" else (8, 0))
 
 
-def still_failing(seen: RefusedWrites, why: str, commands: Commands) -> TargetError:
+def disk_failure_error(seen: WriteProbeResult, why: str, commands: Commands) -> TargetError:
     """Return the error for a disk that still fails. The AOF is on, and no data was lost."""
     heal = commands.sturdis("doctor", "--heal")
     writes = "writes are accepted" if seen.state is WriteState.TAKES else "writes are still refused"
@@ -164,7 +166,7 @@ def still_failing(seen: RefusedWrites, why: str, commands: Commands) -> TargetEr
     )
 
 
-def left_off(target: str, why: str, commands: Commands) -> TargetError:
+def aof_disabled_error(target: str, why: str, commands: Commands) -> TargetError:
     """Return the error for an AOF that could not be enabled again, the worst outcome."""
     switch_on = commands.redis("config", "set", "appendonly", "yes")
     return TargetError(
@@ -182,7 +184,7 @@ def heal_server(
     commands: Commands,
     agree: Callable[[HealPlan], None],
     done: Callable[[str], None],
-) -> Healed:
+) -> HealResult:
     """Clear a MISCONF error, or rewrite an AOF that may contain zero bytes.
 
     A server that accepts writes and never refused any is left alone.
@@ -199,26 +201,26 @@ def heal_server(
         AccessError: The server refuses the credentials.
     """
     before = server.probe_writes()
-    plan = heal_plan(before, commands)
+    plan = plan_heal(before, commands)
     if plan is None:
-        return Healed(before.target, (), 0.0)
+        return HealResult(before.target, (), 0.0)
     if why := server.check_pending_write():
-        raise still_failing(before, f"{why}. Nothing was changed", commands)
+        raise disk_failure_error(before, f"{why}. Nothing was changed", commands)
     agree(plan)
     start, steps = time.monotonic(), ["rewrote the append-only file"]
     if why := server.rewrite():
-        raise still_failing(before, why, commands)
+        raise disk_failure_error(before, why, commands)
     done(steps[0])
     after = server.probe_writes()
     if after.state is not WriteState.TAKES and before.is_stubborn:
-        if why := server.toggle_aof(longest_hold(time.monotonic() - start)):
-            raise left_off(before.target, why, commands)
+        if why := server.toggle_aof(compute_pause_limit(time.monotonic() - start)):
+            raise aof_disabled_error(before.target, why, commands)
         steps.append("turned appendonly off and on again, with writes paused")
         done(steps[1])
         after = server.probe_writes()
     if after.state is not WriteState.TAKES or not server.can_write_after_fsync():
-        raise still_failing(before, server.probe_writes().reply, commands)
-    return Healed(before.target, tuple(steps), time.monotonic() - start)
+        raise disk_failure_error(before, server.probe_writes().reply, commands)
+    return HealResult(before.target, tuple(steps), time.monotonic() - start)
 
 
 POLL_SECONDS = 0.05
@@ -234,7 +236,7 @@ postponed."""
 RETRY_SECONDS = 2.5
 """Maximum wait for the server to retry a failed write: 1s, plus a margin for busy machines."""
 
-NOTHING = f"{PREFIX}:heal:nothing"
+PROBE_KEY = f"{VERIFY_KEY_PREFIX}:heal:nothing"
 """A nonexistent key, deleted as a no-op write."""
 
 
@@ -250,27 +252,29 @@ class HealTarget:
     address: Address
     target: str
 
-    def probe_writes(self) -> RefusedWrites:
+    def probe_writes(self) -> WriteProbeResult:
         """Test whether the server accepts writes by sending a no-op write.
 
         Raises:
             TargetError: The server does not answer. The other methods raise this too.
             AccessError: The server refuses the credentials.
         """
-        with Link(self.address) as conn:
-            reply = conn.call("DEL", _own_key(conn))
+        with RedisConnection(self.address) as conn:
+            reply = conn.call("DEL", _get_probe_key(conn))
             info = self._read_info(conn)
         state = WriteState.TAKES
         if isinstance(reply, ErrorReply):
-            state = WriteState.MISCONF if OF_THE_FILE.match(reply.text) else WriteState.OTHER
+            state = (
+                WriteState.MISCONF if AOF_MISCONF_PATTERN.match(reply.text) else WriteState.OTHER
+            )
         is_on = info.get("aof_enabled") == "1"
-        may_have_zeros = doctor_server.is_likely(info)
-        return RefusedWrites(
+        may_have_zeros = doctor_server.is_aof_corruption_likely(info)
+        return WriteProbeResult(
             target=self.target,
             state=state,
-            reply=text(reply),
+            reply=as_text(reply),
             is_on=is_on,
-            is_stubborn=_is_stubborn(info),
+            is_stubborn=_server_needs_aof_toggle(info),
             is_cut_short=may_have_zeros,
         )
 
@@ -280,21 +284,21 @@ class HealTarget:
         The server retries failed writes every second, but does not retry a failed fsync.
         """
         deadline = time.monotonic() + RETRY_SECONDS
-        with Link(self.address) as conn:
+        with RedisConnection(self.address) as conn:
             while True:
                 info = self._read_info(conn)
                 pending_bytes = info.get("aof_buffer_length", "0")
                 if info.get("aof_last_write_status") != "err" or pending_bytes == "0":
                     return ""
                 if time.monotonic() > deadline:
-                    size = counted(int(pending_bytes), "byte")
+                    size = pluralize(int(pending_bytes), "byte")
                     return f"{size} could not be written, although the server retries every second"
                 clock.sleep(POLL_SECONDS)
 
     def can_write_after_fsync(self) -> bool:
         """Write and delete a key, and return whether writes still work after the next fsync."""
-        with Link(self.address) as conn:
-            key = _own_key(conn)
+        with RedisConnection(self.address) as conn:
+            key = _get_probe_key(conn)
             conn.call("SET", key, "1", "PX", round(FSYNC_SECONDS * 1000))
             conn.call("DEL", key)
             deadline = time.monotonic() + FSYNC_SECONDS
@@ -306,12 +310,12 @@ class HealTarget:
 
     def rewrite(self) -> str:
         """Rewrite the append-only file; return why that failed, or an empty string."""
-        with Link(self.address) as conn:
-            if why := redis_rewrite.anew(conn, lambda: self._read_info(conn)) or self._failure(
-                conn
-            ):
+        with RedisConnection(self.address) as conn:
+            if why := redis_rewrite.rewrite_and_wait(
+                conn, lambda: self._read_info(conn)
+            ) or self._failure(conn):
                 return why
-            if not _is_stubborn(self._read_info(conn)):
+            if not _server_needs_aof_toggle(self._read_info(conn)):
                 self._wait_until_writable()
         return ""
 
@@ -320,7 +324,7 @@ class HealTarget:
 
         The AOF is re-enabled even if the call is interrupted.
         """
-        with Link(self.address) as conn:
+        with RedisConnection(self.address) as conn:
             deadline = time.monotonic() + seconds
             self._check_reply(conn.call("CLIENT", "PAUSE", round(seconds * 1000), "WRITE"))
             try:
@@ -333,7 +337,7 @@ class HealTarget:
             finally:
                 conn.call("CLIENT", "UNPAUSE")
 
-    def _enable_aof(self, conn: Link, deadline: float) -> str:
+    def _enable_aof(self, conn: RedisConnection, deadline: float) -> str:
         while True:
             reply = conn.call("CONFIG", "SET", "appendonly", "yes")
             if not isinstance(reply, ErrorReply):
@@ -342,16 +346,16 @@ class HealTarget:
                 return reply.text
             clock.sleep(POLL_SECONDS)
 
-    def _await_rewrite(self, conn: Link, deadline: float) -> str:
-        for _info in redis_rewrite.under_way(lambda: self._read_info(conn)):
+    def _await_rewrite(self, conn: RedisConnection, deadline: float) -> str:
+        for _info in redis_rewrite.poll_rewrite(lambda: self._read_info(conn)):
             if time.monotonic() > deadline:
                 return (
                     "the rewrite is still running. The append-only file is enabled when it finishes"
                 )
         return self._failure(conn)
 
-    def _failure(self, conn: Link) -> str:
-        return redis_rewrite.failure(self._read_info(conn))
+    def _failure(self, conn: RedisConnection) -> str:
+        return redis_rewrite.get_rewrite_error(self._read_info(conn))
 
     def _wait_until_writable(self) -> None:
         """Wait for at most `SETTLE_SECONDS` until writes are accepted."""
@@ -359,11 +363,11 @@ class HealTarget:
         while self.probe_writes().state is WriteState.MISCONF and time.monotonic() < deadline:
             clock.sleep(POLL_SECONDS)
 
-    def _read_info(self, conn: Link) -> dict[str, str]:
-        return replies.parse(text(self._check_reply(conn.call("INFO"))))
+    def _read_info(self, conn: RedisConnection) -> dict[str, str]:
+        return replies.parse(as_text(self._check_reply(conn.call("INFO"))))
 
     def _check_reply(self, reply: Reply) -> Reply:
-        return client.allowed(
+        return client.require_allowed(
             reply,
             f"{self.target} rejected a command that --heal needs",
             do="connect as a user with permission to run INFO, BGREWRITEAOF, CLIENT PAUSE and "
@@ -371,15 +375,17 @@ class HealTarget:
         )
 
 
-def _own_key(conn: Link) -> str:
+def _get_probe_key(conn: RedisConnection) -> str:
     """Return a nonexistent key. In a Redis Cluster, it hashes to a slot on this node."""
-    is_cluster = replies.parse(text(conn.call("INFO", "cluster"))).get("cluster_enabled") == "1"
+    is_cluster = replies.parse(as_text(conn.call("INFO", "cluster"))).get("cluster_enabled") == "1"
     nodes = conn.call("CLUSTER", "NODES") if is_cluster else None
     if not isinstance(nodes, bytes):
-        return NOTHING
-    return f"{own_keys.mark(own_keys.new_uuid(slots.parse(text(nodes))))}:heal"
+        return PROBE_KEY
+    return f"{own_keys.build_key_prefix(own_keys.new_uuid(slots.parse(as_text(nodes))))}:heal"
 
 
-def _is_stubborn(info: Mapping[str, str]) -> bool:
-    product, version = servers.told(info)
-    return is_stubborn(product, tuple(int(part) for part in version.split(".") if part.isdecimal()))
+def _server_needs_aof_toggle(info: Mapping[str, str]) -> bool:
+    product, version = servers.get_reported_version(info)
+    return needs_aof_toggle(
+        product, tuple(int(part) for part in version.split(".") if part.isdecimal())
+    )

@@ -12,13 +12,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, pairwise
 
 from sturdis.health.doctor.logs import text
-from sturdis.health.doctor.logs.lines import Log
-from sturdis.health.doctor.logs.times import time_of
+from sturdis.health.doctor.logs.lines import LogFile
+from sturdis.health.doctor.logs.times import parse_timestamp
 
-MAX_BYTES = 64 * 1024 * 1024
+MAX_EXPORT_BYTES = 64 * 1024 * 1024
 """Size limit for converting an export in memory. Larger exports are searched as plain text."""
 
-ORDER_SAMPLE = 200
+ORDER_SAMPLE_LINES = 200
 """Number of lines sampled to detect whether a log is in reverse chronological order."""
 
 MESSAGE_KEYS = (
@@ -43,46 +43,49 @@ _JSON_DOCUMENT = re.compile(
 )
 
 _JSON_LINES = re.compile(rb'\s*\{.*\}\s*\n\{"')
-_PASTED = re.compile(rb"^(?:```|//).*", re.MULTILINE)
+_PASTED_MARKUP_PATTERN = re.compile(rb"^(?:```|//).*", re.MULTILINE)
 """Code fences and comments around JSON that was copied from a ticket."""
 
-Entries = list[tuple[int, str]]
+LogEntries = list[tuple[int, str]]
 """The text of each entry, with its position in the file."""
 
 
-def normalize(name: str, content: Iterable[bytes]) -> tuple[Log, Iterable[bytes]]:
+def normalize(name: str, content: Iterable[bytes]) -> tuple[LogFile, Iterable[bytes]]:
     """Return a log's metadata and its content as UTF-8.
 
     Plain-text logs in chronological order are streamed without conversion.
     """
-    chunks = text.in_utf8(iter(content))
+    chunks = text.convert_to_utf8(iter(content))
     head = next(chunks, b"")
-    sample = head.decode(errors="replace").split("\n", ORDER_SAMPLE)[:ORDER_SAMPLE]
-    is_json = _JSON_DOCUMENT.match(_PASTED.sub(b"", head)) and not _JSON_LINES.match(head)
-    header = _csv_header(sample)
+    sample = head.decode(errors="replace").split("\n", ORDER_SAMPLE_LINES)[:ORDER_SAMPLE_LINES]
+    is_json = _JSON_DOCUMENT.match(_PASTED_MARKUP_PATTERN.sub(b"", head)) and not _JSON_LINES.match(
+        head
+    )
+    header = _find_csv_header(sample)
     if not (is_json or header or _is_newest_first(sample)):
-        return Log(name), chain([head], chunks)
+        return LogFile(name), chain([head], chunks)
     parts, size = [head], len(head)
     for chunk in chunks:
         parts.append(chunk)
         size += len(chunk)
-        if size > MAX_BYTES:
-            return Log(name, is_unconverted=True), chain(parts, chunks)
-    log_text = (_PASTED.sub(b"", b"".join(parts)) if is_json else b"".join(parts)).decode(
-        errors="replace"
-    )
+        if size > MAX_EXPORT_BYTES:
+            return LogFile(name, is_unconverted=True), chain(parts, chunks)
+    log_text = (
+        _PASTED_MARKUP_PATTERN.sub(b"", b"".join(parts)) if is_json else b"".join(parts)
+    ).decode(errors="replace")
     try:
-        if is_json and (entries := _json_entries(log_text)) is not None:
-            return _in_order(Log(name, unit="entry"), entries)
-        return _in_order(
-            Log(name), _csv_entries(log_text, *header) if header else _entries(log_text)
+        if is_json and (entries := _parse_json_entries(log_text)) is not None:
+            return _order_chronologically(LogFile(name, unit="entry"), entries)
+        return _order_chronologically(
+            LogFile(name),
+            _parse_csv_entries(log_text, *header) if header else _split_text_entries(log_text),
         )
     except (ValueError, RecursionError, csv.Error):
-        return Log(name, is_unconverted=True), parts
+        return LogFile(name, is_unconverted=True), parts
 
 
-def _in_order(log: Log, entries: Entries) -> tuple[Log, list[bytes]]:
-    step = len(entries) // ORDER_SAMPLE + 1
+def _order_chronologically(log: LogFile, entries: LogEntries) -> tuple[LogFile, list[bytes]]:
+    step = len(entries) // ORDER_SAMPLE_LINES + 1
     if _is_newest_first([entry for _position, entry in entries[::step]]):
         entries.reverse()
     for position, entry in entries:
@@ -92,46 +95,51 @@ def _in_order(log: Log, entries: Entries) -> tuple[Log, list[bytes]]:
 
 
 def _is_newest_first(lines: Sequence[str]) -> bool:
-    times = filter(None, (time_of(text.plain(line.encode(errors="replace"))) for line in lines))
+    times = filter(
+        None,
+        (parse_timestamp(text.normalize_text(line.encode(errors="replace"))) for line in lines),
+    )
     steps = [later.seconds_since(earlier) or 0 for earlier, later in pairwise(times)]
     # Lines of several processes are slightly out of order, so a clear majority is required.
     return sum(step < 0 for step in steps) > 4 * sum(step > 0 for step in steps)
 
 
-def _entries(log_text: str) -> Entries:
+def _split_text_entries(log_text: str) -> LogEntries:
     """Split plain text into entries. A line without a time stays with the line before it."""
     groups: list[tuple[int, list[str]]] = []
     for number, line in enumerate(log_text.removesuffix("\n").split("\n"), 1):
-        if not groups or time_of(text.plain(line.encode())):
+        if not groups or parse_timestamp(text.normalize_text(line.encode())):
             groups.append((number, []))
         groups[-1][1].append(line)
     return [(number, "\n".join(lines)) for number, lines in groups]
 
 
-def _csv_header(lines: Sequence[str]) -> tuple[int, str] | None:
+def _find_csv_header(lines: Sequence[str]) -> tuple[int, str] | None:
     """Return the index of the header line and its delimiter; None if the text is not CSV."""
     for index, line in enumerate(lines[:10]):  # a title may come first
         for delimiter in ",;\t|":
-            names = {_key(name) for name in line.split(delimiter)}
+            names = {_normalize_key(name) for name in line.split(delimiter)}
             if ":" not in line and names & {*MESSAGE_KEYS} and names & {*_TIME_KEYS}:
                 return index, delimiter
     return None
 
 
-def _csv_entries(log_text: str, header_index: int, delimiter: str) -> Entries:
+def _parse_csv_entries(log_text: str, header_index: int, delimiter: str) -> LogEntries:
     file = io.StringIO(log_text, newline=None)
     entries = [(index + 1, file.readline().rstrip("\n")) for index in range(header_index)]
     reader = csv.reader(file, delimiter=delimiter, skipinitialspace=True)
     names = next(reader)
     lines_read = reader.line_num
     for row in reader:
-        entry = _as_text(dict(zip(names, row, strict=True))) if len(row) == len(names) else None
+        entry = (
+            _format_entry(dict(zip(names, row, strict=True))) if len(row) == len(names) else None
+        )
         entries.append((header_index + lines_read + 1, entry or " ".join(row)))
         lines_read = reader.line_num
     return entries
 
 
-def _json_entries(log_text: str) -> Entries | None:
+def _parse_json_entries(log_text: str) -> LogEntries | None:
     """Parse JSON documents into log entries, or return None if the text is not JSON."""
     decoder, space = json.JSONDecoder(strict=False), re.compile(r"\S")
     entries: list[str] = []
@@ -143,26 +151,28 @@ def _json_entries(log_text: str) -> Entries | None:
             if not position and re.match(r'[\s\[{]+"', log_text):  # a truncated export
                 raise
             return None
-        entries += _walk(document)
+        entries += _walk_entries(document)
     return list(enumerate(entries, 1))
 
 
-def _walk(value: object) -> Iterator[str]:
+def _walk_entries(value: object) -> Iterator[str]:
     """Recursively yield the log entries in a JSON value."""
     match value:
         case [{"field": _, "value": _}, *_]:  # CloudWatch Logs Insights
             cells = [cell for cell in value if isinstance(cell, dict)]
-            yield from _walk({str(cell.get("field")): cell.get("value") for cell in cells})
+            yield from _walk_entries({str(cell.get("field")): cell.get("value") for cell in cells})
         case [str(time), str(line), *_] if time.isdecimal():  # Loki
             yield f"{time} {line}"
         case list():
             for item in value:
-                yield from _walk(item)
+                yield from _walk_entries(item)
         case dict():
-            if entry := _as_text(value):
+            if entry := _format_entry(value):
                 yield entry
             elif _is_wrapper(value):
-                yield from _walk([item for item in value.values() if isinstance(item, list | dict)])
+                yield from _walk_entries(
+                    [item for item in value.values() if isinstance(item, list | dict)]
+                )
             else:
                 yield json.dumps(value, ensure_ascii=False)
         case _:
@@ -172,34 +182,36 @@ def _walk(value: object) -> Iterator[str]:
 def _is_wrapper(value: object) -> bool:
     """Return whether a value holds a list of entries, rather than being one entry."""
     if isinstance(value, dict):
-        is_entry = first_of(fields_of(value), (*_TIME_KEYS, *LEVEL_KEYS))
+        is_entry = get_first_value(extract_fields(value), (*_TIME_KEYS, *LEVEL_KEYS))
         return not is_entry and any(map(_is_wrapper, value.values()))
     return isinstance(value, list) and all(isinstance(item, list | dict) for item in value)
 
 
-def _as_text(record: Mapping[str, object]) -> str | None:
+def _format_entry(record: Mapping[str, object]) -> str | None:
     """Return an entry as Compose would print it; None if it has no message field."""
-    fields = fields_of(record)
-    message = message_of(fields)
+    fields = extract_fields(record)
+    message = extract_message(fields)
     if not message:
         return None
-    process = re.sub(r"[^\w.-]", "-", first_of(fields, _PROCESS_KEYS))[-60:]
-    times = [first_of(fields, [key]) for key in _TIME_KEYS]
-    times.insert(0, f"{first_of(fields, ['date'])} {first_of(fields, ['time'])}".strip())
+    process = re.sub(r"[^\w.-]", "-", get_first_value(fields, _PROCESS_KEYS))[-60:]
+    times = [get_first_value(fields, [key]) for key in _TIME_KEYS]
+    times.insert(
+        0, f"{get_first_value(fields, ['date'])} {get_first_value(fields, ['time'])}".strip()
+    )
     prefix = f"{process} | " if process else ""
-    prefix += _best_time(filter(None, times))
-    if is_error_level(first_of(fields, (*LEVEL_KEYS, "status"))) and re.match(
+    prefix += _choose_timestamp(filter(None, times))
+    if is_error_level(get_first_value(fields, (*LEVEL_KEYS, "status"))) and re.match(
         r"(?!at )\w", message
     ):
         message = f"ERROR {message}"
     return "\n".join(f"{prefix} {line}" for line in message.split("\n"))
 
 
-def _best_time(candidates: Iterable[str]) -> str:
+def _choose_timestamp(candidates: Iterable[str]) -> str:
     """Return the first valid timestamp, preferring those with a time zone, or "" if none."""
     local = ""
     for candidate in candidates:
-        time = time_of(candidate.lower().encode(errors="replace"))
+        time = parse_timestamp(candidate.lower().encode(errors="replace"))
         if time and time.epoch:
             return candidate
         if time:
@@ -207,22 +219,22 @@ def _best_time(candidates: Iterable[str]) -> str:
     return local
 
 
-def fields_of(record: Mapping[str, object]) -> dict[str, object]:
+def extract_fields(record: Mapping[str, object]) -> dict[str, object]:
     """Return the fields of a structured entry, with keys reduced to lower-case letters."""
-    fields = {_key(key): value for key, value in record.items()}
+    fields = {_normalize_key(key): value for key, value in record.items()}
     for key in _NESTED_KEYS:
         if isinstance(nested := fields.get(key), dict):
-            fields = fields_of(nested) | fields
+            fields = extract_fields(nested) | fields
     return fields
 
 
-def message_of(fields: Mapping[str, object]) -> str:
+def extract_message(fields: Mapping[str, object]) -> str:
     """Return an entry's message, followed by its error and stack trace if those are separate."""
-    message = first_of(fields, MESSAGE_KEYS).rstrip()
+    message = get_first_value(fields, MESSAGE_KEYS).rstrip()
     for key in _ERROR_KEYS:
         error = fields.get(key)
         if isinstance(error, dict):
-            error = first_of(error, ("stack", "message", "code"))
+            error = get_first_value(error, ("stack", "message", "code"))
         if isinstance(error, list):  # NestJS
             error = "\n".join(part for part in error if isinstance(part, str))
         if isinstance(error, str) and error not in message:
@@ -230,7 +242,7 @@ def message_of(fields: Mapping[str, object]) -> str:
     return message
 
 
-def first_of(fields: Mapping[str, object], keys: Iterable[str]) -> str:
+def get_first_value(fields: Mapping[str, object], keys: Iterable[str]) -> str:
     """Return the first string or number found under any of the keys, or an empty string."""
     values = (fields.get(key) for key in keys)
     return next(
@@ -243,5 +255,5 @@ def is_error_level(level: str) -> bool:
     return level.strip().lower() in {"error", "err", "fatal", "critical", "crit", "50", "60"}
 
 
-def _key(name: str) -> str:
+def _normalize_key(name: str) -> str:
     return re.sub(r"^jsonpayload\.|[^a-z]", "", name.lower())

@@ -6,14 +6,14 @@ absent, and so is its opposite, so the causes that depend on it stay listed.
 
 from collections.abc import Collection, Iterator, Sequence
 
-from sturdis.health.doctor.logs.confirm import ServerNow
-from sturdis.health.doctor.logs.kinds import Cause, Kind
-from sturdis.health.doctor.logs.lines import Tally
-from sturdis.health.doctor.logs.timeline import RETRY_SECONDS, UPTIME_PRECISION, least_age
-from sturdis.health.doctor.rules.advice import likely, possible
+from sturdis.health.doctor.logs.confirm import CurrentServerState
+from sturdis.health.doctor.logs.kinds import LogErrorCause, LogErrorKind
+from sturdis.health.doctor.logs.lines import ErrorOccurrences
+from sturdis.health.doctor.logs.timeline import RETRY_SECONDS, UPTIME_TOLERANCE_SECONDS, get_min_age
+from sturdis.health.doctor.rules.advice import format_likely_cause, format_possible_causes
 from sturdis.model import replies
 
-FACTS = {
+FACT_DESCRIPTIONS = {
     "restarted": "the server started at that time",
     "was_up": "the server was running during all of these errors",
     "plain": "Sturdis reaches the server without TLS",
@@ -54,7 +54,9 @@ also contains errors of kind ID."""
 BLOCKING_READ_MS = 10_000
 
 
-def facts(tally: Tally, server: ServerNow | None, *, is_over: bool) -> set[str]:
+def collect_facts(
+    tally: ErrorOccurrences, server: CurrentServerState | None, *, is_over: bool
+) -> set[str]:
     """Return the names of the facts that hold for an error."""
     names = set()
     for message, value in tally.examples:
@@ -67,13 +69,19 @@ def facts(tally: Tally, server: ServerNow | None, *, is_over: bool) -> set[str]:
         if "in the log of Redis" in message.source:
             names.add("logged_by_server")
     if server:
-        names.update(_history(tally, server))
+        names.update(_iter_history_facts(tally, server))
     if server and not is_over:  # the settings may have been changed since, to fix the error
-        names.update(_network(tally, server), _topology(server), _logins(tally, server))
+        names.update(
+            _iter_network_facts(tally, server),
+            _iter_topology_facts(server),
+            _iter_login_facts(tally, server),
+        )
     return names
 
 
-def likely_causes(kind: Kind, known: Collection[str]) -> tuple[Sequence[Cause], list[str]]:
+def find_likely_causes(
+    kind: LogErrorKind, known: Collection[str]
+) -> tuple[Sequence[LogErrorCause], list[str]]:
     """Return an error's likely causes and descriptions of the deciding facts.
 
     If no known fact supports a cause, the causes that are not ruled out are returned.
@@ -91,43 +99,47 @@ def likely_causes(kind: Kind, known: Collection[str]) -> tuple[Sequence[Cause], 
         name for name in supporting_facts or opposing_facts if name != f"logs.{kind.id}"
     )
     return supported_causes or remaining, [
-        FACTS.get(name, f"the log also has {name}") for name in deciding_facts
+        FACT_DESCRIPTIONS.get(name, f"the log also has {name}") for name in deciding_facts
     ]
 
 
-def explanation(causes: Sequence[Cause], known: Collection[str]) -> str:
-    """Format the result of `likely_causes`.
+def format_causes(causes: Sequence[LogErrorCause], known: Collection[str]) -> str:
+    """Format the result of `find_likely_causes`.
 
     A cause is only described as likely if it is the only one that the facts support.
     """
     if len(causes) == 1 and set(causes[0].shown_by).intersection(known):
-        return likely(causes[0].why)
-    return possible(cause.why for cause in causes) if causes else ""
+        return format_likely_cause(causes[0].why)
+    return format_possible_causes(cause.why for cause in causes) if causes else ""
 
 
-def _history(tally: Tally, server: ServerNow) -> Iterator[str]:
+def _iter_history_facts(tally: ErrorOccurrences, server: CurrentServerState) -> Iterator[str]:
     if server.uptime is None:
         return
     time = tally.first.time
     age = time.get_age_range(server.now) if time else None
-    was_up = age is not None and age[1] + UPTIME_PRECISION < server.uptime
+    was_up = age is not None and age[1] + UPTIME_TOLERANCE_SECONDS < server.uptime
     if was_up:
         yield "was_up"
     elif server.was_started_during(tally):
         yield "restarted"
     # A restart resets the counters, so a zero only counts for errors after it.
-    evicted = replies.number(server.info, "evicted_keys")
+    evicted = replies.get_int_field(server.info, "evicted_keys")
     may_evict = server.info.get("maxmemory_policy") != "noeviction"
     if evicted and may_evict:
         yield "evicted"
     elif server.info.get("evicted_keys") == "0" and (was_up or not may_evict):
         yield "no_evictions"
     has_statistics = any(name.startswith("cmdstat_") for name in server.info)
-    if was_up and has_statistics and not replies.calls(server.info, "flushall", "flushdb"):
+    if (
+        was_up
+        and has_statistics
+        and not replies.sum_command_stats(server.info, "flushall", "flushdb")
+    ):
         yield "no_flush"
 
 
-def _network(tally: Tally, server: ServerNow) -> Iterator[str]:
+def _iter_network_facts(tally: ErrorOccurrences, server: CurrentServerState) -> Iterator[str]:
     yield "tls" if server.has_tls else "plain"
     has_plain_port = server.settings.get("port", "0") != "0"
     if server.has_tls and server.worker_ages == () and not has_plain_port:
@@ -152,7 +164,7 @@ def _network(tally: Tally, server: ServerNow) -> Iterator[str]:
             yield "same_port"
 
 
-def _topology(server: ServerNow) -> Iterator[str]:
+def _iter_topology_facts(server: CurrentServerState) -> Iterator[str]:
     if role := server.info.get("role"):
         yield "master" if role == "master" else "replica"
     if mode := server.info.get("cluster_enabled"):
@@ -162,9 +174,9 @@ def _topology(server: ServerNow) -> Iterator[str]:
         yield "new_release" if tuple(map(int, version)) >= (6, 2) else "old_release"
 
 
-def _logins(tally: Tally, server: ServerNow) -> Iterator[str]:
+def _iter_login_facts(tally: ErrorOccurrences, server: CurrentServerState) -> Iterator[str]:
     """Yield why logins failed, ignoring entries of ACL LOG from before the last error."""
-    age = least_age(tally.last, server.now) or min(server.failed_logins.values(), default=0)
+    age = get_min_age(tally.last, server.now) or min(server.failed_logins.values(), default=0)
     for reason, seconds_ago in server.failed_logins.items():
         if seconds_ago <= age + RETRY_SECONDS:
             yield reason

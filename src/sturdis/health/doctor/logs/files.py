@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING
 import zstandard
 
 from sturdis.errors import UsageError
-from sturdis.health.doctor.logs.text import BLOCK
+from sturdis.health.doctor.logs.text import BLOCK_SIZE
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import printable
+from sturdis.text.units import make_printable
 
 if TYPE_CHECKING:
     from _typeshed import SupportsRead, WriteableBuffer
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 MAX_NESTING = 4
 """Maximum depth of nested compression and archives. Rotated logs in a .tar.gz need three."""
 
-ZSTD_STEP = 512
+ZSTD_CHUNK_BYTES = 512
 """Compressed bytes to decode at once. The library has no other limit on the size of its output."""
 
-_REFUSED = {
+_UNSUPPORTED_FORMATS = {
     rb"7z\xbc\xaf": "a 7-Zip archive",
     rb"Rar!\x1a": "a RAR archive",
     rb"\x04\x22\x4d\x18": "compressed with LZ4",
@@ -48,10 +48,10 @@ _READ_ERRORS = (
     tarfile.TarError, NotImplementedError,
 )  # fmt: skip
 
-Unpacked = Iterator[tuple[str, Iterator[bytes]]]
+UnpackedLogs = Iterator[tuple[str, Iterator[bytes]]]
 
 
-def unpack(file: "SupportsRead[bytes]", name: str, depth: int = 0) -> Unpacked:
+def unpack(file: "SupportsRead[bytes]", name: str, depth: int = 0) -> UnpackedLogs:
     """Yield the name and content of each log in a file.
 
     Each log must be consumed before advancing to the next.
@@ -59,26 +59,26 @@ def unpack(file: "SupportsRead[bytes]", name: str, depth: int = 0) -> Unpacked:
     Raises:
         UsageError: `usage`: the file is damaged, encrypted, or in a format that is not read.
     """
-    rest = _chunks(file, name)
+    rest = _read_chunks(file, name)
     head = next(rest, b"")
     chunks = chain([head], rest)
-    for magic, description in _REFUSED.items():
+    for magic, description in _UNSUPPORTED_FORMATS.items():
         if re.match(magic, head):
-            raise _unreadable(name, f"it is {description}")
+            raise _unreadable_log_error(name, f"it is {description}")
     if depth > MAX_NESTING:
-        raise _unreadable(name, "it contains too many nested archives")
-    with _reading(name):
-        if (decompressed := _decompressed(head, chunks)) is not None:
+        raise _unreadable_log_error(name, "it contains too many nested archives")
+    with _translate_read_errors(name):
+        if (decompressed := _open_decompressor(head, chunks)) is not None:
             yield from unpack(decompressed, name, depth + 1)
         elif head.startswith((b"PK\x03\x04", b"PK\x05\x06")):
-            yield from _zip_members(chunks, name, depth + 1)
+            yield from _unpack_zip(chunks, name, depth + 1)
         elif head[257:263] in (b"ustar\0", b"ustar "):
-            yield from _tar_members(chunks, name, depth + 1)
+            yield from _unpack_tar(chunks, name, depth + 1)
         else:
             yield name, chunks
 
 
-def _decompressed(head: bytes, chunks: Iterator[bytes]) -> "SupportsRead[bytes] | None":
+def _open_decompressor(head: bytes, chunks: Iterator[bytes]) -> "SupportsRead[bytes] | None":
     if head.startswith(b"\x1f\x8b"):
         return gzip.GzipFile(fileobj=_as_file(chunks), mode="rb")
     if re.match(rb"BZh[1-9]", head):
@@ -86,54 +86,54 @@ def _decompressed(head: bytes, chunks: Iterator[bytes]) -> "SupportsRead[bytes] 
     if head.startswith((b"\xfd7zXZ", b"\x5d\0\0")):
         return lzma.LZMAFile(_as_file(chunks))
     if head.startswith(b"\x28\xb5\x2f\xfd"):
-        return _as_file(_zstd_frames(_as_file(chunks)))
+        return _as_file(_decompress_zstd(_as_file(chunks)))
     return None
 
 
-def _zstd_frames(file: BufferedReader) -> Iterator[bytes]:
+def _decompress_zstd(file: BufferedReader) -> Iterator[bytes]:
     """Decompress all frames. The library's own reader accepts a truncated file without an error."""
     pending = b""
     while pending or file.peek(1):
         frame = zstandard.ZstdDecompressor().decompressobj()
         while not frame.eof:
-            compressed, pending = pending or file.read(ZSTD_STEP), b""
+            compressed, pending = pending or file.read(ZSTD_CHUNK_BYTES), b""
             if not compressed:
                 raise EOFError("the compressed file is truncated")
             yield frame.decompress(compressed)
         pending = frame.unused_data
 
 
-def _zip_members(chunks: Iterator[bytes], name: str, depth: int) -> Unpacked:
+def _unpack_zip(chunks: Iterator[bytes], name: str, depth: int) -> UnpackedLogs:
     with TemporaryFile() as copy:  # a zip has its index at the end, and a pipe cannot seek
         copy.writelines(chunks)
         with zipfile.ZipFile(copy) as archive:
             if {"[Content_Types].xml", "mimetype"} & set(archive.namelist()):
-                raise _unreadable(
+                raise _unreadable_log_error(
                     name, "it is a spreadsheet or a document. Save it as CSV or plain text"
                 )
             for member in archive.infolist():
                 if member.flag_bits & 1:
-                    raise _unreadable(name, "it is encrypted")
+                    raise _unreadable_log_error(name, "it is encrypted")
                 if not member.is_dir() and not _is_macos_metadata(member.filename):
                     with archive.open(member) as file:
-                        yield from unpack(file, f"{name}/{printable(member.filename)}", depth)
+                        yield from unpack(file, f"{name}/{make_printable(member.filename)}", depth)
 
 
-def _tar_members(chunks: Iterator[bytes], name: str, depth: int) -> Unpacked:
+def _unpack_tar(chunks: Iterator[bytes], name: str, depth: int) -> UnpackedLogs:
     with tarfile.open(fileobj=_as_file(chunks), mode="r|") as archive:
         for member in archive:
             is_log = member.isfile() and not _is_macos_metadata(member.name)
             if is_log and (file := archive.extractfile(member)):
-                yield from unpack(file, f"{name}/{printable(member.name)}", depth)
+                yield from unpack(file, f"{name}/{make_printable(member.name)}", depth)
 
 
 def _is_macos_metadata(path: str) -> bool:
     return path.rpartition("/")[2].startswith(("._", ".DS_Store"))
 
 
-def _chunks(file: "SupportsRead[bytes]", name: str) -> Iterator[bytes]:
-    with _reading(name):
-        yield from iter(partial(file.read, BLOCK), b"")
+def _read_chunks(file: "SupportsRead[bytes]", name: str) -> Iterator[bytes]:
+    with _translate_read_errors(name):
+        yield from iter(partial(file.read, BLOCK_SIZE), b"")
 
 
 def _as_file(chunks: Iterator[bytes]) -> BufferedReader:
@@ -157,14 +157,14 @@ class _ChunkStream(RawIOBase):
 
 
 @contextmanager
-def _reading(name: str) -> Iterator[None]:
+def _translate_read_errors(name: str) -> Iterator[None]:
     try:
         yield
     except _READ_ERRORS as error:
-        raise _unreadable(name, str(error)) from error
+        raise _unreadable_log_error(name, str(error)) from error
 
 
-def _unreadable(name: str, why: str) -> UsageError:
+def _unreadable_log_error(name: str, why: str) -> UsageError:
     return UsageError(
         "usage",
         f"cannot read {name} as a log",

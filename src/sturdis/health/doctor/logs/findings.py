@@ -7,90 +7,95 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor import clients
 from sturdis.health.doctor.diagnosis import (
-    OTHER_ERRORS,
-    UNKNOWN_ERRORS,
+    OTHER_ERRORS_ID,
+    UNKNOWN_ERRORS_ID,
     Diagnoses,
     Diagnosis,
     LoggedError,
-    Moment,
-    ranked,
+    TimelineEntry,
+    rank_diagnoses,
 )
 from sturdis.health.doctor.logs import error_attribution, evidence, kinds, restarts, timeline
-from sturdis.health.doctor.logs.confirm import COMPARISONS, Comparison, ServerNow
-from sturdis.health.doctor.logs.kinds import CONNECTION, Kind
-from sturdis.health.doctor.logs.lines import Tally
-from sturdis.health.doctor.logs.merging import ON_SERVER
-from sturdis.health.doctor.logs.scan import Scan
-from sturdis.health.doctor.rules.advice import sentences, steps
-from sturdis.health.verify.checks.server_errors import FAILED_SNAPSHOT, REFUSALS
+from sturdis.health.doctor.logs.confirm import SERVER_CHECKS, CurrentServerState, ErrorConfirmation
+from sturdis.health.doctor.logs.kinds import CONNECTION_ERROR_KINDS, LogErrorKind
+from sturdis.health.doctor.logs.lines import ErrorOccurrences
+from sturdis.health.doctor.logs.merging import SERVER_FINDINGS_BY_KIND
+from sturdis.health.doctor.logs.scan import LogScan
+from sturdis.health.doctor.rules.advice import join_sentences, join_steps
+from sturdis.health.verify.checks.server_errors import ADVICE_BY_ERROR, FAILED_SNAPSHOT_ADVICE
 from sturdis.model import precautions, providers
-from sturdis.model.commands import PLAIN, Commands
-from sturdis.model.facts import Unseen
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
+from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import counted, lasting, listed
+from sturdis.text.units import format_duration, format_list, pluralize
 
-EXCERPT_LINES = 100
+MAX_EXCERPT_LINES_PER_ERROR = 100
 """A network error that names no service may be attributed to Redis if it occurs once per this
 many lines: the user has probably cut the log down to that error."""
 
 MAX_SIGNATURES_SHOWN = 5
 
-EARLIER = "earlier, "
+RESOLVED_PREFIX = "earlier, "
 """Headline prefix for errors that are no longer occurring."""
 
-IF_AGAIN = "nothing is needed now. The steps below apply if the error returns"
+RESOLVED_ADVICE = "nothing is needed now. The steps below apply if the error returns"
 
-UNATTRIBUTED = "These lines do not mention a service, so they may not be about Redis."
+UNATTRIBUTED_NOTE = "These lines do not mention a service, so they may not be about Redis."
 
-MAY_FOLLOW = "This may only be a result of another error in the log, so fix that error first."
+SECONDARY_ERROR_NOTE = (
+    "This may only be a result of another error in the log, so fix that error first."
+)
 
-EXAMINE = "check the server and its queues:\n  {doctor}"
+RUN_DOCTOR_ADVICE = "check the server and its queues:\n  {doctor}"
 
-ANY_SERVER = Commands(address="ADDRESS")
+PLACEHOLDER_COMMANDS = Commands(address="ADDRESS")
 """Commands with a placeholder address. The default target may not be the log's server."""
 
-_CLIENT_TROUBLE = frozenset({*CONNECTION, "gave_up", "offline", "closed", "command_timeout"})
+_CLIENT_ERROR_KINDS = frozenset(
+    {*CONNECTION_ERROR_KINDS, "gave_up", "offline", "closed", "command_timeout"}
+)
 
-_COUNTED = {
-    restarts.OF_SERVER: "start without a shutdown",
-    restarts.OF_PROCESS: "crash of a process",
+_CRASH_LABELS = {
+    restarts.SERVER_RESTART_KIND: "start without a shutdown",
+    restarts.PROCESS_RESTART_KIND: "crash of a process",
 }
 """Labels for the error kinds that have no log message to quote."""
 
-ZONE_STEP, ZONE_TOLERANCE = 900, 5
-"""Time zones differ by multiples of `ZONE_STEP` seconds."""
+TZ_STEP_SECONDS, TZ_TOLERANCE_SECONDS = 900, 5
+"""Time zones differ by multiples of `TZ_STEP_SECONDS` seconds."""
 
-_REFUSALS = {**REFUSALS, "MISCONF RDB": FAILED_SNAPSHOT}
+_SERVER_ERRORS = {**ADVICE_BY_ERROR, "MISCONF RDB": FAILED_SNAPSHOT_ADVICE}
 
 
-def judge(
-    name: str, scan: Scan, server: ServerNow | None = None, now: float | None = None
+def diagnose_logs(
+    name: str, scan: LogScan, server: CurrentServerState | None = None, now: float | None = None
 ) -> Diagnoses:
     """Return the problems in logs, compared with the server and the current time if given."""
-    table = kinds.load()
+    table = kinds.load_kinds()
     assumed = {
         id_: occurrences
         for id_, occurrences in scan.unowned.items()
-        if _is_likely_ours(occurrences, scan)
+        if _is_likely_redis_error(occurrences, scan)
     }
     present = scan.certain | assumed
     comparisons = {
-        id_: _compare(table[id_], occurrences, scan, server) for id_, occurrences in present.items()
+        id_: _compare_with_server(table[id_], occurrences, scan, server)
+        for id_, occurrences in present.items()
     }
     current = [id_ for id_ in table if id_ in present and not comparisons[id_].is_over]
-    diagnoses, notes = [], [f"read {counted(scan.lines, 'line')} of logs"]
-    moments: list[Moment] = []
-    for kind in sorted(table.values(), key=lambda kind: bool(_causes(kind, current))):
+    diagnoses, notes = [], [f"read {pluralize(scan.lines, 'line')} of logs"]
+    moments: list[TimelineEntry] = []
+    for kind in sorted(table.values(), key=lambda kind: bool(_find_causing_kinds(kind, current))):
         # A resolved error must not explain or suppress an ongoing error.
         other_kinds = (
             current if kind.id in current else [id_ for id_ in present if id_ not in current]
         )
-        if kind.id not in present or not _is_reported(kind, other_kinds, present):
+        if kind.id not in present or not _should_report(kind, other_kinds, present):
             continue
         if kind.severity:
             occurrences = present[kind.id]
-            diagnosis = _diagnosis(
+            diagnosis = _build_diagnosis(
                 kind,
                 occurrences,
                 comparison=comparisons[kind.id],
@@ -98,20 +103,22 @@ def judge(
                 scan=scan,
                 server=server,
             )
-            diagnoses.append(_with_age(diagnosis, occurrences, now))
-            moments += _moments(_message(kind, occurrences), occurrences, server)
+            diagnoses.append(_add_age_note(diagnosis, occurrences, now))
+            moments += _iter_timeline_events(
+                _get_error_label(kind, occurrences), occurrences, server
+            )
         elif kind.what:
             notes.append(kind.what)
-    unavailable = [*_unread(scan), *_unexplained(scan, assumed)]
-    errors = [_logged_error(*group) for group in _most_frequent(scan.of_application)]
+    unavailable = [*_report_unreadable_logs(scan), *_report_unknown_errors(scan, assumed)]
+    errors = [_build_logged_error(*group) for group in _get_most_frequent(scan.of_application)]
     for signature, occurrences in (
-        *_most_frequent(scan.of_application),
-        *_most_frequent(scan.unknown),
+        *_get_most_frequent(scan.of_application),
+        *_get_most_frequent(scan.unknown),
     ):
-        moments += _moments(f'"{signature}"', occurrences, None)
+        moments += _iter_timeline_events(f'"{signature}"', occurrences, None)
     return Diagnoses(
         name,
-        ranked(diagnoses),
+        rank_diagnoses(diagnoses),
         tuple(unavailable),
         tuple(notes),
         other_errors=errors,
@@ -121,14 +128,16 @@ def judge(
     )
 
 
-def _message(kind: Kind, occurrences: Tally) -> str:
+def _get_error_label(kind: LogErrorKind, occurrences: ErrorOccurrences) -> str:
     """Return a short label for an error, using its first message if it has any."""
     for message, value in occurrences.examples:
         return f'"{message.render(value)}"'
-    return _COUNTED.get(kind.id, "error thrown by BullMQ")
+    return _CRASH_LABELS.get(kind.id, "error thrown by BullMQ")
 
 
-def _moments(error: str, occurrences: Tally, server: ServerNow | None) -> Iterator[Moment]:
+def _iter_timeline_events(
+    error: str, occurrences: ErrorOccurrences, server: CurrentServerState | None
+) -> Iterator[TimelineEntry]:
     """Yield an error's first and last occurrence, if their times can be converted to UTC."""
     first, last = occurrences.first.time, occurrences.last.time
     if not (first and last):
@@ -138,112 +147,132 @@ def _moments(error: str, occurrences: Tally, server: ServerNow | None) -> Iterat
         # Server logs have no time zone, but it can be inferred from the uptime if this line records
         # the most recent startup.
         started, span = server.now - server.uptime, last.seconds_since(first) or 0
-        offset = (started - last.readings[0] + ZONE_TOLERANCE) % ZONE_STEP
-        if error == _COUNTED[restarts.OF_SERVER] and offset <= 2 * ZONE_TOLERANCE:
+        offset = (started - last.readings[0] + TZ_TOLERANCE_SECONDS) % TZ_STEP_SECONDS
+        if (
+            error == _CRASH_LABELS[restarts.SERVER_RESTART_KIND]
+            and offset <= 2 * TZ_TOLERANCE_SECONDS
+        ):
             start, end = started - span, started
     if start is None or end is None:
         return
     log = occurrences.last.log.name
     if occurrences.count > 1:
-        yield Moment(start, f"first {error} in {log} ({occurrences.count:,} in total)")
-    yield Moment(end, f"{'last ' * (occurrences.count > 1)}{error} in {log}")
+        yield TimelineEntry(start, f"first {error} in {log} ({occurrences.count:,} in total)")
+    yield TimelineEntry(end, f"{'last ' * (occurrences.count > 1)}{error} in {log}")
 
 
-def _is_likely_ours(occurrences: Tally, scan: Scan) -> bool:
+def _is_likely_redis_error(occurrences: ErrorOccurrences, scan: LogScan) -> bool:
     """Return whether a network error that names no service is probably about Redis."""
-    if _CLIENT_TROUBLE & scan.certain.keys():
+    if _CLIENT_ERROR_KINDS & scan.certain.keys():
         return True
-    return not scan.has_others and occurrences.count * EXCERPT_LINES >= scan.lines
+    return not scan.has_others and occurrences.count * MAX_EXCERPT_LINES_PER_ERROR >= scan.lines
 
 
-def _is_reported(kind: Kind, other_kinds: list[str], present: Mapping[str, Tally]) -> bool:
-    if _expanded(kind.echoes).intersection(other_kinds):
+def _should_report(
+    kind: LogErrorKind, other_kinds: list[str], present: Mapping[str, ErrorOccurrences]
+) -> bool:
+    if _expand_kind_ids(kind.echoes).intersection(other_kinds):
         return False
     return not kind.only_with or any(other in present for other in kind.only_with)
 
 
-def _causes(kind: Kind, current: list[str]) -> list[str]:
-    is_outage = kind.id in timeline.OUTAGES or kind.id == "reset"
-    causes = _expanded(kind.follows) | ({restarts.OF_SERVER} if is_outage else set())
+def _find_causing_kinds(kind: LogErrorKind, current: list[str]) -> list[str]:
+    is_outage = kind.id in timeline.OUTAGE_KINDS or kind.id == "reset"
+    causes = _expand_kind_ids(kind.follows) | (
+        {restarts.SERVER_RESTART_KIND} if is_outage else set()
+    )
     return [id_ for id_ in current if id_ in causes]
 
 
-def _expanded(ids: Sequence[str]) -> set[str]:
-    return {*ids, *(CONNECTION if "connection" in ids else ())}
+def _expand_kind_ids(ids: Sequence[str]) -> set[str]:
+    return {*ids, *(CONNECTION_ERROR_KINDS if "connection" in ids else ())}
 
 
-def _compare(kind: Kind, occurrences: Tally, scan: Scan, server: ServerNow | None) -> Comparison:
-    compare = COMPARISONS.get(kind.id)
+def _compare_with_server(
+    kind: LogErrorKind,
+    occurrences: ErrorOccurrences,
+    scan: LogScan,
+    server: CurrentServerState | None,
+) -> ErrorConfirmation:
+    compare = SERVER_CHECKS.get(kind.id)
     comparison = compare(server) if compare and server else None
-    is_confirmed = comparison and not comparison.is_over and kind.id in ON_SERVER
+    is_confirmed = comparison and not comparison.is_over and kind.id in SERVER_FINDINGS_BY_KIND
     if not is_confirmed and (
-        recovery_evidence := timeline.proof_of_end(kind, occurrences, scan, server)
+        recovery_evidence := timeline.find_recovery_evidence(kind, occurrences, scan, server)
     ):
-        return Comparison(recovery_evidence, is_over=True)
+        return ErrorConfirmation(recovery_evidence, is_over=True)
     if server and comparison and comparison.is_over and kind.id not in ("loading", "eviction"):
         time = occurrences.last.time
         if time and time.epoch and server.now - time.epoch < timeline.RETRY_SECONDS:
             return replace(comparison, is_over=False)  # usage may swing around its limit
-    return comparison or Comparison("")
+    return comparison or ErrorConfirmation("")
 
 
-def _diagnosis(
-    kind: Kind,
-    occurrences: Tally,
-    comparison: Comparison,
+def _build_diagnosis(
+    kind: LogErrorKind,
+    occurrences: ErrorOccurrences,
+    comparison: ErrorConfirmation,
     other_kinds: list[str],
-    scan: Scan,
+    scan: LogScan,
     *,
-    server: ServerNow | None,
+    server: CurrentServerState | None,
 ) -> Diagnosis:
     """Return the finding for one kind; `other_kinds` are the kinds that may have caused it."""
-    commands = server.commands if server else PLAIN
-    facts = evidence.facts(occurrences, server, is_over=comparison.is_over)
+    commands = server.commands if server else DEFAULT_COMMANDS
+    facts = evidence.collect_facts(occurrences, server, is_over=comparison.is_over)
     facts |= {f"logs.{id_}" for id_ in other_kinds}
-    causes, deciding_facts = evidence.likely_causes(kind, facts)
-    refusal = _REFUSALS.get(kind.refusal)
+    causes, deciding_facts = evidence.find_likely_causes(kind, facts)
+    refusal = _SERVER_ERRORS.get(kind.refusal)
     what = kind.what or (refusal.what if refusal else "")
     if refusal and not kind.do:
         advice_text = refusal.do(commands)
     else:
-        library = clients.Library(_client(occurrences, scan, server))
+        library = clients.ClientLibrary(_detect_client(occurrences, scan, server))
         fallback_advice = (
-            "update n8n, or report the error there" if library.client == "n8n" else EXAMINE
+            "update n8n, or report the error there"
+            if library.client == "n8n"
+            else RUN_DOCTOR_ADVICE
         )
-        if kind.id in _COUNTED:  # the general step identifies the cause, so list it first
-            advice = steps(*library.steps(kind, *causes))
+        if kind.id in _CRASH_LABELS:  # the general step identifies the cause, so list it first
+            advice = join_steps(*library.steps(kind, *causes))
         else:
             advice = library.format_advice(causes, *library.steps(kind))
-        advice_text = _filled(advice or fallback_advice, commands)
-    advice_text = precautions.saving_first(
-        comparison.do or advice_text, commands if server else ANY_SERVER
+        advice_text = _fill_placeholders(advice or fallback_advice, commands)
+    advice_text = precautions.add_backup_steps(
+        comparison.do or advice_text, commands if server else PLACEHOLDER_COMMANDS
     )
-    earlier_kinds, is_assumed = _causes(kind, other_kinds), kind.id not in scan.certain
-    why = steps(
-        UNATTRIBUTED if is_assumed else "",
-        MAY_FOLLOW if earlier_kinds else "",
+    earlier_kinds, is_assumed = _find_causing_kinds(kind, other_kinds), kind.id not in scan.certain
+    why = join_steps(
+        UNATTRIBUTED_NOTE if is_assumed else "",
+        SECONDARY_ERROR_NOTE if earlier_kinds else "",
         kind.why,
-        evidence.explanation(causes, facts),
+        evidence.format_causes(causes, facts),
     )
     severity = kind.severity or Severity.MINOR
     if comparison.is_over:
-        severity, what, advice_text = Severity.MINOR, EARLIER + what, steps(IF_AGAIN, advice_text)
+        severity, what, advice_text = (
+            Severity.MINOR,
+            RESOLVED_PREFIX + what,
+            join_steps(RESOLVED_ADVICE, advice_text),
+        )
     elif severity is Severity.CRITICAL and (earlier_kinds or is_assumed):
         severity = Severity.SERIOUS
-    quotes = [_quoted(occurrences, scan)] if occurrences.examples else []
-    if kind.id in _COUNTED:
+    quotes = [_format_examples(occurrences, scan)] if occurrences.examples else []
+    if kind.id in _CRASH_LABELS:
         quotes = [
-            f"{_COUNTED[kind.id]}: {occurrences.format_summary(with_names=scan.has_several_logs)}"
+            f"{_CRASH_LABELS[kind.id]}: {occurrences.format_summary(with_names=scan.has_several_logs)}"
         ]
     if kind.id == "thrown":
-        quotes += _signature_lines(scan.of_bullmq, scan)
+        quotes += _format_signatures(scan.of_bullmq, scan)
     first_time = occurrences.first.time
-    during_restarts = _causes(kind, [restarts.OF_SERVER] * (restarts.OF_SERVER in scan.certain))
+    during_restarts = _find_causing_kinds(
+        kind, [restarts.SERVER_RESTART_KIND] * (restarts.SERVER_RESTART_KIND in scan.certain)
+    )
     return Diagnosis(
         id=f"logs.{kind.id}",
         severity=severity,
         what=what,
-        seen="\n".join(filter(None, (*quotes, comparison.seen, sentences(*deciding_facts)))),
+        seen="\n".join(filter(None, (*quotes, comparison.seen, join_sentences(*deciding_facts)))),
         why=why,
         do=advice_text,
         since=first_time.epoch if first_time else None,
@@ -253,33 +282,41 @@ def _diagnosis(
     )
 
 
-def _with_age(diagnosis: Diagnosis, occurrences: Tally, now: float | None) -> Diagnosis:
-    age = None if now is None else timeline.least_age(occurrences.last, now)
+def _add_age_note(
+    diagnosis: Diagnosis, occurrences: ErrorOccurrences, now: float | None
+) -> Diagnosis:
+    age = None if now is None else timeline.get_min_age(occurrences.last, now)
     if age is None or age < timeline.QUIET_SECONDS:
         return diagnosis
     caveat = ", and nothing shows whether it is over" if diagnosis.is_active_problem else ""
     return replace(
-        diagnosis, seen=f"{diagnosis.seen}\nlast logged at least {lasting(age)} ago{caveat}"
+        diagnosis, seen=f"{diagnosis.seen}\nlast logged at least {format_duration(age)} ago{caveat}"
     )
 
 
-def _client(occurrences: Tally, scan: Scan, server: ServerNow | None) -> str:
+def _detect_client(
+    occurrences: ErrorOccurrences, scan: LogScan, server: CurrentServerState | None
+) -> str:
     """Detect which client library logged an error.
 
     The error text is checked first, then the process's other lines, then the connected workers.
     """
     line = occurrences.last
-    error_clients = clients.named_in(
-        error_attribution.record(line.before + line.after, line.following)
+    error_clients = clients.detect_clients_in_text(
+        error_attribution.extract_record(line.before + line.after, line.following)
     )
     for message, _value in occurrences.examples:
         if message.origin == "messages":
-            error_clients |= clients.named_in(f"{message.source.split()[0]}/".encode())
+            error_clients |= clients.detect_clients_in_text(
+                f"{message.source.split()[0]}/".encode()
+            )
     worker_clients = set(server.clients) if server else set()
-    return clients.choose(error_clients, scan.clients.get(line.process, set()), worker_clients)
+    return clients.choose_client(
+        error_clients, scan.clients.get(line.process, set()), worker_clients
+    )
 
 
-def _filled(advice_text: str, commands: Commands) -> str:
+def _fill_placeholders(advice_text: str, commands: Commands) -> str:
     """Fill in the placeholders in advice, leaving other braces (such as JavaScript) intact."""
     advice = {
         "acl_log": commands.redis("acl", "log"),
@@ -291,30 +328,32 @@ def _filled(advice_text: str, commands: Commands) -> str:
         "acl_users": commands.redis("acl", "users"),
         "no_timeout": commands.redis("config", "set", "timeout", "0"),
         "replication": commands.redis("info", "replication"),
-        "may_empty": precautions.MAY_EMPTY,
-        "raise_quota": providers.RAISE_QUOTA,
-        "restore_first": precautions.RESTORE_FIRST,
+        "may_empty": precautions.DATA_LOSS_MARKER,
+        "raise_quota": providers.RAISE_QUOTA_ADVICE,
+        "restore_first": precautions.RESTORE_FIRST_MESSAGE,
         "sturdis": sturdis(),
         "verify": commands.sturdis("verify"),
     }
     return re.sub(r"\{(\w+)\}", lambda name: advice.get(name[1], name[0]), advice_text)
 
 
-def _quoted(occurrences: Tally, scan: Scan) -> str:
+def _format_examples(occurrences: ErrorOccurrences, scan: LogScan) -> str:
     examples = dict.fromkeys(
         f'"{message.render(value)}"' for message, value in occurrences.examples
     )
     return f"{', '.join(examples)}: {occurrences.format_summary(with_names=scan.has_several_logs)}"
 
 
-def _most_frequent(tallies: Mapping[str, Tally]) -> list[tuple[str, Tally]]:
+def _get_most_frequent(
+    tallies: Mapping[str, ErrorOccurrences],
+) -> list[tuple[str, ErrorOccurrences]]:
     groups = [(signature, occurrences) for signature, occurrences in tallies.items() if signature]
     return sorted(groups, key=lambda group: -group[1].count)[:MAX_SIGNATURES_SHOWN]
 
 
-def _signature_lines(tallies: Mapping[str, Tally], scan: Scan) -> Iterator[str]:
+def _format_signatures(tallies: Mapping[str, ErrorOccurrences], scan: LogScan) -> Iterator[str]:
     remaining = sum(occurrences.count for occurrences in tallies.values())
-    for signature, occurrences in _most_frequent(tallies):
+    for signature, occurrences in _get_most_frequent(tallies):
         remaining -= occurrences.count
         yield f'"{signature}": {occurrences.format_summary(with_names=scan.has_several_logs)}'
     if remaining:
@@ -322,40 +361,44 @@ def _signature_lines(tallies: Mapping[str, Tally], scan: Scan) -> Iterator[str]:
         yield f"and {remaining:,} more{ungrouped}"
 
 
-def _logged_error(signature: str, occurrences: Tally) -> LoggedError:
+def _build_logged_error(signature: str, occurrences: ErrorOccurrences) -> LoggedError:
     first, last = (line.position(with_name=True) for line in (occurrences.first, occurrences.last))
     return LoggedError(signature, occurrences.count, first, last)
 
 
-def _unread(scan: Scan) -> Iterator[Unseen]:
+def _report_unreadable_logs(scan: LogScan) -> Iterator[Unavailable]:
     if not scan.lines:
         reason = "the log is empty. `docker logs` writes errors to stderr, so add 2>&1 before the |"
-        yield Unseen(reason, ("logs.empty",))
+        yield Unavailable(reason, ("logs.empty",))
     if names := [log.name for log in scan.logs if log.has_binary]:
-        reason = f"all or part of {listed(names, 3)} is not text. Unpack it, or export it as text"
-        yield Unseen(reason, ("logs.binary",))
+        reason = (
+            f"all or part of {format_list(names, 3)} is not text. Unpack it, or export it as text"
+        )
+        yield Unavailable(reason, ("logs.binary",))
     if names := [log.name for log in scan.logs if log.is_unconverted]:
         reason = (
-            f"{listed(names, 3)} is too large or malformed to be split into entries, so errors "
+            f"{format_list(names, 3)} is too large or malformed to be split into entries, so errors "
             "and times may be missing. Export a shorter period"
         )
-        yield Unseen(reason, ("logs.export",))
+        yield Unavailable(reason, ("logs.export",))
 
 
-def _unexplained(scan: Scan, assumed: Mapping[str, Tally]) -> Iterator[Unseen]:
+def _report_unknown_errors(
+    scan: LogScan, assumed: Mapping[str, ErrorOccurrences]
+) -> Iterator[Unavailable]:
     for summary, stats in scan.unknown.items():
         what = f'an unknown Redis error, "{summary}"' if summary else "other unknown Redis errors"
         occurrences = stats.format_summary(with_names=scan.has_several_logs)
-        yield Unseen(f"{what}: {occurrences}", (UNKNOWN_ERRORS,))
+        yield Unavailable(f"{what}: {occurrences}", (UNKNOWN_ERRORS_ID,))
     if scan.of_server:
         heading = "the server repeatedly logged errors that Sturdis does not know"
-        lines = _signature_lines(scan.of_server, scan)
-        yield Unseen("\n".join((heading, *lines)), (UNKNOWN_ERRORS,))
+        lines = _format_signatures(scan.of_server, scan)
+        yield Unavailable("\n".join((heading, *lines)), (UNKNOWN_ERRORS_ID,))
     for id_, stats in scan.unowned.items():
         if id_ not in assumed:
-            reason = f"an error that does not mention a service, {_quoted(stats, scan)}"
-            yield Unseen(reason, (OTHER_ERRORS,))
+            reason = f"an error that does not mention a service, {_format_examples(stats, scan)}"
+            yield Unavailable(reason, (OTHER_ERRORS_ID,))
     if scan.of_application:
         heading = "the log has errors that do not seem to be about Redis"
-        lines = _signature_lines(scan.of_application, scan)
-        yield Unseen("\n".join((heading, *lines)), (OTHER_ERRORS,))
+        lines = _format_signatures(scan.of_application, scan)
+        yield Unavailable("\n".join((heading, *lines)), (OTHER_ERRORS_ID,))

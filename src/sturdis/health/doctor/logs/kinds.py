@@ -14,12 +14,12 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from sturdis.health.doctor.logs.text import stems
+from sturdis.health.doctor.logs.text import extract_stems
 from sturdis.model.report import Severity
 
-Texts = Mapping[str, Sequence[str]]
+MessagesBySource = Mapping[str, Sequence[str]]
 
-Origin = Literal["messages", "network", "generic", "codes"]
+MessageOrigin = Literal["messages", "network", "generic", "codes"]
 
 
 class Remedy(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -34,8 +34,8 @@ class Remedy(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Steps that need a change of the application's code."""
 
 
-class Cause(Remedy, frozen=True):
-    """A possible cause of an error. Fact names refer to `evidence.FACTS`."""
+class LogErrorCause(Remedy, frozen=True):
+    """A possible cause of an error. Fact names refer to `evidence.FACT_DESCRIPTIONS`."""
 
     shown_by: Sequence[str] = ()
     """Facts that support this cause. If any of them holds, unsupported causes are omitted."""
@@ -45,26 +45,26 @@ class Cause(Remedy, frozen=True):
     """Whether this cause is listed only when a fact in `shown_by` holds."""
 
 
-class Kind(Remedy, frozen=True):
+class LogErrorKind(Remedy, frozen=True):
     """One kind of error: its messages, and the explanation and advice common to all its causes."""
 
     id: str
     severity: Severity | None = None
     """None for a harmless message. `what`, if set, is then printed as a note."""
     what: str = ""
-    causes: Sequence[Cause] = ()
+    causes: Sequence[LogErrorCause] = ()
     """Possible causes, most likely first."""
     causes_of: str = ""
     """The ID of another kind to inherit the causes from."""
     refusal: str = ""
-    """The error in `server_errors.REFUSALS` that supplies a missing `what` or `do`."""
-    messages: Texts = {}
+    """The error in `server_errors.ADVICE_BY_ERROR` that supplies a missing `what` or `do`."""
+    messages: MessagesBySource = {}
     """Messages that only Redis, its clients or BullMQ produce."""
-    network: Texts = {}
+    network: MessagesBySource = {}
     """Generic network errors, attributed to a service by their address or stack trace."""
-    generic: Texts = {}
+    generic: MessagesBySource = {}
     """Common phrases, which count only if their line or its stack trace names Redis."""
-    codes: Texts = {}
+    codes: MessagesBySource = {}
     """Error codes, treated like `network`. They count only if the log lacks the full message."""
     stack: str = ""
     """Pattern that a `generic` message's stack trace must match, instead of naming Redis."""
@@ -75,7 +75,7 @@ class Kind(Remedy, frozen=True):
     command matches the pattern `where`."""
     where: str = ""
     follows: Sequence[str] = ()
-    """Kinds that can cause this one; `connection` stands for all of `CONNECTION`."""
+    """Kinds that can cause this one; `connection` stands for all of `CONNECTION_ERROR_KINDS`."""
     echoes: Sequence[str] = ()
     """Kinds that describe the same error better. This one is left out if the log has any."""
     only_with: Sequence[str] = ()
@@ -87,7 +87,7 @@ class Kind(Remedy, frozen=True):
     """Whether the message only warns about a risk and does not currently block any jobs."""
 
 
-CONNECTION = (
+CONNECTION_ERROR_KINDS = (
     "allowlist", "certificate", "certificate_expired", "certificate_name", "client_certificate",
     "cluster_nodes", "ipv6", "loopback", "max_clients", "no_password", "not_redis",
     "protected_mode", "quota", "refused", "reset", "sentinels", "socket_path", "socket_timeout",
@@ -100,10 +100,10 @@ _COMMANDS = (
     "multi|script|select|sentinel|setinfo|subscribe|unlink|xadd|xread|xtrim|zpopmin"
 )
 
-GAP = r"[^a-z0-9\n]{1,12}"
+WORD_GAP_PATTERN = r"[^a-z0-9\n]{1,12}"
 """Matches the gap between words. Loggers and pasting change quotes, escapes and spaces."""
 
-FIELDS = {
+PLACEHOLDER_PATTERNS = {
     "{}": r"[^\n]{0,200}?",
     "{id}": r"[^\s]{1,200}",
     "{slot}": r"[0-9]{1,5}",
@@ -116,40 +116,42 @@ FIELDS = {
 }
 """Patterns for the placeholders in a message. Only the group `value` is ever printed."""
 
-_PLACES = frozenset({"{address}", "{host}", "{name}"})
+_ADDRESS_PLACEHOLDERS = frozenset({"{address}", "{host}", "{name}"})
 _OPTIONAL_ADDRESS = ("{address}", "network")
 
-_TOKEN = re.compile(r"\{[a-z]*\}|[a-z0-9]+")
+_TOKEN_PATTERN = re.compile(r"\{[a-z]*\}|[a-z0-9]+")
 
 
 @dataclass(frozen=True, eq=False)
-class Message:
+class MessageTemplate:
     """A known error message. Matching ignores case and punctuation."""
 
     text: str
-    kind: Kind
-    origin: Origin
+    kind: LogErrorKind
+    origin: MessageOrigin
     source: str
 
     @cached_property
     def tokens(self) -> Sequence[str]:
         """The message's words and placeholders, in lowercase."""
-        return _TOKEN.findall(self.text.lower())
+        return _TOKEN_PATTERN.findall(self.text.lower())
 
     @cached_property
     def words(self) -> frozenset[bytes]:
         """The message's words, excluding placeholders."""
-        return frozenset(token.encode() for token in self.tokens if token not in FIELDS)
+        return frozenset(
+            token.encode() for token in self.tokens if token not in PLACEHOLDER_PATTERNS
+        )
 
     @cached_property
     def stems(self) -> frozenset[bytes]:
         """The message's words without hex digits. Log blocks that lack one are not searched."""
-        return frozenset(stems(b" ".join(self.words)).split())
+        return frozenset(extract_stems(b" ".join(self.words)).split())
 
     @cached_property
     def has_address(self) -> bool:
         """Whether the message has a placeholder for an address or a host."""
-        return not _PLACES.isdisjoint(self.tokens)
+        return not _ADDRESS_PLACEHOLDERS.isdisjoint(self.tokens)
 
     @cached_property
     def pattern(self) -> re.Pattern[bytes]:
@@ -157,10 +159,16 @@ class Message:
         first, *rest = self.tokens
         parts = [first, rf"(?<![a-z0-9]{first})"]
         for token in rest:
-            if token in _PLACES:
-                parts.append(rf"""[ \t]+["']?{FIELDS[token]}""")  # a gap would eat the :: of ::1
+            if token in _ADDRESS_PLACEHOLDERS:
+                parts.append(
+                    rf"""[ \t]+["']?{PLACEHOLDER_PATTERNS[token]}"""
+                )  # a gap would eat the :: of ::1
             else:
-                parts.append(FIELDS[token] if token == "{}" else GAP + FIELDS.get(token, token))  # noqa: S105  no secret
+                parts.append(
+                    PLACEHOLDER_PATTERNS[token]
+                    if token == "{}"
+                    else WORD_GAP_PATTERN + PLACEHOLDER_PATTERNS.get(token, token)
+                )  # noqa: S105  no secret
         # ioredis has `connect ETIMEDOUT` without an address, and any command may be unknown.
         if self.tokens[-1] == "{command}" or (self.tokens[-1], self.origin) == _OPTIONAL_ADDRESS:
             parts[-1] = f"(?:{parts[-1]})?"
@@ -177,11 +185,11 @@ class Message:
 
 
 @cache
-def load() -> Mapping[str, Kind]:
+def load_kinds() -> Mapping[str, LogErrorKind]:
     """Return all kinds by their id, in the order of the table."""
     files = sorted((resources.files(__package__) / "table").iterdir(), key=lambda file: file.name)
     rows = [row for file in files for row in tomllib.loads(file.read_text("utf-8"))["kind"]]
-    table = {kind.id: kind for kind in msgspec.convert(rows, list[Kind])}
+    table = {kind.id: kind for kind in msgspec.convert(rows, list[LogErrorKind])}
     return {
         name: msgspec.structs.replace(kind, causes=table[kind.causes_of or name].causes)
         for name, kind in table.items()
@@ -189,13 +197,13 @@ def load() -> Mapping[str, Kind]:
 
 
 @cache
-def messages() -> Sequence[Message]:
+def load_messages() -> Sequence[MessageTemplate]:
     """Return the messages of all kinds."""
-    return tuple(message for kind in load().values() for message in _of_kind(kind))
+    return tuple(message for kind in load_kinds().values() for message in _iter_messages(kind))
 
 
-def _of_kind(kind: Kind) -> Iterator[Message]:
-    origins: Mapping[Origin, Texts] = {
+def _iter_messages(kind: LogErrorKind) -> Iterator[MessageTemplate]:
+    origins: Mapping[MessageOrigin, MessagesBySource] = {
         "messages": kind.messages,
         "network": kind.network,
         "generic": kind.generic,
@@ -203,12 +211,12 @@ def _of_kind(kind: Kind) -> Iterator[Message]:
     }
     for origin, by_source in origins.items():
         for source, texts in by_source.items():
-            yield from (Message(text, kind, origin, source) for text in texts)
+            yield from (MessageTemplate(text, kind, origin, source) for text in texts)
 
 
-def narrowed(kind: Kind, value: str) -> Kind:
+def refine_kind(kind: LogErrorKind, value: str) -> LogErrorKind:
     """Return a more specific kind that matches the address or command, or `kind` itself."""
-    for narrower in load().values():
+    for narrower in load_kinds().values():
         if narrower.narrows == kind.id and re.search(narrower.where, value):
             return narrower
     return kind

@@ -6,26 +6,28 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from sturdis.health.doctor.logs import error_attribution
-from sturdis.health.doctor.logs.times import Time, time_of
+from sturdis.health.doctor.logs.times import LogTimestamp, parse_timestamp
 
 if TYPE_CHECKING:
-    from sturdis.health.doctor.logs.kinds import Message
+    from sturdis.health.doctor.logs.kinds import MessageTemplate
 
-FULLY_TIMED, TIMED_EVERY = 300, 1009
-"""For speed, timestamps are parsed only for an error's first `FULLY_TIMED` lines, then one in
-`TIMED_EVERY`, and the last. A line with a new prefix is parsed too, since it may come from
+MAX_UNSAMPLED_LINES, TIMESTAMP_SAMPLE_INTERVAL = 300, 1009
+"""For speed, timestamps are parsed only for an error's first `MAX_UNSAMPLED_LINES` lines, then one in
+`TIMESTAMP_SAMPLE_INTERVAL`, and the last. A line with a new prefix is parsed too, since it may come from
 another process."""
 
 MAX_PROCESSES = 50
 
-_ROTATION = re.compile(r"(?<![a-z])(?:std)?(?:error|err|out)(?![a-z])|\.log.*|\W\d{4}-?\d\d-?\d\d")
+_ROTATION_SUFFIX_PATTERN = re.compile(
+    r"(?<![a-z])(?:std)?(?:error|err|out)(?![a-z])|\.log.*|\W\d{4}-?\d\d-?\d\d"
+)
 
-Process = tuple[str, bytes]
-"""Identifies the writer of a line: `Log.base_name`, and the prefix that Compose or kubectl adds."""
+ProcessKey = tuple[str, bytes]
+"""Identifies the writer of a line: `LogFile.base_name`, and the prefix that Compose or kubectl adds."""
 
 
 @dataclass(eq=False)
-class Log:
+class LogFile:
     """One log file, or one member of an archive."""
 
     name: str
@@ -42,14 +44,14 @@ class Log:
     @cached_property
     def base_name(self) -> str:
         """The part of the name that `api-error.log`, `api-out.log` and their rotations share."""
-        return _ROTATION.sub("", self.name)
+        return _ROTATION_SUFFIX_PATTERN.sub("", self.name)
 
 
 @dataclass(slots=True)
-class Line:
+class LogLine:
     """A line in lower case, split where a message begins. It may hold secrets: never print it."""
 
-    log: Log
+    log: LogFile
     number: int
     before: bytes = field(repr=False)
     after: bytes = field(repr=False)
@@ -57,17 +59,17 @@ class Line:
     """The next few kilobytes of the log."""
 
     @property
-    def time(self) -> Time | None:
+    def time(self) -> LogTimestamp | None:
         """The line's timestamp, or None if it has none."""
-        return time_of(self.before.removeprefix(self.process[1]).lstrip(b" |"), self.after)
+        return parse_timestamp(self.before.removeprefix(self.process[1]).lstrip(b" |"), self.after)
 
     @property
-    def process(self) -> Process:
+    def process(self) -> ProcessKey:
         """The process that wrote this line."""
-        return self.log.base_name, error_attribution.prefix_of(self.before)
+        return self.log.base_name, error_attribution.extract_prefix(self.before)
 
     @property
-    def latest_time(self) -> Time | None:
+    def latest_time(self) -> LogTimestamp | None:
         """The line's timestamp, or the same process's next timestamp as an upper bound.
 
         BullMQ prints errors with console.error, so they often lack the time that other lines have.
@@ -75,7 +77,7 @@ class Line:
         if time := self.time:
             return time
         for content in self.following.split(b"\n")[:-1]:
-            line = Line(self.log, 0, content, b"")
+            line = LogLine(self.log, 0, content, b"")
             is_entry = line.process == self.process and not error_attribution.is_continuation(
                 content
             )
@@ -83,13 +85,13 @@ class Line:
                 return time
         return None
 
-    def is_after(self, other: "Line") -> bool:
+    def is_after(self, other: "LogLine") -> bool:
         """Return whether this line is known to follow `other`, by time or else by line number."""
         if seconds := self.seconds_since(other):
             return seconds > 0
         return self.log is other.log and not self.log.is_unconverted and self.number > other.number
 
-    def seconds_since(self, other: "Line") -> float | None:
+    def seconds_since(self, other: "LogLine") -> float | None:
         """Return the time from `other` to this line; None if their times cannot be compared."""
         time = self.time
         return time.seconds_since(other.time) if time else None
@@ -100,31 +102,31 @@ class Line:
         return f"{self.log.unit} {number}" + (f" of {self.log.name}" if with_name else "")
 
 
-class Tally:
+class ErrorOccurrences:
     """The occurrences of one error. Call `update_bounds` at the end of each log."""
 
-    def __init__(self, line: Line) -> None:
+    def __init__(self, line: LogLine) -> None:
         self.count = 1
         self.first = self.last = line
         self.last_by_process = {line.process: line}
         self.longest_pause = 0.0
         """Longest gap in seconds between consecutive occurrences in a process, or 0 if unknown."""
-        self.examples: dict[tuple[Message, str], None] = {}
+        self.examples: dict[tuple[MessageTemplate, str], None] = {}
         """The matched messages, each with its address or number redacted for display."""
         self._latest_line = line
         self._seen_prefixes: set[bytes] = set()
 
-    def add(self, line: Line) -> None:
+    def add(self, line: LogLine) -> None:
         """Count a line, unless it was just counted."""
         if line.number == self._latest_line.number and line.log is self._latest_line.log:
             return
         self.count += 1
         self._latest_line = line
         prefix = line.before[:12]
-        if prefix not in self._seen_prefixes and len(self._seen_prefixes) < FULLY_TIMED:
+        if prefix not in self._seen_prefixes and len(self._seen_prefixes) < MAX_UNSAMPLED_LINES:
             self._seen_prefixes.add(prefix)
             self.update_bounds()
-        elif self.count <= FULLY_TIMED or self.count % TIMED_EVERY == 0:
+        elif self.count <= MAX_UNSAMPLED_LINES or self.count % TIMESTAMP_SAMPLE_INTERVAL == 0:
             self.update_bounds()
 
     def update_bounds(self) -> None:
@@ -143,7 +145,7 @@ class Tally:
     def format_summary(self, *, with_names: bool) -> str:
         """Return the count, and the time and position of the first and last occurrence."""
 
-        def describe(line: Line) -> str:
+        def describe(line: LogLine) -> str:
             time, position = line.time, line.position(with_name=with_names)
             return f"at {time.text} ({position})" if time else f"in {position}"
 
@@ -152,10 +154,12 @@ class Tally:
         return f"{self.count:,} times, first {describe(self.first)}, last {describe(self.last)}"
 
 
-def count(tallies: dict[str, Tally], key: str, line: Line) -> Tally:
+def record_occurrence(
+    tallies: dict[str, ErrorOccurrences], key: str, line: LogLine
+) -> ErrorOccurrences:
     """Record a line under `key` and return the occurrences for that key."""
     if key in tallies:
         tallies[key].add(line)
     else:
-        tallies[key] = Tally(line)
+        tallies[key] = ErrorOccurrences(line)
     return tallies[key]

@@ -7,18 +7,18 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.health.doctor.diagnosis import RANKS, Diagnosis, ranked
+from sturdis.health.doctor.diagnosis import SEVERITY_ORDER, Diagnosis, rank_diagnoses
 from sturdis.health.doctor.logs import restarts, timeline
-from sturdis.health.doctor.rules.advice import steps
+from sturdis.health.doctor.rules.advice import join_steps
 
-_CANNOT_SAVE = ("persistence.snapshots", "persistence.write", "ping MISCONF:")
+_SAVE_FAILURE_FINDINGS = ("persistence.snapshots", "persistence.write", "ping MISCONF:")
 
-ON_SERVER: Mapping[str, tuple[str, ...]] = {
+SERVER_FINDINGS_BY_KIND: Mapping[str, tuple[str, ...]] = {
     "aof_failed": ("persistence.write",),
     "busy": ("ping BUSY",),
     "clusterdown": ("slots.served",),
-    "data_denied": _CANNOT_SAVE,
-    "disk_full": _CANNOT_SAVE,
+    "data_denied": _SAVE_FAILURE_FINDINGS,
+    "disk_full": _SAVE_FAILURE_FINDINGS,
     "eviction": ("memory.policy",),
     "loading": ("ping LOADING",),
     "masterdown": ("role",),
@@ -28,7 +28,7 @@ ON_SERVER: Mapping[str, tuple[str, ...]] = {
     "overcommit": ("memory.overcommit",),
     "quota": ("quota",),
     "readonly": ("role",),
-    "save_failed": _CANNOT_SAVE,
+    "save_failed": _SAVE_FAILURE_FINDINGS,
     "slow_disk": ("persistence.fsync", "disk.slow"),
     "snapshot_failed": ("persistence.snapshots",),
     "wrong_password": ("clients.denied WRONGPASS:",),
@@ -36,79 +36,85 @@ ON_SERVER: Mapping[str, tuple[str, ...]] = {
 """For each kind, the server's findings that report the same problem. Each is an id, optionally
 followed by the first word of its evidence. Findings with the same headline match too."""
 
-_OF_STALLS = ("jobs.stalling", "jobs.stalled", "jobs.moved")
+_STALL_FINDINGS = ("jobs.stalling", "jobs.stalled", "jobs.moved")
 
-IN_QUEUES: Mapping[str, tuple[str, ...]] = {
+QUEUE_FINDINGS_BY_KIND: Mapping[str, tuple[str, ...]] = {
     "job_missing": ("jobs.displaced", "jobs.missing", "keys.evicted"),
-    "job_state": _OF_STALLS,
-    "lock_lost": _OF_STALLS,
+    "job_state": _STALL_FINDINGS,
+    "lock_lost": _STALL_FINDINGS,
     "moved": ("errors.rising",),
     "no_handler": ("jobs.aborted",),
     "process_restarts": ("workers.crashing",),
     "sandbox": ("jobs.aborted",),
-    "stalled": _OF_STALLS,
+    "stalled": _STALL_FINDINGS,
 }
 """Maps each error kind to the active server findings that it only adds evidence to."""
 
-_ADDS_STEPS = ("data_denied", "disk_full", "max_clients", "readonly")
+_KINDS_WITH_EXTRA_ADVICE = ("data_denied", "disk_full", "max_clients", "readonly")
 """Error kinds that provide a cause or a client-side fix that the server finding lacks."""
 
-_REFUTED_BY = {"data_denied": "persistence.folder"}
+_SUPERSEDING_FINDINGS = {"data_denied": "persistence.folder"}
 """Kinds whose advice cannot help if the server has this finding: a deleted directory has no
 permissions to change."""
 
-_STOPS_WORKERS = {f"logs.{kind}" for kind in (*timeline.BLOCKING, restarts.OF_PROCESS)}
+_WORKER_BLOCKING_IDS = {
+    f"logs.{kind}" for kind in (*timeline.BLOCKING_KINDS, restarts.PROCESS_RESTART_KIND)
+}
 
 
-def merged(of_log: Sequence[Diagnosis], of_server: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
+def merge_findings(
+    of_log: Sequence[Diagnosis], of_server: Sequence[Diagnosis]
+) -> tuple[Diagnosis, ...]:
     """Merge both lists. Duplicates keep the server finding's ID and combine their evidence."""
     combined, log_only_findings, id_map = [*of_server], [], {}
     server_ids = {finding.id for finding in of_server}
     for log_finding in of_log:
         kind = log_finding.id.removeprefix("logs.")
-        is_refuted = _REFUTED_BY.get(kind) in server_ids
-        duplicate = next((other for other in combined if _is_same(kind, log_finding, other)), None)
+        is_refuted = _SUPERSEDING_FINDINGS.get(kind) in server_ids
+        duplicate = next(
+            (other for other in combined if _is_same_problem(kind, log_finding, other)), None
+        )
         if is_refuted and duplicate is None:
-            duplicate = next(other for other in combined if other.id == _REFUTED_BY[kind])
+            duplicate = next(other for other in combined if other.id == _SUPERSEDING_FINDINGS[kind])
         if duplicate is None:
             log_only_findings.append(log_finding)
             continue
         id_map[log_finding.id] = duplicate.id
-        combined[combined.index(duplicate)] = _with_log(
+        combined[combined.index(duplicate)] = _add_log_evidence(
             duplicate, log_finding, "" if is_refuted else kind
         )
     log_only_findings = [
         replace(log_finding, caused_by=id_map.get(log_finding.caused_by, log_finding.caused_by))
         for log_finding in log_only_findings
     ]
-    return ranked(
-        (*(_with_cause(finding, log_only_findings) for finding in combined), *log_only_findings)
+    return rank_diagnoses(
+        (*(_attach_cause(finding, log_only_findings) for finding in combined), *log_only_findings)
     )
 
 
-def _is_same(kind: str, log_finding: Diagnosis, server_finding: Diagnosis) -> bool:
+def _is_same_problem(kind: str, log_finding: Diagnosis, server_finding: Diagnosis) -> bool:
     names = {server_finding.id, f"{server_finding.id} {server_finding.seen.partition(' ')[0]}"}
     matching_ids = {
-        *ON_SERVER.get(kind, ()),
-        *(IN_QUEUES.get(kind, ()) if server_finding.is_active_problem else ()),
+        *SERVER_FINDINGS_BY_KIND.get(kind, ()),
+        *(QUEUE_FINDINGS_BY_KIND.get(kind, ()) if server_finding.is_active_problem else ()),
     }
     return log_finding.what == server_finding.what or (
         not log_finding.is_over and bool(names & matching_ids)
     )
 
 
-def _with_log(finding: Diagnosis, log_finding: Diagnosis, kind: str) -> Diagnosis:
+def _add_log_evidence(finding: Diagnosis, log_finding: Diagnosis, kind: str) -> Diagnosis:
     why, advice = finding.why, finding.do
     if kind == "wrong_password":  # only the log shows which client is refused
-        why, advice = f"{why}\n{log_finding.why}", steps(log_finding.do, advice)
-    elif kind in _ADDS_STEPS:
+        why, advice = f"{why}\n{log_finding.why}", join_steps(log_finding.do, advice)
+    elif kind in _KINDS_WITH_EXTRA_ADVICE:
         why, advice = (
             f"{why}\nThe log also shows that {log_finding.what}.",
-            steps(advice, log_finding.do),
+            join_steps(advice, log_finding.do),
         )
     return replace(
         finding,
-        severity=min(finding.severity, log_finding.severity, key=RANKS.index),
+        severity=min(finding.severity, log_finding.severity, key=SEVERITY_ORDER.index),
         seen=f"{finding.seen}\nin the log: {log_finding.seen.splitlines()[0]}",
         why=why,
         do=advice,
@@ -116,13 +122,13 @@ def _with_log(finding: Diagnosis, log_finding: Diagnosis, kind: str) -> Diagnosi
     )
 
 
-def _with_cause(finding: Diagnosis, log_findings: Sequence[Diagnosis]) -> Diagnosis:
+def _attach_cause(finding: Diagnosis, log_findings: Sequence[Diagnosis]) -> Diagnosis:
     """Link missing workers to the logged error that keeps a client from running."""
     if finding.id not in ("workers.none", "workers.crashing") or finding.caused_by:
         return finding
     causes = (
         log_finding
         for log_finding in log_findings
-        if log_finding.is_active_problem and log_finding.id in _STOPS_WORKERS
+        if log_finding.is_active_problem and log_finding.id in _WORKER_BLOCKING_IDS
     )
     return replace(finding, caused_by=next((cause.id for cause in causes), ""))

@@ -8,20 +8,20 @@ from msgspec.structs import replace
 
 from sturdis.access.connect.server import locate
 from sturdis.errors import AccessError, ClusterError, SturdisError, TargetError
-from sturdis.health.doctor.diagnosis import Diagnoses, accept, ranked
+from sturdis.health.doctor.diagnosis import Diagnoses, apply_ignore_rules, rank_diagnoses
 from sturdis.health.doctor.logs import files, findings, merging, observe
-from sturdis.health.doctor.logs.scan import scan_all
+from sturdis.health.doctor.logs.scan import scan_logs
 from sturdis.model import ignore as ignoring
-from sturdis.model.address import TARGET_VARIABLE
-from sturdis.model.facts import Unseen
+from sturdis.model.address import TARGET_ENV_VAR
+from sturdis.model.facts import Unavailable
 from sturdis.model.spec import Spec
-from sturdis.model.target import TYPED, ClusterRequest, ResolvedTarget, TargetRequest
+from sturdis.model.target import ORIGIN_COMMAND_LINE, ClusterRequest, ResolvedTarget, TargetRequest
 from sturdis.text.invocation import sturdis
 
-NO_TARGET = ("target.none", "target.ambiguous")
+NO_TARGET_ERROR_CODES = ("target.none", "target.ambiguous")
 
 
-def examine(
+def examine_logs(
     logs: Iterable[tuple[str, BufferedReader]],
     title: str,
     target: TargetRequest | ClusterRequest | str | None = None,
@@ -49,36 +49,41 @@ def examine(
     address, has_target = None, True
     if not isinstance(target, ClusterRequest):
         try:
-            address = _named_place(locate(target, reads_only=True))
+            address = _get_explicit_address(locate(target, reads_only=True))
         except TargetError as error:
-            if error.code not in NO_TARGET or store is not None:
+            if error.code not in NO_TARGET_ERROR_CODES or store is not None:
                 raise
             has_target = False
-    scan = scan_all((log for name, file in logs for log in files.unpack(file, name)), address)
+    scan = scan_logs((log for name, file in logs for log in files.unpack(file, name)), address)
     if not has_target:
-        return accept(_without_server(findings.judge(title, scan, now=time.time())), rules)
+        return apply_ignore_rules(
+            _suggest_server_check(findings.diagnose_logs(title, scan, now=time.time())), rules
+        )
     from sturdis.health.doctor.run import doctor
 
     try:
-        server_report = accept(doctor(target, spec, store=store, expect=expect), rules)
+        server_report = apply_ignore_rules(doctor(target, spec, store=store, expect=expect), rules)
     except (TargetError, AccessError, ClusterError) as error:
-        log_only_report = findings.judge(title, scan, now=time.time())
-        return accept(
-            replace(log_only_report, unseen=(*log_only_report.unseen, _not_examined(error))), rules
+        log_only_report = findings.diagnose_logs(title, scan, now=time.time())
+        return apply_ignore_rules(
+            replace(
+                log_only_report, unseen=(*log_only_report.unseen, _report_unchecked_server(error))
+            ),
+            rules,
         )
     is_explicit = address is not None or isinstance(target, ClusterRequest)
-    server = observe.server_now(target, spec, server_report) if is_explicit else None
+    server = observe.read_server_state(target, spec, server_report) if is_explicit else None
     # The rules apply before the merge, so accepting a server's finding does not hide the log's.
-    log_report = accept(findings.judge(title, scan, server, time.time()), rules)
-    return _combined(log_report, server_report, is_explicit=is_explicit)
+    log_report = apply_ignore_rules(findings.diagnose_logs(title, scan, server, time.time()), rules)
+    return _combine_reports(log_report, server_report, is_explicit=is_explicit)
 
 
-def _named_place(resolved_target: ResolvedTarget) -> tuple[str, int] | None:
+def _get_explicit_address(resolved_target: ResolvedTarget) -> tuple[str, int] | None:
     """Return the host and port, or None if the user did not specify the server.
 
     An auto-detected server may be unrelated to the log.
     """
-    is_explicit = resolved_target.origin in (TYPED, TARGET_VARIABLE)
+    is_explicit = resolved_target.origin in (ORIGIN_COMMAND_LINE, TARGET_ENV_VAR)
     return (
         (resolved_target.address.host.lower(), resolved_target.address.port)
         if is_explicit
@@ -86,16 +91,18 @@ def _named_place(resolved_target: ResolvedTarget) -> tuple[str, int] | None:
     )
 
 
-def _without_server(log_report: Diagnoses) -> Diagnoses:
+def _suggest_server_check(log_report: Diagnoses) -> Diagnoses:
     next_step = f"also check the server and its queues:\n  {sturdis()} doctor ADDRESS --logs FILE"
     return replace(log_report, next_steps=(next_step,))
 
 
-def _combined(log_report: Diagnoses, server_report: Diagnoses, *, is_explicit: bool) -> Diagnoses:
+def _combine_reports(
+    log_report: Diagnoses, server_report: Diagnoses, *, is_explicit: bool
+) -> Diagnoses:
     if is_explicit:
-        all_findings, notes = merging.merged(log_report.found, server_report.found), []
+        all_findings, notes = merging.merge_findings(log_report.found, server_report.found), []
     else:
-        all_findings = ranked((*server_report.found, *log_report.found))
+        all_findings = rank_diagnoses((*server_report.found, *log_report.found))
         notes = [
             (
                 "the log's errors were not compared with this server. If your application uses "
@@ -116,5 +123,5 @@ def _combined(log_report: Diagnoses, server_report: Diagnoses, *, is_explicit: b
     )
 
 
-def _not_examined(error: SturdisError) -> Unseen:
-    return Unseen(f"the server was not checked: {error.what}: {error.why}", ("server",))
+def _report_unchecked_server(error: SturdisError) -> Unavailable:
+    return Unavailable(f"the server was not checked: {error.what}: {error.why}", ("server",))

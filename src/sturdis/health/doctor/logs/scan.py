@@ -19,93 +19,103 @@ from sturdis.health.doctor.logs import (
     text,
     unrecognized_errors,
 )
-from sturdis.health.doctor.logs.kinds import Message
-from sturdis.health.doctor.logs.lines import Line, Log, Process, Tally, count
-from sturdis.health.doctor.logs.text import AHEAD, Block
+from sturdis.health.doctor.logs.kinds import MessageTemplate
+from sturdis.health.doctor.logs.lines import (
+    ErrorOccurrences,
+    LogFile,
+    LogLine,
+    ProcessKey,
+    record_occurrence,
+)
+from sturdis.health.doctor.logs.text import LOOKAHEAD_BYTES, LogBlock
 
 MAX_EXAMPLES = 3
 """Maximum number of distinct messages to keep per error kind."""
 
-MAX_UNKNOWN, MAX_SIGNATURES = 5, 500
+MAX_UNKNOWN_ERRORS, MAX_SIGNATURES = 5, 500
 """Limits on distinct unknown Redis errors and distinct other errors. Any beyond the limit are
 counted together."""
 
-MAX_GROUPED = 5_000
+MAX_GROUPED_ERRORS = 5_000
 """Application errors to group per log. Signatures are slow, so the rest is only counted."""
 
-REPEATED = 3
+MIN_SERVER_ERROR_COUNT = 3
 """An unknown server error is only reported if it is logged at least this many times."""
 
 TAIL_BLOCKS = 3
 """Blocks at the end of each log that are searched for signs of recovery."""
 
-NEARBY = 80
+CONTEXT_BYTES = 80
 """Bytes on each side of a match to search for `Kind.unless`, a pattern that rules the match out."""
 
 _UNKNOWN_BY_STEM = {
-    text.stems(word).strip(): label for word, label in error_attribution.UNKNOWN_ERRORS.items()
+    text.extract_stems(word).strip(): label
+    for word, label in error_attribution.ERROR_LABEL_PATTERNS.items()
 }
 
 _HINTS_BY_STEMS = {
-    frozenset(text.stems(words).split()): hint for words, hint in unrecognized_errors.HINTS.items()
+    frozenset(text.extract_stems(words).split()): hint
+    for words, hint in unrecognized_errors.ERROR_HINT_PATTERNS.items()
 }
 
-_COMPLETED = re.compile(
+_JOB_COMPLETED_PATTERN = re.compile(
     rb"\bjob\b.{0,60}\b(?:completed|finished|succeeded|processed|done)\b"
     rb"|\b(?:completed|finished|processed) (?:job|execution)\b"
 )
-_CONNECTED = re.compile(
+_CONNECTED_PATTERN = re.compile(
     rb"\b(?:re)?connected to (?:redis|valkey)|recovered redis connection|\b(?:redis|valkey)\W+"
     rb"(?:client |connection )?(?:is )?"
     rb"(?:(?:re)?connected|ready\b(?! to accept)|established|restored)"
 )
-_NEGATION = re.compile(rb"\b(?:not?|never|false|cron|until|before|waiting)\b|err|fail|n't|ed\W+0\b")
+_NEGATION_PATTERN = re.compile(
+    rb"\b(?:not?|never|false|cron|until|before|waiting)\b|err|fail|n't|ed\W+0\b"
+)
 
 
 @dataclass
-class Ending:
+class TailActivity:
     """Activity at the end of a process's log. A field is None if no line matched."""
 
-    timed: Line | None = None
+    timed: LogLine | None = None
     """The latest line with a timestamp."""
-    connected: Line | None = None
+    connected: LogLine | None = None
     """The latest line that reports a connection to Redis."""
-    completed: Line | None = None
+    completed: LogLine | None = None
     """The latest line that reports a completed job."""
-    completions: list[Line] = field(default_factory=list)
+    completions: list[LogLine] = field(default_factory=list)
 
-    def has_completion_between(self, first: Line, last: Line) -> bool:
+    def has_completion_between(self, first: LogLine, last: LogLine) -> bool:
         """Return whether a job completed between two lines."""
         return any(last.is_after(line) and line.is_after(first) for line in self.completions)
 
 
 @dataclass
-class Scan:
+class LogScan:
     """The errors found in a set of logs.
 
     Errors beyond the limit on distinct errors are counted under the empty key.
     """
 
-    logs: list[Log] = field(default_factory=list)
-    certain: dict[str, Tally] = field(default_factory=dict)
+    logs: list[LogFile] = field(default_factory=list)
+    certain: dict[str, ErrorOccurrences] = field(default_factory=dict)
     """Known errors that are certainly about Redis or BullMQ, by the id of their kind.
 
     The known kinds are listed in "the table": the TOML files in `health/doctor/logs/table/`.
     """
-    unowned: dict[str, Tally] = field(default_factory=dict)
+    unowned: dict[str, ErrorOccurrences] = field(default_factory=dict)
     """Network errors that do not mention a service, keyed by error kind."""
-    unknown: dict[str, Tally] = field(default_factory=dict)
+    unknown: dict[str, ErrorOccurrences] = field(default_factory=dict)
     """Unrecognized Redis errors, keyed by their first few words."""
-    of_bullmq: dict[str, Tally] = field(default_factory=dict)
+    of_bullmq: dict[str, ErrorOccurrences] = field(default_factory=dict)
     """Unrecognized errors thrown by BullMQ or Bull, keyed by signature."""
-    of_application: dict[str, Tally] = field(default_factory=dict)
+    of_application: dict[str, ErrorOccurrences] = field(default_factory=dict)
     """All remaining errors, by signature."""
-    of_server: dict[str, Tally] = field(default_factory=dict)
+    of_server: dict[str, ErrorOccurrences] = field(default_factory=dict)
     """Unrecognized errors that the server logged repeatedly, keyed by signature."""
     has_others: bool = False
     """Whether some network errors belong to another service."""
-    endings: dict[Process, Ending] = field(default_factory=dict)
-    clients: dict[Process, set[str]] = field(default_factory=dict)
+    endings: dict[ProcessKey, TailActivity] = field(default_factory=dict)
+    clients: dict[ProcessKey, set[str]] = field(default_factory=dict)
     """The Redis client libraries mentioned at the start or end of each process's log."""
 
     @property
@@ -119,14 +129,14 @@ class Scan:
         return len(self.logs) > 1
 
 
-def scan(chunks: Iterable[bytes], target: tuple[str, int] | None = None) -> Scan:
-    """Return the errors in one log; see `scan_all`."""
-    return scan_all([("the log", chunks)], target)
+def scan_log(chunks: Iterable[bytes], target: tuple[str, int] | None = None) -> LogScan:
+    """Return the errors in one log; see `scan_logs`."""
+    return scan_logs([("the log", chunks)], target)
 
 
-def scan_all(
+def scan_logs(
     logs: Iterable[tuple[str, Iterable[bytes]]], target: tuple[str, int] | None = None
-) -> Scan:
+) -> LogScan:
     """Scan (name, content) pairs for errors.
 
     Network errors for `target`, a host and port, are attributed to Redis.
@@ -138,45 +148,45 @@ def scan_all(
 
 
 @lru_cache(maxsize=256)
-def _kind_id(base: str, value: str) -> str:
-    return kinds.narrowed(kinds.load()[base], value).id
+def _resolve_kind_id(base: str, value: str) -> str:
+    return kinds.refine_kind(kinds.load_kinds()[base], value).id
 
 
 @cache
-def _index() -> tuple[Mapping[bytes, list[Message]], frozenset[bytes]]:
+def _build_message_index() -> tuple[Mapping[bytes, list[MessageTemplate]], frozenset[bytes]]:
     """Return the messages by their longest stem, and the stems of all messages."""
-    by_stem: dict[bytes, list[Message]] = {}
-    for message in kinds.messages():
+    by_stem: dict[bytes, list[MessageTemplate]] = {}
+    for message in kinds.load_messages():
         by_stem.setdefault(max(sorted(message.stems), key=len), []).append(message)
     return by_stem, frozenset(_UNKNOWN_BY_STEM).union(
-        *_HINTS_BY_STEMS, *(message.stems for message in kinds.messages())
+        *_HINTS_BY_STEMS, *(message.stems for message in kinds.load_messages())
     )
 
 
 class _Scanner:
     def __init__(self, target: tuple[str, int] | None) -> None:
         self._target = target
-        self._result = Scan()
-        self._codes = Scan()
+        self._result = LogScan()
+        self._codes = LogScan()
         self._last_line_by_kind: dict[str, int] = {}
         """The last line counted for each kind, so that a line with several matches counts once."""
         self._confirmed_kinds: set[str] = set()
         """Error kinds with at least one message that is known to come from Redis."""
-        self._match_cache: dict[tuple[Message, bytes], Tally] = {}
+        self._match_cache: dict[tuple[MessageTemplate, bytes], ErrorOccurrences] = {}
         """Caches context-independent matches, since an outage repeats the same few messages."""
         self._non_redis_end_line = 0
         """The line on which the most recent non-Redis error ends, including its properties."""
         self._grouped_count = 0
         self._restarts = restarts.RestartCounter()
-        self._by_stem, self._vocabulary = _index()
+        self._by_stem, self._vocabulary = _build_message_index()
 
-    def read(self, log: Log, chunks: Iterable[bytes]) -> None:
+    def read(self, log: LogFile, chunks: Iterable[bytes]) -> None:
         result = self._result
         result.logs.append(log)
         self._last_line_by_kind.clear()
         self._grouped_count = self._non_redis_end_line = 0
         tail: deque[tuple[int, bytes]] = deque(maxlen=TAIL_BLOCKS)
-        for block in text.blocks(chunks):
+        for block in text.iter_blocks(chunks):
             self._read_block(log, block)
             if not tail:
                 self._record_clients(log, block.text)
@@ -191,23 +201,23 @@ class _Scanner:
             for occurrences in errors_by_key.values():
                 occurrences.update_bounds()
 
-    def _read_block(self, log: Log, block: Block) -> None:
-        stems = text.stems(block.text)
+    def _read_block(self, log: LogFile, block: LogBlock) -> None:
+        stems = text.extract_stems(block.text)
         words = self._vocabulary.intersection(stems.split())
         matched_line_ends: set[int] = set()  # end offsets of the lines already matched
-        for line, match, message in _in_lines(log, block, self._find_matches(block, words)):
+        for line, match, message in _locate_matches(log, block, self._find_matches(block, words)):
             if (
                 message
                 and self._count_message(block, line, match, message)
                 and not message.kind.only_with
             ):
                 matched_line_ends.add(block.text.find(b"\n", match.start()))
-        marks = ((match, None) for match in restarts.marks(block.text))
-        for line, match, _none in _in_lines(log, block, marks):
+        marks = ((match, None) for match in restarts.find_lifecycle_events(block.text))
+        for line, match, _none in _locate_matches(log, block, marks):
             self._restarts.add(match.lastgroup or "", line)
         labels = [label for stem, label in _UNKNOWN_BY_STEM.items() if stem in words]
-        for line, match, _none in _in_lines(
-            log, block, _unexplained(block, labels, matched_line_ends)
+        for line, match, _none in _locate_matches(
+            log, block, _search_unmatched_lines(block, labels, matched_line_ends)
         ):
             matched_line_ends.add(block.text.find(b"\n", match.start()))
             self._count_unknown(line, line.after[len(match[0]) :])
@@ -217,85 +227,95 @@ class _Scanner:
         ]
         if block.is_binary:
             log.has_binary = True
-        elif candidates := _unexplained(block, hints, matched_line_ends):
+        elif candidates := _search_unmatched_lines(block, hints, matched_line_ends):
             self._scan_unrecognized(log, block, candidates, matched_line_ends)
         log.lines = block.line + block.breaks - block.text.endswith(b"\n", 0, block.end)
 
     def _scan_unrecognized(
-        self, log: Log, block: Block, candidates: list["_Match"], matched_line_ends: set[int]
+        self, log: LogFile, block: LogBlock, candidates: list["_Match"], matched_line_ends: set[int]
     ) -> None:
         raw_lines = (block.behind + block.raw).split(b"\n")
         first_number = block.line - block.behind.count(b"\n")
-        for line, match, _none in _in_lines(log, block, candidates):
+        for line, match, _none in _locate_matches(log, block, candidates):
             index = line.number - first_number
-            error = unrecognized_errors.error_in(raw_lines[index])
+            error = unrecognized_errors.extract_error(raw_lines[index])
             if error is None:
                 self._count_server_warning(line, raw_lines[index])
                 continue
-            if unrecognized_errors.is_heading(error) and _introduces(
+            if unrecognized_errors.is_heading(error) and _precedes_known_error(
                 block, line, match.start(), matched_line_ends
             ):
                 continue
-            if self._grouped_count >= MAX_GROUPED and b"bull" not in line.after + line.following:
-                count(self._result.of_application, "", line)
+            if (
+                self._grouped_count >= MAX_GROUPED_ERRORS
+                and b"bull" not in line.after + line.following
+            ):
+                record_occurrence(self._result.of_application, "", line)
                 continue
             following = raw_lines[index + 1 : index + unrecognized_errors.MAX_TRACE_LINES]
-            error = "\n".join((error, *unrecognized_errors.details(raw_lines[index], following)))
+            error = "\n".join(
+                (error, *unrecognized_errors.extract_details(raw_lines[index], following))
+            )
             self._count_unrecognized(line, error, raw_lines[max(0, index - 4) : index])
 
-    def _count_server_warning(self, line: Line, raw_line: bytes) -> None:
+    def _count_server_warning(self, line: LogLine, raw_line: bytes) -> None:
         errors_by_key = self._result.of_server
-        if self._grouped_count < MAX_GROUPED and (
-            warning := unrecognized_errors.server_warning_in(raw_line)
+        if self._grouped_count < MAX_GROUPED_ERRORS and (
+            warning := unrecognized_errors.extract_server_warning(raw_line)
         ):
             self._grouped_count += 1
-            signature = unrecognized_errors.masked_signature(warning)
+            signature = unrecognized_errors.build_masked_signature(warning)
             if signature in errors_by_key or len(errors_by_key) < MAX_SIGNATURES:
-                count(errors_by_key, signature, line)
+                record_occurrence(errors_by_key, signature, line)
 
-    def _count_unrecognized(self, line: Line, error: str, preceding: list[bytes]) -> None:
-        thrower = unrecognized_errors.thrower(error, preceding)
+    def _count_unrecognized(self, line: LogLine, error: str, preceding: list[bytes]) -> None:
+        thrower = unrecognized_errors.find_error_origin(error, preceding)
         headline = error.partition("\n")[0].lower().encode(errors="replace")
         if thrower == "bullmq":
-            count(self._result.certain, "thrown", line)
-            errors_by_key, key = self._result.of_bullmq, unrecognized_errors.masked_signature(error)
-        elif thrower == "client" or error_attribution.of_error(headline, "") == "redis":
+            record_occurrence(self._result.certain, "thrown", line)
+            errors_by_key, key = (
+                self._result.of_bullmq,
+                unrecognized_errors.build_masked_signature(error),
+            )
+        elif thrower == "client" or error_attribution.classify_by_text(headline, "") == "redis":
             self._count_unknown(line, re.sub(rb"^(?:\[[^]]*\] *|[\w.]*error: )*", b"", headline))
             return
         else:
             self._grouped_count += 1
             errors_by_key = self._result.of_application
             key = (
-                unrecognized_errors.masked_signature(error)
-                if self._grouped_count <= MAX_GROUPED
+                unrecognized_errors.build_masked_signature(error)
+                if self._grouped_count <= MAX_GROUPED_ERRORS
                 else ""
             )
-        count(
+        record_occurrence(
             errors_by_key,
             key if key in errors_by_key or len(errors_by_key) < MAX_SIGNATURES else "",
             line,
         )
 
-    def _record_clients(self, log: Log, content: bytes) -> None:
-        for prefix, lines in _by_prefix(content).items():
-            names = clients.named_in(b"\n".join(lines.values()))
+    def _record_clients(self, log: LogFile, content: bytes) -> None:
+        for prefix, lines in _group_by_prefix(content).items():
+            names = clients.detect_clients_in_text(b"\n".join(lines.values()))
             self._result.clients.setdefault((log.base_name, prefix), set()).update(names)
 
-    def _record_tail_activity(self, log: Log, first_number: int, content: bytes) -> None:
-        for prefix, contents in _by_prefix(content).items():
-            activity = self._result.endings.setdefault((log.base_name, prefix), Ending())
+    def _record_tail_activity(self, log: LogFile, first_number: int, content: bytes) -> None:
+        for prefix, contents in _group_by_prefix(content).items():
+            activity = self._result.endings.setdefault((log.base_name, prefix), TailActivity())
             lines = [
-                Line(log, first_number + index, entry[:AHEAD], b"")
+                LogLine(log, first_number + index, entry[:LOOKAHEAD_BYTES], b"")
                 for index, entry in reversed(contents.items())
                 if not error_attribution.is_continuation(entry)
             ]
-            completions = _reporting(_COMPLETED, lines)
+            completions = _filter_success_lines(_JOB_COMPLETED_PATTERN, lines)
             activity.completions += completions
-            activity.completed = _latest(activity.completed, completions)
-            activity.connected = _latest(activity.connected, _reporting(_CONNECTED, lines))
-            activity.timed = _latest(activity.timed, (line for line in lines if line.time))
+            activity.completed = _pick_latest(activity.completed, completions)
+            activity.connected = _pick_latest(
+                activity.connected, _filter_success_lines(_CONNECTED_PATTERN, lines)
+            )
+            activity.timed = _pick_latest(activity.timed, (line for line in lines if line.time))
 
-    def _find_matches(self, block: Block, words: frozenset[bytes]) -> Iterator["_Match"]:
+    def _find_matches(self, block: LogBlock, words: frozenset[bytes]) -> Iterator["_Match"]:
         for word in sorted(words):
             for message in self._by_stem.get(word, ()):
                 is_redundant = (
@@ -305,7 +325,7 @@ class _Scanner:
                     yield from ((match, message) for match in message.pattern.finditer(block.text))
 
     def _count_message(
-        self, block: Block, line: Line, match: re.Match[bytes], message: Message
+        self, block: LogBlock, line: LogLine, match: re.Match[bytes], message: MessageTemplate
     ) -> bool:
         """Count a message if it is or may be about Redis, and return whether it was counted."""
         kind, is_code = message.kind, message.origin == "codes"
@@ -316,7 +336,7 @@ class _Scanner:
             occurrences.add(line)
             return True
         if kind.unless:
-            nearby = line.before[-NEARBY:] + line.after[: len(match[0]) + NEARBY]
+            nearby = line.before[-CONTEXT_BYTES:] + line.after[: len(match[0]) + CONTEXT_BYTES]
             if re.search(kind.unless.encode(), nearby):
                 return False
         value = (match[1] or b"").decode(errors="replace") if match.re.groups else ""
@@ -330,51 +350,61 @@ class _Scanner:
                 self._confirmed_kinds.add(kind.id)
         destination = self._codes if is_code else self._result
         errors_by_key = destination.certain if owner == "redis" else destination.unowned
-        occurrences = count(errors_by_key, _kind_id(kind.id, value), line)
+        occurrences = record_occurrence(errors_by_key, _resolve_kind_id(kind.id, value), line)
         if len(occurrences.examples) < MAX_EXAMPLES:
             is_address = value and (message.has_address or is_code)
             occurrences.examples[
-                message, error_attribution.shown_place(value) if is_address else value
+                message, error_attribution.redact_address(value) if is_address else value
             ] = None
         if len(self._match_cache) < MAX_SIGNATURES and self._is_unambiguous(message, match, value):
             self._match_cache[message, match[0]] = occurrences
         return True
 
-    def _is_unambiguous(self, message: Message, match: re.Match[bytes], address: str) -> bool:
+    def _is_unambiguous(
+        self, message: MessageTemplate, match: re.Match[bytes], address: str
+    ) -> bool:
         """Return whether the matched text alone shows that an error is about Redis."""
         if message.kind.unless:
             return False
         has_address = message.has_address and bool(match[1])
         is_redis_address = (
-            has_address and error_attribution.of_place(address, self._target) == "redis"
+            has_address and error_attribution.classify_by_address(address, self._target) == "redis"
         )
         return is_redis_address or message.origin == "messages"
 
     def _attribute_error(
-        self, block: Block, line: Line, match: re.Match[bytes], message: Message, value: str
-    ) -> tuple[error_attribution.Owner | None, str]:
+        self,
+        block: LogBlock,
+        line: LogLine,
+        match: re.Match[bytes],
+        message: MessageTemplate,
+        value: str,
+    ) -> tuple[error_attribution.ErrorSource | None, str]:
         """Return a message's source (None if it is not an error) and its address or value."""
         if message.origin == "messages":
             return "redis", value
         address = value.rstrip(".:)]}\\") if message.has_address else ""
-        if address and (owner := error_attribution.of_place(address, self._target)) != "unknown":
+        if (
+            address
+            and (owner := error_attribution.classify_by_address(address, self._target)) != "unknown"
+        ):
             return owner, address
         if not error_attribution.is_error(line.before, line.after):
             return None, value
-        error = error_attribution.record(line.before + line.after, line.following)
+        error = error_attribution.extract_record(line.before + line.after, line.following)
         if message.origin == "generic":
             stack = message.kind.stack.encode()
             is_redis_error = (
                 re.search(stack, error)
                 if stack
-                else error_attribution.of_error(error, "") == "redis"
+                else error_attribution.classify_by_text(error, "") == "redis"
             )
             return "redis" if is_redis_error else None, value
         if not address and (message.has_address or message.origin == "codes"):
-            address = error_attribution.place_in(error)
-        owner = error_attribution.of_place(address, self._target)
+            address = error_attribution.extract_address(error)
+        owner = error_attribution.classify_by_address(address, self._target)
         if owner == "unknown":
-            owner = error_attribution.of_error(error, address)
+            owner = error_attribution.classify_by_text(error, address)
         if (
             owner == "unknown"
             and message.origin == "codes"
@@ -383,18 +413,24 @@ class _Scanner:
             return "other", address
         if owner == "unknown":
             start = match.start() - len(line.before)
-            preceding = block.text[max(0, start - AHEAD) : start] or text.plain(block.behind)
-            owner = error_attribution.of_neighbours(error, preceding, line.following)
+            preceding = block.text[max(0, start - LOOKAHEAD_BYTES) : start] or text.normalize_text(
+                block.behind
+            )
+            owner = error_attribution.classify_by_context(error, preceding, line.following)
         if owner == "other":
             self._non_redis_end_line = line.number + error.count(b"\n")
         return owner, address
 
-    def _count_unknown(self, line: Line, error: bytes) -> None:
+    def _count_unknown(self, line: LogLine, error: bytes) -> None:
         unknown = self._result.unknown
-        summary = error_attribution.gist(error)
-        count(unknown, summary if summary in unknown or len(unknown) < MAX_UNKNOWN else "", line)
+        summary = error_attribution.summarize_error(error)
+        record_occurrence(
+            unknown,
+            summary if summary in unknown or len(unknown) < MAX_UNKNOWN_ERRORS else "",
+            line,
+        )
 
-    def finalize(self) -> Scan:
+    def finalize(self) -> LogScan:
         """Return the scan result, keeping only the strongest evidence for each error kind.
 
         Confirmed Redis errors take precedence over errors that do not mention a service. Within
@@ -407,19 +443,19 @@ class _Scanner:
         result.of_server = {
             signature: occurrences
             for signature, occurrences in result.of_server.items()
-            if occurrences.count >= max(REPEATED, starts + 1)
+            if occurrences.count >= max(MIN_SERVER_ERROR_COUNT, starts + 1)
         }
-        result.certain |= _without(codes.certain, result.certain)
-        result.unowned |= _without(codes.unowned, result.unowned)
-        result.unowned = _without(result.unowned, result.certain)
+        result.certain |= _drop_superseded(codes.certain, result.certain)
+        result.unowned |= _drop_superseded(codes.unowned, result.unowned)
+        result.unowned = _drop_superseded(result.unowned, result.certain)
         return result
 
 
-_Match = tuple[re.Match[bytes], Message | None]
+_Match = tuple[re.Match[bytes], MessageTemplate | None]
 
 
-def _unexplained(
-    block: Block, patterns: Iterable[re.Pattern[bytes]], matched_line_ends: set[int]
+def _search_unmatched_lines(
+    block: LogBlock, patterns: Iterable[re.Pattern[bytes]], matched_line_ends: set[int]
 ) -> list[_Match]:
     """Return one match per line, skipping lines that were already matched."""
     by_line: dict[int, _Match] = {}
@@ -431,10 +467,14 @@ def _unexplained(
     return list(by_line.values())
 
 
-def _introduces(block: Block, line: Line, offset: int, matched_line_ends: set[int]) -> bool:
+def _precedes_known_error(
+    block: LogBlock, line: LogLine, offset: int, matched_line_ends: set[int]
+) -> bool:
     """Return whether an already recognized error is in a line's stack trace, or right after it."""
     end = block.text.find(b"\n", offset)
-    for _line in range(error_attribution.record(line.before, line.following).count(b"\n") + 1):
+    for _line in range(
+        error_attribution.extract_record(line.before, line.following).count(b"\n") + 1
+    ):
         if end < 0:
             return False
         end = block.text.find(b"\n", end + 1)
@@ -443,9 +483,9 @@ def _introduces(block: Block, line: Line, offset: int, matched_line_ends: set[in
     return False
 
 
-def _in_lines(
-    log: Log, block: Block, matches: Iterable[_Match]
-) -> Iterator[tuple[Line, re.Match[bytes], Message | None]]:
+def _locate_matches(
+    log: LogFile, block: LogBlock, matches: Iterable[_Match]
+) -> Iterator[tuple[LogLine, re.Match[bytes], MessageTemplate | None]]:
     """Yield each match that starts in the block with its line, by offset and longest first."""
     content, number, previous = block.text, block.line, 0
     for match, message in sorted(matches, key=lambda pair: (pair[0].start(), -pair[0].end())):
@@ -454,14 +494,14 @@ def _in_lines(
             return
         number += content.count(b"\n", previous, offset)
         previous = offset
-        earliest = offset - AHEAD if offset > AHEAD else 0
+        earliest = offset - LOOKAHEAD_BYTES if offset > LOOKAHEAD_BYTES else 0
         start = content.rfind(b"\n", earliest, offset) + 1 or earliest
-        end = content.find(b"\n", offset, offset + AHEAD)
+        end = content.find(b"\n", offset, offset + LOOKAHEAD_BYTES)
         if end < 0:
-            end = offset + AHEAD
-        after, following = content[offset:end], content[end + 1 : offset + AHEAD]
+            end = offset + LOOKAHEAD_BYTES
+        after, following = content[offset:end], content[end + 1 : offset + LOOKAHEAD_BYTES]
         yield (
-            Line(
+            LogLine(
                 log=log,
                 number=number,
                 before=content[start:offset],
@@ -473,30 +513,32 @@ def _in_lines(
         )
 
 
-def _by_prefix(content: bytes) -> dict[bytes, dict[int, bytes]]:
+def _group_by_prefix(content: bytes) -> dict[bytes, dict[int, bytes]]:
     """Return the lines of each process, by their index in the text."""
     groups: dict[bytes, dict[int, bytes]] = {}
     for index, line in enumerate(content.split(b"\n")):
-        groups.setdefault(error_attribution.prefix_of(line), {})[index] = line
+        groups.setdefault(error_attribution.extract_prefix(line), {})[index] = line
     return groups
 
 
-def _reporting(success: re.Pattern[bytes], lines: Iterable[Line]) -> list[Line]:
+def _filter_success_lines(success: re.Pattern[bytes], lines: Iterable[LogLine]) -> list[LogLine]:
     return [
-        line for line in lines if success.search(line.before) and not _NEGATION.search(line.before)
+        line
+        for line in lines
+        if success.search(line.before) and not _NEGATION_PATTERN.search(line.before)
     ]
 
 
-def _latest(current: Line | None, newest_first: Iterable[Line]) -> Line | None:
+def _pick_latest(current: LogLine | None, newest_first: Iterable[LogLine]) -> LogLine | None:
     line = next(iter(newest_first), None)
     return current if line is None or (current and current.is_after(line)) else line
 
 
-def _without(
-    errors_by_key: Mapping[str, Tally], preferred: Mapping[str, Tally]
-) -> dict[str, Tally]:
+def _drop_superseded(
+    errors_by_key: Mapping[str, ErrorOccurrences], preferred: Mapping[str, ErrorOccurrences]
+) -> dict[str, ErrorOccurrences]:
     def get_base_kind(name: str) -> str:
-        return kinds.load()[name].narrows or name
+        return kinds.load_kinds()[name].narrows or name
 
     preferred_kinds = set(map(get_base_kind, preferred))
     return {

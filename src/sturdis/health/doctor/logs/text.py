@@ -8,27 +8,29 @@ from itertools import chain
 
 from msgspec import Struct
 
-BLOCK = 64 * 1024
+BLOCK_SIZE = 64 * 1024
 """Maximum number of bytes searched at once. A longer line is searched in pieces."""
 
-AHEAD = 4096
+LOOKAHEAD_BYTES = 4096
 """Overlap with the next block, so that stack traces and split lines are not cut off."""
 
-MAX_CONTROL_SHARE = 0.04
+MAX_CONTROL_CHAR_RATIO = 0.04
 """Share of control characters above which a block is not text. Compressed data has about 0.09."""
 
-_CONTROLS = bytes([*range(1, 7), *range(14, 27), *range(28, 32), 127])
-_NORMALIZED = bytes(1 if byte in _CONTROLS else byte for byte in bytes(range(256)).lower())
+_CONTROL_BYTES = bytes([*range(1, 7), *range(14, 27), *range(28, 32), 127])
+_NORMALIZE_TABLE = bytes(
+    1 if byte in _CONTROL_BYTES else byte for byte in bytes(range(256)).lower()
+)
 """Maps letters to lower case and control characters to 0x01, so that one pass does both."""
 
-_COLOUR = re.compile(rb"\[[0-9;]{1,24}m")
+_ANSI_COLOR_PATTERN = re.compile(rb"\[[0-9;]{1,24}m")
 """Matches an ANSI color code without the ESC byte, which is lost in pasted text and escaped in
 JSON."""
-_ESCAPE = re.compile(rb"\\(?:[nrt]|u[0-9a-f]{4}|x[0-9a-f]{2}|033)")
-_ENTITY = re.compile(rb"&(?:#x?[0-9a-f]{2,4}|quot|apos|gt|lt|nbsp);")
+_ESCAPE_PATTERN = re.compile(rb"\\(?:[nrt]|u[0-9a-f]{4}|x[0-9a-f]{2}|033)")
+_HTML_ENTITY_PATTERN = re.compile(rb"&(?:#x?[0-9a-f]{2,4}|quot|apos|gt|lt|nbsp);")
 
 
-class Block(Struct, frozen=True):
+class LogBlock(Struct, frozen=True):
     """A part of a log, in lower case and without colours and escapes."""
 
     text: bytes
@@ -47,7 +49,7 @@ class Block(Struct, frozen=True):
     def is_binary(self) -> bool:
         """Whether the block contains binary data, such as gzip appended to a plain log."""
         if b"\x01" in self.text:
-            is_dense = self.text.count(b"\x01") > MAX_CONTROL_SHARE * len(self.text)
+            is_dense = self.text.count(b"\x01") > MAX_CONTROL_CHAR_RATIO * len(self.text)
             if is_dense or re.search(rb"\x1f\x8b\x08|PK\x03\x04|\xfd7zXZ|1AY&SY", self.raw):
                 return True
         if self.raw.isascii():
@@ -55,30 +57,34 @@ class Block(Struct, frozen=True):
         return 3 * self.raw.decode(errors="replace").count("\ufffd") > len(self.raw)
 
 
-def blocks(chunks: Iterable[bytes]) -> Iterator[Block]:
+def iter_blocks(chunks: Iterable[bytes]) -> Iterator[LogBlock]:
     """Yield a log in blocks that end at a line break, unless a line is longer than a block."""
     pending, lookbehind, line = bytearray(), b"", 1
     for chunk in chunks:
         pending += chunk
-        while len(pending) >= BLOCK + AHEAD:
-            cut = pending.rfind(b"\n", 0, BLOCK) + 1 or pending.rfind(b" ", 0, BLOCK) + 1 or BLOCK
-            raw = bytes(pending[: cut + AHEAD])
+        while len(pending) >= BLOCK_SIZE + LOOKAHEAD_BYTES:
+            cut = (
+                pending.rfind(b"\n", 0, BLOCK_SIZE) + 1
+                or pending.rfind(b" ", 0, BLOCK_SIZE) + 1
+                or BLOCK_SIZE
+            )
+            raw = bytes(pending[: cut + LOOKAHEAD_BYTES])
             del pending[:cut]
-            body = plain(raw[:cut])
+            body = normalize_text(raw[:cut])
             breaks = body.count(b"\n")
-            yield Block(
-                text=body + plain(raw[cut:]),
+            yield LogBlock(
+                text=body + normalize_text(raw[cut:]),
                 end=len(body),
                 line=line,
                 breaks=breaks,
                 raw=raw,
                 behind=lookbehind,
             )
-            lookbehind = raw[max(0, cut - AHEAD) : cut]
+            lookbehind = raw[max(0, cut - LOOKAHEAD_BYTES) : cut]
             line += breaks
-    body = plain(bytes(pending))
+    body = normalize_text(bytes(pending))
     if body.strip() or line > 1:
-        yield Block(
+        yield LogBlock(
             text=body,
             end=len(body),
             line=line,
@@ -88,7 +94,7 @@ def blocks(chunks: Iterable[bytes]) -> Iterator[Block]:
         )
 
 
-def in_utf8(chunks: Iterator[bytes]) -> Iterator[bytes]:
+def convert_to_utf8(chunks: Iterator[bytes]) -> Iterator[bytes]:
     """Convert a log to UTF-8 with line feeds. PowerShell's `>` and `>>` write UTF-16."""
     first = next(chunks, b"").removeprefix(codecs.BOM_UTF8)
     chunks = chain([first], chunks)
@@ -106,26 +112,26 @@ def in_utf8(chunks: Iterator[bytes]) -> Iterator[bytes]:
         yield stripped if b"\n" in first or b"\n" in chunk else stripped.replace(b"\r", b"\n")
 
 
-def plain(raw: bytes) -> bytes:
+def normalize_text(raw: bytes) -> bytes:
     """Return text in lower case, with spaces for colour codes, escapes and HTML entities."""
-    text = raw.translate(_NORMALIZED)
+    text = raw.translate(_NORMALIZE_TABLE)
     if b"[" in text:
-        text = _COLOUR.sub(b" ", text)
+        text = _ANSI_COLOR_PATTERN.sub(b" ", text)
     if b"\\" in text:
-        text = _ESCAPE.sub(b" ", text)
-    return _ENTITY.sub(b" ", text) if b"&" in text else text
+        text = _ESCAPE_PATTERN.sub(b" ", text)
+    return _HTML_ENTITY_PATTERN.sub(b" ", text) if b"&" in text else text
 
 
-_KEPT = (string.ascii_lowercase + "\n").encode()
-_SPACED = bytes(byte if byte in _KEPT else ord(" ") for byte in range(256))
+_STEM_CHARS = (string.ascii_lowercase + "\n").encode()
+_STEM_TABLE = bytes(byte if byte in _STEM_CHARS else ord(" ") for byte in range(256))
 _HEX_DIGITS = b"0123456789abcdef"
 
 
-def stems(lowered: bytes) -> bytes:
+def extract_stems(lowered: bytes) -> bytes:
     """Return space-separated words with hex digits removed (`connect` becomes `onnt`).
 
     Most log lines are identical once timestamps, numbers and IDs are removed, so duplicates are
     dropped.
     """
-    lines = set(lowered.translate(_SPACED, _HEX_DIGITS).split(b"\n"))
+    lines = set(lowered.translate(_STEM_TABLE, _HEX_DIGITS).split(b"\n"))
     return b" %s " % b" ".join(lines)

@@ -5,19 +5,19 @@ long ago.
 """
 
 from sturdis.health.doctor.logs import restarts
-from sturdis.health.doctor.logs.confirm import ServerNow
-from sturdis.health.doctor.logs.kinds import CONNECTION, Kind
-from sturdis.health.doctor.logs.lines import MAX_PROCESSES, Line, Tally
-from sturdis.health.doctor.logs.scan import Ending, Scan
-from sturdis.text.units import lasting
+from sturdis.health.doctor.logs.confirm import CurrentServerState
+from sturdis.health.doctor.logs.kinds import CONNECTION_ERROR_KINDS, LogErrorKind
+from sturdis.health.doctor.logs.lines import MAX_PROCESSES, ErrorOccurrences, LogLine
+from sturdis.health.doctor.logs.scan import LogScan, TailActivity
+from sturdis.text.units import format_duration
 
-OUTAGES = frozenset({
+OUTAGE_KINDS = frozenset({
     "refused", "loopback", "unknown_host", "ipv6", "unreachable", "no_reason", "socket_path",
     "sentinels", "cluster_nodes", "loading", "gave_up", "offline",
 })  # fmt: skip
 """Error kinds caused by a server outage and resolved by reconnecting."""
 
-SPORADIC = frozenset({
+INTERMITTENT_KINDS = frozenset({
     "reset", "socket_timeout", "command_timeout", "closed", "max_clients", "open_files", "pool",
     "lock_lost", "stalled", "job_missing", "job_state", "sandbox", "heap", "wait_timeout", "busy",
     "no_script", "resharding", "aborted", "oom",
@@ -25,10 +25,10 @@ SPORADIC = frozenset({
 """Intermittent error kinds. Jobs keep completing, so only a long error-free period shows that they
 are resolved."""
 
-BLOCKING = frozenset({*CONNECTION, *OUTAGES, "bad_url"}) - SPORADIC
+BLOCKING_KINDS = frozenset({*CONNECTION_ERROR_KINDS, *OUTAGE_KINDS, "bad_url"}) - INTERMITTENT_KINDS
 """Error kinds that leave a client completely disconnected."""
 
-REFUSALS = frozenset({
+REJECTED_COMMAND_KINDS = frozenset({
     "readonly", "masterdown", "noreplicas", "clusterdown", "snapshot_failed", "aof_failed",
     "capacity", "undeclared_key", "old_server", "script_library",
 })  # fmt: skip
@@ -48,53 +48,61 @@ FAILOVER_SECONDS = 10
 STABLE_SECONDS = 600
 """Minimum time without a crash before a crash loop counts as over."""
 
-UPTIME_PRECISION = 2
+UPTIME_TOLERANCE_SECONDS = 2
 """Allows for rounding in the server's uptime, connection ages and log timestamps."""
 
 
-def proof_of_end(kind: Kind, tally: Tally, scan: Scan, server: ServerNow | None) -> str:
+def find_recovery_evidence(
+    kind: LogErrorKind, tally: ErrorOccurrences, scan: LogScan, server: CurrentServerState | None
+) -> str:
     """Return evidence that every affected process has recovered, or an empty string."""
-    if kind.id in (restarts.OF_SERVER, restarts.OF_PROCESS):
-        return _stable_since(kind, tally, server) if server else ""
+    if kind.id in (restarts.SERVER_RESTART_KIND, restarts.PROCESS_RESTART_KIND):
+        return _check_crash_loop_ended(kind, tally, server) if server else ""
     if kind.at_start:
-        return _later_start(tally, scan, server)
+        return _find_later_startup(tally, scan, server)
     if len(tally.last_by_process) >= MAX_PROCESSES:
         return ""
     all_evidence = []
     for process, last in tally.last_by_process.items():
-        activity = scan.endings.get(process, Ending())
-        evidence = _from_log(kind, tally, last, activity, with_name=scan.has_several_logs)
+        activity = scan.endings.get(process, TailActivity())
+        evidence = _find_recovery_in_log(
+            kind, tally, last, activity, with_name=scan.has_several_logs
+        )
         if server and not evidence:
-            evidence = _from_server(
+            evidence = _find_recovery_on_server(
                 kind, occurrences=tally, last=last, activity=activity, server=server
             )
         all_evidence.append(evidence)
     return all_evidence[-1] if all(all_evidence) else ""
 
 
-def least_age(line: Line, now: float) -> float | None:
+def get_min_age(line: LogLine, now: float) -> float | None:
     """Return a lower bound on a line's age in seconds, or None if unknown."""
     time = line.latest_time
     age = time.get_age_range(now) if time else None
     return age[0] if age else None
 
 
-def _stable_since(kind: Kind, occurrences: Tally, server: ServerNow) -> str:
+def _check_crash_loop_ended(
+    kind: LogErrorKind, occurrences: ErrorOccurrences, server: CurrentServerState
+) -> str:
     required_seconds = max(STABLE_SECONDS, 2 * occurrences.longest_pause)
-    if kind.id == restarts.OF_SERVER:
+    if kind.id == restarts.SERVER_RESTART_KIND:
         uptime = server.uptime or 0
         return (
-            f"the server has been running for {lasting(uptime)}"
+            f"the server has been running for {format_duration(uptime)}"
             if uptime >= required_seconds
             else ""
         )
     min_worker_age = min(server.worker_ages or (), default=0)
     if min_worker_age < required_seconds or server.has_stopped_workers:
         return ""
-    return f"all workers have been connected for at least {lasting(min_worker_age)}"
+    return f"all workers have been connected for at least {format_duration(min_worker_age)}"
 
 
-def _later_start(occurrences: Tally, scan: Scan, server: ServerNow | None) -> str:
+def _find_later_startup(
+    occurrences: ErrorOccurrences, scan: LogScan, server: CurrentServerState | None
+) -> str:
     starts = scan.certain["ready"].last_by_process if "ready" in scan.certain else {}
     failures = occurrences.last_by_process.items()
     if all(process in starts and starts[process].is_after(last) for process, last in failures):
@@ -103,35 +111,40 @@ def _later_start(occurrences: Tally, scan: Scan, server: ServerNow | None) -> st
     if (
         server
         and server.uptime is not None
-        and server.uptime < (least_age(occurrences.last, server.now) or 0)
+        and server.uptime < (get_min_age(occurrences.last, server.now) or 0)
     ):
-        return f"the server started after that, {lasting(server.uptime)} ago"
+        return f"the server started after that, {format_duration(server.uptime)} ago"
     return ""
 
 
-def _required_pause(kind: Kind, occurrences: Tally) -> float:
+def _get_required_quiet_time(kind: LogErrorKind, occurrences: ErrorOccurrences) -> float:
     """Return how many error-free seconds must pass before an error counts as resolved."""
-    minimum = RETRY_SECONDS if kind.id in BLOCKING | REFUSALS else QUIET_SECONDS
+    minimum = RETRY_SECONDS if kind.id in BLOCKING_KINDS | REJECTED_COMMAND_KINDS else QUIET_SECONDS
     return max(minimum, 2 * occurrences.longest_pause)
 
 
-def _quiet_seconds(last: Line, activity: Ending) -> float:
+def _measure_quiet_time(last: LogLine, activity: TailActivity) -> float:
     """Return how long a process kept logging after its last error, or 0 if unknown."""
     time = activity.timed.time if activity.timed else None
     return (time.seconds_since(last.latest_time) if time else None) or 0
 
 
-def _from_log(
-    kind: Kind, occurrences: Tally, last: Line, activity: Ending, *, with_name: bool
+def _find_recovery_in_log(
+    kind: LogErrorKind,
+    occurrences: ErrorOccurrences,
+    last: LogLine,
+    activity: TailActivity,
+    *,
+    with_name: bool,
 ) -> str:
-    quiet_seconds = _quiet_seconds(last, activity)
-    is_quiet = quiet_seconds >= _required_pause(kind, occurrences)
+    quiet_seconds = _measure_quiet_time(last, activity)
+    is_quiet = quiet_seconds >= _get_required_quiet_time(kind, occurrences)
     is_one_outage = occurrences.longest_pause <= RETRY_SECONDS
     if activity.completed and activity.completed.is_after(last):
         # A misconfigured Queue can keep failing while the same process completes jobs.
         was_stopped = not activity.has_completion_between(occurrences.first, last) and is_one_outage
-        if (kind.id in BLOCKING | REFUSALS and (is_quiet or was_stopped)) or (
-            kind.id in SPORADIC and is_quiet
+        if (kind.id in BLOCKING_KINDS | REJECTED_COMMAND_KINDS and (is_quiet or was_stopped)) or (
+            kind.id in INTERMITTENT_KINDS and is_quiet
         ):
             return (
                 f"a job completed after that, in {activity.completed.position(with_name=with_name)}"
@@ -139,7 +152,7 @@ def _from_log(
     # Errors at localhost usually come from a second client, which lacks its connection options.
     has_ended = is_quiet or (is_one_outage and kind.id != "loopback")
     if (
-        kind.id in OUTAGES
+        kind.id in OUTAGE_KINDS
         and has_ended
         and activity.connected
         and activity.connected.is_after(last)
@@ -148,38 +161,54 @@ def _from_log(
     return ""
 
 
-def _from_server(
-    kind: Kind, occurrences: Tally, last: Line, activity: Ending, server: ServerNow
+def _find_recovery_on_server(
+    kind: LogErrorKind,
+    occurrences: ErrorOccurrences,
+    last: LogLine,
+    activity: TailActivity,
+    server: CurrentServerState,
 ) -> str:
-    age, required_seconds = least_age(last, server.now), _required_pause(kind, occurrences)
+    age, required_seconds = (
+        get_min_age(last, server.now),
+        _get_required_quiet_time(kind, occurrences),
+    )
     uptime = server.uptime
     if kind.id in SERVER_EVENTS and age and uptime and min(age, uptime) >= required_seconds:
-        return f"the server has been running for {lasting(uptime)}"
+        return f"the server has been running for {format_duration(uptime)}"
     if not server.worker_ages or server.has_stopped_workers:
         return ""
-    quiet_seconds = _quiet_seconds(last, activity)
-    if kind.id in BLOCKING | REFUSALS | SPORADIC and quiet_seconds >= required_seconds:
-        return f"the log continues for {lasting(quiet_seconds)} without this error, and workers are connected"
-    return _from_reconnects(kind, occurrences, age, server)
+    quiet_seconds = _measure_quiet_time(last, activity)
+    if (
+        kind.id in BLOCKING_KINDS | REJECTED_COMMAND_KINDS | INTERMITTENT_KINDS
+        and quiet_seconds >= required_seconds
+    ):
+        return f"the log continues for {format_duration(quiet_seconds)} without this error, and workers are connected"
+    return _check_worker_reconnects(kind, occurrences, age, server)
 
 
-def _from_reconnects(kind: Kind, occurrences: Tally, age: float | None, server: ServerNow) -> str:
+def _check_worker_reconnects(
+    kind: LogErrorKind, occurrences: ErrorOccurrences, age: float | None, server: CurrentServerState
+) -> str:
     # A worker that stayed connected throughout does not show that the failing process recovered.
-    if age is None or not server.worker_ages or max(server.worker_ages) > age + UPTIME_PRECISION:
+    if (
+        age is None
+        or not server.worker_ages
+        or max(server.worker_ages) > age + UPTIME_TOLERANCE_SECONDS
+    ):
         return ""
     is_one_restart = occurrences.longest_pause <= RETRY_SECONDS and server.was_started_during(
         occurrences
     )
     if (
-        kind.id in OUTAGES | {"reset"}
+        kind.id in OUTAGE_KINDS | {"reset"}
         and is_one_restart
-        and (server.uptime or 0) <= age + UPTIME_PRECISION
+        and (server.uptime or 0) <= age + UPTIME_TOLERANCE_SECONDS
     ):
         return "the server started after that, and workers have connected since"
     has_resumed = server.last_completion is not None and server.last_completion < age
     is_quiet = age >= max(FAILOVER_SECONDS, 2 * occurrences.longest_pause)
     if kind.id == "readonly" and server.info.get("role") == "master" and has_resumed and is_quiet:
         return "all current workers connected to the master after that, and have completed jobs"
-    if kind.id in BLOCKING and age >= _required_pause(kind, occurrences):
+    if kind.id in BLOCKING_KINDS and age >= _get_required_quiet_time(kind, occurrences):
         return "all current workers connected after that"
     return ""

@@ -14,7 +14,7 @@ MAX_CLOCK_SKEW = 120
 """Seconds by which a log's clock may be ahead before its times are distrusted."""
 
 
-class Time(Struct, frozen=True):
+class LogTimestamp(Struct, frozen=True):
     """The timestamp of a line."""
 
     text: str
@@ -24,7 +24,7 @@ class Time(Struct, frozen=True):
     """Candidate Unix times, assuming UTC if there is no time zone. Empty without a full date. An
     ambiguous date such as 01/02/2026 has two candidates, most likely first."""
 
-    def seconds_since(self, other: "Time | None") -> float | None:
+    def seconds_since(self, other: "LogTimestamp | None") -> float | None:
         """Return the seconds from `other` to this time; None if they cannot be compared."""
         if not (other and self.readings and other.readings):
             return None
@@ -45,13 +45,13 @@ _DATE = (
     rf"\d{{4}}[-/]\d\d[-/]\d\d|\d\d?[-/.]\d\d?[-/.]\d{{4}}|\d\d?[ /-]{_MONTH}(?:[ /-]\d{{4}})?"
     rf"|{_MONTH} +\d\d?(?:,? \d{{4}})?"
 )
-TIMESTAMP = re.compile(
+TIMESTAMP_PATTERN = re.compile(
     rf"(?<![\w:])(?:(?P<date>{_DATE})(?:[t:]|,? +(?:@ )?))?(?P<clock>\d\d?:\d\d:\d\d)"
     r"(?P<fraction>[.,]\d+)?(?:\s?(?P<half>[ap]m)\b)?"
     r"(?: ?(?:(?:utc|gmt)?(?P<offset>[+-]\d\d:?\d\d)|(?P<utc>z|utc|gmt)\b(?![+-]\d)))?",
     re.IGNORECASE,
 )
-_JSON_FIELD = re.compile(
+_JSON_TIME_PATTERN = re.compile(
     r'"(?:@?timestamp|time|ts|__realtime_timestamp)\\?" ?: ?\\?"?'
     r'(?:(?P<epoch>1\d{9})|(?P<text>[^"]+))'
 )
@@ -59,46 +59,50 @@ _LEADING_EPOCH = re.compile(r"\[?(1\d{9})(?:\.?(\d{3})\d{0,6})?\b")
 
 
 @lru_cache(maxsize=32)
-def time_of(before: bytes, after: bytes = b"") -> Time | None:
+def parse_timestamp(before: bytes, after: bytes = b"") -> LogTimestamp | None:
     """Parse the timestamp from the lowercase text around a message, or return None.
 
     After the message only a JSON field counts, since any other time there is part of the error.
     """
     head = before.decode(errors="replace")
     if epoch := _LEADING_EPOCH.match(head):
-        return _in_utc(float(f"{epoch[1]}.{epoch[2] or 0}"))
-    field = _JSON_FIELD.search(head)
+        return _from_epoch(float(f"{epoch[1]}.{epoch[2] or 0}"))
+    field = _JSON_TIME_PATTERN.search(head)
     # Prefer the logger's timestamp before the JSON. A time inside it may be a job's `timestamp`.
-    match = TIMESTAMP.search(head.partition("{")[0])
+    match = TIMESTAMP_PATTERN.search(head.partition("{")[0])
     if not match and "{" in head:
-        field = field or _JSON_FIELD.search(after.decode(errors="replace"))
+        field = field or _JSON_TIME_PATTERN.search(after.decode(errors="replace"))
         if field and field["epoch"]:
-            return _in_utc(float(field["epoch"]))
-        match = (TIMESTAMP.search(field["text"]) if field else None) or TIMESTAMP.search(head)
-    return _parsed(match) if match else None
+            return _from_epoch(float(field["epoch"]))
+        match = (
+            TIMESTAMP_PATTERN.search(field["text"]) if field else None
+        ) or TIMESTAMP_PATTERN.search(head)
+    return _parse_match(match) if match else None
 
 
-def _parsed(match: re.Match[str]) -> Time:
+def _parse_match(match: re.Match[str]) -> LogTimestamp:
     hour, minute, second = map(int, match["clock"].split(":"))
     if match["half"]:
         hour = hour % 12 + (12 if match["half"] == "pm" else 0)
     clock = f"{hour:02}:{minute:02}:{second:02}{match['fraction'] or ''}{match['offset'] or 'Z'}"
     candidates = []
-    for year, month, day in _dates(match["date"] or ""):
+    for year, month, day in _parse_date_candidates(match["date"] or ""):
         with suppress(ValueError):
             candidates.append(
                 datetime.fromisoformat(f"{year}-{month:02}-{day:02} {clock}").timestamp()
             )
     if len(candidates) == 1 and (match["offset"] or match["utc"]):
         with suppress(ValueError, OverflowError):
-            return _in_utc(candidates[0])
+            return _from_epoch(candidates[0])
     display_text = re.sub(
         r"(?<=\d)t", " ", match.string[match.start() : match.end("clock")]
     ).title()
-    return Time(f"{display_text} {(match['half'] or '').upper()}".strip(), None, tuple(candidates))
+    return LogTimestamp(
+        f"{display_text} {(match['half'] or '').upper()}".strip(), None, tuple(candidates)
+    )
 
 
-def _dates(date: str) -> list[tuple[int, int, int]]:
+def _parse_date_candidates(date: str) -> list[tuple[int, int, int]]:
     """Return every (year, month, day) interpretation of a date string."""
     if not re.search(r"\d{4}", date):
         return []
@@ -113,5 +117,7 @@ def _dates(date: str) -> list[tuple[int, int, int]]:
     return [(third, first, second), (third, second, first)]
 
 
-def _in_utc(epoch: float) -> Time:
-    return Time(f"{datetime.fromtimestamp(epoch, UTC):%Y-%m-%d %H:%M:%S} UTC", epoch // 1, (epoch,))
+def _from_epoch(epoch: float) -> LogTimestamp:
+    return LogTimestamp(
+        f"{datetime.fromtimestamp(epoch, UTC):%Y-%m-%d %H:%M:%S} UTC", epoch // 1, (epoch,)
+    )

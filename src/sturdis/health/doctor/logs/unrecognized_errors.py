@@ -7,13 +7,18 @@ from functools import lru_cache
 from typing import Literal
 
 from sturdis.health.doctor.logs import consoles, error_attribution
-from sturdis.health.doctor.logs.times import TIMESTAMP
-from sturdis.model.bullmq.signature import MASK, MAX_HEADLINE, headline, signature
-from sturdis.text.redaction import without_passwords
+from sturdis.health.doctor.logs.times import TIMESTAMP_PATTERN
+from sturdis.model.bullmq.signature import (
+    MASK,
+    MAX_HEADLINE_LENGTH,
+    compute_signature,
+    extract_headline,
+)
+from sturdis.text.redaction import redact_passwords
 
-Thrower = Literal["bullmq", "client", "application"]
+ErrorOrigin = Literal["bullmq", "client", "application"]
 
-HINTS = {
+ERROR_HINT_PATTERNS = {
     b"err": re.compile(rb"err\b"),
     b"failed": re.compile(rb"failed"),
     b"fatal": re.compile(rb"fatal"),
@@ -32,14 +37,14 @@ HINTS = {
 """Fast patterns for possible errors. Each runs only on a block that has the words of its key."""
 
 CLASS_HINTS = {b"rror": re.compile(rb"rror"), b"xption": re.compile(rb"xception")}
-"""Fast patterns for error class names, keyed by the suffix of their `text.stems`."""
+"""Fast patterns for error class names, keyed by the suffix of their `text.extract_stems`."""
 
 MAX_TRACE_LINES = 30
 
-_COLOUR = re.compile(r"\x1b?\[[0-9;]{1,24}m|\x00")
+_ANSI_COLOR_PATTERN = re.compile(r"\x1b?\[[0-9;]{1,24}m|\x00")
 _PREAMBLE = re.compile(
-    rf"(?:{error_attribution.PREFIX}|\[Nest\] +\d+ +- +)*\|? ?"
-    rf"(?:\[?(?:{TIMESTAMP.pattern}|1\d{{9,18}}\b)\]?:? ?(?:std(?:out|err) [FP] |app\[\S+\]: )?)*",
+    rf"(?:{error_attribution.PROCESS_PREFIX_REGEX}|\[Nest\] +\d+ +- +)*\|? ?"
+    rf"(?:\[?(?:{TIMESTAMP_PATTERN.pattern}|1\d{{9,18}}\b)\]?:? ?(?:std(?:out|err) [FP] |app\[\S+\]: )?)*",
     re.IGNORECASE,
 )
 _SERVER_LINE = re.compile(r"\d+:[MSCX] \d\d \w{3} ")
@@ -49,13 +54,15 @@ _ERROR_LEVEL = re.compile(
     r"|(?i:[\[<|] ?(?:error|fatal) *[\]>|]|(?<![\w-])level=\"?(?:error|fatal)\b\"?(?= ))"
     r"|^\W*(?:\[[^]]*\] *)*(?:error|fatal|panic)[: \t]"
 )
-_CALM_LEVEL = re.compile(r"(?i:\b(?:info|debug|trace|verbose|notice)\b)|\bLOG\b")
-_EXCEPTION = re.compile(r"(?<![\w.])(?!on[A-Z])[\w.]*(?:Error|Exception)(?: ?\[\w+\])?:(?= |$)")
+_NON_ERROR_LEVEL_PATTERN = re.compile(r"(?i:\b(?:info|debug|trace|verbose|notice)\b)|\bLOG\b")
+_EXCEPTION_PATTERN = re.compile(
+    r"(?<![\w.])(?!on[A-Z])[\w.]*(?:Error|Exception)(?: ?\[\w+\])?:(?= |$)"
+)
 _JOB_FAILED = re.compile(
     r"\b(?:job|execution) (?:\S+ ){0,3}(?<!not )(?<!\b0 )failed\b(?! jobs|=|:? \d+(?:$|,))",
     re.IGNORECASE,
 )
-_FAILURE = re.compile(
+_FAILURE_PATTERN = re.compile(
     r"^\W*(?:\[[^]]*\] *)*(?:error|unable to|could not|cannot) (?=\w)"
     r"|\bfailed (?:to|with|for|after) "
     r"|(?<=[a-z] )(?<!no )(?<!none )(?:failed(?::|\.?$)|error:)"
@@ -63,14 +70,14 @@ _FAILURE = re.compile(
     r"|\buncaught ?exception:|^killed$|\boomkilled\b|exited with code (?!0|143|130)(?=\d)",
     re.IGNORECASE,
 )
-_HARMLESS = re.compile(
+_FALSE_POSITIVE_PATTERN = re.compile(
     r"\W*(?:(?:null|none|nil|false|undefined|0)\W*(?:$|[,}]|\w+[:=])|\d+ *[,}|]"
     r"|(?:report|track|handl|monitor|logg)(?:ing|ers?) (?:is |\w+ed\b)|rate\W+\d|count\W+\d"
     r"|\(node:\d+\)|\[function)",
     re.IGNORECASE,
 )
 """Text after a word such as `error` that makes it a counter, a setting or an empty field."""
-_DETAIL = re.compile(
+_TRACE_LINE_PATTERN = re.compile(
     r"\s*(?:at \S.*[:)]|throw |raise |[\]})^]|\d+ \| )|\s{2,}(?:\W?[a-z]\w*\W?[: ]|['\"])"
 )
 """A stack frame, a property of an error, or a quoted line of source code."""
@@ -79,74 +86,74 @@ _CONTROL_FLOW = re.compile(r"bullmq:(?:movedTo|rateLimit)|\b(?:Delayed|WaitingCh
 
 
 @lru_cache(maxsize=64)
-def _content(line: bytes) -> tuple[str, str]:
+def _parse_line(line: bytes) -> tuple[str, str]:
     """Return a line's text without prefix, time and JSON, and its level if the JSON has one."""
     content, level = line.decode(errors="replace"), ""
     for _layer in range(3):  # Docker's JSON may hold the application's JSON
-        content = _COLOUR.sub("", content).rstrip()
+        content = _ANSI_COLOR_PATTERN.sub("", content).rstrip()
         if preamble := _PREAMBLE.match(content):
             content = content[preamble.end() :]
         if not content.lstrip().startswith('{"'):
             break
         try:
-            fields = consoles.fields_of(json.loads(content))
+            fields = consoles.extract_fields(json.loads(content))
         except (ValueError, RecursionError):
             return content, "error" if re.search(r'"level": ?(?:[56]0|"error")', content) else level
-        level = consoles.first_of(fields, consoles.LEVEL_KEYS) or level
-        content = consoles.message_of(fields)
+        level = consoles.get_first_value(fields, consoles.LEVEL_KEYS) or level
+        content = consoles.extract_message(fields)
     return content, level
 
 
-def error_in(line: bytes) -> str | None:
+def extract_error(line: bytes) -> str | None:
     """Return the error that a line reports, without its time and level; None if it reports none."""
-    content, level = _content(line)
-    first_line = content.lstrip("\n").partition("\n")[0][:MAX_HEADLINE]
+    content, level = _parse_line(line)
+    first_line = content.lstrip("\n").partition("\n")[0][:MAX_HEADLINE_LENGTH]
     if (
-        _DETAIL.match(first_line)
+        _TRACE_LINE_PATTERN.match(first_line)
         or _SERVER_LINE.match(first_line)
         or _CONTROL_FLOW.search(first_line)
     ):
         return None
     if consoles.is_error_level(level):
-        return None if _HARMLESS.match(first_line) else content or "(no message)"
-    for pattern in (_ERROR_LEVEL, _EXCEPTION, _JOB_FAILED, _FAILURE):
+        return None if _FALSE_POSITIVE_PATTERN.match(first_line) else content or "(no message)"
+    for pattern in (_ERROR_LEVEL, _EXCEPTION_PATTERN, _JOB_FAILED, _FAILURE_PATTERN):
         match = pattern.search(first_line)
-        if not match or _HARMLESS.match(first_line, match.end()):
+        if not match or _FALSE_POSITIVE_PATTERN.match(first_line, match.end()):
             continue
         if (
-            pattern is _FAILURE
+            pattern is _FAILURE_PATTERN
             and match[0].endswith(":")
             and first_line[match.end() :].strip().isdecimal()
         ):
             continue
-        is_low_severity = level in ("10", "20", "30") or _CALM_LEVEL.search(
+        is_low_severity = level in ("10", "20", "30") or _NON_ERROR_LEVEL_PATTERN.search(
             f"{level} {first_line[: match.start()]}"
         )
-        if is_low_severity and pattern in (_ERROR_LEVEL, _FAILURE):
+        if is_low_severity and pattern in (_ERROR_LEVEL, _FAILURE_PATTERN):
             continue
         start = match.end() if pattern is _ERROR_LEVEL else 0
         return content.lstrip("\n")[start:].lstrip(" :|-\t") or first_line
     return None
 
 
-def server_warning_in(line: bytes) -> str:
+def extract_server_warning(line: bytes) -> str:
     """Return the message of a line that a server logged as a warning; empty for any other line."""
-    content, _level = _content(line)
-    return content.partition(" # ")[2][:MAX_HEADLINE] if _SERVER_LINE.match(content) else ""
+    content, _level = _parse_line(line)
+    return content.partition(" # ")[2][:MAX_HEADLINE_LENGTH] if _SERVER_LINE.match(content) else ""
 
 
-def details(line: bytes, following: Iterable[bytes]) -> list[str]:
+def extract_details(line: bytes, following: Iterable[bytes]) -> list[str]:
     """Return the lines that continue an error: the rest of its message, and its stack trace."""
-    prefix = error_attribution.prefix_of(line)
+    prefix = error_attribution.extract_prefix(line)
     message: list[str] = []
     trace: list[str] = []
     for next_line in following:
-        if error_attribution.prefix_of(next_line) != prefix:
+        if error_attribution.extract_prefix(next_line) != prefix:
             continue
-        content, _level = _content(next_line)
-        if _DETAIL.match(content):
+        content, _level = _parse_line(next_line)
+        if _TRACE_LINE_PATTERN.match(content):
             trace.append(content)
-        elif trace or error_in(next_line):
+        elif trace or extract_error(next_line):
             break
         else:
             message.append(content)
@@ -161,23 +168,23 @@ def is_heading(error: str) -> bool:
 _NODE_FRAME = re.compile(r"(?:^|\s)at ((?:[^\n()]{0,200}\()?[^\n()]{1,400}?):\d+:\d+")
 _PYTHON_FRAME = re.compile(rb'File "([^"]+)", line \d')
 _PACKAGE = re.compile(r".*(?:node_modules|-packages)/((?:@[^/]+/)?[^/]+)/")
-_BULLMQ = re.compile(r"bull(?:mq)?(?:-?v?\d[\d.]*)?|@taskforcesh/bullmq-pro")
-_CLIENT = re.compile(r"io(?:redis|valkey)|redis(?:-parser)?|@redis/.*|@valkey/.*")
-_TRANSPARENT = re.compile(
+_BULLMQ_PACKAGE_PATTERN = re.compile(r"bull(?:mq)?(?:-?v?\d[\d.]*)?|@taskforcesh/bullmq-pro")
+_CLIENT_PACKAGE_PATTERN = re.compile(r"io(?:redis|valkey)|redis(?:-parser)?|@redis/.*|@valkey/.*")
+_SKIPPED_FRAME_PATTERN = re.compile(
     r"(?:^|[( ])(?:node:|internal/|native|events\.js)|/classes/errors/"
     r"|node_modules/(?:cron-parser|msgpackr|luxon|lodash|semver|tslib|uuid)/"
 )
 """Matches frames in Node.js and BullMQ's dependencies. Errors there are attributed to the caller.
 """
-_NETWORK = re.compile(r"\b(?:getaddrinfo|connect|read|write) E[A-Z]{2}|fetch failed")
-_RELAYS = re.compile(
+_NETWORK_ERROR_PATTERN = re.compile(r"\b(?:getaddrinfo|connect|read|write) E[A-Z]{2}|fetch failed")
+_RETHROW_FRAME_PATTERN = re.compile(
     r"^async |callProcessJob|processFn|handlers\.|onFailed|/sandbox\.[jt]s"
     r"|Job\.finished|^[^(]*/bull/lib/job\.js"
 )
 """Matches frames where BullMQ or Bull awaits application code or rethrows its errors."""
 
 
-def thrower(error: str, preceding: Sequence[bytes]) -> Thrower:
+def find_error_origin(error: str, preceding: Sequence[bytes]) -> ErrorOrigin:
     """Determine where an error was thrown from its innermost stack frame.
 
     Errors from a processor also include worker frames, but further up the stack.
@@ -188,28 +195,38 @@ def thrower(error: str, preceding: Sequence[bytes]) -> Thrower:
     """
     if re.match(r"(?:.*Error: )?BullMQ: ", error):
         return "bullmq"
-    if _NETWORK.search(error.partition("\n")[0]):  # already attributed to another service
+    if _NETWORK_ERROR_PATTERN.search(
+        error.partition("\n")[0]
+    ):  # already attributed to another service
         return "application"
     frames = _NODE_FRAME.findall(error)
-    if not frames and preceding and _content(preceding[-1])[0].startswith(" "):
+    if not frames and preceding and _parse_line(preceding[-1])[0].startswith(" "):
         paths = _PYTHON_FRAME.findall(b"\n".join(preceding))
         frames = [path.decode(errors="replace") for path in paths[-1:]]
     for raw_frame in frames:
         frame = re.sub(r"\\+", "/", raw_frame)
-        if _TRANSPARENT.search(frame):
+        if _SKIPPED_FRAME_PATTERN.search(frame):
             continue
         package = _PACKAGE.match(frame)
-        if package and _BULLMQ.fullmatch(package[1]) and not _RELAYS.search(frame):
+        if (
+            package
+            and _BULLMQ_PACKAGE_PATTERN.fullmatch(package[1])
+            and not _RETHROW_FRAME_PATTERN.search(frame)
+        ):
             return "bullmq"
-        return "client" if package and _CLIENT.fullmatch(package[1]) else "application"
+        return (
+            "client" if package and _CLIENT_PACKAGE_PATTERN.fullmatch(package[1]) else "application"
+        )
     return "application"
 
 
-_SENSITIVE = r"(?:pass(?:word|wd|phrase)?|pwd|secret|token|key|credentials?|auth|signature|session)"
-_SECRETS = (
+_SENSITIVE_KEY_REGEX = (
+    r"(?:pass(?:word|wd|phrase)?|pwd|secret|token|key|credentials?|auth|signature|session)"
+)
+_SECRET_PATTERNS = (
     re.compile(r"((?:authorization|cookie)\W{0,2}[:=] *).*", re.IGNORECASE),
     re.compile(
-        rf"({_SENSITIVE}(?: provided| is| was)?\\?[\"']?(?: *[:=]+>? *| +(?=[\"'`])))"
+        rf"({_SENSITIVE_KEY_REGEX}(?: provided| is| was)?\\?[\"']?(?: *[:=]+>? *| +(?=[\"'`])))"
         r"""(?:"[^"]*"|'[^']*'|`[^`]*`|\S+)""",
         re.IGNORECASE,
     ),
@@ -226,9 +243,9 @@ _SECRETS = (
 """Each pattern's first group is kept, and the rest of its match is masked."""
 
 
-def masked_signature(error: str) -> str:
+def build_masked_signature(error: str) -> str:
     """Return an error's signature without passwords, tokens, objects and control characters."""
-    line = without_passwords(headline(error))
-    for pattern in _SECRETS:
+    line = redact_passwords(extract_headline(error))
+    for pattern in _SECRET_PATTERNS:
         line = pattern.sub(rf"\1{MASK}", line)
-    return "".join(filter(str.isprintable, signature(line))) or MASK
+    return "".join(filter(str.isprintable, compute_signature(line))) or MASK

@@ -5,41 +5,47 @@ from collections.abc import Callable, Mapping, Sequence
 
 from sturdis.access.local import clock
 from sturdis.access.redis import budget
-from sturdis.access.redis.client import Link
-from sturdis.health.doctor.facts import Client, Departure, Reconnect, SlowCommand
-from sturdis.health.doctor.rules.connections import POLL_SECONDS, is_in_first_read, reopened_readers
-from sturdis.model.facts import Unseen
-from sturdis.model.replies import Reply, count, number, text, texts
+from sturdis.access.redis.client import RedisConnection
+from sturdis.health.doctor.facts import ClientConnection, ClosedConnection, Reconnect, SlowCommand
+from sturdis.health.doctor.rules.connections import (
+    MAX_BLOCKING_READ_SECONDS,
+    find_reopened_readers,
+    is_in_first_read,
+)
+from sturdis.model.facts import Unavailable
+from sturdis.model.replies import Reply, as_int, as_text, decode_strings, get_int_field
 
-Clients = Sequence[Client] | Unseen
+Clients = Sequence[ClientConnection] | Unavailable
 
-LOOK_SECONDS = 0.5
+CLIENT_POLL_SECONDS = 0.5
 """Interval between calls of CLIENT LIST."""
 
-BACK_SECONDS = 3
+RECONNECT_SECONDS = 3
 """A worker is expected to reconnect within this time after its first disconnect."""
 
 
-def follow_readers(
+def track_reconnects(
     earlier: Clients, latest: Clients, look: Callable[[], Clients]
 ) -> list[Reconnect]:
     """Poll CLIENT LIST to see whether reopened blocking connections are closed again.
 
-    Polling lasts up to `POLL_SECONDS`, and is skipped if neither sample has such a connection.
+    Polling lasts up to `MAX_BLOCKING_READ_SECONDS`, and is skipped if neither sample has such a connection.
     """
-    if isinstance(earlier, Unseen) or isinstance(latest, Unseen):
+    if isinstance(earlier, Unavailable) or isinstance(latest, Unavailable):
         return []
     started_at = now = time.monotonic()
-    deadline = started_at + BACK_SECONDS if reopened_readers(earlier) else started_at
-    tracked_readers: dict[str, tuple[Client, float]] = {}  # address -> (last state, time opened)
+    deadline = started_at + RECONNECT_SECONDS if find_reopened_readers(earlier) else started_at
+    tracked_readers: dict[
+        str, tuple[ClientConnection, float]
+    ] = {}  # address -> (last state, time opened)
     reconnects: dict[str, Reconnect] = {}
-    while not isinstance(latest, Unseen):
+    while not isinstance(latest, Unavailable):
         connected = {client.address for client in latest}
         closed_addresses: dict[tuple[str, str], list[str]] = {}
         for address, (previous, _opened_at) in tracked_readers.items():
             if address not in connected and is_in_first_read(previous):
                 closed_addresses.setdefault((previous.name, previous.host), []).append(address)
-        for reader in reopened_readers(latest):
+        for reader in find_reopened_readers(latest):
             opened_at = now - (reader.age or 0)
             if reader.address not in tracked_readers and (
                 candidates := closed_addresses.get((reader.name, reader.host))
@@ -50,22 +56,24 @@ def follow_readers(
                 )
             if reader.address not in reconnects:
                 tracked_readers[reader.address] = reader, opened_at
-                deadline = now + BACK_SECONDS
-        if now >= min(deadline, started_at + POLL_SECONDS) or (reconnects and not tracked_readers):
+                deadline = now + RECONNECT_SECONDS
+        if now >= min(deadline, started_at + MAX_BLOCKING_READ_SECONDS) or (
+            reconnects and not tracked_readers
+        ):
             break
-        clock.sleep(LOOK_SECONDS)
+        clock.sleep(CLIENT_POLL_SECONDS)
         latest, now = look(), time.monotonic()
     return list(reconnects.values())
 
 
-MOST_TRACKED = 300
+MAX_TRACKED_CONNECTIONS = 300
 """With more connections than this, CLIENT LIST is too expensive to poll."""
 
 
-class DepartureLog:
+class DisconnectTracker:
     """Polls CLIENT LIST to detect closed named connections, a sign of crashing workers."""
 
-    def __init__(self, first: Sequence[Client], look: Callable[[], Clients]) -> None:
+    def __init__(self, first: Sequence[ClientConnection], look: Callable[[], Clients]) -> None:
         self._list_clients = look
         self._started_at = time.monotonic()
         self._open = {
@@ -73,7 +81,7 @@ class DepartureLog:
             for client in first
             if client.name
         }
-        self._closed: list[tuple[Client, float, float]] = []
+        self._closed: list[tuple[ClientConnection, float, float]] = []
 
     @property
     def elapsed_seconds(self) -> float:
@@ -83,7 +91,7 @@ class DepartureLog:
     def poll(self) -> None:
         """List the connections once."""
         clients, now = self._list_clients(), time.monotonic()
-        if isinstance(clients, Unseen):
+        if isinstance(clients, Unavailable):
             return
         named_clients = {client.address: client for client in clients if client.name}
         for address in self._open.keys() - named_clients.keys():
@@ -92,45 +100,49 @@ class DepartureLog:
             earlier, opened_at = self._open.get(address, (client, now))
             self._open[address] = earlier if earlier.has_fetched else client, opened_at
 
-    def get_disconnects(self) -> list[Departure]:
+    def get_disconnects(self) -> list[ClosedConnection]:
         """Return the connections that have closed so far, the earliest first."""
         now = time.monotonic()
         return [
-            Departure(client, now - opened_at, now - closed_at)
+            ClosedConnection(client, now - opened_at, now - closed_at)
             for client, opened_at, closed_at in self._closed
         ]
 
 
-SLOW_ENTRIES = 64
+MAX_SLOWLOG_ENTRIES = 64
 
 SLOW_ENTRY_BYTES = 32 * 160
 """Estimated size of a SLOWLOG entry, which holds up to 32 truncated arguments."""
 
-SCRIPTS = ("eval", "evalsha")
+SCRIPT_COMMANDS = ("eval", "evalsha")
 
 
-def slow_commands(link: Link, info: Mapping[str, str]) -> list[SlowCommand]:
+def read_slow_commands(link: RedisConnection, info: Mapping[str, str]) -> list[SlowCommand]:
     """Return the newest SLOWLOG entries, or an empty list if the command is denied.
 
     `info` supplies the server's current time.
     """
-    now = number(info, "server_time_usec") / 1e6 or time.time()
-    log = link.call("SLOWLOG", "GET", budget.page(link, SLOW_ENTRIES, SLOW_ENTRY_BYTES))
-    entries = (_slow_command(entry, now) for entry in (log if isinstance(log, tuple) else ()))
+    now = get_int_field(info, "server_time_usec") / 1e6 or time.time()
+    log = link.call(
+        "SLOWLOG", "GET", budget.clamp_page_size(link, MAX_SLOWLOG_ENTRIES, SLOW_ENTRY_BYTES)
+    )
+    entries = (
+        _parse_slowlog_entry(entry, now) for entry in (log if isinstance(log, tuple) else ())
+    )
     return [entry for entry in entries if entry]
 
 
-def _slow_command(entry: Reply, now: float) -> SlowCommand | None:
+def _parse_slowlog_entry(entry: Reply, now: float) -> SlowCommand | None:
     match entry:
         case (_id, timestamp, microseconds, tuple() as argv, *client) if argv:
-            name, *arguments = texts(argv) or ("",)
-            if name.lower() in SCRIPTS:  # the script, the number of keys, and the keys
+            name, *arguments = decode_strings(argv) or ("",)
+            if name.lower() in SCRIPT_COMMANDS:  # the script, the number of keys, and the keys
                 arguments = arguments[2:] if arguments[1:2] != ["0"] else []
             return SlowCommand(
-                age=max(0, now - count(timestamp)),
-                seconds=count(microseconds) / 1e6,
+                age=max(0, now - as_int(timestamp)),
+                seconds=as_int(microseconds) / 1e6,
                 command=name.lower(),
                 key=arguments[0] if arguments else "",
-                host=text(client[0]).rpartition(":")[0] if client else "",
+                host=as_text(client[0]).rpartition(":")[0] if client else "",
             )
     return None

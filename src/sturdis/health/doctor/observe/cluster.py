@@ -9,9 +9,9 @@ from sturdis.access.connect import sentinel_pods
 from sturdis.access.kubernetes import errors, logins, streams
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster
-from sturdis.access.kubernetes.pod import whole_numbers
+from sturdis.access.kubernetes.pod import parse_integers
 from sturdis.access.kubernetes.pod_problems import DeploymentState, container_statuses
-from sturdis.access.kubernetes.watch import archiver_pod
+from sturdis.access.kubernetes.watch import find_archiver_pod
 from sturdis.errors import AccessError, ClusterError, TargetError
 from sturdis.health.doctor.facts import (
     NO_POD,
@@ -24,52 +24,54 @@ from sturdis.health.doctor.facts import (
 )
 from sturdis.health.doctor.observe import reachability
 from sturdis.health.doctor.observe import server as observe_server
-from sturdis.health.doctor.observe.routine import Routine
+from sturdis.health.doctor.observe.routine import DoctorSession
 from sturdis.health.doctor.rules import nodes
-from sturdis.health.doctor.rules.nodes import TAINT, NamedNode
+from sturdis.health.doctor.rules.nodes import OUT_OF_SERVICE_TAINT, RequestedNode
 from sturdis.health.verify.cluster_target import ClusterTarget
-from sturdis.model.facts import ServerFacts, Unseen
-from sturdis.model.manifests import EVENT, NODE, POD, STATEFUL_SET, Kind, Manifest, Ref
+from sturdis.model.facts import ServerFacts, Unavailable
+from sturdis.model.manifests import EVENT, NODE, POD, STATEFUL_SET, Manifest, Ref, ResourceKind
 from sturdis.model.render import metadata, objects
 from sturdis.model.render.objects import ClusterDeployment
 from sturdis.model.spec import Spec
 
-SECONDS = 20.0
-"""Timeout of `SCRIPT` in the container."""
+EXEC_TIMEOUT_SECONDS = 20.0
+"""Timeout of `DISK_USAGE_SCRIPT` in the container."""
 
-SCRIPT = """echo "disk $(stat -f -c '%a %b %f %S' "$1" 2>&1)"\n"""
+DISK_USAGE_SCRIPT = """echo "disk $(stat -f -c '%a %b %f %S' "$1" 2>&1)"\n"""
 """Prints the block counts and block size of the file system that holds the folder $1."""
 
 
-def look_inside(cluster: Cluster, spec: Spec, ref: Ref, container: str) -> ContainerFacts | Unseen:
+def inspect_container(
+    cluster: Cluster, spec: Spec, ref: Ref, container: str
+) -> ContainerFacts | Unavailable:
     """Exec into the server's container to check free disk space and outdated passwords."""
-    command = ["sh", "-c", SCRIPT, "sh", metadata.DATA_FOLDER]
+    command = ["sh", "-c", DISK_USAGE_SCRIPT, "sh", metadata.DATA_FOLDER]
     try:
-        result = streams.run_program(cluster, ref, container, command, seconds=SECONDS)
+        result = streams.exec_in_pod(cluster, ref, container, command, seconds=EXEC_TIMEOUT_SECONDS)
     except ClusterError as error:
-        return errors.because(error)
-    rejected_logins = logins.unknown(cluster, spec, ref, container)
+        return errors.to_unavailable(error)
+    rejected_logins = logins.find_pending_passwords(cluster, spec, ref, container)
     stale_keys = (
         rejected_logins
-        if isinstance(rejected_logins, Unseen)
+        if isinstance(rejected_logins, Unavailable)
         else frozenset(login.key for login in rejected_logins)
     )
     return ContainerFacts(
-        _disk(result.out.decode(errors="replace").removeprefix("disk ")), stale_keys
+        _parse_disk_usage(result.out.decode(errors="replace").removeprefix("disk ")), stale_keys
     )
 
 
-def _disk(output: str) -> Filesystem | Unseen:
-    match whole_numbers(output):
+def _parse_disk_usage(output: str) -> Filesystem | Unavailable:
+    match parse_integers(output):
         case free, blocks, unused, size:
             # Exclude the blocks reserved for root, as df does.
             return Filesystem(free * size, (blocks - unused + free) * size)
-    return Unseen(
+    return Unavailable(
         f"cannot read the disk usage in the container (stat -f): {output.strip() or 'no output'}"
     )
 
 
-ATTEMPTS = 5
+MAX_PATCH_ATTEMPTS = 5
 """Patches are retried because controllers may modify the node concurrently."""
 
 
@@ -79,7 +81,7 @@ def set_taint(cluster: Cluster, name: str) -> None:
     Raises:
         ClusterError: The request was rejected, or the node does not exist.
     """
-    _change(cluster, name, lambda node: [*_others(node), TAINT])
+    _update_taints(cluster, name, lambda node: [*_get_other_taints(node), OUT_OF_SERVICE_TAINT])
 
 
 def remove_taint(cluster: Cluster, name: str) -> None:
@@ -88,36 +90,36 @@ def remove_taint(cluster: Cluster, name: str) -> None:
     Raises:
         ClusterError: The request was rejected, or the node does not exist.
     """
-    _change(cluster, name, _others)
+    _update_taints(cluster, name, _get_other_taints)
 
 
-def _others(node: Manifest) -> list[Manifest]:
-    return [taint for taint in nodes.taints(node) if taint["key"] != nodes.OUT_OF_SERVICE]
+def _get_other_taints(node: Manifest) -> list[Manifest]:
+    return [taint for taint in nodes.get_taints(node) if taint["key"] != nodes.OUT_OF_SERVICE_KEY]
 
 
-def _change(
+def _update_taints(
     cluster: Cluster, name: str, build_taints: Callable[[Manifest], list[Manifest]]
 ) -> None:
     ref = Ref(NODE, name)
-    for attempt in range(ATTEMPTS):
+    for attempt in range(MAX_PATCH_ATTEMPTS):
         node = cluster.get(ref) or {"metadata": {}, "spec": {}}
         # The patch replaces the whole list, so resourceVersion guards against concurrent changes.
         version = {"resourceVersion": node["metadata"].get("resourceVersion", "")}
         try:
             cluster.patch(ref, {"metadata": version, "spec": {"taints": build_taints(node)}})
         except ClusterError as error:
-            if error.code != "cluster.conflict" or attempt == ATTEMPTS - 1:
+            if error.code != "cluster.conflict" or attempt == MAX_PATCH_ATTEMPTS - 1:
                 raise
         else:
             return
 
 
-ANSWER_SECONDS = reachability.ANSWER_SECONDS
+ANSWER_SECONDS = reachability.EXPORTER_TIMEOUT_SECONDS
 
-ON_NODE = "spec.nodeName"
+NODE_NAME_FIELD = "spec.nodeName"
 
 
-def find_node(cluster: Cluster, name: str) -> NamedNode:
+def find_node(cluster: Cluster, name: str) -> RequestedNode:
     """Look up a node by its name.
 
     Raises:
@@ -126,10 +128,10 @@ def find_node(cluster: Cluster, name: str) -> NamedNode:
     node = cluster.get(Ref(NODE, name))
     names = [] if node else [other["metadata"]["name"] for other in cluster.list(NODE)]
     try:
-        pods: int | Unseen = len(cluster.list(POD, fields={ON_NODE: name}))
+        pods: int | Unavailable = len(cluster.list(POD, fields={NODE_NAME_FIELD: name}))
     except ClusterError as error:
-        pods = _refused(error)
-    return NamedNode(name, node, names, pods)
+        pods = _to_unavailable(error)
+    return RequestedNode(name, node, names, pods)
 
 
 def delete_pod(cluster: Cluster, spec: Spec, uid: str, name: str = "") -> None:
@@ -163,36 +165,40 @@ class ClusterObserver:
         self.cluster = cluster
         self.spec = spec
         self._password = password
-        login = kubernetes_pod.login(cluster, spec, password)
+        login = kubernetes_pod.read_password(cluster, spec, password)
         self._node_name = on_node
-        self._unavailable: list[Unseen] = []
+        self._unavailable: list[Unavailable] = []
         member = self._find_member_on_node(on_node) if on_node else None
-        self._serving = member or sentinel_pods.find_serving(cluster, spec, login)
+        self._serving = member or sentinel_pods.find_master_pod(cluster, spec, login)
         self.place = self._serving.place
 
     def _iter_members(self) -> Iterator[ClusterDeployment]:
         if metadata.is_replicated(self.spec):
             for number in metadata.pod_numbers(self.spec):
-                yield objects.place(self.spec, number)
+                yield objects.build_cluster_deployment(self.spec, number)
 
-    def _find_member_on_node(self, node: str) -> sentinel_pods.Serving | None:
+    def _find_member_on_node(self, node: str) -> sentinel_pods.MasterPod | None:
         """Return the Sentinel deployment's member whose pod, or else volume, is on a node."""
         for deployment in self._iter_members():
             if (self.cluster.get(deployment.pod) or {"spec": {}})["spec"].get("nodeName") == node:
-                return sentinel_pods.Serving(deployment)
+                return sentinel_pods.MasterPod(deployment)
         for deployment in self._iter_members():
-            attachments = self._list_attachments(_there(self._get(deployment.claim)))
+            attachments = self._list_attachments(_manifest_or_none(self._get(deployment.claim)))
             if isinstance(attachments, Sequence) and nodes.is_attached(attachments, node):
-                return sentinel_pods.Serving(deployment)
+                return sentinel_pods.MasterPod(deployment)
         return None
 
     def _inspect_stranded_pods(self, facts: DeploymentFacts) -> Iterator[DeploymentFacts]:
         """Yield facts for the other server pods that are on unresponsive nodes."""
         for deployment in self._iter_members():
-            pod = None if deployment.pod == self.place.pod else _there(self._get(deployment.pod))
+            pod = (
+                None
+                if deployment.pod == self.place.pod
+                else _manifest_or_none(self._get(deployment.pod))
+            )
             node = self._get_node(pod)
-            if pod is not None and isinstance(node, dict) and nodes.is_silent(node):
-                claim = _there(self._get(deployment.claim))
+            if pod is not None and isinstance(node, dict) and nodes.has_stopped_reporting(node):
+                claim = _manifest_or_none(self._get(deployment.claim))
                 yield replace(
                     facts,
                     state=DeploymentState(facts.state.stateful_set, pod, claim),
@@ -201,7 +207,7 @@ class ClusterObserver:
                     answers=self._is_reachable(pod),
                 )
 
-    def collect_facts(self, routine: Routine | None = None) -> DeploymentFacts:
+    def collect_facts(self, routine: DoctorSession | None = None) -> DeploymentFacts:
         """Collect all facts, marking anything the user cannot read as unavailable.
 
         Raises:
@@ -211,11 +217,11 @@ class ClusterObserver:
         self._unavailable, deployment = [], self.place
         pod = self.cluster.get(deployment.pod)
         node = self._get_node(pod)
-        is_unresponsive = isinstance(node, dict) and nodes.is_silent(node)
+        is_unresponsive = isinstance(node, dict) and nodes.has_stopped_reporting(node)
         container, kubelet_error = deployment.container, ""
         is_running = pod is not None and _is_running(pod, container)
         if is_running and not is_unresponsive:
-            kubelet_error = reachability.kubelet_error(self.cluster, deployment.pod, container)
+            kubelet_error = reachability.probe_kubelet(self.cluster, deployment.pod, container)
         is_unreachable = is_unresponsive or bool(kubelet_error)
         stateful_set = self._get(Ref(STATEFUL_SET, self.spec.name, self.spec.namespace))
         claim = self._get(deployment.claim)
@@ -224,7 +230,9 @@ class ClusterObserver:
         is_up = is_running and not is_unreachable
         server, activity = self._inspect_server(routine) if is_up else (NO_POD, NOT_SAMPLED)
         container_facts = (
-            look_inside(self.cluster, self.spec, deployment.pod, container) if is_up else NO_POD
+            inspect_container(self.cluster, self.spec, deployment.pod, container)
+            if is_up
+            else NO_POD
         )
         all_nodes = self._list_resources(NODE)
         facts = DeploymentFacts(
@@ -232,13 +240,16 @@ class ClusterObserver:
             commands=self.cluster.commands,
             now=datetime.now(UTC),
             state=self._read_state(
-                _there(stateful_set), pod, _there(claim), is_unreachable=is_unreachable
+                _manifest_or_none(stateful_set),
+                pod,
+                _manifest_or_none(claim),
+                is_unreachable=is_unreachable,
             ),
             node=node,
-            is_set_seen=not isinstance(stateful_set, Unseen),
-            declared=[other for other in all_nodes if nodes.is_declared(other)],
-            silent_nodes=[other for other in all_nodes if nodes.is_silent(other)],
-            attached=self._list_attachments(_there(claim)),
+            is_set_seen=not isinstance(stateful_set, Unavailable),
+            declared=[other for other in all_nodes if nodes.is_out_of_service(other)],
+            silent_nodes=[other for other in all_nodes if nodes.has_stopped_reporting(other)],
+            attached=self._list_attachments(_manifest_or_none(claim)),
             answers=self._is_reachable(pod) if is_unresponsive and pod is not None else False,
             server=server,
             activity=activity,
@@ -263,56 +274,58 @@ class ClusterObserver:
             claim=claim,
             events=tuple(self._list_resources(EVENT, self.spec.namespace)),
             # reading logs from an unresponsive node would block until the timeout
-            logs={} if pod is None or is_unreachable else kubernetes_pod.logs(self.cluster, pod),
+            logs={}
+            if pod is None or is_unreachable
+            else kubernetes_pod.read_termination_logs(self.cluster, pod),
             archiver=self._find_archiver_pod(),
         )
 
     def _find_archiver_pod(self) -> Manifest | None:
         try:
-            return archiver_pod(self.cluster, self.spec) if self.spec.archive.store else None
+            return find_archiver_pod(self.cluster, self.spec) if self.spec.archive.store else None
         except ClusterError as error:
-            self._unavailable.append(_refused(error))
+            self._unavailable.append(_to_unavailable(error))
             return None
 
-    def _get_node(self, pod: Manifest | None) -> Manifest | Unseen | None:
+    def _get_node(self, pod: Manifest | None) -> Manifest | Unavailable | None:
         name = None if pod is None else pod["spec"].get("nodeName")
         if not name:
             return None
         try:
             return self.cluster.get(Ref(NODE, name))
         except ClusterError as error:
-            return _refused(error)
+            return _to_unavailable(error)
 
-    def _get(self, ref: Ref) -> Manifest | Unseen | None:
+    def _get(self, ref: Ref) -> Manifest | Unavailable | None:
         try:
             return self.cluster.get(ref)
         except ClusterError as error:
-            self._unavailable.append(_refused(error))
+            self._unavailable.append(_to_unavailable(error))
             return self._unavailable[-1]
 
-    def _list_resources(self, kind: Kind, namespace: str | None = None) -> list[Manifest]:
+    def _list_resources(self, kind: ResourceKind, namespace: str | None = None) -> list[Manifest]:
         try:
             return self.cluster.list(kind, namespace)
         except ClusterError as error:
-            self._unavailable.append(_refused(error))
+            self._unavailable.append(_to_unavailable(error))
             return []
 
-    def _list_attachments(self, claim: Manifest | None) -> Sequence[Manifest] | Unseen:
+    def _list_attachments(self, claim: Manifest | None) -> Sequence[Manifest] | Unavailable:
         volume = ((claim or {}).get("spec") or {}).get("volumeName")
         try:
             attachments = self.cluster.list(VOLUME_ATTACHMENT)
         except ClusterError as error:
-            return _refused(error)
-        return [attachment for attachment in attachments if _volume_of(attachment) == volume]
+            return _to_unavailable(error)
+        return [attachment for attachment in attachments if _get_volume_name(attachment) == volume]
 
-    def _is_reachable(self, pod: Manifest) -> bool | Unseen:
-        return reachability.answers(
+    def _is_reachable(self, pod: Manifest) -> bool | Unavailable:
+        return reachability.probe_pod(
             self.cluster, self.spec, pod, may_start_pod=bool(self._node_name)
         )
 
     def _inspect_server(
-        self, routine: Routine | None
-    ) -> tuple[ServerFacts | Unseen, ServerActivity | Unseen]:
+        self, routine: DoctorSession | None
+    ) -> tuple[ServerFacts | Unavailable, ServerActivity | Unavailable]:
         try:
             with ClusterTarget(
                 self.cluster,
@@ -323,18 +336,18 @@ class ClusterObserver:
                 known=routine.known if routine else None,
             ) as target:
                 facts = target.observe()
-                is_unavailable = isinstance(facts.info, Unseen)
-                return facts, NOT_SAMPLED if is_unavailable else _watched(target, routine)
+                is_unavailable = isinstance(facts.info, Unavailable)
+                return facts, NOT_SAMPLED if is_unavailable else _sample_activity(target, routine)
         except ClusterError as error:
-            return _refused(error), NOT_SAMPLED
+            return _to_unavailable(error), NOT_SAMPLED
 
     def _read_log(self, pod: Manifest) -> str:
-        return kubernetes_pod.log(
-            self.cluster, pod, self.place.container, lines=kubernetes_pod.LAST_LINES
+        return kubernetes_pod.read_container_log(
+            self.cluster, pod, self.place.container, lines=kubernetes_pod.SERVER_LOG_LINES
         )
 
 
-def _there(manifest: Manifest | Unseen | None) -> Manifest | None:
+def _manifest_or_none(manifest: Manifest | Unavailable | None) -> Manifest | None:
     return manifest if isinstance(manifest, dict) else None
 
 
@@ -345,25 +358,27 @@ def _is_running(pod: Manifest, container: str) -> bool:
     )
 
 
-def _volume_of(attachment: Manifest) -> str:
+def _get_volume_name(attachment: Manifest) -> str:
     return str((attachment["spec"].get("source") or {}).get("persistentVolumeName"))
 
 
-def _refused(error: ClusterError) -> Unseen:
-    """Convert a cluster error into an `Unseen` result.
+def _to_unavailable(error: ClusterError) -> Unavailable:
+    """Convert a cluster error into an `Unavailable` result.
 
     Raises:
         ClusterError: `error` itself, if its code is `cluster.unreachable` or `cluster.denied`.
     """
     if error.code in {"cluster.unreachable", "cluster.denied"}:
         raise error
-    return errors.because(error)
+    return errors.to_unavailable(error)
 
 
-def _watched(target: ClusterTarget, routine: Routine | None) -> ServerActivity | Unseen:
+def _sample_activity(
+    target: ClusterTarget, routine: DoctorSession | None
+) -> ServerActivity | Unavailable:
     """Sample the server through the forwarded port."""
     try:
         with target.translate_errors():
-            return observe_server.watch_server(target.address, routine=routine)
+            return observe_server.sample_server(target.address, routine=routine)
     except (ClusterError, TargetError, AccessError) as error:
-        return errors.because(error)
+        return errors.to_unavailable(error)

@@ -14,24 +14,24 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from sturdis.access.local import aof_guard, clock, data_folder, files
-from sturdis.access.local.data_folder import AOF_FOLDER, is_of_the_system
-from sturdis.access.local.folder_scan import survey
+from sturdis.access.local.data_folder import AOF_FOLDER, is_system_file
+from sturdis.access.local.folder_scan import inspect_folder
 from sturdis.errors import DataError
 from sturdis.health.doctor.rules import data
-from sturdis.health.doctor.rules.data import DataFiles, LoadRefusal, is_damage
+from sturdis.health.doctor.rules.data import AofLoadProblem, DataFiles, is_damaged
 from sturdis.model import servers
 from sturdis.model.aof import guard, legacy_formats
 from sturdis.model.aof import scan as scans
-from sturdis.model.aof.legacy_formats import FolderSurvey, StoredData
+from sturdis.model.aof.legacy_formats import FolderScan, StoredData
 from sturdis.model.aof.manifest import Manifest
-from sturdis.model.aof.scan import Scan, Tail
-from sturdis.model.facts import NotVisible, Unseen
-from sturdis.text.units import counted
+from sturdis.model.aof.scan import AofScanResult, TailKind
+from sturdis.model.facts import NotVisible, Unavailable
+from sturdis.text.units import pluralize
 
 if TYPE_CHECKING:
-    from sturdis.model.rdb.checksum import Verdict
+    from sturdis.model.rdb.checksum import RdbCheckResult
 
-SECONDS = 8.0
+READ_TIMEOUT_SECONDS = 8.0
 """Time limit for reading a folder; enough for 300 to 600 MB of incremental files."""
 
 BYTES_PER_SECOND = 200 << 20
@@ -44,43 +44,43 @@ for the incremental files."""
 STALE_SECONDS = 300
 """A temporary file counts as left over once it has not been modified for this long."""
 
-AGAIN_SECONDS = 0.2
+REREAD_DELAY_SECONDS = 0.2
 """Delay before rereading a live file whose tail looks corrupt."""
 
-TRIES = 3
+MAX_READ_ATTEMPTS = 3
 """Maximum number of attempts, since a rewrite may replace the files during the read."""
 
-NOT_HERE = NotVisible("the server's files are not in that directory on this machine")
+FILES_NOT_LOCAL = NotVisible("the server's files are not in that directory on this machine")
 
 
-class _MovedError(Exception):
+class _FilesReplacedError(Exception):
     """A rewrite replaced the files while they were read."""
 
 
 @dataclass
-class _Reading:
+class _ReadState:
     """The deadline and the accumulated results of reading one data folder."""
 
     until: float
     unread: int = 0
     torn: str = ""
-    problems: list[LoadRefusal] = field(default_factory=list)
+    problems: list[AofLoadProblem] = field(default_factory=list)
     wrong_bytes: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 
     def add(self, error: DataError) -> None:
         """Record a problem that would prevent the server from starting."""
-        self.problems.append(LoadRefusal(error.code, error.what, error.why))
+        self.problems.append(AofLoadProblem(error.code, error.what, error.why))
 
 
-def look_into(folder: Path) -> DataFiles | NotVisible | Unseen:
+def inspect_data_dir(folder: Path) -> DataFiles | NotVisible | Unavailable:
     """Check a user-specified directory containing an RDB, a single AOF or a multi-part AOF."""
     try:
-        contents = survey(folder)
-        files = _look_into(folder, contents)
+        contents = inspect_folder(folder)
+        files = _inspect_contents(folder, contents)
     except OSError as error:
-        return Unseen(f"{error.filename or folder}: {error.strerror}")
-    if isinstance(files, DataFiles) and legacy_formats.passed_over(contents):
+        return Unavailable(f"{error.filename or folder}: {error.strerror}")
+    if isinstance(files, DataFiles) and legacy_formats.find_ignored_snapshot(contents):
         return replace(files, passed_over=contents)
     if contents.server is None or contents.server.has_file:
         return files
@@ -89,48 +89,53 @@ def look_into(folder: Path) -> DataFiles | NotVisible | Unseen:
     return replace(files, unsaved=contents)
 
 
-def _look_into(folder: Path, contents: FolderSurvey) -> DataFiles | NotVisible | Unseen:
-    is_live = contents.server is not None or data_folder.is_held(folder / data_folder.LOCK)
+def _inspect_contents(folder: Path, contents: FolderScan) -> DataFiles | NotVisible | Unavailable:
+    is_live = contents.server is not None or data_folder.is_locked(
+        folder / data_folder.LOCK_FILENAME
+    )
     manifests = [item.name for item in contents.data if item.is_multi_part]
-    part_names = [name for name in aof_guard.names_in(folder / AOF_FOLDER) if name[:5] != "temp-"]
-    if legacy_formats.USUAL in manifests or (part_names and not manifests):
-        files = look(folder, is_live=is_live)
-        newer_file_note = "" if is_live else legacy_formats.newer_beside(contents)
+    part_names = [name for name in aof_guard.list_names(folder / AOF_FOLDER) if name[:5] != "temp-"]
+    if legacy_formats.DEFAULT_MANIFEST_PATH in manifests or (part_names and not manifests):
+        files = inspect_aof(folder, is_live=is_live)
+        newer_file_note = "" if is_live else legacy_formats.describe_conflicting_data(contents)
         if isinstance(files, DataFiles) and not is_live:
-            notes = filter(None, (newer_file_note, _damaged_beside(folder / guard.SNAPSHOT)))
+            notes = filter(
+                None, (newer_file_note, _check_adjacent_snapshot(folder / guard.SNAPSHOT_FILENAME))
+            )
             return replace(files, notes=(*files.notes, *notes))
         return files
     if (
         contents.newest
         and not contents.newest.is_multi_part
-        and guard.MANIFEST not in contents.names
+        and guard.MANIFEST_FILENAME not in contents.names
     ):
-        return _look_at_other_form(folder, contents, contents.newest, is_live=is_live)
-    names = {name for name in contents.names if not is_of_the_system(name)}
-    return Unseen(data.no_data_folder(str(folder.absolute()), names, manifests))
+        return _inspect_single_file(folder, contents, contents.newest, is_live=is_live)
+    names = {name for name in contents.names if not is_system_file(name)}
+    return Unavailable(data.explain_invalid_data_dir(str(folder.absolute()), names, manifests))
 
 
-def _damaged_beside(snapshot: Path) -> str:
+def _check_adjacent_snapshot(snapshot: Path) -> str:
     """Return a note if the snapshot next to the AOF is damaged, or an empty string."""
     is_readable = snapshot.is_file() and os.access(snapshot, os.R_OK)
-    if not is_readable or not 0 < snapshot.stat().st_size < SECONDS * BYTES_PER_SECOND:
+    if not is_readable or not 0 < snapshot.stat().st_size < READ_TIMEOUT_SECONDS * BYTES_PER_SECOND:
         return ""
     if aof_guard.verify_rdb(snapshot).intact:
         return ""
     return (
         f"{snapshot.name} is damaged, so a server with the append-only file disabled cannot "
-        f"start. Start the server with `--appendonly yes`, which loads {guard.FOLDER} instead"
+        f"start. Start the server with `--appendonly yes`, which loads {guard.AOF_DIRNAME} instead"
     )
 
 
-def _look_at_other_form(
-    folder: Path, contents: FolderSurvey, newest: StoredData, *, is_live: bool
+def _inspect_single_file(
+    folder: Path, contents: FolderScan, newest: StoredData, *, is_live: bool
 ) -> DataFiles:
-    state = _Reading(time.monotonic() + SECONDS)
+    state = _ReadState(time.monotonic() + READ_TIMEOUT_SECONDS)
     _read_base(folder / newest.name, state, is_live=is_live, is_last=True)
-    command = legacy_formats.conversion(str(folder), newest)
-    note = data.other_form(
-        newest.name, "" if is_live else f"{legacy_formats.look_first(contents)}\n  {command}"
+    command = legacy_formats.build_conversion_command(str(folder), newest)
+    note = data.format_conversion_note(
+        newest.name,
+        "" if is_live else f"{legacy_formats.build_server_check_advice(contents)}\n  {command}",
     )
     return DataFiles(
         folder=str(folder), is_live=is_live, problems=tuple(state.problems), torn=state.torn, unread=state.unread,
@@ -138,9 +143,9 @@ def _look_at_other_form(
     )  # fmt: skip
 
 
-def look(
-    folder: Path, *, is_live: bool, parts: str = AOF_FOLDER, seconds: float = SECONDS
-) -> DataFiles | NotVisible | Unseen:
+def inspect_aof(
+    folder: Path, *, is_live: bool, parts: str = AOF_FOLDER, seconds: float = READ_TIMEOUT_SECONDS
+) -> DataFiles | NotVisible | Unavailable:
     """Check the multi-part append-only file in `folder`.
 
     Args:
@@ -150,38 +155,42 @@ def look(
         seconds: The time limit.
     """
     try:
-        for _ in range(TRIES):
+        for _ in range(MAX_READ_ATTEMPTS):
             try:
-                return _look(folder, folder / parts, is_live=is_live, seconds=seconds)
-            except (_MovedError, FileNotFoundError):
-                if not (folder / parts / guard.MANIFEST).exists():
-                    return NOT_HERE
+                return _inspect_aof_once(folder, folder / parts, is_live=is_live, seconds=seconds)
+            except (_FilesReplacedError, FileNotFoundError):
+                if not (folder / parts / guard.MANIFEST_FILENAME).exists():
+                    return FILES_NOT_LOCAL
     except OSError as error:
-        return Unseen(
+        return Unavailable(
             f"cannot read the server's files: {error.filename or folder}: {error.strerror}"
         )
-    return Unseen(f"AOF rewrites kept replacing the files in {folder} while they were being read")
+    return Unavailable(
+        f"AOF rewrites kept replacing the files in {folder} while they were being read"
+    )
 
 
-def _look(folder: Path, aof_dir: Path, *, is_live: bool, seconds: float) -> DataFiles:
-    state = _Reading(time.monotonic() + seconds)
+def _inspect_aof_once(folder: Path, aof_dir: Path, *, is_live: bool, seconds: float) -> DataFiles:
+    state = _ReadState(time.monotonic() + seconds)
     stale = (
-        [(item, item.stat()) for item in _stale(folder, aof_dir)] if not is_live else _old(aof_dir)
+        [(item, item.stat()) for item in _find_temp_files(folder, aof_dir)]
+        if not is_live
+        else _find_abandoned_temp_files(aof_dir)
     )
     stale_paths = tuple(str(path) for path, _stat in stale)
     size = sum(stat.st_size for _path, stat in stale)
-    before = _manifest_text(aof_dir)
+    before = _read_manifest_bytes(aof_dir)
     try:
         manifest = aof_guard.read_manifest(folder, aof_dir)
     except DataError as error:
-        if is_live and _manifest_text(aof_dir) != before:
-            raise _MovedError from error
-        problem = LoadRefusal(error.code, error.what, error.why)
+        if is_live and _read_manifest_bytes(aof_dir) != before:
+            raise _FilesReplacedError from error
+        problem = AofLoadProblem(error.code, error.what, error.why)
         return DataFiles(str(folder), is_live, (problem,), stale=stale_paths, stale_bytes=size)
     if manifest is not None:
-        _read(aof_dir, manifest, state, is_live=is_live)
+        _read_aof_files(aof_dir, manifest, state, is_live=is_live)
         if is_live and aof_guard.read_manifest(folder, aof_dir) != manifest:
-            raise _MovedError
+            raise _FilesReplacedError
     problems = tuple(state.problems)
     return DataFiles(
         folder=str(folder), is_live=is_live, problems=problems, torn=state.torn, unread=state.unread, stale=stale_paths, stale_bytes=size,
@@ -189,30 +198,30 @@ def _look(folder: Path, aof_dir: Path, *, is_live: bool, seconds: float) -> Data
     )  # fmt: skip
 
 
-def _manifest_text(aof_dir: Path) -> bytes:
-    path = aof_dir / guard.MANIFEST
+def _read_manifest_bytes(aof_dir: Path) -> bytes:
+    path = aof_dir / guard.MANIFEST_FILENAME
     return files.read_small(path) if path.exists() else b""
 
 
-def _read(aof_dir: Path, manifest: Manifest, state: _Reading, *, is_live: bool) -> None:
+def _read_aof_files(aof_dir: Path, manifest: Manifest, state: _ReadState, *, is_live: bool) -> None:
     """Read all files that the server would load at startup."""
     if manifest.base is not None:
         path = aof_dir / os.fsdecode(manifest.base.name)
         _read_base(path, state, is_live=is_live, is_last=not manifest.increments)
-    state.notes.append(data.FRAMES_READ)
+    state.notes.append(data.AOF_PARSED_NOTE)
     for entry in manifest.increments:
         is_last = entry is manifest.increments[-1]
         path = aof_dir / os.fsdecode(entry.name)
         scan = _scan(path, state)
-        if is_live and is_last and scan is not None and scan.tail is Tail.CORRUPT:
-            clock.sleep(AGAIN_SECONDS)
+        if is_live and is_last and scan is not None and scan.tail is TailKind.CORRUPT:
+            clock.sleep(REREAD_DELAY_SECONDS)
             rescan = _scan(path, state)
             if rescan is None or rescan.safe_end > scan.safe_end:
                 continue  # a partially written value that happened to look like commands
-        _judge(path, scan, state, is_live=is_live, is_last=is_last)
+        _evaluate_scan(path, scan, state, is_live=is_live, is_last=is_last)
 
 
-def _read_base(path: Path, state: _Reading, *, is_live: bool, is_last: bool) -> None:
+def _read_base(path: Path, state: _ReadState, *, is_live: bool, is_last: bool) -> None:
     """Check a base file: the checksum of its RDB part, if any, and then its commands."""
     size = path.stat().st_size
     if size > (state.until - time.monotonic()) * BYTES_PER_SECOND:
@@ -220,48 +229,52 @@ def _read_base(path: Path, state: _Reading, *, is_live: bool, is_last: bool) -> 
         return
     start = 0
     with path.open("rb") as file:
-        is_rdb = servers.format_of(file.read(servers.HEAD_BYTES)) is not None
+        is_rdb = servers.parse_rdb_format(file.read(servers.RDB_HEADER_BYTES)) is not None
     if is_rdb:
         verdict = aof_guard.verify_rdb(path)
         if not verdict.intact:
-            state.add(guard.lost_base(str(path), verdict.problem))
+            state.add(guard.corrupt_base_error(str(path), verdict.problem))
             return
         start = verdict.end
-        state.notes.extend(_base_notes(path, verdict, state))
+        state.notes.extend(_describe_base_check(path, verdict, state))
     elif path.suffix == ".rdb":
-        state.add(guard.lost_base(str(path)))
+        state.add(guard.corrupt_base_error(str(path)))
         return
-    _judge(path, _scan(path, state, start), state, is_live=is_live, is_last=is_last)
+    _evaluate_scan(path, _scan(path, state, start), state, is_live=is_live, is_last=is_last)
 
 
-def _base_notes(path: Path, verdict: "Verdict", state: _Reading) -> Iterator[str]:
+def _describe_base_check(path: Path, verdict: "RdbCheckResult", state: _ReadState) -> Iterator[str]:
     """Yield notes on how thoroughly an apparently intact RDB was checked."""
     if verdict.checksum is verdict.checksum.RIGHT:
-        yield data.BASE_READ
+        yield data.CHECKSUM_OK_NOTE
     elif not verdict.unchecked:
-        yield data.BASE_WITHOUT_CHECKSUM
+        yield data.NO_CHECKSUM_NOTE
     has_time = verdict.end < (state.until - time.monotonic()) * RECORD_BYTES_PER_SECOND
-    if (verdict.unchecked or has_time) and (why := aof_guard.find_unreadable(path, verdict)):
+    if (verdict.unchecked or has_time) and (
+        why := aof_guard.find_unreadable_rdb_feature(path, verdict)
+    ):
         yield f"{path} was written by a newer version, so its records were not checked: {why}"
     elif verdict.unchecked:
         yield f"{path} has no checksum, and was not checked after {verdict.unchecked}"
 
 
-def _judge(path: Path, scan: Scan | None, state: _Reading, *, is_live: bool, is_last: bool) -> None:
-    if scan is None or not is_damage(scan, is_live=is_live, is_last=is_last):
+def _evaluate_scan(
+    path: Path, scan: AofScanResult | None, state: _ReadState, *, is_live: bool, is_last: bool
+) -> None:
+    if scan is None or not is_damaged(scan, is_live=is_live, is_last=is_last):
         return
     try:
-        cut = aof_guard.decide_cut(path, scan, last=is_last)
+        cut = aof_guard.plan_truncation(path, scan, last=is_last)
     except DataError as error:
         state.add(error)
         return
     if cut is None:
         return
-    size = counted(cut.size, "byte")
+    size = pluralize(cut.size, "byte")
     description = f"{size} after offset {cut.offset} of {path}: {cut.tail.value}"
     if is_live:  # zero bytes cannot come from an in-progress write
         state.problems.append(
-            LoadRefusal(
+            AofLoadProblem(
                 "data.corrupt", description, "the server is appending new writes after these bytes"
             )
         )
@@ -269,10 +282,10 @@ def _judge(path: Path, scan: Scan | None, state: _Reading, *, is_live: bool, is_
         state.torn = description
 
 
-def _scan(path: Path, state: _Reading, start: int = 0) -> Scan | None:
+def _scan(path: Path, state: _ReadState, start: int = 0) -> AofScanResult | None:
     """Parse a file as Redis would, and record a corrupt byte that Redis would skip."""
     scan = _scan_once(path, state, start, strict=True)
-    if scan is None or scan.tail is not Tail.CORRUPT:
+    if scan is None or scan.tail is not TailKind.CORRUPT:
         return scan
     lenient_scan = _scan_once(path, state, start, strict=False)
     if lenient_scan is None or lenient_scan.fault > scan.fault:
@@ -280,7 +293,7 @@ def _scan(path: Path, state: _Reading, start: int = 0) -> Scan | None:
     return lenient_scan
 
 
-def _scan_once(path: Path, state: _Reading, start: int, *, strict: bool) -> Scan | None:
+def _scan_once(path: Path, state: _ReadState, start: int, *, strict: bool) -> AofScanResult | None:
     """Read a file from `start` up to the size that it has now.
 
     Return None if time ran out before the end and no corruption was found.
@@ -293,7 +306,7 @@ def _scan_once(path: Path, state: _Reading, start: int, *, strict: bool) -> Scan
         def chunks() -> Iterator[bytes]:
             nonlocal bytes_read
             while bytes_read < size and time.monotonic() < state.until:
-                chunk = file.read(min(aof_guard.CHUNK, size - bytes_read))
+                chunk = file.read(min(aof_guard.CHUNK_BYTES, size - bytes_read))
                 if not chunk:
                     return
                 bytes_read += len(chunk)
@@ -302,17 +315,19 @@ def _scan_once(path: Path, state: _Reading, start: int, *, strict: bool) -> Scan
         scan = scans.scan(chunks(), strict=strict).behind(start)
     if bytes_read < size:
         state.unread += size - bytes_read
-        return scan if scan.tail is Tail.CORRUPT else None
+        return scan if scan.tail is TailKind.CORRUPT else None
     return scan
 
 
-def _stale(folder: Path, aof_dir: Path) -> list[Path]:
+def _find_temp_files(folder: Path, aof_dir: Path) -> list[Path]:
     return [
-        item / name for item in (folder, aof_dir) for name in guard.stale(aof_guard.names_in(item))
+        item / name
+        for item in (folder, aof_dir)
+        for name in guard.find_temp_files(aof_guard.list_names(item))
     ]
 
 
-def _old(aof_dir: Path) -> list[tuple[Path, os.stat_result]]:
+def _find_abandoned_temp_files(aof_dir: Path) -> list[tuple[Path, os.stat_result]]:
     """Return temporary files of a running server that it no longer writes to.
 
     A running rewrite's file is named after its pid and modified constantly. Both are checked,
@@ -320,7 +335,7 @@ def _old(aof_dir: Path) -> list[tuple[Path, os.stat_result]]:
     """
     stale = []
     cutoff = time.time() - STALE_SECONDS
-    for path in _stale(aof_dir.parent, aof_dir):
+    for path in _find_temp_files(aof_dir.parent, aof_dir):
         stat = path.stat()
         pid = path.stem.rpartition("-")[2]
         if stat.st_mtime < cutoff and not (pid.isdecimal() and Path("/proc", pid).exists()):

@@ -13,41 +13,46 @@ from string import digits
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import failed, reader, schedulers
-from sturdis.access.bullmq.follow import Subscription, may_subscribe
+from sturdis.access.bullmq.follow import Subscription, can_subscribe
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import LINK_SECONDS, Link, RefusedError, ask
+from sturdis.access.redis.client import (
+    MAX_CONNECTION_SECONDS,
+    RedisConnection,
+    RefusedError,
+    execute_pipeline,
+)
 from sturdis.errors import AccessError, TargetError
 from sturdis.health.doctor import duplicate_jobs
-from sturdis.health.doctor.facts import Published, QueueSamples
-from sturdis.health.doctor.history import FEW, HOUR, History
+from sturdis.health.doctor.facts import PubSubOutcomes, QueueSamples
+from sturdis.health.doctor.history import HOUR, MIN_PATTERN_JOBS, RecentQueueHistory
 from sturdis.health.doctor.observe import history as observe_history
-from sturdis.health.doctor.rules.outcomes import PUBLISHED_STALL, STALLED
+from sturdis.health.doctor.rules.outcomes import PUBLISHED_STALL_ERROR, STALLED_ERROR
 from sturdis.model import providers
-from sturdis.model.bullmq.failures import FailedJob, failed_job, grouped
+from sturdis.model.bullmq.failures import FailedJob, build_failed_job, group_failures
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
-from sturdis.model.replies import count, strings, text
+from sturdis.model.replies import as_byte_strings, as_int, as_text
 
-FAILURE_SECONDS, TWIN_SECONDS = 3.0, 1.0
+FAILURE_SCAN_SECONDS, TASK_TIMEOUT_SECONDS = 3.0, 1.0
 """Time limits, over all queues, for reading failures, and for each of the other tasks."""
 
-ALL_FAILED_JOBS, MIN_FAILED_JOBS = 20_000, 200
+FAILED_JOB_BUDGET, MIN_FAILED_JOBS = 20_000, 200
 """Budget of failed jobs to read, divided among the queues, and the minimum per queue."""
 
-ALL_COMPARED_JOBS, MIN_COMPARED_JOBS, MAX_COMPARED_JOBS = 2_000, 20, 250
+COMPARED_JOB_BUDGET, MIN_COMPARED_JOBS, MAX_COMPARED_JOBS = 2_000, 20, 250
 """Budget of jobs per state to compare for duplicates, and its bounds per queue."""
 
-MAX_SUBSCRIPTIONS = SCHEDULERS = 20
+MAX_SUBSCRIPTIONS = MAX_SCHEDULERS = 20
 
-GROWING_FIELDS = ("data", "returnvalue", "stacktrace", "progress")
+UNBOUNDED_JOB_FIELDS = ("data", "returnvalue", "stacktrace", "progress")
 
 
-class Listener(AbstractContextManager["Listener"]):
+class BullEventListener(AbstractContextManager["BullEventListener"]):
     """Subscribes to Bull's completed and failed channels.
 
     These are the only record of jobs that are removed as soon as they finish.
     """
 
-    def __init__(self, link: Link, snapshots: Sequence[QueueSnapshot]) -> None:
+    def __init__(self, link: RedisConnection, snapshots: Sequence[QueueSnapshot]) -> None:
         self._subscription: Subscription | None = None
         self._queues: list[Queue] = []
         # Pub/sub channels are shared across databases, so skip queue names that are not unique.
@@ -60,9 +65,11 @@ class Listener(AbstractContextManager["Listener"]):
         bull_queues.sort(
             key=lambda snapshot: (snapshot.counts.get("failed", 0) > 0, -snapshot.counter)
         )
-        if bull_queues and may_subscribe(link):
+        if bull_queues and can_subscribe(link):
             with suppress(AccessError, RefusedError, TargetError):
-                self._subscription = Subscription(Link(link.address, life_seconds=LINK_SECONDS))
+                self._subscription = Subscription(
+                    RedisConnection(link.address, life_seconds=MAX_CONNECTION_SECONDS)
+                )
                 for snapshot in bull_queues[:MAX_SUBSCRIPTIONS]:
                     self._subscription.add(snapshot.queue)
                     self._queues.append(snapshot.queue)
@@ -72,7 +79,7 @@ class Listener(AbstractContextManager["Listener"]):
         if self._subscription:
             self._subscription.link.close()
 
-    def collect_outcomes(self) -> dict[Queue, Published]:
+    def collect_outcomes(self) -> dict[Queue, PubSubOutcomes]:
         """Return the completions and failures received so far, for each subscribed queue."""
         if not (self._subscription and self._queues):
             return {}
@@ -83,88 +90,103 @@ class Listener(AbstractContextManager["Listener"]):
                 if event.kind == "completed":
                     completed[queue] += 1
                 elif event.kind == "failed":
-                    error = STALLED if text(event.detail) == PUBLISHED_STALL else text(event.detail)
-                    failures[queue].append(failed_job(text(event.job or b""), 0, error))
+                    error = (
+                        STALLED_ERROR
+                        if as_text(event.detail) == PUBLISHED_STALL_ERROR
+                        else as_text(event.detail)
+                    )
+                    failures[queue].append(build_failed_job(as_text(event.job or b""), 0, error))
         except TargetError:
             return {}
         seconds = time.monotonic() - self._started_at
-        return {queue: Published(seconds, completed[queue], failures[queue]) for queue in failures}
+        return {
+            queue: PubSubOutcomes(seconds, completed[queue], failures[queue]) for queue in failures
+        }
 
 
-def with_outcomes(link: Link, samples: Sequence[QueueSamples]) -> tuple[QueueSamples, ...]:
+def add_outcomes(
+    link: RedisConnection, samples: Sequence[QueueSamples]
+) -> tuple[QueueSamples, ...]:
     """Add failures and duplicate jobs to the queue samples, within the time limits."""
     by_queue = {sample.queue: sample for sample in samples}
-    now_ms = observe_history.server_ms(link)
+    now_ms = observe_history.get_server_time_ms(link)
     failing_samples = [
         sample for sample in samples if sample.failed_jobs or _has_unread_failures(sample)
     ]
     failing_samples.sort(key=lambda sample: -sample.failed_jobs)
     queues_with_failures = sum(sample.failed_jobs > 0 for sample in samples)
-    limit = max(MIN_FAILED_JOBS, ALL_FAILED_JOBS // max(1, queues_with_failures))
+    limit = max(MIN_FAILED_JOBS, FAILED_JOB_BUDGET // max(1, queues_with_failures))
     limit = providers.sample_size(link.address, min(failed.MAX_JOBS, limit))
-    deadline = time.monotonic() + FAILURE_SECONDS
+    deadline = time.monotonic() + FAILURE_SCAN_SECONDS
     for sample in takewhile(lambda _sample: time.monotonic() < deadline, failing_samples):
-        with suppress(RefusedError), keyspace.selected(link, sample.queue.db):
-            by_queue[sample.queue] = _with_failures(
+        with suppress(RefusedError), keyspace.using_database(link, sample.queue.db):
+            by_queue[sample.queue] = _add_failures(
                 link, sample, limit, now_ms=now_ms, deadline=deadline
             )
     nonempty_samples = [
         sample for sample in by_queue.values() if sum(sample.after.counts.values()) > 1
     ]
-    limit = max(MIN_COMPARED_JOBS, ALL_COMPARED_JOBS // max(1, len(nonempty_samples)))
+    limit = max(MIN_COMPARED_JOBS, COMPARED_JOB_BUDGET // max(1, len(nonempty_samples)))
     limit = providers.sample_size(link.address, min(MAX_COMPARED_JOBS, limit))
-    deadline = time.monotonic() + TWIN_SECONDS
+    deadline = time.monotonic() + TASK_TIMEOUT_SECONDS
     for sample in takewhile(lambda _sample: time.monotonic() < deadline, nonempty_samples):
-        with suppress(RefusedError), keyspace.selected(link, sample.queue.db):
-            adds = _adds(link, sample.queue, limit, deadline)
-            by_queue[sample.queue] = replace(sample, twins=duplicate_jobs.among(adds))
-    deadline = time.monotonic() + TWIN_SECONDS
+        with suppress(RefusedError), keyspace.using_database(link, sample.queue.db):
+            adds = _iter_recent_jobs(link, sample.queue, limit, deadline)
+            by_queue[sample.queue] = replace(sample, twins=duplicate_jobs.find_duplicates(adds))
+    deadline = time.monotonic() + TASK_TIMEOUT_SECONDS
     for sample in takewhile(lambda _sample: time.monotonic() < deadline, [*by_queue.values()]):
-        with suppress(RefusedError), keyspace.selected(link, sample.queue.db):
-            by_queue[sample.queue] = with_vitals(link, sample)
-            by_queue[sample.queue] = _with_stall_evidence(link, by_queue[sample.queue])
+        with suppress(RefusedError), keyspace.using_database(link, sample.queue.db):
+            by_queue[sample.queue] = add_sizes_and_schedulers(link, sample)
+            by_queue[sample.queue] = _add_stall_evidence(link, by_queue[sample.queue])
     return tuple(by_queue.values())
 
 
-def with_vitals(link: Link, sample: QueueSamples) -> QueueSamples:
+def add_sizes_and_schedulers(link: RedisConnection, sample: QueueSamples) -> QueueSamples:
     """Add the largest field of the first job in each state, and the next schedulers."""
     history, queue = sample.history, sample.queue
     if history is None:
         return sample
     states = (history.active, history.waiting, history.delayed, history.completed, history.failed)
-    fields = [(field, job.id) for state in states for job in state[:1] for field in GROWING_FIELDS]
-    sizes = ask(link, [("HSTRLEN", queue.key(job), field) for field, job in fields])
-    field_sizes = ((count(size), *field) for size, field in zip(sizes, fields, strict=True))
+    fields = [
+        (field, job.id) for state in states for job in state[:1] for field in UNBOUNDED_JOB_FIELDS
+    ]
+    sizes = execute_pipeline(link, [("HSTRLEN", queue.key(job), field) for field, job in fields])
+    field_sizes = ((as_int(size), *field) for size, field in zip(sizes, fields, strict=True))
     sample = replace(sample, largest=max(field_sizes, default=None))
     if not any(job.is_scheduled for job in history.pending):
         return sample
-    (members,) = ask(link, [("ZRANGE", queue.key("repeat"), 0, SCHEDULERS - 1)])
-    pairs = schedulers.read(link, queue, strings(members))
-    prefixes = [(scheduler, text(job.id).rstrip(digits)) for scheduler, job in pairs if job]
+    (members,) = execute_pipeline(link, [("ZRANGE", queue.key("repeat"), 0, MAX_SCHEDULERS - 1)])
+    pairs = schedulers.read_schedulers(link, queue, as_byte_strings(members))
+    prefixes = [(scheduler, as_text(job.id).rstrip(digits)) for scheduler, job in pairs if job]
     return replace(sample, schedulers=prefixes)
 
 
-def _with_stall_evidence(link: Link, sample: QueueSamples) -> QueueSamples:
+def _add_stall_evidence(link: RedisConnection, sample: QueueSamples) -> QueueSamples:
     """Add the lock holders of active jobs, and all events if jobs stalled recently."""
     history, queue = sample.history, sample.queue
     if history is None:
         return sample
-    if len(history.active) >= FEW:
-        tokens = ask(link, [("GET", queue.key(f"{job.id}:lock")) for job in history.active])
+    if len(history.active) >= MIN_PATTERN_JOBS:
+        tokens = execute_pipeline(
+            link, [("GET", queue.key(f"{job.id}:lock")) for job in history.active]
+        )
         active = [
-            replace(job, holder=_holder(text(token or b""), is_of_bull=sample.after.is_bull))
+            replace(
+                job,
+                holder=_parse_lock_holder(as_text(token or b""), is_of_bull=sample.after.is_bull),
+            )
             for job, token in zip(history.active, tokens, strict=True)
         ]
         history = replace(history, active=active)
     has_stalled = min(history.stalls.values(), default=HOUR) < HOUR
     is_partial = sample.after.events > len(history.events)
-    if has_stalled and is_partial and not providers.bills_commands(link.address):
-        events = observe_history.all_events(link, sample.after, history.read_ms)
+    if has_stalled and is_partial and not providers.is_billed_per_command(link.address):
+        events = observe_history.read_all_events(link, sample.after, history.read_ms)
         history = replace(history, all_events=events)
     return replace(sample, history=history)
 
 
-def _holder(token: str, *, is_of_bull: bool) -> str:
+def _parse_lock_holder(token: str, *, is_of_bull: bool) -> str:
     """Extract the worker ID from a lock token.
 
     Bull uses the ID as the token. BullMQ 3 and later use `WORKER:COUNT`.
@@ -184,22 +206,25 @@ def _has_unread_failures(sample: QueueSamples) -> bool:
     return any(job.drops_failure for job in jobs) or not (jobs or sample.failed_jobs)
 
 
-def _with_failures(
-    link: Link, sample: QueueSamples, limit: int, now_ms: int, deadline: float
+def _add_failures(
+    link: RedisConnection, sample: QueueSamples, limit: int, now_ms: int, deadline: float
 ) -> QueueSamples:
     if sample.failed_jobs:
-        jobs = failed.newest(link, sample.queue, limit, now_ms)
+        jobs = failed.read_recent_failures(link, sample.queue, limit, now_ms)
         remaining_jobs = takewhile(lambda _job: time.monotonic() < deadline, jobs)
         sample = replace(
-            sample, failed_groups=grouped(chain(islice(jobs, failed.PAGE), remaining_jobs))
+            sample,
+            failed_groups=group_failures(chain(islice(jobs, failed.PAGE_SIZE), remaining_jobs)),
         )
     if _has_unread_failures(sample):
-        events = observe_history.all_events(link, sample.after, now_ms)
-        sample = replace(sample, failed_in_events=History(events).failures)
+        events = observe_history.read_all_events(link, sample.after, now_ms)
+        sample = replace(sample, failed_in_events=RecentQueueHistory(events).failures)
     return sample
 
 
-def _adds(link: Link, queue: Queue, limit: int, deadline: float) -> Iterator[duplicate_jobs.Add]:
+def _iter_recent_jobs(
+    link: RedisConnection, queue: Queue, limit: int, deadline: float
+) -> Iterator[duplicate_jobs.JobFingerprint]:
     """Yield the newest jobs in each state until the monotonic deadline passes."""
     list_commands = [
         ("LRANGE", queue.key(part), 0, limit - 1) for part in ("wait", "paused", "active")
@@ -207,9 +232,13 @@ def _adds(link: Link, queue: Queue, limit: int, deadline: float) -> Iterator[dup
     parts = ("completed", "delayed", "prioritized", "failed")
     zset_commands = [("ZREVRANGE", queue.key(part), 0, limit - 1) for part in parts]
     ids = dict.fromkeys(
-        job for reply in ask(link, [*list_commands, *zset_commands]) for job in strings(reply)
+        job
+        for reply in execute_pipeline(link, [*list_commands, *zset_commands])
+        for job in as_byte_strings(reply)
     )
-    for jobs in reader.read_fields(link, queue, list(ids), duplicate_jobs.FIELDS):
-        yield from filter(None, (duplicate_jobs.add_of(job.id, job.fields) for job in jobs))
+    for jobs in reader.read_fields(link, queue, list(ids), duplicate_jobs.COMPARED_FIELDS):
+        yield from filter(
+            None, (duplicate_jobs.fingerprint_job(job.id, job.fields) for job in jobs)
+        )
         if time.monotonic() >= deadline:
             return

@@ -11,129 +11,140 @@ from msgspec.structs import asdict, replace
 from sturdis.access.bullmq import events, queues
 from sturdis.access.bullmq.known_queues import KnownQueues
 from sturdis.access.bullmq.queues import FoundQueues
-from sturdis.access.bullmq.search import QueueSearch, search_queues
+from sturdis.access.bullmq.search import QueueSearchResult, search_queues
 from sturdis.access.redis import budget, keyspace
-from sturdis.access.redis.client import Link, RefusedError, ask, ask_each
+from sturdis.access.redis.client import (
+    RedisConnection,
+    RefusedError,
+    execute_batches,
+    execute_pipeline,
+)
 from sturdis.errors import OutputError
 from sturdis.health.doctor.facts import (
     OVERDUE_SECONDS,
-    Failures,
+    FailureStats,
     KeyCheck,
     QueueSample,
     QueueSamples,
-    Standstill,
+    StuckQueueTimes,
 )
 from sturdis.health.doctor.observe import history as observe_history
-from sturdis.health.doctor.observe.history import NO_KEY as NO_KEY  # noqa: PLC0414  released here
-from sturdis.health.doctor.observe.history import seconds_left
-from sturdis.health.doctor.observe.outcomes import Listener, with_outcomes
-from sturdis.health.doctor.observe.routine import Routine
-from sturdis.health.doctor.rules.advice import sentences
+from sturdis.health.doctor.observe.history import PTTL_KEY_MISSING as PTTL_KEY_MISSING  # noqa: PLC0414  released here
+from sturdis.health.doctor.observe.history import parse_pttl
+from sturdis.health.doctor.observe.outcomes import BullEventListener, add_outcomes
+from sturdis.health.doctor.observe.routine import DoctorSession
+from sturdis.health.doctor.rules.advice import join_sentences
 from sturdis.model import providers
 from sturdis.model.bullmq import keys
-from sturdis.model.bullmq.coverage import Coverage
-from sturdis.model.bullmq.failures import error_line
-from sturdis.model.bullmq.keys import STATES, Numbers, is_marker
-from sturdis.model.bullmq.queues import FINISHED, MemoryShare, Queue, QueueSnapshot, unfinished
-from sturdis.model.facts import Unseen
-from sturdis.model.replies import Command, Reply, count, text, texts
-from sturdis.queues.check.run import Budget, can_measure, check
-from sturdis.text.units import listed
+from sturdis.model.bullmq.coverage import SearchCoverage
+from sturdis.model.bullmq.failures import format_error_line
+from sturdis.model.bullmq.keys import STATES, HighestJobIds, is_marker
+from sturdis.model.bullmq.queues import (
+    FINISHED_STATES,
+    MemoryShare,
+    Queue,
+    QueueSnapshot,
+    count_unfinished,
+)
+from sturdis.model.facts import Unavailable
+from sturdis.model.replies import Command, Reply, as_int, as_text, decode_strings
+from sturdis.queues.check.run import CheckBudget, can_measure_memory, check
+from sturdis.text.units import format_list
 
 SEARCH_SECONDS = 5.0
 """Time limit of the SCAN for queues in all databases; about ten million keys at low latency."""
 
-LOOK_SECONDS = 8.0
+SNAPSHOT_TIMEOUT_SECONDS = 8.0
 """Approximate time limit for the first snapshot of all queues. An idle machine reads 5,000 queues
 in 3 s."""
 
-SAMPLED = 2_000
+KEY_SAMPLE_SIZE = 2_000
 """Number of random keys sampled per database, to find job ids and keys outside queues."""
 
-LATER_SAMPLES, LATER_SECONDS = 5, 20.0
+MAX_EXTRA_SAMPLES, RESAMPLE_TIMEOUT_SECONDS = 5, 20.0
 """Maximum number of extra samples of a queue that has only just stopped or grown, and the time
 after which no further sample starts."""
 
-QUEUES = 100
+QUEUE_BATCH_SIZE = 100
 """Number of queues whose jobs are sampled in one pipeline."""
 
 SAMPLE_SECONDS = 2.0
 """Time limit for sampling jobs in one database."""
 
-FAILED = 10
+MIN_FAILED_JOBS = 10
 """Minimum number of failed jobs for which a failure rate is computed."""
 
-FAILING = 100
+MAX_FAILING_QUEUES = 100
 """Maximum number of queues whose failure rate is taken from their events."""
 
-LAST_EVENTS = 200
+FAILURE_RATE_EVENT_COUNT = 200
 """Number of events from which a failure rate is computed; about 50 jobs."""
 
-ACTIVE = 200
+ACTIVE_SAMPLE_SIZE = 200
 """Number of active jobs to sample per queue."""
 
-ENDS = 200
+WAITING_SAMPLE_SIZE = 200
 """Number of jobs to sample from each end of the wait list."""
 
-TOP = 10
+FINISHED_SAMPLE_SIZE = 10
 """Number of recent job IDs to read from each of the completed and failed sets."""
 
 COMPARISONS = 2_000_000
 """Unused. Kept for backward compatibility, as are `LISTS` and `SORTED`."""
 
-CHECKED = Budget(seconds=3, keys=20_000)
+DEFAULT_CHECK_BUDGET = CheckBudget(seconds=3, keys=20_000)
 """Time and key limits for running `queues check` as part of `doctor`."""
 
-CHECKED_IF_SMALL = replace(CHECKED, seconds=20)
+SMALL_SERVER_CHECK_BUDGET = replace(DEFAULT_CHECK_BUDGET, seconds=20)
 """Small servers get more time, so that idle queues are checked even over a slow connection."""
 
-CHECKED_AGAIN = Budget(seconds=3, keys=500, first_pages=True)
+WATCH_CHECK_BUDGET = CheckBudget(seconds=3, keys=500, first_pages=True)
 """The reduced budget used when `watch` runs `queues check` periodically."""
 
-SMALL_SERVER = 5_000
+MAX_SMALL_SERVER_KEYS = 5_000
 """On a server with at most this many keys, all keys are checked instead of a sample."""
 
-CHECKED_FULLY = Budget(seconds=15)
+FULL_CHECK_BUDGET = CheckBudget(seconds=15)
 
-CHECKED_IF_BILLED = Budget(seconds=3, keys=200, first_pages=True)
+METERED_CHECK_BUDGET = CheckBudget(seconds=3, keys=200, first_pages=True)
 
-LATE_MS = OVERDUE_SECONDS * 1000
+OVERDUE_MS = OVERDUE_SECONDS * 1000
 
 LISTS = ("wait", "paused", "active")
 """States that are kept as lists, in the order in which a job passes through them."""
 
 SORTED = tuple(state.part for state in STATES if state.count == "ZCARD")
 
-REPEATED = re.compile(r"[^:]*:[^:]*:\d*:[^:]*:(?:.* .*|\d+)", re.ASCII)
+LEGACY_REPEAT_KEY_PATTERN = re.compile(r"[^:]*:[^:]*:\d*:[^:]*:(?:.* .*|\d+)", re.ASCII)
 """The key of a repeatable job before BullMQ 6: name, id, end, time zone, pattern or interval."""
 
 
 def search(
-    link: Link, seconds: float = SEARCH_SECONDS, known: KnownQueues | None = None
-) -> QueueSearch:
+    link: RedisConnection, seconds: float = SEARCH_SECONDS, known: KnownQueues | None = None
+) -> QueueSearchResult:
     """Search the databases of one server for queues.
 
     Raises:
         RefusedError: A command was denied. Other functions in this module also raise this.
     """
-    sample = providers.sample_size(link.address, budget.page(link, SAMPLED))
+    sample = providers.sample_size(link.address, budget.clamp_page_size(link, KEY_SAMPLE_SIZE))
     return search_queues(
-        link, sample=sample, seconds=seconds, look_seconds=LOOK_SECONDS, late_ms=LATE_MS,
+        link, sample=sample, seconds=seconds, look_seconds=SNAPSHOT_TIMEOUT_SECONDS, late_ms=OVERDUE_MS,
         one_node=True, known=known,
     )  # fmt: skip
 
 
-def find_queues(link: Link) -> list[FoundQueues]:
+def find_queues(link: RedisConnection) -> list[FoundQueues]:
     """Return the queues found in each database, without coverage information."""
     return list(search(link).databases)
 
 
 def check_sample(
-    link: Link,
-    found: QueueSearch,
+    link: RedisConnection,
+    found: QueueSearchResult,
     names: Collection[Queue] | None = None,
-    routine: Routine | None = None,
-) -> tuple[KeyCheck | Unseen, Sequence[MemoryShare] | Unseen]:
+    routine: DoctorSession | None = None,
+) -> tuple[KeyCheck | Unavailable, Sequence[MemoryShare] | Unavailable]:
     """Run `queues check` on a sample of keys and measure memory usage.
 
     If `names` is given, only those queues are checked and the last memory measurement is reused.
@@ -142,37 +153,41 @@ def check_sample(
     shares = cache.shares if cache else ()
     if names is not None and not names:
         return KeyCheck(gaps=["no keys were checked"]), shares
-    is_measured = names is None and can_measure(link)
-    is_small = found.coverage.keys <= SMALL_SERVER
-    budget = CHECKED_IF_SMALL if is_small else CHECKED
+    is_measured = names is None and can_measure_memory(link)
+    is_small = found.coverage.keys <= MAX_SMALL_SERVER_KEYS
+    budget = SMALL_SERVER_CHECK_BUDGET if is_small else DEFAULT_CHECK_BUDGET
     if routine and routine.repeats:
-        budget = replace(CHECKED_AGAIN, keys=CHECKED.keys) if is_small else CHECKED_AGAIN
+        budget = (
+            replace(WATCH_CHECK_BUDGET, keys=DEFAULT_CHECK_BUDGET.keys)
+            if is_small
+            else WATCH_CHECK_BUDGET
+        )
     if routine and routine.checks_all_keys:
-        budget = CHECKED_FULLY
-    if providers.bills_commands(link.address):
-        budget = CHECKED_IF_BILLED
+        budget = FULL_CHECK_BUDGET
+    if providers.is_billed_per_command(link.address):
+        budget = METERED_CHECK_BUDGET
     try:
         report = check(
             link, budget, [*(names or ())], found=found, one_node=True, measure=is_measured
         )
     except (RefusedError, OutputError) as error:
-        unavailable = Unseen(error.what if isinstance(error, OutputError) else str(error))
+        unavailable = Unavailable(error.what if isinstance(error, OutputError) else str(error))
         return unavailable, unavailable
     gaps = [gap for gap in report.gaps if gap not in found.coverage.gaps]
     if names is None:
-        shares = report.shares if is_measured else Unseen("MEMORY USAGE is refused")
+        shares = report.shares if is_measured else Unavailable("MEMORY USAGE is refused")
     if cache:
         cache.shares = shares
     return KeyCheck(report.problems, gaps, report.examined), shares
 
 
-def left_out(
+def describe_skipped(
     databases: Sequence[FoundQueues],
     samples: Sequence[QueueSamples],
-    coverage: Coverage | None = None,
+    coverage: SearchCoverage | None = None,
 ) -> str:
     """Describe what was skipped for lack of time or permission; empty if nothing was."""
-    coverage = coverage or Coverage(
+    coverage = coverage or SearchCoverage(
         keys=sum(database.total for database in databases),
         keys_searched=sum(database.searched for database in databases),
         unread=sum(len(database.left_out) for database in databases),
@@ -188,15 +203,15 @@ def left_out(
         sample.name for sample in samples if sample.history is None and _is_used(sample.after)
     ]:
         parts.append(
-            f"the recent events and jobs of {listed(unread, 3)} were not read, because time ran "
+            f"the recent events and jobs of {format_list(unread, 3)} were not read, because time ran "
             "out, a permission is missing, or the server has too little free memory"
         )
-    return sentences(*parts)
+    return join_sentences(*parts)
 
 
-def watch_some(
-    link: Link,
-    found: QueueSearch,
+def sample_selected_queues(
+    link: RedisConnection,
+    found: QueueSearchResult,
     names: Collection[Queue] | None,
     wait: Callable[[], None],
     *,
@@ -207,7 +222,7 @@ def watch_some(
     Other queues keep their initial snapshot.
     """
     if names is None:
-        return watch_queues(link, found.databases, wait, repeats=repeats)
+        return sample_queues(link, found.databases, wait, repeats=repeats)
     filtered_databases = (
         replace(
             database, queues=tuple(sample for sample in database.queues if sample.queue in names)
@@ -215,32 +230,38 @@ def watch_some(
         for database in found.databases
     )
     databases = [database for database in filtered_databases if database.queues]
-    examined = watch_queues(link, databases, wait, repeats=repeats) if databases else ()
+    examined = sample_queues(link, databases, wait, repeats=repeats) if databases else ()
     others = (QueueSample(**asdict(sample)) for sample in found.queues if sample.queue not in names)
     return *examined, *(QueueSamples(sample, sample, is_examined=False) for sample in others)
 
 
-def watch_queues(
-    link: Link, databases: Sequence[FoundQueues], wait: Callable[[], None], *, repeats: bool = False
+def sample_queues(
+    link: RedisConnection,
+    databases: Sequence[FoundQueues],
+    wait: Callable[[], None],
+    *,
+    repeats: bool = False,
 ) -> tuple[QueueSamples, ...]:
-    """Sample the queues before and after `wait`; `repeats` is as for `Routine`.
+    """Sample the queues before and after `wait`; `repeats` is as for `DoctorSession`.
 
     A queue that has only just stopped or begun to grow is sampled a few more times, to rule out a
     worker's restart or a burst: docs/decisions/checks.md#restarts-and-bursts.
     """
-    deadline = time.monotonic() + LATER_SECONDS
-    samplers = [(database.db, _watch(link, database, repeats=repeats)) for database in databases]
+    deadline = time.monotonic() + RESAMPLE_TIMEOUT_SECONDS
+    samplers = [
+        (database.db, _iter_samples(link, database, repeats=repeats)) for database in databases
+    ]
 
     def sample() -> Iterator[QueueSamples]:
         for db, sampler in samplers:
-            with keyspace.selected(link, db):
+            with keyspace.using_database(link, db):
                 yield from next(sampler)
 
     def sample_until_stable() -> tuple[QueueSamples, ...]:
         tuple(sample())
         wait()
         samples = tuple(sample())
-        for _attempt in range(LATER_SAMPLES):
+        for _attempt in range(MAX_EXTRA_SAMPLES):
             if time.monotonic() > deadline or not any(
                 pair.needs_another_sample for pair in samples
             ):
@@ -251,24 +272,28 @@ def watch_queues(
 
     if repeats:
         return sample_until_stable()
-    with Listener(
+    with BullEventListener(
         link, [snapshot for database in databases for snapshot in database.queues]
     ) as listener:
         samples, published = sample_until_stable(), listener.collect_outcomes()
-    return with_outcomes(
+    return add_outcomes(
         link, [replace(pair, published=published.get(pair.queue)) for pair in samples]
     )
 
 
-def _watch(link: Link, database: FoundQueues, *, repeats: bool) -> Iterator[Sequence[QueueSamples]]:
+def _iter_samples(
+    link: RedisConnection, database: FoundQueues, *, repeats: bool
+) -> Iterator[Sequence[QueueSamples]]:
     """Sample a database on each `next()`. Yield () first, then each queue's last two samples."""
     before = {snapshot.queue: QueueSample(**asdict(snapshot)) for snapshot in database.queues}
     # The search may be seconds old, and rates need the time between the samples.
-    timed_queues = [snapshot.queue for snapshot in database.queues if snapshot.waiting][:QUEUES]
-    before |= _look(link, timed_queues)
+    timed_queues = [snapshot.queue for snapshot in database.queues if snapshot.waiting][
+        :QUEUE_BATCH_SIZE
+    ]
+    before |= _take_snapshots(link, timed_queues)
     started_at = time.monotonic()
     jobs = _sample_busiest(link, database, before)
-    failures = _failures(link, database.queues)
+    failures = _read_failure_stats(link, database.queues)
     yield ()
     stable_samples: list[QueueSamples] = []
     while True:
@@ -280,7 +305,7 @@ def _watch(link: Link, database: FoundQueues, *, repeats: bool) -> Iterator[Sequ
                 failures=failures.get(pair.queue),
                 seconds=seconds.get(pair.queue, 0.0),
             )
-            for pair in _sample_again(link, before, jobs, repeats=repeats)
+            for pair in _resample(link, before, jobs, repeats=repeats)
         ]
         yield [*stable_samples, *samples]
         stable_samples += [pair for pair in samples if not pair.needs_another_sample]
@@ -288,8 +313,8 @@ def _watch(link: Link, database: FoundQueues, *, repeats: bool) -> Iterator[Sequ
         timed_queues, started_at = list(before), now
 
 
-def _sample_again(
-    link: Link,
+def _resample(
+    link: RedisConnection,
     before: Mapping[Queue, QueueSample],
     jobs: Mapping[Queue, Sequence[str]],
     *,
@@ -301,29 +326,31 @@ def _sample_again(
     queues_to_refresh = {
         name: None
         for name, snapshot in before.items()
-        if name in jobs or unfinished(snapshot.counts)
+        if name in jobs or count_unfinished(snapshot.counts)
     }
     after = {queue: sample for queue, sample in before.items() if queue not in queues_to_refresh}
-    after |= _look(link, tuple(queues_to_refresh))
+    after |= _take_snapshots(link, tuple(queues_to_refresh))
     used_queues = sorted(
-        filter(_is_used, after.values()), key=lambda snapshot: -unfinished(snapshot.counts)
+        filter(_is_used, after.values()), key=lambda snapshot: -count_unfinished(snapshot.counts)
     )
     try:
-        histories = observe_history.read(link, used_queues, repeats=repeats)
+        histories = observe_history.read_histories(link, used_queues, repeats=repeats)
     except RefusedError:  # reported by `left_out`; the samples are still usable
         histories = {}
     remaining = iter([(queue, ids) for queue, ids in jobs.items() if queue in after])
-    while batch := dict(islice(remaining, QUEUES)):  # the ids of all queues would not fit in memory
+    while batch := dict(
+        islice(remaining, QUEUE_BATCH_SIZE)
+    ):  # the ids of all queues would not fit in memory
         after |= _sample_jobs(link, after, batch)
     samples = [
         QueueSamples(before[queue], sample, history=histories.get(queue), is_watched=repeats)
         for queue, sample in after.items()
     ]
-    return _explained(link, samples)
+    return _add_standstill_details(link, samples)
 
 
-def _look(link: Link, names: Sequence[Queue]) -> dict[Queue, QueueSample]:
-    snapshots = queues.look(link, names, late_ms=LATE_MS)
+def _take_snapshots(link: RedisConnection, names: Sequence[Queue]) -> dict[Queue, QueueSample]:
+    snapshots = queues.snapshot_queues(link, names, late_ms=OVERDUE_MS)
     return {snapshot.queue: QueueSample(**asdict(snapshot)) for snapshot in snapshots}
 
 
@@ -332,7 +359,7 @@ def _is_used(queue: QueueSnapshot) -> bool:
 
 
 def _sample_busiest(
-    link: Link, database: FoundQueues, samples: dict[Queue, QueueSample]
+    link: RedisConnection, database: FoundQueues, samples: dict[Queue, QueueSample]
 ) -> dict[Queue, list[str]]:
     """Add job samples to `samples`, busiest queues first, until time runs out.
 
@@ -340,34 +367,41 @@ def _sample_busiest(
         For each sampled queue, the job IDs found in the database's key sample.
     """
     deadline = time.monotonic() + SAMPLE_SECONDS
-    busiest = sorted(database.queues, key=lambda snapshot: -unfinished(snapshot.counts))
-    jobs = _jobs_among(database.sample, [snapshot.queue for snapshot in busiest])
+    busiest = sorted(database.queues, key=lambda snapshot: -count_unfinished(snapshot.counts))
+    jobs = _extract_job_ids(database.sample, [snapshot.queue for snapshot in busiest])
     sampled: dict[Queue, list[str]] = {}
     remaining = iter(jobs.items())
-    while time.monotonic() < deadline and (batch := dict(islice(remaining, QUEUES))):
+    while time.monotonic() < deadline and (batch := dict(islice(remaining, QUEUE_BATCH_SIZE))):
         samples |= _sample_jobs(link, samples, batch)
         sampled |= batch
     return sampled
 
 
-def _failures(link: Link, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, Failures]:
-    """Return failure statistics for queues with at least `FAILED` failed jobs."""
-    failing = [snapshot for snapshot in snapshots if snapshot.counts.get("failed", 0) >= FAILED]
+def _read_failure_stats(
+    link: RedisConnection, snapshots: Sequence[QueueSnapshot]
+) -> dict[Queue, FailureStats]:
+    """Return failure statistics for queues with at least `MIN_FAILED_JOBS` failed jobs."""
+    failing = [
+        snapshot for snapshot in snapshots if snapshot.counts.get("failed", 0) >= MIN_FAILED_JOBS
+    ]
     failing.sort(key=lambda snapshot: -snapshot.counts["failed"])
-    last_entries = ask(
+    last_entries = execute_pipeline(
         link,
         (("ZREVRANGE", candidate.queue.key("failed"), 0, 0, "WITHSCORES") for candidate in failing),
     )
-    now_ms = observe_history.server_ms(link)
+    now_ms = observe_history.get_server_time_ms(link)
     last_failures = [
         entry if isinstance(entry, tuple) and entry else (b"", b"0") for entry in last_entries
     ]
-    names = [candidate.queue for candidate in failing[:FAILING]]
+    names = [candidate.queue for candidate in failing[:MAX_FAILING_QUEUES]]
     reads = [
         ("HGET", queue.key(job), "failedReason")
         for queue, (job, _at) in zip(names, last_failures, strict=False)
     ]
-    reasons, latest = iter(budget.call_all(link, reads)), events.newest(link, names, LAST_EVENTS)
+    reasons, latest = (
+        iter(budget.call_all(link, reads)),
+        events.read_latest_events(link, names, FAILURE_RATE_EVENT_COUNT),
+    )
     failures = {}
     for candidate, (_job, failed_ms) in zip(failing, last_failures, strict=True):
         reason, kinds = (
@@ -375,27 +409,31 @@ def _failures(link: Link, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, Fai
             Counter(event.kind for event in next(latest, None) or ()),
         )
         failed, finished = kinds["failed"], kinds["failed"] + kinds["completed"]
-        if finished < FAILED:  # too few events, so fall back to the all-time job counts
+        if finished < MIN_FAILED_JOBS:  # too few events, so fall back to the all-time job counts
             failed = candidate.counts["failed"]
             finished = max(candidate.counter, failed + candidate.counts.get("completed", 0))
-        error = error_line(text(reason)) if isinstance(reason, bytes) else ""
-        failures[candidate.queue] = Failures(
-            failed, finished, _since(count(failed_ms), now_ms), error
+        error = format_error_line(as_text(reason)) if isinstance(reason, bytes) else ""
+        failures[candidate.queue] = FailureStats(
+            failed, finished, _seconds_since(as_int(failed_ms), now_ms), error
         )
     return failures
 
 
-def _explained(link: Link, samples: Sequence[QueueSamples]) -> list[QueueSamples]:
-    """Add `Standstill` details to the queues that do not move or have unlocked active jobs."""
+def _add_standstill_details(
+    link: RedisConnection, samples: Sequence[QueueSamples]
+) -> list[QueueSamples]:
+    """Add `StuckQueueTimes` details to the queues that do not move or have unlocked active jobs."""
     stuck = [pair for pair in samples if pair.is_stuck or pair.after.unlocked]
-    replies = ask_each(link, (_standstill_commands(pair.queue) for pair in stuck))
-    newest = [(pair.queue, texts(reply[2])) for pair, reply in zip(stuck, replies, strict=True)]
-    start_replies = ask_each(
+    replies = execute_batches(link, (_build_standstill_commands(pair.queue) for pair in stuck))
+    newest = [
+        (pair.queue, decode_strings(reply[2])) for pair, reply in zip(stuck, replies, strict=True)
+    ]
+    start_replies = execute_batches(
         link, ([("HGET", queue.key(job), "processedOn") for job in ids] for queue, ids in newest)
     )
-    now_ms = observe_history.server_ms(link)
+    now_ms = observe_history.get_server_time_ms(link)
     standstills = {
-        pair.queue: _standstill(pair, reply, start_times, now_ms)
+        pair.queue: _parse_standstill(pair, reply, start_times, now_ms)
         for pair, reply, start_times in zip(stuck, replies, start_replies, strict=True)
     }
     return [
@@ -403,64 +441,68 @@ def _explained(link: Link, samples: Sequence[QueueSamples]) -> list[QueueSamples
     ]
 
 
-def _standstill_commands(queue: Queue) -> tuple[Command, ...]:
+def _build_standstill_commands(queue: Queue) -> tuple[Command, ...]:
     return (
         ("PTTL", queue.key("stalled-check")),
         ("PTTL", queue.key("limiter")),
         ("LRANGE", queue.key("active"), 0, 0),  # the job that was fetched last
-        *(("ZREVRANGE", queue.key(part), 0, 0, "WITHSCORES") for part in FINISHED),
+        *(("ZREVRANGE", queue.key(part), 0, 0, "WITHSCORES") for part in FINISHED_STATES),
     )
 
 
-def _standstill(
+def _parse_standstill(
     queue: QueueSamples, replies: Sequence[Reply], start_times: Sequence[Reply], now_ms: int
-) -> Standstill:
+) -> StuckQueueTimes:
     stalled_check_ttl, limiter_ttl, _newest, *finished_entries = replies
     finished_ms = [
-        count(entry[1]) for entry in finished_entries if isinstance(entry, tuple) and entry
+        as_int(entry[1]) for entry in finished_entries if isinstance(entry, tuple) and entry
     ]
-    started_ms = [count(timestamp) for timestamp in start_times if count(timestamp)]
+    started_ms = [as_int(timestamp) for timestamp in start_times if as_int(timestamp)]
     added_ms = queue.after.added_ms
-    return Standstill(
-        waited=_since(added_ms, now_ms) if added_ms else 0.0,
-        busy=_since(started_ms[0], now_ms) if started_ms else None,
-        finished=_since(max(finished_ms), now_ms) if finished_ms else None,
-        checked=seconds_left(stalled_check_ttl),
-        limited=seconds_left(limiter_ttl),
+    return StuckQueueTimes(
+        waited=_seconds_since(added_ms, now_ms) if added_ms else 0.0,
+        busy=_seconds_since(started_ms[0], now_ms) if started_ms else None,
+        finished=_seconds_since(max(finished_ms), now_ms) if finished_ms else None,
+        checked=parse_pttl(stalled_check_ttl),
+        limited=parse_pttl(limiter_ttl),
     )
 
 
-def _since(at_ms: int, now_ms: int) -> float:
+def _seconds_since(at_ms: int, now_ms: int) -> float:
     """Return the seconds since `at_ms`, clamped to zero to allow for clock skew."""
     return max(0, now_ms - at_ms) / 1000
 
 
-def _jobs_among(sample: Sequence[bytes], names: Sequence[Queue]) -> dict[Queue, list[str]]:
+def _extract_job_ids(sample: Sequence[bytes], names: Sequence[Queue]) -> dict[Queue, list[str]]:
     """Extract possible job IDs from the sampled keys, grouped by queue."""
     jobs: dict[str, list[str]] = {queue.base: [] for queue in names}
     for key in sample:
         base, _colon, part = key.decode(errors="replace").rpartition(":")
-        if part and base in jobs and part not in keys.QUEUE_PARTS:
+        if part and base in jobs and part not in keys.QUEUE_KEY_SUFFIXES:
             jobs[base].append(part)
     return {queue: jobs[queue.base] for queue in names}
 
 
-def _job_commands(queue: Queue, ends: int) -> tuple[Command, ...]:
+def _build_job_commands(queue: Queue, ends: int) -> tuple[Command, ...]:
     key = queue.key
     return (
-        ("LRANGE", key("active"), 0, ACTIVE - 1),
+        ("LRANGE", key("active"), 0, ACTIVE_SAMPLE_SIZE - 1),
         ("LRANGE", key("wait"), 0, ends - 1),
         ("LRANGE", key("wait"), -ends, -1),
-        ("ZREVRANGE", key("completed"), 0, TOP - 1),
-        ("ZREVRANGE", key("failed"), 0, TOP - 1),
-        ("ZRANGE", key("repeat"), 0, ENDS - 1),
+        ("ZREVRANGE", key("completed"), 0, FINISHED_SAMPLE_SIZE - 1),
+        ("ZREVRANGE", key("failed"), 0, FINISHED_SAMPLE_SIZE - 1),
+        ("ZRANGE", key("repeat"), 0, WAITING_SAMPLE_SIZE - 1),
         ("EXISTS", key("stalled-check")),
         ("GET", key("id")),  # read last, so the counter covers every ID above
     )
 
 
-def _not_counted(
-    link: Link, queue: Queue, listed_ids: Collection[str], other_ids: Collection[str], counter: int
+def _find_custom_ids(
+    link: RedisConnection,
+    queue: Queue,
+    listed_ids: Collection[str],
+    other_ids: Collection[str],
+    counter: int,
 ) -> set[str]:
     """Return the numeric ids above the queue's id counter that the counter did not generate.
 
@@ -470,9 +512,13 @@ def _not_counted(
     high_ids = [
         job
         for job in {*listed_ids, *other_ids}
-        if Numbers.from_ids((job.encode(),)).given > counter
+        if HighestJobIds.from_ids((job.encode(),)).given > counter
     ]
-    options = ask(link, [("HGET", queue.key(job), "opts") for job in high_ids]) if high_ids else ()
+    options = (
+        execute_pipeline(link, [("HGET", queue.key(job), "opts") for job in high_ids])
+        if high_ids
+        else ()
+    )
     return {
         job
         for job, stored_options in zip(high_ids, options, strict=True)
@@ -485,45 +531,51 @@ def _not_counted(
 
 
 def _sample_jobs(
-    link: Link, snapshots: Mapping[Queue, QueueSample], jobs: Mapping[Queue, Sequence[str]]
+    link: RedisConnection,
+    snapshots: Mapping[Queue, QueueSample],
+    jobs: Mapping[Queue, Sequence[str]],
 ) -> dict[Queue, QueueSample]:
     """Sample jobs from several queues. `jobs` contains the IDs found so far."""
     samples, active_jobs, all_jobs = [], [], []
-    ends = providers.sample_size(link.address, ENDS)
-    replies = ask_each(link, (_job_commands(queue, ends) for queue in jobs))
+    ends = providers.sample_size(link.address, WAITING_SAMPLE_SIZE)
+    replies = execute_batches(link, (_build_job_commands(queue, ends) for queue in jobs))
     for queue, (*lists, stalled_check, counter) in zip(jobs, replies, strict=True):
-        active, head, tail, completed, failed, repeat = map(_ids, lists)
+        active, head, tail, completed, failed, repeat = map(_parse_job_ids, lists)
         listed_ids = {*head, *tail, *active, *completed, *failed}
         ids = {*listed_ids, *jobs[queue]}
-        ids -= _not_counted(link, queue, listed_ids, other_ids=jobs[queue], counter=count(counter))
+        ids -= _find_custom_ids(
+            link, queue, listed_ids, other_ids=jobs[queue], counter=as_int(counter)
+        )
         sample = replace(
             snapshots[queue],
-            counter=count(counter),
-            highest=Numbers.from_ids(job.encode() for job in ids).given,
+            counter=as_int(counter),
+            highest=HighestJobIds.from_ids(job.encode() for job in ids).given,
             active=frozenset(active),
-            twice=frozenset().union(*map(_repeated, (head, tail, active))),
-            legacy=tuple(job for job in repeat if REPEATED.fullmatch(job)),
+            twice=frozenset().union(*map(_find_duplicates, (head, tail, active))),
+            legacy=tuple(job for job in repeat if LEGACY_REPEAT_KEY_PATTERN.fullmatch(job)),
             is_checked=stalled_check == 1,
         )
         samples.append(sample)
         active_jobs.append(frozenset(active))
         all_jobs.append(frozenset((*active, *head, *tail)))
-    locks = _absent(link, samples, active_jobs, ":lock")
-    hashes = _absent(link, samples, all_jobs, "")
+    locks = _find_missing_keys(link, samples, active_jobs, ":lock")
+    hashes = _find_missing_keys(link, samples, all_jobs, "")
     return {
         sample.queue: replace(sample, unlocked=unlocked - missing, missing=missing)
         for sample, unlocked, missing in zip(samples, locks, hashes, strict=True)
     }
 
 
-def _absent(
-    link: Link, samples: Sequence[QueueSample], jobs: Sequence[frozenset[str]], part: str
+def _find_missing_keys(
+    link: RedisConnection, samples: Sequence[QueueSample], jobs: Sequence[frozenset[str]], part: str
 ) -> list[frozenset[str]]:
     """Return, for each queue, the job ids for which the key `<id><part>` does not exist."""
     # Usually all keys exist, which one EXISTS per queue proves. Otherwise each key is checked.
     jobs = list(jobs)
-    for start in range(0, len(jobs), QUEUES):
-        batch = [index for index in range(start, min(start + QUEUES, len(jobs))) if jobs[index]]
+    for start in range(0, len(jobs), QUEUE_BATCH_SIZE):
+        batch = [
+            index for index in range(start, min(start + QUEUE_BATCH_SIZE, len(jobs))) if jobs[index]
+        ]
         commands = [
             ("EXISTS", *(samples[index].queue.key(job + part) for job in jobs[index]))
             for index in batch
@@ -531,7 +583,7 @@ def _absent(
         for index, existing_keys in zip(batch, link.call_all(commands), strict=True):
             if existing_keys == len(jobs[index]):
                 jobs[index] = frozenset()
-    existing = ask_each(
+    existing = execute_batches(
         link,
         (
             [("EXISTS", sample.queue.key(job + part)) for job in ids]
@@ -544,10 +596,10 @@ def _absent(
     ]
 
 
-def _ids(reply: Reply) -> tuple[str, ...]:
-    return tuple(job for job in texts(reply) if not is_marker(job))
+def _parse_job_ids(reply: Reply) -> tuple[str, ...]:
+    return tuple(job for job in decode_strings(reply) if not is_marker(job))
 
 
-def _repeated(ids: Sequence[str]) -> frozenset[str]:
+def _find_duplicates(ids: Sequence[str]) -> frozenset[str]:
     """Return the duplicate IDs within a single reply, since jobs can move between replies."""
     return frozenset(job for job, times in Counter(ids).items() if times > 1)

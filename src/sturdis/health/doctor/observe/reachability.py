@@ -11,33 +11,33 @@ from sturdis.access.kubernetes import errors, session, streams
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.errors import ClusterError
-from sturdis.health.verify.checks.cluster import ANSWERS
-from sturdis.health.verify.checks.monitor import matches
+from sturdis.health.verify.checks.cluster import SERVER_REPLY_PREFIXES
+from sturdis.health.verify.checks.monitor import matches_selector
 from sturdis.health.verify.cluster_target import ping_from_new_pod
-from sturdis.model.facts import PingFromPod, Unseen
+from sturdis.model.facts import PingFromPod, Unavailable
 from sturdis.model.manifests import NETWORK_POLICY, POD, Manifest, Ref, is_ready
 from sturdis.model.render import metadata, objects, workload
 from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import Spec
 
-ANSWER_SECONDS = 5.0
+EXPORTER_TIMEOUT_SECONDS = 5.0
 """Timeout for reaching the exporter of a pod on an unresponsive node."""
 
-ALIVE = (*ANSWERS, "AUTH failed", "NOPERM")
+LIVE_REPLY_PREFIXES = (*SERVER_REPLY_PREFIXES, "AUTH failed", "NOPERM")
 """Reply prefixes that indicate a running server."""
 
 EXEC_SECONDS = 30.0
 """Timeout for sending PING from another pod of the deployment."""
 
 
-KUBELET_SECONDS = streams.HANDSHAKE_SECONDS
+KUBELET_TIMEOUT_SECONDS = streams.HANDSHAKE_SECONDS
 """Timeout for kubelet requests, matching the exec and port-forward timeout."""
 
-NO_CONNECTION = re.compile(r"dial|timeout|timed out")
+CONNECT_FAILURE_PATTERN = re.compile(r"dial|timeout|timed out")
 """Parts of the API server's message when it cannot connect to a kubelet."""
 
 
-def kubelet_error(cluster: Cluster, pod: Ref, container: str) -> str:
+def probe_kubelet(cluster: Cluster, pod: Ref, container: str) -> str:
     """Return why the pod's kubelet is unreachable, or "" if no failure was detected.
 
     A crashed node stays Ready for another 40 to 50s. During that time, requests for its pods hang,
@@ -46,37 +46,39 @@ def kubelet_error(cluster: Cluster, pod: Ref, container: str) -> str:
     Raises:
         ClusterError: The API server itself does not answer.
     """
-    path = f"{session.path(pod)}/log?container={container}&tailLines=1"
+    path = f"{session.resource_path(pod)}/log?container={container}&tailLines=1"
     try:
-        cluster.proxy_get(path, seconds=KUBELET_SECONDS)
+        cluster.proxy_get(path, seconds=KUBELET_TIMEOUT_SECONDS)
     except ClusterError as error:
         if error.code == "cluster.lost":
             cluster.get(pod)
-            return f"a request for the pod's log timed out after {KUBELET_SECONDS:.0f}s"
-        if error.code == "cluster.refused" and NO_CONNECTION.search(error.why):
+            return f"a request for the pod's log timed out after {KUBELET_TIMEOUT_SECONDS:.0f}s"
+        if error.code == "cluster.refused" and CONNECT_FAILURE_PATTERN.search(error.why):
             return error.why
     return ""
 
 
-def answers(cluster: Cluster, spec: Spec, pod: Manifest, *, may_start_pod: bool) -> bool | Unseen:
+def probe_pod(
+    cluster: Cluster, spec: Spec, pod: Manifest, *, may_start_pod: bool
+) -> bool | Unavailable:
     """Return whether a pod responds, or the reason it could not be probed."""
-    direct = _ask_exporter(cluster, spec, pod)
+    direct = _probe_exporter(cluster, spec, pod)
     if direct is True:
         return True
-    policies = _policies(cluster, spec, pod)
+    policies = _find_network_policies(cluster, spec, pod)
     if direct is False and not policies:
         return False
     ping = _ping(cluster, spec, pod, may_start_pod=may_start_pod)
-    return conclude(spec, policies, ping, direct=direct)
+    return evaluate_probes(spec, policies, ping, direct=direct)
 
 
-def conclude(
+def evaluate_probes(
     spec: Spec,
-    policies: Sequence[str] | Unseen,
-    ping: PingFromPod | Unseen,
+    policies: Sequence[str] | Unavailable,
+    ping: PingFromPod | Unavailable,
     *,
-    direct: bool | Unseen,
-) -> bool | Unseen:
+    direct: bool | Unavailable,
+) -> bool | Unavailable:
     """Decide from the probes' results whether a pod is alive; Unseen if they may be blocked.
 
     Args:
@@ -85,55 +87,63 @@ def conclude(
         policies: Names of the NetworkPolicies that restrict traffic to the pod.
         ping: The result of a PING from another pod, which the deployment's NetworkPolicy admits.
     """
-    if direct is True or (isinstance(ping, PingFromPod) and ping.reply.startswith(ALIVE)):
+    if direct is True or (
+        isinstance(ping, PingFromPod) and ping.reply.startswith(LIVE_REPLY_PREFIXES)
+    ):
         return True
-    if isinstance(policies, Unseen):
-        return Unseen(f"a NetworkPolicy may be blocking the check, and {policies.reason}")
+    if isinstance(policies, Unavailable):
+        return Unavailable(f"a NetworkPolicy may be blocking the check, and {policies.reason}")
     if not policies:
         return False if isinstance(ping, PingFromPod) else direct
     names = f"NetworkPolicy {', '.join(policies)}"
-    if isinstance(ping, Unseen):
-        return Unseen(f"{names} may be blocking the API server, and {ping.reason}")
-    return False if list(policies) == [spec.name] else Unseen(f"{names} may be blocking the check")
+    if isinstance(ping, Unavailable):
+        return Unavailable(f"{names} may be blocking the API server, and {ping.reason}")
+    return (
+        False
+        if list(policies) == [spec.name]
+        else Unavailable(f"{names} may be blocking the check")
+    )
 
 
-def _ask_exporter(cluster: Cluster, spec: Spec, pod: Manifest) -> bool | Unseen:
+def _probe_exporter(cluster: Cluster, spec: Spec, pod: Manifest) -> bool | Unavailable:
     name, port = pod["metadata"]["name"], workload.exporter_port(spec)
     path = f"/api/v1/namespaces/{spec.namespace}/pods/{name}:{port}/proxy/metrics"
     try:
-        cluster.proxy_get(path, seconds=ANSWER_SECONDS)
+        cluster.proxy_get(path, seconds=EXPORTER_TIMEOUT_SECONDS)
     except ClusterError as error:
         if error.code == "cluster.forbidden":
-            return Unseen(
+            return Unavailable(
                 f"the user of this context does not have permission to get pods/proxy for {name}"
             )
         is_api_error = error.code in {"cluster.unreachable", "cluster.denied"}
-        return errors.because(error) if is_api_error else False
+        return errors.to_unavailable(error) if is_api_error else False
     return True
 
 
-def _policies(cluster: Cluster, spec: Spec, pod: Manifest) -> Sequence[str] | Unseen:
+def _find_network_policies(
+    cluster: Cluster, spec: Spec, pod: Manifest
+) -> Sequence[str] | Unavailable:
     """Return the names of the policies that select a pod."""
     try:
         policies = cluster.list(NETWORK_POLICY, spec.namespace)
     except ClusterError as error:
-        return errors.because(error)
+        return errors.to_unavailable(error)
     labels = pod["metadata"].get("labels") or {}
     return [
         policy["metadata"]["name"]
         for policy in policies
-        if matches(policy["spec"].get("podSelector") or {}, labels)
+        if matches_selector(policy["spec"].get("podSelector") or {}, labels)
         if "Ingress" in policy["spec"].get("policyTypes", ["Ingress"])
     ]
 
 
 def _ping(
     cluster: Cluster, spec: Spec, pod: Manifest, *, may_start_pod: bool
-) -> PingFromPod | Unseen:
+) -> PingFromPod | Unavailable:
     """Send PING to a pod's server from another server's pod, or else from a new one."""
     address = (pod.get("status") or {}).get("podIP")
     if not address:
-        return Unseen("the pod has no IP address")
+        return Unavailable("the pod has no IP address")
     for number in metadata.pod_numbers(spec):
         ref = Ref(POD, metadata.pod_name(spec, number), spec.namespace)
         try:
@@ -143,16 +153,20 @@ def _ping(
         except ClusterError:  # try the next pod
             continue
     images = {container["name"]: container["image"] for container in pod["spec"]["containers"]}
-    if not may_start_pod or objects.CONTAINER not in images:
-        return Unseen("no temporary pod was started to check from inside the cluster")
-    return ping_from_new_pod(cluster, spec, images[objects.CONTAINER], address, port=REDIS_PORT)
+    if not may_start_pod or objects.SERVER_CONTAINER_NAME not in images:
+        return Unavailable("no temporary pod was started to check from inside the cluster")
+    return ping_from_new_pod(
+        cluster, spec, images[objects.SERVER_CONTAINER_NAME], address, port=REDIS_PORT
+    )
 
 
-def _ping_from(cluster: Cluster, peer: Ref, address: str) -> PingFromPod | Unseen:
-    command = ("sh", "-c", kubernetes_pod.ASK, "sh", address)
-    result = streams.run_program(cluster, peer, objects.CONTAINER, command, seconds=EXEC_SECONDS)
+def _ping_from(cluster: Cluster, peer: Ref, address: str) -> PingFromPod | Unavailable:
+    command = ("sh", "-c", kubernetes_pod.PING_SCRIPT, "sh", address)
+    result = streams.exec_in_pod(
+        cluster, peer, objects.SERVER_CONTAINER_NAME, command, seconds=EXEC_SECONDS
+    )
     lines = (line.split(" ", 1) for line in result.out.decode(errors="replace").splitlines())
     fields = {line[0]: line[1] for line in lines if len(line) > 1}
     if "reply" not in fields:
-        return Unseen(f"{peer} could not send a PING")
-    return kubernetes_pod.read_answer(fields)
+        return Unavailable(f"{peer} could not send a PING")
+    return kubernetes_pod.parse_ping_output(fields)

@@ -7,26 +7,26 @@ from typing import Protocol
 from msgspec import Struct
 
 from sturdis.access.bullmq.known_queues import KnownQueues
-from sturdis.access.redis.client import Link
-from sturdis.health.doctor.facts import OVERDUE_SECONDS, Client, ServerActivity
-from sturdis.health.doctor.history import LOCK_ERRORS, WITHHELD
+from sturdis.access.redis.client import RedisConnection
+from sturdis.health.doctor.facts import OVERDUE_SECONDS, ClientConnection, ServerActivity
+from sturdis.health.doctor.history import LOCK_ERROR_PREFIXES, REDACTED_ERROR_TEXT
 from sturdis.health.doctor.rules import outcomes
-from sturdis.model.bullmq.failures import REDACTION
+from sturdis.model.bullmq.failures import ERROR_REDACTOR
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 
 
-class Glance(Struct, frozen=True):
+class MasterSnapshot(Struct, frozen=True):
     """A master's INFO, connections and queue snapshots, read before any job is sampled."""
 
     at: float
     """The local time at which `info` was read."""
     info: Mapping[str, str]
-    clients: Sequence[Client] | Unseen
+    clients: Sequence[ClientConnection] | Unavailable
     queues: Sequence[QueueSnapshot]
 
 
-class Focus(Struct, frozen=True):
+class SamplingScope(Struct, frozen=True):
     """The queues on a master to examine in detail during this check."""
 
     queues: Collection[Queue] = ()
@@ -34,17 +34,17 @@ class Focus(Struct, frozen=True):
     """Whether to measure the server's load and disk even if no queue is examined."""
 
 
-class Guide(Protocol):
+class QueueSelector(Protocol):
     """Selects the queues to examine based on job events. Implemented by `watch`."""
 
-    def focus(self, link: Link, glance: Glance) -> Focus:
+    def focus(self, link: RedisConnection, glance: MasterSnapshot) -> SamplingScope:
         """Select the queues to examine. The selection is ignored during a full scan."""
 
-    def catch_up(self, link: Link) -> None:
+    def catch_up(self, link: RedisConnection) -> None:
         """Process the events that arrived on a master while it was sampled."""
 
 
-class Routine:
+class DoctorSession:
     """State shared by repeated runs of `doctor` on one target.
 
     Args:
@@ -58,7 +58,7 @@ class Routine:
         *,
         error_texts: bool = False,
         repeats: bool = True,
-        guide: Guide | None = None,
+        guide: QueueSelector | None = None,
     ) -> None:
         self.repeats, self.guide = repeats, guide
         self.checks_all_keys = False
@@ -76,17 +76,20 @@ class Routine:
         """
         if self.known:
             self.known.start_check(is_survey=is_survey or self.checks_all_keys)
-        redaction = REDACTION.set(str if self._error_texts else _of_library)
+        redaction = ERROR_REDACTOR.set(str if self._error_texts else _redact_error)
         try:
             yield self.samples
         finally:
-            REDACTION.reset(redaction)
+            ERROR_REDACTOR.reset(redaction)
             self.samples = []
 
 
-def _of_library(error: str) -> str:
+def _redact_error(error: str) -> str:
     """Return the part of an error that BullMQ or Bull wrote; a placeholder for any other error."""
-    if not error or error.startswith((*LOCK_ERRORS, outcomes.NO_HANDLER)):
+    if not error or error.startswith((*LOCK_ERROR_PREFIXES, outcomes.NO_HANDLER_ERROR)):
         return error
-    prefixes = (outcomes.STALLED, *(known_error.sign for known_error in outcomes.KNOWN_ERRORS))
-    return next((prefix for prefix in prefixes if error.startswith(prefix)), WITHHELD)
+    prefixes = (
+        outcomes.STALLED_ERROR,
+        *(known_error.sign for known_error in outcomes.KNOWN_ERRORS),
+    )
+    return next((prefix for prefix in prefixes if error.startswith(prefix)), REDACTED_ERROR_TEXT)

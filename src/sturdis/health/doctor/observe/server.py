@@ -8,56 +8,62 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from sturdis.access.bullmq.search import QueueSearch
-from sturdis.access.connect.server import Reached, enter
+from sturdis.access.bullmq.search import QueueSearchResult
+from sturdis.access.connect.server import ConnectedServer, connect_resolved
 from sturdis.access.local import clock, data_folder, process
 from sturdis.access.redis import budget, client
-from sturdis.access.redis.client import LINK_SECONDS, Link
+from sturdis.access.redis.client import MAX_CONNECTION_SECONDS, RedisConnection
 from sturdis.errors import TargetError
 from sturdis.health.doctor.facts import (
     NOT_SAMPLED,
-    Client,
-    Denial,
+    AclDenial,
+    ClientConnection,
     DiskSample,
     KeyCheck,
     Latency,
-    Load,
     QueueSamples,
     ServerActivity,
+    ServerLoadSample,
 )
 from sturdis.health.doctor.observe import activity as observe_activity
 from sturdis.health.doctor.observe import files as observe_files
 from sturdis.health.doctor.observe import queues as observe_queues
-from sturdis.health.doctor.observe.routine import Glance, Routine
+from sturdis.health.doctor.observe.routine import DoctorSession, MasterSnapshot
 from sturdis.health.doctor.rules import crashes, transactions
 from sturdis.health.doctor.rules.client_errors import BULLMQ_COMMANDS
 from sturdis.health.doctor.rules.data import DataFiles
-from sturdis.health.doctor.rules.server import RunningServer
+from sturdis.health.doctor.rules.server import InspectedServer
 from sturdis.health.verify.redis_target import RedisTarget
 from sturdis.model import providers, servers
 from sturdis.model import replies as infos
 from sturdis.model.address import Address
 from sturdis.model.aof import guard
 from sturdis.model.bullmq.queues import MemoryShare
-from sturdis.model.facts import Machine, NotVisible, ServerFacts, Unseen, not_searched
-from sturdis.model.replies import Command, ErrorReply, Reply, text
+from sturdis.model.facts import (
+    HostFacts,
+    NotVisible,
+    ServerFacts,
+    Unavailable,
+    failed_search_coverage,
+)
+from sturdis.model.replies import Command, ErrorReply, Reply, as_text
 from sturdis.model.target import ResolvedTarget
 
-SECONDS = 2.0
+SAMPLE_INTERVAL_SECONDS = 2.0
 """Time between the two samples: an idle worker fetches a job within milliseconds, and everysec
 starts an fsync each second."""
 
-DISK_SECONDS = 0.1
+DISK_POLL_SECONDS = 0.1
 """Time between two samples of the disk."""
 
 
-def watch_server(
+def sample_server(
     address: Address,
     *,
-    seconds: float = SECONDS,
+    seconds: float = SAMPLE_INTERVAL_SECONDS,
     turns: Callable[[], int | None] = lambda: None,
-    routine: Routine | None = None,
-) -> ServerActivity | Unseen:
+    routine: DoctorSession | None = None,
+) -> ServerActivity | Unavailable:
     """Sample a server twice.
 
     Args:
@@ -69,30 +75,40 @@ def watch_server(
     Raises:
         AccessError: The server refuses the credentials.
     """
-    routine = routine or Routine(repeats=False)
-    life_seconds = LINK_SECONDS
+    routine = routine or DoctorSession(repeats=False)
+    life_seconds = MAX_CONNECTION_SECONDS
     if not routine.repeats:  # a single run may check keys for longer
-        life_seconds += observe_queues.CHECKED_IF_SMALL.seconds
+        life_seconds += observe_queues.SMALL_SERVER_CHECK_BUDGET.seconds
     try:
-        with Link(address, life_seconds=life_seconds) as link:
-            activity = _sample(link, _Pause(link, seconds, turns), routine)
+        with RedisConnection(address, life_seconds=life_seconds) as link:
+            activity = _sample_activity(link, _SampleInterval(link, seconds, turns), routine)
     except TargetError as error:
-        return Unseen(f"{error.what}: {error.why}")
-    if not isinstance(activity, Unseen):
+        return Unavailable(f"{error.what}: {error.why}")
+    if not isinstance(activity, Unavailable):
         routine.samples.append(activity)
     return activity
 
 
 def _sample_queues(
-    link: Link, search: QueueSearch, snapshot: Glance, interval: "_Pause", routine: Routine
-) -> tuple[Sequence[QueueSamples] | Unseen, Sequence[MemoryShare] | Unseen, KeyCheck | Unseen]:
+    link: RedisConnection,
+    search: QueueSearchResult,
+    snapshot: MasterSnapshot,
+    interval: "_SampleInterval",
+    routine: DoctorSession,
+) -> tuple[
+    Sequence[QueueSamples] | Unavailable,
+    Sequence[MemoryShare] | Unavailable,
+    KeyCheck | Unavailable,
+]:
     """Examine all queues, or only the queues selected by `watch`."""
     selector, repeats = routine.guide, routine.repeats
     scope = selector.focus(link, snapshot) if selector else None
     names = scope.queues if scope and search.is_glance else None
     check, memory = observe_queues.check_sample(link, search, names, routine)
-    queues = client.seen(
-        lambda: observe_queues.watch_some(link, search, names, interval.wait, repeats=repeats)
+    queues = client.call_or_unavailable(
+        lambda: observe_queues.sample_selected_queues(
+            link, search, names, interval.wait, repeats=repeats
+        )
     )
     if scope and scope.is_timed and not interval.has_waited:
         interval.wait()
@@ -101,84 +117,93 @@ def _sample_queues(
     return queues, memory, check
 
 
-_LOADING = "LOADING: the server is loading its data, and refuses other commands until it is done"
+_LOADING_MESSAGE = (
+    "LOADING: the server is loading its data, and refuses other commands until it is done"
+)
 
 
-def _sample(link: Link, interval: "_Pause", routine: Routine) -> ServerActivity | Unseen:
-    before = counters(link)
-    if isinstance(before, Unseen):
+def _sample_activity(
+    link: RedisConnection, interval: "_SampleInterval", routine: DoctorSession
+) -> ServerActivity | Unavailable:
+    before = read_counters(link)
+    if isinstance(before, Unavailable):
         return before
     if before.get("loading") == "1":
-        return Unseen(_LOADING)
+        return Unavailable(_LOADING_MESSAGE)
     started_at, read_at = time.monotonic(), time.time()
     clients = partial(list_clients, link)
     earlier = clients()
     if not routine.repeats:
         interval.track_disconnects(earlier)
-    search = client.seen(lambda: observe_queues.search(link, known=routine.known))
-    queues: Sequence[QueueSamples] | Unseen
-    memory: Sequence[MemoryShare] | Unseen
-    check: KeyCheck | Unseen
-    if isinstance(search, Unseen):
+    search = client.call_or_unavailable(lambda: observe_queues.search(link, known=routine.known))
+    queues: Sequence[QueueSamples] | Unavailable
+    memory: Sequence[MemoryShare] | Unavailable
+    check: KeyCheck | Unavailable
+    if isinstance(search, Unavailable):
         queues = memory = check = search
-        coverage = not_searched(search)
+        coverage = failed_search_coverage(search)
         interval.wait()
     else:
-        coverage, snapshot = search.coverage, Glance(read_at, before, earlier, search.queues)
+        coverage, snapshot = (
+            search.coverage,
+            MasterSnapshot(read_at, before, earlier, search.queues),
+        )
         queues, memory, check = _sample_queues(
             link, search, snapshot, interval=interval, routine=routine
         )
-    after, latest = (counters(link), clients()) if interval.has_waited else (before, earlier)
+    after, latest = (read_counters(link), clients()) if interval.has_waited else (before, earlier)
     elapsed = time.monotonic() - started_at
-    has_time = elapsed < LINK_SECONDS / 2
+    has_time = elapsed < MAX_CONNECTION_SECONDS / 2
     # Both samples may fall into the gap between two connections of a reconnecting worker.
-    if not isinstance(earlier, Unseen):
+    if not isinstance(earlier, Unavailable):
         earlier = [*earlier, *interval.disconnected_clients]
     activity = ServerActivity(
         seconds=elapsed,
         before=before,
-        after=before if isinstance(after, Unseen) else after,
+        after=before if isinstance(after, Unavailable) else after,
         disk_samples=interval.disk_samples,
-        latencies=_latencies(link.call("LATENCY", "LATEST"), int(time.time())),
+        latencies=_parse_latencies(link.call("LATENCY", "LATEST"), int(time.time())),
         clients=latest,
         queues=queues,
         memory=memory,
         check=check,
         skipped=""
-        if isinstance(search, Unseen) or isinstance(queues, Unseen)
-        else observe_queues.left_out(search.databases, queues, coverage),
+        if isinstance(search, Unavailable) or isinstance(queues, Unavailable)
+        else observe_queues.describe_skipped(search.databases, queues, coverage),
         coverage=coverage,
-        denials=() if isinstance(after, Unseen) else _denials(link, after),
-        flushes=_flushes(before if isinstance(after, Unseen) else after),
-        skipped_at_start=_skipped_at_start(link, before),
-        denied_to_default=_denied_to_default(link, before, queues),
+        denials=() if isinstance(after, Unavailable) else _read_acl_denials(link, after),
+        flushes=_count_flushes(before if isinstance(after, Unavailable) else after),
+        skipped_at_start=_read_aof_replay_denials(link, before),
+        denied_to_default=_find_default_user_denials(link, before, queues),
         load=interval.load,
-        reconnects=observe_activity.follow_readers(earlier, latest, clients) if has_time else (),
+        reconnects=observe_activity.track_reconnects(earlier, latest, clients) if has_time else (),
         repeats=routine.repeats,
     )
     return interval.add_disconnects(activity)
 
 
-class _Pause:
+class _SampleInterval:
     """Measures disk activity and server load while waiting between two queue samples."""
 
-    def __init__(self, link: Link, seconds: float, turns: Callable[[], int | None]) -> None:
+    def __init__(
+        self, link: RedisConnection, seconds: float, turns: Callable[[], int | None]
+    ) -> None:
         self._link, self._seconds, self._count_fsync_waits = link, seconds, turns
         self.disk_samples: list[DiskSample] = []
-        self.load: Load | None = None
+        self.load: ServerLoadSample | None = None
         self.has_waited = False
-        self._disconnect_tracker: observe_activity.DepartureLog | None = None
+        self._disconnect_tracker: observe_activity.DisconnectTracker | None = None
 
-    def track_disconnects(self, clients: Sequence[Client] | Unseen) -> None:
+    def track_disconnects(self, clients: Sequence[ClientConnection] | Unavailable) -> None:
         """Poll the connections during each wait from now on, if that is cheap enough."""
-        if isinstance(clients, Unseen) or providers.bills_commands(self._link.address):
+        if isinstance(clients, Unavailable) or providers.is_billed_per_command(self._link.address):
             return
-        if len(clients) <= observe_activity.MOST_TRACKED:
+        if len(clients) <= observe_activity.MAX_TRACKED_CONNECTIONS:
             fetch_clients = partial(list_clients, self._link)
-            self._disconnect_tracker = observe_activity.DepartureLog(clients, fetch_clients)
+            self._disconnect_tracker = observe_activity.DisconnectTracker(clients, fetch_clients)
 
     @property
-    def disconnected_clients(self) -> list[Client]:
+    def disconnected_clients(self) -> list[ClientConnection]:
         """The named connections that closed during tracking."""
         departures = self._disconnect_tracker.get_disconnects() if self._disconnect_tracker else ()
         return [departure.client for departure in departures]
@@ -189,13 +214,13 @@ class _Pause:
             return activity
         activity = replace(activity, departures=log.get_disconnects())
         while crashes.needs_more_time(activity, log.elapsed_seconds):
-            clock.sleep(DISK_SECONDS)
+            clock.sleep(DISK_POLL_SECONDS)
             log.poll()
             activity = replace(activity, departures=log.get_disconnects())
         return activity
 
     def _ticks(self) -> Iterator[None]:
-        for _ in _pauses(time.monotonic() + self._seconds):
+        for _ in _tick_until(time.monotonic() + self._seconds):
             if self._disconnect_tracker:
                 self._disconnect_tracker.poll()
             yield
@@ -207,66 +232,76 @@ class _Pause:
             for _ in self._ticks():
                 pass
             return
-        started_at, before = time.monotonic(), counters(link)
+        started_at, before = time.monotonic(), read_counters(link)
         for _ in self._ticks():
             # Metered services expose no disk statistics.
-            if not providers.bills_commands(link.address):
+            if not providers.is_billed_per_command(link.address):
                 self.disk_samples.append(_sample_disk(link, self._count_fsync_waits))
-        after, seconds = counters(link), time.monotonic() - started_at
-        if not (isinstance(before, Unseen) or isinstance(after, Unseen)):
-            self.load = Load(seconds, before, after, observe_activity.slow_commands(link, after))
+        after, seconds = read_counters(link), time.monotonic() - started_at
+        if not (isinstance(before, Unavailable) or isinstance(after, Unavailable)):
+            self.load = ServerLoadSample(
+                seconds, before, after, observe_activity.read_slow_commands(link, after)
+            )
 
 
-def _flushes(info: Mapping[str, str]) -> dict[str, int]:
+def _count_flushes(info: Mapping[str, str]) -> dict[str, int]:
     names = ["flushall", "flushdb"]
     was_replica = info.get("role") != "master" or {"cmdstat_replicaof", "cmdstat_slaveof"} & {*info}
     if was_replica and servers.is_dragonfly(info):  # it counts each full sync as a FLUSHALL
         names.remove("flushall")
-    return {name: calls for name in names if (calls := infos.calls(info, name))}
+    return {name: calls for name in names if (calls := infos.sum_command_stats(info, name))}
 
 
-def counters(link: Link) -> Mapping[str, str] | Unseen:
+def read_counters(link: RedisConnection) -> Mapping[str, str] | Unavailable:
     """Return INFO merged with commandstats, read in one pipeline so that the counts agree."""
     info_reply, commands = link.call_all([("INFO",), ("INFO", "commandstats")])
     if isinstance(info_reply, ErrorReply):
-        return Unseen(f"INFO is refused: {info_reply.text}")
-    return infos.parse(text(info_reply)) | infos.parse(text(commands))
+        return Unavailable(f"INFO is refused: {info_reply.text}")
+    return infos.parse(as_text(info_reply)) | infos.parse(as_text(commands))
 
 
-ACL_ENTRIES = 32
+MAX_ACL_LOG_ENTRIES = 32
 
 
-def _denials(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...]:
-    if not any(infos.errors(info, word) for word in ("WRONGPASS", "NOPERM", "ERR")):
+def _read_acl_denials(link: RedisConnection, info: Mapping[str, str]) -> tuple[AclDenial, ...]:
+    if not any(infos.get_error_count(info, word) for word in ("WRONGPASS", "NOPERM", "ERR")):
         return ()  # within a script, a denial counts as ERR
-    log, users = link.call_all([("ACL", "LOG", ACL_ENTRIES), ("ACL", "USERS")])
+    log, users = link.call_all([("ACL", "LOG", MAX_ACL_LOG_ENTRIES), ("ACL", "USERS")])
     entries = log if isinstance(log, tuple) else ()
     # Ignore denials of Sturdis's own commands, which are unrelated to the application.
     own_name = f" name={infos.CLIENT_NAME} "
-    app_entries = (entry for entry in entries if own_name not in " ".join(infos.texts(entry)))
+    app_entries = (
+        entry for entry in entries if own_name not in " ".join(infos.decode_strings(entry))
+    )
     return tuple(
-        _denial(entry, infos.texts(users)) for entry in app_entries if isinstance(entry, tuple)
+        _parse_denial(entry, infos.decode_strings(users))
+        for entry in app_entries
+        if isinstance(entry, tuple)
     )
 
 
-LOADER = "id=18446744073709551615 "
+AOF_CLIENT_PREFIX = "id=18446744073709551615 "
 """The `client-info` prefix in ACL LOG for the internal client that replays the AOF."""
 
 
-def _skipped_at_start(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...] | Unseen:
-    if not infos.number(info, "unexpected_error_replies"):
+def _read_aof_replay_denials(
+    link: RedisConnection, info: Mapping[str, str]
+) -> tuple[AclDenial, ...] | Unavailable:
+    if not infos.get_int_field(info, "unexpected_error_replies"):
         return ()
     log = link.call("ACL", "LOG", 1 << 16)  # read everything, since these entries are the oldest
     if not isinstance(log, tuple):
-        return Unseen(f"ACL LOG is refused: {text(log)}")
+        return Unavailable(f"ACL LOG is refused: {as_text(log)}")
     entries = (entry for entry in log if isinstance(entry, tuple))
     loader_entries = (
-        entry for entry in entries if any(text(word).startswith(LOADER) for word in entry)
+        entry
+        for entry in entries
+        if any(as_text(word).startswith(AOF_CLIENT_PREFIX) for word in entry)
     )
-    return tuple(_denial(entry, ("default",)) for entry in loader_entries)
+    return tuple(_parse_denial(entry, ("default",)) for entry in loader_entries)
 
 
-WRITES = (
+BULLMQ_WRITE_COMMANDS = (
     "HSET f v", "HMSET f v", "HDEL f", "HINCRBY f 1", "RPUSH v", "RPOPLPUSH KEY", "LREM 1 v",
     "ZADD 1 v", "ZREM v", "ZPOPMIN", "XADD * f v", "XTRIM MAXLEN 1", "SADD v", "SREM v", "SET v",
     "INCR", "DEL", "RENAME KEY",
@@ -274,21 +309,21 @@ WRITES = (
 """Write commands used by BullMQ's scripts, with the first key omitted. Only passed to ACL DRYRUN.
 """
 
-MOST_QUEUES = 100
+MAX_DRY_RUN_QUEUES = 100
 """Maximum number of queues whose keys are tested with ACL DRYRUN."""
 
 
-def _denied_to_default(
-    link: Link, info: Mapping[str, str], queues: Sequence[QueueSamples] | Unseen
+def _find_default_user_denials(
+    link: RedisConnection, info: Mapping[str, str], queues: Sequence[QueueSamples] | Unavailable
 ) -> tuple[str, ...]:
     """Return the queue writes denied to the `default` user, when logged in as another user."""
-    if isinstance(queues, Unseen) or not queues or link.address.username in (None, "default"):
+    if isinstance(queues, Unavailable) or not queues or link.address.username in (None, "default"):
         return ()
-    if not transactions.is_checking(info):
+    if not transactions.has_aof_acl_bug(info):
         return ()
-    keys = [queue.queue.key("wait") for queue in queues[:MOST_QUEUES]]
+    keys = [queue.queue.key("wait") for queue in queues[:MAX_DRY_RUN_QUEUES]]
     commands: list[Command] = [("LPUSH", key, "v") for key in keys]
-    for name, *args in map(str.split, WRITES):
+    for name, *args in map(str.split, BULLMQ_WRITE_COMMANDS):
         commands.append((name, keys[0], *(keys[0] if word == "KEY" else word for word in args)))
     dry_runs = [("ACL", "DRYRUN", "default", *command) for command in commands]
     if isinstance(link.call(*dry_runs[0]), ErrorReply):  # no permission, or Redis 6
@@ -300,71 +335,73 @@ def _denied_to_default(
     return tuple(dict.fromkeys(denied))
 
 
-def _denial(entry: Sequence[Reply], users: Sequence[str]) -> Denial:
-    fields = dict(zip(map(text, entry[::2]), map(text, entry[1::2]), strict=False))
-    client_info = infos.parts(fields.get("client-info", ""), between=" ")
+def _parse_denial(entry: Sequence[Reply], users: Sequence[str]) -> AclDenial:
+    fields = dict(zip(map(as_text, entry[::2]), map(as_text, entry[1::2]), strict=False))
+    client_info = infos.parse_subfields(fields.get("client-info", ""), between=" ")
     user, age = fields.get("username", ""), fields.get("age-seconds", "").partition(".")[0]
-    return Denial(
+    return AclDenial(
         reason=fields.get("reason", ""),
         name=fields.get("object", ""),
         user=user if user in users else "",
         command="evalsha" if fields.get("context") == "lua" else client_info.get("cmd", ""),
         host=client_info.get("addr", "").rpartition(":")[0],
-        count=infos.number(fields, "count"),
+        count=infos.get_int_field(fields, "count"),
         age=int(age) if age.isdecimal() else 0,
         is_user_missing=bool(users) and user not in users,
     )
 
 
-def _pauses(deadline: float) -> Iterator[None]:
-    """Yield every `DISK_SECONDS` until the monotonic deadline, and at least once."""
+def _tick_until(deadline: float) -> Iterator[None]:
+    """Yield every `DISK_POLL_SECONDS` until the monotonic deadline, and at least once."""
     timer = threading.Event()
     while True:
-        timer.wait(min(DISK_SECONDS, max(0.0, deadline - time.monotonic())))
+        timer.wait(min(DISK_POLL_SECONDS, max(0.0, deadline - time.monotonic())))
         yield
         if time.monotonic() >= deadline:
             return
 
 
-def _sample_disk(link: Link, turns: Callable[[], int | None]) -> DiskSample:
+def _sample_disk(link: RedisConnection, turns: Callable[[], int | None]) -> DiskSample:
     count = turns()
     reply = client.info(link, "persistence")
-    info = {} if isinstance(reply, Unseen) else reply
+    info = {} if isinstance(reply, Unavailable) else reply
     return DiskSample(
         at=time.monotonic(),
         turns=count,
-        size=infos.number(info, "aof_current_size"),
+        size=infos.get_int_field(info, "aof_current_size"),
         is_syncing=info.get("aof_pending_bio_fsync", "0") not in {"", "0"},
     )
 
 
-def list_clients(link: Link) -> Sequence[Client] | Unseen:
+def list_clients(link: RedisConnection) -> Sequence[ClientConnection] | Unavailable:
     """Return the server's connections."""
-    return _clients(budget.call_all(link, [("CLIENT", "LIST")])[0], link.db)
+    return _parse_client_list(budget.call_all(link, [("CLIENT", "LIST")])[0], link.db)
 
 
-def _clients(reply: Reply, own_db: int) -> tuple[Client, ...] | Unseen:
+def _parse_client_list(reply: Reply, own_db: int) -> tuple[ClientConnection, ...] | Unavailable:
     if isinstance(reply, ErrorReply):
-        return Unseen(f"CLIENT LIST is refused: {reply.text}")
-    connections = [infos.parts(line, between=" ") for line in text(reply).splitlines()]
+        return Unavailable(f"CLIENT LIST is refused: {reply.text}")
+    connections = [infos.parse_subfields(line, between=" ") for line in as_text(reply).splitlines()]
     for fields in connections:
         if fields.get("name") == infos.CLIENT_NAME:
             del fields["name"]
             if fields.get("cmd") in BULLMQ_COMMANDS:  # not a producer or worker
                 del fields["cmd"]
     return tuple(
-        Client(
+        ClientConnection(
             address=fields.get("addr", ""),
             name=fields.get("name", ""),
-            idle=infos.number(fields, "idle"),
+            idle=infos.get_int_field(fields, "idle"),
             command=fields.get("cmd", "").lower(),
             flags=fields.get("flags", ""),
             library=fields.get("lib-name", ""),
-            pending=infos.number(fields, "omem"),
-            queued=infos.number(fields, "qbuf"),
+            pending=infos.get_int_field(fields, "omem"),
+            queued=infos.get_int_field(fields, "qbuf"),
             is_anonymous_resp3=fields.get("lib-name") == "" and fields.get("resp") == "3",
-            age=infos.number(fields, "age") if "age" in fields else None,
-            db=None if fields.get("db") in {None, str(own_db)} else infos.number(fields, "db"),
+            age=infos.get_int_field(fields, "age") if "age" in fields else None,
+            db=None
+            if fields.get("db") in {None, str(own_db)}
+            else infos.get_int_field(fields, "db"),
         )
         for fields in connections
         # Skip our own.
@@ -372,21 +409,23 @@ def _clients(reply: Reply, own_db: int) -> tuple[Client, ...] | Unseen:
     )
 
 
-def _latencies(reply: Reply, now: int) -> dict[str, Latency]:
+def _parse_latencies(reply: Reply, now: int) -> dict[str, Latency]:
     latencies = {}
     for event in reply if isinstance(reply, tuple) else ():
         match event:
             case (name, int() as timestamp, int() as last, int() as max_ms, *_more):
-                latencies[text(name)] = Latency(now - timestamp, last, max_ms)
+                latencies[as_text(name)] = Latency(now - timestamp, last, max_ms)
     return latencies
 
 
-def look(found: ResolvedTarget, *, has_spec: bool) -> RunningServer:
+def connect_and_inspect(found: ResolvedTarget, *, has_spec: bool) -> InspectedServer:
     """Connect to a resolved target and collect its facts."""
-    return observe(enter(found), has_spec=has_spec)
+    return inspect_server(connect_resolved(found), has_spec=has_spec)
 
 
-def observe(server: Reached, *, has_spec: bool, routine: Routine | None = None) -> RunningServer:
+def inspect_server(
+    server: ConnectedServer, *, has_spec: bool, routine: DoctorSession | None = None
+) -> InspectedServer:
     """Collect all facts about one server, without writing.
 
     Args:
@@ -398,7 +437,7 @@ def observe(server: Reached, *, has_spec: bool, routine: Routine | None = None) 
         TargetError: No Redis answers at the address.
         AccessError: The server refuses the credentials.
     """
-    routine = routine or Routine(repeats=False)
+    routine = routine or DoctorSession(repeats=False)
     address, local_server = server.address, server.running
     folder = Path(local_server.at.data) if local_server else None
     facts = RedisTarget(
@@ -411,45 +450,49 @@ def observe(server: Reached, *, has_spec: bool, routine: Routine | None = None) 
         watched_by=server.sentinels,
         known=routine.known,
     ).observe()
-    activity = _watch(address, facts, folder, routine)
-    log = "" if folder is None else data_folder.end(folder)
+    activity = _collect_activity(address, facts, folder, routine)
+    log = "" if folder is None else data_folder.read_log_tail(folder)
     # Periodic checks skip the files, because the read time grows with the dataset.
-    files = observe_files.NOT_HERE if routine.repeats else _files(address, facts, folder)
-    return RunningServer(target=server.name, server=facts, activity=activity, files=files, log=log)
+    files = (
+        observe_files.FILES_NOT_LOCAL if routine.repeats else _inspect_files(address, facts, folder)
+    )
+    return InspectedServer(
+        target=server.name, server=facts, activity=activity, files=files, log=log
+    )
 
 
-def _watch(
-    address: Address, facts: ServerFacts, folder: Path | None, routine: Routine
-) -> ServerActivity | Unseen:
-    if isinstance(facts.info, Unseen):
+def _collect_activity(
+    address: Address, facts: ServerFacts, folder: Path | None, routine: DoctorSession
+) -> ServerActivity | Unavailable:
+    if isinstance(facts.info, Unavailable):
         return NOT_SAMPLED
-    is_local = folder is not None or isinstance(facts.machine, Machine)
+    is_local = folder is not None or isinstance(facts.machine, HostFacts)
     pid = facts.info_or_empty.get("process_id", "")
     if not is_local or not pid.isdecimal():
-        return watch_server(address, routine=routine)
-    return watch_server(address, turns=lambda: process.turns(pid), routine=routine)
+        return sample_server(address, routine=routine)
+    return sample_server(address, turns=lambda: process.count_fsync_switches(pid), routine=routine)
 
 
-def _files(
+def _inspect_files(
     address: Address, facts: ServerFacts, folder: Path | None
-) -> DataFiles | NotVisible | Unseen:
+) -> DataFiles | NotVisible | Unavailable:
     """Check the files in `folder`, or if that is None in the `dir` of a local server."""
     if folder is not None:
-        return observe_files.look(folder, is_live=True)
+        return observe_files.inspect_aof(folder, is_live=True)
     config = facts.config if isinstance(facts.config, Mapping) else {}
-    if not isinstance(facts.machine, Machine) or config.get("appendonly") != "yes":
-        return observe_files.NOT_HERE
-    parts = _setting(address, "appenddirname") or guard.FOLDER
-    folder = Path(_setting(address, "dir"))
-    if not (folder / parts / guard.MANIFEST).exists():  # renamed, or in a container
-        return observe_files.NOT_HERE
-    return observe_files.look(folder, is_live=True, parts=parts)
+    if not isinstance(facts.machine, HostFacts) or config.get("appendonly") != "yes":
+        return observe_files.FILES_NOT_LOCAL
+    parts = _read_setting(address, "appenddirname") or guard.AOF_DIRNAME
+    folder = Path(_read_setting(address, "dir"))
+    if not (folder / parts / guard.MANIFEST_FILENAME).exists():  # renamed, or in a container
+        return observe_files.FILES_NOT_LOCAL
+    return observe_files.inspect_aof(folder, is_live=True, parts=parts)
 
 
-def _setting(address: Address, name: str) -> str:
+def _read_setting(address: Address, name: str) -> str:
     try:
-        with Link(address) as connection:
+        with RedisConnection(address) as connection:
             reply = connection.call("CONFIG", "GET", name)
     except TargetError:
         return ""
-    return text(reply[1]) if isinstance(reply, tuple) and reply else ""
+    return as_text(reply[1]) if isinstance(reply, tuple) and reply else ""

@@ -6,10 +6,10 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
-from sturdis.health.doctor.rules.advice import queue_task
-from sturdis.model.bullmq.queues import unfinished
+from sturdis.health.doctor.rules.advice import queue_command
+from sturdis.model.bullmq.queues import count_unfinished
 from sturdis.model.commands import Commands
-from sturdis.model.facts import ServerFacts, Unseen
+from sturdis.model.facts import ServerFacts, Unavailable
 from sturdis.model.report import Severity
 
 MIN_QUEUES = 1_000
@@ -18,21 +18,21 @@ MIN_QUEUES = 1_000
 MIN_QUEUES_READ = 250
 """Minimum number of unused queues needed to extrapolate to queues that were not read."""
 
-NO_EXPIRY = (
+NO_EXPIRY_ADVICE = (
     "do not set an expiry on these keys, and do not let the server evict them. That would also "
     "delete jobs"
 )
-ONE_QUEUE = (
+SINGLE_QUEUE_ADVICE = (
     "Use a single queue, and put the order or user ID in the job's data. Then call obliterate() "
     "on each old queue for which getJobCounts() shows no jobs"
 )
 
 
-def unused_queues(activity: ServerActivity) -> list[QueueSamples]:
+def find_unused_queues(activity: ServerActivity) -> list[QueueSamples]:
     """Return queues with no workers or unfinished jobs, if there are enough to report."""
-    if isinstance(activity.queues, Unseen) or len(activity.queues) < MIN_QUEUES_READ:
+    if isinstance(activity.queues, Unavailable) or len(activity.queues) < MIN_QUEUES_READ:
         return []
-    if isinstance(activity.clients, Unseen) or activity.after.get("role") == "slave":
+    if isinstance(activity.clients, Unavailable) or activity.after.get("role") == "slave":
         return []
     unused = [queue for queue in activity.queues if _is_unused(queue, activity)]
     count = len(unused) - activity.nameless_workers
@@ -41,14 +41,14 @@ def unused_queues(activity: ServerActivity) -> list[QueueSamples]:
 
 
 def _is_unused(queue: QueueSamples, activity: ServerActivity) -> bool:
-    if unfinished(queue.after.counts) or queue.expected.workers != "always":
+    if count_unfinished(queue.after.counts) or queue.expected.workers != "always":
         return False
     return not (queue.after.is_checked or activity.get_named_clients(queue.queue))
 
 
 def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield one diagnosis for all unused queues."""
-    if not (unused := unused_queues(activity)):
+    if not (unused := find_unused_queues(activity)):
         return
     empty_queues = [queue for queue in unused if not any(queue.after.counts.values())]
     evidence = (
@@ -57,13 +57,13 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
     )
     if activity.coverage.unread:
         evidence += f". Possible queues that were not read: {activity.coverage.unread:,}"
-    steps = [NO_EXPIRY]
+    steps = [NO_EXPIRY_ADVICE]
     # `queues repair` needs a job or an event to tell for how long a queue has been unused.
     repairable_queues = [
         queue for queue in unused if queue.after.events or any(queue.after.counts.values())
     ]
     if repairable_queues:
-        repair = queue_task(commands, "repair", repairable_queues[0].queue, "--abandoned")
+        repair = queue_command(commands, "repair", repairable_queues[0].queue, "--abandoned")
         steps.append(
             "To export and delete queues that have been unused for a week, pass their names to:\n"
             f"  {repair}"
@@ -75,18 +75,18 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
         seen=evidence,
         why="A queue's keys stay in Redis after close(). An application that creates a queue for "
         "each order, user or request eventually fills memory with them.",
-        do="\n".join((*steps, ONE_QUEUE)),
+        do="\n".join((*steps, SINGLE_QUEUE_ADVICE)),
     )
 
 
-def without_expiry_advice(diagnosis: Diagnosis, facts: ServerFacts) -> Diagnosis:
+def correct_expiry_advice(diagnosis: Diagnosis, facts: ServerFacts) -> Diagnosis:
     """Correct `keys.expiry` if the keys look like id counters of Bull under a custom prefix."""
-    examples = () if isinstance(facts.sample, Unseen) else facts.sample.examples
+    examples = () if isinstance(facts.sample, Unavailable) else facts.sample.examples
     if not examples or not all(key.endswith(":id") for key in examples):
         return diagnosis
     return replace(
         diagnosis,
         why=f"{diagnosis.why} These keys look like the ID counters that abandoned Bull queues "
         "leave behind.",
-        do=f"if these are Bull's ID counters, {NO_EXPIRY}\n{ONE_QUEUE}",
+        do=f"if these are Bull's ID counters, {NO_EXPIRY_ADVICE}\n{SINGLE_QUEUE_ADVICE}",
     )

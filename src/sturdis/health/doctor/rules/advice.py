@@ -5,25 +5,25 @@ from dataclasses import replace
 
 from msgspec import structs
 
-from sturdis.health.doctor.diagnosis import LESS_LIKELY, POSSIBLE, Diagnosis
+from sturdis.health.doctor.diagnosis import LESS_LIKELY_HEADING, POSSIBLE_CAUSE_LABEL, Diagnosis
 from sturdis.health.doctor.facts import ServerActivity
-from sturdis.health.verify.checks.advice import steps as steps  # noqa: PLC0414  for all rules
+from sturdis.health.verify.checks.advice import join_steps as join_steps  # noqa: PLC0414  for all rules
 from sturdis.model import address, replies
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
-from sturdis.text.units import counted, listed, printable
+from sturdis.text.units import format_list, make_printable, pluralize
 
-SHOWN = 5
+MAX_IDS_SHOWN = 5
 """Maximum number of ids listed in a message."""
 
 
-def queue_task(commands: Commands, task: str, queue: Queue, *words: str) -> str:
+def queue_command(commands: Commands, task: str, queue: Queue, *words: str) -> str:
     """Return a command such as `sturdis queues retry bull:mails`, for the queue's database."""
-    return in_database(commands, queue.db, f"queues {task}", queue.base, *words)
+    return format_db_command(commands, queue.db, f"queues {task}", queue.base, *words)
 
 
-def in_database(commands: Commands, db: int | None, verb: str, *words: str) -> str:
+def format_db_command(commands: Commands, db: int | None, verb: str, *words: str) -> str:
     """Return a Sturdis command for database `db`, or for the target's own if that is None."""
     if db is None:
         return commands.sturdis(verb, *words)
@@ -35,47 +35,47 @@ def in_database(commands: Commands, db: int | None, verb: str, *words: str) -> s
     return replace(commands, address=url).sturdis(verb, *words)
 
 
-def on_key(commands: Commands, queue: Queue, name: str, part: str, *words: str) -> str:
+def format_key_command(commands: Commands, queue: Queue, name: str, part: str, *words: str) -> str:
     """Return a Redis command for a key of the queue."""
     return commands.redis(name, queue.key(part), *words, db=queue.db)
 
 
-def since(activity: ServerActivity, age: float | None) -> float | None:
+def age_to_timestamp(activity: ServerActivity, age: float | None) -> float | None:
     """Return the time `age` seconds before the second sample, by the server's clock, if known."""
-    now = replies.number(activity.after, "server_time_usec") / 1e6
+    now = replies.get_int_field(activity.after, "server_time_usec") / 1e6
     return round(now - max(0, age), 3) if now and age is not None else None
 
 
-def sentences(*parts: str) -> str:
+def join_sentences(*parts: str) -> str:
     """Join the non-empty parts as sentences, without a final period."""
-    return steps(*parts).replace("\n", ". ")
+    return join_steps(*parts).replace("\n", ". ")
 
 
-def some(ids: Iterable[str]) -> str:
+def format_ids(ids: Iterable[str]) -> str:
     """Format ids as a short sorted list, ending with the number of those left out."""
     # Escape newlines so that an ID cannot be mistaken for a line of advice.
-    return listed(sorted(map(printable, ids)), SHOWN)
+    return format_list(sorted(map(make_printable, ids)), MAX_IDS_SHOWN)
 
 
-def jobs_are(count: int) -> str:
+def format_jobs_with_verb(count: int) -> str:
     """Return `1 job is` or `2 jobs are`."""
-    return counted(count, "job is", "jobs are")
+    return pluralize(count, "job is", "jobs are")
 
 
-def as_history(diagnosis: Diagnosis, headline: str) -> Diagnosis:
+def mark_resolved(diagnosis: Diagnosis, headline: str) -> Diagnosis:
     """Return a copy of the diagnosis marked as resolved, which ranks below active problems."""
     return structs.replace(diagnosis, severity=Severity.MINOR, what=headline, is_over=True)
 
 
-def possible(causes: Iterable[str]) -> str:
+def format_possible_causes(causes: Iterable[str]) -> str:
     """Format a list of equally plausible causes, all of which are always shown."""
     first, *others = causes
     if not others:
-        return f"{POSSIBLE}: {first}."
-    return "\n".join((f"{POSSIBLE}s:", *(f"- {cause}" for cause in (first, *others))))
+        return f"{POSSIBLE_CAUSE_LABEL}: {first}."
+    return "\n".join((f"{POSSIBLE_CAUSE_LABEL}s:", *(f"- {cause}" for cause in (first, *others))))
 
 
-def likely(cause: str, others: Iterable[str] = ()) -> str:
+def format_likely_cause(cause: str, others: Iterable[str] = ()) -> str:
     """Format the most likely cause. The other causes are only shown with `--verbose`."""
     rest = [f"- {other}" for other in others]
-    return "\n".join((f"Likely cause: {cause}.", *([LESS_LIKELY, *rest] if rest else ())))
+    return "\n".join((f"Likely cause: {cause}.", *([LESS_LIKELY_HEADING, *rest] if rest else ())))

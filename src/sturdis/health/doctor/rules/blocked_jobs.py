@@ -3,30 +3,37 @@
 import math
 from collections.abc import Iterator, Sequence
 
-from sturdis.health.doctor.clients import Library, library_of
+from sturdis.health.doctor.clients import ClientLibrary, detect_library
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.facts import Client, QueueSamples, ServerActivity
-from sturdis.health.doctor.history import History, Job
+from sturdis.health.doctor.facts import ClientConnection, QueueSamples, ServerActivity
+from sturdis.health.doctor.history import RecentQueueHistory, SampledJob
 from sturdis.health.doctor.rules import memory, timeline
-from sturdis.health.doctor.rules.advice import jobs_are, on_key, possible, queue_task, since, some
+from sturdis.health.doctor.rules.advice import (
+    age_to_timestamp,
+    format_ids,
+    format_jobs_with_verb,
+    format_key_command,
+    format_possible_causes,
+    queue_command,
+)
 from sturdis.health.doctor.rules.workers import (
-    CHECK_SECONDS,
-    CLOCK_SECONDS,
-    NOT_NOW,
-    RECONNECT_SECONDS,
+    FREE_MEMORY_FIRST_ADVICE,
+    MAX_RECONNECT_SECONDS,
+    MIN_CLOCK_SKEW_SECONDS,
+    STALLED_INTERVAL_SECONDS,
 )
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
-from sturdis.text.units import capitalized, counted, lasting, printable
+from sturdis.text.units import capitalize, format_duration, make_printable, pluralize
 
-LOCK_SECONDS = 120
+LONG_LOCK_SECONDS = 120
 """Locks with a longer TTL are reported, because they delay job recovery."""
 
-SAME_TIME_SECONDS = 2
+AGE_TOLERANCE_SECONDS = 2
 """Tolerance when comparing a job's start with a connection's age, which is in whole seconds."""
 
-POSTPONED_SECONDS = 10 * 365 * 86_400
+MAX_PLAUSIBLE_DELAY_SECONDS = 10 * 365 * 86_400
 """A longer delay is assumed to be a timestamp that was passed by mistake."""
 
 
@@ -34,26 +41,28 @@ def diagnose(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
     """Yield findings for stalled, locked, postponed or expiring jobs, and for clock skew."""
-    history = queue.history or History()
-    yield from _stalled(queue, activity, commands)
-    yield from list(_locked(queue, history, activity, commands)) or _unattended(queue, activity)
-    yield from _postponed(queue, history, activity, commands)
-    yield from _future(queue, history, commands)
-    yield from _expiring(queue, history, commands)
+    history = queue.history or RecentQueueHistory()
+    yield from _diagnose_stalled_jobs(queue, activity, commands)
+    yield from list(
+        _diagnose_stale_locks(queue, history, activity, commands)
+    ) or _report_jobs_without_worker(queue, activity)
+    yield from _diagnose_excessive_delays(queue, history, activity, commands)
+    yield from _diagnose_clock_skew(queue, history, commands)
+    yield from _diagnose_expiring_jobs(queue, history, commands)
 
 
-def _stalled(
+def _diagnose_stalled_jobs(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
     if not (ids := queue.before.unlocked & queue.after.unlocked):
         return
     evidence = (
         f"{queue.name}: no lock on {len(ids)} of "
-        f"{counted(len(queue.after.active or ()), 'active job')} (IDs: {some(ids)})"
+        f"{pluralize(len(queue.after.active or ()), 'active job')} (IDs: {format_ids(ids)})"
     )
-    severity, why, advice = _recovery(queue, activity, commands)
+    severity, why, advice = _evaluate_stall_recovery(queue, activity, commands)
     causes = ["the worker stopped", "the worker lost its connection"]
-    if timeline.completes_steadily(queue, activity):
+    if timeline.has_steady_completions(queue, activity):
         evidence += ". The only worker kept completing other jobs"
         causes = [
             "the worker got an error when it stored the job's result or failure",
@@ -66,51 +75,55 @@ def _stalled(
         severity=severity,
         what="active jobs have lost their lock",
         seen=evidence,
-        why=f"{why}\n{possible(causes)}",
-        do=NOT_NOW if memory.is_full(activity) else advice,
+        why=f"{why}\n{format_possible_causes(causes)}",
+        do=FREE_MEMORY_FIRST_ADVICE if memory.is_full(activity) else advice,
         now=True,
     )
 
 
-def _unattended(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+def _report_jobs_without_worker(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
     """Yield a note on active jobs whose worker is not connected, while their locks still hold."""
-    if isinstance(activity.clients, Unseen) or activity.after.get("role") == "slave":
+    if isinstance(activity.clients, Unavailable) or activity.after.get("role") == "slave":
         return
     if activity.get_workers(queue.queue) or activity.nameless_workers:
         return
     active = set(queue.before.active or ()) & set(queue.after.active or ())
     if locked := active - queue.after.unlocked:
         yield (
-            f"{queue.name}: {jobs_are(len(locked))} active, but no worker was found for this "
+            f"{queue.name}: {format_jobs_with_verb(len(locked))} active, but no worker was found for this "
             "queue. If the worker was killed, start a new one. Active jobs stall when their "
             "locks expire. They then run again or fail, depending on maxStalledCount (in n8n, "
             "they fail)"
         )
 
 
-def _recovery(
+def _evaluate_stall_recovery(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> tuple[Severity, str, str]:
     """Return whether a worker will recover the stalled jobs: severity, reason and advice."""
     workers, check_ttl = activity.get_workers(queue.queue), queue.standstill.checked
-    library = library_of(queue, activity)
+    library = detect_library(queue, activity)
     oldest = max((math.inf if worker.age is None else worker.age for worker in workers), default=0)
-    if check_ttl is not None and check_ttl > LOCK_SECONDS:
-        expiry = "never expires" if check_ttl == math.inf else f"expires in {lasting(check_ttl)}"
+    if check_ttl is not None and check_ttl > LONG_LOCK_SECONDS:
+        expiry = (
+            "never expires" if check_ttl == math.inf else f"expires in {format_duration(check_ttl)}"
+        )
         why = (
             "Workers skip the check for stalled jobs while the queue's stalled-check key exists, "
             f"and that key {expiry}."
         )
-        delete_command = on_key(commands, queue.queue, "del", "stalled-check")
+        delete_command = format_key_command(commands, queue.queue, "del", "stalled-check")
         option_advice = library.format_option_advice("stalled_interval")
         advice = (
             f"delete the key to allow the next check:\n  {delete_command}\n"
-            f"Then restart the workers\n{capitalized(option_advice)}"
+            f"Then restart the workers\n{capitalize(option_advice)}"
         )
         return Severity.SERIOUS, why, advice
     if workers and all(worker.is_blocked for worker in workers) and queue.is_stalled_check_missing:
-        why, advice = _checks_are_off(queue, library)
-        if oldest <= CHECK_SECONDS:  # A previous worker's key may have blocked the check.
+        why, advice = _explain_disabled_checks(queue, library)
+        if (
+            oldest <= STALLED_INTERVAL_SECONDS
+        ):  # A previous worker's key may have blocked the check.
             why = f"The workers have just started and may still recover these jobs. {why}"
             advice = f"wait a minute. If the jobs still have no lock, {advice}"
         return Severity.SERIOUS, why, advice
@@ -127,12 +140,12 @@ def _recovery(
         return Severity.SERIOUS, why, "restart the workers, unless they have only just started"
     if workers or (check_ttl is not None and activity.has_unnamed_clients):
         why = (
-            f"A worker detects stalled jobs within two checks ({CHECK_SECONDS}s apart) and runs "
+            f"A worker detects stalled jobs within two checks ({STALLED_INTERVAL_SECONDS}s apart) and runs "
             "them again. Jobs that exceed maxStalledCount fail instead. By default that happens "
             "on the second stall, or on the first if maxStalledCount is 0, as in n8n. With "
             "removeOnFail, those failed jobs are deleted."
         )
-        show = queue_task(commands, "show", queue.queue)
+        show = queue_command(commands, "show", queue.queue)
         return Severity.MINOR, why, f"wait a minute, then check the queue again:\n  {show}"
     why = "Only a worker can recover stalled jobs, and no worker is connected to this queue."
     return (
@@ -142,7 +155,7 @@ def _recovery(
     )
 
 
-def _checks_are_off(queue: QueueSamples, library: Library) -> tuple[str, str]:
+def _explain_disabled_checks(queue: QueueSamples, library: ClientLibrary) -> tuple[str, str]:
     """Return the cause and the advice for idle workers that never check for stalled jobs."""
     why = "Workers are connected, but they are not checking for stalled jobs"
     if library.client == "python":
@@ -158,41 +171,45 @@ def _checks_are_off(queue: QueueSamples, library: Library) -> tuple[str, str]:
     return f"{why}.", advice
 
 
-def _head_start(job: Job, history: History, workers: Sequence[Client], uptime: int) -> float:
+def _compute_fetch_lead(
+    job: SampledJob, history: RecentQueueHistory, workers: Sequence[ClientConnection], uptime: int
+) -> float:
     """Return how many seconds before the oldest worker connected the job was fetched."""
     fetch_ages = [event.age for event in history.filter_events("active") if event.job == job.id]
     predates_server = min(fetch_ages, default=job.started or 0) > uptime
     oldest = max(
         (math.inf if worker.age is None else worker.age for worker in workers), default=-math.inf
     )
-    if predates_server and oldest >= uptime - RECONNECT_SECONDS:
+    if predates_server and oldest >= uptime - MAX_RECONNECT_SECONDS:
         return -math.inf  # its worker may have held it across the server's restart
     return (job.started or 0) - oldest
 
 
-def _locked(
-    queue: QueueSamples, history: History, activity: ServerActivity, commands: Commands
+def _diagnose_stale_locks(
+    queue: QueueSamples, history: RecentQueueHistory, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
     """Yield a diagnosis for long-lived locks that predate every worker connection."""
-    long_locked_jobs = [job for job in history.active if (job.lock or 0) > LOCK_SECONDS]
-    if not long_locked_jobs or isinstance(activity.clients, Unseen):
+    long_locked_jobs = [job for job in history.active if (job.lock or 0) > LONG_LOCK_SECONDS]
+    if not long_locked_jobs or isinstance(activity.clients, Unavailable):
         return
     named_workers = activity.get_workers(queue.queue)
     workers, uptime = (
         named_workers or activity.workers.get("", ()),
         activity.get_info_number("uptime_in_seconds"),
     )
-    leads = {job: _head_start(job, history, workers, uptime) for job in long_locked_jobs}
+    leads = {job: _compute_fetch_lead(job, history, workers, uptime) for job in long_locked_jobs}
     # Ages are whole seconds, so a replacement that starts at once looks like the first worker.
     is_certain = any(lead > 1 for lead in leads.values())
-    jobs = [job for job, lead in leads.items() if lead > (1 if is_certain else -SAME_TIME_SECONDS)]
+    jobs = [
+        job for job, lead in leads.items() if lead > (1 if is_certain else -AGE_TOLERANCE_SECONDS)
+    ]
     if not jobs:
         return
     longest = max(job.lock or 0 for job in jobs)
-    expiry = "with no expiry" if longest == math.inf else f"for up to another {lasting(longest)}"
-    evidence = (
-        f"{queue.name}: {jobs_are(len(jobs))} locked {expiry} ({some(job.id for job in jobs)})"
+    expiry = (
+        "with no expiry" if longest == math.inf else f"for up to another {format_duration(longest)}"
     )
+    evidence = f"{queue.name}: {format_jobs_with_verb(len(jobs))} locked {expiry} ({format_ids(job.id for job in jobs)})"
     locks = (queue.queue.key(f"{job.id}:lock") for job in jobs)
     unlock = commands.redis("del", *locks, db=queue.queue.db)
     if not is_certain:
@@ -203,7 +220,7 @@ def _locked(
             f"  {unlock}"
         )
         return
-    option_advice = library_of(queue, activity).format_option_advice("shorter_lock")
+    option_advice = detect_library(queue, activity).format_option_advice("shorter_lock")
     worker_note = "Every current worker connected after these jobs were picked up"
     yield Diagnosis(
         id="jobs.locked",
@@ -216,21 +233,25 @@ def _locked(
         do="only if the original worker is gone, delete the locks so that another worker can run "
         "the jobs (otherwise they will run twice):\n"
         f"  {unlock}\n"
-        f"{capitalized(option_advice)}",
-        since=since(activity, max(job.started or 0 for job in jobs) or None),
+        f"{capitalize(option_advice)}",
+        since=age_to_timestamp(activity, max(job.started or 0 for job in jobs) or None),
     )
 
 
-def _postponed(
-    queue: QueueSamples, history: History, activity: ServerActivity, commands: Commands
+def _diagnose_excessive_delays(
+    queue: QueueSamples, history: RecentQueueHistory, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
-    jobs = [job for job in history.delayed if (job.due or 0) > POSTPONED_SECONDS and not job.error]
+    jobs = [
+        job
+        for job in history.delayed
+        if (job.due or 0) > MAX_PLAUSIBLE_DELAY_SECONDS and not job.error
+    ]
     if not jobs:
         return
     years = min(job.due or 0 for job in jobs) / (365 * 86_400)
-    promote = queue_task(commands, "promote", queue.queue, jobs[0].id)
+    promote = queue_command(commands, "promote", queue.queue, jobs[0].id)
     fix = "pass the delay in milliseconds from now, not as a timestamp"
-    if library_of(queue, activity).is_node_bullmq:
+    if detect_library(queue, activity).is_node_bullmq:
         fix = (
             "pass `delay: time - Date.now()` when you add a job, and call job.changeDelay() on "
             "the existing jobs"
@@ -239,17 +260,19 @@ def _postponed(
         id="jobs.postponed",
         severity=Severity.SERIOUS,
         what="delayed jobs are due decades from now",
-        seen=f"{queue.name}: {len(jobs)} of {counted(len(history.delayed), 'sampled delayed job')} "
-        f"will not run for at least {years:.0f} years ({some(job.id for job in jobs)})",
+        seen=f"{queue.name}: {len(jobs)} of {pluralize(len(history.delayed), 'sampled delayed job')} "
+        f"will not run for at least {years:.0f} years ({format_ids(job.id for job in jobs)})",
         why="The delay option is a number of milliseconds from now. Passing a timestamp instead "
         "delays the job by the time elapsed since 1970. This is not a problem if you use a "
         "very long delay on purpose, to hold jobs until you promote them.",
         do=f"{fix}\nTo run the first of these jobs now, promote it:\n  {promote}",
-        since=since(activity, max(job.added or 0 for job in jobs) or None),
+        since=age_to_timestamp(activity, max(job.added or 0 for job in jobs) or None),
     )
 
 
-def _future(queue: QueueSamples, history: History, commands: Commands) -> Iterator[Diagnosis]:
+def _diagnose_clock_skew(
+    queue: QueueSamples, history: RecentQueueHistory, commands: Commands
+) -> Iterator[Diagnosis]:
     """Yield a diagnosis if a client wrote a timestamp that is ahead of the server's clock."""
     jobs = history.jobs
     producer_ages = [job.added for job in jobs if not job.is_scheduled]
@@ -263,12 +286,12 @@ def _future(queue: QueueSamples, history: History, commands: Commands) -> Iterat
         ),
     ):
         skew = -min((age for age in ages if age is not None), default=0)
-        if skew > CLOCK_SECONDS:
+        if skew > MIN_CLOCK_SKEW_SECONDS:
             yield Diagnosis(
                 id="clients.clock",
                 severity=Severity.MINOR,
                 what=f"a {role}'s clock is ahead of the server's",
-                seen=f"{queue.name}: a {role} wrote a timestamp that is {lasting(skew)} in the future",
+                seen=f"{queue.name}: a {role} wrote a timestamp that is {format_duration(skew)} in the future",
                 why=f"{effect}, unless the server's clock is wrong instead.",
                 do="synchronize the clocks of your producers, workers and Redis server with NTP\n"
                 "Check the server's clock:\n"
@@ -277,7 +300,9 @@ def _future(queue: QueueSamples, history: History, commands: Commands) -> Iterat
             )
 
 
-def _expiring(queue: QueueSamples, history: History, commands: Commands) -> Iterator[Diagnosis]:
+def _diagnose_expiring_jobs(
+    queue: QueueSamples, history: RecentQueueHistory, commands: Commands
+) -> Iterator[Diagnosis]:
     jobs = [job for job in history.pending if job.expiry is not None]
     if not jobs:
         return
@@ -287,11 +312,11 @@ def _expiring(queue: QueueSamples, history: History, commands: Commands) -> Iter
         severity=Severity.SERIOUS,
         what="unfinished jobs have a TTL and will lose their data",
         seen=f"{queue.name}: a TTL is set on {len(jobs)} of "
-        f"{counted(len(history.pending), 'sampled job')}. Job {printable(first.id)} expires in "
-        f"{lasting(first.expiry or 0)}",
+        f"{pluralize(len(history.pending), 'sampled job')}. Job {make_printable(first.id)} expires in "
+        f"{format_duration(first.expiry or 0)}",
         why="BullMQ never sets a TTL on jobs, so another client set it. When the key expires, the "
         "job's data is deleted but its ID stays in the queue.",
         do="remove the TTL to keep this job:\n"
-        f"  {on_key(commands, queue.queue, 'persist', first.id)}\n"
+        f"  {format_key_command(commands, queue.queue, 'persist', first.id)}\n"
         "Use removeOnComplete and removeOnFail instead of EXPIRE",
     )

@@ -4,35 +4,35 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.facts import Denial, ServerActivity
-from sturdis.health.doctor.rules.advice import as_history
-from sturdis.health.doctor.rules.workers import NO_WORKER
+from sturdis.health.doctor.facts import AclDenial, ServerActivity
+from sturdis.health.doctor.rules.advice import mark_resolved
+from sturdis.health.doctor.rules.workers import NO_WORKER_MESSAGE
 from sturdis.health.verify.checks.server_errors import (
-    CAUSES,
-    FAILED_SNAPSHOT,
-    REFUSALS,
-    judge_pause,
+    ADVICE_BY_ERROR,
+    CAUSE_CHECKS_BY_ERROR,
+    FAILED_SNAPSHOT_ADVICE,
+    diagnose_write_pause,
 )
-from sturdis.health.verify.checks.settings import WHERE_MANAGED, hidden_settings
+from sturdis.health.verify.checks.settings import DEFAULT_SETTINGS_LOCATION, explain_hidden_settings
 from sturdis.model import replies
 from sturdis.model.commands import Commands
-from sturdis.model.facts import ServerFacts, Unseen
-from sturdis.model.precautions import RESTORE_FIRST
+from sturdis.model.facts import ServerFacts, Unavailable
+from sturdis.model.precautions import RESTORE_FIRST_MESSAGE
 from sturdis.model.report import Severity
-from sturdis.text.units import counted, lasting, listed, printable
+from sturdis.text.units import format_duration, format_list, make_printable, pluralize
 
-RETRY_LOOP = 100
+RETRY_LOOP_ERROR_RATE = 100
 """Errors per second that indicate a retry loop. One blocked worker generates 10,000."""
 
-REPEATED = 3
+MIN_REPEATED_ERRORS = 3
 """Minimum number of errors that indicates a retrying program rather than a person's typo."""
 
-RECENT_SECONDS = 60
+MAX_DENIAL_AGE_SECONDS = 60
 """Older ACL LOG entries are ignored, since BullMQ reconnects at least every 20s."""
 
-SHOWN = 3
+MAX_DENIALS_SHOWN = 3
 """Maximum number of ACL LOG entries listed in a finding."""
 
 BULLMQ_COMMANDS = frozenset({"eval", "evalsha", "bzpopmin", "brpoplpush", "xread"})
@@ -41,33 +41,35 @@ BULLMQ_COMMANDS = frozenset({"eval", "evalsha", "bzpopmin", "brpoplpush", "xread
 TOO_MANY_CLIENTS = "max number of clients reached"
 """The reply to a connection beyond maxclients (Redis 7.0 to 8.0, Valkey 8.1 to 9.1)."""
 
-HAVE_RULES = ("ERR", "NOAUTH", "NOPERM", "NOSCRIPT", "WRONGPASS", "WRONGTYPE")
-"""Error codes other than `REFUSALS` that this module or `scripts.failing` diagnoses."""
+HANDLED_ERROR_CODES = ("ERR", "NOAUTH", "NOPERM", "NOSCRIPT", "WRONGPASS", "WRONGTYPE")
+"""Error codes other than `ADVICE_BY_ERROR` that this module or `scripts.failing` diagnoses."""
 
 ERROR_COUNTERS = ("failed_calls", "rejected_calls")
 
-NO_CLUSTER_CLIENT = (
+NON_CLUSTER_CLIENT_MESSAGE = (
     "Repeated MOVED errors mean that a client is connected to this Redis Cluster without cluster "
     "mode."
 )
 
-STOPS_WRITES = ids_with(Trait.STOPS_WRITES)
+WRITE_BLOCKING_IDS = get_ids_with_trait(FindingTrait.STOPS_WRITES)
 
-SYMPTOMS = ids_with(Trait.BLAMES_WORKERS)
+WORKER_SYMPTOM_IDS = get_ids_with_trait(FindingTrait.BLAMES_WORKERS)
 
 
-def without_symptoms(
+def suppress_symptoms(
     of_queues: Iterable[Diagnosis], of_server: Sequence[Diagnosis]
 ) -> list[Diagnosis]:
     """Filter out the queue diagnoses that are explained by the server rejecting writes."""
-    is_stopped = any(finding.id in STOPS_WRITES for finding in of_server)
-    return [finding for finding in of_queues if not (is_stopped and finding.id in SYMPTOMS)]
+    is_stopped = any(finding.id in WRITE_BLOCKING_IDS for finding in of_server)
+    return [
+        finding for finding in of_queues if not (is_stopped and finding.id in WORKER_SYMPTOM_IDS)
+    ]
 
 
-def with_denials(of_queue: Diagnosis, denied: Sequence[Diagnosis]) -> Diagnosis:
+def attribute_to_denied_access(of_queue: Diagnosis, denied: Sequence[Diagnosis]) -> Diagnosis:
     """Blame a "no worker" finding on denied access, if the server is denying clients now."""
     is_refusing = any(diagnosis.severity is Severity.CRITICAL for diagnosis in denied)
-    if not is_refusing or of_queue.what != NO_WORKER:
+    if not is_refusing or of_queue.what != NO_WORKER_MESSAGE:
         return of_queue
     return replace(
         of_queue,
@@ -79,7 +81,7 @@ def with_denials(of_queue: Diagnosis, denied: Sequence[Diagnosis]) -> Diagnosis:
     )
 
 
-def diagnose_full(reason: str, commands: Commands) -> Diagnosis:
+def diagnose_max_clients(reason: str, commands: Commands) -> Diagnosis:
     """Return the diagnosis for a server that rejected `doctor` because of maxclients."""
     return Diagnosis(
         id="clients",
@@ -101,7 +103,7 @@ def diagnose_full(reason: str, commands: Commands) -> Diagnosis:
 def diagnose_pause(facts: ServerFacts) -> Iterator[Diagnosis]:
     """Yield a diagnosis if writes are paused on the server."""
     if facts.writes_paused:
-        result = judge_pause(facts)
+        result = diagnose_write_pause(facts)
         yield Diagnosis(
             id="writes.paused",
             severity=Severity.CRITICAL,
@@ -112,30 +114,38 @@ def diagnose_pause(facts: ServerFacts) -> Iterator[Diagnosis]:
         )
 
 
-def _new_errors(activity: ServerActivity, code: str) -> int:
-    return max(0, replies.errors(activity.after, code) - replies.errors(activity.before, code))
+def _count_new_errors(activity: ServerActivity, code: str) -> int:
+    return max(
+        0,
+        replies.get_error_count(activity.after, code)
+        - replies.get_error_count(activity.before, code),
+    )
 
 
-def _rate(activity: ServerActivity, code: str, count: int) -> str:
+def _format_error_rate(activity: ServerActivity, code: str, count: int) -> str:
     rate = count / activity.seconds if activity.seconds else float(count)
-    retries = ". Clients are retrying without a delay" if rate >= RETRY_LOOP else ""
-    errors = counted(count, f"{code} error")
+    retries = ". Clients are retrying without a delay" if rate >= RETRY_LOOP_ERROR_RATE else ""
+    errors = pluralize(count, f"{code} error")
     return f"{errors} in {activity.seconds:.1f}s ({rate:,.0f}/s){retries}"
 
 
-def _rising(activity: ServerActivity, commands: Commands) -> Iterator[tuple[str, Diagnosis]]:
+def _diagnose_rising_errors(
+    activity: ServerActivity, commands: Commands
+) -> Iterator[tuple[str, Diagnosis]]:
     after = activity.after
     is_snapshot = after.get("aof_enabled") == "0" or (
         after.get("rdb_last_bgsave_status") == "err" and after.get("aof_last_write_status") == "ok"
     )
-    refusals = {**REFUSALS, "MISCONF": FAILED_SNAPSHOT} if is_snapshot else REFUSALS
+    refusals = (
+        {**ADVICE_BY_ERROR, "MISCONF": FAILED_SNAPSHOT_ADVICE} if is_snapshot else ADVICE_BY_ERROR
+    )
     for code, refusal in refusals.items():
-        if count := _new_errors(activity, code):
+        if count := _count_new_errors(activity, code):
             diagnosis = Diagnosis(
                 id="errors.rising",
                 severity=Severity.CRITICAL,
                 what=refusal.what,
-                seen=_rate(activity, code, count),
+                seen=_format_error_rate(activity, code, count),
                 why="Each error means that a job was not added, picked up or completed. Clients "
                 "that retry in a loop put load on the server and fill their own logs.",
                 do=refusal.do(commands),
@@ -144,29 +154,36 @@ def _rising(activity: ServerActivity, commands: Commands) -> Iterator[tuple[str,
             yield code, diagnosis
 
 
-def rising_counts(activity: ServerActivity) -> dict[str, str]:
+def describe_rising_errors(activity: ServerActivity) -> dict[str, str]:
     """Describe each error count that rose while doctor itself sent nothing but INFO."""
     load, rates = activity.load, {}
     for name in load.after if load else ():
         code = name.removeprefix("errorstat_")
         if load and code != name:
-            count = replies.errors(load.after, code) - replies.errors(load.before, code)
-            if count >= REPEATED:
-                rates[code] = f"{count:,} {printable(code)} errors in {load.seconds:.1f}s"
+            count = replies.get_error_count(load.after, code) - replies.get_error_count(
+                load.before, code
+            )
+            if count >= MIN_REPEATED_ERRORS:
+                rates[code] = f"{count:,} {make_printable(code)} errors in {load.seconds:.1f}s"
     return rates
 
 
-def _other_errors(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+def _diagnose_other_errors(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield a diagnosis if BullMQ's commands get an error that has no rule of its own."""
-    load, rates = activity.load, rising_counts(activity)
-    others = [rate for code, rate in rates.items() if code not in (*REFUSALS, *HAVE_RULES)]
+    load, rates = activity.load, describe_rising_errors(activity)
+    others = [
+        rate for code, rate in rates.items() if code not in (*ADVICE_BY_ERROR, *HANDLED_ERROR_CODES)
+    ]
     if load is None or not others:
         return
     before, after = (
-        sum(replies.calls(info, *BULLMQ_COMMANDS, counter=counter) for counter in ERROR_COUNTERS)
+        sum(
+            replies.sum_command_stats(info, *BULLMQ_COMMANDS, counter=counter)
+            for counter in ERROR_COUNTERS
+        )
         for info in (load.before, load.after)
     )
-    if after - before >= REPEATED:
+    if after - before >= MIN_REPEATED_ERRORS:
         yield Diagnosis(
             id="errors.rising",
             severity=Severity.SERIOUS,
@@ -176,7 +193,7 @@ def _other_errors(activity: ServerActivity, commands: Commands) -> Iterator[Diag
                 "Each error means that a job was not added, picked up or completed, unless the "
                 "client retried the command."
             )
-            + (f" {NO_CLUSTER_CLIENT}" if "MOVED" in rates else ""),
+            + (f" {NON_CLUSTER_CLIENT_MESSAGE}" if "MOVED" in rates else ""),
             do="connect with a cluster client, such as Redis.Cluster in ioredis"
             if "MOVED" in rates
             else (
@@ -188,11 +205,11 @@ def _other_errors(activity: ServerActivity, commands: Commands) -> Iterator[Diag
 
 def diagnose_error_rates(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield a diagnosis for each kind of error that occurred between the samples."""
-    yield from (diagnosis for _code, diagnosis in _rising(activity, commands))
-    yield from _missing_scripts(activity, commands)
+    yield from (diagnosis for _code, diagnosis in _diagnose_rising_errors(activity, commands))
+    yield from _diagnose_missing_scripts(activity, commands)
 
 
-def with_error_rates(
+def merge_error_rates(
     found: Sequence[Diagnosis], activity: ServerActivity, commands: Commands
 ) -> list[Diagnosis]:
     """Add each rising error count to the diagnosis of its cause, or else as a new diagnosis.
@@ -200,8 +217,8 @@ def with_error_rates(
     OOM stays a diagnosis of its own: `memory.used` is also reported before any write is refused.
     """
     merged = list(found)
-    for code, rate_diagnosis in _rising(activity, commands):
-        causes = () if code == "OOM" else CAUSES[code]
+    for code, rate_diagnosis in _diagnose_rising_errors(activity, commands):
+        causes = () if code == "OOM" else CAUSE_CHECKS_BY_ERROR[code]
         cause = next((diagnosis for diagnosis in merged if diagnosis.id in causes), None)
         if cause is None or cause.severity is not Severity.CRITICAL:
             merged.append(rate_diagnosis)
@@ -209,20 +226,26 @@ def with_error_rates(
             merged[merged.index(cause)] = replace(
                 cause, seen=f"{cause.seen}. {rate_diagnosis.seen}"
             )
-    return [*merged, *_missing_scripts(activity, commands), *_other_errors(activity, commands)]
+    return [
+        *merged,
+        *_diagnose_missing_scripts(activity, commands),
+        *_diagnose_other_errors(activity, commands),
+    ]
 
 
-def _missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+def _diagnose_missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield a diagnosis for NOSCRIPT errors, unless clients recover by resending the script."""
-    count = _new_errors(activity, "NOSCRIPT")
-    if count < REPEATED:
+    count = _count_new_errors(activity, "NOSCRIPT")
+    if count < MIN_REPEATED_ERRORS:
         return
 
     def count_calls(*names: str) -> int:
-        return replies.calls(activity.after, *names) - replies.calls(activity.before, *names)
+        return replies.sum_command_stats(activity.after, *names) - replies.sum_command_stats(
+            activity.before, *names
+        )
 
     if flushes := count_calls("script|flush"):
-        cause = f"SCRIPT FLUSH was called {counted(flushes, 'time')}"
+        cause = f"SCRIPT FLUSH was called {pluralize(flushes, 'time')}"
         advice = (
             "stop the program that calls SCRIPT FLUSH. While it is connected, the client list "
             f"shows it with `cmd=script|flush`:\n  {commands.redis('client', 'list')}"
@@ -230,7 +253,7 @@ def _missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
     elif not count_calls("eval", "script|load", "script"):
         cause = "No client reloaded its scripts"
         advice = (
-            f"{RESTORE_FIRST}\n"  # the server may have restarted
+            f"{RESTORE_FIRST_MESSAGE}\n"  # the server may have restarted
             "Restart the producers and workers that log NOSCRIPT. They load their scripts on "
             "startup\n"
             "If you use a proxy, check that it forwards EVAL and SCRIPT LOAD"
@@ -241,7 +264,7 @@ def _missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
         id="errors.rising",
         severity=Severity.CRITICAL,
         what="clients are calling scripts that the server does not have",
-        seen=f"{_rate(activity, 'NOSCRIPT', count)}. {cause}",
+        seen=f"{_format_error_rate(activity, 'NOSCRIPT', count)}. {cause}",
         why="A restart, a failover or SCRIPT FLUSH clears the script cache. Stored jobs are not "
         "affected, but a failed call does not add or complete its job unless the client "
         "retries it.",
@@ -249,58 +272,64 @@ def _missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
     )
 
 
-def _without_login(info: Mapping[str, str]) -> int:
+def _count_noauth_errors(info: Mapping[str, str]) -> int:
     """Count NOAUTH errors, except for PING, which health checks and Sturdis send before AUTH."""
     return max(
-        0, replies.errors(info, "NOAUTH") - replies.calls(info, "ping", counter="rejected_calls")
+        0,
+        replies.get_error_count(info, "NOAUTH")
+        - replies.sum_command_stats(info, "ping", counter="rejected_calls"),
     )
 
 
 def _has_bullmq_client(activity: ServerActivity) -> bool:
-    if isinstance(activity.clients, Unseen):
+    if isinstance(activity.clients, Unavailable):
         return True
     return any(client.command in BULLMQ_COMMANDS for client in activity.clients)
 
 
 def diagnose_denied(facts: ServerFacts, activity: ServerActivity) -> Iterator[Diagnosis]:
     """Yield diagnoses of clients that send no password, send a wrong one, or lack a permission."""
-    recent_denials = [denial for denial in activity.denials if denial.age <= RECENT_SECONDS]
+    recent_denials = [denial for denial in activity.denials if denial.age <= MAX_DENIAL_AGE_SECONDS]
     password_findings = [
-        *_wrong_password(activity, [denial for denial in recent_denials if denial.reason == "auth"])
+        *_diagnose_wrong_password(
+            activity, [denial for denial in recent_denials if denial.reason == "auth"]
+        )
     ]
-    yield from password_findings or _no_password(
+    yield from password_findings or _diagnose_missing_password(
         activity
     )  # commands after a failed login get NOAUTH, too
-    yield from _no_permission(
+    yield from _diagnose_missing_permissions(
         facts, [denial for denial in recent_denials if denial.command in BULLMQ_COMMANDS]
     )
 
 
-LOG_IN = (
+SET_CREDENTIALS_ADVICE = (
     "set the password (and the username, if you use one) in the Redis URL or environment "
     "variables of every producer and worker, then restart them. In a URL, the password must be "
     "percent-encoded"
 )
-ADD_USER = (
+ADD_USER_ADVICE = (
     "correct the username in the Redis URL or environment variables of these clients, or omit it "
     "to log in as the default user\n"
     "Or add the user to the server's ACL file. A user that was created only with ACL SETUSER is "
     "lost when the server restarts"
 )
-RETRY_SECONDS = 25
+MAX_RETRY_DELAY_SECONDS = 25
 """A client that is still refused tries again within this time."""
 
-WHY_DENIED = "A client that cannot log in cannot add or process jobs. Stored jobs are not affected."
+LOGIN_DENIED_MESSAGE = (
+    "A client that cannot log in cannot add or process jobs. Stored jobs are not affected."
+)
 
 
-def _no_password(activity: ServerActivity) -> Iterator[Diagnosis]:
-    total = _without_login(activity.after)
-    count = total - _without_login(activity.before)
-    if total < REPEATED:
+def _diagnose_missing_password(activity: ServerActivity) -> Iterator[Diagnosis]:
+    total = _count_noauth_errors(activity.after)
+    count = total - _count_noauth_errors(activity.before)
+    if total < MIN_REPEATED_ERRORS:
         return
     if count > 0:
         severity, what = Severity.CRITICAL, "clients are refused: they are not sending a password"
-        evidence = _rate(activity, "NOAUTH", count)
+        evidence = _format_error_rate(activity, "NOAUTH", count)
     elif not _has_bullmq_client(activity):  # A client in backoff may miss both samples.
         severity = Severity.SERIOUS
         what = "clients were refused: the password was missing or wrong"
@@ -309,35 +338,42 @@ def _no_password(activity: ServerActivity) -> Iterator[Diagnosis]:
     else:
         return
     yield Diagnosis(
-        id="clients.denied", severity=severity, what=what, seen=evidence, why=WHY_DENIED, do=LOG_IN
+        id="clients.denied",
+        severity=severity,
+        what=what,
+        seen=evidence,
+        why=LOGIN_DENIED_MESSAGE,
+        do=SET_CREDENTIALS_ADVICE,
     )
 
 
-def denial_notes(activity: ServerActivity) -> Iterator[str]:
+def iter_denial_notes(activity: ServerActivity) -> Iterator[str]:
     """Yield a note on NOAUTH errors that are too few or too old for a diagnosis."""
-    total = _without_login(activity.after)
-    if total and not any(_no_password(activity)):
+    total = _count_noauth_errors(activity.after)
+    if total and not any(_diagnose_missing_password(activity)):
         yield (
-            f"a client sent commands without logging in ({counted(total, 'NOAUTH error')} since "
+            f"a client sent commands without logging in ({pluralize(total, 'NOAUTH error')} since "
             "the server started)"
         )
 
 
-def _wrong_password(activity: ServerActivity, logins: Sequence[Denial]) -> Iterator[Diagnosis]:
-    count = _new_errors(activity, "WRONGPASS")
-    if repeated_denials := [denial for denial in logins if denial.count >= REPEATED]:
+def _diagnose_wrong_password(
+    activity: ServerActivity, logins: Sequence[AclDenial]
+) -> Iterator[Diagnosis]:
+    count = _count_new_errors(activity, "WRONGPASS")
+    if repeated_denials := [denial for denial in logins if denial.count >= MIN_REPEATED_ERRORS]:
         lines = (
-            f"{denial.count:,} failed logins as {_user(denial)} ({_last(denial)})"
+            f"{denial.count:,} failed logins as {_format_user(denial)} ({_format_last_attempt(denial)})"
             for denial in repeated_denials
         )
-        evidence = f"WRONGPASS: {listed(list(lines), SHOWN)}"
-    elif count and replies.errors(activity.after, "WRONGPASS") >= REPEATED:
-        evidence = _rate(activity, "WRONGPASS", count)
+        evidence = f"WRONGPASS: {format_list(list(lines), MAX_DENIALS_SHOWN)}"
+    elif count and replies.get_error_count(activity.after, "WRONGPASS") >= MIN_REPEATED_ERRORS:
+        evidence = _format_error_rate(activity, "WRONGPASS", count)
     else:
         return
-    cause, advice = "wrong username or password, or the user is disabled", LOG_IN
+    cause, advice = "wrong username or password, or the user is disabled", SET_CREDENTIALS_ADVICE
     if repeated_denials and all(denial.is_user_missing for denial in repeated_denials):
-        cause, advice = "the user does not exist on the server", ADD_USER
+        cause, advice = "the user does not exist on the server", ADD_USER_ADVICE
     elif repeated_denials and all(denial.user for denial in repeated_denials):
         cause = "wrong password, or the user is disabled"
     is_critical = bool(count) or not _has_bullmq_client(activity)
@@ -346,53 +382,58 @@ def _wrong_password(activity: ServerActivity, logins: Sequence[Denial]) -> Itera
         severity=Severity.CRITICAL if is_critical else Severity.SERIOUS,
         what=f"clients are refused: {cause}",
         seen=evidence,
-        why=WHY_DENIED,
+        why=LOGIN_DENIED_MESSAGE,
         do=f"{advice}\nIf these clients are not yours, block their access to the port",
     )
-    is_over = not is_critical and all(denial.age > RETRY_SECONDS for denial in logins)
-    yield as_history(finding, f"clients were refused earlier: {cause}") if is_over else finding
+    is_over = not is_critical and all(denial.age > MAX_RETRY_DELAY_SECONDS for denial in logins)
+    yield mark_resolved(finding, f"clients were refused earlier: {cause}") if is_over else finding
 
 
-def _user(denial: Denial) -> str:
+def _format_user(denial: AclDenial) -> str:
     return denial.user or ("a nonexistent user" if denial.is_user_missing else "an unknown user")
 
 
-def _last(denial: Denial) -> str:
-    return f"most recently from {denial.host}, {lasting(denial.age)} ago"
+def _format_last_attempt(denial: AclDenial) -> str:
+    return f"most recently from {denial.host}, {format_duration(denial.age)} ago"
 
 
-def _no_permission(facts: ServerFacts, denials: Sequence[Denial]) -> Iterator[Diagnosis]:
-    by_user: dict[str, list[Denial]] = {}
+def _diagnose_missing_permissions(
+    facts: ServerFacts, denials: Sequence[AclDenial]
+) -> Iterator[Diagnosis]:
+    by_user: dict[str, list[AclDenial]] = {}
     for denial in denials:
         if denial.reason in ("command", "key"):
             by_user.setdefault(denial.user, []).append(denial)
     for user, user_denials in by_user.items():
         descriptions = [
-            f"{denial.reason} {denial.name} ({_last(denial)})" for denial in user_denials
+            f"{denial.reason} {denial.name} ({_format_last_attempt(denial)})"
+            for denial in user_denials
         ]
-        rules = list(dict.fromkeys(rule for denial in user_denials for rule in _rules(denial)))
+        rules = list(
+            dict.fromkeys(rule for denial in user_denials for rule in _build_acl_rules(denial))
+        )
         grant = facts.commands.redis("acl", "setuser", user, *rules)
         yield Diagnosis(
             id="clients.denied",
             severity=Severity.CRITICAL,
             what=f"user {user or '(deleted)'} is missing permissions that BullMQ needs",
-            seen=f"NOPERM: access denied to {listed(descriptions, SHOWN)}",
+            seen=f"NOPERM: access denied to {format_list(descriptions, MAX_DENIALS_SHOWN)}",
             why="A script that is denied cannot add or complete a job. If it is denied partway "
             "through, its earlier writes are not rolled back.",
-            do=f"grant the ACL permissions {' '.join(rules)} {WHERE_MANAGED}"
-            if hidden_settings(facts) or not user
+            do=f"grant the ACL permissions {' '.join(rules)} {DEFAULT_SETTINGS_LOCATION}"
+            if explain_hidden_settings(facts) or not user
             else (
                 "if this user should have access to these queues, grant the permissions:\n"
                 f"  {grant}\n"
                 "The change lasts only until the server restarts, so add it to the server's ACL "
                 "file or configuration too\n"
-                f"Sturdis keeps reporting this problem for {RECENT_SECONDS}s after the last "
+                f"Sturdis keeps reporting this problem for {MAX_DENIAL_AGE_SECONDS}s after the last "
                 "denied command"
             ),
         )
 
 
-def _rules(denial: Denial) -> tuple[str, ...]:
+def _build_acl_rules(denial: AclDenial) -> tuple[str, ...]:
     """Return the ACL rules that allow what was denied: a command, or the keys of one queue."""
     if denial.reason == "command":
         is_script = denial.name in ("eval", "evalsha")  # clients fall back from one to the other

@@ -8,35 +8,45 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from statistics import median
 
-from sturdis.health.doctor.clients import Library, of_connections
+from sturdis.health.doctor.clients import ClientLibrary, detect_common_client
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.facts import SETTLE_SECONDS, Client, QueueSamples, ServerActivity
-from sturdis.health.doctor.history import FEW, History, Job
-from sturdis.health.doctor.rules.advice import some
+from sturdis.health.doctor.facts import (
+    SETTLE_SECONDS,
+    ClientConnection,
+    QueueSamples,
+    ServerActivity,
+)
+from sturdis.health.doctor.history import MIN_PATTERN_JOBS, RecentQueueHistory, SampledJob
+from sturdis.health.doctor.rules.advice import format_ids
 from sturdis.model import replies
-from sturdis.model.bullmq.queues import FINISHED, WORKERS_WAIT_IN, Queue, unfinished
+from sturdis.model.bullmq.queues import (
+    FINISHED_STATES,
+    WORKER_BLOCKING_COMMANDS,
+    Queue,
+    count_unfinished,
+)
 from sturdis.model.report import Severity
-from sturdis.text.units import counted, lasting, printable
+from sturdis.text.units import format_duration, make_printable, pluralize
 
-POLL_SECONDS = 12
+MAX_BLOCKING_READ_SECONDS = 12
 """The longest blocking read of a worker with default options, plus a margin."""
 
-TOGETHER_SECONDS = 2
+AGE_TOLERANCE_SECONDS = 2
 """Connections whose ages differ by at most this may belong to one worker."""
 
-WRITES = frozenset({"eval", "evalsha", "exec", "hset", "hmset"})
+WRITE_COMMANDS = frozenset({"eval", "evalsha", "exec", "hset", "hmset"})
 """Last commands that identify a producer's connection, or a worker's connection for scripts."""
 
-REPLICA = "S"
+REPLICA_FLAG = "S"
 """The CLIENT LIST flag for a replica connection."""
 
 
-def is_in_first_read(client: Client) -> bool:
+def is_in_first_read(client: ClientConnection) -> bool:
     """Return whether a connection has been blocked since it was opened."""
     return client.is_blocked and client.age is not None and client.age - client.idle <= 1
 
 
-def reopened_readers(clients: Sequence[Client]) -> list[Client]:
+def find_reopened_readers(clients: Sequence[ClientConnection]) -> list[ClientConnection]:
     """Return the blocking connections that running workers have just reopened.
 
     A starting worker also opens a connection for scripts. So a blocking connection counts as
@@ -44,18 +54,20 @@ def reopened_readers(clients: Sequence[Client]) -> list[Client]:
     """
     ages: dict[str, set[int]] = {}
     for client in clients:
-        if client.command in WRITES and client.age is not None:
+        if client.command in WRITE_COMMANDS and client.age is not None:
             ages.setdefault(client.host, set()).add(client.age)
     reopened = []
     for client in clients:
         if (
             not (client.name and client.has_fetched)
             or client.age is None
-            or client.age > POLL_SECONDS
+            or client.age > MAX_BLOCKING_READ_SECONDS
         ):
             continue
         script_ages = ages.get(client.host, set())
-        similar_ages = range(client.age - TOGETHER_SECONDS, client.age + TOGETHER_SECONDS + 1)
+        similar_ages = range(
+            client.age - AGE_TOLERANCE_SECONDS, client.age + AGE_TOLERANCE_SECONDS + 1
+        )
         if script_ages.isdisjoint(similar_ages) and max(script_ages, default=0) > client.age:
             reopened.append(client)
     return reopened
@@ -64,7 +76,7 @@ def reopened_readers(clients: Sequence[Client]) -> list[Client]:
 def diagnose_timeouts(activity: ServerActivity) -> Iterator[Diagnosis]:
     """Yield a diagnosis for each queue whose workers time out during blocking reads."""
     periods = {reconnect.client.address: reconnect.seconds for reconnect in activity.reconnects}
-    reconnected_by_name: dict[str, list[Client]] = {}
+    reconnected_by_name: dict[str, list[ClientConnection]] = {}
     for client in activity.reconnects:
         reconnected_by_name.setdefault(client.client.name.partition(":w:")[0], []).append(
             client.client
@@ -76,58 +88,60 @@ def diagnose_timeouts(activity: ServerActivity) -> Iterator[Diagnosis]:
             client for name in queue.worker_names for client in reconnected_by_name.get(name, ())
         ]
         if affected := [client for client in affected if client.db == queue.db]:
-            yield _cut(
+            yield _diagnose_socket_timeout(
                 queue, affected, min(periods[client.address] for client in affected)
             ).with_queue(queue)
         elif timed_out_workers := [
-            worker for worker in activity.get_workers(queue) if _reads_ahead(worker)
+            worker for worker in activity.get_workers(queue) if _has_queued_commands(worker)
         ]:
-            yield _abandoned(queue, timed_out_workers).with_queue(queue)
+            yield _diagnose_command_timeout(queue, timed_out_workers).with_queue(queue)
 
 
-def _reads_ahead(worker: Client) -> bool:
+def _has_queued_commands(worker: ClientConnection) -> bool:
     """Return whether a worker has commands queued behind BZPOPMIN, as after a client timeout."""
     return worker.is_blocked and worker.command == "bzpopmin" and worker.queued > 0
 
 
-BLOCKS_FOR = (
+BLOCKING_READ_MESSAGE = (
     "An idle worker blocks for drainDelay (5s by default) while it waits for a job, or for up to "
     "10s if there are delayed jobs."
 )
 
 
-def _cut(queue: Queue, workers: Sequence[Client], seconds: float) -> Diagnosis:
-    library = Library(of_connections(workers))
+def _diagnose_socket_timeout(
+    queue: Queue, workers: Sequence[ClientConnection], seconds: float
+) -> Diagnosis:
+    library = ClientLibrary(detect_common_client(workers))
     return Diagnosis(
         id="workers.timeout",
         severity=Severity.SERIOUS,
         what="workers are disconnected during every blocking read",
-        seen=f"{queue}: the blocking connection of {counted(len(workers), 'worker')} (at "
-        f"{some({worker.host for worker in workers})}) was closed during its first read, and "
-        f"reopened {lasting(seconds)} after the previous connection was opened. The workers' "
+        seen=f"{queue}: the blocking connection of {pluralize(len(workers), 'worker')} (at "
+        f"{format_ids({worker.host for worker in workers})}) was closed during its first read, and "
+        f"reopened {format_duration(seconds)} after the previous connection was opened. The workers' "
         "other connections stayed open",
-        why=f"{BLOCKS_FOR} If the client or a proxy has a shorter read timeout, it treats the "
+        why=f"{BLOCKING_READ_MESSAGE} If the client or a proxy has a shorter read timeout, it treats the "
         "connection as dead. The worker logs an error each time, and may pick up jobs late.",
         do=f"{library.format_option_advice('socket_timeout')}\nIf you use a proxy, increase its timeout too",
     )
 
 
-def _abandoned(queue: Queue, workers: Sequence[Client]) -> Diagnosis:
-    library = Library(of_connections(workers))
+def _diagnose_command_timeout(queue: Queue, workers: Sequence[ClientConnection]) -> Diagnosis:
+    library = ClientLibrary(detect_common_client(workers))
     return Diagnosis(
         id="workers.timeout",
         severity=Severity.SERIOUS,
         what="workers time out on their blocking read before the server replies",
-        seen=f"{queue}: {counted(len(workers), 'worker')} (at "
-        f"{some({worker.host for worker in workers})}) sent more commands while a blocking read "
+        seen=f"{queue}: {pluralize(len(workers), 'worker')} (at "
+        f"{format_ids({worker.host for worker in workers})}) sent more commands while a blocking read "
         "was still pending",
-        why=f"{BLOCKS_FOR} With a shorter command timeout, the worker logs an error and starts a new "
+        why=f"{BLOCKING_READ_MESSAGE} With a shorter command timeout, the worker logs an error and starts a new "
         "read. The abandoned read consumes the signal for the next job, so that job starts late.",
         do=library.format_option_advice("command_timeout"),
     )
 
 
-def silence(queue: QueueSamples, activity: ServerActivity) -> float | None:
+def get_worker_idle_seconds(queue: QueueSamples, activity: ServerActivity) -> float | None:
     """Return how long a queue's workers have been silent, or None if any is active."""
     readers = [worker for worker in activity.get_workers(queue.queue) if worker.has_fetched]
     if not readers or queue.history is None or any(worker.is_blocked for worker in readers):
@@ -135,20 +149,20 @@ def silence(queue: QueueSamples, activity: ServerActivity) -> float | None:
     seconds = min(worker.idle for worker in readers)
     checked = queue.history.checked
     has_checked = checked is not None and checked < seconds - 1
-    return seconds if seconds >= POLL_SECONDS and not has_checked else None
+    return seconds if seconds >= MAX_BLOCKING_READ_SECONDS and not has_checked else None
 
 
-def replica_addresses(activity: ServerActivity) -> list[str]:
+def get_replica_addresses(activity: ServerActivity) -> list[str]:
     """Return `host:port` for each connected replica, excluding backup processes (port 0)."""
     addresses = []
     for number in range(activity.get_info_number("connected_slaves")):
-        replica = replies.parts(activity.after.get(f"slave{number}", ""))
+        replica = replies.parse_subfields(activity.after.get(f"slave{number}", ""))
         if "ip" in replica and replica.get("port", "0") != "0":
             addresses.append(f"{replica['ip']}:{replica['port']}")
     return addresses
 
 
-def former_master(queue: QueueSamples, activity: ServerActivity) -> str:
+def describe_missed_failover(queue: QueueSamples, activity: ServerActivity) -> str:
     """Describe the evidence that no job was fetched since a failover; empty if there is none.
 
     `master_replid2` is set after a promotion, but also after a master's restart. REPLICAOF in the
@@ -160,7 +174,7 @@ def former_master(queue: QueueSamples, activity: ServerActivity) -> str:
     replicas = [
         client
         for client in activity.visible_clients
-        if REPLICA in client.flags and client.age is not None
+        if REPLICA_FLAG in client.flags and client.age is not None
     ]
     if history is None or not (has_former_id and replicas) or queue.standstill.checked is not None:
         return ""
@@ -173,7 +187,7 @@ def former_master(queue: QueueSamples, activity: ServerActivity) -> str:
         return ""
     return (
         f"this server used to be a replica, and no job has been picked up since {newest.host} "
-        f"became its replica {lasting(age)} ago"
+        f"became its replica {format_duration(age)} ago"
     )
 
 
@@ -181,34 +195,40 @@ RESYNC_SECONDS = 60
 """Replicas are expected to reconnect within this time after a master's restart."""
 
 
-def was_never_asked(activity: ServerActivity) -> bool:
+def has_no_blocking_reads(activity: ServerActivity) -> bool:
     """Return whether the command statistics show scripts but no blocking reads by workers."""
     command_names = {name.removeprefix("cmdstat_") for name in activity.after}
-    return bool(command_names & {"eval", "evalsha"}) and command_names.isdisjoint(WORKERS_WAIT_IN)
+    return bool(command_names & {"eval", "evalsha"}) and command_names.isdisjoint(
+        WORKER_BLOCKING_COMMANDS
+    )
 
 
-def missing_producers(activity: ServerActivity) -> Iterator[str]:
+def report_missing_producers(activity: ServerActivity) -> Iterator[str]:
     """Yield a note if workers are idle and no producer seems to be connected."""
     queues, clients = activity.visible_queues, activity.visible_clients
     worker_queues = [queue for queue in queues if activity.get_workers(queue.queue)]
     # Bull uses the same connection to add and process jobs.
     if any(queue.after.is_bull for queue in worker_queues):
         return
-    if not worker_queues or any(unfinished(queue.after.counts) for queue in queues):
+    if not worker_queues or any(count_unfinished(queue.after.counts) for queue in queues):
         return
     if any(queue.after.counter != queue.before.counter for queue in queues):
         return
     readers = Counter(client.host for client in clients if client.has_fetched)
-    writers = Counter(client.host for client in clients if client.command in WRITES)
+    writers = Counter(client.host for client in clients if client.command in WRITE_COMMANDS)
     # With fewer writers than readers, a connection is shared, possibly with producers.
     if not readers or writers != readers:
         return
-    ages = [age for queue in queues if (age := _last_add(queue.history or History())) is not None]
+    ages = [
+        age
+        for queue in queues
+        if (age := _get_last_add_age(queue.history or RecentQueueHistory())) is not None
+    ]
     if ages and min(ages) < SETTLE_SECONDS:
         return
-    last_job_note = f" The last job was added {lasting(min(ages))} ago." if ages else ""
+    last_job_note = f" The last job was added {format_duration(min(ages))} ago." if ages else ""
     yield (
-        f"workers are waiting for jobs in {some(queue.name for queue in worker_queues)}, but no separate "
+        f"workers are waiting for jobs in {format_ids(queue.name for queue in worker_queues)}, but no separate "
         f"producer connection was found.{last_job_note}\n"
         "If your application is adding jobs right now, they are going to a different server. "
         "Check that the Redis hostname resolves to the same address for your producers and your "
@@ -216,20 +236,20 @@ def missing_producers(activity: ServerActivity) -> Iterator[str]:
     )
 
 
-def _last_add(history: History) -> float | None:
+def _get_last_add_age(history: RecentQueueHistory) -> float | None:
     events = (event.age for event in history.filter_events("added", "waiting"))
     jobs = (job.added for job in (*history.completed, *history.failed) if job.added is not None)
     return min((*events, *jobs), default=None)
 
 
-INSTANT_SECONDS, WORK_SECONDS = 0.02, 0.2
-"""A job faster than `INSTANT_SECONDS` probably did nothing, if others of the same name take at
-least `WORK_SECONDS`."""
+MAX_NOOP_SECONDS, MIN_WORK_SECONDS = 0.02, 0.2
+"""A job faster than `MAX_NOOP_SECONDS` probably did nothing, if others of the same name take at
+least `MIN_WORK_SECONDS`."""
 
 RECENT_SECONDS = 3600
 
 
-def uneven_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+def report_outlier_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
     """Yield a note if one worker fails all its jobs, or completes them suspiciously fast."""
     history = queue.history
     hosts = [worker.host for worker in activity.get_workers(queue.queue) if worker.has_fetched]
@@ -237,41 +257,51 @@ def uneven_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[st
         return
     completed, failed = (
         [job for job in getattr(history, state) if (job.finished or 0) < RECENT_SECONDS]
-        for state in FINISHED
+        for state in FINISHED_STATES
     )
     failures = Counter(job.worker for job in failed)
     healthy_workers = {job.worker for job in completed}
     for worker, count in failures.most_common(1):
-        if count >= FEW and len(completed) >= FEW and worker not in healthy_workers:
+        if (
+            count >= MIN_PATTERN_JOBS
+            and len(completed) >= MIN_PATTERN_JOBS
+            and worker not in healthy_workers
+        ):
             yield (
-                f"{queue.name}: {_named({worker})} failed {count} recent jobs and completed none, "
-                f"while {_named(healthy_workers)} completed jobs. Compare the workers' code and settings"
+                f"{queue.name}: {_format_worker_names({worker})} failed {count} recent jobs and completed none, "
+                f"while {_format_worker_names(healthy_workers)} completed jobs. Compare the workers' code and settings"
             )
-    instant_jobs, normal_jobs = _by_speed(completed)
+    instant_jobs, normal_jobs = _split_by_duration(completed)
     is_identified = {job.worker for job in instant_jobs}.isdisjoint(
         job.worker for job in normal_jobs
     )
-    if min(len(instant_jobs), len(normal_jobs)) < FEW or not (is_identified or len(hosts) > 1):
+    if min(len(instant_jobs), len(normal_jobs)) < MIN_PATTERN_JOBS or not (
+        is_identified or len(hosts) > 1
+    ):
         return
     suspect = (
-        _named({job.worker for job in instant_jobs}) if is_identified else "one of the workers"
+        _format_worker_names({job.worker for job in instant_jobs})
+        if is_identified
+        else "one of the workers"
     )
     yield (
-        f"{queue.name}: {len(instant_jobs)} recent jobs named {printable(instant_jobs[0].name)} completed "
+        f"{queue.name}: {len(instant_jobs)} recent jobs named {make_printable(instant_jobs[0].name)} completed "
         f"instantly, while {len(normal_jobs)} others took about "
-        f"{1000 * median(map(_duration, normal_jobs)):.0f}ms. If jobs are completing without doing "
+        f"{1000 * median(map(_get_duration, normal_jobs)):.0f}ms. If jobs are completing without doing "
         f"their work, {suspect} is running an empty or outdated processor. Worker hosts: "
-        f"{some(set(hosts)) or 'none connected'}"
+        f"{format_ids(set(hosts)) or 'none connected'}"
     )
 
 
-def _by_speed(completed: Sequence[Job]) -> tuple[list[Job], list[Job]]:
+def _split_by_duration(
+    completed: Sequence[SampledJob],
+) -> tuple[list[SampledJob], list[SampledJob]]:
     """Split the jobs with the most common name into instant and normal runs."""
     timed_jobs = [job for job in completed if job.started is not None and job.finished is not None]
     names = Counter(job.name for job in timed_jobs).most_common(1)
     same_name_jobs = [job for job in timed_jobs if job.name == names[0][0]]
-    instant_jobs = [job for job in same_name_jobs if _duration(job) < INSTANT_SECONDS]
-    normal_jobs = [job for job in same_name_jobs if _duration(job) >= WORK_SECONDS]
+    instant_jobs = [job for job in same_name_jobs if _get_duration(job) < MAX_NOOP_SECONDS]
+    normal_jobs = [job for job in same_name_jobs if _get_duration(job) >= MIN_WORK_SECONDS]
     # Intermediate durations suggest normal variation within a single processor.
     return (
         (instant_jobs, normal_jobs)
@@ -280,10 +310,10 @@ def _by_speed(completed: Sequence[Job]) -> tuple[list[Job], list[Job]]:
     )
 
 
-def _duration(job: Job) -> float:
+def _get_duration(job: SampledJob) -> float:
     return (job.started or 0) - (job.finished or 0)
 
 
-def _named(workers: set[str]) -> str:
+def _format_worker_names(workers: set[str]) -> str:
     noun = "worker" if len(workers) == 1 else "workers"
-    return f"{noun} {some(worker or '(unnamed)' for worker in workers)}"
+    return f"{noun} {format_ids(worker or '(unnamed)' for worker in workers)}"

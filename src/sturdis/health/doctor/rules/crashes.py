@@ -4,37 +4,37 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.facts import Departure, QueueSamples, ServerActivity
-from sturdis.health.doctor.history import FEW, History
+from sturdis.health.doctor.facts import ClosedConnection, QueueSamples, ServerActivity
+from sturdis.health.doctor.history import MIN_PATTERN_JOBS, RecentQueueHistory
 from sturdis.health.doctor.rules.advice import (
-    jobs_are,
-    possible,
-    queue_task,
-    sentences,
-    since,
-    some,
-    steps,
+    age_to_timestamp,
+    format_ids,
+    format_jobs_with_verb,
+    format_possible_causes,
+    join_sentences,
+    join_steps,
+    queue_command,
 )
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
-from sturdis.text.units import counted, lasting, lasting_precisely
+from sturdis.text.units import format_duration, format_precise_duration, pluralize
 
-WATCH_SECONDS = 6
+CRASH_POLL_SECONDS = 6
 """How long connections are polled in total if a worker may be restarting."""
 
-MAX_WATCH_SECONDS = 15
+MAX_CRASH_POLL_SECONDS = 15
 """Extended polling limit after a short-lived worker exits, to allow for its restart."""
 
-SHORT_LIFE_SECONDS = 60
+MAX_CRASH_UPTIME_SECONDS = 60
 """A worker that stayed connected for longer than this is not in a crash loop."""
 
-SAME_ROUND_SECONDS = 2
+STALL_GROUPING_SECONDS = 2
 """Jobs that stall or are picked up within this time may belong to one check or one crash."""
 
 RECENT_SECONDS = 600
 
-FIND_THE_CRASH = (
+CRASH_LOG_ADVICE = (
     "read the log and the exit code of a worker that has exited. `docker compose ps -a` and "
     "`kubectl describe pod` show the exit code, and 137 usually means that it ran out of memory"
 )
@@ -44,18 +44,21 @@ def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) 
     """Return a diagnosis if workers are exiting repeatedly and jobs are affected."""
     if activity.repeats or queue.after.is_paused:
         return None
-    history, evidence = queue.history or History(), list(_signs(queue, activity))
+    history, evidence = (
+        queue.history or RecentQueueHistory(),
+        list(_iter_crash_evidence(queue, activity)),
+    )
     if not evidence:
         return None
     if waiting := queue.after.waiting:
-        evidence.append(f"{jobs_are(waiting)} waiting")
+        evidence.append(f"{format_jobs_with_verb(waiting)} waiting")
     if unlocked := queue.after.unlocked:
-        evidence.append(f"{counted(len(unlocked), 'active job has', 'active jobs have')} no lock")
+        evidence.append(f"{pluralize(len(unlocked), 'active job has', 'active jobs have')} no lock")
     causes = ["the process runs out of memory", "the process is killed after a failed health check"]
     inspect_step = ""
     if history.active:
         causes.insert(0, "a job crashes the process, for example with an unhandled rejection")
-        show = queue_task(commands, "show", queue.queue, history.active[0].id)
+        show = queue_command(commands, "show", queue.queue, history.active[0].id)
         inspect_step = f"inspect a job that a worker left unfinished:\n  {show}"
     else:
         causes.insert(0, "the application fails right after it starts the worker")
@@ -64,94 +67,99 @@ def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) 
         id="workers.crashing",
         severity=Severity.CRITICAL,
         what="workers keep exiting and restarting",
-        seen=f"{queue.name}: {sentences(*evidence)}",
+        seen=f"{queue.name}: {join_sentences(*evidence)}",
         why="Starting more workers will not help until the crash is fixed. Interrupted jobs stall, and "
-        f"fail once they exceed maxStalledCount.\n{possible(causes)}",
-        do=steps(FIND_THE_CRASH, inspect_step),
-        since=since(activity, max(ages, default=None)),
+        f"fail once they exceed maxStalledCount.\n{format_possible_causes(causes)}",
+        do=join_steps(CRASH_LOG_ADVICE, inspect_step),
+        since=age_to_timestamp(activity, max(ages, default=None)),
     )
 
 
-def is_looping(queue: QueueSamples, activity: ServerActivity) -> bool:
+def is_crash_looping(queue: QueueSamples, activity: ServerActivity) -> bool:
     """Return whether there is evidence that the queue's workers exit one after another."""
-    return not activity.repeats and any(_signs(queue, activity))
+    return not activity.repeats and any(_iter_crash_evidence(queue, activity))
 
 
 def needs_more_time(activity: ServerActivity, polled_seconds: float = 0) -> bool:
     """Return whether polling the connections for longer could reveal a crash loop."""
     for queue in activity.visible_queues:
-        if not _is_harmed(queue):
+        if not _has_affected_jobs(queue):
             continue
-        exits = len(short_lives(queue, activity))
-        if exits == 1 and polled_seconds < MAX_WATCH_SECONDS:
+        exits = len(find_short_lived_workers(queue, activity))
+        if exits == 1 and polled_seconds < MAX_CRASH_POLL_SECONDS:
             return True
         had_worker = queue.standstill.checked is not None and not activity.get_workers(queue.queue)
-        if had_worker and not exits and polled_seconds < WATCH_SECONDS:
+        if had_worker and not exits and polled_seconds < CRASH_POLL_SECONDS:
             return True
     return False
 
 
-def short_lives(queue: QueueSamples, activity: ServerActivity) -> list[Departure]:
+def find_short_lived_workers(
+    queue: QueueSamples, activity: ServerActivity
+) -> list[ClosedConnection]:
     """Return the workers that connected and disconnected in succession, earliest first."""
-    exits: list[Departure] = []
+    exits: list[ClosedConnection] = []
     for departure in activity.departures:
         client = departure.client
         # Bull 3 also names producer connections.
         is_worker = client.has_fetched or not queue.after.is_bull
         is_queue_client = client.name.partition(":w:")[0] in queue.queue.worker_names
-        is_short = departure.opened - departure.closed < SHORT_LIFE_SECONDS
+        is_short = departure.opened - departure.closed < MAX_CRASH_UPTIME_SECONDS
         is_next = not exits or departure.opened <= exits[-1].closed
         if is_worker and is_queue_client and client.db == queue.queue.db and is_short and is_next:
             exits.append(departure)
     return exits
 
 
-def stall_rounds(history: History) -> int:
+def count_stall_episodes(history: RecentQueueHistory) -> int:
     """Count the separate occasions on which jobs stalled recently."""
     ages = sorted(age for age in history.stalls.values() if age < RECENT_SECONDS)
-    return bool(ages) + sum(old - new > SAME_ROUND_SECONDS for new, old in pairwise(ages))
+    return bool(ages) + sum(old - new > STALL_GROUPING_SECONDS for new, old in pairwise(ages))
 
 
-def _is_harmed(queue: QueueSamples) -> bool:
+def _has_affected_jobs(queue: QueueSamples) -> bool:
     """Return whether jobs are stuck or stalled. Otherwise, worker restarts are harmless."""
     if queue.after.is_paused or queue.expected.allowed_wait is not None:
         return False
-    stalled = queue.after.unlocked or stall_rounds(queue.history or History())
+    stalled = queue.after.unlocked or count_stall_episodes(queue.history or RecentQueueHistory())
     return queue.is_stuck or bool(stalled)
 
 
-def _signs(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
-    holders, exits = _gone_holders(queue, activity), short_lives(queue, activity)
+def _iter_crash_evidence(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+    holders, exits = (
+        _find_abandoned_locks(queue, activity),
+        find_short_lived_workers(queue, activity),
+    )
     # A worker whose blocking read times out replaces only that connection.
-    if len(exits) > 1 and _is_harmed(queue) and not activity.reconnects:
+    if len(exits) > 1 and _has_affected_jobs(queue) and not activity.reconnects:
         longest = max(connection.opened - connection.closed for connection in exits)
         yield (
-            f"in the last {lasting(exits[0].opened)}, {len(exits)} workers connected and "
-            f"disconnected one after another, each within {lasting_precisely(longest)}"
+            f"in the last {format_duration(exits[0].opened)}, {len(exits)} workers connected and "
+            f"disconnected one after another, each within {format_precise_duration(longest)}"
         )
     if holders:
         connected = len(activity.get_workers(queue.queue))
         yield (
             f"{len(holders)} different workers picked up jobs in the last "
-            f"{lasting(max(holders.values()))} and left them unfinished ({some(holders)}), but "
-            f"{counted(connected, 'worker is', 'workers are')} connected now"
+            f"{format_duration(max(holders.values()))} and left them unfinished ({format_ids(holders)}), but "
+            f"{pluralize(connected, 'worker is', 'workers are')} connected now"
         )
 
 
-def _gone_holders(queue: QueueSamples, activity: ServerActivity) -> dict[str, float]:
+def _find_abandoned_locks(queue: QueueSamples, activity: ServerActivity) -> dict[str, float]:
     """Map each lock holder's latest job to its age, if several lock holders have exited.
 
     Workers killed at the same time also leave locks behind, but their jobs have similar start
     times.
     """
-    history = queue.history or History()
-    if isinstance(activity.clients, Unseen) or activity.nameless_workers:
+    history = queue.history or RecentQueueHistory()
+    if isinstance(activity.clients, Unavailable) or activity.nameless_workers:
         return {}
     last_jobs = {job.holder: job for job in history.active if job.holder and job.started}
-    if len(last_jobs) - len(activity.get_workers(queue.queue)) < FEW:
+    if len(last_jobs) - len(activity.get_workers(queue.queue)) < MIN_PATTERN_JOBS:
         return {}
     ages = {job.id: job.started or 0 for job in last_jobs.values()}
     span = max(ages.values()) - min(ages.values())
-    is_spread = span > max(SAME_ROUND_SECONDS, 2 * max(history.durations, default=0))
+    is_spread = span > max(STALL_GROUPING_SECONDS, 2 * max(history.durations, default=0))
     # An older lock must have been renewed, so its worker kept running or has an unnamed connection.
-    return ages if is_spread and max(ages.values()) < SHORT_LIFE_SECONDS else {}
+    return ages if is_spread and max(ages.values()) < MAX_CRASH_UPTIME_SECONDS else {}

@@ -10,19 +10,19 @@ from msgspec import Struct
 
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.model.aof import guard, legacy_formats
-from sturdis.model.aof.legacy_formats import FolderSurvey
-from sturdis.model.aof.scan import Scan, Tail
-from sturdis.model.commands import PLAIN, Commands, shell_command
+from sturdis.model.aof.legacy_formats import FolderScan
+from sturdis.model.aof.scan import AofScanResult, TailKind
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands, shell_command
 from sturdis.model.facts import OldSnapshot
 from sturdis.model.report import Severity
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import capitalized, counted, human_bytes
+from sturdis.text.units import capitalize, human_bytes, pluralize
 
-MID_WRITE = (Tail.TORN_COMMAND, Tail.OPEN_TRANSACTION)
+IN_PROGRESS_TAILS = (TailKind.TORN_COMMAND, TailKind.OPEN_TRANSACTION)
 """Incomplete endings that are normal for the file that a running server appends to."""
 
 
-class LoadRefusal(Struct, frozen=True):
+class AofLoadProblem(Struct, frozen=True):
     """The error with which the pre-start check would reject an append-only file."""
 
     code: str
@@ -36,7 +36,7 @@ class DataFiles(Struct, frozen=True):
     folder: str
     is_live: bool
     """Whether a running server uses the folder."""
-    problems: Sequence[LoadRefusal] = ()
+    problems: Sequence[AofLoadProblem] = ()
     torn: str = ""
     """Describes the incomplete tail that the next start would truncate; empty if there is none, or
     if the server is running."""
@@ -49,26 +49,26 @@ class DataFiles(Struct, frozen=True):
     """For each file, the position of the first corrupt byte that Redis skips when loading."""
     conversion: str = ""
     """The command that converts an RDB or Redis 6 file to a multi-part AOF; empty if not needed."""
-    unsaved: FolderSurvey | None = None
+    unsaved: FolderScan | None = None
     """The folder's contents if its running server has the AOF disabled; otherwise None."""
-    passed_over: FolderSurvey | None = None
+    passed_over: FolderScan | None = None
     """The folder's contents if a server started empty and ignored an RDB there; otherwise None."""
     notes: Sequence[str] = ()
     """One-line remarks on the checks that were made, and their limits."""
 
 
-FRAMES_READ = (
+AOF_PARSED_NOTE = (
     "every command in the incremental AOF files was parsed. These files have no checksum, so a "
     "corrupt byte inside a value cannot be detected"
 )
-BASE_READ = "the base file's checksum is correct"
-BASE_WITHOUT_CHECKSUM = (
+CHECKSUM_OK_NOTE = "the base file's checksum is correct"
+NO_CHECKSUM_NOTE = (
     "the base file has no checksum (rdbchecksum is off, or the RDB version is below 5), so only "
     "its record structure was checked"
 )
 
 
-def other_form(name: str, steps: str) -> str:
+def format_conversion_note(name: str, steps: str) -> str:
     """Return the note for data that is an RDB or a Redis 6 AOF instead of a multi-part AOF.
 
     Args:
@@ -80,11 +80,13 @@ def other_form(name: str, steps: str) -> str:
         form = (
             "a snapshot without an append-only file. A server with appendonly yes would start empty"
         )
-    convert = f". `{sturdis()} up` cannot use this file until it is converted\n{capitalized(steps)}"
+    convert = f". `{sturdis()} up` cannot use this file until it is converted\n{capitalize(steps)}"
     return f"{name} is {form}{convert if steps else ''}"
 
 
-def no_data_folder(folder: str, names: Collection[str], manifests: Collection[str]) -> str:
+def explain_invalid_data_dir(
+    folder: str, names: Collection[str], manifests: Collection[str]
+) -> str:
     """Return the message that explains why a folder cannot be read as a data folder.
 
     Args:
@@ -92,17 +94,17 @@ def no_data_folder(folder: str, names: Collection[str], manifests: Collection[st
         names: The names of the folder's entries.
         manifests: The relative paths of AOF manifests in the folder.
     """
-    if guard.MANIFEST in names:
+    if guard.MANIFEST_FILENAME in names:
         parent = folder.rpartition("/")[0] or "/"
         return (
             f"{folder} is a subdirectory of a data directory. Pass its parent instead: "
-            f"{PLAIN.sturdis('doctor', '--data', parent)}"
+            f"{DEFAULT_COMMANDS.sturdis('doctor', '--data', parent)}"
         )
     if manifests:
         return (
             f"{folder} has its append-only file in a custom location "
             f"({', '.join(sorted(manifests))}), set by appenddirname or appendfilename. This "
-            f"command only reads {guard.FOLDER}/{guard.MANIFEST}"
+            f"command only reads {guard.AOF_DIRNAME}/{guard.MANIFEST_FILENAME}"
         )
     examples = ", ".join(sorted(names)[:3]) or "nothing"
     return (
@@ -111,7 +113,7 @@ def no_data_folder(folder: str, names: Collection[str], manifests: Collection[st
     )
 
 
-def is_damage(scan: Scan, *, is_live: bool, is_last: bool) -> bool:
+def is_damaged(scan: AofScanResult, *, is_live: bool, is_last: bool) -> bool:
     """Return whether a file ends abnormally; a running server's write in progress is normal.
 
     Args:
@@ -119,40 +121,40 @@ def is_damage(scan: Scan, *, is_live: bool, is_last: bool) -> bool:
         is_live: Whether a server writes to it.
         is_last: Whether this is the AOF's last part, to which a server appends.
     """
-    if scan.tail is Tail.NONE:
+    if scan.tail is TailKind.NONE:
         return False
-    return not (is_live and is_last and scan.tail in MID_WRITE)
+    return not (is_live and is_last and scan.tail in IN_PROGRESS_TAILS)
 
 
 def diagnose(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
     """Yield diagnoses for corruption, incomplete tails, unsaved data and leftover files."""
     if files.unsaved is not None:
-        yield _unsaved(files.unsaved)
+        yield _diagnose_unsaved_data(files.unsaved)
     else:
         for problem in files.problems:
-            yield _damaged(files, problem, commands)
+            yield _diagnose_damaged_aof(files, problem, commands)
     if files.passed_over is not None:
-        yield from _passed_over(files.passed_over)
-    yield from _torn(files)
-    yield from _wrong_bytes(files, commands)
-    yield from _stale(files, commands)
+        yield from _diagnose_ignored_snapshot(files.passed_over)
+    yield from _diagnose_torn_write(files)
+    yield from _diagnose_corrupt_bytes(files, commands)
+    yield from _diagnose_stale_files(files, commands)
 
 
-def _unsaved(contents: FolderSurvey) -> Diagnosis:
+def _diagnose_unsaved_data(contents: FolderScan) -> Diagnosis:
     return Diagnosis(
         id="persistence.appendonly",
         severity=Severity.SERIOUS,
         what="do not stop the server that uses this directory: it has data that exists only in memory",
-        seen=legacy_formats.describe(contents),
+        seen=legacy_formats.describe_server(contents),
         why="The server does not write an append-only file. Any data that has not been saved to a "
         "file is lost when the server stops.",
-        do=legacy_formats.save_first(contents),
+        do=legacy_formats.build_persist_advice(contents),
         now=True,
     )
 
 
-def _passed_over(contents: FolderSurvey) -> Iterator[Diagnosis]:
-    snapshot = legacy_formats.passed_over(contents)
+def _diagnose_ignored_snapshot(contents: FolderScan) -> Iterator[Diagnosis]:
+    snapshot = legacy_formats.find_ignored_snapshot(contents)
     if snapshot is None:
         return
     path = f"{contents.folder.rstrip('/')}/{snapshot.name}"
@@ -163,23 +165,25 @@ def _passed_over(contents: FolderSurvey) -> Iterator[Diagnosis]:
         id="persistence.appendonly",
         severity=Severity.SERIOUS,
         what="a server started empty and ignored an existing snapshot",
-        seen=f"{path} has {snapshot.keys} keys, but {guard.FOLDER} was created later with no keys",
+        seen=f"{path} has {snapshot.keys} keys, but {guard.AOF_DIRNAME} was created later with no keys",
         why="With appendonly yes, the server does not load snapshots. If it has save rules, its next "
         "snapshot will overwrite this file.",
         do="keep a copy of the snapshot now:\n"
         f"  {OldSnapshot(path, contents.find_unused_copy_path(snapshot.name)).backup_command}\n"
         f"To go back to the snapshot, make sure that {precondition}, then run:\n"
-        f"  {legacy_formats.take_snapshot(contents, snapshot)}\n"
+        f"  {legacy_formats.build_use_snapshot_command(contents, snapshot)}\n"
         f"Data that was written after the snapshot is then kept in {contents.copy}",
         now=True,
     )
 
 
-def _damaged(files: DataFiles, problem: LoadRefusal, commands: Commands) -> Diagnosis:
-    repair = PLAIN.sturdis("repair", files.folder, "--dry-run")
+def _diagnose_damaged_aof(
+    files: DataFiles, problem: AofLoadProblem, commands: Commands
+) -> Diagnosis:
+    repair = DEFAULT_COMMANDS.sturdis("repair", files.folder, "--dry-run")
     if files.conversion:
         repair = f"{files.conversion} && {repair}"
-    evidence = f"{problem.what}. {capitalized(problem.why)} ({problem.code})"
+    evidence = f"{problem.what}. {capitalize(problem.why)} ({problem.code})"
     if files.is_live:
         return Diagnosis(
             id="aof.damaged",
@@ -205,7 +209,7 @@ def _damaged(files: DataFiles, problem: LoadRefusal, commands: Commands) -> Diag
     )
 
 
-def _torn(files: DataFiles) -> Iterator[Diagnosis]:
+def _diagnose_torn_write(files: DataFiles) -> Iterator[Diagnosis]:
     if files.torn:
         yield Diagnosis(
             id="aof.torn",
@@ -215,15 +219,15 @@ def _torn(files: DataFiles) -> Iterator[Diagnosis]:
             why="The server was killed or lost power during a write. The incomplete write was never "
             "fully acknowledged. The next start truncates it and saves the removed bytes in cut/.",
             do="start the server, which truncates the incomplete write:\n"
-            f"  {PLAIN.sturdis('up', '--data', files.folder)}",
+            f"  {DEFAULT_COMMANDS.sturdis('up', '--data', files.folder)}",
         )
 
 
-def _wrong_bytes(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
+def _diagnose_corrupt_bytes(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
     if files.wrong_bytes:
         rewrite = f"rewrite the append-only file:\n  {commands.redis('bgrewriteaof')}"
         if not files.is_live:
-            start = PLAIN.sturdis("up", "--data", files.folder)
+            start = DEFAULT_COMMANDS.sturdis("up", "--data", files.folder)
             rewrite = f"start the server:\n  {start}\nThen, in another terminal, {rewrite}"
         yield Diagnosis(
             id="aof.wrong_byte",
@@ -236,7 +240,7 @@ def _wrong_bytes(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
         )
 
 
-def _stale(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
+def _diagnose_stale_files(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
     if files.stale:
         paths = files.stale[:3]
         advice = "the next start removes these files. To remove them now, "
@@ -249,7 +253,7 @@ def _stale(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
             id="aof.stale",
             severity=Severity.MINOR,
             what="interrupted rewrites left temporary files behind",
-            seen=f"{counted(len(files.stale), 'file')} ({human_bytes(files.stale_bytes)}): "
+            seen=f"{pluralize(len(files.stale), 'file')} ({human_bytes(files.stale_bytes)}): "
             + ", ".join(paths),
             why="Redis does not remove these files, and they take up disk space that the next rewrite "
             "needs.",

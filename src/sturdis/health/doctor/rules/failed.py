@@ -2,79 +2,82 @@
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN
+from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN_MESSAGE
 from sturdis.health.doctor.facts import QueueSamples
-from sturdis.health.doctor.history import DAY, HOUR, History
+from sturdis.health.doctor.history import DAY, HOUR, RecentQueueHistory
 from sturdis.health.doctor.rules import outcomes
-from sturdis.health.doctor.rules.advice import SHOWN, queue_task, some
-from sturdis.model.bullmq.failures import FailureGroup, grouped
+from sturdis.health.doctor.rules.advice import MAX_IDS_SHOWN, format_ids, queue_command
+from sturdis.model.bullmq.failures import FailureGroup, group_failures
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
-from sturdis.text.units import counted, lasting, listed
+from sturdis.text.units import format_duration, format_list, pluralize
 
-QUEUES_SHOWN = 3
+MAX_QUEUES_SHOWN = 3
 """Maximum number of queues whose errors are shown. Further queues are only named."""
 
-GROUPS_SHOWN = 3
+MAX_GROUPS_SHOWN = 3
 
 
-def notes(
+def iter_failure_notes(
     queues: Sequence[QueueSamples], findings: Mapping[Queue, Collection[str]], commands: Commands
 ) -> Iterator[str]:
     """Yield notes on failed jobs and unknown outcomes; `findings` has the ids already reported."""
     failing = [
         (queue, groups)
         for queue in queues
-        if "jobs.failing" not in findings.get(queue.queue, ()) and (groups := _unreported(queue))
+        if "jobs.failing" not in findings.get(queue.queue, ())
+        and (groups := _find_unreported_failures(queue))
     ]
-    failing.sort(key=lambda pair: _rank(pair[1]))
-    for queue, groups in failing[:QUEUES_SHOWN]:
-        yield _note(queue, groups, commands)
-    if others := [queue for queue, _groups in failing[QUEUES_SHOWN:]]:
-        show = queue_task(commands, "show", others[0].queue)
-        names = listed([queue.name for queue in others], SHOWN)
+    failing.sort(key=lambda pair: _sort_key(pair[1]))
+    for queue, groups in failing[:MAX_QUEUES_SHOWN]:
+        yield _format_note(queue, groups, commands)
+    if others := [queue for queue, _groups in failing[MAX_QUEUES_SHOWN:]]:
+        show = queue_command(commands, "show", others[0].queue)
+        names = format_list([queue.name for queue in others], MAX_IDS_SHOWN)
         yield f"jobs have also failed in {names}. To see a queue's errors, run:\n  {show}"
-    if hidden := [queue for queue in queues if _hides_outcomes(queue)]:
-        yield _unseen(hidden)
+    if hidden := [queue for queue in queues if _has_unknown_outcomes(queue)]:
+        yield _format_unknown_outcomes(hidden)
 
 
-def _rank(groups: Sequence[FailureGroup]) -> tuple[int, int]:
+def _sort_key(groups: Sequence[FailureGroup]) -> tuple[int, int]:
     """Return a key that sorts queues with the most failures in the last day first."""
     today = sum(group.jobs for group in groups if group.seconds < DAY)
     return -today, -sum(group.jobs for group in groups)
 
 
-def _unreported(queue: QueueSamples) -> list[FailureGroup]:
+def _find_unreported_failures(queue: QueueSamples) -> list[FailureGroup]:
     """Return a queue's failures by error, except for errors that have their own finding."""
-    groups = outcomes.kept_groups(queue)
+    groups = outcomes.get_stored_failure_groups(queue)
     retained_signatures = {group.signature for group in groups}
-    failures = outcomes.failures_of(queue)
-    recent = (failure for failure in failures if failure.age <= outcomes.FAILED_SECONDS)
-    removed = [group for group in grouped(recent) if group.signature not in retained_signatures]
-    reported_prefixes = outcomes.current_signs(failures)
+    failures = outcomes.get_recent_failures(queue)
+    recent = (failure for failure in failures if failure.age <= outcomes.MAX_FAILURE_AGE_SECONDS)
+    removed = [
+        group for group in group_failures(recent) if group.signature not in retained_signatures
+    ]
+    reported_prefixes = outcomes.get_recent_error_prefixes(failures)
     return [
         group for group in (*groups, *removed) if not group.reason.startswith(reported_prefixes)
     ]
 
 
-def _note(queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands) -> str:
+def _format_note(queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands) -> str:
     if queue.failed_jobs:
-        headline = f"{counted(queue.failed_jobs, 'failed job')} will not run again unless retried"
+        headline = f"{pluralize(queue.failed_jobs, 'failed job')} will not run again unless retried"
     else:
         headline = (
             "jobs have failed and were removed, so they cannot be retried. Their producer must "
             "add them again"
         )
-    stats = outcomes.failure_share(queue)
+    stats = outcomes.compute_failure_stats(queue)
     if stats and stats.last < HOUR:
-        headline += f". {stats.failed:,} of the last {counted(stats.finished, 'job')} failed"
-    lines = outcomes.group_lines(queue, groups, commands, GROUPS_SHOWN)
+        headline += f". {stats.failed:,} of the last {pluralize(stats.finished, 'job')} failed"
+    lines = outcomes.format_failure_groups(queue, groups, commands, MAX_GROUPS_SHOWN)
     return "\n".join((f"{queue.name}: {headline}", *lines))
 
 
-def _hides_outcomes(queue: QueueSamples) -> bool:
+def _has_unknown_outcomes(queue: QueueSamples) -> bool:
     """Return whether jobs may have failed and left neither a hash nor an event."""
-    after, history = queue.after, queue.history or History()
+    after, history = queue.after, queue.history or RecentQueueHistory()
     if not queue.is_examined or after.events:
         return False
     has_removed_jobs = all(
@@ -86,16 +89,16 @@ def _hides_outcomes(queue: QueueSamples) -> bool:
     return has_removed_jobs and not (jobs or after.counts.get("failed"))
 
 
-def _unseen(queues: Sequence[QueueSamples]) -> str:
+def _format_unknown_outcomes(queues: Sequence[QueueSamples]) -> str:
     note = (
-        f"{OUTCOMES_UNKNOWN} {some(queue.name for queue in queues)}. There is no event stream, and "
+        f"{OUTCOMES_UNKNOWN_MESSAGE} {format_ids(queue.name for queue in queues)}. There is no event stream, and "
         "failed jobs may have been removed, for example by removeOnFail"
     )
     if samples := [queue.published for queue in queues if queue.published]:
         failed = sum(len(sample.failures) for sample in samples)
         completed = sum(sample.completed for sample in samples)
         note += (
-            f". During a {lasting(samples[0].seconds)} sample, {counted(completed, 'job')} "
+            f". During a {format_duration(samples[0].seconds)} sample, {pluralize(completed, 'job')} "
             f"completed and {failed:,} failed"
         )
     return f"{note}. Check the logs of your workers or producers for earlier failures"

@@ -4,15 +4,22 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.health.doctor.diagnosis import OTHERWISE, Diagnosis
+from sturdis.health.doctor.diagnosis import FALLBACK_STEPS_HEADING, Diagnosis
 from sturdis.health.doctor.facts import KeyCheck, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import is_scheduled
-from sturdis.health.doctor.rules.advice import SHOWN, in_database, possible, queue_task, since, some
+from sturdis.health.doctor.rules.advice import (
+    MAX_IDS_SHOWN,
+    age_to_timestamp,
+    format_db_command,
+    format_ids,
+    format_possible_causes,
+    queue_command,
+)
 from sturdis.model.bullmq import bullmq_versions
-from sturdis.model.bullmq.problems import FINDING_IDS, OR_IN_BULLMQ, Kind, Problem
+from sturdis.model.bullmq.problems import BULLMQ_ONLY_HINT, FINDING_IDS, ProblemKind, QueueProblem
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
-from sturdis.text.units import capitalized, counted, human_bytes, listed
+from sturdis.text.units import capitalize, format_list, human_bytes, pluralize
 
 CRITICAL, SERIOUS, MINOR = Severity
 
@@ -35,25 +42,25 @@ _HEADLINES = {
     "keys.leaked": (MINOR, "keys are left over from removed jobs"),
 }
 
-DIAGNOSES: Mapping[Kind, tuple[str, Severity, str]] = {
+DIAGNOSES_BY_KIND: Mapping[ProblemKind, tuple[str, Severity, str]] = {
     kind: (name, *_HEADLINES[name]) for kind, name in FINDING_IDS.items()
 }
 """The id, severity and headline of each kind of problem; the other kinds are notes."""
 
 
-def report(problem: Problem, commands: Commands) -> Diagnosis | str:
+def report(problem: QueueProblem, commands: Commands) -> Diagnosis | str:
     """Return a problem as a diagnosis, or as a note if it may be intended."""
-    evidence = _seen(problem)
+    evidence = _format_evidence(problem)
     steps = [
-        f"{note}:\n  {in_database(commands, problem.queue.db, ' '.join(args[:2]), *args[2:])}"
+        f"{note}:\n  {format_db_command(commands, problem.queue.db, ' '.join(args[:2]), *args[2:])}"
         if args
         else note
         for args, note in problem.fixes
     ]
-    if problem.kind not in DIAGNOSES:
-        return "\n".join((f"{evidence}. {problem.effect}", *map(capitalized, steps[:1])))
-    name, severity, what = DIAGNOSES[problem.kind]
-    advice = "\n".join((*steps[:1], *map(capitalized, steps[1:])))
+    if problem.kind not in DIAGNOSES_BY_KIND:
+        return "\n".join((f"{evidence}. {problem.effect}", *map(capitalize, steps[:1])))
+    name, severity, what = DIAGNOSES_BY_KIND[problem.kind]
+    advice = "\n".join((*steps[:1], *map(capitalize, steps[1:])))
     return Diagnosis(
         id=name,
         severity=severity,
@@ -65,27 +72,30 @@ def report(problem: Problem, commands: Commands) -> Diagnosis | str:
     )
 
 
-def with_causes(
-    problem: Problem, queue: QueueSamples, activity: ServerActivity, commands: Commands
+def diagnose_with_causes(
+    problem: QueueProblem, queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str:
     """Return a problem as `report` does, with causes and advice refined by the queue's samples."""
     finding = report(problem, commands)
-    inapplicable = OR_IN_BULLMQ if queue.after.is_bull else ""
+    inapplicable = BULLMQ_ONLY_HINT if queue.after.is_bull else ""
     if isinstance(finding, str):
         return finding.replace(inapplicable, "")
     finding = replace(finding, do=finding.do.replace(inapplicable, ""))
-    is_scheduler_problem = problem.kind in (Kind.SCHEDULER_DEAD, Kind.SCHEDULER_OVERDUE)
+    is_scheduler_problem = problem.kind in (
+        ProblemKind.SCHEDULER_DEAD,
+        ProblemKind.SCHEDULER_OVERDUE,
+    )
     if is_scheduler_problem and problem.count == len(problem.examples):  # Samples can vary.
         finding = replace(finding, subjects=tuple(f"scheduler {name}" for name in problem.examples))
-    if problem.kind is Kind.SCHEDULER_DEAD:
-        return _dead_scheduler(finding, queue)
-    if problem.kind is Kind.SCHEDULER_OVERDUE and queue.history:
+    if problem.kind is ProblemKind.SCHEDULER_DEAD:
+        return _explain_dead_scheduler(finding, queue)
+    if problem.kind is ProblemKind.SCHEDULER_OVERDUE and queue.history:
         overdue_seconds = [
             -job.due for job in queue.history.delayed if job.is_scheduled and job.due
         ]
         if max(overdue_seconds, default=0) > 0:
-            return replace(finding, since=since(activity, max(overdue_seconds)))
-    if problem.kind is Kind.SCHEDULER_STRAY:
+            return replace(finding, since=age_to_timestamp(activity, max(overdue_seconds)))
+    if problem.kind is ProblemKind.SCHEDULER_STRAY:
         stray_causes = (
             "the job's scheduler was removed or changed",
             (
@@ -93,8 +103,8 @@ def with_causes(
                 "versions"
             ),
         )
-        return replace(finding, why=f"{finding.why}\n{possible(stray_causes)}")
-    if problem.kind is not Kind.JOB_LOST:
+        return replace(finding, why=f"{finding.why}\n{format_possible_causes(stray_causes)}")
+    if problem.kind is not ProblemKind.JOB_LOST:
         return finding
     may_bounce_back = queue.after.is_bull and (queue.before.is_limited or queue.after.is_limited)
     causes = (
@@ -112,22 +122,22 @@ def with_causes(
         (activity.get_info_number("evicted_keys") > 0, "Redis evicted one of the queue's lists"),
         (True, "a client deleted one of the queue's lists, or entries in it"),
     )
-    why = f"{finding.why}\n{possible(cause for applies, cause in causes if applies)}"
+    why = f"{finding.why}\n{format_possible_causes(cause for applies, cause in causes if applies)}"
     advice = finding.do
     if may_bounce_back:  # Bull would drop the repaired jobs again
-        advice = f"if the limiter has the bounceBack option, remove it first\n{capitalized(advice)}"
+        advice = f"if the limiter has the bounceBack option, remove it first\n{capitalize(advice)}"
     return replace(finding, why=why, do=advice)
 
 
-def blocked_schedulers(
-    problems: Sequence[Problem], queue: QueueSamples, commands: Commands
-) -> tuple[list[Diagnosis], list[Problem]]:
+def diagnose_blocked_schedulers(
+    problems: Sequence[QueueProblem], queue: QueueSamples, commands: Commands
+) -> tuple[list[Diagnosis], list[QueueProblem]]:
     """Diagnose stopped job schedulers whose job is orphaned: in no list or set of the queue.
 
     Return the diagnoses and any problems that they do not fully explain.
     """
     by_kind = {problem.kind: problem for problem in problems}
-    lost, stopped = by_kind.get(Kind.JOB_LOST), by_kind.get(Kind.SCHEDULER_STOPPED)
+    lost, stopped = by_kind.get(ProblemKind.JOB_LOST), by_kind.get(ProblemKind.SCHEDULER_STOPPED)
     if lost is None or stopped is None:
         return [], list(problems)
     jobs, names = [], set()
@@ -148,7 +158,7 @@ def blocked_schedulers(
     )
     if len(jobs) == lost.count:  # otherwise a drop would delete other jobs too
         others.remove(lost)
-        drop = queue_task(commands, "repair", queue.queue, "--lost-jobs", "drop")
+        drop = queue_command(commands, "repair", queue.queue, "--lost-jobs", "drop")
         advice = f"delete the orphaned job to free its ID:\n  {drop}"
     advice += (
         "\nThen upsert the scheduler again, for example by restarting one instance of your "
@@ -159,12 +169,14 @@ def blocked_schedulers(
         "existing job does not restart the scheduler."
     )
     version = queue.after.release if queue.after.major else ""
-    for bug in bullmq_versions.with_symptom(version, bullmq_versions.Symptom.UNLISTED_NEXT_JOB):
+    for bug in bullmq_versions.find_bugs_by_symptom(
+        version, bullmq_versions.Symptom.UNLISTED_NEXT_JOB
+    ):
         why += f" BullMQ {version} has a known bug: {bug.what} ({bug.reference})."
         advice += f"\nUpgrade BullMQ to {bug.better} or later, or this may happen again"
-    evidence = f"{queue.queue}: no next job for {listed(sorted(names), SHOWN)}"
-    evidence += f". Unfinished jobs that are not in any state: {listed(jobs, SHOWN)}"
-    name, severity, what = DIAGNOSES[Kind.SCHEDULER_DEAD]
+    evidence = f"{queue.queue}: no next job for {format_list(sorted(names), MAX_IDS_SHOWN)}"
+    evidence += f". Unfinished jobs that are not in any state: {format_list(jobs, MAX_IDS_SHOWN)}"
+    name, severity, what = DIAGNOSES_BY_KIND[ProblemKind.SCHEDULER_DEAD]
     return [
         Diagnosis(
             id=name,
@@ -178,12 +190,12 @@ def blocked_schedulers(
     ], others
 
 
-def _dead_scheduler(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
+def _explain_dead_scheduler(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
     dedup_events = queue.history.filter_events("deduplicated", "debounced") if queue.history else ()
     if jobs := {event.job for event in dedup_events if is_scheduled(event.job)}:
         finding = replace(
             finding,
-            seen=f"{finding.seen}. A new job was dropped as a duplicate of {some(jobs)}",
+            seen=f"{finding.seen}. A new job was dropped as a duplicate of {format_ids(jobs)}",
             why=f"{finding.why} A scheduler adds its next job while the previous job is still "
             "running, so the next job is dropped if it has a deduplication ID.",
             do=f"{finding.do}\n"
@@ -193,19 +205,21 @@ def _dead_scheduler(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
     if queue.after.legacy:
         # A repair needs the scheduler's last job, which has usually been removed.
         restart_step = "restart the application, so that it adds its repeatable jobs again"
-        return replace(finding, do=f"{restart_step}\n{OTHERWISE}\n{capitalized(finding.do)}")
+        return replace(
+            finding, do=f"{restart_step}\n{FALLBACK_STEPS_HEADING}\n{capitalize(finding.do)}"
+        )
     return finding
 
 
-def _seen(problem: Problem) -> str:
+def _format_evidence(problem: QueueProblem) -> str:
     size = f" ({human_bytes(problem.size)})" if problem.size else ""
-    examples = f": {listed(problem.examples, SHOWN)}" if problem.examples else ""
+    examples = f": {format_list(problem.examples, MAX_IDS_SHOWN)}" if problem.examples else ""
     evidence = f". Details: {problem.evidence}" if problem.evidence else ""
     return f"{problem.summary}{size}{examples}{evidence}"
 
 
-def idle_groups(
-    problem: Problem, queue: QueueSamples, activity: ServerActivity, commands: Commands
+def diagnose_idle_groups(
+    problem: QueueProblem, queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
     """Yield a diagnosis if jobs wait in BullMQ Pro groups while the queue has no active job."""
     samples = queue.before, queue.after
@@ -215,27 +229,27 @@ def idle_groups(
     has_workers = bool(activity.get_workers(queue.queue)) or queue.after.is_checked
     if has_workers and not maxed:
         return
-    evidence, causes = f"{_seen(problem)}. No job is active", []
+    evidence, causes = f"{_format_evidence(problem)}. No job is active", []
     if not has_workers:
         evidence += ". No worker is connected"
         causes.append("the queue's workers have stopped")
     if maxed:
-        evidence += f". {counted(maxed, 'group is', 'groups are')} marked as maxed"
+        evidence += f". {pluralize(maxed, 'group is', 'groups are')} marked as maxed"
         causes.append("a group's active job count was not decremented when a job finished")
     yield Diagnosis(
         id="groups.idle",
         severity=SERIOUS,
         what="jobs are waiting in BullMQ Pro groups",
         seen=evidence,
-        why=f"{problem.effect}\n{possible(causes)}",
+        why=f"{problem.effect}\n{format_possible_causes(causes)}",
         do="make sure that a worker is running, and call queue.getGroups() to see the status of "
         "each group\n"
         "Count the jobs in groups:\n"
-        f"  {queue_task(commands, 'check', queue.queue)}",
+        f"  {queue_command(commands, 'check', queue.queue)}",
     )
 
 
-def coverage_note(check: KeyCheck, commands: Commands) -> Iterator[str]:
+def report_partial_coverage(check: KeyCheck, commands: Commands) -> Iterator[str]:
     """Yield a note if only a sample of the keys was checked."""
     if check.gaps:
         yield (

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.health.doctor.clients import library_of
+from sturdis.health.doctor.clients import detect_library
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import KeyCheck, QueueSamples, ServerActivity
 from sturdis.health.doctor.rules import (
@@ -25,30 +25,33 @@ from sturdis.health.doctor.rules import (
     waiting,
 )
 from sturdis.health.doctor.rules.advice import (
-    SHOWN,
-    on_key,
-    possible,
-    queue_task,
-    sentences,
-    some,
-    steps,
+    MAX_IDS_SHOWN,
+    format_ids,
+    format_key_command,
+    format_possible_causes,
+    join_sentences,
+    join_steps,
+    queue_command,
 )
-from sturdis.health.doctor.rules.outcomes import FAILED_SECONDS, FAILING_PERCENT
+from sturdis.health.doctor.rules.outcomes import CRITICAL_FAILURE_PERCENT, MAX_FAILURE_AGE_SECONDS
 from sturdis.model import replies
-from sturdis.model.bullmq.problems import Kind, Problem
-from sturdis.model.bullmq.queues import SPARE_IDS, Queue
+from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
+from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN, Queue
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Unseen
-from sturdis.model.precautions import RESTORE_FIRST
+from sturdis.model.facts import Unavailable
+from sturdis.model.precautions import RESTORE_FIRST_MESSAGE
 from sturdis.model.report import Severity
 from sturdis.text.logs import Logger
-from sturdis.text.units import counted, printable
+from sturdis.text.units import make_printable, pluralize
 
 logger = Logger(__name__)
 
 __all__ = [
-    "FAILED_SECONDS", "FAILING_PERCENT", "SHOWN", "diagnose_queues",
-    "queue_notes",
+    "CRITICAL_FAILURE_PERCENT",
+    "MAX_FAILURE_AGE_SECONDS",
+    "MAX_IDS_SHOWN",
+    "collect_queue_notes",
+    "diagnose_queues",
 ]  # fmt: skip
 
 CRASH_SYMPTOMS = ("workers.none", "workers.idle", "workers.busy", "jobs.stalled")
@@ -57,22 +60,28 @@ CRASH_SYMPTOMS = ("workers.none", "workers.idle", "workers.busy", "jobs.stalled"
 
 def diagnose_queues(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield per-queue diagnoses for the problems that appear in both samples."""
-    for queue, finding in _findings(activity, commands):
+    for queue, finding in _iter_findings(activity, commands):
         if isinstance(finding, Diagnosis):
             yield finding.with_queue(queue)
     yield from connections.diagnose_timeouts(activity)
     yield from (
         finding for finding in load.diagnose(activity, commands) if isinstance(finding, Diagnosis)
     )
-    yield from _flushed(activity, commands)
+    yield from _diagnose_flush(activity, commands)
     yield from restarts.diagnose(activity, commands)
     yield from abandoned.diagnose(activity, commands)
-    yield from _failing_scripts(activity, commands)
+    yield from _diagnose_failing_scripts(activity, commands)
 
 
-def next_steps(activity: ServerActivity | Unseen, commands: Commands) -> tuple[str, ...]:
+def suggest_next_steps(
+    activity: ServerActivity | Unavailable, commands: Commands
+) -> tuple[str, ...]:
     """Return troubleshooting steps for stuck jobs with no visible cause on the server."""
-    if not isinstance(activity, Unseen) and activity.coverage.is_complete and not activity.queues:
+    if (
+        not isinstance(activity, Unavailable)
+        and activity.coverage.is_complete
+        and not activity.queues
+    ):
         return ("check that your application uses the same address, including its database",)
     return (
         f"list the workers of a queue:\n  {commands.sturdis('queues show', 'QUEUE')}",
@@ -80,33 +89,35 @@ def next_steps(activity: ServerActivity | Unseen, commands: Commands) -> tuple[s
     )
 
 
-def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]:
+def collect_queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]:
     """Return notes on behaviour of the queues that is unusual but may be intended."""
     queues = activity.visible_queues
     notes: list[str] = []
     finding_ids: dict[Queue, set[str]] = {}
-    for queue, finding in _findings(activity, commands):
+    for queue, finding in _iter_findings(activity, commands):
         if isinstance(finding, str):
             notes.append(finding)
         else:
             finding_ids.setdefault(queue, set()).add(finding.id)
-    unused_queues = {queue.queue for queue in abandoned.unused_queues(activity)}
+    unused_queues = {queue.queue for queue in abandoned.find_unused_queues(activity)}
     active_queues = [
         queue for queue in queues if queue.queue not in unused_queues or queue.failed_jobs
     ]
-    notes += failed.notes(active_queues, finding_ids, commands)
-    notes += mixed_workers.second_workers(queues, activity)
-    notes += restarts.notes(activity, commands)
+    notes += failed.iter_failure_notes(active_queues, finding_ids, commands)
+    notes += mixed_workers.report_duplicate_workers(queues, activity)
+    notes += restarts.iter_restart_notes(activity, commands)
     is_empty = activity.coverage.is_complete and not any(queue.after.counter for queue in queues)
     if activity.flushes and is_empty:
         if not _has_had_queues(activity):  # Otherwise reported as `keys.flushed`.
-            flush_note = f"this server has no queues, and a client has run {_flush_calls(activity)}"
-            notes.append(sentences(flush_note, RESTORE_FIRST))
+            flush_note = (
+                f"this server has no queues, and a client has run {_format_flush_calls(activity)}"
+            )
+            notes.append(join_sentences(flush_note, RESTORE_FIRST_MESSAGE))
     elif not restarts.is_unused(activity):
-        notes += connections.missing_producers(activity)
+        notes += connections.report_missing_producers(activity)
     notes += (finding for finding in load.diagnose(activity, commands) if isinstance(finding, str))
     if isinstance(activity.check, KeyCheck) and queues:
-        notes += integrity.coverage_note(activity.check, commands)
+        notes += integrity.report_partial_coverage(activity.check, commands)
     return tuple(notes)
 
 
@@ -119,74 +130,77 @@ def is_only_paused(activity: ServerActivity) -> bool:
     )
 
 
-def _findings(
+def _iter_findings(
     activity: ServerActivity, commands: Commands
 ) -> Iterator[tuple[Queue, Diagnosis | str]]:
     """Yield the diagnoses and notes of all queues."""
-    problems: dict[Queue, list[Problem]] = {}
-    unused_queues = {queue.queue for queue in abandoned.unused_queues(activity)}
+    problems: dict[Queue, list[QueueProblem]] = {}
+    unused_queues = {queue.queue for queue in abandoned.find_unused_queues(activity)}
     for problem in activity.check.problems if isinstance(activity.check, KeyCheck) else ():
-        if problem.kind is not Kind.QUEUE_ABANDONED or problem.queue not in unused_queues:
+        if problem.kind is not ProblemKind.QUEUE_ABANDONED or problem.queue not in unused_queues:
             problems.setdefault(problem.queue, []).append(problem)
     for queue in activity.visible_queues:
         queue_problems = problems.pop(queue.queue, [])
         if not queue.is_examined:
             continue
-        findings = _of_queue(queue, queue_problems, activity, commands)
-        for finding in queue_rules.obey(findings, queue, activity, commands):
+        findings = _diagnose_queue(queue, queue_problems, activity, commands)
+        for finding in queue_rules.apply_queue_rules(findings, queue, activity, commands):
             if isinstance(finding, Diagnosis):
-                yield queue.queue, known_bugs.with_defects(finding, queue, activity)
+                yield queue.queue, known_bugs.add_known_bugs(finding, queue, activity)
             else:
                 yield queue.queue, finding
     for name, remaining_problems in problems.items():
         yield from ((name, integrity.report(problem, commands)) for problem in remaining_problems)
 
 
-def _of_queue(
-    queue: QueueSamples, problems: Sequence[Problem], activity: ServerActivity, commands: Commands
+def _diagnose_queue(
+    queue: QueueSamples,
+    problems: Sequence[QueueProblem],
+    activity: ServerActivity,
+    commands: Commands,
 ) -> Iterator[Diagnosis | str]:
     kinds = {problem.kind for problem in problems}
-    is_displaced = not kinds.isdisjoint((Kind.JOB_DISPLACED, Kind.JOB_CONFLICT))
+    is_displaced = not kinds.isdisjoint((ProblemKind.JOB_DISPLACED, ProblemKind.JOB_CONFLICT))
     # Workers only connect to the master. With keyPrefix, their names and lock keys differ.
     can_see_workers = activity.after.get("role") != "slave" and not is_displaced
     if not can_see_workers:
         logger.debug("%s: workers are not checked on a replica, or with keyPrefix", queue.name)
-    throughput = list(_of_flow(queue, activity, commands)) if can_see_workers else []
+    throughput = list(_diagnose_throughput(queue, activity, commands)) if can_see_workers else []
     if can_see_workers and (crash_loop := crashes.diagnose(queue, activity, commands)):
         diagnoses = (item for item in throughput if isinstance(item, Diagnosis))
         throughput = [crash_loop, *(item for item in diagnoses if item.id not in CRASH_SYMPTOMS)]
     outcome_findings = list(outcomes.diagnose(queue, activity, commands))
-    throughput = _one_stall(throughput, outcome_findings)
-    if Kind.KEY_TYPE not in kinds:
+    throughput = _drop_redundant_stall(throughput, outcome_findings)
+    if ProblemKind.KEY_TYPE not in kinds:
         yield from throughput
     yield from outcome_findings
     yield from misuse.diagnose(queue, activity)
-    yield from connections.uneven_workers(queue, activity)
-    blocked, problems = integrity.blocked_schedulers(problems, queue, commands)
+    yield from connections.report_outlier_workers(queue, activity)
+    blocked, problems = integrity.diagnose_blocked_schedulers(problems, queue, commands)
     key_findings: list[Diagnosis | str] = [*blocked]
     for problem in problems:
-        if problem.kind is Kind.JOB_GROUPED and can_see_workers:
-            idle = list(integrity.idle_groups(problem, queue, activity, commands))
+        if problem.kind is ProblemKind.JOB_GROUPED and can_see_workers:
+            idle = list(integrity.diagnose_idle_groups(problem, queue, activity, commands))
             key_findings += idle or [integrity.report(problem, commands)]
         elif (
-            problem.kind is not Kind.SCHEDULER_OVERDUE or not throughput
+            problem.kind is not ProblemKind.SCHEDULER_OVERDUE or not throughput
         ):  # Cause not yet reported.
-            key_findings.append(integrity.with_causes(problem, queue, activity, commands))
+            key_findings.append(integrity.diagnose_with_causes(problem, queue, activity, commands))
     yield from key_findings
-    if Kind.KEY_TYPE in kinds:  # the probable cause goes first
-        yield from map(_after_wrong_type, throughput)
+    if ProblemKind.KEY_TYPE in kinds:  # the probable cause goes first
+        yield from map(_attribute_to_wrong_type, throughput)
     reported_ids = {finding.id for finding in key_findings if isinstance(finding, Diagnosis)}
     if is_displaced:
         reported_ids.add("jobs.missing")
     sample_findings = (
-        *_counter(queue, commands),
-        *_misplaced(queue, activity, commands),
-        *_legacy(queue),
+        *_diagnose_id_counter(queue, commands),
+        *_diagnose_list_entries(queue, activity, commands),
+        *_diagnose_legacy_repeatables(queue),
     )
     yield from (finding for finding in sample_findings if finding.id not in reported_ids)
 
 
-def _one_stall(
+def _drop_redundant_stall(
     findings: list[Diagnosis | str], outcome_findings: list[Diagnosis | str]
 ) -> list[Diagnosis | str]:
     """Drop a minor `jobs.stalled` finding if `jobs.stalling` already covers the queue."""
@@ -201,23 +215,25 @@ def _one_stall(
     ]
 
 
-def _after_wrong_type(finding: Diagnosis | str) -> Diagnosis | str:
+def _attribute_to_wrong_type(finding: Diagnosis | str) -> Diagnosis | str:
     if isinstance(finding, str) or finding.id not in ("workers.none", "workers.idle"):
         return finding
     return replace(
         finding,
         why=f"A script that fails on the key with the wrong type can stop a worker.\n{finding.why}",
-        do=steps("fix the key with the wrong type first (see the keys.type finding)", finding.do),
+        do=join_steps(
+            "fix the key with the wrong type first (see the keys.type finding)", finding.do
+        ),
         caused_by="keys.type",
     )
 
 
-def _of_flow(
+def _diagnose_throughput(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
     """Explain why a queue is stuck or slow, reporting root causes instead of symptoms."""
     blocked_findings = list(blocked_jobs.diagnose(queue, activity, commands))
-    why = waiting.explain(queue, activity, commands)
+    why = waiting.diagnose_waiting_jobs(queue, activity, commands)
     is_locked = any(
         isinstance(finding, Diagnosis) and finding.id == "jobs.locked"
         for finding in blocked_findings
@@ -225,7 +241,9 @@ def _of_flow(
     if is_locked and isinstance(why, Diagnosis) and why.id == "workers.busy":
         logger.debug("%s on %s: not reported, because jobs.locked explains it", why.id, queue.name)
         why = None
-    long_job_findings = [] if is_locked else list(trends.overlong(queue, commands, activity))
+    long_job_findings = (
+        [] if is_locked else list(trends.diagnose_long_running_jobs(queue, commands, activity))
+    )
     if isinstance(why, Diagnosis):
         yield why
         yield from (finding for finding in long_job_findings if isinstance(finding, Diagnosis))
@@ -234,21 +252,21 @@ def _of_flow(
             isinstance(finding, Diagnosis) for finding in long_job_findings
         )
         if not (is_hung or is_locked):
-            backlog = trends.backlog(queue, activity, commands)
+            backlog = trends.diagnose_backlog(queue, activity, commands)
             why = backlog if isinstance(backlog, Diagnosis) else why or backlog
         if why and not (is_hung and not queue.is_at_concurrency):
             yield why
         yield from long_job_findings
-        yield from trends.starved(queue, commands, activity)
-        yield from mixed_workers.odd_ones(queue, activity)
+        yield from trends.diagnose_starved_jobs(queue, commands, activity)
+        yield from mixed_workers.report_outdated_workers(queue, activity)
     yield from blocked_findings
 
 
-def _failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+def _diagnose_failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield a diagnosis if scripts are failing, or failed earlier and a queue is stuck."""
     before, after = activity.script_errors
     queues = activity.visible_queues
-    wrong_type = replies.errors(activity.after, "WRONGTYPE")
+    wrong_type = replies.get_error_count(activity.after, "WRONGTYPE")
     is_stopped = any(queue.is_stuck and not queue.after.is_processing for queue in queues)
     if not queues or not (after > before or (after and wrong_type and is_stopped)):
         return
@@ -257,7 +275,7 @@ def _failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
     if wrong_type or activity.after.get("redis_version", "").startswith("6."):
         causes.append("another program, or a job with a custom jobId, overwrote a queue's key")
     problems = activity.check.problems if isinstance(activity.check, KeyCheck) else ()
-    has_wrong_key = any(problem.kind is Kind.KEY_TYPE for problem in problems)
+    has_wrong_key = any(problem.kind is ProblemKind.KEY_TYPE for problem in problems)
     if not has_wrong_key:
         causes.append("the scripts belong to another application")
     yield Diagnosis(
@@ -266,11 +284,11 @@ def _failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
         what="Lua scripts are failing on the server"
         if after > before
         else "Lua scripts failed earlier",
-        seen=f"{counted(after, 'script call')} failed since the server started, "
+        seen=f"{pluralize(after, 'script call')} failed since the server started, "
         f"{max(0, after - before):,} of them during a {activity.seconds:.1f}s sample",
         why="When a script fails, its job is not added, picked up or finished, and the worker may "
-        f"exit.\n{possible(causes)}",
-        do=steps(
+        f"exit.\n{format_possible_causes(causes)}",
+        do=join_steps(
             f"look for keys with the wrong type:\n  {commands.sturdis('queues check')}",
             "look for the error message in the logs of your workers and producers",
             "use the same version of BullMQ everywhere",
@@ -286,7 +304,7 @@ def _has_had_queues(activity: ServerActivity) -> bool:
         return True
 
     def was_called(*names: str) -> bool:
-        return replies.calls(activity.after, *names) > 0
+        return replies.sum_command_stats(activity.after, *names) > 0
 
     # Adding a job allocates an ID, writes the hash, enqueues the ID and emits an event.
     add_commands = (("incr",), ("hmset",), ("lpush", "rpush", "zadd"), ("xadd", "publish"))
@@ -294,7 +312,7 @@ def _has_had_queues(activity: ServerActivity) -> bool:
     return was_called("eval", "evalsha") and (has_added or was_called("bzpopmin", "brpoplpush"))
 
 
-def _flush_calls(activity: ServerActivity) -> str:
+def _format_flush_calls(activity: ServerActivity) -> str:
     calls = (
         f"{name.upper()} {'once' if count == 1 else f'{count:,} times'}"
         for name, count in activity.flushes.items()
@@ -302,10 +320,12 @@ def _flush_calls(activity: ServerActivity) -> str:
     return " and ".join(calls)
 
 
-def _flushed(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+def _diagnose_flush(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     if not activity.flushes or not _has_had_queues(activity):
         return
-    evidence = f"clients ran {_flush_calls(activity)} since the server's statistics were last reset"
+    evidence = (
+        f"clients ran {_format_flush_calls(activity)} since the server's statistics were last reset"
+    )
     if not activity.queues and activity.coverage.is_complete:
         evidence += ". The server had queues before, and none is left"
     queues = activity.visible_queues
@@ -323,7 +343,7 @@ def _flushed(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
         why="A flush deletes all jobs and schedulers. The server does not record when it happened, or "
         "in which database. The reset() or clear() method of a cache library often does this. So "
         "does a restore with --replace, in which case nothing is wrong.",
-        do=steps(
+        do=join_steps(
             "move caches to another server, or deny FLUSHALL and FLUSHDB to their user",
             f"restart the application that adds your {schedules}. No scheduled job runs until it "
             "adds them again",
@@ -334,7 +354,7 @@ def _flushed(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
     )
 
 
-def _counter(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
+def _diagnose_id_counter(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
     highest = max(queue.before.highest, queue.after.highest)
     lag = highest - queue.after.counter
     if lag <= 0:
@@ -343,37 +363,39 @@ def _counter(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
         "a restore or a power failure set the counter back",
         "the counter was deleted or evicted",
     )
-    advance = on_key(commands, queue.queue, "incrby", "id", str(lag + SPARE_IDS))
+    advance = format_key_command(
+        commands, queue.queue, "incrby", "id", str(lag + ID_COUNTER_MARGIN)
+    )
     yield Diagnosis(
         id="ids.behind",
         severity=Severity.CRITICAL,
         what="new jobs will overwrite existing jobs",
         seen=f"{queue.name}: the ID counter is at {queue.after.counter}, but a job has the ID {highest}",
         why="The counter will assign IDs that are already in use, and each new job will replace the "
-        f"data of an existing job.\n{possible(causes)}",
+        f"data of an existing job.\n{format_possible_causes(causes)}",
         do=f"advance the counter:\n  {advance}",
-        kind=Kind.COUNTER_BEHIND.value,
+        kind=ProblemKind.COUNTER_BEHIND.value,
     )
 
 
-def _misplaced(
+def _diagnose_list_entries(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
     """Yield missing and duplicate jobs at the ends of the lists, which a key sample may miss."""
-    check = queue_task(commands, "check", queue.queue)
+    check = queue_command(commands, "check", queue.queue)
     fix = f"find all affected jobs, and the command that repairs them:\n  {check}"
     if ids := queue.before.missing & queue.after.missing:
         causes = ["the job's hash was deleted or evicted, or it expired"]
-        if library_of(queue, activity).may_be_ioredis:
+        if detect_library(queue, activity).may_be_ioredis:
             causes.append("the ioredis keyPrefix option stored the hash under another key")
         yield Diagnosis(
             id="jobs.missing",
             severity=Severity.SERIOUS,
             what="queued jobs have no data",
-            seen=f"{queue.name}: {counted(len(ids), 'ID has', 'IDs have')} no job hash: {some(ids)}",
-            why=f"A worker that picks up such a job cannot finish it.\n{possible(causes)}",
+            seen=f"{queue.name}: {pluralize(len(ids), 'ID has', 'IDs have')} no job hash: {format_ids(ids)}",
+            why=f"A worker that picks up such a job cannot finish it.\n{format_possible_causes(causes)}",
             do=fix,
-            kind=Kind.JOB_MISSING.value,
+            kind=ProblemKind.JOB_MISSING.value,
         )
     if ids := queue.before.twice & queue.after.twice:
         causes = ["the ID counter was set back", "the job's data was lost, and its ID added again"]
@@ -381,23 +403,23 @@ def _misplaced(
             id="jobs.twice",
             severity=Severity.SERIOUS,
             what="jobs are listed twice",
-            seen=f"{queue.name}: {counted(len(ids), 'ID is', 'IDs are')} in the waiting or active list "
-            f"more than once: {some(ids)}",
-            why=f"Such a job runs twice.\n{possible(causes)}",
+            seen=f"{queue.name}: {pluralize(len(ids), 'ID is', 'IDs are')} in the waiting or active list "
+            f"more than once: {format_ids(ids)}",
+            why=f"Such a job runs twice.\n{format_possible_causes(causes)}",
             do=fix,
-            kind=Kind.JOB_TWICE.value,
+            kind=ProblemKind.JOB_TWICE.value,
         )
 
 
-def _legacy(queue: QueueSamples) -> Iterator[Diagnosis]:
+def _diagnose_legacy_repeatables(queue: QueueSamples) -> Iterator[Diagnosis]:
     if not queue.after.legacy or queue.after.is_bull:
         return
-    examples = ", ".join(map(printable, queue.after.legacy[:2]))
+    examples = ", ".join(map(make_printable, queue.after.legacy[:2]))
     yield Diagnosis(
         id="repeat.legacy",
         severity=Severity.MINOR,
         what="repeatable jobs use the format of an older BullMQ version",
-        seen=f"{queue.name}: {counted(len(queue.after.legacy), 'repeatable job')}, such as {examples}",
+        seen=f"{queue.name}: {pluralize(len(queue.after.legacy), 'repeatable job')}, such as {examples}",
         why='BullMQ 6 rejects them with "Legacy repeatable job metadata is not supported".',
         do="before you upgrade to BullMQ 6, use BullMQ 5.16 or later to call "
         "queue.upsertJobScheduler() for each of them, and then queue.removeRepeatableByKey()",

@@ -4,39 +4,44 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from sturdis.health.doctor.clients import library_of
+from sturdis.health.doctor.clients import detect_library
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import KeyCheck, QueueSamples, ServerActivity
-from sturdis.health.doctor.history import Job
+from sturdis.health.doctor.history import SampledJob
 from sturdis.model.bullmq import bullmq_versions
 from sturdis.model.bullmq.bullmq_versions import Symptom
-from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.problems import ProblemKind
 
-BY_KIND = {
-    Kind.SCHEDULER_STRAY.value: Symptom.EXTRA_RUN,
-    Kind.SCHEDULER_DEAD.value: Symptom.DEAD_SCHEDULER,
-    Kind.FINISHED_ORPHAN.value: Symptom.UNLISTED,
+SYMPTOMS_BY_KIND = {
+    ProblemKind.SCHEDULER_STRAY.value: Symptom.EXTRA_RUN,
+    ProblemKind.SCHEDULER_DEAD.value: Symptom.DEAD_SCHEDULER,
+    ProblemKind.FINISHED_ORPHAN.value: Symptom.UNLISTED,
 }
 """Maps problems of `queues check` to the symptoms under which known bugs are listed."""
 
-SHOWN = 2
+MAX_BUGS_SHOWN = 2
 """Maximum number of bugs listed in a diagnosis."""
 
 
-def with_defects(found: Diagnosis, queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
+def add_known_bugs(found: Diagnosis, queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
     """Add the known bugs that may have caused a diagnosis, and the version that fixes them."""
-    symptoms, version = list(_symptoms(found, queue, activity)), queue.after.release
-    if not symptoms or library_of(queue, activity).client == "python":
+    symptoms, version = list(_iter_symptoms(found, queue, activity)), queue.after.release
+    if not symptoms or detect_library(queue, activity).client == "python":
         return found  # the known bugs are in BullMQ for Node
     # BullMQ ports use their own version numbers.
     matching_bugs = [
-        bug for symptom in symptoms for bug in bullmq_versions.with_symptom(version, symptom)
+        bug
+        for symptom in symptoms
+        for bug in bullmq_versions.find_bugs_by_symptom(version, symptom)
     ]
     if not matching_bugs or not queue.after.major:
         return found
-    bugs = " ".join(f"Known bug: {bug.what} ({bug.reference})." for bug in matching_bugs[:SHOWN])
+    bugs = " ".join(
+        f"Known bug: {bug.what} ({bug.reference})." for bug in matching_bugs[:MAX_BUGS_SHOWN]
+    )
     fixed_version = max(
-        (bug.better for bug in matching_bugs), key=lambda bug: bullmq_versions.version_of(bug) or ()
+        (bug.better for bug in matching_bugs),
+        key=lambda bug: bullmq_versions.parse_version(bug) or (),
     )
     return replace(
         found,
@@ -47,22 +52,22 @@ def with_defects(found: Diagnosis, queue: QueueSamples, activity: ServerActivity
     )
 
 
-def _symptoms(
+def _iter_symptoms(
     diagnosis: Diagnosis, queue: QueueSamples, activity: ServerActivity
 ) -> Iterator[Symptom]:
-    if diagnosis.kind in BY_KIND:
-        yield BY_KIND[diagnosis.kind]
+    if diagnosis.kind in SYMPTOMS_BY_KIND:
+        yield SYMPTOMS_BY_KIND[diagnosis.kind]
     elif diagnosis.id == "workers.idle":
-        yield from _of_idle_workers(queue, activity)
+        yield from _iter_idle_worker_symptoms(queue, activity)
     elif diagnosis.id in ("workers.busy", "jobs.overlong") and queue.is_stuck:
         if queue.before.is_limited or (queue.history and queue.history.limits.rate):
             yield Symptom.BEHIND_LONG_JOB
-    elif diagnosis.kind == Kind.DEDUPLICATION_STALE.value:
+    elif diagnosis.kind == ProblemKind.DEDUPLICATION_STALE.value:
         problems = activity.check.problems if isinstance(activity.check, KeyCheck) else ()
         if any(problem.queue == queue.queue and problem.is_job_gone for problem in problems):
             yield Symptom.DEDUPLICATED
-    elif diagnosis.kind == Kind.CHILD_FAILED.value:
-        for child in _failed_jobs(activity):
+    elif diagnosis.kind == ProblemKind.CHILD_FAILED.value:
+        for child in _iter_failed_jobs(activity):
             if "fpof" in child.options:  # BullMQ's abbreviated flow option names
                 yield Symptom.PARENT_NOT_FAILED
                 return
@@ -71,7 +76,7 @@ def _symptoms(
                 return
 
 
-def _of_idle_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[Symptom]:
+def _iter_idle_worker_symptoms(queue: QueueSamples, activity: ServerActivity) -> Iterator[Symptom]:
     workers = activity.get_workers(queue.queue)
     if queue.after.waiting == queue.after.due and any(worker.is_blocked for worker in workers):
         yield Symptom.OVERDUE
@@ -86,7 +91,7 @@ def _of_idle_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[
         yield Symptom.NOT_RESUMED
 
 
-def _failed_jobs(activity: ServerActivity) -> Iterator[Job]:
+def _iter_failed_jobs(activity: ServerActivity) -> Iterator[SampledJob]:
     """Yield the sampled failed jobs from all queues, since a child can be in any queue."""
     for queue in activity.visible_queues:
         yield from queue.history.failed if queue.history else ()

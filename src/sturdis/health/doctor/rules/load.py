@@ -9,17 +9,23 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from sturdis.health.doctor.diagnosis import OTHERWISE, Diagnosis
-from sturdis.health.doctor.facts import Load, QueueSamples, ServerActivity, SlowCommand
-from sturdis.health.doctor.rules.advice import as_history, possible, queue_task, since, some
+from sturdis.health.doctor.diagnosis import FALLBACK_STEPS_HEADING, Diagnosis
+from sturdis.health.doctor.facts import QueueSamples, ServerActivity, ServerLoadSample, SlowCommand
+from sturdis.health.doctor.rules.advice import (
+    age_to_timestamp,
+    format_ids,
+    format_possible_causes,
+    mark_resolved,
+    queue_command,
+)
 from sturdis.model import replies
-from sturdis.model.bullmq.queues import WORKERS_WAIT_IN, Queue, holding
+from sturdis.model.bullmq.queues import WORKER_BLOCKING_COMMANDS, Queue, iter_candidate_queues
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
-from sturdis.text.units import counted, lasting, printable
+from sturdis.text.units import format_duration, make_printable, pluralize
 
 
-class Feature(NamedTuple):
+class ExpensiveFeature(NamedTuple):
     """A feature of BullMQ or Bull, and the Redis commands that it makes expensive."""
 
     commands: tuple[str, ...]
@@ -30,56 +36,56 @@ class Feature(NamedTuple):
     """The code change that avoids the cost."""
 
 
-FEATURES: Sequence[Feature] = (
-    Feature(
+EXPENSIVE_FEATURES: Sequence[ExpensiveFeature] = (
+    ExpensiveFeature(
         ("linsert", "lindex"), ("waiting", "paused"),
         "Bull and BullMQ 1 to 3 scan the waiting list to insert a job with a priority.",
         "add jobs without a priority, or upgrade to BullMQ 4 or later, which keeps prioritized "
         "jobs in a sorted set",
     ),
-    Feature(
+    ExpensiveFeature(
         ("lrem",), ("waiting", "paused", "active"),
         "job.remove() and job.changePriority() search the waiting list on every call.",
         "have the processor skip unwanted jobs instead of removing them, and reduce the backlog",
     ),
-    Feature(
+    ExpensiveFeature(
         ("lpos", "lrange"), ("waiting", "paused", "active"),
         "job.getState(), getJobs() and clean() read the waiting list. Dashboards often call them.",
         "pass a start and end index to getJobs(), and listen for events instead of polling "
         "getState()",
     ),
-    Feature(
+    ExpensiveFeature(
         ("zrange", "zrevrange", "zrangebyscore", "hgetall"), ("completed", "failed", "delayed"),
         "Methods such as getJobs() and clean() read every job in their range, including its data.",
         "pass a start and end index to getJobs(), pass a limit to clean(), and keep fewer finished "
         "jobs",
     ),
-    Feature(
+    ExpensiveFeature(
         ("smembers", "sscan", "hscan"), ("waiting-children",),
         "getDependencies() and getChildrenValues() read all children of a parent job.",
         "call getDependenciesCount() instead, or give each parent fewer children",
     ),
-    Feature(
+    ExpensiveFeature(
         ("hset", "hmset", "xadd", "xread", "publish"), (),
         "Job data, results or progress values are large. Results and progress are also sent as "
         "events.",
         "store large values outside Redis, and put only a reference in the job",
     ),
-    Feature(
+    ExpensiveFeature(
         ("keys",), (),
         "KEYS scans every key on the server, including all jobs. Dashboards and cache libraries "
         "often call it.",
         "change the client that calls KEYS to use SCAN, configure it with the queue names, or stop "
         "it",
     ),
-    Feature(
+    ExpensiveFeature(
         ("client|list",), (),
         "getWorkers() lists every connection to the server.",
         "call getWorkers() less often",
     ),
 )  # fmt: skip
 
-SCRIPT = Feature(
+SLOW_SCRIPT_FEATURE = ExpensiveFeature(
     ("eval", "evalsha"), ("waiting", "paused", "delayed", "completed", "failed"),
     "A single script is handling a large number of jobs, or one very large job. This happens with "
     "clean() without a limit, drain(), obliterate() and getJobs(), and right after a retention "
@@ -88,54 +94,57 @@ SCRIPT = Feature(
     "Redis",
 )  # fmt: skip
 
-BUSY_SHARE = 0.25
+BUSY_CPU_SHARE = 0.25
 """Fraction of one core at which the server counts as busy. Redis runs commands on one thread."""
 
-COSTLY_SHARE, LONG_LIST = 0.1, 1_000
-"""A lower CPU threshold, which applies if a command searches at least `LONG_LIST` jobs."""
+LIST_SCAN_CPU_SHARE, MIN_LONG_LIST_JOBS = 0.1, 1_000
+"""A lower CPU threshold, which applies if a command searches at least `MIN_LONG_LIST_JOBS` jobs."""
 
-COSTLY_SECONDS = 0.0005
+MIN_COSTLY_CALL_SECONDS = 0.0005
 """Minimum mean duration of a costly command. O(1) commands take about a hundredth of this."""
 
-BLOCKED_SECONDS, REPEATED_SECONDS, REPEATED = 1.0, 0.25, 5
-"""SLOWLOG is reported for one entry of `BLOCKED_SECONDS`, or `REPEATED` entries of
-`REPEATED_SECONDS`."""
+SINGLE_SLOW_SECONDS, REPEATED_SLOW_SECONDS, MIN_SLOW_CALLS = 1.0, 0.25, 5
+"""SLOWLOG is reported for one entry of `SINGLE_SLOW_SECONDS`, or `MIN_SLOW_CALLS` entries of
+`REPEATED_SLOW_SECONDS`."""
 
-RECENT_SECONDS = 600
+MAX_SLOWLOG_AGE_SECONDS = 600
 """Older SLOWLOG entries are ignored."""
 
 QUIET_SECONDS = 120
 """Time since the last SLOWLOG entry after which the problem is considered resolved."""
 
-SPINNING, SPINNING_EACH = 100, 10
+BUSY_POLL_RATE, BUSY_POLL_RATE_PER_WORKER = 100, 10
 """Empty fetches per second that count as busy polling, in total and per worker. A normal idle
 worker makes 0.2."""
 
-IDLE_COMMANDS = 50
+MIN_IDLE_COMMAND_RATE = 50
 """Minimum commands per second for a note on the cost of idle workers."""
 
 
-class Usage(NamedTuple):
+class CommandLoad(NamedTuple):
     """The call count and total duration, in seconds, of one command during the measurement."""
 
     calls: int
     seconds: float
 
 
-def usage(load: Load) -> dict[str, Usage]:
+def compute_command_costs(load: ServerLoadSample) -> dict[str, CommandLoad]:
     """Return the commands that were called during the measurement."""
     by_command = {}
     for field, value in load.after.items():
         if field.startswith("cmdstat_"):
-            old, new = replies.parts(load.before.get(field, "")), replies.parts(value)
-            calls = replies.number(new, "calls") - replies.number(old, "calls")
-            usec = replies.number(new, "usec") - replies.number(old, "usec")
+            old, new = (
+                replies.parse_subfields(load.before.get(field, "")),
+                replies.parse_subfields(value),
+            )
+            calls = replies.get_int_field(new, "calls") - replies.get_int_field(old, "calls")
+            usec = replies.get_int_field(new, "usec") - replies.get_int_field(old, "usec")
             if calls > 0:
-                by_command[field.removeprefix("cmdstat_")] = Usage(calls, max(0, usec) / 1e6)
+                by_command[field.removeprefix("cmdstat_")] = CommandLoad(calls, max(0, usec) / 1e6)
     return by_command
 
 
-def cpu_share(load: Load) -> float:
+def compute_cpu_share(load: ServerLoadSample) -> float:
     """Return the fraction of one core that the server used, or 0 if not reported.
 
     Command durations are not a substitute: they measure wall time, which also grows when the
@@ -160,47 +169,51 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
         or not (activity.visible_queues or activity.queues_with_workers)
     ):
         return
-    costs = usage(load)
+    costs = compute_command_costs(load)
     cause = (
-        _limiter_load(load, costs, activity)
-        or _spinning(load, costs, activity)
-        or _costly(load, costs, activity, commands)
+        _diagnose_limiter_load(load, costs, activity)
+        or _diagnose_busy_polling(load, costs, activity)
+        or _diagnose_expensive_command(load, costs, activity, commands)
     )
-    yield from [cause] if cause else _explained(load, costs, activity)
-    for diagnosis in _blocking(load, activity, commands):
+    yield from [cause] if cause else _describe_normal_load(load, costs, activity)
+    for diagnosis in _diagnose_blocking_commands(load, activity, commands):
         if not isinstance(cause, Diagnosis) or diagnosis.place != cause.place:
             yield diagnosis
 
 
-def _defers_jobs(queue: QueueSamples) -> bool:
+def _is_limiter_delaying_jobs(queue: QueueSamples) -> bool:
     """Return whether a Bull or BullMQ 1-2 rate limiter is moving jobs to `delayed`."""
     if queue.history and queue.history.limits.deferred:
         return True
     before, after = (sample.counts.get("delayed", 0) for sample in (queue.before, queue.after))
     # A limiter with a groupKey has other keys, so only the moved jobs show it.
-    has_moved = after - before > queue.after.counter - queue.before.counter + SPINNING
+    has_moved = after - before > queue.after.counter - queue.before.counter + BUSY_POLL_RATE
     return queue.after.is_bull and after > 0 and (queue.after.is_limited or has_moved)
 
 
-def _limiter_load(
-    load: Load, costs: Mapping[str, Usage], activity: ServerActivity
+def _diagnose_limiter_load(
+    load: ServerLoadSample, costs: Mapping[str, CommandLoad], activity: ServerActivity
 ) -> Diagnosis | str | None:
     """Diagnose jobs that are fetched only to be delayed. Return a note if CPU usage is low."""
-    limited_queues = [queue for queue in activity.visible_queues if _defers_jobs(queue)]
+    limited_queues = [
+        queue for queue in activity.visible_queues if _is_limiter_delaying_jobs(queue)
+    ]
     # Every fetched job is removed from `active` with LREM, but only jobs that run are locked with
     # SET.
-    fetched = min(_calls(costs, "lrem"), _calls(costs, "rpoplpush", *WORKERS_WAIT_IN))
-    deferred = fetched - _calls(costs, "set")
-    if not limited_queues or deferred < SPINNING * load.seconds or 2 * deferred < fetched:
+    fetched = min(
+        _count_calls(costs, "lrem"), _count_calls(costs, "rpoplpush", *WORKER_BLOCKING_COMMANDS)
+    )
+    deferred = fetched - _count_calls(costs, "set")
+    if not limited_queues or deferred < BUSY_POLL_RATE * load.seconds or 2 * deferred < fetched:
         return None
     queue = max(limited_queues, key=lambda queue: queue.before.waiting - queue.after.waiting)
     rate = sum(command.calls for command in costs.values()) / load.seconds
     evidence = (
         f"{queue.name}: the rate limiter is moving {deferred / load.seconds:,.0f} jobs per second "
-        f"to the delayed state. The server used {cpu_share(load):.0%} of a CPU core for "
+        f"to the delayed state. The server used {compute_cpu_share(load):.0%} of a CPU core for "
         f"{rate:,.0f} commands per second"
     )
-    if cpu_share(load) < COSTLY_SHARE:
+    if compute_cpu_share(load) < LIST_SCAN_CPU_SHARE:
         return evidence
     return Diagnosis(
         id="load.costly",
@@ -215,20 +228,20 @@ def _limiter_load(
     ).with_queue(queue.queue)
 
 
-def _calls(costs: Mapping[str, Usage], *names: str) -> int:
+def _count_calls(costs: Mapping[str, CommandLoad], *names: str) -> int:
     return sum(costs[name].calls for name in names if name in costs)
 
 
-def _moves(costs: Mapping[str, Usage]) -> int:
+def _count_job_transitions(costs: Mapping[str, CommandLoad]) -> int:
     """Estimate how many jobs were added (INCR of the ID) or finished (LREM from `active`)."""
-    return _calls(costs, "incr", "lrem")
+    return _count_calls(costs, "incr", "lrem")
 
 
-def _readers(activity: ServerActivity) -> int:
+def _count_readers(activity: ServerActivity) -> int:
     return sum(client.has_fetched for client in activity.visible_clients)
 
 
-def _restless(activity: ServerActivity) -> list[Queue]:
+def _find_fast_polling_queues(activity: ServerActivity) -> list[Queue]:
     """Return the queues with a worker whose current read is less than a second old."""
     return [
         queue
@@ -237,12 +250,18 @@ def _restless(activity: ServerActivity) -> list[Queue]:
     ]
 
 
-def _spinning(load: Load, costs: Mapping[str, Usage], activity: ServerActivity) -> Diagnosis | None:
-    fetches = max(_calls(costs, "rpoplpush"), _calls(costs, *WORKERS_WAIT_IN))
-    rate, readers = fetches / load.seconds, _readers(activity)
-    if not readers or rate < max(SPINNING, SPINNING_EACH * readers) or 20 * _moves(costs) > fetches:
+def _diagnose_busy_polling(
+    load: ServerLoadSample, costs: Mapping[str, CommandLoad], activity: ServerActivity
+) -> Diagnosis | None:
+    fetches = max(_count_calls(costs, "rpoplpush"), _count_calls(costs, *WORKER_BLOCKING_COMMANDS))
+    rate, readers = fetches / load.seconds, _count_readers(activity)
+    if (
+        not readers
+        or rate < max(BUSY_POLL_RATE, BUSY_POLL_RATE_PER_WORKER * readers)
+        or 20 * _count_job_transitions(costs) > fetches
+    ):
         return None
-    polling_queues = _restless(activity)
+    polling_queues = _find_fast_polling_queues(activity)
     causes = (
         "drainDelay is very small (the unit is seconds)",
         "the application calls getNextJob() in a loop",
@@ -250,38 +269,44 @@ def _spinning(load: Load, costs: Mapping[str, Usage], activity: ServerActivity) 
     )
     diagnosis = Diagnosis(
         id="load.polling",
-        severity=Severity.SERIOUS if cpu_share(load) >= BUSY_SHARE else Severity.MINOR,
+        severity=Severity.SERIOUS if compute_cpu_share(load) >= BUSY_CPU_SHARE else Severity.MINOR,
         what="workers are polling for jobs in a tight loop",
-        seen=f"{rate:.0f} requests per second found no job, and the server used {cpu_share(load):.0%} "
-        f"of a CPU core. The workers of {some(map(str, polling_queues)) or 'at least one queue'} wait "
+        seen=f"{rate:.0f} requests per second found no job, and the server used {compute_cpu_share(load):.0%} "
+        f"of a CPU core. The workers of {format_ids(map(str, polling_queues)) or 'at least one queue'} wait "
         "less than a second between requests",
         why="An idle worker normally polls every 5s, because a new job wakes it immediately.\n"
-        f"{possible(causes)}",
+        f"{format_possible_causes(causes)}",
         do="remove the drainDelay option, or set it to 5 or more\n"
-        f"{OTHERWISE}\n"
+        f"{FALLBACK_STEPS_HEADING}\n"
         "Synchronize the workers' clocks, and run the same library version everywhere",
     )
     return diagnosis.with_queue(polling_queues[0]) if len(polling_queues) == 1 else diagnosis
 
 
-def _costly(
-    load: Load, costs: Mapping[str, Usage], activity: ServerActivity, commands: Commands
+def _diagnose_expensive_command(
+    load: ServerLoadSample,
+    costs: Mapping[str, CommandLoad],
+    activity: ServerActivity,
+    commands: Commands,
 ) -> Diagnosis | None:
     """Return a diagnosis if one slow command accounts for much of the server's CPU time."""
     candidates = [
-        (name, feature) for feature in FEATURES for name in feature.commands if name in costs
+        (name, feature)
+        for feature in EXPENSIVE_FEATURES
+        for name in feature.commands
+        if name in costs
     ]
     if not candidates:
         return None
     name, feature = max(candidates, key=lambda pair: costs[pair[0]].seconds)
-    share, longest_queue = cpu_share(load), _longest(feature, activity)
+    share, longest_queue = compute_cpu_share(load), _find_longest_queue(feature, activity)
     calls, seconds = costs[name]
     cpu_seconds = share * load.seconds
     if longest_queue:  # Returning the list takes a script several times longer.
-        is_cause = share >= COSTLY_SHARE and seconds >= cpu_seconds / 10
+        is_cause = share >= LIST_SCAN_CPU_SHARE and seconds >= cpu_seconds / 10
     else:
-        is_cause = share >= BUSY_SHARE and seconds >= cpu_seconds / 2
-    if not is_cause or calls < REPEATED or seconds / calls < COSTLY_SECONDS:
+        is_cause = share >= BUSY_CPU_SHARE and seconds >= cpu_seconds / 2
+    if not is_cause or calls < MIN_SLOW_CALLS or seconds / calls < MIN_COSTLY_CALL_SECONDS:
         return None
     evidence = (
         f"the server used {share:.0%} of a CPU core. {name.upper()} ran "
@@ -289,18 +314,22 @@ def _costly(
         "call"
     )
     slow_entries = [
-        entry for entry in load.slow if entry.command == name and entry.age < RECENT_SECONDS
+        entry
+        for entry in load.slow
+        if entry.command == name and entry.age < MAX_SLOWLOG_AGE_SECONDS
     ]
-    queue = next(filter(None, (_queue_of(entry, activity) for entry in slow_entries)), None)
+    queue = next(
+        filter(None, (_find_queue_for_entry(entry, activity) for entry in slow_entries)), None
+    )
     if queue is not None:
         evidence += f". The slow log shows calls on keys of {queue}"
     elif longest_queue:
         queue = longest_queue.queue
         evidence += (
-            f". The calls are probably for {queue}, which has {_jobs(feature, longest_queue):,} jobs to "
+            f". The calls are probably for {queue}, which has {_count_affected_jobs(feature, longest_queue):,} jobs to "
             "search"
         )
-    return _diagnosis(
+    return _build_diagnosis(
         what="expensive commands are causing high server load",
         evidence=evidence,
         feature=feature,
@@ -309,39 +338,43 @@ def _costly(
     )
 
 
-def _jobs(feature: Feature, queue: QueueSamples) -> int:
+def _count_affected_jobs(feature: ExpensiveFeature, queue: QueueSamples) -> int:
     return sum(queue.after.counts.get(state, 0) for state in feature.states)
 
 
-def _longest(feature: Feature, activity: ServerActivity) -> QueueSamples | None:
-    queues = [queue for queue in activity.visible_queues if _jobs(feature, queue) >= LONG_LIST]
-    return max(queues, key=lambda queue: _jobs(feature, queue), default=None)
+def _find_longest_queue(feature: ExpensiveFeature, activity: ServerActivity) -> QueueSamples | None:
+    queues = [
+        queue
+        for queue in activity.visible_queues
+        if _count_affected_jobs(feature, queue) >= MIN_LONG_LIST_JOBS
+    ]
+    return max(queues, key=lambda queue: _count_affected_jobs(feature, queue), default=None)
 
 
-def _queue_of(entry: SlowCommand, activity: ServerActivity) -> Queue | None:
+def _find_queue_for_entry(entry: SlowCommand, activity: ServerActivity) -> Queue | None:
     """Return the queue of an entry's key. SLOWLOG does not record the database."""
-    bases = {queue.base for queue in holding(entry.key.encode())}
+    bases = {queue.base for queue in iter_candidate_queues(entry.key.encode())}
     return next(
         (queue.queue for queue in activity.visible_queues if queue.queue.base in bases), None
     )
 
 
-def _diagnosis(
-    what: str, evidence: str, feature: Feature, queue: Queue | None, commands: Commands
+def _build_diagnosis(
+    what: str, evidence: str, feature: ExpensiveFeature, queue: Queue | None, commands: Commands
 ) -> Diagnosis:
     why = (
         f"{feature.why} While these commands run, all other clients are blocked, and job locks "
         "may expire."
     )
     advice = feature.do
-    if "waiting" in feature.states and feature is not SCRIPT:
+    if "waiting" in feature.states and feature is not SLOW_SCRIPT_FEATURE:
         advice += (
             "\nRun more workers until the backlog is small, because the cost grows with the backlog"
         )
     if queue is not None:
         advice += (
             "\nCheck how many jobs the queue has in each state:\n"
-            f"  {queue_task(commands, 'show', queue)}"
+            f"  {queue_command(commands, 'show', queue)}"
         )
     diagnosis = Diagnosis(
         id="load.costly", severity=Severity.SERIOUS, what=what, seen=evidence, why=why, do=advice
@@ -349,31 +382,41 @@ def _diagnosis(
     return diagnosis if queue is None else diagnosis.with_queue(queue)
 
 
-def _blocking(load: Load, activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+def _diagnose_blocking_commands(
+    load: ServerLoadSample, activity: ServerActivity, commands: Commands
+) -> Iterator[Diagnosis]:
     """Yield a diagnosis for KEYS and for each queue whose commands blocked the server."""
     by_queue: dict[Queue | None, list[SlowCommand]] = {}
     for entry in load.slow:
-        is_known = any(entry.command in feature.commands for feature in (*FEATURES, SCRIPT))
-        if is_known and entry.age < RECENT_SECONDS and entry.seconds >= REPEATED_SECONDS:
-            queue = None if entry.command == "keys" else _queue_of(entry, activity)
+        is_known = any(
+            entry.command in feature.commands
+            for feature in (*EXPENSIVE_FEATURES, SLOW_SCRIPT_FEATURE)
+        )
+        if (
+            is_known
+            and entry.age < MAX_SLOWLOG_AGE_SECONDS
+            and entry.seconds >= REPEATED_SLOW_SECONDS
+        ):
+            queue = None if entry.command == "keys" else _find_queue_for_entry(entry, activity)
             if queue or entry.command == "keys":
                 by_queue.setdefault(queue, []).append(entry)
     for queue, entries in by_queue.items():
         worst = max(entries, key=lambda entry: entry.seconds)
-        if worst.seconds < BLOCKED_SECONDS and len(entries) < REPEATED:
+        if worst.seconds < SINGLE_SLOW_SECONDS and len(entries) < MIN_SLOW_CALLS:
             continue
         # A command run by a script has its own, more specific entry.
         names = {entry.command for entry in entries if 2 * entry.seconds >= worst.seconds}
         feature = next(
-            (feature for feature in FEATURES if names.intersection(feature.commands)), SCRIPT
+            (feature for feature in EXPENSIVE_FEATURES if names.intersection(feature.commands)),
+            SLOW_SCRIPT_FEATURE,
         )
         evidence = (
-            f"{f'{queue}: ' if queue else ''}{counted(len(entries), 'slow command')}, most "
-            f"recently {lasting(entries[0].age)} ago. The slowest was "
-            f"{printable(worst.command.upper())} from {printable(worst.host) or 'a script'}, "
+            f"{f'{queue}: ' if queue else ''}{pluralize(len(entries), 'slow command')}, most "
+            f"recently {format_duration(entries[0].age)} ago. The slowest was "
+            f"{make_printable(worst.command.upper())} from {make_printable(worst.host) or 'a script'}, "
             f"which took {worst.seconds:.1f}s"
         )
-        diagnosis = _diagnosis(
+        diagnosis = _build_diagnosis(
             what="slow commands are blocking the server",
             evidence=evidence,
             feature=feature,
@@ -382,20 +425,22 @@ def _blocking(load: Load, activity: ServerActivity, commands: Commands) -> Itera
         )
         # Treat recurring commands as resolved only after a pause as long as the whole series.
         if entries[0].age > max(QUIET_SECONDS, entries[-1].age - entries[0].age):
-            diagnosis = as_history(diagnosis, "slow commands blocked the server earlier")
-        yield replace(diagnosis, since=since(activity, entries[-1].age))
+            diagnosis = mark_resolved(diagnosis, "slow commands blocked the server earlier")
+        yield replace(diagnosis, since=age_to_timestamp(activity, entries[-1].age))
 
 
-def _explained(load: Load, costs: Mapping[str, Usage], activity: ServerActivity) -> Iterator[str]:
+def _describe_normal_load(
+    load: ServerLoadSample, costs: Mapping[str, CommandLoad], activity: ServerActivity
+) -> Iterator[str]:
     """Yield a note about possibly intentional load from jobs, polling or idle workers."""
-    share = cpu_share(load)
-    info_calls = _calls(costs, "info")
+    share = compute_cpu_share(load)
+    info_calls = _count_calls(costs, "info")
     rate = (sum(command.calls for command in costs.values()) - info_calls) / load.seconds
     # Each read of an idle worker is followed by a script of about ten commands.
-    is_polling = 20 * _calls(costs, *WORKERS_WAIT_IN) >= rate * load.seconds
-    if share >= BUSY_SHARE:
+    is_polling = 20 * _count_calls(costs, *WORKER_BLOCKING_COMMANDS) >= rate * load.seconds
+    if share >= BUSY_CPU_SHARE:
         top_commands = sorted(
-            costs.keys() - set(SCRIPT.commands), key=lambda name: -costs[name].seconds
+            costs.keys() - set(SLOW_SCRIPT_FEATURE.commands), key=lambda name: -costs[name].seconds
         )
         evidence = f"the server used {share:.0%} of a CPU core for {rate:,.0f} commands per second"
         added_by_queue = {
@@ -403,10 +448,10 @@ def _explained(load: Load, costs: Mapping[str, Usage], activity: ServerActivity)
             for queue in activity.visible_queues
         }
         added = sum(max(0, jobs) for jobs in added_by_queue.values())
-        if 100 * _moves(costs) < rate * load.seconds:
+        if 100 * _count_job_transitions(costs) < rate * load.seconds:
             top = ", ".join(name.upper() for name in top_commands[:3])
             yield (
-                f"{evidence} (mostly {printable(top)}), but few jobs were added or finished. "
+                f"{evidence} (mostly {make_printable(top)}), but few jobs were added or finished. "
                 "Either a client is polling with calls such as getJobCounts(), getJobs() or "
                 "getState(), or another application is using the server"
             )
@@ -416,21 +461,25 @@ def _explained(load: Load, costs: Mapping[str, Usage], activity: ServerActivity)
         elif busy_queues := [
             queue.name for queue in activity.visible_queues if queue.after.counts.get("active")
         ]:
-            yield f"{evidence}. Workers are processing jobs in {some(busy_queues)}"
-    elif is_polling and rate >= IDLE_COMMANDS and not _moves(costs):
-        yield _idle_note(rate, _calls(costs, *WORKERS_WAIT_IN) / load.seconds, activity)
+            yield f"{evidence}. Workers are processing jobs in {format_ids(busy_queues)}"
+    elif is_polling and rate >= MIN_IDLE_COMMAND_RATE and not _count_job_transitions(costs):
+        yield _format_idle_note(
+            rate, _count_calls(costs, *WORKER_BLOCKING_COMMANDS) / load.seconds, activity
+        )
 
 
-def _idle_note(commands: float, reads: float, activity: ServerActivity) -> str:
+def _format_idle_note(commands: float, reads: float, activity: ServerActivity) -> str:
     """Describe the cost of idle workers, given commands and blocking reads per second."""
     daily = round(commands * 86_400, -5)
     evidence = (
         "no jobs were added or finished during the sample, but idle workers generate about "
         f"{daily:,.0f} commands per day"
     )
-    if reads > 2 * _readers(activity) and (polling_queues := _restless(activity)):
+    if reads > 2 * _count_readers(activity) and (
+        polling_queues := _find_fast_polling_queues(activity)
+    ):
         return (
-            f"{evidence}. The workers of {some(map(str, polling_queues))} poll {reads:.0f} times per "
+            f"{evidence}. The workers of {format_ids(map(str, polling_queues))} poll {reads:.0f} times per "
             "second.\n"
             "Set their drainDelay to 5 or more (the unit is seconds). This does not delay jobs, "
             "because a new job wakes a worker immediately"

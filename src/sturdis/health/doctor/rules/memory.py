@@ -4,89 +4,99 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.health.doctor.clients import of_connections
+from sturdis.health.doctor.clients import detect_common_client
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import ServerActivity
 from sturdis.health.doctor.rules import abandoned
-from sturdis.health.doctor.rules.advice import queue_task
-from sturdis.model.bullmq.problems import Kind
+from sturdis.health.doctor.rules.advice import queue_command
+from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import MemoryShare, Queue
 from sturdis.model.commands import Commands
-from sturdis.model.replies import counted_memory
+from sturdis.model.replies import get_effective_memory_usage
 from sturdis.model.report import Severity
-from sturdis.text.units import capitalized, human_bytes
+from sturdis.text.units import capitalize, human_bytes
 
-SHOWN = 6
+MAX_CONSUMERS_SHOWN = 6
 """Maximum number of memory consumers listed in a finding."""
 
-FRAGMENTED = 1.5
+MIN_FRAGMENTATION_RATIO = 1.5
 """Minimum ratio of RSS to used memory that is reported; activedefrag begins at 1.1."""
 
-FRAGMENTED_BYTES = 256 << 20
+MIN_FRAGMENTED_BYTES = 256 << 20
 """Minimum excess of RSS over used memory, since small servers always look fragmented."""
 
-BUFFERS_PERCENT = 10
+MIN_BUFFER_PERCENT = 10
 """Minimum client buffer size to report, as a percentage of maxmemory."""
 
-BUFFERS_BYTES = 32 << 20
+MIN_BUFFER_BYTES = 32 << 20
 
-WORTH_CLEANING = 1 << 20
+MIN_CLEANUP_BYTES = 1 << 20
 """Minimum size in bytes of jobs or events for which a cleanup is suggested."""
 
-GROWN_BYTES = 32 << 20
+MIN_RETENTION_ADVICE_BYTES = 32 << 20
 """Size of a queue's finished jobs or events at which a retention limit is advised early."""
 
-DELETABLE = ("completed", "events")
+DELETABLE_KINDS = ("completed", "events")
 """Parts of a queue that `doctor --free-memory` deletes."""
 
-RETENTION = {"completed": "removeOnComplete", "failed": "removeOnFail"}
+RETENTION_OPTIONS = {"completed": "removeOnComplete", "failed": "removeOnFail"}
 
-KEPT_JOBS = 1_000
+MAX_SUGGESTED_RETENTION = 1_000
 """The highest retention count to suggest for finished jobs or events."""
 
-FULL_PERCENT = 95
+MEMORY_FULL_PERCENT = 95
 """Percentage of maxmemory at which writes are rejected or about to be."""
 
 
 def is_full(activity: ServerActivity) -> bool:
     """Return whether memory is full: a worker that starts now cannot fetch jobs."""
     limit = activity.get_info_number("maxmemory")
-    return bool(limit) and 100 * counted_memory(activity.after) >= FULL_PERCENT * limit
+    return (
+        bool(limit)
+        and 100 * get_effective_memory_usage(activity.after) >= MEMORY_FULL_PERCENT * limit
+    )
 
 
-def used(activity: ServerActivity) -> str:
+def format_usage(activity: ServerActivity) -> str:
     """Describe how much of maxmemory is in use: `38.2 MiB of 38.4 MiB`."""
-    used_bytes = counted_memory(activity.after)
+    used_bytes = get_effective_memory_usage(activity.after)
     return f"{human_bytes(used_bytes)} of {human_bytes(activity.get_info_number('maxmemory'))}"
 
 
-def deletable(shares: Sequence[MemoryShare]) -> list[tuple[Queue, MemoryShare]]:
+def find_deletable_data(shares: Sequence[MemoryShare]) -> list[tuple[Queue, MemoryShare]]:
     """Return (queue, usage) pairs for data that is safe to delete, largest first."""
     parts = [
         (share.queue, share)
         for share in shares
-        if share.queue and share.kind in DELETABLE and share.size >= WORTH_CLEANING
+        if share.queue and share.kind in DELETABLE_KINDS and share.size >= MIN_CLEANUP_BYTES
     ]
     return sorted(parts, key=lambda part: -part[1].size)
 
 
-def with_shares(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
+def add_memory_breakdown(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
     """Append the largest memory consumers to a diagnosis's evidence."""
     buffers = human_bytes(activity.get_info_number("mem_clients_normal"))
     ratio = activity.after.get("mem_fragmentation_ratio", "?")
-    lines = [diagnosis.seen, *map(_line, _largest(activity)[:SHOWN])]
+    lines = [
+        diagnosis.seen,
+        *map(_format_consumer, _get_largest_consumers(activity)[:MAX_CONSUMERS_SHOWN]),
+    ]
     lines += (f"client buffers: {buffers}", f"fragmentation ratio: {ratio}", activity.skipped)
     return replace(diagnosis, seen="\n".join(filter(None, lines)))
 
 
-def with_retention(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
+def add_retention_advice(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
     """Append retention advice, since maxmemory alone only turns growth into refused writes."""
-    large_shares = [share for share in _largest(activity)[:SHOWN] if share.size >= GROWN_BYTES]
-    steps = (step for share in large_shares for step in _stop_growth(share, activity))
-    return replace(diagnosis, do=_advice((diagnosis.do, *steps)))
+    large_shares = [
+        share
+        for share in _get_largest_consumers(activity)[:MAX_CONSUMERS_SHOWN]
+        if share.size >= MIN_RETENTION_ADVICE_BYTES
+    ]
+    steps = (step for share in large_shares for step in _suggest_growth_limits(share, activity))
+    return replace(diagnosis, do=_join_steps((diagnosis.do, *steps)))
 
 
-def with_cleanup(
+def set_cleanup_advice(
     diagnosis: Diagnosis, activity: ServerActivity, commands: Commands, more: str
 ) -> Diagnosis:
     """Replace the advice with steps that safely free memory, most effective first.
@@ -97,61 +107,69 @@ def with_cleanup(
         commands: Builds the command lines that messages suggest for the server.
         more: Advice on raising the server's memory limit.
     """
-    largest = _largest(activity)
+    largest = _get_largest_consumers(activity)
     steps = [more]
-    if deletable(largest):
+    if find_deletable_data(largest):
         free = commands.sturdis("doctor", "--free-memory")
         steps.insert(0, f"delete completed jobs and old events (asks for confirmation):\n  {free}")
-    large_shares = [share for share in largest[:SHOWN] if share.size >= WORTH_CLEANING]
-    steps[-1:-1] = (step for share in large_shares for step in _reclaim(share, commands))
-    if abandoned.unused_queues(activity):
+    large_shares = [
+        share for share in largest[:MAX_CONSUMERS_SHOWN] if share.size >= MIN_CLEANUP_BYTES
+    ]
+    steps[-1:-1] = (
+        step for share in large_shares for step in _suggest_leak_cleanup(share, commands)
+    )
+    if abandoned.find_unused_queues(activity):
         steps.append("remove the queues that are no longer used (see the queues.abandoned finding)")
         # Keys of queues skipped due to the time limit are counted as non-queue keys.
         large_shares = [
             share for share in large_shares if share.queue or not activity.coverage.unread
         ]
-    steps += (step for share in large_shares for step in _keep(share, commands))
-    steps += (step for share in large_shares for step in _stop_growth(share, activity))
-    return replace(diagnosis, do=_advice(steps))
+    steps += (step for share in large_shares for step in _suggest_cautious_cleanup(share, commands))
+    steps += (step for share in large_shares for step in _suggest_growth_limits(share, activity))
+    return replace(diagnosis, do=_join_steps(steps))
 
 
-def _advice(steps: Sequence[str]) -> str:
+def _join_steps(steps: Sequence[str]) -> str:
     first, *others = dict.fromkeys(steps)
-    return "\n".join((first, *map(capitalized, others)))
+    return "\n".join((first, *map(capitalize, others)))
 
 
 def diagnose_memory(
     activity: ServerActivity, commands: Commands, *, is_managed: bool = False
 ) -> Iterator[Diagnosis]:
     """Yield a diagnosis for fragmentation, and one for client buffers."""
-    yield from _fragmented(activity, commands, is_managed=is_managed)
-    yield from _buffers(activity, commands)
+    yield from _diagnose_fragmentation(activity, commands, is_managed=is_managed)
+    yield from _diagnose_client_buffers(activity, commands)
 
 
-def _largest(activity: ServerActivity) -> list[MemoryShare]:
+def _get_largest_consumers(activity: ServerActivity) -> list[MemoryShare]:
     shares = activity.memory if isinstance(activity.memory, Sequence) else ()
     return sorted((share for share in shares if share.size), key=lambda share: -share.size)
 
 
-def _line(share: MemoryShare) -> str:
+def _format_consumer(share: MemoryShare) -> str:
     error = f" ± {human_bytes(share.error)}" if share.error else ""
     return f"{share.what} ({share.count:,}): {human_bytes(share.size)}{error}"
 
 
-def _reclaim(share: MemoryShare, commands: Commands) -> Iterator[str]:
+def _suggest_leak_cleanup(share: MemoryShare, commands: Commands) -> Iterator[str]:
     """Yield advice for leaked or unrecognized keys under a queue's prefix."""
     if share.queue is None:
         return
     if share.kind.startswith("leak."):
-        repair = queue_task(commands, "repair", share.queue)
+        repair = queue_command(commands, "repair", share.queue)
         yield (
             f"save the leaked keys to a file and delete them (asks for confirmation):\n  {repair}"
         )
-    elif share.kind in (Kind.UNKNOWN_KEYS.value, Kind.JOB_LOST.value, Kind.UNPROVEN.value):
-        yield f"list the {share.what}:\n  {queue_task(commands, 'check', share.queue)}"
+    elif share.kind in (
+        ProblemKind.UNKNOWN_KEYS.value,
+        ProblemKind.JOB_LOST.value,
+        ProblemKind.UNPROVEN.value,
+    ):
+        yield f"list the {share.what}:\n  {queue_command(commands, 'check', share.queue)}"
 
 
-def _keep(share: MemoryShare, commands: Commands) -> Iterator[str]:
+def _suggest_cautious_cleanup(share: MemoryShare, commands: Commands) -> Iterator[str]:
     """Yield advice for failed jobs and keys outside queues, which the user may still need."""
     if share.queue is None:
         yield (
@@ -164,7 +182,7 @@ def _keep(share: MemoryShare, commands: Commands) -> Iterator[str]:
             f"({share.children}), and their parents would continue without them"
         )
     elif share.kind == "failed":
-        clean = queue_task(commands, "clean", share.queue, "--keep-failed", "1h")
+        clean = queue_command(commands, "clean", share.queue, "--keep-failed", "1h")
         yield (
             f"save the {share.what} to a file and delete them, except for jobs that a flow is "
             "waiting for:\n"
@@ -172,19 +190,21 @@ def _keep(share: MemoryShare, commands: Commands) -> Iterator[str]:
         )
 
 
-def _stop_growth(share: MemoryShare, activity: ServerActivity) -> Iterator[str]:
+def _suggest_growth_limits(share: MemoryShare, activity: ServerActivity) -> Iterator[str]:
     """Yield advice that keeps these jobs or events from filling the memory again."""
     if share.queue is None:
         return
     purpose = f"to stop the {share.what} from filling memory"
-    limit = max(1, min(KEPT_JOBS, share.count // 10))  # a thousand large jobs may not fit
-    if share.kind in RETENTION:
+    limit = max(
+        1, min(MAX_SUGGESTED_RETENTION, share.count // 10)
+    )  # a thousand large jobs may not fit
+    if share.kind in RETENTION_OPTIONS:
         queues = activity.visible_queues
         if any(queue.queue == share.queue and queue.after.is_bull for queue in queues):
-            yield f"{purpose}, set `{RETENTION[share.kind]}: {limit}` in the job options"
+            yield f"{purpose}, set `{RETENTION_OPTIONS[share.kind]}: {limit}` in the job options"
         else:
-            yield f"{purpose}, set `{RETENTION[share.kind]}: {{count: {limit}}}` in the worker options"
-    elif share.kind == "events" and of_connections(activity.script_clients) == "python":
+            yield f"{purpose}, set `{RETENTION_OPTIONS[share.kind]}: {{count: {limit}}}` in the worker options"
+    elif share.kind == "events" and detect_common_client(activity.script_clients) == "python":
         yield f"{purpose}, return smaller results from jobs, or call queue.trimEvents({limit})"
     elif share.kind == "events":
         yield (
@@ -198,14 +218,18 @@ def _stop_growth(share: MemoryShare, activity: ServerActivity) -> Iterator[str]:
         )
 
 
-def _fragmented(
+def _diagnose_fragmentation(
     activity: ServerActivity, commands: Commands, *, is_managed: bool
 ) -> Iterator[Diagnosis]:
     used, resident = (
         activity.get_info_number("used_memory"),
         activity.get_info_number("used_memory_rss"),
     )
-    if not used or resident - used < FRAGMENTED_BYTES or resident / used < FRAGMENTED:
+    if (
+        not used
+        or resident - used < MIN_FRAGMENTED_BYTES
+        or resident / used < MIN_FRAGMENTATION_RATIO
+    ):
         return
     defragment = "If the server uses jemalloc, turn on "
     if is_managed:
@@ -225,10 +249,10 @@ def _fragmented(
     )
 
 
-def _buffers(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+def _diagnose_client_buffers(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     size = activity.get_info_number("mem_clients_normal")
     limit = activity.get_info_number("maxmemory")
-    if size < BUFFERS_BYTES or (limit and 100 * size < BUFFERS_PERCENT * limit):
+    if size < MIN_BUFFER_BYTES or (limit and 100 * size < MIN_BUFFER_PERCENT * limit):
         return
     yield Diagnosis(
         id="memory.buffers",

@@ -4,31 +4,36 @@ from collections.abc import Iterator
 from difflib import get_close_matches
 from itertools import islice
 
-from sturdis.health.doctor.clients import library_of
-from sturdis.health.doctor.diagnosis import OTHERWISE, Diagnosis
+from sturdis.health.doctor.clients import detect_library
+from sturdis.health.doctor.diagnosis import FALLBACK_STEPS_HEADING, Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
-from sturdis.health.doctor.history import History, Job
-from sturdis.health.doctor.rules.advice import SHOWN, possible, since, some
+from sturdis.health.doctor.history import RecentQueueHistory, SampledJob
+from sturdis.health.doctor.rules.advice import (
+    MAX_IDS_SHOWN,
+    age_to_timestamp,
+    format_ids,
+    format_possible_causes,
+)
 from sturdis.model.report import Severity
-from sturdis.text.units import capitalized, counted, printable
+from sturdis.text.units import capitalize, make_printable, pluralize
 
-OPTIONS = (
+CHECKED_JOB_OPTIONS = (
     "attempts", "backoff", "deduplication", "delay", "jobId", "priority", "removeOnComplete",
     "removeOnFail", "repeat",
 )  # fmt: skip
 """Job options that cause lost, repeated or retained jobs when misspelled."""
 
-SIMILARITY = 0.85
+MIN_TYPO_SIMILARITY = 0.85
 """Similarity cutoff for typos. It matches `removeOnFailed` but not `repeatJobKey`."""
 
-OF_OTHER_LIBRARIES = {"retries": "attempts", "maxRetries": "attempts", "cron": "repeat"}
+FOREIGN_OPTION_NAMES = {"retries": "attempts", "maxRetries": "attempts", "cron": "repeat"}
 
-OF_WORKERS = ("concurrency", "limiter", "lockDuration", "maxStalledCount", "stalledInterval")
+WORKER_OPTIONS = ("concurrency", "limiter", "lockDuration", "maxStalledCount", "stalledInterval")
 
 RECENT_SECONDS = 3600
 """Maximum age of the jobs and events that these rules consider."""
 
-MOVES_ITSELF = (
+MANUAL_MOVE_CAUSE = (
     "the processor calls moveToCompleted() or moveToFailed() itself, which also picks up another "
     "job that is then never processed"
 )
@@ -38,38 +43,41 @@ def diagnose(
     queue: QueueSamples, activity: ServerActivity | None = None
 ) -> Iterator[Diagnosis | str]:
     """Yield findings for wrong job options, swallowed errors, duplicate adds and lock errors."""
-    history = queue.history or History()
+    history = queue.history or RecentQueueHistory()
     jobs = history.jobs
     mistakes = {
         mistake: job.id
         for job in jobs
-        for mistake in _mistakes(job, is_of_bull=queue.after.is_bull)
+        for mistake in _find_option_mistakes(job, is_of_bull=queue.after.is_bull)
     }
     if mistakes:
         first, *others = (
-            f"job {printable(job)} {what}" for what, job in islice(mistakes.items(), SHOWN)
+            f"job {make_printable(job)} {what}"
+            for what, job in islice(mistakes.items(), MAX_IDS_SHOWN)
         )
-        yield "\n".join((f"{queue.name}: {first}", *map(capitalized, others)))
-    yield from _swallowed(queue, history)
-    yield from _added_twice(queue)
+        yield "\n".join((f"{queue.name}: {first}", *map(capitalize, others)))
+    yield from _report_swallowed_errors(queue, history)
+    yield from _report_duplicate_jobs(queue)
     lock_error_jobs = [job for job in jobs if _is_recent_lock_error(job)]
     oldest = max((job.started or 0 for job in lock_error_jobs), default=None)
-    yield from _not_finished(queue, lock_error_jobs, since(activity, oldest) if activity else None)
+    yield from _diagnose_lock_errors(
+        queue, lock_error_jobs, age_to_timestamp(activity, oldest) if activity else None
+    )
 
 
-def _mistakes(job: Job, *, is_of_bull: bool) -> Iterator[str]:
-    for name in sorted(job.options.difference(OPTIONS)):
+def _find_option_mistakes(job: SampledJob, *, is_of_bull: bool) -> Iterator[str]:
+    for name in sorted(job.options.difference(CHECKED_JOB_OPTIONS)):
         if name == "timeout" and not is_of_bull:
             yield (
                 "has a timeout option, which only Bull supports. In BullMQ, implement the "
                 "timeout in the processor"
             )
-        elif name in OF_WORKERS:
+        elif name in WORKER_OPTIONS:
             owner = "the queue or to process()" if is_of_bull else "the worker"
             yield f"has the {name} option, which has no effect on a job. Pass it to {owner} instead"
-        elif suggestion := _meant(name):
+        elif suggestion := _suggest_option(name):
             yield (
-                f"has an unknown option, {printable(name)}, which is ignored. You may have meant "
+                f"has an unknown option, {make_printable(name)}, which is ignored. You may have meant "
                 f"{suggestion}"
             )
     if "backoff" in job.options and job.error and not (job.may_retry or job.has_lock_error):
@@ -85,51 +93,51 @@ def _mistakes(job: Job, *, is_of_bull: bool) -> Iterator[str]:
         )
 
 
-def _meant(name: str) -> str | None:
+def _suggest_option(name: str) -> str | None:
     """Return the option that an unknown name probably stands for."""
-    by_lower = {option.lower(): option for option in OPTIONS}
-    matches = get_close_matches(name.lower(), by_lower, 1, SIMILARITY)
-    return by_lower[matches[0]] if matches else OF_OTHER_LIBRARIES.get(name)
+    by_lower = {option.lower(): option for option in CHECKED_JOB_OPTIONS}
+    matches = get_close_matches(name.lower(), by_lower, 1, MIN_TYPO_SIMILARITY)
+    return by_lower[matches[0]] if matches else FOREIGN_OPTION_NAMES.get(name)
 
 
-def _swallowed(queue: QueueSamples, history: History) -> Iterator[str]:
+def _report_swallowed_errors(queue: QueueSamples, history: RecentQueueHistory) -> Iterator[str]:
     completed = [
         event for event in history.filter_events("completed") if event.age < RECENT_SECONDS
     ]
     if jobs := [event.job for event in completed if event.returns_error]:
         yield (
-            f"{queue.name}: {len(jobs)} of the last {counted(len(completed), 'completed job')} "
-            f"returned a value that looks like an error ({some(set(jobs))}). A job fails and is "
+            f"{queue.name}: {len(jobs)} of the last {pluralize(len(completed), 'completed job')} "
+            f"returned a value that looks like an error ({format_ids(set(jobs))}). A job fails and is "
             "retried only if the processor throws"
         )
 
 
-def _added_twice(queue: QueueSamples) -> Iterator[str]:
+def _report_duplicate_jobs(queue: QueueSamples) -> Iterator[str]:
     if not (groups := queue.twins.sets):
         return
     extra = sum(len(copies) - 1 for copies in groups)
-    example = " and ".join(printable(add.job) for add in groups[0][:2])
+    example = " and ".join(make_printable(add.job) for add in groups[0][:2])
     yield (
         f"{queue.name}: possible duplicate jobs. In {extra:,} of the last "
         f"{queue.twins.compared:,} jobs, the name and data match a job that was added just "
-        f"before, for example jobs {example} ({printable(groups[0][0].name)}).\n"
+        f"before, for example jobs {example} ({make_printable(groups[0][0].name)}).\n"
         "If this is not intended, several instances may be running the same timer, or a caller "
         "may be retrying. To prevent duplicates, set a jobId that is derived from the job's data"
     )
 
 
-def _is_recent_lock_error(job: Job) -> bool:
+def _is_recent_lock_error(job: SampledJob) -> bool:
     is_recent = job.started is not None and job.started < RECENT_SECONDS
     return job.has_lock_error and is_recent and not job.stalls
 
 
-def _not_finished(
-    queue: QueueSamples, jobs: list[Job], started_at: float | None
+def _diagnose_lock_errors(
+    queue: QueueSamples, jobs: list[SampledJob], started_at: float | None
 ) -> Iterator[Diagnosis]:
     """Yield a diagnosis for jobs that lost their lock without stalling."""
     if not jobs:
         return
-    causes = [MOVES_ITSELF]
+    causes = [MANUAL_MOVE_CAUSE]
     if not queue.after.is_bull:
         causes.append(
             "the processor calls moveToDelayed() or moveToWaitingChildren() without the token, "
@@ -139,19 +147,19 @@ def _not_finished(
     causes.append(
         "the lock expired because the event loop was blocked for longer than lockDuration"
     )
-    library = library_of(queue, None)
+    library = detect_library(queue, None)
     yield Diagnosis(
         id="jobs.moved",
         severity=Severity.MINOR,
         what="workers cannot finish jobs because they no longer hold the lock",
-        seen=f"{queue.name}: {counted(len(jobs), 'sampled job has', 'sampled jobs have')} a lock "
-        f"error ({some(job.id for job in jobs)}). Example: {printable(jobs[0].error)}",
+        seen=f"{queue.name}: {pluralize(len(jobs), 'sampled job has', 'sampled jobs have')} a lock "
+        f"error ({format_ids(job.id for job in jobs)}). Example: {make_printable(jobs[0].error)}",
         why="A worker needs a job's lock to mark the job as completed or failed when the processor "
         "returns.\n"
-        f"{possible(causes)}",
+        f"{format_possible_causes(causes)}",
         do=f"{library.format_option_advice('own_moves')}\n"
-        f"{OTHERWISE}\n"
-        f"{capitalized(library.format_option_advice('lock_duration'))}",
+        f"{FALLBACK_STEPS_HEADING}\n"
+        f"{capitalize(library.format_option_advice('lock_duration'))}",
         since=started_at,
         now=True,
     )

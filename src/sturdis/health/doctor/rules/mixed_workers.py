@@ -3,67 +3,70 @@
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
-from sturdis.health.doctor.facts import Client, QueueSamples, ServerActivity
-from sturdis.text.units import counted, lasting
+from sturdis.health.doctor.facts import ClientConnection, QueueSamples, ServerActivity
+from sturdis.text.units import format_duration, pluralize
 
-LEFTOVER_SECONDS, LEFTOVER_FACTOR = 600, 10
-"""A worker may be left from an old deployment if it is older than `LEFTOVER_SECONDS`, and
-`LEFTOVER_FACTOR` times as old as the others."""
+MIN_STALE_AGE_SECONDS, STALE_AGE_FACTOR = 600, 10
+"""A worker may be left from an old deployment if it is older than `MIN_STALE_AGE_SECONDS`, and
+`STALE_AGE_FACTOR` times as old as the others."""
 
-APART_SECONDS = 4
+MIN_START_GAP_SECONDS = 4
 """Workers that connect this far apart were not started together."""
 
 
-def odd_ones(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+def report_outdated_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
     """Yield a note about workers from a different version or an earlier deployment."""
-    workers = _oldest_first(queue, activity)
+    workers = _list_workers_by_age(queue, activity)
     reads = {worker.command for worker in workers if worker.has_fetched}
     if "bzpopmin" in reads and len(reads) > 1:
         yield (
             f"{queue.name}: some workers use BullMQ 5 or later, and others use an older version or "
             "Bull"
         )
-    elif stale_workers := _leftovers(workers):
+    elif stale_workers := _find_stale_workers(workers):
         suffix = (
-            f" ({len(stale_workers) - 1} more for at least {lasting(stale_workers[-1].age or 0)})"
+            f" ({len(stale_workers) - 1} more for at least {format_duration(stale_workers[-1].age or 0)})"
             if stale_workers[1:]
             else ""
         )
         yield (
             f"{queue.name}: the worker at {stale_workers[0].address} has been connected for "
-            f"{lasting(stale_workers[0].age or 0)}{suffix}, and the others for at most "
-            f"{lasting(workers[len(stale_workers)].age or 0)}. If it is left over from an earlier "
+            f"{format_duration(stale_workers[0].age or 0)}{suffix}, and the others for at most "
+            f"{format_duration(workers[len(stale_workers)].age or 0)}. If it is left over from an earlier "
             "deployment, it still takes a share of the jobs"
         )
 
 
-def second_workers(queues: Sequence[QueueSamples], activity: ServerActivity) -> Iterator[str]:
+def report_duplicate_workers(
+    queues: Sequence[QueueSamples], activity: ServerActivity
+) -> Iterator[str]:
     """Yield a note about queues with two workers on one host, often a forgotten process."""
     pairs = {
         queue.name: workers
         for queue in queues
-        if _started_apart(workers := _oldest_first(queue, activity)) and not _leftovers(workers)
+        if _is_separately_started_pair(workers := _list_workers_by_age(queue, activity))
+        and not _find_stale_workers(workers)
     }
     if pairs:
         name = min(pairs)
         old, new = pairs[name]
-        suffix = f" and {counted(len(pairs) - 1, 'other queue')}" if len(pairs) > 1 else ""
+        suffix = f" and {pluralize(len(pairs) - 1, 'other queue')}" if len(pairs) > 1 else ""
         yield (
             f"{name}{suffix}: two workers on one host share the jobs. One has been connected for "
-            f"{lasting(old.age or 0)} ({old.address}), and the other for {lasting(new.age or 0)}. "
+            f"{format_duration(old.age or 0)} ({old.address}), and the other for {format_duration(new.age or 0)}. "
             "If jobs complete without reaching your code, stop the worker that should not be "
             "running"
         )
 
 
-def _started_apart(workers: Sequence[Client]) -> bool:
+def _is_separately_started_pair(workers: Sequence[ClientConnection]) -> bool:
     match workers:
         case [old, new]:
-            return old.host == new.host and (old.age or 0) - (new.age or 0) >= APART_SECONDS
+            return old.host == new.host and (old.age or 0) - (new.age or 0) >= MIN_START_GAP_SECONDS
     return False
 
 
-def _oldest_first(queue: QueueSamples, activity: ServerActivity) -> list[Client]:
+def _list_workers_by_age(queue: QueueSamples, activity: ServerActivity) -> list[ClientConnection]:
     """Return one connection per worker, oldest first.
 
     Bull 3 names three connections per worker, and also names producer connections.
@@ -73,10 +76,10 @@ def _oldest_first(queue: QueueSamples, activity: ServerActivity) -> list[Client]
     return sorted(fetching_workers or named_workers, key=lambda worker: -(worker.age or 0))
 
 
-def _leftovers(workers: Sequence[Client]) -> Sequence[Client]:
+def _find_stale_workers(workers: Sequence[ClientConnection]) -> Sequence[ClientConnection]:
     """Return the workers that are far older than the rest; `workers` is sorted oldest first."""
     for count, (older, newer) in enumerate(pairwise(workers), 1):
-        if (older.age or 0) >= max(LEFTOVER_SECONDS, LEFTOVER_FACTOR * (newer.age or 0)):
+        if (older.age or 0) >= max(MIN_STALE_AGE_SECONDS, STALE_AGE_FACTOR * (newer.age or 0)):
             # If most workers are old, the few new ones were simply added or restarted.
             return workers[:count] if 2 * count <= len(workers) else ()
     return ()

@@ -8,45 +8,45 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from sturdis.access.kubernetes import longhorn
-from sturdis.access.kubernetes.rbac import Right
+from sturdis.access.kubernetes.rbac import Permission
 from sturdis.errors import ClusterError
-from sturdis.health.doctor.clients import library_of
+from sturdis.health.doctor.clients import detect_library
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import DeploymentFacts, QueueSamples, ServerActivity
-from sturdis.health.doctor.outline import Outline
-from sturdis.health.doctor.rules.advice import possible, some
-from sturdis.health.doctor.rules.workers import RECONNECT_SECONDS
+from sturdis.health.doctor.outline import PlanSummary
+from sturdis.health.doctor.rules.advice import format_ids, format_possible_causes
+from sturdis.health.doctor.rules.workers import MAX_RECONNECT_SECONDS
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Unseen
-from sturdis.model.manifests import NODE, POD, STATEFUL_SET, Manifest, is_ready, readiness
+from sturdis.model.facts import Unavailable
+from sturdis.model.manifests import NODE, POD, STATEFUL_SET, Manifest, get_ready_condition, is_ready
 from sturdis.model.report import Severity
-from sturdis.text.units import capitalized, counted, lasting
+from sturdis.text.units import capitalize, format_duration, pluralize
 
-OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
+OUT_OF_SERVICE_KEY = "node.kubernetes.io/out-of-service"
 """Taint key that marks a node as powered off (non-graceful node shutdown).
 
 Kubernetes then moves the node's pods and detaches its volumes."""
 
-TWO_WRITERS = (
+SPLIT_BRAIN_WARNING = (
     "A person has to confirm that the node is powered off. If the node has only lost its "
     "network, its server is still writing, and starting a second server on the same volume would "
     "lose acknowledged jobs (see docs/decisions/kubernetes.md#lost-nodes)."
 )
 
-CHECK_MACHINE = (
+CHECK_POWER_ADVICE = (
     "check whether the machine is powered off: in person, through its management interface "
     "(IPMI), or in the provider's console"
 )
 
 
-def is_silent(node: Manifest) -> bool:
+def has_stopped_reporting(node: Manifest) -> bool:
     """Return whether a node has stopped reporting, as opposed to reporting a problem."""
-    return bool(readiness(node).get("status", "Unknown") == "Unknown")
+    return bool(get_ready_condition(node).get("status", "Unknown") == "Unknown")
 
 
-def is_declared(node: Manifest) -> bool:
+def is_out_of_service(node: Manifest) -> bool:
     """Return whether a node has the out-of-service taint."""
-    return any(taint["key"] == OUT_OF_SERVICE for taint in taints(node))
+    return any(taint["key"] == OUT_OF_SERVICE_KEY for taint in get_taints(node))
 
 
 def is_attached(attachments: Sequence[Manifest], node: str) -> bool:
@@ -54,7 +54,7 @@ def is_attached(attachments: Sequence[Manifest], node: str) -> bool:
     return any(attachment["spec"].get("nodeName") == node for attachment in attachments)
 
 
-def taints(node: Manifest) -> list[Manifest]:
+def get_taints(node: Manifest) -> list[Manifest]:
     """Return the taints of a node."""
     return list(node["spec"].get("taints") or ())
 
@@ -65,49 +65,59 @@ def diagnose(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     reported_nodes = set()
     if isinstance(node, dict) and not is_ready(node):
         reported_nodes.add(node["metadata"]["name"])
-        yield _silent(deployment, node) if is_silent(node) else _unwell(node)
+        yield (
+            _diagnose_unresponsive_node(deployment, node)
+            if has_stopped_reporting(node)
+            else _diagnose_unhealthy_node(node)
+        )
     if deployment.kubelet_error and deployment.state.pod:
-        yield _unreachable(deployment, deployment.state.pod["spec"].get("nodeName", ""))
+        yield _diagnose_unreachable_node(
+            deployment, deployment.state.pod["spec"].get("nodeName", "")
+        )
     for other in deployment.stranded:
         if isinstance(other.node, dict) and other.node["metadata"]["name"] not in reported_nodes:
             reported_nodes.add(other.node["metadata"]["name"])
             # After a failover, another pod serves the jobs and only a replica is missing.
-            is_served = not isinstance(deployment.server, Unseen)
-            diagnosis = _silent(other, other.node)
+            is_served = not isinstance(deployment.server, Unavailable)
+            diagnosis = _diagnose_unresponsive_node(other, other.node)
             yield replace(diagnosis, severity=Severity.SERIOUS, now=not is_served)
     for tainted_node in deployment.declared:
         if is_ready(tainted_node):
-            yield _returned(deployment, tainted_node["metadata"]["name"])
+            yield _diagnose_leftover_taint(deployment, tainted_node["metadata"]["name"])
 
 
-HANG_SECONDS = 1000
+TCP_TIMEOUT_SECONDS = 1000
 """How long Linux retransmits to an unresponsive peer before giving up, plus a margin."""
 
-NOTICE_SECONDS = 90
+MAX_DETECTION_SECONDS = 90
 """Longest time from a crash until Kubernetes marks the node as not ready, with some tolerance."""
 
 
-def hung_clients(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+def diagnose_hung_clients(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     """Yield a diagnosis if workers have been inactive since a node was lost.
 
     The queues may be empty, because producers hang on their dead connections too.
     """
     activity = deployment.activity
-    if isinstance(activity, Unseen) or activity.nameless_workers:
+    if isinstance(activity, Unavailable) or activity.nameless_workers:
         return
-    if isinstance(activity.queues, Unseen) or isinstance(activity.clients, Unseen):
+    if isinstance(activity.queues, Unavailable) or isinstance(activity.clients, Unavailable):
         return
     for node in deployment.silent_nodes:
-        down_seconds = _silent_seconds(deployment, node)
-        if down_seconds is None or down_seconds > HANG_SECONDS:
+        down_seconds = _get_seconds_not_ready(deployment, node)
+        if down_seconds is None or down_seconds > TCP_TIMEOUT_SECONDS:
             continue
-        hung_queues = [queue for queue in activity.queues if _hangs(queue, activity, down_seconds)]
+        hung_queues = [
+            queue for queue in activity.queues if _has_hung_workers(queue, activity, down_seconds)
+        ]
         if hung_queues:
-            yield _hung(node["metadata"]["name"], down_seconds, hung_queues, activity)
+            yield _build_hung_diagnosis(
+                node["metadata"]["name"], down_seconds, hung_queues, activity
+            )
             return
 
 
-def _hangs(queue: QueueSamples, activity: ServerActivity, down_seconds: float) -> bool:
+def _has_hung_workers(queue: QueueSamples, activity: ServerActivity, down_seconds: float) -> bool:
     """Return whether the queue's work stopped just before the node became not ready.
 
     A worker in CLIENT LIST may still hang: BullMQ reopens its named, blocking connection, but not
@@ -119,26 +129,26 @@ def _hangs(queue: QueueSamples, activity: ServerActivity, down_seconds: float) -
     has_checked = history.checked is not None and history.checked < down_seconds
     if has_checked or any(worker.is_blocked for worker in activity.get_workers(queue.queue)):
         return False
-    return down_seconds <= history.last_activity_age <= down_seconds + NOTICE_SECONDS
+    return down_seconds <= history.last_activity_age <= down_seconds + MAX_DETECTION_SECONDS
 
 
-def _hung(
+def _build_hung_diagnosis(
     node: str, down_seconds: float, queues: Sequence[QueueSamples], activity: ServerActivity
 ) -> Diagnosis:
-    names = some(queue.name for queue in queues)
+    names = format_ids(queue.name for queue in queues)
     evidence = (
-        f"jobs in {names} were being processed until {node} stopped responding {lasting(down_seconds)} "
+        f"jobs in {names} were being processed until {node} stopped responding {format_duration(down_seconds)} "
         "ago. No worker is waiting for jobs or checking for stalled jobs now"
     )
     severity, advice = (
         Severity.CRITICAL,
         "restart the workers and the producers. The jobs are intact",
     )
-    if (uptime := activity.get_info_number("uptime_in_seconds")) <= RECONNECT_SECONDS:
+    if (uptime := activity.get_info_number("uptime_in_seconds")) <= MAX_RECONNECT_SECONDS:
         evidence += f". The server started {uptime}s ago"
         severity, advice = (
             Severity.SERIOUS,
-            f"if they have not reconnected within {RECONNECT_SECONDS}s, {advice}",
+            f"if they have not reconnected within {MAX_RECONNECT_SECONDS}s, {advice}",
         )
     return Diagnosis(
         id="clients.hung",
@@ -151,12 +161,12 @@ def _hung(
             "producers hang for up to 15 minutes without logging an error."
         ),
         do=f"{advice}\nTo prevent this in the future, set proxy.everyNode: true in sturdis.yaml\n"
-        + library_of(queues[0], activity).format_option_advice("dead_connections"),
+        + detect_library(queues[0], activity).format_option_advice("dead_connections"),
     )
 
 
-def _silent_seconds(deployment: DeploymentFacts, node: Manifest) -> float | None:
-    transition_time = readiness(node).get("lastTransitionTime")
+def _get_seconds_not_ready(deployment: DeploymentFacts, node: Manifest) -> float | None:
+    transition_time = get_ready_condition(node).get("lastTransitionTime")
     return (
         (deployment.now - datetime.fromisoformat(transition_time)).total_seconds()
         if transition_time
@@ -164,14 +174,14 @@ def _silent_seconds(deployment: DeploymentFacts, node: Manifest) -> float | None
     )
 
 
-def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
+def _diagnose_unresponsive_node(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
     name, pod = node["metadata"]["name"], _pod_name(deployment)
     if deployment.answers is True:
         return Diagnosis(
             id="node.kubelet",
             severity=Severity.SERIOUS,
             what=f"node {name} has stopped reporting, but pod {pod} on it still responds",
-            seen=f"{silent_since(deployment, node)}. The pod responds through the API server",
+            seen=f"{describe_node_outage(deployment, node)}. The pod responds through the API server",
             why=(
                 "The machine is running, but its kubelet is down or cannot reach the API server. "
                 "If the pod exits, it will not be restarted. The Service may also have stopped "
@@ -181,8 +191,8 @@ def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
         )
     what = f"node {name} has stopped reporting, and pod {pod} is stuck on it"
     move_command = deployment.commands.sturdis("doctor", "--node-is-off", name)
-    evidence = _evidence(deployment, node)
-    if is_declared(node):
+    evidence = _format_evidence(deployment, node)
+    if is_out_of_service(node):
         return Diagnosis(
             id="node.silent",
             severity=Severity.CRITICAL,
@@ -195,29 +205,33 @@ def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
     if deployment.state.pod and deployment.state.pod["metadata"].get("deletionTimestamp"):
         why = (
             "Kubernetes has evicted the pod, but does not replace it automatically. Longhorn "
-            f"replaces it within a minute if its {longhorn.POLICY} setting allows that."
+            f"replaces it within a minute if its {longhorn.POLICY_SETTING_NAME} setting allows that."
         )
     return Diagnosis(
         id="node.silent",
         severity=Severity.CRITICAL,
         what=what,
         seen=evidence,
-        why=f"{why} {TWO_WRITERS}",
-        do=f"{CHECK_MACHINE}\nOnly if it is powered off, move the pod to another node:\n  {move_command}\n"
+        why=f"{why} {SPLIT_BRAIN_WARNING}",
+        do=f"{CHECK_POWER_ADVICE}\nOnly if it is powered off, move the pod to another node:\n  {move_command}\n"
         "If the machine is running, fix its network instead. The pod then continues on that node",
     )
 
 
-def _evidence(deployment: DeploymentFacts, node: Manifest) -> str:
-    details = [silent_since(deployment, node), stuck_pod(deployment), attached_volume(deployment)]
-    if isinstance(deployment.answers, Unseen):
+def _format_evidence(deployment: DeploymentFacts, node: Manifest) -> str:
+    details = [
+        describe_node_outage(deployment, node),
+        describe_stuck_pod(deployment),
+        describe_volume_attachment(deployment),
+    ]
+    if isinstance(deployment.answers, Unavailable):
         details.append(
             f"could not check whether the pod still responds: {deployment.answers.reason}"
         )
-    return ". ".join((details[0], *map(capitalized, details[1:])))
+    return ". ".join((details[0], *map(capitalize, details[1:])))
 
 
-def _unreachable(deployment: DeploymentFacts, name: str) -> Diagnosis:
+def _diagnose_unreachable_node(deployment: DeploymentFacts, name: str) -> Diagnosis:
     causes = (
         "the node has just crashed, which Kubernetes takes 40 to 50s to notice",
         "only the node's kubelet is down or unreachable, and the server is still running",
@@ -227,16 +241,16 @@ def _unreachable(deployment: DeploymentFacts, name: str) -> Diagnosis:
         severity=Severity.SERIOUS,
         what=f"node {name} is not responding, so pod {_pod_name(deployment)} cannot be checked",
         seen=f"the API server responds, but cannot reach the node's kubelet: {deployment.kubelet_error}",
-        why=possible(causes),
-        do=f"{CHECK_MACHINE}\nCheck again in a minute. If the node has stopped reporting by then, "
+        why=format_possible_causes(causes),
+        do=f"{CHECK_POWER_ADVICE}\nCheck again in a minute. If the node has stopped reporting by then, "
         f"this shows how to move the pod:\n  {deployment.commands.sturdis('doctor')}\n"
         "If the node is still reporting, allow traffic from the API server to its kubelet "
         "(port 10250)",
     )
 
 
-def _unwell(node: Manifest) -> Diagnosis:
-    name, condition = node["metadata"]["name"], readiness(node)
+def _diagnose_unhealthy_node(node: Manifest) -> Diagnosis:
+    name, condition = node["metadata"]["name"], get_ready_condition(node)
     return Diagnosis(
         id="node.unwell",
         severity=Severity.SERIOUS,
@@ -250,32 +264,32 @@ def _unwell(node: Manifest) -> Diagnosis:
     )
 
 
-def _returned(deployment: DeploymentFacts, name: str) -> Diagnosis:
+def _diagnose_leftover_taint(deployment: DeploymentFacts, name: str) -> Diagnosis:
     return Diagnosis(
         id="node.returned",
         severity=Severity.MINOR,
         what=f"node {name} is back online, but is still marked as powered off",
-        seen=f"the node is Ready, and has the taint {OUT_OF_SERVICE}",
+        seen=f"the node is Ready, and has the taint {OUT_OF_SERVICE_KEY}",
         why="No pods can run on the node until the taint is removed.",
         do=f"remove the taint:\n  {deployment.commands.sturdis('doctor', '--node-returned', name)}",
     )
 
 
-def silent_since(deployment: DeploymentFacts, node: Manifest) -> str:
+def describe_node_outage(deployment: DeploymentFacts, node: Manifest) -> str:
     """Describe how long a node has been unresponsive and when it last sent a heartbeat."""
-    condition = readiness(node)
+    condition = get_ready_condition(node)
     transition_time, seconds = (
         condition.get("lastTransitionTime"),
-        _silent_seconds(deployment, node),
+        _get_seconds_not_ready(deployment, node),
     )
     if seconds is None:
         return "the node has never reported its status"
     last, message = condition.get("lastHeartbeatTime", "never"), condition.get("message", "")
     reason = f": {message.removesuffix('.')}" if message else ""
-    return f"not ready for {lasting(seconds)} (since {transition_time}){reason}. Last heartbeat: {last}"
+    return f"not ready for {format_duration(seconds)} (since {transition_time}){reason}. Last heartbeat: {last}"
 
 
-def stuck_pod(deployment: DeploymentFacts) -> str:
+def describe_stuck_pod(deployment: DeploymentFacts) -> str:
     """Describe the reported status of a pod on an unresponsive node."""
     pod = deployment.state.pod
     if pod is None:
@@ -287,13 +301,13 @@ def stuck_pod(deployment: DeploymentFacts) -> str:
     return f"pod {_pod_name(deployment)} {status}"
 
 
-def attached_volume(deployment: DeploymentFacts) -> str:
+def describe_volume_attachment(deployment: DeploymentFacts) -> str:
     """Describe the pod's volume and where it is attached."""
     claim = deployment.state.claim
     name = ((claim or {}).get("spec") or {}).get("volumeName")
     if not name:
         return "the pod has no volume"
-    if isinstance(deployment.attached, Unseen):
+    if isinstance(deployment.attached, Unavailable):
         return f"could not check where volume {name} is attached: {deployment.attached.reason}"
     nodes = [attachment["spec"]["nodeName"] for attachment in deployment.attached]
     if not nodes:
@@ -301,14 +315,14 @@ def attached_volume(deployment: DeploymentFacts) -> str:
     return f"volume {name} is attached to {', '.join(nodes)}"
 
 
-TAINT = {"key": OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute"}
+OUT_OF_SERVICE_TAINT = {"key": OUT_OF_SERVICE_KEY, "value": "nodeshutdown", "effect": "NoExecute"}
 """The taint that the Kubernetes docs specify for a non-graceful node shutdown."""
 
-SPELLED = f"{TAINT['key']}={TAINT['value']}:{TAINT['effect']}"
+TAINT_ARGUMENT = f"{OUT_OF_SERVICE_TAINT['key']}={OUT_OF_SERVICE_TAINT['value']}:{OUT_OF_SERVICE_TAINT['effect']}"
 
 
 @dataclass(frozen=True)
-class NamedNode:
+class RequestedNode:
     """The node that the user specified."""
 
     name: str
@@ -316,7 +330,7 @@ class NamedNode:
     """The Node object; None if the cluster has no node of that name."""
     names: Sequence[str] = ()
     """The names of all nodes, for a suggestion; filled only if `node` is None."""
-    pods: int | Unseen = 0
+    pods: int | Unavailable = 0
     """The number of pods on the node, across all namespaces."""
 
 
@@ -332,7 +346,7 @@ class NodeOffPlan:
     pod_uid: str | None
     """The UID of the pod to delete; None if the pod is not on that node."""
     evidence: str
-    pods: int | Unseen
+    pods: int | Unavailable
     seconds: float
     """Seconds to wait for the pod to become ready on another node."""
     commands: Commands
@@ -346,15 +360,15 @@ class NodeOffPlan:
         return self.commands.sturdis("doctor", "--node-is-off", self.node)
 
     @property
-    def outline(self) -> Outline:
+    def outline(self) -> PlanSummary:
         """The summary to display before asking for confirmation."""
-        pods = "pods" if isinstance(self.pods, Unseen) else counted(self.pods, "pod")
+        pods = "pods" if isinstance(self.pods, Unavailable) else pluralize(self.pods, "pod")
         taint = (
-            f"Add the taint {SPELLED} to node {self.node}. This evicts the node's {pods}, "
+            f"Add the taint {TAINT_ARGUMENT} to node {self.node}. This evicts the node's {pods}, "
             "including pods of other deployments."
         )
         if self.is_declared:
-            taint = f"Keep the taint {SPELLED}, which node {self.node} already has."
+            taint = f"Keep the taint {TAINT_ARGUMENT}, which node {self.node} already has."
         pod = f"Delete pod {self.pod_name} without waiting for its node."
         if self.pod_uid is None:
             pod = f"Keep pod {self.pod_name}, because it is not on that node."
@@ -364,21 +378,21 @@ class NodeOffPlan:
             "two servers will write to the same volume, and acknowledged jobs will be lost."
         )
         title = f"Plan: move {self.target} off node {self.node}"
-        return Outline(title, (taint, pod, wait), evidence=self.evidence, notes=(warning,))
+        return PlanSummary(title, (taint, pod, wait), evidence=self.evidence, notes=(warning,))
 
     def __str__(self) -> str:
         """Return the plan as plain text."""
         return str(self.outline)
 
 
-RESTART_CLIENTS = (
+RESTART_CLIENTS_ADVICE = (
     "Restart the workers and producers that do not set socketTimeout. Otherwise, they keep "
     "waiting on their connections to the old node for up to 15 minutes."
 )
 
 
-def off(
-    named: NamedNode, deployment: DeploymentFacts, seconds: float, *, clients_hang: bool = True
+def plan_node_off(
+    named: RequestedNode, deployment: DeploymentFacts, seconds: float, *, clients_hang: bool = True
 ) -> NodeOffPlan:
     """Return the plan for a node that the user says is powered off.
 
@@ -388,30 +402,30 @@ def off(
         ClusterError: `cluster.node`: the node does not exist, is still running, or has neither the
             pod nor its volume.
     """
-    node = _found(named, deployment.commands)
+    node = _require_node(named, deployment.commands)
     pod = deployment.state.pod
     is_pod_on_node = pod is not None and pod["spec"].get("nodeName") == named.name
-    _refuse_running(named.name, node, deployment, is_pod_on_node=is_pod_on_node)
-    warnings = () if is_pod_on_node else (_elsewhere(named.name, deployment),)
-    if is_pod_on_node and isinstance(deployment.answers, Unseen):
+    _reject_running_node(named.name, node, deployment, is_pod_on_node=is_pod_on_node)
+    warnings = () if is_pod_on_node else (_format_volume_warning(named.name, deployment),)
+    if is_pod_on_node and isinstance(deployment.answers, Unavailable):
         name, why = _pod_name(deployment), deployment.answers.reason
         warnings = (f"could not check pod {name}, so it may still be running: {why}",)
     return NodeOffPlan(
         node=named.name,
         target=deployment.target,
-        is_declared=is_declared(node),
+        is_declared=is_out_of_service(node),
         pod_name=_pod_name(deployment),
         pod_uid=pod["metadata"]["uid"] if pod and is_pod_on_node else None,
-        evidence=_evidence(deployment, node),
+        evidence=_format_evidence(deployment, node),
         pods=named.pods,
         seconds=seconds,
         commands=deployment.commands,
         warnings=warnings,
-        clients=RESTART_CLIENTS if clients_hang else "",
+        clients=RESTART_CLIENTS_ADVICE if clients_hang else "",
     )
 
 
-def _found(requested_node: NamedNode, commands: Commands) -> Manifest:
+def _require_node(requested_node: RequestedNode, commands: Commands) -> Manifest:
     if requested_node.node is not None:
         return requested_node.node
     list_command = commands.kubectl("get", "nodes", namespace="")
@@ -426,13 +440,13 @@ def _found(requested_node: NamedNode, commands: Commands) -> Manifest:
     )
 
 
-def _refuse_running(
+def _reject_running_node(
     name: str, node: Manifest, deployment: DeploymentFacts, *, is_pod_on_node: bool
 ) -> None:
-    condition, why = readiness(node), ""
+    condition, why = get_ready_condition(node), ""
     if is_ready(node):
         why = f"the node is Ready, and last reported at {condition.get('lastHeartbeatTime')}"
-    elif not is_silent(node):
+    elif not has_stopped_reporting(node):
         why = f"its kubelet reports {condition.get('reason')}: {condition.get('message')}"
     elif is_pod_on_node and deployment.answers is True:
         why = f"pod {_pod_name(deployment)} on that node still responds through the API server"
@@ -450,7 +464,7 @@ def _refuse_running(
         )
 
 
-def _elsewhere(name: str, deployment: DeploymentFacts) -> str:
+def _format_volume_warning(name: str, deployment: DeploymentFacts) -> str:
     """Return the warning that only the pod's volume is still on this node.
 
     Raises:
@@ -461,7 +475,7 @@ def _elsewhere(name: str, deployment: DeploymentFacts) -> str:
     attachments = deployment.attached if isinstance(deployment.attached, Sequence) else ()
     if is_attached(attachments, name):
         return f"pod {_pod_name(deployment)} is on {pod_node}, but its volume is still attached to {name}"
-    taint = deployment.commands.kubectl("taint", "nodes", name, SPELLED, namespace="")
+    taint = deployment.commands.kubectl("taint", "nodes", name, TAINT_ARGUMENT, namespace="")
     raise ClusterError(
         "cluster.node",
         f"this deployment has no pod on node {name}",
@@ -480,18 +494,18 @@ def _pod_name(deployment: DeploymentFacts) -> str:
     return f"{owner['metadata']['name']}-0" if owner else "of this deployment"
 
 
-def returned(named: NamedNode, commands: Commands) -> bool:
+def should_remove_taint(named: RequestedNode, commands: Commands) -> bool:
     """Return whether a recovered node still has the out-of-service taint.
 
     Raises:
         ClusterError: `cluster.node`: it does not exist, or is not Ready.
     """
-    node = _found(named, commands)
-    if not is_declared(node):
+    node = _require_node(named, commands)
+    if not is_out_of_service(node):
         return False
     if is_ready(node):
         return True
-    condition = readiness(node)
+    condition = get_ready_condition(node)
     raise ClusterError(
         "cluster.node",
         f"node {named.name} is not back online",
@@ -502,11 +516,11 @@ def returned(named: NamedNode, commands: Commands) -> bool:
     )
 
 
-def rights(namespace: str) -> list[Right]:
+def get_required_permissions(namespace: str) -> list[Permission]:
     """Return the permissions required to mark a node as powered off."""
     return [
-        Right("patch", NODE, ""),
-        Right("delete", POD, namespace),
-        Right("watch", POD, namespace),
-        Right("watch", STATEFUL_SET, namespace),
+        Permission("patch", NODE, ""),
+        Permission("delete", POD, namespace),
+        Permission("watch", POD, namespace),
+        Permission("watch", STATEFUL_SET, namespace),
     ]

@@ -4,39 +4,39 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.facts import Client, ServerActivity
-from sturdis.health.doctor.rules.advice import possible, steps
+from sturdis.health.doctor.facts import ClientConnection, ServerActivity
+from sturdis.health.doctor.rules.advice import format_possible_causes, join_steps
 from sturdis.model import replies
 from sturdis.model.commands import Commands
 from sturdis.model.render.haproxy_conf import CONNECTIONS_PER_ROLE
 from sturdis.model.report import Severity
-from sturdis.text.units import counted, human_bytes, printable
+from sturdis.text.units import human_bytes, make_printable, pluralize
 
-ONE_QUEUE = "create each Queue once, and reuse it"
+REUSE_QUEUE_ADVICE = "create each Queue once, and reuse it"
 
-CHURN = 10.0
+MIN_RECONNECT_RATE = 10.0
 """Minimum reconnects per second that are reported. BullMQ's connections are long-lived."""
 
-LEAKED = 100
+MIN_LEAKED_CONNECTIONS = 100
 """Minimum number of unnamed idle connections from one host that is reported as a leak. The alert
 RedisConnectionsHigh has the same threshold."""
 
-LEAK_IDLE = 60
+MIN_IDLE_SECONDS = 60
 """Seconds without a command after which a connection counts as idle."""
 
-UNREAD = 16 << 20
+MIN_UNREAD_BYTES = 16 << 20
 """Minimum size of a client's output buffer that is reported, in bytes."""
 
-MONITOR = "O"
+MONITOR_FLAG = "O"
 """The flag of a connection in MONITOR mode."""
 
 
 def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield the problems of clients: too many connections, unread replies, missing names."""
     clients = activity.visible_clients
-    yield from _churn(activity, commands)
-    yield from _leak(clients)
-    yield from _unread(clients, commands)
+    yield from _diagnose_connection_churn(activity, commands)
+    yield from _diagnose_connection_leak(clients)
+    yield from _diagnose_unread_replies(clients, commands)
     # Early versions of Bull 3 name one of a worker's connections, but not the fetching one.
     queues = activity.visible_queues
     bull_workers = (activity.get_workers(queue.queue) for queue in queues if queue.after.is_bull)
@@ -44,18 +44,18 @@ def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[D
     others = [
         client for client in clients if client.host not in hosts or client.command != "brpoplpush"
     ]
-    yield from _nameless(others, commands)
+    yield from _diagnose_unnamed_workers(others, commands)
 
 
-def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+def _diagnose_connection_churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     pool_growth = activity.get_info_number("connected_clients") - int(
         activity.before.get("connected_clients", "0")
     )
     reconnects = (
         activity.get_counter_delta("total_connections_received") - pool_growth
     )  # Ignore pool growth.
-    reconnects -= _health_checks(activity)
-    if not activity.seconds or reconnects / activity.seconds < CHURN:
+    reconnects -= _estimate_health_checks(activity)
+    if not activity.seconds or reconnects / activity.seconds < MIN_RECONNECT_RATE:
         return
     causes = (
         "an application creates a Queue for each request",
@@ -67,60 +67,66 @@ def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
         severity=Severity.MINOR,
         what="clients reconnect constantly",
         seen=f"{reconnects:,} connections were closed and reopened in {activity.seconds:.1f}s",
-        why=f"Each connection costs a handshake, which is expensive with TLS.\n{possible(causes)}",
-        do=steps(
+        why=f"Each connection costs a handshake, which is expensive with TLS.\n{format_possible_causes(causes)}",
+        do=join_steps(
             f"find the new connections, which have age=0:\n  {commands.redis('client', 'list')}",
-            ONE_QUEUE,
+            REUSE_QUEUE_ADVICE,
         ),
     )
 
 
-def _health_checks(activity: ServerActivity) -> int:
+def _estimate_health_checks(activity: ServerActivity) -> int:
     """Return an upper bound on the new connections opened by proxy health checks.
 
     These are identified by the ROLE command, which BullMQ never sends.
     """
-    calls = replies.calls(activity.after, "role") - replies.calls(activity.before, "role")
+    calls = replies.sum_command_stats(activity.after, "role") - replies.sum_command_stats(
+        activity.before, "role"
+    )
     return round(CONNECTIONS_PER_ROLE * max(0, calls))
 
 
-def _leak(clients: Sequence[Client]) -> Iterator[Diagnosis]:
+def _diagnose_connection_leak(clients: Sequence[ClientConnection]) -> Iterator[Diagnosis]:
     idle = [
         client
         for client in clients
-        if not client.name and not client.is_blocked and client.idle >= LEAK_IDLE
+        if not client.name and not client.is_blocked and client.idle >= MIN_IDLE_SECONDS
     ]
     for host, count in Counter(client.host for client in idle).most_common(1):
-        if count < LEAKED:
+        if count < MIN_LEAKED_CONNECTIONS:
             return
         yield Diagnosis(
             id="clients.leak",
             severity=Severity.MINOR,
             what="one host holds many idle connections",
             seen=f"{count:,} of {len(clients):,} connections are from {host}, have no name, and have "
-            f"been idle for at least {LEAK_IDLE}s",
+            f"been idle for at least {MIN_IDLE_SECONDS}s",
             why="BullMQ uses one connection for a Queue and two for a Worker. If the number keeps "
             "growing, an application creates a Queue for each request and never closes it.",
-            do=steps(
-                ONE_QUEUE,
+            do=join_steps(
+                REUSE_QUEUE_ADVICE,
                 "until then, restart that application. Do not use the server's `timeout` setting, "
                 "because it would disconnect workers too",
             ),
         )
 
 
-def _unread(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:
+def _diagnose_unread_replies(
+    clients: Sequence[ClientConnection], commands: Commands
+) -> Iterator[Diagnosis]:
     slow_clients = [
-        client for client in clients if client.pending >= UNREAD or MONITOR in client.flags
+        client
+        for client in clients
+        if client.pending >= MIN_UNREAD_BYTES or MONITOR_FLAG in client.flags
     ]
     if not slow_clients:
         return
     worst = max(slow_clients, key=lambda client: client.pending)
-    behavior = "is running MONITOR" if MONITOR in worst.flags else "is not reading its replies"
-    name = f" ({printable(worst.name)})" if worst.name else ""
+    behavior = "is running MONITOR" if MONITOR_FLAG in worst.flags else "is not reading its replies"
+    name = f" ({make_printable(worst.name)})" if worst.name else ""
     yield Diagnosis(
         id="clients.slow",
-        severity=Severity.SERIOUS if worst.pending >= UNREAD else Severity.MINOR,
+        severity=Severity.SERIOUS if worst.pending >= MIN_UNREAD_BYTES else Severity.MINOR,
         what="a client makes the server buffer replies",
         seen=f"the client at {worst.address}{name} {behavior}. The server has buffered "
         f"{human_bytes(worst.pending)} for it",
@@ -129,7 +135,9 @@ def _unread(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis
     )
 
 
-def _nameless(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:
+def _diagnose_unnamed_workers(
+    clients: Sequence[ClientConnection], commands: Commands
+) -> Iterator[Diagnosis]:
     unnamed_workers = [client for client in clients if client.is_nameless_worker]
     if not unnamed_workers:
         return
@@ -141,12 +149,12 @@ def _nameless(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnos
         id="clients.contract",
         severity=Severity.MINOR,
         what="worker connections have no name",
-        seen=f"{counted(len(unnamed_workers), 'unnamed connection')}: "
+        seen=f"{pluralize(len(unnamed_workers), 'unnamed connection')}: "
         + ", ".join(f"{count} in {kind}" for kind, count in kinds.most_common(2)),
         why="BullMQ names its workers' connections, so that they can be counted for each queue. "
         "Without names, no tool can see whether a queue has workers. Connections are unnamed with "
         "Bull 3, with a client that does not send CLIENT SETNAME, or if an ACL denies it.",
-        do=steps(
+        do=join_steps(
             f"find out where the connections come from:\n  {commands.redis('client', 'list')}",
             "if an ACL applies to them, allow +client|setname",
             "let the library open its own connections",

@@ -6,51 +6,63 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from sturdis.health.doctor.clients import library_of
+from sturdis.health.doctor.clients import detect_library
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.facts import Failures, QueueSamples, ServerActivity
-from sturdis.health.doctor.history import DAY, FEW, HOUR, LOCK_ERRORS, History
+from sturdis.health.doctor.facts import FailureStats, QueueSamples, ServerActivity
+from sturdis.health.doctor.history import (
+    DAY,
+    HOUR,
+    LOCK_ERROR_PREFIXES,
+    MIN_PATTERN_JOBS,
+    RecentQueueHistory,
+)
 from sturdis.health.doctor.logs import kinds
-from sturdis.health.doctor.logs.evidence import explanation, likely_causes
+from sturdis.health.doctor.logs.evidence import find_likely_causes, format_causes
 from sturdis.health.doctor.rules import crashes, dropped_jobs, timeline
 from sturdis.health.doctor.rules.advice import (
-    as_history,
-    jobs_are,
-    possible,
-    queue_task,
-    sentences,
-    since,
-    steps,
+    age_to_timestamp,
+    format_jobs_with_verb,
+    format_possible_causes,
+    join_sentences,
+    join_steps,
+    mark_resolved,
+    queue_command,
 )
-from sturdis.health.doctor.rules.blocked_jobs import SAME_TIME_SECONDS
+from sturdis.health.doctor.rules.blocked_jobs import AGE_TOLERANCE_SECONDS
 from sturdis.model.bullmq import bullmq_versions
-from sturdis.model.bullmq.failures import FailedJob, FailureGroup, grouped, left_out, not_read
-from sturdis.model.bullmq.signature import headline
+from sturdis.model.bullmq.failures import (
+    FailedJob,
+    FailureGroup,
+    describe_omitted_groups,
+    describe_unread_jobs,
+    group_failures,
+)
+from sturdis.model.bullmq.signature import extract_headline
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
-from sturdis.text.units import capitalized, counted, lasting, printable
+from sturdis.text.units import capitalize, format_duration, make_printable, pluralize
 
-FAILING_PERCENT = 50
+CRITICAL_FAILURE_PERCENT = 50
 """Failure rate at which `jobs.failing` becomes critical."""
 
-MANY_PERCENT, MANY_JOBS = 20, 10
+SERIOUS_FAILURE_PERCENT, MIN_SERIOUS_FAILURES = 20, 10
 """Failure rate and count that make `jobs.failing` serious, if a job failed within an hour."""
 
-GROUPS_SHOWN = 3
+MAX_GROUPS_SHOWN = 3
 """Number of different errors that a finding describes. `queues show` has all of them."""
 
-FAILED_SECONDS = 7 * 86_400
+MAX_FAILURE_AGE_SECONDS = 7 * 86_400
 """A queue's failure rate is ignored once its newest failure is older than this."""
 
-RAISED_COUNTER = 1_000_000
+MAX_TRUSTED_COUNTER = 1_000_000
 """An id counter this high is not used as a job count: a restore or migration may have raised it."""
 
-STALLED = "job stalled more than allowable limit"
+STALLED_ERROR = "job stalled more than allowable limit"
 
-PUBLISHED_STALL = "job stalled more than maxStalledCount"
-"""The error that Bull publishes for a stalled job. The job's hash gets `STALLED` instead."""
+PUBLISHED_STALL_ERROR = "job stalled more than maxStalledCount"
+"""The error that Bull publishes for a stalled job. The job's hash gets `STALLED_ERROR` instead."""
 
-NO_HANDLER = "Missing process handler for job type"
+NO_HANDLER_ERROR = "Missing process handler for job type"
 
 
 MIN_PUBLISHED_FAILURES = 5
@@ -69,7 +81,7 @@ class KnownError(NamedTuple):
 
 KNOWN_ERRORS: Sequence[KnownError] = (
     KnownError(
-        NO_HANDLER,
+        NO_HANDLER_ERROR,
         "Bull gives a job to any process that handles the queue. The job fails if that process "
         "has no handler for the job's name.",
         "call queue.process() for every job name, or for '*', in every process that handles the "
@@ -101,16 +113,16 @@ KNOWN_ERRORS: Sequence[KnownError] = (
     ),
 )
 
-_LIBRARY_ERRORS = (STALLED, *(known.sign for known in KNOWN_ERRORS))
+_LIBRARY_ERRORS = (STALLED_ERROR, *(known.sign for known in KNOWN_ERRORS))
 
-RECOVERED = "jobs failed earlier, but newer jobs succeed"
-MIN_COMPLETED_SINCE = 10
+RECOVERED_MESSAGE = "jobs failed earlier, but newer jobs succeed"
+MIN_RECOVERY_COMPLETIONS = 10
 """Completions required since the last failure to consider the queue recovered."""
 
-CHANCE_FACTOR = 5
+MIN_EXPECTED_FAILURES = 5
 """A queue has recovered if this many failures were expected but none occurred."""
 
-CURED_SECONDS = 600
+MIN_RECOVERY_SECONDS = 600
 """Time without stalls or library errors before they can be considered resolved."""
 
 
@@ -118,67 +130,67 @@ def diagnose(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
     """Yield diagnoses and notes about the outcomes of a queue's recent jobs."""
-    history = queue.history or History()
-    failures = failures_of(queue)
+    history = queue.history or RecentQueueHistory()
+    failures = get_recent_failures(queue)
     library_findings = [
-        *_stalling(queue, history, failures, activity=activity, commands=commands),
-        *_known(queue, failures, activity, commands),
+        *_diagnose_stalls(queue, history, failures, activity=activity, commands=commands),
+        *_diagnose_library_errors(queue, failures, activity, commands),
     ]
-    fault_ages = [*_stalls(history).values()]
-    fault_ages += (failure.age for failure in failures if _is_of_library(failure, history))
+    fault_ages = [*_get_recent_stalls(history).values()]
+    fault_ages += (failure.age for failure in failures if _is_library_failure(failure, history))
     for finding in library_findings:
-        is_over = min(fault_ages, default=0) >= CURED_SECONDS and _has_recovered(
+        is_over = min(fault_ages, default=0) >= MIN_RECOVERY_SECONDS and _has_recovered(
             history, fault_ages
         )
         yield (
-            as_history(finding, RECOVERED)
+            mark_resolved(finding, RECOVERED_MESSAGE)
             if is_over and isinstance(finding, Diagnosis)
             else finding
         )
-    app_failures = [failure for failure in failures if not _is_of_library(failure, history)]
+    app_failures = [failure for failure in failures if not _is_library_failure(failure, history)]
     if not library_findings or 2 * len(app_failures) > len(failures):
-        yield from _failing(queue, failures, activity, commands)
-    yield from _retrying(queue, history, activity, commands)
-    yield from _looping(queue, history, activity, commands)
+        yield from _diagnose_failure_rate(queue, failures, activity, commands)
+    yield from _diagnose_repeated_retries(queue, history, activity, commands)
+    yield from _diagnose_requeue_loop(queue, history, activity, commands)
     yield from dropped_jobs.diagnose(queue, activity, commands)
 
 
-def _is_of_library(failure: Failure, history: History) -> bool:
-    return failure.error.startswith(_LIBRARY_ERRORS) or failure.job in _failed_by_stalls(history)
+def _is_library_failure(failure: Failure, history: RecentQueueHistory) -> bool:
+    return failure.error.startswith(_LIBRARY_ERRORS) or failure.job in _find_stall_failures(history)
 
 
-def _has_recovered(history: History, fault_ages: Sequence[float]) -> bool:
+def _has_recovered(history: RecentQueueHistory, fault_ages: Sequence[float]) -> bool:
     """Return whether more jobs have completed since the last fault than did between the faults."""
     later_completions = sum(age < min(fault_ages) for age in history.completions)
     interim_completions = sum(
         min(fault_ages) < age < max(fault_ages) for age in history.completions
     )
-    return later_completions >= max(MIN_COMPLETED_SINCE, interim_completions)
+    return later_completions >= max(MIN_RECOVERY_COMPLETIONS, interim_completions)
 
 
-def has_stopped(queue: QueueSamples, share: Failures) -> bool:
+def has_stopped_failing(queue: QueueSamples, share: FailureStats) -> bool:
     """Return whether enough jobs have completed since the last failure to rule out chance."""
-    history, failures = queue.history or History(), failures_of(queue)
+    history, failures = queue.history or RecentQueueHistory(), get_recent_failures(queue)
     last = failures[0].age if failures else share.last
     later_completions = sum(age < last for age in history.completions)
     # If one job in five fails, ten successes in a row are common.
     return later_completions >= max(
-        MIN_COMPLETED_SINCE, CHANCE_FACTOR * share.finished / share.failed
+        MIN_RECOVERY_COMPLETIONS, MIN_EXPECTED_FAILURES * share.finished / share.failed
     )
 
 
-def completed_since(history: History, age: float) -> str:
+def describe_later_completions(history: RecentQueueHistory, age: float) -> str:
     """Describe how many jobs completed since a failure, to show whether a fix worked."""
     jobs = sum(completion < age for completion in history.completions)
     # Only the newest events and jobs are read, and Bull leaves no trace of a removed one.
     is_exact = bool(history.events) and history.events[0].age >= age
     if not jobs:
         return "no job has completed since" if is_exact else "no later completion was found"
-    subject = counted(jobs, "job has", "jobs have")
+    subject = pluralize(jobs, "job has", "jobs have")
     return f"{'' if is_exact else 'at least '}{subject} completed since"
 
 
-def failures_of(queue: QueueSamples) -> list[Failure]:
+def get_recent_failures(queue: QueueSamples) -> list[Failure]:
     """Return the recent failures from all sources, the newest first."""
     published = queue.published.failures if queue.published else ()
     sampled = queue.history.failures if queue.history else ()
@@ -186,30 +198,32 @@ def failures_of(queue: QueueSamples) -> list[Failure]:
     return sorted(by_job.values(), key=lambda failure: failure.age)
 
 
-def kept_groups(queue: QueueSamples) -> Sequence[FailureGroup]:
+def get_stored_failure_groups(queue: QueueSamples) -> Sequence[FailureGroup]:
     """Group the jobs in `failed` by error, using sampled failures if the set was not read."""
     if queue.failed_groups is not None:
         return queue.failed_groups
-    return grouped(failures_of(queue)) if queue.failed_jobs else ()
+    return group_failures(get_recent_failures(queue)) if queue.failed_jobs else ()
 
 
-def current_signs(failures: Sequence[Failure]) -> tuple[str, ...]:
+def get_recent_error_prefixes(failures: Sequence[Failure]) -> tuple[str, ...]:
     """Return the prefixes of the library errors that are recent enough for their own finding."""
-    return tuple(prefix for prefix in _LIBRARY_ERRORS if _current(failures, prefix))
+    return tuple(prefix for prefix in _LIBRARY_ERRORS if _filter_recent_failures(failures, prefix))
 
 
-def _current(failures: Sequence[Failure], prefix: str) -> list[Failure]:
+def _filter_recent_failures(failures: Sequence[Failure], prefix: str) -> list[Failure]:
     """Return the last day's failures whose error starts with the given prefix.
 
-    The result is empty unless there are at least `FEW`, or one is from the last hour.
+    The result is empty unless there are at least `MIN_PATTERN_JOBS`, or one is from the last hour.
     """
     matches = [
         failure for failure in failures if failure.error.startswith(prefix) and failure.age < DAY
     ]
-    return matches if len(matches) >= FEW or (matches and matches[0].age < HOUR) else []
+    return (
+        matches if len(matches) >= MIN_PATTERN_JOBS or (matches and matches[0].age < HOUR) else []
+    )
 
 
-def retry_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
+def format_retry_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
     """Return instructions for retrying a queue's failed jobs."""
     if not queue.failed_jobs:
         return (
@@ -217,169 +231,189 @@ def retry_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
             "them again. If `queues clean` removed them, restore its file instead"
         )
     if queue.is_watched:
-        return HOLD_THEIR_IDS if _has_custom_ids(queue) else ""
-    retry = f"then retry the failed jobs:\n  {queue_task(commands, 'retry', queue.queue, *filters)}"
-    return steps(retry, HOLD_THEIR_IDS if _has_custom_ids(queue) else "")
+        return RESERVED_JOB_ID_NOTE if _has_custom_ids(queue) else ""
+    retry = (
+        f"then retry the failed jobs:\n  {queue_command(commands, 'retry', queue.queue, *filters)}"
+    )
+    return join_steps(retry, RESERVED_JOB_ID_NOTE if _has_custom_ids(queue) else "")
 
 
-def promote_advice(queue: QueueSamples, commands: Commands, signature: str) -> str:
+def format_promote_advice(queue: QueueSamples, commands: Commands, signature: str) -> str:
     """Return instructions for promoting only the delayed jobs that have the given error."""
     if queue.is_watched:
         return ""
-    promote = queue_task(commands, "promote", queue.queue, "--signature", signature)
+    promote = queue_command(commands, "promote", queue.queue, "--signature", signature)
     return f"then skip the backoff of the jobs that failed with this error:\n  {promote}"
 
 
-HOLD_THEIR_IDS = "as long as a failed job is stored, adding a job with the same jobId has no effect"
+RESERVED_JOB_ID_NOTE = (
+    "as long as a failed job is stored, adding a job with the same jobId has no effect"
+)
 
 
 def _has_custom_ids(queue: QueueSamples) -> bool:
     return queue.history is not None and any(job.has_custom_id for job in queue.history.failed)
 
 
-def group_lines(
+def format_failure_groups(
     queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands, shown: int = 1
 ) -> Iterator[str]:
     """Yield lines for the first error groups, their retry commands, and the number omitted."""
-    stored_counts = {group.signature: group.jobs for group in kept_groups(queue)}
+    stored_counts = {group.signature: group.jobs for group in get_stored_failure_groups(queue)}
     for group in groups[:shown]:
         # Error text comes from the application, so never put it on the same line as a command.
         yield str(group)
         if group.signature in stored_counts:
-            retry = queue_task(commands, "retry", queue.queue, "--signature", group.signature)
+            retry = queue_command(commands, "retry", queue.queue, "--signature", group.signature)
             yield f"After you fix this error, retry these jobs:\n  {retry}"
         elif stored_counts:
             yield "These jobs were removed, so their producer must add them again"
     if others := groups[shown:]:
-        yield capitalized(left_out(others))
+        yield capitalize(describe_omitted_groups(others))
         if stored_counts:
-            yield f"List all errors:\n  {queue_task(commands, 'show', queue.queue)}"
+            yield f"List all errors:\n  {queue_command(commands, 'show', queue.queue)}"
     if (unread := queue.failed_jobs - sum(stored_counts.values())) > 0:
-        yield not_read(unread)
+        yield describe_unread_jobs(unread)
 
 
-def _retry_groups(queue: QueueSamples, share: Failures, commands: Commands) -> str:
+def _format_group_retry_advice(queue: QueueSamples, share: FailureStats, commands: Commands) -> str:
     """Advise retrying only the jobs with recent errors. Other failures may be intentional."""
     # An old group may be larger than the one that fails now.
-    groups = sorted(kept_groups(queue), key=lambda group: group.seconds > share.last + HOUR)
+    groups = sorted(
+        get_stored_failure_groups(queue), key=lambda group: group.seconds > share.last + HOUR
+    )
     if not groups:
-        return retry_advice(queue, commands)
+        return format_retry_advice(queue, commands)
     if queue.failed_groups is None:  # A sample identifies the error but not the job count.
-        return retry_advice(queue, commands, "--signature", groups[0].signature)
-    current = sum(group.seconds <= share.last + HOUR for group in groups[:GROUPS_SHOWN])
-    lines = group_lines(queue, groups, commands, max(1, current))
-    return steps(*lines, HOLD_THEIR_IDS if _has_custom_ids(queue) else "")
+        return format_retry_advice(queue, commands, "--signature", groups[0].signature)
+    current = sum(group.seconds <= share.last + HOUR for group in groups[:MAX_GROUPS_SHOWN])
+    lines = format_failure_groups(queue, groups, commands, max(1, current))
+    return join_steps(*lines, RESERVED_JOB_ID_NOTE if _has_custom_ids(queue) else "")
 
 
-ONE_INCIDENT_SECONDS = 90
+INCIDENT_WINDOW_SECONDS = 90
 """Stalls within this span may stem from one restart: lockDuration plus two stalled checks."""
 
 
-def _stalling(
+def _diagnose_stalls(
     queue: QueueSamples,
-    history: History,
+    history: RecentQueueHistory,
     failures: Sequence[Failure],
     activity: ServerActivity,
     commands: Commands,
 ) -> Iterator[Diagnosis | str]:
-    stall_failed_ids = _failed_by_stalls(history)
+    stall_failed_ids = _find_stall_failures(history)
     failed = [
         failure for failure in failures if failure.job in stall_failed_ids and failure.age < HOUR
     ]
-    failed += _current(failures, STALLED)
-    stalls = _stalls(history) | {failure.job: failure.age for failure in failed}
+    failed += _filter_recent_failures(failures, STALLED_ERROR)
+    stalls = _get_recent_stalls(history) | {failure.job: failure.age for failure in failed}
     if not stalls:
         return
     newest, workers = min(stalls.values()), activity.get_workers(queue.queue)
-    evidence = f"{queue.name}: " + sentences(
-        f"{counted(len(stalls), 'recent job')} stalled"
+    evidence = f"{queue.name}: " + join_sentences(
+        f"{pluralize(len(stalls), 'recent job')} stalled"
         + (f", and {len(failed):,} failed as a result" if failed else ""),
-        f"the latest stall was {lasting(newest)} ago, and {completed_since(history, newest)}",
+        f"the latest stall was {format_duration(newest)} ago, and {describe_later_completions(history, newest)}",
     )
-    lead = min((worker.age or 0 for worker in workers), default=-HOUR) - newest - _ran(history)
+    lead = (
+        min((worker.age or 0 for worker in workers), default=-HOUR)
+        - newest
+        - _get_last_stall_runtime(history)
+    )
     # A worker that reports a lost lock is still alive. Ages are in whole seconds, so a worker that
     # restarted immediately is indistinguishable from the original.
     is_late = any(job.stalls and job.has_lock_error for job in history.jobs)
     # Jobs that lose their worker or server together stall once, and at about the same time.
     is_repeated = any(job.stalls > 1 for job in (*history.completed, *history.pending))
-    is_one_incident = max(stalls.values()) - newest < ONE_INCIDENT_SECONDS and lead <= -1
-    library = library_of(queue, activity)
-    if not (failed or is_repeated) and (len(stalls) < FEW or is_one_incident):
-        may_block = not timeline.completes_steadily(queue, activity)
-        yield steps(
+    is_one_incident = max(stalls.values()) - newest < INCIDENT_WINDOW_SECONDS and lead <= -1
+    library = detect_library(queue, activity)
+    if not (failed or is_repeated) and (len(stalls) < MIN_PATTERN_JOBS or is_one_incident):
+        may_block = not timeline.has_steady_completions(queue, activity)
+        yield join_steps(
             f"{evidence}. Stalled jobs may run twice",
             "if no worker restarted at that time, a job may be blocking the event loop" * may_block,
             library.format_option_advice("lock_duration") * may_block,
         )
         return
-    facts = _stall_facts(queue, stalls, activity, survived=is_late or lead > SAME_TIME_SECONDS)
-    if workers and max(worker.age or HOUR for worker in workers) < newest - SAME_TIME_SECONDS:
+    facts = _collect_stall_facts(
+        queue, stalls, activity, survived=is_late or lead > AGE_TOLERANCE_SECONDS
+    )
+    if workers and max(worker.age or HOUR for worker in workers) < newest - AGE_TOLERANCE_SECONDS:
         facts = facts or ["replaced"]
-    causes, key_evidence = likely_causes(kinds.load()["stalled"], facts)
+    causes, key_evidence = find_likely_causes(kinds.load_kinds()["stalled"], facts)
     yield Diagnosis(
         id="jobs.stalling",
         severity=Severity.SERIOUS if failed or is_repeated else Severity.MINOR,
         what="jobs fail because they stall" if failed else "jobs stall and run again",
-        seen=sentences(evidence, *key_evidence),
-        why=f"{STALLING}\n{explanation(causes, facts)}",
+        seen=join_sentences(evidence, *key_evidence),
+        why=f"{STALL_EXPLANATION}\n{format_causes(causes, facts)}",
         do=library.format_advice(
-            causes, *([_retry_stalled(queue, failed, commands)] if failed else ())
+            causes, *([_format_stall_retry_advice(queue, failed, commands)] if failed else ())
         ),
-        since=since(activity, max(stalls.values())),
+        since=age_to_timestamp(activity, max(stalls.values())),
         now=True,
     )
 
 
-def _stall_facts(
+def _collect_stall_facts(
     queue: QueueSamples, stalls: Mapping[str, float], activity: ServerActivity, *, survived: bool
 ) -> list[str]:
-    """Return the `evidence.FACTS` keys that apply, which determine the causes of the stalls."""
-    history, uptime = queue.history or History(), activity.get_info_number("uptime_in_seconds")
-    is_steady = timeline.completes_steadily(queue, activity)
+    """Return the `evidence.FACT_DESCRIPTIONS` keys that apply, which determine the causes of the stalls."""
+    history, uptime = (
+        queue.history or RecentQueueHistory(),
+        activity.get_info_number("uptime_in_seconds"),
+    )
+    is_steady = timeline.has_steady_completions(queue, activity)
     starts = (event.age for event in history.filter_events("active") if event.job in stalls)
     facts = {
         "evicted": activity.get_info_number("evicted_keys") > 0,
         "restarted": min(stalls.values()) < uptime < max(starts, default=0) - 1,
         "survived": survived or is_steady,
         "steady": is_steady,
-        "crash_loop": crashes.is_looping(queue, activity),
+        "crash_loop": crashes.is_crash_looping(queue, activity),
         "custom_backoff": is_steady
         and any(job.custom_backoff for job in history.jobs if job.stalls),
     }
     return [name for name, is_true in facts.items() if is_true]
 
 
-def _retry_stalled(queue: QueueSamples, failed: Sequence[Failure], commands: Commands) -> str:
+def _format_stall_retry_advice(
+    queue: QueueSamples, failed: Sequence[Failure], commands: Commands
+) -> str:
     """Return advice for retrying jobs that failed by stalling, for each recorded error."""
-    prefixes = (STALLED, *LOCK_ERRORS)
+    prefixes = (STALLED_ERROR, *LOCK_ERROR_PREFIXES)
     matching_prefixes = (
         prefix for prefix in prefixes if any(failure.error.startswith(prefix) for failure in failed)
     )
-    return steps(
-        *(retry_advice(queue, commands, "--reason", prefix.strip()) for prefix in matching_prefixes)
+    return join_steps(
+        *(
+            format_retry_advice(queue, commands, "--reason", prefix.strip())
+            for prefix in matching_prefixes
+        )
     )
 
 
-STALLING = (
+STALL_EXPLANATION = (
     "A job stalls when its lock is not renewed within lockDuration (30s by default). It then runs "
     "again, or fails if it has stalled more often than maxStalledCount (1 by default, 0 in n8n)."
 )
 
 
-def _failed_by_stalls(history: History) -> set[str]:
+def _find_stall_failures(history: RecentQueueHistory) -> set[str]:
     """Return the IDs of failed jobs whose stall error was overwritten by a lock error."""
     return {job.id for job in history.failed if job.stalls and job.has_lock_error}
 
 
-def _stalls(history: History) -> dict[str, float]:
+def _get_recent_stalls(history: RecentQueueHistory) -> dict[str, float]:
     """Return the seconds since each job's last stall, for stalls within the last hour."""
     return {job: age for job, age in history.stalls.items() if age < HOUR}
 
 
-def _ran(history: History) -> float:
+def _get_last_stall_runtime(history: RecentQueueHistory) -> float:
     """Return how many seconds the last stalled job was active, or an estimate without events."""
     start_ages: dict[str, float] = {}
-    runtime = float(ONE_INCIDENT_SECONDS)
+    runtime = float(INCIDENT_WINDOW_SECONDS)
     for event in history.events:
         if event.kind == "active":
             start_ages[event.job] = event.age
@@ -388,29 +422,34 @@ def _ran(history: History) -> float:
     return runtime
 
 
-def _known(
+def _diagnose_library_errors(
     queue: QueueSamples, failures: Sequence[Failure], activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
     for known_error in KNOWN_ERRORS:
-        if matches := _current(failures, known_error.sign):
-            detail = _handlers(queue, matches[0]) if known_error.sign == NO_HANDLER else ""
+        if matches := _filter_recent_failures(failures, known_error.sign):
+            detail = (
+                _explain_missing_handler(queue, matches[0])
+                if known_error.sign == NO_HANDLER_ERROR
+                else ""
+            )
             yield Diagnosis(
                 id="jobs.aborted",
                 severity=Severity.SERIOUS,
                 what="BullMQ or Bull marks jobs as failed",
-                seen=f"{queue.name}: {counted(len(matches), 'recent job')} failed, most recently "
-                f"{lasting(matches[0].age)} ago: {printable(matches[0].error)}",
+                seen=f"{queue.name}: {pluralize(len(matches), 'recent job')} failed, most recently "
+                f"{format_duration(matches[0].age)} ago: {make_printable(matches[0].error)}",
                 why=known_error.why + detail,
-                do=steps(
-                    known_error.do, retry_advice(queue, commands, "--reason", known_error.sign)
+                do=join_steps(
+                    known_error.do,
+                    format_retry_advice(queue, commands, "--reason", known_error.sign),
                 ),
-                since=since(activity, matches[-1].age),
+                since=age_to_timestamp(activity, matches[-1].age),
             )
 
 
-def _handlers(queue: QueueSamples, failure: Failure) -> str:
+def _explain_missing_handler(queue: QueueSamples, failure: Failure) -> str:
     """Return a sentence on why Bull found no handler, inferred from jobs of the same name."""
-    name = failure.error.removeprefix(NO_HANDLER).strip()
+    name = failure.error.removeprefix(NO_HANDLER_ERROR).strip()
     completed = queue.history.completed if queue.history else ()
     ages = [job.finished for job in completed if job.name == name and job.finished is not None]
     if ages and abs(min(ages) - failure.age) < HOUR:
@@ -426,56 +465,64 @@ def _handlers(queue: QueueSamples, failure: Failure) -> str:
                 "Bull takes it for a name"
             ),
         )
-        return f"\n{possible(causes)}"
+        return f"\n{format_possible_causes(causes)}"
     return " A handler without a name only processes jobs without a name."
 
 
-def failure_share(queue: QueueSamples) -> Failures | None:
+def compute_failure_stats(queue: QueueSamples) -> FailureStats | None:
     """Return recent failure counts, or None if they are unknown or too low."""
-    history, published = queue.history or History(), queue.published
+    history, published = queue.history or RecentQueueHistory(), queue.published
     if published and (failed := len(published.failures)) >= MIN_PUBLISHED_FAILURES:
-        return Failures(failed, failed + published.completed, 0)
+        return FailureStats(failed, failed + published.completed, 0)
     stats, failures = queue.failures, history.failures
-    if stats is None and len(failures) >= FEW:  # Few or no failed jobs are retained.
-        if not history.events and queue.after.counter >= RAISED_COUNTER:
+    if stats is None and len(failures) >= MIN_PATTERN_JOBS:  # Few or no failed jobs are retained.
+        if not history.events and queue.after.counter >= MAX_TRUSTED_COUNTER:
             return None
         completed = len(history.filter_events("completed"))
         finished = len(failures) + completed if history.events else queue.after.counter
-        stats = Failures(len(failures), max(finished, len(failures)), failures[0].age)
+        stats = FailureStats(len(failures), max(finished, len(failures)), failures[0].age)
     if stats and failures:  # With removeOnFail, the latest is only in the events.
         stats = replace(stats, last=max(0, min(stats.last, failures[0].age)))
-    return stats if stats and stats.failed and stats.last <= FAILED_SECONDS else None
+    return stats if stats and stats.failed and stats.last <= MAX_FAILURE_AGE_SECONDS else None
 
 
-REMOVE_CAUSE = "find and correct the cause of the error"
+FIX_CAUSE_ADVICE = "find and correct the cause of the error"
 
 
-def _failing(
+def _diagnose_failure_rate(
     queue: QueueSamples, failures: Sequence[Failure], activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
-    stats = failure_share(queue)
+    stats = compute_failure_stats(queue)
     if stats is None:
         return
-    percent, is_over = 100 * stats.failed / stats.finished, has_stopped(queue, stats)
-    is_critical = percent >= FAILING_PERCENT
-    is_serious = percent >= MANY_PERCENT and stats.failed >= MANY_JOBS and stats.last < HOUR
+    percent, is_over = 100 * stats.failed / stats.finished, has_stopped_failing(queue, stats)
+    is_critical = percent >= CRITICAL_FAILURE_PERCENT
+    is_serious = (
+        percent >= SERIOUS_FAILURE_PERCENT
+        and stats.failed >= MIN_SERIOUS_FAILURES
+        and stats.last < HOUR
+    )
     # `watch` compares lower failure rates with the queue's baseline instead.
     if not (is_critical or (is_serious and not is_over and not activity.repeats)):
         return
-    groups = grouped(failures)
-    error = groups[0].reason if groups else headline(stats.reason)
+    groups = group_failures(failures)
+    error = groups[0].reason if groups else extract_headline(stats.reason)
     last = failures[0].age if failures else stats.last
-    evidence = f"{queue.name}: " + sentences(
+    evidence = f"{queue.name}: " + join_sentences(
         f"{stats.failed:,} of the last {stats.finished:,} jobs failed after all attempts",
-        f"the latest failure was {lasting(last)} ago, and "
-        + completed_since(queue.history or History(), last),
-        f"most frequent error: {printable(error)}" if error else "",
+        f"the latest failure was {format_duration(last)} ago, and "
+        + describe_later_completions(queue.history or RecentQueueHistory(), last),
+        f"most frequent error: {make_printable(error)}" if error else "",
     )
     if queue.failed_jobs:
-        advice = steps(REMOVE_CAUSE, _retry_groups(queue, stats, commands))
+        advice = join_steps(FIX_CAUSE_ADVICE, _format_group_retry_advice(queue, stats, commands))
     else:
-        errors = group_lines(queue, groups, commands, GROUPS_SHOWN) if len(groups) > 1 else ()
-        advice = steps(REMOVE_CAUSE, retry_advice(queue, commands), *errors)
+        errors = (
+            format_failure_groups(queue, groups, commands, MAX_GROUPS_SHOWN)
+            if len(groups) > 1
+            else ()
+        )
+        advice = join_steps(FIX_CAUSE_ADVICE, format_retry_advice(queue, commands), *errors)
     finding = Diagnosis(
         id="jobs.failing",
         severity=Severity.CRITICAL if is_critical else Severity.SERIOUS,
@@ -483,20 +530,20 @@ def _failing(
         seen=evidence,
         why="A job that has used all its attempts is not retried automatically.",
         do=advice,
-        since=since(activity, failures[-1].age if failures else None),
+        since=age_to_timestamp(activity, failures[-1].age if failures else None),
     )
-    yield as_history(finding, RECOVERED) if is_over else finding
+    yield mark_resolved(finding, RECOVERED_MESSAGE) if is_over else finding
 
 
-MANY_ATTEMPTS = 10
+EXCESSIVE_ATTEMPTS = 10
 """Number of failed attempts after which retrying a job is unlikely to help."""
 
 
-def _retrying(
-    queue: QueueSamples, history: History, activity: ServerActivity, commands: Commands
+def _diagnose_repeated_retries(
+    queue: QueueSamples, history: RecentQueueHistory, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
     jobs = [job for job in history.pending if job.error and job.attempts and job.finished is None]
-    jobs = [job for job in jobs if job.error != STALLED and not job.has_lock_error]
+    jobs = [job for job in jobs if job.error != STALLED_ERROR and not job.has_lock_error]
     if not jobs:
         return
     worst = max(jobs, key=lambda job: (job.attempts, job.due or 0))
@@ -504,34 +551,34 @@ def _retrying(
     completions = [job.finished for job in history.completed]
     completions += [event.age for event in history.filter_events("completed")]
     has_successes = any(age is not None and age < oldest + 60 for age in completions)
-    all_fail = len(jobs) >= FEW and not has_successes
-    if not all_fail and worst.attempts < MANY_ATTEMPTS and (worst.due or 0) < DAY:
+    all_fail = len(jobs) >= MIN_PATTERN_JOBS and not has_successes
+    if not all_fail and worst.attempts < EXCESSIVE_ATTEMPTS and (worst.due or 0) < DAY:
         return
     evidence = (
-        f"{queue.name}: {len(jobs)} of {counted(len(history.pending), 'sampled unfinished job')} "
-        f"failed at least once. Job {printable(worst.id)} failed {counted(worst.attempts, 'time')}"
+        f"{queue.name}: {len(jobs)} of {pluralize(len(history.pending), 'sampled unfinished job')} "
+        f"failed at least once. Job {make_printable(worst.id)} failed {pluralize(worst.attempts, 'time')}"
     )
     if worst.due is not None and worst.due > 0:
-        evidence += f", and its next attempt is in {lasting(worst.due)}"
-    show = queue_task(commands, "show", queue.queue, worst.id)
+        evidence += f", and its next attempt is in {format_duration(worst.due)}"
+    show = queue_command(commands, "show", queue.queue, worst.id)
     yield Diagnosis(
         id="jobs.retrying",
         severity=Severity.SERIOUS if all_fail else Severity.MINOR,
         what="jobs keep failing and being retried",
-        seen=f"{evidence}: {printable(worst.error)}",
+        seen=f"{evidence}: {make_printable(worst.error)}",
         why="Until a job has used all its attempts, it counts as delayed or waiting, not as failed. An "
         "exponential backoff doubles the delay after each attempt.",
-        do=steps(
+        do=join_steps(
             f"inspect the job, and fix the cause of its error:\n  {show}",
-            "" if worst.due is None else promote_advice(queue, commands, worst.signature),
+            "" if worst.due is None else format_promote_advice(queue, commands, worst.signature),
         ),
-        since=since(activity, oldest or None),
+        since=age_to_timestamp(activity, oldest or None),
         now=True,
     )
 
 
-def _looping(
-    queue: QueueSamples, history: History, activity: ServerActivity, commands: Commands
+def _diagnose_requeue_loop(
+    queue: QueueSamples, history: RecentQueueHistory, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
     """Yield a diagnosis if one job is requeued repeatedly while no other job completes."""
     finished_ids = {
@@ -542,36 +589,36 @@ def _looping(
     excluded_ids = finished_ids | errored_ids
     counts = Counter(event.job for event in fetch_events if event.job not in excluded_ids)
     for job, times in counts.most_common(1):
-        if times < MANY_ATTEMPTS:
+        if times < EXCESSIVE_ATTEMPTS:
             return
         first = next(event.age for event in fetch_events if event.job == job)
         evidence = (
-            f"{queue.name}: job {printable(job)} was picked up and moved back to the queue {times} "
-            f"times in {lasting(first)}"
+            f"{queue.name}: job {make_printable(job)} was picked up and moved back to the queue {times} "
+            f"times in {format_duration(first)}"
         )
         if queue.after.waiting <= 1 or any(
             event.age < first for event in history.filter_events("completed")
         ):
             yield evidence
             return
-        show = queue_task(commands, "show", queue.queue, job)
+        show = queue_command(commands, "show", queue.queue, job)
         yield Diagnosis(
             id="jobs.looping",
             severity=Severity.SERIOUS,
             what="one job keeps returning to the queue, and no other job completes",
-            seen=f"{evidence}. {jobs_are(queue.after.waiting)} waiting",
+            seen=f"{evidence}. {format_jobs_with_verb(queue.after.waiting)} waiting",
             why="RateLimitError, DelayedError and moveToWait() do not use up an attempt, and a "
             "rate-limited job returns to the front of the queue.",
-            do=steps(_limit_starts(queue, activity), f"inspect the job:\n  {show}"),
-            since=since(activity, first),
+            do=join_steps(_suggest_start_limit(queue, activity), f"inspect the job:\n  {show}"),
+            since=age_to_timestamp(activity, first),
         )
 
 
-def _limit_starts(queue: QueueSamples, activity: ServerActivity) -> str:
+def _suggest_start_limit(queue: QueueSamples, activity: ServerActivity) -> str:
     """Return advice for breaking a requeue loop in the queue's version of BullMQ."""
-    history, version = queue.history or History(), queue.after.release
-    is_node = library_of(queue, activity).is_node_bullmq
-    if is_node and bullmq_versions.is_at_least(version, bullmq_versions.MAX_STARTED_ATTEMPTS):
+    history, version = queue.history or RecentQueueHistory(), queue.after.release
+    is_node = detect_library(queue, activity).is_node_bullmq
+    if is_node and bullmq_versions.is_at_least(version, bullmq_versions.STARTED_ATTEMPTS_VERSION):
         return (
             "set the worker's maxStartedAttempts option, or check job.attemptsStarted and give up"
         )

@@ -5,26 +5,25 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
-from sturdis.access.kubernetes import pod_problems as kubernetes_troubles
-from sturdis.access.kubernetes import progress
-from sturdis.access.kubernetes.pod_problems import Trouble, container_statuses
+from sturdis.access.kubernetes import pod_problems, progress
+from sturdis.access.kubernetes.pod_problems import DeploymentProblem, container_statuses
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import DeploymentFacts
-from sturdis.health.doctor.rules.advice import possible
+from sturdis.health.doctor.rules.advice import format_possible_causes
 from sturdis.model import replies
 from sturdis.model.facts import ServerFacts
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import metadata, workload
-from sturdis.model.render.objects import CONTAINER
+from sturdis.model.render.objects import SERVER_CONTAINER_NAME
 from sturdis.model.report import Severity
-from sturdis.text.units import counted, human_bytes
+from sturdis.text.units import human_bytes, pluralize
 
-RECENT = timedelta(hours=1)
+MAX_KILL_AGE = timedelta(hours=1)
 """Maximum age of a reported kill, matching the default Kubernetes event retention."""
 
-MEMORY = "The kernel kills a container as soon as it exceeds its memory limit."
+OOM_KILL_MESSAGE = "The kernel kills a container as soon as it exceeds its memory limit."
 
-KINDS = {
+DIAGNOSES_BY_KIND = {
     "pod": ("pod.not_made", "Kubernetes cannot create the pod, so the server cannot start."),
     "claim": ("claim.pending", "The pod cannot start without its volume."),
     "node": ("pod.unscheduled", "The server cannot start until a node accepts its pod."),
@@ -36,45 +35,45 @@ KINDS = {
     ),
     "image": ("pod.image", "The container cannot be created without its image."),
     "container": ("pod.container", "The kubelet rejects the container's configuration."),
-    "memory": ("memory.killed", MEMORY),
+    "memory": ("memory.killed", OOM_KILL_MESSAGE),
     "crash": (
         "pod.crash",
         "The container keeps exiting, and Kubernetes waits longer before each restart.",
     ),
     "probe": ("pod.unready", "The container is running, but its probe is failing."),
 }
-"""Maps the first word of `Trouble.about` to a diagnosis's id and explanation."""
+"""Maps the first word of `DeploymentProblem.about` to a diagnosis's id and explanation."""
 
 
-def not_serving(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+def diagnose_not_ready(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     """Yield the problems that keep the deployment from becoming ready."""
     state, owner = deployment.state, deployment.state.stateful_set
     if owner is None and deployment.is_set_seen:
-        yield _no_set(deployment)
+        yield _diagnose_no_stateful_set(deployment)
     elif owner is not None and state.pod is None and owner["spec"].get("replicas") == 0:
-        yield _scaled_down(deployment, owner)
-    elif problems := kubernetes_troubles.troubles(state, deployment.commands):
-        yield from map(_of_trouble, problems)
-    elif owner is not None and not progress.serves(state):
+        yield _diagnose_scaled_down(deployment, owner)
+    elif problems := pod_problems.find_problems(state, deployment.commands):
+        yield from map(_diagnose_pod_problem, problems)
+    elif owner is not None and not progress.is_serving(state):
         watch_command = deployment.commands.kubectl("get", "pods,events", "-w")
         yield Diagnosis(
             id="pod.waiting",
             severity=Severity.CRITICAL,
-            what=f"the server is not ready yet: {progress.stage(state)}",
-            seen=_conditions(state.pod),
+            what=f"the server is not ready yet: {progress.describe_stage(state)}",
+            seen=_format_conditions(state.pod),
             why="The pod is starting or stopping, or a new revision is being rolled out.",
             do=f"wait a moment, then check again:\n  {deployment.commands.sturdis('doctor')}\n"
             f"To watch the progress, run:\n  {watch_command}",
         )
 
 
-def not_archived(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
-    """Diagnose a stopped backup process, unless `not_serving` already reports it."""
+def diagnose_stopped_archiver(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    """Diagnose a stopped backup process, unless `diagnose_not_ready` already reports it."""
     state = deployment.state
-    if state.pod is not None and kubernetes_troubles.is_restoring(state.pod):
+    if state.pod is not None and pod_problems.is_restoring(state.pod):
         return
-    if cause := kubernetes_troubles.stopped_archiver(state, deployment.commands):
-        name, effect = KINDS["archiver"]
+    if cause := pod_problems.diagnose_stopped_archiver(state, deployment.commands):
+        name, effect = DIAGNOSES_BY_KIND["archiver"]
         yield Diagnosis(
             id=name,
             severity=Severity.SERIOUS,
@@ -85,16 +84,16 @@ def not_archived(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
         )
 
 
-def _of_trouble(problem: Trouble) -> Diagnosis:
+def _diagnose_pod_problem(problem: DeploymentProblem) -> Diagnosis:
     kind, _, container = problem.about.partition(" ")
-    name, cause = KINDS[kind]
-    severity = Severity.CRITICAL if container in {"", CONTAINER} else Severity.MINOR
+    name, cause = DIAGNOSES_BY_KIND[kind]
+    severity = Severity.CRITICAL if container in {"", SERVER_CONTAINER_NAME} else Severity.MINOR
     return Diagnosis(
         id=name, severity=severity, what=problem.what, seen=problem.why, why=cause, do=problem.do
     )
 
 
-def _no_set(deployment: DeploymentFacts) -> Diagnosis:
+def _diagnose_no_stateful_set(deployment: DeploymentFacts) -> Diagnosis:
     return Diagnosis(
         id="set.missing",
         severity=Severity.CRITICAL,
@@ -106,10 +105,12 @@ def _no_set(deployment: DeploymentFacts) -> Diagnosis:
     )
 
 
-def _scaled_down(deployment: DeploymentFacts, owner: Manifest) -> Diagnosis:
+def _diagnose_scaled_down(deployment: DeploymentFacts, owner: Manifest) -> Diagnosis:
     name, containers = owner["metadata"]["name"], owner["spec"]["template"]["spec"]["containers"]
-    has_sentinels = any(container["name"] == workload.SENTINEL for container in containers)
-    replicas = metadata.SERVERS if has_sentinels else 1
+    has_sentinels = any(
+        container["name"] == workload.SENTINEL_CONTAINER_NAME for container in containers
+    )
+    replicas = metadata.SENTINEL_POD_COUNT if has_sentinels else 1
     scale = deployment.commands.kubectl("scale", "statefulset", name, "--replicas", f"{replicas}")
     return Diagnosis(
         id="set.scaled_down",
@@ -121,7 +122,7 @@ def _scaled_down(deployment: DeploymentFacts, owner: Manifest) -> Diagnosis:
     )
 
 
-def _conditions(pod: Manifest | None) -> str:
+def _format_conditions(pod: Manifest | None) -> str:
     if pod is None:
         return "the pod does not exist"
     status = pod.get("status") or {}
@@ -133,19 +134,21 @@ def _conditions(pod: Manifest | None) -> str:
     )
 
 
-def ended(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+def diagnose_killed_containers(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     """Yield why containers were killed within the last hour, even if they are running again."""
     pod = deployment.state.pod
     for status in container_statuses(pod) if pod else ():
-        kills = [*_killed_for_memory(deployment, status)] if status.get("ready") else []
-        kills += _killed_by_probe(deployment, status)
-        if status["name"] == CONTAINER:
+        kills = [*_diagnose_oom_kill(deployment, status)] if status.get("ready") else []
+        kills += _diagnose_probe_kills(deployment, status)
+        if status["name"] == SERVER_CONTAINER_NAME:
             yield from kills
         else:
-            yield from (_of_sidecar(deployment, status["name"], kill) for kill in kills)
+            yield from (_downgrade_for_sidecar(deployment, status["name"], kill) for kill in kills)
 
 
-def _of_sidecar(deployment: DeploymentFacts, container: str, kill: Diagnosis) -> Diagnosis:
+def _downgrade_for_sidecar(
+    deployment: DeploymentFacts, container: str, kill: Diagnosis
+) -> Diagnosis:
     """Downgrade the diagnosis of a killed container, since a sidecar holds no jobs."""
     pod = deployment.state.pod["metadata"]["name"] if deployment.state.pod else ""
     logs = deployment.commands.kubectl("logs", pod, "-c", container, "--previous")
@@ -157,7 +160,7 @@ def _of_sidecar(deployment: DeploymentFacts, container: str, kill: Diagnosis) ->
     )
 
 
-def _killed_for_memory(deployment: DeploymentFacts, status: Manifest) -> Iterator[Diagnosis]:
+def _diagnose_oom_kill(deployment: DeploymentFacts, status: Manifest) -> Iterator[Diagnosis]:
     last = (status.get("lastState") or {}).get("terminated") or {}
     if last.get("reason") != "OOMKilled" or not _is_recent(deployment, last.get("finishedAt")):
         return
@@ -166,15 +169,15 @@ def _killed_for_memory(deployment: DeploymentFacts, status: Manifest) -> Iterato
         id="memory.killed",
         severity=Severity.SERIOUS,
         what=f"container {name} was killed because it ran out of memory",
-        seen=f"OOMKilled at {last['finishedAt']} ({counted(status.get('restartCount', 0), 'restart')} "
-        f"so far). {_limits(deployment, name)}",
-        why=f"{MEMORY} Writes that had not reached the disk were lost. This is likely to happen again.",
+        seen=f"OOMKilled at {last['finishedAt']} ({pluralize(status.get('restartCount', 0), 'restart')} "
+        f"so far). {_describe_memory_limits(deployment, name)}",
+        why=f"{OOM_KILL_MESSAGE} Writes that had not reached the disk were lost. This is likely to happen again.",
         do="increase memory.limit in sturdis.yaml, and leave memory.maxmemory unset. Then apply the "
         f"change:\n  {deployment.commands.sturdis('apply')}",
     )
 
 
-def _limits(deployment: DeploymentFacts, container: str) -> str:
+def _describe_memory_limits(deployment: DeploymentFacts, container: str) -> str:
     containers = deployment.state.pod["spec"]["containers"] if deployment.state.pod else ()
     limits = [
         ((item.get("resources") or {}).get("limits") or {}).get("memory", "not set")
@@ -183,34 +186,41 @@ def _limits(deployment: DeploymentFacts, container: str) -> str:
     ]
     info = deployment.server.info if isinstance(deployment.server, ServerFacts) else None
     text = f"The container's memory limit is {', '.join(limits) or 'not set'}"
-    if container != CONTAINER or not isinstance(info, Mapping) or "maxmemory" not in info:
+    if (
+        container != SERVER_CONTAINER_NAME
+        or not isinstance(info, Mapping)
+        or "maxmemory" not in info
+    ):
         return text
-    maxmemory = replies.number(info, "maxmemory")
+    maxmemory = replies.get_int_field(info, "maxmemory")
     return f"{text}, and maxmemory is {human_bytes(maxmemory) if maxmemory else 'not set'}"
 
 
-def _killed_by_probe(deployment: DeploymentFacts, status: Manifest) -> Iterator[Diagnosis]:
+def _diagnose_probe_kills(deployment: DeploymentFacts, status: Manifest) -> Iterator[Diagnosis]:
     name, redis = status["name"], deployment.commands.redis
-    if kills := _kills(deployment, name, "liveness"):
+    if kills := _find_probe_kill_events(deployment, name, "liveness"):
         causes = ("a slow command blocked the server", "the disk hung", "the node was overloaded")
         yield Diagnosis(
             id="probe.liveness",
             severity=Severity.SERIOUS,
             what=f"container {name} was killed by its liveness probe",
-            seen=_summary(kills),
+            seen=_summarize_kills(kills),
             why="The server did not respond to the probe for 30s. Jobs that were interrupted will run "
-            f"again. {possible(causes)}",
+            f"again. {format_possible_causes(causes)}",
             do=f"look for slow commands:\n  {redis('slowlog', 'get', '5')}\n"
             f"Check for delayed or failed disk writes:\n  {redis('info', 'persistence')}",
         )
-    if kills := _kills(deployment, name, "startup"):
+    if kills := _find_probe_kill_events(deployment, name, "startup"):
         owner = deployment.state.stateful_set or {"metadata": {}}
-        budget = (owner["metadata"].get("annotations") or {}).get(workload.STARTUP_BUDGET)
+        budget = (owner["metadata"].get("annotations") or {}).get(
+            workload.STARTUP_BUDGET_ANNOTATION
+        )
         yield Diagnosis(
             id="probe.startup",
             severity=Severity.CRITICAL,
             what=f"container {name} was killed by its startup probe",
-            seen=_summary(kills) + (f". The startup time limit is {budget}" if budget else ""),
+            seen=_summarize_kills(kills)
+            + (f". The startup time limit is {budget}" if budget else ""),
             why="The server keeps restarting, because its data takes longer to load than the startup "
             "probe allows. That time limit is calculated from maxmemory.",
             do="increase memory.limit in sturdis.yaml, which also extends the time limit. Then apply "
@@ -220,7 +230,9 @@ def _killed_by_probe(deployment: DeploymentFacts, status: Manifest) -> Iterator[
         )
 
 
-def _kills(deployment: DeploymentFacts, container: str, kind: str) -> Sequence[Manifest]:
+def _find_probe_kill_events(
+    deployment: DeploymentFacts, container: str, kind: str
+) -> Sequence[Manifest]:
     """Return the events of a container that was killed because a probe failed."""
     uid = deployment.state.pod["metadata"].get("uid") if deployment.state.pod else None
     return [
@@ -233,11 +245,13 @@ def _kills(deployment: DeploymentFacts, container: str, kind: str) -> Sequence[M
     ]
 
 
-def _summary(kills: Sequence[Manifest]) -> str:
+def _summarize_kills(kills: Sequence[Manifest]) -> str:
     times = sum(kill.get("count") or 1 for kill in kills)
     last = max(str(kill.get("lastTimestamp") or kill.get("eventTime")) for kill in kills)
-    return f"killed {counted(times, 'time')} in the last hour, most recently at {last}"
+    return f"killed {pluralize(times, 'time')} in the last hour, most recently at {last}"
 
 
 def _is_recent(deployment: DeploymentFacts, timestamp: str | None) -> bool:
-    return bool(timestamp) and deployment.now - datetime.fromisoformat(str(timestamp)) < RECENT
+    return (
+        bool(timestamp) and deployment.now - datetime.fromisoformat(str(timestamp)) < MAX_KILL_AGE
+    )

@@ -5,35 +5,41 @@ from collections.abc import Collection, Iterable, Iterator
 from msgspec.structs import replace
 
 from sturdis.errors import closest
-from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
-from sturdis.health.doctor.history import HOUR, History
-from sturdis.health.doctor.rules.advice import jobs_are, possible, queue_task, since, steps
-from sturdis.health.doctor.rules.outcomes import failures_of, retry_advice
+from sturdis.health.doctor.history import HOUR, RecentQueueHistory
+from sturdis.health.doctor.rules.advice import (
+    age_to_timestamp,
+    format_jobs_with_verb,
+    format_possible_causes,
+    join_steps,
+    queue_command,
+)
+from sturdis.health.doctor.rules.outcomes import format_retry_advice, get_recent_failures
 from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands, shell_command
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
 from sturdis.text.logs import Logger
-from sturdis.text.units import capitalized, counted, lasting, printable
+from sturdis.text.units import capitalize, format_duration, make_printable, pluralize
 
 logger = Logger(__name__)
 
-ONLY_DELAYS = ids_with(Trait.ONLY_DELAYS)
+DELAY_ONLY_IDS = get_ids_with_trait(FindingTrait.ONLY_DELAYS)
 
-EXPLAINS_A_WAIT = ("workers.", "queue.", "jobs.starved", "jobs.locked", "jobs.looping")
+WAIT_CAUSE_PREFIXES = ("workers.", "queue.", "jobs.starved", "jobs.locked", "jobs.looping")
 """ID prefixes of the findings that explain why jobs are waiting."""
 
-EXPLAINS_A_FAILURE = ids_with(Trait.EXPLAINS_FAILURES)
+FAILURE_CAUSE_IDS = get_ids_with_trait(FindingTrait.EXPLAINS_FAILURES)
 
 
-def attach(
-    activity: ServerActivity | Unseen, expectations: Expectations
-) -> ServerActivity | Unseen:
+def attach_rules(
+    activity: ServerActivity | Unavailable, expectations: Expectations
+) -> ServerActivity | Unavailable:
     """Return the activity with the user's `--expect` statements attached to each queue."""
-    if isinstance(activity, Unseen) or isinstance(activity.queues, Unseen):
+    if isinstance(activity, Unavailable) or isinstance(activity.queues, Unavailable):
         return activity
     queues = [
         replace(queue, expected=expectations.for_queue(queue.queue)) for queue in activity.queues
@@ -41,28 +47,28 @@ def attach(
     return replace(activity, queues=queues)
 
 
-def option(queue: Queue, statement: str) -> str:
+def format_expect_option(queue: Queue, statement: str) -> str:
     """Return the `--expect QUEUE:STATEMENT` option, quoted for a shell."""
-    return shell_command("--expect", f"{_named(queue)}:{statement}")
+    return shell_command("--expect", f"{_format_queue_name(queue)}:{statement}")
 
 
-def ignoring(queue: Queue, finding_id: str) -> str:
+def format_ignore_option(queue: Queue, finding_id: str) -> str:
     """Return the `--ignore ID:QUEUE` option, quoted for a shell."""
-    return shell_command("--ignore", f"{finding_id}:{_named(queue)}")
+    return shell_command("--ignore", f"{finding_id}:{_format_queue_name(queue)}")
 
 
-def _named(queue: Queue) -> str:
+def _format_queue_name(queue: Queue) -> str:
     return queue.name if queue.prefix == "bull" else queue.base
 
 
-def obey(
+def apply_queue_rules(
     findings: Iterable[Diagnosis | str],
     queue: QueueSamples,
     activity: ServerActivity,
     commands: Commands,
 ) -> Iterator[Diagnosis | str]:
     """Downgrade findings that a per-queue rule allows to notes, and report rule violations."""
-    wait, ids = longest_wait(queue), set()
+    wait, ids = get_longest_wait(queue), set()
     for finding in findings:
         if isinstance(finding, str):
             yield finding
@@ -71,32 +77,32 @@ def obey(
                 "%s on %s: not reported, because a per-queue rule allows it", finding.id, queue.name
             )
             yield (
-                f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, which the queue's "
+                f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting, which the queue's "
                 "--expect rule allows"
             )
         else:
             ids.add(finding.id)
-            yield _with_hint(finding, queue)
+            yield _append_rule_hint(finding, queue)
     max_wait = queue.expected.allowed_wait
-    is_explained = any(name.startswith(EXPLAINS_A_WAIT) for name in ids)
+    is_explained = any(name.startswith(WAIT_CAUSE_PREFIXES) for name in ids)
     if max_wait is not None and wait > max_wait and not is_explained:
-        yield _late(queue, wait, max_wait, activity=activity, commands=commands)
-    if queue.expected.tells_any_failure and ids.isdisjoint(EXPLAINS_A_FAILURE):
-        failures = failures_of(queue)
+        yield _diagnose_long_wait(queue, wait, max_wait, activity=activity, commands=commands)
+    if queue.expected.tells_any_failure and ids.isdisjoint(FAILURE_CAUSE_IDS):
+        failures = get_recent_failures(queue)
         if ages := [failure.age for failure in failures if failure.age < HOUR]:
-            yield any_failure(
+            yield diagnose_any_failure(
                 queue,
                 jobs=len(ages),
                 age=min(ages),
-                began=since(activity, max(ages)),
+                began=age_to_timestamp(activity, max(ages)),
                 commands=commands,
             )
-    yield from _absent(queue, activity, commands)
+    yield from _check_run_intervals(queue, activity, commands)
 
 
-def longest_wait(queue: QueueSamples) -> float:
+def get_longest_wait(queue: QueueSamples) -> float:
     """Return the longest time in seconds that any sampled job has been ready to run."""
-    history = queue.history or History()
+    history = queue.history or RecentQueueHistory()
     # For a job that was retried, promoted or unblocked by its children, the wait starts at that
     # event.
     requeue_ages = {
@@ -117,26 +123,24 @@ def _is_expected(
         return False
     if finding.id in ("workers.none", "workers.idle"):
         return queue.expected.workers != "always" and not activity.get_workers(queue.queue)
-    return finding.id in ONLY_DELAYS
+    return finding.id in DELAY_ONLY_IDS
 
 
-def _with_hint(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
+def _append_rule_hint(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
     """Append the `--expect` option that would declare this behavior as intended."""
     hint = ""
     if finding.id == "workers.none" and queue.expected.workers == "always":
-        on_demand = option(queue.queue, "workers=on-demand")
+        on_demand = format_expect_option(queue.queue, "workers=on-demand")
         if queue.history is not None and queue.history.last_activity_age is not None:
-            hint = (
-                f"If the workers of {printable(queue.queue.name)} start on demand, pass {on_demand}"
-            )
+            hint = f"If the workers of {make_printable(queue.queue.name)} start on demand, pass {on_demand}"
         else:
-            no_workers = option(queue.queue, "workers=none")
+            no_workers = format_expect_option(queue.queue, "workers=none")
             hint = (
-                f"If {printable(queue.queue.name)} is not meant to have workers, pass {no_workers} (or "
+                f"If {make_printable(queue.queue.name)} is not meant to have workers, pass {no_workers} (or "
                 f"{on_demand} if they start on demand)"
             )
-    elif finding.id in ONLY_DELAYS and queue.expected.max_wait is None:
-        hint = wait_hint(queue.queue, longest_wait(queue))
+    elif finding.id in DELAY_ONLY_IDS and queue.expected.max_wait is None:
+        hint = format_wait_hint(queue.queue, get_longest_wait(queue))
     return replace(finding, do=f"{finding.do}\n{hint}") if hint else finding
 
 
@@ -146,33 +150,33 @@ def split_hint(advice: str) -> tuple[str, str]:
     return (rest, last) if " --expect " in last else (advice, "")
 
 
-def wait_hint(queue: Queue, wait: float) -> str:
+def format_wait_hint(queue: Queue, wait: float) -> str:
     """Suggest a `maxWait` rule that comfortably covers a wait of `wait` seconds."""
     hours = int(2 * wait // HOUR) + 1
-    return f"If this delay is acceptable, pass {option(queue, f'maxWait={hours}h')}"
+    return f"If this delay is acceptable, pass {format_expect_option(queue, f'maxWait={hours}h')}"
 
 
-def _late(
+def _diagnose_long_wait(
     queue: QueueSamples, wait: float, max_wait: float, activity: ServerActivity, commands: Commands
 ) -> Diagnosis:
     return Diagnosis(
         id="queue.backlog",
         severity=Severity.SERIOUS,
         what="jobs are waiting longer than expected",
-        seen=f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, the oldest for {lasting(wait)}. "
-        f"The queue's rule allows {lasting(max_wait)}",
-        why=possible(
+        seen=f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting, the oldest for {format_duration(wait)}. "
+        f"The queue's rule allows {format_duration(max_wait)}",
+        why=format_possible_causes(
             (
                 "there are too few workers, or they are too slow",
                 "a rate limit or concurrency limit is holding jobs back",
             )
         ),
-        do=f"check the queue's workers and limits:\n  {queue_task(commands, 'show', queue.queue)}",
-        since=since(activity, wait - max_wait),
+        do=f"check the queue's workers and limits:\n  {queue_command(commands, 'show', queue.queue)}",
+        since=age_to_timestamp(activity, wait - max_wait),
     )
 
 
-def any_failure(
+def diagnose_any_failure(
     queue: QueueSamples, jobs: int, age: float, began: float | None, commands: Commands
 ) -> Diagnosis:
     """Report failures in a queue that allows none. `age` is the age of the latest failure."""
@@ -180,63 +184,67 @@ def any_failure(
         id="jobs.failed",
         severity=Severity.SERIOUS,
         what="a job failed after all attempts",
-        seen=f"{queue.name}: {counted(jobs, 'job')} failed, most recently {lasting(age)} ago",
+        seen=f"{queue.name}: {pluralize(jobs, 'job')} failed, most recently {format_duration(age)} ago",
         why="The queue's rule does not allow any failed jobs. A job that has used all its attempts "
         "is not retried automatically.",
-        do=failure_advice(queue, commands),
+        do=format_failure_advice(queue, commands),
         since=began,
     )
 
 
-def failure_advice(queue: QueueSamples, commands: Commands) -> str:
+def format_failure_advice(queue: QueueSamples, commands: Commands) -> str:
     """Return instructions for listing and retrying a queue's failed jobs."""
-    retry = capitalized(retry_advice(queue, commands))
+    retry = capitalize(format_retry_advice(queue, commands))
     if not queue.failed_jobs:
         return f"look for the errors in the workers' logs\n{retry}"
-    find = queue_task(commands, "find", queue.queue, "--state", "failed")
-    return steps(f"list the failed jobs with their errors, and fix the cause:\n  {find}", retry)
+    find = queue_command(commands, "find", queue.queue, "--state", "failed")
+    return join_steps(
+        f"list the failed jobs with their errors, and fix the cause:\n  {find}", retry
+    )
 
 
-def _absent(
+def _check_run_intervals(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
     for name, interval in queue.expected.runs_every.items():
-        elapsed, is_exact = _time_without(queue.history or History(), name)
+        elapsed, is_exact = _get_last_completion_age(queue.history or RecentQueueHistory(), name)
         if elapsed > interval:
-            finding = no_run(
+            finding = diagnose_missed_run(
                 queue,
                 name,
                 silence=elapsed,
-                began=since(activity, elapsed - interval),
+                began=age_to_timestamp(activity, elapsed - interval),
                 commands=commands,
             )
-            yield with_spelling(finding, name, _job_names(queue.history or History()))
+            yield add_spelling_hint(
+                finding, name, _collect_job_names(queue.history or RecentQueueHistory())
+            )
         elif not is_exact:
             yield (
-                f"{queue.name}: could not check whether a {job_named(name)} completed in the last "
-                f"{lasting(interval)}. The queue's events and retained jobs do not have enough "
+                f"{queue.name}: could not check whether a {describe_job(name)} completed in the last "
+                f"{format_duration(interval)}. The queue's events and retained jobs do not have enough "
                 "information"
             )
 
 
-def _job_names(history: History) -> set[str]:
+def _collect_job_names(history: RecentQueueHistory) -> set[str]:
     return {event.name for event in history.filter_events("added")} | {
         job.name for job in history.jobs
     }
 
 
-def with_spelling(finding: Diagnosis, name: str, job_names: Collection[str]) -> Diagnosis:
+def add_spelling_hint(finding: Diagnosis, name: str, job_names: Collection[str]) -> Diagnosis:
     """Prepend "did you mean" to the advice if `name` looks like a typo of one of `job_names`."""
     if name == ANY_NAME or name in job_names or not (suggestion := closest(name, job_names)):
         return finding
-    hint = f'check the job name. No job named "{printable(name)}" was found. '
-    hint += f'Did you mean "{printable(suggestion)}"?'
+    hint = f'check the job name. No job named "{make_printable(name)}" was found. '
+    hint += f'Did you mean "{make_printable(suggestion)}"?'
     if hint in finding.do:
         return finding
-    return replace(finding, do=f"{hint}\n{capitalized(finding.do)}")
+    return replace(finding, do=f"{hint}\n{capitalize(finding.do)}")
 
 
-def _time_without(history: History, name: str) -> tuple[float, bool]:
+def _get_last_completion_age(history: RecentQueueHistory, name: str) -> tuple[float, bool]:
     """Return the seconds since a job with this name completed, and whether that is exact.
 
     An inexact value is a lower bound.
@@ -257,12 +265,12 @@ def _time_without(history: History, name: str) -> tuple[float, bool]:
     return (history.events[0].age if history.events else 0.0), False
 
 
-def job_named(name: str) -> str:
+def describe_job(name: str) -> str:
     """Return `job named NAME` for messages, or just `job` if any name counts."""
-    return "job" if name == ANY_NAME else f"job named {printable(name)}"
+    return "job" if name == ANY_NAME else f"job named {make_printable(name)}"
 
 
-def no_run(
+def diagnose_missed_run(
     queue: QueueSamples, name: str, silence: float, began: float | None, commands: Commands
 ) -> Diagnosis:
     """Return a finding for a required job that has not completed in `silence` seconds."""
@@ -275,10 +283,10 @@ def no_run(
         id="jobs.absent",
         severity=Severity.SERIOUS,
         what="a job has not run as often as expected",
-        seen=f"{queue.name}: no {job_named(name)} has completed for {lasting(silence)}. The queue's "
-        f"rule expects a run every {lasting(queue.expected.runs_every[name])}",
-        why=possible(causes),
-        do=f"check the queue's schedulers and jobs:\n  {queue_task(commands, 'show', queue.queue)}",
+        seen=f"{queue.name}: no {describe_job(name)} has completed for {format_duration(silence)}. The queue's "
+        f"rule expects a run every {format_duration(queue.expected.runs_every[name])}",
+        why=format_possible_causes(causes),
+        do=f"check the queue's schedulers and jobs:\n  {queue_command(commands, 'show', queue.queue)}",
         since=began,
-        subjects=(job_named(name),),
+        subjects=(describe_job(name),),
     )

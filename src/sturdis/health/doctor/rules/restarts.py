@@ -4,21 +4,26 @@ from collections.abc import Iterator
 
 from sturdis.health.doctor.diagnosis import Concern, Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
-from sturdis.health.doctor.history import DAY, HOUR, History
-from sturdis.health.doctor.rules.advice import possible, since, some, steps
-from sturdis.health.doctor.rules.workers import RECONNECT_SECONDS
+from sturdis.health.doctor.history import DAY, HOUR, RecentQueueHistory
+from sturdis.health.doctor.rules.advice import (
+    age_to_timestamp,
+    format_ids,
+    format_possible_causes,
+    join_steps,
+)
+from sturdis.health.doctor.rules.workers import MAX_RECONNECT_SECONDS
 from sturdis.model import replies
 from sturdis.model.commands import Commands
-from sturdis.model.precautions import RESTORE_FIRST
+from sturdis.model.precautions import RESTORE_FIRST_MESSAGE
 from sturdis.model.report import Severity
-from sturdis.text.units import lasting
+from sturdis.text.units import format_duration
 
 TOLERANCE_SECONDS = 5
 """Uptime and connection ages are whole seconds, and are read at different moments."""
 
-REFUSED_WRITES = ("MISCONF", "OOM", "READONLY", "NOREPLICAS")
+WRITE_ERROR_CODES = ("MISCONF", "OOM", "READONLY", "NOREPLICAS")
 
-ADD_SCHEDULERS = (
+ADD_SCHEDULERS_ADVICE = (
     "restart the application that adds your schedulers or repeatable jobs. No scheduled job runs "
     "until it adds them again"
 )
@@ -26,7 +31,7 @@ ADD_SCHEDULERS = (
 
 def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield a diagnosis if workers wait on a server that has been empty since its start."""
-    if not _is_emptied(activity):
+    if not _is_empty_since_restart(activity):
         return
     uptime = activity.get_info_number("uptime_in_seconds")
     causes = (
@@ -37,57 +42,57 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
         id="server.emptied",
         severity=Severity.SERIOUS,
         what="Redis started empty, and may have lost its jobs and schedulers",
-        seen=f"the server started {lasting(uptime)} ago. Workers of "
-        f"{some(map(str, activity.queues_with_workers))} connected right after that, and have been idle "
+        seen=f"the server started {format_duration(uptime)} ago. Workers of "
+        f"{format_ids(map(str, activity.queues_with_workers))} connected right after that, and have been idle "
         "ever since. No job has been added",
         why=f"Workers reconnect without an error after a restart, even if all data is gone.\n"
-        f"{possible(causes)}",
-        do=steps(
-            RESTORE_FIRST,
-            f"if the server had jobs before, {ADD_SCHEDULERS}",
+        f"{format_possible_causes(causes)}",
+        do=join_steps(
+            RESTORE_FIRST_MESSAGE,
+            f"if the server had jobs before, {ADD_SCHEDULERS_ADVICE}",
             f"check whether the server keeps its data across restarts:\n  "
             f"{commands.sturdis('verify')}",
         ),
-        since=since(activity, uptime),
+        since=age_to_timestamp(activity, uptime),
     )
 
 
-def notes(activity: ServerActivity, commands: Commands) -> Iterator[str]:
+def iter_restart_notes(activity: ServerActivity, commands: Commands) -> Iterator[str]:
     """Yield a note on a recent start, or on workers that have never had a job."""
     uptime = activity.get_info_number("uptime_in_seconds")
-    if _is_explained(activity) or _is_emptied(activity):
+    if _has_other_explanation(activity) or _is_empty_since_restart(activity):
         return
     if is_unused(activity):
-        yield _unused(activity)
-    elif _started_under_workers(activity) and (uptime < HOUR or _has_lost_settings(activity)):
-        message = f"Redis started {lasting(uptime)} ago without any jobs"
+        yield _format_unused_note(activity)
+    elif _is_likely_empty_restart(activity) and (uptime < HOUR or _has_lost_settings(activity)):
+        message = f"Redis started {format_duration(uptime)} ago without any jobs"
         if any(queue.after.release for queue in activity.visible_queues):  # producers started since
             yield f"{message}. If it had jobs before, they are gone"
         else:
-            yield steps(
+            yield join_steps(
                 f"{message}, and workers connected right after that. If it had jobs or schedulers "
                 "before, they are gone",
-                RESTORE_FIRST,
-                f"in that case, also {ADD_SCHEDULERS}",
+                RESTORE_FIRST_MESSAGE,
+                f"in that case, also {ADD_SCHEDULERS_ADVICE}",
             )
     elif 0 < uptime < HOUR and _has_older_data(activity):
         yield (
-            f"Redis restarted {lasting(uptime)} ago. If that was not planned, check its log for "
+            f"Redis restarted {format_duration(uptime)} ago. If that was not planned, check its log for "
             f"crashes:\n  {commands.sturdis('doctor', '--logs', 'redis.log')}"
         )
 
 
-def concerns(activity: ServerActivity) -> Iterator[Concern]:
+def iter_restart_concerns(activity: ServerActivity) -> Iterator[Concern]:
     """Yield warnings about possible data loss for the report's summary line."""
-    if _is_explained(activity) or _is_emptied(activity):
+    if _has_other_explanation(activity) or _is_empty_since_restart(activity):
         return
     if is_unused(activity):
         yield Concern("", "this server has never had a job, and may have lost its data")
-    elif _started_under_workers(activity) and _has_lost_settings(activity):
+    elif _is_likely_empty_restart(activity) and _has_lost_settings(activity):
         yield Concern("", "Redis started empty, and may have lost jobs and schedulers")
 
 
-def _is_explained(activity: ServerActivity) -> bool:
+def _has_other_explanation(activity: ServerActivity) -> bool:
     """Return whether another rule, or the history of `watch`, says why jobs may be missing."""
     return (
         activity.repeats or bool(activity.flushes) or activity.get_info_number("evicted_keys") > 0
@@ -100,27 +105,27 @@ def is_unused(activity: ServerActivity) -> bool:
     return bool(activity.never_used_queues) and activity.coverage.is_complete and not has_jobs
 
 
-def _unused(activity: ServerActivity) -> str:
+def _format_unused_note(activity: ServerActivity) -> str:
     causes = [
         "producers have not added a job yet, or they use another server",
         "the server lost its data, including the schedulers that your application must add again",
     ]
     # Rejected writes would also explain the lack of jobs.
-    if any(replies.errors(activity.after, code) for code in REFUSED_WRITES):
+    if any(replies.get_error_count(activity.after, code) for code in WRITE_ERROR_CODES):
         causes.insert(0, "the server has refused writes")
     return (
-        f"workers are waiting on {some(map(str, activity.never_used_queues))}, but no job was "
-        f"ever added to this server.\n{possible(causes)}"
+        f"workers are waiting on {format_ids(map(str, activity.never_used_queues))}, but no job was "
+        f"ever added to this server.\n{format_possible_causes(causes)}"
     )
 
 
-def _is_emptied(activity: ServerActivity) -> bool:
+def _is_empty_since_restart(activity: ServerActivity) -> bool:
     """Return whether the server is empty, and not even a `new Queue()` has run since its start."""
-    if _is_explained(activity) or not is_unused(activity):
+    if _has_other_explanation(activity) or not is_unused(activity):
         return False
-    is_refusing = any(replies.errors(activity.after, code) for code in REFUSED_WRITES)
+    is_refusing = any(replies.get_error_count(activity.after, code) for code in WRITE_ERROR_CODES)
     has_producer = any(queue.after.release for queue in activity.visible_queues)
-    return _started_under_workers(activity) and not (has_producer or is_refusing)
+    return _is_likely_empty_restart(activity) and not (has_producer or is_refusing)
 
 
 def _has_lost_settings(activity: ServerActivity) -> bool:
@@ -134,7 +139,7 @@ def _has_lost_settings(activity: ServerActivity) -> bool:
     return is_bullmq_5 and not any(queue.after.release for queue in used_queues)
 
 
-def _started_under_workers(activity: ServerActivity) -> bool:
+def _is_likely_empty_restart(activity: ServerActivity) -> bool:
     """Return whether the server started empty in the last day and workers soon connected."""
     uptime = activity.get_info_number("uptime_in_seconds")
     ages = [
@@ -144,25 +149,25 @@ def _started_under_workers(activity: ServerActivity) -> bool:
     ]
     if not (0 < uptime < DAY and ages) or activity.after.get("role") != "master":
         return False
-    is_prompt = uptime - max(ages) <= RECONNECT_SECONDS + TOLERANCE_SECONDS
-    return is_prompt and _started_empty(activity)
+    is_prompt = uptime - max(ages) <= MAX_RECONNECT_SECONDS + TOLERANCE_SECONDS
+    return is_prompt and _has_started_empty(activity)
 
 
-def _started_empty(activity: ServerActivity) -> bool:
+def _has_started_empty(activity: ServerActivity) -> bool:
     info, queues = activity.after, activity.visible_queues
-    if _has_older_data(activity) or replies.number(info, "rdb_last_load_keys_loaded"):
+    if _has_older_data(activity) or replies.get_int_field(info, "rdb_last_load_keys_loaded"):
         return False
     if info.get("master_replid2", "").strip("0"):  # A promoted replica has its master's data.
         return False
     # With the AOF enabled, this field only counts the keys in the base file.
     if info.get("aof_enabled") == "0" and "rdb_last_load_keys_loaded" in info:
         return True
-    return all(_is_read_in_full(queue) for queue in queues)
+    return all(_has_full_history(queue) for queue in queues)
 
 
-def _is_read_in_full(queue: QueueSamples) -> bool:
+def _has_full_history(queue: QueueSamples) -> bool:
     """Return whether the sample reaches back to the queue's first job."""
-    history = queue.history or History()
+    history = queue.history or RecentQueueHistory()
     first_jobs = (*(event.job for event in history.events), *(job.id for job in history.jobs))
     return not queue.after.counter or "1" in first_jobs
 
@@ -170,10 +175,10 @@ def _is_read_in_full(queue: QueueSamples) -> bool:
 def _has_older_data(activity: ServerActivity) -> bool:
     """Return whether a job or an event is from before the server's start."""
     start = activity.get_info_number("uptime_in_seconds") + TOLERANCE_SECONDS
-    return any(_age_of_data(queue) > start for queue in activity.visible_queues)
+    return any(_get_oldest_data_age(queue) > start for queue in activity.visible_queues)
 
 
-def _age_of_data(queue: QueueSamples) -> float:
-    history = queue.history or History()
+def _get_oldest_data_age(queue: QueueSamples) -> float:
+    history = queue.history or RecentQueueHistory()
     ages = (*(event.age for event in history.events[:1]), *(job.added for job in history.jobs))
     return max((age for age in ages if age is not None), default=0)

@@ -9,7 +9,7 @@ from msgspec import Struct, structs
 from msgspec.structs import replace
 
 from sturdis.access.kubernetes.pod_problems import container_statuses
-from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import (
     NO_POD,
@@ -28,49 +28,61 @@ from sturdis.health.doctor.rules import (
     other_clients,
     transactions,
 )
-from sturdis.health.doctor.rules.advice import as_history, steps
+from sturdis.health.doctor.rules.advice import join_steps, mark_resolved
 from sturdis.health.doctor.rules.data import DataFiles
 from sturdis.health.verify import checks
 from sturdis.health.verify.checks import managed, server_errors
-from sturdis.health.verify.checks.check import NO_QUEUE, Check, is_cache
-from sturdis.health.verify.checks.memory import raise_limit, stop_evictions
-from sturdis.health.verify.checks.settings import hidden_settings
-from sturdis.health.verify.own_keys import PREFIX
+from sturdis.health.verify.checks.check import NO_QUEUE_MESSAGE, Check, is_cache
+from sturdis.health.verify.checks.memory import suggest_higher_limit, suggest_noeviction
+from sturdis.health.verify.checks.settings import explain_hidden_settings
+from sturdis.health.verify.own_keys import VERIFY_KEY_PREFIX
 from sturdis.model import replies
-from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.commands import Commands
-from sturdis.model.facts import NOT_TRIED, NotVisible, ServerFacts, Unseen, not_searched
-from sturdis.model.precautions import RESTORE_FIRST, restoring_first, saving_first
+from sturdis.model.facts import (
+    SKIPPED_WRITE_CHECK,
+    NotVisible,
+    ServerFacts,
+    Unavailable,
+    failed_search_coverage,
+)
+from sturdis.model.precautions import (
+    RESTORE_FIRST_MESSAGE,
+    add_backup_steps,
+    prepend_restore_advice,
+)
 from sturdis.model.report import Finding, Severity, Verdict
 from sturdis.model.spec import Spec
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import capitalized, counted, human_bytes
+from sturdis.text.units import capitalize, human_bytes, pluralize
 
-FEWEST_SAMPLES = 5
+MIN_DISK_SAMPLES = 5
 """Minimum number of samples needed to evaluate fsync duration."""
 
-SLOW_SHARE = 50
+SLOW_DISK_PERCENT = 50
 """The disk is slow if an fsync is running in this percentage of the samples. With everysec, a good
 disk is busy for a few per cent of the time."""
 
-RECENT_SECONDS = 60
+MAX_LATENCY_AGE_SECONDS = 60
 """Older LATENCY LATEST events are ignored."""
 
-LONG_MILLISECONDS = 1000
+MIN_DISK_LATENCY_MS = 1000
 """Minimum disk latency that is reported: with everysec, the next fsync is due by then."""
 
-EVENTS = ("aof-fsync-always", "aof-write-pending-fsync", "aof-write")
+DISK_LATENCY_EVENTS = ("aof-fsync-always", "aof-write-pending-fsync", "aof-write")
 """Events of LATENCY LATEST caused by the disk; recorded if latency-monitor-threshold is not 0."""
 
 
-DUE_SECONDS = 1.5
+FSYNC_DEADLINE_SECONDS = 1.5
 """How soon after a write everysec must start an fsync: 1s plus a margin."""
 
-FORKED = ("aof_rewrite_in_progress", "rdb_bgsave_in_progress")
+CHILD_PROCESS_FIELDS = ("aof_rewrite_in_progress", "rdb_bgsave_in_progress")
 """Fields of INFO that are 1 while a child process writes; fsyncs may be postponed then."""
 
 
-def unsynced(activity: ServerActivity, fsync: str, commands: Commands) -> Iterator[Diagnosis]:
+def diagnose_unsynced_writes(
+    activity: ServerActivity, fsync: str, commands: Commands
+) -> Iterator[Diagnosis]:
     """Yield a diagnosis if writes are not followed by an fsync, although the disk is idle.
 
     Args:
@@ -79,10 +91,12 @@ def unsynced(activity: ServerActivity, fsync: str, commands: Commands) -> Iterat
         commands: Builds the commands suggested in messages.
     """
     has_child_process = any(
-        info.get(name) == "1" for info in (activity.before, activity.after) for name in FORKED
+        info.get(name) == "1"
+        for info in (activity.before, activity.after)
+        for name in CHILD_PROCESS_FIELDS
     )
-    seconds = waiting(activity.disk_samples)
-    if fsync != "everysec" or has_child_process or seconds < DUE_SECONDS:
+    seconds = get_fsync_wait_seconds(activity.disk_samples)
+    if fsync != "everysec" or has_child_process or seconds < FSYNC_DEADLINE_SECONDS:
         return
     redis = commands.redis
     yield Diagnosis(
@@ -95,12 +109,12 @@ def unsynced(activity: ServerActivity, fsync: str, commands: Commands) -> Iterat
         "nothing, but a power failure loses every write since the last fsync.",
         do="force one fsync, so that everysec follows the new time. Run all three commands:\n"
         f"  {redis('config', 'set', 'appendfsync', 'always')}\n"
-        f"  {redis('set', f'{PREFIX}:doctor:fsync', '1', 'px', '1')}\n"
+        f"  {redis('set', f'{VERIFY_KEY_PREFIX}:doctor:fsync', '1', 'px', '1')}\n"
         f"  {redis('config', 'set', 'appendfsync', 'everysec')}",
     )
 
 
-def waiting(disk_samples: Sequence[DiskSample]) -> float:
+def get_fsync_wait_seconds(disk_samples: Sequence[DiskSample]) -> float:
     """Return how many seconds a write has been waiting for an fsync to start."""
     for before, after in pairwise(disk_samples):
         later_samples = [sample for sample in disk_samples if sample.at >= before.at]
@@ -116,7 +130,7 @@ def diagnose_disk(
     activity: ServerActivity, commands: Commands, *, is_managed: bool = False
 ) -> Iterator[Diagnosis]:
     """Yield a diagnosis if fsyncs take too long."""
-    evidence = tuple(_signs(activity))
+    evidence = tuple(_iter_slow_disk_evidence(activity))
     if not evidence:
         return
     advice = "find out what else writes to this disk, or move the data to a faster disk"
@@ -131,7 +145,7 @@ def diagnose_disk(
         id="disk.slow",
         severity=Severity.SERIOUS,
         what="the disk is not keeping up",
-        seen=". ".join((evidence[0], *map(capitalized, evidence[1:]))),
+        seen=". ".join((evidence[0], *map(capitalize, evidence[1:]))),
         why="While an fsync is running, Redis acknowledges writes that exist only in memory. A "
         "crash or power failure can lose up to 2s of writes, or the duration of the longest "
         "fsync plus 1s. If an fsync takes more than 2s, all clients are blocked.",
@@ -139,23 +153,27 @@ def diagnose_disk(
     )
 
 
-def _signs(activity: ServerActivity) -> Iterator[str]:
+def _iter_slow_disk_evidence(activity: ServerActivity) -> Iterator[str]:
     if increase := activity.get_counter_delta("aof_delayed_fsync"):
         yield f"aof_delayed_fsync increased by {increase} in {activity.seconds:.1f}s"
-    if len(activity.disk_samples) >= FEWEST_SAMPLES and (
-        100 * activity.fsync_sample_count >= SLOW_SHARE * len(activity.disk_samples)
+    if len(activity.disk_samples) >= MIN_DISK_SAMPLES and (
+        100 * activity.fsync_sample_count >= SLOW_DISK_PERCENT * len(activity.disk_samples)
     ):
         yield f"an fsync was running in {activity.fsync_sample_count} of {len(activity.disk_samples)} samples"
-    for event in EVENTS:
+    for event in DISK_LATENCY_EVENTS:
         latency = activity.latencies.get(event)
-        if latency and latency.age <= RECENT_SECONDS and latency.last >= LONG_MILLISECONDS:
+        if (
+            latency
+            and latency.age <= MAX_LATENCY_AGE_SECONDS
+            and latency.last >= MIN_DISK_LATENCY_MS
+        ):
             yield (
                 f"the latency monitor recorded {latency.last}ms for {event} {latency.age}s ago "
                 f"(maximum: {latency.longest}ms)"
             )
 
 
-FREE_WARN, FREE_FAIL = 20, 5
+FREE_WARN_PERCENT, FREE_FAIL_PERCENT = 20, 5
 """Free space thresholds, as a percentage of the volume.
 
 The RedisVolumeFilling alert also fires at 20%. At 5%, most deployments have no space for a rewrite.
@@ -164,27 +182,27 @@ The RedisVolumeFilling alert also fires at 20%. At 5%, most deployments have no 
 CRITICAL, SERIOUS, MINOR = Severity
 
 
-Refusal, REFUSALS = server_errors.Refusal, server_errors.REFUSALS
-FAILED_SNAPSHOT = server_errors.FAILED_SNAPSHOT
-RETRY_LOOP, TOO_MANY_CLIENTS = client_errors.RETRY_LOOP, client_errors.TOO_MANY_CLIENTS
+Refusal, REFUSALS = server_errors.ServerErrorAdvice, server_errors.ADVICE_BY_ERROR
+FAILED_SNAPSHOT = server_errors.FAILED_SNAPSHOT_ADVICE
+RETRY_LOOP, TOO_MANY_CLIENTS = client_errors.RETRY_LOOP_ERROR_RATE, client_errors.TOO_MANY_CLIENTS
 diagnose_error_rates = client_errors.diagnose_error_rates
 """Aliases kept for compatibility; see `refusals` and `server_errors`."""
 
 
 def diagnose_in_cluster(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     """Yield the problems of the server's passwords and its volume."""
-    yield from _password(deployment)
-    yield from _volume(deployment)
+    yield from _diagnose_changed_password(deployment)
+    yield from _diagnose_volume_usage(deployment)
 
 
-def of_facts(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
+def diagnose_facts(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
     """Yield the problems that can be detected from a single sample of a server."""
-    if isinstance(facts.ping, Unseen) and TOO_MANY_CLIENTS in facts.ping.reason:
-        yield client_errors.diagnose_full(facts.ping.reason, facts.commands)
+    if isinstance(facts.ping, Unavailable) and TOO_MANY_CLIENTS in facts.ping.reason:
+        yield client_errors.diagnose_max_clients(facts.ping.reason, facts.commands)
     yield from client_errors.diagnose_pause(facts)
     if not is_cache(facts):
-        yield from _evicted(spec, facts)
-    for check, finding in _findings(spec, facts):
+        yield from _diagnose_evictions(spec, facts)
+    for check, finding in _run_verify_checks(spec, facts):
         if check.id == "memory.policy" and is_cache(facts):
             continue
         yield from diagnose_check(check, finding)
@@ -193,7 +211,7 @@ def of_facts(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
 def diagnose_check(check: Check, finding: Finding) -> Iterator[Diagnosis]:
     """Yield the problems that doctor reports for the result of a `verify` check."""
     severity = {Verdict.FAIL: check.fail, Verdict.WARN: check.warn}.get(finding.verdict)
-    if severity is not None and not server_errors.is_repeat(finding):
+    if severity is not None and not server_errors.is_secondary(finding):
         for part in finding.parts or (finding,):
             diagnosis = Diagnosis(
                 id=check.id,
@@ -206,26 +224,26 @@ def diagnose_check(check: Check, finding: Finding) -> Iterator[Diagnosis]:
             yield replace(diagnosis, queue=part.queue, prefix=part.prefix, db=part.db)
 
 
-def unseen_facts(spec: Spec, facts: ServerFacts) -> Iterator[Unseen]:
+def iter_unknown_checks(spec: Spec, facts: ServerFacts) -> Iterator[Unavailable]:
     """Yield the reason for each server check that could not be completed."""
-    for _check, finding in _findings(spec, facts):
-        if finding.verdict is Verdict.UNKNOWN and finding.seen != NOT_TRIED.reason:
-            yield Unseen(finding.seen, (finding.check,))
+    for _check, finding in _run_verify_checks(spec, facts):
+        if finding.verdict is Verdict.UNKNOWN and finding.seen != SKIPPED_WRITE_CHECK.reason:
+            yield Unavailable(finding.seen, (finding.check,))
 
 
-def unseen_in_cluster(deployment: DeploymentFacts) -> Iterator[Unseen]:
+def iter_unavailable_pod_facts(deployment: DeploymentFacts) -> Iterator[Unavailable]:
     """Yield why facts about the server's pod and volume are missing."""
-    if isinstance(deployment.server, Unseen):
+    if isinstance(deployment.server, Unavailable):
         yield from () if deployment.server == NO_POD else (deployment.server,)
     container = deployment.inside
     for fact in (
-        (container,) if isinstance(container, Unseen) else (container.disk, container.stale)
+        (container,) if isinstance(container, Unavailable) else (container.disk, container.stale)
     ):
-        if isinstance(fact, Unseen) and fact != NO_POD:
+        if isinstance(fact, Unavailable) and fact != NO_POD:
             yield fact
 
 
-def _findings(spec: Spec, facts: ServerFacts) -> Iterator[tuple[Check, Finding]]:
+def _run_verify_checks(spec: Spec, facts: ServerFacts) -> Iterator[tuple[Check, Finding]]:
     """Yield the results of the `verify` checks that `doctor` reports on failure."""
     by_check = {finding.check: finding for finding in checks.check(spec, facts).findings}
     for check in checks.CHECKS:
@@ -233,10 +251,12 @@ def _findings(spec: Spec, facts: ServerFacts) -> Iterator[tuple[Check, Finding]]
             yield check, by_check[check.id]
 
 
-def _password(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
-    stale_keys = Unseen("") if isinstance(deployment.inside, Unseen) else deployment.inside.stale
+def _diagnose_changed_password(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    stale_keys = (
+        Unavailable("") if isinstance(deployment.inside, Unavailable) else deployment.inside.stale
+    )
     pod = deployment.state.pod
-    if isinstance(stale_keys, Unseen) or not stale_keys or pod is None:
+    if isinstance(stale_keys, Unavailable) or not stale_keys or pod is None:
         return
     states = {status["name"]: status.get("state") or {} for status in container_statuses(pod)}
     started_at = (states.get("redis", {}).get("running") or {}).get("startedAt", "an unknown time")
@@ -256,7 +276,7 @@ def _password(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
 
 def diagnose_quota(reply: str) -> Diagnosis:
     """Return the diagnosis of a server that refuses commands because its quota is used up."""
-    finding = managed.used_up(reply)
+    finding = managed.report_exhausted_quota(reply)
     return Diagnosis(
         id=finding.check,
         severity=CRITICAL,
@@ -267,12 +287,14 @@ def diagnose_quota(reply: str) -> Diagnosis:
     )
 
 
-def _volume(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
-    disk = deployment.inside if isinstance(deployment.inside, Unseen) else deployment.inside.disk
+def _diagnose_volume_usage(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    disk = (
+        deployment.inside if isinstance(deployment.inside, Unavailable) else deployment.inside.disk
+    )
     if not isinstance(disk, Filesystem) or not disk.total:
         return
     free_percent = 100 * disk.free / disk.total
-    if free_percent >= FREE_WARN:
+    if free_percent >= FREE_WARN_PERCENT:
         return
     grow = (
         "increase storage.size in sturdis.yaml, then expand the volume:\n"
@@ -281,15 +303,15 @@ def _volume(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     rewrite = deployment.commands.redis("bgrewriteaof")
     yield Diagnosis(
         id="volume.filling",
-        severity=CRITICAL if free_percent < FREE_FAIL else SERIOUS,
+        severity=CRITICAL if free_percent < FREE_FAIL_PERCENT else SERIOUS,
         what="the volume is almost full"
-        if free_percent < FREE_FAIL
+        if free_percent < FREE_FAIL_PERCENT
         else "the volume is filling up",
         seen=f"{human_bytes(disk.free)} of {human_bytes(disk.total)} free ({free_percent:.0f}%)",
         why="A full volume stops all writes. Rewriting the append-only file also needs enough free "
         "space for a second copy of the data.",
         do=f"rewrite the append-only file to make it smaller:\n  {rewrite}\nOr {grow}"
-        if _has_room(deployment, disk.free)
+        if _can_rewrite_free_space(deployment, disk.free)
         else (
             f"{grow}\n"
             "Do not rewrite the append-only file until then, because that would fill the volume"
@@ -297,26 +319,26 @@ def _volume(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     )
 
 
-def _has_room(deployment: DeploymentFacts, free: int) -> bool:
+def _can_rewrite_free_space(deployment: DeploymentFacts, free: int) -> bool:
     """Return whether a rewrite would shrink the AOF, and twice the dataset fits on the volume."""
     server = deployment.server
-    if isinstance(server, Unseen) or isinstance(server.info, Unseen):
+    if isinstance(server, Unavailable) or isinstance(server.info, Unavailable):
         return False
-    data = replies.number(server.info, "used_memory_dataset")
-    return 0 < 2 * data < min(free, replies.number(server.info, "aof_current_size"))
+    data = replies.get_int_field(server.info, "used_memory_dataset")
+    return 0 < 2 * data < min(free, replies.get_int_field(server.info, "aof_current_size"))
 
 
-def _evicted(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
+def _diagnose_evictions(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
     info = facts.info_or_empty
     count = info.get("evicted_keys", "0")
     if count == "0":
         return
     policy = info.get("maxmemory_policy", "unknown")
     is_over = policy == "noeviction"
-    restore = RESTORE_FIRST
+    restore = RESTORE_FIRST_MESSAGE
     if not is_over:
         urgent = "stop the eviction now, because every write can delete more jobs"
-        restore = steps(urgent, stop_evictions(spec, facts), restore)
+        restore = join_steps(urgent, suggest_noeviction(spec, facts), restore)
     yield Diagnosis(
         id="keys.evicted",
         severity=SERIOUS if is_over else CRITICAL,
@@ -333,84 +355,95 @@ def _evicted(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
     )
 
 
-LOSSES = ids_with(Trait.LOST_JOBS)
+JOB_LOSS_IDS = get_ids_with_trait(FindingTrait.LOST_JOBS)
 
 
-class RunningServer(Struct, frozen=True):
+class InspectedServer(Struct, frozen=True):
     """A server at an address, with its files if they are on this machine."""
 
     target: str
     server: ServerFacts
-    activity: ServerActivity | Unseen
-    files: DataFiles | NotVisible | Unseen
+    activity: ServerActivity | Unavailable
+    files: DataFiles | NotVisible | Unavailable
     log: str = ""
     """The end of its log, if that is on this machine."""
 
 
 def diagnose_running(
-    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
+    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unavailable
 ) -> Iterator[Diagnosis]:
     """Yield a running server's problems, with advice adapted to its hosting provider."""
     diagnoses = [*_diagnose_running(spec, facts, activity)]
-    has_lost_jobs = any(diagnosis.id in LOSSES for diagnosis in diagnoses)
+    has_lost_jobs = any(diagnosis.id in JOB_LOSS_IDS for diagnosis in diagnoses)
     for diagnosis in diagnoses:
-        advice = saving_first(managed.offered(diagnosis.do, facts), facts.commands)
-        yield replace(diagnosis, do=restoring_first(advice) if has_lost_jobs else advice)
+        advice = add_backup_steps(
+            managed.drop_unsupported_steps(diagnosis.do, facts), facts.commands
+        )
+        yield replace(diagnosis, do=prepend_restore_advice(advice) if has_lost_jobs else advice)
 
 
 def _diagnose_running(
-    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
+    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unavailable
 ) -> Iterator[Diagnosis]:
     server_findings = [
-        _with_advice(finding, spec, facts, activity) for finding in of_facts(spec, facts)
+        _refine_diagnosis(finding, spec, facts, activity) for finding in diagnose_facts(spec, facts)
     ]
-    if isinstance(activity, Unseen):
+    if isinstance(activity, Unavailable):
         yield from server_findings
     else:
         if is_cache(facts) and activity.queues_with_workers:  # Whole queues may have been evicted.
-            server_findings += _evicted(spec, facts)
+            server_findings += _diagnose_evictions(spec, facts)
         if jobs.is_only_paused(activity):
             server_findings = [
                 finding for finding in server_findings if finding.id != "bullmq.formats"
             ]
-        yield from client_errors.with_error_rates(server_findings, activity, facts.commands)
+        yield from client_errors.merge_error_rates(server_findings, activity, facts.commands)
         denied = list(client_errors.diagnose_denied(facts, activity))
         yield from denied
         yield from transactions.diagnose(activity, facts.commands)
         queue_findings = jobs.diagnose_queues(activity, facts.commands)
-        for diagnosis in client_errors.without_symptoms(queue_findings, server_findings):
-            yield client_errors.with_denials(diagnosis, denied)
-        is_managed = bool(hidden_settings(facts))
+        for diagnosis in client_errors.suppress_symptoms(queue_findings, server_findings):
+            yield client_errors.attribute_to_denied_access(diagnosis, denied)
+        is_managed = bool(explain_hidden_settings(facts))
         yield from diagnose_disk(activity, facts.commands, is_managed=is_managed)
         config = facts.config if isinstance(facts.config, Mapping) else {}
-        yield from unsynced(activity, config.get("appendfsync", ""), facts.commands)
+        yield from diagnose_unsynced_writes(activity, config.get("appendfsync", ""), facts.commands)
         yield from memory.diagnose_memory(activity, facts.commands, is_managed=is_managed)
         yield from other_clients.diagnose_clients(activity, facts.commands)
 
 
-def cache_notes(facts: ServerFacts) -> tuple[str, ...]:
+def collect_cache_notes(facts: ServerFacts) -> tuple[str, ...]:
     """Return a note if the server looks like a cache without queues."""
     if not is_cache(facts):
         return ()
     verify = facts.commands.sturdis("verify")
     return (
         (
-            f"{NO_QUEUE}, and it is configured to evict keys like a cache. To see which settings "
+            f"{NO_QUEUE_MESSAGE}, and it is configured to evict keys like a cache. To see which settings "
             f"BullMQ needs, run:\n  {verify}"
         ),
     )
 
 
-def running_notes(activity: ServerActivity | Unseen, commands: Commands) -> tuple[str, ...]:
+def collect_activity_notes(
+    activity: ServerActivity | Unavailable, commands: Commands
+) -> tuple[str, ...]:
     """Return the notes on a running server's queues and refused logins."""
-    if isinstance(activity, Unseen):
+    if isinstance(activity, Unavailable):
         return ()
-    return (*jobs.queue_notes(activity, commands), *client_errors.denial_notes(activity))
+    return (
+        *jobs.collect_queue_notes(activity, commands),
+        *client_errors.iter_denial_notes(activity),
+    )
 
 
-def file_notes(facts: ServerFacts, files: DataFiles | NotVisible | Unseen) -> tuple[str, ...]:
+def collect_file_notes(
+    facts: ServerFacts, files: DataFiles | NotVisible | Unavailable
+) -> tuple[str, ...]:
     """Return a note if the server's append-only file is not readable from this machine."""
-    is_aof_enabled = not isinstance(facts.info, Unseen) and facts.info.get("aof_enabled") == "1"
+    is_aof_enabled = (
+        not isinstance(facts.info, Unavailable) and facts.info.get("aof_enabled") == "1"
+    )
     if facts.provider or not is_aof_enabled or not isinstance(files, NotVisible):
         return ()
     return (
@@ -421,39 +454,43 @@ def file_notes(facts: ServerFacts, files: DataFiles | NotVisible | Unseen) -> tu
     )
 
 
-def coverage_of(facts: ServerFacts | Unseen, activity: ServerActivity | Unseen) -> Coverage:
+def get_queue_coverage(
+    facts: ServerFacts | Unavailable, activity: ServerActivity | Unavailable
+) -> SearchCoverage:
     """Return the queue search coverage from `doctor` if partial, otherwise from `verify`."""
-    if isinstance(facts, Unseen):
-        return not_searched(facts)
-    if isinstance(activity, Unseen):
-        return _with_failure(facts.coverage, activity)
+    if isinstance(facts, Unavailable):
+        return failed_search_coverage(facts)
+    if isinstance(activity, Unavailable):
+        return _mark_incomplete(facts.coverage, activity)
     if not activity.coverage.is_complete:
         return activity.coverage
-    if isinstance(activity.queues, Unseen):
-        return _with_failure(facts.coverage, activity.queues)
+    if isinstance(activity.queues, Unavailable):
+        return _mark_incomplete(facts.coverage, activity.queues)
     return facts.coverage
 
 
-def _with_failure(coverage: Coverage, unavailable: Unseen) -> Coverage:
+def _mark_incomplete(coverage: SearchCoverage, unavailable: Unavailable) -> SearchCoverage:
     """Mark the coverage as incomplete, so that unreadable queues are not treated as absent."""
     if coverage.is_complete:
         return structs.replace(coverage, failures=(unavailable.reason,))
     return coverage
 
 
-def _with_advice(
-    diagnosis: Diagnosis, spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
+def _refine_diagnosis(
+    diagnosis: Diagnosis, spec: Spec, facts: ServerFacts, activity: ServerActivity | Unavailable
 ) -> Diagnosis:
     """Refine the result of a `verify` check with the evidence that only `doctor` collects."""
     if diagnosis.id == "memory.used" and isinstance(activity, ServerActivity):
-        detailed_diagnosis = memory.with_shares(diagnosis, activity)
-        return memory.with_cleanup(
-            detailed_diagnosis, activity, facts.commands, raise_limit(spec, facts)
+        detailed_diagnosis = memory.add_memory_breakdown(diagnosis, activity)
+        return memory.set_cleanup_advice(
+            detailed_diagnosis, activity, facts.commands, suggest_higher_limit(spec, facts)
         )
     if diagnosis.id == "memory.maxmemory" and isinstance(activity, ServerActivity):
-        return memory.with_retention(memory.with_shares(diagnosis, activity), activity)
+        return memory.add_retention_advice(
+            memory.add_memory_breakdown(diagnosis, activity), activity
+        )
     if diagnosis.id == "keys.expiry":
-        return abandoned.without_expiry_advice(diagnosis, facts)
+        return abandoned.correct_expiry_advice(diagnosis, facts)
     if diagnosis.id == "clients" and isinstance(activity, ServerActivity):
         has_headroom = 2 * activity.get_info_number("connected_clients") < activity.get_info_number(
             "maxclients"
@@ -462,7 +499,7 @@ def _with_advice(
             "rejected_connections"
         ) and not activity.get_counter_delta("rejected_connections")
         if has_headroom and has_stopped:
-            return as_history(diagnosis, "connections were rejected earlier")
+            return mark_resolved(diagnosis, "connections were rejected earlier")
     if diagnosis.id == "persistence.write":
         advice = (
             "do not restart the server. Fix the disk first: free up space, or resolve the I/O "
@@ -474,19 +511,21 @@ def _with_advice(
     return diagnosis
 
 
-def unseen_running(
-    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
-) -> Iterator[Unseen]:
+def iter_unavailable_facts(
+    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unavailable
+) -> Iterator[Unavailable]:
     """Yield the reasons why server facts are missing, omitting repeats of the PING error."""
-    yield from server_errors.without_causes([*_unseen_running(spec, facts, activity)], facts)
+    yield from server_errors.drop_redundant_reasons(
+        [*_iter_all_unavailable(spec, facts, activity)], facts
+    )
 
 
-def _unseen_running(
-    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
-) -> Iterator[Unseen]:
-    yield from unseen_facts(spec, facts)
-    if isinstance(activity, Unseen):
-        yield from () if activity == NOT_SAMPLED else (Unseen(activity.reason, ("activity",)),)
+def _iter_all_unavailable(
+    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unavailable
+) -> Iterator[Unavailable]:
+    yield from iter_unknown_checks(spec, facts)
+    if isinstance(activity, Unavailable):
+        yield from () if activity == NOT_SAMPLED else (Unavailable(activity.reason, ("activity",)),)
         return
     for name, fact in (
         ("clients.list", activity.clients),
@@ -494,38 +533,40 @@ def _unseen_running(
         ("queues.memory", activity.memory),
         ("queues.keys", activity.check),
     ):
-        if isinstance(fact, Unseen):
-            yield Unseen(fact.reason, (name,))
+        if isinstance(fact, Unavailable):
+            yield Unavailable(fact.reason, (name,))
     if activity.skipped:
-        yield Unseen(activity.skipped, ("queues.all",))
+        yield Unavailable(activity.skipped, ("queues.all",))
 
 
-def of_files(files: DataFiles | NotVisible | Unseen, commands: Commands) -> Sequence[Diagnosis]:
+def diagnose_files(
+    files: DataFiles | NotVisible | Unavailable, commands: Commands
+) -> Sequence[Diagnosis]:
     """Return the problems of a server's files, if they are visible."""
     return tuple(data.diagnose(files, commands)) if isinstance(files, DataFiles) else ()
 
 
-def unseen_files(files: DataFiles | NotVisible | Unseen) -> Iterator[Unseen]:
+def iter_unread_file_reasons(files: DataFiles | NotVisible | Unavailable) -> Iterator[Unavailable]:
     """Yield why files were not read. Files on another machine do not count."""
-    if isinstance(files, Unseen):
-        yield Unseen(files.reason, ("files",))
+    if isinstance(files, Unavailable):
+        yield Unavailable(files.reason, ("files",))
     elif isinstance(files, DataFiles) and files.unread:
-        yield Unseen(
-            f"the time limit was reached with {counted(files.unread, 'byte')} of "
+        yield Unavailable(
+            f"the time limit was reached with {pluralize(files.unread, 'byte')} of "
             f"{files.folder} still unread. To check all of the data, run `{sturdis()} repair "
             "DATA --dry-run` on a copy",
             ("files",),
         )
 
 
-FAILED = re.compile(
+WRITE_FAILURE_PATTERN = re.compile(
     r"(?:Short write while|Error) writing to the AOF file|AOF write error looks solved"
 )
 """Matches log lines about failed writes. The server logs at most one failure every 30s."""
 
 REWRITE_STARTED = "append only file rewriting started"
 REWRITE_FINISHED = "AOF rewrite finished successfully"
-SERVING = "Ready to accept connections"
+READY_MESSAGE = "Ready to accept connections"
 """Log messages common to all servers in the test matrix."""
 
 MISCONF = "MISCONF"
@@ -541,30 +582,30 @@ class LoggedWriteFailures:
     """Whether a complete rewrite or a start followed a failed write."""
 
 
-def read_log(log: str) -> LoggedWriteFailures:
+def parse_write_failures(log: str) -> LoggedWriteFailures:
     """Find AOF write failures in a server's log or the tail of it."""
     failures, is_rewrite_started = LoggedWriteFailures(), False
     for line in log.splitlines():
-        if FAILED.search(line):
+        if WRITE_FAILURE_PATTERN.search(line):
             failures, is_rewrite_started = LoggedWriteFailures(line=line.strip()), False
         elif REWRITE_STARTED in line:
             is_rewrite_started = True
-        elif SERVING in line or (REWRITE_FINISHED in line and is_rewrite_started):
+        elif READY_MESSAGE in line or (REWRITE_FINISHED in line and is_rewrite_started):
             failures = LoggedWriteFailures(is_repaired=failures.is_repaired or bool(failures.line))
     return failures
 
 
-def is_likely(info: dict[str, str]) -> bool:
+def is_aof_corruption_likely(info: dict[str, str]) -> bool:
     """Return whether INFO suggests that a full disk has left zero bytes in the AOF.
 
     This stays true after a rewrite, which does not reset the count of errors.
     """
     is_on = info.get("aof_enabled") == "1" and info.get("aof_last_write_status") == "ok"
-    return is_on and replies.errors(info, MISCONF) > 0 and info.get("aof_rewrites") != "0"
+    return is_on and replies.get_error_count(info, MISCONF) > 0 and info.get("aof_rewrites") != "0"
 
 
-def diagnose_cut_writes(
-    facts: ServerFacts, files: DataFiles | NotVisible | Unseen, log: str
+def diagnose_short_writes(
+    facts: ServerFacts, files: DataFiles | NotVisible | Unavailable, log: str
 ) -> Iterator[Diagnosis]:
     """Warn that a short write may have corrupted the AOF, unless the file itself was checked.
 
@@ -573,14 +614,14 @@ def diagnose_cut_writes(
         files: The server's data files.
         log: The tail of the server's log, or empty if it was not read.
     """
-    info = {} if isinstance(facts.info, Unseen) else dict(facts.info)
+    info = {} if isinstance(facts.info, Unavailable) else dict(facts.info)
     if facts.provider and not facts.provider.is_container:  # The provider manages the files.
         return
-    failures = read_log(log)
+    failures = parse_write_failures(log)
     is_read = isinstance(files, DataFiles) and not files.unread
     if info.get("aof_last_write_status") != "ok" or is_read or failures.is_repaired:
         return
-    if not failures.line and not is_likely(info):
+    if not failures.line and not is_aof_corruption_likely(info):
         return
     commands, reset = facts.commands, ""
     heal = commands.sturdis("doctor", "--heal")

@@ -3,16 +3,16 @@
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
-from sturdis.health.doctor.diagnosis import Moment
+from sturdis.health.doctor.diagnosis import TimelineEntry
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
-from sturdis.health.doctor.history import History
-from sturdis.text.units import counted
+from sturdis.health.doctor.history import RecentQueueHistory
+from sturdis.text.units import pluralize
 
-MIN_LOCKS_PER_STALL = 3
+LOCK_DURATIONS_PER_STALL = 3
 """Approximate lock durations needed to detect a stall: one for expiry, two for checks."""
 
 
-def now_of(activity: ServerActivity) -> float | None:
+def get_server_time(activity: ServerActivity) -> float | None:
     """Return the server's time at the end of the sample, in seconds since the epoch."""
     read_ms = (queue.history.read_ms for queue in activity.visible_queues if queue.history)
     return (
@@ -20,36 +20,42 @@ def now_of(activity: ServerActivity) -> float | None:
     )
 
 
-def moments(activity: ServerActivity) -> Iterator[Moment]:
+def iter_timeline_entries(activity: ServerActivity) -> Iterator[TimelineEntry]:
     """Yield the events of a server and of its queues."""
-    if (now := now_of(activity)) is None:
+    if (now := get_server_time(activity)) is None:
         return
     if "uptime_in_seconds" in activity.after:
-        yield Moment(now - activity.get_info_number("uptime_in_seconds"), "Redis started")
+        yield TimelineEntry(now - activity.get_info_number("uptime_in_seconds"), "Redis started")
     for queue in activity.visible_queues:
         read_at = queue.history.read_ms / 1000 if queue.history and queue.history.read_ms else now
         yield from (
-            Moment(now - age, event, queue.name) for age, event in _workers(queue, activity)
+            TimelineEntry(now - age, event, queue.name)
+            for age, event in _iter_worker_events(queue, activity)
         )
-        yield from (Moment(read_at - age, event, queue.name) for age, event in _jobs(queue))
+        yield from (
+            TimelineEntry(read_at - age, event, queue.name)
+            for age, event in _iter_job_events(queue)
+        )
 
 
-def _workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[tuple[float, str]]:
+def _iter_worker_events(
+    queue: QueueSamples, activity: ServerActivity
+) -> Iterator[tuple[float, str]]:
     workers = activity.get_workers(queue.queue)
     ages = [worker.age for worker in workers if worker.age is not None]
     if len(set(ages)) > 1:
         yield max(ages), f"the first of {len(ages)} current workers connected"
         yield min(ages), "the newest worker connected"
     elif ages:
-        yield ages[0], f"{counted(len(ages), 'worker')} connected"
+        yield ages[0], f"{pluralize(len(ages), 'worker')} connected"
 
 
-def _jobs(queue: QueueSamples) -> Iterator[tuple[float, str]]:
-    history = queue.history or History()
+def _iter_job_events(queue: QueueSamples) -> Iterator[tuple[float, str]]:
+    history = queue.history or RecentQueueHistory()
     if completions := history.completions:
         yield min(completions), "a job last completed"
-    yield from _first_and_last([failure.age for failure in history.failures], "failure")
-    yield from _first_and_last(list(history.stalls.values()), "stall")
+    yield from _iter_first_and_last([failure.age for failure in history.failures], "failure")
+    yield from _iter_first_and_last(list(history.stalls.values()), "stall")
     if start_ages := [job.started for job in history.active if job.started is not None]:
         yield max(start_ages), "the oldest active job was picked up"
     if waits := [job.wait_seconds for job in (*history.waiting, *history.prioritized)]:
@@ -58,20 +64,20 @@ def _jobs(queue: QueueSamples) -> Iterator[tuple[float, str]]:
         yield pauses[-1].age, "the queue was paused"
 
 
-def _first_and_last(ages: Sequence[float], noun: str) -> Iterator[tuple[float, str]]:
+def _iter_first_and_last(ages: Sequence[float], noun: str) -> Iterator[tuple[float, str]]:
     if len(ages) > 1:
         yield max(ages), f"the first of {len(ages):,} sampled {noun}s"
     if ages:
         yield min(ages), f"the latest {noun}"
 
 
-def completes_steadily(queue: QueueSamples, activity: ServerActivity) -> bool:
+def has_steady_completions(queue: QueueSamples, activity: ServerActivity) -> bool:
     """Return whether the only worker kept completing jobs while losing locks on other jobs.
 
     If so, its event loop was not blocked. With several workers this cannot be determined, because
     the completions could come from a different worker.
     """
-    history = queue.history or History()
+    history = queue.history or RecentQueueHistory()
     workers = activity.get_workers(queue.queue)
     events = history.all_events or history.events
     if len(workers) != 1 or not events:
@@ -83,7 +89,7 @@ def completes_steadily(queue: QueueSamples, activity: ServerActivity) -> bool:
     return steady_count > 0 and 2 * steady_count >= len(periods)
 
 
-def _is_steady(history: History, start: float, end: float) -> bool:
+def _is_steady(history: RecentQueueHistory, start: float, end: float) -> bool:
     """Return whether jobs completed between two ages without a pause that could lose a lock."""
     events = history.all_events or history.events
     completions = (event.age for event in events if event.kind == "completed")
@@ -91,12 +97,12 @@ def _is_steady(history: History, start: float, end: float) -> bool:
     longest_pause = max(older - newer for newer, older in pairwise(ages))
     locks = (job.lock for job in history.active if job.lock and job.lock < start - end)
     # Locks are renewed at half their duration, so a shorter pause cannot make one expire.
-    return longest_pause < max((start - end) / MIN_LOCKS_PER_STALL, *locks, 0) / 2
+    return longest_pause < max((start - end) / LOCK_DURATIONS_PER_STALL, *locks, 0) / 2
 
 
 def _find_lock_losses(queue: QueueSamples) -> list[tuple[float, float]]:
     """Return (start age, detection age) for each job that lost its lock."""
-    history = queue.history or History()
+    history = queue.history or RecentQueueHistory()
     start_ages: dict[str, float] = {}
     periods = []
     for event in history.all_events or history.events:

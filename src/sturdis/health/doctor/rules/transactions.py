@@ -8,76 +8,78 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
-from sturdis.health.doctor.rules.advice import in_database
+from sturdis.health.doctor.rules.advice import format_db_command
 from sturdis.model import address, replies, servers
-from sturdis.model.bullmq.queues import SPARE_IDS
+from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import counted, listed
+from sturdis.text.units import format_list, pluralize
 
-LAST_THAT_CHECKS = {"redis": (8, 4, 0), "valkey": (9, 1, 0)}
+LAST_AFFECTED_VERSIONS = {"redis": (8, 4, 0), "valkey": (9, 1, 0)}
 """The last versions without the fixes for redis#14541 and valkey#3983.
 
 Redis 8.8 and Valkey 9.1.2 do not apply ACLs to AOF transactions, and neither does Redis 6.2."""
 
-LAST_DATABASE = 15
+DEFAULT_MAX_DATABASE = 15
 """The highest database number by default. A restore stages its keys in the highest free ones."""
 
-OF_A_RESTORE = frozenset({"swapdb", "flushdb"})
+RESTORE_COMMANDS = frozenset({"swapdb", "flushdb"})
 
-SHOWN = 3
+MAX_NAMES_SHOWN = 3
 
-CAUSE = (
+CAUSE_MESSAGE = (
     "When this server loads its append-only file, it checks each transaction against the "
     "permissions of the default user, regardless of who sent it. It skips any command that the "
     "default user is not allowed to run."
 )
 
-ALLOW = (
+GRANT_ACCESS_ADVICE = (
     "If the default user is `off`, add `~* &* +@all` to the end of its line in the server's "
     "configuration or ACL file. Nobody can log in as that user while it is off. If clients do "
     "use the default user, give them their own user first"
 )
 
 
-def is_checking(info: Mapping[str, str]) -> bool:
+def has_aof_acl_bug(info: Mapping[str, str]) -> bool:
     """Return whether this server applies ACLs to transactions when it loads its AOF."""
-    release = servers.release_of(*servers.told(info))
-    if release is None or servers.other_product(info) or info.get("aof_enabled") != "1":
+    release = servers.parse_product_version(*servers.get_reported_version(info))
+    if release is None or servers.detect_other_product(info) or info.get("aof_enabled") != "1":
         return False
-    return not release.is_too_old and release.version <= LAST_THAT_CHECKS[release.product]
+    return not release.is_too_old and release.version <= LAST_AFFECTED_VERSIONS[release.product]
 
 
 def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield diagnoses for restores undone by a restart, and for other skipped writes."""
-    stranded_queues = _stranded(activity)
+    stranded_queues = _find_stranded_queues(activity)
     for db, queues in stranded_queues.items():
-        yield _undone(activity, db, queues, commands)
+        yield _diagnose_undone_restore(activity, db, queues, commands)
     # After a rewrite, the file matches memory again. Stranded jobs were already checked above.
     is_explained = bool(stranded_queues) or activity.get_info_number("aof_rewrites") > 0
-    if _skipped(activity) - OF_A_RESTORE or (_has_skipped(activity) and not is_explained):
-        yield _was_skipped(activity, commands)
+    if _get_skipped_names(activity) - RESTORE_COMMANDS or (
+        _has_skipped_writes(activity) and not is_explained
+    ):
+        yield _diagnose_skipped_writes(activity, commands)
     elif activity.denied_to_default:
-        yield _will_be_skipped(activity, commands)
+        yield _diagnose_restart_risk(activity, commands)
 
 
-def _skipped(activity: ServerActivity) -> set[str]:
+def _get_skipped_names(activity: ServerActivity) -> set[str]:
     """Return the commands and keys that were denied at startup, according to ACL LOG."""
     denials = activity.skipped_at_start
-    return set() if isinstance(denials, Unseen) else {denial.name for denial in denials}
+    return set() if isinstance(denials, Unavailable) else {denial.name for denial in denials}
 
 
-def _has_skipped(activity: ServerActivity) -> bool:
-    if not isinstance(activity.skipped_at_start, Unseen):
+def _has_skipped_writes(activity: ServerActivity) -> bool:
+    if not isinstance(activity.skipped_at_start, Unavailable):
         return bool(activity.skipped_at_start)
     # Only errors sent to the AOF loader, a master or a replica count as unexpected.
     unexpected = activity.get_info_number("unexpected_error_replies")
-    return 0 < unexpected <= replies.errors(activity.after, "NOPERM")
+    return 0 < unexpected <= replies.get_error_count(activity.after, "NOPERM")
 
 
-def _stranded(activity: ServerActivity) -> dict[int, list[QueueSamples]]:
+def _find_stranded_queues(activity: ServerActivity) -> dict[int, list[QueueSamples]]:
     """Return, by database, the restored queues that were left in a restore's staging database.
 
     A later restart resets the statistics that show a skipped transaction. So these queues are
@@ -88,10 +90,10 @@ def _stranded(activity: ServerActivity) -> dict[int, list[QueueSamples]]:
         int(name[2:]) for name in activity.after if name[:2] == "db" and name[2:].isdecimal()
     }
     last_db = max(non_empty_dbs, default=0)
-    if not _has_skipped(activity):
-        if isinstance(activity.clients, Unseen):
+    if not _has_skipped_writes(activity):
+        if isinstance(activity.clients, Unavailable):
             return {}
-        last_db = max(last_db, LAST_DATABASE)
+        last_db = max(last_db, DEFAULT_MAX_DATABASE)
     by_database: dict[int, list[QueueSamples]] = {}
     for queue in activity.visible_queues:
         db = queue.queue.db
@@ -99,29 +101,29 @@ def _stranded(activity: ServerActivity) -> dict[int, list[QueueSamples]]:
             db
             and db not in selected_dbs
             and non_empty_dbs >= set(range(db, last_db + 1))
-            and _is_as_restored(queue)
+            and _is_unused_since_restore(queue)
         ):
             by_database.setdefault(db, []).append(queue)
     return by_database
 
 
-def _is_as_restored(queue: QueueSamples) -> bool:
+def _is_unused_since_restore(queue: QueueSamples) -> bool:
     """Return whether a queue has jobs, and none was added since a restore raised its counter."""
     sample = queue.after
-    is_raised = queue.is_examined and sample.counter - sample.highest >= SPARE_IDS
+    is_raised = queue.is_examined and sample.counter - sample.highest >= ID_COUNTER_MARGIN
     return is_raised and any(sample.counts.values())
 
 
-def _undone(
+def _diagnose_undone_restore(
     activity: ServerActivity, db: int, queues: Sequence[QueueSamples], commands: Commands
 ) -> Diagnosis:
     jobs = sum(sum(queue.after.counts.values()) for queue in queues)
-    names = listed([queue.queue.base for queue in queues], SHOWN)
+    names = format_list([queue.queue.base for queue in queues], MAX_NAMES_SHOWN)
     evidence = (
-        f"database {db} has {counted(jobs, 'restored job')} from {names}, but no client uses that "
+        f"database {db} has {pluralize(jobs, 'restored job')} from {names}, but no client uses that "
         "database"
     )
-    is_certain = "swapdb" in _skipped(activity)
+    is_certain = "swapdb" in _get_skipped_names(activity)
     if is_certain:
         evidence += (
             ". ACL LOG shows that SWAPDB was denied while the server loaded its append-only file"
@@ -133,11 +135,11 @@ def _undone(
         if is_certain
         else "a restart may have undone a restore",
         seen=evidence,
-        why=f"Sturdis 0.1 used a transaction to swap restored keys into place. {CAUSE} The restored "
+        why=f"Sturdis 0.1 used a transaction to swap restored keys into place. {CAUSE_MESSAGE} The restored "
         "keys then stay in a spare database, and the keys that they replaced come back.",
         do="first rewrite the append-only file, so that the next start loads the current data:\n"
         f"  {commands.redis('bgrewriteaof')}\n"
-        f"{_bring_back(db, _home(activity, queues), commands)}\n"
+        f"{_format_merge_steps(db, _find_live_database(activity, queues), commands)}\n"
         "Jobs that finished between the restore and the restart will run again, and paused queues "
         "will stay paused\n"
         f"Sturdis reports this problem until you empty database {db}. Check that database for "
@@ -145,7 +147,9 @@ def _undone(
     )
 
 
-def _home(activity: ServerActivity, stranded_queues: Sequence[QueueSamples]) -> int | None:
+def _find_live_database(
+    activity: ServerActivity, stranded_queues: Sequence[QueueSamples]
+) -> int | None:
     """Return the database where these queues are in use, or None for the connected one."""
     staging_db, bases = stranded_queues[0].queue.db, {queue.queue.base for queue in stranded_queues}
     worker_dbs = [
@@ -155,12 +159,14 @@ def _home(activity: ServerActivity, stranded_queues: Sequence[QueueSamples]) -> 
     key_dbs = [
         queue.queue.db
         for queue in others
-        if queue.queue.base in bases and queue.queue.db != staging_db and not _is_as_restored(queue)
+        if queue.queue.base in bases
+        and queue.queue.db != staging_db
+        and not _is_unused_since_restore(queue)
     ]
     return next(iter((*worker_dbs, *key_dbs)), None)
 
 
-def _bring_back(staging_db: int, live_db: int | None, commands: Commands) -> str:
+def _format_merge_steps(staging_db: int, live_db: int | None, commands: Commands) -> str:
     """Return the commands that merge a staging database's jobs into the live database."""
     file = f"database-{staging_db}.jobs"
     if commands.address is None:  # Only a URL can select a database to restore into.
@@ -176,8 +182,8 @@ def _bring_back(staging_db: int, live_db: int | None, commands: Commands) -> str
             f"If the export contains any jobs, add them back:\n  {restore_command}"
         )
     db = address.parse(commands.address).db if live_db is None else live_db
-    export = in_database(commands, staging_db, "queues export", "-o", file)
-    restore_command = in_database(
+    export = format_db_command(commands, staging_db, "queues export", "-o", file)
+    restore_command = format_db_command(
         commands, db, "queues restore", file, "--source-db", str(staging_db), "--new-ids"
     )
     return (
@@ -188,11 +194,11 @@ def _bring_back(staging_db: int, live_db: int | None, commands: Commands) -> str
     )
 
 
-def _was_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
-    if names := sorted(_skipped(activity)):
+def _diagnose_skipped_writes(activity: ServerActivity, commands: Commands) -> Diagnosis:
+    if names := sorted(_get_skipped_names(activity)):
         what = "the server skipped writes in its append-only file at startup"
         evidence = (
-            f"ACL LOG shows that the default user was denied access to {listed(names, SHOWN)} "
+            f"ACL LOG shows that the default user was denied access to {format_list(names, MAX_NAMES_SHOWN)} "
             "while the file was loading"
         )
     else:
@@ -209,7 +215,7 @@ def _was_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
             "a backup."
         )
         advice = (
-            f"fix the default user's permissions. {ALLOW}\n"
+            f"fix the default user's permissions. {GRANT_ACCESS_ADVICE}\n"
             "Then reset the ACL log to clear this finding:\n"
             f"  {commands.redis('acl', 'log', 'reset')}"
         )
@@ -221,7 +227,7 @@ def _was_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
             "Stop your producers and workers, and copy the data directory\n"
             "Export the jobs that the server has now:\n"
             f"  {commands.sturdis('queues export', '-o', file)}\n"
-            f"{ALLOW}\n"
+            f"{GRANT_ACCESS_ADVICE}\n"
             "Restart the server, then add the exported jobs back:\n"
             f"  {commands.sturdis('queues restore', file, '--new-ids')}\n"
             "If job IDs were reused after the server skipped the writes, repair the queues:\n"
@@ -229,23 +235,25 @@ def _was_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
             "The newer job keeps a reused ID. The older job then exists only in your copy of the "
             "data directory"
         )
-    why = f"{CAUSE} Nearly all BullMQ writes are stored in the file as transactions. {effect}"
+    why = (
+        f"{CAUSE_MESSAGE} Nearly all BullMQ writes are stored in the file as transactions. {effect}"
+    )
     return Diagnosis(
         id="aof.skipped", severity=Severity.CRITICAL, what=what, seen=evidence, why=why, do=advice
     )
 
 
-def _will_be_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
+def _diagnose_restart_risk(activity: ServerActivity, commands: Commands) -> Diagnosis:
     return Diagnosis(
         id="aof.skipped",
         severity=Severity.CRITICAL,
         what="do not restart: the server would skip writes in its append-only file",
-        seen=f"the default user is not allowed to run {listed(activity.denied_to_default, SHOWN)} on "
+        seen=f"the default user is not allowed to run {format_list(activity.denied_to_default, MAX_NAMES_SHOWN)} on "
         "the queues' keys",
-        why=f"{CAUSE} Nearly all writes by BullMQ and `{sturdis()} queues` are stored in the file as "
+        why=f"{CAUSE_MESSAGE} Nearly all writes by BullMQ and `{sturdis()} queues` are stored in the file as "
         "transactions, so a restart would lose their changes since the last rewrite.",
         do="rewrite the append-only file to save the current data:\n"
         f"  {commands.redis('bgrewriteaof')}\n"
-        f"{ALLOW}\n"
+        f"{GRANT_ACCESS_ADVICE}\n"
         "Apply the same rules to the running server with ACL SETUSER",
     )

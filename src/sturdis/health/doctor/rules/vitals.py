@@ -4,28 +4,34 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise
 from statistics import median
 
-from sturdis.health.doctor.diagnosis import Concern, QueueState
-from sturdis.health.doctor.facts import BACKLOG_JOBS, QueueSamples, ServerActivity
-from sturdis.health.doctor.history import DAY, FEW, HOUR, History
+from sturdis.health.doctor.diagnosis import Concern, QueueTableRow
+from sturdis.health.doctor.facts import MIN_BACKLOG_JOBS, QueueSamples, ServerActivity
+from sturdis.health.doctor.history import DAY, HOUR, MIN_PATTERN_JOBS, RecentQueueHistory
 from sturdis.health.doctor.rules import client_errors, outcomes, trends
-from sturdis.health.doctor.rules.advice import jobs_are, sentences
+from sturdis.health.doctor.rules.advice import format_jobs_with_verb, join_sentences
 from sturdis.model.bullmq import bullmq_versions
 from sturdis.model.bullmq.bullmq_versions import Symptom
 from sturdis.model.bullmq.schedulers import Scheduler
-from sturdis.model.facts import Unseen
-from sturdis.text.units import counted, human_bytes, lasting, lasting_precisely, printable
+from sturdis.model.facts import Unavailable
+from sturdis.text.units import (
+    format_duration,
+    format_precise_duration,
+    human_bytes,
+    make_printable,
+    pluralize,
+)
 
-LARGE_BYTES = 100 << 10
+LARGE_FIELD_BYTES = 100 << 10
 """Threshold for an unusually large job field. At this size, 1,000 jobs use 100 MiB."""
 
-RATE_FACTOR = 2
+MAX_SCHEDULE_DRIFT_FACTOR = 2
 """A scheduler is flagged if its actual rate differs from its schedule by this factor."""
 
-NOTABLE_FAILURES, NOTABLE_PERCENT = 5, 5
+MIN_NOTABLE_FAILURES, MIN_NOTABLE_FAILURE_PERCENT = 5, 5
 """Minimum count and percentage of recent failures for a queue to need attention."""
 
 
-def unusual(
+def iter_unusual_facts(
     activity: ServerActivity, troubled: Collection[str] = (), failing: Collection[str] = ()
 ) -> Iterator[tuple[str, str]]:
     """Yield unusual observations about a server and its queues, for `Diagnoses.facts`.
@@ -33,61 +39,68 @@ def unusual(
     Some facts are omitted for queues in `troubled` or `failing`, because their findings already
     include them.
     """
-    for code, errors in client_errors.rising_counts(activity).items():
+    for code, errors in client_errors.describe_rising_errors(activity).items():
         fact = f"the server answered other clients with {errors}"
         if code == "ERR" and activity.get_counter_delta("total_connections_received"):
             fact += ". Before Redis 7.2, each new connection gets a harmless ERR for CLIENT SETINFO"
         yield "", fact
     for queue in activity.visible_queues:
-        facts = of_queue(
+        facts = iter_queue_facts(
             queue, has_finding=queue.name in troubled, is_failing=queue.name in failing
         )
         yield from ((queue.name, fact) for fact, is_unusual in facts if is_unusual)
         if queue.name not in troubled and _is_growing(queue):
             before, after = queue.before.waiting, queue.after.waiting
             yield queue.name, f"waiting jobs went from {before:,} to {after:,} during the sample"
-        yield from ((queue.name, bug) for bug in _matching_bugs(queue))
+        yield from ((queue.name, bug) for bug in _find_matching_bugs(queue))
 
 
-def of_queue(
+def iter_queue_facts(
     queue: QueueSamples, *, has_finding: bool = False, is_failing: bool = False
 ) -> Iterator[tuple[str, bool]]:
     """Yield each fact of a queue, and whether it is unusual."""
-    history = queue.history or History()
+    history = queue.history or RecentQueueHistory()
     if queue.is_stuck and not has_finding:  # A finding would already include this.
         waiting, active_seconds = max(queue.after.waiting, queue.after.held), queue.standstill.busy
         running = (
             ""
             if active_seconds is None
-            else f"the newest active job has run for {lasting(active_seconds)}"
+            else f"the newest active job has run for {format_duration(active_seconds)}"
         )
-        yield sentences(f"{jobs_are(waiting)} waiting, and none was picked up", running), True
+        yield (
+            join_sentences(
+                f"{format_jobs_with_verb(waiting)} waiting, and none was picked up", running
+            ),
+            True,
+        )
     job = max(history.jobs, key=lambda job: (job.stalls, job.starts - job.attempts), default=None)
     if job and (job.starts or job.stalls):
-        starts = f"was started {counted(job.starts, 'time')} and " if job.starts else ""
-        fact = f"job {printable(job.id)} {starts}stalled {counted(job.stalls, 'time')}"
+        starts = f"was started {pluralize(job.starts, 'time')} and " if job.starts else ""
+        fact = f"job {make_printable(job.id)} {starts}stalled {pluralize(job.stalls, 'time')}"
         yield fact, job.stalls > 0 and (job.started or 0) < DAY
-    if failures := outcomes.failures_of(queue):
+    if failures := outcomes.get_recent_failures(queue):
         age, failed_count = failures[0].age, queue.failed_jobs
-        fact = sentences(
-            f"{counted(failed_count, 'failed job is', 'failed jobs are')} stored"
+        fact = join_sentences(
+            f"{pluralize(failed_count, 'failed job is', 'failed jobs are')} stored"
             if failed_count
             else "",
-            f"the latest failure was {lasting(age)} ago",
-            outcomes.completed_since(history, age),
+            f"the latest failure was {format_duration(age)} ago",
+            outcomes.describe_later_completions(history, age),
         )
         yield fact, age < DAY and not is_failing
     if queue.largest:
         size, field, job_id = queue.largest
-        fact = f"the largest field is {field} of job {printable(job_id)} ({human_bytes(size)})"
-        yield fact, size >= LARGE_BYTES
+        fact = f"the largest field is {field} of job {make_printable(job_id)} ({human_bytes(size)})"
+        yield fact, size >= LARGE_FIELD_BYTES
     for scheduler, prefix in queue.schedulers:
-        yield _of_scheduler(scheduler, prefix, history)
+        yield _describe_scheduler(scheduler, prefix, history)
 
 
-def _of_scheduler(scheduler: Scheduler, prefix: str, history: History) -> tuple[str, bool]:
+def _describe_scheduler(
+    scheduler: Scheduler, prefix: str, history: RecentQueueHistory
+) -> tuple[str, bool]:
     pending = sum(job.id.startswith(prefix) for job in history.pending if job not in history.active)
-    fact = f"scheduler {scheduler} has {counted(pending, 'pending job')} in the sample"
+    fact = f"scheduler {scheduler} has {pluralize(pending, 'pending job')} in the sample"
     starts = {job.id: job.started for job in history.jobs if job.started is not None}
     starts |= {event.job: event.age for event in history.filter_events("active")}
     runs = {
@@ -95,12 +108,14 @@ def _of_scheduler(scheduler: Scheduler, prefix: str, history: History) -> tuple[
         for job, age in starts.items()
         if job.startswith(prefix) and (due := job.removeprefix(prefix)).isdecimal()
     }
-    if len(runs) < FEW:
+    if len(runs) < MIN_PATTERN_JOBS:
         return fact, pending > 1
     # Job IDs end with their scheduled time, so there is no need to parse cron patterns.
     actual, planned = _median_gap([*runs.values()]), scheduler.every / 1000 or _median_gap([*runs])
-    is_off = not planned / RATE_FACTOR <= actual <= planned * RATE_FACTOR
-    return f"{fact}, and has run every {lasting_precisely(actual)}", is_off or pending > 1
+    is_off = (
+        not planned / MAX_SCHEDULE_DRIFT_FACTOR <= actual <= planned * MAX_SCHEDULE_DRIFT_FACTOR
+    )
+    return f"{fact}, and has run every {format_precise_duration(actual)}", is_off or pending > 1
 
 
 def _median_gap(times: Sequence[float]) -> float:
@@ -108,21 +123,23 @@ def _median_gap(times: Sequence[float]) -> float:
 
 
 def _is_off_schedule(queue: QueueSamples) -> bool:
-    history = queue.history or History()
-    return any(_of_scheduler(*scheduler, history)[1] for scheduler in queue.schedulers)
+    history = queue.history or RecentQueueHistory()
+    return any(_describe_scheduler(*scheduler, history)[1] for scheduler in queue.schedulers)
 
 
 def _is_growing(queue: QueueSamples) -> bool:
     """Return whether the queue has an unexpected backlog that is growing."""
-    rates, after = trends.rates(queue), queue.after
+    rates, after = trends.compute_rates(queue), queue.after
     if rates is None or after.is_paused or queue.expected.allowed_wait is not None:
         return False
     return (
-        after.waiting >= BACKLOG_JOBS and after.waiting > queue.before.waiting and rates.is_growing
+        after.waiting >= MIN_BACKLOG_JOBS
+        and after.waiting > queue.before.waiting
+        and rates.is_growing
     )
 
 
-def _matching_bugs(queue: QueueSamples) -> Iterator[str]:
+def _find_matching_bugs(queue: QueueSamples) -> Iterator[str]:
     """Yield the known bugs in the queue's BullMQ version that match its symptoms."""
     is_limited = queue.before.is_limited or bool(queue.history and queue.history.limits.used)
     symptoms = {
@@ -131,45 +148,48 @@ def _matching_bugs(queue: QueueSamples) -> Iterator[str]:
     }
     version = queue.after.release if queue.after.major else ""
     for symptom in filter(symptoms.get, symptoms):
-        for bug in bullmq_versions.with_symptom(version, symptom):
+        for bug in bullmq_versions.find_bugs_by_symptom(version, symptom):
             yield (
                 f"BullMQ {version} has a known bug that could explain this: {bug.what} "
                 f"({bug.reference}). Upgrade to {bug.better} or later"
             )
 
 
-def concerns(activity: ServerActivity) -> Iterator[Concern]:
+def iter_queue_concerns(activity: ServerActivity) -> Iterator[Concern]:
     """Yield concerns for queues that look unhealthy, even if they have no finding."""
     for queue in activity.visible_queues:
-        history = queue.history or History()
+        history = queue.history or RecentQueueHistory()
         longest_run = max((job.started or 0 for job in history.active), default=0)
         statuses = {
             "failures": _has_many_failures(queue),
             "stalls": min(history.stalls.values(), default=HOUR) < HOUR,
             "backlog": _is_growing(queue),
-            "long jobs": longest_run >= trends.UNUSUAL_SECONDS and len(history.durations) < FEW,
+            "long jobs": longest_run >= trends.LONG_JOB_NOTE_SECONDS
+            and len(history.durations) < MIN_PATTERN_JOBS,
             "off schedule": _is_off_schedule(queue),
         }
         yield from (Concern(queue.name, status) for status in filter(statuses.get, statuses))
 
 
 def _has_many_failures(queue: QueueSamples) -> bool:
-    stats = outcomes.failure_share(queue)
-    if stats is None or stats.last >= HOUR or outcomes.has_stopped(queue, stats):
+    stats = outcomes.compute_failure_stats(queue)
+    if stats is None or stats.last >= HOUR or outcomes.has_stopped_failing(queue, stats):
         return False
-    has_enough_failures = stats.failed >= NOTABLE_FAILURES or 2 * stats.failed >= stats.finished
-    return has_enough_failures and 100 * stats.failed >= NOTABLE_PERCENT * stats.finished
+    has_enough_failures = stats.failed >= MIN_NOTABLE_FAILURES or 2 * stats.failed >= stats.finished
+    return (
+        has_enough_failures and 100 * stats.failed >= MIN_NOTABLE_FAILURE_PERCENT * stats.finished
+    )
 
 
-def states(activity: ServerActivity) -> Iterator[QueueState]:
+def iter_queue_rows(activity: ServerActivity) -> Iterator[QueueTableRow]:
     """Yield a table row for each queue, including queues that have workers but no keys."""
     are_workers_hidden = (
-        isinstance(activity.clients, Unseen) or activity.after.get("role") == "slave"
+        isinstance(activity.clients, Unavailable) or activity.after.get("role") == "slave"
     )
     for queue in activity.visible_queues:
         workers, counts = len(activity.get_workers(queue.queue)), queue.after.counts
         is_unknown = are_workers_hidden or (activity.nameless_workers and not workers)
-        yield QueueState(
+        yield QueueTableRow(
             queue.queue,
             waiting=queue.after.waiting + counts.get("paused", 0),
             active=counts.get("active", 0),
@@ -177,25 +197,25 @@ def states(activity: ServerActivity) -> Iterator[QueueState]:
             failed=queue.failed_jobs,
             workers=None if is_unknown else workers,
             is_paused=queue.after.is_paused,
-            last_completion=last_completion([queue]),
+            last_completion=get_last_completion_age([queue]),
         )
-    if activity.coverage.is_complete and not isinstance(activity.queues, Unseen):
+    if activity.coverage.is_complete and not isinstance(activity.queues, Unavailable):
         existing_queues = {queue.queue for queue in activity.queues}
         for name in (name for name in activity.queues_with_workers if name not in existing_queues):
-            yield QueueState(name, workers=len(activity.get_workers(name)))
+            yield QueueTableRow(name, workers=len(activity.get_workers(name)))
 
 
-def doubtful(activity: ServerActivity) -> Iterator[str]:
+def find_possibly_stuck_queues(activity: ServerActivity) -> Iterator[str]:
     """Yield the queues that appear stuck, but not for long enough to report a finding."""
     for queue in activity.visible_queues:
         has_worker = activity.get_workers(queue.queue) or activity.nameless_workers
         lacks_workers = queue.is_stuck and not (has_worker or queue.after.is_paused)
-        lacks_workers &= not isinstance(activity.clients, Unseen)
+        lacks_workers &= not isinstance(activity.clients, Unavailable)
         if (queue.may_be_hung or lacks_workers) and queue.expected.allowed_wait is None:
             yield queue.name
 
 
-def last_completion(queues: Sequence[QueueSamples]) -> float | None:
+def get_last_completion_age(queues: Sequence[QueueSamples]) -> float | None:
     """Return the seconds since a job of any queue completed; None if none was seen."""
     ages = [age for queue in queues if queue.history for age in queue.history.completions]
     ages += [

@@ -4,28 +4,38 @@ import math
 
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
-from sturdis.health.doctor.history import Limits
+from sturdis.health.doctor.history import QueueLimits
 from sturdis.health.doctor.rules import memory, workers
-from sturdis.health.doctor.rules.advice import jobs_are, on_key, queue_task, since
+from sturdis.health.doctor.rules.advice import (
+    age_to_timestamp,
+    format_jobs_with_verb,
+    format_key_command,
+    queue_command,
+)
 from sturdis.health.doctor.rules.workers import (
-    CHECK_SECONDS,
-    NOT_NOW,
-    RECONNECT_SECONDS,
-    WORKERS_SHOWN,
+    FREE_MEMORY_FIRST_ADVICE,
+    MAX_RECONNECT_SECONDS,
+    MAX_WORKERS_SHOWN,
+    STALLED_INTERVAL_SECONDS,
 )
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
-from sturdis.text.units import counted, lasting
+from sturdis.text.units import format_duration, pluralize
 
 __all__ = [
-    "CHECK_SECONDS", "LONG_SECONDS", "NOT_NOW", "RECONNECT_SECONDS", "WORKERS_SHOWN", "explain",
+    "FREE_MEMORY_FIRST_ADVICE",
+    "LONG_WAIT_SECONDS",
+    "MAX_RECONNECT_SECONDS",
+    "MAX_WORKERS_SHOWN",
+    "STALLED_INTERVAL_SECONDS",
+    "diagnose_waiting_jobs",
 ]  # fmt: skip
 
-LONG_SECONDS = 600
+LONG_WAIT_SECONDS = 600
 """How long a rate limit or busy workers may block jobs before a note becomes a finding."""
 
 
-def explain(
+def diagnose_waiting_jobs(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str | None:
     """Explain why a queue's jobs are not being picked up.
@@ -34,7 +44,7 @@ def explain(
         A diagnosis, a note if the wait may be intentional, or None if the queue is not stuck.
     """
     if not queue.is_stuck or queue.after.is_paused:
-        return _paused(queue, activity, commands) if queue.is_stuck else None
+        return _diagnose_paused_queue(queue, activity, commands) if queue.is_stuck else None
     worker_clients, times = activity.get_workers(queue.queue), queue.standstill
     has_workers = bool(worker_clients) or times.checked is not None
     can_evict = activity.after.get("maxmemory_policy", "").startswith("allkeys")  # No OOM errors
@@ -45,20 +55,20 @@ def explain(
         and memory.is_full(activity)
         and not can_evict
     ):
-        return _refused(queue, activity)
-    limit = _rate_limit(queue)
+        return _diagnose_memory_full(queue, activity)
+    limit = _get_rate_limit_ttl(queue)
     if limit is not None and has_workers and queue.history and queue.history.limits.is_reached:
-        return _limited(queue, limit, activity, commands)
-    if queue.is_at_concurrency and (has_workers or _may_be_served(queue, activity)):
-        return _maxed(queue, activity, commands)
+        return _diagnose_rate_limit(queue, limit, activity, commands)
+    if queue.is_at_concurrency and (has_workers or _may_have_unnamed_worker(queue, activity)):
+        return _diagnose_concurrency_limit(queue, activity, commands)
     if _is_busy(queue, activity):
-        return _busy(queue, activity, commands)
+        return _diagnose_busy_workers(queue, activity, commands)
     if limit is not None and has_workers:
-        return _limited(queue, limit, activity, commands)
-    return workers.explain(queue, activity, commands)
+        return _diagnose_rate_limit(queue, limit, activity, commands)
+    return workers.diagnose_workers(queue, activity, commands)
 
 
-def _rate_limit(queue: QueueSamples) -> float | None:
+def _get_rate_limit_ttl(queue: QueueSamples) -> float | None:
     """Return the seconds until the limiter's window ends. BullMQ ignores a key without expiry."""
     seconds = queue.standstill.limited
     if seconds is None and queue.before.is_limited and not queue.after.is_limited:
@@ -66,7 +76,7 @@ def _rate_limit(queue: QueueSamples) -> float | None:
     return None if seconds == math.inf else seconds
 
 
-def _may_be_served(queue: QueueSamples, activity: ServerActivity) -> bool:
+def _may_have_unnamed_worker(queue: QueueSamples, activity: ServerActivity) -> bool:
     """Return whether a job may be locked by a worker with an unnamed connection."""
     is_unknown = queue.after.active is None or activity.has_unnamed_clients
     return queue.after.is_processing and is_unknown
@@ -76,7 +86,7 @@ def _is_busy(queue: QueueSamples, activity: ServerActivity) -> bool:
     """Return whether all workers are busy. A worker with a free slot is in a blocking read."""
     worker_clients = activity.get_workers(queue.queue)
     if not worker_clients:
-        return _may_be_served(queue, activity)
+        return _may_have_unnamed_worker(queue, activity)
     is_free = queue.history is not None and any(worker.is_blocked for worker in worker_clients)
     if queue.after.is_processing:
         return not is_free
@@ -84,14 +94,16 @@ def _is_busy(queue: QueueSamples, activity: ServerActivity) -> bool:
     return bool(queue.after.active) and not any(worker.is_blocked for worker in worker_clients)
 
 
-STOP_ONE_WORKER = (
+PAUSE_ON_SHUTDOWN_WARNING = (
     "If a shutdown handler calls queue.pause(), the next deployment will pause all workers again"
 )
 
 
-def _paused(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
-    waited, stuck_seconds = queue.standstill.waited, workers.unserved_for(queue)
-    oldest = f". The next job in line was added {lasting(waited)} ago" if waited else ""
+def _diagnose_paused_queue(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Diagnosis:
+    waited, stuck_seconds = queue.standstill.waited, workers.get_stuck_seconds(queue)
+    oldest = f". The next job in line was added {format_duration(waited)} ago" if waited else ""
     # The pause event may be missing: Bull records no events, and BullMQ trims them.
     pauses = queue.history.filter_events("paused") if queue.history else []
     paused_seconds = (
@@ -111,41 +123,41 @@ def _paused(queue: QueueSamples, activity: ServerActivity, commands: Commands) -
     )
     return Diagnosis(
         id="queue.paused",
-        severity=Severity.CRITICAL if (stuck_seconds or 0) >= LONG_SECONDS else Severity.MINOR,
+        severity=Severity.CRITICAL if (stuck_seconds or 0) >= LONG_WAIT_SECONDS else Severity.MINOR,
         what="jobs are waiting in a paused queue",
-        seen=f"{queue.name}: {jobs_are(queue.after.held)} waiting{oldest}",
+        seen=f"{queue.name}: {format_jobs_with_verb(queue.after.held)} waiting{oldest}",
         why=f"{cause}. It stays paused until you resume it, even if the workers or the server restart.",
         do="if the pause is no longer needed, resume the queue:\n"
-        f"  {queue_task(commands, 'resume', queue.queue)}"
-        + ("" if paused_by else f"\n{STOP_ONE_WORKER}. {close_advice}"),
-        since=since(activity, paused_seconds),
+        f"  {queue_command(commands, 'resume', queue.queue)}"
+        + ("" if paused_by else f"\n{PAUSE_ON_SHUTDOWN_WARNING}. {close_advice}"),
+        since=age_to_timestamp(activity, paused_seconds),
         now=True,
     )
 
 
-def _refused(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
+def _diagnose_memory_full(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
     return Diagnosis(
         id="workers.refused",
         severity=Severity.CRITICAL,
         what="workers cannot pick up jobs because memory is full",
-        seen=f"{workers.standstill(queue, activity)}. Memory in use: {memory.used(activity)}",
+        seen=f"{workers.describe_stuck_queue(queue, activity)}. Memory in use: {memory.format_usage(activity)}",
         why="Picking up a job requires a write, and Redis refuses writes when it reaches maxmemory.",
-        do=NOT_NOW,
-        since=since(activity, workers.unserved_for(queue)),
+        do=FREE_MEMORY_FIRST_ADVICE,
+        since=age_to_timestamp(activity, workers.get_stuck_seconds(queue)),
     )
 
 
-HANGS = (
+HANG_CAUSES_MESSAGE = (
     "they may be stuck on a request without a timeout, on a promise that never settles, or on "
     "another job in the same queue"
 )
 
-FREE_SLOTS = (
+FREE_SLOTS_HINT = (
     "If the workers' total concurrency is higher than the number of active jobs, the workers are "
     "stuck and need a restart"
 )
 
-RESTART = (
+STUCK_JOBS_ADVICE = (
     "If the jobs are stuck, restart the workers. The jobs will stall and then run again, unless "
     "they exceed maxStalledCount (1 by default, 0 in n8n)\n"
     "Add a timeout to the processor, so that a job cannot hang forever"
@@ -153,21 +165,25 @@ RESTART = (
 """Advice about active jobs that never finish."""
 
 
-def _maxed(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis | str:
+def _diagnose_concurrency_limit(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Diagnosis | str:
     worker_clients = activity.get_workers(queue.queue)
     limit, active_seconds = (
         queue.history.limits.concurrency if queue.history else 0,
         queue.standstill.busy,
     )
     evidence = (
-        f"{queue.name}: {jobs_are(queue.after.waiting)} waiting because the queue has reached its "
+        f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting because the queue has reached its "
         f"global concurrency limit of {limit}"
     )
     if active_seconds is not None:
-        evidence += f". The most recent active job was picked up {lasting(active_seconds)} ago"
+        evidence += (
+            f". The most recent active job was picked up {format_duration(active_seconds)} ago"
+        )
     if free_workers := sum(worker.is_blocked for worker in worker_clients):
         evidence += f". Workers with free slots: {free_workers} of {len(worker_clients)}"
-    if active_seconds is None or active_seconds < LONG_SECONDS:
+    if active_seconds is None or active_seconds < LONG_WAIT_SECONDS:
         return evidence
     return Diagnosis(
         id="queue.concurrency",
@@ -178,30 +194,32 @@ def _maxed(queue: QueueSamples, activity: ServerActivity, commands: Commands) ->
         "adding workers does not help. The limit is stored in Redis, and stays in effect after "
         "you remove the call from your code.",
         do="list the active jobs:\n"
-        f"  {_find_active(queue, commands)}\n"
-        f"{RESTART}\n"
+        f"  {_format_find_active_command(queue, commands)}\n"
+        f"{STUCK_JOBS_ADVICE}\n"
         "If the jobs are expected to take this long, increase the limit or call "
         "queue.removeGlobalConcurrency()",
-        since=since(activity, min(active_seconds, queue.standstill.waited or active_seconds)),
+        since=age_to_timestamp(
+            activity, min(active_seconds, queue.standstill.waited or active_seconds)
+        ),
     )
 
 
-def _find_active(queue: QueueSamples, commands: Commands) -> str:
-    return queue_task(commands, "find", queue.queue, "--state", "active")
+def _format_find_active_command(queue: QueueSamples, commands: Commands) -> str:
+    return queue_command(commands, "find", queue.queue, "--state", "active")
 
 
-CALL_DONE = (
+CALL_DONE_ADVICE = (
     "No completed job was found. If the processor takes a second parameter, Bull waits for "
     "done() to be called, even in an async function. Call done(), or remove that parameter"
 )
 
 
-def _may_lack_done(queue: QueueSamples) -> bool:
+def _may_be_missing_done_call(queue: QueueSamples) -> bool:
     after = queue.after
     return after.is_bull and after.is_processing and not after.counts.get("completed")
 
 
-def _busy(
+def _diagnose_busy_workers(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str | None:
     worker_clients = activity.get_workers(queue.queue)
@@ -209,22 +227,24 @@ def _busy(
     if times.busy is None:
         return None
     evidence = (
-        f"{queue.name}: {jobs_are(queue.after.waiting)} waiting while the workers are busy with "
-        f"{counted(active, 'active job')}. The most recent active job was picked up "
-        f"{lasting(times.busy)} ago"
+        f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting while the workers are busy with "
+        f"{pluralize(active, 'active job')}. The most recent active job was picked up "
+        f"{format_duration(times.busy)} ago"
     )
     if not worker_clients:
         evidence += (
             ". No connection is identified as a worker, so the workers may have just stopped"
         )
-    done_advice = f"{CALL_DONE}\n" if _may_lack_done(queue) else ""
+    done_advice = f"{CALL_DONE_ADVICE}\n" if _may_be_missing_done_call(queue) else ""
     hang_causes = (
-        f"{HANGS}. The processor may also never call done()" if queue.after.is_bull else HANGS
+        f"{HANG_CAUSES_MESSAGE}. The processor may also never call done()"
+        if queue.after.is_bull
+        else HANG_CAUSES_MESSAGE
     )
-    if times.busy < LONG_SECONDS:
+    if times.busy < LONG_WAIT_SECONDS:
         return (
             f"{evidence}.\n"
-            f"{done_advice}If the active jobs should have finished by now, {hang_causes}. {FREE_SLOTS}"
+            f"{done_advice}If the active jobs should have finished by now, {hang_causes}. {FREE_SLOTS_HINT}"
         )
     return Diagnosis(
         id="workers.busy",
@@ -233,7 +253,7 @@ def _busy(
         seen=evidence,
         why=(
             "The active jobs still hold their locks. If they are not expected to take this long, "
-            f"{hang_causes}. {FREE_SLOTS}."
+            f"{hang_causes}. {FREE_SLOTS_HINT}."
         )
         if queue.after.is_processing
         else (
@@ -241,17 +261,17 @@ def _busy(
             "workers are either blocked by CPU-intensive code or stuck."
         ),
         do="list the active jobs:\n"
-        f"  {_find_active(queue, commands)}\n"
-        f"{done_advice}{RESTART}\n"
+        f"  {_format_find_active_command(queue, commands)}\n"
+        f"{done_advice}{STUCK_JOBS_ADVICE}\n"
         "If the jobs are expected to take this long, run more workers or increase their "
         "concurrency",
-        since=since(activity, min(times.busy, times.waited or times.busy)),
+        since=age_to_timestamp(activity, min(times.busy, times.waited or times.busy)),
     )
 
 
-def limit_option(queue: QueueSamples) -> str:
+def describe_rate_limit_source(queue: QueueSamples) -> str:
     """Return the option or call with which the application sets this queue's rate limit."""
-    limits = queue.history.limits if queue.history else Limits()
+    limits = queue.history.limits if queue.history else QueueLimits()
     if limits.is_manual:
         return "rateLimit()"
     if limits.rate:
@@ -260,13 +280,13 @@ def limit_option(queue: QueueSamples) -> str:
     return f"the {owner} limiter option"
 
 
-def _limited(
+def _diagnose_rate_limit(
     queue: QueueSamples, seconds: float, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str:
-    limits = queue.history.limits if queue.history else Limits()
+    limits = queue.history.limits if queue.history else QueueLimits()
     evidence = (
-        f"{queue.name}: {jobs_are(queue.after.waiting)} waiting for the rate limit, which expires "
-        f"in {lasting(seconds)}"
+        f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting for the rate limit, which expires "
+        f"in {format_duration(seconds)}"
     )
     why = "The queue has processed as many jobs as its limiter allows in the current time window."
     if limits.is_manual:
@@ -276,10 +296,10 @@ def _limited(
             "a timestamp."
         )
     elif limits.used:
-        evidence += f" ({counted(limits.used, 'job')} in the current window)"
-    if seconds < LONG_SECONDS:
+        evidence += f" ({pluralize(limits.used, 'job')} in the current window)"
+    if seconds < LONG_WAIT_SECONDS:
         return evidence
-    clear_command = on_key(commands, queue.queue, "del", "limiter")
+    clear_command = format_key_command(commands, queue.queue, "del", "limiter")
     return Diagnosis(
         id="queue.limited",
         severity=Severity.MINOR,
@@ -289,7 +309,7 @@ def _limited(
         do="if this is not intended, clear the current limit:\n"
         f"  {clear_command}\n"
         "Then restart the workers that remain idle\n"
-        f"Your application sets the limit with {limit_option(queue)}, so change it there too",
-        since=since(activity, workers.unserved_for(queue)),
+        f"Your application sets the limit with {describe_rate_limit_source(queue)}, so change it there too",
+        since=age_to_timestamp(activity, workers.get_stuck_seconds(queue)),
         now=True,
     )

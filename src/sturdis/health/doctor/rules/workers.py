@@ -4,79 +4,84 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.health.doctor.clients import Library, library_of, of_connections
-from sturdis.health.doctor.diagnosis import OTHERWISE, Diagnosis
-from sturdis.health.doctor.facts import Client, QueueSamples, ServerActivity
-from sturdis.health.doctor.history import History
+from sturdis.health.doctor.clients import ClientLibrary, detect_common_client, detect_library
+from sturdis.health.doctor.diagnosis import FALLBACK_STEPS_HEADING, Diagnosis
+from sturdis.health.doctor.facts import ClientConnection, QueueSamples, ServerActivity
+from sturdis.health.doctor.history import RecentQueueHistory
 from sturdis.health.doctor.rules import connections, crashes, memory
 from sturdis.health.doctor.rules.advice import (
-    SHOWN,
-    jobs_are,
-    likely,
-    possible,
-    sentences,
-    since,
-    some,
-    steps,
+    MAX_IDS_SHOWN,
+    age_to_timestamp,
+    format_ids,
+    format_jobs_with_verb,
+    format_likely_cause,
+    format_possible_causes,
+    join_sentences,
+    join_steps,
 )
-from sturdis.health.doctor.rules.connections import POLL_SECONDS
+from sturdis.health.doctor.rules.connections import MAX_BLOCKING_READ_SECONDS
 from sturdis.model.bullmq import bullmq_versions, suggest
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
-from sturdis.text.units import counted, lasting
+from sturdis.text.units import format_duration, pluralize
 
-CHECK_SECONDS = 30
+STALLED_INTERVAL_SECONDS = 30
 """The default `stalledInterval`: the time between checks for stalled jobs."""
 
-RECONNECT_SECONDS = 20
+MAX_RECONNECT_SECONDS = 20
 """BullMQ's longest delay between two attempts to reconnect."""
 
-CLOCK_SECONDS = 90
+MIN_CLOCK_SKEW_SECONDS = 90
 """Minimum clock skew between a client and the server that is reported."""
 
-SPELLINGS = 20
+MAX_SPELLING_CANDIDATES = 20
 """Maximum number of queue names checked for a misspelling, since fuzzy matching is slow."""
 
-WORKERS_SHOWN = 3
+MAX_WORKERS_SHOWN = 3
 """Maximum number of connections listed in a message."""
 
-NO_WORKER = "jobs are waiting, but no worker is connected"
+NO_WORKER_MESSAGE = "jobs are waiting, but no worker is connected"
 
-ONLY_PRODUCERS = "the workers have stopped, and these connections are producers, as in Bull 3"
+ONLY_PRODUCERS_CAUSE = "the workers have stopped, and these connections are producers, as in Bull 3"
 
-NEVER_RUN = "run() was never called (autorun: false)"
+NEVER_STARTED_CAUSE = "run() was never called (autorun: false)"
 
-KEEP_ALIVE = "keep the server's tcp-keepalive below the idle timeout of any NAT or firewall"
+KEEPALIVE_ADVICE = "keep the server's tcp-keepalive below the idle timeout of any NAT or firewall"
 
-RESTART_SAFELY = "restart the workers. The waiting jobs are not affected"
+RESTART_WORKERS_ADVICE = "restart the workers. The waiting jobs are not affected"
 
-CRASH_LOOP = "the workers keep crashing and restarting"
+CRASH_LOOP_CAUSE = "the workers keep crashing and restarting"
 
-NOT_NOW = (
+FREE_MEMORY_FIRST_ADVICE = (
     "free memory first (see the memory.used finding). A worker that starts now cannot pick up "
     "jobs, and retries in a loop"
 )
 """Advice about workers while memory is full."""
 
 
-def standstill(queue: QueueSamples, activity: ServerActivity) -> str:
+def describe_stuck_queue(queue: QueueSamples, activity: ServerActivity) -> str:
     """Describe the evidence that jobs are waiting but not being fetched."""
-    waiting, finished = f"{jobs_are(queue.after.waiting)} waiting", _last_finished(queue)
+    waiting, finished = (
+        f"{format_jobs_with_verb(queue.after.waiting)} waiting",
+        _get_last_finish_age(queue),
+    )
     if queue.after.due:
         waiting += f" ({queue.after.due:,} delayed and overdue)"
     if queue.standstill.waited:
-        waiting += f", and the next in line was added {lasting(queue.standstill.waited)} ago"
-    return f"{queue.name}: " + sentences(
+        waiting += (
+            f", and the next in line was added {format_duration(queue.standstill.waited)} ago"
+        )
+    return f"{queue.name}: " + join_sentences(
         waiting,
         f"no job was picked up during a {activity.seconds:.1f}s sample",
-        "" if finished is None else f"the last job finished {lasting(finished)} ago",
+        "" if finished is None else f"the last job finished {format_duration(finished)} ago",
     )
 
 
-def _last_finished(queue: QueueSamples) -> float | None:
+def _get_last_finish_age(queue: QueueSamples) -> float | None:
     """Return the seconds since a job last finished, or None if auto-removal may hide one."""
-    history, retained_age = queue.history or History(), queue.standstill.finished
+    history, retained_age = queue.history or RecentQueueHistory(), queue.standstill.finished
     if finish_events := history.filter_events("completed", "failed"):
         return max(
             0,
@@ -88,17 +93,19 @@ def _last_finished(queue: QueueSamples) -> float | None:
     return retained_age if all(job.is_kept for job in jobs) else None
 
 
-def explain(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis | str:
+def diagnose_workers(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Diagnosis | str:
     """Return a diagnosis or note on why no worker fetches the jobs that are ready."""
-    finding = _explain(queue, activity, commands)
+    finding = _diagnose_workers(queue, activity, commands)
     if isinstance(finding, str):
         return finding
-    return replace(finding, since=since(activity, unserved_for(queue)))
+    return replace(finding, since=age_to_timestamp(activity, get_stuck_seconds(queue)))
 
 
-def unserved_for(queue: QueueSamples) -> float | None:
+def get_stuck_seconds(queue: QueueSamples) -> float | None:
     """Return how many seconds jobs have waited without any being fetched, or None."""
-    times, history = queue.standstill, queue.history or History()
+    times, history = queue.standstill, queue.history or RecentQueueHistory()
     # A job with a delay was added long before it began to wait.
     ready = max((job.wait_seconds for job in history.waiting), default=times.waited)
     waited = max(ready, history.overdue_seconds)
@@ -106,39 +113,47 @@ def unserved_for(queue: QueueSamples) -> float | None:
     return min((waited, *ages)) if waited > 0 else None
 
 
-def _explain(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis | str:
+def _diagnose_workers(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Diagnosis | str:
     workers = activity.get_workers(queue.queue)
-    if _lacks_scheduler(queue, activity):
-        return _no_scheduler(queue, activity)
-    if workers and (replica := connections.former_master(queue, activity)):
-        return _on_former_master(queue, activity, replica)
+    if _is_scheduler_missing(queue, activity):
+        return _diagnose_missing_scheduler(queue, activity)
+    if workers and (replica := connections.describe_missed_failover(queue, activity)):
+        return _diagnose_missed_failover(queue, activity, replica)
     if any(worker.is_blocked for worker in workers):
-        return _not_woken(queue, activity, commands) or _idle(queue, activity, commands)
+        return _diagnose_missed_wakeup(queue, activity, commands) or _diagnose_idle_workers(
+            queue, activity, commands
+        )
     if workers:
-        return _silent(queue, activity) or _idle(queue, activity, commands)
-    return _unconnected(queue, activity, commands)
+        return _diagnose_silent_workers(queue, activity) or _diagnose_idle_workers(
+            queue, activity, commands
+        )
+    return _diagnose_disconnected(queue, activity, commands)
 
 
-def _unconnected(
+def _diagnose_disconnected(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str:
     """Explain waiting jobs when CLIENT LIST shows no worker of their queue."""
     uptime = activity.get_info_number("uptime_in_seconds")
-    is_ignored = _ignores_jobs(queue)
-    may_reconnect = 0 < uptime <= RECONNECT_SECONDS and not (
-        is_ignored and _defects(queue, activity)
+    is_ignored = _is_ignoring_jobs(queue)
+    may_reconnect = 0 < uptime <= MAX_RECONNECT_SECONDS and not (
+        is_ignored and _find_known_bugs(queue, activity)
     )
     if queue.standstill.checked is not None and may_reconnect:
         return (
-            f"{queue.name}: {jobs_are(queue.after.waiting)} waiting. The server restarted "
-            f"{uptime}s ago, and workers can take {RECONNECT_SECONDS}s to reconnect"
+            f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting. The server restarted "
+            f"{uptime}s ago, and workers can take {MAX_RECONNECT_SECONDS}s to reconnect"
         )
     if is_ignored:
-        return _idle(queue, activity, commands)
-    return _elsewhere(queue, activity) or _none(queue, activity, commands)
+        return _diagnose_idle_workers(queue, activity, commands)
+    return _diagnose_queue_mismatch(queue, activity) or _diagnose_no_workers(
+        queue, activity, commands
+    )
 
 
-def _ignores_jobs(queue: QueueSamples) -> bool:
+def _is_ignoring_jobs(queue: QueueSamples) -> bool:
     """Return whether a worker ran a stalled check while jobs waited, but fetched none.
 
     The `stalled-check` key alone is not proof, because it outlives a killed worker by up to 30s.
@@ -152,30 +167,36 @@ def _ignores_jobs(queue: QueueSamples) -> bool:
     )
 
 
-def _only_overdue(queue: QueueSamples) -> bool:
+def _has_only_overdue_jobs(queue: QueueSamples) -> bool:
     return queue.after.waiting == queue.after.due
 
 
-def _lacks_scheduler(queue: QueueSamples, activity: ServerActivity) -> bool:
-    if queue.history is None or not queue.history.needs_scheduler or not _only_overdue(queue):
+def _is_scheduler_missing(queue: QueueSamples, activity: ServerActivity) -> bool:
+    if (
+        queue.history is None
+        or not queue.history.needs_scheduler
+        or not _has_only_overdue_jobs(queue)
+    ):
         return False
     names = (f"{name}:qs" for name in queue.queue.worker_names)
     return bool(activity.get_workers(queue.queue)) and not any(map(activity.workers.get, names))
 
 
-def _no_scheduler(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
+def _diagnose_missing_scheduler(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
     return Diagnosis(
         id="workers.scheduler",
         severity=Severity.CRITICAL,
         what="delayed jobs are overdue, and no QueueScheduler is connected",
-        seen=sentences(standstill(queue, activity), "the queue has the delay stream of BullMQ 1"),
+        seen=join_sentences(
+            describe_stuck_queue(queue, activity), "the queue has the delay stream of BullMQ 1"
+        ),
         why="In BullMQ 1, only a QueueScheduler promotes delayed, repeatable, rate-limited and retried "
         "jobs, and recovers stalled jobs. Since BullMQ 2, workers do that themselves.",
         do="run `new QueueScheduler(name, {connection})` for the queue, or upgrade BullMQ",
     )
 
 
-def _not_woken(
+def _diagnose_missed_wakeup(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str | None:
     """Explain why workers stay blocked although jobs are waiting; None if no cause is evident."""
@@ -184,13 +205,13 @@ def _not_woken(
         return None
     blocked = [worker for worker in activity.get_workers(queue.queue) if worker.is_blocked]
     is_blocked_on_list = all(worker.command != "bzpopmin" for worker in blocked)
-    evidence = sentences(standstill(queue, activity), _connections(blocked))
-    if _only_overdue(queue):
-        return _late_clock(queue, evidence, commands)
+    evidence = join_sentences(describe_stuck_queue(queue, activity), _describe_connections(blocked))
+    if _has_only_overdue_jobs(queue):
+        return _diagnose_slow_clock(queue, evidence, commands)
     if counts.get("waiting") if is_blocked_on_list else history.has_marker:
-        return _other_keys(evidence, library_of(queue, activity))
+        return _diagnose_key_prefix(evidence, detect_library(queue, activity))
     min_idle = min(worker.idle for worker in blocked)
-    if max(min_idle, queue.standstill.waited) < POLL_SECONDS:
+    if max(min_idle, queue.standstill.waited) < MAX_BLOCKING_READ_SECONDS:
         return (
             f"{evidence}. Nothing woke the workers, so they will pick up jobs after their "
             "drainDelay (5s by default)"
@@ -201,7 +222,7 @@ def _not_woken(
             "introduced. The workers wait only on the waiting list, like workers of Bull and of "
             "BullMQ 1 to 3, and never see these jobs."
         )
-    elif min_idle >= POLL_SECONDS:
+    elif min_idle >= MAX_BLOCKING_READ_SECONDS:
         why = (
             "The producer did not set the marker that wakes workers, so they sleep until their "
             "drainDelay is over. Bull and BullMQ 1 to 4 do not set that marker."
@@ -219,7 +240,7 @@ def _not_woken(
     )
 
 
-def _other_keys(evidence: str, library: Library) -> Diagnosis:
+def _diagnose_key_prefix(evidence: str, library: ClientLibrary) -> Diagnosis:
     option = "the ioredis keyPrefix option" if library.may_be_ioredis else "the client's key prefix"
     return Diagnosis(
         id="workers.prefix",
@@ -233,7 +254,9 @@ def _other_keys(evidence: str, library: Library) -> Diagnosis:
     )
 
 
-def _late_clock(queue: QueueSamples, evidence: str, commands: Commands) -> Diagnosis | None:
+def _diagnose_slow_clock(
+    queue: QueueSamples, evidence: str, commands: Commands
+) -> Diagnosis | None:
     """Diagnose a slow worker clock from a fresh `stalled-check` key with an old timestamp."""
     check_age, check_ttl = (
         queue.history.checked if queue.history else None,
@@ -242,15 +265,15 @@ def _late_clock(queue: QueueSamples, evidence: str, commands: Commands) -> Diagn
     if (
         check_age is None
         or check_ttl is None
-        or check_ttl > CHECK_SECONDS
-        or check_age < CLOCK_SECONDS
+        or check_ttl > STALLED_INTERVAL_SECONDS
+        or check_age < MIN_CLOCK_SKEW_SECONDS
     ):
         return None
     return Diagnosis(
         id="workers.clock",
         severity=Severity.SERIOUS,
         what="delayed jobs are overdue, and a worker's clock seems to be behind",
-        seen=f"{evidence}. A worker's current check for stalled jobs is dated {lasting(check_age)} ago",
+        seen=f"{evidence}. A worker's current check for stalled jobs is dated {format_duration(check_age)} ago",
         why="Workers use their own clock to decide whether a delayed job is due. Unless "
         "stalledInterval is that long, this worker's clock is behind the server's.",
         do="synchronize the clocks of your workers and the Redis server with NTP\n"
@@ -258,47 +281,55 @@ def _late_clock(queue: QueueSamples, evidence: str, commands: Commands) -> Diagn
     )
 
 
-def _defects(queue: QueueSamples, activity: ServerActivity) -> Sequence[bullmq_versions.Defect]:
-    return bullmq_versions.defects(queue.after.release, by_sentinels=activity.has_sentinels)
+def _find_known_bugs(
+    queue: QueueSamples, activity: ServerActivity
+) -> Sequence[bullmq_versions.BullmqBug]:
+    return bullmq_versions.find_worker_hang_bugs(
+        queue.after.release, by_sentinels=activity.has_sentinels
+    )
 
 
-def _defect_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
-    for bug in _defects(queue, activity):
+def _iter_bug_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+    for bug in _find_known_bugs(queue, activity):
         yield f"a known bug in BullMQ {queue.after.release}: {bug.what} ({bug.reference})"
 
 
-def _upgrade(queue: QueueSamples, activity: ServerActivity) -> str:
-    bugs = _defects(queue, activity)
+def _format_upgrade_advice(queue: QueueSamples, activity: ServerActivity) -> str:
+    bugs = _find_known_bugs(queue, activity)
     return f"upgrade BullMQ to {bugs[0].better} or later" if bugs else ""
 
 
-def _follow(library: Library) -> str:
+def _format_failover_advice(library: ClientLibrary) -> str:
     """Return the advice that moves workers to the new master after the next failover."""
     disconnect = "after a failover, you can also run CLIENT KILL TYPE normal on the former master"
     return library.format_option_advice("follow_failover") or disconnect
 
 
-def _on_former_master(queue: QueueSamples, activity: ServerActivity, replica: str) -> Diagnosis:
+def _diagnose_missed_failover(
+    queue: QueueSamples, activity: ServerActivity, replica: str
+) -> Diagnosis:
     return Diagnosis(
         id="workers.replica",
         severity=Severity.CRITICAL,
         what="jobs are waiting, and workers seem to write to the former master",
-        seen=sentences(
-            standstill(queue, activity),
-            _connections(activity.get_workers(queue.queue)),
+        seen=join_sentences(
+            describe_stuck_queue(queue, activity),
+            _describe_connections(activity.get_workers(queue.queue)),
             "no worker checks for stalled jobs on this server",
             replica,
         ),
         why="A failover ends a worker's blocking read, so that connection moves to the new master. The "
         "worker's other connection stays open to the former master, which answers READONLY. If the "
         "workers' log has no such error, they are paused or suspended instead.",
-        do=steps(RESTART_SAFELY, _follow(library_of(queue, activity))),
+        do=join_steps(
+            RESTART_WORKERS_ADVICE, _format_failover_advice(detect_library(queue, activity))
+        ),
     )
 
 
-def _silent(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
+def _diagnose_silent_workers(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
     """Explain workers that got the reply to a blocking read, and have sent nothing since."""
-    seconds = connections.silence(queue, activity)
+    seconds = connections.get_worker_idle_seconds(queue, activity)
     if seconds is None:
         return None
     causes = [
@@ -308,41 +339,41 @@ def _silent(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
     ]
     if not queue.after.is_bull:  # Bull still checks for stalled jobs while paused.
         causes.append("worker.pause(true) was called")
-    causes += _defect_causes(queue, activity)
+    causes += _iter_bug_causes(queue, activity)
     return Diagnosis(
         id="workers.idle",
         severity=Severity.CRITICAL,
         what="jobs are waiting, and the workers' connections have gone silent",
-        seen=sentences(
-            standstill(queue, activity),
-            _connections(activity.get_workers(queue.queue)),
-            f"no worker has asked for a job or checked for stalled jobs for {lasting(seconds)}",
+        seen=join_sentences(
+            describe_stuck_queue(queue, activity),
+            _describe_connections(activity.get_workers(queue.queue)),
+            f"no worker has asked for a job or checked for stalled jobs for {format_duration(seconds)}",
         ),
         why="The server has answered the workers' last read, and an idle worker would read again "
-        f"immediately. {UNNOTICED}\n{possible(causes)}",
-        do=steps(
+        f"immediately. {SILENT_FAILURE_MESSAGE}\n{format_possible_causes(causes)}",
+        do=join_steps(
             "check whether the worker process still logs anything, or answers requests. If it "
             "does, the connection was dropped or the worker is paused",
-            RESTART_SAFELY,
-            library_of(queue, activity).format_option_advice("dead_connections"),
-            _upgrade(queue, activity),
-            OTHERWISE,
+            RESTART_WORKERS_ADVICE,
+            detect_library(queue, activity).format_option_advice("dead_connections"),
+            _format_upgrade_advice(queue, activity),
+            FALLBACK_STEPS_HEADING,
             "on a serverless platform, move the workers to a process that always runs",
-            KEEP_ALIVE,
+            KEEPALIVE_ADVICE,
         ),
     )
 
 
-UNNOTICED = "A worker in this state logs nothing, and passes its health checks."
+SILENT_FAILURE_MESSAGE = "A worker in this state logs nothing, and passes its health checks."
 
 
-def _idle_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+def _iter_idle_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
     workers = activity.get_workers(queue.queue)
     if not workers:  # a worker that is paused or suspended keeps its connection
-        yield from _defect_causes(queue, activity)
+        yield from _iter_bug_causes(queue, activity)
         yield "the worker did not reconnect after it lost its connection"
-        yield CRASH_LOOP
-        if isinstance(activity.clients, Unseen) or activity.nameless_workers:
+        yield CRASH_LOOP_CAUSE
+        if isinstance(activity.clients, Unavailable) or activity.nameless_workers:
             yield "the worker is paused, or its event loop is blocked"
         return
     if queue.after.is_bull:
@@ -350,24 +381,26 @@ def _idle_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]
         yield "the connection has the lazyConnect option, which Bull does not support"
         yield "createClient returns a shared connection for bclient"
         if not any(worker.has_fetched for worker in workers):
-            yield ONLY_PRODUCERS
+            yield ONLY_PRODUCERS_CAUSE
     else:
         if _has_never_run(queue, workers):
-            yield NEVER_RUN
+            yield NEVER_STARTED_CAUSE
         yield "worker.pause() was called"
-    if not _ignores_jobs(queue):  # a check for stalled jobs needs a running event loop
+    if not _is_ignoring_jobs(queue):  # a check for stalled jobs needs a running event loop
         yield "the process is suspended, or its event loop is blocked"
     yield "a reply was lost when the worker's connection was interrupted"
-    yield from _defect_causes(queue, activity)
+    yield from _iter_bug_causes(queue, activity)
 
 
-def _has_never_run(queue: QueueSamples, workers: Sequence[Client]) -> bool:
+def _has_never_run(queue: QueueSamples, workers: Sequence[ClientConnection]) -> bool:
     return not (queue.after.is_bull or all(worker.has_fetched for worker in workers))
 
 
-def _idle(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
+def _diagnose_idle_workers(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Diagnosis:
     workers, is_bull = activity.get_workers(queue.queue), queue.after.is_bull
-    causes = list(_idle_causes(queue, activity))
+    causes = list(_iter_idle_causes(queue, activity))
     restart = "restart the workers"
     if not workers:
         restart = "check whether the workers keep restarting. If they do not, restart them"
@@ -375,7 +408,7 @@ def _idle(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
         restart += ", or start them if they are not running"
     elif not is_bull:
         restart += ", unless your application paused them and will call worker.resume()"
-    if blocked := [worker for worker in workers[:WORKERS_SHOWN] if worker.is_blocked]:
+    if blocked := [worker for worker in workers[:MAX_WORKERS_SHOWN] if worker.is_blocked]:
         kills = (commands.redis("client", "kill", "addr", worker.address) for worker in blocked)
         restart += "\nOr only make them reconnect:\n  " + "\n  ".join(kills)
     # If it has not run a stalled check either, the worker was probably never started.
@@ -390,33 +423,36 @@ def _idle(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
         id="workers.idle",
         severity=Severity.CRITICAL,
         what="jobs are waiting, but the running workers do not pick them up",
-        seen=sentences(
-            standstill(queue, activity), _connections(workers) if workers else disconnected_note
+        seen=join_sentences(
+            describe_stuck_queue(queue, activity),
+            _describe_connections(workers) if workers else disconnected_note,
         ),
-        why=f"{UNNOTICED}\n{likely(causes[0], causes[1:]) if is_unstarted else possible(causes)}",
-        do=steps(
+        why=f"{SILENT_FAILURE_MESSAGE}\n{format_likely_cause(causes[0], causes[1:]) if is_unstarted else format_possible_causes(causes)}",
+        do=join_steps(
             run_advice,
             f"otherwise, {restart}" if run_advice else restart,
-            _upgrade(queue, activity),
+            _format_upgrade_advice(queue, activity),
             "remove lazyConnect, and give bclient its own connection" if is_bull else "",
         ),
     )
 
 
-def _connections(workers: Sequence[Client]) -> str:
+def _describe_connections(workers: Sequence[ClientConnection]) -> str:
     descriptions = (
         f"{worker.address} {'blocked in' if worker.is_blocked else 'idle since'} "
-        f"{worker.command.upper()} for {lasting(worker.idle)}"
-        for worker in workers[:WORKERS_SHOWN]
+        f"{worker.command.upper()} for {format_duration(worker.idle)}"
+        for worker in workers[:MAX_WORKERS_SHOWN]
     )
-    return f"{counted(len(workers), 'worker connection')}: {', '.join(descriptions)}"
+    return f"{pluralize(len(workers), 'worker connection')}: {', '.join(descriptions)}"
 
 
-def _elsewhere(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
+def _diagnose_queue_mismatch(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
     """Diagnose workers that listen to a similarly named queue, which has never had a job."""
     job_queue, unused = queue.queue, activity.never_used_queues
     same_name_queues = [other for other in unused if other.name == job_queue.name]
-    worker_queue = suggest.nearest(job_queue, (same_name_queues or unused)[:SPELLINGS])
+    worker_queue = suggest.find_closest_queue(
+        job_queue, (same_name_queues or unused)[:MAX_SPELLING_CANDIDATES]
+    )
     if worker_queue is None:
         return None
     differences = (
@@ -433,33 +469,39 @@ def _elsewhere(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | Non
     advice = f"if those workers should process these jobs, give them the producer's {mismatch}"
     if worker_queue.prefix != job_queue.prefix:
         advice += f" (prefix: {job_queue.prefix!r})"
-        if Library(of_connections(activity.get_named_clients(worker_queue))).may_be_ioredis:
+        if ClientLibrary(
+            detect_common_client(activity.get_named_clients(worker_queue))
+        ).may_be_ioredis:
             advice += ", and do not set keyPrefix on any connection"
     return Diagnosis(
         id="workers.none",
         severity=Severity.CRITICAL,
         what=f"jobs are waiting, but the workers use another {mismatch}",
-        seen=sentences(
-            standstill(queue, activity),
+        seen=join_sentences(
+            describe_stuck_queue(queue, activity),
             "no worker is connected to this queue",
             f"workers are waiting on {location}, to which no job was ever added",
         ),
         why="A worker only sees jobs with exactly the same database, prefix and queue name, including "
         "case and braces.",
-        do=_unless_full(steps(advice, "otherwise, start the workers of this queue"), activity),
+        do=_adjust_for_full_memory(
+            join_steps(advice, "otherwise, start the workers of this queue"), activity
+        ),
     )
 
 
-def _unless_full(advice: str, activity: ServerActivity) -> str:
-    return NOT_NOW if memory.is_full(activity) else advice
+def _adjust_for_full_memory(advice: str, activity: ServerActivity) -> str:
+    return FREE_MEMORY_FIRST_ADVICE if memory.is_full(activity) else advice
 
 
-def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
-    library, history = library_of(queue, activity), queue.history or History()
+def _diagnose_no_workers(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Diagnosis:
+    library, history = detect_library(queue, activity), queue.history or RecentQueueHistory()
     had_workers = history.last_activity_age is not None or queue.standstill.checked is not None
     # Workers with another database, prefix or queue name would be among the connections.
     may_be_connected = (
-        isinstance(activity.clients, Unseen)
+        isinstance(activity.clients, Unavailable)
         or activity.queues_with_workers
         or activity.nameless_workers
     )
@@ -468,7 +510,7 @@ def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
         "the workers cannot connect" if had_workers else "the workers crash or cannot connect",
         "the workers use another server"
         + (", database, prefix or queue name" * bool(may_be_connected)),
-        *([CRASH_LOOP, *_defect_causes(queue, activity)] if had_workers else ()),
+        *([CRASH_LOOP_CAUSE, *_iter_bug_causes(queue, activity)] if had_workers else ()),
     ]
     fix = [
         "check whether the worker process is running, stopped, or in a crash loop",
@@ -481,68 +523,80 @@ def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
         causes.append("the network dropped the workers' connections, and they have not noticed")
         fix.append("if the workers are running and log nothing, restart them")
         fix += (
-            _upgrade(queue, activity),
+            _format_upgrade_advice(queue, activity),
             library.format_option_advice("dead_connections"),
-            KEEP_ALIVE,
+            KEEPALIVE_ADVICE,
         )
-    if replicas := ", ".join(connections.replica_addresses(activity)):
+    if replicas := ", ".join(connections.get_replica_addresses(activity)):
         causes.append(f"the workers are connected to a replica ({replicas}), which gives no jobs")
         fix.append("make sure that the workers' address leads only to the master")
     fix.append(f"list the connected clients:\n  {commands.redis('client', 'list')}")
-    why = possible(causes)
-    if best_guess := _favored_cause(queue, activity):
-        why = likely(best_guess[0], (cause for cause in causes if cause != best_guess[0]))
-        fix = [best_guess[1], OTHERWISE, *fix]
+    why = format_possible_causes(causes)
+    if best_guess := _find_likely_cause(queue, activity):
+        why = format_likely_cause(
+            best_guess[0], (cause for cause in causes if cause != best_guess[0])
+        )
+        fix = [best_guess[1], FALLBACK_STEPS_HEADING, *fix]
     return Diagnosis(
         id="workers.none",
         severity=Severity.CRITICAL,
-        what=NO_WORKER,
-        seen=sentences(standstill(queue, activity), *_absence(queue, activity)),
+        what=NO_WORKER_MESSAGE,
+        seen=join_sentences(
+            describe_stuck_queue(queue, activity), *_iter_no_worker_evidence(queue, activity)
+        ),
         why=why,
-        do=_unless_full(steps(*fix), activity),
+        do=_adjust_for_full_memory(join_steps(*fix), activity),
     )
 
 
-def _favored_cause(queue: QueueSamples, activity: ServerActivity) -> tuple[str, str] | None:
+def _find_likely_cause(queue: QueueSamples, activity: ServerActivity) -> tuple[str, str] | None:
     """Return why no worker is connected, and the fix, if some evidence points to one cause."""
     if queue.queue in activity.producer_only_queues:
         return (
             "queue.process() was not called, or its connection has the lazyConnect option",
             "start the workers. They must call queue.process(), without lazyConnect",
         )
-    if replica := connections.former_master(queue, activity):
+    if replica := connections.describe_missed_failover(queue, activity):
         return (
             (
                 f"the workers are still connected to the former master, which answers READONLY: "
                 f"{replica}"
             ),
-            steps("restart the workers, or start them", _follow(library_of(queue, activity))),
+            join_steps(
+                "restart the workers, or start them",
+                _format_failover_advice(detect_library(queue, activity)),
+            ),
         )
-    if crashes.stall_rounds(queue.history or History()) > 1 and queue.after.active:
-        return CRASH_LOOP, steps(crashes.FIND_THE_CRASH, "if you stopped the workers, start them")
+    if (
+        crashes.count_stall_episodes(queue.history or RecentQueueHistory()) > 1
+        and queue.after.active
+    ):
+        return CRASH_LOOP_CAUSE, join_steps(
+            crashes.CRASH_LOG_ADVICE, "if you stopped the workers, start them"
+        )
     return None
 
 
-def _absence(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+def _iter_no_worker_evidence(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
     """Yield the evidence that no worker runs, including any reasons for doubt."""
-    if isinstance(activity.clients, Unseen):
+    if isinstance(activity.clients, Unavailable):
         yield "the server's connections could not be listed"
     elif queue.queue in activity.producer_only_queues:
         yield "connections have the queue's name, like Bull 3 producers, but none asked for a job"
     elif activity.clients:
-        yield f"0 workers are connected ({counted(len(activity.clients), 'other client')})"
+        yield f"0 workers are connected ({pluralize(len(activity.clients), 'other client')})"
     else:
         yield "no client is connected"
     if others := activity.queues_with_workers:
-        suffix = f" and {len(others) - SHOWN} more" if len(others) > SHOWN else ""
-        yield f"workers are connected to {some(map(str, others[:SHOWN]))}{suffix}"
-    elif connections.was_never_asked(activity):
+        suffix = f" and {len(others) - MAX_IDS_SHOWN} more" if len(others) > MAX_IDS_SHOWN else ""
+        yield f"workers are connected to {format_ids(map(str, others[:MAX_IDS_SHOWN]))}{suffix}"
+    elif connections.has_no_blocking_reads(activity):
         yield "no worker of any queue has waited for a job since the server started"
     if unnamed := activity.nameless_workers:
-        yield f"{counted(unnamed, 'unnamed worker is', 'unnamed workers are')} waiting for jobs"
-    if (episodes := crashes.stall_rounds(queue.history or History())) > 1:
+        yield f"{pluralize(unnamed, 'unnamed worker is', 'unnamed workers are')} waiting for jobs"
+    if (episodes := crashes.count_stall_episodes(queue.history or RecentQueueHistory())) > 1:
         yield f"jobs stalled on {episodes} separate occasions recently"
     if queue.standstill.checked is not None:
         yield "a worker was running a moment ago, or is running without picking up jobs"
-    elif isinstance(activity.clients, Unseen):
-        yield f"no worker checked for stalled jobs in the last {CHECK_SECONDS}s"
+    elif isinstance(activity.clients, Unavailable):
+        yield f"no worker checked for stalled jobs in the last {STALLED_INTERVAL_SECONDS}s"

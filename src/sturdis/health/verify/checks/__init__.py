@@ -17,13 +17,13 @@ from sturdis.health.verify.checks import (
     server,
     slots,
 )
-from sturdis.health.verify.checks.check import Check, UndecidedError
+from sturdis.health.verify.checks.check import Check, InconclusiveCheckError
 from sturdis.health.verify.checks.data_loss import implies_loss
 from sturdis.health.verify.checks.server_errors import link_to_causes
-from sturdis.health.verify.checks.settings import UNIVERSAL
+from sturdis.health.verify.checks.settings import STANDARD_SETTINGS
 from sturdis.health.verify.report import ServerReport
-from sturdis.model.facts import Features, ServerFacts, Unseen
-from sturdis.model.precautions import saving_first
+from sturdis.model.facts import FeatureSupport, ServerFacts, Unavailable
+from sturdis.model.precautions import add_backup_steps
 from sturdis.model.report import Finding, Verdict
 from sturdis.model.spec import Spec
 from sturdis.text.logs import Logger
@@ -37,36 +37,36 @@ LOGGED_SETTINGS = (
 """Only these are logged, because other settings can hold passwords."""
 
 CHECKS: Sequence[Check] = (
-    *access.ANSWERING,
-    managed.QUOTA,
-    *server.SERVER,
-    *persistence.PERSISTENCE,
-    *restart_safety.LASTING,
-    *memory.MEMORY,
-    *access.AROUND,
-    *bullmq.BULLMQ,
+    *access.AVAILABILITY_CHECKS,
+    managed.QUOTA_CHECK,
+    *server.SERVER_CHECKS,
+    *persistence.PERSISTENCE_CHECKS,
+    *restart_safety.RESTART_SAFETY_CHECKS,
+    *memory.MEMORY_CHECKS,
+    *access.METRICS_AND_ACCESS_CHECKS,
+    *bullmq.BULLMQ_CHECKS,
     *slots.SLOT_CHECKS,
-    *sentinel.SENTINEL,
-    *cluster.CLUSTER,
-    cluster.PLACEMENT,
-    lost_node.LOST_NODE,
+    *sentinel.SENTINEL_CHECKS,
+    *cluster.KUBERNETES_CHECKS,
+    cluster.PLACEMENT_CHECK,
+    lost_node.LOST_NODE_CHECK,
 )
 """All checks, in the order they are shown."""
 
-ON_REQUEST = "persistence.restart"
+RESTART_CHECK_ID = "persistence.restart"
 """The check that runs, and is listed, only with `--restart`."""
 
-IN_CLUSTER = frozenset(row.id for row in cluster.CLUSTER)
+KUBERNETES_CHECK_IDS = frozenset(row.id for row in cluster.KUBERNETES_CHECKS)
 """The checks that run, and are listed, only with `--context`."""
 
 
-WITH_SLOTS = frozenset(row.id for row in slots.SLOT_CHECKS)
+SLOT_CHECK_IDS = frozenset(row.id for row in slots.SLOT_CHECKS)
 """The checks that run, and are listed, only where a queue's keys must share a hash slot."""
 
-OF_SENTINELS = frozenset(row.id for row in sentinel.SENTINEL)
+SENTINEL_CHECK_IDS = frozenset(row.id for row in sentinel.SENTINEL_CHECKS)
 """The checks that run, and are listed, only if sentinels are known."""
 
-OF_QUEUES = frozenset(
+PER_QUEUE_CHECK_IDS = frozenset(
     {"bullmq.retention", "bullmq.events", "bullmq.formats", "bullmq.release", "slots.names"}
 )
 """Checks that evaluate each queue separately."""
@@ -75,13 +75,13 @@ OF_QUEUES = frozenset(
 def settings_to_read(rows: Sequence[Check] = CHECKS) -> tuple[str, ...]:
     """Return the names of the settings needed by the checks and their advice."""
     declared = (name for row in rows for name in row.settings)
-    return tuple(sorted({*declared, *UNIVERSAL}))
+    return tuple(sorted({*declared, *STANDARD_SETTINGS}))
 
 
 def check(spec: Spec, facts: ServerFacts) -> ServerReport:
     """Return the result of every check that applies to the server of `facts`."""
-    applicable = [row for row in CHECKS if _applies(row, spec, facts)]
-    findings = link_to_causes([_with_parts(row, spec, facts) for row in applicable])
+    applicable = [row for row in CHECKS if _is_applicable(row, spec, facts)]
+    findings = link_to_causes([_evaluate_per_queue(row, spec, facts) for row in applicable])
     return ServerReport(facts.address, findings, facts.coverage)
 
 
@@ -96,47 +96,51 @@ def check_and_log(spec: Spec, facts: ServerFacts) -> ServerReport:
     return report
 
 
-def _applies(row: Check, spec: Spec, facts: ServerFacts) -> bool:
-    if row.id == ON_REQUEST:
+def _is_applicable(row: Check, spec: Spec, facts: ServerFacts) -> bool:
+    if row.id == RESTART_CHECK_ID:
         return facts.restarted is not None
-    if row is managed.QUOTA:
+    if row is managed.QUOTA_CHECK:
         return managed.has_quota(facts)
-    if row.id in WITH_SLOTS:
-        failed_without_tags = isinstance(facts.features, Features) and facts.features.needs_tags
+    if row.id in SLOT_CHECK_IDS:
+        failed_without_tags = (
+            isinstance(facts.features, FeatureSupport) and facts.features.needs_tags
+        )
         return facts.slots is not None or facts.needs_tags or failed_without_tags
-    if row.id in OF_SENTINELS:
+    if row.id in SENTINEL_CHECK_IDS:
         return facts.sentinels is not None
     enabled_by_spec = {
-        cluster.PLACEMENT.id: spec.topology == "sentinel",
-        lost_node.LOST_NODE.id: spec.pod.lost_node_seconds is not None,
+        cluster.PLACEMENT_CHECK.id: spec.topology == "sentinel",
+        lost_node.LOST_NODE_CHECK.id: spec.pod.lost_node_seconds is not None,
     }
     if row.id in enabled_by_spec:
         return facts.cluster is not None and enabled_by_spec[row.id]
-    return row.id not in IN_CLUSTER or facts.cluster is not None
+    return row.id not in KUBERNETES_CHECK_IDS or facts.cluster is not None
 
 
-def _with_parts(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
+def _evaluate_per_queue(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
     """Return a check's finding, with a sub-finding in `parts` for each queue that causes it."""
-    overall = _finding(row, spec, facts)
+    overall = _evaluate_check(row, spec, facts)
     is_problem = overall.verdict in (Verdict.WARN, Verdict.FAIL)
-    if row.id not in OF_QUEUES or not is_problem or isinstance(facts.queues, Unseen):
+    if row.id not in PER_QUEUE_CHECK_IDS or not is_problem or isinstance(facts.queues, Unavailable):
         return overall
     parts = []
     for snapshot in facts.queues:
-        part, queue = _finding(row, spec, replace(facts, queues=(snapshot,))), snapshot.queue
+        part, queue = _evaluate_check(row, spec, replace(facts, queues=(snapshot,))), snapshot.queue
         if part.verdict is overall.verdict:
             parts.append(replace(part, queue=queue.name, prefix=queue.prefix, db=queue.db))
     return replace(overall, parts=tuple(parts))
 
 
-def _finding(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
+def _evaluate_check(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
     try:
-        result = managed.judge(row, spec, facts)
-    except UndecidedError as error:
+        result = managed.run_check(row, spec, facts)
+    except InconclusiveCheckError as error:
         result = error.judgement
     why, problem = result.why or row.why, result.problem or row.problem
-    next_steps = cluster.by_git(managed.offered(result.do, facts), spec, facts)
-    next_steps = saving_first(next_steps, facts.commands)
+    next_steps = cluster.adapt_for_gitops(
+        managed.drop_unsupported_steps(result.do, facts), spec, facts
+    )
+    next_steps = add_backup_steps(next_steps, facts.commands)
     loses_jobs = result.verdict is Verdict.FAIL and implies_loss(row.id, facts)
     return Finding(
         check=row.id,

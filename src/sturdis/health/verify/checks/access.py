@@ -4,221 +4,234 @@ from collections.abc import Mapping
 from urllib.parse import urlsplit
 
 from sturdis.health.verify.checks.advice import (
-    show_info,
-    show_user,
-    step,
-    steps,
-    try_without_password,
+    format_step,
+    join_steps,
+    suggest_acl_check,
+    suggest_auth_check,
+    suggest_info,
 )
 from sturdis.health.verify.checks.check import (
     Check,
-    Judgement,
-    failed,
-    info,
+    CheckResult,
+    fail_result,
+    get_info_field,
+    get_info_int,
     is_dragonfly,
-    known,
     not_applicable,
-    number,
-    passed,
-    unknown,
-    unseen,
-    warned,
+    pass_result,
+    require_fact,
+    unavailable_result,
+    unknown_result,
+    warn_result,
 )
 from sturdis.health.verify.checks.server_errors import (
-    judge_error,
-    judge_pause,
-    judge_replica,
-    restore_replicas,
+    diagnose_error_reply,
+    diagnose_replica,
+    diagnose_write_pause,
+    suggest_restoring_replicas,
 )
 from sturdis.health.verify.checks.settings import (
-    SAVE_FIRST,
-    change,
-    has_our_file,
-    safe_restart,
-    setting,
+    SAVE_FIRST_ADVICE,
+    get_setting,
+    is_sturdis_managed,
+    suggest_restart,
+    suggest_setting_change,
 )
 from sturdis.model import replies
-from sturdis.model.address import LOOPBACK, Address
+from sturdis.model.address import LOOPBACK_HOSTS, Address
 from sturdis.model.commands import shell_command
 from sturdis.model.facts import (
     ClusterFacts,
-    Machine,
-    NoScrape,
+    HostFacts,
     NotVisible,
-    Refused,
+    RefusedAttempt,
     RoundTrip,
+    ScrapeFailure,
     ServerFacts,
-    Unseen,
+    Unavailable,
 )
 from sturdis.model.manifests import NETWORK_POLICY
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
-from sturdis.text.units import counted
+from sturdis.text.units import pluralize
 
-NETWORK = ("redis://", "rediss://")
+TCP_URL_PREFIXES = ("redis://", "rediss://")
 """Prefixes of addresses that have a host."""
 
 
-def _ping(_spec: Spec, facts: ServerFacts) -> Judgement:
-    ping = known(facts.ping, show_user(facts))
+def _check_ping(_spec: Spec, facts: ServerFacts) -> CheckResult:
+    ping = require_fact(facts.ping, suggest_acl_check(facts))
     if ping.text == "PONG":
-        return passed(f"PONG after {ping.milliseconds:.1f}ms")
-    return judge_error(ping.text, facts)
+        return pass_result(f"PONG after {ping.milliseconds:.1f}ms")
+    return diagnose_error_reply(ping.text, facts)
 
 
-def _round_trip(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_round_trip(_spec: Spec, facts: ServerFacts) -> CheckResult:
     result = facts.round_trip
     if facts.writes_paused:
-        return judge_pause(facts)
-    if isinstance(result, Unseen):
-        return unseen(result, show_user(facts))
-    if isinstance(result, Refused):
-        return judge_error(result.reason, facts)
+        return diagnose_write_pause(facts)
+    if isinstance(result, Unavailable):
+        return unavailable_result(result, suggest_acl_check(facts))
+    if isinstance(result, RefusedAttempt):
+        return diagnose_error_reply(result.reason, facts)
     if result.read == result.written and result.deleted == 1:
-        return passed(f"wrote, read back and deleted {result.key}")
-    deleted = counted(result.deleted, "key")
+        return pass_result(f"wrote, read back and deleted {result.key}")
+    deleted = pluralize(result.deleted, "key")
     evidence = f"wrote {result.written!r}, read {result.read!r}, deleted {deleted}"
-    return failed(evidence, show_info(facts, "replication"))
+    return fail_result(evidence, suggest_info(facts, "replication"))
 
 
-MOVED = "connect to the server that the jobs were moved to. This server only has the old data"
+MIGRATED_ADVICE = (
+    "connect to the server that the jobs were moved to. This server only has the old data"
+)
 """The advice for an old server that `sturdis migrate` has made read-only."""
 
 
-def _role(spec: Spec, facts: ServerFacts) -> Judgement:
-    if info(facts, "role") == "master":
-        return passed(f"master, with {counted(number(facts, 'connected_slaves'), 'replica')}")
-    master = Address(info(facts, "master_host"), number(facts, "master_port"))
-    if not master.port:
-        return failed(
-            "the server is read-only and has no master, because its jobs were moved", MOVED
+def _check_role(spec: Spec, facts: ServerFacts) -> CheckResult:
+    if get_info_field(facts, "role") == "master":
+        return pass_result(
+            f"master, with {pluralize(get_info_int(facts, 'connected_slaves'), 'replica')}"
         )
-    return judge_replica(spec, facts, master)
+    master = Address(get_info_field(facts, "master_host"), get_info_int(facts, "master_port"))
+    if not master.port:
+        return fail_result(
+            "the server is read-only and has no master, because its jobs were moved",
+            MIGRATED_ADVICE,
+        )
+    return diagnose_replica(spec, facts, master)
 
 
-def _replicas(spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_replicas(spec: Spec, facts: ServerFacts) -> CheckResult:
     field = "min_slaves_good_slaves"  # only present if min-replicas-to-write is in effect
-    fields = known(facts.info, show_info(facts, "replication"))
+    fields = require_fact(facts.info, suggest_info(facts, "replication"))
     if field not in fields:
-        info(facts, "role")  # a proxy may leave out the whole section
-        return passed("writes do not depend on replicas")
+        get_info_field(facts, "role")  # a proxy may leave out the whole section
+        return pass_result("writes do not depend on replicas")
     config = facts.config if isinstance(facts.config, Mapping) else {}
-    min_replicas = max(1, replies.number(config, "min-replicas-to-write"))
-    connected = f"{counted(number(facts, field), 'replica is', 'replicas are')} connected"
+    min_replicas = max(1, replies.get_int_field(config, "min-replicas-to-write"))
+    connected = f"{pluralize(get_info_int(facts, field), 'replica is', 'replicas are')} connected"
     evidence = f"{connected}, and writes require {min_replicas}"
-    if number(facts, field) >= min_replicas:
+    if get_info_int(facts, field) >= min_replicas:
         if "min-replicas-to-write" not in config:
             if isinstance(facts.round_trip, RoundTrip):
-                return passed(f"{connected}, and a test write was accepted")
-            setting(facts, "min-replicas-to-write")  # raises: one replica may be too few
-        return passed(evidence)
-    if spec.archive.max_loss is not None or replies.archivers(fields):
-        return failed("the backup process is too far behind, or is not running", AWAIT_ARCHIVE)
-    advice = restore_replicas(facts.commands)
+                return pass_result(f"{connected}, and a test write was accepted")
+            get_setting(facts, "min-replicas-to-write")  # raises: one replica may be too few
+        return pass_result(evidence)
+    if spec.archive.max_loss is not None or replies.find_archivers(fields):
+        return fail_result(
+            "the backup process is too far behind, or is not running", BACKUP_LAG_ADVICE
+        )
+    advice = suggest_restoring_replicas(facts.commands)
     is_standalone = facts.is_watched is False and facts.sentinels is None and facts.slots is None
-    if is_standalone and fields.get("connected_slaves") == "0" and not has_our_file(facts):
-        disable_step = change(facts, {"min-replicas-to-write": "0"})
-        advice = steps(
+    if is_standalone and fields.get("connected_slaves") == "0" and not is_sturdis_managed(facts):
+        disable_step = suggest_setting_change(facts, {"min-replicas-to-write": "0"})
+        advice = join_steps(
             advice,
             f"only if the server is meant to run without any replica or backup process, {disable_step}",
         )
-    return failed(evidence, advice)
+    return fail_result(evidence, advice)
 
 
-AWAIT_ARCHIVE = (
+BACKUP_LAG_ADVICE = (
     "check the log of the backup process, and whether it can write to the backup location. The "
     "server accepts writes again once the backup has caught up"
 )
 """The advice when writes are refused because the archiver has fallen behind."""
 
 
-def _metrics(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_metrics(_spec: Spec, facts: ServerFacts) -> CheckResult:
     scrape, verify = facts.scrape, facts.commands.sturdis("verify", "--metrics", "URL")
-    advice = step("pass the URL of the metrics endpoint", verify)
+    advice = format_step("pass the URL of the metrics endpoint", verify)
     if isinstance(scrape, NotVisible):
         return not_applicable(scrape.reason, advice)
-    if isinstance(scrape, Unseen):
-        return unknown(scrape.reason, advice)
+    if isinstance(scrape, Unavailable):
+        return unknown_result(scrape.reason, advice)
     inspect_step = shell_command("curl", "-s", scrape.url)
     if facts.cluster is not None and scrape.url.startswith("/"):
         inspect_step = facts.commands.kubectl("get", "--raw", scrape.url)
-    inspect_step = step("check what the metrics endpoint returns", inspect_step)
-    if isinstance(scrape, NoScrape):
-        make_result = unknown if scrape.timed_out else failed
+    inspect_step = format_step("check what the metrics endpoint returns", inspect_step)
+    if isinstance(scrape, ScrapeFailure):
+        make_result = unknown_result if scrape.timed_out else fail_result
         return make_result(scrape.reason, inspect_step)
     up = scrape.samples.get("redis_up")
     if up == 1:
-        return passed(f"redis_up 1 at {scrape.url}")
+        return pass_result(f"redis_up 1 at {scrape.url}")
     description = "no redis_up metric" if up is None else f"redis_up {up:g}"
-    return failed(f"{description} at {scrape.url}", inspect_step)
+    return fail_result(f"{description} at {scrape.url}", inspect_step)
 
 
-def _access(_spec: Spec, facts: ServerFacts) -> Judgement:
-    if known(facts.password_required, try_without_password(facts)):
-        return passed("a password is required")
+def _check_access(_spec: Spec, facts: ServerFacts) -> CheckResult:
+    if require_fact(facts.password_required, suggest_auth_check(facts)):
+        return pass_result("a password is required")
     if is_dragonfly(facts):
-        return _access_to_dragonfly(facts)
-    bind = setting(facts, "bind")
+        return _check_dragonfly_access(facts)
+    bind = get_setting(facts, "bind")
     bind_addresses = [address.removeprefix("-") for address in bind.split()]
-    if bind_addresses and all(address in LOOPBACK for address in bind_addresses):
-        return _local_only(facts, f"only local clients can connect (bind {bind})")
-    if setting(facts, "protected-mode") == "yes" and not (bind and _is_before_7(facts)):
-        return _local_only(facts, "protected-mode blocks clients on other machines")
+    if bind_addresses and all(address in LOOPBACK_HOSTS for address in bind_addresses):
+        return _check_local_only_access(facts, f"only local clients can connect (bind {bind})")
+    if get_setting(facts, "protected-mode") == "yes" and not (bind and _is_before_redis_7(facts)):
+        return _check_local_only_access(facts, "protected-mode blocks clients on other machines")
     if facts.cluster is not None:
-        return _access_in_cluster(facts.cluster)
+        return _check_kubernetes_access(facts.cluster)
     description = bind or "all interfaces"
-    return warned(
+    return warn_result(
         f"no password is required, and the server listens on {description}",
-        steps(
+        join_steps(
             "set `requirepass` or `bind 127.0.0.1` in the server's redis.conf",
-            f"then {safe_restart(facts)}",
+            f"then {suggest_restart(facts)}",
         ),
     )
 
 
-def _access_to_dragonfly(facts: ServerFacts) -> Judgement:
+def _check_dragonfly_access(facts: ServerFacts) -> CheckResult:
     """Check a passwordless Dragonfly server, whose bind address is only visible locally."""
-    bind_addresses = facts.machine.listening if isinstance(facts.machine, Machine) else ()
+    bind_addresses = facts.machine.listening if isinstance(facts.machine, HostFacts) else ()
     description = ", ".join(bind_addresses)
-    if bind_addresses and all(address in LOOPBACK for address in bind_addresses):
-        return _local_only(facts, f"only local clients can connect (it listens on {description})")
+    if bind_addresses and all(address in LOOPBACK_HOSTS for address in bind_addresses):
+        return _check_local_only_access(
+            facts, f"only local clients can connect (it listens on {description})"
+        )
     evidence = (
         f"listens on {description}"
         if bind_addresses
         else "does not report which addresses it listens on"
     )
     bind = ", or with --bind=127.0.0.1" if bind_addresses else ""
-    return warned(
+    return warn_result(
         f"no password is required, and Dragonfly {evidence}",
-        steps(
+        join_steps(
             f"restart Dragonfly with --requirepass=PASSWORD{bind}",
-            SAVE_FIRST.format(save=facts.commands.redis("save")),
+            SAVE_FIRST_ADVICE.format(save=facts.commands.redis("save")),
         ),
     )
 
 
-def _is_before_7(facts: ServerFacts) -> bool:
+def _is_before_redis_7(facts: ServerFacts) -> bool:
     """Return whether this is Redis 5 or 6, where setting `bind` disables protected mode."""
-    return info(facts, "redis_version").startswith(("5.", "6."))
+    return get_info_field(facts, "redis_version").startswith(("5.", "6."))
 
 
-def _local_only(facts: ServerFacts, reason: str) -> Judgement:
+def _check_local_only_access(facts: ServerFacts, reason: str) -> CheckResult:
     """Check a server that only accepts local clients. Remote access suggests a proxy."""
     host = urlsplit(facts.address).hostname
-    if facts.cluster is None and facts.address.startswith(NETWORK) and host not in LOOPBACK:
-        return unknown(
+    if (
+        facts.cluster is None
+        and facts.address.startswith(TCP_URL_PREFIXES)
+        and host not in LOOPBACK_HOSTS
+    ):
+        return unknown_result(
             (
                 f"no password is required, and {reason}. However, the server answers at {host}, "
                 "possibly through a proxy"
             ),
             "set a password, or check who can reach that address",
         )
-    return passed(f"no password is required, but {reason}")
+    return pass_result(f"no password is required, but {reason}")
 
 
-def _access_in_cluster(cluster: ClusterFacts) -> Judgement:
+def _check_kubernetes_access(cluster: ClusterFacts) -> CheckResult:
     apply = cluster.commands.sturdis("apply")
-    advice = step(
+    advice = format_step(
         (
             "set `access: {passwordSecret: NAME, networkPolicy: true}` in sturdis.yaml, then "
             "deploy the change"
@@ -226,8 +239,8 @@ def _access_in_cluster(cluster: ClusterFacts) -> Judgement:
         apply,
     )
     for ref, live in cluster.live.items():
-        if ref.kind == NETWORK_POLICY and isinstance(live, Unseen):
-            return unknown(
+        if ref.kind == NETWORK_POLICY and isinstance(live, Unavailable):
+            return unknown_result(
                 f"no password is required, and the NetworkPolicy could not be read: {live.reason}",
                 advice,
             )
@@ -236,18 +249,18 @@ def _access_in_cluster(cluster: ClusterFacts) -> Judgement:
                 f"no password is required. The cluster has {ref}, but not every network plugin "
                 "enforces network policies"
             )
-            return unknown(evidence, advice)
-    return warned(
+            return unknown_result(evidence, advice)
+    return warn_result(
         "no password is required, and every pod in the cluster can reach the port", advice
     )
 
 
-ANSWERING = (
+AVAILABILITY_CHECKS = (
     Check(
         "ping",
         "the server answers PING with PONG",
         "A server that answers with an error, such as LOADING, MISCONF or NOAUTH, cannot be used.",
-        _ping,
+        _check_ping,
         problem="the server does not answer PING with PONG",
         fail=Severity.CRITICAL,
         settings=("dir",),
@@ -256,14 +269,14 @@ ANSWERING = (
         "roundtrip",
         "a key can be written, read and deleted",
         "A server that rejects writes stops every queue, even if it still answers PING.",
-        _round_trip,
+        _check_round_trip,
         problem="writing, reading or deleting a test key failed",
     ),
     Check(
         "role",
         "the server is a master",
         "Writes to a replica are rejected or lost, and workers get stuck in an error loop.",
-        _role,
+        _check_role,
         problem="the server is a replica",
         fail=Severity.CRITICAL,
     ),
@@ -274,7 +287,7 @@ ANSWERING = (
             "With fewer replicas than min-replicas-to-write, the server rejects every job, even "
             "though it still answers PING."
         ),
-        _replicas,
+        _check_replicas,
         problem="writes are refused: too few replicas are connected",
         fail=Severity.CRITICAL,
         settings=("min-replicas-to-write",),
@@ -282,12 +295,12 @@ ANSWERING = (
 )
 """The checks that the server answers and accepts writes. They are shown first."""
 
-AROUND = (
+METRICS_AND_ACCESS_CHECKS = (
     Check(
         "metrics",
         "the metrics endpoint reports redis_up 1",
         "Without metrics, your alerts do not fire when something goes wrong.",
-        _metrics,
+        _check_metrics,
         problem="no metrics are available",
         fail=Severity.MINOR,
     ),
@@ -295,7 +308,7 @@ AROUND = (
         "access",
         "only authorized clients can connect",
         "Anyone who can connect can read and delete every job.",
-        _access,
+        _check_access,
         problem="anyone who can reach the port can connect",
         settings=("bind", "port", "protected-mode"),
     ),

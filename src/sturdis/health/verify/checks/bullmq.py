@@ -2,116 +2,126 @@
 
 from collections.abc import Sequence
 
-from sturdis.health.verify.checks.advice import show_info, show_user, step, steps
+from sturdis.health.verify.checks.advice import (
+    format_step,
+    join_steps,
+    suggest_acl_check,
+    suggest_info,
+)
 from sturdis.health.verify.checks.check import (
     Check,
-    Judgement,
-    failed,
+    CheckResult,
+    fail_result,
+    get_info_int,
     is_dragonfly,
-    known,
-    memory_limit,
     not_applicable,
-    number,
-    passed,
+    pass_result,
     percent,
     require_all_queues,
+    require_fact,
+    require_maxmemory,
     require_queues,
-    unknown,
-    unseen,
-    warned,
+    unavailable_result,
+    unknown_result,
+    warn_result,
 )
-from sturdis.health.verify.checks.settings import SAVE_FIRST, restarting
+from sturdis.health.verify.checks.settings import SAVE_FIRST_ADVICE, add_restart_warning
 from sturdis.model.bullmq import bullmq_versions
-from sturdis.model.bullmq.queues import FINISHED, QueueSnapshot
-from sturdis.model.facts import Refused, ServerFacts, Unseen
+from sturdis.model.bullmq.queues import FINISHED_STATES, QueueSnapshot
+from sturdis.model.facts import RefusedAttempt, ServerFacts, Unavailable
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
-from sturdis.text.units import capitalized, counted, human_bytes, joined, listed
+from sturdis.text.units import capitalize, format_list, human_bytes, join_with_semicolons, pluralize
 
-UNDECLARED = "undeclared keys in scripts"
+UNDECLARED_KEYS_FEATURE = "undeclared keys in scripts"
 """The feature that Dragonfly lacks by default."""
 
-FINISHED_KEPT = 10_000
+MAX_FINISHED_JOBS = 10_000
 """Completed or failed jobs per queue before a warning: docs/decisions/checks.md#thresholds."""
 
-EVENTS_SLACK = 2
+EVENTS_OVERSHOOT_FACTOR = 2
 """Factor by which an events stream may exceed its limit, since MAXLEN ~ is approximate."""
 
-EVENTS_BYTES = 10 * 2**20
+MAX_EVENT_STREAM_BYTES = 10 * 2**20
 """Size of an events stream above which to warn: BullMQ's default of 10,000 events, at 1 KiB.
 
 See docs/decisions/checks.md#thresholds.
 """
 
-QUEUES_SHOWN = 5
+MAX_QUEUES_SHOWN = 5
 """Maximum number of queues to list in a message. The rest are shown as a count."""
 
-STRAY_SHARE = 10
+MAX_STRAY_KEYS_PERCENT = 10
 """Percentage of maxmemory that keys with no queue and no TTL may use before a warning.
 
 See docs/decisions/checks.md#thresholds.
 """
 
 
-def _job(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_test_job(_spec: Spec, facts: ServerFacts) -> CheckResult:
     job = facts.job
-    if isinstance(job, Unseen):
-        return unseen(job, show_user(facts))
-    show_errors = show_info(facts, "errorstats")
-    if isinstance(job, Refused):
-        return failed(job.reason, show_errors)
+    if isinstance(job, Unavailable):
+        return unavailable_result(job, suggest_acl_check(facts))
+    show_errors = suggest_info(facts, "errorstats")
+    if isinstance(job, RefusedAttempt):
+        return fail_result(job.reason, show_errors)
     evidence = f"the test job {job.queue}:{job.job_id}"
     if job.state == "completed" and job.sent == job.returned:
-        return passed(f"{evidence} completed after {job.milliseconds:.0f}ms, and was removed")
+        return pass_result(f"{evidence} completed after {job.milliseconds:.0f}ms, and was removed")
     evidence += f" is in the state {job.state}. Sent {job.sent!r}, returned {job.returned!r}"
-    return failed(evidence, show_errors)
+    return fail_result(evidence, show_errors)
 
 
-def _features(_spec: Spec, facts: ServerFacts) -> Judgement:
-    features = known(facts.features, show_user(facts))
+def _check_features(_spec: Spec, facts: ServerFacts) -> CheckResult:
+    features = require_fact(facts.features, suggest_acl_check(facts))
     if not features.missing:
-        return passed(f"all {features.tried} features work")
+        return pass_result(f"all {features.tried} features work")
     version_command = facts.commands.redis("info", "server")
-    if is_dragonfly(facts) and UNDECLARED in features.missing:
-        return failed(
-            f"{UNDECLARED}: {features.missing[UNDECLARED]}",
-            steps(
+    if is_dragonfly(facts) and UNDECLARED_KEYS_FEATURE in features.missing:
+        return fail_result(
+            f"{UNDECLARED_KEYS_FEATURE}: {features.missing[UNDECLARED_KEYS_FEATURE]}",
+            join_steps(
                 (
                     "restart Dragonfly with --cluster_mode=emulated --lock_on_hashtags, and "
                     "give each queue a hash tag"
                 ),
                 "or restart it with --default_lua_flags=allow-undeclared-keys --proactor_threads=1",
-                SAVE_FIRST.format(save=facts.commands.redis("save")),
+                SAVE_FIRST_ADVICE.format(save=facts.commands.redis("save")),
             ),
         )
     missing = "\n".join(f"{feature}: {reply}" for feature, reply in features.missing.items())
-    upgrade = restarting(
+    upgrade = add_restart_warning(
         facts, "switch to a version of Redis or Valkey that Sturdis is tested with"
     )
-    return failed(missing, steps(step("check the server's version", version_command), upgrade))
+    return fail_result(
+        missing, join_steps(format_step("check the server's version", version_command), upgrade)
+    )
 
 
-def _retention(_spec: Spec, facts: ServerFacts) -> Judgement:
-    queues = known(facts.queues, show_user(facts))
+def _check_retention(_spec: Spec, facts: ServerFacts) -> CheckResult:
+    queues = require_fact(facts.queues, suggest_acl_check(facts))
     large_queues = [
         (queue.queue, state, queue.counts[state])
         for queue in queues
-        for state in FINISHED
-        if queue.counts.get(state, 0) > FINISHED_KEPT
+        for state in FINISHED_STATES
+        if queue.counts.get(state, 0) > MAX_FINISHED_JOBS
     ]
     if not large_queues:
-        return _no_queue_affected(facts, queues, f"keeps more than {FINISHED_KEPT:,} finished jobs")
+        return _report_no_affected_queues(
+            facts, queues, f"keeps more than {MAX_FINISHED_JOBS:,} finished jobs"
+        )
     option = {"completed": "removeOnComplete", "failed": "removeOnFail"}
     name, state, _count = large_queues[0]
     extra_args = ("--keep-failed", "1h") if state == "failed" else ()
     clean = facts.commands.sturdis("queues clean", name.base, *extra_args)
-    return warned(
-        joined(
-            (f"{queue}: {count:,} {kind} jobs" for queue, kind, count in large_queues), QUEUES_SHOWN
+    return warn_result(
+        join_with_semicolons(
+            (f"{queue}: {count:,} {kind} jobs" for queue, kind, count in large_queues),
+            MAX_QUEUES_SHOWN,
         ),
-        steps(
+        join_steps(
             f"set `{option[state]}: {{count: 1000}}` in the job options",
-            step(
+            format_step(
                 (
                     "delete the jobs that finished more than an hour ago (see --keep). This "
                     "saves them to a file first"
@@ -122,30 +132,31 @@ def _retention(_spec: Spec, facts: ServerFacts) -> Judgement:
     )
 
 
-def _events(_spec: Spec, facts: ServerFacts) -> Judgement:
-    queues = known(facts.queues, show_user(facts))
+def _check_event_streams(_spec: Spec, facts: ServerFacts) -> CheckResult:
+    queues = require_fact(facts.queues, suggest_acl_check(facts))
     large_queues = [
         queue
         for queue in queues
-        if queue.events > EVENTS_SLACK * queue.events_limit or queue.events_bytes > EVENTS_BYTES
+        if queue.events > EVENTS_OVERSHOOT_FACTOR * queue.events_limit
+        or queue.events_bytes > MAX_EVENT_STREAM_BYTES
     ]
     if not large_queues:
-        return _no_queue_affected(facts, queues, "has a large event stream")
+        return _report_no_affected_queues(facts, queues, "has a large event stream")
     first = large_queues[0].queue
     trim = facts.commands.redis("xtrim", first.key("events"), "maxlen", "1000", db=first.db)
-    return warned(
-        joined(
+    return warn_result(
+        join_with_semicolons(
             (
                 (
-                    f"{snapshot.queue}: {counted(snapshot.events, 'event')}, "
+                    f"{snapshot.queue}: {pluralize(snapshot.events, 'event')}, "
                     f"{human_bytes(snapshot.events_bytes)}"
                 )
                 for snapshot in large_queues
             ),
-            QUEUES_SHOWN,
+            MAX_QUEUES_SHOWN,
         ),
-        steps(
-            step(
+        join_steps(
+            format_step(
                 "trim the event stream" + (" of the first queue" if large_queues[1:] else ""), trim
             ),
             (
@@ -156,14 +167,15 @@ def _events(_spec: Spec, facts: ServerFacts) -> Judgement:
     )
 
 
-def _formats(_spec: Spec, facts: ServerFacts) -> Judgement:
-    queues = known(facts.queues, show_user(facts))
+def _check_legacy_formats(_spec: Spec, facts: ServerFacts) -> CheckResult:
+    queues = require_fact(facts.queues, suggest_acl_check(facts))
     legacy_queues = [queue for queue in queues if queue.older]
     if not legacy_queues:
-        return _no_queue_affected(facts, queues, "has keys from an older BullMQ version")
-    return warned(
-        joined(
-            (f"{queue.queue}: {', '.join(queue.older)}" for queue in legacy_queues), QUEUES_SHOWN
+        return _report_no_affected_queues(facts, queues, "has keys from an older BullMQ version")
+    return warn_result(
+        join_with_semicolons(
+            (f"{queue.queue}: {', '.join(queue.older)}" for queue in legacy_queues),
+            MAX_QUEUES_SHOWN,
         ),
         (
             "before you upgrade to BullMQ 6, resume these queues and let their jobs finish on the "
@@ -172,8 +184,8 @@ def _formats(_spec: Spec, facts: ServerFacts) -> Judgement:
     )
 
 
-def _releases(_spec: Spec, facts: ServerFacts) -> Judgement:
-    queues = known(facts.queues, show_user(facts))
+def _check_bullmq_versions(_spec: Spec, facts: ServerFacts) -> CheckResult:
+    queues = require_fact(facts.queues, suggest_acl_check(facts))
     info = facts.info_or_empty
     # Sentinels need a replica, and subscribe to a channel on the master.
     may_have_sentinels = (
@@ -181,39 +193,39 @@ def _releases(_spec: Spec, facts: ServerFacts) -> Judgement:
     )
     by_version: dict[str, list[str]] = {}
     for queue in queues:
-        if bullmq_versions.defects(queue.release, by_sentinels=may_have_sentinels):
+        if bullmq_versions.find_worker_hang_bugs(queue.release, by_sentinels=may_have_sentinels):
             by_version.setdefault(queue.release, []).append(str(queue.queue))
     if not by_version:
-        return _no_defect(facts, queues)
+        return _report_no_known_bugs(facts, queues)
     upgrades = (
-        f"from {version} to {bullmq_versions.defects(version)[0].better} or newer"
+        f"from {version} to {bullmq_versions.find_worker_hang_bugs(version)[0].better} or newer"
         for version in sorted(by_version)
     )
     evidence = []
     for version, names in sorted(by_version.items()):
-        bugs = bullmq_versions.defects(version, by_sentinels=may_have_sentinels)
-        description = ". ".join(capitalized(f"{bug.what} [{bug.reference}]") for bug in bugs)
-        evidence.append(f"BullMQ {version} is used by {listed(names, QUEUES_SHOWN)}. {description}")
-    return warned(
-        joined(evidence, QUEUES_SHOWN),
-        steps(
+        bugs = bullmq_versions.find_worker_hang_bugs(version, by_sentinels=may_have_sentinels)
+        description = ". ".join(capitalize(f"{bug.what} [{bug.reference}]") for bug in bugs)
+        evidence.append(
+            f"BullMQ {version} is used by {format_list(names, MAX_QUEUES_SHOWN)}. {description}"
+        )
+    return warn_result(
+        join_with_semicolons(evidence, MAX_QUEUES_SHOWN),
+        join_steps(
             f"upgrade BullMQ {', and '.join(upgrades)}",
             "until then, restart the workers whenever the server restarts",
         ),
     )
 
 
-def _no_defect(facts: ServerFacts, queues: Sequence[QueueSnapshot]) -> Judgement:
+def _report_no_known_bugs(facts: ServerFacts, queues: Sequence[QueueSnapshot]) -> CheckResult:
     """Return the result when no known bug applies. Passing requires every queue's version."""
-    if any(bullmq_versions.defects(queue.release) for queue in queues):
-        number(facts, "connected_slaves")  # raises if Sentinel use cannot be determined
-    result = _no_queue_affected(
+    if any(bullmq_versions.find_worker_hang_bugs(queue.release) for queue in queues):
+        get_info_int(facts, "connected_slaves")  # raises if Sentinel use cannot be determined
+    result = _report_no_affected_queues(
         facts, queues, "was last opened by a BullMQ version with such a bug"
     )
     if unversioned := [str(queue.queue) for queue in queues if not queue.release]:
-        evidence = (
-            f"no version of BullMQ for Node is recorded for {listed(unversioned, QUEUES_SHOWN)}"
-        )
+        evidence = f"no version of BullMQ for Node is recorded for {format_list(unversioned, MAX_QUEUES_SHOWN)}"
         return not_applicable(
             evidence,
             "compare your workers' BullMQ version with the list in docs/decisions/checks.md",
@@ -221,63 +233,65 @@ def _no_defect(facts: ServerFacts, queues: Sequence[QueueSnapshot]) -> Judgement
     return result
 
 
-def _no_queue_affected(facts: ServerFacts, queues: Sequence[QueueSnapshot], what: str) -> Judgement:
+def _report_no_affected_queues(
+    facts: ServerFacts, queues: Sequence[QueueSnapshot], what: str
+) -> CheckResult:
     require_all_queues(facts)
-    return passed(f"no queue {what} ({len(queues)} checked)" if queues else "no queues found")
+    return pass_result(f"no queue {what} ({len(queues)} checked)" if queues else "no queues found")
 
 
-def _stray(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_stray_keys(_spec: Spec, facts: ServerFacts) -> CheckResult:
     require_queues(facts)
-    sample = known(facts.sample, show_user(facts))
-    limit = memory_limit(facts)
+    sample = require_fact(facts.sample, suggest_acl_check(facts))
+    limit = require_maxmemory(facts)
     evidence = (
-        f"{sample.stray:,} of {counted(sample.looked_at, 'sampled key')} ({sample.total:,} in "
+        f"{sample.stray:,} of {pluralize(sample.looked_at, 'sampled key')} ({sample.total:,} in "
         "total) are outside any queue and never expire. Such keys use about "
         f"{human_bytes(sample.stray_bytes)}"
     )
-    if percent(sample.stray_bytes, limit) <= STRAY_SHARE:
+    if percent(sample.stray_bytes, limit) <= MAX_STRAY_KEYS_PERCENT:
         if facts.coverage.failures:  # a database is missing from the sample
             require_all_queues(facts)
         if sample.looked_at >= sample.total:
-            return passed(evidence)
+            return pass_result(evidence)
         # A sample can miss a few large keys, so compare it with used_memory_dataset.
-        dataset_bytes = sample.dataset_bytes or number(facts, "used_memory_dataset")
+        dataset_bytes = sample.dataset_bytes or get_info_int(facts, "used_memory_dataset")
         unexplained_bytes = dataset_bytes - sample.other_bytes
-        if percent(unexplained_bytes, limit) <= STRAY_SHARE:
-            return passed(evidence)
-        return unknown(
+        if percent(unexplained_bytes, limit) <= MAX_STRAY_KEYS_PERCENT:
+            return pass_result(evidence)
+        return unknown_result(
             (
                 f"{evidence}. However, the sample does not account for "
                 f"{human_bytes(unexplained_bytes)} of the data"
             ),
-            step("scan all keys to find the largest", "redis-cli --memkeys"),
+            format_step("scan all keys to find the largest", "redis-cli --memkeys"),
         )
-    return warned(
+    return warn_result(
         f"{evidence} of {human_bytes(limit)}. Examples: {', '.join(sample.examples)}",
         "set a TTL on cached keys (SET … EX), or move them to another server",
     )
 
 
-BULLMQ = (
+BULLMQ_CHECKS = (
     Check(
         "bullmq.features",
         "the server supports every feature that BullMQ needs",
         "A missing feature only causes errors once a job needs it.",
-        _features,
+        _check_features,
         problem="the server does not support all features that BullMQ needs",
     ),
     Check(
         "bullmq.job",
         "a BullMQ test job can be added, processed and removed",
         "The test job uses what real jobs need: Lua scripts, blocking reads, streams and locks.",
-        _job,
+        _check_test_job,
         problem="a BullMQ test job did not complete",
     ),
     Check(
         "bullmq.retention",
         "queues keep a limited number of finished jobs",
         "By default, BullMQ keeps every finished job, which eventually fills the memory.",
-        _retention,
+        _check_retention,
         problem="too many finished jobs are kept",
         fail=Severity.MINOR,
         warn=Severity.MINOR,
@@ -286,7 +300,7 @@ BULLMQ = (
         "bullmq.events",
         "event streams are small",
         "Events contain the return values of jobs, and remain after the jobs are removed.",
-        _events,
+        _check_event_streams,
         problem="a queue's events use a lot of memory",
         fail=Severity.MINOR,
         warn=Severity.MINOR,
@@ -295,7 +309,7 @@ BULLMQ = (
         "bullmq.formats",
         "no queue has jobs in a format that BullMQ 6 cannot read",
         "BullMQ 6 does not process or count these jobs.",
-        _formats,
+        _check_legacy_formats,
         problem="BullMQ 6 cannot see some jobs from an older version",
         fail=Severity.SERIOUS,
         warn=Severity.SERIOUS,
@@ -307,7 +321,7 @@ BULLMQ = (
             "Affected workers keep running and log no errors, but do not pick up jobs until you "
             "restart them."
         ),
-        _releases,
+        _check_bullmq_versions,
         problem="this BullMQ version has a known bug that can stop workers",
         fail=Severity.SERIOUS,
         warn=Severity.SERIOUS,
@@ -319,7 +333,7 @@ BULLMQ = (
             "With noeviction, cached keys that never expire fill the memory until the server "
             "rejects jobs."
         ),
-        _stray,
+        _check_stray_keys,
         problem="keys without a TTL are filling the memory",
         fail=Severity.MINOR,
         warn=Severity.MINOR,

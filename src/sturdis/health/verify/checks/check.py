@@ -1,13 +1,20 @@
-"""The `Check` type, and accessors for facts that raise `UndecidedError` if a fact is missing."""
+"""The `Check` type, and accessors for facts that raise `InconclusiveCheckError` if a fact is missing."""
 
 from collections.abc import Callable
 from typing import TypeVar
 
 from msgspec import Struct
 
-from sturdis.health.verify.checks.advice import show_info, show_setting, step
+from sturdis.health.verify.checks.advice import format_step, suggest_config_get, suggest_info
 from sturdis.model import servers
-from sturdis.model.facts import NOT_TRIED, ClusterFacts, LiveObject, NotVisible, ServerFacts, Unseen
+from sturdis.model.facts import (
+    SKIPPED_WRITE_CHECK,
+    ClusterFacts,
+    LiveObject,
+    NotVisible,
+    ServerFacts,
+    Unavailable,
+)
 from sturdis.model.manifests import Manifest, Ref
 from sturdis.model.report import Severity, Verdict
 from sturdis.model.spec import Spec
@@ -16,17 +23,17 @@ from sturdis.text.invocation import sturdis
 Fact = TypeVar("Fact")
 
 
-WRITING = (
+WRITE_FLAG_ADVICE = (
     "pass --write to run this check. It only writes temporary keys (sturdis:verify:*), and "
     "deletes them again"
 )
 """The advice for a test that was skipped because it would write."""
 
 
-NO_QUEUE = "no BullMQ queue was found on this server"
+NO_QUEUE_MESSAGE = "no BullMQ queue was found on this server"
 
 
-class Judgement(Struct, frozen=True):
+class CheckResult(Struct, frozen=True):
     """The result of a check: a verdict, the evidence and the suggested next steps."""
 
     verdict: Verdict
@@ -44,7 +51,7 @@ class Check(Struct, frozen=True):
     id: str
     promise: str
     why: str
-    judge: Callable[[Spec, ServerFacts], Judgement]
+    judge: Callable[[Spec, ServerFacts], CheckResult]
     problem: str
     """The headline of a warning or failure."""
     fail: Severity | None = None
@@ -55,126 +62,136 @@ class Check(Struct, frozen=True):
     """The settings that `judge` reads; only declared ones are requested from the server."""
 
 
-class UndecidedError(Exception):
+class InconclusiveCheckError(Exception):
     """A fact that the check needs is missing. `judgement` becomes the check's result."""
 
-    def __init__(self, judgement: Judgement) -> None:
+    def __init__(self, judgement: CheckResult) -> None:
         super().__init__(judgement.seen)
         self.judgement = judgement
 
 
-def passed(seen: str) -> Judgement:
+def pass_result(seen: str) -> CheckResult:
     """Return a passing result."""
-    return Judgement(Verdict.PASS, seen)
+    return CheckResult(Verdict.PASS, seen)
 
 
-def warned(seen: str, do: str, *, problem: str = "") -> Judgement:
+def warn_result(seen: str, do: str, *, problem: str = "") -> CheckResult:
     """Return a warning: the requirement is met, but at risk."""
-    return Judgement(Verdict.WARN, seen, do, problem)
+    return CheckResult(Verdict.WARN, seen, do, problem)
 
 
-def failed(seen: str, do: str, *, problem: str = "", why: str = "") -> Judgement:
+def fail_result(seen: str, do: str, *, problem: str = "", why: str = "") -> CheckResult:
     """Return a failure."""
-    return Judgement(verdict=Verdict.FAIL, seen=seen, do=do, problem=problem, why=why)
+    return CheckResult(verdict=Verdict.FAIL, seen=seen, do=do, problem=problem, why=why)
 
 
-def unknown(reason: str, do: str) -> Judgement:
+def unknown_result(reason: str, do: str) -> CheckResult:
     """Return an unknown result: there is no evidence either way."""
-    return Judgement(Verdict.UNKNOWN, reason, do)
+    return CheckResult(Verdict.UNKNOWN, reason, do)
 
 
-def unseen(fact: Unseen, do: str) -> Judgement:
+def unavailable_result(fact: Unavailable, do: str) -> CheckResult:
     """Return the result for a missing fact: unknown, with the advice `do`.
 
     If a write test was merely skipped, it is "not applicable", with the advice to add `--write`.
     """
-    return not_applicable(fact.reason, WRITING) if fact == NOT_TRIED else unknown(fact.reason, do)
+    return (
+        not_applicable(fact.reason, WRITE_FLAG_ADVICE)
+        if fact == SKIPPED_WRITE_CHECK
+        else unknown_result(fact.reason, do)
+    )
 
 
-def not_applicable(reason: str, do: str) -> Judgement:
+def not_applicable(reason: str, do: str) -> CheckResult:
     """Return a "not applicable" result: nothing to check, or nothing visible from here."""
-    return Judgement(Verdict.NOT_APPLICABLE, reason, do)
+    return CheckResult(Verdict.NOT_APPLICABLE, reason, do)
 
 
-def known(fact: Fact | Unseen | NotVisible, do: str) -> Fact:
+def require_fact(fact: Fact | Unavailable | NotVisible, do: str) -> Fact:
     """Return `fact` if it was observed. `do` is the advice in case it was not.
 
     Raises:
         UndecidedError: It is missing.
     """
     if isinstance(fact, NotVisible):
-        raise UndecidedError(not_applicable(fact.reason, do))
-    if isinstance(fact, Unseen):
-        raise UndecidedError(unseen(fact, do))
+        raise InconclusiveCheckError(not_applicable(fact.reason, do))
+    if isinstance(fact, Unavailable):
+        raise InconclusiveCheckError(unavailable_result(fact, do))
     return fact
 
 
-def in_cluster(facts: ServerFacts) -> ClusterFacts:
+def require_cluster(facts: ServerFacts) -> ClusterFacts:
     """Return the facts about the Kubernetes deployment.
 
     Raises:
         UndecidedError: The server was not reached through a cluster.
     """
     if facts.cluster is None:
-        advice = step("pass the Kubernetes context", f"{sturdis()} verify --context CONTEXT")
-        raise UndecidedError(
+        advice = format_step("pass the Kubernetes context", f"{sturdis()} verify --context CONTEXT")
+        raise InconclusiveCheckError(
             not_applicable("the server was not reached through Kubernetes", advice)
         )
     return facts.cluster
 
 
-def known_object(live: LiveObject, ref: Ref, do: str) -> Manifest:
+def require_object(live: LiveObject, ref: Ref, do: str) -> Manifest:
     """Return the manifest of a live Kubernetes object.
 
     Raises:
         UndecidedError: It could not be read, or does not exist, which is a failure.
     """
-    manifest = known(live, "ask for permission to read this object, then run the command again")
+    manifest = require_fact(
+        live, "ask for permission to read this object, then run the command again"
+    )
     if manifest is None:
-        raise UndecidedError(failed(f"{ref} does not exist", do))
+        raise InconclusiveCheckError(fail_result(f"{ref} does not exist", do))
     return manifest
 
 
-def info(facts: ServerFacts, field: str) -> str:
+def get_info_field(facts: ServerFacts, field: str) -> str:
     """Return one field of INFO.
 
     Raises:
         UndecidedError: INFO was refused, or has no such field.
     """
-    advice = show_info(facts)
-    fields = known(facts.info, advice)
+    advice = suggest_info(facts)
+    fields = require_fact(facts.info, advice)
     if field not in fields:
         if servers.is_dragonfly(fields):
-            raise UndecidedError(not_applicable(f"Dragonfly does not report {field}", advice))
+            raise InconclusiveCheckError(
+                not_applicable(f"Dragonfly does not report {field}", advice)
+            )
         provider = facts.provider
         if provider is not None and not provider.is_container:
             # Suggesting INFO would not help, since the user would get the same output.
-            make_result = not_applicable if field in provider.info_omits else unknown
+            make_result = not_applicable if field in provider.info_omits else unknown_result
             provider_advice = f"check the console and metrics of {provider.name}"
-            raise UndecidedError(
+            raise InconclusiveCheckError(
                 make_result(f"{provider.name} does not report {field}", provider_advice)
             )
-        raise UndecidedError(unknown(f"INFO does not report {field}", advice))
+        raise InconclusiveCheckError(unknown_result(f"INFO does not report {field}", advice))
     return fields[field]
 
 
-def number(facts: ServerFacts, field: str) -> int:
+def get_info_int(facts: ServerFacts, field: str) -> int:
     """Return an INFO field as an integer.
 
     Raises:
         UndecidedError: INFO was refused, or the field is missing or is not a number.
     """
-    value = info(facts, field)
+    value = get_info_field(facts, field)
     if not value.isascii() or not value.isdigit():
-        raise UndecidedError(
-            unknown(f"INFO shows {field}:{value}, which is not a number", show_info(facts))
+        raise InconclusiveCheckError(
+            unknown_result(
+                f"INFO shows {field}:{value}, which is not a number", suggest_info(facts)
+            )
         )
     return int(value)
 
 
 def is_dragonfly(facts: ServerFacts) -> bool:
     """Return whether the server is Dragonfly."""
-    return not isinstance(facts.info, Unseen) and servers.is_dragonfly(facts.info)
+    return not isinstance(facts.info, Unavailable) and servers.is_dragonfly(facts.info)
 
 
 def require_forks(facts: ServerFacts) -> None:
@@ -184,20 +201,20 @@ def require_forks(facts: ServerFacts) -> None:
         UndecidedError: It is a Dragonfly.
     """
     if is_dragonfly(facts):
-        advice = show_info(facts, "memory")
-        raise UndecidedError(not_applicable("Dragonfly does not fork", advice))
+        advice = suggest_info(facts, "memory")
+        raise InconclusiveCheckError(not_applicable("Dragonfly does not fork", advice))
 
 
-def memory_limit(facts: ServerFacts) -> int:
+def require_maxmemory(facts: ServerFacts) -> int:
     """Return maxmemory, in bytes.
 
     Raises:
         UndecidedError: None is set, or it is not known.
     """
-    limit = number(facts, "maxmemory")
+    limit = get_info_int(facts, "maxmemory")
     if limit == 0:
-        advice = show_setting(facts, "maxmemory")
-        raise UndecidedError(not_applicable("maxmemory is not set", advice))
+        advice = suggest_config_get(facts, "maxmemory")
+        raise InconclusiveCheckError(not_applicable("maxmemory is not set", advice))
     return limit
 
 
@@ -209,7 +226,11 @@ def is_cache(facts: ServerFacts) -> bool:
     """
     if not (facts.may_be_cache and facts.coverage.is_complete):
         return False
-    if facts.has_spec or isinstance(facts.info, Unseen) or isinstance(facts.sample, Unseen):
+    if (
+        facts.has_spec
+        or isinstance(facts.info, Unavailable)
+        or isinstance(facts.sample, Unavailable)
+    ):
         return False
     is_limited = facts.info.get("maxmemory", "0") != "0"
     evicts = is_limited and facts.info.get("maxmemory_policy", "noeviction") != "noeviction"
@@ -223,8 +244,10 @@ def require_queues(facts: ServerFacts) -> None:
         UndecidedError: The server evicts keys and has no queue.
     """
     if is_cache(facts):
-        evidence = f"{NO_QUEUE}. It evicts keys, so it looks like a cache"
-        raise UndecidedError(not_applicable(evidence, show_setting(facts, "maxmemory-policy")))
+        evidence = f"{NO_QUEUE_MESSAGE}. It evicts keys, so it looks like a cache"
+        raise InconclusiveCheckError(
+            not_applicable(evidence, suggest_config_get(facts, "maxmemory-policy"))
+        )
 
 
 def require_all_queues(facts: ServerFacts) -> None:
@@ -234,14 +257,16 @@ def require_all_queues(facts: ServerFacts) -> None:
         UndecidedError: There may be more queues.
     """
     if not facts.coverage.is_complete:
-        advice = step(
+        advice = format_step(
             (
                 "run the checks from a machine closer to the server, or as a user with more "
                 "permissions"
             ),
             facts.commands.sturdis("verify"),
         )
-        raise UndecidedError(unknown(f"some queues may have been missed: {facts.coverage}", advice))
+        raise InconclusiveCheckError(
+            unknown_result(f"some queues may have been missed: {facts.coverage}", advice)
+        )
 
 
 def require_append_only(facts: ServerFacts) -> None:
@@ -250,9 +275,9 @@ def require_append_only(facts: ServerFacts) -> None:
     Raises:
         UndecidedError: The AOF is off, or INFO does not say.
     """
-    if info(facts, "aof_enabled") == "0":
-        advice = show_setting(facts, "appendonly")
-        raise UndecidedError(not_applicable("the append-only file is off", advice))
+    if get_info_field(facts, "aof_enabled") == "0":
+        advice = suggest_config_get(facts, "appendonly")
+        raise InconclusiveCheckError(not_applicable("the append-only file is off", advice))
 
 
 def percent(part: int, whole: int) -> float:

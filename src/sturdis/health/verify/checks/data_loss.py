@@ -1,9 +1,9 @@
 """Decides which failed checks show that the server can lose jobs that it has accepted."""
 
 from sturdis.model import replies
-from sturdis.model.facts import Restarted, ServerFacts
+from sturdis.model.facts import RestartTestResult, ServerFacts
 
-_ALWAYS = frozenset(
+_DATA_LOSS_CHECK_IDS = frozenset(
     {
         "persistence.appendfsync", "persistence.appendonly", "persistence.folder",
         "persistence.loaded", "sentinel.master",
@@ -14,10 +14,10 @@ _ALWAYS = frozenset(
 def implies_loss(check: str, facts: ServerFacts) -> bool:
     """Return whether the failure of a check means data loss, and not only an outage."""
     if check == "persistence.restart":  # it also fails if the restart is refused
-        return isinstance(facts.restarted, Restarted)
+        return isinstance(facts.restarted, RestartTestResult)
     if check == "memory.policy":
         # Nothing is evicted without a limit, and volatile-* policies evict locks but not jobs.
         info = facts.info_or_empty
-        is_limited = replies.number(info, "maxmemory") > 0
+        is_limited = replies.get_int_field(info, "maxmemory") > 0
         return is_limited and info.get("maxmemory_policy", "").startswith("allkeys-")
-    return check in _ALWAYS
+    return check in _DATA_LOSS_CHECK_IDS

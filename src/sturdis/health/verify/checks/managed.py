@@ -5,32 +5,37 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from sturdis.health.verify.checks.advice import AUTO_RESTORE, show_info, steps, try_without_password
+from sturdis.health.verify.checks.advice import (
+    AUTO_RESTORE_ADVICE,
+    join_steps,
+    suggest_auth_check,
+    suggest_info,
+)
 from sturdis.health.verify.checks.check import (
     Check,
-    Judgement,
-    failed,
-    info,
-    known,
+    CheckResult,
+    fail_result,
+    get_info_field,
+    get_info_int,
     not_applicable,
-    number,
-    passed,
+    pass_result,
     percent,
+    require_fact,
     require_queues,
-    warned,
+    warn_result,
 )
-from sturdis.health.verify.checks.memory import USED_WARN
-from sturdis.health.verify.checks.server_errors import free_storage
+from sturdis.health.verify.checks.memory import MEMORY_WARN_PERCENT
+from sturdis.health.verify.checks.server_errors import suggest_freeing_storage
 from sturdis.model import providers, replies, servers
 from sturdis.model.facts import ServerFacts
-from sturdis.model.precautions import may_empty
-from sturdis.model.providers import Provider
+from sturdis.model.precautions import mark_data_loss_risk
+from sturdis.model.providers import RedisProvider
 from sturdis.model.report import Finding, Severity, Verdict
 from sturdis.model.spec import Spec
 from sturdis.text.pasteable import COMMAND_INDENT
-from sturdis.text.units import counted, human_bytes
+from sturdis.text.units import human_bytes, pluralize
 
-OF_THE_MACHINE = frozenset(
+HOST_CHECK_IDS = frozenset(
     {
         "memory.hugepages", "memory.overcommit", "memory.room", "persistence.disk",
         "persistence.folder", "persistence.lasting", "persistence.loaded", "persistence.snapshots",
@@ -39,18 +44,18 @@ OF_THE_MACHINE = frozenset(
 )  # fmt: skip
 """Checks on the host, which customers of a managed service can neither see nor change."""
 
-OF_THE_FILE = frozenset(
+AOF_CHECK_IDS = frozenset(
     {"persistence.appendfsync", "persistence.fsync", "persistence.rewrite", "persistence.write"}
 )
 """Checks on the append-only file."""
 
-OLDEST_FOR_BULLMQ = (6, 2, 0)
+MIN_RECOMMENDED_VERSION = (6, 2, 0)
 
-STORED, STORAGE_LIMIT = "total_data_size", "max_data_size"
+STORAGE_USED_FIELD, STORAGE_LIMIT_FIELD = "total_data_size", "max_data_size"
 """Upstash INFO fields. Upstash's used_memory only measures a cache in front of the stored data."""
 
 
-def judge(row: Check, spec: Spec, facts: ServerFacts) -> Judgement:
+def run_check(row: Check, spec: Spec, facts: ServerFacts) -> CheckResult:
     """Run a check, applying provider-specific overrides for managed services.
 
     Raises:
@@ -59,89 +64,93 @@ def judge(row: Check, spec: Spec, facts: ServerFacts) -> Judgement:
     provider = facts.provider
     if provider is None or provider.is_container:
         return row.judge(spec, facts)
-    if row.id in OF_THE_MACHINE:
-        return _left_to(provider, f"{provider.name} manages this")
-    if row.id in OF_THE_FILE and provider.persistence != "file":
-        return _left_to(provider, f"{provider.name} has no append-only file")
-    override = _PROVIDER_JUDGES.get(row.id)
+    if row.id in HOST_CHECK_IDS:
+        return _defer_to_provider(provider, f"{provider.name} manages this")
+    if row.id in AOF_CHECK_IDS and provider.persistence != "file":
+        return _defer_to_provider(provider, f"{provider.name} has no append-only file")
+    override = _PROVIDER_OVERRIDES.get(row.id)
     result = (override and override(provider, facts)) or row.judge(spec, facts)
-    if row.id in OF_THE_FILE and result.verdict in (Verdict.FAIL, Verdict.WARN):
+    if row.id in AOF_CHECK_IDS and result.verdict in (Verdict.FAIL, Verdict.WARN):
         return replace(
             result, do=f"contact {provider.name} support, because the provider manages the disk"
         )
     return result
 
 
-def _left_to(provider: Provider, reason: str) -> Judgement:
+def _defer_to_provider(provider: RedisProvider, reason: str) -> CheckResult:
     return not_applicable(reason, f"see the {provider.name} documentation")
 
 
-def _durability(provider: Provider, facts: ServerFacts) -> Judgement:
+def _check_durability(provider: RedisProvider, facts: ServerFacts) -> CheckResult:
     require_queues(facts)
     no_aof = f"{provider.name} has no append-only file"
     if provider.persistence == "built in":
-        return _left_to(
+        return _defer_to_provider(
             provider, f"{no_aof}. According to its documentation, {provider.durability}"
         )
     if provider.persistence == "file":
-        if info(facts, "aof_enabled") == "1":
-            return passed("appendonly yes")
+        if get_info_field(facts, "aof_enabled") == "1":
+            return pass_result("appendonly yes")
         no_aof = "appendonly no"
-    replicas = number(facts, "connected_slaves")
+    replicas = get_info_int(facts, "connected_slaves")
     if not replicas:
-        return failed(
+        return fail_result(
             f"{no_aof}, and no replica is connected",
-            steps(provider.persistence_advice, AUTO_RESTORE),
+            join_steps(provider.persistence_advice, AUTO_RESTORE_ADVICE),
             problem="one node has the only copy of the jobs",
             why="If that node fails or is replaced, you lose every job since the last snapshot, "
             "or all jobs if there is no snapshot.",
         )
-    evidence = f"{no_aof}. The data is copied to {counted(replicas, 'replica')}"
+    evidence = f"{no_aof}. The data is copied to {pluralize(replicas, 'replica')}"
     if provider.persistence == "file":
-        return warned(evidence, provider.persistence_advice)
+        return warn_result(evidence, provider.persistence_advice)
     return not_applicable(
         evidence, "keep backups too, because a failover can lose the most recent writes"
     )
 
 
-def _release(provider: Provider, facts: ServerFacts) -> Judgement:
+def _check_version(provider: RedisProvider, facts: ServerFacts) -> CheckResult:
     """Check a managed server's version. Providers version and patch their own builds.
 
     For example, Redis 7.1.0 exists only on ElastiCache.
     """
-    product, _version = servers.told(known(facts.info, show_info(facts, "server")))
-    version = info(facts, f"{product}_version")
-    release = servers.release_of(product, version)
-    if release is not None and release.version < OLDEST_FOR_BULLMQ:
-        upgrade_advice = may_empty(f"choose a newer engine version at {provider.name}")
-        return warned(f"{release} is older than BullMQ recommends", upgrade_advice)
+    product, _version = servers.get_reported_version(
+        require_fact(facts.info, suggest_info(facts, "server"))
+    )
+    version = get_info_field(facts, f"{product}_version")
+    release = servers.parse_product_version(product, version)
+    if release is not None and release.version < MIN_RECOMMENDED_VERSION:
+        upgrade_advice = mark_data_loss_risk(f"choose a newer engine version at {provider.name}")
+        return warn_result(f"{release} is older than BullMQ recommends", upgrade_advice)
     return not_applicable(
         f"{provider.name} reports {product} {version}, and applies its own patches",
         f"apply the updates that {provider.name} offers",
     )
 
 
-def _defects(provider: Provider, _facts: ServerFacts) -> Judgement:
-    return _left_to(provider, f"Sturdis cannot see which patches {provider.name} has applied")
+def _check_known_bugs(provider: RedisProvider, _facts: ServerFacts) -> CheckResult:
+    return _defer_to_provider(
+        provider, f"Sturdis cannot see which patches {provider.name} has applied"
+    )
 
 
-def _limit(provider: Provider, facts: ServerFacts) -> Judgement | None:
-    fields = known(facts.info, show_info(facts, "memory"))
-    if STORAGE_LIMIT in fields or not replies.number(fields, "maxmemory"):
-        return _left_to(provider, f"your {provider.name} plan sets the limit")
+def _check_memory_limit(provider: RedisProvider, facts: ServerFacts) -> CheckResult | None:
+    fields = require_fact(facts.info, suggest_info(facts, "memory"))
+    if STORAGE_LIMIT_FIELD in fields or not replies.get_int_field(fields, "maxmemory"):
+        return _defer_to_provider(provider, f"your {provider.name} plan sets the limit")
     return None
 
 
-def _used(provider: Provider, facts: ServerFacts) -> Judgement | None:
+def _check_memory_usage(provider: RedisProvider, facts: ServerFacts) -> CheckResult | None:
     if has_quota(facts):
-        return _left_to(provider, "storage use is covered by the quota check")
+        return _defer_to_provider(provider, "storage use is covered by the quota check")
     return None
 
 
-def _access(provider: Provider, facts: ServerFacts) -> Judgement | None:
-    if known(facts.password_required, try_without_password(facts)):
+def _check_access(provider: RedisProvider, facts: ServerFacts) -> CheckResult | None:
+    if require_fact(facts.password_required, suggest_auth_check(facts)):
         return None
-    return warned(
+    return warn_result(
         "no password is required",
         (
             f"turn on authentication at {provider.name}, unless the server is only reachable from "
@@ -150,25 +159,25 @@ def _access(provider: Provider, facts: ServerFacts) -> Judgement | None:
     )
 
 
-_PROVIDER_JUDGES: Mapping[str, Callable[[Provider, ServerFacts], Judgement | None]] = {
-    "access": _access,
-    "memory.maxmemory": _limit,
-    "memory.used": _used,
-    "persistence.appendonly": _durability,
-    "server.defects": _defects,
-    "server.version": _release,
+_PROVIDER_OVERRIDES: Mapping[str, Callable[[RedisProvider, ServerFacts], CheckResult | None]] = {
+    "access": _check_access,
+    "memory.maxmemory": _check_memory_limit,
+    "memory.used": _check_memory_usage,
+    "persistence.appendonly": _check_durability,
+    "server.defects": _check_known_bugs,
+    "server.version": _check_version,
 }
 """Overrides for managed services, by check id. If one returns None, the normal check runs."""
 
 
-def offered(do: str, facts: ServerFacts) -> str:
+def drop_unsupported_steps(do: str, facts: ServerFacts) -> str:
     """Remove advice steps that use commands the provider does not allow."""
     provider = facts.provider
     if provider is None:
         return do
     lines, refused = do.splitlines(), []
     for command in provider.refuses:
-        allowed = _without(lines, facts.commands.redis(*command.split()))
+        allowed = _remove_command(lines, facts.commands.redis(*command.split()))
         if allowed != lines:
             is_partial = command == "config" and provider.shows_some_settings
             refused.append("CONFIG for most settings" if is_partial else command.upper())
@@ -184,7 +193,7 @@ def offered(do: str, facts: ServerFacts) -> str:
     return "\n".join(lines)
 
 
-def _without(lines: Sequence[str], command: str) -> list[str]:
+def _remove_command(lines: Sequence[str], command: str) -> list[str]:
     """Remove the lines that run a command, and any heading left without commands."""
     kept_lines: list[str] = []
     for line, next_line in pairwise((*lines, "")):
@@ -199,43 +208,48 @@ def _without(lines: Sequence[str], command: str) -> list[str]:
 
 def has_quota(facts: ServerFacts) -> bool:
     """Return whether the server reports a storage quota."""
-    return replies.number(facts.info_or_empty, STORAGE_LIMIT) > 0
+    return replies.get_int_field(facts.info_or_empty, STORAGE_LIMIT_FIELD) > 0
 
 
-def _storage(_spec: Spec, facts: ServerFacts) -> Judgement:
-    stored, limit = number(facts, STORED), number(facts, STORAGE_LIMIT)
+def _check_storage_quota(_spec: Spec, facts: ServerFacts) -> CheckResult:
+    stored, limit = (
+        get_info_int(facts, STORAGE_USED_FIELD),
+        get_info_int(facts, STORAGE_LIMIT_FIELD),
+    )
     used_percent = percent(stored, limit)
     evidence = f"{human_bytes(stored)} of {human_bytes(limit)} stored ({used_percent:.0f}%)"
     if stored >= limit:
-        return failed(evidence, free_storage(facts.commands))
-    if used_percent > USED_WARN:
+        return fail_result(evidence, suggest_freeing_storage(facts.commands))
+    if used_percent > MEMORY_WARN_PERCENT:
         headline = "the plan's quota is nearly used up"
-        return Judgement(Verdict.WARN, evidence, free_storage(facts.commands), headline)
-    return passed(evidence)
+        return CheckResult(
+            Verdict.WARN, evidence, suggest_freeing_storage(facts.commands), headline
+        )
+    return pass_result(evidence)
 
 
-QUOTA = Check(
+QUOTA_CHECK = Check(
     "quota",
     "the plan's quota is not used up",
     (
         "Once the quota is used up, the provider rejects commands, so jobs cannot be added or "
         "processed."
     ),
-    _storage,
+    _check_storage_quota,
     problem="the plan's quota is used up",
     fail=Severity.CRITICAL,
     warn=Severity.SERIOUS,
 )
 
 
-def used_up(reply: str) -> Finding:
+def report_exhausted_quota(reply: str) -> Finding:
     """Return the only finding for a server that refuses commands because its quota is used up."""
     return Finding(
-        check=QUOTA.id,
-        promise=QUOTA.promise,
+        check=QUOTA_CHECK.id,
+        promise=QUOTA_CHECK.promise,
         seen=reply,
         verdict=Verdict.FAIL,
-        why=QUOTA.why,
-        do=providers.RAISE_QUOTA,
-        problem=QUOTA.problem,
+        why=QUOTA_CHECK.why,
+        do=providers.RAISE_QUOTA_ADVICE,
+        problem=QUOTA_CHECK.problem,
     )

@@ -2,287 +2,308 @@
 
 from collections.abc import Mapping
 
-from sturdis.health.verify.checks.advice import step, steps
+from sturdis.health.verify.checks.advice import format_step, join_steps
 from sturdis.health.verify.checks.check import (
-    NO_QUEUE,
+    NO_QUEUE_MESSAGE,
     Check,
-    Judgement,
-    failed,
+    CheckResult,
+    fail_result,
+    get_info_int,
     is_cache,
     is_dragonfly,
-    known,
-    memory_limit,
-    number,
-    passed,
+    pass_result,
     percent,
+    require_fact,
     require_forks,
+    require_maxmemory,
     require_queues,
-    warned,
+    warn_result,
 )
 from sturdis.health.verify.checks.settings import (
-    bytes_in_use,
-    change,
-    expect,
-    hidden_settings,
-    limit_memory,
-    more_room,
-    restarting,
+    add_restart_warning,
+    check_setting,
+    explain_hidden_settings,
+    get_setting,
+    get_usable_memory,
+    get_used_bytes,
     round_limit,
-    safe_restart,
-    setting,
-    usable_memory,
+    suggest_larger_plan,
+    suggest_maxmemory,
+    suggest_restart,
+    suggest_setting_change,
 )
 from sturdis.model import replies
 from sturdis.model import spec as specs
-from sturdis.model.facts import Machine, ServerFacts
+from sturdis.model.facts import HostFacts, ServerFacts
 from sturdis.model.report import Severity, Verdict
 from sturdis.model.spec import Spec
-from sturdis.text.units import capitalized, human_bytes
+from sturdis.text.units import capitalize, human_bytes
 
-LARGEST_SHARE = 75
+MAX_SAFE_MEMORY_PERCENT = 75
 """Above this percentage of container or host memory, a rewrite may run out of memory.
 
 See docs/decisions/checks.md#thresholds.
 """
 
-USED_WARN = 80
+MEMORY_WARN_PERCENT = 80
 """Percentage of maxmemory in use above which to warn, as the alert RedisMemoryHigh does.
 
 See docs/decisions/checks.md#thresholds.
 """
 
-USED_FAIL = 95
+MEMORY_FAIL_PERCENT = 95
 """Percentage of maxmemory in use above which to fail: docs/decisions/checks.md#thresholds."""
 
-RESIDENT_RATIO = "rss_oom_deny_ratio"
+RSS_RATIO_SETTING = "rss_oom_deny_ratio"
 """Dragonfly's setting: the multiple of maxmemory that may be resident before it refuses writes."""
 
 ALWAYS_OVERCOMMIT, NEVER_OVERCOMMIT = "1", "2"
 """Values of vm.overcommit_memory. The default, 0, uses a heuristic."""
 
 
-LEAVE_CACHE = (
+CACHE_SERVER_ADVICE = (
     "if this server is a cache, keep the policy and give BullMQ its own server. With noeviction, "
     "a cache rejects writes as soon as it is full"
 )
 
 
-def _policy(spec: Spec, facts: ServerFacts) -> Judgement:
-    result = expect(
+def _check_eviction_policy(spec: Spec, facts: ServerFacts) -> CheckResult:
+    result = check_setting(
         facts, "maxmemory-policy", "noeviction", accept=lambda value: value == "noeviction"
     )
     if result.verdict is Verdict.FAIL and is_cache(facts):
-        return failed(f"{result.seen}. {capitalized(NO_QUEUE)}", LEAVE_CACHE)
+        return fail_result(f"{result.seen}. {capitalize(NO_QUEUE_MESSAGE)}", CACHE_SERVER_ADVICE)
     if result.verdict is not Verdict.FAIL:
         return result
-    return failed(result.seen, stop_evictions(spec, facts))
+    return fail_result(result.seen, suggest_noeviction(spec, facts))
 
 
-def stop_evictions(spec: Spec, facts: ServerFacts) -> str:
+def suggest_noeviction(spec: Spec, facts: ServerFacts) -> str:
     """Return advice on disabling eviction.
 
     A full server needs free memory first, or it would start rejecting writes.
     """
     info = facts.info_or_empty
-    limit = replies.number(info, "maxmemory")
-    used = replies.counted_memory(info)
+    limit = replies.get_int_field(info, "maxmemory")
+    used = replies.get_effective_memory_usage(info)
     policy = {"maxmemory-policy": "noeviction"}
-    if not limit or percent(used, limit) <= USED_WARN:
-        return change(facts, policy)
-    new_limit = _highest_limit(spec, facts)
+    if not limit or percent(used, limit) <= MEMORY_WARN_PERCENT:
+        return suggest_setting_change(facts, policy)
+    new_limit = _compute_max_safe_limit(spec, facts)
     # A volatile-* policy evicts only keys with a TTL, that is, a cache. With noeviction the cache
     # would fill any higher limit, and then jobs would be refused.
     is_volatile_policy = info.get("maxmemory_policy", "").startswith("volatile-")
-    has_headroom = new_limit > limit and percent(bytes_in_use(facts), new_limit) <= USED_WARN
+    has_headroom = (
+        new_limit > limit and percent(get_used_bytes(facts), new_limit) <= MEMORY_WARN_PERCENT
+    )
     if has_headroom and not is_volatile_policy:
-        return steps(
-            change(facts, {"maxmemory": str(new_limit)} | policy),
+        return join_steps(
+            suggest_setting_change(facts, {"maxmemory": str(new_limit)} | policy),
             (
                 "move any cached keys to a separate server soon. Without eviction, they will "
                 "fill the higher limit too"
             ),
         )
-    resize_advice = more_room(
-        facts, restarting(facts, "give the server more memory and raise maxmemory")
+    resize_advice = suggest_larger_plan(
+        facts, add_restart_warning(facts, "give the server more memory and raise maxmemory")
     )
-    return steps(
+    return join_steps(
         (
             f"make room before you change the policy. {human_bytes(used)} of "
             f"{human_bytes(limit)} is in use, and a full server rejects writes if it cannot "
             "evict keys"
         ),
         f"either move the cache to a separate server, or {resize_advice}",
-        step(
+        format_step(
             "then run the checks again to see how to change the policy",
             facts.commands.sturdis("verify"),
         ),
     )
 
 
-def _maxmemory(spec: Spec, facts: ServerFacts) -> Judgement:
-    value = setting(facts, "maxmemory")
+def _check_maxmemory(spec: Spec, facts: ServerFacts) -> CheckResult:
+    value = get_setting(facts, "maxmemory")
     if value == "0":
-        safe_limit = round_limit(usable_memory(facts) * specs.MAXMEMORY_PERCENT // 100)
+        safe_limit = round_limit(get_usable_memory(facts) * specs.MAXMEMORY_PERCENT // 100)
         desired_limit = specs.maxmemory(spec) if facts.has_spec else safe_limit
-        return failed("maxmemory 0", limit_memory(facts, desired_limit))
+        return fail_result("maxmemory 0", suggest_maxmemory(facts, desired_limit))
     size = f" ({human_bytes(int(value))})" if value.isdecimal() else ""
-    return passed(f"maxmemory {value}{size}")
+    return pass_result(f"maxmemory {value}{size}")
 
 
-def _used(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_memory_usage(_spec: Spec, facts: ServerFacts) -> CheckResult:
     require_queues(facts)
-    limit = memory_limit(facts)
+    limit = require_maxmemory(facts)
     if is_dragonfly(facts):
-        used_percent, evidence = _used_by_dragonfly(facts, limit)
+        used_percent, evidence = _get_dragonfly_usage(facts, limit)
     else:
-        used = number(facts, "used_memory")
+        used = get_info_int(facts, "used_memory")
         # A provider's INFO may lack the field; counting those buffers errs on the safe side.
-        if facts.provider is None or "mem_not_counted_for_evict" in known(facts.info, ""):
-            used -= number(facts, "mem_not_counted_for_evict")
-        used_percent, evidence = _share_of(used, limit)
-    if used_percent <= USED_WARN:
-        return passed(evidence)
+        if facts.provider is None or "mem_not_counted_for_evict" in require_fact(facts.info, ""):
+            used -= get_info_int(facts, "mem_not_counted_for_evict")
+        used_percent, evidence = _summarize_usage(used, limit)
+    if used_percent <= MEMORY_WARN_PERCENT:
+        return pass_result(evidence)
     doctor = facts.commands.sturdis("doctor")
-    raise_step = f"raise {_limit_name(facts)}"
-    is_set_live = not (facts.has_spec or hidden_settings(facts))
-    advice = steps(
-        step("find out what uses the memory, and how to free some", doctor),
-        f"or {more_room(facts, raise_step if is_set_live else restarting(facts, raise_step))}",
+    raise_step = f"raise {_get_limit_setting_name(facts)}"
+    is_set_live = not (facts.has_spec or explain_hidden_settings(facts))
+    advice = join_steps(
+        format_step("find out what uses the memory, and how to free some", doctor),
+        f"or {suggest_larger_plan(facts, raise_step if is_set_live else add_restart_warning(facts, raise_step))}",
     )
-    return failed(evidence, advice) if used_percent > USED_FAIL else warned(evidence, advice)
+    return (
+        fail_result(evidence, advice)
+        if used_percent > MEMORY_FAIL_PERCENT
+        else warn_result(evidence, advice)
+    )
 
 
-def _limit_name(facts: ServerFacts) -> str:
+def _get_limit_setting_name(facts: ServerFacts) -> str:
     return "memory.limit in sturdis.yaml" if facts.has_spec else "maxmemory"
 
 
-def _share_of(used: int, limit: int) -> tuple[float, str]:
+def _summarize_usage(used: int, limit: int) -> tuple[float, str]:
     used_percent = percent(used, limit)
     return used_percent, f"{human_bytes(used)} of {human_bytes(limit)} used ({used_percent:.0f}%)"
 
 
-def _used_by_dragonfly(facts: ServerFacts, limit: int) -> tuple[float, str]:
+def _get_dragonfly_usage(facts: ServerFacts, limit: int) -> tuple[float, str]:
     """Return Dragonfly's memory use in percent, and the evidence.
 
     It refuses writes at maxmemory and also at an RSS limit, so a high RSS counts too.
     """
-    used_percent, evidence = _share_of(number(facts, "used_memory"), limit)
+    used_percent, evidence = _summarize_usage(get_info_int(facts, "used_memory"), limit)
     config = facts.config if isinstance(facts.config, Mapping) else {}
-    if (ratio := float(config.get(RESIDENT_RATIO, "0"))) > 0:
-        resident, rss_evidence = _share_of(number(facts, "used_memory_rss"), int(limit * ratio))
-        if resident > max(used_percent, USED_WARN):
+    if (ratio := float(config.get(RSS_RATIO_SETTING, "0"))) > 0:
+        resident, rss_evidence = _summarize_usage(
+            get_info_int(facts, "used_memory_rss"), int(limit * ratio)
+        )
+        if resident > max(used_percent, MEMORY_WARN_PERCENT):
             used_percent = resident
-            evidence += f". Resident memory: {rss_evidence}, with {RESIDENT_RATIO} {ratio:g}"
-    if rejected_writes := replies.number(known(facts.info, ""), "oom_rejections"):
+            evidence += f". Resident memory: {rss_evidence}, with {RSS_RATIO_SETTING} {ratio:g}"
+    if rejected_writes := replies.get_int_field(require_fact(facts.info, ""), "oom_rejections"):
         evidence += f". Writes rejected since the server started: {rejected_writes}"
     return used_percent, evidence
 
 
-def _room(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_rewrite_headroom(_spec: Spec, facts: ServerFacts) -> CheckResult:
     require_forks(facts)
-    maxmemory = memory_limit(facts)
-    limit, limited_by = _limit(facts)
-    peak = max(maxmemory, number(facts, "used_memory_rss"))
+    maxmemory = require_maxmemory(facts)
+    limit, limited_by = _get_available_memory(facts)
+    peak = max(maxmemory, get_info_int(facts, "used_memory_rss"))
     used_percent = percent(peak, limit)
     evidence = (
         f"maxmemory is {human_bytes(maxmemory)} and resident memory is "
-        f"{human_bytes(number(facts, 'used_memory_rss'))}. The larger value is {used_percent:.0f}% of "
+        f"{human_bytes(get_info_int(facts, 'used_memory_rss'))}. The larger value is {used_percent:.0f}% of "
         f"the {human_bytes(limit)} available ({limited_by})"
     )
-    if used_percent <= LARGEST_SHARE:
+    if used_percent <= MAX_SAFE_MEMORY_PERCENT:
         # INFO shows host memory, not the container limit, so passing needs the machine facts.
-        known(
+        require_fact(
             facts.machine,
             (
                 "check that the memory limit of the server's container is well above "
                 f"{human_bytes(peak)}"
             ),
         )
-        return passed(evidence)
+        return pass_result(evidence)
     desired_limit = limit * specs.MAXMEMORY_PERCENT // 100
-    advice = limit_memory(facts, desired_limit if facts.has_spec else round_limit(desired_limit))
+    advice = suggest_maxmemory(
+        facts, desired_limit if facts.has_spec else round_limit(desired_limit)
+    )
     if maxmemory <= desired_limit:
-        advice = steps(
-            step(
+        advice = join_steps(
+            format_step(
                 "the server holds more memory than its data needs. Release it",
                 facts.commands.redis("memory", "purge"),
             ),
-            f"if that does not free enough, {safe_restart(facts)}",
+            f"if that does not free enough, {suggest_restart(facts)}",
         )
-    return failed(evidence, advice) if peak > limit else warned(evidence, advice)
+    return fail_result(evidence, advice) if peak > limit else warn_result(evidence, advice)
 
 
-def raise_limit(spec: Spec, facts: ServerFacts) -> str:
+def suggest_higher_limit(spec: Spec, facts: ServerFacts) -> str:
     """Return advice to raise maxmemory while leaving headroom for a rewrite."""
-    new_limit = _highest_limit(spec, facts)
+    new_limit = _compute_max_safe_limit(spec, facts)
     if (
-        new_limit <= number(facts, "maxmemory")
-        or percent(bytes_in_use(facts), new_limit) > USED_FAIL
+        new_limit <= get_info_int(facts, "maxmemory")
+        or percent(get_used_bytes(facts), new_limit) > MEMORY_FAIL_PERCENT
     ):
-        resize_advice = f"give the server more memory, and raise {_limit_name(facts)}"
-        return more_room(facts, restarting(facts, resize_advice))
-    return change(facts, {"maxmemory": str(new_limit)})
+        resize_advice = f"give the server more memory, and raise {_get_limit_setting_name(facts)}"
+        return suggest_larger_plan(facts, add_restart_warning(facts, resize_advice))
+    return suggest_setting_change(facts, {"maxmemory": str(new_limit)})
 
 
-def _highest_limit(spec: Spec, facts: ServerFacts) -> int:
+def _compute_max_safe_limit(spec: Spec, facts: ServerFacts) -> int:
     """Return the highest maxmemory that leaves room for a rewrite; 0 if unknown.
 
     Without a config file, the result is capped at twice the current limit, because other programs
     may need the memory.
     """
-    available = usable_memory(facts)
+    available = get_usable_memory(facts)
     if facts.has_spec:
-        return min(available, specs.memory_limit(spec)) * LARGEST_SHARE // 100
-    return min(round_limit(available * LARGEST_SHARE // 100), 2 * number(facts, "maxmemory"))
+        return min(available, specs.memory_limit(spec)) * MAX_SAFE_MEMORY_PERCENT // 100
+    return min(
+        round_limit(available * MAX_SAFE_MEMORY_PERCENT // 100),
+        2 * get_info_int(facts, "maxmemory"),
+    )
 
 
-def _limit(facts: ServerFacts) -> tuple[int, str]:
-    if isinstance(facts.machine, Machine):
-        inspect_step = step("check the memory on the server's machine", "cat /proc/meminfo")
-        return known(facts.machine.memory_limit, inspect_step), facts.machine.limited_by
-    host_memory = number(facts, "total_system_memory")
+def _get_available_memory(facts: ServerFacts) -> tuple[int, str]:
+    if isinstance(facts.machine, HostFacts):
+        inspect_step = format_step("check the memory on the server's machine", "cat /proc/meminfo")
+        return require_fact(facts.machine.memory_limit, inspect_step), facts.machine.limited_by
+    host_memory = get_info_int(facts, "total_system_memory")
     return (
         host_memory,
         "the host's total memory, because container limits are not visible from here",
     )
 
 
-def _overcommit(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_overcommit(_spec: Spec, facts: ServerFacts) -> CheckResult:
     require_forks(facts)
-    inspect_step = step("check the setting on the server's machine", "sysctl vm.overcommit_memory")
-    machine = known(facts.machine, inspect_step)
-    mode = known(machine.overcommit, inspect_step)
+    inspect_step = format_step(
+        "check the setting on the server's machine", "sysctl vm.overcommit_memory"
+    )
+    machine = require_fact(facts.machine, inspect_step)
+    mode = require_fact(machine.overcommit, inspect_step)
     if mode == ALWAYS_OVERCOMMIT:
-        return passed("vm.overcommit_memory 1, so the kernel never refuses a fork")
-    available = known(
+        return pass_result("vm.overcommit_memory 1, so the kernel never refuses a fork")
+    available = require_fact(
         machine.commit_room if mode == NEVER_OVERCOMMIT else machine.available, inspect_step
     )
-    resident = number(facts, "used_memory_rss")
-    peak = max(resident, number(facts, "maxmemory"))
+    resident = get_info_int(facts, "used_memory_rss")
+    peak = max(resident, get_info_int(facts, "maxmemory"))
     required_bytes = 2 * peak - resident  # growth up to maxmemory, plus a fork of that size
     evidence = (
         f"vm.overcommit_memory {mode}. A fork at maxmemory needs {human_bytes(required_bytes)}, "
     )
     evidence += f"and {human_bytes(available)} is available"
     if required_bytes <= available:
-        return passed(evidence)
+        return pass_result(evidence)
     allow = "sysctl -w vm.overcommit_memory=1"
-    return warned(evidence, step("allow memory overcommit on the server's machine", allow))
+    return warn_result(
+        evidence, format_step("allow memory overcommit on the server's machine", allow)
+    )
 
 
-def _huge_pages(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_huge_pages(_spec: Spec, facts: ServerFacts) -> CheckResult:
     path = "/sys/kernel/mm/transparent_hugepage/enabled"
-    inspect_step = step("check the setting on the server's machine", f"cat {path}")
-    pages = known(known(facts.machine, inspect_step).huge_pages, inspect_step)
+    inspect_step = format_step("check the setting on the server's machine", f"cat {path}")
+    pages = require_fact(require_fact(facts.machine, inspect_step).huge_pages, inspect_step)
     if pages != "always":
-        return passed(f"transparent huge pages: {pages}")
-    if setting(facts, "disable-thp") == "yes":
-        return passed("transparent huge pages: always, but the server opts out with disable-thp")
-    advice = step("change the setting on the server's machine, as root", f"echo madvise > {path}")
-    return warned("transparent huge pages: always", advice)
+        return pass_result(f"transparent huge pages: {pages}")
+    if get_setting(facts, "disable-thp") == "yes":
+        return pass_result(
+            "transparent huge pages: always, but the server opts out with disable-thp"
+        )
+    advice = format_step(
+        "change the setting on the server's machine, as root", f"echo madvise > {path}"
+    )
+    return warn_result("transparent huge pages: always", advice)
 
 
-MEMORY = (
+MEMORY_CHECKS = (
     Check(
         "memory.policy",
         "keys are never evicted when memory is full",
@@ -290,7 +311,7 @@ MEMORY = (
             "Any policy except noeviction can silently delete BullMQ's keys, including jobs and "
             "locks."
         ),
-        _policy,
+        _check_eviction_policy,
         problem="keys may be evicted",
         fail=Severity.SERIOUS,
     ),
@@ -298,7 +319,7 @@ MEMORY = (
         "memory.maxmemory",
         "a memory limit is set",
         "Without a limit, the server can grow until the kernel kills it.",
-        _maxmemory,
+        _check_maxmemory,
         problem="no memory limit is set",
         fail=Severity.SERIOUS,
     ),
@@ -309,11 +330,11 @@ MEMORY = (
             "At the limit, the server rejects every new job, and workers that start up get "
             "stuck in an error loop."
         ),
-        _used,
+        _check_memory_usage,
         problem="memory is full or nearly full",
         fail=Severity.CRITICAL,
         warn=Severity.SERIOUS,
-        settings=(RESIDENT_RATIO,),
+        settings=(RSS_RATIO_SETTING,),
     ),
     Check(
         "memory.room",
@@ -322,7 +343,7 @@ MEMORY = (
             "During a rewrite, every memory page that changes is copied. If memory runs out, the "
             "kernel kills the server."
         ),
-        _room,
+        _check_rewrite_headroom,
         problem="an AOF rewrite may run out of memory",
         fail=Severity.SERIOUS,
     ),
@@ -333,7 +354,7 @@ MEMORY = (
             "If the server cannot fork, it cannot rewrite the append-only file, and the file keeps "
             "growing."
         ),
-        _overcommit,
+        _check_overcommit,
         problem="the kernel may refuse the fork for an AOF rewrite",
         fail=Severity.MINOR,
         warn=Severity.MINOR,
@@ -345,7 +366,7 @@ MEMORY = (
             "With huge pages, each change during an AOF rewrite copies a 2 MiB page instead of a 4 "
             "KiB page."
         ),
-        _huge_pages,
+        _check_huge_pages,
         problem="the server uses transparent huge pages",
         settings=("disable-thp",),
     ),

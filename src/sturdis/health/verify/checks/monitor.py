@@ -3,20 +3,20 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from sturdis.health.verify.checks.advice import redeploy, step
+from sturdis.health.verify.checks.advice import format_step, suggest_redeploy
 from sturdis.health.verify.checks.check import (
-    Judgement,
-    failed,
-    in_cluster,
-    known,
-    known_object,
+    CheckResult,
+    fail_result,
     not_applicable,
-    passed,
-    unknown,
-    warned,
+    pass_result,
+    require_cluster,
+    require_fact,
+    require_object,
+    unknown_result,
+    warn_result,
 )
-from sturdis.model.facts import ClusterFacts, NotVisible, ServerFacts, Unseen
-from sturdis.model.manifests import SERVICE_MONITOR, Manifest, Ref, selects
+from sturdis.model.facts import ClusterFacts, NotVisible, ServerFacts, Unavailable
+from sturdis.model.manifests import SERVICE_MONITOR, Manifest, Ref, selects_pod
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Spec
 from sturdis.text import units
@@ -24,18 +24,19 @@ from sturdis.text import units
 NAME_LABEL = "kubernetes.io/metadata.name"
 """The label in which the API server repeats the name of every namespace."""
 
-SHOWN = 3
+MAX_INSTANCES_SHOWN = 3
 """Maximum number of Prometheus objects to list in a message. The rest are shown as a count."""
 
 
-def matches(selector: Manifest, labels: Mapping[str, str]) -> bool:
+def matches_selector(selector: Manifest, labels: Mapping[str, str]) -> bool:
     """Return whether labels satisfy a Kubernetes label selector; an empty one matches all."""
     return (selector.get("matchLabels") or {}).items() <= labels.items() and all(
-        _satisfies(expression, labels) for expression in selector.get("matchExpressions") or ()
+        _matches_expression(expression, labels)
+        for expression in selector.get("matchExpressions") or ()
     )
 
 
-def _satisfies(expression: Manifest, labels: Mapping[str, str]) -> bool:
+def _matches_expression(expression: Manifest, labels: Mapping[str, str]) -> bool:
     key = expression["key"]
     is_listed = labels.get(key) in (expression.get("values") or ())
     results = {
@@ -56,36 +57,41 @@ def describe_selector(selector: Manifest) -> str:
     return ",".join(terms) or "(none)"
 
 
-def judge_selection(monitor: Manifest, namespace: str, cluster: ClusterFacts) -> Judgement:
+def check_monitor_selected(monitor: Manifest, namespace: str, cluster: ClusterFacts) -> CheckResult:
     """Check whether any Prometheus selects a ServiceMonitor in `namespace`.
 
     Raises:
         UndecidedError: The Prometheus objects could not be listed.
     """
     show = cluster.commands.kubectl("get", "prometheuses", "-A", "-o", "yaml", namespace="")
-    prometheuses = known(
+    prometheuses = require_fact(
         cluster.prometheuses,
-        step("ask someone with the required permissions to list the Prometheus objects", show),
+        format_step(
+            "ask someone with the required permissions to list the Prometheus objects", show
+        ),
     )
     if not prometheuses:
-        return warned(
+        return warn_result(
             "the cluster has no Prometheus object, and Sturdis does not check other collectors",
             "create a Prometheus, or check that your collector reads ServiceMonitors",
         )
     results = [
-        _judge_prometheus(prometheus, monitor, namespace, cluster) for prometheus in prometheuses
+        _check_prometheus(prometheus, monitor, namespace, cluster) for prometheus in prometheuses
     ]
     for verdict in (Verdict.PASS, Verdict.UNKNOWN):
         if result := next(
             (candidate for candidate in results if candidate.verdict is verdict), None
         ):
             return result
-    return failed(units.joined([candidate.seen for candidate in results], SHOWN), results[0].do)
+    return fail_result(
+        units.join_with_semicolons([candidate.seen for candidate in results], MAX_INSTANCES_SHOWN),
+        results[0].do,
+    )
 
 
-def _judge_prometheus(
+def _check_prometheus(
     prometheus: Manifest, monitor: Manifest, namespace: str, cluster: ClusterFacts
-) -> Judgement:
+) -> CheckResult:
     """Check whether a Prometheus instance selects the ServiceMonitor.
 
     In the operator's rules an empty selector matches everything, but a missing one does not.
@@ -95,44 +101,46 @@ def _judge_prometheus(
     selector = spec.get("serviceMonitorSelector")
     if selector is None:
         evidence = f"{name} has no serviceMonitorSelector, so it selects no ServiceMonitor"
-        return failed(evidence, f"set serviceMonitorSelector in {name}")
-    if not matches(selector, monitor["metadata"].get("labels") or {}):
+        return fail_result(evidence, f"set serviceMonitorSelector in {name}")
+    if not matches_selector(selector, monitor["metadata"].get("labels") or {}):
         evidence = f"{name} only selects ServiceMonitors labeled {describe_selector(selector)}"
         apply = cluster.commands.sturdis("apply")
-        advice = step(
+        advice = format_step(
             "add matching labels to `labels` in sturdis.yaml, then deploy the change", apply
         )
-        return failed(evidence, advice)
+        return fail_result(evidence, advice)
     namespace_selector = spec.get("serviceMonitorNamespaceSelector")
     namespace_advice = (
         f"change the serviceMonitorNamespaceSelector of {name} to include the namespace {namespace}"
     )
     if namespace_selector is None and own_namespace != namespace:
-        return failed(
+        return fail_result(
             f"{name} only looks for ServiceMonitors in its own namespace", namespace_advice
         )
     labels = cluster.namespace_labels
-    if isinstance(labels, Unseen) and _keys(namespace_selector or {}) - {NAME_LABEL}:
+    if isinstance(labels, Unavailable) and _get_selector_keys(namespace_selector or {}) - {
+        NAME_LABEL
+    }:
         show = cluster.commands.kubectl("get", "ns", namespace, "--show-labels", namespace="")
-        return unknown(
+        return unknown_result(
             (
                 f"{name} selects namespaces by label, but the labels could not be read: "
                 f"{labels.reason}"
             ),
-            step("check the namespace's labels", show),
+            format_step("check the namespace's labels", show),
         )
-    visible_labels = {} if isinstance(labels, Unseen) else labels
-    if namespace_selector and not matches(
+    visible_labels = {} if isinstance(labels, Unavailable) else labels
+    if namespace_selector and not matches_selector(
         namespace_selector, {**visible_labels, NAME_LABEL: namespace}
     ):
-        return failed(
+        return fail_result(
             f"{name} only looks in namespaces labeled {describe_selector(namespace_selector)}",
             namespace_advice,
         )
-    return passed(f"{name} selects the ServiceMonitor")
+    return pass_result(f"{name} selects the ServiceMonitor")
 
 
-def _keys(selector: Manifest) -> set[str]:
+def _get_selector_keys(selector: Manifest) -> set[str]:
     expressions = selector.get("matchExpressions") or ()
     return {
         *(selector.get("matchLabels") or {}),
@@ -140,11 +148,11 @@ def _keys(selector: Manifest) -> set[str]:
     }
 
 
-def judge_monitor(spec: Spec, facts: ServerFacts) -> Judgement:
+def check_service_monitor(spec: Spec, facts: ServerFacts) -> CheckResult:
     """Check that Prometheus can discover the pod's metrics through the ServiceMonitor."""
-    cluster = in_cluster(facts)
+    cluster = require_cluster(facts)
     apply = cluster.commands.sturdis("apply")
-    enable = step(
+    enable = format_step(
         "set `monitoring.serviceMonitor: true` in sturdis.yaml, then deploy the change", apply
     )
     if not spec.monitoring.service_monitor:
@@ -154,41 +162,43 @@ def judge_monitor(spec: Spec, facts: ServerFacts) -> Judgement:
         return not_applicable("sturdis.yaml does not define a ServiceMonitor", enable)
     live = cluster.live[ref]
     if isinstance(live, NotVisible):
-        advice = step("install the Prometheus operator, then deploy again", apply)
-        return warned(f"{live.reason}, so Prometheus cannot find the exporter", advice)
-    monitor = known_object(live, ref, redeploy(cluster))
-    return _follow_monitor(spec, monitor, ref, cluster)
+        advice = format_step("install the Prometheus operator, then deploy again", apply)
+        return warn_result(f"{live.reason}, so Prometheus cannot find the exporter", advice)
+    monitor = require_object(live, ref, suggest_redeploy(cluster))
+    return _check_scrape_path(spec, monitor, ref, cluster)
 
 
-def _follow_monitor(spec: Spec, monitor: Manifest, ref: Ref, cluster: ClusterFacts) -> Judgement:
+def _check_scrape_path(
+    spec: Spec, monitor: Manifest, ref: Ref, cluster: ClusterFacts
+) -> CheckResult:
     """Check each hop from Prometheus through the ServiceMonitor and Service to the pod."""
-    show = step("list the Services", cluster.commands.kubectl("get", "services"))
-    services, apply = known(cluster.services, show), redeploy(cluster)
+    show = format_step("list the Services", cluster.commands.kubectl("get", "services"))
+    services, apply = require_fact(cluster.services, show), suggest_redeploy(cluster)
     namespace_selector = monitor["spec"].get("namespaceSelector", {})
     namespaces = namespace_selector.get("matchNames") or [spec.namespace]
     if not namespace_selector.get("any") and spec.namespace not in namespaces:
         evidence = f"{ref} only looks in namespace {', '.join(namespace_selector['matchNames'])}"
-        return failed(evidence, apply)
+        return fail_result(evidence, apply)
     selector = monitor["spec"].get("selector", {})
     selected = [
         service
         for service in services
-        if matches(selector, service["metadata"].get("labels") or {})
+        if matches_selector(selector, service["metadata"].get("labels") or {})
     ]
     if not selected:
         labels = describe_selector(selector)
-        return failed(f"{ref} selects no Service, because none is labeled {labels}", apply)
-    ports = _monitored_ports(monitor, selected, ref, cluster)
+        return fail_result(f"{ref} selects no Service, because none is labeled {labels}", apply)
+    ports = _check_monitored_ports(monitor, selected, ref, cluster)
     if ports.verdict is not Verdict.PASS:
         return ports
-    selection = judge_selection(monitor, spec.namespace, cluster)
-    evidence = f"{ports.seen}. {units.capitalized(selection.seen)}"
-    return Judgement(selection.verdict, evidence, selection.do)
+    selection = check_monitor_selected(monitor, spec.namespace, cluster)
+    evidence = f"{ports.seen}. {units.capitalize(selection.seen)}"
+    return CheckResult(selection.verdict, evidence, selection.do)
 
 
-def _monitored_ports(
+def _check_monitored_ports(
     monitor: Manifest, services: Sequence[Manifest], ref: Ref, cluster: ClusterFacts
-) -> Judgement:
+) -> CheckResult:
     names = [endpoint.get("port", "") for endpoint in monitor["spec"].get("endpoints", ())]
     for service in services:
         ports: dict[str, Any] = {
@@ -196,18 +206,18 @@ def _monitored_ports(
             for port in service["spec"].get("ports", ())
         }
         reachable = [
-            name for name in names if pod_port(cluster.pod, ports.get(name, "")) is not None
+            name for name in names if resolve_pod_port(cluster.pod, ports.get(name, "")) is not None
         ]
-        if reachable and selects(service, cluster.pod):
+        if reachable and selects_pod(service, cluster.pod):
             summary = f"{ref} finds port {reachable[0]} of the pod"
-            return passed(f"{summary} through service {service['metadata']['name']}")
+            return pass_result(f"{summary} through service {service['metadata']['name']}")
     service_names = ", ".join(service["metadata"]["name"] for service in services)
     port_names = ", ".join(names) or "(none)"
     evidence = f"{ref} selects service {service_names}, which has no port {port_names} that routes to the pod"
-    return failed(evidence, redeploy(cluster))
+    return fail_result(evidence, suggest_redeploy(cluster))
 
 
-def pod_port(pod: Manifest, port: int | str) -> int | None:
+def resolve_pod_port(pod: Manifest, port: int | str) -> int | None:
     """Resolve a Service's target port, given as a name or number, to a pod port number."""
     if isinstance(port, int):
         return port

@@ -2,80 +2,82 @@
 
 from collections.abc import Mapping
 
-from sturdis.health.verify.checks.advice import show_info, step, steps
+from sturdis.health.verify.checks.advice import format_step, join_steps, suggest_info
 from sturdis.health.verify.checks.check import (
     Check,
-    Judgement,
-    failed,
-    info,
+    CheckResult,
+    fail_result,
+    get_info_field,
+    get_info_int,
     is_dragonfly,
-    known,
     not_applicable,
-    number,
-    passed,
+    pass_result,
     require_append_only,
+    require_fact,
     require_queues,
-    unknown,
-    warned,
+    unknown_result,
+    warn_result,
 )
 from sturdis.health.verify.checks.settings import (
-    SAVE_FIRST,
-    change,
-    expect,
-    has_our_file,
-    hidden_settings,
-    setting,
+    SAVE_FIRST_ADVICE,
+    check_setting,
+    explain_hidden_settings,
+    get_setting,
+    is_sturdis_managed,
+    suggest_setting_change,
 )
-from sturdis.model.facts import Machine, NotVisible, Refused, ServerFacts, Unseen
+from sturdis.model.facts import HostFacts, NotVisible, RefusedAttempt, ServerFacts, Unavailable
 from sturdis.model.report import Severity, Verdict
 from sturdis.model.spec import Spec
 from sturdis.text import units
 from sturdis.text.invocation import sturdis
 
-FSYNC_STRENGTH = ("no", "everysec", "always")
+FSYNC_POLICIES = ("no", "everysec", "always")
 """Values of appendfsync, from the weakest guarantee to the strongest."""
 
-REWRITES_OF_SPACE = 2
+FREE_SPACE_FACTOR = 2
 """Recommended free space as a multiple of the rewrite size, to allow for concurrent writes."""
 
-EVERY_MINUTE = "* * * * *"
+EVERY_MINUTE_CRON = "* * * * *"
 """The most frequent snapshot schedule that Dragonfly supports."""
 
 
-def _appendonly(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_appendonly(_spec: Spec, facts: ServerFacts) -> CheckResult:
     require_queues(facts)
     if is_dragonfly(facts):
-        return _only_snapshots(facts)
-    result = expect(facts, "appendonly", "yes", accept=lambda value: value == "yes")
+        return _check_dragonfly_durability(facts)
+    result = check_setting(facts, "appendonly", "yes", accept=lambda value: value == "yes")
     if result.verdict is not Verdict.FAIL:
         return result
-    if isinstance(facts.machine, Machine) and facts.machine.unloaded_file:
+    if isinstance(facts.machine, HostFacts) and facts.machine.unloaded_file:
         unloaded = (
             f"The server did not load {facts.machine.unloaded_file}, which may contain any "
             "missing jobs"
         )
-        return failed(f"{result.seen}. {unloaded}", result.do)
+        return fail_result(f"{result.seen}. {unloaded}", result.do)
     if isinstance(facts.config, Mapping) and facts.config.get("save") == "":
         no_snapshots = "Snapshots are off too, so any restart loses all data"
-        return failed(f"{result.seen}. {no_snapshots}", result.do)
-    if hidden_settings(facts):
-        replicas = number(facts, "connected_slaves")
+        return fail_result(f"{result.seen}. {no_snapshots}", result.do)
+    if explain_hidden_settings(facts):
+        replicas = get_info_int(facts, "connected_slaves")
         if replicas:
-            evidence = f"{result.seen}. The data is copied to {units.counted(replicas, 'replica')}"
-            return warned(evidence, result.do)
+            evidence = (
+                f"{result.seen}. The data is copied to {units.pluralize(replicas, 'replica')}"
+            )
+            return warn_result(evidence, result.do)
     return result
 
 
-def _only_snapshots(facts: ServerFacts) -> Judgement:
+def _check_dragonfly_durability(facts: ServerFacts) -> CheckResult:
     """Report that Dragonfly has no AOF, and how much data a crash would lose."""
     config = facts.config if isinstance(facts.config, Mapping) else {}
     schedule, fixes = config.get("snapshot_cron"), []
     evidence = f"The snapshot_cron setting is {schedule or 'not visible'}"
     if schedule == "":
         evidence = "No snapshots are scheduled (snapshot_cron is empty)"
-        set_schedule = facts.commands.redis("config", "set", "snapshot_cron", EVERY_MINUTE)
-        fixes.append(step("schedule a snapshot every minute", set_schedule))
-        fixes.append(f"also add --snapshot_cron='{EVERY_MINUTE}' to Dragonfly's start command")
+        set_schedule = facts.commands.redis("config", "set", "snapshot_cron", EVERY_MINUTE_CRON)
+        fixes.append(format_step("schedule a snapshot every minute", set_schedule))
+        fixes.append(f"also add --snapshot_cron='{EVERY_MINUTE_CRON}' to Dragonfly's start command")
         # A fixed --dbfilename would stop the files from piling up, but the next start would then
         # not load the existing snapshots.
         if "{timestamp}" in config.get("dbfilename", ""):
@@ -85,54 +87,56 @@ def _only_snapshots(facts: ServerFacts) -> Judgement:
             )
     fixes.append("if you cannot afford to lose jobs, use Redis or Valkey with an append-only file")
     changes_field = "rdb_changes_since_last_success_save"
-    if not isinstance(facts.info, Unseen) and changes_field in facts.info:
+    if not isinstance(facts.info, Unavailable) and changes_field in facts.info:
         evidence += f". Changes since the last snapshot: {facts.info[changes_field]}"
-    return failed(
+    return fail_result(
         (
             "Dragonfly has no append-only file, so a crash loses all writes since the last "
             f"snapshot. {evidence}"
         ),
-        steps(*fixes, SAVE_FIRST.format(save=facts.commands.redis("save"))),
+        join_steps(*fixes, SAVE_FIRST_ADVICE.format(save=facts.commands.redis("save"))),
     )
 
 
-def _appendfsync(spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_appendfsync(spec: Spec, facts: ServerFacts) -> CheckResult:
     desired_policy = spec.persistence.fsync
-    accepted_policies = FSYNC_STRENGTH[FSYNC_STRENGTH.index(desired_policy) :]
-    if hidden_settings(facts):
+    accepted_policies = FSYNC_POLICIES[FSYNC_POLICIES.index(desired_policy) :]
+    if explain_hidden_settings(facts):
         require_append_only(facts)
-    result = expect(
+    result = check_setting(
         facts, "appendfsync", desired_policy, accept=lambda value: value in accepted_policies
     )
-    if result.verdict is Verdict.PASS and setting(facts, "appendonly") != "yes":
+    if result.verdict is Verdict.PASS and get_setting(facts, "appendonly") != "yes":
         advice = "turn on the append-only file first (see persistence.appendonly)"
         return not_applicable("the append-only file is off", advice)
     return result
 
 
-def _last_snapshot(facts: ServerFacts) -> Judgement:
+def _check_dragonfly_snapshot(facts: ServerFacts) -> CheckResult:
     """Check Dragonfly's last snapshot.
 
     Its rdb_last_bgsave_status cannot be used, because it ignores SAVE and scheduled snapshots.
     """
-    error = info(facts, "last_error")
+    error = get_info_field(facts, "last_error")
     # A success does not clear last_error, so compare the times. Until the first success,
     # last_success_save is the server's start time.
-    if not error or number(facts, "last_failed_save") < number(facts, "last_success_save"):
-        return passed("the last snapshot succeeded" if error else "no snapshot has failed")
+    if not error or get_info_int(facts, "last_failed_save") < get_info_int(
+        facts, "last_success_save"
+    ):
+        return pass_result("the last snapshot succeeded" if error else "no snapshot has failed")
     folder, save = facts.commands.redis("config", "get", "dir"), facts.commands.redis("save")
-    return failed(
+    return fail_result(
         f"the last snapshot failed: {error}",
-        steps(
+        join_steps(
             "do not restart the server",
-            step(
+            format_step(
                 (
                     "make sure that the data directory exists, is writable and has free space. "
                     "To find it"
                 ),
                 folder,
             ),
-            step("then take a snapshot. The reply must be OK", save),
+            format_step("then take a snapshot. The reply must be OK", save),
         ),
         problem="snapshots are failing",
         why="Snapshots are Dragonfly's only persistence. A restart loses all jobs added since the "
@@ -140,123 +144,134 @@ def _last_snapshot(facts: ServerFacts) -> Judgement:
     )
 
 
-def _snapshots(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_snapshots(_spec: Spec, facts: ServerFacts) -> CheckResult:
     if is_dragonfly(facts):
-        return _last_snapshot(facts)
-    if (reason := hidden_settings(facts)) and not has_our_file(facts):
+        return _check_dragonfly_snapshot(facts)
+    if (reason := explain_hidden_settings(facts)) and not is_sturdis_managed(facts):
         evidence = f"snapshots are configured by whoever manages the server ({reason})"
-        return not_applicable(evidence, show_info(facts, "persistence"))
-    rules = setting(facts, "save")
+        return not_applicable(evidence, suggest_info(facts, "persistence"))
+    rules = get_setting(facts, "save")
     if not rules:
-        return passed("no snapshots are scheduled")
-    if not has_our_file(facts):
+        return pass_result("no snapshots are scheduled")
+    if not is_sturdis_managed(facts):
         return not_applicable(
             f'save "{rules}". Each snapshot needs a fork, but snapshots are the only fallback if '
             "the server is ever started without its append-only file",
-            show_info(facts, "persistence"),
+            suggest_info(facts, "persistence"),
         )
-    return warned(f'save "{rules}"', change(facts, {"save": ""}))
+    return warn_result(f'save "{rules}"', suggest_setting_change(facts, {"save": ""}))
 
 
-def _write(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_last_write(_spec: Spec, facts: ServerFacts) -> CheckResult:
     require_append_only(facts)
-    status = info(facts, "aof_last_write_status")
+    status = get_info_field(facts, "aof_last_write_status")
     if status == "ok":
-        return passed("aof_last_write_status ok")
+        return pass_result("aof_last_write_status ok")
     folder = facts.commands.redis("config", "get", "dir")
     heal = facts.commands.sturdis("doctor", "--heal")
-    return failed(
+    return fail_result(
         (
             f"aof_last_write_status {status}. The server rejects all writes until it can write "
             "the file again"
         ),
-        steps(
+        join_steps(
             "do not restart the server",
-            step("free up disk space in the data directory. To find the directory", folder),
-            step("then repair the append-only file, even if writes already work again", heal),
+            format_step("free up disk space in the data directory. To find the directory", folder),
+            format_step(
+                "then repair the append-only file, even if writes already work again", heal
+            ),
         ),
     )
 
 
-def _rewrite(_spec: Spec, facts: ServerFacts) -> Judgement:
-    status = info(facts, "aof_last_bgrewrite_status")
+def _check_last_rewrite(_spec: Spec, facts: ServerFacts) -> CheckResult:
+    status = get_info_field(facts, "aof_last_bgrewrite_status")
     if status == "ok":
         require_append_only(facts)
-        return passed("aof_last_bgrewrite_status ok")
-    return failed(
+        return pass_result("aof_last_bgrewrite_status ok")
+    return fail_result(
         f"aof_last_bgrewrite_status {status}. The file keeps growing until a rewrite succeeds",
-        steps(
-            step("start another rewrite", facts.commands.redis("bgrewriteaof")),
+        join_steps(
+            format_step("start another rewrite", facts.commands.redis("bgrewriteaof")),
             "if it fails again, check the server's log for the reason",
         ),
     )
 
 
-def _fsync(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_fsync_delays(_spec: Spec, facts: ServerFacts) -> CheckResult:
     require_append_only(facts)
-    delayed = number(facts, "aof_delayed_fsync")
+    delayed = get_info_int(facts, "aof_delayed_fsync")
     if not delayed:
-        return passed("aof_delayed_fsync 0")
-    measure = step(
+        return pass_result("aof_delayed_fsync 0")
+    measure = format_step(
         "to measure the delays, turn on the latency monitor and read it later",
         facts.commands.redis("config", "set", "latency-monitor-threshold", "100"),
         facts.commands.redis("latency", "latest"),
     )
-    return warned(
+    return warn_result(
         (
             f"aof_delayed_fsync {delayed} since the server started. This counts how often an "
             "fsync took 2s or longer. A crash or power failure at such a time could have lost "
             "all writes made during that fsync, plus 1s"
         ),
-        steps("move the data to a faster disk", "" if hidden_settings(facts) else measure),
+        join_steps(
+            "move the data to a faster disk", "" if explain_hidden_settings(facts) else measure
+        ),
     )
 
 
-def _disk(_spec: Spec, facts: ServerFacts) -> Judgement:
-    inspect_step = step(
+def _check_disk_space(_spec: Spec, facts: ServerFacts) -> CheckResult:
+    inspect_step = format_step(
         "run `df -h` for the data directory on the server's machine. To find the directory",
         facts.commands.redis("config", "get", "dir"),
     )
     require_append_only(facts)
-    free = known(known(facts.machine, inspect_step).disk_free, inspect_step)
-    aof_size = number(facts, "aof_current_size")
-    required_bytes = max(number(facts, "aof_base_size"), number(facts, "used_memory_dataset"))
+    free = require_fact(require_fact(facts.machine, inspect_step).disk_free, inspect_step)
+    aof_size = get_info_int(facts, "aof_current_size")
+    required_bytes = max(
+        get_info_int(facts, "aof_base_size"), get_info_int(facts, "used_memory_dataset")
+    )
     evidence = (
         f"{units.human_bytes(free)} free. The append-only file uses "
         f"{units.human_bytes(aof_size)}, and a rewrite needs up to {units.human_bytes(required_bytes)} more"
     )
-    advice = steps("free up disk space, or enlarge the disk", inspect_step)
+    advice = join_steps("free up disk space, or enlarge the disk", inspect_step)
     if free < required_bytes:
-        return failed(evidence, advice)
-    if free < REWRITES_OF_SPACE * required_bytes:
-        return warned(evidence, advice)
-    return passed(evidence)
+        return fail_result(evidence, advice)
+    if free < FREE_SPACE_FACTOR * required_bytes:
+        return warn_result(evidence, advice)
+    return pass_result(evidence)
 
 
-def _restart(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_restart(_spec: Spec, facts: ServerFacts) -> CheckResult:
     result = facts.restarted
     if result is None or isinstance(result, NotVisible):
         reason = result.reason if result else "no restart was requested"
         verify = f"{sturdis()} verify --restart"
         return not_applicable(
-            reason, step("to test a restart, start the local server with `up`, then run", verify)
+            reason,
+            format_step("to test a restart, start the local server with `up`, then run", verify),
         )
-    if isinstance(result, Unseen):
+    if isinstance(result, Unavailable):
         verify = facts.commands.sturdis("verify", "--restart")
-        return unknown(result.reason, step("resolve that first, then repeat the test", verify))
-    if isinstance(result, Refused):
-        return failed(result.reason, show_info(facts), problem="the restart test did not complete")
+        return unknown_result(
+            result.reason, format_step("resolve that first, then repeat the test", verify)
+        )
+    if isinstance(result, RefusedAttempt):
+        return fail_result(
+            result.reason, suggest_info(facts), problem="the restart test did not complete"
+        )
     if result.read != result.written:
         evidence = (
             f"wrote {result.written!r} to the test key {result.marker}, but read {result.read!r} "
             "after the restart"
         )
-        return failed(evidence, show_info(facts, "persistence"))
+        return fail_result(evidence, suggest_info(facts, "persistence"))
     downtime = f"The server was down for {result.downtime_milliseconds:.0f}ms"
-    return passed(f"the test key {result.marker} survived. {downtime}")
+    return pass_result(f"the test key {result.marker} survived. {downtime}")
 
 
-PERSISTENCE = (
+PERSISTENCE_CHECKS = (
     Check(
         "persistence.appendonly",
         "the append-only file is on",
@@ -264,7 +279,7 @@ PERSISTENCE = (
             "Without the append-only file, a crash loses every job since the last snapshot, or all "
             "jobs if there is no snapshot."
         ),
-        _appendonly,
+        _check_appendonly,
         problem="the append-only file is off",
         fail=Severity.SERIOUS,
         settings=("dbfilename", "snapshot_cron"),
@@ -276,7 +291,7 @@ PERSISTENCE = (
             "A power failure loses the writes that have not been synced to disk. With `appendfsync "
             "no`, that can be 30 seconds of jobs."
         ),
-        _appendfsync,
+        _check_appendfsync,
         problem="writes are not synced to disk often enough",
         fail=Severity.SERIOUS,
     ),
@@ -284,7 +299,7 @@ PERSISTENCE = (
         "persistence.fsync",
         "the disk keeps up with the append-only file",
         "During a slow fsync, Redis acknowledges writes that exist only in memory.",
-        _fsync,
+        _check_fsync_delays,
         problem="the disk has been too slow for the append-only file",
         fail=Severity.SERIOUS,
         warn=Severity.MINOR,
@@ -293,7 +308,7 @@ PERSISTENCE = (
         "persistence.write",
         "the last write to the append-only file succeeded",
         "After a failed write, the server rejects all writes and answers PING with MISCONF.",
-        _write,
+        _check_last_write,
         problem="the append-only file cannot be written",
         fail=Severity.CRITICAL,
     ),
@@ -304,7 +319,7 @@ PERSISTENCE = (
             "Without rewrites, the file fills the disk and the server takes longer and longer to "
             "start."
         ),
-        _rewrite,
+        _check_last_rewrite,
         problem="the last rewrite of the append-only file failed",
         fail=Severity.SERIOUS,
     ),
@@ -312,7 +327,7 @@ PERSISTENCE = (
         "persistence.disk",
         "the disk has enough free space for an AOF rewrite",
         "A rewrite creates a complete new file before it deletes the old file.",
-        _disk,
+        _check_disk_space,
         problem="the disk is low on space for an AOF rewrite",
         fail=Severity.SERIOUS,
         warn=Severity.MINOR,
@@ -324,7 +339,7 @@ PERSISTENCE = (
             "Each snapshot forks the server and writes all data again. If a snapshot fails, the "
             "server rejects all writes."
         ),
-        _snapshots,
+        _check_snapshots,
         problem="snapshots are taken in addition to the append-only file",
         fail=Severity.CRITICAL,
     ),
@@ -335,7 +350,7 @@ PERSISTENCE = (
             "The other checks only look at settings and status. This check restarts the server and "
             "reads back a test key."
         ),
-        _restart,
+        _check_restart,
         problem="data does not survive a restart",
     ),
 )

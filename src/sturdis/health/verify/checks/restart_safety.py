@@ -2,85 +2,96 @@
 
 from collections.abc import Mapping
 
-from sturdis.health.verify.checks.advice import show_info, show_setting, step, steps
+from sturdis.health.verify.checks.advice import (
+    format_step,
+    join_steps,
+    suggest_config_get,
+    suggest_info,
+)
 from sturdis.health.verify.checks.check import (
     Check,
-    Judgement,
-    UndecidedError,
-    failed,
-    info,
+    CheckResult,
+    InconclusiveCheckError,
+    fail_result,
+    get_info_field,
     is_dragonfly,
-    known,
     not_applicable,
-    passed,
+    pass_result,
     require_append_only,
+    require_fact,
     require_queues,
-    unknown,
-    warned,
+    unknown_result,
+    warn_result,
 )
-from sturdis.health.verify.checks.server import FILE_NAMES
+from sturdis.health.verify.checks.server import FILENAME_SETTINGS
 from sturdis.health.verify.checks.settings import (
-    CHARTS,
-    has_our_file,
-    hidden_settings,
-    how_to_keep,
-    is_file_complete,
-    is_on_since_start,
-    rivals,
+    CHARTS_BY_CONFIG_PATH,
+    explain_hidden_settings,
+    find_conflicting_servers,
+    has_written_snapshot,
+    is_aof_complete,
+    is_aof_on_since_startup,
+    is_sturdis_managed,
     shares_files,
-    wrote_snapshot,
+    suggest_persisting_settings,
 )
-from sturdis.model.facts import Machine, NotVisible, ServerFacts, Unseen
-from sturdis.model.precautions import may_empty
+from sturdis.model.facts import HostFacts, NotVisible, ServerFacts, Unavailable
+from sturdis.model.precautions import mark_data_loss_risk
 from sturdis.model.render import metadata, objects
-from sturdis.model.render.pod_scripts import IN_A_POD
+from sturdis.model.render.pod_scripts import DEFAULT_POD_PATHS
 from sturdis.model.report import Severity, Verdict
 from sturdis.model.spec import Spec
 
 
-def _folder(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_data_dir(_spec: Spec, facts: ServerFacts) -> CheckResult:
     require_queues(facts)
     if _is_directory_deleted(facts):
-        return _deleted_directory()
-    all_neighbours = facts.machine.neighbours if isinstance(facts.machine, Machine) else ()
-    other_servers = rivals(facts)
+        return _report_deleted_directory()
+    all_neighbours = facts.machine.neighbours if isinstance(facts.machine, HostFacts) else ()
+    other_servers = find_conflicting_servers(facts)
     for neighbour in other_servers:
         if neighbour.files:
             files = " and ".join(neighbour.files)
-            return failed(f"{neighbour.name} writes the same files: {files}", _to_own_folder(facts))
+            return fail_result(
+                f"{neighbour.name} writes the same files: {files}", _suggest_separate_dir(facts)
+            )
     if other_servers:
         evidence = (
             f"{other_servers[0].name} runs in the same directory, and does not report which files it "
             "writes"
         )
-        return warned(evidence, _to_own_folder(facts))
-    if has_our_file(facts) and not isinstance(facts.machine, Unseen):
-        return passed("the server refuses to start in a data directory that is already in use")
-    known(facts.machine, show_setting(facts, "dir"))
+        return warn_result(evidence, _suggest_separate_dir(facts))
+    if is_sturdis_managed(facts) and not isinstance(facts.machine, Unavailable):
+        return pass_result("the server refuses to start in a data directory that is already in use")
+    require_fact(facts.machine, suggest_config_get(facts, "dir"))
     _require_folder(facts)
     if isinstance(all_neighbours, NotVisible):
-        return not_applicable(all_neighbours.reason, _run_as_root(facts))
-    return passed("no other server writes to the same files")
+        return not_applicable(all_neighbours.reason, _suggest_running_as_root(facts))
+    return pass_result("no other server writes to the same files")
 
 
-def _run_as_root(facts: ServerFacts) -> str:
-    return step("run the checks as root", facts.commands.sturdis("verify"))
+def _suggest_running_as_root(facts: ServerFacts) -> str:
+    return format_step("run the checks as root", facts.commands.sturdis("verify"))
 
 
 def _is_directory_deleted(facts: ServerFacts) -> bool:
     """Return whether `dir` is empty. Redis answers with getcwd(), which fails after a deletion."""
     # In Dragonfly, an empty `dir` is the default.
-    if not isinstance(facts.config, Mapping) or is_dragonfly(facts) or hidden_settings(facts):
+    if (
+        not isinstance(facts.config, Mapping)
+        or is_dragonfly(facts)
+        or explain_hidden_settings(facts)
+    ):
         return False
     return facts.config.get("dir") == ""
 
 
-def _deleted_directory() -> Judgement:
-    restart = may_empty(
+def _report_deleted_directory() -> CheckResult:
+    restart = mark_data_loss_risk(
         "Create the data directory again, and restart the server. If it refuses to stop because it "
         "cannot save, use SHUTDOWN NOSAVE"
     )
-    return failed(
+    return fail_result(
         "CONFIG GET dir returns an empty value",
         f"do not restart the server until the jobs are saved\n{restart}",
         problem="the server's data directory was deleted",
@@ -90,17 +101,17 @@ def _deleted_directory() -> Judgement:
 
 
 def _require_folder(facts: ServerFacts) -> None:
-    """Raise `UndecidedError` unless the server reports its data directory."""
-    inspect_step = show_setting(facts, "dir")
-    reason = hidden_settings(facts)
+    """Raise `InconclusiveCheckError` unless the server reports its data directory."""
+    inspect_step = suggest_config_get(facts, "dir")
+    reason = explain_hidden_settings(facts)
     if reason and not (isinstance(facts.config, Mapping) and "dir" in facts.config):
-        raise UndecidedError(
+        raise InconclusiveCheckError(
             not_applicable(f"the data directory is unknown: {reason}", inspect_step)
         )
-    known(facts.config, inspect_step)
+    require_fact(facts.config, inspect_step)
 
 
-def _started_otherwise(spec: Spec, facts: ServerFacts) -> Judgement | None:
+def _check_startup_drift(spec: Spec, facts: ServerFacts) -> CheckResult | None:
     """Return an unknown result if the pod's startup may not match the config, else None."""
     if facts.guarded or facts.cluster is None:
         return None
@@ -108,23 +119,23 @@ def _started_otherwise(spec: Spec, facts: ServerFacts) -> Judgement | None:
     if metadata.is_plain(spec):
         if objects.runs_rendered_command(facts.cluster.wanted, facts.cluster.pod):
             return None
-        return unknown("the pod's command does not match sturdis.yaml", advice)
-    return unknown(
+        return unknown_result("the pod's command does not match sturdis.yaml", advice)
+    return unknown_result(
         "the pod's start script does not match sturdis.yaml, or its ConfigMap cannot be read",
         advice,
     )
 
 
-def _to_own_folder(facts: ServerFacts) -> str:
+def _suggest_separate_dir(facts: ServerFacts) -> str:
     migrate = facts.commands.sturdis(
         "migrate", "--copy", "--from", facts.address, "--to", "ADDRESS"
     )
-    return steps(
+    return join_steps(
         (
             "do not restart either server or take a snapshot, because that may overwrite the "
             "other server's data"
         ),
-        step(
+        format_step(
             (
                 "start a new server with `appendonly yes` and its own data directory, then move "
                 "all jobs there"
@@ -142,14 +153,14 @@ def _to_own_folder(facts: ServerFacts) -> str:
     )
 
 
-def _left_open(facts: ServerFacts, location: str | Unseen) -> Judgement:
-    rewrite = step(
+def _report_open_transaction(facts: ServerFacts, location: str | Unavailable) -> CheckResult:
+    rewrite = format_step(
         "rewrite the append-only file before any restart, and repeat until this check passes",
         facts.commands.redis("bgrewriteaof"),
     )
-    if isinstance(location, Unseen):
-        return unknown(f"the append-only file could not be read: {location.reason}", rewrite)
-    return failed(
+    if isinstance(location, Unavailable):
+        return unknown_result(f"the append-only file could not be read: {location.reason}", rewrite)
+    return fail_result(
         f"{location} has no EXEC",
         rewrite,
         problem="do not restart: the append-only file has an unfinished transaction",
@@ -158,10 +169,10 @@ def _left_open(facts: ServerFacts, location: str | Unseen) -> Judgement:
     )
 
 
-def _loaded(spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_data_loaded(spec: Spec, facts: ServerFacts) -> CheckResult:
     require_append_only(facts)
     if facts.cluster is not None and facts.cluster.open_transaction != "":
-        return _left_open(facts, facts.cluster.open_transaction)
+        return _report_open_transaction(facts, facts.cluster.open_transaction)
     if facts.cluster is not None and metadata.is_plain(spec):
         return not_applicable(
             (
@@ -173,21 +184,23 @@ def _loaded(spec: Spec, facts: ServerFacts) -> Judgement:
                 "when a snapshot exists"
             ),
         )
-    if has_our_file(facts):
-        success = passed("the startup AOF check stops the server from starting without its data")
-        return _started_otherwise(spec, facts) or success
-    machine = known(facts.machine, show_setting(facts, "dir"))
+    if is_sturdis_managed(facts):
+        success = pass_result(
+            "the startup AOF check stops the server from starting without its data"
+        )
+        return _check_startup_drift(spec, facts) or success
+    machine = require_fact(facts.machine, suggest_config_get(facts, "dir"))
     _require_folder(facts)
-    old_snapshot = known(machine.old_snapshot, _run_as_root(facts))
+    old_snapshot = require_fact(machine.old_snapshot, _suggest_running_as_root(facts))
     if old_snapshot is None or not old_snapshot.is_left_out:
-        return passed("the server did not skip an existing snapshot at startup")
-    return failed(
+        return pass_result("the server did not skip an existing snapshot at startup")
+    return fail_result(
         (
             "the server started with an empty append-only file, and did not load the keys in "
             f"{old_snapshot.path}"
         ),
-        steps(
-            step(
+        join_steps(
+            format_step(
                 "back up the snapshot now, because the next snapshot overwrites it",
                 old_snapshot.backup_command,
             ),
@@ -201,63 +214,68 @@ def _loaded(spec: Spec, facts: ServerFacts) -> Judgement:
     )
 
 
-def _append_only(spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_aof_stays_enabled(spec: Spec, facts: ServerFacts) -> CheckResult:
     require_append_only(facts)
-    if result := _judge_by_startup(spec, facts):
-        return _judge_hidden_changes(facts) or result
-    if is_on_since_start(facts):
-        return passed("the append-only file has been on since the server started")
+    if result := _check_startup_settings(spec, facts):
+        return _check_hidden_changes(facts) or result
+    if is_aof_on_since_startup(facts):
+        return pass_result("the append-only file has been on since the server started")
     inspect, verify = facts.commands.redis("info", "persistence"), facts.commands.sturdis("verify")
     if not facts.changes.counted:
         return not_applicable(
             "the server's statistics were reset (see settings.lasting)",
-            show_info(facts, "persistence"),
+            suggest_info(facts, "persistence"),
         )
-    if not is_file_complete(facts):
-        return warned(
+    if not is_aof_complete(facts):
+        return warn_result(
             "the first rewrite of the append-only file has not finished",
-            steps(
-                step("wait until this shows aof_rewrite_in_progress:0", inspect),
-                step("then run the checks again", verify),
+            join_steps(
+                format_step("wait until this shows aof_rewrite_in_progress:0", inspect),
+                format_step("then run the checks again", verify),
             ),
         )
-    if "appendonly" not in _unsaved(facts):
-        file = info(facts, "config_file")
-        return passed(f"{file} has `appendonly yes`, although the start command could override it")
+    if "appendonly" not in _find_unsaved_settings(facts):
+        file = get_info_field(facts, "config_file")
+        return pass_result(
+            f"{file} has `appendonly yes`, although the start command could override it"
+        )
     verb = "were" if facts.changes.is_certain else "may have been"
-    return warned(
+    return warn_result(
         (
             f"settings {verb} changed since the server started, and the changes may not be in its "
             "configuration"
         ),
-        _advice_to_persist(facts),
+        _suggest_saving_settings(facts),
     )
 
 
-def _judge_hidden_changes(facts: ServerFacts) -> Judgement | None:
+def _check_hidden_changes(facts: ServerFacts) -> CheckResult | None:
     """Warn if a server that hides its settings has run CONFIG SET; otherwise return None."""
-    fields = known(facts.info, show_info(facts, "server"))
+    fields = require_fact(facts.info, suggest_info(facts, "server"))
     file, changes = fields.get("config_file"), facts.changes
-    reason = hidden_settings(facts)
+    reason = explain_hidden_settings(facts)
     is_changed = changes.made and changes.is_certain and not changes.is_role_only
     if reason and file and changes.counted and is_changed:
-        return warned(
+        return warn_result(
             f"settings were changed since the server started, and cannot be read: {reason}",
             f"before the next restart, make sure that {file} has `appendonly yes`",
         )
     return None
 
 
-def _settings(spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_runtime_changes(spec: Spec, facts: ServerFacts) -> CheckResult:
     require_queues(facts)
-    if result := _judge_by_startup(spec, facts):
+    if result := _check_startup_settings(spec, facts):
         return result
-    inspect = show_info(facts, "commandstats")
-    if "maxmemory-policy" not in _protective_settings(facts):
+    inspect = suggest_info(facts, "commandstats")
+    if "maxmemory-policy" not in _get_durability_settings(facts):
         return not_applicable(
             "the eviction policy must be fixed first (see memory.policy)", inspect
         )
-    if info(facts, "aof_enabled") == "1" and _append_only(spec, facts).verdict is Verdict.WARN:
+    if (
+        get_info_field(facts, "aof_enabled") == "1"
+        and _check_aof_stays_enabled(spec, facts).verdict is Verdict.WARN
+    ):
         return not_applicable("persistence.lasting already reports the changed settings", inspect)
     if not facts.changes.is_certain:
         return not_applicable(
@@ -271,26 +289,26 @@ def _settings(spec: Spec, facts: ServerFacts) -> Judgement:
     )
     if facts.changes.counted and facts.changes.is_role_only:
         summary = "the server's role was changed, for example by a failover"
-    return warned(
+    return warn_result(
         (
             f"{summary}. Sturdis cannot tell which settings will survive a restart, because "
             "command-line options override the configuration file"
         ),
-        _advice_to_persist(facts),
+        _suggest_saving_settings(facts),
     )
 
 
-def _advice_to_persist(facts: ServerFacts) -> str:
+def _suggest_saving_settings(facts: ServerFacts) -> str:
     """Return advice on persisting the settings, and on a snapshot in case that fails."""
-    unsaved = _unsaved(facts)
-    return steps(
-        how_to_keep(facts, unsaved) if unsaved else "",
-        _advice_to_snapshot(facts),
-        step("after the restart, run the checks again", facts.commands.sturdis("verify")),
+    unsaved = _find_unsaved_settings(facts)
+    return join_steps(
+        suggest_persisting_settings(facts, unsaved) if unsaved else "",
+        _suggest_snapshot(facts),
+        format_step("after the restart, run the checks again", facts.commands.sturdis("verify")),
     )
 
 
-def _advice_to_snapshot(facts: ServerFacts) -> str:
+def _suggest_snapshot(facts: ServerFacts) -> str:
     """Return advice to run BGSAVE before a restart, in case the AOF is off afterwards.
 
     BGSAVE overwrites the existing RDB, which may hold other data, so that is copied first.
@@ -305,10 +323,10 @@ def _advice_to_snapshot(facts: ServerFacts) -> str:
             "do not take a snapshot or restart until this server has its own data directory (see "
             "persistence.folder)"
         )
-    if not isinstance(facts.info, Unseen) and wrote_snapshot(facts.info):
-        return step(purpose, command)
+    if not isinstance(facts.info, Unavailable) and has_written_snapshot(facts.info):
+        return format_step(purpose, command)
     old_snapshot = (
-        facts.machine.old_snapshot if isinstance(facts.machine, Machine) else NotVisible("")
+        facts.machine.old_snapshot if isinstance(facts.machine, HostFacts) else NotVisible("")
     )
     if isinstance(old_snapshot, NotVisible):
         return (
@@ -317,27 +335,27 @@ def _advice_to_snapshot(facts: ServerFacts) -> str:
         )
     if old_snapshot is not None:
         command = f"{old_snapshot.backup_command} && {command}"
-    return step(purpose, command)
+    return format_step(purpose, command)
 
 
-def _judge_by_startup(spec: Spec, facts: ServerFacts) -> Judgement | None:
+def _check_startup_settings(spec: Spec, facts: ServerFacts) -> CheckResult | None:
     """Return a result if the startup settings are known to be in effect or are hidden.
 
     Return None if settings may have been changed at run time.
     """
-    inspect = show_info(facts, "commandstats")
-    known(facts.info, inspect)
-    if reason := hidden_settings(facts):
+    inspect = suggest_info(facts, "commandstats")
+    require_fact(facts.info, inspect)
+    if reason := explain_hidden_settings(facts):
         return not_applicable(f"the startup settings are not visible: {reason}", inspect)
     if is_dragonfly(facts):
         return not_applicable("Dragonfly does not report whether settings were changed", inspect)
-    if has_our_file(facts):
-        success = passed("the server starts with the settings from sturdis.yaml")
-        return _started_otherwise(spec, facts) or success
+    if is_sturdis_managed(facts):
+        success = pass_result("the server starts with the settings from sturdis.yaml")
+        return _check_startup_drift(spec, facts) or success
     if facts.changes.counted and not facts.changes.made:
-        return passed("no setting was changed since the server started")
+        return pass_result("no setting was changed since the server started")
     if _is_rendered(facts):
-        return passed(
+        return pass_result(
             "Sturdis deployed the server, so it starts with the settings from sturdis.yaml"
         )
     return None
@@ -350,31 +368,37 @@ def _is_rendered(facts: ServerFacts) -> bool:
     caller that has only an address, such as `watch`, has no spec to recognise it by.
     """
     config = facts.config if isinstance(facts.config, Mapping) else {}
-    files = (IN_A_POD.conf, f"{IN_A_POD.data}/redis.conf")  # sentinels need a writable copy
-    has_our_users = config.get("aclfile") == IN_A_POD.users
+    files = (
+        DEFAULT_POD_PATHS.conf,
+        f"{DEFAULT_POD_PATHS.data}/redis.conf",
+    )  # sentinels need a writable copy
+    has_our_users = config.get("aclfile") == DEFAULT_POD_PATHS.users
     has_our_certificate = config.get("tls-cert-file") == f"{metadata.TLS_FOLDER}/tls.crt"
-    return (has_our_users or has_our_certificate) and info(facts, "config_file") in files
+    return (has_our_users or has_our_certificate) and get_info_field(facts, "config_file") in files
 
 
-def _unsaved(facts: ServerFacts) -> Mapping[str, str]:
+def _find_unsaved_settings(facts: ServerFacts) -> Mapping[str, str]:
     """Return the durability settings that may be missing from the configuration file."""
-    saved = facts.machine.saved if isinstance(facts.machine, Machine) else NotVisible("")
-    if isinstance(saved, NotVisible) or info(facts, "config_file") in CHARTS:
-        return _protective_settings(facts)
+    saved = facts.machine.saved if isinstance(facts.machine, HostFacts) else NotVisible("")
+    if (
+        isinstance(saved, NotVisible)
+        or get_info_field(facts, "config_file") in CHARTS_BY_CONFIG_PATH
+    ):
+        return _get_durability_settings(facts)
     return {
         name: value
-        for name, value in _protective_settings(facts).items()
+        for name, value in _get_durability_settings(facts).items()
         if saved.get(name) != value
     }
 
 
-def _protective_settings(facts: ServerFacts) -> Mapping[str, str]:
+def _get_durability_settings(facts: ServerFacts) -> Mapping[str, str]:
     """Return the current settings that must survive a restart to avoid losing jobs."""
-    config = known(facts.config, show_setting(facts, "*"))
+    config = require_fact(facts.config, suggest_config_get(facts, "*"))
     values = {
         name: config.get(name) for name in ("appendonly", "dir", "maxmemory", "maxmemory-policy")
     }
-    if not is_file_complete(facts):
+    if not is_aof_complete(facts):
         del values["appendonly"]
     if config.get("enable-protected-configs") == "no":  # CONFIG SET cannot have changed `dir`
         del values["dir"]
@@ -388,7 +412,7 @@ def _protective_settings(facts: ServerFacts) -> Mapping[str, str]:
     }
 
 
-LASTING = (
+RESTART_SAFETY_CHECKS = (
     Check(
         "persistence.folder",
         "the data directory exists, and no other server writes to the same files",
@@ -396,11 +420,11 @@ LASTING = (
             "The servers overwrite each other's files, so one of them will load the wrong data at "
             "its next start."
         ),
-        _folder,
+        _check_data_dir,
         problem="two servers write to the same files",
         fail=Severity.CRITICAL,
         warn=Severity.SERIOUS,
-        settings=("dir", *FILE_NAMES),
+        settings=("dir", *FILENAME_SETTINGS),
     ),
     Check(
         "persistence.loaded",
@@ -409,7 +433,7 @@ LASTING = (
             "With `appendonly yes`, Redis ignores the snapshot. If there is no append-only file "
             "yet, it starts empty and reports no error."
         ),
-        _loaded,
+        _check_data_loaded,
         problem="the server started without loading its snapshot",
         fail=Severity.CRITICAL,
     ),
@@ -420,7 +444,7 @@ LASTING = (
             "Changes made with CONFIG SET are lost at a restart. The server may then start empty, "
             "without the append-only file."
         ),
-        _append_only,
+        _check_aof_stays_enabled,
         problem="the append-only file is on, but may be off after a restart",
         fail=Severity.SERIOUS,
         warn=Severity.SERIOUS,
@@ -430,7 +454,7 @@ LASTING = (
         "settings.lasting",
         "the settings have not changed since the server started",
         "A restart can undo runtime changes, and could bring back a policy that evicts jobs.",
-        _settings,
+        _check_runtime_changes,
         problem="settings may revert at the next restart",
         settings=("dir", "enable-protected-configs"),
     ),

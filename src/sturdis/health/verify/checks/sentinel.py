@@ -2,43 +2,43 @@
 
 from dataclasses import replace
 
-from sturdis.health.verify.checks.advice import step, try_without_password
+from sturdis.health.verify.checks.advice import format_step, suggest_auth_check
 from sturdis.health.verify.checks.check import (
     Check,
-    Judgement,
-    UndecidedError,
-    failed,
-    known,
+    CheckResult,
+    InconclusiveCheckError,
+    fail_result,
     not_applicable,
-    passed,
-    unknown,
-    warned,
+    pass_result,
+    require_fact,
+    unknown_result,
+    warn_result,
 )
 from sturdis.model.facts import SentinelFacts, ServerFacts
-from sturdis.model.render.hand_over import SUSPENDED_DOWN_AFTER
+from sturdis.model.render.hand_over import SUSPENDED_DOWN_AFTER_MS
 from sturdis.model.report import Severity
 from sturdis.model.servers import SENTINEL_PORT
 from sturdis.model.spec import Spec
 from sturdis.text.invocation import sturdis
 
-LEAST_SENTINELS = 3
+MIN_SENTINELS = 3
 """Minimum number of sentinels that still have a majority for a failover after losing one."""
 
-_NO_MASTER = "no sentinel reports a master"
+_NO_MASTER_MESSAGE = "no sentinel reports a master"
 
 
-def _sentinel_facts(facts: ServerFacts) -> SentinelFacts:
+def _require_sentinels(facts: ServerFacts) -> SentinelFacts:
     if facts.sentinels is None:
-        advice = step(
+        advice = format_step(
             "pass the address of a sentinel", f"{sturdis()} verify redis://SENTINEL:26379"
         )
-        raise UndecidedError(not_applicable("no sentinel was found", advice))
+        raise InconclusiveCheckError(not_applicable("no sentinel was found", advice))
     return facts.sentinels
 
 
-def _sentinel_command(facts: ServerFacts, subcommand: str) -> str:
+def _build_sentinel_command(facts: ServerFacts, subcommand: str) -> str:
     """Return the shell command that sends a SENTINEL subcommand to the first sentinel."""
-    group = _sentinel_facts(facts)
+    group = _require_sentinels(facts)
     address = group.sentinels[0].address
     sentinel_args = ("sentinel", subcommand, group.master_name)
     if facts.cluster is not None:
@@ -47,33 +47,37 @@ def _sentinel_command(facts: ServerFacts, subcommand: str) -> str:
     return replace(facts.commands, address=address).redis(*sentinel_args)
 
 
-def _master(_spec: Spec, facts: ServerFacts) -> Judgement:
-    group = _sentinel_facts(facts)
+def _check_master(_spec: Spec, facts: ServerFacts) -> CheckResult:
+    group = _require_sentinels(facts)
     masters = {view.master for view in group.sentinels if view.master}
-    command = _sentinel_command(facts, "master")
-    inspect_step = step("ask a sentinel for the master", command)
+    command = _build_sentinel_command(facts, "master")
+    inspect_step = format_step("ask a sentinel for the master", command)
     if not masters:
-        return unknown(_NO_MASTER, inspect_step)
+        return unknown_result(_NO_MASTER_MESSAGE, inspect_step)
     if len(masters) == 1:
         evidence = f"the master of {group.master_name} is {masters.pop()}"
         if unresponsive := [view.address for view in group.sentinels if not view.master]:
-            return unknown(f"{evidence}. No answer from {', '.join(unresponsive)}", inspect_step)
-        return passed(evidence)
+            return unknown_result(
+                f"{evidence}. No answer from {', '.join(unresponsive)}", inspect_step
+            )
+        return pass_result(evidence)
     evidence = ", ".join(
         f"{view.address} reports {view.master}" for view in group.sentinels if view.master
     )
-    advice = step("check again in 10s. After a failover, sentinels agree within seconds", command)
-    return failed(evidence, advice)
+    advice = format_step(
+        "check again in 10s. After a failover, sentinels agree within seconds", command
+    )
+    return fail_result(evidence, advice)
 
 
-def _quorum(_spec: Spec, facts: ServerFacts) -> Judgement:
-    group = _sentinel_facts(facts)
+def _check_quorum(_spec: Spec, facts: ServerFacts) -> CheckResult:
+    group = _require_sentinels(facts)
     if suspended := [
         sentinel.address
         for sentinel in group.sentinels
-        if sentinel.down_after >= SUSPENDED_DOWN_AFTER
+        if sentinel.down_after >= SUSPENDED_DOWN_AFTER_MS
     ]:
-        return warned(
+        return warn_result(
             (
                 f"failover is suspended on {', '.join(suspended)}, which happens during a topology "
                 "change"
@@ -89,39 +93,41 @@ def _quorum(_spec: Spec, facts: ServerFacts) -> Judgement:
     healthy_count = len(group.sentinels) - len(unresponsive) - len(without_quorum)
     summary = f"{healthy_count} of {len(group.sentinels)} sentinels can reach a quorum"
     evidence = "\n".join((summary, *unresponsive, *without_quorum))
-    advice = step(
+    advice = format_step(
         "start or reconnect the other sentinels, then check the quorum",
-        _sentinel_command(facts, "ckquorum"),
+        _build_sentinel_command(facts, "ckquorum"),
     )
     if healthy_count == 0:
-        return failed(evidence, advice)
+        return fail_result(evidence, advice)
     if unresponsive or without_quorum:
-        return warned(evidence, advice)
-    if healthy_count < LEAST_SENTINELS:
-        return warned(evidence, "run three sentinels, each on a separate machine")
-    return passed(evidence)
+        return warn_result(evidence, advice)
+    if healthy_count < MIN_SENTINELS:
+        return warn_result(evidence, "run three sentinels, each on a separate machine")
+    return pass_result(evidence)
 
 
-def _replicas(_spec: Spec, facts: ServerFacts) -> Judgement:
-    group = _sentinel_facts(facts)
-    advice = step("check the state of the replicas", _sentinel_command(facts, "replicas"))
+def _check_replicas(_spec: Spec, facts: ServerFacts) -> CheckResult:
+    group = _require_sentinels(facts)
+    advice = format_step(
+        "check the state of the replicas", _build_sentinel_command(facts, "replicas")
+    )
     if not any(view.master for view in group.sentinels):
-        return unknown(_NO_MASTER, advice)
+        return unknown_result(_NO_MASTER_MESSAGE, advice)
     unhealthy = [f"{view.address}: {view.trouble}" for view in group.replicas if view.trouble]
     healthy_count = len(group.replicas) - len(unhealthy)
     evidence = "\n".join(
         (f"{healthy_count} of {len(group.replicas)} replicas can be promoted", *unhealthy)
     )
     if healthy_count == 0:
-        return failed(evidence, advice)
-    return warned(evidence, advice) if unhealthy else passed(evidence)
+        return fail_result(evidence, advice)
+    return warn_result(evidence, advice) if unhealthy else pass_result(evidence)
 
 
-def _isolation(_spec: Spec, facts: ServerFacts) -> Judgement:
-    if known(facts.password_required, try_without_password(facts)):
-        return passed("the servers have a password")
-    name = _sentinel_facts(facts).master_name
-    return warned(
+def _check_isolation(_spec: Spec, facts: ServerFacts) -> CheckResult:
+    if require_fact(facts.password_required, suggest_auth_check(facts)):
+        return pass_result("the servers have a password")
+    name = _require_sentinels(facts).master_name
+    return warn_result(
         f"the servers have no password, and the master name is {name}",
         (
             "give each deployment its own password. Set `requirepass` and `masterauth` on the "
@@ -130,12 +136,12 @@ def _isolation(_spec: Spec, facts: ServerFacts) -> Judgement:
     )
 
 
-SENTINEL = (
+SENTINEL_CHECKS = (
     Check(
         "sentinel.master",
         "all sentinels report the same master",
         "If a client is sent to the wrong server, the jobs it adds there are lost.",
-        _master,
+        _check_master,
         problem="the sentinels disagree about which server is the master",
         fail=Severity.CRITICAL,
     ),
@@ -143,7 +149,7 @@ SENTINEL = (
         "sentinel.quorum",
         "enough sentinels are available for a failover",
         "A failed master is only replaced if a majority of the sentinels can reach each other.",
-        _quorum,
+        _check_quorum,
         problem="some sentinels are missing or cannot reach the others",
         fail=Severity.SERIOUS,
         warn=Severity.SERIOUS,
@@ -155,7 +161,7 @@ SENTINEL = (
             "A failover needs a healthy replica. A master that requires replicas also rejects "
             "writes without them."
         ),
-        _replicas,
+        _check_replicas,
         problem="replicas cannot be promoted",
         fail=Severity.SERIOUS,
         warn=Severity.SERIOUS,
@@ -167,7 +173,7 @@ SENTINEL = (
             "When IP addresses are reused, another deployment's sentinels can turn this server "
             "into a replica of their own master, which replaces its data."
         ),
-        _isolation,
+        _check_isolation,
         problem="sentinels of other deployments could take over the servers",
         fail=Severity.MINOR,
         warn=Severity.MINOR,

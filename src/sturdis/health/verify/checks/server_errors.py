@@ -6,31 +6,40 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from sturdis.health.verify.checks.advice import show_info, step, steps
-from sturdis.health.verify.checks.check import Judgement, failed, info, number
-from sturdis.health.verify.checks.settings import has_our_file, hidden_settings, where_managed
+from sturdis.health.verify.checks.advice import format_step, join_steps, suggest_info
+from sturdis.health.verify.checks.check import (
+    CheckResult,
+    fail_result,
+    get_info_field,
+    get_info_int,
+)
+from sturdis.health.verify.checks.settings import (
+    explain_hidden_settings,
+    get_settings_location,
+    is_sturdis_managed,
+)
 from sturdis.model import providers, replies
 from sturdis.model.address import Address
-from sturdis.model.commands import PLAIN, Commands
-from sturdis.model.facts import Machine, ServerFacts, Unseen
-from sturdis.model.precautions import may_empty
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
+from sturdis.model.facts import HostFacts, ServerFacts, Unavailable
+from sturdis.model.precautions import mark_data_loss_risk
 from sturdis.model.report import Finding, Verdict
 from sturdis.model.spec import Spec
-from sturdis.text.units import human_bytes, lasting
+from sturdis.text.units import format_duration, human_bytes
 
 
 @dataclass(frozen=True)
-class Refusal:
+class ServerErrorAdvice:
     """The meaning of an error reply and its generic remedy, for when no other facts are known."""
 
     what: str
     do: Callable[[Commands], str]
 
 
-def restore_replicas(commands: Commands) -> str:
+def suggest_restoring_replicas(commands: Commands) -> str:
     """Return the advice for NOREPLICAS."""
-    return steps(
-        step(
+    return join_steps(
+        format_step(
             "start or reconnect the missing replicas. To see which are connected",
             commands.redis("info", "replication"),
         ),
@@ -46,9 +55,9 @@ def restore_replicas(commands: Commands) -> str:
     )
 
 
-def _find_master(commands: Commands) -> str:
-    return steps(
-        step(
+def _suggest_using_master(commands: Commands) -> str:
+    return join_steps(
+        format_step(
             "connect your clients to the master. To find its address",
             commands.redis("info", "replication"),
         ),
@@ -59,26 +68,32 @@ def _find_master(commands: Commands) -> str:
     )
 
 
-REFUSALS: Mapping[str, Refusal] = {
-    "OOM": Refusal(
+ADVICE_BY_ERROR: Mapping[str, ServerErrorAdvice] = {
+    "OOM": ServerErrorAdvice(
         "writes are refused: memory is full",
         lambda _: (
             "free some memory (see memory.used for what uses it). Do not restart workers before "
             "that, because a new worker cannot fetch jobs and retries in a loop"
         ),
     ),
-    "MISCONF": Refusal(
+    "MISCONF": ServerErrorAdvice(
         "writes are refused: the append-only file could not be written",
-        lambda commands: step(
+        lambda commands: format_step(
             "fix the disk, then repair the append-only file", commands.sturdis("doctor", "--heal")
         ),
     ),
-    "READONLY": Refusal("writes are refused: the server is a replica", _find_master),
-    "MASTERDOWN": Refusal("commands are refused: this replica has lost its master", _find_master),
-    "NOREPLICAS": Refusal("writes are refused: too few replicas are connected", restore_replicas),
-    "CLUSTERDOWN": Refusal(
+    "READONLY": ServerErrorAdvice(
+        "writes are refused: the server is a replica", _suggest_using_master
+    ),
+    "MASTERDOWN": ServerErrorAdvice(
+        "commands are refused: this replica has lost its master", _suggest_using_master
+    ),
+    "NOREPLICAS": ServerErrorAdvice(
+        "writes are refused: too few replicas are connected", suggest_restoring_replicas
+    ),
+    "CLUSTERDOWN": ServerErrorAdvice(
         "commands are refused: the Redis Cluster is down",
-        lambda commands: step(
+        lambda commands: format_step(
             (
                 "restore the network, or restart the failed nodes with their existing data. "
                 "Unreachable nodes are marked `fail` in this list"
@@ -86,10 +101,10 @@ REFUSALS: Mapping[str, Refusal] = {
             commands.redis("cluster", "nodes"),
         ),
     ),
-    "BUSY": Refusal(
+    "BUSY": ServerErrorAdvice(
         "commands are refused while long scripts run",
-        lambda commands: steps(
-            step(
+        lambda commands: join_steps(
+            format_step(
                 "find the slow scripts and the clients that run them",
                 commands.redis("slowlog", "get"),
             ),
@@ -99,11 +114,11 @@ REFUSALS: Mapping[str, Refusal] = {
 }
 """The meaning and remedy of each error, by the first word of the reply."""
 
-FAILED_SNAPSHOT = Refusal(
+FAILED_SNAPSHOT_ADVICE = ServerErrorAdvice(
     "writes are refused: the last snapshot failed",
-    lambda commands: steps(
+    lambda commands: join_steps(
         "check the server's log for the cause, and fix the disk or the data directory",
-        step(
+        format_step(
             "then take a snapshot. If it succeeds, the server accepts writes again",
             commands.redis("bgsave"),
         ),
@@ -112,32 +127,34 @@ FAILED_SNAPSHOT = Refusal(
 """MISCONF when a failed BGSAVE caused it, rather than a failed AOF write."""
 
 
-def free_storage(commands: Commands) -> str:
+def suggest_freeing_storage(commands: Commands) -> str:
     """Return advice on getting back under the plan's storage quota."""
     clean = commands.sturdis("queues clean")
-    return steps(
-        step("delete old completed jobs. This saves them to a file first", clean),
-        may_empty("or upgrade your plan"),
+    return join_steps(
+        format_step("delete old completed jobs. This saves them to a file first", clean),
+        mark_data_loss_risk("or upgrade your plan"),
     )
 
 
-def judge_error(reply: str, facts: ServerFacts) -> Judgement:
+def diagnose_error_reply(reply: str, facts: ServerFacts) -> CheckResult:
     """Return a failed result for a command that received the error `reply`."""
     error_code = reply.partition(" ")[0]
     if error_code == "BUSY":
-        return _busy(reply, facts)
+        return _diagnose_busy(reply, facts)
     if error_code == "LOADING":
-        return _loading(reply, facts)
+        return _diagnose_loading(reply, facts)
     if error_code == "MISCONF" and "RDB" in reply:
-        return _failed_snapshot(facts)
-    if providers.STORAGE_QUOTA in reply:
-        return failed(reply, free_storage(facts.commands), problem="the plan's quota is used up")
-    if known_error := REFUSALS.get(error_code):
-        return failed(reply, known_error.do(facts.commands), problem=known_error.what)
-    return failed(reply, show_info(facts))
+        return _diagnose_failed_snapshot(facts)
+    if providers.STORAGE_QUOTA_MESSAGE in reply:
+        return fail_result(
+            reply, suggest_freeing_storage(facts.commands), problem="the plan's quota is used up"
+        )
+    if known_error := ADVICE_BY_ERROR.get(error_code):
+        return fail_result(reply, known_error.do(facts.commands), problem=known_error.what)
+    return fail_result(reply, suggest_info(facts))
 
 
-def _busy(reply: str, facts: ServerFacts) -> Judgement:
+def _diagnose_busy(reply: str, facts: ServerFacts) -> CheckResult:
     """Diagnose a BUSY reply.
 
     INFO and CONFIG are rejected too, so only the config file shows whether the AOF is enabled.
@@ -148,19 +165,21 @@ def _busy(reply: str, facts: ServerFacts) -> Judgement:
         "run twice."
     )
     if "KILL" not in reply:
-        return failed(
+        return fail_result(
             reply, "wait until the server has finished", problem="the server is busy", why=why
         )
     kill = redis("function" if "FUNCTION KILL" in reply else "script", "kill")
     lost_data = "the script's writes"
-    if not has_our_file(facts):
+    if not is_sturdis_managed(facts):
         lost_data += ". Without an append-only file, it also loses ALL JOBS since the last snapshot"
-    return failed(
+    return fail_result(
         reply,
-        steps(
-            step("stop the script. This only works if it has not written anything yet", kill),
+        join_steps(
+            format_step(
+                "stop the script. This only works if it has not written anything yet", kill
+            ),
             "if the reply is UNKILLABLE, wait. Nothing is lost if the script finishes",
-            step(
+            format_step(
                 (
                     "only if the script never finishes, shut the server down and then start it "
                     f"again. This loses {lost_data}"
@@ -173,15 +192,15 @@ def _busy(reply: str, facts: ServerFacts) -> Judgement:
     )
 
 
-def _loading(reply: str, facts: ServerFacts) -> Judgement:
+def _diagnose_loading(reply: str, facts: ServerFacts) -> CheckResult:
     fields = facts.info_or_empty
     evidence = reply
-    if replies.number(fields, "loading_loaded_bytes") and "loading_loaded_perc" in fields:
-        remaining = lasting(replies.number(fields, "loading_eta_seconds"))
+    if replies.get_int_field(fields, "loading_loaded_bytes") and "loading_loaded_perc" in fields:
+        remaining = format_duration(replies.get_int_field(fields, "loading_eta_seconds"))
         evidence += f": {fields['loading_loaded_perc'].rstrip('%')}% done, about {remaining} left"
-    return failed(
+    return fail_result(
         evidence,
-        steps(
+        join_steps(
             "wait. Do not restart the server, because loading would start over",
             (
                 "if a health check keeps restarting the server, allow more time for startup "
@@ -193,11 +212,11 @@ def _loading(reply: str, facts: ServerFacts) -> Judgement:
     )
 
 
-SYSTEM_FOLDER = re.compile(r"/etc/?$|/etc/cron|/var/spool/cron|.*/\.ssh/?$")
+SYSTEM_DIR_PATTERN = re.compile(r"/etc/?$|/etc/cron|/var/spool/cron|.*/\.ssh/?$")
 """Folders that intruders set as `dir`, so that a snapshot installs a cron job or an SSH key."""
 
 
-def _failed_snapshot(facts: ServerFacts) -> Judgement:
+def _diagnose_failed_snapshot(facts: ServerFacts) -> CheckResult:
     fields = facts.info_or_empty
     folder = facts.config.get("dir") if isinstance(facts.config, Mapping) else None
     evidence = "MISCONF: the last RDB snapshot failed"
@@ -205,39 +224,41 @@ def _failed_snapshot(facts: ServerFacts) -> Judgement:
         evidence += ". The server's data directory no longer exists"
     elif folder is not None:
         evidence += f" in {folder}"
-    if isinstance(facts.machine, Machine) and isinstance(facts.machine.disk_free, int):
+    if isinstance(facts.machine, HostFacts) and isinstance(facts.machine.disk_free, int):
         evidence += f". The disk has {human_bytes(facts.machine.disk_free)} free"
     if fields.get("aof_enabled") == "0" and "rdb_changes_since_last_save" in fields:
         evidence += f". Changes that exist only in memory: {fields['rdb_changes_since_last_save']}"
-    return failed(
+    return fail_result(
         evidence,
-        steps("do not restart the server", _fix_snapshots(folder, facts)),
-        problem=FAILED_SNAPSHOT.what,
+        join_steps("do not restart the server", _suggest_snapshot_fix(folder, facts)),
+        problem=FAILED_SNAPSHOT_ADVICE.what,
         why="With stop-writes-on-bgsave-error, the server rejects writes until a snapshot "
         "succeeds.",
     )
 
 
-def _fix_snapshots(folder: str | None, facts: ServerFacts) -> str:
+def _suggest_snapshot_fix(folder: str | None, facts: ServerFacts) -> str:
     commands = facts.commands
-    if hidden_settings(facts):
+    if explain_hidden_settings(facts):
         return (
-            f"free up disk space or memory {where_managed(facts)}. The server accepts writes "
+            f"free up disk space or memory {get_settings_location(facts)}. The server accepts writes "
             "again after the next successful snapshot"
         )
     allow_writes = commands.redis("config", "set", "stop-writes-on-bgsave-error", "no")
     move = commands.sturdis("migrate", "--copy", "--from", facts.address, "--to", "ADDRESS")
-    migration_steps = steps(
-        step("let the server accept writes again. They will not survive a restart", allow_writes),
-        step("then move all jobs to a new server", move),
+    migration_steps = join_steps(
+        format_step(
+            "let the server accept writes again. They will not survive a restart", allow_writes
+        ),
+        format_step("then move all jobs to a new server", move),
     )
     if folder == "":
-        return steps(
+        return join_steps(
             "the server cannot save to a deleted directory, even if you create it again",
             migration_steps,
         )
-    if folder and SYSTEM_FOLDER.match(folder):
-        return steps(
+    if folder and SYSTEM_DIR_PATTERN.match(folder):
+        return join_steps(
             (
                 f"do NOT make {folder} writable. Attackers point Redis at this directory to take "
                 "over the machine"
@@ -251,27 +272,29 @@ def _fix_snapshots(folder: str | None, facts: ServerFacts) -> str:
         if has_aof
         else "A restart loses them until a snapshot succeeds"
     )
-    return steps(
+    return join_steps(
         (
             "check the server's log for the cause: a full disk, a data directory that is not "
             "writable, or not enough memory to fork"
         ),
-        step(
+        format_step(
             "fix the cause, then take a snapshot so that the server accepts writes again",
             commands.redis("bgsave"),
         ),
-        step(f"or, as a stopgap, let the server accept writes right away. {caveat}", allow_writes),
+        format_step(
+            f"or, as a stopgap, let the server accept writes right away. {caveat}", allow_writes
+        ),
     )
 
 
-def judge_pause(facts: ServerFacts) -> Judgement:
+def diagnose_write_pause(facts: ServerFacts) -> CheckResult:
     """Return a failed result for writes paused by CLIENT PAUSE or FAILOVER."""
     redis = facts.commands.redis
     state = facts.info_or_empty.get("master_failover_state", "no-failover")
     evidence = "the server answers reads, but holds back write commands"
-    advice = steps(
+    advice = join_steps(
         "wait for the pause to expire",
-        step(
+        format_step(
             (
                 "or end the pause now, but not during a failover, upgrade or migration, because "
                 "new writes could then be lost"
@@ -281,15 +304,15 @@ def judge_pause(facts: ServerFacts) -> Judgement:
     )
     if state != "no-failover":
         evidence += f". A FAILOVER is in progress ({state})"
-        advice = steps(
+        advice = join_steps(
             "wait for the replica to catch up",
-            step(
+            format_step(
                 "or abort the failover, so that this server stays the master",
                 redis("failover", "abort"),
             ),
             "after an abort, check that the replica has not also become a master",
         )
-    return failed(
+    return fail_result(
         evidence,
         advice,
         problem="writes are paused",
@@ -297,38 +320,38 @@ def judge_pause(facts: ServerFacts) -> Judgement:
     )
 
 
-def judge_replica(spec: Spec, facts: ServerFacts, master: Address) -> Judgement:
+def diagnose_replica(spec: Spec, facts: ServerFacts, master: Address) -> CheckResult:
     """Return a failed result for a server that is a replica of `master`.
 
     Raises:
         UndecidedError: The state of its link is not known.
     """
-    link = info(facts, "master_link_status")
+    link = get_info_field(facts, "master_link_status")
     evidence = f"replica of {master}, link {link}"
     is_syncing = facts.info_or_empty.get("master_sync_in_progress") == "1"
     if link == "up" or is_syncing:
-        return failed(
+        return fail_result(
             evidence + (", full resync in progress" if is_syncing else ""),
-            step(
+            format_step(
                 (
                     "connect your clients to the master, or to the primary endpoint of a "
                     "managed service. To check the master"
                 ),
-                PLAIN.sturdis("verify", str(master)),
+                DEFAULT_COMMANDS.sturdis("verify", str(master)),
             ),
         )
     if (down_seconds := facts.info_or_empty.get("master_link_down_since_seconds", "")).isdecimal():
-        evidence += f" for {lasting(number(facts, 'master_link_down_since_seconds'))}"
+        evidence += f" for {format_duration(get_info_int(facts, 'master_link_down_since_seconds'))}"
     elif down_seconds:
         evidence += ". The link has never been up"
     problem = "writes are refused: the server is a replica and cannot reach its master"
-    return failed(evidence, _end_replication(spec, facts), problem=problem)
+    return fail_result(evidence, _suggest_failover(spec, facts), problem=problem)
 
 
-def _end_replication(spec: Spec, facts: ServerFacts) -> str:
+def _suggest_failover(spec: Spec, facts: ServerFacts) -> str:
     uses_sentinel = facts.has_spec and spec.topology == "sentinel"
     if facts.is_watched or facts.sentinels is not None or uses_sentinel:
-        return steps(
+        return join_steps(
             (
                 "connect your clients through the sentinels. Sentinel manages this server, so "
                 "do not promote it manually"
@@ -336,19 +359,19 @@ def _end_replication(spec: Spec, facts: ServerFacts) -> str:
             "if no failover happens, run this command again with the address of a sentinel",
         )
     if facts.is_watched is None:
-        return steps(
+        return join_steps(
             "connect your clients to the master",
             (
                 "if the master is gone, let the provider, operator or Sentinel that manages "
                 "this server promote it. Sturdis cannot see whether the server is managed"
             ),
         )
-    return steps(
+    return join_steps(
         "on a managed service, start a failover in the provider's console"
-        if hidden_settings(facts)
+        if explain_hidden_settings(facts)
         else "",
         "if the master is still running, connect your clients to it",
-        step(
+        format_step(
             (
                 "only if the master is gone permanently, and no Sentinel or operator manages "
                 "this server, promote this server. If the old master is still running, you get "
@@ -364,7 +387,7 @@ def _end_replication(spec: Spec, facts: ServerFacts) -> str:
     )
 
 
-CAUSES: Mapping[str, Sequence[str]] = {
+CAUSE_CHECKS_BY_ERROR: Mapping[str, Sequence[str]] = {
     "BUSY": ("ping",),
     "LOADING": ("ping",),
     "MISCONF": ("persistence.write", "ping"),
@@ -376,8 +399,8 @@ CAUSES: Mapping[str, Sequence[str]] = {
 }
 """For each error reply, the checks that can find its cause. The first that fails is cited."""
 
-_ERROR = re.compile(rf"(?:^|: |with )({'|'.join(CAUSES)})[ :]")
-_SEND_COMMANDS = ("ping", "roundtrip", "bullmq.job")
+_ERROR_CODE_PATTERN = re.compile(rf"(?:^|: |with )({'|'.join(CAUSE_CHECKS_BY_ERROR)})[ :]")
+_COMMAND_CHECK_IDS = ("ping", "roundtrip", "bullmq.job")
 
 
 def link_to_causes(findings: Sequence[Finding]) -> tuple[Finding, ...]:
@@ -385,14 +408,16 @@ def link_to_causes(findings: Sequence[Finding]) -> tuple[Finding, ...]:
     failing = {finding.check for finding in findings if finding.verdict is Verdict.FAIL}
     causes: dict[str, str] = {}
     for finding in findings:
-        is_refused = finding.check in failing and finding.check in _SEND_COMMANDS
+        is_refused = finding.check in failing and finding.check in _COMMAND_CHECK_IDS
         error = (
-            _ERROR.search(finding.seen)
+            _ERROR_CODE_PATTERN.search(finding.seen)
             if is_refused or finding.verdict is Verdict.UNKNOWN
             else None
         )
-        candidates = [*CAUSES[error[1]]] if error else []
-        if finding.check.startswith("bullmq.") and (is_refused or finding.seen == PAUSED.reason):
+        candidates = [*CAUSE_CHECKS_BY_ERROR[error[1]]] if error else []
+        if finding.check.startswith("bullmq.") and (
+            is_refused or finding.seen == SKIPPED_DURING_PAUSE.reason
+        ):
             # BullMQ's client drops the error code, so use the cause of the plain write test.
             candidates.append(causes.get("roundtrip", "roundtrip"))
         cause = next((check for check in candidates if check in failing), finding.check)
@@ -406,16 +431,16 @@ def link_to_causes(findings: Sequence[Finding]) -> tuple[Finding, ...]:
     )
 
 
-PAUSED = Unseen("not tested, because writes are paused")
+SKIPPED_DURING_PAUSE = Unavailable("not tested, because writes are paused")
 """The result of a write test that was skipped because it would hang during a pause."""
 
 
-def is_repeat(finding: Finding) -> bool:
+def is_secondary(finding: Finding) -> bool:
     """Return whether a finding only points to another one."""
     return bool(finding.cause)
 
 
-def without_causes(reasons: Sequence[Unseen], facts: ServerFacts) -> list[Unseen]:
+def drop_redundant_reasons(reasons: Sequence[Unavailable], facts: ServerFacts) -> list[Unavailable]:
     """Drop the "could not be read" reasons that only repeat the error that PING already got."""
-    error = "" if isinstance(facts.ping, Unseen) else facts.ping.text.partition(" ")[0]
-    return [gap for gap in reasons if error not in CAUSES or error not in gap.reason]
+    error = "" if isinstance(facts.ping, Unavailable) else facts.ping.text.partition(" ")[0]
+    return [gap for gap in reasons if error not in CAUSE_CHECKS_BY_ERROR or error not in gap.reason]

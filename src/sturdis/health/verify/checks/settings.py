@@ -4,54 +4,59 @@ from collections.abc import Callable, Mapping, Sequence
 
 from msgspec import Struct
 
-from sturdis.health.verify.checks.advice import AUTO_RESTORE, show_setting, step, steps
+from sturdis.health.verify.checks.advice import (
+    AUTO_RESTORE_ADVICE,
+    format_step,
+    join_steps,
+    suggest_config_get,
+)
 from sturdis.health.verify.checks.check import (
-    Judgement,
-    UndecidedError,
-    failed,
+    CheckResult,
+    InconclusiveCheckError,
+    fail_result,
+    get_info_int,
     is_dragonfly,
     not_applicable,
-    number,
-    passed,
-    unknown,
+    pass_result,
+    unknown_result,
 )
 from sturdis.model import replies
 from sturdis.model.commands import shell_command
-from sturdis.model.facts import Machine, Neighbour, NotVisible, ServerFacts, Unseen
-from sturdis.model.precautions import may_empty
-from sturdis.model.providers import Provider
+from sturdis.model.facts import ColocatedServer, HostFacts, NotVisible, ServerFacts, Unavailable
+from sturdis.model.precautions import mark_data_loss_risk
+from sturdis.model.providers import RedisProvider
 from sturdis.model.spec import MAXMEMORY_PERCENT
 from sturdis.text.invocation import sturdis
 from sturdis.text.units import human_bytes
 
-IN_INFO = {
+INFO_FIELD_BY_SETTING = {
     "maxclients": "maxclients",
     "maxmemory": "maxmemory",
     "maxmemory-policy": "maxmemory_policy",
 }
 """The INFO field of each setting that INFO also reports."""
 
-UNIVERSAL = ("appendfsync", "appendonly", "maxmemory", "maxmemory-policy", "save")
+STANDARD_SETTINGS = ("appendfsync", "appendonly", "maxmemory", "maxmemory-policy", "save")
 """Settings that every Redis and Valkey server has. If any is missing, the server hides its
 settings."""
 
-SWITCHED = {"0": "no", "1": "yes"}
+APPENDONLY_VALUES = {"0": "no", "1": "yes"}
 """Maps INFO's `aof_enabled` to the value of `appendonly`."""
 
-WHERE_MANAGED = (
+DEFAULT_SETTINGS_LOCATION = (
     "in the provider's console or parameter group, or in redis.conf if you host the server yourself"
 )
 
-SETS_SEVERAL = 7
+MIN_MULTI_SET_VERSION = 7
 """The first major version in which CONFIG SET accepts multiple settings."""
 
 MIB, GIB = 2**20, 2**30
 
-FULL_PERCENT = 80
+MAX_USED_PERCENT = 80
 """Percentage of a suggested maxmemory that may be in use. Above it, `memory.used` warns."""
 
 
-class Chart(Struct, frozen=True):
+class KnownHelmChart(Struct, frozen=True):
     """A Helm chart whose pods regenerate the server's configuration file on every start."""
 
     name: str
@@ -59,28 +64,28 @@ class Chart(Struct, frozen=True):
     """The key in the chart's values that holds server settings."""
 
 
-VALKEY_HELM = Chart("valkey-helm", "valkeyConfig")
+VALKEY_HELM = KnownHelmChart("valkey-helm", "valkeyConfig")
 
-CHARTS: Mapping[str, Chart] = {
-    "/data/conf/redis.conf": Chart("redis-ha", "redis.config"),
+CHARTS_BY_CONFIG_PATH: Mapping[str, KnownHelmChart] = {
+    "/data/conf/redis.conf": KnownHelmChart("redis-ha", "redis.config"),
     "/data/conf/valkey.conf": VALKEY_HELM,
     "/valkey-conf/valkey.conf": VALKEY_HELM,
-    "/usr/local/etc/redis/redis.conf": Chart("CloudPirates", "config.content"),
+    "/usr/local/etc/redis/redis.conf": KnownHelmChart("CloudPirates", "config.content"),
 }
 """Known charts, by the path of their configuration file: docs/checks.md#settings-that-last."""
 
 
-def hidden_settings(facts: ServerFacts) -> str:
+def explain_hidden_settings(facts: ServerFacts) -> str:
     """Return why settings are hidden, as on managed services; empty if they are not."""
     if isinstance(facts.config, NotVisible):
         return facts.config.reason
-    if isinstance(facts.config, Unseen) or is_dragonfly(facts):
+    if isinstance(facts.config, Unavailable) or is_dragonfly(facts):
         return ""
-    missing = [name for name in UNIVERSAL if name not in facts.config]
+    missing = [name for name in STANDARD_SETTINGS if name not in facts.config]
     return "CONFIG GET shows only some settings" if missing else ""
 
 
-def setting(facts: ServerFacts, name: str) -> str:
+def get_setting(facts: ServerFacts, name: str) -> str:
     """Return the value of one setting, from INFO if CONFIG GET does not show it.
 
     Raises:
@@ -88,52 +93,56 @@ def setting(facts: ServerFacts, name: str) -> str:
     """
     if isinstance(facts.config, Mapping) and name in facts.config:
         return facts.config[name]
-    if (value := _from_info(facts, name)) is not None:
+    if (value := _get_from_info(facts, name)) is not None:
         return value
-    if reason := hidden_settings(facts):
-        raise UndecidedError(unknown(f"{name}: {reason}", f"look up {name} {where_managed(facts)}"))
-    advice = show_setting(facts, name)
-    if isinstance(facts.config, Unseen):
-        raise UndecidedError(unknown(f"{name}: {facts.config.reason}", advice))
-    make_result = not_applicable if is_dragonfly(facts) else unknown
-    raise UndecidedError(make_result(f"{name}: this server has no such setting", advice))
+    if reason := explain_hidden_settings(facts):
+        raise InconclusiveCheckError(
+            unknown_result(f"{name}: {reason}", f"look up {name} {get_settings_location(facts)}")
+        )
+    advice = suggest_config_get(facts, name)
+    if isinstance(facts.config, Unavailable):
+        raise InconclusiveCheckError(unknown_result(f"{name}: {facts.config.reason}", advice))
+    make_result = not_applicable if is_dragonfly(facts) else unknown_result
+    raise InconclusiveCheckError(make_result(f"{name}: this server has no such setting", advice))
 
 
-def _from_info(facts: ServerFacts, name: str) -> str | None:
+def _get_from_info(facts: ServerFacts, name: str) -> str | None:
     info = facts.info_or_empty
     if name == "appendonly":
-        return SWITCHED.get(info.get("aof_enabled", ""))
-    return info.get(IN_INFO.get(name, ""))
+        return APPENDONLY_VALUES.get(info.get("aof_enabled", ""))
+    return info.get(INFO_FIELD_BY_SETTING.get(name, ""))
 
 
-def expect(
+def check_setting(
     facts: ServerFacts, name: str, wanted: str, *, accept: Callable[[str], bool]
-) -> Judgement:
+) -> CheckResult:
     """Check a setting's value. A failed result includes advice on changing it.
 
     Raises:
         UndecidedError: Its value is not known.
     """
-    value = setting(facts, name)
+    value = get_setting(facts, name)
     if accept(value):
-        return passed(f"{name} {value}")
-    return failed(f"{name} {value}", change(facts, {name: wanted}))
+        return pass_result(f"{name} {value}")
+    return fail_result(f"{name} {value}", suggest_setting_change(facts, {name: wanted}))
 
 
-def change(facts: ServerFacts, values: Mapping[str, str]) -> str:
+def suggest_setting_change(facts: ServerFacts, values: Mapping[str, str]) -> str:
     """Return advice on changing settings, both at run time and permanently."""
     if facts.provider is not None and not facts.provider.is_container:
-        return _change_at(facts.provider, values)
-    if hidden_settings(facts):
-        return _change_elsewhere(values)
+        return _suggest_provider_change(facts.provider, values)
+    if explain_hidden_settings(facts):
+        return _suggest_external_change(values)
     if is_dragonfly(facts):
-        return _change_flags(facts, values)
+        return _suggest_dragonfly_flags(facts, values)
     if facts.slots is not None:
-        return steps(_change_here(facts, values), "then do the same on this master's replicas")
-    return _change_here(facts, values)
+        return join_steps(
+            _suggest_config_set(facts, values), "then do the same on this master's replicas"
+        )
+    return _suggest_config_set(facts, values)
 
 
-FLAGS = {
+DRAGONFLY_FLAGS = {
     "maxclients": "--maxclients={}",
     "maxmemory": "--maxmemory={}",
     "maxmemory-policy": "--cache_mode=false",
@@ -141,14 +150,17 @@ FLAGS = {
 """Dragonfly's command-line flag for each Redis setting that is checked on it."""
 
 
-def _change_flags(facts: ServerFacts, values: Mapping[str, str]) -> str:
-    flags = " ".join(FLAGS.get(name, name).format(value) for name, value in values.items())
-    return steps(
-        f"restart Dragonfly with {flags}", SAVE_FIRST.format(save=facts.commands.redis("save"))
+def _suggest_dragonfly_flags(facts: ServerFacts, values: Mapping[str, str]) -> str:
+    flags = " ".join(
+        DRAGONFLY_FLAGS.get(name, name).format(value) for name, value in values.items()
+    )
+    return join_steps(
+        f"restart Dragonfly with {flags}",
+        SAVE_FIRST_ADVICE.format(save=facts.commands.redis("save")),
     )
 
 
-SAVE_FIRST = step(
+SAVE_FIRST_ADVICE = format_step(
     (
         "Dragonfly has no append-only file, so take a snapshot before you restart it. The reply "
         "must be OK"
@@ -158,11 +170,11 @@ SAVE_FIRST = step(
 """Advice before restarting Dragonfly, which loses all writes since its last snapshot."""
 
 
-def _change_here(facts: ServerFacts, values: Mapping[str, str]) -> str:
+def _suggest_config_set(facts: ServerFacts, values: Mapping[str, str]) -> str:
     """Return advice on changing settings on this server only."""
-    command = _set(facts, values)
-    set_now = step(f"set {' and '.join(values)} on the running server", command)
-    if has_our_file(facts):
+    command = _build_config_set(facts, values)
+    set_now = format_step(f"set {' and '.join(values)} on the running server", command)
+    if is_sturdis_managed(facts):
         return set_now
     if "appendonly" in values:
         if shares_files(facts):
@@ -171,14 +183,16 @@ def _change_here(facts: ServerFacts, values: Mapping[str, str]) -> str:
                 "Turning on the append-only file now would overwrite files that another server "
                 "uses"
             )
-        if owners := [other.name for other in neighbours(facts) if other.shares_only_aof]:
+        if owners := [
+            other.name for other in get_colocated_servers(facts) if other.shares_only_aof
+        ]:
             migrate = facts.commands.sturdis("migrate", "--from", facts.address, "--to", "ADDRESS")
-            return steps(
+            return join_steps(
                 (
                     "do not turn it on for this server, because that would overwrite the "
                     f"append-only file of {owners[0]}"
                 ),
-                step(
+                format_step(
                     (
                         "start a new server with `appendonly yes` and its own data directory, "
                         "then move all jobs there"
@@ -186,21 +200,21 @@ def _change_here(facts: ServerFacts, values: Mapping[str, str]) -> str:
                     migrate,
                 ),
             )
-        if not _is_folder_here(facts):
-            return _turn_on_by_hand(facts, command)
+        if not _is_data_dir_local(facts):
+            return _suggest_manual_aof_setup(facts, command)
         enable_command = facts.commands.sturdis("doctor", "--append-only")
-        return step(
+        return format_step(
             "turn it on without a restart. This backs up any old data files first", enable_command
         )
-    return steps(set_now, how_to_keep(facts, values))
+    return join_steps(set_now, suggest_persisting_settings(facts, values))
 
 
-def _is_folder_here(facts: ServerFacts) -> bool:
+def _is_data_dir_local(facts: ServerFacts) -> bool:
     machine = facts.machine
-    return isinstance(machine, Machine) and not isinstance(machine.disk_free, NotVisible)
+    return isinstance(machine, HostFacts) and not isinstance(machine.disk_free, NotVisible)
 
 
-def _turn_on_by_hand(facts: ServerFacts, command: str) -> str:
+def _suggest_manual_aof_setup(facts: ServerFacts, command: str) -> str:
     """Return the manual steps for `doctor --append-only` on a remote or container server."""
     config = facts.config if isinstance(facts.config, Mapping) else {}
     if config.get("dir") == "":
@@ -214,20 +228,20 @@ def _turn_on_by_hand(facts: ServerFacts, command: str) -> str:
         f"{shell_command('cd', config.get('dir', 'DIR'))} && for f in {names}; do "
         'test ! -e "$f" || test -e "$f.copy" || cp -a "$f" "$f.copy"; done'
     )
-    return steps(
-        step(
+    return join_steps(
+        format_step(
             (
                 "turn it on without a restart. First back up any old data files, on the "
                 "server's machine or in its container (docker exec -it NAME sh)"
             ),
             backup_command,
         ),
-        step(
+        format_step(
             "take a snapshot, in case the server crashes during the next step",
             facts.commands.redis("bgsave"),
         ),
-        step("turn on the append-only file", command),
-        step(
+        format_step("turn on the append-only file", command),
+        format_step(
             (
                 "do not restart the server yet. Run the checks again to see how to make the "
                 "change permanent"
@@ -237,47 +251,47 @@ def _turn_on_by_hand(facts: ServerFacts, command: str) -> str:
     )
 
 
-def safe_restart(facts: ServerFacts) -> str:
+def suggest_restart(facts: ServerFacts) -> str:
     """Return the advice to restart the server, with a precaution if that could lose its data."""
-    return restarting(facts, "restart the server")
+    return add_restart_warning(facts, "restart the server")
 
 
-def restarting(facts: ServerFacts, step: str) -> str:
+def add_restart_warning(facts: ServerFacts, step: str) -> str:
     """Return advice that involves a restart, marked as risky if the server may come back empty.
 
     Only a self-hosted server that started with its AOF on is known to keep its data.
     """
-    is_managed = facts.provider is not None or bool(hidden_settings(facts))
-    return step if is_on_since_start(facts) and not is_managed else may_empty(step)
+    is_managed = facts.provider is not None or bool(explain_hidden_settings(facts))
+    return step if is_aof_on_since_startup(facts) and not is_managed else mark_data_loss_risk(step)
 
 
-def _set(facts: ServerFacts, values: Mapping[str, str]) -> str:
+def _build_config_set(facts: ServerFacts, values: Mapping[str, str]) -> str:
     """Return the CONFIG SET command line: a single call from Redis 7.0 on, else one per setting."""
-    redis, values = facts.commands.redis, _with_units(values)
+    redis, values = facts.commands.redis, _format_memory_units(values)
     major = facts.info_or_empty.get("redis_version", "").partition(".")[0]
-    if major.isdecimal() and int(major) >= SETS_SEVERAL:
+    if major.isdecimal() and int(major) >= MIN_MULTI_SET_VERSION:
         return redis("config", "set", *(word for pair in values.items() for word in pair))
     return " && ".join(redis("config", "set", name, value) for name, value in values.items())
 
 
-def has_our_file(facts: ServerFacts) -> bool:
+def is_sturdis_managed(facts: ServerFacts) -> bool:
     """Return whether the server starts with the settings from sturdis.yaml."""
     return facts.guarded or facts.cluster is not None
 
 
-def where_managed(facts: ServerFacts) -> str:
+def get_settings_location(facts: ServerFacts) -> str:
     """Describe where to change settings on a server that hides them."""
-    return facts.provider.settings if facts.provider else WHERE_MANAGED
+    return facts.provider.settings if facts.provider else DEFAULT_SETTINGS_LOCATION
 
 
-def more_room(facts: ServerFacts, otherwise: str) -> str:
+def suggest_larger_plan(facts: ServerFacts, otherwise: str) -> str:
     """Return the provider's advice on a larger plan, or `otherwise` if there is no such plan."""
     if facts.provider is None or facts.provider.is_container:
         return otherwise
     return facts.provider.upgrade_advice
 
 
-def _change_at(provider: Provider, values: Mapping[str, str]) -> str:
+def _suggest_provider_change(provider: RedisProvider, values: Mapping[str, str]) -> str:
     advice_by_setting = {
         "appendonly": provider.persistence_advice,
         "maxclients": provider.upgrade_advice,
@@ -286,34 +300,41 @@ def _change_at(provider: Provider, values: Mapping[str, str]) -> str:
     }
     fixes = [advice_by_setting[name] for name in values if name in advice_by_setting]
     if others := {name: value for name, value in values.items() if name not in advice_by_setting}:
-        fixes.append(may_empty(f"set {_lines(others)} {provider.settings}, if your plan allows it"))
-    return steps(*dict.fromkeys(fixes))
+        fixes.append(
+            mark_data_loss_risk(
+                f"set {_format_settings(others)} {provider.settings}, if your plan allows it"
+            )
+        )
+    return join_steps(*dict.fromkeys(fixes))
 
 
-def _change_elsewhere(values: Mapping[str, str]) -> str:
+def _suggest_external_change(values: Mapping[str, str]) -> str:
     if "appendonly" in values:
-        return steps(
-            may_empty(
+        return join_steps(
+            mark_data_loss_risk(
                 "turn on persistence where the server is managed, such as in the provider's console"
             ),
             (
                 "if you host the server yourself, allow the CONFIG command first. Do not just "
                 "add `appendonly yes` to redis.conf, because the server would start empty"
             ),
-            AUTO_RESTORE,
+            AUTO_RESTORE_ADVICE,
         )
-    return may_empty(f"set {_lines(values)} {WHERE_MANAGED}")
+    return mark_data_loss_risk(f"set {_format_settings(values)} {DEFAULT_SETTINGS_LOCATION}")
 
 
-def _lines(values: Mapping[str, str], prefix: str = "") -> str:
-    lines = (shell_command(f"{prefix}{name}", value) for name, value in _with_units(values).items())
+def _format_settings(values: Mapping[str, str], prefix: str = "") -> str:
+    lines = (
+        shell_command(f"{prefix}{name}", value)
+        for name, value in _format_memory_units(values).items()
+    )
     *others, last = (f"`{line}`" for line in lines)
     return f"{', '.join(others)} and {last}" if others else last
 
 
-def _with_units(values: Mapping[str, str]) -> Mapping[str, str]:
+def _format_memory_units(values: Mapping[str, str]) -> Mapping[str, str]:
     """Return the settings with maxmemory in the largest unit that keeps it exact."""
-    size = replies.number(values, "maxmemory")
+    size = replies.get_int_field(values, "maxmemory")
     for unit, factor in (("gb", GIB), ("mb", MIB)):
         if size and size % factor == 0:
             return {**values, "maxmemory": f"{size // factor}{unit}"}
@@ -325,55 +346,55 @@ def round_limit(size: int) -> int:
     return next((size - size % unit for unit in (GIB, MIB) if size >= 10 * unit), size)
 
 
-AFTER_A_RESTART = (
+STALE_AOF_WARNING = (
     "if the server has restarted in the meantime, run `verify` again first. Otherwise the server "
     "would load an outdated append-only file"
 )
 
 
-def neighbours(facts: ServerFacts) -> Sequence[Neighbour]:
+def get_colocated_servers(facts: ServerFacts) -> Sequence[ColocatedServer]:
     """Return the other detected servers that may use the same files."""
-    others = facts.machine.neighbours if isinstance(facts.machine, Machine) else ()
+    others = facts.machine.neighbours if isinstance(facts.machine, HostFacts) else ()
     return () if isinstance(others, NotVisible) else others
 
 
-def rivals(facts: ServerFacts) -> list[Neighbour]:
+def find_conflicting_servers(facts: ServerFacts) -> list[ColocatedServer]:
     """Return the servers that write, or may write, to the same files as this server."""
-    is_aof_off = not isinstance(facts.info, Unseen) and facts.info.get("aof_enabled") == "0"
-    sharing = (neighbour for neighbour in neighbours(facts) if neighbour.files != ())
+    is_aof_off = not isinstance(facts.info, Unavailable) and facts.info.get("aof_enabled") == "0"
+    sharing = (neighbour for neighbour in get_colocated_servers(facts) if neighbour.files != ())
     return [neighbour for neighbour in sharing if not (is_aof_off and neighbour.shares_only_aof)]
 
 
 def shares_files(facts: ServerFacts) -> bool:
     """Return whether another server writes the same files, or may do so."""
-    return bool(rivals(facts))
+    return bool(find_conflicting_servers(facts))
 
 
-def how_to_keep(facts: ServerFacts, values: Mapping[str, str]) -> str:
+def suggest_persisting_settings(facts: ServerFacts, values: Mapping[str, str]) -> str:
     """Return advice on making CONFIG SET changes survive a restart."""
-    lines = _lines(values)
+    lines = _format_settings(values)
     info = facts.info_or_empty
     file = info.get("config_file", "")
-    if chart := CHARTS.get(file):
-        return restarting(
+    if chart := CHARTS_BY_CONFIG_PATH.get(file):
+        return add_restart_warning(
             facts,
             (
                 f"before the next restart, also set {lines} in the Helm values ({chart.where} in "
                 f"the {chart.name} chart), or in the file mounted at {file}"
             ),
         )
-    warning = AFTER_A_RESTART if "appendonly" in values else ""
+    warning = STALE_AOF_WARNING if "appendonly" in values else ""
     if provider := facts.provider:
-        persist_step = (
-            f"before the next restart, also add {_lines(values, prefix='--')} {provider.settings}"
-        )
+        persist_step = f"before the next restart, also add {_format_settings(values, prefix='--')} {provider.settings}"
         if "appendonly" in values:
             persist_step += f", and keep the data directory on a {provider.name} volume"
-        return steps(may_empty(persist_step), warning)
+        return join_steps(mark_data_loss_risk(persist_step), warning)
     if not file:
         is_container = info.get("process_id") == "1"
-        return steps(_keep_in_command(facts, values, is_container=is_container), warning)
-    if others := [neighbour.name for neighbour in neighbours(facts) if neighbour.reads_config]:
+        return join_steps(_suggest_startup_flags(facts, values, is_container=is_container), warning)
+    if others := [
+        neighbour.name for neighbour in get_colocated_servers(facts) if neighbour.reads_config
+    ]:
         return (
             f"give this server its own configuration file, with {lines}. Another server "
             f"({others[0]}) also reads {file}, and would start empty with `appendonly yes`"
@@ -383,7 +404,7 @@ def how_to_keep(facts: ServerFacts, values: Mapping[str, str]) -> str:
     )
     if "appendonly" not in values:
         return persist_step
-    return steps(
+    return join_steps(
         persist_step,
         (
             "do not do this if another server reads the same file, even if that server is "
@@ -393,28 +414,30 @@ def how_to_keep(facts: ServerFacts, values: Mapping[str, str]) -> str:
     )
 
 
-def _keep_in_command(facts: ServerFacts, values: Mapping[str, str], *, is_container: bool) -> str:
+def _suggest_startup_flags(
+    facts: ServerFacts, values: Mapping[str, str], *, is_container: bool
+) -> str:
     where = "the command that starts the server"
     if is_container:
         where = "the container's command (`command` in Compose, `commonConfiguration` in Bitnami)"
     persist_step = (
-        f"before the next restart, also add {_lines(values, prefix='--')} to {where}, along with "
+        f"before the next restart, also add {_format_settings(values, prefix='--')} to {where}, along with "
         "any other settings you changed"
     )
     if not is_container:
         return persist_step
     if "appendonly" in values:
         persist_step += ", and keep the data directory on a volume"
-    return restarting(facts, persist_step)  # changing the command recreates the container
+    return add_restart_warning(facts, persist_step)  # changing the command recreates the container
 
 
-def wrote_snapshot(info: Mapping[str, str]) -> bool:
+def has_written_snapshot(info: Mapping[str, str]) -> bool:
     """Return whether INFO shows that the running process wrote the RDB in its folder."""
     succeeded = info.get("rdb_last_bgsave_status") == "ok"  # rdb_saves counts failures too
     return succeeded and info.get("rdb_saves", "0") != "0" and info["rdb_bgsave_in_progress"] == "0"
 
 
-def is_file_complete(facts: ServerFacts) -> bool:
+def is_aof_complete(facts: ServerFacts) -> bool:
     """Return whether the append-only file is on, and holds all data.
 
     After `appendonly yes`, the file is only complete once the first rewrite finishes. If the
@@ -429,39 +452,42 @@ def is_file_complete(facts: ServerFacts) -> bool:
     )
 
 
-def is_on_since_start(facts: ServerFacts) -> bool:
+def is_aof_on_since_startup(facts: ServerFacts) -> bool:
     """Return whether the server certainly started with its append-only file on.
 
     Enabling the AOF at run time needs CONFIG SET and causes a rewrite. Both show in INFO.
     """
     info = facts.info_or_empty
     changes = facts.changes
-    if not is_file_complete(facts):
+    if not is_aof_complete(facts):
         return False
     if "aof_rewrites" in info:
         never_rewritten = info["aof_rewrites"] == "0"
     else:  # before Redis 7.0
         never_rewritten = info.get("aof_last_rewrite_time_sec") == "-1"
     is_untouched = changes.is_role_only or not changes.made
-    return has_our_file(facts) or (changes.counted and (never_rewritten or is_untouched))
+    return is_sturdis_managed(facts) or (changes.counted and (never_rewritten or is_untouched))
 
 
-def bytes_in_use(facts: ServerFacts) -> int:
+def get_used_bytes(facts: ServerFacts) -> int:
     """Return the size of the data, in memory or on disk, whichever is larger.
 
     Raises:
         UndecidedError: It is not known.
     """
-    return max(number(facts, "used_memory"), replies.number(facts.info_or_empty, "aof_base_size"))
+    return max(
+        get_info_int(facts, "used_memory"),
+        replies.get_int_field(facts.info_or_empty, "aof_base_size"),
+    )
 
 
-def usable_memory(facts: ServerFacts) -> int:
+def get_usable_memory(facts: ServerFacts) -> int:
     """Return the server's cgroup or host memory limit in bytes, or 0 if unknown."""
-    limit = facts.machine.memory_limit if isinstance(facts.machine, Machine) else 0
+    limit = facts.machine.memory_limit if isinstance(facts.machine, HostFacts) else 0
     return limit if isinstance(limit, int) else 0
 
 
-def limit_memory(facts: ServerFacts, wanted: int) -> str:
+def suggest_maxmemory(facts: ServerFacts, wanted: int) -> str:
     """Return advice on setting maxmemory to `wanted` (0 if unknown), if the data fits.
 
     Without a config file or a cgroup limit, the user is asked to choose a size, because the machine
@@ -471,27 +497,27 @@ def limit_memory(facts: ServerFacts, wanted: int) -> str:
     Raises:
         UndecidedError: The size of the data is not known.
     """
-    used = bytes_in_use(facts)
-    if not wanted or 100 * used <= FULL_PERCENT * wanted:
-        saved = facts.machine.saved if isinstance(facts.machine, Machine) else NotVisible("")
+    used = get_used_bytes(facts)
+    if not wanted or 100 * used <= MAX_USED_PERCENT * wanted:
+        saved = facts.machine.saved if isinstance(facts.machine, HostFacts) else NotVisible("")
         saved_policy = "" if isinstance(saved, NotVisible) else saved.get("maxmemory-policy", "")
-        policies = {setting(facts, "maxmemory-policy"), saved_policy or "noeviction"}
+        policies = {get_setting(facts, "maxmemory-policy"), saved_policy or "noeviction"}
         policy = {} if policies == {"noeviction"} else {"maxmemory-policy": "noeviction"}
-        host_memory = replies.number(facts.info_or_empty, "total_system_memory")
-        if facts.has_spec or 0 < usable_memory(facts) < host_memory:
-            return change(facts, {"maxmemory": str(wanted)} | policy)
-        return steps(
+        host_memory = replies.get_int_field(facts.info_or_empty, "total_system_memory")
+        if facts.has_spec or 0 < get_usable_memory(facts) < host_memory:
+            return suggest_setting_change(facts, {"maxmemory": str(wanted)} | policy)
+        return join_steps(
             (
                 "choose a SIZE, such as 512mb or 2gb. It should be well above the "
                 f"{human_bytes(used)} in use, so that your largest backlog fits, and at most "
                 f"{MAXMEMORY_PERCENT}% of the memory available to this server"
             ),
-            change(facts, {"maxmemory": "SIZE"} | policy),
+            suggest_setting_change(facts, {"maxmemory": "SIZE"} | policy),
         )
-    return steps(
+    return join_steps(
         (
             "first delete data that you no longer need, or "
-            f"{restarting(facts, 'give the server more memory')}"
+            f"{add_restart_warning(facts, 'give the server more memory')}"
         ),
         (
             f"the server uses {human_bytes(used)}, which is too much for a maxmemory of "

@@ -1,49 +1,49 @@
 """Checks on hash slots, for servers that need all keys of a queue in one slot."""
 
-from sturdis.health.verify.checks.advice import show_user, step, steps
+from sturdis.health.verify.checks.advice import format_step, join_steps, suggest_acl_check
 from sturdis.health.verify.checks.check import (
     Check,
-    Judgement,
-    failed,
-    known,
-    passed,
+    CheckResult,
+    fail_result,
+    pass_result,
     require_all_queues,
-    warned,
+    require_fact,
+    warn_result,
 )
-from sturdis.health.verify.checks.settings import restarting
+from sturdis.health.verify.checks.settings import add_restart_warning
 from sturdis.model import slots
 from sturdis.model.facts import ServerFacts
 from sturdis.model.report import Severity
-from sturdis.model.slots import SLOTS
+from sturdis.model.slots import SLOT_COUNT
 from sturdis.model.spec import Spec
-from sturdis.text.units import counted, joined, listed
+from sturdis.text.units import format_list, join_with_semicolons, pluralize
 
-SHOWN = 5
+MAX_NAMES_SHOWN = 5
 """Maximum number of nodes or queues to list in a message. The rest are shown as a count."""
 
 
-def _show_nodes(facts: ServerFacts) -> str:
-    return step("list the cluster's nodes", facts.commands.redis("cluster", "nodes"))
+def _suggest_listing_nodes(facts: ServerFacts) -> str:
+    return format_step("list the cluster's nodes", facts.commands.redis("cluster", "nodes"))
 
 
-def _served(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_slot_coverage(_spec: Spec, facts: ServerFacts) -> CheckResult:
     if facts.slots is None:
-        return passed("the server is not part of a cluster")
-    slot_map = known(facts.slots, _show_nodes(facts))
-    if slot_map.served_slot_count < SLOTS:
-        return failed(
-            f"{SLOTS - slot_map.served_slot_count} of {SLOTS} hash slots have no working master",
-            _serve_slots(facts, slot_map),
+        return pass_result("the server is not part of a cluster")
+    slot_map = require_fact(facts.slots, _suggest_listing_nodes(facts))
+    if slot_map.served_slot_count < SLOT_COUNT:
+        return fail_result(
+            f"{SLOT_COUNT - slot_map.served_slot_count} of {SLOT_COUNT} hash slots have no working master",
+            _suggest_slot_fix(facts, slot_map),
         )
-    evidence = f"all hash slots are covered by {counted(len(slot_map.masters), 'master')}"
+    evidence = f"all hash slots are covered by {pluralize(len(slot_map.masters), 'master')}"
     if not slot_map.masters_without_replicas:
-        return passed(evidence)
-    unreplicated_masters = listed(
-        [node.address for node in slot_map.masters_without_replicas], SHOWN
+        return pass_result(evidence)
+    unreplicated_masters = format_list(
+        [node.address for node in slot_map.masters_without_replicas], MAX_NAMES_SHOWN
     )
-    return warned(
+    return warn_result(
         f"{evidence}. Masters without a replica: {unreplicated_masters}",
-        step(
+        format_step(
             (
                 "give each master a replica on another machine. Start an empty server at "
                 "NEW:PORT, and add it to the cluster"
@@ -53,16 +53,16 @@ def _served(_spec: Spec, facts: ServerFacts) -> Judgement:
     )
 
 
-def _serve_slots(facts: ServerFacts, slot_map: slots.SlotMap) -> str:
+def _suggest_slot_fix(facts: ServerFacts, slot_map: slots.SlotMap) -> str:
     """Return advice on fixing CLUSTERDOWN without replacing a master that may recover."""
     nodes = facts.commands.redis("cluster", "nodes")
     if any(node.is_failed for node in slot_map.nodes):
-        return step(
+        return format_step(
             "restart the failed masters with their existing data. To see which are down", nodes
         )
-    standalone_advice = restarting(facts, "restart it without `cluster-enabled yes`")
-    return steps(
-        step(
+    standalone_advice = add_restart_warning(facts, "restart it without `cluster-enabled yes`")
+    return join_steps(
+        format_step(
             (
                 "assign the slots. No node is down, so they were never assigned, or were "
                 "removed. This does not bring back the keys of a removed node"
@@ -73,16 +73,18 @@ def _serve_slots(facts: ServerFacts, slot_map: slots.SlotMap) -> str:
     )
 
 
-def _reached(_spec: Spec, facts: ServerFacts) -> Judgement:
+def _check_masters_reachable(_spec: Spec, facts: ServerFacts) -> CheckResult:
     if facts.slots is None:
-        return passed("the server is not part of a cluster")
+        return pass_result("the server is not part of a cluster")
     nodes = facts.commands.redis("cluster", "nodes")
-    masters = known(facts.slots, _show_nodes(facts)).masters
+    masters = require_fact(facts.slots, _suggest_listing_nodes(facts)).masters
     if not facts.unreached:
-        return passed(f"{counted(len(masters), 'master')} answered")
-    return failed(
-        joined((f"{name}: {why}" for name, why in facts.unreached.items()), SHOWN),
-        step(
+        return pass_result(f"{pluralize(len(masters), 'master')} answered")
+    return fail_result(
+        join_with_semicolons(
+            (f"{name}: {why}" for name, why in facts.unreached.items()), MAX_NAMES_SHOWN
+        ),
+        format_step(
             (
                 "start the masters that are down, or run this command where your application "
                 "runs. To list the addresses that clients are redirected to"
@@ -92,17 +94,17 @@ def _reached(_spec: Spec, facts: ServerFacts) -> Judgement:
     )
 
 
-def _names(_spec: Spec, facts: ServerFacts) -> Judgement:
-    queues = known(facts.queues, show_user(facts))
-    untagged = [queue.queue for queue in queues if not slots.tag_of(queue.queue.base)]
+def _check_hash_tags(_spec: Spec, facts: ServerFacts) -> CheckResult:
+    queues = require_fact(facts.queues, suggest_acl_check(facts))
+    untagged = [queue.queue for queue in queues if not slots.extract_hash_tag(queue.queue.base)]
     if not untagged:
         require_all_queues(facts)
-        tagged = f"{counted(len(queues), 'queue has', 'queues have')} a hash tag"
-        return passed(tagged if queues else "no queues found")
+        tagged = f"{pluralize(len(queues), 'queue has', 'queues have')} a hash tag"
+        return pass_result(tagged if queues else "no queues found")
     first = untagged[0]
-    return failed(
-        f"no hash tag: {joined(map(str, untagged), SHOWN)}",
-        steps(
+    return fail_result(
+        f"no hash tag: {join_with_semicolons(map(str, untagged), MAX_NAMES_SHOWN)}",
+        join_steps(
             (
                 f"set the prefix {{{first.prefix}}} in the options of each Queue, Worker, "
                 "QueueEvents and FlowProducer, or put the queue's name in braces"
@@ -120,7 +122,7 @@ SLOT_CHECKS = (
         "slots.served",
         "every hash slot has a master with a replica",
         "By default, all nodes reject writes as soon as one hash slot has no master.",
-        _served,
+        _check_slot_coverage,
         problem="some hash slots have no master, or no replica to fail over to",
         fail=Severity.CRITICAL,
         warn=Severity.MINOR,
@@ -132,7 +134,7 @@ SLOT_CHECKS = (
             "Clients are redirected to that address for the master's queues. Sturdis could not "
             "check anything on that master."
         ),
-        _reached,
+        _check_masters_reachable,
         problem="part of the cluster is unreachable from here",
         fail=Severity.CRITICAL,
     ),
@@ -143,7 +145,7 @@ SLOT_CHECKS = (
             "This server only runs a script if all its keys are in one hash slot, and BullMQ's "
             "scripts use many keys."
         ),
-        _names,
+        _check_hash_tags,
         problem="queues without a hash tag do not work on this server",
         fail=Severity.CRITICAL,
     ),

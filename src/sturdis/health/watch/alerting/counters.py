@@ -9,35 +9,35 @@ from collections import Counter
 from msgspec.structs import replace
 
 from sturdis.health.doctor.facts import ServerActivity
-from sturdis.health.verify.checks.server import CLIENTS_WARN
-from sturdis.health.watch.rounds import Round
+from sturdis.health.verify.checks.server import CLIENTS_WARN_PERCENT
+from sturdis.health.watch.rounds import CheckRound
 from sturdis.model import replies
 from sturdis.model.report import Severity
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-CALM_ROUNDS = 10
+QUIET_CHECKS_TO_RESOLVE = 10
 """Number of checks without a counter increase before a finding is resolved."""
 
-CALM_CONNECTION_ROUNDS = 2
+CONNECTION_QUIET_CHECKS = 2
 """A lower threshold for rejected connections. Clients retry immediately, so the counter rises on
 every check during an outage."""
 
-Rises = dict[str, tuple[int, int]]
+CounterStates = dict[str, tuple[int, int]]
 """Maps a finding ID to its counter's last value and the number of checks since it increased."""
 
 
-def _counts(master: ServerActivity) -> dict[str, int]:
+def _read_counters(master: ServerActivity) -> dict[str, int]:
     return {
         "keys.evicted": master.get_info_number("evicted_keys"),
-        "keys.flushed": replies.calls(master.after, "flushall", "flushdb"),
+        "keys.flushed": replies.sum_command_stats(master.after, "flushall", "flushdb"),
         "persistence.fsync": master.get_info_number("aof_delayed_fsync"),
         "clients": master.get_info_number("rejected_connections"),
     }
 
 
-def dated(round_: Round, rises: Rises) -> Round:
+def expire_counter_findings(round_: CheckRound, rises: CounterStates) -> CheckRound:
     """Update the counter states in `rises` and drop resolved findings from the check.
 
     A counter seen for the first time is assumed to have just increased.
@@ -48,7 +48,7 @@ def dated(round_: Round, rises: Rises) -> Round:
 
     totals: Counter[str] = Counter()
     for master in round_.masters:
-        totals.update(_counts(master))
+        totals.update(_read_counters(master))
     for name, count in totals.items():
         previous_count, quiet_checks = rises.get(name, (0, 0))
         # A lower count means that the server restarted and the counter has risen from zero.
@@ -66,7 +66,9 @@ def dated(round_: Round, rises: Rises) -> Round:
             # This finding is not counter-based, so rely on doctor's result.
             if not finding.is_over:
                 current.append(finding)
-        elif quiet_checks >= (CALM_CONNECTION_ROUNDS if finding.id == "clients" else CALM_ROUNDS):
+        elif quiet_checks >= (
+            CONNECTION_QUIET_CHECKS if finding.id == "clients" else QUIET_CHECKS_TO_RESOLVE
+        ):
             logger.debug("%s: over, because its counter no longer rises", finding.id)
         elif finding.id == "clients":
             # Doctor treats rejections as resolved unless they occur during its two-second sample.
@@ -78,4 +80,7 @@ def dated(round_: Round, rises: Rises) -> Round:
 
 def _is_near_client_limit(master: ServerActivity) -> bool:
     limit = master.get_info_number("maxclients")
-    return limit > 0 and 100 * master.get_info_number("connected_clients") > CLIENTS_WARN * limit
+    return (
+        limit > 0
+        and 100 * master.get_info_number("connected_clients") > CLIENTS_WARN_PERCENT * limit
+    )

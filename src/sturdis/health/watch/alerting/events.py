@@ -11,23 +11,23 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
-from sturdis.health.doctor.history import HOUR, History
+from sturdis.health.doctor.history import HOUR, RecentQueueHistory
 from sturdis.health.watch.notices import Notice
-from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.rounds import CheckRound
 from sturdis.model import replies, servers
-from sturdis.model.bullmq.queues import Queue, unfinished
+from sturdis.model.bullmq.queues import Queue, count_unfinished
 from sturdis.model.commands import Commands
-from sturdis.model.precautions import BEFORE_A_RESTART, RESTORE_FIRST
+from sturdis.model.precautions import RESTORE_BEFORE_RESTART_HINT, RESTORE_FIRST_MESSAGE
 from sturdis.model.report import Severity
 from sturdis.text.logs import Logger
-from sturdis.text.units import capitalized, lasting, listed
+from sturdis.text.units import capitalize, format_duration, format_list
 
 logger = Logger(__name__)
 
-RESTARTED = "server.restarted"
-FAILED_OVER = "server.failover"
-FLUSHED = "server.flushed"
-LOST = "jobs.lost"
+RESTARTED_ID = "server.restarted"
+FAILOVER_ID = "server.failover"
+FLUSHED_ID = "server.flushed"
+JOBS_LOST_ID = "jobs.lost"
 
 MIN_LOST_JOBS = 10
 MIN_LOST_PERCENT = 25
@@ -39,16 +39,18 @@ Both must be reached. After a restart, failover or flush, any loss is reported.
 FINAL_EVENTS = ("completed", "failed", "removed")
 """The BullMQ events that explain why a job is no longer unfinished."""
 
-NOTICED_SECONDS = 30
+MAX_DETECTION_LAG_SECONDS = 30
 """How long an export-mode backup may take to detect a loss."""
 
 MAX_SIMILAR_EVENTS_PER_HOUR = 3
 """Limits repeated notifications, such as for a server that crashes in a loop."""
 
-REPEATS = "This is the third such alert in an hour. More are sent only for a much larger loss."
+THROTTLE_MESSAGE = (
+    "This is the third such alert in an hour. More are sent only for a much larger loss."
+)
 
 
-class NodeMark(Struct, frozen=True):
+class NodeCheckpoint(Struct, frozen=True):
     """A master's counters in one round, kept for comparison with the next."""
 
     at: float
@@ -63,7 +65,7 @@ class NodeMark(Struct, frozen=True):
     """
 
 
-class QueueMark(Struct, frozen=True, array_like=True):
+class QueueCheckpoint(Struct, frozen=True, array_like=True):
     """A queue's counters in one round, kept for comparison with the next."""
 
     queue: Queue
@@ -80,11 +82,11 @@ class QueueMark(Struct, frozen=True, array_like=True):
     """The time of the newest event, read after the jobs were counted; None if not read."""
 
 
-class Baseline(Struct, frozen=True):
+class CounterBaseline(Struct, frozen=True):
     """The last known counters of each master by its run_id, and of each queue by its name."""
 
-    nodes: dict[str, NodeMark] = {}
-    queues: dict[str, QueueMark] = {}
+    nodes: dict[str, NodeCheckpoint] = {}
+    queues: dict[str, QueueCheckpoint] = {}
 
     @property
     def unfinished(self) -> int:
@@ -92,7 +94,7 @@ class Baseline(Struct, frozen=True):
         return sum(counters.unfinished for counters in self.queues.values())
 
 
-class Event(Struct, frozen=True):
+class DetectedEvent(Struct, frozen=True):
     """A restart, failover, flush or job loss that occurred between two checks."""
 
     finding: Diagnosis
@@ -104,52 +106,61 @@ class Event(Struct, frozen=True):
     """Preventive advice that applies even if there is a backup."""
 
 
-def compare(
-    before: Baseline, round_: Round, commands: Commands
-) -> tuple[Baseline, list[Event], set[str]]:
+def detect_events(
+    before: CounterBaseline, round_: CheckRound, commands: Commands
+) -> tuple[CounterBaseline, list[DetectedEvent], set[str]]:
     """Return the next baseline, the events since the last one, and the emptied queues."""
     nodes, causes = _compare_nodes(before.nodes, round_, commands)
     queues = {} if round_.has_all_queues else dict(before.queues)
-    queues |= {name: _mark(samples, round_) for name, samples in round_.queues.items()}
+    queues |= {
+        name: _capture_queue_counters(samples, round_) for name, samples in round_.queues.items()
+    }
     losses = {
-        name: jobs for name, counters in before.queues.items() if (jobs := _lost(counters, round_))
+        name: jobs
+        for name, counters in before.queues.items()
+        if (jobs := _count_lost_jobs(counters, round_))
     }
     if losses:
         logger.debug("unfinished jobs that are gone without an event: %s", losses)
     events = [
-        Event(cause if losses else _without_losses(cause, before, round_)) for cause in causes
+        DetectedEvent(cause if losses else _add_job_counts(cause, before, round_))
+        for cause in causes
     ]
     if causes and losses:
         # A restart, failover or flush explains all losses, so they become part of that event.
         affected = [before.queues[name].queue for name in losses]
-        finding = _with_losses(causes[0], losses, commands)
+        finding = _add_losses(causes[0], losses, commands)
         total = sum(losses.values())
-        events[0] = Event(finding, affected, total, f"{BEFORE_A_RESTART}\n{causes[0].do}")
+        events[0] = DetectedEvent(
+            finding, affected, total, f"{RESTORE_BEFORE_RESTART_HINT}\n{causes[0].do}"
+        )
     else:
         for name, jobs in losses.items():
             counters = before.queues[name]
             if jobs >= MIN_LOST_JOBS and 100 * jobs >= MIN_LOST_PERCENT * counters.unfinished:
-                finding = _loss(counters, jobs, round_, commands)
-                events.append(Event(finding, [counters.queue], jobs, BEFORE_A_RESTART))
+                finding = _build_loss_finding(counters, jobs, round_, commands)
+                events.append(
+                    DetectedEvent(finding, [counters.queue], jobs, RESTORE_BEFORE_RESTART_HINT)
+                )
             else:
                 logger.debug(
                     "%s: %d of %d jobs are gone, too few to report", name, jobs, counters.unfinished
                 )
     emptied = {name for name, jobs in losses.items() if jobs == before.queues[name].unfinished}
     emptied.update(str(queue) for event in events for queue in event.lost)
-    return Baseline(nodes, queues), events, emptied
+    return CounterBaseline(nodes, queues), events, emptied
 
 
-def _mark(queue: QueueSamples, round_: Round) -> QueueMark:
+def _capture_queue_counters(queue: QueueSamples, round_: CheckRound) -> QueueCheckpoint:
     snapshot = queue.after
     failed = snapshot.counts.get("failed", 0)
-    history = queue.history or History()
+    history = queue.history or RecentQueueHistory()
     last_ms = history.time_ms(history.events[-1]) if history.events else None
-    return QueueMark(
+    return QueueCheckpoint(
         queue.queue,
         at=round_.began,
         ended=round_.at,
-        unfinished=unfinished(snapshot.counts),
+        unfinished=count_unfinished(snapshot.counts),
         failed=failed,
         counter=snapshot.counter,
         events=snapshot.events,
@@ -159,10 +170,11 @@ def _mark(queue: QueueSamples, round_: Round) -> QueueMark:
 
 
 def _compare_nodes(
-    before: Mapping[str, NodeMark], round_: Round, commands: Commands
-) -> tuple[dict[str, NodeMark], list[Diagnosis]]:
+    before: Mapping[str, NodeCheckpoint], round_: CheckRound, commands: Commands
+) -> tuple[dict[str, NodeCheckpoint], list[Diagnosis]]:
     current = {
-        node.after.get("run_id", ""): _node_mark(node, round_.began) for node in round_.masters
+        node.after.get("run_id", ""): _capture_node_counters(node, round_.began)
+        for node in round_.masters
     }
     missing = {run_id: counters for run_id, counters in before.items() if run_id not in current}
     findings: list[Diagnosis] = []
@@ -174,31 +186,33 @@ def _compare_nodes(
             old = missing.pop(next(same_port, next(iter(missing))))
             is_restart = old.port == counters.port and counters.uptime <= round_.at - old.at + 1
             if is_restart:
-                findings.append(_restart(old, counters, commands))
+                findings.append(_build_restart_finding(old, counters, commands))
             else:
-                findings.append(_failover(old, counters, commands))
+                findings.append(_build_failover_finding(old, counters, commands))
     return missing | current, findings
 
 
-def _node_mark(master: ServerActivity, at: float) -> NodeMark:
+def _capture_node_counters(master: ServerActivity, at: float) -> NodeCheckpoint:
     info = master.after
     uptime = master.get_info_number("uptime_in_seconds")
     role = info.get("role", "")
-    flushes = replies.calls(info, "flushall", "flushdb")
+    flushes = replies.sum_command_stats(info, "flushall", "flushdb")
     syncs: int | None = 0
     if servers.is_dragonfly(info):
-        syncs = replies.calls(info, "replicaof", "slaveof") if role == "master" else None
-    return NodeMark(
+        syncs = (
+            replies.sum_command_stats(info, "replicaof", "slaveof") if role == "master" else None
+        )
+    return NodeCheckpoint(
         at=at, uptime=uptime, port=info.get("tcp_port", ""), role=role, flushes=flushes, syncs=syncs
     )
 
 
 def _compare_same_process(
-    run_id: str, old: NodeMark, new: NodeMark, commands: Commands
+    run_id: str, old: NodeCheckpoint, new: NodeCheckpoint, commands: Commands
 ) -> Iterator[Diagnosis]:
     if new.flushes > old.flushes and new.syncs is not None and new.syncs == old.syncs:
         yield Diagnosis(
-            id=FLUSHED,
+            id=FLUSHED_ID,
             severity=Severity.SERIOUS,
             what="a client flushed a database",
             seen=f"the number of FLUSHALL and FLUSHDB calls rose from {old.flushes} to {new.flushes}",
@@ -208,17 +222,19 @@ def _compare_same_process(
             since=old.at,
         )
     if new.uptime < old.uptime and not run_id:  # some services hide the run id
-        yield _restart(old, new, commands)
+        yield _build_restart_finding(old, new, commands)
     elif new.role != old.role:
-        yield _failover(old, new, commands)
+        yield _build_failover_finding(old, new, commands)
 
 
-def _restart(old: NodeMark, new: NodeMark, commands: Commands) -> Diagnosis:
+def _build_restart_finding(
+    old: NodeCheckpoint, new: NodeCheckpoint, commands: Commands
+) -> Diagnosis:
     return Diagnosis(
-        id=RESTARTED,
+        id=RESTARTED_ID,
         severity=Severity.SERIOUS,
         what="Redis restarted",
-        seen=f"the uptime is {lasting(new.uptime)}, and was {lasting(old.uptime)} at the previous check",
+        seen=f"the uptime is {format_duration(new.uptime)}, and was {format_duration(old.uptime)} at the previous check",
         why="Writes that were not yet on disk are lost, and jobs that were active may run twice.",
         do="check the Redis log to see why it stopped\n"
         f"Check whether a restart can lose jobs:\n  {commands.sturdis('verify')}",
@@ -226,20 +242,22 @@ def _restart(old: NodeMark, new: NodeMark, commands: Commands) -> Diagnosis:
     )
 
 
-def _failover(old: NodeMark, new: NodeMark, commands: Commands) -> Diagnosis:
+def _build_failover_finding(
+    old: NodeCheckpoint, new: NodeCheckpoint, commands: Commands
+) -> Diagnosis:
     role = "a replica" if new.role == "slave" else "the master"
     return Diagnosis(
-        id=FAILED_OVER,
+        id=FAILOVER_ID,
         severity=Severity.SERIOUS,
         what="Redis failed over",
-        seen=f"a server that has been up for {lasting(new.uptime)} now answers as {role}",
+        seen=f"a server that has been up for {format_duration(new.uptime)} now answers as {role}",
         why="Writes that had not reached the replica are lost, and active jobs may run twice.",
         do=f"check that the workers have reconnected:\n  {commands.sturdis('doctor')}",
         since=old.at,
     )
 
 
-def _lost(counters: QueueMark, round_: Round) -> int:
+def _count_lost_jobs(counters: QueueCheckpoint, round_: CheckRound) -> int:
     """Return how many unfinished jobs vanished without an event; 0 if that is unknown."""
     queue = round_.queues.get(str(counters.queue))
     if queue is None:
@@ -247,7 +265,7 @@ def _lost(counters: QueueMark, round_: Round) -> int:
         is_known_when_empty = counters.events or counters.queue.prefix == "bull"
         return counters.unfinished if round_.has_all_queues and is_known_when_empty else 0
     snapshot = queue.after
-    decrease = counters.unfinished - unfinished(snapshot.counts)
+    decrease = counters.unfinished - count_unfinished(snapshot.counts)
     if decrease <= 0:
         return 0
     activity = round_.activity.get(queue.name)
@@ -255,7 +273,7 @@ def _lost(counters: QueueMark, round_: Round) -> int:
         return max(0, decrease - activity.settled)
     # Bull has no removal event, and events may have been missed, so use the sampled events.
     window = round_.at - counters.at
-    history = queue.history or History()
+    history = queue.history or RecentQueueHistory()
     events = history.events
     is_whole_stream = (
         0 < counters.events <= snapshot.events <= len(events)
@@ -264,7 +282,7 @@ def _lost(counters: QueueMark, round_: Round) -> int:
     was_reset = snapshot.counter < counters.counter
     reaches_last_round = events and events[0].age > window
     if was_reset or is_whole_stream or reaches_last_round:
-        return max(0, decrease - _ended(counters, history, window))
+        return max(0, decrease - _count_finished_jobs(counters, history, window))
     # The sample does not go back to the previous check. Every finished job writes an event, so use
     # the stream's growth as an upper bound.
     added = history.events_added
@@ -273,7 +291,9 @@ def _lost(counters: QueueMark, round_: Round) -> int:
     return max(0, decrease - (added - counters.events_added))
 
 
-def _ended(counters: QueueMark, history: History, seconds: float) -> int:
+def _count_finished_jobs(
+    counters: QueueCheckpoint, history: RecentQueueHistory, seconds: float
+) -> int:
     """Return how many previously counted jobs may have finished in the last `seconds`."""
     ended = 0
     new_job_ids = set[str]()
@@ -286,28 +306,30 @@ def _ended(counters: QueueMark, history: History, seconds: float) -> int:
     return ended
 
 
-def _without_losses(cause: Diagnosis, before: Baseline, round_: Round) -> Diagnosis:
+def _add_job_counts(cause: Diagnosis, before: CounterBaseline, round_: CheckRound) -> Diagnosis:
     """Add the job counts before and after an event. They cannot prove that no job was lost."""
     if not round_.has_all_queues:
         return cause
-    jobs = sum(unfinished(queue.after.counts) for queue in round_.queues.values())
+    jobs = sum(count_unfinished(queue.after.counts) for queue in round_.queues.values())
     counts = f"Unfinished jobs: {before.unfinished:,} at the previous check, {jobs:,} now"
     return replace(cause, seen=f"{cause.seen}. {counts}")
 
 
-def _with_losses(cause: Diagnosis, losses: Mapping[str, int], commands: Commands) -> Diagnosis:
+def _add_losses(cause: Diagnosis, losses: Mapping[str, int], commands: Commands) -> Diagnosis:
     by_loss = sorted(losses, key=lambda name: -losses[name])
-    names = listed([f"{losses[name]:,} in {name}" for name in by_loss], 10)
+    names = format_list([f"{losses[name]:,} in {name}" for name in by_loss], 10)
     return replace(
         cause,
         severity=Severity.CRITICAL,
         what=f"{cause.what}, and jobs were lost",
         seen=f"{cause.seen}. Unfinished jobs lost since the previous check: {names}",
-        do=f"{_without_archive(commands)}\n{cause.do}",
+        do=f"{_suggest_manual_restore(commands)}\n{cause.do}",
     )
 
 
-def _loss(counters: QueueMark, jobs: int, round_: Round, commands: Commands) -> Diagnosis:
+def _build_loss_finding(
+    counters: QueueCheckpoint, jobs: int, round_: CheckRound, commands: Commands
+) -> Diagnosis:
     name = str(counters.queue)
     detail = (
         "No event shows that they finished" if name in round_.queues else "The queue is gone too"
@@ -315,26 +337,26 @@ def _loss(counters: QueueMark, jobs: int, round_: Round, commands: Commands) -> 
     fields = (field for master in round_.masters for field in master.after)
     flush = "" if any(field.startswith("cmdstat_") for field in fields) else "FLUSHALL, "
     return Diagnosis(
-        id=LOST,
+        id=JOBS_LOST_ID,
         severity=Severity.CRITICAL,
         what="jobs were lost",
         seen=f"{name}: {'' if jobs == counters.unfinished else 'at least '}{jobs:,} of the "
         f"{counters.unfinished:,} jobs that were unfinished at the previous check are gone. {detail}",
         why=f"Jobs disappear like this after obliterate(), drain(), clean(), {flush}a manual DEL, or "
         "eviction.",
-        do=_without_archive(commands),
+        do=_suggest_manual_restore(commands),
         since=counters.at,
     ).with_queue(counters.queue)
 
 
-def _without_archive(commands: Commands) -> str:
+def _suggest_manual_restore(commands: Commands) -> str:
     return (
         "restore the jobs from a backup, or add them again. To see what is left, run:\n"
-        f"  {commands.sturdis('queues')}\n{capitalized(RESTORE_FIRST)}"
+        f"  {commands.sturdis('queues')}\n{capitalize(RESTORE_FIRST_MESSAGE)}"
     )
 
 
-def is_known(
+def is_already_reported(
     notice: Notice, sent: Sequence[Notice], seconds: float, notified: Collection[str] = ()
 ) -> bool:
     """Return whether all new losses were already reported within the last `seconds`.
@@ -349,12 +371,12 @@ def is_known(
     new = [loss for loss in notice.finding.losses if loss.subject not in notified]
     for loss in new:
         matching_events = (event for event in recent if event.finding.place in loss.places)
-        if not any(loss.at <= event.at + NOTICED_SECONDS for event in matching_events):
+        if not any(loss.at <= event.at + MAX_DETECTION_LAG_SECONDS for event in matching_events):
             return False
     return bool(notice.kind == "problem" and new)
 
 
-def worth_telling(
+def throttle_event(
     event: Diagnosis, at: float, sent: Sequence[Notice], lost_jobs: int = 0
 ) -> Notice | None:
     """Return an event's notice, or None if too many similar ones were sent in the last hour.
@@ -373,5 +395,5 @@ def worth_telling(
     logger.debug(
         "%s on %s: to be sent, lost_jobs=%d", event.id, event.place or "the server", lost_jobs
     )
-    note = REPEATS if len(earlier_losses) == MAX_SIMILAR_EVENTS_PER_HOUR - 1 else ""
+    note = THROTTLE_MESSAGE if len(earlier_losses) == MAX_SIMILAR_EVENTS_PER_HOUR - 1 else ""
     return Notice(kind="event", at=at, finding=event, note=note, lost_jobs=lost_jobs)

@@ -5,64 +5,74 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.history import WITHHELD
+from sturdis.health.doctor.history import REDACTED_ERROR_TEXT
 from sturdis.health.doctor.rules import outcomes, queue_rules
-from sturdis.health.doctor.rules.advice import sentences, steps
+from sturdis.health.doctor.rules.advice import join_sentences, join_steps
 from sturdis.health.watch.activity import AffectedJobs
 from sturdis.health.watch.alerting import reruns, retrying
-from sturdis.health.watch.alerting.queue_context import ALL_JOBS, MAX_NAMES_SHOWN, QueueContext
-from sturdis.health.watch.stats.failure_baseline import (
-    MIN_RUNS,
-    STREAK,
-    Failing,
-    Runs,
+from sturdis.health.watch.alerting.queue_context import (
+    MAX_NAMES_SHOWN,
+    WHOLE_QUEUE_SUBJECT,
+    QueueContext,
 )
-from sturdis.health.watch.stats.record import Record
-from sturdis.model.bullmq.failures import grouped
+from sturdis.health.watch.stats.failure_baseline import (
+    MIN_BASELINE_RUNS,
+    MIN_FAILURE_STREAK,
+    FailureIncident,
+    RunStats,
+)
+from sturdis.health.watch.stats.record import QueueStatsRecord
+from sturdis.model.bullmq.failures import group_failures
 from sturdis.model.report import Severity
-from sturdis.text.units import counted, listed, printable, shortened
+from sturdis.text.units import format_list, make_printable, pluralize, truncate
 
-LIST_FAILED = "list the failed jobs with their errors, and fix the cause"
+LIST_FAILED_ADVICE = "list the failed jobs with their errors, and fix the cause"
 
-Subjects = dict[str, tuple[str, Runs]]
+FailingSubjects = dict[str, tuple[str, RunStats]]
 """Maps the label of each failing scheduler or job to its job name and run statistics."""
 
 
-def describe(context: QueueContext, subjects: Subjects, *, every_job_fails: bool) -> Diagnosis:
+def build_failure_alert(
+    context: QueueContext, subjects: FailingSubjects, *, every_job_fails: bool
+) -> Diagnosis:
     """Return a single finding that covers all the failing jobs and schedulers."""
     record = context.record
     since = min(runs.failing.since for _name, runs in subjects.values() if runs.failing)
     names = sorted({name for name, _runs in subjects.values()})
-    if not all(map(reruns.selectable, names)):
+    if not all(map(reruns.to_name_filter, names)):
         names = []
 
     evidence = []
     for subject, (_name, runs) in subjects.items():
-        evidence.append(_counts(runs) if subject == ALL_JOBS else f"{subject}: {_counts(runs)}")
-    if ALL_JOBS in subjects:
+        evidence.append(
+            _format_counts(runs)
+            if subject == WHOLE_QUEUE_SUBJECT
+            else f"{subject}: {_format_counts(runs)}"
+        )
+    if WHOLE_QUEUE_SUBJECT in subjects:
         affected = [
-            printable(name)
+            make_printable(name)
             for name, runs in record.names.items()
             if name and (runs.last_failed or 0) >= since
         ]
         if affected:
-            evidence.insert(1, f"job names: {listed(affected, MAX_NAMES_SHOWN)}")
+            evidence.insert(1, f"job names: {format_list(affected, MAX_NAMES_SHOWN)}")
 
     if every_job_fails:
         what = "all jobs are failing"
-    elif ALL_JOBS in subjects:
+    elif WHOLE_QUEUE_SUBJECT in subjects:
         what = "more jobs are failing than usual"
     elif len(subjects) == 1:
         (subject,) = subjects
-        what = f"{shortened(subject, 60)} is failing"
+        what = f"{truncate(subject, 60)} is failing"
     else:
         what = "several kinds of jobs are failing"
 
-    advice = queue_rules.failure_advice(context.queue, context.commands)
+    advice = queue_rules.format_failure_advice(context.queue, context.commands)
     if context.queue.failed_jobs:
         jobs = AffectedJobs(since, name=names[0] if len(names) == 1 else "")
-        advice = reruns.find_step(
-            purpose=LIST_FAILED,
+        advice = reruns.build_find_step(
+            purpose=LIST_FAILED_ADVICE,
             queue=context.queue.queue,
             commands=context.commands,
             jobs=jobs,
@@ -70,13 +80,13 @@ def describe(context: QueueContext, subjects: Subjects, *, every_job_fails: bool
         )
 
     is_critical = every_job_fails or any(
-        _stops_main_work(record, *jobs) for jobs in subjects.values()
+        _is_main_job_failing(record, *jobs) for jobs in subjects.values()
     )
     return Diagnosis(
         id="jobs.failing" if every_job_fails else "jobs.name_failing",
         severity=Severity.CRITICAL if is_critical else Severity.SERIOUS,
         what=what,
-        seen=f"{context.queue.name}: {sentences(*evidence)}",
+        seen=f"{context.queue.name}: {join_sentences(*evidence)}",
         why="A job that has used all its attempts is not retried automatically.",
         do=advice,
         since=since,
@@ -85,15 +95,15 @@ def describe(context: QueueContext, subjects: Subjects, *, every_job_fails: bool
     )
 
 
-def _stops_main_work(record: Record, name: str, runs: Runs) -> bool:
+def _is_main_job_failing(record: QueueStatsRecord, name: str, runs: RunStats) -> bool:
     """Return whether the queue's most common job name is failing on every run."""
     is_scheduled = any(schedule.job_name == name for schedule in record.schedules.values())
-    all_fail = runs.failed_in_a_row >= max(STREAK, runs.recent_failures / 2)
+    all_fail = runs.failed_in_a_row >= max(MIN_FAILURE_STREAK, runs.recent_failures / 2)
     return all_fail and record.is_main_name(name) and not is_scheduled
 
 
-def _counts(runs: Runs) -> str:
-    incident = runs.failing or Failing(0)
+def _format_counts(runs: RunStats) -> str:
+    incident = runs.failing or FailureIncident(0)
     finished = incident.failed + incident.completed_between
     if incident.completed_between:
         jobs = f"{incident.failed:,} of {finished:,} jobs ({incident.failed / finished:.0%})"
@@ -102,37 +112,39 @@ def _counts(runs: Runs) -> str:
     else:
         jobs = "1 job"
     facts = [f"{jobs} failed after all attempts"]
-    if runs.usual_runs >= MIN_RUNS:
+    if runs.usual_runs >= MIN_BASELINE_RUNS:
         percent = round(100 * runs.usual_failures / runs.usual_runs, 1)
         facts.append(f"the usual failure rate is {percent:g}%")
     if incident.is_over:
         facts.append(
-            f"{counted(incident.completed_in_a_row, 'job has', 'jobs have')} completed since"
+            f"{pluralize(incident.completed_in_a_row, 'job has', 'jobs have')} completed since"
         )
-    return sentences(*facts)
+    return join_sentences(*facts)
 
 
-def explained(
+def add_error_details(
     finding: Diagnosis, context: QueueContext, from_doctor: Sequence[Diagnosis]
 ) -> Diagnosis:
     """Add the most frequent error, and doctor's explanation if BullMQ or Bull raised it."""
     seconds = context.now - (finding.since or 0) + 1
     failures = [
-        failure for failure in outcomes.failures_of(context.queue) if failure.age <= seconds
+        failure for failure in outcomes.get_recent_failures(context.queue) if failure.age <= seconds
     ]
     if not failures:
         return finding
-    error = grouped(failures)[0].reason
-    if error and error != WITHHELD:
-        finding = replace(finding, seen=f"{finding.seen}. Most frequent error: {printable(error)}")
-    if error.startswith(outcomes.current_signs(failures)):
+    error = group_failures(failures)[0].reason
+    if error and error != REDACTED_ERROR_TEXT:
+        finding = replace(
+            finding, seen=f"{finding.seen}. Most frequent error: {make_printable(error)}"
+        )
+    if error.startswith(outcomes.get_recent_error_prefixes(failures)):
         for cause in from_doctor:
             if cause.id in ("jobs.aborted", "jobs.stalling"):
                 return replace(finding, id=cause.id, what=cause.what, why=cause.why, do=cause.do)
     return finding
 
 
-def with_reruns(
+def add_retry_advice(
     finding: Diagnosis, context: QueueContext, affected: Sequence[AffectedJobs]
 ) -> Diagnosis:
     """Record the affected jobs and add a command that retries only those jobs."""
@@ -141,9 +153,11 @@ def with_reruns(
     # More jobs will fail before somebody runs the command.
     ongoing = [replace(jobs, until=None) for jobs in affected]
     rerun = ""
-    if finding.id == retrying.RETRYING:
-        rerun = reruns.promote_step(retrying.PROMOTE, queue.queue, context.commands, ongoing)
+    if finding.id == retrying.RETRYING_ID:
+        rerun = reruns.build_promote_step(
+            retrying.PROMOTE_ADVICE, queue.queue, context.commands, ongoing
+        )
     elif queue.failed_jobs:
         purpose = "then retry the jobs that failed in this incident"
-        rerun = reruns.retry_step(purpose, queue.queue, context.commands, ongoing)
-    return replace(finding, do=steps(finding.do, rerun))
+        rerun = reruns.build_retry_step(purpose, queue.queue, context.commands, ongoing)
+    return replace(finding, do=join_steps(finding.do, rerun))

@@ -4,18 +4,18 @@ from msgspec.structs import replace
 
 from sturdis.errors import AccessError, SturdisError
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.alerting.events import Baseline
+from sturdis.health.watch.alerting.events import CounterBaseline
 from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN
-from sturdis.health.watch.alerting.visibility import REFUSING_COMMANDS
-from sturdis.health.watch.rounds import UNREACHABLE
+from sturdis.health.watch.alerting.visibility import COMMAND_REJECTION_IDS
+from sturdis.health.watch.rounds import UNREACHABLE_FINDING_ID
 from sturdis.model.report import Severity
-from sturdis.text.redaction import without_passwords
-from sturdis.text.units import counted, listed
+from sturdis.text.redaction import redact_passwords
+from sturdis.text.units import format_list, pluralize
 
-AFFECT_ALL_QUEUES = REFUSING_COMMANDS | {UNREACHABLE, "memory.used"}
+SERVER_WIDE_FINDING_IDS = COMMAND_REJECTION_IDS | {UNREACHABLE_FINDING_ID, "memory.used"}
 
 
-def unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosis:
+def diagnose_unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosis:
     """Return the finding for a check that could not examine the server."""
     advice = error.do
     if has_answered and error.code == "target.unreachable":  # the address is known to be right
@@ -24,25 +24,25 @@ def unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosis:
             "If Redis has stopped, read its log, and start it again with the same data directory"
         )
     return Diagnosis(
-        id=UNREACHABLE,
+        id=UNREACHABLE_FINDING_ID,
         severity=Severity.CRITICAL,
         what="the watcher was denied access"
         if isinstance(error, AccessError)
         else "Redis is unreachable",
-        seen=without_passwords(f"{error.what}: {error.why}"),
+        seen=redact_passwords(f"{error.what}: {error.why}"),
         why="If your application cannot connect either, no jobs are being added or processed.",
-        do=without_passwords(advice, keep_users=True),
+        do=redact_passwords(advice, keep_users=True),
     )
 
 
-def with_affected_jobs(finding: Diagnosis, baseline: Baseline) -> Diagnosis:
+def add_last_job_counts(finding: Diagnosis, baseline: CounterBaseline) -> Diagnosis:
     """Add the last known job counts to a finding that affects every queue."""
-    if finding.id not in AFFECT_ALL_QUEUES or finding.node or not baseline.queues:
+    if finding.id not in SERVER_WIDE_FINDING_IDS or finding.node or not baseline.queues:
         return finding
     fullest_first = sorted(baseline.queues.values(), key=lambda counters: -counters.unfinished)
-    names = listed([counters.queue.short_name for counters in fullest_first], MAX_NAMES_SHOWN)
+    names = format_list([counters.queue.short_name for counters in fullest_first], MAX_NAMES_SHOWN)
     counts = (
-        f"At the last count, the server had {counted(baseline.unfinished, 'unfinished job')} in "
-        f"{counted(len(fullest_first), 'queue')} ({names})"
+        f"At the last count, the server had {pluralize(baseline.unfinished, 'unfinished job')} in "
+        f"{pluralize(len(fullest_first), 'queue')} ({names})"
     )
     return replace(finding, seen=f"{finding.seen}\n{counts}")

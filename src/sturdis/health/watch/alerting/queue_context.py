@@ -4,21 +4,21 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.facts import Client, QueueSamples
+from sturdis.health.doctor.facts import ClientConnection, QueueSamples
 from sturdis.health.doctor.history import DAY
 from sturdis.health.watch.activity import AffectedJobs, QueueActivity
-from sturdis.health.watch.notices import FAILING
-from sturdis.health.watch.stats.record import Record
-from sturdis.health.watch.stats.traffic_baseline import late_seconds
+from sturdis.health.watch.notices import FAILING_SYMPTOM
+from sturdis.health.watch.stats.record import QueueStatsRecord
+from sturdis.health.watch.stats.traffic_baseline import get_late_threshold
 from sturdis.model.commands import Commands
-from sturdis.text.units import printable
+from sturdis.text.units import make_printable
 
 MAX_NAMES_SHOWN = 3
 
-ALL_JOBS = "its jobs"
+WHOLE_QUEUE_SUBJECT = "its jobs"
 """The subject of an incident that is not specific to one job name. Stored, but never displayed."""
 
-LAPSE = 2 * DAY
+INCIDENT_EXPIRY_SECONDS = 2 * DAY
 """An incident expires after this long with no job runs, or at a persistently raised level."""
 
 
@@ -27,15 +27,15 @@ class QueueContext:
     """The rules' input for one queue. They update `record`, and add to the last four fields."""
 
     queue: QueueSamples
-    record: Record
+    record: QueueStatsRecord
     activity: QueueActivity
     now: float
     every: float
     """The check interval in seconds."""
     commands: Commands
     notified: Mapping[str, Diagnosis]
-    """The queue's open findings that have already been sent, keyed by `notices.symptom_of`."""
-    workers: Sequence[Client] | None
+    """The queue's open findings that have already been sent, keyed by `notices.get_symptom`."""
+    workers: Sequence[ClientConnection] | None
     """The connected workers, or None if they cannot be listed."""
     is_server_stopped: bool
     unusual: list[Diagnosis] = field(default_factory=list)
@@ -50,7 +50,7 @@ class QueueContext:
     @property
     def late_seconds(self) -> float:
         """How long a job can wait before it counts as late."""
-        return late_seconds(self.every)
+        return get_late_threshold(self.every)
 
     @property
     def lacks_workers(self) -> bool:
@@ -63,12 +63,12 @@ class QueueContext:
     @property
     def has_queue_wide_alert(self) -> bool:
         """Whether an alert is open on failures of the whole queue."""
-        notified = self.notified.get(FAILING)
-        return notified is not None and ALL_JOBS in notified.subjects
+        notified = self.notified.get(FAILING_SYMPTOM)
+        return notified is not None and WHOLE_QUEUE_SUBJECT in notified.subjects
 
     def get_job_label(self, name: str) -> str:
         """Return the label for a job name in alerts, using its scheduler if it has one."""
         for schedule in reversed(self.record.schedules.values()):
             if schedule.job_name == name:
                 return f"scheduler {schedule.title}"
-        return f"job {printable(name)}"
+        return f"job {make_printable(name)}"

@@ -1,33 +1,33 @@
 """Recovery phrases for resolved alerts. Notifications append "in QUEUE" to each phrase."""
 
-from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.verify.checks import CHECKS
 from sturdis.health.watch import notices
 from sturdis.health.watch.alerting import visibility
 from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN
-from sturdis.health.watch.rounds import UNREACHABLE, Round
-from sturdis.model.ignore import UNSEEN
-from sturdis.text.units import listed, printable
+from sturdis.health.watch.rounds import UNREACHABLE_FINDING_ID, CheckRound
+from sturdis.model.ignore import UNAVAILABLE_ID_PREFIX
+from sturdis.text.units import format_list, make_printable
 
-_WITHOUT_A_FIX = {
-    notices.DELETED: "the affected jobs are no longer stored",
-    notices.NOT_FETCHED: "no jobs are waiting",
-    notices.NOT_COMPLETED: "no jobs are running",
-    notices.STILL_PAUSED: "no jobs are waiting",
-    notices.SETTLED: "the lost jobs were restored, or their loss was acknowledged",
+_UNCONFIRMED_FIX_PHRASES = {
+    notices.JOBS_DELETED_NOTE: "the affected jobs are no longer stored",
+    notices.NOT_FETCHED_NOTE: "no jobs are waiting",
+    notices.NOT_COMPLETED_NOTE: "no jobs are running",
+    notices.STILL_PAUSED_NOTE: "no jobs are waiting",
+    notices.LOSS_CLEARED_NOTE: "the lost jobs were restored, or their loss was acknowledged",
 }
 
-_BY_ID = {
-    **dict.fromkeys(ids_with(Trait.NO_FETCH), "jobs are being picked up again"),
-    **dict.fromkeys(ids_with(Trait.HOLDS_JOBS), "jobs are no longer held up"),
-    **dict.fromkeys(ids_with(Trait.FAILS_JOBS), "jobs are succeeding again"),
+_PHRASES_BY_ID = {
+    **dict.fromkeys(get_ids_with_trait(FindingTrait.NO_FETCH), "jobs are being picked up again"),
+    **dict.fromkeys(get_ids_with_trait(FindingTrait.HOLDS_JOBS), "jobs are no longer held up"),
+    **dict.fromkeys(get_ids_with_trait(FindingTrait.FAILS_JOBS), "jobs are succeeding again"),
     **{
-        f"{UNSEEN}{name}": f"{subject} can be checked again"
-        for name, subject in visibility.SUBJECTS.items()
+        f"{UNAVAILABLE_ID_PREFIX}{name}": f"{subject} can be checked again"
+        for name, subject in visibility.SUBJECT_DESCRIPTIONS.items()
     },
-    f"{UNSEEN}{visibility.CHECKS}": "the server can be checked again",
-    UNREACHABLE: "Redis is reachable again",
+    f"{UNAVAILABLE_ID_PREFIX}{visibility.SERVER_CHECKS_ID}": "the server can be checked again",
+    UNREACHABLE_FINDING_ID: "Redis is reachable again",
     visibility.ARCHIVER_LOST: "the backup process is connected again",
     visibility.REPLICA_LOST: "all replicas are connected again",
     "clients": "Redis has free connections again",
@@ -58,26 +58,26 @@ _BY_ID = {
     "writes.paused": "writes are no longer paused",
 }
 
-_PROMISES = {check.id: check.promise for check in CHECKS}
+_PHRASES_BY_CHECK = {check.id: check.promise for check in CHECKS}
 
 
-def describe(finding: Diagnosis, doubt: str, round_: Round) -> str:
+def describe_recovery(finding: Diagnosis, doubt: str, round_: CheckRound) -> str:
     """Return the recovery phrase for a resolved finding.
 
     `doubt` is the resolution note if no fix was observed. The result is empty if the finding simply
     stopped being reported.
     """
-    if doubt == notices.LAPSED:
+    if doubt == notices.EXPIRED_NOTE:
         return ""
-    if doubt in _WITHOUT_A_FIX:
-        return _WITHOUT_A_FIX[doubt]
+    if doubt in _UNCONFIRMED_FIX_PHRASES:
+        return _UNCONFIRMED_FIX_PHRASES[doubt]
     if finding.job_names:
-        names = listed([printable(name) for name in finding.job_names], MAX_NAMES_SHOWN)
+        names = format_list([make_printable(name) for name in finding.job_names], MAX_NAMES_SHOWN)
         return f"{names} jobs are succeeding again"
-    if finding.id in _BY_ID:
-        return _BY_ID[finding.id]
-    if finding.id in _PROMISES and any(
+    if finding.id in _PHRASES_BY_ID:
+        return _PHRASES_BY_ID[finding.id]
+    if finding.id in _PHRASES_BY_CHECK and any(
         result.check == finding.id for result in round_.diagnoses.passed
     ):
-        return _PROMISES[finding.id]
+        return _PHRASES_BY_CHECK[finding.id]
     return ""

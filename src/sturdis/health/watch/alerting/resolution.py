@@ -5,20 +5,26 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples
-from sturdis.health.doctor.rules.advice import jobs_are, queue_task, steps
-from sturdis.health.verify.checks.advice import step
+from sturdis.health.doctor.rules.advice import format_jobs_with_verb, join_steps, queue_command
+from sturdis.health.verify.checks.advice import format_step
 from sturdis.health.watch.activity import AffectedJobs, QueueActivity
 from sturdis.health.watch.alerting import reruns
-from sturdis.health.watch.notices import DROPPED, FAILED_LEFT, IN_BACKOFF, REMOVED, Notice
-from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.notices import (
+    OUTCOME_FAILED_JOBS_REMAIN,
+    OUTCOME_IN_BACKOFF,
+    OUTCOME_JOBS_REMOVED,
+    OUTCOME_POSSIBLE_LOSS,
+    Notice,
+)
+from sturdis.health.watch.rounds import CheckRound
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
-from sturdis.text.units import counted
+from sturdis.text.units import pluralize
 
-ABOUT_FAILURES = ids_with(Trait.FAILS_JOBS)
+FAILURE_FINDING_IDS = get_ids_with_trait(FindingTrait.FAILS_JOBS)
 
 MAX_AFFECTED = 100
 """Limits the state stored for a long-running alert in which many job names fail and recover."""
@@ -43,8 +49,8 @@ class IncidentCounts(Struct, frozen=True):
     """The jobs that failed because of the problem."""
 
 
-def with_round(
-    counts: IncidentCounts | None, finding: Diagnosis, round_: Round
+def update_incident_counts(
+    counts: IncidentCounts | None, finding: Diagnosis, round_: CheckRound
 ) -> IncidentCounts | None:
     """Add a check's job outcomes to the counts. Return None until the queue has been read."""
     queue = round_.queues.get(finding.place)
@@ -54,7 +60,7 @@ def with_round(
     stored_failures = queue.failed_jobs
     recent = activity.recent
     if counts is None:
-        if finding.id in ABOUT_FAILURES:  # include the failures that triggered it
+        if finding.id in FAILURE_FINDING_IDS:  # include the failures that triggered it
             recent = replace(recent, failed=max(recent.failed, activity.failed_lately))
         kept_before = max(0, stored_failures - max(0, recent.failed - recent.retried))
         counts = IncidentCounts(kept_before, job_names=frozenset(finding.job_names))
@@ -62,7 +68,9 @@ def with_round(
     stalled = len(queue.after.unlocked) if finding.id == "jobs.stalled" else 0
     has_job_names = counts.job_names and finding.job_names
     # Later checks have more accurate errors and end times for the same failures.
-    latest_affected = round_.affected.get(finding.place, ()) if finding.id in ABOUT_FAILURES else ()
+    latest_affected = (
+        round_.affected.get(finding.place, ()) if finding.id in FAILURE_FINDING_IDS else ()
+    )
     affected = {(jobs.name, jobs.since): jobs for jobs in (*counts.affected, *latest_affected)}
     return replace(
         counts,
@@ -77,7 +85,9 @@ def with_round(
     )
 
 
-def with_remains(end: Notice, counts: IncidentCounts, round_: Round, commands: Commands) -> Notice:
+def add_incident_summary(
+    end: Notice, counts: IncidentCounts, round_: CheckRound, commands: Commands
+) -> Notice:
     """Add a summary of failed, dropped and unfinished jobs to a resolution notice."""
     finding = end.finding
     queue = round_.queues.get(finding.place)
@@ -88,18 +98,18 @@ def with_remains(end: Notice, counts: IncidentCounts, round_: Round, commands: C
     outcome = ""
     retry = ""
     unretried = max(failed - counts.retried, stored_failures - counts.kept_before, 0)
-    period = _period(counts, finding, round_.at)
+    period = _select_incident_period(counts, finding, round_.at)
     affected = [replace(jobs, until=jobs.until or round_.at) for jobs in counts.affected]
     if queue and stored_failures and unretried:
-        sentences.append(f"The queue has {counted(stored_failures, 'failed job')}.")
+        sentences.append(f"The queue has {pluralize(stored_failures, 'failed job')}.")
         if unretried < stored_failures:
             sentences.append(
                 f"At least {unretried:,} of them failed during the incident, including any "
                 "unrelated failures."
             )
-        retry = _failed_advice(queue.queue, commands, affected, period)
-        outcome = FAILED_LEFT
-    if queue and (in_backoff := _in_backoff(finding, queue, round_)):
+        retry = _suggest_retry(queue.queue, commands, affected, period)
+        outcome = OUTCOME_FAILED_JOBS_REMAIN
+    if queue and (in_backoff := _describe_pending_retries(finding, queue, round_)):
         sentences.append(in_backoff)
         # More attempts may have failed after the last job that failed permanently.
         attempts = [replace(jobs, until=round_.at) for jobs in affected] or [period]
@@ -107,70 +117,76 @@ def with_remains(end: Notice, counts: IncidentCounts, round_: Round, commands: C
             "skip the backoff of the jobs that failed an attempt in this incident. Any others, "
             "such as earlier ones, keep their schedule"
         )
-        retry = steps(retry, reruns.promote_step(purpose, queue.queue, commands, attempts))
-        outcome = outcome or IN_BACKOFF
-    if dropped := _dropped(counts, failed, stored_failures):
+        retry = join_steps(
+            retry, reruns.build_promote_step(purpose, queue.queue, commands, attempts)
+        )
+        outcome = outcome or OUTCOME_IN_BACKOFF
+    if dropped := _describe_dropped_jobs(counts, failed, stored_failures):
         sentences.append(dropped)
-        outcome = DROPPED
+        outcome = OUTCOME_POSSIBLE_LOSS
     if counts.removed:
-        removed = counted(counts.removed, "unfinished job")
+        removed = pluralize(counts.removed, "unfinished job")
         sentences.append(f"A client removed {removed} during the incident.")
         if counts.removed > counts.completed:  # some applications cancel a few jobs all the time
-            outcome = outcome or REMOVED
+            outcome = outcome or OUTCOME_JOBS_REMOVED
     note = " ".join(filter(None, (end.note, *sentences)))
-    state = _queue_state(queue, round_) if queue else ""
+    state = _describe_queue_state(queue, round_) if queue else ""
     return replace(end, note=note, outcome=end.outcome or outcome, retry=retry, queue_state=state)
 
 
-def _queue_state(queue: QueueSamples, round_: Round) -> str:
+def _describe_queue_state(queue: QueueSamples, round_: CheckRound) -> str:
     counts = queue.after.counts
     state = (
-        f"{jobs_are(queue.after.held or queue.after.waiting)} waiting now, "
+        f"{format_jobs_with_verb(queue.after.held or queue.after.waiting)} waiting now, "
         f"{counts.get('active', 0):,} active and {counts.get('delayed', 0):,} delayed"
     )
     if round_.can_list_all_workers(queue):
-        state += f", with {counted(len(round_.get_workers(queue)), 'worker')}"
+        state += f", with {pluralize(len(round_.get_workers(queue)), 'worker')}"
     return f"{state}."
 
 
-def _in_backoff(finding: Diagnosis, queue: QueueSamples, round_: Round) -> str:
-    if finding.id not in ABOUT_FAILURES:
+def _describe_pending_retries(finding: Diagnosis, queue: QueueSamples, round_: CheckRound) -> str:
+    if finding.id not in FAILURE_FINDING_IDS:
         return ""
     retrying = round_.activity.get(finding.place, QueueActivity()).retrying
     if retrying is None and (delayed := queue.after.counts.get("delayed")):
-        return f"{jobs_are(delayed)} delayed, and some may be waiting for another attempt."
-    return f"{jobs_are(retrying)} still waiting for another attempt." if retrying else ""
+        return f"{format_jobs_with_verb(delayed)} delayed, and some may be waiting for another attempt."
+    return (
+        f"{format_jobs_with_verb(retrying)} still waiting for another attempt." if retrying else ""
+    )
 
 
-def _period(counts: IncidentCounts, finding: Diagnosis, end: float) -> AffectedJobs:
+def _select_incident_period(counts: IncidentCounts, finding: Diagnosis, end: float) -> AffectedJobs:
     """Return all jobs that failed during an incident, whatever their error."""
     since = min((finding.since or end, *(jobs.since for jobs in counts.affected)))
     name = next(iter(counts.job_names)) if len(counts.job_names) == 1 else ""
     return AffectedJobs(since, end, name)
 
 
-def _failed_advice(
+def _suggest_retry(
     queue: Queue, commands: Commands, affected: Sequence[AffectedJobs], period: AffectedJobs
 ) -> str:
     purpose = "retry the jobs that failed with this incident's error"
-    if retry := reruns.retry_step(purpose, queue, commands, affected):
+    if retry := reruns.build_retry_step(purpose, queue, commands, affected):
         other_errors_hint = (
             "jobs that failed earlier or with other errors are not included. List all errors"
         )
-        return steps(retry, step(other_errors_hint, queue_task(commands, "show", queue)))
+        return join_steps(
+            retry, format_step(other_errors_hint, queue_command(commands, "show", queue))
+        )
     purpose = "list the jobs that failed during the incident, and decide which ones to retry"
-    return reruns.find_step(purpose, queue, commands, jobs=period, state="failed")
+    return reruns.build_find_step(purpose, queue, commands, jobs=period, state="failed")
 
 
-def _dropped(counts: IncidentCounts, failed: int, stored_failures: int) -> str:
+def _describe_dropped_jobs(counts: IncidentCounts, failed: int, stored_failures: int) -> str:
     if (deleted := failed - max(counts.most_kept, counts.retried + stored_failures)) > 0:
         return (
-            f"At least {counted(deleted, 'failed job')} {'is' if deleted == 1 else 'are'} not in the "
+            f"At least {pluralize(deleted, 'failed job')} {'is' if deleted == 1 else 'are'} not in the "
             "queue. Unless you retried them, they were deleted, for example by removeOnFail."
         )
     if (unknown := counts.stalled - counts.completed - failed) > 0:
         return (
-            f"Of {counted(counts.stalled, 'stalled job')}, {unknown:,} were not seen to complete. "
+            f"Of {pluralize(counts.stalled, 'stalled job')}, {unknown:,} were not seen to complete. "
             "With maxStalledCount 0 and removeOnFail, such jobs are dropped without running."
         )
     return ""

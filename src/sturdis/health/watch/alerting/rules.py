@@ -10,41 +10,41 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.health.doctor.diagnosis import Diagnosis, ranked
+from sturdis.health.doctor.diagnosis import Diagnosis, rank_diagnoses
 from sturdis.health.doctor.history import DAY, HOUR
 from sturdis.health.doctor.rules import queue_rules
-from sturdis.health.doctor.rules.advice import possible
+from sturdis.health.doctor.rules.advice import format_possible_causes
 from sturdis.health.watch.alerting import delayed, failing, safety_net, waiting
 from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN, QueueContext
-from sturdis.health.watch.notices import FAILING, WAITING, symptom_of
-from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.stats.event_counts import Tally, without_ids
-from sturdis.health.watch.stats.record import Schedule
+from sturdis.health.watch.notices import FAILING_SYMPTOM, WAITING_SYMPTOM, get_symptom
+from sturdis.health.watch.rounds import CheckRound
+from sturdis.health.watch.stats.event_counts import QueueEventCounter, normalize_job_name
+from sturdis.health.watch.stats.record import SchedulerRecord
 from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
 from sturdis.text.logs import Logger
-from sturdis.text.units import lasting, listed
+from sturdis.text.units import format_duration, format_list
 
 logger = Logger(__name__)
 
-SCHEDULER_GONE = "schedulers.gone"
-PRODUCER_STOPPED = "producer.stopped"
+SCHEDULER_GONE_ID = "schedulers.gone"
+PRODUCER_STOPPED_ID = "producer.stopped"
 
-FOLLOW_A_STOP = {"jobs.absent", "schedulers.overdue"}
+BACKLOG_SYMPTOM_IDS = {"jobs.absent", "schedulers.overdue"}
 """Findings that are redundant while the queue already has an alert for waiting jobs."""
 
-LAPSE_SECONDS = 7 * DAY
+SCHEDULER_EXPIRY_SECONDS = 7 * DAY
 """Time after which a missing scheduler is assumed to be removed on purpose."""
 
 
-def judge_round(
-    round_: Round,
-    tallies: Mapping[str, tuple[Tally, float]],
+def apply_alert_rules(
+    round_: CheckRound,
+    tallies: Mapping[str, tuple[QueueEventCounter, float]],
     notified: Iterable[Diagnosis],
     expectations: Expectations,
     commands: Commands,
-) -> Round:
+) -> CheckRound:
     """Apply the alert rules to a check's findings, and add each queue's job statistics.
 
     Args:
@@ -59,7 +59,7 @@ def judge_round(
         by_queue[finding.place].append(finding)
     incidents: dict[str, dict[str, Diagnosis]] = defaultdict(dict)
     for finding in notified:
-        incidents[finding.place][symptom_of(finding)] = finding
+        incidents[finding.place][get_symptom(finding)] = finding
 
     activity = {}
     unusual = []
@@ -83,19 +83,20 @@ def judge_round(
             workers=round_.get_workers(samples) if round_.can_list_all_workers(samples) else None,
             is_server_stopped=round_.is_stopped,
         )
-        alerts = judge(context, by_queue[name])
+        alerts = evaluate_queue(context, by_queue[name])
         _log_decision(context, by_queue[name], alerts)
         by_queue[name] = [finding.with_queue(samples.queue) for finding in alerts]
         unusual += [finding.with_queue(samples.queue) for finding in context.unusual]
         affected[name] = context.affected
         if not samples.is_examined:
             suspected += (
-                finding.with_queue(samples.queue) for finding in safety_net.from_counts(context)
+                finding.with_queue(samples.queue)
+                for finding in safety_net.diagnose_from_counts(context)
             )
         lapsed.update((symptom, name) for symptom in context.lapsed)
         certain.update((symptom, name) for symptom in context.certain)
 
-    findings = ranked([finding for name in sorted(by_queue) for finding in by_queue[name]])
+    findings = rank_diagnoses([finding for name in sorted(by_queue) for finding in by_queue[name]])
     return replace(
         round_,
         diagnoses=replace(round_.diagnoses, found=findings),
@@ -124,33 +125,43 @@ def _log_decision(
         )
 
 
-def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> list[Diagnosis]:
+def evaluate_queue(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> list[Diagnosis]:
     """Return the findings of a queue. Those with the same symptom become one alert."""
-    waiting_findings = [finding for finding in from_doctor if symptom_of(finding) == WAITING]
-    failure_findings = [finding for finding in from_doctor if symptom_of(finding) == FAILING]
-    others = [finding for finding in from_doctor if symptom_of(finding) not in (WAITING, FAILING)]
-    others = _with_absent(others, context)
-    others += _scheduler_gone(context)
-    _note_quiet_producer(context)
+    waiting_findings = [
+        finding for finding in from_doctor if get_symptom(finding) == WAITING_SYMPTOM
+    ]
+    failure_findings = [
+        finding for finding in from_doctor if get_symptom(finding) == FAILING_SYMPTOM
+    ]
+    others = [
+        finding
+        for finding in from_doctor
+        if get_symptom(finding) not in (WAITING_SYMPTOM, FAILING_SYMPTOM)
+    ]
+    others = _add_missed_runs(others, context)
+    others += _diagnose_missing_schedulers(context)
+    _record_idle_producer(context)
 
     # Failures come first, because they can be the reason why other jobs wait.
-    failing_alerts = failing.judge(context, failure_findings)
-    is_failing = bool(failing_alerts) and _fails_right_now(context)
-    waiting_alert = waiting.judge(context, waiting_findings, is_failing=is_failing)
+    failing_alerts = failing.evaluate_failures(context, failure_findings)
+    is_failing = bool(failing_alerts) and _is_currently_failing(context)
+    waiting_alert = waiting.diagnose_waits(context, waiting_findings, is_failing=is_failing)
     is_postponed = any(finding.id == "jobs.postponed" for finding in others)
     is_in_backoff = bool(failing_alerts) and context.activity.retrying != 0
-    delayed_alert = delayed.judge(context, is_explained=is_postponed or is_in_backoff)
+    delayed_alert = delayed.evaluate_delayed_jobs(
+        context, is_explained=is_postponed or is_in_backoff
+    )
 
     alerts = (waiting_alert, *failing_alerts, delayed_alert, *others)
     findings = [finding for finding in alerts if finding]
     if waiting_alert is None:
         return findings
     # An alert that was already sent stays, or it would look resolved.
-    consequences = FOLLOW_A_STOP - context.notified.keys()
+    consequences = BACKLOG_SYMPTOM_IDS - context.notified.keys()
     return [finding for finding in findings if finding.id not in consequences]
 
 
-def _fails_right_now(context: QueueContext) -> bool:
+def _is_currently_failing(context: QueueContext) -> bool:
     record = context.record
     if context.now - (record.total.last_failed or 0) < context.late_seconds:
         return True
@@ -158,14 +169,14 @@ def _fails_right_now(context: QueueContext) -> bool:
     return bool(record.first_put_back) or record.is_stalling_repeatedly(context.now)
 
 
-def _last_completed(context: QueueContext, name: str) -> float:
+def _get_last_completion(context: QueueContext, name: str) -> float:
     """Return when a job with this name last completed; 0 if that was never observed."""
     if name == ANY_NAME:
         return context.record.total.last_completed or 0
-    return context.record.last_completed.get(without_ids(name), 0)
+    return context.record.last_completed.get(normalize_job_name(name), 0)
 
 
-def _with_absent(findings: list[Diagnosis], context: QueueContext) -> list[Diagnosis]:
+def _add_missed_runs(findings: list[Diagnosis], context: QueueContext) -> list[Diagnosis]:
     """Add a finding for each job that missed its `runsEvery` expectation.
 
     `doctor`'s own finding is preferred, since it may reach further back.
@@ -177,28 +188,30 @@ def _with_absent(findings: list[Diagnosis], context: QueueContext) -> list[Diagn
     findings = [finding for finding in findings if finding.id != "jobs.absent"]
     job_names = {*record.names, *(schedule.job_name for schedule in record.schedules.values())}
     for name, interval in context.queue.expected.runs_every.items():
-        if context.now - _last_completed(context, name) <= interval:
+        if context.now - _get_last_completion(context, name) <= interval:
             continue
-        finding = doctor_findings.get((queue_rules.job_named(name),)) or _missed_run(
+        finding = doctor_findings.get((queue_rules.describe_job(name),)) or _diagnose_missed_run(
             context, name, interval
         )
         if finding:
-            findings.append(queue_rules.with_spelling(finding, without_ids(name), job_names))
+            findings.append(
+                queue_rules.add_spelling_hint(finding, normalize_job_name(name), job_names)
+            )
     return findings
 
 
-def _missed_run(context: QueueContext, name: str, interval: float) -> Diagnosis | None:
+def _diagnose_missed_run(context: QueueContext, name: str, interval: float) -> Diagnosis | None:
     """Return the finding for a job that was not seen to complete within its interval."""
-    last_run = max(_last_completed(context, name), context.record.since)
+    last_run = max(_get_last_completion(context, name), context.record.since)
     open_alert = context.notified.get("jobs.absent")
-    is_open = open_alert is not None and queue_rules.job_named(name) in open_alert.subjects
+    is_open = open_alert is not None and queue_rules.describe_job(name) in open_alert.subjects
     # It may have run while events were missed. That prevents an alert, but does not resolve one.
     if not is_open:
         last_run = max(last_run, context.record.last_gap)
         if context.now - last_run <= interval:
             return None
     absent_seconds = context.now - last_run
-    return queue_rules.no_run(
+    return queue_rules.diagnose_missed_run(
         context.queue,
         name,
         silence=absent_seconds,
@@ -207,7 +220,7 @@ def _missed_run(context: QueueContext, name: str, interval: float) -> Diagnosis 
     )
 
 
-def _scheduler_gone(context: QueueContext) -> Iterator[Diagnosis]:
+def _diagnose_missing_schedulers(context: QueueContext) -> Iterator[Diagnosis]:
     """Report missing permanent schedulers, and stop tracking other removed schedulers."""
     schedules = context.record.schedules
     missing = []
@@ -215,26 +228,28 @@ def _scheduler_gone(context: QueueContext) -> Iterator[Diagnosis]:
         absent_seconds = context.now - schedule.last_seen
         # A deployment may remove all schedulers, and add them again.
         if not schedule.is_gone or absent_seconds < min(
-            waiting.DEPLOYMENT_SECONDS, 2 * context.every
+            waiting.DEPLOYMENT_GRACE_SECONDS, 2 * context.every
         ):
             continue
-        if absent_seconds > LAPSE_SECONDS:
+        if absent_seconds > SCHEDULER_EXPIRY_SECONDS:
             # Nobody has added it again, so it was removed on purpose.
-            context.lapsed.add(SCHEDULER_GONE)
+            context.lapsed.add(SCHEDULER_GONE_ID)
             del schedules[member]
         elif _was_permanent(schedule, context):
             missing.append(schedule)
         else:
             if not schedule.is_finite:
-                context.unusual.append(_gone([schedule], context))
+                context.unusual.append(_build_scheduler_finding([schedule], context))
             del schedules[member]
     if missing:
-        yield _gone(sorted(missing, key=lambda schedule: -schedule.last_seen), context)
+        yield _build_scheduler_finding(
+            sorted(missing, key=lambda schedule: -schedule.last_seen), context
+        )
 
 
-def _was_permanent(schedule: Schedule, context: QueueContext) -> bool:
+def _was_permanent(schedule: SchedulerRecord, context: QueueContext) -> bool:
     """Return whether a missing scheduler was meant to be permanent."""
-    open_alert = context.notified.get(SCHEDULER_GONE)
+    open_alert = context.notified.get(SCHEDULER_GONE_ID)
     if open_alert and f"scheduler {schedule.title}" in open_alert.subjects:
         return True
     # It had a limit or an end date, or had already stopped firing.
@@ -247,43 +262,45 @@ def _was_permanent(schedule: Schedule, context: QueueContext) -> bool:
     return existed_at_start or schedule.last_seen - schedule.first_seen >= DAY
 
 
-def _gone(schedules: Sequence[Schedule], context: QueueContext) -> Diagnosis:
+def _build_scheduler_finding(
+    schedules: Sequence[SchedulerRecord], context: QueueContext
+) -> Diagnosis:
     titles = [schedule.title for schedule in schedules]
     causes = (
         "the application removed the scheduler",
         "Redis lost it, and the application has not added it again",
     )
     return Diagnosis(
-        id=SCHEDULER_GONE,
+        id=SCHEDULER_GONE_ID,
         severity=Severity.SERIOUS,
         what="a job scheduler is missing" if len(titles) == 1 else "job schedulers are missing",
-        seen=f"{context.queue.name}: {listed(titles, MAX_NAMES_SHOWN)}, last seen "
-        f"{lasting(context.now - schedules[0].last_seen)} ago",
-        why=f"The scheduled jobs no longer run.\n{possible(causes)}",
+        seen=f"{context.queue.name}: {format_list(titles, MAX_NAMES_SHOWN)}, last seen "
+        f"{format_duration(context.now - schedules[0].last_seen)} ago",
+        why=f"The scheduled jobs no longer run.\n{format_possible_causes(causes)}",
         do="add the scheduler again, with upsertJobScheduler() or the repeat option of add()\n"
         "If it was removed on purpose, "
-        f"pass {queue_rules.ignoring(context.queue.queue, SCHEDULER_GONE)}",
+        f"pass {queue_rules.format_ignore_option(context.queue.queue, SCHEDULER_GONE_ID)}",
         since=schedules[-1].last_seen,
         subjects=tuple(f"scheduler {title}" for title in titles),
     )
 
 
-def _note_quiet_producer(context: QueueContext) -> None:
+def _record_idle_producer(context: QueueContext) -> None:
     """Add an idle producer to the digest instead of alerting, since it may be a holiday."""
     arrivals = context.record.arrivals
-    open_alert = context.notified.get(PRODUCER_STOPPED)
+    open_alert = context.notified.get(PRODUCER_STOPPED_ID)
     # Close an alert that 0.3.0 has left open.
     if open_alert and arrivals.last <= (open_alert.since or 0):
-        context.lapsed.add(PRODUCER_STOPPED)
+        context.lapsed.add(PRODUCER_STOPPED_ID)
     if context.queue.expected.runs_every or not arrivals.is_quiet(context.now, context.every):
         return
-    hint = queue_rules.option(context.queue.queue, "runsEvery=1h")
+    hint = queue_rules.format_expect_option(context.queue.queue, "runsEvery=1h")
     finding = Diagnosis(
-        id=PRODUCER_STOPPED,
+        id=PRODUCER_STOPPED_ID,
         severity=Severity.MINOR,
         what="no new jobs are being added",
-        seen=f"{context.queue.name}: no job was added for {lasting(context.now - arrivals.last)}",
-        why=possible(
+        seen=f"{context.queue.name}: no job was added for {format_duration(context.now - arrivals.last)}",
+        why=format_possible_causes(
             ("there is no work", "the producer has stopped", "the producer uses another queue")
         ),
         do=f"check the log of the application that adds these jobs\nTo get an alert, pass {hint}",

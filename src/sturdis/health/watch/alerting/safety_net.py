@@ -8,21 +8,21 @@ used instead.
 from collections.abc import Iterable, Iterator
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.history import FEW
-from sturdis.health.doctor.rules.advice import jobs_are, queue_task
-from sturdis.health.doctor.rules.outcomes import FAILED_SECONDS, MIN_COMPLETED_SINCE
-from sturdis.health.verify.checks.advice import step
+from sturdis.health.doctor.history import MIN_PATTERN_JOBS
+from sturdis.health.doctor.rules.advice import format_jobs_with_verb, queue_command
+from sturdis.health.doctor.rules.outcomes import MAX_FAILURE_AGE_SECONDS, MIN_RECOVERY_COMPLETIONS
+from sturdis.health.verify.checks.advice import format_step
 from sturdis.health.watch.alerting.queue_context import QueueContext
-from sturdis.health.watch.notices import symptom_of
-from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.stats.record import LATEST_OUTCOMES
+from sturdis.health.watch.notices import get_symptom
+from sturdis.health.watch.rounds import CheckRound
+from sturdis.health.watch.stats.record import OUTCOME_WINDOW_SIZE
 from sturdis.model.report import Severity
 
-FAILING_SHARE = 0.4
+CRITICAL_FAILURE_RATIO = 0.4
 """Lower than doctor's limit, because doctor samples slightly different jobs."""
 
 
-def from_counts(context: QueueContext) -> Iterator[Diagnosis]:
+def diagnose_from_counts(context: QueueContext) -> Iterator[Diagnosis]:
     """Yield the critical findings that a queue's counts show without running doctor on it."""
     queue = context.queue
     if context.lacks_workers and not queue.after.is_paused:
@@ -30,29 +30,33 @@ def from_counts(context: QueueContext) -> Iterator[Diagnosis]:
             id="workers.none",
             severity=Severity.CRITICAL,
             what="jobs are waiting, but no worker is connected",
-            seen=f"{queue.name}: {jobs_are(queue.after.waiting)} waiting",
+            seen=f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting",
             why="A deployment may be replacing the workers. An alert follows if they stay away.",
             do="if no deployment is running, start the workers",
         )
 
     record = context.record
     failed = record.latest_failures.bit_count()
-    finished = min(LATEST_OUTCOMES, record.total.completed + record.total.failed)
-    has_recovered = record.latest_failures % 2**MIN_COMPLETED_SINCE == 0
-    is_old = context.now - (record.total.last_failed or 0) > FAILED_SECONDS
-    if failed >= max(FEW, FAILING_SHARE * finished) and not has_recovered and not is_old:
+    finished = min(OUTCOME_WINDOW_SIZE, record.total.completed + record.total.failed)
+    has_recovered = record.latest_failures % 2**MIN_RECOVERY_COMPLETIONS == 0
+    is_old = context.now - (record.total.last_failed or 0) > MAX_FAILURE_AGE_SECONDS
+    if (
+        failed >= max(MIN_PATTERN_JOBS, CRITICAL_FAILURE_RATIO * finished)
+        and not has_recovered
+        and not is_old
+    ):
         yield Diagnosis(
             id="jobs.failing",
             severity=Severity.CRITICAL,
             what="many jobs are failing",
             seen=f"{queue.name}: {failed} of the last {finished} jobs failed after all attempts",
             why="This rate is usual for the queue, or too few jobs have failed for an alert.",
-            do=step("list the errors", queue_task(context.commands, "show", queue.queue)),
+            do=format_step("list the errors", queue_command(context.commands, "show", queue.queue)),
         )
 
 
-def critical(
-    round_: Round, earlier: Iterable[Diagnosis], current: Iterable[Diagnosis]
+def collect_critical_findings(
+    round_: CheckRound, earlier: Iterable[Diagnosis], current: Iterable[Diagnosis]
 ) -> list[Diagnosis]:
     """Return doctor's `current` critical findings, and the `earlier` ones of idle queues."""
     findings = [finding for finding in current if finding.severity is Severity.CRITICAL]
@@ -64,12 +68,12 @@ def critical(
     return findings
 
 
-def without_alert(findings: Iterable[Diagnosis], alerts: Iterable[Diagnosis]) -> list[Diagnosis]:
+def exclude_alerted(findings: Iterable[Diagnosis], alerts: Iterable[Diagnosis]) -> list[Diagnosis]:
     """Return one finding for each symptom and queue that has no alert."""
-    covered = {(symptom_of(alert), alert.place) for alert in alerts}
+    covered = {(get_symptom(alert), alert.place) for alert in alerts}
     uncovered = []
     for finding in findings:
-        if (key := (symptom_of(finding), finding.place)) not in covered:
+        if (key := (get_symptom(finding), finding.place)) not in covered:
             covered.add(key)
             uncovered.append(finding)
     return uncovered

@@ -3,43 +3,48 @@
 from collections.abc import Iterator, Mapping
 
 from sturdis.health.doctor.facts import SETTLE_SECONDS, ServerActivity
-from sturdis.health.doctor.rules.other_clients import CHURN
-from sturdis.health.doctor.rules.restarts import REFUSED_WRITES
-from sturdis.health.doctor.rules.trends import OVERLONG_SECONDS
-from sturdis.health.watch.alerting.waiting import DEPLOYMENT_SECONDS, LONG_LIMIT_SECONDS
-from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.stats.event_counts import Tally
+from sturdis.health.doctor.rules.other_clients import MIN_RECONNECT_RATE
+from sturdis.health.doctor.rules.restarts import WRITE_ERROR_CODES
+from sturdis.health.doctor.rules.trends import MIN_LONG_JOB_SECONDS
+from sturdis.health.watch.alerting.waiting import DEPLOYMENT_GRACE_SECONDS, MAX_RATE_LIMITED_SECONDS
+from sturdis.health.watch.rounds import CheckRound
+from sturdis.health.watch.stats.event_counts import QueueEventCounter
 from sturdis.model import replies
-from sturdis.model.bullmq.expectations import Expectation
-from sturdis.model.bullmq.queues import QueueSnapshot, unfinished
+from sturdis.model.bullmq.expectations import QueueExpectation
+from sturdis.model.bullmq.queues import QueueSnapshot, count_unfinished
 
-TURN_ROUNDS = 120
+FULL_SAMPLE_INTERVAL = 120
 """Every queue is sampled at least once in this many checks."""
 
-LONGEST_PAUSE = 1_024
+MAX_BACKOFF_CHECKS = 1_024
 """Maximum number of checks between two samples triggered by the same hint."""
 
-BUSY_SHARE = 0.3
+BUSY_CPU_RATIO = 0.3
 """CPU use, as a fraction of one core, above which the server's load is sampled."""
 
-SERVER_COMMANDS, QUEUE_COMMANDS = 40, 10
+COMMANDS_PER_MASTER, COMMANDS_PER_QUEUE = 40, 10
 """Estimated commands per check for each master, and for each queue that is only counted."""
 
-SAMPLE_COMMANDS = 300
+COMMANDS_PER_SAMPLE = 300
 """Estimated commands per check for each sampled queue. Small queues need fewer."""
 
-ODD_EVENTS = ("deduplicated", "duplicated", "stalled")
-ODD_STATES = ("delayed", "prioritized", "waiting-children")
+SUSPICIOUS_EVENTS = ("deduplicated", "duplicated", "stalled")
+SUSPICIOUS_STATES = ("delayed", "prioritized", "waiting-children")
 """Events and states that are common in healthy queues but can also indicate a problem."""
 
 
-def is_troubled(
-    queue: QueueSnapshot, tally: Tally, expected: Expectation, now: float, *, has_workers: bool
+def should_always_sample(
+    queue: QueueSnapshot,
+    tally: QueueEventCounter,
+    expected: QueueExpectation,
+    now: float,
+    *,
+    has_workers: bool,
 ) -> bool:
     """Return whether a queue has a symptom that justifies sampling it in every round."""
     record = tally.record
     # Examining every queue during each deployment would be expensive, and could raise no alert.
-    are_workers_gone = not has_workers and now - record.last_served >= DEPLOYMENT_SECONDS
+    are_workers_gone = not has_workers and now - record.last_served >= DEPLOYMENT_GRACE_SECONDS
     if queue.waiting or queue.counts.get("paused"):
         if expected.allowed_wait is not None and tally.wait(queue, now) > expected.allowed_wait:
             return True
@@ -48,7 +53,7 @@ def is_troubled(
         if are_workers_gone and expected.workers == "always":
             return True
         is_idle = now - record.waits.last_fetch >= SETTLE_SECONDS
-        is_throttled = queue.is_limited and tally.limited_seconds <= LONG_LIMIT_SECONDS
+        is_throttled = queue.is_limited and tally.limited_seconds <= MAX_RATE_LIMITED_SECONDS
         if has_workers and is_idle and not is_throttled:
             return True
     if queue.counts.get("active") and are_workers_gone:
@@ -59,14 +64,16 @@ def is_troubled(
     return is_failing or record.is_stalling_repeatedly(now)
 
 
-def hints(
-    queue: QueueSnapshot, before: QueueSnapshot | None, tally: Tally, now: float
+def iter_sampling_hints(
+    queue: QueueSnapshot, before: QueueSnapshot | None, tally: QueueEventCounter, now: float
 ) -> Iterator[str]:
     """Yield hints of a possible problem, which trigger sampling with exponential backoff."""
     if before is None:
         yield "new"
     else:
-        missing_jobs = unfinished(before.counts) - unfinished(queue.counts) - tally.settled
+        missing_jobs = (
+            count_unfinished(before.counts) - count_unfinished(queue.counts) - tally.settled
+        )
         if missing_jobs > 0 or queue.counter < before.counter:
             yield "fewer jobs"
         if queue.counts != before.counts and not tally.kinds and tally.was_idle:
@@ -75,13 +82,13 @@ def hints(
             yield "another release"
     if not tally.is_complete:
         yield "missed events"
-    yield from (kind for kind in ODD_EVENTS if tally.kinds[kind])
+    yield from (kind for kind in SUSPICIOUS_EVENTS if tally.kinds[kind])
     if tally.record.is_stuck_retrying(now, tally.every):
         yield "fruitless"
     started = tally.earliest_start(queue.counts.get("active", 0))
-    if queue.counts.get("active") and now - (started or 0) >= OVERLONG_SECONDS:
+    if queue.counts.get("active") and now - (started or 0) >= MIN_LONG_JOB_SECONDS:
         yield "long job"
-    yield from (state for state in ODD_STATES if queue.counts.get(state))
+    yield from (state for state in SUSPICIOUS_STATES if queue.counts.get(state))
     for member, schedule in tally.record.schedules.items():
         if not schedule.is_gone and now - schedule.next_run >= SETTLE_SECONDS:
             yield f"late {member}"
@@ -99,33 +106,35 @@ class SamplingBackoff:
         self._due = {
             hint: (due, backoff)
             for hint, (due, backoff) in self._due.items()
-            if round_number < due + TURN_ROUNDS
+            if round_number < due + FULL_SAMPLE_INTERVAL
         }
         if not any(round_number >= self._due.get(hint, (0, 0))[0] for hint in current):
             return False
         for hint in current:
-            backoff = min(LONGEST_PAUSE, 4 * self._due.get(hint, (0, 1))[1])
+            backoff = min(MAX_BACKOFF_CHECKS, 4 * self._due.get(hint, (0, 1))[1])
             self._due[hint] = round_number + backoff, backoff
         return True
 
 
-def mean_commands(first: Round, commands: int) -> int:
+def estimate_mean_commands(first: CheckRound, commands: int) -> int:
     """Estimate the average number of commands per check from the first check's count.
 
-    The first check samples every queue. After that, only one in `TURN_ROUNDS` does.
+    The first check samples every queue. After that, only one in `FULL_SAMPLE_INTERVAL` does.
     """
-    base_commands = SERVER_COMMANDS * len(first.masters) + QUEUE_COMMANDS * len(first.queues)
+    base_commands = COMMANDS_PER_MASTER * len(first.masters) + COMMANDS_PER_QUEUE * len(
+        first.queues
+    )
     affected_queues = {finding.place for finding in first.diagnoses.found if finding.queue}
-    sample_commands = SAMPLE_COMMANDS * len(affected_queues)
-    return min(commands, round(base_commands + sample_commands + commands / TURN_ROUNDS))
+    sample_commands = COMMANDS_PER_SAMPLE * len(affected_queues)
+    return min(commands, round(base_commands + sample_commands + commands / FULL_SAMPLE_INTERVAL))
 
 
-def is_strained(before: Mapping[str, str], after: Mapping[str, str], seconds: float) -> bool:
+def is_under_pressure(before: Mapping[str, str], after: Mapping[str, str], seconds: float) -> bool:
     """Return whether two readings of INFO give a reason to sample the server over time."""
     interval = ServerActivity(seconds, before, after)
     has_rejections = any(
-        replies.errors(after, error_code) > replies.errors(before, error_code)
-        for error_code in REFUSED_WRITES
+        replies.get_error_count(after, error_code) > replies.get_error_count(before, error_code)
+        for error_code in WRITE_ERROR_CODES
     )
     scripts_before, scripts_after = interval.script_errors
     return (
@@ -133,13 +142,14 @@ def is_strained(before: Mapping[str, str], after: Mapping[str, str], seconds: fl
         or scripts_after > scripts_before
         or interval.get_counter_delta("aof_delayed_fsync") > 0
         or interval.get_counter_delta("rejected_connections") > 0
-        or replies.calls(after, "keys") > replies.calls(before, "keys")
-        or interval.get_counter_delta("total_connections_received") > CHURN * max(2.0, seconds)
-        or _processor_seconds(after) - _processor_seconds(before) > BUSY_SHARE * max(1.0, seconds)
+        or replies.sum_command_stats(after, "keys") > replies.sum_command_stats(before, "keys")
+        or interval.get_counter_delta("total_connections_received")
+        > MIN_RECONNECT_RATE * max(2.0, seconds)
+        or _get_cpu_seconds(after) - _get_cpu_seconds(before) > BUSY_CPU_RATIO * max(1.0, seconds)
     )
 
 
-def _processor_seconds(info: Mapping[str, str]) -> float:
+def _get_cpu_seconds(info: Mapping[str, str]) -> float:
     try:
         return float(info["used_cpu_sys"]) + float(info["used_cpu_user"])
     except (KeyError, ValueError):

@@ -11,62 +11,68 @@ from collections.abc import Collection, Iterable, Mapping
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples
-from sturdis.health.doctor.history import History
+from sturdis.health.doctor.history import RecentQueueHistory
 from sturdis.health.watch import advice, notices
 from sturdis.health.watch.activity import QueueActivity
 from sturdis.health.watch.alerting import recovery, resolution
-from sturdis.health.watch.alerting.queue_context import ALL_JOBS
+from sturdis.health.watch.alerting.queue_context import WHOLE_QUEUE_SUBJECT
 from sturdis.health.watch.alerting.resolution import IncidentCounts
 from sturdis.health.watch.notices import (
-    ANOTHER_IS_OPEN,
-    Kind,
+    OUTCOME_PARTLY_RESOLVED,
     Notice,
+    NoticeKind,
+    get_finding_key,
+    get_symptom,
+    get_urgency,
     is_problem,
-    key_of,
-    symptom_of,
-    urgency,
 )
-from sturdis.health.watch.rounds import SAMPLED, UNREACHABLE, Round
-from sturdis.model.commands import PLAIN, Commands
+from sturdis.health.watch.rounds import SAMPLING_BLIND_SPOTS, UNREACHABLE_FINDING_ID, CheckRound
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.report import Severity
 from sturdis.text.logs import Logger
-from sturdis.text.units import listed
+from sturdis.text.units import format_list
 
 logger = Logger(__name__)
 
-HOLD = 2
+CONFIRMATION_CHECKS = 2
 """Number of consecutive checks required to send an alert, and to resolve it."""
 
-FLAPPING_HOLD = 15
+FLAPPING_RESOLVE_CHECKS = 15
 """Number of clean checks required to resolve a recurring finding. Doubles on each recurrence."""
 
-LONGEST_HOLD = 480
+MAX_RESOLVE_CHECKS = 480
 
-REMEMBERED = 60
+FLAP_WINDOW_CHECKS = 60
 """A finding that reappears within this many checks of being resolved is considered flapping."""
 
-EASED_ROUNDS = 5
+DEESCALATION_CHECKS = 5
 """After this many checks at a lower urgency, a server problem alerts again if it worsens. Doubles
 on each de-escalation."""
 
-FLAPS = "A similar alert ended recently, so this one stays open until {} checks find no problem."
+FLAPPING_MESSAGE = (
+    "A similar alert ended recently, so this one stays open until {} checks find no problem."
+)
 
-ALSO = "Newly affected: {}."
+NEWLY_AFFECTED_MESSAGE = "Newly affected: {}."
 
-SUBJECTS_NAMED = 5
+MAX_SUBJECTS_SHOWN = 5
 
-DOUBTS = {
-    **dict.fromkeys(ids_with(Trait.NO_FETCH) - {"clients.hung"}, notices.NOT_FETCHED),
-    **dict.fromkeys(ids_with(Trait.FAILS_JOBS) | {"jobs.stalled"}, notices.NOT_COMPLETED),
-    "queue.paused": notices.STILL_PAUSED,
+UNCONFIRMED_FIX_NOTES = {
+    **dict.fromkeys(
+        get_ids_with_trait(FindingTrait.NO_FETCH) - {"clients.hung"}, notices.NOT_FETCHED_NOTE
+    ),
+    **dict.fromkeys(
+        get_ids_with_trait(FindingTrait.FAILS_JOBS) | {"jobs.stalled"}, notices.NOT_COMPLETED_NOTE
+    ),
+    "queue.paused": notices.STILL_PAUSED_NOTE,
 }
 """Findings that can disappear without being fixed, each with the note to send in that case."""
 
 
-class Tracked(Struct, frozen=True):
+class TrackedFinding(Struct, frozen=True):
     """A finding and its notification state across rounds.
 
     A field's `name` is its key in `state.json`, which must not change.
@@ -117,20 +123,20 @@ class Tracked(Struct, frozen=True):
         """How many rounds must confirm the finding's absence before it counts as resolved."""
         if self.ends:
             doublings = min(self.ends - 1, 10)
-            return min(LONGEST_HOLD, FLAPPING_HOLD << doublings)
+            return min(MAX_RESOLVE_CHECKS, FLAPPING_RESOLVE_CHECKS << doublings)
         # An outage is resolved at once, so that the restart appears in the same message.
-        return 1 if self.finding.id == UNREACHABLE else HOLD
+        return 1 if self.finding.id == UNREACHABLE_FINDING_ID else CONFIRMATION_CHECKS
 
 
-def advance(
-    tracked: Mapping[str, Tracked],
-    round_: Round,
+def update_tracked_findings(
+    tracked: Mapping[str, TrackedFinding],
+    round_: CheckRound,
     findings: Iterable[Diagnosis],
     repeat_seconds: float,
     emptied: Collection[str] = (),
     *,
-    commands: Commands = PLAIN,
-) -> tuple[dict[str, Tracked], list[Notice]]:
+    commands: Commands = DEFAULT_COMMANDS,
+) -> tuple[dict[str, TrackedFinding], list[Notice]]:
     """Return the tracked findings after a round, and the notices to send.
 
     Args:
@@ -141,53 +147,59 @@ def advance(
         emptied: The queues that have lost jobs since the previous check.
         commands: Builds the retry commands in resolution notices.
     """
-    current = _current(tracked, findings)
+    current = _index_findings(tracked, findings)
     updated = {}
     due_notices = []
     for key in {**current, **tracked}:
-        entry: Tracked | None
+        entry: TrackedFinding | None
         if key in current:
-            entry = _eased(_after_detection(tracked.get(key), current[key], round_))
-            if kind := _notice_due(entry, round_, repeat_seconds):
-                notice = Notice(kind, round_.at, entry.finding, _remark(entry), incident=key)
+            entry = _deescalate(_record_detection(tracked.get(key), current[key], round_))
+            if kind := _get_due_notice_kind(entry, round_, repeat_seconds):
+                notice = Notice(
+                    kind, round_.at, entry.finding, _build_alert_note(entry), incident=key
+                )
                 is_escalation = bool(entry.notified_urgency) and kind != "reminder"
                 due_notices.append(replace(notice, is_escalation=is_escalation))
                 entry = _mark_notified(entry, round_.at)
         else:
-            entry = _after_absence(tracked[key], round_)
+            entry = _record_absence(tracked[key], round_)
             if entry and entry.finding.place in emptied:
                 entry = replace(entry, is_deleted=True)
             if entry and entry.notified_urgency and entry.absent >= entry.checks_to_resolve:
                 _log(entry, "resolved")
-                due_notices.append(replace(_resolution(entry, round_, commands), incident=key))
+                due_notices.append(
+                    replace(_build_resolution_notice(entry, round_, commands), incident=key)
+                )
                 entry = replace(entry, notified_urgency=0, absent=0, ends=entry.ends + 1, toll=None)
         if entry:
             updated[key] = entry
     still_open = [other.finding for other in updated.values() if other.notified_urgency]
-    return updated, [_with_open_problems(notice, still_open) for notice in due_notices]
+    return updated, [_add_open_problems(notice, still_open) for notice in due_notices]
 
 
-def _log(tracked: Tracked, decision: str) -> None:
+def _log(tracked: TrackedFinding, decision: str) -> None:
     logger.debug(
         "%s on %s: %s", tracked.finding.id, tracked.finding.place or "the server", decision
     )
 
 
-def _current(tracked: Mapping[str, Tracked], findings: Iterable[Diagnosis]) -> dict[str, Diagnosis]:
+def _index_findings(
+    tracked: Mapping[str, TrackedFinding], findings: Iterable[Diagnosis]
+) -> dict[str, Diagnosis]:
     """Index findings by key. A symptom keeps its key even if its cause changes."""
     by_urgency = sorted(tracked.items(), key=lambda item: item[1].notified_urgency)
-    keys = {(symptom_of(old.finding), old.finding.place): key for key, old in by_urgency}
+    keys = {(get_symptom(old.finding), old.finding.place): key for key, old in by_urgency}
     current: dict[str, Diagnosis] = {}
     for finding in findings:
-        key = key_of(finding)
-        symptom = symptom_of(finding)
-        if symptom in (notices.WAITING, notices.FAILING):
+        key = get_finding_key(finding)
+        symptom = get_symptom(finding)
+        if symptom in (notices.WAITING_SYMPTOM, notices.FAILING_SYMPTOM):
             key = keys.setdefault((symptom, finding.place), key)
-        current[key] = _merged(current[key], finding) if key in current else finding
+        current[key] = _merge_findings(current[key], finding) if key in current else finding
     return current
 
 
-def _with_open_problems(notice: Notice, still_open: Iterable[Diagnosis]) -> Notice:
+def _add_open_problems(notice: Notice, still_open: Iterable[Diagnosis]) -> Notice:
     """Add related open problems to a resolution, so that it is not read as an all-clear."""
     if notice.kind != "resolved":
         return notice
@@ -202,11 +214,11 @@ def _with_open_problems(notice: Notice, still_open: Iterable[Diagnosis]) -> Noti
     if not others:
         return notice
     note = f"Still open: {'; '.join(others)}. {notice.note}".rstrip()
-    outcome = notice.effective_outcome if notice.needs_attention else ANOTHER_IS_OPEN
+    outcome = notice.effective_outcome if notice.needs_attention else OUTCOME_PARTLY_RESOLVED
     return replace(notice, note=note, outcome=outcome)
 
 
-def _merged(first: Diagnosis, other: Diagnosis) -> Diagnosis:
+def _merge_findings(first: Diagnosis, other: Diagnosis) -> Diagnosis:
     """Return one finding for two with the same key: the first, with the subjects of both."""
     if set(other.subjects) <= set(first.subjects):
         return first
@@ -214,17 +226,17 @@ def _merged(first: Diagnosis, other: Diagnosis) -> Diagnosis:
     return replace(
         first,
         seen=f"{first.seen}\n{other.seen.removeprefix(f'{other.place}: ')}",
-        do=advice.merged((first.do, other.do)),
+        do=advice.merge_advice((first.do, other.do)),
         subjects=(*first.subjects, *other.subjects),
         job_names=(*first.job_names, *other.job_names) if has_job_names else (),
     )
 
 
-def _mark_notified(tracked: Tracked, now: float) -> Tracked:
+def _mark_notified(tracked: TrackedFinding, now: float) -> TrackedFinding:
     subjects = {**tracked.notified_subjects, **dict.fromkeys(tracked.finding.subjects, 0)}
     return replace(
         tracked,
-        notified_urgency=max(tracked.notified_urgency, urgency(tracked.finding)),
+        notified_urgency=max(tracked.notified_urgency, get_urgency(tracked.finding)),
         notified_at=now,
         notified_as=tracked.finding,
         notified_subjects=subjects,
@@ -232,54 +244,58 @@ def _mark_notified(tracked: Tracked, now: float) -> Tracked:
     )
 
 
-def awaits_full_check(tracked: Tracked, round_: Round) -> bool:
+def needs_full_check(tracked: TrackedFinding, round_: CheckRound) -> bool:
     """Return whether a finding is only still open because keys were sampled, not scanned."""
     spots = round_.get_blind_spots(tracked.finding) - tracked.blind_spots
     is_ending = tracked.notified_urgency and not tracked.consecutive_rounds
-    return bool(is_ending and spots and spots <= SAMPLED)
+    return bool(is_ending and spots and spots <= SAMPLING_BLIND_SPOTS)
 
 
-def _remark(tracked: Tracked) -> str:
+def _build_alert_note(tracked: TrackedFinding) -> str:
     """Return a note if the finding is flapping or affects new jobs or schedulers."""
     if tracked.ends and not tracked.notified_urgency:
-        return FLAPS.format(tracked.checks_to_resolve)
+        return FLAPPING_MESSAGE.format(tracked.checks_to_resolve)
     if tracked.notified_urgency and tracked.new_subjects:
         names = [
-            "the whole queue" if subject == ALL_JOBS else subject
+            "the whole queue" if subject == WHOLE_QUEUE_SUBJECT else subject
             for subject in tracked.new_subjects
         ]
-        return ALSO.format(listed(names, SUBJECTS_NAMED))
+        return NEWLY_AFFECTED_MESSAGE.format(format_list(names, MAX_SUBJECTS_SHOWN))
     return ""
 
 
-def _resolution(tracked: Tracked, round_: Round, commands: Commands) -> Notice:
+def _build_resolution_notice(
+    tracked: TrackedFinding, round_: CheckRound, commands: Commands
+) -> Notice:
     """Return the notice that a finding has ended, with how it ended and what is left to do."""
     finding = tracked.notified_as or tracked.finding
-    note = _resolution_note(tracked)
+    note = _get_resolution_note(tracked)
     notice = Notice(
-        "resolved", round_.at, finding, note, outcome=notices.DOUBTFUL_ENDS.get(note, "")
+        "resolved", round_.at, finding, note, outcome=notices.OUTCOMES_BY_NOTE.get(note, "")
     )
-    notice = replace(notice, recovery=recovery.describe(finding, note, round_))
+    notice = replace(notice, recovery=recovery.describe_recovery(finding, note, round_))
     if tracked.toll and is_problem(finding):
-        return resolution.with_remains(notice, tracked.toll, round_, commands)
+        return resolution.add_incident_summary(notice, tracked.toll, round_, commands)
     return notice
 
 
-def _resolution_note(tracked: Tracked) -> str:
+def _get_resolution_note(tracked: TrackedFinding) -> str:
     if tracked.is_deleted:
-        return notices.DELETED
+        return notices.JOBS_DELETED_NOTE
     if tracked.has_lapsed:
-        return notices.LAPSED
+        return notices.EXPIRED_NOTE
     if tracked.finding.id == "archive" and tracked.finding.now:
-        return notices.SETTLED
+        return notices.LOSS_CLEARED_NOTE
     if tracked.finding.id in ("keys.evicted", "keys.flushed"):
-        return notices.STOPPED
-    return "" if tracked.is_cured else DOUBTS.get(tracked.finding.id, "")
+        return notices.STILL_MISSING_NOTE
+    return "" if tracked.is_cured else UNCONFIRMED_FIX_NOTES.get(tracked.finding.id, "")
 
 
-def _after_detection(previous: Tracked | None, finding: Diagnosis, round_: Round) -> Tracked:
+def _record_detection(
+    previous: TrackedFinding | None, finding: Diagnosis, round_: CheckRound
+) -> TrackedFinding:
     """Update a finding that this round detected."""
-    previous = previous or Tracked(finding)
+    previous = previous or TrackedFinding(finding)
 
     # An open incident keeps its start and its counts.
     since = finding.since
@@ -293,11 +309,11 @@ def _after_detection(previous: Tracked | None, finding: Diagnosis, round_: Round
     if previous.notified_urgency:
         notified_as = previous.notified_as or previous.finding
         # A change of urgency must be confirmed like a new finding.
-        if urgency(previous.finding) != urgency(finding):
+        if get_urgency(previous.finding) != get_urgency(finding):
             consecutive_rounds = 1
 
-    notified_subjects = _notified_subjects(previous, finding)
-    confirmed = _confirmed_subjects(previous, finding, round_)
+    notified_subjects = _update_notified_subjects(previous, finding)
+    confirmed = _get_confirmed_subjects(previous, finding, round_)
     return replace(
         previous,
         finding=replace(finding, since=since or round_.at),
@@ -307,7 +323,7 @@ def _after_detection(previous: Tracked | None, finding: Diagnosis, round_: Round
         seen_at=round_.at,
         is_deleted=False,
         is_cured=False,
-        toll=resolution.with_round(counts, finding, round_),
+        toll=resolution.update_incident_counts(counts, finding, round_),
         has_lapsed=False,
         notified_as=notified_as,
         notified_subjects=notified_subjects,
@@ -315,28 +331,28 @@ def _after_detection(previous: Tracked | None, finding: Diagnosis, round_: Round
     )
 
 
-def _eased(tracked: Tracked) -> Tracked:
+def _deescalate(tracked: TrackedFinding) -> TrackedFinding:
     """Lower a server problem's recorded urgency, so that it alerts again if it worsens.
 
     Memory or connections can run out again while the earlier warning is still open.
     """
-    level = urgency(tracked.finding)
+    level = get_urgency(tracked.finding)
     if tracked.finding.queue or level >= tracked.notified_urgency:
         return tracked
-    if tracked.consecutive_rounds < min(LONGEST_HOLD, EASED_ROUNDS << tracked.easings):
+    if tracked.consecutive_rounds < min(MAX_RESOLVE_CHECKS, DEESCALATION_CHECKS << tracked.easings):
         return tracked
     _log(tracked, "less urgent now, so a relapse will be sent")
     return replace(tracked, notified_urgency=level, easings=tracked.easings + 1)
 
 
-def _notified_subjects(previous: Tracked, finding: Diagnosis) -> dict[str, int]:
+def _update_notified_subjects(previous: TrackedFinding, finding: Diagnosis) -> dict[str, int]:
     """Return the subjects already reported, with how many checks each has been absent."""
     if not previous.notified_urgency:
         return {}
     subjects = {}
     for subject, absent in previous.notified_subjects.items():
         # A flapping subject is notified again only after a long absence.
-        if absent < FLAPPING_HOLD:
+        if absent < FLAPPING_RESOLVE_CHECKS:
             subjects[subject] = 0 if subject in finding.subjects else absent + 1
     # Alerts sent by version 0.3.0 were stored with different subjects.
     if not previous.notified_as and finding.id == "jobs.failing":
@@ -344,7 +360,9 @@ def _notified_subjects(previous: Tracked, finding: Diagnosis) -> dict[str, int]:
     return subjects
 
 
-def _confirmed_subjects(previous: Tracked, finding: Diagnosis, round_: Round) -> list[str]:
+def _get_confirmed_subjects(
+    previous: TrackedFinding, finding: Diagnosis, round_: CheckRound
+) -> list[str]:
     """Return the subjects that are certain, or that the previous round detected too."""
     if _is_certain(finding, round_):
         return [*finding.subjects]
@@ -353,17 +371,19 @@ def _confirmed_subjects(previous: Tracked, finding: Diagnosis, round_: Round) ->
     return [subject for subject in finding.subjects if subject in previous.finding.subjects]
 
 
-def _is_certain(finding: Diagnosis, round_: Round) -> bool:
-    return (symptom_of(finding), finding.place) in round_.certain
+def _is_certain(finding: Diagnosis, round_: CheckRound) -> bool:
+    return (get_symptom(finding), finding.place) in round_.certain
 
 
-def _notice_due(tracked: Tracked, round_: Round, repeat_seconds: float) -> Kind | None:
+def _get_due_notice_kind(
+    tracked: TrackedFinding, round_: CheckRound, repeat_seconds: float
+) -> NoticeKind | None:
     finding = tracked.finding
-    if tracked.consecutive_rounds < HOLD and not _is_certain(finding, round_):
+    if tracked.consecutive_rounds < CONFIRMATION_CHECKS and not _is_certain(finding, round_):
         _log(tracked, "not sent until the next check confirms it")
         return None
-    if urgency(finding) > tracked.notified_urgency or tracked.new_subjects:
-        _log(tracked, f"to be sent, because {_what_changed(tracked)}")
+    if get_urgency(finding) > tracked.notified_urgency or tracked.new_subjects:
+        _log(tracked, f"to be sent, because {_describe_change(tracked)}")
         return "problem" if is_problem(finding) else "risk"
     is_critical = finding.is_active_problem and finding.severity is Severity.CRITICAL
     if is_critical and round_.at - tracked.notified_at >= repeat_seconds:
@@ -373,7 +393,7 @@ def _notice_due(tracked: Tracked, round_: Round, repeat_seconds: float) -> Kind 
     return None
 
 
-def _what_changed(tracked: Tracked) -> str:
+def _describe_change(tracked: TrackedFinding) -> str:
     if not tracked.notified_urgency:
         return "it is new"
     if tracked.new_subjects:
@@ -381,13 +401,13 @@ def _what_changed(tracked: Tracked) -> str:
     return "it is more urgent than before"
 
 
-def _after_absence(tracked: Tracked, round_: Round) -> Tracked | None:
+def _record_absence(tracked: TrackedFinding, round_: CheckRound) -> TrackedFinding | None:
     """Update a finding that this round did not detect. Return None to forget it."""
     finding = tracked.finding
 
     # No alert is open. A resolved finding is remembered for a while, to detect flapping.
     if not tracked.notified_urgency:
-        if tracked.ends and tracked.absent < REMEMBERED:
+        if tracked.ends and tracked.absent < FLAP_WINDOW_CHECKS:
             return replace(tracked, consecutive_rounds=0, absent=tracked.absent + 1)
         return None
 
@@ -396,14 +416,14 @@ def _after_absence(tracked: Tracked, round_: Round) -> Tracked | None:
         _log(tracked, "stays open, because this check could not have detected it")
     elif round_.has_all_keys:
         # After one full key scan, sampled checks are enough to confirm the resolution.
-        tracked = replace(tracked, blind_spots=tracked.blind_spots | SAMPLED)
+        tracked = replace(tracked, blind_spots=tracked.blind_spots | SAMPLING_BLIND_SPOTS)
 
     # Some findings can disappear without a fix. If there are jobs to run, wait for their outcome.
-    has_lapsed = tracked.has_lapsed or (symptom_of(finding), finding.place) in round_.lapsed
-    needs_evidence = finding.id in DOUBTS and not tracked.is_cured and not has_lapsed
+    has_lapsed = tracked.has_lapsed or (get_symptom(finding), finding.place) in round_.lapsed
+    needs_evidence = finding.id in UNCONFIRMED_FIX_NOTES and not tracked.is_cured and not has_lapsed
     queue = round_.queues.get(finding.place)
     if queue and needs_evidence:
-        tracked = replace(tracked, is_cured=_works_again(tracked, queue, round_))
+        tracked = replace(tracked, is_cured=_has_recovered(tracked, queue, round_))
         has_work = queue.after.waiting or queue.after.held or queue.after.counts.get("active")
         if has_work and not tracked.is_cured:
             _log(tracked, "stays open until the queue is seen to work again")
@@ -414,19 +434,19 @@ def _after_absence(tracked: Tracked, round_: Round) -> Tracked | None:
     return replace(
         tracked,
         consecutive_rounds=0,
-        toll=resolution.with_round(tracked.toll, finding, round_),
+        toll=resolution.update_incident_counts(tracked.toll, finding, round_),
         has_lapsed=has_lapsed,
     )
 
 
-def _works_again(tracked: Tracked, queue: QueueSamples, round_: Round) -> bool:
+def _has_recovered(tracked: TrackedFinding, queue: QueueSamples, round_: CheckRound) -> bool:
     """Return whether the queue resumed, started or completed a job, as the finding requires."""
     finding = tracked.finding
-    history = queue.history or History()
+    history = queue.history or RecentQueueHistory()
     activity = round_.activity.get(finding.place, QueueActivity())
-    if DOUBTS[finding.id] == notices.STILL_PAUSED:
+    if UNCONFIRMED_FIX_NOTES[finding.id] == notices.STILL_PAUSED_NOTE:
         return not queue.after.is_paused
-    if DOUBTS[finding.id] == notices.NOT_COMPLETED:
+    if UNCONFIRMED_FIX_NOTES[finding.id] == notices.NOT_COMPLETED_NOTE:
         completion_times = [round_.at - age for age in history.completions]
         last = max([activity.total.last_completed or 0, *completion_times])
         return bool(activity.recent.completed) or last > (finding.since or 0)

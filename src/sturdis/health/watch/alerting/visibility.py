@@ -5,16 +5,16 @@ from collections.abc import Iterator, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.health.doctor.diagnosis import Diagnosis, ids_of
-from sturdis.health.doctor.rules.client_errors import STOPS_WRITES
-from sturdis.health.watch.rounds import ESTIMATES, UNREACHABLE, Round
+from sturdis.health.doctor.diagnosis import Diagnosis, get_ignore_ids
+from sturdis.health.doctor.rules.client_errors import WRITE_BLOCKING_IDS
+from sturdis.health.watch.rounds import ESTIMATED_CHECK_IDS, UNREACHABLE_FINDING_ID, CheckRound
 from sturdis.model import replies
 from sturdis.model.commands import Commands
-from sturdis.model.ignore import UNSEEN
+from sturdis.model.ignore import UNAVAILABLE_ID_PREFIX
 from sturdis.model.report import Severity
-from sturdis.text.units import counted
+from sturdis.text.units import pluralize
 
-SUBJECTS = {
+SUBJECT_DESCRIPTIONS = {
     "activity": "the server's activity",
     "archive": "the backup",
     "clients.list": "the workers",
@@ -27,22 +27,22 @@ SUBJECTS = {
 }
 """A description of each thing that doctor may fail to read, by its id."""
 
-CHECKS = "checks"
+SERVER_CHECKS_ID = "checks"
 """The id that groups all server checks which used to pass and can no longer be run."""
 
-REFUSING_COMMANDS = STOPS_WRITES | {"clients", "quota"}
+COMMAND_REJECTION_IDS = WRITE_BLOCKING_IDS | {"clients", "quota"}
 """Findings that mean the server rejects commands. Checks that this blocks are not reported."""
 
 REPLICA_LOST, ARCHIVER_LOST = "replica.lost", "archiver.lost"
 
-STEADY_ROUNDS = 3
+MIN_STABLE_CHECKS = 3
 """Consecutive checks after which a new replica or backup process is expected to stay."""
 
-MISSED_SECONDS = 86_400
+MAX_ABSENCE_SECONDS = 86_400
 """Time after which a missing replica or archiver is assumed to be removed on purpose."""
 
 
-class Followers(Struct, frozen=True):
+class ExpectedFollowers(Struct, frozen=True):
     """The number of replicas or backup processes that should be connected to a server."""
 
     expected: int = 0
@@ -51,19 +51,19 @@ class Followers(Struct, frozen=True):
     missed_since: float | None = None
 
 
-class Visibility(Struct, frozen=True):
+class VisibilityState(Struct, frozen=True):
     """The subjects, replicas and backup processes that earlier checks have observed."""
 
     visible: frozenset[str] = frozenset()
     """The IDs of all subjects that were ever readable and all checks that ever passed."""
     lost: frozenset[str] = frozenset()
     """The finding IDs that this module reported when the server was last reachable."""
-    followers: Mapping[str, Followers] = {}
+    followers: Mapping[str, ExpectedFollowers] = {}
 
 
-def compare(
-    before: Visibility, round_: Round, commands: Commands, *, has_store: bool
-) -> tuple[Visibility, list[Diagnosis], Round]:
+def compare_visibility(
+    before: VisibilityState, round_: CheckRound, commands: Commands, *, has_store: bool
+) -> tuple[VisibilityState, list[Diagnosis], CheckRound]:
     """Compare this check with earlier ones, and report what can no longer be monitored.
 
     Returns the updated state, the findings, and `round_` with expired findings marked.
@@ -72,47 +72,55 @@ def compare(
     """
     diagnoses = round_.diagnoses
     reported = {finding.id for finding in (*diagnoses.found, *diagnoses.accepted)}
-    if UNREACHABLE in reported:
+    if UNREACHABLE_FINDING_ID in reported:
         return before, [], round_
-    followers = _followers(before.followers, round_)
+    followers = _update_followers(before.followers, round_)
     lapsed = round_.lapsed
     for name, group in followers.items():
-        if group.missed_since and round_.at - group.missed_since > MISSED_SECONDS:
-            followers[name] = Followers()
+        if group.missed_since and round_.at - group.missed_since > MAX_ABSENCE_SECONDS:
+            followers[name] = ExpectedFollowers()
             lapsed = lapsed | {(name, "")}
     # A configured backup must be readable, even if this watcher has never read it.
     expected = before.visible | {"archive"} if has_store else before.visible
-    findings = [*_hidden(expected, round_, commands, reported)]
+    findings = [*_diagnose_blind_spots(expected, round_, commands, reported)]
     # Doctor gives better findings for replicas managed by Sentinel and for a backup it can read.
     if not any(master.has_sentinels for master in round_.masters):
-        findings += _missed(REPLICA_LOST, followers, round_, commands)
+        findings += _diagnose_lost_follower(REPLICA_LOST, followers, round_, commands)
     if not has_store:
-        findings += _missed(ARCHIVER_LOST, followers, round_, commands)
+        findings += _diagnose_lost_follower(ARCHIVER_LOST, followers, round_, commands)
     critical = {cause.id for cause in diagnoses.found if cause.severity is Severity.CRITICAL}
-    if critical & REFUSING_COMMANDS:
+    if critical & COMMAND_REJECTION_IDS:
         findings = [finding for finding in findings if finding.id in before.lost]
     visible = before.visible | {check.check for check in diagnoses.passed}
     if round_.masters:
         unavailable = (*diagnoses.unseen, *diagnoses.accepted_unseen)
-        visible |= SUBJECTS.keys() - {name for reason in unavailable for name in reason.ids}
-    visibility = Visibility(visible, frozenset(finding.id for finding in findings), followers)
+        visible |= SUBJECT_DESCRIPTIONS.keys() - {
+            name for reason in unavailable for name in reason.ids
+        }
+    visibility = VisibilityState(visible, frozenset(finding.id for finding in findings), followers)
     return visibility, findings, replace(round_, lapsed=lapsed)
 
 
-def _hidden(
-    visible: frozenset[str], round_: Round, commands: Commands, reported: set[str]
+def _diagnose_blind_spots(
+    visible: frozenset[str], round_: CheckRound, commands: Commands, reported: set[str]
 ) -> Iterator[Diagnosis]:
     reasons: dict[str, str] = {}
     for unavailable in round_.diagnoses.unseen:
-        for name in visible.intersection(ids_of(unavailable)) - reported - ESTIMATES:
-            reasons.setdefault(name if name in SUBJECTS else CHECKS, unavailable.reason)
+        for name in (
+            visible.intersection(get_ignore_ids(unavailable)) - reported - ESTIMATED_CHECK_IDS
+        ):
+            reasons.setdefault(
+                name if name in SUBJECT_DESCRIPTIONS else SERVER_CHECKS_ID, unavailable.reason
+            )
     for name, reason in sorted(reasons.items()):
-        if name == CHECKS and reason in (reasons[other] for other in reasons.keys() - {CHECKS}):
+        if name == SERVER_CHECKS_ID and reason in (
+            reasons[other] for other in reasons.keys() - {SERVER_CHECKS_ID}
+        ):
             continue
         yield Diagnosis(
-            id=f"{UNSEEN}{name}",
+            id=f"{UNAVAILABLE_ID_PREFIX}{name}",
             severity=Severity.SERIOUS,
-            what=f"{SUBJECTS.get(name, 'parts of the server')} could not be checked",
+            what=f"{SUBJECT_DESCRIPTIONS.get(name, 'parts of the server')} could not be checked",
             seen=reason,
             why="Until this is fixed, problems in this area raise no alert.",
             do="check the credentials and permissions that the watcher uses\n"
@@ -120,41 +128,45 @@ def _hidden(
         )
 
 
-def _connected(round_: Round) -> dict[str, int]:
+def _count_followers(round_: CheckRound) -> dict[str, int]:
     """Count the connected replicas and archivers; empty unless exactly one master was read."""
     if len(round_.masters) != 1:
         return {}
     info = round_.masters[0].after
     if info.get("role") != "master" or "connected_slaves" not in info:
         return {}
-    archivers = len(replies.archivers(info))
-    replicas = replies.number(info, "connected_slaves") - archivers
+    archivers = len(replies.find_archivers(info))
+    replicas = replies.get_int_field(info, "connected_slaves") - archivers
     return {REPLICA_LOST: replicas, ARCHIVER_LOST: min(archivers, 1)}
 
 
-def _followers(before: Mapping[str, Followers], round_: Round) -> dict[str, Followers]:
+def _update_followers(
+    before: Mapping[str, ExpectedFollowers], round_: CheckRound
+) -> dict[str, ExpectedFollowers]:
     after = dict(before)
-    for name, count in _connected(round_).items():
-        group = before.get(name, Followers())
+    for name, count in _count_followers(round_).items():
+        group = before.get(name, ExpectedFollowers())
         if count < group.expected:
-            after[name] = Followers(group.expected, missed_since=group.missed_since or round_.at)
-        elif count > group.expected and group.rounds_above + 1 < STEADY_ROUNDS:
-            after[name] = Followers(group.expected, group.rounds_above + 1)
+            after[name] = ExpectedFollowers(
+                group.expected, missed_since=group.missed_since or round_.at
+            )
+        elif count > group.expected and group.rounds_above + 1 < MIN_STABLE_CHECKS:
+            after[name] = ExpectedFollowers(group.expected, group.rounds_above + 1)
         else:
-            after[name] = Followers(count)
+            after[name] = ExpectedFollowers(count)
     return after
 
 
-def _missed(
-    name: str, followers: Mapping[str, Followers], round_: Round, commands: Commands
+def _diagnose_lost_follower(
+    name: str, followers: Mapping[str, ExpectedFollowers], round_: CheckRound, commands: Commands
 ) -> Iterator[Diagnosis]:
-    group = followers.get(name, Followers())
+    group = followers.get(name, ExpectedFollowers())
     if group.missed_since is None:
         return
     if name == REPLICA_LOST:
-        connected = _connected(round_).get(name, "fewer")
+        connected = _count_followers(round_).get(name, "fewer")
         what = "a replica has disconnected"
-        evidence = f"the server had {counted(group.expected, 'replica')}, and now has {connected}"
+        evidence = f"the server had {pluralize(group.expected, 'replica')}, and now has {connected}"
         why = "If the server fails now, there may be no replica to take over."
     else:
         what = "the backup has stopped"

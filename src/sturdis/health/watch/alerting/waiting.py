@@ -9,64 +9,75 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.facts import Client
-from sturdis.health.doctor.history import FEW, HOUR
+from sturdis.health.doctor.facts import ClientConnection
+from sturdis.health.doctor.history import HOUR, MIN_PATTERN_JOBS
 from sturdis.health.doctor.rules import queue_rules
-from sturdis.health.doctor.rules.advice import jobs_are, possible, queue_task, sentences
-from sturdis.health.doctor.rules.waiting import HANGS, RESTART, limit_option
+from sturdis.health.doctor.rules.advice import (
+    format_jobs_with_verb,
+    format_possible_causes,
+    join_sentences,
+    queue_command,
+)
+from sturdis.health.doctor.rules.waiting import (
+    HANG_CAUSES_MESSAGE,
+    STUCK_JOBS_ADVICE,
+    describe_rate_limit_source,
+)
 from sturdis.health.watch.activity import UNNAMED
 from sturdis.health.watch.alerting.queue_context import QueueContext
-from sturdis.health.watch.notices import WAITING
-from sturdis.health.watch.stats.event_counts import OTHER_NAMES
-from sturdis.health.watch.stats.failure_baseline import Runs
+from sturdis.health.watch.notices import WAITING_SYMPTOM
+from sturdis.health.watch.stats.event_counts import OVERFLOW_JOB_NAME
+from sturdis.health.watch.stats.failure_baseline import RunStats
 from sturdis.health.watch.stats.traffic_baseline import Backlog
 from sturdis.model.report import Severity
 from sturdis.text.logs import Logger
-from sturdis.text.units import lasting, lasting_precisely, printable
+from sturdis.text.units import format_duration, format_precise_duration, make_printable
 
 logger = Logger(__name__)
 
-BACKLOG = "queue.backlog"
+BACKLOG_FINDING_ID = "queue.backlog"
 
-DEPLOYMENT_SECONDS = 150
+DEPLOYMENT_GRACE_SECONDS = 150
 """How long workers may be disconnected during a deployment without raising an alert."""
 
 STARTUP_SECONDS = 2
 
-LONG_LIMIT_SECONDS = HOUR
+MAX_RATE_LIMITED_SECONDS = HOUR
 """A rate limit may hold a queue for this long, since hourly quotas are common."""
 
-UNUSUAL = {"jobs.overlong", "jobs.starved"}
-ONLY_SLOW = ids_with(Trait.ONLY_DELAYS) | UNUSUAL
+DIGEST_FINDING_IDS = {"jobs.overlong", "jobs.starved"}
+DELAY_FINDING_IDS = get_ids_with_trait(FindingTrait.ONLY_DELAYS) | DIGEST_FINDING_IDS
 """Doctor findings that can explain a long wait but also occur in healthy queues."""
 
-MANY_JOBS = 8
+MIN_LARGE_BACKLOG_JOBS = 8
 """A backlog of at least this many jobs raises an alert sooner."""
 
-FALLEN = 0.7
+MIN_THROUGHPUT_RATIO = 0.7
 """Throughput has fallen if it is below this share of what it was before the backlog."""
 
-TRICKLE = 0.1
+MIN_LIMITED_THROUGHPUT_RATIO = 0.1
 """The minimum fraction of its usual throughput expected from a rate-limited queue."""
 
 # The alert threshold for each backlog state, as a multiple of `late_seconds`.
-STANDING = 0.5
-STANDING_WITH_FEW = 6
-GROWING = 2
-DRAINING = 24
+STUCK_WAIT_FACTOR = 0.5
+SMALL_STUCK_WAIT_FACTOR = 6
+GROWING_WAIT_FACTOR = 2
+DRAINING_WAIT_FACTOR = 24
 
-STILL_SLOW = 18
+SLOW_JOBS_HOLD_FACTOR = 18
 """How long slow jobs keep an alert open after their backlog has drained, in the same unit."""
 
-SLOW_CAUSES = possible(("a service that the jobs call is slow", "a deployment made them slower"))
-SLOW_FIX = (
+SLOW_JOBS_CAUSES = format_possible_causes(
+    ("a service that the jobs call is slow", "a deployment made them slower")
+)
+SLOW_JOBS_ADVICE = (
     "check the services that these jobs call. If one is overloaded, more workers will not help"
 )
 
 
-def judge(
+def diagnose_waits(
     context: QueueContext, from_doctor: Sequence[Diagnosis], *, is_failing: bool
 ) -> Diagnosis | None:
     """Return a finding if jobs wait too long, using doctor's findings to explain why.
@@ -76,19 +87,19 @@ def judge(
         from_doctor: Its findings on waiting jobs, the worst first.
         is_failing: Whether its jobs fail just now, which accounts for a backlog.
     """
-    stop_finding = _stop(context, from_doctor)
+    stop_finding = _find_stop_cause(context, from_doctor)
     # Doctor is not run on a queue whose workers have only just left.
     is_deploying = context.lacks_workers and not context.queue.is_examined
-    _note_service(context, has_stop=stop_finding is not None or is_deploying)
+    _record_worker_activity(context, has_stop=stop_finding is not None or is_deploying)
 
     if stop_finding:
-        if _outlasts_deployment(context, stop_finding):
+        if _exceeds_grace_period(context, stop_finding):
             return stop_finding
         # Keep an open alert open, but start no new one.
         logger.debug(
             "%s: %s may be a deployment, so no new alert", context.queue.name, stop_finding.id
         )
-        return context.notified.get(WAITING)
+        return context.notified.get(WAITING_SYMPTOM)
 
     # The user's limit replaces the learned one. Doctor has already applied it to its findings.
     accepted_wait = context.queue.expected.allowed_wait
@@ -101,45 +112,54 @@ def judge(
     if backlog and _needs_alert(context, backlog, from_doctor, is_failing=is_failing):
         backlog.is_late = True
         context.record.waits.last_incident = context.now
-        return _with_cause(context, backlog, from_doctor)
-    _note_unusual(context, from_doctor)
-    return _still_slow(context)
+        return _explain_backlog(context, backlog, from_doctor)
+    _record_unusual_waits(context, from_doctor)
+    return _extend_slow_jobs_alert(context)
 
 
-def _still_slow(context: QueueContext) -> Diagnosis | None:
+def _extend_slow_jobs_alert(context: QueueContext) -> Diagnosis | None:
     """Keep a backlog alert open while jobs stay slow, to avoid a new alert for every batch."""
-    notified = context.notified.get(WAITING)
-    if notified is None or notified.id != BACKLOG:
+    notified = context.notified.get(WAITING_SYMPTOM)
+    if notified is None or notified.id != BACKLOG_FINDING_ID:
         return None
-    if context.now - context.record.waits.last_incident > STILL_SLOW * context.late_seconds:
+    if (
+        context.now - context.record.waits.last_incident
+        > SLOW_JOBS_HOLD_FACTOR * context.late_seconds
+    ):
         return None
-    slowdowns = _slow_jobs(context, notified.since or 0)
+    slowdowns = _describe_slow_jobs(context, notified.since or 0)
     if not slowdowns or not context.record.total.slow_duration:
         return None
-    evidence = sentences(f"{jobs_are(context.queue.after.waiting)} waiting", *slowdowns)
+    evidence = join_sentences(
+        f"{format_jobs_with_verb(context.queue.after.waiting)} waiting", *slowdowns
+    )
     what = "jobs are still taking longer than usual"
     return replace(
-        notified, what=what, seen=f"{context.queue.name}: {evidence}", why=SLOW_CAUSES, do=SLOW_FIX
+        notified,
+        what=what,
+        seen=f"{context.queue.name}: {evidence}",
+        why=SLOW_JOBS_CAUSES,
+        do=SLOW_JOBS_ADVICE,
     )
 
 
-def _stop(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
+def _find_stop_cause(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
     """Return doctor's finding if it shows for certain that the queue is stopped."""
     for finding in from_doctor:
         age = context.now - (finding.since or context.now)
         if finding.id == "queue.paused" and age >= context.late_seconds:
             return replace(finding, severity=Severity.CRITICAL)
-        if finding.id not in ONLY_SLOW and finding.severity is not Severity.MINOR:
+        if finding.id not in DELAY_FINDING_IDS and finding.severity is not Severity.MINOR:
             return finding
     return None
 
 
-def has_started_up(worker: Client) -> bool:
+def has_started_up(worker: ClientConnection) -> bool:
     """Return whether a worker has been connected for long enough to pick up a job."""
     return worker.age is None or worker.age >= STARTUP_SECONDS
 
 
-def _note_service(context: QueueContext, *, has_stop: bool) -> None:
+def _record_worker_activity(context: QueueContext, *, has_stop: bool) -> None:
     """Record whether workers are processing the queue in this check."""
     record = context.record
     if has_stop or context.is_server_stopped or context.queue.after.is_paused:
@@ -155,7 +175,7 @@ def _note_service(context: QueueContext, *, has_stop: bool) -> None:
         record.last_served = context.now
 
 
-def _outlasts_deployment(context: QueueContext, stop_finding: Diagnosis) -> bool:
+def _exceeds_grace_period(context: QueueContext, stop_finding: Diagnosis) -> bool:
     # Workers are taking jobs, so they are not being replaced.
     if context.workers and context.activity.started:
         return True
@@ -163,37 +183,37 @@ def _outlasts_deployment(context: QueueContext, stop_finding: Diagnosis) -> bool
     accepted_wait = context.queue.expected.allowed_wait
     if accepted_wait and context.activity.wait > accepted_wait:
         return True
-    if context.now - context.record.last_served < DEPLOYMENT_SECONDS:
+    if context.now - context.record.last_served < DEPLOYMENT_GRACE_SECONDS:
         return False
 
     # If no worker was ever seen, estimate the length of the outage from the age of the next job.
     waiting_since = stop_finding.since or 0
     if added_ms := context.queue.after.added_ms:
         waiting_since = added_ms / 1000
-    return context.now - waiting_since >= min(DEPLOYMENT_SECONDS, 2 * context.every)
+    return context.now - waiting_since >= min(DEPLOYMENT_GRACE_SECONDS, 2 * context.every)
 
 
 def _needs_alert(
     context: QueueContext, backlog: Backlog, from_doctor: Sequence[Diagnosis], *, is_failing: bool
 ) -> bool:
     # An open alert lasts until its backlog is gone.
-    if WAITING in context.notified and (backlog.is_late or backlog.is_explained):
+    if WAITING_SYMPTOM in context.notified and (backlog.is_late or backlog.is_explained):
         return True
     if is_failing:
         logger.debug("%s: the alert on failing jobs covers the backlog", context.queue.name)
         return False
-    reason = _why_late(context, backlog, from_doctor)
+    reason = _get_backlog_alert_reason(context, backlog, from_doctor)
     logger.debug("%s: backlog: %s", context.queue.name, reason or "within its usual limits")
     return reason is not None
 
 
-def _why_late(
+def _get_backlog_alert_reason(
     context: QueueContext, backlog: Backlog, from_doctor: Sequence[Diagnosis]
 ) -> str | None:
     """Return the reason to alert on a backlog (for the debug log), or None if it is fine."""
     waits = context.record.waits
     late_seconds = context.late_seconds
-    has_many_jobs = context.queue.after.waiting >= MANY_JOBS
+    has_many_jobs = context.queue.after.waiting >= MIN_LARGE_BACKLOG_JOBS
     observed_seconds = context.now - (backlog.counted_since or context.now)
     # A job that always runs long holds others up, so the limits below grow with it.
     longest_run = max((runs.usual_duration for runs in context.record.names.values()), default=0)
@@ -201,68 +221,73 @@ def _why_late(
     if not context.activity.is_complete:
         # Events were missed, so the fetches are unknown and doctor's sample decides.
         for cause in from_doctor:
-            if cause.id != BACKLOG and cause.severity is not Severity.MINOR:
+            if cause.id != BACKLOG_FINDING_ID and cause.severity is not Severity.MINOR:
                 return f"doctor found {cause.id}"
     elif context.queue.after.is_limited:
-        if reason := _why_limit_is_too_low(context, backlog, from_doctor):
+        if reason := _get_rate_limit_problem(context, backlog, from_doctor):
             return reason
     else:
         # Wait longer if few jobs are affected, or if their usual duration is unknown.
-        factor = STANDING if has_many_jobs and longest_run else STANDING_WITH_FEW
+        factor = STUCK_WAIT_FACTOR if has_many_jobs and longest_run else SMALL_STUCK_WAIT_FACTOR
         idle_seconds = min(observed_seconds, context.now - waits.last_fetch)
         if idle_seconds >= max(late_seconds * factor, 5 * longest_run):
             return "no job is fetched"
 
         if has_many_jobs and observed_seconds >= late_seconds:
-            min_fetches = FALLEN * waits.usual_jobs * observed_seconds / context.every
-            if backlog.fetched < min_fetches and observed_seconds >= FEW * longest_run:
+            min_fetches = MIN_THROUGHPUT_RATIO * waits.usual_jobs * observed_seconds / context.every
+            if backlog.fetched < min_fetches and observed_seconds >= MIN_PATTERN_JOBS * longest_run:
                 return "throughput has fallen"
-            if _slow_jobs(context, backlog.counted_since):
+            if _describe_slow_jobs(context, backlog.counted_since):
                 return "jobs take longer than usual"
 
     # The workers seem fine. A batch that is draining gets more time than a backlog that grows.
-    has_grown_lately = context.now - backlog.last_growth < max(late_seconds, FEW * longest_run)
-    is_growing = has_many_jobs and backlog.growths > FEW and has_grown_lately
-    factor = GROWING if is_growing else DRAINING
-    limit = max(late_seconds * factor, 2 * waits.usual_peak, FEW * longest_run)
+    has_grown_lately = context.now - backlog.last_growth < max(
+        late_seconds, MIN_PATTERN_JOBS * longest_run
+    )
+    is_growing = has_many_jobs and backlog.growths > MIN_PATTERN_JOBS and has_grown_lately
+    factor = GROWING_WAIT_FACTOR if is_growing else DRAINING_WAIT_FACTOR
+    limit = max(late_seconds * factor, 2 * waits.usual_peak, MIN_PATTERN_JOBS * longest_run)
     if min(observed_seconds, context.activity.wait) >= limit:
         return f"jobs wait longer than {limit:.0f}s"
     return None
 
 
-def _why_limit_is_too_low(
+def _get_rate_limit_problem(
     context: QueueContext, backlog: Backlog, from_doctor: Sequence[Diagnosis]
 ) -> str | None:
     """Return why a rate limit is too low, or None if it may be working as intended."""
     waits = context.record.waits
     is_blocked = any(cause.id == "queue.limited" for cause in from_doctor)
-    if is_blocked and (context.queue.standstill.limited or 0) > LONG_LIMIT_SECONDS:
+    if is_blocked and (context.queue.standstill.limited or 0) > MAX_RATE_LIMITED_SECONDS:
         return "the rate limit stops the queue for hours"
 
     # A short limit can be renewed for ever, or let only a trickle through.
     observed_seconds = context.now - (backlog.counted_since or context.now)
-    if observed_seconds < LONG_LIMIT_SECONDS + context.late_seconds:
+    if observed_seconds < MAX_RATE_LIMITED_SECONDS + context.late_seconds:
         return None
-    if backlog.fetched <= TRICKLE * waits.usual_jobs * observed_seconds / context.every:
+    if (
+        backlog.fetched
+        <= MIN_LIMITED_THROUGHPUT_RATIO * waits.usual_jobs * observed_seconds / context.every
+    ):
         return "the rate limit lets almost no job through"
     return None
 
 
-def _with_cause(
+def _explain_backlog(
     context: QueueContext, backlog: Backlog, from_doctor: Sequence[Diagnosis]
 ) -> Diagnosis:
     """Return a backlog finding with the most specific explanation available."""
-    finding = _backlog(context, backlog)
+    finding = _build_backlog_finding(context, backlog)
     for cause in from_doctor:
-        if cause.id != BACKLOG:
+        if cause.id != BACKLOG_FINDING_ID:
             return replace(cause, severity=Severity.SERIOUS)
         # Doctor's explanation is better, unless the history shows that jobs became slower.
-        if not _slow_jobs(context, backlog.counted_since):
+        if not _describe_slow_jobs(context, backlog.counted_since):
             return replace(finding, why=cause.why, do=cause.do)
     return finding
 
 
-def _note_unusual(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> None:
+def _record_unusual_waits(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> None:
     waits = context.record.waits
     backlog = waits.backlog
     if backlog and not backlog.is_explained:
@@ -270,21 +295,21 @@ def _note_unusual(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> No
         is_at_peak = context.activity.wait >= backlog.longest_wait
         is_unusual = context.activity.wait >= max(context.late_seconds, 2 * waits.usual_peak)
         if is_at_peak and is_unusual:
-            context.unusual.append(_backlog(context, backlog))
-    _note_slowdown(context)
-    context.unusual += (cause for cause in from_doctor if cause.id in UNUSUAL)
+            context.unusual.append(_build_backlog_finding(context, backlog))
+    _record_slowdown(context)
+    context.unusual += (cause for cause in from_doctor if cause.id in DIGEST_FINDING_IDS)
 
 
-def _note_slowdown(context: QueueContext) -> None:
+def _record_slowdown(context: QueueContext) -> None:
     """Add a digest entry for jobs that have become much slower without causing an alert."""
     slowdowns = [
-        _slowdown(name, runs, runs.duration)
+        _format_slowdown(name, runs, runs.duration)
         for name, runs in context.record.names.items()
         if runs.slow_duration and runs.duration >= max(1.0, 2 * runs.usual_duration)
         if runs.last_run > context.now - context.every
     ]
     if slowdowns:
-        evidence = f"{context.queue.name}: {sentences(*slowdowns)}"
+        evidence = f"{context.queue.name}: {join_sentences(*slowdowns)}"
         what = "jobs have become slower"
         context.unusual.append(
             Diagnosis(
@@ -292,56 +317,60 @@ def _note_slowdown(context: QueueContext) -> None:
                 severity=Severity.MINOR,
                 what=what,
                 seen=evidence,
-                why=SLOW_CAUSES,
-                do=SLOW_FIX,
+                why=SLOW_JOBS_CAUSES,
+                do=SLOW_JOBS_ADVICE,
             )
         )
 
 
-def _slowdown(name: str, runs: Runs, duration: float) -> str:
-    jobs = "jobs" if name in (UNNAMED, OTHER_NAMES) else f"jobs named {printable(name)}"
-    usual = lasting_precisely(runs.usual_duration)
-    return f"{jobs} take {lasting_precisely(duration)} instead of {usual}"
+def _format_slowdown(name: str, runs: RunStats, duration: float) -> str:
+    jobs = "jobs" if name in (UNNAMED, OVERFLOW_JOB_NAME) else f"jobs named {make_printable(name)}"
+    usual = format_precise_duration(runs.usual_duration)
+    return f"{jobs} take {format_precise_duration(duration)} instead of {usual}"
 
 
-def _slow_jobs(context: QueueContext, since: float) -> list[str]:
+def _describe_slow_jobs(context: QueueContext, since: float) -> list[str]:
     slowdowns = []
     for name, runs in context.record.names.items():
         if runs.last_run >= since and (duration := runs.slow_duration):
-            slowdowns.append(_slowdown(name, runs, duration))
+            slowdowns.append(_format_slowdown(name, runs, duration))
     return slowdowns
 
 
-def _backlog(context: QueueContext, backlog: Backlog) -> Diagnosis:
+def _build_backlog_finding(context: QueueContext, backlog: Backlog) -> Diagnosis:
     queue = context.queue
     waits = context.record.waits
-    wait = lasting(context.activity.wait)
-    evidence = f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, the oldest for {wait}"
+    wait = format_duration(context.activity.wait)
+    evidence = (
+        f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting, the oldest for {wait}"
+    )
     if waits.usual is not None:
-        evidence += f" (usually {lasting_precisely(waits.usual)})"
+        evidence += f" (usually {format_precise_duration(waits.usual)})"
     what = "jobs are waiting too long"
     advice = "run more workers, or move bulk jobs to their own queue"
-    why = possible(("more jobs are being added than usual", "fewer workers are running"))
-    if slowdowns := _slow_jobs(context, backlog.counted_since):
+    why = format_possible_causes(
+        ("more jobs are being added than usual", "fewer workers are running")
+    )
+    if slowdowns := _describe_slow_jobs(context, backlog.counted_since):
         what = "jobs are taking longer than usual, and a backlog has built up"
-        evidence = sentences(evidence, *slowdowns)
-        why = SLOW_CAUSES
-        advice = SLOW_FIX
+        evidence = join_sentences(evidence, *slowdowns)
+        why = SLOW_JOBS_CAUSES
+        advice = SLOW_JOBS_ADVICE
     elif queue.after.is_limited:
         why = "The queue has a rate limit. If the limit is reached, more workers will not help."
-        advice = f"check the rate limit, which your application sets with {limit_option(queue)}"
-    elif context.now - waits.last_fetch >= STANDING * context.late_seconds:
+        advice = f"check the rate limit, which your application sets with {describe_rate_limit_source(queue)}"
+    elif context.now - waits.last_fetch >= STUCK_WAIT_FACTOR * context.late_seconds:
         what = "jobs are waiting, but none is being picked up"
-        why = f"If the active jobs are not expected to take this long, {HANGS}."
-        advice = RESTART
+        why = f"If the active jobs are not expected to take this long, {HANG_CAUSES_MESSAGE}."
+        advice = STUCK_JOBS_ADVICE
     elif backlog.is_explained and queue.after.waiting < backlog.most_jobs:
         what = "the workers are catching up after an outage"
         why = "Jobs are being processed again, and the backlog is shrinking."
-    show_command = queue_task(context.commands, "show", queue.queue)
+    show_command = queue_command(context.commands, "show", queue.queue)
     advice += f"\nCheck whether the backlog is shrinking:\n  {show_command}"
-    advice += f"\n{queue_rules.wait_hint(queue.queue, context.activity.wait)}"
+    advice += f"\n{queue_rules.format_wait_hint(queue.queue, context.activity.wait)}"
     return Diagnosis(
-        id=BACKLOG,
+        id=BACKLOG_FINDING_ID,
         severity=Severity.SERIOUS,
         what=what,
         seen=evidence,

@@ -14,22 +14,22 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 from sturdis.access import certificates
 from sturdis.errors import UsageError
-from sturdis.health.watch.notices import RESOLVED
+from sturdis.health.watch.notices import OUTCOME_RESOLVED
 from sturdis.health.watch.notify.markup import (
-    adaptive_card,
-    inert,
-    markdown,
+    escape_mentions,
+    render_adaptive_card,
+    render_markdown,
     split_posts,
     utf16_length,
 )
-from sturdis.health.watch.notify.message import Message, Priority
+from sturdis.health.watch.notify.message import AlertMessage, Priority
 from sturdis.health.watch.notify.services import (
     add_previews,
-    common_service,
+    load_known_plugin,
     normalize_discord_url,
     set_body_limit,
 )
-from sturdis.model.address import LOOPBACK
+from sturdis.model.address import LOOPBACK_HOSTS
 from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
@@ -44,10 +44,10 @@ MAX_POSTS = 4
 RESERVED_CHARACTERS = 30
 """Characters of each post that are reserved for Apprise's additions and for escaping."""
 
-SINGLE_POSTS = {"NotifyNtfy": 4_096, "NotifyWorkflows": 12_000}
+MAX_POST_BYTES = {"NotifyNtfy": 4_096, "NotifyWorkflows": 12_000}
 """Overrides for Apprise's size limits, which are too high for ntfy and too low for Teams."""
 
-PRIORITIES = {
+SERVICE_PRIORITIES = {
     "NotifyNtfy": ("low", "default", "high", "max"),
     "NotifyGotify": (3, 5, 8, 10),
     "NotifyPushover": (-1, 0, 0, 1),
@@ -58,15 +58,15 @@ MARKDOWN_SERVICES = frozenset(
     {"NotifyDiscord", "NotifyGoogleChat", "NotifyMattermost", "NotifySlack", "NotifyWorkflows"}
 )
 
-IGNORED_PING = re.compile(rb"OK \([a-z ]{1,30}\)")
+IGNORED_PING_PATTERN = re.compile(rb"OK \([a-z ]{1,30}\)")
 """Matches the HTTP 200 reply from Healthchecks to an ignored ping, such as `OK (not found)`."""
 
-RATE_LIMITED_PING = b"OK (rate limited)"
+RATE_LIMITED_REPLY = b"OK (rate limited)"
 
-PING_SECONDS = 15.0
+MIN_PING_INTERVAL_SECONDS = 15.0
 """The minimum time between pings to Healthchecks, which records at most five a minute."""
 
-APPRISE_HOSTS = re.compile(
+APPRISE_HOST_PATTERN = re.compile(
     r"(?:.+\.)?(?:hooks\.slack(?:-gov)?\.com|discord(?:app)?\.com|ntfy\.sh|chat\.googleapis\.com"
     r"|webhook\.office\.com|logic\.azure\.com|api\.powerplatform\.com)"
 )
@@ -76,7 +76,7 @@ Other hosts are not, because Apprise would claim some paths on any host, such as
 """
 
 
-class Destination:
+class AlertDestination:
     """A notification target: a service that Apprise supports, or a webhook.
 
     Args:
@@ -97,11 +97,11 @@ class Destination:
         self._service: Apprise | Webhook
         if url.lower().startswith(("http://", "https://")):
             self._service = Webhook(url, name)
-            if not APPRISE_HOSTS.fullmatch(self._service.host):
+            if not APPRISE_HOST_PATTERN.fullmatch(self._service.host):
                 return
-        self._service = _apprise_service(url, name)
+        self._service = _create_apprise_client(url, name)
 
-    def send(self, message: Message, incident: str = "") -> str:
+    def send(self, message: AlertMessage, incident: str = "") -> str:
         """Send a message. Return the failure reason, or an empty string on success.
 
         For a pager, `incident` is the deduplication key.
@@ -113,59 +113,67 @@ class Destination:
         # Options in the URL take precedence over ours.
         options = parse_qs(self._url.partition("?")[2].lower())
         kind = type(plugin).__name__
-        if kind in PRIORITIES and "priority" not in options:
-            plugin.priority = PRIORITIES[kind][message.priority]
+        if kind in SERVICE_PRIORITIES and "priority" not in options:
+            plugin.priority = SERVICE_PRIORITIES[kind][message.priority]
         if hasattr(plugin, "click") and "click" not in options:
             plugin.click = message.link or None
-        title = inert(message.title)
+        title = escape_mentions(message.title)
         posts = 1 if self.is_pager else MAX_POSTS
         post_length = plugin.body_maxlen
-        if kind in SINGLE_POSTS:
-            post_length = set_body_limit(plugin, SINGLE_POSTS[kind])
-            if post_length == SINGLE_POSTS[kind]:  # else Apprise has kept a lower limit
+        if kind in MAX_POST_BYTES:
+            post_length = set_body_limit(plugin, MAX_POST_BYTES[kind])
+            if post_length == MAX_POST_BYTES[kind]:  # else Apprise has kept a lower limit
                 posts = 1
         max_length = posts * (post_length - len(title) - RESERVED_CHARACTERS) - len(message.link)
-        render, body_format = _markup(plugin, options)
+        render, body_format = _select_renderer(plugin, options)
         texts = [message.summary(max_length)]
         if kind == "NotifyDiscord":
             # Apprise would escape each part after splitting, which can exceed the limit.
             max_post_length = post_length - utf16_length(title + message.link) - RESERVED_CHARACTERS
             texts = split_posts(texts[0], max_post_length, render)
-        bodies = [inert(render(text)) for text in texts]
+        bodies = [escape_mentions(render(text)) for text in texts]
         bodies[-1] = f"{bodies[-1]}\n{message.link}".rstrip()
         for body in bodies:
-            result = service.notify(body, title, _level(message), body_format=body_format)
-            if failure := _failure(result):
+            result = service.notify(body, title, _get_notify_type(message), body_format=body_format)
+            if failure := _get_failure_reason(result):
                 return failure
         return ""
 
     def resolve(self, incident: str) -> str:
         """Resolve a pager incident. Return the failure reason, or an empty string on success."""
-        return _failure(self.create_incident_client(incident, "resolve").notify(RESOLVED))
+        return _get_failure_reason(
+            self.create_incident_client(incident, "resolve").notify(OUTCOME_RESOLVED)
+        )
 
     def create_incident_client(self, key: str, action: str) -> "Apprise":
         """Return an Apprise client that sends `action`, trigger or resolve, for an incident."""
         separator = "&" if "?" in self._url else "?"
-        return _apprise_service(f"{self._url}{separator}dedup={key}&action={action}", self.name)
+        return _create_apprise_client(
+            f"{self._url}{separator}dedup={key}&action={action}", self.name
+        )
 
 
-def _markup(plugin: Any, options: Mapping[str, list[str]]) -> tuple[Callable[[str], str], str]:
+def _select_renderer(
+    plugin: Any, options: Mapping[str, list[str]]
+) -> tuple[Callable[[str], str], str]:
     """Return the text renderer for a service, and the matching Apprise body format."""
     kind = type(plugin).__name__
     if options.get("format", ["markdown" if kind in MARKDOWN_SERVICES else ""]) != ["markdown"]:
         return str, "text"
     # Mattermost shows Markdown, although Apprise would turn that into plain text for it.
     body_format = str(plugin.resolve_format("markdown").value)
-    return adaptive_card if kind == "NotifyWorkflows" else markdown, body_format
+    return render_adaptive_card if kind == "NotifyWorkflows" else render_markdown, body_format
 
 
-def _apprise_service(url: str, name: str) -> "Apprise":
+def _create_apprise_client(url: str, name: str) -> "Apprise":
     import apprise
 
     url = normalize_discord_url(url)
     service = apprise.Apprise(asset=apprise.AppriseAsset(app_id="Sturdis"))
-    if not service.add([common_service(url, service.asset) or url]):
-        raise _invalid(name, "it is neither a webhook URL nor a URL that Apprise supports")
+    if not service.add([load_known_plugin(url, service.asset) or url]):
+        raise _invalid_url_error(
+            name, "it is neither a webhook URL nor a URL that Apprise supports"
+        )
     # By default long messages are not split, so Discord would reject them on every retry.
     service[0].overflow_mode = apprise.OverflowMode.SPLIT
     if type(service[0]).__name__ == "NotifySlack":
@@ -173,7 +181,7 @@ def _apprise_service(url: str, name: str) -> "Apprise":
     return service
 
 
-def _failure(result: "AppriseResult") -> str:
+def _get_failure_reason(result: "AppriseResult") -> str:
     """Return why a delivery failed, or an empty string.
 
     Apprise's own log is not quoted, because it may contain a part of the secret URL.
@@ -190,15 +198,18 @@ def _failure(result: "AppriseResult") -> str:
     return "the service could not be reached, or refused the message"
 
 
-def _level(message: Message) -> str:
+def _get_notify_type(message: AlertMessage) -> str:
     """Return the Apprise notification type, which services map to a color or urgency."""
-    if message.groups[0][0].effective_outcome == RESOLVED and message.priority is Priority.LOW:
+    if (
+        message.groups[0][0].effective_outcome == OUTCOME_RESOLVED
+        and message.priority is Priority.LOW
+    ):
         return "success"
     return {Priority.URGENT: "failure", Priority.HIGH: "warning"}.get(message.priority, "info")
 
 
 class Webhook:
-    """An HTTP(S) webhook, with the same arguments and errors as `Destination`."""
+    """An HTTP(S) webhook, with the same arguments and errors as `AlertDestination`."""
 
     def __init__(self, url: str, name: str) -> None:
         try:
@@ -207,7 +218,7 @@ class Webhook:
         except ValueError:
             is_valid = False
         if not (is_valid and parts.hostname and re.fullmatch(r"[!-~]+", url)):
-            raise _invalid(
+            raise _invalid_url_error(
                 name,
                 "it must have the form http(s)://HOST[:PORT]/PATH, in ASCII and without spaces",
             )
@@ -234,26 +245,28 @@ class Webhook:
         return self._send_request(None)
 
     def _handle_ping_reply(self, reply: bytes) -> str:
-        ignored = IGNORED_PING.match(reply)
+        ignored = IGNORED_PING_PATTERN.match(reply)
         # Healthchecks can be self-hosted, so only its reply identifies it. Other monitors may
         # expect a ping after every check.
         if ignored or reply.strip() == b"OK":
-            self.next_beat = time.monotonic() + PING_SECONDS
-        self.is_rate_limited = reply.startswith(RATE_LIMITED_PING)
+            self.next_beat = time.monotonic() + MIN_PING_INTERVAL_SECONDS
+        self.is_rate_limited = reply.startswith(RATE_LIMITED_REPLY)
         return f'the monitor did not record the ping: "{ignored[0].decode()}"' if ignored else ""
 
     def _send_request(self, body: bytes | None) -> str:
         # Omit the redirect handler, which would turn the POST into a GET without the body.
         opener = urllib.request.OpenerDirector()
-        opener.add_handler(urllib.request.ProxyHandler({} if self.host in LOOPBACK else None))
+        opener.add_handler(urllib.request.ProxyHandler({} if self.host in LOOPBACK_HOSTS else None))
         opener.add_handler(urllib.request.HTTPHandler())
         if self._url.startswith("https"):
-            opener.add_handler(urllib.request.HTTPSHandler(context=certificates.client_context()))
+            opener.add_handler(
+                urllib.request.HTTPSHandler(context=certificates.create_client_context())
+            )
         request = urllib.request.Request(self._url, body, self._headers)  # noqa: S310  http(s)
         try:
             with opener.open(request, timeout=TIMEOUT_SECONDS) as response:
                 if response.status == http.HTTPStatus.TOO_MANY_REQUESTS:
-                    self.next_beat = time.monotonic() + PING_SECONDS
+                    self.next_beat = time.monotonic() + MIN_PING_INTERVAL_SECONDS
                 if not 200 <= response.status < 300:  # noqa: PLR2004
                     return f"HTTP status {response.status}"
                 return self._handle_ping_reply(response.read(40)) if body is None else ""
@@ -264,7 +277,7 @@ class Webhook:
             return str(code or type(cause).__name__)
 
 
-def _invalid(name: str, why: str) -> UsageError:
+def _invalid_url_error(name: str, why: str) -> UsageError:
     return UsageError(
         "usage",
         f"{name} is not valid",

@@ -15,10 +15,10 @@ from sturdis.errors import OutputError
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.notices import Notice, fingerprint
 from sturdis.health.watch.notify import incidents, silence
-from sturdis.health.watch.notify.delivery import Destination, Webhook
-from sturdis.health.watch.notify.message import Message
-from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.state import State, StateFolder
+from sturdis.health.watch.notify.delivery import AlertDestination, Webhook
+from sturdis.health.watch.notify.message import AlertMessage
+from sturdis.health.watch.rounds import CheckRound
+from sturdis.health.watch.state import StateFolder, WatchState
 from sturdis.model.report import Severity
 from sturdis.text.invocation import sturdis
 from sturdis.text.logs import Logger
@@ -28,14 +28,14 @@ logger = Logger(__name__)
 MAX_UNDELIVERED = 5_000
 """Maximum notices queued for one destination, or during a silence. The oldest are dropped."""
 
-SETTLING_ROUNDS = 5
+WARMUP_CHECKS = 5
 """The number of full checks before a new watcher resolves unconfirmed pager incidents."""
 
 MAX_RESOLVES_PER_ROUND = 60
 """Keeps the requests that resolve incidents well within a pager's rate limit."""
 
 
-class Deployment(Struct, frozen=True):
+class DeploymentLabels(Struct, frozen=True):
     """The name and links that messages show for the watched server. Each may be empty."""
 
     name: str = ""
@@ -44,9 +44,9 @@ class Deployment(Struct, frozen=True):
     board: str = ""
     """The URL of the team's bull-board."""
 
-    def build_message(self, target: str, notices: Sequence[Notice]) -> Message:
+    def build_message(self, target: str, notices: Sequence[Notice]) -> AlertMessage:
         """Build a message from notices, adding this deployment's name and link."""
-        return Message(target, notices, self.name, self.page)
+        return AlertMessage(target, notices, self.name, self.page)
 
 
 class Dispatcher:
@@ -63,19 +63,19 @@ class Dispatcher:
 
     def __init__(
         self,
-        destinations: Sequence[Destination],
+        destinations: Sequence[AlertDestination],
         heartbeat: Webhook | None,
-        deployment: Deployment,
+        deployment: DeploymentLabels,
         *,
         folder: StateFolder,
-        state: State,
+        state: WatchState,
         warn: Callable[[str], None],
     ) -> None:
         self._destinations, self._heartbeat, self._deployment = destinations, heartbeat, deployment
         self._folder, self._state, self._warn = folder, state, warn
         self._save_lock = threading.Lock()
         self.silenced_until: float | None = None
-        legacy_incidents = incidents.of_earlier_release(state.target, state.findings.values())
+        legacy_incidents = incidents.get_legacy_incident_keys(state.target, state.findings.values())
         state.incidents = {
             pager.key: state.incidents.get(pager.key, dict(legacy_incidents))
             for pager in destinations
@@ -94,10 +94,10 @@ class Dispatcher:
         )
         return [finding] if self._heartbeat and finding.seen else []
 
-    def enqueue(self, notices: Sequence[Notice], round_: Round) -> Sequence[Notice]:
+    def enqueue(self, notices: Sequence[Notice], round_: CheckRound) -> Sequence[Notice]:
         """Queue notices, save the state, and return the notices that are not silenced."""
         state = self._state
-        self.silenced_until = silence.requested(self._folder.path, round_.at)
+        self.silenced_until = silence.read_silence_end(self._folder.path, round_.at)
         if self.silenced_until:
             logger.debug("notifications held back by a silence: %d", len(notices))
             state.withheld = [*(state.withheld or ()), *notices][-MAX_UNDELIVERED:]
@@ -105,15 +105,17 @@ class Dispatcher:
         elif state.withheld is not None:
             events = [notice for notice in notices if notice.kind == "event"]
             others = [notice for notice in notices if notice.kind != "event"]
-            notices = events + silence.catch_up(state.withheld + others, state.findings, round_.at)
+            notices = events + silence.build_catch_up_notices(
+                state.withheld + others, state.findings, round_.at
+            )
             state.withheld = None
         keys = (destination.key for destination in self._destinations)
         state.outbox = {
             key: [*state.outbox.get(key, ()), *notices][-MAX_UNDELIVERED:] for key in keys
         }
-        if round_.has_all_queues and state.settled_rounds < SETTLING_ROUNDS:
+        if round_.has_all_queues and state.settled_rounds < WARMUP_CHECKS:
             state.settled_rounds += 1
-            if state.settled_rounds == SETTLING_ROUNDS:
+            if state.settled_rounds == WARMUP_CHECKS:
                 self._adopt_incidents(round_.queues)
         self._save()
         return notices
@@ -124,7 +126,7 @@ class Dispatcher:
         An earlier watcher may have opened them and then lost its state.
         """
         for open_incidents in self._state.incidents.values():
-            for incident in incidents.possible(queues):
+            for incident in incidents.list_possible_incidents(queues):
                 open_incidents.setdefault(incident, self._get_dedup_key(incident))
 
     def _get_dedup_key(self, incident: str) -> str:
@@ -155,7 +157,7 @@ class Dispatcher:
             self._save()
         return not failure
 
-    def _deliver_to(self, destination: Destination) -> bool:
+    def _deliver_to(self, destination: AlertDestination) -> bool:
         failure = (
             self._sync_pager_incidents(destination)
             if destination.is_pager
@@ -169,7 +171,7 @@ class Dispatcher:
                 )
         return not failure
 
-    def _send(self, destination: Destination) -> str:
+    def _send(self, destination: AlertDestination) -> str:
         state = self._state
         if not (notices := state.outbox[destination.key]):
             return ""
@@ -179,13 +181,13 @@ class Dispatcher:
             self._save()
         return failure
 
-    def _sync_pager_incidents(self, pager: Destination) -> str:
+    def _sync_pager_incidents(self, pager: AlertDestination) -> str:
         """Trigger pager incidents for queued notices, and resolve those that have ended."""
         state = self._state
         open_incidents, failure = dict(state.incidents[pager.key]), ""
         by_incident: dict[str, list[Notice]] = {}
         for notice in state.outbox[pager.key]:
-            by_incident.setdefault(incidents.of_notice(notice), []).append(notice)
+            by_incident.setdefault(incidents.get_incident_name(notice), []).append(notice)
         by_incident.pop("", None)
         for incident, notices in list(by_incident.items()):
             key = open_incidents.get(incident) or self._get_dedup_key(incident)
@@ -195,7 +197,7 @@ class Dispatcher:
             del by_incident[incident]
             if notices[0].kind != "event":
                 open_incidents[incident] = key
-        still_open = incidents.holding(state.findings.values())
+        still_open = incidents.get_active_incidents(state.findings.values())
         ended = (
             []
             if failure

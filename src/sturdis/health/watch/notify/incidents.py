@@ -7,59 +7,71 @@ resolve those that have ended.
 
 from collections.abc import Iterable, Mapping
 
-from sturdis.health.doctor.diagnosis import RANKS, Diagnosis
-from sturdis.health.watch.alerting.tracking import Tracked
-from sturdis.health.watch.notices import Notice, fingerprint, key_of, urgency
-from sturdis.health.watch.rounds import UNREACHABLE
+from sturdis.health.doctor.diagnosis import SEVERITY_ORDER, Diagnosis
+from sturdis.health.watch.alerting.tracking import TrackedFinding
+from sturdis.health.watch.notices import Notice, fingerprint, get_finding_key, get_urgency
+from sturdis.health.watch.rounds import UNREACHABLE_FINDING_ID
 
-RISKS = "risks"
+RISKS_INCIDENT = "risks"
 
-SERVER_PARTS = ("archive", "memory", "persistence", UNREACHABLE, "other")
+SERVER_CATEGORIES = ("archive", "memory", "persistence", UNREACHABLE_FINDING_ID, "other")
 """The id prefixes by which server-wide findings are grouped into incidents."""
 
-LEVELS = range(len(RANKS) + 1, 2 * len(RANKS) + 1)
+PROBLEM_URGENCY_LEVELS = range(len(SEVERITY_ORDER) + 1, 2 * len(SEVERITY_ORDER) + 1)
 """The urgency levels of current problems. Configuration warnings rank lower."""
 
-_FORMER = "finding"
+_LEGACY_PREFIX = "finding"
 """The name prefix of incidents from earlier versions, which opened one per finding ID."""
 
 
-def _incident(finding: Diagnosis, level: int) -> str:
-    if level not in LEVELS:
-        return RISKS
+def _format_incident_name(finding: Diagnosis, level: int) -> str:
+    if level not in PROBLEM_URGENCY_LEVELS:
+        return RISKS_INCIDENT
     if finding.place:
         return f"queue {finding.place} {level}"
-    part = next((part for part in SERVER_PARTS if finding.id.startswith(part)), SERVER_PARTS[-1])
+    part = next(
+        (part for part in SERVER_CATEGORIES if finding.id.startswith(part)), SERVER_CATEGORIES[-1]
+    )
     return f"server {part} {level}"
 
 
-def of_notice(notice: Notice) -> str:
+def get_incident_name(notice: Notice) -> str:
     """Return the name of the incident that a notice triggers; empty if it pages nobody."""
     if notice.kind in ("event", "test"):
-        return f"{notice.kind} {key_of(notice.finding)} {notice.at}"
+        return f"{notice.kind} {get_finding_key(notice.finding)} {notice.at}"
     if notice.kind in ("resolved", "digest"):
         return ""
-    return _incident(notice.finding, urgency(notice.finding))
+    return _format_incident_name(notice.finding, get_urgency(notice.finding))
 
 
-def holding(findings: Iterable[Tracked]) -> set[str]:
+def get_active_incidents(findings: Iterable[TrackedFinding]) -> set[str]:
     """Return the names of the pager incidents that still have an open finding."""
     names = set()
     for tracked in findings:
         if tracked.is_open:
-            levels = {tracked.notified_urgency, urgency(tracked.finding)} - {0}
-            names |= {_incident(tracked.finding, level) for level in levels}
-            names.add(f"{_FORMER} {tracked.finding.id}")
+            levels = {tracked.notified_urgency, get_urgency(tracked.finding)} - {0}
+            names |= {_format_incident_name(tracked.finding, level) for level in levels}
+            names.add(f"{_LEGACY_PREFIX} {tracked.finding.id}")
     return names
 
 
-def possible(queues: Iterable[str]) -> list[str]:
+def list_possible_incidents(queues: Iterable[str]) -> list[str]:
     """List all possible incident names for a server with these queues, excluding events."""
-    scopes = [*(f"server {part}" for part in SERVER_PARTS), *(f"queue {name}" for name in queues)]
-    return [RISKS, *(f"{scope} {level}" for scope in scopes for level in LEVELS)]
+    scopes = [
+        *(f"server {part}" for part in SERVER_CATEGORIES),
+        *(f"queue {name}" for name in queues),
+    ]
+    return [
+        RISKS_INCIDENT,
+        *(f"{scope} {level}" for scope in scopes for level in PROBLEM_URGENCY_LEVELS),
+    ]
 
 
-def of_earlier_release(target: str, findings: Iterable[Tracked]) -> Mapping[str, str]:
+def get_legacy_incident_keys(target: str, findings: Iterable[TrackedFinding]) -> Mapping[str, str]:
     """Rebuild the keys of incidents opened by an earlier version that did not store them."""
-    ids = {tracked.finding.id for tracked in findings if tracked.notified_urgency in LEVELS}
-    return {f"{_FORMER} {name}": fingerprint(f"{target} {name} 0") for name in ids}
+    ids = {
+        tracked.finding.id
+        for tracked in findings
+        if tracked.notified_urgency in PROBLEM_URGENCY_LEVELS
+    }
+    return {f"{_LEGACY_PREFIX} {name}": fingerprint(f"{target} {name} 0") for name in ids}

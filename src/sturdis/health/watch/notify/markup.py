@@ -6,21 +6,21 @@ from collections.abc import Callable
 
 from sturdis.text.pasteable import split_commands
 
-_MENTION = re.compile(
+_MENTION_PATTERN = re.compile(
     r"@(?=(?:everyone|here|channel|all|room)\b)|<(?=[!@#]|/?at>|users/|https?:)|\](?=\()",
     re.IGNORECASE,
 )
 """Matches the start of a mention or a masked link in Slack, Discord, Teams and similar apps."""
 
-_CODE_OR_WORD = re.compile(r"`[^`\n]+`|\S+")
-_STYLING = re.compile(r"[*~|\\<>`]|\b_|_\b|^#|\]\(")
+_CODE_OR_WORD_PATTERN = re.compile(r"`[^`\n]+`|\S+")
+_MARKUP_PATTERN = re.compile(r"[*~|\\<>`]|\b_|_\b|^#|\]\(")
 
 
-def markdown(text: str) -> str:
+def render_markdown(text: str) -> str:
     """Render text as Markdown, formatting commands as code and escaping markup in names."""
     parts = []
     for prose, command in split_commands(text):
-        parts.append(_CODE_OR_WORD.sub(_literal, re.sub(" {3,}", " ", prose)))
+        parts.append(_CODE_OR_WORD_PATTERN.sub(_escape_word, re.sub(" {3,}", " ", prose)))
         if "`" in command:
             fence = "`" * max(3, 1 + max(map(len, re.findall("`+", command))))
             parts.append(f"\n{fence}\n{command}\n{fence}\n")
@@ -29,23 +29,23 @@ def markdown(text: str) -> str:
     return "".join(parts)
 
 
-def adaptive_card(text: str) -> str:
+def render_adaptive_card(text: str) -> str:
     """Render text as Teams Markdown, which has no code style and joins adjacent lines."""
     escaped = re.sub(r"[*~\\`]|\b_|_\b|^[#>-]", r"\\\g<0>", text, flags=re.MULTILINE)
     return re.sub(r"\n+| {4}|$", "\n\n", escaped)
 
 
-def _literal(match: re.Match[str]) -> str:
+def _escape_word(match: re.Match[str]) -> str:
     """Format a word as code if it looks like markup. Slack has no backslash escapes."""
     word = match[0]
-    if not _STYLING.search(word) or re.fullmatch("`[^`]+`", word):
+    if not _MARKUP_PATTERN.search(word) or re.fullmatch("`[^`]+`", word):
         return word
     return "`" + word.replace("`", "'") + "`"
 
 
-def inert(text: str) -> str:
+def escape_mentions(text: str) -> str:
     """Defuse mentions such as @everyone, and disguised links, with a zero-width space."""
-    return _MENTION.sub("\\g<0>\u200b", text)
+    return _MENTION_PATTERN.sub("\\g<0>\u200b", text)
 
 
 def utf16_length(text: str) -> int:
@@ -57,7 +57,7 @@ def split_posts(text: str, limit: int, render: Callable[[str], str]) -> list[str
     """Split text between its lines into posts of at most `limit` characters once rendered."""
 
     def fits(post: str) -> bool:
-        return utf16_length(inert(render(post))) <= limit
+        return utf16_length(escape_mentions(render(post))) <= limit
 
     lines = []
     for line in text.split("\n"):

@@ -10,26 +10,26 @@ from urllib.parse import urlencode
 
 from msgspec import Struct
 
-from sturdis.health.doctor.diagnosis import RANKS
-from sturdis.health.watch.notices import KINDS, Notice, short_place
-from sturdis.health.watch.notify.markup import inert
+from sturdis.health.doctor.diagnosis import SEVERITY_ORDER
+from sturdis.health.watch.notices import NOTICE_KINDS, Notice, format_short_location
+from sturdis.health.watch.notify.markup import escape_mentions
 from sturdis.health.watch.notify.paragraphs import (
-    Detail,
-    Group,
-    brings_jobs_back,
-    headline,
-    paragraph,
+    DetailLevel,
+    NoticeGroup,
+    format_headline,
+    format_paragraph,
+    has_recovery_commands,
 )
 from sturdis.model import formats
 from sturdis.model.report import Severity
-from sturdis.text.units import listed, shortened, visible
+from sturdis.text.units import escape_controls, format_list, truncate
 
-PHONE_LENGTH = 1000
+MAX_MOBILE_LENGTH = 1000
 """Messages longer than this include possible causes only for their first item."""
 
-TITLE_LENGTH = 200
+MAX_TITLE_LENGTH = 200
 
-SHORTENED = "This message was shortened. The watcher's output has the full text."
+TRUNCATION_NOTE = "This message was shortened. The watcher's output has the full text."
 
 
 class Priority(IntEnum):
@@ -38,7 +38,7 @@ class Priority(IntEnum):
     LOW, NORMAL, HIGH, URGENT = range(4)
 
 
-class Message(Struct, frozen=True, dict=True):
+class AlertMessage(Struct, frozen=True, dict=True):
     """A batch of notices that are sent to a destination together."""
 
     target: str
@@ -49,7 +49,7 @@ class Message(Struct, frozen=True, dict=True):
     """The dashboard URL, or an empty string if there is none."""
 
     @cached_property
-    def groups(self) -> list[Group]:
+    def groups(self) -> list[NoticeGroup]:
         """The notices in groups: the most urgent first, and superseded ones last."""
         groups: dict[tuple[object, ...], list[Notice]] = {}
         for notice in self.notices:
@@ -60,11 +60,14 @@ class Message(Struct, frozen=True, dict=True):
             groups.setdefault(key[:2] if notice.kind == "digest" else key, []).append(notice)
         latest = {notice.key: notice.at for notice in self.notices if notice.kind != "digest"}
 
-        def rank(group: Group) -> tuple[float, ...]:
+        def rank(group: NoticeGroup) -> tuple[float, ...]:
             first = group[0]
-            kind, severity = KINDS.index(first.kind), RANKS.index(first.finding.severity)
+            kind, severity = (
+                NOTICE_KINDS.index(first.kind),
+                SEVERITY_ORDER.index(first.finding.severity),
+            )
             is_outdated = all(notice.at < latest.get(notice.key, 0) for notice in group)
-            return is_outdated, max(kind, KINDS.index("reminder")), severity, kind, first.at
+            return is_outdated, max(kind, NOTICE_KINDS.index("reminder")), severity, kind, first.at
 
         return sorted(groups.values(), key=rank)
 
@@ -72,7 +75,7 @@ class Message(Struct, frozen=True, dict=True):
     def priority(self) -> Priority:
         """The highest priority among the latest notices of each finding."""
         latest = {(notice.key, notice.kind == "digest"): notice for notice in self.notices}
-        return max(map(_priority, latest.values()))
+        return max(map(_get_priority, latest.values()))
 
     @property
     def link(self) -> str:
@@ -86,20 +89,24 @@ class Message(Struct, frozen=True, dict=True):
     @property
     def title(self) -> str:
         """One line with the deployment, the queue, and the most urgent notice."""
-        locations = (short_place(group[0].finding) or group[0].finding.id for group in self.groups)
+        locations = (
+            format_short_location(group[0].finding) or group[0].finding.id for group in self.groups
+        )
         _first, *others = dict.fromkeys(locations)
-        suffix = f" (also: {shortened(listed(others, 2), 80)})" if others else ""
-        return shortened(self._first_line, TITLE_LENGTH - len(suffix)) + suffix
+        suffix = f" (also: {truncate(format_list(others, 2), 80)})" if others else ""
+        return truncate(self._first_line, MAX_TITLE_LENGTH - len(suffix)) + suffix
 
     @property
     def _first_line(self) -> str:
         name = self.name or re.sub(r"^rediss?://([^@/]*@)?", "", self.target)
-        return visible(f"[{shortened(name)}] {headline(self.groups[0])}").replace("\n", " ")
+        return escape_controls(f"[{truncate(name)}] {format_headline(self.groups[0])}").replace(
+            "\n", " "
+        )
 
     @property
     def body(self) -> str:
         """The full, unshortened message as plain text."""
-        text = self._render_text([Detail.FULL] * len(self.groups))
+        text = self._render_text([DetailLevel.FULL] * len(self.groups))
         return "\n".join(filter(None, (self._first_line, text, self.link)))
 
     def summary(self, limit: float = inf) -> str:
@@ -108,58 +115,67 @@ class Message(Struct, frozen=True, dict=True):
         Every item keeps its facts and advice unless the result exceeds `limit`, the service's size
         limit in bytes. Commands that restore or retry jobs are the last advice to be dropped.
         """
-        details = [Detail.CAUSES] * len(self.groups)
-        sizes = [_size(paragraph(group, Detail.CAUSES) + "\n") for group in self.groups]
+        details = [DetailLevel.CAUSES] * len(self.groups)
+        sizes = [
+            _get_encoded_size(format_paragraph(group, DetailLevel.CAUSES) + "\n")
+            for group in self.groups
+        ]
         recovery_indexes = {
-            n for n, group in enumerate(self.groups) if any(map(brings_jobs_back, group))
+            n for n, group in enumerate(self.groups) if any(map(has_recovery_commands, group))
         }
-        available_bytes = limit - _size(SHORTENED)
-        steps: list[tuple[Detail, float, set[int]]] = [
-            (Detail.ALL_STEPS, min(available_bytes, PHONE_LENGTH), {0}),
-            (Detail.ALL_STEPS, available_bytes, set()),
-            (Detail.ALL_FACTS, available_bytes, recovery_indexes),
-            (Detail.FIRST_STEP, available_bytes, set()),
-            (Detail.FIRST_FACTS, available_bytes, recovery_indexes),
-            (Detail.FIRST_FACTS, available_bytes, set()),
-            (Detail.HEADLINE, available_bytes, set()),
+        available_bytes = limit - _get_encoded_size(TRUNCATION_NOTE)
+        steps: list[tuple[DetailLevel, float, set[int]]] = [
+            (DetailLevel.ALL_STEPS, min(available_bytes, MAX_MOBILE_LENGTH), {0}),
+            (DetailLevel.ALL_STEPS, available_bytes, set()),
+            (DetailLevel.ALL_FACTS, available_bytes, recovery_indexes),
+            (DetailLevel.FIRST_STEP, available_bytes, set()),
+            (DetailLevel.FIRST_FACTS, available_bytes, recovery_indexes),
+            (DetailLevel.FIRST_FACTS, available_bytes, set()),
+            (DetailLevel.HEADLINE, available_bytes, set()),
         ]
         for detail, max_bytes, exempt_indexes in steps:
             for index in reversed(range(len(details))):
                 if sum(sizes) > max_bytes and index not in exempt_indexes:
                     details[index] = min(detail, details[index])
-                    sizes[index] = _size(paragraph(self.groups[index], details[index]) + "\n")
+                    sizes[index] = _get_encoded_size(
+                        format_paragraph(self.groups[index], details[index]) + "\n"
+                    )
         lines = self._render_text(details).split("\n")
-        if min(details) < Detail.CAUSES:
-            lines.append(SHORTENED)
-        while lines[1:] and _size("\n".join(lines)) > limit:  # only whole lines are dropped
+        if min(details) < DetailLevel.CAUSES:
+            lines.append(TRUNCATION_NOTE)
+        while (
+            lines[1:] and _get_encoded_size("\n".join(lines)) > limit
+        ):  # only whole lines are dropped
             del lines[-2]
         return "\n".join(lines)
 
-    def _render_text(self, details: Sequence[Detail]) -> str:
-        first, *others = map(paragraph, self.groups, details)
+    def _render_text(self, details: Sequence[DetailLevel]) -> str:
+        first, *others = map(format_paragraph, self.groups, details)
         below_title = first.partition("\n")[2]
-        return visible("\n\n".join(filter(None, (below_title, *others))))
+        return escape_controls("\n\n".join(filter(None, (below_title, *others))))
 
     def to_dict(self) -> dict[str, object]:
         """Return the JSON body of a webhook."""
         return {
-            "format": formats.FIRST,
+            "format": formats.FIRST_VERSION,
             "target": self.target,
             "name": self.name or None,
-            "title": inert(self.title),
-            "text": inert("\n".join(filter(None, (self.title, self.summary(), self.link)))),
+            "title": escape_mentions(self.title),
+            "text": escape_mentions(
+                "\n".join(filter(None, (self.title, self.summary(), self.link)))
+            ),
             "priority": self.priority.name.lower(),
             "link": self.link or None,
             "notices": [notice.to_dict() for notice in self.notices],
         }
 
 
-def _size(text: str) -> int:
+def _get_encoded_size(text: str) -> int:
     """Return the JSON-encoded size of text in bytes, an upper bound for every service."""
-    return len(json.dumps(inert(visible(text))))
+    return len(json.dumps(escape_mentions(escape_controls(text))))
 
 
-def _priority(notice: Notice) -> Priority:
+def _get_priority(notice: Notice) -> Priority:
     if notice.kind in ("event", "problem", "reminder"):
         by_severity = {Severity.CRITICAL: Priority.URGENT, Severity.SERIOUS: Priority.HIGH}
         return by_severity.get(notice.finding.severity, Priority.NORMAL)

@@ -5,26 +5,31 @@ from datetime import UTC, datetime
 from enum import IntEnum
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.advice import merged, without_repeats
-from sturdis.health.watch.notices import Notice, short_place, shown_time
-from sturdis.model.precautions import MAY_EMPTY
-from sturdis.text.pasteable import COMMAND_INDENT, advice_lines, advice_steps, with_period
-from sturdis.text.units import capitalized, counted, lasting, listed, shortened
+from sturdis.health.watch.advice import drop_repeated_steps, merge_advice
+from sturdis.health.watch.notices import Notice, format_short_location, format_time_seconds
+from sturdis.model.precautions import DATA_LOSS_MARKER
+from sturdis.text.pasteable import (
+    COMMAND_INDENT,
+    ensure_period,
+    format_advice_lines,
+    split_advice_steps,
+)
+from sturdis.text.units import capitalize, format_duration, format_list, pluralize, truncate
 
-PROSE_LENGTH = 220
+MAX_EVIDENCE_LENGTH = 220
 """Maximum characters of evidence per queue when a message has to be shortened."""
 
-QUEUES_NAMED = 3
+MAX_HEADLINE_QUEUES = 3
 """Maximum number of queues that a headline names."""
 
-QUEUES_SHOWN = 10
+MAX_QUEUES_SHOWN = 10
 """Maximum number of queues that are shown in detail under one headline."""
 
-Group = Sequence[Notice]
+NoticeGroup = Sequence[Notice]
 """Notices that differ only in their queue."""
 
 
-class Detail(IntEnum):
+class DetailLevel(IntEnum):
     """How much of an item is shown. Each level adds to the one before."""
 
     HEADLINE = 0
@@ -37,18 +42,20 @@ class Detail(IntEnum):
     """Adds the less likely causes and exact times. Used for the watcher's own output."""
 
 
-def brings_jobs_back(notice: Notice) -> bool:
+def has_recovery_commands(notice: Notice) -> bool:
     """Return whether a notice has the commands that restore or retry jobs."""
     return bool(notice.lost_jobs or notice.retry)
 
 
-def headline(group: Group) -> str:
+def format_headline(group: NoticeGroup) -> str:
     """Return one line that says what has happened, and to which queues."""
     first = group[0]
     if first.kind == "digest":
         return "Daily digest"
-    locations = (short_place(notice.finding) for notice in group)
-    names = listed([shortened(location) for location in locations if location], QUEUES_NAMED)
+    locations = (format_short_location(notice.finding) for notice in group)
+    names = format_list(
+        [truncate(location) for location in locations if location], MAX_HEADLINE_QUEUES
+    )
     if first.kind == "resolved":
         line = " in ".join(filter(None, (first.resolution_headline, names)))
     else:
@@ -57,103 +64,116 @@ def headline(group: Group) -> str:
     return line.replace("\n", " ")
 
 
-def paragraph(group: Group, detail: Detail) -> str:
+def format_paragraph(group: NoticeGroup, detail: DetailLevel) -> str:
     """Return an item as text. Its first line is the headline."""
     first = group[0]
-    if detail is Detail.HEADLINE:
-        return f"{headline(group)} [{first.finding.id}]"
+    if detail is DetailLevel.HEADLINE:
+        return f"{format_headline(group)} [{first.finding.id}]"
     if first.kind == "digest":
-        return "\n".join((headline(group), *_digest_lines(group, detail)))
+        return "\n".join((format_headline(group), *_iter_digest_lines(group, detail)))
 
-    detailed_notices = sorted(group, key=lambda notice: not notice.retry)[:QUEUES_SHOWN]
-    lines = [headline(group)]
+    detailed_notices = sorted(group, key=lambda notice: not notice.retry)[:MAX_QUEUES_SHOWN]
+    lines = [format_headline(group)]
     for notice in detailed_notices:
-        facts = _facts(notice, detail)
-        location = short_place(notice.finding)
+        facts = _format_facts(notice, detail)
+        location = format_short_location(notice.finding)
         lines.append(
-            f"{location}: {facts}" if facts and location and group[1:] else capitalized(facts)
+            f"{location}: {facts}" if facts and location and group[1:] else capitalize(facts)
         )
     if omitted_count := len(group) - len(detailed_notices):
         lines.append(
-            f"See the dashboard or the --json output for {counted(omitted_count, 'more queue')}."
+            f"See the dashboard or the --json output for {pluralize(omitted_count, 'more queue')}."
         )
     if first.kind != "resolved":
         lines.append(first.note)
-        if detail >= Detail.CAUSES:
-            lines.append(_shown(first.finding, detail).why)
-    if detail >= Detail.FIRST_STEP:
-        lines += _advice(detailed_notices, detail)
-    lines.append(_status(group, detail))
+        if detail >= DetailLevel.CAUSES:
+            lines.append(_apply_detail_level(first.finding, detail).why)
+    if detail >= DetailLevel.FIRST_STEP:
+        lines += _iter_advice_lines(detailed_notices, detail)
+    lines.append(_format_status(group, detail))
     return "\n".join(filter(None, lines))
 
 
-def _shown(finding: Diagnosis, detail: Detail) -> Diagnosis:
-    return finding if detail is Detail.FULL else finding.summarize()
+def _apply_detail_level(finding: Diagnosis, detail: DetailLevel) -> Diagnosis:
+    return finding if detail is DetailLevel.FULL else finding.summarize()
 
 
-def _facts(notice: Notice, detail: Detail) -> str:
+def _format_facts(notice: Notice, detail: DetailLevel) -> str:
     if notice.kind == "resolved":
         # Without a recovery, the headline has only the finding's ID.
         original = "" if notice.recovery else f"The original alert was: {notice.finding.what}."
         return " ".join(filter(None, (original, notice.note, notice.queue_state)))
     evidence = notice.finding.seen.removeprefix(f"{notice.finding.place}: ")
-    if detail < Detail.ALL_FACTS:
-        evidence = _first_facts(evidence)
-    return "\n".join(map(with_period, evidence.split("\n")))
+    if detail < DetailLevel.ALL_FACTS:
+        evidence = _truncate_evidence(evidence)
+    return "\n".join(map(ensure_period, evidence.split("\n")))
 
 
-def _first_facts(evidence: str) -> str:
-    """Return as many whole facts as fit into `PROSE_LENGTH`."""
-    if len(evidence) <= PROSE_LENGTH:
+def _truncate_evidence(evidence: str) -> str:
+    """Return as many whole facts as fit into `MAX_EVIDENCE_LENGTH`."""
+    if len(evidence) <= MAX_EVIDENCE_LENGTH:
         return evidence
-    end = max(evidence.rfind(mark, PROSE_LENGTH // 4, PROSE_LENGTH) for mark in (". ", "; ", "\n"))
-    return f"{evidence[:end]} …" if end > 0 else shortened(evidence, PROSE_LENGTH)
+    end = max(
+        evidence.rfind(mark, MAX_EVIDENCE_LENGTH // 4, MAX_EVIDENCE_LENGTH)
+        for mark in (". ", "; ", "\n")
+    )
+    return f"{evidence[:end]} …" if end > 0 else truncate(evidence, MAX_EVIDENCE_LENGTH)
 
 
-def _advice(group: Group, detail: Detail) -> Iterator[str]:
+def _iter_advice_lines(group: NoticeGroup, detail: DetailLevel) -> Iterator[str]:
     """Yield the steps for every queue, with each command alone on its line."""
     is_resolved = group[0].kind == "resolved"
     remedies = []
     for notice in group:
-        remedy = notice.retry if is_resolved else _shown(notice.finding, detail).do
+        remedy = notice.retry if is_resolved else _apply_detail_level(notice.finding, detail).do
         # A restore, or a step that may empty the server, is only safe with the steps around it.
-        if detail < Detail.ALL_STEPS and not notice.lost_jobs and MAY_EMPTY not in remedy:
-            remedy = "".join(advice_steps(remedy)[:1])
+        if (
+            detail < DetailLevel.ALL_STEPS
+            and not notice.lost_jobs
+            and DATA_LOSS_MARKER not in remedy
+        ):
+            remedy = "".join(split_advice_steps(remedy)[:1])
         remedies.append(remedy)
     # Steps common to several losses, such as a warning, come after all restore commands.
     if group[0].kind == "event":
-        remedies = [*without_repeats(remedies)]
-    if advice := merged(remedies):
-        for line, is_command in advice_lines(advice, "Next:" if is_resolved else "Fix:"):
+        remedies = [*drop_repeated_steps(remedies)]
+    if advice := merge_advice(remedies):
+        for line, is_command in format_advice_lines(advice, "Next:" if is_resolved else "Fix:"):
             yield COMMAND_INDENT + line if is_command else line
 
 
-def _digest_lines(entries: Group, detail: Detail) -> Iterator[str]:
+def _iter_digest_lines(entries: NoticeGroup, detail: DetailLevel) -> Iterator[str]:
     by_id: dict[str, list[Diagnosis]] = {}
     for notice in entries:
         by_id.setdefault(notice.finding.id, []).append(notice.finding)
     for name, findings in by_id.items():
-        detailed_findings = findings if detail is Detail.FULL else findings[:QUEUES_SHOWN]
+        detailed_findings = findings if detail is DetailLevel.FULL else findings[:MAX_QUEUES_SHOWN]
         for finding in detailed_findings:
             fact = finding.seen.removeprefix(f"{finding.place}: ")
-            if detail < Detail.ALL_FACTS:
-                fact = _first_facts(fact)
-            yield ": ".join(filter(None, (short_place(finding), finding.what, f"{fact} [{name}]")))
-        if others := [short_place(finding) for finding in findings[len(detailed_findings) :]]:
-            yield f"Also affected: {listed(others, QUEUES_SHOWN)}"
+            if detail < DetailLevel.ALL_FACTS:
+                fact = _truncate_evidence(fact)
+            yield ": ".join(
+                filter(None, (format_short_location(finding), finding.what, f"{fact} [{name}]"))
+            )
+        if others := [
+            format_short_location(finding) for finding in findings[len(detailed_findings) :]
+        ]:
+            yield f"Also affected: {format_list(others, MAX_QUEUES_SHOWN)}"
 
 
-def _status(group: Group, detail: Detail) -> str:
+def _format_status(group: NoticeGroup, detail: DetailLevel) -> str:
     first = group[0]
     since, severity = first.finding.since or first.at, first.finding.severity.value
 
     def format_time(seconds: float) -> str:
-        if detail is Detail.FULL:
-            return shown_time(seconds)
+        if detail is DetailLevel.FULL:
+            return format_time_seconds(seconds)
         time = datetime.fromtimestamp(seconds, UTC)
         return f"{time:%H:%M} UTC" if first.at - seconds < 12 * 3600 else f"{time:%b %d, %H:%M} UTC"
 
-    max_duration = lasting(max(notice.at - (notice.finding.since or notice.at) for notice in group))
+    max_duration = format_duration(
+        max(notice.at - (notice.finding.since or notice.at) for notice in group)
+    )
     start_time, end_time = format_time(since), format_time(first.at)
     period = f"at {end_time}" if start_time == end_time else f"between {start_time} and {end_time}"
     status = {

@@ -23,7 +23,7 @@ PLUGINS = {
 }
 """Modules of `apprise.plugins`, and their classes."""
 
-_DISCORD_WEBHOOK = re.compile(
+_DISCORD_WEBHOOK_PATTERN = re.compile(
     r"https?://(?:(?:ptb|canary)\.)?discord(?:app)?\.com/api(?:/v\d+)?/webhooks/", re.IGNORECASE
 )
 """Matches the prefix of a Discord webhook URL, including URLs from the beta clients."""
@@ -31,7 +31,7 @@ _DISCORD_WEBHOOK = re.compile(
 
 def normalize_discord_url(url: str) -> str:
     """Return a Discord URL in the form that Apprise understands, and any other URL unchanged."""
-    if webhook := _DISCORD_WEBHOOK.match(url):
+    if webhook := _DISCORD_WEBHOOK_PATTERN.match(url):
         url = "https://discord.com/api/webhooks/" + url[webhook.end() :]
     elif not url.lower().startswith("discord://"):
         return url
@@ -39,7 +39,7 @@ def normalize_discord_url(url: str) -> str:
     return re.sub(r"(?<=[?&])thread_id=", "thread=", url)
 
 
-def common_service(url: str, asset: "AppriseAsset") -> "NotifyBase | None":
+def load_known_plugin(url: str, asset: "AppriseAsset") -> "NotifyBase | None":
     """Return the Apprise plugin for a URL; None if it is invalid or is not one of `PLUGINS`."""
     from apprise.exception import AppriseException
 

@@ -6,30 +6,30 @@ from pathlib import Path
 from msgspec import Struct
 
 from sturdis.errors import DataError, FormatError
-from sturdis.health.watch.alerting.tracking import Tracked
-from sturdis.health.watch.notices import Kind, Notice, is_problem
+from sturdis.health.watch.alerting.tracking import TrackedFinding
+from sturdis.health.watch.notices import Notice, NoticeKind, is_problem
 from sturdis.model import formats
 
-FILE = "silence.json"
+SILENCE_FILENAME = "silence.json"
 """Stored in the state directory, separately from `state.json` as another process writes it."""
 
 
 class _Silence(Struct):
     until: float
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
 
 
-def request(folder: Path, until: float) -> None:
+def request_silence(folder: Path, until: float) -> None:
     """Silence the watcher that uses this state directory until the given Unix time.
 
     Raises:
         DataError: `data.not_writable`.
     """
-    temporary = folder / f"{FILE}.new"
+    temporary = folder / f"{SILENCE_FILENAME}.new"
     try:
         temporary.write_bytes(formats.encode(_Silence(until)))
         temporary.chmod(0o644)  # the watcher may run as another user
-        temporary.replace(folder / FILE)
+        temporary.replace(folder / SILENCE_FILENAME)
     except OSError as error:
         raise DataError(
             "data.not_writable",
@@ -39,19 +39,19 @@ def request(folder: Path, until: float) -> None:
         ) from error
 
 
-def requested(folder: Path, now: float) -> float | None:
+def read_silence_end(folder: Path, now: float) -> float | None:
     """Return when the current silence ends; None if there is none or its file is unreadable."""
     try:
-        content = (folder / FILE).read_bytes()
-        formats.require_readable(FILE, content)
+        content = (folder / SILENCE_FILENAME).read_bytes()
+        formats.require_readable(SILENCE_FILENAME, content)
         until = formats.decode(content, _Silence).until
     except (OSError, ValueError, FormatError):
         return None
     return until if until > now else None
 
 
-def catch_up(
-    withheld: Sequence[Notice], findings: Mapping[str, Tracked], at: float
+def build_catch_up_notices(
+    withheld: Sequence[Notice], findings: Mapping[str, TrackedFinding], at: float
 ) -> list[Notice]:
     """Return the notices to send when a silence ends.
 
@@ -70,7 +70,7 @@ def catch_up(
             resolutions[key] = notice
     for key, tracked in findings.items():
         if tracked.notified_urgency and (key in is_new or is_problem(tracked.finding)):
-            kind: Kind = "problem" if key in is_new else "reminder"
+            kind: NoticeKind = "problem" if key in is_new else "reminder"
             kind = kind if is_problem(tracked.finding) else "risk"
             notices.append(Notice(kind, at, tracked.finding, incident=key))
             resolutions.pop(key, None)

@@ -7,37 +7,37 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.data.archive import layout, lease, losses
-from sturdis.data.archive.advice import Advice, list_losses
-from sturdis.data.archive.interface import Deletions, Loss
+from sturdis.data.archive.advice import BackupCommandBuilder, build_list_losses_command
+from sturdis.data.archive.interface import DeletionSearchResult, OpenLoss
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.stream.inventory import ArchivedChain
 from sturdis.data.archive.stream.loss import deletions
 from sturdis.errors import SturdisError
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.alerting import events
-from sturdis.health.watch.alerting.events import Event
+from sturdis.health.watch.alerting.events import DetectedEvent
 from sturdis.model import address
 from sturdis.model.bullmq.expectations import Expectations
-from sturdis.model.bullmq.queues import Queue, at_base
-from sturdis.model.commands import PLAIN
-from sturdis.text.units import counted
+from sturdis.model.bullmq.queues import Queue, queue_from_base
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.text.units import pluralize
 
-SEARCH_SECONDS = 10.0
+SEARCH_TIMEOUT_SECONDS = 10.0
 """Time limit of the search for the command that deleted jobs."""
 
 MAX_UNDO_COMMANDS = 3
 """Maximum number of undo commands that a message lists for one event."""
 
-ACCIDENTS_SECONDS = 7 * 86_400
+DELETION_LOOKBACK_SECONDS = 7 * 86_400
 """How far back the dashboard lists bulk deletions found in the backup."""
 
-START_ARCHIVER = (
+START_ARCHIVER_ADVICE = (
     "first start the backup process and let it catch up. It has stopped, so the backup may not "
     "have the newest jobs"
 )
 
 
-class Accident(Struct, frozen=True):
+class RestorableLoss(Struct, frozen=True):
     """A deletion or loss of jobs that can be restored from the archive."""
 
     at: float
@@ -56,8 +56,8 @@ class ArchiveView(Struct, frozen=True):
     """The ranges that can be restored, oldest first. Between them are gaps."""
     exports: Sequence[int] = ()
     """The times of the exports in Unix ms, oldest first, if the backup consists of exports."""
-    proof: layout.Proof | None = None
-    accidents: Sequence[Accident] = ()
+    proof: layout.RestoreTestResult | None = None
+    accidents: Sequence[RestorableLoss] = ()
     """Recent deletions and losses, newest first."""
     is_searched: bool = True
     """False if the search timed out, so that `accidents` may be incomplete."""
@@ -65,20 +65,24 @@ class ArchiveView(Struct, frozen=True):
     """Why the archive could not be read completely; empty if it was."""
 
 
-def view(advice: Advice, key_files: Sequence[str], at: float) -> ArchiveView:
+def summarize_backup(
+    advice: BackupCommandBuilder, key_files: Sequence[str], at: float
+) -> ArchiveView:
     """Summarise an archive. A failure to read it is returned in `error`, not raised."""
     archive = ArchiveView(advice.store, at)
     try:
         backup = open_backup(advice.store, key_files)
         status, ranges = backup.status(advice=advice), backup.ranges()
-        losses_by_position = {loss.point: _lost(loss) for loss in status.losses}
+        losses_by_position = {loss.point: _to_restorable_loss(loss) for loss in status.losses}
         archive = replace(archive, chains=ranges.chains, exports=ranges.exports, proof=status.proof)
         archive = replace(archive, accidents=[*losses_by_position.values()][::-1])
-        deleted = backup.deletions(int(1000 * (at - ACCIDENTS_SECONDS)), SEARCH_SECONDS)
+        deleted = backup.deletions(
+            int(1000 * (at - DELETION_LOOKBACK_SECONDS)), SEARCH_TIMEOUT_SECONDS
+        )
         for event in deleted.events:
-            restore_advice = f"restore the jobs, unless you already have:\n  {_undo(event, advice)}"
+            restore_advice = f"restore the jobs, unless you already have:\n  {_build_undo_command(event, advice)}"
             losses_by_position.setdefault(
-                event.position, Accident(event.time_ms / 1000, str(event), restore_advice)
+                event.position, RestorableLoss(event.time_ms / 1000, str(event), restore_advice)
             )
         newest_first = sorted(losses_by_position.values(), key=lambda loss: -loss.at)
         return replace(archive, accidents=newest_first, is_searched=deleted.is_complete)
@@ -86,33 +90,35 @@ def view(advice: Advice, key_files: Sequence[str], at: float) -> ArchiveView:
         return replace(archive, error=f"{error.what}: {error.why}")
 
 
-def _lost(loss: Loss) -> Accident:
-    return Accident(loss.time_ms / 1000, loss.description, loss.advice, loss.is_certain)
+def _to_restorable_loss(loss: OpenLoss) -> RestorableLoss:
+    return RestorableLoss(loss.time_ms / 1000, loss.description, loss.advice, loss.is_certain)
 
 
-def _undo(deletion: deletions.Event, advice: Advice) -> str:
-    queue = at_base(deletion.base, any_bytes=True)
+def _build_undo_command(deletion: deletions.DeletionEvent, advice: BackupCommandBuilder) -> str:
+    queue = queue_from_base(deletion.base, any_bytes=True)
     databases = () if deletion.db is None else (deletion.db,)
-    advice = replace(advice, target=address.covering(advice.target, databases))
-    return _restore(advice, [queue] if queue else [], deletion.position, "--only")
+    advice = replace(advice, target=address.widen_url_to_databases(advice.target, databases))
+    return _build_restore_command(advice, [queue] if queue else [], deletion.position, "--only")
 
 
-def _restore(advice: Advice, queues: Sequence[Queue], *point_args: str) -> str:
+def _build_restore_command(
+    advice: BackupCommandBuilder, queues: Sequence[Queue], *point_args: str
+) -> str:
     return losses.restore_command(
         advice.store, queues, (advice.target, *advice.options), point_args
     )
 
 
-def expected(advice: Advice, key_files: Sequence[str]) -> Expectations:
+def read_drain_rules(advice: BackupCommandBuilder, key_files: Sequence[str]) -> Expectations:
     """Return the backup process's rules for expected drains, or no rules on a read error."""
     with suppress(SturdisError):  # doctor reports that
-        return lease.expected(open_backup(advice.store, key_files).store)
+        return lease.read_queue_rules(open_backup(advice.store, key_files).store)
     return Expectations()
 
 
-def with_undo(
-    detected: Sequence[Event],
-    advice: Advice,
+def add_restore_advice(
+    detected: Sequence[DetectedEvent],
+    advice: BackupCommandBuilder,
     key_files: Sequence[str],
     findings: Sequence[Diagnosis],
 ) -> list[Diagnosis]:
@@ -124,52 +130,60 @@ def with_undo(
     since = min((item.finding.since or 0 for item in detected if item.lost), default=None)
     if since is None:
         return [item.finding for item in detected]
-    deleted = Deletions()
+    deleted = DeletionSearchResult()
     # Doctor already reports an unreadable archive. The advice then restores to the time of the
     # previous round.
     with suppress(SturdisError):
-        deleted = open_backup(advice.store, key_files).deletions(int(1000 * since), SEARCH_SECONDS)
+        deleted = open_backup(advice.store, key_files).deletions(
+            int(1000 * since), SEARCH_TIMEOUT_SECONDS
+        )
     result, last_loss = [], [event for event in detected if event.lost][-1]
     for event in detected:
         finding = event.finding
         if event.lost:
-            undo = [*_undo_lines(event, deleted, advice, finding.since or since)]
+            undo = [*_iter_restore_steps(event, deleted, advice, finding.since or since)]
             # after a restart, the replication backlog has nothing to catch up from
-            if is_stopped and finding.id != events.RESTARTED:
-                undo.insert(0, START_ARCHIVER)
-            if event is last_loss and (command := list_losses(advice)):  # once in a message
+            if is_stopped and finding.id != events.RESTARTED_ID:
+                undo.insert(0, START_ARCHIVER_ADVICE)
+            if event is last_loss and (
+                command := build_list_losses_command(advice)
+            ):  # once in a message
                 undo.append(f"or choose from all the data losses in the backup:\n  {command}")
             finding = replace(finding, do="\n".join((*undo, event.prevention)))
         result.append(finding)
     return result
 
 
-def _undo_lines(event: Event, deleted: Deletions, advice: Advice, since: float) -> Iterator[str]:
+def _iter_restore_steps(
+    event: DetectedEvent, deleted: DeletionSearchResult, advice: BackupCommandBuilder, since: float
+) -> Iterator[str]:
     """Yield a restore command for each deletion that may explain the loss, likeliest first."""
-    candidates = [deletion for deletion in deleted.events if _may_hit(deletion, event.lost)]
-    last_round = layout.shown_time(int(1000 * since))
-    whole_server = replace(advice, target=address.covering(advice.target))
-    if event.finding.id == events.RESTARTED:
+    candidates = [
+        deletion for deletion in deleted.events if _may_affect_queues(deletion, event.lost)
+    ]
+    last_round = layout.format_time_ms(int(1000 * since))
+    whole_server = replace(advice, target=address.widen_url_to_databases(advice.target))
+    if event.finding.id == events.RESTARTED_ID:
         point = deleted.range_end or last_round
-        yield f"restore the jobs:\n  {_restore(whole_server, (), point, '--only')}"
+        yield f"restore the jobs:\n  {_build_restore_command(whole_server, (), point, '--only')}"
     elif not candidates and event.finding.queue:
         # Not --only: the first deletion after that time may be a routine clean.
-        yield f"restore the jobs:\n  {_restore(advice, event.lost, last_round)}"
+        yield f"restore the jobs:\n  {_build_restore_command(advice, event.lost, last_round)}"
     elif not candidates:
-        yield f"restore the jobs:\n  {_restore(whole_server, (), last_round, '--only')}"
+        yield f"restore the jobs:\n  {_build_restore_command(whole_server, (), last_round, '--only')}"
     # List these last: most cleans delete finished jobs, and a FLUSHDB may be a cache's.
     candidates.sort(
         key=lambda deletion: (deletion.kind == "clean", deletion.kind == "flushdb", -deletion.jobs)
     )
     for deletion in candidates[:MAX_UNDO_COMMANDS]:
         has_count = deletion.jobs and deletion.is_counted
-        jobs = f" of {counted(deletion.jobs, 'job')}" if has_count else ""
-        yield f"undo the {deletion.kind}{jobs}:\n  {_undo(deletion, advice)}"
+        jobs = f" of {pluralize(deletion.jobs, 'job')}" if has_count else ""
+        yield f"undo the {deletion.kind}{jobs}:\n  {_build_undo_command(deletion, advice)}"
     if omitted_count := len(candidates[MAX_UNDO_COMMANDS:]):
-        listing = PLAIN.sturdis("archive", "log", advice.store, "--accidents")
-        yield f"list {counted(omitted_count, 'more deletion')}:\n  {listing}"
+        listing = DEFAULT_COMMANDS.sturdis("archive", "log", advice.store, "--accidents")
+        yield f"list {pluralize(omitted_count, 'more deletion')}:\n  {listing}"
 
 
-def _may_hit(deletion: deletions.Event, queues: Sequence[Queue]) -> bool:
+def _may_affect_queues(deletion: deletions.DeletionEvent, queues: Sequence[Queue]) -> bool:
     in_db = (queue for queue in queues if deletion.db is None or queue.db in (None, deletion.db))
     return any(deletion.base in (b"", queue.base_bytes) for queue in in_db)

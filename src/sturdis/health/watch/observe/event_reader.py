@@ -5,18 +5,18 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from sturdis.access.bullmq import events
-from sturdis.access.bullmq.follow import Follower
+from sturdis.access.bullmq.follow import EventFollower
 from sturdis.access.redis import budget, keyspace
-from sturdis.access.redis.client import Link, RefusedError, ask
+from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import AccessError, TargetError
-from sturdis.health.watch.stats.event_counts import Tally
+from sturdis.health.watch.stats.event_counts import QueueEventCounter
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.events import Event
-from sturdis.model.bullmq.queues import Queue, QueueSnapshot, unfinished
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot, count_unfinished
 from sturdis.model.bullmq.schedulers import Scheduler
 from sturdis.model.bullmq.text import to_bytes, to_text
-from sturdis.model.replies import array, strings
+from sturdis.model.replies import as_array, as_byte_strings
 
 if TYPE_CHECKING:
     from sturdis.model.address import Address
@@ -30,14 +30,14 @@ MAX_NAMES_READ = 100
 MAX_SCHEDULERS = 100
 """Maximum number of schedulers tracked per queue. Those due first are chosen."""
 
-MAX_JOBS = 10_000
+MAX_TRACKED_JOBS = 10_000
 """Maximum number of unfinished jobs per master that are tracked in memory: about 2 MB."""
 
-PAST_EVENTS, MIN_PAST_EVENTS, ALL_PAST_EVENTS = 1_000, 10, 10_000
+MAX_PAST_EVENTS, MIN_PAST_EVENTS, MAX_TOTAL_PAST_EVENTS = 1_000, 10, 10_000
 """Limits on past events read for new queues: per-queue maximum and minimum, and total."""
 
 
-class Feed:
+class EventFeed:
     """Follows the job events on one master, reusing the check's connection during a check.
 
     Args:
@@ -45,7 +45,7 @@ class Feed:
     """
 
     def __init__(self, *, is_node: bool) -> None:
-        self.tallies: dict[Queue, Tally] = {}
+        self.tallies: dict[Queue, QueueEventCounter] = {}
         self.clock_offset = 0.0
         """Seconds that the server's clock is ahead of ours."""
         self.address: Address | None = None
@@ -55,8 +55,8 @@ class Feed:
         self.seconds_to_overflow = float("inf")
         """Seconds until the busiest stream trims away unread events, at its latest rate."""
         self._limits: dict[Queue, int] = {}
-        self._streams, self._channels = Follower(by_slot=is_node), Follower()
-        self._link: Link | None = None
+        self._streams, self._channels = EventFollower(by_slot=is_node), EventFollower()
+        self._link: RedisConnection | None = None
         self._last_read = time.monotonic()
 
     @property
@@ -76,9 +76,9 @@ class Feed:
 
     def follow(
         self,
-        link: Link,
+        link: RedisConnection,
         snapshots: Sequence[QueueSnapshot],
-        tally_of: Callable[[Queue, float | None], Tally],
+        tally_of: Callable[[Queue, float | None], QueueEventCounter],
         known: Callable[[Queue], bool],
     ) -> None:
         """Follow these queues and no others, and read their schedulers.
@@ -98,18 +98,22 @@ class Feed:
             self._channels.forget(queue)
         self._limits = {snapshot.queue: snapshot.events_limit for snapshot in snapshots}
         new_queue_count = sum(not known(snapshot.queue) for snapshot in snapshots)
-        depth = min(PAST_EVENTS, max(MIN_PAST_EVENTS, ALL_PAST_EVENTS // max(1, new_queue_count)))
+        depth = min(
+            MAX_PAST_EVENTS, max(MIN_PAST_EVENTS, MAX_TOTAL_PAST_EVENTS // max(1, new_queue_count))
+        )
         for snapshot in snapshots:
             queue, is_new, past_events = snapshot.queue, not known(snapshot.queue), []
-            with keyspace.selected(link, queue.db):
+            with keyspace.using_database(link, queue.db):
                 if is_new and snapshot.events:
-                    past_events = (next(events.newest(link, [queue], depth)) or [])[::-1]
+                    past_events = (next(events.read_latest_events(link, [queue], depth)) or [])[
+                        ::-1
+                    ]
                 counter = tally_of(queue, past_events[0].time_ms / 1000 if past_events else None)
                 self.tallies[queue] = counter
                 # A working scheduler always has a pending job, so an empty queue needs no read.
-                if is_new or counter.record.schedules or unfinished(snapshot.counts):
+                if is_new or counter.record.schedules or count_unfinished(snapshot.counts):
                     self._read_schedulers(link, snapshot, counter)
-                counter.limited_seconds = _limited_seconds(link, snapshot)
+                counter.limited_seconds = _read_rate_limit_ttl(link, snapshot)
                 if past_events:
                     self._count_events(link, queue, past_events)
                     counter.record.cursor = past_events[-1].id
@@ -122,10 +126,14 @@ class Feed:
                 self._channels.forget(queue)
                 self._streams.follow(queue, counter.record.cursor)
 
-    def _read_schedulers(self, link: Link, snapshot: QueueSnapshot, counter: Tally) -> None:
+    def _read_schedulers(
+        self, link: RedisConnection, snapshot: QueueSnapshot, counter: QueueEventCounter
+    ) -> None:
         queue = snapshot.queue
-        (reply,) = ask(link, [("ZRANGE", queue.key("repeat"), 0, MAX_SCHEDULERS - 1, "WITHSCORES")])
-        items = strings(reply)
+        (reply,) = execute_pipeline(
+            link, [("ZRANGE", queue.key("repeat"), 0, MAX_SCHEDULERS - 1, "WITHSCORES")]
+        )
+        items = as_byte_strings(reply)
         scores = zip(items[::2], items[1::2], strict=True)
         due_ms = {
             member: int(float(score)) for member, score in scores if not score.endswith(b"inf")
@@ -133,11 +141,11 @@ class Feed:
         new_members = [
             member for member in due_ms if to_text(member) not in counter.record.schedules
         ]
-        keys = (queue.key(layout.SCHEDULED + member) for member in new_members)
-        hashes = ask(link, [("HMGET", key, *_SCHEDULER_FIELDS) for key in keys])
+        keys = (queue.key(layout.SCHEDULED_JOB_PREFIX + member) for member in new_members)
+        hashes = execute_pipeline(link, [("HMGET", key, *_SCHEDULER_FIELDS) for key in keys])
         schedulers = []
         for member, values in zip(new_members, hashes, strict=True):
-            pairs = zip(_SCHEDULER_FIELDS, array(values), strict=False)
+            pairs = zip(_SCHEDULER_FIELDS, as_array(values), strict=False)
             stored_fields = {name: value for name, value in pairs if isinstance(value, bytes)}
             schedulers.append(
                 Scheduler.from_hash(member, due_ms[member], stored_fields, snapshot.release)
@@ -146,7 +154,7 @@ class Feed:
             self.now, due_ms, schedulers, is_all=len(items) < 2 * MAX_SCHEDULERS
         )
 
-    def read(self, link: Link) -> None:
+    def read(self, link: RedisConnection) -> None:
         """Count all new events. If the server rejects the read, store the error in `refusal`.
 
         Raises:
@@ -168,7 +176,7 @@ class Feed:
                 return
             if self._link is None or self._link.address != self.address:
                 self._disconnect()
-                self._link = Link(self.address)
+                self._link = RedisConnection(self.address)
             if only_channels:
                 self._drain(self._link, self._channels)
             else:
@@ -182,7 +190,7 @@ class Feed:
             self._link.close()
         self._link = None
 
-    def _drain(self, link: Link, follower: Follower) -> Mapping[Queue, int]:
+    def _drain(self, link: RedisConnection, follower: EventFollower) -> Mapping[Queue, int]:
         """Count the new events of a follower, and return how many each queue had."""
         counts = dict.fromkeys(follower.queues, 0)
         masters, lagging_queues = Masters(link, one_node=True), set(counts)
@@ -209,12 +217,14 @@ class Feed:
         return counts
 
     def _count_events(
-        self, link: Link, queue: Queue, batch: Sequence[Event], clock_offset: float = 0.0
+        self, link: RedisConnection, queue: Queue, batch: Sequence[Event], clock_offset: float = 0.0
     ) -> None:
         counter, names = self.tallies[queue], {}
         if jobs := counter.find_unnamed_jobs(batch)[:MAX_NAMES_READ]:
             names = _read_field(link, queue, jobs, "name")
-        capacity = MAX_JOBS - sum(other.tracked_job_count for other in self.tallies.values())
+        capacity = MAX_TRACKED_JOBS - sum(
+            other.tracked_job_count for other in self.tallies.values()
+        )
         counter.count(batch, names, room=capacity, clock_offset=clock_offset)
         if in_backoff := counter.find_jobs_with_unread_errors():
             errors = _read_field(link, queue, [*map(to_bytes, in_backoff)], "failedReason")
@@ -223,14 +233,16 @@ class Feed:
             )
 
 
-def _read_field(link: Link, queue: Queue, jobs: Sequence[bytes], field: str) -> dict[bytes, bytes]:
+def _read_field(
+    link: RedisConnection, queue: Queue, jobs: Sequence[bytes], field: str
+) -> dict[bytes, bytes]:
     """Return a field of the jobs that have it, by ID."""
-    with keyspace.selected(link, queue.db):
+    with keyspace.using_database(link, queue.db):
         replies = budget.call_all(link, [("HGET", queue.key(job), field) for job in jobs])
     return {job: value for job, value in zip(jobs, replies, strict=True) if type(value) is bytes}
 
 
-def _limited_seconds(link: Link, snapshot: QueueSnapshot) -> float:
+def _read_rate_limit_ttl(link: RedisConnection, snapshot: QueueSnapshot) -> float:
     if not (snapshot.is_limited and snapshot.waiting):
         return 0.0
     milliseconds = link.call("PTTL", snapshot.queue.key("limiter"))

@@ -5,10 +5,10 @@ from collections.abc import Mapping, Sequence
 from msgspec import Struct
 
 from sturdis.health.doctor.facts import KeyCheck, QueueSamples
-from sturdis.health.watch.rounds import UNREACHABLE, Round
-from sturdis.model.bullmq.problems import FINDING_IDS, Problem
+from sturdis.health.watch.rounds import UNREACHABLE_FINDING_ID, CheckRound
+from sturdis.model.bullmq.problems import FINDING_IDS, QueueProblem
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 
 
 class Gauges(Struct, frozen=True):
@@ -23,16 +23,16 @@ class Gauges(Struct, frozen=True):
     """Whether doctor found a problem with the archive. It is meaningless without an archive."""
 
 
-def gauges_of(round_: Round) -> Gauges:
+def extract_gauges(round_: CheckRound) -> Gauges:
     """Return the gauges of a round. Ignored findings still count."""
     diagnoses = round_.diagnoses
     ids = {finding.id for finding in (*diagnoses.found, *diagnoses.accepted)}
     if not round_.masters:
-        return Gauges(is_up=False if UNREACHABLE in ids else None)
+        return Gauges(is_up=False if UNREACHABLE_FINDING_ID in ids else None)
     parents: dict[Queue, int] = {}
     schedulers: dict[Queue, int] = {}
     for master in round_.masters:
-        if isinstance(master.queues, Unseen):
+        if isinstance(master.queues, Unavailable):
             continue
         for samples in master.queues:
             if samples.after.counts.get("waiting-children") == 0:
@@ -40,8 +40,8 @@ def gauges_of(round_: Round) -> Gauges:
             if _is_on_time(round_, samples):
                 schedulers[samples.queue] = 0
         if isinstance(check := master.check, KeyCheck):
-            parents |= _cases(check, "flows.stuck")
-            schedulers |= _cases(check, "schedulers.dead")
+            parents |= _count_occurrences(check, "flows.stuck")
+            schedulers |= _count_occurrences(check, "schedulers.dead")
     unavailable_ids = {
         name for fact in (*diagnoses.unseen, *diagnoses.accepted_unseen) for name in fact.ids
     }
@@ -59,7 +59,7 @@ def gauges_of(round_: Round) -> Gauges:
     )
 
 
-def _is_on_time(round_: Round, queue: QueueSamples) -> bool:
+def _is_on_time(round_: CheckRound, queue: QueueSamples) -> bool:
     activity = round_.activity.get(queue.name)
     return activity is not None and all(
         scheduler.next_run is None or scheduler.next_run > round_.began
@@ -67,16 +67,16 @@ def _is_on_time(round_: Round, queue: QueueSamples) -> bool:
     )
 
 
-def _cases(check: KeyCheck, finding_id: str) -> dict[Queue, int]:
+def _count_occurrences(check: KeyCheck, finding_id: str) -> dict[Queue, int]:
     """Count a finding's occurrences per queue, with 0 for queues that passed the check."""
-    problems: dict[Queue, list[Problem]] = {queue: [] for queue in check.examined}
+    problems: dict[Queue, list[QueueProblem]] = {queue: [] for queue in check.examined}
     for problem in check.problems:
         if FINDING_IDS.get(problem.kind) == finding_id:
             problems.setdefault(problem.queue, []).append(problem)
-    return {queue: _distinct_count(queue_problems) for queue, queue_problems in problems.items()}
+    return {queue: _count_distinct(queue_problems) for queue, queue_problems in problems.items()}
 
 
-def _distinct_count(problems: Sequence[Problem]) -> int:
+def _count_distinct(problems: Sequence[QueueProblem]) -> int:
     """Return a lower bound on the distinct cases: one parent may be stuck in several ways."""
     example_names = {name for problem in problems for name in problem.examples}
     return max((len(example_names), *(problem.count for problem in problems)))

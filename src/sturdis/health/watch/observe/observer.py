@@ -11,22 +11,22 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access import system
-from sturdis.access.redis.client import Link, RefusedError
-from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.access.redis.client import RedisConnection, RefusedError
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.facts import ServerActivity
-from sturdis.health.doctor.observe.routine import Focus, Glance
+from sturdis.health.doctor.observe.routine import MasterSnapshot, SamplingScope
 from sturdis.health.verify.checks import CHECKS
 from sturdis.health.watch.alerting import rules, sampling, waiting
-from sturdis.health.watch.alerting.tracking import Tracked
-from sturdis.health.watch.observe.event_reader import Feed
-from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.stats.event_counts import Tally, without_ids
-from sturdis.health.watch.stats.record import Record
+from sturdis.health.watch.alerting.tracking import TrackedFinding
+from sturdis.health.watch.observe.event_reader import EventFeed
+from sturdis.health.watch.rounds import CheckRound
+from sturdis.health.watch.stats.event_counts import QueueEventCounter, normalize_job_name
+from sturdis.health.watch.stats.record import QueueStatsRecord
 from sturdis.model import formats, replies
 from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.commands import Commands
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 
 POLLS_PER_ROUND = 4
 """How often quiet event streams are polled between two rounds."""
@@ -34,25 +34,25 @@ POLLS_PER_ROUND = 4
 MIN_POLL_SECONDS = 0.1
 """The shortest interval between polls of busy streams. Bull's Pub/Sub is polled twice as often."""
 
-FORGOTTEN_SECONDS = 86_400
+ABSENT_QUEUE_TTL_SECONDS = 86_400
 """Time after which the history of a queue that no longer exists is dropped."""
 
 MAX_ABSENT_QUEUES = 200
 
-NEED_A_SURVEY = ids_with(Trait.NEEDS_ALL_QUEUES)
+FULL_SCAN_FINDING_IDS = get_ids_with_trait(FindingTrait.NEEDS_ALL_QUEUES)
 
-NEED_NO_SAMPLES = frozenset({"archive", *(check.id for check in CHECKS)})
+ALWAYS_CHECKED_IDS = frozenset({"archive", *(check.id for check in CHECKS)})
 """The findings that every check can detect, regardless of which queues it samples."""
 
 
-class Stored(Struct):
+class ActivityFile(Struct):
     """The content of `activity.json`."""
 
-    format: int = formats.FIRST
-    queues: dict[str, Record] = {}
+    format: int = formats.FIRST_VERSION
+    queues: dict[str, QueueStatsRecord] = {}
 
 
-class Observer(AbstractContextManager["Observer"]):
+class QueueObserver(AbstractContextManager["QueueObserver"]):
     """Keeps the history of each queue of a target.
 
     Args:
@@ -77,14 +77,17 @@ class Observer(AbstractContextManager["Observer"]):
     ) -> None:
         self._interval, self._expectations, self._warn = every, expectations, warn
         self._path, self._stays_connected = folder / "activity.json", stays_connected
-        self._counters = {name: Tally(record, every) for name, record in _load(self._path).items()}
-        self._feeds: dict[str, Feed] = {}
-        self._active_feeds: dict[str, Feed] = {}
+        self._counters = {
+            name: QueueEventCounter(record, every)
+            for name, record in _load_records(self._path).items()
+        }
+        self._feeds: dict[str, EventFeed] = {}
+        self._active_feeds: dict[str, EventFeed] = {}
         self._infos: dict[str, tuple[float, Mapping[str, str]]] = {}
         self._snapshots: Mapping[Queue, QueueSnapshot] = {}
         self._backoff: dict[Queue, sampling.SamplingBackoff] = defaultdict(sampling.SamplingBackoff)
-        self._open_findings: list[Tracked] = []
-        self._round, self._last_full_scan, self._started_at = 0, -sampling.TURN_ROUNDS, 0.0
+        self._open_findings: list[TrackedFinding] = []
+        self._round, self._last_full_scan, self._started_at = 0, -sampling.FULL_SAMPLE_INTERVAL, 0.0
         self._has_checked_names = False
         self._lock = threading.Lock()  # Redis Cluster masters are sampled concurrently
         for warning in expectations.check_unknown_keys():
@@ -94,7 +97,7 @@ class Observer(AbstractContextManager["Observer"]):
         for feed in self._feeds.values():
             feed.close()
 
-    def start_round(self, findings: Iterable[Tracked]) -> bool:
+    def start_round(self, findings: Iterable[TrackedFinding]) -> bool:
         """Start a round, and return whether it must sample every queue."""
         self._open_findings = [entry for entry in findings if entry.is_open]
         self._active_feeds, self._started_at = {}, time.time()
@@ -102,21 +105,21 @@ class Observer(AbstractContextManager["Observer"]):
         lacks_evidence = any(
             entry.finding.is_active_problem or not entry.notified_urgency
             for entry in self._open_findings
-            if entry.finding.id in NEED_A_SURVEY and not entry.finding.queue
+            if entry.finding.id in FULL_SCAN_FINDING_IDS and not entry.finding.queue
         )
-        if lacks_evidence or self._round - self._last_full_scan >= sampling.TURN_ROUNDS:
+        if lacks_evidence or self._round - self._last_full_scan >= sampling.FULL_SAMPLE_INTERVAL:
             self._last_full_scan = self._round
             return True
         return False
 
-    def focus(self, link: Link, glance: Glance) -> Focus:
+    def focus(self, link: RedisConnection, glance: MasterSnapshot) -> SamplingScope:
         """Read a master's new events, and return which queues this round should sample."""
         is_node = glance.info.get("cluster_enabled") == "1"
         node = str(link.address) if is_node else ""
         with self._lock:
-            feed = self._feeds.get(node) or self._feeds.setdefault(node, Feed(is_node=is_node))
+            feed = self._feeds.get(node) or self._feeds.setdefault(node, EventFeed(is_node=is_node))
             self._active_feeds[str(link.address)] = feed
-        if server_time := replies.number(glance.info, "server_time_usec"):
+        if server_time := replies.get_int_field(glance.info, "server_time_usec"):
             feed.clock_offset = server_time / 1e6 - glance.at
         feed.address = link.address if self._stays_connected else None
         try:
@@ -124,12 +127,12 @@ class Observer(AbstractContextManager["Observer"]):
         except RefusedError as error:
             feed.refusal = str(error)
         if feed.refusal:
-            return Focus({snapshot.queue for snapshot in glance.queues})
+            return SamplingScope({snapshot.queue for snapshot in glance.queues})
         previous_at, previous_info = self._infos.get(node, (glance.at, glance.info))
         self._infos[node] = glance.at, glance.info
         findings = (entry.finding for entry in self._open_findings)
         affected_queues = {
-            finding.place for finding in findings if finding.id not in NEED_NO_SAMPLES
+            finding.place for finding in findings if finding.id not in ALWAYS_CHECKED_IDS
         }
         clients = ServerActivity(0, glance.info, glance.info, clients=glance.clients)
         selected_queues = {
@@ -138,39 +141,43 @@ class Observer(AbstractContextManager["Observer"]):
             if self._needs_sampling(snapshot, feed, clients)
             or str(snapshot.queue) in affected_queues
         }
-        is_strained = sampling.is_strained(previous_info, glance.info, glance.at - previous_at)
-        return Focus(selected_queues, "" in affected_queues or is_strained)
+        is_strained = sampling.is_under_pressure(
+            previous_info, glance.info, glance.at - previous_at
+        )
+        return SamplingScope(selected_queues, "" in affected_queues or is_strained)
 
-    def _read_events(self, link: Link, feed: Feed, glance: Glance) -> None:
-        def get_counter(queue: Queue, first_event: float | None) -> Tally:
+    def _read_events(self, link: RedisConnection, feed: EventFeed, glance: MasterSnapshot) -> None:
+        def get_counter(queue: Queue, first_event: float | None) -> QueueEventCounter:
             if str(queue) not in self._counters:
-                record = Record.create(first_event or feed.now, feed.now)
-                self._counters[str(queue)] = Tally(record, self._interval)
+                record = QueueStatsRecord.create(first_event or feed.now, feed.now)
+                self._counters[str(queue)] = QueueEventCounter(record, self._interval)
             counter = self._counters[str(queue)]
             counter.start_round(self._started_at + feed.clock_offset)
             for name in self._expectations.for_queue(queue).runs_every.keys() - {ANY_NAME}:
-                runs = counter.record.names.get(without_ids(name))
+                runs = counter.record.names.get(normalize_job_name(name))
                 last = runs.last_completed if runs else None
-                counter.record.last_completed.setdefault(without_ids(name), last or 0)
+                counter.record.last_completed.setdefault(normalize_job_name(name), last or 0)
             return counter
 
         feed.follow(link, glance.queues, get_counter, lambda queue: str(queue) in self._counters)
         feed.read(link)
 
-    def _needs_sampling(self, snapshot: QueueSnapshot, feed: Feed, clients: ServerActivity) -> bool:
+    def _needs_sampling(
+        self, snapshot: QueueSnapshot, feed: EventFeed, clients: ServerActivity
+    ) -> bool:
         queue, now = snapshot.queue, feed.now
         counter, expected = feed.tallies[queue], self._expectations.for_queue(queue)
-        hints = [*sampling.hints(snapshot, self._snapshots.get(queue), counter, now)]
+        hints = [*sampling.iter_sampling_hints(snapshot, self._snapshots.get(queue), counter, now)]
         is_due = self._backoff[queue].is_due(hints, self._round)
         # If CLIENT LIST is refused, assume workers, or the queue would be sampled in every round.
-        has_workers = isinstance(clients.clients, Unseen) or any(
+        has_workers = isinstance(clients.clients, Unavailable) or any(
             map(waiting.has_started_up, clients.get_named_clients(queue))
         )
-        return is_due or sampling.is_troubled(
+        return is_due or sampling.should_always_sample(
             snapshot, counter, expected, now, has_workers=has_workers
         )
 
-    def catch_up(self, link: Link) -> None:
+    def catch_up(self, link: RedisConnection) -> None:
         """Read the events that a master has written while it was sampled."""
         feed = self._active_feeds.get(str(link.address))
         if feed and not feed.refusal:
@@ -193,19 +200,19 @@ class Observer(AbstractContextManager["Observer"]):
                 feed.poll_between_checks(only_channels=not is_due)
             last_read = now if is_due else last_read
 
-    def evaluate(self, round_: Round, commands: Commands) -> Round:
+    def evaluate(self, round_: CheckRound, commands: Commands) -> CheckRound:
         """Return the round with each queue's job statistics and history-based findings added."""
-        counters: dict[str, tuple[Tally, float]] = {}
+        counters: dict[str, tuple[QueueEventCounter, float]] = {}
         unavailable = [*round_.diagnoses.unseen]
         for feed in self._active_feeds.values():
             if feed.refusal:
                 unavailable.append(
-                    Unseen(f"the events of jobs: {feed.refusal}", ("queues.events",))
+                    Unavailable(f"the events of jobs: {feed.refusal}", ("queues.events",))
                 )
             counters |= {str(queue): (counter, feed.now) for queue, counter in feed.tallies.items()}
         notified = (entry.finding for entry in self._open_findings if entry.notified_urgency)
         round_ = replace(round_, diagnoses=replace(round_.diagnoses, unseen=tuple(unavailable)))
-        round_ = rules.judge_round(
+        round_ = rules.apply_alert_rules(
             round_,
             tallies=counters,
             notified=notified,
@@ -215,7 +222,7 @@ class Observer(AbstractContextManager["Observer"]):
         self._end_round(round_)
         return round_
 
-    def _end_round(self, round_: Round) -> None:
+    def _end_round(self, round_: CheckRound) -> None:
         self._snapshots = {samples.queue: samples.after for samples in round_.queues.values()}
         if not round_.has_all_queues:
             return self._save() if round_.masters else None
@@ -232,12 +239,14 @@ class Observer(AbstractContextManager["Observer"]):
         absent.sort(key=lambda name: -self._counters[name].record.last_round)
         for rank, name in enumerate(absent):
             age = round_.at - self._counters[name].record.last_round
-            if rank >= MAX_ABSENT_QUEUES or age > FORGOTTEN_SECONDS:
+            if rank >= MAX_ABSENT_QUEUES or age > ABSENT_QUEUE_TTL_SECONDS:
                 del self._counters[name]
         return self._save()
 
     def _save(self) -> None:
-        stored = Stored(queues={name: counter.record for name, counter in self._counters.items()})
+        stored = ActivityFile(
+            queues={name: counter.record for name, counter in self._counters.items()}
+        )
         temp_path = self._path.with_suffix(".new")
         try:
             temp_path.write_bytes(formats.encode(stored))
@@ -246,10 +255,10 @@ class Observer(AbstractContextManager["Observer"]):
             self._warn(f"{self._path} could not be written: {error.strerror or error}")
 
 
-def _load(path: Path) -> dict[str, Record]:
+def _load_records(path: Path) -> dict[str, QueueStatsRecord]:
     try:
         content = path.read_bytes()
         formats.require_readable(str(path), content)
-        return formats.decode(content, Stored).queues
+        return formats.decode(content, ActivityFile).queues
     except (OSError, ValueError):  # the history is learned again
         return {}

@@ -5,24 +5,24 @@ from datetime import UTC, datetime
 from itertools import pairwise
 from typing import NamedTuple
 
-from sturdis.health.watch.history import DAY, HOUR, STEPS, WEEK
-from sturdis.health.watch.page.scales import COUNT, Scale
+from sturdis.health.watch.history import DAY, HOUR, RESOLUTION_BY_SPAN, WEEK
+from sturdis.health.watch.page.scales import COUNT_SCALE, AxisScale
 from sturdis.text import pages
 
-WIDTH = 1000
+VIEWBOX_WIDTH = 1000
 """The width of the time axis in SVG units."""
 
-TICKS = {HOUR: 900, DAY: 6 * HOUR, WEEK: DAY}
+TICK_SECONDS_BY_SPAN = {HOUR: 900, DAY: 6 * HOUR, WEEK: DAY}
 """Seconds between the labels of each span."""
 
-LANE, BAR = 28, 5
+LANE_HEIGHT, BAR_HEIGHT = 28, 5
 """The height in pixels of a timeline lane including its name, and of its bar."""
 
 Points = Sequence[tuple[float, float | None]]
 """Pairs of time and value. Each value holds until the next; None means no data."""
 
 
-class Mark(NamedTuple):
+class TimelineMark(NamedTuple):
     """A finding, an event or a restorable range on the time axis."""
 
     kind: str
@@ -33,7 +33,7 @@ class Mark(NamedTuple):
     place: str = ""
 
 
-class Axis(NamedTuple):
+class TimeAxis(NamedTuple):
     """The time range that all charts of a page share."""
 
     now: float
@@ -43,29 +43,32 @@ class Axis(NamedTuple):
 
     def to_x(self, at: float) -> float:
         """Return the coordinate of a time."""
-        return min(max(round(WIDTH - WIDTH * (self.now - at) / self.span), 0), WIDTH)
+        return min(
+            max(round(VIEWBOX_WIDTH - VIEWBOX_WIDTH * (self.now - at) / self.span), 0),
+            VIEWBOX_WIDTH,
+        )
 
     @property
     def ticks(self) -> range:
         """The times that are labelled."""
-        step = TICKS[self.span]
+        step = TICK_SECONDS_BY_SPAN[self.span]
         return range(int((self.now - self.span) // step + 1) * step, int(self.now), step)
 
 
-def when(at: float) -> str:
+def format_datetime(at: float) -> str:
     """Format a Unix time as a date and time in UTC."""
     return f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M:%S}"
 
 
-def chart(
-    axis: Axis,
+def render_chart(
+    axis: TimeAxis,
     points: Points,
-    marks: Sequence[Mark],
+    marks: Sequence[TimelineMark],
     label: str,
     height: int,
     *,
     limit: Points = (),
-    scale: Scale = COUNT,
+    scale: AxisScale = COUNT_SCALE,
 ) -> str:
     """Return a chart with labeled axes, and with its gaps and marks shaded."""
     ticks = scale.compute_ticks(max((value or 0 for _at, value in (*points, *limit)), default=0))
@@ -75,36 +78,41 @@ def chart(
         # Rounding to half pixels keeps the SVG small.
         return height - 1 - round(2 * (height - 4) * value / top) / 2
 
-    steps = _steps(axis, points, y)
+    steps = _build_segments(axis, points, y)
     gaps = ((left, right) for left, right, value in steps if value is None)
     shapes = [
-        pages.band(kind="gap", left=left, right=right, top=0, height=height, title="no data")
+        pages.svg_band(kind="gap", left=left, right=right, top=0, height=height, title="no data")
         for left, right in gaps
     ]
-    shapes += pages.curve("limit", _steps(axis, limit, y))
-    shapes += pages.curve("value", steps, height)
-    shapes += _bands(axis, marks, kind="", top=0, height=height)
+    shapes += pages.svg_step_line("limit", _build_segments(axis, limit, y))
+    shapes += pages.svg_step_line("value", steps, height)
+    shapes += _render_bands(axis, marks, kind="", top=0, height=height)
     value_axis = "".join(
         f'<line class="grid" x2="100%" y1="{y(value):g}" y2="{y(value):g}"/>'
         f'<text x="-6" y="{y(value) + 4:g}" text-anchor="end">{caption}</text>'
         for value, caption in ticks.items()
     )
-    plot = _svg(label, height, value_axis + _stretched(axis, height, shapes))
-    return f'<div class="plot">{plot}{labels(axis)}</div>'
+    plot = _render_svg(label, height, value_axis + _render_plot_area(axis, height, shapes))
+    return f'<div class="plot">{plot}{render_time_labels(axis)}</div>'
 
 
-def _steps(axis: Axis, points: Points, y: Callable[[float], float]) -> list[pages.Step]:
+def _build_segments(
+    axis: TimeAxis, points: Points, y: Callable[[float], float]
+) -> list[pages.ChartStep]:
     """Convert points into horizontal segments, merging neighbours of equal height."""
     if not points:
         return []
-    last_end = points[-1][0] + STEPS[axis.span]
+    last_end = points[-1][0] + RESOLUTION_BY_SPAN[axis.span]
     if axis.now - last_end > 1.5 * axis.every:  # rounds are missing at the end
         points = [*points, (last_end, None)]
-    if points[0][0] - (axis.now - axis.span) > STEPS[axis.span] + 1.5 * axis.every:
+    if points[0][0] - (axis.now - axis.span) > RESOLUTION_BY_SPAN[axis.span] + 1.5 * axis.every:
         points = [(axis.now - axis.span, None), *points]  # a blank would be read as zero
-    steps: list[pages.Step] = []
+    steps: list[pages.ChartStep] = []
     # The newest point gets a minimum width, so that it stays visible.
-    edges = [*(min(axis.to_x(timestamp), WIDTH - 2) for timestamp, _value in points), WIDTH]
+    edges = [
+        *(min(axis.to_x(timestamp), VIEWBOX_WIDTH - 2) for timestamp, _value in points),
+        VIEWBOX_WIDTH,
+    ]
     for (_at, value), (left, right) in zip(points, pairwise(edges), strict=True):
         height = None if value is None else y(value)
         is_joined = steps and steps[-1][2] == height
@@ -112,53 +120,63 @@ def _steps(axis: Axis, points: Points, y: Callable[[float], float]) -> list[page
     return steps
 
 
-def timeline(axis: Axis, lanes: Mapping[str, Sequence[Mark]]) -> str:
+def render_timeline(axis: TimeAxis, lanes: Mapping[str, Sequence[TimelineMark]]) -> str:
     """Return a named lane for each kind of mark."""
     shapes, names = [], []
     for number, (name, marks) in enumerate(lanes.items(), 1):
-        top = number * LANE - BAR - 3
+        top = number * LANE_HEIGHT - BAR_HEIGHT - 3
         shapes.append(
-            pages.band(kind="track", left=0, right=WIDTH, top=top, height=BAR, title=name)
+            pages.svg_band(
+                kind="track", left=0, right=VIEWBOX_WIDTH, top=top, height=BAR_HEIGHT, title=name
+            )
         )
-        shapes += _bands(axis, marks, kind=" lane", top=top, height=BAR)
-        names.append(f'<text class="name" y="{top - 5}">{pages.text(name)}</text>')
-    height = LANE * len(lanes) + 4
-    return _svg("Incidents and events", height, _stretched(axis, height, shapes) + "".join(names))
+        shapes += _render_bands(axis, marks, kind=" lane", top=top, height=BAR_HEIGHT)
+        names.append(f'<text class="name" y="{top - 5}">{pages.escape_text(name)}</text>')
+    height = LANE_HEIGHT * len(lanes) + 4
+    return _render_svg(
+        "Incidents and events", height, _render_plot_area(axis, height, shapes) + "".join(names)
+    )
 
 
-def labels(axis: Axis) -> str:
+def render_time_labels(axis: TimeAxis) -> str:
     """Return the labels of the time axis."""
     time_format = "%a" if axis.span == WEEK else "%H:%M"
     texts = (
-        f'<text x="{100 * axis.to_x(timestamp) / WIDTH:g}%" y="13" '
+        f'<text x="{100 * axis.to_x(timestamp) / VIEWBOX_WIDTH:g}%" y="13" '
         f'text-anchor="middle">{datetime.fromtimestamp(timestamp, UTC):{time_format}}</text>'
         for timestamp in axis.ticks
-        if 0.05 * WIDTH < axis.to_x(timestamp) < 0.95 * WIDTH  # the others would be cut off
+        if 0.05 * VIEWBOX_WIDTH
+        < axis.to_x(timestamp)
+        < 0.95 * VIEWBOX_WIDTH  # the others would be cut off
     )
-    return _svg("Time in UTC", 18, "".join(texts))
+    return _render_svg("Time in UTC", 18, "".join(texts))
 
 
-def _bands(axis: Axis, marks: Sequence[Mark], kind: str, top: int, height: int) -> Iterable[str]:
+def _render_bands(
+    axis: TimeAxis, marks: Sequence[TimelineMark], kind: str, top: int, height: int
+) -> Iterable[str]:
     """Yield an SVG rectangle for each mark, but only one for marks that coincide."""
     by_position = {
-        (min(axis.to_x(mark.begin), WIDTH - 2), axis.to_x(mark.end), mark.kind): mark
+        (min(axis.to_x(mark.begin), VIEWBOX_WIDTH - 2), axis.to_x(mark.end), mark.kind): mark
         for mark in marks
     }
     for (left, right, _kind), mark in by_position.items():
-        times = " to ".join(dict.fromkeys((when(mark.begin), when(mark.end))))
+        times = " to ".join(dict.fromkeys((format_datetime(mark.begin), format_datetime(mark.end))))
         title = ": ".join(filter(None, (mark.place, mark.what, times)))
-        yield pages.band(
+        yield pages.svg_band(
             kind=mark.kind + kind, left=left, right=right, top=top, height=height, title=title
         )
 
 
-def _stretched(axis: Axis, height: int, shapes: Iterable[str]) -> str:
-    box = f'viewBox="0 0 {WIDTH} {height}" preserveAspectRatio="none"'
+def _render_plot_area(axis: TimeAxis, height: int, shapes: Iterable[str]) -> str:
+    box = f'viewBox="0 0 {VIEWBOX_WIDTH} {height}" preserveAspectRatio="none"'
     ticks = map(axis.to_x, axis.ticks)
     grid = (f'<line class="grid" x1="{x}" x2="{x}" y2="{height}"/>' for x in ticks)
-    base = f'<line class="axis" x2="{WIDTH}" y1="{height - 0.5}" y2="{height - 0.5}"/>'
+    base = f'<line class="axis" x2="{VIEWBOX_WIDTH}" y1="{height - 0.5}" y2="{height - 0.5}"/>'
     return "".join((f"<svg {box}>", *grid, base, *shapes, "</svg>"))
 
 
-def _svg(label: str, height: int, inner: str) -> str:
-    return f'<svg height="{height}" role="img" aria-label="{pages.text(label)}">{inner}</svg>'
+def _render_svg(label: str, height: int, inner: str) -> str:
+    return (
+        f'<svg height="{height}" role="img" aria-label="{pages.escape_text(label)}">{inner}</svg>'
+    )

@@ -8,21 +8,21 @@ from urllib.parse import urlencode
 from sturdis import __version__, former
 from sturdis.errors import OutputError
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.history import DAY, HOUR, WEEK, History
-from sturdis.health.watch.notices import Notice, urgency
+from sturdis.health.watch.history import DAY, HOUR, WEEK, HistoryDatabase
+from sturdis.health.watch.notices import Notice, get_urgency
 from sturdis.health.watch.page import findings, jobs, markup, queues, status
-from sturdis.health.watch.page.charts import Axis, when
-from sturdis.health.watch.page.markup import section
-from sturdis.health.watch.page.style import POLICY, SCRIPT, STYLE
-from sturdis.health.watch.page.trends import Trends, mark_of
-from sturdis.health.watch.run import EVERY, View
+from sturdis.health.watch.page.charts import TimeAxis, format_datetime
+from sturdis.health.watch.page.markup import render_section
+from sturdis.health.watch.page.style import SCRIPT, STATIC_PAGE_CSP, STYLE
+from sturdis.health.watch.page.trends import TrendCharts, build_mark
+from sturdis.health.watch.run import DEFAULT_INTERVAL_SECONDS, WatchView
 from sturdis.text import pages
-from sturdis.text.pages import text
-from sturdis.text.units import lasting, shortened
+from sturdis.text.pages import escape_text
+from sturdis.text.units import format_duration, truncate
 
 SPANS = {"hour": HOUR, "day": DAY, "week": WEEK}
 
-CHARTED = 20
+QUEUES_PER_PAGE = 20
 """Queues per page. The static HTML file lists further queues without charts."""
 
 MIN_REFRESH_SECONDS = 3
@@ -34,7 +34,7 @@ _FOOTER = (
 )
 
 
-class Choice(NamedTuple):
+class PageParams(NamedTuple):
     """The page's query parameters."""
 
     span: str = ""
@@ -45,7 +45,7 @@ class Choice(NamedTuple):
     skip: int = 0
 
     @classmethod
-    def parse(cls, query: Mapping[str, str]) -> "Choice":
+    def parse(cls, query: Mapping[str, str]) -> "PageParams":
         """Parse a query string's parameters. An invalid one keeps its default."""
         span, skip = query.get("span", ""), query.get("skip", "")[:9]
         queue, find = query.get("queue", ""), query.get("find", "").strip()
@@ -57,54 +57,58 @@ class Choice(NamedTuple):
             {key: value for key, value in self._asdict().items() if value}, errors="replace"
         )
         current = ' aria-current="true"' if is_current else ""
-        return f'<a href="?{text(query)}{fragment}"{current}>{text(label)}</a>'
+        return f'<a href="?{escape_text(query)}{fragment}"{current}>{escape_text(label)}</a>'
 
 
-def page(
-    view: View,
-    history: History | None,
+def render_dashboard(
+    view: WatchView,
+    history: HistoryDatabase | None,
     now: float,
-    choice: Choice | None = None,
+    choice: PageParams | None = None,
     *,
     concerns: Mapping[str, str] | None = None,
 ) -> str:
     """Return the dashboard's HTML.
 
     Without `choice` it is static: it has every queue, and no links or script. For `concerns`, see
-    `status.Assessment`.
+    `status.HealthSummary`.
     """
-    health = status.Assessment(view, now, concerns or {})
+    health = status.HealthSummary(view, now, concerns or {})
     try:
-        return _Page(view=view, health=health, history=history, now=now, choice=choice).render()
+        return _DashboardRenderer(
+            view=view, health=health, history=history, now=now, choice=choice
+        ).render()
     except OutputError as error:  # the findings matter most when the disk is full
-        return _Page(view=view, health=health, history=None, now=now, choice=choice).render(
-            f"{error.what}: {error.why}"
-        )
+        return _DashboardRenderer(
+            view=view, health=health, history=None, now=now, choice=choice
+        ).render(f"{error.what}: {error.why}")
 
 
-class _Page:
+class _DashboardRenderer:
     def __init__(
         self,
-        view: View,
-        health: status.Assessment,
-        history: History | None,
+        view: WatchView,
+        health: status.HealthSummary,
+        history: HistoryDatabase | None,
         now: float,
-        choice: Choice | None,
+        choice: PageParams | None,
     ) -> None:
         self._view = view
         self._health = health
         self._history = history
         self._params = choice
         self._queue = choice.queue if choice else ""
-        self._max_items = CHARTED if choice else None
+        self._max_items = QUEUES_PER_PAGE if choice else None
         span = SPANS.get(choice.span) if choice else None
         if span is None:
             memory_samples = history.get_memory_series(WEEK, now) if history else []
             span = DAY if memory_samples and memory_samples[0][0] < now - 2 * HOUR else HOUR
-        self._axis = Axis(now, span, view.every or EVERY)
+        self._axis = TimeAxis(now, span, view.every or DEFAULT_INTERVAL_SECONDS)
         self._events: list[Notice] = []
-        self._resolutions: deque[Notice] = deque(maxlen=CHARTED)
-        marks = [mark_of(finding, now) for finding in health.problems if self._should_show(finding)]
+        self._resolutions: deque[Notice] = deque(maxlen=QUEUES_PER_PAGE)
+        marks = [
+            build_mark(finding, now) for finding in health.problems if self._should_show(finding)
+        ]
         for notice in history.iter_notices(now - WEEK) if history else ():
             if notice.kind not in ("event", "resolved") or not self._should_show(notice.finding):
                 continue
@@ -113,8 +117,8 @@ class _Page:
             else:
                 self._resolutions.append(notice)
             if notice.at > now - span:
-                marks.append(mark_of(notice.finding, notice.at, is_event=notice.kind == "event"))
-        self._trends = Trends(view, self._axis, [mark for mark in marks if mark])
+                marks.append(build_mark(notice.finding, notice.at, is_event=notice.kind == "event"))
+        self._trends = TrendCharts(view, self._axis, [mark for mark in marks if mark])
 
     def _should_show(self, finding: Diagnosis) -> bool:
         return not self._queue or finding.place in ("", self._queue)
@@ -127,73 +131,88 @@ class _Page:
             (*self._render_header(overall, warnings), *self._render_sections(), _FOOTER)
         )
         if not self._params:
-            head = f'<meta http-equiv="Content-Security-Policy" content="{POLICY}"/>'
-            return pages.document(title, STYLE, ["<main>", content, "</main>"], head)
+            head = f'<meta http-equiv="Content-Security-Policy" content="{STATIC_PAGE_CSP}"/>'
+            return pages.render_page(title, STYLE, ["<main>", content, "</main>"], head)
         refresh = reload = MIN_REFRESH_SECONDS
         if view.at:
             refresh = min(max(round(view.every / 2), MIN_REFRESH_SECONDS), MAX_REFRESH_SECONDS)
             reload = 60  # a full reload closes the open rows, so it is less frequent
         head = f'<noscript><meta http-equiv="refresh" content="{reload}"/></noscript>'
         main = f'<main data-refresh="{refresh}" data-version="{__version__}">{content}</main>'
-        return pages.document(title, STYLE, [main, f"<script>{SCRIPT}</script>"], head)
+        return pages.render_page(title, STYLE, [main, f"<script>{SCRIPT}</script>"], head)
 
-    def _render_header(self, overall: status.Status, warnings: Sequence[str]) -> Iterator[str]:
+    def _render_header(
+        self, overall: status.DashboardStatus, warnings: Sequence[str]
+    ) -> Iterator[str]:
         view = self._view
         yield f'<header class="{overall.rank}"><div class="bar">'
         yield f'<h1 aria-live="polite">{overall.label}</h1>'
         if board := view.deployment.board:
-            yield f'<a href="{text(board)}">Open bull-board</a>'
+            yield f'<a href="{escape_text(board)}">Open bull-board</a>'
         subject = " · ".join(filter(None, (view.deployment.name, view.target)))
-        yield f'</div><p class="dim"><span>{text(subject)}</span> '
+        yield f'</div><p class="dim"><span>{escape_text(subject)}</span> '
         if view.at:
-            interval_text = f", every {lasting(view.every)}" if self._params else ""
-            yield f"<span>Checked {when(view.at)} UTC{interval_text}</span>"
+            interval_text = f", every {format_duration(view.every)}" if self._params else ""
+            yield f"<span>Checked {format_datetime(view.at)} UTC{interval_text}</span>"
         yield "</p>"
-        for warning in (*warnings, *status.delivery_warnings(view), *self._describe_recent_event()):
-            yield f'<p class="unknown">{text(warning)}</p>'
+        for warning in (
+            *warnings,
+            *status.iter_delivery_warnings(view),
+            *self._describe_recent_event(),
+        ):
+            yield f'<p class="unknown">{escape_text(warning)}</p>'
         yield "</header>"
 
     def _describe_recent_event(self) -> Iterator[str]:
         """Yield the last day's worst event, since a long queue table could hide a data loss."""
         now = self._axis.now
         if recent := [event for event in self._events if event.at > now - DAY]:
-            worst = max(recent, key=lambda event: (urgency(event.finding), event.at))
-            yield f"{lasting(now - worst.at)} ago: {worst.finding.what}. See the events below."
+            worst = max(recent, key=lambda event: (get_urgency(event.finding), event.at))
+            yield f"{format_duration(now - worst.at)} ago: {worst.finding.what}. See the events below."
 
     def _render_sections(self) -> Iterator[str]:
         view = self._view
         if self._queue:
             names = [self._queue]
             yield self._render_queue_summary()
-            yield section("problems", "", self._render_problems())
+            yield render_section("problems", "", self._render_problems())
         else:
             matching = self._find_matching_queues()
             skip = self._params.skip if self._params and self._params.skip < len(matching) else 0
             names = matching[skip:][: self._max_items]
-            yield section("totals", "", queues.totals(view))
-            yield section("problems", "", self._render_problems())
+            yield render_section("totals", "", queues.render_totals(view))
+            yield render_section("problems", "", self._render_problems())
             title = f"Queues ({len(view.queues):,})" if view.queues else "Queues"
             table = (
                 *self._render_queue_table(names),
                 *self._render_pagination(skip, len(matching)),
             )
-            yield section("queues", title, table, self._render_search_form())
-        events = findings.events(self._events, self._max_items)
-        yield section("events", "Events in the last week", events)
+            yield render_section("queues", title, table, self._render_search_form())
+        events = findings.render_events(self._events, self._max_items)
+        yield render_section("events", "Events in the last week", events)
         yield from self._render_minor_findings()
-        yield section(
-            "history", "History", self._render_charts(names[:CHARTED]), self._render_span_selector()
+        yield render_section(
+            "history",
+            "History",
+            self._render_charts(names[:QUEUES_PER_PAGE]),
+            self._render_span_selector(),
         )
-        yield section("ended", "Recently ended", findings.resolutions(self._resolutions))
+        yield render_section(
+            "ended", "Recently ended", findings.render_resolutions(self._resolutions)
+        )
         yield from self._render_job_tables()
         if view.archive:
-            yield section("backup", "Backup", findings.archive(view.archive, self._axis.now))
+            yield render_section(
+                "backup", "Backup", findings.render_backup(view.archive, self._axis.now)
+            )
 
     def _render_problems(self) -> Iterator[str]:
         visible = [problem for problem in self._health.problems if self._should_show(problem)]
         if self._queue:
-            return findings.cards(visible, self._health.note, self._max_items, is_open=True)
-        return findings.problems(visible, self._health.note, self._max_items)
+            return findings.render_finding_rows(
+                visible, self._health.note, self._max_items, is_open=True
+            )
+        return findings.render_problems(visible, self._health.note, self._max_items)
 
     def _render_minor_findings(self) -> Iterator[str]:
         for name, title, group in (
@@ -201,22 +220,24 @@ class _Page:
             ("unusual", "Unusual since the last digest", self._view.unusual),
         ):
             visible = filter(self._should_show, group)
-            rows = findings.cards(visible, self._health.note, self._max_items, scope=name)
-            yield section(name, title, findings.folded(name, list(rows)))
-        reasons = (f'<p class="dim">{text(reason)}</p>' for reason in self._view.unseen)
-        yield section("unchecked", "Could not be checked", reasons)
+            rows = findings.render_finding_rows(
+                visible, self._health.note, self._max_items, scope=name
+            )
+            yield render_section(name, title, findings.render_collapsed_list(name, list(rows)))
+        reasons = (f'<p class="dim">{escape_text(reason)}</p>' for reason in self._view.unseen)
+        yield render_section("unchecked", "Could not be checked", reasons)
 
     def _render_queue_summary(self) -> str:
         body = [*self._render_queue_table([self._queue])]
         if counts := self._view.counts.get(self._queue):
             states = " · ".join(f"{count:,}\xa0{state}" for state, count in counts.items())
             body.append(f"<p><small>Jobs by BullMQ state: {states}</small></p>")
-        back_link = (self._params or Choice())._replace(queue="").link("All queues")
-        return section("queues", shortened(self._queue), body, back_link)
+        back_link = (self._params or PageParams())._replace(queue="").link("All queues")
+        return render_section("queues", truncate(self._queue), body, back_link)
 
     def _render_queue_table(self, names: Sequence[str]) -> Iterator[str]:
         if names:
-            yield from queues.table(self._view, names, self._health, self._render_queue_link)
+            yield from queues.render_table(self._view, names, self._health, self._render_queue_link)
         elif self._params and self._params.find:
             yield '<p class="dim">No queue matches your search.</p>'
         else:
@@ -233,7 +254,7 @@ class _Page:
 
     def _sort_key(self, name: str) -> tuple[int, int, float, str]:
         """Sort queues by their worst finding, then the busiest first."""
-        worst = max(map(urgency, self._health.by_queue.get(name, ())), default=0)
+        worst = max(map(get_urgency, self._health.by_queue.get(name, ())), default=0)
         stats = self._view.queues.get(name)
         return (
             -worst,
@@ -243,12 +264,12 @@ class _Page:
         )
 
     def _render_pagination(self, skip: int, total: int) -> Iterator[str]:
-        if not self._params or total <= CHARTED:
+        if not self._params or total <= QUEUES_PER_PAGE:
             return
-        end = min(skip + CHARTED, total)
+        end = min(skip + QUEUES_PER_PAGE, total)
         yield f'<div class="bar"><span class="dim">{skip + 1:,} to {end:,} of {total:,}</span><nav>'
         if skip:
-            yield self._params._replace(skip=max(0, skip - CHARTED)).link("Previous")
+            yield self._params._replace(skip=max(0, skip - QUEUES_PER_PAGE)).link("Previous")
         if end < total:
             yield self._params._replace(skip=end).link("Next")
         yield "</nav></div>"
@@ -260,9 +281,9 @@ class _Page:
         if not self._history:
             return
         for name in names:
-            summary = f'<b class="title">{text(name)}</b>'
+            summary = f'<b class="title">{escape_text(name)}</b>'
             charts = self._trends.queue(self._history, name)
-            yield markup.expandable(
+            yield markup.render_expandable(
                 f"charts {name}", "queue", summary, charts, is_open=name == names[0]
             )
 
@@ -273,18 +294,20 @@ class _Page:
             activity = {name: counts for name, counts in activity.items() if name == self._queue}
             max_rows = None
         since = min((counts.since for counts in activity.values()), default=0)
-        period = f"<small>counted since {when(since)}</small>" if since else ""
-        if table := jobs.names(activity, self._render_queue_link, max_rows):
-            yield section("jobs", "Jobs by name", table, period)
+        period = f"<small>counted since {format_datetime(since)}</small>" if since else ""
+        if table := jobs.render_job_names(activity, self._render_queue_link, max_rows):
+            yield render_section("jobs", "Jobs by name", table, period)
         # Measure lateness at the time of the last check, since there is no newer data.
-        if table := jobs.schedulers(
+        if table := jobs.render_schedulers(
             activity, self._render_queue_link, max_rows, self._view.at or self._axis.now
         ):
-            yield section("schedulers", "Schedulers", table)
+            yield render_section("schedulers", "Schedulers", table)
 
     def _render_queue_link(self, queue: str) -> str:
         choice = self._params
-        return Choice(choice.span, queue).link(shortened(queue)) if choice else text(queue)
+        return (
+            PageParams(choice.span, queue).link(truncate(queue)) if choice else escape_text(queue)
+        )
 
     def _render_span_selector(self) -> str:
         if not (choice := self._params):
@@ -301,10 +324,12 @@ class _Page:
         return f"<nav>{''.join(links)}</nav>"
 
     def _render_search_form(self) -> str:
-        if not (choice := self._params) or not (len(self._view.queues) > CHARTED or choice.find):
+        if not (choice := self._params) or not (
+            len(self._view.queues) > QUEUES_PER_PAGE or choice.find
+        ):
             return ""
         return (
             f'<form><input type="hidden" name="span" value="{choice.span}"/><input type="search" '
-            f'name="find" value="{text(choice.find)}" placeholder="Find a queue" '
+            f'name="find" value="{escape_text(choice.find)}" placeholder="Find a queue" '
             'aria-label="Find a queue"/></form>'
         )

@@ -10,7 +10,7 @@ from sturdis.health.watch.history import DAY, HOUR
 MAX_INTERVALS = 3
 
 
-class Scale(NamedTuple):
+class AxisScale(NamedTuple):
     """The units in which an axis can be labeled."""
 
     units: Sequence[tuple[int, str]]
@@ -31,7 +31,7 @@ class Scale(NamedTuple):
         return labels
 
 
-COUNT = Scale(((1, ""), (10**3, "k"), (10**6, "M")))
-RATE = Scale(COUNT.units, min_exponent=-2)
-SECONDS = Scale(((1, "s"), (60, "m"), (HOUR, "h"), (DAY, "d")))
-BYTES = Scale(((1, " B"), (2**10, " KiB"), (2**20, " MiB"), (2**30, " GiB")))
+COUNT_SCALE = AxisScale(((1, ""), (10**3, "k"), (10**6, "M")))
+RATE_SCALE = AxisScale(COUNT_SCALE.units, min_exponent=-2)
+DURATION_SCALE = AxisScale(((1, "s"), (60, "m"), (HOUR, "h"), (DAY, "d")))
+BYTES_SCALE = AxisScale(((1, " B"), (2**10, " KiB"), (2**20, " MiB"), (2**30, " GiB")))

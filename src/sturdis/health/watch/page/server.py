@@ -18,20 +18,20 @@ from sturdis.access.metrics.http import MetricsServer, Response, is_local
 from sturdis.errors import UsageError
 from sturdis.health.watch.page import content, metrics
 from sturdis.health.watch.page.status import is_stale
-from sturdis.health.watch.page.style import LIVE_POLICY
+from sturdis.health.watch.page.style import LIVE_PAGE_CSP
 from sturdis.health.watch.run import Watcher
 
-PASSWORD_VARIABLE = "STURDIS_WATCH_PASSWORD"  # noqa: S105  a name
+PASSWORD_ENV_VAR = "STURDIS_WATCH_PASSWORD"  # noqa: S105  a name
 
 PAGE_HEADERS = {
     "Content-Type": "text/html; charset=utf-8",
-    "Content-Security-Policy": f"{LIVE_POLICY}; frame-ancestors 'none'",
+    "Content-Security-Policy": f"{LIVE_PAGE_CSP}; frame-ancestors 'none'",
     "Cache-Control": "no-store",
     "Referrer-Policy": "no-referrer",
 }
 
 
-class Page(AbstractContextManager["Page"]):
+class DashboardServer(AbstractContextManager["DashboardServer"]):
     """The page's HTTP server. It binds when constructed, and serves inside the `with` block.
 
     Args:
@@ -75,12 +75,12 @@ def _listen(host: str, port: int, *, has_password: bool) -> socket.socket:
             do=f"use --listen 127.0.0.1:{port}",
         ) from error
     except OSError as error:
-        raise ports.refusal(port, error, option="--listen", address=host) from error
+        raise ports.bind_error(port, error, option="--listen", address=host) from error
     raise UsageError(
         "usage",
         f"the dashboard needs a password to listen on {host}",
         why="without a password, anyone on the network could read it",
-        do=f"set {PASSWORD_VARIABLE}, or use --listen 127.0.0.1:{port}",
+        do=f"set {PASSWORD_ENV_VAR}, or use --listen 127.0.0.1:{port}",
     )
 
 
@@ -89,7 +89,7 @@ class _Server(MetricsServer):
     open_paths = ("/healthz",)
 
     def __init__(self, listener: socket.socket, watcher: Watcher, password: str | None) -> None:
-        super().__init__(listener, lambda: metrics.samples(watcher.view, watcher.history))
+        super().__init__(listener, lambda: metrics.collect_samples(watcher.view, watcher.history))
         self._watcher, self._password = watcher, password
         # Render all responses on one thread, since every thread holds on to the memory it has used.
         self._renderer = ThreadPoolExecutor(1)
@@ -104,7 +104,7 @@ class _Server(MetricsServer):
             challenge = {"WWW-Authenticate": 'Basic realm="Sturdis", charset="UTF-8"'}
             return Response(HTTPStatus.UNAUTHORIZED, b"password required\n", challenge)
         if not self._password and not is_local(headers.get("Host", "")):
-            why = f"use 127.0.0.1, or set {PASSWORD_VARIABLE} to allow other host names\n"
+            why = f"use 127.0.0.1, or set {PASSWORD_ENV_VAR} to allow other host names\n"
             return Response(HTTPStatus.MISDIRECTED_REQUEST, why.encode())
         return None
 
@@ -117,8 +117,10 @@ class _Server(MetricsServer):
 
     def _render(self, path: str, query: str) -> Response:
         if path == "/":
-            params = content.Choice.parse(dict(parse_qsl(query)))
-            page = content.page(self._watcher.view, self._watcher.history, time.time(), params)
+            params = content.PageParams.parse(dict(parse_qsl(query)))
+            page = content.render_dashboard(
+                self._watcher.view, self._watcher.history, time.time(), params
+            )
             return Response(HTTPStatus.OK, page.encode(), PAGE_HEADERS)
         return super().respond(path, query)
 

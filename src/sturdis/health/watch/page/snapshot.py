@@ -6,19 +6,19 @@ from contextlib import suppress
 
 from sturdis.errors import SturdisError
 from sturdis.health.doctor.diagnosis import Diagnoses
-from sturdis.health.doctor.observe.routine import Routine
-from sturdis.health.watch.alerting.events import Baseline
-from sturdis.health.watch.history import History, figures_of, memory_of
+from sturdis.health.doctor.observe.routine import DoctorSession
+from sturdis.health.watch.alerting.events import CounterBaseline
+from sturdis.health.watch.history import HistoryDatabase, compute_queue_metrics, get_memory_reading
 from sturdis.health.watch.observe import backup
 from sturdis.health.watch.page import content
-from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.run import EVERY, View, pinned
-from sturdis.health.watch.state import default_folder
+from sturdis.health.watch.rounds import CheckRound
+from sturdis.health.watch.run import DEFAULT_INTERVAL_SECONDS, WatchView, resolve_watch_target
+from sturdis.health.watch.state import default_state_dir
 from sturdis.model.spec import Spec
 from sturdis.model.target import ClusterRequest, TargetRequest
 
 
-def examined(
+def build_html_report(
     examine: Callable[..., Diagnoses],
     request: TargetRequest | ClusterRequest | None,
     spec: Spec | None,
@@ -34,30 +34,32 @@ def examined(
         spec: As for `doctor`.
         store: As for `doctor`.
     """
-    started_at, routine = time.time(), Routine(repeats=False)
+    started_at, routine = time.time(), DoctorSession(repeats=False)
     with routine.collect_samples() as masters:
         diagnoses = examine(routine=routine)
-    round_ = Round(started_at, time.time(), diagnoses, masters)
+    round_ = CheckRound(started_at, time.time(), diagnoses, masters)
     archive, history = None, None
     with suppress(SturdisError, OSError):  # the findings are useful on their own
-        if target := pinned(request, spec) if request else None:
+        if target := resolve_watch_target(request, spec) if request else None:
             if store := store or target.archive:
-                archive = backup.view(target.build_advice(store), target.key_files, round_.at)
-            path = default_folder(target.name) / "history.db"
-            history = History(path, EVERY) if path.is_file() else None
-    view = View(
+                archive = backup.summarize_backup(
+                    target.build_advice(store), target.key_files, round_.at
+                )
+            path = default_state_dir(target.name) / "history.db"
+            history = HistoryDatabase(path, DEFAULT_INTERVAL_SECONDS) if path.is_file() else None
+    view = WatchView(
         diagnoses.target,
-        EVERY,
+        DEFAULT_INTERVAL_SECONDS,
         round_.at,
         findings=diagnoses.found,
         unseen=[unavailable.reason for unavailable in diagnoses.unseen],
-        queues=figures_of(round_, Baseline()),
+        queues=compute_queue_metrics(round_, CounterBaseline()),
         counts={name: queue.after.counts for name, queue in round_.queues.items()},
-        memory=memory_of(round_),
+        memory=get_memory_reading(round_),
         archive=archive,
         snapshots=[queue.after for queue in round_.queues.values()],
         coverage=diagnoses.coverage,
     )
     concerns = {concern.place: concern.status for concern in diagnoses.concerns if concern.place}
     concerns |= dict.fromkeys(diagnoses.doubtful, "may be stuck")
-    return diagnoses, content.page(view, history, round_.at, concerns=concerns)
+    return diagnoses, content.render_dashboard(view, history, round_.at, concerns=concerns)

@@ -6,25 +6,28 @@ A status is green only if a recent check observed that nothing is wrong.
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.notices import is_problem, key_of, urgency
-from sturdis.health.watch.page.charts import when
-from sturdis.health.watch.run import View
-from sturdis.text.units import counted, lasting
+from sturdis.health.watch.notices import get_finding_key, get_urgency, is_problem
+from sturdis.health.watch.page.charts import format_datetime
+from sturdis.health.watch.run import WatchView
+from sturdis.text.units import format_duration, pluralize
 
-LATE_SECONDS = 120
+STALE_GRACE_SECONDS = 120
 """The data is stale when the last check is older than two intervals plus this grace period."""
 
-UNCONFIRMED = "not confirmed by the last check"
-UNALERTED = "no open alert"
+UNCONFIRMED_NOTE = "not confirmed by the last check"
+NO_ALERT_NOTE = "no open alert"
 
-_STOPS_WRITES = ids_with(Trait.STOPS_WRITES)
+_WRITE_BLOCKING_IDS = get_ids_with_trait(FindingTrait.STOPS_WRITES)
 
-_WORDS = {
-    **dict.fromkeys(ids_with(Trait.HOLDS_JOBS) | ids_with(Trait.NO_FETCH), "stuck"),
-    **dict.fromkeys(ids_with(Trait.FAILS_JOBS), "failing"),
-    **dict.fromkeys(ids_with(Trait.LOST_JOBS), "data loss"),
+_STATUS_LABELS = {
+    **dict.fromkeys(
+        get_ids_with_trait(FindingTrait.HOLDS_JOBS) | get_ids_with_trait(FindingTrait.NO_FETCH),
+        "stuck",
+    ),
+    **dict.fromkeys(get_ids_with_trait(FindingTrait.FAILS_JOBS), "failing"),
+    **dict.fromkeys(get_ids_with_trait(FindingTrait.LOST_JOBS), "data loss"),
     "deduplication.stale": "adds ignored",
     "flows.stuck": "stuck flows",
     "jobs.delayed_pileup": "piling up",
@@ -53,7 +56,7 @@ _WORDS = {
 """The status label for each finding ID. Specific IDs override the label for their trait."""
 
 
-class Status(NamedTuple):
+class DashboardStatus(NamedTuple):
     """The status of the deployment, or of one queue."""
 
     rank: str
@@ -62,22 +65,22 @@ class Status(NamedTuple):
     note: str = ""
 
 
-def is_stale(view: View, now: float) -> bool:
+def is_stale(view: WatchView, now: float) -> bool:
     """Return whether the checks have stopped."""
-    return view.at is not None and now - view.at > 2 * view.every + LATE_SECONDS
+    return view.at is not None and now - view.at > 2 * view.every + STALE_GRACE_SECONDS
 
 
-def delivery_warnings(view: View) -> Iterator[str]:
+def iter_delivery_warnings(view: WatchView) -> Iterator[str]:
     """Yield the reasons why an alert might not reach anyone."""
     if view.silenced_until:
-        yield f"Alerts are silenced until {when(view.silenced_until)} UTC."
+        yield f"Alerts are silenced until {format_datetime(view.silenced_until)} UTC."
     if not view.is_delivered:
         yield "An alert could not be delivered. See the watcher's log."
     if view.is_heartbeat_lost:
         yield "The last heartbeat failed. See the watcher's log."
 
 
-class Assessment:
+class HealthSummary:
     """The findings of a view, sorted for display.
 
     Args:
@@ -86,16 +89,18 @@ class Assessment:
         concerns: Status words for queues that have no finding, but are not known to be healthy.
     """
 
-    def __init__(self, view: View, now: float, concerns: Mapping[str, str]) -> None:
+    def __init__(self, view: WatchView, now: float, concerns: Mapping[str, str]) -> None:
         self._view = view
         self._now = now
         self._concerns = concerns
         self._paused = {str(queue.queue) for queue in view.snapshots if queue.is_paused}
-        alerted = {key_of(finding) for finding in view.findings if is_problem(finding)}
-        unalerted = [finding for finding in view.unalerted if key_of(finding) not in alerted]
+        alerted = {get_finding_key(finding) for finding in view.findings if is_problem(finding)}
+        unalerted = [
+            finding for finding in view.unalerted if get_finding_key(finding) not in alerted
+        ]
         self._unalerted = frozenset(unalerted)
         self.problems = [*filter(is_problem, view.findings), *unalerted]
-        self.problems.sort(key=lambda finding: (finding in view.unconfirmed, -urgency(finding)))
+        self.problems.sort(key=lambda finding: (finding in view.unconfirmed, -get_urgency(finding)))
         self.warnings = [finding for finding in view.findings if not is_problem(finding)]
         self.by_queue: dict[str, list[Diagnosis]] = {}
         for finding in (*self.problems, *self.warnings):
@@ -103,51 +108,59 @@ class Assessment:
                 self.by_queue.setdefault(finding.place, []).append(finding)
         # One master of a Redis Cluster blocks only its own queues.
         self._refuses_writes = any(
-            problem.id in _STOPS_WRITES and not problem.node and problem not in view.unconfirmed
+            problem.id in _WRITE_BLOCKING_IDS
+            and not problem.node
+            and problem not in view.unconfirmed
             for problem in self.problems
         )
 
     def note(self, finding: Diagnosis) -> str:
         """Return how long a finding has lasted, or why it is not a confirmed alert."""
         if finding in self._unalerted:
-            return UNALERTED
+            return NO_ALERT_NOTE
         if finding in self._view.unconfirmed:
-            return UNCONFIRMED
-        return f"for {lasting(self._now - finding.since)}" if finding.since else ""
+            return UNCONFIRMED_NOTE
+        return f"for {format_duration(self._now - finding.since)}" if finding.since else ""
 
-    def get_overall_status(self) -> Status:
+    def get_overall_status(self) -> DashboardStatus:
         """Return the status line."""
         view = self._view
         if view.at is None:
-            return Status("minor", "Running the first check")
+            return DashboardStatus("minor", "Running the first check")
         if is_stale(view, self._now):
-            age = lasting(self._now - view.at)
-            return Status("serious stale", f"Status unknown: no check has finished for {age}")
+            age = format_duration(self._now - view.at)
+            return DashboardStatus(
+                "serious stale", f"Status unknown: no check has finished for {age}"
+            )
         if self.problems:
-            return Status(
-                max(self.problems, key=urgency).severity.value, self._format_problem_count()
+            return DashboardStatus(
+                max(self.problems, key=get_urgency).severity.value, self._format_problem_count()
             )
         if view.unseen:
-            return Status("minor", "No problems found, but not everything could be checked")
-        if any(delivery_warnings(view)):
-            return Status("minor", "No problems, but alerts may not reach you")
+            return DashboardStatus(
+                "minor", "No problems found, but not everything could be checked"
+            )
+        if any(iter_delivery_warnings(view)):
+            return DashboardStatus("minor", "No problems, but alerts may not reach you")
         if self._concerns:
-            return Status("minor", f"{counted(len(self._concerns), 'queue')} may need attention")
+            return DashboardStatus(
+                "minor", f"{pluralize(len(self._concerns), 'queue')} may need attention"
+            )
         if self.warnings:
-            warnings = counted(len(self.warnings), "configuration warning")
-            return Status("minor", f"No problems, but {warnings}")
-        return Status("well", "No problems")
+            warnings = pluralize(len(self.warnings), "configuration warning")
+            return DashboardStatus("minor", f"No problems, but {warnings}")
+        return DashboardStatus("well", "No problems")
 
     def _format_problem_count(self) -> str:
         unconfirmed = sum(problem in self._view.unconfirmed for problem in self.problems)
         confirmed = len(self.problems) - unconfirmed
         if not confirmed:
-            return f"{counted(unconfirmed, 'problem')}, {UNCONFIRMED}"
+            return f"{pluralize(unconfirmed, 'problem')}, {UNCONFIRMED_NOTE}"
         if unconfirmed:
-            return f"{counted(confirmed, 'problem')}, and {unconfirmed:,} {UNCONFIRMED}"
-        return counted(confirmed, "problem")
+            return f"{pluralize(confirmed, 'problem')}, and {unconfirmed:,} {UNCONFIRMED_NOTE}"
+        return pluralize(confirmed, "problem")
 
-    def get_queue_status(self, name: str) -> Status:
+    def get_queue_status(self, name: str) -> DashboardStatus:
         """Return the status of a queue."""
         findings = self.by_queue.get(name, [])
         problems = [
@@ -157,26 +170,26 @@ class Assessment:
             return self._get_problem_status(problems[0], others=len(problems) - 1)
         stats = self._view.queues.get(name)
         if stats is None or is_stale(self._view, self._now):
-            return Status("minor", "unknown")
+            return DashboardStatus("minor", "unknown")
         if self._refuses_writes:
-            return Status("serious", "blocked")
+            return DashboardStatus("serious", "blocked")
         # These states may be intended, so they are neither a problem nor "ok".
         if name in self._concerns:
-            return Status("minor", self._concerns[name])
+            return DashboardStatus("minor", self._concerns[name])
         if name in self._paused:
-            return Status("minor", "paused")
+            return DashboardStatus("minor", "paused")
         if stats.waiting and stats.workers == 0:
-            return Status("minor", "no workers")
+            return DashboardStatus("minor", "no workers")
         if findings:
-            return Status("minor", "warning")
-        return Status("well", "ok")
+            return DashboardStatus("minor", "warning")
+        return DashboardStatus("well", "ok")
 
-    def _get_problem_status(self, problem: Diagnosis, others: int) -> Status:
-        label = _WORDS.get(problem.id, "problem")
+    def _get_problem_status(self, problem: Diagnosis, others: int) -> DashboardStatus:
+        label = _STATUS_LABELS.get(problem.id, "problem")
         if others:
             label += f" +{others}"
         if problem in self._view.unconfirmed:
-            return Status("minor", label, "not confirmed")
-        return Status(
-            problem.severity.value, label, UNALERTED if problem in self._unalerted else ""
+            return DashboardStatus("minor", label, "not confirmed")
+        return DashboardStatus(
+            problem.severity.value, label, NO_ALERT_NOTE if problem in self._unalerted else ""
         )

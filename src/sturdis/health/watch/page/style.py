@@ -7,7 +7,7 @@ from importlib import resources
 from sturdis.text import pages
 
 
-def _read(name: str) -> str:
+def _read_resource(name: str) -> str:
     return resources.files(__package__).joinpath(name).read_text(encoding="utf-8")
 
 
@@ -16,12 +16,14 @@ def _hash_source(code: str) -> str:
     return f"'sha256-{base64.b64encode(digest).decode()}'"
 
 
-STYLE = pages.STYLE + _read("dashboard.css")
+STYLE = pages.STYLE + _read_resource("dashboard.css")
 
 # CDATA keeps the page valid XML.
-SCRIPT = f"//<![CDATA[\n{_read('live.js')}//]]>"
+SCRIPT = f"//<![CDATA[\n{_read_resource('live.js')}//]]>"
 
-POLICY = f"default-src 'none'; style-src {_hash_source(STYLE)}; base-uri 'none'; form-action 'self'"
+STATIC_PAGE_CSP = (
+    f"default-src 'none'; style-src {_hash_source(STYLE)}; base-uri 'none'; form-action 'self'"
+)
 """The Content-Security-Policy of the static file, which has no script."""
 
-LIVE_POLICY = f"{POLICY}; script-src {_hash_source(SCRIPT)}; connect-src 'self'"
+LIVE_PAGE_CSP = f"{STATIC_PAGE_CSP}; script-src {_hash_source(SCRIPT)}; connect-src 'self'"

@@ -4,40 +4,40 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.history import Figures, History
+from sturdis.health.watch.history import HistoryDatabase, RoundMetrics
 from sturdis.health.watch.notices import is_problem
 from sturdis.health.watch.page import charts, markup, scales
-from sturdis.health.watch.page.charts import Axis, Mark
-from sturdis.health.watch.page.queues import memory_limit
-from sturdis.health.watch.run import View
-from sturdis.text.units import human_bytes, lasting, shortened
+from sturdis.health.watch.page.charts import TimeAxis, TimelineMark
+from sturdis.health.watch.page.queues import format_memory_usage
+from sturdis.health.watch.run import WatchView
+from sturdis.text.units import format_duration, human_bytes, truncate
 
 MAX_LANES = 8
 
-HEIGHT = 90
+CHART_HEIGHT = 90
 """The height of a chart in pixels, without its time labels."""
 
 
 class _Series(NamedTuple):
     label: str
-    read: Callable[[Figures], float | None]
-    scale: scales.Scale
-    format: Callable[[float], str] = markup.number
+    read: Callable[[RoundMetrics], float | None]
+    scale: scales.AxisScale
+    format: Callable[[float], str] = markup.format_number
 
 
 _SERIES = (
-    _Series("waiting", lambda figures: figures.waiting, scales.COUNT),
-    _Series("oldest", lambda figures: figures.oldest, scales.SECONDS, lasting),
-    _Series("completed/min", lambda figures: figures.throughput, scales.RATE),
-    _Series("failed/min", lambda figures: figures.failures_per_minute, scales.RATE),
-    _Series("workers", lambda figures: figures.workers, scales.COUNT),
+    _Series("waiting", lambda figures: figures.waiting, scales.COUNT_SCALE),
+    _Series("oldest", lambda figures: figures.oldest, scales.DURATION_SCALE, format_duration),
+    _Series("completed/min", lambda figures: figures.throughput, scales.RATE_SCALE),
+    _Series("failed/min", lambda figures: figures.failures_per_minute, scales.RATE_SCALE),
+    _Series("workers", lambda figures: figures.workers, scales.COUNT_SCALE),
 )
 
 
-def mark_of(finding: Diagnosis, end: float, *, is_event: bool = False) -> Mark | None:
+def build_mark(finding: Diagnosis, end: float, *, is_event: bool = False) -> TimelineMark | None:
     """Return the chart mark of an event or a problem; None for a configuration warning."""
     if is_event:
-        return Mark(
+        return TimelineMark(
             kind=f"{finding.severity.value} event",
             begin=end,
             end=end,
@@ -45,7 +45,7 @@ def mark_of(finding: Diagnosis, end: float, *, is_event: bool = False) -> Mark |
             place=finding.place,
         )
     if is_problem(finding) and finding.since:
-        return Mark(
+        return TimelineMark(
             kind=finding.severity.value,
             begin=finding.since,
             end=end,
@@ -55,45 +55,45 @@ def mark_of(finding: Diagnosis, end: float, *, is_event: bool = False) -> Mark |
     return None
 
 
-class Trends(NamedTuple):
+class TrendCharts(NamedTuple):
     """Draws charts that share a time axis. Each method returns or yields HTML."""
 
-    view: View
-    axis: Axis
-    marks: Sequence[Mark]
+    view: WatchView
+    axis: TimeAxis
+    marks: Sequence[TimelineMark]
 
     def render_timeline(self) -> str:
         """Return a lane for each incident, and one for the backup; empty if there is neither."""
         lanes = self._build_incident_lanes() | self._build_backup_lane()
         if not lanes:
             return ""
-        chart = f"<div>{charts.timeline(self.axis, lanes)}{charts.labels(self.axis)}</div>"
-        return _figure("Timeline", "", "", chart)
+        chart = f"<div>{charts.render_timeline(self.axis, lanes)}{charts.render_time_labels(self.axis)}</div>"
+        return _render_figure("Timeline", "", "", chart)
 
-    def _build_incident_lanes(self) -> dict[str, list[Mark]]:
-        groups: dict[str, list[Mark]] = {}
+    def _build_incident_lanes(self) -> dict[str, list[TimelineMark]]:
+        groups: dict[str, list[TimelineMark]] = {}
         for mark in sorted(self.marks, key=lambda mark: -mark.end):
             is_named = mark.what in groups or len(groups) < MAX_LANES
             groups.setdefault(mark.what if is_named else "others", []).append(mark)
         lanes = {}
         for what, group in groups.items():
             first, *others = {mark.place for mark in group}
-            queue_label = f"{len(others) + 1:,} queues" if others else shortened(first, 40)
+            queue_label = f"{len(others) + 1:,} queues" if others else truncate(first, 40)
             lanes[f"{queue_label}: {what}" if queue_label else what] = group
         return lanes
 
-    def _build_backup_lane(self) -> dict[str, list[Mark]]:
+    def _build_backup_lane(self) -> dict[str, list[TimelineMark]]:
         if not (backup := self.view.archive):
             return {}
         ranges = [
-            Mark("well", chain.begin_ms / 1000, chain.end_ms / 1000, "restorable")
+            TimelineMark("well", chain.begin_ms / 1000, chain.end_ms / 1000, "restorable")
             for chain in backup.chains
             if not chain.problems and chain.end_ms / 1000 > self.axis.now - self.axis.span
         ]
-        age = lasting(self.axis.now - backup.at)
+        age = format_duration(self.axis.now - backup.at)
         return {f"Restorable from the backup (checked {age} ago)": ranges} if ranges else {}
 
-    def render_memory(self, history: History) -> str:
+    def render_memory(self, history: HistoryDatabase) -> str:
         """Return the chart of the server's memory and its limit."""
         points = history.get_memory_series(self.axis.span, self.axis.now)
         used = [(timestamp, point.used if point else None) for timestamp, point in points]
@@ -101,20 +101,22 @@ class Trends(NamedTuple):
             (timestamp, point.limit or None if point else None) for timestamp, point in points
         ]
         marks = [mark for mark in self.marks if not mark.place]
-        chart = charts.chart(
+        chart = charts.render_chart(
             self.axis,
             points=used,
             marks=marks,
             label="Memory and its limit",
-            height=HEIGHT,
+            height=CHART_HEIGHT,
             limit=limits,
-            scale=scales.BYTES,
+            scale=scales.BYTES_SCALE,
         )
         if memory := self.view.memory:
-            return _figure(human_bytes(memory.used), "memory", memory_limit(memory), chart)
-        return _figure(markup.UNKNOWN, "memory", "", chart)
+            return _render_figure(
+                human_bytes(memory.used), "memory", format_memory_usage(memory), chart
+            )
+        return _render_figure(markup.UNKNOWN_HTML, "memory", "", chart)
 
-    def queue(self, history: History, name: str) -> Iterator[str]:
+    def queue(self, history: HistoryDatabase, name: str) -> Iterator[str]:
         """Yield the charts of a queue."""
         samples = history.queue(name, self.axis.span, self.axis.now)
         if not samples:
@@ -125,7 +127,7 @@ class Trends(NamedTuple):
         yield '<div class="charts">'
         for series in _SERIES:
             value = series.read(current) if current else None
-            value_text = markup.UNKNOWN if value is None else series.format(value)
+            value_text = markup.UNKNOWN_HTML if value is None else series.format(value)
             points = [
                 (timestamp, series.read(point) if point else None) for timestamp, point in samples
             ]
@@ -133,13 +135,13 @@ class Trends(NamedTuple):
             was_higher = peak > (value or 0) and series.format(peak) != value_text
             note = f"max {series.format(peak)}" if was_higher else ""
             title = f"{name}: {series.label}"
-            chart = charts.chart(
-                self.axis, points, marks, label=title, height=HEIGHT, scale=series.scale
+            chart = charts.render_chart(
+                self.axis, points, marks, label=title, height=CHART_HEIGHT, scale=series.scale
             )
-            yield _figure(value_text, series.label, note, chart)
+            yield _render_figure(value_text, series.label, note, chart)
         yield "</div>"
 
 
-def _figure(value: str, label: str, note: str, chart: str) -> str:
+def _render_figure(value: str, label: str, note: str, chart: str) -> str:
     caption = f"<span><b>{value}</b> {label}</span>\n<small>{note}</small>"
     return f"<figure><figcaption>{caption}</figcaption>{chart}</figure>"

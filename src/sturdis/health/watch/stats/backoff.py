@@ -9,21 +9,21 @@ from collections import Counter
 
 from msgspec import Struct
 
-from sturdis.health.doctor.history import FEW
+from sturdis.health.doctor.history import MIN_PATTERN_JOBS
 
-MIN_JOBS = 5
+MIN_INCIDENT_JOBS = 5
 """The minimum number of jobs for an incident, if they failed in several separate bursts."""
 
-MANY_JOBS = 20
+MIN_BURST_INCIDENT_JOBS = 20
 """The minimum number of jobs for an incident, if they all failed at once, as in a batch."""
 
-SAMPLED_JOBS = 20
+MAX_SAMPLED_JOBS = 20
 
-OCCASION_SECONDS = 50
+FAILURE_BURST_SECONDS = 50
 """Failures within this interval count as one burst, since they usually share a cause."""
 
 
-class Backoff(Struct, omit_defaults=True):
+class BackoffStats(Struct, omit_defaults=True):
     """Counts jobs delayed after their first attempt since this job name last succeeded."""
 
     since: float
@@ -39,10 +39,10 @@ class Backoff(Struct, omit_defaults=True):
         """Count a job."""
         self.jobs += 1
         self.since = min(self.since, started)
-        if at - self.last_occasion >= OCCASION_SECONDS:
+        if at - self.last_occasion >= FAILURE_BURST_SECONDS:
             self.last_occasion = at
             self.occasions += 1
-        if len(self.errors) < SAMPLED_JOBS:
+        if len(self.errors) < MAX_SAMPLED_JOBS:
             self.errors[job_id] = None
 
     def record_retry(self, job_id: str) -> None:
@@ -53,7 +53,9 @@ class Backoff(Struct, omit_defaults=True):
     @property
     def is_large(self) -> bool:
         """Whether too many jobs are affected for it to be a coincidence."""
-        return self.jobs >= MANY_JOBS or (self.jobs >= MIN_JOBS and self.occasions >= FEW)
+        return self.jobs >= MIN_BURST_INCIDENT_JOBS or (
+            self.jobs >= MIN_INCIDENT_JOBS and self.occasions >= MIN_PATTERN_JOBS
+        )
 
     @property
     def has_errors(self) -> bool:

@@ -6,15 +6,15 @@ only after it stops growing without an alert, so a steady rise is not learned as
 
 from msgspec import Struct, field
 
-from sturdis.health.watch.stats.traffic_baseline import keep_highest, late_seconds
+from sturdis.health.watch.stats.traffic_baseline import get_late_threshold, record_daily_peak
 
-SLACK_JOBS = 5
+PILEUP_MARGIN_JOBS = 5
 """How far the delayed count must exceed its usual peak to count as a pileup."""
 
-REMEMBERED_JOBS = 1_000
+MAX_BASELINE_JOBS = 1_000
 
-SETTLED = 12
-"""The time without growth after which a pileup is stable, in multiples of `late_seconds`."""
+PILEUP_SETTLE_FACTOR = 12
+"""The time without growth after which a pileup is stable, in multiples of `get_late_threshold`."""
 
 
 class DelayTotals(Struct, omit_defaults=True):
@@ -30,12 +30,12 @@ class DelayTotals(Struct, omit_defaults=True):
 
     def add(self, newer: "DelayTotals") -> None:
         """Add a later period, and fade out the oldest jobs."""
-        decay = min(1.0, REMEMBERED_JOBS / max(1, self.jobs + newer.jobs))
+        decay = min(1.0, MAX_BASELINE_JOBS / max(1, self.jobs + newer.jobs))
         self.jobs = decay * (self.jobs + newer.jobs)
         self.seconds = decay * (self.seconds + newer.seconds)
 
 
-class Pile(Struct):
+class DelayPileup(Struct):
     """A period in which a queue has more delayed jobs than usual."""
 
     since: float
@@ -50,7 +50,7 @@ class Pile(Struct):
     """Whether it has raised an alert, or is the result of another incident."""
 
 
-class Delays(Struct, omit_defaults=True):
+class DelayBaseline(Struct, omit_defaults=True):
     """The delayed jobs of a queue."""
 
     since: float = 0
@@ -58,7 +58,7 @@ class Delays(Struct, omit_defaults=True):
     peaks: dict[int, float] = {}
     """The peak number of delayed jobs per day, excluding incidents."""
     usual: DelayTotals = field(default_factory=DelayTotals)
-    pile: Pile | None = None
+    pile: DelayPileup | None = None
 
     @property
     def usual_peak(self) -> int:
@@ -71,30 +71,33 @@ class Delays(Struct, omit_defaults=True):
         """Update the pileup. `recent` and `completed` cover the time since the last check."""
         if not self.since:
             self.since = now
-            keep_highest(self.peaks, now, delayed)
+            record_daily_peak(self.peaks, now, delayed)
 
-        if delayed <= self.usual_peak + SLACK_JOBS:
+        if delayed <= self.usual_peak + PILEUP_MARGIN_JOBS:
             if self.pile and not self.pile.is_incident:
                 self.learn(self.pile, now)
             self.pile = None
             self.usual.add(recent)
             # Only a pileup may raise the peak. Otherwise, slow and steady growth would never be
             # detected.
-            keep_highest(self.peaks, now, min(delayed, self.usual_peak))
+            record_daily_peak(self.peaks, now, min(delayed, self.usual_peak))
             return
 
-        pile = self.pile = self.pile or Pile(now)
+        pile = self.pile = self.pile or DelayPileup(now)
         pile.totals.add(recent)
         pile.completed += completed
         if delayed > pile.most_jobs:
             pile.most_jobs = delayed
             pile.growths += 1
             pile.last_growth = now
-        if not pile.is_incident and now - pile.last_growth > SETTLED * late_seconds(every):
+        if (
+            not pile.is_incident
+            and now - pile.last_growth > PILEUP_SETTLE_FACTOR * get_late_threshold(every)
+        ):
             self.learn(pile, now)
 
-    def learn(self, pile: Pile, now: float) -> None:
+    def learn(self, pile: DelayPileup, now: float) -> None:
         """End a pileup and add it to the baseline."""
-        keep_highest(self.peaks, now, pile.most_jobs)
+        record_daily_peak(self.peaks, now, pile.most_jobs)
         self.usual.add(pile.totals)
         self.pile = None

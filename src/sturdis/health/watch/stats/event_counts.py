@@ -12,46 +12,46 @@ from itertools import islice
 from msgspec import Struct
 
 from sturdis.health.doctor.history import DAY
-from sturdis.health.doctor.rules.outcomes import PUBLISHED_STALL, STALLED
-from sturdis.health.watch.activity import UNNAMED, JobFigures, QueueActivity, SchedulerFigures
-from sturdis.health.watch.stats.backoff import Backoff
+from sturdis.health.doctor.rules.outcomes import PUBLISHED_STALL_ERROR, STALLED_ERROR
+from sturdis.health.watch.activity import UNNAMED, JobStats, QueueActivity, SchedulerStats
+from sturdis.health.watch.stats.backoff import BackoffStats
 from sturdis.health.watch.stats.delay_baseline import DelayTotals
-from sturdis.health.watch.stats.failure_baseline import Runs
-from sturdis.health.watch.stats.record import MANY_STALLS, Record, Schedule
+from sturdis.health.watch.stats.failure_baseline import RunStats
+from sturdis.health.watch.stats.record import MIN_REPEATED_STALLS, QueueStatsRecord, SchedulerRecord
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.events import ENDS, MOVES, Event
-from sturdis.model.bullmq.queues import QueueSnapshot, unfinished
+from sturdis.model.bullmq.events import STATE_CHANGE_EVENTS, TERMINAL_EVENTS, Event
+from sturdis.model.bullmq.queues import QueueSnapshot, count_unfinished
 from sturdis.model.bullmq.schedulers import Scheduler
 from sturdis.model.bullmq.signature import signature_id
 from sturdis.model.bullmq.text import to_bytes, to_text
-from sturdis.text.units import shortened
+from sturdis.text.units import truncate
 
 MAX_NAMES = 50
 
-OTHER_NAMES = "*"
+OVERFLOW_JOB_NAME = "*"
 """The name under which jobs are counted once a queue has `MAX_NAMES` distinct names."""
 
 MAX_RETRYING = 5_000
 """The maximum number of retrying job IDs that are tracked per queue."""
 
-LONGEST_DELAY = 365 * DAY
+MAX_DELAY_SECONDS = 365 * DAY
 """Caps a delay, so that one absurd value does not dominate the average."""
 
-SPARE_JOBS = 200
+MAX_EXTRA_JOBS = 200
 """How many jobs stay in memory beyond the queue's unfinished ones.
 
 The same number of failed jobs is remembered, to recognise their retries.
 """
 
-_ID = re.compile(
+_ID_PATTERN = re.compile(
     r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?=[a-f]*\d)[0-9a-f]{12,}|\d{3,}", re.IGNORECASE
 )
 
 
 @lru_cache(maxsize=1024)
-def without_ids(name: str) -> str:
+def normalize_job_name(name: str) -> str:
     """Return the name under which a job is counted: `invoice-*` for `invoice-1042`."""
-    return _ID.sub("*", shortened(name, 100))
+    return _ID_PATTERN.sub("*", truncate(name, 100))
 
 
 class _Job(Struct, gc=False):
@@ -67,7 +67,7 @@ class _Job(Struct, gc=False):
     was_put_back: bool = False
 
 
-class Tally:
+class QueueEventCounter:
     """Keeps the `record` of a queue up to date.
 
     Args:
@@ -75,7 +75,7 @@ class Tally:
         every: Seconds between rounds.
     """
 
-    def __init__(self, record: Record, every: float) -> None:
+    def __init__(self, record: QueueStatsRecord, every: float) -> None:
         self.record = record
         self.every = every
         self.kinds: Counter[str] = Counter()
@@ -97,7 +97,7 @@ class Tally:
         self._forgotten_failures = record.total.failed
         """Failed jobs that were counted, and whose ids are not in `_failed`."""
         self._named_late: set[str] = set()
-        self._schedules_by_prefix: dict[bytes, Schedule] = {}
+        self._schedules_by_prefix: dict[bytes, SchedulerRecord] = {}
         self._index_schedules()
 
     @property
@@ -130,10 +130,12 @@ class Tally:
             clock_offset: Seconds that the server's clock is ahead of that of the events.
         """
         limit = len(self._jobs) + max(0, room)
-        finished_ids = {event.job for event in events if event.kind in ENDS} if names else set()
+        finished_ids = (
+            {event.job for event in events if event.kind in TERMINAL_EVENTS} if names else set()
+        )
         for job_id, name in names.items():
             self._jobs[job_id] = _Job(
-                without_ids(to_text(name)), is_named_late=job_id in finished_ids
+                normalize_job_name(to_text(name)), is_named_late=job_id in finished_ids
             )
         for event in events:
             self.kinds[event.kind] += 1
@@ -148,12 +150,12 @@ class Tally:
 
     def _count_event(self, event: Event, job_id: bytes, at: float) -> None:
         retrying = self.record.retrying
-        if retrying and event.kind in MOVES and to_text(job_id) in retrying:
+        if retrying and event.kind in STATE_CHANGE_EVENTS and to_text(job_id) in retrying:
             retrying.remove(to_text(job_id))
             self._get_or_create_job(job_id).was_put_back = True
         if event.kind == "added":
             self._failed.pop(job_id, None)  # its id is given to another job
-            name = without_ids(to_text(event.fields.get(b"name", b"")))
+            name = normalize_job_name(to_text(event.fields.get(b"name", b"")))
             self._jobs[job_id] = _Job(name, self._round)
             self._record_arrival(job_id, at)
         elif event.kind == "waiting":
@@ -162,11 +164,11 @@ class Tally:
             self._on_active(job_id, at)
         elif event.kind == "delayed":
             self._on_delayed(job_id, at)
-            if not job_id.startswith(layout.SCHEDULED):
+            if not job_id.startswith(layout.SCHEDULED_JOB_PREFIX):
                 self._count_delay(event, at)
         elif event.kind == "stalled" and at - max(self.record.stalls, default=0) >= 1:
-            self.record.stalls = [*self.record.stalls, at][-MANY_STALLS:]
-        elif event.kind in ENDS:
+            self.record.stalls = [*self.record.stalls, at][-MIN_REPEATED_STALLS:]
+        elif event.kind in TERMINAL_EVENTS:
             self._on_finished(event, job_id, at)
 
     def _get_or_create_job(self, job_id: bytes) -> _Job:
@@ -195,14 +197,14 @@ class Tally:
         job.started = None
 
     def _record_arrival(self, job_id: bytes, at: float) -> None:
-        if not job_id.startswith(layout.SCHEDULED):
+        if not job_id.startswith(layout.SCHEDULED_JOB_PREFIX):
             self.record.arrivals.add(at)
             self._delays.jobs += 1
 
     def _count_delay(self, event: Event, at: float) -> None:
         due_ms = event.detail.partition(b".")[0]
         if due_ms.isdigit():
-            self._delays.seconds += min(max(0.0, float(due_ms) / 1000 - at), LONGEST_DELAY)
+            self._delays.seconds += min(max(0.0, float(due_ms) / 1000 - at), MAX_DELAY_SECONDS)
 
     def _on_delayed(self, job_id: bytes, at: float) -> None:
         if job := self._jobs.get(job_id):
@@ -211,7 +213,7 @@ class Tally:
             # Count each job once, since a few repeatedly failing jobs are not representative.
             if not job.was_put_back and job.name != UNNAMED:
                 runs = self._get_stats_for_name(job.name)
-                runs.backoff = runs.backoff or Backoff(job.started)
+                runs.backoff = runs.backoff or BackoffStats(job.started)
                 runs.backoff.add(to_text(job_id), job.started, at)
             elif backoff := self._get_stats_for_name(job.name).backoff:
                 backoff.record_retry(to_text(job_id))
@@ -234,7 +236,7 @@ class Tally:
             for job in backoff.errors.keys() & errors.keys():
                 backoff.errors[job] = signature_id(errors[job]) if errors[job] else ""
 
-    def _get_backoffs(self) -> list[Backoff]:
+    def _get_backoffs(self) -> list[BackoffStats]:
         return [runs.backoff for runs in self.record.names.values() if runs.backoff]
 
     def _reset_unconfirmed_backoffs(self) -> None:
@@ -271,7 +273,7 @@ class Tally:
         all_runs = self._get_stats_for_job(job_id, job)
         if event.kind == "failed":
             message = to_text(event.detail)
-            error = signature_id(STALLED if message == PUBLISHED_STALL else message)
+            error = signature_id(STALLED_ERROR if message == PUBLISHED_STALL_ERROR else message)
             total, name_stats, *scheduled = all_runs
             total.record_failure(at, error)
             name_stats.record_failure(at, error)
@@ -290,12 +292,12 @@ class Tally:
             self._removed += 1
 
     def _record_failure(self, job_id: bytes, job: _Job, at: float) -> None:
-        self._failed_names[job.name if job.name in self.record.names else OTHER_NAMES] += 1
+        self._failed_names[job.name if job.name in self.record.names else OVERFLOW_JOB_NAME] += 1
         job.failed_at = at
         self._first_failure = self._first_failure or at
         self.record.record_outcome(has_failed=True)
         self._failed[job_id] = job
-        if len(self._failed) > SPARE_JOBS:
+        if len(self._failed) > MAX_EXTRA_JOBS:
             del self._failed[next(iter(self._failed))]
             self._forgotten_failures += 1
         if job.is_named_late and job.name in self.record.names:
@@ -316,14 +318,14 @@ class Tally:
             self._named_late.clear()
             self._reset_unconfirmed_backoffs()
 
-    def _get_stats_for_job(self, job_id: bytes, job: _Job) -> list[Runs]:
+    def _get_stats_for_job(self, job_id: bytes, job: _Job) -> list[RunStats]:
         runs = [self.record.total, self._get_stats_for_name(job.name)]
         if schedule := self._find_schedule(job_id):
-            schedule.runs = schedule.runs or Runs()
+            schedule.runs = schedule.runs or RunStats()
             runs.append(schedule.runs)
         return runs
 
-    def _get_stats_for_name(self, name: str) -> Runs:
+    def _get_stats_for_name(self, name: str) -> RunStats:
         names = self.record.names
         if name not in names and len(names) >= MAX_NAMES:
             # A name that has run only once probably has an id in it.
@@ -331,14 +333,14 @@ class Tally:
                 old for old, runs in names.items() if runs.completed + runs.failed <= 1
             )
             if (oldest := next(one_off_names, None)) is None:
-                name = OTHER_NAMES
+                name = OVERFLOW_JOB_NAME
             else:
                 del names[oldest]
         if name not in names:
-            names[name] = Runs()
+            names[name] = RunStats()
         return names[name]
 
-    def _find_schedule(self, job_id: bytes) -> Schedule | None:
+    def _find_schedule(self, job_id: bytes) -> SchedulerRecord | None:
         return (
             self._schedules_by_prefix.get(job_id.rpartition(b":")[0])
             if self._schedules_by_prefix
@@ -361,9 +363,9 @@ class Tally:
         """
         schedules = self.record.schedules
         for scheduler in new:
-            name = without_ids(to_text(scheduler.name or scheduler.id))
+            name = normalize_job_name(to_text(scheduler.name or scheduler.id))
             is_finite = bool(scheduler.limit or scheduler.end_ms)
-            schedule = Schedule(
+            schedule = SchedulerRecord(
                 title=str(scheduler),
                 job_name=name,
                 first_seen=now,
@@ -443,10 +445,10 @@ class Tally:
         activity = QueueActivity(
             since=record.since,
             total=record.total.snapshot(),
-            recent=JobFigures(completed, failed, self._removed, retried=self._retried),
+            recent=JobStats(completed, failed, self._removed, retried=self._retried),
             started=self.kinds["active"],
             names={name: runs.snapshot() for name, runs in names},
-            schedulers=[_scheduler_figures(schedule) for schedule in record.schedules.values()],
+            schedulers=[_build_scheduler_stats(schedule) for schedule in record.schedules.values()],
             wait=wait,
             is_complete=self.is_complete,
             settled=self.settled,
@@ -468,7 +470,7 @@ class Tally:
         self._round += 1
         self._round_started_at = float("inf")
         # Jobs that were drained or cleaned have no event that ends them.
-        surplus = len(self._jobs) - unfinished(snapshot.counts) - SPARE_JOBS
+        surplus = len(self._jobs) - count_unfinished(snapshot.counts) - MAX_EXTRA_JOBS
         for job_id in [*islice(self._jobs, max(0, surplus))]:
             del self._jobs[job_id]
         if not record.total.last_run and not activity.started and not snapshot.counts.get("active"):
@@ -486,7 +488,7 @@ class Tally:
                 runs.commit_timings()
 
 
-def _scheduler_figures(schedule: Schedule) -> SchedulerFigures:
-    jobs = schedule.runs.snapshot() if schedule.runs else JobFigures()
+def _build_scheduler_stats(schedule: SchedulerRecord) -> SchedulerStats:
+    jobs = schedule.runs.snapshot() if schedule.runs else JobStats()
     next_run = None if schedule.is_gone else schedule.next_run
-    return SchedulerFigures(schedule.title, jobs, schedule.last_run, next_run)
+    return SchedulerStats(schedule.title, jobs, schedule.last_run, next_run)

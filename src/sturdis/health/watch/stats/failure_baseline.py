@@ -17,13 +17,13 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from sturdis.health.doctor.history import DAY, FEW, HOUR
-from sturdis.health.watch.activity import JobFigures
-from sturdis.health.watch.stats.backoff import OCCASION_SECONDS, Backoff
-from sturdis.health.watch.stats.long_term import LongTerm
+from sturdis.health.doctor.history import DAY, HOUR, MIN_PATTERN_JOBS
+from sturdis.health.watch.activity import JobStats
+from sturdis.health.watch.stats.backoff import FAILURE_BURST_SECONDS, BackoffStats
+from sturdis.health.watch.stats.long_term import LongTermAverage
 
 
-class Limit(NamedTuple):
+class WindowThresholds(NamedTuple):
     """The thresholds for keeping a failure window open and for treating it as an incident."""
 
     share: float
@@ -35,15 +35,15 @@ class Limit(NamedTuple):
     """The number of failures that counts as an incident even in a single burst."""
 
 
-LIMITS = {
-    "most": Limit(share=0.5, jobs=12, occasions=6, mass=50),
-    "many": Limit(share=0.14, jobs=22, occasions=10, mass=100),
-    "some": Limit(share=0.03, jobs=200, occasions=1, mass=200),
-    "new": Limit(share=0.1, jobs=12, occasions=5, mass=50),
+WINDOW_THRESHOLDS = {
+    "most": WindowThresholds(share=0.5, jobs=12, occasions=6, mass=50),
+    "many": WindowThresholds(share=0.14, jobs=22, occasions=10, mass=100),
+    "some": WindowThresholds(share=0.03, jobs=200, occasions=1, mass=200),
+    "new": WindowThresholds(share=0.1, jobs=12, occasions=5, mass=50),
 }
 """The windows by name. `new` counts only the failures whose error is new."""
 
-HIGH_USUAL_SHARE = 0.15
+HIGH_BASELINE_FAILURE_RATE = 0.15
 NEW_ERROR_SECONDS = 4 * DAY
 """How long an error counts as new if at least 15% of the jobs normally fail.
 
@@ -51,25 +51,25 @@ A gradual rise hardly shows in the total there, and its error joins the baseline
 Elsewhere the total shows the rise, and this rule would only add false alerts.
 """
 
-USUAL_FACTOR = 3
+UNUSUAL_RATE_FACTOR = 3
 """A failure rate is unusual if it is at least this multiple of the baseline."""
 
-INCIDENT_ODDS = 10_000
+MIN_INCIDENT_ODDS = 10_000
 """The likelihood ratio of the observed to the baseline failure rate needed for an incident.
 
 Where a third of the jobs usually fail, chance alone reaches the limits above every few days.
 """
 
-WINDOW_SECONDS = 6 * HOUR
+MAX_WINDOW_SECONDS = 6 * HOUR
 """The age at which a window closes regardless of its failure rate."""
 
-STREAK = 5
+MIN_FAILURE_STREAK = 5
 """The consecutive failures needed for an incident if they are spread over time."""
 
-NEW_STREAK = 10
+MIN_NEW_ERROR_STREAK = 10
 """The consecutive failures needed for an incident if the error is new."""
 
-LONG_STREAK = 20
+MIN_LONG_STREAK = 20
 """The consecutive failures needed for an incident if no job succeeds afterwards."""
 
 FALSE_ALARM_SECONDS = 90 * DAY
@@ -81,35 +81,35 @@ RECOVERY_ODDS = 400
 It compares the baseline failure rate with the incident's rate. It scales with the number of
 failures because a long incident has more chances of a lucky streak."""
 
-RARE_SECONDS = 600
+RARE_JOB_INTERVAL_SECONDS = 600
 """For jobs that run at least this far apart, a single success ends a streak."""
 
-MIN_RUNS = 20
+MIN_BASELINE_RUNS = 20
 """The minimum number of runs needed to establish a baseline."""
 
-REMEMBERED_RUNS = 1_000
+MAX_BASELINE_RUNS = 1_000
 """The approximate number of recent runs that the baseline covers."""
 
-LONG_TERM_RUNS = 500
+MIN_LONG_TERM_RUNS = 500
 """The number of runs needed to start a reliable long-term average of the failure rate."""
 
-LONG_TERM_DURATIONS = 100
+MIN_LONG_TERM_DURATIONS = 100
 """The number of samples needed to start a long-term average of the run time."""
 
-MAIN_ERROR_SHARE = 0.2
+MIN_INCIDENT_ERROR_RATIO = 0.2
 """An error belongs to an incident only if it has this share of the failures."""
 
-NEARLY_ALL = 0.8
+DOMINANT_ERROR_RATIO = 0.8
 
 MAX_ERRORS = 30
 """The maximum number of distinct errors tracked. Beyond it, no error counts as new."""
 
-LATEST_DURATIONS = 5
+DURATION_WINDOW_SIZE = 5
 SLOW_FACTOR = 4
 """Jobs are slow if the median of the last 5 runs is 4 times the average."""
 
 
-class Window(Struct):
+class FailureWindow(Struct):
     """Counts job outcomes, starting at a failure."""
 
     since: float
@@ -127,7 +127,7 @@ class Window(Struct):
         self.errors[error] = self.errors.get(error, 0) + 1
 
 
-class Failing(Window):
+class FailureIncident(FailureWindow):
     """A window that has become an incident."""
 
     completed_in_a_row: int = 0
@@ -144,7 +144,7 @@ class Failing(Window):
 
 
 class Timings(Struct, frozen=True, array_like=True):
-    """A copy of the fields of `Runs` with the same names."""
+    """A copy of the fields of `RunStats` with the same names."""
 
     waits: int = 0
     wait: float = 0
@@ -152,7 +152,7 @@ class Timings(Struct, frozen=True, array_like=True):
     duration: float = 0
 
 
-class Runs(Struct, omit_defaults=True):
+class RunStats(Struct, omit_defaults=True):
     """Outcome and timing statistics of a queue, a job name or a scheduler."""
 
     completed: int = 0
@@ -165,8 +165,8 @@ class Runs(Struct, omit_defaults=True):
     """For the signature of each error: whether it is in the baseline."""
     first_seen: dict[str, float] = {}
     """When each of these errors first occurred, if the baseline was reliable by then."""
-    windows: dict[str, Window] = {}
-    pending: Window | None = None
+    windows: dict[str, FailureWindow] = {}
+    pending: FailureWindow | None = None
     """The outcomes that join the baseline once every window has closed."""
     last_occasion: float = 0
     failed_in_a_row: int = 0
@@ -176,17 +176,17 @@ class Runs(Struct, omit_defaults=True):
     """The largest number of bursts in a failure streak that did not become an incident."""
     is_suspect: bool = False
     """Whether an earlier round has seen the same streak of a new error."""
-    failing: Failing | None = None
+    failing: FailureIncident | None = None
     waits: int = 0
     wait: float = 0
     durations: int = 0
     duration: float = 0
     latest_durations: list[float] = []
-    long_term_share: LongTerm | None = None
-    long_term_duration: LongTerm | None = None
+    long_term_share: LongTermAverage | None = None
+    long_term_duration: LongTermAverage | None = None
     healthy_timings: Timings = Timings()
     """The averages as of the last round without a backlog or an incident."""
-    backoff: Backoff | None = None
+    backoff: BackoffStats | None = None
     """Only tracked for job names."""
 
     @property
@@ -214,7 +214,7 @@ class Runs(Struct, omit_defaults=True):
     @property
     def has_error_baseline(self) -> bool:
         """Whether there is a baseline and `errors` has not reached its size limit."""
-        return self.usual_runs >= MIN_RUNS and len(self.errors) < MAX_ERRORS
+        return self.usual_runs >= MIN_BASELINE_RUNS and len(self.errors) < MAX_ERRORS
 
     @property
     def usual_duration(self) -> float:
@@ -235,12 +235,16 @@ class Runs(Struct, omit_defaults=True):
             return ()
         by_count = sorted(failing.errors.items(), key=lambda item: -item[1])
         main_errors = [
-            (error, jobs) for error, jobs in by_count if jobs >= MAIN_ERROR_SHARE * failing.failed
+            (error, jobs)
+            for error, jobs in by_count
+            if jobs >= MIN_INCIDENT_ERROR_RATIO * failing.failed
         ]
         finished = failing.failed + failing.completed_between
         # Without a baseline, any error may be a usual one, unless nearly all jobs have it.
-        if self.usual_runs < MIN_RUNS:
-            return tuple(error for error, jobs in main_errors if jobs >= NEARLY_ALL * finished)
+        if self.usual_runs < MIN_BASELINE_RUNS:
+            return tuple(
+                error for error, jobs in main_errors if jobs >= DOMINANT_ERROR_RATIO * finished
+            )
 
         # A known error counts only if it alone clearly exceeds all the failures that are usual.
         expected = self.baseline_failure_rate * finished
@@ -254,9 +258,9 @@ class Runs(Struct, omit_defaults=True):
     @property
     def slow_duration(self) -> float | None:
         """The median of recent run times if it is far above the average; otherwise None."""
-        if self.durations < MIN_RUNS:
+        if self.durations < MIN_BASELINE_RUNS:
             return None
-        latest = sorted(self.latest_durations)[LATEST_DURATIONS // 2]
+        latest = sorted(self.latest_durations)[DURATION_WINDOW_SIZE // 2]
         return latest if latest >= SLOW_FACTOR * self.usual_duration else None
 
     def record_failure(self, at: float, error: str, *, is_scheduler: bool = False) -> None:
@@ -270,7 +274,7 @@ class Runs(Struct, omit_defaults=True):
             self.first_in_row = at
             self.occasions_in_row = 0
         self.failed_in_a_row += 1
-        is_occasion = is_scheduler or at - self.last_occasion >= OCCASION_SECONDS
+        is_occasion = is_scheduler or at - self.last_occasion >= FAILURE_BURST_SECONDS
         if is_occasion:
             self.last_occasion = at
             self.occasions_in_row += 1
@@ -281,20 +285,20 @@ class Runs(Struct, omit_defaults=True):
             self._update_recovery_odds(self.failing, has_failed=True)
         elif full_window := self._add_to_windows(at, error, is_occasion=is_occasion):
             self.start_incident(full_window)
-        elif self._is_streak_unlikely(at, FEW if is_scheduler else STREAK):
+        elif self._is_streak_unlikely(at, MIN_PATTERN_JOBS if is_scheduler else MIN_FAILURE_STREAK):
             self.start_incident()
 
-    def _add_to_windows(self, at: float, error: str, *, is_occasion: bool) -> Window | None:
+    def _add_to_windows(self, at: float, error: str, *, is_occasion: bool) -> FailureWindow | None:
         """Count a failure outside an incident. Return the first window that reaches its limit."""
         self._record_error(at, error)
         is_new_error = self._is_new_error(at, error)
-        self.pending = self.pending or Window(at)
+        self.pending = self.pending or FailureWindow(at)
         self.pending.failed += 1
 
-        for name, limit in LIMITS.items():
+        for name, limit in WINDOW_THRESHOLDS.items():
             if name == "new" and not is_new_error:
                 continue
-            window = self.windows.setdefault(name, Window(at))
+            window = self.windows.setdefault(name, FailureWindow(at))
             window.record_failure(error)
             if is_occasion:
                 window.occasions += 1
@@ -304,8 +308,8 @@ class Runs(Struct, omit_defaults=True):
                 return window
         return None
 
-    def _is_within_noise(self, window: Window) -> bool:
-        if self.usual_runs < MIN_RUNS:
+    def _is_within_noise(self, window: FailureWindow) -> bool:
+        if self.usual_runs < MIN_BASELINE_RUNS:
             return False
         failure_rate = window.failed / (window.failed + window.completed)
         log_odds = window.failed * log(failure_rate / self.baseline_failure_rate)
@@ -313,7 +317,7 @@ class Runs(Struct, omit_defaults=True):
             log_odds += window.completed * log(
                 (1 - failure_rate) / (1 - self.baseline_failure_rate)
             )
-        return log_odds < log(INCIDENT_ODDS)
+        return log_odds < log(MIN_INCIDENT_ODDS)
 
     def _record_error(self, at: float, error: str) -> None:
         if error not in self.errors and len(self.errors) < MAX_ERRORS:
@@ -327,11 +331,11 @@ class Runs(Struct, omit_defaults=True):
         if not self.errors[error]:
             return True
         is_recent = error in self.first_seen and at - self.first_seen[error] < NEW_ERROR_SECONDS
-        return is_recent and self.baseline_failure_rate >= HIGH_USUAL_SHARE
+        return is_recent and self.baseline_failure_rate >= HIGH_BASELINE_FAILURE_RATE
 
     def _is_streak_unlikely(self, at: float, min_failures: int) -> bool:
         # It must be clearly longer than any streak that turned out to be harmless.
-        min_bursts = max(FEW, 1.5 * self.usual_occasions)
+        min_bursts = max(MIN_PATTERN_JOBS, 1.5 * self.usual_occasions)
         if self.failed_in_a_row < min_failures or self.occasions_in_row < min_bursts:
             return False
         # Frequent jobs produce more random streaks, so they need a stricter threshold.
@@ -341,26 +345,26 @@ class Runs(Struct, omit_defaults=True):
 
     def check_streak(self, now: float, patience: float) -> None:
         """Start an incident if a rapid streak of failures has not been followed by a success."""
-        if self.failing or self.failed_in_a_row < NEW_STREAK:
+        if self.failing or self.failed_in_a_row < MIN_NEW_ERROR_STREAK:
             return
-        is_long = self.failed_in_a_row >= LONG_STREAK and now - self.first_in_row >= patience
+        is_long = self.failed_in_a_row >= MIN_LONG_STREAK and now - self.first_in_row >= patience
         if is_long or self.is_suspect:
             self.start_incident()
         else:
             new_error_window = self.windows.get("new")
-            self.is_suspect = self.usual_runs < MIN_RUNS or bool(
-                new_error_window and new_error_window.failed >= NEW_STREAK
+            self.is_suspect = self.usual_runs < MIN_BASELINE_RUNS or bool(
+                new_error_window and new_error_window.failed >= MIN_NEW_ERROR_STREAK
             )
 
-    def start_incident(self, window: Window | None = None) -> None:
+    def start_incident(self, window: FailureWindow | None = None) -> None:
         """Start an incident from a window, or by default from the current failure streak."""
         window = window or self.windows.get("most")
         # The windows were closed if one job name accounted for the start of the streak.
         if window is None or window.failed < self.failed_in_a_row:
             errors = window.errors if window else {}
-            window = Window(self.first_in_row, max(1, self.failed_in_a_row), errors=errors)
+            window = FailureWindow(self.first_in_row, max(1, self.failed_in_a_row), errors=errors)
         if self.failing is None:
-            self.failing = Failing(
+            self.failing = FailureIncident(
                 window.since, window.failed, window.completed, errors=window.errors
             )
         self.discard_pending()
@@ -369,7 +373,7 @@ class Runs(Struct, omit_defaults=True):
             long_term_failures = self.long_term_share.value * self.usual_runs
             self.usual_failures = min(self.usual_failures, long_term_failures)
 
-    def record_success(self, at: float, named: "Runs | None" = None) -> None:
+    def record_success(self, at: float, named: "RunStats | None" = None) -> None:
         """Count a completed job.
 
         `named` holds the statistics for the job's name. If its usual failure rate is higher, that
@@ -392,9 +396,9 @@ class Runs(Struct, omit_defaults=True):
                 window.completed += 1
                 failure_rate = window.failed / (window.failed + window.completed)
                 min_rate = self.get_min_failure_rate(name)
-                if named and named.usual_runs >= MIN_RUNS:
+                if named and named.usual_runs >= MIN_BASELINE_RUNS:
                     min_rate = max(min_rate, named.get_min_failure_rate(name))
-                if failure_rate < min_rate or at - window.since > WINDOW_SECONDS:
+                if failure_rate < min_rate or at - window.since > MAX_WINDOW_SECONDS:
                     del self.windows[name]
             if not self.windows:
                 self.learn(pending)
@@ -403,17 +407,17 @@ class Runs(Struct, omit_defaults=True):
 
     def get_min_failure_rate(self, name: str) -> float:
         """Return the minimum failure rate that keeps a window open."""
-        if self.usual_runs < MIN_RUNS:
-            return LIMITS["most"].share
+        if self.usual_runs < MIN_BASELINE_RUNS:
+            return WINDOW_THRESHOLDS["most"].share
         # A new error has no baseline rate.
         if name == "new":
-            return LIMITS[name].share
+            return WINDOW_THRESHOLDS[name].share
         usual = self._limit_drift(self._failure_rate_upper_bound)
         # The second limit keeps the result below 100% where most jobs usually fail.
-        unusual = min(USUAL_FACTOR * usual, (1 + usual) / 2)
-        return max(LIMITS[name].share, unusual)
+        unusual = min(UNUSUAL_RATE_FACTOR * usual, (1 + usual) / 2)
+        return max(WINDOW_THRESHOLDS[name].share, unusual)
 
-    def _update_recovery_odds(self, failing: Failing, *, has_failed: bool) -> None:
+    def _update_recovery_odds(self, failing: FailureIncident, *, has_failed: bool) -> None:
         """Add an outcome to the sequential test that decides whether an incident is over."""
         # The cap keeps a single success from being infinitely strong evidence.
         incident_rate = min(0.97, failing.failed / (failing.failed + failing.completed_between))
@@ -427,7 +431,9 @@ class Runs(Struct, omit_defaults=True):
 
         # One success is enough if the jobs run rarely, or if somebody has retried all of them.
         span = (self.last_failed or 0) - failing.since
-        is_rare = not failing.completed_between and span >= RARE_SECONDS * (failing.failed - 1)
+        is_rare = not failing.completed_between and span >= RARE_JOB_INTERVAL_SECONDS * (
+            failing.failed - 1
+        )
         is_fixed = not has_failed and (is_rare or failing.retried >= failing.failed)
         failing.is_over = is_fixed or failing.recovery >= threshold
 
@@ -452,22 +458,22 @@ class Runs(Struct, omit_defaults=True):
             error: at for error, at in self.first_seen.items() if error in self.errors
         }
 
-    def learn(self, window: Window) -> None:
+    def learn(self, window: FailureWindow) -> None:
         """Add the outcomes of a window to the baseline, with the errors that are pending."""
         self._add_to_baseline(window.failed + window.completed, window.failed)
         self.pending = None
         self.errors = dict.fromkeys(self.errors, True)
 
     def _add_to_baseline(self, runs: int, failures: int) -> None:
-        decay = min(1.0, REMEMBERED_RUNS / (self.usual_runs + runs))
+        decay = min(1.0, MAX_BASELINE_RUNS / (self.usual_runs + runs))
         self.usual_runs = decay * (self.usual_runs + runs)
         self.usual_failures = decay * (self.usual_failures + failures)
         if self.long_term_share:
             self.long_term_share.update(self._failure_rate_upper_bound, self.last_run)
-        elif self.usual_runs >= LONG_TERM_RUNS:
-            self.long_term_share = LongTerm(self._failure_rate_upper_bound, self.last_run)
+        elif self.usual_runs >= MIN_LONG_TERM_RUNS:
+            self.long_term_share = LongTermAverage(self._failure_rate_upper_bound, self.last_run)
 
-    def accept_as_baseline(self, failing: Failing) -> None:
+    def accept_as_baseline(self, failing: FailureIncident) -> None:
         """End an incident, and accept its failure rate as normal."""
         self.reset_failures()
         self.long_term_share = None
@@ -480,22 +486,26 @@ class Runs(Struct, omit_defaults=True):
     def record_wait(self, seconds: float) -> None:
         """Add a job's wait time to the average."""
         self.waits += 1
-        self.wait += (seconds - self.wait) / min(self.waits, REMEMBERED_RUNS)
+        self.wait += (seconds - self.wait) / min(self.waits, MAX_BASELINE_RUNS)
 
     def record_duration(self, seconds: float, *, is_behind: bool) -> None:
         """Count a job's run time. A slow run during a backlog stays out of the average."""
-        self.latest_durations = [*self.latest_durations, seconds][-LATEST_DURATIONS:]
-        if not is_behind or self.durations < MIN_RUNS or seconds < SLOW_FACTOR * self.duration:
+        self.latest_durations = [*self.latest_durations, seconds][-DURATION_WINDOW_SIZE:]
+        if (
+            not is_behind
+            or self.durations < MIN_BASELINE_RUNS
+            or seconds < SLOW_FACTOR * self.duration
+        ):
             self.durations += 1
-            self.duration += (seconds - self.duration) / min(self.durations, REMEMBERED_RUNS)
+            self.duration += (seconds - self.duration) / min(self.durations, MAX_BASELINE_RUNS)
 
     def commit_timings(self) -> None:
         """Confirm the averages after a healthy round."""
         self.healthy_timings = Timings(self.waits, self.wait, self.durations, self.duration)
         if self.long_term_duration:
             self.long_term_duration.update(self.duration, self.last_run)
-        elif self.durations >= LONG_TERM_DURATIONS:
-            self.long_term_duration = LongTerm(self.duration, self.last_run)
+        elif self.durations >= MIN_LONG_TERM_DURATIONS:
+            self.long_term_duration = LongTermAverage(self.duration, self.last_run)
 
     def discard_timings(self) -> None:
         """Roll the averages back to the last healthy check."""
@@ -512,10 +522,10 @@ class Runs(Struct, omit_defaults=True):
         """Whether these jobs fail unusually often, on either final or earlier attempts."""
         return self.failing is not None or (self.backoff is not None and self.backoff.is_incident)
 
-    def snapshot(self) -> JobFigures:
+    def snapshot(self) -> JobStats:
         """Return an immutable copy of the statistics."""
         duration = self.usual_duration if self.slow_duration else self.duration
-        return JobFigures(
+        return JobStats(
             self.completed,
             self.failed,
             wait=self.wait if self.waits else None,

@@ -8,29 +8,29 @@ from msgspec import Struct
 
 from sturdis.health.doctor.history import HOUR
 
-FIRST_HOURS = 24
+INITIAL_WEIGHT_HOURS = 24
 """The weight of the first value."""
 
-REMEMBERED_HOURS = 14 * 24
+AVERAGING_WINDOW_HOURS = 14 * 24
 
-TOLERANCE = 1.25
+MAX_DRIFT_FACTOR = 1.25
 """A baseline is trusted up to this multiple of its long-term average."""
 
 
-class LongTerm(Struct):
+class LongTermAverage(Struct):
     """A moving average of a baseline over about two weeks, excluding idle hours."""
 
     value: float
     updated: float
-    hours: int = FIRST_HOURS
+    hours: int = INITIAL_WEIGHT_HOURS
 
     def update(self, baseline: float, at: float) -> None:
         """Add the current baseline, at most once an hour."""
         if at - self.updated >= HOUR:
             self.updated = at
-            self.hours = min(self.hours + 1, REMEMBERED_HOURS)
+            self.hours = min(self.hours + 1, AVERAGING_WINDOW_HOURS)
             self.value += (baseline - self.value) / self.hours
 
     def clamp(self, baseline: float) -> float:
         """Cap a baseline at the allowed multiple of its long-term average."""
-        return min(baseline, TOLERANCE * self.value)
+        return min(baseline, MAX_DRIFT_FACTOR * self.value)

@@ -5,28 +5,28 @@ import re
 from msgspec import Struct, field
 
 from sturdis.health.watch.activity import UNNAMED
-from sturdis.health.watch.stats.delay_baseline import Delays
-from sturdis.health.watch.stats.failure_baseline import Runs
-from sturdis.health.watch.stats.traffic_baseline import Arrivals, Waits
+from sturdis.health.watch.stats.delay_baseline import DelayBaseline
+from sturdis.health.watch.stats.failure_baseline import RunStats
+from sturdis.health.watch.stats.traffic_baseline import ArrivalStats, WaitStats
 
-FRUITLESS_ROUNDS, FRUITLESS_SECONDS = 5, 300
+RETRY_GRACE_CHECKS, RETRY_GRACE_SECONDS = 5, 300
 """How long failed attempts without a success count as transient. The shorter limit applies."""
 
-MANY_STALLS, STALLS_SECONDS = 5, 600
+MIN_REPEATED_STALLS, STALL_WINDOW_SECONDS = 5, 600
 """Stalling is persistent if BullMQ detects it five times in ten minutes, including recently."""
 
-LATEST_OUTCOMES = 50
+OUTCOME_WINDOW_SIZE = 50
 """Roughly the sample size that doctor uses to compute a failure rate."""
 
-_DIGITS = re.compile(r"[\d*]+")
+_DIGITS_PATTERN = re.compile(r"[\d*]+")
 
 
-def has_outlasted_a_blip(since: float, now: float, every: float) -> bool:
+def exceeds_retry_grace(since: float, now: float, every: float) -> bool:
     """Return whether failures that started at `since` have outlasted the grace period."""
-    return 0 < since <= now - min(FRUITLESS_SECONDS, FRUITLESS_ROUNDS * every)
+    return 0 < since <= now - min(RETRY_GRACE_SECONDS, RETRY_GRACE_CHECKS * every)
 
 
-class Schedule(Struct, omit_defaults=True):
+class SchedulerRecord(Struct, omit_defaults=True):
     """The stored history of one job scheduler."""
 
     title: str
@@ -38,20 +38,20 @@ class Schedule(Struct, omit_defaults=True):
     """Whether it has a limit or an end date."""
     is_gone: bool = False
     last_run: float | None = None
-    runs: Runs | None = None
+    runs: RunStats | None = None
 
 
-class Record(Struct, omit_defaults=True):
+class QueueStatsRecord(Struct, omit_defaults=True):
     """The stored history of one queue."""
 
     since: float
     """The time of the first event that was counted."""
     watched_since: float
-    total: Runs
-    arrivals: Arrivals
-    waits: Waits
-    names: dict[str, Runs] = {}
-    schedules: dict[str, Schedule] = {}
+    total: RunStats
+    arrivals: ArrivalStats
+    waits: WaitStats
+    names: dict[str, RunStats] = {}
+    schedules: dict[str, SchedulerRecord] = {}
     last_completed: dict[str, float] = {}
     """The last completion of each job name with a `runsEvery` expectation.
 
@@ -73,28 +73,28 @@ class Record(Struct, omit_defaults=True):
     """The time of the first rescheduled attempt since a job last completed, or 0 if none."""
     carried_ends: int = 0
     """The number of jobs that finished during the last check and may count as unfinished."""
-    delays: Delays = field(default_factory=Delays)
+    delays: DelayBaseline = field(default_factory=DelayBaseline)
     latest_failures: int = 0
-    """One bit for each of the `LATEST_OUTCOMES`, set if the job failed. The newest is bit 0."""
+    """One bit for each of the `OUTCOME_WINDOW_SIZE`, set if the job failed. The newest is bit 0."""
 
     @classmethod
-    def create(cls, since: float, now: float) -> "Record":
+    def create(cls, since: float, now: float) -> "QueueStatsRecord":
         """Create the record for a newly discovered queue whose events start at `since`."""
         return cls(
             since=since,
             watched_since=now,
-            total=Runs(),
-            arrivals=Arrivals(since),
-            waits=Waits(),
+            total=RunStats(),
+            arrivals=ArrivalStats(since),
+            waits=WaitStats(),
             last_round=now,
             last_empty=since,
         )
 
     def record_outcome(self, *, has_failed: bool) -> None:
         """Add a finished job to `latest_failures`."""
-        self.latest_failures = (self.latest_failures << 1 | has_failed) % 2**LATEST_OUTCOMES
+        self.latest_failures = (self.latest_failures << 1 | has_failed) % 2**OUTCOME_WINDOW_SIZE
 
-    def get_all_run_stats(self) -> list[Runs]:
+    def get_all_run_stats(self) -> list[RunStats]:
         """Return the statistics of the whole queue, and then of its names and schedulers."""
         scheduled = (schedule.runs for schedule in self.schedules.values() if schedule.runs)
         return [self.total, *self.names.values(), *scheduled]
@@ -109,18 +109,21 @@ class Record(Struct, omit_defaults=True):
         """Return whether at least half of the completed jobs had this name."""
         return name in self.names and 2 * self.names[name].completed >= self.total.completed
 
-    def find_sibling_schedulers(self, schedule: Schedule) -> list[Schedule]:
+    def find_sibling_schedulers(self, schedule: SchedulerRecord) -> list[SchedulerRecord]:
         """Return other schedulers that add the same job, such as per-customer schedulers."""
-        job = _DIGITS.sub("", schedule.job_name)
+        job = _DIGITS_PATTERN.sub("", schedule.job_name)
         others = (other for other in self.schedules.values() if other is not schedule)
-        return [other for other in others if _DIGITS.sub("", other.job_name) == job]
+        return [other for other in others if _DIGITS_PATTERN.sub("", other.job_name) == job]
 
     def is_stalling_repeatedly(self, now: float) -> bool:
         """Return whether jobs have stalled more often lately than a deployment explains."""
-        if len(self.stalls) < MANY_STALLS or now - self.stalls[-1] > STALLS_SECONDS / MANY_STALLS:
+        if (
+            len(self.stalls) < MIN_REPEATED_STALLS
+            or now - self.stalls[-1] > STALL_WINDOW_SECONDS / MIN_REPEATED_STALLS
+        ):
             return False
-        return now - self.stalls[0] < STALLS_SECONDS
+        return now - self.stalls[0] < STALL_WINDOW_SECONDS
 
     def is_stuck_retrying(self, now: float, every: float) -> bool:
         """Return whether jobs have been rescheduled for too long without any completing."""
-        return has_outlasted_a_blip(self.first_put_back, now, every)
+        return exceeds_retry_grace(self.first_put_back, now, every)

@@ -8,35 +8,35 @@ from statistics import median
 
 from msgspec import Struct
 
-from sturdis.health.doctor.history import DAY, FEW
+from sturdis.health.doctor.history import DAY, MIN_PATTERN_JOBS
 
-REMEMBERED_DAYS = 15
+HISTORY_DAYS = 15
 
-STEADY_JOBS = 30
+MIN_PRODUCER_JOBS = 30
 """The number of jobs that a producer must add before inactivity counts as unusual."""
 
-PEAK_GROWTH = 1.5
+MAX_PEAK_GROWTH_FACTOR = 1.5
 """The maximum factor by which recent days can raise the usual peak wait."""
 
 MAX_SLOTS = 20
 """The number of recent non-empty check intervals used for the usual wait and throughput."""
 
 
-def late_seconds(every: float) -> float:
+def get_late_threshold(every: float) -> float:
     """Return the seconds until a job counts as late: ten intervals, clamped to 60-600."""
     return min(600, max(60, 10 * every))
 
 
-def keep_highest(by_day: dict[int, float], at: float, value: float) -> None:
+def record_daily_peak(by_day: dict[int, float], at: float, value: float) -> None:
     """Record a day's highest value, and forget the days that are too old."""
     day = int(at // DAY)
     if value > by_day.get(day, 0):
         by_day[day] = value
-        for old in [old for old in by_day if old <= day - REMEMBERED_DAYS]:
+        for old in [old for old in by_day if old <= day - HISTORY_DAYS]:
             del by_day[old]
 
 
-class Arrivals(Struct, omit_defaults=True):
+class ArrivalStats(Struct, omit_defaults=True):
     """When producers add jobs to a queue. Jobs from schedulers do not count."""
 
     last: float = 0
@@ -47,7 +47,7 @@ class Arrivals(Struct, omit_defaults=True):
 
     def add(self, at: float) -> None:
         """Count a job."""
-        keep_highest(self.gaps, at, at - self.last)
+        record_daily_peak(self.gaps, at, at - self.last)
         self.last = max(self.last, at)
         self.jobs += 1
 
@@ -56,8 +56,10 @@ class Arrivals(Struct, omit_defaults=True):
 
         This stays true for at most two days.
         """
-        threshold = max(FEW * late_seconds(every), 2 * max(self.gaps.values(), default=0))
-        return self.jobs >= STEADY_JOBS and threshold <= now - self.last < threshold + 2 * DAY
+        threshold = max(
+            MIN_PATTERN_JOBS * get_late_threshold(every), 2 * max(self.gaps.values(), default=0)
+        )
+        return self.jobs >= MIN_PRODUCER_JOBS and threshold <= now - self.last < threshold + 2 * DAY
 
 
 class Backlog(Struct):
@@ -88,7 +90,7 @@ class Backlog(Struct):
         self.last_late = now
 
 
-class Waits(Struct, omit_defaults=True):
+class WaitStats(Struct, omit_defaults=True):
     """How long the jobs of a queue wait for a worker."""
 
     slots: list[tuple[int, int, float]] = []
@@ -110,7 +112,7 @@ class Waits(Struct, omit_defaults=True):
         peaks = [self.peaks[day] for day in sorted(self.peaks)]
         # A wait that grows a little every day must not keep raising its own limit.
         older_half = peaks[: (len(peaks) + 1) // 2]
-        return min(max(peaks, default=0), PEAK_GROWTH * max(older_half, default=0))
+        return min(max(peaks, default=0), MAX_PEAK_GROWTH_FACTOR * max(older_half, default=0))
 
     def add(self, at: float, seconds: float | None, every: float) -> None:
         """Count a job that was fetched, with its wait if that is known."""
@@ -130,16 +132,18 @@ class Waits(Struct, omit_defaults=True):
         """Update the backlog from the next job's wait time and the number of waiting jobs."""
         if waiting and not wait:  # the next job has gone before its age could be read
             return
-        late_threshold = late_seconds(every)
+        late_threshold = get_late_threshold(every)
         backlog = self.backlog
         # Some queues are never empty, so a backlog also ends once no job was late for a while.
         has_settled = (
-            backlog and wait < late_threshold and now - backlog.last_late > FEW * late_threshold
+            backlog
+            and wait < late_threshold
+            and now - backlog.last_late > MIN_PATTERN_JOBS * late_threshold
         )
         if wait <= late_threshold / 10 or has_settled:
             # Only a harmless backlog may raise the usual peak.
             if backlog and not (backlog.is_late or backlog.is_explained):
-                keep_highest(self.peaks, now, backlog.longest_wait)
+                record_daily_peak(self.peaks, now, backlog.longest_wait)
             self.backlog = None
             return
         if backlog is None:

@@ -11,37 +11,37 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import reader
-from sturdis.access.bullmq.export_format import SCORED
-from sturdis.access.bullmq.reader import ReadJob
+from sturdis.access.bullmq.export_format import SORTED_SET_STATES
+from sturdis.access.bullmq.reader import DecodedJob
 from sturdis.access.redis import budget
-from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive.exports.journal.segments import Block
-from sturdis.model.bullmq.changes import Change, fold
+from sturdis.data.archive.exports.journal.segments import JournalBlock
+from sturdis.model.bullmq.changes import JobChange, merge_events
 from sturdis.model.bullmq.events import Event
-from sturdis.model.bullmq.queues import DELAY_UNIT, Queue
+from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
-from sturdis.model.replies import Command, array, count, strings
+from sturdis.model.replies import Command, as_array, as_byte_strings, as_int
 
-FRONT = 100
+WAIT_LIST_LOOKAHEAD = 100
 """Number of jobs to read from the front of a wait list, plus one per newly added job."""
 
-_OF_JOBS_WITH_PARTS = ("active", "waiting-children")
+_EXTRA_KEY_EVENTS = ("active", "waiting-children")
 """Events after which a job may have logs or children."""
 
 
-class Reading:
+class QueueEventBatch:
     """A queue's new events, and the change log block that collects them and their job data."""
 
-    def __init__(self, block: Block, events: Sequence[Event] = ()) -> None:
+    def __init__(self, block: JournalBlock, events: Sequence[Event] = ()) -> None:
         self.block, self.events = block, events
-        self.changes = block.changes = fold(events, is_bull=block.is_bull)
+        self.changes = block.changes = merge_events(events, is_bull=block.is_bull)
         clean_events = (event for event in events if event.kind == "cleaned")
-        block.cleaned = sum(count(event.fields.get(b"count")) for event in clean_events)
+        block.cleaned = sum(as_int(event.fields.get(b"count")) for event in clean_events)
         pauses = [event.kind for event in events if event.kind in ("paused", "resumed")]
         block.is_paused = pauses[-1] == "paused" if pauses else None
 
-    def flush_contents(self, store: Callable[[Block], None]) -> None:
+    def flush_contents(self, store: Callable[[JournalBlock], None]) -> None:
         """Flush the changes up to the last fetched job as a separate block, to save memory."""
         block = self.block
         ends = (end for end, change in enumerate(block.changes, start=1) if change.fields)
@@ -53,17 +53,20 @@ class Reading:
         block.gap, block.is_blind, block.changes = "", False, block.changes[end:]
 
 
-Readings = Mapping[Queue, Reading]
+EventBatchesByQueue = Mapping[Queue, QueueEventBatch]
 
 
-def with_delayed_ids(masters: Masters, bulls: Readings) -> Readings:
+def resolve_delayed_job_ids(masters: Masters, bulls: EventBatchesByQueue) -> EventBatchesByQueue:
     """Add job ids to Bull's `delayed` events, which carry only the due time."""
     times: dict[Queue, list[int]] = {}
     ranges: dict[Queue, list[Command]] = {}
     for queue, batch in bulls.items():
         details = dict.fromkeys(event.detail for event in batch.events if event.job is None)
         times[queue] = [int(due) for due in details if due.isdigit()]
-        scores = ((due * DELAY_UNIT, f"({(due + 1) * DELAY_UNIT}") for due in times[queue])
+        scores = (
+            (due * DELAY_SCORE_MULTIPLIER, f"({(due + 1) * DELAY_SCORE_MULTIPLIER}")
+            for due in times[queue]
+        )
         ranges[queue] = [("ZRANGEBYSCORE", queue.key("delayed"), *span) for span in scores]
     completed = {}
     for queue, replies in masters.execute_per_queue(ranges).items():
@@ -71,14 +74,16 @@ def with_delayed_ids(masters: Masters, bulls: Readings) -> Readings:
         # Append these last: a job that is currently delayed was delayed after all its other events.
         for due, reply in zip(times[queue], replies, strict=True):
             fields = {b"delay": b"%d" % due}
-            events += [Event(events[-1].id, "delayed", job, fields) for job in strings(reply)]
-        completed[queue] = Reading(bulls[queue].block, events)
+            events += [
+                Event(events[-1].id, "delayed", job, fields) for job in as_byte_strings(reply)
+            ]
+        completed[queue] = QueueEventBatch(bulls[queue].block, events)
     return completed
 
 
 def read_jobs(
-    link: Link, readings: Readings, on_unread: Callable[[], None]
-) -> Iterator[list[ReadJob]]:
+    link: RedisConnection, readings: EventBatchesByQueue, on_unread: Callable[[], None]
+) -> Iterator[list[DecodedJob]]:
     """Add job contents and positions to the changes, yielding batches of about 1 MB.
 
     `on_unread` is called for each job that the server has too little free memory to send.
@@ -86,14 +91,14 @@ def read_jobs(
     Raises:
         RefusedError: The user may not read them.
     """
-    budget.of(link).purpose = "save"
-    changes_by_key: dict[bytes, tuple[Queue, Change]] = {}
+    budget.get_budget(link).purpose = "save"
+    changes_by_key: dict[bytes, tuple[Queue, JobChange]] = {}
     bases: dict[bytes, bytes] = {}
     new_keys = set()
     for queue, batch in readings.items():
         base = queue.key(b"")
-        modified_ids = {event.job for event in batch.events if not _is_start(event)}
-        started_ids = {event.job for event in batch.events if event.kind in _OF_JOBS_WITH_PARTS}
+        modified_ids = {event.job for event in batch.events if not _is_dispatch_event(event)}
+        started_ids = {event.job for event in batch.events if event.kind in _EXTRA_KEY_EVENTS}
         for job, change in {to_bytes(change.id): change for change in batch.changes}.items():
             if change.state in ("completed", "removed"):
                 continue
@@ -102,65 +107,75 @@ def read_jobs(
             if change.added and job not in started_ids and not batch.block.is_bull:
                 new_keys.add(base + job)
     read = partial(reader.read_by_key, link, bases=bases, new=new_keys)
-    for jobs in reader.skipping_large(
+    for jobs in reader.read_skipping_oversized(
         read, [*changes_by_key], lambda _key: on_unread(), attrgetter("key")
     ):
-        changes: dict[Queue, list[Change]] = defaultdict(list)
+        changes: dict[Queue, list[JobChange]] = defaultdict(list)
         for content in jobs:
             queue, change = changes_by_key[content.key]
             change.fields, change.parts = content.fields, content.parts or None
             changes[queue].append(change)
-        _add_places(link, readings, changes)
+        _record_positions(link, readings, changes)
         yield jobs
 
 
-def _is_start(event: Event) -> bool:
+def _is_dispatch_event(event: Event) -> bool:
     """Return whether an event only promotes or starts a job, leaving its data unchanged."""
     is_promotion = event.kind == "waiting" and event.fields.get(b"prev") == b"delayed"
     return is_promotion or event.kind == "active"
 
 
-def _add_places(
-    link: Link, batches: Readings, changes_by_queue: Mapping[Queue, Sequence[Change]]
+def _record_positions(
+    link: RedisConnection,
+    batches: EventBatchesByQueue,
+    changes_by_queue: Mapping[Queue, Sequence[JobChange]],
 ) -> None:
     """Look up each job's position in the state indicated by its events.
 
     A job that is not found there has since changed state or been deleted.
     """
-    changes_by_set: dict[tuple[Queue, str], list[Change]] = defaultdict(list)
+    changes_by_set: dict[tuple[Queue, str], list[JobChange]] = defaultdict(list)
     for queue, changes in changes_by_queue.items():
         for change in changes:
             has_priority = (change.fields or {}).get("priority", "0") != "0"
             state = "prioritized" if has_priority and change.state == "waiting" else change.state
-            if state in SCORED:
+            if state in SORTED_SET_STATES:
                 changes_by_set[queue, state].append(change)
     commands: list[Command] = []
     for (queue, state), changes in changes_by_set.items():
         commands.append(("ZMSCORE", queue.key(state), *(change.id for change in changes)))
-    waiting_queues = [queue for queue, changes in changes_by_queue.items() if _waiting(changes)]
+    waiting_queues = [
+        queue for queue, changes in changes_by_queue.items() if _get_waiting_changes(changes)
+    ]
     for queue in waiting_queues:
-        length = budget.page(link, len(_waiting(batches[queue].changes)) + FRONT)
+        length = budget.clamp_page_size(
+            link, len(_get_waiting_changes(batches[queue].changes)) + WAIT_LIST_LOOKAHEAD
+        )
         # Until BullMQ 6, pausing a queue renames its list.
         commands += [("LRANGE", queue.key(part), -length, -1) for part in ("wait", "paused")]
-    replies = iter(ask(link, commands))
+    replies = iter(execute_pipeline(link, commands))
     for ((_queue, state), changes), reply in zip(changes_by_set.items(), replies, strict=False):
-        for change, score in zip(changes, array(reply), strict=False):
+        for change, score in zip(changes, as_array(reply), strict=False):
             if isinstance(score, bytes):
                 change.state, change.place = state, score.decode()
     for queue, waiting, paused in zip(waiting_queues, replies, replies, strict=True):
-        _add_front(batches[queue], [*strings(waiting), *strings(paused)])
+        _record_wait_order(batches[queue], [*as_byte_strings(waiting), *as_byte_strings(paused)])
 
 
-def _waiting(changes: Sequence[Change]) -> dict[str, Change]:
+def _get_waiting_changes(changes: Sequence[JobChange]) -> dict[str, JobChange]:
     return {change.id: change for change in changes if change.state == "waiting"}
 
 
-def _add_front(batch: Reading, tail: Sequence[bytes]) -> None:
+def _record_wait_order(batch: QueueEventBatch, tail: Sequence[bytes]) -> None:
     """Record the order of the front of the wait list if it contains newly added jobs.
 
     New jobs that are not found there were added to the back.
     """
-    job_ids, waiting_changes, end = [*map(to_text, reversed(tail))], _waiting(batch.changes), 0
+    job_ids, waiting_changes, end = (
+        [*map(to_text, reversed(tail))],
+        _get_waiting_changes(batch.changes),
+        0,
+    )
     for position, job in enumerate(job_ids, start=1):
         if job in waiting_changes:
             waiting_changes[job].place, end = "", position

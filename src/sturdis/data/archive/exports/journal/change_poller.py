@@ -10,34 +10,34 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from sturdis.access.bullmq import queues
-from sturdis.access.bullmq.search import MOST_KEYS_A_STEP
+from sturdis.access.bullmq.search import MAX_SCAN_COUNT
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link, RefusedError, ask, info
+from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline, info
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports.live import may_evict_jobs
-from sturdis.data.archive.losses import MARKS
+from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX
 from sturdis.model.bullmq import queues as bullmq
-from sturdis.model.bullmq.changes import Change
-from sturdis.model.bullmq.events import ENDS
+from sturdis.model.bullmq.changes import JobChange
+from sturdis.model.bullmq.events import TERMINAL_EVENTS
 from sturdis.model.bullmq.keys import STATES
-from sturdis.model.bullmq.queues import FINISHED, Queue, QueueSnapshot
-from sturdis.model.facts import Unseen
-from sturdis.model.replies import count, number, parts, strings
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue, QueueSnapshot
+from sturdis.model.facts import Unavailable
+from sturdis.model.replies import as_byte_strings, as_int, get_int_field, parse_subfields
 
-COUNT_SECONDS = 20.0
+COUNT_INTERVAL_SECONDS = 20.0
 """Time between two counts of a queue while the server is busy."""
 
-KEYS_OF_STATES = 3
+TRANSIENT_KEYS_PER_QUEUE = 3
 """Number of state keys, such as `wait` and `active`, that Redis may drop as they empty."""
 
-MAX_OTHER_NAMES = 50_000
+MAX_NON_QUEUE_NAMES = 50_000
 """Maximum number of cached non-queue names, such as `cart:42` from the key `cart:42:id`."""
 
-_UNFINISHED = tuple(state for state in STATES if state.name not in FINISHED)
+_UNFINISHED_STATES = tuple(state for state in STATES if state.name not in FINISHED_STATES)
 
 
 @dataclass
-class Tally:
+class JobCountTracker:
     """A lower bound on a queue's unfinished jobs, from its last count and the events since."""
 
     at_least: int = 0
@@ -53,12 +53,12 @@ class Tally:
     sizes: Mapping[str, int] | None = None
     """The size of each state's key at the last count."""
 
-    def note(self, changes: Collection[Change], *, has_new_ids: bool) -> None:
+    def note(self, changes: Collection[JobChange], *, has_new_ids: bool) -> None:
         """Update the bound from changes. Bull does not flag new jobs, so its bound is weaker."""
-        ended = sum(change.state in ENDS for change in changes)
+        ended = sum(change.state in TERMINAL_EVENTS for change in changes)
         added = sum(bool(change.added) for change in changes)
         if not has_new_ids:
-            added = sum(_is_just_added(change) for change in changes)
+            added = sum(_is_newly_added(change) for change in changes)
         self.has_events, self.growth = True, (self.growth or 0) + added - ended
         self.ended_since_count += ended
         # Jobs added in the first read after a count may already be part of that count.
@@ -76,18 +76,18 @@ class Tally:
         return is_short
 
 
-def _is_just_added(change: Change) -> bool:
+def _is_newly_added(change: JobChange) -> bool:
     """Return whether a Bull job is new, rather than promoted or retried."""
     fields = change.fields or {}
     is_untouched = bool(fields) and "attemptsMade" not in fields
     return is_untouched and (change.state == "delayed") == (fields.get("delay", "0") != "0")
 
 
-class Census:
+class ChangePoller:
     """Polls the key counts and queue sizes of one server, and scans it for new queues."""
 
     def __init__(self) -> None:
-        self.tallies: dict[Queue, Tally] = {}
+        self.tallies: dict[Queue, JobCountTracker] = {}
         self._key_counts: dict[tuple[str, int], int] | None = None
         self._cursors: dict[tuple[str, int], bytes] = {}
         """SCAN cursors of the unfinished searches for new queues, by master and database."""
@@ -105,7 +105,7 @@ class Census:
         infos = []
         for name, conn in masters.links.items():
             keys[name, conn.db] = 0
-            if isinstance(fields := info(conn), Unseen):
+            if isinstance(fields := info(conn), Unavailable):
                 before = None
                 continue
             infos.append(fields)
@@ -113,8 +113,10 @@ class Census:
                 if re.fullmatch(r"db\d+", db) and (
                     int(db[2:]) == conn.db or not conn.has_explicit_db
                 ):
-                    sizes = parts(line)
-                    keys[name, int(db[2:])] = number(sizes, "keys") - number(sizes, "expires")
+                    sizes = parse_subfields(line)
+                    keys[name, int(db[2:])] = get_int_field(sizes, "keys") - get_int_field(
+                        sizes, "expires"
+                    )
         self._key_counts = keys
         self.has_shrunk = before is not None and sum(keys.values()) < self._estimate_min_keys(
             before
@@ -129,7 +131,7 @@ class Census:
 
     def _update_counters(self, infos: Sequence[Mapping[str, str]]) -> None:
         writes = [fields.get("rdb_changes_since_last_save", "") for fields in infos]
-        evictions = sum(number(fields, "evicted_keys") for fields in infos)
+        evictions = sum(get_int_field(fields, "evicted_keys") for fields in infos)
         self.has_writes = writes != self._writes
         has_grown = self._evictions is not None and evictions > self._evictions
         self.has_evicted = has_grown and any(map(may_evict_jobs, infos))
@@ -140,7 +142,7 @@ class Census:
         total = sum(before.values())
         for tracker in self.tallies.values():
             if tracker.growth is not None:
-                total += tracker.growth - KEYS_OF_STATES
+                total += tracker.growth - TRANSIENT_KEYS_PER_QUEUE
             tracker.growth = None
         return total
 
@@ -156,28 +158,31 @@ class Census:
             if (conn := masters.links.get(name)) is None:
                 continue
             own_db = None if db == conn.db else db
-            with keyspace.selected(conn, own_db):
-                scan = ("SCAN", cursor, "MATCH", bullmq.PATTERN, "COUNT", MOST_KEYS_A_STEP)
-                match ask(conn, [scan]):
+            with keyspace.using_database(conn, own_db):
+                scan = ("SCAN", cursor, "MATCH", bullmq.QUEUE_SCAN_PATTERN, "COUNT", MAX_SCAN_COUNT)
+                match execute_pipeline(conn, [scan]):
                     case [(bytes(next_cursor), keys)]:
                         if next_cursor != b"0":
                             self._cursors[name, db] = next_cursor
                         names = (
-                            bullmq.named_by(key, own_db, any_bytes=True) for key in strings(keys)
+                            bullmq.queue_from_key(key, own_db, any_bytes=True)
+                            for key in as_byte_strings(keys)
                         )
                         unknown = {*filter(None, names)}.difference(known, self._non_queues)
                         on_master = [queue for queue in unknown if masters.owns_queue(name, queue)]
-                        snapshots = self._inspect_queues(conn, on_master[: queues.LOOKED_AT])
+                        snapshots = self._inspect_queues(
+                            conn, on_master[: queues.SNAPSHOT_BATCH_SIZE]
+                        )
                     case _:
                         snapshots = []
             yield from snapshots
 
-    def _inspect_queues(self, conn: Link, names: list[Queue]) -> list[QueueSnapshot]:
+    def _inspect_queues(self, conn: RedisConnection, names: list[Queue]) -> list[QueueSnapshot]:
         try:
-            snapshots = queues.look(conn, names)
+            snapshots = queues.snapshot_queues(conn, names)
         except RefusedError:  # another application's keys; leave them to the next export
             snapshots = []
-        if len(self._non_queues) < MAX_OTHER_NAMES:
+        if len(self._non_queues) < MAX_NON_QUEUE_NAMES:
             self._non_queues |= {*names} - {snapshot.queue for snapshot in snapshots}
         return snapshots
 
@@ -185,10 +190,10 @@ class Census:
         """Count the unfinished jobs of the queues that may have lost some."""
         now, due = time.monotonic(), {}
         for queue, tracker in self.tallies.items():
-            is_due = tracker.is_stale and now - tracker.counted_at >= COUNT_SECONDS
+            is_due = tracker.is_stale and now - tracker.counted_at >= COUNT_INTERVAL_SECONDS
             if tracker.counted is not None or not (is_due or self.has_shrunk):
                 continue
-            states = list(_UNFINISHED)
+            states = list(_UNFINISHED_STATES)
             if tracker.sizes is not None and not tracker.has_events:
                 states = [state for state in states if tracker.sizes.get(state.part)]
             if states:
@@ -196,7 +201,7 @@ class Census:
         commands = {queue: [*counts.values()] for queue, counts in due.items()}
         for queue, sizes in masters.execute_per_queue(commands).items():
             tracker = self.tallies[queue]
-            tracker.sizes = dict(zip(due[queue], map(count, sizes), strict=True))
+            tracker.sizes = dict(zip(due[queue], map(as_int, sizes), strict=True))
             tracker.counted, tracker.counted_at = sum(tracker.sizes.values()), now
             tracker.has_events = tracker.is_stale = False
             tracker.ended_since_count = 0
@@ -208,11 +213,11 @@ class Census:
     def was_restored(self, masters: Masters, names: Collection[Queue]) -> bool:
         """Return whether a restore has written to one of these queues since the last call."""
         replies = masters.execute_per_queue(
-            {queue: [("HLEN", queue.key(MARKS))] for queue in names}
+            {queue: [("HLEN", queue.key(RESTORE_MARKERS_SUFFIX))] for queue in names}
         )
         before = self._restore_mark_counts
         self._restore_mark_counts = before | {
-            queue: count(size) for queue, (size,) in replies.items()
+            queue: as_int(size) for queue, (size,) in replies.items()
         }
         return any(self._restore_mark_counts[queue] > before.get(queue, 0) for queue in names)
 

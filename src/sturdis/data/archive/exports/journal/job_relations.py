@@ -12,14 +12,14 @@ from typing import NamedTuple
 
 from sturdis.access.bullmq import export_format, reader
 from sturdis.access.bullmq.export_format import BadLineError, JobLine
-from sturdis.access.bullmq.restore_file import queue_of
-from sturdis.access.bullmq.spill import spill
+from sturdis.access.bullmq.restore_file import get_line_queue
+from sturdis.access.bullmq.spill import temporary_database
 from sturdis.access.local import clock
 from sturdis.access.redis import budget
-from sturdis.access.redis.client import Link, ask
-from sturdis.data.archive.exports.journal.capture import Readings
-from sturdis.data.archive.exports.journal.segments import Block, Child
-from sturdis.model.bullmq.events import ENDS
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
+from sturdis.data.archive.exports.journal.capture import EventBatchesByQueue
+from sturdis.data.archive.exports.journal.segments import ChildStatus, JournalBlock
+from sturdis.model.bullmq.events import TERMINAL_EVENTS
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import Command, ErrorReply, Reply
@@ -28,12 +28,12 @@ SCHEMA = """
 CREATE TABLE jobs (db, key, parent, deduplication, time_ms, PRIMARY KEY (db, key)) WITHOUT ROWID;
 """
 
-_NOTE = """
+_UPSERT_JOB_SQL = """
 INSERT INTO jobs VALUES (?1, ?2, ?3, ?4, ?5) ON CONFLICT (db, key)
 DO UPDATE SET parent = ?3, deduplication = coalesce(?4, deduplication), time_ms = ?5
 """
 
-_LOOKUPS = {
+_CHILD_LOOKUP_COMMANDS = {
     "dependencies": "SISMEMBER",
     "processed": "HGET",
     "failed": "HGET",
@@ -41,29 +41,36 @@ _LOOKUPS = {
 }
 """The lookup command for each parent key that can list a child, in lifecycle order."""
 
-_AWAITED = ["dependencies"]
-_LOOKED_IN = {"completed": ["processed"], "failed": [*_LOOKUPS], "removed": [*_LOOKUPS]}
+_PENDING_CHILD_KEYS = ["dependencies"]
+_LOOKUP_KEYS_BY_STATE = {
+    "completed": ["processed"],
+    "failed": [*_CHILD_LOOKUP_COMMANDS],
+    "removed": [*_CHILD_LOOKUP_COMMANDS],
+}
 """The keys to search for a finished child. It only counts as absent if all keys were checked."""
 
-_OF_PARENT = ("timestamp", "defa")
+_PARENT_FIELDS = ("timestamp", "defa")
 """The hash fields that identify a parent and record a failure caused by a child."""
 
 
-class _Asked(NamedTuple):
+class _ChildLookup(NamedTuple):
     """A child job and the parent keys to look it up in."""
 
-    block: Block
+    block: JournalBlock
     parent: bytes
     key: bytes
     parts: Sequence[str]
 
 
-class Relatives(ExitStack):
+class JobRelations(ExitStack):
     """A thread-safe index of each job's parent and deduplication ID."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._database, self._lock = self.enter_context(spill(SCHEMA, is_shared=True)), Lock()
+        self._database, self._lock = (
+            self.enter_context(temporary_database(SCHEMA, is_shared=True)),
+            Lock(),
+        )
 
     def _execute(self, query: str, *values: object) -> tuple[bytes, ...]:
         # If the disk is full, keep recording without this index. The exports report the error.
@@ -75,9 +82,9 @@ class Relatives(ExitStack):
         """Record a job's parent, children and deduplication ID."""
         if "parentKey" in fields or "deid" in fields:
             names = (to_bytes(fields.get(name, "")) for name in ("parentKey", "deid"))
-            self._execute(_NOTE, db, key, *names, clock.now_ms())
+            self._execute(_UPSERT_JOB_SQL, db, key, *names, clock.now_ms())
         for child in children:  # it may end before it is read
-            self._execute(_NOTE, db, to_bytes(child), key, None, clock.now_ms())
+            self._execute(_UPSERT_JOB_SQL, db, to_bytes(child), key, None, clock.now_ms())
 
     def load(self, lines: Iterable[bytes], began_ms: int) -> None:
         """Load job relations from an export, and drop jobs that were deleted before it started."""
@@ -86,7 +93,9 @@ class Relatives(ExitStack):
                 with suppress(BadLineError):  # a key that only looks like a job
                     job = export_format.decode(content, "the export")
                     if isinstance(job, JobLine):
-                        self.note(job.db or 0, queue_of(job).key(to_bytes(job.id)), job.fields, ())
+                        self.note(
+                            job.db or 0, get_line_queue(job).key(to_bytes(job.id)), job.fields, ()
+                        )
         self._execute("DELETE FROM jobs WHERE time_ms < ?", began_ms)
 
     def lookup(self, db: int, key: bytes) -> tuple[bytes, ...]:
@@ -94,7 +103,9 @@ class Relatives(ExitStack):
         query = "SELECT parent, coalesce(deduplication, x'') FROM jobs WHERE db = ? AND key = ?"
         return self._execute(query, db, key) or (b"", b"")
 
-    def read(self, link: Link, readings: Readings, whole: Container[bytes]) -> None:
+    def read(
+        self, link: RedisConnection, readings: EventBatchesByQueue, whole: Container[bytes]
+    ) -> None:
         """Add each job's status in its parent, and its deduplication key, to the blocks.
 
         `whole` contains the keys of jobs that were just read in full, including their children.
@@ -102,7 +113,7 @@ class Relatives(ExitStack):
         Raises:
             RefusedError: The user may not read a deduplication key.
         """
-        children: list[_Asked] = []
+        children: list[_ChildLookup] = []
         keys: dict[tuple[Queue, bytes], bool] = {}
         for queue, reading in readings.items():
             block, base, retried = reading.block, queue.key(b""), set()
@@ -116,24 +127,26 @@ class Relatives(ExitStack):
                 parent, name = self.lookup(block.db, base + job)
                 if name and (change.added or change.state == "removed"):
                     keys[queue, name] = keys.get((queue, name)) or change.state == "removed"
-                has_changed = change.added or job in retried or change.state in ENDS
+                has_changed = change.added or job in retried or change.state in TERMINAL_EVENTS
                 if parent and has_changed and parent not in whole:
-                    parts = _LOOKED_IN.get("failed" if job in retried else change.state, _AWAITED)
-                    children.append(_Asked(block, parent, base + job, parts))
+                    parts = _LOOKUP_KEYS_BY_STATE.get(
+                        "failed" if job in retried else change.state, _PENDING_CHILD_KEYS
+                    )
+                    children.append(_ChildLookup(block, parent, base + job, parts))
         _read_parents(link, children)
-        _read_keys(link, readings, keys)
+        _read_deduplication_keys(link, readings, keys)
         _read_held_jobs(link, readings)
 
 
-def _read_parents(link: Link, children: Sequence[_Asked]) -> None:
+def _read_parents(link: RedisConnection, children: Sequence[_ChildLookup]) -> None:
     """Query parents for changed children only, since a flow can have many children."""
     commands: list[Command] = []
     for child in children:
-        keys = {part: child.parent + reader.MORE[part] for part in child.parts}
-        commands += [(_LOOKUPS[part], key, child.key) for part, key in keys.items()]
+        keys = {part: child.parent + reader.EXTRA_KEY_SUFFIXES[part] for part in child.parts}
+        commands += [(_CHILD_LOOKUP_COMMANDS[part], key, child.key) for part, key in keys.items()]
     # Read the parents last, since a deleted parent would appear to have no children.
     parents = dict.fromkeys(child.parent for child in children)
-    commands += [("HMGET", parent, *_OF_PARENT) for parent in parents]
+    commands += [("HMGET", parent, *_PARENT_FIELDS) for parent in parents]
     replies = budget.call_all(link, commands) if commands else ()
     hashes = dict(zip(parents, replies[len(replies) - len(parents) :], strict=True))
     remaining = iter(replies)
@@ -145,33 +158,38 @@ def _read_parents(link: Link, children: Sequence[_Asked]) -> None:
             continue
         is_awaited, outcomes = (
             lookup_replies.get("dependencies") == 1,
-            _texts(lookup_replies.items()),
+            _decode_values(lookup_replies.items()),
         )
-        is_known = is_awaited or outcomes or len(lookup_replies) == len(_LOOKUPS)
+        is_known = is_awaited or outcomes or len(lookup_replies) == len(_CHILD_LOOKUP_COMMANDS)
         if is_known and isinstance(values, tuple) and values[0] is not None:
-            fields = _texts(zip(_OF_PARENT, values, strict=True))
+            fields = _decode_values(zip(_PARENT_FIELDS, values, strict=True))
             names = (to_text(child.parent), to_text(child.key))
-            child.block.children.append(Child(*names, fields, is_awaited, outcomes))
+            child.block.children.append(ChildStatus(*names, fields, is_awaited, outcomes))
 
 
-def _texts(pairs: Iterable[tuple[str, Reply]]) -> dict[str, str]:
+def _decode_values(pairs: Iterable[tuple[str, Reply]]) -> dict[str, str]:
     return {name: to_text(value) for name, value in pairs if isinstance(value, bytes)}
 
 
-def _read_keys(link: Link, readings: Readings, keys: Mapping[tuple[Queue, bytes], bool]) -> None:
+def _read_deduplication_keys(
+    link: RedisConnection, readings: EventBatchesByQueue, keys: Mapping[tuple[Queue, bytes], bool]
+) -> None:
     """Read deduplication keys. `keys` maps each one to whether its job was removed."""
     commands = [
         (command, queue.key(b"de:" + name)) for queue, name in keys for command in ("GET", "PTTL")
     ]
-    replies = iter(ask(link, commands))
+    replies = iter(execute_pipeline(link, commands))
     for (queue, name), owner, ttl in zip(keys, replies, replies, strict=True):
         if isinstance(owner, bytes):
-            readings[queue].block.keys[to_text(name)] = (to_text(owner), reader.expiry(ttl))
+            readings[queue].block.keys[to_text(name)] = (
+                to_text(owner),
+                reader.ttl_to_expiry_ms(ttl),
+            )
         elif keys[queue, name]:  # otherwise a bulk deletion may have removed it
             readings[queue].block.keys[to_text(name)] = ("", None)
 
 
-def _read_held_jobs(link: Link, readings: Readings) -> None:
+def _read_held_jobs(link: RedisConnection, readings: EventBatchesByQueue) -> None:
     """Read the jobs that `keepLastIfActive` holds back. Their only event is `deduplicated`."""
     owners: dict[tuple[Queue, bytes], str] = {}
     for queue, reading in readings.items():

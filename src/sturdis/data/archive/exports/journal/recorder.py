@@ -15,34 +15,34 @@ from threading import Condition, Event, Thread
 from msgspec import Struct
 
 from sturdis.access.bullmq import discovery, events, queues
-from sturdis.access.bullmq.follow import Batch, Follower
-from sturdis.access.bullmq.version_detection import BULL
-from sturdis.access.bullmq.waiting import Waiter
+from sturdis.access.bullmq.follow import EventBatch, EventFollower
+from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
+from sturdis.access.bullmq.waiting import EventWaiter
 from sturdis.access.connect import failover
-from sturdis.access.connect.connected_server import Reached
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RefusedError, info
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import notices
 from sturdis.data.archive.exports.journal import capture, segments
-from sturdis.data.archive.exports.journal.capture import Reading
-from sturdis.data.archive.exports.journal.change_poller import Census, Tally
-from sturdis.data.archive.exports.journal.rereader import Rereader
-from sturdis.data.archive.exports.journal.segments import Block
-from sturdis.data.archive.exports.journal.uploader import SEGMENT_SECONDS, Uploader
-from sturdis.data.archive.exports.live import run_ids
-from sturdis.data.archive.exports.records import Record
+from sturdis.data.archive.exports.journal.capture import QueueEventBatch
+from sturdis.data.archive.exports.journal.change_poller import ChangePoller, JobCountTracker
+from sturdis.data.archive.exports.journal.rereader import ChangeReader
+from sturdis.data.archive.exports.journal.segments import JournalBlock
+from sturdis.data.archive.exports.journal.uploader import SEGMENT_SECONDS, SegmentUploader
+from sturdis.data.archive.exports.live import read_run_ids
+from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import SturdisError
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.bullmq.text import to_bytes
-from sturdis.model.facts import Unseen
-from sturdis.model.replies import ErrorReply, count
-from sturdis.queues.export_run import major_of
+from sturdis.model.facts import Unavailable
+from sturdis.model.replies import ErrorReply, as_int
+from sturdis.queues.export_run import get_major_version
 
 
-class Pace(Struct, frozen=True):
+class PollIntervals(Struct, frozen=True):
     """How often the recorder queries the server."""
 
     read_seconds: float
@@ -56,12 +56,12 @@ class Pace(Struct, frozen=True):
         return 1000 * math.ceil(self.read_seconds + SEGMENT_SECONDS)
 
 
-USUAL, BILLED = Pace(0.15, 3.0), Pace(15.0, 60.0)
+DEFAULT_INTERVALS, METERED_INTERVALS = PollIntervals(0.15, 3.0), PollIntervals(15.0, 60.0)
 
-BLIND_SECONDS = 2.0
+MAX_READ_GAP_SECONDS = 2.0
 """If events go unread for longer than this, deleted jobs may have run before the deletion."""
 
-RESTART_SECONDS = 60.0
+MAX_RESTART_SECONDS = 60.0
 """The longest outage that counts as a restart or failover, if the run id has changed.
 
 No jobs are assumed to have run during it.
@@ -69,12 +69,12 @@ No jobs are assumed to have run during it.
 
 RECONNECT_SECONDS, MAX_RECONNECT_SECONDS = 0.1, 5.0
 
-SYNC_SECONDS = 60.0
+SYNC_TIMEOUT_SECONDS = 60.0
 
-STOP_SECONDS = 1.0
+STOP_TIMEOUT_SECONDS = 1.0
 
 
-class Recorder:
+class JournalRecorder:
     """Writes the journal from its own thread. It never writes to the server.
 
     Args:
@@ -85,28 +85,32 @@ class Recorder:
     """
 
     def __init__(
-        self, server: Reached, store: Store, notify: Callable[[notices.Notice], None], pace: Pace
+        self,
+        server: ConnectedServer,
+        store: Store,
+        notify: Callable[[notices.Notice], None],
+        pace: PollIntervals,
     ) -> None:
         self._server, self._store, self._notify, self.pace = server, store, notify, pace
         self.export_wanted, self.loss_suspected = Event(), Event()
         self.restore_seen = Event()
         """Triggers an export after a restore, before another bulk deletion can erase the evidence.
         """
-        self.uploader: Uploader | None = None
+        self.uploader: SegmentUploader | None = None
         self.has_export = False
         """Whether an export exists. The change log cannot be restored without one."""
         self.refusal = ""
         """The reason the server denies access to queue events, or empty if access is allowed."""
-        self._follower, self._waiter, self._census = Follower(), Waiter(), Census()
-        self._rereader = Rereader(self._new_block, self._store_block, self.export_wanted.set)
-        self._polled_blocks: dict[Queue, Block] = {}
+        self._follower, self._waiter, self._census = EventFollower(), EventWaiter(), ChangePoller()
+        self._rereader = ChangeReader(self._new_block, self._store_block, self.export_wanted.set)
+        self._polled_blocks: dict[Queue, JournalBlock] = {}
         """Blocks held until the next read, which shows whether a bulk deletion preceded them."""
         self._polled_cursors: dict[Queue, str] = {}
         self._thread = Thread(target=self._run, name="journal", daemon=True)
         self._changed, self._is_stopped = Condition(), False
         self._syncs_requested = self._syncs_answered = 0
         self._synced: frozenset[Queue] | None = None
-        self._exported: Record | None = None
+        self._exported: ExportRecord | None = None
         """The most recent export, kept until the recorder starts following its queues."""
         self._suspect_queues: frozenset[Queue] = frozenset()
         """The queues that have lost jobs, or may have since the last export."""
@@ -121,7 +125,7 @@ class Recorder:
         """The monotonic time up to which all events have been read."""
         self._failing_since: float | None = None
 
-    def start(self, previous: Record | None, after_ms: int) -> Uploader:
+    def start(self, previous: ExportRecord | None, after_ms: int) -> SegmentUploader:
         """Start recording where the journal of `previous` ended. Does nothing if running.
 
         Raises:
@@ -129,15 +133,15 @@ class Recorder:
         """
         self.has_export = previous is not None
         if self.uploader is None:
-            names = segments.stored_since(self._store, previous.time_ms if previous else 0)
+            names = segments.list_since(self._store, previous.time_ms if previous else 0)
             if previous:
                 self._resume(previous, names)
-            last_ms = (segments.time_of(name) or 0 for name in names[-1:])
-            self.uploader = Uploader(self._store, self._notify, max((after_ms, *last_ms)))
+            last_ms = (segments.parse_timestamp(name) or 0 for name in names[-1:])
+            self.uploader = SegmentUploader(self._store, self._notify, max((after_ms, *last_ms)))
             self._thread.start()
         return self.uploader
 
-    def _resume(self, previous: Record, names: Sequence[str]) -> None:
+    def _resume(self, previous: ExportRecord, names: Sequence[str]) -> None:
         cursors = {state.name: state.before.last_event for state in previous.queues}
         for segment in segments.read(self._store, names):
             for block in segment.blocks:
@@ -155,17 +159,17 @@ class Recorder:
             self._changed.notify_all()
             self._waiter.wake()
             is_answered = self._changed.wait_for(
-                lambda: self._syncs_answered >= ticket or self._is_stopped, SYNC_SECONDS
+                lambda: self._syncs_answered >= ticket or self._is_stopped, SYNC_TIMEOUT_SECONDS
             )
             synced = self._synced if is_answered and not self._is_stopped else None
-        is_stored = synced is not None and self._writer.flush(SYNC_SECONDS)
+        is_stored = synced is not None and self._writer.flush(SYNC_TIMEOUT_SECONDS)
         return synced if is_stored else None
 
     def read_bull_changes(self, since_ms: int) -> dict[Queue, set[bytes]]:
         """Call `sync`, then return the changed jobs of each Bull queue with no missed events."""
         followed = map(self._to_server_queue, self.sync() or ())
         jobs = {queue: set[bytes]() for queue in followed if queue not in self._follower.cursors}
-        names = segments.stored_since(self._store, since_ms) if jobs else []
+        names = segments.list_since(self._store, since_ms) if jobs else []
         for segment in segments.read(self._writer.store, names):
             if segment.header is None:
                 return {}
@@ -181,7 +185,7 @@ class Recorder:
         with export.open("rb") as lines:
             self._rereader.relatives.load(lines, began_ms)
 
-    def register_export(self, record: Record, held: Collection[Queue]) -> None:
+    def register_export(self, record: ExportRecord, held: Collection[Queue]) -> None:
         """Follow an export's queues too, and watch the `held` queues for restores."""
         self._exported = record
         names = frozenset(map(self._to_server_queue, filter(self._is_in_scope, held)))
@@ -222,7 +226,7 @@ class Recorder:
         self._stop()
         self._waiter.wake()
         if self.uploader is not None:
-            self._thread.join(STOP_SECONDS)
+            self._thread.join(STOP_TIMEOUT_SECONDS)
             self.uploader.close()
         else:
             self._waiter.close()
@@ -234,11 +238,11 @@ class Recorder:
             self._changed.notify_all()
 
     @property
-    def _writer(self) -> Uploader:
+    def _writer(self) -> SegmentUploader:
         assert self.uploader is not None  # noqa: S101  the thread starts after it
         return self.uploader
 
-    def _store_block(self, block: Block) -> None:
+    def _store_block(self, block: JournalBlock) -> None:
         self._writer.add(block)
 
     @property
@@ -273,7 +277,7 @@ class Recorder:
             self.refusal = str(error)
         elif self._failing_since is None:
             why = f"{error.what}: {error.why}" if isinstance(error, SturdisError) else str(error)
-            self._notify(notices.Interrupted("the queues' events are not being read", why))
+            self._notify(notices.BackupInterrupted("the queues' events are not being read", why))
         self._failing_since = self._failing_since or now
         self._census.reset_restore_marks()
         self._finish_sync(self._syncs_requested, None)
@@ -309,15 +313,15 @@ class Recorder:
 
     def _on_connect(self, masters: Masters) -> None:
         """Start on a new connection. Anything missed while disconnected must show as a gap."""
-        current_run_ids = run_ids(masters)
+        current_run_ids = read_run_ids(masters)
         self._is_new_process = bool(self._run_ids) and current_run_ids != self._run_ids
-        if self._is_new_process and time.monotonic() - self._current_at < RESTART_SECONDS:
+        if self._is_new_process and time.monotonic() - self._current_at < MAX_RESTART_SECONDS:
             self._current_at = time.monotonic()
         if self._is_new_process:
             self.export_wanted.set()
         self._run_ids = current_run_ids
         if not self._has_searched:  # an export follows, so their earlier events are not needed
-            for snapshot in discovery.find(masters)[0]:
+            for snapshot in discovery.find_queues(masters)[0]:
                 if snapshot.queue not in self._follower.cursors:
                     self._add_queue(masters, snapshot, is_new=False)
             self._has_searched = True
@@ -327,7 +331,7 @@ class Recorder:
         """Wait for an event, and return whether a read is due."""
         started_at = time.monotonic()
         has_events = self._waiter.wait(self._follower, masters, until - started_at)
-        was_suspended = time.monotonic() > max(started_at, until) + BLIND_SECONDS
+        was_suspended = time.monotonic() > max(started_at, until) + MAX_READ_GAP_SECONDS
         if not was_suspended:
             self._current_at = time.monotonic()
         return has_events
@@ -349,7 +353,7 @@ class Recorder:
         while True:
             started_at, cursors = time.monotonic(), dict(self._follower.cursors)
             batches = self._follower.read(masters)
-            is_blind = time.monotonic() - self._current_at > BLIND_SECONDS
+            is_blind = time.monotonic() - self._current_at > MAX_READ_GAP_SECONDS
             self._record(masters, batches, cursors, is_blind=is_blind)
             has_events |= bool(batches)
             if not any(batch.has_more for batch in batches):
@@ -374,17 +378,22 @@ class Recorder:
 
     def _record_recovery(self) -> None:
         if self._failing_since is not None and not self.refusal:
-            self._notify(notices.Recovered(time.monotonic() - self._failing_since))
+            self._notify(notices.BackupRecovered(time.monotonic() - self._failing_since))
         self._failing_since, self._is_new_process = None, False
         if self._follower.unread and not self.refusal:
             self.export_wanted.set()  # so that `status` reports the larger data loss window
         self.refusal = next(iter(self._skipped_queues.values()), "")
 
     def _record(
-        self, masters: Masters, batches: list[Batch], cursors: dict[Queue, str], *, is_blind: bool
+        self,
+        masters: Masters,
+        batches: list[EventBatch],
+        cursors: dict[Queue, str],
+        *,
+        is_blind: bool,
     ) -> None:
         """Record batches. If the server fails, keep the events without the jobs' data."""
-        readings: dict[Queue, Reading] = {}
+        readings: dict[Queue, QueueEventBatch] = {}
         for batch in batches:
             block = self._new_block(batch.queue, cursors.get(batch.queue, ""))
             block.cursor, block.gap = batch.cursor, batch.gap
@@ -393,7 +402,7 @@ class Recorder:
             )
             block.is_blind = bool(batch.gap) and (is_blind or is_unread)
             block.was_busy = batch.gap == "reset" and batch.queue in self._busy
-            readings[batch.queue] = Reading(block, batch.events)
+            readings[batch.queue] = QueueEventBatch(block, batch.events)
             if batch.gap or any(event.is_truncated for event in batch.events):
                 self.export_wanted.set()
         self._busy = {queue for queue, reading in readings.items() if reading.changes}
@@ -407,29 +416,29 @@ class Recorder:
         finally:
             for queue, reading in readings.items():
                 self._store_block(reading.block)
-                counts = self._census.tallies.setdefault(queue, Tally())
+                counts = self._census.tallies.setdefault(queue, JobCountTracker())
                 counts.note(reading.changes, has_new_ids=not reading.block.is_bull)
 
     def _add_bull_details(
-        self, masters: Masters, readings: dict[Queue, Reading], *, is_blind: bool
+        self, masters: Masters, readings: dict[Queue, QueueEventBatch], *, is_blind: bool
     ) -> None:
         """Add delayed job IDs and counter resets, for which Bull publishes no events."""
         bull_readings = {
             queue: reading for queue, reading in readings.items() if reading.block.is_bull
         }
-        for queue, last_id in _last_ids(masters, bull_readings).items():
+        for queue, last_id in _read_last_ids(masters, bull_readings).items():
             if last_id < self._last_ids.get(queue, 0):  # a deletion or rollback
                 bull_readings[queue].block.gap = "reset"
                 bull_readings[queue].block.is_blind |= is_blind
                 self.export_wanted.set()
                 self.loss_suspected.set()
             self._last_ids[queue] = last_id
-        readings |= capture.with_delayed_ids(masters, bull_readings)
+        readings |= capture.resolve_delayed_job_ids(masters, bull_readings)
 
-    def _new_block(self, queue: Queue, cursor: str = "") -> Block:
+    def _new_block(self, queue: Queue, cursor: str = "") -> JournalBlock:
         db = self._to_stored_queue(queue).db or 0
-        major = None if queue in self._follower.cursors else BULL
-        return Block(
+        major = None if queue in self._follower.cursors else LEGACY_BULL_VERSION
+        return JournalBlock(
             prefix=queue.prefix,
             queue=queue.name,
             db=db,
@@ -452,7 +461,7 @@ class Recorder:
             self._add_queue(masters, snapshot, is_new=True)
             has_changed = True
         for queue in self._follower.queues:
-            census.tallies.setdefault(queue, Tally())
+            census.tallies.setdefault(queue, JobCountTracker())
         census.count(masters)
         if census.has_writes:
             follower = self._follower
@@ -488,15 +497,15 @@ class Recorder:
     def _recheck_empty_queues(self, masters: Masters) -> None:
         """Recheck empty queues: until its first job, a BullMQ queue looks like a Bull queue."""
         empty = [queue for queue, last_id in self._last_ids.items() if not last_id]
-        for queue, last_id in _last_ids(masters, empty).items():
-            with keyspace.selected(conn := masters.get_connection(queue), queue.db):
-                snapshots = queues.look(conn, [queue]) if last_id else []
+        for queue, last_id in _read_last_ids(masters, empty).items():
+            with keyspace.using_database(conn := masters.get_connection(queue), queue.db):
+                snapshots = queues.snapshot_queues(conn, [queue]) if last_id else []
             for snapshot in snapshots:
                 self._last_ids[queue] = snapshot.counter
                 if not snapshot.is_bull:
                     self._add_queue(masters, snapshot, is_new=True)
 
-    def _follow_exported_queues(self, record: Record) -> None:
+    def _follow_exported_queues(self, record: ExportRecord) -> None:
         exported = {self._to_server_queue(state.name): state for state in record.queues}
         for queue, state in exported.items():
             if state.before.last_event and queue not in self._follower.cursors:
@@ -522,11 +531,11 @@ class Recorder:
         if is_new:
             self._follower.follow(queue)
             block = self._new_block(queue)
-            block.major = major_of(snapshot)
+            block.major = get_major_version(snapshot)
             self._store_block(block)
             return
-        with keyspace.selected(conn := masters.get_connection(queue), queue.db):
-            self._follower.follow(queue, events.extent(conn, queue).last)
+        with keyspace.using_database(conn := masters.get_connection(queue), queue.db):
+            self._follower.follow(queue, events.read_extent(conn, queue).last)
 
     def _record_subscription_gap(self, queue: Queue) -> None:
         block = self._new_block(queue)
@@ -534,11 +543,11 @@ class Recorder:
         self._store_block(block)
 
 
-def _last_ids(masters: Masters, names: Collection[Queue]) -> dict[Queue, int]:
+def _read_last_ids(masters: Masters, names: Collection[Queue]) -> dict[Queue, int]:
     replies = masters.execute_per_queue({queue: [("GET", queue.key("id"))] for queue in names})
-    return {queue: count(last_id) for queue, (last_id,) in replies.items()}
+    return {queue: as_int(last_id) for queue, (last_id,) in replies.items()}
 
 
 def _is_replica(masters: Masters) -> bool:
     fields = info(masters.entry, "replication")
-    return not isinstance(fields, Unseen) and fields.get("role") == "slave"
+    return not isinstance(fields, Unavailable) and fields.get("role") == "slave"

@@ -5,20 +5,20 @@ from collections.abc import Callable, Collection, Mapping
 
 from sturdis.access.bullmq.reader import to_fields
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports.journal import capture
-from sturdis.data.archive.exports.journal.capture import Reading, Readings
-from sturdis.data.archive.exports.journal.job_relations import Relatives
-from sturdis.data.archive.exports.journal.schedulers import Schedulers
-from sturdis.data.archive.exports.journal.segments import Block
+from sturdis.data.archive.exports.journal.capture import EventBatchesByQueue, QueueEventBatch
+from sturdis.data.archive.exports.journal.job_relations import JobRelations
+from sturdis.data.archive.exports.journal.schedulers import SchedulerTracker
+from sturdis.data.archive.exports.journal.segments import JournalBlock
 from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes
-from sturdis.model.replies import Command, Reply, array
+from sturdis.model.replies import Command, Reply, as_array
 
 
-class Rereader:
+class ChangeReader:
     """Fills change log blocks with server data. Raises `RefusedError` if a read is denied.
 
     Args:
@@ -29,12 +29,12 @@ class Rereader:
 
     def __init__(
         self,
-        new_block: Callable[[Queue], Block],
-        store: Callable[[Block], None],
+        new_block: Callable[[Queue], JournalBlock],
+        store: Callable[[JournalBlock], None],
         on_unread: Callable[[], None],
     ) -> None:
         self._new_block, self._store, self._on_unread = new_block, store, on_unread
-        self.relatives, self._schedulers = Relatives(), Schedulers()
+        self.relatives, self._schedulers = JobRelations(), SchedulerTracker()
         self._settings: dict[Queue, dict[str, str]] = {}
         self._active: dict[Queue, set[str]] = defaultdict(set)
 
@@ -43,7 +43,7 @@ class Rereader:
         for cache in (self._settings, self._active, self._schedulers.due):
             cache.pop(queue, None)
 
-    def read(self, masters: Masters, readings: Readings) -> None:
+    def read(self, masters: Masters, readings: EventBatchesByQueue) -> None:
         """Read all data that the events may have changed, and add it to the blocks."""
         for queue, reading in readings.items():
             active = self._active[queue]
@@ -52,10 +52,10 @@ class Rereader:
             for change in reading.changes:
                 (active.add if change.state == "active" else active.discard)(change.id)
         for conn, db, group in masters.group_by_location(readings):
-            with keyspace.selected(conn, db):
+            with keyspace.using_database(conn, db):
                 self._read_database(conn, group)
 
-    def _read_database(self, conn: Link, readings: Readings) -> None:
+    def _read_database(self, conn: RedisConnection, readings: EventBatchesByQueue) -> None:
         db, read_keys = next(iter(readings.values())).block.db, set()
         for index, jobs in enumerate(capture.read_jobs(conn, readings, self._on_unread)):
             for job in jobs:
@@ -68,7 +68,7 @@ class Rereader:
 
     def poll(
         self, masters: Masters, names: Collection[Queue], cursors: Mapping[Queue, str]
-    ) -> dict[Queue, Block]:
+    ) -> dict[Queue, JournalBlock]:
         """Store removed schedulers and new parents. Return the blocks of changed settings."""
         probes = {
             queue: self._build_poll_commands(queue, is_bull=queue not in cursors) for queue in names
@@ -85,7 +85,7 @@ class Rereader:
             if jobs := self._find_new_parents(queue, replies_by_key.get("waiting-children")):
                 # An id between the last event and the next one.
                 moves = [Event(f"{cursors[queue]}-1", "waiting-children", job, {}) for job in jobs]
-                parents[queue] = Reading(self._new_block(queue), moves)
+                parents[queue] = QueueEventBatch(self._new_block(queue), moves)
         self.read(masters, parents)
         for reading in parents.values():
             self._store(reading.block)
@@ -101,14 +101,14 @@ class Rereader:
         return probes
 
     def _find_new_parents(self, queue: Queue, scores: Reply) -> list[bytes]:
-        pairs = zip(self._active[queue], array(scores), strict=False)
+        pairs = zip(self._active[queue], as_array(scores), strict=False)
         return [to_bytes(job) for job, score in pairs if score is not None]
 
     def _compare_schedulers(self, masters: Masters, queue: Queue, number: Reply) -> None:
         if number == len(self._schedulers.due.setdefault(queue, {})):
             return
-        reading = Reading(self._new_block(queue))
-        with keyspace.selected(conn := masters.get_connection(queue), queue.db):
+        reading = QueueEventBatch(self._new_block(queue))
+        with keyspace.using_database(conn := masters.get_connection(queue), queue.db):
             missing = self._schedulers.find_missing(conn, queue)
             self._schedulers.read(conn, {queue: reading}, {queue: missing})
         if missing:

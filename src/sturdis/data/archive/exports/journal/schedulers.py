@@ -7,18 +7,18 @@ from contextlib import suppress
 from itertools import compress
 
 from sturdis.access.bullmq import reader
-from sturdis.access.redis.client import Link, ask_each
-from sturdis.data.archive.exports.journal.capture import Readings
-from sturdis.data.archive.exports.journal.segments import Scheduler
+from sturdis.access.redis.client import RedisConnection, execute_batches
+from sturdis.data.archive.exports.journal.capture import EventBatchesByQueue
+from sturdis.data.archive.exports.journal.segments import SchedulerEntry
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.changes import Change
-from sturdis.model.bullmq.events import ENDS
+from sturdis.model.bullmq.changes import JobChange
+from sturdis.model.bullmq.events import TERMINAL_EVENTS
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import Command
 
 
-class Schedulers:
+class SchedulerTracker:
     """Tracks each scheduler's due time, which determines the ID of its next job.
 
     Every method raises `RefusedError` if the user may not read the schedulers.
@@ -29,17 +29,20 @@ class Schedulers:
         self._vanished: dict[tuple[Queue, bytes], int] = {}
         """Schedulers that disappeared for an unknown reason, which a later event may explain."""
 
-    def find_missing(self, link: Link, queue: Queue) -> set[bytes]:
+    def find_missing(self, link: RedisConnection, queue: Queue) -> set[bytes]:
         """Return the tracked schedulers that no longer exist in the queue."""
         (values,) = reader.read_keys(link, "zset", [queue.key(b"repeat")])
         pairs = zip(values[::2], values[1::2], strict=True)
-        due_times = {to_bytes(name): _due(score) for name, score in pairs}
+        due_times = {to_bytes(name): _parse_due_time(score) for name, score in pairs}
         # Keep the previous due time until `read` has checked the corresponding job.
         self.due[queue] = due_times | self.due.get(queue, {})
         return self.due[queue].keys() - due_times
 
     def read(
-        self, link: Link, readings: Readings, missing: Mapping[Queue, Collection[bytes]]
+        self,
+        link: RedisConnection,
+        readings: EventBatchesByQueue,
+        missing: Mapping[Queue, Collection[bytes]],
     ) -> None:
         """Read the schedulers of changed jobs, plus any in `missing`, into the blocks."""
         changed: dict[tuple[Queue, bytes], dict[bytes, str]] = defaultdict(dict)
@@ -47,16 +50,18 @@ class Schedulers:
             changed |= {(queue, name): {} for name in missing.get(queue, ())}
             for change in reading.changes:
                 if change.id.startswith("repeat:"):
-                    changed[queue, _scheduler_of(change)][to_bytes(change.id)] = change.state
+                    changed[queue, _get_scheduler_id(change)][to_bytes(change.id)] = change.state
         jobs = {key: [*{*states, *self._get_next_job_ids(*key)}] for key, states in changed.items()}
-        replies = ask_each(link, (_reads(*key, ids) for key, ids in jobs.items()))
+        replies = execute_batches(
+            link, (_build_read_commands(*key, ids) for key, ids in jobs.items())
+        )
         for (queue, name), (*exist, template, score) in zip(jobs, replies, strict=True):
             block, due_times = readings[queue].block, self.due.setdefault(queue, {})
             if isinstance(score, bytes):
-                due_times[name] = _due(score.decode())
+                due_times[name] = _parse_due_time(score.decode())
                 self._vanished.pop((queue, name), None)
                 fields = reader.to_fields(template)
-                block.schedulers.append(Scheduler(to_text(name), str(due_times[name]), fields))
+                block.schedulers.append(SchedulerEntry(to_text(name), str(due_times[name]), fields))
             else:
                 # A normal removal also deletes the scheduler's hash, and emits an event if it
                 # deletes the job. A flush, obliterate or eviction does not follow this pattern.
@@ -81,30 +86,34 @@ class Schedulers:
         return layout.next_job_ids(name, due) if due else ()
 
 
-def _reads(queue: Queue, name: bytes, jobs: Iterable[bytes]) -> list[Command]:
+def _build_read_commands(queue: Queue, name: bytes, jobs: Iterable[bytes]) -> list[Command]:
     """Build the commands that read a scheduler.
 
     The score is read last, to confirm that the scheduler existed during the other reads.
     """
     commands: list[Command] = [("EXISTS", queue.key(job)) for job in jobs]
-    template = queue.key(layout.SCHEDULED + name)
+    template = queue.key(layout.SCHEDULED_JOB_PREFIX + name)
     return [*commands, ("HGETALL", template), ("ZSCORE", queue.key("repeat"), name)]
 
 
 def _has_ended(states: Mapping[bytes, str], next_jobs: Iterable[bytes]) -> bool:
     """Return whether the events of a scheduler's jobs show that it has no next job."""
     is_last = "removed" in states.values() or any(job in states for job in next_jobs)
-    return is_last and ENDS.issuperset(states.values())
+    return is_last and TERMINAL_EVENTS.issuperset(states.values())
 
 
-def _due(score: str) -> int:
+def _parse_due_time(score: str) -> int:
     return 0 if score.endswith("inf") else int(float(score))
 
 
-def _scheduler_of(change: Change) -> bytes:
+def _get_scheduler_id(change: JobChange) -> bytes:
     """Return a job's member in the `repeat` set. Legacy repeatable ids hold only a digest."""
     fields = change.fields or {}
     name = fields.get("rjk")
     with suppress(ValueError, TypeError, KeyError):
         name = name or json.loads(fields["opts"])["repeat"]["key"]
-    return to_bytes(name) if isinstance(name, str) else layout.scheduler_of(to_bytes(change.id))
+    return (
+        to_bytes(name)
+        if isinstance(name, str)
+        else layout.extract_scheduler_id(to_bytes(change.id))
+    )

@@ -13,21 +13,21 @@ from contextlib import suppress
 
 from msgspec import Struct
 
-from sturdis.access.bullmq.version_detection import BULL
+from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
 from sturdis.access.local import clock
 from sturdis.data.archive import layout
 from sturdis.data.archive.exports.records import parse_time
-from sturdis.data.archive.segments import AT_ONCE, SnapshotUpload, decompress
+from sturdis.data.archive.segments import DOWNLOAD_CONCURRENCY, SnapshotUpload, decompress
 from sturdis.data.archive.stores import key_periods
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import suppress_codes
 from sturdis.model import formats
-from sturdis.model.bullmq.changes import Change
+from sturdis.model.bullmq.changes import JobChange
 from sturdis.model.bullmq.queues import Queue
 
-VERSION = formats.FIRST
+VERSION = formats.FIRST_VERSION
 
-FOLDER = "journal/"
+JOURNAL_PREFIX = "journal/"
 
 HEARTBEAT_SECONDS = 30.0
 """Longest interval between segments while the server is up, so silence means a failure."""
@@ -35,10 +35,10 @@ HEARTBEAT_SECONDS = 30.0
 OVERDUE_MS = 100_000
 """The age at which the journal is overdue: more than a heartbeat plus the slowest poll."""
 
-_NAME = re.compile(rf"{FOLDER}(\d{{8}}T\d{{6}}\.\d{{3}})Z-\w+\.jsonl\.zst")
+_SEGMENT_NAME_PATTERN = re.compile(rf"{JOURNAL_PREFIX}(\d{{8}}T\d{{6}}\.\d{{3}})Z-\w+\.jsonl\.zst")
 
 
-class Header(Struct):
+class SegmentHeader(Struct):
     """The first line of a segment."""
 
     format: int = VERSION
@@ -48,7 +48,7 @@ class Header(Struct):
     """Whether the archiver stopped after this segment."""
 
 
-class Scheduler(Struct):
+class SchedulerEntry(Struct):
     """A scheduler or repeatable, as in an export."""
 
     id: str
@@ -56,7 +56,7 @@ class Scheduler(Struct):
     fields: dict[str, str]
 
 
-class Child(Struct, omit_defaults=True):
+class ChildStatus(Struct, omit_defaults=True):
     """A child job's status as recorded in its parent. Both jobs are identified by key."""
 
     parent: str
@@ -65,10 +65,10 @@ class Child(Struct, omit_defaults=True):
     """The parent's `timestamp`, and the fields that can be set when a child finishes."""
     is_awaited: bool = False
     outcomes: dict[str, str] = {}
-    """The child's value in each of the parent's `layout.ENDED_CHILDREN` that lists it."""
+    """The child's value in each of the parent's `layout.FINISHED_CHILD_SUFFIXES` that lists it."""
 
 
-class Block(Struct, omit_defaults=True, gc=False):
+class JournalBlock(Struct, omit_defaults=True, gc=False):
     """A batch of changes to one queue, stored as one line of a segment."""
 
     prefix: str
@@ -80,22 +80,22 @@ class Block(Struct, omit_defaults=True, gc=False):
     cursor: str = ""
     """The block covers event ids after `after`, up to `cursor`. Both are empty for Bull."""
     gap: str = ""
-    """Why events are missing before this block, as in `follow.Batch`; empty if none are."""
+    """Why events are missing before this block, as in `follow.EventBatch`; empty if none are."""
     is_blind: bool = False
     """Whether the gap exceeds the read interval, so jobs may have run without being recorded."""
     was_busy: bool = False
     """Whether the queue was deleted right after a read that returned job changes."""
     cleaned: int = 0
     """The number of jobs removed by `Queue.clean`, whose event does not include job IDs."""
-    changes: Sequence[Change] = ()
+    changes: Sequence[JobChange] = ()
     front: Sequence[str] = ()
     """The IDs at the front of the wait list, in order, up to the last job in `changes`."""
-    children: list[Child] = []
+    children: list[ChildStatus] = []
     keys: dict[str, tuple[str, int | None]] = {}
     """Maps deduplication IDs to the owning job's ID (empty if none) and the expiry time."""
     held: dict[str, tuple[str, list[str]]] = {}
     """Maps deduplication IDs to the active job's ID and the fields of the deferred job."""
-    schedulers: list[Scheduler] = []
+    schedulers: list[SchedulerEntry] = []
     unscheduled: list[str] = []
     """Schedulers that were removed."""
     superseded: list[str] = []
@@ -117,39 +117,39 @@ class Block(Struct, omit_defaults=True, gc=False):
     @property
     def is_bull(self) -> bool:
         """Whether this is a Bull queue."""
-        return self.major == BULL
+        return self.major == LEGACY_BULL_VERSION
 
 
-class Segment(Struct, frozen=True):
+class JournalSegment(Struct, frozen=True):
     """A parsed segment of the change log."""
 
     name: str
     time_ms: int
-    header: Header | None
+    header: SegmentHeader | None
     """None if the segment is damaged or missing, or its encryption key was not given."""
-    blocks: Sequence[Block] = ()
+    blocks: Sequence[JournalBlock] = ()
 
 
-def name_of(time_ms: int, writer: str) -> str:
+def build_name(time_ms: int, writer: str) -> str:
     """Return the name of a segment; names sort by time."""
-    return f"{FOLDER}{layout.compact(time_ms)}-{writer}.jsonl.zst"
+    return f"{JOURNAL_PREFIX}{layout.format_compact_time(time_ms)}-{writer}.jsonl.zst"
 
 
-def time_of(name: str) -> int | None:
+def parse_timestamp(name: str) -> int | None:
     """Return the timestamp in a segment name, or None if the name is invalid."""
-    match = _NAME.fullmatch(name)
+    match = _SEGMENT_NAME_PATTERN.fullmatch(name)
     return parse_time(match[1]) if match else None
 
 
-def since(names: Iterable[str], time_ms: int) -> list[str]:
+def filter_since(names: Iterable[str], time_ms: int) -> list[str]:
     """Return the segment names in `names` from `time_ms` on, in order."""
-    first = FOLDER + layout.compact(time_ms)
-    return sorted(name for name in names if name >= first and _NAME.fullmatch(name))
+    first = JOURNAL_PREFIX + layout.format_compact_time(time_ms)
+    return sorted(name for name in names if name >= first and _SEGMENT_NAME_PATTERN.fullmatch(name))
 
 
-def stored_since(store: Store, time_ms: int) -> list[str]:
+def list_since(store: Store, time_ms: int) -> list[str]:
     """List the store's segment names from `time_ms` on, in order."""
-    return since((name for name, _size in store.objects(FOLDER)), time_ms)
+    return filter_since((name for name, _size in store.objects(JOURNAL_PREFIX)), time_ms)
 
 
 def is_overdue(last_ms: int) -> bool:
@@ -159,26 +159,26 @@ def is_overdue(last_ms: int) -> bool:
 
 def has_stopped(store: Store, names: Iterable[str]) -> bool:
     """Return whether all recent backup processes stopped cleanly. Two overlap in a rollout."""
-    ordered = since(names, 0)
+    ordered = filter_since(names, 0)
     if not ordered:
         return False
-    recent = since(ordered, (time_of(ordered[-1]) or 0) - OVERDUE_MS)
+    recent = filter_since(ordered, (parse_timestamp(ordered[-1]) or 0) - OVERDUE_MS)
     last_by_writer = {name.rpartition("-")[2]: name for name in recent}
     last_segments = read(store, [*last_by_writer.values()])
     return all(segment.header and segment.header.is_last for segment in last_segments)
 
 
-def encode(value: Header | Block) -> bytes:
+def encode(value: SegmentHeader | JournalBlock) -> bytes:
     """Encode a header or block as one line of a segment."""
     return formats.encode(value) + b"\n"
 
 
-def write(store: Store, name: str, header: Header, lines: Sequence[bytes]) -> None:
+def write(store: Store, name: str, header: SegmentHeader, lines: Sequence[bytes]) -> None:
     """Store a segment."""
     store.create(name, b"".join(SnapshotUpload((encode(header), *lines))))
 
 
-def read(store: Store, names: Sequence[str]) -> Iterator[Segment]:
+def read(store: Store, names: Sequence[str]) -> Iterator[JournalSegment]:
     """Yield segments in order, prefetching a few to hide the store's latency.
 
     Raises:
@@ -188,12 +188,12 @@ def read(store: Store, names: Sequence[str]) -> Iterator[Segment]:
     def download(name: str) -> bytes:
         return b"".join(store.read(name))
 
-    pool = ThreadPoolExecutor(AT_ONCE)
+    pool = ThreadPoolExecutor(DOWNLOAD_CONCURRENCY)
     pending: deque[tuple[str, Future[bytes]]] = deque()
     try:
         for name in names:
             pending.append((name, pool.submit(download, name)))
-            if len(pending) > AT_ONCE:
+            if len(pending) > DOWNLOAD_CONCURRENCY:
                 yield _parse(*pending.popleft())
         while pending:
             yield _parse(*pending.popleft())
@@ -201,11 +201,11 @@ def read(store: Store, names: Sequence[str]) -> Iterator[Segment]:
         pool.shutdown(wait=False, cancel_futures=True)
 
 
-def _parse(name: str, download: Future[bytes]) -> Segment:
-    time_ms = time_of(name) or 0
-    with suppress(ValueError), suppress_codes(*key_periods.UNREADABLE):
+def _parse(name: str, download: Future[bytes]) -> JournalSegment:
+    time_ms = parse_timestamp(name) or 0
+    with suppress(ValueError), suppress_codes(*key_periods.UNREADABLE_ERROR_CODES):
         header_line, *block_lines = b"".join(decompress(name, (download.result(),))).splitlines()
         formats.require_readable(name, header_line, VERSION)
-        blocks = [formats.decode(line, Block) for line in block_lines]
-        return Segment(name, time_ms, formats.decode(header_line, Header), blocks)
-    return Segment(name, time_ms, None)
+        blocks = [formats.decode(line, JournalBlock) for line in block_lines]
+        return JournalSegment(name, time_ms, formats.decode(header_line, SegmentHeader), blocks)
+    return JournalSegment(name, time_ms, None)

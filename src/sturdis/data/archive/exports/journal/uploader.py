@@ -12,7 +12,7 @@ from threading import Condition, Thread
 from sturdis.access.local import clock
 from sturdis.data.archive import notices
 from sturdis.data.archive.exports.journal import segments
-from sturdis.data.archive.exports.journal.segments import Block, Header
+from sturdis.data.archive.exports.journal.segments import JournalBlock, SegmentHeader
 from sturdis.data.archive.stores.caching_store import CachingStore
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import SturdisError
@@ -28,10 +28,10 @@ MAX_BUFFER_BYTES = 8 << 20
 
 RETRY_SECONDS = 2.0
 
-CLOSE_SECONDS = 3.0
+CLOSE_TIMEOUT_SECONDS = 3.0
 
 
-class Uploader:
+class SegmentUploader:
     """Buffers journal blocks and uploads them as segments.
 
     Args:
@@ -66,7 +66,7 @@ class Uploader:
             self._last_ms = max(clock.now_ms(), self._last_ms + 1, earliest_ms)
             return self._last_ms
 
-    def add(self, block: Block) -> None:
+    def add(self, block: JournalBlock) -> None:
         """Queue a block for upload. Blocks while the buffer is full."""
         line = segments.encode(block)
         with self._changed:
@@ -90,11 +90,11 @@ class Uploader:
         return self._thread.is_alive()
 
     def close(self) -> None:
-        """Upload the remaining blocks and stop. Waits at most `CLOSE_SECONDS`."""
+        """Upload the remaining blocks and stop. Waits at most `CLOSE_TIMEOUT_SECONDS`."""
         with self._changed:
             self._is_closing = True
             self._changed.notify_all()
-        self._thread.join(CLOSE_SECONDS)
+        self._thread.join(CLOSE_TIMEOUT_SECONDS)
 
     def _run(self) -> None:
         previous, is_last = "", False
@@ -103,10 +103,10 @@ class Uploader:
                 self._changed.wait_for(lambda: self._requested > self._stored or self._is_closing)
                 lines, ticket, is_last = self._lines, self._requested, self._is_closing
                 self._lines, self._size, self._is_urgent = [], 0, False
-                name = segments.name_of(self.next_timestamp(), self._writer)
+                name = segments.build_name(self.next_timestamp(), self._writer)
                 self._changed.notify_all()
             started_at = time.monotonic()
-            if not self._write(name, Header(previous=previous, is_last=is_last), lines):
+            if not self._write(name, SegmentHeader(previous=previous, is_last=is_last), lines):
                 return
             previous = name
             del lines
@@ -120,7 +120,7 @@ class Uploader:
     def _is_due(self) -> bool:
         return self._is_urgent or self._is_closing or self._size >= MAX_BUFFER_BYTES
 
-    def _write(self, name: str, header: Header, lines: list[bytes]) -> bool:
+    def _write(self, name: str, header: SegmentHeader, lines: list[bytes]) -> bool:
         started_at = time.monotonic()
         while True:
             try:
@@ -130,12 +130,12 @@ class Uploader:
                 logger.debug("retrying %s in %.0fs after %s", name, RETRY_SECONDS, error)
                 if not self.is_failing:
                     self.is_failing = True  # first, so that the metrics agree with the notice
-                    self._notify(notices.Interrupted(error.what, error.why))
+                    self._notify(notices.BackupInterrupted(error.what, error.why))
                 with self._changed:
                     self._changed.notify_all()
                     if self._changed.wait_for(lambda: self._is_closing, RETRY_SECONDS):
                         return False
         if self.is_failing:
             self.is_failing = False
-            self._notify(notices.Recovered(time.monotonic() - started_at))
+            self._notify(notices.BackupRecovered(time.monotonic() - started_at))
         return True

@@ -12,22 +12,32 @@ from itertools import islice
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import events
-from sturdis.access.bullmq.export_format import QueuePart
-from sturdis.access.bullmq.spill import spill
+from sturdis.access.bullmq.export_format import QueueRecord
+from sturdis.access.bullmq.spill import temporary_database
 from sturdis.access.local import clock
 from sturdis.data.archive.exports import live, storage
 from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.ledger import evidence, job_table, lag, repeat_losses, restarts
-from sturdis.data.archive.exports.ledger.job_table import JobTable, NotUnchangedError
-from sturdis.data.archive.exports.ledger.lag import Coverage, Lag
-from sturdis.data.archive.exports.ledger.lookahead import folded
+from sturdis.data.archive.exports.ledger.job_table import JobTable, QueueChangedError
+from sturdis.data.archive.exports.ledger.lag import BackupCoverage, QueueLag
+from sturdis.data.archive.exports.ledger.lookahead import compact_segments
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
-from sturdis.data.archive.exports.ledger.recording import Findings, LaterState, conclude
-from sturdis.data.archive.exports.live import Paired
-from sturdis.data.archive.exports.records import DAMAGED, Progress, QueueState, Record, object_name
+from sturdis.data.archive.exports.ledger.recording import (
+    LossFindings,
+    ObservedServerState,
+    record_deletions,
+)
+from sturdis.data.archive.exports.live import PairedServer
+from sturdis.data.archive.exports.records import (
+    DAMAGED_SUFFIX,
+    ExportQueueState,
+    ExportRecord,
+    QueueCounters,
+    object_name,
+)
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, suppress_codes
-from sturdis.model.bullmq.events import order
+from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.queues import Queue
 
 GRACE_SECONDS = 7.0
@@ -38,15 +48,15 @@ POLL_SECONDS = 0.25
 BULL_LAG_SECONDS = 1.5
 """The longest expected delay between the end of a Bull job and the segment that records it."""
 
-MAX_DAMAGED = 3
+MAX_FALLBACK_EXPORTS = 3
 """How many older exports are tried when the newest is damaged."""
 
 Checkpoint = Callable[[], None]
 
 
-def since_intact_export(
-    store: Store, newest: Record, compare: Callable[[Record], Findings]
-) -> Findings:
+def compare_with_fallback(
+    store: Store, newest: ExportRecord, compare: Callable[[ExportRecord], LossFindings]
+) -> LossFindings:
     """Run `compare` on the newest export, falling back to older ones if it is damaged."""
     try:
         return compare(newest)
@@ -54,27 +64,27 @@ def since_intact_export(
         if error.code != "archive.damaged":
             raise
         with suppress(ArchiveError):  # the marker is for `status`; the store may be read-only
-            store.create(object_name(newest.time_ms, DAMAGED), b"")
+            store.create(object_name(newest.time_ms, DAMAGED_SUFFIX), b"")
         older_times = [
-            time_ms for time_ms in storage.listing(store).times if time_ms < newest.time_ms
+            time_ms for time_ms in storage.list_objects(store).times if time_ms < newest.time_ms
         ]
-        for record in islice(storage.newest_first(store, older_times), MAX_DAMAGED):
+        for record in islice(storage.iter_newest_records(store, older_times), MAX_FALLBACK_EXPORTS):
             with suppress_codes("archive.damaged"):
                 return compare(record)
         raise
 
 
-def until_export(
+def record_between_exports(
     store: Store,
-    base: Record,
-    later: LaterState,
-    lines: Iterable[QueuePart],
-    server: Paired,
+    base: ExportRecord,
+    later: ObservedServerState,
+    lines: Iterable[QueueRecord],
+    server: PairedServer,
     *,
     into: Store,
     followed: Collection[Queue] = (),
     checkpoint: Checkpoint = lambda: None,
-) -> Findings:
+) -> LossFindings:
     """Detect and record the bulk deletions between two exports.
 
     Args:
@@ -87,34 +97,36 @@ def until_export(
         followed: The queues whose events are logged up to the end of the later export.
         checkpoint: Called between steps. It raises to cancel.
     """
-    names = segments.stored_since(store, base.time_ms) if base.is_journaled or followed else []
+    names = segments.list_since(store, base.time_ms) if base.is_journaled or followed else []
 
-    def compare(unchanged: Collection[Queue]) -> Findings:
-        with _opened(base, later.only_db, server, later.counters.run_ids) as table:
+    def compare(unchanged: Collection[Queue]) -> LossFindings:
+        with _open_job_table(base, later.only_db, server, later.counters.run_ids) as table:
             for name in unchanged:
                 table.get_entry(name).is_unchanged = True
             if table.changed_entries:
-                table.load(storage.lines(store, base, checkpoint))
-            for segment in folded(segments.read(store, names)):
+                table.load(storage.read_lines(store, base, checkpoint))
+            for segment in compact_segments(segments.read(store, names)):
                 checkpoint()
                 table.replay(segment, is_early=segment.time_ms < later.time_ms)
             changed = table.changed_entries
             for name in changed.keys() - {*followed}:
                 _catch_up(table, changed[name], server, later.queues.get(name))
-            repeat_losses.adopt(store, table, later.queues)
-            evidence.see_export(table, lines if changed else (), changed)
-            return conclude(store, table, later, server, into=into, followed=followed)
+            repeat_losses.add_restored_jobs(store, table, later.queues)
+            evidence.mark_exported_jobs(table, lines if changed else (), changed)
+            return record_deletions(store, table, later, server, into=into, followed=followed)
 
     # An evicted key can stop a parent or a scheduler without changing any event or count.
     if later.counters.evictions_since(base.counters):
         return compare(())
     try:
         return compare([state.name for state in base.queues if is_unchanged(state, later)])
-    except NotUnchangedError:
+    except QueueChangedError:
         return compare(())
 
 
-def until_now(store: Store, newest: Record, server: Paired, *, into: Store) -> Findings:
+def record_since_export(
+    store: Store, newest: ExportRecord, server: PairedServer, *, into: Store
+) -> LossFindings:
     """Detect and record the bulk deletions since the newest export.
 
     On the source server, all databases are compared so that a deletion's name does not depend on
@@ -123,75 +135,79 @@ def until_now(store: Store, newest: Record, server: Paired, *, into: Store) -> F
     """
     only_db = None if server.pairing.is_source else server.pairing.from_db
 
-    def compare(base: Record) -> Findings:
-        with _opened(base, only_db, server, live.run_ids(server.masters)) as table:
-            table.load(storage.lines(store, table.base))
-            is_running, coverage = _await_archiver(store, table, server)
-            states, coverage = _see_now(store, table, server, coverage)
-            followed = _await_bull(store, table, is_running=is_running)
+    def compare(base: ExportRecord) -> LossFindings:
+        with _open_job_table(base, only_db, server, live.read_run_ids(server.masters)) as table:
+            table.load(storage.read_lines(store, table.base))
+            is_running, coverage = _wait_for_archiver(store, table, server)
+            states, coverage = _refresh_from_server(store, table, server, coverage)
+            followed = _wait_for_bull_events(store, table, is_running=is_running)
             now_ms = clock.now_ms()
-            later = LaterState(
+            later = ObservedServerState(
                 time_ms=now_ms,
                 end_ms=now_ms,
                 queues=states,
-                counters=live.counters(server.masters),
+                counters=live.read_counters(server.masters),
                 previous_ms=newest.time_ms,
             )
-            findings = conclude(store, table, later, server, into=into, followed=followed)
+            findings = record_deletions(store, table, later, server, into=into, followed=followed)
             return replace(findings, coverage=coverage)
 
-    return since_intact_export(store, newest, compare)
+    return compare_with_fallback(store, newest, compare)
 
 
-def _await_archiver(store: Store, table: JobTable, server: Paired) -> tuple[bool, Coverage]:
+def _wait_for_archiver(
+    store: Store, table: JobTable, server: PairedServer
+) -> tuple[bool, BackupCoverage]:
     """Replay the change log, and return whether it caught up with the server."""
-    names = _replay_new(store, table)
+    names = _replay_new_segments(store, table)
     compared_ms = clock.now_ms()
-    states = _states(table, server)
-    last_ms = segments.time_of(max(names, default=""))
+    states = _read_queue_states(table, server)
+    last_ms = segments.parse_timestamp(max(names, default=""))
     last_ms = last_ms or (table.base.time_ms if table.base.is_journaled else 0)
     is_running = (
         server.pairing.is_source
         and not segments.is_overdue(last_ms)
         and not segments.has_stopped(store, names)
-        and _await_journal(store, table, lambda: _has_caught_up(table, server, states))
+        and _wait_for_journal(store, table, lambda: _has_caught_up(table, server, states))
     )
 
-    def iter_lags() -> Iterator[Lag]:
+    def iter_lags() -> Iterator[QueueLag]:
         for name, state in states.items():
-            if queue_lag := lag.of_journal(table.entries[name], table.base, state, compared_ms):
+            if queue_lag := lag.measure_journal_lag(
+                table.entries[name], table.base, state, compared_ms
+            ):
                 yield queue_lag
 
     if is_running:  # only briefly, since Bull's counter may have risen without a message
-        _await_journal(
+        _wait_for_journal(
             store,
             table,
             lambda: all(queue_lag.cause != "unread" for queue_lag in iter_lags()),
             BULL_LAG_SECONDS,
         )
-    return is_running, Coverage(compared_ms, {*table.entries}, [*iter_lags()])
+    return is_running, BackupCoverage(compared_ms, {*table.entries}, [*iter_lags()])
 
 
-def _see_now(
-    store: Store, table: JobTable, server: Paired, coverage: Coverage
-) -> tuple[Mapping[Queue, QueueState], Coverage]:
+def _refresh_from_server(
+    store: Store, table: JobTable, server: PairedServer, coverage: BackupCoverage
+) -> tuple[Mapping[Queue, ExportQueueState], BackupCoverage]:
     """Bring a table up to date from the server. Return its queues, and the completed coverage."""
-    states = _states(table, server)
+    states = _read_queue_states(table, server)
     journal_step = table.step
     for name, entry in table.entries.items():
         if not entry.is_bull:
             _catch_up(table, entry, server, states.get(name))
-    repeat_losses.adopt(store, table, states)
+    repeat_losses.add_restored_jobs(store, table, states)
     lags = {queue_lag.queue: queue_lag for queue_lag in coverage.lags}
-    evictions = live.counters(server.masters).evictions_since(table.base.counters)
+    evictions = live.read_counters(server.masters).evictions_since(table.base.counters)
     for name, entry in table.entries.items():
         entry.has_evictions = bool(evictions)
         with server.select(name) as (link, queue):
-            after = evidence.see_server(table, entry, link, queue)
+            after = evidence.mark_live_jobs(table, entry, link, queue)
         before = states.get(name)
         # Counts race with the events of a busy queue.
         is_idle = before and after and before.progress == after.progress
-        unsaved = lag.of_jobs(table, entry, journal_step, before if is_idle else None)
+        unsaved = lag.measure_job_data_lag(table, entry, journal_step, before if is_idle else None)
         if unsaved and name not in lags:
             lags[name] = unsaved
         elif unsaved and unsaved.cause == "no_data":
@@ -199,7 +215,7 @@ def _see_now(
     return states, replace(coverage, lags=[*lags.values()])
 
 
-def _await_bull(store: Store, table: JobTable, *, is_running: bool) -> Collection[Queue]:
+def _wait_for_bull_events(store: Store, table: JobTable, *, is_running: bool) -> Collection[Queue]:
     """Wait for late events of missing Bull jobs. Return the queues the change log covers."""
     seen_at = time.monotonic()
     segment_count = len(table.segments)
@@ -209,9 +225,9 @@ def _await_bull(store: Store, table: JobTable, *, is_running: bool) -> Collectio
             len(table.segments) > segment_count and time.monotonic() > seen_at + BULL_LAG_SECONDS
         )
         is_current = is_later and table.lag_ms < 1000 * BULL_LAG_SECONDS
-        return is_current or not _lacks_bull_jobs(table)
+        return is_current or not _has_missing_bull_jobs(table)
 
-    if is_running and _await_journal(store, table, has_bull_caught_up, only_bull=True):
+    if is_running and _wait_for_journal(store, table, has_bull_caught_up, only_bull=True):
         return table.entries.keys()
     for entry in table.entries.values():
         if entry.is_bull:
@@ -219,11 +235,11 @@ def _await_bull(store: Store, table: JobTable, *, is_running: bool) -> Collectio
     return ()
 
 
-def _replay_new(store: Store, table: JobTable, *, only_bull: bool = False) -> list[str]:
+def _replay_new_segments(store: Store, table: JobTable, *, only_bull: bool = False) -> list[str]:
     """Replay new segments, optionally for Bull queues only, and return all segment names."""
-    names = segments.stored_since(store, table.base.time_ms)
+    names = segments.list_since(store, table.base.time_ms)
     new = [name for name in names if name not in table.segments]
-    for segment in folded(segments.read(store, new)):
+    for segment in compact_segments(segments.read(store, new)):
         if only_bull:
             bull_queues = {name for name, entry in table.entries.items() if entry.is_bull}
             blocks = [block for block in segment.blocks if block.name in bull_queues]
@@ -233,7 +249,7 @@ def _replay_new(store: Store, table: JobTable, *, only_bull: bool = False) -> li
     return names
 
 
-def _await_journal(
+def _wait_for_journal(
     store: Store,
     table: JobTable,
     is_done: Callable[[], bool],
@@ -246,46 +262,54 @@ def _await_journal(
         if time.monotonic() > deadline:
             return False
         clock.sleep(POLL_SECONDS)
-        _replay_new(store, table, only_bull=only_bull)
+        _replay_new_segments(store, table, only_bull=only_bull)
     return True
 
 
 @contextmanager
-def _opened(
-    base: Record, only_db: int | None, server: Paired, run_ids: tuple[str, ...]
+def _open_job_table(
+    base: ExportRecord, only_db: int | None, server: PairedServer, run_ids: tuple[str, ...]
 ) -> Iterator[JobTable]:
-    with spill(job_table.SCHEMA) as database:
+    with temporary_database(job_table.SCHEMA) as database:
         table = JobTable(database, base, only_db)
         if base.run_ids and run_ids and base.run_ids != run_ids:
             table.restart = restarts.describe_restart(server, run_ids)
         yield table
 
 
-def is_unchanged(state: QueueState, later: LaterState) -> bool:
+def is_unchanged(state: ExportQueueState, later: ObservedServerState) -> bool:
     """Return whether an exported queue has had no event since, and has lost no job."""
     now = later.queues.get(state.name)
     is_same = now is not None and (now.progress, now.counts) == (state.before, state.counts)
     return is_same and bool(state.before.last_event)
 
 
-def _catch_up(table: JobTable, entry: QueueEntry, server: Paired, now: QueueState | None) -> None:
+def _catch_up(
+    table: JobTable, entry: QueueEntry, server: PairedServer, now: ExportQueueState | None
+) -> None:
     if entry.is_bull:
         table.record_gap(entry, "unsubscribed", clock.now_ms())
         return
     with server.select(entry.name) as (link, queue):
-        evidence.catch_up(table, entry, link, queue=queue, now=now.progress if now else Progress())
+        evidence.catch_up(
+            table, entry, link, queue=queue, now=now.progress if now else QueueCounters()
+        )
 
 
-def _states(table: JobTable, server: Paired) -> dict[Queue, QueueState]:
+def _read_queue_states(table: JobTable, server: PairedServer) -> dict[Queue, ExportQueueState]:
     states = {}
     for name in table.entries:
         with server.select(name) as (link, queue):
-            for state in live.states(link, [queue], server.masters.get_master_name(queue)).values():
+            for state in live.read_states(
+                link, [queue], server.masters.get_master_name(queue)
+            ).values():
                 states[name] = replace(state, db=name.db or 0)
     return states
 
 
-def _has_caught_up(table: JobTable, server: Paired, states: Mapping[Queue, QueueState]) -> bool:
+def _has_caught_up(
+    table: JobTable, server: PairedServer, states: Mapping[Queue, ExportQueueState]
+) -> bool:
     """Return whether the journal has reached these queue states, and has recorded every gap."""
     for name, entry in table.entries.items():
         if name not in states and entry.exported is None:  # the journal has just found it
@@ -294,13 +318,13 @@ def _has_caught_up(table: JobTable, server: Paired, states: Mapping[Queue, Queue
         is_unannounced = last and not states[name].progress.first_event  # no read is due for it
         if entry.cursor == last or is_unannounced:
             continue
-        if order(entry.cursor) < order(last):
+        if event_sort_key(entry.cursor) < event_sort_key(last):
             return False
         with server.select(name) as (link, queue):
-            if not events.holds(link, queue, entry.cursor):
+            if not events.has_events(link, queue, entry.cursor):
                 return False
     return True
 
 
-def _lacks_bull_jobs(table: JobTable) -> bool:
+def _has_missing_bull_jobs(table: JobTable) -> bool:
     return any(table.has_missing_jobs(entry) for entry in table.entries.values() if entry.is_bull)

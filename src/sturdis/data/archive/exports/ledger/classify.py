@@ -1,10 +1,10 @@
 """Groups the jobs that are missing from a queue by what deleted them.
 
 The invariant: a missing job ends up in at most one group. If it may have run or been removed on
-purpose, it is flagged with a `Doubt`, which determines whether it is restored by default.
+purpose, it is flagged with a `RestoreCaveat`, which determines whether it is restored by default.
 
-There are two steps. First, each job gets a `Cause` from its own events. Then the queue as a whole
-decides which `Kind` of deletion each cause was. For example, one job that vanished without an event
+There are two steps. First, each job gets a `MissingCause` from its own events. Then the queue as a whole
+decides which `DeletionKind` of deletion each cause was. For example, one job that vanished without an event
 proves little, but many of them with no older job left are a drain.
 """
 
@@ -14,20 +14,27 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from sturdis.access.bullmq.export_format import ORPHANED, Doubt, JobLine
+from sturdis.access.bullmq.export_format import ORPHANED, JobLine, RestoreCaveat
 from sturdis.access.bullmq.restore.conflicts import has_generated_id
 from sturdis.data.archive.exports.ledger import verdicts
-from sturdis.data.archive.exports.ledger.job_table import OVER, SUPERSEDED, JobTable
+from sturdis.data.archive.exports.ledger.job_table import SUPERSEDED, TERMINAL_STATES, JobTable
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
-from sturdis.data.archive.exports.ledger.verdicts import UNKNOWN, Absence, Cause, Gap, Kind, Silence
-from sturdis.data.archive.exports.records import Progress
-from sturdis.data.archive.rollbacks import Side, identify_job
-from sturdis.model.bullmq.queues import DELAY_UNIT, FINISHED
+from sturdis.data.archive.exports.ledger.verdicts import (
+    UNKNOWN,
+    AbsentJob,
+    DeletionKind,
+    MissingCause,
+    QueueEventGap,
+    SilentLossEvidence,
+)
+from sturdis.data.archive.exports.records import QueueCounters
+from sturdis.data.archive.rollbacks import JobSurvival, identify_job
+from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-TEMPORARY_MS = 600_000
+MAX_TEMP_QUEUE_AGE_MS = 600_000
 """The maximum age at which a queue may be considered temporary."""
 
 
@@ -35,19 +42,19 @@ class ServerEvidence(NamedTuple):
     """Facts about the server that help to classify a queue's missing jobs."""
 
     now_ms: int
-    reset: Kind
+    reset: DeletionKind
     """The kind of bulk deletion to report if this queue was deleted."""
-    progress: Progress | None
+    progress: QueueCounters | None
     """The queue's current counters; None if it no longer exists."""
     removals: int | None = 0
     """Single-job list removals not explained by finished jobs, or None if INFO lacks the data."""
 
 
 @dataclass
-class MissingJobs:
+class MissingJobGroup:
     """The jobs removed from one queue by a single bulk deletion."""
 
-    doubts: dict[int, Doubt] = field(default_factory=dict)
+    doubts: dict[int, RestoreCaveat] = field(default_factory=dict)
     """Maps each job's serial number to the reason it may not need restoring."""
     untraced: set[int] = field(default_factory=set)
     """The serial numbers of jobs to flag with `JobLine.is_untraced`."""
@@ -65,7 +72,7 @@ class MissingJobs:
     """Further lost jobs, whose content was never read."""
     noticed_ms: int = 0
 
-    def merge(self, other: "MissingJobs") -> None:
+    def merge(self, other: "MissingJobGroup") -> None:
         """Add the jobs of another group."""
         self.doubts |= other.doubts
         self.untraced |= other.untraced
@@ -77,7 +84,7 @@ class MissingJobs:
         self.noticed_ms = self.noticed_ms or other.noticed_ms
 
 
-class _Row(NamedTuple):
+class _JobRow(NamedTuple):
     serial: int
     state: str
     step: int
@@ -90,26 +97,28 @@ class _Row(NamedTuple):
 
 
 @dataclass
-class _Causes:
+class _JobsByCause:
     """The missing jobs of a queue, grouped by how each one disappeared."""
 
-    groups: dict[Cause, MissingJobs] = field(default_factory=lambda: defaultdict(MissingJobs))
+    groups: dict[MissingCause, MissingJobGroup] = field(
+        default_factory=lambda: defaultdict(MissingJobGroup)
+    )
     finished_gone: int = 0
     """Finished jobs that are gone, whether by retention or by `clean`."""
     newest_silent: int = 0
     """The serial number of the newest job that vanished without an event."""
 
-    def get_group(self, cause: Cause) -> MissingJobs:
+    def get_group(self, cause: MissingCause) -> MissingJobGroup:
         """Return the group of a cause, without creating it."""
-        return self.groups.get(cause, MissingJobs())
+        return self.groups.get(cause, MissingJobGroup())
 
 
-def missing_jobs(
+def classify_missing_jobs(
     table: JobTable, entry: QueueEntry, server: ServerEvidence
-) -> Mapping[Kind, MissingJobs]:
+) -> Mapping[DeletionKind, MissingJobGroup]:
     """Return the jobs of a queue that are gone without having completed, by kind of deletion."""
     causes = _group_by_cause(table, entry, server)
-    kinds = _kinds_of_causes(table, entry, server, causes)
+    kinds = _classify_causes(table, entry, server, causes)
     logger.debug("%s: gaps in the events: %s", entry.name, entry.gaps or "none")
     for cause, group in causes.groups.items():
         logger.debug(
@@ -120,19 +129,19 @@ def missing_jobs(
     return _group_by_kind(causes.groups, kinds)
 
 
-def _group_by_cause(table: JobTable, entry: QueueEntry, server: ServerEvidence) -> _Causes:
-    causes = _Causes(finished_gone=entry.passed)
-    harmless_deletions = _deletions_of_emptied_queue(table, entry, server)
-    for row in _absent(table, entry):
-        if row.state in FINISHED:
+def _group_by_cause(table: JobTable, entry: QueueEntry, server: ServerEvidence) -> _JobsByCause:
+    causes = _JobsByCause(finished_gone=entry.passed)
+    harmless_deletions = _find_harmless_deletions(table, entry, server)
+    for row in _iter_absent_jobs(table, entry):
+        if row.state in FINISHED_STATES:
             causes.finished_gone += 1
-            _add_finished(causes, table, row, entry)
+            _add_finished_job(causes, table, row, entry)
             continue
         job = table.get_job(entry, row.serial)
 
-        cause, may_have_run = _cause_of_unfinished(row, job, entry, server.now_ms)
+        cause, may_have_run = _diagnose_unfinished_job(row, job, entry, server.now_ms)
         group = causes.groups[cause]
-        deletion = verdicts.accident_after(row.step, entry.gaps)
+        deletion = verdicts.find_deletion_after(row.step, entry.gaps)
         if deletion:
             group.noticed_ms = deletion.time_ms
 
@@ -145,21 +154,25 @@ def _group_by_cause(table: JobTable, entry: QueueEntry, server: ServerEvidence) 
             group.doubts[row.serial] = "vanished"
             group.offered += 1
         else:
-            _add_unfinished(group, row, job, entry=entry, cause=cause, may_have_run=may_have_run)
+            _add_unfinished_job(
+                group, row, job, entry=entry, cause=cause, may_have_run=may_have_run
+            )
             if cause == "silent":
                 causes.newest_silent = max(causes.newest_silent, row.serial)
     return causes
 
 
-def _deletions_of_emptied_queue(
+def _find_harmless_deletions(
     table: JobTable, entry: QueueEntry, server: ServerEvidence
-) -> set[Gap]:
+) -> set[QueueEventGap]:
     """Return the obliterates that may have happened after workers emptied the queue."""
     if server.reset != "obliterate" or entry.is_bull:
         return set()
     deletions = set()
     previous_step = -1
-    condition = f"NOT is_removed AND state NOT IN {OVER} AND step BETWEEN ? AND ? GROUP BY state"
+    condition = (
+        f"NOT is_removed AND state NOT IN {TERMINAL_STATES} AND step BETWEEN ? AND ? GROUP BY state"
+    )
     for gap in entry.gaps:
         if not gap.is_data_loss:
             continue
@@ -167,7 +180,7 @@ def _deletions_of_emptied_queue(
         # The server's count includes retries in all queues, so only trust it for temporary queues.
         unseen_ends = 0
         was_deleted_before = previous_step > 0
-        if was_deleted_before or gap.time_ms - entry.created_ms < TEMPORARY_MS:
+        if was_deleted_before or gap.time_ms - entry.created_ms < MAX_TEMP_QUEUE_AGE_MS:
             unseen_ends = server.removals or 0
         if verdicts.may_have_finished(dict(counts), gap, unseen_ends):
             deletions.add(gap)
@@ -175,22 +188,24 @@ def _deletions_of_emptied_queue(
     return deletions
 
 
-def _absent(table: JobTable, entry: QueueEntry) -> Iterator[_Row]:
+def _iter_absent_jobs(table: JobTable, entry: QueueEntry) -> Iterator[_JobRow]:
     """Yield the jobs missing from the server's state lists, plus unfinished restored jobs."""
-    is_restored = f"mark != '' AND state NOT IN {FINISHED}"
+    is_restored = f"mark != '' AND state NOT IN {FINISHED_STATES}"
     is_job = f"is_early AND state NOT IN {(ORPHANED, SUPERSEDED)}"
     condition = f"{is_job} AND (presence != 'present' OR {is_restored})"
-    return map(_Row._make, table.select(entry, ", ".join(_Row._fields), condition))
+    return map(_JobRow._make, table.select(entry, ", ".join(_JobRow._fields), condition))
 
 
-def _add_finished(causes: _Causes, table: JobTable, row: _Row, entry: QueueEntry) -> None:
+def _add_finished_job(
+    causes: _JobsByCause, table: JobTable, row: _JobRow, entry: QueueEntry
+) -> None:
     job = None
     if row.step:
         # A job that completed after the export is never restored.
         job = None if row.state == "completed" else table.get_job(entry, row.serial)
         if job is None:
             return
-    cause = _cause_of_finished(row, job, entry)
+    cause = _diagnose_finished_job(row, job, entry)
     if cause is None:
         return
     group = causes.groups[cause]
@@ -200,7 +215,9 @@ def _add_finished(causes: _Causes, table: JobTable, row: _Row, entry: QueueEntry
         group.offered += 1
 
 
-def _cause_of_finished(row: _Row, job: JobLine | None, entry: QueueEntry) -> Cause | None:
+def _diagnose_finished_job(
+    row: _JobRow, job: JobLine | None, entry: QueueEntry
+) -> MissingCause | None:
     """Return why a finished job is gone; None if the queue's retention removed it."""
     if row.is_removed:
         return "removed"
@@ -209,7 +226,7 @@ def _cause_of_finished(row: _Row, job: JobLine | None, entry: QueueEntry) -> Cau
     # It failed after the export, and BullMQ deleted it right then.
     if job and _is_removed_on_fail(job):
         return None
-    if deletion := verdicts.accident_after(row.step, entry.gaps):
+    if deletion := verdicts.find_deletion_after(row.step, entry.gaps):
         return deletion.cause
     if entry.cleaned:
         return "cleaned"
@@ -225,20 +242,22 @@ def _is_removed_on_fail(job: JobLine) -> bool:
         return False
 
 
-def _cause_of_unfinished(
-    row: _Row, job: JobLine | None, entry: QueueEntry, now_ms: int
-) -> tuple[Cause, bool]:
+def _diagnose_unfinished_job(
+    row: _JobRow, job: JobLine | None, entry: QueueEntry, now_ms: int
+) -> tuple[MissingCause, bool]:
     """Return how an unfinished job disappeared, and whether it may have run first."""
-    is_still_delayed = job and job.state == "delayed" and float(job.place) / DELAY_UNIT > now_ms
-    absence = Absence(
+    is_still_delayed = (
+        job and job.state == "delayed" and float(job.place) / DELAY_SCORE_MULTIPLIER > now_ms
+    )
+    absence = AbsentJob(
         row.step,
         is_due=not is_still_delayed,
         has_hash=row.presence == "unplaced",
         is_removed=row.is_removed,
     )
-    cause, may_have_run = verdicts.judge(absence, entry.gaps)
+    cause, may_have_run = verdicts.diagnose_missing_job(absence, entry.gaps)
     if cause in ("reset", "rollback"):
-        side = _locate(row, job, entry)
+        side = _compare_to_cutoff(row, job, entry)
         # The job survived the restart, so the application has since run or removed it.
         if side == "kept":
             return "removed", False
@@ -252,7 +271,7 @@ def _cause_of_unfinished(
     return cause, may_have_run
 
 
-def _locate(row: _Row, job: JobLine | None, entry: QueueEntry) -> Side | None:
+def _compare_to_cutoff(row: _JobRow, job: JobLine | None, entry: QueueEntry) -> JobSurvival | None:
     """Return whether a Bull job survived a server restart, or None if not applicable."""
     if job is None or entry.cutoff is None or row.scheduler or row.mark:
         return None
@@ -264,12 +283,12 @@ def _locate(row: _Row, job: JobLine | None, entry: QueueEntry) -> Side | None:
     return side
 
 
-def _add_unfinished(
-    group: MissingJobs,
-    row: _Row,
+def _add_unfinished_job(
+    group: MissingJobGroup,
+    row: _JobRow,
     job: JobLine,
     entry: QueueEntry,
-    cause: Cause,
+    cause: MissingCause,
     *,
     may_have_run: bool,
 ) -> None:
@@ -285,7 +304,7 @@ def _add_unfinished(
         return
 
     group.doubts[row.serial] = "may_have_run" if may_have_run else ""
-    side = _locate(row, job, entry)
+    side = _compare_to_cutoff(row, job, entry)
     if may_have_run and side == "unknown" and not entry.is_paused:
         group.untraced.add(row.serial)
     # Without a sign of a rollback, this ends up as a possible loss, which raises no alert.
@@ -301,7 +320,7 @@ def _add_unfinished(
         group.restored += 1
 
 
-def _may_be_rescheduled(row: _Row, entry: QueueEntry, cause: Cause) -> bool:
+def _may_be_rescheduled(row: _JobRow, entry: QueueEntry, cause: MissingCause) -> bool:
     """Return whether a scheduler may have replaced this job, which BullMQ does without an event."""
     if not row.scheduler or row.scheduler not in entry.present_schedulers:
         return False
@@ -313,7 +332,7 @@ def _may_be_rescheduled(row: _Row, entry: QueueEntry, cause: Cause) -> bool:
     return not (cause == "silent" and is_journal_complete)
 
 
-def _counts_as_lost(row: _Row, entry: QueueEntry, cause: Cause) -> bool:
+def _counts_as_lost(row: _JobRow, entry: QueueEntry, cause: MissingCause) -> bool:
     # It was due during a gap, so it has probably run.
     if cause == "unseen":
         return False
@@ -326,7 +345,7 @@ def _counts_as_lost(row: _Row, entry: QueueEntry, cause: Cause) -> bool:
     return entry.has_evictions
 
 
-def _is_restored(row: _Row, entry: QueueEntry) -> bool:
+def _is_restored(row: _JobRow, entry: QueueEntry) -> bool:
     if row.presence == "present" or row.mark == "replaced":
         return True
     if not row.mark:
@@ -335,19 +354,19 @@ def _is_restored(row: _Row, entry: QueueEntry) -> bool:
     return entry.is_bull or any(gap.is_blind for gap in entry.gaps if not gap.is_data_loss)
 
 
-def _kinds_of_causes(
-    table: JobTable, entry: QueueEntry, server: ServerEvidence, causes: _Causes
-) -> dict[Cause, Kind]:
+def _classify_causes(
+    table: JobTable, entry: QueueEntry, server: ServerEvidence, causes: _JobsByCause
+) -> dict[MissingCause, DeletionKind]:
     """Map each cause to a kind of deletion. After a drain, jobs due in a gap count as lost."""
     unseen = causes.get_group("unseen")
     due_in_gap = Counter(unseen.doubts.values())["may_have_run"]
-    kinds: dict[Cause, Kind] = {
+    kinds: dict[MissingCause, DeletionKind] = {
         "reset": server.reset,
         "rollback": "rollback",
         "unplaced": "del",
         "cleaned": "clean",
         "removed": "remove",
-        "silent": _kind_of_silent(table, entry, server, causes=causes, due_in_gap=due_in_gap),
+        "silent": _classify_silent_loss(table, entry, server, causes=causes, due_in_gap=due_in_gap),
         "unseen": UNKNOWN,
         "traceless": UNKNOWN,
     }
@@ -355,7 +374,7 @@ def _kinds_of_causes(
     if entry.has_evictions:
         kinds["unplaced"] = "eviction"
         # An obliterate leaves no job behind, so only the stream of events was deleted.
-        if server.reset == "obliterate" and _has_outlived_events(table, entry):
+        if server.reset == "obliterate" and _has_job_before_reset(table, entry):
             kinds["reset"] = "eviction"
 
     # Bull's `empty` leaves the hashes of delayed jobs behind.
@@ -370,7 +389,7 @@ def _kinds_of_causes(
 
     # Bull's messages do not say whether they were published before or after a deletion.
     # So the deletion explains every job that has no better explanation.
-    first_deletion = verdicts.accident_after(-1, entry.gaps)
+    first_deletion = verdicts.find_deletion_after(-1, entry.gaps)
     if entry.is_bull and first_deletion:
         kind = kinds[first_deletion.cause]
         kinds["silent"] = kind
@@ -379,16 +398,20 @@ def _kinds_of_causes(
     return kinds
 
 
-def _has_outlived_events(table: JobTable, entry: QueueEntry) -> bool:
+def _has_job_before_reset(table: JobTable, entry: QueueEntry) -> bool:
     """Return whether the server has a job from before the queue's events were deleted."""
-    deletion = verdicts.accident_after(-1, entry.gaps)
+    deletion = verdicts.find_deletion_after(-1, entry.gaps)
     condition = "presence != '' AND mark = '' AND step < ? LIMIT 1"
     return bool(deletion and table.select(entry, "1", condition, deletion.step).fetchone())
 
 
-def _kind_of_silent(
-    table: JobTable, entry: QueueEntry, server: ServerEvidence, causes: _Causes, due_in_gap: int
-) -> Kind:
+def _classify_silent_loss(
+    table: JobTable,
+    entry: QueueEntry,
+    server: ServerEvidence,
+    causes: _JobsByCause,
+    due_in_gap: int,
+) -> DeletionKind:
     """Return what deleted the jobs that vanished without an event."""
     silent = causes.get_group("silent")
     jobs = silent.lost
@@ -405,7 +428,7 @@ def _kind_of_silent(
     if cleaned:
         cleaned += silent.parents
 
-    silence = Silence(
+    silence = SilentLossEvidence(
         jobs=jobs,
         has_older_survivor=_has_older_survivor(table, entry, causes.newest_silent),
         hides_removals=entry.is_bull or any(gap.is_blind for gap in entry.gaps),
@@ -413,28 +436,32 @@ def _kind_of_silent(
         finished_gone=causes.finished_gone,
         has_evictions=entry.has_evictions,
         outnumber_events=outnumber_events,
-        may_be_clean=entry.is_bull and _may_have_left_one_by_one(silent, server),
+        may_be_clean=entry.is_bull and _could_be_bull_clean(silent, server),
     )
     logger.debug("%s: jobs vanished without an event: %s", entry.name, silence)
-    return verdicts.explain(silence)
+    return verdicts.classify_silent_loss(silence)
 
 
 def _has_older_survivor(table: JobTable, entry: QueueEntry, serial: int) -> bool:
     """Return whether the server still has an older job in the same state as this one."""
-    is_older = f"presence = 'present' AND mark = '' AND state NOT IN {OVER} AND serial < ?"
+    is_older = (
+        f"presence = 'present' AND mark = '' AND state NOT IN {TERMINAL_STATES} AND serial < ?"
+    )
     has_same_state = "state IN (SELECT state FROM jobs WHERE serial = ?)"
     condition = f"{is_older} AND scheduler IS NULL AND {has_same_state} LIMIT 1"
     return table.select(entry, "1", condition, serial, serial).fetchone() is not None
 
 
-def _may_have_left_one_by_one(silent: MissingJobs, server: ServerEvidence) -> bool:
+def _could_be_bull_clean(silent: MissingJobGroup, server: ServerEvidence) -> bool:
     """Distinguish Bull's `clean`, which removes single jobs, from `empty`, which deletes lists."""
     if server.removals is None:
         return True
     return silent.lost - silent.delayed <= server.removals
 
 
-def _has_fewer_events(entry: QueueEntry, progress: Progress | None, missing_count: int) -> bool:
+def _has_fewer_events(
+    entry: QueueEntry, progress: QueueCounters | None, missing_count: int
+) -> bool:
     """Return whether more jobs vanished in a gap than there were events since the export."""
     if not entry.gaps or entry.exported is None or progress is None:
         return False
@@ -448,22 +475,22 @@ def _has_fewer_events(entry: QueueEntry, progress: Progress | None, missing_coun
 
 
 def _group_by_kind(
-    groups: Mapping[Cause, MissingJobs], kinds: Mapping[Cause, Kind]
-) -> dict[Kind, MissingJobs]:
+    groups: Mapping[MissingCause, MissingJobGroup], kinds: Mapping[MissingCause, DeletionKind]
+) -> dict[DeletionKind, MissingJobGroup]:
     """Merge the groups whose causes map to the same kind of deletion."""
-    by_kind: dict[Kind, MissingJobs] = defaultdict(MissingJobs)
+    by_kind: dict[DeletionKind, MissingJobGroup] = defaultdict(MissingJobGroup)
     for cause, group in groups.items():
         kind = kinds[cause]
         # Without evidence of a bulk deletion, jobs are restored only on request.
         if kind == UNKNOWN:
-            _doubt_all(group, "vanished")
+            _mark_all_uncertain(group, "vanished")
         elif kind == "remove":
-            _doubt_all(group, "removed")
+            _mark_all_uncertain(group, "removed")
         by_kind[kind].merge(group)
     return {kind: group for kind, group in by_kind.items() if group.doubts}
 
 
-def _doubt_all(group: MissingJobs, doubt: Doubt) -> None:
+def _mark_all_uncertain(group: MissingJobGroup, doubt: RestoreCaveat) -> None:
     for serial, earlier_doubt in group.doubts.items():
         if earlier_doubt != "reused":
             group.doubts[serial] = doubt

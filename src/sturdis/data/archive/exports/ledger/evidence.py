@@ -8,30 +8,35 @@ from itertools import islice
 from typing import NamedTuple
 
 from sturdis.access.bullmq import events, history, reader
-from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueuePart
-from sturdis.access.bullmq.lists import ListWalk
-from sturdis.access.bullmq.restore_file import queue_of
-from sturdis.access.bullmq.version_detection import BULL
+from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueueRecord
+from sturdis.access.bullmq.lists import ListScanner
+from sturdis.access.bullmq.restore_file import get_line_queue
+from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
 from sturdis.access.local import clock
-from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.data.archive.exports import live, retention
-from sturdis.data.archive.exports.journal.capture import Reading
-from sturdis.data.archive.exports.journal.segments import Block
-from sturdis.data.archive.exports.ledger.job_table import OVER, JobTable
+from sturdis.data.archive.exports.journal.capture import QueueEventBatch
+from sturdis.data.archive.exports.journal.segments import JournalBlock
+from sturdis.data.archive.exports.ledger.job_table import TERMINAL_STATES, JobTable
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
-from sturdis.data.archive.exports.records import Progress, QueueState
-from sturdis.data.archive.losses import MARKS, Marks, marked_job, scheduler_of
-from sturdis.model.bullmq.events import order
+from sturdis.data.archive.exports.records import ExportQueueState, QueueCounters
+from sturdis.data.archive.losses import (
+    RESTORE_MARKERS_SUFFIX,
+    RestoreMarkers,
+    get_scheduler_prefix,
+    parse_restore_marker,
+)
+from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.keys import STATES
-from sturdis.model.bullmq.queues import Queue, unfinished
+from sturdis.model.bullmq.queues import Queue, count_unfinished
 from sturdis.model.bullmq.text import to_bytes
-from sturdis.model.replies import count
+from sturdis.model.replies import as_int
 
-AT_ONCE = 500
+BATCH_SIZE = 500
 
-_OPEN = f"is_early AND NOT is_removed AND state NOT IN {OVER}"
+_UNFINISHED_JOB_SQL = f"is_early AND NOT is_removed AND state NOT IN {TERMINAL_STATES}"
 
-_WALKS = 2
+_ORPHAN_SCAN_PASSES = 2
 """How many scans of a queue's states must miss a job before it counts as orphaned."""
 
 
@@ -44,54 +49,60 @@ class _Candidate(NamedTuple):
     serial: int
 
 
-def catch_up(table: JobTable, entry: QueueEntry, link: Link, queue: Queue, now: Progress) -> None:
+def catch_up(
+    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue, now: QueueCounters
+) -> None:
     """Apply the server's events up to `now`, and record a gap if some are missing."""
     cursor = entry.cursor
     if cursor and cursor == now.last_event:
         return
-    if not (cursor and events.holds(link, queue, cursor)):
+    if not (cursor and events.has_events(link, queue, cursor)):
         if not cursor and not now.last_event:
             return
-        gap = _gap(entry, link, queue, now)
+        gap = _classify_gap(entry, link, queue, now)
         # The first events of a new queue look like a reset, but none is missing.
         if cursor or gap != "reset":
             table.record_gap(entry, gap, clock.now_ms())
         # The stream has nothing after the cursor.
-        if not now.last_event or (gap == "rollback" and order(now.last_event) < order(cursor)):
+        if not now.last_event or (
+            gap == "rollback" and event_sort_key(now.last_event) < event_sort_key(cursor)
+        ):
             entry.cursor = now.last_event
             return
     remaining = events.read(link, queue, cursor, now.last_event)
     first = ""
-    while page := [*islice(remaining, events.PAGE)]:
+    while page := [*islice(remaining, events.PAGE_SIZE)]:
         first = first or page[0].id
-        block = Block(entry.name.prefix, entry.name.name, entry.name.db or 0, 0)
+        block = JournalBlock(entry.name.prefix, entry.name.name, entry.name.db or 0, 0)
         block.cursor = page[-1].id
-        table.apply(Reading(block, page).block)
-    if first and not events.holds(link, queue, first):  # it was trimmed while it was read
+        table.apply(QueueEventBatch(block, page).block)
+    if first and not events.has_events(link, queue, first):  # it was trimmed while it was read
         table.record_gap(entry, "trimmed", clock.now_ms())
-    entry.cursor = max(entry.cursor, now.last_event, key=order)
+    entry.cursor = max(entry.cursor, now.last_event, key=event_sort_key)
 
 
-def _gap(entry: QueueEntry, link: Link, queue: Queue, now: Progress) -> str:
+def _classify_gap(
+    entry: QueueEntry, link: RedisConnection, queue: Queue, now: QueueCounters
+) -> str:
     """Classify the gap after the last applied event. `now` may be an old reading."""
     if not now.first_event:
         return "trimmed" if now.last_event else "reset"
-    if order(now.first_event) > order(entry.cursor):
+    if event_sort_key(now.first_event) > event_sort_key(entry.cursor):
         return "reset" if now.is_untrimmed else "trimmed"
     # `now` may end before the cursor only because it is old, so the stream is read again.
-    is_rollback = events.extent(link, queue).classify_gap(entry.cursor) == "rollback"
+    is_rollback = events.read_extent(link, queue).classify_gap(entry.cursor) == "rollback"
     return "rollback" if is_rollback else "trimmed"
 
 
-def note_counters(
-    table: JobTable, entry: QueueEntry, now: Progress | None, *, is_followed: bool
+def detect_counter_reset(
+    table: JobTable, entry: QueueEntry, now: QueueCounters | None, *, is_followed: bool
 ) -> None:
     """Detect a deletion or rollback from the id counter, where events cannot show it.
 
     Bull has no event stream, and in BullMQ a gap can hide the deletion.
     """
     # A deletion leaves no exported job behind, but a rollback can.
-    kind = "rollback" if has_survivor(table, entry) else "reset"
+    kind = "rollback" if has_surviving_job(table, entry) else "reset"
 
     # The change log already recorded the gap, but for Bull it cannot distinguish a deletion from a
     # rollback.
@@ -105,28 +116,32 @@ def note_counters(
     if entry.has_evictions and entry.cursor and not entry.gaps:
         return
 
-    if _was_set_back(table, entry, now):
+    if _has_counter_decreased(table, entry, now):
         is_blind = not is_followed or any(gap.is_blind for gap in entry.gaps)
         table.record_gap(entry, kind, clock.now_ms(), is_blind=is_blind)
 
 
-def _was_set_back(table: JobTable, entry: QueueEntry, now: Progress | None) -> bool:
+def _has_counter_decreased(table: JobTable, entry: QueueEntry, now: QueueCounters | None) -> bool:
     if now is None:
         return True
     # A generated ID is only reused if the counter decreased.
     is_generated = "NOT id GLOB '*[^0-9]*' AND instr(line, CAST('jobId' AS BLOB)) = 0"
-    if table.select(entry, "1", f"is_displaced AND {_OPEN} AND {is_generated} LIMIT 1").fetchone():
+    if table.select(
+        entry, "1", f"is_displaced AND {_UNFINISHED_JOB_SQL} AND {is_generated} LIMIT 1"
+    ).fetchone():
         return True
     return entry.exported is not None and retention.was_deleted(entry.exported.progress, now)
 
 
-def note_wipe(table: JobTable, entries: Sequence[QueueEntry], followed: Collection[Queue]) -> None:
+def propagate_database_reset(
+    table: JobTable, entries: Sequence[QueueEntry], followed: Collection[Queue]
+) -> None:
     """Mark queues without events as reset if a flush or restart emptied their database.
 
     Their ID counters are the only direct evidence, and new jobs or a restore soon increase those
     again.
     """
-    if any(entry.is_unchanged or has_survivor(table, entry) for entry in entries):
+    if any(entry.is_unchanged or has_surviving_job(table, entry) for entry in entries):
         return
 
     # A queue whose events continue proves that the flush hit another database.
@@ -149,12 +164,12 @@ def note_wipe(table: JobTable, entries: Sequence[QueueEntry], followed: Collecti
 
 def _is_untouched_since_restore(entry: QueueEntry) -> bool:
     """Return whether a BullMQ queue had jobs but no events, as is the case after a restore."""
-    if entry.major <= BULL or entry.cursor or entry.gaps:
+    if entry.major <= LEGACY_BULL_VERSION or entry.cursor or entry.gaps:
         return False
     return entry.exported is not None and entry.exported.jobs > 0
 
 
-def has_survivor(table: JobTable, entry: QueueEntry) -> bool:
+def has_surviving_job(table: JobTable, entry: QueueEntry) -> bool:
     """Return whether any exported or pre-restart job still exists on the server."""
     # Only a restart's gap is exact. Bull's deletions are noticed after later jobs have been read.
     step = table.restart.find_step(entry) if table.restart else 0
@@ -163,53 +178,59 @@ def has_survivor(table: JobTable, entry: QueueEntry) -> bool:
     return bool(table.select(entry, "1", condition, step).fetchone())
 
 
-def see_export(
-    table: JobTable, lines: Iterable[QueuePart], names: Mapping[Queue, QueueEntry]
+def mark_exported_jobs(
+    table: JobTable, lines: Iterable[QueueRecord], names: Mapping[Queue, QueueEntry]
 ) -> None:
     """Mark the jobs in a later export's lines as present, for the queues in `names`."""
     for line in lines:
-        if isinstance(line, JobLine) and (entry := names.get(queue_of(line))):
+        if isinstance(line, JobLine) and (entry := names.get(get_line_queue(line))):
             job = to_bytes(line.id)
             timestamp = to_bytes(line.fields["timestamp"])
             table.mark_present(entry, job, timestamp, is_placed=line.state != ORPHANED)
 
 
-def see_server(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> QueueState | None:
+def mark_live_jobs(
+    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
+) -> ExportQueueState | None:
     """Mark the jobs that the server has, and return the queue's state.
 
     Call `catch_up` immediately before this function.
     """
     # Finished jobs matter only if something other than retention may have deleted them.
     needs_finished = entry.cleaned or entry.gaps or _is_untouched_since_restore(entry)
-    condition = "is_early" if needs_finished else _OPEN
-    state = live.states(link, [queue]).get(queue)
+    condition = "is_early" if needs_finished else _UNFINISHED_JOB_SQL
+    state = live.read_states(link, [queue]).get(queue)
     cursor = table.select(entry, ", ".join(_Candidate._fields), f"{condition} AND presence = ''")
     candidates = [*map(_Candidate._make, cursor)]
 
     finished = 0
-    for start in range(0, len(candidates), AT_ONCE):
-        page = candidates[start : start + AT_ONCE]
+    for start in range(0, len(candidates), BATCH_SIZE):
+        page = candidates[start : start + BATCH_SIZE]
         if _all_exist(entry, link, queue, page):
             serials = ", ".join(str(job.serial) for job in page)
             table.update(entry, "presence = 'present'", f"serial IN ({serials})")
-            entry.present_schedulers.update(scheduler_of(job.id) for job in page)
+            entry.present_schedulers.update(get_scheduler_prefix(job.id) for job in page)
         else:
             identities = [(job.id, job.timestamp) for job in page]
-            finished += _see_hashes(table, entry, link, queue=queue, jobs=identities)
+            finished += _mark_existing_hashes(table, entry, link, queue=queue, jobs=identities)
     _apply_new_events(table, entry, link, queue)
 
     # If there are more job hashes than list and set entries, some jobs are orphaned.
-    (hash_count,) = table.select(entry, "count(*)", f"{_OPEN} AND presence = 'present'").fetchone()
-    listed_count = unfinished(state.counts) if state else 0
+    (hash_count,) = table.select(
+        entry, "count(*)", f"{_UNFINISHED_JOB_SQL} AND presence = 'present'"
+    ).fetchone()
+    listed_count = count_unfinished(state.counts) if state else 0
     # A drain can drop a scheduler's job from the list and leave a deleted job's ID in its place.
     may_hide_orphan = any(entry.present_schedulers) and table.has_missing_jobs(entry)
     if may_hide_orphan or hash_count - finished > listed_count:
         _find_orphans(table, entry, link, queue)
-    _see_schedulers(entry, link, queue)
+    _record_live_schedulers(entry, link, queue)
     return state
 
 
-def _all_exist(entry: QueueEntry, link: Link, queue: Queue, jobs: Sequence[_Candidate]) -> bool:
+def _all_exist(
+    entry: QueueEntry, link: RedisConnection, queue: Queue, jobs: Sequence[_Candidate]
+) -> bool:
     """Return whether a single EXISTS proves that the server has all these jobs."""
     # If events are missing, an id may belong to another job by now.
     if entry.gaps or entry.is_bull or any(job.is_displaced for job in jobs):
@@ -218,20 +239,22 @@ def _all_exist(entry: QueueEntry, link: Link, queue: Queue, jobs: Sequence[_Cand
     if entry.has_evictions:
         return False
     keys = [queue.key(job.id) for job in jobs]
-    return ask(link, [("EXISTS", *keys)]) == [len(keys)]
+    return execute_pipeline(link, [("EXISTS", *keys)]) == [len(keys)]
 
 
-def _apply_new_events(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> None:
+def _apply_new_events(
+    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
+) -> None:
     """Apply the events that arrived during the read, and mark their jobs as present."""
     step = table.step
-    catch_up(table, entry, link, queue=queue, now=live.progress(link, queue))
+    catch_up(table, entry, link, queue=queue, now=live.read_progress(link, queue))
     table.update(entry, "presence = 'present'", "step > ? AND NOT is_displaced", step)
 
 
-def _see_hashes(
+def _mark_existing_hashes(
     table: JobTable,
     entry: QueueEntry,
-    link: Link,
+    link: RedisConnection,
     queue: Queue,
     jobs: list[tuple[bytes, bytes | None]],
 ) -> int:
@@ -240,7 +263,9 @@ def _see_hashes(
     renamed = [(b"%s-%s" % (job, timestamp), timestamp) for job, timestamp in jobs if timestamp]
     for candidates in (jobs, renamed if entry.gaps else []):
         commands = [("HMGET", queue.key(job), "timestamp", "finishedOn") for job, _ in candidates]
-        for (job, _timestamp), reply in zip(candidates, ask(link, commands), strict=True):
+        for (job, _timestamp), reply in zip(
+            candidates, execute_pipeline(link, commands), strict=True
+        ):
             match reply:
                 case (bytes(timestamp), finished_on):
                     table.mark_present(entry, job, timestamp)
@@ -249,11 +274,11 @@ def _see_hashes(
     return finished
 
 
-def _find_orphans(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> None:
+def _find_orphans(table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue) -> None:
     """Find jobs that have a hash but are not in any state list or set."""
-    table.update(entry, "presence = 'unplaced'", f"{_OPEN} AND presence = 'present'")
-    for _walk in range(_WALKS):
-        for ids in _ids_in_states(link, queue, with_finished=entry.is_bull):
+    table.update(entry, "presence = 'unplaced'", f"{_UNFINISHED_JOB_SQL} AND presence = 'present'")
+    for _walk in range(_ORPHAN_SCAN_PASSES):
+        for ids in _scan_state_ids(link, queue, with_finished=entry.is_bull):
             for job in ids:
                 saved = job.rpartition(b"-")[0] if entry.gaps else job
                 condition = "id IN (?, ?) AND presence = 'unplaced'"
@@ -261,16 +286,18 @@ def _find_orphans(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) 
     _apply_new_events(table, entry, link, queue)
 
 
-def _ids_in_states(link: Link, queue: Queue, *, with_finished: bool) -> Iterator[Iterable[bytes]]:
+def _scan_state_ids(
+    link: RedisConnection, queue: Queue, *, with_finished: bool
+) -> Iterator[Iterable[bytes]]:
     for state in reversed(STATES):  # follow the direction in which jobs move
         key = queue.key(state.part.encode())
         if state.count == "LLEN":
-            yield from ListWalk(link, queue.key(state.part))
+            yield from ListScanner(link, queue.key(state.part))
         elif with_finished or state.name != "completed":
             yield from reader.scan_members(link, key)
 
 
-def _see_schedulers(entry: QueueEntry, link: Link, queue: Queue) -> None:
+def _record_live_schedulers(entry: QueueEntry, link: RedisConnection, queue: Queue) -> None:
     """Record the existing schedulers, since an application re-creates them on restart."""
     if not entry.gaps:
         return
@@ -278,15 +305,17 @@ def _see_schedulers(entry: QueueEntry, link: Link, queue: Queue) -> None:
         entry.present_schedulers.update(b"repeat:" + member for member in members)
 
 
-def see_marks(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> None:
+def load_restore_markers(
+    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
+) -> None:
     """Read the restore marks: which jobs were restored, or skipped for a newer duplicate."""
-    if not count(ask(link, [("HLEN", queue.key(MARKS))])[0]):
+    if not as_int(execute_pipeline(link, [("HLEN", queue.key(RESTORE_MARKERS_SUFFIX))])[0]):
         return
     entry.has_marks = True
-    fields = history.marks_of_file(link, queue, table.file)
-    marks = dict.fromkeys(Marks().read(fields.items()), "restored")
+    fields = history.read_restore_markers(link, queue, table.file)
+    marks = dict.fromkeys(RestoreMarkers().read(fields.items()), "restored")
     for name, value in fields.items():
-        if value == b"replaced" and (job := marked_job(name)):
+        if value == b"replaced" and (job := parse_restore_marker(name)):
             marks[job] = "replaced"
     table.set_restore_markers(
         entry, {(job, b"%d" % time): mark for (job, time), mark in marks.items()}

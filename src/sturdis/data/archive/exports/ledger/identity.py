@@ -4,13 +4,13 @@ from typing import NamedTuple
 
 from sturdis.access.bullmq.export_format import JobLine
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
-from sturdis.model.bullmq.changes import Change
-from sturdis.model.bullmq.events import order
-from sturdis.model.bullmq.queues import DELAY_UNIT
+from sturdis.model.bullmq.changes import JobChange
+from sturdis.model.bullmq.events import event_sort_key
+from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER
 from sturdis.model.bullmq.text import to_bytes
 
-CERTAINLY = 1
-PRESUMABLY = 2
+ID_REUSE_CONFIRMED = 1
+ID_REUSE_ASSUMED = 2
 """Values of `is_displaced`. ID reuse is confirmed if the new job's timestamp was read."""
 
 
@@ -25,7 +25,7 @@ class IdOwner(NamedTuple):
     state: str
 
 
-class Restart(NamedTuple):
+class ServerRestart(NamedTuple):
     """Details of a server restart or failover since the last export."""
 
     earliest_ms: int = 0
@@ -38,7 +38,7 @@ class Restart(NamedTuple):
         return next((gap.step for gap in entry.gaps if gap.time_ms >= self.earliest_ms), 0)
 
 
-def is_new_job(entry: QueueEntry, change: Change, owner: IdOwner) -> bool:
+def is_new_job(entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
     """Return whether a change belongs to a new job that reuses the ID of `owner`."""
     if not change.added:
         return False
@@ -48,16 +48,16 @@ def is_new_job(entry: QueueEntry, change: Change, owner: IdOwner) -> bool:
         return any(gap.is_data_loss and gap.step > owner.step for gap in entry.gaps)
     last = owner.event
     if owner.is_exported and entry.exported:  # it may have been added while the export ran
-        last = max(last, entry.exported.progress.last_event, key=order)
-    return order(change.added) > order(last)
+        last = max(last, entry.exported.progress.last_event, key=event_sort_key)
+    return event_sort_key(change.added) > event_sort_key(last)
 
 
-def contradicts(change: Change, job: JobLine, restart: Restart) -> bool:
+def is_different_job(change: JobChange, job: JobLine, restart: ServerRestart) -> bool:
     """Return whether a Bull event is inconsistent with a job from before a restart."""
     if change.fields:
         return change.fields["timestamp"] != job.fields["timestamp"]
     if restart.is_empty and restart.earliest_ms:
         return True
     if job.state == "delayed":
-        return float(job.place) / DELAY_UNIT > order(change.event)[0]
+        return float(job.place) / DELAY_SCORE_MULTIPLIER > event_sort_key(change.event)[0]
     return bool(change.added) and job.state in ("waiting", "paused")

@@ -15,28 +15,28 @@ from msgspec.structs import asdict, replace
 
 from sturdis.access.bullmq import export_format, rules
 from sturdis.access.bullmq.export_format import (
+    FULL_EXPORT_FORMAT,
+    FULL_EXPORT_REASON,
     ORPHANED,
-    WHOLE,
-    WHOLE_FORMAT,
     JobLine,
     KeyLine,
     QueueLine,
-    QueuePart,
+    QueueRecord,
     SchedulerLine,
 )
-from sturdis.access.bullmq.restore_file import queue_of
-from sturdis.data.archive.exports.journal.segments import Block, Child, Segment
+from sturdis.access.bullmq.restore_file import get_line_queue
+from sturdis.data.archive.exports.journal.segments import ChildStatus, JournalBlock, JournalSegment
 from sturdis.data.archive.exports.ledger import identity, unread
 from sturdis.data.archive.exports.ledger.identity import IdOwner
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
-from sturdis.data.archive.exports.ledger.verdicts import Gap
-from sturdis.data.archive.exports.records import Record
-from sturdis.data.archive.losses import saved_id, scheduler_of
+from sturdis.data.archive.exports.ledger.verdicts import QueueEventGap
+from sturdis.data.archive.exports.records import ExportRecord
+from sturdis.data.archive.losses import get_original_id, get_scheduler_prefix
 from sturdis.model import formats
-from sturdis.model.bullmq.changes import Change
-from sturdis.model.bullmq.events import ENDS, order
-from sturdis.model.bullmq.layout import ENDED_CHILDREN, next_job_ids
-from sturdis.model.bullmq.queues import FINISHED, PAUSE_FIELD, Queue
+from sturdis.model.bullmq.changes import JobChange
+from sturdis.model.bullmq.events import TERMINAL_EVENTS, event_sort_key
+from sturdis.model.bullmq.layout import FINISHED_CHILD_SUFFIXES, next_job_ids
+from sturdis.model.bullmq.queues import FINISHED_STATES, PAUSE_FIELD, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 
 SCHEMA = """
@@ -55,10 +55,10 @@ CREATE TABLE others (queue, kind, name, line, PRIMARY KEY (queue, kind, name));
 
 - `step`: a counter that orders changes and gaps.
 - `is_early`: the job existed before the server or the later export was read.
-- `is_displaced`: another job has taken its id; see `identity.CERTAINLY`.
+- `is_displaced`: another job has taken its id; see `identity.ID_REUSE_CONFIRMED`.
 - `mark`: what a restore did with it, "restored" or "replaced".
 - `is_stray`: it has events but was neither exported nor added, so a restore may have written it.
-- `place`: as in `Change`.
+- `place`: as in `JobChange`.
 - `rank`: orders the waiting jobs that were seen in their list. The others follow, by `step`.
 
 `children` holds the status changes of individual children since their parent was last read in full.
@@ -67,19 +67,19 @@ CREATE TABLE others (queue, kind, name, line, PRIMARY KEY (queue, kind, name));
 SUPERSEDED = "superseded"
 """The state of a scheduler's delayed job that an upsert has replaced, which leaves no event."""
 
-OVER = (*FINISHED, ORPHANED, SUPERSEDED)
+TERMINAL_STATES = (*FINISHED_STATES, ORPHANED, SUPERSEDED)
 """States in which a job is not expected to run."""
 
-_RDOF = rb"\"rdof\":true"
+_REMOVE_DEPENDENCY_OPTION = rb"\"rdof\":true"
 """The `removeDependencyOnFailure` option as it appears in an encoded job line."""
 
-_CURRENT = """
+_SELECT_ID_OWNER_SQL = """
 SELECT serial, timestamp, event, step, is_exported, state FROM jobs
 WHERE queue = ? AND id = ? AND NOT is_displaced
 """
 
 
-class NotUnchangedError(Exception):
+class QueueChangedError(Exception):
     """A queue that seemed unchanged has journal events, which a rollback may have undone."""
 
 
@@ -93,7 +93,7 @@ class JobTable:
     """
 
     def __init__(
-        self, database: sqlite3.Connection, base: Record, only_db: int | None = None
+        self, database: sqlite3.Connection, base: ExportRecord, only_db: int | None = None
     ) -> None:
         self._only_db = only_db
         self._execute = database.execute
@@ -103,7 +103,7 @@ class JobTable:
         self.file = f"{base.time_ms:x}"
         """The file id that a restore writes into its marks for jobs from this table."""
         self.step = 0
-        self.restart: identity.Restart | None = None
+        self.restart: identity.ServerRestart | None = None
         """Set before a replay if the server process has changed since the export."""
         self.segments: set[str] = set()
         for state in (state for state in base.queues if self._is_in_scope(state.name)):
@@ -131,10 +131,10 @@ class JobTable:
             self.entries[name] = QueueEntry(len(self.entries), name)
         return self.entries[name]
 
-    def load(self, lines: Iterable[tuple[QueuePart, bytes]], *, is_exported: bool = True) -> None:
+    def load(self, lines: Iterable[tuple[QueueRecord, bytes]], *, is_exported: bool = True) -> None:
         """Load the lines of an export, each given as a pair of decoded and raw line."""
         for line, content in lines:
-            name = queue_of(line)
+            name = get_line_queue(line)
             self.file = line.file
             if not self._is_in_scope(name) or (entry := self.get_entry(name)).is_unchanged:
                 continue
@@ -145,7 +145,7 @@ class JobTable:
                     " event, is_exported, rank) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
                     (
                         entry.number, job, to_bytes(line.fields["timestamp"]), content,
-                        scheduler_of(job) or None, bool(line.dependencies), line.state,
+                        get_scheduler_prefix(job) or None, bool(line.dependencies), line.state,
                         entry.cursor, is_exported, line.rank,
                     ),
                 )  # fmt: skip
@@ -160,13 +160,13 @@ class JobTable:
                 self._store_metadata_line(entry, line, content)
 
     def _store_metadata_line(
-        self, entry: QueueEntry, line: QueuePart, content: bytes = b""
+        self, entry: QueueEntry, line: QueueRecord, content: bytes = b""
     ) -> None:
         name = to_bytes(getattr(line, "id", "") or getattr(line, "key", ""))
         row = (entry.number, line.kind, name, content or export_format.encode(line))
         self._execute("INSERT OR REPLACE INTO others VALUES (?, ?, ?, ?)", row)
 
-    def replay(self, segment: Segment, *, is_early: bool = True) -> None:
+    def replay(self, segment: JournalSegment, *, is_early: bool = True) -> None:
         """Apply a segment of the journal."""
         header = segment.header
         is_linked = header is not None and (
@@ -184,58 +184,68 @@ class JobTable:
                 continue
             self.apply(block, is_early=is_early)
             if block.changes and block.is_bull:
-                self.lag_ms = max(self.lag_ms, segment.time_ms - order(block.changes[0].event)[0])
+                self.lag_ms = max(
+                    self.lag_ms, segment.time_ms - event_sort_key(block.changes[0].event)[0]
+                )
 
     def record_gap(
         self, entry: QueueEntry, kind: str, time_ms: int, *, is_blind: bool = True, pace: int = 0
     ) -> None:
-        """Record that events are missing at this point; see `Gap`."""
+        """Record that events are missing at this point; see `QueueEventGap`."""
         self.step += 1
         entry.gaps.append(
-            Gap(kind=kind, step=self.step, time_ms=time_ms, is_blind=is_blind, pace=pace)
+            QueueEventGap(kind=kind, step=self.step, time_ms=time_ms, is_blind=is_blind, pace=pace)
         )
 
-    def apply(self, block: Block, *, is_early: bool = True) -> None:
+    def apply(self, block: JournalBlock, *, is_early: bool = True) -> None:
         """Apply a block of changes to a queue, ignoring changes that were already applied."""
         entry = self.get_entry(block.name)
         if entry.is_unchanged:
-            if block.gap or order(block.cursor) > order(entry.cursor):
-                raise NotUnchangedError
+            if block.gap or event_sort_key(block.cursor) > event_sort_key(entry.cursor):
+                raise QueueChangedError
             return
         entry.apply_settings(block)
         repeated = entry.find_duplicate_events(block)
         # The block does not continue where the last one ended.
-        if order(block.after) > order(entry.cursor):
+        if event_sort_key(block.after) > event_sort_key(entry.cursor):
             self.record_gap(entry, "trimmed", block.time_ms)
         if block.gap:
             pace = entry.pace if block.was_busy else 0
             self.record_gap(entry, block.gap, block.time_ms, is_blind=block.is_blind, pace=pace)
-        if block.gap or block.is_bull or order(block.cursor) > order(entry.cursor):
+        if (
+            block.gap
+            or block.is_bull
+            or event_sort_key(block.cursor) > event_sort_key(entry.cursor)
+        ):
             entry.record_activity(block)
             entry.cursor = block.cursor
             entry.cleaned += block.cleaned
         for change in self._drop_short_lived_jobs(entry, block.changes):
             if change.event not in repeated or self._has_row(entry, change):
                 self._apply_change(entry, change, is_early=is_early)
-        entry.late_ms = unread.late_ms(block, self.base.journal_ms) or entry.late_ms
+        entry.late_ms = unread.get_late_read_ms(block, self.base.journal_ms) or entry.late_ms
         self._apply_block_metadata(entry, block)
 
     def _drop_short_lived_jobs(
-        self, entry: QueueEntry, changes: Sequence[Change]
-    ) -> Sequence[Change]:
+        self, entry: QueueEntry, changes: Sequence[JobChange]
+    ) -> Sequence[JobChange]:
         """Count and filter out jobs that were added and completed within a single read."""
-        short_lived = {change.id for change in changes if _has_passed(change)}
-        short_lived.difference_update(change.id for change in changes if not _has_passed(change))
+        short_lived = {change.id for change in changes if _is_short_lived(change)}
+        short_lived.difference_update(
+            change.id for change in changes if not _is_short_lived(change)
+        )
         ids = ", ".join(f"x'{to_bytes(job).hex()}'" for job in short_lived)
         existing_rows = self.select(entry, "id", f"id IN ({ids})") if short_lived else ()
         short_lived.difference_update(to_text(job) for (job,) in existing_rows)
         entry.passed += len(short_lived)
         return [change for change in changes if change.id not in short_lived]
 
-    def _has_row(self, entry: QueueEntry, change: Change) -> bool:
-        return bool(self._execute(_CURRENT, (entry.number, to_bytes(change.id))).fetchone())
+    def _has_row(self, entry: QueueEntry, change: JobChange) -> bool:
+        return bool(
+            self._execute(_SELECT_ID_OWNER_SQL, (entry.number, to_bytes(change.id))).fetchone()
+        )
 
-    def _apply_block_metadata(self, entry: QueueEntry, block: Block) -> None:
+    def _apply_block_metadata(self, entry: QueueEntry, block: JournalBlock) -> None:
         """Apply a block's job order, child statuses, deduplication keys and schedulers."""
         line_fields = self._build_line_fields(entry)
         self.step += len(block.front)
@@ -270,7 +280,7 @@ class JobTable:
         return isinstance(line, SchedulerLine) and "name" in line.fields
 
     def _supersede(self, entry: QueueEntry, condition: str, *values: object) -> None:
-        condition += f" AND state NOT IN {OVER} AND step > ?"
+        condition += f" AND state NOT IN {TERMINAL_STATES} AND step > ?"
         self.update(
             entry, "state = ?", condition, SUPERSEDED, *values, self._get_last_deletion_step(entry)
         )
@@ -278,21 +288,26 @@ class JobTable:
     def _build_line_fields(self, entry: QueueEntry) -> dict[str, Any]:
         name = entry.name
         queue_fields = {"prefix": name.prefix, "queue": name.name, "db": name.db or 0}
-        return {"format": WHOLE_FORMAT, **queue_fields, "file": self.file, "reason": WHOLE}
+        return {
+            "format": FULL_EXPORT_FORMAT,
+            **queue_fields,
+            "file": self.file,
+            "reason": FULL_EXPORT_REASON,
+        }
 
-    def _apply_change(self, entry: QueueEntry, change: Change, *, is_early: bool) -> None:
+    def _apply_change(self, entry: QueueEntry, change: JobChange, *, is_early: bool) -> None:
         self.step += 1
         owner = self._find_id_owner(entry, change)
         if owner is not None:
             # The event was applied before.
-            if order(change.event) <= order(owner.event):
+            if event_sort_key(change.event) <= event_sort_key(owner.event):
                 return
             is_restored = owner.state == "completed" and self._may_be_restored(entry, change)
             if not is_restored and not self._is_new_job(entry, change, owner):
                 self._update_job_state(entry, owner.serial, change, owner.timestamp)
                 return
             # Another job has the id now. The former owner keeps its row, since it may be lost.
-            certainty = identity.CERTAINLY if change.fields else identity.PRESUMABLY
+            certainty = identity.ID_REUSE_CONFIRMED if change.fields else identity.ID_REUSE_ASSUMED
             self.update(entry, "is_displaced = ?", "serial = ?", certainty, owner.serial)
             self._supersede(entry, "serial = ? AND scheduler IS NOT NULL", owner.serial)
 
@@ -302,10 +317,10 @@ class JobTable:
         elif change.state == "completed" and change.id.isdecimal():
             # It needs no row. A job with another kind of id may be a child, whose result is needed.
             entry.passed += 1
-        elif change.added or change.state not in ENDS:
+        elif change.added or change.state not in TERMINAL_EVENTS:
             self._insert(entry, change, is_early=is_early)
 
-    def _is_new_job(self, entry: QueueEntry, change: Change, owner: IdOwner) -> bool:
+    def _is_new_job(self, entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
         if identity.is_new_job(entry, change, owner):
             return True
         # Bull's ID counter may have dropped in a restart and recovered before it was next read.
@@ -316,12 +331,12 @@ class JobTable:
         if has_counter_fallen and change.id.isdecimal() and not change.fields:
             return True
         job = self.get_job(entry, owner.serial)
-        return job is not None and identity.contradicts(change, job, self.restart)
+        return job is not None and identity.is_different_job(change, job, self.restart)
 
-    def _find_id_owner(self, entry: QueueEntry, change: Change) -> IdOwner | None:
+    def _find_id_owner(self, entry: QueueEntry, change: JobChange) -> IdOwner | None:
         """Return the job that currently owns the change's ID, if any."""
         job = to_bytes(change.id)
-        row = self._execute(_CURRENT, (entry.number, job)).fetchone()
+        row = self._execute(_SELECT_ID_OWNER_SQL, (entry.number, job)).fetchone()
         # A restore emits no `added` event, and may have used the old id or a new one.
         if not change.added:
             row = (
@@ -331,7 +346,7 @@ class JobTable:
             )
         return None if row is None else IdOwner._make(row)
 
-    def _may_be_restored(self, entry: QueueEntry, change: Change) -> bool:
+    def _may_be_restored(self, entry: QueueEntry, change: JobChange) -> bool:
         """Return whether a change to an unknown job can only come from a restore."""
         if change.added or change.state == "removed" or entry.name not in self._unrestored_queues:
             return False
@@ -339,10 +354,10 @@ class JobTable:
             return True  # `ID-TIMESTAMP` or a custom ID: neither is reused for a different job
         exported = entry.exported.progress.last_event if entry.exported else ""
         since = exported or f"{self.base.time_ms + self.base.took_ms}-0"
-        is_later = order(change.event) > order(since)
+        is_later = event_sort_key(change.event) > event_sort_key(since)
         return is_later and not any(gap.is_blind for gap in entry.gaps)
 
-    def _reclaim_original_id(self, entry: QueueEntry, job: bytes, change: Change) -> Any:
+    def _reclaim_original_id(self, entry: QueueEntry, job: bytes, change: JobChange) -> Any:
         """Return the row of a lost job that was restored under its original id, or None.
 
         A newer job used the ID and has since completed, so later events belong to the lost job.
@@ -354,26 +369,28 @@ class JobTable:
         ).fetchall()
         lost = None
         for serial, state, event, is_displaced, is_removed in rows:
-            if order(change.event) <= order(event) or not (is_displaced or state == "completed"):
+            if event_sort_key(change.event) <= event_sort_key(event) or not (
+                is_displaced or state == "completed"
+            ):
                 return None
-            if is_displaced and not is_removed and state not in OVER:
+            if is_displaced and not is_removed and state not in TERMINAL_STATES:
                 lost = serial
         if lost is None:
             return None
         self.update(entry, "is_displaced = serial != ?", "id = ?", lost, job)
-        return self._execute(_CURRENT, (entry.number, job)).fetchone()
+        return self._execute(_SELECT_ID_OWNER_SQL, (entry.number, job)).fetchone()
 
     def _find_renamed_job(self, entry: QueueEntry, job: bytes) -> Any:
         """Return the row of a job that a restore renamed to this `ID-TIMESTAMP`, or None."""
         original_id, _dash, timestamp = job.rpartition(b"-")
         if not (original_id and timestamp.isdigit()):
             return None
-        query = _CURRENT.replace("NOT is_displaced", "timestamp = ?")
+        query = _SELECT_ID_OWNER_SQL.replace("NOT is_displaced", "timestamp = ?")
         return self._execute(query, (entry.number, original_id, timestamp)).fetchone()
 
-    def _insert(self, entry: QueueEntry, change: Change, *, is_early: bool) -> None:
+    def _insert(self, entry: QueueEntry, change: JobChange, *, is_early: bool) -> None:
         job = to_bytes(change.id)
-        scheduler = scheduler_of(job) if change.added else b""
+        scheduler = get_scheduler_prefix(job) if change.added else b""
         if scheduler and change.place is None and change.state in ("waiting", "delayed"):
             # The job was not read, so it is unknown which job it replaced.
             self._supersede(entry, "scheduler = ? AND state = 'delayed'", scheduler)
@@ -387,7 +404,7 @@ class JobTable:
         return max((gap.step for gap in entry.gaps if gap.is_data_loss), default=-1)
 
     def _update_job_state(
-        self, entry: QueueEntry, serial: int, change: Change, timestamp: bytes | None
+        self, entry: QueueEntry, serial: int, change: JobChange, timestamp: bytes | None
     ) -> None:
         if change.state == "removed":
             query = "UPDATE jobs SET is_removed = 1, event = ? WHERE serial = ?"
@@ -427,9 +444,9 @@ class JobTable:
         self, entry: QueueEntry, job: bytes, timestamp: bytes, *, is_placed: bool = True
     ) -> None:
         """Mark a job as present. `is_placed` is False if its hash is in no state's list or set."""
-        if scheduler := scheduler_of(job):
+        if scheduler := get_scheduler_prefix(job):
             entry.present_schedulers.add(scheduler)
-        saved = saved_id(job, int(timestamp)) if timestamp.isdigit() else job
+        saved = get_original_id(job, int(timestamp)) if timestamp.isdigit() else job
         self._execute(
             "UPDATE jobs SET presence = ?1 WHERE queue = ?2 AND id IN (?3, ?4)"
             " AND (timestamp = ?5 OR (timestamp IS NULL AND NOT is_displaced))",
@@ -465,10 +482,12 @@ class JobTable:
 
     def has_missing_jobs(self, entry: QueueEntry, condition: str = "1") -> bool:
         """Return whether any unfinished job matching the SQL condition is missing."""
-        is_gone = f"is_early AND presence = '' AND NOT is_removed AND state NOT IN {OVER}"
+        is_gone = (
+            f"is_early AND presence = '' AND NOT is_removed AND state NOT IN {TERMINAL_STATES}"
+        )
         return bool(self.select(entry, "1", f"{is_gone} AND {condition} LIMIT 1").fetchone())
 
-    def iter_metadata_lines(self, entry: QueueEntry, *, is_removal: bool) -> Iterator[QueuePart]:
+    def iter_metadata_lines(self, entry: QueueEntry, *, is_removal: bool) -> Iterator[QueueRecord]:
         """Yield a queue's schedulers, keys and settings, in the order of an export.
 
         A scheduler whose next job was removed also counts as removed, and is only included if
@@ -484,7 +503,7 @@ class JobTable:
                     self.select(entry, "1", is_removed, job).fetchone() for job in ids
                 ):
                     continue
-            if isinstance(line, QueuePart):
+            if isinstance(line, QueueRecord):
                 yield line
         settings = dict(entry.settings)
         if not entry.is_paused:
@@ -529,25 +548,25 @@ class JobTable:
         if place is not None:
             job = replace(job, state=state, place=place)
         elif step:
-            job = unread.moved(
-                job, state, detail=to_text(detail), time_ms=order(event)[0], counter=step
+            job = unread.move_to_state(
+                job, state, detail=to_text(detail), time_ms=event_sort_key(event)[0], counter=step
             )
         owner, held = entry.held.get(job.fields.get("deid", ""), ("", []))
-        if owner == job.id and job.state not in FINISHED:
+        if owner == job.id and job.state not in FINISHED_STATES:
             job = replace(job, deduplication=[job.fields["deid"], "-1", *held])
         job = self._apply_dedup_expiry(entry, self._apply_child_updates(entry, job))
-        return rules.with_results(job, dict(self._iter_child_results(entry, job)))
+        return rules.apply_child_results(job, dict(self._iter_child_results(entry, job)))
 
     def _apply_child_updates(self, entry: QueueEntry, parent: JobLine) -> JobLine:
         """Return the parent job with all child status changes since it was last read."""
         query = "SELECT content FROM children WHERE db = ? AND parent = ? ORDER BY rowid"
         rows = self._execute(query, (entry.name.db or 0, entry.name.key(to_bytes(parent.id))))
-        if not (children := [formats.decode(content, Child) for (content,) in rows]):
+        if not (children := [formats.decode(content, ChildStatus) for (content,) in rows]):
             return parent
         fields = dict(parent.fields)
         awaited = dict.fromkeys(parent.dependencies, "")
         ended: dict[str, dict[str, str]] = {}
-        for part in ENDED_CHILDREN:
+        for part in FINISHED_CHILD_SUFFIXES:
             values = getattr(parent, part)
             ended[part] = dict(zip(values[::2], values[1::2], strict=True))
         for child in children:
@@ -571,7 +590,9 @@ class JobTable:
         """Return whether a child was not removed, and has no `removeDependencyOnFailure`."""
         condition = "id = ? AND NOT is_removed AND NOT instr(line, ?)"
         return any(
-            self.select(other, "1", condition, to_bytes(child.removeprefix(base)), _RDOF).fetchone()
+            self.select(
+                other, "1", condition, to_bytes(child.removeprefix(base)), _REMOVE_DEPENDENCY_OPTION
+            ).fetchone()
             for other in self.entries.values()
             if other.name.db == entry.name.db and child.startswith(base := other.name.key(""))
         )
@@ -605,5 +626,5 @@ class JobTable:
                         yield child, to_text(rows[-1][1])
 
 
-def _has_passed(change: Change) -> bool:
+def _is_short_lived(change: JobChange) -> bool:
     return change.state == "completed" and bool(change.added) and change.id.isdecimal()

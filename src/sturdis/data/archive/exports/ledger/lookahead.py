@@ -7,44 +7,44 @@ comparison time.
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 
-from sturdis.data.archive.exports.journal.segments import Block, Segment
-from sturdis.model.bullmq.changes import Change
+from sturdis.data.archive.exports.journal.segments import JournalBlock, JournalSegment
+from sturdis.model.bullmq.changes import JobChange
 from sturdis.model.bullmq.queues import Queue
 
 MAX_CHANGES, MAX_SEGMENTS = 10_000, 4
 """Limits on the lookahead buffer, since changes that include job data use memory."""
 
-_DROPPED = ""
+_DROPPED_STATE = ""
 """The state assigned to a change that was merged into a later one."""
 
-_Open = dict[str, list[Change]]
+_PendingChanges = dict[str, list[JobChange]]
 """The changes of each new job that has not completed, by its id."""
 
 
-def folded(segments: Iterable[Segment]) -> Iterator[Segment]:
+def compact_segments(segments: Iterable[JournalSegment]) -> Iterator[JournalSegment]:
     """Yield segments, dropping the earlier changes of jobs that complete shortly afterwards."""
-    buffer: deque[Segment] = deque()
+    buffer: deque[JournalSegment] = deque()
     changes = 0
-    open_jobs: dict[Queue, _Open] = defaultdict(dict)
+    open_jobs: dict[Queue, _PendingChanges] = defaultdict(dict)
     for segment in segments:
         if segment.header is None:
             open_jobs.clear()
         for block in segment.blocks:
-            _fold(block, open_jobs[block.name])
+            _compact_block(block, open_jobs[block.name])
         buffer.append(segment)
-        changes += _count(segment)
+        changes += _count_changes(segment)
         while changes > MAX_CHANGES or len(buffer) > MAX_SEGMENTS:
-            changes -= _count(buffer[0])
-            yield _released(buffer.popleft(), open_jobs)
+            changes -= _count_changes(buffer[0])
+            yield _finalize_segment(buffer.popleft(), open_jobs)
     while buffer:
-        yield _released(buffer.popleft(), open_jobs)
+        yield _finalize_segment(buffer.popleft(), open_jobs)
 
 
-def _count(segment: Segment) -> int:
+def _count_changes(segment: JournalSegment) -> int:
     return sum(len(block.changes) for block in segment.blocks)
 
 
-def _fold(block: Block, open_jobs: _Open) -> None:
+def _compact_block(block: JournalBlock, open_jobs: _PendingChanges) -> None:
     if block.gap or block.is_bull:  # IDs may have been reused
         open_jobs.clear()
     for change in () if block.is_bull else block.changes:
@@ -59,12 +59,14 @@ def _fold(block: Block, open_jobs: _Open) -> None:
                 first, *between, _last = open_jobs.pop(change.id)
                 change.added = first.added
                 for earlier in (first, *between):
-                    earlier.state = _DROPPED
+                    earlier.state = _DROPPED_STATE
 
 
-def _released(segment: Segment, open_jobs: dict[Queue, _Open]) -> Segment:
+def _finalize_segment(
+    segment: JournalSegment, open_jobs: dict[Queue, _PendingChanges]
+) -> JournalSegment:
     for block in segment.blocks:
-        block.changes = [change for change in block.changes if change.state != _DROPPED]
+        block.changes = [change for change in block.changes if change.state != _DROPPED_STATE]
         queue_jobs = open_jobs[block.name]
         for change in block.changes:
             queue_jobs.pop(change.id, None)

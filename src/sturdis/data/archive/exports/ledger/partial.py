@@ -8,16 +8,16 @@ from collections.abc import Sequence
 
 from sturdis.access.bullmq.export_format import SchedulerLine, to_bytes
 from sturdis.access.bullmq.restore import stuck
-from sturdis.access.redis.client import Link, ask
-from sturdis.data.archive.exports.ledger.job_table import OVER, JobTable
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
+from sturdis.data.archive.exports.ledger.job_table import TERMINAL_STATES, JobTable
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
-from sturdis.data.archive.losses import scheduler_of
-from sturdis.model.bullmq.events import order
+from sturdis.data.archive.losses import get_scheduler_prefix
+from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.layout import next_job_ids
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import Command, Reply
 
-_IS_SAVED = "line IS NOT NULL AND mark = '' AND NOT is_removed AND NOT is_displaced"
+_SAVED_JOB_SQL = "line IS NOT NULL AND mark = '' AND NOT is_removed AND NOT is_displaced"
 
 
 def is_stub(values: Reply) -> bool:
@@ -25,22 +25,28 @@ def is_stub(values: Reply) -> bool:
     return isinstance(values, tuple) and values[0] is None and values[1] is not None
 
 
-def see_stubs(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> list[int]:
+def mark_stub_jobs(
+    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
+) -> list[int]:
     """Mark the jobs that workers have run without their data as waiting.
 
     Starting a deleted job creates its hash anew, without a timestamp. Return the serials of the
     jobs that ended after an eviction and have left no hash.
     """
     has_run = "state IN ('active', 'completed', 'failed') AND step AND place IS NULL"
-    condition = f"{has_run} AND presence = '' AND {_IS_SAVED}"
+    condition = f"{has_run} AND presence = '' AND {_SAVED_JOB_SQL}"
     rows = table.select(entry, "serial, id, event", condition).fetchall()
-    hashes = ask(link, [("HMGET", queue.key(row[1]), "timestamp", "processedOn") for row in rows])
+    hashes = execute_pipeline(
+        link, [("HMGET", queue.key(row[1]), "timestamp", "processedOn") for row in rows]
+    )
     traceless = []
     for (serial, _job, event), values in zip(rows, hashes, strict=True):
         if is_stub(values):
             table.update(entry, "state = 'waiting'", "serial = ?", serial)
         # Retention has removed the hash, so it is unknown whether the job had its data.
-        elif values == (None, None) and order(event) > order(entry.evicted_after or ""):
+        elif values == (None, None) and event_sort_key(event) > event_sort_key(
+            entry.evicted_after or ""
+        ):
             traceless.append(serial)
     return traceless
 
@@ -57,29 +63,35 @@ def may_have_drained_ids(table: JobTable, entry: QueueEntry) -> bool:
 
 def count_missing(table: JobTable, entry: QueueEntry) -> int:
     """Return how many unfinished jobs have no hash, or only a stub."""
-    condition = f"is_early AND NOT is_removed AND state NOT IN {OVER} AND presence = ''"
+    condition = f"is_early AND NOT is_removed AND state NOT IN {TERMINAL_STATES} AND presence = ''"
     return int(table.select(entry, "count(*)", condition).fetchone()[0])
 
 
-def see_childless_parents(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> int:
+def mark_childless_parents(
+    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
+) -> int:
     """Mark the waiting parents whose set of children is gone as orphaned; return how many."""
-    condition = f"state = 'waiting-children' AND is_parent AND presence = 'present' AND {_IS_SAVED}"
+    condition = (
+        f"state = 'waiting-children' AND is_parent AND presence = 'present' AND {_SAVED_JOB_SQL}"
+    )
     rows = table.select(entry, "serial, id", condition).fetchall()
-    childless = childless_parents(link, queue, [job for _serial, job in rows])
+    childless = find_childless_parents(link, queue, [job for _serial, job in rows])
     for serial, job in rows:
         if job in childless:
             table.update(entry, "presence = 'unplaced'", "serial = ?", serial)
     return len(childless)
 
 
-def childless_parents(link: Link, queue: Queue, parents: Sequence[bytes]) -> set[bytes]:
+def find_childless_parents(
+    link: RedisConnection, queue: Queue, parents: Sequence[bytes]
+) -> set[bytes]:
     """Return the parents that wait for children although their set of children is gone."""
     commands: list[Command] = []
     for job in parents:
         # In this order, since the last child empties the set and releases the parent at once.
         commands.append(("EXISTS", queue.key(job + b":dependencies")))
         commands.append(("ZSCORE", queue.key("waiting-children"), job))
-    replies = iter(ask(link, commands))
+    replies = iter(execute_pipeline(link, commands))
     return {
         job
         for job, has_children, score in zip(parents, replies, replies, strict=True)
@@ -87,18 +99,22 @@ def childless_parents(link: Link, queue: Queue, parents: Sequence[bytes]) -> set
     }
 
 
-def see_stopped_schedulers(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> None:
+def mark_stopped_schedulers(
+    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
+) -> None:
     """Mark the next jobs of schedulers that an eviction has stopped as missing."""
     lines = table.iter_metadata_lines(entry, is_removal=False)
     schedulers = [line for line in lines if isinstance(line, SchedulerLine)]
     changes = "state = 'delayed', place = NULL, detail = ?, step = max(step, 1), presence = ''"
-    for scheduler, live in zip(schedulers, stuck.due_times(link, queue, schedulers), strict=True):
+    for scheduler, live in zip(
+        schedulers, stuck.read_due_times(link, queue, schedulers), strict=True
+    ):
         due = int(float(scheduler.next))
         # If the scheduler still points to a job that has run, that job ran without its data.
         is_stopped = "1" if live is None else "presence = 'traceless'"
         for job in next_job_ids(to_bytes(scheduler.id), due) if live in (None, due) else ():
             table.update(
-                entry, changes, f"id = ? AND {is_stopped} AND {_IS_SAVED}", b"%d" % due, job
+                entry, changes, f"id = ? AND {is_stopped} AND {_SAVED_JOB_SQL}", b"%d" % due, job
             )
             if live is None:
-                entry.present_schedulers.discard(scheduler_of(job))
+                entry.present_schedulers.discard(get_scheduler_prefix(job))

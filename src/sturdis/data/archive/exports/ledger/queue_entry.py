@@ -4,15 +4,19 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from sturdis.access.bullmq.version_detection import BULL
-from sturdis.data.archive.exports.journal.segments import Block
-from sturdis.data.archive.exports.ledger.verdicts import PACED_READS, Gap, pace
-from sturdis.data.archive.exports.records import QueueState
-from sturdis.data.archive.rollbacks import Cutoff
-from sturdis.model.bullmq.events import order
+from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
+from sturdis.data.archive.exports.journal.segments import JournalBlock
+from sturdis.data.archive.exports.ledger.verdicts import (
+    THROUGHPUT_WINDOW_READS,
+    QueueEventGap,
+    estimate_throughput,
+)
+from sturdis.data.archive.exports.records import ExportQueueState
+from sturdis.data.archive.rollbacks import SnapshotCutoff
+from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.queues import Queue
 
-SAMPLE_MS = 30_000
+SAMPLE_INTERVAL_MS = 30_000
 
 
 @dataclass
@@ -21,7 +25,7 @@ class QueueEntry:
 
     number: int
     name: Queue
-    exported: QueueState | None = None
+    exported: ExportQueueState | None = None
     """The queue's state in the export; None if it was created later."""
     major: int = 0
     settings: Mapping[str, str] = field(default_factory=dict)
@@ -29,7 +33,7 @@ class QueueEntry:
     last_id: int = 0
     cursor: str = ""
     """The last event that was applied."""
-    gaps: list[Gap] = field(default_factory=list)
+    gaps: list[QueueEventGap] = field(default_factory=list)
     cleaned: int = 0
     passed: int = 0
     """Jobs that were added and ended between two reads, and so have no row."""
@@ -42,7 +46,7 @@ class QueueEntry:
     present_schedulers: set[bytes] = field(default_factory=set)
     unscheduled: set[str] = field(default_factory=set)
     held: dict[str, tuple[str, list[str]]] = field(default_factory=dict)
-    """Jobs deferred by deduplication, in the same format as in `Block`."""
+    """Jobs deferred by deduplication, in the same format as in `JournalBlock`."""
     has_evictions: bool = False
     """Whether the server has evicted any keys since the export."""
     evicted_after: str | None = None
@@ -53,23 +57,23 @@ class QueueEntry:
     """For Bull, the most recently generated job ID in the change log."""
     ends: int = 0
     """The number of finished jobs recorded in the change log."""
-    ends_by_read: deque[int] = field(default_factory=lambda: deque(maxlen=PACED_READS))
+    ends_by_read: deque[int] = field(default_factory=lambda: deque(maxlen=THROUGHPUT_WINDOW_READS))
     """The number of jobs that finished in each recent read with worker activity."""
     pace: int = 0
     """The maximum number of jobs that could finish by the next read, including all new jobs."""
     has_marks: bool = False
     """Whether any jobs have been restored to this queue."""
-    cutoff: Cutoff | None = None
+    cutoff: SnapshotCutoff | None = None
     """For Bull, the bounds on which jobs could have survived a restart."""
     kept_number: int = 0
     """With a `cutoff`, the restarted server cannot have generated any ID below this one."""
     sampled_events: list[str] = field(default_factory=list)
-    """IDs of events before the first gap, `SAMPLE_MS` apart. They identify an older snapshot."""
+    """IDs of events before the first gap, `SAMPLE_INTERVAL_MS` apart. They identify an older snapshot."""
 
     @property
     def is_bull(self) -> bool:
         """Whether this is a Bull queue, whose events come by Pub/Sub instead of a stream."""
-        return self.major == BULL and not self.cursor
+        return self.major == LEGACY_BULL_VERSION and not self.cursor
 
     @property
     def created_ms(self) -> float:
@@ -81,7 +85,7 @@ class QueueEntry:
         """Whether the queue was deleted since the export."""
         return any(gap.kind == "reset" for gap in self.gaps)
 
-    def apply_settings(self, block: Block) -> None:
+    def apply_settings(self, block: JournalBlock) -> None:
         """Apply a block's BullMQ version, queue settings, pause state and held-back jobs."""
         if block.major is not None:
             self.major = block.major
@@ -96,23 +100,27 @@ class QueueEntry:
         self.held |= block.held
         if self.evicted_after is None:
             self.evicted_after = block.evicted_after
-        is_newer = self.is_bull or order(block.cursor) > order(self.cursor)
+        is_newer = self.is_bull or event_sort_key(block.cursor) > event_sort_key(self.cursor)
         if block.is_paused is not None and is_newer and not had_deletion:
             self.is_paused = block.is_paused
 
-    def find_duplicate_events(self, block: Block) -> set[str]:
+    def find_duplicate_events(self, block: JournalBlock) -> set[str]:
         """Return the events in a block that another backup process already recorded.
 
         If that process saw a job added and completed in one read, the job has no row and must not
         get one.
         """
-        if block.gap or self.gaps or order(block.after) >= order(self.cursor):
+        if block.gap or self.gaps or event_sort_key(block.after) >= event_sort_key(self.cursor):
             return set()
-        exported = order(self.exported.before.last_event if self.exported else "")
+        exported = event_sort_key(self.exported.before.last_event if self.exported else "")
         events = (change.event for change in block.changes)
-        return {event for event in events if exported < order(event) <= order(self.cursor)}
+        return {
+            event
+            for event in events
+            if exported < event_sort_key(event) <= event_sort_key(self.cursor)
+        }
 
-    def record_activity(self, block: Block) -> None:
+    def record_activity(self, block: JournalBlock) -> None:
         """Update the producer and worker activity counters from a block."""
         if block.gap == "reset":
             self.ends_by_read.clear()
@@ -126,7 +134,7 @@ class QueueEntry:
         if is_worked := bool(ends) or "active" in states:
             self.ends_by_read.append(ends)
         added = sum(bool(change.added) for change in block.changes)
-        self.pace = added + pace(self.ends_by_read, is_worked=is_worked)
+        self.pace = added + estimate_throughput(self.ends_by_read, is_worked=is_worked)
         if block.is_bull:
             ids = (int(change.id) for change in block.changes if change.id.isdecimal())
             self.newest_id = max((0 if block.gap == "reset" else self.newest_id, *ids))
@@ -134,6 +142,6 @@ class QueueEntry:
     def _sample_event(self, event: str) -> None:
         if self.gaps or self.is_bull:
             return
-        last_ms = order(self.sampled_events[-1])[0] if self.sampled_events else 0
-        if order(event) >= (last_ms + SAMPLE_MS,):
+        last_ms = event_sort_key(self.sampled_events[-1])[0] if self.sampled_events else 0
+        if event_sort_key(event) >= (last_ms + SAMPLE_INTERVAL_MS,):
             self.sampled_events.append(event)

@@ -10,26 +10,36 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import export_format
-from sturdis.access.bullmq.export_format import LISTED, End, Header, QueuePart, Source
+from sturdis.access.bullmq.export_format import (
+    LIST_STATES,
+    ExportFooter,
+    ExportHeader,
+    ExportSource,
+    QueueRecord,
+)
 from sturdis.data.archive.exports import live, storage
 from sturdis.data.archive.exports.ledger import classify, evidence, partial, restarts, verdicts
-from sturdis.data.archive.exports.ledger.classify import MissingJobs, ServerEvidence
+from sturdis.data.archive.exports.ledger.classify import MissingJobGroup, ServerEvidence
 from sturdis.data.archive.exports.ledger.job_table import JobTable
-from sturdis.data.archive.exports.ledger.lag import Coverage
+from sturdis.data.archive.exports.ledger.lag import BackupCoverage
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
-from sturdis.data.archive.exports.ledger.verdicts import LOSSES, OF_ALL_QUEUES, Kind
-from sturdis.data.archive.exports.live import Paired
-from sturdis.data.archive.exports.records import (
-    Accident,
-    Counters,
-    Loss,
-    MissedEvents,
-    Progress,
-    QueueState,
-    Record,
+from sturdis.data.archive.exports.ledger.verdicts import (
+    DATA_LOSS_KINDS,
+    SERVER_WIDE_KINDS,
+    DeletionKind,
 )
-from sturdis.data.archive.layout import shown_time
-from sturdis.data.archive.losses import CameBack
+from sturdis.data.archive.exports.live import PairedServer
+from sturdis.data.archive.exports.records import (
+    DeletionDetails,
+    ExportQueueState,
+    ExportRecord,
+    MissedEvents,
+    QueueCounters,
+    RecordedLoss,
+    ServerCounters,
+)
+from sturdis.data.archive.layout import format_time_ms
+from sturdis.data.archive.losses import RestartDataState
 from sturdis.data.archive.stores.store import Store
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_text
@@ -37,26 +47,26 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-_IN_LINE = "ORDER BY state = 'active' DESC, rank IS NULL, rank, step, serial"
+_QUEUE_ORDER_SQL = "ORDER BY state = 'active' DESC, rank IS NULL, rank, step, serial"
 
 
-class Findings(Struct, frozen=True):
+class LossFindings(Struct, frozen=True):
     """The bulk deletions, losses and change log gaps found since an export."""
 
-    accidents: Sequence[Record] = ()
-    losses: Sequence[Loss] = ()
+    accidents: Sequence[ExportRecord] = ()
+    losses: Sequence[RecordedLoss] = ()
     """The deletions of jobs that the user may want to restore."""
     missed: Sequence[MissedEvents] = ()
     adopted: Collection[tuple[int, Queue]] = ()
     """(`export_ms`, queue) of restored losses whose jobs were lost again, now in `losses`."""
     hit: Collection[Queue] = ()
     """The queues that were deleted or rolled back."""
-    coverage: Coverage = Coverage()
+    coverage: BackupCoverage = BackupCoverage()
     """Only set when comparing against the live server."""
 
     def reconcile_losses(
-        self, recorded: Sequence[Loss], checked: Sequence[Loss]
-    ) -> tuple[Loss, ...]:
+        self, recorded: Sequence[RecordedLoss], checked: Sequence[RecordedLoss]
+    ) -> tuple[RecordedLoss, ...]:
         """Return the `checked` losses with an updated list of the queues that are restored.
 
         The check is ignored for queues in `hit`, which may have lost the jobs again since.
@@ -73,29 +83,29 @@ class Findings(Struct, frozen=True):
         return tuple(settled)
 
 
-class LaterState(Struct, frozen=True):
+class ObservedServerState(Struct, frozen=True):
     """The server state that an earlier export is compared against."""
 
     time_ms: int
     end_ms: int
     """The state was read between `time_ms` and `end_ms`."""
-    queues: Mapping[Queue, QueueState]
-    counters: Counters
+    queues: Mapping[Queue, ExportQueueState]
+    counters: ServerCounters
     previous_ms: int
     """The previous export's time. Deletion records are named from it, 1 ms apart."""
     only_db: int | None = None
     """The only stored database that is compared with this state; None means all."""
 
 
-def conclude(
+def record_deletions(
     store: Store,
     table: JobTable,
-    later: LaterState,
-    server: Paired,
+    later: ObservedServerState,
+    server: PairedServer,
     *,
     into: Store,
     followed: Collection[Queue],
-) -> Findings:
+) -> LossFindings:
     """Group a table's missing jobs by bulk deletion, and store each group in `into`.
 
     The jobs that the server still has must be marked in the table first. `deletions.until_export`
@@ -108,44 +118,46 @@ def conclude(
         with server.select(name) as (link, queue):
             # An export does not find a queue whose `id` and `meta` were evicted.
             if evictions and name not in later.queues:
-                evidence.see_server(table, entry, link, queue)
-            evidence.see_marks(table, entry, link, queue)
+                evidence.mark_live_jobs(table, entry, link, queue)
+            evidence.load_restore_markers(table, entry, link, queue)
         now = later.queues.get(name)
-        evidence.note_counters(
+        evidence.detect_counter_reset(
             table, entry, now.progress if now else None, is_followed=name in followed
         )
     if table.restart:
-        restarts.judge_bull_queues(table, table.restart, later.queues.values(), server)
+        restarts.evaluate_bull_queues(table, table.restart, later.queues.values(), server)
         restarts.exclude_held_jobs(table, server)
-    by_queue = _server_evidence(table, later, followed)
+    by_queue = _collect_server_evidence(table, later, followed)
     for entry in table.changed_entries.values():
         table.requeue_scheduler_jobs(entry)
     if evictions:
-        _find_evicted(table, server, evictions)
+        _mark_evicted_jobs(table, server, evictions)
     else:
-        _find_drained(table, server)
+        _mark_drained_jobs(table, server)
 
     # Store one record per kind of deletion, real losses first, in order of detection.
-    by_kind = _missing_by_kind(table, by_queue)
+    by_kind = _group_missing_jobs(table, by_queue)
     if "eviction" in by_kind and any(
         queue_evidence.reset == "obliterate" for queue_evidence in by_queue.values()
     ):
-        by_kind = _missing_by_kind(table, _as_evicted(by_queue))
+        by_kind = _group_missing_jobs(table, _reclassify_as_evicted(by_queue))
     deletions = []
     losses = []
     detected_ms = {
         kind: min(later.end_ms, *(group.noticed_ms or later.end_ms for group in groups.values()))
         for kind, groups in by_kind.items()
     }
-    kinds = sorted(by_kind, key=lambda kind: (kind not in LOSSES, detected_ms[kind], kind))
+    kinds = sorted(by_kind, key=lambda kind: (kind not in DATA_LOSS_KINDS, detected_ms[kind], kind))
     for time_ms, kind in enumerate(kinds, start=later.previous_ms):
-        deletion = Accident(kind=kind, base_ms=table.base.time_ms, noticed_ms=detected_ms[kind])
-        record = _store(
+        deletion = DeletionDetails(
+            kind=kind, base_ms=table.base.time_ms, noticed_ms=detected_ms[kind]
+        )
+        record = _store_deletion(
             table, groups=by_kind[kind], later=later, into=into, deletion=deletion, time_ms=time_ms
         )
         deletions.append(record)
-        if loss := _loss(record, by_kind[kind]):
-            came_back = _came_back(store, table, later, server=server, kind=kind)
+        if loss := _build_loss(record, by_kind[kind]):
+            came_back = _classify_restart_data(store, table, later, server=server, kind=kind)
             losses.append(replace(loss, file=table.file, came_back=came_back))
     logger.debug("compared with the last export: queues=%d losses=%d", len(by_queue), len(losses))
 
@@ -155,16 +167,16 @@ def conclude(
         adopted += [(time_ms, name) for time_ms in entry.adopted]
         if any(gap.is_data_loss for gap in entry.gaps):
             affected_queues.append(name)
-    return Findings(
+    return LossFindings(
         accidents=deletions,
         losses=losses,
-        missed=[*_missed(table, later)],
+        missed=[*_iter_missed_events(table, later)],
         adopted=adopted,
         hit=affected_queues,
     )
 
 
-def _as_evicted(by_queue: Mapping[Queue, ServerEvidence]) -> dict[Queue, ServerEvidence]:
+def _reclassify_as_evicted(by_queue: Mapping[Queue, ServerEvidence]) -> dict[Queue, ServerEvidence]:
     """Reclassify obliterates as evictions, since an evicted event stream looks the same."""
     return {
         name: queue_evidence._replace(reset="eviction")
@@ -174,54 +186,60 @@ def _as_evicted(by_queue: Mapping[Queue, ServerEvidence]) -> dict[Queue, ServerE
     }
 
 
-def _came_back(
-    store: Store, table: JobTable, later: LaterState, server: Paired, kind: Kind
-) -> CameBack:
+def _classify_restart_data(
+    store: Store,
+    table: JobTable,
+    later: ObservedServerState,
+    server: PairedServer,
+    kind: DeletionKind,
+) -> RestartDataState:
     """Return whether a restart or failover left the server empty or with older data."""
     if kind == "restart":
         return "empty"
-    if kind == "rollback" and restarts.has_own_data(store, table, later.queues.values(), server):
+    if kind == "rollback" and restarts.has_backed_up_data(
+        store, table, later.queues.values(), server
+    ):
         return "older"
     return ""
 
 
-def _missing_by_kind(
+def _group_missing_jobs(
     table: JobTable, by_queue: Mapping[Queue, ServerEvidence]
-) -> dict[Kind, dict[Queue, MissingJobs]]:
+) -> dict[DeletionKind, dict[Queue, MissingJobGroup]]:
     """Group the missing jobs by kind of deletion and by queue."""
-    by_kind: dict[Kind, dict[Queue, MissingJobs]] = defaultdict(dict)
+    by_kind: dict[DeletionKind, dict[Queue, MissingJobGroup]] = defaultdict(dict)
     for name, entry in table.changed_entries.items():
-        for kind, group in classify.missing_jobs(table, entry, by_queue[name]).items():
+        for kind, group in classify.classify_missing_jobs(table, entry, by_queue[name]).items():
             by_kind[kind][name] = group
     for name, entry in table.entries.items():  # queues without jobs lose their settings
         if not any(gap.is_data_loss for gap in entry.gaps):
             continue
         kind = by_queue[name].reset if entry.was_reset else "rollback"
         if kind in by_kind or kind == "restart":
-            by_kind[kind].setdefault(name, MissingJobs())
+            by_kind[kind].setdefault(name, MissingJobGroup())
     return by_kind
 
 
-def _find_drained(table: JobTable, server: Paired) -> None:
+def _mark_drained_jobs(table: JobTable, server: PairedServer) -> None:
     """Mark the jobs that ran without their data, since a drain left their ids in the list."""
     for name, entry in table.changed_entries.items():
         if partial.may_have_drained_ids(table, entry):
             with server.select(name) as (link, queue):
-                partial.see_stubs(table, entry, link, queue)
+                partial.mark_stub_jobs(table, entry, link, queue)
 
 
-def _find_evicted(table: JobTable, server: Paired, evictions: int) -> None:
+def _mark_evicted_jobs(table: JobTable, server: PairedServer, evictions: int) -> None:
     """Mark the jobs that ran, or may have run, without their data after an eviction."""
     traceless = {}
     unexplained = evictions
     for name, entry in table.changed_entries.items():
         with server.select(name) as (link, queue):
-            traceless[name] = partial.see_stubs(table, entry, link, queue)
+            traceless[name] = partial.mark_stub_jobs(table, entry, link, queue)
             unexplained -= partial.count_missing(table, entry)
-            unexplained -= partial.see_childless_parents(table, entry, link, queue)
+            unexplained -= partial.mark_childless_parents(table, entry, link, queue)
     # Jobs that left no hash are suspect only if the known missing jobs do not cover all evictions.
     may_evict_jobs = unexplained > 0 and any(
-        map(live.may_evict_jobs, live.infos(server.masters, "memory"))
+        map(live.may_evict_jobs, live.read_master_info(server.masters, "memory"))
     )
     changes = "state = 'waiting', presence = 'traceless'"
     for name, entry in table.changed_entries.items():
@@ -231,11 +249,11 @@ def _find_evicted(table: JobTable, server: Paired, evictions: int) -> None:
         if unexplained < evictions:
             entry.unscheduled.clear()
         with server.select(name) as (link, queue):
-            partial.see_stopped_schedulers(table, entry, link, queue)
+            partial.mark_stopped_schedulers(table, entry, link, queue)
 
 
-def _server_evidence(
-    table: JobTable, later: LaterState, followed: Collection[Queue]
+def _collect_server_evidence(
+    table: JobTable, later: ObservedServerState, followed: Collection[Queue]
 ) -> dict[Queue, ServerEvidence]:
     """Collect the server-wide evidence used to classify each queue's missing jobs."""
     before = table.base.counters
@@ -255,15 +273,15 @@ def _server_evidence(
     rolled_back = {
         master
         for (_db, master), entries in databases.items()
-        if has_restarted and any(_went_back(table, entry) for entry in entries)
+        if has_restarted and any(_was_rolled_back(table, entry) for entry in entries)
     }
     by_queue = {}
     for (_db, master), entries in databases.items():
         if flushes or has_restarted:
-            evidence.note_wipe(table, entries, followed)
+            evidence.propagate_database_reset(table, entries, followed)
         with_jobs = [entry for entry in entries if entry.exported and entry.exported.jobs]
         took_database = all(entry.was_reset for entry in with_jobs)
-        reset = verdicts.kind_of_reset(
+        reset = verdicts.classify_reset(
             has_restarted=has_restarted, flushes=flushes, took_database=took_database
         )
         # Queues created after the data that the server reloaded are gone entirely.
@@ -276,60 +294,65 @@ def _server_evidence(
     return by_queue
 
 
-def _went_back(table: JobTable, entry: QueueEntry) -> bool:
+def _was_rolled_back(table: JobTable, entry: QueueEntry) -> bool:
     """Return whether a queue was rolled back, even if just restored and without events."""
     has_older_events = any(gap.kind == "rollback" for gap in entry.gaps)
-    return has_older_events or (entry.was_reset and evidence.has_survivor(table, entry))
+    return has_older_events or (entry.was_reset and evidence.has_surviving_job(table, entry))
 
 
-def _store(
+def _store_deletion(
     table: JobTable,
-    groups: Mapping[Queue, MissingJobs],
-    later: LaterState,
+    groups: Mapping[Queue, MissingJobGroup],
+    later: ObservedServerState,
     into: Store,
-    deletion: Accident,
+    deletion: DeletionDetails,
     *,
     time_ms: int,
-) -> Record:
+) -> ExportRecord:
     """Store the jobs and record of a bulk deletion under the timestamp `time_ms`."""
     kind = deletion.kind
-    states = list[QueueState]()
+    states = list[ExportQueueState]()
 
     def chunks() -> Iterator[bytes]:
-        started = shown_time(table.base.time_ms)
-        yield export_format.encode(Header(file=table.file, source=Source(), started=started))
+        started = format_time_ms(table.base.time_ms)
+        yield export_format.encode(
+            ExportHeader(file=table.file, source=ExportSource(), started=started)
+        )
         total = 0
-        for line in _lines(table, groups, later, states, is_removal=kind == "remove"):
+        for line in _iter_deletion_lines(table, groups, later, states, is_removal=kind == "remove"):
             total += 1
             yield export_format.encode(line)
-        yield export_format.encode(End(file=table.file, lines=total))
+        yield export_format.encode(ExportFooter(file=table.file, lines=total))
 
-    size, sha256 = storage.upload_accident(into, time_ms, chunks())
+    size, sha256 = storage.upload_deleted_jobs(into, time_ms, chunks())
     completed_counts = [table.count_completed(table.entries[name]) for name in groups]
     unsaved = sum(group.unsaved for group in groups.values())
     deletion = replace(deletion, unsaved=unsaved, ran=tuple(completed_counts))
-    record = Record(
+    record = ExportRecord(
         time_ms=time_ms, took_ms=0, every_ms=0, sources=table.base.sources, size=size,
         masters=table.base.masters, sha256=sha256, queues=tuple(states), accident=deletion,
     )  # fmt: skip
-    storage.complete(into, record)
+    storage.write_record(into, record)
     return record
 
 
-def _lines(
+def _iter_deletion_lines(
     table: JobTable,
-    groups: Mapping[Queue, MissingJobs],
-    later: LaterState,
-    states: list[QueueState],
+    groups: Mapping[Queue, MissingJobGroup],
+    later: ObservedServerState,
+    states: list[ExportQueueState],
     *,
     is_removal: bool,
-) -> Iterator[QueuePart]:
+) -> Iterator[QueueRecord]:
     """Yield a deletion's lines in export order, and append its queues to `states`."""
     counts: dict[Queue, Counter[str]] = {name: Counter() for name in groups}
-    positions = {name: _places(table, table.entries[name], group) for name, group in groups.items()}
+    positions = {
+        name: _compute_list_positions(table, table.entries[name], group)
+        for name, group in groups.items()
+    }
     # Children come before their parents, as in an export; a flow is added from its root.
     orders = (
-        f"NOT is_parent {_IN_LINE}",
+        f"NOT is_parent {_QUEUE_ORDER_SQL}",
         "is_parent ORDER BY is_exported, CASE WHEN is_exported THEN serial ELSE -serial END",
     )
     for condition in orders:
@@ -343,7 +366,7 @@ def _lines(
                 job = table.get_job(entry, serial)
                 if job is None:
                     continue
-                if job.state in LISTED:
+                if job.state in LIST_STATES:
                     rank, previous_id = positions[name].get(serial, (0, ""))
                     job = replace(job, place=previous_id, rank=rank)
                 counts[name][job.state] += 1
@@ -352,19 +375,25 @@ def _lines(
     for name in groups:
         yield from table.iter_metadata_lines(table.entries[name], is_removal=is_removal)
         now = later.queues.get(name)
-        progress, master = (now.progress, now.master) if now else (Progress(), "")
+        progress, master = (now.progress, now.master) if now else (QueueCounters(), "")
         if now is None and table.entries[name].has_evictions:
-            progress = Progress(last_event=table.entries[name].cursor)
+            progress = QueueCounters(last_event=table.entries[name].cursor)
         queue_fields = (name.prefix, name.name, name.db or 0, master)
-        states.append(QueueState(*queue_fields, dict(counts[name]), progress, progress))
+        states.append(ExportQueueState(*queue_fields, dict(counts[name]), progress, progress))
 
 
-def _places(table: JobTable, entry: QueueEntry, group: MissingJobs) -> dict[int, tuple[int, str]]:
+def _compute_list_positions(
+    table: JobTable, entry: QueueEntry, group: MissingJobGroup
+) -> dict[int, tuple[int, str]]:
     """Map each lost job's serial number to its list position and the preceding job's ID."""
     positions = {}
     previous_id = ""
     columns = "serial, id, presence = 'present' AND state != 'active'"
-    rows = table.select(entry, columns, f"state IN {LISTED} {_IN_LINE}") if group.doubts else ()
+    rows = (
+        table.select(entry, columns, f"state IN {LIST_STATES} {_QUEUE_ORDER_SQL}")
+        if group.doubts
+        else ()
+    )
     for rank, (serial, job_id, is_in_line) in enumerate(rows, start=1):
         if serial in group.doubts:
             positions[serial] = (rank, previous_id)
@@ -373,7 +402,9 @@ def _places(table: JobTable, entry: QueueEntry, group: MissingJobs) -> dict[int,
     return positions
 
 
-def _loss(record: Record, groups: Mapping[Queue, MissingJobs]) -> Loss | None:
+def _build_loss(
+    record: ExportRecord, groups: Mapping[Queue, MissingJobGroup]
+) -> RecordedLoss | None:
     """Build the loss for a deletion, or None if it only hit completed or individual jobs."""
     deletion = record.accident
     if deletion is None or deletion.kind in ("remove", "del"):
@@ -390,13 +421,13 @@ def _loss(record: Record, groups: Mapping[Queue, MissingJobs]) -> Loss | None:
 
     counts = offered | lost
     # Restoring a whole server's loss covers its other queues anyway.
-    if lost and deletion.kind in OF_ALL_QUEUES:
+    if lost and deletion.kind in SERVER_WIDE_KINDS:
         counts = lost
     if not counts:
         return None
 
     restored = tuple(name for name in counts if groups[name].restored == counts[name])
-    return Loss(
+    return RecordedLoss(
         export_ms=record.time_ms,
         kind=deletion.kind,
         noticed_ms=deletion.noticed_ms,
@@ -411,7 +442,7 @@ def _loss(record: Record, groups: Mapping[Queue, MissingJobs]) -> Loss | None:
     )
 
 
-def _missed(table: JobTable, later: LaterState) -> Iterator[MissedEvents]:
+def _iter_missed_events(table: JobTable, later: ObservedServerState) -> Iterator[MissedEvents]:
     """Yield the journal's gaps, the rollbacks and the evictions since the export."""
     since_ms = table.base.time_ms
     if table.base.is_journaled:

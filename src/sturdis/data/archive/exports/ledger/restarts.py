@@ -13,34 +13,37 @@ from sturdis.data.archive.exports import live, storage
 from sturdis.data.archive.exports.ledger import evidence, identity
 from sturdis.data.archive.exports.ledger.job_table import JobTable
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
-from sturdis.data.archive.exports.live import Paired
-from sturdis.data.archive.exports.records import QueueState
-from sturdis.data.archive.rollbacks import Cutoff, EarlierJob, Presence, identify_job
+from sturdis.data.archive.exports.live import PairedServer
+from sturdis.data.archive.exports.records import ExportQueueState
+from sturdis.data.archive.rollbacks import PreRestartJob, Presence, SnapshotCutoff, identify_job
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import suppress_codes
-from sturdis.model.bullmq.events import order
-from sturdis.model.bullmq.queues import DELAY_UNIT, Queue
+from sturdis.model.bullmq.events import event_sort_key
+from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, Queue
 
-SEARCHED_EXPORTS = 60
+MAX_EXPORTS_SEARCHED = 60
 """By default, a snapshot can be an hour old, and exports run at most once a minute."""
 
-CHECKED_EVENTS = 10
+MAX_EVENTS_CHECKED = 10
 
 
-def describe_restart(server: Paired, run_ids: Collection[str]) -> identity.Restart:
+def describe_restart(server: PairedServer, run_ids: Collection[str]) -> identity.ServerRestart:
     """Read startup details from INFO, if the given server processes are still running."""
-    infos = live.infos(server.masters)
+    infos = live.read_master_info(server.masters)
     if not all(info.get("run_id") in run_ids for info in infos):
-        return identity.Restart()
+        return identity.ServerRestart()
     started_ms = min(rollbacks.find_start_ms(info, clock.now_ms()) or 0 for info in infos)
-    return identity.Restart(
+    return identity.ServerRestart(
         earliest_ms=max(0, started_ms - rollbacks.UPTIME_ERROR_MS),
         is_empty=all(map(rollbacks.has_started_empty, infos)),
     )
 
 
-def judge_bull_queues(
-    table: JobTable, restart: identity.Restart, states: Iterable[QueueState], server: Paired
+def evaluate_bull_queues(
+    table: JobTable,
+    restart: identity.ServerRestart,
+    states: Iterable[ExportQueueState],
+    server: PairedServer,
 ) -> None:
     """Record whether each Bull queue lost jobs in the restart, and which must have survived.
 
@@ -49,18 +52,18 @@ def judge_bull_queues(
     entries = [entry for entry in table.changed_entries.values() if entry.is_bull]
     if not entries:
         return
-    if restart.is_empty and not any(evidence.has_survivor(table, entry) for entry in entries):
+    if restart.is_empty and not any(evidence.has_surviving_job(table, entry) for entry in entries):
         for entry in entries:
             _record_loss(table, entry, "reset")
         return
 
     # A cancelled job looks like a lost one, unless something shows that the counter never fell.
-    infos = live.infos(server.masters)
-    calls = live.infos(server.masters, "commandstats")
+    infos = live.read_master_info(server.masters)
+    calls = live.read_master_info(server.masters, "commandstats")
     increments = [*map(rollbacks.count_increments, infos, calls)]
     last_ids = {state.name: state.progress.last_id for state in states}
-    cutoffs: dict[Queue, Cutoff] = {}
-    raised_cutoffs: dict[Queue, Cutoff] = {}
+    cutoffs: dict[Queue, SnapshotCutoff] = {}
+    raised_cutoffs: dict[Queue, SnapshotCutoff] = {}
     for entry in entries:
         counter = last_ids.get(entry.name, 0)
         step = restart.find_step(entry)
@@ -73,10 +76,10 @@ def judge_bull_queues(
         raised_cutoffs[entry.name] = cutoff
         entry.kept_number = cutoff.kept_number
     from_aof = all(map(rollbacks.has_replayed_aof, infos))
-    may_be_snapshot = not from_aof and rollbacks.fit_one_snapshot(cutoffs.values())
+    may_be_snapshot = not from_aof and rollbacks.is_consistent_snapshot(cutoffs.values())
     for entry in entries:
-        if may_be_snapshot and _lacks_future_job(table, entry, raised_cutoffs[entry.name]):
-            kind = "rollback" if evidence.has_survivor(table, entry) else "reset"
+        if may_be_snapshot and _is_future_job_missing(table, entry, raised_cutoffs[entry.name]):
+            kind = "rollback" if evidence.has_surviving_job(table, entry) else "reset"
             _record_loss(table, entry, kind)
 
     # All queues of a server are saved together. In a cluster, they may be on different servers.
@@ -96,8 +99,8 @@ def judge_bull_queues(
 
 
 def _raise_cutoff(
-    table: JobTable, entry: QueueEntry, step: int, cutoff: Cutoff, counter: int
-) -> Cutoff:
+    table: JobTable, entry: QueueEntry, step: int, cutoff: SnapshotCutoff, counter: int
+) -> SnapshotCutoff:
     """Return the bounds for a server that came back with at least this ID counter."""
     is_added = "NOT is_exported AND step < ?"
     (added,) = table.select(entry, "count(*)", is_added, step).fetchone()
@@ -106,7 +109,7 @@ def _raise_cutoff(
     return replace(
         cutoff,
         kept_number=max(cutoff.kept_number, counter + 1),
-        kept_ms=clock.now_ms() + rollbacks.CLOCK_ERROR_MS if has_every_job else cutoff.kept_ms,
+        kept_ms=clock.now_ms() + rollbacks.MAX_CLOCK_SKEW_MS if has_every_job else cutoff.kept_ms,
     )
 
 
@@ -118,7 +121,7 @@ def _record_loss(table: JobTable, entry: QueueEntry, kind: str) -> None:
         entry.gaps[-1] = entry.gaps[-1]._replace(kind=kind)
 
 
-def _list_jobs(table: JobTable, entry: QueueEntry, step: int) -> Iterator[EarlierJob]:
+def _list_jobs(table: JobTable, entry: QueueEntry, step: int) -> Iterator[PreRestartJob]:
     condition = "(is_exported OR step < ?) AND scheduler IS NULL AND mark = ''"
     rows = table.select(entry, "serial, presence, is_displaced", condition, step)
     for serial, is_present, is_displaced in rows:
@@ -128,31 +131,31 @@ def _list_jobs(table: JobTable, entry: QueueEntry, step: int) -> Iterator[Earlie
         presence: Presence = "missing"
         if is_present:
             presence = "present"
-        elif is_displaced == identity.CERTAINLY:
+        elif is_displaced == identity.ID_REUSE_CONFIRMED:
             presence = "id_reused"
-        yield EarlierJob(*identify_job(job), presence)
+        yield PreRestartJob(*identify_job(job), presence)
 
 
-def _lacks_future_job(table: JobTable, entry: QueueEntry, cutoff: Cutoff) -> bool:
+def _is_future_job_missing(table: JobTable, entry: QueueEntry, cutoff: SnapshotCutoff) -> bool:
     """Return whether any missing job is not yet due and is newer than all surviving jobs."""
     condition = "is_early AND state = 'delayed' AND presence = '' AND scheduler IS NULL"
     for (serial,) in table.select(entry, "serial", condition):
         job = table.get_job(entry, serial)
-        if job is None or float(job.place) / DELAY_UNIT <= clock.now_ms():
+        if job is None or float(job.place) / DELAY_SCORE_MULTIPLIER <= clock.now_ms():
             continue
         if cutoff.locate(*identify_job(job)) != "kept":
             return True
     return False
 
 
-def exclude_held_jobs(table: JobTable, server: Paired) -> None:
+def exclude_held_jobs(table: JobTable, server: PairedServer) -> None:
     """Exclude jobs from a rollback's losses if they are still deferred in the older data."""
     for name, entry in table.changed_entries.items():
         rollback = next((gap for gap in entry.gaps if gap.kind == "rollback"), None)
         if rollback is None or entry.is_bull:
             continue
         with server.select(name) as (link, queue):
-            for event in events.read(link, queue, "", events.last_id(link, queue)):
+            for event in events.read(link, queue, "", events.read_last_id(link, queue)):
                 job = rollbacks.get_held_job(event.fields)
                 if job is None:
                     continue
@@ -160,18 +163,18 @@ def exclude_held_jobs(table: JobTable, server: Paired) -> None:
                 rows = table.select(entry, "serial, event", condition, job, rollback.step)
                 for serial, last_event in rows.fetchall():
                     # A later event comes from the new server, which reuses the same IDs.
-                    if order(event.id) <= order(last_event):
+                    if event_sort_key(event.id) <= event_sort_key(last_event):
                         table.update(entry, "is_removed = 1", "serial = ?", serial)
 
 
-def has_own_data(
-    store: Store, table: JobTable, states: Iterable[QueueState], server: Paired
+def has_backed_up_data(
+    store: Store, table: JobTable, states: Iterable[ExportQueueState], server: PairedServer
 ) -> bool:
     """Return whether the server has a job or an event that the backup has seen.
 
     Another server with the same queue names looks like a rollback too, but has neither.
     """
-    if any(evidence.has_survivor(table, entry) for entry in table.changed_entries.values()):
+    if any(evidence.has_surviving_job(table, entry) for entry in table.changed_entries.values()):
         return True
     ranges = {state.name: state.progress for state in states}
     candidates = (
@@ -179,14 +182,16 @@ def has_own_data(
         for name, event in _list_known_events(store, table)
         if event
         and name in ranges
-        and order(ranges[name].first_event) <= order(event) <= order(ranges[name].last_event)
+        and event_sort_key(ranges[name].first_event)
+        <= event_sort_key(event)
+        <= event_sort_key(ranges[name].last_event)
     )
     checks: Counter[Queue] = Counter()
     for name, event in candidates:
         checks[name] += 1
-        if checks[name] <= CHECKED_EVENTS:
+        if checks[name] <= MAX_EVENTS_CHECKED:
             with server.select(name) as (link, queue):
-                if events.holds(link, queue, event):
+                if events.has_events(link, queue, event):
                     return True
     return False
 
@@ -196,9 +201,9 @@ def _list_known_events(store: Store, table: JobTable) -> Iterator[tuple[Queue, s
     for name, entry in table.entries.items():
         for event in entry.sampled_events:
             yield name, event
-    listing = storage.listing(store)
+    listing = storage.list_objects(store)
     times = [time_ms for time_ms in listing.times if time_ms < table.base.time_ms]
-    older_records = islice(storage.newest_first(store, times), SEARCHED_EXPORTS)
+    older_records = islice(storage.iter_newest_records(store, times), MAX_EXPORTS_SEARCHED)
     with suppress_codes("archive.key"):  # older exports may need a key that was replaced
         for record in chain([table.base], older_records):
             for state in record.queues:

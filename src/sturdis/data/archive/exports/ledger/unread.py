@@ -9,37 +9,37 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq import rules
 from sturdis.access.bullmq.export_format import JobLine
-from sturdis.access.bullmq.restore_file import PRIORITY_UNIT, priority_of
-from sturdis.data.archive.exports.journal.segments import Block
-from sturdis.model.bullmq.events import ENDS, order
-from sturdis.model.bullmq.queues import DELAY_UNIT
+from sturdis.access.bullmq.restore_file import PRIORITY_UNIT, get_priority
+from sturdis.data.archive.exports.journal.segments import JournalBlock
+from sturdis.model.bullmq.events import TERMINAL_EVENTS, event_sort_key
+from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER
 
-_FIRST_WITH_PRIORITIZED = 4
+_MIN_PRIORITIZED_VERSION = 4
 
 
-def moved(job: JobLine, state: str, detail: str, time_ms: int, counter: int) -> JobLine:
+def move_to_state(job: JobLine, state: str, detail: str, time_ms: int, counter: int) -> JobLine:
     """Return a copy of a job in a new state. `counter` orders jobs of equal priority."""
     fields = dict(job.fields)
     fields.pop("finishedOn", None)
-    job, priority = replace(job, fields=fields), priority_of(job)
+    job, priority = replace(job, fields=fields), get_priority(job)
     if state == "failed":
         return rules.as_failed(job, detail, time_ms)
     if state == "delayed" and detail.isdecimal():
-        return replace(job, state=state, place=str(int(detail) * DELAY_UNIT))
+        return replace(job, state=state, place=str(int(detail) * DELAY_SCORE_MULTIPLIER))
     if state == "waiting-children":
         return replace(job, state=state, place=str(time_ms))
     if state == "active":
         return replace(job, state=state, place="")
-    if priority and (job.major or _FIRST_WITH_PRIORITIZED) >= _FIRST_WITH_PRIORITIZED:
+    if priority and (job.major or _MIN_PRIORITIZED_VERSION) >= _MIN_PRIORITIZED_VERSION:
         score = priority * PRIORITY_UNIT + counter % PRIORITY_UNIT
         return replace(job, state="prioritized", place=str(score))
     return replace(job, state="waiting", place="")
 
 
-def late_ms(block: Block, window_ms: int) -> int:
+def get_late_read_ms(block: JournalBlock, window_ms: int) -> int:
     """Return the block's time if it read a new job too late to get its data, else 0."""
     for change in block.changes:
-        is_unread = change.added and not change.fields and change.state not in ENDS
-        if is_unread and block.time_ms - order(change.added)[0] > window_ms:
+        is_unread = change.added and not change.fields and change.state not in TERMINAL_EVENTS
+        if is_unread and block.time_ms - event_sort_key(change.added)[0] > window_ms:
             return block.time_ms
     return 0

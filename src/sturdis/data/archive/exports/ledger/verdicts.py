@@ -5,22 +5,22 @@ from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
-Kind = Literal[
+DeletionKind = Literal[
     "flush", "restart", "obliterate", "rollback", "drain", "eviction", "del", "clean", "remove", ""
 ]  # fmt: skip
 """The operation or failure that deleted jobs."""
 
-UNKNOWN: Kind = ""
+UNKNOWN: DeletionKind = ""
 """The jobs may have run, or may have been removed on purpose."""
 
-LOSSES: tuple[Kind, ...] = (
+DATA_LOSS_KINDS: tuple[DeletionKind, ...] = (
     "flush", "restart", "obliterate", "rollback", "drain", "eviction"
 )  # fmt: skip
 """The kinds whose unfinished jobs are lost. After `del` their hashes are still on the server."""
 
-OF_ALL_QUEUES: tuple[Kind, ...] = ("flush", "restart", "rollback")
+SERVER_WIDE_KINDS: tuple[DeletionKind, ...] = ("flush", "restart", "rollback")
 
-Cause = Literal[
+MissingCause = Literal[
     "reset", "rollback", "unplaced", "silent", "cleaned", "removed", "unseen", "traceless"
 ]  # fmt: skip
 """How one job disappeared:
@@ -34,28 +34,28 @@ Cause = Literal[
 - `traceless`: it has run while keys were evicted, and no hash shows whether it had its data.
 """
 
-MIN_DRAINED = 10
+MIN_DRAINED_JOBS = 10
 """The minimum number of missing jobs to infer a drain when removals are not observable.
 
 They must vanish together, and no older job may remain.
 """
 
-PACED_READS = 2
-"""The number of recent reads used by `pace`."""
+THROUGHPUT_WINDOW_READS = 2
+"""The number of recent reads used by `estimate_throughput`."""
 
-PACE_MARGIN = 3
-MIN_PACE = 10
+THROUGHPUT_MARGIN = 3
+MIN_JOBS_PER_READ = 10
 """Workers can speed up, so this is added to the observed rate after applying the margin."""
 
-MAX_PACE = 2_000
+MAX_JOBS_PER_READ = 2_000
 """The most jobs that BullMQ can finish between two reads."""
 
 
-class Gap(NamedTuple):
+class QueueEventGap(NamedTuple):
     """A point at which events of a queue are missing."""
 
     kind: str
-    """"trimmed", "reset", "rollback" or "unsubscribed", as in `follow.Batch`."""
+    """"trimmed", "reset", "rollback" or "unsubscribed", as in `follow.EventBatch`."""
     step: int
     time_ms: int
     is_blind: bool
@@ -69,12 +69,12 @@ class Gap(NamedTuple):
         return self.kind in ("reset", "rollback")
 
     @property
-    def cause(self) -> Cause:
+    def cause(self) -> MissingCause:
         """The cause to assign to jobs lost in this gap. Only meaningful if `is_data_loss`."""
         return "reset" if self.kind == "reset" else "rollback"
 
 
-class Absence(NamedTuple):
+class AbsentJob(NamedTuple):
     """An unfinished job that is not in any state of its queue."""
 
     step: int
@@ -85,12 +85,12 @@ class Absence(NamedTuple):
     is_removed: bool = False
 
 
-def accident_after(step: int, gaps: Sequence[Gap]) -> Gap | None:
+def find_deletion_after(step: int, gaps: Sequence[QueueEventGap]) -> QueueEventGap | None:
     """Return the first deletion or rollback of a queue after a step."""
     return next((gap for gap in gaps if gap.is_data_loss and gap.step > step), None)
 
 
-def pace(ends_by_read: Sequence[int], *, is_worked: bool) -> int:
+def estimate_throughput(ends_by_read: Sequence[int], *, is_worked: bool) -> int:
     """Estimate the maximum number of jobs that can finish between two reads.
 
     Args:
@@ -99,12 +99,16 @@ def pace(ends_by_read: Sequence[int], *, is_worked: bool) -> int:
     """
     if not ends_by_read:
         return 0
-    if is_worked and len(ends_by_read) < PACED_READS:  # the workers have only just begun
-        return MAX_PACE
-    return PACE_MARGIN * max(ends_by_read) + MIN_PACE
+    if (
+        is_worked and len(ends_by_read) < THROUGHPUT_WINDOW_READS
+    ):  # the workers have only just begun
+        return MAX_JOBS_PER_READ
+    return THROUGHPUT_MARGIN * max(ends_by_read) + MIN_JOBS_PER_READ
 
 
-def may_have_finished(unfinished: Mapping[str, int], deletion: Gap, unseen_ends: int = 0) -> bool:
+def may_have_finished(
+    unfinished: Mapping[str, int], deletion: QueueEventGap, unseen_ends: int = 0
+) -> bool:
     """Return whether workers could have emptied a queue just before it was obliterated.
 
     This is normal for a temporary queue, whose last events are deleted along with it.
@@ -127,7 +131,9 @@ def may_have_finished(unfinished: Mapping[str, int], deletion: Gap, unseen_ends:
     return not_started <= deletion.pace
 
 
-def judge(job: Absence, gaps: Sequence[Gap]) -> tuple[Cause, bool]:
+def diagnose_missing_job(
+    job: AbsentJob, gaps: Sequence[QueueEventGap]
+) -> tuple[MissingCause, bool]:
     """Return how an unfinished job disappeared, and whether it may have run first."""
     if job.is_removed:
         return "removed", False
@@ -135,7 +141,7 @@ def judge(job: Absence, gaps: Sequence[Gap]) -> tuple[Cause, bool]:
         return "unplaced", False
 
     # It may have run if it was due, and events are missing from the time before its deletion.
-    deletion = accident_after(job.step, gaps)
+    deletion = find_deletion_after(job.step, gaps)
     last_step = deletion.step if deletion else float("inf")
     was_unobserved = any(gap.is_blind and job.step < gap.step <= last_step for gap in gaps)
     may_have_run = was_unobserved and job.is_due
@@ -147,7 +153,7 @@ def judge(job: Absence, gaps: Sequence[Gap]) -> tuple[Cause, bool]:
     return "silent", False
 
 
-class Silence(Struct, frozen=True, kw_only=True):
+class SilentLossEvidence(Struct, frozen=True, kw_only=True):
     """Evidence about a queue's unfinished jobs that vanished without an event or a run."""
 
     jobs: int
@@ -165,7 +171,7 @@ class Silence(Struct, frozen=True, kw_only=True):
     """Whether the jobs could have been removed by Bull's `clean`, which publishes no event."""
 
 
-def explain(silence: Silence) -> Kind:
+def classify_silent_loss(silence: SilentLossEvidence) -> DeletionKind:
     """Determine which kind of deletion removed jobs without emitting an event."""
     # The event of `clean` has only a count. It explains the jobs if it matches them exactly, or is
     # large enough for them and for all finished jobs that are gone.
@@ -180,7 +186,7 @@ def explain(silence: Silence) -> Kind:
         # A drain would have taken the older job too.
         if silence.has_older_survivor:
             return "eviction" if silence.has_evictions else "remove"
-        if silence.jobs < MIN_DRAINED:
+        if silence.jobs < MIN_DRAINED_JOBS:
             return UNKNOWN
 
     if silence.has_evictions:
@@ -190,7 +196,9 @@ def explain(silence: Silence) -> Kind:
     return "drain"
 
 
-def kind_of_reset(*, has_restarted: bool, flushes: int | None, took_database: bool) -> Kind:
+def classify_reset(
+    *, has_restarted: bool, flushes: int | None, took_database: bool
+) -> DeletionKind:
     """Classify a queue's deletion. `flushes` is None if the server does not count them."""
     # A restart or a flush would have taken the other queues too.
     if not took_database:

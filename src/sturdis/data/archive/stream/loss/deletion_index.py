@@ -15,30 +15,30 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.data.archive import layout, segments
-from sturdis.data.archive.layout import Chain, Segment
+from sturdis.data.archive.layout import Chain, StreamSegment
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.loss import deletions
-from sturdis.data.archive.stream.loss.deletions import Deletion, Detector, Trace
-from sturdis.data.archive.stream.loss.job_inventory import Census
-from sturdis.data.archive.stream.loss.replay import Replay, snapshot_before
+from sturdis.data.archive.stream.loss.deletions import Deletion, DeletionDetector, DeletionTrace
+from sturdis.data.archive.stream.loss.job_inventory import JobInventory
+from sturdis.data.archive.stream.loss.replay import ChainReplay, find_snapshot_before
 from sturdis.data.archive.stream.loss.state_keys import StateKeys
-from sturdis.data.archive.stream.parsing import has_flush, units
+from sturdis.data.archive.stream.parsing import has_flush, parse_units
 from sturdis.errors import suppress_codes
 from sturdis.model import formats
 
 ANY_PREFIX = b""
 
-Read = Callable[[Chain], Iterable[Segment]]
+SegmentReader = Callable[[Chain], Iterable[StreamSegment]]
 """A function that yields a chain's segments. The chain it gets lists only the needed objects."""
 
 
-class Part(Struct, kw_only=True):
+class IndexPart(Struct, kw_only=True):
     """The index of a chain from one offset to another."""
 
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
     start: int
     end: int
-    traces: list[Trace] = []
+    traces: list[DeletionTrace] = []
     bases: list[tuple[bytes, int]] = []
     """Queues whose prefix is not `bull`, each with the offset at which it was first seen."""
     prefixes: list[bytes] = []
@@ -50,13 +50,13 @@ class Part(Struct, kw_only=True):
         uncertain_bases = (
             base
             for base in bases
-            if not deletions.is_usual(base)
+            if not deletions.has_default_prefix(base)
             and not {ANY_PREFIX, base.partition(b":")[0]}.isdisjoint(self.prefixes)
         )
         return max((self.start, *(since.get(base, self.end) for base in uncertain_bases)))
 
 
-def save(store: Store, chain: str, part: Part) -> None:
+def save(store: Store, chain: str, part: IndexPart) -> None:
     """Store a part, in place of its earlier version.
 
     Raises:
@@ -66,28 +66,28 @@ def save(store: Store, chain: str, part: Part) -> None:
     store.upload(layout.index_name(chain, part.start), content)
 
 
-def load(store: Store, name: str) -> Part | None:
+def load(store: Store, name: str) -> IndexPart | None:
     """Load a part of the index; None if it is damaged or of a newer format.
 
     Raises:
         ArchiveError: `archive.store`; `archive.key`.
     """
     with suppress(ValueError), suppress_codes("archive.damaged"):
-        part = formats.decode(b"".join(segments.decompress(name, store.read(name))), Part)
-        return part if part.format == formats.FIRST else None
+        part = formats.decode(b"".join(segments.decompress(name, store.read(name))), IndexPart)
+        return part if part.format == formats.FIRST_VERSION else None
     return None
 
 
-def names(store: Store) -> dict[str, list[str]]:
+def list_index_objects(store: Store) -> dict[str, list[str]]:
     """Return the objects of the index by chain, in the order of their offsets."""
     by_chain: dict[str, list[str]] = {}
-    for name, _size in store.objects(layout.ACCIDENTS):
+    for name, _size in store.objects(layout.DELETION_INDEX_PREFIX):
         if parsed := layout.parse_index(name):
             by_chain.setdefault(parsed[0], []).append(name)
     return by_chain
 
 
-def between(chain: Chain, start: int, end: int | None = None) -> Chain:
+def slice_chain(chain: Chain, start: int, end: int | None = None) -> Chain:
     """Return a chain with only the objects that hold the stream from one offset up to another."""
     stored = chain.segments
     first = max(0, sum(entry.place.offset <= start for entry in stored) - 1)
@@ -96,26 +96,33 @@ def between(chain: Chain, start: int, end: int | None = None) -> Chain:
 
 
 def scan(
-    found: Iterable[Segment], detector: Detector, *, flushes_only: bool = False
-) -> Iterator[Trace]:
+    found: Iterable[StreamSegment], detector: DeletionDetector, *, flushes_only: bool = False
+) -> Iterator[DeletionTrace]:
     """Yield the deletions and pauses in segments, skipping segments that cannot have any."""
     may_have_trace = has_flush if flushes_only else detector.may_have_trace
-    stream = (unit for segment in found if may_have_trace(segment.body) for unit in units(segment))
-    return deletions.traces(stream, detector)
+    stream = (
+        unit for segment in found if may_have_trace(segment.body) for unit in parse_units(segment)
+    )
+    return deletions.iter_traces(stream, detector)
 
 
-class Index:
+class DeletionIndex:
     """The index of an archive. Every method raises `ArchiveError` if the store fails."""
 
     def __init__(self, store: Store) -> None:
-        self._store, self._names = store, names(store)
+        self._store, self._names = store, list_index_objects(store)
 
-    def _load_parts(self, chain: Chain) -> Iterator[Part]:
+    def _load_parts(self, chain: Chain) -> Iterator[IndexPart]:
         return filter(None, (load(self._store, name) for name in self._names.get(chain.name, ())))
 
     def iter_traces(
-        self, chain: Chain, read: Read, bases: Collection[bytes] = (), *, flushes_only: bool = False
-    ) -> Iterator[Trace]:
+        self,
+        chain: Chain,
+        read: SegmentReader,
+        bases: Collection[bytes] = (),
+        *,
+        flushes_only: bool = False,
+    ) -> Iterator[DeletionTrace]:
         """Yield a chain's traces in order: flushes, and changes to the queues `bases` (or all).
 
         If single jobs were removed several times in a row, the index may have only the first.
@@ -123,14 +130,16 @@ class Index:
         if not chain.segments:
             return
         detector, cursor, end = (
-            Detector(bases),
+            DeletionDetector(bases),
             chain.segments[0].place.offset,
             self._read_end_offset(chain),
         )
 
-        def scan_range(start: int, stop: int | None) -> Iterator[Trace]:
+        def scan_range(start: int, stop: int | None) -> Iterator[DeletionTrace]:
             unindexed = (
-                segment for segment in read(between(chain, start, stop)) if segment.head.end > start
+                segment
+                for segment in read(slice_chain(chain, start, stop))
+                if segment.head.end > start
             )
             segment_traces = scan(unindexed, detector, flushes_only=flushes_only)
             return (
@@ -156,18 +165,18 @@ class Index:
     def _read_end_offset(self, chain: Chain) -> int:
         """Return the end offset of the stored stream. After damage, the index may go further."""
         with suppress_codes("archive.damaged"):
-            return segments.end_place(self._store, chain).offset
+            return segments.read_end_position(self._store, chain).offset
         return chain.last.offset
 
     def add_job_counts(
-        self, chain: Chain, traces: Iterable[Trace], kinds: Collection[str]
-    ) -> Iterator[Trace]:
+        self, chain: Chain, traces: Iterable[DeletionTrace], kinds: Collection[str]
+    ) -> Iterator[DeletionTrace]:
         """Yield traces with the number of jobs in their deleted states and databases.
 
         If the archiver has not counted a deletion of `kinds`, it is counted now by a replay.
         """
         indexed: dict[tuple[object, ...], Deletion] | None = None
-        counter = Counter(self._store, chain)
+        counter = DeletedJobCounter(self._store, chain)
         try:
             for trace in traces:
                 counted = []
@@ -193,7 +202,7 @@ class Index:
         return by_key
 
 
-class Counter:
+class DeletedJobCounter:
     """Counts the jobs in a deleted list or database, by replaying the chain up to it.
 
     Args:
@@ -206,8 +215,8 @@ class Counter:
         self, store: Store, chain: Chain, checkpoint: Callable[[], None] = lambda: None
     ) -> None:
         self._store, self._chain, self._checkpoint = store, chain, checkpoint
-        self._states: Replay[StateKeys] | None = None
-        self._inventory: Replay[Census] | None = None
+        self._states: ChainReplay[StateKeys] | None = None
+        self._inventory: ChainReplay[JobInventory] | None = None
 
     def close(self) -> None:
         """Release the models that the replay has built, and their temporary database."""
@@ -222,7 +231,7 @@ class Counter:
             ArchiveError: `archive.store`; `archive.key`.
         """
         with suppress_codes("archive.damaged"), suppress(ValueError, IndexError, sqlite3.Error):
-            snapshot = snapshot_before(self._chain, offset)
+            snapshot = find_snapshot_before(self._chain, offset)
             if any(
                 replay and replay.place != snapshot for replay in (self._states, self._inventory)
             ):
@@ -234,7 +243,7 @@ class Counter:
 
     def _count_in_states(self, offset: int, deletion: Deletion) -> int | None:
         if self._states is None:
-            self._states = Replay(
+            self._states = ChainReplay(
                 store=self._store,
                 chain=self._chain,
                 offset=offset,
@@ -247,11 +256,11 @@ class Counter:
 
     def _count_in_databases(self, offset: int, deletion: Deletion) -> int:
         if self._inventory is None:
-            self._inventory = Replay(
+            self._inventory = ChainReplay(
                 store=self._store,
                 chain=self._chain,
                 offset=offset,
-                model=Census(),
+                model=JobInventory(),
                 checkpoint=self._checkpoint,
             )
         before = self._inventory.advance(offset)

@@ -16,19 +16,32 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.losses import MARKS
-from sturdis.data.archive.stream.parsing import DELETES, Unit, Write, has_flush, keys_of
-from sturdis.model.aof.resp import OWN_FLUSH
+from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX
+from sturdis.data.archive.stream.parsing import (
+    DELETE_COMMANDS,
+    WriteCommand,
+    WriteUnit,
+    extract_keys,
+    has_flush,
+)
+from sturdis.model.aof.resp import RESTORE_FLUSH_MARKER
 from sturdis.model.bullmq.keys import STATES
-from sturdis.model.bullmq.layout import Role, classify
-from sturdis.model.bullmq.queues import FINISHED, at_base
+from sturdis.model.bullmq.layout import KeyRole, classify
+from sturdis.model.bullmq.queues import FINISHED_STATES, queue_from_base
 
 Kind = Literal["obliterate", "drain", "clean", "del", "flushdb", "flushall", "remove"]
 
-ACCIDENTS: tuple[Kind, ...] = ("obliterate", "drain", "clean", "del", "flushdb", "flushall")
+BULK_DELETION_KINDS: tuple[Kind, ...] = (
+    "obliterate",
+    "drain",
+    "clean",
+    "del",
+    "flushdb",
+    "flushall",
+)
 """`del` is a manual key deletion or an eviction. `remove` is excluded as intentional."""
 
-FLUSHES: tuple[Kind, ...] = ("flushdb", "flushall")
+FLUSH_KINDS: tuple[Kind, ...] = ("flushdb", "flushall")
 
 BATCH_GAP_MS = 2_000
 """Deletions of one kind that are at most this far apart are one event."""
@@ -36,34 +49,37 @@ BATCH_GAP_MS = 2_000
 PAUSE_GAP_MS = 65_000
 """The maximum gap between the steps of an obliterate. Segments can be a minute apart."""
 
-_PROCESSING = frozenset((b"added", b"completed", b"debounced", b"deduplicated", b"failed"))
+_PROCESSING_EVENTS = frozenset((b"added", b"completed", b"debounced", b"deduplicated", b"failed"))
 """Events from scripts that routinely delete jobs, for retention or replacement."""
 
-_TELLTALES = frozenset(
+_QUEUE_KEY_SUFFIXES = frozenset(
     (b"completed", b"delayed", b"paused", b"prioritized", b"stalled-check", b"wait")
 )
 """Key suffixes by which a queue with an unusual prefix is recognised."""
 
-_PREFIXES = 1000
+_MAX_UNKNOWN_PREFIXES = 1000
 """The maximum number of unknown key prefixes to track, since a cache can have many."""
 
 _STATE_KEYS = frozenset(state.part.encode() for state in STATES)
-_UNFINISHED_KEYS = frozenset(state.part.encode() for state in STATES if state.name not in FINISHED)
+_UNFINISHED_KEYS = frozenset(
+    state.part.encode() for state in STATES if state.name not in FINISHED_STATES
+)
 _STATE_REMOVALS = frozenset((b"LREM", b"LSET", b"LTRIM", b"ZREM", b"ZREMRANGEBYRANK"))
-_SCHEDULED_JOB = re.compile(rb"repeat:.*:\d{10,}", re.DOTALL)
+_SCHEDULED_JOB_PATTERN = re.compile(rb"repeat:.*:\d{10,}", re.DOTALL)
 
 # Patterns in the bytes of a segment, which is many times faster to search than to parse.
 _MULTI = b"*1\r\n$5\r\nMULTI\r\n"
-_EXEC = re.compile(rb"\*1\r\n\$4\r\n(?i:EXEC)\r\n")
-_DELETING = (
+_EXEC_PATTERN = re.compile(rb"\*1\r\n\$4\r\n(?i:EXEC)\r\n")
+_DELETE_PATTERNS = (
     re.compile(rb"\r\n\$(?:3\r\n(?i:DEL)|6\r\n(?i:UNLINK))\r\n"),
     re.compile(rb":repeat\r\n"),
 )
-_SIGN_OF_PROCESSING = re.compile(
-    rb"\r\nevent\r\n\$\d+\r\n(?:%b)\r\n|:active\r\n\$2\r\n-1\r\n" % b"|".join(sorted(_PROCESSING))
+_PROCESSING_PATTERN = re.compile(
+    rb"\r\nevent\r\n\$\d+\r\n(?:%b)\r\n|:active\r\n\$2\r\n-1\r\n"
+    % b"|".join(sorted(_PROCESSING_EVENTS))
 )
-_PAUSE = re.compile(rb":meta(?:-paused\r\n|\r\n\$6\r\npaused\r\n)")
-_TELLTALE = re.compile(rb":(?:%b)\r\n" % b"|".join(sorted(_TELLTALES)))
+_PAUSE_PATTERN = re.compile(rb":meta(?:-paused\r\n|\r\n\$6\r\npaused\r\n)")
+_QUEUE_KEY_PATTERN = re.compile(rb":(?:%b)\r\n" % b"|".join(sorted(_QUEUE_KEY_SUFFIXES)))
 
 
 class Deletion(Struct, frozen=True):
@@ -89,7 +105,7 @@ class Deletion(Struct, frozen=True):
     @property
     def may_lose_jobs(self) -> bool:
         """Whether this could be part of a bulk deletion of unfinished jobs."""
-        if self.kind in FLUSHES:
+        if self.kind in FLUSH_KINDS:
             return True
         if self.is_harmless or not self.jobs:
             return False
@@ -99,7 +115,7 @@ class Deletion(Struct, frozen=True):
         return self.kind != "remove"
 
 
-class Trace(Struct, frozen=True):
+class DeletionTrace(Struct, frozen=True):
     """The deletions and pauses performed by one command or transaction."""
 
     history: str
@@ -109,7 +125,7 @@ class Trace(Struct, frozen=True):
     pauses: tuple[tuple[int, bytes, bool], ...] = ()
     """(database, `prefix:name`, is_pause) for each queue that it pauses or resumes."""
 
-    def filter_queues(self, bases: Collection[bytes]) -> "Trace":
+    def filter_queues(self, bases: Collection[bytes]) -> "DeletionTrace":
         """Return a copy with only the flushes and the changes to `bases`; empty means all."""
         if not bases:
             return self
@@ -117,7 +133,7 @@ class Trace(Struct, frozen=True):
             deletion for deletion in self.deletions if not deletion.base or deletion.base in bases
         )
         pauses = tuple(pause for pause in self.pauses if pause[1] in bases)
-        return Trace(
+        return DeletionTrace(
             history=self.history,
             offset=self.offset,
             time_ms=self.time_ms,
@@ -126,7 +142,7 @@ class Trace(Struct, frozen=True):
         )
 
 
-class Event(Struct):
+class DeletionEvent(Struct):
     """A single user action, which may span many commands or transactions."""
 
     kind: Kind
@@ -148,11 +164,11 @@ class Event(Struct):
     @property
     def position(self) -> str:
         """The position just before the event, in the format accepted by `restore --to`."""
-        return layout.position(self.history, self.offset)
+        return layout.format_position(self.history, self.offset)
 
     def values(self) -> dict[str, object]:
         """Return the JSON fields of the event."""
-        queue = at_base(self.base)
+        queue = queue_from_base(self.base)
         names = {"prefix": queue and queue.prefix, "queue": queue and queue.name, "db": self.db}
         location = {"time_ms": self.time_ms, "position": self.position}
         return {
@@ -168,15 +184,15 @@ class Event(Struct):
         if not self.base:
             return ("FLUSHALL" if self.db is None else f"FLUSHDB of database {self.db}") + jobs
         action = "DEL on keys" if self.kind == "del" else self.kind
-        return f"{action} of {at_base(self.base, self.db or None)}{jobs}"
+        return f"{action} of {queue_from_base(self.base, self.db or None)}{jobs}"
 
 
-def is_usual(base: bytes) -> bool:
+def has_default_prefix(base: bytes) -> bool:
     """Return whether a queue has the default prefix `bull`, so its keys are easy to spot."""
     return base.startswith(b"bull:") and base.count(b":") == 1
 
 
-class Detector:
+class DeletionDetector:
     """Detects deletions in replicated commands and transactions.
 
     Args:
@@ -196,7 +212,7 @@ class Detector:
     def register_queues(self, bases: Iterable[bytes]) -> None:
         """Add custom-prefix queues to the known ones, unless the detector has a fixed list."""
         if self._is_learning:
-            self._bases.update(base for base in bases if not is_usual(base))
+            self._bases.update(base for base in bases if not has_default_prefix(base))
 
     def pop_unknown_prefixes(self) -> set[bytes]:
         """Return and clear the prefixes of deleted keys that may belong to an unknown queue."""
@@ -210,15 +226,21 @@ class Detector:
             return True
         if not self._is_learning and not any(base + b":" in body for base in self._bases):
             return False
-        if _PAUSE.search(body) or any(_outside_processing(body, pattern) for pattern in _DELETING):
+        if _PAUSE_PATTERN.search(body) or any(
+            _matches_outside_processing(body, pattern) for pattern in _DELETE_PATTERNS
+        ):
             return True
-        ends = (match.start() for match in _TELLTALE.finditer(body)) if self._is_learning else ()
+        ends = (
+            (match.start() for match in _QUEUE_KEY_PATTERN.finditer(body))
+            if self._is_learning
+            else ()
+        )
         bases = {body[body.rfind(b"\n", 0, end) + 1 : end] for end in ends}
         return any(map(self._is_new, bases))
 
     def _is_new(self, base: bytes) -> bool:
-        is_known = is_usual(base) or base in self._bases
-        return not is_known and not base.endswith(b":metrics") and at_base(base) is not None
+        is_known = has_default_prefix(base) or base in self._bases
+        return not is_known and not base.endswith(b":metrics") and queue_from_base(base) is not None
 
     def locate(self, key: bytes) -> tuple[bytes, bytes] | None:
         """Split a key into its queue's base and its suffix, or return None for a non-queue key."""
@@ -227,14 +249,14 @@ class Detector:
             if key[:end] in self._bases:
                 return key[:end], key[end + 1 :]
         if self._is_learning and key.startswith(b"bull:") and (end := key.find(b":", 5)) > 0:
-            return (key[:end], key[end + 1 :]) if at_base(key[:end]) else None
+            return (key[:end], key[end + 1 :]) if queue_from_base(key[:end]) else None
         return None
 
-    def group_by_queue(self, unit: Unit) -> dict[tuple[int, bytes], list[Write]]:
+    def group_by_queue(self, unit: WriteUnit) -> dict[tuple[int, bytes], list[WriteCommand]]:
         """Return a unit's writes by database and queue, with suffixes in place of their keys."""
-        by_queue: dict[tuple[int, bytes], list[Write]] = {}
+        by_queue: dict[tuple[int, bytes], list[WriteCommand]] = {}
         for db, name, args in unit.writes:
-            keys = keys_of(name, args)
+            keys = extract_keys(name, args)
             by_base: dict[bytes, list[bytes]] = {}
             for base, suffix in filter(None, map(self.locate, keys)):
                 by_base.setdefault(base, []).append(suffix)
@@ -243,76 +265,88 @@ class Detector:
                 by_queue.setdefault((db, base), []).append((db, name, relative))
         return by_queue
 
-    def find_deletions(self, unit: Unit) -> list[Deletion]:
+    def find_deletions(self, unit: WriteUnit) -> list[Deletion]:
         """Return what a unit deleted, except in the normal processing of jobs."""
         deletions = []
         deletes = False
         for db, name, args in unit.writes:
             if name == b"FLUSHALL":
                 deletions.append(Deletion("flushall", None, listed=None))
-            elif name == b"FLUSHDB" and OWN_FLUSH not in args:
+            elif name == b"FLUSHDB" and RESTORE_FLUSH_MARKER not in args:
                 deletions.append(Deletion("flushdb", db, listed=None))
             elif name in (b"SWAPDB", b"FLUSHDB"):  # `restore --replace`, which drops the old data
                 return []
             elif len(args) > 1:
-                deletes |= name in DELETES or (name == b"ZREM" and args[1].endswith(b":repeat"))
+                deletes |= name in DELETE_COMMANDS or (
+                    name == b"ZREM" and args[1].endswith(b":repeat")
+                )
                 if self._is_learning:
-                    self._discover_queues(args[1:] if name in DELETES else args[1:2])
+                    self._discover_queues(args[1:] if name in DELETE_COMMANDS else args[1:2])
         if deletes and not any(map(_is_processing, unit.writes)):
             self._record_unknown_prefixes(unit)
             for (db, base), writes in self.group_by_queue(unit).items():
-                effects = _Effects.from_writes(writes)
+                effects = _WriteSummary.from_writes(writes)
                 if deletion := effects.to_deletion(db, base):
                     harmless = effects.is_harmless(deletion.kind)
-                    failed = b"failed" in effects.keys and MARKS not in effects.keys
+                    failed = (
+                        b"failed" in effects.keys and RESTORE_MARKERS_SUFFIX not in effects.keys
+                    )
                     deletions.append(replace(deletion, is_harmless=harmless, has_failed=failed))
         return deletions
 
     def _discover_queues(self, keys: Sequence[bytes]) -> None:
         for key in keys:
             base, _colon, suffix = key.rpartition(b":")
-            if suffix in _TELLTALES and self._is_new(base):
+            if suffix in _QUEUE_KEY_SUFFIXES and self._is_new(base):
                 self._bases.add(base)
 
-    def _record_unknown_prefixes(self, unit: Unit) -> None:
+    def _record_unknown_prefixes(self, unit: WriteUnit) -> None:
         for _db, name, args in unit.writes:
-            for key in args[1:] if name in DELETES else ():
+            for key in args[1:] if name in DELETE_COMMANDS else ():
                 located = self.locate(key)
                 may_be_nested = located is None or b":" in located[1]
-                if may_be_nested and key.count(b":") > 1 and len(self._other_prefixes) < _PREFIXES:
+                if (
+                    may_be_nested
+                    and key.count(b":") > 1
+                    and len(self._other_prefixes) < _MAX_UNKNOWN_PREFIXES
+                ):
                     self._other_prefixes.add(key.partition(b":")[0])
 
-    def find_pauses(self, unit: Unit) -> Iterator[tuple[int, bytes, bool]]:
+    def find_pauses(self, unit: WriteUnit) -> Iterator[tuple[int, bytes, bool]]:
         """Yield database and base of the queues that a unit pauses (True) or resumes."""
         for db, name, args in unit.writes:
             if len(args) > 1 and args[1].endswith((b":meta", b":meta-paused")):
                 base, _colon, suffix = args[1].rpartition(b":")
                 is_pause = suffix == b"meta-paused" or b"paused" in args[2:3]
-                if is_pause and (self._is_learning or base in self._bases) and at_base(base):
+                if (
+                    is_pause
+                    and (self._is_learning or base in self._bases)
+                    and queue_from_base(base)
+                ):
                     self.register_queues((base,))
                     yield db, base, name in (b"HSET", b"SET")
 
 
-def _outside_processing(body: bytes, pattern: re.Pattern[bytes]) -> bool:
+def _matches_outside_processing(body: bytes, pattern: re.Pattern[bytes]) -> bool:
     """Return whether a pattern occurs anywhere but in transactions that add or finish a job."""
     end = 0
     while match := pattern.search(body, end):
         start = body.rfind(_MULTI, end, match.start())
-        closing = _EXEC.search(body, start) if start >= 0 else None
+        closing = _EXEC_PATTERN.search(body, start) if start >= 0 else None
         if closing is None or closing.start() < match.start():
             return True
-        if not _SIGN_OF_PROCESSING.search(body, start, end := closing.end()):
+        if not _PROCESSING_PATTERN.search(body, start, end := closing.end()):
             return True
     return False
 
 
-def _is_processing(write: Write) -> bool:
+def _is_processing(write: WriteCommand) -> bool:
     _db, name, args = write
     match name:
         case b"LREM":
             return args[2] == b"-1" and args[1].endswith(b":active")
         case b"XADD":
-            return _event_of(args) in _PROCESSING
+            return _get_event_name(args) in _PROCESSING_EVENTS
         case b"HSET" | b"HMSET":
             return b"finishedOn" in args[2::2] or b"timestamp" in args[2::2]
         case b"ZADD":
@@ -320,11 +354,11 @@ def _is_processing(write: Write) -> bool:
     return False
 
 
-def _event_of(args: Sequence[bytes]) -> bytes:
+def _get_event_name(args: Sequence[bytes]) -> bytes:
     return args[args.index(b"event") + 1] if b"event" in args[:-1] else b""
 
 
-class _Effects(Struct):
+class _WriteSummary(Struct):
     """The writes of one unit to one queue, summarised."""
 
     deletes: list[Sequence[bytes]] = field(default_factory=list)
@@ -337,17 +371,17 @@ class _Effects(Struct):
     """The first suffix of each command."""
 
     @classmethod
-    def from_writes(cls, writes: Iterable[Write]) -> "_Effects":
+    def from_writes(cls, writes: Iterable[WriteCommand]) -> "_WriteSummary":
         effects = cls()
         for _db, name, args in writes:
             effects.keys.add(args[1])
-            if name in DELETES:
+            if name in DELETE_COMMANDS:
                 effects.deletes.append(args[1:])
             elif name == b"XADD":
-                effects.events.add(_event_of(args))
+                effects.events.add(_get_event_name(args))
             elif name == b"ZREM" and args[1] == b"repeat":
                 effects.schedulers += len(args) - 2
-            elif name in _STATE_REMOVALS and classify(args[1]).role is Role.STATE:
+            elif name in _STATE_REMOVALS and classify(args[1]).role is KeyRole.STATE:
                 effects.removals.add(name)
         return effects
 
@@ -370,14 +404,14 @@ class _Effects(Struct):
         if self.schedulers or (jobs and self.removals):
             return Deletion(self._infer_deletion_kind(jobs), db, base, jobs, may_be_batch=True)
         # Keys such as locks are deleted all the time.
-        if not jobs and not any(map(_is_vital, suffixes)):
+        if not jobs and not any(map(_is_essential_key, suffixes)):
             return None
         # No script looks like this, so it was a manual DEL or an eviction.
         states = tuple(suffix for suffix in dict.fromkeys(suffixes) if suffix in _STATE_KEYS)
         return Deletion("del", db, base, jobs, states=states, listed=None if states else 0)
 
     def is_harmless(self, kind: Kind) -> bool:
-        if MARKS in self.keys:
+        if RESTORE_MARKERS_SUFFIX in self.keys:
             return True
         # A library call also removes each job from its state list, but a manual DEL may not.
         return kind != "del" and self.keys.isdisjoint(_UNFINISHED_KEYS)
@@ -397,23 +431,23 @@ class _Effects(Struct):
 
 def _is_job(suffix: bytes) -> bool:
     role = classify(suffix).role
-    if role is Role.SCHEDULER:
-        return _SCHEDULED_JOB.fullmatch(suffix) is not None
-    return role in (Role.JOB, Role.UNKNOWN) and suffix != b"sturdis"
+    if role is KeyRole.SCHEDULER:
+        return _SCHEDULED_JOB_PATTERN.fullmatch(suffix) is not None
+    return role in (KeyRole.JOB, KeyRole.UNKNOWN) and suffix != b"sturdis"
 
 
-def _is_vital(suffix: bytes) -> bool:
+def _is_essential_key(suffix: bytes) -> bool:
     """Return whether a key is one that BullMQ itself deletes only in an obliterate."""
-    roles = (Role.STATE, Role.SCHEDULERS, Role.SCHEDULER, Role.JOB_PART)
+    roles = (KeyRole.STATE, KeyRole.SCHEDULERS, KeyRole.SCHEDULER, KeyRole.JOB_PART)
     return suffix in (b"id", b"meta") or classify(suffix).role in roles
 
 
-class _Group(Struct):
+class _EventBuilder(Struct):
     """An event that may still grow, or a pause that may turn out to begin an obliterate."""
 
     last_ms: int
-    event: Event | None = None
-    pause: Trace | None = None
+    event: DeletionEvent | None = None
+    pause: DeletionTrace | None = None
     is_open: bool = True
     hashes: int = 0
     listed: int = 0
@@ -435,7 +469,7 @@ class _Group(Struct):
             return deletion.kind == "del"
         return deletion.kind == self.event.kind
 
-    def add(self, deletion: Deletion, unit: Trace) -> None:
+    def add(self, deletion: Deletion, unit: DeletionTrace) -> None:
         kind = deletion.kind
         db = deletion.db
         base = deletion.base
@@ -445,7 +479,7 @@ class _Group(Struct):
         jobs = max(self.hashes, self.listed)
         if self.event is None or kind == "obliterate":
             first = self.pause if self.pause and kind == "obliterate" else unit
-            self.event = Event(
+            self.event = DeletionEvent(
                 kind=kind,
                 db=db,
                 base=base,
@@ -470,18 +504,18 @@ class _Group(Struct):
         return not self.is_open or now_ms - self.last_ms > gap
 
 
-def events(units: Iterable[Unit], detector: Detector) -> Iterator[Event]:
+def iter_events(units: Iterable[WriteUnit], detector: DeletionDetector) -> Iterator[DeletionEvent]:
     """Yield the events of one chain in the order in which they began."""
-    return grouped(traces(units, detector))
+    return group_traces(iter_traces(units, detector))
 
 
-def traces(units: Iterable[Unit], detector: Detector) -> Iterator[Trace]:
+def iter_traces(units: Iterable[WriteUnit], detector: DeletionDetector) -> Iterator[DeletionTrace]:
     """Yield a trace for each unit that deletes jobs, or pauses or resumes a queue."""
     for unit in units:
         deletions = tuple(detector.find_deletions(unit))
         pauses = () if deletions else tuple(detector.find_pauses(unit))
         if deletions or pauses:
-            yield Trace(
+            yield DeletionTrace(
                 history=unit.history,
                 offset=unit.offset,
                 time_ms=unit.time_ms,
@@ -490,19 +524,19 @@ def traces(units: Iterable[Unit], detector: Detector) -> Iterator[Trace]:
             )
 
 
-def grouped(found: Iterable[Trace]) -> Iterator[Event]:
+def group_traces(found: Iterable[DeletionTrace]) -> Iterator[DeletionEvent]:
     """Group a chain's traces into events, and yield them in order of their start."""
-    pending: deque[_Group] = deque()
-    latest: dict[tuple[int | None, bytes], _Group] = {}
+    pending: deque[_EventBuilder] = deque()
+    latest: dict[tuple[int | None, bytes], _EventBuilder] = {}
     for unit in found:
         for deletion in unit.deletions:
             group = latest.get((deletion.db, deletion.base))
             if group is None or group.has_ended(unit.time_ms) or not group.can_merge(deletion):
-                group = latest[deletion.db, deletion.base] = _Group(unit.time_ms)
+                group = latest[deletion.db, deletion.base] = _EventBuilder(unit.time_ms)
                 pending.append(group)
             group.add(deletion, unit)
         for db, base, is_pause in unit.pauses:
-            group = latest[db, base] = _Group(unit.time_ms, pause=unit, is_open=is_pause)
+            group = latest[db, base] = _EventBuilder(unit.time_ms, pause=unit, is_open=is_pause)
             pending.append(group)
         while pending and pending[0].has_ended(unit.time_ms):
             if event := pending.popleft().event:

@@ -4,8 +4,8 @@ import sqlite3
 from collections.abc import Sequence
 from itertools import pairwise
 
-from sturdis.data.archive.stream.loss.snapshot_keys import Key
-from sturdis.data.archive.stream.parsing import DELETES, Write
+from sturdis.data.archive.stream.loss.snapshot_keys import SnapshotKey
+from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand
 
 _SCHEMA = """
 PRAGMA journal_mode = OFF;
@@ -16,7 +16,7 @@ _UNIT_MS = {b"EX": 1000, b"EXPIRE": 1000, b"SETEX": 1000, b"PX": 1, b"PEXPIRE": 
 """Commands and options of SET with a relative expiry, which Redis 6.2 replicates as they are."""
 
 
-class Expiries:
+class ExpiringKeys:
     """The keys that expire by the end of a gap. Methods raise `sqlite3.Error` if the disk is full.
 
     Args:
@@ -38,15 +38,15 @@ class Expiries:
         """Return the number of keys."""
         return int(self._run("SELECT count(*) FROM expiring").fetchone()[0])
 
-    def load(self, db: int, name: bytes, key: Key) -> None:
+    def load(self, db: int, name: bytes, key: SnapshotKey) -> None:
         """Add a key of a snapshot."""
         if (expiry_ms := key.expiry_ms()) is not None:
             self._set(db, name, expiry_ms)
 
-    def apply(self, write: Write) -> None:
+    def apply(self, write: WriteCommand) -> None:
         """Apply a replicated command to the expiries."""
         db, name, args = write
-        if name in DELETES or name in (b"PERSIST", b"RENAME"):
+        if name in DELETE_COMMANDS or name in (b"PERSIST", b"RENAME"):
             for key in args[1:]:
                 self._set(db, key, None)
         elif name == b"PEXPIREAT":

@@ -13,14 +13,20 @@ from itertools import islice
 from typing import NamedTuple
 
 from sturdis.data.archive import losses, rollbacks
-from sturdis.data.archive.losses import MARKS, Comparison, EventId, Events, LostQueue
-from sturdis.data.archive.stream.loss.snapshot_keys import HASHES, Key
-from sturdis.data.archive.stream.parsing import DELETES, Write
-from sturdis.model.bullmq.layout import Owners
-from sturdis.model.bullmq.queues import Queue, at_base
+from sturdis.data.archive.losses import (
+    RESTORE_MARKERS_SUFFIX,
+    EventId,
+    EventStreamSummary,
+    LostQueue,
+    QueueGapComparison,
+)
+from sturdis.data.archive.stream.loss.snapshot_keys import HASH_TYPES, SnapshotKey
+from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand
+from sturdis.model.bullmq.layout import KeyOwnerIndex
+from sturdis.model.bullmq.queues import Queue, queue_from_base
 from sturdis.model.rdb import layouts
 
-_SPARE, _STAGING = b"sturdis:restore:spare", b"sturdis:restore:staging"
+_SPARE_DB_KEY, _STAGING_DB_KEY = b"sturdis:restore:spare", b"sturdis:restore:staging"
 """The marker keys of the staging databases of `restore --replace`; see data/restore/swap.py."""
 
 _SCHEMA = """
@@ -36,12 +42,12 @@ CREATE INDEX marks_of_queue ON marks (db, key);
 """
 """`parts` has the keys that identify a queue: `meta`, `id` (with value), `events` (last id)."""
 
-_SET_STATE = "UPDATE jobs SET is_finished = ? WHERE db = ? AND key = ?"
+_SET_STATE_SQL = "UPDATE jobs SET is_finished = ? WHERE db = ? AND key = ?"
 
 _TABLES = ("jobs", "parts", "marks")
-_PARTS = (b":meta", b":id", b":events")
+_QUEUE_KEY_SUFFIXES = (b":meta", b":id", b":events")
 _JOB_FIELDS = frozenset((b"timestamp", b"opts", b"delay", b"returnvalue", b"finishedOn"))
-_LONGEST_NUMBER = 18
+_MAX_DIGITS = 18
 
 COMPLETED, FAILED = 1, 2
 
@@ -52,7 +58,7 @@ MAX_SAMPLES = 2_000
 """A stream keeps 10,000 events by default, so a snapshot of it has several of the samples."""
 
 
-class Job(NamedTuple):
+class InventoryJob(NamedTuple):
     """A job's identity, and the facts that show whether it may have run."""
 
     id: bytes
@@ -69,26 +75,28 @@ class Job(NamedTuple):
         return int(self.id) if self.id.isdigit() and not self.is_named else 0
 
 
-def _number(text: bytes | None) -> int:
+def _parse_int(text: bytes | None) -> int:
     digits = (text or b"").partition(b".")[0]
-    return int(digits) if digits.isdigit() and len(digits) <= _LONGEST_NUMBER else 0
+    return int(digits) if digits.isdigit() and len(digits) <= _MAX_DIGITS else 0
 
 
-def timestamp_of(fields: Mapping[bytes, bytes]) -> int | None:
+def get_job_timestamp(fields: Mapping[bytes, bytes]) -> int | None:
     """Return the timestamp in a job hash's fields; None if the hash is not a job."""
-    return _number(fields[b"timestamp"]) if b"timestamp" in fields and b"opts" in fields else None
+    return (
+        _parse_int(fields[b"timestamp"]) if b"timestamp" in fields and b"opts" in fields else None
+    )
 
 
-def hash_fields(name: bytes, words: Sequence[bytes]) -> Mapping[bytes, bytes]:
+def extract_hash_fields(name: bytes, words: Sequence[bytes]) -> Mapping[bytes, bytes]:
     """Return the fields that a command writes to a hash."""
     if name in (b"HSET", b"HMSET"):
         return dict(zip(words[2::2], words[3::2], strict=False))
-    if name == b"RESTORE" and words[3][0] in HASHES:
-        return Key.from_dump(words[3]).fields()
+    if name == b"RESTORE" and words[3][0] in HASH_TYPES:
+        return SnapshotKey.from_dump(words[3]).fields()
     return {}
 
 
-class Census:
+class JobInventory:
     """The queues and jobs of a server. Methods raise `sqlite3.Error` if the disk is full."""
 
     def __init__(self) -> None:
@@ -98,7 +106,7 @@ class Census:
         """Buffered rows, where None means a deletion. Most jobs are deleted before the next flush.
         """
         self._pending_parts: dict[tuple[int, bytes], bytes] = {}
-        self._owners: dict[int, Owners] = {}
+        self._owners: dict[int, KeyOwnerIndex] = {}
         self._event_counts: Counter[tuple[int, bytes]] = Counter()
         self._sampled_events: dict[tuple[int, bytes], deque[bytes]] = defaultdict(
             lambda: deque(maxlen=MAX_SAMPLES)
@@ -135,43 +143,45 @@ class Census:
 
     def _set_state(self, db: int, key: bytes, is_finished: int) -> None:
         if (db, key) not in self._pending_jobs:
-            self._database.execute(_SET_STATE, (is_finished, db, key))
+            self._database.execute(_SET_STATE_SQL, (is_finished, db, key))
         elif row := self._pending_jobs[db, key]:
             self._pending_jobs[db, key] = (*row[:-1], is_finished)
 
-    def load(self, db: int, name: bytes, key: Key) -> None:
+    def load(self, db: int, name: bytes, key: SnapshotKey) -> None:
         """Add a key of a snapshot."""
-        if name in (_SPARE, _STAGING) and key.kind == layouts.STRING:
+        if name in (_SPARE_DB_KEY, _STAGING_DB_KEY) and key.kind == layouts.STRING:
             self._mark_staging_db(db, name, key.string())
-        elif key.kind in HASHES:
-            self._set_fields(db, name, key.fields(None if name.endswith(MARKS) else _JOB_FIELDS))
+        elif key.kind in HASH_TYPES:
+            self._set_fields(
+                db, name, key.fields(None if name.endswith(RESTORE_MARKERS_SUFFIX) else _JOB_FIELDS)
+            )
         elif key.kind == layouts.STRING and name.endswith(b":id"):
             self._set_part(db, name, key.string())
-        elif key.kind in layouts.STREAMS and name.endswith(b":events"):
+        elif key.kind in layouts.STREAM_VERSIONS and name.endswith(b":events"):
             self._set_part(db, name, b"%d-%d" % key.stream_state()[0], key.to_rdb())
             oldest = (entry for entry, _fields in islice(key.entries(()), 1))
             ends = (*oldest, key.stream_state()[0])
             self._sampled_events[db, name].extend(b"%d-%d" % entry for entry in ends)
 
-    def apply(self, write: Write) -> None:
+    def apply(self, write: WriteCommand) -> None:
         """Apply a replicated command to the queues and jobs."""
         db, name, args = write
         key = args[1] if len(args) > 1 else b""
-        if name == b"SET" and key in (_SPARE, _STAGING):
+        if name == b"SET" and key in (_SPARE_DB_KEY, _STAGING_DB_KEY):
             self._mark_staging_db(db, key, args[2])
         elif name in (b"HSET", b"HMSET"):
-            self._set_fields(db, key, hash_fields(name, args))
+            self._set_fields(db, key, extract_hash_fields(name, args))
         elif name == b"XADD" and key.endswith(b":events"):
-            self._add_event(db, key, _entry_id(args))
-        elif name in DELETES:
+            self._add_event(db, key, _parse_entry_id(args))
+        elif name in DELETE_COMMANDS:
             self._delete(db, args[1:])
         elif name == b"HDEL" and not {b"returnvalue", b"finishedOn"}.isdisjoint(args[2:]):
             self._set_state(db, key, 0)  # it is retried
         elif name in (b"INCR", b"INCRBY", b"SET") and key.endswith(b":id"):
-            before = 0 if name == b"SET" else _number(self._get_part(db, key))
-            self._set_part(db, key, b"%d" % (before + (_number(args[2]) if args[2:] else 1)))
+            before = 0 if name == b"SET" else _parse_int(self._get_part(db, key))
+            self._set_part(db, key, b"%d" % (before + (_parse_int(args[2]) if args[2:] else 1)))
         elif name == b"RESTORE":
-            self.load(db, key, Key.from_dump(args[3]))
+            self.load(db, key, SnapshotKey.from_dump(args[3]))
         elif name in (b"FLUSHALL", b"FLUSHDB"):
             self._flush(db if name == b"FLUSHDB" else None)
         elif name == b"SWAPDB":
@@ -184,24 +194,24 @@ class Census:
         self._event_counts[db, key] += 1
 
     def _mark_staging_db(self, db: int, key: bytes, value: bytes) -> None:
-        if key == _STAGING or value.startswith(b"%d " % db):
+        if key == _STAGING_DB_KEY or value.startswith(b"%d " % db):
             self.staging.add(db)
 
     def _set_fields(self, db: int, key: bytes, fields: Mapping[bytes, bytes]) -> None:
         is_finished = 0
         if b"returnvalue" in fields:
             is_finished = COMPLETED
-        elif _number(fields.get(b"finishedOn")):
+        elif _parse_int(fields.get(b"finishedOn")):
             is_finished = FAILED
-        if (timestamp := timestamp_of(fields)) is not None:
-            due_ms = timestamp + _number(fields.get(b"delay"))
+        if (timestamp := get_job_timestamp(fields)) is not None:
+            due_ms = timestamp + _parse_int(fields.get(b"delay"))
             row = (timestamp, due_ms, b'"jobId"' in fields[b"opts"], is_finished)
             self._set_job(db, key, row)
         elif is_finished:
             self._set_state(db, key, is_finished)
         elif key.endswith(b":meta"):
             self._set_part(db, key, b"")
-        elif key.endswith(MARKS):
+        elif key.endswith(RESTORE_MARKERS_SUFFIX):
             rows = ((db, key, *field) for field in fields.items())
             self._database.executemany("INSERT INTO marks VALUES (?, ?, ?, ?)", rows)
 
@@ -216,7 +226,7 @@ class Census:
     def _delete(self, db: int, keys: Sequence[bytes]) -> None:
         for key in keys:
             self._set_job(db, key, None)
-            if key.endswith(_PARTS):
+            if key.endswith(_QUEUE_KEY_SUFFIXES):
                 self._execute("DELETE FROM parts WHERE db = ? AND key = ?", (db, key))
                 self._sampled_events.pop((db, key), None)
                 del self._event_counts[db, key]
@@ -243,11 +253,13 @@ class Census:
         """Return the queues that have jobs. Their `db` is None in database 0."""
         candidates_by_db: dict[int, set[Queue]] = {}
         for db, key in self._execute("SELECT db, key FROM parts"):
-            queue = at_base(key.rpartition(b":")[0], db or None)
+            queue = queue_from_base(key.rpartition(b":")[0], db or None)
             # Skip non-queue keys such as `cart:42:id`, of which there may be millions.
             if queue and next(self._select_queue_rows(queue), None):
                 candidates_by_db.setdefault(db, set()).add(queue)
-        self._owners = {db: Owners(candidates) for db, candidates in candidates_by_db.items()}
+        self._owners = {
+            db: KeyOwnerIndex(candidates) for db, candidates in candidates_by_db.items()
+        }
         nonempty_queues: list[Queue] = []
         for candidates in candidates_by_db.values():
             nonempty_queues += (queue for queue in candidates if next(self.jobs(queue), None))
@@ -261,20 +273,20 @@ class Census:
         base = queue.base_bytes
         return self._execute(query, (queue.db or 0, base + b":", base + b";"))
 
-    def jobs(self, queue: Queue) -> Iterator[Job]:
+    def jobs(self, queue: Queue) -> Iterator[InventoryJob]:
         """Yield a queue's jobs, excluding those of nested queues that `queues` has found."""
         owners = self._owners.get(queue.db or 0)
         start = len(queue.key(b""))
         for key, *values in self._select_queue_rows(queue):
             owner = owners.locate(key) if owners and b":" in key[start:] else None
             if owner is None or len(owner[1]) >= len(key) - start:
-                yield Job(key[start:], *values)  # type: ignore[arg-type]
+                yield InventoryJob(key[start:], *values)  # type: ignore[arg-type]
 
-    def get_job(self, queue: Queue, job: bytes) -> Job | None:
+    def get_job(self, queue: Queue, job: bytes) -> InventoryJob | None:
         """Return the job with the given ID, or None."""
         query = "SELECT timestamp, due_ms, is_named, is_finished FROM jobs WHERE db = ? AND key = ?"
         row = self._execute(query, (queue.db or 0, queue.key(job))).fetchone()
-        return Job(job, *row) if row else None
+        return InventoryJob(job, *row) if row else None
 
     def has_unfinished(self, queue: Queue) -> bool:
         """Return whether a queue or any queue nested in it has an unfinished job."""
@@ -287,7 +299,10 @@ class Census:
     def has_marks(self, queue: Queue) -> bool:
         """Return whether Sturdis has marked a job of a queue as restored or removed."""
         query = "SELECT 1 FROM marks WHERE db = ? AND key = ?"
-        return self._execute(query, (queue.db or 0, queue.key(MARKS))).fetchone() is not None
+        return (
+            self._execute(query, (queue.db or 0, queue.key(RESTORE_MARKERS_SUFFIX))).fetchone()
+            is not None
+        )
 
     def count_keys(self) -> int:
         """Return the number of job hashes plus `meta`, `id` and `events` keys."""
@@ -296,44 +311,48 @@ class Census:
 
     def exists(self, queue: Queue) -> bool:
         """Return whether a queue has a `meta`, `id` or `events` key."""
-        parts = (self._get_part(queue.db or 0, queue.base_bytes + part) for part in _PARTS)
+        parts = (
+            self._get_part(queue.db or 0, queue.base_bytes + part) for part in _QUEUE_KEY_SUFFIXES
+        )
         return any(part is not None for part in parts)
 
     def get_id_counter(self, queue: Queue) -> int:
         """Return the last job ID generated by a queue."""
-        return _number(self._get_part(queue.db or 0, queue.key(b"id")))
+        return _parse_int(self._get_part(queue.db or 0, queue.key(b"id")))
 
     def last_event(self, queue: Queue) -> EventId:
         """Return the id of a queue's last event."""
         last = self._get_part(queue.db or 0, queue.key(b"events"))
-        return tuple(map(_number, last.split(b"-"))) if last else ()
+        return tuple(map(_parse_int, last.split(b"-"))) if last else ()
 
-    def events_since(self, queue: Queue, since: EventId) -> Events:
+    def events_since(self, queue: Queue, since: EventId) -> EventStreamSummary:
         """Summarize a queue's events after `since`, from the stream as the snapshot had it."""
         query = "SELECT stream FROM parts WHERE db = ? AND key = ?"
         row = self._execute(query, (queue.db or 0, queue.key(b"events"))).fetchone()
         if row is None or row[0] is None:
-            return Events(is_complete=row is None)
-        stream = Key.from_rdb(row[0])
+            return EventStreamSummary(is_complete=row is None)
+        stream = SnapshotKey.from_rdb(row[0])
         last, is_untrimmed = stream.stream_state()
         if last <= since:  # this holds even if all entries were trimmed
-            return Events(has_entry=last == since)
-        return losses.events_since(since, stream.entries(since), is_untrimmed=is_untrimmed)
+            return EventStreamSummary(has_entry=last == since)
+        return losses.summarize_events_since(
+            since, stream.entries(since), is_untrimmed=is_untrimmed
+        )
 
     def find_held_jobs(self, queue: Queue, until: EventId) -> set[bytes]:
         """Return the jobs that the snapshot's events up to `until` have held back."""
         query = "SELECT stream FROM parts WHERE db = ? AND key = ? AND stream NOT NULL"
         row = self._execute(query, (queue.db or 0, queue.key(b"events"))).fetchone()
-        entries = Key.from_rdb(row[0]).entries(()) if row else ()
+        entries = SnapshotKey.from_rdb(row[0]).entries(()) if row else ()
         held = (rollbacks.get_held_job(fields) for entry, fields in entries if entry <= until)
         return {*filter(None, held)}
 
-    def has_older_events(self, before: "Census") -> bool:
+    def has_older_events(self, before: "JobInventory") -> bool:
         """Return whether a stream of this snapshot is an earlier state of one in `before`."""
         for db, key, content in self._execute(
             "SELECT db, key, stream FROM parts WHERE stream NOT NULL"
         ):
-            ids = (b"%d-%d" % entry for entry, _fields in Key.from_rdb(content).entries(()))
+            ids = (b"%d-%d" % entry for entry, _fields in SnapshotKey.from_rdb(content).entries(()))
             if before.is_earlier_stream(db, key, ids):
                 return True
         return False
@@ -355,20 +374,24 @@ class Census:
             return
         query = "SELECT mark, value FROM marks WHERE db = ? AND key = ? ORDER BY rowid"
         if not lost.has_older_marks:
-            lost.apply_restore_markers(self._execute(query, (queue.db or 0, queue.key(MARKS))))
+            lost.apply_restore_markers(
+                self._execute(query, (queue.db or 0, queue.key(RESTORE_MARKERS_SUFFIX)))
+            )
         for job in self.jobs(queue):
             lost.mark_present(job.id, job.timestamp)
 
 
-def _entry_id(args: Sequence[bytes]) -> bytes:
+def _parse_entry_id(args: Sequence[bytes]) -> bytes:
     """Return the entry ID of a replicated XADD, in which `*` is already resolved."""
     return next((arg for arg in args[2:] if arg[:1].isdigit() and b"-" in arg), b"")
 
 
-def compare(queue: Queue, before: Census, after: Census, time_ms: int) -> Comparison:
+def compare(
+    queue: Queue, before: JobInventory, after: JobInventory, time_ms: int
+) -> QueueGapComparison:
     """Compare a queue before and after a gap that ends at `time_ms`."""
     since = before.last_event(queue)
-    comparison = Comparison(
+    comparison = QueueGapComparison(
         exists=after.exists(queue),
         counter_fell=after.get_id_counter(queue) < before.get_id_counter(queue),
         events=after.events_since(queue, since) if since else None,
@@ -376,7 +399,7 @@ def compare(queue: Queue, before: Census, after: Census, time_ms: int) -> Compar
     )
     if comparison.is_continuous and comparison.events:
         comparison.was_drained = (
-            next(_drained(queue, before, after, comparison.events), None) is not None
+            next(_iter_drained_jobs(queue, before, after, comparison.events), None) is not None
         )
         return comparison
     for job in before.jobs(queue):
@@ -395,13 +418,17 @@ def compare(queue: Queue, before: Census, after: Census, time_ms: int) -> Compar
 
 
 def locate_missing_jobs(
-    queue: Queue, before: Census, after: Census, comparison: Comparison, time_ms: int
+    queue: Queue,
+    before: JobInventory,
+    after: JobInventory,
+    comparison: QueueGapComparison,
+    time_ms: int,
 ) -> None:
     """Update `comparison` with restart evidence from job IDs, for a queue without events."""
 
-    def pair_jobs() -> Iterator[tuple[Job, rollbacks.Presence]]:
+    def pair_jobs() -> Iterator[tuple[InventoryJob, rollbacks.Presence]]:
         for job in before.jobs(queue):
-            if losses.scheduler_of(job.id):
+            if losses.get_scheduler_prefix(job.id):
                 continue
             current = after.get_job(queue, job.id)
             if current is None:
@@ -410,7 +437,8 @@ def locate_missing_jobs(
                 yield job, "present" if current.timestamp == job.timestamp else "id_reused"
 
     jobs = (
-        rollbacks.EarlierJob(job.number, job.timestamp, presence) for job, presence in pair_jobs()
+        rollbacks.PreRestartJob(job.number, job.timestamp, presence)
+        for job, presence in pair_jobs()
     )
     cutoff = rollbacks.find_cutoff(jobs, after.get_id_counter(queue))
     has_marks = before.has_marks(queue) or after.has_marks(queue)
@@ -422,33 +450,38 @@ def locate_missing_jobs(
             comparison.lacks_future_job |= job.due_ms > max(time_ms, job.timestamp)
 
 
-def _drained(queue: Queue, before: Census, after: Census, events: Events) -> Iterator[Job]:
+def _iter_drained_jobs(
+    queue: Queue, before: JobInventory, after: JobInventory, events: EventStreamSummary
+) -> Iterator[InventoryJob]:
     """Yield the unfinished jobs that vanished in a gap with no event that ends or removes them."""
     # The event of `clean` names no jobs, so it can explain any of them.
     if events.was_cleaned:
         return
     for job in before.jobs(queue):
         # A scheduler replaces its next job without an event.
-        if job.is_finished or job.id in events.ran or losses.scheduler_of(job.id):
+        if job.is_finished or job.id in events.ran or losses.get_scheduler_prefix(job.id):
             continue
         current = after.get_job(queue, job.id)
         if current is None or current.timestamp != job.timestamp:
             yield job
 
 
-def count_failed(queue: Queue, before: Census, after: Census | None = None) -> int:
+def count_failed(queue: Queue, before: JobInventory, after: JobInventory | None = None) -> int:
     """Return how many of a queue's failed jobs `after` lacks; all of them if it is None."""
     failed = (job for job in before.jobs(queue) if job.is_finished == FAILED)
     return sum(after is None or after.get_job(queue, job.id) != job for job in failed)
 
 
-def lost_jobs(
-    queue: Queue, before: Census, after: Census | None = None, seen: Comparison | None = None
+def find_lost_jobs(
+    queue: Queue,
+    before: JobInventory,
+    after: JobInventory | None = None,
+    seen: QueueGapComparison | None = None,
 ) -> LostQueue:
     """Return a queue's unfinished jobs that `after` lacks; all of them if it is None."""
     if after and seen and seen.events and seen.was_drained:
         drained = LostQueue(queue, has_older_marks=before.has_marks(queue))
-        for job in _drained(queue, before, after, seen.events):
+        for job in _iter_drained_jobs(queue, before, after, seen.events):
             drained.add_by_id(job.id, job.timestamp)
         after.subtract_present_jobs(drained)
         return drained
@@ -456,10 +489,10 @@ def lost_jobs(
     if after is not None:
         ran |= after.find_held_jobs(queue, before.last_event(queue))
 
-    def is_lost(job: Job) -> bool:
+    def is_lost(job: InventoryJob) -> bool:
         if job.id in ran or job.is_finished:
             return False
-        cutoff = seen.cutoff if seen and not losses.scheduler_of(job.id) else None
+        cutoff = seen.cutoff if seen and not losses.get_scheduler_prefix(job.id) else None
         if cutoff and cutoff.locate(job.number, job.timestamp) == "kept":
             return False
         current = after.get_job(queue, job.id) if after else None
@@ -471,7 +504,7 @@ def lost_jobs(
     # Lost jobs are counted by timestamp. A survivor with the same one must not count as restored.
     for job in before.jobs(queue):
         if job.timestamp in lost.by_timestamp and not is_lost(job):
-            lost.counted.add((losses.saved_id(job.id, job.timestamp), job.timestamp))
+            lost.counted.add((losses.get_original_id(job.id, job.timestamp), job.timestamp))
     if after is not None:
         after.subtract_present_jobs(lost)
     return lost

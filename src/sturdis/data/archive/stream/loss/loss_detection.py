@@ -15,26 +15,26 @@ from msgspec import Struct
 
 from sturdis.data.archive import layout, losses, segments
 from sturdis.data.archive.layout import Chain
-from sturdis.data.archive.losses import OF_ONE_QUEUE, Cause, Loss
-from sturdis.data.archive.notices import Shrunk
+from sturdis.data.archive.losses import SINGLE_QUEUE_CAUSES, LossCause, StreamLoss
+from sturdis.data.archive.notices import DataLossDetected
 from sturdis.data.archive.stores import store as stores
-from sturdis.data.archive.stores.key_periods import UNREADABLE
+from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import ExistsError, Store
-from sturdis.data.archive.stream.key_count import is_far_less, keys_at_end
+from sturdis.data.archive.stream.key_count import is_large_drop, read_last_key_count
 from sturdis.data.archive.stream.loss import review
-from sturdis.data.archive.stream.loss.review import Review
+from sturdis.data.archive.stream.loss.review import LossReview
 from sturdis.errors import ArchiveError
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text import units
 
-MOST_CHAINS = 50
+MAX_CHAINS_COMPARED = 50
 """How many of the newest chains are compared by their key counts; each takes a few requests."""
 
-MADE_UP = b"the key count has recovered"
-"""Content of `layout.ACCEPTED` once the key count has recovered. Lost jobs are still reported."""
+RECOVERED_MARKER_CONTENT = b"the key count has recovered"
+"""Content of `layout.ACCEPTED_MARKER` once the key count has recovered. Lost jobs are still reported."""
 
-_EVENTS: Mapping[Cause, str] = {
+_CAUSE_LABELS: Mapping[LossCause, str] = {
     "restart": "a restart",
     "flushall": "a FLUSHALL",
     "flushdb": "a FLUSHDB",
@@ -44,7 +44,7 @@ _EVENTS: Mapping[Cause, str] = {
 }
 
 
-class MissingJobs(Struct, frozen=True):
+class MissingJobCount(Struct, frozen=True):
     """The number of lost jobs in a queue that have not been restored."""
 
     prefix: str
@@ -58,7 +58,7 @@ class MissingJobs(Struct, frozen=True):
         return Queue(self.prefix, self.queue, self.db or None)
 
 
-class Shrinkage(Struct, frozen=True):
+class DetectedLoss(Struct, frozen=True):
     """A point at which the server lost jobs or most of its keys."""
 
     chain: str
@@ -70,28 +70,28 @@ class Shrinkage(Struct, frozen=True):
     """The last position before the loss, as `restore --to` takes it."""
     time_ms: int
     """The time of that position."""
-    cause: Cause = "restart"
+    cause: LossCause = "restart"
     held_chain: str = ""
     """The chain that has the lost jobs; empty if only the key count fell."""
-    queues: tuple[MissingJobs, ...] = ()
+    queues: tuple[MissingJobCount, ...] = ()
     unknown: str = ""
     """The reason the loss is uncertain. Its data is then retained, but no alert is sent."""
     is_partly_accepted: bool = False
-    came_back: losses.CameBack = ""
+    came_back: losses.RestartDataState = ""
 
     def __str__(self) -> str:
-        when = layout.shown_time(self.time_ms)
+        when = layout.format_time_ms(self.time_ms)
         if not self.held_chain:
             return (
-                f"the server came back with {units.counted(self.keys_after, 'key')}, but the "
+                f"the server came back with {units.pluralize(self.keys_after, 'key')}, but the "
                 f"backup has {self.keys_before:,} at {when}"
             )
-        event = f"{_EVENTS[self.cause]} {'after' if self.cause == 'restart' else 'at'} {when}"
+        event = f"{_CAUSE_LABELS[self.cause]} {'after' if self.cause == 'restart' else 'at'} {when}"
         if not self.queues:
             return f"the server may have lost jobs in {event}: {self.unknown}"
         count = sum(missing.jobs for missing in self.queues)
-        names = units.listed([missing.name.short_name for missing in self.queues], 5)
-        jobs = f"{units.counted(count, 'job')} of {names}"
+        names = units.format_list([missing.name.short_name for missing in self.queues], 5)
+        jobs = f"{units.pluralize(count, 'job')} of {names}"
         if self.unknown:
             return f"the server may have lost {jobs} in {event}: {self.unknown}"
         return f"the server has lost {jobs} in {event}"
@@ -100,10 +100,10 @@ class Shrinkage(Struct, frozen=True):
         """Return the commands that restore what is missing, or accept its loss."""
         accept = losses.accept_command(store, self.position, (), target)
         if self.held_chain and not self.unknown:
-            is_narrow = self.is_partly_accepted or self.cause in OF_ONE_QUEUE
+            is_narrow = self.is_partly_accepted or self.cause in SINGLE_QUEUE_CAUSES
             lost = [missing.name for missing in self.queues]
-            target = losses.target_for(target, lost)
-            return losses.advice(
+            target = losses.build_target_address(target, lost)
+            return losses.format_advice(
                 store,
                 point=self.position,
                 target=target,
@@ -112,16 +112,16 @@ class Shrinkage(Struct, frozen=True):
             )
         if self.held_chain:
             return f"the backup keeps --to {self.position} until you acknowledge the loss: {accept}"
-        restore = PLAIN.sturdis("restore", store, "--to", self.position, "--dry-run")
-        return losses.alternatives(restore, accept)
+        restore = DEFAULT_COMMANDS.sturdis("restore", store, "--to", self.position, "--dry-run")
+        return losses.format_alternatives(restore, accept)
 
-    def to_notice(self, store: str, target: str, options: Sequence[str] = ()) -> Shrunk:
+    def to_notice(self, store: str, target: str, options: Sequence[str] = ()) -> DataLossDetected:
         """Return the notice with which an archiver reports this loss."""
         why = "the latest restore point does not have this data. The earlier points are not pruned"
-        return Shrunk(str(self), why, self.format_advice(store, target, options))
+        return DataLossDetected(str(self), why, self.format_advice(store, target, options))
 
 
-def find(store: Store, chains: Sequence[Chain]) -> Shrinkage | None:
+def find_last_restart_loss(store: Store, chains: Sequence[Chain]) -> DetectedLoss | None:
     """Return the latest restart within `chains` that certainly lost data, or None.
 
     Raises:
@@ -130,12 +130,12 @@ def find(store: Store, chains: Sequence[Chain]) -> Shrinkage | None:
     later_names = [chain.name for chain in chains if chain.snapshots][1:]
     if not later_names:
         return None
-    data_losses = listed(store, chains, reviewed(store))
+    data_losses = list_open_losses(store, chains, load_updated_review(store))
     confirmed = [loss for loss in data_losses if loss.cause == "restart" and not loss.unknown]
     return next((loss for loss in reversed(confirmed) if loss.chain in later_names), None)
 
 
-def restarts_with_less(store: Store, chains: Sequence[Chain]) -> list[Chain]:
+def find_chains_before_loss(store: Store, chains: Sequence[Chain]) -> list[Chain]:
     """Return each chain that is followed by a restart with data loss.
 
     That means that most keys were gone, or that jobs were lost and are still missing.
@@ -144,18 +144,18 @@ def restarts_with_less(store: Store, chains: Sequence[Chain]) -> list[Chain]:
         ArchiveError: `archive.store`.
     """
     restorable = [chain for chain in chains if chain.snapshots]
-    lost = reviewed(store).losses if restorable[1:] else []
+    lost = load_updated_review(store).losses if restorable[1:] else []
     names = {loss.chain for loss in lost if loss.cause == "restart" and not loss.unknown}
     before_loss = []
     for before, after in pairwise(restorable):
         # Only check the start of the chain, since producers soon bring the key count back up.
         start = Chain(after.name, after.snapshots[:1], ())
-        if before.name in names or any(of_keys(store, [before, start], ())):
+        if before.name in names or any(find_key_count_drops(store, [before, start], ())):
             before_loss.append(before)
     return before_loss
 
 
-def reviewed(store: Store, sizes: Mapping[str, int] | None = None) -> Review:
+def load_updated_review(store: Store, sizes: Mapping[str, int] | None = None) -> LossReview:
     """Load the review and update it in memory. `sizes` is the store's listing, if known.
 
     Raises:
@@ -167,88 +167,96 @@ def reviewed(store: Store, sizes: Mapping[str, int] | None = None) -> Review:
     return current
 
 
-def listed(store: Store, chains: Sequence[Chain], seen: Review) -> list[Shrinkage]:
+def list_open_losses(store: Store, chains: Sequence[Chain], seen: LossReview) -> list[DetectedLoss]:
     """Return the losses that are neither accepted nor restored, oldest first.
 
     Raises:
         ArchiveError: `archive.store`.
     """
-    data_losses = [*of_keys(store, chains, seen.explained), *map(of_jobs, seen.losses)]
+    data_losses = [
+        *find_key_count_drops(store, chains, seen.explained),
+        *map(summarize_job_loss, seen.losses),
+    ]
     return sorted(data_losses, key=lambda loss: loss.time_ms)
 
 
-def of_jobs(loss: Loss) -> Shrinkage:
+def summarize_job_loss(loss: StreamLoss) -> DetectedLoss:
     """Return the summary of a loss."""
     queues = tuple(
-        MissingJobs(lost.queue.prefix, lost.queue.name, lost.queue.db or 0, lost.jobs)
+        MissingJobCount(lost.queue.prefix, lost.queue.name, lost.queue.db or 0, lost.jobs)
         for lost in loss.queues
     )
-    return Shrinkage(
+    return DetectedLoss(
         chain=loss.next_chain, keys_before=loss.keys_before, keys_after=loss.keys_after, position=loss.position, time_ms=loss.time_ms, cause=loss.cause,
         held_chain=loss.chain, queues=queues, unknown=loss.unknown, is_partly_accepted=loss.is_partly_accepted, came_back=loss.came_back,
     )  # fmt: skip
 
 
-def of_keys(store: Store, chains: Sequence[Chain], skipped: Collection[str]) -> Iterator[Shrinkage]:
+def find_key_count_drops(
+    store: Store, chains: Sequence[Chain], skipped: Collection[str]
+) -> Iterator[DetectedLoss]:
     """Yield the chains that began with far fewer keys and have not recovered, the newest first.
 
     Raises:
         ArchiveError: `archive.store`.
     """
-    complete = [chain for chain in chains if chain.snapshots][-MOST_CHAINS:]
+    complete = [chain for chain in chains if chain.snapshots][-MAX_CHAINS_COMPARED:]
     if all(chain.name in skipped for chain in complete[1:]):
         return
     max_later_keys, next_chain = 0, None
     for chain in reversed(complete):
         try:
-            keys, is_at_end = keys_at_end(store, chain)
+            keys, is_at_end = read_last_key_count(store, chain)
             if (
                 next_chain is not None
                 and next_chain.name not in skipped
-                and is_far_less(max_later_keys, keys)
+                and is_large_drop(max_later_keys, keys)
             ):
                 after = segments.read_record(store, next_chain, next_chain.snapshots[0]).keys
                 # An outdated count is inconclusive if the server still has some keys.
-                is_loss = is_far_less(after, keys) and (is_at_end or not after)
-                if is_loss and not stores.exists(store, _acceptance(next_chain.name)):
-                    yield Shrinkage(next_chain.name, keys, after, *_end(store, chain))
+                is_loss = is_large_drop(after, keys) and (is_at_end or not after)
+                if is_loss and not stores.exists(store, _build_acceptance_name(next_chain.name)):
+                    yield DetectedLoss(
+                        next_chain.name, keys, after, *_read_end_position(store, chain)
+                    )
         except ArchiveError as error:
-            if error.code not in UNREADABLE:  # `status` and `verify` report those
+            if error.code not in UNREADABLE_ERROR_CODES:  # `status` and `verify` report those
                 raise
             keys = 0
         max_later_keys, next_chain = max(max_later_keys, keys), chain
 
 
-def accept(store: Store, found: Shrinkage, queues: Collection[Queue] = ()) -> None:
+def accept(store: Store, found: DetectedLoss, queues: Collection[Queue] = ()) -> None:
     """Record that a loss is accepted, as a whole or only in some queues.
 
     Raises:
         ArchiveError: `archive.store`.
     """
     names = [
-        review.acceptance(found.held_chain, found.position, queue) for queue in queues or (None,)
+        review.build_acceptance_name(found.held_chain, found.position, queue)
+        for queue in queues or (None,)
     ]
-    for name in names if found.held_chain else (_acceptance(found.chain),):
+    for name in names if found.held_chain else (_build_acceptance_name(found.chain),):
         with suppress(ExistsError):
             store.create(name, b"")
 
 
-def note_recovery(store: Store, found: Shrinkage) -> None:
+def record_recovery(store: Store, found: DetectedLoss) -> None:
     """Record that the key count has recovered, so that a later, normal drop is ignored.
 
     Raises:
         ArchiveError: `archive.store`.
     """
     with suppress(ExistsError):
-        store.create(_acceptance(found.chain), MADE_UP)
+        store.create(_build_acceptance_name(found.chain), RECOVERED_MARKER_CONTENT)
 
 
-def _acceptance(chain: str) -> str:
-    return f"{chain}/{layout.ACCEPTED}"
+def _build_acceptance_name(chain: str) -> str:
+    return f"{chain}/{layout.ACCEPTED_MARKER}"
 
 
-def _end(store: Store, chain: Chain) -> tuple[str, int]:
-    last, end = segments.end_of(store, chain) or (None, None)
+def _read_end_position(store: Store, chain: Chain) -> tuple[str, int]:
+    last, end = segments.read_chain_end(store, chain) or (None, None)
     if last is None or end is None:
         raise ValueError(f"{chain.name} has no snapshot")
-    return layout.position(last.history, end.offset), last.time_ms
+    return layout.format_position(last.history, end.offset), last.time_ms

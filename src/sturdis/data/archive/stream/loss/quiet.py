@@ -7,15 +7,15 @@ from collections.abc import Iterable, Iterator
 
 from sturdis.access.bullmq import history
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import losses
 from sturdis.data.archive.losses import QuietLoss
-from sturdis.data.archive.stream.loss.deletions import Event
+from sturdis.data.archive.stream.loss.deletions import DeletionEvent
 from sturdis.model.bullmq.expectations import Expectations
-from sturdis.model.bullmq.queues import Queue, at_base
+from sturdis.model.bullmq.queues import Queue, queue_from_base
 
 
-def is_quiet(event: Event, queue: Queue, expected: Expectations) -> bool:
+def is_quiet(event: DeletionEvent, queue: Queue, expected: Expectations) -> bool:
     """Return whether an event deleted uncompleted jobs without counting as data loss."""
     if event.kind == "del":  # a key's name does not show the job's state
         return False
@@ -24,12 +24,14 @@ def is_quiet(event: Event, queue: Queue, expected: Expectations) -> bool:
     return event.kind == "clean" or expected.allows_deletion(event.kind, queue)
 
 
-def of_events(events: Iterable[Event], expected: Expectations) -> Iterator[QuietLoss]:
+def find_quiet_losses(
+    events: Iterable[DeletionEvent], expected: Expectations
+) -> Iterator[QuietLoss]:
     """Yield the quiet losses among the deletions in single queues."""
     for event in events:
-        queue = at_base(event.base, event.db or None) if event.base else None
+        queue = queue_from_base(event.base, event.db or None) if event.base else None
         if queue and is_quiet(event, queue, expected):
-            file = losses.file_of(event.history, event.end)
+            file = losses.compute_file_id(event.history, event.end)
             yield QuietLoss(
                 cause=event.kind,
                 position=event.position,
@@ -40,14 +42,14 @@ def of_events(events: Iterable[Event], expected: Expectations) -> Iterator[Quiet
             )
 
 
-def is_restored(link: Link, loss: QuietLoss) -> bool:
+def is_restored(link: RedisConnection, loss: QuietLoss) -> bool:
     """Return whether the server has a record of the loss's restore.
 
     Raises:
         RefusedError: The user may not read the queues.
     """
     for queue in loss.queues:
-        with keyspace.selected(link, queue.db or 0):
-            if not history.has_file(link, queue, loss.file):
+        with keyspace.using_database(link, queue.db or 0):
+            if not history.is_file_restored(link, queue, loss.file):
                 return False
     return True

@@ -5,40 +5,40 @@ from itertools import chain as joined
 from typing import Generic, Protocol, TypeVar
 
 from sturdis.data.archive import segments
-from sturdis.data.archive.layout import Chain, Place, Segment
+from sturdis.data.archive.layout import Chain, StreamPosition, StreamSegment
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.loss import snapshot_keys
-from sturdis.data.archive.stream.loss.snapshot_keys import Key
-from sturdis.data.archive.stream.parsing import Unit, Write, units
+from sturdis.data.archive.stream.loss.snapshot_keys import SnapshotKey
+from sturdis.data.archive.stream.parsing import WriteCommand, WriteUnit, parse_units
 
 
-class Model(Protocol):
+class ReplayModel(Protocol):
     """A partial model of a server's data, built from a snapshot and the stream."""
 
-    def load(self, db: int, name: bytes, key: Key) -> None:
+    def load(self, db: int, name: bytes, key: SnapshotKey) -> None:
         """Add a key of a snapshot."""
 
-    def apply(self, write: Write) -> None:
+    def apply(self, write: WriteCommand) -> None:
         """Apply a replicated command."""
 
 
-_Model = TypeVar("_Model", bound=Model)
+_Model = TypeVar("_Model", bound=ReplayModel)
 
 
-def snapshot_before(chain: Chain, offset: int) -> Place:
+def find_snapshot_before(chain: Chain, offset: int) -> StreamPosition:
     """Return the last snapshot up to an offset; raise `IndexError` if there is none."""
     return [snapshot for snapshot in chain.snapshots if snapshot.offset <= offset][-1]
 
 
-class Replay(Generic[_Model]):
+class ChainReplay(Generic[_Model]):
     """Replays a chain into an empty model, starting at the last snapshot up to an offset."""
 
     def __init__(
         self, store: Store, chain: Chain, offset: int, model: _Model, checkpoint: Callable[[], None]
     ) -> None:
         self._store, self._chain, self._checkpoint = store, chain, checkpoint
-        self.place = snapshot_before(chain, offset)
-        self._units: Iterator[Unit] | None = None
+        self.place = find_snapshot_before(chain, offset)
+        self._units: Iterator[WriteUnit] | None = None
         self.model = model
 
     def advance(self, offset: int) -> _Model:
@@ -59,10 +59,12 @@ class Replay(Generic[_Model]):
                     self.model.apply(write)
         return self.model
 
-    def _load(self) -> Iterator[Unit]:
+    def _load(self) -> Iterator[WriteUnit]:
         store, chain, snapshot = self._store, self._chain, self.place
         record = segments.read_record(store, chain, snapshot)
-        for db, key in snapshot_keys.keys(segments.read_snapshot(store, chain, snapshot, record)):
+        for db, key in snapshot_keys.iter_keys(
+            segments.read_snapshot(store, chain, snapshot, record)
+        ):
             self._checkpoint()
             self.model.load(db, key.name, key)
         later_segments = [entry for entry in chain.segments if entry.next_number > snapshot.number]
@@ -76,7 +78,7 @@ class Replay(Generic[_Model]):
             )
         )
 
-    def _iter_units(self, stream: Iterator[Segment]) -> Iterator[Unit]:
+    def _iter_units(self, stream: Iterator[StreamSegment]) -> Iterator[WriteUnit]:
         for segment in stream:
             self._checkpoint()
-            yield from units(segment)
+            yield from parse_units(segment)

@@ -1,7 +1,7 @@
 """Searches an archive for jobs that were lost in a restart or a deletion, and later restored.
 
 The invariant: the result follows from the snapshots and the stream alone, whichever release stored
-them. The object `layout.REVIEW` is only a cache: docs/decisions/archive.md#lost-jobs.
+them. The object `layout.LOST_JOBS_FILENAME` is only a cache: docs/decisions/archive.md#lost-jobs.
 
 A chain is a snapshot and the unbroken replication stream after it; a gap lies between two chains. A
 loss is open until its jobs are restored, or the user accepts it as intended.
@@ -16,50 +16,62 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.data.archive import layout, lease, losses, rollbacks, segments
-from sturdis.data.archive.layout import Chain, Segment
-from sturdis.data.archive.losses import MARKS, OF_ONE_QUEUE, Cause, Loss, LostQueue, QuietLoss
-from sturdis.data.archive.stores.key_periods import UNREADABLE
+from sturdis.data.archive.layout import Chain, StreamSegment
+from sturdis.data.archive.losses import (
+    RESTORE_MARKERS_SUFFIX,
+    SINGLE_QUEUE_CAUSES,
+    LossCause,
+    LostQueue,
+    QuietLoss,
+    StreamLoss,
+)
+from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream.key_count import is_far_less, keys_at_end
+from sturdis.data.archive.stream.key_count import is_large_drop, read_last_key_count
 from sturdis.data.archive.stream.loss import deletions, job_inventory
-from sturdis.data.archive.stream.loss.deletion_index import Index
-from sturdis.data.archive.stream.loss.deletions import Deletion, Detector, Event
-from sturdis.data.archive.stream.loss.expiries import Expiries
-from sturdis.data.archive.stream.loss.job_inventory import Census
-from sturdis.data.archive.stream.loss.replay import Replay, snapshot_before
-from sturdis.data.archive.stream.parsing import DELETES, Unit, Write, units
+from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex
+from sturdis.data.archive.stream.loss.deletions import Deletion, DeletionDetector, DeletionEvent
+from sturdis.data.archive.stream.loss.expiries import ExpiringKeys
+from sturdis.data.archive.stream.loss.job_inventory import JobInventory
+from sturdis.data.archive.stream.loss.replay import ChainReplay, find_snapshot_before
+from sturdis.data.archive.stream.parsing import (
+    DELETE_COMMANDS,
+    WriteCommand,
+    WriteUnit,
+    parse_units,
+)
 from sturdis.errors import ArchiveError, suppress_codes
 from sturdis.model import formats
-from sturdis.model.aof.resp import OWN_FLUSH
+from sturdis.model.aof.resp import RESTORE_FLUSH_MARKER
 from sturdis.model.bullmq.expectations import Expectations
-from sturdis.model.bullmq.layout import Owners
-from sturdis.model.bullmq.queues import Queue, at_base
+from sturdis.model.bullmq.layout import KeyOwnerIndex
+from sturdis.model.bullmq.queues import Queue, queue_from_base
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-_FLUSHES: Mapping[bytes, Cause] = {b"FLUSHALL": "flushall", b"FLUSHDB": "flushdb"}
-_SWAP = re.compile(rb"\r\nSWAPDB\r\n", re.IGNORECASE)
+_FLUSH_CAUSES: Mapping[bytes, LossCause] = {b"FLUSHALL": "flushall", b"FLUSHDB": "flushdb"}
+_SWAPDB_PATTERN = re.compile(rb"\r\nSWAPDB\r\n", re.IGNORECASE)
 
-WITH_DELETIONS = 2
-"""The format version of a review that has a loss with a cause in `OF_ONE_QUEUE`.
+DELETIONS_FORMAT_VERSION = 2
+"""The format version of a review that has a loss with a cause in `SINGLE_QUEUE_CAUSES`.
 
 Otherwise, a Sturdis version that only supports format 1 would treat the review as damaged, forget
 the loss, and prune its jobs."""
 
-KEPT_QUIET = 20
+MAX_QUIET_LOSSES = 20
 
-NO_EVIDENCE = "nothing shows whether they have run meanwhile"
+NO_EVIDENCE_MESSAGE = "nothing shows whether they have run meanwhile"
 
 
-class Review(Struct):
-    """The open losses and the search position, as stored in `layout.REVIEW`."""
+class LossReview(Struct):
+    """The open losses and the search position, as stored in `layout.LOST_JOBS_FILENAME`."""
 
-    format: int = formats.FIRST
+    format: int = formats.FIRST_VERSION
     chain: str = ""
     offset: int = 0
     """Everything up to this point was read."""
-    losses: list[Loss] = []
+    losses: list[StreamLoss] = []
     """The losses that are neither restored nor accepted, oldest first."""
     explained: list[str] = []
     """Chains whose drop in key count is explained: most keys were jobs, or have expired."""
@@ -69,74 +81,78 @@ class Review(Struct):
     """Recent flushes and restarts that removed failed jobs but no unfinished ones."""
 
 
-class Quiet(Struct, frozen=True):
+class DeletionFreeRange(Struct, frozen=True):
     """A range of a chain that contains no writes that could lose jobs."""
 
     chain: str = ""
     start: int = 0
     end: int = 0
     bases: frozenset[bytes] = frozenset()
-    """The custom-prefix queues found in it, as in `Review.bases`."""
+    """The custom-prefix queues found in it, as in `LossReview.bases`."""
 
 
 class _UnreadableError(Exception):
     """The jobs at a point of the archive cannot be read."""
 
 
-def load(store: Store, sizes: Mapping[str, int]) -> Review:
+def load(store: Store, sizes: Mapping[str, int]) -> LossReview:
     """Return the stored review; an empty one if there is none, or it is damaged.
 
     Raises:
         ArchiveError: `archive.store`.
         FormatError: `format.newer`.
     """
-    if layout.REVIEW not in sizes:
-        return Review()
-    with suppress(ValueError), suppress_codes(*UNREADABLE):
-        content = b"".join(segments.decompress(layout.REVIEW, store.read(layout.REVIEW)))
-        formats.require_readable(layout.REVIEW, content, WITH_DELETIONS)
-        return formats.decode(content, Review)
-    return Review()
+    if layout.LOST_JOBS_FILENAME not in sizes:
+        return LossReview()
+    with suppress(ValueError), suppress_codes(*UNREADABLE_ERROR_CODES):
+        content = b"".join(
+            segments.decompress(layout.LOST_JOBS_FILENAME, store.read(layout.LOST_JOBS_FILENAME))
+        )
+        formats.require_readable(layout.LOST_JOBS_FILENAME, content, DELETIONS_FORMAT_VERSION)
+        return formats.decode(content, LossReview)
+    return LossReview()
 
 
-def save(store: Store, review: Review) -> None:
+def save(store: Store, review: LossReview) -> None:
     """Store a review. If an older one overwrites it, the difference is just read again.
 
     Raises:
         ArchiveError: `archive.store`.
     """
-    has_deletions = any(loss.cause in OF_ONE_QUEUE for loss in review.losses)
-    review.format = WITH_DELETIONS if has_deletions else formats.FIRST
-    store.upload(layout.REVIEW, segments.SnapshotUpload((formats.encode(review),)))
+    has_deletions = any(loss.cause in SINGLE_QUEUE_CAUSES for loss in review.losses)
+    review.format = DELETIONS_FORMAT_VERSION if has_deletions else formats.FIRST_VERSION
+    store.upload(layout.LOST_JOBS_FILENAME, segments.SnapshotUpload((formats.encode(review),)))
 
 
-def acceptance(chain: str, position: str, queue: Queue | None = None) -> str:
+def build_acceptance_name(chain: str, position: str, queue: Queue | None = None) -> str:
     """Return the name of the marker that acknowledges a loss, optionally for one queue."""
     queue_key = (queue.base, queue.db) if queue else ()
-    return f"{chain}/{layout.ACCEPTED}-{losses.digest(position, *queue_key)}"
+    return f"{chain}/{layout.ACCEPTED_MARKER}-{losses.digest(position, *queue_key)}"
 
 
-class Acknowledged:
+class AcknowledgedDeletions:
     """The deletions in a chain that were acknowledged, or that a per-queue rule allows."""
 
     def __init__(self, store: Store, chain: str) -> None:
         self._chain = chain
-        self._markers = {name for name, _size in store.objects(f"{chain}/{layout.ACCEPTED}")}
-        self._expected = lease.expected(store)
+        self._markers = {name for name, _size in store.objects(f"{chain}/{layout.ACCEPTED_MARKER}")}
+        self._expected = lease.read_queue_rules(store)
 
-    def contains(self, event: Event) -> bool:
+    def contains(self, event: DeletionEvent) -> bool:
         """Return whether a single-queue deletion was acknowledged or is allowed by a rule."""
-        queue = at_base(event.base, event.db or None)
-        markers = {acceptance(self._chain, event.position, part) for part in (queue, None)}
+        queue = queue_from_base(event.base, event.db or None)
+        markers = {
+            build_acceptance_name(self._chain, event.position, part) for part in (queue, None)
+        }
         is_expected = queue is not None and self._expected.allows_deletion(event.kind, queue)
         return is_expected or not markers.isdisjoint(self._markers)
 
 
 def update(
     store: Store,
-    review: Review,
+    review: LossReview,
     sizes: Mapping[str, int],
-    quiet: Quiet | None = None,
+    quiet: DeletionFreeRange | None = None,
     checkpoint: Callable[[], None] = lambda: None,
 ) -> None:
     """Bring a review up to the end of the archive.
@@ -151,13 +167,13 @@ def update(
     Raises:
         ArchiveError: `archive.store`.
     """
-    chains = [chain for chain in layout.chains(sizes.items()) if chain.snapshots]
-    expected = lease.expected(store) if layout.ARCHIVER in sizes else Expectations()
+    chains = [chain for chain in layout.group_chains(sizes.items()) if chain.snapshots]
+    expected = lease.read_queue_rules(store) if layout.LEASE_FILENAME in sizes else Expectations()
     for before, chain in zip([None, *chains], chains, strict=False):
         if chain.name < review.chain:
             continue
         with closing(
-            _Reader(
+            _ChainReviewer(
                 store=store, chain=chain, review=review, expected=expected, checkpoint=checkpoint
             )
         ) as reader:
@@ -187,23 +203,25 @@ def update(
     logger.debug("searched up to offset %d: open_losses=%d", review.offset, len(open_losses))
 
 
-def _log_loss(loss: Loss, decision: str) -> None:
+def _log_loss(loss: StreamLoss, decision: str) -> None:
     if not logger.is_enabled:
         return
     missing = {str(lost.queue): lost.jobs for lost in loss.queues}
     logger.debug("%s at offset %d, missing jobs %s: %s", loss.cause, loss.offset, missing, decision)
 
 
-def _is_open(loss: Loss, sizes: Mapping[str, int], expected: Expectations) -> bool:
+def _is_open(loss: StreamLoss, sizes: Mapping[str, int], expected: Expectations) -> bool:
     """Drop acknowledged and exempt queues from a loss, and return whether it is still open."""
-    if acceptance(loss.chain, loss.position) in sizes:
+    if build_acceptance_name(loss.chain, loss.position) in sizes:
         _log_loss(loss, "closed, because it was acknowledged")
         return False
     # Earlier versions wrote this marker when the user acknowledged the loss, but also automatically
     # once the key count recovered. So it only counts as an acknowledgement if the count has not
     # recovered.
-    has_marker = loss.cause == "restart" and sizes.get(f"{loss.next_chain}/{layout.ACCEPTED}") == 0
-    if has_marker and is_far_less(loss.most_keys, loss.keys_before):
+    has_marker = (
+        loss.cause == "restart" and sizes.get(f"{loss.next_chain}/{layout.ACCEPTED_MARKER}") == 0
+    )
+    if has_marker and is_large_drop(loss.most_keys, loss.keys_before):
         _log_loss(loss, "closed, because it was acknowledged with an earlier release")
         return False
     missing = [lost for lost in loss.queues if lost.jobs]
@@ -211,7 +229,7 @@ def _is_open(loss: Loss, sizes: Mapping[str, int], expected: Expectations) -> bo
         _log_loss(loss, "closed, because no unfinished job is missing")
     unaccepted = []
     for lost in missing:
-        if acceptance(loss.chain, loss.position, lost.queue) in sizes:
+        if build_acceptance_name(loss.chain, loss.position, lost.queue) in sizes:
             _log_loss(loss, f"acknowledged for {lost.queue}")
         elif expected.allows_deletion(loss.cause, lost.queue):
             _log_loss(loss, f"allowed by a per-queue rule for {lost.queue}")
@@ -227,11 +245,11 @@ def _is_open(loss: Loss, sizes: Mapping[str, int], expected: Expectations) -> bo
 
 
 @contextmanager
-def _reading() -> Iterator[None]:
+def _translate_read_errors() -> Iterator[None]:
     try:
         yield
     except ArchiveError as error:
-        if error.code not in UNREADABLE:
+        if error.code not in UNREADABLE_ERROR_CODES:
             raise
         raise _UnreadableError(error.what) from error
     except (ValueError, IndexError) as error:
@@ -240,14 +258,14 @@ def _reading() -> Iterator[None]:
         raise _UnreadableError(f"cannot write a temporary file: {error}") from error
 
 
-class _Reader:
+class _ChainReviewer:
     """Scans one chain and records its losses in a review."""
 
     def __init__(
         self,
         store: Store,
         chain: Chain,
-        review: Review,
+        review: LossReview,
         expected: Expectations,
         checkpoint: Callable[[], None],
     ) -> None:
@@ -256,27 +274,27 @@ class _Reader:
         self._expected = expected
         self._review = review
         self._checkpoint = checkpoint
-        self._replay: Replay[Census] | None = None
-        self._detector = Detector()
-        self._events: dict[tuple[int | None, bytes], list[Event]] | None = None
+        self._replay: ChainReplay[JobInventory] | None = None
+        self._detector = DeletionDetector()
+        self._events: dict[tuple[int | None, bytes], list[DeletionEvent]] | None = None
 
     def close(self) -> None:
         if self._replay is not None:
             self._replay.model.close()
         self._replay = None
 
-    def _get_inventory_at(self, offset: int) -> Census:
+    def _get_inventory_at(self, offset: int) -> JobInventory:
         """Return the server's queues and jobs at an offset. Offsets must not decrease."""
         try:
-            with _reading():
-                if self._replay and self._replay.place != snapshot_before(self._chain, offset):
+            with _translate_read_errors():
+                if self._replay and self._replay.place != find_snapshot_before(self._chain, offset):
                     self.close()  # replaying from the later snapshot is faster
                 if self._replay is None:
-                    self._replay = Replay(
+                    self._replay = ChainReplay(
                         store=self._store,
                         chain=self._chain,
                         offset=offset,
-                        model=Census(),
+                        model=JobInventory(),
                         checkpoint=self._checkpoint,
                     )
                 return self._replay.advance(offset)
@@ -287,7 +305,7 @@ class _Reader:
     def _list_lost_queues(self) -> list[LostQueue]:
         return [queue for loss in self._review.losses for queue in loss.queues]
 
-    def _add_loss(self, loss: Loss) -> None:
+    def _add_loss(self, loss: StreamLoss) -> None:
         if not loss.queues and not loss.unknown:
             _log_loss(loss, "no loss, because no queue had jobs")
             return
@@ -296,14 +314,14 @@ class _Reader:
         if (loss.chain, loss.position, loss.unknown) not in recorded:
             self._review.losses.append(loss)
 
-    def _record_failed_job_loss(self, loss: Loss, failed: Mapping[Queue, int]) -> None:
+    def _record_failed_job_loss(self, loss: StreamLoss, failed: Mapping[Queue, int]) -> None:
         """Record a flush or restart as a quiet loss if it removed only failed jobs."""
         is_loss = any(
             other.position == loss.position and any(lost.jobs for lost in other.queues)
             for other in self._review.losses
         )
         if (queues := [queue for queue, jobs in failed.items() if jobs]) and not is_loss:
-            file = losses.file_of(loss.position.rpartition(":")[0], loss.offset)
+            file = losses.compute_file_id(loss.position.rpartition(":")[0], loss.offset)
             jobs = sum(failed.values())
             quiet = QuietLoss(
                 cause=loss.cause,
@@ -314,14 +332,14 @@ class _Reader:
                 jobs=jobs,
             )
             earlier = [other for other in self._review.of_failed_jobs if other != quiet]
-            self._review.of_failed_jobs = [*earlier, quiet][-KEPT_QUIET:]
+            self._review.of_failed_jobs = [*earlier, quiet][-MAX_QUIET_LOSSES:]
 
     def read_gap(self, before: Chain) -> None:
         """Compare the end of the previous chain with this chain's first snapshot."""
         first = self._chain.snapshots[0]
         last = before.last
-        position = layout.position(before.history, last.offset)
-        loss = Loss(
+        position = layout.format_position(before.history, last.offset)
+        loss = StreamLoss(
             cause="restart",
             chain=before.name,
             position=position,
@@ -329,16 +347,16 @@ class _Reader:
             next_chain=self._chain.name,
         )
         try:
-            with _reading(), ExitStack() as stack:
+            with _translate_read_errors(), ExitStack() as stack:
                 after = self._get_inventory_at(first.offset)
                 for lost in self._list_lost_queues():
                     after.subtract_present_jobs(lost)
                 self._populate_gap_details(loss, before)
-                replay = Replay(
+                replay = ChainReplay(
                     store=self._store,
                     chain=before,
                     offset=loss.offset,
-                    model=Census(),
+                    model=JobInventory(),
                     checkpoint=self._checkpoint,
                 )
                 stack.callback(replay.model.close)
@@ -349,17 +367,17 @@ class _Reader:
             if not loss.position.startswith(self._chain.history):  # else it has not restarted
                 self._add_loss(replace(loss, unknown=str(error)))
 
-    def _populate_gap_details(self, loss: Loss, before: Chain) -> None:
+    def _populate_gap_details(self, loss: StreamLoss, before: Chain) -> None:
         store = self._store
         chain = self._chain
-        if chain_end := segments.end_of(store, before):
-            loss.position = layout.position(chain_end[0].history, chain_end[1].offset)
+        if chain_end := segments.read_chain_end(store, before):
+            loss.position = layout.format_position(chain_end[0].history, chain_end[1].offset)
             loss.time_ms = chain_end[0].time_ms
-        loss.keys_before = keys_at_end(store, before)[0]
+        loss.keys_before = read_last_key_count(store, before)[0]
         loss.keys_after = segments.read_record(store, chain, chain.snapshots[0]).keys
         loss.most_keys = loss.keys_after
 
-    def _compare(self, loss: Loss, before: Census, after: Census) -> bool:
+    def _compare(self, loss: StreamLoss, before: JobInventory, after: JobInventory) -> bool:
         """Record the jobs lost in a gap, and return whether jobs explain the key count.
 
         They do if at least half of the keys belonged to queues, and no queue's verdict is unknown.
@@ -372,19 +390,19 @@ class _Reader:
         is_same_history = loss.position.startswith(self._chain.history)
         if not is_same_history:
             self._evaluate_eventless_queues(comparisons, before, after)
-        verdicts = losses.judge(comparisons, is_same_history=is_same_history)
+        verdicts = losses.evaluate_queues(comparisons, is_same_history=is_same_history)
         has_older_events = "lost" in verdicts.values() and after.has_older_events(before)
-        loss.came_back = losses.came_back(
+        loss.came_back = losses.classify_restart_data(
             comparisons.values(), is_same_history=is_same_history, has_older_events=has_older_events
         )
         # All queues are saved together, so queues without evidence of their own were rolled back
         # too.
         if loss.came_back == "older":
             verdicts |= {queue: "lost" for queue in queues if comparisons[queue].lacks_newer_job}
-        for verdict, unknown in (("lost", ""), ("unknown", NO_EVIDENCE)):
+        for verdict, unknown in (("lost", ""), ("unknown", NO_EVIDENCE_MESSAGE)):
             matching = (queue for queue in queues if verdicts[queue] == verdict)
             lost = (
-                job_inventory.lost_jobs(queue, before, after, comparisons[queue])
+                job_inventory.find_lost_jobs(queue, before, after, comparisons[queue])
                 for queue in matching
             )
             if missing := [lost_queue for lost_queue in lost if lost_queue.jobs]:
@@ -396,7 +414,10 @@ class _Reader:
         return "unknown" not in verdicts.values() and 2 * before.count_keys() >= loss.keys_before
 
     def _evaluate_eventless_queues(
-        self, comparisons: Mapping[Queue, losses.Comparison], before: Census, after: Census
+        self,
+        comparisons: Mapping[Queue, losses.QueueGapComparison],
+        before: JobInventory,
+        after: JobInventory,
     ) -> None:
         """Complete the comparisons of the queues without events after a restart."""
         first = self._chain.snapshots[0]
@@ -418,16 +439,16 @@ class _Reader:
                 comparison.lacks_newer_job = False
                 comparison.lacks_future_job = False
         cutoffs = [comparison.cutoff for comparison in comparisons.values() if comparison.cutoff]
-        if not rollbacks.fit_one_snapshot(cutoffs):
+        if not rollbacks.is_consistent_snapshot(cutoffs):
             for comparison in comparisons.values():
                 comparison.lacks_future_job = False
 
-    def _have_keys_expired(self, loss: Loss, before: Chain) -> bool:
+    def _have_keys_expired(self, loss: StreamLoss, before: Chain) -> bool:
         """Return whether the server came back with far fewer keys only because they expired."""
-        if not is_far_less(loss.keys_after, loss.keys_before):
+        if not is_large_drop(loss.keys_after, loss.keys_before):
             return False
-        with closing(Expiries(loss.time_ms, self._chain.snapshots[0].time_ms)) as expiries:
-            replay = Replay(
+        with closing(ExpiringKeys(loss.time_ms, self._chain.snapshots[0].time_ms)) as expiries:
+            replay = ChainReplay(
                 store=self._store,
                 chain=before,
                 offset=loss.offset,
@@ -435,7 +456,7 @@ class _Reader:
                 checkpoint=self._checkpoint,
             )
             expired = replay.advance(loss.offset).count()
-        return not is_far_less(loss.keys_after, loss.keys_before - expired)
+        return not is_large_drop(loss.keys_after, loss.keys_before - expired)
 
     def read_stream(self) -> None:
         """Read the segments that the review has not seen."""
@@ -450,57 +471,61 @@ class _Reader:
                 self._read_segment(segment)
                 review.offset = segment.head.end
 
-    def _read(self, chain: Chain) -> Iterator[Segment]:
+    def _read(self, chain: Chain) -> Iterator[StreamSegment]:
         for segment in segments.read_intact(self._store, chain):
             self._checkpoint()
             yield segment
 
-    def _read_segment(self, segment: Segment) -> None:
+    def _read_segment(self, segment: StreamSegment) -> None:
         body = segment.body
         missing = self._list_lost_queues()
         for loss in self._review.losses:
             loss.most_keys = max(loss.most_keys, segment.head.keys or 0)
         may_restore = bool(missing) and (
-            any(lost.queue.key(b"") in body for lost in missing) or _SWAP.search(body) is not None
+            any(lost.queue.key(b"") in body for lost in missing)
+            or _SWAPDB_PATTERN.search(body) is not None
         )
         if not (may_restore or self._detector.may_have_trace(body)):
             return
-        tracker = _Returns(missing)
-        for unit in units(segment):
-            names = {name for _db, name, args in unit.writes if args[1:] != [OWN_FLUSH]}
+        tracker = _RestoredJobTracker(missing)
+        for unit in parse_units(segment):
+            names = {name for _db, name, args in unit.writes if args[1:] != [RESTORE_FLUSH_MARKER]}
             if unit.offset < self._review.offset:
                 continue
             if b"SWAPDB" in names:  # a full restore, which flushes the data it replaced
                 self._read_swap(unit)
-            elif not names.isdisjoint(_FLUSHES):
+            elif not names.isdisjoint(_FLUSH_CAUSES):
                 self._read_flush(unit)
-                tracker = _Returns(self._list_lost_queues())
+                tracker = _RestoredJobTracker(self._list_lost_queues())
             else:
                 if self._read_deletions(unit):
-                    tracker = _Returns(self._list_lost_queues())
+                    tracker = _RestoredJobTracker(self._list_lost_queues())
                 tracker.process_unit(unit)
 
-    def _read_swap(self, unit: Unit) -> None:
-        with suppress(_UnreadableError), _reading():  # on error, the jobs still count as missing
+    def _read_swap(self, unit: WriteUnit) -> None:
+        with (
+            suppress(_UnreadableError),
+            _translate_read_errors(),
+        ):  # on error, the jobs still count as missing
             for lost in self._list_lost_queues():
                 self._get_inventory_at(unit.offset + 1).subtract_present_jobs(lost)
 
-    def _read_flush(self, unit: Unit) -> None:
-        flushed = {(name, db) for db, name, _args in unit.writes if name in _FLUSHES}
+    def _read_flush(self, unit: WriteUnit) -> None:
+        flushed = {(name, db) for db, name, _args in unit.writes if name in _FLUSH_CAUSES}
         is_all = any(name == b"FLUSHALL" for name, _db in flushed)
         chain = self._chain.name
-        cause = _FLUSHES[b"FLUSHALL" if is_all else b"FLUSHDB"]
-        loss = Loss(
+        cause = _FLUSH_CAUSES[b"FLUSHALL" if is_all else b"FLUSHDB"]
+        loss = StreamLoss(
             cause=cause, chain=chain, position=unit.position, time_ms=unit.time_ms, next_chain=chain
         )
         failed = {}
         try:
-            with _reading():
+            with _translate_read_errors():
                 before = self._get_inventory_at(unit.offset)
                 for queue in before.queues():
                     db = queue.db or 0
                     if (is_all or (b"FLUSHDB", db) in flushed) and db not in before.staging:
-                        loss.queues.append(job_inventory.lost_jobs(queue, before))
+                        loss.queues.append(job_inventory.find_lost_jobs(queue, before))
                         failed[queue] = job_inventory.count_failed(queue, before)
         except _UnreadableError as error:
             loss.queues = []
@@ -508,11 +533,11 @@ class _Reader:
         self._add_loss(loss)
         self._record_failed_job_loss(loss, failed)
 
-    def _read_deletions(self, unit: Unit) -> bool:
+    def _read_deletions(self, unit: WriteUnit) -> bool:
         """Add the unfinished jobs that a unit deletes; return whether there were any."""
         has_lost = False
         for deletion in self._detector.find_deletions(unit):
-            queue = at_base(deletion.base, deletion.db or None)
+            queue = queue_from_base(deletion.base, deletion.db or None)
             if queue is None:
                 continue
             if not deletion.may_lose_jobs:
@@ -521,7 +546,7 @@ class _Reader:
                 )
                 continue
             event = self._find_event(unit, deletion)
-            cause = next((kind for kind in OF_ONE_QUEUE if kind == event.kind), None)
+            cause = next((kind for kind in SINGLE_QUEUE_CAUSES if kind == event.kind), None)
             if cause is None and deletion.kind == "clean":
                 logger.debug("%s: clean is deliberate, and not a step of an obliterate", queue)
                 continue
@@ -531,7 +556,7 @@ class _Reader:
                 logger.debug("%s: %s is allowed by a per-queue rule", queue, cause)
                 continue
             chain = self._chain.name
-            loss = Loss(
+            loss = StreamLoss(
                 cause=cause,
                 chain=chain,
                 position=event.position,
@@ -543,8 +568,8 @@ class _Reader:
                 continue
             writes = self._detector.group_by_queue(unit)[queue.db or 0, deletion.base]
             try:
-                with _reading():
-                    deleted = _taken(self._get_inventory_at(unit.offset), queue, writes)
+                with _translate_read_errors():
+                    deleted = _find_deleted_jobs(self._get_inventory_at(unit.offset), queue, writes)
             except _UnreadableError as error:
                 self._add_loss(replace(loss, unknown=str(error)))
                 continue
@@ -553,13 +578,13 @@ class _Reader:
                 has_lost = True
         return has_lost
 
-    def _find_event(self, unit: Unit, deletion: Deletion) -> Event:
+    def _find_event(self, unit: WriteUnit, deletion: Deletion) -> DeletionEvent:
         """Return the event, such as an obliterate, that a deletion is one step of."""
         if self._events is None:
-            events: dict[tuple[int | None, bytes], list[Event]] = {}
+            events: dict[tuple[int | None, bytes], list[DeletionEvent]] = {}
             start = self._chain.snapshots[0].offset  # no restore reaches further back
-            traces = Index(self._store).iter_traces(self._chain, self._read)
-            for event in deletions.grouped(trace for trace in traces if trace.offset >= start):
+            traces = DeletionIndex(self._store).iter_traces(self._chain, self._read)
+            for event in deletions.group_traces(trace for trace in traces if trace.offset >= start):
                 if event.end >= unit.offset:
                     events.setdefault((event.db, event.base), []).append(event)
             self._events = events
@@ -567,13 +592,13 @@ class _Reader:
             if event.offset <= unit.offset <= event.end:
                 return event
         location = (unit.history, unit.offset, unit.time_ms)
-        return Event(deletion.kind, deletion.db, deletion.base, *location, end=unit.offset)
+        return DeletionEvent(deletion.kind, deletion.db, deletion.base, *location, end=unit.offset)
 
-    def _merge_into_loss(self, loss: Loss, deleted: LostQueue, end: int) -> None:
+    def _merge_into_loss(self, loss: StreamLoss, deleted: LostQueue, end: int) -> None:
         """Merge jobs into the loss of the same event, which spans `loss.offset` to `end`."""
         for earlier in self._review.losses:
             is_same_event = earlier.chain == loss.chain and loss.offset <= earlier.offset <= end
-            if not is_same_event or earlier.unknown or earlier.cause not in OF_ONE_QUEUE:
+            if not is_same_event or earlier.unknown or earlier.cause not in SINGLE_QUEUE_CAUSES:
                 continue
             for lost in earlier.queues:
                 if lost.queue == deleted.queue:
@@ -590,45 +615,49 @@ class _Reader:
         self._review.losses.append(replace(loss, queues=[deleted]))
 
 
-def _taken(before: Census, queue: Queue, writes: Sequence[Write]) -> LostQueue:
+def _find_deleted_jobs(
+    before: JobInventory, queue: Queue, writes: Sequence[WriteCommand]
+) -> LostQueue:
     """Return the unfinished jobs that `writes` delete. Their keys are relative to the queue."""
     deleted = LostQueue(queue, has_older_marks=before.has_marks(queue))
     if (queue.db or 0) in before.staging:
         return deleted
     for _db, name, args in writes:
-        for suffix in args[1:] if name in DELETES else ():
+        for suffix in args[1:] if name in DELETE_COMMANDS else ():
             job = before.get_job(queue, suffix)
             if job is not None and not job.is_finished:
                 deleted.add_by_id(job.id, job.timestamp)
     return deleted
 
 
-class _Returns:
+class _RestoredJobTracker:
     """Detects commands that re-create missing jobs."""
 
     def __init__(self, missing: list[LostQueue]) -> None:
         self._missing: dict[tuple[int, str], list[LostQueue]] = {}
         for lost in missing:
             self._missing.setdefault((lost.queue.db or 0, lost.queue.base), []).append(lost)
-        self._owners = Owners(lost.queue for lost in missing)
+        self._owners = KeyOwnerIndex(lost.queue for lost in missing)
 
-    def process_unit(self, unit: Unit) -> None:
+    def process_unit(self, unit: WriteUnit) -> None:
         writes = [write for write in unit.writes if write[1] in (b"HSET", b"HMSET", b"RESTORE")]
-        for write in sorted(writes, key=lambda write: not write[2][1].endswith(MARKS)):
+        for write in sorted(
+            writes, key=lambda write: not write[2][1].endswith(RESTORE_MARKERS_SUFFIX)
+        ):
             self._process_write(write)
 
-    def _process_write(self, write: Write) -> None:
+    def _process_write(self, write: WriteCommand) -> None:
         db, name, args = write
         if (located := self._owners.locate(args[1])) is None:
             return
         try:
-            fields = job_inventory.hash_fields(name, args)
+            fields = job_inventory.extract_hash_fields(name, args)
         except (ValueError, IndexError):  # the payload of a newer server
             return
         queue, suffix = located
-        timestamp = job_inventory.timestamp_of(fields)
+        timestamp = job_inventory.get_job_timestamp(fields)
         for lost in self._missing.get((db, queue.base), ()):
-            if suffix == MARKS:
+            if suffix == RESTORE_MARKERS_SUFFIX:
                 lost.apply_restore_markers(fields.items())
             elif timestamp is not None:
                 lost.mark_present(suffix, timestamp)

@@ -7,37 +7,41 @@ from itertools import islice
 
 from sturdis.data.archive.losses import EventId
 from sturdis.model.rdb import layouts, packed, records, templates, values
-from sturdis.model.rdb.records import Reader, Record, RecordError, UnknownTypeError
+from sturdis.model.rdb.records import RdbRecord, Reader, RecordError, UnknownTypeError
 
-LARGEST_KEY = 48 << 20
+MAX_KEY_BYTES = 48 << 20
 """The largest key that is held in memory, in bytes. The archiver's pod has 256 MiB."""
 
-HASHES = frozenset(
+HASH_TYPES = frozenset(
     (records.HASH, layouts.ZIPMAP, 13, 16, *layouts.HASHES_WITH_TTLS, *templates.TYPES)
 )
 
-_FIRST_OF_VALKEY = 80
+_MIN_VALKEY_RDB_VERSION = 80
 _ZIPPED_SORTED_SET = 12
-_EXPIRY_MS = 252
-_DELETED, _SAME_FIELDS = 1, 2
+_EXPIRY_MS_OPCODE = 252
+_FLAG_DELETED, _FLAG_SAME_FIELDS = 1, 2
 
 
-class Key:
+class SnapshotKey:
     """A key and its value. Methods raise `ValueError` or `IndexError` if that is damaged."""
 
-    def __init__(self, data: bytes, record: Record) -> None:
+    def __init__(self, data: bytes, record: RdbRecord) -> None:
         self._data, self._record = data, record
         self.name, self.kind = record.key or b"", record.kind
 
     @classmethod
-    def from_dump(cls, payload: bytes) -> "Key":
+    def from_dump(cls, payload: bytes) -> "SnapshotKey":
         """Parse the payload of a RESTORE command, which does not include the key name."""
         version = int.from_bytes(payload[-10:-8], "little")
-        header = b"VALKEY%03d" % version if version >= _FIRST_OF_VALKEY else b"REDIS%04d" % version
+        header = (
+            b"VALKEY%03d" % version
+            if version >= _MIN_VALKEY_RDB_VERSION
+            else b"REDIS%04d" % version
+        )
         return cls.from_rdb(header + payload[:1] + b"\x01k" + payload[1:-10])
 
     @classmethod
-    def from_rdb(cls, data: bytes) -> "Key":
+    def from_rdb(cls, data: bytes) -> "SnapshotKey":
         """Return the key that `to_rdb` has encoded."""
         return cls(data, records.read(data, records.HEADER_BYTES))
 
@@ -49,53 +53,53 @@ class Key:
     def expiry_ms(self) -> int | None:
         """Return the expiry in Unix milliseconds; None if the key does not expire."""
         start = self._record.start  # the expiry always comes first in a record
-        if self._data[start] != _EXPIRY_MS:
+        if self._data[start] != _EXPIRY_MS_OPCODE:
             return None
         return int.from_bytes(self._data[start + 1 : start + 9], "little")
 
     def string(self) -> bytes:
         """Return the value of a string."""
-        return records.string(self._data, self._record.value)[0]
+        return records.read_string(self._data, self._record.value)[0]
 
     def fields(self, wanted: Collection[bytes] | None = None) -> dict[bytes, bytes]:
         """Return a hash's fields. If `wanted` is given, other fields may be omitted."""
         data, record = self._data, self._record
         if wanted is None or record.kind != records.HASH:
-            elements = values.elements(data, record)
+            elements = values.iter_elements(data, record)
             return dict(zip(elements, elements, strict=True))
         fields = {}  # the data of a job is large, and need not be decompressed
         for name_offset, value_offset in zip(
             record.strings[::2], record.strings[1::2], strict=True
         ):
-            if (name := records.string(data, name_offset)[0]) in wanted:
-                fields[name] = records.string(data, value_offset)[0]
+            if (name := records.read_string(data, name_offset)[0]) in wanted:
+                fields[name] = records.read_string(data, value_offset)[0]
         return fields
 
     def elements(self) -> Iterator[bytes]:
         """Yield the entries of a list."""
-        return values.elements(self._data, self._record)
+        return values.iter_elements(self._data, self._record)
 
     def scores(self) -> Iterator[tuple[bytes, float]]:
         """Yield the members of a sorted set with their scores."""
         for offset in self._record.strings:
-            text, end = records.string(self._data, offset)
+            text, end = records.read_string(self._data, offset)
             if self.kind == layouts.SORTED_SET:
                 yield text, struct.unpack_from("<d", self._data, end)[0]
             else:
                 items = (
-                    packed.ziplist(text)
+                    packed.parse_ziplist(text)
                     if self.kind == _ZIPPED_SORTED_SET
-                    else packed.listpack(text)
+                    else packed.parse_listpack(text)
                 )
                 yield from zip(items[::2], map(float, items[1::2]), strict=True)
 
     def stream_state(self) -> tuple[EventId, bool]:
         """Return the last id of a stream, and whether it is known to have all its entries."""
-        data, version = self._data, layouts.STREAMS[self.kind]
+        data, version = self._data, layouts.STREAM_VERSIONS[self.kind]
         offset = layouts.skip_counted(data, self._record.value, [], each=2)
         numbers = []
         for _number in range(3 if version == 1 else 8):
-            number, offset = records.length(data, offset)
+            number, offset = records.read_length(data, offset)
             numbers.append(number)
         length, last, ever_added = numbers[0], tuple(numbers[1:3]), numbers[7:]
         return last, ever_added == [length]
@@ -103,18 +107,18 @@ class Key:
     def entries(self, since: EventId) -> Iterator[tuple[EventId, Mapping[bytes, bytes]]]:
         """Yield a stream's entries, starting with the listpack node that covers the id `since`."""
         data, strings = self._data, self._record.strings
-        count, _end = records.length(data, self._record.value)
-        names = [records.string(data, offset)[0] for offset in strings[: 2 * count : 2]]
+        count, _end = records.read_length(data, self._record.value)
+        names = [records.read_string(data, offset)[0] for offset in strings[: 2 * count : 2]]
         first_ids = [
             (int.from_bytes(name[:8], "big"), int.from_bytes(name[8:], "big")) for name in names
         ]
         start = max(0, sum(first <= since for first in first_ids) - 1)
         for node in range(start, count):
-            listpack = packed.listpack(records.string(data, strings[2 * node + 1])[0])
-            yield from _node_entries(first_ids[node], listpack)
+            listpack = packed.parse_listpack(records.read_string(data, strings[2 * node + 1])[0])
+            yield from _iter_node_entries(first_ids[node], listpack)
 
 
-def _node_entries(
+def _iter_node_entries(
     first: EventId, listpack: list[bytes]
 ) -> Iterator[tuple[EventId, Mapping[bytes, bytes]]]:
     """Yield the entries of a node, as `streamAppendItem` in t_stream.c lays them out."""
@@ -122,25 +126,25 @@ def _node_entries(
     shared_fields = list(islice(items, int(listpack[2]) + 1))[:-1]
     for flags in map(int, items):
         ms, sequence = map(int, islice(items, 2))
-        if flags & _SAME_FIELDS:
+        if flags & _FLAG_SAME_FIELDS:
             fields = dict(zip(shared_fields, islice(items, len(shared_fields)), strict=True))
         else:
             (count,) = islice(items, 1)
             pairs = islice(items, 2 * int(count))
             fields = dict(zip(pairs, pairs, strict=True))
         next(items, None)  # the entry's length, for walking backwards
-        if not flags & _DELETED:
+        if not flags & _FLAG_DELETED:
             yield (first[0] + ms, first[1] + sequence), fields
 
 
-def keys(chunks: Iterable[bytes]) -> Iterator[tuple[int, Key]]:
+def iter_keys(chunks: Iterable[bytes]) -> Iterator[tuple[int, SnapshotKey]]:
     """Yield the keys of an RDB with their databases, and read it to its end.
 
     Raises:
-        RecordError: It is damaged or of a newer format, or a key is larger than `LARGEST_KEY`.
+        RecordError: It is damaged or of a newer format, or a key is larger than `MAX_KEY_BYTES`.
     """
     source = iter(chunks)
-    data = _take(source, records.HEADER_BYTES)
+    data = _read_chunks(source, records.HEADER_BYTES)
     head = data[: records.HEADER_BYTES]  # with the hash templates, which every window needs
     reader, offset, db = Reader(data), len(head), 0
     while True:
@@ -149,16 +153,16 @@ def keys(chunks: Iterable[bytes]) -> Iterator[tuple[int, Key]]:
         except RecordError as error:  # most likely, the window ends within it
             if isinstance(error, UnknownTypeError):
                 raise
-            if len(data) - offset > LARGEST_KEY:
+            if len(data) - offset > MAX_KEY_BYTES:
                 raise RecordError(offset, "a key is too large to be read") from None
-            if not (chunk := _take(source, min(len(data) - offset, LARGEST_KEY // 4))):
+            if not (chunk := _read_chunks(source, min(len(data) - offset, MAX_KEY_BYTES // 4))):
                 raise
             data = b"".join((head, memoryview(data)[offset:], chunk))
             reader, offset = Reader(data), len(head)
             continue
         offset = record.end
         if record.key is not None:
-            yield db, Key(data, record)
+            yield db, SnapshotKey(data, record)
         elif record.kind == records.SELECTDB:
             db = record.numbers[0]
         elif record.fields:
@@ -168,7 +172,7 @@ def keys(chunks: Iterable[bytes]) -> Iterator[tuple[int, Key]]:
     deque(source, maxlen=0)  # exhaust the source so that it verifies its hash
 
 
-def _take(source: Iterator[bytes], size: int) -> bytes:
+def _read_chunks(source: Iterator[bytes], size: int) -> bytes:
     """Return the next chunks, more than `size` bytes unless the source ends."""
     chunks = []
     while size >= 0 and (chunk := next(source, None)) is not None:

@@ -7,18 +7,18 @@ from contextlib import suppress
 from itertools import islice
 from operator import itemgetter
 
-from sturdis.data.archive.stream.loss.snapshot_keys import Key
-from sturdis.data.archive.stream.parsing import DELETES, Write, keys_of
+from sturdis.data.archive.stream.loss.snapshot_keys import SnapshotKey
+from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand, extract_keys
 from sturdis.model.bullmq.keys import STATES, is_marker
 
-MOST_IDS = 300_000
+MAX_IDS = 300_000
 """The maximum number of IDs kept in memory. Beyond it, the largest key is no longer tracked."""
 
-_ENDINGS = tuple(f":{state.part}".encode() for state in STATES)
-_LISTS, _SORTED_SETS = (1, 10, 14, 18), (5, 12, 17)
+_STATE_KEY_SUFFIXES = tuple(f":{state.part}".encode() for state in STATES)
+_LIST_TYPES, _SORTED_SET_TYPES = (1, 10, 14, 18), (5, 12, 17)
 """The RDB type numbers of lists and of sorted sets."""
 
-_HARMLESS = (b"PERSIST", b"PEXPIREAT")
+_IGNORED_COMMANDS = (b"PERSIST", b"PEXPIREAT")
 _ZADD_FLAGS = (b"CH", b"GT", b"INCR", b"LT", b"NX", b"XX")
 
 
@@ -86,18 +86,18 @@ class StateKeys:
         ids = self._keys.get((db, key), ())
         return None if ids is None else sum(not is_marker(job) for job in ids)
 
-    def load(self, db: int, name: bytes, key: Key) -> None:
+    def load(self, db: int, name: bytes, key: SnapshotKey) -> None:
         """Add a key of a snapshot."""
-        if name.endswith(_ENDINGS) and key.kind in (*_LISTS, *_SORTED_SETS):
+        if name.endswith(_STATE_KEY_SUFFIXES) and key.kind in (*_LIST_TYPES, *_SORTED_SET_TYPES):
             ids: _Ids
-            if key.kind in _LISTS:
-                ids = deque(islice(key.elements(), MOST_IDS + 1))
+            if key.kind in _LIST_TYPES:
+                ids = deque(islice(key.elements(), MAX_IDS + 1))
             else:
-                ids = _SortedSet(islice(key.scores(), MOST_IDS + 1))
+                ids = _SortedSet(islice(key.scores(), MAX_IDS + 1))
             self._keys[db, name] = ids
             self._enforce_memory_limit(len(ids))
 
-    def apply(self, write: Write) -> None:
+    def apply(self, write: WriteCommand) -> None:
         """Apply a replicated command."""
         db, name, args = write
         if name in (b"FLUSHALL", b"FLUSHDB"):
@@ -110,30 +110,32 @@ class StateKeys:
             self._keys = {
                 (swapped.get(key_db, key_db), key): ids for (key_db, key), ids in self._keys.items()
             }
-        elif keys := [(db, key) for key in keys_of(name, args) if key.endswith(_ENDINGS)]:
+        elif keys := [
+            (db, key) for key in extract_keys(name, args) if key.endswith(_STATE_KEY_SUFFIXES)
+        ]:
             if not self._apply_command(db, name, args):
                 self._keys.update(dict.fromkeys(keys))
             self._enforce_memory_limit(len(args))
 
     def _apply_command(self, db: int, name: bytes, args: Sequence[bytes]) -> bool:
         """Apply a command, and return whether its result is known."""
-        if name in DELETES:
+        if name in DELETE_COMMANDS:
             for key in args[1:]:
                 self._keys.pop((db, key), None)
         elif name == b"RESTORE":
-            self.load(db, args[1], Key.from_dump(args[3]))
+            self.load(db, args[1], SnapshotKey.from_dump(args[3]))
         elif name in (b"RENAME", b"RENAMENX"):
             moved = self._keys.pop((db, args[1]), None)
-            if args[2].endswith(_ENDINGS):
+            if args[2].endswith(_STATE_KEY_SUFFIXES):
                 self._keys[db, args[2]] = moved
         elif name in (b"LMOVE", b"RPOPLPUSH"):
             self._move(db, args)
-        elif name not in _HARMLESS:
+        elif name not in _IGNORED_COMMANDS:
             if (db, args[1]) not in self._keys:
                 self._keys[db, args[1]] = _SortedSet() if name.startswith(b"Z") else deque()
             if isinstance(ids := self._keys[db, args[1]], _SortedSet):
                 return ids.apply_command(name, args[2:])
-            return ids is not None and _change_list(ids, name, args[2:])
+            return ids is not None and _apply_list_command(ids, name, args[2:])
         return True
 
     def _move(self, db: int, args: Sequence[bytes]) -> None:
@@ -141,22 +143,22 @@ class StateKeys:
         job = b"?"  # one job enters the other list, even if it is not known which
         if isinstance(source, deque) and source:
             job = source.popleft() if ends[:1] == [b"LEFT"] else source.pop()
-        if args[2].endswith(_ENDINGS):
+        if args[2].endswith(_STATE_KEY_SUFFIXES):
             push = b"RPUSH" if ends[1:] == [b"RIGHT"] else b"LPUSH"
             self._apply_command(db, push, (push, args[2], job))
 
     def _enforce_memory_limit(self, ids: int) -> None:
         self._added += ids
-        if self._added >= MOST_IDS // 10:
+        if self._added >= MAX_IDS // 10:
             self._added = 0
             sizes = {name: len(members) for name, members in self._keys.items() if members}
-            while sum(sizes.values()) > MOST_IDS:
+            while sum(sizes.values()) > MAX_IDS:
                 largest = max(sizes, key=sizes.__getitem__)
                 self._keys[largest] = None
                 del sizes[largest]
 
 
-def _change_list(ids: deque[bytes], name: bytes, values: Sequence[bytes]) -> bool:
+def _apply_list_command(ids: deque[bytes], name: bytes, values: Sequence[bytes]) -> bool:
     match name:
         case b"LPUSH" | b"LPUSHX":
             ids.extendleft(values)
@@ -166,7 +168,7 @@ def _change_list(ids: deque[bytes], name: bytes, values: Sequence[bytes]) -> boo
             for _pop in range(min(len(ids), int(values[0]) if values else 1)):
                 ids.popleft() if name == b"LPOP" else ids.pop()
         case b"LREM":
-            return _remove(ids, int(values[0]), values[1])
+            return _apply_lrem(ids, int(values[0]), values[1])
         case b"LTRIM":
             trimmed = [*ids][int(values[0]) : int(values[1]) + 1 or None]
             ids.clear()
@@ -180,7 +182,7 @@ def _change_list(ids: deque[bytes], name: bytes, values: Sequence[bytes]) -> boo
     return True
 
 
-def _remove(ids: deque[bytes], count: int, job: bytes) -> bool:
+def _apply_lrem(ids: deque[bytes], count: int, job: bytes) -> bool:
     """Apply LREM, and return whether it removed anything, as a replicated LREM must have."""
     before = len(ids)
     if count < 0:

@@ -13,21 +13,28 @@ from threading import Event, Thread
 
 from sturdis.access.local import allocator
 from sturdis.data.archive import layout, segments
-from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.lease import Lease
-from sturdis.data.archive.notices import Failed, Interrupted, Notice, Position, Recovered, Unguarded
+from sturdis.data.archive.notices import (
+    ArchiverFailed,
+    AtomicCreateUnsupported,
+    BackupInterrupted,
+    BackupRecovered,
+    Notice,
+    ResumePosition,
+)
 from sturdis.data.archive.stores import encryption
-from sturdis.data.archive.stores.store import ExistsError, Store, is_guarded
+from sturdis.data.archive.stores.store import ExistsError, Store, supports_atomic_create
 from sturdis.data.archive.stream import damage, stale_snapshot
-from sturdis.data.archive.stream.loss.loss_detection import Shrinkage
-from sturdis.data.archive.stream.primary import QUIET_SECONDS
+from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
+from sturdis.data.archive.stream.primary import IDLE_CHECK_SECONDS
 from sturdis.data.archive.stream.writer import succession
 from sturdis.data.archive.stream.writer.indexer import Indexer
-from sturdis.data.archive.stream.writer.integrity import ChainWatch
-from sturdis.data.archive.stream.writer.loss_watch import LossWatch
-from sturdis.data.archive.stream.writer.merging import Merging
-from sturdis.data.archive.stream.writer.session import RETRY_SECONDS, Session
-from sturdis.data.archive.stream.writer.stamps import Stamps
+from sturdis.data.archive.stream.writer.integrity import ChainMonitor
+from sturdis.data.archive.stream.writer.loss_watch import LossMonitor
+from sturdis.data.archive.stream.writer.merging import SegmentMerger
+from sturdis.data.archive.stream.writer.session import RETRY_SECONDS, ReplicationSession
+from sturdis.data.archive.stream.writer.stamps import TimestampGenerator
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model import liveness
 from sturdis.model.address import Address
@@ -35,19 +42,19 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-EVERY = 1.0
+SEGMENT_INTERVAL_SECONDS = 1.0
 """Seconds between two segments while there are writes."""
 
-WATCH_SECONDS = 10.0
+CHAIN_CHECK_SECONDS = 10.0
 """Seconds between chain integrity checks. One LIST per check costs $1.30 per month."""
 
-TOLD_FAILURE = 2
+FAILURES_BEFORE_ALERT = 2
 """Consecutive failures before an alert is sent. Reconnecting usually succeeds immediately."""
 
-YIELD_SECONDS = 60.0
+LEASE_HANDOVER_SECONDS = 60.0
 """How long an archiver must have been failing before it lets another one take its store."""
 
-LASTING = (
+PERMANENT_ERROR_CODES = (
     "archive.foreign",
     "archive.key",
     "archive.not_ours",
@@ -57,7 +64,7 @@ LASTING = (
 )
 """Codes of errors that a retry does not fix."""
 
-_NO_ROOM = ("archive.no_room",)
+_LOW_MEMORY_REPORT_KEY = ("archive.no_room",)
 """The key used to report insufficient backlog memory only once."""
 
 
@@ -89,40 +96,42 @@ class Archiver:
         store: Store,
         tell: Callable[[Notice], None],
         *,
-        every: float = EVERY,
-        merging: Merging | None = None,
+        every: float = SEGMENT_INTERVAL_SECONDS,
+        merging: SegmentMerger | None = None,
         owner: str = "",
         known: str = "",
         claimed: str = "",
         max_loss: float | None = None,
-        watch: float = WATCH_SECONDS,
+        watch: float = CHAIN_CHECK_SECONDS,
         find_server: Callable[[], Address] | None = None,
         recorded_as: str = "",
-        quiet: float = QUIET_SECONDS,
-        advice: Advice | None = None,
+        quiet: float = IDLE_CHECK_SECONDS,
+        advice: BackupCommandBuilder | None = None,
         expect: Sequence[str] = (),
     ) -> None:
         self.address, self.find_server = address, find_server
         self.recorded_as, self._advice = recorded_as, advice
         self.store = store
         self.tell = tell
-        self.most_behind = math.inf if max_loss is None else liveness.most_behind(max_loss)
+        self.most_behind = (
+            math.inf if max_loss is None else liveness.compute_max_upload_lag(max_loss)
+        )
         self.every = min(every, self.most_behind / 2)
         self.owner = owner
-        self.merging = merging or Merging(store)
+        self.merging = merging or SegmentMerger(store)
         self.watch, self.quiet = watch, quiet
         self.known, self.claimed = known, claimed
-        self.ended: Position | None = None
+        self.ended: ResumePosition | None = None
         """The position after the end marker that this archiver gave the last chain."""
-        self.stored: Position | None = None
+        self.stored: ResumePosition | None = None
         """The current end of the backup, or None while not replicating."""
         self.wants_snapshot = Event()
         """Set it to start a new chain with a full resync."""
-        self.chain_watch: ChainWatch | None = None
-        self.losses = LossWatch(store)
+        self.chain_watch: ChainMonitor | None = None
+        self.losses = LossMonitor(store)
         self.indexer = Indexer(store, self.losses)
         self.lease = Lease(store, self._can_keep_lease, tell, expect)
-        self.stamps = Stamps()
+        self.stamps = TimestampGenerator()
         self.proof_seconds: float | None = None
         """Seconds between the scheduled test restores; None if there are none."""
         self.keep: float | None = None
@@ -139,7 +148,7 @@ class Archiver:
         """Whether replication is running, with no known problem in the store or chain."""
         watch = self.chain_watch
         is_intact = watch is not None and watch.is_reachable and self.losses.is_healthy
-        is_following = self.stored is not None and self._failures < TOLD_FAILURE
+        is_following = self.stored is not None and self._failures < FAILURES_BEFORE_ALERT
         return is_following and is_intact and not self.is_unproven
 
     def publish_schedule(self, chain: str) -> None:
@@ -148,7 +157,7 @@ class Archiver:
 
     def _can_keep_lease(self) -> bool:
         since = self._failing_since
-        return since is None or time.monotonic() - since < YIELD_SECONDS
+        return since is None or time.monotonic() - since < LEASE_HANDOVER_SECONDS
 
     def run(self, stop: Event) -> None:
         """Follow the server until `stop` is set, and then store what was received.
@@ -159,7 +168,7 @@ class Archiver:
             ArchiveError: `archive.foreign`; `archive.refused`; `archive.other_writer`.
             SturdisError: The server or the store cannot be reached at the start.
         """
-        allocator.return_large_buffers()
+        allocator.configure_malloc()
         position = self._open_archive()
         pause, is_first, is_outdated = RETRY_SECONDS[0], True, False
         with (
@@ -170,7 +179,7 @@ class Archiver:
             self.indexer.running(),
         ):
             while not stop.is_set():
-                session = Session(
+                session = ReplicationSession(
                     archiver=self,
                     position=position,
                     uploads=uploads,
@@ -187,7 +196,9 @@ class Archiver:
                     if session.is_overtaken and self.lease.is_held:
                         # The other archiver exits, and this one resumes where it stopped.
                         is_outdated = True
-                    elif (is_first and not session.has_begun) or error.code in LASTING:
+                    elif (
+                        is_first and not session.has_begun
+                    ) or error.code in PERMANENT_ERROR_CODES:
                         raise
                     if error.code == "archive.damaged":
                         session.position = position = None
@@ -204,17 +215,19 @@ class Archiver:
                 stop.wait(pause)
                 pause = min(max(2 * pause, RETRY_SECONDS[0]), RETRY_SECONDS[1])
 
-    def _open_archive(self) -> Position | None:
+    def _open_archive(self) -> ResumePosition | None:
         """Create or open the archive, and return the position to resume from."""
-        chains = segments.begin_archive(self.store, self.owner)
-        encryption.announce(self.store, self.tell)
+        chains = segments.open_for_writing(self.store, self.owner)
+        encryption.report_recipients(self.store, self.tell)
         has_new_keys = encryption.needs_new_chain(self.store, chains)
-        position = succession.position_at_end(self.store, chains)
-        if position is not None and (known_damage := damage.recorded(self.store, chains[-1])):
+        position = succession.find_resume_position(self.store, chains)
+        if position is not None and (
+            known_damage := damage.read_damage_record(self.store, chains[-1])
+        ):
             self.report_delay(known_damage.what, known_damage.why)
             position = None
         if position is not None and not has_new_keys:
-            self.chain_watch = ChainWatch(
+            self.chain_watch = ChainMonitor(
                 store=self.store,
                 chain=chains[-1],
                 seconds=self.watch,
@@ -228,22 +241,22 @@ class Archiver:
             position.time_ms if position else 0,
         )
         self.stamps.last_ms = max(ends)
-        if not is_guarded(self.store):
-            self.tell(Unguarded(str(self.store)))
+        if not supports_atomic_create(self.store):
+            self.tell(AtomicCreateUnsupported(str(self.store)))
         return None if has_new_keys else position
 
     def run_with_retries(self, stop: Event) -> None:
         """Like `run`, but also retry transient errors at the start.
 
         Raises:
-            SturdisError: One of `LASTING`.
+            SturdisError: One of `PERMANENT_ERROR_CODES`.
         """
         pause = RETRY_SECONDS[0]
         while not stop.is_set():
             try:
                 self.run(stop)
             except SturdisError as error:
-                if error.code in LASTING:
+                if error.code in PERMANENT_ERROR_CODES:
                     raise
                 pause = self._report_and_backoff(error, pause)
             stop.wait(pause)
@@ -254,9 +267,9 @@ class Archiver:
         return self.stamps.next().time_ms
 
     def _recreate_marker(self) -> None:
-        marker = segments.packed_marker(self.owner)
+        marker = segments.pack_marker(self.owner)
         with suppress(ExistsError, ArchiveError):  # the next attempt reports what is wrong
-            self.store.create(layout.MARKER, marker)
+            self.store.create(layout.MARKER_FILENAME, marker)
 
     def _report_and_backoff(
         self, error: SturdisError, pause: float, *, is_urgent: bool = False
@@ -271,37 +284,37 @@ class Archiver:
             self._report_low_memory(error)
             return pause
         if is_urgent or error.code == "archive.damaged":
-            self._failures = max(self._failures, TOLD_FAILURE - 1)  # report at once
+            self._failures = max(self._failures, FAILURES_BEFORE_ALERT - 1)  # report at once
         self.record_failure(error.what, error.why)
         return RETRY_SECONDS[0] if error.code == "target.unreachable" else pause
 
     def _report_low_memory(self, error: SturdisError) -> None:
         """Report the fix once, even if the restart that preceded it was already reported."""
-        if _NO_ROOM not in self._reported:
-            self._reported.add(_NO_ROOM)
-            self._failures = TOLD_FAILURE - 1
+        if _LOW_MEMORY_REPORT_KEY not in self._reported:
+            self._reported.add(_LOW_MEMORY_REPORT_KEY)
+            self._failures = FAILURES_BEFORE_ALERT - 1
         self.record_failure(error.what, f"{error.why}. To resume the backup, {error.do}")
 
     def record_failure(self, what: str, why: str) -> None:
-        """Count a failure, and report it after `TOLD_FAILURE` consecutive failures."""
+        """Count a failure, and report it after `FAILURES_BEFORE_ALERT` consecutive failures."""
         self._failures += 1
         self._failing_since = self._failing_since or time.monotonic()
-        if self._failures == TOLD_FAILURE:
-            self.tell(Interrupted(what, why))
+        if self._failures == FAILURES_BEFORE_ALERT:
+            self.tell(BackupInterrupted(what, why))
 
     def report_delay(self, what: str, why: str) -> None:
         """Report immediately that the backup is lagging, unless already reported."""
-        if self._failures < TOLD_FAILURE:
-            self._failures = TOLD_FAILURE - 1
+        if self._failures < FAILURES_BEFORE_ALERT:
+            self._failures = FAILURES_BEFORE_ALERT - 1
             self.record_failure(what, why)
 
     def report_progress(self, notice: Notice) -> None:
         """Report progress, and the recovery if a failure was reported before."""
         self.tell(notice)
-        if self._failures >= TOLD_FAILURE and self._failing_since is not None:
-            self.tell(Recovered(time.monotonic() - self._failing_since))
+        if self._failures >= FAILURES_BEFORE_ALERT and self._failing_since is not None:
+            self.tell(BackupRecovered(time.monotonic() - self._failing_since))
         self._failures, self._failing_since = 0, None
-        self._reported.discard(_NO_ROOM)
+        self._reported.discard(_LOW_MEMORY_REPORT_KEY)
 
     def warn_of_stale_snapshot(self) -> None:
         """Warn once if replication leaves a stale snapshot on the server."""
@@ -309,7 +322,7 @@ class Archiver:
             self._has_warned_of_snapshot = True
             self.tell(risk.to_notice())
 
-    def report_data_loss(self, found: Shrinkage | None) -> None:
+    def report_data_loss(self, found: DetectedLoss | None) -> None:
         """Report each loss of jobs or keys once."""
         if (
             found
@@ -317,20 +330,20 @@ class Archiver:
         ):
             self._reported.add(name)
             server = self.recorded_as or str(self.address.without_login())
-            advice = self._advice or Advice(str(self.store), server)
+            advice = self._advice or BackupCommandBuilder(str(self.store), server)
             self.tell(found.to_notice(advice.store, advice.target, advice.options))
 
 
 @contextmanager
-def beside(archiver: Archiver) -> Iterator[None]:
-    """Run `keep_running` in a background thread, and report permanent errors as notices."""
+def run_in_background(archiver: Archiver) -> Iterator[None]:
+    """Run `run_with_retries` in a background thread, and report permanent errors as notices."""
     stop = Event()
 
     def run() -> None:
         try:
             archiver.run_with_retries(stop)
         except SturdisError as error:
-            archiver.tell(Failed(error.what, error.why, error.do))
+            archiver.tell(ArchiverFailed(error.what, error.why, error.do))
 
     thread = Thread(target=run, name="archiver")
     thread.start()

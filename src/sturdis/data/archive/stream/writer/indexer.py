@@ -13,36 +13,36 @@ from threading import Event, Thread
 from msgspec.structs import replace
 
 from sturdis.data.archive import layout, segments
-from sturdis.data.archive.layout import Chain, Segment
+from sturdis.data.archive.layout import Chain, StreamSegment
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.loss import deletion_index
-from sturdis.data.archive.stream.loss.deletion_index import ANY_PREFIX, Counter, Part
-from sturdis.data.archive.stream.loss.deletions import Detector, Trace
-from sturdis.data.archive.stream.loss.review import Quiet
-from sturdis.data.archive.stream.writer.integrity import SECONDS_FOR_AN_OBJECT
-from sturdis.data.archive.stream.writer.loss_watch import LossWatch
+from sturdis.data.archive.stream.loss.deletion_index import ANY_PREFIX, DeletedJobCounter, IndexPart
+from sturdis.data.archive.stream.loss.deletions import DeletionDetector, DeletionTrace
+from sturdis.data.archive.stream.loss.review import DeletionFreeRange
+from sturdis.data.archive.stream.writer.integrity import LIST_SECONDS_PER_OBJECT
+from sturdis.data.archive.stream.writer.loss_watch import LossMonitor
 from sturdis.errors import SturdisError
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-SAVE_BYTES, SAVE_SEGMENTS = 1 << 20, 300
+SAVE_INTERVAL_BYTES, SAVE_INTERVAL_SEGMENTS = 1 << 20, 300
 """The index is saved after this many bytes or segments. A search reads the rest itself."""
 
-LEAST_BYTES = 64 << 10
+MIN_SAVE_BYTES = 64 << 10
 """On shutdown, the index is only saved if it covers at least this many new stream bytes."""
 
-MOST_TRACES = 1000
+MAX_TRACES_PER_PART = 1000
 """The maximum number of traces per part, which keeps the rewritten object small."""
 
-MOST_PREFIXES = 100
+MAX_PREFIXES = 100
 
-MOST_WAITING = 4 << 20
+MAX_QUEUED_BYTES = 4 << 20
 """The maximum compressed bytes queued for indexing. Further segments are downloaded later."""
 
-POLL_SECONDS, RETRY_SECONDS, STOP_SECONDS = 0.5, 60.0, 3.0
+POLL_SECONDS, RETRY_SECONDS, STOP_TIMEOUT_SECONDS = 0.5, 60.0, 3.0
 
-COUNTING_REST = 10
+COUNT_BACKOFF_FACTOR = 10
 """The pause after counting jobs, as a multiple of the time that it took."""
 
 
@@ -56,13 +56,13 @@ class Indexer:
     It tells `losses` which segments need no review.
     """
 
-    def __init__(self, store: Store, losses: LossWatch) -> None:
+    def __init__(self, store: Store, losses: LossMonitor) -> None:
         self._store, self._losses = store, losses
         self._waiting: deque[tuple[str, bytes]] = deque()
         self._overflow: deque[tuple[str, bytes]] = deque(maxlen=1)
         """The newest segment that did not fit into the queue. It triggers a catch-up."""
         self._stop = Event()
-        self._chain, self._part, self._detector = "", Part(start=0, end=0), Detector()
+        self._chain, self._part, self._detector = "", IndexPart(start=0, end=0), DeletionDetector()
         self._saved_end = self._unsaved_segments = 0
         self._removing: set[tuple[int | None, bytes]] = set()
         """The queues whose last trace is the removal of a single job."""
@@ -78,11 +78,11 @@ class Indexer:
             yield
         finally:
             self._stop.set()
-            thread.join(STOP_SECONDS)  # the backup location may be unreachable
+            thread.join(STOP_TIMEOUT_SECONDS)  # the backup location may be unreachable
 
     def add(self, chain: str, content: bytes) -> None:
         """Queue a stored segment for indexing. Thread-safe."""
-        if sum(len(queued) for _chain, queued in self._waiting.copy()) < MOST_WAITING:
+        if sum(len(queued) for _chain, queued in self._waiting.copy()) < MAX_QUEUED_BYTES:
             self._overflow.clear()
             self._waiting.append((chain, content))
         else:
@@ -102,7 +102,7 @@ class Indexer:
                         self._process_segment(*self._waiting.popleft())
                     self._process_overflow()
                     self._count_deleted_jobs()
-                self._save_if_due(LEAST_BYTES if self._stop.is_set() else SAVE_BYTES)
+                self._save_if_due(MIN_SAVE_BYTES if self._stop.is_set() else SAVE_INTERVAL_BYTES)
             except SturdisError:  # the archiver reports a store that fails
                 logger.debug("retrying the index of deletions in %.0fs", RETRY_SECONDS)
                 is_last = self._stop.wait(RETRY_SECONDS)
@@ -117,41 +117,41 @@ class Indexer:
     def _process_segment(self, chain: str, content: bytes) -> None:
         for _line, head, body in layout.split_stream(chain, segments.decompress(chain, (content,))):
             if chain != self._chain:
-                self._save_if_due(LEAST_BYTES)
+                self._save_if_due(MIN_SAVE_BYTES)
                 self._open(chain, head.start if head.number == 1 else 0)
             if self._part.end < head.start:
                 self._catch_up()
-            self._index(Segment(head, body, ""))
+            self._index(StreamSegment(head, body, ""))
 
     def _open(self, chain: str, start: int) -> None:
         """Continue the last stored part of a chain's index, or begin a new one at an offset."""
-        names = deletion_index.names(self._store).get(chain, ())
+        names = deletion_index.list_index_objects(self._store).get(chain, ())
         last = next(
             filter(None, (deletion_index.load(self._store, name) for name in names[::-1])), None
         )
-        self._chain, self._part = chain, last or Part(start=start, end=start)
+        self._chain, self._part = chain, last or IndexPart(start=start, end=start)
         self._saved_end, self._counted_to, self._removing = self._part.end, 0, set()
-        self._detector = Detector()
+        self._detector = DeletionDetector()
         self._detector.register_queues(base for base, _since in self._part.bases)
 
     def _load_chain(self) -> Chain:
-        chains = layout.chains(self._store.objects(f"{self._chain}/"))
+        chains = layout.group_chains(self._store.objects(f"{self._chain}/"))
         return chains[0] if chains else Chain(self._chain, (), ())
 
     def _catch_up(self) -> None:
         """Index what was stored before this process began, or while the thread was busy."""
-        unread = deletion_index.between(self._load_chain(), self._part.end)
+        unread = deletion_index.slice_chain(self._load_chain(), self._part.end)
         for stored in unread.segments:  # one at a time: reading ahead would take memory
             for segment in segments.read_intact(self._store, replace(unread, segments=(stored,))):
                 self._checkpoint()
                 self._index(segment)
 
-    def _index(self, segment: Segment) -> None:
+    def _index(self, segment: StreamSegment) -> None:
         head = segment.head
-        if head.start > self._part.end or len(self._part.traces) >= MOST_TRACES:
+        if head.start > self._part.end or len(self._part.traces) >= MAX_TRACES_PER_PART:
             self._save_if_due(1)
             start = self._saved_end = max(head.start, self._part.end)
-            self._part = Part(start=start, end=start, bases=self._part.bases)
+            self._part = IndexPart(start=start, end=start, bases=self._part.bases)
             self._removing.clear()
         part = self._part
         if head.end <= part.end:
@@ -161,7 +161,7 @@ class Indexer:
         except (ValueError, IndexError):  # leave it unindexed, so that a search reads it
             return
         self._losses.note(
-            Quiet(self._chain, head.start, head.end, frozenset(self._detector.bases)),
+            DeletionFreeRange(self._chain, head.start, head.end, frozenset(self._detector.bases)),
             may_lose_jobs=any(
                 deletion.may_lose_jobs for trace in traces for deletion in trace.deletions
             ),
@@ -173,11 +173,11 @@ class Indexer:
             new = self._detector.bases - {base for base, _since in part.bases}
             part.bases = [*part.bases, *((base, head.end) for base in sorted(new))]
         prefixes = {*part.prefixes, *self._detector.pop_unknown_prefixes()}
-        part.prefixes = sorted(prefixes) if len(prefixes) <= MOST_PREFIXES else [ANY_PREFIX]
+        part.prefixes = sorted(prefixes) if len(prefixes) <= MAX_PREFIXES else [ANY_PREFIX]
         part.end = head.end
         self._unsaved_segments += 1
 
-    def _should_index(self, trace: Trace) -> bool:
+    def _should_index(self, trace: DeletionTrace) -> bool:
         """Return False for a repeated removal of single jobs, which the index can omit."""
         removed = {
             (deletion.db, deletion.base)
@@ -204,9 +204,9 @@ class Indexer:
         if not due or started_at < self._count_at:
             return
         self._checkpoint()
-        self._save_if_due(LEAST_BYTES)  # save first, since a replay is slow
+        self._save_if_due(MIN_SAVE_BYTES)  # save first, since a replay is slow
         chain = self._load_chain()
-        with closing(Counter(self._store, chain, self._checkpoint)) as counter:
+        with closing(DeletedJobCounter(self._store, chain, self._checkpoint)) as counter:
             for index in due:
                 counted = (
                     counter.count(traces[index].offset, deletion)
@@ -219,14 +219,14 @@ class Indexer:
         # Some applications flush a cache all day.
         elapsed, listing_seconds = (
             time.monotonic() - started_at,
-            SECONDS_FOR_AN_OBJECT * len(chain.segments),
+            LIST_SECONDS_PER_OBJECT * len(chain.segments),
         )
-        self._count_at = time.monotonic() + max(COUNTING_REST * elapsed, listing_seconds)
+        self._count_at = time.monotonic() + max(COUNT_BACKOFF_FACTOR * elapsed, listing_seconds)
         self._save_if_due(0)
 
     def _save_if_due(self, size: int) -> None:
-        """Save the index if `size` bytes, or `SAVE_SEGMENTS` segments, are unsaved."""
+        """Save the index if `size` bytes, or `SAVE_INTERVAL_SEGMENTS` segments, are unsaved."""
         unsaved = self._part.end - self._saved_end
-        if self._chain and (unsaved >= size or self._unsaved_segments >= SAVE_SEGMENTS):
+        if self._chain and (unsaved >= size or self._unsaved_segments >= SAVE_INTERVAL_SEGMENTS):
             deletion_index.save(self._store, self._chain, self._part)
             self._saved_end, self._unsaved_segments = self._part.end, 0

@@ -8,32 +8,32 @@ import time
 from collections.abc import Callable, Mapping
 
 from sturdis.data.archive import layout, segments
-from sturdis.data.archive.layout import Chain, Place
+from sturdis.data.archive.layout import Chain, StreamPosition
 from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import damage
 from sturdis.errors import ArchiveError
 
-PAGE = 1000
+PAGE_SIZE = 1000
 """Objects in one LIST request."""
 
-LONGEST_SECONDS = 600.0
+MAX_LIST_INTERVAL_SECONDS = 600.0
 """Longest time between two listings while one is needed, however large the archive is."""
 
-SECONDS_FOR_AN_OBJECT = 0.4
+LIST_SECONDS_PER_OBJECT = 0.4
 """The pause between routine listings, per object in the store.
 
 An entry has about 350 bytes, so listings stay below 2.5 GB a month for an archive of any size.
 """
 
-USUAL_SECONDS = 10.0
-"""The check interval that `SECONDS_FOR_AN_OBJECT` assumes. Shorter intervals scale it down."""
+DEFAULT_CHECK_SECONDS = 10.0
+"""The check interval that `LIST_SECONDS_PER_OBJECT` assumes. Shorter intervals scale it down."""
 
-RECENT_SHARE = 0.2
+RECENT_CHECK_FRACTION = 0.2
 """Skip the snapshot check if an upload confirmed it within this fraction of the interval."""
 
 
-class ChainWatch:
+class ChainMonitor:
     """Monitors one chain's integrity. An unreachable store is not treated as damage.
 
     Args:
@@ -54,7 +54,7 @@ class ChainWatch:
     ) -> None:
         self._store = store
         self.chain = chain.name
-        self._snapshot: Place = chain.snapshots[-1]
+        self._snapshot: StreamPosition = chain.snapshots[-1]
         self._seconds = seconds
         self._list_at = self._may_list_at = 0.0
         self._snapshot_found_at = -math.inf
@@ -91,9 +91,9 @@ class ChainWatch:
             self.is_reachable = True
 
     def _may_be_damaged(self, now: float) -> bool:
-        is_recent = now - self._snapshot_found_at < RECENT_SHARE * self._seconds
+        is_recent = now - self._snapshot_found_at < RECENT_CHECK_FRACTION * self._seconds
         has_snapshot = is_recent or self._has_snapshot()
-        return not has_snapshot or damage.is_marked(self._store, self.chain)
+        return not has_snapshot or damage.has_damage_record(self._store, self.chain)
 
     def _has_snapshot(self) -> bool:
         chain, position = Chain(self.chain, (), ()), self._snapshot
@@ -103,20 +103,22 @@ class ChainWatch:
     def _require_complete(self, number: int) -> dict[str, int]:
         """List the store, and return the sizes of its objects."""
         objects = self._store.objects()
-        if segments.first_missing(objects, self.chain, number):
+        if segments.find_first_missing(objects, self.chain, number):
             objects = self._store.objects()  # a listing may overlap a prune or a merge
-            if missing := segments.first_missing(objects, self.chain, number):
-                raise stores.lacking(str(self._store), missing)
+            if missing := segments.find_first_missing(objects, self.chain, number):
+                raise stores.missing_object_error(str(self._store), missing)
         chain = next(
-            candidate for candidate in layout.chains(objects) if candidate.name == self.chain
+            candidate for candidate in layout.group_chains(objects) if candidate.name == self.chain
         )
         self._snapshot = chain.snapshots[-1]
-        is_marked = any(name == f"{self.chain}/{layout.DAMAGED}" for name, _size in objects)
-        if is_marked and (known_damage := damage.recorded(self._store, chain)):
+        is_marked = any(name == f"{self.chain}/{layout.DAMAGE_FILENAME}" for name, _size in objects)
+        if is_marked and (known_damage := damage.read_damage_record(self._store, chain)):
             raise ArchiveError(
-                "archive.damaged", known_damage.what, why=known_damage.why, do=damage.RECORDED
+                "archive.damaged", known_damage.what, why=known_damage.why, do=damage.RECORDED_HINT
             )
-        now, scale = time.monotonic(), min(1, self._seconds / USUAL_SECONDS)
-        self._list_at = now + scale * SECONDS_FOR_AN_OBJECT * len(objects)
-        self._may_list_at = now + min(self._seconds * (len(objects) // PAGE), LONGEST_SECONDS)
+        now, scale = time.monotonic(), min(1, self._seconds / DEFAULT_CHECK_SECONDS)
+        self._list_at = now + scale * LIST_SECONDS_PER_OBJECT * len(objects)
+        self._may_list_at = now + min(
+            self._seconds * (len(objects) // PAGE_SIZE), MAX_LIST_INTERVAL_SECONDS
+        )
         return dict(objects)

@@ -15,15 +15,15 @@ from msgspec.structs import replace
 from sturdis.data.archive import layout
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.loss import loss_detection, review
-from sturdis.data.archive.stream.loss.loss_detection import Shrinkage
-from sturdis.data.archive.stream.loss.review import Quiet, Review
+from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
+from sturdis.data.archive.stream.loss.review import DeletionFreeRange, LossReview
 from sturdis.errors import SturdisError
 
-SAVE_SECONDS = 60.0
+SAVE_INTERVAL_SECONDS = 60.0
 """Interval for saving a review in which only the offset advanced."""
 
-SLOW_SECONDS, REST = 2.0, 3
-"""After a review that took over `SLOW_SECONDS` of CPU, pause `REST` times as long.
+SLOW_REVIEW_SECONDS, BACKOFF_FACTOR = 2.0, 3
+"""After a review that took over `SLOW_REVIEW_SECONDS` of CPU, pause `BACKOFF_FACTOR` times as long.
 
 Each deletion of jobs costs a replay, and some applications delete all day.
 """
@@ -33,23 +33,23 @@ class _StoppedError(Exception):
     """Ends a review early."""
 
 
-class LossWatch:
+class LossMonitor:
     """Tracks the archived server's losses in the background, as reading a snapshot is slow."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._review: Review | None = None
-        self._quiet, self._paused_until = Quiet(), 0.0
+        self._review: LossReview | None = None
+        self._quiet, self._paused_until = DeletionFreeRange(), 0.0
         self._thread: ThreadPoolExecutor | None = None
         self._request: Future[None] | None = None
         self._has_skipped_review = False
         """Whether the last `start_review` was ignored, as a review or the pause after one was running."""
         self._stop = Event()
-        self._saved: tuple[str, list[Shrinkage]] = ("", [])
+        self._saved: tuple[str, list[DetectedLoss]] = ("", [])
         self._saved_offset, self._saved_at = 0, time.monotonic()
         self._compared_chain = ""
-        self._key_losses: list[Shrinkage] = []
-        self.found: list[Shrinkage] = []
+        self._key_losses: list[DetectedLoss] = []
+        self.found: list[DetectedLoss] = []
         """The losses that are neither accepted nor restored, as of the last review."""
         self.has_failed = False
         """Whether the last review could not be finished."""
@@ -69,7 +69,7 @@ class LossWatch:
             finally:
                 self._stop.set()
 
-    def note(self, stored: Quiet, *, may_lose_jobs: bool) -> None:
+    def note(self, stored: DeletionFreeRange, *, may_lose_jobs: bool) -> None:
         """Record a stored segment, so that a review skips it unless it may have lost jobs."""
         if may_lose_jobs:
             stored = replace(stored, start=stored.end)
@@ -111,7 +111,7 @@ class LossWatch:
             self._request = self._thread.submit(self._advance_review, current, quiet)
         return True
 
-    def _advance_review(self, current: Review, quiet: Quiet) -> None:
+    def _advance_review(self, current: LossReview, quiet: DeletionFreeRange) -> None:
         current.offset = max(current.offset, quiet.end)
         current.bases |= quiet.bases
         with suppress(SturdisError):
@@ -132,7 +132,7 @@ class LossWatch:
                 quiet=self._quiet,
                 checkpoint=self._checkpoint,
             )
-            job_losses = [loss_detection.of_jobs(loss) for loss in current.losses]
+            job_losses = [loss_detection.summarize_job_loss(loss) for loss in current.losses]
             self._compare_keys(current, sizes)
         except _StoppedError:
             return
@@ -141,26 +141,28 @@ class LossWatch:
             return
         with suppress(SturdisError):  # the saved review is only a cache, and saving is retried
             self._save(current, job_losses)
-        if (elapsed := time.thread_time() - started_at) > SLOW_SECONDS:
-            self._paused_until = time.monotonic() + REST * elapsed
+        if (elapsed := time.thread_time() - started_at) > SLOW_REVIEW_SECONDS:
+            self._paused_until = time.monotonic() + BACKOFF_FACTOR * elapsed
         self.found, self.has_failed = [*self._key_losses, *job_losses], False
 
-    def _compare_keys(self, current: Review, sizes: Mapping[str, int]) -> None:
+    def _compare_keys(self, current: LossReview, sizes: Mapping[str, int]) -> None:
         """Check each new chain for a drop in key count, and recheck while any drop persists."""
         if self._key_losses or self._compared_chain != current.chain:
-            chains = layout.chains(sizes.items())
-            key_losses = list(loss_detection.of_keys(self._store, chains, current.explained))
+            chains = layout.group_chains(sizes.items())
+            key_losses = list(
+                loss_detection.find_key_count_drops(self._store, chains, current.explained)
+            )
             for recovered in (loss for loss in self._key_losses if loss not in key_losses):
                 if any(chain.name == recovered.chain for chain in chains):
-                    loss_detection.note_recovery(self._store, recovered)
+                    loss_detection.record_recovery(self._store, recovered)
             self._key_losses, self._compared_chain = key_losses, current.chain
 
-    def _save(self, current: Review, job_losses: list[Shrinkage]) -> None:
+    def _save(self, current: LossReview, job_losses: list[DetectedLoss]) -> None:
         if not self._saved[0] and not (
             job_losses or current.explained
         ):  # nothing worth caching yet
             self._saved, self._saved_offset = (current.chain, []), 0
-        is_due = time.monotonic() - self._saved_at >= SAVE_SECONDS
+        is_due = time.monotonic() - self._saved_at >= SAVE_INTERVAL_SECONDS
         if (current.chain, job_losses) != self._saved or (
             is_due and current.offset != self._saved_offset
         ):

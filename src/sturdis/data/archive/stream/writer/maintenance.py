@@ -18,15 +18,15 @@ from msgspec import Struct, field
 
 from sturdis.access.local import clock
 from sturdis.data.archive import segments
-from sturdis.data.archive.layout import Proof
+from sturdis.data.archive.layout import RestoreTestResult
 from sturdis.data.archive.notices import (
     MaintenanceFailed,
     Notice,
-    Position,
-    Proven,
-    Removed,
-    Renewed,
-    Scheduled,
+    ObjectsPruned,
+    PruningScheduled,
+    RestoreTestFinished,
+    ResumePosition,
+    SnapshotRenewed,
 )
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.writer.archiver import Archiver
@@ -39,7 +39,7 @@ logger = Logger(__name__)
 
 DAY_SECONDS = 86_400.0
 
-SHORTEST_SECONDS = 5.0
+MIN_INTERVAL_SECONDS = 5.0
 """The lower bound for an interval derived from the retention period."""
 
 SETTLE_SECONDS = 60.0
@@ -48,15 +48,15 @@ SETTLE_SECONDS = 60.0
 RETRY_SECONDS = 3600.0
 """The pause after a failed maintenance run, capped at the interval."""
 
-REPLAY_BYTES = 256 << 20
+REPLAY_THRESHOLD_BYTES = 256 << 20
 """Maintenance runs early once the stream exceeds both this and twice the snapshot size."""
 
 POLL_SECONDS = 0.2
 
-CHILD = (sys.executable, "-P", "-m", "sturdis.data.restore.maintenance")
+CHILD_COMMAND = (sys.executable, "-P", "-m", "sturdis.data.restore.maintenance")
 
 
-class Policy(Struct, frozen=True):
+class MaintenancePolicy(Struct, frozen=True):
     """The user's settings for test restores, snapshots and pruning."""
 
     keep: float | None = None
@@ -69,27 +69,27 @@ class Policy(Struct, frozen=True):
     @property
     def interval(self) -> float:
         """Seconds between maintenance runs."""
-        by_retention = DAY_SECONDS if self.keep is None else max(self.keep, SHORTEST_SECONDS)
+        by_retention = DAY_SECONDS if self.keep is None else max(self.keep, MIN_INTERVAL_SECONDS)
         return self.every or min(DAY_SECONDS, by_retention)
 
 
-class Round(Struct, frozen=True):
+class MaintenanceRequest(Struct, frozen=True):
     """Input for the child process, sent through a pipe because it contains the password."""
 
     store: str
     server: Address
-    policy: Policy
+    policy: MaintenancePolicy
     is_proof_only: bool = False
     command: str = field(default_factory=sturdis)
     """How Sturdis was invoked, for the commands in the child's advice."""
 
 
-class Outcome(Struct):
+class MaintenanceResult(Struct):
     """The result returned by the maintenance child process."""
 
-    proven: Proven | None = None
-    renewed: Renewed | None = None
-    removed: Removed | None = None
+    proven: RestoreTestFinished | None = None
+    renewed: SnapshotRenewed | None = None
+    removed: ObjectsPruned | None = None
     failed: MaintenanceFailed | None = None
     needs_full_resync: bool = False
     """Whether the snapshot cannot be created locally, so a full resync is needed."""
@@ -114,7 +114,7 @@ class Outcome(Struct):
         return differs or self.is_damaged or (self.failed is not None and is_unfinished)
 
 
-class Baseline(Struct, frozen=True):
+class MaintenanceBaseline(Struct, frozen=True):
     """The newest snapshot of a chain, and when the archive was last maintained."""
 
     chain: str
@@ -122,18 +122,18 @@ class Baseline(Struct, frozen=True):
     size: int
     maintained: float
     """The time of the last maintenance, as a Unix timestamp in seconds."""
-    proof: Proof | None
+    proof: RestoreTestResult | None
 
     def needs_new_snapshot(self, offset: int) -> bool:
         """Return whether a restore at `offset` would spend most of its time on the stream."""
-        return offset - self.offset >= max(REPLAY_BYTES, 2 * self.size)
+        return offset - self.offset >= max(REPLAY_THRESHOLD_BYTES, 2 * self.size)
 
-    def apply_result(self, outcome: Outcome) -> "Baseline | None":
+    def apply_result(self, outcome: MaintenanceResult) -> "MaintenanceBaseline | None":
         """Return the baseline after a run, or None if it must be re-read from the store."""
         if outcome.proven is None or outcome.renewed is None:
             return None
         snapshot, test_result = outcome.renewed, outcome.proven.proof
-        return Baseline(
+        return MaintenanceBaseline(
             chain=self.chain,
             offset=outcome.snapshot_offset,
             size=snapshot.size,
@@ -142,22 +142,22 @@ class Baseline(Struct, frozen=True):
         )
 
 
-def read_baseline(store: Store) -> Baseline | None:
+def read_baseline(store: Store) -> MaintenanceBaseline | None:
     """Return the baseline of the newest chain; None if that cannot be read now."""
     with suppress(ArchiveError):
-        chains = segments.chains(store)
+        chains = segments.load_chains(store)
         if chains and chains[-1].snapshots:
             record = segments.read_record(store, chains[-1], chains[-1].snapshots[-1])
             test_result = None
             with suppress(ArchiveError):  # the next run replaces a damaged test result
-                test_result = segments.last_proof(store)
+                test_result = segments.last_restore_test(store)
             tested_ms = (
                 test_result.time_ms
                 if test_result and not test_result.differences
                 else chains[0].started_ms
             )
             maintained = min(tested_ms, record.time_ms) / 1000
-            return Baseline(
+            return MaintenanceBaseline(
                 chain=chains[-1].name,
                 offset=record.offset,
                 size=record.size,
@@ -167,24 +167,24 @@ def read_baseline(store: Store) -> Baseline | None:
     return None
 
 
-class Maintenance:
+class MaintenanceScheduler:
     """Maintains the archive of one archiver."""
 
-    def __init__(self, archiver: Archiver, policy: Policy) -> None:
+    def __init__(self, archiver: Archiver, policy: MaintenancePolicy) -> None:
         self._archiver, self._policy = archiver, policy
         archiver.proof_seconds, archiver.keep = policy.interval, policy.keep
         self._stop = Event()
-        self._baseline: Baseline | None = None
+        self._baseline: MaintenanceBaseline | None = None
         self._due: float | None = None
         """The `time.monotonic` value at which the next scheduled run is due."""
-        self.last_proof: Proof | None = None
+        self.last_proof: RestoreTestResult | None = None
         """The most recent restore test result, once it has been read from the store."""
 
     @contextmanager
     def running(self) -> Iterator[None]:
         """Run scheduled maintenance in a background thread until the context exits."""
         if self._policy.keep is not None:
-            self._archiver.tell(Scheduled(self._policy.interval, self._policy.keep))
+            self._archiver.tell(PruningScheduled(self._policy.interval, self._policy.keep))
         thread = Thread(target=self._schedule, name="maintenance")
         thread.start()
         try:
@@ -208,7 +208,7 @@ class Maintenance:
             else:
                 pause = self._run_if_due(self._baseline, stored)
 
-    def _run_if_due(self, baseline: Baseline, stored: Position) -> float:
+    def _run_if_due(self, baseline: MaintenanceBaseline, stored: ResumePosition) -> float:
         """Run maintenance if it is due, and return the seconds until the next check."""
         interval, test_schedule = self._policy.interval, self._archiver.lease.restore_test_schedule
         problem = (
@@ -235,9 +235,11 @@ class Maintenance:
         self.last_proof = self._baseline.proof if self._baseline else self.last_proof
         return pause
 
-    def _run_maintenance(self, *, is_proof_only: bool, is_outgrown: bool) -> Outcome:
+    def _run_maintenance(self, *, is_proof_only: bool, is_outgrown: bool) -> MaintenanceResult:
         archiver, before, started_at = self._archiver, self._archiver.stored, time.monotonic()
-        request = Round(str(archiver.store), archiver.address, self._policy, is_proof_only)
+        request = MaintenanceRequest(
+            str(archiver.store), archiver.address, self._policy, is_proof_only
+        )
         outcome = self._run_child(request)
         if outcome.proven or outcome.obstacle:
             archiver.is_unproven = bool(outcome.obstacle)
@@ -260,23 +262,23 @@ class Maintenance:
             archiver.wants_snapshot.set()
         return outcome
 
-    def _run_child(self, request: Round) -> Outcome:
+    def _run_child(self, request: MaintenanceRequest) -> MaintenanceResult:
         # Use a new session so that Ctrl-C only reaches the archiver, which then stops the child.
         try:
             with subprocess.Popen(
-                CHILD, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
+                CHILD_COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
             ) as child:
                 output = self._communicate(child, pickle.dumps(request))
             if self._stop.is_set():
-                return Outcome()
-            return msgspec.json.decode(output, type=Outcome)
+                return MaintenanceResult()
+            return msgspec.json.decode(output, type=MaintenanceResult)
         except OSError as error:
             why = f"its process could not be started: {error.strerror}"
         except msgspec.DecodeError:
             why = f"its process ended with status {child.returncode}"
         advice = f"for details, run:\n  {sturdis()} archive prove TARGET STORE"
         failed = MaintenanceFailed("the backup maintenance failed", why, advice)
-        return Outcome(failed=failed, obstacle=why)
+        return MaintenanceResult(failed=failed, obstacle=why)
 
     def _communicate(self, child: "subprocess.Popen[bytes]", request: bytes | None) -> bytes:
         while not self._stop.is_set():

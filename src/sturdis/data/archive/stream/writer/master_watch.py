@@ -8,17 +8,17 @@ from contextlib import suppress
 from sturdis.errors import SturdisError
 from sturdis.model.address import Address
 
-EVERY = 1.0
+POLL_SECONDS = 1.0
 """Seconds between two lookups of the master."""
 
 
-class MasterWatch:
+class MasterChangeDetector:
     """Polls `find_master`, if given, in the background to see if `followed` is still master."""
 
     def __init__(self, followed: Address, find_master: Callable[[], Address] | None) -> None:
         self._followed = followed
         self._find_master = find_master
-        self._next = time.monotonic() + EVERY
+        self._next = time.monotonic() + POLL_SECONDS
         self._lookup_thread: threading.Thread | None = None
         self._has_changed = False
 
@@ -26,7 +26,7 @@ class MasterWatch:
         """Return the latest result without blocking, and start a new lookup if one is due."""
         is_idle = self._lookup_thread is None or not self._lookup_thread.is_alive()
         if self._find_master is not None and is_idle and time.monotonic() >= self._next:
-            self._next = time.monotonic() + EVERY
+            self._next = time.monotonic() + POLL_SECONDS
             self._lookup_thread = threading.Thread(
                 target=self._look_up_master, args=[self._find_master], daemon=True
             )

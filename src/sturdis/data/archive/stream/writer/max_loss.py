@@ -4,27 +4,29 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from sturdis.access.redis import client
-from sturdis.access.redis.client import Link
-from sturdis.data.archive.notices import Followed, Notice, Unbounded
+from sturdis.access.redis.client import RedisConnection
+from sturdis.data.archive.notices import InSync, MaxLossNotEnforced, Notice
 from sturdis.errors import AccessError, TargetError, UsageError
 from sturdis.model import liveness, replies
 from sturdis.model.address import Address
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 
 
-def require_bound(server: Address, max_loss: float) -> None:
+def require_max_loss_settings(server: Address, max_loss: float) -> None:
     """Check that the server stops accepting writes within `max_loss` of losing its archiver.
 
     Raises:
         UsageError: `usage`.
         TargetError: It cannot be reached.
     """
-    with Link(server) as conn:
+    with RedisConnection(server) as conn:
         replication = client.info(conn, "replication")
-        setting = replies.texts(conn.call("CONFIG", "GET", "min-replicas-max-lag"))
-    info = {} if isinstance(replication, Unseen) else replication
-    other_replicas = replies.number(info, "connected_slaves") - len(replies.archivers(info))
-    lag = liveness.most_lag(max_loss)
+        setting = replies.decode_strings(conn.call("CONFIG", "GET", "min-replicas-max-lag"))
+    info = {} if isinstance(replication, Unavailable) else replication
+    other_replicas = replies.get_int_field(info, "connected_slaves") - len(
+        replies.find_archivers(info)
+    )
+    lag = liveness.compute_max_replica_lag(max_loss)
     settings = f"min-replicas-to-write 1 and min-replicas-max-lag {lag}"
     advice = (
         f"set {settings}, both in redis.conf and with CONFIG SET. The server then refuses writes "
@@ -60,18 +62,18 @@ def require_bound(server: Address, max_loss: float) -> None:
     raise UsageError("usage", headline, why=why, do=advice)
 
 
-def with_recheck(
+def add_settings_recheck(
     notify: Callable[[Notice], None], server: Callable[[], Address], max_loss: float
 ) -> Callable[[Notice], None]:
     """Wrap `notify` to warn if the required settings are missing after a reconnect."""
 
     def wrapper(notice: Notice) -> None:
         notify(notice)
-        if isinstance(notice, Followed):
+        if isinstance(notice, InSync):
             try:
                 with suppress(AccessError, TargetError):  # the archiver reports those itself
-                    require_bound(server(), max_loss)
+                    require_max_loss_settings(server(), max_loss)
             except UsageError as error:
-                notify(Unbounded(error.what, error.why, error.do))
+                notify(MaxLossNotEnforced(error.what, error.why, error.do))
 
     return wrapper

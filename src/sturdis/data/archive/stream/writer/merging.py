@@ -8,27 +8,27 @@ from collections import deque
 from contextlib import suppress
 
 from sturdis.data.archive import segments
-from sturdis.data.archive.layout import Chain, Place, SegmentObject
+from sturdis.data.archive.layout import Chain, SegmentObject, StreamPosition
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError
 
-AT_ONCE = 60
+BATCH_SIZE = 60
 """The number of segments merged into one object."""
 
-MOST_BYTES = 4 << 20
+MAX_COMPRESSED_BYTES = 4 << 20
 """Merge early at this many compressed bytes. Objects over a quarter of it are not merged."""
 
-MOST_STREAM_BYTES = 32 << 20
+MAX_STREAM_BYTES = 32 << 20
 """Also merge early at this many uncompressed bytes, which some readers hold in memory."""
 
-MOST_UNREMOVED = 20_000
+MAX_PENDING_DELETIONS = 20_000
 """The maximum size of the deletion queue, which grows if delete permission is missing."""
 
-KEPT_SECONDS = 3600.0
+DELETE_DELAY_SECONDS = 3600.0
 """How long segments are kept after a merge, since a running restore may still read them."""
 
 
-class Merging:
+class SegmentMerger:
     """Merges the segments of one archiver, in the order in which they were stored.
 
     Args:
@@ -38,7 +38,7 @@ class Merging:
     """
 
     def __init__(
-        self, store: Store, *, at_once: int = AT_ONCE, kept_seconds: float = KEPT_SECONDS
+        self, store: Store, *, at_once: int = BATCH_SIZE, kept_seconds: float = DELETE_DELAY_SECONDS
     ) -> None:
         self._store = store
         self._batch_size = at_once
@@ -46,10 +46,10 @@ class Merging:
         self._chain = Chain("", (), ())
         self._waiting: tuple[list[tuple[SegmentObject, bytes]], ...] = ([], [])
         """Single segments, and objects that were merged once."""
-        self._merged: deque[tuple[float, str]] = deque(maxlen=MOST_UNREMOVED)
+        self._merged: deque[tuple[float, str]] = deque(maxlen=MAX_PENDING_DELETIONS)
         """The time at which each merged segment may be removed, and its name."""
 
-    def add(self, chain: str, place: Place, content: bytes) -> None:
+    def add(self, chain: str, place: StreamPosition, content: bytes) -> None:
         """Add a stored segment, and merge when there are enough.
 
         If the merge fails, the segments stay as they are.
@@ -61,7 +61,7 @@ class Merging:
 
     def _add(self, level: int, stored: SegmentObject, content: bytes) -> None:
         waiting = self._waiting[level]
-        if 4 * len(content) >= MOST_BYTES:
+        if 4 * len(content) >= MAX_COMPRESSED_BYTES:
             self._merge(level)
             return
         if waiting and waiting[-1][0].next_number != stored.number:
@@ -69,8 +69,8 @@ class Merging:
         waiting.append((stored, content))
         size = sum(len(packed) for _stored, packed in waiting)
         stream = stored.place.offset - waiting[0][0].place.offset
-        is_large = size >= MOST_BYTES or stream >= MOST_STREAM_BYTES
-        if len(waiting) >= (AT_ONCE if level else self._batch_size) or is_large:
+        is_large = size >= MAX_COMPRESSED_BYTES or stream >= MAX_STREAM_BYTES
+        if len(waiting) >= (BATCH_SIZE if level else self._batch_size) or is_large:
             self._merge(level)
 
     def _merge(self, level: int) -> None:
@@ -80,11 +80,11 @@ class Merging:
             return
         first, last = waiting[0][0], waiting[-1][0]
         merged = SegmentObject(first.place, last.next_number - first.number)
-        content = segments.packed_together(packed for _stored, packed in waiting)
+        content = segments.merge_compressed(packed for _stored, packed in waiting)
         self._store.create(self._chain.segment_name(merged), content)
         until = time.monotonic() + self._kept_seconds
         self._merged += [(until, self._chain.segment_name(stored)) for stored, _content in waiting]
-        if not level and 4 * (last.place.offset - first.place.offset) < MOST_STREAM_BYTES:
+        if not level and 4 * (last.place.offset - first.place.offset) < MAX_STREAM_BYTES:
             self._add(1, merged, content)
         self._remove_expired()
 

@@ -11,18 +11,18 @@ from contextlib import suppress
 from dataclasses import replace
 
 from sturdis.access.redis import client, sentinels
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import TargetError
 from sturdis.model import replies
 from sturdis.model.address import Address
-from sturdis.model.facts import Unseen
+from sturdis.model.facts import Unavailable
 from sturdis.text.invocation import sturdis
 
-MAX_LAG = 5
+MAX_LAG_SECONDS = 5
 """The lag in seconds after which a replica is considered disconnected from its master."""
 
 
-class ReplicaChoice:
+class ReplicaSelector:
     """Selects a replica to follow, and keeps it for as long as it stays in sync.
 
     Args:
@@ -44,13 +44,13 @@ class ReplicaChoice:
             TargetError: `target.unreachable`: there is no master, or no replica is in sync.
         """
         master = self._find_master()
-        info = _replication(master)
+        info = _read_replication_info(master)
         if self._only_if_counted and "min_slaves_good_slaves" not in info:
             return master
-        candidates = in_sync(info, master) if info.get("role") == "master" else []
+        candidates = list_synced_replicas(info, master) if info.get("role") == "master" else []
         for candidate in sorted(candidates, key=lambda replica: replica != self._chosen):
             with suppress(TargetError):  # the master lists a dead one for a while
-                if _replication(candidate).get("master_link_status") == "up":
+                if _read_replication_info(candidate).get("master_link_status") == "up":
                     self._chosen = candidate
                     return candidate
         raise TargetError(
@@ -62,19 +62,21 @@ class ReplicaChoice:
         )
 
 
-def in_sync(info: Mapping[str, str], master: Address) -> list[Address]:
+def list_synced_replicas(info: Mapping[str, str], master: Address) -> list[Address]:
     """Return the replicas that INFO replication lists as online, with the login of `master`."""
-    entries = (replies.parts(value) for name, value in info.items() if name.startswith("slave"))
+    entries = (
+        replies.parse_subfields(value) for name, value in info.items() if name.startswith("slave")
+    )
     return [
-        replace(master, host=replica["ip"], port=replies.number(replica, "port"), path="")
+        replace(master, host=replica["ip"], port=replies.get_int_field(replica, "port"), path="")
         for replica in entries
         if replica.get("state") == "online"
         and replica.get("port") != "0"
-        and replies.number(replica, "lag") <= MAX_LAG
+        and replies.get_int_field(replica, "lag") <= MAX_LAG_SECONDS
     ]
 
 
-def archivers(
+def find_archivers(
     info: Mapping[str, str], server: Address, *, everywhere: bool = False
 ) -> list[Mapping[str, str]]:
     """Return the INFO entries of the archivers that follow a server, or else one of its replicas.
@@ -84,16 +86,16 @@ def archivers(
         server: Its address; the replicas take the same login.
         everywhere: Whether to ask the replicas even if the server has an archiver itself.
     """
-    entries = replies.archivers(info)
-    for replica in () if entries and not everywhere else in_sync(info, server):
+    entries = replies.find_archivers(info)
+    for replica in () if entries and not everywhere else list_synced_replicas(info, server):
         with suppress(TargetError):
-            replica_info = _replication(replica)
+            replica_info = _read_replication_info(replica)
             if replica_info.get("master_replid") == info.get("master_replid"):
-                entries += replies.archivers(replica_info)
+                entries += replies.find_archivers(replica_info)
     return entries
 
 
-def named_master(sentinel: Address) -> Address:
+def discover_master(sentinel: Address) -> Address:
     """Ask all sentinels behind one host name for the master, and return its address.
 
     Args:
@@ -110,14 +112,14 @@ def named_master(sentinel: Address) -> Address:
     for host in sorted({str(entry[4][0]) for entry in resolved}):
         try:
             address = replace(sentinel, host=host)
-            with Link(address, reply_seconds=sentinels.SENTINEL_SECONDS) as link:
+            with RedisConnection(address, reply_seconds=sentinels.SENTINEL_TIMEOUT_SECONDS) as link:
                 masters = link.call("SENTINEL", "MASTERS")
                 if isinstance(masters, tuple) and len(masters) == 1:
-                    name = sentinels.fields(masters[0])["name"]
-                    views.append(sentinels.ask_master(link.call, name))
+                    name = sentinels.parse_fields(masters[0])["name"]
+                    views.append(sentinels.query_master(link.call, name))
         except TargetError as error:
             why = error.why
-    master = sentinels.place(sentinels.choose_master(views))
+    master = sentinels.get_host_and_port(sentinels.choose_master(views))
     if master is None:
         raise TargetError(
             "target.unreachable",
@@ -128,7 +130,7 @@ def named_master(sentinel: Address) -> Address:
     return replace(sentinel, host=master[0], port=master[1])
 
 
-def _replication(server: Address) -> Mapping[str, str]:
-    with Link(server, reply_seconds=sentinels.SENTINEL_SECONDS) as link:
+def _read_replication_info(server: Address) -> Mapping[str, str]:
+    with RedisConnection(server, reply_seconds=sentinels.SENTINEL_TIMEOUT_SECONDS) as link:
         info = client.info(link, "replication")
-    return {} if isinstance(info, Unseen) else info
+    return {} if isinstance(info, Unavailable) else info

@@ -17,20 +17,26 @@ from msgspec.structs import replace
 
 from sturdis.access.redis import client, connection_errors
 from sturdis.data.archive import layout, rollbacks, segments
-from sturdis.data.archive.layout import Chain, Place, SegmentHead, SegmentObject, SnapshotRecord
-from sturdis.data.archive.lease import other_writer
-from sturdis.data.archive.notices import Followed, Position, SnapshotBegun, Stored
+from sturdis.data.archive.layout import (
+    Chain,
+    SegmentObject,
+    SnapshotRecord,
+    StreamPosition,
+    StreamSegmentHeader,
+)
+from sturdis.data.archive.lease import other_writer_error
+from sturdis.data.archive.notices import InSync, ResumePosition, SegmentStored, SnapshotStarted
 from sturdis.data.archive.segments import SnapshotUpload
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import ExistsError, Store
 from sturdis.data.archive.stream import wire
-from sturdis.data.archive.stream.key_count import KeyCount
-from sturdis.data.archive.stream.primary import FullResync, Primary
-from sturdis.data.archive.stream.wire import NOISE_BYTES, Pending, StreamError
+from sturdis.data.archive.stream.key_count import KeyCountSampler
+from sturdis.data.archive.stream.primary import FullResync, ReplicationConnection
+from sturdis.data.archive.stream.wire import MAX_NON_WRITE_BYTES, ReplicationBuffer, StreamError
 from sturdis.data.archive.stream.writer import succession
-from sturdis.data.archive.stream.writer.integrity import ChainWatch
-from sturdis.data.archive.stream.writer.master_watch import MasterWatch
-from sturdis.data.archive.stream.writer.stamps import Stamp
+from sturdis.data.archive.stream.writer.integrity import ChainMonitor
+from sturdis.data.archive.stream.writer.master_watch import MasterChangeDetector
+from sturdis.data.archive.stream.writer.stamps import ObjectTimestamp
 from sturdis.data.archive.stream.writer.succession import Successor
 from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.model import replies
@@ -42,7 +48,7 @@ if TYPE_CHECKING:
 
 logger = Logger(__name__)
 
-BUSY_BYTES = 32 << 10
+BUSY_THRESHOLD_BYTES = 32 << 10
 """A pending segment of this size, about ten jobs, is uploaded after half the usual interval."""
 
 SEGMENT_BYTES = 4 << 20
@@ -50,29 +56,29 @@ SEGMENT_BYTES = 4 << 20
 
 Reading also pauses at this size while an upload is progressing normally."""
 
-MOST_PENDING = 32 << 20
+MAX_PENDING_BYTES = 32 << 20
 """Bytes that are buffered while an upload fails or hangs; beyond that the server buffers them."""
 
 STALLED_SECONDS = 2.0
 """Seconds after which an upload is considered stalled."""
 
-SLOW_SECONDS = 15.0
+SLOW_UPLOAD_SECONDS = 15.0
 """An upload is reported as slow once it lags this far behind the upload interval."""
 
 ACK_SECONDS = 1.0
-LOOK_SECONDS = 0.2
+READ_TIMEOUT_SECONDS = 0.2
 """Timeout of one read of the stream."""
 
-REST_SECONDS = 0.02
+READ_PAUSE_SECONDS = 0.02
 """Pause after a short read, so that a busy server sends batches and not single commands."""
 
-UPLOAD_LOOK_SECONDS = 0.01
+UPLOAD_POLL_SECONDS = 0.01
 """The read timeout during an upload: a client may be blocked in WAIT."""
 
 RETRY_SECONDS = (1.0, 30.0)
 """Initial and maximum delay between retries."""
 
-LAST_ATTEMPT_SECONDS = 5.0
+FLUSH_TIMEOUT_SECONDS = 5.0
 """How long the last upload is retried after a stop."""
 
 
@@ -81,25 +87,25 @@ class _Upload(Struct):
 
     name: str
     content: bytes
-    after: Position
+    after: ResumePosition
     """The position that the backup will have reached once this segment is stored."""
     attempt: Future[None]
-    stamp: Stamp
+    stamp: ObjectTimestamp
     since: float
     """When its first write arrived, by `time.monotonic`."""
     retry_at: float = 0.0
     pause: float = RETRY_SECONDS[0]
 
 
-class Session:
+class ReplicationSession:
     """A replication connection whose stream is split into segments and uploaded."""
 
-    _keys: KeyCount
+    _keys: KeyCountSampler
 
     def __init__(
         self,
         archiver: "Archiver",
-        position: Position | None,
+        position: ResumePosition | None,
         uploads: ThreadPoolExecutor,
         background: ThreadPoolExecutor,
         stop: Event,
@@ -126,7 +132,7 @@ class Session:
         """Replicate until disconnected or stopped, then upload any remaining data."""
         archiver = self._archiver
         segments.require_readable(archiver.store)  # check first, to avoid a needless fork
-        with Primary(archiver.address, self._stop) as server:
+        with ReplicationConnection(archiver.address, self._stop) as server:
             # With --max-loss, the server refuses all writes until the backup attaches. So unless
             # it can evict keys, attaching is never worse than waiting.
             is_bounded = archiver.most_behind < math.inf
@@ -134,7 +140,7 @@ class Session:
                 server.require_backlog_headroom()
             # A previous backup process that is still running is normally connected to this server.
             # If it replicates from another server, `succession` waits to detect it.
-            if archiver.lease.claim() and replies.archivers(server.info):
+            if archiver.lease.claim() and replies.find_archivers(server.info):
                 archiver.lease.wait_for_conflict(self._stop)
             archiver.lease.raise_if_lost()
             self.position, is_full_resync = self._synchronize(server)
@@ -145,7 +151,7 @@ class Session:
             server.acknowledge(self.position.offset)
             archiver.known, archiver.stored = self.position.chain, self.position
             archiver.report_progress(
-                Followed(
+                InSync(
                     server=server.server,
                     anew=is_full_resync,
                     time_ms=self.position.time_ms,
@@ -153,19 +159,23 @@ class Session:
                     process=server.info.get("run_id", ""),
                 )
             )
-            pending = Pending(self.position.offset, self.position.db)
-            sample_interval = min(LOOK_SECONDS, archiver.every / 4)
-            self._keys = KeyCount(archiver.address, server.info.get("run_id"), sample_interval)
+            pending = ReplicationBuffer(self.position.offset, self.position.db)
+            sample_interval = min(READ_TIMEOUT_SECONDS, archiver.every / 4)
+            self._keys = KeyCountSampler(
+                archiver.address, server.info.get("run_id"), sample_interval
+            )
             with closing(self._keys):
                 try:
                     self._follow(server, pending)
                 except StreamError as error:
-                    raise connection_errors.not_heard(archiver.address, str(error)) from error
+                    raise connection_errors.unresponsive_error(
+                        archiver.address, str(error)
+                    ) from error
                 finally:
                     if not archiver.lease.is_lost:
                         self._flush(pending)
 
-    def _synchronize(self, server: Primary) -> tuple[Position, bool]:
+    def _synchronize(self, server: ReplicationConnection) -> tuple[ResumePosition, bool]:
         """Resume replication, or start a new backup chain.
 
         Return the position, and whether a full resync was needed.
@@ -179,15 +189,15 @@ class Session:
         if isinstance(reply, FullResync):
             return self._start_chain(server, reply), True
         if position is None:
-            raise connection_errors.not_heard(
+            raise connection_errors.unresponsive_error(
                 self._archiver.address, "it answered PSYNC ? with +CONTINUE"
             )
         if reply.history != position.history and self._archiver.known != position.chain:
-            succession.require_silent(self._archiver.store, self._stop)
+            succession.require_no_active_writer(self._archiver.store, self._stop)
             self._archiver.lease.confirm()
         return replace(position, history=reply.history), False
 
-    def _start_chain(self, server: Primary, reply: FullResync) -> Position:
+    def _start_chain(self, server: ReplicationConnection, reply: FullResync) -> ResumePosition:
         archiver, store = self._archiver, self._archiver.store
         address = archiver.recorded_as or str(archiver.address.without_login())
         histories = (reply.history, *server.replication_ids)
@@ -198,19 +208,23 @@ class Session:
             claimed=archiver.claimed,
             ended=archiver.ended,
         )
-        archiver.ended = succession.end_last(store, successor, self._stop, archiver.lease.confirm)
+        archiver.ended = succession.close_last_chain(
+            store, successor, self._stop, archiver.lease.confirm
+        )
         self.position = None  # a chain that was ended is not resumed
         existing_chains = frozenset(
-            chain.name for chain in segments.chains(store) if chain.snapshots
+            chain.name for chain in segments.load_chains(store) if chain.snapshots
         )
-        archiver.tell(SnapshotBegun(server.server, server.keys))
+        archiver.tell(SnapshotStarted(server.server, server.keys))
         stamp = archiver.stamps.next()
         archiver.stamps.record(store, stamp)
         started_ms = stamp.time_ms
-        encryption.adopt_keys(store, layout.MARKER, started_ms)  # ownership was verified above
-        start = Place(1, reply.offset, started_ms)
+        encryption.adopt_keys(
+            store, layout.MARKER_FILENAME, started_ms
+        )  # ownership was verified above
+        start = StreamPosition(1, reply.offset, started_ms)
         chain = Chain(layout.chain_name(reply.history, started_ms), (start,), ())
-        store.create(f"{chain.name}/{layout.BEGUN}", b"")
+        store.create(f"{chain.name}/{layout.CHAIN_START_MARKER}", b"")
         self.has_begun = True
         upload = SnapshotUpload(server.read_snapshot())
         store.upload(chain.snapshot_name(start), upload)
@@ -222,16 +236,16 @@ class Session:
             increments=self._count_increments(server) if existing_chains else UNSET,
         )  # fmt: skip
         archiver.lease.confirm()
-        succession.require_alone(store, chain, existing_chains)
-        store.create(chain.record_name(start), segments.packed_record(record))
-        archiver.chain_watch = ChainWatch(
+        succession.require_sole_writer(store, chain, existing_chains)
+        store.create(chain.record_name(start), segments.pack_record(record))
+        archiver.chain_watch = ChainMonitor(
             store=store,
             chain=chain,
             seconds=archiver.watch,
             listed=archiver.losses.start_review,
             keep_up=archiver.losses.try_advance,
         )
-        return Position(
+        return ResumePosition(
             chain=chain.name,
             history=reply.history,
             number=1,
@@ -241,12 +255,12 @@ class Session:
             previous=upload.sha256,
         )
 
-    def _count_increments(self, server: Primary) -> int | UnsetType:
+    def _count_increments(self, server: ReplicationConnection) -> int | UnsetType:
         """Read the value for `SnapshotRecord.increments` from the server.
 
         Call this after the snapshot, or the result is not an upper bound.
         """
-        with suppress(SturdisError), client.Link(self._archiver.address) as conn:
+        with suppress(SturdisError), client.RedisConnection(self._archiver.address) as conn:
             info = client.info(conn)
             calls = client.info(conn, "commandstats")
             if isinstance(info, dict) and isinstance(calls, dict):
@@ -255,23 +269,23 @@ class Session:
                     return increments
         return UNSET
 
-    def _follow(self, server: Primary, pending: Pending) -> None:
+    def _follow(self, server: ReplicationConnection, pending: ReplicationBuffer) -> None:
         archiver = self._archiver
         acknowledged, acknowledged_at = -1, 0.0
-        master = MasterWatch(archiver.address, archiver.find_server)
-        ack_seconds = LOOK_SECONDS if archiver.most_behind < math.inf else ACK_SECONDS
+        master = MasterChangeDetector(archiver.address, archiver.find_server)
+        ack_seconds = READ_TIMEOUT_SECONDS if archiver.most_behind < math.inf else ACK_SECONDS
         self._last_received_at = time.monotonic()
         while not (self._stop.is_set() or master.has_changed() or archiver.wants_snapshot.is_set()):
             archiver.lease.raise_if_lost()
             is_stalled = time.monotonic() - self._last_segment_at > STALLED_SECONDS
-            buffer_limit = MOST_PENDING if is_stalled else SEGMENT_BYTES
+            buffer_limit = MAX_PENDING_BYTES if is_stalled else SEGMENT_BYTES
             if len(pending) < buffer_limit or not pending.has_data or self._upload is None:
                 self._receive(server, pending)  # one command may be larger
             else:
                 self._last_received_at = time.monotonic()
                 if self._upload.retry_at:
-                    self._stop.wait(LOOK_SECONDS)
-                futures.wait([self._upload.attempt], LOOK_SECONDS)
+                    self._stop.wait(READ_TIMEOUT_SECONDS)
+                futures.wait([self._upload.attempt], READ_TIMEOUT_SECONDS)
             if self._pending_since is None and pending.has_data:
                 self._pending_since = time.monotonic()
             self._poll_upload()
@@ -285,14 +299,16 @@ class Session:
                 server.acknowledge(stored_offset)
                 acknowledged, acknowledged_at = stored_offset, now
 
-    def _receive(self, server: Primary, pending: Pending) -> None:
-        received = server.receive(LOOK_SECONDS if self._upload is None else UPLOAD_LOOK_SECONDS)
+    def _receive(self, server: ReplicationConnection, pending: ReplicationBuffer) -> None:
+        received = server.receive(
+            READ_TIMEOUT_SECONDS if self._upload is None else UPLOAD_POLL_SECONDS
+        )
         now = time.monotonic()
         if received:
             self._last_received_at = now
             pending.feed(received)
-            if len(received) < BUSY_BYTES:
-                self._stop.wait(REST_SECONDS)
+            if len(received) < BUSY_THRESHOLD_BYTES:
+                self._stop.wait(READ_PAUSE_SECONDS)
         elif now - max(self._last_received_at, self._probed_at) >= self._archiver.quiet:
             self._probed_at = now
             try:
@@ -306,42 +322,44 @@ class Session:
         since = self._pending_since if self._upload is None else self._upload.since
         return 0.0 if since is None else now - since
 
-    def _get_stored_offset(self, pending: Pending) -> int:
+    def _get_stored_offset(self, pending: ReplicationBuffer) -> int:
         """Return the offset up to which all writes have been backed up."""
         if self._upload is None and not pending.has_data:
             return pending.end
         return self._end_position.offset
 
     @property
-    def _end_position(self) -> Position:
+    def _end_position(self) -> ResumePosition:
         if self.position is None:
             raise RuntimeError("the session is not synchronized")
         return self.position
 
     @property
-    def _chain_watch(self) -> ChainWatch:
+    def _chain_watch(self) -> ChainMonitor:
         if self._archiver.chain_watch is None:
             raise RuntimeError("the session is not synchronized")
         return self._archiver.chain_watch
 
-    def _is_due(self, pending: Pending) -> bool:
+    def _is_due(self, pending: ReplicationBuffer) -> bool:
         size = pending.end - pending.start
-        if self._upload is not None or not (pending.has_data or size >= NOISE_BYTES):
+        if self._upload is not None or not (pending.has_data or size >= MAX_NON_WRITE_BYTES):
             return False
-        due_at = self._last_segment_at + self._archiver.every / (2 if size >= BUSY_BYTES else 1)
+        due_at = self._last_segment_at + self._archiver.every / (
+            2 if size >= BUSY_THRESHOLD_BYTES else 1
+        )
         return size >= SEGMENT_BYTES or pending.is_awaited or time.monotonic() >= due_at
 
-    def _start_upload(self, pending: Pending) -> None:
+    def _start_upload(self, pending: ReplicationBuffer) -> None:
         """Start uploading all complete commands and transactions received so far."""
         start, stamp = self._end_position, self._archiver.stamps.next()
         end, db, time_ms = pending.end, pending.db, stamp.time_ms
-        body = (wire.select(pending.first_db), pending.pop_complete())
-        head = SegmentHead(
+        body = (wire.encode_select(pending.first_db), pending.pop_complete())
+        head = StreamSegmentHeader(
             number=start.number, history=start.history, start=start.offset, end=end, db=db, time_ms=time_ms, previous=start.previous,
             size=sum(map(len, body)), keys=self._keys.sample(), clock_ms=stamp.clock_ms if stamp.is_ahead else UNSET,
         )  # fmt: skip
         content, sha256 = segments.compress_segment(head, body)
-        next_position = Position(
+        next_position = ResumePosition(
             chain=start.chain,
             history=start.history,
             number=start.number + 1,
@@ -350,7 +368,7 @@ class Session:
             time_ms=time_ms,
             previous=sha256,
         )
-        name = f"{start.chain}/{SegmentObject(Place(start.number, start.offset, start.time_ms))}"
+        name = f"{start.chain}/{SegmentObject(StreamPosition(start.number, start.offset, start.time_ms))}"
         attempt = self._uploads.submit(self._store_segment, name, content, stamp)
         self._last_segment_at = time.monotonic()
         since = self._pending_since or self._last_segment_at
@@ -364,7 +382,7 @@ class Session:
         )
         self._pending_since = None
 
-    def _store_segment(self, name: str, content: bytes, stamp: Stamp) -> None:
+    def _store_segment(self, name: str, content: bytes, stamp: ObjectTimestamp) -> None:
         """Upload a segment, and meanwhile check that the snapshot it depends on is still there."""
         check = self._uploads.submit(self._chain_watch.require_snapshot)
         try:
@@ -381,7 +399,7 @@ class Session:
             ArchiveError: `archive.other_writer`, `archive.damaged`.
         """
         upload, now = self._upload, time.monotonic()
-        if upload is not None and now - upload.since > SLOW_SECONDS + self._archiver.every:
+        if upload is not None and now - upload.since > SLOW_UPLOAD_SECONDS + self._archiver.every:
             why = f"a write has waited {now - upload.since:.0f}s for its upload"
             self._archiver.report_delay(f"the backup at {self._archiver.store} is slow", why)
         if upload is None or not upload.attempt.done() or now < upload.retry_at:
@@ -397,7 +415,7 @@ class Session:
         except ExistsError as error:
             self.is_overtaken = True
             why = f"{upload.name} already exists with different content"
-            raise other_writer(self._archiver.store, why) from error
+            raise other_writer_error(self._archiver.store, why) from error
         except ArchiveError as error:
             if error.code == "archive.damaged":
                 raise
@@ -408,12 +426,12 @@ class Session:
             upload.pause = min(2 * upload.pause, max_pause)
             return
         position = self._end_position
-        start = Place(position.number, position.offset, position.time_ms)
+        start = StreamPosition(position.number, position.offset, position.time_ms)
         self._background.submit(self._archiver.merging.add, position.chain, start, upload.content)
         self._archiver.indexer.add(position.chain, upload.content)
         self._archiver.stored = self.position = upload.after
         self._upload = None
-        self._archiver.report_progress(Stored(upload.after))
+        self._archiver.report_progress(SegmentStored(upload.after))
 
     def _poll_check(self, now: float) -> None:
         """Start the periodic integrity check of the backup chain, or collect its result.
@@ -432,7 +450,7 @@ class Session:
         for shrinkage in self._archiver.losses.found:
             self._archiver.report_data_loss(shrinkage)
 
-    def _flush(self, pending: Pending) -> None:
+    def _flush(self, pending: ReplicationBuffer) -> None:
         """Upload the remaining data after a disconnect, since the server may be gone.
 
         A final empty segment records that the server was idle up to this point, unless the
@@ -441,7 +459,7 @@ class Session:
         Raises:
             ArchiveError: `archive.store`, when stopped while the store is unreachable.
         """
-        deadline = time.monotonic() + LAST_ATTEMPT_SECONDS
+        deadline = time.monotonic() + FLUSH_TIMEOUT_SECONDS
         idle_ms = self._archiver.now_ms() - self._end_position.time_ms
         is_idle = idle_ms > self._archiver.every * 1000 and not self.went_silent
         while self._upload is not None or pending.has_data or is_idle:
@@ -449,21 +467,21 @@ class Session:
                 is_idle = False
                 self._start_upload(pending)
             elif not self._upload.attempt.done():
-                futures.wait([self._upload.attempt], LOOK_SECONDS)
+                futures.wait([self._upload.attempt], READ_TIMEOUT_SECONDS)
             elif self._upload.retry_at:
-                self._stop.wait(LOOK_SECONDS)
+                self._stop.wait(READ_TIMEOUT_SECONDS)
             self._poll_upload()
             if not self._stop.is_set():
-                deadline = time.monotonic() + LAST_ATTEMPT_SECONDS
+                deadline = time.monotonic() + FLUSH_TIMEOUT_SECONDS
             elif time.monotonic() > deadline and self._upload is not None:
-                raise _not_stored(self._archiver.store, self._upload, pending)
+                raise _flush_timeout_error(self._archiver.store, self._upload, pending)
 
 
-def _not_stored(store: Store, upload: _Upload, pending: Pending) -> ArchiveError:
+def _flush_timeout_error(store: Store, upload: _Upload, pending: ReplicationBuffer) -> ArchiveError:
     size = pending.end - upload.after.offset + len(upload.content)
     return ArchiveError(
         "archive.store",
         f"the last {size} bytes were not backed up",
-        why=f"{store} did not accept them within {LAST_ATTEMPT_SECONDS:.0f}s",
+        why=f"{store} did not accept them within {FLUSH_TIMEOUT_SECONDS:.0f}s",
         do=f"keep the server running until `{sturdis()} archive run` has caught up",
     )

@@ -15,10 +15,10 @@ from sturdis.data.archive.stores.store import Store
 TOLERANCE_MS = 1000
 """Smaller clock jumps are within the precision of a point-in-time restore."""
 
-_NAME = re.compile(rf"{layout.CLOCK_STEPS}(\d+)-(\d+)")
+_CLOCK_STEP_PATTERN = re.compile(rf"{layout.CLOCK_STEPS_PREFIX}(\d+)-(\d+)")
 
 
-class Stamp(Struct, frozen=True, order=True):
+class ObjectTimestamp(Struct, frozen=True, order=True):
     """The timestamp assigned to a backup object, with the actual wall-clock time."""
 
     time_ms: int
@@ -32,24 +32,24 @@ class Stamp(Struct, frozen=True, order=True):
     @property
     def name(self) -> str:
         """The name of the empty object that records a backward clock step before this stamp."""
-        return f"{layout.CLOCK_STEPS}{self.time_ms}-{self.clock_ms}"
+        return f"{layout.CLOCK_STEPS_PREFIX}{self.time_ms}-{self.clock_ms}"
 
 
-class Stamps:
+class TimestampGenerator:
     """Generates strictly increasing timestamps."""
 
     def __init__(self) -> None:
         self.last_ms = 0
-        self._recorded: Stamp | None = None
+        self._recorded: ObjectTimestamp | None = None
         """The last recorded timestamp, if it was ahead of the system clock."""
 
-    def next(self) -> Stamp:
+    def next(self) -> ObjectTimestamp:
         """Return the timestamp for a new backup object."""
         now_ms = clock.now_ms()
         self.last_ms = max(self.last_ms + 1, now_ms)
-        return Stamp(self.last_ms, now_ms)
+        return ObjectTimestamp(self.last_ms, now_ms)
 
-    def record(self, store: Store, stamp: Stamp) -> None:
+    def record(self, store: Store, stamp: ObjectTimestamp) -> None:
         """Record any backward clock jump before `stamp`. Call this for every object.
 
         Raises:
@@ -63,11 +63,14 @@ class Stamps:
         self._recorded = stamp if stamp.is_ahead else None
 
 
-def steps(store: Store) -> list[Stamp]:
+def list_clock_steps(store: Store) -> list[ObjectTimestamp]:
     """Return the first timestamp after each backward clock jump, oldest first.
 
     Raises:
         ArchiveError: `archive.store`.
     """
-    matches = (_NAME.fullmatch(name) for name, _size in store.objects(layout.CLOCK_STEPS))
-    return sorted(Stamp(int(match[1]), int(match[2])) for match in matches if match)
+    matches = (
+        _CLOCK_STEP_PATTERN.fullmatch(name)
+        for name, _size in store.objects(layout.CLOCK_STEPS_PREFIX)
+    )
+    return sorted(ObjectTimestamp(int(match[1]), int(match[2])) for match in matches if match)

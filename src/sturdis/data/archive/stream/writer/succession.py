@@ -13,13 +13,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.data.archive import segments
-from sturdis.data.archive.layout import Chain, Place, SegmentHead, SegmentObject
-from sturdis.data.archive.lease import WATCH_SECONDS, other_writer
-from sturdis.data.archive.notices import Position
+from sturdis.data.archive.layout import Chain, SegmentObject, StreamPosition, StreamSegmentHeader
+from sturdis.data.archive.lease import WATCH_SECONDS, other_writer_error
+from sturdis.data.archive.notices import ResumePosition
 from sturdis.data.archive.stores.store import ExistsError, Store
 from sturdis.data.archive.stream import wire
 from sturdis.errors import ArchiveError, suppress_codes
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import DEFAULT_COMMANDS
 
 
 class Successor(Struct, frozen=True):
@@ -32,11 +32,11 @@ class Successor(Struct, frozen=True):
     """The last backup chain that this server is known to have written."""
     claimed: str = ""
     """The last backup chain of the server that this one claims to replace."""
-    ended: Position | None = None
+    ended: ResumePosition | None = None
     """The position after an end marker from an earlier attempt, to avoid a duplicate."""
 
 
-def position_at_end(store: Store, chains: tuple[Chain, ...]) -> Position | None:
+def find_resume_position(store: Store, chains: tuple[Chain, ...]) -> ResumePosition | None:
     """Return the position to resume from, or None if a full resync is needed.
 
     Raises:
@@ -46,12 +46,14 @@ def position_at_end(store: Store, chains: tuple[Chain, ...]) -> Position | None:
         return None
     chain, chain_end = chains[-1], None
     with suppress_codes("archive.damaged"):  # keep the damaged chain and start a new one
-        chain_end = segments.end_of(store, chain)
+        chain_end = segments.read_chain_end(store, chain)
     if chain_end is None:
         return None
     last, link = chain_end
-    number = last.number + 1 if isinstance(last, SegmentHead) else chain.snapshots[-1].number
-    return Position(
+    number = (
+        last.number + 1 if isinstance(last, StreamSegmentHeader) else chain.snapshots[-1].number
+    )
+    return ResumePosition(
         chain=chain.name,
         history=last.history,
         number=number,
@@ -62,9 +64,9 @@ def position_at_end(store: Store, chains: tuple[Chain, ...]) -> Position | None:
     )
 
 
-def end_last(
+def close_last_chain(
     store: Store, server: Successor, stop: Event, confirm: Callable[[], None] = lambda: None
-) -> Position | None:
+) -> ResumePosition | None:
     """Write an end marker so that no other backup process can extend the last chain.
 
     Return the position after the marker, or None if there is no chain to close. `confirm` is called
@@ -73,12 +75,12 @@ def end_last(
     Raises:
         ArchiveError: `archive.other_writer`: another server or archiver writes there.
     """
-    complete_chains = tuple(chain for chain in segments.chains(store) if chain.snapshots)
+    complete_chains = tuple(chain for chain in segments.load_chains(store) if chain.snapshots)
     if not complete_chains:
         return None
-    position = position_at_end(store, complete_chains)
+    position = find_resume_position(store, complete_chains)
     if server.known != complete_chains[-1].name:
-        _require_same(
+        _require_same_server(
             store, last_chain=complete_chains[-1], position=position, server=server, stop=stop
         )
     confirm()
@@ -89,23 +91,29 @@ def end_last(
     )
 
 
-def require_alone(store: Store, chain: Chain, before: frozenset[str]) -> None:
+def require_sole_writer(store: Store, chain: Chain, before: frozenset[str]) -> None:
     """Raise an error if another backup process has created a chain in the meantime.
 
     Raises:
         ArchiveError: `archive.other_writer`.
     """
     competing_chains = (
-        {stored_chain.name for stored_chain in segments.chains(store) if stored_chain.snapshots}
+        {
+            stored_chain.name
+            for stored_chain in segments.load_chains(store)
+            if stored_chain.snapshots
+        }
         - before
         - {chain.name}
     )
     if competing_chains:
-        raise other_writer(store, f"another process saved {min(competing_chains)} in the meantime")
+        raise other_writer_error(
+            store, f"another process saved {min(competing_chains)} in the meantime"
+        )
 
 
-def _require_same(
-    store: Store, last_chain: Chain, position: Position | None, server: Successor, stop: Event
+def _require_same_server(
+    store: Store, last_chain: Chain, position: ResumePosition | None, server: Successor, stop: Event
 ) -> None:
     history = last_chain.history if position is None else position.history
     is_promoted = any(server_history.startswith(history) for server_history in server.histories)
@@ -113,26 +121,26 @@ def _require_same(
     with suppress_codes("archive.damaged"):
         previous_address = segments.read_record(store, last_chain, last_chain.snapshots[-1]).address
     if not (is_promoted or previous_address == server.address or server.claimed == last_chain.name):
-        raise _another_server(store, previous_address, server.address)
-    require_silent(store, stop)
+        raise _wrong_server_error(store, previous_address, server.address)
+    require_no_active_writer(store, stop)
 
 
-def require_silent(store: Store, stop: Event) -> None:
+def require_no_active_writer(store: Store, stop: Event) -> None:
     """Raise an error if another process is writing to the backup.
 
     Raises:
         ArchiveError: `archive.other_writer`.
     """
-    before = segments.chains(store)
+    before = segments.load_chains(store)
     stop.wait(WATCH_SECONDS)
-    if segments.chains(store) != before:
-        raise other_writer(store, "the backup grew, although this process saved nothing")
+    if segments.load_chains(store) != before:
+        raise other_writer_error(store, "the backup grew, although this process saved nothing")
 
 
-def _write_end_marker(store: Store, position: Position) -> Position:
+def _write_end_marker(store: Store, position: ResumePosition) -> ResumePosition:
     """Store an empty segment where the next one would be."""
-    body = wire.select(position.db)
-    head = SegmentHead(
+    body = wire.encode_select(position.db)
+    head = StreamSegmentHeader(
         number=position.number,
         history=position.history,
         start=position.offset,
@@ -142,17 +150,17 @@ def _write_end_marker(store: Store, position: Position) -> Position:
         previous=position.previous,
         size=len(body),
     )
-    content, sha256 = segments.packed_segment(head, body)
-    name = f"{position.chain}/{SegmentObject(Place(position.number, position.offset, position.time_ms))}"
+    content, sha256 = segments.pack_segment(head, body)
+    name = f"{position.chain}/{SegmentObject(StreamPosition(position.number, position.offset, position.time_ms))}"
     try:
         store.create(name, content)
     except ExistsError as error:
-        raise other_writer(store, f"{name} already exists with different content") from error
+        raise other_writer_error(store, f"{name} already exists with different content") from error
     return replace(position, number=position.number + 1, previous=sha256)
 
 
-def _another_server(store: Store, old_address: str, new_address: str) -> ArchiveError:
-    adopt_command = PLAIN.sturdis("archive", "run", "--adopt", new_address, str(store))
+def _wrong_server_error(store: Store, old_address: str, new_address: str) -> ArchiveError:
+    adopt_command = DEFAULT_COMMANDS.sturdis("archive", "run", "--adopt", new_address, str(store))
     return ArchiveError(
         "archive.other_writer",
         f"the backup at {store} belongs to another server",
